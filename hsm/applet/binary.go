@@ -7,29 +7,29 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 )
 
-// content returns the content of a file.
-func (c *Card) content(id uint16) ([]byte, error) {
+// fileContent returns the content of a file.
+func (c *Card) fileContent(id uint16) ([]byte, error) {
 	if id == fileIdentity {
 		return c.certificate, nil
 	}
-	content, found := c.files.all[id]
+	content, found := c.files.contents[id]
 	if !found {
 		return nil, statusNoFile
 	}
 	return content, nil
 }
 
-// target returns the file that a command applies to: the one in its parameters, which
+// selectTargetFile returns the file that a command applies to: the one in its parameters, which
 // selects that file, or, if they are zero, the file selected last.
-func (c *Card) target(cmd command) uint16 {
+func (c *Card) selectTargetFile(cmd command) uint16 {
 	if id := uint16(cmd.p1)<<8 | uint16(cmd.p2); id != 0 {
-		c.current = id
+		c.currentFile = id
 	}
-	return c.current
+	return c.currentFile
 }
 
-// offset reads a command's data objects, and returns them with the offset (tag 54).
-func offset(data []byte) (fields []cvc.Element, from int, err error) {
+// parseOffset reads a command's data objects, and returns them with the offset (tag 54).
+func parseOffset(data []byte) (fields []cvc.Element, offset int, err error) {
 	if fields, err = cvc.Split(data); err != nil {
 		return nil, 0, statusData
 	}
@@ -43,8 +43,8 @@ func offset(data []byte) (fields []cvc.Element, from int, err error) {
 	return nil, 0, statusData
 }
 
-// login returns an error unless the user is logged in.
-func (c *Card) login() error {
+// requireLogin returns an error unless the user is logged in.
+func (c *Card) requireLogin() error {
 	info, err := c.device.Info(background)
 	switch {
 	case err != nil:
@@ -57,24 +57,24 @@ func (c *Card) login() error {
 
 // readBinary is READ BINARY with an offset.
 func (c *Card) readBinary(cmd command) ([]byte, error) {
-	id := c.target(cmd)
+	id := c.selectTargetFile(cmd)
 	if id>>8 == prefixSecretData {
-		if err := c.login(); err != nil {
+		if err := c.requireLogin(); err != nil {
 			return nil, err
 		}
 	}
-	content, err := c.content(id)
+	content, err := c.fileContent(id)
 	if err != nil {
 		return nil, err
 	}
-	_, from, err := offset(cmd.data)
+	_, offset, err := parseOffset(cmd.data)
 	if err != nil {
 		return nil, err
 	}
-	if from > len(content) {
+	if offset > len(content) {
 		return nil, statusOffset
 	}
-	content = content[from:]
+	content = content[offset:]
 	if cmd.expected > len(content) {
 		return content, statusShort
 	}
@@ -84,8 +84,8 @@ func (c *Card) readBinary(cmd command) ([]byte, error) {
 	return content, nil
 }
 
-// mayWrite reports whether commands may write a file.
-func mayWrite(id uint16) bool {
+// isWritable reports whether commands may write a file.
+func isWritable(id uint16) bool {
 	switch id >> 8 {
 	case prefixDescription, prefixPublic, prefixData, prefixSecretData, 0xC8, 0xC9, 0xCA:
 		return true
@@ -96,43 +96,43 @@ func mayWrite(id uint16) bool {
 // updateBinary is UPDATE BINARY with an offset. It makes a missing file. At offset 0 the
 // data replaces the whole file; at other offsets it overwrites or extends it.
 func (c *Card) updateBinary(cmd command) ([]byte, error) {
-	if err := c.login(); err != nil {
+	if err := c.requireLogin(); err != nil {
 		return nil, err
 	}
-	id := c.target(cmd)
-	if !mayWrite(id) {
+	id := c.selectTargetFile(cmd)
+	if !isWritable(id) {
 		return nil, statusConditions
 	}
-	fields, from, err := offset(cmd.data)
+	fields, offset, err := parseOffset(cmd.data)
 	if err != nil {
 		return nil, err
 	}
 	data, found := cvc.Find(fields, 0x53)
-	old := c.files.all[id]
+	old := c.files.contents[id]
 	switch {
 	case !found:
 		return nil, statusData
-	case from > len(old):
+	case offset > len(old):
 		return nil, statusOffset
-	case from+len(data) > maxFile:
+	case offset+len(data) > maxFile:
 		return nil, statusFull
 	}
-	next := append(bytes.Clone(old[:from]), data...)
-	if from > 0 && len(next) < len(old) {
+	next := append(bytes.Clone(old[:offset]), data...)
+	if offset > 0 && len(next) < len(old) {
 		next = append(next, old[len(next):]...)
 	}
-	return nil, c.store(id, next)
+	return nil, c.storeFile(id, next)
 }
 
-// store writes a file if there is room for it. The memory of an old file of the same length is
+// storeFile writes a file if there is room for it. The memory of an old file of the same length is
 // used again.
-func (c *Card) store(id uint16, content []byte) error {
-	free, err := c.free()
+func (c *Card) storeFile(id uint16, content []byte) error {
+	free, err := c.freeBytes()
 	if err != nil {
 		return err
 	}
 	garbage := 0
-	if old, found := c.files.all[id]; found {
+	if old, found := c.files.contents[id]; found {
 		if free += len(old) + fileHeader; c.quirks.FreesLate && len(old) != len(content) {
 			garbage = len(old) + fileHeader
 		}
@@ -155,21 +155,21 @@ func (c *Card) deleteFile(cmd command) ([]byte, error) {
 	if len(cmd.data) != 2 {
 		return nil, statusLength
 	}
-	if err := c.login(); err != nil {
+	if err := c.requireLogin(); err != nil {
 		return nil, err
 	}
-	before, err := c.free()
+	freeBefore, err := c.freeBytes()
 	if err != nil {
 		return nil, err
 	}
-	if err := c.remove(uint16(cmd.data[0])<<8 | uint16(cmd.data[1])); err != nil {
+	if err := c.removeObject(uint16(cmd.data[0])<<8 | uint16(cmd.data[1])); err != nil {
 		return nil, err
 	}
-	return nil, c.released(before)
+	return nil, c.recordGarbage(freeBefore)
 }
 
-// remove deletes a file or a key.
-func (c *Card) remove(id uint16) error {
+// removeObject deletes a file or a key.
+func (c *Card) removeObject(id uint16) error {
 	if id>>8 == prefixKey {
 		if _, found := c.firmware.Object(hsm.Slot(id & 0xFF)); !found {
 			return statusNoFile
@@ -179,7 +179,7 @@ func (c *Card) remove(id uint16) error {
 		}
 		return c.device.Sync(background)
 	}
-	if _, found := c.files.all[id]; !found {
+	if _, found := c.files.contents[id]; !found {
 		return statusNoFile
 	}
 	return c.files.remove(id)
@@ -195,7 +195,7 @@ func (c *Card) enumerate(cmd command) ([]byte, error) {
 	for _, object := range c.firmware.Objects() {
 		out = append(out, prefixKey, byte(object.Slot))
 	}
-	for _, id := range c.files.sorted() {
+	for _, id := range c.files.sortedIDs() {
 		if !c.quirks.hides(id) {
 			out = append(out, byte(id>>8), byte(id))
 		}

@@ -25,25 +25,25 @@ const (
 	fileBlob          = 0x2F10 // a wrapped key that is too long for one command
 )
 
-// files has the card's elementary files. Each is a file of the host. Each initialisation
+// fileStore has the card's elementary files. Each is a file of the host. Each initialisation
 // starts a new life of the card, with its own folder.
-type files struct {
-	root   string // the parent folder of all lives; empty: in memory
-	folder string
-	all    map[uint16][]byte
-	used   int
+type fileStore struct {
+	root      string // the parent folder of all lives; empty: in memory
+	dir       string
+	contents  map[uint16][]byte
+	usedBytes int
 }
 
-// openFiles reads the files of a life, and removes those of other lives.
-func openFiles(root, life string) (*files, error) {
-	f := &files{root: root}
-	if err := f.begin(life); err != nil {
+// openFileStore reads the files of a life, and removes those of other lives.
+func openFileStore(root, generationName string) (*fileStore, error) {
+	f := &fileStore{root: root}
+	if err := f.startGeneration(generationName); err != nil {
 		return nil, err
 	}
 	if root == "" {
 		return f, nil
 	}
-	entries, err := os.ReadDir(f.folder)
+	entries, err := os.ReadDir(f.dir)
 	if err != nil {
 		return nil, err
 	}
@@ -52,7 +52,7 @@ func openFiles(root, life string) (*files, error) {
 		if err != nil || len(number) != 2 {
 			continue // left by an interrupted write
 		}
-		content, err := os.ReadFile(filepath.Join(f.folder, entry.Name()))
+		content, err := os.ReadFile(filepath.Join(f.dir, entry.Name()))
 		if err != nil {
 			return nil, err
 		}
@@ -61,15 +61,15 @@ func openFiles(root, life string) (*files, error) {
 	return f, nil
 }
 
-// begin makes the folder of a life, and removes those of other lives.
-func (f *files) begin(life string) error {
-	f.all, f.used = map[uint16][]byte{}, 0
+// startGeneration makes the folder of a life, and removes those of other lives.
+func (f *fileStore) startGeneration(generationName string) error {
+	f.contents, f.usedBytes = map[uint16][]byte{}, 0
 	if f.root == "" {
 		return nil
 	}
-	name := "files-" + life
-	f.folder = filepath.Join(f.root, name)
-	if err := os.MkdirAll(f.folder, 0o700); err != nil {
+	name := "files-" + generationName
+	f.dir = filepath.Join(f.root, name)
+	if err := os.MkdirAll(f.dir, 0o700); err != nil {
 		return err
 	}
 	entries, err := os.ReadDir(f.root)
@@ -86,23 +86,23 @@ func (f *files) begin(life string) error {
 	return atomicfile.SyncDir(f.root)
 }
 
-func (f *files) path(id uint16) string { return filepath.Join(f.folder, fmt.Sprintf("%04X", id)) }
+func (f *fileStore) path(id uint16) string { return filepath.Join(f.dir, fmt.Sprintf("%04X", id)) }
 
-func (f *files) put(id uint16, content []byte) {
-	f.forget(id)
-	f.all[id] = content
-	f.used += len(content) + fileHeader
+func (f *fileStore) put(id uint16, content []byte) {
+	f.evict(id)
+	f.contents[id] = content
+	f.usedBytes += len(content) + fileHeader
 }
 
-func (f *files) forget(id uint16) {
-	if old, found := f.all[id]; found {
-		f.used -= len(old) + fileHeader
-		delete(f.all, id)
+func (f *fileStore) evict(id uint16) {
+	if old, found := f.contents[id]; found {
+		f.usedBytes -= len(old) + fileHeader
+		delete(f.contents, id)
 	}
 }
 
 // write stores a file durably.
-func (f *files) write(id uint16, content []byte) error {
+func (f *fileStore) write(id uint16, content []byte) error {
 	if f.root != "" {
 		if err := secret.WriteFile(f.path(id), content); err != nil {
 			return fmt.Errorf("%w: %w", statusStorage, err)
@@ -113,18 +113,18 @@ func (f *files) write(id uint16, content []byte) error {
 }
 
 // remove deletes a file durably.
-func (f *files) remove(id uint16) error {
+func (f *fileStore) remove(id uint16) error {
 	if f.root != "" {
 		if err := os.Remove(f.path(id)); err != nil {
 			return fmt.Errorf("%w: %w", statusStorage, err)
 		}
-		if err := atomicfile.SyncDir(f.folder); err != nil {
+		if err := atomicfile.SyncDir(f.dir); err != nil {
 			return fmt.Errorf("%w: %w", statusStorage, err)
 		}
 	}
-	f.forget(id)
+	f.evict(id)
 	return nil
 }
 
-// sorted returns the identifiers of all files in order.
-func (f *files) sorted() []uint16 { return slices.Sorted(maps.Keys(f.all)) }
+// sortedIDs returns the identifiers of all files in order.
+func (f *fileStore) sortedIDs() []uint16 { return slices.Sorted(maps.Keys(f.contents)) }

@@ -14,11 +14,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// loadIdentity reads the device's own key, or makes it. The key signs the requests of keys
+// loadOrCreateIdentity reads the device's own key, or makes it. The key signs the requests of keys
 // that the card makes. It is stored in the clear: an emulated card has nothing to prove.
-func loadIdentity(folder string) (*ecdsa.PrivateKey, error) {
-	path := filepath.Join(folder, "identity")
-	if folder != "" {
+func loadOrCreateIdentity(dir string) (*ecdsa.PrivateKey, error) {
+	path := filepath.Join(dir, "identity")
+	if dir != "" {
 		content, err := os.ReadFile(path)
 		if err == nil {
 			key, err := x509.ParseECPrivateKey(content)
@@ -31,7 +31,7 @@ func loadIdentity(folder string) (*ecdsa.PrivateKey, error) {
 		}
 	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil || folder == "" {
+	if err != nil || dir == "" {
 		return key, err
 	}
 	content, err := x509.MarshalECPrivateKey(key)
@@ -41,39 +41,39 @@ func loadIdentity(folder string) (*ecdsa.PrivateKey, error) {
 	return key, secret.WriteFile(path, content)
 }
 
-// reference returns the device's name in certificates: the serial and a number.
-func (c *Card) reference() string { return c.serial + "00001" }
+// holderReference returns the device's name in certificates: the serial and a number.
+func (c *Card) holderReference() string { return c.serial + "00001" }
 
-// loadCertificate reads file 2F02, or makes it: the device's certificate, and then its issuer's.
+// loadOrCreateCertificate reads file 2F02, or makes it: the device's certificate, and then its issuer's.
 // The vendor issues the certificate of a real card, and the test issuer that of a new emulated
 // card. A stored card may have one that it signed itself.
-func (c *Card) loadCertificate(folder string) ([]byte, error) {
-	path := filepath.Join(folder, "certificate")
-	if folder != "" {
+func (c *Card) loadOrCreateCertificate(dir string) ([]byte, error) {
+	path := filepath.Join(dir, "certificate")
+	if dir != "" {
 		if content, err := os.ReadFile(path); err == nil || !os.IsNotExist(err) {
 			return content, err
 		}
 	}
-	template := cvc.Template{Authority: testIssuerName, Holder: c.reference(), Public: &c.identity.PublicKey}
+	template := cvc.Template{Authority: testIssuerName, Holder: c.holderReference(), Public: &c.identity.PublicKey}
 	content, err := testChain(template)
 	if err == nil && c.quirks.RequestFirst {
 		var request []byte
 		request, err = template.Request(signer(c.identity), template.Authority, signer(c.identity))
 		content = append(request, content...)
 	}
-	if err != nil || folder == "" {
+	if err != nil || dir == "" {
 		return content, err
 	}
-	if err := secret.WriteFile(filepath.Join(folder, TestRootFile), TestRoot()); err != nil {
+	if err := secret.WriteFile(filepath.Join(dir, TestRootFile), TestRoot()); err != nil {
 		return nil, err
 	}
 	return content, secret.WriteFile(path, content)
 }
 
-// request returns the certificate request with which the card answers after making a key
+// certificateRequest returns the certificate request with which the card answers after making a key
 // pair. The card keeps it as the key's public half.
-func (c *Card) request(object hsm.Object, authority, holder string) ([]byte, error) {
+func (c *Card) certificateRequest(object hsm.Object, authority, holder string) ([]byte, error) {
 	sign := func(digest []byte) ([]byte, error) { return c.selfSign(object, digest) }
 	template := cvc.Template{Authority: authority, Holder: holder, Public: object.Public}
-	return template.Request(sign, c.reference(), signer(c.identity))
+	return template.Request(sign, c.holderReference(), signer(c.identity))
 }

@@ -25,10 +25,10 @@ const (
 	algorithmUnwrap     = 0x93
 )
 
-// allowed returns the key in a slot if its list has the algorithm, or if it has no list.
+// authoriseKey returns the key in a slot if its list has the algorithm, or if it has no list.
 // The list is stored in the tag that the software device keeps for a host.
-func (c *Card) allowed(id, algorithm byte) (hsm.Object, error) {
-	if err := c.login(); err != nil {
+func (c *Card) authoriseKey(id, algorithm byte) (hsm.Object, error) {
+	if err := c.requireLogin(); err != nil {
 		return hsm.Object{}, err
 	}
 	object, found := c.firmware.Object(hsm.Slot(id))
@@ -41,8 +41,8 @@ func (c *Card) allowed(id, algorithm byte) (hsm.Object, error) {
 	return object, nil
 }
 
-// spend counts a use of a key.
-func (c *Card) spend(slot hsm.Slot) error {
+// countUse counts a use of a key.
+func (c *Card) countUse(slot hsm.Slot) error {
 	if c.quirks.Uses == 0 {
 		return nil
 	}
@@ -53,42 +53,42 @@ func (c *Card) spend(slot hsm.Slot) error {
 	return nil
 }
 
-// make makes a key and stores it.
-func (c *Card) make(id byte, keyType hsm.KeyType, fields []cvc.Element) (hsm.Object, error) {
+// generateKey makes a key and stores it.
+func (c *Card) generateKey(id byte, keyType hsm.KeyType, fields []cvc.Element) (hsm.Object, error) {
 	list, _ := cvc.Find(fields, 0x91)
-	if len(list) > maxList {
+	if len(list) > maxAlgorithms {
 		return hsm.Object{}, statusData
 	}
 	object, err := c.device.Generate(background, hsm.Slot(id), keyType, hsm.Attributes{Tag: list})
 	if err != nil {
 		return hsm.Object{}, err
 	}
-	return object, c.settled(object)
+	return object, c.commitKey(object)
 }
 
-// settled makes a new key durable. If keys and files together do not fit, it
+// commitKey makes a new key durable. If keys and files together do not fit, it
 // deletes the key again.
-func (c *Card) settled(object hsm.Object) error {
-	free, err := c.free()
+func (c *Card) commitKey(object hsm.Object) error {
+	free, err := c.freeBytes()
 	if err != nil {
 		return err
 	}
 	if free < 0 {
-		return c.takeBack(object.Slot, statusFull)
+		return c.rollBackKey(object.Slot, statusFull)
 	}
 	if err := c.device.Sync(background); err != nil {
 		return err
 	}
 	delete(c.uses, object.Slot)
 	if c.quirks.Describes {
-		if err := c.store(prefixDescription<<8|uint16(object.Slot), describe(object)); err != nil {
-			return c.takeBack(object.Slot, err)
+		if err := c.storeFile(prefixDescription<<8|uint16(object.Slot), keyDescription(object)); err != nil {
+			return c.rollBackKey(object.Slot, err)
 		}
 	}
 	return nil
 }
 
-func (c *Card) takeBack(slot hsm.Slot, cause error) error {
+func (c *Card) rollBackKey(slot hsm.Slot, cause error) error {
 	if err := c.device.Delete(background, slot); err != nil {
 		return err
 	}
@@ -104,7 +104,7 @@ func (c *Card) generatePair(cmd command) ([]byte, error) {
 	if cmd.p1 == 0 || cmd.p2 != 0 {
 		return nil, statusParameters
 	}
-	if err := c.login(); err != nil {
+	if err := c.requireLogin(); err != nil {
 		return nil, err
 	}
 	fields, err := cvc.Split(cmd.data)
@@ -117,26 +117,26 @@ func (c *Card) generatePair(cmd command) ([]byte, error) {
 	if !named || len(holder) > cvc.MaxReference || len(authority) > cvc.MaxReference {
 		return nil, statusData
 	}
-	keyType, err := requested(public)
+	keyType, err := parseRequestedKeyType(public)
 	if err != nil {
 		return nil, err
 	}
-	object, err := c.make(cmd.p1, keyType, fields)
+	object, err := c.generateKey(cmd.p1, keyType, fields)
 	if err != nil {
 		return nil, err
 	}
-	request, err := c.request(object, string(authority), string(holder))
+	request, err := c.certificateRequest(object, string(authority), string(holder))
 	if err != nil {
-		return nil, c.takeBack(object.Slot, statusData)
+		return nil, c.rollBackKey(object.Slot, statusData)
 	}
-	if err := c.store(prefixPublic<<8|uint16(cmd.p1), request); err != nil {
-		return nil, c.takeBack(object.Slot, err)
+	if err := c.storeFile(prefixPublic<<8|uint16(cmd.p1), request); err != nil {
+		return nil, c.rollBackKey(object.Slot, err)
 	}
 	return request, nil
 }
 
-// requested returns the type of key that a command asks for.
-func requested(public []byte) (hsm.KeyType, error) {
+// parseRequestedKeyType returns the type of key that a command asks for.
+func parseRequestedKeyType(public []byte) (hsm.KeyType, error) {
 	if bits, err := cvc.ParseRequestedRSA(public); err == nil {
 		t, err := hsm.ParseKeyType(fmt.Sprintf("rsa-%d", bits))
 		if err != nil {
@@ -165,7 +165,7 @@ func (c *Card) generateSecret(cmd command) ([]byte, error) {
 	if err != nil {
 		return nil, statusData
 	}
-	_, err = c.make(cmd.p1, keyType, fields)
+	_, err = c.generateKey(cmd.p1, keyType, fields)
 	return nil, err
 }
 
@@ -174,15 +174,15 @@ func (c *Card) wrap(cmd command) ([]byte, error) {
 	if cmd.p1 == 0 || cmd.p2 != algorithmWrap {
 		return nil, statusParameters
 	}
-	object, err := c.allowed(cmd.p1, algorithmWrap)
+	object, err := c.authoriseKey(cmd.p1, algorithmWrap)
 	if err != nil {
 		return nil, err
 	}
-	l, _, err := c.life()
+	gen, _, err := c.currentGeneration()
 	switch {
 	case err != nil:
 		return nil, err
-	case l.backup == backupNone:
+	case gen.backup == backupNone:
 		return nil, statusConditions
 	}
 	list := object.Tag
@@ -198,29 +198,29 @@ func (c *Card) unwrap(cmd command) ([]byte, error) {
 	if cmd.p1 == 0 || cmd.p2 != algorithmUnwrap {
 		return nil, statusParameters
 	}
-	if err := c.login(); err != nil {
+	if err := c.requireLogin(); err != nil {
 		return nil, err
 	}
 	if len(cmd.data) == 0 { // the blob was too long for a command
-		cmd.data = c.files.all[fileBlob]
+		cmd.data = c.files.contents[fileBlob]
 	}
 	header, err := keyblob.ParseHeader(cmd.data)
-	if err != nil || !header.Type.OfVendor() || len(header.Algorithms) > maxList {
+	if err != nil || !header.Type.OfVendor() || len(header.Algorithms) > maxAlgorithms {
 		return nil, statusData
 	}
-	l, _, err := c.life()
+	gen, _, err := c.currentGeneration()
 	switch {
 	case err != nil:
 		return nil, err
-	case l.backup == backupNone:
+	case gen.backup == backupNone:
 		return nil, statusConditions
 	}
 	if c.major == 3 && c.minor == 1 && header.Type != keyblob.TypeAES && len(header.Algorithms) > 0 {
-		return nil, statusGone
+		return nil, statusUnknown
 	}
 	object, err := c.device.Unwrap(background, hsm.Slot(cmd.p1), cmd.data, hsm.Attributes{Tag: header.Algorithms})
 	if err != nil {
 		return nil, err
 	}
-	return nil, c.settled(object)
+	return nil, c.commitKey(object)
 }

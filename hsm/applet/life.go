@@ -18,37 +18,37 @@ const (
 	backupShares = "shares"
 )
 
-// life has the settings of an initialisation. They are in the label of the software
+// generation has the settings of an initialisation. They are in the label of the software
 // device, which is replaced in one step together with everything else.
-type life struct {
+type generation struct {
 	name    string // part of the name of the folder with its files, 8 hexadecimal digits
 	options string // 4 hexadecimal digits
 	backup  string
 }
 
-func (l life) String() string { return l.name + " " + l.options + " " + l.backup }
+func (g generation) String() string { return g.name + " " + g.options + " " + g.backup }
 
-// mayReset reports whether the SO-PIN may set a new user PIN.
-func (l life) mayReset() bool {
-	options, err := hex.DecodeString(l.options)
+// allowsPINReset reports whether the SO-PIN may set a new user PIN.
+func (g generation) allowsPINReset() bool {
+	options, err := hex.DecodeString(g.options)
 	return err == nil && options[1]&1 != 0
 }
 
-func parseLife(label string) (life, error) {
+func parseGeneration(label string) (generation, error) {
 	parts := strings.Split(label, " ")
 	if len(parts) != 3 || len(parts[0]) != 8 || len(parts[1]) != 4 {
-		return life{name: "blank", options: "0000"}, errors.New("not a card's label")
+		return generation{name: "blank", options: "0000"}, errors.New("not a card's label")
 	}
-	return life{parts[0], parts[1], parts[2]}, nil
+	return generation{parts[0], parts[1], parts[2]}, nil
 }
 
-func (c *Card) life() (life, hsm.Info, error) {
+func (c *Card) currentGeneration() (generation, hsm.Info, error) {
 	info, err := c.device.Info(background)
 	if err != nil {
-		return life{}, hsm.Info{}, err
+		return generation{}, hsm.Info{}, err
 	}
-	l, _ := parseLife(info.Label)
-	return l, info, nil
+	gen, _ := parseGeneration(info.Label)
+	return gen, info, nil
 }
 
 // initialise is INITIALIZE DEVICE. It removes all keys and files. On a card that is not
@@ -58,7 +58,7 @@ func (c *Card) initialise(cmd command) ([]byte, error) {
 	case cmd.p1 != 0 || cmd.p2 != 0:
 		return nil, statusParameters
 	case len(cmd.data) == 0:
-		return c.freeMemory()
+		return c.reportFreeMemory()
 	}
 	fields, err := cvc.Split(cmd.data)
 	if err != nil {
@@ -74,49 +74,49 @@ func (c *Card) initialise(cmd command) ([]byte, error) {
 	soPIN, _ := cvc.Find(fields, 0x82)
 	tries, found := cvc.Find(fields, 0x91)
 	if !found {
-		tries = []byte{defaultTry}
+		tries = []byte{defaultPINTries}
 	}
-	shares, counted := cvc.Find(fields, 0x92)
-	if len(options) != 2 || len(soPIN) != 8 || len(tries) != 1 || tries[0] == 0 || int(tries[0]) > mostTries(len(pin)) || counted && len(shares) != 1 {
+	shares, hasShareCount := cvc.Find(fields, 0x92)
+	if len(options) != 2 || len(soPIN) != 8 || len(tries) != 1 || tries[0] == 0 || int(tries[0]) > maxPINTries(len(pin)) || hasShareCount && len(shares) != 1 {
 		return nil, statusData
 	}
-	next := life{name: freshName(), options: hex.EncodeToString(options), backup: backupNone}
-	o := hsm.InitOptions{SOPIN: take(soPIN), PIN: take(pin), Tries: int(tries[0]), Shares: 1}
+	next := generation{name: newGenerationName(), options: hex.EncodeToString(options), backup: backupNone}
+	o := hsm.InitOptions{SOPIN: copyToSecret(soPIN), PIN: copyToSecret(pin), Tries: int(tries[0]), Shares: 1}
 	defer o.SOPIN.Wipe()
 	defer o.PIN.Wipe()
-	if counted {
+	if hasShareCount {
 		next.backup = backupRandom
 		if shares[0] > 0 {
 			next.backup, o.Shares = backupShares, int(shares[0])
 		}
 	}
 	o.Label = next.String()
-	used := len(c.firmware.Objects())+len(c.files.all) > 0
+	hadObjects := len(c.firmware.Objects())+len(c.files.contents) > 0
 	if err := c.device.Initialise(background, o); err != nil {
-		var wrong *hsm.PINError
-		if errors.As(err, &wrong) {
+		var pinErr *hsm.PINError
+		if errors.As(err, &pinErr) {
 			return nil, statusConditions // OpenSC reports this as a wrong SO-PIN
 		}
 		return nil, err
 	}
-	c.current = 0
-	if err := c.files.begin(next.name); err != nil {
+	c.currentFile = 0
+	if err := c.files.startGeneration(next.name); err != nil {
 		return nil, statusStorage
 	}
 	if next.backup != backupShares {
-		if err := c.ownDKEK(); err != nil {
+		if err := c.generateDKEK(); err != nil {
 			return nil, err
 		}
 	}
 	c.garbage = 0
-	if used && c.quirks.FreesLate {
+	if hadObjects && c.quirks.FreesLate {
 		return nil, statusFull
 	}
 	return nil, nil
 }
 
-// mostTries returns how many tries a user PIN of this length may have.
-func mostTries(length int) int {
+// maxPINTries returns how many tries a user PIN of this length may have.
+func maxPINTries(length int) int {
 	switch length {
 	case 6:
 		return 3
@@ -126,43 +126,43 @@ func mostTries(length int) int {
 	return 10
 }
 
-// ownDKEK gives the card a random DKEK, which no other device has.
-func (c *Card) ownDKEK() error {
+// generateDKEK gives the card a random DKEK, which no other device has.
+func (c *Card) generateDKEK() error {
 	share := secret.Random(hsm.ShareSize)
 	defer share.Wipe()
 	_, err := c.firmware.ImportShare(background, share)
 	return err
 }
 
-func freshName() string {
+func newGenerationName() string {
 	var b [4]byte
 	rand.Read(b[:])
 	return hex.EncodeToString(b[:])
 }
 
-// take copies data of a command into a secret.
-func take(b []byte) *hsm.Secret { return hsm.NewSecret(append([]byte(nil), b...)) }
+// copyToSecret copies data of a command into a secret.
+func copyToSecret(b []byte) *hsm.Secret { return hsm.NewSecret(append([]byte(nil), b...)) }
 
-// dkek imports a share, or returns the state of the DKEK: number of shares, missing shares, KCV.
+// manageDKEK imports a share, or returns the state of the DKEK: number of shares, missing shares, KCV.
 // With the quirk ClearsDKEK it can also clear the DKEK.
-func (c *Card) dkek(cmd command) ([]byte, error) {
+func (c *Card) manageDKEK(cmd command) ([]byte, error) {
 	clears := c.quirks.ClearsDKEK && cmd.p1 == 0x04 && len(cmd.data) == 0
 	if cmd.p1 != 0 && !clears || cmd.p2 != 0 {
 		return nil, statusParameters
 	}
-	l, info, err := c.life()
+	gen, info, err := c.currentGeneration()
 	switch {
 	case err != nil:
 		return nil, err
 	case info.State == hsm.Blank:
 		return nil, statusNotFound
-	case l.backup == backupNone && c.major >= 4:
+	case gen.backup == backupNone && c.major >= 4:
 		return nil, statusParameters
-	case l.backup == backupNone: // OpenSC understands this as "not initialized for key shares"
+	case gen.backup == backupNone: // OpenSC understands this as "not initialized for key shares"
 		return nil, statusInstruction
 	case len(cmd.data) != 0 && len(cmd.data) != hsm.ShareSize:
 		return nil, statusLength
-	case (len(cmd.data) != 0 || clears) && l.backup == backupRandom:
+	case (len(cmd.data) != 0 || clears) && gen.backup == backupRandom:
 		return nil, statusConditions
 	case clears:
 		if err := c.firmware.ClearDKEK(); err != nil {
@@ -173,14 +173,14 @@ func (c *Card) dkek(cmd command) ([]byte, error) {
 	if len(cmd.data) == 0 {
 		state, err = c.firmware.DKEK()
 	} else {
-		share := take(cmd.data)
+		share := copyToSecret(cmd.data)
 		defer share.Wipe()
 		state, err = c.firmware.ImportShare(background, share)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if l.backup == backupRandom {
+	if gen.backup == backupRandom {
 		state.Shares = 0
 	}
 	if !info.LoggedIn {

@@ -22,9 +22,9 @@ func (c *Card) verify(cmd command) ([]byte, error) {
 		return nil, statusNotFound
 	}
 	if len(cmd.data) == 0 {
-		return nil, c.askTries(cmd.p2)
+		return nil, c.pinStatus(cmd.p2)
 	}
-	pin := take(cmd.data)
+	pin := copyToSecret(cmd.data)
 	defer pin.Wipe()
 	if cmd.p2 == soPIN {
 		if len(cmd.data) != 8 {
@@ -35,7 +35,7 @@ func (c *Card) verify(cmd command) ([]byte, error) {
 	return nil, c.device.Login(background, pin)
 }
 
-func (c *Card) askTries(reference byte) error {
+func (c *Card) pinStatus(reference byte) error {
 	info, err := c.device.Info(background)
 	if err != nil {
 		return err
@@ -68,14 +68,14 @@ func (c *Card) changeReference(cmd command) ([]byte, error) {
 	}
 	switch cmd.p2 {
 	case userPIN:
-		both := take(cmd.data)
+		both := copyToSecret(cmd.data)
 		defer both.Wipe()
 		return nil, c.firmware.ChangePIN(background, both)
 	case soPIN:
 		if len(cmd.data) != 16 {
 			return nil, statusLength
 		}
-		old, new := take(cmd.data[:8]), take(cmd.data[8:])
+		old, new := copyToSecret(cmd.data[:8]), copyToSecret(cmd.data[8:])
 		defer old.Wipe()
 		defer new.Wipe()
 		return nil, c.firmware.ChangeSOPIN(background, old, new)
@@ -85,7 +85,7 @@ func (c *Card) changeReference(cmd command) ([]byte, error) {
 
 // resetRetry is RESET RETRY COUNTER, with the SO-PIN and a new user PIN.
 func (c *Card) resetRetry(cmd command) ([]byte, error) {
-	l, info, err := c.life()
+	gen, info, err := c.currentGeneration()
 	switch {
 	case err != nil:
 		return nil, err
@@ -93,12 +93,12 @@ func (c *Card) resetRetry(cmd command) ([]byte, error) {
 		return nil, statusParameters
 	case cmd.p2 != userPIN || info.State == hsm.Blank:
 		return nil, statusNotFound
-	case !l.mayReset():
+	case !gen.allowsPINReset():
 		return nil, statusConditions
 	case len(cmd.data) < 8:
 		return nil, statusLength
 	}
-	so, pin := take(cmd.data[:8]), take(cmd.data[8:])
+	so, pin := copyToSecret(cmd.data[:8]), copyToSecret(cmd.data[8:])
 	defer so.Wipe()
 	defer pin.Wipe()
 	return nil, c.device.UnblockPIN(background, so, pin)

@@ -6,10 +6,10 @@ import (
 	"syscall"
 )
 
-// prompt returns a reader that acknowledges received data at once. vpcd writes a message
+// withQuickACK returns a reader that acknowledges received data at once. vpcd writes a message
 // in two pieces, and its kernel holds the second until the first is acknowledged. By
 // default this kernel would delay that by 40 ms.
-func prompt(conn net.Conn) io.Reader {
+func withQuickACK(conn net.Conn) io.Reader {
 	tcp, ok := conn.(*net.TCPConn)
 	if !ok {
 		return conn
@@ -18,16 +18,16 @@ func prompt(conn net.Conn) io.Reader {
 	if err != nil {
 		return conn
 	}
-	return &promptReader{conn, raw}
+	return &quickACKReader{conn, raw}
 }
 
-type promptReader struct {
+type quickACKReader struct {
 	net.Conn
 	raw syscall.RawConn
 }
 
 // Read sets the option each time, because the kernel resets it.
-func (p *promptReader) Read(b []byte) (int, error) {
+func (p *quickACKReader) Read(b []byte) (int, error) {
 	_ = p.raw.Control(func(fd uintptr) { _ = syscall.SetsockoptInt(int(fd), syscall.IPPROTO_TCP, syscall.TCP_QUICKACK, 1) })
 	return p.Conn.Read(b)
 }

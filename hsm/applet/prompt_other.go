@@ -7,4 +7,4 @@ import (
 	"net"
 )
 
-func prompt(conn net.Conn) io.Reader { return conn }
+func withQuickACK(conn net.Conn) io.Reader { return conn }

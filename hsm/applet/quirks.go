@@ -62,12 +62,12 @@ func AllQuirks() Quirks {
 	}
 }
 
-// fileQuirks is the file in a card's folder that has its quirks. A person writes it.
-const fileQuirks = "quirks.json"
+// quirksFile is the file in a card's folder that has its quirks. A person writes it.
+const quirksFile = "quirks.json"
 
 // loadQuirks reads the quirks in a card's folder. Without the file there are none.
-func loadQuirks(folder string) (Quirks, error) {
-	path := filepath.Join(folder, fileQuirks)
+func loadQuirks(dir string) (Quirks, error) {
+	path := filepath.Join(dir, quirksFile)
 	content, err := os.ReadFile(path)
 	if os.IsNotExist(err) {
 		return Quirks{}, nil
@@ -90,7 +90,7 @@ func loadQuirks(folder string) (Quirks, error) {
 // version returns the card's firmware.
 func (q Quirks) version() (high, low byte, err error) {
 	if q.Firmware == "" {
-		return versionHigh, versionLow, nil
+		return defaultMajor, defaultMinor, nil
 	}
 	first, second, _ := strings.Cut(q.Firmware, ".")
 	major, err := strconv.ParseUint(first, 10, 8)
@@ -113,25 +113,25 @@ func (q Quirks) hides(id uint16) bool {
 	return false
 }
 
-// cutCommand returns what the reader passes on of a command.
-func (q Quirks) cutCommand(apdu []byte) []byte {
+// truncateCommand returns what the reader passes on of a command.
+func (q Quirks) truncateCommand(apdu []byte) []byte {
 	if q.MaxCommand > 0 && len(apdu) > q.MaxCommand {
 		return apdu[:q.MaxCommand]
 	}
 	return apdu
 }
 
-// cutAnswer returns what the reader passes on of an answer's data.
-func (q Quirks) cutAnswer(data []byte) []byte {
+// truncateResponse returns what the reader passes on of an answer's data.
+func (q Quirks) truncateResponse(data []byte) []byte {
 	if q.MaxAnswer > 0 && len(data)+2 > q.MaxAnswer {
 		return data[:q.MaxAnswer-2]
 	}
 	return data
 }
 
-// describe returns the PKCS#15 description that a card with this quirk writes: a name and an
+// keyDescription returns the PKCS#15 description that a card with this quirk writes: a name and an
 // identifier of its own.
-func describe(object hsm.Object) []byte {
+func keyDescription(object hsm.Object) []byte {
 	tags := map[hsm.Family]uint32{hsm.FamilyRSA: 0x30, hsm.FamilyEC: 0xA0, hsm.FamilyAES: 0xA8}
 	label := cvc.Append(nil, 0x0C, fmt.Appendf(nil, "CARD%d", object.Slot))
 	id := sha256.Sum256([]byte{byte(object.Slot)})

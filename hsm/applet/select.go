@@ -18,13 +18,13 @@ func (c *Card) selectFile(cmd command) ([]byte, error) {
 		if !bytes.Equal(cmd.data, aid) {
 			return nil, statusNoFile
 		}
-		inner, err := c.applicationControl()
+		inner, err := c.applicationControlInfo()
 		if err != nil {
 			return nil, err
 		}
 		c.firmware.Logout()
-		c.selected, c.current = true, 0
-		return control(cmd, inner), nil
+		c.selected, c.currentFile = true, 0
+		return encodeControlInfo(cmd, inner), nil
 	}
 	if !c.selected {
 		return nil, statusNoFile
@@ -40,18 +40,18 @@ func (c *Card) selectFile(cmd command) ([]byte, error) {
 		return nil, statusNoFile // there are no folders
 	}
 	id := uint16(data[0])<<8 | uint16(data[1])
-	content, err := c.content(id)
+	content, err := c.fileContent(id)
 	if err != nil {
 		return nil, err
 	}
-	c.current = id
+	c.currentFile = id
 	inner := cvc.Append(nil, 0x80, []byte{byte(len(content) >> 8), byte(len(content))})
 	inner = cvc.Append(inner, 0x82, []byte{0x01}) // a transparent file
-	return control(cmd, cvc.Append(inner, 0x83, data)), nil
+	return encodeControlInfo(cmd, cvc.Append(inner, 0x83, data)), nil
 }
 
-// control returns control information in the requested form.
-func control(cmd command, inner []byte) []byte {
+// encodeControlInfo returns control information in the requested form.
+func encodeControlInfo(cmd command, inner []byte) []byte {
 	switch cmd.p2 & 0x0C {
 	case 0x04:
 		return cvc.Append(nil, 0x62, inner)
@@ -61,14 +61,14 @@ func control(cmd command, inner []byte) []byte {
 	return cvc.Append(nil, 0x6F, inner)
 }
 
-func (c *Card) applicationControl() ([]byte, error) {
-	l, info, err := c.life()
+func (c *Card) applicationControlInfo() ([]byte, error) {
+	gen, info, err := c.currentGeneration()
 	if err != nil {
 		return nil, err
 	}
 	options := []byte{0, 0}
 	if info.State != hsm.Blank {
-		if options, err = hex.DecodeString(l.options); err != nil {
+		if options, err = hex.DecodeString(gen.options); err != nil {
 			return nil, statusStorage
 		}
 	}

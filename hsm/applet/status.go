@@ -11,30 +11,30 @@ import (
 type status uint16
 
 const (
-	statusOK          status = 0x9000
-	statusMore        status = 0x6100 // plus the number of bytes, at most 255
-	statusShort       status = 0x6282 // the file is shorter than the requested length
-	statusTries       status = 0x63C0 // plus the number of tries left
-	statusStorage     status = 0x6581
-	statusLength      status = 0x6700
-	statusNoSecure    status = 0x6882 // secure messaging is not supported
-	statusNoChain     status = 0x6883 // the last command of a chain was expected
-	statusChaining    status = 0x6884 // chains are not supported
-	statusLogin       status = 0x6982 // log in first
-	statusBlocked     status = 0x6983
-	statusInvalid     status = 0x6984 // a blob of another DKEK; a key that was used too often; no PIN before 2.0
-	statusConditions  status = 0x6985
-	statusData        status = 0x6A80
-	statusUnsupported status = 0x6A81
-	statusNoFile      status = 0x6A82
-	statusFull        status = 0x6A84
-	statusParameters  status = 0x6A86
-	statusNotFound    status = 0x6A88 // there is no such key or PIN
-	statusExists      status = 0x6A89
-	statusOffset      status = 0x6B00
-	statusInstruction status = 0x6D00
-	statusClass       status = 0x6E00
-	statusGone        status = 0x6F00
+	statusOK                status = 0x9000
+	statusMore              status = 0x6100 // plus the number of bytes, at most 255
+	statusShort             status = 0x6282 // the file is shorter than the requested length
+	statusTries             status = 0x63C0 // plus the number of tries left
+	statusStorage           status = 0x6581
+	statusLength            status = 0x6700
+	statusNoSecureMessaging status = 0x6882 // secure messaging is not supported
+	statusChainIncomplete   status = 0x6883 // the last command of a chain was expected
+	statusChainUnsupported  status = 0x6884 // chains are not supported
+	statusLogin             status = 0x6982 // log in first
+	statusBlocked           status = 0x6983
+	statusInvalid           status = 0x6984 // a blob of another DKEK; a key that was used too often; no PIN before 2.0
+	statusConditions        status = 0x6985
+	statusData              status = 0x6A80
+	statusUnsupported       status = 0x6A81
+	statusNoFile            status = 0x6A82
+	statusFull              status = 0x6A84
+	statusParameters        status = 0x6A86
+	statusNotFound          status = 0x6A88 // there is no such key or PIN
+	statusExists            status = 0x6A89
+	statusOffset            status = 0x6B00
+	statusInstruction       status = 0x6D00
+	statusClass             status = 0x6E00
+	statusUnknown           status = 0x6F00
 )
 
 func (s status) Error() string { return fmt.Sprintf("status %04X", uint16(s)) }
@@ -78,5 +78,5 @@ func statusOf(err error) status {
 			return c.status
 		}
 	}
-	return statusGone
+	return statusUnknown
 }

@@ -15,8 +15,8 @@ var background = context.Background()
 func (c *Card) Transmit(apdu []byte) []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	data, err := c.transmit(c.quirks.cutCommand(apdu))
-	data = c.quirks.cutAnswer(data)
+	data, err := c.transmit(c.quirks.truncateCommand(apdu))
+	data = c.quirks.truncateResponse(data)
 	word := statusOf(err)
 	out := append(make([]byte, 0, len(data)+2), data...)
 	return append(out, byte(word>>8), byte(word))
@@ -28,11 +28,11 @@ func (c *Card) transmit(apdu []byte) ([]byte, error) {
 		return nil, err
 	}
 	if cmd.class == 0x00 && cmd.instruction == 0xC0 {
-		return c.more(cmd)
+		return c.getResponse(cmd)
 	}
 	c.pending = nil
 	chained := c.chain != nil
-	complete, err := c.chained(&cmd)
+	complete, err := c.assembleChain(&cmd)
 	if err != nil || !complete {
 		return nil, err
 	}
@@ -43,14 +43,14 @@ func (c *Card) transmit(apdu []byte) ([]byte, error) {
 	if err != nil && len(data) == 0 {
 		return nil, err
 	}
-	return c.answer(data, cmd.expected, err)
+	return c.splitResponse(data, cmd.expected, err)
 }
 
-// chained collects a chain of commands. The last command then has the data of all.
-func (c *Card) chained(cmd *command) (complete bool, err error) {
+// assembleChain collects a chain of commands. The last command then has the data of all.
+func (c *Card) assembleChain(cmd *command) (complete bool, err error) {
 	last := cmd.class&0x10 == 0
 	if !last && c.quirks.NoChains {
-		return false, statusChaining
+		return false, statusChainUnsupported
 	}
 	cmd.class &^= 0x10
 	chain := c.chain
@@ -58,7 +58,7 @@ func (c *Card) chained(cmd *command) (complete bool, err error) {
 	if chain != nil {
 		defer secret.Wipe(chain.data) // it may contain a share or a PIN
 		if chain.class != cmd.class || chain.instruction != cmd.instruction || chain.p1 != cmd.p1 || chain.p2 != cmd.p2 {
-			return false, statusNoChain
+			return false, statusChainIncomplete
 		}
 		all := append(make([]byte, 0, len(chain.data)+len(cmd.data)), chain.data...)
 		cmd.data = append(all, cmd.data...)
@@ -75,8 +75,8 @@ func (c *Card) chained(cmd *command) (complete bool, err error) {
 	return last, nil
 }
 
-// answer returns as much as was requested, and keeps the rest.
-func (c *Card) answer(data []byte, expected int, err error) ([]byte, error) {
+// splitResponse returns as much as was requested, and keeps the rest.
+func (c *Card) splitResponse(data []byte, expected int, err error) ([]byte, error) {
 	space := min(expected, maxCommand)
 	if len(data) <= space {
 		return data, err
@@ -85,15 +85,15 @@ func (c *Card) answer(data []byte, expected int, err error) ([]byte, error) {
 	return data[:space], statusMore | status(min(len(c.pending), 256)&0xFF)
 }
 
-// more is GET RESPONSE: it returns the rest of the last answer.
-func (c *Card) more(cmd command) ([]byte, error) {
+// getResponse is GET RESPONSE: it returns the rest of the last answer.
+func (c *Card) getResponse(cmd command) ([]byte, error) {
 	if len(c.pending) == 0 || cmd.p1 != 0 || cmd.p2 != 0 {
 		c.pending = nil
 		return nil, statusConditions
 	}
 	data := c.pending
 	c.pending = nil
-	return c.answer(data, max(cmd.expected, 1), nil)
+	return c.splitResponse(data, max(cmd.expected, 1), nil)
 }
 
 // handler runs one instruction.
@@ -111,7 +111,7 @@ var instructions = map[uint16]handler{
 	0x00D7: (*Card).updateBinary,
 	0x00E4: (*Card).deleteFile,
 	0x8050: (*Card).initialise,
-	0x8052: (*Card).dkek,
+	0x8052: (*Card).manageDKEK,
 	0x8058: (*Card).enumerate,
 	0x8062: (*Card).decipher,
 	0x8068: (*Card).sign,
@@ -123,7 +123,7 @@ var instructions = map[uint16]handler{
 func (c *Card) dispatch(cmd command) ([]byte, error) {
 	switch {
 	case cmd.class&0x0C != 0:
-		return nil, statusNoSecure
+		return nil, statusNoSecureMessaging
 	case cmd.class != 0x00 && cmd.class != 0x80:
 		return nil, statusClass
 	case cmd.class == 0x00 && cmd.instruction == 0xA4:
@@ -131,9 +131,9 @@ func (c *Card) dispatch(cmd command) ([]byte, error) {
 	case !c.selected:
 		return nil, statusInstruction
 	}
-	do := instructions[uint16(cmd.class)<<8|uint16(cmd.instruction)]
-	if do == nil {
+	handle := instructions[uint16(cmd.class)<<8|uint16(cmd.instruction)]
+	if handle == nil {
 		return nil, statusInstruction
 	}
-	return do(c, cmd)
+	return handle(c, cmd)
 }

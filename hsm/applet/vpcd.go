@@ -38,7 +38,7 @@ func Serve(ctx context.Context, conn net.Conn, c Chip) error {
 	defer stop()
 	defer conn.Close()
 	defer c.Reset()
-	in := prompt(conn)
+	in := withQuickACK(conn)
 	for {
 		message, err := readMessage(in)
 		switch {
@@ -49,22 +49,22 @@ func Serve(ctx context.Context, conn net.Conn, c Chip) error {
 		case err != nil:
 			return fmt.Errorf("applet: virtual reader: %w", err)
 		}
-		answer, speaks := do(c, message)
+		response, hasResponse := handleMessage(c, message)
 		switch {
 		case ctx.Err() != nil: // the card was removed meanwhile
 			return ctx.Err()
-		case !speaks:
+		case !hasResponse:
 			continue
 		}
-		out := binary.BigEndian.AppendUint16(nil, uint16(len(answer)))
-		if _, err := conn.Write(append(out, answer...)); err != nil {
+		out := binary.BigEndian.AppendUint16(nil, uint16(len(response)))
+		if _, err := conn.Write(append(out, response...)); err != nil {
 			return fmt.Errorf("applet: virtual reader: %w", err)
 		}
 	}
 }
 
-// do handles a message of the reader, and reports whether it has an answer.
-func do(c Chip, message []byte) (answer []byte, speaks bool) {
+// handleMessage handles a message of the reader, and reports whether it has an answer.
+func handleMessage(c Chip, message []byte) (response []byte, hasResponse bool) {
 	if len(message) != 1 {
 		return c.Transmit(message), true
 	}
@@ -73,8 +73,8 @@ func do(c Chip, message []byte) (answer []byte, speaks bool) {
 		return c.ATR(), true
 	case vpcdOff, vpcdOn, vpcdReset:
 		c.Reset()
-		if watching, ok := c.(interface{ Powered(on bool) }); ok { // pcsctest waits for this
-			watching.Powered(message[0] != vpcdOff)
+		if observer, ok := c.(interface{ Powered(on bool) }); ok { // pcsctest waits for this
+			observer.Powered(message[0] != vpcdOff)
 		}
 	}
 	return nil, false

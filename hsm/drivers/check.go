@@ -6,7 +6,7 @@ import "fmt"
 // no device and reads no file.
 func Check(uri string) error {
 	var values map[string]string
-	d, rest, err := driverOf(uri)
+	d, rest, err := lookupDriver(uri)
 	if err == nil {
 		values, err = d.check(rest)
 	}

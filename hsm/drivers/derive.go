@@ -21,29 +21,29 @@ type derivedPINs struct {
 	pin, soPIN *secret.Bytes
 }
 
-// derivePINs gives the token those PINs that have no source.
-func derivePINs(token *hsm.Token, seal *secret.Bytes) (*derivedPINs, error) {
+// installDerivedPINs gives the token those PINs that have no source.
+func installDerivedPINs(token *hsm.Token, seal *secret.Bytes) (*derivedPINs, error) {
 	pins := &derivedPINs{}
 	if token.PIN == nil {
 		pins.pin = secret.New(0)
-		token.PIN = func(context.Context) (*secret.Bytes, error) { return pins.copyOf(&pins.pin), nil }
+		token.PIN = func(context.Context) (*secret.Bytes, error) { return pins.clone(&pins.pin), nil }
 	}
 	if token.SOPIN == nil {
 		pins.soPIN = secret.New(0)
-		token.SOPIN = func(context.Context) (*secret.Bytes, error) { return pins.copyOf(&pins.soPIN), nil }
+		token.SOPIN = func(context.Context) (*secret.Bytes, error) { return pins.clone(&pins.soPIN), nil }
 	}
-	return pins, pins.follow(seal)
+	return pins, pins.update(seal)
 }
 
-func (d *derivedPINs) copyOf(pin **secret.Bytes) *secret.Bytes {
+func (d *derivedPINs) clone(pin **secret.Bytes) *secret.Bytes {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return (*pin).Clone()
 }
 
-// follow derives the PINs from a new seal secret.
-func (d *derivedPINs) follow(seal *secret.Bytes) error {
-	pin, soPIN, err := derive(seal)
+// update derives the PINs from a new seal secret.
+func (d *derivedPINs) update(seal *secret.Bytes) error {
+	pin, soPIN, err := derivePINPair(seal)
 	if err != nil {
 		return err
 	}
@@ -60,17 +60,17 @@ func (d *derivedPINs) follow(seal *secret.Bytes) error {
 
 // reseal seals a device under its host's next secret and sets the PINs derived from that
 // secret, in one step of the device.
-func (d *derivedPINs) reseal(ctx context.Context, device *soft.Device, present, next *secret.Bytes) error {
-	if is, err := device.SealedUnder(next); is || err != nil {
-		return errors.Join(err, d.follow(next))
+func (d *derivedPINs) reseal(ctx context.Context, device *soft.Device, current, next *secret.Bytes) error {
+	if resealed, err := device.SealedUnder(next); resealed || err != nil {
+		return errors.Join(err, d.update(next))
 	}
-	oldPIN, oldSO, err := derive(present)
+	oldPIN, oldSO, err := derivePINPair(current)
 	if err != nil {
 		return err
 	}
 	defer oldPIN.Wipe()
 	defer oldSO.Wipe()
-	newPIN, newSO, err := derive(next)
+	newPIN, newSO, err := derivePINPair(next)
 	if err != nil {
 		return err
 	}
@@ -87,16 +87,16 @@ func (d *derivedPINs) reseal(ctx context.Context, device *soft.Device, present, 
 	d.mu.Unlock()
 	err = device.Reseal(ctx, change)
 	// Even if the change may not be durable yet, the device has the new PINs.
-	if is, _ := device.SealedUnder(next); is {
-		err = errors.Join(err, d.follow(next))
+	if resealed, _ := device.SealedUnder(next); resealed {
+		err = errors.Join(err, d.update(next))
 	}
 	return err
 }
 
-// keepApart refuses to change a host's seal secret if the device's own source gives the same
+// checkSealDiffers refuses to change a host's seal secret if the device's own source gives the same
 // secret. If that source changed too, the device could not be opened any more.
-func keepApart(device *soft.Device, present *secret.Bytes) error {
-	same, err := device.SealedUnder(present)
+func checkSealDiffers(device *soft.Device, current *secret.Bytes) error {
+	same, err := device.SealedUnder(current)
 	if err == nil && same {
 		return fmt.Errorf("drivers: %w that gives the same secret: take seal-source out of the device's URI and start again, then both change together",
 			hsm.ErrOwnSeal)
@@ -104,31 +104,31 @@ func keepApart(device *soft.Device, present *secret.Bytes) error {
 	return err
 }
 
-// derive returns the PIN and the SO-PIN that belong to a seal secret.
-func derive(seal *secret.Bytes) (pin, soPIN *secret.Bytes, err error) {
-	if pin, err = derived(seal, "PIN", userPIN); err == nil {
-		soPIN, err = derived(seal, "SO-PIN", soPINOf)
+// derivePINPair returns the PIN and the SO-PIN that belong to a seal secret.
+func derivePINPair(seal *secret.Bytes) (pin, soPIN *secret.Bytes, err error) {
+	if pin, err = derivePIN(seal, "PIN", formatUserPIN); err == nil {
+		soPIN, err = derivePIN(seal, "SO-PIN", formatSOPIN)
 	}
 	return pin, soPIN, err
 }
 
-func derived(seal *secret.Bytes, what string, form func(key []byte) []byte) (pin *secret.Bytes, err error) {
+func derivePIN(seal *secret.Bytes, label string, format func(key []byte) []byte) (pin *secret.Bytes, err error) {
 	seal.With(func(p []byte) {
 		var key []byte
-		if key, err = hkdf.Key(sha256.New, p, nil, "keycustodian v1 soft device "+what, 32); err == nil {
-			pin = secret.Take(form(key))
+		if key, err = hkdf.Key(sha256.New, p, nil, "keycustodian v1 soft device "+label, 32); err == nil {
+			pin = secret.Take(format(key))
 			secret.Wipe(key)
 		}
 	})
 	if err != nil {
-		return nil, fmt.Errorf("drivers: derive %s: %w", what, err)
+		return nil, fmt.Errorf("drivers: derive %s: %w", label, err)
 	}
 	return pin, nil
 }
 
-// userPIN makes 15 digits, the longest possible PIN. Since 256 is not a multiple of ten, the
+// formatUserPIN makes 15 digits, the longest possible PIN. Since 256 is not a multiple of ten, the
 // digits are slightly uneven; that costs less than a bit.
-func userPIN(key []byte) []byte {
+func formatUserPIN(key []byte) []byte {
 	pin := make([]byte, 15)
 	for i := range pin {
 		pin[i] = '0' + key[i]%10
@@ -136,5 +136,5 @@ func userPIN(key []byte) []byte {
 	return pin
 }
 
-// soPINOf makes 16 hexadecimal digits.
-func soPINOf(key []byte) []byte { return hex.AppendEncode(nil, key[:8]) }
+// formatSOPIN makes 16 hexadecimal digits.
+func formatSOPIN(key []byte) []byte { return hex.AppendEncode(nil, key[:8]) }

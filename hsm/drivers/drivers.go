@@ -60,26 +60,26 @@ var ErrNoHardware = errors.New("this binary was built without hardware drivers: 
 
 // Open opens the device that a URI names. The caller closes it. For a software device without a
 // seal-source, Open makes a seal secret in a file next to the device.
-func Open(ctx context.Context, uri string) (hsm.Token, error) { return openURI(ctx, uri, nil, toUse) }
+func Open(ctx context.Context, uri string) (hsm.Token, error) { return openURI(ctx, uri, nil, modeUse) }
 
 // OpenWith is Open for a host with a 32-byte seal secret. That secret also seals a software
 // device whose URI names no seal-source, so that it need not be on the data disk. The caller
 // keeps the secret and wipes it. When the host changes the secret, it must call the token's
 // Reseal. A device that was made by Open keeps the secret in the file next to it.
 func OpenWith(ctx context.Context, uri string, seal *hsm.Secret) (hsm.Token, error) {
-	return openURI(ctx, uri, seal, toUse)
+	return openURI(ctx, uri, seal, modeUse)
 }
 
 // OpenToEnrol is OpenWith for enrol.Probe: it opens the device for all key types that it may
 // support, whatever its enrolment says.
 func OpenToEnrol(ctx context.Context, uri string, seal *hsm.Secret) (hsm.Token, error) {
-	return openURI(ctx, uri, seal, toEnrol)
+	return openURI(ctx, uri, seal, modeEnrol)
 }
 
 // OpenScratch opens a scratch device, which needs no enrolment. It is OpenToEnrol, except that a card
 // lacks the key types that failed in its enrolment, if the URI names one of this card.
 func OpenScratch(ctx context.Context, uri string) (hsm.Token, error) {
-	return openURI(ctx, uri, nil, toProve)
+	return openURI(ctx, uri, nil, modeScratch)
 }
 
 // OpenOrWait is OpenWith for a host that can run without its device for a while, like a node.
@@ -87,36 +87,36 @@ func OpenScratch(ctx context.Context, uri string) (hsm.Token, error) {
 // call before that fails with an hsm.ErrGone that gives the reason. Errors that only a person
 // can correct are returned here: in the URI, in a source, or an enrolment of another device.
 func OpenOrWait(ctx context.Context, uri string, seal *hsm.Secret) (hsm.Token, error) {
-	return openURI(ctx, uri, seal, toWait)
+	return openURI(ctx, uri, seal, modeWait)
 }
 
-// purpose says what hardware is opened for.
-type purpose int
+// openMode says what hardware is opened for.
+type openMode int
 
 const (
-	toUse   purpose = iota
-	toWait          // like toUse, but the device may be absent at first
-	toEnrol         // for all key types
-	toProve         // for all key types that are not known to fail
+	modeUse     openMode = iota
+	modeWait             // like modeUse, but the device may be absent at first
+	modeEnrol            // for all key types
+	modeScratch          // for all key types that are not known to fail
 )
 
-func openURI(ctx context.Context, uri string, seal *hsm.Secret, what purpose) (hsm.Token, error) {
+func openURI(ctx context.Context, uri string, seal *hsm.Secret, mode openMode) (hsm.Token, error) {
 	if err := ctx.Err(); err != nil {
 		return hsm.Token{}, err
 	}
-	d, rest, err := driverOf(uri)
+	d, rest, err := lookupDriver(uri)
 	if err != nil {
 		return hsm.Token{}, fmt.Errorf("drivers: open: %w", err)
 	}
-	token, err := d.open(ctx, rest, seal, what)
+	token, err := d.open(ctx, rest, seal, mode)
 	if err != nil {
 		return hsm.Token{}, fmt.Errorf("drivers: open %s: %w", Redact(uri), err)
 	}
 	return token, nil
 }
 
-// parse splits the part after the scheme, and refuses parameters that are not among known.
-func parse(rest string, known ...string) (path string, values map[string]string, err error) {
+// parsePathAndQuery splits the part after the scheme, and refuses parameters that are not among known.
+func parsePathAndQuery(rest string, known ...string) (path string, values map[string]string, err error) {
 	if err := checkNoPIN(rest); err != nil {
 		return "", nil, err
 	}
@@ -154,7 +154,7 @@ func checkNoPIN(uri string) error {
 			return fmt.Errorf("%s-value is refused, a URI ends up in process lists and logs: use %s-source=file:PATH", pin, pin)
 		}
 	}
-	if misplacedSecret(uri) >= 0 {
+	if indexMisplacedSecret(uri) >= 0 {
 		return errors.New("parameters follow a ? and are joined by &, and a source is not the secret itself: write ?pin-source=file:PATH")
 	}
 	return nil

@@ -47,4 +47,4 @@ func (e enrolment) check(ctx context.Context, device hsm.Device) error {
 }
 
 // followsEnrolment reports whether a device is limited to the key types that its enrolment has restored.
-func (p purpose) followsEnrolment() bool { return p == toUse || p == toWait }
+func (m openMode) followsEnrolment() bool { return m == modeUse || m == modeWait }

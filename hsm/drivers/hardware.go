@@ -13,8 +13,8 @@ import (
 // HasHardware reports whether this binary has drivers for hardware.
 const HasHardware = true
 
-// withPINs returns a token with its PIN sources, but without its device.
-func withPINs(values map[string]string) (token hsm.Token, err error) {
+// newTokenWithPINs returns a token with its PIN sources, but without its device.
+func newTokenWithPINs(values map[string]string) (token hsm.Token, err error) {
 	if token.PIN, err = optionalSource(values["pin-source"], "PIN"); err == nil {
 		token.SOPIN, err = optionalSource(values["so-pin-source"], "SO-PIN")
 	}
@@ -25,14 +25,14 @@ func withPINs(values map[string]string) (token hsm.Token, err error) {
 type hardware struct {
 	name         string           // kind and serial
 	capabilities hsm.Capabilities // as far as known
-	pins         hsm.PINRules     // nil: known only once the device is open
+	pinRules     hsm.PINRules     // nil: known only once the device is open
 	enrolled     enrolment
 	open         func(context.Context) (hsm.Device, error)
 }
 
-// get opens the device. For toWait, an absent device is opened later. The PINs of the manuals
+// openOrDefer opens the device. For modeWait, an absent device is opened later. The PINs of the manuals
 // are not sent to the device.
-func (h hardware) get(ctx context.Context, what purpose) (hsm.Device, error) {
+func (h hardware) openOrDefer(ctx context.Context, mode openMode) (hsm.Device, error) {
 	open := func(ctx context.Context) (hsm.Device, error) {
 		device, err := h.open(ctx)
 		if err != nil {
@@ -46,7 +46,7 @@ func (h hardware) get(ctx context.Context, what purpose) (hsm.Device, error) {
 	device, err := open(ctx)
 	switch {
 	case err == nil:
-	case what == toWait && ctx.Err() == nil && !errors.Is(err, enrol.ErrOtherDevice) && !errors.Is(err, enrol.ErrNoFirmware):
+	case mode == modeWait && ctx.Err() == nil && !errors.Is(err, enrol.ErrOtherDevice) && !errors.Is(err, enrol.ErrNoFirmware):
 		device = newLazyDevice(h, open)
 	default:
 		return nil, err

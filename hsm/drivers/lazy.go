@@ -12,8 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// openPause is the shortest time between two attempts to open a device.
-const openPause = time.Second
+// openRetryInterval is the shortest time between two attempts to open a device.
+const openRetryInterval = time.Second
 
 // lazyDevice is a device that is opened by the first call that finds it. A card's capabilities
 // follow from its enrolment, so they are known before that. A token reports its capabilities
@@ -21,21 +21,21 @@ const openPause = time.Second
 type lazyDevice struct {
 	name         string // kind and serial
 	capabilities atomic.Pointer[hsm.Capabilities]
-	pins         atomic.Pointer[hsm.PINRules] // nil: unknown until the device is opened
+	pinRules     atomic.Pointer[hsm.PINRules] // nil: unknown until the device is opened
 	open         func(context.Context) (hsm.Device, error)
 
-	turn   chan struct{} // held while the device is opened, or the fields below are used
-	device hsm.Device    // nil: not opened yet
-	why    error         // the error of the last attempt
-	tried  time.Time
-	closed bool
+	lock        chan struct{} // held while the device is opened, or the fields below are used
+	device      hsm.Device    // nil: not opened yet
+	lastErr     error         // the error of the last attempt
+	lastAttempt time.Time
+	closed      bool
 }
 
 func newLazyDevice(h hardware, open func(context.Context) (hsm.Device, error)) *lazyDevice {
-	l := &lazyDevice{name: h.name, open: open, turn: make(chan struct{}, 1)}
+	l := &lazyDevice{name: h.name, open: open, lock: make(chan struct{}, 1)}
 	l.capabilities.Store(&h.capabilities)
-	if h.pins != nil {
-		l.pins.Store(&h.pins)
+	if h.pinRules != nil {
+		l.pinRules.Store(&h.pinRules)
 	}
 	return l
 }
@@ -48,12 +48,12 @@ var (
 	_ hsm.Trier        = (*lazyDevice)(nil)
 )
 
-// opened returns the device. If it is absent, the error wraps hsm.ErrGone and the reason:
+// ensureOpen returns the device. If it is absent, the error wraps hsm.ErrGone and the reason:
 // nothing was done.
-func (l *lazyDevice) opened(ctx context.Context, op string) (hsm.Device, error) {
+func (l *lazyDevice) ensureOpen(ctx context.Context, op string) (hsm.Device, error) {
 	select {
-	case l.turn <- struct{}{}:
-		defer func() { <-l.turn }()
+	case l.lock <- struct{}{}:
+		defer func() { <-l.lock }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
@@ -63,32 +63,32 @@ func (l *lazyDevice) opened(ctx context.Context, op string) (hsm.Device, error) 
 	case l.closed:
 		return nil, &hsm.Error{Op: op, Device: l.name, Err: hsm.ErrGone}
 	}
-	if l.why == nil || time.Since(l.tried) >= openPause {
+	if l.lastErr == nil || time.Since(l.lastAttempt) >= openRetryInterval {
 		device, err := l.open(ctx)
 		switch {
 		case err == nil:
 			capabilities := device.Capabilities()
 			l.capabilities.Store(&capabilities)
 			if pins, ok := device.(hsm.PINRules); ok {
-				l.pins.Store(&pins)
+				l.pinRules.Store(&pins)
 			}
-			l.device, l.why = device, nil
+			l.device, l.lastErr = device, nil
 			return device, nil
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
 		}
-		l.why, l.tried = err, time.Now()
+		l.lastErr, l.lastAttempt = err, time.Now()
 	}
-	cause := l.why
+	cause := l.lastErr
 	if !errors.Is(cause, hsm.ErrGone) {
 		cause = fmt.Errorf("%w: %w", hsm.ErrGone, cause)
 	}
 	return nil, &hsm.Error{Op: op, Device: l.name, Err: cause}
 }
 
-// with calls do with the device.
-func with[T any](ctx context.Context, l *lazyDevice, op string, do func(hsm.Device) (T, error)) (T, error) {
-	device, err := l.opened(ctx, op)
+// call calls do with the device.
+func call[T any](ctx context.Context, l *lazyDevice, op string, do func(hsm.Device) (T, error)) (T, error) {
+	device, err := l.ensureOpen(ctx, op)
 	if err != nil {
 		var none T
 		return none, err
@@ -96,9 +96,9 @@ func with[T any](ctx context.Context, l *lazyDevice, op string, do func(hsm.Devi
 	return do(device)
 }
 
-// done is with for operations without a result.
-func (l *lazyDevice) done(ctx context.Context, op string, do func(hsm.Device) error) error {
-	_, err := with(ctx, l, op, func(d hsm.Device) (struct{}, error) { return struct{}{}, do(d) })
+// run is with for operations without a result.
+func (l *lazyDevice) run(ctx context.Context, op string, do func(hsm.Device) error) error {
+	_, err := call(ctx, l, op, func(d hsm.Device) (struct{}, error) { return struct{}{}, do(d) })
 	return err
 }
 
@@ -106,7 +106,7 @@ func (l *lazyDevice) Capabilities() hsm.Capabilities { return *l.capabilities.Lo
 
 // CheckPIN applies the device's rules. Until they are known, it accepts every PIN.
 func (l *lazyDevice) CheckPIN(pin *hsm.Secret) error {
-	if pins := l.pins.Load(); pins != nil {
+	if pins := l.pinRules.Load(); pins != nil {
 		return (*pins).CheckPIN(pin)
 	}
 	return nil
@@ -114,100 +114,100 @@ func (l *lazyDevice) CheckPIN(pin *hsm.Secret) error {
 
 // CheckSOPIN is CheckPIN for an SO-PIN.
 func (l *lazyDevice) CheckSOPIN(soPIN *hsm.Secret) error {
-	if pins := l.pins.Load(); pins != nil {
+	if pins := l.pinRules.Load(); pins != nil {
 		return (*pins).CheckSOPIN(soPIN)
 	}
 	return nil
 }
 
 func (l *lazyDevice) Info(ctx context.Context) (hsm.Info, error) {
-	return with(ctx, l, "info", func(d hsm.Device) (hsm.Info, error) { return d.Info(ctx) })
+	return call(ctx, l, "info", func(d hsm.Device) (hsm.Info, error) { return d.Info(ctx) })
 }
 
 func (l *lazyDevice) Initialise(ctx context.Context, options hsm.InitOptions) error {
-	return l.done(ctx, "initialise", func(d hsm.Device) error { return d.Initialise(ctx, options) })
+	return l.run(ctx, "initialise", func(d hsm.Device) error { return d.Initialise(ctx, options) })
 }
 
 func (l *lazyDevice) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
-	return with(ctx, l, "import share", func(d hsm.Device) (hsm.DKEKStatus, error) { return d.ImportShare(ctx, share) })
+	return call(ctx, l, "import share", func(d hsm.Device) (hsm.DKEKStatus, error) { return d.ImportShare(ctx, share) })
 }
 
 func (l *lazyDevice) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
-	return with(ctx, l, "DKEK status", func(d hsm.Device) (hsm.DKEKStatus, error) { return d.DKEK(ctx) })
+	return call(ctx, l, "DKEK status", func(d hsm.Device) (hsm.DKEKStatus, error) { return d.DKEK(ctx) })
 }
 
 func (l *lazyDevice) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
-	return with(ctx, l, "generate", func(d hsm.Device) (hsm.Object, error) { return d.Generate(ctx, slot, keyType, attributes) })
+	return call(ctx, l, "generate", func(d hsm.Device) (hsm.Object, error) { return d.Generate(ctx, slot, keyType, attributes) })
 }
 
 func (l *lazyDevice) List(ctx context.Context) ([]hsm.Object, error) {
-	return with(ctx, l, "list", func(d hsm.Device) ([]hsm.Object, error) { return d.List(ctx) })
+	return call(ctx, l, "list", func(d hsm.Device) ([]hsm.Object, error) { return d.List(ctx) })
 }
 
 func (l *lazyDevice) Delete(ctx context.Context, slot hsm.Slot) error {
-	return l.done(ctx, "delete", func(d hsm.Device) error { return d.Delete(ctx, slot) })
+	return l.run(ctx, "delete", func(d hsm.Device) error { return d.Delete(ctx, slot) })
 }
 
 func (l *lazyDevice) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, error) {
-	return with(ctx, l, "wrap", func(d hsm.Device) ([]byte, error) { return d.Wrap(ctx, slot, kind) })
+	return call(ctx, l, "wrap", func(d hsm.Device) ([]byte, error) { return d.Wrap(ctx, slot, kind) })
 }
 
 func (l *lazyDevice) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
-	return with(ctx, l, "unwrap", func(d hsm.Device) (hsm.Object, error) { return d.Unwrap(ctx, slot, blob, attributes) })
+	return call(ctx, l, "unwrap", func(d hsm.Device) (hsm.Object, error) { return d.Unwrap(ctx, slot, blob, attributes) })
 }
 
 func (l *lazyDevice) Sync(ctx context.Context) error {
-	return l.done(ctx, "sync", func(d hsm.Device) error { return d.Sync(ctx) })
+	return l.run(ctx, "sync", func(d hsm.Device) error { return d.Sync(ctx) })
 }
 
 func (l *lazyDevice) Sign(ctx context.Context, slot hsm.Slot, input []byte, options hsm.SignOptions) ([]byte, error) {
-	return with(ctx, l, "sign", func(d hsm.Device) ([]byte, error) { return d.Sign(ctx, slot, input, options) })
+	return call(ctx, l, "sign", func(d hsm.Device) ([]byte, error) { return d.Sign(ctx, slot, input, options) })
 }
 
 func (l *lazyDevice) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, options hsm.DecryptOptions) ([]byte, error) {
-	return with(ctx, l, "decrypt", func(d hsm.Device) ([]byte, error) { return d.Decrypt(ctx, slot, ciphertext, options) })
+	return call(ctx, l, "decrypt", func(d hsm.Device) ([]byte, error) { return d.Decrypt(ctx, slot, ciphertext, options) })
 }
 
 func (l *lazyDevice) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Secret, error) {
-	return with(ctx, l, "ECDH", func(d hsm.Device) (*hsm.Secret, error) { return d.ECDH(ctx, slot, peer) })
+	return call(ctx, l, "ECDH", func(d hsm.Device) (*hsm.Secret, error) { return d.ECDH(ctx, slot, peer) })
 }
 
 func (l *lazyDevice) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
-	return with(ctx, l, "seal", func(d hsm.Device) ([]byte, error) { return d.Seal(ctx, slot, plaintext, additional) })
+	return call(ctx, l, "seal", func(d hsm.Device) ([]byte, error) { return d.Seal(ctx, slot, plaintext, additional) })
 }
 
 func (l *lazyDevice) Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error) {
-	return with(ctx, l, "open", func(d hsm.Device) ([]byte, error) { return d.Open(ctx, slot, sealed, additional) })
+	return call(ctx, l, "open", func(d hsm.Device) ([]byte, error) { return d.Open(ctx, slot, sealed, additional) })
 }
 
 func (l *lazyDevice) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
-	return with(ctx, l, "CMAC", func(d hsm.Device) ([]byte, error) { return d.CMAC(ctx, slot, message) })
+	return call(ctx, l, "CMAC", func(d hsm.Device) ([]byte, error) { return d.CMAC(ctx, slot, message) })
 }
 
 func (l *lazyDevice) Random(ctx context.Context, n int) ([]byte, error) {
-	return with(ctx, l, "random", func(d hsm.Device) ([]byte, error) { return d.Random(ctx, n) })
+	return call(ctx, l, "random", func(d hsm.Device) ([]byte, error) { return d.Random(ctx, n) })
 }
 
 func (l *lazyDevice) Login(ctx context.Context, pin *hsm.Secret) error {
-	return l.done(ctx, "login", func(d hsm.Device) error { return d.Login(ctx, pin) })
+	return l.run(ctx, "login", func(d hsm.Device) error { return d.Login(ctx, pin) })
 }
 
 func (l *lazyDevice) Tries(ctx context.Context) (hsm.PINTries, error) {
-	return with(ctx, l, "tries", func(d hsm.Device) (hsm.PINTries, error) { return d.Tries(ctx) })
+	return call(ctx, l, "tries", func(d hsm.Device) (hsm.PINTries, error) { return d.Tries(ctx) })
 }
 
 func (l *lazyDevice) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
-	return l.done(ctx, "change PIN", func(d hsm.Device) error { return d.ChangePIN(ctx, old, new) })
+	return l.run(ctx, "change PIN", func(d hsm.Device) error { return d.ChangePIN(ctx, old, new) })
 }
 
 func (l *lazyDevice) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
-	return l.done(ctx, "unblock PIN", func(d hsm.Device) error { return d.UnblockPIN(ctx, soPIN, new) })
+	return l.run(ctx, "unblock PIN", func(d hsm.Device) error { return d.UnblockPIN(ctx, soPIN, new) })
 }
 
 // ChangeSOPIN calls the device, if it is a SOPINChanger.
 func (l *lazyDevice) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change SO-PIN"
-	return l.done(ctx, op, func(d hsm.Device) error {
+	return l.run(ctx, op, func(d hsm.Device) error {
 		if changer, ok := d.(hsm.SOPINChanger); ok {
 			return changer.ChangeSOPIN(ctx, old, new)
 		}
@@ -218,7 +218,7 @@ func (l *lazyDevice) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) erro
 // Peek calls the device, if it is a Peeker.
 func (l *lazyDevice) Peek(ctx context.Context) ([]hsm.Object, error) {
 	const op = "peek"
-	return with(ctx, l, op, func(d hsm.Device) ([]hsm.Object, error) {
+	return call(ctx, l, op, func(d hsm.Device) ([]hsm.Object, error) {
 		if peeker, ok := d.(hsm.Peeker); ok {
 			return peeker.Peek(ctx)
 		}
@@ -228,7 +228,7 @@ func (l *lazyDevice) Peek(ctx context.Context) ([]hsm.Object, error) {
 
 // Attestations calls the device, if it is an Attester. Any other has none.
 func (l *lazyDevice) Attestations(ctx context.Context) (map[string][]byte, error) {
-	return with(ctx, l, "read attestations", func(d hsm.Device) (map[string][]byte, error) {
+	return call(ctx, l, "read attestations", func(d hsm.Device) (map[string][]byte, error) {
 		if attester, ok := d.(hsm.Attester); ok {
 			return attester.Attestations(ctx)
 		}
@@ -237,12 +237,12 @@ func (l *lazyDevice) Attestations(ctx context.Context) (map[string][]byte, error
 }
 
 func (l *lazyDevice) InspectKey(ctx context.Context, slot hsm.Slot) (hsm.KeyDetails, error) {
-	return with(ctx, l, "inspect", func(d hsm.Device) (hsm.KeyDetails, error) { return hsm.InspectKey(ctx, d, slot) })
+	return call(ctx, l, "inspect", func(d hsm.Device) (hsm.KeyDetails, error) { return hsm.InspectKey(ctx, d, slot) })
 }
 
 // TryDKEK calls the device, if it is a Trier.
 func (l *lazyDevice) TryDKEK(ctx context.Context) error {
-	return l.done(ctx, "try", func(d hsm.Device) error {
+	return l.run(ctx, "try", func(d hsm.Device) error {
 		if trier, ok := d.(hsm.Trier); ok {
 			return trier.TryDKEK(ctx)
 		}
@@ -253,8 +253,8 @@ func (l *lazyDevice) TryDKEK(ctx context.Context) error {
 // Close closes the device, and later calls do not open it again. Close waits for a running
 // attempt to open it.
 func (l *lazyDevice) Close() error {
-	l.turn <- struct{}{}
-	defer func() { <-l.turn }()
+	l.lock <- struct{}{}
+	defer func() { <-l.lock }()
 	if l.closed = true; l.device == nil {
 		return nil
 	}

@@ -15,12 +15,12 @@ import (
 )
 
 // openPKCS11 opens a token through its vendor's module.
-func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, what purpose) (hsm.Token, error) {
+func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) (hsm.Token, error) {
 	options, values, err := parseToken(rest)
 	if err != nil {
 		return hsm.Token{}, err
 	}
-	if what == toWait && options.Serial == "" {
+	if mode == modeWait && options.Serial == "" {
 		return hsm.Token{}, errors.New("a node's token is named by its serial, since its label changes when it gets the DKEK: " +
 			"nodectl device list --local --module PATH shows URIs")
 	}
@@ -28,16 +28,16 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, what purpose) (
 	if _, err := os.Stat(options.Module); err != nil {
 		return hsm.Token{}, fmt.Errorf("module-path: %w: %w", pkcs11.ErrModule, errors.Unwrap(err))
 	}
-	token, err := withPINs(values)
+	token, err := newTokenWithPINs(values)
 	if err != nil {
 		return hsm.Token{}, err
 	}
 	if options.Initialised && token.SOPIN == nil {
 		token.SOPIN = noSOPIN
 	}
-	options.UntriedCurves = !what.followsEnrolment()
+	options.UntriedCurves = !mode.followsEnrolment()
 	enrolled := enrolment{}
-	if what.followsEnrolment() {
+	if mode.followsEnrolment() {
 		if enrolled, err = readEnrolment(ctx, values["enrolment"]); err != nil {
 			return hsm.Token{}, err
 		}
@@ -62,9 +62,9 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, what purpose) (
 				return nil, err // else the interface would hold a nil *pkcs11.Device
 			}
 			opened.Store(device)
-			return hold(ctx, device)
+			return lockDevice(ctx, device)
 		},
-	}.get(ctx, what)
+	}.openOrDefer(ctx, mode)
 	if device := opened.Load(); device != nil {
 		token.Weakness = device.Weakness()
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-func openPKCS11(context.Context, string, *hsm.Secret, purpose) (hsm.Token, error) {
+func openPKCS11(context.Context, string, *hsm.Secret, openMode) (hsm.Token, error) {
 	return hsm.Token{}, ErrNoHardware
 }
 

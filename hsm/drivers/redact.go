@@ -11,23 +11,23 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// shown lists the parameters whose value is the name or place of something, never a secret.
-var shown = []string{"memory", "enrolment", "serial", "token", "manufacturer", "model", "object", "id", "slot-id", "type",
+// publicParameters lists the parameters whose value is the name or place of something, never a secret.
+var publicParameters = []string{"memory", "enrolment", "serial", "token", "manufacturer", "model", "object", "id", "slot-id", "type",
 	"library-manufacturer", "library-description", "library-version", "slot-manufacturer", "slot-description",
 	"module-name", "module-path", "environment", "initialised"}
 
-// numbers lists the parameters whose value is a number, which is shown.
-var numbers = []string{"slots", "max-command", "max-answer"}
+// numericParameters lists the parameters whose value is a number, which is shown.
+var numericParameters = []string{"slots", "max-command", "max-answer"}
 
-// sources lists the parameters whose value is a secret's source.
-var sources = []string{"seal-source", "pin-source", "so-pin-source"}
+// sourceParameters lists the parameters whose value is a secret's source.
+var sourceParameters = []string{"seal-source", "pin-source", "so-pin-source"}
 
-// sourceParameter matches one of sources anywhere in a URI, with the start of its value if that is a source.
-var sourceParameter = regexp.MustCompile(`(?:so-pin|pin|seal)-source=(file:|credential:|fd:|prompt)?`)
+// sourcePattern matches one of sources anywhere in a URI, with the start of its value if that is a source.
+var sourcePattern = regexp.MustCompile(`(?:so-pin|pin|seal)-source=(file:|credential:|fd:|prompt)?`)
 
-// misplacedSecret returns where a value begins that is no source, and whose parameter follows a wrong separator; or -1.
-func misplacedSecret(uri string) int {
-	for _, at := range sourceParameter.FindAllStringSubmatchIndex(uri, -1) {
+// indexMisplacedSecret returns where a value begins that is no source, and whose parameter follows a wrong separator; or -1.
+func indexMisplacedSecret(uri string) int {
+	for _, at := range sourcePattern.FindAllStringSubmatchIndex(uri, -1) {
 		_, query, inQuery := strings.Cut(uri[:at[0]], "?")
 		separated, isSource := inQuery && (query == "" || strings.HasSuffix(query, "&")), at[2] >= 0
 		if !separated && !isSource {
@@ -41,7 +41,7 @@ func misplacedSecret(uri string) int {
 // that was typed in the wrong place. That includes the text after file: if neither such a file nor
 // its first folder exists.
 func Redact(uri string) string {
-	if at := misplacedSecret(uri); at >= 0 {
+	if at := indexMisplacedSecret(uri); at >= 0 {
 		uri = uri[:at] + secret.Redacted
 	}
 	var out strings.Builder
@@ -75,15 +75,15 @@ func redactPart(part string, isPath bool) string {
 	}
 	name, value, found := strings.Cut(part, "=")
 	switch {
-	case !found && (isPath || slices.Contains(shown, name)), part == "":
+	case !found && (isPath || slices.Contains(publicParameters, name)), part == "":
 		return part
 	case found && isPath && strings.ContainsAny(name, "/."): // a path with = in it
 		return part
-	case found && slices.Contains(shown, name):
+	case found && slices.Contains(publicParameters, name):
 		return part
-	case found && slices.Contains(sources, name):
+	case found && slices.Contains(sourceParameters, name):
 		return name + "=" + redactSource(value)
-	case found && slices.Contains(numbers, name) && strings.Trim(value, "0123456789") == "":
+	case found && slices.Contains(numericParameters, name) && strings.Trim(value, "0123456789") == "":
 		return part
 	case found && name == "chains" && value == "yes":
 		return part
@@ -100,8 +100,8 @@ func redactSource(escaped string) string {
 	if err != nil {
 		return secret.Redacted
 	}
-	if shown := secret.RedactSource(source); shown != source {
-		return shown
+	if redacted := secret.RedactSource(source); redacted != source {
+		return redacted
 	}
 	return escaped
 }

@@ -18,8 +18,8 @@ import (
 
 // openSmartcard opens a SmartCard-HSM through PC/SC, for the key types in its enrolment or, to
 // enrol it, for all types.
-func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, what purpose) (hsm.Token, error) {
-	path, values, err := parse(rest, cardParameters...)
+func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) (hsm.Token, error) {
+	path, values, err := parsePathAndQuery(rest, cardParameters...)
 	if err != nil {
 		return hsm.Token{}, err
 	}
@@ -30,50 +30,50 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, what purpose
 		default:
 		}
 	}}
-	if options.Serial, err = serialOf(path); err != nil {
+	if options.Serial, err = parseSerial(path); err != nil {
 		return hsm.Token{}, err
 	}
-	if options.Timeout, err = timeoutOf(values); err != nil {
+	if options.Timeout, err = parseTimeout(values); err != nil {
 		return hsm.Token{}, err
 	}
-	reader, err := readerOf(values)
+	cardOptions, err := parseReaderLimits(values)
 	if err != nil {
 		return hsm.Token{}, err
 	}
-	token, err := withPINs(values)
+	token, err := newTokenWithPINs(values)
 	if err != nil {
 		return hsm.Token{}, err
 	}
 	enrolled, types := enrolment{}, smartcard.AllTypes()
-	if what.followsEnrolment() {
+	if mode.followsEnrolment() {
 		if enrolled, err = readEnrolment(ctx, values["enrolment"]); err != nil {
 			return hsm.Token{}, err
 		}
 		types = enrolled.cardTypes()
-	} else if what == toProve {
+	} else if mode == modeScratch {
 		types = scratchTypes(ctx, values["enrolment"], options.Serial)
 	}
-	reader.Types = types
+	cardOptions.Types = types
 	firmware := enrolled.record.Firmware
 	var opened atomic.Pointer[smartcard.Device] // nil until the card is there
 	token.Device, err = hardware{
 		name:         "smartcard-hsm " + options.Serial,
 		capabilities: smartcard.CapabilitiesOf(firmware, types),
-		pins:         smartcard.PINRules,
+		pinRules:     smartcard.PINRules,
 		enrolled:     enrolled,
 		open: func(ctx context.Context) (hsm.Device, error) {
 			card, err := pcsc.Open(ctx, options)
 			if err != nil {
 				return nil, err
 			}
-			device, err := smartcard.Open(ctx, card, reader)
+			device, err := smartcard.Open(ctx, card, cardOptions)
 			if err != nil {
 				return nil, errors.Join(err, card.Close())
 			}
 			opened.Store(device)
 			return device, nil
 		},
-	}.get(ctx, what)
+	}.openOrDefer(ctx, mode)
 	if device := opened.Load(); device != nil {
 		firmware = device.Firmware()
 	} else if firmware == "" {
@@ -126,9 +126,9 @@ func scratchTypes(ctx context.Context, path, serial string) []hsm.KeyType {
 	})
 }
 
-// serialOf returns a card's serial, the only attribute that it accepts. A reader or a label may
+// parseSerial returns a card's serial, the only attribute that it accepts. A reader or a label may
 // belong to another card tomorrow.
-func serialOf(path string) (serial string, err error) {
+func parseSerial(path string) (serial string, err error) {
 	for attribute := range strings.SplitSeq(path, ";") {
 		name, value, _ := strings.Cut(attribute, "=")
 		if name != "serial" || value == "" || serial != "" {
@@ -145,16 +145,16 @@ func serialOf(path string) (serial string, err error) {
 func Readers(ctx context.Context) ([]pcsc.Reader, error) { return pcsc.List(ctx) }
 
 // cardParameters are the parameters of a card's URI.
-var cardParameters = []string{"enrolment", "pin-source", "so-pin-source", "timeout", maxCommand, maxAnswer, chains}
+var cardParameters = []string{"enrolment", "pin-source", "so-pin-source", "timeout", paramMaxCommand, paramMaxAnswer, paramChains}
 
 // checkSmartcard returns the parameters of a card's URI if it is well formed.
 func checkSmartcard(rest string) (map[string]string, error) {
-	path, values, err := parse(rest, cardParameters...)
+	path, values, err := parsePathAndQuery(rest, cardParameters...)
 	if err != nil {
 		return nil, err
 	}
-	_, serial := serialOf(path)
-	_, timeout := timeoutOf(values)
-	_, reader := readerOf(values)
-	return values, cmp.Or(serial, timeout, reader)
+	_, serialErr := parseSerial(path)
+	_, timeoutErr := parseTimeout(values)
+	_, readerErr := parseReaderLimits(values)
+	return values, cmp.Or(serialErr, timeoutErr, readerErr)
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 )
 
-func openSmartcard(context.Context, string, *hsm.Secret, purpose) (hsm.Token, error) {
+func openSmartcard(context.Context, string, *hsm.Secret, openMode) (hsm.Token, error) {
 	return hsm.Token{}, ErrNoHardware
 }
 

@@ -21,12 +21,12 @@ import (
 
 // Weaknesses of software devices, for hsm.Token.Weakness.
 const (
-	sealBeside = "one disk is the DKEK: the seal secret lies beside the device file"
-	inMemory   = "the device is gone with this process: it is in memory only"
+	weaknessSealOnDisk = "one disk is the DKEK: the seal secret lies beside the device file"
+	weaknessInMemory   = "the device is gone with this process: it is in memory only"
 )
 
 // openSoft opens a software device. host is the host's seal secret, or nil.
-func openSoft(ctx context.Context, rest string, host *secret.Bytes, _ purpose) (hsm.Token, error) {
+func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMode) (hsm.Token, error) {
 	path, values, options, err := parseSoft(rest)
 	if err != nil {
 		return hsm.Token{}, err
@@ -38,32 +38,32 @@ func openSoft(ctx context.Context, rest string, host *secret.Bytes, _ purpose) (
 	if token.SOPIN, err = optionalSource(values["so-pin-source"], "SO-PIN"); err != nil {
 		return hsm.Token{}, err
 	}
-	from, hosts := values["seal-source"], false // hosts: the device is sealed under the host's secret
+	sealSource, usesHostSeal := values["seal-source"], false // hosts: the device is sealed under the host's secret
 	if value, found := values["memory"]; found {
-		if path != "" || value != "" || from != "" {
+		if path != "" || value != "" || sealSource != "" {
 			return hsm.Token{}, errors.New("a device in memory has no path, no seal-source and no value: soft:?memory")
 		}
-		seal, token.Weakness = secret.Random(secret.KeySize), inMemory
+		seal, token.Weakness = secret.Random(secret.KeySize), weaknessInMemory
 	} else {
 		if path == "" {
 			return hsm.Token{}, errors.New("a path is needed, as in soft:/var/lib/keycustodian/device")
 		}
-		options.Path = inFolder(path)
+		options.Path = deviceFilePath(path)
 		_, err := os.Stat(defaultSealPath(options.Path))
-		switch hosts = from == "" && host != nil && errors.Is(err, fs.ErrNotExist); {
-		case hosts:
-			seal = host.Clone()
+		switch usesHostSeal = sealSource == "" && hostSeal != nil && errors.Is(err, fs.ErrNotExist); {
+		case usesHostSeal:
+			seal = hostSeal.Clone()
 		default:
-			if from == "" {
-				token.Weakness = sealBeside
+			if sealSource == "" {
+				token.Weakness = weaknessSealOnDisk
 			}
-			if seal, err = sealOf(ctx, options.Path, from); err != nil {
+			if seal, err = loadOrCreateSeal(ctx, options.Path, sealSource); err != nil {
 				return hsm.Token{}, err
 			}
 		}
 	}
 	defer seal.Wipe()
-	pins, err := derivePINs(&token, seal)
+	pins, err := installDerivedPINs(&token, seal)
 	if err != nil {
 		return hsm.Token{}, err
 	}
@@ -79,11 +79,11 @@ func openSoft(ctx context.Context, rest string, host *secret.Bytes, _ purpose) (
 	}
 	token.Device = device
 	switch {
-	case from != "":
-		token.Reseal = func(_ context.Context, present, _ *secret.Bytes) error { return keepApart(device, present) }
-	case hosts:
-		token.Reseal = func(ctx context.Context, present, next *secret.Bytes) error {
-			return pins.reseal(ctx, device, present, next)
+	case sealSource != "":
+		token.Reseal = func(_ context.Context, current, _ *secret.Bytes) error { return checkSealDiffers(device, current) }
+	case usesHostSeal:
+		token.Reseal = func(ctx context.Context, current, next *secret.Bytes) error {
+			return pins.reseal(ctx, device, current, next)
 		}
 	}
 	return token, nil
@@ -102,15 +102,15 @@ func Absent(uri string) string {
 	if path == "" || err != nil {
 		return ""
 	}
-	path = inFolder(path)
+	path = deviceFilePath(path)
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 		return ""
 	}
 	return path
 }
 
-// inFolder returns the path of the device file: if path is a folder, the file "device" in it.
-func inFolder(path string) string {
+// deviceFilePath returns the path of the device file: if path is a folder, the file "device" in it.
+func deviceFilePath(path string) string {
 	info, err := os.Stat(path)
 	if strings.HasSuffix(path, "/") || err == nil && info.IsDir() {
 		return filepath.Join(path, "device")
@@ -121,39 +121,39 @@ func inFolder(path string) string {
 // defaultSealPath returns the path of the seal secret for a device without a seal source.
 func defaultSealPath(path string) string { return path + ".seal" }
 
-// sealOf fetches the seal secret from its source, or from the file next to the device. For a
+// loadOrCreateSeal fetches the seal secret from its source, or from the file next to the device. For a
 // new device, it makes that file.
-func sealOf(ctx context.Context, path, from string) (*secret.Bytes, error) {
+func loadOrCreateSeal(ctx context.Context, path, sealSource string) (*secret.Bytes, error) {
 	const what = "seal secret"
-	if from != "" {
-		source, err := optionalSource(from, what)
+	if sealSource != "" {
+		source, err := optionalSource(sealSource, what)
 		if err != nil {
 			return nil, err
 		}
 		return secret.ReadKey(ctx, source, what)
 	}
-	beside := defaultSealPath(path)
-	_, err := os.Stat(beside)
+	sealPath := defaultSealPath(path)
+	_, err := os.Stat(sealPath)
 	if errors.Is(err, fs.ErrNotExist) {
 		if _, err := os.Stat(path); err == nil {
 			return nil, fmt.Errorf("%w: %s is there but its seal secret %s is not: put that file back or name the secret by seal-source; "+
-				"if it is lost, delete the device file and replace this device, its keys come back from the cluster", hsm.ErrNoSecret, path, beside)
+				"if it is lost, delete the device file and replace this device, its keys come back from the cluster", hsm.ErrNoSecret, path, sealPath)
 		}
-		err = makeSeal(beside)
+		err = createSealFile(sealPath)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", what, err)
 	}
-	source, err := secret.ParseSource("file:"+beside, what)
+	source, err := secret.ParseSource("file:"+sealPath, what)
 	if err != nil {
 		return nil, err
 	}
 	return secret.ReadKey(ctx, source, what)
 }
 
-// makeSeal writes a new seal secret, completely or not at all. It never overwrites a secret
+// createSealFile writes a new seal secret, completely or not at all. It never overwrites a secret
 // that another process made in the meantime.
-func makeSeal(path string) error {
+func createSealFile(path string) error {
 	seal := secret.Random(secret.KeySize)
 	defer seal.Wipe()
 	text := make([]byte, 2*secret.KeySize+1)
@@ -180,11 +180,11 @@ func makeSeal(path string) error {
 
 // optionalSource parses a source; nil if there is none. When the source cannot be read, its error is
 // hsm.ErrNoSecret.
-func optionalSource(from, what string) (secret.Source, error) {
-	if from == "" {
+func optionalSource(spec, what string) (secret.Source, error) {
+	if spec == "" {
 		return nil, nil
 	}
-	source, err := secret.ParseSource(from, what)
+	source, err := secret.ParseSource(spec, what)
 	if err != nil {
 		return nil, err
 	}
@@ -199,7 +199,7 @@ func optionalSource(from, what string) (secret.Source, error) {
 
 // parseSoft reads the part of a URI after soft:.
 func parseSoft(rest string) (path string, values map[string]string, options soft.Options, err error) {
-	path, values, err = parse(rest, "memory", "pin-source", "seal-source", "slots", "so-pin-source")
+	path, values, err = parsePathAndQuery(rest, "memory", "pin-source", "seal-source", "slots", "so-pin-source")
 	if text, found := values["slots"]; found {
 		if options.Slots, err = strconv.Atoi(text); err != nil || options.Slots < 1 || options.Slots > soft.MaxSlots {
 			err = fmt.Errorf("slots wants a number from 1 to %d", soft.MaxSlots)

@@ -13,11 +13,11 @@ type driver struct {
 	// check returns the parameters of a URI if it is well formed. It opens no device and reads no file.
 	check func(rest string) (map[string]string, error)
 	// open opens the device. seal is the host's seal secret, or nil.
-	open func(ctx context.Context, rest string, seal *hsm.Secret, what purpose) (hsm.Token, error)
+	open func(ctx context.Context, rest string, seal *hsm.Secret, what openMode) (hsm.Token, error)
 }
 
-// table has the drivers by the schemes of their URIs. Each also has a row in internal/devicekind.
-var table = map[string]driver{
+// driversByScheme has the drivers by the schemes of their URIs. Each also has a row in internal/devicekind.
+var driversByScheme = map[string]driver{
 	"soft":          {checkSoft, openSoft},
 	"smartcard-hsm": {checkSmartcard, openSmartcard},
 	"pkcs11":        {checkPKCS11, openPKCS11},
@@ -26,10 +26,10 @@ var table = map[string]driver{
 // errScheme is the error for a URI that names no driver.
 var errScheme = errors.New("a device URI begins with soft:, with smartcard-hsm: or with pkcs11: in front of its path")
 
-// driverOf returns the driver that a URI names, and the part after the scheme.
-func driverOf(uri string) (driver, string, error) {
+// lookupDriver returns the driver that a URI names, and the part after the scheme.
+func lookupDriver(uri string) (driver, string, error) {
 	scheme, rest, found := strings.Cut(uri, ":")
-	d, known := table[scheme]
+	d, known := driversByScheme[scheme]
 	if !found || !known {
 		return driver{}, "", errScheme
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 func TestEveryDriverHasItsTraits(t *testing.T) {
-	schemes := slices.Sorted(maps.Keys(table))
+	schemes := slices.Sorted(maps.Keys(driversByScheme))
 	if !slices.Equal(schemes, devicekind.Names()) {
 		t.Errorf("the drivers are %v, internal/devicekind has %v", schemes, devicekind.Names())
 	}

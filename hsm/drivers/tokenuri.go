@@ -61,11 +61,11 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 		return o, nil, err
 	}
 	path, query, _ := strings.Cut(rest, "?")
-	names, err := attributes(withoutZeros(path), ";", "serial", "token", "manufacturer", "model", "slot-id")
+	names, err := parseAttributes(trimNULPadding(path), ";", "serial", "token", "manufacturer", "model", "slot-id")
 	if err != nil {
 		return o, nil, err
 	}
-	values, err = attributes(query, "&", "module-path", "pin-source", "so-pin-source", "timeout", "slots", "enrolment", "environment", "initialised")
+	values, err = parseAttributes(query, "&", "module-path", "pin-source", "so-pin-source", "timeout", "slots", "enrolment", "environment", "initialised")
 	if err != nil {
 		return o, nil, err
 	}
@@ -97,17 +97,17 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 		}
 	}
 	if text, found := values["environment"]; found {
-		if o.Environment = strings.Split(text, ","); slices.ContainsFunc(o.Environment, isNoVariable) {
+		if o.Environment = strings.Split(text, ","); slices.ContainsFunc(o.Environment, isInvalidEnvName) {
 			return o, nil, errors.New("environment wants names of variables, joined by commas")
 		}
 	}
-	o.Timeout, err = timeoutOf(values)
+	o.Timeout, err = parseTimeout(values)
 	return o, values, err
 }
 
-// withoutZeros removes the zeros at the end of each attribute. Some tokens fill their names up with them
+// trimNULPadding removes the zeros at the end of each attribute. Some tokens fill their names up with them
 // instead of blanks, and other programs list them so.
-func withoutZeros(path string) string {
+func trimNULPadding(path string) string {
 	parts := strings.Split(path, ";")
 	for i := range parts {
 		for strings.HasSuffix(parts[i], "%00") {
@@ -117,18 +117,18 @@ func withoutZeros(path string) string {
 	return strings.Join(parts, ";")
 }
 
-func isNoVariable(name string) bool {
+func isInvalidEnvName(name string) bool {
 	return name == "" || strings.ContainsFunc(name, func(r rune) bool {
 		return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '_')
 	})
 }
 
-// plain lists the characters, in addition to letters and digits, that need no escape in such a
+// unescapedPunctuation lists the characters, in addition to letters and digits, that need no escape in such a
 // URI.
-const plain = "-._~:[]@!$'()*+,=&/?|"
+const unescapedPunctuation = "-._~:[]@!$'()*+,=&/?|"
 
-// attributes parses name=value pairs. Unlike in a web form, a plus sign stays a plus sign.
-func attributes(text, separator string, known ...string) (map[string]string, error) {
+// parseAttributes parses name=value pairs. Unlike in a web form, a plus sign stays a plus sign.
+func parseAttributes(text, separator string, known ...string) (map[string]string, error) {
 	values := map[string]string{}
 	if text == "" {
 		return values, nil
@@ -154,24 +154,24 @@ func attributes(text, separator string, known ...string) (map[string]string, err
 }
 
 func needsEscape(r rune) bool {
-	return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '%' || strings.ContainsRune(plain, r))
+	return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '%' || strings.ContainsRune(unescapedPunctuation, r))
 }
 
 // Bounds of the parameter timeout.
 const (
-	leastTimeout = time.Second
-	mostTimeout  = time.Hour
+	minTimeout = time.Second
+	maxTimeout = time.Hour
 )
 
-// timeoutOf returns how long one exchange with a device may take; 0 is the driver's default.
-func timeoutOf(values map[string]string) (time.Duration, error) {
+// parseTimeout returns how long one exchange with a device may take; 0 is the driver's default.
+func parseTimeout(values map[string]string) (time.Duration, error) {
 	text, found := values["timeout"]
 	if !found {
 		return 0, nil
 	}
 	timeout, err := time.ParseDuration(text)
-	if err != nil || timeout < leastTimeout || timeout > mostTimeout {
-		return 0, fmt.Errorf("timeout wants a duration from %v to %v, as in 30s", words.Duration(leastTimeout), words.Duration(mostTimeout))
+	if err != nil || timeout < minTimeout || timeout > maxTimeout {
+		return 0, fmt.Errorf("timeout wants a duration from %v to %v, as in 30s", words.Duration(minTimeout), words.Duration(maxTimeout))
 	}
 	return timeout, nil
 }

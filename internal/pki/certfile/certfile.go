@@ -15,18 +15,18 @@ import (
 // Pair is a certificate and its key, in two PEM files. The owner may overwrite the files
 // one after the other, or replace them. They may also be symbolic links that are replaced.
 type Pair struct {
-	cert, key string
+	certPath, keyPath string
 
-	mu      sync.Mutex
-	seen    [2]os.FileInfo // the files from which current was read
-	current *tls.Certificate
-	err     error // of the last Look
-	failed  int   // failures in a row
+	mu          sync.Mutex
+	loadedInfos [2]os.FileInfo // the files from which current was read
+	current     *tls.Certificate
+	err         error // of the last Look
+	failures    int   // failures in a row
 }
 
 // Open reads the files for the first time. Where that fails, Current is nil.
 func Open(cert, key string) *Pair {
-	p := &Pair{cert: cert, key: key}
+	p := &Pair{certPath: cert, keyPath: key}
 	p.ReloadIfChanged()
 	return p
 }
@@ -43,26 +43,26 @@ func (p *Pair) Current() *tls.Certificate {
 func (p *Pair) ReloadIfChanged() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	now, err := p.stat() // before the files are read, so that the next Look notices what is written meanwhile
-	if err == nil && p.current != nil && same(now, p.seen) {
-		p.err, p.failed = nil, 0
+	infos, err := p.stat() // before the files are read, so that the next Look notices what is written meanwhile
+	if err == nil && p.current != nil && sameFiles(infos, p.loadedInfos) {
+		p.err, p.failures = nil, 0
 		return false
 	}
-	var read tls.Certificate
+	var loaded tls.Certificate
 	if err == nil {
-		read, err = load(p.cert, p.key)
+		loaded, err = load(p.certPath, p.keyPath)
 	}
 	if err != nil {
 		p.err = err
-		p.failed++
+		p.failures++
 		return false
 	}
-	p.seen, p.current, p.err, p.failed = now, &read, nil, 0
+	p.loadedInfos, p.current, p.err, p.failures = infos, &loaded, nil, 0
 	return true
 }
 
 func (p *Pair) stat() (infos [2]os.FileInfo, err error) {
-	for i, path := range []string{p.cert, p.key} {
+	for i, path := range []string{p.certPath, p.keyPath} {
 		if infos[i], err = os.Stat(path); err != nil {
 			return infos, secret.RedactPathError(err, secret.RedactKeyPath)
 		}
@@ -73,7 +73,7 @@ func (p *Pair) stat() (infos [2]os.FileInfo, err error) {
 	return infos, nil
 }
 
-func same(a, b [2]os.FileInfo) bool {
+func sameFiles(a, b [2]os.FileInfo) bool {
 	for i := range a {
 		if !os.SameFile(a[i], b[i]) || a[i].Size() != b[i].Size() || !a[i].ModTime().Equal(b[i].ModTime()) {
 			return false
@@ -82,9 +82,9 @@ func same(a, b [2]os.FileInfo) bool {
 	return true
 }
 
-// notice is how long before its end a certificate causes a warning. It is a sixth of the
+// warningPeriod is how long before its end a certificate causes a warning. It is a sixth of the
 // certificate's lifetime, since programs renew it after two thirds, but at most two weeks.
-func notice(c *tls.Certificate) time.Duration {
+func warningPeriod(c *tls.Certificate) time.Duration {
 	return min(c.Leaf.NotAfter.Sub(c.Leaf.NotBefore)/6, 14*24*time.Hour)
 }
 
@@ -93,20 +93,20 @@ func (p *Pair) Warning(now time.Time) string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.current == nil { // the certificate's file may have the key too
-		return fmt.Sprintf("%s and its key %s cannot be used: %v", secret.RedactKeyPath(p.cert), secret.RedactKeyPath(p.key), p.err)
+		return fmt.Sprintf("%s and its key %s cannot be used: %v", secret.RedactKeyPath(p.certPath), secret.RedactKeyPath(p.keyPath), p.err)
 	}
-	end := p.current.Leaf.NotAfter
-	until := end.UTC().Format(time.RFC3339)
+	expiry := p.current.Leaf.NotAfter
+	until := expiry.UTC().Format(time.RFC3339)
 	text := ""
 	switch {
-	case now.After(end):
-		text = fmt.Sprintf("%s has expired at %s: renew it", p.cert, until)
-	case now.Add(notice(p.current)).After(end):
-		text = fmt.Sprintf("%s expires at %s: renew it", p.cert, until)
+	case now.After(expiry):
+		text = fmt.Sprintf("%s has expired at %s: renew it", p.certPath, until)
+	case now.Add(warningPeriod(p.current)).After(expiry):
+		text = fmt.Sprintf("%s expires at %s: renew it", p.certPath, until)
 	}
-	if p.failed > 1 { // a single failure may fall between the writing of the two files
+	if p.failures > 1 { // a single failure may fall between the writing of the two files
 		if text == "" {
-			text = fmt.Sprintf("%s was good until %s", p.cert, until)
+			text = fmt.Sprintf("%s was good until %s", p.certPath, until)
 		}
 		text += fmt.Sprintf("; the new files cannot be used, and the former certificate stays in use: %v", p.err)
 	}

@@ -27,7 +27,7 @@ func load(certPath, keyPath string) (none tls.Certificate, err error) {
 			clear(block.Bytes)
 		}
 	}()
-	chain := encode(certs, func(block *pem.Block) bool { return block.Type == "CERTIFICATE" })
+	chain := encodeMatching(certs, func(block *pem.Block) bool { return block.Type == "CERTIFICATE" })
 	if chain == nil {
 		return none, fmt.Errorf("%s has no CERTIFICATE in it, but %s", certPath, certs.DescribeTypes())
 	}
@@ -40,7 +40,7 @@ func load(certPath, keyPath string) (none tls.Certificate, err error) {
 			return none, fmt.Errorf("%s holds an OPENSSH PRIVATE KEY: on a copy of it, ssh-keygen -p -m PKCS8 -f COPY converts it", keyPath)
 		}
 	}
-	key := encode(keys, func(block *pem.Block) bool { return strings.HasSuffix(block.Type, "PRIVATE KEY") })
+	key := encodeMatching(keys, func(block *pem.Block) bool { return strings.HasSuffix(block.Type, "PRIVATE KEY") })
 	defer clear(key)
 	if key == nil {
 		return none, fmt.Errorf("%s has no PRIVATE KEY in it, but %s", keyPath, keys.DescribeTypes())
@@ -78,9 +78,9 @@ func readPEM(path string) (textfile.PEM, error) {
 	return file, nil
 }
 
-func encode(file textfile.PEM, wanted func(*pem.Block) bool) (content []byte) {
+func encodeMatching(file textfile.PEM, match func(*pem.Block) bool) (content []byte) {
 	for _, block := range file.Blocks {
-		if wanted(block) {
+		if match(block) {
 			content = append(content, pem.EncodeToMemory(block)...)
 		}
 	}

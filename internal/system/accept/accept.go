@@ -10,39 +10,39 @@ import (
 )
 
 const (
-	// pause is the time between two attempts. A listener that is closed meanwhile says so after it.
-	pause = 50 * time.Millisecond
-	// warnEvery is the least time between two warnings about one listener.
-	warnEvery = 10 * time.Second
+	// retryDelay is the time between two attempts. A listener that is closed meanwhile says so after it.
+	retryDelay = 50 * time.Millisecond
+	// warnInterval is the least time between two warnings about one listener.
+	warnInterval = 10 * time.Second
 )
 
 // WithRetry returns a listener whose Accept fails only if l can never accept again. After any other
 // error it warns, waits and tries again. Only one goroutine may call Accept.
 func WithRetry(l net.Listener, log *slog.Logger) net.Listener {
-	return &retrying{Listener: l, log: log}
+	return &retryListener{Listener: l, log: log}
 }
 
-type retrying struct {
+type retryListener struct {
 	net.Listener
-	log    *slog.Logger
-	warned time.Time
+	log         *slog.Logger
+	lastWarning time.Time
 }
 
-func (l *retrying) Accept() (net.Conn, error) {
+func (l *retryListener) Accept() (net.Conn, error) {
 	for {
 		conn, err := l.Listener.Accept()
-		if err == nil || final(err) {
+		if err == nil || isPermanent(err) {
 			return conn, err
 		}
-		if time.Since(l.warned) >= warnEvery {
-			l.warned = time.Now()
+		if time.Since(l.lastWarning) >= warnInterval {
+			l.lastWarning = time.Now()
 			l.log.Warn("accept failed: new connections wait", "error", err)
 		}
-		time.Sleep(pause)
+		time.Sleep(retryDelay)
 	}
 }
 
-// final reports whether the listener is closed, or is no listening socket.
-func final(err error) bool {
+// isPermanent reports whether the listener is closed, or is no listening socket.
+func isPermanent(err error) bool {
 	return errors.Is(err, net.ErrClosed) || errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.EBADF) || errors.Is(err, syscall.ENOTSOCK)
 }
