@@ -1,5 +1,7 @@
 package applet
 
+// This file implements the commands that read, write, delete and list the card's files.
+
 import (
 	"bytes"
 
@@ -19,8 +21,8 @@ func (c *Card) fileContent(id uint16) ([]byte, error) {
 	return content, nil
 }
 
-// selectTargetFile returns the file that a command applies to: the one in its parameters, which
-// selects that file, or, if they are zero, the file selected last.
+// selectTargetFile selects the file that P1 and P2 identify, and returns its identifier. If both
+// are zero, it returns the file that is already selected.
 func (c *Card) selectTargetFile(cmd command) uint16 {
 	if id := uint16(cmd.p1)<<8 | uint16(cmd.p2); id != 0 {
 		c.currentFile = id
@@ -28,7 +30,7 @@ func (c *Card) selectTargetFile(cmd command) uint16 {
 	return c.currentFile
 }
 
-// parseOffset reads a command's data objects, and returns them with the offset (tag 54).
+// parseOffset splits command data into tag-length-value fields, and extracts the offset (tag 54).
 func parseOffset(data []byte) (fields []cvc.Element, offset int, err error) {
 	if fields, err = cvc.Split(data); err != nil {
 		return nil, 0, statusData
@@ -55,7 +57,8 @@ func (c *Card) requireLogin() error {
 	return nil
 }
 
-// readBinary is READ BINARY with an offset.
+// readBinary implements READ BINARY with an offset. If the file ends before the requested length,
+// it returns the available data together with statusShort.
 func (c *Card) readBinary(cmd command) ([]byte, error) {
 	id := c.selectTargetFile(cmd)
 	if id>>8 == prefixSecretData {
@@ -67,6 +70,7 @@ func (c *Card) readBinary(cmd command) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	_, offset, err := parseOffset(cmd.data)
 	if err != nil {
 		return nil, err
@@ -87,14 +91,15 @@ func (c *Card) readBinary(cmd command) ([]byte, error) {
 // isWritable reports whether commands may write a file.
 func isWritable(id uint16) bool {
 	switch id >> 8 {
+	// C8, C9 and CA are the prefixes of certificate descriptions, data object descriptions and CA certificates.
 	case prefixDescription, prefixPublic, prefixData, prefixSecretData, 0xC8, 0xC9, 0xCA:
 		return true
 	}
 	return id == fileToken || id == fileBlob
 }
 
-// updateBinary is UPDATE BINARY with an offset. It makes a missing file. At offset 0 the
-// data replaces the whole file; at other offsets it overwrites or extends it.
+// updateBinary implements UPDATE BINARY with an offset, creating the file if necessary. At offset 0
+// the data (tag 53) replaces the whole file. At other offsets it overwrites or extends the file.
 func (c *Card) updateBinary(cmd command) ([]byte, error) {
 	if err := c.requireLogin(); err != nil {
 		return nil, err
@@ -103,6 +108,7 @@ func (c *Card) updateBinary(cmd command) ([]byte, error) {
 	if !isWritable(id) {
 		return nil, statusConditions
 	}
+
 	fields, offset, err := parseOffset(cmd.data)
 	if err != nil {
 		return nil, err
@@ -117,6 +123,7 @@ func (c *Card) updateBinary(cmd command) ([]byte, error) {
 	case offset+len(data) > maxFile:
 		return nil, statusFull
 	}
+
 	next := append(bytes.Clone(old[:offset]), data...)
 	if offset > 0 && len(next) < len(old) {
 		next = append(next, old[len(next):]...)
@@ -124,8 +131,8 @@ func (c *Card) updateBinary(cmd command) ([]byte, error) {
 	return nil, c.storeFile(id, next)
 }
 
-// storeFile writes a file if there is room for it. The memory of an old file of the same length is
-// used again.
+// storeFile writes a file, or returns statusFull if there is not enough memory. The memory of the
+// previous version is reused, unless Quirks.FreesLate is set and the length changes.
 func (c *Card) storeFile(id uint16, content []byte) error {
 	free, err := c.freeBytes()
 	if err != nil {
@@ -140,6 +147,7 @@ func (c *Card) storeFile(id uint16, content []byte) error {
 	if len(content)+fileHeader > free-garbage {
 		return statusFull
 	}
+
 	if err := c.files.write(id, content); err != nil {
 		return err
 	}
@@ -147,7 +155,7 @@ func (c *Card) storeFile(id uint16, content []byte) error {
 	return nil
 }
 
-// deleteFile is DELETE FILE, for a file or, with the prefix CC, for a key.
+// deleteFile implements DELETE FILE. An identifier that starts with prefixKey deletes a key.
 func (c *Card) deleteFile(cmd command) ([]byte, error) {
 	if cmd.p1 != 0x02 || cmd.p2 != 0 {
 		return nil, statusParameters
@@ -158,6 +166,7 @@ func (c *Card) deleteFile(cmd command) ([]byte, error) {
 	if err := c.requireLogin(); err != nil {
 		return nil, err
 	}
+
 	freeBefore, err := c.freeBytes()
 	if err != nil {
 		return nil, err
@@ -185,8 +194,8 @@ func (c *Card) removeObject(id uint16) error {
 	return c.files.remove(id)
 }
 
-// enumerate is ENUMERATE OBJECTS. It returns two bytes each for the device's certificate
-// and key, and for each key and file.
+// enumerate implements ENUMERATE OBJECTS. It returns the two-byte identifiers of the device's own
+// certificate and key, of the other keys, and of the files that no quirk hides.
 func (c *Card) enumerate(cmd command) ([]byte, error) {
 	if cmd.p1 != 0 || cmd.p2 != 0 {
 		return nil, statusParameters

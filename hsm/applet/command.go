@@ -4,11 +4,14 @@ package applet
 type command struct {
 	class, instruction, p1, p2 byte
 	data                       []byte
-	expected                   int // the number of answer bytes requested
+	expected                   int // maximum length of the response data (Le)
 }
 
-// parseCommand reads a command in any of the four cases, short or extended. A
-// wrong length is 6700.
+// parseCommand parses a command APDU with short or extended length fields. It returns statusLength
+// if the command is too long or its lengths are inconsistent.
+//
+// ISO 7816-4 defines four cases. The header is followed by nothing (case 1), the expected response
+// length (case 2), length-prefixed data (case 3), or both the data and the expected length (case 4).
 func parseCommand(b []byte) (command, error) {
 	if len(b) < 4 || len(b) > maxCommand {
 		return command{}, statusLength
@@ -37,8 +40,8 @@ func parseCommand(b []byte) (command, error) {
 	return command{}, statusLength
 }
 
-// withData takes n bytes of data. If more follows, it is the expected length, in
-// lengthBytes bytes.
+// withData returns c with the first n bytes of rest as its data. Any remaining bytes must encode
+// the expected response length in exactly lengthBytes bytes.
 func (c command) withData(rest []byte, n, lengthBytes int) (command, error) {
 	if n > len(rest) {
 		return command{}, statusLength
@@ -56,6 +59,7 @@ func (c command) withData(rest []byte, n, lengthBytes int) (command, error) {
 	return c, nil
 }
 
+// orMaximum decodes an expected length, in which zero stands for the maximum.
 func orMaximum(n, maximum int) int {
 	if n == 0 {
 		return maximum

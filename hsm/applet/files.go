@@ -13,28 +13,29 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// Kinds of files, by the first byte of their identifier. The second byte is the number of the key.
+// A file identifier has two bytes: a prefix for the kind of file, and the number of the key or
+// object. A few files have fixed identifiers.
 const (
-	prefixKey         = 0xCC // not a file: a key
-	prefixDescription = 0xC4
-	prefixPublic      = 0xCE // a certificate, or the request with which the card answered
-	prefixData        = 0xCF
-	prefixSecretData  = 0xCD // can be read only after login
-	fileIdentity      = 0x2F02
-	fileToken         = 0x2F03
+	prefixKey         = 0xCC   // a key, which is addressed like a file
+	prefixDescription = 0xC4   // a key's PKCS#15 description
+	prefixPublic      = 0xCE   // a key's certificate or certificate request
+	prefixData        = 0xCF   // public data
+	prefixSecretData  = 0xCD   // data that can be read only after login
+	fileIdentity      = 0x2F02 // the device's certificate chain
+	fileToken         = 0x2F03 // token information, such as the label
 	fileBlob          = 0x2F10 // a wrapped key that is too long for one command
 )
 
-// fileStore has the card's elementary files. Each is a file of the host. Each initialisation
-// starts a new life of the card, with its own folder.
+// fileStore holds the card's files ("elementary files" in ISO 7816-4) in memory and, if root is
+// set, persists each in a file on the host. Each generation of the card has its own directory.
 type fileStore struct {
-	root      string // the parent folder of all lives; empty: in memory
-	dir       string
+	root      string // the card's directory, or "" for a card in memory
+	dir       string // the current generation's subdirectory of root
 	contents  map[uint16][]byte
 	usedBytes int
 }
 
-// openFileStore reads the files of a life, and removes those of other lives.
+// openFileStore loads the files of the named generation, and deletes those of other generations.
 func openFileStore(root, generationName string) (*fileStore, error) {
 	f := &fileStore{root: root}
 	if err := f.startGeneration(generationName); err != nil {
@@ -43,6 +44,7 @@ func openFileStore(root, generationName string) (*fileStore, error) {
 	if root == "" {
 		return f, nil
 	}
+
 	entries, err := os.ReadDir(f.dir)
 	if err != nil {
 		return nil, err
@@ -61,7 +63,8 @@ func openFileStore(root, generationName string) (*fileStore, error) {
 	return f, nil
 }
 
-// startGeneration makes the folder of a life, and removes those of other lives.
+// startGeneration empties the in-memory store, creates the named generation's directory if
+// necessary, and deletes the directories of other generations.
 func (f *fileStore) startGeneration(generationName string) error {
 	f.contents, f.usedBytes = map[uint16][]byte{}, 0
 	if f.root == "" {
@@ -72,6 +75,7 @@ func (f *fileStore) startGeneration(generationName string) error {
 	if err := os.MkdirAll(f.dir, 0o700); err != nil {
 		return err
 	}
+
 	entries, err := os.ReadDir(f.root)
 	if err != nil {
 		return err

@@ -14,8 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// loadOrCreateIdentity reads the device's own key, or makes it. The key signs the requests of keys
-// that the card makes. It is stored in the clear: an emulated card has nothing to prove.
+// loadOrCreateIdentity returns the device authentication key, which signs the certificate requests
+// of generated keys. It is stored unencrypted, because an emulated card's signature proves nothing.
 func loadOrCreateIdentity(dir string) (*ecdsa.PrivateKey, error) {
 	path := filepath.Join(dir, "identity")
 	if dir != "" {
@@ -30,6 +30,7 @@ func loadOrCreateIdentity(dir string) (*ecdsa.PrivateKey, error) {
 			return nil, err
 		}
 	}
+
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil || dir == "" {
 		return key, err
@@ -41,12 +42,13 @@ func loadOrCreateIdentity(dir string) (*ecdsa.PrivateKey, error) {
 	return key, secret.WriteFile(path, content)
 }
 
-// holderReference returns the device's name in certificates: the serial and a number.
+// holderReference returns the device's name in certificates: its serial and a sequence number.
 func (c *Card) holderReference() string { return c.serial + "00001" }
 
-// loadOrCreateCertificate reads file 2F02, or makes it: the device's certificate, and then its issuer's.
-// The vendor issues the certificate of a real card, and the test issuer that of a new emulated
-// card. A stored card may have one that it signed itself.
+// loadOrCreateCertificate returns the content of file 2F02: the device's certificate followed by
+// its issuer's. The test issuer stands in for the vendor, who certifies real cards. A card stored
+// by an old release may have a self-signed certificate instead. When it writes a new certificate
+// to dir, it also writes TestRootFile.
 func (c *Card) loadOrCreateCertificate(dir string) ([]byte, error) {
 	path := filepath.Join(dir, "certificate")
 	if dir != "" {
@@ -54,6 +56,7 @@ func (c *Card) loadOrCreateCertificate(dir string) ([]byte, error) {
 			return content, err
 		}
 	}
+
 	template := cvc.Template{Authority: testIssuerName, Holder: c.holderReference(), Public: &c.identity.PublicKey}
 	content, err := testChain(template)
 	if err == nil && c.quirks.RequestFirst {
@@ -70,8 +73,8 @@ func (c *Card) loadOrCreateCertificate(dir string) ([]byte, error) {
 	return content, secret.WriteFile(path, content)
 }
 
-// certificateRequest returns the certificate request with which the card answers after making a key
-// pair. The card keeps it as the key's public half.
+// certificateRequest returns a certificate request for a newly generated key pair, signed by both
+// the new key and the device authentication key.
 func (c *Card) certificateRequest(object hsm.Object, authority, holder string) ([]byte, error) {
 	sign := func(digest []byte) ([]byte, error) { return c.selfSign(object, digest) }
 	template := cvc.Template{Authority: authority, Holder: holder, Public: object.Public}

@@ -10,7 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// The algorithms, as they appear in a key's list and in commands.
+// Algorithm identifiers, as they appear in commands and in a key's list of permitted algorithms.
 const (
 	algorithmCBCEncrypt = 0x10
 	algorithmCBCDecrypt = 0x11
@@ -25,8 +25,9 @@ const (
 	algorithmUnwrap     = 0x93
 )
 
-// authoriseKey returns the key in a slot if its list has the algorithm, or if it has no list.
-// The list is stored in the tag that the software device keeps for a host.
+// authoriseKey returns the key with the given number if the user is logged in and the key permits
+// the algorithm. A key without an algorithm list permits every algorithm. The list is stored in
+// the object's Tag, which the software device does not interpret.
 func (c *Card) authoriseKey(id, algorithm byte) (hsm.Object, error) {
 	if err := c.requireLogin(); err != nil {
 		return hsm.Object{}, err
@@ -41,7 +42,7 @@ func (c *Card) authoriseKey(id, algorithm byte) (hsm.Object, error) {
 	return object, nil
 }
 
-// countUse counts a use of a key.
+// countUse counts a key operation, or returns statusInvalid if the key has reached Quirks.Uses.
 func (c *Card) countUse(slot hsm.Slot) error {
 	if c.quirks.Uses == 0 {
 		return nil
@@ -53,7 +54,7 @@ func (c *Card) countUse(slot hsm.Slot) error {
 	return nil
 }
 
-// generateKey makes a key and stores it.
+// generateKey generates and persists a key, with the algorithm list (tag 91) from fields.
 func (c *Card) generateKey(id byte, keyType hsm.KeyType, fields []cvc.Element) (hsm.Object, error) {
 	list, _ := cvc.Find(fields, 0x91)
 	if len(list) > maxAlgorithms {
@@ -66,8 +67,8 @@ func (c *Card) generateKey(id byte, keyType hsm.KeyType, fields []cvc.Element) (
 	return object, c.commitKey(object)
 }
 
-// commitKey makes a new key durable. If keys and files together do not fit, it
-// deletes the key again.
+// commitKey persists a newly generated or unwrapped key and resets its operation count. If the keys
+// and files together exceed the card's memory, it deletes the key and returns statusFull.
 func (c *Card) commitKey(object hsm.Object) error {
 	free, err := c.freeBytes()
 	if err != nil {
@@ -88,6 +89,7 @@ func (c *Card) commitKey(object hsm.Object) error {
 	return nil
 }
 
+// rollBackKey durably deletes a new key. It returns cause, unless the deletion itself fails.
 func (c *Card) rollBackKey(slot hsm.Slot, cause error) error {
 	if err := c.device.Delete(background, slot); err != nil {
 		return err
@@ -98,8 +100,8 @@ func (c *Card) rollBackKey(slot hsm.Slot, cause error) error {
 	return cause
 }
 
-// generatePair is GENERATE ASYMMETRIC KEY PAIR. It answers with a certificate request,
-// and keeps the request as the file of the public half.
+// generatePair implements GENERATE ASYMMETRIC KEY PAIR, where P1 is the key number. It returns a
+// certificate request, which it also stores as the key's public key file.
 func (c *Card) generatePair(cmd command) ([]byte, error) {
 	if cmd.p1 == 0 || cmd.p2 != 0 {
 		return nil, statusParameters
@@ -107,6 +109,7 @@ func (c *Card) generatePair(cmd command) ([]byte, error) {
 	if err := c.requireLogin(); err != nil {
 		return nil, err
 	}
+
 	fields, err := cvc.Split(cmd.data)
 	if err != nil {
 		return nil, statusData
@@ -121,6 +124,7 @@ func (c *Card) generatePair(cmd command) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	object, err := c.generateKey(cmd.p1, keyType, fields)
 	if err != nil {
 		return nil, err
@@ -135,7 +139,7 @@ func (c *Card) generatePair(cmd command) ([]byte, error) {
 	return request, nil
 }
 
-// parseRequestedKeyType returns the type of key that a command asks for.
+// parseRequestedKeyType returns the key type that a command's public key template specifies.
 func parseRequestedKeyType(public []byte) (hsm.KeyType, error) {
 	if bits, err := cvc.ParseRequestedRSA(public); err == nil {
 		t, err := hsm.ParseKeyType(fmt.Sprintf("rsa-%d", bits))
@@ -154,7 +158,7 @@ func parseRequestedKeyType(public []byte) (hsm.KeyType, error) {
 	return "", statusUnsupported
 }
 
-// generateSecret is GENERATE SYMMETRIC KEY.
+// generateSecret implements GENERATE SYMMETRIC KEY. P1 is the key number, and P2 selects the key size.
 func (c *Card) generateSecret(cmd command) ([]byte, error) {
 	types := map[byte]hsm.KeyType{0xB0: hsm.AES128, 0xB1: hsm.AES192, 0xB2: hsm.AES256}
 	keyType, found := types[cmd.p2]
@@ -169,7 +173,7 @@ func (c *Card) generateSecret(cmd command) ([]byte, error) {
 	return nil, err
 }
 
-// wrap is WRAP KEY.
+// wrap implements WRAP KEY, which exports key number P1 encrypted under the DKEK.
 func (c *Card) wrap(cmd command) ([]byte, error) {
 	if cmd.p1 == 0 || cmd.p2 != algorithmWrap {
 		return nil, statusParameters
@@ -185,15 +189,16 @@ func (c *Card) wrap(cmd command) ([]byte, error) {
 	case gen.backup == backupNone:
 		return nil, statusConditions
 	}
+
 	list := object.Tag
 	if list == nil {
-		list = []byte{}
+		list = []byte{} // nil would select the default algorithm list
 	}
 	return c.firmware.Wrap(background, object.Slot, list)
 }
 
-// unwrap is UNWRAP KEY. It does not store the public half: the caller that unwraps a key
-// also writes its certificate.
+// unwrap implements UNWRAP KEY, which imports a wrapped key as key number P1. It stores no public
+// key file, because the host is expected to write the key's certificate afterwards.
 func (c *Card) unwrap(cmd command) ([]byte, error) {
 	if cmd.p1 == 0 || cmd.p2 != algorithmUnwrap {
 		return nil, statusParameters
@@ -201,7 +206,8 @@ func (c *Card) unwrap(cmd command) ([]byte, error) {
 	if err := c.requireLogin(); err != nil {
 		return nil, err
 	}
-	if len(cmd.data) == 0 { // the blob was too long for a command
+
+	if len(cmd.data) == 0 { // the host uploaded the wrapped key to a file, as it is too long for a command
 		cmd.data = c.files.contents[fileBlob]
 	}
 	header, err := keyblob.ParseHeader(cmd.data)
@@ -215,9 +221,11 @@ func (c *Card) unwrap(cmd command) ([]byte, error) {
 	case gen.backup == backupNone:
 		return nil, statusConditions
 	}
+	// Firmware 3.1 cannot unwrap an RSA or EC key that has an algorithm list.
 	if c.major == 3 && c.minor == 1 && header.Type != keyblob.TypeAES && len(header.Algorithms) > 0 {
 		return nil, statusUnknown
 	}
+
 	object, err := c.device.Unwrap(background, hsm.Slot(cmd.p1), cmd.data, hsm.Attributes{Tag: header.Algorithms})
 	if err != nil {
 		return nil, err

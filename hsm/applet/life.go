@@ -11,19 +11,20 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// The backup modes with which a card can be initialised.
+// The backup mode determines where the card's DKEK (device key encryption key) comes from. It
+// depends on the share count in the INITIALIZE DEVICE command.
 const (
 	backupNone   = "none"   // no share count: no key ever leaves the card
 	backupRandom = "random" // share count 0: only this card can unwrap what it wraps
-	backupShares = "shares"
+	backupShares = "shares" // positive share count: the host imports the DKEK as shares
 )
 
-// generation has the settings of an initialisation. They are in the label of the software
-// device, which is replaced in one step together with everything else.
+// A generation is the period from one initialisation of the card to the next. Its settings are
+// encoded in the software device's label, so they change atomically with the keys and PINs.
 type generation struct {
-	name    string // part of the name of the folder with its files, 8 hexadecimal digits
-	options string // 4 hexadecimal digits
-	backup  string
+	name    string // 8 random hexadecimal digits that identify the directory of the card's files
+	options string // option bits from INITIALIZE DEVICE, as 4 hexadecimal digits
+	backup  string // backup mode
 }
 
 func (g generation) String() string { return g.name + " " + g.options + " " + g.backup }
@@ -34,6 +35,7 @@ func (g generation) allowsPINReset() bool {
 	return err == nil && options[1]&1 != 0
 }
 
+// parseGeneration decodes a device label. On error, it also returns the settings of a blank card.
 func parseGeneration(label string) (generation, error) {
 	parts := strings.Split(label, " ")
 	if len(parts) != 3 || len(parts[0]) != 8 || len(parts[1]) != 4 {
@@ -51,8 +53,9 @@ func (c *Card) currentGeneration() (generation, hsm.Info, error) {
 	return gen, info, nil
 }
 
-// initialise is INITIALIZE DEVICE. It removes all keys and files. On a card that is not
-// blank, the command must have the current SO-PIN.
+// initialise implements INITIALIZE DEVICE, which erases all keys and files. Unless the card is blank,
+// the command must contain the current SO-PIN (security officer's PIN). A command without data
+// erases nothing; see reportFreeMemory.
 func (c *Card) initialise(cmd command) ([]byte, error) {
 	switch {
 	case cmd.p1 != 0 || cmd.p2 != 0:
@@ -60,6 +63,7 @@ func (c *Card) initialise(cmd command) ([]byte, error) {
 	case len(cmd.data) == 0:
 		return c.reportFreeMemory()
 	}
+
 	fields, err := cvc.Split(cmd.data)
 	if err != nil {
 		return nil, statusData
@@ -80,6 +84,7 @@ func (c *Card) initialise(cmd command) ([]byte, error) {
 	if len(options) != 2 || len(soPIN) != 8 || len(tries) != 1 || tries[0] == 0 || int(tries[0]) > maxPINTries(len(pin)) || hasShareCount && len(shares) != 1 {
 		return nil, statusData
 	}
+
 	next := generation{name: newGenerationName(), options: hex.EncodeToString(options), backup: backupNone}
 	o := hsm.InitOptions{SOPIN: copyToSecret(soPIN), PIN: copyToSecret(pin), Tries: int(tries[0]), Shares: 1}
 	defer o.SOPIN.Wipe()
@@ -91,6 +96,7 @@ func (c *Card) initialise(cmd command) ([]byte, error) {
 		}
 	}
 	o.Label = next.String()
+
 	hadObjects := len(c.firmware.Objects())+len(c.files.contents) > 0
 	if err := c.device.Initialise(background, o); err != nil {
 		var pinErr *hsm.PINError
@@ -99,6 +105,7 @@ func (c *Card) initialise(cmd command) ([]byte, error) {
 		}
 		return nil, err
 	}
+
 	c.currentFile = 0
 	if err := c.files.startGeneration(next.name); err != nil {
 		return nil, statusStorage
@@ -115,7 +122,7 @@ func (c *Card) initialise(cmd command) ([]byte, error) {
 	return nil, nil
 }
 
-// maxPINTries returns how many tries a user PIN of this length may have.
+// maxPINTries returns the highest retry limit that is allowed for a user PIN of the given length.
 func maxPINTries(length int) int {
 	switch length {
 	case 6:
@@ -126,7 +133,7 @@ func maxPINTries(length int) int {
 	return 10
 }
 
-// generateDKEK gives the card a random DKEK, which no other device has.
+// generateDKEK loads a random DKEK into the card by importing a single random share.
 func (c *Card) generateDKEK() error {
 	share := secret.Random(hsm.ShareSize)
 	defer share.Wipe()
@@ -140,11 +147,12 @@ func newGenerationName() string {
 	return hex.EncodeToString(b[:])
 }
 
-// copyToSecret copies data of a command into a secret.
+// copyToSecret returns a copy of b as a secret, which the caller must wipe.
 func copyToSecret(b []byte) *hsm.Secret { return hsm.NewSecret(append([]byte(nil), b...)) }
 
-// manageDKEK imports a share, or returns the state of the DKEK: number of shares, missing shares, KCV.
-// With the quirk ClearsDKEK it can also clear the DKEK.
+// manageDKEK imports a DKEK share if the command has data. With Quirks.ClearsDKEK, P1 = 04 clears
+// the DKEK instead. The response holds the total number of shares, the number still missing, and
+// the key check value (KCV), which is zero unless the user is logged in.
 func (c *Card) manageDKEK(cmd command) ([]byte, error) {
 	clears := c.quirks.ClearsDKEK && cmd.p1 == 0x04 && len(cmd.data) == 0
 	if cmd.p1 != 0 && !clears || cmd.p2 != 0 {
@@ -169,6 +177,7 @@ func (c *Card) manageDKEK(cmd command) ([]byte, error) {
 			return nil, err
 		}
 	}
+
 	var state hsm.DKEKStatus
 	if len(cmd.data) == 0 {
 		state, err = c.firmware.DKEK()
@@ -180,8 +189,9 @@ func (c *Card) manageDKEK(cmd command) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if gen.backup == backupRandom {
-		state.Shares = 0
+		state.Shares = 0 // hide the share that generateDKEK imported
 	}
 	if !info.LoggedIn {
 		state.KCV = hsm.KCV{}

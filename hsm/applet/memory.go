@@ -1,7 +1,7 @@
 package applet
 
-// freeBytes returns the memory that is free for keys and files. Memory that was deleted and not yet
-// collected counts as used.
+// freeBytes returns the memory available for keys and files. Uncollected garbage counts as used.
+// The result can be negative after a key is added, because the device does not account for files.
 func (c *Card) freeBytes() (int, error) {
 	info, err := c.device.Info(background)
 	if err != nil {
@@ -10,8 +10,8 @@ func (c *Card) freeBytes() (int, error) {
 	return info.FreeBytes - c.files.usedBytes - c.garbage, nil
 }
 
-// recordGarbage notes that a change has released memory, if the card frees it only later. before is
-// what was free before the change.
+// recordGarbage counts the memory that a deletion released as garbage, if Quirks.FreesLate is set.
+// freeBefore is the result of freeBytes before the deletion.
 func (c *Card) recordGarbage(freeBefore int) error {
 	freeAfter, err := c.freeBytes()
 	if err == nil && c.quirks.FreesLate {
@@ -20,8 +20,8 @@ func (c *Card) recordGarbage(freeBefore int) error {
 	return err
 }
 
-// reportFreeMemory is INITIALIZE without data. It collects what was deleted, and answers the free
-// memory, a byte without a known meaning, and the firmware's version.
+// reportFreeMemory implements INITIALIZE DEVICE without data. It collects the garbage and returns the
+// free memory (four bytes), a byte of unknown meaning, and the firmware version (two bytes).
 func (c *Card) reportFreeMemory() ([]byte, error) {
 	c.garbage = 0
 	free, err := c.freeBytes()

@@ -6,14 +6,15 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// The references of the PINs, in the second parameter.
+// PIN references, which select a PIN in a command's P2. The security officer's PIN (SO-PIN) is
+// always 8 bytes long.
 const (
 	userPIN = 0x81
 	soPIN   = 0x88
 )
 
-// verify is VERIFY. Without data it answers whether the user is logged in, or how
-// many tries are left.
+// verify implements VERIFY, which logs the user in or checks the SO-PIN. Without data, it only
+// reports the PIN's status.
 func (c *Card) verify(cmd command) ([]byte, error) {
 	if cmd.p1 != 0 {
 		return nil, statusParameters
@@ -24,6 +25,7 @@ func (c *Card) verify(cmd command) ([]byte, error) {
 	if len(cmd.data) == 0 {
 		return nil, c.pinStatus(cmd.p2)
 	}
+
 	pin := copyToSecret(cmd.data)
 	defer pin.Wipe()
 	if cmd.p2 == soPIN {
@@ -35,6 +37,8 @@ func (c *Card) verify(cmd command) ([]byte, error) {
 	return nil, c.device.Login(background, pin)
 }
 
+// pinStatus returns a status word that reports whether a PIN is unset, verified or blocked, or
+// else how many tries remain.
 func (c *Card) pinStatus(reference byte) error {
 	info, err := c.device.Info(background)
 	if err != nil {
@@ -44,6 +48,7 @@ func (c *Card) pinStatus(reference byte) error {
 	if err != nil {
 		return err
 	}
+
 	left := tries.User
 	if reference == soPIN {
 		left = tries.SO
@@ -61,7 +66,8 @@ func (c *Card) pinStatus(reference byte) error {
 	return statusTries | status(left)
 }
 
-// changeReference is CHANGE REFERENCE DATA: the old PIN and the new PIN, without a separator.
+// changeReference implements CHANGE REFERENCE DATA, which changes a PIN. The data is the old PIN
+// followed by the new one, without a separator.
 func (c *Card) changeReference(cmd command) ([]byte, error) {
 	if cmd.p1 != 0 {
 		return nil, statusParameters
@@ -83,7 +89,8 @@ func (c *Card) changeReference(cmd command) ([]byte, error) {
 	return nil, statusNotFound
 }
 
-// resetRetry is RESET RETRY COUNTER, with the SO-PIN and a new user PIN.
+// resetRetry implements RESET RETRY COUNTER, which unblocks and replaces the user PIN. The data is
+// the SO-PIN followed by the new PIN.
 func (c *Card) resetRetry(cmd command) ([]byte, error) {
 	gen, info, err := c.currentGeneration()
 	switch {
@@ -98,13 +105,14 @@ func (c *Card) resetRetry(cmd command) ([]byte, error) {
 	case len(cmd.data) < 8:
 		return nil, statusLength
 	}
+
 	so, pin := copyToSecret(cmd.data[:8]), copyToSecret(cmd.data[8:])
 	defer so.Wipe()
 	defer pin.Wipe()
 	return nil, c.device.UnblockPIN(background, so, pin)
 }
 
-// challenge is GET CHALLENGE: it returns as many random bytes as requested.
+// challenge implements GET CHALLENGE, which returns the requested number of random bytes.
 func (c *Card) challenge(cmd command) ([]byte, error) {
 	switch {
 	case cmd.p1 != 0 || cmd.p2 != 0:

@@ -6,9 +6,9 @@ import (
 	"syscall"
 )
 
-// withQuickACK returns a reader that acknowledges received data at once. vpcd writes a message
-// in two pieces, and its kernel holds the second until the first is acknowledged. By
-// default this kernel would delay that by 40 ms.
+// withQuickACK returns a reader for conn that disables delayed TCP acknowledgements where possible.
+// vpcd sends each message in two writes, and Nagle's algorithm holds back the second until the
+// first is acknowledged, which by default takes 40 ms.
 func withQuickACK(conn net.Conn) io.Reader {
 	tcp, ok := conn.(*net.TCPConn)
 	if !ok {
@@ -26,8 +26,10 @@ type quickACKReader struct {
 	raw syscall.RawConn
 }
 
-// Read sets the option each time, because the kernel resets it.
+// Read sets TCP_QUICKACK before every read, because the kernel resets the option.
 func (p *quickACKReader) Read(b []byte) (int, error) {
-	_ = p.raw.Control(func(fd uintptr) { _ = syscall.SetsockoptInt(int(fd), syscall.IPPROTO_TCP, syscall.TCP_QUICKACK, 1) })
+	_ = p.raw.Control(func(fd uintptr) {
+		_ = syscall.SetsockoptInt(int(fd), syscall.IPPROTO_TCP, syscall.TCP_QUICKACK, 1)
+	})
 	return p.Conn.Read(b)
 }

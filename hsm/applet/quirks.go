@@ -14,47 +14,50 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 )
 
-// Quirks are ways in which real cards and their readers differ. The sources that describe them are
-// in DESIGN.md. The zero value is a card of firmware 3.5 in a reader without limits.
+// Quirks selects behaviour that varies between real cards and readers. DESIGN.md lists the source
+// of each quirk. The zero value is a card with firmware 3.5 in a reader without size limits.
 //
-// The JSON form is that of the file quirks.json in a card's folder.
+// The file quirks.json in a card's directory holds the JSON encoding of a Quirks.
 type Quirks struct {
-	// Firmware is the version that the card names, as "3.2"; empty is "3.5". A blank card before
-	// 2.0 answers 6984 about its user PIN. Firmware 3.1 unwraps no RSA or EC key that has an
-	// algorithm list (6F00). From 4.0 on, a card without shares answers 6A86 about its DKEK. The
-	// AES keys of every version are random here, also those of 3.1 and 3.2.
+	// Firmware is the version that the card reports, such as "3.2". The default is "3.5".
+	//
+	//   - Before 2.0, a blank card responds to a query of the user PIN's status with 6984.
+	//   - Version 3.1 fails with 6F00 to unwrap an RSA or EC key that has an algorithm list.
+	//   - From 4.0, a card initialised without a share count responds to a DKEK query with 6A86.
+	//
+	// The weak AES key generation of versions 3.1 and 3.2 is not emulated.
 	Firmware string `json:"firmware,omitempty"`
-	// FreesLate: deleted memory stays used until a command asks for the free memory (80 50 without
-	// data). INITIALIZE wipes a card that has objects, and then answers 6A84.
+	// FreesLate defers garbage collection until the host queries the free memory (80 50 without data)
+	// or initialises the card. INITIALIZE erases a card that has objects, but then reports 6A84.
 	FreesLate bool `json:"frees_late,omitempty"`
-	// Describes: the card writes a description of its own when it makes or unwraps a key, over that
-	// of the host.
+	// Describes makes the card write its own PKCS#15 description of each key that it generates or
+	// unwraps, overwriting the host's.
 	Describes bool `json:"describes,omitempty"`
-	// WholeBytes: the blobs of EC keys name the size of the field in whole bytes, 528 bits for P-521.
+	// WholeBytes rounds the field size in wrapped EC keys up to whole bytes: 528 bits for P-521.
 	WholeBytes bool `json:"whole_bytes,omitempty"`
-	// LongHolder: a new card has a certificate holder of 20 characters, and so a serial of 15.
+	// LongHolder gives a new card a certificate holder reference of 20 characters, and so a serial of 15.
 	LongHolder bool `json:"long_holder,omitempty"`
-	// RequestFirst: the file with the certificate of a new card begins with a request.
+	// RequestFirst puts a certificate request at the start of a new card's certificate file.
 	RequestFirst bool `json:"request_first,omitempty"`
-	// Uses is how often a key that is made or unwrapped here can be used for a signature, a
-	// decryption or an agreement; 0 is without limit. Each process starts to count at 0.
+	// Uses limits the number of signatures, RSA decryptions and key agreements per key. Zero means
+	// no limit. The counts are not persisted.
 	Uses int `json:"uses,omitempty"`
-	// MaxCommand and MaxAnswer are the most bytes of a command, and of an answer with its status
-	// word, that the reader carries; 0 is without limit. The reader silently drops the data that is
-	// too long.
+	// MaxCommand and MaxAnswer are the reader's size limits, in bytes, for a command and for a response
+	// including its status word. The reader silently truncates longer data. Zero means no limit.
 	MaxCommand int `json:"max_command,omitempty"`
 	MaxAnswer  int `json:"max_answer,omitempty"`
-	// NoChains: a command that is a part of a chain is refused (6884).
+	// NoChains makes the card reject command chaining with 6884.
 	NoChains bool `json:"no_chains,omitempty"`
-	// ClearsDKEK: after a login, 80 52 04 clears the DKEK and leaves the keys. The card then takes
-	// other shares, and wraps the keys under them. Without this quirk it answers 6A86.
+	// ClearsDKEK enables the command 80 52 04, which requires a login and clears the DKEK but not the
+	// keys. The card then accepts new shares and wraps the keys under the new DKEK. Without this
+	// quirk, the command fails with 6A86.
 	ClearsDKEK bool `json:"clears_dkek,omitempty"`
-	// HidesContents: ENUMERATE lists keys and descriptions, but not the files with certificates and
-	// data (CAxx, CDxx, CExx, CFxx). These can still be read and deleted.
+	// HidesContents omits certificate and data files (CAxx, CDxx, CExx, CFxx) from ENUMERATE OBJECTS.
+	// They can still be read and deleted.
 	HidesContents bool `json:"hides_contents,omitempty"`
 }
 
-// AllQuirks returns quirks of each kind except HidesContents. A card can have all of them at once.
+// AllQuirks returns a Quirks in which every field except HidesContents is set.
 func AllQuirks() Quirks {
 	return Quirks{
 		Firmware: "4.0", FreesLate: true, Describes: true, WholeBytes: true, LongHolder: true, RequestFirst: true,
@@ -62,10 +65,10 @@ func AllQuirks() Quirks {
 	}
 }
 
-// quirksFile is the file in a card's folder that has its quirks. A person writes it.
+// quirksFile is an optional file that the user writes in a card's directory.
 const quirksFile = "quirks.json"
 
-// loadQuirks reads the quirks in a card's folder. Without the file there are none.
+// loadQuirks reads quirksFile in dir. It returns the zero value if the file does not exist.
 func loadQuirks(dir string) (Quirks, error) {
 	path := filepath.Join(dir, quirksFile)
 	content, err := os.ReadFile(path)
@@ -87,7 +90,7 @@ func loadQuirks(dir string) (Quirks, error) {
 	return q, nil
 }
 
-// version returns the card's firmware.
+// version returns the major and minor firmware version.
 func (q Quirks) version() (high, low byte, err error) {
 	if q.Firmware == "" {
 		return defaultMajor, defaultMinor, nil
@@ -113,7 +116,7 @@ func (q Quirks) hides(id uint16) bool {
 	return false
 }
 
-// truncateCommand returns what the reader passes on of a command.
+// truncateCommand applies the reader's size limit to a command.
 func (q Quirks) truncateCommand(apdu []byte) []byte {
 	if q.MaxCommand > 0 && len(apdu) > q.MaxCommand {
 		return apdu[:q.MaxCommand]
@@ -121,7 +124,7 @@ func (q Quirks) truncateCommand(apdu []byte) []byte {
 	return apdu
 }
 
-// truncateResponse returns what the reader passes on of an answer's data.
+// truncateResponse applies the reader's size limit to response data, reserving two bytes for the status word.
 func (q Quirks) truncateResponse(data []byte) []byte {
 	if q.MaxAnswer > 0 && len(data)+2 > q.MaxAnswer {
 		return data[:q.MaxAnswer-2]
@@ -129,8 +132,8 @@ func (q Quirks) truncateResponse(data []byte) []byte {
 	return data
 }
 
-// keyDescription returns the PKCS#15 description that a card with this quirk writes: a name and an
-// identifier of its own.
+// keyDescription returns the DER-encoded PKCS#15 description that a card with Quirks.Describes
+// writes. Its label and identifier are derived from the key number.
 func keyDescription(object hsm.Object) []byte {
 	tags := map[hsm.Family]uint32{hsm.FamilyRSA: 0x30, hsm.FamilyEC: 0xA0, hsm.FamilyAES: 0xA8}
 	label := cvc.Append(nil, 0x0C, fmt.Appendf(nil, "CARD%d", object.Slot))
@@ -141,6 +144,7 @@ func keyDescription(object hsm.Object) []byte {
 	if object.Type.Symmetric() {
 		sub = cvc.Append(nil, 0xA0, cvc.Append(nil, 0x30, size))
 	}
-	return cvc.Append(nil, tags[object.Type.Family()], cvc.Append(nil, 0x30, label), cvc.Append(nil, 0x30, cvc.Append(nil, 0x04, id[:20])),
+	return cvc.Append(nil, tags[object.Type.Family()],
+		cvc.Append(nil, 0x30, label), cvc.Append(nil, 0x30, cvc.Append(nil, 0x04, id[:20])),
 		sub, cvc.Append(nil, 0xA1, cvc.Append(nil, 0x30, path, size)))
 }

@@ -8,11 +8,11 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 )
 
-// aid is the name of the SmartCard-HSM's application.
+// aid is the application identifier (AID) of the SmartCard-HSM.
 var aid = []byte("\xE8\x2B\x06\x01\x04\x01\x81\xC3\x1F\x02\x01")
 
-// selectFile is SELECT, for the application by its name, or for a file in it. Selecting
-// the application always ends the login.
+// selectFile implements SELECT. It selects the application by its AID (P1 = 04), or a file by its
+// identifier (00 or 02) or path (08). Selecting the application logs the user out.
 func (c *Card) selectFile(cmd command) ([]byte, error) {
 	if cmd.p1 == 0x04 {
 		if !bytes.Equal(cmd.data, aid) {
@@ -26,18 +26,19 @@ func (c *Card) selectFile(cmd command) ([]byte, error) {
 		c.selected, c.currentFile = true, 0
 		return encodeControlInfo(cmd, inner), nil
 	}
+
 	if !c.selected {
 		return nil, statusNoFile
 	}
 	data := cmd.data
 	if cmd.p1 == 0x08 && len(data) > 2 && data[0] == 0x3F && data[1] == 0 {
-		data = data[2:] // a path from the master file
+		data = data[2:] // strip the root directory (the master file, 3F00) from the path
 	}
 	if cmd.p1 != 0 && cmd.p1 != 0x02 && cmd.p1 != 0x08 {
 		return nil, statusParameters
 	}
 	if len(data) != 2 {
-		return nil, statusNoFile // there are no folders
+		return nil, statusNoFile // the card has no subdirectories
 	}
 	id := uint16(data[0])<<8 | uint16(data[1])
 	content, err := c.fileContent(id)
@@ -45,12 +46,15 @@ func (c *Card) selectFile(cmd command) ([]byte, error) {
 		return nil, err
 	}
 	c.currentFile = id
+
+	// The response holds the file's size (tag 80), type (82) and identifier (83).
 	inner := cvc.Append(nil, 0x80, []byte{byte(len(content) >> 8), byte(len(content))})
-	inner = cvc.Append(inner, 0x82, []byte{0x01}) // a transparent file
+	inner = cvc.Append(inner, 0x82, []byte{0x01}) // a "transparent" file, which is a plain sequence of bytes
 	return encodeControlInfo(cmd, cvc.Append(inner, 0x83, data)), nil
 }
 
-// encodeControlInfo returns control information in the requested form.
+// encodeControlInfo wraps the response to SELECT in the template that P2 requests: file control
+// parameters (tag 62), no data, or file control information (tag 6F).
 func encodeControlInfo(cmd command, inner []byte) []byte {
 	switch cmd.p2 & 0x0C {
 	case 0x04:
@@ -61,6 +65,8 @@ func encodeControlInfo(cmd command, inner []byte) []byte {
 	return cvc.Append(nil, 0x6F, inner)
 }
 
+// applicationControlInfo returns the fields of the response to selecting the application: the AID
+// (tag 84), and the initialisation options with the firmware version (tag 85).
 func (c *Card) applicationControlInfo() ([]byte, error) {
 	gen, info, err := c.currentGeneration()
 	if err != nil {

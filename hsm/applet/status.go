@@ -7,12 +7,13 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// status is a status word. Every value except statusOK is an error.
+// status is the two-byte status word that ends a response (ISO 7816-4). It implements error so that
+// command handlers can return it.
 type status uint16
 
 const (
 	statusOK                status = 0x9000
-	statusMore              status = 0x6100 // plus the number of bytes, at most 255
+	statusMore              status = 0x6100 // the low byte is the number of bytes remaining, or 0 for 256 or more
 	statusShort             status = 0x6282 // the file is shorter than the requested length
 	statusTries             status = 0x63C0 // plus the number of tries left
 	statusStorage           status = 0x6581
@@ -20,10 +21,10 @@ const (
 	statusNoSecureMessaging status = 0x6882 // secure messaging is not supported
 	statusChainIncomplete   status = 0x6883 // the last command of a chain was expected
 	statusChainUnsupported  status = 0x6884 // chains are not supported
-	statusLogin             status = 0x6982 // log in first
+	statusLogin             status = 0x6982 // a login is required
 	statusBlocked           status = 0x6983
-	statusInvalid           status = 0x6984 // a blob of another DKEK; a key that was used too often; no PIN before 2.0
-	statusConditions        status = 0x6985
+	statusInvalid           status = 0x6984 // wrong DKEK, key operation limit reached, or (before 2.0) PIN not set
+	statusConditions        status = 0x6985 // conditions of use not satisfied
 	statusData              status = 0x6A80
 	statusUnsupported       status = 0x6A81
 	statusNoFile            status = 0x6A82
@@ -39,7 +40,7 @@ const (
 
 func (s status) Error() string { return fmt.Sprintf("status %04X", uint16(s)) }
 
-// statusOf returns the status word for an error of the device.
+// statusOf maps the error from a command handler to a status word.
 func statusOf(err error) status {
 	if err == nil {
 		return statusOK

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 )
 
-// TestRootFile is the file in the folder of a new card that holds [TestRoot].
+// TestRootFile is the name of the file in a new card's directory to which [Open] writes [TestRoot].
 const TestRootFile = "test-root.cvc"
 
 const (
@@ -18,7 +18,7 @@ const (
 )
 
 // TestRoot returns the root certificate of all emulated cards. Anyone can compute its private key,
-// so a statement that verifies against it proves nothing.
+// so an attestation that verifies against it proves nothing.
 func TestRoot() []byte { return testAuthority(testRootName, cvc.RoleRoot) }
 
 // testChain returns the certificate of a device, followed by that of its issuer.

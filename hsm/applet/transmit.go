@@ -7,11 +7,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// background is the context of every operation: a card finishes what it began.
+// background is the context of every device operation, because a card command cannot be cancelled.
 var background = context.Background()
 
-// Transmit runs one command APDU and returns the answer: data, if there is any, and the
-// two bytes of the status word. Every error is such a status word.
+// Transmit executes one command APDU and returns the response: any data, followed by the two-byte
+// status word. Failures are reported through the status word.
 func (c *Card) Transmit(apdu []byte) []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -30,6 +30,7 @@ func (c *Card) transmit(apdu []byte) ([]byte, error) {
 	if cmd.class == 0x00 && cmd.instruction == 0xC0 {
 		return c.getResponse(cmd)
 	}
+
 	c.pending = nil
 	chained := c.chain != nil
 	complete, err := c.assembleChain(&cmd)
@@ -37,8 +38,9 @@ func (c *Card) transmit(apdu []byte) ([]byte, error) {
 		return nil, err
 	}
 	if chained {
-		defer secret.Wipe(cmd.data)
+		defer secret.Wipe(cmd.data) // assembleChain made a copy, which the caller cannot wipe
 	}
+
 	data, err := c.dispatch(cmd)
 	if err != nil && len(data) == 0 {
 		return nil, err
@@ -46,13 +48,15 @@ func (c *Card) transmit(apdu []byte) ([]byte, error) {
 	return c.splitResponse(data, cmd.expected, err)
 }
 
-// assembleChain collects a chain of commands. The last command then has the data of all.
+// assembleChain implements command chaining, in which bit 0x10 of the class byte means that more
+// parts follow. It reports whether cmd is complete, in which case cmd.data holds the data of all parts.
 func (c *Card) assembleChain(cmd *command) (complete bool, err error) {
 	last := cmd.class&0x10 == 0
 	if !last && c.quirks.NoChains {
 		return false, statusChainUnsupported
 	}
 	cmd.class &^= 0x10
+
 	chain := c.chain
 	c.chain = nil
 	if chain != nil {
@@ -65,6 +69,7 @@ func (c *Card) assembleChain(cmd *command) (complete bool, err error) {
 	} else if !last {
 		cmd.data = bytes.Clone(cmd.data)
 	}
+
 	if len(cmd.data) > maxChain {
 		secret.Wipe(cmd.data)
 		return false, statusLength
@@ -75,7 +80,8 @@ func (c *Card) assembleChain(cmd *command) (complete bool, err error) {
 	return last, nil
 }
 
-// splitResponse returns as much as was requested, and keeps the rest.
+// splitResponse returns data and err unchanged if data fits in one response. Otherwise it returns
+// the first part with statusMore, and saves the rest for GET RESPONSE.
 func (c *Card) splitResponse(data []byte, expected int, err error) ([]byte, error) {
 	space := min(expected, maxCommand)
 	if len(data) <= space {
@@ -85,7 +91,7 @@ func (c *Card) splitResponse(data []byte, expected int, err error) ([]byte, erro
 	return data[:space], statusMore | status(min(len(c.pending), 256)&0xFF)
 }
 
-// getResponse is GET RESPONSE: it returns the rest of the last answer.
+// getResponse implements GET RESPONSE, which returns the next part of the previous response.
 func (c *Card) getResponse(cmd command) ([]byte, error) {
 	if len(c.pending) == 0 || cmd.p1 != 0 || cmd.p2 != 0 {
 		c.pending = nil
@@ -99,7 +105,7 @@ func (c *Card) getResponse(cmd command) ([]byte, error) {
 // handler runs one instruction.
 type handler func(c *Card, cmd command) ([]byte, error)
 
-// instructions are the commands of the application, by class and instruction.
+// instructions maps a command's class (high byte) and instruction (low byte) to its handler.
 var instructions = map[uint16]handler{
 	0x0020: (*Card).verify,
 	0x0024: (*Card).changeReference,

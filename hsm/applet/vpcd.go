@@ -9,7 +9,7 @@ import (
 	"net"
 )
 
-// Messages of a virtual reader that are not commands. They have one byte.
+// One-byte control messages from the virtual reader. A message of any other length is a command APDU.
 const (
 	vpcdOff   = 0
 	vpcdOn    = 1
@@ -17,7 +17,7 @@ const (
 	vpcdATR   = 4
 )
 
-// Chip is the reader's view of a card: a *Card, or one with faults.
+// Chip is a card as a reader sees it. It is implemented by [Card] and by wrappers that inject faults.
 type Chip interface {
 	Transmit(apdu []byte) []byte
 	Reset()
@@ -27,17 +27,20 @@ type Chip interface {
 // Serve connects the card to a virtual reader: see [Serve].
 func (c *Card) Serve(ctx context.Context, conn net.Conn) error { return Serve(ctx, conn, c) }
 
-// Serve connects a chip to a virtual reader, vsmartcard's vpcd, over a connection that
-// the card has dialled: port 35963 for the first reader, 35964 for the second. Messages
-// in both directions have a length of two bytes and then the content. Serve returns nil
-// when the reader closes the connection, and the context's error when the context ends.
-// It closes the connection then. vpcd does not authenticate anybody: run it in its own
-// network namespace.
+// Serve connects c to vpcd, the virtual card reader of the vsmartcard project. The caller dials
+// conn: port 35963 is the first reader, and 35964 the second. Messages in both directions have a
+// two-byte length prefix.
+//
+// Serve returns nil when the reader closes the connection between messages, and ctx.Err() when ctx
+// is done. It resets c and closes conn before it returns.
+//
+// vpcd does not authenticate connections, so run it in its own network namespace.
 func Serve(ctx context.Context, conn net.Conn, c Chip) error {
 	stop := context.AfterFunc(ctx, func() { conn.Close() })
 	defer stop()
 	defer conn.Close()
 	defer c.Reset()
+
 	in := withQuickACK(conn)
 	for {
 		message, err := readMessage(in)
@@ -49,9 +52,10 @@ func Serve(ctx context.Context, conn net.Conn, c Chip) error {
 		case err != nil:
 			return fmt.Errorf("applet: virtual reader: %w", err)
 		}
+
 		response, hasResponse := handleMessage(c, message)
 		switch {
-		case ctx.Err() != nil: // the card was removed meanwhile
+		case ctx.Err() != nil: // the card was removed during the command
 			return ctx.Err()
 		case !hasResponse:
 			continue
@@ -63,7 +67,7 @@ func Serve(ctx context.Context, conn net.Conn, c Chip) error {
 	}
 }
 
-// handleMessage handles a message of the reader, and reports whether it has an answer.
+// handleMessage handles one message from the reader, and reports whether a response must be sent.
 func handleMessage(c Chip, message []byte) (response []byte, hasResponse bool) {
 	if len(message) != 1 {
 		return c.Transmit(message), true

@@ -2,8 +2,8 @@ package drivers
 
 import "fmt"
 
-// Check returns an error if a URI is malformed, or needs a driver that this binary lacks. It opens
-// no device and reads no file.
+// Check returns an error if a URI is malformed or requires a driver that is not built into this
+// binary. It does not open the device or read any file.
 func Check(uri string) error {
 	var values map[string]string
 	d, rest, err := lookupDriver(uri)

@@ -14,18 +14,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// derivedPINs are the PINs of a software device that have no source. They are derived from its
-// seal secret, and change with it. A PIN that has a source is nil here.
+// derivedPINs holds the PINs of a software device for which the URI specifies no source. They are
+// derived from the seal secret and change with it. A field is nil if that PIN has its own source.
 type derivedPINs struct {
 	mu         sync.Mutex
 	pin, soPIN *secret.Bytes
 }
 
-// installDerivedPINs gives the token those PINs that have no source.
+// installDerivedPINs sets each nil PIN source of token to one that returns a PIN derived from seal.
 func installDerivedPINs(token *hsm.Token, seal *secret.Bytes) (*derivedPINs, error) {
 	pins := &derivedPINs{}
 	if token.PIN == nil {
-		pins.pin = secret.New(0)
+		pins.pin = secret.New(0) // a non-nil placeholder, which update replaces
 		token.PIN = func(context.Context) (*secret.Bytes, error) { return pins.clone(&pins.pin), nil }
 	}
 	if token.SOPIN == nil {
@@ -35,18 +35,20 @@ func installDerivedPINs(token *hsm.Token, seal *secret.Bytes) (*derivedPINs, err
 	return pins, pins.update(seal)
 }
 
+// clone returns a copy of d.pin or d.soPIN. It takes the field's address in order to read it under d.mu.
 func (d *derivedPINs) clone(pin **secret.Bytes) *secret.Bytes {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return (*pin).Clone()
 }
 
-// update derives the PINs from a new seal secret.
+// update replaces the non-nil PINs with those derived from seal, and wipes the old and unused values.
 func (d *derivedPINs) update(seal *secret.Bytes) error {
 	pin, soPIN, err := derivePINPair(seal)
 	if err != nil {
 		return err
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, change := range []struct{ to, from **secret.Bytes }{{&d.pin, &pin}, {&d.soPIN, &soPIN}} {
@@ -58,12 +60,13 @@ func (d *derivedPINs) update(seal *secret.Bytes) error {
 	return nil
 }
 
-// reseal seals a device under its host's next secret and sets the PINs derived from that
-// secret, in one step of the device.
+// reseal atomically re-encrypts the device under the host's next seal secret and changes its derived
+// PINs to match. It is idempotent.
 func (d *derivedPINs) reseal(ctx context.Context, device *soft.Device, current, next *secret.Bytes) error {
 	if resealed, err := device.SealedUnder(next); resealed || err != nil {
 		return errors.Join(err, d.update(next))
 	}
+
 	oldPIN, oldSO, err := derivePINPair(current)
 	if err != nil {
 		return err
@@ -76,6 +79,7 @@ func (d *derivedPINs) reseal(ctx context.Context, device *soft.Device, current, 
 	}
 	defer newPIN.Wipe()
 	defer newSO.Wipe()
+
 	change := soft.Resealing{Seal: next}
 	d.mu.Lock()
 	if d.pin != nil {
@@ -85,16 +89,18 @@ func (d *derivedPINs) reseal(ctx context.Context, device *soft.Device, current, 
 		change.SOPIN = soft.PINChange{Old: oldSO, New: newSO}
 	}
 	d.mu.Unlock()
+
 	err = device.Reseal(ctx, change)
-	// Even if the change may not be durable yet, the device has the new PINs.
+	// Reseal can fail after the change took effect but before it is durable. The device then has the new PINs.
 	if resealed, _ := device.SealedUnder(next); resealed {
 		err = errors.Join(err, d.update(next))
 	}
 	return err
 }
 
-// checkSealDiffers refuses to change a host's seal secret if the device's own source gives the same
-// secret. If that source changed too, the device could not be opened any more.
+// checkSealDiffers returns hsm.ErrOwnSeal if a device with its own seal-source is sealed under the
+// host's current secret. The two may share a source, in which case replacing the host's secret
+// would make the device impossible to open.
 func checkSealDiffers(device *soft.Device, current *secret.Bytes) error {
 	same, err := device.SealedUnder(current)
 	if err == nil && same {
@@ -104,7 +110,7 @@ func checkSealDiffers(device *soft.Device, current *secret.Bytes) error {
 	return err
 }
 
-// derivePINPair returns the PIN and the SO-PIN that belong to a seal secret.
+// derivePINPair derives the user PIN and the SO-PIN from a seal secret.
 func derivePINPair(seal *secret.Bytes) (pin, soPIN *secret.Bytes, err error) {
 	if pin, err = derivePIN(seal, "PIN", formatUserPIN); err == nil {
 		soPIN, err = derivePIN(seal, "SO-PIN", formatSOPIN)
@@ -126,8 +132,8 @@ func derivePIN(seal *secret.Bytes, label string, format func(key []byte) []byte)
 	return pin, nil
 }
 
-// formatUserPIN makes 15 digits, the longest possible PIN. Since 256 is not a multiple of ten, the
-// digits are slightly uneven; that costs less than a bit.
+// formatUserPIN converts key to 15 decimal digits, the longest possible PIN. The modulo bias costs
+// less than one bit of entropy.
 func formatUserPIN(key []byte) []byte {
 	pin := make([]byte, 15)
 	for i := range pin {
@@ -136,5 +142,5 @@ func formatUserPIN(key []byte) []byte {
 	return pin
 }
 
-// formatSOPIN makes 16 hexadecimal digits.
+// formatSOPIN converts key to 16 hexadecimal digits.
 func formatSOPIN(key []byte) []byte { return hex.AppendEncode(nil, key[:8]) }

@@ -1,45 +1,59 @@
 // Package drivers opens a software device, a SmartCard-HSM or a PKCS#11 token by its URI. It is for programs that embed
 // a node or use a device without a cluster. Its API is stable.
 //
-// Use [Open], or [OpenWith] if the host has a seal secret of its own. Print a URI only through
-// [Redact].
+// Start with [Open], or with [OpenWith] if the calling program (the host) has its own seal secret,
+// the key that encrypts its secrets on disk. Pass a URI through [Redact] before printing it.
+//
+//	token, err := drivers.Open(ctx, "soft:/var/lib/keycustodian/device?seal-source=credential:seal")
+//	defer token.Close()
+//
+// An opened device is not necessarily initialised; check its Info. A node provisions its device in
+// a ceremony, and package hsm/standalone does so without a cluster.
+//
+// # URIs
 //
 //	soft:/var/lib/keycustodian/device?seal-source=file:/run/credentials/seal
-//	soft:/var/lib/keycustodian        a folder: the file "device" in it
+//	soft:/var/lib/keycustodian        uses the file "device" in this directory
 //	soft:?memory                      deleted with the process
 //	smartcard-hsm:serial=DENK0100000?pin-source=file:/run/pin&enrolment=/etc/enrolment.json
 //	pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so&pin-source=file:/run/pin
 //
-// A binary that was built with the tag pkcs11 also opens a SmartCard-HSM by its serial. The
-// parameters are pin-source, so-pin-source, enrolment=FILE, and timeout=DURATION, which limits
-// one exchange with the card (20 s by default, see [pcsc.Options]). If a reader has limits,
-// max-command=BYTES and max-answer=BYTES say so, and chains=yes says that the card takes long
-// commands in parts (see smartcard.Options). [Readers] lists cards. A
-// card makes and unwraps only the key types that were restored according to its enrolment
-// (enrol.Record), and none without an enrolment. The PINs of the manuals are not sent to it
-// ([hsm.RefuseDefaultPINs]).
+// A URI never contains a secret, so pin-value is rejected. Instead, pin-source and so-pin-source
+// specify where to read the user PIN and the security officer's PIN: file:PATH, credential:NAME,
+// fd:N or prompt (see [hsm.ParseSource]). [hsm.ErrNoSecret] means that a source is currently
+// unavailable, and that a later call may succeed. Errors omit parameter values that could be secrets.
 //
-// The same binary opens PKCS#11 tokens by URIs of RFC 7512. The attributes serial, token,
-// manufacturer, model and slot-id, joined by semicolons, must match exactly one token of the
-// module. The parameters are those of a card, and also module-path; slots=N, the number of
-// keys; initialised=yes for a token that its owner keeps (see pkcs11.Options); and
-// environment=NAME,NAME for variables that the module reads. A token reports itself what it can
-// do, and an enrolment can only restrict that. [Tokens] lists tokens.
+// # Software devices
 //
-// Parameters of soft are seal-source, pin-source and so-pin-source (file:PATH,
-// credential:NAME, fd:N or prompt, see [hsm.ParseSource]), slots=N, and memory.
-// A URI never holds a secret itself: pin-value is refused.
+// The soft scheme also accepts seal-source, slots=N and memory. A software device requires PINs, as
+// a card does. A PIN without a source is derived from the seal secret, so that the host can log in
+// to every kind of device in the same way.
 //
-// A software device needs PINs like a card. If a URI names no source for them, they are derived
-// from the seal secret, so that the host always logs in the same way.
+// # SmartCard-HSMs
 //
-// Guaranteed: no error repeats a parameter's value. An hsm.ErrNoSecret means that a source has
-// no secret at the moment, and that a later call may succeed. Not guaranteed: that the device
-// is initialised; check its Info. A node provisions its device in a ceremony, and package
-// hsm/standalone does so without a cluster.
+// The hardware drivers require the build tag pkcs11. A card is identified by its serial, which
+// [Readers] lists. Factory default PINs are rejected (see [hsm.RefuseDefaultPINs]). The additional
+// parameters are:
 //
-//	token, err := drivers.Open(ctx, "soft:/var/lib/keycustodian/device?seal-source=credential:seal")
-//	defer token.Close()
+//   - enrolment=FILE names the card's enrolment record (enrol.Record), which lists the key types
+//     that passed a backup and restore test. The card generates only those types, and none without
+//     a record. The same applies to unwrapping, except for types that the firmware can use but
+//     cannot safely generate.
+//   - timeout=DURATION limits one exchange with the card. The default is 20 s (see [pcsc.Options]).
+//   - max-command=BYTES and max-answer=BYTES specify the reader's size limits, if it has any.
+//   - chains=yes specifies that the card accepts long commands in parts (see smartcard.Options).
+//
+// # PKCS#11 tokens
+//
+// Token URIs follow RFC 7512. The attributes serial, token, manufacturer, model and slot-id are
+// separated by semicolons, and must match exactly one of the tokens that [Tokens] lists. A token
+// reports its own capabilities, which an enrolment record can only restrict. Besides the PIN
+// sources, enrolment and timeout, the parameters are:
+//
+//   - module-path=FILE is the vendor's PKCS#11 module. It is required.
+//   - slots=N is the maximum number of keys.
+//   - initialised=yes marks a token that its owner has initialised and manages (see pkcs11.Options).
+//   - environment=NAME,NAME lists the environment variables that the module reads.
 package drivers
 
 import (
@@ -58,46 +72,53 @@ import (
 // ErrNoHardware means that this binary has no drivers for hardware.
 var ErrNoHardware = errors.New("this binary was built without hardware drivers: use make build-hardware, or the package keycustodian-hardware")
 
-// Open opens the device that a URI names. The caller closes it. For a software device without a
-// seal-source, Open makes a seal secret in a file next to the device.
+// Open opens the device that uri identifies. The caller must close the returned token. If a software
+// device does not exist, Open creates it. Without a seal-source, the device's seal secret is stored
+// in a file next to the device file.
 func Open(ctx context.Context, uri string) (hsm.Token, error) { return openURI(ctx, uri, nil, modeUse) }
 
-// OpenWith is Open for a host with a 32-byte seal secret. That secret also seals a software
-// device whose URI names no seal-source, so that it need not be on the data disk. The caller
-// keeps the secret and wipes it. When the host changes the secret, it must call the token's
-// Reseal. A device that was made by Open keeps the secret in the file next to it.
+// OpenWith is like [Open], for a host that has its own 32-byte seal secret. That secret seals a
+// software device whose URI has no seal-source, so that no secret has to be stored on the data disk.
+// A device that already has a seal file from Open continues to use that file.
+//
+// The caller remains responsible for wiping seal. When the host changes its secret, it must call
+// the token's Reseal function, if that is not nil.
 func OpenWith(ctx context.Context, uri string, seal *hsm.Secret) (hsm.Token, error) {
 	return openURI(ctx, uri, seal, modeUse)
 }
 
-// OpenToEnrol is OpenWith for enrol.Probe: it opens the device for all key types that it may
-// support, whatever its enrolment says.
+// OpenToEnrol is like [OpenWith], but ignores the enrolment record and enables every key type that
+// the device might support, so that enrol.Probe can test them.
 func OpenToEnrol(ctx context.Context, uri string, seal *hsm.Secret) (hsm.Token, error) {
 	return openURI(ctx, uri, seal, modeEnrol)
 }
 
-// OpenScratch opens a scratch device, which needs no enrolment. It is OpenToEnrol, except that a card
-// lacks the key types that failed in its enrolment, if the URI names one of this card.
+// OpenScratch opens a scratch device, which is used to verify DKEK shares and is then erased. Like
+// [OpenToEnrol], it requires no enrolment record. If a card's URI does name a record of that card,
+// the key types that failed the enrolment are disabled.
 func OpenScratch(ctx context.Context, uri string) (hsm.Token, error) {
 	return openURI(ctx, uri, nil, modeScratch)
 }
 
-// OpenOrWait is OpenWith for a host that can run without its device for a while, like a node.
-// If hardware is absent or does not answer, it is opened by the first call that finds it. Every
-// call before that fails with an hsm.ErrGone that gives the reason. Errors that only a person
-// can correct are returned here: in the URI, in a source, or an enrolment of another device.
+// OpenOrWait is like [OpenWith], but opens unavailable hardware lazily. It is for hosts, such as
+// nodes, that can run without their device for a while, and does not block until the device appears.
+// Operations on the token retry the open, and until it succeeds they fail with an error that wraps
+// [hsm.ErrGone] and the cause.
+//
+// OpenOrWait still fails on configuration errors, such as a malformed URI or source, or an enrolment
+// record of another device. The URI of a PKCS#11 token must include its serial.
 func OpenOrWait(ctx context.Context, uri string, seal *hsm.Secret) (hsm.Token, error) {
 	return openURI(ctx, uri, seal, modeWait)
 }
 
-// openMode says what hardware is opened for.
+// openMode determines which key types a hardware device offers, and whether it may be absent.
 type openMode int
 
 const (
-	modeUse     openMode = iota
-	modeWait             // like modeUse, but the device may be absent at first
-	modeEnrol            // for all key types
-	modeScratch          // for all key types that are not known to fail
+	modeUse     openMode = iota // the enrolment record restricts the key types
+	modeWait                    // like modeUse, but the device may be absent at first
+	modeEnrol                   // all key types are enabled
+	modeScratch                 // like modeEnrol, without the types that failed a card's enrolment
 )
 
 func openURI(ctx context.Context, uri string, seal *hsm.Secret, mode openMode) (hsm.Token, error) {
@@ -115,7 +136,8 @@ func openURI(ctx context.Context, uri string, seal *hsm.Secret, mode openMode) (
 	return token, nil
 }
 
-// parsePathAndQuery splits the part after the scheme, and refuses parameters that are not among known.
+// parsePathAndQuery parses the part of a URI after the scheme. It rejects parameters that are
+// repeated or not listed in known.
 func parsePathAndQuery(rest string, known ...string) (path string, values map[string]string, err error) {
 	if err := checkNoPIN(rest); err != nil {
 		return "", nil, err
@@ -127,17 +149,21 @@ func parsePathAndQuery(rest string, known ...string) (path string, values map[st
 	if strings.ContainsAny(path, "#\x00") {
 		return "", nil, errors.New("the path has a character that a device path cannot have")
 	}
-	query, err := url.ParseQuery(strings.ReplaceAll(rawQuery, "+", "%2B")) // only in a web form is a plus a blank
+
+	// Escape plus signs, which ParseQuery would decode as spaces.
+	query, err := url.ParseQuery(strings.ReplaceAll(rawQuery, "+", "%2B"))
 	if err != nil {
 		return "", nil, errors.New("the parameters do not parse: name=value, joined by &")
 	}
 	values = map[string]string{}
 	for _, name := range slices.Sorted(maps.Keys(query)) {
 		switch {
-		case !slices.Contains(known, name) && query.Get(name) == "": // it may be a PIN, or the part of one after an &
+		case !slices.Contains(known, name) && query.Get(name) == "":
+			// Do not quote the name: it may be a PIN, or the part of a PIN after an ampersand.
 			return "", nil, fmt.Errorf("unknown parameter without a value: one of %s", strings.Join(known, ", "))
 		case !slices.Contains(known, name):
-			return "", nil, fmt.Errorf("unknown parameter %.40q: one of %s", secret.RedactName(name), strings.Join(known, ", "))
+			return "", nil, fmt.Errorf("unknown parameter %.40q: one of %s",
+				secret.RedactName(name), strings.Join(known, ", "))
 		case len(query[name]) > 1:
 			return "", nil, fmt.Errorf("parameter %s is given twice", name)
 		}
@@ -146,12 +172,13 @@ func parsePathAndQuery(rest string, known ...string) (path string, values map[st
 	return path, values, nil
 }
 
-// checkNoPIN refuses a URI that contains a PIN. It looks everywhere: after a wrong separator, the PIN
-// would be part of a path or a token's name, which errors repeat.
+// checkNoPIN rejects a URI that appears to contain a PIN. It searches the whole URI, because a PIN
+// after a mistyped separator would become part of a path or token name, which error messages quote.
 func checkNoPIN(uri string) error {
 	for _, pin := range []string{"so-pin", "pin"} {
 		if strings.Contains(uri, pin+"-value=") {
-			return fmt.Errorf("%s-value is refused, a URI ends up in process lists and logs: use %s-source=file:PATH", pin, pin)
+			return fmt.Errorf("%s-value is refused, a URI ends up in process lists and logs: use %s-source=file:PATH",
+				pin, pin)
 		}
 	}
 	if indexMisplacedSecret(uri) >= 0 {

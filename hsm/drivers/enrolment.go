@@ -11,15 +11,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// enrolment says which key types a URI allows its device to make: those that were restored
-// according to a record, and none without a record. Any other type might not be restorable from
-// a backup.
+// enrolment is the enrolment record that a URI refers to, or the zero value if there is none. The
+// record lists the key types that passed a backup and restore test on the device. A key of any
+// other type might not be restorable from a backup.
 type enrolment struct {
 	path   string
 	record enrol.Record
 }
 
-// readEnrolment reads the record at a path. An empty path means no record.
+// readEnrolment loads the record at path. It returns the zero value if path is empty.
 func readEnrolment(ctx context.Context, path string) (enrolment, error) {
 	if path == "" {
 		return enrolment{}, nil
@@ -28,10 +28,10 @@ func readEnrolment(ctx context.Context, path string) (enrolment, error) {
 	return enrolment{path, record}, err
 }
 
-// types returns the key types that were restored; never nil.
+// types returns the key types that passed the restore test. The result is never nil.
 func (e enrolment) types() []hsm.KeyType { return e.record.Types() }
 
-// check refuses the record of another device, or of another firmware.
+// check returns an error if the record belongs to a different device or firmware version.
 func (e enrolment) check(ctx context.Context, device hsm.Device) error {
 	if e.path == "" {
 		return nil
@@ -46,5 +46,5 @@ func (e enrolment) check(ctx context.Context, device hsm.Device) error {
 	return nil
 }
 
-// followsEnrolment reports whether a device is limited to the key types that its enrolment has restored.
+// followsEnrolment reports whether this mode restricts a device to its enrolled key types.
 func (m openMode) followsEnrolment() bool { return m == modeUse || m == modeWait }

@@ -13,7 +13,7 @@ import (
 // HasHardware reports whether this binary has drivers for hardware.
 const HasHardware = true
 
-// newTokenWithPINs returns a token with its PIN sources, but without its device.
+// newTokenWithPINs returns a token with the PIN sources from the URI parameters. Its Device is nil.
 func newTokenWithPINs(values map[string]string) (token hsm.Token, err error) {
 	if token.PIN, err = optionalSource(values["pin-source"], "PIN"); err == nil {
 		token.SOPIN, err = optionalSource(values["so-pin-source"], "SO-PIN")
@@ -24,14 +24,15 @@ func newTokenWithPINs(values map[string]string) (token hsm.Token, err error) {
 // hardware describes a device before it is opened.
 type hardware struct {
 	name         string           // kind and serial
-	capabilities hsm.Capabilities // as far as known
-	pinRules     hsm.PINRules     // nil: known only once the device is open
+	capabilities hsm.Capabilities // what is known without opening the device
+	pinRules     hsm.PINRules     // nil if the rules are unknown until the device is open
 	enrolled     enrolment
 	open         func(context.Context) (hsm.Device, error)
 }
 
-// openOrDefer opens the device. For modeWait, an absent device is opened later. The PINs of the manuals
-// are not sent to the device.
+// openOrDefer opens the device and checks it against its enrolment record. If that fails in modeWait
+// and a retry could help, it returns a device that is opened lazily. In both cases, the returned
+// device rejects factory default PINs.
 func (h hardware) openOrDefer(ctx context.Context, mode openMode) (hsm.Device, error) {
 	open := func(ctx context.Context) (hsm.Device, error) {
 		device, err := h.open(ctx)
@@ -43,6 +44,7 @@ func (h hardware) openOrDefer(ctx context.Context, mode openMode) (hsm.Device, e
 		}
 		return device, nil
 	}
+
 	device, err := open(ctx)
 	switch {
 	case err == nil:

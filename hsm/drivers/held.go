@@ -15,14 +15,15 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-// lockedDevice is a token that no other process of keycustodian on this machine can open. A PKCS#11
-// module admits many programs, but two nodes would delete each other's keys.
+// lockedDevice is a PKCS#11 token that is locked against other keycustodian processes in the same
+// network namespace. PKCS#11 lets programs share a token, but two nodes would delete each other's keys.
 type lockedDevice struct {
 	*pkcs11.Device
-	lock net.Listener // an abstract socket, which has no file and ends with the process
+	lock net.Listener // an abstract Unix socket, which has no file and is released when the process exits
 }
 
-// lockDevice reserves the token. If another process has it, hold closes it and returns hsm.ErrInUse.
+// lockDevice locks the token, or returns hsm.ErrInUse if it is already locked. It closes device on
+// any error. Only Linux has abstract sockets, so on other systems it returns device without a lock.
 func lockDevice(ctx context.Context, device *pkcs11.Device) (hsm.Device, error) {
 	if runtime.GOOS != "linux" {
 		return device, nil
@@ -31,6 +32,7 @@ func lockDevice(ctx context.Context, device *pkcs11.Device) (hsm.Device, error) 
 	if err != nil {
 		return nil, errors.Join(err, device.Close())
 	}
+
 	id := sha256.Sum256([]byte(info.Model + "\x00" + info.Serial))
 	lock, err := net.Listen("unix", fmt.Sprintf("@keycustodian-token-%x", id[:16]))
 	if errors.Is(err, syscall.EADDRINUSE) {

@@ -15,18 +15,20 @@ import (
 // openRetryInterval is the shortest time between two attempts to open a device.
 const openRetryInterval = time.Second
 
-// lazyDevice is a device that is opened by the first call that finds it. A card's capabilities
-// follow from its enrolment, so they are known before that. A token reports its capabilities
-// when it is opened.
+// lazyDevice stands in for hardware that could not be opened yet. Operations retry the open until it
+// succeeds, and are then forwarded to the device. A card's capabilities are known in advance from its
+// enrolment record, whereas a PKCS#11 token reports its capabilities when it is opened.
 type lazyDevice struct {
 	name         string // kind and serial
 	capabilities atomic.Pointer[hsm.Capabilities]
-	pinRules     atomic.Pointer[hsm.PINRules] // nil: unknown until the device is opened
+	pinRules     atomic.Pointer[hsm.PINRules] // nil while the rules are unknown
 	open         func(context.Context) (hsm.Device, error)
 
-	lock        chan struct{} // held while the device is opened, or the fields below are used
-	device      hsm.Device    // nil: not opened yet
-	lastErr     error         // the error of the last attempt
+	// lock guards the fields below and is held during an attempt to open the device. It is a
+	// channel so that waiting for it can be cancelled.
+	lock        chan struct{}
+	device      hsm.Device // nil until the device is opened, and after Close
+	lastErr     error      // the error of the last attempt
 	lastAttempt time.Time
 	closed      bool
 }
@@ -48,8 +50,8 @@ var (
 	_ hsm.Trier        = (*lazyDevice)(nil)
 )
 
-// ensureOpen returns the device. If it is absent, the error wraps hsm.ErrGone and the reason:
-// nothing was done.
+// ensureOpen returns the device, opening it if necessary. If the device is unavailable, the error
+// wraps hsm.ErrGone and the cause, and the operation op has not been attempted.
 func (l *lazyDevice) ensureOpen(ctx context.Context, op string) (hsm.Device, error) {
 	select {
 	case l.lock <- struct{}{}:
@@ -63,6 +65,7 @@ func (l *lazyDevice) ensureOpen(ctx context.Context, op string) (hsm.Device, err
 	case l.closed:
 		return nil, &hsm.Error{Op: op, Device: l.name, Err: hsm.ErrGone}
 	}
+
 	if l.lastErr == nil || time.Since(l.lastAttempt) >= openRetryInterval {
 		device, err := l.open(ctx)
 		switch {
@@ -79,6 +82,7 @@ func (l *lazyDevice) ensureOpen(ctx context.Context, op string) (hsm.Device, err
 		}
 		l.lastErr, l.lastAttempt = err, time.Now()
 	}
+
 	cause := l.lastErr
 	if !errors.Is(cause, hsm.ErrGone) {
 		cause = fmt.Errorf("%w: %w", hsm.ErrGone, cause)
@@ -86,7 +90,7 @@ func (l *lazyDevice) ensureOpen(ctx context.Context, op string) (hsm.Device, err
 	return nil, &hsm.Error{Op: op, Device: l.name, Err: cause}
 }
 
-// call calls do with the device.
+// call opens the device if necessary and passes it to do. op names the operation in errors.
 func call[T any](ctx context.Context, l *lazyDevice, op string, do func(hsm.Device) (T, error)) (T, error) {
 	device, err := l.ensureOpen(ctx, op)
 	if err != nil {
@@ -96,7 +100,7 @@ func call[T any](ctx context.Context, l *lazyDevice, op string, do func(hsm.Devi
 	return do(device)
 }
 
-// run is with for operations without a result.
+// run is like call, for operations that return only an error.
 func (l *lazyDevice) run(ctx context.Context, op string, do func(hsm.Device) error) error {
 	_, err := call(ctx, l, op, func(d hsm.Device) (struct{}, error) { return struct{}{}, do(d) })
 	return err
@@ -112,7 +116,7 @@ func (l *lazyDevice) CheckPIN(pin *hsm.Secret) error {
 	return nil
 }
 
-// CheckSOPIN is CheckPIN for an SO-PIN.
+// CheckSOPIN is like CheckPIN, for the SO-PIN.
 func (l *lazyDevice) CheckSOPIN(soPIN *hsm.Secret) error {
 	if pins := l.pinRules.Load(); pins != nil {
 		return (*pins).CheckSOPIN(soPIN)
@@ -136,8 +140,11 @@ func (l *lazyDevice) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	return call(ctx, l, "DKEK status", func(d hsm.Device) (hsm.DKEKStatus, error) { return d.DKEK(ctx) })
 }
 
-func (l *lazyDevice) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
-	return call(ctx, l, "generate", func(d hsm.Device) (hsm.Object, error) { return d.Generate(ctx, slot, keyType, attributes) })
+func (l *lazyDevice) Generate(
+	ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes,
+) (hsm.Object, error) {
+	return call(ctx, l, "generate",
+		func(d hsm.Device) (hsm.Object, error) { return d.Generate(ctx, slot, keyType, attributes) })
 }
 
 func (l *lazyDevice) List(ctx context.Context) ([]hsm.Object, error) {
@@ -152,8 +159,11 @@ func (l *lazyDevice) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]by
 	return call(ctx, l, "wrap", func(d hsm.Device) ([]byte, error) { return d.Wrap(ctx, slot, kind) })
 }
 
-func (l *lazyDevice) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
-	return call(ctx, l, "unwrap", func(d hsm.Device) (hsm.Object, error) { return d.Unwrap(ctx, slot, blob, attributes) })
+func (l *lazyDevice) Unwrap(
+	ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes,
+) (hsm.Object, error) {
+	return call(ctx, l, "unwrap",
+		func(d hsm.Device) (hsm.Object, error) { return d.Unwrap(ctx, slot, blob, attributes) })
 }
 
 func (l *lazyDevice) Sync(ctx context.Context) error {
@@ -164,8 +174,11 @@ func (l *lazyDevice) Sign(ctx context.Context, slot hsm.Slot, input []byte, opti
 	return call(ctx, l, "sign", func(d hsm.Device) ([]byte, error) { return d.Sign(ctx, slot, input, options) })
 }
 
-func (l *lazyDevice) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, options hsm.DecryptOptions) ([]byte, error) {
-	return call(ctx, l, "decrypt", func(d hsm.Device) ([]byte, error) { return d.Decrypt(ctx, slot, ciphertext, options) })
+func (l *lazyDevice) Decrypt(
+	ctx context.Context, slot hsm.Slot, ciphertext []byte, options hsm.DecryptOptions,
+) ([]byte, error) {
+	return call(ctx, l, "decrypt",
+		func(d hsm.Device) ([]byte, error) { return d.Decrypt(ctx, slot, ciphertext, options) })
 }
 
 func (l *lazyDevice) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Secret, error) {
@@ -204,7 +217,7 @@ func (l *lazyDevice) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) err
 	return l.run(ctx, "unblock PIN", func(d hsm.Device) error { return d.UnblockPIN(ctx, soPIN, new) })
 }
 
-// ChangeSOPIN calls the device, if it is a SOPINChanger.
+// ChangeSOPIN returns hsm.ErrUnsupported if the device does not implement hsm.SOPINChanger.
 func (l *lazyDevice) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change SO-PIN"
 	return l.run(ctx, op, func(d hsm.Device) error {
@@ -215,7 +228,7 @@ func (l *lazyDevice) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) erro
 	})
 }
 
-// Peek calls the device, if it is a Peeker.
+// Peek returns hsm.ErrUnsupported if the device does not implement hsm.Peeker.
 func (l *lazyDevice) Peek(ctx context.Context) ([]hsm.Object, error) {
 	const op = "peek"
 	return call(ctx, l, op, func(d hsm.Device) ([]hsm.Object, error) {
@@ -226,7 +239,7 @@ func (l *lazyDevice) Peek(ctx context.Context) ([]hsm.Object, error) {
 	})
 }
 
-// Attestations calls the device, if it is an Attester. Any other has none.
+// Attestations returns no attestations if the device does not implement hsm.Attester.
 func (l *lazyDevice) Attestations(ctx context.Context) (map[string][]byte, error) {
 	return call(ctx, l, "read attestations", func(d hsm.Device) (map[string][]byte, error) {
 		if attester, ok := d.(hsm.Attester); ok {
@@ -240,7 +253,7 @@ func (l *lazyDevice) InspectKey(ctx context.Context, slot hsm.Slot) (hsm.KeyDeta
 	return call(ctx, l, "inspect", func(d hsm.Device) (hsm.KeyDetails, error) { return hsm.InspectKey(ctx, d, slot) })
 }
 
-// TryDKEK calls the device, if it is a Trier.
+// TryDKEK succeeds without a test if the device does not implement hsm.Trier.
 func (l *lazyDevice) TryDKEK(ctx context.Context) error {
 	return l.run(ctx, "try", func(d hsm.Device) error {
 		if trier, ok := d.(hsm.Trier); ok {

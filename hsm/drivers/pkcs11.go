@@ -24,10 +24,11 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 		return hsm.Token{}, errors.New("a node's token is named by its serial, since its label changes when it gets the DKEK: " +
 			"nodectl device list --local --module PATH shows URIs")
 	}
-	// If the module is missing, waiting does not help, as for other errors in the URI.
+	// A missing module is a configuration error, so report it immediately even in modeWait.
 	if _, err := os.Stat(options.Module); err != nil {
 		return hsm.Token{}, fmt.Errorf("module-path: %w: %w", pkcs11.ErrModule, errors.Unwrap(err))
 	}
+
 	token, err := newTokenWithPINs(values)
 	if err != nil {
 		return hsm.Token{}, err
@@ -35,6 +36,7 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 	if options.Initialised && token.SOPIN == nil {
 		token.SOPIN = noSOPIN
 	}
+
 	options.UntriedCurves = !mode.followsEnrolment()
 	enrolled := enrolment{}
 	if mode.followsEnrolment() {
@@ -45,7 +47,8 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 	if enrolled.path != "" {
 		options.Types = enrolled.types()
 	}
-	var opened atomic.Pointer[pkcs11.Device] // nil until the token is there
+
+	var opened atomic.Pointer[pkcs11.Device] // nil until the token has been opened
 	token.Inspect = func(ctx context.Context) (string, error) {
 		if device := opened.Load(); device != nil {
 			return device.Inspect(ctx)
@@ -59,7 +62,7 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 		open: func(ctx context.Context) (hsm.Device, error) {
 			device, err := pkcs11.Open(ctx, options)
 			if err != nil {
-				return nil, err // else the interface would hold a nil *pkcs11.Device
+				return nil, err // avoid a non-nil interface that holds a nil *pkcs11.Device
 			}
 			opened.Store(device)
 			return lockDevice(ctx, device)
@@ -71,12 +74,12 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 	return token, err
 }
 
-// noSOPIN is the SO-PIN of a token that its owner keeps. It is empty: the token is initialised
-// without one, and no other operation sends an empty one.
+// noSOPIN is the default SO-PIN source for a token with initialised=yes. An empty SO-PIN is safe:
+// Initialise needs none for such a token, and no other operation sends an empty one.
 func noSOPIN(context.Context) (*hsm.Secret, error) { return hsm.NewSecret(nil), nil }
 
-// Tokens lists the tokens of a PKCS#11 module, without a login. Errors: pkcs11.ErrModule, and
-// ErrNoHardware in a binary without the drivers.
+// Tokens lists the tokens of a PKCS#11 module without logging in. It returns [pkcs11.ErrModule] if
+// the module is unusable, and [ErrNoHardware] in a binary without hardware drivers.
 func Tokens(ctx context.Context, module string) ([]pkcs11.Found, error) {
 	return pkcs11.List(ctx, module)
 }

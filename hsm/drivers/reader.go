@@ -10,14 +10,14 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 )
 
-// The parameters of a URI that say what a card reader can do.
+// URI parameters that describe the limits of a card reader.
 const (
 	paramMaxCommand = "max-command"
 	paramMaxAnswer  = "max-answer"
 	paramChains     = "chains"
 )
 
-// parseReaderLimits reads the limits of a card's reader.
+// parseReaderLimits returns card options with the size limits and chaining support from the URI parameters.
 func parseReaderLimits(values map[string]string) (o smartcard.Options, err error) {
 	if o.Buffer, err = parseSize(values, paramMaxCommand, smartcard.ShortCommand); err != nil {
 		return o, err
@@ -33,7 +33,7 @@ func parseReaderLimits(values map[string]string) (o smartcard.Options, err error
 	return o, nil
 }
 
-// parseSize reads a number of bytes, or returns 0 if the URI does not have it.
+// parseSize parses the named parameter as a number of bytes. It returns 0 if the parameter is absent.
 func parseSize(values map[string]string, name string, minSize int) (int, error) {
 	text, found := values[name]
 	if !found {

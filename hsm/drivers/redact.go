@@ -11,21 +11,26 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// publicParameters lists the parameters whose value is the name or place of something, never a secret.
-var publicParameters = []string{"memory", "enrolment", "serial", "token", "manufacturer", "model", "object", "id", "slot-id", "type",
+// publicParameters lists the parameters whose values are names or paths, and are safe to print.
+var publicParameters = []string{
+	"memory", "enrolment", "serial", "token", "manufacturer", "model", "object", "id", "slot-id", "type",
 	"library-manufacturer", "library-description", "library-version", "slot-manufacturer", "slot-description",
-	"module-name", "module-path", "environment", "initialised"}
+	"module-name", "module-path", "environment", "initialised",
+}
 
-// numericParameters lists the parameters whose value is a number, which is shown.
+// numericParameters lists the parameters whose values are printed if they consist of digits.
 var numericParameters = []string{"slots", "max-command", "max-answer"}
 
 // sourceParameters lists the parameters whose value is a secret's source.
 var sourceParameters = []string{"seal-source", "pin-source", "so-pin-source"}
 
-// sourcePattern matches one of sources anywhere in a URI, with the start of its value if that is a source.
+// sourcePattern matches a source parameter anywhere in a URI. Its group matches only if the value
+// starts like a valid source.
 var sourcePattern = regexp.MustCompile(`(?:so-pin|pin|seal)-source=(file:|credential:|fd:|prompt)?`)
 
-// indexMisplacedSecret returns where a value begins that is no source, and whose parameter follows a wrong separator; or -1.
+// indexMisplacedSecret returns the index of a probable secret in uri, or -1 if there is none. It looks
+// for a source parameter that follows the wrong separator and whose value is not a source, as in
+// "soft:/device;pin-source=123456".
 func indexMisplacedSecret(uri string) int {
 	for _, at := range sourcePattern.FindAllStringSubmatchIndex(uri, -1) {
 		_, query, inQuery := strings.Cut(uri[:at[0]], "?")
@@ -37,13 +42,14 @@ func indexMisplacedSecret(uri string) int {
 	return -1
 }
 
-// Redact returns a URI for printing. It replaces every value that could be a secret, even one
-// that was typed in the wrong place. That includes the text after file: if neither such a file nor
-// its first folder exists.
+// Redact returns uri in a form that is safe to print. It replaces every value that could be a secret,
+// even one that was typed in the wrong place. That includes the text after "file:" if neither that
+// file nor the first directory in its path exists.
 func Redact(uri string) string {
 	if at := indexMisplacedSecret(uri); at >= 0 {
 		uri = uri[:at] + secret.Redacted
 	}
+
 	var out strings.Builder
 	for i := 0; i < len(uri); {
 		end := strings.IndexAny(uri[i:], "?&;")
@@ -69,6 +75,8 @@ func Redact(uri string) string {
 	return out.String()
 }
 
+// redactPart redacts the text between two separators of a URI. isPath is true if the text is in
+// the position of a file path.
 func redactPart(part string, isPath bool) string {
 	if before, _, found := strings.Cut(part, "pin-value="); found {
 		return before + "pin-value=" + secret.Redacted
@@ -106,6 +114,7 @@ func redactSource(escaped string) string {
 	return escaped
 }
 
+// isDuration reports whether value is a duration with a unit.
 func isDuration(value string) bool {
 	_, err := time.ParseDuration(value)
 	return err == nil && strings.Trim(value, "0123456789") != ""

@@ -16,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 )
 
-// openSmartcard opens a SmartCard-HSM through PC/SC, for the key types in its enrolment or, to
-// enrol it, for all types.
+// openSmartcard opens a SmartCard-HSM through PC/SC, the system's smart card service. The mode and
+// the enrolment record determine which key types are enabled.
 func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) (hsm.Token, error) {
 	path, values, err := parsePathAndQuery(rest, cardParameters...)
 	if err != nil {
@@ -44,6 +44,7 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMod
 	if err != nil {
 		return hsm.Token{}, err
 	}
+
 	enrolled, types := enrolment{}, smartcard.AllTypes()
 	if mode.followsEnrolment() {
 		if enrolled, err = readEnrolment(ctx, values["enrolment"]); err != nil {
@@ -54,8 +55,9 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMod
 		types = scratchTypes(ctx, values["enrolment"], options.Serial)
 	}
 	cardOptions.Types = types
+
 	firmware := enrolled.record.Firmware
-	var opened atomic.Pointer[smartcard.Device] // nil until the card is there
+	var opened atomic.Pointer[smartcard.Device] // nil until the card has been opened
 	token.Device, err = hardware{
 		name:         "smartcard-hsm " + options.Serial,
 		capabilities: smartcard.CapabilitiesOf(firmware, types),
@@ -74,6 +76,9 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMod
 			return device, nil
 		},
 	}.openOrDefer(ctx, mode)
+
+	// The card's weaknesses depend on its firmware version. If neither the card nor an enrolment
+	// record has supplied the version yet, Inspect determines them once the card has been opened.
 	if device := opened.Load(); device != nil {
 		firmware = device.Firmware()
 	} else if firmware == "" {
@@ -88,7 +93,7 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMod
 	return token, err
 }
 
-// cardWeakness joins what is known of a firmware and what the enrolment has found.
+// cardWeakness describes the known weaknesses of the firmware and those found during enrolment.
 func (e enrolment) cardWeakness(firmware string) string {
 	known, found := smartcard.Weakness(firmware), e.record.Weakness()
 	if e.record.PINExport == enrol.ExportNotTried {
@@ -100,9 +105,9 @@ func (e enrolment) cardWeakness(firmware string) string {
 	return known + found
 }
 
-// cardTypes returns the key types that a card holds: those that were restored, and those that its
-// firmware must not make, which an enrolment cannot try. A key of such a type was made elsewhere, so
-// the card never has its only copy.
+// cardTypes returns the key types that a card may hold: those that passed the restore test, and those
+// that its firmware must not generate, which enrolment therefore cannot test. A key of the second
+// kind was generated elsewhere, so the card never has the only copy.
 func (e enrolment) cardTypes() []hsm.KeyType {
 	types := e.types()
 	for _, result := range e.record.Results {
@@ -113,8 +118,8 @@ func (e enrolment) cardTypes() []hsm.KeyType {
 	return types
 }
 
-// scratchTypes returns all key types but those that failed in a card's enrolment. A scratch card must be
-// erased in any case, so a file that is unreadable or of another card only leaves all types.
+// scratchTypes returns all key types except those that failed the card's enrolment. It ignores a record
+// that is unreadable or belongs to another card, because a scratch card must still be opened to erase it.
 func scratchTypes(ctx context.Context, path, serial string) []hsm.KeyType {
 	e, err := readEnrolment(ctx, path)
 	if err != nil || e.record.Serial != serial {
@@ -126,8 +131,8 @@ func scratchTypes(ctx context.Context, path, serial string) []hsm.KeyType {
 	})
 }
 
-// parseSerial returns a card's serial, the only attribute that it accepts. A reader or a label may
-// belong to another card tomorrow.
+// parseSerial returns the serial in the path of a card's URI. It rejects other attributes, because a
+// reader name or a label could later refer to a different card.
 func parseSerial(path string) (serial string, err error) {
 	for attribute := range strings.SplitSeq(path, ";") {
 		name, value, _ := strings.Cut(attribute, "=")
@@ -139,13 +144,15 @@ func parseSerial(path string) (serial string, err error) {
 	return serial, nil
 }
 
-// Readers lists the card readers of this machine and the cards in them. It disturbs no other
-// program: a card that is in use has hsm.ErrInUse. Errors: those of pcsc.List, and
-// ErrNoHardware in a binary without the drivers.
+// Readers lists this machine's card readers and the cards in them. It does not disturb other programs:
+// a card that is in use is listed with [hsm.ErrInUse]. It returns the errors of [pcsc.List], or
+// [ErrNoHardware] in a binary without hardware drivers.
 func Readers(ctx context.Context) ([]pcsc.Reader, error) { return pcsc.List(ctx) }
 
 // cardParameters are the parameters of a card's URI.
-var cardParameters = []string{"enrolment", "pin-source", "so-pin-source", "timeout", paramMaxCommand, paramMaxAnswer, paramChains}
+var cardParameters = []string{
+	"enrolment", "pin-source", "so-pin-source", "timeout", paramMaxCommand, paramMaxAnswer, paramChains,
+}
 
 // checkSmartcard returns the parameters of a card's URI if it is well formed.
 func checkSmartcard(rest string) (map[string]string, error) {

@@ -13,8 +13,7 @@ func openSmartcard(context.Context, string, *hsm.Secret, openMode) (hsm.Token, e
 	return hsm.Token{}, ErrNoHardware
 }
 
-// Readers would list the card readers of this machine. This binary was built without drivers
-// for hardware, so it returns ErrNoHardware.
+// Readers lists this machine's card readers. Without the build tag pkcs11, it returns [ErrNoHardware].
 func Readers(context.Context) ([]pcsc.Reader, error) { return nil, ErrNoHardware }
 
 func checkSmartcard(string) (map[string]string, error) { return nil, ErrNoHardware }

@@ -25,7 +25,7 @@ const (
 	weaknessInMemory   = "the device is gone with this process: it is in memory only"
 )
 
-// openSoft opens a software device. host is the host's seal secret, or nil.
+// openSoft opens or creates a software device. hostSeal is the host's seal secret, or nil.
 func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMode) (hsm.Token, error) {
 	path, values, options, err := parseSoft(rest)
 	if err != nil {
@@ -38,7 +38,10 @@ func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMo
 	if token.SOPIN, err = optionalSource(values["so-pin-source"], "SO-PIN"); err != nil {
 		return hsm.Token{}, err
 	}
-	sealSource, usesHostSeal := values["seal-source"], false // hosts: the device is sealed under the host's secret
+
+	// A device on disk uses the first of these seal secrets that applies: the URI's seal-source, an
+	// existing seal file next to the device, the host's secret, or a new seal file.
+	sealSource, usesHostSeal := values["seal-source"], false
 	if value, found := values["memory"]; found {
 		if path != "" || value != "" || sealSource != "" {
 			return hsm.Token{}, errors.New("a device in memory has no path, no seal-source and no value: soft:?memory")
@@ -63,6 +66,7 @@ func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMo
 		}
 	}
 	defer seal.Wipe()
+
 	pins, err := installDerivedPINs(&token, seal)
 	if err != nil {
 		return hsm.Token{}, err
@@ -72,15 +76,18 @@ func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMo
 		token.Device = soft.NewMemory(options)
 		return token, nil
 	}
+
 	options.Seal = seal
 	device, err := soft.Open(options)
 	if err != nil {
-		return hsm.Token{}, err // else the Token would hold a nil *soft.Device
+		return hsm.Token{}, err // avoid a Token that holds a nil *soft.Device
 	}
 	token.Device = device
 	switch {
 	case sealSource != "":
-		token.Reseal = func(_ context.Context, current, _ *secret.Bytes) error { return checkSealDiffers(device, current) }
+		token.Reseal = func(_ context.Context, current, _ *secret.Bytes) error {
+			return checkSealDiffers(device, current)
+		}
 	case usesHostSeal:
 		token.Reseal = func(ctx context.Context, current, next *secret.Bytes) error {
 			return pins.reseal(ctx, device, current, next)
@@ -95,8 +102,8 @@ func checkSoft(rest string) (map[string]string, error) {
 	return values, err
 }
 
-// Absent returns the path of a software device's file if there is none, so that [Open] would make
-// it. For all other devices it returns "".
+// Absent returns the path of the software device file that uri refers to if that file does not exist,
+// which means that [Open] would create it. In every other case it returns "".
 func Absent(uri string) string {
 	path, err := url.PathUnescape(devicekind.EscapedPath(uri))
 	if path == "" || err != nil {
@@ -109,7 +116,7 @@ func Absent(uri string) string {
 	return path
 }
 
-// deviceFilePath returns the path of the device file: if path is a folder, the file "device" in it.
+// deviceFilePath returns path, with "device" appended if path is a directory or ends in a slash.
 func deviceFilePath(path string) string {
 	info, err := os.Stat(path)
 	if strings.HasSuffix(path, "/") || err == nil && info.IsDir() {
@@ -121,8 +128,8 @@ func deviceFilePath(path string) string {
 // defaultSealPath returns the path of the seal secret for a device without a seal source.
 func defaultSealPath(path string) string { return path + ".seal" }
 
-// loadOrCreateSeal fetches the seal secret from its source, or from the file next to the device. For a
-// new device, it makes that file.
+// loadOrCreateSeal reads the seal secret from sealSource or, if that is empty, from the file next to
+// the device at path. It creates a missing seal file only if the device does not exist either.
 func loadOrCreateSeal(ctx context.Context, path, sealSource string) (*secret.Bytes, error) {
 	const what = "seal secret"
 	if sealSource != "" {
@@ -132,12 +139,14 @@ func loadOrCreateSeal(ctx context.Context, path, sealSource string) (*secret.Byt
 		}
 		return secret.ReadKey(ctx, source, what)
 	}
+
 	sealPath := defaultSealPath(path)
 	_, err := os.Stat(sealPath)
 	if errors.Is(err, fs.ErrNotExist) {
 		if _, err := os.Stat(path); err == nil {
 			return nil, fmt.Errorf("%w: %s is there but its seal secret %s is not: put that file back or name the secret by seal-source; "+
-				"if it is lost, delete the device file and replace this device, its keys come back from the cluster", hsm.ErrNoSecret, path, sealPath)
+				"if it is lost, delete the device file and replace this device, its keys come back from the cluster",
+				hsm.ErrNoSecret, path, sealPath)
 		}
 		err = createSealFile(sealPath)
 	}
@@ -151,8 +160,8 @@ func loadOrCreateSeal(ctx context.Context, path, sealSource string) (*secret.Byt
 	return secret.ReadKey(ctx, source, what)
 }
 
-// createSealFile writes a new seal secret, completely or not at all. It never overwrites a secret
-// that another process made in the meantime.
+// createSealFile atomically writes a new random seal secret to path. It uses a hard link instead of a
+// rename, so that it cannot overwrite a secret that another process created in the meantime.
 func createSealFile(path string) error {
 	seal := secret.Random(secret.KeySize)
 	defer seal.Wipe()
@@ -160,6 +169,7 @@ func createSealFile(path string) error {
 	defer secret.Wipe(text)
 	seal.With(func(p []byte) { hex.Encode(text, p) })
 	text[len(text)-1] = '\n'
+
 	file, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*.new") // mode 0600
 	if err != nil {
 		return err
@@ -172,14 +182,15 @@ func createSealFile(path string) error {
 	if err = errors.Join(err, file.Close()); err != nil {
 		return err
 	}
+
 	if err := os.Link(file.Name(), path); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	return atomicfile.SyncDir(filepath.Dir(path))
 }
 
-// optionalSource parses a source; nil if there is none. When the source cannot be read, its error is
-// hsm.ErrNoSecret.
+// optionalSource parses a source specification, or returns nil if spec is empty. what names the secret
+// in messages. The source's read errors wrap hsm.ErrNoSecret, unless the context is done.
 func optionalSource(spec, what string) (secret.Source, error) {
 	if spec == "" {
 		return nil, nil
@@ -197,7 +208,7 @@ func optionalSource(spec, what string) (secret.Source, error) {
 	}, nil
 }
 
-// parseSoft reads the part of a URI after soft:.
+// parseSoft parses the part of a URI after "soft:".
 func parseSoft(rest string) (path string, values map[string]string, options soft.Options, err error) {
 	path, values, err = parsePathAndQuery(rest, "memory", "pin-source", "seal-source", "slots", "so-pin-source")
 	if text, found := values["slots"]; found {

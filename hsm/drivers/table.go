@@ -8,7 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// driver has the functions of one kind of device. Both get the part of a URI after its scheme.
+// A driver handles one kind of device. In both functions, rest is the part of the URI after the scheme.
 type driver struct {
 	// check returns the parameters of a URI if it is well formed. It opens no device and reads no file.
 	check func(rest string) (map[string]string, error)
@@ -16,7 +16,7 @@ type driver struct {
 	open func(ctx context.Context, rest string, seal *hsm.Secret, what openMode) (hsm.Token, error)
 }
 
-// driversByScheme has the drivers by the schemes of their URIs. Each also has a row in internal/devicekind.
+// driversByScheme maps URI schemes to drivers. Each scheme also needs an entry in internal/devicekind.
 var driversByScheme = map[string]driver{
 	"soft":          {checkSoft, openSoft},
 	"smartcard-hsm": {checkSmartcard, openSmartcard},

@@ -41,7 +41,7 @@ func TokenURI(serial, module, pin, soPIN string) string {
 	return uri
 }
 
-// escape escapes a value for either half of such a URI.
+// escape percent-encodes a value for use in the path or the query of a PKCS#11 URI.
 func escape(value string) string {
 	var out strings.Builder
 	for _, b := range []byte(value) {
@@ -54,7 +54,7 @@ func escape(value string) string {
 	return out.String()
 }
 
-// parseToken parses a URI of RFC 7512, without its scheme. It accepts only the attributes that
+// parseToken parses a PKCS#11 URI (RFC 7512) without its scheme. It accepts only the attributes that
 // identify a token, and the parameters of this package.
 func parseToken(rest string) (o pkcs11.Options, values map[string]string, err error) {
 	if err := checkNoPIN(rest); err != nil {
@@ -65,18 +65,21 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 	if err != nil {
 		return o, nil, err
 	}
-	values, err = parseAttributes(query, "&", "module-path", "pin-source", "so-pin-source", "timeout", "slots", "enrolment", "environment", "initialised")
+	values, err = parseAttributes(query, "&",
+		"module-path", "pin-source", "so-pin-source", "timeout", "slots", "enrolment", "environment", "initialised")
 	if err != nil {
 		return o, nil, err
 	}
+
 	o = pkcs11.Options{
-		Module: values["module-path"], Serial: names["serial"], Token: names["token"], Manufacturer: names["manufacturer"], Model: names["model"],
+		Module: values["module-path"], Serial: names["serial"], Token: names["token"],
+		Manufacturer: names["manufacturer"], Model: names["model"],
 	}
 	if o.Module == "" {
 		return o, nil, errors.New("the vendor's module is needed, as in pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so")
 	}
 	if o.Serial != "" {
-		o.Token = "" // initialising the token changes its label
+		o.Token = "" // ignore the label, which changes when the token is initialised
 	}
 	if text, found := names["slot-id"]; found {
 		id, err := strconv.ParseUint(text, 10, strconv.IntSize)
@@ -86,6 +89,7 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 		slot := uint(id)
 		o.SlotID = &slot
 	}
+
 	if text, found := values["slots"]; found {
 		if o.Slots, err = strconv.Atoi(text); err != nil || o.Slots < 1 || o.Slots > pkcs11.MaxSlots {
 			return o, nil, fmt.Errorf("slots wants a number from 1 to %d", pkcs11.MaxSlots)
@@ -105,8 +109,8 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 	return o, values, err
 }
 
-// trimNULPadding removes the zeros at the end of each attribute. Some tokens fill their names up with them
-// instead of blanks, and other programs list them so.
+// trimNULPadding removes trailing %00 escapes from each attribute. Some tokens pad their names with
+// NUL bytes instead of spaces, and other programs include that padding in the URIs that they print.
 func trimNULPadding(path string) string {
 	parts := strings.Split(path, ";")
 	for i := range parts {
@@ -123,11 +127,11 @@ func isInvalidEnvName(name string) bool {
 	})
 }
 
-// unescapedPunctuation lists the characters, in addition to letters and digits, that need no escape in such a
-// URI.
+// unescapedPunctuation lists the punctuation that may appear unescaped in a PKCS#11 URI.
 const unescapedPunctuation = "-._~:[]@!$'()*+,=&/?|"
 
-// parseAttributes parses name=value pairs. Unlike in a web form, a plus sign stays a plus sign.
+// parseAttributes parses name=value pairs. It rejects unknown or repeated names and empty values.
+// Unlike url.ParseQuery, it does not decode a plus sign as a space.
 func parseAttributes(text, separator string, known ...string) (map[string]string, error) {
 	values := map[string]string{}
 	if text == "" {
@@ -137,9 +141,11 @@ func parseAttributes(text, separator string, known ...string) (map[string]string
 		name, raw, found := strings.Cut(part, "=")
 		switch {
 		case !found:
-			return nil, fmt.Errorf("a part is no name=value: one of %s, joined by %s", strings.Join(known, ", "), separator)
+			return nil, fmt.Errorf("a part is no name=value: one of %s, joined by %s",
+				strings.Join(known, ", "), separator)
 		case !slices.Contains(known, name):
-			return nil, fmt.Errorf("unknown attribute %.40q: use one of %s", secret.RedactName(name), strings.Join(known, ", "))
+			return nil, fmt.Errorf("unknown attribute %.40q: use one of %s",
+				secret.RedactName(name), strings.Join(known, ", "))
 		}
 		if _, twice := values[name]; twice {
 			return nil, fmt.Errorf("%s is given twice", name)
@@ -157,13 +163,14 @@ func needsEscape(r rune) bool {
 	return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '%' || strings.ContainsRune(unescapedPunctuation, r))
 }
 
-// Bounds of the parameter timeout.
+// Bounds of the timeout parameter.
 const (
 	minTimeout = time.Second
 	maxTimeout = time.Hour
 )
 
-// parseTimeout returns how long one exchange with a device may take; 0 is the driver's default.
+// parseTimeout returns the timeout for one exchange with a device. If the parameter is absent, it
+// returns 0, which selects the driver's default.
 func parseTimeout(values map[string]string) (time.Duration, error) {
 	text, found := values["timeout"]
 	if !found {
@@ -171,7 +178,8 @@ func parseTimeout(values map[string]string) (time.Duration, error) {
 	}
 	timeout, err := time.ParseDuration(text)
 	if err != nil || timeout < minTimeout || timeout > maxTimeout {
-		return 0, fmt.Errorf("timeout wants a duration from %v to %v, as in 30s", words.Duration(minTimeout), words.Duration(maxTimeout))
+		return 0, fmt.Errorf("timeout wants a duration from %v to %v, as in 30s",
+			words.Duration(minTimeout), words.Duration(maxTimeout))
 	}
 	return timeout, nil
 }

@@ -1,5 +1,8 @@
-// Package certfile reads a TLS certificate and its key from files that their owner
-// renews from time to time.
+// Package certfile loads a TLS certificate and its private key from files, and reloads them when
+// they are renewed.
+//
+// Call [Open] once and [Pair.ReloadIfChanged] periodically. If a reload fails, the previous
+// certificate stays in use.
 package certfile
 
 import (
@@ -12,19 +15,19 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Pair is a certificate and its key, in two PEM files. The owner may overwrite the files
-// one after the other, or replace them. They may also be symbolic links that are replaced.
+// Pair tracks a certificate and its key in two PEM files. A renewal may overwrite the files one
+// after the other, replace them, or replace symbolic links to them. A Pair is safe for concurrent use.
 type Pair struct {
 	certPath, keyPath string
 
 	mu          sync.Mutex
 	loadedInfos [2]os.FileInfo // the files from which current was read
 	current     *tls.Certificate
-	err         error // of the last Look
-	failures    int   // failures in a row
+	err         error // error from the most recent ReloadIfChanged
+	failures    int   // number of consecutive failed reloads
 }
 
-// Open reads the files for the first time. Where that fails, Current is nil.
+// Open loads the files at the given paths. If that fails, Current returns nil and Warning gives the reason.
 func Open(cert, key string) *Pair {
 	p := &Pair{certPath: cert, keyPath: key}
 	p.ReloadIfChanged()
@@ -38,16 +41,19 @@ func (p *Pair) Current() *tls.Certificate {
 	return p.current
 }
 
-// ReloadIfChanged reads the files if they have changed. It reports whether Current has changed:
-// that happens only when certificate and key match.
+// ReloadIfChanged loads the files unless they are unchanged since the last successful load. It reports
+// whether it replaced the current certificate, which requires that the certificate and key match.
 func (p *Pair) ReloadIfChanged() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	infos, err := p.stat() // before the files are read, so that the next Look notices what is written meanwhile
+
+	// Stat before reading, so that the next call detects a write that happens during the read.
+	infos, err := p.stat()
 	if err == nil && p.current != nil && sameFiles(infos, p.loadedInfos) {
 		p.err, p.failures = nil, 0
 		return false
 	}
+
 	var loaded tls.Certificate
 	if err == nil {
 		loaded, err = load(p.certPath, p.keyPath)
@@ -66,7 +72,7 @@ func (p *Pair) stat() (infos [2]os.FileInfo, err error) {
 		if infos[i], err = os.Stat(path); err != nil {
 			return infos, secret.RedactPathError(err, secret.RedactKeyPath)
 		}
-		if !infos[i].Mode().IsRegular() { // a pipe, for example, may never end
+		if !infos[i].Mode().IsRegular() { // reading a pipe, for example, could block forever
 			return infos, fmt.Errorf("%s is not a regular file", path)
 		}
 	}
@@ -82,19 +88,24 @@ func sameFiles(a, b [2]os.FileInfo) bool {
 	return true
 }
 
-// warningPeriod is how long before its end a certificate causes a warning. It is a sixth of the
-// certificate's lifetime, since programs renew it after two thirds, but at most two weeks.
+// warningPeriod returns how long before its expiry a certificate causes a warning: a sixth of its
+// lifetime, but at most two weeks. Automatic renewal, usually after two thirds, is overdue by then.
 func warningPeriod(c *tls.Certificate) time.Duration {
 	return min(c.Leaf.NotAfter.Sub(c.Leaf.NotBefore)/6, 14*24*time.Hour)
 }
 
-// Warning says what is wrong with the certificate; "" if nothing is.
+// Warning returns a message if no certificate is loaded, if it has expired or expires soon, or if
+// reloading fails repeatedly. Otherwise it returns "".
 func (p *Pair) Warning(now time.Time) string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.current == nil { // the certificate's file may have the key too
-		return fmt.Sprintf("%s and its key %s cannot be used: %v", secret.RedactKeyPath(p.certPath), secret.RedactKeyPath(p.keyPath), p.err)
+	if p.current == nil {
+		// Redact both paths, in case key material was given in place of one. The certificate file may
+		// contain the key too.
+		return fmt.Sprintf("%s and its key %s cannot be used: %v",
+			secret.RedactKeyPath(p.certPath), secret.RedactKeyPath(p.keyPath), p.err)
 	}
+
 	expiry := p.current.Leaf.NotAfter
 	until := expiry.UTC().Format(time.RFC3339)
 	text := ""
@@ -104,7 +115,7 @@ func (p *Pair) Warning(now time.Time) string {
 	case now.Add(warningPeriod(p.current)).After(expiry):
 		text = fmt.Sprintf("%s expires at %s: renew it", p.certPath, until)
 	}
-	if p.failures > 1 { // a single failure may fall between the writing of the two files
+	if p.failures > 1 { // one failure is expected if a renewal has written only one of the files so far
 		if text == "" {
 			text = fmt.Sprintf("%s was good until %s", p.certPath, until)
 		}

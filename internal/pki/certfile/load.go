@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// load is tls.LoadX509KeyPair for files as people save them. Its errors say what is in a file that
-// does not fit.
+// load is like tls.LoadX509KeyPair, but accepts the variations in PEM files that textfile.Blocks
+// tolerates. If a file has the wrong kind of content, the error describes what it contains.
 func load(certPath, keyPath string) (none tls.Certificate, err error) {
 	certs, err := readPEM(certPath)
 	if err != nil {
@@ -27,10 +27,12 @@ func load(certPath, keyPath string) (none tls.Certificate, err error) {
 			clear(block.Bytes)
 		}
 	}()
+
 	chain := encodeMatching(certs, func(block *pem.Block) bool { return block.Type == "CERTIFICATE" })
 	if chain == nil {
 		return none, fmt.Errorf("%s has no CERTIFICATE in it, but %s", certPath, certs.DescribeTypes())
 	}
+
 	for _, block := range keys.Blocks {
 		if block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != "" {
 			return none, fmt.Errorf("%s is encrypted, and nothing could decrypt it when the node starts: "+
@@ -48,13 +50,14 @@ func load(certPath, keyPath string) (none tls.Certificate, err error) {
 	return Parse(chain, key)
 }
 
-// Parse is tls.X509KeyPair, with a clear error for a chain in the wrong order.
+// Parse is like [tls.X509KeyPair], but returns a specific error if the chain is in the wrong order.
 func Parse(chain, key []byte) (tls.Certificate, error) {
 	pair, err := tls.X509KeyPair(chain, key)
 	if err == nil {
 		return pair, nil
 	}
-	file, _ := textfile.Blocks(chain) // if it is damaged, err stands
+
+	file, _ := textfile.Blocks(chain) // for a malformed chain, the original error is returned below
 	for _, block := range file.Blocks {
 		if _, laterErr := tls.X509KeyPair(pem.EncodeToMemory(block), key); laterErr == nil {
 			return pair, errors.New("the certificates are in the wrong order: put the key's own first, then its issuers")

@@ -1,4 +1,4 @@
-// Package accept keeps a listener working through errors that pass, such as a lack of file descriptors.
+// Package accept makes a listener retry after temporary errors, such as running out of file descriptors.
 package accept
 
 import (
@@ -10,14 +10,14 @@ import (
 )
 
 const (
-	// retryDelay is the time between two attempts. A listener that is closed meanwhile says so after it.
+	// retryDelay is the time between two attempts. Closing the listener does not interrupt the delay.
 	retryDelay = 50 * time.Millisecond
-	// warnInterval is the least time between two warnings about one listener.
+	// warnInterval is the minimum time between two warnings about one listener.
 	warnInterval = 10 * time.Second
 )
 
 // WithRetry returns a listener whose Accept fails only if l can never accept again. After any other
-// error it warns, waits and tries again. Only one goroutine may call Accept.
+// error it logs a rate-limited warning, waits and retries. Only one goroutine may call Accept.
 func WithRetry(l net.Listener, log *slog.Logger) net.Listener {
 	return &retryListener{Listener: l, log: log}
 }
@@ -42,7 +42,8 @@ func (l *retryListener) Accept() (net.Conn, error) {
 	}
 }
 
-// isPermanent reports whether the listener is closed, or is no listening socket.
+// isPermanent reports whether err means that the listener is closed or is not a listening socket.
 func isPermanent(err error) bool {
-	return errors.Is(err, net.ErrClosed) || errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.EBADF) || errors.Is(err, syscall.ENOTSOCK)
+	return errors.Is(err, net.ErrClosed) || errors.Is(err, syscall.EINVAL) ||
+		errors.Is(err, syscall.EBADF) || errors.Is(err, syscall.ENOTSOCK)
 }
