@@ -140,7 +140,8 @@ func (c *Card) storeFile(id uint16, content []byte) error {
 	}
 	garbage := 0
 	if old, found := c.files.contents[id]; found {
-		if free += len(old) + fileHeader; c.quirks.FreesLate && len(old) != len(content) {
+		free += len(old) + fileHeader
+		if c.quirks.FreesLate && len(old) != len(content) {
 			garbage = len(old) + fileHeader
 		}
 	}

@@ -81,7 +81,9 @@ func (c *Card) initialise(cmd command) ([]byte, error) {
 		tries = []byte{defaultPINTries}
 	}
 	shares, hasShareCount := cvc.Find(fields, 0x92)
-	if len(options) != 2 || len(soPIN) != 8 || len(tries) != 1 || tries[0] == 0 || int(tries[0]) > maxPINTries(len(pin)) || hasShareCount && len(shares) != 1 {
+	validTries := len(tries) == 1 && tries[0] != 0 && int(tries[0]) <= maxPINTries(len(pin))
+	validShareCount := !hasShareCount || len(shares) == 1
+	if len(options) != 2 || len(soPIN) != 8 || !validTries || !validShareCount {
 		return nil, statusData
 	}
 
@@ -155,7 +157,7 @@ func copyToSecret(b []byte) *hsm.Secret { return hsm.NewSecret(append([]byte(nil
 // the key check value (KCV), which is zero unless the user is logged in.
 func (c *Card) manageDKEK(cmd command) ([]byte, error) {
 	clears := c.quirks.ClearsDKEK && cmd.p1 == 0x04 && len(cmd.data) == 0
-	if cmd.p1 != 0 && !clears || cmd.p2 != 0 {
+	if (cmd.p1 != 0 && !clears) || cmd.p2 != 0 {
 		return nil, statusParameters
 	}
 	gen, info, err := c.currentGeneration()

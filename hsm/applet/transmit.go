@@ -61,7 +61,9 @@ func (c *Card) assembleChain(cmd *command) (complete bool, err error) {
 	c.chain = nil
 	if chain != nil {
 		defer secret.Wipe(chain.data) // it may contain a share or a PIN
-		if chain.class != cmd.class || chain.instruction != cmd.instruction || chain.p1 != cmd.p1 || chain.p2 != cmd.p2 {
+		sameHeader := chain.class == cmd.class && chain.instruction == cmd.instruction &&
+			chain.p1 == cmd.p1 && chain.p2 == cmd.p2
+		if !sameHeader {
 			return false, statusChainIncomplete
 		}
 		all := append(make([]byte, 0, len(chain.data)+len(cmd.data)), chain.data...)

@@ -46,9 +46,10 @@ func (h hardware) openOrDefer(ctx context.Context, mode openMode) (hsm.Device, e
 	}
 
 	device, err := open(ctx)
+	wrongEnrolment := errors.Is(err, enrol.ErrOtherDevice) || errors.Is(err, enrol.ErrNoFirmware)
 	switch {
 	case err == nil:
-	case mode == modeWait && ctx.Err() == nil && !errors.Is(err, enrol.ErrOtherDevice) && !errors.Is(err, enrol.ErrNoFirmware):
+	case mode == modeWait && ctx.Err() == nil && !wrongEnrolment:
 		device = newLazyDevice(h, open)
 	default:
 		return nil, err

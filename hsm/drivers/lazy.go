@@ -268,7 +268,8 @@ func (l *lazyDevice) TryDKEK(ctx context.Context) error {
 func (l *lazyDevice) Close() error {
 	l.lock <- struct{}{}
 	defer func() { <-l.lock }()
-	if l.closed = true; l.device == nil {
+	l.closed = true
+	if l.device == nil {
 		return nil
 	}
 	device := l.device

@@ -53,10 +53,10 @@ func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMo
 		}
 		options.Path = deviceFilePath(path)
 		_, err := os.Stat(defaultSealPath(options.Path))
-		switch usesHostSeal = sealSource == "" && hostSeal != nil && errors.Is(err, fs.ErrNotExist); {
-		case usesHostSeal:
+		usesHostSeal = sealSource == "" && hostSeal != nil && errors.Is(err, fs.ErrNotExist)
+		if usesHostSeal {
 			seal = hostSeal.Clone()
-		default:
+		} else {
 			if sealSource == "" {
 				token.Weakness = weaknessSealOnDisk
 			}
@@ -119,7 +119,7 @@ func Absent(uri string) string {
 // deviceFilePath returns path, with "device" appended if path is a directory or ends in a slash.
 func deviceFilePath(path string) string {
 	info, err := os.Stat(path)
-	if strings.HasSuffix(path, "/") || err == nil && info.IsDir() {
+	if strings.HasSuffix(path, "/") || (err == nil && info.IsDir()) {
 		return filepath.Join(path, "device")
 	}
 	return path

@@ -123,7 +123,7 @@ func trimNULPadding(path string) string {
 
 func isInvalidEnvName(name string) bool {
 	return name == "" || strings.ContainsFunc(name, func(r rune) bool {
-		return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '_')
+		return !(isASCIIAlphanumeric(r) || r == '_')
 	})
 }
 
@@ -160,7 +160,11 @@ func parseAttributes(text, separator string, known ...string) (map[string]string
 }
 
 func needsEscape(r rune) bool {
-	return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '%' || strings.ContainsRune(unescapedPunctuation, r))
+	return !(isASCIIAlphanumeric(r) || r == '%' || strings.ContainsRune(unescapedPunctuation, r))
+}
+
+func isASCIIAlphanumeric(r rune) bool {
+	return (r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z') || (r >= '0' && r <= '9')
 }
 
 // Bounds of the timeout parameter.
