@@ -22,7 +22,7 @@ func ClaimPatterns(l *api.LoginBinding) (rows [][2]string) {
 			if strings.Contains(strings.TrimSuffix(pattern, "*"), "*") {
 				note = ", where * is any text, including / and :"
 			}
-			if leavesOwnerOpen(pattern) {
+			if hasWildcardOwner(pattern) {
 				warnings = append(warnings, [2]string{WarningLabel, fmt.Sprintf(
 					"%q also matches %q: check who can get such a name from the issuer",
 					pattern, strings.ReplaceAll(pattern, "*", "OTHER"))})
@@ -46,9 +46,9 @@ func patternText(pattern string) string {
 	return fmt.Sprintf("matches %q", pattern)
 }
 
-// leavesOwnerOpen reports whether a star comes before the end of the first name, which is usually that of an owner or
+// hasWildcardOwner reports whether a star comes before the end of the first name, which is usually that of an owner or
 // a namespace. In a mail address, the owner is the domain.
-func leavesOwnerOpen(pattern string) bool {
+func hasWildcardOwner(pattern string) bool {
 	head, _, star := strings.Cut(pattern, "*")
 	for _, common := range []string{"repo:", "project_path:", "system:", "serviceaccount:", "spiffe://", "https://"} {
 		head = strings.TrimPrefix(head, common)

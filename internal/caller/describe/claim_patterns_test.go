@@ -9,7 +9,7 @@ func TestAPatternThatLeavesTheOwnerOpenIsNoticed(t *testing.T) {
 		false: {"ops", "repo:acme/*", "repo:acme/app:ref:refs/tags/v*", "system:serviceaccount:shop:*", "*@acme.com"},
 	} {
 		for _, pattern := range patterns {
-			if leavesOwnerOpen(pattern) != want {
+			if hasWildcardOwner(pattern) != want {
 				t.Errorf("%s: want %v", pattern, want)
 			}
 		}

@@ -25,25 +25,25 @@ func RouteActivity(name string) string {
 	return "waiting for the node"
 }
 
-// freshEnough is how old a node's state may be before nodectl says so. A node hears from
+// maxFreshStateAge is how old a node's state may be before nodectl says so. A node hears from
 // its leader several times in a heartbeat's timeout (500 ms). So a node without a leader
 // exceeds this before it refuses its first change.
-const freshEnough = time.Second
+const maxFreshStateAge = time.Second
 
 // ResponseNotes says if an answer may be stale, and if a required audit sink lacks the record of a change. inCluster
 // is false if the node may be sealed or in no cluster, and so may have no state.
-func ResponseNotes(answer client.Answer, inCluster bool) (notes []string) {
+func ResponseNotes(response client.Answer, inCluster bool) (notes []string) {
 	const stale = "node %.32s has heard from no quorum %s: this may be old"
 	switch {
-	case answer.StateAge > freshEnough:
-		notes = append(notes, fmt.Sprintf(stale, answer.Node,
-			"for "+words.Duration(answer.StateAge.Round(time.Second))))
-	case answer.StateAge < 0 && inCluster && answer.Node != "":
-		notes = append(notes, fmt.Sprintf(stale, answer.Node, "since its start"))
+	case response.StateAge > maxFreshStateAge:
+		notes = append(notes, fmt.Sprintf(stale, response.Node,
+			"for "+words.Duration(response.StateAge.Round(time.Second))))
+	case response.StateAge < 0 && inCluster && response.Node != "":
+		notes = append(notes, fmt.Sprintf(stale, response.Node, "since its start"))
 	}
-	if answer.AuditPending {
+	if response.AuditPending {
 		what := "this is done"
-		if answer.CeremonyState != "" && answer.CeremonyState != api.CeremonyDone {
+		if response.CeremonyState != "" && response.CeremonyState != api.CeremonyDone {
 			what = "the cluster has taken this step of the ceremony"
 		}
 		notes = append(notes, what+", but a required audit sink fails: it gets the record when it works again")

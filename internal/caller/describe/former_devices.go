@@ -45,12 +45,12 @@ func RemovedMemberDevices(ctx context.Context, c *client.Client, m api.Endpoint)
 }
 
 // DeviceRetirement says what is recorded of a device that left with the DKEK.
-func DeviceRetirement(d api.FormerDevice, q api.RetireRequest) string {
+func DeviceRetirement(d api.FormerDevice, req api.RetireRequest) string {
 	device := "device " + cmp.Or(d.Serial, hints.UnlistedDevices)
-	if q.Kept {
+	if req.Kept {
 		return device + " is recorded as kept, and still has its DKEK"
 	}
-	if q.Lost {
+	if req.Lost {
 		return device + " is recorded as lost with the DKEK, for ever"
 	}
 	return device + " is recorded as wiped or destroyed"

@@ -44,7 +44,7 @@ func LoginWarnings(l *api.LoginBinding) (warnings []string) {
 		}
 		patterns[name] = []string{strings.ReplaceAll(l.Claims[name], "*", "_")} // a literal star matches nothing else
 	}
-	if !namesOwner(l.Issuer, patterns) {
+	if !restrictsOwner(l.Issuer, patterns) {
 		warnings = append(warnings, "no claim of this login names an owner, so others who get JWTs from the issuer "+
 			"may be able to log in: require a claim such as repository_owner_id (GitHub), namespace_id (GitLab), "+
 			"or a sub with the owner's full name")
@@ -57,15 +57,15 @@ func LoginWarnings(l *api.LoginBinding) (warnings []string) {
 	return warnings
 }
 
-// namesOwner reports whether a login has a claim in which each of the patterns names an owner.
-func namesOwner(issuer string, patterns map[string][]string) bool {
+// restrictsOwner reports whether a login has a claim in which each of the patterns names an owner.
+func restrictsOwner(issuer string, patterns map[string][]string) bool {
 	for name, alternatives := range patterns {
 		name = strings.TrimPrefix(name, "/")
 		admitsOthers := func(pattern string) bool {
 			if ciIssuer.MatchString(issuer) {
-				return !namesRepositoryOwner(name, pattern)
+				return !restrictsRepositoryOwner(name, pattern)
 			}
-			return ciJobClaim.MatchString(name) || leavesOwnerOpen(pattern)
+			return ciJobClaim.MatchString(name) || hasWildcardOwner(pattern)
 		}
 		if !slices.ContainsFunc(alternatives, admitsOthers) {
 			return true
@@ -74,8 +74,8 @@ func namesOwner(issuer string, patterns map[string][]string) bool {
 	return false
 }
 
-// namesRepositoryOwner reports whether a pattern for a claim of GitHub or GitLab matches the jobs of only one owner.
-func namesRepositoryOwner(claim, pattern string) bool {
+// restrictsRepositoryOwner reports whether a pattern for a claim of GitHub or GitLab matches the jobs of only one owner.
+func restrictsRepositoryOwner(claim, pattern string) bool {
 	head, _, hasStar := strings.Cut(pattern, "*")
 	if claim != "sub" {
 		return ciOwnerClaim.MatchString(claim) && (!hasStar || strings.ContainsAny(head, "/@"))

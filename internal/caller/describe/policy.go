@@ -55,8 +55,8 @@ func Threshold(p api.Policy) string {
 func Legacy(p api.Policy) string { return cmp.Or(strings.Join(p.Legacy, ", "), "none") }
 
 // SelfApproval says whether a rule counts the approval of the one who asks.
-func SelfApproval(excludesAsker bool) string {
-	if excludesAsker {
+func SelfApproval(excludesRequester bool) string {
+	if excludesRequester {
 		return "an approver's approval of their own request does not count"
 	}
 	return "an approver may approve their own request"

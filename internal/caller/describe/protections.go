@@ -29,15 +29,15 @@ func LoweredProtections(ctx context.Context, c *client.Client, step func(*safety
 	return warnings
 }
 
-// keptShares names the operators of set who have an escrow share, and are not among next.
-func keptShares(ctx context.Context, c *client.Client, set fsm.OperatorSet, next []fsm.Operator) (warnings []string) {
+// retainedShareWarnings names the operators of set who have an escrow share, and are not among next.
+func retainedShareWarnings(ctx context.Context, c *client.Client, set fsm.OperatorSet, next []fsm.Operator) (warnings []string) {
 	for _, o := range set.Operators {
 		if _, stays := (fsm.OperatorSet{Operators: next}).Find(o.Fingerprint()); stays {
 			continue
 		}
 		d, _ := c.DKEKStatus(ctx) // the status warns of it later too
-		has := func(files api.DKEKFiles) bool { return slices.Contains(files.People, o.Name) }
-		if slices.ContainsFunc(d.Files, has) || d.Escrow != nil && slices.Contains(d.Escrow.People, o.Name) {
+		hasShare := func(files api.DKEKFiles) bool { return slices.Contains(files.People, o.Name) }
+		if slices.ContainsFunc(d.Files, hasShare) || d.Escrow != nil && slices.Contains(d.Escrow.People, o.Name) {
 			warnings = append(warnings, o.Name+" keeps an escrow share of the DKEK: "+safety.RevokeShareAdvice)
 		}
 	}

@@ -49,7 +49,7 @@ func OperatorChangeWarnings(ctx context.Context, c *client.Client, set fsm.Opera
 	if err != nil {
 		return nil
 	}
-	warnings := append(strandedRules(list.Rules, operators), keptShares(ctx, c, set, operators)...)
+	warnings := append(approverShortageWarnings(list.Rules, operators), retainedShareWarnings(ctx, c, set, operators)...)
 	for _, o := range set.Operators {
 		if _, stays := (fsm.OperatorSet{Operators: operators}).Find(o.Fingerprint()); !stays {
 			warnings = append(warnings, RestrictedKeyWarnings(ctx, c, o.Name, o.Fingerprint().String())...)
@@ -89,19 +89,19 @@ func ApproverRemovalWarnings(ctx context.Context, c *client.Client, client strin
 	return warnings
 }
 
-func strandedRules(rules []api.KeyRule, operators []fsm.Operator) (warnings []string) {
+func approverShortageWarnings(rules []api.KeyRule, operators []fsm.Operator) (warnings []string) {
 	set := fsm.OperatorSet{Operators: operators}
 	for _, wire := range rules {
 		rule := RuleFromWire(wire)
-		present := slices.DeleteFunc(slices.Clone(rule.Clients),
+		active := slices.DeleteFunc(slices.Clone(rule.Clients),
 			func(o fsm.Operator) bool { return slices.Contains(wire.Former, o.Name) })
-		present = append(present, rule.Among(set)...)
-		switch left := len(present); {
+		active = append(active, rule.Among(set)...)
+		switch left := len(active); {
 		case left < rule.Approvals:
 			warnings = append(warnings,
 				fmt.Sprintf("key %s needs %s, and cannot be used afterwards: "+
 					"change its rule first (nodectl key rule set)", wire.Key, rule))
-		case rule.Spare(present, set) < 0:
+		case rule.Spare(active, set) < 0:
 			warnings = append(warnings,
 				fmt.Sprintf("key %s needs %s, and afterwards no operator can use it or change its rule: "+
 					"change its rule first (nodectl key rule set)", wire.Key, rule))
@@ -114,8 +114,8 @@ func strandedRules(rules []api.KeyRule, operators []fsm.Operator) (warnings []st
 	return warnings
 }
 
-// keysInWarning is how many keys a warning names.
-const keysInWarning = 5
+// maxKeysInWarning is how many keys a warning names.
+const maxKeysInWarning = 5
 
 // RestrictedKeyWarnings returns warnings about the keys that name a client, operator or node which is removed, as a
 // node reports them. A node of an earlier release cannot list them.
@@ -140,18 +140,18 @@ func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerpr
 			locked = append(locked, key.Name)
 		}
 	}
-	first := func(keys []string) string { return strings.Join(keys[:min(len(keys), keysInWarning)], ", ") }
+	listFirst := func(keys []string) string { return strings.Join(keys[:min(len(keys), maxKeysInWarning)], ", ") }
 	if locked != nil {
 		warnings = append(warnings,
 			fmt.Sprintf("without %s nobody can use key %s, until operators name another client: "+
-				"nodectl key set NAME --client CLIENT", name, first(locked)))
+				"nodectl key set NAME --client CLIENT", name, listFirst(locked)))
 	}
 	if shared != nil {
 		warnings = append(warnings,
 			fmt.Sprintf("%s is still a named client of key %s: nodectl key set NAME --remove-client %s",
-				name, first(shared), fingerprint))
+				name, listFirst(shared), fingerprint))
 	}
-	if page.Next != "" || max(len(locked), len(shared)) > keysInWarning {
+	if page.Next != "" || max(len(locked), len(shared)) > maxKeysInWarning {
 		warnings = append(warnings, fmt.Sprintf("more keys name %s: nodectl key list --client %s", name, fingerprint))
 	}
 	return warnings

@@ -16,7 +16,7 @@ func TestARemovalWarnsOfTheLastSpareApprover(t *testing.T) {
 		rule.Approvers = append(rule.Approvers, api.OperatorKey{Name: name, Public: []byte(name)})
 	}
 	for left, want := range map[int]string{3: "", 2: "all who are left", 1: "cannot be used"} {
-		got := strings.Join(strandedRules([]api.KeyRule{rule}, operators[:left]), "")
+		got := strings.Join(approverShortageWarnings([]api.KeyRule{rule}, operators[:left]), "")
 		if !strings.Contains(got, want) || (got == "") != (want == "") {
 			t.Errorf("with %d approvers left: %q", left, got)
 		}
@@ -37,7 +37,7 @@ func TestARemovalCountsApproversWhoAreNoOperators(t *testing.T) {
 		{api.KeyRule{Approvals: 2, ExcludesAsker: true}, alice, "no operator can use it"},
 	} {
 		row.rule.Approvers, row.rule.Clients = approvers, []string{"dana"}
-		got := strings.Join(strandedRules([]api.KeyRule{row.rule}, []fsm.Operator{row.left}), "")
+		got := strings.Join(approverShortageWarnings([]api.KeyRule{row.rule}, []fsm.Operator{row.left}), "")
 		if !strings.Contains(got, row.want) || (got == "") != (row.want == "") {
 			t.Errorf("%+v with %s: %q", row.rule, row.left.Name, got)
 		}

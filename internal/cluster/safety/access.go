@@ -15,8 +15,8 @@ import (
 const RevokeShareAdvice = "only a rekey revokes a share (nodectl cluster change --rekey, docs/tasks/rekey.md), " +
 	"and the old files still open old backups"
 
-// dkekAccess lists everybody who can assemble a DKEK that wraps present keys.
-func dkekAccess(st *api.Status) (f finding) {
+// assessDKEKAccess lists everybody who can assemble a DKEK that wraps present keys.
+func assessDKEKAccess(st *api.Status) (f finding) {
 	d := st.DKEK
 	if d.Threshold == 0 {
 		return finding{text: "there is no DKEK yet"}
@@ -25,14 +25,14 @@ func dkekAccess(st *api.Status) (f finding) {
 	for _, h := range d.Holders {
 		holders = append(holders, h.Name)
 	}
-	ways := []string{fmt.Sprintf("any %d of the nodes %s", d.Threshold, list(holders))}
+	parties := []string{fmt.Sprintf("any %d of the nodes %s", d.Threshold, list(holders))}
 	escrowThreshold := math.MaxInt
 	for _, files := range d.Files {
 		if len(files.People) > 0 {
 			escrowThreshold = min(escrowThreshold, files.Threshold)
 		}
-		if way := DescribeFiles(files, d.KCV); !slices.Contains(ways, way) {
-			ways = append(ways, way)
+		if party := DescribeFiles(files, d.KCV); !slices.Contains(parties, party) {
+			parties = append(parties, party)
 		}
 		f.names = distinct(append(f.names, files.People...))
 	}
@@ -48,10 +48,10 @@ func dkekAccess(st *api.Status) (f finding) {
 		}
 	}
 	if removed != nil {
-		ways = append(ways, "whoever can read the removed device of "+list(distinct(removed)))
+		parties = append(parties, "whoever can read the removed device of "+list(distinct(removed)))
 	}
 	if lost != nil {
-		ways = append(ways, "whoever can read the lost device of "+list(distinct(lost)))
+		parties = append(parties, "whoever can read the lost device of "+list(distinct(lost)))
 		f.remedy = "replace the DKEK, or finish the rekey that has begun (docs/repair/stolen.md)"
 	}
 	if d.Origin == string(dkek.Imported) {
@@ -59,15 +59,15 @@ func dkekAccess(st *api.Status) (f finding) {
 	} else if d.FilesIncomplete {
 		f.unknown = "earlier escrows and exports may have been forgotten"
 	}
-	f.text = "the DKEK can be assembled by " + strings.Join(ways, "; or by ")
-	gone := leavers(d.Files)
-	if gone != nil {
+	f.text = "the DKEK can be assembled by " + strings.Join(parties, "; or by ")
+	unintended := unintendedHolders(d.Files)
+	if unintended != nil {
 		f.text = fmt.Sprintf("the escrow share of %s still works, after a removal as operator or a newer escrow: %s",
-			list(gone), f.text)
+			list(unintended), f.text)
 		f.remedy = RevokeShareAdvice
 	}
 	f.count = len(f.names)
-	f.margins = margins{-len(f.names), -len(gone), d.Threshold, escrowThreshold, -len(lost) - len(removed)}
+	f.margins = margins{-len(f.names), -len(unintended), d.Threshold, escrowThreshold, -len(lost) - len(removed)}
 	return f
 }
 
@@ -85,7 +85,7 @@ func spareEscrowShares(d api.DKEK) (int, bool) {
 }
 
 // DescribeFiles says who can assemble a DKEK from some files. present is the check value of the DKEK in force.
-func DescribeFiles(files api.DKEKFiles, present string) string {
+func DescribeFiles(files api.DKEKFiles, currentKCV string) string {
 	who, kind := "whoever has the share files", "export"
 	if len(files.People) > 0 {
 		who, kind = fmt.Sprintf("any %d of %s", files.Threshold, list(files.People)), "escrow"
@@ -93,7 +93,7 @@ func DescribeFiles(files api.DKEKFiles, present string) string {
 	if files.Unfinished {
 		kind = "unfinished " + kind
 	}
-	if files.KCV != present {
+	if files.KCV != currentKCV {
 		kind += " of the former DKEK"
 	}
 	return fmt.Sprintf("%s (%s)", who, kind)
@@ -105,22 +105,22 @@ func wrapsKeys(d api.DKEK, kcv string) bool {
 	return kcv == d.KCV || r != nil && kcv == r.FormerKCV && r.NotRewrapped+r.FormerBlobs > 0
 }
 
-// leavers returns the people who have a share and should not. The newest finished escrow says who should, and with
+// unintendedHolders returns the people who have a share and should not. The newest finished escrow says who should, and with
 // which age key, apart from those who were removed as operators after it.
-func leavers(oldestFirst []api.DKEKFiles) (gone []string) {
+func unintendedHolders(oldestFirst []api.DKEKFiles) (names []string) {
 	var intended api.DKEKFiles
 	for _, files := range slices.Backward(oldestFirst) {
 		if intended.People != nil {
-			gone = append(gone, slices.DeleteFunc(slices.Clone(files.People), func(name string) bool {
+			names = append(names, slices.DeleteFunc(slices.Clone(files.People), func(name string) bool {
 				recipient, known := files.Recipients[name]
 				return slices.Contains(intended.People, name) && (!known || recipient == intended.Recipients[name])
 			})...)
 			continue
 		}
-		gone = append(gone, files.FormerOperators...)
+		names = append(names, files.FormerOperators...)
 		if !files.Unfinished {
 			intended = files
 		}
 	}
-	return distinct(gone)
+	return distinct(names)
 }

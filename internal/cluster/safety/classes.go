@@ -18,7 +18,7 @@ func (f Facts) KeyClasses() (classes []api.KeyClass) {
 		class := api.KeyClass{Type: string(k.Type), BlobKind: k.BlobKind}
 		for _, d := range f.Devices {
 			// After the restore of a backup from before a rewrap, a device holds keys that it could not load again.
-			if d.serves(k) || d.works() && d.holds(k) {
+			if d.serves(k) || d.isWorking() && d.holds(k) {
 				class.Nodes = append(class.Nodes, d.Node.String())
 			}
 		}
@@ -31,14 +31,14 @@ func (f Facts) KeyClasses() (classes []api.KeyClass) {
 	return classes
 }
 
-// cannotHold says which key versions a member's device lacks the type or the format for. It is empty if there are none.
-func cannotHold(st *api.Status, node string) string {
+// describeUnsupportedKeys says which key versions a member's device lacks the type or the format for. It is empty if there are none.
+func describeUnsupportedKeys(st *api.Status, node string) string {
 	d := deviceOf(st, node)
-	unfit := slices.DeleteFunc(slices.Clone(st.KeyClasses), func(class api.KeyClass) bool { return canHold(d, class) })
-	if len(unfit) == 0 || len(d.Types) == 0 {
+	unsupported := slices.DeleteFunc(slices.Clone(st.KeyClasses), func(class api.KeyClass) bool { return canHold(d, class) })
+	if len(unsupported) == 0 || len(d.Types) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("the device of %s cannot hold %s", d.Name, describeClasses(unfit))
+	return fmt.Sprintf("the device of %s cannot hold %s", d.Name, describeClasses(unsupported))
 }
 
 // SoleDeviceWarning returns a warning if a key that enters the cluster at the given node would have no other eligible
@@ -46,8 +46,8 @@ func cannotHold(st *api.Status, node string) string {
 func SoleDeviceWarning(st *api.Status, node, keyType string) string {
 	importer := deviceOf(st, node)
 	isAlternative := func(d api.Device) bool {
-		reads := func(kind string) bool { return canHold(d, api.KeyClass{Type: keyType, BlobKind: kind}) }
-		return d.Node != node && (d.Types == nil || slices.ContainsFunc(importer.BlobKinds, reads))
+		supportsFormat := func(kind string) bool { return canHold(d, api.KeyClass{Type: keyType, BlobKind: kind}) }
+		return d.Node != node && (d.Types == nil || slices.ContainsFunc(importer.BlobKinds, supportsFormat))
 	}
 	if len(st.Devices) < 2 || importer.Types == nil || slices.ContainsFunc(st.Devices, isAlternative) {
 		return ""
@@ -68,7 +68,7 @@ func deviceOf(st *api.Status, node string) api.Device {
 	return api.Device{}
 }
 
-func versionsIn(classes []api.KeyClass) (count int) {
+func countVersions(classes []api.KeyClass) (count int) {
 	for _, class := range classes {
 		count += class.Versions
 	}
@@ -81,5 +81,5 @@ func describeClasses(classes []api.KeyClass) string {
 		types, formats = append(types, class.Type), append(formats, class.BlobKind)
 	}
 	return fmt.Sprintf("%s (%s; wrapped for %s)",
-		words.Count(versionsIn(classes), "key version"), list(distinct(types)), list(distinct(formats)))
+		words.Count(countVersions(classes), "key version"), list(distinct(types)), list(distinct(formats)))
 }

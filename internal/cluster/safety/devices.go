@@ -28,14 +28,14 @@ type Device struct {
 	Quarantine Quarantine
 }
 
-func (d Device) works() bool {
+func (d Device) isWorking() bool {
 	return d.Responsive && (d.State == string(hsm.Ready) || d.State == api.DeviceFormer)
 }
 
-// hardware reports whether a refill erases the device.
-func (d Device) hardware() bool { return !devicekind.Named(d.Kind).Software }
+// isHardware reports whether a refill erases the device.
+func (d Device) isHardware() bool { return !devicekind.Named(d.Kind).Software }
 
-func (d Device) loading() bool {
+func (d Device) isLoading() bool {
 	return !d.Loaded.Full && d.Loaded.Done+d.Loaded.Unable < d.Loaded.Total
 }
 
@@ -45,11 +45,11 @@ func (d Device) holds(k KeyGroup) bool { return slices.Contains(k.HeldBy, d.Node
 
 // serves reports whether a device works, and has the keys or can be expected to load them.
 func (d Device) serves(k KeyGroup) bool {
-	return d.works() && d.canLoad(k) && (d.holds(k) || d.Loaded.Failed == 0)
+	return d.isWorking() && d.canLoad(k) && (d.holds(k) || d.Loaded.Failed == 0)
 }
 
-// failedKeys counts the key versions that a device could not load, and names the first ten.
-func (d Device) failedKeys() string {
+// describeFailedKeys counts the key versions that a device could not load, and names the first ten.
+func (d Device) describeFailedKeys() string {
 	count, names := words.Count(d.Loaded.Failed, "key version"), d.Refused[:min(len(d.Refused), 10)]
 	switch {
 	case len(names) == 0:
@@ -60,8 +60,8 @@ func (d Device) failedKeys() string {
 	return count + " (" + strings.Join(names, ", ") + ")"
 }
 
-// trouble says why a device does not work.
-func (d Device) trouble() string {
+// describeProblem says why a device does not work.
+func (d Device) describeProblem() string {
 	if !d.Responsive {
 		return d.Name + " does not answer"
 	}
@@ -76,47 +76,49 @@ func (f Facts) device(id dkek.NodeID) Device {
 	return Device{}
 }
 
-// onlyAt counts the key versions that a device can have, and that no other one serves.
-func (f Facts) onlyAt(d Device, serves func(Device, KeyGroup) bool) int {
-	return f.count(func(k KeyGroup) bool {
+// countDependentOn counts the key versions that a device can have, and that no other one serves.
+func (f Facts) countDependentOn(d Device, serves func(Device, KeyGroup) bool) int {
+	return f.countVersions(func(k KeyGroup) bool {
 		return d.canLoad(k) && !slices.ContainsFunc(f.Devices, func(other Device) bool { return other.Node != d.Node && serves(other, k) })
 	})
 }
 
-func (f Facts) outage(d Device, serves func(Device, KeyGroup) bool) string {
-	count := f.onlyAt(d, serves)
+func (f Facts) describeOutageOf(d Device, serves func(Device, KeyGroup) bool) string {
+	count := f.countDependentOn(d, serves)
 	if count == 0 {
 		return ""
 	}
 	text := fmt.Sprintf("while the device of %s is erased, no other device could serve %s", d.Name, words.Count(count, "key version"))
-	var troubles []string
+	var problems []string
 	for _, other := range f.Devices {
-		if other.Node != d.Node && !other.works() {
-			troubles = append(troubles, other.trouble())
+		if other.Node != d.Node && !other.isWorking() {
+			problems = append(problems, other.describeProblem())
 		}
 	}
-	if troubles != nil {
-		text += " (" + strings.Join(troubles, ", ") + ")"
+	if problems != nil {
+		text += " (" + strings.Join(problems, ", ") + ")"
 	}
 	return text
 }
 
 // DescribeOutage says which keys nobody could use while a member's device is erased. It is empty if other devices serve them all.
-func (f Facts) DescribeOutage(id dkek.NodeID) string { return f.outage(f.device(id), Device.serves) }
+func (f Facts) DescribeOutage(id dkek.NodeID) string {
+	return f.describeOutageOf(f.device(id), Device.serves)
+}
 
 // DescribeOutageNow is Outage for the moment of the erasure. It does not count on a device that has yet to load the keys, nor on one
 // whose refill was approved earlier: otherwise two devices could be erased at once, each counting on the other.
 func (f Facts) DescribeOutageNow(id dkek.NodeID) string {
 	d := f.device(id)
-	return f.outage(d, func(other Device, k KeyGroup) bool {
-		goesFirst := other.hardware() && other.Refill != 0 && other.Refill < d.Refill
-		return other.serves(k) && !goesFirst && (other.holds(k) || !other.loading())
+	return f.describeOutageOf(d, func(other Device, k KeyGroup) bool {
+		erasedFirst := other.isHardware() && other.Refill != 0 && other.Refill < d.Refill
+		return other.serves(k) && !erasedFirst && (other.holds(k) || !other.isLoading())
 	})
 }
 
 // DescribeRefillOutage is Outage if a provision of a member would erase a working device with the former DKEK. Otherwise it is empty.
 func (f Facts) DescribeRefillOutage(id dkek.NodeID) string {
-	if d := f.device(id); f.awaitsRefill(d) && d.works() && d.hardware() {
+	if d := f.device(id); f.awaitsRefill(d) && d.isWorking() && d.isHardware() {
 		return f.DescribeOutage(id)
 	}
 	return ""
@@ -161,15 +163,15 @@ type Refills struct {
 
 // PendingRefills returns what is left of step 3 of a rekey.
 func (f Facts) PendingRefills() (r Refills) {
-	var silent []string
+	var unresponsive []string
 	for _, d := range f.Devices {
 		switch {
 		case !f.awaitsRefill(d):
 		case !d.Responsive:
-			silent = append(silent, d.Name)
-		case !d.works():
-			r.Unavailable = append(r.Unavailable, d.trouble()+", and cannot be refilled: repair or replace it (nodectl device info --node "+d.Name+")")
-		case d.hardware():
+			unresponsive = append(unresponsive, d.Name)
+		case !d.isWorking():
+			r.Unavailable = append(r.Unavailable, d.describeProblem()+", and cannot be refilled: repair or replace it (nodectl device info --node "+d.Name+")")
+		case d.isHardware():
 			r.Hardware = append(r.Hardware, d)
 		default:
 			r.Software = append(r.Software, d)
@@ -181,12 +183,12 @@ func (f Facts) PendingRefills() (r Refills) {
 			r.Outages = append(r.Outages, outage+": "+f.OutageRemedy())
 		}
 	}
-	if silent != nil {
-		r.Unavailable = append(r.Unavailable, "members that have the former DKEK in their devices do not answer: "+strings.Join(silent, ", ")+
+	if unresponsive != nil {
+		r.Unavailable = append(r.Unavailable, "members that have the former DKEK in their devices do not answer: "+strings.Join(unresponsive, ", ")+
 			": bring each back, or remove it (nodectl cluster remove NODE)")
 	}
 	if r.Hardware != nil {
-		r.Failures, r.Loading = f.unfinished()
+		r.Failures, r.Loading = f.describeUnfinishedRefills()
 	}
 	return r
 }
@@ -196,25 +198,25 @@ func (r Refills) DescribeFailing() (texts []string) {
 	for _, d := range r.Hardware {
 		if d.Loaded.Failed > 0 {
 			texts = append(texts, fmt.Sprintf("the device of %s cannot load %s, so step 3 will erase no further "+
-				"device after it: the log of that node has the reason", d.Name, d.failedKeys()))
+				"device after it: the log of that node has the reason", d.Name, d.describeFailedKeys()))
 		}
 	}
 	return texts
 }
 
-// unfinished describes the cards and tokens that were erased, and do not have their keys back.
-func (f Facts) unfinished() (failures, loading []string) {
+// describeUnfinishedRefills describes the cards and tokens that were erased, and do not have their keys back.
+func (f Facts) describeUnfinishedRefills() (failures, loading []string) {
 	for _, d := range f.Devices {
 		switch {
-		case !d.Responsive || !d.hardware():
+		case !d.Responsive || !d.isHardware():
 		case d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing):
 			failures = append(failures,
 				fmt.Sprintf(`the device of %s has no DKEK: fill it first (nodectl device replace --node %[1]s --reason "rekey")`, d.Name))
-		case !d.works() || d.KCV != f.Current.KCV:
+		case !d.isWorking() || d.KCV != f.Current.KCV:
 		case d.Loaded.Failed > 0:
 			failures = append(failures, fmt.Sprintf("the device of %s has the new DKEK and could not load %s: see nodectl device info --node %[1]s",
-				d.Name, d.failedKeys()))
-		case d.loading():
+				d.Name, d.describeFailedKeys()))
+		case d.isLoading():
 			loading = append(loading, fmt.Sprintf("%s loads its keys: %d of %d", d.Name, d.Loaded.Done, d.Loaded.Total-d.Loaded.Unable))
 		}
 	}

@@ -82,15 +82,15 @@ func (d DKEK) Holders(atLeast ShareState) (names []string) {
 // Usable reports whether the DKEK can be put together now.
 func (d DKEK) Usable() bool { return len(d.Holders(ShareAvailable)) >= d.Threshold }
 
-// lost reports whether the shares would be too few even if every member answered.
-func (d DKEK) lost() bool { return len(d.Holders(ShareUnavailable)) < d.Threshold }
+// isLost reports whether the shares would be too few even if every member answered.
+func (d DKEK) isLost() bool { return len(d.Holders(ShareUnavailable)) < d.Threshold }
 
-func (d DKEK) heldBy(id dkek.NodeID) bool {
+func (d DKEK) hasHolder(id dkek.NodeID) bool {
 	return slices.ContainsFunc(d.Shares, func(s Share) bool { return s.Node == id })
 }
 
-// shortage counts the good shares, and says why the others do not count.
-func (d DKEK) shortage() string {
+// describeShortage counts the good shares, and says why the others do not count.
+func (d DKEK) describeShortage() string {
 	var missing []string
 	for _, s := range d.Shares {
 		if s.State != ShareAvailable {
@@ -119,19 +119,19 @@ func (f Facts) Without(ids ...dkek.NodeID) Facts {
 	return f
 }
 
-// count returns the number of key versions that pass a test.
-func (f Facts) count(test func(KeyGroup) bool) (count int) {
+// countVersions returns the number of key versions that pass a test.
+func (f Facts) countVersions(match func(KeyGroup) bool) (count int) {
 	for _, k := range f.Keys {
-		if test(k) {
+		if match(k) {
 			count += k.Count
 		}
 	}
 	return count
 }
 
-// underFormer counts the key versions that the former DKEK would open in a new backup.
-func (f Facts) underFormer() int {
-	return f.count(func(k KeyGroup) bool { return k.Under(f.Former.KCV) })
+// countUnderFormer counts the key versions that the former DKEK would open in a new backup.
+func (f Facts) countUnderFormer() int {
+	return f.countVersions(func(k KeyGroup) bool { return k.Under(f.Former.KCV) })
 }
 
 // WrappingKCVs returns the DKEKs that would open keys in a new backup. After the restore of a backup from an earlier
@@ -149,7 +149,7 @@ func (f Facts) WrappingKCVs() []dkek.KCV {
 }
 
 // needsFormer reports whether some keys come back only with the former DKEK.
-func (f Facts) needsFormer() bool { return f.RewrapDue && f.underFormer() > 0 }
+func (f Facts) needsFormer() bool { return f.RewrapDue && f.countUnderFormer() > 0 }
 
 // SpareShares returns how many more good shares can be lost.
 func (f Facts) SpareShares() int {

@@ -12,7 +12,7 @@ import (
 // A step that is already done changes nothing.
 type Projection struct {
 	before, after api.Status
-	filled        []string // the members whose devices are filled
+	provisioned   []string // the members whose devices are filled
 	joined        []string // the names of the nodes that join
 	adoptWarnings []string // about adopted keys that have only one eligible device
 	dealt         bool     // new shares are dealt
@@ -46,12 +46,12 @@ func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupS
 	st.Devices, p.joined = append(slices.Clip(st.Devices), d), append(p.joined, node.Name)
 	st.Members = append(st.Members,
 		api.Member{ID: node.ID, Name: node.Name, Suffrage: "voter", Reachable: true, Settings: state.Settings})
-	p.recount()
+	p.updateFaultTolerance()
 }
 
 // Provision gives a member's device the DKEK, and the keys that it can hold.
 func (p *Projection) Provision(id string) {
-	p.filled = append(p.filled, id)
+	p.provisioned = append(p.provisioned, id)
 	d := deviceOf(&p.after, id)
 	if d.Silent || d.KCV != "" || d.State == string(hsm.Ready) { // then the status says what it really serves
 		return
@@ -88,7 +88,7 @@ func (p *Projection) Remove(id string) {
 		}
 	}
 	p.Wipe(id)
-	p.recount()
+	p.updateFaultTolerance()
 }
 
 // Deal gives new shares to members that stay.
@@ -99,16 +99,16 @@ func (p *Projection) Deal(holders []string, threshold int) {
 		d.Holders = append(d.Holders, api.ShareHolder{Node: id, Name: p.member(id).Name})
 	}
 	p.after.CanLose.Shares, p.dealt = len(holders)-threshold, true
-	p.recount()
+	p.updateFaultTolerance()
 }
 
-func (p *Projection) recount() {
-	can := &p.after.CanLose
-	voters, able := 0, 0
+func (p *Projection) updateFaultTolerance() {
+	canLose := &p.after.CanLose
+	voters, reachable := 0, 0
 	for _, m := range p.after.Members {
 		if m.Suffrage == "voter" {
 			if voters++; m.Reachable {
-				able++
+				reachable++
 			}
 		}
 	}
@@ -119,17 +119,17 @@ func (p *Projection) recount() {
 		}
 	}
 	if p.after.HostLog == nil || host.Servers != nil && p.dealt { // only a plan has the host change its servers too
-		can.Voters = max(0, able-(voters/2+1))
+		canLose.Voters = max(0, reachable-(voters/2+1))
 	}
-	can.Nodes = min(can.Voters, can.Shares)
+	canLose.Nodes = min(canLose.Voters, canLose.Shares)
 }
 
 // Rekey replaces the DKEK with this check value, so that its files and devices open no present key.
-func (p *Projection) Rekey(former string) {
+func (p *Projection) Rekey(formerKCV string) {
 	d := &p.after.DKEK
-	d.Files = slices.DeleteFunc(slices.Clone(d.Files), func(f api.DKEKFiles) bool { return f.KCV == former })
+	d.Files = slices.DeleteFunc(slices.Clone(d.Files), func(f api.DKEKFiles) bool { return f.KCV == formerKCV })
 	d.Rekey = nil
-	if d.KCV == former {
+	if d.KCV == formerKCV {
 		d.KCV, d.Origin, d.FilesIncomplete = "", "", false
 	}
 }
@@ -205,8 +205,8 @@ func (p *Projection) Effects() (effects []Effect) {
 	if p.rebuilt {
 		baseline = "in the backup"
 	}
-	for _, id := range p.filled {
-		if text := cannotHold(&p.after, id); text != "" {
+	for _, id := range p.provisioned {
+		if text := describeUnsupportedKeys(&p.after, id); text != "" {
 			effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
 		}
 	}
@@ -219,7 +219,7 @@ func (p *Projection) Effects() (effects []Effect) {
 	}
 	for _, row := range protections {
 		before, after := row.assess(&p.before), row.assess(&p.after)
-		lower := after.margins.anyBelow(before.margins)
+		worse := after.margins.anyBelow(before.margins)
 		prepared := slices.DeleteFunc(slices.Clone(p.joined), func(n string) bool { return !slices.Contains(after.names, n) })
 		if after.restart && len(prepared) > 0 { // a node forgets its preparation when it restarts
 			after.remedy += "; then run nodectl node setup again at " + list(prepared) + ", unless it has joined by then"
@@ -230,9 +230,9 @@ func (p *Projection) Effects() (effects []Effect) {
 			effects = append(effects, Effect{row.name, noLongerWarns + before.text, causeRemains})
 		}
 		switch {
-		case after.remedy != "" && (lower || p.dealt):
+		case after.remedy != "" && (worse || p.dealt):
 			effects = append(effects, Effect{row.name, after.String() + ": " + after.remedy, true})
-		case lower && p.before.DKEK.Threshold > 0:
+		case worse && p.before.DKEK.Threshold > 0:
 			effects = append(effects, Effect{row.name, after.String() + " (" + baseline + ": " + before.text + ")", false})
 		case p.joined != nil && after.unknown != "" && after.unknown != before.unknown,
 			after.caveat != "" && (p.dealt || after.caveat != before.caveat):

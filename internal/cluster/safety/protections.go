@@ -19,14 +19,14 @@ var protections = []struct {
 	name   api.ProtectionName
 	assess func(*api.Status) finding
 }{
-	{api.ProtectionPlans, stoppedPlans},
-	{api.ProtectionKeyDevices, keyDevices},
-	{api.ProtectionFailures, failures},
-	{api.ProtectionRequiredSinks, requiredSinks},
-	{api.ProtectionTransitPort, transitPort},
-	{api.ProtectionScratchDevices, scratchDevices},
-	{api.ProtectionDKEKAccess, dkekAccess},
-	{api.ProtectionBackups, backups},
+	{api.ProtectionPlans, assessStoppedPlans},
+	{api.ProtectionKeyDevices, assessKeyDevices},
+	{api.ProtectionFailures, assessFaultTolerance},
+	{api.ProtectionRequiredSinks, assessRequiredSinks},
+	{api.ProtectionTransitPort, assessTransitPort},
+	{api.ProtectionScratchDevices, assessScratchDevices},
+	{api.ProtectionDKEKAccess, assessDKEKAccess},
+	{api.ProtectionBackups, assessBackups},
 }
 
 // finding is the result for one row.
@@ -88,7 +88,7 @@ func ProtectionLabel(name api.ProtectionName) string {
 	return strings.NewReplacer("_", " ", "dkek", "DKEK", "transit", "Transit").Replace(string(name))
 }
 
-func stoppedPlans(st *api.Status) finding {
+func assessStoppedPlans(st *api.Status) finding {
 	f := finding{count: len(st.StoppedPlans)}
 	var texts []string
 	for _, p := range st.StoppedPlans {
@@ -106,15 +106,15 @@ func stoppedPlans(st *api.Status) finding {
 	return f
 }
 
-func keyDevices(st *api.Status) finding {
-	least := math.MaxInt
+func assessKeyDevices(st *api.Status) finding {
+	minDevices := math.MaxInt
 	var unserved []api.KeyClass
 	for _, class := range st.KeyClasses {
-		if least = min(least, len(class.Nodes)); len(class.Nodes) == 0 {
+		if minDevices = min(minDevices, len(class.Nodes)); len(class.Nodes) == 0 {
 			unserved = append(unserved, class)
 		}
 	}
-	f := finding{count: versionsIn(unserved), margins: margins{least, -versionsIn(unserved)}}
+	f := finding{count: countVersions(unserved), margins: margins{minDevices, -countVersions(unserved)}}
 	f.caveat = quarantineCaveat(st)
 	switch {
 	case unserved != nil:
@@ -124,23 +124,23 @@ func keyDevices(st *api.Status) finding {
 	case len(st.KeyClasses) == 0:
 		f.text = "there are no keys"
 	default:
-		f.text = "each key version has at least " + words.Count(least, "working device")
+		f.text = "each key version has at least " + words.Count(minDevices, "working device")
 	}
 	return f
 }
 
-func failures(st *api.Status) finding {
-	can := st.CanLose
-	f := finding{count: can.Nodes, margins: margins{can.Nodes, can.Operators}}
+func assessFaultTolerance(st *api.Status) finding {
+	canLose := st.CanLose
+	f := finding{count: canLose.Nodes, margins: margins{canLose.Nodes, canLose.Operators}}
 	f.text = fmt.Sprintf("the cluster tolerates the loss of %s and of %s",
-		words.Count(can.Nodes, "node"), words.Count(can.Operators, "operator key"))
-	if can.Nodes == 0 {
+		words.Count(canLose.Nodes, "node"), words.Count(canLose.Operators, "operator key"))
+	if canLose.Nodes == 0 {
 		f.remedy = "bring back, replace or add nodes, until there are more voters and shares than are needed"
 	}
 	var scarce []api.KeyClass
 	var needed []string
 	for _, class := range st.KeyClasses {
-		if len(class.Nodes) == 0 || len(class.Nodes) > can.Nodes {
+		if len(class.Nodes) == 0 || len(class.Nodes) > canLose.Nodes {
 			continue
 		}
 		scarce = append(scarce, class)
@@ -162,75 +162,75 @@ func failures(st *api.Status) finding {
 	return f
 }
 
-func transitPort(st *api.Status) finding {
-	return onEveryMember(st, "Transit port", "transit-listen", func(s *api.NodeSettings) bool { return s.TransitPort })
+func assessTransitPort(st *api.Status) finding {
+	return assessUniformSetting(st, "Transit port", "transit-listen", func(s *api.NodeSettings) bool { return s.TransitPort })
 }
 
-// onEveryMember assesses a setting that all members should have if one has it.
-func onEveryMember(st *api.Status, what, setting string, has func(*api.NodeSettings) bool) finding {
-	with, without, unknown := bySetting(st.Members, has)
+// assessUniformSetting assesses a setting that all members should have if one has it.
+func assessUniformSetting(st *api.Status, feature, setting string, has func(*api.NodeSettings) bool) finding {
+	with, without, unknown := partitionBySetting(st.Members, has)
 	f := finding{unknown: unknown, restart: true, margins: margins{min(len(with), 1)}}
 	switch {
 	case with == nil:
-		f.text = "no member reports a " + what
+		f.text = "no member reports a " + feature
 	case without == nil:
-		f.text = fmt.Sprintf("there is a %s at %s", what, list(with))
+		f.text = fmt.Sprintf("there is a %s at %s", feature, list(with))
 	default:
 		f.count, f.names, f.margins[1] = len(without), without, -len(without)
-		f.text = fmt.Sprintf("there is no %s at %s, but there is one at %s", what, list(without), list(with))
+		f.text = fmt.Sprintf("there is no %s at %s, but there is one at %s", feature, list(without), list(with))
 		f.remedy = fmt.Sprintf("set %s at %s, and restart the node", setting, list(without))
 	}
 	return f
 }
 
-func scratchDevices(st *api.Status) finding {
-	needing := slices.DeleteFunc(slices.Clone(st.Members), func(m api.Member) bool {
+func assessScratchDevices(st *api.Status) finding {
+	hardwareHolders := slices.DeleteFunc(slices.Clone(st.Members), func(m api.Member) bool {
 		holds := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == m.ID }) ||
 			slices.Contains(st.DKEK.UnprovenHolders, m.ID)
 		return !holds || devicekind.Named(deviceOf(st, m.ID).Kind).Software
 	})
-	_, without, unknown := bySetting(needing, func(s *api.NodeSettings) bool { return s.Scratch })
+	_, without, unknown := partitionBySetting(hardwareHolders, func(s *api.NodeSettings) bool { return s.Scratch })
 	f := finding{count: len(without), names: without, unknown: unknown, restart: true, margins: margins{-len(without)}}
 	if f.text = "no holder is known to lack the setting for a scratch device"; without != nil {
 		f.text = "no scratch device is configured at " + list(without) +
 			", so a reshare or the replacement of a node cannot finish"
 		f.remedy = "set scratch there, also if the nodes share one device, and restart the node (docs/tasks/backups.md)"
 	}
-	var unfit []string // a scratch device is usually of the same model as the node's own
-	for _, m := range needing {
+	var incompatible []string // a scratch device is usually of the same model as the node's own
+	for _, m := range hardwareHolders {
 		d := deviceOf(st, m.ID)
-		fits := func(class api.KeyClass) bool { return canHold(d, class) }
-		if len(d.Types) > 0 && len(st.KeyClasses) > 0 && !slices.ContainsFunc(st.KeyClasses, fits) {
-			unfit = append(unfit, m.Name)
+		supported := func(class api.KeyClass) bool { return canHold(d, class) }
+		if len(d.Types) > 0 && len(st.KeyClasses) > 0 && !slices.ContainsFunc(st.KeyClasses, supported) {
+			incompatible = append(incompatible, m.Name)
 		}
 	}
-	if unfit != nil && without == nil {
-		f.caveat = "a drill or reshare fails at " + list(unfit) +
+	if incompatible != nil && without == nil {
+		f.caveat = "a drill or reshare fails at " + list(incompatible) +
 			" unless the scratch device, unlike the node's own, can hold one of the keys"
 	}
 	return f
 }
 
-// bySetting names the members with and without a setting, and says whose settings are not known.
-func bySetting(members []api.Member, has func(*api.NodeSettings) bool) (with, without []string, unknown string) {
-	var silent []string
+// partitionBySetting names the members with and without a setting, and says whose settings are not known.
+func partitionBySetting(members []api.Member, has func(*api.NodeSettings) bool) (with, without []string, unknown string) {
+	var unreported []string
 	for _, m := range members {
 		switch {
 		case m.Settings == nil:
-			silent = append(silent, m.Name)
+			unreported = append(unreported, m.Name)
 		case has(m.Settings):
 			with = append(with, m.Name)
 		default:
 			without = append(without, m.Name)
 		}
 	}
-	if silent != nil {
-		unknown = "the settings of " + list(silent) + " are not known (no answer, or a release before 0.5.0)"
+	if unreported != nil {
+		unknown = "the settings of " + list(unreported) + " are not known (no answer, or a release before 0.5.0)"
 	}
 	return with, without, unknown
 }
 
-func backups(st *api.Status) finding {
+func assessBackups(st *api.Status) finding {
 	gap := cmp.Or(st.BackupGap, &api.BackupGap{})
 	f := finding{count: gap.Versions, margins: margins{-gap.Versions}}
 	f.text = words.Count(gap.Versions, "key version is", "key versions are") + " in no backup file"
@@ -245,7 +245,7 @@ func backups(st *api.Status) finding {
 		f.text = "no key version is waiting for a backup"
 	case st.HostLog != nil && st.Backup == nil:
 		f.unknown = "the backups of the program that embeds the nodes are not known"
-	case gap.Versions > 0 && age > backupDue(st):
+	case gap.Versions > 0 && age > backupGracePeriod(st):
 		f.text += ", and a backup is overdue"
 		f.remedy = "run nodectl cluster backup, and set backup-dir for scheduled backups"
 	}
@@ -256,8 +256,8 @@ func backups(st *api.Status) finding {
 	return f
 }
 
-// backupDue is how long a key may be in no backup: an hour more than the shortest schedule, or two days without one.
-func backupDue(st *api.Status) time.Duration {
+// backupGracePeriod is how long a key may be in no backup: an hour more than the shortest schedule, or two days without one.
+func backupGracePeriod(st *api.Status) time.Duration {
 	var intervals []int64
 	for _, m := range st.Members {
 		if m.Settings != nil && m.Settings.BackupEverySeconds > 0 {

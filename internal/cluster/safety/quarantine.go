@@ -120,11 +120,11 @@ func (f Facts) DescribeLastCopies(id dkek.NodeID) string {
 	for _, d := range f.Devices {
 		if d.Node == id {
 			leaving = append(leaving, id.String())
-		} else if d.works() {
+		} else if d.isWorking() {
 			working = append(working, d.Node.String())
 		}
 	}
-	return lastCopies(f.Quarantined(), leaving, working)
+	return describeLastCopies(f.Quarantined(), leaving, working)
 }
 
 // DescribeLastCopies is [Facts.DescribeLastCopies] for all members that the steps remove.
@@ -137,12 +137,12 @@ func (p *Projection) DescribeLastCopies() string {
 			working = append(working, d.Node)
 		}
 	}
-	return lastCopies(p.before.Quarantine, leaving, working)
+	return describeLastCopies(p.before.Quarantine, leaving, working)
 }
 
-// lastCopies describes the keys that a leaving member holds and no working member does. A copy in a device that does
+// describeLastCopies describes the keys that a leaving member holds and no working member does. A copy in a device that does
 // not work is not counted, because it cannot be adopted and may no longer exist.
-func lastCopies(groups []api.QuarantinedKeys, leaving, working []string) string {
+func describeLastCopies(groups []api.QuarantinedKeys, leaving, working []string) string {
 	heldBy := func(g api.QuarantinedKeys, members []string) bool {
 		return slices.ContainsFunc(g.Nodes, func(id string) bool { return slices.Contains(members, id) })
 	}

@@ -14,23 +14,23 @@ import (
 // SettingsByNode maps the names of nodes to their settings, or to nil if those are unknown.
 type SettingsByNode map[string]*fsm.MemberSettings
 
-// lacking returns the sorted names of the nodes that fall short of a setting of model, as [shortfalls] describes it.
-func (nodes SettingsByNode) lacking(model *fsm.MemberSettings, setting string) []string {
-	return nodes.where(func(s *fsm.MemberSettings) bool {
-		return s != nil && slices.Contains(shortfalls(model, s), setting)
+// namesMissing returns the sorted names of the nodes that fall short of a setting of model, as [shortfalls] describes it.
+func (nodes SettingsByNode) namesMissing(model *fsm.MemberSettings, setting string) []string {
+	return nodes.namesWhere(func(s *fsm.MemberSettings) bool {
+		return s != nil && slices.Contains(weakenedSettings(model, s), setting)
 	})
 }
 
-// where returns the sorted names of the nodes whose settings, which may be nil, pass a test.
-func (nodes SettingsByNode) where(test func(*fsm.MemberSettings) bool) []string {
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(nodes)), func(name string) bool { return !test(nodes[name]) })
+// namesWhere returns the sorted names of the nodes whose settings, which may be nil, pass a test.
+func (nodes SettingsByNode) namesWhere(match func(*fsm.MemberSettings) bool) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(nodes)), func(name string) bool { return !match(nodes[name]) })
 }
 
-// shortfalls describes each setting of old that is missing or weaker in next. The number of a port may differ,
+// weakenedSettings describes each setting of old that is missing or weaker in next. The number of a port may differ,
 // because it is part of the new address. The table of protections covers scratch devices.
-func shortfalls(old, next *fsm.MemberSettings) (settings []string) {
-	add := func(lacks bool, setting string, value any) {
-		if lacks {
+func weakenedSettings(old, next *fsm.MemberSettings) (settings []string) {
+	add := func(weakened bool, setting string, value any) {
+		if weakened {
 			settings = append(settings, fmt.Sprintf("%s (%v)", setting, value))
 		}
 	}
@@ -58,17 +58,17 @@ func shortfalls(old, next *fsm.MemberSettings) (settings []string) {
 // before or every previous node had it.
 func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 	isUnknown := func(s *fsm.MemberSettings) bool { return s == nil }
-	unrecorded, unreported := previous.where(isUnknown), next.where(isUnknown)
+	unrecorded, unreported := previous.namesWhere(isUnknown), next.namesWhere(isUnknown)
 	var lost []string
 	for _, old := range previous {
 		for _, s := range next {
 			if old == nil || s == nil {
 				continue
 			}
-			for _, setting := range shortfalls(old, s) {
-				lacked, lack := previous.lacking(old, setting), next.lacking(old, setting)
-				if len(lacked) == 0 || len(next)-len(lack) < len(previous)-len(unrecorded)-len(lacked) {
-					lost = append(lost, setting+" at "+list(lack))
+			for _, setting := range weakenedSettings(old, s) {
+				missingBefore, missingNow := previous.namesMissing(old, setting), next.namesMissing(old, setting)
+				if len(missingBefore) == 0 || len(next)-len(missingNow) < len(previous)-len(unrecorded)-len(missingBefore) {
+					lost = append(lost, setting+" at "+list(missingNow))
 				}
 			}
 		}
@@ -80,7 +80,7 @@ func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 	const mayBeMissing = "audit sinks, schedules or ports may be missing, because "
 	if len(unrecorded) > 0 {
 		text := mayBeMissing + "the backup does not record the settings of " + list(unrecorded)
-		unaudited := next.where(func(s *fsm.MemberSettings) bool { return s != nil && len(s.RequiredSinks) == 0 })
+		unaudited := next.namesWhere(func(s *fsm.MemberSettings) bool { return s != nil && len(s.RequiredSinks) == 0 })
 		if len(unaudited) > 0 {
 			text += "; there is no required audit sink at " + list(unaudited)
 		}

@@ -9,24 +9,24 @@ import (
 func SpareSigners(view *fsm.View, now int64) api.CanLose {
 	cluster, _ := view.Cluster()
 	set := cluster.Operators
-	lose := api.CanLose{Operators: len(set.Operators) - set.Approvals}
+	canLose := api.CanLose{Operators: len(set.Operators) - set.Approvals}
 	for rule := range view.NewestRules() {
 		if rule.RequiresApproval() {
-			LimitByRule(&lose, rule.Rule, view.ApproversAt(rule.Rule, set, now), set)
+			LimitByRule(&canLose, rule.Rule, view.ApproversAt(rule.Rule, set, now), set)
 		}
 	}
-	return lose
+	return canLose
 }
 
 // LimitByRule lowers the keys of operators and approvers that can be lost to what a rule can spare. present lists the
 // rule's approvers who can still sign.
-func LimitByRule(lose *api.CanLose, rule fsm.KeyRule, present []fsm.Operator, set fsm.OperatorSet) {
-	spare := max(0, rule.Spare(present, set))
-	operators := fsm.KeyRule{Approvers: present}.Among(set)
+func LimitByRule(canLose *api.CanLose, rule fsm.KeyRule, active []fsm.Operator, set fsm.OperatorSet) {
+	spare := max(0, rule.Spare(active, set))
+	operators := fsm.KeyRule{Approvers: active}.Among(set)
 	if spare < len(operators) { // otherwise the approver clients are enough
-		lose.Operators = min(lose.Operators, spare)
+		canLose.Operators = min(canLose.Operators, spare)
 	}
-	if len(rule.Clients) > 0 && (lose.Approvers == nil || spare < *lose.Approvers) {
-		lose.Approvers = &spare
+	if len(rule.Clients) > 0 && (canLose.Approvers == nil || spare < *canLose.Approvers) {
+		canLose.Approvers = &spare
 	}
 }

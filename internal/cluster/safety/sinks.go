@@ -8,11 +8,11 @@ import (
 
 func hasRequiredSink(s *api.NodeSettings) bool { return s.RequiredSink }
 
-// requiredSinks assesses the members' required audit sinks. Unless the policy requires auditing, the members can only
+// assessRequiredSinks assesses the members' required audit sinks. Unless the policy requires auditing, the members can only
 // be compared with each other.
-func requiredSinks(st *api.Status) finding {
-	f := onEveryMember(st, "required audit sink", "audit-required", hasRequiredSink)
-	with, without, _ := bySetting(st.Members, hasRequiredSink)
+func assessRequiredSinks(st *api.Status) finding {
+	f := assessUniformSetting(st, "required audit sink", "audit-required", hasRequiredSink)
+	with, without, _ := partitionBySetting(st.Members, hasRequiredSink)
 	if !st.RequireAudit {
 		if len(with) == len(st.Members) && st.CommandVersion >= fsm.RequireAuditSince {
 			f.advice = "every member has a required audit sink, but a replaced or rebuilt node could run without one: " +

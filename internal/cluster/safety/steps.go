@@ -21,20 +21,20 @@ type Loss struct {
 // share, does not matter: only the good shares of the others count.
 func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	after := f.Without(id)
-	holdsFormer, holds := f.RewrapDue && f.Former.heldBy(id), f.Current.heldBy(id)
+	holdsFormer, holdsCurrent := f.RewrapDue && f.Former.hasHolder(id), f.Current.hasHolder(id)
 	tooFewMembers := func(d DKEK) bool { return len(d.Holders(ShareDamaged)) < d.Threshold }
-	loss := &Loss{Remedy: f.RecoveryAdvice(), Acceptable: !(holds && tooFewMembers(after.Current) || holdsFormer && tooFewMembers(after.Former))}
-	switch onlyThere := f.onlyAt(f.device(id), Device.serves); {
+	loss := &Loss{Remedy: f.RecoveryAdvice(), Acceptable: !(holdsCurrent && tooFewMembers(after.Current) || holdsFormer && tooFewMembers(after.Former))}
+	switch dependent := f.countDependentOn(f.device(id), Device.serves); {
 	case holdsFormer && !after.Former.Usable():
-		if loss.Description = "the former DKEK could not be put together: " + after.Former.shortage(); f.DescribeShareShortage() == "" {
+		if loss.Description = "the former DKEK could not be put together: " + after.Former.describeShortage(); f.DescribeShareShortage() == "" {
 			loss.Remedy = "rewrap the keys first (nodectl dkek rekey)"
 		}
-	case holds && !after.Current.Usable():
-		if loss.Description = "no device could be filled: " + after.Current.shortage(); f.Current.Usable() {
+	case holdsCurrent && !after.Current.Usable():
+		if loss.Description = "no device could be filled: " + after.Current.describeShortage(); f.Current.Usable() {
 			loss.Remedy = "bring the others back, or reshare among others first (nodectl dkek reshare --holder NODE)"
 		}
-	case after.DescribeShareShortage() != "" && onlyThere > 0:
-		loss.Description = "no device would serve " + words.Count(onlyThere, "key version") + ", and none could be filled: " + after.DescribeShareShortage()
+	case after.DescribeShareShortage() != "" && dependent > 0:
+		loss.Description = "no device would serve " + words.Count(dependent, "key version") + ", and none could be filled: " + after.DescribeShareShortage()
 	default:
 		return nil
 	}
@@ -54,20 +54,20 @@ func WarningCauses(warnings []string) map[string]api.Cause {
 }
 
 // RekeyBlockers returns where a rekey that has not reached step 3 will stop, unless something changes until then.
-func (f Facts) RekeyBlockers() (stops []string) {
+func (f Facts) RekeyBlockers() (blockers []string) {
 	if f.EscrowDue() {
-		stops = append(stops, EscrowDueWarning)
+		blockers = append(blockers, EscrowDueWarning)
 	}
 	refills := f.PendingRefills()
 	for _, text := range slices.Concat(refills.Unavailable, refills.Failures) {
-		stops = append(stops, "step 3 will stop: "+text)
+		blockers = append(blockers, "step 3 will stop: "+text)
 	}
-	return slices.Concat(stops, refills.DescribeFailing(), refills.Lost)
+	return slices.Concat(blockers, refills.DescribeFailing(), refills.Lost)
 }
 
 // CeremonyWarnings returns what the approvers of a ceremony should know: what is unwise about it, and the loss that they would accept.
-func (f Facts) CeremonyWarnings(o *fsm.CeremonyRequest, recipients []dkek.NodeID) (warnings []string) {
-	add := func(when bool, texts ...string) {
+func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.NodeID) (warnings []string) {
+	addIf := func(when bool, texts ...string) {
 		if when {
 			warnings = append(warnings, texts...)
 		}
@@ -77,47 +77,47 @@ func (f Facts) CeremonyWarnings(o *fsm.CeremonyRequest, recipients []dkek.NodeID
 		"make a new escrow first (nodectl dkek escrow)"
 	for _, id := range recipients {
 		d := f.device(id)
-		add(d.Lost && o.Kind == fsm.CeremonyProvision, LostDeviceWarning(d.Name, d.Serial))
+		addIf(d.Lost && req.Kind == fsm.CeremonyProvision, LostDeviceWarning(d.Name, d.Serial))
 	}
 	switch {
-	case o.Plan != nil && o.Plan.IsRekey():
-		add(!f.Backup.UnderCurrent, noBackup)
-		add(true, slices.Concat(f.AfterRekeyDeal().PendingRefills().Outages, f.AfterRekeyDeal().RekeyBlockers())...)
-	case o.Kind == fsm.CeremonyRewrap:
-		add(!f.Backup.Known, noBackup)
-	case o.Kind == fsm.CeremonyProvision && len(recipients) == 1 && f.awaitsRefill(f.device(recipients[0])):
+	case req.Plan != nil && req.Plan.IsRekey():
+		addIf(!f.Backup.UnderCurrent, noBackup)
+		addIf(true, slices.Concat(f.AfterRekeyDeal().PendingRefills().Outages, f.AfterRekeyDeal().RekeyBlockers())...)
+	case req.Kind == fsm.CeremonyRewrap:
+		addIf(!f.Backup.Known, noBackup)
+	case req.Kind == fsm.CeremonyProvision && len(recipients) == 1 && f.awaitsRefill(f.device(recipients[0])):
 		refills := f.PendingRefills()
-		add(true, f.DescribeRefillOutage(recipients[0]))
-		add(f.EscrowDue(), onlyFormerFiles)
-		add(f.Current.HasFiles, f.backupMisfit())
-		add(f.device(recipients[0]).hardware(), slices.Concat(refills.Failures, refills.Loading)...)
-	case o.Retire != dkek.KCV{}:
-		add(true, f.backupMisfit())
-		add(f.EscrowDue(), onlyFormerFiles)
-	case o.Kind == fsm.CeremonyEscrow, o.Kind == fsm.CeremonyExport:
-		add(true, f.backupMisfit())
-	case o.Kind == fsm.CeremonyReshare && len(o.Files) > 0:
-		add(f.Former.HasFiles && !f.Current.HasFiles, "only files of the former DKEK are known, and this reshare refuses those: "+f.RecoveryAdvice())
-	case o.Permit != nil && o.Permit.Device != nil && o.Permit.Device.Act == fsm.ActWipe:
-		add(true, f.DescribeOutage(o.Permit.Device.Node))
-	case o.Permit != nil && o.Permit.Remove != nil:
-		if copies := f.DescribeLastCopies(o.Permit.Remove.Node); copies != "" {
-			add(true, "this member may have "+copies)
+		addIf(true, f.DescribeRefillOutage(recipients[0]))
+		addIf(f.EscrowDue(), onlyFormerFiles)
+		addIf(f.Current.HasFiles, f.staleBackupWarning())
+		addIf(f.device(recipients[0]).isHardware(), slices.Concat(refills.Failures, refills.Loading)...)
+	case req.Retire != dkek.KCV{}:
+		addIf(true, f.staleBackupWarning())
+		addIf(f.EscrowDue(), onlyFormerFiles)
+	case req.Kind == fsm.CeremonyEscrow, req.Kind == fsm.CeremonyExport:
+		addIf(true, f.staleBackupWarning())
+	case req.Kind == fsm.CeremonyReshare && len(req.Files) > 0:
+		addIf(f.Former.HasFiles && !f.Current.HasFiles, "only files of the former DKEK are known, and this reshare refuses those: "+f.RecoveryAdvice())
+	case req.Permit != nil && req.Permit.Device != nil && req.Permit.Device.Act == fsm.ActWipe:
+		addIf(true, f.DescribeOutage(req.Permit.Device.Node))
+	case req.Permit != nil && req.Permit.Remove != nil:
+		if copies := f.DescribeLastCopies(req.Permit.Remove.Node); copies != "" {
+			addIf(true, "this member may have "+copies)
 		}
-		if id := o.Permit.Remove.Node; f.RemovalLoss(id) != nil {
-			add(true, "without this member "+f.RemovalLoss(id).Description, "after the removal, "+f.Without(id).RecoveryAdvice())
+		if id := req.Permit.Remove.Node; f.RemovalLoss(id) != nil {
+			addIf(true, "without this member "+f.RemovalLoss(id).Description, "after the removal, "+f.Without(id).RecoveryAdvice())
 		}
 	}
 	return slices.DeleteFunc(warnings, func(text string) bool { return text == "" })
 }
 
 // LoweredThresholdWarnings warns if a ceremony deals the nodes' shares with less than the current threshold.
-func LoweredThresholdWarnings(o *fsm.CeremonyRequest, threshold int) []string {
+func LoweredThresholdWarnings(req *fsm.CeremonyRequest, threshold int) []string {
 	next := threshold
-	if o.Plan != nil {
-		next = o.Plan.Threshold
-	} else if o.Successor != nil {
-		next = o.Successor.Threshold
+	if req.Plan != nil {
+		next = req.Plan.Threshold
+	} else if req.Successor != nil {
+		next = req.Successor.Threshold
 	}
 	if next >= threshold {
 		return nil

@@ -17,28 +17,28 @@ func (f Facts) RecoveryMethod() api.RecoveryWay {
 	case f.DescribeShareLoss() == "":
 		return api.ByAbsentHolders
 	}
-	return f.byFiles(f.Former.lost())
+	return f.fileRecoveryMethod(f.Former.isLost())
 }
 
-// byFiles returns the way that is left when the shares are too few.
-func (f Facts) byFiles(formerLost bool) api.RecoveryWay {
+// fileRecoveryMethod returns the way that is left when the shares are too few.
+func (f Facts) fileRecoveryMethod(formerLost bool) api.RecoveryWay {
 	switch {
-	case f.Current.HasFiles && f.reshareHelps(formerLost):
+	case f.Current.HasFiles && f.reshareSuffices(formerLost):
 		return api.ByReshare
-	case f.Former.HasFiles && f.rebuild() != "":
+	case f.Former.HasFiles && f.rebuildAdvice() != "":
 		return api.ByRebuild
 	}
 	return api.ByNothingKnown
 }
 
-// reshareHelps reports whether new shares of the DKEK in force would be enough. No reshare renews those of the former one.
-func (f Facts) reshareHelps(formerLost bool) bool { return !formerLost || !f.needsFormer() }
+// reshareSuffices reports whether new shares of the DKEK in force would be enough. No reshare renews those of the former one.
+func (f Facts) reshareSuffices(formerLost bool) bool { return !formerLost || !f.needsFormer() }
 
 // DescribeShareShortage says why the shares could not fill a device with all keys now. It is empty if they could.
 func (f Facts) DescribeShareShortage() string {
 	switch {
 	case !f.Current.Usable():
-		return f.Current.shortage()
+		return f.Current.describeShortage()
 	case f.needsFormer() && !f.Former.Usable():
 		return "the keys are not rewrapped yet, and too few holders answer with a share of the former DKEK"
 	}
@@ -48,12 +48,12 @@ func (f Facts) DescribeShareShortage() string {
 // DescribeShareLoss says that too few shares are left, even if every member answers. Otherwise it is empty.
 func (f Facts) DescribeShareLoss() string {
 	var losses []string
-	if d := f.Current; d.lost() {
+	if d := f.Current; d.isLost() {
 		left := d.Holders(ShareUnavailable)
 		losses = append(losses, fmt.Sprintf("the DKEK cannot be put together any more: of epoch %d, %s left (%s), and %s needed",
 			d.Epoch, words.Count(len(left), "holder is", "holders are"), strings.Join(left, ", "), words.Count(d.Threshold, "is", "are")))
 	}
-	if d := f.Former; d.lost() && f.needsFormer() {
+	if d := f.Former; d.isLost() && f.needsFormer() {
 		losses = append(losses, fmt.Sprintf("the keys cannot be rewrapped: %s a share of the former DKEK, and it takes %d",
 			words.Count(len(d.Holders(ShareUnavailable)), "member has", "members have"), d.Threshold))
 	}
@@ -68,48 +68,48 @@ func (f Facts) RecoveryAdvice() string {
 	case api.ByAbsentHolders:
 		return "bring more holders back. If their shares are lost for good: " + f.filesAdvice(!f.Former.Usable())
 	}
-	return "keep the devices, which have the keys. Unless lost shares can be brought back: " + f.filesAdvice(f.Former.lost())
+	return "keep the devices, which have the keys. Unless lost shares can be brought back: " + f.filesAdvice(f.Former.isLost())
 }
 
-// filesAdvice describes byFiles. If no files are known, it says which would help: people may have some all the same.
+// filesAdvice describes fileRecoveryMethod. If no files are known, it says which would help: people may have some all the same.
 func (f Facts) filesAdvice(formerLost bool) string {
 	const reshare = "deal new shares from the escrow or share files of the DKEK in force (nodectl dkek reshare --at NODE=COUNT), " +
 		"for which nodectl cluster change --escrow FILE or --at NODE=COUNT makes a plan"
-	switch f.byFiles(formerLost) {
+	switch f.fileRecoveryMethod(formerLost) {
 	case api.ByReshare:
 		return reshare
 	case api.ByRebuild:
-		return f.rebuild()
+		return f.rebuildAdvice()
 	}
-	var ways []string
-	if f.reshareHelps(formerLost) {
-		ways = append(ways, reshare)
+	var options []string
+	if f.reshareSuffices(formerLost) {
+		options = append(options, reshare)
 	}
-	if rebuild := f.rebuild(); rebuild != "" {
-		ways = append(ways, rebuild)
+	if rebuild := f.rebuildAdvice(); rebuild != "" {
+		options = append(options, rebuild)
 	}
-	if saved := f.count(func(k KeyGroup) bool { return k.Under(f.Current.KCV) }); saved > 0 && !f.reshareHelps(formerLost) {
-		ways = append(ways, fmt.Sprintf("rebuild the cluster from the files of the new DKEK %v and a backup made now "+
+	if recoverable := f.countVersions(func(k KeyGroup) bool { return k.Under(f.Current.KCV) }); recoverable > 0 && !f.reshareSuffices(formerLost) {
+		options = append(options, fmt.Sprintf("rebuild the cluster from the files of the new DKEK %v and a backup made now "+
 			"(nodectl cluster setup --from), which brings back only the %s under that DKEK",
-			f.Current.KCV, words.Count(saved, "key version")))
+			f.Current.KCV, words.Count(recoverable, "key version")))
 	}
-	return "if there are such files, " + strings.Join(ways, "; or ") +
+	return "if there are such files, " + strings.Join(options, "; or ") +
 		". Without them, make a new cluster with new keys while the devices work, and move to it what these keys protect"
 }
 
-// rebuild says how files of the former DKEK bring keys back. It is empty if they bring none.
-func (f Facts) rebuild() string {
-	saved, backup := f.underFormer(), "make a backup now (nodectl cluster backup)"
-	if saved == 0 {
-		saved, backup = f.count(func(k KeyGroup) bool { return k.Born != dkek.KCV{} }), "take the last backup from before step 4 of the rekey"
+// rebuildAdvice says how files of the former DKEK bring keys back. It is empty if they bring none.
+func (f Facts) rebuildAdvice() string {
+	recoverable, backup := f.countUnderFormer(), "make a backup now (nodectl cluster backup)"
+	if recoverable == 0 {
+		recoverable, backup = f.countVersions(func(k KeyGroup) bool { return k.Born != dkek.KCV{} }), "take the last backup from before step 4 of the rekey"
 	}
-	if saved == 0 || f.Former.KCV == (dkek.KCV{}) {
+	if recoverable == 0 || f.Former.KCV == (dkek.KCV{}) {
 		return ""
 	}
 	text := fmt.Sprintf("keep the escrow or share files of the former DKEK %v, %s, and rebuild the cluster from both "+
 		"(nodectl cluster setup --from, docs/repair/repair-everything.md)", f.Former.KCV, backup)
-	if left := f.count(func(KeyGroup) bool { return true }) - saved; left > 0 {
-		text += fmt.Sprintf(", which leaves out %s made under the new DKEK", words.Count(left, "key version"))
+	if omitted := f.countVersions(func(KeyGroup) bool { return true }) - recoverable; omitted > 0 {
+		text += fmt.Sprintf(", which leaves out %s made under the new DKEK", words.Count(omitted, "key version"))
 	}
 	return text
 }
@@ -138,7 +138,7 @@ func (f Facts) FilesWarning() string {
 		return ""
 	}
 	if d.HasFiles {
-		return f.backupMisfit()
+		return f.staleBackupWarning()
 	}
 	text := fmt.Sprintf("no escrow or export of the DKEK is known: after the loss of %s of %d, no device can be filled again, "+
 		"not even from a backup. Give shares to people: nodectl dkek escrow (docs/tasks/escrow.md)",
@@ -149,14 +149,14 @@ func (f Facts) FilesWarning() string {
 	return text
 }
 
-// backupMisfit says that the DKEK was replaced, and the new one opens no known backup. Otherwise it is empty.
-func (f Facts) backupMisfit() string {
+// staleBackupWarning says that the DKEK was replaced, and the new one opens no known backup. Otherwise it is empty.
+func (f Facts) staleBackupWarning() string {
 	if f.Former.KCV == (dkek.KCV{}) || f.Backup.UnderCurrent || len(f.Keys) == 0 {
 		return ""
 	}
-	todo := "make a backup now (nodectl cluster backup)"
+	remedy := "make a backup now (nodectl cluster backup)"
 	if f.RewrapDue {
-		todo = "rewrap the keys (nodectl dkek rekey), then make a backup"
+		remedy = "rewrap the keys (nodectl dkek rekey), then make a backup"
 	}
-	return "the new DKEK and its escrow or share files open no known backup: " + todo + ", and keep any files of the former DKEK until then"
+	return "the new DKEK and its escrow or share files open no known backup: " + remedy + ", and keep any files of the former DKEK until then"
 }

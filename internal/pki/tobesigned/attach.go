@@ -60,19 +60,19 @@ func MatchesDigest(message []byte, hash crypto.Hash, digest []byte) bool {
 // Recorder keeps what is written to it, unless that is more than its limit.
 type Recorder struct {
 	Limit    int // in bytes; 0 is [MaxSize]
-	kept     []byte
+	buf      []byte
 	tooLarge bool
 }
 
 // Write implements io.Writer. It never fails.
 func (r *Recorder) Write(p []byte) (int, error) {
-	if r.tooLarge = r.tooLarge || len(r.kept)+len(p) > cmp.Or(r.Limit, MaxSize); r.tooLarge {
-		r.kept = nil
+	if r.tooLarge = r.tooLarge || len(r.buf)+len(p) > cmp.Or(r.Limit, MaxSize); r.tooLarge {
+		r.buf = nil
 	} else {
-		r.kept = append(r.kept, p...)
+		r.buf = append(r.buf, p...)
 	}
 	return len(p), nil
 }
 
 // Bytes returns all that was written, or nil.
-func (r *Recorder) Bytes() []byte { return r.kept }
+func (r *Recorder) Bytes() []byte { return r.buf }

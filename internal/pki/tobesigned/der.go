@@ -22,17 +22,17 @@ import (
 // der is DER that is still to be read.
 type der = cryptobyte.String
 
-// tagged is the tag [n] of a constructed value.
-func tagged(n uint8) asn1.Tag { return asn1.Tag(n).ContextSpecific().Constructed() }
+// contextTag is the tag [n] of a constructed value.
+func contextTag(n uint8) asn1.Tag { return asn1.Tag(n).ContextSpecific().Constructed() }
 
-// only returns the content of the one value that s consists of.
-func only(s der, tag asn1.Tag) (content der, ok bool) {
+// parseSingle returns the content of the one value that s consists of.
+func parseSingle(s der, tag asn1.Tag) (content der, ok bool) {
 	ok = s.ReadASN1(&content, tag) && s.Empty()
 	return content, ok
 }
 
-// each calls read until a list, which must not be empty, is used up.
-func each(list der, read func(*der) bool) bool {
+// readEach calls read until a list, which must not be empty, is used up.
+func readEach(list der, read func(*der) bool) bool {
 	for read(&list) {
 		if list.Empty() {
 			return true
@@ -41,20 +41,20 @@ func each(list der, read func(*der) bool) bool {
 	return false
 }
 
-// maxNumber is the most bytes of an object identifier or an integer. Longer ones take long to print.
-const maxNumber = 128
+// maxNumberLen is the most bytes of an object identifier or an integer. Longer ones take long to print.
+const maxNumberLen = 128
 
 func readOID(s *der, dotted *string) bool {
 	var content der
 	var oid x509.OID
-	if !s.ReadASN1(&content, asn1.OBJECT_IDENTIFIER) || len(content) > maxNumber || oid.UnmarshalBinary(content) != nil {
+	if !s.ReadASN1(&content, asn1.OBJECT_IDENTIFIER) || len(content) > maxNumberLen || oid.UnmarshalBinary(content) != nil {
 		return false
 	}
 	*dotted = oid.String()
 	return true
 }
 
-func readNumber(s *der, n *big.Int) bool { return s.ReadASN1Integer(n) && n.BitLen() <= 8*maxNumber }
+func readNumber(s *der, n *big.Int) bool { return s.ReadASN1Integer(n) && n.BitLen() <= 8*maxNumberLen }
 
 // readTime takes only the two forms of RFC 5280, which all programs read alike.
 func readTime(s *der, t *time.Time) bool {
@@ -75,7 +75,7 @@ func readTime(s *der, t *time.Time) bool {
 	return err == nil && t.Format(layout) == text
 }
 
-func when(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05 UTC") }
+func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05 UTC") }
 
 // readAlgorithm reads the AlgorithmIdentifier of a signature.
 func (r *report) readAlgorithm(s *der) bool {
@@ -84,7 +84,7 @@ func (r *report) readAlgorithm(s *der) bool {
 	if !s.ReadASN1(&content, asn1.SEQUENCE) || !readOID(&content, &oid) {
 		return false
 	}
-	text := named(algorithms, oid)
+	text := oidName(algorithmNames, oid)
 	if !content.Empty() && string(content) != "\x05\x00" {
 		text += fmt.Sprintf(", parameters %x", []byte(content))
 	}
@@ -99,7 +99,7 @@ func (r *report) readKey(s *der) bool {
 		return false
 	}
 	key, _ := keytype.ParsePublic(info)
-	if again, err := keytype.MarshalPublic(key); err != nil || string(again) != string(info) {
+	if encoded, err := keytype.MarshalPublic(key); err != nil || string(encoded) != string(info) {
 		key = nil // the parser skips what follows a key
 	}
 	fingerprint := fmt.Sprintf(", sha256 %x", sha256.Sum256(info))
@@ -123,14 +123,14 @@ func readName(s *der, name *string) bool {
 		return false
 	}
 	var parts []string
-	ok := list.Empty() || each(list, func(list *der) bool {
+	ok := list.Empty() || readEach(list, func(list *der) bool {
 		var set der
 		var attributes []string
-		ok := list.ReadASN1(&set, asn1.SET) && each(set, func(set *der) bool {
+		ok := list.ReadASN1(&set, asn1.SET) && readEach(set, func(set *der) bool {
 			var pair der
 			var oid, value string
 			ok := set.ReadASN1(&pair, asn1.SEQUENCE) && readOID(&pair, &oid) && readValue(&pair, &value) && pair.Empty()
-			attributes = append(attributes, named(attributeNames, oid)+"="+value)
+			attributes = append(attributes, oidName(attributeNames, oid)+"="+value)
 			return ok
 		})
 		parts = append(parts, strings.Join(attributes, " + "))
@@ -151,14 +151,14 @@ func readValue(s *der, text *string) bool {
 	}
 	*text = fmt.Sprintf("#%x", []byte(element))
 	if tag == asn1.UTF8String || tag == asn1.PrintableString || tag == asn1.IA5String || tag == asn1.T61String {
-		content, _ := only(element, tag)
+		content, _ := parseSingle(element, tag)
 		*text = quote(content)
 	}
 	return true
 }
 
-// textNames are the forms of a GeneralName that are text, by their tags.
-var textNames = map[asn1.Tag]string{0x81: "email", 0x82: "DNS", 0x86: "URI"}
+// textNameTypes are the forms of a GeneralName that are text, by their tags.
+var textNameTypes = map[asn1.Tag]string{0x81: "email", 0x82: "DNS", 0x86: "URI"}
 
 // readGeneralName adds a line for one GeneralName. In a name constraint, an address has a mask.
 func (r *report) readGeneralName(s *der, label string, masked bool) bool {
@@ -167,31 +167,31 @@ func (r *report) readGeneralName(s *der, label string, masked bool) bool {
 	if !s.ReadAnyASN1(&content, &tag) {
 		return false
 	}
-	const address = 0x87
+	const ipAddressTag = 0x87
 	var name, value string
 	switch rest, n := content, len(content); {
-	case textNames[tag] != "":
-		r.add(label, textNames[tag]+" "+quote(content))
-	case tag == address && !masked && (n == net.IPv4len || n == net.IPv6len):
-		r.add(label, "IP "+addressOf(content))
-	case tag == address && masked && (n == 2*net.IPv4len || n == 2*net.IPv6len):
-		r.add(label, "IP "+addressOf(content[:n/2])+"/"+addressOf(content[n/2:]))
-	case tag == tagged(4) && readName(&rest, &name) && rest.Empty():
+	case textNameTypes[tag] != "":
+		r.add(label, textNameTypes[tag]+" "+quote(content))
+	case tag == ipAddressTag && !masked && (n == net.IPv4len || n == net.IPv6len):
+		r.add(label, "IP "+formatIP(content))
+	case tag == ipAddressTag && masked && (n == 2*net.IPv4len || n == 2*net.IPv6len):
+		r.add(label, "IP "+formatIP(content[:n/2])+"/"+formatIP(content[n/2:]))
+	case tag == contextTag(4) && readName(&rest, &name) && rest.Empty():
 		r.add(label, "directory name "+name)
-	case tag == tagged(0) && readOID(&rest, &name) && readOtherName(rest, &value):
-		r.warn(label, "other name "+named(otherNames, name)+" "+value)
+	case tag == contextTag(0) && readOID(&rest, &name) && readOtherName(rest, &value):
+		r.warn(label, "other name "+oidName(otherNames, name)+" "+value)
 	default:
 		r.warn(label, fmt.Sprintf("NOT UNDERSTOOD: tag %#x, content #%x", uint8(tag), []byte(content)))
 	}
 	return true
 }
 
-func addressOf(raw []byte) string {
+func formatIP(raw []byte) string {
 	address, _ := netip.AddrFromSlice(raw)
 	return address.String()
 }
 
 func readOtherName(s der, value *string) bool {
-	content, ok := only(s, tagged(0))
+	content, ok := parseSingle(s, contextTag(0))
 	return ok && readValue(&content, value) && content.Empty()
 }

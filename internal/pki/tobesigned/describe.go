@@ -48,9 +48,9 @@ type Line struct {
 
 // Limits of a description. What is left out gets a warning.
 const (
-	maxSameLabel = 100  // lines with one label
-	maxText      = 1000 // bytes of a line's text, and of bytes that are shown as text
-	maxTitle     = 200  // bytes
+	maxLinesPerLabel = 100  // lines with one label
+	maxTextLen       = 1000 // bytes of a line's text, and of bytes that are shown as text
+	maxTitleLen      = 200  // bytes
 )
 
 // readers return false unless the bytes are of their kind, from the first to the last.
@@ -84,7 +84,7 @@ func Describe(message []byte) Description {
 
 func isShortText(message []byte) bool {
 	isBinary := func(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) }
-	return len(message) <= maxText && utf8.Valid(message) && !strings.ContainsFunc(string(message), isBinary)
+	return len(message) <= maxTextLen && utf8.Valid(message) && !strings.ContainsFunc(string(message), isBinary)
 }
 
 // report collects the lines of a description.
@@ -102,25 +102,25 @@ func (r *report) warn(label, text string) {
 // description applies the limits. Each label has its own, so that a long list pushes no other fact out.
 func (r *report) description(kind Kind) Description {
 	d := Description{Kind: kind, Title: r.title}
-	if len(d.Title) > maxTitle {
-		d.Title = d.Title[:maxTitle] + "..."
+	if len(d.Title) > maxTitleLen {
+		d.Title = d.Title[:maxTitleLen] + "..."
 	}
 	count := map[string]int{}
-	var overfull []string
+	var truncated []string
 	for _, line := range r.lines {
-		if count[line.Label]++; count[line.Label] > maxSameLabel {
-			if !slices.Contains(overfull, line.Label) {
-				overfull = append(overfull, line.Label)
+		if count[line.Label]++; count[line.Label] > maxLinesPerLabel {
+			if !slices.Contains(truncated, line.Label) {
+				truncated = append(truncated, line.Label)
 			}
 			continue
 		}
-		if more := len(line.Text) - maxText; more > 0 {
-			line.Text, line.Warning = fmt.Sprintf("%s... %s NOT SHOWN", line.Text[:maxText], words.Count(more, "more character")), true
+		if more := len(line.Text) - maxTextLen; more > 0 {
+			line.Text, line.Warning = fmt.Sprintf("%s... %s NOT SHOWN", line.Text[:maxTextLen], words.Count(more, "more character")), true
 		}
 		d.Lines = append(d.Lines, line)
 	}
-	for _, label := range overfull {
-		text := fmt.Sprintf("%d more of %q: save the bytes, and read them with another program", count[label]-maxSameLabel, label)
+	for _, label := range truncated {
+		text := fmt.Sprintf("%d more of %q: save the bytes, and read them with another program", count[label]-maxLinesPerLabel, label)
 		d.Lines = append(d.Lines, Line{Label: "NOT SHOWN", Text: text, Warning: true})
 	}
 	return d

@@ -151,7 +151,7 @@ func TestDescribe(t *testing.T) {
 func checkSafe(t *testing.T, message []byte) {
 	d := Describe(message)
 	for _, l := range append(d.Lines, Line{Text: d.Title}) {
-		if len(l.Text) > maxText+50 || strings.Contains(l.Text, "  ") || strings.ContainsFunc(l.Text, func(r rune) bool { return r < ' ' || r > '~' }) {
+		if len(l.Text) > maxTextLen+50 || strings.Contains(l.Text, "  ") || strings.ContainsFunc(l.Text, func(r rune) bool { return r < ' ' || r > '~' }) {
 			t.Fatalf("%x gives the line %q", message, l.Text)
 		}
 	}

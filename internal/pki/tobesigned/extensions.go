@@ -22,26 +22,26 @@ const (
 	oidKeyUsage         = "2.5.29.15"
 )
 
-// extensions has a reader for each value that is understood, by its object identifier. A reader returns
+// extensionReaders has a reader for each value that is understood, by its object identifier. A reader returns
 // false unless it has described all of the value.
-type extensions map[string]func(*report, der) bool
+type extensionReaders map[string]func(*report, der) bool
 
 var (
-	certificateExtensions = extensions{
-		oidBasicConstraints: basicConstraints, oidKeyUsage: keyUsage, "2.5.29.37": extendedUsage, "2.5.29.17": names("name"),
-		"2.5.29.18": names("issuer's name"), "2.5.29.30": nameConstraints, "2.5.29.14": subjectKeyID, "2.5.29.35": authorityKeyID,
-		"2.5.29.31": distributionPoints, "1.3.6.1.5.5.7.1.1": authorityAccess, "2.5.29.32": policies,
+	certificateExtensions = extensionReaders{
+		oidBasicConstraints: readBasicConstraints, oidKeyUsage: readKeyUsage, "2.5.29.37": readExtKeyUsage, "2.5.29.17": altNamesReader("name"),
+		"2.5.29.18": altNamesReader("issuer's name"), "2.5.29.30": readNameConstraints, "2.5.29.14": readSubjectKeyID, "2.5.29.35": readAuthorityKeyID,
+		"2.5.29.31": readDistributionPoints, "1.3.6.1.5.5.7.1.1": readAuthorityInfoAccess, "2.5.29.32": readPolicies,
 	}
-	crlExtensions   = extensions{"2.5.29.35": authorityKeyID, "2.5.29.18": names("issuer's name"), "2.5.29.20": crlNumber}
-	entryExtensions = extensions{"2.5.29.21": revocationReason, "2.5.29.24": invalidityDate}
+	crlExtensions   = extensionReaders{"2.5.29.35": readAuthorityKeyID, "2.5.29.18": altNamesReader("issuer's name"), "2.5.29.20": readCRLNumber}
+	entryExtensions = extensionReaders{"2.5.29.21": readRevocationReason, "2.5.29.24": readInvalidityDate}
 )
 
 // readExtensions reads a SEQUENCE of extensions. It refuses one that comes twice, since programs differ
 // in which they take, and those that decide about a CA if they are not understood.
-func (r *report) readExtensions(s der, known extensions) bool {
-	list, ok := only(s, asn1.SEQUENCE)
+func (r *report) readExtensions(s der, known extensionReaders) bool {
+	list, ok := parseSingle(s, asn1.SEQUENCE)
 	seen := map[string]bool{}
-	return ok && (list.Empty() || each(list, func(list *der) bool {
+	return ok && (list.Empty() || readEach(list, func(list *der) bool {
 		var extension, value der
 		var oid string
 		var critical bool
@@ -51,15 +51,15 @@ func (r *report) readExtensions(s der, known extensions) bool {
 			return false
 		}
 		seen[oid] = true
-		var own report
-		if read := known[oid]; read == nil || !read(&own, value) {
+		var parsed report
+		if read := known[oid]; read == nil || !read(&parsed, value) {
 			if oid == oidBasicConstraints || oid == oidKeyUsage {
 				return false
 			}
-			own.lines = nil
-			own.warn("extension", fmt.Sprintf("%s NOT UNDERSTOOD: #%x", oid, []byte(value)))
+			parsed.lines = nil
+			parsed.warn("extension", fmt.Sprintf("%s NOT UNDERSTOOD: #%x", oid, []byte(value)))
 		}
-		for _, line := range own.lines {
+		for _, line := range parsed.lines {
 			if critical {
 				line.Text += " (critical)"
 			}
@@ -69,14 +69,14 @@ func (r *report) readExtensions(s der, known extensions) bool {
 	}))
 }
 
-// eachOf reads a value that is a SEQUENCE of at least one element.
-func eachOf(value der, read func(*der) bool) bool {
-	list, ok := only(value, asn1.SEQUENCE)
-	return ok && each(list, read)
+// readSequenceOf reads a value that is a SEQUENCE of at least one element.
+func readSequenceOf(value der, read func(*der) bool) bool {
+	list, ok := parseSingle(value, asn1.SEQUENCE)
+	return ok && readEach(list, read)
 }
 
-func basicConstraints(r *report, value der) bool {
-	s, ok := only(value, asn1.SEQUENCE)
+func readBasicConstraints(r *report, value der) bool {
+	s, ok := parseSingle(value, asn1.SEQUENCE)
 	var isCA bool
 	if !ok || s.PeekASN1Tag(asn1.BOOLEAN) && !s.ReadASN1Boolean(&isCA) {
 		return false
@@ -100,45 +100,45 @@ func basicConstraints(r *report, value der) bool {
 	return true
 }
 
-func keyUsage(r *report, value der) bool {
+func readKeyUsage(r *report, value der) bool {
 	var bits stdasn1.BitString
 	if !value.ReadASN1BitString(&bits) || !value.Empty() || bits.BitLength > 16 {
 		return false
 	}
 	var set []string
 	for i := range bits.BitLength {
-		if bits.At(i) == 1 && i < len(usages) {
-			set = append(set, usages[i])
+		if bits.At(i) == 1 && i < len(keyUsageNames) {
+			set = append(set, keyUsageNames[i])
 		} else if bits.At(i) == 1 {
 			set = append(set, fmt.Sprintf("bit %d", i))
 		}
 	}
-	const signsCertificates = 5
-	r.lines = append(r.lines, Line{Label: labelUsage, Text: cmp.Or(strings.Join(set, ", "), "none"), Warning: bits.At(signsCertificates) == 1})
+	const keyCertSign = 5
+	r.lines = append(r.lines, Line{Label: labelUsage, Text: cmp.Or(strings.Join(set, ", "), "none"), Warning: bits.At(keyCertSign) == 1})
 	return true
 }
 
-func extendedUsage(r *report, value der) bool {
-	return eachOf(value, func(list *der) bool {
+func readExtKeyUsage(r *report, value der) bool {
+	return readSequenceOf(value, func(list *der) bool {
 		var oid string
 		ok := readOID(list, &oid)
-		r.add("purpose of the key", named(purposes, oid))
+		r.add("purpose of the key", oidName(extKeyUsageNames, oid))
 		return ok
 	})
 }
 
-func names(label string) func(*report, der) bool {
+func altNamesReader(label string) func(*report, der) bool {
 	return func(r *report, value der) bool {
-		return eachOf(value, func(list *der) bool { return r.readGeneralName(list, label, false) })
+		return readSequenceOf(value, func(list *der) bool { return r.readGeneralName(list, label, false) })
 	}
 }
 
-func nameConstraints(r *report, value der) bool {
-	s, ok := only(value, asn1.SEQUENCE)
+func readNameConstraints(r *report, value der) bool {
+	s, ok := parseSingle(value, asn1.SEQUENCE)
 	for i, label := range []string{"permitted names", "excluded names"} {
 		var subtrees der
-		if tag := tagged(uint8(i)); ok && s.PeekASN1Tag(tag) {
-			ok = s.ReadASN1(&subtrees, tag) && each(subtrees, func(subtrees *der) bool {
+		if tag := contextTag(uint8(i)); ok && s.PeekASN1Tag(tag) {
+			ok = s.ReadASN1(&subtrees, tag) && readEach(subtrees, func(subtrees *der) bool {
 				var subtree der
 				return subtrees.ReadASN1(&subtree, asn1.SEQUENCE) && r.readGeneralName(&subtree, label, true) && subtree.Empty()
 			})
@@ -147,14 +147,14 @@ func nameConstraints(r *report, value der) bool {
 	return ok && s.Empty() && len(r.lines) > 0
 }
 
-func subjectKeyID(r *report, value der) bool {
-	id, ok := only(value, asn1.OCTET_STRING)
+func readSubjectKeyID(r *report, value der) bool {
+	id, ok := parseSingle(value, asn1.OCTET_STRING)
 	r.add("subject's key ID", fmt.Sprintf("%x", []byte(id)))
 	return ok
 }
 
-func authorityKeyID(r *report, value der) bool {
-	return eachOf(value, func(s *der) bool {
+func readAuthorityKeyID(r *report, value der) bool {
+	return readSequenceOf(value, func(s *der) bool {
 		var content der
 		var tag asn1.Tag
 		if !s.ReadAnyASN1(&content, &tag) {
@@ -163,8 +163,8 @@ func authorityKeyID(r *report, value der) bool {
 		switch tag {
 		case asn1.Tag(0).ContextSpecific():
 			r.add("issuer's key ID", fmt.Sprintf("%x", []byte(content)))
-		case tagged(1):
-			return each(content, func(list *der) bool { return r.readGeneralName(list, "issuer's issuer", false) })
+		case contextTag(1):
+			return readEach(content, func(list *der) bool { return r.readGeneralName(list, "issuer's issuer", false) })
 		case asn1.Tag(2).ContextSpecific():
 			r.add("issuer's serial number", fmt.Sprintf("%#x", []byte(content)))
 		default:
@@ -174,19 +174,19 @@ func authorityKeyID(r *report, value der) bool {
 	})
 }
 
-// distributionPoints understands points that have only a full name.
-func distributionPoints(r *report, value der) bool {
-	return eachOf(value, func(list *der) bool {
+// readDistributionPoints understands points that have only a full name.
+func readDistributionPoints(r *report, value der) bool {
+	return readSequenceOf(value, func(list *der) bool {
 		var point der
 		ok := list.ReadASN1(&point, asn1.SEQUENCE)
-		name, isName := only(point, tagged(0))
-		full, isFull := only(name, tagged(0))
-		return ok && isName && isFull && each(full, func(full *der) bool { return r.readGeneralName(full, "CRL at", false) })
+		name, isName := parseSingle(point, contextTag(0))
+		full, isFull := parseSingle(name, contextTag(0))
+		return ok && isName && isFull && readEach(full, func(full *der) bool { return r.readGeneralName(full, "CRL at", false) })
 	})
 }
 
-func authorityAccess(r *report, value der) bool {
-	return eachOf(value, func(list *der) bool {
+func readAuthorityInfoAccess(r *report, value der) bool {
+	return readSequenceOf(value, func(list *der) bool {
 		var access der
 		var oid string
 		return list.ReadASN1(&access, asn1.SEQUENCE) && readOID(&access, &oid) && accessMethods[oid] != "" &&
@@ -194,8 +194,8 @@ func authorityAccess(r *report, value der) bool {
 	})
 }
 
-func policies(r *report, value der) bool {
-	return eachOf(value, func(list *der) bool {
+func readPolicies(r *report, value der) bool {
+	return readSequenceOf(value, func(list *der) bool {
 		var policy der
 		var oid string
 		ok := list.ReadASN1(&policy, asn1.SEQUENCE) && readOID(&policy, &oid)
@@ -208,7 +208,7 @@ func policies(r *report, value der) bool {
 	})
 }
 
-func crlNumber(r *report, value der) bool {
+func readCRLNumber(r *report, value der) bool {
 	var n big.Int
 	if !readNumber(&value, &n) || !value.Empty() {
 		return false
@@ -217,14 +217,14 @@ func crlNumber(r *report, value der) bool {
 	return true
 }
 
-func invalidityDate(r *report, value der) bool {
+func readInvalidityDate(r *report, value der) bool {
 	var since time.Time
 	ok := readTime(&value, &since) && value.Empty()
-	r.add("invalid", "invalid since "+when(since))
+	r.add("invalid", "invalid since "+formatTime(since))
 	return ok
 }
 
-func revocationReason(r *report, value der) bool {
+func readRevocationReason(r *report, value der) bool {
 	var reason int
 	ok := value.ReadASN1Enum(&reason) && value.Empty() && revocationReasons[reason] != ""
 	r.add("reason", revocationReasons[reason])

@@ -2,10 +2,10 @@ package tobesigned
 
 import "cmp"
 
-// named returns the name of an object identifier in a table, or else the identifier.
-func named(table map[string]string, oid string) string { return cmp.Or(table[oid], oid) }
+// oidName returns the name of an object identifier in a table, or else the identifier.
+func oidName(table map[string]string, oid string) string { return cmp.Or(table[oid], oid) }
 
-var algorithms = map[string]string{
+var algorithmNames = map[string]string{
 	"1.2.840.113549.1.1.5": "RSA with SHA-1", "1.2.840.113549.1.1.10": "RSA-PSS", "1.2.840.113549.1.1.11": "RSA with SHA-256",
 	"1.2.840.113549.1.1.12": "RSA with SHA-384", "1.2.840.113549.1.1.13": "RSA with SHA-512",
 	"1.2.840.10045.4.1": "ECDSA with SHA-1", "1.2.840.10045.4.3.2": "ECDSA with SHA-256", "1.2.840.10045.4.3.3": "ECDSA with SHA-384",
@@ -20,15 +20,15 @@ var attributeNames = map[string]string{
 
 var otherNames = map[string]string{"1.3.6.1.4.1.311.20.2.3": "(Windows login)"}
 
-var purposes = map[string]string{
+var extKeyUsageNames = map[string]string{
 	"2.5.29.37.0": "ANY PURPOSE", "1.3.6.1.5.5.7.3.1": "TLS server", "1.3.6.1.5.5.7.3.2": "TLS client", "1.3.6.1.5.5.7.3.3": "code signing",
 	"1.3.6.1.5.5.7.3.4": "email protection", "1.3.6.1.5.5.7.3.8": "time stamping", "1.3.6.1.5.5.7.3.9": "OCSP signing",
 }
 
 var accessMethods = map[string]string{"1.3.6.1.5.5.7.48.1": "OCSP at", "1.3.6.1.5.5.7.48.2": "issuer's certificate at"}
 
-// usages are the bits of a key usage.
-var usages = []string{
+// keyUsageNames are the bits of a key usage.
+var keyUsageNames = []string{
 	"digital signature", "non-repudiation", "key encipherment", "data encipherment", "key agreement", "SIGNING CERTIFICATES", "signing CRLs",
 	"encipher only", "decipher only",
 }

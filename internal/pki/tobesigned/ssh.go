@@ -28,14 +28,14 @@ func readStrings(s *wire, into ...*wire) bool {
 	return true
 }
 
-// keyFields is how many strings a public key has after its type.
-var keyFields = map[string]int{
+// keyFieldCounts is how many strings a public key has after its type.
+var keyFieldCounts = map[string]int{
 	"ssh-rsa": 2, "ssh-dss": 4, "ssh-ed25519": 1, "ecdsa-sha2-nistp256": 2, "ecdsa-sha2-nistp384": 2, "ecdsa-sha2-nistp521": 2,
 	"sk-ssh-ed25519@openssh.com": 2, "sk-ecdsa-sha2-nistp256@openssh.com": 3,
 }
 
-// sshKey names a public key by its type and its fingerprint, as ssh-keygen -l writes it.
-func sshKey(blob wire) string {
+// formatSSHKey names a public key by its type and its fingerprint, as ssh-keygen -l writes it.
+func formatSSHKey(blob wire) string {
 	sum := sha256.Sum256(blob)
 	var keyType wire
 	readStrings(&blob, &keyType)
@@ -53,11 +53,11 @@ func readCertifiedKey(s *wire) (blob []byte, ok bool) {
 		keyType += "@openssh.com"
 	}
 	fields := *s
-	for range keyFields[keyType] {
+	for range keyFieldCounts[keyType] {
 		ok = ok && readStrings(s, &field)
 	}
 	blob = append(binary.BigEndian.AppendUint32(nil, uint32(len(keyType))), keyType...)
-	return append(blob, fields[:len(fields)-len(*s)]...), ok && keyFields[keyType] > 0
+	return append(blob, fields[:len(fields)-len(*s)]...), ok && keyFieldCounts[keyType] > 0
 }
 
 // readSSHCertificate reads a certificate of OpenSSH without its signature.
@@ -71,27 +71,27 @@ func readSSHCertificate(r *report, message []byte) bool {
 		!readStrings(&s, &options, &extensions, &reserved, &authority) || !s.Empty() || role != 1 && role != 2 {
 		return false
 	}
-	whom := map[uint32]string{1: "user", 2: "host"}[role]
-	r.add("type", whom+" certificate")
-	var all []string
+	roleName := map[uint32]string{1: "user", 2: "host"}[role]
+	r.add("type", roleName+" certificate")
+	var names []string
 	for !principals.Empty() {
 		var name wire
 		if !readStrings(&principals, &name) {
 			return false
 		}
-		all = append(all, quote(name))
+		names = append(names, quote(name))
 		r.add("principal", quote(name))
 	}
-	if len(all) == 0 {
-		all = []string{"EVERY " + strings.ToUpper(whom)}
-		r.warn("principal", "none, which means "+all[0])
+	if len(names) == 0 {
+		names = []string{"EVERY " + strings.ToUpper(roleName)}
+		r.warn("principal", "none, which means "+names[0])
 	}
-	r.title = "an SSH " + whom + " certificate for " + strings.Join(all, ", ")
+	r.title = "an SSH " + roleName + " certificate for " + strings.Join(names, ", ")
 	r.addSSHPeriod(from, until)
-	r.add("certified key", sshKey(key))
+	r.add("certified key", formatSSHKey(key))
 	r.add("key ID", quote(id))
 	r.add("serial number", fmt.Sprint(serial))
-	r.add("CA's key", sshKey(authority))
+	r.add("CA's key", formatSSHKey(authority))
 	r.addReserved(reserved)
 	if options.Empty() {
 		r.add("critical option", "none")
@@ -106,11 +106,11 @@ func (r *report) addSSHPeriod(from, until uint64) {
 	case from >= year10000:
 		r.warn("valid", fmt.Sprintf("from second %d until second %d after 1970, which programs read differently", from, until))
 	case until == math.MaxUint64:
-		r.warn("valid", "from "+when(at(from))+" FOR EVER")
+		r.warn("valid", "from "+formatTime(at(from))+" FOR EVER")
 	case until >= year10000:
-		r.warn("valid", fmt.Sprintf("from %s FOR EVER (until second %d after 1970)", when(at(from)), until))
+		r.warn("valid", fmt.Sprintf("from %s FOR EVER (until second %d after 1970)", formatTime(at(from)), until))
 	default:
-		r.add("valid", period(at(from), at(until)))
+		r.add("valid", formatPeriod(at(from), at(until)))
 	}
 }
 
@@ -167,8 +167,8 @@ func readSSHLogin(r *report, message []byte) bool {
 	const userAuthRequest = 50
 	s := wire(message)
 	var session, user, service, method, algorithm, key, host wire
-	var number, signed uint8
-	if !readStrings(&s, &session) || !s.ReadUint8(&number) || number != userAuthRequest || !readStrings(&s, &user, &service, &method) ||
+	var messageType, signed uint8
+	if !readStrings(&s, &session) || !s.ReadUint8(&messageType) || messageType != userAuthRequest || !readStrings(&s, &user, &service, &method) ||
 		!s.ReadUint8(&signed) || signed != 1 || !readStrings(&s, &algorithm, &key) {
 		return false
 	}
@@ -178,11 +178,11 @@ func readSSHLogin(r *report, message []byte) bool {
 	case string(method) == "publickey":
 		r.warn("host's key", "not named: the login may be at ANY HOST")
 	case string(method) == "publickey-hostbound-v00@openssh.com" && readStrings(&s, &host):
-		r.add("host's key", sshKey(host))
+		r.add("host's key", formatSSHKey(host))
 	default:
 		return false
 	}
-	r.add("user's key", sshKey(key))
+	r.add("user's key", formatSSHKey(key))
 	r.add("algorithm", quote(algorithm))
 	r.add("service", quote(service))
 	r.add("session", fmt.Sprintf("%x", []byte(session)))

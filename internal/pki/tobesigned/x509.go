@@ -13,50 +13,50 @@ import (
 
 // readCertificate reads a TBSCertificate of RFC 5280.
 func readCertificate(r *report, message []byte) bool {
-	s, ok := only(message, asn1.SEQUENCE)
+	s, ok := parseSingle(message, asn1.SEQUENCE)
 	var version int
 	var serial big.Int
 	var issuer, subject string
 	var validity der
 	var from, until time.Time
-	var rest report // the lines that come after the most important ones
-	if !ok || !readVersion(&s, &version) || !readNumber(&s, &serial) || !rest.readAlgorithm(&s) ||
+	var details report // the lines that come after the most important ones
+	if !ok || !readVersion(&s, &version) || !readNumber(&s, &serial) || !details.readAlgorithm(&s) ||
 		!readName(&s, &issuer) || !s.ReadASN1(&validity, asn1.SEQUENCE) || !readTime(&validity, &from) || !readTime(&validity, &until) ||
 		!validity.Empty() || !readName(&s, &subject) {
 		return false
 	}
 	r.add("subject", subject)
 	r.add("issuer", issuer)
-	r.add("valid", period(from, until))
+	r.add("valid", formatPeriod(from, until))
 	if !r.readKey(&s) {
 		return false
 	}
 	for i, whose := range []string{"issuer's", "subject's"} {
 		var id der
 		if tag := asn1.Tag(i + 1).ContextSpecific(); s.PeekASN1Tag(tag) && s.ReadASN1(&id, tag) {
-			rest.warn(whose+" unique ID", fmt.Sprintf("#%x", []byte(id)))
+			details.warn(whose+" unique ID", fmt.Sprintf("#%x", []byte(id)))
 		}
 	}
 	if !s.Empty() {
-		if list, ok := only(s, tagged(3)); !ok || version != 2 || !r.readExtensions(list, certificateExtensions) {
+		if list, ok := parseSingle(s, contextTag(3)); !ok || version != 2 || !r.readExtensions(list, certificateExtensions) {
 			return false
 		}
 	}
-	r.title = r.settleCA(version == 2) + " for " + subject
+	r.title = r.placeCALine(version == 2) + " for " + subject
 	r.add("serial number", fmt.Sprintf("%#x", &serial))
-	r.lines = append(r.lines, rest.lines...)
+	r.lines = append(r.lines, details.lines...)
 	return true
 }
 
 // readVersion reads the version of a certificate, which counts from 0.
 func readVersion(s *der, version *int) bool {
 	var content der
-	return !s.PeekASN1Tag(tagged(0)) ||
-		s.ReadASN1(&content, tagged(0)) && content.ReadASN1Integer(version) && content.Empty() && *version >= 0 && *version <= 2
+	return !s.PeekASN1Tag(contextTag(0)) ||
+		s.ReadASN1(&content, contextTag(0)) && content.ReadASN1Integer(version) && content.Empty() && *version >= 0 && *version <= 2
 }
 
-// settleCA makes sure that the second line says whether a certificate is a CA's, and returns the same as a phrase.
-func (r *report) settleCA(version3 bool) string {
+// placeCALine makes sure that the second line says whether a certificate is a CA's, and returns the same as a phrase.
+func (r *report) placeCALine(version3 bool) string {
 	line, phrase := Line{Label: labelCA, Text: "no: it has no basic constraints"}, "a certificate"
 	if i := slices.IndexFunc(r.lines, func(l Line) bool { return l.Label == labelCA }); i >= 0 {
 		if line = r.lines[i]; line.Warning {
@@ -71,9 +71,9 @@ func (r *report) settleCA(version3 bool) string {
 	return phrase
 }
 
-func period(from, until time.Time) string {
+func formatPeriod(from, until time.Time) string {
 	const day = 24 * 60 * 60
-	text := "from " + when(from) + " until " + when(until)
+	text := "from " + formatTime(from) + " until " + formatTime(until)
 	if seconds := until.Unix() - from.Unix(); seconds >= 2*day {
 		return text + " (" + words.Count(seconds/day, "day") + ")"
 	} else if seconds > 0 {
@@ -84,20 +84,20 @@ func period(from, until time.Time) string {
 
 // readCRL reads a TBSCertList of RFC 5280.
 func readCRL(r *report, message []byte) bool {
-	s, ok := only(message, asn1.SEQUENCE)
+	s, ok := parseSingle(message, asn1.SEQUENCE)
 	var version int
 	var issuer string
 	var issued, next time.Time
-	var rest report
+	var details report
 	if !ok || s.PeekASN1Tag(asn1.INTEGER) && (!s.ReadASN1Integer(&version) || version != 1) ||
-		!rest.readAlgorithm(&s) || !readName(&s, &issuer) || !readTime(&s, &issued) {
+		!details.readAlgorithm(&s) || !readName(&s, &issuer) || !readTime(&s, &issued) {
 		return false
 	}
 	r.add("issuer", issuer)
 	if !s.PeekASN1Tag(asn1.UTCTime) && !s.PeekASN1Tag(asn1.GeneralizedTime) {
-		r.warn("valid", "from "+when(issued)+", WITHOUT AN END")
+		r.warn("valid", "from "+formatTime(issued)+", WITHOUT AN END")
 	} else if readTime(&s, &next) {
-		r.add("valid", period(issued, next))
+		r.add("valid", formatPeriod(issued, next))
 	} else {
 		return false
 	}
@@ -105,28 +105,28 @@ func readCRL(r *report, message []byte) bool {
 	if !s.ReadOptionalASN1(&entries, nil, asn1.SEQUENCE) {
 		return false
 	}
-	var all []revocation
+	var revocations []revocation
 	for !entries.Empty() {
-		if !rest.readRevoked(&entries, &all) {
+		if !details.readRevoked(&entries, &revocations) {
 			return false
 		}
 	}
-	count := len(all)
-	if count > maxSameLabel {
-		slices.Reverse(all)
-		slices.SortStableFunc(all, func(a, b revocation) int { return b.since.Compare(a.since) })
-		rest.add("entries", fmt.Sprintf("%d, of which the %d with the latest dates follow", count, maxSameLabel))
+	count := len(revocations)
+	if count > maxLinesPerLabel {
+		slices.Reverse(revocations)
+		slices.SortStableFunc(revocations, func(a, b revocation) int { return b.since.Compare(a.since) })
+		details.add("entries", fmt.Sprintf("%d, of which the %d with the latest dates follow", count, maxLinesPerLabel))
 	}
-	for _, entry := range all {
-		rest.add("revoked", entry.text)
+	for _, entry := range revocations {
+		details.add("revoked", entry.text)
 	}
 	if !s.Empty() {
-		if list, ok := only(s, tagged(0)); !ok || !r.readExtensions(list, crlExtensions) {
+		if list, ok := parseSingle(s, contextTag(0)); !ok || !r.readExtensions(list, crlExtensions) {
 			return false
 		}
 	}
 	r.title = fmt.Sprintf("a CRL with %s, of %s", words.Count(count, "entry", "entries"), issuer)
-	r.lines = append(r.lines, rest.lines...)
+	r.lines = append(r.lines, details.lines...)
 	return true
 }
 
@@ -137,30 +137,30 @@ type revocation struct {
 }
 
 // readRevoked reads one entry of a CRL, and appends it to all.
-func (r *report) readRevoked(entries *der, all *[]revocation) bool {
+func (r *report) readRevoked(entries *der, revocations *[]revocation) bool {
 	var entry der
 	var serial big.Int
 	var since time.Time
-	var own report
+	var extensions report
 	if !entries.ReadASN1(&entry, asn1.SEQUENCE) || !readNumber(&entry, &serial) || !readTime(&entry, &since) ||
-		!entry.Empty() && !own.readExtensions(entry, entryExtensions) {
+		!entry.Empty() && !extensions.readExtensions(entry, entryExtensions) {
 		return false
 	}
-	text := fmt.Sprintf("serial number %#x since %s", &serial, when(since))
-	for _, line := range own.lines {
+	text := fmt.Sprintf("serial number %#x since %s", &serial, formatTime(since))
+	for _, line := range extensions.lines {
 		if line.Warning { // a line of its own, which is shown even if the entry is not
 			r.warn("entry's "+line.Label, fmt.Sprintf("of %#x: %s", &serial, line.Text))
 		} else {
 			text += ", " + line.Text
 		}
 	}
-	*all = append(*all, revocation{since, text})
+	*revocations = append(*revocations, revocation{since, text})
 	return true
 }
 
 // readRequest reads a CertificationRequestInfo of RFC 2986.
 func readRequest(r *report, message []byte) bool {
-	s, ok := only(message, asn1.SEQUENCE)
+	s, ok := parseSingle(message, asn1.SEQUENCE)
 	var version int
 	var subject string
 	if !ok || !s.ReadASN1Integer(&version) || version != 0 || !readName(&s, &subject) {
@@ -171,15 +171,15 @@ func readRequest(r *report, message []byte) bool {
 	if !r.readKey(&s) {
 		return false
 	}
-	attributes, ok := only(s, tagged(0))
-	return ok && (attributes.Empty() || each(attributes, func(attributes *der) bool {
+	attributes, ok := parseSingle(s, contextTag(0))
+	return ok && (attributes.Empty() || readEach(attributes, func(attributes *der) bool {
 		var attribute der
 		var oid string
 		if !attributes.ReadASN1(&attribute, asn1.SEQUENCE) || !readOID(&attribute, &oid) {
 			return false
 		}
 		const extensionRequest = "1.2.840.113549.1.9.14"
-		values, ok := only(attribute, asn1.SET)
+		values, ok := parseSingle(attribute, asn1.SET)
 		if oid == extensionRequest {
 			return ok && r.readExtensions(values, certificateExtensions)
 		}
@@ -190,7 +190,7 @@ func readRequest(r *report, message []byte) bool {
 
 // SignedPart returns what the signature of a whole certificate, CRL or certificate request in DER is made over.
 func SignedPart(whole []byte) (part []byte, ok bool) {
-	s, ok := only(whole, asn1.SEQUENCE)
+	s, ok := parseSingle(whole, asn1.SEQUENCE)
 	var signed der
 	ok = ok && s.ReadASN1Element(&signed, asn1.SEQUENCE) && s.SkipASN1(asn1.SEQUENCE) && s.SkipASN1(asn1.BIT_STRING) && s.Empty()
 	return signed, ok
