@@ -8,10 +8,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// WarningLabel is the label of a row that warns.
+// WarningLabel is the label of a row that contains a warning.
 const WarningLabel = "WARNING"
 
-// ClaimPatterns returns those rows of [Login] that say whom its patterns admit.
+// ClaimPatterns returns the rows of [Login] that describe the JWT claim patterns of l. It adds a warning for each
+// pattern that may also match the names of other owners.
 func ClaimPatterns(l *api.LoginBinding) (rows [][2]string) {
 	for _, name := range (*fsm.LoginBinding)(l).PatternNames() {
 		var terms []string
@@ -46,8 +47,8 @@ func patternText(pattern string) string {
 	return fmt.Sprintf("matches %q", pattern)
 }
 
-// hasWildcardOwner reports whether a star comes before the end of the first name, which is usually that of an owner or
-// a namespace. In a mail address, the owner is the domain.
+// hasWildcardOwner reports whether a * occurs in the first component of pattern after any well-known prefix, as in
+// "repo:acme*". That component usually names an owner or a namespace. In an email address, the owner is the domain.
 func hasWildcardOwner(pattern string) bool {
 	head, _, star := strings.Cut(pattern, "*")
 	for _, common := range []string{"repo:", "project_path:", "system:", "serviceaccount:", "spiffe://", "https://"} {

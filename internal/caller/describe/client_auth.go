@@ -8,13 +8,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Why a key that names its clients takes a token only with a warning, and no login.
+// These messages follow a client's name. They explain why a key that is restricted to specific clients accepts a token
+// client only with a warning, and does not accept a login.
 const (
 	TokenClientWarning = "is a token: every node or proxy that it is sent to can keep it, and then use the key"
 	LoginClientRefusal = "is a login, which a key cannot name: any member could make a session for it"
 )
 
-// ClientExpiry returns the time at which a client ends, or "never".
+// ClientExpiry formats the time at which a client expires. It returns "never" if at is nil.
 func ClientExpiry(at *time.Time) string {
 	if at == nil {
 		return "never"
@@ -22,7 +23,7 @@ func ClientExpiry(at *time.Time) string {
 	return at.UTC().Format(time.RFC3339Nano)
 }
 
-// Login returns the terms of a binding, each as a label and its value. l may be nil.
+// Login describes the conditions under which a login accepts a JWT, as rows of a label and a value. l may be nil.
 func Login(l *api.LoginBinding) (rows [][2]string) {
 	if l == nil {
 		return nil

@@ -1,5 +1,7 @@
-// Package describe puts the answers of nodes into words, for package operator and nodectl alike. It verifies nothing.
-// Programs outside this module cannot import it.
+// Package describe turns the responses of nodes into text for people, so that package operator and nodectl use the same
+// wording. Programs outside this module cannot import it.
+//
+// Functions that accept a context query a node. The package does not verify what a node reports.
 package describe
 
 import (
@@ -15,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// RouteActivity says in plain words what a request to the route with this name waits for.
+// RouteActivity returns a progress message for a pending request to the named API route.
 func RouteActivity(name string) string {
 	for _, route := range api.Routes() {
 		if route.Name == name && route.Doing != "" {
@@ -25,13 +27,13 @@ func RouteActivity(name string) string {
 	return "waiting for the node"
 }
 
-// maxFreshStateAge is how old a node's state may be before nodectl says so. A node hears from
-// its leader several times in a heartbeat's timeout (500 ms). So a node without a leader
-// exceeds this before it refuses its first change.
+// maxFreshStateAge is the age above which nodectl warns that a node's state may be stale. The leader contacts a node
+// several times within the heartbeat timeout (500 ms), so a healthy node stays below this age. A node without a leader
+// exceeds it before it rejects its first change.
 const maxFreshStateAge = time.Second
 
-// ResponseNotes says if an answer may be stale, and if a required audit sink lacks the record of a change. inCluster
-// is false if the node may be sealed or in no cluster, and so may have no state.
+// ResponseNotes returns a note if a response may be stale, and a note if a required audit sink has not yet received the
+// record of a change. Pass false for inCluster if the node may be sealed or in no cluster, and so may have no state.
 func ResponseNotes(response client.Answer, inCluster bool) (notes []string) {
 	const stale = "node %.32s has heard from no quorum %s: this may be old"
 	switch {
@@ -51,7 +53,7 @@ func ResponseNotes(response client.Answer, inCluster bool) (notes []string) {
 	return notes
 }
 
-// CeremonyState returns the outcome of a ceremony that has ended, and else its state.
+// CeremonyState returns the outcome of a ceremony if it has ended, and otherwise its state.
 func CeremonyState(c api.Ceremony) string {
 	if c.Outcome != "" {
 		return c.Outcome
@@ -59,7 +61,7 @@ func CeremonyState(c api.Ceremony) string {
 	return c.State
 }
 
-// RekeyHosts names the writer and the checker of a rewrap.
+// RekeyHosts names the node that rewraps the keys (the writer) and the node, if any, that verifies them (the checker).
 func RekeyHosts(h api.RekeyHosts) string {
 	return strings.TrimSuffix(h.Writer+" and "+h.Checker, " and ")
 }
@@ -73,10 +75,10 @@ func MemberNames(members []api.Endpoint) string {
 	return strings.Join(names, ", ")
 }
 
-// Member names a member with its whole key.
+// Member returns a member's name and the full fingerprint of its node key.
 func Member(m api.Endpoint) string { return fmt.Sprintf("%s, key %.64s", m.Name, m.Fingerprint) }
 
-// NodeName returns the name that a node has among members, or else its ID.
+// NodeName returns the name of the member with the given ID, or the ID itself if it is not among members.
 func NodeName(members []api.Endpoint, id dkek.NodeID) string {
 	for _, m := range members {
 		if m.ID == id.String() {
@@ -86,7 +88,7 @@ func NodeName(members []api.Endpoint, id dkek.NodeID) string {
 	return id.String()
 }
 
-// VersionState describes a version's state, and the nodes that it is about.
+// VersionState describes a key version in one line: its state, any deletion, the nodes that hold it, and other details.
 func VersionState(v api.KeyVersion) string {
 	text := v.State
 	if v.Mark != "" {
@@ -132,7 +134,7 @@ func VersionState(v api.KeyVersion) string {
 	return text
 }
 
-// JoinVerbs returns the verbs with commas between them.
+// JoinVerbs returns verbs as a comma-separated list.
 func JoinVerbs(verbs []api.Verb) string {
 	names := make([]string, len(verbs))
 	for i, v := range verbs {
@@ -149,7 +151,7 @@ func Prefixes(prefixes []string) string {
 	return strings.Join(prefixes, ", ")
 }
 
-// EscrowWriters returns the names of the nodes that write files, and the people for whom each does.
+// EscrowWriters maps the name of each node that writes escrow files to the sorted names of the people who receive them.
 func EscrowWriters(e *fsm.Escrow, members []api.Endpoint) map[string][]string {
 	writers := map[string][]string{}
 	for _, p := range e.People {

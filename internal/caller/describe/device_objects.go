@@ -37,14 +37,14 @@ func QuarantinedObjects(d api.DeviceDetails) string {
 }
 
 // ForeignCopies names the copies of the cluster's keys that other programs have in a device, and their certificates if
-// the cluster has renewed them. It returns "" if there are none. An erasure loses no key with them, but it loses the
-// labels and IDs by which those programs find the keys.
+// the cluster has renewed them. It returns "" if there are none. Erasing these objects loses no key, but it does lose
+// the labels and IDs by which those programs find the keys.
 func ForeignCopies(d api.DeviceDetails) string {
 	return hints.FormatObjects(d.Copies, fsm.MaxOnlyCopiesLen)
 }
 
-// RekeyErasureWarning returns a warning that names the [ForeignCopies] in a card or token, or "" if there are none. It also
-// returns "" if the node does not respond, which the check before the rekey reports.
+// RekeyErasureWarning returns a warning that names the [ForeignCopies] in a card or token, or "" if there are none.
+// It also returns "" if the query fails, since the check before a rekey already reports nodes that do not respond.
 func RekeyErasureWarning(ctx context.Context, c *client.Client, device api.Device) string {
 	if device.Node == "" || device.Silent || devicekind.Named(device.Kind).Software {
 		return ""

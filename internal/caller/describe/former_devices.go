@@ -11,9 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// FormerDevices names the devices that have left a member with the DKEK, and are neither retired nor kept.
+// FormerDevices returns a warning for each device that member m no longer uses and that still has the DKEK, unless an
+// operator has retired the device or recorded it as kept.
 func FormerDevices(ctx context.Context, c *client.Client, m api.Endpoint) (texts []string) {
-	status, _ := c.DKEKStatus(ctx) // the cluster's status has the same warning
+	status, _ := c.DKEKStatus(ctx) // an error is harmless, because the cluster's status has the same warning
 	for _, d := range status.FormerDevices {
 		if d.Open != 0 && d.Kept == "" && d.Node == m.ID {
 			advice := hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)
@@ -34,8 +35,8 @@ func IsSecondClusterRunning(ctx context.Context, c *client.Client) bool {
 	return slices.Contains(status.Topics, api.TopicSecondCluster)
 }
 
-// RemovedMemberDevices is FormerDevices for a removed member. The cluster lists no device below command version 8, or
-// if the member last reported it as blank.
+// RemovedMemberDevices is like [FormerDevices] for a removed member, but falls back to a general warning. That is
+// needed because the cluster records no device below command version 8, or if the member last reported it as blank.
 func RemovedMemberDevices(ctx context.Context, c *client.Client, m api.Endpoint) []string {
 	if texts := FormerDevices(ctx, c, m); texts != nil {
 		return texts
@@ -44,7 +45,7 @@ func RemovedMemberDevices(ctx context.Context, c *client.Client, m api.Endpoint)
 		"from a card or token, first save the keys, certificates and data that you need (nodectl device objects)"}
 }
 
-// DeviceRetirement says what is recorded of a device that left with the DKEK.
+// DeviceRetirement describes what req records about a former device: that it is kept, lost, or wiped or destroyed.
 func DeviceRetirement(d api.FormerDevice, req api.RetireRequest) string {
 	device := "device " + cmp.Or(d.Serial, hints.UnlistedDevices)
 	if req.Kept {

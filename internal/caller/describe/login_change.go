@@ -7,7 +7,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// LoginChange returns the rows of [Login] that a change removes and adds, and what becomes of the sessions.
+// LoginChange returns the rows of [Login] that a change removes and adds, followed by a row about its effect on open
+// sessions. It returns nil if nothing changes.
 func LoginChange(before, after *api.LoginBinding) (rows [][2]string) {
 	if (*fsm.LoginBinding)(before).Equal((*fsm.LoginBinding)(after)) {
 		return nil

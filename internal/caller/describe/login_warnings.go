@@ -29,12 +29,14 @@ var (
 		`environment(_protected|_action)?|deployment_tier|pipeline_source|runner_environment|\w+_visibility)$`)
 )
 
-// LoginWarnings returns the ways in which a login may admit other callers than its author meant. They are not reasons
-// for a refusal, since nothing here knows which values an issuer gives to whom. l may be nil.
+// LoginWarnings returns the ways in which a login may admit other callers than its author intended. These are warnings
+// and not errors, because only the issuer knows which claim values it assigns to whom. l may be nil.
 func LoginWarnings(l *api.LoginBinding) (warnings []string) {
 	if l == nil {
 		return nil
 	}
+
+	// Treat each exact claim as a pattern without wildcards, so that the checks below cover both.
 	patterns := map[string][]string{}
 	maps.Copy(patterns, l.ClaimPatterns)
 	for _, name := range (*fsm.LoginBinding)(l).ClaimNames() {
@@ -42,8 +44,9 @@ func LoginWarnings(l *api.LoginBinding) (warnings []string) {
 			warnings = append(warnings, fmt.Sprintf("claim %.40q must match exactly: * is no wildcard, "+
 				"except in --claim-pattern, or in claim-patterns in a file", name))
 		}
-		patterns[name] = []string{strings.ReplaceAll(l.Claims[name], "*", "_")} // a literal star matches nothing else
+		patterns[name] = []string{strings.ReplaceAll(l.Claims[name], "*", "_")} // this * is not a wildcard
 	}
+
 	if !restrictsOwner(l.Issuer, patterns) {
 		warnings = append(warnings, "no claim of this login names an owner, so others who get JWTs from the issuer "+
 			"may be able to log in: require a claim such as repository_owner_id (GitHub), namespace_id (GitLab), "+
@@ -57,7 +60,7 @@ func LoginWarnings(l *api.LoginBinding) (warnings []string) {
 	return warnings
 }
 
-// restrictsOwner reports whether a login has a claim in which each of the patterns names an owner.
+// restrictsOwner reports whether a login has a claim for which every alternative pattern identifies a specific owner.
 func restrictsOwner(issuer string, patterns map[string][]string) bool {
 	for name, alternatives := range patterns {
 		name = strings.TrimPrefix(name, "/")
@@ -74,7 +77,7 @@ func restrictsOwner(issuer string, patterns map[string][]string) bool {
 	return false
 }
 
-// restrictsRepositoryOwner reports whether a pattern for a claim of GitHub or GitLab matches the jobs of only one owner.
+// restrictsRepositoryOwner reports whether a pattern for a GitHub or GitLab claim matches the jobs of only one owner.
 func restrictsRepositoryOwner(claim, pattern string) bool {
 	head, _, hasStar := strings.Cut(pattern, "*")
 	if claim != "sub" {

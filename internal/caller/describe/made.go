@@ -12,13 +12,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// maxListedPerKind is how many deletions of one operator, and how many changes of each other kind, a removal names.
+// maxListedPerKind is the limit that [OperatorRemovalEffects] passes to [ActivityItems] for each operator.
 const maxListedPerKind = 20
 
-// ActivityItem is one thing that an operator made.
+// An ActivityItem describes one object that an operator created, or one change that an operator made.
 type ActivityItem struct{ Kind, Name, Details string }
 
-// ActivityItems lists what operators made. Beyond most deletions, or changes of one kind, it only counts them.
+// ActivityItems lists what operators have created or changed, starting with the join tokens. It lists at most limit
+// deletions, and at most limit changes of each kind, and summarises the rest as counts.
 func ActivityItems(activity api.Made, limit int) (items []ActivityItem) {
 	for _, t := range activity.Tokens {
 		items = append(items, ActivityItem{"join token", t.Name,
@@ -46,7 +47,7 @@ func ActivityItems(activity api.Made, limit int) (items []ActivityItem) {
 	return append(items, changeItems(activity, limit)...)
 }
 
-// changeItems names the first changes of each kind, and counts the others.
+// changeItems lists the first limit changes of each kind, and summarises the rest as counts.
 func changeItems(activity api.Made, limit int) (items []ActivityItem) {
 	counts := map[string]int{}
 	for _, c := range activity.Changes {
@@ -67,7 +68,7 @@ func changeItems(activity api.Made, limit int) (items []ActivityItem) {
 	return items
 }
 
-// ActivityGaps says what the list may lack.
+// ActivityGaps returns notes about what may be missing from [ActivityItems].
 func ActivityGaps(activity api.Made) (notes []string) {
 	if activity.NotKnown > 0 {
 		notes = append(notes, words.Count(activity.NotKnown, "older client, join token or deletion does",
@@ -82,8 +83,8 @@ func ActivityGaps(activity api.Made) (notes []string) {
 	return notes
 }
 
-// RemovedOperators returns the fingerprints of the operators whom a govern ceremony removes from set. It returns
-// none for a ceremony under another set.
+// RemovedOperators returns the fingerprints of the operators whom req removes from set. It returns nil unless req is a
+// govern ceremony (a change of operators or policy) that was requested under set.
 func RemovedOperators(set fsm.OperatorSet, req *fsm.CeremonyRequest) (removed []string) {
 	if req.Govern != set.Ref() {
 		return nil
@@ -96,8 +97,9 @@ func RemovedOperators(set fsm.OperatorSet, req *fsm.CeremonyRequest) (removed []
 	return removed
 }
 
-// OperatorRemovalEffects returns, as labels and texts, what ends with the removal of operators and what stays, as a node reports it.
-// A failure is only a note: it must not prevent a removal.
+// OperatorRemovalEffects queries a node for the activity of the operators who are being removed. It returns rows of a
+// label and a text, which show what the removal revokes (their join tokens) and what remains. A failed query only adds
+// a note, because it must not prevent the removal.
 func OperatorRemovalEffects(ctx context.Context, c *client.Client, removed []string) (rows [][2]string) {
 	var activity api.Made
 	for _, operator := range removed {

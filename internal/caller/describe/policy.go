@@ -14,7 +14,7 @@ import (
 const SingleApprovalWarning = "dual control does not restrain an operator while one approval is enough: " +
 	"nodectl operator policy --approvals 2"
 
-// Policy is a policy in one line.
+// Policy describes a cluster's policy in one line.
 func Policy(p api.Policy) string {
 	text := fmt.Sprintf("copies %d, stale for %s, deletion after %s, threshold %s, legacy types %s",
 		p.Copies, Seconds(p.StaleForSeconds), Seconds(p.DeleteAfterSeconds), Threshold(p), Legacy(p))
@@ -30,11 +30,13 @@ func Policy(p api.Policy) string {
 	return text
 }
 
+// HasDualControl reports whether a policy has dual control turned on.
 func HasDualControl(p api.Policy) bool { return p.DualControl != nil && *p.DualControl }
 
+// IsRebuilding reports whether a policy marks the cluster as being rebuilt.
 func IsRebuilding(p api.Policy) bool { return p.Rebuilding != nil && *p.Rebuilding }
 
-// EndsRebuild reports whether the policy of a request asks for the end of a rebuild.
+// EndsRebuild reports whether the policy of a request explicitly marks a rebuild as finished.
 func EndsRebuild(p api.Policy) bool { return p.Rebuilding != nil && !*p.Rebuilding }
 
 // RequiresAudit reports whether a policy has required auditing turned on.
@@ -43,8 +45,10 @@ func RequiresAudit(p api.Policy) bool { return p.RequireAudit != nil && *p.Requi
 // DisablesRequireAudit reports whether the policy of a request explicitly turns required auditing off.
 func DisablesRequireAudit(p api.Policy) bool { return p.RequireAudit != nil && !*p.RequireAudit }
 
+// Seconds formats a number of seconds as a duration.
 func Seconds(count int64) string { return words.Duration(time.Duration(count) * time.Second) }
 
+// Threshold formats the share threshold of a policy, in which 0 means a majority.
 func Threshold(p api.Policy) string {
 	if p.Threshold == 0 {
 		return "majority"
@@ -52,9 +56,10 @@ func Threshold(p api.Policy) string {
 	return fmt.Sprint(p.Threshold)
 }
 
+// Legacy lists the legacy key types that a policy allows, or returns "none".
 func Legacy(p api.Policy) string { return cmp.Or(strings.Join(p.Legacy, ", "), "none") }
 
-// SelfApproval says whether a rule counts the approval of the one who asks.
+// SelfApproval describes whether an approval rule counts the requester's own approval.
 func SelfApproval(excludesRequester bool) string {
 	if excludesRequester {
 		return "an approver's approval of their own request does not count"

@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// FetchAllRules reads all pages of the rules of keys.
+// FetchAllRules returns the approval rules of all keys, calling readPage once for each page.
 func FetchAllRules(
 	ctx context.Context, readPage func(context.Context, api.KeyRuleQuery) (api.KeyRules, error),
 ) (api.KeyRules, error) {
@@ -22,14 +22,14 @@ func FetchAllRules(
 			return list, err
 		}
 		list.Rules = append(list.Rules, page.Rules...)
-		if page.Next <= query.After { // also if a server repeats a page
+		if page.Next <= query.After { // this is the last page, or the server is repeating a page
 			return list, nil
 		}
 		query.After = page.Next
 	}
 }
 
-// RuleFromWire converts a rule from its form in the API.
+// RuleFromWire converts an approval rule from its API form to that of the state machine.
 func RuleFromWire(wire api.KeyRule) fsm.KeyRule {
 	rule := fsm.KeyRule{Approvals: wire.Approvals, ExcludesAsker: wire.ExcludesAsker}
 	for _, o := range wire.Approvers {
@@ -42,14 +42,18 @@ func RuleFromWire(wire api.KeyRule) fsm.KeyRule {
 	return rule
 }
 
-// OperatorChangeWarnings says which keys would have too few approvers, or lose a named client, if operators replaced those of
-// set, and who would keep an escrow share, as a node reports it. A node of an earlier version has no rules.
-func OperatorChangeWarnings(ctx context.Context, c *client.Client, set fsm.OperatorSet, operators []fsm.Operator) []string {
+// OperatorChangeWarnings returns warnings about replacing the operators in set with operators: which keys would have
+// too few approvers or lose one of the clients to which they are restricted, and who would retain an escrow share.
+// It returns nil if the approval rules cannot be read, as with a node whose release predates them.
+func OperatorChangeWarnings(
+	ctx context.Context, c *client.Client, set fsm.OperatorSet, operators []fsm.Operator,
+) []string {
 	list, err := FetchAllRules(ctx, c.KeyRuleList)
 	if err != nil {
 		return nil
 	}
-	warnings := append(approverShortageWarnings(list.Rules, operators), retainedShareWarnings(ctx, c, set, operators)...)
+	warnings := append(approverShortageWarnings(list.Rules, operators),
+		retainedShareWarnings(ctx, c, set, operators)...)
 	for _, o := range set.Operators {
 		if _, stays := (fsm.OperatorSet{Operators: operators}).Find(o.Fingerprint()); !stays {
 			warnings = append(warnings, RestrictedKeyWarnings(ctx, c, o.Name, o.Fingerprint().String())...)
@@ -58,8 +62,8 @@ func OperatorChangeWarnings(ctx context.Context, c *client.Client, set fsm.Opera
 	return warnings
 }
 
-// ApproverRemovalWarnings says which keys have too few approvers since a client was removed, which is given by its
-// name or fingerprint.
+// ApproverRemovalWarnings returns a warning for each approval rule that still names a client that has been removed.
+// client is its name or fingerprint. The result is nil if the rules cannot be read.
 func ApproverRemovalWarnings(ctx context.Context, c *client.Client, client string) (warnings []string) {
 	list, err := FetchAllRules(ctx, c.KeyRuleList)
 	if err != nil {
@@ -89,6 +93,8 @@ func ApproverRemovalWarnings(ctx context.Context, c *client.Client, client strin
 	return warnings
 }
 
+// approverShortageWarnings returns a warning for each rule that would have too few approvers, or lose its last spare
+// approver, if the cluster had the given operators.
 func approverShortageWarnings(rules []api.KeyRule, operators []fsm.Operator) (warnings []string) {
 	set := fsm.OperatorSet{Operators: operators}
 	for _, wire := range rules {
@@ -114,11 +120,11 @@ func approverShortageWarnings(rules []api.KeyRule, operators []fsm.Operator) (wa
 	return warnings
 }
 
-// maxKeysInWarning is how many keys a warning names.
+// maxKeysInWarning is the maximum number of keys that one warning names.
 const maxKeysInWarning = 5
 
-// RestrictedKeyWarnings returns warnings about the keys that name a client, operator or node which is removed, as a
-// node reports them. A node of an earlier release cannot list them.
+// RestrictedKeyWarnings returns warnings about the keys whose permitted clients include a client, operator or node that
+// is being removed. It returns nil if the node cannot list those keys, as is the case in older releases.
 func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerprint string) (warnings []string) {
 	if fingerprint == "" {
 		return nil
@@ -127,6 +133,8 @@ func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerpr
 	if err != nil {
 		return nil
 	}
+
+	// A locked key has no other permitted client left, whereas a shared key does.
 	var locked, shared []string
 	for _, key := range page.Keys {
 		remains := func(client string) bool {
@@ -140,6 +148,7 @@ func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerpr
 			locked = append(locked, key.Name)
 		}
 	}
+
 	listFirst := func(keys []string) string { return strings.Join(keys[:min(len(keys), maxKeysInWarning)], ", ") }
 	if locked != nil {
 		warnings = append(warnings,
@@ -157,7 +166,7 @@ func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerpr
 	return warnings
 }
 
-// IsLiveVersion reports whether a version is neither destroyed nor waits for that.
+// IsLiveVersion reports whether a key version is neither destroyed nor awaiting destruction.
 func IsLiveVersion(v api.KeyVersion) bool {
 	return v.State == api.VersionEnabled || v.State == api.VersionDisabled
 }

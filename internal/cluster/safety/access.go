@@ -11,16 +11,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// RevokeShareAdvice says what to do about an escrow share that somebody should no longer have.
+// RevokeShareAdvice is the advice about an escrow share that its holder should no longer have.
 const RevokeShareAdvice = "only a rekey revokes a share (nodectl cluster change --rekey, docs/tasks/rekey.md), " +
 	"and the old files still open old backups"
 
-// assessDKEKAccess lists everybody who can assemble a DKEK that wraps present keys.
+// assessDKEKAccess lists the parties that are known to be able to assemble a DKEK that still wraps keys: the nodes,
+// people with share files, and whoever has a removed or lost device. The row is bad if such a device is lost, or if
+// somebody has an escrow share who should not.
 func assessDKEKAccess(st *api.Status) (f finding) {
 	d := st.DKEK
 	if d.Threshold == 0 {
 		return finding{text: "there is no DKEK yet"}
 	}
+
 	var holders, lost, removed []string
 	for _, h := range d.Holders {
 		holders = append(holders, h.Name)
@@ -36,6 +39,7 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 		}
 		f.names = distinct(append(f.names, files.People...))
 	}
+
 	for _, device := range d.FormerDevices {
 		if !wrapsKeys(d, device.KCV) {
 			continue
@@ -54,6 +58,7 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 		parties = append(parties, "whoever can read the lost device of "+list(distinct(lost)))
 		f.remedy = "replace the DKEK, or finish the rekey that has begun (docs/repair/stolen.md)"
 	}
+
 	if d.Origin == string(dkek.Imported) {
 		f.unknown = "it was imported, and who had files of it before is not known"
 	} else if d.FilesIncomplete {
@@ -84,7 +89,8 @@ func spareEscrowShares(d api.DKEK) (int, bool) {
 	return 0, false
 }
 
-// DescribeFiles says who can assemble a DKEK from some files. present is the check value of the DKEK in force.
+// DescribeFiles describes who can assemble a DKEK from the files of one escrow or export. currentKCV is the check
+// value of the current DKEK.
 func DescribeFiles(files api.DKEKFiles, currentKCV string) string {
 	who, kind := "whoever has the share files", "export"
 	if len(files.People) > 0 {
@@ -99,18 +105,21 @@ func DescribeFiles(files api.DKEKFiles, currentKCV string) string {
 	return fmt.Sprintf("%s (%s)", who, kind)
 }
 
-// wrapsKeys reports whether a DKEK is in force, or is the former one and still opens keys in a new backup.
+// wrapsKeys reports whether kcv identifies the current DKEK, or a former DKEK that would still unwrap keys in a new
+// backup.
 func wrapsKeys(d api.DKEK, kcv string) bool {
 	r := d.Rekey
 	return kcv == d.KCV || r != nil && kcv == r.FormerKCV && r.NotRewrapped+r.FormerBlobs > 0
 }
 
-// unintendedHolders returns the people who have a share and should not. The newest finished escrow says who should, and with
-// which age key, apart from those who were removed as operators after it.
+// unintendedHolders returns the sorted names of the people who have an escrow share that they should not have.
+// The newest finished escrow defines who should have a share, and to which age recipient (public key) it should be
+// encrypted. People who have since been removed as operators should have none.
 func unintendedHolders(oldestFirst []api.DKEKFiles) (names []string) {
 	var intended api.DKEKFiles
 	for _, files := range slices.Backward(oldestFirst) {
 		if intended.People != nil {
+			// These files are older than the newest finished escrow.
 			names = append(names, slices.DeleteFunc(slices.Clone(files.People), func(name string) bool {
 				recipient, known := files.Recipients[name]
 				return slices.Contains(intended.People, name) && (!known || recipient == intended.Recipients[name])

@@ -12,7 +12,8 @@ import (
 // KeyClasses groups the key versions by type, format and the devices that serve them.
 func (f Facts) KeyClasses() (classes []api.KeyClass) {
 	compare := func(a, b api.KeyClass) int {
-		return cmp.Or(cmp.Compare(a.Type, b.Type), cmp.Compare(a.BlobKind, b.BlobKind), slices.Compare(a.Nodes, b.Nodes))
+		return cmp.Or(cmp.Compare(a.Type, b.Type), cmp.Compare(a.BlobKind, b.BlobKind),
+			slices.Compare(a.Nodes, b.Nodes))
 	}
 	for _, k := range f.Keys {
 		class := api.KeyClass{Type: string(k.Type), BlobKind: k.BlobKind}
@@ -31,10 +32,12 @@ func (f Facts) KeyClasses() (classes []api.KeyClass) {
 	return classes
 }
 
-// describeUnsupportedKeys says which key versions a member's device lacks the type or the format for. It is empty if there are none.
+// describeUnsupportedKeys describes the key versions whose type or wrapping format a member's device does not support.
+// It returns "" if there are none, or if the device's key types are unknown.
 func describeUnsupportedKeys(st *api.Status, node string) string {
 	d := deviceOf(st, node)
-	unsupported := slices.DeleteFunc(slices.Clone(st.KeyClasses), func(class api.KeyClass) bool { return canHold(d, class) })
+	unsupported := slices.DeleteFunc(slices.Clone(st.KeyClasses),
+		func(class api.KeyClass) bool { return canHold(d, class) })
 	if len(unsupported) == 0 || len(d.Types) == 0 {
 		return ""
 	}
@@ -60,7 +63,7 @@ func canHold(d api.Device, class api.KeyClass) bool {
 	return slices.Contains(d.Types, class.Type) && slices.Contains(d.BlobKinds, class.BlobKind)
 }
 
-// deviceOf returns the device of a member, or zero.
+// deviceOf returns the device of the member with the given ID, or the zero value if there is none.
 func deviceOf(st *api.Status, node string) api.Device {
 	if i := slices.IndexFunc(st.Devices, func(d api.Device) bool { return d.Node == node }); i >= 0 {
 		return st.Devices[i]

@@ -13,26 +13,27 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Device is the device of a member.
+// Device describes the device of one member.
 type Device struct {
 	fsm.Device
 	Node       dkek.NodeID
-	Name       string // of the member
-	Responsive bool   // the member takes part in the cluster
-	Loaded     api.Restored
-	Refused    []string // names of some of the key versions that it could not load
-	// Refill is the log index at which an open provision of the device was approved; 0 if there is none.
+	Name       string       // the member's name
+	Responsive bool         // whether the member can take part in the cluster
+	Loaded     api.Restored // the device's progress in loading keys
+	Refused    []string     // names of some of the key versions that the device could not load
+	// Refill is the log index at which an open ceremony to provision the device was approved, or 0 if there is none.
 	Refill uint64
-	Lost   bool // an operator has recorded it as lost
+	Lost   bool // whether an operator has recorded the device as lost
 	// Quarantine is what the member last reported. It is empty if this node has received no report.
 	Quarantine Quarantine
 }
 
+// isWorking reports whether the member responds and its device is ready, with the current or the former DKEK.
 func (d Device) isWorking() bool {
 	return d.Responsive && (d.State == string(hsm.Ready) || d.State == api.DeviceFormer)
 }
 
-// isHardware reports whether a refill erases the device.
+// isHardware reports whether the device is a card or token, which a refill has to erase.
 func (d Device) isHardware() bool { return !devicekind.Named(d.Kind).Software }
 
 func (d Device) isLoading() bool {
@@ -43,12 +44,13 @@ func (d Device) canLoad(k KeyGroup) bool { return d.CanHold(k.Type, k.BlobKind) 
 
 func (d Device) holds(k KeyGroup) bool { return slices.Contains(k.HeldBy, d.Node) }
 
-// serves reports whether a device works, and has the keys or can be expected to load them.
+// serves reports whether the device is working and able to load the keys in k, and either holds them already or has
+// not failed to load any key.
 func (d Device) serves(k KeyGroup) bool {
 	return d.isWorking() && d.canLoad(k) && (d.holds(k) || d.Loaded.Failed == 0)
 }
 
-// describeFailedKeys counts the key versions that a device could not load, and names the first ten.
+// describeFailedKeys counts the key versions that the device could not load, and names up to ten of them.
 func (d Device) describeFailedKeys() string {
 	count, names := words.Count(d.Loaded.Failed, "key version"), d.Refused[:min(len(d.Refused), 10)]
 	switch {
@@ -60,7 +62,7 @@ func (d Device) describeFailedKeys() string {
 	return count + " (" + strings.Join(names, ", ") + ")"
 }
 
-// describeProblem says why a device does not work.
+// describeProblem explains why the device is not working.
 func (d Device) describeProblem() string {
 	if !d.Responsive {
 		return d.Name + " does not answer"
@@ -68,7 +70,7 @@ func (d Device) describeProblem() string {
 	return fmt.Sprintf("the device of %s is %s", d.Name, d.State)
 }
 
-// device returns the device of a member, or zero.
+// device returns the device of a member, or the zero value if there is none.
 func (f Facts) device(id dkek.NodeID) Device {
 	if i := slices.IndexFunc(f.Devices, func(d Device) bool { return d.Node == id }); i >= 0 {
 		return f.Devices[i]
@@ -76,19 +78,23 @@ func (f Facts) device(id dkek.NodeID) Device {
 	return Device{}
 }
 
-// countDependentOn counts the key versions that a device can have, and that no other one serves.
+// countDependentOn counts the key versions that d can load and that no other device serves.
 func (f Facts) countDependentOn(d Device, serves func(Device, KeyGroup) bool) int {
 	return f.countVersions(func(k KeyGroup) bool {
-		return d.canLoad(k) && !slices.ContainsFunc(f.Devices, func(other Device) bool { return other.Node != d.Node && serves(other, k) })
+		return d.canLoad(k) && !slices.ContainsFunc(f.Devices, func(other Device) bool {
+			return other.Node != d.Node && serves(other, k)
+		})
 	})
 }
 
+// describeOutageOf implements [Facts.DescribeOutage]. serves decides whether another device can stand in for d.
 func (f Facts) describeOutageOf(d Device, serves func(Device, KeyGroup) bool) string {
 	count := f.countDependentOn(d, serves)
 	if count == 0 {
 		return ""
 	}
-	text := fmt.Sprintf("while the device of %s is erased, no other device could serve %s", d.Name, words.Count(count, "key version"))
+	text := fmt.Sprintf("while the device of %s is erased, no other device could serve %s",
+		d.Name, words.Count(count, "key version"))
 	var problems []string
 	for _, other := range f.Devices {
 		if other.Node != d.Node && !other.isWorking() {
@@ -101,13 +107,15 @@ func (f Facts) describeOutageOf(d Device, serves func(Device, KeyGroup) bool) st
 	return text
 }
 
-// DescribeOutage says which keys nobody could use while a member's device is erased. It is empty if other devices serve them all.
+// DescribeOutage describes the keys that would be unusable while a member's device is erased. It returns "" if other
+// devices serve all of its keys.
 func (f Facts) DescribeOutage(id dkek.NodeID) string {
 	return f.describeOutageOf(f.device(id), Device.serves)
 }
 
-// DescribeOutageNow is Outage for the moment of the erasure. It does not count on a device that has yet to load the keys, nor on one
-// whose refill was approved earlier: otherwise two devices could be erased at once, each counting on the other.
+// DescribeOutageNow is a stricter [Facts.DescribeOutage] for the moment just before the erasure. It does not rely on a
+// device that has yet to load the keys. Nor does it rely on a card or token whose refill was approved earlier, because
+// two devices could otherwise be erased at once, each relying on the other.
 func (f Facts) DescribeOutageNow(id dkek.NodeID) string {
 	d := f.device(id)
 	return f.describeOutageOf(d, func(other Device, k KeyGroup) bool {
@@ -116,7 +124,8 @@ func (f Facts) DescribeOutageNow(id dkek.NodeID) string {
 	})
 }
 
-// DescribeRefillOutage is Outage if a provision of a member would erase a working device with the former DKEK. Otherwise it is empty.
+// DescribeRefillOutage returns [Facts.DescribeOutage] if provisioning the member would erase a working device that has
+// the former DKEK. Otherwise it returns "".
 func (f Facts) DescribeRefillOutage(id dkek.NodeID) string {
 	if d := f.device(id); f.awaitsRefill(d) && d.isWorking() && d.isHardware() {
 		return f.DescribeOutage(id)
@@ -124,7 +133,7 @@ func (f Facts) DescribeRefillOutage(id dkek.NodeID) string {
 	return ""
 }
 
-// OutageRemedy says what to do about the outage of a refill.
+// OutageRemedy returns the advice for a refill that would cause an outage.
 func (f Facts) OutageRemedy() string {
 	const remedy = "add or bring back a member with a device for those keys"
 	if f.Hosted {
@@ -133,13 +142,14 @@ func (f Facts) OutageRemedy() string {
 	return remedy + ", or accept the outage: nodectl dkek rekey --accept-outage"
 }
 
-// OutageAcceptable reports whether operators can accept an outage. On a host's log they cannot: the refill needs
-// that log, and the log may need a key.
+// OutageAcceptable reports whether operators may accept an outage. They may not if the nodes use a host program's Raft
+// log, because the refill needs that log, and the log may itself need one of the keys.
 func (f Facts) OutageAcceptable() bool { return !f.Hosted }
 
+// awaitsRefill reports whether d still has the former DKEK, and that DKEK is not yet retired.
 func (f Facts) awaitsRefill(d Device) bool { return f.Former.Threshold > 0 && d.KCV == f.Former.KCV }
 
-// AfterRekeyDeal returns the facts as they would be after step 1 of a new rekey.
+// AfterRekeyDeal returns the facts as they would be after a new rekey has dealt its shares (step 1).
 func (f Facts) AfterRekeyDeal() Facts {
 	f.Former, f.RewrapDue = f.Current, true
 	f.Current.KCV, f.Current.HasFiles = dkek.KCV{}, false
@@ -147,21 +157,21 @@ func (f Facts) AfterRekeyDeal() Facts {
 	return f
 }
 
-// Refills describes what is left of step 3 of a rekey.
+// Refills describes the remaining work in step 3 of a rekey, which loads the new DKEK into each device.
 type Refills struct {
 	// Software and Hardware are the working devices that have the former DKEK.
 	Software, Hardware []Device
-	// Unavailable names the other devices that have it, and says what to do about each.
+	// Unavailable describes the other devices that have the former DKEK, with a remedy for each.
 	Unavailable []string
-	// Outages are those that the refills of Hardware would cause, each with its remedy.
+	// Outages describes the outages that refilling the devices in Hardware would cause, each with its remedy.
 	Outages []string
-	// Failures and Loading say why it is unwise to erase a further device. Loading ends by itself.
+	// Failures and Loading list the reasons not to erase another device yet. Those in Loading resolve by themselves.
 	Failures, Loading []string
 	// Lost warns of the devices with the former DKEK that are recorded as lost.
 	Lost []string
 }
 
-// PendingRefills returns what is left of step 3 of a rekey.
+// PendingRefills returns the remaining work in step 3 of a rekey.
 func (f Facts) PendingRefills() (r Refills) {
 	var unresponsive []string
 	for _, d := range f.Devices {
@@ -170,7 +180,8 @@ func (f Facts) PendingRefills() (r Refills) {
 		case !d.Responsive:
 			unresponsive = append(unresponsive, d.Name)
 		case !d.isWorking():
-			r.Unavailable = append(r.Unavailable, d.describeProblem()+", and cannot be refilled: repair or replace it (nodectl device info --node "+d.Name+")")
+			r.Unavailable = append(r.Unavailable, d.describeProblem()+
+				", and cannot be refilled: repair or replace it (nodectl device info --node "+d.Name+")")
 		case d.isHardware():
 			r.Hardware = append(r.Hardware, d)
 		default:
@@ -184,7 +195,8 @@ func (f Facts) PendingRefills() (r Refills) {
 		}
 	}
 	if unresponsive != nil {
-		r.Unavailable = append(r.Unavailable, "members that have the former DKEK in their devices do not answer: "+strings.Join(unresponsive, ", ")+
+		r.Unavailable = append(r.Unavailable, "members that have the former DKEK in their devices do not answer: "+
+			strings.Join(unresponsive, ", ")+
 			": bring each back, or remove it (nodectl cluster remove NODE)")
 	}
 	if r.Hardware != nil {
@@ -204,20 +216,24 @@ func (r Refills) DescribeFailing() (texts []string) {
 	return texts
 }
 
-// describeUnfinishedRefills describes the cards and tokens that were erased, and do not have their keys back.
+// describeUnfinishedRefills describes the cards and tokens that were erased and do not have their keys back yet.
 func (f Facts) describeUnfinishedRefills() (failures, loading []string) {
 	for _, d := range f.Devices {
 		switch {
 		case !d.Responsive || !d.isHardware():
 		case d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing):
 			failures = append(failures,
-				fmt.Sprintf(`the device of %s has no DKEK: fill it first (nodectl device replace --node %[1]s --reason "rekey")`, d.Name))
+				fmt.Sprintf(
+					`the device of %s has no DKEK: fill it first (nodectl device replace --node %[1]s --reason "rekey")`,
+					d.Name))
 		case !d.isWorking() || d.KCV != f.Current.KCV:
 		case d.Loaded.Failed > 0:
-			failures = append(failures, fmt.Sprintf("the device of %s has the new DKEK and could not load %s: see nodectl device info --node %[1]s",
+			failures = append(failures, fmt.Sprintf(
+				"the device of %s has the new DKEK and could not load %s: see nodectl device info --node %[1]s",
 				d.Name, d.describeFailedKeys()))
 		case d.isLoading():
-			loading = append(loading, fmt.Sprintf("%s loads its keys: %d of %d", d.Name, d.Loaded.Done, d.Loaded.Total-d.Loaded.Unable))
+			loading = append(loading, fmt.Sprintf("%s loads its keys: %d of %d",
+				d.Name, d.Loaded.Done, d.Loaded.Total-d.Loaded.Unable))
 		}
 	}
 	return failures, loading

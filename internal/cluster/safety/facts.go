@@ -1,10 +1,19 @@
-// Package safety answers one question: what would bring the keys back now? It takes shares, devices, escrows and
-// backups together, for the DKEK in force and the former one. The status, the check of a rekey, the guards, the warnings
-// for approvers and the hints of refusals all ask it, so they agree with each other.
+// Package safety determines whether and how a cluster's keys could be recovered, and what a change would put at risk.
+// The status, the checks before a rekey or a removal, the warnings for approvers and the hints in errors all use this
+// package, so that they agree with each other.
 //
-// It also has the table of [Protections], for the present status and for the [Projection] of a plan.
+// Start with [Facts], which combines shares, devices, escrows and backups, for both the current DKEK (device key
+// encryption key) and the former one. A node collects the facts with package node/internal/survey. [Protections]
+// computes the table of protections from a status, and [Projection] predicts how a plan would change that table.
 //
-// Every function is pure. A node collects the [Facts] with the package node/internal/survey.
+// Messages and comments refer to the steps of a rekey, which replaces the DKEK, by number:
+//
+//  1. Deal: the holders receive shares of the new DKEK.
+//  2. Rewrap: each key is wrapped under the new DKEK.
+//  3. Refill: each device receives the new DKEK. A card or token has to be erased first.
+//  4. Drop: the wrapped keys under the former DKEK are deleted.
+//
+// The package performs no I/O and reads no clock.
 package safety
 
 import (
@@ -17,34 +26,34 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Facts are everything on which the return of the keys depends.
+// Facts describes everything on which the recovery of the keys depends.
 type Facts struct {
-	Current   DKEK // the one in force; zero if there is none yet
-	Former    DKEK // the one before it; zero if there was none, and without shares once it is retired
-	RewrapDue bool // the shares of Former are needed too
-	Hosted    bool // the nodes are on a host's log
+	Current   DKEK // zero if the cluster has no DKEK yet
+	Former    DKEK // the DKEK that the last rekey replaced, or zero; it has no shares once it is retired
+	RewrapDue bool // whether a rewrap is pending, so that the shares of Former are still needed
+	Hosted    bool // whether the nodes use the Raft log of a host program
 	Devices   []Device
 	Keys      []KeyGroup
 	Backup    Backup
 }
 
-// DKEK says where the parts of one DKEK are.
+// DKEK describes the shares and share files of one DKEK. It contains no secret.
 type DKEK struct {
 	KCV       dkek.KCV
 	Epoch     uint64
 	Threshold int
 	Shares    []Share // one for each holder, sorted by name
-	HasFiles  bool    // an escrow, an export or an import of it is known
+	HasFiles  bool    // whether share files are known to exist, from an escrow, an export or an import
 }
 
 // ShareState is the condition of a share. The states are ordered from the worst to the best.
 type ShareState int
 
 const (
-	ShareRemoved     ShareState = iota // its holder is no member
-	ShareDamaged                       // its holder cannot read it
-	ShareUnavailable                   // it is not known to be damaged, but its holder cannot give it now
-	ShareAvailable                     // its holder answers, and can give it
+	ShareRemoved     ShareState = iota // the holder is no longer a member
+	ShareDamaged                       // the holder cannot read the share
+	ShareUnavailable                   // the share is not known to be damaged, but cannot be released now
+	ShareAvailable                     // the holder responds and can release the share
 )
 
 // Share is the share of one holder.
@@ -52,10 +61,10 @@ type Share struct {
 	Node   dkek.NodeID
 	Name   string
 	State  ShareState
-	Reason string // it is not good
+	Reason string // why the share is not available, or empty
 }
 
-// KeyGroup are live key versions that are alike.
+// KeyGroup is a set of live key versions that belong to the same [fsm.VersionClass].
 type KeyGroup struct {
 	fsm.VersionClass
 	Count  int
@@ -65,11 +74,11 @@ type KeyGroup struct {
 // Backup describes the newest backup. It is zero if none is known.
 type Backup struct {
 	Known bool
-	// UnderCurrent and UnderFormer say which DKEK is known to open it.
+	// UnderCurrent and UnderFormer report which DKEKs are known to unwrap the keys in the backup.
 	UnderCurrent, UnderFormer bool
 }
 
-// Holders returns the names of the holders whose shares are in this state or a better one.
+// Holders returns the names of the holders whose shares are in the given state or a better one.
 func (d DKEK) Holders(atLeast ShareState) (names []string) {
 	for _, s := range d.Shares {
 		if s.State >= atLeast {
@@ -79,17 +88,17 @@ func (d DKEK) Holders(atLeast ShareState) (names []string) {
 	return names
 }
 
-// Usable reports whether the DKEK can be put together now.
+// Usable reports whether enough shares are available to assemble the DKEK now.
 func (d DKEK) Usable() bool { return len(d.Holders(ShareAvailable)) >= d.Threshold }
 
-// isLost reports whether the shares would be too few even if every member answered.
+// isLost reports whether there would be too few shares even if every member responded.
 func (d DKEK) isLost() bool { return len(d.Holders(ShareUnavailable)) < d.Threshold }
 
 func (d DKEK) hasHolder(id dkek.NodeID) bool {
 	return slices.ContainsFunc(d.Shares, func(s Share) bool { return s.Node == id })
 }
 
-// describeShortage counts the good shares, and says why the others do not count.
+// describeShortage compares the available shares with the threshold, and explains why each other share is missing.
 func (d DKEK) describeShortage() string {
 	var missing []string
 	for _, s := range d.Shares {
@@ -98,7 +107,8 @@ func (d DKEK) describeShortage() string {
 		}
 	}
 	return fmt.Sprintf("%s with a readable share and %s needed; missing: %s",
-		words.Count(len(d.Holders(ShareAvailable)), "holder answers", "holders answer"), words.Count(d.Threshold, "is", "are"), strings.Join(missing, ", "))
+		words.Count(len(d.Holders(ShareAvailable)), "holder answers", "holders answer"),
+		words.Count(d.Threshold, "is", "are"), strings.Join(missing, ", "))
 }
 
 // Without returns the DKEK as it would be after the removal of members.
@@ -119,7 +129,7 @@ func (f Facts) Without(ids ...dkek.NodeID) Facts {
 	return f
 }
 
-// countVersions returns the number of key versions that pass a test.
+// countVersions returns the number of key versions in the groups that satisfy match.
 func (f Facts) countVersions(match func(KeyGroup) bool) (count int) {
 	for _, k := range f.Keys {
 		if match(k) {
@@ -129,13 +139,14 @@ func (f Facts) countVersions(match func(KeyGroup) bool) (count int) {
 	return count
 }
 
-// countUnderFormer counts the key versions that the former DKEK would open in a new backup.
+// countUnderFormer counts the key versions that the former DKEK would unwrap in a new backup.
 func (f Facts) countUnderFormer() int {
 	return f.countVersions(func(k KeyGroup) bool { return k.Under(f.Former.KCV) })
 }
 
-// WrappingKCVs returns the DKEKs that would open keys in a new backup. After the restore of a backup from an earlier
-// rekey, these include the one before the former DKEK, until the keys are rewrapped.
+// WrappingKCVs returns the check values of the current DKEK and of each other DKEK that would unwrap keys in a new
+// backup. After a backup from an earlier rekey is restored, these include the predecessor of the former DKEK, until
+// the keys are rewrapped.
 func (f Facts) WrappingKCVs() []dkek.KCV {
 	all := []dkek.KCV{f.Current.KCV}
 	for _, k := range f.Keys {
@@ -148,10 +159,11 @@ func (f Facts) WrappingKCVs() []dkek.KCV {
 	return all
 }
 
-// needsFormer reports whether some keys come back only with the former DKEK.
+// needsFormer reports whether the recovery of some keys still depends on the former DKEK.
 func (f Facts) needsFormer() bool { return f.RewrapDue && f.countUnderFormer() > 0 }
 
-// SpareShares returns how many more good shares can be lost.
+// SpareShares returns how many of the available shares can be lost without falling below the threshold. While a rewrap
+// is pending, it returns the lower of the numbers for the current and the former DKEK.
 func (f Facts) SpareShares() int {
 	spare := len(f.Current.Holders(ShareAvailable)) - f.Current.Threshold
 	if f.RewrapDue {

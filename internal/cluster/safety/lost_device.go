@@ -10,10 +10,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// LostDevices are the serials of the devices that are recorded as lost.
+// LostDevices lists the serial numbers of the devices that are recorded as lost.
 type LostDevices []string
 
-// LostDevicesFromView returns the devices that a state records as lost.
+// LostDevicesFromView returns the devices that the replicated state records as lost.
 func LostDevicesFromView(view *fsm.View) (lost LostDevices) {
 	for d := range view.FormerDevices() {
 		if d.Lost != "" && d.Serial != "" {
@@ -33,7 +33,8 @@ func LostDevicesFromStatus(st api.Status) (lost LostDevices) {
 	return lost
 }
 
-// Check returns an error if a step with the given reason must not give the DKEK to a member's device.
+// Check returns an error if a member's device must not receive the DKEK because it is recorded as lost. reason is the
+// text with which the operator requested the step.
 //
 // One operator can record any device as lost, and the record is permanent. So that a stolen operator key cannot
 // prevent every rekey, a reason can declare the record false. That is the decision of the operators who approve the

@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// DescribeLoss returns a sentence that states what a loss of all nodes would lose.
+// DescribeLoss describes what the loss of all nodes would destroy because it is in no offsite backup.
 func DescribeLoss(o *api.Offsite) string {
 	amount := fmt.Sprintf("%s and %s since %s",
 		words.Count(o.Versions, "key version"), words.Count(o.Changes, "other change"), words.Time(o.Since))

@@ -8,18 +8,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Projection compares a status with the one that some steps would leave. It changes only what [Protections] reads.
-// A step that is already done changes nothing.
+// A Projection predicts how the steps of a plan would change a cluster's status. Call one method for each step, such as
+// [Projection.Join] or [Projection.Remove], and then read [Projection.Effects].
+//
+// The methods only simulate their steps, on a copy of the status, and update the fields that [Protections] reads.
+// Simulating a step that the cluster has already completed changes nothing, except in Join, AddKey and AdoptKey.
 type Projection struct {
 	before, after api.Status
-	provisioned   []string // the members whose devices are filled
-	joined        []string // the names of the nodes that join
-	adoptWarnings []string // about adopted keys that have only one eligible device
-	dealt         bool     // new shares are dealt
-	rebuilt       bool     // before is the status of a backup
+	provisioned   []string // IDs of the members whose devices are provisioned
+	joined        []string // names of the nodes that join
+	adoptWarnings []string // warnings about adopted keys that have only one eligible device
+	dealt         bool     // whether the steps deal new shares
+	rebuilt       bool     // whether the steps are a rebuild, in which case before describes the backup
 }
 
-// NewProjection begins a projection without steps.
+// NewProjection returns a projection that starts from st and has no steps yet.
 func NewProjection(st api.Status) *Projection {
 	p := &Projection{before: st, after: st}
 	p.after.Members, p.after.KeyClasses = slices.Clone(st.Members), slices.Clone(st.KeyClasses)
@@ -27,6 +30,7 @@ func NewProjection(st api.Status) *Projection {
 	return p
 }
 
+// member returns a member of the projected cluster, or the zero value if there is none with that ID.
 func (p *Projection) member(id string) api.Member {
 	if i := slices.IndexFunc(p.after.Members, func(m api.Member) bool { return m.ID == id }); i >= 0 {
 		return p.after.Members[i]
@@ -34,7 +38,8 @@ func (p *Projection) member(id string) api.Member {
 	return api.Member{}
 }
 
-// Join adds a node that is no member yet. If it does not say what its device can hold, a device of its kind stands in.
+// Join simulates adding a node, which must not be a member yet, as a voter. If state does not list the key types that
+// the node's device supports, they are copied from another device of the same kind.
 func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupState) {
 	st := &p.after
 	d := api.Device{Node: node.ID, Name: node.Name, Kind: deviceKind, Types: state.Types, BlobKinds: state.BlobKinds}
@@ -49,11 +54,11 @@ func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupS
 	p.updateFaultTolerance()
 }
 
-// Provision gives a member's device the DKEK, and the keys that it can hold.
+// Provision simulates loading the DKEK, and the keys that it supports, into a member's device.
 func (p *Projection) Provision(id string) {
 	p.provisioned = append(p.provisioned, id)
 	d := deviceOf(&p.after, id)
-	if d.Silent || d.KCV != "" || d.State == string(hsm.Ready) { // then the status says what it really serves
+	if d.Silent || d.KCV != "" || d.State == string(hsm.Ready) { // the status already shows which keys it serves
 		return
 	}
 	for i, class := range p.after.KeyClasses {
@@ -63,14 +68,15 @@ func (p *Projection) Provision(id string) {
 	}
 }
 
-// Wipe erases a member's device.
+// Wipe simulates erasing a member's device.
 func (p *Projection) Wipe(id string) {
 	for i, class := range p.after.KeyClasses {
-		p.after.KeyClasses[i].Nodes = slices.DeleteFunc(slices.Clone(class.Nodes), func(n string) bool { return n == id })
+		p.after.KeyClasses[i].Nodes = slices.DeleteFunc(slices.Clone(class.Nodes),
+			func(n string) bool { return n == id })
 	}
 }
 
-// Remove removes a member with its device and its share.
+// Remove simulates removing a member, together with its device and its share.
 func (p *Projection) Remove(id string) {
 	st := &p.after
 	if !p.dealt && slices.Contains(st.Restore.Holders, p.member(id).Name) {
@@ -80,6 +86,7 @@ func (p *Projection) Remove(id string) {
 		st.DKEK.FormerDevices = append(slices.Clip(st.DKEK.FormerDevices), api.FormerDevice{Name: d.Name, KCV: d.KCV})
 	}
 	st.Members = slices.DeleteFunc(st.Members, func(m api.Member) bool { return m.ID == id })
+
 	st.Quarantine = nil
 	for _, g := range p.before.Quarantine {
 		g.Nodes = slices.DeleteFunc(slices.Clone(g.Nodes), func(n string) bool { return p.member(n).ID == "" })
@@ -91,7 +98,7 @@ func (p *Projection) Remove(id string) {
 	p.updateFaultTolerance()
 }
 
-// Deal gives new shares to members that stay.
+// Deal simulates dealing new shares. holders contains the IDs of members that no later step removes.
 func (p *Projection) Deal(holders []string, threshold int) {
 	d := &p.after.DKEK
 	d.Holders, d.UnprovenHolders, d.Threshold = nil, nil, threshold
@@ -102,6 +109,7 @@ func (p *Projection) Deal(holders []string, threshold int) {
 	p.updateFaultTolerance()
 }
 
+// updateFaultTolerance recomputes how many voters and nodes the projected cluster can lose.
 func (p *Projection) updateFaultTolerance() {
 	canLose := &p.after.CanLose
 	voters, reachable := 0, 0
@@ -112,19 +120,23 @@ func (p *Projection) updateFaultTolerance() {
 			}
 		}
 	}
+
+	// On a host program's log, a voting server that runs no node still increases the size of the quorum.
 	host := cmp.Or(p.after.HostLog, &api.HostLog{})
 	for _, s := range host.Servers {
 		if s.Voter && slices.Contains(host.WithoutCustodian, s.Name) && !slices.Contains(p.joined, s.Name) {
 			voters++
 		}
 	}
-	if p.after.HostLog == nil || host.Servers != nil && p.dealt { // only a plan has the host change its servers too
+
+	// The host program changes its own servers only as part of a plan, not for a single command.
+	if p.after.HostLog == nil || host.Servers != nil && p.dealt {
 		canLose.Voters = max(0, reachable-(voters/2+1))
 	}
 	canLose.Nodes = min(canLose.Voters, canLose.Shares)
 }
 
-// Rekey replaces the DKEK with this check value, so that its files and devices open no present key.
+// Rekey simulates replacing the DKEK that has the given check value. Its files and devices then unwrap no current key.
 func (p *Projection) Rekey(formerKCV string) {
 	d := &p.after.DKEK
 	d.Files = slices.DeleteFunc(slices.Clone(d.Files), func(f api.DKEKFiles) bool { return f.KCV == formerKCV })
@@ -134,7 +146,7 @@ func (p *Projection) Rekey(formerKCV string) {
 	}
 }
 
-// Escrow gives shares of the DKEK to people.
+// Escrow simulates dealing escrow shares of the DKEK to people.
 func (p *Projection) Escrow(people []api.EscrowPerson, threshold int) {
 	d := &p.after.DKEK
 	files := api.DKEKFiles{KCV: d.KCV, Threshold: threshold, Recipients: map[string]string{}}
@@ -144,19 +156,19 @@ func (p *Projection) Escrow(people []api.EscrowPerson, threshold int) {
 	d.Files = append(slices.Clip(d.Files), files)
 }
 
-// SetSpareOperators leaves this many more operators than approvals need.
+// SetSpareOperators limits the number of operator keys that the cluster can lose to spare. It never raises the number.
 func (p *Projection) SetSpareOperators(spare int) {
 	p.after.CanLose.Operators = min(p.after.CanLose.Operators, spare)
 }
 
-// AddKey makes a key version.
+// AddKey simulates creating a key version, which is not yet in any backup.
 func (p *Projection) AddKey() {
 	gap := *cmp.Or(p.after.BackupGap, &api.BackupGap{Since: p.after.Node.Time})
 	gap.Versions++
 	p.after.BackupGap = &gap
 }
 
-// AdoptKey adopts a key of the given type from a member's device.
+// AdoptKey simulates adopting a key of the given type from a member's device.
 func (p *Projection) AdoptKey(id, keyType string) {
 	p.AddKey()
 	if text := SoleDeviceWarning(&p.after, id, keyType); text != "" && !slices.Contains(p.adoptWarnings, text) {
@@ -164,10 +176,10 @@ func (p *Projection) AdoptKey(id, keyType string) {
 	}
 }
 
-// Backup writes a backup.
+// Backup simulates writing a backup.
 func (p *Projection) Backup() { p.after.BackupGap = nil }
 
-// LostClasses returns the key versions that lose their last working device.
+// LostClasses returns the classes of key versions that would lose their last working device.
 func (p *Projection) LostClasses() (lost []api.KeyClass) {
 	for i, class := range p.before.KeyClasses {
 		if len(class.Nodes) > 0 && len(p.after.KeyClasses[i].Nodes) == 0 {
@@ -177,7 +189,7 @@ func (p *Projection) LostClasses() (lost []api.KeyClass) {
 	return lost
 }
 
-// DescribeLostKeys describes LostClasses. It is empty if there are none.
+// DescribeLostKeys describes the result of [Projection.LostClasses]. It returns "" if that is empty.
 func (p *Projection) DescribeLostKeys() string {
 	lost := p.LostClasses()
 	if lost == nil {
@@ -191,20 +203,23 @@ func (p *Projection) AwaitsRewrap() bool {
 	return p.before.DKEK.Rekey != nil && p.before.DKEK.Rekey.NotRewrapped > 0
 }
 
-// Effect is a row as the steps would leave it. Name is empty for an effect outside the table.
+// An Effect is one consequence of the projected steps. Name identifies the affected row in the table of protections,
+// and is empty if the effect concerns no row.
 type Effect struct {
 	Name api.ProtectionName
 	Text string
 	Bad  bool
 }
 
-// Effects returns the rows that get worse. Steps that deal shares set up or repair a cluster, so for them it also
-// returns the rows that stay bad or keep a caveat. For a rebuild, it also returns the rows that are no longer bad.
+// Effects returns the rows of the table of protections that the steps make worse, or to which they add a caveat.
+// Steps that deal shares set up or repair a cluster, so for them it also returns the rows that remain bad or still
+// have a caveat. For a rebuild, it also returns the rows that are no longer bad.
 func (p *Projection) Effects() (effects []Effect) {
 	baseline := "now"
 	if p.rebuilt {
 		baseline = "in the backup"
 	}
+
 	for _, id := range p.provisioned {
 		if text := describeUnsupportedKeys(&p.after, id); text != "" {
 			effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
@@ -217,12 +232,15 @@ func (p *Projection) Effects() (effects []Effect) {
 		text := "the cluster may no longer have " + copies + ": " + AdoptRemedy + ", and wipe no device until then"
 		effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
 	}
+
 	for _, row := range protections {
 		before, after := row.assess(&p.before), row.assess(&p.after)
 		worse := after.margins.anyBelow(before.margins)
-		prepared := slices.DeleteFunc(slices.Clone(p.joined), func(n string) bool { return !slices.Contains(after.names, n) })
-		if after.restart && len(prepared) > 0 { // a node forgets its preparation when it restarts
-			after.remedy += "; then run nodectl node setup again at " + list(prepared) + ", unless it has joined by then"
+		prepared := slices.DeleteFunc(slices.Clone(p.joined),
+			func(n string) bool { return !slices.Contains(after.names, n) })
+		if after.restart && len(prepared) > 0 { // a restart undoes nodectl node setup
+			after.remedy += "; then run nodectl node setup again at " + list(prepared) +
+				", unless it has joined by then"
 		}
 		if p.rebuilt && before.remedy != "" && after.remedy == "" {
 			// New nodes can repair the other rows, but only a rekey withdraws access to the DKEK.
@@ -233,7 +251,8 @@ func (p *Projection) Effects() (effects []Effect) {
 		case after.remedy != "" && (worse || p.dealt):
 			effects = append(effects, Effect{row.name, after.String() + ": " + after.remedy, true})
 		case worse && p.before.DKEK.Threshold > 0:
-			effects = append(effects, Effect{row.name, after.String() + " (" + baseline + ": " + before.text + ")", false})
+			effects = append(effects,
+				Effect{row.name, after.String() + " (" + baseline + ": " + before.text + ")", false})
 		case p.joined != nil && after.unknown != "" && after.unknown != before.unknown,
 			after.caveat != "" && (p.dealt || after.caveat != before.caveat):
 			effects = append(effects, Effect{row.name, after.String(), false})

@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// protections is the table of what a cluster protects. Each row follows from a status alone, so an operator's program
-// can also compute it for the status that a plan would leave.
+// protections defines the table of protections, in which each row assesses one safeguard of the cluster. A row is
+// computed from a status alone, so an operator's program can also compute it for the predicted status after a plan.
 var protections = []struct {
 	name   api.ProtectionName
 	assess func(*api.Status) finding
@@ -29,20 +29,21 @@ var protections = []struct {
 	{api.ProtectionBackups, assessBackups},
 }
 
-// finding is the result for one row.
+// A finding is the assessment of one row.
 type finding struct {
 	text    string
-	remedy  string // set if the row is bad
+	remedy  string // how to repair the row; a row is bad exactly if it has a remedy
 	advice  string // how a good row could be strengthened
 	unknown string // which facts are missing
 	caveat  string // what the text does not cover, although the row may be good
 	count   int
 	names   []string
-	restart bool // the remedy restarts the nodes in names
+	restart bool // whether the remedy requires restarting the nodes in names
 	margins margins
 }
 
-// margins are the numbers that measure a row. The row gets worse if one of them falls.
+// margins holds the safety margins of a row, each of which has a meaning specific to that row. The row gets worse if
+// any of them decreases, so a count of problems is stored negated.
 type margins [5]int
 
 func (m margins) anyBelow(other margins) bool {
@@ -54,7 +55,7 @@ func (m margins) anyBelow(other margins) bool {
 	return false
 }
 
-// Protections returns the table for a status.
+// Protections computes the table of protections from a status.
 func Protections(st *api.Status) (rows []api.Protection) {
 	for _, p := range protections {
 		f := p.assess(st)
@@ -83,11 +84,12 @@ func (f finding) String() string {
 	return strings.Trim(f.text+"; "+f.unknown, "; ")
 }
 
-// ProtectionLabel returns the name of a row for people.
+// ProtectionLabel returns the human-readable name of a row.
 func ProtectionLabel(name api.ProtectionName) string {
 	return strings.NewReplacer("_", " ", "dkek", "DKEK", "transit", "Transit").Replace(string(name))
 }
 
+// assessStoppedPlans checks for plans that stopped before their last step.
 func assessStoppedPlans(st *api.Status) finding {
 	f := finding{count: len(st.StoppedPlans)}
 	var texts []string
@@ -98,7 +100,8 @@ func assessStoppedPlans(st *api.Status) finding {
 			continue
 		}
 		texts = append(texts,
-			fmt.Sprintf("plan %.16s of %s (%s) stopped after step %d of %d", p.ID, p.Author, p.Intention, p.Done, p.Steps))
+			fmt.Sprintf("plan %.16s of %s (%s) stopped after step %d of %d",
+				p.ID, p.Author, p.Intention, p.Done, p.Steps))
 		f.remedy = "before you follow other advice, let its author give the same command again, " +
 			"or end it with nodectl plan cancel ID"
 	}
@@ -106,6 +109,7 @@ func assessStoppedPlans(st *api.Status) finding {
 	return f
 }
 
+// assessKeyDevices checks that each key version has a working device.
 func assessKeyDevices(st *api.Status) finding {
 	minDevices := math.MaxInt
 	var unserved []api.KeyClass
@@ -129,6 +133,7 @@ func assessKeyDevices(st *api.Status) finding {
 	return f
 }
 
+// assessFaultTolerance reports how many nodes, operator keys and escrow shares the cluster can lose.
 func assessFaultTolerance(st *api.Status) finding {
 	canLose := st.CanLose
 	f := finding{count: canLose.Nodes, margins: margins{canLose.Nodes, canLose.Operators}}
@@ -137,6 +142,8 @@ func assessFaultTolerance(st *api.Status) finding {
 	if canLose.Nodes == 0 {
 		f.remedy = "bring back, replace or add nodes, until there are more voters and shares than are needed"
 	}
+
+	// A key with few devices can become unusable through a loss of nodes that the cluster itself survives.
 	var scarce []api.KeyClass
 	var needed []string
 	for _, class := range st.KeyClasses {
@@ -150,7 +157,8 @@ func assessFaultTolerance(st *api.Status) finding {
 	}
 	var caveats []string
 	if scarce != nil {
-		caveats = append(caveats, describeClasses(scarce)+" would be unusable after the loss of "+list(distinct(needed)))
+		caveats = append(caveats,
+			describeClasses(scarce)+" would be unusable after the loss of "+list(distinct(needed)))
 	}
 	if spare, ok := spareEscrowShares(st.DKEK); ok && spare > 0 {
 		f.margins[2] = spare
@@ -163,10 +171,12 @@ func assessFaultTolerance(st *api.Status) finding {
 }
 
 func assessTransitPort(st *api.Status) finding {
-	return assessUniformSetting(st, "Transit port", "transit-listen", func(s *api.NodeSettings) bool { return s.TransitPort })
+	return assessUniformSetting(st, "Transit port", "transit-listen",
+		func(s *api.NodeSettings) bool { return s.TransitPort })
 }
 
-// assessUniformSetting assesses a setting that all members should have if one has it.
+// assessUniformSetting checks a feature that every member should have if any member has it. feature is its name in
+// messages, and setting is the configuration key that enables it.
 func assessUniformSetting(st *api.Status, feature, setting string, has func(*api.NodeSettings) bool) finding {
 	with, without, unknown := partitionBySetting(st.Members, has)
 	f := finding{unknown: unknown, restart: true, margins: margins{min(len(with), 1)}}
@@ -183,6 +193,8 @@ func assessUniformSetting(st *api.Status, feature, setting string, has func(*api
 	return f
 }
 
+// assessScratchDevices checks that each share holder with a card or token has configured a scratch device, the spare
+// device in which it proves shares.
 func assessScratchDevices(st *api.Status) finding {
 	hardwareHolders := slices.DeleteFunc(slices.Clone(st.Members), func(m api.Member) bool {
 		holds := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == m.ID }) ||
@@ -196,7 +208,9 @@ func assessScratchDevices(st *api.Status) finding {
 			", so a reshare or the replacement of a node cannot finish"
 		f.remedy = "set scratch there, also if the nodes share one device, and restart the node (docs/tasks/backups.md)"
 	}
-	var incompatible []string // a scratch device is usually of the same model as the node's own
+
+	// A scratch device is usually the same model as the node's own device, and so supports the same keys.
+	var incompatible []string
 	for _, m := range hardwareHolders {
 		d := deviceOf(st, m.ID)
 		supported := func(class api.KeyClass) bool { return canHold(d, class) }
@@ -211,8 +225,11 @@ func assessScratchDevices(st *api.Status) finding {
 	return f
 }
 
-// partitionBySetting names the members with and without a setting, and says whose settings are not known.
-func partitionBySetting(members []api.Member, has func(*api.NodeSettings) bool) (with, without []string, unknown string) {
+// partitionBySetting returns the names of the members with and without a setting. unknown is a message that names the
+// members whose settings are unknown, or "" if there are none.
+func partitionBySetting(
+	members []api.Member, has func(*api.NodeSettings) bool,
+) (with, without []string, unknown string) {
 	var unreported []string
 	for _, m := range members {
 		switch {
@@ -230,6 +247,7 @@ func partitionBySetting(members []api.Member, has func(*api.NodeSettings) bool) 
 	return with, without, unknown
 }
 
+// assessBackups counts the key versions that are in no backup, and checks whether a local or offsite backup is overdue.
 func assessBackups(st *api.Status) finding {
 	gap := cmp.Or(st.BackupGap, &api.BackupGap{})
 	f := finding{count: gap.Versions, margins: margins{-gap.Versions}}
@@ -256,7 +274,8 @@ func assessBackups(st *api.Status) finding {
 	return f
 }
 
-// backupGracePeriod is how long a key may be in no backup: an hour more than the shortest schedule, or two days without one.
+// backupGracePeriod returns how long a key may remain without a backup: an hour more than the shortest backup interval
+// of any member, or two days if no member reports a schedule.
 func backupGracePeriod(st *api.Status) time.Duration {
 	var intervals []int64
 	for _, m := range st.Members {
@@ -272,4 +291,5 @@ func backupGracePeriod(st *api.Status) time.Duration {
 
 func list(names []string) string { return strings.Join(names, ", ") }
 
+// distinct returns a sorted copy of names without duplicates.
 func distinct(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }

@@ -12,35 +12,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxLabels is how many quarantined keys a text or an [api.QuarantinedKeys] names.
+// maxLabels is the maximum number of quarantined keys that a message or an [api.QuarantinedKeys] names.
 const maxLabels = 10
 
 // AdoptRemedy is the advice for a step that would remove the last copy of a quarantined key.
 const AdoptRemedy = "adopt or delete those keys first (nodectl device quarantine --node NODE)"
 
-// Quarantine lists the key versions in one device that a custodian created and that the state does not have.
-// Members send it to each other.
+// Quarantine lists the key versions in one device that a node created, but that are missing from the replicated state,
+// for example after a restore. Members exchange these lists.
 type Quarantine struct {
 	Keys []QuarantinedKey `cbor:"1,keyasint,omitempty"`
-	// Truncated reports that the device has further ones. No other device is assumed to have those.
+	// Truncated reports that the device has more such keys than are listed. They are assumed to have no other copy.
 	Truncated bool `cbor:"2,keyasint,omitempty"`
 }
 
 // QuarantinedKey is one key version in a [Quarantine].
 type QuarantinedKey struct {
-	Request fsm.RequestID `cbor:"1,keyasint"` // created the version, so all of its copies have the same one
-	Label   string        `cbor:"2,keyasint"` // NAME@VERSION; of a long name, only the end
+	Request fsm.RequestID `cbor:"1,keyasint"` // the request that created the version; the same in every copy
+	Label   string        `cbor:"2,keyasint"` // NAME@VERSION; a long name is truncated at the front
 	// Public is the fingerprint of the public key. It is zero if the device shows none, as for a symmetric key.
 	Public dkek.Fingerprint `cbor:"3,keyasint,omitzero"`
 }
 
-// AdoptedIn reports whether a state has the key under the name and version in its label. An adoption is a new
-// request, and leaves the copies in other devices in quarantine, although they are no longer needed.
+// AdoptedIn reports whether view contains the key under the name and version in its label. An adoption has a new
+// request ID, so the copies in other devices remain in quarantine although they are no longer needed.
 func (k QuarantinedKey) AdoptedIn(view *fsm.View) bool {
 	name, number, _ := strings.Cut(k.Label, "@")
 	n, err := strconv.ParseUint(number, 10, 64)
 	key, ok := view.Key(name)
-	if err != nil || !ok || len(k.Label) >= hsm.MaxLabel {
+	if err != nil || !ok || len(k.Label) >= hsm.MaxLabel { // a label of the maximum length may be truncated
 		return false
 	}
 	version, ok := view.Version(key.ID, n)
@@ -113,7 +113,7 @@ func (f Facts) Quarantined() (groups []api.QuarantinedKeys) {
 	return groups
 }
 
-// DescribeLastCopies describes the quarantined keys of which the removal of a member may take the last copy.
+// DescribeLastCopies describes the quarantined keys whose last copy may be lost if the given member is removed.
 // It returns "" if there are none.
 func (f Facts) DescribeLastCopies(id dkek.NodeID) string {
 	var leaving, working []string
@@ -140,8 +140,8 @@ func (p *Projection) DescribeLastCopies() string {
 	return describeLastCopies(p.before.Quarantine, leaving, working)
 }
 
-// describeLastCopies describes the keys that a leaving member holds and no working member does. A copy in a device that does
-// not work is not counted, because it cannot be adopted and may no longer exist.
+// describeLastCopies describes the keys that a leaving member holds and no working member does. A copy in a device
+// that is not working does not count, because it cannot be adopted and may no longer exist.
 func describeLastCopies(groups []api.QuarantinedKeys, leaving, working []string) string {
 	heldBy := func(g api.QuarantinedKeys, members []string) bool {
 		return slices.ContainsFunc(g.Nodes, func(id string) bool { return slices.Contains(members, id) })

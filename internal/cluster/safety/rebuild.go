@@ -11,9 +11,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// StatusFromBackup returns the facts that [Protections] reads, for the cluster that wrote a backup. The backup must have
-// a DKEK. It does not record which members responded, so all are assumed to. kcv identifies the DKEK that a rebuild
-// imports, and classes are the key versions that it imports, without their nodes.
+// StatusFromBackup reconstructs the status of the cluster that wrote a backup, as far as [Protections] needs it. The
+// backup must have a DKEK. A backup does not record which members were responding, so all are assumed to be reachable.
+// kcv identifies the DKEK that a rebuild imports. classes lists the imported key versions, and need not have Nodes set.
 func StatusFromBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass) api.Status {
 	view := b.State
 	cluster, _ := view.Cluster()
@@ -27,6 +27,7 @@ func StatusFromBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass
 			st.DKEK.Files = append(st.DKEK.Files, apiform.DKEKFiles(files, cluster.Operators))
 		}
 	}
+
 	var holders []string
 	for _, m := range slices.SortedFunc(view.Members(), compareNames) {
 		member := api.Member{ID: m.ID.String(), Name: m.Name, Reachable: true}
@@ -47,6 +48,7 @@ func StatusFromBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass
 			holders = append(holders, member.ID)
 		}
 	}
+
 	p.Deal(holders, proven.Plan.Threshold)
 	st.CanLose.Nodes = max(0, st.CanLose.Nodes) // fewer shares than the threshold may have been left
 	placeKeys(st)
@@ -73,7 +75,7 @@ func placeKeys(st *api.Status) {
 // the number of operator keys that the new cluster can lose.
 func (p *Projection) CompareWithBackup(backup api.Status, imported []api.KeyClass, spareOperators int) {
 	p.before, p.rebuilt = backup, true
-	p.dealt = true // a resumed rebuild may have done that in an earlier plan
+	p.dealt = true // a resumed rebuild may have dealt the shares in an earlier plan
 	p.after.CanLose.Operators = spareOperators
 	p.after.KeyClasses = slices.Clone(imported)
 	placeKeys(&p.after)
@@ -83,9 +85,9 @@ func (p *Projection) CompareWithBackup(backup api.Status, imported []api.KeyClas
 const SingleHostWarning = "one host has known the DKEK: with more holders, a new DKEK and new keys heal that " +
 	"(docs/tasks/rekey.md)"
 
-// WarningsLostInRebuild returns the warnings outside the table of protections that the status of a backup's cluster had,
-// and that end with a rebuild although it does not remove their cause. The other warnings either concern the operation
-// of the previous nodes, or follow from keys, clients, rules and records that the rebuild restores.
+// WarningsLostInRebuild returns the status warnings of the backed-up cluster that a rebuild silences without removing
+// their cause. It leaves the table of protections to [Projection.Effects]. The remaining warnings either concern the
+// operation of the previous nodes, or follow from keys, clients, rules and records that the rebuild restores.
 func (p *Projection) WarningsLostInRebuild(b *fsm.BackupSummary) (effects []Effect) {
 	add := func(bad bool, text string) {
 		effects = append(effects, Effect{Text: noLongerWarns + text, Bad: bad})
@@ -103,13 +105,14 @@ func (p *Projection) WarningsLostInRebuild(b *fsm.BackupSummary) (effects []Effe
 		text := words.Count(n, "key version") + " will no longer be due for destruction: delete each again"
 		effects = append(effects, Effect{Text: text, Bad: true})
 	}
+
 	var weak []string
 	for m := range b.State.Members() {
 		if m.SealKept != "" || (m.Device != nil && m.Device.Weakness != "") {
 			weak = append(weak, m.Name)
 		}
 	}
-	if weak != nil { // most software nodes have such a warning, which must not drown the others
+	if weak != nil { // not marked as bad: most software nodes have this warning, and it would obscure the others
 		add(false, "the device or seal secret is weakly protected at the previous nodes "+list(distinct(weak)))
 	}
 	return effects

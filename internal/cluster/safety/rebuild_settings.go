@@ -14,14 +14,15 @@ import (
 // SettingsByNode maps the names of nodes to their settings, or to nil if those are unknown.
 type SettingsByNode map[string]*fsm.MemberSettings
 
-// namesMissing returns the sorted names of the nodes that fall short of a setting of model, as [shortfalls] describes it.
+// namesMissing returns the sorted names of the nodes at which a setting is known to be missing or weaker than in model.
+// setting is one of the descriptions that [weakenedSettings] returns.
 func (nodes SettingsByNode) namesMissing(model *fsm.MemberSettings, setting string) []string {
 	return nodes.namesWhere(func(s *fsm.MemberSettings) bool {
 		return s != nil && slices.Contains(weakenedSettings(model, s), setting)
 	})
 }
 
-// namesWhere returns the sorted names of the nodes whose settings, which may be nil, pass a test.
+// namesWhere returns the sorted names of the nodes whose settings satisfy match, which must accept nil.
 func (nodes SettingsByNode) namesWhere(match func(*fsm.MemberSettings) bool) []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(nodes)), func(name string) bool { return !match(nodes[name]) })
 }
@@ -35,7 +36,9 @@ func weakenedSettings(old, next *fsm.MemberSettings) (settings []string) {
 		}
 	}
 	duration := func(seconds int64) string { return words.Duration(time.Duration(seconds) * time.Second) }
-	exceeds := func(seconds, limit int64) bool { return limit > 0 && (seconds == 0 || seconds > limit) } // 0 is infinite
+	// For both arguments, 0 means an infinite duration.
+	exceeds := func(seconds, limit int64) bool { return limit > 0 && (seconds == 0 || seconds > limit) }
+
 	for _, kind := range old.RequiredSinks {
 		add(!slices.Contains(next.RequiredSinks, kind), "audit-required", kind)
 	}
@@ -53,7 +56,7 @@ func weakenedSettings(old, next *fsm.MemberSettings) (settings []string) {
 	return settings
 }
 
-// CompareSettings reports the settings of the previous nodes that the next ones lose, and those that are unknown.
+// CompareSettings reports the settings of the previous nodes that a rebuild would lose, and those that are unknown.
 // Nodes are not matched by name. A setting is lost if a new node is missing it, and either fewer nodes have it than
 // before or every previous node had it.
 func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
@@ -67,7 +70,8 @@ func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 			}
 			for _, setting := range weakenedSettings(old, s) {
 				missingBefore, missingNow := previous.namesMissing(old, setting), next.namesMissing(old, setting)
-				if len(missingBefore) == 0 || len(next)-len(missingNow) < len(previous)-len(unrecorded)-len(missingBefore) {
+				if len(missingBefore) == 0 ||
+					len(next)-len(missingNow) < len(previous)-len(unrecorded)-len(missingBefore) {
 					lost = append(lost, setting+" at "+list(missingNow))
 				}
 			}
@@ -77,6 +81,7 @@ func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 		effects = append(effects, Effect{Bad: true, Text: "settings of the previous nodes are missing or weaker: " +
 			strings.Join(distinct(lost), "; ") + ": " + ChangeSettingsAdvice})
 	}
+
 	const mayBeMissing = "audit sinks, schedules or ports may be missing, because "
 	if len(unrecorded) > 0 {
 		text := mayBeMissing + "the backup does not record the settings of " + list(unrecorded)

@@ -5,7 +5,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// SpareSigners returns how many keys of operators and approvers a cluster can lose at the log time now.
+// SpareSigners returns how many operator keys and approver keys the cluster can lose. now is the log time.
 func SpareSigners(view *fsm.View, now int64) api.CanLose {
 	cluster, _ := view.Cluster()
 	set := cluster.Operators
@@ -18,8 +18,8 @@ func SpareSigners(view *fsm.View, now int64) api.CanLose {
 	return canLose
 }
 
-// LimitByRule lowers the keys of operators and approvers that can be lost to what a rule can spare. present lists the
-// rule's approvers who can still sign.
+// LimitByRule lowers the numbers of operator keys and approver keys in canLose to what an approval rule can spare.
+// active lists the rule's approvers who can still sign.
 func LimitByRule(canLose *api.CanLose, rule fsm.KeyRule, active []fsm.Operator, set fsm.OperatorSet) {
 	spare := max(0, rule.Spare(active, set))
 	operators := fsm.KeyRule{Approvers: active}.Among(set)

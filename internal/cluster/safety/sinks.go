@@ -8,8 +8,8 @@ import (
 
 func hasRequiredSink(s *api.NodeSettings) bool { return s.RequiredSink }
 
-// assessRequiredSinks assesses the members' required audit sinks. Unless the policy requires auditing, the members can only
-// be compared with each other.
+// assessRequiredSinks checks the members' required audit sinks. Unless the policy requires auditing, the members can
+// only be compared with each other.
 func assessRequiredSinks(st *api.Status) finding {
 	f := assessUniformSetting(st, "required audit sink", "audit-required", hasRequiredSink)
 	with, without, _ := partitionBySetting(st.Members, hasRequiredSink)
@@ -20,6 +20,7 @@ func assessRequiredSinks(st *api.Status) finding {
 		}
 		return f
 	}
+
 	f.margins[0] = 2 // above every value without the policy, so that turning it off makes the row worse
 	if without != nil {
 		f.count, f.names, f.margins[1] = len(without), without, -len(without)
@@ -30,5 +31,5 @@ func assessRequiredSinks(st *api.Status) finding {
 	return f
 }
 
-// SetRequireAudit turns required auditing on or off.
+// SetRequireAudit simulates turning required auditing on or off.
 func (p *Projection) SetRequireAudit(on bool) { p.after.RequireAudit = on }

@@ -10,15 +10,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Loss is what the removal of a member would take away.
+// Loss describes how the removal of a member would endanger the keys.
 type Loss struct {
 	Description, Remedy string
-	// Acceptable is false if fewer holders than the threshold would be members. The state refuses that, whoever approves.
+	// Acceptable reports whether operators may accept the loss. It is false if fewer holders than the threshold would
+	// remain members, because the state machine rejects such a removal regardless of approvals.
 	Acceptable bool
 }
 
-// RemovalLoss returns nil if the keys come back without a member. Whether that member answers, and what it says about its own
-// share, does not matter: only the good shares of the others count.
+// RemovalLoss returns the loss that removing a member would cause, or nil if there is none. It counts the available
+// shares of the other members only, so a member cannot hide a loss by not responding or by misreporting its own share.
 func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	after := f.Without(id)
 	holdsFormer, holdsCurrent := f.RewrapDue && f.Former.hasHolder(id), f.Current.hasHolder(id)
@@ -34,18 +35,20 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 			loss.Remedy = "bring the others back, or reshare among others first (nodectl dkek reshare --holder NODE)"
 		}
 	case after.DescribeShareShortage() != "" && dependent > 0:
-		loss.Description = "no device would serve " + words.Count(dependent, "key version") + ", and none could be filled: " + after.DescribeShareShortage()
+		loss.Description = "no device would serve " + words.Count(dependent, "key version") +
+			", and none could be filled: " + after.DescribeShareShortage()
 	default:
 		return nil
 	}
 	return loss
 }
 
-// EscrowDueWarning announces that nodectl stops a rekey if [Facts.EscrowDue].
+// EscrowDueWarning is the warning that nodectl will stop a rekey because [Facts.EscrowDue] is true.
 const EscrowDueWarning = "people have files of the DKEK that is replaced, so nodectl dkek rekey stops before step 3 until the new one has an escrow or " +
 	"an export (nodectl dkek escrow), unless it is given --without-escrow. No key can be made or rotated during that stop"
 
-// WarningCauses returns the causes of warnings that this process has written.
+// WarningCauses maps warnings to their machine-readable causes, for those that have one. It compares exact texts, so
+// the warnings must have been produced by this process.
 func WarningCauses(warnings []string) map[string]api.Cause {
 	if !slices.Contains(warnings, EscrowDueWarning) {
 		return nil
@@ -53,7 +56,7 @@ func WarningCauses(warnings []string) map[string]api.Cause {
 	return map[string]api.Cause{EscrowDueWarning: api.CauseEscrowDue}
 }
 
-// RekeyBlockers returns where a rekey that has not reached step 3 will stop, unless something changes until then.
+// RekeyBlockers describes the problems that will stop a rekey at step 3 (refill), unless they are resolved before then.
 func (f Facts) RekeyBlockers() (blockers []string) {
 	if f.EscrowDue() {
 		blockers = append(blockers, EscrowDueWarning)
@@ -65,7 +68,7 @@ func (f Facts) RekeyBlockers() (blockers []string) {
 	return slices.Concat(blockers, refills.DescribeFailing(), refills.Lost)
 }
 
-// CeremonyWarnings returns what the approvers of a ceremony should know: what is unwise about it, and the loss that they would accept.
+// CeremonyWarnings returns warnings for the approvers of a ceremony: its risks, and any loss that they would accept.
 func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.NodeID) (warnings []string) {
 	addIf := func(when bool, texts ...string) {
 		if when {
@@ -75,6 +78,7 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 	const noBackup = "no backup from before the rekey is known, and nothing else undoes a faulty rewrap: nodectl cluster backup"
 	const onlyFormerFiles = "people have files of the former DKEK only, and those open no backup that is made after the last refill: " +
 		"make a new escrow first (nodectl dkek escrow)"
+
 	for _, id := range recipients {
 		d := f.device(id)
 		addIf(d.Lost && req.Kind == fsm.CeremonyProvision, LostDeviceWarning(d.Name, d.Serial))
@@ -97,7 +101,8 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 	case req.Kind == fsm.CeremonyEscrow, req.Kind == fsm.CeremonyExport:
 		addIf(true, f.staleBackupWarning())
 	case req.Kind == fsm.CeremonyReshare && len(req.Files) > 0:
-		addIf(f.Former.HasFiles && !f.Current.HasFiles, "only files of the former DKEK are known, and this reshare refuses those: "+f.RecoveryAdvice())
+		addIf(f.Former.HasFiles && !f.Current.HasFiles,
+			"only files of the former DKEK are known, and this reshare refuses those: "+f.RecoveryAdvice())
 	case req.Permit != nil && req.Permit.Device != nil && req.Permit.Device.Act == fsm.ActWipe:
 		addIf(true, f.DescribeOutage(req.Permit.Device.Node))
 	case req.Permit != nil && req.Permit.Remove != nil:
@@ -105,13 +110,17 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 			addIf(true, "this member may have "+copies)
 		}
 		if id := req.Permit.Remove.Node; f.RemovalLoss(id) != nil {
-			addIf(true, "without this member "+f.RemovalLoss(id).Description, "after the removal, "+f.Without(id).RecoveryAdvice())
+			addIf(true, "without this member "+f.RemovalLoss(id).Description,
+				"after the removal, "+f.Without(id).RecoveryAdvice())
 		}
 	}
+
+	// Several of the methods above return "" if they have nothing to report.
 	return slices.DeleteFunc(warnings, func(text string) bool { return text == "" })
 }
 
-// LoweredThresholdWarnings warns if a ceremony deals the nodes' shares with less than the current threshold.
+// LoweredThresholdWarnings returns a warning if a ceremony would deal the nodes' shares with a threshold below the
+// current one.
 func LoweredThresholdWarnings(req *fsm.CeremonyRequest, threshold int) []string {
 	next := threshold
 	if req.Plan != nil {

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// RecoveryMethod returns the simplest known way to bring the keys into a blank device.
+// RecoveryMethod returns the simplest known method of restoring the keys to a blank device.
 func (f Facts) RecoveryMethod() api.RecoveryWay {
 	switch {
 	case f.DescribeShareShortage() == "":
@@ -20,7 +20,8 @@ func (f Facts) RecoveryMethod() api.RecoveryWay {
 	return f.fileRecoveryMethod(f.Former.isLost())
 }
 
-// fileRecoveryMethod returns the way that is left when the shares are too few.
+// fileRecoveryMethod returns how escrow or share files can recover the keys if the nodes have too few shares.
+// formerLost specifies whether to treat the nodes' shares of the former DKEK as lost.
 func (f Facts) fileRecoveryMethod(formerLost bool) api.RecoveryWay {
 	switch {
 	case f.Current.HasFiles && f.reshareSuffices(formerLost):
@@ -31,10 +32,12 @@ func (f Facts) fileRecoveryMethod(formerLost bool) api.RecoveryWay {
 	return api.ByNothingKnown
 }
 
-// reshareSuffices reports whether new shares of the DKEK in force would be enough. No reshare renews those of the former one.
+// reshareSuffices reports whether new shares of the current DKEK would be enough to recover the keys. A reshare cannot
+// renew the shares of the former DKEK.
 func (f Facts) reshareSuffices(formerLost bool) bool { return !formerLost || !f.needsFormer() }
 
-// DescribeShareShortage says why the shares could not fill a device with all keys now. It is empty if they could.
+// DescribeShareShortage explains why the shares that are available now could not provision a device with all keys.
+// It returns "" if they could.
 func (f Facts) DescribeShareShortage() string {
 	switch {
 	case !f.Current.Usable():
@@ -45,22 +48,25 @@ func (f Facts) DescribeShareShortage() string {
 	return ""
 }
 
-// DescribeShareLoss says that too few shares are left, even if every member answers. Otherwise it is empty.
+// DescribeShareLoss returns a message if too few shares would remain even if every member responded, and otherwise "".
 func (f Facts) DescribeShareLoss() string {
 	var losses []string
 	if d := f.Current; d.isLost() {
 		left := d.Holders(ShareUnavailable)
-		losses = append(losses, fmt.Sprintf("the DKEK cannot be put together any more: of epoch %d, %s left (%s), and %s needed",
-			d.Epoch, words.Count(len(left), "holder is", "holders are"), strings.Join(left, ", "), words.Count(d.Threshold, "is", "are")))
+		losses = append(losses, fmt.Sprintf(
+			"the DKEK cannot be put together any more: of epoch %d, %s left (%s), and %s needed",
+			d.Epoch, words.Count(len(left), "holder is", "holders are"), strings.Join(left, ", "),
+			words.Count(d.Threshold, "is", "are")))
 	}
 	if d := f.Former; d.isLost() && f.needsFormer() {
-		losses = append(losses, fmt.Sprintf("the keys cannot be rewrapped: %s a share of the former DKEK, and it takes %d",
+		losses = append(losses, fmt.Sprintf(
+			"the keys cannot be rewrapped: %s a share of the former DKEK, and it takes %d",
 			words.Count(len(d.Holders(ShareUnavailable)), "member has", "members have"), d.Threshold))
 	}
 	return strings.Join(losses, "; ")
 }
 
-// RecoveryAdvice says how to follow [Facts.RecoveryMethod].
+// RecoveryAdvice returns instructions for carrying out [Facts.RecoveryMethod].
 func (f Facts) RecoveryAdvice() string {
 	switch f.RecoveryMethod() {
 	case api.ByShares:
@@ -68,10 +74,12 @@ func (f Facts) RecoveryAdvice() string {
 	case api.ByAbsentHolders:
 		return "bring more holders back. If their shares are lost for good: " + f.filesAdvice(!f.Former.Usable())
 	}
-	return "keep the devices, which have the keys. Unless lost shares can be brought back: " + f.filesAdvice(f.Former.isLost())
+	return "keep the devices, which have the keys. Unless lost shares can be brought back: " +
+		f.filesAdvice(f.Former.isLost())
 }
 
-// filesAdvice describes fileRecoveryMethod. If no files are known, it says which would help: people may have some all the same.
+// filesAdvice returns instructions for the result of fileRecoveryMethod. If no suitable files are known, it describes
+// the files that would help, because people may have some of which the cluster has no record.
 func (f Facts) filesAdvice(formerLost bool) string {
 	const reshare = "deal new shares from the escrow or share files of the DKEK in force (nodectl dkek reshare --at NODE=COUNT), " +
 		"for which nodectl cluster change --escrow FILE or --at NODE=COUNT makes a plan"
@@ -81,6 +89,7 @@ func (f Facts) filesAdvice(formerLost bool) string {
 	case api.ByRebuild:
 		return f.rebuildAdvice()
 	}
+
 	var options []string
 	if f.reshareSuffices(formerLost) {
 		options = append(options, reshare)
@@ -89,18 +98,21 @@ func (f Facts) filesAdvice(formerLost bool) string {
 		options = append(options, rebuild)
 	}
 	if recoverable := f.countVersions(func(k KeyGroup) bool { return k.Under(f.Current.KCV) }); recoverable > 0 && !f.reshareSuffices(formerLost) {
-		options = append(options, fmt.Sprintf("rebuild the cluster from the files of the new DKEK %v and a backup made now "+
-			"(nodectl cluster setup --from), which brings back only the %s under that DKEK",
+		options = append(options, fmt.Sprintf(
+			"rebuild the cluster from the files of the new DKEK %v and a backup made now "+
+				"(nodectl cluster setup --from), which brings back only the %s under that DKEK",
 			f.Current.KCV, words.Count(recoverable, "key version")))
 	}
 	return "if there are such files, " + strings.Join(options, "; or ") +
 		". Without them, make a new cluster with new keys while the devices work, and move to it what these keys protect"
 }
 
-// rebuildAdvice says how files of the former DKEK bring keys back. It is empty if they bring none.
+// rebuildAdvice explains how to recover keys by rebuilding the cluster from files of the former DKEK. It returns "" if
+// those files would recover no key.
 func (f Facts) rebuildAdvice() string {
 	recoverable, backup := f.countUnderFormer(), "make a backup now (nodectl cluster backup)"
 	if recoverable == 0 {
+		// Only an older backup can still have keys under the former DKEK. Born is set for those that predate a rekey.
 		recoverable, backup = f.countVersions(func(k KeyGroup) bool { return k.Born != dkek.KCV{} }), "take the last backup from before step 4 of the rekey"
 	}
 	if recoverable == 0 || f.Former.KCV == (dkek.KCV{}) {
@@ -114,7 +126,8 @@ func (f Facts) rebuildAdvice() string {
 	return text
 }
 
-// BackupRecoveryKCV returns the DKEK whose known files open the newest backup, as a rebuild after the loss of all machines needs.
+// BackupRecoveryKCV returns the check value of a DKEK that has known files and unwraps the keys in the newest backup.
+// A rebuild after the loss of all machines needs such a DKEK. The result is false if there is none.
 func (f Facts) BackupRecoveryKCV() (dkek.KCV, bool) {
 	switch {
 	case f.Current.HasFiles && f.Backup.UnderCurrent:
@@ -130,8 +143,9 @@ func (f Facts) EscrowDue() bool {
 	return f.Former.Threshold > 0 && f.Former.HasFiles && !f.Current.HasFiles
 }
 
-// FilesWarning says why people's files would not bring the keys back after a loss of shares or machines. It is empty if
-// they would, and also if the shares are lost already: then no files can be made.
+// FilesWarning explains why the known escrow or share files would not recover the keys after a loss of shares or
+// machines. It returns "" if they would. It also returns "" if there is no DKEK or its shares are already lost, because
+// no files can be created then.
 func (f Facts) FilesWarning() string {
 	d := f.Current
 	if d.Threshold == 0 || f.DescribeShareLoss() != "" {
@@ -149,7 +163,8 @@ func (f Facts) FilesWarning() string {
 	return text
 }
 
-// staleBackupWarning says that the DKEK was replaced, and the new one opens no known backup. Otherwise it is empty.
+// staleBackupWarning returns a warning if the DKEK of a cluster with keys was replaced, and no backup under the new
+// DKEK is known. Otherwise it returns "".
 func (f Facts) staleBackupWarning() string {
 	if f.Former.KCV == (dkek.KCV{}) || f.Backup.UnderCurrent || len(f.Keys) == 0 {
 		return ""
@@ -158,5 +173,6 @@ func (f Facts) staleBackupWarning() string {
 	if f.RewrapDue {
 		remedy = "rewrap the keys (nodectl dkek rekey), then make a backup"
 	}
-	return "the new DKEK and its escrow or share files open no known backup: " + remedy + ", and keep any files of the former DKEK until then"
+	return "the new DKEK and its escrow or share files open no known backup: " + remedy +
+		", and keep any files of the former DKEK until then"
 }

@@ -8,22 +8,23 @@ import (
 	"crypto/sha256"
 )
 
-// MaxSize is the most bytes that a request can carry for its approvers.
+// MaxSize is the maximum size, in bytes, of a message that a request can attach for its approvers to review.
 const MaxSize = 256 << 10
 
 type sourceKey struct{}
 
-// WithMessage returns a context under which a request to sign the digest of message can attach message.
+// WithMessage returns a context that carries message, so that a request to sign its digest can attach it.
 func WithMessage(ctx context.Context, message []byte) context.Context {
 	return WithSource(ctx, func() []byte { return message })
 }
 
-// WithSource is With for bytes that cost something to get. source is called only when approvals are missing.
+// WithSource is like [WithMessage] for a message that is expensive to obtain. source is not called until [FromContext]
+// is, which happens only when a request still needs approvals.
 func WithSource(ctx context.Context, source func() []byte) context.Context {
 	return context.WithValue(ctx, sourceKey{}, source)
 }
 
-// FromContext returns the bytes of a context, or nil if there are none or more than [MaxSize].
+// FromContext returns the message that ctx carries, or nil if it is missing, empty or larger than [MaxSize].
 func FromContext(ctx context.Context) []byte {
 	if source, ok := ctx.Value(sourceKey{}).(func() []byte); ok {
 		if message := source(); len(message) > 0 && len(message) <= MaxSize {
@@ -33,8 +34,8 @@ func FromContext(ctx context.Context) []byte {
 	return nil
 }
 
-// SignerInput returns what a signer gets for a message: its digest, or with the hash 0 of Ed25519 the message.
-// It returns nil for a hash that the program lacks.
+// SignerInput returns the input that a [crypto.Signer] expects for message. That is its digest, or the message itself
+// if hash is 0, as for Ed25519. It returns nil if the hash function is not linked into the program.
 func SignerInput(hash crypto.Hash, message []byte) []byte {
 	if hash == 0 {
 		return message
@@ -47,8 +48,8 @@ func SignerInput(hash crypto.Hash, message []byte) []byte {
 	return h.Sum(nil)
 }
 
-// MatchesDigest reports whether message has the digest by which a ceremony names an input. With the hash 0
-// of Ed25519 that is its SHA-256.
+// MatchesDigest reports whether message has the given digest, by which a ceremony identifies the input to sign.
+// If hash is 0, as for Ed25519, the ceremony uses SHA-256.
 func MatchesDigest(message []byte, hash crypto.Hash, digest []byte) bool {
 	if hash == 0 {
 		sum := sha256.Sum256(message)
@@ -57,9 +58,9 @@ func MatchesDigest(message []byte, hash crypto.Hash, digest []byte) bool {
 	return len(digest) > 0 && bytes.Equal(SignerInput(hash, message), digest)
 }
 
-// Recorder keeps what is written to it, unless that is more than its limit.
+// A Recorder buffers the data that is written to it. Once the total exceeds its limit, it discards all of the data.
 type Recorder struct {
-	Limit    int // in bytes; 0 is [MaxSize]
+	Limit    int // maximum size in bytes; 0 means [MaxSize]
 	buf      []byte
 	tooLarge bool
 }
@@ -74,5 +75,5 @@ func (r *Recorder) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// Bytes returns all that was written, or nil.
+// Bytes returns everything that was written, or nil if the limit was exceeded.
 func (r *Recorder) Bytes() []byte { return r.buf }

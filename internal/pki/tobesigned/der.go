@@ -19,19 +19,21 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// der is DER that is still to be read.
+// der is unread input in the Distinguished Encoding Rules (DER) of ASN.1. As in package cryptobyte, a function that
+// reads from a *der advances it and reports whether it succeeded.
 type der = cryptobyte.String
 
-// contextTag is the tag [n] of a constructed value.
+// contextTag returns the context-specific tag [n] of a constructed value.
 func contextTag(n uint8) asn1.Tag { return asn1.Tag(n).ContextSpecific().Constructed() }
 
-// parseSingle returns the content of the one value that s consists of.
+// parseSingle returns the content of s, which must consist of exactly one element with the given tag.
 func parseSingle(s der, tag asn1.Tag) (content der, ok bool) {
 	ok = s.ReadASN1(&content, tag) && s.Empty()
 	return content, ok
 }
 
-// readEach calls read until a list, which must not be empty, is used up.
+// readEach calls read until list is consumed, and reports whether every call succeeded. It calls read at least once,
+// so that an empty list is rejected.
 func readEach(list der, read func(*der) bool) bool {
 	for read(&list) {
 		if list.Empty() {
@@ -41,13 +43,15 @@ func readEach(list der, read func(*der) bool) bool {
 	return false
 }
 
-// maxNumberLen is the most bytes of an object identifier or an integer. Longer ones take long to print.
+// maxNumberLen is the maximum length, in bytes, of an object identifier (OID) or integer. Longer ones are slow to
+// format.
 const maxNumberLen = 128
 
 func readOID(s *der, dotted *string) bool {
 	var content der
 	var oid x509.OID
-	if !s.ReadASN1(&content, asn1.OBJECT_IDENTIFIER) || len(content) > maxNumberLen || oid.UnmarshalBinary(content) != nil {
+	if !s.ReadASN1(&content, asn1.OBJECT_IDENTIFIER) || len(content) > maxNumberLen ||
+		oid.UnmarshalBinary(content) != nil {
 		return false
 	}
 	*dotted = oid.String()
@@ -56,13 +60,15 @@ func readOID(s *der, dotted *string) bool {
 
 func readNumber(s *der, n *big.Int) bool { return s.ReadASN1Integer(n) && n.BitLen() <= 8*maxNumberLen }
 
-// readTime takes only the two forms of RFC 5280, which all programs read alike.
+// readTime reads a time. It accepts only the two forms that RFC 5280 allows, which all programs interpret alike.
 func readTime(s *der, t *time.Time) bool {
 	var content der
 	var tag asn1.Tag
 	if !s.ReadAnyASN1(&content, &tag) || tag != asn1.UTCTime && tag != asn1.GeneralizedTime {
 		return false
 	}
+
+	// The two-digit year of a UTCTime stands for 1950 to 2049.
 	text := string(content)
 	if tag == asn1.UTCTime && text < "50" {
 		text = "20" + text
@@ -85,7 +91,7 @@ func (r *report) readAlgorithm(s *der) bool {
 		return false
 	}
 	text := oidName(algorithmNames, oid)
-	if !content.Empty() && string(content) != "\x05\x00" {
+	if !content.Empty() && string(content) != "\x05\x00" { // 05 00 is the encoding of NULL
 		text += fmt.Sprintf(", parameters %x", []byte(content))
 	}
 	r.add("algorithm", text)
@@ -100,7 +106,7 @@ func (r *report) readKey(s *der) bool {
 	}
 	key, _ := keytype.ParsePublic(info)
 	if encoded, err := keytype.MarshalPublic(key); err != nil || string(encoded) != string(info) {
-		key = nil // the parser skips what follows a key
+		key = nil // the parser ignores trailing data, so trust only a key that encodes to the same bytes
 	}
 	fingerprint := fmt.Sprintf(", sha256 %x", sha256.Sum256(info))
 	switch key := key.(type) {
@@ -116,7 +122,7 @@ func (r *report) readKey(s *der) bool {
 	return true
 }
 
-// readName reads a distinguished name, in the order of its bytes.
+// readName reads a distinguished name, and formats its attributes in the order in which they are encoded.
 func readName(s *der, name *string) bool {
 	var list der
 	if !s.ReadASN1(&list, asn1.SEQUENCE) {
@@ -142,7 +148,8 @@ func readName(s *der, name *string) bool {
 	return ok
 }
 
-// readValue reads any value: a string as text in quotes, others as # and their DER in hexadecimal.
+// readValue reads a value of any type. It formats the common string types as quoted text, and any other value as #
+// followed by its DER in hexadecimal.
 func readValue(s *der, text *string) bool {
 	var element der
 	var tag asn1.Tag
@@ -157,10 +164,11 @@ func readValue(s *der, text *string) bool {
 	return true
 }
 
-// textNameTypes are the forms of a GeneralName that are text, by their tags.
+// textNameTypes maps the tags of the textual forms of a GeneralName to their display names.
 var textNameTypes = map[asn1.Tag]string{0x81: "email", 0x82: "DNS", 0x86: "URI"}
 
-// readGeneralName adds a line for one GeneralName. In a name constraint, an address has a mask.
+// readGeneralName reads one GeneralName (RFC 5280, section 4.2.1.6) and adds a line for it. masked specifies that an IP
+// address is followed by a network mask, as it is in a name constraint.
 func (r *report) readGeneralName(s *der, label string, masked bool) bool {
 	var content der
 	var tag asn1.Tag

@@ -1,9 +1,12 @@
-// Package tobesigned says in words what a signature over some bytes would mean, and carries these bytes
-// from a caller to the code that asks for approvals.
+// Package tobesigned describes a message that is about to be signed, so that approvers can see what the signature would
+// authorise. It also carries the message in a context, from the caller to the code that requests approvals.
 //
-// [Describe] reads the signed part of an X.509 certificate, CRL or certificate request, an SSH certificate,
-// an SSH signature and an SSH login. The bytes are foreign. So a kind is named only if all bytes belong to
-// it, each field that is not understood gets a line of its own, and all text is printable ASCII.
+// [Describe] parses the signed part of an X.509 certificate, certificate revocation list (CRL) or certificate request,
+// and of an SSH certificate, SSH signature or SSH login. The message is untrusted, so these rules apply:
+//
+//   - A format is recognised only if the entire message parses as that format.
+//   - Each field that is not understood is reported on a line of its own.
+//   - All output is printable ASCII.
 //
 // The wording may change in any release. Programs outside this module cannot import the package.
 package tobesigned
@@ -19,10 +22,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Kind is a format of signed bytes.
+// Kind identifies the format of a message.
 type Kind string
 
-// The kinds. All but Other are made to be shown to others.
+// The kinds of message. The recognised formats are designed to be shown to other parties, whereas a message of kind
+// Other may be confidential.
 const (
 	Certificate    Kind = "X.509 certificate"
 	CRL            Kind = "certificate revocation list"
@@ -33,33 +37,33 @@ const (
 	Other          Kind = "other bytes"
 )
 
-// Description is what some bytes say.
+// Description is a human-readable summary of a message.
 type Description struct {
 	Kind  Kind
 	Title string // a phrase such as: a CA certificate for CN="Issuing CA"
 	Lines []Line
 }
 
-// Line is one fact. Its Label is ours, and foreign text is in quotes.
+// A Line describes one field of a message. Label never comes from the message, and strings that do are quoted in Text.
 type Line struct {
 	Label, Text string
-	Warning     bool // it gives unusual power, or is not understood or not shown
+	Warning     bool // whether the field grants unusual privileges, is not understood, or is not shown in full
 }
 
-// Limits of a description. What is left out gets a warning.
+// These constants limit the size of a description. A truncated or omitted line causes a warning.
 const (
-	maxLinesPerLabel = 100  // lines with one label
-	maxTextLen       = 1000 // bytes of a line's text, and of bytes that are shown as text
-	maxTitleLen      = 200  // bytes
+	maxLinesPerLabel = 100  // lines with the same label
+	maxTextLen       = 1000 // bytes in a line's text, and in a message that is shown as plain text
+	maxTitleLen      = 200  // bytes in the title
 )
 
-// readers return false unless the bytes are of their kind, from the first to the last.
+// readers has a parser for each recognised kind. A parser returns true only if the entire message is of its kind.
 var readers = map[Kind]func(*report, []byte) bool{
 	Certificate: readCertificate, CRL: readCRL, Request: readRequest,
 	SSHCertificate: readSSHCertificate, SSHSignature: readSSHSignature, SSHLogin: readSSHLogin,
 }
 
-// Describe returns what the bytes say. If no kind reads them, or more than one, they are [Other].
+// Describe returns a description of message. Its kind is [Other] unless the message parses as exactly one format.
 func Describe(message []byte) Description {
 	var found []Description
 	for kind, read := range readers {
@@ -70,6 +74,7 @@ func Describe(message []byte) Description {
 	if len(found) == 1 {
 		return found[0]
 	}
+
 	r := &report{title: words.Count(len(message), "byte") + " of no known format"}
 	if isShortText(message) {
 		r.title = "a text of " + words.Count(len(message), "byte")
@@ -99,7 +104,8 @@ func (r *report) warn(label, text string) {
 	r.lines = append(r.lines, Line{Label: label, Text: text, Warning: true})
 }
 
-// description applies the limits. Each label has its own, so that a long list pushes no other fact out.
+// description converts r to a Description within the size limits. Lines are counted separately for each label, so that
+// a long list cannot displace other fields.
 func (r *report) description(kind Kind) Description {
 	d := Description{Kind: kind, Title: r.title}
 	if len(d.Title) > maxTitleLen {
@@ -120,14 +126,15 @@ func (r *report) description(kind Kind) Description {
 		d.Lines = append(d.Lines, line)
 	}
 	for _, label := range truncated {
-		text := fmt.Sprintf("%d more of %q: save the bytes, and read them with another program", count[label]-maxLinesPerLabel, label)
+		text := fmt.Sprintf("%d more of %q: save the bytes, and read them with another program",
+			count[label]-maxLinesPerLabel, label)
 		d.Lines = append(d.Lines, Line{Label: "NOT SHOWN", Text: text, Warning: true})
 	}
 	return d
 }
 
-// quote writes foreign text in ASCII, so that no letter passes for another or changes the direction of
-// writing. It leaves no two blanks in a row, with which text could pass for a row of a table.
+// quote quotes untrusted text in ASCII, so that it cannot use lookalike characters or change the writing direction.
+// It also escapes consecutive spaces, with which the text could imitate a row of a table.
 func quote[T ~string | ~[]byte](text T) string {
 	return strings.ReplaceAll(strconv.QuoteToASCII(string(text)), "  ", ` \x20`)
 }

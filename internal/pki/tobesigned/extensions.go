@@ -11,7 +11,7 @@ import (
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
 
-// Labels of the lines that say whether a certificate is a CA's.
+// These labels identify the lines from which placeCALine determines whether a certificate belongs to a CA.
 const (
 	labelCA    = "CA"
 	labelUsage = "key usage"
@@ -22,22 +22,27 @@ const (
 	oidKeyUsage         = "2.5.29.15"
 )
 
-// extensionReaders has a reader for each value that is understood, by its object identifier. A reader returns
-// false unless it has described all of the value.
+// extensionReaders maps the OID of each supported X.509 extension to a function that describes its value. The function
+// returns true only if it has described the entire value. If it returns false, the lines that it added are discarded.
 type extensionReaders map[string]func(*report, der) bool
 
 var (
 	certificateExtensions = extensionReaders{
-		oidBasicConstraints: readBasicConstraints, oidKeyUsage: readKeyUsage, "2.5.29.37": readExtKeyUsage, "2.5.29.17": altNamesReader("name"),
-		"2.5.29.18": altNamesReader("issuer's name"), "2.5.29.30": readNameConstraints, "2.5.29.14": readSubjectKeyID, "2.5.29.35": readAuthorityKeyID,
+		oidBasicConstraints: readBasicConstraints, oidKeyUsage: readKeyUsage, "2.5.29.37": readExtKeyUsage,
+		"2.5.29.17": altNamesReader("name"),
+		"2.5.29.18": altNamesReader("issuer's name"), "2.5.29.30": readNameConstraints,
+		"2.5.29.14": readSubjectKeyID, "2.5.29.35": readAuthorityKeyID,
 		"2.5.29.31": readDistributionPoints, "1.3.6.1.5.5.7.1.1": readAuthorityInfoAccess, "2.5.29.32": readPolicies,
 	}
-	crlExtensions   = extensionReaders{"2.5.29.35": readAuthorityKeyID, "2.5.29.18": altNamesReader("issuer's name"), "2.5.29.20": readCRLNumber}
+	crlExtensions = extensionReaders{
+		"2.5.29.35": readAuthorityKeyID, "2.5.29.18": altNamesReader("issuer's name"), "2.5.29.20": readCRLNumber,
+	}
 	entryExtensions = extensionReaders{"2.5.29.21": readRevocationReason, "2.5.29.24": readInvalidityDate}
 )
 
-// readExtensions reads a SEQUENCE of extensions. It refuses one that comes twice, since programs differ
-// in which they take, and those that decide about a CA if they are not understood.
+// readExtensions reads a SEQUENCE of extensions. It rejects a duplicate, because programs disagree about which copy
+// applies. An extension that is not understood produces a warning, except that malformed basic constraints or key
+// usage are rejected, because they determine whether a certificate belongs to a CA.
 func (r *report) readExtensions(s der, known extensionReaders) bool {
 	list, ok := parseSingle(s, asn1.SEQUENCE)
 	seen := map[string]bool{}
@@ -51,6 +56,7 @@ func (r *report) readExtensions(s der, known extensionReaders) bool {
 			return false
 		}
 		seen[oid] = true
+
 		var parsed report
 		if read := known[oid]; read == nil || !read(&parsed, value) {
 			if oid == oidBasicConstraints || oid == oidKeyUsage {
@@ -69,7 +75,7 @@ func (r *report) readExtensions(s der, known extensionReaders) bool {
 	}))
 }
 
-// readSequenceOf reads a value that is a SEQUENCE of at least one element.
+// readSequenceOf calls read for each element of value, which must be a non-empty SEQUENCE.
 func readSequenceOf(value der, read func(*der) bool) bool {
 	list, ok := parseSingle(value, asn1.SEQUENCE)
 	return ok && readEach(list, read)
@@ -113,8 +119,9 @@ func readKeyUsage(r *report, value der) bool {
 			set = append(set, fmt.Sprintf("bit %d", i))
 		}
 	}
-	const keyCertSign = 5
-	r.lines = append(r.lines, Line{Label: labelUsage, Text: cmp.Or(strings.Join(set, ", "), "none"), Warning: bits.At(keyCertSign) == 1})
+	const keyCertSign = 5 // the bit that permits signing certificates
+	r.lines = append(r.lines,
+		Line{Label: labelUsage, Text: cmp.Or(strings.Join(set, ", "), "none"), Warning: bits.At(keyCertSign) == 1})
 	return true
 }
 
@@ -127,6 +134,7 @@ func readExtKeyUsage(r *report, value der) bool {
 	})
 }
 
+// altNamesReader returns a reader for the alternative names of a subject or issuer.
 func altNamesReader(label string) func(*report, der) bool {
 	return func(r *report, value der) bool {
 		return readSequenceOf(value, func(list *der) bool { return r.readGeneralName(list, label, false) })
@@ -140,7 +148,8 @@ func readNameConstraints(r *report, value der) bool {
 		if tag := contextTag(uint8(i)); ok && s.PeekASN1Tag(tag) {
 			ok = s.ReadASN1(&subtrees, tag) && readEach(subtrees, func(subtrees *der) bool {
 				var subtree der
-				return subtrees.ReadASN1(&subtree, asn1.SEQUENCE) && r.readGeneralName(&subtree, label, true) && subtree.Empty()
+				return subtrees.ReadASN1(&subtree, asn1.SEQUENCE) &&
+					r.readGeneralName(&subtree, label, true) && subtree.Empty()
 			})
 		}
 	}
@@ -174,14 +183,15 @@ func readAuthorityKeyID(r *report, value der) bool {
 	})
 }
 
-// readDistributionPoints understands points that have only a full name.
+// readDistributionPoints reads CRL distribution points. It supports only points that consist of a full name alone.
 func readDistributionPoints(r *report, value der) bool {
 	return readSequenceOf(value, func(list *der) bool {
 		var point der
 		ok := list.ReadASN1(&point, asn1.SEQUENCE)
 		name, isName := parseSingle(point, contextTag(0))
 		full, isFull := parseSingle(name, contextTag(0))
-		return ok && isName && isFull && readEach(full, func(full *der) bool { return r.readGeneralName(full, "CRL at", false) })
+		return ok && isName && isFull &&
+			readEach(full, func(full *der) bool { return r.readGeneralName(full, "CRL at", false) })
 	})
 }
 

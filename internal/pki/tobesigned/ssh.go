@@ -14,10 +14,10 @@ import (
 	"golang.org/x/crypto/cryptobyte"
 )
 
-// wire is data in the encoding of RFC 4251 that is still to be read.
+// wire is unread input in the SSH wire encoding (RFC 4251).
 type wire = cryptobyte.String
 
-// readStrings reads a string into each of its arguments.
+// readStrings reads one length-prefixed string into each element of into, and reports whether it succeeded.
 func readStrings(s *wire, into ...*wire) bool {
 	for _, field := range into {
 		var length uint32
@@ -28,13 +28,14 @@ func readStrings(s *wire, into ...*wire) bool {
 	return true
 }
 
-// keyFieldCounts is how many strings a public key has after its type.
+// keyFieldCounts maps each key type to the number of strings that follow the type in an encoded public key.
 var keyFieldCounts = map[string]int{
-	"ssh-rsa": 2, "ssh-dss": 4, "ssh-ed25519": 1, "ecdsa-sha2-nistp256": 2, "ecdsa-sha2-nistp384": 2, "ecdsa-sha2-nistp521": 2,
+	"ssh-rsa": 2, "ssh-dss": 4, "ssh-ed25519": 1,
+	"ecdsa-sha2-nistp256": 2, "ecdsa-sha2-nistp384": 2, "ecdsa-sha2-nistp521": 2,
 	"sk-ssh-ed25519@openssh.com": 2, "sk-ecdsa-sha2-nistp256@openssh.com": 3,
 }
 
-// formatSSHKey names a public key by its type and its fingerprint, as ssh-keygen -l writes it.
+// formatSSHKey returns the type of an encoded public key and its fingerprint, as ssh-keygen -l computes it.
 func formatSSHKey(blob wire) string {
 	sum := sha256.Sum256(blob)
 	var keyType wire
@@ -42,7 +43,8 @@ func formatSSHKey(blob wire) string {
 	return quote(keyType) + " SHA256:" + base64.RawStdEncoding.EncodeToString(sum[:])
 }
 
-// readCertifiedKey reads a certificate up to the end of its key, and returns that key as it is written alone.
+// readCertifiedKey reads an SSH certificate up to the end of the certified key. It returns that key encoded as a plain
+// public key, which is the form that fingerprints use.
 func readCertifiedKey(s *wire) (blob []byte, ok bool) {
 	var certificateType, nonce, field wire
 	if !readStrings(s, &certificateType, &nonce) {
@@ -60,17 +62,19 @@ func readCertifiedKey(s *wire) (blob []byte, ok bool) {
 	return append(blob, fields[:len(fields)-len(*s)]...), ok && keyFieldCounts[keyType] > 0
 }
 
-// readSSHCertificate reads a certificate of OpenSSH without its signature.
+// readSSHCertificate reads an OpenSSH certificate without its signature.
 func readSSHCertificate(r *report, message []byte) bool {
 	s := wire(message)
 	var serial, from, until uint64
 	var role uint32
 	var id, principals, options, extensions, reserved, authority wire
 	key, ok := readCertifiedKey(&s)
-	if !ok || !s.ReadUint64(&serial) || !s.ReadUint32(&role) || !readStrings(&s, &id, &principals) || !s.ReadUint64(&from) || !s.ReadUint64(&until) ||
+	if !ok || !s.ReadUint64(&serial) || !s.ReadUint32(&role) || !readStrings(&s, &id, &principals) ||
+		!s.ReadUint64(&from) || !s.ReadUint64(&until) ||
 		!readStrings(&s, &options, &extensions, &reserved, &authority) || !s.Empty() || role != 1 && role != 2 {
 		return false
 	}
+
 	roleName := map[uint32]string{1: "user", 2: "host"}[role]
 	r.add("type", roleName+" certificate")
 	var names []string
@@ -86,6 +90,7 @@ func readSSHCertificate(r *report, message []byte) bool {
 		names = []string{"EVERY " + strings.ToUpper(roleName)}
 		r.warn("principal", "none, which means "+names[0])
 	}
+
 	r.title = "an SSH " + roleName + " certificate for " + strings.Join(names, ", ")
 	r.addSSHPeriod(from, until)
 	r.add("certified key", formatSSHKey(key))
@@ -99,12 +104,14 @@ func readSSHCertificate(r *report, message []byte) bool {
 	return r.readSSHOptions(options, "critical option") && r.readSSHOptions(extensions, "extension")
 }
 
+// addSSHPeriod adds the validity period of an SSH certificate. from and until are Unix times in seconds.
 func (r *report) addSSHPeriod(from, until uint64) {
 	const year10000 = 253402300800
 	at := func(seconds uint64) time.Time { return time.Unix(int64(min(seconds, year10000-1)), 0) }
 	switch {
 	case from >= year10000:
-		r.warn("valid", fmt.Sprintf("from second %d until second %d after 1970, which programs read differently", from, until))
+		r.warn("valid",
+			fmt.Sprintf("from second %d until second %d after 1970, which programs read differently", from, until))
 	case until == math.MaxUint64:
 		r.warn("valid", "from "+formatTime(at(from))+" FOR EVER")
 	case until >= year10000:
@@ -120,10 +127,13 @@ func (r *report) addReserved(reserved wire) {
 	}
 }
 
-// sshOptions are those that OpenSSH defines, by the label of their lines.
+// sshOptions lists the critical options and extensions that OpenSSH defines, keyed by the label of their lines.
 var sshOptions = map[string][]string{
 	"critical option": {"force-command", "source-address", "verify-required"},
-	"extension":       {"no-touch-required", "permit-X11-forwarding", "permit-agent-forwarding", "permit-port-forwarding", "permit-pty", "permit-user-rc"},
+	"extension": {
+		"no-touch-required", "permit-X11-forwarding", "permit-agent-forwarding", "permit-port-forwarding",
+		"permit-pty", "permit-user-rc",
+	},
 }
 
 func (r *report) readSSHOptions(list wire, label string) bool {
@@ -147,7 +157,7 @@ func (r *report) readSSHOptions(list wire, label string) bool {
 	return true
 }
 
-// readSSHSignature reads what ssh-keygen -Y sign signs.
+// readSSHSignature reads the SSHSIG structure that ssh-keygen -Y sign signs.
 func readSSHSignature(r *report, message []byte) bool {
 	rest, ok := bytes.CutPrefix(message, []byte("SSHSIG"))
 	s := wire(rest)
@@ -162,16 +172,19 @@ func readSSHSignature(r *report, message []byte) bool {
 	return true
 }
 
-// readSSHLogin reads what a client signs to log in: RFC 4252, section 7, or OpenSSH's form with the host's key.
+// readSSHLogin reads the authentication request that an SSH client signs. It accepts the form of RFC 4252, section 7,
+// and OpenSSH's host-bound form, which includes the host's key.
 func readSSHLogin(r *report, message []byte) bool {
 	const userAuthRequest = 50
 	s := wire(message)
 	var session, user, service, method, algorithm, key, host wire
 	var messageType, signed uint8
-	if !readStrings(&s, &session) || !s.ReadUint8(&messageType) || messageType != userAuthRequest || !readStrings(&s, &user, &service, &method) ||
+	if !readStrings(&s, &session) || !s.ReadUint8(&messageType) || messageType != userAuthRequest ||
+		!readStrings(&s, &user, &service, &method) ||
 		!s.ReadUint8(&signed) || signed != 1 || !readStrings(&s, &algorithm, &key) {
 		return false
 	}
+
 	r.title = "an SSH login as " + quote(user)
 	r.add("user", quote(user))
 	switch {

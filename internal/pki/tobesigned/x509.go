@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// readCertificate reads a TBSCertificate of RFC 5280.
+// readCertificate reads the signed part of an X.509 certificate (TBSCertificate in RFC 5280).
 func readCertificate(r *report, message []byte) bool {
 	s, ok := parseSingle(message, asn1.SEQUENCE)
 	var version int
@@ -19,12 +19,14 @@ func readCertificate(r *report, message []byte) bool {
 	var issuer, subject string
 	var validity der
 	var from, until time.Time
-	var details report // the lines that come after the most important ones
+	var details report // less important lines, which are shown last
 	if !ok || !readVersion(&s, &version) || !readNumber(&s, &serial) || !details.readAlgorithm(&s) ||
-		!readName(&s, &issuer) || !s.ReadASN1(&validity, asn1.SEQUENCE) || !readTime(&validity, &from) || !readTime(&validity, &until) ||
+		!readName(&s, &issuer) || !s.ReadASN1(&validity, asn1.SEQUENCE) ||
+		!readTime(&validity, &from) || !readTime(&validity, &until) ||
 		!validity.Empty() || !readName(&s, &subject) {
 		return false
 	}
+
 	r.add("subject", subject)
 	r.add("issuer", issuer)
 	r.add("valid", formatPeriod(from, until))
@@ -42,20 +44,23 @@ func readCertificate(r *report, message []byte) bool {
 			return false
 		}
 	}
+
 	r.title = r.placeCALine(version == 2) + " for " + subject
 	r.add("serial number", fmt.Sprintf("%#x", &serial))
 	r.lines = append(r.lines, details.lines...)
 	return true
 }
 
-// readVersion reads the version of a certificate, which counts from 0.
+// readVersion reads the optional version field of a certificate. The field counts from 0, so 2 means X.509 v3.
 func readVersion(s *der, version *int) bool {
 	var content der
 	return !s.PeekASN1Tag(contextTag(0)) ||
-		s.ReadASN1(&content, contextTag(0)) && content.ReadASN1Integer(version) && content.Empty() && *version >= 0 && *version <= 2
+		s.ReadASN1(&content, contextTag(0)) && content.ReadASN1Integer(version) && content.Empty() &&
+			*version >= 0 && *version <= 2
 }
 
-// placeCALine makes sure that the second line says whether a certificate is a CA's, and returns the same as a phrase.
+// placeCALine moves or inserts the line that states whether the certificate belongs to a CA, so that it is the second
+// line. It returns a matching phrase for the title, such as "a CA certificate".
 func (r *report) placeCALine(version3 bool) string {
 	line, phrase := Line{Label: labelCA, Text: "no: it has no basic constraints"}, "a certificate"
 	if i := slices.IndexFunc(r.lines, func(l Line) bool { return l.Label == labelCA }); i >= 0 {
@@ -63,7 +68,8 @@ func (r *report) placeCALine(version3 bool) string {
 			phrase = "a CA certificate"
 		}
 		r.lines = slices.Delete(r.lines, i, i+1)
-	} else if !version3 || slices.ContainsFunc(r.lines, func(l Line) bool { return l.Label == labelUsage && l.Warning }) {
+	} else if !version3 ||
+		slices.ContainsFunc(r.lines, func(l Line) bool { return l.Label == labelUsage && l.Warning }) {
 		line.Text, line.Warning = "PERHAPS: it has no basic constraints, and some programs take it for a CA by its old version or its key usage", true
 		phrase = "a possible CA certificate"
 	}
@@ -82,10 +88,10 @@ func formatPeriod(from, until time.Time) string {
 	return text
 }
 
-// readCRL reads a TBSCertList of RFC 5280.
+// readCRL reads the signed part of a certificate revocation list (TBSCertList in RFC 5280).
 func readCRL(r *report, message []byte) bool {
 	s, ok := parseSingle(message, asn1.SEQUENCE)
-	var version int
+	var version int // 1 means v2; a v1 CRL omits the field
 	var issuer string
 	var issued, next time.Time
 	var details report
@@ -93,6 +99,7 @@ func readCRL(r *report, message []byte) bool {
 		!details.readAlgorithm(&s) || !readName(&s, &issuer) || !readTime(&s, &issued) {
 		return false
 	}
+
 	r.add("issuer", issuer)
 	if !s.PeekASN1Tag(asn1.UTCTime) && !s.PeekASN1Tag(asn1.GeneralizedTime) {
 		r.warn("valid", "from "+formatTime(issued)+", WITHOUT AN END")
@@ -101,6 +108,7 @@ func readCRL(r *report, message []byte) bool {
 	} else {
 		return false
 	}
+
 	var entries der
 	if !s.ReadOptionalASN1(&entries, nil, asn1.SEQUENCE) {
 		return false
@@ -113,6 +121,7 @@ func readCRL(r *report, message []byte) bool {
 	}
 	count := len(revocations)
 	if count > maxLinesPerLabel {
+		// The list will be truncated, so put the latest revocations first. For equal dates, later entries come first.
 		slices.Reverse(revocations)
 		slices.SortStableFunc(revocations, func(a, b revocation) int { return b.since.Compare(a.since) })
 		details.add("entries", fmt.Sprintf("%d, of which the %d with the latest dates follow", count, maxLinesPerLabel))
@@ -120,6 +129,7 @@ func readCRL(r *report, message []byte) bool {
 	for _, entry := range revocations {
 		details.add("revoked", entry.text)
 	}
+
 	if !s.Empty() {
 		if list, ok := parseSingle(s, contextTag(0)); !ok || !r.readExtensions(list, crlExtensions) {
 			return false
@@ -130,13 +140,13 @@ func readCRL(r *report, message []byte) bool {
 	return true
 }
 
-// revocation is an entry of a CRL in words.
+// A revocation is the description of one CRL entry.
 type revocation struct {
 	since time.Time
 	text  string
 }
 
-// readRevoked reads one entry of a CRL, and appends it to all.
+// readRevoked reads one CRL entry and appends it to revocations. It adds any warnings about the entry to r.
 func (r *report) readRevoked(entries *der, revocations *[]revocation) bool {
 	var entry der
 	var serial big.Int
@@ -148,7 +158,7 @@ func (r *report) readRevoked(entries *der, revocations *[]revocation) bool {
 	}
 	text := fmt.Sprintf("serial number %#x since %s", &serial, formatTime(since))
 	for _, line := range extensions.lines {
-		if line.Warning { // a line of its own, which is shown even if the entry is not
+		if line.Warning { // use a separate line, which is shown even if the entry is omitted
 			r.warn("entry's "+line.Label, fmt.Sprintf("of %#x: %s", &serial, line.Text))
 		} else {
 			text += ", " + line.Text
@@ -158,7 +168,7 @@ func (r *report) readRevoked(entries *der, revocations *[]revocation) bool {
 	return true
 }
 
-// readRequest reads a CertificationRequestInfo of RFC 2986.
+// readRequest reads the signed part of a PKCS #10 certificate request (CertificationRequestInfo in RFC 2986).
 func readRequest(r *report, message []byte) bool {
 	s, ok := parseSingle(message, asn1.SEQUENCE)
 	var version int
@@ -171,6 +181,7 @@ func readRequest(r *report, message []byte) bool {
 	if !r.readKey(&s) {
 		return false
 	}
+
 	attributes, ok := parseSingle(s, contextTag(0))
 	return ok && (attributes.Empty() || readEach(attributes, func(attributes *der) bool {
 		var attribute der
@@ -188,10 +199,12 @@ func readRequest(r *report, message []byte) bool {
 	}))
 }
 
-// SignedPart returns what the signature of a whole certificate, CRL or certificate request in DER is made over.
+// SignedPart returns the bytes that the signature of a DER-encoded certificate, CRL or certificate request covers.
+// It checks only the outer structure: the signed part, the algorithm and the signature.
 func SignedPart(whole []byte) (part []byte, ok bool) {
 	s, ok := parseSingle(whole, asn1.SEQUENCE)
 	var signed der
-	ok = ok && s.ReadASN1Element(&signed, asn1.SEQUENCE) && s.SkipASN1(asn1.SEQUENCE) && s.SkipASN1(asn1.BIT_STRING) && s.Empty()
+	ok = ok && s.ReadASN1Element(&signed, asn1.SEQUENCE) &&
+		s.SkipASN1(asn1.SEQUENCE) && s.SkipASN1(asn1.BIT_STRING) && s.Empty()
 	return signed, ok
 }
