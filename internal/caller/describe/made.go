@@ -51,7 +51,8 @@ func ActivityItems(activity api.Made, limit int) (items []ActivityItem) {
 func changeItems(activity api.Made, limit int) (items []ActivityItem) {
 	counts := map[string]int{}
 	for _, c := range activity.Changes {
-		if counts[c.Kind]++; counts[c.Kind] > limit {
+		counts[c.Kind]++
+		if counts[c.Kind] > limit {
 			continue
 		}
 		origin := "its author is not known"

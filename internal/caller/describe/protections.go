@@ -43,7 +43,7 @@ func retainedShareWarnings(
 		}
 		d, _ := c.DKEKStatus(ctx) // an error is harmless, because the status has the same warning after the removal
 		hasShare := func(files api.DKEKFiles) bool { return slices.Contains(files.People, o.Name) }
-		if slices.ContainsFunc(d.Files, hasShare) || d.Escrow != nil && slices.Contains(d.Escrow.People, o.Name) {
+		if slices.ContainsFunc(d.Files, hasShare) || (d.Escrow != nil && slices.Contains(d.Escrow.People, o.Name)) {
 			warnings = append(warnings, o.Name+" keeps an escrow share of the DKEK: "+safety.RevokeShareAdvice)
 		}
 	}

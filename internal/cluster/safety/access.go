@@ -109,7 +109,7 @@ func DescribeFiles(files api.DKEKFiles, currentKCV string) string {
 // backup.
 func wrapsKeys(d api.DKEK, kcv string) bool {
 	r := d.Rekey
-	return kcv == d.KCV || r != nil && kcv == r.FormerKCV && r.NotRewrapped+r.FormerBlobs > 0
+	return kcv == d.KCV || (r != nil && kcv == r.FormerKCV && r.NotRewrapped+r.FormerBlobs > 0)
 }
 
 // unintendedHolders returns the sorted names of the people who have an escrow share that they should not have.

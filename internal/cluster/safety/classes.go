@@ -19,7 +19,7 @@ func (f Facts) KeyClasses() (classes []api.KeyClass) {
 		class := api.KeyClass{Type: string(k.Type), BlobKind: k.BlobKind}
 		for _, d := range f.Devices {
 			// After the restore of a backup from before a rewrap, a device holds keys that it could not load again.
-			if d.serves(k) || d.isWorking() && d.holds(k) {
+			if d.serves(k) || (d.isWorking() && d.holds(k)) {
 				class.Nodes = append(class.Nodes, d.Node.String())
 			}
 		}

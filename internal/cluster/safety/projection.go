@@ -115,7 +115,8 @@ func (p *Projection) updateFaultTolerance() {
 	voters, reachable := 0, 0
 	for _, m := range p.after.Members {
 		if m.Suffrage == "voter" {
-			if voters++; m.Reachable {
+			voters++
+			if m.Reachable {
 				reachable++
 			}
 		}
@@ -130,7 +131,7 @@ func (p *Projection) updateFaultTolerance() {
 	}
 
 	// The host program changes its own servers only as part of a plan, not for a single command.
-	if p.after.HostLog == nil || host.Servers != nil && p.dealt {
+	if p.after.HostLog == nil || (host.Servers != nil && p.dealt) {
 		canLose.Voters = max(0, reachable-(voters/2+1))
 	}
 	canLose.Nodes = min(canLose.Voters, canLose.Shares)

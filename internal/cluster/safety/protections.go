@@ -94,7 +94,8 @@ func assessStoppedPlans(st *api.Status) finding {
 	f := finding{count: len(st.StoppedPlans)}
 	var texts []string
 	for _, p := range st.StoppedPlans {
-		if f.names = append(f.names, p.ID); p.Done == 0 {
+		f.names = append(f.names, p.ID)
+		if p.Done == 0 {
 			f.unknown = fmt.Sprintf("plan %.16s of %s (%s) may have begun before its program stopped reporting: "+
 				"give the same command again, or cancel the plan", p.ID, p.Author, p.Intention)
 			continue
@@ -114,7 +115,8 @@ func assessKeyDevices(st *api.Status) finding {
 	minDevices := math.MaxInt
 	var unserved []api.KeyClass
 	for _, class := range st.KeyClasses {
-		if minDevices = min(minDevices, len(class.Nodes)); len(class.Nodes) == 0 {
+		minDevices = min(minDevices, len(class.Nodes))
+		if len(class.Nodes) == 0 {
 			unserved = append(unserved, class)
 		}
 	}
@@ -203,7 +205,8 @@ func assessScratchDevices(st *api.Status) finding {
 	})
 	_, without, unknown := partitionBySetting(hardwareHolders, func(s *api.NodeSettings) bool { return s.Scratch })
 	f := finding{count: len(without), names: without, unknown: unknown, restart: true, margins: margins{-len(without)}}
-	if f.text = "no holder is known to lack the setting for a scratch device"; without != nil {
+	f.text = "no holder is known to lack the setting for a scratch device"
+	if without != nil {
 		f.text = "no scratch device is configured at " + list(without) +
 			", so a reshare or the replacement of a node cannot finish"
 		f.remedy = "set scratch there, also if the nodes share one device, and restart the node (docs/tasks/backups.md)"

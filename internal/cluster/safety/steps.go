@@ -24,14 +24,19 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	after := f.Without(id)
 	holdsFormer, holdsCurrent := f.RewrapDue && f.Former.hasHolder(id), f.Current.hasHolder(id)
 	tooFewMembers := func(d DKEK) bool { return len(d.Holders(ShareDamaged)) < d.Threshold }
-	loss := &Loss{Remedy: f.RecoveryAdvice(), Acceptable: !(holdsCurrent && tooFewMembers(after.Current) || holdsFormer && tooFewMembers(after.Former))}
+	loss := &Loss{Remedy: f.RecoveryAdvice()}
+	belowThreshold := (holdsCurrent && tooFewMembers(after.Current)) || (holdsFormer && tooFewMembers(after.Former))
+	loss.Acceptable = !belowThreshold
+
 	switch dependent := f.countDependentOn(f.device(id), Device.serves); {
 	case holdsFormer && !after.Former.Usable():
-		if loss.Description = "the former DKEK could not be put together: " + after.Former.describeShortage(); f.DescribeShareShortage() == "" {
+		loss.Description = "the former DKEK could not be put together: " + after.Former.describeShortage()
+		if f.DescribeShareShortage() == "" {
 			loss.Remedy = "rewrap the keys first (nodectl dkek rekey)"
 		}
 	case holdsCurrent && !after.Current.Usable():
-		if loss.Description = "no device could be filled: " + after.Current.describeShortage(); f.Current.Usable() {
+		loss.Description = "no device could be filled: " + after.Current.describeShortage()
+		if f.Current.Usable() {
 			loss.Remedy = "bring the others back, or reshare among others first (nodectl dkek reshare --holder NODE)"
 		}
 	case after.DescribeShareShortage() != "" && dependent > 0:

@@ -97,7 +97,8 @@ func (f Facts) filesAdvice(formerLost bool) string {
 	if rebuild := f.rebuildAdvice(); rebuild != "" {
 		options = append(options, rebuild)
 	}
-	if recoverable := f.countVersions(func(k KeyGroup) bool { return k.Under(f.Current.KCV) }); recoverable > 0 && !f.reshareSuffices(formerLost) {
+	recoverable := f.countVersions(func(k KeyGroup) bool { return k.Under(f.Current.KCV) })
+	if recoverable > 0 && !f.reshareSuffices(formerLost) {
 		options = append(options, fmt.Sprintf(
 			"rebuild the cluster from the files of the new DKEK %v and a backup made now "+
 				"(nodectl cluster setup --from), which brings back only the %s under that DKEK",
@@ -113,7 +114,8 @@ func (f Facts) rebuildAdvice() string {
 	recoverable, backup := f.countUnderFormer(), "make a backup now (nodectl cluster backup)"
 	if recoverable == 0 {
 		// Only an older backup can still have keys under the former DKEK. Born is set for those that predate a rekey.
-		recoverable, backup = f.countVersions(func(k KeyGroup) bool { return k.Born != dkek.KCV{} }), "take the last backup from before step 4 of the rekey"
+		recoverable = f.countVersions(func(k KeyGroup) bool { return k.Born != dkek.KCV{} })
+		backup = "take the last backup from before step 4 of the rekey"
 	}
 	if recoverable == 0 || f.Former.KCV == (dkek.KCV{}) {
 		return ""

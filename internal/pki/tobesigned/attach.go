@@ -67,7 +67,8 @@ type Recorder struct {
 
 // Write implements io.Writer. It never fails.
 func (r *Recorder) Write(p []byte) (int, error) {
-	if r.tooLarge = r.tooLarge || len(r.buf)+len(p) > cmp.Or(r.Limit, MaxSize); r.tooLarge {
+	r.tooLarge = r.tooLarge || len(r.buf)+len(p) > cmp.Or(r.Limit, MaxSize)
+	if r.tooLarge {
 		r.buf = nil
 	} else {
 		r.buf = append(r.buf, p...)

@@ -64,7 +64,7 @@ func readNumber(s *der, n *big.Int) bool { return s.ReadASN1Integer(n) && n.BitL
 func readTime(s *der, t *time.Time) bool {
 	var content der
 	var tag asn1.Tag
-	if !s.ReadAnyASN1(&content, &tag) || tag != asn1.UTCTime && tag != asn1.GeneralizedTime {
+	if !s.ReadAnyASN1(&content, &tag) || (tag != asn1.UTCTime && tag != asn1.GeneralizedTime) {
 		return false
 	}
 
@@ -142,7 +142,8 @@ func readName(s *der, name *string) bool {
 		parts = append(parts, strings.Join(attributes, " + "))
 		return ok
 	})
-	if *name = strings.Join(parts, ", "); *name == "" {
+	*name = strings.Join(parts, ", ")
+	if *name == "" {
 		*name = "an empty name"
 	}
 	return ok

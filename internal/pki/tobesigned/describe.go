@@ -114,14 +114,16 @@ func (r *report) description(kind Kind) Description {
 	count := map[string]int{}
 	var truncated []string
 	for _, line := range r.lines {
-		if count[line.Label]++; count[line.Label] > maxLinesPerLabel {
+		count[line.Label]++
+		if count[line.Label] > maxLinesPerLabel {
 			if !slices.Contains(truncated, line.Label) {
 				truncated = append(truncated, line.Label)
 			}
 			continue
 		}
 		if more := len(line.Text) - maxTextLen; more > 0 {
-			line.Text, line.Warning = fmt.Sprintf("%s... %s NOT SHOWN", line.Text[:maxTextLen], words.Count(more, "more character")), true
+			line.Text = fmt.Sprintf("%s... %s NOT SHOWN", line.Text[:maxTextLen], words.Count(more, "more character"))
+			line.Warning = true
 		}
 		d.Lines = append(d.Lines, line)
 	}

@@ -51,7 +51,7 @@ func (r *report) readExtensions(s der, known extensionReaders) bool {
 		var oid string
 		var critical bool
 		if !list.ReadASN1(&extension, asn1.SEQUENCE) || !readOID(&extension, &oid) || seen[oid] ||
-			extension.PeekASN1Tag(asn1.BOOLEAN) && !extension.ReadASN1Boolean(&critical) ||
+			(extension.PeekASN1Tag(asn1.BOOLEAN) && !extension.ReadASN1Boolean(&critical)) ||
 			!extension.ReadASN1(&value, asn1.OCTET_STRING) || !extension.Empty() {
 			return false
 		}
@@ -84,7 +84,7 @@ func readSequenceOf(value der, read func(*der) bool) bool {
 func readBasicConstraints(r *report, value der) bool {
 	s, ok := parseSingle(value, asn1.SEQUENCE)
 	var isCA bool
-	if !ok || s.PeekASN1Tag(asn1.BOOLEAN) && !s.ReadASN1Boolean(&isCA) {
+	if !ok || (s.PeekASN1Tag(asn1.BOOLEAN) && !s.ReadASN1Boolean(&isCA)) {
 		return false
 	}
 	length := "any path length"

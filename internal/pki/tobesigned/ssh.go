@@ -71,7 +71,7 @@ func readSSHCertificate(r *report, message []byte) bool {
 	key, ok := readCertifiedKey(&s)
 	if !ok || !s.ReadUint64(&serial) || !s.ReadUint32(&role) || !readStrings(&s, &id, &principals) ||
 		!s.ReadUint64(&from) || !s.ReadUint64(&until) ||
-		!readStrings(&s, &options, &extensions, &reserved, &authority) || !s.Empty() || role != 1 && role != 2 {
+		!readStrings(&s, &options, &extensions, &reserved, &authority) || !s.Empty() || (role != 1 && role != 2) {
 		return false
 	}
 

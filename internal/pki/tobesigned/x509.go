@@ -40,7 +40,8 @@ func readCertificate(r *report, message []byte) bool {
 		}
 	}
 	if !s.Empty() {
-		if list, ok := parseSingle(s, contextTag(3)); !ok || version != 2 || !r.readExtensions(list, certificateExtensions) {
+		list, ok := parseSingle(s, contextTag(3))
+		if !ok || version != 2 || !r.readExtensions(list, certificateExtensions) {
 			return false
 		}
 	}
@@ -53,10 +54,12 @@ func readCertificate(r *report, message []byte) bool {
 
 // readVersion reads the optional version field of a certificate. The field counts from 0, so 2 means X.509 v3.
 func readVersion(s *der, version *int) bool {
+	if !s.PeekASN1Tag(contextTag(0)) {
+		return true
+	}
 	var content der
-	return !s.PeekASN1Tag(contextTag(0)) ||
-		s.ReadASN1(&content, contextTag(0)) && content.ReadASN1Integer(version) && content.Empty() &&
-			*version >= 0 && *version <= 2
+	return s.ReadASN1(&content, contextTag(0)) && content.ReadASN1Integer(version) && content.Empty() &&
+		*version >= 0 && *version <= 2
 }
 
 // placeCALine moves or inserts the line that states whether the certificate belongs to a CA, so that it is the second
@@ -70,7 +73,8 @@ func (r *report) placeCALine(version3 bool) string {
 		r.lines = slices.Delete(r.lines, i, i+1)
 	} else if !version3 ||
 		slices.ContainsFunc(r.lines, func(l Line) bool { return l.Label == labelUsage && l.Warning }) {
-		line.Text, line.Warning = "PERHAPS: it has no basic constraints, and some programs take it for a CA by its old version or its key usage", true
+		line.Text = "PERHAPS: it has no basic constraints, and some programs take it for a CA by its old version or its key usage"
+		line.Warning = true
 		phrase = "a possible CA certificate"
 	}
 	r.lines = slices.Insert(r.lines, 1, line)
@@ -95,7 +99,7 @@ func readCRL(r *report, message []byte) bool {
 	var issuer string
 	var issued, next time.Time
 	var details report
-	if !ok || s.PeekASN1Tag(asn1.INTEGER) && (!s.ReadASN1Integer(&version) || version != 1) ||
+	if !ok || (s.PeekASN1Tag(asn1.INTEGER) && (!s.ReadASN1Integer(&version) || version != 1)) ||
 		!details.readAlgorithm(&s) || !readName(&s, &issuer) || !readTime(&s, &issued) {
 		return false
 	}
@@ -153,7 +157,7 @@ func (r *report) readRevoked(entries *der, revocations *[]revocation) bool {
 	var since time.Time
 	var extensions report
 	if !entries.ReadASN1(&entry, asn1.SEQUENCE) || !readNumber(&entry, &serial) || !readTime(&entry, &since) ||
-		!entry.Empty() && !extensions.readExtensions(entry, entryExtensions) {
+		(!entry.Empty() && !extensions.readExtensions(entry, entryExtensions)) {
 		return false
 	}
 	text := fmt.Sprintf("serial number %#x since %s", &serial, formatTime(since))
