@@ -17,7 +17,7 @@ const (
 	tagBitString = 0x03
 	tagOctets    = 0x04
 	tagUTF8      = 0x0C
-	tagSub       = 0xA0 // subclass attributes; only AES has them
+	tagSubclass  = 0xA0 // subclass attributes; only AES has them
 	tagType      = 0xA1 // type attributes
 )
 
@@ -31,10 +31,10 @@ type description struct {
 
 // parseDescription reads a description that a device or OpenSC wrote.
 func parseDescription(der []byte) (description, error) {
-	bad := fmt.Errorf("%w: %v", ErrMalformed, errFormat)
+	errMalformed := fmt.Errorf("%w: %v", ErrMalformed, errBadDescription)
 	outer, rest, err := cvc.Take(der)
 	if err != nil || len(rest) > 0 {
-		return description{}, bad
+		return description{}, errMalformed
 	}
 	families := map[uint32]hsm.Family{
 		keyblob.DescriptionRSA: hsm.FamilyRSA, keyblob.DescriptionEC: hsm.FamilyEC, keyblob.DescriptionAES: hsm.FamilyAES,
@@ -42,22 +42,22 @@ func parseDescription(der []byte) (description, error) {
 	parts, err := cvc.Split(outer.Value)
 	d := description{family: families[outer.Tag]}
 	if err != nil || d.family == "" || len(parts) < 3 || parts[0].Tag != tagSequence || parts[1].Tag != tagSequence {
-		return description{}, bad
+		return description{}, errMalformed
 	}
 	common, err := cvc.Split(parts[0].Value)
 	if err != nil {
-		return description{}, bad
+		return description{}, errMalformed
 	}
 	label, _ := cvc.Find(common, tagUTF8)
 	d.label = cleanLabel(label)
 	class, _ := cvc.Split(parts[1].Value) // the key can be imported without an ID
 	d.id, _ = cvc.Find(class, tagOctets)
-	sized := uint32(tagType)
+	sizeTag := uint32(tagType)
 	if d.family == hsm.FamilyAES {
-		sized = tagSub
+		sizeTag = tagSubclass
 	}
-	if inner, ok := cvc.Find(parts[2:], sized); ok {
-		d.bits = integerIn(inner)
+	if inner, ok := cvc.Find(parts[2:], sizeTag); ok {
+		d.bits = parseKeySize(inner)
 	}
 	return d, nil
 }
@@ -75,8 +75,8 @@ func cleanLabel(label []byte) string {
 	}, string(label))
 }
 
-// integerIn returns the INTEGER in a SEQUENCE, or 0 if there is none of a plausible size.
-func integerIn(inner []byte) int {
+// parseKeySize returns the INTEGER in a SEQUENCE, or 0 if there is none of a plausible size.
+func parseKeySize(inner []byte) int {
 	sequence, _, err := cvc.Take(inner)
 	if err != nil || sequence.Tag != tagSequence {
 		return 0
@@ -115,7 +115,7 @@ func (d description) encode() []byte {
 		tag, class = keyblob.DescriptionEC, cvc.Append(class, tagBitString, []byte{7, 0x30, 0x80}) // the same, and derive
 	case hsm.FamilyAES:
 		tag, class = keyblob.DescriptionAES, cvc.Append(class, tagBitString, []byte{6, 0xC0}) // encrypt, decrypt
-		sub = cvc.Append(nil, tagSub, cvc.Append(nil, tagSequence, bits))
+		sub = cvc.Append(nil, tagSubclass, cvc.Append(nil, tagSequence, bits))
 		bits = nil
 	}
 	path := cvc.Append(nil, tagSequence, cvc.Append(nil, tagOctets, nil))

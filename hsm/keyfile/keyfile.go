@@ -95,7 +95,7 @@ func Read(data []byte) (*Key, error) {
 		file = &keyblob.File{Blob: append([]byte{}, data...)}
 	}
 	k := &Key{Blob: file.Blob, Kind: hsm.BlobSmartCardHSM}
-	if err := k.read(file); err != nil {
+	if err := k.readFile(file); err != nil {
 		return nil, fmt.Errorf("keyfile: %w", err)
 	}
 	return k, nil
@@ -123,7 +123,7 @@ func readYubiHSM(blob []byte) (*Key, error) {
 	}
 	k := &Key{Blob: append([]byte{}, blob...), Kind: hsm.BlobYubiHSM, KCV: hsm.KCV(b.KCV), Public: b.Public}
 	if k.Type = typeOf(b.Public); b.Type == keyblob.TypeAES {
-		k.Type = typeNamed(hsm.FamilyAES, 8*b.Size)
+		k.Type = typeBySize(hsm.FamilyAES, 8*b.Size)
 	}
 	if k.Type == "" {
 		return nil, fmt.Errorf("keyfile: %w: the size or curve of this %s key", ErrUnsupported, b.Type)
@@ -132,7 +132,7 @@ func readYubiHSM(blob []byte) (*Key, error) {
 	return k, nil
 }
 
-func (k *Key) read(file *keyblob.File) error {
+func (k *Key) readFile(file *keyblob.File) error {
 	header, err := keyblob.ParseHeader(file.Blob)
 	if err != nil {
 		return err
@@ -146,23 +146,23 @@ func (k *Key) read(file *keyblob.File) error {
 	}
 	bits := 0
 	if len(file.Description) > 0 {
-		if bits, err = k.describe(file.Description); err != nil {
+		if bits, err = k.readDescription(file.Description); err != nil {
 			return err
 		}
 	}
 	if len(file.Certificate) > 0 {
-		if err := k.certify(file.Certificate); err != nil {
+		if err := k.readCertificate(file.Certificate); err != nil {
 			return err
 		}
 	}
-	if derived, _ := identifier(*k); bytes.Equal(k.ID, derived) {
+	if derived, _ := defaultID(*k); bytes.Equal(k.ID, derived) {
 		k.ID = nil
 	}
-	return k.settle(bits)
+	return k.resolveType(bits)
 }
 
-// describe reads the description and returns the size in it, or 0 if there is none.
-func (k *Key) describe(der []byte) (bits int, err error) {
+// readDescription reads the description and returns the size in it, or 0 if there is none.
+func (k *Key) readDescription(der []byte) (bits int, err error) {
 	d, err := parseDescription(der)
 	if err != nil {
 		return 0, err
@@ -174,16 +174,16 @@ func (k *Key) describe(der []byte) (bits int, err error) {
 	return d.bits, nil
 }
 
-// certify takes the public key from a certificate. The issuer does not matter: the key itself is
+// readCertificate takes the public key from a certificate. The issuer does not matter: the key itself is
 // compared when it is unwrapped.
-func (k *Key) certify(der []byte) error {
+func (k *Key) readCertificate(der []byte) error {
 	if der[0] == keyblob.CertificateX509 {
 		k.Certificate = der
 	} else if c, _, err := cvc.Parse(der); err == nil {
-		k.HasCV = c.Holder != holder
+		k.HasCV = c.Holder != holderRef
 	}
 	var err error
-	if k.Public, err = publicIn(der); err != nil || k.Public == nil {
+	if k.Public, err = certificateKey(der); err != nil || k.Public == nil {
 		return err
 	}
 	t := typeOf(k.Public)
@@ -197,9 +197,9 @@ func (k *Key) certify(der []byte) error {
 	return nil
 }
 
-// publicIn returns the public key in a CV request, a CV certificate or an X.509 certificate. It
+// certificateKey returns the public key in a CV request, a CV certificate or an X.509 certificate. It
 // returns nil for a CV certificate that leaves out the curve of its key.
-func publicIn(der []byte) (crypto.PublicKey, error) {
+func certificateKey(der []byte) (crypto.PublicKey, error) {
 	if der[0] == keyblob.CertificateX509 {
 		certificate, err := publickey.ParseCertificate(der)
 		switch {
@@ -220,11 +220,11 @@ func publicIn(der []byte) (crypto.PublicKey, error) {
 	return certificate.Public, nil
 }
 
-// settle finds the type if the certificate did not show it, and refuses parts that
+// resolveType finds the type if the certificate did not show it, and refuses parts that
 // contradict each other.
-func (k *Key) settle(bits int) error {
+func (k *Key) resolveType(bits int) error {
 	if k.Type == "" && bits != 0 {
-		if k.Type = typeNamed(k.Family, bits); k.Type == "" {
+		if k.Type = typeBySize(k.Family, bits); k.Type == "" {
 			return fmt.Errorf("%w: an %s key with %d bits", ErrUnsupported, k.Family, bits)
 		}
 		k.CurveAssumed = keytype.ByName(k.Type).HasAmbiguousSize()
@@ -233,7 +233,7 @@ func (k *Key) settle(bits int) error {
 		return fmt.Errorf("%w: the description says %d bits, the certificate has a key of type %s", ErrMalformed, bits, k.Type)
 	}
 	if k.Family == hsm.FamilyAES {
-		small := ciphertextOf(k.Blob) <= 32 // 8 random bytes, 2 of length, 16 of key, padding
+		small := ciphertextSize(k.Blob) <= 32 // 8 random bytes, 2 of length, 16 of key, padding
 		if k.Type == "" && small {
 			k.Type = hsm.AES128
 		}
@@ -244,8 +244,8 @@ func (k *Key) settle(bits int) error {
 	return nil
 }
 
-// ciphertextOf returns the length of a blob's ciphertext.
-func ciphertextOf(blob []byte) int {
+// ciphertextSize returns the length of a blob's ciphertext.
+func ciphertextSize(blob []byte) int {
 	header, err := keyblob.ParseHeader(blob)
 	if err != nil {
 		return 0
@@ -262,8 +262,8 @@ func typeOf(public crypto.PublicKey) hsm.KeyType {
 	return ""
 }
 
-func typeNamed(family hsm.Family, bits int) hsm.KeyType {
+func typeBySize(family hsm.Family, bits int) hsm.KeyType {
 	return hsm.KeyType(keytype.BySize(family, bits).Name)
 }
 
-var errFormat = errors.New("the description cannot be read")
+var errBadDescription = errors.New("the description cannot be read")

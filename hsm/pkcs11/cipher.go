@@ -21,22 +21,22 @@ const (
 	tagSize   = 16
 )
 
-// block uses an AES key in the token as a block cipher, for modes that the token lacks. After
+// tokenCipher uses an AES key in the token as a block cipher, for modes that the token lacks. After
 // the first error, its output is worthless.
-type block struct {
+type tokenCipher struct {
 	session *session
 	key     held
 	err     error
 }
 
-func (b *block) BlockSize() int { return aes.BlockSize }
+func (b *tokenCipher) BlockSize() int { return aes.BlockSize }
 
-func (b *block) Encrypt(dst, src []byte) {
+func (b *tokenCipher) Encrypt(dst, src []byte) {
 	if b.err != nil {
 		return
 	}
 	var out []byte
-	out, b.err = b.session.encrypted(b.key, mechanism(pkcs11.CKM_AES_ECB, nil), src[:aes.BlockSize])
+	out, b.err = b.session.encrypt(b.key, mechanism(pkcs11.CKM_AES_ECB, nil), src[:aes.BlockSize])
 	if b.err == nil && len(out) != aes.BlockSize {
 		b.err = fmt.Errorf("the token's answer is no AES block")
 	}
@@ -46,19 +46,19 @@ func (b *block) Encrypt(dst, src []byte) {
 }
 
 // Decrypt is required by cipher.Block. GCM and CMAC only encrypt.
-func (b *block) Decrypt(_, _ []byte) {
+func (b *tokenCipher) Decrypt(_, _ []byte) {
 	b.err = fmt.Errorf("%w: decrypting a block", hsm.ErrUnsupported)
 }
 
-func (s *session) encrypted(h held, m []*pkcs11.Mechanism, plaintext []byte) ([]byte, error) {
+func (s *session) encrypt(h held, m []*pkcs11.Mechanism, plaintext []byte) ([]byte, error) {
 	if err := s.module.EncryptInit(s.handle, m, h.handle); err != nil {
 		return nil, err
 	}
 	return s.module.Encrypt(s.handle, plaintext)
 }
 
-// symmetric calls do with an AES key, after it has checked the size of the input.
-func (t *token) symmetric(op string, slot hsm.Slot, size, limit int, do func(*session, held) error) error {
+// withAESKey calls do with an AES key, after it has checked the size of the input.
+func (t *token) withAESKey(op string, slot hsm.Slot, size, limit int, do func(*session, held) error) error {
 	return t.useKey(op, slot, func(s *session, h held) error {
 		switch {
 		case h.key.object.Type.Family() != hsm.FamilyAES:
@@ -72,16 +72,16 @@ func (t *token) symmetric(op string, slot hsm.Slot, size, limit int, do func(*se
 
 // seal encrypts with AES-GCM and returns nonce, ciphertext and tag.
 func (t *token) seal(slot hsm.Slot, plaintext, additional []byte) (sealed []byte, err error) {
-	err = t.symmetric("seal", slot, max(len(plaintext), len(additional)), t.capabilities().MaxSeal, func(s *session, h held) error {
+	err = t.withAESKey("seal", slot, max(len(plaintext), len(additional)), t.capabilities().MaxSeal, func(s *session, h held) error {
 		nonce := make([]byte, nonceSize)
 		rand.Read(nonce)
 		if !s.has(pkcs11.CKM_AES_GCM) {
-			b := &block{session: s, key: h}
+			b := &tokenCipher{session: s, key: h}
 			gcm, err := cipher.NewGCM(b)
 			if err == nil && b.err == nil {
 				sealed = gcm.Seal(nonce, nonce, plaintext, additional)
 			}
-			return firstOf(b.err, err)
+			return firstErr(b.err, err)
 		}
 		sealed, err = s.sealGCM(h, nonce, plaintext, additional)
 		if isCode(err, pkcs11.CKR_ARGUMENTS_BAD, pkcs11.CKR_MECHANISM_PARAM_INVALID) {
@@ -100,7 +100,7 @@ func (t *token) seal(slot hsm.Slot, plaintext, additional []byte) (sealed []byte
 func (s *session) sealGCM(h held, nonce, plaintext, additional []byte) ([]byte, error) {
 	parameters := pkcs11.NewGCMParams(nonce, additional, 8*tagSize)
 	defer parameters.Free()
-	out, err := s.encrypted(h, mechanism(pkcs11.CKM_AES_GCM, parameters), plaintext)
+	out, err := s.encrypt(h, mechanism(pkcs11.CKM_AES_GCM, parameters), plaintext)
 	if err != nil {
 		return nil, err
 	}
@@ -117,20 +117,20 @@ func (s *session) sealGCM(h held, nonce, plaintext, additional []byte) ([]byte, 
 // unseal reverses seal.
 func (t *token) unseal(slot hsm.Slot, sealed, additional []byte) (plaintext []byte, err error) {
 	const op = "open"
-	err = t.symmetric(op, slot, max(len(sealed)-nonceSize-tagSize, len(additional)), t.capabilities().MaxSeal, func(s *session, h held) error {
+	err = t.withAESKey(op, slot, max(len(sealed)-nonceSize-tagSize, len(additional)), t.capabilities().MaxSeal, func(s *session, h held) error {
 		if len(sealed) < nonceSize+tagSize {
 			return s.fail(op, hsm.ErrDecryption, "")
 		}
 		nonce, rest := sealed[:nonceSize], sealed[nonceSize:]
 		if !s.has(pkcs11.CKM_AES_GCM) {
-			b := &block{session: s, key: h}
+			b := &tokenCipher{session: s, key: h}
 			gcm, err := cipher.NewGCM(b)
 			if err == nil && b.err == nil {
 				if plaintext, err = gcm.Open(nil, nonce, rest, additional); err != nil {
 					err = s.fail(op, hsm.ErrDecryption, "")
 				}
 			}
-			return firstOf(b.err, err)
+			return firstErr(b.err, err)
 		}
 		parameters := pkcs11.NewGCMParams(nonce, additional, 8*tagSize)
 		defer parameters.Free()
@@ -144,12 +144,12 @@ func (t *token) unseal(slot hsm.Slot, sealed, additional []byte) (plaintext []by
 	return plaintext, err
 }
 
-// mac returns the AES-CMAC of a message.
-func (t *token) mac(slot hsm.Slot, message []byte) (mac []byte, err error) {
+// cmac returns the AES-CMAC of a message.
+func (t *token) cmac(slot hsm.Slot, message []byte) (mac []byte, err error) {
 	const op = "CMAC"
-	err = t.symmetric(op, slot, len(message), t.capabilities().MaxCMAC, func(s *session, h held) error {
+	err = t.withAESKey(op, slot, len(message), t.capabilities().MaxCMAC, func(s *session, h held) error {
 		if !s.has(pkcs11.CKM_AES_CMAC) {
-			b := &block{session: s, key: h}
+			b := &tokenCipher{session: s, key: h}
 			sum := keyblob.CMAC(b, message)
 			mac = sum[:]
 			return b.err
@@ -177,7 +177,7 @@ func (s *session) hmac(op string, h held, message []byte, o hsm.SignOptions) ([]
 	return mac, err
 }
 
-func firstOf(errs ...error) error {
+func firstErr(errs ...error) error {
 	for _, err := range errs {
 		if err != nil {
 			return err

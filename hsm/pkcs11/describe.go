@@ -18,15 +18,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
-// publicHalf is the object with the public key of a pair.
-type publicHalf struct {
+// publicObject is the object with the public key of a pair.
+type publicObject struct {
 	handle pkcs11.ObjectHandle
 	point  []byte // nil for an RSA key: its private half has the modulus too
 }
 
-// publics returns all public keys, by CKA_ID.
-func (s *session) publics() (map[string]publicHalf, error) {
-	points := map[string]publicHalf{}
+// publicObjects returns all public keys, by CKA_ID.
+func (s *session) publicObjects() (map[string]publicObject, error) {
+	byID := map[string]publicObject{}
 	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_PUBLIC_KEY), attribute(pkcs11.CKA_TOKEN, true))
 	if err != nil {
 		return nil, err
@@ -35,8 +35,8 @@ func (s *session) publics() (map[string]publicHalf, error) {
 		values, err := s.get(object, pkcs11.CKA_ID, pkcs11.CKA_KEY_TYPE)
 		var point [][]byte
 		if err == nil {
-			points[string(values[0])] = publicHalf{handle: object}
-			if kind := number(values[1]); kind == pkcs11.CKK_EC || kind == keyTypeEdwards {
+			byID[string(values[0])] = publicObject{handle: object}
+			if kind := decodeUint(values[1]); kind == pkcs11.CKK_EC || kind == keyTypeEdwards {
 				point, err = s.get(object, pkcs11.CKA_EC_POINT)
 			}
 		}
@@ -45,32 +45,32 @@ func (s *session) publics() (map[string]publicHalf, error) {
 		case err != nil:
 			return nil, err
 		case point != nil:
-			points[string(values[0])] = publicHalf{object, point[0]}
+			byID[string(values[0])] = publicObject{object, point[0]}
 		}
 	}
-	return points, nil
+	return byID, nil
 }
 
-// describe reads the attributes of a private or secret key.
-func (s *session) describe(class uint, handle pkcs11.ObjectHandle, publics map[string]publicHalf) (*key, error) {
+// describeKey reads the attributes of a private or secret key.
+func (s *session) describeKey(class uint, handle pkcs11.ObjectHandle, publics map[string]publicObject) (*key, error) {
 	values, err := s.get(handle, pkcs11.CKA_ID, pkcs11.CKA_LABEL, pkcs11.CKA_KEY_TYPE)
 	if err != nil {
 		return nil, err
 	}
 	k := &key{class: class, id: values[0], name: string(values[1]), object: hsm.Object{Attributes: hsm.Attributes{Label: string(values[1])}}}
-	kind, detail := number(values[2]), ""
+	kind, detail := decodeUint(values[2]), ""
 	switch {
 	case class == pkcs11.CKO_SECRET_KEY && secretFamilies[kind] != "":
 		values, err := s.get(handle, pkcs11.CKA_VALUE_LEN)
 		if err != nil {
 			return nil, err
 		}
-		size := int(number(values[0]))
+		size := int(decodeUint(values[0]))
 		if size == 0 { // SoftHSM does not report it for an unwrapped key
-			size = s.sizeOf(handle)
+			size = s.secretKeySize(handle)
 		}
 		if size > 0 {
-			k.object.Type, detail = named(secretFamilies[kind], 8*size), strconv.Itoa(8*size)
+			k.object.Type, detail = typeBySize(secretFamilies[kind], 8*size), strconv.Itoa(8*size)
 		}
 	case class == pkcs11.CKO_PRIVATE_KEY && kind == pkcs11.CKK_RSA:
 		values, err := s.get(handle, pkcs11.CKA_MODULUS, pkcs11.CKA_PUBLIC_EXPONENT)
@@ -84,20 +84,20 @@ func (s *session) describe(class uint, handle pkcs11.ObjectHandle, publics map[s
 		if err != nil {
 			return nil, err
 		}
-		k.object.Type, detail = onCurve(values[0]), curveID(values[0])
-		k.object.Public = pointOf(k.object.Type, publics[string(k.id)].point)
+		k.object.Type, detail = typeByCurve(values[0]), curveID(values[0])
+		k.object.Public = parsePoint(k.object.Type, publics[string(k.id)].point)
 	}
 	if k.object.Type == "" {
-		k.object.Type = unnamed(kind, detail)
+		k.object.Type = foreignKeyType(kind, detail)
 	}
 	return k, nil
 }
 
 var secretFamilies = map[uint]hsm.Family{pkcs11.CKK_AES: hsm.FamilyAES, pkcs11.CKK_GENERIC_SECRET: hsm.FamilyHMAC}
 
-// sizeOf returns the length of a symmetric key, computed from its wrapped form; 0 if it cannot be
+// secretKeySize returns the length of a symmetric key, computed from its wrapped form; 0 if it cannot be
 // wrapped.
-func (s *session) sizeOf(key pkcs11.ObjectHandle) int {
+func (s *session) secretKeySize(key pkcs11.ObjectHandle) int {
 	under, _, err := s.backup("list")
 	if err != nil {
 		return 0
@@ -109,8 +109,8 @@ func (s *session) sizeOf(key pkcs11.ObjectHandle) int {
 	return len(wrapped) - keyblob.WrappedSize(0)
 }
 
-// named returns the key type of a family and a size in bits, or "" if there is none.
-func named(family hsm.Family, bits int) hsm.KeyType {
+// typeBySize returns the key type of a family and a size in bits, or "" if there is none.
+func typeBySize(family hsm.Family, bits int) hsm.KeyType {
 	return hsm.KeyType(keytype.BySize(family, bits).Name)
 }
 
@@ -131,18 +131,18 @@ func typeOf(public crypto.PublicKey) hsm.KeyType {
 // that of its parent, so the parent applies this to what the helper reports.
 func isDisabled(t hsm.KeyType) bool { return keytype.ByName(t).Disabled() }
 
-// onCurve returns the key type for these CKA_EC_PARAMS. Some tokens give the name of Ed25519
+// typeByCurve returns the key type for these CKA_EC_PARAMS. Some tokens give the name of Ed25519
 // instead of its identifier.
-func onCurve(params []byte) hsm.KeyType {
+func typeByCurve(params []byte) hsm.KeyType {
 	if string(params) == "\x13\x0Cedwards25519" {
 		return hsm.Ed25519
 	}
 	return hsm.KeyType(keytype.ByOID(params).Name)
 }
 
-// pointOf reads CKA_EC_POINT: an OCTET STRING that contains the point or, in some tokens, the
+// parsePoint reads CKA_EC_POINT: an OCTET STRING that contains the point or, in some tokens, the
 // point itself. It returns nil if there is no point on the curve.
-func pointOf(keyType hsm.KeyType, value []byte) crypto.PublicKey {
+func parsePoint(keyType hsm.KeyType, value []byte) crypto.PublicKey {
 	if keyType == hsm.Ed25519 {
 		point := value
 		if len(value) == 2+ed25519.PublicKeySize && value[0] == asn1.TagOctetString && value[1] == ed25519.PublicKeySize {

@@ -54,8 +54,8 @@ var refusals = map[pkcs11.Error]error{
 	pkcs11.CKR_ACTION_PROHIBITED:                hsm.ErrUnsupported,
 }
 
-// lost lists the codes for a token or session that is gone: nothing was done.
-var lost = map[pkcs11.Error]bool{
+// lostCodes lists the codes for a token or session that is gone: nothing was done.
+var lostCodes = map[pkcs11.Error]bool{
 	pkcs11.CKR_CRYPTOKI_NOT_INITIALIZED: true,
 	pkcs11.CKR_SESSION_CLOSED:           true,
 	pkcs11.CKR_SESSION_HANDLE_INVALID:   true,
@@ -65,8 +65,8 @@ var lost = map[pkcs11.Error]bool{
 	pkcs11.CKR_USER_NOT_LOGGED_IN:       true,
 }
 
-// sudden lists the codes for a token that was removed or failed during a call.
-var sudden = map[pkcs11.Error]bool{
+// deviceFaultCodes lists the codes for a token that was removed or failed during a call.
+var deviceFaultCodes = map[pkcs11.Error]bool{
 	pkcs11.CKR_DEVICE_ERROR:   true,
 	pkcs11.CKR_DEVICE_REMOVED: true,
 }
@@ -83,8 +83,8 @@ func codeOf(err error) (code pkcs11.Error) {
 	return code
 }
 
-// isTemplate reports whether a token refused the attributes that describe an object.
-func isTemplate(err error) bool {
+// isTemplateError reports whether a token refused the attributes that describe an object.
+func isTemplateError(err error) bool {
 	return isCode(err, pkcs11.CKR_ATTRIBUTE_TYPE_INVALID, pkcs11.CKR_ATTRIBUTE_VALUE_INVALID, pkcs11.CKR_TEMPLATE_INCONSISTENT)
 }
 
@@ -93,38 +93,38 @@ func (t *token) fail(op string, cause error, detail string) error {
 	return &hsm.Error{Op: op, Device: t.name(), Err: cause, Detail: detail}
 }
 
-// partly is an error after which something may have remained in the token, whatever the module
+// partialError is an error after which something may have remained in the token, whatever the module
 // reported.
-type partly struct{ error }
+type partialError struct{ error }
 
-func (p partly) Unwrap() error { return p.error }
+func (p partialError) Unwrap() error { return p.error }
 
-// judge turns a module's error into the error of an operation; changes says whether the
+// classifyError turns a module's error into the error of an operation; changes says whether the
 // operation may change the token. If the token was lost, it must be opened again before its
 // next use.
-func (t *token) judge(op string, changes bool, err error) error {
+func (t *token) classifyError(op string, changes bool, err error) error {
 	var code pkcs11.Error
-	var known *hsm.Error
-	var some partly
-	unsure := errors.As(err, &some)
+	var hsmErr *hsm.Error
+	var partial partialError
+	isPartial := errors.As(err, &partial)
 	switch {
 	case err == nil || err == errClosed:
 		return err
 	case !errors.As(err, &code):
-		if unsure && errors.As(err, &known) {
+		if isPartial && errors.As(err, &hsmErr) {
 			return fmt.Errorf("%v", err)
 		}
 		return err
-	case !unsure && isCode(code, pkcs11.CKR_KEY_HANDLE_INVALID, pkcs11.CKR_OBJECT_HANDLE_INVALID,
+	case !isPartial && isCode(code, pkcs11.CKR_KEY_HANDLE_INVALID, pkcs11.CKR_OBJECT_HANDLE_INVALID,
 		pkcs11.CKR_WRAPPING_KEY_HANDLE_INVALID, pkcs11.CKR_UNWRAPPING_KEY_HANDLE_INVALID):
 		return errStale
-	case lost[code] || sudden[code]:
+	case lostCodes[code] || deviceFaultCodes[code]:
 		t.lost.Store(true)
-		if unsure || changes && sudden[code] {
+		if isPartial || changes && deviceFaultCodes[code] {
 			return fmt.Errorf("%w: %v", hsm.ErrGone, err)
 		}
 		return errClosed
-	case unsure || refusals[code] == nil:
+	case isPartial || refusals[code] == nil:
 		return err
 	case code == pkcs11.CKR_PIN_EXPIRED:
 		return t.fail(op, refusals[code], "the PIN has expired: change it")
@@ -132,17 +132,17 @@ func (t *token) judge(op string, changes bool, err error) error {
 	return t.fail(op, refusals[code], err.Error())
 }
 
-// causes lists the errors that a helper can report, by their index here: both sides are the
+// wireCauses lists the errors that a helper can report, by their index here: both sides are the
 // same program.
-var causes = []error{
+var wireCauses = []error{
 	hsm.ErrNotLoggedIn, hsm.ErrPINBlocked, hsm.ErrSOPINBlocked, hsm.ErrBadPINFormat, hsm.ErrNotInitialised,
 	hsm.ErrSharesMissing, hsm.ErrTooManyShares, hsm.ErrNoBackup, hsm.ErrNoKey, hsm.ErrSlotUsed, hsm.ErrBadSlot,
 	hsm.ErrFull, hsm.ErrWrapsNothing, hsm.ErrUnsupported, hsm.ErrWrongState, hsm.ErrWrongDKEK, hsm.ErrBadBlob, hsm.ErrBadInput,
 	hsm.ErrTooLarge, hsm.ErrDecryption, ErrNotInFolder, hsm.ErrGone, hsm.ErrInUse, hsm.ErrStorage, ErrModule, ErrAmbiguous, ErrNoSerial,
 }
 
-// failure is an error as a helper sends it.
-type failure struct {
+// wireError is an error as a helper sends it.
+type wireError struct {
 	Op, Device, Detail string
 	Done               bool // the outcome is unknown: this is no *hsm.Error
 	Cause              int  // its index in causes plus one; 0: none
@@ -153,30 +153,30 @@ type failure struct {
 func encodeError(err error) []byte {
 	switch err {
 	case errClosed:
-		return []byte{answerClosed}
+		return []byte{respClosed}
 	case errStale:
-		return []byte{answerStale}
+		return []byte{respStale}
 	}
-	f := failure{Done: true, Detail: err.Error()}
-	var known *hsm.Error
-	if errors.As(err, &known) {
-		f = failure{Op: known.Op, Device: known.Device, Detail: known.Detail}
+	f := wireError{Done: true, Detail: err.Error()}
+	var hsmErr *hsm.Error
+	if errors.As(err, &hsmErr) {
+		f = wireError{Op: hsmErr.Op, Device: hsmErr.Device, Detail: hsmErr.Detail}
 	}
 	errors.As(err, &f.PIN)
 	errors.As(err, &f.Clash)
-	for i, cause := range causes {
+	for i, cause := range wireCauses {
 		if errors.Is(err, cause) && (cause != hsm.ErrPINBlocked || !errors.Is(err, hsm.ErrSOPINBlocked)) {
 			f.Cause = i + 1
 			break
 		}
 	}
 	out, _ := json.Marshal(f) // text and numbers only
-	return append([]byte{answerFailed}, out...)
+	return append([]byte{respError}, out...)
 }
 
 // decodeError reverses encodeError, for an operation of a device.
 func decodeError(op, device string, data []byte) error {
-	var f failure
+	var f wireError
 	if err := json.Unmarshal(data, &f); err != nil {
 		return fmt.Errorf("hsm: %s: %s: a helper's answer: %w", op, device, err)
 	}
@@ -186,21 +186,21 @@ func decodeError(op, device string, data []byte) error {
 		cause = f.PIN
 	case f.Clash != nil:
 		cause = f.Clash
-	case f.Cause > 0 && f.Cause <= len(causes):
-		cause = causes[f.Cause-1]
+	case f.Cause > 0 && f.Cause <= len(wireCauses):
+		cause = wireCauses[f.Cause-1]
 	}
 	if !f.Done && cause != nil {
 		return &hsm.Error{Op: f.Op, Device: f.Device, Err: cause, Detail: f.Detail}
 	}
-	return &doubt{fmt.Sprintf("hsm: %s: %s: %s", op, device, f.Detail), cause}
+	return &unknownOutcomeError{fmt.Sprintf("hsm: %s: %s: %s", op, device, f.Detail), cause}
 }
 
-// doubt is an error with an unknown outcome. Its text includes its cause.
-type doubt struct {
+// unknownOutcomeError is an error with an unknown outcome. Its text includes its cause.
+type unknownOutcomeError struct {
 	text  string
 	cause error // may be nil
 }
 
-func (d *doubt) Error() string { return d.text }
+func (d *unknownOutcomeError) Error() string { return d.text }
 
-func (d *doubt) Unwrap() error { return d.cause }
+func (d *unknownOutcomeError) Unwrap() error { return d.cause }

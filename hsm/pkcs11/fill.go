@@ -15,22 +15,22 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// fill is a DKEK whose shares are being combined here, since the token cannot do so. It also
+// pendingDKEK is a DKEK whose shares are being combined here, since the token cannot do so. It also
 // holds the SO-PIN: only the SO can make a trusted wrapping key, and only Initialise is given
 // the SO-PIN. Both are wiped together.
-type fill struct {
-	so, sum *secret.Bytes
-	shares  int
-	missing int
+type pendingDKEK struct {
+	soPIN, sum *secret.Bytes
+	shares     int
+	missing    int
 }
 
-func newFill(so *secret.Bytes, shares int) *fill {
-	return &fill{so: so, sum: secret.New(hsm.ShareSize), shares: shares, missing: shares}
+func newPendingDKEK(soPIN *secret.Bytes, shares int) *pendingDKEK {
+	return &pendingDKEK{soPIN: soPIN, sum: secret.New(hsm.ShareSize), shares: shares, missing: shares}
 }
 
-func (f *fill) wipe() {
+func (f *pendingDKEK) wipe() {
 	if f != nil {
-		f.so.Wipe()
+		f.soPIN.Wipe()
 		f.sum.Wipe()
 	}
 }
@@ -39,7 +39,7 @@ func (f *fill) wipe() {
 // wrong PINs block it: o.Tries is checked but has no effect.
 func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	const op = "initialise"
-	if err := d.begin(ctx, op); err != nil {
+	if err := d.checkUsable(ctx, op); err != nil {
 		return err
 	}
 	switch {
@@ -50,64 +50,64 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	case len(o.Label) > maxLabel:
 		return d.fail(op, hsm.ErrBadInput, "a label has up to 32 bytes")
 	}
-	if err := firstOf(d.CheckPIN(o.PIN), d.CheckSOPIN(o.SOPIN)); err != nil {
+	if err := firstErr(d.CheckPIN(o.PIN), d.CheckSOPIN(o.SOPIN)); err != nil {
 		return d.fail(op, err, "")
 	}
-	return d.guarded(ctx, op, []*secret.Bytes{o.SOPIN, o.PIN}, func(own []*secret.Bytes) error {
-		wasIn := d.pins.user != nil
-		d.pins.forget()
-		d.fill.wipe()
-		d.fill = nil
+	return d.exclusivelyWith(ctx, op, []*secret.Bytes{o.SOPIN, o.PIN}, func(copies []*secret.Bytes) error {
+		wasLoggedIn := d.pins.user != nil
+		d.pins.wipeUser()
+		d.pending.wipe()
+		d.pending = nil
 		if d.options.Initialised {
-			return d.reset(op, own[1], wasIn, o.Label, o.Shares)
+			return d.resetLocked(op, copies[1], wasLoggedIn, o.Label, o.Shares)
 		}
-		err := sending(func(parts ...[]byte) error {
-			_, err := d.insist(op, request{ask: askInit, number: uint32(o.Shares), parts: append(parts, []byte(o.Label))})
+		err := withSecretParts(func(parts ...[]byte) error {
+			_, err := d.callOrReopenLocked(op, request{kind: reqInit, number: uint32(o.Shares), parts: append(parts, []byte(o.Label))})
 			return err
-		}, own...)
+		}, copies...)
 		if err != nil {
 			return err
 		}
-		d.pins.right(own[1])
-		d.fill = newFill(own[0].Clone(), o.Shares)
+		d.pins.clearRejection(copies[1])
+		d.pending = newPendingDKEK(copies[0].Clone(), o.Shares)
 		return nil
 	})
 }
 
-// reset is Initialise for a token that its owner keeps. It logs in with the PIN, which is sent
+// resetLocked is Initialise for a token that its owner keeps. It logs in with the PIN, which is sent
 // once, and never on the last try. A rejection is not reported as an hsm.PINError, which hosts would
 // take for a wrong SO-PIN. seen says that the caller was logged in before: only then could it list
 // keys whose record is gone.
-func (d *Device) reset(op string, pin *secret.Bytes, seen bool, label string, shares int) error {
-	if d.held(op, pin) != nil {
+func (d *Device) resetLocked(op string, pin *secret.Bytes, wasLoggedIn bool, label string, shares int) error {
+	if d.checkNotRejectedLocked(op, pin) != nil {
 		return d.fail(op, hsm.ErrNotLoggedIn, "the token rejected this PIN before, so it was not sent again: use the PIN that its owner has set")
 	}
-	tries, err := d.left(op)
+	tries, err := d.triesLocked(op)
 	if err != nil {
 		return err
 	}
 	if tries.User == 0 || tries.User == 1 {
 		return d.fail(op, hsm.ErrNotLoggedIn, words.Count(tries.User, "try of the PIN is", "tries of the PIN are")+" left: log in by hand")
 	}
-	err = d.tellSecrets(op, askLogin, pin)
-	var wrong *hsm.PINError
-	if errors.As(err, &wrong) {
+	err = d.sendSecretsLocked(op, reqLogin, pin)
+	var pinErr *hsm.PINError
+	if errors.As(err, &pinErr) {
 		d.pins.rejected = d.pins.hash(pin)
 		return d.fail(op, hsm.ErrNotLoggedIn, "the token rejected the PIN: use the one that its owner has set")
 	}
 	if err != nil {
 		return err
 	}
-	info, err := d.readInfo(op)
+	info, err := d.infoLocked(op)
 	if err != nil {
 		return err
 	}
-	if info.State == hsm.NoBackup && !seen {
+	if info.State == hsm.NoBackup && !wasLoggedIn {
 		d.pins.user = pin.Clone()
 		return d.fail(op, hsm.ErrWrongState, "its record is gone, but it has keys of a node: "+
 			"see which they are, and initialise it again with this login, or delete them with the vendor's tool")
 	}
-	_, err = d.tell(op, request{ask: askReset, number: uint32(shares), parts: [][]byte{[]byte(label)}})
+	_, err = d.callLocked(op, request{kind: reqReset, number: uint32(shares), parts: [][]byte{[]byte(label)}})
 	if err == errClosed {
 		err = d.fail(op, hsm.ErrGone, "")
 	}
@@ -119,8 +119,8 @@ func (d *Device) reset(op string, pin *secret.Bytes, seen bool, label string, sh
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (status hsm.DKEKStatus, err error) {
 	const op = "import share"
 	done := make(chan hsm.DKEKStatus, 1)
-	err = d.guarded(ctx, op, []*secret.Bytes{share}, func(own []*secret.Bytes) error {
-		status, err := d.status(op)
+	err = d.exclusivelyWith(ctx, op, []*secret.Bytes{share}, func(copies []*secret.Bytes) error {
+		status, err := d.dkekStatusLocked(op)
 		switch {
 		case err != nil:
 			return err
@@ -128,23 +128,23 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (status hsm
 			return d.fail(op, hsm.ErrNoBackup, "initialise it first")
 		case status.Missing == 0:
 			return d.fail(op, hsm.ErrTooManyShares, "")
-		case own[0].Len() != hsm.ShareSize:
+		case copies[0].Len() != hsm.ShareSize:
 			return d.fail(op, hsm.ErrBadInput, fmt.Sprintf("a share has %d bytes", hsm.ShareSize))
-		case d.fill == nil && d.options.Initialised: // no SO-PIN is needed, and no share is there yet
-			d.fill = newFill(nil, status.Shares)
-		case d.fill == nil:
+		case d.pending == nil && d.options.Initialised: // no SO-PIN is needed, and no share is there yet
+			d.pending = newPendingDKEK(nil, status.Shares)
+		case d.pending == nil:
 			return d.fail(op, hsm.ErrWrongState, "the shares were lost with the process that initialised the token: repeat the ceremony or the enrolment")
 		}
-		d.fill.sum.With(func(sum []byte) {
-			own[0].With(func(p []byte) { subtle.XORBytes(sum, sum, p) })
+		d.pending.sum.With(func(sum []byte) {
+			copies[0].With(func(p []byte) { subtle.XORBytes(sum, sum, p) })
 		})
-		d.fill.missing--
-		if d.fill.missing == 0 {
-			if err := d.provision(op); err != nil {
+		d.pending.missing--
+		if d.pending.missing == 0 {
+			if err := d.provisionLocked(op); err != nil {
 				return err
 			}
 		}
-		status, err = d.status(op)
+		status, err = d.dkekStatusLocked(op)
 		done <- status
 		return err
 	})
@@ -154,13 +154,13 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (status hsm
 	return <-done, nil
 }
 
-// provision gives the token its wrapping key. Even if that fails, these shares are not used
+// provisionLocked gives the token its wrapping key. Even if that fails, these shares are not used
 // again.
-func (d *Device) provision(op string) error {
-	f := d.fill
-	d.fill = nil
-	defer f.wipe()
-	keys, err := keyblob.NewKeys(f.sum)
+func (d *Device) provisionLocked(op string) error {
+	pending := d.pending
+	d.pending = nil
+	defer pending.wipe()
+	keys, err := keyblob.NewKeys(pending.sum)
 	if err != nil {
 		return err
 	}
@@ -171,38 +171,38 @@ func (d *Device) provision(op string) error {
 		wrapping = keys.YubiHSMKey()
 	}
 	defer wrapping.Wipe()
-	err = sending(func(parts ...[]byte) error {
-		_, err := d.tell(op, request{ask: askProvision, number: uint32(f.shares), parts: append(parts, kcv[:])})
+	err = withSecretParts(func(parts ...[]byte) error {
+		_, err := d.callLocked(op, request{kind: reqProvision, number: uint32(pending.shares), parts: append(parts, kcv[:])})
 		return err
-	}, f.so, d.pins.user, wrapping)
+	}, pending.soPIN, d.pins.user, wrapping)
 	if err == errClosed {
 		return d.fail(op, hsm.ErrGone, "initialise it again")
 	}
 	return err
 }
 
-// status is DKEK for an operation that runs alone.
-func (d *Device) status(op string) (status hsm.DKEKStatus, err error) {
-	parts, err := d.tell(op, request{ask: askDKEK})
+// dkekStatusLocked is DKEK for an operation that runs alone.
+func (d *Device) dkekStatusLocked(op string) (status hsm.DKEKStatus, err error) {
+	parts, err := d.callLocked(op, request{kind: reqDKEK})
 	if err == errClosed {
-		if err := d.reopen(); err != nil {
-			return status, d.gone(op, err)
+		if err := d.reopenLocked(); err != nil {
+			return status, d.goneErr(op, err)
 		}
-		if err := d.loginAgain(op); err != nil {
+		if err := d.reloginLocked(op); err != nil {
 			return status, err
 		}
-		parts, err = d.insist(op, request{ask: askDKEK})
+		parts, err = d.callOrReopenLocked(op, request{kind: reqDKEK})
 	}
 	if err == nil {
 		err = parse(parts, &status)
 	}
-	return d.filled(status), err
+	return d.countPendingLocked(status), err
 }
 
-// filled corrects the number of missing shares by those that are only in this process.
-func (d *Device) filled(status hsm.DKEKStatus) hsm.DKEKStatus {
-	if d.fill != nil && status.Missing > 0 {
-		status.Missing = d.fill.missing
+// countPendingLocked corrects the number of missing shares by those that are only in this process.
+func (d *Device) countPendingLocked(status hsm.DKEKStatus) hsm.DKEKStatus {
+	if d.pending != nil && status.Missing > 0 {
+		status.Missing = d.pending.missing
 	}
 	return status
 }
@@ -211,7 +211,7 @@ func (d *Device) filled(status hsm.DKEKStatus) hsm.DKEKStatus {
 func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	const op = "DKEK status"
 	var status hsm.DKEKStatus
-	parts, err := d.ask(ctx, op, request{ask: askDKEK})
+	parts, err := d.call(ctx, op, request{kind: reqDKEK})
 	if err == nil {
 		err = parse(parts, &status)
 	}
@@ -219,7 +219,7 @@ func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 		return status, err
 	}
 	done := make(chan hsm.DKEKStatus, 1)
-	if err := d.alone(ctx, func() error { done <- d.filled(status); return nil }); err != nil {
+	if err := d.exclusively(ctx, func() error { done <- d.countPendingLocked(status); return nil }); err != nil {
 		return hsm.DKEKStatus{}, err
 	}
 	return <-done, nil

@@ -10,58 +10,58 @@ import (
 
 // Operations that a helper is asked for. The comments list the parts of the request.
 const (
-	askOpen      = 'O' // Options: initialise the module and find the token
-	askTokens    = 'A' // path of a module: list its tokens
-	askInfo      = 'I'
-	askInspect   = 'F' // find out the token's present weakness
-	askTry       = 'H' // find out whether the token can hold a DKEK
-	askInit      = 'Z' // SO-PIN, PIN, label; number of shares
-	askReset     = 'J' // label; number of shares: askInit for a token that its owner keeps
-	askProvision = 'W' // SO-PIN, PIN, wrapping key, KCV; number of shares
-	askDKEK      = 'K'
-	askGenerate  = 'G' // type, label, tag
-	askList      = 'L'
-	askDelete    = 'D'
-	askWrap      = 'B'
-	askUnwrap    = 'U' // blob, type, label, tag
-	askSign      = 'S' // input, scheme; number of the hash
-	askDecrypt   = 'C' // ciphertext, scheme, label; number of the hash
-	askECDH      = 'E' // a peer's point
-	askSeal      = 'X' // plaintext, additional
-	askUnseal    = 'Y' // sealed, additional
-	askCMAC      = 'M' // message
-	askRandom    = 'R' // number of bytes
-	askLogin     = 'P' // PIN
-	askTries     = 'T'
-	askChange    = 'N' // old and new PIN
-	askUnblock   = 'Q' // SO-PIN, new PIN
-	askChangeSO  = 'V' // old and new SO-PIN
-	askEnd       = '0' // log out and close the token
+	reqOpen        = 'O' // Options: initialise the module and find the token
+	reqTokens      = 'A' // path of a module: list its tokens
+	reqInfo        = 'I'
+	reqInspect     = 'F' // find out the token's present weakness
+	reqTrial       = 'H' // find out whether the token can hold a DKEK
+	reqInit        = 'Z' // SO-PIN, PIN, label; number of shares
+	reqReset       = 'J' // label; number of shares: reqInit for a token that its owner keeps
+	reqProvision   = 'W' // SO-PIN, PIN, wrapping key, KCV; number of shares
+	reqDKEK        = 'K'
+	reqGenerate    = 'G' // type, label, tag
+	reqList        = 'L'
+	reqDelete      = 'D'
+	reqWrap        = 'B'
+	reqUnwrap      = 'U' // blob, type, label, tag
+	reqSign        = 'S' // input, scheme; number of the hash
+	reqDecrypt     = 'C' // ciphertext, scheme, label; number of the hash
+	reqECDH        = 'E' // a peer's point
+	reqSeal        = 'X' // plaintext, additional
+	reqUnseal      = 'Y' // sealed, additional
+	reqCMAC        = 'M' // message
+	reqRandom      = 'R' // number of bytes
+	reqLogin       = 'P' // PIN
+	reqPINTries    = 'T'
+	reqChangePIN   = 'N' // old and new PIN
+	reqUnblockPIN  = 'Q' // SO-PIN, new PIN
+	reqChangeSOPIN = 'V' // old and new SO-PIN
+	reqClose       = '0' // log out and close the token
 )
 
 // The first byte of an answer.
 const (
-	answerDone   = 'A' // parts, as the request has them
-	answerFailed = 'E' // a failure, in JSON
-	answerClosed = 'N' // nothing was done: no token is open, or it was lost
-	answerStale  = 'R' // nothing was done: repeat the request
+	respOK     = 'A' // parts, as the request has them
+	respError  = 'E' // a failure, in JSON
+	respClosed = 'N' // nothing was done: no token is open, or it was lost
+	respStale  = 'R' // nothing was done: repeat the request
 )
 
 // request is a call: one byte for the operation, four for a slot, four for a number, both
 // big-endian, and parts, each after its length in four bytes.
 type request struct {
-	ask    byte
+	kind   byte
 	slot   hsm.Slot
 	number uint32
 	parts  [][]byte
 }
 
-const requestHeader = 9
+const requestHeaderSize = 9
 
 // encode returns the frame in memory of its own, which the caller wipes.
 func (r request) encode() []byte {
-	out := make([]byte, requestHeader, requestHeader+sizeOf(r.parts))
-	out[0] = r.ask
+	out := make([]byte, requestHeaderSize, requestHeaderSize+encodedSize(r.parts))
+	out[0] = r.kind
 	binary.BigEndian.PutUint32(out[1:], uint32(r.slot))
 	binary.BigEndian.PutUint32(out[5:], r.number)
 	return appendParts(out, r.parts)
@@ -69,11 +69,11 @@ func (r request) encode() []byte {
 
 // parseRequest returns a request whose parts share the frame's memory.
 func parseRequest(frame []byte) (r request, ok bool) {
-	if len(frame) < requestHeader {
+	if len(frame) < requestHeaderSize {
 		return r, false
 	}
-	r = request{ask: frame[0], slot: hsm.Slot(binary.BigEndian.Uint32(frame[1:])), number: binary.BigEndian.Uint32(frame[5:])}
-	r.parts, ok = split(frame[requestHeader:])
+	r = request{kind: frame[0], slot: hsm.Slot(binary.BigEndian.Uint32(frame[1:])), number: binary.BigEndian.Uint32(frame[5:])}
+	r.parts, ok = splitParts(frame[requestHeaderSize:])
 	return r, ok
 }
 
@@ -85,13 +85,13 @@ func (r request) part(n int) []byte {
 	return r.parts[n]
 }
 
-// brief reports whether a software token answers within a fraction of a millisecond.
-func (r request) brief() bool {
+// isFast reports whether a software token answers within a fraction of a millisecond.
+func (r request) isFast() bool {
 	scheme := hsm.Scheme(r.part(1))
-	return r.ask == askECDH || r.ask == askSign && (scheme == hsm.ECDSA || scheme == hsm.EdDSA)
+	return r.kind == reqECDH || r.kind == reqSign && (scheme == hsm.ECDSA || scheme == hsm.EdDSA)
 }
 
-func sizeOf(parts [][]byte) (size int) {
+func encodedSize(parts [][]byte) (size int) {
 	for _, part := range parts {
 		size += 4 + len(part)
 	}
@@ -106,7 +106,7 @@ func appendParts(out []byte, parts [][]byte) []byte {
 	return out
 }
 
-func split(b []byte) (parts [][]byte, ok bool) {
+func splitParts(b []byte) (parts [][]byte, ok bool) {
 	for len(b) > 0 {
 		if len(b) < 4 {
 			return nil, false

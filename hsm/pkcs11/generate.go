@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// allowed lists the uses of a family's private or secret keys.
-var allowed = map[hsm.Family][]uint{
+// allowedUsages lists the uses of a family's private or secret keys.
+var allowedUsages = map[hsm.Family][]uint{
 	hsm.FamilyRSA:     {pkcs11.CKA_SIGN, pkcs11.CKA_DECRYPT},
 	hsm.FamilyEC:      {pkcs11.CKA_SIGN, pkcs11.CKA_DERIVE},
 	hsm.FamilyEd25519: {pkcs11.CKA_SIGN},
@@ -22,45 +22,45 @@ var allowed = map[hsm.Family][]uint{
 	hsm.FamilyAES:     {pkcs11.CKA_SIGN, pkcs11.CKA_VERIFY, pkcs11.CKA_ENCRYPT, pkcs11.CKA_DECRYPT},
 }
 
-// inPair lists the uses that a private, public or secret key could have. A template sets each
+// usagesByClass lists the uses that a private, public or secret key could have. A template sets each
 // of them: a module may take a missing one for true.
-var inPair = map[uint][]uint{
+var usagesByClass = map[uint][]uint{
 	pkcs11.CKO_PRIVATE_KEY: {pkcs11.CKA_SIGN, pkcs11.CKA_DECRYPT, pkcs11.CKA_DERIVE, pkcs11.CKA_UNWRAP, pkcs11.CKA_SIGN_RECOVER},
 	pkcs11.CKO_PUBLIC_KEY:  {pkcs11.CKA_VERIFY, pkcs11.CKA_ENCRYPT, pkcs11.CKA_DERIVE, pkcs11.CKA_WRAP, pkcs11.CKA_VERIFY_RECOVER},
 	pkcs11.CKO_SECRET_KEY:  {pkcs11.CKA_SIGN, pkcs11.CKA_VERIFY, pkcs11.CKA_ENCRYPT, pkcs11.CKA_DECRYPT, pkcs11.CKA_DERIVE, pkcs11.CKA_WRAP, pkcs11.CKA_UNWRAP},
 }
 
-// uses sets what a key may do, and what not. Some tokens refuse attributes that do not fit the
+// usageAttributes sets what a key may do, and what not. Some tokens refuse attributes that do not fit the
 // type of the key, even if they are false: for these, uses only sets what it may do.
-func (t *token) uses(class uint, may func(use uint) bool) (out []*pkcs11.Attribute) {
+func (t *token) usageAttributes(class uint, allowed func(use uint) bool) (out []*pkcs11.Attribute) {
 	short := t.shortTemplates.Load()
-	for _, use := range inPair[class] {
-		if may(use) || !short {
-			out = append(out, attribute(use, may(use)))
+	for _, use := range usagesByClass[class] {
+		if allowed(use) || !short {
+			out = append(out, attribute(use, allowed(use)))
 		}
 	}
 	return out
 }
 
-// described calls do, which makes objects of these classes with this CKA_ID. If the token refuses
+// withTemplateFallback calls do, which makes objects of these classes with this CKA_ID. If the token refuses
 // templates that say what a key may not do, described calls do again with templates that do not.
-func (s *session) described(id []byte, do func() error, classes ...uint) error {
+func (s *session) withTemplateFallback(id []byte, do func() error, classes ...uint) error {
 	err := do()
-	if !isTemplate(err) || s.shortTemplates.Load() {
+	if !isTemplateError(err) || s.shortTemplates.Load() {
 		return err
 	}
 	for _, class := range classes { // in case it was made all the same
 		if err := s.destroy(class, id); err != nil {
-			return partly{err}
+			return partialError{err}
 		}
 	}
 	s.shortTemplates.Store(true)
-	again := do()
-	if isTemplate(again) {
+	retryErr := do()
+	if isTemplateError(retryErr) {
 		s.shortTemplates.Store(false)
 		return err
 	}
-	return again
+	return retryErr
 }
 
 // secretTemplate describes a private or secret key. It leaves the token only in wrapped form
@@ -74,11 +74,11 @@ func (s *session) secretTemplate(class uint, family hsm.Family, id []byte, label
 	if trusted {
 		out = append(out, attribute(pkcs11.CKA_WRAP_WITH_TRUSTED, true))
 	}
-	return append(out, s.uses(class, func(use uint) bool {
+	return append(out, s.usageAttributes(class, func(use uint) bool {
 		if !s.traits.aesSigns && family == hsm.FamilyAES && (use == pkcs11.CKA_SIGN || use == pkcs11.CKA_VERIFY) {
 			return false
 		}
-		return slices.Contains(allowed[family], use)
+		return slices.Contains(allowedUsages[family], use)
 	})...)
 }
 
@@ -89,14 +89,14 @@ func (s *session) publicTemplate(family hsm.Family, id []byte, label string) []*
 		attribute(pkcs11.CKA_TOKEN, !s.inTrial), attribute(pkcs11.CKA_PRIVATE, s.traits.publicKeyObjects && s.loggedIn),
 		attribute(pkcs11.CKA_ID, id), attribute(pkcs11.CKA_LABEL, label),
 	}
-	return append(out, s.uses(pkcs11.CKO_PUBLIC_KEY, func(use uint) bool {
+	return append(out, s.usageAttributes(pkcs11.CKO_PUBLIC_KEY, func(use uint) bool {
 		return use == pkcs11.CKA_VERIFY || use == pkcs11.CKA_ENCRYPT && family == hsm.FamilyRSA
 	})...)
 }
 
-// place reserves a slot for a new key. release ends the reservation and, if the key was made,
+// reserveSlot reserves a slot for a new key. release ends the reservation and, if the key was made,
 // lists it.
-func (s *session) place(op string, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (release func(*key), r record, err error) {
+func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (release func(*key), r record, err error) {
 	if _, r, err = s.backup(op); err != nil {
 		return nil, r, err
 	}
@@ -117,7 +117,7 @@ func (s *session) place(op string, slot hsm.Slot, keyType hsm.KeyType, a hsm.Att
 		}
 	}
 	s.mu.Lock()
-	used, half := s.known[slot] != nil || s.reserved[slot], s.orphanPublics[slot]
+	used, orphanID := s.known[slot] != nil || s.reserved[slot], s.orphanPublics[slot]
 	if !used {
 		s.reserved[slot] = true
 	}
@@ -125,17 +125,17 @@ func (s *session) place(op string, slot hsm.Slot, keyType hsm.KeyType, a hsm.Att
 	if used {
 		return nil, r, s.fail(op, hsm.ErrSlotUsed, "")
 	}
-	release = func(made *key) {
+	release = func(created *key) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		delete(s.reserved, slot)
 		s.changes++
-		if made != nil && s.known != nil {
-			s.known[slot] = made
+		if created != nil && s.known != nil {
+			s.known[slot] = created
 		}
 	}
-	if half != nil {
-		if err := s.destroy(pkcs11.CKO_PUBLIC_KEY, half); err != nil {
+	if orphanID != nil {
+		if err := s.destroy(pkcs11.CKO_PUBLIC_KEY, orphanID); err != nil {
 			release(nil)
 			return nil, r, err
 		}
@@ -147,14 +147,14 @@ func (s *session) place(op string, slot hsm.Slot, keyType hsm.KeyType, a hsm.Att
 func (t *token) generate(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (object hsm.Object, err error) {
 	const op = "generate"
 	err = t.withLogin(op, true, func(s *session) error {
-		release, r, err := s.place(op, slot, keyType, a)
+		release, r, err := s.reserveSlot(op, slot, keyType, a)
 		if err != nil {
 			return err
 		}
-		var made *key
-		defer func() { release(made) }()
-		if made, err = s.vendor.generate(s, slot, keyType, a, r); err == nil {
-			object = made.object
+		var created *key
+		defer func() { release(created) }()
+		if created, err = s.vendor.generate(s, slot, keyType, a, r); err == nil {
+			object = created.object
 		}
 		return err
 	})
@@ -163,8 +163,8 @@ func (t *token) generate(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (
 
 // standardKey describes a key whose CKA_ID has its slot and its tag.
 func standardKey(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) *key {
-	id := identifier(slot, a.Tag)
-	object := hsm.Object{Slot: slot, Type: keyType, Attributes: hsm.Attributes{Label: a.Label, Tag: id[len(magic)+4:]}}
+	id := objectID(slot, a.Tag)
+	object := hsm.Object{Slot: slot, Type: keyType, Attributes: hsm.Attributes{Label: a.Label, Tag: id[len(idPrefix)+4:]}}
 	return &key{class: classOf(keyType), id: id, name: a.Label, object: object}
 }
 
@@ -178,7 +178,7 @@ func classOf(keyType hsm.KeyType) uint {
 
 func (standardToken) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes, r record) (_ *key, err error) {
 	k := standardKey(slot, keyType, a)
-	err = s.described(k.id, func() error { return s.generateKey(k, r.trusted) }, k.class, pkcs11.CKO_PUBLIC_KEY)
+	err = s.withTemplateFallback(k.id, func() error { return s.generateKey(k, r.trusted) }, k.class, pkcs11.CKO_PUBLIC_KEY)
 	if err != nil {
 		return nil, err
 	}
@@ -201,8 +201,8 @@ func (s *session) generateSecret(k *key, trusted bool) error {
 		return s.acceptGenerated(held{k, handle}, 0, trusted)
 	}
 	return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
-		brief, err := s.module.GenerateKey(s.handle, mechanism(generators[keyType.Family()], nil), passing(template))
-		return []pkcs11.ObjectHandle{brief}, err
+		temporary, err := s.module.GenerateKey(s.handle, mechanism(generators[keyType.Family()], nil), passing(template))
+		return []pkcs11.ObjectHandle{temporary}, err
 	})
 }
 
@@ -217,30 +217,30 @@ func (s *session) generatePair(k *key, trusted bool) error {
 		public = append(public, attribute(pkcs11.CKA_EC_PARAMS, keytype.ByName(keyType).OID))
 	}
 	private := s.secretTemplate(pkcs11.CKO_PRIVATE_KEY, family, id, label, trusted)
-	half, handle, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), public, private)
+	publicHandle, handle, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), public, private)
 	if err != nil {
 		return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
-			one, other, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), passing(public), passing(private))
-			return []pkcs11.ObjectHandle{one, other}, err
+			tempPublic, tempPrivate, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), passing(public), passing(private))
+			return []pkcs11.ObjectHandle{tempPublic, tempPrivate}, err
 		})
 	}
-	var made crypto.PublicKey
+	var publicKey crypto.PublicKey
 	if family == hsm.FamilyRSA {
-		values, err := s.get(half, pkcs11.CKA_MODULUS, pkcs11.CKA_PUBLIC_EXPONENT)
+		values, err := s.get(publicHandle, pkcs11.CKA_MODULUS, pkcs11.CKA_PUBLIC_EXPONENT)
 		if err != nil {
-			return partly{err}
+			return partialError{err}
 		}
-		made = rsaPublic(values[0], values[1])
+		publicKey = rsaPublic(values[0], values[1])
 	} else {
-		values, err := s.get(half, pkcs11.CKA_EC_POINT)
+		values, err := s.get(publicHandle, pkcs11.CKA_EC_POINT)
 		if err != nil {
-			return partly{err}
+			return partialError{err}
 		}
-		made = pointOf(keyType, values[0])
+		publicKey = parsePoint(keyType, values[0])
 	}
-	if typeOf(made) != keyType {
-		return partly{fmt.Errorf("asked for a %s key, but its public key is a %T", keyType, made)}
+	if typeOf(publicKey) != keyType {
+		return partialError{fmt.Errorf("asked for a %s key, but its public key is a %T", keyType, publicKey)}
 	}
-	k.object.Public = made
-	return s.acceptGenerated(held{k, handle}, half, trusted)
+	k.object.Public = publicKey
+	return s.acceptGenerated(held{k, handle}, publicHandle, trusted)
 }

@@ -25,19 +25,19 @@ func (t *token) initialise(so, pin []byte, label string, shares int) error {
 	if err != nil {
 		return err
 	}
-	qualified := t.loggedIn || before.State == hsm.Ready || before.State == hsm.SharesMissing
+	skipTrial := t.loggedIn || before.State == hsm.Ready || before.State == hsm.SharesMissing
 	r := record{shares: shares}
 	if t.noSerial { // it is found by its label
 		info, err := t.tokenInfo()
 		if err != nil {
 			return err
 		}
-		label, r.label = text(info.Label), label
+		label, r.label = trimPadding(info.Label), label
 	}
 	if err := t.wipe(op, so, label); err != nil {
 		return err
 	}
-	if err := t.begin(op, so, pin, r, qualified); err != nil {
+	if err := t.setUpAfterWipe(op, so, pin, r, skipTrial); err != nil {
 		t.lost.Store(true)
 		// The causes are only quoted: wrapping them could say that nothing was done.
 		if errors.Is(err, hsm.ErrUnsupported) && !errors.Is(err, hsm.ErrWrapsNothing) {
@@ -54,29 +54,29 @@ func (t *token) wipe(op string, so []byte, label string) error {
 		return err
 	}
 	_ = t.module.CloseSession(t.anchor)
-	err := t.module.InitToken(t.slot, asText(so), label)
+	err := t.module.InitToken(t.slot, pinString(so), label)
 	t.mu.Lock()
 	t.recorded, t.known = nil, nil
 	t.mu.Unlock()
-	var failed error
-	if t.anchor, failed = t.openSession(); failed != nil {
+	var openErr error
+	if t.anchor, openErr = t.openSession(); openErr != nil {
 		t.lost.Store(true)
 	}
 	if refusals[codeOf(err)] == hsm.ErrUnsupported {
 		return t.fail(op, hsm.ErrUnsupported, fmt.Sprintf("%v: %s", err, ownerHint))
 	}
-	return t.verdict(op, true, err)
+	return t.classifyPINError(op, true, err)
 }
 
-// begin sets the user PIN of a token that was just wiped, and writes its first record. If its user
+// setUpAfterWipe sets the user PIN of a token that was just wiped, and writes its first record. If its user
 // could not do the trial before the wipe, it is done now.
-func (t *token) begin(op string, so, pin []byte, r record, qualified bool) error {
+func (t *token) setUpAfterWipe(op string, so, pin []byte, r record, skipTrial bool) error {
 	err := t.asSO(op, so, func(s pkcs11.SessionHandle) error {
-		if err := t.module.InitPIN(s, asText(pin)); err != nil {
+		if err := t.module.InitPIN(s, pinString(pin)); err != nil {
 			return err
 		}
-		if isCode(t.use(s), pkcs11.CKR_PIN_EXPIRED) {
-			_ = t.module.SetPIN(s, asText(so), asText(so)) // otherwise the SO could not make a trusted wrapping key
+		if isCode(t.checkPINExpiry(s), pkcs11.CKR_PIN_EXPIRED) {
+			_ = t.module.SetPIN(s, pinString(so), pinString(so)) // otherwise the SO could not make a trusted wrapping key
 		}
 		return nil
 	})
@@ -86,7 +86,7 @@ func (t *token) begin(op string, so, pin []byte, r record, qualified bool) error
 	if err := t.firstLogin(op, pin); err != nil {
 		return err
 	}
-	if !qualified {
+	if !skipTrial {
 		if err := t.with(op, false, func(s *session) error { return s.qualify(op) }); err != nil {
 			return err
 		}
@@ -100,21 +100,21 @@ func (t *token) begin(op string, so, pin []byte, r record, qualified bool) error
 // firstLogin logs in with a PIN that the SO has set. Some tokens demand that its user sets such a
 // PIN again before the first use.
 func (t *token) firstLogin(op string, pin []byte) error {
-	err := t.module.Login(t.anchor, pkcs11.CKU_USER, asText(pin))
+	err := t.module.Login(t.anchor, pkcs11.CKU_USER, pinString(pin))
 	if err == nil {
-		err = t.use(t.anchor)
+		err = t.checkPINExpiry(t.anchor)
 	}
 	if isCode(err, pkcs11.CKR_PIN_EXPIRED) {
-		err = t.module.SetPIN(t.anchor, asText(pin), asText(pin))
+		err = t.module.SetPIN(t.anchor, pinString(pin), pinString(pin))
 	}
 	if err != nil {
-		return t.verdict(op, false, err)
+		return t.classifyPINError(op, false, err)
 	}
-	return t.switchTo(op, pkcs11.CKU_USER, pin)
+	return t.loginAs(op, pkcs11.CKU_USER, pin)
 }
 
-// use makes a harmless call, which a token refuses if the PIN has expired.
-func (t *token) use(s pkcs11.SessionHandle) error {
+// checkPINExpiry makes a harmless call, which a token refuses if the PIN has expired.
+func (t *token) checkPINExpiry(s pkcs11.SessionHandle) error {
 	if err := t.module.FindObjectsInit(s, recordTemplate()); err != nil {
 		return err
 	}

@@ -26,42 +26,42 @@ type key struct {
 	fresh  bool  // in a YubiHSM: made since it was opened, and never restored from a backup
 }
 
-// magic is how CKA_ID begins for a key that was made here. Four bytes of slot and the host's
+// idPrefix is how CKA_ID begins for a key that was made here. Four bytes of slot and the host's
 // tag follow.
-const magic = "KC\x01"
+const idPrefix = "KC\x01"
 
-func identifier(slot hsm.Slot, tag []byte) []byte {
-	return append(binary.BigEndian.AppendUint32([]byte(magic), uint32(slot)), tag...)
+func objectID(slot hsm.Slot, tag []byte) []byte {
+	return append(binary.BigEndian.AppendUint32([]byte(idPrefix), uint32(slot)), tag...)
 }
 
-func parseIdentifier(id []byte) (slot hsm.Slot, tag []byte, ours bool) {
-	rest, ours := bytes.CutPrefix(id, []byte(magic))
+func parseObjectID(id []byte) (slot hsm.Slot, tag []byte, ours bool) {
+	rest, ours := bytes.CutPrefix(id, []byte(idPrefix))
 	if !ours || len(rest) < 4 || len(rest) > 4+hsm.MaxTag {
 		return 0, nil, false
 	}
 	slot = hsm.Slot(binary.BigEndian.Uint32(rest))
-	return slot, rest[4:], slot <= slots
+	return slot, rest[4:], slot <= lastHostSlot
 }
 
-// isHosts reports whether the key was made or unwrapped for a slot.
-func (k *key) isHosts() bool {
-	slot, _, ours := parseIdentifier(k.id)
+// isHostKey reports whether the key was made or unwrapped for a slot.
+func (k *key) isHostKey() bool {
+	slot, _, ours := parseObjectID(k.id)
 	return ours && slot > 0 || k.name == labelKey
 }
 
-// same reports whether other, from a later listing of the token, is the same key.
-func (k *key) same(other *key) bool {
+// sameAs reports whether other, from a later listing of the token, is the same key.
+func (k *key) sameAs(other *key) bool {
 	return k != nil && k.class == other.class && bytes.Equal(k.id, other.id) && k.object.Type == other.object.Type &&
 		k.object.Label == other.object.Label && keytype.PublicKeysEqual(k.object.Public, other.object.Public)
 }
 
-// names returns the attributes by which a session finds the key.
-func (k *key) names() []*pkcs11.Attribute {
-	names := []*pkcs11.Attribute{attribute(pkcs11.CKA_CLASS, k.class), attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_LABEL, k.name)}
-	if isKey[k.class] || len(k.id) > 0 { // other objects may have no CKA_ID
-		names = append(names, attribute(pkcs11.CKA_ID, k.id))
+// searchTemplate returns the attributes by which a session finds the key.
+func (k *key) searchTemplate() []*pkcs11.Attribute {
+	template := []*pkcs11.Attribute{attribute(pkcs11.CKA_CLASS, k.class), attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_LABEL, k.name)}
+	if keyClasses[k.class] || len(k.id) > 0 { // other objects may have no CKA_ID
+		template = append(template, attribute(pkcs11.CKA_ID, k.id))
 	}
-	return names
+	return template
 }
 
 // list reads every object in the token. Those of other programs get slots after those of the host's
@@ -69,9 +69,9 @@ func (k *key) names() []*pkcs11.Attribute {
 func (s *session) list() (map[hsm.Slot]*key, error) {
 	defer s.reading()()
 	s.mu.Lock()
-	began := s.changes
+	changesBefore := s.changes
 	s.mu.Unlock()
-	publics, err := s.publics()
+	publics, err := s.publicObjects()
 	if err != nil {
 		return nil, err
 	}
@@ -87,8 +87,8 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 			return nil, err
 		}
 		for _, handle := range found {
-			k, err := s.describe(class, handle, publics)
-			if err == nil && k.isHosts() {
+			k, err := s.describeKey(class, handle, publics)
+			if err == nil && k.isHostKey() {
 				err = s.inspectKey(held{k, handle}, publics[string(k.id)].handle, r.trusted)
 			}
 			if isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID) {
@@ -98,7 +98,7 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 				return nil, err
 			}
 			paired[string(k.id)] = true
-			slot, tag, ours := parseIdentifier(k.id)
+			slot, tag, ours := parseObjectID(k.id)
 			switch {
 			case ours && slot == 0: // the wrapping key
 			case ours && known[slot] == nil:
@@ -116,7 +116,7 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		s.hiddenKeys.Store(int64(len(slices.DeleteFunc(others, s.vendor.isOwn))))
 		others = nil
 	} else {
-		more, err := s.others(paired)
+		more, err := s.listForeignObjects(paired)
 		if err != nil {
 			return nil, err
 		}
@@ -126,7 +126,7 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		return cmp.Or(bytes.Compare(a.id, b.id), cmp.Compare(a.class, b.class), cmp.Compare(a.object.Label, b.object.Label))
 	})
 	for _, k := range others {
-		slot := k.slotOf()
+		slot := k.foreignSlot()
 		for known[slot] != nil {
 			slot++
 		}
@@ -135,44 +135,44 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.changes != began { // a key was made or deleted meanwhile: do not cache this list
+	if s.changes != changesBefore { // a key was made or deleted meanwhile: do not cache this list
 		return known, nil
 	}
 	s.orphanPublics = map[hsm.Slot][]byte{}
 	for id := range publics {
-		if slot, _, ours := parseIdentifier([]byte(id)); ours && known[slot] == nil {
+		if slot, _, ours := parseObjectID([]byte(id)); ours && known[slot] == nil {
 			s.orphanPublics[slot] = []byte(id)
 		}
 	}
 	for slot, k := range known {
-		if was := s.known[slot]; was.same(k) {
-			was.flaws = k.flaws
-			known[slot] = was // so that the sessions' handles on it stay valid
+		if cached := s.known[slot]; cached.sameAs(k) {
+			cached.flaws = k.flaws
+			known[slot] = cached // so that the sessions' handles on it stay valid
 		}
 	}
 	s.known = known
 	return maps.Clone(known), nil
 }
 
-// forget makes the next operation list the keys again.
-func (t *token) forget() {
+// invalidateKeys makes the next operation list the keys again.
+func (t *token) invalidateKeys() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.known = nil
 	t.changes++
 }
 
-// key returns the key in a slot for its use, and the session's handle on it.
-func (s *session) key(op string, slot hsm.Slot) (held, error) {
-	h, err := s.entry(op, slot)
+// findKey returns the key in a slot for its use, and the session's handle on it.
+func (s *session) findKey(op string, slot hsm.Slot) (held, error) {
+	h, err := s.findObject(op, slot)
 	if err == nil && h.key.object.Type.Family() == "" {
 		return held{}, s.fail(op, hsm.ErrUnsupported, fmt.Sprintf("slot %d holds an object of type %s", slot, h.key.object.Type))
 	}
 	return h, err
 }
 
-// entry returns the object in a slot, of whatever type.
-func (s *session) entry(op string, slot hsm.Slot) (held, error) {
+// findObject returns the object in a slot, of whatever type.
+func (s *session) findObject(op string, slot hsm.Slot) (held, error) {
 	s.mu.Lock()
 	listed, k := s.known != nil, s.known[slot]
 	s.mu.Unlock()
@@ -189,7 +189,7 @@ func (s *session) entry(op string, slot hsm.Slot) (held, error) {
 	if h := s.keys[slot]; h.key == k {
 		return h, nil
 	}
-	found, err := s.find(1, k.names()...)
+	found, err := s.find(1, k.searchTemplate()...)
 	switch {
 	case err != nil:
 		return held{}, err
@@ -206,9 +206,9 @@ func (s *session) entry(op string, slot hsm.Slot) (held, error) {
 	return s.keys[slot], nil
 }
 
-// everything lists the objects in slot order.
-func (t *token) everything() (objects []hsm.Object, err error) {
-	err = t.inAnyState("list", false, func(s *session) error {
+// listObjects lists the objects in slot order.
+func (t *token) listObjects() (objects []hsm.Object, err error) {
+	err = t.withLoginOrBlank("list", false, func(s *session) error {
 		known, err := s.list()
 		for _, slot := range slices.Sorted(maps.Keys(known)) {
 			objects = append(objects, known[slot].object)
@@ -221,22 +221,22 @@ func (t *token) everything() (objects []hsm.Object, err error) {
 // remove deletes the object in a slot.
 func (t *token) remove(slot hsm.Slot) error {
 	const op = "delete"
-	return t.inAnyState(op, true, func(s *session) error {
-		h, err := s.entry(op, slot)
+	return t.withLoginOrBlank(op, true, func(s *session) error {
+		h, err := s.findObject(op, slot)
 		if err != nil {
 			return err
 		}
-		if slot <= slots {
+		if slot <= lastHostSlot {
 			return s.vendor.remove(s, slot, h)
 		}
 		// Another program may have given several keys the same name.
-		alike, err := s.find(0, h.key.names()...)
+		matches, err := s.find(0, h.key.searchTemplate()...)
 		if err != nil {
 			return err
 		}
-		if len(alike) != 1 {
+		if len(matches) != 1 {
 			const text = "%d objects of another program have this label and CKA_ID (%X): delete the right one with the token's own tool"
-			return s.fail(op, hsm.ErrWrongState, fmt.Sprintf(text, len(alike), h.key.id))
+			return s.fail(op, hsm.ErrWrongState, fmt.Sprintf(text, len(matches), h.key.id))
 		}
 		return s.removeObject(slot, h)
 	})
@@ -255,7 +255,7 @@ func (s *session) removeObject(slot hsm.Slot, h held) error {
 		return nil // no public half, or one that cannot be told from others
 	}
 	if err := s.destroy(pkcs11.CKO_PUBLIC_KEY, h.key.id); err != nil {
-		return partly{err}
+		return partialError{err}
 	}
 	return nil
 }

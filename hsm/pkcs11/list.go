@@ -19,8 +19,8 @@ func List(ctx context.Context, module string) (found []Found, err error) {
 	}
 	defer func() { err = errors.Join(err, d.Close()) }()
 	var list []Found // not read if the caller has left
-	err = d.alone(ctx, func() error {
-		parts, err := d.tell("list tokens", request{ask: askTokens, parts: [][]byte{[]byte(module)}})
+	err = d.exclusively(ctx, func() error {
+		parts, err := d.callLocked("list tokens", request{kind: reqTokens, parts: [][]byte{[]byte(module)}})
 		if err != nil {
 			return err
 		}
@@ -49,7 +49,7 @@ func (s *service) tokens(path string) ([]Found, error) {
 			continue
 		}
 		f := Found{
-			Slot: slot, Serial: serialOf(slot, info), Token: text(info.Label), Manufacturer: text(info.ManufacturerID), Model: text(info.Model),
+			Slot: slot, Serial: serialOf(slot, info), Token: trimPadding(info.Label), Manufacturer: trimPadding(info.ManufacturerID), Model: trimPadding(info.Model),
 			PIN:   pinState(info.Flags, pkcs11.CKF_USER_PIN_LOCKED, pkcs11.CKF_USER_PIN_FINAL_TRY, pkcs11.CKF_USER_PIN_COUNT_LOW),
 			SOPIN: pinState(info.Flags, pkcs11.CKF_SO_PIN_LOCKED, pkcs11.CKF_SO_PIN_FINAL_TRY, pkcs11.CKF_SO_PIN_COUNT_LOW),
 		}

@@ -44,8 +44,8 @@ func mechanism(m uint, parameter any) []*pkcs11.Mechanism {
 
 func attribute(t uint, value any) *pkcs11.Attribute { return pkcs11.NewAttribute(t, value) }
 
-// number reads an integer attribute in the machine's own size and byte order.
-func number(value []byte) uint {
+// decodeUint reads an integer attribute in the machine's own size and byte order.
+func decodeUint(value []byte) uint {
 	switch len(value) {
 	case 4:
 		return uint(binary.NativeEndian.Uint32(value))

@@ -14,8 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// environment lists the variables in which vendors' modules find their settings.
-var environment = []string{
+// vendorEnvVars lists the variables in which vendors' modules find their settings.
+var vendorEnvVars = []string{
 	"HOME", "PATH", "LD_LIBRARY_PATH", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR",
 	"SOFTHSM2_CONF", "KRYOPTIC_CONF", "OPENSC_CONF", "PCSCLITE_CSOCK_NAME", "YUBIHSM_PKCS11_CONF", "P11NETHSM_CONFIG_FILE",
 	"ChrystokiConfigurationPath", "CS_PKCS11_R3_CFG", "CS_PKCS11_R2_CFG",
@@ -25,9 +25,9 @@ var environment = []string{
 	"P11_KIT_SERVER_ADDRESS", "PKCS11_PROXY_SOCKET",
 }
 
-// load loads a vendor's module. The linker's error is not available, so load checks the file
+// loadModule loads a vendor's module. The linker's error is not available, so load checks the file
 // first.
-func load(path string) (*pkcs11.Ctx, error) {
+func loadModule(path string) (*pkcs11.Ctx, error) {
 	refuse := func(why string) error { return fmt.Errorf("%s: %w: %s", path, ErrModule, why) }
 	file, err := os.Stat(path)
 	switch {
@@ -50,9 +50,9 @@ func load(path string) (*pkcs11.Ctx, error) {
 	return module, nil
 }
 
-// begin initialises a module, again if necessary. The module forgets everything about its
+// initModule initialises a module, again if necessary. The module forgets everything about its
 // tokens.
-func begin(module *pkcs11.Ctx) error {
+func initModule(module *pkcs11.Ctx) error {
 	_ = module.Finalize() // fails if it was not initialised
 	if err := module.Initialize(); err != nil && !isCode(err, pkcs11.CKR_CRYPTOKI_ALREADY_INITIALIZED) {
 		return fmt.Errorf("C_Initialize: %w: %v", ErrModule, err)
@@ -60,38 +60,38 @@ func begin(module *pkcs11.Ctx) error {
 	return nil
 }
 
-// find returns the slot of the one token that matches the options.
-func find(module *pkcs11.Ctx, o Options) (slot uint, err error) {
+// findToken returns the slot of the one token that matches the options.
+func findToken(module *pkcs11.Ctx, o Options) (slot uint, err error) {
 	ids, err := module.GetSlotList(true)
 	if err != nil {
 		return 0, fmt.Errorf("C_GetSlotList: %w: %v", ErrModule, err)
 	}
-	var all, fitting []string
+	var all, matching []string
 	for _, id := range ids {
 		info, err := module.GetTokenInfo(id)
 		if err != nil {
 			all = append(all, fmt.Sprintf("slot %d: %v", id, err))
 			continue
 		}
-		name := fmt.Sprintf("%q, serial %q, %q of %q in slot %d", text(info.Label), serialOf(id, info), text(info.Model), text(info.ManufacturerID), id)
+		name := fmt.Sprintf("%q, serial %q, %q of %q in slot %d", trimPadding(info.Label), serialOf(id, info), trimPadding(info.Model), trimPadding(info.ManufacturerID), id)
 		all = append(all, name)
-		if o.fits(id, info) {
+		if o.matches(id, info) {
 			slot = id
-			fitting = append(fitting, name)
+			matching = append(matching, name)
 		}
 	}
-	gone, read := hsm.ErrGone, ""
+	goneErr, configNote := hsm.ErrGone, ""
 	if IsSoftHSM(o.Module) {
 		path, why := SoftHSMConfiguration(os.Getenv, func(path string) bool { _, err := os.Stat(path); return err == nil })
-		gone, read = ErrNotInFolder, fmt.Sprintf("; SoftHSM2 read %s, %s", path, why)
+		goneErr, configNote = ErrNotInFolder, fmt.Sprintf("; SoftHSM2 read %s, %s", path, why)
 	}
 	switch {
-	case len(fitting) > 1:
-		return 0, fmt.Errorf("%s: %w, name one by its serial: %s", o.Module, ErrAmbiguous, strings.Join(fitting, "; "))
-	case len(fitting) == 0 && len(all) == 0:
-		return 0, fmt.Errorf("%s: %w: it shows no token at all%s", o.Module, gone, read)
-	case len(fitting) == 0:
-		return 0, fmt.Errorf("%s: %w: none matches the URI: %s%s", o.Module, gone, strings.Join(all, "; "), read)
+	case len(matching) > 1:
+		return 0, fmt.Errorf("%s: %w, name one by its serial: %s", o.Module, ErrAmbiguous, strings.Join(matching, "; "))
+	case len(matching) == 0 && len(all) == 0:
+		return 0, fmt.Errorf("%s: %w: it shows no token at all%s", o.Module, goneErr, configNote)
+	case len(matching) == 0:
+		return 0, fmt.Errorf("%s: %w: none matches the URI: %s%s", o.Module, goneErr, strings.Join(all, "; "), configNote)
 	}
 	return slot, nil
 }
@@ -99,29 +99,29 @@ func find(module *pkcs11.Ctx, o Options) (slot uint, err error) {
 // serialOf returns the name by which a token is found again: its serial or, for a token without
 // one, its label and slot. It is empty if the token has no serial and was never initialised.
 func serialOf(slot uint, info pkcs11.TokenInfo) string {
-	if serial := text(info.SerialNumber); serial != "" || info.Flags&pkcs11.CKF_TOKEN_INITIALIZED == 0 {
+	if serial := trimPadding(info.SerialNumber); serial != "" || info.Flags&pkcs11.CKF_TOKEN_INITIALIZED == 0 {
 		return serial
 	}
-	return fmt.Sprintf("%s@%d", text(info.Label), slot)
+	return fmt.Sprintf("%s@%d", trimPadding(info.Label), slot)
 }
 
-func (o Options) fits(id uint, info pkcs11.TokenInfo) bool {
+func (o Options) matches(id uint, info pkcs11.TokenInfo) bool {
 	serial := serialOf(id, info)
 	if serial == "" && o.SlotID == nil { // an empty slot in which SoftHSM can create a token
 		return false
 	}
-	same := func(want, got string) bool { return want == "" || want == text(got) }
+	same := func(want, got string) bool { return want == "" || want == trimPadding(got) }
 	return same(o.Serial, serial) && same(o.Token, info.Label) && same(o.Manufacturer, info.ManufacturerID) &&
 		same(o.Model, info.Model) && (o.SlotID == nil || *o.SlotID == id)
 }
 
 // slots is how many keys of the host the token may hold.
 func (o Options) slots() int {
-	if o.Slots < 1 || o.Slots > slots {
-		return slots
+	if o.Slots < 1 || o.Slots > lastHostSlot {
+		return lastHostSlot
 	}
 	return o.Slots
 }
 
-// text removes the padding of a field of fixed length.
-func text(s string) string { return strings.TrimRight(s, " \x00") }
+// trimPadding removes the padding of a field of fixed length.
+func trimPadding(s string) string { return strings.TrimRight(s, " \x00") }

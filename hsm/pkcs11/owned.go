@@ -61,20 +61,20 @@ func (t *token) reset(label string, shares int) error {
 	if err == nil {
 		err = t.with(op, true, func(s *session) error {
 			if err := s.vendor.clear(s); err != nil {
-				return partly{err}
+				return partialError{err}
 			}
 			if err := s.keep(record{shares: shares, label: label}); err != nil {
-				return partly{err}
+				return partialError{err}
 			}
 			return nil
 		})
 	}
-	t.forget()
-	return firstOf(err, t.logOut(op))
+	t.invalidateKeys()
+	return firstErr(err, t.logOut(op))
 }
 
 func (standardToken) clear(s *session) error {
-	if err := s.destroy(pkcs11.CKO_SECRET_KEY, identifier(0, nil)); err != nil {
+	if err := s.destroy(pkcs11.CKO_SECRET_KEY, objectID(0, nil)); err != nil {
 		return err
 	}
 	for _, class := range []uint{pkcs11.CKO_PRIVATE_KEY, pkcs11.CKO_SECRET_KEY, pkcs11.CKO_PUBLIC_KEY} {
@@ -87,7 +87,7 @@ func (standardToken) clear(s *session) error {
 			if err != nil {
 				return err
 			}
-			if slot, _, ours := parseIdentifier(values[0]); !ours || slot == 0 {
+			if slot, _, ours := parseObjectID(values[0]); !ours || slot == 0 {
 				continue
 			}
 			if err := s.module.DestroyObject(s.handle, object); err != nil {

@@ -11,26 +11,26 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// pinForm is the length of a token's PINs, in bytes.
-type pinForm struct{ Least, Most uint }
+// pinLimits is the length of a token's PINs, in bytes.
+type pinLimits struct{ Least, Most uint }
 
-// pinFormOf reads the form from what a token says about itself. Some tokens do not say it.
-func pinFormOf(info pkcs11.TokenInfo) pinForm {
-	form := pinForm{max(info.MinPinLen, 1), info.MaxPinLen}
-	if form.Most > maxPIN || form.Most < form.Least { // also if it is unknown
-		form.Most = maxPIN
+// pinLimitsOf reads the form from what a token says about itself. Some tokens do not say it.
+func pinLimitsOf(info pkcs11.TokenInfo) pinLimits {
+	limits := pinLimits{max(info.MinPinLen, 1), info.MaxPinLen}
+	if limits.Most > maxPIN || limits.Most < limits.Least { // also if it is unknown
+		limits.Most = maxPIN
 	}
-	if form.Least > form.Most {
-		form.Least = 1
+	if limits.Least > limits.Most {
+		limits.Least = 1
 	}
-	return form
+	return limits
 }
 
 // check returns an error for a PIN that the token cannot have.
-func (f pinForm) check(pins ...*secret.Bytes) error {
+func (l pinLimits) check(pins ...*secret.Bytes) error {
 	for _, pin := range pins {
-		if size := uint(pin.Len()); size < f.Least || size > f.Most {
-			return fmt.Errorf("%w: a PIN of this token has %d to %d characters", hsm.ErrBadPINFormat, f.Least, f.Most)
+		if size := uint(pin.Len()); size < l.Least || size > l.Most {
+			return fmt.Errorf("%w: a PIN of this token has %d to %d characters", hsm.ErrBadPINFormat, l.Least, l.Most)
 		}
 	}
 	return nil

@@ -10,18 +10,18 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// asText returns a PIN as a string in the same memory, since a copy in a string could not be
+// pinString returns a PIN as a string in the same memory, since a copy in a string could not be
 // wiped. The binding copies it for C, and frees that copy without wiping it.
-func asText(pin []byte) string { return unsafe.String(unsafe.SliceData(pin), len(pin)) }
+func pinString(pin []byte) string { return unsafe.String(unsafe.SliceData(pin), len(pin)) }
 
-// switchTo logs out and then logs in. Without the logout, C_Login would only report that the
+// loginAs logs out and then logs in. Without the logout, C_Login would only report that the
 // session is logged in, whatever the PIN.
-func (t *token) switchTo(op string, user uint, pin []byte) error {
+func (t *token) loginAs(op string, user uint, pin []byte) error {
 	if err := t.logOut(op); err != nil {
 		return err
 	}
-	if err := t.module.Login(t.anchor, user, asText(pin)); err != nil {
-		return t.verdict(op, user == pkcs11.CKU_SO, err)
+	if err := t.module.Login(t.anchor, user, pinString(pin)); err != nil {
+		return t.classifyPINError(op, user == pkcs11.CKU_SO, err)
 	}
 	t.loggedIn = user == pkcs11.CKU_USER
 	return nil
@@ -39,11 +39,11 @@ func (t *token) logOut(op string) error {
 	if isCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN) {
 		return nil
 	}
-	return t.judge(op, false, err)
+	return t.classifyError(op, false, err)
 }
 
-// verdict turns a module's answer to a PIN into an error.
-func (t *token) verdict(op string, so bool, err error) error {
+// classifyPINError turns a module's answer to a PIN into an error.
+func (t *token) classifyPINError(op string, so bool, err error) error {
 	switch {
 	case isCode(err, pkcs11.CKR_PIN_INCORRECT):
 		left := -1
@@ -63,7 +63,7 @@ func (t *token) verdict(op string, so bool, err error) error {
 	case isCode(err, pkcs11.CKR_PIN_INVALID, pkcs11.CKR_PIN_LEN_RANGE):
 		return t.fail(op, hsm.ErrBadPINFormat, "the token does not accept a PIN of this form: "+err.Error())
 	}
-	return t.judge(op, true, err)
+	return t.classifyError(op, true, err)
 }
 
 // tries reads the tries from the token's flags: 0, 1 for the last one, or -1 for an unknown
@@ -100,43 +100,43 @@ func (t *token) login(pin []byte) error {
 	case info.State == hsm.Blank && !t.options.Initialised:
 		return t.fail(op, hsm.ErrNotInitialised, "")
 	}
-	if err := t.switchTo(op, pkcs11.CKU_USER, pin); err != nil {
+	if err := t.loginAs(op, pkcs11.CKU_USER, pin); err != nil {
 		return err
 	}
 	t.vendor.afterLogin(t)
 	return nil
 }
 
-// change replaces the user PIN.
-func (t *token) change(old, new []byte) error {
+// changePIN replaces the user PIN.
+func (t *token) changePIN(old, new []byte) error {
 	const op = "change PIN"
 	if t.lost.Load() {
 		return errClosed
 	}
-	if err := t.module.SetPIN(t.anchor, asText(old), asText(new)); err != nil {
-		return t.verdict(op, false, err)
+	if err := t.module.SetPIN(t.anchor, pinString(old), pinString(new)); err != nil {
+		return t.classifyPINError(op, false, err)
 	}
 	return nil
 }
 
 // asSO calls do while the security officer is logged in, and then logs out.
 func (t *token) asSO(op string, so []byte, do func(pkcs11.SessionHandle) error) error {
-	if err := t.switchTo(op, pkcs11.CKU_SO, so); err != nil {
+	if err := t.loginAs(op, pkcs11.CKU_SO, so); err != nil {
 		return err
 	}
 	err := do(t.anchor)
-	if out := t.logOut(op); err == nil {
-		return out
+	if logoutErr := t.logOut(op); err == nil {
+		return logoutErr
 	}
-	return t.verdict(op, false, err)
+	return t.classifyPINError(op, false, err)
 }
 
-// unblock sets a new user PIN.
-func (t *token) unblock(so, new []byte) error {
-	return t.asSO("unblock PIN", so, func(s pkcs11.SessionHandle) error { return t.module.InitPIN(s, asText(new)) })
+// unblockPIN sets a new user PIN.
+func (t *token) unblockPIN(so, new []byte) error {
+	return t.asSO("unblock PIN", so, func(s pkcs11.SessionHandle) error { return t.module.InitPIN(s, pinString(new)) })
 }
 
-// changeSO replaces the SO-PIN.
-func (t *token) changeSO(old, new []byte) error {
-	return t.asSO("change SO-PIN", old, func(s pkcs11.SessionHandle) error { return t.module.SetPIN(s, asText(old), asText(new)) })
+// changeSOPIN replaces the SO-PIN.
+func (t *token) changeSOPIN(old, new []byte) error {
+	return t.asSO("change SO-PIN", old, func(s pkcs11.SessionHandle) error { return t.module.SetPIN(s, pinString(old), pinString(new)) })
 }

@@ -24,28 +24,28 @@ var protections = map[uint]string{
 	pkcs11.CKA_WRAP: "CKA_WRAP", pkcs11.CKA_UNWRAP: "CKA_UNWRAP",
 }
 
-// essential lists the protections without which no new key is kept.
-var essential = []uint{pkcs11.CKA_SENSITIVE, pkcs11.CKA_PRIVATE, pkcs11.CKA_TOKEN, pkcs11.CKA_EXTRACTABLE}
+// essentialProtections lists the protections without which no new key is kept.
+var essentialProtections = []uint{pkcs11.CKA_SENSITIVE, pkcs11.CKA_PRIVATE, pkcs11.CKA_TOKEN, pkcs11.CKA_EXTRACTABLE}
 
-func isUse(kind uint) bool {
-	return slices.Contains(inPair[pkcs11.CKO_SECRET_KEY], kind) || slices.Contains(inPair[pkcs11.CKO_PRIVATE_KEY], kind)
+func isUsage(kind uint) bool {
+	return slices.Contains(usagesByClass[pkcs11.CKO_SECRET_KEY], kind) || slices.Contains(usagesByClass[pkcs11.CKO_PRIVATE_KEY], kind)
 }
 
 // flaws says how a key differs from its template.
 type flaws struct {
-	ignored    []uint // attributes with another value; CKA_SENSITIVE also if the key can be read in spite of it
-	unreported []uint // attributes that the token does not show
-	openPublic bool   // its public key can be replaced without the PIN
+	ignored           []uint // attributes with another value; CKA_SENSITIVE also if the key can be read in spite of it
+	unreported        []uint // attributes that the token does not show
+	publicReplaceable bool   // its public key can be replaced without the PIN
 }
 
 func (f flaws) readable() bool { return slices.Contains(f.ignored, pkcs11.CKA_SENSITIVE) }
 
 func (f flaws) serious() bool {
-	return slices.ContainsFunc(f.ignored, func(kind uint) bool { return slices.Contains(essential, kind) })
+	return slices.ContainsFunc(f.ignored, func(kind uint) bool { return slices.Contains(essentialProtections, kind) })
 }
 
-// ignoredFor says which attributes of these keys the token has ignored.
-func (f flaws) ignoredFor(keys string) string {
+// describeIgnored says which attributes of these keys the token has ignored.
+func (f flaws) describeIgnored(keys string) string {
 	text := fmt.Sprintf("the token does not enforce %s for %s", attributeNames(f.ignored), keys)
 	if f.readable() {
 		text += ", which can be read in the clear"
@@ -67,7 +67,7 @@ func protectionsIn(template []*pkcs11.Attribute) map[uint]bool {
 	want := map[uint]bool{}
 	for _, a := range template {
 		set := isSet(a.Value)
-		permits := set && isUse(a.Type) || !set && (a.Type == pkcs11.CKA_PRIVATE || a.Type == pkcs11.CKA_TOKEN)
+		permits := set && isUsage(a.Type) || !set && (a.Type == pkcs11.CKA_PRIVATE || a.Type == pkcs11.CKA_TOKEN)
 		if protections[a.Type] != "" && !permits {
 			want[a.Type] = set
 		}
@@ -77,23 +77,23 @@ func protectionsIn(template []*pkcs11.Attribute) map[uint]bool {
 
 func isSet(value []byte) bool { return slices.ContainsFunc(value, func(b byte) bool { return b != 0 }) }
 
-// interrupted reports whether a call failed because its token or its object is gone.
-func interrupted(err error) bool {
+// isGone reports whether a call failed because its token or its object is gone.
+func isGone(err error) bool {
 	code := codeOf(err)
-	return lost[code] || sudden[code] || code == pkcs11.CKR_OBJECT_HANDLE_INVALID
+	return lostCodes[code] || deviceFaultCodes[code] || code == pkcs11.CKR_OBJECT_HANDLE_INVALID
 }
 
-// reported is like get, but returns no value for an attribute that the token does not show.
-func (s *session) reported(object pkcs11.ObjectHandle, kinds ...uint) ([][]byte, error) {
+// getAvailable is like get, but returns no value for an attribute that the token does not show.
+func (s *session) getAvailable(object pkcs11.ObjectHandle, kinds ...uint) ([][]byte, error) {
 	values, err := s.get(object, kinds...)
-	if err == nil || interrupted(err) {
+	if err == nil || isGone(err) {
 		return values, err
 	}
 	if len(kinds) == 1 {
 		return [][]byte{nil}, nil
 	}
 	for _, kind := range kinds { // one refused attribute fails the whole call
-		value, err := s.reported(object, kind)
+		value, err := s.getAvailable(object, kind)
 		if err != nil {
 			return nil, err
 		}
@@ -106,13 +106,13 @@ func (s *session) reported(object pkcs11.ObjectHandle, kinds ...uint) ([][]byte,
 // to show the attribute that has the key's secret.
 func (s *session) readBack(key pkcs11.ObjectHandle, want map[uint]bool, secretPart uint) (f flaws, err error) {
 	kinds := slices.Sorted(maps.Keys(want))
-	values, err := s.reported(key, kinds...)
+	values, err := s.getAvailable(key, kinds...)
 	if err != nil {
 		return f, err
 	}
 	for i, kind := range kinds {
 		switch {
-		case len(values[i]) == 0 && isUse(kind): // a key of this type has no such use
+		case len(values[i]) == 0 && isUsage(kind): // a key of this type has no such use
 		case len(values[i]) == 0:
 			f.unreported = append(f.unreported, kind)
 		case isSet(values[i]) != want[kind]:
@@ -122,7 +122,7 @@ func (s *session) readBack(key pkcs11.ObjectHandle, want map[uint]bool, secretPa
 	if f.readable() { // asking would only bring the key into this process
 		return f, nil
 	}
-	if values, err = s.reported(key, secretPart); err == nil && isSet(values[0]) {
+	if values, err = s.getAvailable(key, secretPart); err == nil && isSet(values[0]) {
 		secret.Wipe(values[0])
 		f.ignored = append(f.ignored, pkcs11.CKA_SENSITIVE)
 	}
@@ -130,11 +130,11 @@ func (s *session) readBack(key pkcs11.ObjectHandle, want map[uint]bool, secretPa
 }
 
 // inspectKey notes the flaws of a key that is not yet in the list of known keys. half is its public key, or 0.
-func (s *session) inspectKey(h held, half pkcs11.ObjectHandle, trusted bool) (err error) {
+func (s *session) inspectKey(h held, public pkcs11.ObjectHandle, trusted bool) (err error) {
 	k, family := h.key, h.key.object.Type.Family()
 	want := protectionsIn(s.secretTemplate(k.class, family, k.id, k.name, trusted))
-	for _, use := range inPair[k.class] { // a short template leaves them to the token's defaults
-		if !slices.Contains(allowed[family], use) {
+	for _, use := range usagesByClass[k.class] { // a short template leaves them to the token's defaults
+		if !slices.Contains(allowedUsages[family], use) {
 			want[use] = false
 		}
 	}
@@ -142,34 +142,34 @@ func (s *session) inspectKey(h held, half pkcs11.ObjectHandle, trusted bool) (er
 	if family == hsm.FamilyRSA {
 		secretPart = pkcs11.CKA_PRIVATE_EXPONENT
 	}
-	if k.flaws, err = s.readBack(h.handle, want, secretPart); err != nil || half == 0 || !s.traits.publicKeyObjects {
+	if k.flaws, err = s.readBack(h.handle, want, secretPart); err != nil || public == 0 || !s.traits.publicKeyObjects {
 		return err
 	}
-	private, err := s.reported(half, pkcs11.CKA_PRIVATE)
-	k.flaws.openPublic = err == nil && !isSet(private[0])
+	private, err := s.getAvailable(public, pkcs11.CKA_PRIVATE)
+	k.flaws.publicReplaceable = err == nil && !isSet(private[0])
 	return err
 }
 
 // acceptGenerated inspects a new key, and deletes it if it has a serious flaw. Nobody relies on it yet.
-func (s *session) acceptGenerated(h held, half pkcs11.ObjectHandle, trusted bool) error {
-	if err := s.inspectKey(h, half, trusted); err != nil {
-		return partly{err}
+func (s *session) acceptGenerated(h held, public pkcs11.ObjectHandle, trusted bool) error {
+	if err := s.inspectKey(h, public, trusted); err != nil {
+		return partialError{err}
 	}
 	if !h.key.flaws.serious() {
 		return nil
 	}
 	err := s.module.DestroyObject(s.handle, h.handle)
-	if err == nil && half != 0 && s.traits.publicKeyObjects {
-		err = s.module.DestroyObject(s.handle, half)
+	if err == nil && public != 0 && s.traits.publicKeyObjects {
+		err = s.module.DestroyObject(s.handle, public)
 	}
 	if err != nil {
-		return partly{err}
+		return partialError{err}
 	}
-	return s.fail("generate", hsm.ErrUnsupported, h.key.flaws.ignoredFor("a new key")+", so the key was deleted")
+	return s.fail("generate", hsm.ErrUnsupported, h.key.flaws.describeIgnored("a new key")+", so the key was deleted")
 }
 
-// createWrapping creates a wrapping key, and deletes it again unless the token protects it.
-func (s *session) createWrapping(op string, template []*pkcs11.Attribute) (pkcs11.ObjectHandle, error) {
+// createWrappingKey creates a wrapping key, and deletes it again unless the token protects it.
+func (s *session) createWrappingKey(op string, template []*pkcs11.Attribute) (pkcs11.ObjectHandle, error) {
 	key, err := s.module.CreateObject(s.handle, template)
 	if err != nil {
 		return 0, err
@@ -180,8 +180,8 @@ func (s *session) createWrapping(op string, template []*pkcs11.Attribute) (pkcs1
 	if err == nil && !f.serious() && (!want[pkcs11.CKA_TRUSTED] || len(f.ignored) == 0) {
 		return key, nil
 	}
-	if left := s.module.DestroyObject(s.handle, key); left != nil {
-		return 0, partly{fmt.Errorf("a wrapping key that may be unprotected is still in the token: %w", left)}
+	if destroyErr := s.module.DestroyObject(s.handle, key); destroyErr != nil {
+		return 0, partialError{fmt.Errorf("a wrapping key that may be unprotected is still in the token: %w", destroyErr)}
 	}
-	return 0, firstOf(err, s.unable(op, f.ignoredFor("a wrapping key")))
+	return 0, firstErr(err, s.unable(op, f.describeIgnored("a wrapping key")))
 }

@@ -14,12 +14,12 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// yes is CK_TRUE, at an address that attributes can point to.
-var yes = [1]byte{1}
+// ckTrue is CK_TRUE, at an address that attributes can point to.
+var ckTrue = [1]byte{1}
 
-// unwrapOnly returns CKA_UNWRAP_TEMPLATE, which sets these attributes for every key that is
+// unwrapTemplate returns CKA_UNWRAP_TEMPLATE, which sets these attributes for every key that is
 // unwrapped. Its value is an array of CK_ATTRIBUTE.
-func unwrapOnly(kinds ...uint) *pkcs11.Attribute {
+func unwrapTemplate(kinds ...uint) *pkcs11.Attribute {
 	type entry struct {
 		kind  uint
 		value unsafe.Pointer
@@ -27,7 +27,7 @@ func unwrapOnly(kinds ...uint) *pkcs11.Attribute {
 	}
 	list := make([]entry, len(kinds))
 	for i, kind := range kinds {
-		list[i] = entry{kind, unsafe.Pointer(&yes[0]), 1}
+		list[i] = entry{kind, unsafe.Pointer(&ckTrue[0]), 1}
 	}
 	return attribute(pkcs11.CKA_UNWRAP_TEMPLATE, bytes.Clone(unsafe.Slice((*byte)(unsafe.Pointer(&list[0])), len(list)*int(unsafe.Sizeof(list[0])))))
 }
@@ -36,13 +36,13 @@ func unwrapOnly(kinds ...uint) *pkcs11.Attribute {
 func wrappingTemplate(value []byte, more ...*pkcs11.Attribute) []*pkcs11.Attribute {
 	out := []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
-		attribute(pkcs11.CKA_ID, identifier(0, nil)), attribute(pkcs11.CKA_LABEL, "keycustodian wrapping key"),
+		attribute(pkcs11.CKA_ID, objectID(0, nil)), attribute(pkcs11.CKA_LABEL, "keycustodian wrapping key"),
 		attribute(pkcs11.CKA_SENSITIVE, true), attribute(pkcs11.CKA_EXTRACTABLE, false),
 		attribute(pkcs11.CKA_WRAP, true), attribute(pkcs11.CKA_UNWRAP, true),
 		attribute(pkcs11.CKA_VALUE, value),
 	}
-	for _, no := range []uint{pkcs11.CKA_ENCRYPT, pkcs11.CKA_DECRYPT, pkcs11.CKA_SIGN, pkcs11.CKA_VERIFY, pkcs11.CKA_DERIVE} {
-		out = append(out, attribute(no, false))
+	for _, usage := range []uint{pkcs11.CKA_ENCRYPT, pkcs11.CKA_DECRYPT, pkcs11.CKA_SIGN, pkcs11.CKA_VERIFY, pkcs11.CKA_DERIVE} {
+		out = append(out, attribute(usage, false))
 	}
 	return append(out, more...)
 }
@@ -91,7 +91,7 @@ func (v standardToken) provision(t *token, op string, so, pin, value []byte, r r
 		}
 		r.label = before.label
 		if !r.trusted {
-			if err := s.putPrivate(op, value, r.check); err != nil {
+			if err := s.provisionPrivate(op, value, r.check); err != nil {
 				return err
 			}
 		}
@@ -100,14 +100,14 @@ func (v standardToken) provision(t *token, op string, so, pin, value []byte, r r
 			if err != nil {
 				return err
 			}
-			r.confined = !s.loosens(under, r.check)
+			r.confined = !s.unwrapsUnrestricted(under, r.check)
 		}
 		return s.keep(r)
 	})
 }
 
-// loosens reports whether the token unwraps a key in such a way that any other key may wrap it.
-func (s *session) loosens(under wrapping, wrapped []byte) bool {
+// unwrapsUnrestricted reports whether the token unwraps a key in such a way that any other key may wrap it.
+func (s *session) unwrapsUnrestricted(under wrapping, wrapped []byte) bool {
 	key, err := s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, wrapped, []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
 		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_SENSITIVE, true),
@@ -121,31 +121,31 @@ func (s *session) loosens(under wrapping, wrapped []byte) bool {
 
 // provisionTrusted tries to make the wrapping key as the SO, and logs the user in again.
 func (t *token) provisionTrusted(op string, so, pin, value, check []byte) (trusted bool, err error) {
-	if err := t.switchTo(op, pkcs11.CKU_SO, so); err != nil {
+	if err := t.loginAs(op, pkcs11.CKU_SO, so); err != nil {
 		return false, err
 	}
 	err = t.with(op, true, func(s *session) error {
 		public := []*pkcs11.Attribute{attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_TRUSTED, true), attribute(pkcs11.CKA_MODIFIABLE, false),
-			unwrapOnly(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE, pkcs11.CKA_WRAP_WITH_TRUSTED)}
-		if !s.confines(op, value, check, public) {
+			unwrapTemplate(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE, pkcs11.CKA_WRAP_WITH_TRUSTED)}
+		if !s.enforcesTrustedWrap(op, value, check, public) {
 			return nil
 		}
-		_, err := s.createWrapping(op, wrappingTemplate(value, append(public, attribute(pkcs11.CKA_TOKEN, true))...))
+		_, err := s.createWrappingKey(op, wrappingTemplate(value, append(public, attribute(pkcs11.CKA_TOKEN, true))...))
 		trusted = err == nil
 		return err
 	})
 	if err != nil {
 		return false, err
 	}
-	return trusted, t.switchTo(op, pkcs11.CKU_USER, pin)
+	return trusted, t.loginAs(op, pkcs11.CKU_USER, pin)
 }
 
-// confines tests, with a wrapping key for this session only, whether the token enforces what
+// enforcesTrustedWrap tests, with a wrapping key for this session only, whether the token enforces what
 // makes a wrapping key outside the PIN safe: no key that it unwraps can be read, and a key that
 // demands a trusted wrapping key leaves under no other.
-func (s *session) confines(op string, value, check []byte, public []*pkcs11.Attribute) bool {
+func (s *session) enforcesTrustedWrap(op string, value, check []byte, public []*pkcs11.Attribute) bool {
 	session := attribute(pkcs11.CKA_TOKEN, false)
-	key, err := s.createWrapping(op, wrappingTemplate(value, append(public, session)...))
+	key, err := s.createWrappingKey(op, wrappingTemplate(value, append(public, session)...))
 	if err != nil {
 		return false
 	}
@@ -162,38 +162,38 @@ func (s *session) confines(op string, value, check []byte, public []*pkcs11.Attr
 		s.module.DestroyObject(s.handle, out)
 		return false
 	}
-	shy, err := s.fixedKey(attribute(pkcs11.CKA_WRAP_WITH_TRUSTED, true))
+	restricted, err := s.fixedKey(attribute(pkcs11.CKA_WRAP_WITH_TRUSTED, true))
 	if err != nil {
 		return false
 	}
-	defer s.module.DestroyObject(s.handle, shy)
-	other, err := s.fixedKey(attribute(pkcs11.CKA_WRAP, true))
+	defer s.module.DestroyObject(s.handle, restricted)
+	untrusted, err := s.fixedKey(attribute(pkcs11.CKA_WRAP, true))
 	if err != nil {
 		return false
 	}
-	defer s.module.DestroyObject(s.handle, other)
-	_, right := s.module.WrapKey(s.handle, mechanism(m, nil), key, shy)
-	_, wrong := s.module.WrapKey(s.handle, mechanism(m, nil), other, shy)
-	return right == nil && wrong != nil
+	defer s.module.DestroyObject(s.handle, untrusted)
+	_, trustedErr := s.module.WrapKey(s.handle, mechanism(m, nil), key, restricted)
+	_, untrustedErr := s.module.WrapKey(s.handle, mechanism(m, nil), untrusted, restricted)
+	return trustedErr == nil && untrustedErr != nil
 }
 
-// makeWrapping makes a wrapping key with as many protective attributes as the token accepts.
-func (s *session) makeWrapping(op string, value []byte, kind ...*pkcs11.Attribute) (key pkcs11.ObjectHandle, err error) {
-	fixed, only := attribute(pkcs11.CKA_MODIFIABLE, false), unwrapOnly(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE)
+// createBestWrappingKey makes a wrapping key with as many protective attributes as the token accepts.
+func (s *session) createBestWrappingKey(op string, value []byte, required ...*pkcs11.Attribute) (key pkcs11.ObjectHandle, err error) {
+	readOnly, onUnwrap := attribute(pkcs11.CKA_MODIFIABLE, false), unwrapTemplate(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE)
 	if !s.loggedIn { // a trial, which can unwrap only public objects
-		only = unwrapOnly(pkcs11.CKA_SENSITIVE)
+		onUnwrap = unwrapTemplate(pkcs11.CKA_SENSITIVE)
 	}
-	for _, more := range [][]*pkcs11.Attribute{{fixed, only}, {only}, {fixed}, nil} {
-		if key, err = s.createWrapping(op, wrappingTemplate(value, append(more, kind...)...)); !isRefusal(err) {
+	for _, more := range [][]*pkcs11.Attribute{{readOnly, onUnwrap}, {onUnwrap}, {readOnly}, nil} {
+		if key, err = s.createWrappingKey(op, wrappingTemplate(value, append(more, required...)...)); !isRefusal(err) {
 			break
 		}
 	}
 	return key, err
 }
 
-// putPrivate makes a wrapping key that needs the PIN.
-func (s *session) putPrivate(op string, value, check []byte) error {
-	key, err := s.makeWrapping(op, value, attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, true))
+// provisionPrivate makes a wrapping key that needs the PIN.
+func (s *session) provisionPrivate(op string, value, check []byte) error {
+	key, err := s.createBestWrappingKey(op, value, attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, true))
 	if err != nil {
 		return err
 	}

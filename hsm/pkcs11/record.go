@@ -91,7 +91,7 @@ func recordTemplate() []*pkcs11.Attribute {
 func labelTemplate() []*pkcs11.Attribute {
 	return []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_TOKEN, true),
-		attribute(pkcs11.CKA_ID, identifier(0, []byte(recordName))),
+		attribute(pkcs11.CKA_ID, objectID(0, []byte(recordName))),
 	}
 }
 
@@ -109,7 +109,7 @@ func (s *session) records() (objects []pkcs11.ObjectHandle, contents [][]byte, e
 		return err
 	}
 	err = add(recordTemplate(), pkcs11.CKA_VALUE)
-	if !s.options.Initialised || s.traits.privateRecord || err != nil && !isTemplate(err) {
+	if !s.options.Initialised || s.traits.privateRecord || err != nil && !isTemplateError(err) {
 		return objects, contents, err
 	}
 	inData := len(contents)
@@ -129,7 +129,7 @@ func (s *session) record() (record, error) {
 		return *s.recorded, nil
 	}
 	_, contents, err := s.records()
-	hidden := isTemplate(err) || !s.loggedIn && isCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN)
+	hidden := isTemplateError(err) || !s.loggedIn && isCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN)
 	if err != nil && !hidden {
 		return record{}, err
 	}
@@ -153,7 +153,7 @@ func (s *session) keep(r record) error {
 	}
 	template := append(recordTemplate(), attribute(pkcs11.CKA_PRIVATE, s.traits.privateRecord), attribute(pkcs11.CKA_VALUE, r.bytes()))
 	written, err := s.module.CreateObject(s.handle, template)
-	if s.options.Initialised && !s.traits.privateRecord && isTemplate(err) {
+	if s.options.Initialised && !s.traits.privateRecord && isTemplateError(err) {
 		written, err = s.module.CreateObject(s.handle, append(labelTemplate(),
 			attribute(pkcs11.CKA_LABEL, base64.RawURLEncoding.EncodeToString(r.bytes())),
 			attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_VALUE, []byte(checkKey))))

@@ -61,15 +61,15 @@ func (t *token) with(op string, changes bool, do func(*session) error) error {
 	defer func() { <-t.pool.inUse }()
 	s, err := t.take()
 	if err != nil {
-		return t.judge(op, false, err)
+		return t.classifyError(op, false, err)
 	}
 	if err := s.run(changes, do); err != nil {
 		t.discard(s, err)
 		var code pkcs11.Error
 		if changes && errors.As(err, &code) { // the token may have changed, whatever the code: list it again
-			t.forget()
+			t.invalidateKeys()
 		}
-		return t.judge(op, changes, err)
+		return t.classifyError(op, changes, err)
 	}
 	t.pool.free <- s
 	return nil

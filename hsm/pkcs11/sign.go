@@ -29,7 +29,7 @@ func available(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && 
 // useKey calls do with the key in a slot.
 func (t *token) useKey(op string, slot hsm.Slot, do func(*session, held) error) error {
 	return t.withLogin(op, false, func(s *session) error {
-		h, err := s.key(op, slot)
+		h, err := s.findKey(op, slot)
 		if err != nil {
 			return err
 		}

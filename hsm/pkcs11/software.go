@@ -21,7 +21,7 @@ const (
 
 // implementationOf recognises a software token by the names that it reports.
 func implementationOf(info pkcs11.TokenInfo) implementation {
-	switch maker, model := text(info.ManufacturerID), text(info.Model); {
+	switch maker, model := trimPadding(info.ManufacturerID), trimPadding(info.Model); {
 	case maker == "SoftHSM project":
 		return implSoftHSM
 	case maker == "Mozilla Foundation":

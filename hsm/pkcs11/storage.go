@@ -16,7 +16,7 @@ import (
 // errors.
 func (s *session) unkept(err error, again func() ([]pkcs11.ObjectHandle, error)) error {
 	var code pkcs11.Error
-	if !errors.As(err, &code) || refusals[code] != nil || lost[code] || sudden[code] || code == pkcs11.CKR_HOST_MEMORY {
+	if !errors.As(err, &code) || refusals[code] != nil || lostCodes[code] || deviceFaultCodes[code] || code == pkcs11.CKR_HOST_MEMORY {
 		return err
 	}
 	objects, failed := again()

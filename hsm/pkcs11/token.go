@@ -28,7 +28,7 @@ type token struct {
 	implementation   implementation
 	software         bool // the token keeps its keys in files of its host
 	recordsArePublic bool // with Options.Initialised: the record can be read without a login
-	pins             pinForm
+	pins             pinLimits
 	mechanisms       map[uint]pkcs11.MechanismInfo
 	types            []hsm.KeyType // the types that the token can both generate and restore from a blob
 	vendor           vendor
@@ -58,7 +58,7 @@ type token struct {
 
 // openToken finds a token in a module that was just initialised, and finds out what it can do.
 func openToken(module *pkcs11.Ctx, o Options) (*token, error) {
-	slot, err := find(module, o)
+	slot, err := findToken(module, o)
 	if err != nil {
 		return nil, err
 	}
@@ -67,8 +67,8 @@ func openToken(module *pkcs11.Ctx, o Options) (*token, error) {
 		return nil, fmt.Errorf("C_GetTokenInfo: %w: %v", hsm.ErrGone, err)
 	}
 	t := &token{
-		options: o, module: module, slot: slot, serial: serialOf(slot, info), noSerial: text(info.SerialNumber) == "",
-		implementation: implementationOf(info), pins: pinFormOf(info), pool: newPool(info), reserved: map[hsm.Slot]bool{},
+		options: o, module: module, slot: slot, serial: serialOf(slot, info), noSerial: trimPadding(info.SerialNumber) == "",
+		implementation: implementationOf(info), pins: pinLimitsOf(info), pool: newPool(info), reserved: map[hsm.Slot]bool{},
 	}
 	t.software = t.implementation != ""
 	if t.serial == "" {
@@ -192,10 +192,10 @@ func (t *token) capabilities() hsm.Capabilities {
 		c.BlobKinds = nil
 	}
 	if !t.has(pkcs11.CKM_AES_GCM) {
-		c.MaxSeal = maxBlocks
+		c.MaxSeal = maxBlockwiseInput
 	}
 	if !t.has(pkcs11.CKM_AES_CMAC) {
-		c.MaxCMAC = maxBlocks
+		c.MaxCMAC = maxBlockwiseInput
 	}
 	return c
 }
@@ -246,7 +246,7 @@ func (t *token) info() (hsm.Info, error) {
 		return hsm.Info{}, err
 	}
 	out := hsm.Info{
-		Kind: Kind, Serial: t.serial, Label: text(info.Label), Model: text(info.ManufacturerID) + " " + text(info.Model),
+		Kind: Kind, Serial: t.serial, Label: trimPadding(info.Label), Model: trimPadding(info.ManufacturerID) + " " + trimPadding(info.Model),
 		Firmware: fmt.Sprintf("%d.%d", info.FirmwareVersion.Major, info.FirmwareVersion.Minor),
 		LoggedIn: t.loggedIn, Slots: t.slots(), FreeSlots: -1, FreeBytes: -1, State: hsm.Blank,
 		HiddenKeys: int(t.hiddenKeys.Load()),

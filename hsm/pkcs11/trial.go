@@ -22,7 +22,7 @@ const trialKey = "keycustodian v1 pkcs11 trial key"
 // trial uses objects that only this session has. It does what a token with a DKEK must do: take a
 // wrapping key, and wrap and unwrap a key according to RFC 5649.
 func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
-	key, err := s.makeWrapping(op, []byte(trialKey),
+	key, err := s.createBestWrappingKey(op, []byte(trialKey),
 		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn))
 	if isRefusal(err) {
 		return s.unable(op, fmt.Sprintf("it takes no wrapping key from its host: %v%s", err, s.importHint()))
@@ -100,7 +100,7 @@ func (t *token) try() error {
 
 // TryDKEK implements hsm.Trier.
 func (d *Device) TryDKEK(ctx context.Context) error {
-	_, err := d.ask(ctx, "try", request{ask: askTry})
+	_, err := d.call(ctx, "try", request{kind: reqTrial})
 	return err
 }
 

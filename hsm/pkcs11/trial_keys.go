@@ -32,10 +32,10 @@ func (s *session) tryTypes(op string, types []hsm.KeyType, try func(hsm.KeyType)
 		restored, err := try(keyType)
 		var refused *hsm.Error
 		switch {
-		case interrupted(err):
+		case isGone(err):
 			return err
 		case restored.serious():
-			return s.unable(op, restored.ignoredFor("an unwrapped "+string(keyType)+" key"))
+			return s.unable(op, restored.describeIgnored("an unwrapped "+string(keyType)+" key"))
 		case errors.As(err, &refused):
 			failed = append(failed, fmt.Sprintf("%s (%s)", keyType, refused.Detail))
 		case err != nil:
@@ -51,7 +51,7 @@ func (s *session) tryTypes(op string, types []hsm.KeyType, try func(hsm.KeyType)
 // tryType does with session objects what a host does with a new key. It returns the flaws of the restored key.
 func (s *session) tryType(under wrapping, keyType hsm.KeyType) (flaws, error) {
 	a := hsm.Attributes{Label: labelTrial, Tag: []byte("trial")}
-	id := attribute(pkcs11.CKA_ID, identifier(0, a.Tag))
+	id := attribute(pkcs11.CKA_ID, objectID(0, a.Tag))
 	s.inTrial = true
 	defer func() {
 		s.inTrial = false
@@ -66,7 +66,7 @@ func (s *session) tryType(under wrapping, keyType hsm.KeyType) (flaws, error) {
 	}
 	found, err := s.find(1, id, attribute(pkcs11.CKA_CLASS, k.class))
 	if err != nil || len(found) == 0 {
-		return flaws{}, firstOf(err, hsm.ErrNoKey)
+		return flaws{}, firstErr(err, hsm.ErrNoKey)
 	}
 	wrapped, err := s.module.WrapKey(s.handle, mechanism(under.mechanism, nil), under.key, found[0])
 	if err == nil {

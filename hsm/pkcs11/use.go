@@ -26,7 +26,7 @@ func parse(parts [][]byte, into any) error {
 
 // Info identifies the token and says what state it is in.
 func (d *Device) Info(ctx context.Context) (info hsm.Info, err error) {
-	parts, err := d.ask(ctx, "info", request{ask: askInfo})
+	parts, err := d.call(ctx, "info", request{kind: reqInfo})
 	if err == nil {
 		err = parse(parts, &info)
 	}
@@ -45,11 +45,11 @@ func (d *Device) Capabilities() hsm.Capabilities {
 func (d *Device) Weakness() string { return d.about.Weakness }
 
 // Sync returns at once: a token stores before it answers.
-func (d *Device) Sync(ctx context.Context) error { return d.begin(ctx, "sync") }
+func (d *Device) Sync(ctx context.Context) error { return d.checkUsable(ctx, "sync") }
 
 // one sends a request whose answer is one string of bytes. It wipes the frame of the answer.
 func (d *Device) one(ctx context.Context, op string, r request) ([]byte, error) {
-	parts, err := d.ask(ctx, op, r)
+	parts, err := d.call(ctx, op, r)
 	if err != nil {
 		return nil, err
 	}
@@ -61,7 +61,7 @@ func (d *Device) one(ctx context.Context, op string, r request) ([]byte, error) 
 }
 
 func (d *Device) object(ctx context.Context, op string, r request) (hsm.Object, error) {
-	parts, err := d.ask(ctx, op, r)
+	parts, err := d.call(ctx, op, r)
 	if err != nil {
 		return hsm.Object{}, err
 	}
@@ -77,14 +77,14 @@ func (d *Device) object(ctx context.Context, op string, r request) (hsm.Object, 
 
 // Generate makes a key in an empty slot.
 func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, a hsm.Attributes) (hsm.Object, error) {
-	return d.object(ctx, "generate", request{ask: askGenerate, slot: slot, parts: [][]byte{[]byte(t), []byte(a.Label), a.Tag}})
+	return d.object(ctx, "generate", request{kind: reqGenerate, slot: slot, parts: [][]byte{[]byte(t), []byte(a.Label), a.Tag}})
 }
 
 // List returns every object in the token. Those of other programs have slots beyond Info.Slots and no
 // tag. They can be deleted by their slot, and used if they are keys of a type that hsm knows. With
 // Options.Initialised they are left out.
 func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
-	parts, err := d.ask(ctx, "list", request{ask: askList})
+	parts, err := d.call(ctx, "list", request{kind: reqList})
 	if err != nil {
 		return nil, err
 	}
@@ -93,7 +93,7 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 
 // Delete empties a slot.
 func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
-	_, err := d.ask(ctx, "delete", request{ask: askDelete, slot: slot})
+	_, err := d.call(ctx, "delete", request{kind: reqDelete, slot: slot})
 	return err
 }
 
@@ -102,27 +102,27 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	if kinds := d.about.Capabilities.BlobKinds; kind != "" && len(kinds) > 0 && !slices.Contains(kinds, kind) {
 		return nil, d.fail("wrap", hsm.ErrUnsupported, fmt.Sprintf("this token wraps no key as %q", kind))
 	}
-	return d.one(ctx, "wrap", request{ask: askWrap, slot: slot})
+	return d.one(ctx, "wrap", request{kind: reqWrap, slot: slot})
 }
 
 // Unwrap puts a wrapped key into an empty slot, and checks that it belongs to its public key.
 func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
-	return d.object(ctx, "unwrap", request{ask: askUnwrap, slot: slot, parts: [][]byte{blob, []byte(a.Type), []byte(a.Label), a.Tag}})
+	return d.object(ctx, "unwrap", request{kind: reqUnwrap, slot: slot, parts: [][]byte{blob, []byte(a.Type), []byte(a.Label), a.Tag}})
 }
 
 // Sign signs a digest, or a message with Ed25519.
 func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.SignOptions) ([]byte, error) {
-	return d.one(ctx, "sign", request{ask: askSign, slot: slot, number: uint32(o.Hash), parts: [][]byte{input, []byte(o.Scheme)}})
+	return d.one(ctx, "sign", request{kind: reqSign, slot: slot, number: uint32(o.Hash), parts: [][]byte{input, []byte(o.Scheme)}})
 }
 
 // Decrypt decrypts with an RSA key. It does not say why it failed.
 func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
-	return d.one(ctx, "decrypt", request{ask: askDecrypt, slot: slot, number: uint32(o.Hash), parts: [][]byte{ciphertext, []byte(o.Scheme), o.Label}})
+	return d.one(ctx, "decrypt", request{kind: reqDecrypt, slot: slot, number: uint32(o.Hash), parts: [][]byte{ciphertext, []byte(o.Scheme), o.Label}})
 }
 
 // ECDH agrees with a peer's point on the key's own curve.
 func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Secret, error) {
-	shared, err := d.one(ctx, "ECDH", request{ask: askECDH, slot: slot, parts: [][]byte{peer}})
+	shared, err := d.one(ctx, "ECDH", request{kind: reqECDH, slot: slot, parts: [][]byte{peer}})
 	if err != nil {
 		return nil, err
 	}
@@ -131,24 +131,24 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 
 // Seal encrypts with AES-GCM.
 func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
-	return d.one(ctx, "seal", request{ask: askSeal, slot: slot, parts: [][]byte{plaintext, additional}})
+	return d.one(ctx, "seal", request{kind: reqSeal, slot: slot, parts: [][]byte{plaintext, additional}})
 }
 
 // Open reverses Seal.
 func (d *Device) Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error) {
-	return d.one(ctx, "open", request{ask: askUnseal, slot: slot, parts: [][]byte{sealed, additional}})
+	return d.one(ctx, "open", request{kind: reqUnseal, slot: slot, parts: [][]byte{sealed, additional}})
 }
 
 // CMAC returns the 16-byte AES-CMAC of a message.
 func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
-	return d.one(ctx, "CMAC", request{ask: askCMAC, slot: slot, parts: [][]byte{message}})
+	return d.one(ctx, "CMAC", request{kind: reqCMAC, slot: slot, parts: [][]byte{message}})
 }
 
 // Random returns n bytes from the token's generator.
 func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	const op = "random"
 	asked := min(max(n, 0), hsm.MaxRandom)
-	out, err := d.one(ctx, op, request{ask: askRandom, number: uint32(asked)})
+	out, err := d.one(ctx, op, request{kind: reqRandom, number: uint32(asked)})
 	switch {
 	case err != nil:
 		return nil, err

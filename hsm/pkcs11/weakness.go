@@ -18,7 +18,7 @@ import (
 // Inspect returns the token's present weakness, for hsm.Token. The keys are checked only after a login.
 // Their attributes are as they were when each was last made, unwrapped or listed.
 func (d *Device) Inspect(ctx context.Context) (weakness string, err error) {
-	parts, err := d.ask(ctx, "inspect", request{ask: askInspect})
+	parts, err := d.call(ctx, "inspect", request{kind: reqInspect})
 	if err == nil {
 		err = parse(parts, &weakness)
 	}
@@ -59,10 +59,10 @@ func (s *session) weaknessOfKeys(op, general string) (string, error) {
 		return "", err
 	}
 	var found []string
-	if wrapping.serious() { // createWrapping would refuse the next one
-		found = append(found, devicekind.TakesNoDKEK+wrapping.ignoredFor("its wrapping key"))
+	if wrapping.serious() { // createWrappingKey would refuse the next one
+		found = append(found, devicekind.TakesNoDKEK+wrapping.describeIgnored("its wrapping key"))
 	} else if len(wrapping.ignored) > 0 {
-		found = append(found, wrapping.ignoredFor("its wrapping key"))
+		found = append(found, wrapping.describeIgnored("its wrapping key"))
 	}
 	var readable, others flaws
 	exposed, unreported := 0, wrapping.unreported
@@ -75,15 +75,15 @@ func (s *session) weaknessOfKeys(op, general string) (string, error) {
 		}
 	}
 	if exposed > 0 {
-		found = append(found, readable.ignoredFor(words.Count(exposed, "key")))
+		found = append(found, readable.describeIgnored(words.Count(exposed, "key")))
 	}
 	if general != "" {
 		found = append(found, general)
 	}
 	if len(others.ignored) > 0 {
-		found = append(found, others.ignoredFor("some keys"))
+		found = append(found, others.describeIgnored("some keys"))
 	}
-	if slices.ContainsFunc(keys, func(f flaws) bool { return f.openPublic }) {
+	if slices.ContainsFunc(keys, func(f flaws) bool { return f.publicReplaceable }) {
 		found = append(found, "the token does not enforce CKA_PRIVATE for public keys")
 	}
 	if len(unreported) > 0 {

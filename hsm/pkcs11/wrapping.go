@@ -102,7 +102,7 @@ func (standardToken) wrappingKey(s *session, r record) (wrapping, error) {
 	if r.trusted {
 		protected = attribute(pkcs11.CKA_TRUSTED, true)
 	}
-	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_ID, identifier(0, nil)), protected)
+	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_ID, objectID(0, nil)), protected)
 	for _, key := range found {
 		m, err := s.matching(key, r.check)
 		if err != nil || m != 0 {

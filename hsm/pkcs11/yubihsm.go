@@ -82,7 +82,7 @@ func (*yubiHSM) provision(t *token, op string, _, _, value []byte, r record) err
 			return err
 		}
 		r.label = before.label
-		if _, err := s.createWrapping(op, yubihsmWrappingKey(value, wrappingLabel(r.kcv))); err != nil {
+		if _, err := s.createWrappingKey(op, yubihsmWrappingKey(value, wrappingLabel(r.kcv))); err != nil {
 			return err
 		}
 		return s.keep(r)
@@ -99,7 +99,7 @@ func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 	switch code := codeOf(err); {
 	case err == nil:
 		return left
-	case code == 0 && err != errOther, lost[code], code == pkcs11.CKR_DEVICE_REMOVED, code == pkcs11.CKR_DEVICE_MEMORY:
+	case code == 0 && err != errOther, lostCodes[code], code == pkcs11.CKR_DEVICE_REMOVED, code == pkcs11.CKR_DEVICE_MEMORY:
 		return err
 	}
 	const hint = "the authentication key in the PIN needs all capabilities and delegated capabilities"
@@ -111,7 +111,7 @@ func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 func (s *session) tryYubiHSM(op string, types []hsm.KeyType) error {
 	value := make([]byte, sha256.Size)
 	rand.Read(value)
-	under, err := s.createWrapping(op, yubihsmWrappingKey(value, labelTrial))
+	under, err := s.createWrappingKey(op, yubihsmWrappingKey(value, labelTrial))
 	if err != nil {
 		return err
 	}
@@ -135,9 +135,9 @@ func (s *session) tryYubiHSMType(under pkcs11.ObjectHandle, keyType hsm.KeyType)
 	if err := s.generateKey(k, false); err != nil {
 		return flaws{}, err
 	}
-	found, err := s.find(1, k.names()...)
+	found, err := s.find(1, k.searchTemplate()...)
 	if err != nil || len(found) == 0 {
-		return flaws{}, firstOf(err, errOther)
+		return flaws{}, firstErr(err, errOther)
 	}
 	wrapped, err := s.module.WrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), under, found[0])
 	if err != nil {
@@ -153,7 +153,7 @@ func (s *session) tryYubiHSMType(under pkcs11.ObjectHandle, keyType hsm.KeyType)
 	if err = s.inspectKey(held{k, back}, 0, false); err == nil && !keyType.Symmetric() {
 		err = s.prove(held{k, back})
 	}
-	return k.flaws, firstOf(err, s.module.DestroyObject(s.handle, back))
+	return k.flaws, firstErr(err, s.module.DestroyObject(s.handle, back))
 }
 
 // discardLabelled deletes the objects whose label is chosen.

@@ -28,31 +28,31 @@ func (y *yubiHSM) restoreInPlace(s *session, op string, k *key, h held, is [sha2
 		return err
 	}
 	if err := s.putEntry(k); err != nil {
-		return firstOf(s.dropData(restoringLabel(k)), err)
+		return firstErr(s.dropData(restoringLabel(k)), err)
 	}
 	if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
 		s.lost.Store(true) // the login that follows finds out what is there
-		return partly{err}
+		return partialError{err}
 	}
 	failed := s.bring(op, k, under, b)
 	if failed != nil {
 		_, err := s.unwrapped(under, own)
 		if err == errRefused && h.key.fresh { // no host relies on it yet
-			s.forget()
-			if err := firstOf(s.dropData(restoringLabel(k)), s.dropData(slotLabel(k.object.Slot))); err != nil {
-				return partly{err}
+			s.invalidateKeys()
+			if err := firstErr(s.dropData(restoringLabel(k)), s.dropData(slotLabel(k.object.Slot))); err != nil {
+				return partialError{err}
 			}
 			return s.fail(op, hsm.ErrUnsupported, fmt.Sprintf("it does not restore a key of type %s that it has wrapped", k.object.Type))
 		}
 		if err != nil {
 			s.lost.Store(true)
-			return partly{fmt.Errorf("%w, and the key that was there is not restored before the next login: %w", failed, err)}
+			return partialError{fmt.Errorf("%w, and the key that was there is not restored before the next login: %w", failed, err)}
 		}
 	}
 	s.renew(k)
 	if err := s.dropData(restoringLabel(k)); err != nil {
 		s.lost.Store(true)
-		return partly{err}
+		return partialError{err}
 	}
 	if failed != nil {
 		return s.withoutEntry(k, failed)
@@ -136,16 +136,16 @@ func (y *yubiHSM) finishRestores(s *session) error {
 // restore brings a key back unless it is there. Another key under its number is one that restoreInPlace could
 // not delete.
 func (s *session) restore(k *key, under wrapping, fingerprint, wrapped []byte) error {
-	found, err := s.find(1, k.names()...)
+	found, err := s.find(1, k.searchTemplate()...)
 	if err != nil {
 		return err
 	}
 	if len(found) == 1 {
-		publics, err := s.publics()
+		publics, err := s.publicObjects()
 		if err != nil {
 			return err
 		}
-		there, err := s.describe(k.class, found[0], publics)
+		there, err := s.describeKey(k.class, found[0], publics)
 		if err != nil {
 			return err
 		}

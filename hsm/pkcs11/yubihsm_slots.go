@@ -47,7 +47,7 @@ func (s *session) putEntry(k *key) error {
 // parseEntry reads an entry: the key has only a class, an object number, a slot, a label and a tag.
 func parseEntry(label string, value []byte) (*key, bool) {
 	var slot hsm.Slot
-	if _, err := fmt.Sscanf(label, labelSlot+"%d", &slot); err != nil || slotLabel(slot) != label || slot < 1 || slot > slots {
+	if _, err := fmt.Sscanf(label, labelSlot+"%d", &slot); err != nil || slotLabel(slot) != label || slot < 1 || slot > lastHostSlot {
 		return nil, false
 	}
 	if len(value) < entryHeader || value[0] != entryVersion || len(value) < entryHeader+int(value[4]) {
@@ -157,7 +157,7 @@ func (y *yubiHSM) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm
 		return nil, err
 	}
 	if err := s.generateKey(k, false); err != nil {
-		s.forget() // the entry may be stale
+		s.invalidateKeys() // the entry may be stale
 		return nil, err
 	}
 	k.fresh = true
@@ -176,8 +176,8 @@ func (*yubiHSM) remove(s *session, slot hsm.Slot, h held) error {
 	s.changes++
 	s.mu.Unlock()
 	if err := s.dropData(slotLabel(slot)); err != nil {
-		s.forget()
-		return partly{err}
+		s.invalidateKeys()
+		return partialError{err}
 	}
 	return nil
 }
@@ -187,7 +187,7 @@ const checkMessage = "keycustodian v1 yubihsm check value"
 
 // checkValue returns the CMAC by which an AES key is recognised.
 func (s *session) checkValue(h held) ([keyblob.CheckSize]byte, error) {
-	b := &block{session: s, key: h}
+	b := &tokenCipher{session: s, key: h}
 	sum := keyblob.CMAC(b, []byte(checkMessage))
 	return sum, b.err
 }

@@ -29,7 +29,7 @@ func (y *yubiHSM) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hs
 	if err != nil {
 		return hsm.Object{}, err
 	}
-	release, _, err := s.place(op, slot, keyType, a)
+	release, _, err := s.reserveSlot(op, slot, keyType, a)
 	if err != nil {
 		return hsm.Object{}, err
 	}
@@ -61,7 +61,7 @@ func (s *session) readYubiHSMBlob(op string, blob []byte, r record, want hsm.Key
 	}
 	keyType := typeOf(b.Public)
 	if b.Type == keyblob.TypeAES {
-		keyType = named(hsm.FamilyAES, 8*b.Size)
+		keyType = typeBySize(hsm.FamilyAES, 8*b.Size)
 	}
 	if keyType == "" || want != "" && want != keyType {
 		return b, "", s.fail(op, hsm.ErrBadBlob, "it holds another type of key")
@@ -82,7 +82,7 @@ func (y *yubiHSM) admit(s *session, op string, k *key, under wrapping, b keyblob
 		y.restored(b)
 		return nil
 	}
-	h, err := s.key(op, there[0])
+	h, err := s.findKey(op, there[0])
 	if err != nil {
 		return err
 	}
@@ -103,9 +103,9 @@ func (y *yubiHSM) admit(s *session, op string, k *key, under wrapping, b keyblob
 
 // withoutEntry deletes the entry of a key that did not come. If that fails, a stale entry remains.
 func (s *session) withoutEntry(k *key, cause error) error {
-	var some partly
+	var some partialError
 	if !errors.As(cause, &some) && s.dropData(slotLabel(k.object.Slot)) != nil {
-		s.forget()
+		s.invalidateKeys()
 	}
 	return cause
 }
@@ -136,7 +136,7 @@ func (s *session) bring(op string, k *key, under wrapping, b keyblob.YubiHSMBlob
 	case err == errRefused:
 		return s.fail(op, hsm.ErrBadBlob, err.Error())
 	case isCode(err, pkcs11.CKR_DEVICE_ERROR):
-		return partly{err}
+		return partialError{err}
 	case err != nil:
 		return err
 	}
@@ -147,7 +147,7 @@ func (s *session) bring(op string, k *key, under wrapping, b keyblob.YubiHSMBlob
 		return nil
 	}
 	if undone := s.module.DestroyObject(s.handle, handle); undone != nil {
-		return partly{undone}
+		return partialError{undone}
 	}
 	if err == errOther || refusals[codeOf(err)] != nil {
 		return s.fail(op, hsm.ErrBadBlob, err.Error())
@@ -163,7 +163,7 @@ func (s *session) proveYubiHSMKey(h held, b keyblob.YubiHSMBlob) error {
 		err = errOther
 	}
 	if err != nil || b.Type != keyblob.TypeAES {
-		return firstOf(err, s.prove(h))
+		return firstErr(err, s.prove(h))
 	}
 	check, err := s.checkValue(h)
 	if err == nil && check != b.Check {
