@@ -10,7 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// Tags within a PKCS#15 key description.
+// These are the DER tags that occur in a PKCS#15 key description.
 const (
 	tagSequence  = 0x30
 	tagInteger   = 0x02
@@ -21,10 +21,12 @@ const (
 	tagType      = 0xA1 // type attributes
 )
 
-// description is a key's PKCS#15 description (version 1.1, section 6.3 and following).
+// description is the metadata that a card stores beside a key (PKCS#15 version 1.1, section 6.3 onwards).
+// Its encoding consists of common attributes (with the label), class attributes (with the ID and the key
+// usage), optional subclass attributes, and type attributes.
 type description struct {
 	family hsm.Family
-	bits   int // of modulus, field or key; 0 if the description has no size
+	bits   int // the size of the RSA modulus, EC field or AES key, or 0 if unspecified
 	label  string
 	id     []byte
 }
@@ -37,13 +39,15 @@ func parseDescription(der []byte) (description, error) {
 		return description{}, errMalformed
 	}
 	families := map[uint32]hsm.Family{
-		keyblob.DescriptionRSA: hsm.FamilyRSA, keyblob.DescriptionEC: hsm.FamilyEC, keyblob.DescriptionAES: hsm.FamilyAES,
+		keyblob.DescriptionRSA: hsm.FamilyRSA, keyblob.DescriptionEC: hsm.FamilyEC,
+		keyblob.DescriptionAES: hsm.FamilyAES,
 	}
 	parts, err := cvc.Split(outer.Value)
 	d := description{family: families[outer.Tag]}
 	if err != nil || d.family == "" || len(parts) < 3 || parts[0].Tag != tagSequence || parts[1].Tag != tagSequence {
 		return description{}, errMalformed
 	}
+
 	common, err := cvc.Split(parts[0].Value)
 	if err != nil {
 		return description{}, errMalformed
@@ -52,6 +56,7 @@ func parseDescription(der []byte) (description, error) {
 	d.label = cleanLabel(label)
 	class, _ := cvc.Split(parts[1].Value) // the key can be imported without an ID
 	d.id, _ = cvc.Find(class, tagOctets)
+
 	sizeTag := uint32(tagType)
 	if d.family == hsm.FamilyAES {
 		sizeTag = tagSubclass
@@ -62,7 +67,8 @@ func parseDescription(der []byte) (description, error) {
 	return d, nil
 }
 
-// cleanLabel removes control characters, so that a label from any source can be shown.
+// cleanLabel removes the C0 and C1 control characters and DEL, so that an untrusted label can be printed on
+// a terminal. It returns "" if the label is longer than MaxLabel or is not valid UTF-8.
 func cleanLabel(label []byte) string {
 	if len(label) > MaxLabel || !utf8.Valid(label) {
 		return ""
@@ -75,7 +81,8 @@ func cleanLabel(label []byte) string {
 	}, string(label))
 }
 
-// parseKeySize returns the INTEGER in a SEQUENCE, or 0 if there is none of a plausible size.
+// parseKeySize returns the INTEGER in the SEQUENCE at the start of inner. It returns 0 if that INTEGER is
+// missing, or too long to be a key size.
 func parseKeySize(inner []byte) int {
 	sequence, _, err := cvc.Take(inner)
 	if err != nil || sequence.Tag != tagSequence {
@@ -96,28 +103,31 @@ func parseKeySize(inner []byte) int {
 	return n
 }
 
-// encode returns the description in the form that the tool copies into a card: without a
-// key reference, because the card's file has it.
+// encode returns the DER description that sc-hsm-tool copies into a card. It omits the key reference (the
+// key's number on the card), which follows from the card file that the description is stored in.
 func (d description) encode() []byte {
 	var common []byte
 	if d.label != "" {
 		common = cvc.Append(common, tagUTF8, []byte(d.label))
 	}
+	// The first byte of each BIT STRING is the number of unused bits in its last byte.
 	common = cvc.Append(common, tagBitString, []byte{6, 0xC0}) // private, modifiable
 	common = cvc.Append(common, tagOctets, []byte{1})          // the user PIN's identifier
+
 	bits := cvc.Append(nil, tagInteger, []byte{byte(d.bits >> 8), byte(d.bits)})
 	class, sub := cvc.Append(nil, tagOctets, d.id), []byte(nil)
 	var tag uint32
 	switch d.family {
-	case hsm.FamilyRSA:
-		tag, class = keyblob.DescriptionRSA, cvc.Append(class, tagBitString, []byte{4, 0x70}) // decrypt, sign, sign with recovery
-	case hsm.FamilyEC:
-		tag, class = keyblob.DescriptionEC, cvc.Append(class, tagBitString, []byte{7, 0x30, 0x80}) // the same, and derive
-	case hsm.FamilyAES:
-		tag, class = keyblob.DescriptionAES, cvc.Append(class, tagBitString, []byte{6, 0xC0}) // encrypt, decrypt
+	case hsm.FamilyRSA: // usage: decrypt, sign, sign with recovery
+		tag, class = keyblob.DescriptionRSA, cvc.Append(class, tagBitString, []byte{4, 0x70})
+	case hsm.FamilyEC: // usage: sign, sign with recovery, derive
+		tag, class = keyblob.DescriptionEC, cvc.Append(class, tagBitString, []byte{7, 0x30, 0x80})
+	case hsm.FamilyAES: // usage: encrypt, decrypt
+		tag, class = keyblob.DescriptionAES, cvc.Append(class, tagBitString, []byte{6, 0xC0})
 		sub = cvc.Append(nil, tagSubclass, cvc.Append(nil, tagSequence, bits))
 		bits = nil
 	}
+
 	path := cvc.Append(nil, tagSequence, cvc.Append(nil, tagOctets, nil))
 	value := cvc.Append(nil, tagType, cvc.Append(nil, tagSequence, path, bits))
 	return cvc.Append(nil, tag, cvc.Append(nil, tagSequence, common), cvc.Append(nil, tagSequence, class), sub, value)

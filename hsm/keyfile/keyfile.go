@@ -3,12 +3,13 @@
 // [keyblob] defines the layout. This package is for the components that import and export keys. Its API
 // may change in any release. Its formats are stable; see docs/format.md.
 //
-// Start with [Read] for a file from outside, and with [Write] for a file to hand out.
+// A file contains a blob (the wrapped key), and optionally a PKCS#15 description and a certificate. The
+// certificate is in X.509 or in the card-verifiable (CV) format of package [cvc]. Start with [Read] to
+// import a file, and with [Write] to export one.
 //
-// Guaranteed: the fields that Read returns do not contradict each other. Not guaranteed:
-// that any of them is true. Only the file's blob is authenticated, and only a holder of
-// the DKEK can check that. The caller that unwraps the blob compares the key with these
-// fields, and lets it prove itself.
+// Read checks that the parts of a file are consistent with each other, but cannot check that they are
+// true. Only the blob is authenticated, and verifying it requires the DKEK. After unwrapping the blob, the
+// caller must therefore compare the key with the fields of [Key], and test that the key works.
 //
 //	key, err := keyfile.Read(content)
 //	object, err := device.Unwrap(ctx, slot, key.Blob, attributes)
@@ -28,42 +29,44 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
-// MaxFile is the largest file that is read, in bytes.
+// MaxFile is the maximum size of a wrapped-key file, in bytes.
 const MaxFile = keyblob.MaxFile
 
 var (
-	// ErrMalformed: the input is neither a wrapped-key file nor a bare blob, or its parts
-	// do not belong together.
+	// ErrMalformed means that the input is neither a wrapped-key file nor a bare blob, or that its
+	// parts contradict each other.
 	ErrMalformed = keyblob.ErrMalformed
-	// ErrUnsupported: the key has a type or size that is not supported.
+	// ErrUnsupported means that the key's type or size is not supported.
 	ErrUnsupported = keyblob.ErrUnsupported
 )
 
-// Key is what a file says about its key.
+// Key is a wrapped key together with the unverified metadata from its file.
 type Key struct {
+	// Blob is the wrapped key.
 	Blob []byte
-	// Kind of the blob: hsm.BlobSmartCardHSM, or another one, which only a bare blob can be.
+	// Kind is the blob's format. It is hsm.BlobSmartCardHSM, except for the bare blob of another kind of device.
 	Kind string
-	// KCV is the check value of the DKEK that the blob is wrapped under.
+	// KCV is the key check value of the DKEK that the blob is wrapped under.
 	KCV    hsm.KCV
 	Family hsm.Family
-	// Type is the key's type, or "" if the file does not tell: a bare blob does not show
-	// the size of an RSA or EC key, nor whether an AES key has 192 or 256 bits.
+	// Type is the key's type, or "" if the input does not determine it. A card's bare blob does not
+	// reveal the size of an RSA or EC key, nor whether an AES key has 192 or 256 bits.
 	Type hsm.KeyType
 	// CurveAssumed means that the file has only the size of an EC key, and that several curves have this size. Type is
 	// then the NIST curve. Unwrapping the key shows whether that is right.
 	CurveAssumed bool
-	// Public is the public key in the file's certificate, *rsa.PublicKey or
-	// *ecdsa.PublicKey, or nil. The blobs of a PKCS#11 token and of a YubiHSM have their own
-	// public key, which may be ed25519.PublicKey.
+	// Public is the *rsa.PublicKey or *ecdsa.PublicKey in the file's certificate, or nil. For a PKCS#11
+	// token or a YubiHSM, it comes from the blob itself, and may also be an ed25519.PublicKey.
 	Public crypto.PublicKey
 	// Label is the label in the file's description, at most MaxLabel bytes, or "".
 	Label string
-	// ID is the CKA_ID in the file's description. Empty stands for none, or for the default that [Write] derives.
+	// ID is the CKA_ID in the file's description. It is empty if the file has none, or if it equals the
+	// default that [Write] derives.
 	ID []byte
 	// Certificate is the file's X.509 certificate in DER, or nil.
 	Certificate []byte
-	// HasCV says that the file has a card's attestation, or a CV certificate.
+	// HasCV reports whether the file contains a card's attestation or a CV certificate. The self-signed
+	// request that [Write] creates does not count.
 	HasCV bool
 }
 
@@ -75,11 +78,11 @@ func (k *Key) MayHold(t hsm.KeyType) bool {
 	return k.Type == "" || k.Type == t || (k.CurveAssumed && t.Bits() == k.Type.Bits())
 }
 
-// MaxLabel is the longest label that is kept, in bytes.
+// MaxLabel is the maximum length of a label, in bytes. [Read] ignores a longer label.
 const MaxLabel = 128
 
-// Read reads a wrapped-key file, or a bare blob as [hsm.Device] wraps keys. The Key keeps
-// no reference to data. Errors: [ErrMalformed], [ErrUnsupported].
+// Read parses a wrapped-key file, or a bare blob as returned by [hsm.Device.Wrap]. The result does not
+// share memory with data. The error wraps [ErrMalformed] or [ErrUnsupported].
 func Read(data []byte) (*Key, error) {
 	file, err := keyblob.ParseFile(data)
 	switch {
@@ -89,6 +92,7 @@ func Read(data []byte) (*Key, error) {
 	case keyblob.IsYubiHSMBlob(data):
 		return readYubiHSM(data)
 	default:
+		// The only remaining possibility is a card's bare blob.
 		if _, blobErr := keyblob.ParseHeader(data); blobErr != nil {
 			return nil, fmt.Errorf("keyfile: neither a wrapped-key file of sc-hsm-tool nor a key blob: %w", err)
 		}
@@ -101,7 +105,7 @@ func Read(data []byte) (*Key, error) {
 	return k, nil
 }
 
-// readToken reads a PKCS#11 token's blob, which shows the type of its key.
+// readToken parses a PKCS#11 token's blob, which specifies the key's exact type.
 func readToken(blob []byte) (*Key, error) {
 	b, err := keyblob.ParseTokenBlob(blob)
 	if err != nil {
@@ -115,7 +119,7 @@ func readToken(blob []byte) (*Key, error) {
 	return k, nil
 }
 
-// readYubiHSM reads a YubiHSM's blob, which shows the type of its key.
+// readYubiHSM parses a YubiHSM's blob, which specifies the key's exact type.
 func readYubiHSM(blob []byte) (*Key, error) {
 	b, err := keyblob.ParseYubiHSMBlob(blob)
 	if err != nil {
@@ -132,6 +136,7 @@ func readYubiHSM(blob []byte) (*Key, error) {
 	return k, nil
 }
 
+// readFile fills in k from the blob's header, the description and the certificate.
 func (k *Key) readFile(file *keyblob.File) error {
 	header, err := keyblob.ParseHeader(file.Blob)
 	if err != nil {
@@ -144,6 +149,7 @@ func (k *Key) readFile(file *keyblob.File) error {
 	case hsm.FamilyEd25519:
 		k.Type = hsm.Ed25519
 	}
+
 	bits := 0
 	if len(file.Description) > 0 {
 		if bits, err = k.readDescription(file.Description); err != nil {
@@ -161,27 +167,30 @@ func (k *Key) readFile(file *keyblob.File) error {
 	return k.resolveType(bits)
 }
 
-// readDescription reads the description and returns the size in it, or 0 if there is none.
+// readDescription sets k's label and ID from a PKCS#15 description. It returns the key size that the
+// description specifies, or 0 if it specifies none.
 func (k *Key) readDescription(der []byte) (bits int, err error) {
 	d, err := parseDescription(der)
 	if err != nil {
 		return 0, err
 	}
 	if d.family != k.Family {
-		return 0, fmt.Errorf("%w: the description is for an %s key, the blob for an %s key", ErrMalformed, d.family, k.Family)
+		return 0, fmt.Errorf("%w: the description is for an %s key, the blob for an %s key",
+			ErrMalformed, d.family, k.Family)
 	}
 	k.Label, k.ID = d.label, bytes.Clone(d.id)
 	return d.bits, nil
 }
 
-// readCertificate takes the public key from a certificate. The issuer does not matter: the key itself is
-// compared when it is unwrapped.
+// readCertificate sets the fields of k that come from the certificate der, which must not be empty. It does
+// not verify the issuer, because the public key is compared with the actual key after unwrapping.
 func (k *Key) readCertificate(der []byte) error {
 	if der[0] == keyblob.CertificateX509 {
 		k.Certificate = der
 	} else if c, _, err := cvc.Parse(der); err == nil {
 		k.HasCV = c.Holder != holderRef
 	}
+
 	var err error
 	if k.Public, err = certificateKey(der); err != nil || k.Public == nil {
 		return err
@@ -191,14 +200,15 @@ func (k *Key) readCertificate(der []byte) error {
 		return fmt.Errorf("%w: the size or curve of the certificate's %T", ErrUnsupported, k.Public)
 	}
 	if t.Family() != k.Family {
-		return fmt.Errorf("%w: the certificate is for a key of type %s, the blob for an %s key", ErrMalformed, t, k.Family)
+		return fmt.Errorf("%w: the certificate is for a key of type %s, the blob for an %s key",
+			ErrMalformed, t, k.Family)
 	}
 	k.Type = t
 	return nil
 }
 
 // certificateKey returns the public key in a CV request, a CV certificate or an X.509 certificate. It
-// returns nil for a CV certificate that leaves out the curve of its key.
+// returns nil for a CV certificate that omits the curve of its key.
 func certificateKey(der []byte) (crypto.PublicKey, error) {
 	if der[0] == keyblob.CertificateX509 {
 		certificate, err := publickey.ParseCertificate(der)
@@ -220,8 +230,8 @@ func certificateKey(der []byte) (crypto.PublicKey, error) {
 	return certificate.Public, nil
 }
 
-// resolveType finds the type if the certificate did not show it, and refuses parts that
-// contradict each other.
+// resolveType infers k.Type, where possible, if the certificate did not determine it. bits is the key size
+// from the description, or 0. It returns an error if the type, that size and the length of an AES blob disagree.
 func (k *Key) resolveType(bits int) error {
 	if k.Type == "" && bits != 0 {
 		if k.Type = typeBySize(k.Family, bits); k.Type == "" {
@@ -230,33 +240,37 @@ func (k *Key) resolveType(bits int) error {
 		k.CurveAssumed = keytype.ByName(k.Type).HasAmbiguousSize()
 	}
 	if k.Type != "" && bits != 0 && k.Type.Bits() != bits {
-		return fmt.Errorf("%w: the description says %d bits, the certificate has a key of type %s", ErrMalformed, bits, k.Type)
+		return fmt.Errorf("%w: the description says %d bits, the certificate has a key of type %s",
+			ErrMalformed, bits, k.Type)
 	}
 	if k.Family == hsm.FamilyAES {
-		small := ciphertextSize(k.Blob) <= 32 // 8 random bytes, 2 of length, 16 of key, padding
+		// Only AES-128 fits in two blocks: 8 random bytes, a 2-byte length, the 16-byte key, and padding.
+		small := ciphertextSize(k.Blob) <= 32
 		if k.Type == "" && small {
 			k.Type = hsm.AES128
 		}
 		if k.Type != "" && small != (k.Type == hsm.AES128) {
-			return fmt.Errorf("%w: the description says type %s, but the length of the blob does not fit that", ErrMalformed, k.Type)
+			return fmt.Errorf("%w: the description says type %s, but the length of the blob does not fit that",
+				ErrMalformed, k.Type)
 		}
 	}
 	return nil
 }
 
-// ciphertextSize returns the length of a blob's ciphertext.
+// ciphertextSize returns the length of the ciphertext in a card's blob, or 0 if the header is malformed.
 func ciphertextSize(blob []byte) int {
 	header, err := keyblob.ParseHeader(blob)
 	if err != nil {
 		return 0
 	}
-	const fixed = keyblob.KCVSize + 1 + 4*2 + 16 // type, four lengths, MAC
-	return len(blob) - fixed - len(header.DefaultAlgorithm) - len(header.Algorithms) - len(header.AccessConditions) - len(header.KeyOID)
+	const fixed = keyblob.KCVSize + 1 + 4*2 + 16 // the KCV, the type byte, four 2-byte lengths and the MAC
+	return len(blob) - fixed -
+		len(header.DefaultAlgorithm) - len(header.Algorithms) - len(header.AccessConditions) - len(header.KeyOID)
 }
 
-// typeOf returns the type of a key with this public half, or "".
+// typeOf returns the key type of a public key, or "" if the type is unsupported.
 func typeOf(public crypto.PublicKey) hsm.KeyType {
-	if t := keytype.FromPublicKey(public); !t.SignsMessages() { // no file has such a key
+	if t := keytype.FromPublicKey(public); !t.SignsMessages() { // excludes Ed25519, which no card's file contains
 		return hsm.KeyType(t.Name)
 	}
 	return ""

@@ -16,13 +16,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// These are the sizes of an AES-GCM nonce and tag, in bytes.
 const (
 	nonceSize = 12
 	tagSize   = 16
 )
 
-// tokenCipher uses an AES key in the token as a block cipher, for modes that the token lacks. After
-// the first error, its output is worthless.
+// tokenCipher implements [cipher.Block] with an AES key in the token, so that the driver can compute modes
+// that the token does not support. That interface cannot return errors, so the caller must check err
+// afterwards, and discard the output if it is set.
 type tokenCipher struct {
 	session *session
 	key     held
@@ -57,7 +59,7 @@ func (s *session) encrypt(h held, m []*pkcs11.Mechanism, plaintext []byte) ([]by
 	return s.module.Encrypt(s.handle, plaintext)
 }
 
-// withAESKey calls do with an AES key, after it has checked the size of the input.
+// withAESKey calls do with the key in slot. It fails if that is not an AES key, or if size exceeds limit.
 func (t *token) withAESKey(op string, slot hsm.Slot, size, limit int, do func(*session, held) error) error {
 	return t.useKey(op, slot, func(s *session, h held) error {
 		switch {
@@ -70,7 +72,7 @@ func (t *token) withAESKey(op string, slot hsm.Slot, size, limit int, do func(*s
 	})
 }
 
-// seal encrypts with AES-GCM and returns nonce, ciphertext and tag.
+// seal encrypts with AES-GCM and returns the concatenation of nonce, ciphertext and tag.
 func (t *token) seal(slot hsm.Slot, plaintext, additional []byte) (sealed []byte, err error) {
 	err = t.withAESKey("seal", slot, max(len(plaintext), len(additional)), t.capabilities().MaxSeal, func(s *session, h held) error {
 		nonce := make([]byte, nonceSize)
@@ -83,8 +85,10 @@ func (t *token) seal(slot hsm.Slot, plaintext, additional []byte) (sealed []byte
 			}
 			return firstErr(b.err, err)
 		}
+
 		sealed, err = s.sealGCM(h, nonce, plaintext, additional)
 		if isCode(err, pkcs11.CKR_ARGUMENTS_BAD, pkcs11.CKR_MECHANISM_PARAM_INVALID) {
+			// A token that generates its own nonce, such as AWS CloudHSM, may require an all-zero placeholder.
 			sealed, err = s.sealGCM(h, make([]byte, nonceSize), plaintext, additional)
 		}
 		if isCode(err, pkcs11.CKR_DATA_LEN_RANGE) {
@@ -95,8 +99,8 @@ func (t *token) seal(slot hsm.Slot, plaintext, additional []byte) (sealed []byte
 	return sealed, err
 }
 
-// sealGCM encrypts with the token's own AES-GCM. A token may choose the nonce itself, and may
-// then demand one of zeros in the request, like AWS CloudHSM.
+// sealGCM encrypts with the token's own AES-GCM mechanism. If the token replaces the nonce with one
+// that it generated, the result contains the token's nonce.
 func (s *session) sealGCM(h held, nonce, plaintext, additional []byte) ([]byte, error) {
 	parameters := pkcs11.NewGCMParams(nonce, additional, 8*tagSize)
 	defer parameters.Free()
@@ -107,14 +111,15 @@ func (s *session) sealGCM(h held, nonce, plaintext, additional []byte) ([]byte, 
 	if own := parameters.IV(); len(own) == nonceSize {
 		nonce = own
 	}
-	if bytes.Equal(nonce, make([]byte, nonceSize)) { // with it twice, both texts and the key of the MAC are known
+	if bytes.Equal(nonce, make([]byte, nonceSize)) {
+		// The token used the placeholder. Reusing a nonce would expose the plaintexts and the authentication key.
 		secret.Wipe(out)
 		return nil, s.fail("seal", hsm.ErrUnsupported, "the token chooses no nonce")
 	}
 	return append(nonce, out...), nil
 }
 
-// unseal reverses seal.
+// unseal authenticates and decrypts the output of seal.
 func (t *token) unseal(slot hsm.Slot, sealed, additional []byte) (plaintext []byte, err error) {
 	const op = "open"
 	err = t.withAESKey(op, slot, max(len(sealed)-nonceSize-tagSize, len(additional)), t.capabilities().MaxSeal, func(s *session, h held) error {
@@ -132,6 +137,7 @@ func (t *token) unseal(slot hsm.Slot, sealed, additional []byte) (plaintext []by
 			}
 			return firstErr(b.err, err)
 		}
+
 		parameters := pkcs11.NewGCMParams(nonce, additional, 8*tagSize)
 		defer parameters.Free()
 		plaintext, err = s.plaintext(h, mechanism(pkcs11.CKM_AES_GCM, parameters), rest)
@@ -170,13 +176,17 @@ func (s *session) hmac(op string, h held, message []byte, o hsm.SignOptions) ([]
 		return nil, s.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", limit))
 	}
 	mac, err := s.signature(h, mechanism(m, nil), message)
-	// SoftHSM wants a key that is as long as the hash. As with too long an input, another device may take it.
-	if isCode(err, pkcs11.CKR_KEY_SIZE_RANGE, pkcs11.CKR_MECHANISM_INVALID) && 8*o.Hash.Size() > h.key.object.Type.Bits() {
-		return nil, s.fail(op, hsm.ErrTooLarge, fmt.Sprintf("this token takes no hash that is longer than the key, as %v is", o.Hash))
+	// SoftHSM requires a key that is at least as long as the hash. Report that like an oversized input,
+	// because in both cases another device may accept the request.
+	if isCode(err, pkcs11.CKR_KEY_SIZE_RANGE, pkcs11.CKR_MECHANISM_INVALID) &&
+		8*o.Hash.Size() > h.key.object.Type.Bits() {
+		return nil, s.fail(op, hsm.ErrTooLarge,
+			fmt.Sprintf("this token takes no hash that is longer than the key, as %v is", o.Hash))
 	}
 	return mac, err
 }
 
+// firstErr returns the first non-nil error, or nil.
 func firstErr(errs ...error) error {
 	for _, err := range errs {
 		if err != nil {

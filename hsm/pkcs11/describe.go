@@ -18,13 +18,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
-// publicObject is the object with the public key of a pair.
+// publicObject is the token object that holds the public key of a key pair.
 type publicObject struct {
 	handle pkcs11.ObjectHandle
-	point  []byte // nil for an RSA key: its private half has the modulus too
+	point  []byte // CKA_EC_POINT; nil for RSA, where the private key object has the public key too
 }
 
-// publicObjects returns all public keys, by CKA_ID.
+// publicObjects returns the public keys stored in the token, indexed by CKA_ID.
 func (s *session) publicObjects() (map[string]publicObject, error) {
 	byID := map[string]publicObject{}
 	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_PUBLIC_KEY), attribute(pkcs11.CKA_TOKEN, true))
@@ -41,7 +41,7 @@ func (s *session) publicObjects() (map[string]publicObject, error) {
 			}
 		}
 		switch {
-		case isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID): // deleted since
+		case isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID): // the object was deleted after the search
 		case err != nil:
 			return nil, err
 		case point != nil:
@@ -51,13 +51,16 @@ func (s *session) publicObjects() (map[string]publicObject, error) {
 	return byID, nil
 }
 
-// describeKey reads the attributes of a private or secret key.
+// describeKey reads the identity, type and public key of a private or secret key object. publics is the
+// result of publicObjects.
 func (s *session) describeKey(class uint, handle pkcs11.ObjectHandle, publics map[string]publicObject) (*key, error) {
 	values, err := s.get(handle, pkcs11.CKA_ID, pkcs11.CKA_LABEL, pkcs11.CKA_KEY_TYPE)
 	if err != nil {
 		return nil, err
 	}
-	k := &key{class: class, id: values[0], name: string(values[1]), object: hsm.Object{Attributes: hsm.Attributes{Label: string(values[1])}}}
+	k := &key{class: class, id: values[0], name: string(values[1]),
+		object: hsm.Object{Attributes: hsm.Attributes{Label: string(values[1])}}}
+
 	kind, detail := decodeUint(values[2]), ""
 	switch {
 	case class == pkcs11.CKO_SECRET_KEY && secretFamilies[kind] != "":
@@ -66,7 +69,7 @@ func (s *session) describeKey(class uint, handle pkcs11.ObjectHandle, publics ma
 			return nil, err
 		}
 		size := int(decodeUint(values[0]))
-		if size == 0 { // SoftHSM does not report it for an unwrapped key
+		if size == 0 { // SoftHSM does not report the length of an unwrapped key
 			size = s.secretKeySize(handle)
 		}
 		if size > 0 {
@@ -93,10 +96,11 @@ func (s *session) describeKey(class uint, handle pkcs11.ObjectHandle, publics ma
 	return k, nil
 }
 
+// secretFamilies maps the CKA_KEY_TYPE of a secret key to its family.
 var secretFamilies = map[uint]hsm.Family{pkcs11.CKK_AES: hsm.FamilyAES, pkcs11.CKK_GENERIC_SECRET: hsm.FamilyHMAC}
 
-// secretKeySize returns the length of a symmetric key, computed from its wrapped form; 0 if it cannot be
-// wrapped.
+// secretKeySize returns the length of a symmetric key in bytes, computed from the length of its wrapped
+// form. It returns 0 if the key cannot be wrapped.
 func (s *session) secretKeySize(key pkcs11.ObjectHandle) int {
 	under, _, err := s.backup("list")
 	if err != nil {
@@ -109,11 +113,13 @@ func (s *session) secretKeySize(key pkcs11.ObjectHandle) int {
 	return len(wrapped) - keyblob.WrappedSize(0)
 }
 
-// typeBySize returns the key type of a family and a size in bits, or "" if there is none.
+// typeBySize returns the key type with the given family and size, or "" if there is none.
 func typeBySize(family hsm.Family, bits int) hsm.KeyType {
 	return hsm.KeyType(keytype.BySize(family, bits).Name)
 }
 
+// rsaPublic builds an RSA public key from big-endian integers. It returns nil if the exponent is too
+// large for crypto/rsa.
 func rsaPublic(modulus, exponent []byte) crypto.PublicKey {
 	e := new(big.Int).SetBytes(exponent)
 	if e.BitLen() > 31 {
@@ -131,8 +137,8 @@ func typeOf(public crypto.PublicKey) hsm.KeyType {
 // that of its parent, so the parent applies this to what the helper reports.
 func isDisabled(t hsm.KeyType) bool { return keytype.ByName(t).Disabled() }
 
-// typeByCurve returns the key type for these CKA_EC_PARAMS. Some tokens give the name of Ed25519
-// instead of its identifier.
+// typeByCurve returns the key type for a CKA_EC_PARAMS value, or "" if the curve is unknown. Some tokens
+// identify Ed25519 by its name, as a DER PrintableString, instead of by its object identifier.
 func typeByCurve(params []byte) hsm.KeyType {
 	if string(params) == "\x13\x0Cedwards25519" {
 		return hsm.Ed25519
@@ -140,12 +146,13 @@ func typeByCurve(params []byte) hsm.KeyType {
 	return hsm.KeyType(keytype.ByOID(params).Name)
 }
 
-// parsePoint reads CKA_EC_POINT: an OCTET STRING that contains the point or, in some tokens, the
-// point itself. It returns nil if there is no point on the curve.
+// parsePoint parses a CKA_EC_POINT value, which is a DER OCTET STRING that contains the point or, in some
+// tokens, the bare point. It returns nil if value does not encode a public key of the given type.
 func parsePoint(keyType hsm.KeyType, value []byte) crypto.PublicKey {
 	if keyType == hsm.Ed25519 {
 		point := value
-		if len(value) == 2+ed25519.PublicKeySize && value[0] == asn1.TagOctetString && value[1] == ed25519.PublicKeySize {
+		if len(value) == 2+ed25519.PublicKeySize &&
+			value[0] == asn1.TagOctetString && value[1] == ed25519.PublicKeySize {
 			point = value[2:]
 		}
 		if len(point) == ed25519.PublicKeySize {

@@ -21,18 +21,25 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Device is one token, in any slot of its module. It implements hsm.Device.
-type Device struct {
-	options    Options // with the token's serial
-	helper     *helper.Helper
-	about      about
-	gate       *semaphore.Weighted // a call takes one unit; an operation that must run alone takes all
-	closed     atomic.Bool
-	generation atomic.Uint64 // how often the token was opened
+// This file connects a Device, in the parent process, to the helper process that runs the module.
+//
+// Most calls run concurrently. Those that log in or out, reopen the token or wipe it need exclusive access,
+// which they get by acquiring all of Device.gate. A method whose name ends in Locked requires that access.
+// A token is "lost" when the helper's connection to it has broken. A parameter named op is the name of the
+// operation, for error messages.
 
-	// Only for an operation that holds the whole gate.
+// Device is a connection to one PKCS#11 token. It implements [hsm.Device] and is safe for concurrent use.
+type Device struct {
+	options    Options // Open fills in the token's serial
+	helper     *helper.Helper
+	about      about               // the token's properties, read when it is first opened
+	gate       *semaphore.Weighted // an ordinary call acquires one unit, an exclusive one all maxCalls
+	closed     atomic.Bool
+	generation atomic.Uint64 // incremented each time the token is opened
+
+	// The following fields require exclusive access.
 	pins    pinCache
-	pending *pendingDKEK
+	pending *pendingDKEK // nil unless shares are being imported
 }
 
 var (
@@ -42,8 +49,10 @@ var (
 	_ hsm.Trier        = (*Device)(nil)
 )
 
-// Open loads the module in a helper and finds the token. Errors: [ErrModule], [ErrAmbiguous],
-// and hsm.ErrGone if no token matches the options; its text names the tokens that there are.
+// Open loads the module in a helper process and connects to the token that options selects.
+//
+// It returns [ErrModule] if the module cannot be loaded, [ErrAmbiguous] if several tokens match, and
+// [hsm.ErrGone] if none does. In the last case, the message lists the available tokens.
 func Open(ctx context.Context, options Options) (*Device, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -55,17 +64,19 @@ func Open(ctx context.Context, options Options) (*Device, error) {
 	if err := d.exclusively(ctx, func() error { return d.reopenLocked() }); err != nil {
 		return nil, errors.Join(err, d.helper.Close())
 	}
-	// The label and the slot may change.
+	// The label and the slot ID may change, so reconnect by serial from now on.
 	d.options.Serial, d.options.Token, d.options.SlotID = d.about.Serial, "", nil
 	return d, nil
 }
 
-// newDevice returns a device whose token has not been looked for yet.
+// newDevice returns a device that is not yet connected to a token.
 func newDevice(options Options) (*Device, error) {
 	if options.Timeout == 0 {
 		options.Timeout = DefaultTimeout
 	}
-	h, err := helper.New(helper.Options{Service: serviceName, Environment: slices.Concat(vendorEnvVars, options.Environment)})
+	h, err := helper.New(helper.Options{
+		Service: serviceName, Environment: slices.Concat(vendorEnvVars, options.Environment),
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -79,11 +90,12 @@ func (d *Device) name() string {
 	return Kind + " " + d.about.Serial
 }
 
+// fail returns an [hsm.Error], which tells the caller that the operation was not performed.
 func (d *Device) fail(op string, cause error, detail string) error {
 	return &hsm.Error{Op: op, Device: d.name(), Err: cause, Detail: detail}
 }
 
-// checkUsable refuses a call whose context has ended or whose device is closed.
+// checkUsable returns an error if ctx is done or the device is closed.
 func (d *Device) checkUsable(ctx context.Context, op string) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -94,25 +106,25 @@ func (d *Device) checkUsable(ctx context.Context, op string) error {
 	return nil
 }
 
-// isLong reports whether a request may take long. Many tokens answer no other call meanwhile.
+// isLong reports whether a kind of request may be slow. Many tokens block all other calls meanwhile.
 func isLong(kind byte) bool {
 	return kind == reqGenerate || kind == reqInit || kind == reqReset || kind == reqTrial
 }
 
-// timeout returns how long a request may take.
+// timeout returns the time limit for a kind of request.
 func (d *Device) timeout(kind byte) time.Duration {
 	if isLong(kind) {
 		return max(LongTimeout, d.options.Timeout)
 	}
-	if kind == reqList || kind == reqInspect { // several calls for each key
+	if kind == reqList || kind == reqInspect { // these make several module calls for each key
 		return 5 * d.options.Timeout
 	}
 	return d.options.Timeout
 }
 
-// call sends one request to the token, concurrently with others. If the token was lost, ask
-// opens it again and repeats the request if it was not done. The caller wipes the secrets in
-// the answer.
+// call sends a request to the helper, concurrently with other calls, and returns the parts of the
+// response. It reconnects to a lost token, and makes up to three attempts if the request was not
+// performed or is safe to repeat. The caller must wipe any secrets in the response.
 func (d *Device) call(ctx context.Context, op string, r request) (parts [][]byte, err error) {
 	if err := d.checkUsable(ctx, op); err != nil {
 		return nil, err
@@ -120,6 +132,7 @@ func (d *Device) call(ctx context.Context, op string, r request) (parts [][]byte
 	if encodedSize(r.parts)+requestHeaderSize > helper.MaxFrame {
 		return nil, d.fail(op, hsm.ErrTooLarge, "")
 	}
+
 	frame := r.encode()
 	defer secret.Wipe(frame)
 	for range 3 {
@@ -127,12 +140,14 @@ func (d *Device) call(ctx context.Context, op string, r request) (parts [][]byte
 		parts, err = d.callOnce(ctx, op, r, frame)
 		switch {
 		case err == errClosed:
-			if err := d.reconnect(ctx, op, generation); err != nil && !(needsNoLogin[r.kind] && errors.Is(err, hsm.ErrNotLoggedIn)) {
+			if err := d.reconnect(ctx, op, generation); err != nil &&
+				!(needsNoLogin[r.kind] && errors.Is(err, hsm.ErrNotLoggedIn)) {
 				return nil, err
 			}
 		case err == errStale:
+			// A cached handle was invalid. The next attempt looks the key up again.
 		case errors.Is(err, helper.ErrDied) && retryable[r.kind] && ctx.Err() == nil:
-			// Another call may have killed the helper.
+			// Another call may have killed the helper. The next attempt starts a new one.
 		default:
 			return parts, err
 		}
@@ -143,33 +158,35 @@ func (d *Device) call(ctx context.Context, op string, r request) (parts [][]byte
 	return nil, err
 }
 
-// lostAgainErr returns the error for a token that was lost as soon as it was opened. SoftHSM2 writes to a
-// token at each login. If it cannot, the token does not answer any more.
+// lostAgainErr returns the error for a token that was lost again right after it was reopened. It checks
+// for one known cause: SoftHSM2 writes to the token's files at each login, and stops responding if it cannot.
 func (d *Device) lostAgainErr(op string) error {
 	if IsSoftHSM(d.options.Module) {
-		path, _ := SoftHSMConfiguration(os.Getenv, func(path string) bool { _, err := os.Stat(path); return err == nil })
-		configuration, _ := os.ReadFile(path) // without it, the default counts
+		path, _ := SoftHSMConfiguration(os.Getenv,
+			func(path string) bool { _, err := os.Stat(path); return err == nil })
+		configuration, _ := os.ReadFile(path) // if the file is unreadable, the default directory applies
 		dir := SoftHSMFolder(configuration)
 		if err := syscall.Access(dir, accessWrite); err != nil {
-			return d.fail(op, hsm.ErrStorage, fmt.Sprintf("SoftHSM2 must write to its folder of tokens, and cannot: %s: %v", dir, err))
+			return d.fail(op, hsm.ErrStorage,
+				fmt.Sprintf("SoftHSM2 must write to its folder of tokens, and cannot: %s: %v", dir, err))
 		}
 	}
 	return d.fail(op, hsm.ErrGone, "the token was lost again as soon as it was opened")
 }
 
-const accessWrite = 2 // W_OK
+const accessWrite = 2 // W_OK in access(2)
 
-// needsNoLogin lists the requests that need no login.
+// needsNoLogin is the set of requests that are retried after a reconnect even if the login failed.
 var needsNoLogin = map[byte]bool{reqInfo: true, reqPINTries: true, reqTrial: true, reqInspect: true}
 
-// retryable lists the requests that may safely be repeated.
+// retryable is the set of requests that are safe to repeat when their outcome is unknown.
 var retryable = map[byte]bool{
-	reqInfo: true, reqPINTries: true, reqTrial: true, reqDKEK: true, reqList: true, reqWrap: true, reqSign: true, reqDecrypt: true,
-	reqECDH: true, reqSeal: true, reqUnseal: true, reqCMAC: true, reqRandom: true, reqInspect: true,
+	reqInfo: true, reqPINTries: true, reqTrial: true, reqDKEK: true, reqList: true, reqWrap: true, reqSign: true,
+	reqDecrypt: true, reqECDH: true, reqSeal: true, reqUnseal: true, reqCMAC: true, reqRandom: true, reqInspect: true,
 }
 
-// callOnce sends a request. When ctx ends, once returns, but the call continues and keeps its place
-// in the gate until it has ended.
+// callOnce sends frame, the encoding of r, without retrying. If ctx is done first, callOnce returns,
+// but the request continues in the helper and holds its unit of the gate until it completes.
 func (d *Device) callOnce(ctx context.Context, op string, r request, frame []byte) ([][]byte, error) {
 	if err := d.gate.Acquire(ctx, 1); err != nil {
 		return nil, err
@@ -181,6 +198,8 @@ func (d *Device) callOnce(ctx context.Context, op string, r request, frame []byt
 	case r.isFast() && IsSoftHSM(d.options.Module):
 		call = d.helper.CallTogether
 	}
+
+	// The callback runs only if the call is abandoned (helper.ErrLeft), once the request has completed.
 	response, err := call(ctx, timeout, frame, func(response []byte, _ error) {
 		secret.Wipe(response)
 		d.gate.Release(1)
@@ -192,7 +211,7 @@ func (d *Device) callOnce(ctx context.Context, op string, r request, frame []byt
 	return d.decodeResponse(op, timeout, response, err)
 }
 
-// decodeResponse reads an answer. If there is none, it returns an error that says why.
+// decodeResponse converts the result of a helper call to the parts of the response, or to an error.
 func (d *Device) decodeResponse(op string, timeout time.Duration, response []byte, err error) ([][]byte, error) {
 	switch {
 	case errors.Is(err, helper.ErrClosed):
@@ -206,6 +225,7 @@ func (d *Device) decodeResponse(op string, timeout time.Duration, response []byt
 	case len(response) == 0:
 		return nil, fmt.Errorf("hsm: %s: %s: an empty answer", op, d.name())
 	}
+
 	switch response[0] {
 	case respOK:
 		if parts, ok := splitParts(response[1:]); ok {
@@ -221,7 +241,7 @@ func (d *Device) decodeResponse(op string, timeout time.Duration, response []byt
 	return nil, fmt.Errorf("hsm: %s: %s: the helper's answer is malformed", op, d.name())
 }
 
-// exclusively runs do while no other call is running.
+// exclusively runs do while no other call is in progress. If ctx is done, do may outlive the call.
 func (d *Device) exclusively(ctx context.Context, do func() error) error {
 	if err := d.gate.Acquire(ctx, maxCalls); err != nil {
 		return err
@@ -229,13 +249,13 @@ func (d *Device) exclusively(ctx context.Context, do func() error) error {
 	return d.runAndRelease(ctx, do)
 }
 
-// runAndRelease calls do for a caller that holds the whole gate, and releases the gate afterwards. When
-// ctx ends, run returns and do continues.
+// runAndRelease calls do and then releases the gate, all of which the caller must hold. If ctx is done
+// first, runAndRelease returns while do continues in the background.
 func (d *Device) runAndRelease(ctx context.Context, do func() error) error {
 	done := make(chan error, 1)
 	go func() {
 		err := do()
-		d.gate.Release(maxCalls) // before the caller goes on, or its Close would find the device busy
+		d.gate.Release(maxCalls) // release first, or a Close right after the return would find the device busy
 		done <- err
 	}()
 	select {
@@ -246,7 +266,7 @@ func (d *Device) runAndRelease(ctx context.Context, do func() error) error {
 	}
 }
 
-// callLocked sends a request from an operation that runs alone.
+// callLocked sends a request once and waits until the response arrives or the request times out.
 func (d *Device) callLocked(op string, r request) ([][]byte, error) {
 	frame := r.encode()
 	defer secret.Wipe(frame)
@@ -257,7 +277,8 @@ func (d *Device) callLocked(op string, r request) ([][]byte, error) {
 	return d.decodeResponse(op, timeout, response, err)
 }
 
-// callOrReopenLocked is like tell, but opens the token first if it was lost.
+// callOrReopenLocked is like callLocked, but if the token was lost, it reopens the token and retries once.
+// It does not restore the login.
 func (d *Device) callOrReopenLocked(op string, r request) ([][]byte, error) {
 	parts, err := d.callLocked(op, r)
 	if err != errClosed {
@@ -272,7 +293,7 @@ func (d *Device) callOrReopenLocked(op string, r request) ([][]byte, error) {
 	return parts, err
 }
 
-// goneErr returns the error for an operation that was not done because the token cannot be opened.
+// goneErr returns the error for an operation that was not performed because the token cannot be reopened.
 func (d *Device) goneErr(op string, cause error) error {
 	var hsmErr *hsm.Error
 	if errors.As(cause, &hsmErr) {
@@ -284,7 +305,7 @@ func (d *Device) goneErr(op string, cause error) error {
 	return d.fail(op, cause, "")
 }
 
-// reopenLocked initialises the module again and finds the token. Nobody is logged in afterwards.
+// reopenLocked reinitialises the module and finds the token. The token is logged out afterwards.
 func (d *Device) reopenLocked() error {
 	options, err := json.Marshal(d.options)
 	if err != nil {
@@ -295,6 +316,7 @@ func (d *Device) reopenLocked() error {
 		return err
 	}
 	d.generation.Add(1)
+
 	if len(parts) != 1 {
 		return errors.New("pkcs11: open: the helper's answer is malformed")
 	}
@@ -302,14 +324,14 @@ func (d *Device) reopenLocked() error {
 	if err := json.Unmarshal(parts[0], &found); err != nil {
 		return fmt.Errorf("pkcs11: open: %w", err)
 	}
-	if d.about.Serial == "" { // its capabilities do not change, and other calls may be reading them
+	if d.about.Serial == "" { // set only once: the capabilities do not change, and readers hold no lock
 		d.about = found
 	}
 	return nil
 }
 
-// reconnect opens a lost token and logs in again, unless another call has done so since life, the
-// count of openings that the caller saw.
+// reconnect reopens a lost token and logs in again. generation is the value of d.generation before the
+// failed request. If it has changed, another call has already reopened the token, and reconnect does nothing.
 func (d *Device) reconnect(ctx context.Context, op string, generation uint64) error {
 	return d.exclusively(ctx, func() error {
 		if d.generation.Load() != generation {
@@ -322,7 +344,7 @@ func (d *Device) reconnect(ctx context.Context, op string, generation uint64) er
 	})
 }
 
-// Close logs out and ends the helper. Running calls fail.
+// Close logs out, stops the helper process, and wipes the cached PINs and shares. Calls in progress fail.
 func (d *Device) Close() error {
 	if d.closed.Swap(true) {
 		return nil
@@ -330,12 +352,13 @@ func (d *Device) Close() error {
 	if d.gate.TryAcquire(maxCalls) {
 		frame := request{kind: reqClose}.encode()
 		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
-		_, _ = d.helper.Call(ctx, frame) // without an answer, the logout happens when the process ends
+		_, _ = d.helper.Call(ctx, frame) // if this fails, the login ends when the helper exits
 		cancel()
 		d.gate.Release(maxCalls)
 	}
+
 	err := d.helper.Close()
-	_ = d.gate.Acquire(context.Background(), maxCalls) // waits until every call has ended
+	_ = d.gate.Acquire(context.Background(), maxCalls) // wait for the remaining calls to return
 	defer d.gate.Release(maxCalls)
 	d.pins.wipeUser()
 	d.pending.wipe()

@@ -13,14 +13,19 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
+// This file classifies a module's return codes and carries errors from the helper to the parent process.
+// Callers rely on one distinction: an *hsm.Error means that the operation was not performed, whereas
+// after other errors its outcome is unknown.
+
+// These errors tell the parent process that a request had no effect and can be retried.
 var (
-	// errClosed: nothing was done, because no token is open or the open one was lost.
+	// errClosed means that no token is open, or that the connection to it was lost.
 	errClosed = errors.New("no token is open")
-	// errStale: nothing was done, because a key was deleted meanwhile.
+	// errStale means that a handle was invalid, because its key has been deleted.
 	errStale = errors.New("the token's keys have changed")
 )
 
-// refusals maps the codes of operations that were not done to their reasons.
+// refusals maps the return codes with which a token declines an operation to the errors of package hsm.
 var refusals = map[pkcs11.Error]error{
 	pkcs11.CKR_DATA_INVALID:                     hsm.ErrBadInput,
 	pkcs11.CKR_DATA_LEN_RANGE:                   hsm.ErrBadInput,
@@ -54,7 +59,8 @@ var refusals = map[pkcs11.Error]error{
 	pkcs11.CKR_ACTION_PROHIBITED:                hsm.ErrUnsupported,
 }
 
-// lostCodes lists the codes for a token or session that is gone: nothing was done.
+// lostCodes is the set of return codes which mean that the token, the session or the login is gone, and
+// that the call had no effect.
 var lostCodes = map[pkcs11.Error]bool{
 	pkcs11.CKR_CRYPTOKI_NOT_INITIALIZED: true,
 	pkcs11.CKR_SESSION_CLOSED:           true,
@@ -65,43 +71,45 @@ var lostCodes = map[pkcs11.Error]bool{
 	pkcs11.CKR_USER_NOT_LOGGED_IN:       true,
 }
 
-// deviceFaultCodes lists the codes for a token that was removed or failed during a call.
+// deviceFaultCodes is the set of return codes which mean that the token failed or was removed during the
+// call. The call may have taken effect.
 var deviceFaultCodes = map[pkcs11.Error]bool{
 	pkcs11.CKR_DEVICE_ERROR:   true,
 	pkcs11.CKR_DEVICE_REMOVED: true,
 }
 
-// isCode reports whether err is one of these codes of a module.
+// isCode reports whether err is, or wraps, one of the given PKCS#11 return codes.
 func isCode(err error, codes ...pkcs11.Error) bool {
 	var code pkcs11.Error
 	return errors.As(err, &code) && slices.Contains(codes, code)
 }
 
-// codeOf returns the module's code in an error, or CKR_OK.
+// codeOf returns the PKCS#11 return code in err, or CKR_OK if there is none.
 func codeOf(err error) (code pkcs11.Error) {
 	errors.As(err, &code)
 	return code
 }
 
-// isTemplateError reports whether a token refused the attributes that describe an object.
+// isTemplateError reports whether the token rejected a template, the list of attributes for a new object.
 func isTemplateError(err error) bool {
-	return isCode(err, pkcs11.CKR_ATTRIBUTE_TYPE_INVALID, pkcs11.CKR_ATTRIBUTE_VALUE_INVALID, pkcs11.CKR_TEMPLATE_INCONSISTENT)
+	return isCode(err,
+		pkcs11.CKR_ATTRIBUTE_TYPE_INVALID, pkcs11.CKR_ATTRIBUTE_VALUE_INVALID, pkcs11.CKR_TEMPLATE_INCONSISTENT)
 }
 
-// fail returns the error for an operation that was not done.
+// fail returns an [hsm.Error], which tells the caller that the operation was not performed.
 func (t *token) fail(op string, cause error, detail string) error {
 	return &hsm.Error{Op: op, Device: t.name(), Err: cause, Detail: detail}
 }
 
-// partialError is an error after which something may have remained in the token, whatever the module
-// reported.
+// partialError marks an error that occurred after the operation may have changed the token. The outcome
+// is then unknown, even if the return code would otherwise mean that nothing happened.
 type partialError struct{ error }
 
 func (p partialError) Unwrap() error { return p.error }
 
-// classifyError turns a module's error into the error of an operation; changes says whether the
-// operation may change the token. If the token was lost, it must be opened again before its
-// next use.
+// classifyError converts an error from the module to the error that the operation reports. changes
+// specifies whether the operation can modify the token. If the code shows that the connection is broken,
+// classifyError also marks the token as lost, so that it is reopened before its next use.
 func (t *token) classifyError(op string, changes bool, err error) error {
 	var code pkcs11.Error
 	var hsmErr *hsm.Error
@@ -112,7 +120,7 @@ func (t *token) classifyError(op string, changes bool, err error) error {
 		return err
 	case !errors.As(err, &code):
 		if isPartial && errors.As(err, &hsmErr) {
-			return fmt.Errorf("%v", err)
+			return fmt.Errorf("%v", err) // hide the *hsm.Error, which would claim that nothing was done
 		}
 		return err
 	case !isPartial && isCode(code, pkcs11.CKR_KEY_HANDLE_INVALID, pkcs11.CKR_OBJECT_HANDLE_INVALID,
@@ -132,24 +140,26 @@ func (t *token) classifyError(op string, changes bool, err error) error {
 	return t.fail(op, refusals[code], err.Error())
 }
 
-// wireCauses lists the errors that a helper can report, by their index here: both sides are the
-// same program.
+// wireCauses lists the sentinel errors that a helper can report. They are sent by index, which is safe
+// because the helper and its parent are the same executable. The first entry that matches is used.
 var wireCauses = []error{
 	hsm.ErrNotLoggedIn, hsm.ErrPINBlocked, hsm.ErrSOPINBlocked, hsm.ErrBadPINFormat, hsm.ErrNotInitialised,
 	hsm.ErrSharesMissing, hsm.ErrTooManyShares, hsm.ErrNoBackup, hsm.ErrNoKey, hsm.ErrSlotUsed, hsm.ErrBadSlot,
-	hsm.ErrFull, hsm.ErrWrapsNothing, hsm.ErrUnsupported, hsm.ErrWrongState, hsm.ErrWrongDKEK, hsm.ErrBadBlob, hsm.ErrBadInput,
-	hsm.ErrTooLarge, hsm.ErrDecryption, ErrNotInFolder, hsm.ErrGone, hsm.ErrInUse, hsm.ErrStorage, ErrModule, ErrAmbiguous, ErrNoSerial,
+	hsm.ErrFull, hsm.ErrWrapsNothing, hsm.ErrUnsupported, hsm.ErrWrongState, hsm.ErrWrongDKEK, hsm.ErrBadBlob,
+	hsm.ErrBadInput, hsm.ErrTooLarge, hsm.ErrDecryption, ErrNotInFolder, hsm.ErrGone, hsm.ErrInUse, hsm.ErrStorage,
+	ErrModule, ErrAmbiguous, ErrNoSerial,
 }
 
-// wireError is an error as a helper sends it.
+// wireError is the JSON form in which a helper sends an error.
 type wireError struct {
 	Op, Device, Detail string
-	Done               bool // the outcome is unknown: this is no *hsm.Error
-	Cause              int  // its index in causes plus one; 0: none
+	Done               bool // the operation may have been performed: the error is not an *hsm.Error
+	Cause              int  // the index in wireCauses plus one, or 0 if no entry matches
 	PIN                *hsm.PINError
 	Clash              *hsm.ClashError
 }
 
+// encodeError returns the response frame that reports err.
 func encodeError(err error) []byte {
 	switch err {
 	case errClosed:
@@ -157,6 +167,7 @@ func encodeError(err error) []byte {
 	case errStale:
 		return []byte{respStale}
 	}
+
 	f := wireError{Done: true, Detail: err.Error()}
 	var hsmErr *hsm.Error
 	if errors.As(err, &hsmErr) {
@@ -165,16 +176,17 @@ func encodeError(err error) []byte {
 	errors.As(err, &f.PIN)
 	errors.As(err, &f.Clash)
 	for i, cause := range wireCauses {
+		// An error that matches both kinds of blocked PIN is sent as the more specific ErrSOPINBlocked.
 		if errors.Is(err, cause) && (cause != hsm.ErrPINBlocked || !errors.Is(err, hsm.ErrSOPINBlocked)) {
 			f.Cause = i + 1
 			break
 		}
 	}
-	out, _ := json.Marshal(f) // text and numbers only
+	out, _ := json.Marshal(f) // cannot fail for these field types
 	return append([]byte{respError}, out...)
 }
 
-// decodeError reverses encodeError, for an operation of a device.
+// decodeError rebuilds the error in the body of a respError response.
 func decodeError(op, device string, data []byte) error {
 	var f wireError
 	if err := json.Unmarshal(data, &f); err != nil {
@@ -195,7 +207,7 @@ func decodeError(op, device string, data []byte) error {
 	return &unknownOutcomeError{fmt.Sprintf("hsm: %s: %s: %s", op, device, f.Detail), cause}
 }
 
-// unknownOutcomeError is an error with an unknown outcome. Its text includes its cause.
+// unknownOutcomeError reports a failed operation that may have taken effect. text already describes cause.
 type unknownOutcomeError struct {
 	text  string
 	cause error // may be nil

@@ -15,13 +15,17 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// pendingDKEK is a DKEK whose shares are being combined here, since the token cannot do so. It also
-// holds the SO-PIN: only the SO can make a trusted wrapping key, and only Initialise is given
-// the SO-PIN. Both are wiped together.
+// This file is the parent process's side of provisioning: Initialise prepares a token, and ImportShare
+// collects the shares of the DKEK (device key encryption key). The token receives only a wrapping key
+// that is derived from the DKEK.
+
+// pendingDKEK accumulates the shares of a DKEK, because a token cannot combine them itself. It also
+// retains the PIN of the security officer (SO) until the last share: only the SO can create a trusted
+// wrapping key, and ImportShare is not passed the SO-PIN. Both secrets are wiped together.
 type pendingDKEK struct {
-	soPIN, sum *secret.Bytes
-	shares     int
-	missing    int
+	soPIN, sum *secret.Bytes // sum is the XOR of the shares imported so far
+	shares     int           // the total number of shares
+	missing    int           // the number of shares still to be imported
 }
 
 func newPendingDKEK(soPIN *secret.Bytes, shares int) *pendingDKEK {
@@ -35,8 +39,9 @@ func (f *pendingDKEK) wipe() {
 	}
 }
 
-// Initialise wipes the token and prepares it for shares. The token itself decides how many
-// wrong PINs block it: o.Tries is checked but has no effect.
+// Initialise wipes the token and prepares it to receive o.Shares shares. With [Options.Initialised], it
+// deletes only the objects that this package created. The token itself decides how many wrong PINs block
+// it, so o.Tries is validated but has no effect.
 func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	const op = "initialise"
 	if err := d.checkUsable(ctx, op); err != nil {
@@ -44,7 +49,8 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	}
 	switch {
 	case o.Shares < 1 || o.Shares > maxShares:
-		return d.fail(op, hsm.ErrBadInput, "a DKEK has 1 to 255 shares: without them no key could ever leave the device")
+		return d.fail(op, hsm.ErrBadInput,
+			"a DKEK has 1 to 255 shares: without them no key could ever leave the device")
 	case o.Tries < 0 || o.Tries > maxTries:
 		return d.fail(op, hsm.ErrBadInput, "PIN tries are 1 to 10")
 	case len(o.Label) > maxLabel:
@@ -53,6 +59,7 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	if err := firstErr(d.CheckPIN(o.PIN), d.CheckSOPIN(o.SOPIN)); err != nil {
 		return d.fail(op, err, "")
 	}
+
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{o.SOPIN, o.PIN}, func(copies []*secret.Bytes) error {
 		wasLoggedIn := d.pins.user != nil
 		d.pins.wipeUser()
@@ -62,7 +69,8 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 			return d.resetLocked(op, copies[1], wasLoggedIn, o.Label, o.Shares)
 		}
 		err := withSecretParts(func(parts ...[]byte) error {
-			_, err := d.callOrReopenLocked(op, request{kind: reqInit, number: uint32(o.Shares), parts: append(parts, []byte(o.Label))})
+			_, err := d.callOrReopenLocked(op,
+				request{kind: reqInit, number: uint32(o.Shares), parts: append(parts, []byte(o.Label))})
 			return err
 		}, copies...)
 		if err != nil {
@@ -74,21 +82,27 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	})
 }
 
-// resetLocked is Initialise for a token that its owner keeps. It logs in with the PIN, which is sent
-// once, and never on the last try. A rejection is not reported as an hsm.PINError, which hosts would
-// take for a wrong SO-PIN. seen says that the caller was logged in before: only then could it list
-// keys whose record is gone.
+// resetLocked implements Initialise for an owner-managed token. It logs in with pin, which it sends once,
+// and never on the last try. A rejection is not reported as an hsm.PINError, which the caller of
+// Initialise would mistake for a wrong SO-PIN.
+//
+// If the driver's metadata record was deleted but its keys remain, the token can look blank until the user
+// logs in. Unless wasLoggedIn is set, the caller has had no chance to list those keys, so resetLocked
+// refuses to delete them and stays logged in.
 func (d *Device) resetLocked(op string, pin *secret.Bytes, wasLoggedIn bool, label string, shares int) error {
 	if d.checkNotRejectedLocked(op, pin) != nil {
-		return d.fail(op, hsm.ErrNotLoggedIn, "the token rejected this PIN before, so it was not sent again: use the PIN that its owner has set")
+		return d.fail(op, hsm.ErrNotLoggedIn,
+			"the token rejected this PIN before, so it was not sent again: use the PIN that its owner has set")
 	}
 	tries, err := d.triesLocked(op)
 	if err != nil {
 		return err
 	}
 	if tries.User == 0 || tries.User == 1 {
-		return d.fail(op, hsm.ErrNotLoggedIn, words.Count(tries.User, "try of the PIN is", "tries of the PIN are")+" left: log in by hand")
+		return d.fail(op, hsm.ErrNotLoggedIn,
+			words.Count(tries.User, "try of the PIN is", "tries of the PIN are")+" left: log in by hand")
 	}
+
 	err = d.sendSecretsLocked(op, reqLogin, pin)
 	var pinErr *hsm.PINError
 	if errors.As(err, &pinErr) {
@@ -98,6 +112,7 @@ func (d *Device) resetLocked(op string, pin *secret.Bytes, wasLoggedIn bool, lab
 	if err != nil {
 		return err
 	}
+
 	info, err := d.infoLocked(op)
 	if err != nil {
 		return err
@@ -114,11 +129,12 @@ func (d *Device) resetLocked(op string, pin *secret.Bytes, wasLoggedIn bool, lab
 	return err
 }
 
-// ImportShare adds a share to the earlier ones, in this process. After the last share, the
-// token gets the wrapping key derived from their sum, and the sum is wiped.
+// ImportShare combines a share of the DKEK with those imported before, in the memory of this process.
+// After the last share, it derives the wrapping key from the DKEK, stores that key in the token, and
+// wipes the DKEK. The user must be logged in.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (status hsm.DKEKStatus, err error) {
 	const op = "import share"
-	done := make(chan hsm.DKEKStatus, 1)
+	done := make(chan hsm.DKEKStatus, 1) // a channel, because the callback can outlive this call
 	err = d.exclusivelyWith(ctx, op, []*secret.Bytes{share}, func(copies []*secret.Bytes) error {
 		status, err := d.dkekStatusLocked(op)
 		switch {
@@ -130,11 +146,13 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (status hsm
 			return d.fail(op, hsm.ErrTooManyShares, "")
 		case copies[0].Len() != hsm.ShareSize:
 			return d.fail(op, hsm.ErrBadInput, fmt.Sprintf("a share has %d bytes", hsm.ShareSize))
-		case d.pending == nil && d.options.Initialised: // no SO-PIN is needed, and no share is there yet
+		case d.pending == nil && d.options.Initialised: // the first share for an owner-managed token; no SO-PIN needed
 			d.pending = newPendingDKEK(nil, status.Shares)
 		case d.pending == nil:
-			return d.fail(op, hsm.ErrWrongState, "the shares were lost with the process that initialised the token: repeat the ceremony or the enrolment")
+			return d.fail(op, hsm.ErrWrongState,
+				"the shares were lost with the process that initialised the token: repeat the ceremony or the enrolment")
 		}
+
 		d.pending.sum.With(func(sum []byte) {
 			copies[0].With(func(p []byte) { subtle.XORBytes(sum, sum, p) })
 		})
@@ -154,8 +172,8 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (status hsm
 	return <-done, nil
 }
 
-// provisionLocked gives the token its wrapping key. Even if that fails, these shares are not used
-// again.
+// provisionLocked derives the wrapping key from the complete DKEK and sends it to the token. It wipes the
+// pending DKEK even if that fails.
 func (d *Device) provisionLocked(op string) error {
 	pending := d.pending
 	d.pending = nil
@@ -171,8 +189,10 @@ func (d *Device) provisionLocked(op string) error {
 		wrapping = keys.YubiHSMKey()
 	}
 	defer wrapping.Wipe()
+
 	err = withSecretParts(func(parts ...[]byte) error {
-		_, err := d.callLocked(op, request{kind: reqProvision, number: uint32(pending.shares), parts: append(parts, kcv[:])})
+		_, err := d.callLocked(op,
+			request{kind: reqProvision, number: uint32(pending.shares), parts: append(parts, kcv[:])})
 		return err
 	}, pending.soPIN, d.pins.user, wrapping)
 	if err == errClosed {
@@ -181,7 +201,7 @@ func (d *Device) provisionLocked(op string) error {
 	return err
 }
 
-// dkekStatusLocked is DKEK for an operation that runs alone.
+// dkekStatusLocked is like [Device.DKEK], for a caller that has exclusive access.
 func (d *Device) dkekStatusLocked(op string) (status hsm.DKEKStatus, err error) {
 	parts, err := d.callLocked(op, request{kind: reqDKEK})
 	if err == errClosed {
@@ -199,7 +219,7 @@ func (d *Device) dkekStatusLocked(op string) (status hsm.DKEKStatus, err error) 
 	return d.countPendingLocked(status), err
 }
 
-// countPendingLocked corrects the number of missing shares by those that are only in this process.
+// countPendingLocked adjusts status for the shares collected in d.pending, which the token does not know of.
 func (d *Device) countPendingLocked(status hsm.DKEKStatus) hsm.DKEKStatus {
 	if d.pending != nil && status.Missing > 0 {
 		status.Missing = d.pending.missing
@@ -207,7 +227,7 @@ func (d *Device) countPendingLocked(status hsm.DKEKStatus) hsm.DKEKStatus {
 	return status
 }
 
-// DKEK reports how many shares were imported, and the check value of the token's wrapping key.
+// DKEK reports how many shares are still missing and, once none is, the DKEK's key check value (KCV).
 func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	const op = "DKEK status"
 	var status hsm.DKEKStatus

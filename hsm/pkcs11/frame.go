@@ -8,47 +8,49 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Operations that a helper is asked for. The comments list the parts of the request.
+// This file defines the wire format between a Device and its helper process.
+
+// These are the kinds of requests. The comments list what each carries in request.parts and request.number.
 const (
-	reqOpen        = 'O' // Options: initialise the module and find the token
-	reqTokens      = 'A' // path of a module: list its tokens
+	reqOpen        = 'O' // initialises the module and finds the token; parts: Options in JSON
+	reqTokens      = 'A' // lists a module's tokens; parts: the module's path
 	reqInfo        = 'I'
-	reqInspect     = 'F' // find out the token's present weakness
-	reqTrial       = 'H' // find out whether the token can hold a DKEK
-	reqInit        = 'Z' // SO-PIN, PIN, label; number of shares
-	reqReset       = 'J' // label; number of shares: reqInit for a token that its owner keeps
-	reqProvision   = 'W' // SO-PIN, PIN, wrapping key, KCV; number of shares
+	reqInspect     = 'F' // checks how well the token currently protects its keys
+	reqTrial       = 'H' // tests whether the token can hold a DKEK
+	reqInit        = 'Z' // parts: SO-PIN, PIN, label; number: share count
+	reqReset       = 'J' // replaces reqInit for an owner-managed token; parts: label; number: share count
+	reqProvision   = 'W' // parts: SO-PIN, PIN, wrapping key, key check value; number: share count
 	reqDKEK        = 'K'
-	reqGenerate    = 'G' // type, label, tag
+	reqGenerate    = 'G' // parts: key type, label, tag
 	reqList        = 'L'
 	reqDelete      = 'D'
 	reqWrap        = 'B'
-	reqUnwrap      = 'U' // blob, type, label, tag
-	reqSign        = 'S' // input, scheme; number of the hash
-	reqDecrypt     = 'C' // ciphertext, scheme, label; number of the hash
-	reqECDH        = 'E' // a peer's point
-	reqSeal        = 'X' // plaintext, additional
-	reqUnseal      = 'Y' // sealed, additional
-	reqCMAC        = 'M' // message
-	reqRandom      = 'R' // number of bytes
-	reqLogin       = 'P' // PIN
+	reqUnwrap      = 'U' // parts: wrapped key, key type, label, tag
+	reqSign        = 'S' // parts: input, scheme; number: crypto.Hash
+	reqDecrypt     = 'C' // parts: ciphertext, scheme, OAEP label; number: crypto.Hash
+	reqECDH        = 'E' // parts: the peer's point
+	reqSeal        = 'X' // parts: plaintext, additional data
+	reqUnseal      = 'Y' // parts: sealed message, additional data
+	reqCMAC        = 'M' // parts: message
+	reqRandom      = 'R' // number: byte count
+	reqLogin       = 'P' // parts: PIN
 	reqPINTries    = 'T'
-	reqChangePIN   = 'N' // old and new PIN
-	reqUnblockPIN  = 'Q' // SO-PIN, new PIN
-	reqChangeSOPIN = 'V' // old and new SO-PIN
-	reqClose       = '0' // log out and close the token
+	reqChangePIN   = 'N' // parts: old PIN, new PIN
+	reqUnblockPIN  = 'Q' // parts: SO-PIN, new PIN
+	reqChangeSOPIN = 'V' // parts: old SO-PIN, new SO-PIN
+	reqClose       = '0' // logs out and closes the token
 )
 
-// The first byte of an answer.
+// The first byte of a response is its status.
 const (
-	respOK     = 'A' // parts, as the request has them
-	respError  = 'E' // a failure, in JSON
-	respClosed = 'N' // nothing was done: no token is open, or it was lost
-	respStale  = 'R' // nothing was done: repeat the request
+	respOK     = 'A' // parts follow, encoded as in a request
+	respError  = 'E' // a wireError follows, in JSON
+	respClosed = 'N' // errClosed: reopen the token and retry
+	respStale  = 'R' // errStale: retry
 )
 
-// request is a call: one byte for the operation, four for a slot, four for a number, both
-// big-endian, and parts, each after its length in four bytes.
+// request is one call to the helper. It is encoded as kind (1 byte), slot (4 bytes), number (4 bytes) and
+// the parts, each prefixed with its length (4 bytes). Integers are big-endian.
 type request struct {
 	kind   byte
 	slot   hsm.Slot
@@ -58,7 +60,7 @@ type request struct {
 
 const requestHeaderSize = 9
 
-// encode returns the frame in memory of its own, which the caller wipes.
+// encode returns the request as a newly allocated frame. The caller must wipe it if a part is secret.
 func (r request) encode() []byte {
 	out := make([]byte, requestHeaderSize, requestHeaderSize+encodedSize(r.parts))
 	out[0] = r.kind
@@ -72,7 +74,8 @@ func parseRequest(frame []byte) (r request, ok bool) {
 	if len(frame) < requestHeaderSize {
 		return r, false
 	}
-	r = request{kind: frame[0], slot: hsm.Slot(binary.BigEndian.Uint32(frame[1:])), number: binary.BigEndian.Uint32(frame[5:])}
+	r = request{kind: frame[0],
+		slot: hsm.Slot(binary.BigEndian.Uint32(frame[1:])), number: binary.BigEndian.Uint32(frame[5:])}
 	r.parts, ok = splitParts(frame[requestHeaderSize:])
 	return r, ok
 }
@@ -85,7 +88,7 @@ func (r request) part(n int) []byte {
 	return r.parts[n]
 }
 
-// isFast reports whether a software token answers within a fraction of a millisecond.
+// isFast reports whether a software token completes the request within a fraction of a millisecond.
 func (r request) isFast() bool {
 	scheme := hsm.Scheme(r.part(1))
 	return r.kind == reqECDH || r.kind == reqSign && (scheme == hsm.ECDSA || scheme == hsm.EdDSA)
@@ -106,6 +109,7 @@ func appendParts(out []byte, parts [][]byte) []byte {
 	return out
 }
 
+// splitParts reverses appendParts. The parts share b's memory. ok is false if b is truncated.
 func splitParts(b []byte) (parts [][]byte, ok bool) {
 	for len(b) > 0 {
 		if len(b) < 4 {

@@ -13,7 +13,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// allowedUsages lists the uses of a family's private or secret keys.
+// This file generates keys. A template is the list of attributes with which an object is created, and a
+// usage is a boolean attribute, such as CKA_SIGN, that permits an operation.
+
+// allowedUsages lists the usages that are enabled for the private or secret keys of each family.
 var allowedUsages = map[hsm.Family][]uint{
 	hsm.FamilyRSA:     {pkcs11.CKA_SIGN, pkcs11.CKA_DECRYPT},
 	hsm.FamilyEC:      {pkcs11.CKA_SIGN, pkcs11.CKA_DERIVE},
@@ -22,16 +25,20 @@ var allowedUsages = map[hsm.Family][]uint{
 	hsm.FamilyAES:     {pkcs11.CKA_SIGN, pkcs11.CKA_VERIFY, pkcs11.CKA_ENCRYPT, pkcs11.CKA_DECRYPT},
 }
 
-// usagesByClass lists the uses that a private, public or secret key could have. A template sets each
-// of them: a module may take a missing one for true.
+// usagesByClass lists the usages that each class of key can have. Templates normally set all of them
+// explicitly, because a module may default an omitted usage to true.
 var usagesByClass = map[uint][]uint{
-	pkcs11.CKO_PRIVATE_KEY: {pkcs11.CKA_SIGN, pkcs11.CKA_DECRYPT, pkcs11.CKA_DERIVE, pkcs11.CKA_UNWRAP, pkcs11.CKA_SIGN_RECOVER},
-	pkcs11.CKO_PUBLIC_KEY:  {pkcs11.CKA_VERIFY, pkcs11.CKA_ENCRYPT, pkcs11.CKA_DERIVE, pkcs11.CKA_WRAP, pkcs11.CKA_VERIFY_RECOVER},
-	pkcs11.CKO_SECRET_KEY:  {pkcs11.CKA_SIGN, pkcs11.CKA_VERIFY, pkcs11.CKA_ENCRYPT, pkcs11.CKA_DECRYPT, pkcs11.CKA_DERIVE, pkcs11.CKA_WRAP, pkcs11.CKA_UNWRAP},
+	pkcs11.CKO_PRIVATE_KEY: {pkcs11.CKA_SIGN, pkcs11.CKA_DECRYPT, pkcs11.CKA_DERIVE,
+		pkcs11.CKA_UNWRAP, pkcs11.CKA_SIGN_RECOVER},
+	pkcs11.CKO_PUBLIC_KEY: {pkcs11.CKA_VERIFY, pkcs11.CKA_ENCRYPT, pkcs11.CKA_DERIVE,
+		pkcs11.CKA_WRAP, pkcs11.CKA_VERIFY_RECOVER},
+	pkcs11.CKO_SECRET_KEY: {pkcs11.CKA_SIGN, pkcs11.CKA_VERIFY, pkcs11.CKA_ENCRYPT, pkcs11.CKA_DECRYPT,
+		pkcs11.CKA_DERIVE, pkcs11.CKA_WRAP, pkcs11.CKA_UNWRAP},
 }
 
-// usageAttributes sets what a key may do, and what not. Some tokens refuse attributes that do not fit the
-// type of the key, even if they are false: for these, uses only sets what it may do.
+// usageAttributes returns an attribute for each usage of class, with the value that allowed returns. Some
+// tokens reject a usage that does not apply to the key type, even if it is false. Those tokens get short
+// templates, which contain only the allowed usages.
 func (t *token) usageAttributes(class uint, allowed func(use uint) bool) (out []*pkcs11.Attribute) {
 	short := t.shortTemplates.Load()
 	for _, use := range usagesByClass[class] {
@@ -42,14 +49,15 @@ func (t *token) usageAttributes(class uint, allowed func(use uint) bool) (out []
 	return out
 }
 
-// withTemplateFallback calls do, which makes objects of these classes with this CKA_ID. If the token refuses
-// templates that say what a key may not do, described calls do again with templates that do not.
+// withTemplateFallback calls do, which creates objects with the given CKA_ID and classes. If the token
+// rejects a full template, it calls do again with short templates (see usageAttributes). Short templates
+// then stay enabled, unless the token rejects them too.
 func (s *session) withTemplateFallback(id []byte, do func() error, classes ...uint) error {
 	err := do()
 	if !isTemplateError(err) || s.shortTemplates.Load() {
 		return err
 	}
-	for _, class := range classes { // in case it was made all the same
+	for _, class := range classes { // the failed attempt may have left objects behind
 		if err := s.destroy(class, id); err != nil {
 			return partialError{err}
 		}
@@ -63,9 +71,11 @@ func (s *session) withTemplateFallback(id []byte, do func() error, classes ...ui
 	return retryErr
 }
 
-// secretTemplate describes a private or secret key. It leaves the token only in wrapped form
-// and, if the token can enforce that (trusted), only under the wrapping key.
-func (s *session) secretTemplate(class uint, family hsm.Family, id []byte, label string, trusted bool) []*pkcs11.Attribute {
+// secretTemplate returns the template for a private or secret key, which can leave the token only in
+// wrapped form. If trusted is set, the key can be wrapped only under a key that the security officer has
+// marked as trusted.
+func (s *session) secretTemplate(class uint, family hsm.Family, id []byte, label string,
+	trusted bool) []*pkcs11.Attribute {
 	out := []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_TOKEN, !s.inTrial), attribute(pkcs11.CKA_PRIVATE, s.loggedIn || !s.inTrial),
 		attribute(pkcs11.CKA_SENSITIVE, true),
@@ -82,8 +92,8 @@ func (s *session) secretTemplate(class uint, family hsm.Family, id []byte, label
 	})...)
 }
 
-// publicTemplate describes the public half. It is a private object too: otherwise it could be
-// replaced without the PIN.
+// publicTemplate returns the template for the public key of a pair. Where possible it sets CKA_PRIVATE,
+// because otherwise the public key could be replaced without the PIN.
 func (s *session) publicTemplate(family hsm.Family, id []byte, label string) []*pkcs11.Attribute {
 	out := []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_TOKEN, !s.inTrial), attribute(pkcs11.CKA_PRIVATE, s.traits.publicKeyObjects && s.loggedIn),
@@ -94,20 +104,24 @@ func (s *session) publicTemplate(family hsm.Family, id []byte, label string) []*
 	})...)
 }
 
-// reserveSlot reserves a slot for a new key. release ends the reservation and, if the key was made,
-// lists it.
-func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (release func(*key), r record, err error) {
+// reserveSlot validates the parameters of a new key and reserves its slot. It also returns the token's
+// metadata record. An empty keyType is not checked. On success, the caller must call release with the
+// new key, which is then cached, or with nil if no key was created.
+func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType,
+	a hsm.Attributes) (release func(*key), r record, err error) {
 	if _, r, err = s.backup(op); err != nil {
 		return nil, r, err
 	}
 	switch {
 	case keyType != "" && !slices.Contains(s.types, keyType):
-		return nil, r, s.fail(op, hsm.ErrUnsupported, fmt.Sprintf("this token makes no %.20s keys that can come back, only %v", keyType, s.types))
+		return nil, r, s.fail(op, hsm.ErrUnsupported,
+			fmt.Sprintf("this token makes no %.20s keys that can come back, only %v", keyType, s.types))
 	case slot < 1 || int(slot) > s.slots():
 		return nil, r, s.fail(op, hsm.ErrBadSlot, "")
 	case len(a.Label) > hsm.MaxLabel || len(a.Tag) > hsm.MaxTag:
 		return nil, r, s.fail(op, hsm.ErrBadInput, "label or tag too long")
 	}
+
 	s.mu.Lock()
 	listed := s.known != nil
 	s.mu.Unlock()
@@ -116,6 +130,7 @@ func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType, a h
 			return nil, r, err
 		}
 	}
+
 	s.mu.Lock()
 	used, orphanID := s.known[slot] != nil || s.reserved[slot], s.orphanPublics[slot]
 	if !used {
@@ -134,6 +149,8 @@ func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType, a h
 			s.known[slot] = created
 		}
 	}
+
+	// An interrupted operation may have left a public key, which could be mistaken for that of the new key.
 	if orphanID != nil {
 		if err := s.destroy(pkcs11.CKO_PUBLIC_KEY, orphanID); err != nil {
 			release(nil)
@@ -143,7 +160,7 @@ func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType, a h
 	return release, r, nil
 }
 
-// generate makes a key in an empty slot.
+// generate generates a key in an empty slot.
 func (t *token) generate(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (object hsm.Object, err error) {
 	const op = "generate"
 	err = t.withLogin(op, true, func(s *session) error {
@@ -161,14 +178,15 @@ func (t *token) generate(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (
 	return object, err
 }
 
-// standardKey describes a key whose CKA_ID has its slot and its tag.
+// standardKey returns the description of a new key whose CKA_ID encodes its slot and its tag.
 func standardKey(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) *key {
 	id := objectID(slot, a.Tag)
-	object := hsm.Object{Slot: slot, Type: keyType, Attributes: hsm.Attributes{Label: a.Label, Tag: id[len(idPrefix)+4:]}}
+	object := hsm.Object{Slot: slot, Type: keyType,
+		Attributes: hsm.Attributes{Label: a.Label, Tag: id[len(idPrefix)+4:]}}
 	return &key{class: classOf(keyType), id: id, name: a.Label, object: object}
 }
 
-// classOf returns CKA_CLASS of the secret part of a key.
+// classOf returns the CKA_CLASS of the object that holds the secret of a key of this type.
 func classOf(keyType hsm.KeyType) uint {
 	if keyType.Symmetric() {
 		return pkcs11.CKO_SECRET_KEY
@@ -176,16 +194,18 @@ func classOf(keyType hsm.KeyType) uint {
 	return pkcs11.CKO_PRIVATE_KEY
 }
 
-func (standardToken) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes, r record) (_ *key, err error) {
+func (standardToken) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes,
+	r record) (_ *key, err error) {
 	k := standardKey(slot, keyType, a)
-	err = s.withTemplateFallback(k.id, func() error { return s.generateKey(k, r.trusted) }, k.class, pkcs11.CKO_PUBLIC_KEY)
+	err = s.withTemplateFallback(k.id, func() error { return s.generateKey(k, r.trusted) },
+		k.class, pkcs11.CKO_PUBLIC_KEY)
 	if err != nil {
 		return nil, err
 	}
 	return k, nil
 }
 
-// generateKey makes the key that k describes, and adds its public key and its flaws to k.
+// generateKey generates the key that k describes, and records its public key and its flaws in k.
 func (s *session) generateKey(k *key, trusted bool) error {
 	if k.object.Type.Symmetric() {
 		return s.generateSecret(k, trusted)
@@ -195,13 +215,16 @@ func (s *session) generateKey(k *key, trusted bool) error {
 
 func (s *session) generateSecret(k *key, trusted bool) error {
 	keyType, id, label := k.object.Type, k.id, k.name
-	template := append(s.secretTemplate(pkcs11.CKO_SECRET_KEY, keyType.Family(), id, label, trusted), attribute(pkcs11.CKA_VALUE_LEN, keyType.Bits()/8))
+	template := append(s.secretTemplate(pkcs11.CKO_SECRET_KEY, keyType.Family(), id, label, trusted),
+		attribute(pkcs11.CKA_VALUE_LEN, keyType.Bits()/8))
 	handle, err := s.module.GenerateKey(s.handle, mechanism(generators[keyType.Family()], nil), template)
 	if err == nil {
 		return s.acceptGenerated(held{k, handle}, 0, trusted)
 	}
+	// Retry with a session object, only to find out whether the token's storage caused the failure.
 	return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
-		temporary, err := s.module.GenerateKey(s.handle, mechanism(generators[keyType.Family()], nil), passing(template))
+		temporary, err := s.module.GenerateKey(s.handle,
+			mechanism(generators[keyType.Family()], nil), passing(template))
 		return []pkcs11.ObjectHandle{temporary}, err
 	})
 }
@@ -212,18 +235,22 @@ func (s *session) generatePair(k *key, trusted bool) error {
 	public := s.publicTemplate(family, id, label)
 	switch family {
 	case hsm.FamilyRSA:
-		public = append(public, attribute(pkcs11.CKA_MODULUS_BITS, keyType.Bits()), attribute(pkcs11.CKA_PUBLIC_EXPONENT, []byte{1, 0, 1}))
+		public = append(public, attribute(pkcs11.CKA_MODULUS_BITS, keyType.Bits()),
+			attribute(pkcs11.CKA_PUBLIC_EXPONENT, []byte{1, 0, 1})) // 65537
 	default:
 		public = append(public, attribute(pkcs11.CKA_EC_PARAMS, keytype.ByName(keyType).OID))
 	}
 	private := s.secretTemplate(pkcs11.CKO_PRIVATE_KEY, family, id, label, trusted)
 	publicHandle, handle, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), public, private)
 	if err != nil {
+		// Retry with session objects, only to find out whether the token's storage caused the failure.
 		return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
-			tempPublic, tempPrivate, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), passing(public), passing(private))
+			tempPublic, tempPrivate, err := s.module.GenerateKeyPair(s.handle,
+				mechanism(generators[family], nil), passing(public), passing(private))
 			return []pkcs11.ObjectHandle{tempPublic, tempPrivate}, err
 		})
 	}
+
 	var publicKey crypto.PublicKey
 	if family == hsm.FamilyRSA {
 		values, err := s.get(publicHandle, pkcs11.CKA_MODULUS, pkcs11.CKA_PUBLIC_EXPONENT)

@@ -11,8 +11,14 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// initialise wipes the token, sets a user PIN, and records how many shares its DKEK has. Once
-// the token is wiped, no error says that nothing was done.
+// This file is the helper's side of Device.Initialise. It uses these terms:
+//
+//   - The SO is the token's security officer. A parameter named so is the SO's PIN.
+//   - The record is the object in which the driver stores its metadata on the token (see record.go).
+//   - The trial tests with temporary keys whether the token can hold a DKEK (see trial.go).
+
+// initialise runs the trial, wipes the token, sets the user PIN, and records the number of DKEK shares.
+// An error after the wipe is never an *hsm.Error, which would mean that the token is unchanged.
 func (t *token) initialise(so, pin []byte, label string, shares int) error {
 	const op = "initialise"
 	if !t.wraps() {
@@ -25,21 +31,23 @@ func (t *token) initialise(so, pin []byte, label string, shares int) error {
 	if err != nil {
 		return err
 	}
+	// The trial need not be repeated if it ran as the user, or if the driver has initialised this token before.
 	skipTrial := t.loggedIn || before.State == hsm.Ready || before.State == hsm.SharesMissing
 	r := record{shares: shares}
-	if t.noSerial { // it is found by its label
+	if t.noSerial { // the label identifies the token and must not change, so the new label goes in the record
 		info, err := t.tokenInfo()
 		if err != nil {
 			return err
 		}
 		label, r.label = trimPadding(info.Label), label
 	}
+
 	if err := t.wipe(op, so, label); err != nil {
 		return err
 	}
 	if err := t.setUpAfterWipe(op, so, pin, r, skipTrial); err != nil {
 		t.lost.Store(true)
-		// The causes are only quoted: wrapping them could say that nothing was done.
+		// Use %v, not %w: a wrapped *hsm.Error would claim that nothing was done.
 		if errors.Is(err, hsm.ErrUnsupported) && !errors.Is(err, hsm.ErrWrapsNothing) {
 			return fmt.Errorf("the token was wiped, and then: %v: %s", err, ownerHint)
 		}
@@ -53,7 +61,7 @@ func (t *token) wipe(op string, so []byte, label string) error {
 	if err := t.logOut(op); err != nil {
 		return err
 	}
-	_ = t.module.CloseSession(t.anchor)
+	_ = t.module.CloseSession(t.anchor) // C_InitToken fails while a session is open
 	err := t.module.InitToken(t.slot, pinString(so), label)
 	t.mu.Lock()
 	t.recorded, t.known = nil, nil
@@ -68,21 +76,23 @@ func (t *token) wipe(op string, so []byte, label string) error {
 	return t.classifyPINError(op, true, err)
 }
 
-// setUpAfterWipe sets the user PIN of a token that was just wiped, and writes its first record. If its user
-// could not do the trial before the wipe, it is done now.
+// setUpAfterWipe sets the user PIN of a freshly wiped token, writes the record r, and logs out. Unless
+// skipTrial is set, it runs the trial as the user before it writes the record.
 func (t *token) setUpAfterWipe(op string, so, pin []byte, r record, skipTrial bool) error {
 	err := t.asSO(op, so, func(s pkcs11.SessionHandle) error {
 		if err := t.module.InitPIN(s, pinString(pin)); err != nil {
 			return err
 		}
 		if isCode(t.checkPINExpiry(s), pkcs11.CKR_PIN_EXPIRED) {
-			_ = t.module.SetPIN(s, pinString(so), pinString(so)) // otherwise the SO could not make a trusted wrapping key
+			// With an expired PIN, the SO could not create a trusted wrapping key later.
+			_ = t.module.SetPIN(s, pinString(so), pinString(so))
 		}
 		return nil
 	})
 	if err != nil {
 		return err
 	}
+
 	if err := t.firstLogin(op, pin); err != nil {
 		return err
 	}
@@ -97,8 +107,8 @@ func (t *token) setUpAfterWipe(op string, so, pin []byte, r record, skipTrial bo
 	return t.logOut(op)
 }
 
-// firstLogin logs in with a PIN that the SO has set. Some tokens demand that its user sets such a
-// PIN again before the first use.
+// firstLogin logs in with a PIN that the SO has set. Some tokens treat such a PIN as expired until the
+// user changes it, in which case firstLogin sets it again to the same value.
 func (t *token) firstLogin(op string, pin []byte) error {
 	err := t.module.Login(t.anchor, pkcs11.CKU_USER, pinString(pin))
 	if err == nil {
@@ -113,7 +123,7 @@ func (t *token) firstLogin(op string, pin []byte) error {
 	return t.loginAs(op, pkcs11.CKU_USER, pin)
 }
 
-// checkPINExpiry makes a harmless call, which a token refuses if the PIN has expired.
+// checkPINExpiry makes a call without side effects, which fails with CKR_PIN_EXPIRED if the PIN has expired.
 func (t *token) checkPINExpiry(s pkcs11.SessionHandle) error {
 	if err := t.module.FindObjectsInit(s, recordTemplate()); err != nil {
 		return err

@@ -16,24 +16,29 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// key describes the key in a slot and the attributes by which a session finds it.
+// This file maps the token's objects to slots, and caches the mapping in token.known. A slot here is an
+// hsm.Slot, the number by which the host refers to a key. It is unrelated to a PKCS#11 slot.
+
+// key describes the object in a slot, including the attributes by which a session finds it.
 type key struct {
-	class  uint
+	class  uint   // CKA_CLASS
 	id     []byte // CKA_ID
 	name   string // CKA_LABEL
 	object hsm.Object
-	flaws  flaws // guarded by token.mu once the key is known
-	fresh  bool  // in a YubiHSM: made since it was opened, and never restored from a backup
+	flaws  flaws // guarded by token.mu once the key is in token.known
+	fresh  bool  // YubiHSM only: generated since the token was opened, and not yet restored from a backup
 }
 
-// idPrefix is how CKA_ID begins for a key that was made here. Four bytes of slot and the host's
-// tag follow.
+// idPrefix marks a CKA_ID that this package assigned.
 const idPrefix = "KC\x01"
 
+// objectID returns the CKA_ID for a key: idPrefix, the slot (4 bytes, big-endian) and the host's tag.
+// Slot 0 denotes the wrapping key.
 func objectID(slot hsm.Slot, tag []byte) []byte {
 	return append(binary.BigEndian.AppendUint32([]byte(idPrefix), uint32(slot)), tag...)
 }
 
+// parseObjectID reverses objectID. ours reports whether id has that form.
 func parseObjectID(id []byte) (slot hsm.Slot, tag []byte, ours bool) {
 	rest, ours := bytes.CutPrefix(id, []byte(idPrefix))
 	if !ours || len(rest) < 4 || len(rest) > 4+hsm.MaxTag {
@@ -43,13 +48,14 @@ func parseObjectID(id []byte) (slot hsm.Slot, tag []byte, ours bool) {
 	return slot, rest[4:], slot <= lastHostSlot
 }
 
-// isHostKey reports whether the key was made or unwrapped for a slot.
+// isHostKey reports whether this package generated or unwrapped the key for the host. In a YubiHSM, such a
+// key is recognised by its label.
 func (k *key) isHostKey() bool {
 	slot, _, ours := parseObjectID(k.id)
 	return ours && slot > 0 || k.name == labelKey
 }
 
-// sameAs reports whether other, from a later listing of the token, is the same key.
+// sameAs reports whether other, from a later listing of the token, is the same key. k may be nil.
 func (k *key) sameAs(other *key) bool {
 	return k != nil && k.class == other.class && bytes.Equal(k.id, other.id) && k.object.Type == other.object.Type &&
 		k.object.Label == other.object.Label && keytype.PublicKeysEqual(k.object.Public, other.object.Public)
@@ -57,15 +63,17 @@ func (k *key) sameAs(other *key) bool {
 
 // searchTemplate returns the attributes by which a session finds the key.
 func (k *key) searchTemplate() []*pkcs11.Attribute {
-	template := []*pkcs11.Attribute{attribute(pkcs11.CKA_CLASS, k.class), attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_LABEL, k.name)}
+	template := []*pkcs11.Attribute{attribute(pkcs11.CKA_CLASS, k.class), attribute(pkcs11.CKA_TOKEN, true),
+		attribute(pkcs11.CKA_LABEL, k.name)}
 	if keyClasses[k.class] || len(k.id) > 0 { // other objects may have no CKA_ID
 		template = append(template, attribute(pkcs11.CKA_ID, k.id))
 	}
 	return template
 }
 
-// list reads every object in the token. Those of other programs get slots after those of the host's
-// keys.
+// list reads the token's objects and returns them by slot. It also refreshes the cache, unless the keys
+// changed while it ran. The objects of other programs get slots from firstForeignSlot upwards, or are
+// omitted if the token is owner-managed (Options.Initialised).
 func (s *session) list() (map[hsm.Slot]*key, error) {
 	defer s.reading()()
 	s.mu.Lock()
@@ -79,6 +87,8 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Read the private and secret keys. Those whose CKA_ID encodes a slot go straight into known.
 	known, paired := map[hsm.Slot]*key{}, map[string]bool{}
 	var others []*key
 	for _, class := range []uint{pkcs11.CKO_PRIVATE_KEY, pkcs11.CKO_SECRET_KEY} {
@@ -92,7 +102,7 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 				err = s.inspectKey(held{k, handle}, publics[string(k.id)].handle, r.trusted)
 			}
 			if isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID) {
-				continue // deleted since
+				continue // the key was deleted after the search
 			}
 			if err != nil {
 				return nil, err
@@ -100,7 +110,7 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 			paired[string(k.id)] = true
 			slot, tag, ours := parseObjectID(k.id)
 			switch {
-			case ours && slot == 0: // the wrapping key
+			case ours && slot == 0: // the wrapping key is not listed
 			case ours && known[slot] == nil:
 				k.object.Slot, k.object.Tag = slot, tag
 				known[slot] = k
@@ -112,7 +122,8 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 	if others, err = s.vendor.assignSlots(s, known, others); err != nil {
 		return nil, err
 	}
-	if s.options.Initialised { // the other keys are its owner's
+
+	if s.options.Initialised { // the other keys belong to the token's owner, and are only counted
 		s.hiddenKeys.Store(int64(len(slices.DeleteFunc(others, s.vendor.isOwn))))
 		others = nil
 	} else {
@@ -122,8 +133,10 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		}
 		others = slices.DeleteFunc(append(others, more...), s.vendor.isOwn)
 	}
+	// Sort, so that collisions between slots are resolved in the same way in each listing.
 	slices.SortStableFunc(others, func(a, b *key) int {
-		return cmp.Or(bytes.Compare(a.id, b.id), cmp.Compare(a.class, b.class), cmp.Compare(a.object.Label, b.object.Label))
+		return cmp.Or(bytes.Compare(a.id, b.id), cmp.Compare(a.class, b.class),
+			cmp.Compare(a.object.Label, b.object.Label))
 	})
 	for _, k := range others {
 		slot := k.foreignSlot()
@@ -133,9 +146,10 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		k.object.Slot, k.object.ID = slot, k.id
 		known[slot] = k
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.changes != changesBefore { // a key was made or deleted meanwhile: do not cache this list
+	if s.changes != changesBefore { // a key was created or deleted meanwhile, so the list may be stale
 		return known, nil
 	}
 	s.orphanPublics = map[hsm.Slot][]byte{}
@@ -147,14 +161,14 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 	for slot, k := range known {
 		if cached := s.known[slot]; cached.sameAs(k) {
 			cached.flaws = k.flaws
-			known[slot] = cached // so that the sessions' handles on it stay valid
+			known[slot] = cached // sessions validate their cached handles by comparing this pointer
 		}
 	}
 	s.known = known
 	return maps.Clone(known), nil
 }
 
-// invalidateKeys makes the next operation list the keys again.
+// invalidateKeys discards the cached list of keys, so that the next lookup reads it from the token.
 func (t *token) invalidateKeys() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -162,16 +176,18 @@ func (t *token) invalidateKeys() {
 	t.changes++
 }
 
-// findKey returns the key in a slot for its use, and the session's handle on it.
+// findKey is like findObject, but fails unless the object is a key of a supported type.
 func (s *session) findKey(op string, slot hsm.Slot) (held, error) {
 	h, err := s.findObject(op, slot)
 	if err == nil && h.key.object.Type.Family() == "" {
-		return held{}, s.fail(op, hsm.ErrUnsupported, fmt.Sprintf("slot %d holds an object of type %s", slot, h.key.object.Type))
+		return held{}, s.fail(op, hsm.ErrUnsupported,
+			fmt.Sprintf("slot %d holds an object of type %s", slot, h.key.object.Type))
 	}
 	return h, err
 }
 
-// findObject returns the object in a slot, of whatever type.
+// findObject returns the object in slot together with this session's handle for it, which it caches.
+// It returns hsm.ErrNoKey if the slot is empty.
 func (s *session) findObject(op string, slot hsm.Slot) (held, error) {
 	s.mu.Lock()
 	listed, k := s.known != nil, s.known[slot]
@@ -189,6 +205,7 @@ func (s *session) findObject(op string, slot hsm.Slot) (held, error) {
 	if h := s.keys[slot]; h.key == k {
 		return h, nil
 	}
+
 	found, err := s.find(1, k.searchTemplate()...)
 	switch {
 	case err != nil:
@@ -206,7 +223,7 @@ func (s *session) findObject(op string, slot hsm.Slot) (held, error) {
 	return s.keys[slot], nil
 }
 
-// listObjects lists the objects in slot order.
+// listObjects returns the token's objects in slot order.
 func (t *token) listObjects() (objects []hsm.Object, err error) {
 	err = t.withLoginOrBlank("list", false, func(s *session) error {
 		known, err := s.list()
@@ -229,7 +246,7 @@ func (t *token) remove(slot hsm.Slot) error {
 		if slot <= lastHostSlot {
 			return s.vendor.remove(s, slot, h)
 		}
-		// Another program may have given several keys the same name.
+		// Another program may have created several objects with this label and CKA_ID. Do not guess which is meant.
 		matches, err := s.find(0, h.key.searchTemplate()...)
 		if err != nil {
 			return err
@@ -242,7 +259,8 @@ func (t *token) remove(slot hsm.Slot) error {
 	})
 }
 
-// removeObject deletes an object. The private half of a key goes first: without it there is no key.
+// removeObject deletes an object and, for a private key, its public key. The private key is deleted first,
+// so that an interruption leaves an empty slot and not an incomplete key.
 func (s *session) removeObject(slot hsm.Slot, h held) error {
 	if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
 		return err
@@ -252,7 +270,7 @@ func (s *session) removeObject(slot hsm.Slot, h held) error {
 	s.changes++
 	s.mu.Unlock()
 	if h.key.class != pkcs11.CKO_PRIVATE_KEY || len(h.key.id) == 0 {
-		return nil // no public half, or one that cannot be told from others
+		return nil // there is no public key, or no CKA_ID by which to identify it
 	}
 	if err := s.destroy(pkcs11.CKO_PUBLIC_KEY, h.key.id); err != nil {
 		return partialError{err}
@@ -262,7 +280,8 @@ func (s *session) removeObject(slot hsm.Slot, h held) error {
 
 // destroy deletes the objects of a class that have this CKA_ID.
 func (s *session) destroy(class uint, id []byte) error {
-	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, class), attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_ID, id))
+	found, err := s.find(0,
+		attribute(pkcs11.CKA_CLASS, class), attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_ID, id))
 	for _, object := range found {
 		if err := s.module.DestroyObject(s.handle, object); err != nil {
 			return err

@@ -4,21 +4,21 @@ package pkcs11
 
 import "time"
 
-// Limits of the driver.
+// These are the driver's limits. Sizes are in bytes.
 const (
-	lastHostSlot      = MaxSlots
-	firstForeignSlot  = 1 << 20   // first slot for keys of other programs
-	maxSessions       = 64        // of one process, in addition to the anchor
-	helperProcs       = 16        // concurrent calls into the module
-	maxSeal           = 256 << 10 // bytes of plaintext, and of additional data
-	maxCMAC           = 256 << 10
-	maxBlockwiseInput = 2048 // bytes for either, if the token only does single blocks
-	maxLabel          = 32   // bytes of a token's label
-	maxShares         = 255
-	maxTries          = 10
-	maxPIN            = 1024 // bytes, also if the token does not say
-	randomChunkSize   = 1024 // bytes of one C_GenerateRandom
-	maxCalls          = 1024 // concurrent calls
-	maxProven         = 4096 // blobs that are known to be good, of a YubiHSM
-	closeTimeout      = 2 * time.Second
+	lastHostSlot      = MaxSlots        // the host's keys occupy slots 1 to lastHostSlot
+	firstForeignSlot  = 1 << 20         // the objects of other programs are numbered from here
+	maxSessions       = 64              // pooled sessions per helper, not counting token.anchor
+	helperProcs       = 16              // the helper's GOMAXPROCS, to allow concurrent calls into the module
+	maxSeal           = 256 << 10       // size of an AES-GCM plaintext, and of its additional data
+	maxCMAC           = 256 << 10       // size of a CMAC or HMAC message
+	maxBlockwiseInput = 2048            // replaces maxSeal or maxCMAC if the mode is computed from single AES blocks
+	maxLabel          = 32              // size of a token's label
+	maxShares         = 255             // shares per DKEK
+	maxTries          = 10              // largest valid hsm.InitOptions.Tries
+	maxPIN            = 1024            // size of a PIN; also applies if the token reports no maximum
+	randomChunkSize   = 1024            // bytes requested per C_GenerateRandom call
+	maxCalls          = 1024            // concurrent calls per Device
+	maxProven         = 4096            // entries in a YubiHSM's cache of verified wrapped keys
+	closeTimeout      = 2 * time.Second // how long Close waits for the logout
 )

@@ -11,14 +11,15 @@ import (
 	"github.com/miekg/pkcs11"
 )
 
-// List asks a module which tokens it has, without a login. Errors: [ErrModule].
+// List returns the tokens of the module at the given path, without logging in. It returns [ErrModule] if
+// the module cannot be loaded or cannot list its slots.
 func List(ctx context.Context, module string) (found []Found, err error) {
 	d, err := newDevice(Options{Module: module})
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, d.Close()) }()
-	var list []Found // not read if the caller has left
+	var list []Found // separate from found, because the callback can outlive a cancelled call
 	err = d.exclusively(ctx, func() error {
 		parts, err := d.callLocked("list tokens", request{kind: reqTokens, parts: [][]byte{[]byte(module)}})
 		if err != nil {
@@ -32,12 +33,12 @@ func List(ctx context.Context, module string) (found []Found, err error) {
 	return list, nil
 }
 
-// tokens answers List, in the helper.
+// tokens implements List in the helper process.
 func (s *service) tokens(path string) ([]Found, error) {
 	if err := s.begin(path); err != nil {
 		return nil, err
 	}
-	slots, err := s.module.GetSlotList(true)
+	slots, err := s.module.GetSlotList(true) // only slots that contain a token
 	if err != nil {
 		return nil, fmt.Errorf("C_GetSlotList: %w: %v", ErrModule, err)
 	}
@@ -49,9 +50,12 @@ func (s *service) tokens(path string) ([]Found, error) {
 			continue
 		}
 		f := Found{
-			Slot: slot, Serial: serialOf(slot, info), Token: trimPadding(info.Label), Manufacturer: trimPadding(info.ManufacturerID), Model: trimPadding(info.Model),
-			PIN:   pinState(info.Flags, pkcs11.CKF_USER_PIN_LOCKED, pkcs11.CKF_USER_PIN_FINAL_TRY, pkcs11.CKF_USER_PIN_COUNT_LOW),
-			SOPIN: pinState(info.Flags, pkcs11.CKF_SO_PIN_LOCKED, pkcs11.CKF_SO_PIN_FINAL_TRY, pkcs11.CKF_SO_PIN_COUNT_LOW),
+			Slot: slot, Serial: serialOf(slot, info), Token: trimPadding(info.Label),
+			Manufacturer: trimPadding(info.ManufacturerID), Model: trimPadding(info.Model),
+			PIN: pinState(info.Flags,
+				pkcs11.CKF_USER_PIN_LOCKED, pkcs11.CKF_USER_PIN_FINAL_TRY, pkcs11.CKF_USER_PIN_COUNT_LOW),
+			SOPIN: pinState(info.Flags,
+				pkcs11.CKF_SO_PIN_LOCKED, pkcs11.CKF_SO_PIN_FINAL_TRY, pkcs11.CKF_SO_PIN_COUNT_LOW),
 		}
 		if info.Flags&pkcs11.CKF_TOKEN_INITIALIZED == 0 {
 			f.PIN, f.SOPIN = PINMissing, PINMissing
@@ -69,6 +73,7 @@ func (s *service) tokens(path string) ([]Found, error) {
 	return list, nil
 }
 
+// pinState decodes a token's flags. locked, final and low are the flag bits for the PIN in question.
 func pinState(flags, locked, final, low uint) PINState {
 	switch {
 	case flags&locked != 0:

@@ -15,12 +15,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// pinCache remembers the user PIN that logged in, so that a lost token can be logged in again, and
-// the keyed hash of a PIN that was rejected during such a login.
+// This file is the parent process's side of logging in and changing PINs. A token blocks its PIN after a
+// few wrong tries, so the driver must not use them up by retrying automatically.
+
+// pinCache holds the PIN of the current login, so that the driver can log in again after a reconnect.
+// It also remembers the last PIN that was rejected during a login that the driver made on its own.
 type pinCache struct {
-	user     *secret.Bytes // nil: not logged in
-	hashKey  [32]byte
-	rejected [32]byte // zero: none
+	user     *secret.Bytes // nil if the user is not logged in
+	hashKey  [32]byte      // a random HMAC key
+	rejected [32]byte      // the HMAC of the rejected PIN, or zero if there is none
 }
 
 func newPINCache() (p pinCache) {
@@ -40,14 +43,15 @@ func (p *pinCache) hash(pin *secret.Bytes) (sum [32]byte) {
 	return sum
 }
 
-// clearRejection clears the record of a rejection if this PIN, which was just set, is the rejected one.
+// clearRejection allows pin to be sent again if it was rejected. It is called once pin has become the user PIN.
 func (p *pinCache) clearRejection(pin *secret.Bytes) {
 	if p.rejected == p.hash(pin) {
 		p.rejected = [32]byte{}
 	}
 }
 
-// withSecretParts calls do with the secrets as the parts of a request.
+// withSecretParts calls do with the contents of the secrets, for use as the parts of a request. A secret's
+// bytes are accessible only inside its With callback, so the callbacks are nested by recursion.
 func withSecretParts(do func(parts ...[]byte) error, secrets ...*secret.Bytes) (err error) {
 	var open func(parts [][]byte, rest []*secret.Bytes)
 	open = func(parts [][]byte, rest []*secret.Bytes) {
@@ -61,7 +65,7 @@ func withSecretParts(do func(parts ...[]byte) error, secrets ...*secret.Bytes) (
 	return err
 }
 
-// sendSecretsLocked is insist for a request whose parts are secrets.
+// sendSecretsLocked is like callOrReopenLocked, for a request whose parts are secrets.
 func (d *Device) sendSecretsLocked(op string, kind byte, secrets ...*secret.Bytes) error {
 	return withSecretParts(func(parts ...[]byte) error {
 		_, err := d.callOrReopenLocked(op, request{kind: kind, parts: parts})
@@ -69,8 +73,9 @@ func (d *Device) sendSecretsLocked(op string, kind byte, secrets ...*secret.Byte
 	}, secrets...)
 }
 
-// reloginLocked logs in with the last accepted PIN, once, and never on the last try. If the token
-// rejects that PIN, it was changed elsewhere. The PIN is not sent again.
+// reloginLocked restores the login, if there was one, after the token has been reopened. It sends the
+// cached PIN once, and never on the last try. Any failure discards the cached PIN. A rejection means that
+// the PIN was changed elsewhere, and is recorded so that the old PIN is not sent again.
 func (d *Device) reloginLocked(op string) error {
 	pin := d.pins.user
 	if pin == nil {
@@ -83,13 +88,17 @@ func (d *Device) reloginLocked(op string) error {
 			pin.Wipe()
 		}
 	}()
+
 	tries, err := d.triesLocked(op)
 	if err != nil {
-		return d.fail(op, hsm.ErrNotLoggedIn, "the token was lost, and does not report how many tries are left for its PIN: "+err.Error())
+		return d.fail(op, hsm.ErrNotLoggedIn,
+			"the token was lost, and does not report how many tries are left for its PIN: "+err.Error())
 	}
 	if tries.User == 0 || tries.User == 1 {
-		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("the token was lost, and %s left: log in by hand", words.Count(tries.User, "try is", "tries are")))
+		return d.fail(op, hsm.ErrNotLoggedIn,
+			fmt.Sprintf("the token was lost, and %s left: log in by hand", words.Count(tries.User, "try is", "tries are")))
 	}
+
 	err = d.sendSecretsLocked(op, reqLogin, pin)
 	var pinErr *hsm.PINError
 	switch {
@@ -98,11 +107,13 @@ func (d *Device) reloginLocked(op string) error {
 		return nil
 	case errors.As(err, &pinErr):
 		d.pins.rejected = d.pins.hash(pin)
-		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, pinErr), "the token was lost, and the PIN was changed elsewhere: enter the right one")
+		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, pinErr),
+			"the token was lost, and the PIN was changed elsewhere: enter the right one")
 	}
 	return d.fail(op, hsm.ErrNotLoggedIn, "the token was lost, and logging in again failed: "+err.Error())
 }
 
+// triesLocked is like [Device.Tries], for a caller that has exclusive access.
 func (d *Device) triesLocked(op string) (tries hsm.PINTries, err error) {
 	parts, err := d.callOrReopenLocked(op, request{kind: reqPINTries})
 	if err == nil {
@@ -111,17 +122,20 @@ func (d *Device) triesLocked(op string) (tries hsm.PINTries, err error) {
 	return tries, err
 }
 
-// checkNotRejectedLocked refuses a PIN that was rejected when the driver logged in again.
+// checkNotRejectedLocked returns an hsm.PINError if pin is the PIN that d.pins records as rejected.
 func (d *Device) checkNotRejectedLocked(op string, pin *secret.Bytes) error {
 	if d.pins.rejected == [32]byte{} || d.pins.rejected != d.pins.hash(pin) {
 		return nil
 	}
-	return d.fail(op, &hsm.PINError{Left: -1}, "the token rejected this PIN when it was logged in again, so it was not sent again")
+	return d.fail(op, &hsm.PINError{Left: -1},
+		"the token rejected this PIN when it was logged in again, so it was not sent again")
 }
 
-// exclusivelyWith is alone for operations with secrets. do gets copies, since a caller that leaves may
-// wipe its secrets.
-func (d *Device) exclusivelyWith(ctx context.Context, op string, secrets []*secret.Bytes, do func(own []*secret.Bytes) error) error {
+// exclusivelyWith is like exclusively, for an operation that needs secrets. do receives copies in the same
+// order, because it can outlive a cancelled call, whose caller may wipe the originals. The copies are
+// wiped when do returns.
+func (d *Device) exclusivelyWith(ctx context.Context, op string, secrets []*secret.Bytes,
+	do func(own []*secret.Bytes) error) error {
 	if err := d.checkUsable(ctx, op); err != nil {
 		return err
 	}
@@ -147,18 +161,20 @@ func wipeAll(secrets []*secret.Bytes) {
 	}
 }
 
-// Login sends the user PIN once. The PIN is kept in locked memory until Close or a permanent
-// logout, so that a lost token can be logged in again.
+// Login logs in with the user PIN, and does not retry if the PIN is wrong. An accepted PIN stays in locked
+// memory until Close or a permanent logout, so that the driver can log in again after a reconnect.
 func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	const op = "login"
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{pin}, func(copies []*secret.Bytes) error {
 		d.pins.wipeUser()
 		if formatErr := d.about.PINs.check(copies[0]); formatErr != nil {
+			// An uninitialised token has no PIN, so report that instead of the PIN's length.
 			if info, err := d.infoLocked(op); err != nil || info.State == hsm.Blank {
 				return firstErr(err, d.fail(op, hsm.ErrNotInitialised, ""))
 			}
 			return d.fail(op, formatErr, "")
 		}
+
 		if err := d.checkNotRejectedLocked(op, copies[0]); err != nil {
 			return err
 		}
@@ -170,7 +186,7 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	})
 }
 
-// infoLocked is Info for an operation that runs alone.
+// infoLocked is like [Device.Info], for a caller that has exclusive access.
 func (d *Device) infoLocked(op string) (info hsm.Info, err error) {
 	parts, err := d.callOrReopenLocked(op, request{kind: reqInfo})
 	if err == nil {
@@ -179,7 +195,8 @@ func (d *Device) infoLocked(op string) (info hsm.Info, err error) {
 	return info, err
 }
 
-// Tries reports what the token's flags say: 0, 1, or -1 for an unknown number of tries.
+// Tries reports the remaining tries for each PIN. PKCS#11 provides flags but no counter, so each count is
+// 0 (blocked), 1 (last try) or -1 (unknown).
 func (d *Device) Tries(ctx context.Context) (tries hsm.PINTries, err error) {
 	parts, err := d.call(ctx, "tries", request{kind: reqPINTries})
 	if err == nil {
@@ -198,13 +215,14 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 		if err := d.checkNotRejectedLocked(op, copies[0]); err != nil {
 			return err
 		}
+
 		err := d.sendSecretsLocked(op, reqChangePIN, copies...)
 		var hsmErr *hsm.Error
-		if errors.As(err, &hsmErr) { // not done: the login stays
+		if errors.As(err, &hsmErr) { // the PIN was not changed, so the cached one remains valid
 			return err
 		}
 		wasLoggedIn := d.pins.user != nil
-		d.pins.wipeUser() // also if the outcome is unknown: then neither PIN is sent automatically
+		d.pins.wipeUser() // if the outcome is unknown, neither PIN may be sent automatically
 		if err != nil {
 			return err
 		}
@@ -216,7 +234,7 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	})
 }
 
-// UnblockPIN sets a new user PIN, and logs out.
+// UnblockPIN sets a new user PIN, authorised by the security officer's PIN so. It logs the user out.
 func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 	const op = "unblock PIN"
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{so, new}, func(copies []*secret.Bytes) error {
@@ -232,7 +250,7 @@ func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 	})
 }
 
-// ChangeSOPIN replaces the SO-PIN, and logs out.
+// ChangeSOPIN replaces the security officer's PIN. It logs the user out.
 func (d *Device) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change SO-PIN"
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{old, new}, func(copies []*secret.Bytes) error {

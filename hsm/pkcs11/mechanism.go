@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// Names that are in version 3 of the standard but not in the binding.
+// These constants are defined in PKCS#11 version 3, but are missing from github.com/miekg/pkcs11.
 const (
 	mechanismEdwardsKeyPairGen = 0x1055
 	mechanismEdDSA             = 0x1057
@@ -21,7 +21,7 @@ const (
 	codeAEADDecryptFailed      = pkcs11.Error(0x42)
 )
 
-// generators maps a family to the mechanism that makes its keys.
+// generators maps each key family to the mechanism (a PKCS#11 algorithm) that generates its keys.
 var generators = map[hsm.Family]uint{
 	hsm.FamilyRSA:     pkcs11.CKM_RSA_PKCS_KEY_PAIR_GEN,
 	hsm.FamilyEC:      pkcs11.CKM_EC_KEY_PAIR_GEN,
@@ -30,12 +30,12 @@ var generators = map[hsm.Family]uint{
 	hsm.FamilyHMAC:    pkcs11.CKM_GENERIC_SECRET_KEY_GEN,
 }
 
-// hmacs maps a hash to the mechanism of its HMAC.
+// hmacs maps each supported hash to its HMAC mechanism.
 var hmacs = map[crypto.Hash]uint{
 	crypto.SHA256: pkcs11.CKM_SHA256_HMAC, crypto.SHA384: pkcs11.CKM_SHA384_HMAC, crypto.SHA512: pkcs11.CKM_SHA512_HMAC,
 }
 
-// oidEd25519 is CKA_EC_PARAMS of Ed25519 (RFC 8410).
+// oidEd25519 is the CKA_EC_PARAMS value for Ed25519 (RFC 8410).
 var oidEd25519 = keytype.ByName(hsm.Ed25519).OID
 
 func mechanism(m uint, parameter any) []*pkcs11.Mechanism {
@@ -44,7 +44,8 @@ func mechanism(m uint, parameter any) []*pkcs11.Mechanism {
 
 func attribute(t uint, value any) *pkcs11.Attribute { return pkcs11.NewAttribute(t, value) }
 
-// decodeUint reads an integer attribute in the machine's own size and byte order.
+// decodeUint decodes a CK_ULONG attribute, which has the machine's native size and byte order. It returns
+// 0 unless value has 4 or 8 bytes.
 func decodeUint(value []byte) uint {
 	switch len(value) {
 	case 4:

@@ -14,10 +14,12 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// vendorEnvVars lists the variables in which vendors' modules find their settings.
+// vendorEnvVars lists the environment variables that are passed to the helper process because vendors'
+// modules read their configuration from them.
 var vendorEnvVars = []string{
 	"HOME", "PATH", "LD_LIBRARY_PATH", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR",
-	"SOFTHSM2_CONF", "KRYOPTIC_CONF", "OPENSC_CONF", "PCSCLITE_CSOCK_NAME", "YUBIHSM_PKCS11_CONF", "P11NETHSM_CONFIG_FILE",
+	"SOFTHSM2_CONF", "KRYOPTIC_CONF", "OPENSC_CONF", "PCSCLITE_CSOCK_NAME",
+	"YUBIHSM_PKCS11_CONF", "P11NETHSM_CONFIG_FILE",
 	"ChrystokiConfigurationPath", "CS_PKCS11_R3_CFG", "CS_PKCS11_R2_CFG",
 	"NFAST_HOME", "NFAST_NFKM_TOKENSFILE", "CKNFAST_LOADSHARING", "CKNFAST_OVERRIDE_SECURITY_ASSURANCES",
 	"CKNFAST_FAKE_ACCELERATOR_LOGIN", "CKNFAST_NO_ACCELERATOR_SLOTS", "CKNFAST_NO_UNWRAP",
@@ -25,8 +27,8 @@ var vendorEnvVars = []string{
 	"P11_KIT_SERVER_ADDRESS", "PKCS11_PROXY_SOCKET",
 }
 
-// loadModule loads a vendor's module. The linker's error is not available, so load checks the file
-// first.
+// loadModule loads a vendor's shared library. The binding does not report the dynamic linker's error, so
+// loadModule first checks the file for common problems, to return a useful message.
 func loadModule(path string) (*pkcs11.Ctx, error) {
 	refuse := func(why string) error { return fmt.Errorf("%s: %w: %s", path, ErrModule, why) }
 	file, err := os.Stat(path)
@@ -43,6 +45,7 @@ func loadModule(path string) (*pkcs11.Ctx, error) {
 		}
 		library.Close()
 	}
+
 	module := pkcs11.New(path)
 	if module == nil {
 		return nil, refuse("it does not load, or has no C_GetFunctionList: check it with ldd, and check that it is built for this machine")
@@ -50,19 +53,18 @@ func loadModule(path string) (*pkcs11.Ctx, error) {
 	return module, nil
 }
 
-// initModule initialises a module, again if necessary. The module forgets everything about its
-// tokens.
+// initModule initialises or reinitialises a module, which discards its sessions and its cached token state.
 func initModule(module *pkcs11.Ctx) error {
-	_ = module.Finalize() // fails if it was not initialised
+	_ = module.Finalize() // fails harmlessly if the module is not initialised
 	if err := module.Initialize(); err != nil && !isCode(err, pkcs11.CKR_CRYPTOKI_ALREADY_INITIALIZED) {
 		return fmt.Errorf("C_Initialize: %w: %v", ErrModule, err)
 	}
 	return nil
 }
 
-// findToken returns the slot of the one token that matches the options.
+// findToken returns the PKCS#11 slot ID of the token that matches o. It fails unless exactly one does.
 func findToken(module *pkcs11.Ctx, o Options) (slot uint, err error) {
-	ids, err := module.GetSlotList(true)
+	ids, err := module.GetSlotList(true) // only slots that contain a token
 	if err != nil {
 		return 0, fmt.Errorf("C_GetSlotList: %w: %v", ErrModule, err)
 	}
@@ -73,16 +75,19 @@ func findToken(module *pkcs11.Ctx, o Options) (slot uint, err error) {
 			all = append(all, fmt.Sprintf("slot %d: %v", id, err))
 			continue
 		}
-		name := fmt.Sprintf("%q, serial %q, %q of %q in slot %d", trimPadding(info.Label), serialOf(id, info), trimPadding(info.Model), trimPadding(info.ManufacturerID), id)
+		name := fmt.Sprintf("%q, serial %q, %q of %q in slot %d",
+			trimPadding(info.Label), serialOf(id, info), trimPadding(info.Model), trimPadding(info.ManufacturerID), id)
 		all = append(all, name)
 		if o.matches(id, info) {
 			slot = id
 			matching = append(matching, name)
 		}
 	}
+
 	goneErr, configNote := hsm.ErrGone, ""
 	if IsSoftHSM(o.Module) {
-		path, why := SoftHSMConfiguration(os.Getenv, func(path string) bool { _, err := os.Stat(path); return err == nil })
+		path, why := SoftHSMConfiguration(os.Getenv,
+			func(path string) bool { _, err := os.Stat(path); return err == nil })
 		goneErr, configNote = ErrNotInFolder, fmt.Sprintf("; SoftHSM2 read %s, %s", path, why)
 	}
 	switch {
@@ -91,13 +96,14 @@ func findToken(module *pkcs11.Ctx, o Options) (slot uint, err error) {
 	case len(matching) == 0 && len(all) == 0:
 		return 0, fmt.Errorf("%s: %w: it shows no token at all%s", o.Module, goneErr, configNote)
 	case len(matching) == 0:
-		return 0, fmt.Errorf("%s: %w: none matches the URI: %s%s", o.Module, goneErr, strings.Join(all, "; "), configNote)
+		return 0, fmt.Errorf("%s: %w: none matches the URI: %s%s",
+			o.Module, goneErr, strings.Join(all, "; "), configNote)
 	}
 	return slot, nil
 }
 
-// serialOf returns the name by which a token is found again: its serial or, for a token without
-// one, its label and slot. It is empty if the token has no serial and was never initialised.
+// serialOf returns the identifier by which the driver reconnects to a token: its serial number, or
+// LABEL@SLOT if it has none. The result is empty if the token has no serial and was never initialised.
 func serialOf(slot uint, info pkcs11.TokenInfo) string {
 	if serial := trimPadding(info.SerialNumber); serial != "" || info.Flags&pkcs11.CKF_TOKEN_INITIALIZED == 0 {
 		return serial
@@ -105,9 +111,10 @@ func serialOf(slot uint, info pkcs11.TokenInfo) string {
 	return fmt.Sprintf("%s@%d", trimPadding(info.Label), slot)
 }
 
+// matches reports whether o selects the token in the PKCS#11 slot id.
 func (o Options) matches(id uint, info pkcs11.TokenInfo) bool {
 	serial := serialOf(id, info)
-	if serial == "" && o.SlotID == nil { // an empty slot in which SoftHSM can create a token
+	if serial == "" && o.SlotID == nil { // skip the placeholder slot in which SoftHSM creates its next token
 		return false
 	}
 	same := func(want, got string) bool { return want == "" || want == trimPadding(got) }
@@ -115,7 +122,7 @@ func (o Options) matches(id uint, info pkcs11.TokenInfo) bool {
 		same(o.Model, info.Model) && (o.SlotID == nil || *o.SlotID == id)
 }
 
-// slots is how many keys of the host the token may hold.
+// slots returns the effective value of o.Slots.
 func (o Options) slots() int {
 	if o.Slots < 1 || o.Slots > lastHostSlot {
 		return lastHostSlot
@@ -123,5 +130,5 @@ func (o Options) slots() int {
 	return o.Slots
 }
 
-// trimPadding removes the padding of a field of fixed length.
+// trimPadding removes the trailing spaces and NUL bytes from a fixed-length PKCS#11 string.
 func trimPadding(s string) string { return strings.TrimRight(s, " \x00") }

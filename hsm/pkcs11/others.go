@@ -13,20 +13,22 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// This file has the objects that are no keys of a type in package hsm. Other programs have made
-// them, and they are lost when the token is initialised. So they are listed too, with the name that
-// the token has for their type.
+// This file lists foreign objects: certificates, data objects and keys that other programs have created.
+// Initialising the token would destroy them, so they are listed even if the driver cannot use them. A type
+// that package hsm does not support is named after its PKCS#11 class or key type.
 
-// Classes of PKCS #11 3 that package pkcs11 does not have.
+// These object classes are defined in PKCS#11 version 3, but are missing from github.com/miekg/pkcs11.
 const (
 	classProfile    = 0x09
 	classValidation = 0x0A
 )
 
-// builtInClasses lists the classes of objects that describe the token itself.
-var builtInClasses = map[uint]bool{pkcs11.CKO_HW_FEATURE: true, pkcs11.CKO_MECHANISM: true, classProfile: true, classValidation: true}
+// builtInClasses is the set of object classes that describe the token itself.
+var builtInClasses = map[uint]bool{
+	pkcs11.CKO_HW_FEATURE: true, pkcs11.CKO_MECHANISM: true, classProfile: true, classValidation: true,
+}
 
-// keyClasses lists the classes that session.list reads itself.
+// keyClasses is the set of object classes that hold secrets. session.list reads these objects itself.
 var keyClasses = map[uint]bool{pkcs11.CKO_PRIVATE_KEY: true, pkcs11.CKO_SECRET_KEY: true}
 
 var classNames = map[uint]hsm.KeyType{
@@ -35,12 +37,13 @@ var classNames = map[uint]hsm.KeyType{
 }
 
 var keyTypeNames = map[uint]hsm.KeyType{
-	pkcs11.CKK_RSA: "rsa", pkcs11.CKK_EC: "ec", keyTypeEdwards: "ec", pkcs11.CKK_AES: "aes", pkcs11.CKK_GENERIC_SECRET: "generic-secret",
-	pkcs11.CKK_DSA: "dsa", pkcs11.CKK_DH: "dh", pkcs11.CKK_DES: "des", pkcs11.CKK_DES2: "des2", pkcs11.CKK_DES3: "des3",
+	pkcs11.CKK_RSA: "rsa", pkcs11.CKK_EC: "ec", keyTypeEdwards: "ec", pkcs11.CKK_AES: "aes",
+	pkcs11.CKK_GENERIC_SECRET: "generic-secret", pkcs11.CKK_DSA: "dsa", pkcs11.CKK_DH: "dh",
+	pkcs11.CKK_DES: "des", pkcs11.CKK_DES2: "des2", pkcs11.CKK_DES3: "des3",
 }
 
-// foreignKeyType returns the token's name for a type of key that hsm has no name for. detail is a size in
-// bits or the identifier of a curve, or empty.
+// foreignKeyType returns a display name for a key type that package hsm does not support. kind is the
+// CKA_KEY_TYPE. detail is a size in bits, a curve's object identifier, or empty.
 func foreignKeyType(kind uint, detail string) hsm.KeyType {
 	name, known := keyTypeNames[kind]
 	switch {
@@ -61,8 +64,8 @@ func curveID(params []byte) string {
 	return id.String()
 }
 
-// listForeignObjects lists what other programs have on the token besides private and secret keys. paired has the
-// CKA_IDs of the private keys, to which public keys belong.
+// listForeignObjects returns the objects of other programs, except private and secret keys. paired is the
+// set of the keys' CKA_IDs. A public key with such an ID is part of a pair, and is not listed separately.
 func (s *session) listForeignObjects(paired map[string]bool) (list []*key, err error) {
 	found, err := s.find(0, attribute(pkcs11.CKA_TOKEN, true))
 	if err != nil {
@@ -78,13 +81,14 @@ func (s *session) listForeignObjects(paired map[string]bool) (list []*key, err e
 			keys[handle] = true
 		}
 	}
+
 	for _, handle := range found {
 		if keys[handle] {
 			continue
 		}
 		k, err := s.describeObject(handle)
 		if isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID) {
-			continue // deleted since
+			continue // the object was deleted after the search
 		}
 		if err != nil {
 			return nil, err
@@ -98,8 +102,8 @@ func (s *session) listForeignObjects(paired map[string]bool) (list []*key, err e
 	return list, nil
 }
 
-// describeObject describes an object that is no private or secret key. The record of this package has the
-// CKA_ID of the wrapping key, by which it is told from data of others.
+// describeObject describes an object that is not a private or secret key. Data objects have no CKA_ID, so
+// the driver's own metadata record is reported with the wrapping key's ID, to distinguish it from foreign data.
 func (s *session) describeObject(handle pkcs11.ObjectHandle) (*key, error) {
 	values, err := s.get(handle, pkcs11.CKA_CLASS)
 	if err != nil {
@@ -125,7 +129,7 @@ func (s *session) describeObject(handle pkcs11.ObjectHandle) (*key, error) {
 	return k, err
 }
 
-// getOptional reads an attribute that an object may not have.
+// getOptional reads one attribute. It returns nil if the object does not have it or will not reveal it.
 func (s *session) getOptional(handle pkcs11.ObjectHandle, attribute uint) ([]byte, error) {
 	values, err := s.get(handle, attribute)
 	if isCode(err, pkcs11.CKR_ATTRIBUTE_TYPE_INVALID, pkcs11.CKR_ATTRIBUTE_SENSITIVE) {
@@ -137,8 +141,8 @@ func (s *session) getOptional(handle pkcs11.ObjectHandle, attribute uint) ([]byt
 	return values[0], nil
 }
 
-// foreignSlot returns the first slot that another program's object may get. It stays the same as long as
-// the object's CKA_ID does, or its label if it has no CKA_ID.
+// foreignSlot returns the preferred slot for a foreign object. The slot is stable across listings, because
+// it is a hash of the class and CKA_ID. An object outside keyClasses that has no CKA_ID uses its label instead.
 func (k *key) foreignSlot() hsm.Slot {
 	sum := fnv.New32a()
 	sum.Write(append([]byte{byte(k.class)}, k.id...))
@@ -148,14 +152,14 @@ func (k *key) foreignSlot() hsm.Slot {
 	return firstForeignSlot + hsm.Slot(sum.Sum32()%firstForeignSlot)
 }
 
-// withLoginOrBlank is withLogin, and also works on a token that has no user yet. On such a token
-// everybody sees all objects. Without any it is blank.
+// withLoginOrBlank is like withLogin, but also works on a token that has no user PIN yet, whose objects are
+// visible without a login. It still returns hsm.ErrNotInitialised if that token is empty or owner-managed.
 func (t *token) withLoginOrBlank(op string, changes bool, do func(*session) error) error {
 	err := t.withLogin(op, changes, do)
 	if !errors.Is(err, hsm.ErrNotInitialised) || t.options.Initialised {
 		return err
 	}
-	defer t.invalidateKeys() // its future user sees more
+	defer t.invalidateKeys() // a listing after a later login may show more objects
 	return t.with(op, changes, func(s *session) error {
 		if known, listErr := s.list(); listErr != nil || len(known) == 0 {
 			return firstErr(listErr, err)

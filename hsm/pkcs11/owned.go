@@ -8,29 +8,33 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// This file has what is different for a token that its owner keeps (Options.Initialised).
+// This file supports owner-managed tokens (Options.Initialised). Their owner has initialised them with the
+// vendor's tool and may store other keys in them, so the driver must not wipe them. The record is the
+// object in which the driver stores its metadata on a token (see record.go).
 
-// ownerHint says how to use a token that cannot be initialised here.
+// ownerHint is added to the error for a token that the driver cannot initialise.
 const ownerHint = "its owner initialises it with the vendor's tool, and adds initialised=yes to its URI: then its PIN and its other keys stay"
 
 // allowsPublicData reports whether a data object can be created without a login. Then the record can
 // be read without a login, too.
 func (t *token) allowsPublicData() (allows bool) {
-	if t.implementation == implNSS { // it has data objects for a session, but stores none
+	if t.implementation == implNSS { // NSS accepts data objects in a session, but does not persist them
 		return false
 	}
 	_ = t.with("open", false, func(s *session) error {
-		object, err := s.module.CreateObject(s.handle, append(passing(recordTemplate()), attribute(pkcs11.CKA_PRIVATE, false)))
+		object, err := s.module.CreateObject(s.handle,
+			append(passing(recordTemplate()), attribute(pkcs11.CKA_PRIVATE, false)))
 		if allows = err == nil; allows {
-			_ = s.module.DestroyObject(s.handle, object) // otherwise it is deleted with the session
+			_ = s.module.DestroyObject(s.handle, object) // if this fails, the object is deleted with the session
 		}
 		return nil
 	})
 	return allows
 }
 
-// ownedState returns the state of a token that its owner has initialised. It is hidden if only the
-// token's user may see a record: Ready then makes the host log in, which shows the truth.
+// ownedState returns the state of an owner-managed token, given its record, which is zero if none was
+// found. hidden reports that the state cannot be determined without a login. The state is then hsm.Ready,
+// which prompts the host to log in and learn the real one.
 func (s *session) ownedState(r record) (state hsm.State, hidden bool, err error) {
 	switch {
 	case r.shares > 0:
@@ -44,11 +48,11 @@ func (s *session) ownedState(r record) (state hsm.State, hidden bool, err error)
 	if err == nil && len(known) == 0 {
 		return hsm.Blank, false, nil
 	}
-	return hsm.NoBackup, false, err // somebody has deleted the record, but not the keys
+	return hsm.NoBackup, false, err // the record was deleted, but keys remain
 }
 
-// reset deletes what this package has put on the token, and writes a first record. The user is
-// logged in, and is logged out at the end.
+// reset initialises an owner-managed token. It tests that the token can hold a DKEK, deletes the keys that
+// this package created, writes a new record, and logs out. The user must be logged in.
 func (t *token) reset(label string, shares int) error {
 	const op = "initialise"
 	if !t.wraps() {
@@ -57,6 +61,7 @@ func (t *token) reset(label string, shares int) error {
 	if !t.loggedIn {
 		return t.fail(op, hsm.ErrNotLoggedIn, "")
 	}
+
 	err := t.with(op, false, func(s *session) error { return s.qualify(op) })
 	if err == nil {
 		err = t.with(op, true, func(s *session) error {
@@ -73,6 +78,7 @@ func (t *token) reset(label string, shares int) error {
 	return firstErr(err, t.logOut(op))
 }
 
+// clear deletes the wrapping key and then the host's keys. It leaves the record and foreign objects alone.
 func (standardToken) clear(s *session) error {
 	if err := s.destroy(pkcs11.CKO_SECRET_KEY, objectID(0, nil)); err != nil {
 		return err

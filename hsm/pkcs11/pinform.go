@@ -11,13 +11,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// pinLimits is the length of a token's PINs, in bytes.
+// pinLimits holds the minimum and maximum length of a token's PINs, in bytes.
 type pinLimits struct{ Least, Most uint }
 
-// pinLimitsOf reads the form from what a token says about itself. Some tokens do not say it.
+// pinLimitsOf returns the limits that a token reports, with defaults for missing or implausible values.
 func pinLimitsOf(info pkcs11.TokenInfo) pinLimits {
 	limits := pinLimits{max(info.MinPinLen, 1), info.MaxPinLen}
-	if limits.Most > maxPIN || limits.Most < limits.Least { // also if it is unknown
+	if limits.Most > maxPIN || limits.Most < limits.Least { // this includes an unreported maximum
 		limits.Most = maxPIN
 	}
 	if limits.Least > limits.Most {
@@ -26,7 +26,7 @@ func pinLimitsOf(info pkcs11.TokenInfo) pinLimits {
 	return limits
 }
 
-// check returns an error for a PIN that the token cannot have.
+// check returns hsm.ErrBadPINFormat if one of the PINs is too short or too long.
 func (l pinLimits) check(pins ...*secret.Bytes) error {
 	for _, pin := range pins {
 		if size := uint(pin.Len()); size < l.Least || size > l.Most {
@@ -36,11 +36,12 @@ func (l pinLimits) check(pins ...*secret.Bytes) error {
 	return nil
 }
 
-// CheckPIN implements hsm.PINRules: the token says how long its PINs are.
+// CheckPIN returns [hsm.ErrBadPINFormat] if the length of pin is outside the range that the token reports.
+// It implements [hsm.PINRules].
 func (d *Device) CheckPIN(pin *hsm.Secret) error { return d.about.PINs.check(pin) }
 
-// CheckSOPIN is CheckPIN for an SO-PIN, which is sent to the token as it is given. A token that
-// its owner keeps is initialised without one.
+// CheckSOPIN is like CheckPIN for the security officer's PIN, which is sent to the token verbatim. With
+// [Options.Initialised] it accepts any value, because Initialise then needs no SO-PIN.
 func (d *Device) CheckSOPIN(soPIN *hsm.Secret) error {
 	if d.options.Initialised {
 		return nil

@@ -10,12 +10,15 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// pinString returns a PIN as a string in the same memory, since a copy in a string could not be
-// wiped. The binding copies it for C, and frees that copy without wiping it.
+// This file is the helper's side of logging in and changing PINs. A token has two roles, each with its own
+// PIN: the user, who works with keys, and the security officer (SO), who can reset the user's PIN.
+
+// pinString returns a string that shares pin's memory, because a copy in a string could not be wiped.
+// The binding still copies the PIN for C, and frees that copy without wiping it.
 func pinString(pin []byte) string { return unsafe.String(unsafe.SliceData(pin), len(pin)) }
 
-// loginAs logs out and then logs in. Without the logout, C_Login would only report that the
-// session is logged in, whatever the PIN.
+// loginAs logs out and then logs in as user, which is CKU_USER or CKU_SO. Without the logout, C_Login
+// would report that the session is already logged in, and would not check the PIN.
 func (t *token) loginAs(op string, user uint, pin []byte) error {
 	if err := t.logOut(op); err != nil {
 		return err
@@ -27,8 +30,8 @@ func (t *token) loginAs(op string, user uint, pin []byte) error {
 	return nil
 }
 
-// logOut logs out and closes all free sessions: their handles on private objects become
-// invalid.
+// logOut logs out. It also closes the idle sessions, because a logout invalidates their handles for
+// private objects.
 func (t *token) logOut(op string) error {
 	if t.lost.Load() {
 		return errClosed
@@ -42,11 +45,12 @@ func (t *token) logOut(op string) error {
 	return t.classifyError(op, false, err)
 }
 
-// classifyPINError turns a module's answer to a PIN into an error.
+// classifyPINError is like classifyError, for a call that was passed a PIN. so specifies whether that was
+// the SO-PIN.
 func (t *token) classifyPINError(op string, so bool, err error) error {
 	switch {
 	case isCode(err, pkcs11.CKR_PIN_INCORRECT):
-		left := -1
+		left := -1 // unknown
 		if tries, err := t.tries(); err == nil {
 			left = tries.User
 			if so {
@@ -66,8 +70,8 @@ func (t *token) classifyPINError(op string, so bool, err error) error {
 	return t.classifyError(op, true, err)
 }
 
-// tries reads the tries from the token's flags: 0, 1 for the last one, or -1 for an unknown
-// number.
+// tries derives the remaining tries for each PIN from the token's flags: 0 (blocked), 1 (last try) or
+// -1 (unknown).
 func (t *token) tries() (hsm.PINTries, error) {
 	info, err := t.tokenInfo()
 	if err != nil {
@@ -85,8 +89,9 @@ func (t *token) tries() (hsm.PINTries, error) {
 	return hsm.PINTries{
 		User: count(pkcs11.CKF_USER_PIN_LOCKED, pkcs11.CKF_USER_PIN_FINAL_TRY), UserMax: -1,
 		SO: count(pkcs11.CKF_SO_PIN_LOCKED, pkcs11.CKF_SO_PIN_FINAL_TRY), SOMax: -1,
-		UserRight: info.Flags&(pkcs11.CKF_USER_PIN_COUNT_LOW|pkcs11.CKF_USER_PIN_FINAL_TRY|pkcs11.CKF_USER_PIN_LOCKED) == 0,
-		SORight:   info.Flags&(pkcs11.CKF_SO_PIN_COUNT_LOW|pkcs11.CKF_SO_PIN_FINAL_TRY|pkcs11.CKF_SO_PIN_LOCKED) == 0,
+		UserRight: info.Flags&
+			(pkcs11.CKF_USER_PIN_COUNT_LOW|pkcs11.CKF_USER_PIN_FINAL_TRY|pkcs11.CKF_USER_PIN_LOCKED) == 0,
+		SORight: info.Flags&(pkcs11.CKF_SO_PIN_COUNT_LOW|pkcs11.CKF_SO_PIN_FINAL_TRY|pkcs11.CKF_SO_PIN_LOCKED) == 0,
 	}, nil
 }
 
@@ -119,7 +124,8 @@ func (t *token) changePIN(old, new []byte) error {
 	return nil
 }
 
-// asSO calls do while the security officer is logged in, and then logs out.
+// asSO logs in with the SO-PIN so, calls do, and logs out. An error from do takes precedence over one
+// from the logout.
 func (t *token) asSO(op string, so []byte, do func(pkcs11.SessionHandle) error) error {
 	if err := t.loginAs(op, pkcs11.CKU_SO, so); err != nil {
 		return err
@@ -131,12 +137,13 @@ func (t *token) asSO(op string, so []byte, do func(pkcs11.SessionHandle) error) 
 	return t.classifyPINError(op, false, err)
 }
 
-// unblockPIN sets a new user PIN.
+// unblockPIN logs in as the SO and sets a new user PIN.
 func (t *token) unblockPIN(so, new []byte) error {
 	return t.asSO("unblock PIN", so, func(s pkcs11.SessionHandle) error { return t.module.InitPIN(s, pinString(new)) })
 }
 
 // changeSOPIN replaces the SO-PIN.
 func (t *token) changeSOPIN(old, new []byte) error {
-	return t.asSO("change SO-PIN", old, func(s pkcs11.SessionHandle) error { return t.module.SetPIN(s, pinString(old), pinString(new)) })
+	return t.asSO("change SO-PIN", old,
+		func(s pkcs11.SessionHandle) error { return t.module.SetPIN(s, pinString(old), pinString(new)) })
 }

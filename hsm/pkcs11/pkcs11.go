@@ -3,22 +3,28 @@
 // its host gives it. This package is for package drivers, through which other programs open tokens. The
 // part of its API that the module's testdata/api.txt lists is stable, and the rest may change.
 //
-// The module runs in a helper process of the same program (hsm/helper), one for each token,
-// because a call into a module cannot be cancelled and may crash. Each call of hsm.Device is
-// one request to the helper.
+// Start with [Open], which returns a [Device]. [List] reports the tokens that a module offers.
 //
-// Guaranteed: if the token does not answer in time, if the module crashes, or if the token is pulled and
-// put back, at most the current calls fail. The next call finds the token again and logs in with the last
-// accepted PIN. A rejected PIN is never sent again, and the driver never spends the last try by itself. A
-// token is wiped only after a trial has shown that it can hold a DKEK (device key encryption key). Keys
-// that are made here leave the token only under the key derived from the DKEK.
-//
-// Not guaranteed: what an unanswered call did; that the token protects its keys from somebody
-// who has its PIN, see [Device.Weakness]. Only software tokens were tested.
-//
-//	device, err := pkcs11.Open(ctx, pkcs11.Options{Module: "/usr/lib/softhsm/libsofthsm2.so", Serial: "b3e41fa75a856e57"})
+//	options := pkcs11.Options{Module: "/usr/lib/softhsm/libsofthsm2.so", Serial: "b3e41fa75a856e57"}
+//	device, err := pkcs11.Open(ctx, options)
 //	err = device.Login(ctx, pin)
 //	object, err := device.Generate(ctx, 1, hsm.ECDSAP256, hsm.Attributes{Label: "tables"})
+//
+// A module is a vendor's shared library. A call into it cannot be cancelled and may crash, so the module
+// runs in a helper process (see package hsm/helper), one for each token. The methods of Device send
+// requests to that helper. The program that uses the Device is called the host.
+//
+// The driver provides these guarantees:
+//
+//   - If the token times out, the module crashes, or the token is removed and reinserted, at most the calls
+//     in progress fail. The next call finds the token again and logs in with the last accepted PIN.
+//   - Such an automatic login never resends a rejected PIN, and never spends the PIN's last try.
+//   - A token that is in use is wiped only after a trial with temporary keys has shown that it can hold a
+//     DKEK (device key encryption key).
+//   - The driver exports keys only wrapped under a key that is derived from the DKEK.
+//
+// The outcome of a call that gets no response is unknown. A token may also fail to protect its keys from
+// an attacker who has its PIN; see [Device.Weakness]. The driver has been tested only with software tokens.
 package pkcs11
 
 import (
@@ -28,48 +34,54 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Kind is the Info.Kind of these devices.
+// Kind is the value of [hsm.Info.Kind] for a PKCS#11 token.
 const Kind = "pkcs11"
 
-// Options selects a token and says how to use it. An empty field matches any token. Open fails
-// if two tokens match. After Open, the device finds its token by its serial.
+// Options selects a token and configures the driver. An empty selector matches any token, and Open
+// fails if more than one token matches. After Open, the device identifies its token by the serial.
 type Options struct {
 	// Module is the path of the vendor's shared library.
 	Module string
-	// What the token reports, without trailing spaces. A token without a serial has LABEL@SLOT
-	// instead.
+	// Serial, Token (the label), Manufacturer and Model select the token that reports these values,
+	// without trailing spaces. For a token that reports no serial, Serial has the form LABEL@SLOT.
 	Serial, Token, Manufacturer, Model string
-	// SlotID is the number that the module gives to the token's slot. It may change at each
-	// start. Nil matches any slot.
+	// SlotID selects the token by its PKCS#11 slot ID, which may change each time the module starts.
+	// Nil matches any slot.
 	SlotID *uint
-	// Timeout is how long one call may take; 0 is DefaultTimeout. A call that makes a key or
-	// wipes the token may take LongTimeout, or Timeout if that is longer. Listing the keys may take five times Timeout.
+
+	// Timeout limits the duration of one call. Zero means DefaultTimeout. Key generation, initialisation
+	// and TryDKEK may take LongTimeout, or Timeout if that is longer. Listing or inspecting the keys may
+	// take five times Timeout.
 	Timeout time.Duration
-	// Slots is how many keys of this host the token may hold, if they fit; 0 or more than
-	// MaxSlots is MaxSlots.
+	// Slots limits the number of keys that the host may store in the token, whose own capacity may be
+	// lower. Zero, or a value above MaxSlots, means MaxSlots.
 	Slots int
-	// Types are the key types that were restored from a backup during an enrolment. Nil: the
-	// driver decides by the token's mechanisms, and tries the less common curves when it opens the token.
+	// Types restricts the device to the key types that were successfully restored from a backup during
+	// its enrolment. If Types is nil, the driver derives the types from the token's mechanisms, and tests
+	// the less common curves when it opens the token.
 	Types []hsm.KeyType
-	// UntriedCurves offers P-192, the Brainpool curves and secp256k1 without that trial, which fails in a token that
+	// UntriedCurves offers P-192, the Brainpool curves and secp256k1 without that test, which fails in a token that
 	// generates keys only after a login. It is for callers that test each type themselves. Types overrides it.
 	UntriedCurves bool
-	// Initialised is for a token that its owner has initialised with the vendor's tool and keeps.
-	// Initialise then deletes only what this package has put there, and logs in with InitOptions.PIN.
-	// The SO-PIN is used only to unblock the PIN. Keys of other programs are not shown.
+	// Initialised marks an owner-managed token: one that its owner has initialised with the vendor's tool,
+	// and that must not be wiped. Initialise then logs in with InitOptions.PIN and deletes only the objects
+	// that this package created. The security officer's PIN (SO-PIN) is sent only by UnblockPIN and
+	// ChangeSOPIN. The keys of other programs are not listed.
 	Initialised bool
-	// Environment names more variables of this process that the module may read, in addition to
-	// those that vendors document.
+	// Environment lists environment variables to pass on to the module, in addition to the vendors'
+	// variables that the driver knows.
 	Environment []string
 }
 
-// MaxSlots limits how many keys of this host a token holds: a list of that many fits a frame.
+// MaxSlots is the maximum number of keys that a host can store in a token. A list of that many keys
+// fits in one response from the helper process.
 const MaxSlots = 1024
 
 const (
-	// DefaultTimeout is for one call. A healthy token answers within a second.
+	// DefaultTimeout is the default time limit for one call. A healthy token responds within a second.
 	DefaultTimeout = 20 * time.Second
-	// LongTimeout is for a call in which a token searches for primes, which can take any time.
+	// LongTimeout is the time limit for slow calls, such as RSA key generation, whose search for primes
+	// takes an unpredictable time.
 	LongTimeout = 10 * time.Minute
 )
 
@@ -79,31 +91,33 @@ var (
 	// ErrAmbiguous means that more than one token matches the Options.
 	ErrAmbiguous = errors.New("more than one token fits")
 	// ErrNoSerial means that the token has no serial and was never initialised, not even with its
-	// vendor's tool. So it could not be found again.
+	// vendor's tool. The driver would be unable to identify such a token when it reconnects.
 	ErrNoSerial = errors.New("the token has no serial yet")
-	// ErrSilent means that the token did not answer in time. Its helper was killed.
+	// ErrSilent means that a call to the token timed out. The helper process has been killed.
 	ErrSilent = errors.New("the token does not answer")
 )
 
-// Found is a token that a module lists, as the token describes itself.
+// Found describes a token in the result of [List]. The values are those that the token reports.
 type Found struct {
-	Slot         uint   `json:"slot"`
-	Serial       string `json:"serial"` // LABEL@SLOT if it has none; empty: it was never initialised
-	Token        string `json:"token"`  // its label
+	Slot         uint   `json:"slot"`   // the PKCS#11 slot ID
+	Serial       string `json:"serial"` // without a serial: LABEL@SLOT, or empty if never initialised
+	Token        string `json:"token"`  // the token's label
 	Manufacturer string `json:"manufacturer"`
 	Model        string `json:"model"`
-	// PIN is the state of its user PIN, SOPIN that of its SO-PIN.
+	// PIN and SOPIN are the states of the user's PIN and of the security officer's PIN.
 	PIN   PINState `json:"pin"`
 	SOPIN PINState `json:"so_pin"`
-	// WrapsNothing means that no key can be made there, see hsm.ErrWrapsNothing.
+	// WrapsNothing reports that the token has no supported key wrapping mechanism, so the driver
+	// generates no keys in it. See [hsm.ErrWrapsNothing].
 	WrapsNothing bool `json:"wraps_nothing,omitempty"`
-	// Why is the error if the token did not describe itself, else empty.
+	// Why is the error message if the token could not be queried. The only other valid field is then Slot.
 	Why string `json:"why,omitempty"`
 }
 
-// PINState is what a token's flags say about a PIN.
+// PINState is the state of a PIN, as reported in a token's flags.
 type PINState string
 
+// These are the possible states of a PIN.
 const (
 	PINMissing PINState = "not set"
 	PINFine    PINState = "set"

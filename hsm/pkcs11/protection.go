@@ -14,7 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// protections lists the attributes that are read back: a token may accept a template and ignore a part of it.
+// This file verifies that a token really protects its keys. A token may accept a template (the attributes
+// requested for a new object) and silently ignore part of it, so the driver reads the attributes back.
+
+// protections maps the security-relevant attributes, which are read back, to their names.
 var protections = map[uint]string{
 	pkcs11.CKA_SENSITIVE: "CKA_SENSITIVE", pkcs11.CKA_PRIVATE: "CKA_PRIVATE", pkcs11.CKA_TOKEN: "CKA_TOKEN",
 	pkcs11.CKA_EXTRACTABLE: "CKA_EXTRACTABLE", pkcs11.CKA_MODIFIABLE: "CKA_MODIFIABLE",
@@ -24,27 +27,32 @@ var protections = map[uint]string{
 	pkcs11.CKA_WRAP: "CKA_WRAP", pkcs11.CKA_UNWRAP: "CKA_UNWRAP",
 }
 
-// essentialProtections lists the protections without which no new key is kept.
+// essentialProtections lists the attributes that the token must not ignore. If it does, a newly generated
+// key or a new wrapping key is deleted.
 var essentialProtections = []uint{pkcs11.CKA_SENSITIVE, pkcs11.CKA_PRIVATE, pkcs11.CKA_TOKEN, pkcs11.CKA_EXTRACTABLE}
 
+// isUsage reports whether an attribute, such as CKA_SIGN, permits an operation with a private or secret key.
 func isUsage(kind uint) bool {
-	return slices.Contains(usagesByClass[pkcs11.CKO_SECRET_KEY], kind) || slices.Contains(usagesByClass[pkcs11.CKO_PRIVATE_KEY], kind)
+	return slices.Contains(usagesByClass[pkcs11.CKO_SECRET_KEY], kind) ||
+		slices.Contains(usagesByClass[pkcs11.CKO_PRIVATE_KEY], kind)
 }
 
-// flaws says how a key differs from its template.
+// flaws records how a key's actual attributes differ from its template.
 type flaws struct {
-	ignored           []uint // attributes with another value; CKA_SENSITIVE also if the key can be read in spite of it
-	unreported        []uint // attributes that the token does not show
-	publicReplaceable bool   // its public key can be replaced without the PIN
+	ignored           []uint // attributes with the wrong value; includes CKA_SENSITIVE if the key is readable
+	unreported        []uint // attributes that the token does not report
+	publicReplaceable bool   // the public key can be replaced without the PIN
 }
 
+// readable reports whether the key's secret can be read from the token in the clear.
 func (f flaws) readable() bool { return slices.Contains(f.ignored, pkcs11.CKA_SENSITIVE) }
 
+// serious reports whether the token ignored one of the essentialProtections.
 func (f flaws) serious() bool {
 	return slices.ContainsFunc(f.ignored, func(kind uint) bool { return slices.Contains(essentialProtections, kind) })
 }
 
-// describeIgnored says which attributes of these keys the token has ignored.
+// describeIgnored returns a message that lists the ignored attributes. keys is a phrase such as "a new key".
 func (f flaws) describeIgnored(keys string) string {
 	text := fmt.Sprintf("the token does not enforce %s for %s", attributeNames(f.ignored), keys)
 	if f.readable() {
@@ -61,8 +69,8 @@ func attributeNames(kinds []uint) string {
 	return strings.Join(names, ", ")
 }
 
-// protectionsIn returns the values that a template gives to protections. An allowed use is no protection,
-// and neither is that an object is public or temporary.
+// protectionsIn returns the attributes of template that must be verified, with their requested values. It
+// omits settings that protect nothing: an enabled usage, and a false CKA_PRIVATE or CKA_TOKEN.
 func protectionsIn(template []*pkcs11.Attribute) map[uint]bool {
 	want := map[uint]bool{}
 	for _, a := range template {
@@ -77,13 +85,13 @@ func protectionsIn(template []*pkcs11.Attribute) map[uint]bool {
 
 func isSet(value []byte) bool { return slices.ContainsFunc(value, func(b byte) bool { return b != 0 }) }
 
-// isGone reports whether a call failed because its token or its object is gone.
+// isGone reports whether a call failed because the token, the session or the object is no longer available.
 func isGone(err error) bool {
 	code := codeOf(err)
 	return lostCodes[code] || deviceFaultCodes[code] || code == pkcs11.CKR_OBJECT_HANDLE_INVALID
 }
 
-// getAvailable is like get, but returns no value for an attribute that the token does not show.
+// getAvailable is like get, but returns a nil value for each attribute that the token refuses to report.
 func (s *session) getAvailable(object pkcs11.ObjectHandle, kinds ...uint) ([][]byte, error) {
 	values, err := s.get(object, kinds...)
 	if err == nil || isGone(err) {
@@ -92,7 +100,7 @@ func (s *session) getAvailable(object pkcs11.ObjectHandle, kinds ...uint) ([][]b
 	if len(kinds) == 1 {
 		return [][]byte{nil}, nil
 	}
-	for _, kind := range kinds { // one refused attribute fails the whole call
+	for _, kind := range kinds { // one refused attribute fails the whole call, so read them one by one
 		value, err := s.getAvailable(object, kind)
 		if err != nil {
 			return nil, err
@@ -102,8 +110,8 @@ func (s *session) getAvailable(object pkcs11.ObjectHandle, kinds ...uint) ([][]b
 	return values, nil
 }
 
-// readBack compares the attributes of a key with the wanted ones. It also checks that the token refuses
-// to show the attribute that has the key's secret.
+// readBack compares a key's attributes with want. It also checks that the token refuses to reveal
+// secretPart, the attribute that holds the key's secret.
 func (s *session) readBack(key pkcs11.ObjectHandle, want map[uint]bool, secretPart uint) (f flaws, err error) {
 	kinds := slices.Sorted(maps.Keys(want))
 	values, err := s.getAvailable(key, kinds...)
@@ -112,14 +120,15 @@ func (s *session) readBack(key pkcs11.ObjectHandle, want map[uint]bool, secretPa
 	}
 	for i, kind := range kinds {
 		switch {
-		case len(values[i]) == 0 && isUsage(kind): // a key of this type has no such use
+		case len(values[i]) == 0 && isUsage(kind): // the usage does not exist for this key type
 		case len(values[i]) == 0:
 			f.unreported = append(f.unreported, kind)
 		case isSet(values[i]) != want[kind]:
 			f.ignored = append(f.ignored, kind)
 		}
 	}
-	if f.readable() { // asking would only bring the key into this process
+
+	if f.readable() { // the flaw is already known, and the test would only copy the secret into this process
 		return f, nil
 	}
 	if values, err = s.getAvailable(key, secretPart); err == nil && isSet(values[0]) {
@@ -129,15 +138,17 @@ func (s *session) readBack(key pkcs11.ObjectHandle, want map[uint]bool, secretPa
 	return f, err
 }
 
-// inspectKey notes the flaws of a key that is not yet in the list of known keys. half is its public key, or 0.
+// inspectKey sets h.key.flaws. It does not lock token.mu, so the key must not be in token.known yet. public
+// is the handle of the public key, or 0. trusted specifies whether CKA_WRAP_WITH_TRUSTED is expected.
 func (s *session) inspectKey(h held, public pkcs11.ObjectHandle, trusted bool) (err error) {
 	k, family := h.key, h.key.object.Type.Family()
 	want := protectionsIn(s.secretTemplate(k.class, family, k.id, k.name, trusted))
-	for _, use := range usagesByClass[k.class] { // a short template leaves them to the token's defaults
+	for _, use := range usagesByClass[k.class] { // also check the forbidden usages that a short template omits
 		if !slices.Contains(allowedUsages[family], use) {
 			want[use] = false
 		}
 	}
+
 	secretPart := uint(pkcs11.CKA_VALUE)
 	if family == hsm.FamilyRSA {
 		secretPart = pkcs11.CKA_PRIVATE_EXPONENT
@@ -150,7 +161,8 @@ func (s *session) inspectKey(h held, public pkcs11.ObjectHandle, trusted bool) (
 	return err
 }
 
-// acceptGenerated inspects a new key, and deletes it if it has a serious flaw. Nobody relies on it yet.
+// acceptGenerated inspects a newly generated key. If the key has a serious flaw, acceptGenerated deletes
+// it and returns an error. That is safe because nothing depends on the key yet.
 func (s *session) acceptGenerated(h held, public pkcs11.ObjectHandle, trusted bool) error {
 	if err := s.inspectKey(h, public, trusted); err != nil {
 		return partialError{err}
@@ -168,7 +180,8 @@ func (s *session) acceptGenerated(h held, public pkcs11.ObjectHandle, trusted bo
 	return s.fail("generate", hsm.ErrUnsupported, h.key.flaws.describeIgnored("a new key")+", so the key was deleted")
 }
 
-// createWrappingKey creates a wrapping key, and deletes it again unless the token protects it.
+// createWrappingKey creates a wrapping key from template. If the token does not protect the key adequately,
+// createWrappingKey deletes it and returns an error.
 func (s *session) createWrappingKey(op string, template []*pkcs11.Attribute) (pkcs11.ObjectHandle, error) {
 	key, err := s.module.CreateObject(s.handle, template)
 	if err != nil {
@@ -181,7 +194,8 @@ func (s *session) createWrappingKey(op string, template []*pkcs11.Attribute) (pk
 		return key, nil
 	}
 	if destroyErr := s.module.DestroyObject(s.handle, key); destroyErr != nil {
-		return 0, partialError{fmt.Errorf("a wrapping key that may be unprotected is still in the token: %w", destroyErr)}
+		return 0, partialError{fmt.Errorf(
+			"a wrapping key that may be unprotected is still in the token: %w", destroyErr)}
 	}
 	return 0, firstErr(err, s.unable(op, f.describeIgnored("a wrapping key")))
 }

@@ -14,11 +14,20 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// ckTrue is CK_TRUE, at an address that attributes can point to.
+// This file stores the wrapping key, which is derived from the DKEK, in a token. There are two kinds:
+//
+//   - A trusted wrapping key has CKA_TRUSTED, which only the security officer (SO) can set. The host's keys
+//     then have CKA_WRAP_WITH_TRUSTED, to stop an attacker who has the PIN from exporting them under another
+//     key. The SO has no access to private objects, so this wrapping key is usable without the PIN.
+//   - A private wrapping key is the fallback. It requires the PIN, but the PIN is then enough to export keys.
+//
+// In this file, value is the wrapping key's secret, and check is the fixed checkKey wrapped under it.
+
+// ckTrue is CK_TRUE, at a fixed address that attributes can point to.
 var ckTrue = [1]byte{1}
 
-// unwrapTemplate returns CKA_UNWRAP_TEMPLATE, which sets these attributes for every key that is
-// unwrapped. Its value is an array of CK_ATTRIBUTE.
+// unwrapTemplate returns a CKA_UNWRAP_TEMPLATE attribute for a wrapping key. It forces the given attributes
+// to true on each key that is unwrapped. Its value is a C array of CK_ATTRIBUTE, whose layout entry mirrors.
 func unwrapTemplate(kinds ...uint) *pkcs11.Attribute {
 	type entry struct {
 		kind  uint
@@ -29,10 +38,11 @@ func unwrapTemplate(kinds ...uint) *pkcs11.Attribute {
 	for i, kind := range kinds {
 		list[i] = entry{kind, unsafe.Pointer(&ckTrue[0]), 1}
 	}
-	return attribute(pkcs11.CKA_UNWRAP_TEMPLATE, bytes.Clone(unsafe.Slice((*byte)(unsafe.Pointer(&list[0])), len(list)*int(unsafe.Sizeof(list[0])))))
+	return attribute(pkcs11.CKA_UNWRAP_TEMPLATE,
+		bytes.Clone(unsafe.Slice((*byte)(unsafe.Pointer(&list[0])), len(list)*int(unsafe.Sizeof(list[0])))))
 }
 
-// wrappingTemplate describes a wrapping key with this value.
+// wrappingTemplate returns the template for an AES key that can only wrap and unwrap, followed by more.
 func wrappingTemplate(value []byte, more ...*pkcs11.Attribute) []*pkcs11.Attribute {
 	out := []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
@@ -41,7 +51,9 @@ func wrappingTemplate(value []byte, more ...*pkcs11.Attribute) []*pkcs11.Attribu
 		attribute(pkcs11.CKA_WRAP, true), attribute(pkcs11.CKA_UNWRAP, true),
 		attribute(pkcs11.CKA_VALUE, value),
 	}
-	for _, usage := range []uint{pkcs11.CKA_ENCRYPT, pkcs11.CKA_DECRYPT, pkcs11.CKA_SIGN, pkcs11.CKA_VERIFY, pkcs11.CKA_DERIVE} {
+	for _, usage := range []uint{
+		pkcs11.CKA_ENCRYPT, pkcs11.CKA_DECRYPT, pkcs11.CKA_SIGN, pkcs11.CKA_VERIFY, pkcs11.CKA_DERIVE,
+	} {
 		out = append(out, attribute(usage, false))
 	}
 	return append(out, more...)
@@ -55,7 +67,7 @@ func (standardToken) wrappingProtections(r record) map[uint]bool {
 	return want
 }
 
-// provision puts the wrapping key of a DKEK into the token.
+// provision stores the wrapping key in the token, and records that the DKEK with check value kcv is complete.
 func (t *token) provision(so, pin, value []byte, kcv hsm.KCV, shares int) error {
 	const op = "import share"
 	if !t.loggedIn {
@@ -67,8 +79,9 @@ func (t *token) provision(so, pin, value []byte, kcv hsm.KCV, shares int) error 
 	return t.vendor.provision(t, op, so, pin, value, record{shares: shares, complete: true, kcv: kcv})
 }
 
-// provision makes a wrapping key that only the SO can make, if the token can restrict the host's keys
-// to such a key, else a private one. For a token that its owner keeps, it does not log in as the SO.
+// provision creates a trusted wrapping key if the token enforces the restrictions that this requires, and
+// a private one otherwise. It then writes the record. Software tokens and owner-managed tokens always get
+// a private wrapping key, without a login as the SO.
 func (v standardToken) provision(t *token, op string, so, pin, value []byte, r record) error {
 	block, err := aes.NewCipher(value)
 	if err != nil {
@@ -77,13 +90,15 @@ func (v standardToken) provision(t *token, op string, so, pin, value []byte, r r
 	if r.check, err = keyblob.WrapKey(block, []byte(checkKey)); err != nil {
 		return err
 	}
-	// A software token stores public objects in the clear in its files. An attacker with the
-	// files and the PIN has its keys anyway, so there is nothing to protect.
+
+	// A software token would store a trusted key, which is a public object, unencrypted in its files. Such a
+	// key would also gain nothing, because an attacker with the files and the PIN has all the keys anyway.
 	if !t.software && !t.options.Initialised {
 		if r.trusted, err = t.provisionTrusted(op, so, pin, value, r.check); err != nil {
 			return err
 		}
 	}
+
 	return t.with(op, true, func(s *session) error {
 		before, err := s.record()
 		if err != nil {
@@ -106,7 +121,8 @@ func (v standardToken) provision(t *token, op string, so, pin, value []byte, r r
 	})
 }
 
-// unwrapsUnrestricted reports whether the token unwraps a key in such a way that any other key may wrap it.
+// unwrapsUnrestricted reports whether the token agrees to unwrap a key without CKA_WRAP_WITH_TRUSTED. An
+// attacker with the PIN could then unwrap a copy of a key, and export the copy under a key of their own.
 func (s *session) unwrapsUnrestricted(under wrapping, wrapped []byte) bool {
 	key, err := s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, wrapped, []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
@@ -119,13 +135,15 @@ func (s *session) unwrapsUnrestricted(under wrapping, wrapped []byte) bool {
 	return err == nil
 }
 
-// provisionTrusted tries to make the wrapping key as the SO, and logs the user in again.
+// provisionTrusted logs in as the SO, creates a trusted wrapping key, and logs the user in again. If the
+// token fails the test in enforcesTrustedWrap, no key is stored, and the result is false without an error.
 func (t *token) provisionTrusted(op string, so, pin, value, check []byte) (trusted bool, err error) {
 	if err := t.loginAs(op, pkcs11.CKU_SO, so); err != nil {
 		return false, err
 	}
 	err = t.with(op, true, func(s *session) error {
-		public := []*pkcs11.Attribute{attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_TRUSTED, true), attribute(pkcs11.CKA_MODIFIABLE, false),
+		public := []*pkcs11.Attribute{attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_TRUSTED, true),
+			attribute(pkcs11.CKA_MODIFIABLE, false),
 			unwrapTemplate(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE, pkcs11.CKA_WRAP_WITH_TRUSTED)}
 		if !s.enforcesTrustedWrap(op, value, check, public) {
 			return nil
@@ -140,9 +158,8 @@ func (t *token) provisionTrusted(op string, so, pin, value, check []byte) (trust
 	return trusted, t.loginAs(op, pkcs11.CKU_USER, pin)
 }
 
-// enforcesTrustedWrap tests, with a wrapping key for this session only, whether the token enforces what
-// makes a wrapping key outside the PIN safe: no key that it unwraps can be read, and a key that
-// demands a trusted wrapping key leaves under no other.
+// enforcesTrustedWrap reports whether the token enforces the restrictions that make it safe to have a
+// wrapping key that is usable without the PIN. It tests a temporary wrapping key with the attributes in public.
 func (s *session) enforcesTrustedWrap(op string, value, check []byte, public []*pkcs11.Attribute) bool {
 	session := attribute(pkcs11.CKA_TOKEN, false)
 	key, err := s.createWrappingKey(op, wrappingTemplate(value, append(public, session)...))
@@ -154,14 +171,19 @@ func (s *session) enforcesTrustedWrap(op string, value, check []byte, public []*
 	if err != nil || m == 0 {
 		return false
 	}
+
+	// The token must refuse to unwrap a key as a readable object.
 	readable := []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES), session,
-		attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_SENSITIVE, false), attribute(pkcs11.CKA_EXTRACTABLE, true),
+		attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_SENSITIVE, false),
+		attribute(pkcs11.CKA_EXTRACTABLE, true),
 	}
 	if out, err := s.module.UnwrapKey(s.handle, mechanism(m, nil), key, check, readable); err == nil {
 		s.module.DestroyObject(s.handle, out)
 		return false
 	}
+
+	// The token must wrap a key that has CKA_WRAP_WITH_TRUSTED under the trusted key, but not under another.
 	restricted, err := s.fixedKey(attribute(pkcs11.CKA_WRAP_WITH_TRUSTED, true))
 	if err != nil {
 		return false
@@ -177,10 +199,12 @@ func (s *session) enforcesTrustedWrap(op string, value, check []byte, public []*
 	return trustedErr == nil && untrustedErr != nil
 }
 
-// createBestWrappingKey makes a wrapping key with as many protective attributes as the token accepts.
-func (s *session) createBestWrappingKey(op string, value []byte, required ...*pkcs11.Attribute) (key pkcs11.ObjectHandle, err error) {
+// createBestWrappingKey creates a wrapping key with the required attributes, and with as many of two
+// optional protections, CKA_MODIFIABLE and CKA_UNWRAP_TEMPLATE, as the token accepts.
+func (s *session) createBestWrappingKey(op string, value []byte,
+	required ...*pkcs11.Attribute) (key pkcs11.ObjectHandle, err error) {
 	readOnly, onUnwrap := attribute(pkcs11.CKA_MODIFIABLE, false), unwrapTemplate(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE)
-	if !s.loggedIn { // a trial, which can unwrap only public objects
+	if !s.loggedIn { // a trial without the user's login can unwrap only public objects
 		onUnwrap = unwrapTemplate(pkcs11.CKA_SENSITIVE)
 	}
 	for _, more := range [][]*pkcs11.Attribute{{readOnly, onUnwrap}, {onUnwrap}, {readOnly}, nil} {
@@ -191,9 +215,10 @@ func (s *session) createBestWrappingKey(op string, value []byte, required ...*pk
 	return key, err
 }
 
-// provisionPrivate makes a wrapping key that needs the PIN.
+// provisionPrivate stores a private wrapping key, and verifies that the token wraps with it as RFC 5649 specifies.
 func (s *session) provisionPrivate(op string, value, check []byte) error {
-	key, err := s.createBestWrappingKey(op, value, attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, true))
+	key, err := s.createBestWrappingKey(op, value,
+		attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, true))
 	if err != nil {
 		return err
 	}
