@@ -74,7 +74,7 @@ func cleanLabel(label []byte) string {
 		return ""
 	}
 	return strings.Map(func(r rune) rune {
-		if r < ' ' || r == 0x7F || r >= 0x80 && r < 0xA0 {
+		if r < ' ' || r == 0x7F || (r >= 0x80 && r < 0xA0) {
 			return -1
 		}
 		return r

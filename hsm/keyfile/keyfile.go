@@ -56,7 +56,7 @@ type Key struct {
 	// then the NIST curve. Unwrapping the key shows whether that is right.
 	CurveAssumed bool
 	// Public is the *rsa.PublicKey or *ecdsa.PublicKey in the file's certificate, or nil. For a PKCS#11
-	// token or a YubiHSM, it comes from the blob itself, and may also be an ed25519.PublicKey.
+	// token or a YubiHSM, it comes from the blob itself. A token's key may also be an ed25519.PublicKey.
 	Public crypto.PublicKey
 	// Label is the label in the file's description, at most MaxLabel bytes, or "".
 	Label string
@@ -270,7 +270,7 @@ func ciphertextSize(blob []byte) int {
 
 // typeOf returns the key type of a public key, or "" if the type is unsupported.
 func typeOf(public crypto.PublicKey) hsm.KeyType {
-	if t := keytype.FromPublicKey(public); !t.SignsMessages() { // excludes Ed25519, which no card's file contains
+	if t := keytype.FromPublicKey(public); !t.SignsMessages() { // excludes Ed25519 and ML-DSA, which no card's file contains
 		return hsm.KeyType(t.Name)
 	}
 	return ""

@@ -74,7 +74,8 @@ func (t *token) withAESKey(op string, slot hsm.Slot, size, limit int, do func(*s
 
 // seal encrypts with AES-GCM and returns the concatenation of nonce, ciphertext and tag.
 func (t *token) seal(slot hsm.Slot, plaintext, additional []byte) (sealed []byte, err error) {
-	err = t.withAESKey("seal", slot, max(len(plaintext), len(additional)), t.capabilities().MaxSeal, func(s *session, h held) error {
+	size := max(len(plaintext), len(additional))
+	err = t.withAESKey("seal", slot, size, t.capabilities().MaxSeal, func(s *session, h held) error {
 		nonce := make([]byte, nonceSize)
 		rand.Read(nonce)
 		if !s.has(pkcs11.CKM_AES_GCM) {
@@ -122,7 +123,8 @@ func (s *session) sealGCM(h held, nonce, plaintext, additional []byte) ([]byte, 
 // unseal authenticates and decrypts the output of seal.
 func (t *token) unseal(slot hsm.Slot, sealed, additional []byte) (plaintext []byte, err error) {
 	const op = "open"
-	err = t.withAESKey(op, slot, max(len(sealed)-nonceSize-tagSize, len(additional)), t.capabilities().MaxSeal, func(s *session, h held) error {
+	size := max(len(sealed)-nonceSize-tagSize, len(additional))
+	err = t.withAESKey(op, slot, size, t.capabilities().MaxSeal, func(s *session, h held) error {
 		if len(sealed) < nonceSize+tagSize {
 			return s.fail(op, hsm.ErrDecryption, "")
 		}

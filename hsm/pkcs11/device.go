@@ -140,8 +140,8 @@ func (d *Device) call(ctx context.Context, op string, r request) (parts [][]byte
 		parts, err = d.callOnce(ctx, op, r, frame)
 		switch {
 		case err == errClosed:
-			if err := d.reconnect(ctx, op, generation); err != nil &&
-				!(needsNoLogin[r.kind] && errors.Is(err, hsm.ErrNotLoggedIn)) {
+			err := d.reconnect(ctx, op, generation)
+			if err != nil && !(needsNoLogin[r.kind] && errors.Is(err, hsm.ErrNotLoggedIn)) {
 				return nil, err
 			}
 		case err == errStale:
@@ -218,7 +218,7 @@ func (d *Device) decodeResponse(op string, timeout time.Duration, response []byt
 		return nil, d.fail(op, hsm.ErrGone, "it was closed")
 	case errors.Is(err, helper.ErrNotSent):
 		return nil, d.fail(op, fmt.Errorf("%w: %w", hsm.ErrGone, err), "")
-	case errors.Is(err, helper.ErrLimit) || errors.Is(err, context.DeadlineExceeded) && response == nil:
+	case errors.Is(err, helper.ErrLimit) || (errors.Is(err, context.DeadlineExceeded) && response == nil):
 		return nil, fmt.Errorf("hsm: %s: %s: no answer within %v: %w", op, d.name(), words.Duration(timeout), ErrSilent)
 	case err != nil:
 		return nil, fmt.Errorf("hsm: %s: %s: %w", op, d.name(), err)

@@ -128,7 +128,7 @@ func (t *token) classifyError(op string, changes bool, err error) error {
 		return errStale
 	case lostCodes[code] || deviceFaultCodes[code]:
 		t.lost.Store(true)
-		if isPartial || changes && deviceFaultCodes[code] {
+		if isPartial || (changes && deviceFaultCodes[code]) {
 			return fmt.Errorf("%w: %v", hsm.ErrGone, err)
 		}
 		return errClosed

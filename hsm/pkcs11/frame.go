@@ -91,7 +91,7 @@ func (r request) part(n int) []byte {
 // isFast reports whether a software token completes the request within a fraction of a millisecond.
 func (r request) isFast() bool {
 	scheme := hsm.Scheme(r.part(1))
-	return r.kind == reqECDH || r.kind == reqSign && (scheme == hsm.ECDSA || scheme == hsm.EdDSA)
+	return r.kind == reqECDH || (r.kind == reqSign && (scheme == hsm.ECDSA || scheme == hsm.EdDSA))
 }
 
 func encodedSize(parts [][]byte) (size int) {

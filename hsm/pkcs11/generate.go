@@ -100,7 +100,7 @@ func (s *session) publicTemplate(family hsm.Family, id []byte, label string) []*
 		attribute(pkcs11.CKA_ID, id), attribute(pkcs11.CKA_LABEL, label),
 	}
 	return append(out, s.usageAttributes(pkcs11.CKO_PUBLIC_KEY, func(use uint) bool {
-		return use == pkcs11.CKA_VERIFY || use == pkcs11.CKA_ENCRYPT && family == hsm.FamilyRSA
+		return use == pkcs11.CKA_VERIFY || (use == pkcs11.CKA_ENCRYPT && family == hsm.FamilyRSA)
 	})...)
 }
 

@@ -52,7 +52,7 @@ func parseObjectID(id []byte) (slot hsm.Slot, tag []byte, ours bool) {
 // key is recognised by its label.
 func (k *key) isHostKey() bool {
 	slot, _, ours := parseObjectID(k.id)
-	return ours && slot > 0 || k.name == labelKey
+	return (ours && slot > 0) || k.name == labelKey
 }
 
 // sameAs reports whether other, from a later listing of the token, is the same key. k may be nil.

@@ -96,7 +96,8 @@ func (d *Device) reloginLocked(op string) error {
 	}
 	if tries.User == 0 || tries.User == 1 {
 		return d.fail(op, hsm.ErrNotLoggedIn,
-			fmt.Sprintf("the token was lost, and %s left: log in by hand", words.Count(tries.User, "try is", "tries are")))
+			fmt.Sprintf("the token was lost, and %s left: log in by hand",
+				words.Count(tries.User, "try is", "tries are")))
 	}
 
 	err = d.sendSecretsLocked(op, reqLogin, pin)
@@ -135,7 +136,7 @@ func (d *Device) checkNotRejectedLocked(op string, pin *secret.Bytes) error {
 // order, because it can outlive a cancelled call, whose caller may wipe the originals. The copies are
 // wiped when do returns.
 func (d *Device) exclusivelyWith(ctx context.Context, op string, secrets []*secret.Bytes,
-	do func(own []*secret.Bytes) error) error {
+	do func(copies []*secret.Bytes) error) error {
 	if err := d.checkUsable(ctx, op); err != nil {
 		return err
 	}

@@ -94,7 +94,8 @@ func (s *session) listForeignObjects(paired map[string]bool) (list []*key, err e
 			return nil, err
 		}
 		_, _, ours := parseObjectID(k.id)
-		if builtInClasses[k.class] || keyClasses[k.class] || ours || k.class == pkcs11.CKO_PUBLIC_KEY && len(k.id) > 0 && paired[string(k.id)] {
+		partOfPair := k.class == pkcs11.CKO_PUBLIC_KEY && len(k.id) > 0 && paired[string(k.id)]
+		if builtInClasses[k.class] || keyClasses[k.class] || ours || partOfPair {
 			continue
 		}
 		list = append(list, k)

@@ -19,8 +19,8 @@
 //   - If the token times out, the module crashes, or the token is removed and reinserted, at most the calls
 //     in progress fail. The next call finds the token again and logs in with the last accepted PIN.
 //   - Such an automatic login never resends a rejected PIN, and never spends the PIN's last try.
-//   - A token that is in use is wiped only after a trial with temporary keys has shown that it can hold a
-//     DKEK (device key encryption key).
+//   - A token is wiped only after a trial with temporary keys has shown that it can hold a DKEK (device key
+//     encryption key), unless it has no user PIN yet or its previous initialisation was not completed.
 //   - The driver exports keys only wrapped under a key that is derived from the DKEK.
 //
 // The outcome of a call that gets no response is unknown. A token may also fail to protect its keys from

@@ -75,7 +75,7 @@ func protectionsIn(template []*pkcs11.Attribute) map[uint]bool {
 	want := map[uint]bool{}
 	for _, a := range template {
 		set := isSet(a.Value)
-		permits := set && isUsage(a.Type) || !set && (a.Type == pkcs11.CKA_PRIVATE || a.Type == pkcs11.CKA_TOKEN)
+		permits := (set && isUsage(a.Type)) || (!set && (a.Type == pkcs11.CKA_PRIVATE || a.Type == pkcs11.CKA_TOKEN))
 		if protections[a.Type] != "" && !permits {
 			want[a.Type] = set
 		}

@@ -203,7 +203,8 @@ func (s *session) enforcesTrustedWrap(op string, value, check []byte, public []*
 // optional protections, CKA_MODIFIABLE and CKA_UNWRAP_TEMPLATE, as the token accepts.
 func (s *session) createBestWrappingKey(op string, value []byte,
 	required ...*pkcs11.Attribute) (key pkcs11.ObjectHandle, err error) {
-	readOnly, onUnwrap := attribute(pkcs11.CKA_MODIFIABLE, false), unwrapTemplate(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE)
+	readOnly := attribute(pkcs11.CKA_MODIFIABLE, false)
+	onUnwrap := unwrapTemplate(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE)
 	if !s.loggedIn { // a trial without the user's login can unwrap only public objects
 		onUnwrap = unwrapTemplate(pkcs11.CKA_SENSITIVE)
 	}

@@ -38,7 +38,7 @@ type token struct {
 	pool           pool
 	loggedIn       bool
 	lost           atomic.Bool // the connection is broken, and the token must be opened again
-	shortTemplates atomic.Bool // the token refuses templates that list what a key may not do: see uses
+	shortTemplates atomic.Bool // the token refuses templates that list what a key may not do: see usageAttributes
 
 	hiddenKeys atomic.Int64 // for hsm.Info
 

@@ -26,7 +26,7 @@ var readsMessages = map[string]string{
 	"node/operator/internal/verbs/device.go findFormerDevice": "it matches a stored name, whose suffix is part of the format",
 
 	"cmd/nodectl/internal/applyfile/syntax.go syntaxError": foreignError,
-	"hsm/keyfile/keyfile.go publicIn":                      foreignError,
+	"hsm/keyfile/keyfile.go certificateKey":                foreignError,
 	"internal/auditsink/webhook.go withoutAnswer":          foreignError,
 	"node/client/try.go endedEarly":                        foreignError,
 	"node/internal/replog/owner.go checkOrRecordOwner":     foreignError,
