@@ -54,8 +54,8 @@ type Result struct {
 }
 
 var (
-	// errOtherKey means that the unwrapped key is not the wrapped one.
-	errOtherKey = errors.New("what came back is another key")
+	// errKeyMismatch means that the unwrapped key is not the wrapped one.
+	errKeyMismatch = errors.New("what came back is another key")
 	// errNoTag means that a host would not recognise its key.
 	errNoTag = errors.New("the device does not show the label and tag that the key was given")
 )
@@ -72,15 +72,15 @@ func Probe(ctx context.Context, device hsm.Device, types []hsm.KeyType, progress
 	if err := Clean(ctx, device); err != nil {
 		return nil, err
 	}
-	slot, err := freeSlot(ctx, device)
+	slot, err := findFreeSlot(ctx, device)
 	if err != nil {
 		return nil, err
 	}
 	var results []Result
 	for _, t := range types {
 		p := probe{device: device, slot: slot, keyType: t, progress: progress}
-		result, full := p.run(ctx)
-		if p.made { // its label may be lost
+		result, fullErr := p.run(ctx)
+		if p.keyExists { // its label may be lost
 			if err := device.Delete(context.WithoutCancel(ctx), slot); err != nil && !errors.Is(err, hsm.ErrNoKey) {
 				return results, fmt.Errorf("enrol: slot %d: %w", slot, err)
 			}
@@ -89,7 +89,7 @@ func Probe(ctx context.Context, device hsm.Device, types []hsm.KeyType, progress
 		if err := Clean(context.WithoutCancel(ctx), device); err != nil {
 			return results, err
 		}
-		if err := cmp.Or(ctx.Err(), full); err != nil {
+		if err := cmp.Or(ctx.Err(), fullErr); err != nil {
 			return results, err
 		}
 		results = append(results, result)
@@ -114,7 +114,7 @@ func Clean(ctx context.Context, device hsm.Device) error {
 	return nil
 }
 
-func freeSlot(ctx context.Context, device hsm.Device) (hsm.Slot, error) {
+func findFreeSlot(ctx context.Context, device hsm.Device) (hsm.Slot, error) {
 	info, err := device.Info(ctx)
 	if err != nil {
 		return 0, fmt.Errorf("enrol: %w", err)
@@ -142,11 +142,11 @@ type probe struct {
 	keyType  hsm.KeyType
 	progress func(hsm.KeyType, Step)
 
-	made   bool   // the key is in the slot
-	tag    []byte // of the key
-	public crypto.PublicKey
-	before []byte // the MAC of a symmetric key
-	blob   []byte
+	keyExists   bool   // the key is in the slot
+	tag         []byte // of the key
+	public      crypto.PublicKey
+	originalMAC []byte // the MAC of a symmetric key
+	blob        []byte
 
 	attestation *hsm.Attestation
 }
@@ -157,8 +157,8 @@ func (p *probe) run(ctx context.Context) (Result, error) {
 		step Step
 		do   func(context.Context) error
 	}{
-		{Generating, p.generate}, {Using, p.use}, {Listing, p.listed}, {Wrapping, p.wrap}, {Deleting, p.remove},
-		{Unwrapping, p.unwrap}, {Using, p.use}, {Listing, p.listed}, {Deleting, p.remove},
+		{Generating, p.generate}, {Using, p.use}, {Listing, p.checkListed}, {Wrapping, p.wrap}, {Deleting, p.remove},
+		{Unwrapping, p.unwrap}, {Using, p.use}, {Listing, p.checkListed}, {Deleting, p.remove},
 	} {
 		p.progress(p.keyType, s.step)
 		err := s.do(ctx)
@@ -173,20 +173,20 @@ func (p *probe) run(ctx context.Context) (Result, error) {
 }
 
 func (p *probe) generate(ctx context.Context) error {
-	p.tag = fresh()
+	p.tag = randomBytes()
 	object, err := p.device.Generate(ctx, p.slot, p.keyType, hsm.Attributes{Label: Label, Tag: p.tag})
 	if err != nil {
 		return err
 	}
-	p.made, p.attestation = true, object.Attestation
+	p.keyExists, p.attestation = true, object.Attestation
 	if p.public = object.Public; p.public == nil && !p.keyType.Symmetric() {
 		return errors.New("the device shows no public key")
 	}
 	return p.device.Sync(ctx)
 }
 
-// listed checks that the device shows the key with its label and tag, by which its host knows it.
-func (p *probe) listed(ctx context.Context) error {
+// checkListed checks that the device shows the key with its label and tag, by which its host knows it.
+func (p *probe) checkListed(ctx context.Context) error {
 	objects, err := p.device.List(ctx)
 	if err != nil {
 		return err
@@ -206,7 +206,7 @@ func (p *probe) wrap(ctx context.Context) (err error) {
 
 func (p *probe) remove(ctx context.Context) error {
 	err := p.device.Delete(ctx, p.slot)
-	p.made = p.made && err != nil
+	p.keyExists = p.keyExists && err != nil
 	return err
 }
 
@@ -218,10 +218,10 @@ func (p *probe) unwrap(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	p.made = true
-	old, comparable := p.public.(interface{ Equal(crypto.PublicKey) bool })
-	if object.Public != nil && comparable && !old.Equal(object.Public) {
-		return errOtherKey
+	p.keyExists = true
+	old, canCompare := p.public.(interface{ Equal(crypto.PublicKey) bool })
+	if object.Public != nil && canCompare && !old.Equal(object.Public) {
+		return errKeyMismatch
 	}
 	return nil
 }

@@ -52,14 +52,14 @@ func TryExport(ctx context.Context, device hsm.Device, keyType hsm.KeyType) (fou
 	case !cleared:
 		return ExportRefused, nil
 	}
-	if err := p.wrapUnderAnother(ctx); err != nil {
+	if err := p.wrapUnderNewDKEK(ctx); err != nil {
 		return ExportNotTried, fmt.Errorf("enrol: the device has cleared its DKEK, and then: %w", err)
 	}
 	return ExportPossible, nil
 }
 
-// wrapUnderAnother gives a device whose DKEK was cleared a random one, and wraps the key under it.
-func (p *probe) wrapUnderAnother(ctx context.Context) error {
+// wrapUnderNewDKEK gives a device whose DKEK was cleared a random one, and wraps the key under it.
+func (p *probe) wrapUnderNewDKEK(ctx context.Context) error {
 	status, err := p.device.DKEK(ctx)
 	if err != nil {
 		return err

@@ -7,14 +7,14 @@ import (
 )
 
 // question is something that the drivers assume and that no test has verified on hardware.
-// It has one of the fields from ofKey on.
+// It has one of the fields from testKey on.
 type question struct {
-	devices []string // the kinds of blob of the devices that it is about; nil is all
-	text    string
+	blobKinds []string // the kinds of blob of the devices that it is about; nil is all
+	text      string
 
-	ofKey   func(*sample, context.Context) error // is tried with a new key of each type; nil means yes
-	ofRun   func(*Report) string                 // is answered by what the enrolment has seen
-	skipped string                               // why it is never tried
+	testKey    func(*sample, context.Context) error // is tried with a new key of each type; nil means yes
+	fromReport func(*Report) string                 // is answered by what the enrolment has seen
+	skipReason string                               // why it is never tried
 }
 
 var (
@@ -25,39 +25,39 @@ var (
 
 // questions is also the list in docs/tasks/device-report.md. The tests of one key run in this order.
 var questions = []question{
-	{text: "Does a key of each type work after it was wrapped, deleted and unwrapped?", ofRun: (*Report).restores},
-	{devices: cards, text: "Does a new key's attestation arrive whole, and verify under the card's certificate?",
-		ofKey: (*sample).isAttested},
-	{devices: cards, text: "Does the card report less free memory after it has made a key?", ofKey: (*sample).usesMemory},
-	{text: "Can a backup be tested while its key is in the device?", ofKey: (*sample).restoresCopy},
-	{text: "Does an AES key accept the longest input that the driver allows?", ofKey: (*sample).takesLongInput},
-	{devices: cards, text: "Does the card accept a long command as a chain of short ones?", ofKey: (*sample).takesChain},
-	{devices: knownFormats, text: "Does the device load its key after a host has decrypted and encoded it again?",
-		ofKey: (*sample).loadsHostsBlob},
-	{devices: knownFormats, text: "Is a damaged backup refused as damaged?", ofKey: (*sample).refusesDamage},
-	{devices: tokens, text: "Does the driver find a weakness in the token or its keys?", ofRun: (*Report).isWeak},
-	{devices: cards, text: "Does the PIN alone take keys out?", ofRun: (*Report).exports},
-	{devices: cards, text: "How does the card report the state of its PIN?", ofRun: statuses("00 20 81 without data")},
-	{devices: cards, text: "How does the card report the state of its SO-PIN?", ofRun: statuses("00 20 88 without data")},
-	{devices: cards, text: "How does a blank card answer INITIALIZE?", ofRun: statuses("80 50")},
-	{devices: cards, text: "How does the card report the state of its DKEK?", ofRun: statuses("80 52 00 without data")},
-	{devices: cards, text: "How does the card answer when its own files are read?", ofRun: statuses("00 B1 2F")},
-	{devices: cards, text: "How does the card answer UNWRAP of a long key in file 2F10?",
-		ofRun: statuses("80 74 without data")},
-	{devices: cards, text: "Did the card ask for a command again with another length (6Cxx)?", ofRun: sawStatus("6C")},
-	{devices: cards, text: "Did the card report full memory (6A84)?", ofRun: sawStatus("6A84")},
+	{text: "Does a key of each type work after it was wrapped, deleted and unwrapped?", fromReport: (*Report).restoreAnswer},
+	{blobKinds: cards, text: "Does a new key's attestation arrive whole, and verify under the card's certificate?",
+		testKey: (*sample).testAttestation},
+	{blobKinds: cards, text: "Does the card report less free memory after it has made a key?", testKey: (*sample).testMemoryUse},
+	{text: "Can a backup be tested while its key is in the device?", testKey: (*sample).testRestoreCopy},
+	{text: "Does an AES key accept the longest input that the driver allows?", testKey: (*sample).testLongInput},
+	{blobKinds: cards, text: "Does the card accept a long command as a chain of short ones?", testKey: (*sample).testChaining},
+	{blobKinds: knownFormats, text: "Does the device load its key after a host has decrypted and encoded it again?",
+		testKey: (*sample).testReencodedBlob},
+	{blobKinds: knownFormats, text: "Is a damaged backup refused as damaged?", testKey: (*sample).testDamagedBlob},
+	{blobKinds: tokens, text: "Does the driver find a weakness in the token or its keys?", fromReport: (*Report).weaknessAnswer},
+	{blobKinds: cards, text: "Does the PIN alone take keys out?", fromReport: (*Report).exportAnswer},
+	{blobKinds: cards, text: "How does the card report the state of its PIN?", fromReport: statusWordsOf("00 20 81 without data")},
+	{blobKinds: cards, text: "How does the card report the state of its SO-PIN?", fromReport: statusWordsOf("00 20 88 without data")},
+	{blobKinds: cards, text: "How does a blank card answer INITIALIZE?", fromReport: statusWordsOf("80 50")},
+	{blobKinds: cards, text: "How does the card report the state of its DKEK?", fromReport: statusWordsOf("80 52 00 without data")},
+	{blobKinds: cards, text: "How does the card answer when its own files are read?", fromReport: statusWordsOf("00 B1 2F")},
+	{blobKinds: cards, text: "How does the card answer UNWRAP of a long key in file 2F10?",
+		fromReport: statusWordsOf("80 74 without data")},
+	{blobKinds: cards, text: "Did the card ask for a command again with another length (6Cxx)?", fromReport: sawStatus("6C")},
+	{blobKinds: cards, text: "Did the card report full memory (6A84)?", fromReport: sawStatus("6A84")},
 	{text: "How does the device report a wrong or blocked PIN or SO-PIN?",
-		skipped: "it costs tries, and can block the device"},
-	{text: "Can the PINs be changed and unblocked?", skipped: "a failure could leave the device with an unknown PIN"},
-	{text: "Does the driver recover when the device is pulled or reset?", skipped: "somebody has to pull the device"},
-	{devices: cards, text: "Is the card's certificate issued under the vendor's root?",
-		skipped: "the program does not have that root"},
-	{devices: cards, text: "Is a card recognised that has a transport PIN, public key authentication, " +
+		skipReason: "it costs tries, and can block the device"},
+	{text: "Can the PINs be changed and unblocked?", skipReason: "a failure could leave the device with an unknown PIN"},
+	{text: "Does the driver recover when the device is pulled or reset?", skipReason: "somebody has to pull the device"},
+	{blobKinds: cards, text: "Is the card's certificate issued under the vendor's root?",
+		skipReason: "the program does not have that root"},
+	{blobKinds: cards, text: "Is a card recognised that has a transport PIN, public key authentication, " +
 		"an agreed key domain, no DKEK shares, or a key whose use counter has run out?",
-		skipped: "only another program sets a card up in these ways"},
-	{devices: cards, text: "How does the card answer a used key number, another DKEK's backup or an empty CMAC?",
-		skipped: "the driver never sends these commands"},
-	{devices: cards, text: "Does a firmware update leave the card blank?", skipped: "it needs the vendor's portal"},
-	{devices: cards, text: "Does the advice for polkit, scdaemon and a missing reader work?",
-		skipped: "it changes the configuration of the machine"},
+		skipReason: "only another program sets a card up in these ways"},
+	{blobKinds: cards, text: "How does the card answer a used key number, another DKEK's backup or an empty CMAC?",
+		skipReason: "the driver never sends these commands"},
+	{blobKinds: cards, text: "Does a firmware update leave the card blank?", skipReason: "it needs the vendor's portal"},
+	{blobKinds: cards, text: "Does the advice for polkit, scdaemon and a missing reader work?",
+		skipReason: "it changes the configuration of the machine"},
 }

@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	format = 1
-	// maxRecord limits a record's file, in bytes.
-	maxRecord = 64 << 10
+	recordFormat = 1
+	// maxRecordSize limits a record's file, in bytes.
+	maxRecordSize = 64 << 10
 )
 
 var (
@@ -27,13 +27,13 @@ var (
 	ErrNoFirmware = errors.New("the device does not say which firmware it has")
 )
 
-// unknown is what a driver reports if the device does not name its firmware.
-const unknown = "unknown"
+// unknownFirmware is what a driver reports if the device does not name its firmware.
+const unknownFirmware = "unknown"
 
 // KnowsFirmware returns [ErrNoFirmware] for a device that does not name its firmware: it
 // cannot be enrolled.
 func KnowsFirmware(info hsm.Info) error {
-	if info.Firmware == "" || info.Firmware == unknown {
+	if info.Firmware == "" || info.Firmware == unknownFirmware {
 		return fmt.Errorf("enrol: %s %s: %w: an enrolment is valid for one firmware only", info.Kind, info.Serial, ErrNoFirmware)
 	}
 	return nil
@@ -55,7 +55,7 @@ type Record struct {
 // NewRecord returns the record of a device that was probed at date.
 func NewRecord(info hsm.Info, date time.Time, results []Result) Record {
 	return Record{
-		Format: format, Kind: info.Kind, Serial: info.Serial, Firmware: info.Firmware, Date: date.UTC().Truncate(time.Second),
+		Format: recordFormat, Kind: info.Kind, Serial: info.Serial, Firmware: info.Firmware, Date: date.UTC().Truncate(time.Second),
 		Results: results, PINExport: ExportNotTried,
 	}
 }
@@ -104,7 +104,7 @@ func Load(path string) (Record, error) {
 		return Record{}, fmt.Errorf("enrol: %w", err)
 	}
 	defer file.Close()
-	content, err := io.ReadAll(io.LimitReader(file, maxRecord+1))
+	content, err := io.ReadAll(io.LimitReader(file, maxRecordSize+1))
 	if err != nil {
 		return Record{}, fmt.Errorf("enrol: %s: %w", path, err)
 	}
@@ -118,13 +118,13 @@ func Load(path string) (Record, error) {
 // Parse reads a record, and refuses it if any part is invalid.
 func Parse(content []byte) (Record, error) {
 	var r Record
-	if len(content) > maxRecord {
-		return r, fmt.Errorf("longer than %d bytes", maxRecord)
+	if len(content) > maxRecordSize {
+		return r, fmt.Errorf("longer than %d bytes", maxRecordSize)
 	}
 	if err := textfile.JSON(content, &r, false); err != nil {
 		return Record{}, fmt.Errorf("not an enrolment: %w", err)
 	}
-	if r.Format != format || r.Kind == "" || r.Serial == "" {
+	if r.Format != recordFormat || r.Kind == "" || r.Serial == "" {
 		return Record{}, errors.New("not an enrolment of format 1")
 	}
 	switch r.PINExport {

@@ -31,45 +31,45 @@ type Report struct {
 	Stage        string // what is being done, in constant words
 	Failure      error  // what ended the enrolment
 
-	weaknesses []string             // what was found with each key, "" for none
-	outcomes   map[string][]outcome // by the text of the question
-	commands   map[string]command   // by smartcard.Exchange.Command
+	weaknesses []string                // what was found with each key, "" for none
+	outcomes   map[string][]outcome    // by the text of the question
+	commands   map[string]commandStats // by smartcard.Exchange.Command
 }
 
 // outcome is the answer to a question for one type of key.
 type outcome struct {
-	keyType hsm.KeyType
-	failure string // free of names; empty means yes
-	untried string // the limit of this program that prevents an answer
-	took    time.Duration
+	keyType    hsm.KeyType
+	failure    string // free of names; empty means yes
+	skipReason string // the limit of this program that prevents an answer
+	duration   time.Duration
 }
 
-func outcomeOf(t hsm.KeyType, took time.Duration, err error) outcome {
-	o := outcome{keyType: t, took: took}
+func newOutcome(t hsm.KeyType, duration time.Duration, err error) outcome {
+	o := outcome{keyType: t, duration: duration}
 	switch {
 	case errors.Is(err, cvc.ErrUnsupported):
-		o.untried = "this program does not support the curve or algorithm of the card's certificate"
+		o.skipReason = "this program does not support the curve or algorithm of the card's certificate"
 	case err != nil:
-		o.failure = anonymous(err.Error())
+		o.failure = redactError(err.Error())
 	}
 	return o
 }
 
-// command sums up the exchanges of one kind with a card.
-type command struct {
+// commandStats sums up the exchanges of one kind with a card.
+type commandStats struct {
 	statuses       []string
 	sent, received int // the most bytes
 }
 
 // Observe returns a context in which the status words of a card are added to the report.
 func (r *Report) Observe(ctx context.Context) context.Context {
-	r.commands = map[string]command{}
+	r.commands = map[string]commandStats{}
 	return smartcard.WithTrace(ctx, func(e smartcard.Exchange) {
 		c := r.commands[e.Command]
 		if status := fmt.Sprintf("%04X", e.Status); !slices.Contains(c.statuses, status) {
 			c.statuses = append(c.statuses, status)
 		}
-		r.commands[e.Command] = command{c.statuses, max(c.sent, e.Sent), max(c.received, e.Received)}
+		r.commands[e.Command] = commandStats{c.statuses, max(c.sent, e.Sent), max(c.received, e.Received)}
 	})
 }
 
@@ -102,7 +102,7 @@ func (r *Report) Ask(ctx context.Context, token hsm.Token, dkek *hsm.Secret, pro
 	r.outcomes = map[string][]outcome{}
 	for _, t := range r.Record.Types() {
 		progress(t)
-		err := r.askWith(ctx, &sample{probe: probe{device: device, slot: 1, keyType: t}, dkek: keys})
+		err := r.runKeyTests(ctx, &sample{probe: probe{device: device, slot: 1, keyType: t}, dkek: keys})
 		if err == nil { // while the key is there
 			r.weaknesses = append(r.weaknesses, strings.Split(token.CurrentWeakness(ctx), "; ")...)
 		}
@@ -114,21 +114,21 @@ func (r *Report) Ask(ctx context.Context, token hsm.Token, dkek *hsm.Secret, pro
 	return nil
 }
 
-func (r *Report) askWith(ctx context.Context, s *sample) error {
+func (r *Report) runKeyTests(ctx context.Context, s *sample) error {
 	if err := s.create(ctx); err != nil {
 		return err
 	}
 	for _, q := range questions {
-		if q.ofKey == nil || !r.concerns(q) {
+		if q.testKey == nil || !r.isApplicable(q) {
 			continue
 		}
-		began := time.Now()
-		err := q.ofKey(s, ctx)
-		o := outcomeOf(s.keyType, time.Since(began), err)
+		start := time.Now()
+		err := q.testKey(s, ctx)
+		o := newOutcome(s.keyType, time.Since(start), err)
 		switch {
 		case ctx.Err() != nil || errors.Is(err, hsm.ErrGone): // that is no answer
 			return cmp.Or(ctx.Err(), err)
-		case err == errOtherType:
+		case err == errNotApplicable:
 			continue
 		}
 		r.outcomes[q.text] = append(r.outcomes[q.text], o)
@@ -136,9 +136,9 @@ func (r *Report) askWith(ctx context.Context, s *sample) error {
 	return nil
 }
 
-// concerns reports whether a question is about the device. A software device, which reads several kinds of blob,
+// isApplicable reports whether a question is about the device. A software device, which reads several kinds of blob,
 // gets only the questions for all devices.
-func (r *Report) concerns(q question) bool {
+func (r *Report) isApplicable(q question) bool {
 	kinds := r.Capabilities.BlobKinds
-	return q.devices == nil || len(kinds) == 1 && slices.Contains(q.devices, kinds[0])
+	return q.blobKinds == nil || len(kinds) == 1 && slices.Contains(q.blobKinds, kinds[0])
 }

@@ -18,10 +18,10 @@ func TestManualListsTheQuestions(t *testing.T) {
 	table := "| question | devices | tried |\n|---|---|---|\n"
 	for _, q := range questions {
 		tried := "yes"
-		if q.ofKey == nil && q.ofRun == nil {
-			tried = "no: " + q.skipped
+		if q.testKey == nil && q.fromReport == nil {
+			tried = "no: " + q.skipReason
 		}
-		table += fmt.Sprintf("| %s | %s | %s |\n", q.text, names[fmt.Sprint(q.devices)], tried)
+		table += fmt.Sprintf("| %s | %s | %s |\n", q.text, names[fmt.Sprint(q.blobKinds)], tried)
 	}
 	page, err := os.ReadFile("../../docs/tasks/device-report.md")
 	if err != nil || !strings.Contains(string(page), table+"\n") {
@@ -52,11 +52,11 @@ func TestReportKeepsCodesAndNoNames(t *testing.T) {
 
 func TestLimitsOfTheProgramAreNoAnswer(t *testing.T) {
 	for want, o := range map[string]outcome{
-		"not tried for ecdsa-p256 (this program": outcomeOf(hsm.ECDSAP256, 0, cvc.ErrUnsupported),
-		"**no** for ecdsa-p192":                  outcomeOf(hsm.ECDSAP192, 0, hsm.ErrUnsupported),
-		"**no** for ecdsa-p256":                  outcomeOf(hsm.ECDSAP256, 0, keyblob.ErrUnsupported),
+		"not tried for ecdsa-p256 (this program": newOutcome(hsm.ECDSAP256, 0, cvc.ErrUnsupported),
+		"**no** for ecdsa-p192":                  newOutcome(hsm.ECDSAP192, 0, hsm.ErrUnsupported),
+		"**no** for ecdsa-p256":                  newOutcome(hsm.ECDSAP256, 0, keyblob.ErrUnsupported),
 	} {
-		if got := summary([]outcome{o}); !strings.HasPrefix(got, want) {
+		if got := summarise([]outcome{o}); !strings.HasPrefix(got, want) {
 			t.Errorf("want %q: %s", want, got)
 		}
 	}

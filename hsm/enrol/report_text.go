@@ -20,16 +20,16 @@ import (
 func (r *Report) Text() []byte {
 	result := "finished"
 	if r.Failure != nil {
-		result = "failed while " + r.Stage + ": " + anonymous(r.Failure.Error())
+		result = "failed while " + r.Stage + ": " + redactError(r.Failure.Error())
 	}
 	text := fmt.Appendf(nil, "# Device report\n\n- Program: %s, %s/%s\n", r.Program, runtime.GOOS, runtime.GOARCH)
 	if i := r.Info; i.Kind != "" {
 		text = fmt.Appendf(text, "- Device: %s, model %s, firmware %s\n- State before the enrolment: %s\n",
-			i.Kind, r.withoutNames(i.Model), i.Firmware, i.State)
+			i.Kind, r.redactModel(i.Model), i.Firmware, i.State)
 	}
 	text = fmt.Appendf(text, "- Enrolment: %s\n\n| question | answer |\n|---|---|\n", result)
 	for _, q := range questions {
-		if r.concerns(q) {
+		if r.isApplicable(q) {
 			text = fmt.Appendf(text, "| %s | %s |\n", q.text, r.answer(q))
 		}
 	}
@@ -45,27 +45,27 @@ func (r *Report) Text() []byte {
 
 // answer returns the answer to a question, or why there is none.
 func (r *Report) answer(q question) string {
-	found, why := summary(r.outcomes[q.text]), "no type of key that it needs was restored"
-	if q.ofRun != nil {
-		found, why = q.ofRun(r), "the enrolment did not need or complete this step"
+	found, reason := summarise(r.outcomes[q.text]), "no type of key that it needs was restored"
+	if q.fromReport != nil {
+		found, reason = q.fromReport(r), "the enrolment did not need or complete this step"
 	}
 	if r.Failure != nil {
-		why = "the enrolment failed before that"
+		reason = "the enrolment failed before that"
 	}
-	return cmp.Or(found, "not tried: "+cmp.Or(q.skipped, why))
+	return cmp.Or(found, "not tried: "+cmp.Or(q.skipReason, reason))
 }
 
-// summary names the types that failed or were not tried, and then those that passed. It is empty without outcomes.
-func summary(outcomes []outcome) string {
+// summarise names the types that failed or were not tried, and then those that passed. It is empty without outcomes.
+func summarise(outcomes []outcome) string {
 	var parts, passed []string
 	var longest time.Duration
 	for _, o := range outcomes {
 		if o.failure != "" {
 			parts = append(parts, fmt.Sprintf("**no** for %s (%s)", o.keyType, o.failure))
-		} else if o.untried != "" {
-			parts = append(parts, fmt.Sprintf("not tried for %s (%s)", o.keyType, o.untried))
+		} else if o.skipReason != "" {
+			parts = append(parts, fmt.Sprintf("not tried for %s (%s)", o.keyType, o.skipReason))
 		} else {
-			passed, longest = append(passed, string(o.keyType)), max(longest, o.took)
+			passed, longest = append(passed, string(o.keyType)), max(longest, o.duration)
 		}
 	}
 	if len(passed) > 0 {
@@ -77,21 +77,21 @@ func summary(outcomes []outcome) string {
 	return strings.Join(parts, "; ")
 }
 
-func (r *Report) restores() string {
+func (r *Report) restoreAnswer() string {
 	outcomes := make([]outcome, len(r.Record.Results))
 	for i, result := range r.Record.Results {
 		if outcomes[i].keyType = result.Type; !result.Back {
-			outcomes[i].failure = string(result.Step) + ": " + anonymous(result.Why)
+			outcomes[i].failure = string(result.Step) + ": " + redactError(result.Why)
 		}
 	}
-	return summary(outcomes)
+	return summarise(outcomes)
 }
 
-func (r *Report) exports() string {
+func (r *Report) exportAnswer() string {
 	return map[Export]string{ExportPossible: "**yes**", ExportRefused: "not by clearing the DKEK"}[r.Record.PINExport]
 }
 
-func (r *Report) isWeak() string {
+func (r *Report) weaknessAnswer() string {
 	if r.weaknesses == nil {
 		return ""
 	}
@@ -99,8 +99,8 @@ func (r *Report) isWeak() string {
 	return cmp.Or(strings.TrimPrefix(strings.Join(found, "; "), "; "), "no")
 }
 
-// statuses answers with the status words that a command got.
-func statuses(name string) func(*Report) string {
+// statusWordsOf answers with the status words that a command got.
+func statusWordsOf(name string) func(*Report) string {
 	return func(r *Report) string { return strings.Join(r.commands[name].statuses, ", ") }
 }
 
@@ -116,8 +116,8 @@ func sawStatus(prefix string) func(*Report) string {
 	}
 }
 
-// causes are the errors whose words a report may have.
-var causes = []error{
+// reportableErrors are the errors whose words a report may have.
+var reportableErrors = []error{
 	ErrNoneRestored, errNoStatement,
 	&hsm.PINError{Left: -1}, &hsm.PINError{SO: true, Left: -1}, hsm.ErrPINBlocked, hsm.ErrSOPINBlocked,
 	hsm.ErrDefaultPIN, hsm.ErrBadPINFormat, hsm.ErrNotLoggedIn, hsm.ErrNotInitialised, hsm.ErrSharesMissing,
@@ -125,33 +125,33 @@ var causes = []error{
 	hsm.ErrWrongState, hsm.ErrWrongDKEK, hsm.ErrBadBlob, hsm.ErrBadInput, hsm.ErrTooLarge, hsm.ErrDecryption,
 	hsm.ErrGone, hsm.ErrInUse, hsm.ErrStorage, keyblob.ErrWrongDKEK, keyblob.ErrDamaged, keyblob.ErrMalformed,
 	keyblob.ErrUnsupported, cvc.ErrNotAttested, cvc.ErrSignature, cvc.ErrMalformed, cvc.ErrUnsupported,
-	ErrNoFirmware, errOtherKey, errNoTag, errMemory, errAccepted, context.Canceled, context.DeadlineExceeded,
+	ErrNoFirmware, errKeyMismatch, errNoTag, errMemory, errAccepted, context.Canceled, context.DeadlineExceeded,
 }
 
 var (
-	// codes matches the error codes of cards, PKCS #11 and PC/SC, as the drivers print them, and the protections
+	// errorCodePattern matches the error codes of cards, PKCS #11 and PC/SC, as the drivers print them, and the protections
 	// that a token may ignore.
-	codes = regexp.MustCompile(`\bstatus [69][0-9A-F]{3}\b|pkcs11: 0x[0-9A-F]{1,8}:( CKR_[A-Z_]+)?|\(801000[0-9A-F]{2}\)` +
+	errorCodePattern = regexp.MustCompile(`\bstatus [69][0-9A-F]{3}\b|pkcs11: 0x[0-9A-F]{1,8}:( CKR_[A-Z_]+)?|\(801000[0-9A-F]{2}\)` +
 		`|\bCKA_(SENSITIVE|PRIVATE|TOKEN|EXTRACTABLE|TRUSTED|WRAP_WITH_TRUSTED|VALUE)\b`)
 	// unsafeInModel matches long numbers, paths, and characters that have a meaning in Markdown or a terminal.
 	unsafeInModel = regexp.MustCompile(`\S*(\d{5}|/)\S*|[^\w .,()?-]`)
 )
 
-// anonymous reduces the text of an error to known causes and codes. It keeps what is known to be safe, because an
+// redactError reduces the text of an error to known causes and codes. It keeps what is known to be safe, because an
 // error can name other devices, readers and files, of which no list exists.
-func anonymous(text string) string {
+func redactError(text string) string {
 	var kept []string
-	for _, cause := range causes {
+	for _, cause := range reportableErrors {
 		if strings.Contains(text, cause.Error()) {
 			kept = append(kept, cause.Error())
 		}
 	}
-	kept = slices.Compact(append(kept, codes.FindAllString(text, 4)...))
+	kept = slices.Compact(append(kept, errorCodePattern.FindAllString(text, 4)...))
 	return cmp.Or(strings.Join(kept, ", "), "an error whose text is left out")
 }
 
-// withoutNames removes from the name of a model what may identify one device.
-func (r *Report) withoutNames(model string) string {
+// redactModel removes from the name of a model what may identify one device.
+func (r *Report) redactModel(model string) string {
 	for _, name := range []string{r.Info.Serial, r.Info.Label} {
 		if name != "" {
 			model = strings.ReplaceAll(model, name, "?")

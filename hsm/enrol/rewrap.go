@@ -12,18 +12,18 @@ import (
 // ProbeRewrap tests whether keys that a device made still work in it after a host has wrapped them under another DKEK.
 // fill must erase the device, give it the DKEK and log in. It is called twice, with DKEKs that are drawn for this test.
 // The device is left with the second one.
-func ProbeRewrap(ctx context.Context, device hsm.Device, types []hsm.KeyType, fill func(dkek *hsm.Secret) error) error {
+func ProbeRewrap(ctx context.Context, device hsm.Device, types []hsm.KeyType, provision func(dkek *hsm.Secret) error) error {
 	probes := make([]probe, len(types))
-	var under [2]*keyblob.Keys
-	for round := range under {
+	var keys [2]*keyblob.Keys
+	for round := range keys {
 		dkek := secret.Random(keyblob.DKEKSize)
 		defer dkek.Wipe()
 		var err error
-		if under[round], err = keyblob.NewKeys(dkek); err != nil {
+		if keys[round], err = keyblob.NewKeys(dkek); err != nil {
 			return err
 		}
-		defer under[round].Wipe()
-		if err := fill(dkek); err != nil {
+		defer keys[round].Wipe()
+		if err := provision(dkek); err != nil {
 			return fmt.Errorf("enrol: %w", err)
 		}
 		for i := range probes {
@@ -32,7 +32,7 @@ func ProbeRewrap(ctx context.Context, device hsm.Device, types []hsm.KeyType, fi
 			steps := []func(context.Context) error{p.generate, p.use, p.wrap, p.remove}
 			if round > 0 {
 				rewrap := func(context.Context) (err error) {
-					p.blob, err = keyblob.Rewrap(under[0], under[1], p.blob)
+					p.blob, err = keyblob.Rewrap(keys[0], keys[1], p.blob)
 					return err
 				}
 				steps = []func(context.Context) error{rewrap, p.unwrap, p.use, p.remove}

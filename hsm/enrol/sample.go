@@ -13,10 +13,10 @@ import (
 )
 
 var (
-	errOtherType   = errors.New("the question is not about this type of key")
-	errMemory      = errors.New("the free memory is unknown or has not fallen")
-	errNoStatement = errors.New("no whole statement arrived")
-	errAccepted    = errors.New("the device accepted it")
+	errNotApplicable = errors.New("the question is not about this type of key")
+	errMemory        = errors.New("the free memory is unknown or has not fallen")
+	errNoStatement   = errors.New("no whole statement arrived")
+	errAccepted      = errors.New("the device accepted it")
 )
 
 // sample is a key in slot 1 of an otherwise empty device, with which questions are tried. Its copies go to slot 2.
@@ -38,22 +38,22 @@ func (s *sample) create(ctx context.Context) error {
 	return err
 }
 
-// isAttested checks the statement that a node would store.
-func (s *sample) isAttested(context.Context) error {
+// testAttestation checks the statement that a node would store.
+func (s *sample) testAttestation(context.Context) error {
 	switch {
 	case s.keyType.Symmetric():
-		return errOtherType
+		return errNotApplicable
 	case s.attestation == nil:
 		return errNoStatement
 	}
 	statement, err := cvc.CheckStatement(s.attestation.Statement, s.attestation.Chain)
 	if err == nil && !keytype.PublicKeysEqual(statement.Public, s.public) {
-		return errOtherKey
+		return errKeyMismatch
 	}
 	return err
 }
 
-func (s *sample) usesMemory(ctx context.Context) error {
+func (s *sample) testMemoryUse(ctx context.Context) error {
 	info, err := s.device.Info(ctx)
 	if err == nil && (info.FreeBytes < 0 || info.FreeBytes >= s.freeBefore) {
 		return errMemory
@@ -61,31 +61,31 @@ func (s *sample) usesMemory(ctx context.Context) error {
 	return err
 }
 
-// load unwraps a blob into slot 2, checks that it is the same key, and deletes it.
-func (s *sample) load(ctx context.Context, blob []byte) (accepted bool, err error) {
+// tryUnwrapCopy unwraps a blob into slot 2, checks that it is the same key, and deletes it.
+func (s *sample) tryUnwrapCopy(ctx context.Context, blob []byte) (accepted bool, err error) {
 	second := s.probe
-	second.slot, second.blob, second.tag, second.made = 2, blob, fresh(), false
+	second.slot, second.blob, second.tag, second.keyExists = 2, blob, randomBytes(), false
 	if err = second.unwrap(ctx); err == nil {
 		err = second.use(ctx)
 	}
-	if !second.made {
+	if !second.keyExists {
 		return false, err
 	}
 	return true, errors.Join(err, second.remove(context.WithoutCancel(ctx)))
 }
 
-// restoresCopy does what a node does with a new key. A YubiHSM then stores the blob in a data object, and deletes
+// testRestoreCopy does what a node does with a new key. A YubiHSM then stores the blob in a data object, and deletes
 // and restores the key itself.
-func (s *sample) restoresCopy(ctx context.Context) error {
-	if _, err := s.load(ctx, s.blob); err != nil {
+func (s *sample) testRestoreCopy(ctx context.Context) error {
+	if _, err := s.tryUnwrapCopy(ctx, s.blob); err != nil {
 		return err
 	}
 	return s.use(ctx)
 }
 
-func (s *sample) takesLongInput(ctx context.Context) error {
+func (s *sample) testLongInput(ctx context.Context) error {
 	if s.keyType.Family() != hsm.FamilyAES {
-		return errOtherType
+		return errNotApplicable
 	}
 	limits := s.device.Capabilities()
 	if _, err := s.device.CMAC(ctx, s.slot, make([]byte, limits.MaxCMAC)); err != nil {
@@ -98,17 +98,17 @@ func (s *sample) takesLongInput(ctx context.Context) error {
 	return err
 }
 
-// takesChain unwraps an EC key, whose blob is too long for one short command.
-func (s *sample) takesChain(ctx context.Context) error {
+// testChaining unwraps an EC key, whose blob is too long for one short command.
+func (s *sample) testChaining(ctx context.Context) error {
 	if s.keyType.Family() != hsm.FamilyEC || len(s.blob) <= smartcard.ShortCommand {
-		return errOtherType
+		return errNotApplicable
 	}
-	_, err := s.load(smartcard.WithChains(ctx), s.blob)
+	_, err := s.tryUnwrapCopy(smartcard.WithChains(ctx), s.blob)
 	return err
 }
 
-// loadsHostsBlob moves the key as if to a software device and back.
-func (s *sample) loadsHostsBlob(ctx context.Context) error {
+// testReencodedBlob moves the key as if to a software device and back.
+func (s *sample) testReencodedBlob(ctx context.Context) error {
 	key, err := s.dkek.Unwrap(s.blob)
 	if err != nil {
 		return err
@@ -120,15 +120,15 @@ func (s *sample) loadsHostsBlob(ctx context.Context) error {
 	}
 	blob, err := wrap(key)
 	if err == nil {
-		_, err = s.load(ctx, blob)
+		_, err = s.tryUnwrapCopy(ctx, blob)
 	}
 	return err
 }
 
-func (s *sample) refusesDamage(ctx context.Context) error {
+func (s *sample) testDamagedBlob(ctx context.Context) error {
 	damaged := bytes.Clone(s.blob)
 	damaged[len(damaged)-1] ^= 1
-	accepted, err := s.load(ctx, damaged)
+	accepted, err := s.tryUnwrapCopy(ctx, damaged)
 	switch {
 	case accepted:
 		return errAccepted

@@ -27,49 +27,49 @@ func (p *probe) use(ctx context.Context) error {
 	case *ecdsa.PublicKey:
 		return p.useEC(ctx, public)
 	case ed25519.PublicKey:
-		message := fresh()
+		message := randomBytes()
 		signature, err := p.device.Sign(ctx, p.slot, message, hsm.SignOptions{Scheme: hsm.EdDSA})
 		if err == nil && !ed25519.Verify(public, message, signature) {
-			err = fmt.Errorf("its signature: %w", errOtherKey)
+			err = fmt.Errorf("its signature: %w", errKeyMismatch)
 		}
 		return err
 	case *mldsa.PublicKey:
-		message := fresh()
+		message := randomBytes()
 		signature, err := p.device.Sign(ctx, p.slot, message, hsm.SignOptions{Scheme: hsm.MLDSA})
 		if err == nil && mldsa.Verify(public, message, signature, nil) != nil {
-			err = fmt.Errorf("its signature: %w", errOtherKey)
+			err = fmt.Errorf("its signature: %w", errKeyMismatch)
 		}
 		return err
 	}
 	if hash := keytype.ByName(p.keyType).Hash; hash != 0 {
 		mac, err := p.device.Sign(ctx, p.slot, []byte(Label), hsm.SignOptions{Scheme: hsm.HMAC, Hash: hash})
-		return p.sameMAC("hmac", mac, err)
+		return p.recordOrCompareMAC("hmac", mac, err)
 	}
 	return p.useAES(ctx)
 }
 
-// sameMAC compares a MAC with that of the key before it was wrapped.
-func (p *probe) sameMAC(name string, mac []byte, err error) error {
+// recordOrCompareMAC compares a MAC with that of the key before it was wrapped.
+func (p *probe) recordOrCompareMAC(name string, mac []byte, err error) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
-	if p.before == nil {
-		p.before = mac
+	if p.originalMAC == nil {
+		p.originalMAC = mac
 	}
-	if !bytes.Equal(mac, p.before) {
-		return fmt.Errorf("its %s: %w", name, errOtherKey)
+	if !bytes.Equal(mac, p.originalMAC) {
+		return fmt.Errorf("its %s: %w", name, errKeyMismatch)
 	}
 	return nil
 }
 
-func fresh() []byte {
+func randomBytes() []byte {
 	b := make([]byte, 32)
 	rand.Read(b)
 	return b
 }
 
 func (p *probe) useRSA(ctx context.Context, public *rsa.PublicKey) error {
-	digest := sha256.Sum256(fresh())
+	digest := sha256.Sum256(randomBytes())
 	for _, scheme := range []hsm.Scheme{hsm.PKCS1v15, hsm.PSS} {
 		signature, err := p.device.Sign(ctx, p.slot, digest[:], hsm.SignOptions{Scheme: scheme, Hash: crypto.SHA256})
 		if err != nil {
@@ -81,10 +81,10 @@ func (p *probe) useRSA(ctx context.Context, public *rsa.PublicKey) error {
 			err = rsa.VerifyPSS(public, crypto.SHA256, digest[:], signature, &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash})
 		}
 		if err != nil {
-			return fmt.Errorf("its %s signature: %w", scheme, errOtherKey)
+			return fmt.Errorf("its %s signature: %w", scheme, errKeyMismatch)
 		}
 	}
-	text := fresh()
+	text := randomBytes()
 	ciphertext, err := rsa.EncryptOAEP(sha256.New(), rand.Reader, public, text, nil)
 	if err != nil {
 		return fmt.Errorf("%s: %w", hsm.OAEP, err)
@@ -94,7 +94,7 @@ func (p *probe) useRSA(ctx context.Context, public *rsa.PublicKey) error {
 		return fmt.Errorf("%s: %w", hsm.OAEP, err)
 	}
 	if subtle.ConstantTimeCompare(plain, text) != 1 {
-		return fmt.Errorf("what it decrypts: %w", errOtherKey)
+		return fmt.Errorf("what it decrypts: %w", errKeyMismatch)
 	}
 	return nil
 }
@@ -113,10 +113,10 @@ func (p *probe) useEC(ctx context.Context, public *ecdsa.PublicKey) error {
 			return fmt.Errorf("%s: %w", hsm.ECDSA, err)
 		}
 		if !ecdsa.VerifyASN1(public, digest, signature) {
-			return fmt.Errorf("its signature: %w", errOtherKey)
+			return fmt.Errorf("its signature: %w", errKeyMismatch)
 		}
 	}
-	ours, err := ecdsa.GenerateKey(public.Curve, rand.Reader)
+	ephemeral, err := ecdsa.GenerateKey(public.Curve, rand.Reader)
 	if err != nil {
 		return fmt.Errorf("ecdh: %w", err)
 	}
@@ -124,9 +124,9 @@ func (p *probe) useEC(ctx context.Context, public *ecdsa.PublicKey) error {
 	// time, which does not matter: the key is not used after the comparison.
 	size := (public.Curve.Params().BitSize + 7) / 8
 	//lint:ignore SA1019 there is no other API for P-224 and the generic curves
-	x, _ := public.Curve.ScalarMult(public.X, public.Y, ours.D.Bytes())
-	peer := append([]byte{4}, ours.X.FillBytes(make([]byte, size))...)
-	got, err := p.device.ECDH(ctx, p.slot, append(peer, ours.Y.FillBytes(make([]byte, size))...))
+	x, _ := public.Curve.ScalarMult(public.X, public.Y, ephemeral.D.Bytes())
+	peer := append([]byte{4}, ephemeral.X.FillBytes(make([]byte, size))...)
+	got, err := p.device.ECDH(ctx, p.slot, append(peer, ephemeral.Y.FillBytes(make([]byte, size))...))
 	if err != nil {
 		return fmt.Errorf("ecdh: %w", err)
 	}
@@ -134,17 +134,17 @@ func (p *probe) useEC(ctx context.Context, public *ecdsa.PublicKey) error {
 	want := hsm.NewSecret(x.FillBytes(make([]byte, size)))
 	defer want.Wipe()
 	if !got.Equal(want) {
-		return fmt.Errorf("its agreement: %w", errOtherKey)
+		return fmt.Errorf("its agreement: %w", errKeyMismatch)
 	}
 	return nil
 }
 
 func (p *probe) useAES(ctx context.Context) error {
 	mac, err := p.device.CMAC(ctx, p.slot, []byte(Label))
-	if err := p.sameMAC("cmac", mac, err); err != nil {
+	if err := p.recordOrCompareMAC("cmac", mac, err); err != nil {
 		return err
 	}
-	text := fresh()
+	text := randomBytes()
 	sealed, err := p.device.Seal(ctx, p.slot, text, nil)
 	if err != nil {
 		return fmt.Errorf("gcm: %w", err)
@@ -154,7 +154,7 @@ func (p *probe) useAES(ctx context.Context) error {
 		return fmt.Errorf("gcm: %w", err)
 	}
 	if !bytes.Equal(opened, text) {
-		return fmt.Errorf("what it opens: %w", errOtherKey)
+		return fmt.Errorf("what it opens: %w", errKeyMismatch)
 	}
 	return nil
 }

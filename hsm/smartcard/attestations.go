@@ -23,10 +23,10 @@ func (d *Device) Attestations(ctx context.Context) (map[string][]byte, error) {
 		return nil, err
 	}
 	var ids []int
-	var failed error
+	var readErr error
 	files := map[string][]byte{fmt.Sprintf("%04X", fileIdentity): bytes.Clone(d.certificate)}
 	for _, slot := range all.keys {
-		if id := fileOf(prefixPublic, slot); all.files[id] {
+		if id := fileID(prefixPublic, slot); all.files[id] {
 			ids = append(ids, id)
 		}
 	}
@@ -37,8 +37,8 @@ func (d *Device) Attestations(ctx context.Context) (map[string][]byte, error) {
 		} else if isContext(err) || isCause(err, hsm.ErrGone) {
 			return files, err
 		} else if !isNoFile(err) {
-			failed = err
+			readErr = err
 		}
 	}
-	return files, failed
+	return files, readErr
 }

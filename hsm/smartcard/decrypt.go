@@ -31,7 +31,7 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, 
 	if len(ciphertext) != public.Size() || bytes.Compare(ciphertext, public.N.Bytes()) >= 0 {
 		return nil, d.fail(op, hsm.ErrDecryption, "")
 	}
-	command := apdu{class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmRSADecrypt, data: ciphertext, expected: anyLength, onlyUses: true}
+	command := apdu{class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmRSADecrypt, data: ciphertext, expected: anyLength, readOnly: true}
 	padded, err := d.private(ctx, op, slot, command, public.Size())
 	if err != nil {
 		return nil, err
@@ -66,23 +66,23 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 	if _, err := cvc.ParsePoint(public.Curve, peer); err != nil {
 		return nil, d.fail(op, hsm.ErrBadInput, "the peer's point is not on the key's curve")
 	}
-	command := apdu{class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmECDH, data: peer, expected: anyLength, onlyUses: true}
-	answer, err := d.use(ctx, op, slot, command)
+	command := apdu{class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmECDH, data: peer, expected: anyLength, readOnly: true}
+	response, err := d.use(ctx, op, slot, command)
 	if err != nil {
 		return nil, err
 	}
-	defer wipe(answer)
-	x, ok := parseShared(answer, (public.Curve.Params().BitSize+7)/8)
+	defer wipe(response)
+	x, ok := parseSharedSecret(response, (public.Curve.Params().BitSize+7)/8)
 	if !ok {
 		return nil, d.fail(op, hsm.ErrUnsupported, "the card's answer is not a point")
 	}
 	return hsm.NewSecret(bytes.Clone(x)), nil
 }
 
-// parseShared returns the X coordinate, which has size bytes.
-func parseShared(answer []byte, size int) ([]byte, bool) {
-	if len(answer) != 1+size && len(answer) != 1+2*size || answer[0] != 4 {
+// parseSharedSecret returns the X coordinate, which has size bytes.
+func parseSharedSecret(response []byte, size int) ([]byte, bool) {
+	if len(response) != 1+size && len(response) != 1+2*size || response[0] != 4 {
 		return nil, false
 	}
-	return answer[1 : 1+size], true
+	return response[1 : 1+size], true
 }

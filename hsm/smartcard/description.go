@@ -9,8 +9,8 @@ import (
 )
 
 var (
-	errShares = errors.New("the card's count of shares makes no sense")
-	errFormat = errors.New("does not read")
+	errShareCount = errors.New("the card's count of shares makes no sense")
+	errFormat     = errors.New("does not read")
 )
 
 func isCause(err, cause error) bool { return errors.Is(err, cause) }
@@ -31,9 +31,9 @@ type description struct {
 	id     []byte
 }
 
-// describe makes the description of a key. Its identifier, which PKCS#11 shows as CKA_ID, is
+// newDescription makes the description of a key. Its identifier, which PKCS#11 shows as CKA_ID, is
 // the key reference followed by the host's tag.
-func describe(slot hsm.Slot, family hsm.Family, bits int, attributes hsm.Attributes) description {
+func newDescription(slot hsm.Slot, family hsm.Family, bits int, attributes hsm.Attributes) description {
 	return description{family: family, bits: bits, label: attributes.Label, id: append([]byte{byte(slot)}, attributes.Tag...)}
 }
 
@@ -46,9 +46,9 @@ func (d description) attributes(slot hsm.Slot) hsm.Attributes {
 	return a
 }
 
-// unfinished reports whether Unwrap wrote this description before it knew the key's size. No
+// isUnfinished reports whether Unwrap wrote this description before it knew the key's size. No
 // other program is known to write such a description, so it may be overwritten.
-func (d description) unfinished(slot hsm.Slot) bool {
+func (d description) isUnfinished(slot hsm.Slot) bool {
 	return d.bits == 0 && len(d.id) > 0 && d.id[0] == byte(slot) && len(d.id)-1 <= hsm.MaxTag
 }
 
@@ -64,23 +64,23 @@ func (d description) encode(slot hsm.Slot) []byte {
 	class := cvc.Append(nil, 0x04, d.id)
 	bits := []byte{0x02, 0x02, byte(d.bits >> 8), byte(d.bits)}
 	path := cvc.Append(nil, 0x30, []byte{0x04, 0x00})
-	tag, usage, sub := uint32(descriptionRSA), []byte{0x03, 0x02, 0x04, 0x70}, []byte(nil) // decrypt, sign, sign with recovery
+	tag, usage, subclass := uint32(descriptionRSA), []byte{0x03, 0x02, 0x04, 0x70}, []byte(nil) // decrypt, sign, sign with recovery
 	switch d.family {
 	case hsm.FamilyEC:
 		tag, usage = descriptionEC, []byte{0x03, 0x03, 0x07, 0x30, 0x80} // sign, sign with recovery, derive
 	case hsm.FamilyAES:
 		tag, usage = descriptionAES, []byte{0x03, 0x02, 0x06, 0xC0} // encrypt, decrypt
-		sub = cvc.Append(nil, 0xA0, cvc.Append(nil, 0x30, bits))
+		subclass = cvc.Append(nil, 0xA0, cvc.Append(nil, 0x30, bits))
 		bits = nil
 	}
 	class = append(class, usage...)
-	class = cvc.Append(class, 0x02, reference(slot))
+	class = cvc.Append(class, 0x02, encodeKeyReference(slot))
 	value := cvc.Append(nil, 0xA1, cvc.Append(nil, 0x30, path, bits))
-	return cvc.Append(nil, tag, cvc.Append(nil, 0x30, common), cvc.Append(nil, 0x30, class), sub, value)
+	return cvc.Append(nil, tag, cvc.Append(nil, 0x30, common), cvc.Append(nil, 0x30, class), subclass, value)
 }
 
-// reference encodes the key reference as a positive INTEGER.
-func reference(slot hsm.Slot) []byte {
+// encodeKeyReference encodes the key reference as a positive INTEGER.
+func encodeKeyReference(slot hsm.Slot) []byte {
 	if slot > 0x7F {
 		return []byte{0, byte(slot)}
 	}
@@ -110,18 +110,18 @@ func parseDescription(data []byte) (description, error) {
 	label, _ := cvc.Find(common, 0x0C)
 	id, _ := cvc.Find(class, 0x04)
 	d.label, d.id = string(label), append([]byte(nil), id...)
-	sized := uint32(0xA1)
+	sizeTag := uint32(0xA1)
 	if d.family == hsm.FamilyAES {
-		sized = 0xA0
+		sizeTag = 0xA0
 	}
-	if inner, found := cvc.Find(parts[2:], sized); found {
-		d.bits = sizeIn(inner)
+	if inner, found := cvc.Find(parts[2:], sizeTag); found {
+		d.bits = parseKeySize(inner)
 	}
 	return d, nil
 }
 
-// sizeIn returns the INTEGER in a SEQUENCE, or 0.
-func sizeIn(inner []byte) int {
+// parseKeySize returns the INTEGER in a SEQUENCE, or 0.
+func parseKeySize(inner []byte) int {
 	sequence, _, err := cvc.Take(inner)
 	if err != nil || sequence.Tag != 0x30 {
 		return 0
@@ -141,20 +141,20 @@ func sizeIn(inner []byte) int {
 	return n
 }
 
-// keyType returns the key type of a family and size, or "" if it is unknown. A size does not identify a curve:
+// keyTypeBySize returns the key type of a family and size, or "" if it is unknown. A size does not identify a curve:
 // see typeIn.
-func keyType(family hsm.Family, bits int) hsm.KeyType {
+func keyTypeBySize(family hsm.Family, bits int) hsm.KeyType {
 	return hsm.KeyType(keytype.BySize(family, bits).Name)
 }
 
-// token makes the file 2F03 (PKCS#15 TokenInfo) with a label.
-func token(label string) []byte {
+// encodeTokenInfo makes the file 2F03 (PKCS#15 TokenInfo) with a label.
+func encodeTokenInfo(label string) []byte {
 	inner := append([]byte{0x02, 0x01, 0x00}, cvc.Append(nil, 0x80, []byte(label))...)
 	return cvc.Append(nil, 0x30, append(inner, 0x03, 0x02, 0x05, 0x20)) // the token generates random numbers
 }
 
-// parseToken returns the label in the file 2F03, or "".
-func parseToken(data []byte) string {
+// parseTokenLabel returns the label in the file 2F03, or "".
+func parseTokenLabel(data []byte) string {
 	outer, _, err := cvc.Take(data)
 	if err != nil || outer.Tag != 0x30 {
 		return ""

@@ -73,8 +73,8 @@ type Options struct {
 	Chains bool
 }
 
-// check sets what is missing, and refuses what does not fit a card.
-func (o *Options) check() error {
+// normalise sets what is missing, and refuses what does not fit a card.
+func (o *Options) normalise() error {
 	if o.ShortOnly {
 		o.Answer, o.Chains = ShortAnswer, true
 	}
@@ -82,13 +82,13 @@ func (o *Options) check() error {
 		o.Buffer = DefaultBuffer
 	}
 	if o.Answer == 0 {
-		o.Answer = maxAnswer + 2
+		o.Answer = maxResponse + 2
 	}
 	if o.Types == nil {
 		o.Types = DefaultTypes()
 	}
 	for _, t := range o.Types {
-		if _, err := parametersOf(t, ""); err != nil {
+		if _, err := generateParamsFor(t, ""); err != nil {
 			return err
 		}
 	}
@@ -101,8 +101,8 @@ func (o *Options) check() error {
 	return nil
 }
 
-// short reports whether the reader supports no extended lengths.
-func (o *Options) short() bool { return o.Answer == ShortAnswer }
+// shortLengthsOnly reports whether the reader supports no extended lengths.
+func (o *Options) shortLengthsOnly() bool { return o.Answer == ShortAnswer }
 
 // DefaultTypes are the key types that a card may make before an enrolment. The vendor's
 // firmware is said to support them, and an emulated card has made them. RSA-4096 is not among
@@ -119,7 +119,7 @@ func DefaultTypes() []hsm.KeyType {
 func AllTypes() []hsm.KeyType {
 	types := DefaultTypes()
 	for _, t := range hsm.KeyTypes() {
-		if _, err := parametersOf(t, ""); err == nil && !slices.Contains(types, t) {
+		if _, err := generateParamsFor(t, ""); err == nil && !slices.Contains(types, t) {
 			types = append(types, t)
 		}
 	}
@@ -128,24 +128,24 @@ func AllTypes() []hsm.KeyType {
 
 // Device is an open card. It implements hsm.Device and runs one call at a time.
 type Device struct {
-	card    Card
-	options Options
-	turn    chan struct{} // held by the call that talks to the card
-	letGo   func() error  // closes the card, once
+	card      Card
+	options   Options
+	lock      chan struct{} // held by the call that talks to the card
+	closeCard func() error  // closes the card, once
 
 	firmware string // when the card was opened
 
 	// Guarded by turn from here on.
-	closed bool
-	lost   bool // the outcome of a command is unknown: select again first
+	closed        bool
+	needsReselect bool // the outcome of a command is unknown: select again first
 	identity
-	complete bool // the DKEK is known to be complete; unset when the card is selected again
-	known    map[hsm.Slot]hsm.Object
-	memory   memory
-	// keeps has the instructions after which the card was seen to keep a key's description.
-	keeps     map[byte]bool
-	journaled bool // a journal may be in the card
-	pins      pins
+	dkekComplete bool // the DKEK is known to be complete; unset when the card is selected again
+	keyCache     map[hsm.Slot]hsm.Object
+	memory       memory
+	// keepsDescription has the instructions after which the card was seen to keep a key's description.
+	keepsDescription map[byte]bool
+	mayHaveJournal   bool // a journal may be in the card
+	pins             pins
 }
 
 var (
@@ -158,12 +158,12 @@ var (
 // Open selects the application on a card and reads the card's identity. After an error the
 // caller must close the card; otherwise the Device closes it.
 func Open(ctx context.Context, card Card, options Options) (*Device, error) {
-	if err := options.check(); err != nil {
+	if err := options.normalise(); err != nil {
 		return nil, fmt.Errorf("smartcard: open: %w", err)
 	}
 	d := &Device{
-		card: card, options: options, turn: make(chan struct{}, 1), letGo: sync.OnceValue(card.Close),
-		known: map[hsm.Slot]hsm.Object{}, keeps: map[byte]bool{}, pins: newPINs(),
+		card: card, options: options, lock: make(chan struct{}, 1), closeCard: sync.OnceValue(card.Close),
+		keyCache: map[hsm.Slot]hsm.Object{}, keepsDescription: map[byte]bool{}, pins: newPINs(),
 	}
 	var err error
 	if d.identity, err = d.identify(ctx); err != nil {
@@ -179,15 +179,15 @@ func (d *Device) begin(ctx context.Context, op string) (done func(), err error) 
 		return nil, err
 	}
 	select {
-	case d.turn <- struct{}{}:
+	case d.lock <- struct{}{}:
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 	if d.closed {
-		<-d.turn
+		<-d.lock
 		return nil, d.fail(op, hsm.ErrGone, "")
 	}
-	return func() { <-d.turn }, nil
+	return func() { <-d.lock }, nil
 }
 
 // beginLoggedIn is begin for operations that need a login.
@@ -219,10 +219,10 @@ func (d *Device) Capabilities() hsm.Capabilities {
 	c := CapabilitiesOf(d.firmware, d.options.Types)
 	switch {
 	case d.options.Chains:
-	case d.options.short():
+	case d.options.shortLengthsOnly():
 		c.MaxCMAC = 255
 	default:
-		c.MaxCMAC = min(c.MaxCMAC, d.options.Buffer-overhead)
+		c.MaxCMAC = min(c.MaxCMAC, d.options.Buffer-commandOverhead)
 	}
 	return c
 }
@@ -242,21 +242,21 @@ func (d *Device) Sync(ctx context.Context) error {
 // fails.
 func (d *Device) Close() error {
 	select {
-	case d.turn <- struct{}{}:
+	case d.lock <- struct{}{}:
 	default:
-		d.letGo()
-		d.turn <- struct{}{}
+		d.closeCard()
+		d.lock <- struct{}{}
 	}
-	defer func() { <-d.turn }()
-	if !d.closed && !d.lost {
+	defer func() { <-d.lock }()
+	if !d.closed && !d.needsReselect {
 		// If the card does not answer, its login ends when it loses power.
-		ctx, cancel := context.WithTimeout(context.Background(), closeTime)
+		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 		_, _, _ = d.exchange(ctx, selectApplication())
 		cancel()
 	}
 	d.closed = true
 	d.pins.forget()
-	return d.letGo()
+	return d.closeCard()
 }
 
 func (d *Device) name() string {
@@ -271,8 +271,8 @@ func (d *Device) fail(op string, cause error, detail string) error {
 	return &hsm.Error{Op: op, Device: d.name(), Err: cause, Detail: detail}
 }
 
-// unsure returns the error for an operation whose outcome is unknown.
-func (d *Device) unsure(op string, cause error) error {
+// outcomeUnknown returns the error for an operation whose outcome is unknown.
+func (d *Device) outcomeUnknown(op string, cause error) error {
 	return fmt.Errorf("hsm: %s: %s: %w", op, d.name(), cause)
 }
 

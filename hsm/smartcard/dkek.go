@@ -17,7 +17,7 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 	if share.Len() != hsm.ShareSize {
 		return hsm.DKEKStatus{}, d.fail(op, hsm.ErrBadInput, "a share has 32 bytes")
 	}
-	before, state, err := d.dkek(ctx, op)
+	before, state, err := d.readDKEKStatus(ctx, op)
 	switch {
 	case err != nil:
 		return hsm.DKEKStatus{}, err
@@ -26,12 +26,12 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 	case before.Missing == 0:
 		return hsm.DKEKStatus{}, d.fail(op, hsm.ErrTooManyShares, "")
 	}
-	if err := d.stillIn(ctx, op); err != nil {
+	if err := d.ensureLoggedIn(ctx, op); err != nil {
 		return hsm.DKEKStatus{}, err
 	}
-	var answer []byte
+	var response []byte
 	word, err := with(func(data []byte) (_ []byte, word status, err error) {
-		answer, word, err = d.plain(ctx, op, apdu{class: 0x80, instruction: 0x52, data: data, expected: 256})
+		response, word, err = d.plain(ctx, op, apdu{class: 0x80, instruction: 0x52, data: data, expected: 256})
 		return nil, word, err
 	}, share)
 	if err == nil {
@@ -40,9 +40,9 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 	if err != nil {
 		return hsm.DKEKStatus{}, err
 	}
-	after, ok := parseDKEK(answer)
+	after, ok := parseDKEKStatus(response)
 	if !ok || after.Missing != before.Missing-1 {
-		return hsm.DKEKStatus{}, d.unsure(op, errShares)
+		return hsm.DKEKStatus{}, d.outcomeUnknown(op, errShareCount)
 	}
 	return after, nil
 }
@@ -55,7 +55,7 @@ func (d *Device) ClearDKEK(ctx context.Context) (bool, error) {
 		return false, err
 	}
 	defer done()
-	if err := d.stillIn(ctx, op); err != nil {
+	if err := d.ensureLoggedIn(ctx, op); err != nil {
 		return false, err
 	}
 	_, word, err := d.plain(ctx, op, apdu{class: 0x80, instruction: 0x52, p1: 0x04, expected: 256})
@@ -69,14 +69,14 @@ func (d *Device) ClearDKEK(ctx context.Context) (bool, error) {
 	return word == statusOK, d.refusal(op, word)
 }
 
-// stillIn ensures that the card is still logged in. Without a login, one firmware accepts
+// ensureLoggedIn ensures that the card is still logged in. Without a login, one firmware accepts
 // shares and stores them in the clear until the next login.
-func (d *Device) stillIn(ctx context.Context, op string) error {
+func (d *Device) ensureLoggedIn(ctx context.Context, op string) error {
 	left, err := d.left(ctx, op, userPIN, d.ask)
 	if err != nil || left < 0 {
 		return err
 	}
-	return d.revive(ctx, op)
+	return d.restoreSession(ctx, op)
 }
 
 // DKEK reports how many shares were imported, and the KCV once all are.
@@ -87,16 +87,16 @@ func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 		return hsm.DKEKStatus{}, err
 	}
 	defer done()
-	if err := d.stillIn(ctx, op); err != nil { // without a login, one firmware shows zeros
+	if err := d.ensureLoggedIn(ctx, op); err != nil { // without a login, one firmware shows zeros
 		return hsm.DKEKStatus{}, err
 	}
-	state, _, err := d.dkek(ctx, op)
+	state, _, err := d.readDKEKStatus(ctx, op)
 	return state, err
 }
 
-// dkek reads the state of the DKEK. Without a login, as in Info, the KCV may be wrong.
-func (d *Device) dkek(ctx context.Context, op string) (hsm.DKEKStatus, hsm.State, error) {
-	command := apdu{class: 0x80, instruction: 0x52, expected: 256, mayLack: true}
+// readDKEKStatus reads the state of the DKEK. Without a login, as in Info, the KCV may be wrong.
+func (d *Device) readDKEKStatus(ctx context.Context, op string) (hsm.DKEKStatus, hsm.State, error) {
+	command := apdu{class: 0x80, instruction: 0x52, expected: 256, mayBeUnsupported: true}
 	data, word, err := d.ask(ctx, op, command)
 	if err == nil && word == statusInstruction {
 		// A card without shares answers this, and so does a card on which another application
@@ -117,11 +117,11 @@ func (d *Device) dkek(ctx context.Context, op string) (hsm.DKEKStatus, hsm.State
 	if err := d.refusal(op, word); err != nil {
 		return hsm.DKEKStatus{}, "", err
 	}
-	status, ok := parseDKEK(data)
+	status, ok := parseDKEKStatus(data)
 	switch {
 	case !ok:
-		return hsm.DKEKStatus{}, "", d.unsure(op, errShares)
-	case status.Shares == 0 || isAgreed(data):
+		return hsm.DKEKStatus{}, "", d.outcomeUnknown(op, errShareCount)
+	case status.Shares == 0 || usesAgreedKey(data):
 		return hsm.DKEKStatus{}, hsm.NoBackup, nil
 	case status.Missing > 0:
 		return status, hsm.SharesMissing, nil
@@ -129,13 +129,13 @@ func (d *Device) dkek(ctx context.Context, op string) (hsm.DKEKStatus, hsm.State
 	return status, hsm.Ready, nil
 }
 
-// isAgreed reports whether the card wraps keys under a key that it has agreed on with other cards.
+// usesAgreedKey reports whether the card wraps keys under a key that it has agreed on with other cards.
 // Then the identifier of that key domain follows, which is a public key.
-func isAgreed(data []byte) bool { return len(data) >= 10+32 }
+func usesAgreedKey(data []byte) bool { return len(data) >= 10+32 }
 
-// parseDKEK reads shares, missing shares and KCV. It ignores anything that newer firmware may
+// parseDKEKStatus reads shares, missing shares and KCV. It ignores anything that newer firmware may
 // add.
-func parseDKEK(data []byte) (hsm.DKEKStatus, bool) {
+func parseDKEKStatus(data []byte) (hsm.DKEKStatus, bool) {
 	if len(data) < 10 || data[1] > data[0] {
 		return hsm.DKEKStatus{}, false
 	}

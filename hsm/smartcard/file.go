@@ -12,22 +12,22 @@ import (
 
 // Files, by the first byte of their identifier. The second byte is the key reference.
 const (
-	prefixKey         = 0xCC // a key, not a file
-	prefixOtherKey    = 0xFF // a key too, in the vendor's scripts; no source says of which kind
-	prefixDescription = 0xC4
-	prefixPublic      = 0xCE // a certificate, or the request that made the key
-	prefixIssuer      = 0xCA // a certificate without a key
-	prefixAboutIssuer = 0xC8 // the description of a certificate
-	prefixData        = 0xCF
-	prefixSecretData  = 0xCD
-	prefixAboutData   = 0xC9 // the description of data
-	fileIdentity      = 0x2F02
-	fileToken         = 0x2F03
-	fileJournal       = 0xCFFF // a data object: see journal.go
-	fileBlob          = 0x2F10 // a wrapped key that is too long for one command
+	prefixKey             = 0xCC // a key, not a file
+	prefixOtherKey        = 0xFF // a key too, in the vendor's scripts; no source says of which kind
+	prefixDescription     = 0xC4
+	prefixPublic          = 0xCE // a certificate, or the request that made the key
+	prefixCACert          = 0xCA // a certificate without a key
+	prefixCertDescription = 0xC8 // the description of a certificate
+	prefixData            = 0xCF
+	prefixSecretData      = 0xCD
+	prefixDataDescription = 0xC9 // the description of data
+	fileIdentity          = 0x2F02
+	fileTokenInfo         = 0x2F03
+	fileJournal           = 0xCFFF // a data object: see journal.go
+	fileBlob              = 0x2F10 // a wrapped key that is too long for one command
 )
 
-func fileOf(prefix int, slot hsm.Slot) int { return prefix<<8 | int(slot) }
+func fileID(prefix int, slot hsm.Slot) int { return prefix<<8 | int(slot) }
 
 // errNoFile means that a file does not exist.
 var errNoFile = errors.New("no such file")
@@ -37,42 +37,42 @@ func isNoFile(err error) bool { return errors.Is(err, errNoFile) }
 // readFile reads a whole file. If it does not exist, the error wraps errNoFile. Errors that
 // come from the card's answer name the file.
 func (d *Device) readFile(ctx context.Context, op string, id int) ([]byte, error) {
-	return d.readBy(ctx, op, id, min(readPiece, d.options.Answer-2), d.ask)
+	return d.readFileWith(ctx, op, id, min(readChunkSize, d.options.Answer-2), d.ask)
 }
 
-// readBy is readFile in pieces of this size, with a choice of how to send commands. A short answer
+// readFileWith is readFile in pieces of this size, with a choice of how to send commands. A short answer
 // does not prove that the file has ended, since a reader may have cut it.
-func (d *Device) readBy(ctx context.Context, op string, id, piece int, ask asker) ([]byte, error) {
+func (d *Device) readFileWith(ctx context.Context, op string, id, chunkSize int, send asker) ([]byte, error) {
 	var content []byte
 	for len(content) < maxFile {
-		at := len(content)
-		data, word, err := ask(ctx, op, apdu{
+		offset := len(content)
+		data, word, err := send(ctx, op, apdu{
 			instruction: 0xB1, p1: byte(id >> 8), p2: byte(id),
-			data: []byte{0x54, 0x02, byte(at >> 8), byte(at)}, expected: piece,
+			data: []byte{0x54, 0x02, byte(offset >> 8), byte(offset)}, expected: chunkSize,
 		})
 		switch {
 		case err != nil:
 			return nil, err
 		case word == statusNoFile || word == statusNotFound:
 			return nil, fmt.Errorf("file %04X: %w", id, errNoFile)
-		case word == statusOffset && at > 0:
+		case word == statusOffset && offset > 0:
 			return content, nil
-		case word != statusOK && word != statusShort && piece > ShortAnswer-2:
-			piece = ShortAnswer - 2 // the reader may have cut off the status word
+		case word != statusOK && word != statusShort && chunkSize > ShortAnswer-2:
+			chunkSize = ShortAnswer - 2 // the reader may have cut off the status word
 			continue
 		case word != statusOK && word != statusShort:
 			return nil, d.refusalOf(op, fmt.Sprintf("file %04X", id), word)
 		}
 		content = append(content, data...)
-		if len(data) == 0 || len(data) < piece && isComplete(content) {
+		if len(data) == 0 || len(data) < chunkSize && isCompleteTLV(content) {
 			return content, nil
 		}
 	}
 	return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("file %04X has more than %d bytes", id, maxFile))
 }
 
-// isComplete reports whether a file consists of whole elements. All files that the driver reads do.
-func isComplete(content []byte) bool {
+// isCompleteTLV reports whether a file consists of whole elements. All files that the driver reads do.
+func isCompleteTLV(content []byte) bool {
 	_, err := cvc.Split(content)
 	return err == nil
 }
@@ -80,13 +80,13 @@ func isComplete(content []byte) bool {
 // writeFile replaces a file, in pieces that fit the buffer.
 func (d *Device) writeFile(ctx context.Context, op string, id int, content []byte) error {
 	d.memory.known = false
-	piece := min(d.options.Buffer, carried) - overhead
-	if d.options.short() {
-		piece = ShortCommand - overhead
+	chunkSize := min(d.options.Buffer, safeCommandSize) - commandOverhead
+	if d.options.shortLengthsOnly() {
+		chunkSize = ShortCommand - commandOverhead
 	}
-	for at := 0; at == 0 || at < len(content); at += piece {
-		part := content[at:min(at+piece, len(content))]
-		data := cvc.Append([]byte{0x54, 0x02, byte(at >> 8), byte(at)}, 0x53, part)
+	for offset := 0; offset == 0 || offset < len(content); offset += chunkSize {
+		part := content[offset:min(offset+chunkSize, len(content))]
+		data := cvc.Append([]byte{0x54, 0x02, byte(offset >> 8), byte(offset)}, 0x53, part)
 		if _, err := d.do(ctx, op, apdu{instruction: 0xD7, p1: byte(id >> 8), p2: byte(id), data: data}); err != nil {
 			return err
 		}
@@ -94,14 +94,14 @@ func (d *Device) writeFile(ctx context.Context, op string, id int, content []byt
 	return nil
 }
 
-// remove deletes a file or key, and reports whether it existed.
-func (d *Device) remove(ctx context.Context, op string, id int) (bool, error) {
+// deleteObject deletes a file or key, and reports whether it existed.
+func (d *Device) deleteObject(ctx context.Context, op string, id int) (bool, error) {
 	d.memory.known = false
 	_, word, err := d.ask(ctx, op, apdu{instruction: 0xE4, p1: 0x02, data: []byte{byte(id >> 8), byte(id)}})
 	if err != nil {
 		return false, err
 	}
-	d.journaled = d.journaled && id != fileJournal
+	d.mayHaveJournal = d.mayHaveJournal && id != fileJournal
 	if word == statusNoFile || word == statusNotFound {
 		return false, nil
 	}
@@ -110,16 +110,16 @@ func (d *Device) remove(ctx context.Context, op string, id int) (bool, error) {
 
 // inventory lists what a card holds.
 type inventory struct {
-	keys  []hsm.Slot
-	files map[int]bool
-	long  bool // a reader may have cut the list
+	keys           []hsm.Slot
+	files          map[int]bool
+	mayBeTruncated bool // a reader may have cut the list
 }
 
-func (i inventory) has(slot hsm.Slot) bool { return slices.Contains(i.keys, slot) }
+func (i inventory) hasKey(slot hsm.Slot) bool { return slices.Contains(i.keys, slot) }
 
-// cut reports whether the reader may have cut an answer. With short lengths, answers come in pieces.
-func (d *Device) cut(data []byte) bool {
-	return !d.options.short() && len(data)+2 >= d.options.Answer
+// mayBeTruncated reports whether the reader may have cut an answer. With short lengths, answers come in pieces.
+func (d *Device) mayBeTruncated(data []byte) bool {
+	return !d.options.shortLengthsOnly() && len(data)+2 >= d.options.Answer
 }
 
 // enumerate lists keys and files, without the card's own key (reference 0).
@@ -128,17 +128,17 @@ func (d *Device) enumerate(ctx context.Context, op string) (inventory, error) {
 	if err != nil {
 		return inventory{}, err
 	}
-	if d.cut(data) {
+	if d.mayBeTruncated(data) {
 		return inventory{}, d.fail(op, hsm.ErrTooLarge, "the card has more objects than its reader can list: use another reader")
 	}
 	all := parseInventory(data)
-	all.long = len(data) >= cutList
+	all.mayBeTruncated = len(data) >= minTruncatedList
 	return all, nil
 }
 
 func parseInventory(data []byte) inventory {
 	all := inventory{files: map[int]bool{}}
-	seen := [slots + 1]bool{}
+	seen := [maxSlots + 1]bool{}
 	for ; len(data) >= 2; data = data[2:] {
 		if data[0] != prefixKey && data[0] != prefixOtherKey {
 			all.files[int(data[0])<<8|int(data[1])] = true
@@ -146,7 +146,7 @@ func parseInventory(data []byte) inventory {
 		}
 		seen[data[1]] = true
 	}
-	for slot := 1; slot <= slots; slot++ {
+	for slot := 1; slot <= maxSlots; slot++ {
 		if seen[slot] {
 			all.keys = append(all.keys, hsm.Slot(slot))
 		}

@@ -16,22 +16,24 @@ const (
 	firmware32 = "3.2"
 )
 
-// updateFirmware says what to do about both. The vendor's portal updates a card only if it has no
+// firmwareUpdateHint says what to do about both. The vendor's portal updates a card only if it has no
 // keys, and leaves it blank.
-const updateFirmware = "have the vendor's portal update the firmware, which leaves the card blank"
+const firmwareUpdateHint = "have the vendor's portal update the firmware, which leaves the card blank"
 
-func makesWeakAES(firmware string) bool { return firmware == firmware31 || firmware == firmware32 }
+func generatesWeakAES(firmware string) bool { return firmware == firmware31 || firmware == firmware32 }
 
 // Weakness returns what is wrong with the keys of cards with this firmware, or "".
 func Weakness(firmware string) string {
-	if !makesWeakAES(firmware) {
+	if !generatesWeakAES(firmware) {
 		return ""
 	}
-	return fmt.Sprintf("AES keys that were made in its firmware %s can be guessed: replace them, and %s", firmware, updateFirmware)
+	return fmt.Sprintf("AES keys that were made in its firmware %s can be guessed: replace them, and %s", firmware, firmwareUpdateHint)
 }
 
 // OnlyHolds reports whether a card with this firmware can use keys of a type but must not make them.
-func OnlyHolds(firmware string, t hsm.KeyType) bool { return makesWeakAES(firmware) && t.Symmetric() }
+func OnlyHolds(firmware string, t hsm.KeyType) bool {
+	return generatesWeakAES(firmware) && t.Symmetric()
+}
 
 // CapabilitiesOf returns the capabilities of a card with this firmware that is opened for these key
 // types. An unknown firmware is treated as the newest.
@@ -55,17 +57,17 @@ func CapabilitiesOf(firmware string, types []hsm.KeyType) hsm.Capabilities {
 // Firmware returns the version of the card's firmware when the card was opened.
 func (d *Device) Firmware() string { return d.firmware }
 
-// mayGenerate returns the error for a type of key that the card must not make.
-func (d *Device) mayGenerate(op string, t hsm.KeyType) error {
+// checkCanGenerate returns the error for a type of key that the card must not make.
+func (d *Device) checkCanGenerate(op string, t hsm.KeyType) error {
 	c := CapabilitiesOf(d.version, d.options.Types)
 	switch {
 	case c.Makes(t):
 		return nil
 	case c.Supports(t):
 		return d.fail(op, hsm.ErrUnsupported,
-			fmt.Sprintf("AES keys that are made in firmware %s can be guessed: make the key in another device, and %s", d.version, updateFirmware))
+			fmt.Sprintf("AES keys that are made in firmware %s can be guessed: make the key in another device, and %s", d.version, firmwareUpdateHint))
 	case d.version == firmware31 && slices.Contains(d.options.Types, t):
-		return d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("firmware %s takes back no %s key: %s", d.version, t, updateFirmware))
+		return d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("firmware %s takes back no %s key: %s", d.version, t, firmwareUpdateHint))
 	}
 	return d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("this card makes no %s keys that can come back, only %v", t, c.Types))
 }

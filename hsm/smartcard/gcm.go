@@ -48,11 +48,11 @@ func (b *cardBlock) Decrypt(_, _ []byte) {
 }
 
 func cipherCommand(slot hsm.Slot, algorithm byte, data []byte) apdu {
-	return apdu{class: 0x80, instruction: 0x78, p1: byte(slot), p2: algorithm, data: data, expected: 256, onlyUses: true}
+	return apdu{class: 0x80, instruction: 0x78, p1: byte(slot), p2: algorithm, data: data, expected: 256, readOnly: true}
 }
 
-// symmetric begins an operation with an AES key, after checking the size of the input.
-func (d *Device) symmetric(ctx context.Context, op string, slot hsm.Slot, size, limit int) (done func(), block *cardBlock, err error) {
+// beginSymmetric begins an operation with an AES key, after checking the size of the input.
+func (d *Device) beginSymmetric(ctx context.Context, op string, slot hsm.Slot, size, limit int) (done func(), block *cardBlock, err error) {
 	done, err = d.beginLoggedIn(ctx, op)
 	if err != nil {
 		return nil, nil, err
@@ -76,12 +76,12 @@ func (d *Device) symmetric(ctx context.Context, op string, slot hsm.Slot, size, 
 // two more. This host sees the hash key of GCM, which allows forging but not decrypting.
 func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
 	const op = "seal"
-	done, block, err := d.symmetric(ctx, op, slot, max(len(plaintext), len(additional)), maxSeal)
+	done, block, err := d.beginSymmetric(ctx, op, slot, max(len(plaintext), len(additional)), maxSeal)
 	if err != nil {
 		return nil, err
 	}
 	defer done()
-	gcm, err := block.gcm()
+	gcm, err := block.newGCM()
 	if err != nil {
 		return nil, err
 	}
@@ -98,7 +98,7 @@ func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional 
 func (d *Device) Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error) {
 	const op = "open"
 	const nonceSize, tagSize = 12, 16
-	done, block, err := d.symmetric(ctx, op, slot, max(len(sealed)-nonceSize-tagSize, len(additional)), maxSeal)
+	done, block, err := d.beginSymmetric(ctx, op, slot, max(len(sealed)-nonceSize-tagSize, len(additional)), maxSeal)
 	if err != nil {
 		return nil, err
 	}
@@ -106,7 +106,7 @@ func (d *Device) Open(ctx context.Context, slot hsm.Slot, sealed, additional []b
 	if len(sealed) < nonceSize+tagSize {
 		return nil, d.fail(op, hsm.ErrDecryption, "")
 	}
-	gcm, err := block.gcm()
+	gcm, err := block.newGCM()
 	if err != nil {
 		return nil, err
 	}
@@ -120,7 +120,7 @@ func (d *Device) Open(ctx context.Context, slot hsm.Slot, sealed, additional []b
 	return plaintext, nil
 }
 
-func (b *cardBlock) gcm() (cipher.AEAD, error) {
+func (b *cardBlock) newGCM() (cipher.AEAD, error) {
 	gcm, err := cipher.NewGCM(b)
 	if b.err != nil {
 		return nil, b.err

@@ -11,30 +11,30 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 )
 
-// aid is the identifier of the application.
-const aid = "\xE8\x2B\x06\x01\x04\x01\x81\xC3\x1F\x02\x01"
+// applicationID is the identifier of the application.
+const applicationID = "\xE8\x2B\x06\x01\x04\x01\x81\xC3\x1F\x02\x01"
 
 func selectApplication() apdu {
-	return apdu{instruction: 0xA4, p1: 0x04, data: []byte(aid), expected: 256}
+	return apdu{instruction: 0xA4, p1: 0x04, data: []byte(applicationID), expected: 256}
 }
 
 // Serial returns a card's serial and does nothing else with the card. It selects the
 // application, which logs out. A card that is no SmartCard-HSM is hsm.ErrUnsupported.
 func Serial(ctx context.Context, card Card) (string, error) {
 	d := &Device{card: card}
-	if err := d.options.check(); err != nil {
+	if err := d.options.normalise(); err != nil {
 		return "", err
 	}
-	who, err := d.identify(ctx)
-	return who.serial, err
+	id, err := d.identify(ctx)
+	return id.serial, err
 }
 
 // identity is what a card reports about itself when its application is selected.
 type identity struct {
-	serial      string
-	certificate []byte
-	version     string
-	mayReset    bool // the SO-PIN may set a user PIN
+	serial         string
+	certificate    []byte
+	version        string
+	allowsPINReset bool // the SO-PIN may set a user PIN
 }
 
 // identify selects the application and reads the card's certificate. It logs out.
@@ -42,8 +42,8 @@ func (d *Device) identify(ctx context.Context) (identity, error) {
 	const op = "open"
 	control, word, err := d.plain(ctx, op, selectApplication())
 	// SELECT needs no state and changes none: repeat it.
-	if errors.Is(err, ErrReset) || errors.Is(err, errCutOff) {
-		d.lost = false
+	if errors.Is(err, ErrReset) || errors.Is(err, errResetMidResponse) {
+		d.needsReselect = false
 		control, word, err = d.plain(ctx, op, selectApplication())
 	}
 	if err != nil {
@@ -52,24 +52,24 @@ func (d *Device) identify(ctx context.Context) (identity, error) {
 	if word != statusOK {
 		return identity{}, d.fail(op, hsm.ErrUnsupported, "the card has no SmartCard-HSM application: "+word.String())
 	}
-	options, version := parseControl(control)
-	certificate, err := d.readBy(ctx, op, fileIdentity, ShortAnswer-2, d.plain) // so that every reader can do it
+	options, version := parseControlInfo(control)
+	certificate, err := d.readFileWith(ctx, op, fileIdentity, ShortAnswer-2, d.plain) // so that every reader can do it
 	if isNoFile(err) {
 		return identity{}, d.fail(op, hsm.ErrUnsupported, "the card has no certificate of its own: "+err.Error())
 	}
 	if err != nil {
 		return identity{}, err
 	}
-	serial, err := serialOf(certificate)
+	serial, err := parseSerial(certificate)
 	if err != nil {
 		return identity{}, d.fail(op, hsm.ErrUnsupported, "the card's certificate, file 2F02, is malformed: "+err.Error())
 	}
 	return identity{serial, certificate, version, options&1 != 0}, nil
 }
 
-// parseControl reads options and version from the application's control information. They are
+// parseControlInfo reads options and version from the application's control information. They are
 // in the data object 85, whose last five bytes are options (2), a type, and the version (2).
-func parseControl(control []byte) (options int, version string) {
+func parseControlInfo(control []byte) (options int, version string) {
 	version = "unknown"
 	outer, _, err := cvc.Take(control)
 	if err != nil || outer.Tag != 0x6F && outer.Tag != 0x62 {
@@ -87,23 +87,23 @@ func parseControl(control []byte) (options int, version string) {
 	return int(value[n-5])<<8 | int(value[n-4]), fmt.Sprintf("%d.%d", value[n-2], value[n-1])
 }
 
-// serialOf returns the serial in the first certificate or request of the card's own file: the
+// parseSerial returns the serial in the first certificate or request of the card's own file: the
 // holder without its last five characters, which are a number.
-func serialOf(certificate []byte) (string, error) {
+func parseSerial(certificate []byte) (string, error) {
 	c, _, err := cvc.Parse(certificate)
 	if err != nil {
 		// The vendor's key may be on a curve that cvc does not read. The holder can be read
 		// anyway.
-		holder, found := holderOf(certificate)
+		holder, found := parseHolder(certificate)
 		if !found {
 			return "", err
 		}
-		return trimNumber(holder)
+		return trimSequenceNumber(holder)
 	}
-	return trimNumber(c.Holder)
+	return trimSequenceNumber(c.Holder)
 }
 
-func holderOf(certificate []byte) (string, bool) {
+func parseHolder(certificate []byte) (string, bool) {
 	outer, _, err := cvc.Take(certificate)
 	if err == nil && outer.Tag == 0x67 { // a request, which has a certificate in it
 		outer, _, err = cvc.Take(outer.Value)
@@ -123,9 +123,9 @@ func holderOf(certificate []byte) (string, bool) {
 	return string(holder), found
 }
 
-func trimNumber(holder string) (string, error) {
-	const number = 5
-	if len(holder) <= number || len(holder) > cvc.MaxReference {
+func trimSequenceNumber(holder string) (string, error) {
+	const sequenceLen = 5
+	if len(holder) <= sequenceLen || len(holder) > cvc.MaxReference {
 		return "", fmt.Errorf("a holder of %d characters", len(holder))
 	}
 	for _, c := range []byte(holder) {
@@ -133,14 +133,14 @@ func trimNumber(holder string) (string, error) {
 			return "", fmt.Errorf("a holder that is not printable: %s", hex.EncodeToString([]byte(holder)))
 		}
 	}
-	return holder[:len(holder)-number], nil
+	return holder[:len(holder)-sequenceLen], nil
 }
 
-// revive selects the application again, checks that it is the same card, and logs in again if
+// restoreSession selects the application again, checks that it is the same card, and logs in again if
 // there was a login.
-func (d *Device) revive(ctx context.Context, op string) error {
-	d.complete, d.memory = false, memory{}
-	clear(d.known)
+func (d *Device) restoreSession(ctx context.Context, op string) error {
+	d.dkekComplete, d.memory = false, memory{}
+	clear(d.keyCache)
 	if err := d.reselect(ctx, op); err != nil {
 		return err
 	}
@@ -149,24 +149,24 @@ func (d *Device) revive(ctx context.Context, op string) error {
 
 // reselect selects the application again, which logs out, and checks that it is the same card.
 func (d *Device) reselect(ctx context.Context, op string) error {
-	d.lost = false
-	now, err := d.identify(ctx)
+	d.needsReselect = false
+	current, err := d.identify(ctx)
 	if err != nil {
-		d.lost = true
+		d.needsReselect = true
 		return err
 	}
-	if now.serial != d.serial {
-		d.lost = true
+	if current.serial != d.serial {
+		d.needsReselect = true
 		d.pins.forget()
-		return d.fail(op, hsm.ErrGone, "there is another card in its place: "+now.serial)
+		return d.fail(op, hsm.ErrGone, "there is another card in its place: "+current.serial)
 	}
-	d.identity = now
+	d.identity = current
 	return nil
 }
 
-// standing reports whether somebody is logged in, and whether the card is blank, which means
+// readLoginState reports whether somebody is logged in, and whether the card is blank, which means
 // that it has neither a user PIN nor an SO-PIN.
-func (d *Device) standing(ctx context.Context, op string) (in, blank bool, err error) {
+func (d *Device) readLoginState(ctx context.Context, op string) (loggedIn, blank bool, err error) {
 	for _, reference := range []byte{userPIN, soPIN} {
 		_, word, err := d.ask(ctx, op, verify(reference, nil))
 		_, counted := word.tries()
@@ -195,9 +195,9 @@ func (d *Device) Info(ctx context.Context) (hsm.Info, error) {
 	defer done()
 	info := hsm.Info{
 		Kind: "smartcard-hsm", Serial: d.serial, Model: "SmartCard-HSM", Firmware: d.version, Certificate: bytes.Clone(d.certificate),
-		Slots: slots, FreeSlots: -1, FreeBytes: -1,
+		Slots: maxSlots, FreeSlots: -1, FreeBytes: -1,
 	}
-	in, blank, err := d.standing(ctx, op)
+	loggedIn, blank, err := d.readLoginState(ctx, op)
 	switch {
 	case err != nil:
 		return hsm.Info{}, err
@@ -205,20 +205,20 @@ func (d *Device) Info(ctx context.Context) (hsm.Info, error) {
 		info.State = hsm.Blank
 		return info, nil
 	}
-	info.LoggedIn = in && d.pins.user != nil
-	if _, info.State, err = d.dkek(ctx, op); err != nil {
+	info.LoggedIn = loggedIn && d.pins.user != nil
+	if _, info.State, err = d.readDKEKStatus(ctx, op); err != nil {
 		return hsm.Info{}, err
 	}
-	token, err := d.readFile(ctx, op, fileToken)
+	tokenInfo, err := d.readFile(ctx, op, fileTokenInfo)
 	if err != nil && !isNoFile(err) {
 		return hsm.Info{}, err
 	}
-	info.Label = parseToken(token)
+	info.Label = parseTokenLabel(tokenInfo)
 	all, err := d.enumerate(ctx, op)
 	if err != nil {
 		return hsm.Info{}, err
 	}
-	if len(all.keys) >= slots {
+	if len(all.keys) >= maxSlots {
 		info.FreeSlots = 0
 	}
 	if !d.memory.known {

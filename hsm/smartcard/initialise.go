@@ -20,7 +20,7 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	defer done()
 	so := hsm.SOPINBytes(o.SOPIN)
 	defer so.Wipe()
-	if err := d.checkInit(op, o, so); err != nil {
+	if err := d.validateInitOptions(op, o, so); err != nil {
 		return err
 	}
 	if o.Tries == 0 {
@@ -39,9 +39,9 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 		return d.fail(op, hsm.ErrSOPINBlocked, "")
 	}
 	d.pins.forget()
-	d.complete, d.memory = false, memory{}
-	clear(d.known)
-	command := apdu{class: 0x80, instruction: 0x50, data: initData(o, so)}
+	d.dkekComplete, d.memory = false, memory{}
+	clear(d.keyCache)
+	command := apdu{class: 0x80, instruction: 0x50, data: encodeInitData(o, so)}
 	word, wiped, err := d.sendInit(ctx, op, command)
 	wipe(command.data)
 	switch {
@@ -61,28 +61,28 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	}
 	d.pins.right(o.PIN)
 	d.pins.maximum = o.Tries
-	if err := d.afterWipe(ctx, op, o); err != nil {
-		d.lost = true
+	if err := d.finishInit(ctx, op, o); err != nil {
+		d.needsReselect = true
 		if isContext(err) {
 			return err
 		}
-		return d.unsure(op, fmt.Errorf("the card was wiped and initialised, but then this failed: %v", err))
+		return d.outcomeUnknown(op, fmt.Errorf("the card was wiped and initialised, but then this failed: %v", err))
 	}
 	return nil
 }
 
-// afterWipe does what remains after the card was wiped. The caller must not pass on its errors
+// finishInit does what remains after the card was wiped. The caller must not pass on its errors
 // as ones that say that nothing was done.
-func (d *Device) afterWipe(ctx context.Context, op string, o hsm.InitOptions) error {
+func (d *Device) finishInit(ctx context.Context, op string, o hsm.InitOptions) error {
 	if o.Label != "" {
-		if err := d.label(ctx, op, o); err != nil {
+		if err := d.writeLabel(ctx, op, o); err != nil {
 			return err
 		}
 	}
 	return d.reselect(ctx, op) // reads the options again, and logs out
 }
 
-func (d *Device) checkInit(op string, o hsm.InitOptions, so *secret.Bytes) error {
+func (d *Device) validateInitOptions(op string, o hsm.InitOptions, so *secret.Bytes) error {
 	switch {
 	case o.Shares < 1 || o.Shares > maxShares:
 		return d.fail(op, hsm.ErrBadInput, "a DKEK has 1 to 255 shares: without them no key could ever leave the device")
@@ -101,21 +101,21 @@ func (d *Device) checkInit(op string, o hsm.InitOptions, so *secret.Bytes) error
 	return nil
 }
 
-// initData encodes the data of INITIALIZE DEVICE. The caller wipes it.
-func initData(o hsm.InitOptions, so *secret.Bytes) []byte {
-	const mayReset = 0x01 // the SO-PIN sets a new user PIN
-	out := append(make([]byte, 0, 64), 0x80, 2, 0, mayReset)
+// encodeInitData encodes the data of INITIALIZE DEVICE. The caller wipes it.
+func encodeInitData(o hsm.InitOptions, so *secret.Bytes) []byte {
+	const allowPINReset = 0x01 // the SO-PIN sets a new user PIN
+	out := append(make([]byte, 0, 64), 0x80, 2, 0, allowPINReset)
 	o.PIN.With(func(p []byte) { out = cvc.Append(out, 0x81, p) })
 	so.With(func(p []byte) { out = cvc.Append(out, 0x82, p) })
 	out = cvc.Append(out, 0x91, []byte{byte(o.Tries)})
 	return cvc.Append(out, 0x92, []byte{byte(o.Shares)})
 }
 
-func (d *Device) label(ctx context.Context, op string, o hsm.InitOptions) error {
+func (d *Device) writeLabel(ctx context.Context, op string, o hsm.InitOptions) error {
 	if err := d.send(ctx, op, o.PIN, o.Tries); err != nil {
 		return err
 	}
-	err := d.writeFile(ctx, op, fileToken, token(o.Label))
+	err := d.writeFile(ctx, op, fileTokenInfo, encodeTokenInfo(o.Label))
 	d.pins.forget()
 	return err
 }

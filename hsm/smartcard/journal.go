@@ -16,8 +16,8 @@ import (
 // from one of another program. So before it makes a key in a card that may do this, it writes the
 // description to a second file, the journal, which the next List or Generate restores.
 
-// journalName is in the journal, to tell it from a data object of another program.
-const journalName = "keycustodian"
+// journalMagic is in the journal, to tell it from a data object of another program.
+const journalMagic = "keycustodian"
 
 // journal is a key that is being made.
 type journal struct {
@@ -27,8 +27,8 @@ type journal struct {
 }
 
 func (j journal) encode() []byte {
-	inner := cvc.Append(nil, 0x0C, []byte(journalName))
-	inner = cvc.Append(inner, 0x02, reference(j.slot))
+	inner := cvc.Append(nil, 0x0C, []byte(journalMagic))
+	inner = cvc.Append(inner, 0x02, encodeKeyReference(j.slot))
 	inner = cvc.Append(inner, 0x0C, []byte(j.holder))
 	return cvc.Append(nil, 0x30, inner, j.description)
 }
@@ -40,7 +40,7 @@ func parseJournal(content []byte) (journal, bool) {
 		return journal{}, false
 	}
 	parts, err := cvc.Split(outer.Value)
-	if err != nil || len(parts) != 4 || string(parts[0].Value) != journalName || len(parts[1].Value) == 0 {
+	if err != nil || len(parts) != 4 || string(parts[0].Value) != journalMagic || len(parts[1].Value) == 0 {
 		return journal{}, false
 	}
 	number := parts[1].Value
@@ -51,45 +51,45 @@ func parseJournal(content []byte) (journal, bool) {
 // that the command for a key on P-256 fits into 255 bytes.
 func newHolder() string { return fmt.Sprintf("UTKC%05d", rand.IntN(100000)) }
 
-// announce writes the description of a key before the card makes it, and the journal unless the card
+// writeDescriptionAndJournal writes the description of a key before the card makes it, and the journal unless the card
 // is known to keep descriptions.
-func (d *Device) announce(ctx context.Context, op string, instruction byte, entry journal, all inventory) error {
-	if err := d.writeFile(ctx, op, fileOf(prefixDescription, entry.slot), entry.description); err != nil {
+func (d *Device) writeDescriptionAndJournal(ctx context.Context, op string, instruction byte, entry journal, all inventory) error {
+	if err := d.writeFile(ctx, op, fileID(prefixDescription, entry.slot), entry.description); err != nil {
 		return err
 	}
-	if d.keeps[instruction] || all.files[fileJournal] { // the file of another program
+	if d.keepsDescription[instruction] || all.files[fileJournal] { // the file of another program
 		return nil
 	}
-	d.journaled = true
+	d.mayHaveJournal = true
 	return d.writeFile(ctx, op, fileJournal, entry.encode())
 }
 
-// confirm writes the description of a new key again if the card has replaced it. It remembers
+// confirmDescription writes the description of a new key again if the card has replaced it. It remembers
 // whether the card does that.
-func (d *Device) confirm(ctx context.Context, op string, instruction byte, slot hsm.Slot, description []byte) error {
-	if d.keeps[instruction] {
+func (d *Device) confirmDescription(ctx context.Context, op string, instruction byte, slot hsm.Slot, description []byte) error {
+	if d.keepsDescription[instruction] {
 		return nil
 	}
-	replaced, err := d.describeAgain(ctx, op, slot, description)
+	replaced, err := d.rewriteDescription(ctx, op, slot, description)
 	if err != nil {
 		return err
 	}
-	d.keeps[instruction] = !replaced
-	return d.forgetJournal(ctx, op)
+	d.keepsDescription[instruction] = !replaced
+	return d.deleteJournal(ctx, op)
 }
 
-// forgetJournal deletes the journal, if announce has written it.
-func (d *Device) forgetJournal(ctx context.Context, op string) error {
-	if !d.journaled {
+// deleteJournal deletes the journal, if announce has written it.
+func (d *Device) deleteJournal(ctx context.Context, op string) error {
+	if !d.mayHaveJournal {
 		return nil
 	}
-	_, err := d.remove(ctx, op, fileJournal)
+	_, err := d.deleteObject(ctx, op, fileJournal)
 	return err
 }
 
-// resume completes what the journal of an interrupted Generate says. If the file belongs to another
+// replayJournal completes what the journal of an interrupted Generate says. If the file belongs to another
 // program, it stays in the inventory.
-func (d *Device) resume(ctx context.Context, op string, all inventory) error {
+func (d *Device) replayJournal(ctx context.Context, op string, all inventory) error {
 	if !all.files[fileJournal] {
 		return nil
 	}
@@ -101,33 +101,33 @@ func (d *Device) resume(ctx context.Context, op string, all inventory) error {
 	if !ours {
 		return nil
 	}
-	if all.has(entry.slot) {
-		if err := d.restore(ctx, op, entry); err != nil {
+	if all.hasKey(entry.slot) {
+		if err := d.restoreDescription(ctx, op, entry); err != nil {
 			return err
 		}
 	}
-	_, err = d.remove(ctx, op, fileJournal)
+	_, err = d.deleteObject(ctx, op, fileJournal)
 	delete(all.files, fileJournal)
 	return err
 }
 
-// restore writes the host's description of a key again, unless the slot has the key of another
+// restoreDescription writes the host's description of a key again, unless the slot has the key of another
 // program by now.
-func (d *Device) restore(ctx context.Context, op string, entry journal) error {
-	made, err := d.isMade(ctx, op, entry)
-	if err != nil || !made {
+func (d *Device) restoreDescription(ctx context.Context, op string, entry journal) error {
+	matches, err := d.keyMatchesJournal(ctx, op, entry)
+	if err != nil || !matches {
 		return err
 	}
-	_, err = d.describeAgain(ctx, op, entry.slot, entry.description)
+	_, err = d.rewriteDescription(ctx, op, entry.slot, entry.description)
 	return err
 }
 
-// isMade reports whether the key in the journal's slot is the one that was being made there. A key
+// keyMatchesJournal reports whether the key in the journal's slot is the one that was being made there. A key
 // pair has the journal's holder in its request. An AES key has an algorithm list in an order that
 // only this driver uses.
-func (d *Device) isMade(ctx context.Context, op string, entry journal) (bool, error) {
+func (d *Device) keyMatchesJournal(ctx context.Context, op string, entry journal) (bool, error) {
 	if entry.holder != "" {
-		content, err := d.readFile(ctx, op, fileOf(prefixPublic, entry.slot))
+		content, err := d.readFile(ctx, op, fileID(prefixPublic, entry.slot))
 		if err != nil && !isNoFile(err) {
 			return false, err
 		}
@@ -139,17 +139,17 @@ func (d *Device) isMade(ctx context.Context, op string, entry journal) (bool, er
 		return false, err
 	}
 	header, err := keyblob.ParseHeader(blob)
-	return err == nil && header.Type == keyblob.TypeAES && string(header.Algorithms) == listAES, nil
+	return err == nil && header.Type == keyblob.TypeAES && string(header.Algorithms) == algorithmListAES, nil
 }
 
-// describeAgain writes a description again if the card has replaced it, and reports whether it had.
-func (d *Device) describeAgain(ctx context.Context, op string, slot hsm.Slot, description []byte) (replaced bool, err error) {
-	id := fileOf(prefixDescription, slot)
-	kept, err := d.readFile(ctx, op, id)
+// rewriteDescription writes a description again if the card has replaced it, and reports whether it had.
+func (d *Device) rewriteDescription(ctx context.Context, op string, slot hsm.Slot, description []byte) (replaced bool, err error) {
+	id := fileID(prefixDescription, slot)
+	stored, err := d.readFile(ctx, op, id)
 	switch {
 	case err != nil && !isNoFile(err):
 		return false, err
-	case bytes.HasPrefix(kept, description): // the rest of a longer file has no meaning
+	case bytes.HasPrefix(stored, description): // the rest of a longer file has no meaning
 		return false, nil
 	}
 	return true, d.writeFile(ctx, op, id, description)

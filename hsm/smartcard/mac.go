@@ -13,7 +13,7 @@ import (
 // since it is unknown how a card answers an empty command.
 func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
 	const op = "CMAC"
-	done, block, err := d.symmetric(ctx, op, slot, len(message), d.Capabilities().MaxCMAC)
+	done, block, err := d.beginSymmetric(ctx, op, slot, len(message), d.Capabilities().MaxCMAC)
 	if err != nil {
 		return nil, err
 	}
@@ -23,7 +23,7 @@ func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byt
 		return mac[:], block.err
 	}
 	mac, err := d.use(ctx, op, slot, cipherCommand(slot, algorithmCMAC, message))
-	if isCause(err, hsm.ErrBadInput) && len(message)+overhead > carried {
+	if isCause(err, hsm.ErrBadInput) && len(message)+commandOverhead > safeCommandSize {
 		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("some readers carry no message of %d bytes", len(message)))
 	}
 	if err == nil && len(mac) != aes.BlockSize {
@@ -46,11 +46,11 @@ func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	case n > hsm.MaxRandom:
 		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", hsm.MaxRandom))
 	}
-	piece := min(readPiece, d.options.Answer-2)
+	piece := min(readChunkSize, d.options.Answer-2)
 	out := make([]byte, 0, n)
 	for len(out) < n {
 		want := min(piece, n-len(out))
-		data, err := d.do(ctx, op, apdu{instruction: 0x84, expected: want, onlyUses: true})
+		data, err := d.do(ctx, op, apdu{instruction: 0x84, expected: want, readOnly: true})
 		if err != nil {
 			return nil, err
 		}

@@ -17,7 +17,7 @@ type memory struct {
 // freeMemory asks the card for its free memory. That makes the card collect what was deleted:
 // before, it may refuse a command because it is full. The command is INITIALIZE without data.
 func (d *Device) freeMemory(ctx context.Context, op string) error {
-	data, word, err := d.plain(ctx, op, apdu{class: 0x80, instruction: 0x50, expected: 256, onlyUses: true})
+	data, word, err := d.plain(ctx, op, apdu{class: 0x80, instruction: 0x50, expected: 256, readOnly: true})
 	if err != nil {
 		return err
 	}
@@ -55,5 +55,5 @@ func (d *Device) doubt(op string, text string, causes ...error) error {
 	if errors.As(errors.Join(causes...), &wrong) {
 		err = fmt.Errorf("%s: %w", text, wrong)
 	}
-	return d.unsure(op, err)
+	return d.outcomeUnknown(op, err)
 }

@@ -21,20 +21,20 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 	defer done()
 	all, err := d.enumerate(ctx, op)
 	if err == nil {
-		err = d.resume(ctx, op, all)
+		err = d.replayJournal(ctx, op, all)
 	}
 	if err != nil {
 		return nil, err
 	}
 	objects := make([]hsm.Object, 0, len(all.keys))
-	clear(d.known)
+	clear(d.keyCache)
 	for _, slot := range all.keys {
 		object, err := d.read(ctx, op, slot, all)
 		if err != nil {
 			return nil, err
 		}
-		d.known[slot] = object
-		object.Attributes, object.ID = own(object.Attributes), slices.Clone(object.ID)
+		d.keyCache[slot] = object
+		object.Attributes, object.ID = cloneAttributes(object.Attributes), slices.Clone(object.ID)
 		objects = append(objects, object)
 	}
 	others, err := d.others(ctx, op, all)
@@ -70,7 +70,7 @@ func (d *Device) Peek(ctx context.Context) ([]hsm.Object, error) {
 func (d *Device) peek(ctx context.Context, op string, slot hsm.Slot, all inventory) (hsm.Object, error) {
 	contents := map[int][]byte{}
 	for _, prefix := range []int{prefixDescription, prefixPublic} {
-		if id := fileOf(prefix, slot); all.files[id] {
+		if id := fileID(prefix, slot); all.files[id] {
 			content, err := d.readFile(ctx, op, id)
 			if err != nil && !isNoFile(err) {
 				return hsm.Object{}, err
@@ -79,7 +79,7 @@ func (d *Device) peek(ctx context.Context, op string, slot hsm.Slot, all invento
 		}
 	}
 	described, _ := parseDescription(contents[prefixDescription])
-	object := hsm.Object{Slot: slot, Type: keyType(described.family, described.bits), Attributes: described.attributes(slot)}
+	object := hsm.Object{Slot: slot, Type: keyTypeBySize(described.family, described.bits), Attributes: described.attributes(slot)}
 	object.ID, object.Public = described.id, publicIn(contents[prefixPublic])
 	object.Type = typeIn(object, contents[prefixPublic])
 	var err error
@@ -92,7 +92,7 @@ func (d *Device) peek(ctx context.Context, op string, slot hsm.Slot, all invento
 func typeIn(described hsm.Object, certificate []byte) hsm.KeyType {
 	switch {
 	case described.Public != nil:
-		return typeOf(described.Public)
+		return publicKeyType(described.Public)
 	case described.Type.Family() == hsm.FamilyEC || isWhole(certificate) && !isCV(certificate):
 		return ""
 	}
@@ -101,19 +101,19 @@ func typeIn(described hsm.Object, certificate []byte) hsm.KeyType {
 
 // object returns a key, from the cache or from the card.
 func (d *Device) object(ctx context.Context, op string, slot hsm.Slot) (hsm.Object, error) {
-	if object, found := d.known[slot]; found {
+	if object, found := d.keyCache[slot]; found {
 		return object, nil
 	}
 	all, err := d.enumerate(ctx, op)
 	if err != nil {
 		return hsm.Object{}, err
 	}
-	if !all.has(slot) {
+	if !all.hasKey(slot) {
 		return hsm.Object{}, d.fail(op, hsm.ErrNoKey, "")
 	}
 	object, err := d.read(ctx, op, slot, all)
 	if err == nil {
-		d.known[slot] = object
+		d.keyCache[slot] = object
 	}
 	return object, err
 }
@@ -123,20 +123,20 @@ func (d *Device) object(ctx context.Context, op string, slot hsm.Slot) (hsm.Obje
 func (d *Device) read(ctx context.Context, op string, slot hsm.Slot, all inventory) (hsm.Object, error) {
 	object := hsm.Object{Slot: slot}
 	var described description
-	if id := fileOf(prefixDescription, slot); all.files[id] {
+	if id := fileID(prefixDescription, slot); all.files[id] {
 		content, err := d.readFile(ctx, op, id)
 		if err != nil && !isNoFile(err) {
 			return hsm.Object{}, err
 		}
 		described, _ = parseDescription(content)
 		object.ID, object.Attributes = described.id, described.attributes(slot)
-		object.Type = keyType(described.family, described.bits)
+		object.Type = keyTypeBySize(described.family, described.bits)
 	}
 	if described.family == hsm.FamilyAES {
 		return object, nil
 	}
 	var content []byte
-	if id := fileOf(prefixPublic, slot); all.files[id] {
+	if id := fileID(prefixPublic, slot); all.files[id] {
 		var err error
 		if content, err = d.readFile(ctx, op, id); err != nil && !isNoFile(err) {
 			return hsm.Object{}, err
@@ -161,7 +161,7 @@ func (d *Device) read(ctx context.Context, op string, slot hsm.Slot, all invento
 // may not sign.
 func (d *Device) missing(ctx context.Context, op string, slot hsm.Slot, described description, content []byte) (public crypto.PublicKey, err error) {
 	switch {
-	case described.unfinished(slot):
+	case described.isUnfinished(slot):
 		public, err = d.finish(ctx, op, slot, described.family, described.attributes(slot))
 		if isCause(err, hsm.ErrFull) { // the files stay incomplete
 			public, err = d.recover(ctx, op, slot, described.family, nil)
@@ -211,7 +211,7 @@ func publicIn(content []byte) crypto.PublicKey {
 		return nil
 	}
 	certificate, err := publickey.ParseCertificate(element.Whole)
-	if err != nil || typeOf(certificate.PublicKey) == "" {
+	if err != nil || publicKeyType(certificate.PublicKey) == "" {
 		return nil
 	}
 	return certificate.PublicKey
@@ -225,11 +225,11 @@ func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
 		return err
 	}
 	defer done()
-	if slot < 1 || slot > slots {
+	if slot < 1 || slot > maxSlots {
 		return d.removeOther(ctx, op, slot)
 	}
-	delete(d.known, slot)
-	found, err := d.remove(ctx, op, fileOf(prefixKey, slot))
+	delete(d.keyCache, slot)
+	found, err := d.deleteObject(ctx, op, fileID(prefixKey, slot))
 	if err == nil && !found {
 		err = d.fail(op, hsm.ErrNoKey, "")
 	}
@@ -237,7 +237,7 @@ func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
 		return err
 	}
 	for _, prefix := range []int{prefixDescription, prefixPublic} {
-		if _, err := d.remove(ctx, op, fileOf(prefix, slot)); err != nil {
+		if _, err := d.deleteObject(ctx, op, fileID(prefix, slot)); err != nil {
 			// The key is gone, even if the card refuses to delete its files.
 			var known *hsm.Error
 			if asError(err, &known) {

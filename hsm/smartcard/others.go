@@ -20,10 +20,10 @@ var otherFiles = map[int]struct {
 	name  hsm.KeyType
 	about int
 }{
-	prefixIssuer:     {"certificate", prefixAboutIssuer},
-	prefixPublic:     {"certificate", prefixAboutIssuer},
-	prefixData:       {"data", prefixAboutData},
-	prefixSecretData: {"data", prefixAboutData},
+	prefixCACert:     {"certificate", prefixCertDescription},
+	prefixPublic:     {"certificate", prefixCertDescription},
+	prefixData:       {"data", prefixDataDescription},
+	prefixSecretData: {"data", prefixDataDescription},
 }
 
 // others lists the certificates and data of other programs. A certificate that belongs to a key in the
@@ -41,7 +41,7 @@ func (d *Device) others(ctx context.Context, op string, all inventory) (objects 
 	}
 	for _, id := range slices.Sorted(maps.Keys(files)) {
 		kind, known := otherFiles[id>>8]
-		if !known || id>>8 == prefixPublic && all.has(hsm.Slot(id&0xFF)) {
+		if !known || id>>8 == prefixPublic && all.hasKey(hsm.Slot(id&0xFF)) {
 			continue
 		}
 		if id == fileJournal || id>>8 == prefixPublic {
@@ -73,9 +73,9 @@ func (d *Device) others(ctx context.Context, op string, all inventory) (objects 
 // certificate of a key. Some firmware enumerates only the descriptions, so files that are not listed are probed.
 func (d *Device) describedFiles(ctx context.Context, op string, about int, all inventory) (found []int, _ error) {
 	slot := hsm.Slot(about & 0xFF)
-	for _, prefix := range []int{prefixIssuer, prefixPublic, prefixData, prefixSecretData} {
-		id := fileOf(prefix, slot)
-		if otherFiles[prefix].about != about>>8 || (prefix == prefixPublic && all.has(slot)) {
+	for _, prefix := range []int{prefixCACert, prefixPublic, prefixData, prefixSecretData} {
+		id := fileID(prefix, slot)
+		if otherFiles[prefix].about != about>>8 || (prefix == prefixPublic && all.hasKey(slot)) {
 			continue
 		}
 		if all.files[id] {
@@ -102,7 +102,7 @@ func (d *Device) describedFiles(ctx context.Context, op string, about int, all i
 func (d *Device) certificateOf(
 	ctx context.Context, op string, key hsm.Object, all inventory, content []byte,
 ) (_ *hsm.StoredCertificate, err error) {
-	id := fileOf(prefixPublic, key.Slot)
+	id := fileID(prefixPublic, key.Slot)
 	if !all.files[id] && !key.Type.Symmetric() {
 		if content, err = d.readFile(ctx, op, id); err != nil && !isNoFile(err) {
 			return nil, err
@@ -131,7 +131,7 @@ func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (details hsm.Key
 		return details, err
 	}
 	defer done()
-	content, err := d.readFile(ctx, op, fileOf(prefixPublic, slot))
+	content, err := d.readFile(ctx, op, fileID(prefixPublic, slot))
 	if err != nil && !isNoFile(err) {
 		return details, err
 	}
@@ -175,7 +175,7 @@ func (d *Device) removeOther(ctx context.Context, op string, slot hsm.Slot) erro
 	if err != nil {
 		return err
 	}
-	if key := hsm.Slot(id & 0xFF); id>>8 == prefixPublic && all.has(key) {
+	if key := hsm.Slot(id & 0xFF); id>>8 == prefixPublic && all.hasKey(key) {
 		content, err := d.readFile(ctx, op, id)
 		if err != nil && !isNoFile(err) {
 			return err
@@ -183,9 +183,9 @@ func (d *Device) removeOther(ctx context.Context, op string, slot hsm.Slot) erro
 		if x509In(content) == nil {
 			return d.fail(op, hsm.ErrNoKey, "")
 		}
-		delete(d.known, key)
+		delete(d.keyCache, key)
 	}
-	found, err := d.remove(ctx, op, id)
+	found, err := d.deleteObject(ctx, op, id)
 	if err == nil && !found {
 		err = d.fail(op, hsm.ErrNoKey, "")
 	}
@@ -197,7 +197,7 @@ func (d *Device) removeOther(ctx context.Context, op string, slot hsm.Slot) erro
 	if left, err := d.describedFiles(ctx, op, about, all); err != nil || len(left) > 0 {
 		return err
 	}
-	_, err = d.remove(ctx, op, about)
+	_, err = d.deleteObject(ctx, op, about)
 	if isCause(err, hsm.ErrUnsupported) { // the object is gone, even if the card keeps its description
 		return nil
 	}

@@ -30,7 +30,7 @@ func TestDescriptionsOfOpenSC(t *testing.T) {
 			t.Errorf("encoded as %X, want %X", again, data)
 		}
 	}
-	if label := parseToken([]byte("\x30\x10\x02\x01\x00\x80\x07mylabel\x03\x02\x05\x20")); label != "mylabel" {
+	if label := parseTokenLabel([]byte("\x30\x10\x02\x01\x00\x80\x07mylabel\x03\x02\x05\x20")); label != "mylabel" {
 		t.Errorf("label %q", label)
 	}
 }
@@ -40,7 +40,7 @@ func TestDescriptionsReadBack(t *testing.T) {
 		for _, a := range []hsm.Attributes{
 			{}, {Label: "a"}, {Label: string(bytes.Repeat([]byte("é"), 32)), Tag: bytes.Repeat([]byte{200}, hsm.MaxTag)}, {Tag: []byte{0}},
 		} {
-			d, err := parseDescription(describe(200, keyType.Family(), keyType.Bits(), a).encode(200))
+			d, err := parseDescription(newDescription(200, keyType.Family(), keyType.Bits(), a).encode(200))
 			got := d.attributes(200)
 			if err != nil || got.Label != a.Label || !bytes.Equal(got.Tag, a.Tag) {
 				t.Errorf("%s: %+v, %v", keyType, got, err)
@@ -66,7 +66,7 @@ func TestControlInformation(t *testing.T) {
 		"\x6F\x00":                                     {0, "unknown"},
 		"":                                             {0, "unknown"},
 	} {
-		if options, version := parseControl([]byte(control)); options != want.options || version != want.version {
+		if options, version := parseControlInfo([]byte(control)); options != want.options || version != want.version {
 			t.Errorf("%X: options %04X, version %s", control, options, version)
 		}
 	}
@@ -85,7 +85,7 @@ func TestSerials(t *testing.T) {
 			cvc.Append(nil, 0x5F37, make([]byte, 64)))
 		request := cvc.Append(nil, 0x67, certificate, cvc.Append(nil, 0x42, []byte("ANOTHER00001")), cvc.Append(nil, 0x5F37, make([]byte, 64)))
 		for _, file := range [][]byte{certificate, request, append(request, certificate...)} {
-			if serial, err := serialOf(file); serial != want || (err == nil) != (want != "") {
+			if serial, err := parseSerial(file); serial != want || (err == nil) != (want != "") {
 				t.Errorf("%q: serial %q, %v, want %q", holder, serial, err, want)
 			}
 		}
@@ -101,31 +101,31 @@ func TestInventory(t *testing.T) {
 }
 
 func FuzzParsers(f *testing.F) {
-	f.Add(describe(1, hsm.FamilyRSA, 2048, hsm.Attributes{Label: "a"}).encode(1))
-	f.Add(describe(200, hsm.FamilyAES, 256, hsm.Attributes{Tag: []byte{1}}).encode(200))
+	f.Add(newDescription(1, hsm.FamilyRSA, 2048, hsm.Attributes{Label: "a"}).encode(1))
+	f.Add(newDescription(200, hsm.FamilyAES, 256, hsm.Attributes{Tag: []byte{1}}).encode(200))
 	f.Add([]byte("\x30\x10\x02\x01\x00\x80\x07mylabel\x03\x02\x05\x20"))
 	f.Add([]byte("\x6F\x07\x85\x05\x00\x01\xFF\x03\x05"))
-	f.Add(journal{1, "UTKC00001", describe(1, hsm.FamilyEC, 256, hsm.Attributes{Label: "a"}).encode(1)}.encode())
+	f.Add(journal{1, "UTKC00001", newDescription(1, hsm.FamilyEC, 256, hsm.Attributes{Label: "a"}).encode(1)}.encode())
 	f.Fuzz(func(t *testing.T, data []byte) {
 		if d, err := parseDescription(data); err == nil {
 			if a := d.attributes(1); len(a.Tag) > hsm.MaxTag {
 				t.Error("a tag that is too long")
 			}
 		}
-		parseToken(data)
-		parseControl(data)
-		if serial, err := serialOf(data); err == nil && serial == "" {
+		parseTokenLabel(data)
+		parseControlInfo(data)
+		if serial, err := parseSerial(data); err == nil && serial == "" {
 			t.Error("an empty serial")
 		}
-		parseDKEK(data)
+		parseDKEKStatus(data)
 		parseMemory(data, statusOK)
-		if j, ours := parseJournal(data); ours && (len(j.description) == 0 || j.slot > slots) {
+		if j, ours := parseJournal(data); ours && (len(j.description) == 0 || j.slot > maxSlots) {
 			t.Errorf("%+v", j)
 		}
-		parseShared(data, 32)
+		parseSharedSecret(data, 32)
 		publicIn(data)
 		for _, slot := range parseInventory(data).keys {
-			if slot < 1 || slot > slots {
+			if slot < 1 || slot > maxSlots {
 				t.Errorf("slot %d", slot)
 			}
 		}

@@ -97,7 +97,7 @@ func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 		return err
 	case left == 0:
 		return d.fail(op, hsm.ErrSOPINBlocked, "")
-	case !d.mayReset:
+	case !d.allowsPINReset:
 		return d.fail(op, hsm.ErrUnsupported, "the card was initialised so that the SO-PIN cannot set a user PIN")
 	}
 	d.pins.forget()
@@ -160,9 +160,9 @@ func (d *Device) soVerdict(ctx context.Context, op string, word status, before i
 	case isContext(err):
 		return err
 	case err != nil:
-		return d.unsure(op, fmt.Errorf("the card answered with %v, and its SO-PIN's tries cannot be read: %v", word, err))
+		return d.outcomeUnknown(op, fmt.Errorf("the card answered with %v, and its SO-PIN's tries cannot be read: %v", word, err))
 	case left < 0 || left > before:
-		return d.unsure(op, fmt.Errorf("the card answered with %v, and its SO-PIN's tries went from %d to %d", word, before, left))
+		return d.outcomeUnknown(op, fmt.Errorf("the card answered with %v, and its SO-PIN's tries went from %d to %d", word, before, left))
 	case left < before || wrong:
 		return d.fail(op, &hsm.PINError{SO: true, Left: left}, "the card answered with "+word.String())
 	}

@@ -27,7 +27,7 @@ const (
 func known(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && h.Available() }
 
 func signCommand(slot hsm.Slot, algorithm byte, input []byte) apdu {
-	return apdu{class: 0x80, instruction: 0x68, p1: byte(slot), p2: algorithm, data: input, expected: anyLength, onlyUses: true}
+	return apdu{class: 0x80, instruction: 0x68, p1: byte(slot), p2: algorithm, data: input, expected: anyLength, readOnly: true}
 }
 
 // signEC returns the command for an ECDSA signature. ECDSA ignores the part of a digest that is
@@ -97,7 +97,7 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.Si
 func (d *Device) use(ctx context.Context, op string, slot hsm.Slot, a apdu) ([]byte, error) {
 	data, err := d.do(ctx, op, a)
 	if isCause(err, hsm.ErrNoKey) {
-		delete(d.known, slot)
+		delete(d.keyCache, slot)
 	}
 	return data, err
 }

@@ -57,15 +57,15 @@ func (d *Device) plain(ctx context.Context, op string, a apdu) ([]byte, status, 
 // command that changes nothing: the next Transmit reports whether the card lost its state
 // meanwhile.
 func (d *Device) unanswered(ctx context.Context, op string, a apdu, err error) error {
-	var long tooLong
+	var long tooLongError
 	if errors.As(err, &long) {
 		return d.fail(op, hsm.ErrTooLarge, long.Error())
 	}
 	if ctx.Err() == nil {
-		d.lost = true
-		return d.unsure(op, err)
+		d.needsReselect = true
+		return d.outcomeUnknown(op, err)
 	}
-	d.lost = d.lost || !isContext(err) || !a.onlyUses
+	d.needsReselect = d.needsReselect || !isContext(err) || !a.readOnly
 	return ctx.Err()
 }
 
@@ -78,8 +78,8 @@ func isContext(err error) bool {
 // sends it once more. That happens after a reset, a SELECT by another program, or a logout. A
 // card that is full gets the command once more after it has collected what was deleted.
 func (d *Device) ask(ctx context.Context, op string, a apdu) ([]byte, status, error) {
-	if d.lost {
-		if err := d.revive(ctx, op); err != nil {
+	if d.needsReselect {
+		if err := d.restoreSession(ctx, op); err != nil {
 			return nil, 0, err
 		}
 	}
@@ -89,10 +89,10 @@ func (d *Device) ask(ctx context.Context, op string, a apdu) ([]byte, status, er
 	data, word, err := d.exchange(ctx, a)
 	again := errors.Is(err, ErrReset)
 	if err == nil {
-		again = word == statusInstruction && !a.mayLack || word == statusClass || word == statusLogin && d.pins.user != nil
+		again = word == statusInstruction && !a.mayBeUnsupported || word == statusClass || word == statusLogin && d.pins.user != nil
 	}
 	if again {
-		if err := d.revive(ctx, op); err != nil {
+		if err := d.restoreSession(ctx, op); err != nil {
 			return nil, 0, err
 		}
 		if err := d.mayMake(ctx, op, a); err != nil {
@@ -116,10 +116,10 @@ func (d *Device) ask(ctx context.Context, op string, a apdu) ([]byte, status, er
 // mayMake refuses a command that makes a key if the key would have no backup. Another program
 // may have initialised the card since the last check.
 func (d *Device) mayMake(ctx context.Context, op string, a apdu) error {
-	if !a.makesKey || d.complete {
+	if !a.createsKey || d.dkekComplete {
 		return nil
 	}
-	return d.wraps(ctx, op)
+	return d.checkDKEKComplete(ctx, op)
 }
 
 // do is ask for a command whose only good answer is 9000.
@@ -128,7 +128,7 @@ func (d *Device) do(ctx context.Context, op string, a apdu) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if word == statusInvalid && a.onlyUses {
+	if word == statusInvalid && a.readOnly {
 		return nil, d.fail(op, errConditions, "the key's use counter has run out: the program that made the key has set it")
 	}
 	return data, d.refusal(op, word)
@@ -170,7 +170,7 @@ func (d *Device) refusalOf(op, what string, word status) error {
 	case statusExists:
 		cause = hsm.ErrSlotUsed
 	default:
-		return d.unsure(op, errors.New(what))
+		return d.outcomeUnknown(op, errors.New(what))
 	}
 	return d.fail(op, cause, what)
 }

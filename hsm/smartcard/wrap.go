@@ -32,7 +32,7 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	switch {
 	case kind != "" && kind != hsm.BlobSmartCardHSM:
 		return nil, d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("a SmartCard-HSM wraps no key as %q", kind))
-	case slot < 1 || slot > slots:
+	case slot < 1 || slot > maxSlots:
 		return nil, d.fail(op, hsm.ErrNoKey, "")
 	}
 	blob, word, err := d.ask(ctx, op, wrapCommand(slot))
@@ -40,14 +40,14 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	case err != nil:
 		return nil, err
 	case word == statusNotFound || word == statusNoFile:
-		delete(d.known, slot)
+		delete(d.keyCache, slot)
 	case word == statusConditions:
 		return nil, d.fail(op, hsm.ErrUnsupported, "this key cannot leave the card: its algorithm list lacks the wrap (92), or the card makes no backups")
 	}
 	if err := d.refusal(op, word); err != nil {
 		return nil, err
 	}
-	if d.cut(blob) {
+	if d.mayBeTruncated(blob) {
 		return nil, d.fail(op, hsm.ErrTooLarge,
 			fmt.Sprintf("the reader carries answers of %d bytes, and the wrapped key is longer: use another reader", d.options.Answer))
 	}
@@ -58,7 +58,7 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 }
 
 func wrapCommand(slot hsm.Slot) apdu {
-	return apdu{class: 0x80, instruction: 0x72, p1: byte(slot), p2: algorithmWrap, expected: anyLength, onlyUses: true}
+	return apdu{class: 0x80, instruction: 0x72, p1: byte(slot), p2: algorithmWrap, expected: anyLength, readOnly: true}
 }
 
 // Unwrap puts a wrapped key into an empty slot. A card does not return the public half of that
@@ -71,46 +71,46 @@ func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attribu
 		return hsm.Object{}, err
 	}
 	defer done()
-	if _, err := d.place(ctx, op, slot, attributes); err != nil {
+	if _, err := d.prepareSlot(ctx, op, slot, attributes); err != nil {
 		return hsm.Object{}, err
 	}
 	family, bits, err := d.foreign(ctx, op, blob, attributes.Type)
 	if err != nil {
 		return hsm.Object{}, err
 	}
-	description := describe(slot, family, bits, attributes).encode(slot)
-	if err := d.writeFile(ctx, op, fileOf(prefixDescription, slot), description); err != nil {
-		return hsm.Object{}, d.undo(ctx, op, slot, false, err)
+	description := newDescription(slot, family, bits, attributes).encode(slot)
+	if err := d.writeFile(ctx, op, fileID(prefixDescription, slot), description); err != nil {
+		return hsm.Object{}, d.rollBack(ctx, op, slot, false, err)
 	}
 	word, err := d.sendBlob(ctx, op, slot, blob)
 	if err == nil {
 		err = d.refused(op, word)
 	}
 	if err != nil {
-		return hsm.Object{}, d.undo(ctx, op, slot, false, err)
+		return hsm.Object{}, d.rollBack(ctx, op, slot, false, err)
 	}
-	object := hsm.Object{Slot: slot, Type: keyType(family, bits), Attributes: own(attributes)}
+	object := hsm.Object{Slot: slot, Type: keyTypeBySize(family, bits), Attributes: cloneAttributes(attributes)}
 	if family == hsm.FamilyAES {
-		if err := d.confirm(ctx, op, insUnwrap, slot, description); err != nil {
-			return hsm.Object{}, d.undo(ctx, op, slot, true, err)
+		if err := d.confirmDescription(ctx, op, insUnwrap, slot, description); err != nil {
+			return hsm.Object{}, d.rollBack(ctx, op, slot, true, err)
 		}
 	} else {
 		if object.Public, err = d.finish(ctx, op, slot, family, attributes); err != nil {
-			return hsm.Object{}, d.undo(ctx, op, slot, true, err)
+			return hsm.Object{}, d.rollBack(ctx, op, slot, true, err)
 		}
-		if object.Type = typeOf(object.Public); attributes.Type != "" && attributes.Type != object.Type {
-			return hsm.Object{}, d.undo(ctx, op, slot, true, d.otherType(op, object.Type, attributes.Type))
+		if object.Type = publicKeyType(object.Public); attributes.Type != "" && attributes.Type != object.Type {
+			return hsm.Object{}, d.rollBack(ctx, op, slot, true, d.otherType(op, object.Type, attributes.Type))
 		}
 	}
-	d.known[slot] = object
+	d.keyCache[slot] = object
 	return object, nil
 }
 
 // sendBlob sends a wrapped key to the card. A long one goes into a file first, in pieces, as the
 // vendor's scripts and OpenSC do it.
 func (d *Device) sendBlob(ctx context.Context, op string, slot hsm.Slot, blob []byte) (status, error) {
-	command := apdu{class: 0x80, instruction: insUnwrap, p1: byte(slot), p2: algorithmUnwrap, makesKey: true}
-	fits := len(blob)+overhead <= min(d.options.Buffer, carried) && (!d.options.short() || len(blob) <= 255)
+	command := apdu{class: 0x80, instruction: insUnwrap, p1: byte(slot), p2: algorithmUnwrap, createsKey: true}
+	fits := len(blob)+commandOverhead <= min(d.options.Buffer, safeCommandSize) && (!d.options.shortLengthsOnly() || len(blob) <= 255)
 	if fits || ctx.Value(chainsKey{}) != nil {
 		command.data = blob
 		_, word, err := d.ask(ctx, op, command)
@@ -122,7 +122,7 @@ func (d *Device) sendBlob(ctx context.Context, op string, slot hsm.Slot, blob []
 	_, word, err := d.ask(ctx, op, command)
 	if err == nil {
 		// The file only takes up memory. If it stays, the next long key replaces it.
-		_, _ = d.remove(ctx, op, fileBlob)
+		_, _ = d.deleteObject(ctx, op, fileBlob)
 	}
 	return word, err
 }
@@ -146,10 +146,10 @@ func (d *Device) refused(op string, word status) error {
 // foreign checks a blob before the card sees it. It returns the family and size of the key in
 // the blob. For AES, the host's type may decide the size; for RSA and EC, the size is unknown.
 func (d *Device) foreign(ctx context.Context, op string, blob []byte, want hsm.KeyType) (hsm.Family, int, error) {
-	if err := d.stillIn(ctx, op); err != nil { // without a login, a card may show a check value of zeros
+	if err := d.ensureLoggedIn(ctx, op); err != nil { // without a login, a card may show a check value of zeros
 		return "", 0, err
 	}
-	state, _, err := d.dkek(ctx, op)
+	state, _, err := d.readDKEKStatus(ctx, op)
 	if err != nil {
 		return "", 0, err
 	}
@@ -179,7 +179,7 @@ func (d *Device) foreign(ctx context.Context, op string, blob []byte, want hsm.K
 	}
 	if d.version == firmware31 && family != hsm.FamilyAES && len(header.Algorithms) > 0 {
 		return "", 0, d.fail(op, hsm.ErrUnsupported,
-			fmt.Sprintf("firmware %s takes back no %s key that has an algorithm list: %s", d.version, header.Type, updateFirmware))
+			fmt.Sprintf("firmware %s takes back no %s key that has an algorithm list: %s", d.version, header.Type, firmwareUpdateHint))
 	}
 	switch {
 	case want == "" || want.Family() == family && bits == 0:
@@ -187,7 +187,7 @@ func (d *Device) foreign(ctx context.Context, op string, blob []byte, want hsm.K
 	case want.Family() != family:
 		return "", 0, d.fail(op, hsm.ErrBadBlob, fmt.Sprintf("it holds an %s key, not one of type %s", header.Type, want))
 	case want.Bits() != bits:
-		return "", 0, d.otherType(op, keyType(family, bits), want)
+		return "", 0, d.otherType(op, keyTypeBySize(family, bits), want)
 	}
 	return family, bits, nil
 }
@@ -232,19 +232,19 @@ func (d *Device) finish(ctx context.Context, op string, slot hsm.Slot, family hs
 	if err != nil {
 		return nil, d.fail(op, hsm.ErrUnsupported, "the key's signature does not match the public key that was found: "+err.Error())
 	}
-	if err := d.keepPublic(ctx, op, slot, request); err != nil {
+	if err := d.storeKeyRequest(ctx, op, slot, request); err != nil {
 		return nil, err
 	}
-	t := typeOf(public)
-	full := describe(slot, t.Family(), t.Bits(), attributes).encode(slot)
-	return public, d.writeFile(ctx, op, fileOf(prefixDescription, slot), full)
+	t := publicKeyType(public)
+	full := newDescription(slot, t.Family(), t.Bits(), attributes).encode(slot)
+	return public, d.writeFile(ctx, op, fileID(prefixDescription, slot), full)
 }
 
 // finishAs is finish for a key that must have this type.
 func (d *Device) finishAs(ctx context.Context, op string, slot hsm.Slot, t hsm.KeyType, attributes hsm.Attributes) (crypto.PublicKey, error) {
 	public, err := d.finish(ctx, op, slot, t.Family(), attributes)
-	if err == nil && typeOf(public) != t {
-		err = d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("the card has made a key of type %s, not %s", typeOf(public), t))
+	if err == nil && publicKeyType(public) != t {
+		err = d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("the card has made a key of type %s, not %s", publicKeyType(public), t))
 	}
 	return public, err
 }

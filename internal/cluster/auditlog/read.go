@@ -19,8 +19,8 @@ const (
 	maxLine = 1 << 20
 	// maxMisses is how many objects that are no records a line may have before one that is.
 	maxMisses = 16
-	// maxWide is the longest file in UTF-16, which is converted in memory.
-	maxWide = 1 << 30
+	// maxUTF16Size is the longest file in UTF-16, which is converted in memory.
+	maxUTF16Size = 1 << 30
 )
 
 // ParsedRecord is a record in a line.
@@ -39,20 +39,20 @@ func ParseLine(line []byte) iter.Seq[ParsedRecord] {
 			if start < 0 {
 				return
 			}
-			found, length := object(line[start:])
+			record, length := parseRecord(line[start:])
 			if length == 0 {
 				line, misses = line[start+1:], misses+1
 				continue
 			}
-			if line = line[start+length:]; !yield(found) {
+			if line = line[start+length:]; !yield(record) {
 				return
 			}
 		}
 	}
 }
 
-// field returns where the value of a field goes, or nil if records have no such field.
-func (r *Record) field(name string) any {
+// fieldPointer returns where the value of a field goes, or nil if records have no such field.
+func (r *Record) fieldPointer(name string) any {
 	switch name {
 	case "audit":
 		return &r.Format
@@ -98,62 +98,62 @@ func (r *Record) field(name string) any {
 	return nil
 }
 
-// object reads the record at the beginning of a text. length is 0 if there is none. Fields that a
+// parseRecord reads the record at the beginning of a text. length is 0 if there is none. Fields that a
 // receiver has added are ignored. A field that is there twice, or in capitals, makes the record wrong:
 // other programs might show another value than the one that was checked.
-func object(text []byte) (found ParsedRecord, length int) {
+func parseRecord(text []byte) (record ParsedRecord, length int) {
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	if _, err := decoder.Token(); err != nil {
-		return found, 0
+		return record, 0
 	}
 	seen := map[string]bool{}
 	for decoder.More() {
 		token, err := decoder.Token()
 		name, ok := token.(string)
 		if err != nil || !ok {
-			return found, 0
+			return record, 0
 		}
-		plain := strings.ToLower(strings.ToUpper(name))
-		into := found.field(plain)
-		if into == nil {
-			into = new(json.RawMessage)
-		} else if seen[plain] || name != plain {
-			found.Err = fmt.Errorf("its field %s is repeated or misspelled", plain)
+		folded := strings.ToLower(strings.ToUpper(name))
+		dst := record.fieldPointer(folded)
+		if dst == nil {
+			dst = new(json.RawMessage)
+		} else if seen[folded] || name != folded {
+			record.Err = fmt.Errorf("its field %s is repeated or misspelled", folded)
 		}
-		seen[plain] = true
-		if err := decoder.Decode(into); errors.As(err, new(*json.UnmarshalTypeError)) {
-			found.Err = fmt.Errorf("its field %s is malformed", plain)
+		seen[folded] = true
+		if err := decoder.Decode(dst); errors.As(err, new(*json.UnmarshalTypeError)) {
+			record.Err = fmt.Errorf("its field %s is malformed", folded)
 		} else if err != nil {
-			return found, 0
+			return record, 0
 		}
 	}
 	if _, err := decoder.Token(); err != nil {
-		return found, 0
+		return record, 0
 	}
 	switch {
-	case found.Format == Format:
+	case record.Format == Format:
 	case !seen["audit"] && !seen["kind"] && seen["seq"] && seen["index"] && seen["actor"] && seen["previous"] && seen["hash"]:
-		found.Kind = KindChange // a line of a node's own audit files
+		record.Kind = KindChange // a line of a node's own audit files
 	default:
-		return found, 0
+		return record, 0
 	}
-	if found.Err == nil {
-		found.Err = found.check()
+	if record.Err == nil {
+		record.Err = record.verify()
 	}
-	return found, int(decoder.InputOffset())
+	return record, int(decoder.InputOffset())
 }
 
-// eachLine calls a function for each line of a file, which may be compressed by gzip, or saved in
+// forEachLine calls a function for each line of a file, which may be compressed by gzip, or saved in
 // UTF-16. Of a line that is longer than maxLine it passes only the beginning.
-func eachLine(file io.Reader, each func(number int, line []byte)) error {
-	r, err := plainText(file)
+func forEachLine(file io.Reader, visit func(number int, line []byte)) error {
+	r, err := newTextReader(file)
 	if err != nil {
 		return err
 	}
 	for number := 1; ; number++ {
 		line, err := r.ReadSlice('\n')
 		if len(bytes.TrimSpace(line)) > 0 {
-			each(number, line)
+			visit(number, line)
 		}
 		for errors.Is(err, bufio.ErrBufferFull) {
 			_, err = r.ReadSlice('\n')
@@ -166,7 +166,7 @@ func eachLine(file io.Reader, each func(number int, line []byte)) error {
 	}
 }
 
-func plainText(file io.Reader) (*bufio.Reader, error) {
+func newTextReader(file io.Reader) (*bufio.Reader, error) {
 	r := bufio.NewReaderSize(file, maxLine)
 	head, err := r.Peek(2)
 	if string(head) == "\x1f\x8b" {
@@ -182,14 +182,14 @@ func plainText(file io.Reader) (*bufio.Reader, error) {
 	} else if err != nil {
 		return nil, err
 	}
-	if wide := string(head) == "\xff\xfe" || string(head) == "\xfe\xff" || (head[0] == 0) != (head[1] == 0); !wide {
+	if isUTF16 := string(head) == "\xff\xfe" || string(head) == "\xfe\xff" || (head[0] == 0) != (head[1] == 0); !isUTF16 {
 		return r, nil
 	}
-	content, err := io.ReadAll(io.LimitReader(r, maxWide+1))
+	content, err := io.ReadAll(io.LimitReader(r, maxUTF16Size+1))
 	if err != nil {
 		return nil, err
 	}
-	if len(content) > maxWide {
+	if len(content) > maxUTF16Size {
 		return nil, errors.New("it is in UTF-16 and longer than 1 GiB: convert it to UTF-8")
 	}
 	return bufio.NewReaderSize(bytes.NewReader(textfile.Plain(content)), maxLine), nil

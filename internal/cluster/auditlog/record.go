@@ -64,12 +64,12 @@ func FormatTime(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05
 func FromChange(cluster dkek.ClusterID, r *fsm.AuditRecord) Record {
 	return Record{
 		Format: Format, Kind: KindChange, Cluster: cluster.String(), Node: r.Actor.Node.String(), Seq: r.Seq, Index: r.Index,
-		At: FormatTime(time.UnixMilli(r.Time)), Action: dotted(r.Action), Target: r.Target, Detail: r.Detail, Actor: r.Actor.Who.String(),
+		At: FormatTime(time.UnixMilli(r.Time)), Action: dottedAction(r.Action), Target: r.Target, Detail: r.Detail, Actor: r.Actor.Who.String(),
 		Previous: r.Previous.String(), Hash: r.Hash.String(),
 	}
 }
 
-func dotted(action string) string { return strings.ReplaceAll(action, " ", ".") }
+func dottedAction(action string) string { return strings.ReplaceAll(action, " ", ".") }
 
 // ToChange returns the record as the replicated state had it. It does not check the hash.
 func (r *Record) ToChange() (*fsm.AuditRecord, error) {
@@ -81,16 +81,16 @@ func (r *Record) ToChange() (*fsm.AuditRecord, error) {
 	}
 	c := &fsm.AuditRecord{Seq: r.Seq, Index: r.Index, Action: strings.ReplaceAll(r.Action, ".", " "), Target: r.Target, Detail: r.Detail}
 	var err error
-	if c.Time, err = r.milliseconds(); err != nil {
+	if c.Time, err = r.unixMilli(); err != nil {
 		return nil, err
 	}
-	if !unhex(c.Actor.Who[:], r.Actor) || !unhex(c.Actor.Node[:], r.Node) || !unhex(c.Previous[:], r.Previous) || !unhex(c.Hash[:], r.Hash) {
+	if !decodeHex(c.Actor.Who[:], r.Actor) || !decodeHex(c.Actor.Node[:], r.Node) || !decodeHex(c.Previous[:], r.Previous) || !decodeHex(c.Hash[:], r.Hash) {
 		return nil, errors.New("its actor, node, previous or hash is malformed")
 	}
 	return c, nil
 }
 
-func (r *Record) milliseconds() (int64, error) {
+func (r *Record) unixMilli() (int64, error) {
 	at, err := time.Parse(time.RFC3339Nano, r.At)
 	switch {
 	case err != nil || at.Nanosecond()%int(time.Millisecond) != 0:
@@ -101,17 +101,17 @@ func (r *Record) milliseconds() (int64, error) {
 	return at.UnixMilli(), nil
 }
 
-func unhex(into []byte, text string) bool {
-	if len(text) != 2*len(into) {
+func decodeHex(dst []byte, text string) bool {
+	if len(text) != 2*len(dst) {
 		return false
 	}
-	_, err := hex.Decode(into, []byte(text))
+	_, err := hex.Decode(dst, []byte(text))
 	return err == nil
 }
 
 // ParseHash reads the 64 hexadecimal digits of a hash.
 func ParseHash(text string) (hash dkek.Hash, ok bool) {
-	ok = unhex(hash[:], text)
+	ok = decodeHex(hash[:], text)
 	return hash, ok
 }
 
@@ -128,17 +128,17 @@ func (r *Record) UseDigest() dkek.Hash {
 	return sha256.Sum256(content)
 }
 
-var errHash = errors.New("its content does not give its hash")
+var errHashMismatch = errors.New("its content does not give its hash")
 
-// check returns why the record is not as a node wrote it, or nil.
-func (r *Record) check() error {
+// verify returns why the record is not as a node wrote it, or nil.
+func (r *Record) verify() error {
 	switch {
 	case r.Seq == 0:
 		return errors.New("it has no number")
 	case r.Kind == KindChange:
 		c, err := r.ToChange()
 		if err == nil && c.Digest() != c.Hash {
-			return errHash
+			return errHashMismatch
 		}
 		return err
 	case r.Kind != KindUse:
@@ -146,7 +146,7 @@ func (r *Record) check() error {
 	case r.Index != 0:
 		return errors.New("it has fields of a change")
 	case r.UseDigest().String() != r.Hash:
-		return errHash
+		return errHashMismatch
 	}
 	return nil
 }

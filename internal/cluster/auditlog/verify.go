@@ -18,7 +18,7 @@ const maxListed = 100
 // bytes of each record. The zero value is ready for use.
 type Verifier struct {
 	files  []string
-	chains map[chainName]*chain
+	chains map[chainID]*chain
 	report Report
 }
 
@@ -57,13 +57,13 @@ type Chain struct {
 	Anchored uint64 `json:"anchored"`
 }
 
-func (r *Report) problem(format string, args ...any) {
+func (r *Report) addProblem(format string, args ...any) {
 	if r.ProblemCount++; len(r.Problems) < maxListed {
 		r.Problems = append(r.Problems, fmt.Sprintf(format, args...))
 	}
 }
 
-func (r *Report) note(format string, args ...any) {
+func (r *Report) addNote(format string, args ...any) {
 	switch {
 	case len(r.Notes) < maxListed:
 		r.Notes = append(r.Notes, fmt.Sprintf(format, args...))
@@ -75,86 +75,88 @@ func (r *Report) note(format string, args ...any) {
 // Read takes the records of one file. name is for the report.
 func (v *Verifier) Read(name string, file io.Reader) error {
 	v.files = append(v.files, name)
-	return eachLine(file, func(number int, line []byte) {
-		at, records := place{int32(len(v.files) - 1), uint32(number)}, 0
-		for found := range ParseLine(line) {
+	return forEachLine(file, func(number int, line []byte) {
+		pos, records := position{int32(len(v.files) - 1), uint32(number)}, 0
+		for record := range ParseLine(line) {
 			records++
-			v.add(&found, at)
+			v.add(&record, pos)
 		}
 		if records > 0 {
 			return
 		}
 		v.report.OtherLines++
 		if bytes.Contains(line, []byte(`"`+Format+`"`)) {
-			v.report.note("%s has an incomplete record, as a crash or a full disk leaves it: it is ignored", v.where(at))
+			v.report.addNote("%s has an incomplete record, as a crash or a full disk leaves it: it is ignored", v.location(pos))
 		}
 	})
 }
 
-// place is a line of a file.
-type place struct {
+// position is a line of a file.
+type position struct {
 	file int32
 	line uint32
 }
 
-func (v *Verifier) where(at place) string { return fmt.Sprintf("%s:%d", v.files[at.file], at.line) }
+func (v *Verifier) location(pos position) string {
+	return fmt.Sprintf("%s:%d", v.files[pos.file], pos.line)
+}
 
-func (v *Verifier) add(found *ParsedRecord, at place) {
-	name := chainName{cluster: found.Cluster, kind: found.Kind}
-	if found.Kind == KindUse {
-		name.node, name.run = found.Node, found.Run
+func (v *Verifier) add(record *ParsedRecord, pos position) {
+	id := chainID{cluster: record.Cluster, kind: record.Kind}
+	if record.Kind == KindUse {
+		id.node, id.run = record.Node, record.Run
 	}
-	if found.Err != nil {
-		v.report.problem("%s: record %d was changed: %v", v.where(at), found.Seq, found.Err)
+	if record.Err != nil {
+		v.report.addProblem("%s: record %d was changed: %v", v.location(pos), record.Seq, record.Err)
 	}
-	l, ok := linkOf(found, at)
+	l, ok := newLink(record, pos)
 	if !ok {
 		return
 	}
 	if v.chains == nil {
-		v.chains = map[chainName]*chain{}
+		v.chains = map[chainID]*chain{}
 	}
-	c := v.chains[name]
+	c := v.chains[id]
 	if c == nil {
-		c = &chain{chainName: name}
-		v.chains[name] = c
+		c = &chain{chainID: id}
+		v.chains[id] = c
 	}
-	c.add(&found.Record, l) // a changed record keeps its place, so that it is not reported as a gap too
+	c.add(&record.Record, l) // a changed record keeps its place, so that it is not reported as a gap too
 }
 
 // Report checks what was read. Call it once.
-func (v *Verifier) Report(wanted Expectations) Report {
+func (v *Verifier) Report(expected Expectations) Report {
 	r := &v.report
 	r.Chains = []Chain{}
-	v.nameOwnFiles()
+	v.mergeLocalChanges()
 	chains := slices.SortedFunc(maps.Values(v.chains), func(a, b *chain) int {
 		return cmp.Or(cmp.Compare(a.cluster, b.cluster), cmp.Compare(a.kind, b.kind), cmp.Compare(a.node, b.node), cmp.Compare(a.run, b.run))
 	})
-	missing := slices.Clone(wanted.Heads)
+	missing := slices.Clone(expected.Heads)
 	for i, c := range chains {
-		r.Duplicates += c.sort()
-		var former *chain
+		r.Duplicates += c.sortAndDedup()
+		var previous *chain
 		if i > 0 && c.kind == KindUse && chains[i-1].kind == KindUse && chains[i-1].cluster == c.cluster && chains[i-1].node == c.node {
-			former = chains[i-1]
-			c.name = cmp.Or(c.name, former.name)
+			previous = chains[i-1]
+			c.nodeName = cmp.Or(c.nodeName, previous.nodeName)
 		}
-		v.checkBeginning(c, former, wanted.FromStart)
+		v.checkStart(c, previous, expected.FromStart)
 		v.checkLinks(c)
-		r.Chains = append(r.Chains, v.checkEnd(c, wanted.Heads))
-		missing = slices.DeleteFunc(missing, c.has)
+		r.Chains = append(r.Chains, v.summariseChain(c, expected.Heads))
+		missing = slices.DeleteFunc(missing, c.hasHash)
 	}
 	for _, head := range missing {
-		r.problem("no record has the hash %s: the end is cut off, records were rewritten, or a file is missing", head)
+		r.addProblem("no record has the hash %s: the end is cut off, records were rewritten, or a file is missing", head)
 	}
-	v.noteEnds()
+	v.addCoverageNotes()
 	r.Problems, r.Notes = append([]string{}, r.Problems...), append([]string{}, r.Notes...)
 	return *r
 }
 
-// nameOwnFiles adds the lines of a node's own audit files, which name no cluster, to the changes of
+// mergeLocalChanges adds the lines of a node's own audit files, which name no cluster, to the changes of
 // the only cluster that other lines name.
-func (v *Verifier) nameOwnFiles() {
-	unnamed := v.chains[chainName{kind: KindChange}]
+func (v *Verifier) mergeLocalChanges() {
+	unnamed := v.chains[chainID{kind: KindChange}]
 	var named []*chain
 	for _, c := range v.chains {
 		if c.kind == KindChange && c != unnamed {
@@ -163,51 +165,51 @@ func (v *Verifier) nameOwnFiles() {
 	}
 	if unnamed != nil && len(named) == 1 {
 		named[0].links = append(named[0].links, unnamed.links...)
-		delete(v.chains, unnamed.chainName)
+		delete(v.chains, unnamed.chainID)
 	}
 }
 
-// checkBeginning checks how a chain begins. former is the same node's run before it in the files, or nil.
-func (v *Verifier) checkBeginning(c, former *chain, fromStart bool) {
+// checkStart checks how a chain begins. former is the same node's run before it in the files, or nil.
+func (v *Verifier) checkStart(c, previous *chain, fromStart bool) {
 	r, first := &v.report, c.links[0]
 	switch {
-	case first.seq > 1 && (fromStart || former != nil):
-		r.problem("%s: %s missing before %s", c, records(1, first.seq-1), v.where(first.place))
+	case first.seq > 1 && (fromStart || previous != nil):
+		r.addProblem("%s: %s missing before %s", c, describeRange(1, first.seq-1), v.location(first.pos))
 	case first.seq > 1:
-		r.note("%s: the files begin with record %d, and say nothing about earlier ones", c, first.seq)
-	case c.follows == 0:
-	case former == nil && !fromStart:
-		r.note("%s: the node ran before, and the files say nothing about that", c)
-	case former == nil || former.run < c.follows:
-		r.problem("%s: all records of the node's run of %s are missing before %s", c, runTime(c.follows), v.where(first.place))
-	case first.previous == dkek.Hash{} || former.run > c.follows:
-		r.note("%s: the node did not stop in order, so nothing proves that record %d was the last", former, former.last().seq)
-	case first.previous != former.last().hash:
-		r.problem("%s: its end is missing or was rewritten: the next run does not continue record %d at %s",
-			former, former.last().seq, v.where(former.last().place))
+		r.addNote("%s: the files begin with record %d, and say nothing about earlier ones", c, first.seq)
+	case c.previousRun == 0:
+	case previous == nil && !fromStart:
+		r.addNote("%s: the node ran before, and the files say nothing about that", c)
+	case previous == nil || previous.run < c.previousRun:
+		r.addProblem("%s: all records of the node's run of %s are missing before %s", c, formatRun(c.previousRun), v.location(first.pos))
+	case first.previous == dkek.Hash{} || previous.run > c.previousRun:
+		r.addNote("%s: the node did not stop in order, so nothing proves that record %d was the last", previous, previous.last().seq)
+	case first.previous != previous.last().hash:
+		r.addProblem("%s: its end is missing or was rewritten: the next run does not continue record %d at %s",
+			previous, previous.last().seq, v.location(previous.last().pos))
 	}
 }
 
-// noteEnds says what no files can prove.
-func (v *Verifier) noteEnds() {
-	open := map[string]bool{}
+// addCoverageNotes says what no files can prove.
+func (v *Verifier) addCoverageNotes() {
+	unanchored := map[string]bool{}
 	for _, c := range v.report.Chains {
-		open[c.Kind] = open[c.Kind] || c.Anchored < c.Last
+		unanchored[c.Kind] = unanchored[c.Kind] || c.Anchored < c.Last
 	}
-	if _, some := open[KindUse]; !some {
+	if _, hasUses := unanchored[KindUse]; !hasUses {
 		v.report.Notes = append(v.report.Notes, "the files have no record of uses, not even of a node's start: the file of a sink always has one")
 	}
-	if open[KindChange] {
+	if unanchored[KindChange] {
 		v.report.Notes = append(v.report.Notes, "not proven for changes after the last anchored one: "+
 			"that no end is cut off, and that nobody rewrote records with new hashes. Anchor them with the head that nodectl audit -o json shows")
 	}
-	if open[KindUse] {
+	if unanchored[KindUse] {
 		v.report.Notes = append(v.report.Notes, "not proven for uses after the last anchored one: that no end is cut off, "+
 			"and that nobody rewrote records with new hashes. Anchor them with a head from another sink, or check the files of two sinks together")
 	}
 }
 
-func records(first, last uint64) string {
+func describeRange(first, last uint64) string {
 	if first == last {
 		return fmt.Sprintf("record %d is", first)
 	}
