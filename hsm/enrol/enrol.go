@@ -2,15 +2,19 @@
 // nodectl and the device drivers. Its API may change in any release. Its formats are stable; see
 // docs/format.md.
 //
-// Start with [Probe] on a device that has a DKEK (device key encryption key) and is logged in. Make a
-// [Record] of its results, save it with [Record.Write], and let the device's driver [Load] it. Only keys
-// of the types that came back are worth making in the device.
+// This test is called an enrolment. A device should only generate keys of the types that pass it.
 //
-// Guaranteed: a type counts as restored only if a key of it was wrapped, deleted and
-// unwrapped, and then still worked: under its old public key, or for AES with the same
-// results. The device also showed its label and tag each time. Probe deletes its keys. If a probe is killed, its key carries [Label], and the
-// next probe deletes it. No other object is touched. Not guaranteed: that a type which
-// came back once always does, or does so in another device.
+// Start with [Probe], on a device that has a DKEK (device key encryption key) and is logged in. Create a [Record] of
+// the results and save it with [Record.Write]. The device's driver reads it with [Load]. A [Report] optionally tests
+// further assumptions that the drivers make about hardware.
+//
+// A type counts as restored only if a key of that type still works after it has been wrapped, deleted and unwrapped:
+// a key pair must match its original public key, and a symmetric key must produce the same MAC. The device must also
+// list the key's label and tag, both before and afterwards. One success does not guarantee that the type can always
+// be restored, or that it can be restored in another device.
+//
+// Probe deletes its test keys and modifies no other object. The keys are marked with [Label], so if the process is
+// killed, the next Probe deletes the key that was left behind.
 //
 //	results, err := enrol.Probe(ctx, device, device.Capabilities().Types, nil)
 //	record := enrol.NewRecord(info, time.Now(), results)
@@ -28,10 +32,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Label marks every key that a probe makes.
+// Label is the label of every test key that this package creates.
 const Label = "keycustodian enrolment, may be deleted"
 
-// Step is one operation on a key in a probe.
+// Step names an operation that [Probe] performs on a test key.
 type Step string
 
 const (
@@ -43,10 +47,10 @@ const (
 	Using      Step = "use"
 )
 
-// Result is the result for one type.
+// Result is the outcome of [Probe] for one key type.
 type Result struct {
 	Type hsm.KeyType `json:"type"`
-	// Back: a key of this type came back from its backup.
+	// Back reports whether a key of this type was restored from its backup.
 	Back bool `json:"back"`
 	// Step is the step that failed, and Why the reason. Both are empty if Back is true.
 	Step Step   `json:"step,omitempty"`
@@ -54,18 +58,20 @@ type Result struct {
 }
 
 var (
-	// errKeyMismatch means that the unwrapped key is not the wrapped one.
+	// errKeyMismatch means that a public key or the result of an operation does not match the generated key.
 	errKeyMismatch = errors.New("what came back is another key")
-	// errNoTag means that a host would not recognise its key.
+	// errNoTag means that the device lost the label or tag, so that a host would not recognise its key.
 	errNoTag = errors.New("the device does not show the label and tag that the key was given")
 )
 
-// Probe tests the types one after the other, in one free slot. It calls progress, which
-// may be nil, before every step. The device must be Ready and logged in. A type that
-// fails is a result, not an error. An error means that the device is full (which says
-// nothing about the type), is gone or cannot be cleaned up, or that the context ended.
-// The results so far are returned with it.
-func Probe(ctx context.Context, device hsm.Device, types []hsm.KeyType, progress func(hsm.KeyType, Step)) ([]Result, error) {
+// Probe tests whether device can restore each of the key types, one at a time in a single free slot. The device must
+// be in state [hsm.Ready] and logged in. If progress is not nil, Probe calls it before every step.
+//
+// A type that fails is reported in its Result, not as an error. Probe returns an error, along with the results so far,
+// if ctx is done or if the device is full (which proves nothing about the type), is gone or cannot be cleaned up.
+func Probe(
+	ctx context.Context, device hsm.Device, types []hsm.KeyType, progress func(hsm.KeyType, Step),
+) ([]Result, error) {
 	if progress == nil {
 		progress = func(hsm.KeyType, Step) {}
 	}
@@ -80,12 +86,12 @@ func Probe(ctx context.Context, device hsm.Device, types []hsm.KeyType, progress
 	for _, t := range types {
 		p := probe{device: device, slot: slot, keyType: t, progress: progress}
 		result, fullErr := p.run(ctx)
-		if p.keyExists { // its label may be lost
+		if p.keyExists { // Clean would miss the key if the device has lost its label
 			if err := device.Delete(context.WithoutCancel(ctx), slot); err != nil && !errors.Is(err, hsm.ErrNoKey) {
 				return results, fmt.Errorf("enrol: slot %d: %w", slot, err)
 			}
 		}
-		// Without this, the key of this type would be in the way of the next type.
+		// A failed step may still have created a key, which would block the slot for the next type.
 		if err := Clean(context.WithoutCancel(ctx), device); err != nil {
 			return results, err
 		}
@@ -97,7 +103,7 @@ func Probe(ctx context.Context, device hsm.Device, types []hsm.KeyType, progress
 	return results, nil
 }
 
-// Clean deletes all keys that probes left on a device.
+// Clean deletes any test keys that remain in device, which it recognises by [Label].
 func Clean(ctx context.Context, device hsm.Device) error {
 	objects, err := device.List(ctx)
 	if err != nil {
@@ -132,26 +138,27 @@ func findFreeSlot(ctx context.Context, device hsm.Device) (hsm.Slot, error) {
 			return slot, nil
 		}
 	}
-	return 0, fmt.Errorf("enrol: %w", &hsm.Error{Op: "find a slot", Device: info.Kind + " " + info.Serial, Err: hsm.ErrFull})
+	return 0, fmt.Errorf("enrol: %w",
+		&hsm.Error{Op: "find a slot", Device: info.Kind + " " + info.Serial, Err: hsm.ErrFull})
 }
 
-// probe is the test of one type.
+// probe holds the state of the test of one key type.
 type probe struct {
 	device   hsm.Device
 	slot     hsm.Slot
 	keyType  hsm.KeyType
 	progress func(hsm.KeyType, Step)
 
-	keyExists   bool   // the key is in the slot
-	tag         []byte // of the key
+	keyExists   bool   // the key is known to be in the slot
+	tag         []byte // the random tag that identifies the key
 	public      crypto.PublicKey
-	originalMAC []byte // the MAC of a symmetric key
-	blob        []byte
+	originalMAC []byte // the MAC from the first use of a symmetric key
+	blob        []byte // the wrapped key
 
 	attestation *hsm.Attestation
 }
 
-// run does every step until one fails. An error means that the device is full.
+// run performs the steps in order until one fails. It returns an error only if the device is full.
 func (p *probe) run(ctx context.Context) (Result, error) {
 	for _, s := range []struct {
 		step Step
@@ -185,7 +192,7 @@ func (p *probe) generate(ctx context.Context) error {
 	return p.device.Sync(ctx)
 }
 
-// checkListed checks that the device shows the key with its label and tag, by which its host knows it.
+// checkListed checks that the device lists the key with its label and tag, by which a host recognises its keys.
 func (p *probe) checkListed(ctx context.Context) error {
 	objects, err := p.device.List(ctx)
 	if err != nil {
@@ -210,7 +217,7 @@ func (p *probe) remove(ctx context.Context) error {
 	return err
 }
 
-// unwrap restores the key. If the device does not show its public key, the following use
+// unwrap restores the key from p.blob. If the device returns no public key to compare, the following call of use
 // proves that it is the same key.
 func (p *probe) unwrap(ctx context.Context) error {
 	attributes := hsm.Attributes{Label: Label, Tag: p.tag, Type: p.keyType, Expected: p.public}

@@ -10,17 +10,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Export says whether the user PIN alone takes keys out of a device, by the way that [TryExport] tries.
+// Export is the result of [TryExport]: whether its method can extract keys from a device with the user PIN alone.
 type Export string
 
-// What [TryExport] finds.
+// These are the results of [TryExport].
 const (
 	ExportNotTried Export = "not tried"
 	ExportRefused  Export = "refused"
 	ExportPossible Export = "possible"
 )
 
-// Weakness returns what the record has found against the device, in words for status, or "".
+// Weakness describes the weakness that the enrolment found in the device, for status output. It returns "" if none
+// was found.
 func (r Record) Weakness() string {
 	if r.PINExport == ExportPossible {
 		return "the PIN alone takes every key out of this card"
@@ -28,9 +29,12 @@ func (r Record) Weakness() string {
 	return ""
 }
 
-// TryExport makes a key of a type, clears the DKEK, imports another and wraps the key under that one.
-// It destroys the device's DKEK, so the caller must know that this is a throw-away one. It tries nothing
-// on a device that holds any object, or that is no [hsm.DKEKClearer]. With an error, nothing is known.
+// TryExport tests whether the user PIN is enough to extract keys from device. It generates a key of the given type,
+// clears the DKEK, imports a new DKEK, and wraps the key under the new one.
+//
+// The test destroys the device's DKEK, so the caller must ensure that it is a throw-away one. TryExport returns
+// [ExportNotTried] if the device holds any object or is not an [hsm.DKEKClearer]. After an error, the result must be
+// ignored.
 func TryExport(ctx context.Context, device hsm.Device, keyType hsm.KeyType) (found Export, err error) {
 	clearer, ok := device.(hsm.DKEKClearer)
 	if !ok {
@@ -58,7 +62,8 @@ func TryExport(ctx context.Context, device hsm.Device, keyType hsm.KeyType) (fou
 	return ExportPossible, nil
 }
 
-// wrapUnderNewDKEK gives a device whose DKEK was cleared a random one, and wraps the key under it.
+// wrapUnderNewDKEK imports random shares into a device whose DKEK was cleared, and checks that the device wraps the
+// key under the resulting DKEK.
 func (p *probe) wrapUnderNewDKEK(ctx context.Context) error {
 	status, err := p.device.DKEK(ctx)
 	if err != nil {

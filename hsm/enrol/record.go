@@ -15,52 +15,52 @@ import (
 
 const (
 	recordFormat = 1
-	// maxRecordSize limits a record's file, in bytes.
+	// maxRecordSize is the maximum size of a record file in bytes.
 	maxRecordSize = 64 << 10
 )
 
 var (
-	// ErrOtherDevice: the record belongs to another device, or to another firmware.
+	// ErrOtherDevice means that a record belongs to another device, or to another firmware version.
 	ErrOtherDevice = errors.New("the enrolment is of another device")
-	// ErrNoFirmware: the device does not say which firmware it has, so a change of
-	// firmware would go unnoticed.
+	// ErrNoFirmware means that a device does not report its firmware version, so an update would go unnoticed.
 	ErrNoFirmware = errors.New("the device does not say which firmware it has")
 )
 
-// unknownFirmware is what a driver reports if the device does not name its firmware.
+// unknownFirmware is the version that a driver returns if the device does not report one.
 const unknownFirmware = "unknown"
 
-// KnowsFirmware returns [ErrNoFirmware] for a device that does not name its firmware: it
-// cannot be enrolled.
+// KnowsFirmware checks that a device reports its firmware version. Otherwise the device cannot be enrolled, and the
+// error wraps [ErrNoFirmware].
 func KnowsFirmware(info hsm.Info) error {
 	if info.Firmware == "" || info.Firmware == unknownFirmware {
-		return fmt.Errorf("enrol: %s %s: %w: an enrolment is valid for one firmware only", info.Kind, info.Serial, ErrNoFirmware)
+		return fmt.Errorf("enrol: %s %s: %w: an enrolment is valid for one firmware only",
+			info.Kind, info.Serial, ErrNoFirmware)
 	}
 	return nil
 }
 
-// Record says which key types a device can restore. It is the file that a device's URI
-// names with enrolment=FILE. It holds no secret.
+// Record lists the key types that a device can restore. It is the content of the file that a device's URI specifies
+// with enrolment=FILE. It contains no secret.
 type Record struct {
-	Format   int       `json:"format"` // 1
+	Format   int       `json:"format"` // the version of the file format, which is 1
 	Kind     string    `json:"kind"`
 	Serial   string    `json:"serial"`
 	Firmware string    `json:"firmware"`
 	Date     time.Time `json:"date"`
 	Results  []Result  `json:"results"`
-	// PINExport is what TryExport found. A file without the field has ExportNotTried.
+	// PINExport is the result of [TryExport]. It is [ExportNotTried] if the file omits the field.
 	PINExport Export `json:"pin_export"`
 }
 
 // NewRecord returns the record of a device that was probed at date.
 func NewRecord(info hsm.Info, date time.Time, results []Result) Record {
 	return Record{
-		Format: recordFormat, Kind: info.Kind, Serial: info.Serial, Firmware: info.Firmware, Date: date.UTC().Truncate(time.Second),
-		Results: results, PINExport: ExportNotTried,
+		Format: recordFormat, Kind: info.Kind, Serial: info.Serial, Firmware: info.Firmware,
+		Date: date.UTC().Truncate(time.Second), Results: results, PINExport: ExportNotTried,
 	}
 }
 
-// Types returns the types that came back, in the order of the probe. It is never nil.
+// Types returns the key types that were restored, in the order in which they were tested. The result is never nil.
 func (r Record) Types() []hsm.KeyType {
 	types := []hsm.KeyType{}
 	for _, result := range r.Results {
@@ -71,13 +71,13 @@ func (r Record) Types() []hsm.KeyType {
 	return types
 }
 
-// Check returns [ErrOtherDevice] unless the record belongs to this device with this
-// firmware: another firmware may behave differently. If the firmware is not known, it
-// returns [ErrNoFirmware].
+// Check returns [ErrOtherDevice] unless the record matches the device and firmware version in info, since another
+// version may behave differently. If they match but the version is unknown, Check returns [ErrNoFirmware].
 func (r Record) Check(info hsm.Info) error {
 	switch {
 	case r.Kind != info.Kind || r.Serial != info.Serial:
-		return fmt.Errorf("enrol: %w: it belongs to %s %s, and this is %s %s", ErrOtherDevice, r.Kind, r.Serial, info.Kind, info.Serial)
+		return fmt.Errorf("enrol: %w: it belongs to %s %s, and this is %s %s",
+			ErrOtherDevice, r.Kind, r.Serial, info.Kind, info.Serial)
 	case r.Firmware != info.Firmware:
 		return fmt.Errorf("enrol: %w: %s %s had firmware %s when it was enrolled, and has %s now: enrol it again",
 			ErrOtherDevice, r.Kind, r.Serial, r.Firmware, info.Firmware)
@@ -85,7 +85,7 @@ func (r Record) Check(info hsm.Info) error {
 	return KnowsFirmware(info)
 }
 
-// Write writes the record's file with mode 0644, completely or not at all.
+// Write atomically writes the record to path, with mode 0644.
 func (r Record) Write(path string) error {
 	content, err := json.MarshalIndent(r, "", "  ")
 	if err != nil {
@@ -97,7 +97,7 @@ func (r Record) Write(path string) error {
 	return nil
 }
 
-// Load reads a record's file.
+// Load reads and parses the record file at path.
 func Load(path string) (Record, error) {
 	file, err := os.Open(path)
 	if err != nil {
@@ -115,13 +115,13 @@ func Load(path string) (Record, error) {
 	return record, nil
 }
 
-// Parse reads a record, and refuses it if any part is invalid.
+// Parse decodes and validates the content of a record file. It ignores unknown fields.
 func Parse(content []byte) (Record, error) {
 	var r Record
 	if len(content) > maxRecordSize {
 		return r, fmt.Errorf("longer than %d bytes", maxRecordSize)
 	}
-	if err := textfile.JSON(content, &r, false); err != nil {
+	if err := textfile.JSON(content, &r, false /* strict */); err != nil {
 		return Record{}, fmt.Errorf("not an enrolment: %w", err)
 	}
 	if r.Format != recordFormat || r.Kind == "" || r.Serial == "" {

@@ -15,32 +15,33 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 )
 
-// ErrNotScratch means that a device may be in use, so that no report is made of it.
+// ErrNotScratch means that a device may be in use, and therefore must not be tested for a [Report].
 var ErrNotScratch = errors.New("a report is made only of a device without a DKEK and without keys")
 
 // ErrNoneRestored means that a device has restored none of the types that were tried.
 var ErrNoneRestored = errors.New("no key can be restored")
 
-// Report collects how a device answers the questions that are open on hardware. The caller sets the fields as far
-// as the enrolment gets, and then calls [Report.Text]. It is not for concurrent use.
+// Report records how a device behaves where the drivers rely on assumptions that are unverified on hardware. Each
+// assumption is one question in the report. The caller fills in the fields as the enrolment progresses, and then calls
+// [Report.Text], even after a failure. A Report is not safe for concurrent use.
 type Report struct {
-	Program      string   // name and version
-	Info         hsm.Info // before the enrolment
+	Program      string   // the name and version of this program
+	Info         hsm.Info // the state of the device before the enrolment
 	Capabilities hsm.Capabilities
 	Record       Record
-	Stage        string // what is being done, in constant words
-	Failure      error  // what ended the enrolment
+	Stage        string // the current stage; it is printed unredacted, so it must be a constant text
+	Failure      error  // the error that aborted the enrolment, if any
 
-	weaknesses []string                // what was found with each key, "" for none
-	outcomes   map[string][]outcome    // by the text of the question
-	commands   map[string]commandStats // by smartcard.Exchange.Command
+	weaknesses []string                // the weaknesses found with each test key; "" for a key without any
+	outcomes   map[string][]outcome    // indexed by question.text
+	commands   map[string]commandStats // indexed by smartcard.Exchange.Command
 }
 
-// outcome is the answer to a question for one type of key.
+// outcome is the answer to a question for one key type. The answer is yes if failure and skipReason are both empty.
 type outcome struct {
 	keyType    hsm.KeyType
-	failure    string // free of names; empty means yes
-	skipReason string // the limit of this program that prevents an answer
+	failure    string // the redacted error
+	skipReason string // the limitation of this program that prevented the test
 	duration   time.Duration
 }
 
@@ -55,13 +56,13 @@ func newOutcome(t hsm.KeyType, duration time.Duration, err error) outcome {
 	return o
 }
 
-// commandStats sums up the exchanges of one kind with a card.
+// commandStats summarises all exchanges of one kind of command with a card.
 type commandStats struct {
-	statuses       []string
-	sent, received int // the most bytes
+	statuses       []string // the distinct status words, in hexadecimal
+	sent, received int      // the maximum data sizes in bytes
 }
 
-// Observe returns a context in which the status words of a card are added to the report.
+// Observe returns a context that makes the smart card driver record each command's status word and sizes in r.
 func (r *Report) Observe(ctx context.Context) context.Context {
 	r.commands = map[string]commandStats{}
 	return smartcard.WithTrace(ctx, func(e smartcard.Exchange) {
@@ -73,7 +74,8 @@ func (r *Report) Observe(ctx context.Context) context.Context {
 	})
 }
 
-// CheckEmpty returns [ErrNotScratch] if a device that is logged in holds anything, even keys that it does not list.
+// CheckEmpty returns [ErrNotScratch] if device holds any object, including keys that it does not list. The device
+// must be logged in, unless it is uninitialised.
 func CheckEmpty(ctx context.Context, device hsm.Device) error {
 	objects, err := device.List(ctx)
 	if err != nil && !errors.Is(err, hsm.ErrNotInitialised) {
@@ -86,8 +88,9 @@ func CheckEmpty(ctx context.Context, device hsm.Device) error {
 	return err
 }
 
-// Ask tries the questions with a new key of each type that r.Record has as restorable, and deletes the keys.
-// The device must be empty and logged in, and have this throw-away DKEK. Ask sends no wrong PIN and no SO-PIN.
+// Ask runs the report's tests with a new key of each type that r.Record lists as restored, and deletes the keys
+// afterwards. It calls progress before each type. The device must be empty and logged in, and dkek must be its
+// throw-away DKEK. Ask sends neither a wrong PIN nor the security officer's PIN (SO-PIN).
 func (r *Report) Ask(ctx context.Context, token hsm.Token, dkek *hsm.Secret, progress func(hsm.KeyType)) error {
 	device := token.Device
 	if err := CheckEmpty(ctx, device); err != nil {
@@ -98,15 +101,17 @@ func (r *Report) Ask(ctx context.Context, token hsm.Token, dkek *hsm.Secret, pro
 		return err
 	}
 	defer keys.Wipe()
-	_, _ = device.Tries(ctx) // spends none; the report has the status words, also those of a failure
+
+	// Querying the PIN tries consumes none. Only the status words matter, and they are recorded even on failure.
+	_, _ = device.Tries(ctx)
 	r.outcomes = map[string][]outcome{}
 	for _, t := range r.Record.Types() {
 		progress(t)
 		err := r.runKeyTests(ctx, &sample{probe: probe{device: device, slot: 1, keyType: t}, dkek: keys})
-		if err == nil { // while the key is there
+		if err == nil { // check for weaknesses while the key is still in the device
 			r.weaknesses = append(r.weaknesses, strings.Split(token.CurrentWeakness(ctx), "; ")...)
 		}
-		cleanErr := Clean(context.WithoutCancel(ctx), device) // also after a failure
+		cleanErr := Clean(context.WithoutCancel(ctx), device) // clean up even after a failure
 		if err := cmp.Or(err, cleanErr); err != nil {
 			return err
 		}
@@ -114,6 +119,7 @@ func (r *Report) Ask(ctx context.Context, token hsm.Token, dkek *hsm.Secret, pro
 	return nil
 }
 
+// runKeyTests creates the key of s, runs each applicable test with it, and records the outcomes.
 func (r *Report) runKeyTests(ctx context.Context, s *sample) error {
 	if err := s.create(ctx); err != nil {
 		return err
@@ -126,7 +132,7 @@ func (r *Report) runKeyTests(ctx context.Context, s *sample) error {
 		err := q.testKey(s, ctx)
 		o := newOutcome(s.keyType, time.Since(start), err)
 		switch {
-		case ctx.Err() != nil || errors.Is(err, hsm.ErrGone): // that is no answer
+		case ctx.Err() != nil || errors.Is(err, hsm.ErrGone): // the test was interrupted, so it has no outcome
 			return cmp.Or(ctx.Err(), err)
 		case err == errNotApplicable:
 			continue
@@ -136,8 +142,8 @@ func (r *Report) runKeyTests(ctx context.Context, s *sample) error {
 	return nil
 }
 
-// isApplicable reports whether a question is about the device. A software device, which reads several kinds of blob,
-// gets only the questions for all devices.
+// isApplicable reports whether q applies to the device. For a software device, which supports several wrapped-key
+// formats, only the questions for all devices apply.
 func (r *Report) isApplicable(q question) bool {
 	kinds := r.Capabilities.BlobKinds
 	return q.blobKinds == nil || len(kinds) == 1 && slices.Contains(q.blobKinds, kinds[0])

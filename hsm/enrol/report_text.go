@@ -16,7 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// Text returns the report as Markdown. It has no secret, serial, certificate holder, label, reader name or path.
+// Text returns the report as Markdown. The text contains no secret, serial number, certificate holder, label, reader
+// name or path.
 func (r *Report) Text() []byte {
 	result := "finished"
 	if r.Failure != nil {
@@ -34,7 +35,8 @@ func (r *Report) Text() []byte {
 		}
 	}
 	if len(r.commands) > 0 {
-		text = append(text, "\n| command | status words | most bytes sent | most bytes received |\n|---|---|---|---|\n"...)
+		text = append(text,
+			"\n| command | status words | most bytes sent | most bytes received |\n|---|---|---|---|\n"...)
 	}
 	for _, name := range slices.Sorted(maps.Keys(r.commands)) {
 		c := r.commands[name]
@@ -43,7 +45,7 @@ func (r *Report) Text() []byte {
 	return text
 }
 
-// answer returns the answer to a question, or why there is none.
+// answer returns the answer to q, or the reason why q was not tested.
 func (r *Report) answer(q question) string {
 	found, reason := summarise(r.outcomes[q.text]), "no type of key that it needs was restored"
 	if q.fromReport != nil {
@@ -55,7 +57,8 @@ func (r *Report) answer(q question) string {
 	return cmp.Or(found, "not tried: "+cmp.Or(q.skipReason, reason))
 }
 
-// summarise names the types that failed or were not tried, and then those that passed. It is empty without outcomes.
+// summarise lists the key types that failed or were skipped, and then those that passed. It returns "" if there are
+// no outcomes.
 func summarise(outcomes []outcome) string {
 	var parts, passed []string
 	var longest time.Duration
@@ -91,20 +94,22 @@ func (r *Report) exportAnswer() string {
 	return map[Export]string{ExportPossible: "**yes**", ExportRefused: "not by clearing the DKEK"}[r.Record.PINExport]
 }
 
+// weaknessAnswer returns the distinct weaknesses, "no" if none was found, or "" if no key was checked.
 func (r *Report) weaknessAnswer() string {
 	if r.weaknesses == nil {
 		return ""
 	}
+	// The empty entry for keys without a weakness sorts first, and leaves a leading separator to trim.
 	found := slices.Compact(slices.Sorted(slices.Values(r.weaknesses)))
 	return cmp.Or(strings.TrimPrefix(strings.Join(found, "; "), "; "), "no")
 }
 
-// statusWordsOf answers with the status words that a command got.
+// statusWordsOf returns an answer function that lists the status words that the named command received.
 func statusWordsOf(name string) func(*Report) string {
 	return func(r *Report) string { return strings.Join(r.commands[name].statuses, ", ") }
 }
 
-// sawStatus answers whether any command got a status word that begins with prefix.
+// sawStatus returns an answer function that states whether any command received a status word with this prefix.
 func sawStatus(prefix string) func(*Report) string {
 	return func(r *Report) string {
 		for _, c := range r.commands {
@@ -116,7 +121,7 @@ func sawStatus(prefix string) func(*Report) string {
 	}
 }
 
-// reportableErrors are the errors whose words a report may have.
+// reportableErrors lists the errors whose messages are safe to include in a report.
 var reportableErrors = []error{
 	ErrNoneRestored, errNoStatement,
 	&hsm.PINError{Left: -1}, &hsm.PINError{SO: true, Left: -1}, hsm.ErrPINBlocked, hsm.ErrSOPINBlocked,
@@ -129,16 +134,17 @@ var reportableErrors = []error{
 }
 
 var (
-	// errorCodePattern matches the error codes of cards, PKCS #11 and PC/SC, as the drivers print them, and the protections
-	// that a token may ignore.
-	errorCodePattern = regexp.MustCompile(`\bstatus [69][0-9A-F]{3}\b|pkcs11: 0x[0-9A-F]{1,8}:( CKR_[A-Z_]+)?|\(801000[0-9A-F]{2}\)` +
-		`|\bCKA_(SENSITIVE|PRIVATE|TOKEN|EXTRACTABLE|TRUSTED|WRAP_WITH_TRUSTED|VALUE)\b`)
+	// errorCodePattern matches the error codes of cards, PKCS #11 and PC/SC, as the drivers print them, and the names
+	// of the protective PKCS #11 attributes that a token may ignore.
+	errorCodePattern = regexp.MustCompile(
+		`\bstatus [69][0-9A-F]{3}\b|pkcs11: 0x[0-9A-F]{1,8}:( CKR_[A-Z_]+)?|\(801000[0-9A-F]{2}\)` +
+			`|\bCKA_(SENSITIVE|PRIVATE|TOKEN|EXTRACTABLE|TRUSTED|WRAP_WITH_TRUSTED|VALUE)\b`)
 	// unsafeInModel matches long numbers, paths, and characters that have a meaning in Markdown or a terminal.
 	unsafeInModel = regexp.MustCompile(`\S*(\d{5}|/)\S*|[^\w .,()?-]`)
 )
 
-// redactError reduces the text of an error to known causes and codes. It keeps what is known to be safe, because an
-// error can name other devices, readers and files, of which no list exists.
+// redactError reduces an error message to the reportable errors and up to four error codes that it contains. It uses
+// an allowlist because a message can name arbitrary other devices, readers and files.
 func redactError(text string) string {
 	var kept []string
 	for _, cause := range reportableErrors {
@@ -150,7 +156,7 @@ func redactError(text string) string {
 	return cmp.Or(strings.Join(kept, ", "), "an error whose text is left out")
 }
 
-// redactModel removes from the name of a model what may identify one device.
+// redactModel replaces with "?" the parts of a model name that could identify a device or are unsafe to display.
 func (r *Report) redactModel(model string) string {
 	for _, name := range []string{r.Info.Serial, r.Info.Label} {
 		if name != "" {

@@ -9,10 +9,14 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// ProbeRewrap tests whether keys that a device made still work in it after a host has wrapped them under another DKEK.
-// fill must erase the device, give it the DKEK and log in. It is called twice, with DKEKs that are drawn for this test.
-// The device is left with the second one.
-func ProbeRewrap(ctx context.Context, device hsm.Device, types []hsm.KeyType, provision func(dkek *hsm.Secret) error) error {
+// ProbeRewrap tests whether keys that device generated still work in it after the host has rewrapped them under
+// another DKEK, as happens in a rekey.
+//
+// provision must erase the device, load the given DKEK and log in. It is called twice, with random DKEKs. On success,
+// the device is left with the second one.
+func ProbeRewrap(
+	ctx context.Context, device hsm.Device, types []hsm.KeyType, provision func(dkek *hsm.Secret) error,
+) error {
 	probes := make([]probe, len(types))
 	var keys [2]*keyblob.Keys
 	for round := range keys {
@@ -26,6 +30,8 @@ func ProbeRewrap(ctx context.Context, device hsm.Device, types []hsm.KeyType, pr
 		if err := provision(dkek); err != nil {
 			return fmt.Errorf("enrol: %w", err)
 		}
+
+		// The first round generates and wraps the keys. The second rewraps and restores them.
 		for i := range probes {
 			p := &probes[i]
 			p.device, p.slot, p.keyType = device, 1, types[i]

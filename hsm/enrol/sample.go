@@ -19,14 +19,15 @@ var (
 	errAccepted      = errors.New("the device accepted it")
 )
 
-// sample is a key in slot 1 of an otherwise empty device, with which questions are tried. Its copies go to slot 2.
+// sample is the key with which the questions of a [Report] are tested. It is in slot 1 of an otherwise empty device,
+// and its copies are unwrapped into slot 2. Each test method returns nil if the answer to its question is yes.
 type sample struct {
 	probe
 	dkek       *keyblob.Keys
-	freeBefore int // bytes, before the key was made
+	freeBefore int // the device's free memory in bytes before the key was generated
 }
 
-// create makes, uses and wraps the key.
+// create generates, uses and wraps the key.
 func (s *sample) create(ctx context.Context) error {
 	info, err := s.device.Info(ctx)
 	s.freeBefore = info.FreeBytes
@@ -38,7 +39,7 @@ func (s *sample) create(ctx context.Context) error {
 	return err
 }
 
-// testAttestation checks the statement that a node would store.
+// testAttestation verifies the attestation statement that a node would store for the key.
 func (s *sample) testAttestation(context.Context) error {
 	switch {
 	case s.keyType.Symmetric():
@@ -61,7 +62,8 @@ func (s *sample) testMemoryUse(ctx context.Context) error {
 	return err
 }
 
-// tryUnwrapCopy unwraps a blob into slot 2, checks that it is the same key, and deletes it.
+// tryUnwrapCopy unwraps blob into slot 2, checks that the result is the same key, and deletes it. accepted reports
+// whether the device unwrapped the blob, even if a later step failed.
 func (s *sample) tryUnwrapCopy(ctx context.Context, blob []byte) (accepted bool, err error) {
 	second := s.probe
 	second.slot, second.blob, second.tag, second.keyExists = 2, blob, randomBytes(), false
@@ -74,8 +76,8 @@ func (s *sample) tryUnwrapCopy(ctx context.Context, blob []byte) (accepted bool,
 	return true, errors.Join(err, second.remove(context.WithoutCancel(ctx)))
 }
 
-// testRestoreCopy does what a node does with a new key. A YubiHSM then stores the blob in a data object, and deletes
-// and restores the key itself.
+// testRestoreCopy tests the backup while the key is still in the device, as a node does with a new key. In a YubiHSM,
+// this stores the blob in a data object and then deletes and restores the original, so the original is checked too.
 func (s *sample) testRestoreCopy(ctx context.Context) error {
 	if _, err := s.tryUnwrapCopy(ctx, s.blob); err != nil {
 		return err
@@ -98,7 +100,7 @@ func (s *sample) testLongInput(ctx context.Context) error {
 	return err
 }
 
-// testChaining unwraps an EC key, whose blob is too long for one short command.
+// testChaining uses command chaining to unwrap an EC key whose blob is too long for one short command.
 func (s *sample) testChaining(ctx context.Context) error {
 	if s.keyType.Family() != hsm.FamilyEC || len(s.blob) <= smartcard.ShortCommand {
 		return errNotApplicable
@@ -107,7 +109,8 @@ func (s *sample) testChaining(ctx context.Context) error {
 	return err
 }
 
-// testReencodedBlob moves the key as if to a software device and back.
+// testReencodedBlob checks that the device accepts the key after the host has unwrapped it and wrapped it again, as
+// if the key had moved to a software device and back.
 func (s *sample) testReencodedBlob(ctx context.Context) error {
 	key, err := s.dkek.Unwrap(s.blob)
 	if err != nil {

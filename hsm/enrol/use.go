@@ -18,8 +18,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// use lets the key do everything that its type is for, and checks the results under the
-// public key that it was made with.
+// use performs the operations that the key's type supports. It verifies the results against the original public key
+// or, for a symmetric key, against the MAC from the first call.
 func (p *probe) use(ctx context.Context) error {
 	switch public := p.public.(type) {
 	case *rsa.PublicKey:
@@ -41,14 +41,15 @@ func (p *probe) use(ctx context.Context) error {
 		}
 		return err
 	}
-	if hash := keytype.ByName(p.keyType).Hash; hash != 0 {
+	if hash := keytype.ByName(p.keyType).Hash; hash != 0 { // an HMAC key
 		mac, err := p.device.Sign(ctx, p.slot, []byte(Label), hsm.SignOptions{Scheme: hsm.HMAC, Hash: hash})
 		return p.recordOrCompareMAC("hmac", mac, err)
 	}
 	return p.useAES(ctx)
 }
 
-// recordOrCompareMAC compares a MAC with that of the key before it was wrapped.
+// recordOrCompareMAC records mac on the first call, before the key is wrapped, and compares with it on later calls.
+// name and err are the name and the error of the operation that computed mac.
 func (p *probe) recordOrCompareMAC(name string, mac []byte, err error) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", name, err)
@@ -78,7 +79,8 @@ func (p *probe) useRSA(ctx context.Context, public *rsa.PublicKey) error {
 		if scheme == hsm.PKCS1v15 {
 			err = rsa.VerifyPKCS1v15(public, crypto.SHA256, digest[:], signature)
 		} else {
-			err = rsa.VerifyPSS(public, crypto.SHA256, digest[:], signature, &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash})
+			err = rsa.VerifyPSS(public, crypto.SHA256, digest[:], signature,
+				&rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash})
 		}
 		if err != nil {
 			return fmt.Errorf("its %s signature: %w", scheme, errKeyMismatch)
@@ -102,7 +104,7 @@ func (p *probe) useRSA(ctx context.Context, public *rsa.PublicKey) error {
 func (p *probe) useEC(ctx context.Context, public *ecdsa.PublicKey) error {
 	hashes := []crypto.Hash{crypto.SHA256}
 	if keytype.ByCurve(public.Curve).Generic {
-		// The drivers cut a long digest to the size of the curve, and a device may reject or mishandle that length.
+		// The drivers truncate a long digest to the size of the curve. A device may reject or mishandle that length.
 		hashes = append(hashes, crypto.SHA512)
 	}
 	for _, hash := range hashes {
@@ -125,7 +127,7 @@ func (p *probe) useEC(ctx context.Context, public *ecdsa.PublicKey) error {
 	size := (public.Curve.Params().BitSize + 7) / 8
 	//lint:ignore SA1019 there is no other API for P-224 and the generic curves
 	x, _ := public.Curve.ScalarMult(public.X, public.Y, ephemeral.D.Bytes())
-	peer := append([]byte{4}, ephemeral.X.FillBytes(make([]byte, size))...)
+	peer := append([]byte{4}, ephemeral.X.FillBytes(make([]byte, size))...) // 4 marks an uncompressed point
 	got, err := p.device.ECDH(ctx, p.slot, append(peer, ephemeral.Y.FillBytes(make([]byte, size))...))
 	if err != nil {
 		return fmt.Errorf("ecdh: %w", err)

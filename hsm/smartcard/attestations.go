@@ -8,9 +8,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Attestations returns file 2F02, and file CExx of each key that has one, by their identifiers in hexadecimal. For a key
-// that this card made, that is the card's signed answer. It needs no login. If the card refuses some files,
-// the others are returned together with the error.
+// Attestations returns the card's certificate file (2F02) and the public key file (CExx) of each key that has one,
+// indexed by file identifier in hexadecimal. If this card generated the key, the key's file normally contains the
+// card's signed response. No login is required. If the card refuses to read some files, Attestations returns the
+// others together with an error.
 func (d *Device) Attestations(ctx context.Context) (map[string][]byte, error) {
 	const op = "read attestations"
 	done, err := d.begin(ctx, op)

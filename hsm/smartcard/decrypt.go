@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/rsapad"
 )
 
-// Decrypt decrypts with an RSA key. The card does the private operation; the padding is removed
-// here, in constant time. The error does not say why a decryption failed.
+// Decrypt decrypts ciphertext with the RSA key in slot. The card performs the raw private key operation, and the
+// driver removes the padding in constant time. An invalid ciphertext causes [hsm.ErrDecryption], without a reason.
 func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
 	const op = "decrypt"
 	object, done, err := d.beginWith(ctx, op, slot)
@@ -31,7 +31,11 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, 
 	if len(ciphertext) != public.Size() || bytes.Compare(ciphertext, public.N.Bytes()) >= 0 {
 		return nil, d.fail(op, hsm.ErrDecryption, "")
 	}
-	command := apdu{class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmRSADecrypt, data: ciphertext, expected: anyLength, readOnly: true}
+
+	command := apdu{ // DECIPHER
+		class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmRSADecrypt,
+		data: ciphertext, expected: anyLength, readOnly: true,
+	}
 	padded, err := d.private(ctx, op, slot, command, public.Size())
 	if err != nil {
 		return nil, err
@@ -49,8 +53,7 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, 
 	return bytes.Clone(message), nil
 }
 
-// ECDH agrees with a peer's point on the key's own curve. A card may answer
-// 04 || X || Y or 04 || X.
+// ECDH returns the shared secret of the EC key in slot and the point peer, which must be on the key's curve.
 func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Secret, error) {
 	const op = "ECDH"
 	object, done, err := d.beginWith(ctx, op, slot)
@@ -62,11 +65,15 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 	if !ok {
 		return nil, d.fail(op, hsm.ErrBadInput, "ECDH needs an ECDSA key")
 	}
-	// The card may check this too. A card that does not leaks its key bit by bit.
+	// Do not rely on the card to validate the point: a card that accepts invalid points leaks its key bit by bit.
 	if _, err := cvc.ParsePoint(public.Curve, peer); err != nil {
 		return nil, d.fail(op, hsm.ErrBadInput, "the peer's point is not on the key's curve")
 	}
-	command := apdu{class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmECDH, data: peer, expected: anyLength, readOnly: true}
+
+	command := apdu{ // DECIPHER
+		class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmECDH,
+		data: peer, expected: anyLength, readOnly: true,
+	}
 	response, err := d.use(ctx, op, slot, command)
 	if err != nil {
 		return nil, err
@@ -79,7 +86,8 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 	return hsm.NewSecret(bytes.Clone(x)), nil
 }
 
-// parseSharedSecret returns the X coordinate, which has size bytes.
+// parseSharedSecret returns the X coordinate, of size bytes, from an ECDH response. A card may respond with
+// either 04 || X || Y or 04 || X.
 func parseSharedSecret(response []byte, size int) ([]byte, bool) {
 	if len(response) != 1+size && len(response) != 1+2*size || response[0] != 4 {
 		return nil, false

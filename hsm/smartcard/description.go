@@ -8,6 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
+// This file encodes and parses the PKCS #15 structures that describe a card and its keys. They are in DER, with
+// the tags 02 (INTEGER), 03 (BIT STRING), 04 (OCTET STRING), 0C (UTF8String) and 30 (SEQUENCE).
 var (
 	errShareCount = errors.New("the card's count of shares makes no sense")
 	errFormat     = errors.New("does not read")
@@ -15,29 +17,31 @@ var (
 
 func isCause(err, cause error) bool { return errors.Is(err, cause) }
 
-// Tags of the PKCS#15 key descriptions, which tell the kind of key.
+// The outer tag of a PKCS #15 key description identifies the key family.
 const (
 	descriptionRSA = 0x30
 	descriptionEC  = 0xA0
 	descriptionAES = 0xA8
 )
 
-// description is a key's PKCS#15 description, file C4xx: other software shows it, and it
-// contains the host's label and tag.
+// description is the PKCS #15 description of a key, which is stored in file C4xx, where xx is the key's slot.
+// It contains the label and tag that the host assigned to the key, and other software displays it.
 type description struct {
 	family hsm.Family
-	bits   int // of the modulus, field or key; 0: unknown
+	bits   int // size of the RSA modulus, EC field or AES key; 0 if unknown
 	label  string
 	id     []byte
 }
 
-// newDescription makes the description of a key. Its identifier, which PKCS#11 shows as CKA_ID, is
-// the key reference followed by the host's tag.
+// newDescription returns the description of the key in slot. Its identifier, which PKCS #11 exposes as CKA_ID, is
+// the key reference (the slot number) followed by the host's tag.
 func newDescription(slot hsm.Slot, family hsm.Family, bits int, attributes hsm.Attributes) description {
-	return description{family: family, bits: bits, label: attributes.Label, id: append([]byte{byte(slot)}, attributes.Tag...)}
+	return description{
+		family: family, bits: bits, label: attributes.Label, id: append([]byte{byte(slot)}, attributes.Tag...),
+	}
 }
 
-// attributes returns label and tag. A key that other software made may have no tag.
+// attributes returns the key's label and tag. A key that other software created may have no tag.
 func (d description) attributes(slot hsm.Slot) hsm.Attributes {
 	a := hsm.Attributes{Label: d.label}
 	if len(d.id) > 1 && d.id[0] == byte(slot) && len(d.id)-1 <= hsm.MaxTag {
@@ -46,8 +50,8 @@ func (d description) attributes(slot hsm.Slot) hsm.Attributes {
 	return a
 }
 
-// isUnfinished reports whether Unwrap wrote this description before it knew the key's size. No
-// other program is known to write such a description, so it may be overwritten.
+// isUnfinished reports whether Unwrap wrote this description before it knew the key's size. No other program is
+// known to write such a description, so the driver may overwrite it.
 func (d description) isUnfinished(slot hsm.Slot) bool {
 	return d.bits == 0 && len(d.id) > 0 && d.id[0] == byte(slot) && len(d.id)-1 <= hsm.MaxTag
 }
@@ -64,7 +68,9 @@ func (d description) encode(slot hsm.Slot) []byte {
 	class := cvc.Append(nil, 0x04, d.id)
 	bits := []byte{0x02, 0x02, byte(d.bits >> 8), byte(d.bits)}
 	path := cvc.Append(nil, 0x30, []byte{0x04, 0x00})
-	tag, usage, subclass := uint32(descriptionRSA), []byte{0x03, 0x02, 0x04, 0x70}, []byte(nil) // decrypt, sign, sign with recovery
+
+	// The default is an RSA key, whose usage is decrypt, sign, and sign with recovery.
+	tag, usage, subclass := uint32(descriptionRSA), []byte{0x03, 0x02, 0x04, 0x70}, []byte(nil)
 	switch d.family {
 	case hsm.FamilyEC:
 		tag, usage = descriptionEC, []byte{0x03, 0x03, 0x07, 0x30, 0x80} // sign, sign with recovery, derive
@@ -79,7 +85,7 @@ func (d description) encode(slot hsm.Slot) []byte {
 	return cvc.Append(nil, tag, cvc.Append(nil, 0x30, common), cvc.Append(nil, 0x30, class), subclass, value)
 }
 
-// encodeKeyReference encodes the key reference as a positive INTEGER.
+// encodeKeyReference returns the slot number as the content of a positive INTEGER.
 func encodeKeyReference(slot hsm.Slot) []byte {
 	if slot > 0x7F {
 		return []byte{0, byte(slot)}
@@ -87,13 +93,15 @@ func encodeKeyReference(slot hsm.Slot) []byte {
 	return []byte{byte(slot)}
 }
 
-// parseDescription reads a description, including those of other software.
+// parseDescription parses a key description, which other software may have written.
 func parseDescription(data []byte) (description, error) {
 	outer, _, err := cvc.Take(data)
 	if err != nil {
 		return description{}, err
 	}
-	families := map[uint32]hsm.Family{descriptionRSA: hsm.FamilyRSA, descriptionEC: hsm.FamilyEC, descriptionAES: hsm.FamilyAES}
+	families := map[uint32]hsm.Family{
+		descriptionRSA: hsm.FamilyRSA, descriptionEC: hsm.FamilyEC, descriptionAES: hsm.FamilyAES,
+	}
 	d := description{family: families[outer.Tag]}
 	parts, err := cvc.Split(outer.Value)
 	if err != nil || d.family == "" || len(parts) < 3 || parts[0].Tag != 0x30 || parts[1].Tag != 0x30 {
@@ -110,6 +118,8 @@ func parseDescription(data []byte) (description, error) {
 	label, _ := cvc.Find(common, 0x0C)
 	id, _ := cvc.Find(class, 0x04)
 	d.label, d.id = string(label), append([]byte(nil), id...)
+
+	// The size of a key pair is in the type attributes (A1), and that of an AES key in the subclass attributes (A0).
 	sizeTag := uint32(0xA1)
 	if d.family == hsm.FamilyAES {
 		sizeTag = 0xA0
@@ -120,7 +130,7 @@ func parseDescription(data []byte) (description, error) {
 	return d, nil
 }
 
-// parseKeySize returns the INTEGER in a SEQUENCE, or 0.
+// parseKeySize returns the INTEGER in the SEQUENCE that inner starts with, or 0 if it is missing or invalid.
 func parseKeySize(inner []byte) int {
 	sequence, _, err := cvc.Take(inner)
 	if err != nil || sequence.Tag != 0x30 {
@@ -141,19 +151,19 @@ func parseKeySize(inner []byte) int {
 	return n
 }
 
-// keyTypeBySize returns the key type of a family and size, or "" if it is unknown. A size does not identify a curve:
-// see typeIn.
+// keyTypeBySize returns the key type with the given family and size, or "" if there is none. Several curves can
+// have the same size, so the type of an EC key must be derived from its public key instead.
 func keyTypeBySize(family hsm.Family, bits int) hsm.KeyType {
 	return hsm.KeyType(keytype.BySize(family, bits).Name)
 }
 
-// encodeTokenInfo makes the file 2F03 (PKCS#15 TokenInfo) with a label.
+// encodeTokenInfo returns the content of file 2F03 (PKCS #15 TokenInfo) for a card with the given label.
 func encodeTokenInfo(label string) []byte {
 	inner := append([]byte{0x02, 0x01, 0x00}, cvc.Append(nil, 0x80, []byte(label))...)
 	return cvc.Append(nil, 0x30, append(inner, 0x03, 0x02, 0x05, 0x20)) // the token generates random numbers
 }
 
-// parseTokenLabel returns the label in the file 2F03, or "".
+// parseTokenLabel returns the label in the content of file 2F03, or "" if there is none.
 func parseTokenLabel(data []byte) string {
 	outer, _, err := cvc.Take(data)
 	if err != nil || outer.Tag != 0x30 {

@@ -1,25 +1,23 @@
-// Package smartcard drives a SmartCard-HSM or Nitrokey HSM with its own commands, over any carrier of
-// commands: see [Card]. The card combines the shares of the DKEK (device key encryption key), which are
-// imported one by one. This package is for package drivers and for nodectl. Its API may change in any
+// Package smartcard is the driver for the SmartCard-HSM and Nitrokey HSM. It sends the card's native commands
+// over any transport that implements [Card]. The card combines the shares of the DKEK (device key encryption key),
+// which are imported one by one. This package is for package drivers and for nodectl. Its API may change in any
 // release. Other programs open devices with package drivers, whose URIs are stable.
 //
-// Start with [Open], which selects the application and identifies the card. It returns an
-// hsm.Device, to be used like any other.
+// Start with [Open], which selects the SmartCard-HSM application and identifies the card. It returns a [Device],
+// which implements [hsm.Device].
 //
-// Guaranteed:
+// The driver guarantees the following:
 //
 //   - No command is longer than the card's buffer.
-//   - If the card rejects a PIN during an automatic login, the PIN is never sent again. An
-//     automatic login never spends the last try.
-//   - If a card was reset, or another program selected it, the driver selects it again and logs
-//     in again, once for each command.
-//   - The public key that Generate and Unwrap return was proven by a signature of its private
-//     half.
+//   - If the card was reset, or another program selected an application on it, the driver selects its
+//     application and logs in again automatically. It retries the affected command once.
+//   - If the card rejects a PIN during an automatic login, the Device does not send that PIN again unless it
+//     later sets the same PIN itself. An automatic login never uses the last try.
+//   - A public key that Generate or Unwrap returns has been verified with a signature of its private key.
 //
-// Not guaranteed: that the public key in List, which comes from the card's files, belongs to
-// the key; that a key can leave the card if another program chose its algorithm list; that
-// calls end while the card is silent, which is the Card's part; anything about untested
-// hardware, see DESIGN.md.
+// List reads public keys from the card's files, and does not verify that they match the private keys. A key whose
+// algorithm list was chosen by another program may be impossible to wrap. The Card is responsible for interrupting
+// a call when the card does not respond. DESIGN.md lists the assumptions that are untested on hardware.
 //
 //	device, err := smartcard.Open(ctx, card, smartcard.Options{})
 //	err = device.Login(ctx, pin)
@@ -37,43 +35,45 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Card carries commands to one card and is used by one goroutine at a time.
+// Card is the transport to one card. Transmit is called by one goroutine at a time.
 type Card interface {
-	// Transmit sends one command APDU and returns the answer: data and a status word of two
-	// bytes. [ErrReset] means that the card lost its state and the command was not sent. After
-	// any other error the outcome is unknown. Transmit ends when ctx does. The command may
-	// continue then, and the next Transmit waits for its end. The command is wiped after the
-	// call and must not be kept. The caller owns the answer.
+	// Transmit sends one command APDU (application protocol data unit, ISO 7816-4) and returns the response, which
+	// consists of data and a two-byte status word. The caller owns the response. It wipes command after the call, so
+	// Transmit must not retain it.
+	//
+	// [ErrReset] means that the card lost its state and the command was not sent. After any other error, the outcome
+	// is unknown. Transmit returns when ctx is done. The card may then still be executing the command, and the next
+	// Transmit waits for it to finish.
 	Transmit(ctx context.Context, command []byte) ([]byte, error)
-	// Close releases the card. It may be called while Transmit waits, which then ends with an
-	// error.
+
+	// Close releases the card. It may be called during a Transmit, which then returns an error.
 	Close() error
 }
 
-// ErrReset is for a Card to return: the card was reset, by another program or by a loss of
-// power, and the command was not sent.
+// ErrReset is returned by a [Card] that did not send a command because the card had been reset, by another program
+// or by a loss of power.
 var ErrReset = errors.New("smartcard: the card was reset")
 
-// Options says how to drive a card. The zero value is right for USB devices.
+// Options configures the driver for a card and its reader. The zero value is suitable for USB devices.
 type Options struct {
-	// Types are the key types that were restored from a backup during an enrolment, out of
-	// AllTypes; nil is DefaultTypes.
+	// Types lists the key types to support, out of [AllTypes]. Normally these are the types that the card restored
+	// from a backup during its enrolment (see package enrol). If Types is nil, [DefaultTypes] is used.
 	Types []hsm.KeyType
-	// ShortOnly is for readers that do not support extended lengths, with a card that takes
-	// chains: long commands are sent in chains, and answers come in pieces.
+	// ShortOnly is for a reader that does not support extended-length APDUs, with a card that supports command
+	// chaining. It sets Chains, and sets Answer to [ShortAnswer], so that long responses are fetched in chunks.
 	ShortOnly bool
-	// Buffer is the longest command in bytes that card and reader take, 261 to 65,535; 0 is
-	// DefaultBuffer.
+	// Buffer is the maximum command size in bytes that both card and reader accept, from 261 to 65,535.
+	// If it is zero, [DefaultBuffer] is used.
 	Buffer int
-	// Answer is the longest answer in bytes, with its status word, that the reader carries, from
-	// 258 on; 0 is no limit. With 258, no extended lengths are used.
+	// Answer is the maximum response size in bytes, including the status word, that the reader can transfer. Zero
+	// means that the reader has no limit. The minimum is 258, which disables extended-length APDUs.
 	Answer int
-	// Chains says that the card takes a long command as a chain of short ones. No source says that
-	// a SmartCard-HSM does. Without it, a command that is too long is hsm.ErrTooLarge.
+	// Chains enables command chaining, which sends a long command as a series of short ones. The SmartCard-HSM is
+	// not documented to support it. Without Chains, a command that is too long fails with [hsm.ErrTooLarge].
 	Chains bool
 }
 
-// normalise sets what is missing, and refuses what does not fit a card.
+// normalise fills in the defaults and validates the options.
 func (o *Options) normalise() error {
 	if o.ShortOnly {
 		o.Answer, o.Chains = ShortAnswer, true
@@ -82,7 +82,7 @@ func (o *Options) normalise() error {
 		o.Buffer = DefaultBuffer
 	}
 	if o.Answer == 0 {
-		o.Answer = maxResponse + 2
+		o.Answer = maxResponse + 2 // two bytes for the status word
 	}
 	if o.Types == nil {
 		o.Types = DefaultTypes()
@@ -101,12 +101,12 @@ func (o *Options) normalise() error {
 	return nil
 }
 
-// shortLengthsOnly reports whether the reader supports no extended lengths.
+// shortLengthsOnly reports whether extended-length APDUs are disabled.
 func (o *Options) shortLengthsOnly() bool { return o.Answer == ShortAnswer }
 
-// DefaultTypes are the key types that a card may make before an enrolment. The vendor's
-// firmware is said to support them, and an emulated card has made them. RSA-4096 is not among
-// them, since real cards have failed to unwrap it.
+// DefaultTypes returns the key types that a card may generate before it is enrolled. The vendor's firmware is
+// reported to support them, and they are tested with an emulated card. RSA-4096 is excluded because real cards have
+// failed to unwrap it.
 func DefaultTypes() []hsm.KeyType {
 	return []hsm.KeyType{
 		hsm.RSA1024, hsm.RSA2048, hsm.RSA3072,
@@ -115,7 +115,7 @@ func DefaultTypes() []hsm.KeyType {
 	}
 }
 
-// AllTypes are the key types that an enrolment may try: all that a card can be asked to make.
+// AllTypes returns every key type that the driver can request from a card. An enrolment may test any of them.
 func AllTypes() []hsm.KeyType {
 	types := DefaultTypes()
 	for _, t := range hsm.KeyTypes() {
@@ -126,25 +126,25 @@ func AllTypes() []hsm.KeyType {
 	return types
 }
 
-// Device is an open card. It implements hsm.Device and runs one call at a time.
+// Device is an open card. It implements [hsm.Device]. Concurrent calls are serialised.
 type Device struct {
 	card      Card
 	options   Options
-	lock      chan struct{} // held by the call that talks to the card
-	closeCard func() error  // closes the card, once
+	lock      chan struct{} // a semaphore, held by the call that is using the card
+	closeCard func() error  // calls card.Close at most once
 
-	firmware string // when the card was opened
+	firmware string // the firmware version when the card was opened
 
-	// Guarded by turn from here on.
+	// The remaining fields are guarded by lock.
 	closed        bool
-	needsReselect bool // the outcome of a command is unknown: select again first
+	needsReselect bool // the card's state is unknown, so the application must be selected again
 	identity
-	dkekComplete bool // the DKEK is known to be complete; unset when the card is selected again
+	dkekComplete bool // the card is known to have all DKEK shares; reset by restoreSession and Initialise
 	keyCache     map[hsm.Slot]hsm.Object
 	memory       memory
-	// keepsDescription has the instructions after which the card was seen to keep a key's description.
+	// keepsDescription is true for each key-creating instruction that was seen to leave the key's description intact.
 	keepsDescription map[byte]bool
-	mayHaveJournal   bool // a journal may be in the card
+	mayHaveJournal   bool // this Device may have left a journal in the card; see journal.go
 	pins             pins
 }
 
@@ -155,8 +155,8 @@ var (
 	_ hsm.PINRules     = (*Device)(nil)
 )
 
-// Open selects the application on a card and reads the card's identity. After an error the
-// caller must close the card; otherwise the Device closes it.
+// Open selects the SmartCard-HSM application on card and reads the card's identity. If Open fails, the caller must
+// close card. Otherwise [Device.Close] closes it.
 func Open(ctx context.Context, card Card, options Options) (*Device, error) {
 	if err := options.normalise(); err != nil {
 		return nil, fmt.Errorf("smartcard: open: %w", err)
@@ -173,7 +173,8 @@ func Open(ctx context.Context, card Card, options Options) (*Device, error) {
 	return d, nil
 }
 
-// begin waits until no other call uses the card. The caller must call done.
+// begin acquires exclusive access to the card. On success, the caller must call done to release it.
+// Here and throughout the package, op names the operation for error messages.
 func (d *Device) begin(ctx context.Context, op string) (done func(), err error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -190,13 +191,14 @@ func (d *Device) begin(ctx context.Context, op string) (done func(), err error) 
 	return func() { <-d.lock }, nil
 }
 
-// beginLoggedIn is begin for operations that need a login.
+// beginLoggedIn is like begin, but fails unless the Device is logged in.
 func (d *Device) beginLoggedIn(ctx context.Context, op string) (done func(), err error) {
 	done, err = d.begin(ctx, op)
 	if err != nil {
 		return nil, err
 	}
 	if d.pins.user == nil {
+		// Query the state of the PIN to choose the right error.
 		_, word, err := d.ask(ctx, op, verify(userPIN, nil))
 		blank := false
 		if err == nil {
@@ -214,11 +216,11 @@ func (d *Device) beginLoggedIn(ctx context.Context, op string) (done func(), err
 	return done, nil
 }
 
-// Capabilities says what the card can do.
+// Capabilities returns the card's key types and limits, which depend on its firmware and on the [Options].
 func (d *Device) Capabilities() hsm.Capabilities {
 	c := CapabilitiesOf(d.firmware, d.options.Types)
 	switch {
-	case d.options.Chains:
+	case d.options.Chains: // the command size does not limit the input
 	case d.options.shortLengthsOnly():
 		c.MaxCMAC = 255
 	default:
@@ -227,7 +229,7 @@ func (d *Device) Capabilities() hsm.Capabilities {
 	return c
 }
 
-// Sync returns at once: a card stores before it answers.
+// Sync sends no command, because a card persists each change before it responds.
 func (d *Device) Sync(ctx context.Context) error {
 	done, err := d.begin(ctx, "sync")
 	if err != nil {
@@ -237,19 +239,19 @@ func (d *Device) Sync(ctx context.Context) error {
 	return nil
 }
 
-// Close logs out, by selecting the application, and closes the card. The card has a few seconds
-// for the logout. If a call is waiting for the card, the card is closed at once and the call
-// fails.
+// Close logs out, by selecting the application, and closes the card. The logout times out after a few seconds, and
+// is skipped if the card's state is unknown. If another call is waiting for the card to respond, Close closes the
+// card immediately, and that call fails.
 func (d *Device) Close() error {
 	select {
 	case d.lock <- struct{}{}:
 	default:
-		d.closeCard()
+		d.closeCard() // interrupts the call that holds the lock
 		d.lock <- struct{}{}
 	}
 	defer func() { <-d.lock }()
 	if !d.closed && !d.needsReselect {
-		// If the card does not answer, its login ends when it loses power.
+		// If the card does not respond, it stays logged in until it loses power.
 		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 		_, _, _ = d.exchange(ctx, selectApplication())
 		cancel()
@@ -266,12 +268,12 @@ func (d *Device) name() string {
 	return "smartcard-hsm " + d.serial
 }
 
-// fail returns the error for an operation that was not done.
+// fail returns an *hsm.Error, which tells the caller that the operation was not performed.
 func (d *Device) fail(op string, cause error, detail string) error {
 	return &hsm.Error{Op: op, Device: d.name(), Err: cause, Detail: detail}
 }
 
-// outcomeUnknown returns the error for an operation whose outcome is unknown.
+// outcomeUnknown returns the error for an operation that may or may not have been performed.
 func (d *Device) outcomeUnknown(op string, cause error) error {
 	return fmt.Errorf("hsm: %s: %s: %w", op, d.name(), cause)
 }

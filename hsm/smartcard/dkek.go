@@ -6,7 +6,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// ImportShare gives the card one share, which the card XORs with the earlier ones.
+// The card wraps keys under its DKEK (device key encryption key), which the key check value (KCV) identifies.
+// Instruction 52 manages the DKEK. With data, it imports a share. Without data, it returns the DKEK's status or,
+// if P1 is 04, clears the DKEK.
+// ImportShare imports one DKEK share, which the card XORs with the previous ones, and returns the new status.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
 	const op = "import share"
 	done, err := d.beginLoggedIn(ctx, op)
@@ -47,7 +50,8 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 	return after, nil
 }
 
-// ClearDKEK asks the card to forget its DKEK and keep its keys. See [hsm.DKEKClearer].
+// ClearDKEK requests that the card erase its DKEK but retain its keys, and reports whether the card did so.
+// It must only be used with a throw-away DKEK; see [hsm.DKEKClearer].
 func (d *Device) ClearDKEK(ctx context.Context) (bool, error) {
 	const op = "clear DKEK"
 	done, err := d.beginLoggedIn(ctx, op)
@@ -69,17 +73,17 @@ func (d *Device) ClearDKEK(ctx context.Context) (bool, error) {
 	return word == statusOK, d.refusal(op, word)
 }
 
-// ensureLoggedIn ensures that the card is still logged in. Without a login, one firmware accepts
-// shares and stores them in the clear until the next login.
+// ensureLoggedIn restores the session if the card is no longer logged in. Without a login, one firmware accepts
+// shares and stores them unencrypted until the next login.
 func (d *Device) ensureLoggedIn(ctx context.Context, op string) error {
 	left, err := d.left(ctx, op, userPIN, d.ask)
-	if err != nil || left < 0 {
+	if err != nil || left < 0 { // a negative number of tries means that the card is logged in
 		return err
 	}
 	return d.restoreSession(ctx, op)
 }
 
-// DKEK reports how many shares were imported, and the KCV once all are.
+// DKEK returns how many shares the DKEK has and how many are missing. If none is missing, it also returns the KCV.
 func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	const op = "DKEK"
 	done, err := d.beginLoggedIn(ctx, op)
@@ -87,21 +91,21 @@ func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 		return hsm.DKEKStatus{}, err
 	}
 	defer done()
-	if err := d.ensureLoggedIn(ctx, op); err != nil { // without a login, one firmware shows zeros
+	if err := d.ensureLoggedIn(ctx, op); err != nil { // without a login, one firmware reports a KCV of zeros
 		return hsm.DKEKStatus{}, err
 	}
 	state, _, err := d.readDKEKStatus(ctx, op)
 	return state, err
 }
 
-// readDKEKStatus reads the state of the DKEK. Without a login, as in Info, the KCV may be wrong.
+// readDKEKStatus returns the status of the DKEK and the resulting device state. Without a login, as in Info, the KCV
+// may be wrong.
 func (d *Device) readDKEKStatus(ctx context.Context, op string) (hsm.DKEKStatus, hsm.State, error) {
 	command := apdu{class: 0x80, instruction: 0x52, expected: 256, mayBeUnsupported: true}
 	data, word, err := d.ask(ctx, op, command)
 	if err == nil && word == statusInstruction {
-		// A card without shares answers this, and so does a card on which another application
-		// is selected. In the second case it does not know VERIFY either, and ask selects the
-		// application again.
+		// Either the card was initialised without shares, or another application is selected. In the second case
+		// the card rejects VERIFY too, which makes the driver select its application again.
 		if _, _, err := d.ask(ctx, op, verify(userPIN, nil)); err != nil {
 			return hsm.DKEKStatus{}, "", err
 		}
@@ -129,12 +133,12 @@ func (d *Device) readDKEKStatus(ctx context.Context, op string) (hsm.DKEKStatus,
 	return status, hsm.Ready, nil
 }
 
-// usesAgreedKey reports whether the card wraps keys under a key that it has agreed on with other cards.
-// Then the identifier of that key domain follows, which is a public key.
+// usesAgreedKey reports whether a DKEK status shows that the card wraps keys under a key that it has agreed with
+// other cards. The usual 10 bytes are then followed by the identifier of that key domain, which is a public key.
 func usesAgreedKey(data []byte) bool { return len(data) >= 10+32 }
 
-// parseDKEKStatus reads shares, missing shares and KCV. It ignores anything that newer firmware may
-// add.
+// parseDKEKStatus parses the number of shares (1 byte), the number of missing shares (1 byte) and the KCV (8 bytes).
+// It ignores anything that newer firmware may append.
 func parseDKEKStatus(data []byte) (hsm.DKEKStatus, bool) {
 	if len(data) < 10 || data[1] > data[0] {
 		return hsm.DKEKStatus{}, false

@@ -6,23 +6,27 @@ import (
 	"fmt"
 )
 
-// apdu is a command before it is encoded.
+// apdu is a command to a card (an application protocol data unit, ISO 7816-4) before it is encoded.
+//
+// The short encoding holds up to 255 bytes of data, and requests a response of up to 256 bytes. Longer commands need
+// either the extended encoding or command chaining, and not every card and reader supports these.
 type apdu struct {
 	class, instruction, p1, p2 byte
 	data                       []byte
-	expected                   int  // length of the answer; 0: none, anyLength: all that there is
-	createsKey                 bool // ask checks first that the DKEK is complete
-	mayBeUnsupported           bool // 6D00 is a valid answer: the card has no such command in its state
-	readOnly                   bool // changes nothing in the card
+	expected                   int  // length of the response data (Le); 0 for none, or anyLength
+	createsKey                 bool // the command must not be sent unless the DKEK is complete
+	mayBeUnsupported           bool // status 6D00 (unknown instruction) is valid in some states: do not retry
+	readOnly                   bool // the command does not change the card's state
 }
 
-// anyLength asks for as much as the card has.
+// anyLength, as the value of apdu.expected, requests all available data.
 const anyLength = -1
 
-// exchange sends a command in a form that fits, and collects the answer. The error is that of
-// the card's carrier; a refusal by the card is in the status.
+// exchange sends a command in an encoding that the card and reader support, and returns the complete response. If the
+// card rejects the command, the status word shows this and the error is nil.
 func (d *Device) exchange(ctx context.Context, a apdu) ([]byte, status, error) {
 	fitsShort := len(a.data) <= 255 && a.expected <= 256 && (a.expected != anyLength || d.options.shortLengthsOnly())
+	// The extended encoding has a 4-byte header, 3 bytes for the first length, and 2 for the second, if any.
 	size, limit := 4+3+len(a.data), d.options.Buffer
 	if len(a.data) > 0 && a.expected != 0 {
 		size += 2
@@ -33,11 +37,11 @@ func (d *Device) exchange(ctx context.Context, a apdu) ([]byte, status, error) {
 	switch {
 	case fitsShort:
 		return d.roundTrip(ctx, a, apdu.encodeShort)
-	case len(a.data) > 255 && ctx.Value(chainsKey{}) != nil:
+	case len(a.data) > 255 && ctx.Value(chainsKey{}) != nil: // see WithChains
 		return d.sendChained(ctx, a)
 	case size <= limit && !d.options.shortLengthsOnly():
 		return d.roundTrip(ctx, a, apdu.encodeExtended)
-	case len(a.data) <= 255 && a.expected == anyLength: // the answer may come in pieces
+	case len(a.data) <= 255 && a.expected == anyLength: // the response can be fetched in chunks
 		return d.roundTrip(ctx, a, apdu.encodeShort)
 	case d.options.Chains:
 		return d.sendChained(ctx, a)
@@ -45,26 +49,28 @@ func (d *Device) exchange(ctx context.Context, a apdu) ([]byte, status, error) {
 	return nil, 0, tooLongError{size, limit}
 }
 
-// tooLongError is the error for a command that was not sent, since card or reader take no such command.
+// tooLongError means that a command was not sent because it exceeds the size limit of the card or reader.
 type tooLongError struct{ size, limit int }
 
 func (e tooLongError) Error() string {
-	return fmt.Sprintf("a command of %d bytes, and the card in its reader takes %d: use another reader, or another device", e.size, e.limit)
+	return fmt.Sprintf(
+		"a command of %d bytes, and the card in its reader takes %d: use another reader, or another device",
+		e.size, e.limit)
 }
 
-// encodeShort encodes the command with lengths of one byte.
+// encodeShort encodes the command with one-byte length fields.
 func (a apdu) encodeShort() []byte {
 	out := append(make([]byte, 0, len(a.data)+6), a.class, a.instruction, a.p1, a.p2)
 	if len(a.data) > 0 {
 		out = append(append(out, byte(len(a.data))), a.data...)
 	}
 	if a.expected != 0 {
-		out = append(out, byte(max(a.expected, 0))) // 0 and 256 both are 00
+		out = append(out, byte(max(a.expected, 0))) // anyLength and 256 are both encoded as 00
 	}
 	return out
 }
 
-// encodeExtended encodes the command with lengths of two bytes.
+// encodeExtended encodes the command with two-byte length fields.
 func (a apdu) encodeExtended() []byte {
 	out := append(make([]byte, 0, len(a.data)+9), a.class, a.instruction, a.p1, a.p2, 0)
 	if len(a.data) > 0 {
@@ -77,32 +83,33 @@ func (a apdu) encodeExtended() []byte {
 	return out
 }
 
-// sendChained sends a command's data in pieces.
+// sendChained sends a command as a chain of short commands. Bit 0x10 of the class is set in all but the last.
 func (d *Device) sendChained(ctx context.Context, a apdu) ([]byte, status, error) {
 	const chunkSize = 255
 	for len(a.data) > chunkSize {
 		part := apdu{class: a.class | 0x10, instruction: a.instruction, p1: a.p1, p2: a.p2, data: a.data[:chunkSize]}
 		_, word, err := d.roundTrip(ctx, part, apdu.encodeShort)
-		d.needsReselect = d.needsReselect || err != nil // the card may have kept a piece, and would add the next one to it
+		// After an error, the card may have retained a chunk, to which it would append the next command.
+		d.needsReselect = d.needsReselect || err != nil
 		if err != nil || word != statusOK {
 			return nil, word, err
 		}
 		a.data = a.data[chunkSize:]
 	}
 	if a.expected > 256 {
-		a.expected = 256 // collect fetches the rest
+		a.expected = 256 // roundTrip fetches the rest
 	}
 	data, word, err := d.roundTrip(ctx, a, apdu.encodeShort)
 	d.needsReselect = d.needsReselect || err != nil
 	return data, word, err
 }
 
-// errResetMidResponse means that the card executed a command, but was reset before all of its answer was
-// fetched. It is not an ErrReset, since the command was sent.
+// errResetMidResponse means that the card executed a command, but was reset before the whole response was fetched.
+// It does not wrap ErrReset, because the command was sent.
 var errResetMidResponse = errors.New("the card was reset before the rest of its answer was fetched")
 
-// roundTrip sends one command in a form, and fetches the rest of a long answer. If the card names
-// the right length of its answer (6Cxx), the command is repeated with that length.
+// roundTrip sends one command in the given encoding and returns the complete response. If the card responds with the
+// correct response length (status 6Cxx), roundTrip repeats the command once with that length.
 func (d *Device) roundTrip(ctx context.Context, a apdu, encode func(apdu) []byte) ([]byte, status, error) {
 	data, word, err := d.transmit(ctx, a, encode(a))
 	if err == nil && word&0xFF00 == statusWrongLength && a.expected != 0 && len(data) == 0 {
@@ -111,11 +118,13 @@ func (d *Device) roundTrip(ctx context.Context, a apdu, encode func(apdu) []byte
 		}
 		data, word, err = d.transmit(ctx, a, encode(a))
 	}
+
+	// Status 61xx means that more data is available, which GET RESPONSE (C0) fetches.
 	for err == nil && word&0xFF00 == statusMore {
 		var more []byte
 		more, word, err = d.transmit(ctx, apdu{instruction: 0xC0}, []byte{0, 0xC0, 0, 0, byte(word)})
 		switch {
-		case errors.Is(err, ErrReset): // only this request for more was not sent; the command was
+		case errors.Is(err, ErrReset): // GET RESPONSE was not sent, but the command itself was
 			err = errResetMidResponse
 		case err == nil:
 			if len(more) == 0 && word&0xFF00 == statusMore || len(data)+len(more) > maxResponse {
@@ -127,7 +136,7 @@ func (d *Device) roundTrip(ctx context.Context, a apdu, encode func(apdu) []byte
 	return data, word, err
 }
 
-// concatAndWipe joins two parts of an answer and wipes them, since they may be secret.
+// concatAndWipe concatenates two parts of a response into a new slice. It wipes the parts, which may be secret.
 func concatAndWipe(a, b []byte) []byte {
 	out := append(append(make([]byte, 0, len(a)+len(b)), a...), b...)
 	wipe(a)
@@ -135,7 +144,8 @@ func concatAndWipe(a, b []byte) []byte {
 	return out
 }
 
-// transmit sends the encoding of a command, and wipes it.
+// transmit sends an encoded command, wipes it, and returns the response's data and status word. It uses the apdu only
+// for tracing.
 func (d *Device) transmit(ctx context.Context, a apdu, command []byte) ([]byte, status, error) {
 	defer wipe(command)
 	response, err := d.card.Transmit(ctx, command)

@@ -10,19 +10,20 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 )
 
-// Files, by the first byte of their identifier. The second byte is the key reference.
+// Each file and key in a card has a two-byte identifier. The prefix constants are values of the first byte. For a
+// key and its files, the second byte is the key reference (the slot number). The file constants are whole identifiers.
 const (
 	prefixKey             = 0xCC // a key, not a file
-	prefixOtherKey        = 0xFF // a key too, in the vendor's scripts; no source says of which kind
-	prefixDescription     = 0xC4
-	prefixPublic          = 0xCE // a certificate, or the request that made the key
+	prefixOtherKey        = 0xFF // also a key, according to the vendor's scripts; its kind is undocumented
+	prefixDescription     = 0xC4 // the PKCS #15 description of a key
+	prefixPublic          = 0xCE // a key's certificate, or a certificate request with its public key
 	prefixCACert          = 0xCA // a certificate without a key
 	prefixCertDescription = 0xC8 // the description of a certificate
 	prefixData            = 0xCF
 	prefixSecretData      = 0xCD
-	prefixDataDescription = 0xC9 // the description of data
-	fileIdentity          = 0x2F02
-	fileTokenInfo         = 0x2F03
+	prefixDataDescription = 0xC9   // the description of data
+	fileIdentity          = 0x2F02 // the card's own certificate
+	fileTokenInfo         = 0x2F03 // contains the card's label
 	fileJournal           = 0xCFFF // a data object: see journal.go
 	fileBlob              = 0x2F10 // a wrapped key that is too long for one command
 )
@@ -34,19 +35,19 @@ var errNoFile = errors.New("no such file")
 
 func isNoFile(err error) bool { return errors.Is(err, errNoFile) }
 
-// readFile reads a whole file. If it does not exist, the error wraps errNoFile. Errors that
-// come from the card's answer name the file.
+// readFile reads a whole file. If the file does not exist, the error wraps errNoFile. If the card rejects the
+// command, the error names the file.
 func (d *Device) readFile(ctx context.Context, op string, id int) ([]byte, error) {
 	return d.readFileWith(ctx, op, id, min(readChunkSize, d.options.Answer-2), d.ask)
 }
 
-// readFileWith is readFile in pieces of this size, with a choice of how to send commands. A short answer
-// does not prove that the file has ended, since a reader may have cut it.
+// readFileWith is like readFile, but reads chunkSize bytes at a time and sends the commands with send. A short
+// response alone does not prove the end of the file, because the reader may have truncated it.
 func (d *Device) readFileWith(ctx context.Context, op string, id, chunkSize int, send asker) ([]byte, error) {
 	var content []byte
 	for len(content) < maxFile {
 		offset := len(content)
-		data, word, err := send(ctx, op, apdu{
+		data, word, err := send(ctx, op, apdu{ // READ BINARY; tag 54 holds the offset
 			instruction: 0xB1, p1: byte(id >> 8), p2: byte(id),
 			data: []byte{0x54, 0x02, byte(offset >> 8), byte(offset)}, expected: chunkSize,
 		})
@@ -58,7 +59,7 @@ func (d *Device) readFileWith(ctx context.Context, op string, id, chunkSize int,
 		case word == statusOffset && offset > 0:
 			return content, nil
 		case word != statusOK && word != statusShort && chunkSize > ShortAnswer-2:
-			chunkSize = ShortAnswer - 2 // the reader may have cut off the status word
+			chunkSize = ShortAnswer - 2 // the reader may have dropped the status word, so retry with less
 			continue
 		case word != statusOK && word != statusShort:
 			return nil, d.refusalOf(op, fmt.Sprintf("file %04X", id), word)
@@ -71,13 +72,14 @@ func (d *Device) readFileWith(ctx context.Context, op string, id, chunkSize int,
 	return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("file %04X has more than %d bytes", id, maxFile))
 }
 
-// isCompleteTLV reports whether a file consists of whole elements. All files that the driver reads do.
+// isCompleteTLV reports whether content consists of complete tag-length-value elements, as the files that the driver
+// reads are expected to.
 func isCompleteTLV(content []byte) bool {
 	_, err := cvc.Split(content)
 	return err == nil
 }
 
-// writeFile replaces a file, in pieces that fit the buffer.
+// writeFile creates or overwrites a file, in chunks that the card and reader accept.
 func (d *Device) writeFile(ctx context.Context, op string, id int, content []byte) error {
 	d.memory.known = false
 	chunkSize := min(d.options.Buffer, safeCommandSize) - commandOverhead
@@ -86,6 +88,7 @@ func (d *Device) writeFile(ctx context.Context, op string, id int, content []byt
 	}
 	for offset := 0; offset == 0 || offset < len(content); offset += chunkSize {
 		part := content[offset:min(offset+chunkSize, len(content))]
+		// In UPDATE BINARY (D7), tag 54 holds the offset and tag 53 the data.
 		data := cvc.Append([]byte{0x54, 0x02, byte(offset >> 8), byte(offset)}, 0x53, part)
 		if _, err := d.do(ctx, op, apdu{instruction: 0xD7, p1: byte(id >> 8), p2: byte(id), data: data}); err != nil {
 			return err
@@ -108,34 +111,37 @@ func (d *Device) deleteObject(ctx context.Context, op string, id int) (bool, err
 	return true, d.refusal(op, word)
 }
 
-// inventory lists what a card holds.
+// inventory lists the keys and files in a card.
 type inventory struct {
 	keys           []hsm.Slot
-	files          map[int]bool
-	mayBeTruncated bool // a reader may have cut the list
+	files          map[int]bool // the set of file identifiers
+	mayBeTruncated bool         // the list is long enough that some readers would truncate it
 }
 
 func (i inventory) hasKey(slot hsm.Slot) bool { return slices.Contains(i.keys, slot) }
 
-// mayBeTruncated reports whether the reader may have cut an answer. With short lengths, answers come in pieces.
+// mayBeTruncated reports whether a response, with its status word, reaches the reader's configured limit. With short
+// lengths this is not a concern, because responses are fetched in chunks.
 func (d *Device) mayBeTruncated(data []byte) bool {
 	return !d.options.shortLengthsOnly() && len(data)+2 >= d.options.Answer
 }
 
-// enumerate lists keys and files, without the card's own key (reference 0).
+// enumerate lists the card's keys and files, apart from the card's own key (reference 0).
 func (d *Device) enumerate(ctx context.Context, op string) (inventory, error) {
 	data, err := d.do(ctx, op, apdu{class: 0x80, instruction: 0x58, expected: anyLength})
 	if err != nil {
 		return inventory{}, err
 	}
 	if d.mayBeTruncated(data) {
-		return inventory{}, d.fail(op, hsm.ErrTooLarge, "the card has more objects than its reader can list: use another reader")
+		return inventory{}, d.fail(op, hsm.ErrTooLarge,
+			"the card has more objects than its reader can list: use another reader")
 	}
 	all := parseInventory(data)
 	all.mayBeTruncated = len(data) >= minTruncatedList
 	return all, nil
 }
 
+// parseInventory parses the response to ENUMERATE OBJECTS, which is a list of two-byte identifiers.
 func parseInventory(data []byte) inventory {
 	all := inventory{files: map[int]bool{}}
 	seen := [maxSlots + 1]bool{}

@@ -10,17 +10,18 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
+// These values of P2 select the algorithm of an AES command.
 const (
 	algorithmCBCEncrypt = 0x10
 	algorithmCMAC       = 0x18
 )
 
-// cardBlock uses an AES key in the card as a block cipher: CBC of one block, with an
-// initialisation vector of zeros. After the first error no more commands are sent, and the
-// output is worthless.
+// cardBlock implements cipher.Block with an AES key in the card. It encrypts each block separately in CBC mode, with
+// a zero initialisation vector. A cipher.Block cannot return errors, so the caller must check err afterwards. After
+// the first error, no more commands are sent and the output is invalid.
 type cardBlock struct {
 	device *Device
-	ctx    context.Context // of the one call that uses this
+	ctx    context.Context // the context of the single call that uses this block
 	op     string
 	slot   hsm.Slot
 	err    error
@@ -42,17 +43,22 @@ func (b *cardBlock) Encrypt(dst, src []byte) {
 	}
 }
 
-// Decrypt is required by cipher.Block. GCM only encrypts.
+// Decrypt is required by cipher.Block, but GCM never calls it.
 func (b *cardBlock) Decrypt(_, _ []byte) {
 	b.err = b.device.fail(b.op, hsm.ErrUnsupported, "")
 }
 
 func cipherCommand(slot hsm.Slot, algorithm byte, data []byte) apdu {
-	return apdu{class: 0x80, instruction: 0x78, p1: byte(slot), p2: algorithm, data: data, expected: 256, readOnly: true}
+	return apdu{
+		class: 0x80, instruction: 0x78, p1: byte(slot), p2: algorithm, data: data, expected: 256, readOnly: true,
+	}
 }
 
-// beginSymmetric begins an operation with an AES key, after checking the size of the input.
-func (d *Device) beginSymmetric(ctx context.Context, op string, slot hsm.Slot, size, limit int) (done func(), block *cardBlock, err error) {
+// beginSymmetric is like beginLoggedIn, but also checks that slot holds an AES key and that the input size is within
+// limit. It returns the key as a block cipher.
+func (d *Device) beginSymmetric(
+	ctx context.Context, op string, slot hsm.Slot, size, limit int,
+) (done func(), block *cardBlock, err error) {
 	done, err = d.beginLoggedIn(ctx, op)
 	if err != nil {
 		return nil, nil, err
@@ -72,8 +78,9 @@ func (d *Device) beginSymmetric(ctx context.Context, op string, slot hsm.Slot, s
 	return done, &cardBlock{device: d, ctx: ctx, op: op, slot: slot}, nil
 }
 
-// Seal encrypts with AES-GCM. The card does the AES part: one exchange for each 16 bytes, and
-// two more. This host sees the hash key of GCM, which allows forging but not decrypting.
+// Seal encrypts plaintext with AES-GCM, and returns the nonce followed by the ciphertext and tag. The card performs
+// the AES operations, which takes one command for every 16 bytes, plus two. The host learns the GCM hash key, which
+// allows it to forge messages but not to decrypt them.
 func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
 	const op = "seal"
 	done, block, err := d.beginSymmetric(ctx, op, slot, max(len(plaintext), len(additional)), maxSeal)
@@ -94,7 +101,7 @@ func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional 
 	return sealed, nil
 }
 
-// Open reverses Seal. It checks the tag before it decrypts the rest.
+// Open decrypts the output of [Device.Seal]. It verifies the tag before it decrypts the ciphertext.
 func (d *Device) Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error) {
 	const op = "open"
 	const nonceSize, tagSize = 12, 16
@@ -120,6 +127,7 @@ func (d *Device) Open(ctx context.Context, slot hsm.Slot, sealed, additional []b
 	return plaintext, nil
 }
 
+// newGCM returns b in GCM mode. This already sends a command to the card, to derive the hash key.
 func (b *cardBlock) newGCM() (cipher.AEAD, error) {
 	gcm, err := cipher.NewGCM(b)
 	if b.err != nil {

@@ -11,24 +11,26 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// Algorithm lists of the keys that are made here, with the algorithms of hsm/keyblob. Each list has
-// 92: without it, a key can never leave its card.
+// A key's algorithm list specifies which operations the card permits with it. These are the lists of the keys that
+// the driver generates, with the same algorithms as in hsm/keyblob. Each includes 92 (wrap), without which a key can
+// never leave its card. The order of the AES list identifies the driver's keys; see keyMatchesJournal.
 const (
 	algorithmListRSA = "\x20\x21\x33\x40\x43\x92" // raw, decrypt, PKCS#1 and PSS with SHA-256, PSS
 	algorithmListEC  = "\x70\x73\x80\x92"         // ECDSA of a hash, with SHA-256, ECDH
-	algorithmListAES = "\x92\x10\x11\x18\x99"     // CBC both ways, CMAC, derive; the order marks keys that are made here
+	algorithmListAES = "\x92\x10\x11\x18\x99"     // CBC encrypt and decrypt, CMAC, derive
 )
 
-// generateParams are the parts of the command that makes a key of some type.
+// generateParams holds the parts of a GENERATE command that depend on the key type.
 type generateParams struct {
 	instruction, p2 byte
 	data            []byte
 }
 
-// generateParamsFor returns the parameters for a type of key. holder is for the request with which the
-// card answers about a key pair.
+// generateParamsFor returns the parameters that generate a key of type t. For a key pair, the card responds with a
+// certificate request (see package cvc), in which it includes holder as the name of the certificate holder.
 func generateParamsFor(t hsm.KeyType, holder string) (generateParams, error) {
 	pair := func(public []byte, list string) generateParams {
+		// The tags are 5F29 (profile), 42 (authority), 7F49 (key parameters), 5F20 (holder) and 91 (algorithm list).
 		data := cvc.Append([]byte{0x5F, 0x29, 1, 0}, 0x42, []byte("UTCA00001"))
 		data = cvc.Append(data, 0x7F49, public)
 		data = cvc.Append(data, 0x5F20, []byte(holder))
@@ -41,14 +43,18 @@ func generateParamsFor(t hsm.KeyType, holder string) (generateParams, error) {
 		return pair(cvc.RequestCurve(keytype.ByName(t).Curve), algorithmListEC), nil
 	case hsm.FamilyAES:
 		sizes := map[int]byte{128: 0xB0, 192: 0xB1, 256: 0xB2}
-		return generateParams{instruction: 0x48, p2: sizes[t.Bits()], data: cvc.Append(nil, 0x91, []byte(algorithmListAES))}, nil
+		return generateParams{
+			instruction: 0x48, p2: sizes[t.Bits()], data: cvc.Append(nil, 0x91, []byte(algorithmListAES)),
+		}, nil
 	}
 	return generateParams{}, fmt.Errorf("a SmartCard-HSM makes no %s keys", t)
 }
 
-// prepareSlot checks that a slot can take a new key, and deletes the files that an earlier key may
-// have left there.
-func (d *Device) prepareSlot(ctx context.Context, op string, slot hsm.Slot, attributes hsm.Attributes) (inventory, error) {
+// prepareSlot checks that a key can be created in slot, replays any journal, and deletes the files that a previous key
+// may have left there. The returned inventory still lists the deleted files of that key.
+func (d *Device) prepareSlot(
+	ctx context.Context, op string, slot hsm.Slot, attributes hsm.Attributes,
+) (inventory, error) {
 	switch {
 	case slot < 1 || slot > maxSlots:
 		return inventory{}, d.fail(op, hsm.ErrBadSlot, "")
@@ -85,8 +91,8 @@ func (d *Device) prepareSlot(ctx context.Context, op string, slot hsm.Slot, attr
 	return all, nil
 }
 
-// checkUnlistedSlot checks a long list of objects, which a reader may have cut: some cards overwrite the key in
-// a used slot. A slot that has a description and is not in the list may have a key too.
+// checkUnlistedSlot returns an error if slot only appears to be empty because the reader truncated the inventory.
+// If the slot has a description that is not listed, it may have an unlisted key too, which some cards would overwrite.
 func (d *Device) checkUnlistedSlot(ctx context.Context, op string, slot hsm.Slot, all inventory) error {
 	id := fileID(prefixDescription, slot)
 	if !all.mayBeTruncated || all.files[id] {
@@ -101,7 +107,8 @@ func (d *Device) checkUnlistedSlot(ctx context.Context, op string, slot hsm.Slot
 	return d.fail(op, hsm.ErrTooLarge, "the reader has cut the card's list of objects: use another reader")
 }
 
-// checkDKEKComplete checks that the card can back up keys, and remembers it if so.
+// checkDKEKComplete returns an error unless the card has a complete DKEK, without which it cannot back up keys.
+// It caches a success in d.dkekComplete.
 func (d *Device) checkDKEKComplete(ctx context.Context, op string) error {
 	_, state, err := d.readDKEKStatus(ctx, op)
 	switch {
@@ -116,9 +123,11 @@ func (d *Device) checkDKEKComplete(ctx context.Context, op string) error {
 	return nil
 }
 
-// Generate makes a key in an empty slot. It writes the description first: after an
-// interruption, a key without its tag would look like one of another program.
-func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
+// Generate generates a key in an empty slot. It writes the key's description first, because after an interruption a
+// key without its tag would appear to belong to another program.
+func (d *Device) Generate(
+	ctx context.Context, slot hsm.Slot, t hsm.KeyType, attributes hsm.Attributes,
+) (hsm.Object, error) {
 	const op = "generate"
 	done, err := d.beginLoggedIn(ctx, op)
 	if err != nil {
@@ -141,32 +150,35 @@ func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, att
 		return hsm.Object{}, err
 	}
 	if err := d.writeDescriptionAndJournal(ctx, op, p.instruction, entry, all); err != nil {
-		return hsm.Object{}, d.rollBack(ctx, op, slot, false, err)
+		return hsm.Object{}, d.rollBack(ctx, op, slot, false /* keyCreated */, err)
 	}
-	response, err := d.do(ctx, op, apdu{instruction: p.instruction, p1: byte(slot), p2: p.p2, data: p.data, expected: generateResponseLength(t), createsKey: true})
+	response, err := d.do(ctx, op, apdu{
+		instruction: p.instruction, p1: byte(slot), p2: p.p2,
+		data: p.data, expected: generateResponseLength(t), createsKey: true,
+	})
 	if err != nil {
-		return hsm.Object{}, d.rollBack(ctx, op, slot, false, err)
+		return hsm.Object{}, d.rollBack(ctx, op, slot, false /* keyCreated */, err)
 	}
 	if err := d.confirmDescription(ctx, op, p.instruction, slot, entry.description); err != nil {
-		return hsm.Object{}, d.rollBack(ctx, op, slot, true, err)
+		return hsm.Object{}, d.rollBack(ctx, op, slot, true /* keyCreated */, err)
 	}
 	object := hsm.Object{Slot: slot, Type: t, Attributes: cloneAttributes(attributes)}
 	var statement []byte
 	if !t.Symmetric() {
 		if statement, err = d.completeResponse(ctx, op, slot, response); err != nil {
-			return hsm.Object{}, d.rollBack(ctx, op, slot, true, err)
+			return hsm.Object{}, d.rollBack(ctx, op, slot, true /* keyCreated */, err)
 		}
 		if object.Public, err = verifyKeyRequest(response, t); err == nil {
 			err = d.storeKeyRequest(ctx, op, slot, response)
-		} else { // the reader may have cut the answer
+		} else { // the reader may have truncated the response, so compute the public key from signatures
 			object.Public, err = d.finishAs(ctx, op, slot, t, attributes)
 		}
 		if err != nil {
-			return hsm.Object{}, d.rollBack(ctx, op, slot, true, err)
+			return hsm.Object{}, d.rollBack(ctx, op, slot, true /* keyCreated */, err)
 		}
 	}
 	d.keyCache[slot] = object
-	if isWhole(statement) { // also one that this driver cannot read
+	if isWhole(statement) { // return a complete statement even if the driver cannot parse it
 		object.Attestation = &hsm.Attestation{
 			Format: hsm.AttestationCVC, Statement: bytes.Clone(statement), Chain: bytes.Clone(d.certificate),
 		}
@@ -174,7 +186,8 @@ func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, att
 	return object, nil
 }
 
-// completeResponse completes an answer to GENERATE that the reader has cut, if the card has written it to the key's file.
+// completeResponse returns the full response to GENERATE if the reader truncated it and the card stored a copy in the
+// key's file. Otherwise it returns response unchanged.
 func (d *Device) completeResponse(ctx context.Context, op string, slot hsm.Slot, response []byte) ([]byte, error) {
 	if isWhole(response) {
 		return response, nil
@@ -186,7 +199,7 @@ func (d *Device) completeResponse(ctx context.Context, op string, slot hsm.Slot,
 	return stored, err
 }
 
-// generateResponseLength returns how long the answer to GENERATE is: for AES, there is none.
+// generateResponseLength returns the expected length of the response to GENERATE, which is empty for an AES key.
 func generateResponseLength(t hsm.KeyType) int {
 	if t.Symmetric() {
 		return 0
@@ -194,14 +207,14 @@ func generateResponseLength(t hsm.KeyType) int {
 	return anyLength
 }
 
-// cloneAttributes copies the attributes that an object keeps from those of the caller.
+// cloneAttributes returns a copy of a for use in an hsm.Object. It omits Type and Expected, which are only inputs.
 func cloneAttributes(a hsm.Attributes) hsm.Attributes {
 	a.Tag, a.Type, a.Expected = append([]byte(nil), a.Tag...), "", nil
 	return a
 }
 
-// verifyKeyRequest reads the request that a card returns for a new key. The request must be for a key of
-// the wanted type, and be signed by the key itself.
+// verifyKeyRequest returns the public key in the certificate request with which the card responded to GENERATE.
+// The key must be of type t, and must have signed the request.
 func verifyKeyRequest(response []byte, t hsm.KeyType) (crypto.PublicKey, error) {
 	request, err := cvc.ParseRequest(response)
 	if err != nil {
@@ -213,7 +226,7 @@ func verifyKeyRequest(response []byte, t hsm.KeyType) (crypto.PublicKey, error) 
 	return request.Public, request.Check(request.Public)
 }
 
-// publicKeyType returns the type of a key with this public half, or "" if no card has such keys.
+// publicKeyType returns the key type of public, or "" if it is unknown or Ed25519, which no card supports.
 func publicKeyType(public crypto.PublicKey) hsm.KeyType {
 	if t := keytype.FromPublicKey(public); t.Family != keytype.Ed25519 {
 		return hsm.KeyType(t.Name)
@@ -221,7 +234,7 @@ func publicKeyType(public crypto.PublicKey) hsm.KeyType {
 	return ""
 }
 
-// storeKeyRequest writes a request to the key's file, unless the card already has.
+// storeKeyRequest writes a certificate request to the key's public key file, unless the card has already done so.
 func (d *Device) storeKeyRequest(ctx context.Context, op string, slot hsm.Slot, request []byte) error {
 	id := fileID(prefixPublic, slot)
 	stored, err := d.readFile(ctx, op, id)
@@ -239,9 +252,11 @@ func (d *Device) storeKeyRequest(ctx context.Context, op string, slot hsm.Slot, 
 	return d.writeFile(ctx, op, id, request)
 }
 
-// rollBack deletes what a failed operation has left, and returns why the operation failed. Files
-// without a key may remain: the next key in the slot overwrites them. If a key may remain, the
-// outcome is unknown.
+// rollBack deletes what a failed Generate or Unwrap has left in slot, including the key if keyCreated is set, and
+// normally returns cause. It deletes nothing unless cause is an *hsm.Error, since the outcome is otherwise unknown.
+//
+// If no key was created, a failure to delete files is ignored, because the next key in the slot replaces them.
+// Otherwise the key may remain, so such a failure is reported as an unknown outcome.
 func (d *Device) rollBack(ctx context.Context, op string, slot hsm.Slot, keyCreated bool, cause error) error {
 	var hsmErr *hsm.Error
 	if !asError(cause, &hsmErr) {

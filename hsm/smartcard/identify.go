@@ -11,15 +11,15 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 )
 
-// applicationID is the identifier of the application.
+// applicationID is the application identifier (AID) of the SmartCard-HSM.
 const applicationID = "\xE8\x2B\x06\x01\x04\x01\x81\xC3\x1F\x02\x01"
 
 func selectApplication() apdu {
 	return apdu{instruction: 0xA4, p1: 0x04, data: []byte(applicationID), expected: 256}
 }
 
-// Serial returns a card's serial and does nothing else with the card. It selects the
-// application, which logs out. A card that is no SmartCard-HSM is hsm.ErrUnsupported.
+// Serial returns the serial number of a card without opening it as a Device. It selects the application, which logs
+// the card out. If the card is not a SmartCard-HSM, the error wraps [hsm.ErrUnsupported].
 func Serial(ctx context.Context, card Card) (string, error) {
 	d := &Device{card: card}
 	if err := d.options.normalise(); err != nil {
@@ -32,16 +32,16 @@ func Serial(ctx context.Context, card Card) (string, error) {
 // identity is what a card reports about itself when its application is selected.
 type identity struct {
 	serial         string
-	certificate    []byte
-	version        string
-	allowsPINReset bool // the SO-PIN may set a user PIN
+	certificate    []byte // the content of fileIdentity
+	version        string // the firmware version
+	allowsPINReset bool   // the security officer's PIN (SO-PIN) can set a new user PIN
 }
 
-// identify selects the application and reads the card's certificate. It logs out.
+// identify selects the application, which logs the card out, and reads the card's certificate.
 func (d *Device) identify(ctx context.Context) (identity, error) {
 	const op = "open"
 	control, word, err := d.plain(ctx, op, selectApplication())
-	// SELECT needs no state and changes none: repeat it.
+	// SELECT is idempotent and does not depend on the card's state, so it can be retried after a reset.
 	if errors.Is(err, ErrReset) || errors.Is(err, errResetMidResponse) {
 		d.needsReselect = false
 		control, word, err = d.plain(ctx, op, selectApplication())
@@ -53,7 +53,9 @@ func (d *Device) identify(ctx context.Context) (identity, error) {
 		return identity{}, d.fail(op, hsm.ErrUnsupported, "the card has no SmartCard-HSM application: "+word.String())
 	}
 	options, version := parseControlInfo(control)
-	certificate, err := d.readFileWith(ctx, op, fileIdentity, ShortAnswer-2, d.plain) // so that every reader can do it
+
+	// Use short responses, which every reader supports.
+	certificate, err := d.readFileWith(ctx, op, fileIdentity, ShortAnswer-2, d.plain)
 	if isNoFile(err) {
 		return identity{}, d.fail(op, hsm.ErrUnsupported, "the card has no certificate of its own: "+err.Error())
 	}
@@ -62,13 +64,14 @@ func (d *Device) identify(ctx context.Context) (identity, error) {
 	}
 	serial, err := parseSerial(certificate)
 	if err != nil {
-		return identity{}, d.fail(op, hsm.ErrUnsupported, "the card's certificate, file 2F02, is malformed: "+err.Error())
+		return identity{}, d.fail(op, hsm.ErrUnsupported,
+			"the card's certificate, file 2F02, is malformed: "+err.Error())
 	}
 	return identity{serial, certificate, version, options&1 != 0}, nil
 }
 
-// parseControlInfo reads options and version from the application's control information. They are
-// in the data object 85, whose last five bytes are options (2), a type, and the version (2).
+// parseControlInfo returns the card's option bits and firmware version from the response to SELECT, or 0 and "unknown".
+// They are in data object 85, whose last five bytes are the options (2 bytes), a type, and the version (2 bytes).
 func parseControlInfo(control []byte) (options int, version string) {
 	version = "unknown"
 	outer, _, err := cvc.Take(control)
@@ -87,13 +90,12 @@ func parseControlInfo(control []byte) (options int, version string) {
 	return int(value[n-5])<<8 | int(value[n-4]), fmt.Sprintf("%d.%d", value[n-2], value[n-1])
 }
 
-// parseSerial returns the serial in the first certificate or request of the card's own file: the
-// holder without its last five characters, which are a number.
+// parseSerial returns the card's serial number, given the content of its certificate file. The serial number is the
+// holder name in the first certificate or request, without the trailing sequence number.
 func parseSerial(certificate []byte) (string, error) {
 	c, _, err := cvc.Parse(certificate)
 	if err != nil {
-		// The vendor's key may be on a curve that cvc does not read. The holder can be read
-		// anyway.
+		// The vendor's key may be on a curve that package cvc does not support, but the holder is still readable.
 		holder, found := parseHolder(certificate)
 		if !found {
 			return "", err
@@ -103,9 +105,11 @@ func parseSerial(certificate []byte) (string, error) {
 	return trimSequenceNumber(c.Holder)
 }
 
+// parseHolder returns the holder name (tag 5F20) from the body (7F4E) of a card-verifiable certificate (7F21),
+// without interpreting the other fields.
 func parseHolder(certificate []byte) (string, bool) {
 	outer, _, err := cvc.Take(certificate)
-	if err == nil && outer.Tag == 0x67 { // a request, which has a certificate in it
+	if err == nil && outer.Tag == 0x67 { // a request, which encloses a certificate
 		outer, _, err = cvc.Take(outer.Value)
 	}
 	if err != nil || outer.Tag != 0x7F21 {
@@ -123,6 +127,7 @@ func parseHolder(certificate []byte) (string, bool) {
 	return string(holder), found
 }
 
+// trimSequenceNumber validates a holder name and removes the sequence number at its end.
 func trimSequenceNumber(holder string) (string, error) {
 	const sequenceLen = 5
 	if len(holder) <= sequenceLen || len(holder) > cvc.MaxReference {
@@ -136,8 +141,8 @@ func trimSequenceNumber(holder string) (string, error) {
 	return holder[:len(holder)-sequenceLen], nil
 }
 
-// restoreSession selects the application again, checks that it is the same card, and logs in again if
-// there was a login.
+// restoreSession invalidates the cached state of the card, calls reselect, and logs in again if the Device was
+// logged in.
 func (d *Device) restoreSession(ctx context.Context, op string) error {
 	d.dkekComplete, d.memory = false, memory{}
 	clear(d.keyCache)
@@ -147,7 +152,7 @@ func (d *Device) restoreSession(ctx context.Context, op string) error {
 	return d.loginAgain(ctx, op)
 }
 
-// reselect selects the application again, which logs out, and checks that it is the same card.
+// reselect selects the application again, which logs the card out, and checks that the card has not been swapped.
 func (d *Device) reselect(ctx context.Context, op string) error {
 	d.needsReselect = false
 	current, err := d.identify(ctx)
@@ -164,8 +169,8 @@ func (d *Device) reselect(ctx context.Context, op string) error {
 	return nil
 }
 
-// readLoginState reports whether somebody is logged in, and whether the card is blank, which means
-// that it has neither a user PIN nor an SO-PIN.
+// readLoginState reports whether the card is logged in with the user PIN, by any program, and whether it is blank.
+// A blank card has neither a user PIN nor an SO-PIN.
 func (d *Device) readLoginState(ctx context.Context, op string) (loggedIn, blank bool, err error) {
 	for _, reference := range []byte{userPIN, soPIN} {
 		_, word, err := d.ask(ctx, op, verify(reference, nil))
@@ -174,7 +179,9 @@ func (d *Device) readLoginState(ctx context.Context, op string) (loggedIn, blank
 		case err != nil:
 			return false, false, err
 		case word == statusNotFound || word == statusInvalid && reference == userPIN:
-			continue // a transport PIN, or none in firmware 1: the SO-PIN tells which
+			// For the user PIN, statusInvalid means either a transport PIN (an initial PIN that must be changed) or,
+			// in firmware 1, no PIN. The state of the SO-PIN distinguishes the two.
+			continue
 		case word == statusOK:
 			return reference == userPIN, false, nil
 		case counted || word == statusBlocked || word == statusInvalid || word == statusKeys:
@@ -185,7 +192,7 @@ func (d *Device) readLoginState(ctx context.Context, op string) (loggedIn, blank
 	return false, true, nil
 }
 
-// Info identifies the card. It works without login.
+// Info returns the card's identity, state and free capacity. No login is required.
 func (d *Device) Info(ctx context.Context) (hsm.Info, error) {
 	const op = "info"
 	done, err := d.begin(ctx, op)
@@ -194,8 +201,8 @@ func (d *Device) Info(ctx context.Context) (hsm.Info, error) {
 	}
 	defer done()
 	info := hsm.Info{
-		Kind: "smartcard-hsm", Serial: d.serial, Model: "SmartCard-HSM", Firmware: d.version, Certificate: bytes.Clone(d.certificate),
-		Slots: maxSlots, FreeSlots: -1, FreeBytes: -1,
+		Kind: "smartcard-hsm", Serial: d.serial, Model: "SmartCard-HSM", Firmware: d.version,
+		Certificate: bytes.Clone(d.certificate), Slots: maxSlots, FreeSlots: -1, FreeBytes: -1,
 	}
 	loggedIn, blank, err := d.readLoginState(ctx, op)
 	switch {

@@ -9,8 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Initialise wipes the card and prepares it for shares. Then it writes the label, with the new
-// PIN. After an interruption between the two, the card has no label.
+// Initialise erases the card, sets its PINs, and prepares it to import DKEK shares. It then writes the label, if any,
+// using the new PIN. If it is interrupted between the two steps, the card has no label. On success, the card is
+// logged out.
 func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	const op = "initialise"
 	done, err := d.begin(ctx, op)
@@ -26,6 +27,9 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	if o.Tries == 0 {
 		o.Tries = 3
 	}
+
+	// Read how many tries the security officer's PIN (SO-PIN) has left. If the card rejects the command, a drop in
+	// this number shows that the SO-PIN was wrong.
 	blank := false
 	left, err := d.left(ctx, op, soPIN, d.ask)
 	switch {
@@ -41,15 +45,15 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	d.pins.forget()
 	d.dkekComplete, d.memory = false, memory{}
 	clear(d.keyCache)
-	command := apdu{class: 0x80, instruction: 0x50, data: encodeInitData(o, so)}
+	command := apdu{class: 0x80, instruction: 0x50, data: encodeInitData(o, so)} // INITIALIZE DEVICE
 	word, wiped, err := d.sendInit(ctx, op, command)
 	wipe(command.data)
 	switch {
 	case err != nil:
 	case blank:
-		err = d.verdict(op, word, true)
+		err = d.verdict(op, word, true /* SO-PIN */)
 	default:
-		err = d.soVerdict(ctx, op, word, left, true)
+		err = d.soVerdict(ctx, op, word, left, true /* initialise */)
 	}
 	switch {
 	case isContext(err):
@@ -71,21 +75,23 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	return nil
 }
 
-// finishInit does what remains after the card was wiped. The caller must not pass on its errors
-// as ones that say that nothing was done.
+// finishInit writes the label to a newly initialised card and logs out. The caller must not return or wrap an
+// *hsm.Error from it, because that would mean that the card is unchanged.
 func (d *Device) finishInit(ctx context.Context, op string, o hsm.InitOptions) error {
 	if o.Label != "" {
 		if err := d.writeLabel(ctx, op, o); err != nil {
 			return err
 		}
 	}
-	return d.reselect(ctx, op) // reads the options again, and logs out
+	return d.reselect(ctx, op) // also reads the card's new option bits
 }
 
+// validateInitOptions checks o against the card's limits. so is the decoded SO-PIN, or nil if that is malformed.
 func (d *Device) validateInitOptions(op string, o hsm.InitOptions, so *secret.Bytes) error {
 	switch {
 	case o.Shares < 1 || o.Shares > maxShares:
-		return d.fail(op, hsm.ErrBadInput, "a DKEK has 1 to 255 shares: without them no key could ever leave the device")
+		return d.fail(op, hsm.ErrBadInput,
+			"a DKEK has 1 to 255 shares: without them no key could ever leave the device")
 	case o.Tries < 0 || o.Tries > maxTries:
 		return d.fail(op, hsm.ErrBadInput, "PIN tries are 1 to 10")
 	case len(o.Label) > maxLabel:
@@ -96,14 +102,15 @@ func (d *Device) validateInitOptions(op string, o hsm.InitOptions, so *secret.By
 		return d.badSOPIN(op)
 	case o.Tries > mostTries(o.PIN.Len()):
 		return d.fail(op, hsm.ErrBadInput,
-			fmt.Sprintf("a PIN of %d characters has at most %d tries: choose a longer PIN, or fewer tries", o.PIN.Len(), mostTries(o.PIN.Len())))
+			fmt.Sprintf("a PIN of %d characters has at most %d tries: choose a longer PIN, or fewer tries",
+				o.PIN.Len(), mostTries(o.PIN.Len())))
 	}
 	return nil
 }
 
-// encodeInitData encodes the data of INITIALIZE DEVICE. The caller wipes it.
+// encodeInitData encodes the data of INITIALIZE DEVICE. The result contains both PINs, so the caller must wipe it.
 func encodeInitData(o hsm.InitOptions, so *secret.Bytes) []byte {
-	const allowPINReset = 0x01 // the SO-PIN sets a new user PIN
+	const allowPINReset = 0x01 // the option bit that allows the SO-PIN to set a new user PIN
 	out := append(make([]byte, 0, 64), 0x80, 2, 0, allowPINReset)
 	o.PIN.With(func(p []byte) { out = cvc.Append(out, 0x81, p) })
 	so.With(func(p []byte) { out = cvc.Append(out, 0x82, p) })
@@ -111,6 +118,7 @@ func encodeInitData(o hsm.InitOptions, so *secret.Bytes) []byte {
 	return cvc.Append(out, 0x92, []byte{byte(o.Shares)})
 }
 
+// writeLabel logs in with the new PIN and writes the card's label. The Device does not retain the PIN.
 func (d *Device) writeLabel(ctx context.Context, op string, o hsm.InitOptions) error {
 	if err := d.send(ctx, op, o.PIN, o.Tries); err != nil {
 		return err

@@ -11,18 +11,19 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// Some cards write a description of their own when they make a key, over that of the host. The
-// driver then writes the host's again. If it is interrupted before that, nothing tells the new key
-// from one of another program. So before it makes a key in a card that may do this, it writes the
-// description to a second file, the journal, which the next List or Generate restores.
+// When some cards generate a key, they overwrite the description that the driver stored for it, which contains the
+// key's label and tag. The driver then writes the description again. If it were interrupted before that, the new key
+// would be indistinguishable from a key of another program. So before the driver generates a key in a card that may
+// behave this way, it copies the description to a second file, the journal. After an interruption, the next List,
+// Generate or Unwrap restores the description from there.
 
-// journalMagic is in the journal, to tell it from a data object of another program.
+// journalMagic distinguishes the journal from another program's data object with the same file identifier.
 const journalMagic = "keycustodian"
 
-// journal is a key that is being made.
+// journal records a key that is being generated.
 type journal struct {
 	slot        hsm.Slot
-	holder      string // in the request of a new key pair; empty for an AES key
+	holder      string // the holder name in a key pair's certificate request; empty for an AES key
 	description []byte
 }
 
@@ -33,7 +34,7 @@ func (j journal) encode() []byte {
 	return cvc.Append(nil, 0x30, inner, j.description)
 }
 
-// parseJournal returns false for a file of another program.
+// parseJournal decodes a journal. It returns false for other content, such as a file of another program.
 func parseJournal(content []byte) (journal, bool) {
 	outer, _, err := cvc.Take(content)
 	if err != nil || outer.Tag != 0x30 {
@@ -47,26 +48,30 @@ func parseJournal(content []byte) (journal, bool) {
 	return journal{hsm.Slot(number[len(number)-1]), string(parts[2].Value), parts[3].Whole}, true
 }
 
-// newHolder returns the holder for the request of a new key pair. It has no meaning, and is so short
-// that the command for a key on P-256 fits into 255 bytes.
+// newHolder returns a random holder name for the certificate request of a new key pair. The name is short enough
+// for the command that generates a P-256 key to fit into 255 bytes.
 func newHolder() string { return fmt.Sprintf("UTKC%05d", rand.IntN(100000)) }
 
-// writeDescriptionAndJournal writes the description of a key before the card makes it, and the journal unless the card
-// is known to keep descriptions.
-func (d *Device) writeDescriptionAndJournal(ctx context.Context, op string, instruction byte, entry journal, all inventory) error {
+// writeDescriptionAndJournal writes the description of a key that is about to be generated. It also writes the journal,
+// unless the card is known to preserve descriptions or another program is using the journal's file.
+func (d *Device) writeDescriptionAndJournal(
+	ctx context.Context, op string, instruction byte, entry journal, all inventory,
+) error {
 	if err := d.writeFile(ctx, op, fileID(prefixDescription, entry.slot), entry.description); err != nil {
 		return err
 	}
-	if d.keepsDescription[instruction] || all.files[fileJournal] { // the file of another program
+	if d.keepsDescription[instruction] || all.files[fileJournal] { // replayJournal has deleted any journal of ours
 		return nil
 	}
 	d.mayHaveJournal = true
 	return d.writeFile(ctx, op, fileJournal, entry.encode())
 }
 
-// confirmDescription writes the description of a new key again if the card has replaced it. It remembers
-// whether the card does that.
-func (d *Device) confirmDescription(ctx context.Context, op string, instruction byte, slot hsm.Slot, description []byte) error {
+// confirmDescription rewrites the description of a new key if the card has replaced it, and deletes the journal.
+// Once an instruction has been seen to preserve the description, the check is skipped for that instruction.
+func (d *Device) confirmDescription(
+	ctx context.Context, op string, instruction byte, slot hsm.Slot, description []byte,
+) error {
 	if d.keepsDescription[instruction] {
 		return nil
 	}
@@ -78,7 +83,7 @@ func (d *Device) confirmDescription(ctx context.Context, op string, instruction 
 	return d.deleteJournal(ctx, op)
 }
 
-// deleteJournal deletes the journal, if announce has written it.
+// deleteJournal deletes the journal, if this Device may have written one.
 func (d *Device) deleteJournal(ctx context.Context, op string) error {
 	if !d.mayHaveJournal {
 		return nil
@@ -87,8 +92,8 @@ func (d *Device) deleteJournal(ctx context.Context, op string) error {
 	return err
 }
 
-// replayJournal completes what the journal of an interrupted Generate says. If the file belongs to another
-// program, it stays in the inventory.
+// replayJournal restores the description that an interrupted Generate left in the journal, and then deletes the
+// journal from the card and from the inventory. If the file belongs to another program, it stays in both.
 func (d *Device) replayJournal(ctx context.Context, op string, all inventory) error {
 	if !all.files[fileJournal] {
 		return nil
@@ -111,8 +116,7 @@ func (d *Device) replayJournal(ctx context.Context, op string, all inventory) er
 	return err
 }
 
-// restoreDescription writes the host's description of a key again, unless the slot has the key of another
-// program by now.
+// restoreDescription restores the description from the journal, unless the slot now holds a key of another program.
 func (d *Device) restoreDescription(ctx context.Context, op string, entry journal) error {
 	matches, err := d.keyMatchesJournal(ctx, op, entry)
 	if err != nil || !matches {
@@ -122,9 +126,9 @@ func (d *Device) restoreDescription(ctx context.Context, op string, entry journa
 	return err
 }
 
-// keyMatchesJournal reports whether the key in the journal's slot is the one that was being made there. A key
-// pair has the journal's holder in its request. An AES key has an algorithm list in an order that
-// only this driver uses.
+// keyMatchesJournal reports whether the key in the journal's slot is the one that was being generated. A key pair
+// must have the journal's holder name in its certificate request. An AES key must have its algorithm list in an order
+// that only this driver uses.
 func (d *Device) keyMatchesJournal(ctx context.Context, op string, entry journal) (bool, error) {
 	if entry.holder != "" {
 		content, err := d.readFile(ctx, op, fileID(prefixPublic, entry.slot))
@@ -134,6 +138,8 @@ func (d *Device) keyMatchesJournal(ctx context.Context, op string, entry journal
 		request, _, err := cvc.Parse(content)
 		return err == nil && request.Holder == entry.holder, nil
 	}
+
+	// The algorithm list is readable in the header of the wrapped key.
 	blob, word, err := d.ask(ctx, op, wrapCommand(entry.slot))
 	if err != nil || word != statusOK {
 		return false, err
@@ -142,14 +148,16 @@ func (d *Device) keyMatchesJournal(ctx context.Context, op string, entry journal
 	return err == nil && header.Type == keyblob.TypeAES && string(header.Algorithms) == algorithmListAES, nil
 }
 
-// rewriteDescription writes a description again if the card has replaced it, and reports whether it had.
-func (d *Device) rewriteDescription(ctx context.Context, op string, slot hsm.Slot, description []byte) (replaced bool, err error) {
+// rewriteDescription writes a key's description again if it is missing or was replaced, and reports whether it was.
+func (d *Device) rewriteDescription(
+	ctx context.Context, op string, slot hsm.Slot, description []byte,
+) (replaced bool, err error) {
 	id := fileID(prefixDescription, slot)
 	stored, err := d.readFile(ctx, op, id)
 	switch {
 	case err != nil && !isNoFile(err):
 		return false, err
-	case bytes.HasPrefix(stored, description): // the rest of a longer file has no meaning
+	case bytes.HasPrefix(stored, description): // any bytes after the description are ignored
 		return false, nil
 	}
 	return true, d.writeFile(ctx, op, id, description)

@@ -2,34 +2,36 @@ package smartcard
 
 import "time"
 
-// Limits of the driver.
+// These are the limits of cards, readers and the driver. Sizes are in bytes.
 const (
-	// DefaultBuffer is the longest command in bytes that the vendor's JCOP 3 takes.
+	// DefaultBuffer is the maximum command size of the vendor's cards on the JCOP 3 platform.
 	DefaultBuffer = 1232
-	// ShortCommand and ShortAnswer are the longest command and answer, in bytes, of readers and
-	// cards without extended lengths.
+	// ShortCommand and ShortAnswer are the maximum command and response sizes of readers and cards that do not
+	// support extended lengths.
 	ShortCommand = 261
 	ShortAnswer  = 258
 
-	maxSlots        = 255 // key references have one byte, and 0 is the card's own
-	commandOverhead = 16  // upper limit for the bytes of a command around its data
+	maxSlots        = 255 // a key reference is one byte, and 0 is the card's own key
+	commandOverhead = 16  // upper bound on the size of a command without its payload
 	maxResponse     = 16384
-	maxFile         = 8192 // bytes read of one file
-	// Some readers carry 1,014 bytes and silently drop the rest. These pieces fit them.
-	safeCommandSize  = 1014 // bytes of a command that can be split
-	readChunkSize    = 1000 // bytes of a file or of random data in one answer
-	minTruncatedList = 470  // a reader may have cut a list of objects of this many bytes or more
-	maxSeal          = 2048 // bytes of Seal: one exchange for each 16
-	maxCMAC          = 1024 // bytes of CMAC, in one exchange
-	maxLabel         = 32   // bytes of a device label
-	maxTries         = 10
-	maxShares        = 255
-	closeTimeout     = 3 * time.Second
-	lastTry          = 1  // never spent by an automatic login
-	maxZeros         = 16 // leading zeros that a card may leave out of an RSA result
-	maxAttempts      = 8  // signatures to find a public key with
+	maxFile         = 8192 // limits how much of a file is read
+
+	// Some readers transfer 1,014 bytes and silently drop the rest. The next two sizes are safe for them.
+	safeCommandSize  = 1014 // size limit for a command whose payload can be split
+	readChunkSize    = 1000 // how much of a file or of random data is requested at a time
+	minTruncatedList = 470  // a reader may have truncated an object list of at least this size
+
+	maxSeal      = 2048 // input size of Seal, which sends one command for every 16 bytes
+	maxCMAC      = 1024 // input size of CMAC, which sends a single command
+	maxLabel     = 32   // size of a device label
+	maxTries     = 10   // tries of the user PIN
+	maxShares    = 255
+	closeTimeout = 3 * time.Second
+	lastTry      = 1  // number of PIN tries that an automatic login leaves unused
+	maxZeros     = 16 // leading zeros that a card may leave out of an RSA result
+	maxAttempts  = 8  // limits the signatures from which a public key is computed
 )
 
-// readerHint is for errors that a reader may have caused: some readers drop long commands and
-// answers, and the driver does not notice.
+// readerHint is added to errors that a reader may have caused. Some readers drop long commands and responses in a
+// way that the driver cannot detect.
 const readerHint = "if its reader has limits, name them in the device's URI (max-command, max-answer)"

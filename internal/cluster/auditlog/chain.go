@@ -12,39 +12,42 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// chainID says which chain a record belongs to.
+// chainID identifies a hash chain: either the changes of a cluster, or the key uses in one run of a node.
 type chainID struct {
 	cluster, kind string
-	node          string // of uses
+	node          string // node and run are set only for KindUse
 	run           uint64
 }
 
-// chain is the records of one chain. After a restore it is a tree: the cluster goes on from an earlier
-// record, and uses the following numbers again.
+// chain holds the records of one hash chain. After a restore, they form a tree: the cluster continues from an older
+// record, and reuses the sequence numbers that followed it.
 type chain struct {
 	chainID
-	nodeName    string // of the node
-	previousRun uint64
-	links       []link // by number and hash, after sort
-	parents     []int  // of each link, after checkLinks; -1 if it is missing
+	nodeName    string // set only for KindUse
+	previousRun uint64 // the node's previous run, from Record.Follows; 0 if none or unknown
+	links       []link // ordered by sequence number and hash after sortAndDedup
+	parents     []int  // index of each link's predecessor, or -1 if it is missing; set by checkLinks
 }
 
-// link is what is kept of a record.
+// link is the part of a record that a Verifier retains.
 type link struct {
 	seq, index     uint64
 	hash, previous dkek.Hash
 	pos            position
-	restoredAt     int64 // when, if the record is that of a restore or a recovery; otherwise 0
-	replayable     bool  // a restore makes such records before its own, for what came after the backup
+	// restoredAt is the time in Unix milliseconds if this is the record of a restore or recovery, and otherwise 0.
+	restoredAt int64
+	// replayable marks the actions that a restore may record just before its own record, to repeat changes that
+	// were made after the backup.
+	replayable bool
 }
 
-// newLink returns false for a record that is changed so much that it has no place in a chain.
+// newLink returns the link for a record. It returns false if the record is too damaged to be placed in a chain.
 func newLink(record *ParsedRecord, pos position) (link, bool) {
 	l := link{seq: record.Seq, index: record.Index, pos: pos}
 	if record.Kind == KindChange {
 		switch record.Action {
 		case dottedAction(fsm.AuditActionRestore), dottedAction(fsm.AuditActionRecover):
-			when, _ := record.unixMilli() // a malformed time was reported
+			when, _ := record.unixMilli() // the caller has already reported a malformed record
 			l.restoredAt = max(when, 1)
 		case "member.rotate-key", "ceremony.follow", "client.remove":
 			l.replayable = true
@@ -64,7 +67,8 @@ func (c *chain) add(r *Record, l link) {
 func (c *chain) String() string {
 	switch {
 	case c.kind == KindUse:
-		return fmt.Sprintf("uses at %.63s, run of %s", cmp.Or(c.nodeName, fmt.Sprintf("node %.12s", c.node)), formatRun(c.run))
+		return fmt.Sprintf("uses at %.63s, run of %s",
+			cmp.Or(c.nodeName, fmt.Sprintf("node %.12s", c.node)), formatRun(c.run))
 	case c.cluster == "":
 		return "changes"
 	}
@@ -77,7 +81,7 @@ func compareLinks(a, b link) int {
 	return cmp.Or(cmp.Compare(a.seq, b.seq), bytes.Compare(a.hash[:], b.hash[:]))
 }
 
-// sortAndDedup puts the links in order, and drops and counts those that are there more than once.
+// sortAndDedup sorts the links, removes all but the first occurrence of each, and returns how many it removed.
 func (c *chain) sortAndDedup() (duplicates int) {
 	slices.SortFunc(c.links, func(a, b link) int {
 		return cmp.Or(compareLinks(a, b), cmp.Compare(a.pos.file, b.pos.file), cmp.Compare(a.pos.line, b.pos.line))
@@ -93,12 +97,15 @@ func (c *chain) hasHash(hash dkek.Hash) bool {
 	return slices.ContainsFunc(c.links, func(l link) bool { return l.hash == hash })
 }
 
-// checkLinks reports records that do not continue another one, and different records with the same
-// number that no restore explains.
+// checkLinks fills in c.parents. It reports the records whose predecessor is missing, apart from those at the start,
+// and the forks (different records with the same sequence number and predecessor) that no restore explains.
 func (v *Verifier) checkLinks(c *chain) {
 	r := &v.report
 	c.parents = make([]int, len(c.links))
-	fromRestore := make([]bool, len(c.links)) // a restore made the record
+
+	// Find each record's predecessor, and mark the records that a restore wrote: its own, and the directly preceding
+	// ones that are replayable or belong to the same Raft log entry. The mark propagates backwards.
+	fromRestore := make([]bool, len(c.links))
 	for i, l := range slices.Backward(c.links) {
 		fromRestore[i] = fromRestore[i] || l.restoredAt != 0
 		parent, ok := slices.BinarySearchFunc(c.links, link{seq: l.seq - 1, hash: l.previous}, compareLinks)
@@ -108,8 +115,9 @@ func (v *Verifier) checkLinks(c *chain) {
 			fromRestore[parent] = true
 		}
 	}
-	var before link                  // the last one with a lower number
-	siblings := map[dkek.Hash]link{} // records with the present number, by the hash that they continue
+
+	var before link                  // the last link with a lower sequence number
+	siblings := map[dkek.Hash]link{} // the links with the current sequence number, by their predecessor's hash
 	for i, l := range c.links {
 		if i > 0 && c.links[i-1].seq < l.seq {
 			before = c.links[i-1]
@@ -117,34 +125,38 @@ func (v *Verifier) checkLinks(c *chain) {
 		}
 		parentHash := l.previous
 		switch {
-		case c.parents[i] >= 0:
+		case c.parents[i] >= 0: // the predecessor is present
 		case before.seq == 0:
-			parentHash = dkek.Hash{} // two different beginnings are rivals too
+			parentHash = dkek.Hash{} // two different first records are also a fork, whatever precedes them
 		case before.seq+1 < l.seq:
-			r.addProblem("%s: %s missing between %s and %s", c, describeRange(before.seq+1, l.seq-1), v.location(before.pos), v.location(l.pos))
+			r.addProblem("%s: %s missing between %s and %s",
+				c, describeRange(before.seq+1, l.seq-1), v.location(before.pos), v.location(l.pos))
 		default:
 			r.addProblem("%s: record %d at %s does not continue record %d at %s: one of them was rewritten, or the record that it continues is missing",
 				c, l.seq, v.location(l.pos), before.seq, v.location(before.pos))
 		}
 		if fromRestore[i] {
-			continue
+			continue // a restore may fork the chain
 		}
 		if sibling, ok := siblings[parentHash]; ok {
-			r.addProblem("%s: there are two different records %d, at %s and at %s, and no restore explains that", c, l.seq, v.location(sibling.pos), v.location(l.pos))
+			r.addProblem("%s: there are two different records %d, at %s and at %s, and no restore explains that",
+				c, l.seq, v.location(sibling.pos), v.location(l.pos))
 		}
 		siblings[parentHash] = l
 	}
 }
 
-// summariseChain finds the head of a chain, which is the last record after the last restore. It notes what
-// restores have undone, and how far the wanted heads prove the chain.
+// summariseChain returns the report's entry for c. It finds the chain's head, which is the last record after the
+// latest restore, and how far the trusted hashes in heads prove the chain. If no problem has been found so far, it adds
+// a note on any records that a restore has undone. checkLinks must have run first.
 func (v *Verifier) summariseChain(c *chain, heads []dkek.Hash) Chain {
-	head, lastRestore := 0, make([]int64, len(c.links)) // the time of the last restore before each record
+	// lastRestore[i] is the time of the latest restore at or before record i on its branch, or 0.
+	head, lastRestore := 0, make([]int64, len(c.links))
 	for i, l := range c.links {
 		if lastRestore[i] = l.restoredAt; l.restoredAt == 0 && c.parents[i] >= 0 {
 			lastRestore[i] = lastRestore[c.parents[i]]
 		} else if l.restoredAt == 0 && c.links[head].seq < l.seq-1 {
-			lastRestore[i] = lastRestore[head] // after a gap
+			lastRestore[i] = lastRestore[head] // after a gap, assume that the record is on the head's branch
 		}
 		if lastRestore[i] >= lastRestore[head] {
 			head = i
@@ -154,6 +166,8 @@ func (v *Verifier) summariseChain(c *chain, heads []dkek.Hash) Chain {
 		Kind: c.kind, Cluster: c.cluster, Node: c.node, Name: c.nodeName, Run: c.run, First: c.links[0].seq,
 		Last: c.links[head].seq, Head: c.links[head].hash.String(),
 	}
+
+	// Walk back from the head. The first trusted hash on the way proves its record and that record's predecessors.
 	leadsToHead := make([]bool, len(c.links))
 	for i := head; i >= 0; i = c.parents[i] {
 		if leadsToHead[i] = true; summary.Anchored == 0 && slices.Contains(heads, c.links[i].hash) {
@@ -167,8 +181,9 @@ func (v *Verifier) summariseChain(c *chain, heads []dkek.Hash) Chain {
 		}
 	}
 	if len(undone) > 0 && v.report.ProblemCount == 0 {
-		v.report.addNote("%s: a restore or recovery undid %s, from record %d at %s on, and their numbers were used again. "+
-			"A head from after the restore does not prove them, and one from before does not prove the restore",
+		v.report.addNote(
+			"%s: a restore or recovery undid %s, from record %d at %s on, and their numbers were used again. "+
+				"A head from after the restore does not prove them, and one from before does not prove the restore",
 			c, words.Count(len(undone), "record"), undone[0].seq, v.location(undone[0].pos))
 	}
 	return summary

@@ -15,18 +15,18 @@ import (
 )
 
 const (
-	// maxLine is the longest line in which records are looked for. A record has less than 8 KiB.
+	// maxLine is how many bytes of a line are searched for records. A record is smaller than 8 KiB.
 	maxLine = 1 << 20
-	// maxMisses is how many objects that are no records a line may have before one that is.
+	// maxMisses is the number of opening braces that start no record after which ParseLine abandons a line.
 	maxMisses = 16
-	// maxUTF16Size is the longest file in UTF-16, which is converted in memory.
+	// maxUTF16Size is the maximum size of a UTF-16 file, which has to be converted in memory.
 	maxUTF16Size = 1 << 30
 )
 
-// ParsedRecord is a record in a line.
+// ParsedRecord is a record that [ParseLine] has found, with the result of its verification.
 type ParsedRecord struct {
 	Record
-	// Err says why the record is not as a node wrote it. It is nil if it is.
+	// Err is non-nil if the record is malformed or does not match its hash, and so has been modified.
 	Err error
 }
 
@@ -51,7 +51,7 @@ func ParseLine(line []byte) iter.Seq[ParsedRecord] {
 	}
 }
 
-// fieldPointer returns where the value of a field goes, or nil if records have no such field.
+// fieldPointer returns a pointer to the field with the given JSON name, or nil if there is no such field.
 func (r *Record) fieldPointer(name string) any {
 	switch name {
 	case "audit":
@@ -98,9 +98,9 @@ func (r *Record) fieldPointer(name string) any {
 	return nil
 }
 
-// parseRecord reads the record at the beginning of a text. length is 0 if there is none. Fields that a
-// receiver has added are ignored. A field that is there twice, or in capitals, makes the record wrong:
-// other programs might show another value than the one that was checked.
+// parseRecord parses and verifies the record at the start of text, and returns its length in bytes, or 0 if there is
+// no record. It ignores unknown fields, which a log collector may have added. A known field that is repeated or not in
+// lower case invalidates the record, because other programs might display a different value from the verified one.
 func parseRecord(text []byte) (record ParsedRecord, length int) {
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	if _, err := decoder.Token(); err != nil {
@@ -113,7 +113,7 @@ func parseRecord(text []byte) (record ParsedRecord, length int) {
 		if err != nil || !ok {
 			return record, 0
 		}
-		folded := strings.ToLower(strings.ToUpper(name))
+		folded := strings.ToLower(strings.ToUpper(name)) // ToUpper also folds non-ASCII variants such as the long s
 		dst := record.fieldPointer(folded)
 		if dst == nil {
 			dst = new(json.RawMessage)
@@ -133,7 +133,7 @@ func parseRecord(text []byte) (record ParsedRecord, length int) {
 	switch {
 	case record.Format == Format:
 	case !seen["audit"] && !seen["kind"] && seen["seq"] && seen["index"] && seen["actor"] && seen["previous"] && seen["hash"]:
-		record.Kind = KindChange // a line of a node's own audit files
+		record.Kind = KindChange // a node's local audit files contain only changes, and omit format and kind
 	default:
 		return record, 0
 	}
@@ -143,8 +143,8 @@ func parseRecord(text []byte) (record ParsedRecord, length int) {
 	return record, int(decoder.InputOffset())
 }
 
-// forEachLine calls a function for each line of a file, which may be compressed by gzip, or saved in
-// UTF-16. Of a line that is longer than maxLine it passes only the beginning.
+// forEachLine calls visit for each non-blank line of file, which may be compressed with gzip or encoded in UTF-16.
+// Lines are numbered from 1 and truncated to maxLine bytes.
 func forEachLine(file io.Reader, visit func(number int, line []byte)) error {
 	r, err := newTextReader(file)
 	if err != nil {
@@ -166,10 +166,11 @@ func forEachLine(file io.Reader, visit func(number int, line []byte)) error {
 	}
 }
 
+// newTextReader returns a reader for the content of file, decompressed and converted to UTF-8 if necessary.
 func newTextReader(file io.Reader) (*bufio.Reader, error) {
 	r := bufio.NewReaderSize(file, maxLine)
 	head, err := r.Peek(2)
-	if string(head) == "\x1f\x8b" {
+	if string(head) == "\x1f\x8b" { // the gzip magic number
 		var unpacked *gzip.Reader
 		if unpacked, err = gzip.NewReader(r); err != nil {
 			return nil, err
@@ -182,6 +183,8 @@ func newTextReader(file io.Reader) (*bufio.Reader, error) {
 	} else if err != nil {
 		return nil, err
 	}
+
+	// UTF-16 text starts with a byte order mark, or with an ASCII character, in which exactly one byte is zero.
 	if isUTF16 := string(head) == "\xff\xfe" || string(head) == "\xfe\xff" || (head[0] == 0) != (head[1] == 0); !isUTF16 {
 		return r, nil
 	}

@@ -11,49 +11,49 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// maxListed is how many problems, and how many notes, a report lists.
+// maxListed limits the number of problems, and separately the number of notes, that a report lists.
 const maxListed = 100
 
-// Verifier collects the records of files, in any order, and checks their chains. It keeps about 100
-// bytes of each record. The zero value is ready for use.
+// Verifier verifies the hash chains in a set of audit files. Call [Verifier.Read] for each file, in any order, and
+// then [Verifier.Report]. A Verifier retains about 100 bytes for each record. The zero value is ready for use.
 type Verifier struct {
 	files  []string
 	chains map[chainID]*chain
 	report Report
 }
 
-// Expectations is what is known from elsewhere than the files.
+// Expectations holds what the caller knows independently of the files.
 type Expectations struct {
-	// Heads are hashes of records that the files must have.
+	// Heads are trusted hashes of records that the files must contain.
 	Heads []dkek.Hash
-	// FromStart demands that each chain begins with its record 1.
+	// FromStart requires that each chain starts at record 1, and that no earlier run of a node is missing.
 	FromStart bool
 }
 
-// Report is the result of a check. The files are intact if ProblemCount is 0 and there are Chains.
+// Report is the result of a verification. The files are intact if ProblemCount is 0 and Chains is not empty.
 type Report struct {
 	Chains []Chain `json:"chains"`
-	// Problems are the first of ProblemCount: changed records in the order of the files, then gaps
-	// in the order of the chains.
+	// Problems lists up to 100 of the ProblemCount problems: first the modified records in file order, then the gaps
+	// and forks in chain order, and then the missing heads.
 	Problems     []string `json:"problems"`
 	ProblemCount int      `json:"problem_count"`
-	// Notes say what the files cannot prove, and what is unusual but no problem.
+	// Notes describes what the files cannot prove, and findings that are unusual but harmless.
 	Notes      []string `json:"notes"`
 	Duplicates int      `json:"duplicates"`
-	OtherLines int      `json:"other_lines"` // without a record
+	OtherLines int      `json:"other_lines"` // the number of non-blank lines without a record
 }
 
-// Chain describes the records of one chain that the files have.
+// Chain summarises the records of one hash chain that were found in the files.
 type Chain struct {
 	Kind    string `json:"kind"`
 	Cluster string `json:"cluster,omitempty"`
-	Node    string `json:"node,omitempty"` // ID; this and the next two are for uses
-	Name    string `json:"name,omitempty"` // of the node, if the files have its start or stop
+	Node    string `json:"node,omitempty"` // the node's ID; Node, Name and Run are set only for KindUse
+	Name    string `json:"name,omitempty"` // the node's name, if the files contain its start or stop record
 	Run     uint64 `json:"run,omitempty"`
 	First   uint64 `json:"first"`
 	Last    uint64 `json:"last"`
 	Head    string `json:"head"` // the hash of record Last
-	// Anchored is the last record that one of Expectations.Heads proves; 0 is none.
+	// Anchored is the sequence number of the last record that one of Expectations.Heads proves, or 0 if none does.
 	Anchored uint64 `json:"anchored"`
 }
 
@@ -72,7 +72,7 @@ func (r *Report) addNote(format string, args ...any) {
 	}
 }
 
-// Read takes the records of one file. name is for the report.
+// Read adds the records in file to the verification. name identifies the file in the report.
 func (v *Verifier) Read(name string, file io.Reader) error {
 	v.files = append(v.files, name)
 	return forEachLine(file, func(number int, line []byte) {
@@ -86,14 +86,15 @@ func (v *Verifier) Read(name string, file io.Reader) error {
 		}
 		v.report.OtherLines++
 		if bytes.Contains(line, []byte(`"`+Format+`"`)) {
-			v.report.addNote("%s has an incomplete record, as a crash or a full disk leaves it: it is ignored", v.location(pos))
+			v.report.addNote("%s has an incomplete record, as a crash or a full disk leaves it: it is ignored",
+				v.location(pos))
 		}
 	})
 }
 
-// position is a line of a file.
+// position identifies a line in one of the files.
 type position struct {
-	file int32
+	file int32 // an index into Verifier.files
 	line uint32
 }
 
@@ -101,6 +102,7 @@ func (v *Verifier) location(pos position) string {
 	return fmt.Sprintf("%s:%d", v.files[pos.file], pos.line)
 }
 
+// add appends a record to its chain, and reports a problem if the record was modified.
 func (v *Verifier) add(record *ParsedRecord, pos position) {
 	id := chainID{cluster: record.Cluster, kind: record.Kind}
 	if record.Kind == KindUse {
@@ -121,16 +123,17 @@ func (v *Verifier) add(record *ParsedRecord, pos position) {
 		c = &chain{chainID: id}
 		v.chains[id] = c
 	}
-	c.add(&record.Record, l) // a changed record keeps its place, so that it is not reported as a gap too
+	c.add(&record.Record, l) // a modified record stays in its chain, so that it is not also reported as a gap
 }
 
-// Report checks what was read. Call it once.
+// Report verifies the chains of all records that have been read. It must be called only once.
 func (v *Verifier) Report(expected Expectations) Report {
 	r := &v.report
 	r.Chains = []Chain{}
 	v.mergeLocalChanges()
 	chains := slices.SortedFunc(maps.Values(v.chains), func(a, b *chain) int {
-		return cmp.Or(cmp.Compare(a.cluster, b.cluster), cmp.Compare(a.kind, b.kind), cmp.Compare(a.node, b.node), cmp.Compare(a.run, b.run))
+		return cmp.Or(cmp.Compare(a.cluster, b.cluster), cmp.Compare(a.kind, b.kind),
+			cmp.Compare(a.node, b.node), cmp.Compare(a.run, b.run))
 	})
 	missing := slices.Clone(expected.Heads)
 	for i, c := range chains {
@@ -146,15 +149,17 @@ func (v *Verifier) Report(expected Expectations) Report {
 		missing = slices.DeleteFunc(missing, c.hasHash)
 	}
 	for _, head := range missing {
-		r.addProblem("no record has the hash %s: the end is cut off, records were rewritten, or a file is missing", head)
+		r.addProblem("no record has the hash %s: the end is cut off, records were rewritten, or a file is missing",
+			head)
 	}
 	v.addCoverageNotes()
+	// Use non-nil slices, so that empty lists are encoded as [] in JSON.
 	r.Problems, r.Notes = append([]string{}, r.Problems...), append([]string{}, r.Notes...)
 	return *r
 }
 
-// mergeLocalChanges adds the lines of a node's own audit files, which name no cluster, to the changes of
-// the only cluster that other lines name.
+// mergeLocalChanges merges the records from nodes' local audit files, which have no cluster ID, into the cluster's
+// chain of changes. It does nothing unless the other changes belong to exactly one cluster.
 func (v *Verifier) mergeLocalChanges() {
 	unnamed := v.chains[chainID{kind: KindChange}]
 	var named []*chain
@@ -169,7 +174,8 @@ func (v *Verifier) mergeLocalChanges() {
 	}
 }
 
-// checkStart checks how a chain begins. former is the same node's run before it in the files, or nil.
+// checkStart checks that nothing is missing before the first record of c. previous is the same node's latest earlier
+// run in the files, or nil. After a clean shutdown, the next run's first record links to the previous run's last.
 func (v *Verifier) checkStart(c, previous *chain, fromStart bool) {
 	r, first := &v.report, c.links[0]
 	switch {
@@ -177,38 +183,44 @@ func (v *Verifier) checkStart(c, previous *chain, fromStart bool) {
 		r.addProblem("%s: %s missing before %s", c, describeRange(1, first.seq-1), v.location(first.pos))
 	case first.seq > 1:
 		r.addNote("%s: the files begin with record %d, and say nothing about earlier ones", c, first.seq)
-	case c.previousRun == 0:
+	case c.previousRun == 0: // a chain of changes, or the node's first run
 	case previous == nil && !fromStart:
 		r.addNote("%s: the node ran before, and the files say nothing about that", c)
 	case previous == nil || previous.run < c.previousRun:
-		r.addProblem("%s: all records of the node's run of %s are missing before %s", c, formatRun(c.previousRun), v.location(first.pos))
+		r.addProblem("%s: all records of the node's run of %s are missing before %s",
+			c, formatRun(c.previousRun), v.location(first.pos))
 	case first.previous == dkek.Hash{} || previous.run > c.previousRun:
-		r.addNote("%s: the node did not stop in order, so nothing proves that record %d was the last", previous, previous.last().seq)
+		r.addNote("%s: the node did not stop in order, so nothing proves that record %d was the last",
+			previous, previous.last().seq)
 	case first.previous != previous.last().hash:
 		r.addProblem("%s: its end is missing or was rewritten: the next run does not continue record %d at %s",
 			previous, previous.last().seq, v.location(previous.last().pos))
 	}
 }
 
-// addCoverageNotes says what no files can prove.
+// addCoverageNotes adds a note if the files contain no uses, and one for each kind of chain with records after its
+// anchor. These notes are exempt from maxListed.
 func (v *Verifier) addCoverageNotes() {
 	unanchored := map[string]bool{}
 	for _, c := range v.report.Chains {
 		unanchored[c.Kind] = unanchored[c.Kind] || c.Anchored < c.Last
 	}
 	if _, hasUses := unanchored[KindUse]; !hasUses {
-		v.report.Notes = append(v.report.Notes, "the files have no record of uses, not even of a node's start: the file of a sink always has one")
+		v.report.Notes = append(v.report.Notes,
+			"the files have no record of uses, not even of a node's start: the file of a sink always has one")
 	}
 	if unanchored[KindChange] {
 		v.report.Notes = append(v.report.Notes, "not proven for changes after the last anchored one: "+
 			"that no end is cut off, and that nobody rewrote records with new hashes. Anchor them with the head that nodectl audit -o json shows")
 	}
 	if unanchored[KindUse] {
-		v.report.Notes = append(v.report.Notes, "not proven for uses after the last anchored one: that no end is cut off, "+
-			"and that nobody rewrote records with new hashes. Anchor them with a head from another sink, or check the files of two sinks together")
+		v.report.Notes = append(v.report.Notes,
+			"not proven for uses after the last anchored one: that no end is cut off, "+
+				"and that nobody rewrote records with new hashes. Anchor them with a head from another sink, or check the files of two sinks together")
 	}
 }
 
+// describeRange returns the subject and verb of a sentence about the records from first to last.
 func describeRange(first, last uint64) string {
 	if first == last {
 		return fmt.Sprintf("record %d is", first)
