@@ -146,5 +146,5 @@ func (r *Report) runKeyTests(ctx context.Context, s *sample) error {
 // formats, only the questions for all devices apply.
 func (r *Report) isApplicable(q question) bool {
 	kinds := r.Capabilities.BlobKinds
-	return q.blobKinds == nil || len(kinds) == 1 && slices.Contains(q.blobKinds, kinds[0])
+	return q.blobKinds == nil || (len(kinds) == 1 && slices.Contains(q.blobKinds, kinds[0]))
 }

@@ -83,7 +83,8 @@ func summarise(outcomes []outcome) string {
 func (r *Report) restoreAnswer() string {
 	outcomes := make([]outcome, len(r.Record.Results))
 	for i, result := range r.Record.Results {
-		if outcomes[i].keyType = result.Type; !result.Back {
+		outcomes[i].keyType = result.Type
+		if !result.Back {
 			outcomes[i].failure = string(result.Step) + ": " + redactError(result.Why)
 		}
 	}

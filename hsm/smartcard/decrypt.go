@@ -89,7 +89,7 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 // parseSharedSecret returns the X coordinate, of size bytes, from an ECDH response. A card may respond with
 // either 04 || X || Y or 04 || X.
 func parseSharedSecret(response []byte, size int) ([]byte, bool) {
-	if len(response) != 1+size && len(response) != 1+2*size || response[0] != 4 {
+	if (len(response) != 1+size && len(response) != 1+2*size) || response[0] != 4 {
 		return nil, false
 	}
 	return response[1 : 1+size], true

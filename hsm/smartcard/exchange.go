@@ -127,7 +127,7 @@ func (d *Device) roundTrip(ctx context.Context, a apdu, encode func(apdu) []byte
 		case errors.Is(err, ErrReset): // GET RESPONSE was not sent, but the command itself was
 			err = errResetMidResponse
 		case err == nil:
-			if len(more) == 0 && word&0xFF00 == statusMore || len(data)+len(more) > maxResponse {
+			if (len(more) == 0 && word&0xFF00 == statusMore) || len(data)+len(more) > maxResponse {
 				return nil, 0, fmt.Errorf("the card's answer does not end")
 			}
 			data = concatAndWipe(data, more)

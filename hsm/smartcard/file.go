@@ -65,7 +65,7 @@ func (d *Device) readFileWith(ctx context.Context, op string, id, chunkSize int,
 			return nil, d.refusalOf(op, fmt.Sprintf("file %04X", id), word)
 		}
 		content = append(content, data...)
-		if len(data) == 0 || len(data) < chunkSize && isCompleteTLV(content) {
+		if len(data) == 0 || (len(data) < chunkSize && isCompleteTLV(content)) {
 			return content, nil
 		}
 	}

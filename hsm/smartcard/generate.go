@@ -193,7 +193,7 @@ func (d *Device) completeResponse(ctx context.Context, op string, slot hsm.Slot,
 		return response, nil
 	}
 	stored, err := d.readFile(ctx, op, fileID(prefixPublic, slot))
-	if isNoFile(err) || err == nil && !bytes.HasPrefix(stored, response) {
+	if isNoFile(err) || (err == nil && !bytes.HasPrefix(stored, response)) {
 		return response, nil
 	}
 	return stored, err

@@ -75,7 +75,7 @@ func (d *Device) identify(ctx context.Context) (identity, error) {
 func parseControlInfo(control []byte) (options int, version string) {
 	version = "unknown"
 	outer, _, err := cvc.Take(control)
-	if err != nil || outer.Tag != 0x6F && outer.Tag != 0x62 {
+	if err != nil || (outer.Tag != 0x6F && outer.Tag != 0x62) {
 		return 0, version
 	}
 	fields, err := cvc.Split(outer.Value)
@@ -178,7 +178,7 @@ func (d *Device) readLoginState(ctx context.Context, op string) (loggedIn, blank
 		switch {
 		case err != nil:
 			return false, false, err
-		case word == statusNotFound || word == statusInvalid && reference == userPIN:
+		case word == statusNotFound || (word == statusInvalid && reference == userPIN):
 			// For the user PIN, statusInvalid means either a transport PIN (an initial PIN that must be changed) or,
 			// in firmware 1, no PIN. The state of the SO-PIN distinguishes the two.
 			continue

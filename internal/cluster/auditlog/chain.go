@@ -109,7 +109,8 @@ func (v *Verifier) checkLinks(c *chain) {
 	for i, l := range slices.Backward(c.links) {
 		fromRestore[i] = fromRestore[i] || l.restoredAt != 0
 		parent, ok := slices.BinarySearchFunc(c.links, link{seq: l.seq - 1, hash: l.previous}, compareLinks)
-		if c.parents[i] = parent; !ok {
+		c.parents[i] = parent
+		if !ok {
 			c.parents[i] = -1
 		} else if fromRestore[i] && (c.links[parent].replayable || c.links[parent].index == l.index) {
 			fromRestore[parent] = true
@@ -153,7 +154,8 @@ func (v *Verifier) summariseChain(c *chain, heads []dkek.Hash) Chain {
 	// lastRestore[i] is the time of the latest restore at or before record i on its branch, or 0.
 	head, lastRestore := 0, make([]int64, len(c.links))
 	for i, l := range c.links {
-		if lastRestore[i] = l.restoredAt; l.restoredAt == 0 && c.parents[i] >= 0 {
+		lastRestore[i] = l.restoredAt
+		if l.restoredAt == 0 && c.parents[i] >= 0 {
 			lastRestore[i] = lastRestore[c.parents[i]]
 		} else if l.restoredAt == 0 && c.links[head].seq < l.seq-1 {
 			lastRestore[i] = lastRestore[head] // after a gap, assume that the record is on the head's branch
@@ -170,7 +172,8 @@ func (v *Verifier) summariseChain(c *chain, heads []dkek.Hash) Chain {
 	// Walk back from the head. The first trusted hash on the way proves its record and that record's predecessors.
 	leadsToHead := make([]bool, len(c.links))
 	for i := head; i >= 0; i = c.parents[i] {
-		if leadsToHead[i] = true; summary.Anchored == 0 && slices.Contains(heads, c.links[i].hash) {
+		leadsToHead[i] = true
+		if summary.Anchored == 0 && slices.Contains(heads, c.links[i].hash) {
 			summary.Anchored = c.links[i].seq
 		}
 	}

@@ -130,9 +130,10 @@ func parseRecord(text []byte) (record ParsedRecord, length int) {
 	if _, err := decoder.Token(); err != nil {
 		return record, 0
 	}
+	hasChangeFields := seen["seq"] && seen["index"] && seen["actor"] && seen["previous"] && seen["hash"]
 	switch {
 	case record.Format == Format:
-	case !seen["audit"] && !seen["kind"] && seen["seq"] && seen["index"] && seen["actor"] && seen["previous"] && seen["hash"]:
+	case !seen["audit"] && !seen["kind"] && hasChangeFields:
 		record.Kind = KindChange // a node's local audit files contain only changes, and omit format and kind
 	default:
 		return record, 0
@@ -185,7 +186,8 @@ func newTextReader(file io.Reader) (*bufio.Reader, error) {
 	}
 
 	// UTF-16 text starts with a byte order mark, or with an ASCII character, in which exactly one byte is zero.
-	if isUTF16 := string(head) == "\xff\xfe" || string(head) == "\xfe\xff" || (head[0] == 0) != (head[1] == 0); !isUTF16 {
+	isUTF16 := string(head) == "\xff\xfe" || string(head) == "\xfe\xff" || (head[0] == 0) != (head[1] == 0)
+	if !isUTF16 {
 		return r, nil
 	}
 	content, err := io.ReadAll(io.LimitReader(r, maxUTF16Size+1))

@@ -139,7 +139,7 @@ func (v *Verifier) Report(expected Expectations) Report {
 	for i, c := range chains {
 		r.Duplicates += c.sortAndDedup()
 		var previous *chain
-		if i > 0 && c.kind == KindUse && chains[i-1].kind == KindUse && chains[i-1].cluster == c.cluster && chains[i-1].node == c.node {
+		if i > 0 && areRunsOfSameNode(c, chains[i-1]) {
 			previous = chains[i-1]
 			c.nodeName = cmp.Or(c.nodeName, previous.nodeName)
 		}
@@ -156,6 +156,10 @@ func (v *Verifier) Report(expected Expectations) Report {
 	// Use non-nil slices, so that empty lists are encoded as [] in JSON.
 	r.Problems, r.Notes = append([]string{}, r.Problems...), append([]string{}, r.Notes...)
 	return *r
+}
+
+func areRunsOfSameNode(a, b *chain) bool {
+	return a.kind == KindUse && b.kind == KindUse && a.cluster == b.cluster && a.node == b.node
 }
 
 // mergeLocalChanges merges the records from nodes' local audit files, which have no cluster ID, into the cluster's
