@@ -37,7 +37,7 @@ var readsMessages = map[string]string{
 	"cmd/nodectl/internal/console/followers.go note":              displayOnly,
 	"cmd/nodectl/internal/daemon/hints.go WithStartHint":          displayOnly,
 	"cmd/nodectl/internal/localdevice/local.go WithHint":          displayOnly,
-	"hsm/enrol/report_text.go anonymous":                          displayOnly,
+	"hsm/enrol/report_text.go redactError":                        displayOnly,
 	"node/operator/internal/verbs/rekey.go poll":                  displayOnly,
 	"node/agent/pkcs11/origin.go":                                 displayOnly,
 	"node/internal/ceremony/rekey_check.go checkRekeyReprovision": displayOnly,
