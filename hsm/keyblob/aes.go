@@ -3,7 +3,7 @@ package keyblob
 import "fmt"
 
 func (k AES) encode(w *writer) error {
-	if err := checkAES(len(k.Key)); err != nil {
+	if err := checkAESSize(len(k.Key)); err != nil {
 		return err
 	}
 	w.uint16(len(k.Key))
@@ -12,17 +12,17 @@ func (k AES) encode(w *writer) error {
 }
 
 func decodeAES(r *reader, size int, algorithms []byte) (PrivateKey, error) {
-	if err := checkAES(size); err != nil {
+	if err := checkAESSize(size); err != nil {
 		return nil, err
 	}
 	key := r.raw(size, "key")
-	if err := r.end(); err != nil {
+	if err := r.checkPadding(); err != nil {
 		return nil, err
 	}
 	return AES{Key: clone(key), Algorithms: algorithms}, nil
 }
 
-func checkAES(size int) error {
+func checkAESSize(size int) error {
 	if size != 16 && size != 24 && size != 32 {
 		return fmt.Errorf("%w: a key of %d bytes: 16, 24 or 32", ErrUnsupported, size)
 	}

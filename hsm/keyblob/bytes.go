@@ -13,24 +13,24 @@ type writer struct{ b []byte }
 
 func newWriter() *writer { return &writer{b: make([]byte, 0, MaxBlob)} }
 
-// space appends n zero bytes for the caller to fill.
-func (w *writer) space(n int) []byte {
+// extend appends n zero bytes for the caller to fill.
+func (w *writer) extend(n int) []byte {
 	start := len(w.b)
 	w.b = w.b[:start+n]
 	return w.b[start:]
 }
 
-func (w *writer) byte(v byte)  { w.space(1)[0] = v }
-func (w *writer) uint16(v int) { binary.BigEndian.PutUint16(w.space(2), uint16(v)) }
-func (w *writer) raw(b []byte) { copy(w.space(len(b)), b) }
-func (w *writer) lv(b []byte)  { w.uint16(len(b)); w.raw(b) }
-func (w *writer) lvSpace(n int) []byte {
+func (w *writer) byte(v byte)             { w.extend(1)[0] = v }
+func (w *writer) uint16(v int)            { binary.BigEndian.PutUint16(w.extend(2), uint16(v)) }
+func (w *writer) raw(b []byte)            { copy(w.extend(len(b)), b) }
+func (w *writer) lengthPrefixed(b []byte) { w.uint16(len(b)); w.raw(b) }
+func (w *writer) extendPrefixed(n int) []byte {
 	w.uint16(n)
-	return w.space(n)
+	return w.extend(n)
 }
 
 // number appends n as a big-endian LV of exactly size bytes.
-func (w *writer) number(n *big.Int, size int) { n.FillBytes(w.lvSpace(size)) }
+func (w *writer) number(n *big.Int, size int) { n.FillBytes(w.extendPrefixed(size)) }
 
 // reader takes fields off the front of a buffer. Fields point into the buffer. After the
 // first field that does not fit, err is set and every further field is empty.
@@ -60,8 +60,8 @@ func (r *reader) uint16(name string) int {
 	return int(binary.BigEndian.Uint16(b))
 }
 
-// lv takes a 2-byte length and that many bytes, at most limit.
-func (r *reader) lv(limit int, name string) []byte {
+// lengthPrefixed takes a 2-byte length and that many bytes, at most limit.
+func (r *reader) lengthPrefixed(limit int, name string) []byte {
 	n := r.uint16(name)
 	if r.err == nil && n > limit {
 		r.err = fmt.Errorf("%w: %s: %d bytes, at most %d", ErrMalformed, name, n, limit)
@@ -72,7 +72,7 @@ func (r *reader) lv(limit int, name string) []byte {
 // number takes an LV of at most size bytes. Some devices leave out leading zeros: number
 // adds them, up to size. The result is a copy, which the caller wipes.
 func (r *reader) number(size int, name string) []byte {
-	b := r.lv(size, name)
+	b := r.lengthPrefixed(size, name)
 	if r.err == nil && len(b) == 0 {
 		r.err = fmt.Errorf("%w: %s: empty", ErrMalformed, name)
 	}
@@ -81,9 +81,9 @@ func (r *reader) number(size int, name string) []byte {
 	return out
 }
 
-// end checks that only padding is left: 80 00.. to the end of the block. If the fields
+// checkPadding checks that only padding is left: 80 00.. to the end of the block. If the fields
 // fill the last block, some devices write no padding: that is accepted too.
-func (r *reader) end() error {
+func (r *reader) checkPadding() error {
 	if r.err != nil || len(r.rest) == 0 {
 		return r.err
 	}

@@ -18,8 +18,8 @@ func (k Ed25519) encode(w *writer) error {
 		return err
 	}
 	w.uint16(ed25519Bits)
-	w.lv(k.Key[:ed25519.SeedSize])
-	w.lv(k.Key[ed25519.SeedSize:])
+	w.lengthPrefixed(k.Key[:ed25519.SeedSize])
+	w.lengthPrefixed(k.Key[ed25519.SeedSize:])
 	return nil
 }
 
@@ -27,9 +27,9 @@ func decodeEd25519(r *reader, size int, algorithms []byte) (PrivateKey, error) {
 	if size != ed25519Bits {
 		return nil, fmt.Errorf("%w: size %d", ErrUnsupported, size)
 	}
-	seed := r.lv(ed25519.SeedSize, "seed")
-	public := r.lv(ed25519.PublicKeySize, "public key")
-	if err := r.end(); err != nil {
+	seed := r.lengthPrefixed(ed25519.SeedSize, "seed")
+	public := r.lengthPrefixed(ed25519.PublicKeySize, "public key")
+	if err := r.checkPadding(); err != nil {
 		return nil, err
 	}
 	if len(seed) != ed25519.SeedSize || len(public) != ed25519.PublicKeySize {
@@ -47,9 +47,9 @@ func decodeEd25519(r *reader, size int, algorithms []byte) (PrivateKey, error) {
 // checkEd25519 refuses a key whose public half does not belong to the seed: signing with
 // it would reveal the private scalar.
 func checkEd25519(key ed25519.PrivateKey) error {
-	made := ed25519.NewKeyFromSeed(key[:ed25519.SeedSize])
-	defer secret.Wipe(made)
-	if !equal(made, key) {
+	computed := ed25519.NewKeyFromSeed(key[:ed25519.SeedSize])
+	defer secret.Wipe(computed)
+	if !equal(computed, key) {
 		return fmt.Errorf("%w: public key does not belong to the seed", ErrMalformed)
 	}
 	return nil

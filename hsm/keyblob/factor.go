@@ -9,7 +9,7 @@ import (
 // 2m falls with the square of m. Keys with a larger gcd take the slow way.
 const maxGCD = 256
 
-// primes factors n = p*q, p > q, given a private exponent d of e. The time that math/big
+// recoverPrimes factors n = p*q, p > q, given a private exponent d of e. The time that math/big
 // takes depends on the numbers. That is acceptable: this runs once for each unwrap, on
 // the host that is about to hold the key.
 //
@@ -17,7 +17,7 @@ const maxGCD = 256
 // with k < e*g. n - phi has only half as many bits as n, so k is g*(e*d-1)/n, rounded up.
 // phi gives p+q, and p+q and n give p and q. This takes microseconds; the general way
 // takes milliseconds.
-func primes(n, d *big.Int, e int) (p, q *big.Int, err error) {
+func recoverPrimes(n, d *big.Int, e int) (p, q *big.Int, err error) {
 	one := big.NewInt(1)
 	multiple := new(big.Int).Mul(d, big.NewInt(int64(e)))
 	multiple.Sub(multiple, one)
@@ -34,15 +34,15 @@ func primes(n, d *big.Int, e int) (p, q *big.Int, err error) {
 		if phi.QuoRem(product, k, remainder); remainder.Sign() != 0 {
 			continue
 		}
-		if p, q = split2(n, phi); p != nil {
+		if p, q = primesFromPhi(n, phi); p != nil {
 			return p, q, nil
 		}
 	}
-	return primesByRoot(n, multiple)
+	return primesFromRootOfUnity(n, multiple)
 }
 
-// split2 solves x^2 - (n+1-phi)x + n = 0. It returns nil if there are no integer roots.
-func split2(n, phi *big.Int) (p, q *big.Int) {
+// primesFromPhi solves x^2 - (n+1-phi)x + n = 0. It returns nil if there are no integer roots.
+func primesFromPhi(n, phi *big.Int) (p, q *big.Int) {
 	sum := new(big.Int).Sub(n, phi)
 	sum.Add(sum, big.NewInt(1))
 	root := new(big.Int).Mul(sum, sum)
@@ -64,10 +64,10 @@ func split2(n, phi *big.Int) (p, q *big.Int) {
 	return p, q
 }
 
-// primesByRoot looks for a square root of 1 other than 1 and -1 (SP 800-56B, appendix
+// primesFromRootOfUnity looks for a square root of 1 other than 1 and -1 (SP 800-56B, appendix
 // C.1). Each base finds one with a probability of at least one half. If the power of a
 // base is not 1, the search ends: d does not belong to n.
-func primesByRoot(n, multiple *big.Int) (p, q *big.Int, err error) {
+func primesFromRootOfUnity(n, multiple *big.Int) (p, q *big.Int, err error) {
 	one := big.NewInt(1)
 	minusOne := new(big.Int).Sub(n, one)
 	twos := multiple.TrailingZeroBits()

@@ -20,18 +20,18 @@ func TestPrimes(t *testing.T) {
 		// Devices may take d modulo phi. crypto/rsa takes the smallest d.
 		wide := new(big.Int).ModInverse(big.NewInt(int64(key.E)), phi)
 		for name, d := range map[string]*big.Int{"least": key.D, "modulo phi": wide} {
-			p, q, err := primes(key.N, d, key.E)
+			p, q, err := recoverPrimes(key.N, d, key.E)
 			if err != nil || p.Cmp(q) <= 0 || new(big.Int).Mul(p, q).Cmp(key.N) != 0 {
 				t.Fatalf("%s: %v", name, err)
 			}
 			multiple := new(big.Int).Mul(d, big.NewInt(int64(key.E)))
 			multiple.Sub(multiple, one)
-			slowP, slowQ, err := primesByRoot(key.N, multiple)
+			slowP, slowQ, err := primesFromRootOfUnity(key.N, multiple)
 			if err != nil || slowP.Cmp(p) != 0 || slowQ.Cmp(q) != 0 {
 				t.Fatalf("%s, by root: %v", name, err)
 			}
 			multiple.Add(multiple, big.NewInt(2))
-			if _, _, err := primesByRoot(key.N, multiple); err == nil {
+			if _, _, err := primesFromRootOfUnity(key.N, multiple); err == nil {
 				t.Errorf("%s: a wrong exponent found primes", name)
 			}
 		}

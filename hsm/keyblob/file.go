@@ -48,14 +48,14 @@ func parseFile(data []byte) (*File, error) {
 	if len(data) > MaxFile {
 		return nil, fmt.Errorf("%w: %d bytes, at most %d", ErrMalformed, len(data), MaxFile)
 	}
-	outer, rest, err := takeElement(data)
+	outer, rest, err := readElement(data)
 	if err != nil {
 		return nil, err
 	}
 	if outer.tag != tagSequence || len(rest) > 0 {
 		return nil, fmt.Errorf("%w: not one SEQUENCE", ErrMalformed)
 	}
-	blob, rest, err := takeElement(outer.content)
+	blob, rest, err := readElement(outer.content)
 	if err != nil {
 		return nil, err
 	}
@@ -65,7 +65,7 @@ func parseFile(data []byte) (*File, error) {
 	f := &File{Blob: clone(blob.content)}
 	for len(rest) > 0 {
 		var next element
-		if next, rest, err = takeElement(rest); err != nil {
+		if next, rest, err = readElement(rest); err != nil {
 			return nil, err
 		}
 		switch {
@@ -92,12 +92,12 @@ func (f *File) Bytes() ([]byte, error) {
 	content = append(content, f.Certificate...)
 	content = append(content, f.Issuers...)
 	data := appendElement(nil, tagSequence, content)
-	back, err := ParseFile(data)
+	parsed, err := ParseFile(data)
 	if err != nil {
 		return nil, err
 	}
 	// An element in the wrong field, or several in one, would be read back differently.
-	if string(back.Description) != string(f.Description) || string(back.Certificate) != string(f.Certificate) || string(back.Issuers) != string(f.Issuers) {
+	if string(parsed.Description) != string(f.Description) || string(parsed.Certificate) != string(f.Certificate) || string(parsed.Issuers) != string(f.Issuers) {
 		return nil, fmt.Errorf("keyblob: wrapped-key file: %w: parts in the wrong place", ErrMalformed)
 	}
 	return data, nil
@@ -117,34 +117,34 @@ type element struct {
 	whole, content []byte
 }
 
-func takeElement(data []byte) (e element, rest []byte, err error) {
-	bad := fmt.Errorf("%w: not DER", ErrMalformed)
+func readElement(data []byte) (e element, rest []byte, err error) {
+	errNotDER := fmt.Errorf("%w: not DER", ErrMalformed)
 	if len(data) < 2 {
-		return element{}, nil, bad
+		return element{}, nil, errNotDER
 	}
 	tag, header := int(data[0]), 2
 	if tag&0x1F == 0x1F { // the only longer tag in these files
 		if tag, header = tag<<8|int(data[1]), 3; tag != CertificateCV || len(data) < header {
-			return element{}, nil, bad
+			return element{}, nil, errNotDER
 		}
 	}
 	n := int(data[header-1])
 	if n >= 0x80 {
-		digits := n - 0x80
-		if digits < 1 || digits > 2 || len(data) < header+digits || data[header] == 0 {
-			return element{}, nil, bad
+		lengthBytes := n - 0x80
+		if lengthBytes < 1 || lengthBytes > 2 || len(data) < header+lengthBytes || data[header] == 0 {
+			return element{}, nil, errNotDER
 		}
 		n = 0
-		for _, b := range data[header : header+digits] {
+		for _, b := range data[header : header+lengthBytes] {
 			n = n<<8 | int(b)
 		}
-		header += digits
+		header += lengthBytes
 		if n < 0x80 {
-			return element{}, nil, bad
+			return element{}, nil, errNotDER
 		}
 	}
 	if n > len(data)-header {
-		return element{}, nil, bad
+		return element{}, nil, errNotDER
 	}
 	end := header + n
 	return element{tag: tag, whole: data[:end], content: data[header:end]}, data[end:], nil

@@ -103,15 +103,15 @@ type Header struct {
 // ParseHeader reads a blob's header, and checks that a ciphertext of whole blocks and a
 // MAC follow. The Header keeps no reference to blob. Errors: [ErrMalformed].
 func ParseHeader(blob []byte) (Header, error) {
-	header, _, err := split(blob)
+	header, _, err := splitBlob(blob)
 	if err != nil {
 		return Header{}, fmt.Errorf("keyblob: header: %w", err)
 	}
 	return header, nil
 }
 
-// split returns the header and the ciphertext. The ciphertext points into blob.
-func split(blob []byte) (Header, []byte, error) {
+// splitBlob returns the header and the ciphertext. The ciphertext points into blob.
+func splitBlob(blob []byte) (Header, []byte, error) {
 	if len(blob) > MaxBlob {
 		return Header{}, nil, fmt.Errorf("%w: %d bytes, at most %d", ErrMalformed, len(blob), MaxBlob)
 	}
@@ -121,10 +121,10 @@ func split(blob []byte) (Header, []byte, error) {
 	if b := r.raw(1, "type"); b != nil {
 		h.Type = Type(b[0])
 	}
-	h.DefaultAlgorithm = clone(r.lv(maxOID, "default algorithm"))
-	h.Algorithms = clone(r.lv(MaxAlgorithms, "algorithm list"))
-	h.AccessConditions = clone(r.lv(MaxAlgorithms, "access conditions"))
-	h.KeyOID = clone(r.lv(maxOID, "key identifier"))
+	h.DefaultAlgorithm = clone(r.lengthPrefixed(maxOID, "default algorithm"))
+	h.Algorithms = clone(r.lengthPrefixed(MaxAlgorithms, "algorithm list"))
+	h.AccessConditions = clone(r.lengthPrefixed(MaxAlgorithms, "access conditions"))
+	h.KeyOID = clone(r.lengthPrefixed(maxOID, "key identifier"))
 	if r.err != nil {
 		return Header{}, nil, r.err
 	}
@@ -142,6 +142,6 @@ func clone(b []byte) []byte {
 	}
 	// The runtime keeps the objects that it must wipe in a sorted list for each 8 KiB of the heap. With objects of a
 	// few bytes that list gets so long that an insertion takes longer than wrapping the key.
-	const leastCapacity = 128
-	return append(make([]byte, 0, max(len(b), leastCapacity)), b...)
+	const minCapacity = 128
+	return append(make([]byte, 0, max(len(b), minCapacity)), b...)
 }

@@ -10,7 +10,7 @@ import (
 
 // HMAC is an HMAC key of 32, 48 or 64 bytes. Its blob is an extension of this project, without an algorithm list.
 type HMAC struct {
-	hidden
+	redacted
 	Key []byte
 }
 
@@ -20,25 +20,25 @@ func (HMAC) algorithms() []byte       { return nil }
 func (k HMAC) Wipe()                  { secret.Wipe(k.Key) }
 
 func (k HMAC) encode(w *writer) error {
-	if err := checkHMAC(len(k.Key)); err != nil {
+	if err := checkHMACSize(len(k.Key)); err != nil {
 		return err
 	}
-	w.lv(k.Key)
+	w.lengthPrefixed(k.Key)
 	return nil
 }
 
 func decodeHMAC(r *reader, size int) (PrivateKey, error) {
-	if err := checkHMAC(size); err != nil {
+	if err := checkHMACSize(size); err != nil {
 		return nil, err
 	}
 	key := r.raw(size, "key")
-	if err := r.end(); err != nil {
+	if err := r.checkPadding(); err != nil {
 		return nil, err
 	}
 	return HMAC{Key: clone(key)}, nil
 }
 
-func checkHMAC(size int) error {
+func checkHMACSize(size int) error {
 	if keytype.BySize(keytype.HMAC, 8*size).Name == "" {
 		return fmt.Errorf("%w: a key of %d bytes: 32, 48 or 64", ErrUnsupported, size)
 	}

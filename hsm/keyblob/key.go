@@ -37,14 +37,14 @@ type PrivateKey interface {
 
 // RSA is an RSA key with two primes, 1024 to 4096 bits.
 type RSA struct {
-	hidden
+	redacted
 	Key        *rsa.PrivateKey
 	Algorithms []byte
 }
 
 // EC is a key on P-224, P-256, P-384 or P-521.
 type EC struct {
-	hidden
+	redacted
 	Key        *ecdsa.PrivateKey
 	Algorithms []byte
 	// WholeBytes makes Wrap name the size of the field in whole bytes: 528 bits for P-521, as some
@@ -57,14 +57,14 @@ type EC struct {
 
 // Ed25519 is an Ed25519 key. Its blob is an extension of this project: no SmartCard-HSM reads it.
 type Ed25519 struct {
-	hidden
+	redacted
 	Key        ed25519.PrivateKey
 	Algorithms []byte
 }
 
 // AES is an AES key of 16, 24 or 32 bytes.
 type AES struct {
-	hidden
+	redacted
 	Key        []byte
 	Algorithms []byte
 }
@@ -79,10 +79,10 @@ func (k EC) Public() crypto.PublicKey      { return &k.Key.PublicKey }
 func (k Ed25519) Public() crypto.PublicKey { return k.Key.Public() }
 func (AES) Public() crypto.PublicKey       { return nil }
 
-func (k RSA) algorithms() []byte     { return listOr(k.Algorithms, rsaAlgorithms) }
-func (k EC) algorithms() []byte      { return listOr(k.Algorithms, ecAlgorithms) }
-func (k Ed25519) algorithms() []byte { return listOr(k.Algorithms, ed25519Algorithms) }
-func (k AES) algorithms() []byte     { return listOr(k.Algorithms, aesAlgorithms) }
+func (k RSA) algorithms() []byte     { return listOrDefault(k.Algorithms, rsaAlgorithms) }
+func (k EC) algorithms() []byte      { return listOrDefault(k.Algorithms, ecAlgorithms) }
+func (k Ed25519) algorithms() []byte { return listOrDefault(k.Algorithms, ed25519Algorithms) }
+func (k AES) algorithms() []byte     { return listOrDefault(k.Algorithms, aesAlgorithms) }
 
 // The default lists. Each ends in 92: a key whose list lacks 92 can never leave its device.
 const (
@@ -92,9 +92,9 @@ const (
 	aesAlgorithms     = "\x10\x11\x18\x99\x92" // CBC both ways, CMAC, derive
 )
 
-func listOr(list []byte, otherwise string) []byte {
+func listOrDefault(list []byte, defaultList string) []byte {
 	if list == nil {
-		return clone([]byte(otherwise))
+		return clone([]byte(defaultList))
 	}
 	return list
 }
@@ -118,25 +118,25 @@ func wipeInts(numbers ...*big.Int) {
 	}
 }
 
-// hidden makes the key types refuse every formatter and encoder. The key types embed it
+// redacted makes the key types refuse every formatter and encoder. The key types embed it
 // for its methods. Its name is not exported, so a key is still written as EC{Key: k}.
-type hidden struct{}
+type redacted struct{}
 
-const shown = "[private key]"
+const redactedText = "[private key]"
 
-var errRefused = errors.New("keyblob: refused to encode a private key")
+var errEncodeRefused = errors.New("keyblob: refused to encode a private key")
 
-func (hidden) Format(f fmt.State, _ rune)                      { io.WriteString(f, shown) }
-func (hidden) String() string                                  { return shown }
-func (hidden) GoString() string                                { return shown }
-func (hidden) LogValue() slog.Value                            { return slog.StringValue(shown) }
-func (hidden) MarshalJSON() ([]byte, error)                    { return nil, errRefused }
-func (hidden) MarshalText() ([]byte, error)                    { return nil, errRefused }
-func (hidden) MarshalBinary() ([]byte, error)                  { return nil, errRefused }
-func (hidden) MarshalCBOR() ([]byte, error)                    { return nil, errRefused }
-func (hidden) MarshalYAML() (any, error)                       { return nil, errRefused }
-func (hidden) MarshalXML(*xml.Encoder, xml.StartElement) error { return errRefused }
-func (hidden) GobEncode() ([]byte, error)                      { return nil, errRefused }
+func (redacted) Format(f fmt.State, _ rune)                      { io.WriteString(f, redactedText) }
+func (redacted) String() string                                  { return redactedText }
+func (redacted) GoString() string                                { return redactedText }
+func (redacted) LogValue() slog.Value                            { return slog.StringValue(redactedText) }
+func (redacted) MarshalJSON() ([]byte, error)                    { return nil, errEncodeRefused }
+func (redacted) MarshalText() ([]byte, error)                    { return nil, errEncodeRefused }
+func (redacted) MarshalBinary() ([]byte, error)                  { return nil, errEncodeRefused }
+func (redacted) MarshalCBOR() ([]byte, error)                    { return nil, errEncodeRefused }
+func (redacted) MarshalYAML() (any, error)                       { return nil, errEncodeRefused }
+func (redacted) MarshalXML(*xml.Encoder, xml.StartElement) error { return errEncodeRefused }
+func (redacted) GobEncode() ([]byte, error)                      { return nil, errEncodeRefused }
 
 // TypeNameOf returns the name of a key's type as hsm.KeyType has it. For a size or curve that
 // is no type, the name is one that hsm does not know.

@@ -21,10 +21,10 @@ type Keys struct {
 
 // The offsets of the derived keys.
 const (
-	macKeyAt     = sha256.Size
-	tokenKeyAt   = 2 * sha256.Size
-	yubihsmKeyAt = 3 * sha256.Size
-	derivedSize  = 4 * sha256.Size
+	macKeyOffset     = sha256.Size
+	tokenKeyOffset   = 2 * sha256.Size
+	yubihsmKeyOffset = 3 * sha256.Size
+	derivedSize      = 4 * sha256.Size
 )
 
 // NewKeys derives the wrapping keys of a DKEK of DKEKSize bytes. It does not keep the
@@ -41,10 +41,10 @@ func NewKeys(dkek *secret.Bytes) (*Keys, error) {
 			sum := sha256.Sum256(p)
 			copy(k.kcv[:], sum[:])
 			secret.Wipe(sum[:])
-			derive(q[:macKeyAt], p, 1)
-			derive(q[macKeyAt:tokenKeyAt], p, 2)
-			deriveFor("keycustodian v1 pkcs11 wrapping key", q[:tokenKeyAt], p)
-			deriveFor("keycustodian v1 yubihsm wrapping key", q[:yubihsmKeyAt], p)
+			deriveCardKey(q[:macKeyOffset], p, 1)
+			deriveCardKey(q[macKeyOffset:tokenKeyOffset], p, 2)
+			appendDerivedKey("keycustodian v1 pkcs11 wrapping key", q[:tokenKeyOffset], p)
+			appendDerivedKey("keycustodian v1 yubihsm wrapping key", q[:yubihsmKeyOffset], p)
 		})
 	})
 	if err != nil {
@@ -54,8 +54,8 @@ func NewKeys(dkek *secret.Bytes) (*Keys, error) {
 	return k, nil
 }
 
-// derive sets out to SHA-256(dkek || 00 00 00 n).
-func derive(out, dkek []byte, n byte) {
+// deriveCardKey sets out to SHA-256(dkek || 00 00 00 n).
+func deriveCardKey(out, dkek []byte, n byte) {
 	var input [DKEKSize + 4]byte
 	copy(input[:], dkek)
 	input[len(input)-1] = n
@@ -65,8 +65,8 @@ func derive(out, dkek []byte, n byte) {
 	secret.Wipe(sum[:])
 }
 
-// deriveFor appends HMAC-SHA-256(dkek, purpose) to out, which has room for it.
-func deriveFor(purpose string, out, dkek []byte) {
+// appendDerivedKey appends HMAC-SHA-256(dkek, purpose) to out, which has room for it.
+func appendDerivedKey(purpose string, out, dkek []byte) {
 	key := hmac.New(sha256.New, dkek)
 	key.Write([]byte(purpose))
 	key.Sum(out)
@@ -86,8 +86,8 @@ func (k *Keys) Wrap(key PrivateKey) ([]byte, error) {
 		return nil, errors.New("keyblob: wrap: no key")
 	}
 	var blob []byte
-	err := k.with(func(derived []byte) error {
-		enc, mac, err := ciphers(derived)
+	err := k.withDerived(func(derived []byte) error {
+		enc, mac, err := newCardCiphers(derived)
 		if err != nil {
 			return err
 		}
@@ -108,20 +108,20 @@ func (k *Keys) wrap(key PrivateKey, enc, mac cipher.Block) ([]byte, error) {
 	w := newWriter()
 	w.raw(k.kcv[:])
 	w.byte(byte(key.Type()))
-	w.lv([]byte(key.Type().oid()))
-	w.lv(algorithms)
-	w.lv(nil) // access conditions
-	w.lv(nil) // key identifier
+	w.lengthPrefixed([]byte(key.Type().oid()))
+	w.lengthPrefixed(algorithms)
+	w.lengthPrefixed(nil) // access conditions
+	w.lengthPrefixed(nil) // key identifier
 
 	start := len(w.b)
 	// The format's initialisation vector is zero. These random bytes replace it.
-	rand.Read(w.space(saltSize))
+	rand.Read(w.extend(saltSize))
 	if err := key.encode(w); err != nil {
 		secret.Wipe(w.b)
 		return nil, err
 	}
 	w.byte(0x80)
-	w.space((16 - (len(w.b)-start)%16) % 16)
+	w.extend((16 - (len(w.b)-start)%16) % 16)
 	cipher.NewCBCEncrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(w.b[start:], w.b[start:])
 	tag := CMAC(mac, w.b)
 	w.raw(tag[:])
@@ -132,16 +132,16 @@ func (k *Keys) wrap(key PrivateKey, enc, mac cipher.Block) ([]byte, error) {
 // the blob is undamaged and wrapped under this DKEK, and that the halves of the key belong
 // together. The caller wipes the key. Errors: [ErrWrongDKEK] and [ErrDamaged], which for a
 // SmartCard-HSM's blob come before anything is decrypted; [ErrUnsupported], [ErrMalformed].
-func (k *Keys) Unwrap(blob []byte) (PrivateKey, error) { return k.open(blob, false) }
+func (k *Keys) Unwrap(blob []byte) (PrivateKey, error) { return k.unwrapBlob(blob, false) }
 
 // UnwrapConstantTime is like Unwrap, but returns [ErrUnsupported] for a key on P-192, a Brainpool curve or secp256k1
 // before it computes with that key. The time that Unwrap takes to check such a key depends on the private scalar, so
 // use this method wherever clients can cause a blob to be unwrapped repeatedly.
-func (k *Keys) UnwrapConstantTime(blob []byte) (PrivateKey, error) { return k.open(blob, true) }
+func (k *Keys) UnwrapConstantTime(blob []byte) (PrivateKey, error) { return k.unwrapBlob(blob, true) }
 
-func (k *Keys) open(blob []byte, constantTime bool) (PrivateKey, error) {
+func (k *Keys) unwrapBlob(blob []byte, constantTime bool) (PrivateKey, error) {
 	var key PrivateKey
-	err := k.with(func(derived []byte) (err error) {
+	err := k.withDerived(func(derived []byte) (err error) {
 		key, err = k.unwrap(blob, derived, constantTime)
 		return err
 	})
@@ -152,18 +152,18 @@ func (k *Keys) open(blob []byte, constantTime bool) (PrivateKey, error) {
 }
 
 func (k *Keys) unwrap(blob, derived []byte, constantTime bool) (PrivateKey, error) {
-	if err := k.wraps(blob); err != nil {
+	if err := k.checkDecryptable(blob); err != nil {
 		return nil, err
 	}
 	if IsTokenBlob(blob) {
-		return unwrapFromToken(blob, derived, constantTime)
+		return unwrapTokenBlob(blob, derived, constantTime)
 	}
-	header, plaintext, err := decrypt(blob, derived)
+	header, plaintext, err := decryptCardBlob(blob, derived)
 	if err != nil {
 		return nil, err
 	}
 	defer secret.Wipe(plaintext)
-	if err := header.check(); err != nil {
+	if err := header.checkSupported(); err != nil {
 		return nil, err
 	}
 	key, err := decode(header, plaintext, constantTime)
@@ -173,8 +173,8 @@ func (k *Keys) unwrap(blob, derived []byte, constantTime bool) (PrivateKey, erro
 	return key, nil
 }
 
-// wraps returns an error unless a blob says that it is under this DKEK, and is of a kind that a host can decrypt.
-func (k *Keys) wraps(blob []byte) error {
+// checkDecryptable returns an error unless a blob says that it is under this DKEK, and is of a kind that a host can decrypt.
+func (k *Keys) checkDecryptable(blob []byte) error {
 	switch {
 	case len(blob) < KCVSize+macSize || len(blob) > MaxBlob:
 		return fmt.Errorf("%w: %d bytes", ErrMalformed, len(blob))
@@ -187,9 +187,9 @@ func (k *Keys) wraps(blob []byte) error {
 	return nil
 }
 
-// decrypt checks the MAC of a SmartCard-HSM's blob, and returns its parts. The caller wipes the plaintext.
-func decrypt(blob, derived []byte) (Header, []byte, error) {
-	enc, mac, err := ciphers(derived)
+// decryptCardBlob checks the MAC of a SmartCard-HSM's blob, and returns its parts. The caller wipes the plaintext.
+func decryptCardBlob(blob, derived []byte) (Header, []byte, error) {
+	enc, mac, err := newCardCiphers(derived)
 	if err != nil {
 		return Header{}, nil, err
 	}
@@ -197,7 +197,7 @@ func decrypt(blob, derived []byte) (Header, []byte, error) {
 	if !equal(tag[:], blob[len(blob)-macSize:]) {
 		return Header{}, nil, ErrDamaged
 	}
-	header, ciphertext, err := split(blob)
+	header, ciphertext, err := splitBlob(blob)
 	if err != nil {
 		return Header{}, nil, err
 	}
@@ -206,8 +206,8 @@ func decrypt(blob, derived []byte) (Header, []byte, error) {
 	return header, plaintext, nil
 }
 
-// check refuses a blob that this package would read wrongly.
-func (h Header) check() error {
+// checkSupported refuses a blob that this package would read wrongly.
+func (h Header) checkSupported() error {
 	if h.Type.Family() == "" {
 		return fmt.Errorf("%w: %s", ErrUnsupported, h.Type)
 	}
@@ -246,10 +246,10 @@ func decode(h Header, plaintext []byte, constantTime bool) (PrivateKey, error) {
 	return decodeEd25519(r, size, h.Algorithms)
 }
 
-// with calls f with the derived keys. f makes its ciphers from them each time, inside
+// withDerived calls f with the derived keys. f makes its ciphers from them each time, inside
 // secret.Do, which costs less than a microsecond. A stored key schedule would stay on the
 // heap, and nothing could wipe it.
-func (k *Keys) with(f func(derived []byte) error) (err error) {
+func (k *Keys) withDerived(f func(derived []byte) error) (err error) {
 	k.derived.With(func(p []byte) {
 		if err = ErrWiped; len(p) > 0 {
 			err = f(p)
@@ -258,11 +258,11 @@ func (k *Keys) with(f func(derived []byte) error) (err error) {
 	return err
 }
 
-// ciphers returns the two ciphers of a SmartCard-HSM's blob.
-func ciphers(derived []byte) (enc, mac cipher.Block, err error) {
-	if enc, err = aes.NewCipher(derived[:macKeyAt]); err != nil {
+// newCardCiphers returns the two ciphers of a SmartCard-HSM's blob.
+func newCardCiphers(derived []byte) (enc, mac cipher.Block, err error) {
+	if enc, err = aes.NewCipher(derived[:macKeyOffset]); err != nil {
 		return nil, nil, err
 	}
-	mac, err = aes.NewCipher(derived[macKeyAt:tokenKeyAt])
+	mac, err = aes.NewCipher(derived[macKeyOffset:tokenKeyOffset])
 	return enc, mac, err
 }

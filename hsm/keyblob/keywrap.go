@@ -43,7 +43,7 @@ func WrapKey(block cipher.Block, plaintext []byte) ([]byte, error) {
 			copy(b[halfBlock:], out[at:])
 			block.Encrypt(b[:], b[:])
 			step++
-			countStep(&b, step)
+			xorStep(&b, step)
 			copy(out[at:], b[halfBlock:])
 		}
 	}
@@ -67,7 +67,7 @@ func UnwrapKey(block cipher.Block, wrapped []byte) ([]byte, error) {
 		for range keyWrapRounds {
 			for at := len(out) - halfBlock; at > 0; at -= halfBlock {
 				copy(b[halfBlock:], out[at:])
-				countStep(&b, step)
+				xorStep(&b, step)
 				step--
 				block.Decrypt(b[:], b[:])
 				copy(out[at:], b[halfBlock:])
@@ -76,7 +76,7 @@ func UnwrapKey(block cipher.Block, wrapped []byte) ([]byte, error) {
 		copy(out, b[:halfBlock])
 		secret.Wipe(b[:])
 	}
-	n, ok := unpadded(out)
+	n, ok := unpaddedLength(out)
 	if !ok {
 		secret.Wipe(out)
 		return nil, ErrDamaged
@@ -84,20 +84,20 @@ func UnwrapKey(block cipher.Block, wrapped []byte) ([]byte, error) {
 	return out[halfBlock : halfBlock+n], nil
 }
 
-// countStep XORs the number of a step into the half block that is carried through all steps.
-func countStep(b *[aes.BlockSize]byte, step uint64) {
+// xorStep XORs the number of a step into the half block that is carried through all steps.
+func xorStep(b *[aes.BlockSize]byte, step uint64) {
 	binary.BigEndian.PutUint64(b[:], binary.BigEndian.Uint64(b[:])^step)
 }
 
-// unpadded checks the initial value and the zeros after the key, and returns the key's length.
-func unpadded(out []byte) (int, bool) {
-	n, space := int64(binary.BigEndian.Uint32(out[4:])), int64(len(out)-halfBlock)
-	if binary.BigEndian.Uint32(out) != keyWrapMagic || n <= space-halfBlock || n > space {
+// unpaddedLength checks the initial value and the zeros after the key, and returns the key's length.
+func unpaddedLength(out []byte) (int, bool) {
+	n, paddedLen := int64(binary.BigEndian.Uint32(out[4:])), int64(len(out)-halfBlock)
+	if binary.BigEndian.Uint32(out) != keyWrapMagic || n <= paddedLen-halfBlock || n > paddedLen {
 		return 0, false
 	}
-	rest := byte(0)
+	padding := byte(0)
 	for _, b := range out[halfBlock+n:] {
-		rest |= b
+		padding |= b
 	}
-	return int(n), rest == 0
+	return int(n), padding == 0
 }

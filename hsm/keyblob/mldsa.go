@@ -13,7 +13,7 @@ import (
 // MLDSA is an ML-DSA key (FIPS 204) as its seed of 32 bytes. Its blob is an extension of this project,
 // without an algorithm list.
 type MLDSA struct {
-	hidden
+	redacted
 	Parameters mldsa.Parameters
 	Seed       []byte
 }
@@ -30,9 +30,9 @@ func (k MLDSA) Wipe()            { secret.Wipe(k.Seed) }
 // Public returns nil if the key is malformed. The result shares no memory with a private key.
 func (k MLDSA) Public() (public crypto.PublicKey) {
 	k.Expanded(func(key *mldsa.PrivateKey) (err error) {
-		own, err := mldsa.NewPublicKey(k.Parameters, key.PublicKey().Bytes())
+		copied, err := mldsa.NewPublicKey(k.Parameters, key.PublicKey().Bytes())
 		if err == nil {
-			public = own
+			public = copied
 		}
 		return err
 	})
@@ -60,13 +60,13 @@ func (k MLDSA) encode(w *writer) error {
 }
 
 func decodeMLDSA(r *reader, bits int) (PrivateKey, error) {
-	row := keytype.BySize(keytype.MLDSA, bits)
-	if row.Name == "" {
+	keyType := keytype.BySize(keytype.MLDSA, bits)
+	if keyType.Name == "" {
 		return nil, fmt.Errorf("%w: size %d", ErrUnsupported, bits)
 	}
 	seed := r.raw(mldsa.PrivateKeySize, "seed")
-	if err := r.end(); err != nil {
+	if err := r.checkPadding(); err != nil {
 		return nil, err
 	}
-	return MLDSA{Parameters: row.Parameters, Seed: clone(seed)}, nil
+	return MLDSA{Parameters: keyType.Parameters, Seed: clone(seed)}, nil
 }

@@ -26,79 +26,79 @@ func Rewrap(from, to *Keys, blob []byte) ([]byte, error) {
 	if from.kcv == to.kcv {
 		return nil, errors.New("keyblob: rewrap: both DKEKs are the same")
 	}
-	var next []byte
-	err := from.with(func(old []byte) error {
-		return to.with(func(fresh []byte) (err error) {
-			if err := from.wraps(blob); err != nil {
+	var newBlob []byte
+	err := from.withDerived(func(oldKeys []byte) error {
+		return to.withDerived(func(newKeys []byte) (err error) {
+			if err := from.checkDecryptable(blob); err != nil {
 				return err
 			}
-			next = clone(blob)
-			copy(next, to.kcv[:])
+			newBlob = clone(blob)
+			copy(newBlob, to.kcv[:])
 			if IsTokenBlob(blob) {
-				err = rewrapForToken(blob, next, old, fresh)
+				err = rewrapForToken(blob, newBlob, oldKeys, newKeys)
 			} else {
-				err = rewrapForCard(blob, next, old, fresh)
+				err = rewrapForCard(blob, newBlob, oldKeys, newKeys)
 			}
 			if err != nil {
 				return err
 			}
-			return sameKey(from, blob, old, to, next, fresh)
+			return checkSameKey(from, blob, oldKeys, to, newBlob, newKeys)
 		})
 	})
 	if err != nil {
 		return nil, fmt.Errorf("keyblob: rewrap: %w", err)
 	}
-	return next, nil
+	return newBlob, nil
 }
 
 // rewrapForCard replaces the ciphertext and the MAC in next.
-func rewrapForCard(blob, next, old, fresh []byte) error {
-	_, plaintext, err := decrypt(blob, old)
+func rewrapForCard(blob, newBlob, oldKeys, newKeys []byte) error {
+	_, plaintext, err := decryptCardBlob(blob, oldKeys)
 	if err != nil {
 		return err
 	}
 	defer secret.Wipe(plaintext)
-	enc, mac, err := ciphers(fresh)
+	enc, mac, err := newCardCiphers(newKeys)
 	if err != nil {
 		return err
 	}
-	end := len(next) - macSize
-	cipher.NewCBCEncrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(next[end-len(plaintext):end], plaintext)
-	tag := CMAC(mac, next[:end])
-	copy(next[end:], tag[:])
+	end := len(newBlob) - macSize
+	cipher.NewCBCEncrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(newBlob[end-len(plaintext):end], plaintext)
+	tag := CMAC(mac, newBlob[:end])
+	copy(newBlob[end:], tag[:])
 	return nil
 }
 
 // rewrapForToken replaces the wrapped key in next.
-func rewrapForToken(blob, next, old, fresh []byte) error {
-	_, plaintext, err := decryptFromToken(blob, old)
+func rewrapForToken(blob, newBlob, oldKeys, newKeys []byte) error {
+	_, plaintext, err := decryptTokenBlob(blob, oldKeys)
 	if err != nil {
 		return err
 	}
 	defer secret.Wipe(plaintext)
-	block, err := aes.NewCipher(fresh[tokenKeyAt:yubihsmKeyAt])
+	block, err := aes.NewCipher(newKeys[tokenKeyOffset:yubihsmKeyOffset])
 	if err != nil {
 		return err
 	}
 	wrapped, err := WrapKey(block, plaintext)
-	copy(next[len(next)-len(wrapped):], wrapped)
+	copy(newBlob[len(newBlob)-len(wrapped):], wrapped)
 	return err
 }
 
-var errOtherKey = errors.New("the new blob does not give the same key: this is a fault of the program or the machine")
+var errKeyMismatch = errors.New("the new blob does not give the same key: this is a fault of the program or the machine")
 
-// sameKey unwraps two blobs and compares the results.
-func sameKey(from *Keys, blob, old []byte, to *Keys, next, fresh []byte) error {
-	before, refused := from.unwrap(blob, old, false)
-	if refused == nil {
+// checkSameKey unwraps two blobs and compares the results.
+func checkSameKey(from *Keys, blob, oldKeys []byte, to *Keys, newBlob, newKeys []byte) error {
+	before, beforeErr := from.unwrap(blob, oldKeys, false)
+	if beforeErr == nil {
 		defer before.Wipe()
 	}
-	after, err := to.unwrap(next, fresh, false)
-	if err == nil {
+	after, afterErr := to.unwrap(newBlob, newKeys, false)
+	if afterErr == nil {
 		defer after.Wipe()
 	}
-	if fmt.Sprint(refused) != fmt.Sprint(err) || err == nil && !equalKeys(before, after) {
-		return errOtherKey
+	if fmt.Sprint(beforeErr) != fmt.Sprint(afterErr) || afterErr == nil && !equalKeys(before, after) {
+		return errKeyMismatch
 	}
 	return nil
 }

@@ -14,7 +14,7 @@ func (k RSA) encode(w *writer) error {
 		return fmt.Errorf("%w: no key", ErrMalformed)
 	}
 	bits := k.Key.N.BitLen()
-	if err := checkBits(bits); err != nil {
+	if err := checkRSABits(bits); err != nil {
 		return err
 	}
 	if len(k.Key.Primes) != 2 {
@@ -31,24 +31,24 @@ func (k RSA) encode(w *writer) error {
 	w.uint16(bits)
 	w.number(k.Key.D, size)
 	w.number(k.Key.N, size)
-	w.lv(big.NewInt(int64(k.Key.E)).Bytes())
+	w.lengthPrefixed(big.NewInt(int64(k.Key.E)).Bytes())
 	return nil
 }
 
 // decodeRSA reads d, n, e and computes the primes from them. crypto/rsa needs the primes,
 // which make signing four times faster.
 func decodeRSA(r *reader, bits int, algorithms []byte) (PrivateKey, error) {
-	if err := checkBits(bits); err != nil {
+	if err := checkRSABits(bits); err != nil {
 		return nil, err
 	}
 	size := (bits + 7) / 8
-	d := takeInt(r, size, "private exponent")
+	d := readInt(r, size, "private exponent")
 	defer wipeInts(d)
-	n, e, err := takePublic(r, bits)
+	n, e, err := readRSAPublic(r, bits)
 	if err != nil {
 		return nil, err
 	}
-	p, q, err := primes(n, d, e)
+	p, q, err := recoverPrimes(n, d, e)
 	if err != nil {
 		return nil, err
 	}
@@ -60,18 +60,18 @@ func decodeRSA(r *reader, bits int, algorithms []byte) (PrivateKey, error) {
 
 // decodeRSACRT reads dP, dQ, p, qInv, q, n, e, and computes d.
 func decodeRSACRT(r *reader, bits int, algorithms []byte) (PrivateKey, error) {
-	if err := checkBits(bits); err != nil {
+	if err := checkRSABits(bits); err != nil {
 		return nil, err
 	}
 	half := (bits + 15) / 16
 	key := new(rsa.PrivateKey)
-	key.Precomputed.Dp = takeInt(r, half, "dP")
-	key.Precomputed.Dq = takeInt(r, half, "dQ")
-	p := takeInt(r, half, "p")
-	key.Precomputed.Qinv = takeInt(r, half, "qInv")
-	q := takeInt(r, half, "q")
+	key.Precomputed.Dp = readInt(r, half, "dP")
+	key.Precomputed.Dq = readInt(r, half, "dQ")
+	p := readInt(r, half, "p")
+	key.Precomputed.Qinv = readInt(r, half, "qInv")
+	q := readInt(r, half, "q")
 	key.Primes = []*big.Int{p, q}
-	n, e, err := takePublic(r, bits)
+	n, e, err := readRSAPublic(r, bits)
 	if err != nil {
 		RSA{Key: key}.Wipe()
 		return nil, err
@@ -93,25 +93,25 @@ func finishRSA(key *rsa.PrivateKey, algorithms []byte) (PrivateKey, error) {
 	return RSA{Key: key, Algorithms: algorithms}, nil
 }
 
-func checkBits(bits int) error {
+func checkRSABits(bits int) error {
 	if bits < minRSABits || bits > maxRSABits || bits%8 != 0 {
 		return fmt.Errorf("%w: %d bits: must be %d to %d, in whole bytes", ErrUnsupported, bits, minRSABits, maxRSABits)
 	}
 	return nil
 }
 
-func takeInt(r *reader, size int, name string) *big.Int {
+func readInt(r *reader, size int, name string) *big.Int {
 	b := r.number(size, name)
 	defer secret.Wipe(b)
 	return new(big.Int).SetBytes(b)
 }
 
-// takePublic reads n and e, and checks that the plaintext ends there.
-func takePublic(r *reader, bits int) (*big.Int, int, error) {
+// readRSAPublic reads n and e, and checks that the plaintext ends there.
+func readRSAPublic(r *reader, bits int) (*big.Int, int, error) {
 	size := (bits + 7) / 8
-	n := takeInt(r, size, "modulus")
-	e := takeInt(r, size, "public exponent")
-	if err := r.end(); err != nil {
+	n := readInt(r, size, "modulus")
+	e := readInt(r, size, "public exponent")
+	if err := r.checkPadding(); err != nil {
 		return nil, 0, err
 	}
 	if n.BitLen() != bits {

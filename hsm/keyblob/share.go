@@ -12,14 +12,14 @@ import (
 )
 
 const (
-	shareMagic      = "Salted__"
-	shareSaltSize   = 8
-	shareCiphertext = DKEKSize + aes.BlockSize // PKCS#7 adds a full block of padding
+	shareMagic          = "Salted__"
+	shareSaltSize       = 8
+	shareCiphertextSize = DKEKSize + aes.BlockSize // PKCS#7 adds a full block of padding
 
 	// shareRounds is fixed by the format. It applies three times, which takes 3 to 30
 	// seconds. The format also prescribes MD5: only a strong password protects a share.
-	shareRounds   = 10_000_000
-	progressEvery = 100_000
+	shareRounds    = 10_000_000
+	progressRounds = 100_000
 )
 
 // Progress receives the progress of a password derivation, in rounds. The goroutine that
@@ -51,7 +51,7 @@ func SealShareWith(key, share *secret.Bytes) ([]byte, error) {
 		return nil, fmt.Errorf("keyblob: seal share: a share has %d bytes, not %d", DKEKSize, share.Len())
 	}
 	out := make([]byte, ShareFile)
-	body := out[ShareFile-shareCiphertext:]
+	body := out[ShareFile-shareCiphertextSize:]
 	copy(out, shareMagic)
 	share.With(func(p []byte) { copy(body, p) })
 	for i := DKEKSize; i < len(body); i++ {
@@ -115,7 +115,7 @@ func newShareKey(ctx context.Context, password *secret.Bytes, progress Progress,
 	}
 	salt := make([]byte, shareSaltSize)
 	rand.Read(salt)
-	derived, err := deriveShare(ctx, password, salt, progress, rounds)
+	derived, err := deriveKeyAndIV(ctx, password, salt, progress, rounds)
 	if err != nil {
 		return nil, fmt.Errorf("keyblob: seal share: %w", err)
 	}
@@ -142,7 +142,7 @@ func openShare(ctx context.Context, password *secret.Bytes, file []byte, progres
 	password = password.Clone()
 	defer password.Wipe()
 	salt := file[len(shareMagic) : len(shareMagic)+shareSaltSize]
-	derived, err := deriveShare(ctx, password, salt, progress, rounds)
+	derived, err := deriveKeyAndIV(ctx, password, salt, progress, rounds)
 	if err != nil {
 		return nil, fmt.Errorf("keyblob: open share: %w", err)
 	}
@@ -152,7 +152,7 @@ func openShare(ctx context.Context, password *secret.Bytes, file []byte, progres
 
 // decryptShare decrypts a share file under key (32) || IV (16).
 func decryptShare(derived *secret.Bytes, file []byte) (*secret.Bytes, error) {
-	plain := secret.New(shareCiphertext)
+	plain := secret.New(shareCiphertextSize)
 	defer plain.Wipe()
 	var err error
 	bad := byte(0)
@@ -162,7 +162,7 @@ func decryptShare(derived *secret.Bytes, file []byte) (*secret.Bytes, error) {
 			if block, err = aes.NewCipher(p[:32]); err != nil {
 				return
 			}
-			cipher.NewCBCDecrypter(block, p[32:]).CryptBlocks(q, file[ShareFile-shareCiphertext:])
+			cipher.NewCBCDecrypter(block, p[32:]).CryptBlocks(q, file[ShareFile-shareCiphertextSize:])
 			for _, b := range q[DKEKSize:] {
 				bad |= b ^ aes.BlockSize
 			}
@@ -181,9 +181,9 @@ func decryptShare(derived *secret.Bytes, file []byte) (*secret.Bytes, error) {
 	return share, nil
 }
 
-// deriveShare is OpenSSL's EVP_BytesToKey with MD5. It returns key (32) || IV (16). Each
+// deriveKeyAndIV is OpenSSL's EVP_BytesToKey with MD5. It returns key (32) || IV (16). Each
 // 16 bytes are the iterated MD5 of the previous 16 bytes, the password and the salt.
-func deriveShare(ctx context.Context, password *secret.Bytes, salt []byte, progress Progress, rounds int) (*secret.Bytes, error) {
+func deriveKeyAndIV(ctx context.Context, password *secret.Bytes, salt []byte, progress Progress, rounds int) (*secret.Bytes, error) {
 	const parts = 3
 	derived := secret.New(parts * md5.Size)
 	input := secret.New(md5.Size + password.Len() + len(salt))
@@ -202,7 +202,7 @@ func deriveShare(ctx context.Context, password *secret.Bytes, salt []byte, progr
 			sum = md5.Sum(in[:n+len(salt)])
 		})
 		for round := 1; round < rounds; round++ {
-			if round%progressEvery == 0 {
+			if round%progressRounds == 0 {
 				if err := ctx.Err(); err != nil {
 					derived.Wipe()
 					secret.Wipe(sum[:])

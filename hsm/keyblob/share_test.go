@@ -128,7 +128,7 @@ func TestShareIsCancelled(t *testing.T) {
 	defer cancel()
 	reached, rounds := 0, 0
 	_, err := SealShare(ctx, secret.Take([]byte("pa55word")), secret.Random(DKEKSize), func(done, total int) { reached, rounds = done, total; cancel() })
-	if !errors.Is(err, context.Canceled) || reached != progressEvery || rounds != 30_000_000 {
+	if !errors.Is(err, context.Canceled) || reached != progressRounds || rounds != 30_000_000 {
 		t.Errorf("got %v at %d rounds of %d", err, reached, rounds)
 	}
 }

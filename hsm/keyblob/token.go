@@ -43,7 +43,7 @@ func (b TokenBlob) TypeName() string {
 
 // Bytes returns the encoded blob. Errors: [ErrMalformed], [ErrUnsupported].
 func (b TokenBlob) Bytes() ([]byte, error) {
-	public, err := b.public()
+	public, err := b.marshalPublic()
 	if err != nil {
 		return nil, fmt.Errorf("keyblob: token blob: %w", err)
 	}
@@ -55,23 +55,23 @@ func (b TokenBlob) Bytes() ([]byte, error) {
 	w.raw(b.KCV[:])
 	w.byte(tokenBlobKind)
 	w.byte(byte(b.Type))
-	w.lv(public)
+	w.lengthPrefixed(public)
 	w.raw(b.Wrapped)
 	return clone(w.b), nil
 }
 
-// public returns the public key as it is in the blob: DER, empty for a symmetric key.
-func (b TokenBlob) public() ([]byte, error) {
-	fits := false
+// marshalPublic returns the public key as it is in the blob: DER, empty for a symmetric key.
+func (b TokenBlob) marshalPublic() ([]byte, error) {
+	matches := false
 	switch b.Type {
 	case TypeRSA:
-		_, fits = b.Public.(*rsa.PublicKey)
+		_, matches = b.Public.(*rsa.PublicKey)
 	case TypeEC:
-		_, fits = b.Public.(*ecdsa.PublicKey)
+		_, matches = b.Public.(*ecdsa.PublicKey)
 	case TypeEd25519:
-		_, fits = b.Public.(ed25519.PublicKey)
+		_, matches = b.Public.(ed25519.PublicKey)
 	case TypeMLDSA:
-		_, fits = b.Public.(*mldsa.PublicKey)
+		_, matches = b.Public.(*mldsa.PublicKey)
 	case TypeAES, TypeHMAC:
 		if b.Public == nil {
 			return nil, nil
@@ -79,7 +79,7 @@ func (b TokenBlob) public() ([]byte, error) {
 	default:
 		return nil, fmt.Errorf("%w: %s", ErrUnsupported, b.Type)
 	}
-	if !fits {
+	if !matches {
 		return nil, fmt.Errorf("%w: a public key of type %T with a key of type %s", ErrMalformed, b.Public, b.Type)
 	}
 	der, err := keytype.MarshalPublic(b.Public)
@@ -109,7 +109,7 @@ func parseTokenBlob(blob []byte) (TokenBlob, error) {
 	if kind := r.raw(1, "type"); kind != nil {
 		b.Type = Type(kind[0])
 	}
-	public := r.lv(MaxBlob, "public key")
+	public := r.lengthPrefixed(MaxBlob, "public key")
 	if r.err != nil {
 		return TokenBlob{}, r.err
 	}
@@ -120,9 +120,9 @@ func parseTokenBlob(blob []byte) (TokenBlob, error) {
 		}
 	}
 	// Each blob has only one valid encoding.
-	if again, err := b.public(); err != nil {
+	if canonical, err := b.marshalPublic(); err != nil {
 		return TokenBlob{}, err
-	} else if !bytes.Equal(again, public) {
+	} else if !bytes.Equal(canonical, public) {
 		return TokenBlob{}, fmt.Errorf("%w: the public key is not in DER", ErrMalformed)
 	}
 	if b.Wrapped = clone(r.rest); len(b.Wrapped) < minWrappedSize || len(b.Wrapped)%halfBlock != 0 {
@@ -133,13 +133,13 @@ func parseTokenBlob(blob []byte) (TokenBlob, error) {
 
 // TokenKey returns the AES-256 key under which a PKCS#11 token wraps for this DKEK.
 // Provisioning puts it into the token once. The caller wipes it. After Wipe it is empty.
-func (k *Keys) TokenKey() *secret.Bytes { return k.copyOf(tokenKeyAt) }
+func (k *Keys) TokenKey() *secret.Bytes { return k.copyDerivedKey(tokenKeyOffset) }
 
-// copyOf returns the derived key of 32 bytes at an offset. After Wipe it is empty.
-func (k *Keys) copyOf(at int) *secret.Bytes {
+// copyDerivedKey returns the derived key of 32 bytes at an offset. After Wipe it is empty.
+func (k *Keys) copyDerivedKey(offset int) *secret.Bytes {
 	key := secret.New(sha256.Size)
-	if err := k.with(func(derived []byte) error {
-		key.With(func(p []byte) { copy(p, derived[at:]) })
+	if err := k.withDerived(func(derived []byte) error {
+		key.With(func(p []byte) { copy(p, derived[offset:]) })
 		return nil
 	}); err != nil {
 		key.Wipe()
@@ -154,13 +154,13 @@ func (k *Keys) WrapForToken(key PrivateKey) ([]byte, error) {
 		return nil, errors.New("keyblob: wrap: no key")
 	}
 	var blob []byte
-	err := k.with(func(derived []byte) error {
+	err := k.withDerived(func(derived []byte) error {
 		plaintext, err := MarshalPlain(key)
 		if err != nil {
 			return err
 		}
 		defer secret.Wipe(plaintext)
-		block, err := aes.NewCipher(derived[tokenKeyAt:yubihsmKeyAt])
+		block, err := aes.NewCipher(derived[tokenKeyOffset:yubihsmKeyOffset])
 		if err != nil {
 			return err
 		}
@@ -177,13 +177,13 @@ func (k *Keys) WrapForToken(key PrivateKey) ([]byte, error) {
 	return blob, nil
 }
 
-// decryptFromToken returns the parts of a TokenBlob whose check value is right. The caller wipes the plaintext.
-func decryptFromToken(blob, derived []byte) (TokenBlob, []byte, error) {
+// decryptTokenBlob returns the parts of a TokenBlob whose check value is right. The caller wipes the plaintext.
+func decryptTokenBlob(blob, derived []byte) (TokenBlob, []byte, error) {
 	b, err := parseTokenBlob(blob)
 	if err != nil {
 		return b, nil, err
 	}
-	block, err := aes.NewCipher(derived[tokenKeyAt:yubihsmKeyAt])
+	block, err := aes.NewCipher(derived[tokenKeyOffset:yubihsmKeyOffset])
 	if err != nil {
 		return b, nil, err
 	}
@@ -191,9 +191,9 @@ func decryptFromToken(blob, derived []byte) (TokenBlob, []byte, error) {
 	return b, plaintext, err
 }
 
-// unwrapFromToken is Unwrap for a TokenBlob whose check value is right.
-func unwrapFromToken(blob, derived []byte, constantTime bool) (PrivateKey, error) {
-	b, plaintext, err := decryptFromToken(blob, derived)
+// unwrapTokenBlob is Unwrap for a TokenBlob whose check value is right.
+func unwrapTokenBlob(blob, derived []byte, constantTime bool) (PrivateKey, error) {
+	b, plaintext, err := decryptTokenBlob(blob, derived)
 	if err != nil {
 		return nil, err
 	}

@@ -51,7 +51,7 @@ func (b YubiHSMBlob) Bytes() ([]byte, error) {
 	w.byte(yubihsmBlobKind)
 	w.byte(byte(b.Type))
 	w.uint16(int(b.Number))
-	w.lv(identity)
+	w.lengthPrefixed(identity)
 	w.raw(b.Wrapped)
 	return clone(w.b), nil
 }
@@ -67,7 +67,7 @@ func (b YubiHSMBlob) identity() ([]byte, error) {
 	case b.Type == TypeAES && b.Size != 16 && b.Size != 24 && b.Size != 32:
 		return nil, fmt.Errorf("%w: an AES key of %d bytes", ErrUnsupported, b.Size)
 	}
-	public, err := TokenBlob{Type: b.Type, Public: b.Public}.public()
+	public, err := TokenBlob{Type: b.Type, Public: b.Public}.marshalPublic()
 	if err == nil && b.Type == TypeAES {
 		return append([]byte{byte(b.Size)}, b.Check[:]...), nil
 	}
@@ -94,7 +94,7 @@ func parseYubiHSMBlob(blob []byte) (b YubiHSMBlob, err error) {
 		b.Type = Type(kind[0])
 	}
 	b.Number = uint16(r.uint16("object number"))
-	identity := r.lv(MaxBlob, "identity")
+	identity := r.lengthPrefixed(MaxBlob, "identity")
 	switch {
 	case r.err != nil:
 		return b, r.err
@@ -107,9 +107,9 @@ func parseYubiHSMBlob(blob []byte) (b YubiHSMBlob, err error) {
 		}
 	}
 	// Each blob has only one valid encoding.
-	if again, err := b.identity(); err != nil {
+	if canonical, err := b.identity(); err != nil {
 		return b, err
-	} else if !bytes.Equal(again, identity) {
+	} else if !bytes.Equal(canonical, identity) {
 		return b, fmt.Errorf("%w: the public key is not in DER", ErrMalformed)
 	}
 	if b.Wrapped = clone(r.rest); len(b.Wrapped) <= minYubiHSMWrapped {
@@ -120,4 +120,4 @@ func parseYubiHSMBlob(blob []byte) (b YubiHSMBlob, err error) {
 
 // YubiHSMKey returns the AES-256 key under which a YubiHSM wraps for this DKEK. Provisioning puts
 // it into the device once. The caller wipes it. After Wipe it is empty.
-func (k *Keys) YubiHSMKey() *secret.Bytes { return k.copyOf(yubihsmKeyAt) }
+func (k *Keys) YubiHSMKey() *secret.Bytes { return k.copyDerivedKey(yubihsmKeyOffset) }

@@ -36,11 +36,11 @@ const (
 	// bound: cards take minutes for RSA-4096.
 	LongTimeout = 10 * time.Minute
 
-	listTimeout   = 10 * time.Second // for listing the readers, and for each card that List asks
-	searchTimeout = 3 * time.Second  // for each reader in a search, since the others wait
-	closeTimeout  = 2 * time.Second
-	releaseTime   = 3 * time.Second // until pcscd has released the card of a dead helper
-	releasePause  = 50 * time.Millisecond
+	listTimeout    = 10 * time.Second // for listing the readers, and for each card that List asks
+	searchTimeout  = 3 * time.Second  // for each reader in a search, since the others wait
+	closeTimeout   = 2 * time.Second
+	releaseTimeout = 3 * time.Second // until pcscd has released the card of a dead helper
+	retryDelay     = 50 * time.Millisecond
 )
 
 // socketVariable names the socket of another pcscd than the system's.
@@ -52,8 +52,8 @@ const (
 	opTransmit = "transmit"
 )
 
-// emptyCommand is the size of a command without data: its header and the length of the answer.
-const emptyCommand = 5
+// emptyCommandSize is the size of a command without data: its header and the length of the answer.
+const emptyCommandSize = 5
 
 // Instructions. GENERATE ASYMMETRIC KEY PAIR and INITIALIZE may take LongTimeout. Without data,
 // INITIALIZE only asks for the free memory.
@@ -66,27 +66,27 @@ const (
 // Card is one card, in any reader. It implements smartcard.Card.
 type Card struct {
 	options Options
-	port    port
+	conn    serviceConn
 
-	turn   chan struct{} // held by an exchange, even after its caller has left
-	reader string        // the last reader that had the card
-	killed time.Time     // when a helper of this Card last died
-	silent bool          // an exchange was cut off, and the card was not connected again since
-	reset  bool          // the card lost its state, and the caller had left before it was told
+	lock         chan struct{} // held by an exchange, even after its caller has left
+	reader       string        // the last reader that had the card
+	helperDiedAt time.Time     // when a helper of this Card last died
+	timedOut     bool          // an exchange was cut off, and the card was not connected again since
+	resetPending bool          // the card lost its state, and the caller had left before it was told
 
 	watcher *watcher // nil: none
 }
 
 var _ smartcard.Card = (*Card)(nil)
 
-// port is a connection to the service, usually in a helper process.
-type port interface {
+// serviceConn is a connection to the service, usually in a helper process.
+type serviceConn interface {
 	Call(ctx context.Context, request []byte) ([]byte, error)
 	CallFor(ctx context.Context, limit time.Duration, request []byte, late func(answer []byte, err error)) ([]byte, error)
 	Close() error
 }
 
-func newHelper() (port, error) {
+func newHelper() (serviceConn, error) {
 	return helper.New(helper.Options{Service: serviceName, Environment: []string{socketVariable}})
 }
 
@@ -103,7 +103,7 @@ func Open(ctx context.Context, options Options) (*Card, error) {
 	return open(ctx, options, p)
 }
 
-func open(ctx context.Context, options Options, p port) (*Card, error) {
+func open(ctx context.Context, options Options, p serviceConn) (*Card, error) {
 	if options.Timeout == 0 {
 		options.Timeout = DefaultTimeout
 	}
@@ -111,12 +111,12 @@ func open(ctx context.Context, options Options, p port) (*Card, error) {
 	if err := c.connect(ctx); err != nil {
 		return nil, errors.Join(err, p.Close())
 	}
-	c.watch()
+	c.startWatcher()
 	return c, nil
 }
 
-func newCard(options Options, p port) *Card {
-	return &Card{options: options, port: p, turn: make(chan struct{}, 1)}
+func newCard(options Options, p serviceConn) *Card {
+	return &Card{options: options, conn: p, lock: make(chan struct{}, 1)}
 }
 
 // Transmit sends one command, as smartcard.Card demands. If the card is not connected any more,
@@ -125,50 +125,50 @@ func newCard(options Options, p port) *Card {
 // off because its caller has left. The next Transmit waits for that exchange.
 func (c *Card) Transmit(ctx context.Context, command []byte) ([]byte, error) {
 	select {
-	case c.turn <- struct{}{}:
+	case c.lock <- struct{}{}:
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 	if err := ctx.Err(); err != nil {
-		<-c.turn
+		<-c.lock
 		return nil, err
 	}
-	if c.reset {
-		c.reset = false
-		<-c.turn
+	if c.resetPending {
+		c.resetPending = false
+		<-c.lock
 		return nil, smartcard.ErrReset
 	}
-	request := append(append(make([]byte, 0, 1+len(command)), askTransmit), command...)
+	request := append(append(make([]byte, 0, 1+len(command)), requestTransmit), command...)
 	defer secret.Wipe(request)
-	limit := c.timeout(command)
-	judge := func(answer []byte, err error) ([]byte, error) {
-		return c.judge(opTransmit, c.reader, limit, answer, err)
+	limit := c.commandTimeout(command)
+	handle := func(response []byte, err error) ([]byte, error) {
+		return c.handleResponse(opTransmit, c.reader, limit, response, err)
 	}
-	answer, err := c.port.CallFor(ctx, limit, request, func(answer []byte, err error) {
-		answer, err = judge(answer, err)
-		c.reset = err == nil && answer[0] == answerReset
-		secret.Wipe(answer)
-		<-c.turn
+	response, err := c.conn.CallFor(ctx, limit, request, func(response []byte, err error) {
+		response, err = handle(response, err)
+		c.resetPending = err == nil && response[0] == responseReset
+		secret.Wipe(response)
+		<-c.lock
 	})
 	switch {
 	case errors.Is(err, helper.ErrLeft):
 		return nil, ctx.Err()
 	case err != nil && err == ctx.Err():
-		<-c.turn
+		<-c.lock
 		return nil, err
 	}
-	answer, err = judge(answer, err)
-	if err == nil && answer[0] == answerNone {
+	response, err = handle(response, err)
+	if err == nil && response[0] == responseNoCard {
 		return nil, c.reconnect(ctx)
 	}
-	<-c.turn
+	<-c.lock
 	switch {
 	case err != nil:
 		return nil, err
-	case answer[0] == answerReset:
+	case response[0] == responseReset:
 		return nil, smartcard.ErrReset
 	}
-	return answer[1:], nil
+	return response[1:], nil
 }
 
 // reconnect searches for the card, and releases the turn when the search has ended, even if its
@@ -177,8 +177,8 @@ func (c *Card) reconnect(ctx context.Context) error {
 	done := make(chan error, 1)
 	go func() {
 		err := c.connect(context.WithoutCancel(ctx))
-		c.reset = err == nil && ctx.Err() != nil
-		<-c.turn
+		c.resetPending = err == nil && ctx.Err() != nil
+		<-c.lock
 		done <- err
 	}()
 	select {
@@ -192,8 +192,8 @@ func (c *Card) reconnect(ctx context.Context) error {
 	}
 }
 
-func (c *Card) timeout(command []byte) time.Duration {
-	if len(command) > emptyCommand && (command[1] == insGenerate || command[1] == insInitialise) {
+func (c *Card) commandTimeout(command []byte) time.Duration {
+	if len(command) > emptyCommandSize && (command[1] == insGenerate || command[1] == insInitialise) {
 		return max(LongTimeout, c.options.Timeout)
 	}
 	return c.options.Timeout
@@ -203,47 +203,47 @@ func (c *Card) timeout(command []byte) time.Duration {
 func (c *Card) call(ctx context.Context, op, reader string, request []byte, timeout time.Duration) ([]byte, error) {
 	limited, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	answer, err := c.port.Call(limited, request)
+	response, err := c.conn.Call(limited, request)
 	switch {
 	case err != nil && ctx.Err() != nil:
-		c.killed = time.Now()
+		c.helperDiedAt = time.Now()
 		return nil, ctx.Err()
 	case errors.Is(err, context.DeadlineExceeded):
 		err = helper.ErrLimit
 	}
-	return c.judge(op, reader, timeout, answer, err)
+	return c.handleResponse(op, reader, timeout, response, err)
 }
 
-// judge turns the service's answer, or the helper's failure to give one, into a result. Its
+// handleResponse turns the service's answer, or the helper's failure to give one, into a result. Its
 // caller must hold the turn.
-func (c *Card) judge(op, reader string, timeout time.Duration, answer []byte, err error) ([]byte, error) {
+func (c *Card) handleResponse(op, reader string, timeout time.Duration, response []byte, err error) ([]byte, error) {
 	switch {
 	case errors.Is(err, helper.ErrLimit):
-		c.killed = time.Now()
-		c.silent = c.silent || op == opTransmit
-		return nil, fmt.Errorf("pcsc: %s %s: no answer within %v: %w: %s", op, reader, words.Duration(timeout), ErrSilent, replug)
+		c.helperDiedAt = time.Now()
+		c.timedOut = c.timedOut || op == opTransmit
+		return nil, fmt.Errorf("pcsc: %s %s: no answer within %v: %w: %s", op, reader, words.Duration(timeout), ErrSilent, remedyReplug)
 	case err != nil:
-		c.killed = time.Now()
+		c.helperDiedAt = time.Now()
 		return nil, fmt.Errorf("pcsc: %s %s: %w", op, reader, err)
-	case len(answer) == 0:
+	case len(response) == 0:
 		return nil, fmt.Errorf("pcsc: %s %s: the helper's answer is empty", op, reader)
-	case answer[0] == answerFailed && len(answer) == 5:
-		return nil, &Error{Op: op, Reader: reader, Code: binary.BigEndian.Uint32(answer[1:])}
+	case response[0] == responseError && len(response) == 5:
+		return nil, &Error{Op: op, Reader: reader, Code: binary.BigEndian.Uint32(response[1:])}
 	}
-	return answer, nil
+	return response, nil
 }
 
 // Close releases the card, which loses its power. A running exchange is cut off, and its
 // Transmit ends with an error.
 func (c *Card) Close() error {
-	c.watcher.end()
+	c.watcher.close()
 	select {
-	case c.turn <- struct{}{}:
+	case c.lock <- struct{}{}:
 		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
-		_, _ = c.port.Call(ctx, []byte{askDisconnect}) // otherwise pcscd soon notices that the helper is gone
+		_, _ = c.conn.Call(ctx, []byte{requestDisconnect}) // otherwise pcscd soon notices that the helper is gone
 		cancel()
-		<-c.turn
+		<-c.lock
 	default:
 	}
-	return c.port.Close()
+	return c.conn.Close()
 }

@@ -31,17 +31,17 @@ func (e *Error) Error() string {
 	if e.Reader != "" {
 		where = " " + e.Reader
 	}
-	known := codes[e.Code]
-	text := known.text
-	if text == "" && known.cause != nil {
-		text = known.cause.Error()
+	info := codes[e.Code]
+	text := info.text
+	if text == "" && info.cause != nil {
+		text = info.cause.Error()
 	}
 	if text == "" {
 		text = "the call failed"
 	}
 	text = fmt.Sprintf("pcsc: %s%s: %s (%08X)", e.Op, where, text, e.Code)
-	if known.remedy != "" {
-		text += ": " + known.remedy
+	if info.remedy != "" {
+		text += ": " + info.remedy
 	}
 	return text
 }
@@ -61,38 +61,38 @@ const (
 	codeRemoved       = 0x80100069
 )
 
-// code describes an error code of winscard.h.
-type code struct {
+// codeInfo describes an error code of winscard.h.
+type codeInfo struct {
 	cause        error
 	text, remedy string // text is set if it says more than cause
 }
 
 const (
-	replug = "pull the card, put it back, and see whether its light is on"
-	start  = "start pcscd (systemctl start pcscd.socket) and look into its journal"
-	other  = "end the other program (gpg-agent's scdaemon, a browser, an ssh-agent, another daemon), or give it another reader"
+	remedyReplug       = "pull the card, put it back, and see whether its light is on"
+	remedyStartService = "start pcscd (systemctl start pcscd.socket) and look into its journal"
+	remedyOtherProgram = "end the other program (gpg-agent's scdaemon, a browser, an ssh-agent, another daemon), or give it another reader"
 )
 
-var codes = map[uint32]code{
-	0x80100001:        {text: "PC/SC has an internal error", remedy: start},
-	codeInvalidHandle: {cause: hsm.ErrGone, text: "the connection to the card is gone", remedy: replug},
+var codes = map[uint32]codeInfo{
+	0x80100001:        {text: "PC/SC has an internal error", remedy: remedyStartService},
+	codeInvalidHandle: {cause: hsm.ErrGone, text: "the connection to the card is gone", remedy: remedyReplug},
 	0x80100009:        {cause: hsm.ErrGone, text: "the reader is gone", remedy: "plug the reader in again"},
-	0x8010000A:        {text: "PC/SC timed out", remedy: replug},
-	codeInUse:         {cause: hsm.ErrInUse, remedy: other},
+	0x8010000A:        {text: "PC/SC timed out", remedy: remedyReplug},
+	codeInUse:         {cause: hsm.ErrInUse, remedy: remedyOtherProgram},
 	0x8010000C:        {cause: hsm.ErrGone, text: "no card is in the reader", remedy: "put the card into the reader"},
 	0x8010000F:        {text: "card and reader have no protocol in common", remedy: "see whether the card is in the right way round, and is a SmartCard-HSM"},
-	0x80100010:        {text: "the reader is not ready", remedy: replug},
-	0x80100013:        {cause: ErrNoService, text: "pcscd closed the connection", remedy: start},
-	0x80100016:        {cause: hsm.ErrGone, text: "the exchange was interrupted: the card was pulled, or lost power", remedy: replug},
+	0x80100010:        {text: "the reader is not ready", remedy: remedyReplug},
+	0x80100013:        {cause: ErrNoService, text: "pcscd closed the connection", remedy: remedyStartService},
+	0x80100016:        {cause: hsm.ErrGone, text: "the exchange was interrupted: the card was pulled, or lost power", remedy: remedyReplug},
 	0x80100017:        {cause: hsm.ErrGone, text: "the reader is gone", remedy: "plug the reader in again"},
-	0x8010001D:        {cause: ErrNoService, remedy: start},
-	0x8010001E:        {cause: ErrNoService, text: "pcscd was stopped", remedy: start},
+	0x8010001D:        {cause: ErrNoService, remedy: remedyStartService},
+	0x8010001E:        {cause: ErrNoService, text: "pcscd was stopped", remedy: remedyStartService},
 	codeNoReaders: {cause: ErrNoReader, remedy: "plug a reader or a token in; " +
 		"lsusb shows whether the machine sees it, and pcscd's journal whether there is a driver (Debian: libccid)"},
-	0x8010002F:  {cause: hsm.ErrGone, text: "data was lost on the way to the card", remedy: replug},
+	0x8010002F:  {cause: hsm.ErrGone, text: "data was lost on the way to the card", remedy: remedyReplug},
 	0x80100066:  {text: "the card does not start", remedy: "see whether the card is in the right way round; try another reader"},
-	0x80100067:  {cause: hsm.ErrGone, text: "the card has no power", remedy: replug},
-	codeReset:   {text: "the card was reset by another program", remedy: other},
+	0x80100067:  {cause: hsm.ErrGone, text: "the card has no power", remedy: remedyReplug},
+	codeReset:   {text: "the card was reset by another program", remedy: remedyOtherProgram},
 	codeRemoved: {cause: hsm.ErrGone, text: "the card was pulled", remedy: "put the card into the reader"},
 	0x8010006A: {cause: ErrRefused, text: "polkit refuses this user",
 		remedy: "allow org.debian.pcsc-lite.access_pcsc and access_card to it: docs/examples/keycustodian-pcsc.rules"},

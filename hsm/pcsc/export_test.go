@@ -33,20 +33,20 @@ func OpenAndCountTimeouts(ctx context.Context, options Options) (*Card, time.Dur
 	if err != nil {
 		return nil, 0, err
 	}
-	counter := &timeoutCounter{port: p}
+	counter := &timeoutCounter{serviceConn: p}
 	card, err := open(ctx, options, counter)
 	return card, time.Duration(counter.expired.Load()), err
 }
 
 type timeoutCounter struct {
-	port
+	serviceConn
 	expired atomic.Int64
 }
 
 func (c *timeoutCounter) Call(ctx context.Context, request []byte) ([]byte, error) {
 	deadline, _ := ctx.Deadline()
 	timeout := time.Until(deadline)
-	answer, err := c.port.Call(ctx, request)
+	answer, err := c.serviceConn.Call(ctx, request)
 	if errors.Is(err, context.DeadlineExceeded) {
 		c.expired.Add(int64(timeout))
 	}
@@ -55,7 +55,7 @@ func (c *timeoutCounter) Call(ctx context.Context, request []byte) ([]byte, erro
 
 // LimitOf returns how long a command may take.
 func LimitOf(options Options, command []byte) time.Duration {
-	return newCard(options, nil).timeout(command)
+	return newCard(options, nil).commandTimeout(command)
 }
 
 // Bare connects to the card in a reader with PC/SC only.
@@ -85,14 +85,14 @@ func Shared(reader string) (transmit func(command []byte) ([]byte, error), relea
 }
 
 // Forget makes this process ask all cards again, as a new process does.
-func Forget() { answers.recall(nil) }
+func Forget() { identities.fillAndPrune(nil) }
 
 // Age makes all answers of cards older.
 func Age(by time.Duration) {
-	answers.mu.Lock()
-	defer answers.mu.Unlock()
-	for name, s := range answers.last {
-		s.asked = s.asked.Add(-by)
-		answers.last[name] = s
+	identities.mu.Lock()
+	defer identities.mu.Unlock()
+	for name, s := range identities.last {
+		s.identifiedAt = s.identifiedAt.Add(-by)
+		identities.last[name] = s
 	}
 }

@@ -17,17 +17,17 @@ func List(ctx context.Context) (readers []Reader, err error) {
 	}
 	c := newCard(Options{}, p)
 	defer func() { err = errors.Join(err, c.Close()) }()
-	spots, err := c.list(ctx)
+	candidates, err := c.listReaders(ctx)
 	if err != nil {
 		return nil, err
 	}
-	for _, s := range spots {
+	for _, s := range candidates {
 		switch {
 		case !s.Occupied:
 		case s.exclusive:
-			s.taken()
+			s.markInUse()
 		default:
-			if err := c.ask(ctx, &s.Reader, serialOf(s.Name), listTimeout); err != nil {
+			if err := c.queryReader(ctx, &s.Reader, serialRequest(s.Name), listTimeout); err != nil {
 				return nil, err
 			}
 		}

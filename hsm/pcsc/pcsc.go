@@ -36,6 +36,6 @@ type Reader struct {
 // LooksRight reports whether the card's ATR is that of a SmartCard-HSM: its historical bytes
 // contain "THSM1". It does not identify the card. If another program uses a card, nothing else
 // is known about it.
-func (r Reader) LooksRight() bool { return looksRight(r.ATR) }
+func (r Reader) LooksRight() bool { return isHSMATR(r.ATR) }
 
-func looksRight(atr []byte) bool { return bytes.Contains(atr, []byte("THSM1")) }
+func isHSMATR(atr []byte) bool { return bytes.Contains(atr, []byte("THSM1")) }

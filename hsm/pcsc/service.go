@@ -25,24 +25,24 @@ func init() {
 
 // The first byte of a request, and what follows it.
 const (
-	askList       = 'L' // nothing: list the readers
-	askSerial     = 'S' // a reader's name: ask the card for its serial
-	askConnect    = 'C' // a reader's name, a zero byte, a serial: keep the card if it has this serial
-	askTransmit   = 'T' // a command
-	askDisconnect = 'D' // nothing: release the card
-	askPresent    = 'P' // nothing: release the card if it was pulled
+	requestList       = 'L' // nothing: list the readers
+	requestSerial     = 'S' // a reader's name: ask the card for its serial
+	requestConnect    = 'C' // a reader's name, a zero byte, a serial: keep the card if it has this serial
+	requestTransmit   = 'T' // a command
+	requestDisconnect = 'D' // nothing: release the card
+	requestPresent    = 'P' // nothing: release the card if it was pulled
 )
 
 // The first byte of an answer, and what follows it.
 const (
-	answerDone   = 'A' // JSON of []place; JSON of a place; the card's answer; nothing
-	answerNone   = 'N' // nothing: no card is kept, and the command was not sent
-	answerReset  = 'R' // nothing: the card was reset, and the command was not sent
-	answerFailed = 'E' // PC/SC's error code in four bytes
+	responseOK     = 'A' // JSON of []place; JSON of a place; the card's answer; nothing
+	responseNoCard = 'N' // nothing: no card is kept, and the command was not sent
+	responseReset  = 'R' // nothing: the card was reset, and the command was not sent
+	responseError  = 'E' // PC/SC's error code in four bytes
 )
 
-// place is a reader with its card.
-type place struct {
+// readerState is a reader with its card.
+type readerState struct {
 	Name     string
 	Occupied bool
 	Events   uint32 // how often a card was put in or pulled, as pcscd counts
@@ -56,9 +56,9 @@ type place struct {
 // service is the helper's side: it keeps at most one card.
 type service struct {
 	mu           sync.Mutex
-	system       *scard.Context // nil, or the context of the card
+	pcscCtx      *scard.Context // nil, or the context of the card
 	card         *scard.Card    // nil: none is kept
-	at           place          // where the card is
+	reader       readerState    // where the card is
 	announcement io.Closer      // nil, or the result of announce
 }
 
@@ -72,109 +72,109 @@ func (s *service) handle(request []byte) []byte {
 	}
 	payload := request[1:]
 	switch request[0] {
-	case askList:
+	case requestList:
 		return s.list()
-	case askSerial:
-		return s.serial(string(payload))
-	case askConnect:
+	case requestSerial:
+		return s.querySerial(string(payload))
+	case requestConnect:
 		reader, serial, _ := bytes.Cut(payload, []byte{0})
 		return s.connect(string(reader), string(serial))
-	case askTransmit:
+	case requestTransmit:
 		return s.transmit(payload)
-	case askDisconnect:
-		s.drop(scard.UnpowerCard)
-		return []byte{answerDone}
-	case askPresent:
-		return s.present()
+	case requestDisconnect:
+		s.disconnect(scard.UnpowerCard)
+		return []byte{responseOK}
+	case requestPresent:
+		return s.pollPresence()
 	}
 	return nil
 }
 
-// failed returns the answer for a failed call.
-func failed(err error) []byte {
+// errorResponse returns the answer for a failed call.
+func errorResponse(err error) []byte {
 	code := uint32(scard.ErrInternalError)
-	var known scard.Error
-	if errors.As(err, &known) {
-		code = uint32(known)
+	var pcscErr scard.Error
+	if errors.As(err, &pcscErr) {
+		code = uint32(pcscErr)
 	}
-	return binary.BigEndian.AppendUint32([]byte{answerFailed}, code)
+	return binary.BigEndian.AppendUint32([]byte{responseError}, code)
 }
 
 // list reads the state of the readers without using their cards.
 func (s *service) list() []byte {
-	system, err := scard.EstablishContext()
+	pcscCtx, err := scard.EstablishContext()
 	if err != nil {
-		return failed(err)
+		return errorResponse(err)
 	}
-	defer system.Release()
-	places, err := readAllStates(system)
+	defer pcscCtx.Release()
+	states, err := readAllStates(pcscCtx)
 	if err != nil {
-		return failed(err)
+		return errorResponse(err)
 	}
-	return encode(places)
+	return jsonResponse(states)
 }
 
-func encode(value any) []byte {
+func jsonResponse(value any) []byte {
 	out, err := json.Marshal(value)
 	if err != nil {
-		return failed(err)
+		return errorResponse(err)
 	}
-	return append([]byte{answerDone}, out...)
+	return append([]byte{responseOK}, out...)
 }
 
-func readAllStates(system *scard.Context) ([]place, error) {
-	names, err := system.ListReaders()
+func readAllStates(pcscCtx *scard.Context) ([]readerState, error) {
+	names, err := pcscCtx.ListReaders()
 	if err != nil {
 		return nil, err
 	}
 	if len(names) == 0 {
 		return nil, scard.ErrNoReadersAvailable
 	}
-	return readStates(system, names...)
+	return readStates(pcscCtx, names...)
 }
 
 // readStates reads the state of these readers.
-func readStates(system *scard.Context, names ...string) ([]place, error) {
+func readStates(pcscCtx *scard.Context, names ...string) ([]readerState, error) {
 	states := make([]scard.ReaderState, len(names))
 	for i, name := range names {
 		states[i].Reader = name
 	}
-	if err := system.GetStatusChange(states, 0); err != nil && err != scard.ErrTimeout {
+	if err := pcscCtx.GetStatusChange(states, 0); err != nil && err != scard.ErrTimeout {
 		return nil, err
 	}
-	places := make([]place, len(names))
+	readers := make([]readerState, len(names))
 	for i, state := range states {
 		is := func(flag scard.StateFlag) bool { return state.EventState&flag != 0 }
-		places[i] = place{
+		readers[i] = readerState{
 			Name: names[i], Occupied: is(scard.StatePresent), ATR: state.Atr, Events: uint32(state.EventState) >> 16,
 			Shared: is(scard.StateInuse), Exclusive: is(scard.StateExclusive),
 		}
 	}
-	return places, nil
+	return readers, nil
 }
 
 // connect keeps the card in a reader if it has the wanted serial. The connection is exclusive.
 // Each connection has a new context, since contexts are useless after a restart of pcscd.
 func (s *service) connect(reader, serial string) []byte {
-	s.drop(scard.LeaveCard)
-	system, err := scard.EstablishContext()
+	s.disconnect(scard.LeaveCard)
+	pcscCtx, err := scard.EstablishContext()
 	if err != nil {
-		return failed(err)
+		return errorResponse(err)
 	}
-	s.system = system
-	var at place
-	if s.card, at, err = reach(system, reader, scard.ShareExclusive); err == nil {
-		err = at.identify(direct{s.card})
+	s.pcscCtx = pcscCtx
+	var state readerState
+	if s.card, state, err = connectWhenFree(pcscCtx, reader, scard.ShareExclusive); err == nil {
+		err = state.identify(directCard{s.card})
 	}
-	if err != nil || at.Serial != serial {
-		s.drop(scard.LeaveCard)
+	if err != nil || state.Serial != serial {
+		s.disconnect(scard.LeaveCard)
 	} else {
-		s.at, s.announcement = at, announce(reader, at.Events, serial)
+		s.reader, s.announcement = state, announce(reader, state.Events, serial)
 	}
 	if err != nil {
-		return failed(err)
+		return errorResponse(err)
 	}
-	return encode(at)
+	return jsonResponse(state)
 }
 
 // transmit sends a command. If a card was pulled or reset, pcscd reports that before it sends
@@ -182,63 +182,63 @@ func (s *service) connect(reader, serial string) []byte {
 // connection is dropped.
 func (s *service) transmit(command []byte) []byte {
 	if s.card == nil {
-		return []byte{answerNone}
+		return []byte{responseNoCard}
 	}
-	answer, err := direct{s.card}.Transmit(context.Background(), command)
-	if err == nil && len(answer) < 2 { // a reader's driver may report a missing card so
+	response, err := directCard{s.card}.Transmit(context.Background(), command)
+	if err == nil && len(response) < 2 { // a reader's driver may report a missing card so
 		err = scard.ErrNotTransacted
 	}
 	if err == nil {
-		defer secret.Wipe(answer)
-		return append(append(make([]byte, 0, 1+len(answer)), answerDone), answer...)
+		defer secret.Wipe(response)
+		return append(append(make([]byte, 0, 1+len(response)), responseOK), response...)
 	}
 	switch err {
 	case scard.ErrResetCard:
 		if s.card.Reconnect(scard.ShareExclusive, scard.ProtocolT0|scard.ProtocolT1, scard.LeaveCard) != nil {
-			s.drop(scard.LeaveCard)
+			s.disconnect(scard.LeaveCard)
 		}
-		return []byte{answerReset}
+		return []byte{responseReset}
 	case scard.ErrRemovedCard, scard.ErrInvalidHandle:
-		s.drop(scard.LeaveCard)
-		return []byte{answerNone}
+		s.disconnect(scard.LeaveCard)
+		return []byte{responseNoCard}
 	}
-	s.drop(scard.UnpowerCard)
-	return failed(err)
+	s.disconnect(scard.UnpowerCard)
+	return errorResponse(err)
 }
 
-// present releases the card if it was pulled, and says whether one is kept.
-func (s *service) present() []byte {
+// pollPresence releases the card if it was pulled, and says whether one is kept.
+func (s *service) pollPresence() []byte {
 	if s.card == nil {
-		return []byte{answerNone}
+		return []byte{responseNoCard}
 	}
-	places, err := readStates(s.system, s.at.Name)
-	if err != nil || !places[0].Occupied || places[0].Events != s.at.Events {
-		s.drop(scard.LeaveCard)
-		return []byte{answerNone}
+	states, err := readStates(s.pcscCtx, s.reader.Name)
+	if err != nil || !states[0].Occupied || states[0].Events != s.reader.Events {
+		s.disconnect(scard.LeaveCard)
+		return []byte{responseNoCard}
 	}
-	return []byte{answerDone}
+	return []byte{responseOK}
 }
 
-// drop releases the card. what says what happens to it. Without power, the card forgets the
+// disconnect releases the card. what says what happens to it. Without power, the card forgets the
 // login, which the next program would inherit otherwise. A reset ends the login too, but a
 // pcscd that is asked to reset a card that was pulled may not notice the next card.
-func (s *service) drop(what scard.Disposition) {
+func (s *service) disconnect(disposition scard.Disposition) {
 	if s.card != nil {
-		_ = s.card.Disconnect(what) // fails if the card is gone, which does no harm
+		_ = s.card.Disconnect(disposition) // fails if the card is gone, which does no harm
 	}
-	if s.system != nil {
-		_ = s.system.Release()
+	if s.pcscCtx != nil {
+		_ = s.pcscCtx.Release()
 	}
 	if s.announcement != nil {
 		_ = s.announcement.Close()
 	}
-	s.card, s.system, s.announcement = nil, nil, nil
+	s.card, s.pcscCtx, s.announcement = nil, nil, nil
 }
 
-// direct is a connected card, used without a helper.
-type direct struct{ card *scard.Card }
+// directCard is a connected card, used without a helper.
+type directCard struct{ card *scard.Card }
 
-func (d direct) Transmit(_ context.Context, command []byte) ([]byte, error) {
+func (d directCard) Transmit(_ context.Context, command []byte) ([]byte, error) {
 	switch d.card.ActiveProtocol() {
 	case scard.ProtocolT0, scard.ProtocolT1:
 	default: // scard would panic
@@ -250,4 +250,4 @@ func (d direct) Transmit(_ context.Context, command []byte) ([]byte, error) {
 	return d.card.Transmit(command)
 }
 
-func (d direct) Close() error { return nil }
+func (d directCard) Close() error { return nil }

@@ -49,10 +49,10 @@ func FromDevice(d api.DeviceDetails) api.Cause {
 
 // FromWarning returns the cause of a warning, or "". sent is WarningCauses of the same answer. Only the warnings of a
 // status have a topic.
-func FromWarning(sent map[string]api.Cause, topic api.Topic, text string) api.Cause {
+func FromWarning(warningCauses map[string]api.Cause, topic api.Topic, text string) api.Cause {
 	switch {
-	case sent != nil:
-		return sent[text]
+	case warningCauses != nil:
+		return warningCauses[text]
 	case strings.HasPrefix(text, "people have files of the DKEK that is replaced, so nodectl dkek rekey stops"):
 		return api.CauseEscrowDue
 	case topic == api.TopicBackup && !strings.Contains(text, "nodectl"):
