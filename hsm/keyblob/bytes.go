@@ -7,8 +7,10 @@ import (
 	"math/big"
 )
 
-// writer appends to a buffer that has its full size from the start: growing it would
-// leave a copy of the plaintext in memory.
+// writer appends the fields of a blob to a buffer of fixed capacity. Growing the buffer would leave a
+// copy of the plaintext in memory, so writing more than MaxBlob bytes panics instead.
+//
+// Integers are big-endian. A length-prefixed field is a 2-byte length followed by that many bytes.
 type writer struct{ b []byte }
 
 func newWriter() *writer { return &writer{b: make([]byte, 0, MaxBlob)} }
@@ -24,16 +26,19 @@ func (w *writer) byte(v byte)             { w.extend(1)[0] = v }
 func (w *writer) uint16(v int)            { binary.BigEndian.PutUint16(w.extend(2), uint16(v)) }
 func (w *writer) raw(b []byte)            { copy(w.extend(len(b)), b) }
 func (w *writer) lengthPrefixed(b []byte) { w.uint16(len(b)); w.raw(b) }
+
+// extendPrefixed appends a length-prefixed field of n zero bytes for the caller to fill.
 func (w *writer) extendPrefixed(n int) []byte {
 	w.uint16(n)
 	return w.extend(n)
 }
 
-// number appends n as a big-endian LV of exactly size bytes.
+// number appends n as a length-prefixed field, padded with leading zeros to exactly size bytes.
 func (w *writer) number(n *big.Int, size int) { n.FillBytes(w.extendPrefixed(size)) }
 
-// reader takes fields off the front of a buffer. Fields point into the buffer. After the
-// first field that does not fit, err is set and every further field is empty.
+// reader consumes fields from the front of a buffer. The slices that raw and lengthPrefixed return
+// alias that buffer. The first error is stored in err, after which all reads return empty or zero
+// values, so that a caller can check err once. The name arguments identify a field in errors.
 type reader struct {
 	rest []byte
 	err  error
@@ -60,7 +65,7 @@ func (r *reader) uint16(name string) int {
 	return int(binary.BigEndian.Uint16(b))
 }
 
-// lengthPrefixed takes a 2-byte length and that many bytes, at most limit.
+// lengthPrefixed reads a 2-byte length, which must not exceed limit, and then that many bytes.
 func (r *reader) lengthPrefixed(limit int, name string) []byte {
 	n := r.uint16(name)
 	if r.err == nil && n > limit {
@@ -69,8 +74,8 @@ func (r *reader) lengthPrefixed(limit int, name string) []byte {
 	return r.raw(n, name)
 }
 
-// number takes an LV of at most size bytes. Some devices leave out leading zeros: number
-// adds them, up to size. The result is a copy, which the caller wipes.
+// number reads a length-prefixed integer of 1 to size bytes. Some devices omit leading zeros, so the
+// result is padded to size bytes. It is a copy, which the caller must wipe.
 func (r *reader) number(size int, name string) []byte {
 	b := r.lengthPrefixed(size, name)
 	if r.err == nil && len(b) == 0 {
@@ -81,8 +86,9 @@ func (r *reader) number(size int, name string) []byte {
 	return out
 }
 
-// checkPadding checks that only padding is left: 80 00.. to the end of the block. If the fields
-// fill the last block, some devices write no padding: that is accepted too.
+// checkPadding returns the error of an earlier read, if any. Otherwise it checks that only padding is
+// left: 0x80 followed by zeros, at most one 16-byte block in all. It also accepts no padding, which
+// some devices omit if the fields fill the last block.
 func (r *reader) checkPadding() error {
 	if r.err != nil || len(r.rest) == 0 {
 		return r.err
@@ -97,5 +103,5 @@ func (r *reader) checkPadding() error {
 	return nil
 }
 
-// equal compares in constant time.
+// equal reports whether a and b are equal, in a time that does not depend on their contents.
 func equal(a, b []byte) bool { return subtle.ConstantTimeCompare(a, b) == 1 }

@@ -6,12 +6,12 @@ import (
 	"crypto/subtle"
 )
 
-// CMAC returns the AES-CMAC (RFC 4493, SP 800-38B) of a message. block is AES with a key
-// of any of its three sizes.
+// CMAC returns the AES-CMAC (RFC 4493, NIST SP 800-38B) of message. block must be an AES cipher, with
+// any key size.
 func CMAC(block cipher.Block, message []byte) [16]byte {
 	var state, last [aes.BlockSize]byte
 	block.Encrypt(last[:], last[:])
-	last = double(last) // K1
+	last = double(last) // subkey K1 masks a complete last block
 
 	for len(message) > aes.BlockSize {
 		subtle.XORBytes(state[:], state[:], message[:aes.BlockSize])
@@ -19,7 +19,7 @@ func CMAC(block cipher.Block, message []byte) [16]byte {
 		message = message[aes.BlockSize:]
 	}
 	if len(message) < aes.BlockSize {
-		last = double(last) // K2
+		last = double(last) // subkey K2 masks a padded last block
 		last[len(message)] ^= 0x80
 	}
 	subtle.XORBytes(last[:], last[:], message)
@@ -28,7 +28,7 @@ func CMAC(block cipher.Block, message []byte) [16]byte {
 	return state
 }
 
-// double multiplies by x in GF(2^128), without a branch on the secret subkey.
+// double multiplies b by x in GF(2^128). It does not branch on b, which is secret.
 func double(b [aes.BlockSize]byte) [aes.BlockSize]byte {
 	var out [aes.BlockSize]byte
 	carry := byte(0)
@@ -36,6 +36,6 @@ func double(b [aes.BlockSize]byte) [aes.BlockSize]byte {
 		out[i] = b[i]<<1 | carry
 		carry = b[i] >> 7
 	}
-	out[len(out)-1] ^= 0x87 & -carry
+	out[len(out)-1] ^= 0x87 & -carry // reduce modulo x^128 + x^7 + x^2 + x + 1
 	return out
 }

@@ -44,8 +44,8 @@ func decodeEd25519(r *reader, size int, algorithms []byte) (PrivateKey, error) {
 	return Ed25519{Key: key, Algorithms: algorithms}, nil
 }
 
-// checkEd25519 refuses a key whose public half does not belong to the seed: signing with
-// it would reveal the private scalar.
+// checkEd25519 returns an error if the public half of key does not match its seed. Signing with such
+// a key could reveal the private scalar.
 func checkEd25519(key ed25519.PrivateKey) error {
 	computed := ed25519.NewKeyFromSeed(key[:ed25519.SeedSize])
 	defer secret.Wipe(computed)

@@ -5,18 +5,21 @@ import (
 	"math/big"
 )
 
-// maxGCD is the largest gcd(p-1, q-1) that primes tries. The share of keys whose gcd is
-// 2m falls with the square of m. Keys with a larger gcd take the slow way.
+// A blob of TypeRSA contains the modulus n and the exponents d and e, but not the primes p and q, which
+// crypto/rsa needs. This file recovers them. Throughout, phi is (p-1)*(q-1).
+
+// maxGCD is the largest gcd(p-1, q-1) that the fast path of recoverPrimes tries. Larger values are
+// rare, because the fraction of keys with a given gcd falls with the square of that gcd.
 const maxGCD = 256
 
-// recoverPrimes factors n = p*q, p > q, given a private exponent d of e. The time that math/big
-// takes depends on the numbers. That is acceptable: this runs once for each unwrap, on
-// the host that is about to hold the key.
+// recoverPrimes returns the factors p > q of n, given the private exponent d and the public exponent e.
+// math/big is not constant-time. That is acceptable because this function runs once for each unwrap,
+// on the host that is about to hold the key.
 //
-// e*d - 1 is a multiple of lcm(p-1, q-1) = phi/g with a small g. So g*(e*d-1) = k*phi
-// with k < e*g. n - phi has only half as many bits as n, so k is g*(e*d-1)/n, rounded up.
-// phi gives p+q, and p+q and n give p and q. This takes microseconds; the general way
-// takes milliseconds.
+// e*d - 1 is a multiple of lcm(p-1, q-1) = phi/g, where g = gcd(p-1, q-1) is usually small. Therefore
+// g*(e*d-1) = k*phi for some k < e*g. Since n - phi has only half as many bits as n, k is g*(e*d-1)/n,
+// rounded up. The loop tries each g, computes k and phi, and derives the primes from phi. This takes
+// microseconds, whereas the general method to which it falls back takes milliseconds.
 func recoverPrimes(n, d *big.Int, e int) (p, q *big.Int, err error) {
 	one := big.NewInt(1)
 	multiple := new(big.Int).Mul(d, big.NewInt(int64(e)))
@@ -41,7 +44,8 @@ func recoverPrimes(n, d *big.Int, e int) (p, q *big.Int, err error) {
 	return primesFromRootOfUnity(n, multiple)
 }
 
-// primesFromPhi solves x^2 - (n+1-phi)x + n = 0. It returns nil if there are no integer roots.
+// primesFromPhi returns p and q as the roots of x^2 - (n+1-phi)x + n = 0, since p+q = n+1-phi. It returns
+// nil, nil if there are no two positive integer roots, as happens when phi is wrong.
 func primesFromPhi(n, phi *big.Int) (p, q *big.Int) {
 	sum := new(big.Int).Sub(n, phi)
 	sum.Add(sum, big.NewInt(1))
@@ -64,9 +68,9 @@ func primesFromPhi(n, phi *big.Int) (p, q *big.Int) {
 	return p, q
 }
 
-// primesFromRootOfUnity looks for a square root of 1 other than 1 and -1 (SP 800-56B, appendix
-// C.1). Each base finds one with a probability of at least one half. If the power of a
-// base is not 1, the search ends: d does not belong to n.
+// primesFromRootOfUnity factors n by finding a square root of 1 modulo n other than 1 and -1 (NIST
+// SP 800-56B, appendix C.1). multiple is e*d - 1. Each of the 40 bases yields such a root with a
+// probability of at least one half.
 func primesFromRootOfUnity(n, multiple *big.Int) (p, q *big.Int, err error) {
 	one := big.NewInt(1)
 	minusOne := new(big.Int).Sub(n, one)
@@ -86,7 +90,7 @@ func primesFromRootOfUnity(n, multiple *big.Int) (p, q *big.Int, err error) {
 			x.Set(y)
 		}
 		if y.Cmp(one) != 0 {
-			break
+			break // base^(e*d-1) is not 1, so d does not match n
 		}
 		if x.Cmp(one) == 0 || x.Cmp(minusOne) == 0 {
 			continue

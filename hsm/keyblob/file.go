@@ -4,23 +4,24 @@ import (
 	"fmt"
 )
 
-// File is what sc-hsm-tool --wrap-key writes. Only Blob is authenticated. Callers compare
-// what the other fields say about the key with the unwrapped key.
+// File is a wrapped-key file, as written by sc-hsm-tool --wrap-key. Only Blob is authenticated, so the
+// caller must check the other fields against the unwrapped key.
 type File struct {
 	// Blob is the key blob, of at most MaxBlob bytes.
 	Blob []byte
 	// Description is the key's PKCS#15 description, one complete DER element, or nil. Its
 	// tag gives the kind of key: DescriptionRSA, DescriptionEC or DescriptionAES.
 	Description []byte
-	// Certificate is one complete DER element, an authenticated CV request, a CV certificate or an
-	// X.509 certificate, or nil. An X.509 certificate needs a Description before it.
+	// Certificate is one complete DER element, or nil. It is a card-verifiable (CV) certificate, an
+	// authenticated CV request or an X.509 certificate. An X.509 certificate requires a Description,
+	// because it has the same tag as an RSA description and would be parsed as one.
 	Certificate []byte
-	// Issuers are the CV certificates of the issuers, one behind the other, which the vendor's
-	// scripts add to that of the key; or nil.
+	// Issuers holds the concatenated CV certificates of the issuers, or is nil. The vendor's scripts
+	// append them to the key's certificate.
 	Issuers []byte
 }
 
-// Tags of the elements.
+// These are the DER tags of the elements of a [File].
 const (
 	DescriptionRSA   = 0x30
 	DescriptionEC    = 0xA0
@@ -33,9 +34,9 @@ const (
 	tagOctetString = 0x04
 )
 
-// ParseFile reads a wrapped-key file. It accepts strict DER only: no bytes after the end,
-// and no length longer than needed. It does not parse the parts. The File keeps no
-// reference to data. Errors: [ErrMalformed].
+// ParseFile parses a wrapped-key file into its parts, without parsing the parts themselves. It requires
+// strict DER, with minimal lengths and no trailing bytes. The result does not alias data.
+// The error wraps [ErrMalformed].
 func ParseFile(data []byte) (*File, error) {
 	f, err := parseFile(data)
 	if err != nil {
@@ -82,9 +83,9 @@ func parseFile(data []byte) (*File, error) {
 	return f, nil
 }
 
-// Bytes returns the file in DER. ParseFile reads back the same File.
+// Bytes encodes f in DER. It returns [ErrMalformed] unless [ParseFile] would read back the same File.
 func (f *File) Bytes() ([]byte, error) {
-	if len(f.Blob) > MaxBlob { // this limits the sums below
+	if len(f.Blob) > MaxBlob { // bounds the lengths that are encoded below
 		return nil, fmt.Errorf("keyblob: wrapped-key file: %w: blob of %d bytes", ErrMalformed, len(f.Blob))
 	}
 	content := appendElement(nil, tagOctetString, f.Blob)
@@ -97,7 +98,8 @@ func (f *File) Bytes() ([]byte, error) {
 		return nil, err
 	}
 	// An element in the wrong field, or several in one, would be read back differently.
-	if string(parsed.Description) != string(f.Description) || string(parsed.Certificate) != string(f.Certificate) || string(parsed.Issuers) != string(f.Issuers) {
+	if string(parsed.Description) != string(f.Description) || string(parsed.Certificate) != string(f.Certificate) ||
+		string(parsed.Issuers) != string(f.Issuers) {
 		return nil, fmt.Errorf("keyblob: wrapped-key file: %w: parts in the wrong place", ErrMalformed)
 	}
 	return data, nil
@@ -114,22 +116,25 @@ func isCertificate(tag int) bool {
 // element is one DER element.
 type element struct {
 	tag            int
-	whole, content []byte
+	whole, content []byte // with and without the tag and length
 }
 
+// readElement parses the first DER element of data, and returns it with the bytes that follow it.
 func readElement(data []byte) (e element, rest []byte, err error) {
 	errNotDER := fmt.Errorf("%w: not DER", ErrMalformed)
 	if len(data) < 2 {
 		return element{}, nil, errNotDER
 	}
 	tag, header := int(data[0]), 2
-	if tag&0x1F == 0x1F { // the only longer tag in these files
+	if tag&0x1F == 0x1F { // a multi-byte tag; CertificateCV is the only one in these files
 		if tag, header = tag<<8|int(data[1]), 3; tag != CertificateCV || len(data) < header {
 			return element{}, nil, errNotDER
 		}
 	}
 	n := int(data[header-1])
 	if n >= 0x80 {
+		// In the long form, the low bits count the length bytes that follow. DER forbids a leading zero,
+		// and forbids this form for a length below 0x80.
 		lengthBytes := n - 0x80
 		if lengthBytes < 1 || lengthBytes > 2 || len(data) < header+lengthBytes || data[header] == 0 {
 			return element{}, nil, errNotDER
@@ -150,6 +155,7 @@ func readElement(data []byte) (e element, rest []byte, err error) {
 	return element{tag: tag, whole: data[:end], content: data[header:end]}, data[end:], nil
 }
 
+// appendElement appends a DER element to out. It encodes lengths of up to 65,535 bytes.
 func appendElement(out []byte, tag byte, content []byte) []byte {
 	n := len(content)
 	switch {

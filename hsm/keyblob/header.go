@@ -9,22 +9,25 @@ import (
 // Type is the kind of key in a blob.
 type Type byte
 
+// The comments list what a SmartCard-HSM blob of each type contains. TypeEd25519, TypeHMAC and TypeMLDSA
+// are extensions of this project.
 const (
-	TypeRSA     Type = 5  // d, n, e
-	TypeRSACRT  Type = 6  // dP, dQ, p, qInv, q, n, e; read, never written
-	TypeEC      Type = 12 // domain parameters, d, Q
-	TypeAES     Type = 15 // the raw key
-	TypeEd25519 Type = 0xED
+	TypeRSA     Type = 5    // d, n, e
+	TypeRSACRT  Type = 6    // dP, dQ, p, qInv, q, n, e; read, never written
+	TypeEC      Type = 12   // domain parameters, d, Q
+	TypeAES     Type = 15   // the raw key
+	TypeEd25519 Type = 0xED // the seed and the public key
 	TypeHMAC    Type = 0xEE // the raw key
 	TypeMLDSA   Type = 0xEF // the seed
 )
 
-// families has the family of each type that is written, as hsm.Family names it.
+// families maps each type that this package writes to the name of its hsm.Family.
 var families = map[Type]string{
-	TypeRSA: keytype.RSA, TypeEC: keytype.EC, TypeEd25519: keytype.Ed25519, TypeMLDSA: keytype.MLDSA, TypeAES: keytype.AES, TypeHMAC: keytype.HMAC,
+	TypeRSA: keytype.RSA, TypeEC: keytype.EC, TypeEd25519: keytype.Ed25519,
+	TypeMLDSA: keytype.MLDSA, TypeAES: keytype.AES, TypeHMAC: keytype.HMAC,
 }
 
-// TypeOf returns the type that is written for the keys of a family, or 0.
+// TypeOf returns the type with which keys of an hsm.Family are wrapped, or 0 for an unknown family.
 func TypeOf[Family ~string](family Family) Type {
 	for t, name := range families {
 		if name == string(family) {
@@ -34,7 +37,7 @@ func TypeOf[Family ~string](family Family) Type {
 	return 0
 }
 
-// Family returns the family of a type's keys, or "" for an unknown type.
+// Family returns the name of the hsm.Family for t, or "" for an unknown type.
 func (t Type) Family() string {
 	if t == TypeRSACRT {
 		t = TypeRSA
@@ -42,6 +45,7 @@ func (t Type) Family() string {
 	return families[t]
 }
 
+// String returns the name of t for use in messages.
 func (t Type) String() string {
 	switch t {
 	case TypeRSA:
@@ -62,13 +66,13 @@ func (t Type) String() string {
 	return fmt.Sprintf("unknown type %d", byte(t))
 }
 
-// OfVendor reports whether a SmartCard-HSM reads blobs of this type. Hardware drivers
-// refuse other blobs without sending them to the device.
+// OfVendor reports whether t is one of the SmartCard-HSM's native types. Hardware drivers reject blobs
+// of other types without sending them to the device.
 func (t Type) OfVendor() bool {
 	return t == TypeRSA || t == TypeRSACRT || t == TypeEC || t == TypeAES
 }
 
-// The object identifiers of the default algorithms, DER contents.
+// These are the object identifiers (OIDs) of the default algorithms, in DER without tag and length.
 const (
 	rsaOID     = "\x04\x00\x7F\x00\x07\x02\x02\x02\x01\x02" // id-TA-RSA-v1-5-SHA-256
 	ecOID      = "\x04\x00\x7F\x00\x07\x02\x02\x02\x02\x03" // id-TA-ECDSA-SHA-256
@@ -76,6 +80,7 @@ const (
 	ed25519OID = "\x2B\x65\x70"                             // id-Ed25519, RFC 8410
 )
 
+// oid returns the OID of the default algorithm for t, or "" if t has none.
 func (t Type) oid() string {
 	switch t {
 	case TypeRSA, TypeRSACRT:
@@ -90,18 +95,19 @@ func (t Type) oid() string {
 	return ""
 }
 
-// Header is the unencrypted part of a blob. Nothing in it is proven until the blob is unwrapped.
+// Header is the unencrypted part of a SmartCard-HSM blob. It cannot be trusted until the blob has been
+// unwrapped, which verifies the MAC.
 type Header struct {
 	KCV              [KCVSize]byte
 	Type             Type   // may be unknown to this package
-	DefaultAlgorithm []byte // object identifier, DER contents
-	Algorithms       []byte // what the key may do; empty if the blob has no list
+	DefaultAlgorithm []byte // object identifier, in DER without tag and length
+	Algorithms       []byte // codes of the permitted algorithms; empty if the blob has no list
 	AccessConditions []byte // empty in every known blob
 	KeyOID           []byte // empty in every known blob
 }
 
-// ParseHeader reads a blob's header, and checks that a ciphertext of whole blocks and a
-// MAC follow. The Header keeps no reference to blob. Errors: [ErrMalformed].
+// ParseHeader parses the header of a SmartCard-HSM blob, and checks that the remaining length fits a
+// ciphertext of whole AES blocks and a MAC. The result does not alias blob. The error wraps [ErrMalformed].
 func ParseHeader(blob []byte) (Header, error) {
 	header, _, err := splitBlob(blob)
 	if err != nil {
@@ -110,7 +116,7 @@ func ParseHeader(blob []byte) (Header, error) {
 	return header, nil
 }
 
-// splitBlob returns the header and the ciphertext. The ciphertext points into blob.
+// splitBlob returns the header and the ciphertext of a SmartCard-HSM blob. The ciphertext aliases blob.
 func splitBlob(blob []byte) (Header, []byte, error) {
 	if len(blob) > MaxBlob {
 		return Header{}, nil, fmt.Errorf("%w: %d bytes, at most %d", ErrMalformed, len(blob), MaxBlob)
@@ -135,13 +141,13 @@ func splitBlob(blob []byte) (Header, []byte, error) {
 	return h, r.rest[:n], nil
 }
 
-// clone copies b. A copy of an empty field is empty, not nil: nil would ask for the default list.
+// clone returns a copy of b. The copy is never nil, because a nil algorithm list selects the default list.
 func clone(b []byte) []byte {
 	if len(b) == 0 {
 		return []byte{}
 	}
-	// The runtime keeps the objects that it must wipe in a sorted list for each 8 KiB of the heap. With objects of a
-	// few bytes that list gets so long that an insertion takes longer than wrapping the key.
+	// The runtime tracks the objects allocated inside secret.Do in one sorted list for each 8 KiB of heap. Tiny
+	// objects make that list so long that an insertion takes longer than wrapping the key.
 	const minCapacity = 128
 	return append(make([]byte, 0, max(len(b), minCapacity)), b...)
 }

@@ -16,42 +16,45 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// PrivateKey is the key in a blob: exactly one of [RSA], [EC], [Ed25519], [MLDSA], [AES] and [HMAC],
-// by value. None of them can be printed or encoded.
+// PrivateKey is the plaintext key in a blob. Its dynamic type is [RSA], [EC], [Ed25519], [MLDSA], [AES]
+// or [HMAC], not a pointer to one. These types print as a placeholder and refuse to be marshalled.
 //
-// Each has the key and its algorithm list, coded as a SmartCard-HSM codes it. A nil list
-// is the default list of the type, which allows every use in docs/format.md, and
-// wrapping. An empty list is written as empty.
+// All except MLDSA and HMAC have a field Algorithms, which lists the permitted algorithms by their
+// one-byte SmartCard-HSM codes. A nil list selects the type's default list, which permits wrapping and
+// every operation in docs/format.md. An empty non-nil list is written as empty.
 type PrivateKey interface {
-	// Type is the type that Wrap writes for this key.
+	// Type returns the blob type that Wrap writes for this key.
 	Type() Type
-	// Public returns *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey; nil for AES and HMAC.
+	// Public returns an *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey.
+	// It returns nil for AES and HMAC keys.
 	Public() crypto.PublicKey
-	// Wipe overwrites the private parts in place. It cannot reach the copies that
-	// crypto/rsa keeps.
+	// Wipe overwrites the private parts in place. It cannot erase the internal copies of crypto/rsa.
 	Wipe()
 
+	// algorithms returns the algorithm list for the blob's header.
 	algorithms() []byte
+	// encode validates the key, and appends its size and fields as in the plaintext of a SmartCard-HSM blob.
 	encode(w *writer) error
 }
 
-// RSA is an RSA key with two primes, 1024 to 4096 bits.
+// RSA is a two-prime RSA key of 1024 to 4096 bits.
 type RSA struct {
 	redacted
 	Key        *rsa.PrivateKey
 	Algorithms []byte
 }
 
-// EC is a key on P-224, P-256, P-384 or P-521.
+// EC is an elliptic-curve key on a NIST curve (P-192 to P-521), a Brainpool curve (P256r1, P384r1 or
+// P512r1) or secp256k1.
 type EC struct {
 	redacted
 	Key        *ecdsa.PrivateKey
 	Algorithms []byte
-	// WholeBytes makes Wrap name the size of the field in whole bytes: 528 bits for P-521, as some
-	// tools and cards do. Unwrap reads both sizes, and leaves it false.
+	// WholeBytes makes Wrap round the recorded key size up to whole bytes (528 bits for P-521), as some
+	// tools and cards do. Unwrap accepts both sizes, and leaves WholeBytes false.
 	WholeBytes bool
-	// Computed says that crypto/ecdsa has computed the public key from the private key, in GenerateKey or
-	// ParseRawPrivateKey. Wrap then does not compute it again. Unwrap leaves it false.
+	// Computed makes Wrap skip the check that the public key matches the private key. Set it only if
+	// crypto/ecdsa derived the public key, in GenerateKey or ParseRawPrivateKey. Unwrap leaves it false.
 	Computed bool
 }
 
@@ -84,12 +87,13 @@ func (k EC) algorithms() []byte      { return listOrDefault(k.Algorithms, ecAlgo
 func (k Ed25519) algorithms() []byte { return listOrDefault(k.Algorithms, ed25519Algorithms) }
 func (k AES) algorithms() []byte     { return listOrDefault(k.Algorithms, aesAlgorithms) }
 
-// The default lists. Each ends in 92: a key whose list lacks 92 can never leave its device.
+// These are the default algorithm lists. Each ends in 0x92, which permits wrapping. A key whose list
+// omits that code can never leave its device.
 const (
 	rsaAlgorithms     = "\x20\x21\x33\x40\x43\x92" // raw, decrypt, PKCS#1 and PSS with SHA-256, PSS
 	ecAlgorithms      = "\x70\x73\x80\x92"         // ECDSA of a hash, with SHA-256, ECDH
 	ed25519Algorithms = "\xED\x92"
-	aesAlgorithms     = "\x10\x11\x18\x99\x92" // CBC both ways, CMAC, derive
+	aesAlgorithms     = "\x10\x11\x18\x99\x92" // CBC encryption and decryption, CMAC, key derivation
 )
 
 func listOrDefault(list []byte, defaultList string) []byte {
@@ -118,8 +122,8 @@ func wipeInts(numbers ...*big.Int) {
 	}
 }
 
-// redacted makes the key types refuse every formatter and encoder. The key types embed it
-// for its methods. Its name is not exported, so a key is still written as EC{Key: k}.
+// redacted is embedded in the key types to keep key material out of logs and serialised data. It formats
+// as a placeholder and makes encoders fail. It has no fields, so a literal such as EC{Key: k} can omit it.
 type redacted struct{}
 
 const redactedText = "[private key]"
@@ -138,8 +142,8 @@ func (redacted) MarshalYAML() (any, error)                       { return nil, e
 func (redacted) MarshalXML(*xml.Encoder, xml.StartElement) error { return errEncodeRefused }
 func (redacted) GobEncode() ([]byte, error)                      { return nil, errEncodeRefused }
 
-// TypeNameOf returns the name of a key's type as hsm.KeyType has it. For a size or curve that
-// is no type, the name is one that hsm does not know.
+// TypeNameOf returns the name of the hsm.KeyType of key, such as "rsa-2048". If no key type has the
+// key's size or curve, the result is empty or a name that package hsm does not recognise.
 func TypeNameOf(key PrivateKey) string {
 	switch k := key.(type) {
 	case RSA:

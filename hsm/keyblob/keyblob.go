@@ -6,15 +6,18 @@
 // testdata/api.txt lists is stable, and the rest may change. The stable part includes [NewShareKey] and
 // [OpenShare]. Its formats are stable; see docs/format.md.
 //
-// Start with [NewKeys], which derives the wrapping keys of a DKEK once, for any number of
-// calls of [Keys.Wrap] and [Keys.Unwrap]. [Wrap] and [Unwrap] do both for a single key.
-// [ParseHeader] reads the unencrypted part of a blob.
+// Start with [NewKeys], which derives the wrapping keys of a DKEK once, for any number of calls to
+// [Keys.Wrap] and [Keys.Unwrap]. [Wrap] and [Unwrap] are shortcuts for a single key. [ParseHeader] reads
+// the unencrypted part of a SmartCard-HSM blob. Every kind of blob begins with the key check value (KCV)
+// of its DKEK, a short hash that identifies the DKEK.
 //
-// Guaranteed: Unwrap decrypts a card's blob only if the check value and the MAC over the
-// whole blob are right. It returns only keys whose private and public halves belong
-// together, on a curve or of a size that docs/format.md names. Not guaranteed: that a key
-// is the expected one (compare Public, then let the key prove itself), or secrecy towards
-// a holder of the DKEK: with the DKEK and a blob, anyone can compute the private key.
+// Unwrap decrypts a SmartCard-HSM blob only after it has verified the KCV and the MAC over the whole
+// blob. It returns a key only if its private and public parts match, and if docs/format.md lists its
+// curve or size.
+//
+// Unwrap cannot know whether the key is the expected one. The caller must compare the public key and
+// then test the key, for example with a signature. A blob also gives no protection against anyone who
+// has the DKEK, since the DKEK is all that is needed to decrypt it.
 //
 //	keys, err := keyblob.NewKeys(dkek)
 //	defer keys.Wipe()
@@ -28,20 +31,20 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// The errors, for errors.Is.
+// These errors are usually wrapped. Test for them with [errors.Is].
 var (
-	// ErrWrongDKEK: the check value is that of another DKEK.
+	// ErrWrongDKEK means that a blob has the key check value of a different DKEK.
 	ErrWrongDKEK = errors.New("wrapped under another DKEK")
-	// ErrDamaged: the check value is right, but the MAC is not.
+	// ErrDamaged means that the integrity check of a wrapped key failed.
 	ErrDamaged = errors.New("blob is damaged")
-	// ErrMalformed: the layout is not that of the format; or the MAC is right, but the
-	// parts of the key do not belong together.
+	// ErrMalformed means that the input does not have the layout of its format, or that the parts of a
+	// key are inconsistent.
 	ErrMalformed = errors.New("malformed")
-	// ErrUnsupported: well formed, but with a type, curve or size that is not supported.
+	// ErrUnsupported means that the input is well formed, but has an unsupported type, curve, size or field.
 	ErrUnsupported = errors.New("not supported")
-	// ErrWrongPassword: the share file does not decrypt to a share.
+	// ErrWrongPassword means that a share file did not decrypt to a correctly padded share.
 	ErrWrongPassword = errors.New("wrong password, or not a DKEK share file of 32 bytes")
-	// ErrWiped: the Keys were wiped.
+	// ErrWiped means that a [Keys] was used after [Keys.Wipe].
 	ErrWiped = errors.New("DKEK was wiped")
 )
 

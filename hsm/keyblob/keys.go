@@ -13,13 +13,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Keys has the wrapping keys of a DKEK, derived once. It is safe for concurrent use.
+// Keys holds the wrapping keys that are derived from one DKEK. It is safe for concurrent use.
 type Keys struct {
 	kcv     [KCVSize]byte
 	derived *secret.Bytes // K_enc (32) || K_mac (32) || K_token (32) || K_yubihsm (32)
 }
 
-// The offsets of the derived keys.
+// These are the offsets of the keys in Keys.derived. The SmartCard-HSM encryption key is at offset 0.
 const (
 	macKeyOffset     = sha256.Size
 	tokenKeyOffset   = 2 * sha256.Size
@@ -27,8 +27,8 @@ const (
 	derivedSize      = 4 * sha256.Size
 )
 
-// NewKeys derives the wrapping keys of a DKEK of DKEKSize bytes. It does not keep the
-// DKEK. The caller wipes both.
+// NewKeys derives the wrapping keys from dkek, which must be [DKEKSize] bytes long. It does not retain
+// dkek. The caller must wipe both dkek and the result.
 func NewKeys(dkek *secret.Bytes) (*Keys, error) {
 	k := &Keys{derived: secret.New(derivedSize)}
 	var err error
@@ -54,7 +54,8 @@ func NewKeys(dkek *secret.Bytes) (*Keys, error) {
 	return k, nil
 }
 
-// deriveCardKey sets out to SHA-256(dkek || 00 00 00 n).
+// deriveCardKey sets out to SHA-256(dkek || 00 00 00 n). A SmartCard-HSM uses n = 1 for its encryption
+// key and n = 2 for its MAC key.
 func deriveCardKey(out, dkek []byte, n byte) {
 	var input [DKEKSize + 4]byte
 	copy(input[:], dkek)
@@ -65,7 +66,8 @@ func deriveCardKey(out, dkek []byte, n byte) {
 	secret.Wipe(sum[:])
 }
 
-// appendDerivedKey appends HMAC-SHA-256(dkek, purpose) to out, which has room for it.
+// appendDerivedKey writes HMAC-SHA-256(dkek, purpose) into the spare capacity of out, which must be at
+// least 32 bytes.
 func appendDerivedKey(purpose string, out, dkek []byte) {
 	key := hmac.New(sha256.New, dkek)
 	key.Write([]byte(purpose))
@@ -78,9 +80,9 @@ func (k *Keys) KCV() [KCVSize]byte { return k.kcv }
 // Wipe erases the keys. Later calls of Wrap and Unwrap return [ErrWiped].
 func (k *Keys) Wipe() { k.derived.Wipe() }
 
-// Wrap returns the key's blob in the layout of the vendor's devices. Two blobs of one key
-// differ. Wrap makes the same checks as Unwrap, so every wrapped key can be unwrapped.
-// Errors: [ErrUnsupported], [ErrMalformed].
+// Wrap encrypts key and returns it as a SmartCard-HSM blob. The encryption is randomised, so two blobs
+// of the same key differ. Wrap validates the key as Unwrap does, so that the blob can be unwrapped.
+// It returns [ErrUnsupported] or [ErrMalformed] for a key that fails validation.
 func (k *Keys) Wrap(key PrivateKey) ([]byte, error) {
 	if key == nil {
 		return nil, errors.New("keyblob: wrap: no key")
@@ -103,7 +105,8 @@ func (k *Keys) Wrap(key PrivateKey) ([]byte, error) {
 func (k *Keys) wrap(key PrivateKey, enc, mac cipher.Block) ([]byte, error) {
 	algorithms := key.algorithms()
 	if len(algorithms) > MaxAlgorithms {
-		return nil, fmt.Errorf("%w: a list of %d algorithms, at most %d", ErrUnsupported, len(algorithms), MaxAlgorithms)
+		return nil, fmt.Errorf("%w: a list of %d algorithms, at most %d",
+			ErrUnsupported, len(algorithms), MaxAlgorithms)
 	}
 	w := newWriter()
 	w.raw(k.kcv[:])
@@ -114,12 +117,14 @@ func (k *Keys) wrap(key PrivateKey, enc, mac cipher.Block) ([]byte, error) {
 	w.lengthPrefixed(nil) // key identifier
 
 	start := len(w.b)
-	// The format's initialisation vector is zero. These random bytes replace it.
+	// The format fixes the initialisation vector at zero, so a random prefix randomises the ciphertext.
 	rand.Read(w.extend(saltSize))
 	if err := key.encode(w); err != nil {
 		secret.Wipe(w.b)
 		return nil, err
 	}
+
+	// Pad with 0x80 and zeros to whole AES blocks, and encrypt in place. The MAC also covers the header.
 	w.byte(0x80)
 	w.extend((16 - (len(w.b)-start)%16) % 16)
 	cipher.NewCBCEncrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(w.b[start:], w.b[start:])
@@ -128,10 +133,13 @@ func (k *Keys) wrap(key PrivateKey, enc, mac cipher.Block) ([]byte, error) {
 	return clone(w.b), nil
 }
 
-// Unwrap returns the key in a blob of a SmartCard-HSM or of a PKCS#11 token. It checks that
-// the blob is undamaged and wrapped under this DKEK, and that the halves of the key belong
-// together. The caller wipes the key. Errors: [ErrWrongDKEK] and [ErrDamaged], which for a
-// SmartCard-HSM's blob come before anything is decrypted; [ErrUnsupported], [ErrMalformed].
+// Unwrap decrypts the blob of a SmartCard-HSM or a PKCS#11 token and returns its key, which the caller
+// must wipe.
+//
+// It returns [ErrWrongDKEK] if the blob belongs to a different DKEK, and [ErrDamaged] if its integrity
+// check fails. For a SmartCard-HSM blob, both checks precede decryption. It returns [ErrMalformed] for
+// an invalid layout or a key whose parts do not match, and [ErrUnsupported] for an unsupported key or
+// a YubiHSM blob.
 func (k *Keys) Unwrap(blob []byte) (PrivateKey, error) { return k.unwrapBlob(blob, false) }
 
 // UnwrapConstantTime is like Unwrap, but returns [ErrUnsupported] for a key on P-192, a Brainpool curve or secp256k1
@@ -139,6 +147,7 @@ func (k *Keys) Unwrap(blob []byte) (PrivateKey, error) { return k.unwrapBlob(blo
 // use this method wherever clients can cause a blob to be unwrapped repeatedly.
 func (k *Keys) UnwrapConstantTime(blob []byte) (PrivateKey, error) { return k.unwrapBlob(blob, true) }
 
+// unwrapBlob implements Unwrap and, if constantTime is true, UnwrapConstantTime.
 func (k *Keys) unwrapBlob(blob []byte, constantTime bool) (PrivateKey, error) {
 	var key PrivateKey
 	err := k.withDerived(func(derived []byte) (err error) {
@@ -151,6 +160,7 @@ func (k *Keys) unwrapBlob(blob []byte, constantTime bool) (PrivateKey, error) {
 	return key, nil
 }
 
+// unwrap is unwrapBlob for a caller that is already inside withDerived.
 func (k *Keys) unwrap(blob, derived []byte, constantTime bool) (PrivateKey, error) {
 	if err := k.checkDecryptable(blob); err != nil {
 		return nil, err
@@ -173,7 +183,8 @@ func (k *Keys) unwrap(blob, derived []byte, constantTime bool) (PrivateKey, erro
 	return key, nil
 }
 
-// checkDecryptable returns an error unless a blob says that it is under this DKEK, and is of a kind that a host can decrypt.
+// checkDecryptable returns an error unless blob has a plausible length, carries this DKEK's check value,
+// and is in a format that this package can decrypt.
 func (k *Keys) checkDecryptable(blob []byte) error {
 	switch {
 	case len(blob) < KCVSize+macSize || len(blob) > MaxBlob:
@@ -187,7 +198,8 @@ func (k *Keys) checkDecryptable(blob []byte) error {
 	return nil
 }
 
-// decryptCardBlob checks the MAC of a SmartCard-HSM's blob, and returns its parts. The caller wipes the plaintext.
+// decryptCardBlob verifies the MAC of a SmartCard-HSM blob, and returns its header and plaintext. The blob
+// must have passed checkDecryptable. The caller must wipe the plaintext.
 func decryptCardBlob(blob, derived []byte) (Header, []byte, error) {
 	enc, mac, err := newCardCiphers(derived)
 	if err != nil {
@@ -206,26 +218,27 @@ func decryptCardBlob(blob, derived []byte) (Header, []byte, error) {
 	return header, plaintext, nil
 }
 
-// checkSupported refuses a blob that this package would read wrongly.
+// checkSupported returns ErrUnsupported for a header that this package would misinterpret.
 func (h Header) checkSupported() error {
 	if h.Type.Family() == "" {
 		return fmt.Errorf("%w: %s", ErrUnsupported, h.Type)
 	}
-	// Some devices encode the AES identifier wrongly.
+	// AES is exempt because some devices encode its OID incorrectly.
 	if h.Type != TypeAES && string(h.DefaultAlgorithm) != h.Type.oid() {
 		return fmt.Errorf("%w: %s: default algorithm %x", ErrUnsupported, h.Type, h.DefaultAlgorithm)
 	}
-	// A condition that is not understood must not be lost.
+	// PrivateKey cannot represent these fields, so unwrapping would silently drop a restriction.
 	if len(h.AccessConditions) > 0 || len(h.KeyOID) > 0 {
 		return fmt.Errorf("%w: %s: access conditions or a key identifier", ErrUnsupported, h.Type)
 	}
 	return nil
 }
 
+// decode parses the plaintext of a SmartCard-HSM blob whose header has passed checkSupported.
 func decode(h Header, plaintext []byte, constantTime bool) (PrivateKey, error) {
 	r := &reader{rest: plaintext}
 	r.raw(saltSize, "random bytes")
-	size := r.uint16("size")
+	size := r.uint16("size") // in bytes for AES and HMAC, otherwise in bits
 	if r.err != nil {
 		return nil, r.err
 	}
@@ -246,9 +259,9 @@ func decode(h Header, plaintext []byte, constantTime bool) (PrivateKey, error) {
 	return decodeEd25519(r, size, h.Algorithms)
 }
 
-// withDerived calls f with the derived keys. f makes its ciphers from them each time, inside
-// secret.Do, which costs less than a microsecond. A stored key schedule would stay on the
-// heap, and nothing could wipe it.
+// withDerived calls f with the derived keys inside secret.Do, or returns ErrWiped. Each f creates its own
+// ciphers, which takes less than a microsecond. A cached AES key schedule would stay on the heap, where
+// it could not be wiped.
 func (k *Keys) withDerived(f func(derived []byte) error) (err error) {
 	k.derived.With(func(p []byte) {
 		if err = ErrWiped; len(p) > 0 {
@@ -258,7 +271,7 @@ func (k *Keys) withDerived(f func(derived []byte) error) (err error) {
 	return err
 }
 
-// newCardCiphers returns the two ciphers of a SmartCard-HSM's blob.
+// newCardCiphers returns the ciphers that encrypt and authenticate a SmartCard-HSM blob.
 func newCardCiphers(derived []byte) (enc, mac cipher.Block, err error) {
 	if enc, err = aes.NewCipher(derived[:macKeyOffset]); err != nil {
 		return nil, nil, err

@@ -9,20 +9,21 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// AES key wrap with padding, RFC 5649, which PKCS#11 calls CKM_AES_KEY_WRAP_KWP.
+// This file implements AES key wrap with padding (RFC 5649), which PKCS#11 calls CKM_AES_KEY_WRAP_KWP.
 
 const (
-	halfBlock      = aes.BlockSize / 2 // the unit that the wrap works on
-	keyWrapMagic   = 0xA65959A6        // the first half of the initial value, section 3
+	halfBlock      = aes.BlockSize / 2 // the algorithm works on 64-bit units
+	keyWrapMagic   = 0xA65959A6        // the first half of the initial value (RFC 5649, section 3)
 	keyWrapRounds  = 6
 	maxWrappedKey  = MaxBlob
 	minWrappedSize = aes.BlockSize
 )
 
-// WrappedSize returns the wrapped size of n bytes.
+// WrappedSize returns the length of the result of [WrapKey] for a plaintext of n bytes.
 func WrappedSize(n int) int { return halfBlock + (n+halfBlock-1)/halfBlock*halfBlock }
 
-// WrapKey wraps plaintext, 1 to MaxBlob bytes, under block, which is AES. It is deterministic.
+// WrapKey encrypts plaintext with AES key wrap with padding (RFC 5649), which is deterministic. block
+// must be an AES cipher, and plaintext must be 1 to [MaxBlob] bytes long.
 func WrapKey(block cipher.Block, plaintext []byte) ([]byte, error) {
 	if len(plaintext) < 1 || len(plaintext) > maxWrappedKey {
 		return nil, errors.New("keyblob: wrap key: a key has 1 to 4,096 bytes")
@@ -35,6 +36,9 @@ func WrapKey(block cipher.Block, plaintext []byte) ([]byte, error) {
 		block.Encrypt(out, out)
 		return out, nil
 	}
+
+	// As in RFC 3394, the first half of b is the integrity register, which is carried through all steps.
+	// The second half holds each unit of the key in turn.
 	var b [aes.BlockSize]byte
 	copy(b[:], out[:halfBlock])
 	step := uint64(0)
@@ -51,8 +55,8 @@ func WrapKey(block cipher.Block, plaintext []byte) ([]byte, error) {
 	return out, nil
 }
 
-// UnwrapKey reverses [WrapKey]. Its only error is [ErrDamaged], also if the key is the
-// wrong one. The caller wipes the result.
+// UnwrapKey reverses [WrapKey]. Its only error is [ErrDamaged], because a wrong wrapping key cannot be
+// distinguished from damage. The caller must wipe the result.
 func UnwrapKey(block cipher.Block, wrapped []byte) ([]byte, error) {
 	if len(wrapped) < minWrappedSize || len(wrapped) > WrappedSize(maxWrappedKey) || len(wrapped)%halfBlock != 0 {
 		return nil, ErrDamaged
@@ -84,12 +88,13 @@ func UnwrapKey(block cipher.Block, wrapped []byte) ([]byte, error) {
 	return out[halfBlock : halfBlock+n], nil
 }
 
-// xorStep XORs the number of a step into the half block that is carried through all steps.
+// xorStep XORs the step counter into the integrity register, which is the first half of b.
 func xorStep(b *[aes.BlockSize]byte, step uint64) {
 	binary.BigEndian.PutUint64(b[:], binary.BigEndian.Uint64(b[:])^step)
 }
 
-// unpaddedLength checks the initial value and the zeros after the key, and returns the key's length.
+// unpaddedLength returns the length of the key in the decrypted data out, and reports whether the
+// initial value and the zero padding are valid.
 func unpaddedLength(out []byte) (int, bool) {
 	n, paddedLen := int64(binary.BigEndian.Uint32(out[4:])), int64(len(out)-halfBlock)
 	if binary.BigEndian.Uint32(out) != keyWrapMagic || n <= paddedLen-halfBlock || n > paddedLen {

@@ -1,16 +1,16 @@
 package keyblob
 
-// Sizes of the formats, and limits for reading them, in bytes.
+// These are the fixed sizes and the limits of the formats. They are in bytes unless the name says bits.
 const (
 	DKEKSize  = 32 // a DKEK, and each share of it
 	KCVSize   = 8  // a key check value
 	ShareFile = 64 // a .pbe file
 
-	// MaxBlob limits a key blob. RSA-4096 with its CRT values takes less than 2,000.
+	// MaxBlob is the maximum size of a key blob. RSA-4096 with its CRT values needs less than 2,000 bytes.
 	MaxBlob = 4096
-	// MaxFile limits a wrapped-key file: blob, description and certificate.
+	// MaxFile is the maximum size of a wrapped-key [File], including its description and certificates.
 	MaxFile = 16 << 10
-	// MaxAlgorithms limits a key's algorithm list.
+	// MaxAlgorithms is the maximum length of a key's algorithm list.
 	MaxAlgorithms = 64
 
 	minRSABits = 1024

@@ -10,15 +10,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// MLDSA is an ML-DSA key (FIPS 204) as its seed of 32 bytes. Its blob is an extension of this project,
-// without an algorithm list.
+// MLDSA is an ML-DSA key (FIPS 204), represented by its 32-byte seed. Its blob is an extension of this
+// project, and has no algorithm list.
 type MLDSA struct {
 	redacted
 	Parameters mldsa.Parameters
 	Seed       []byte
 }
 
-// MLDSAOf returns the seed of an expanded key.
+// MLDSAOf converts an expanded private key to its seed form.
 func MLDSAOf(key *mldsa.PrivateKey) MLDSA {
 	return MLDSA{Parameters: key.PublicKey().Parameters(), Seed: key.Bytes()}
 }
@@ -27,7 +27,7 @@ func (MLDSA) Type() Type         { return TypeMLDSA }
 func (MLDSA) algorithms() []byte { return nil }
 func (k MLDSA) Wipe()            { secret.Wipe(k.Seed) }
 
-// Public returns nil if the key is malformed. The result shares no memory with a private key.
+// Public returns the *mldsa.PublicKey, or nil if k is malformed. The result shares no memory with a private key.
 func (k MLDSA) Public() (public crypto.PublicKey) {
 	k.Expanded(func(key *mldsa.PrivateKey) (err error) {
 		copied, err := mldsa.NewPublicKey(k.Parameters, key.PublicKey().Bytes())
@@ -39,7 +39,8 @@ func (k MLDSA) Public() (public crypto.PublicKey) {
 	return public
 }
 
-// Expanded calls use with the whole key, and overwrites that afterwards. It takes about 90 KiB, so it is not kept.
+// Expanded expands the seed into the full private key, calls use with it, and then overwrites it.
+// The expanded key is not cached because it occupies about 90 KiB.
 func (k MLDSA) Expanded(use func(*mldsa.PrivateKey) error) error {
 	key, err := mldsa.NewPrivateKey(k.Parameters, k.Seed)
 	if err != nil {

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// KCVOf returns the check value with which every kind of blob begins, or zero for too few bytes.
+// KCVOf returns the key check value at the start of a blob of any kind, or zero if blob is too short.
 func KCVOf(blob []byte) (kcv [KCVSize]byte) {
 	if len(blob) >= KCVSize {
 		copy(kcv[:], blob)
@@ -17,11 +17,12 @@ func KCVOf(blob []byte) (kcv [KCVSize]byte) {
 	return kcv
 }
 
-// Rewrap returns a blob of a SmartCard-HSM or of a PKCS#11 token under another DKEK. The plaintext and the clear
-// fields stay as they are, so it also works for keys that Unwrap does not read. Nothing in it is random.
+// Rewrap re-encrypts the blob of a SmartCard-HSM or a PKCS#11 token from one DKEK to a different one.
+// It is deterministic. The plaintext and the unencrypted fields other than the KCV are unchanged, so
+// Rewrap also works for keys that Unwrap does not support.
 //
-// As a check of this code, both blobs are unwrapped. They must give the same key, or be refused for the same reason.
-// Errors: [ErrWrongDKEK], [ErrDamaged], [ErrMalformed], and [ErrUnsupported] for the blob of a YubiHSM.
+// As a self-check, Rewrap unwraps both blobs, which must yield the same key or the same error.
+// Its errors include [ErrWrongDKEK], [ErrDamaged], [ErrMalformed] and, for a YubiHSM blob, [ErrUnsupported].
 func Rewrap(from, to *Keys, blob []byte) ([]byte, error) {
 	if from.kcv == to.kcv {
 		return nil, errors.New("keyblob: rewrap: both DKEKs are the same")
@@ -51,7 +52,8 @@ func Rewrap(from, to *Keys, blob []byte) ([]byte, error) {
 	return newBlob, nil
 }
 
-// rewrapForCard replaces the ciphertext and the MAC in next.
+// rewrapForCard replaces the ciphertext and the MAC in newBlob, which is a copy of blob with the new KCV.
+// oldKeys and newKeys are the derived keys of the two DKEKs.
 func rewrapForCard(blob, newBlob, oldKeys, newKeys []byte) error {
 	_, plaintext, err := decryptCardBlob(blob, oldKeys)
 	if err != nil {
@@ -69,7 +71,7 @@ func rewrapForCard(blob, newBlob, oldKeys, newKeys []byte) error {
 	return nil
 }
 
-// rewrapForToken replaces the wrapped key in next.
+// rewrapForToken is like rewrapForCard, but replaces the wrapped key at the end of a token blob.
 func rewrapForToken(blob, newBlob, oldKeys, newKeys []byte) error {
 	_, plaintext, err := decryptTokenBlob(blob, oldKeys)
 	if err != nil {
@@ -87,13 +89,13 @@ func rewrapForToken(blob, newBlob, oldKeys, newKeys []byte) error {
 
 var errKeyMismatch = errors.New("the new blob does not give the same key: this is a fault of the program or the machine")
 
-// checkSameKey unwraps two blobs and compares the results.
+// checkSameKey returns errKeyMismatch unless both blobs unwrap to the same key or fail with the same error.
 func checkSameKey(from *Keys, blob, oldKeys []byte, to *Keys, newBlob, newKeys []byte) error {
-	before, beforeErr := from.unwrap(blob, oldKeys, false)
+	before, beforeErr := from.unwrap(blob, oldKeys, false /* constantTime */)
 	if beforeErr == nil {
 		defer before.Wipe()
 	}
-	after, afterErr := to.unwrap(newBlob, newKeys, false)
+	after, afterErr := to.unwrap(newBlob, newKeys, false /* constantTime */)
 	if afterErr == nil {
 		defer after.Wipe()
 	}
@@ -103,7 +105,8 @@ func checkSameKey(from *Keys, blob, oldKeys []byte, to *Keys, newBlob, newKeys [
 	return nil
 }
 
-// equalKeys compares two keys and their algorithm lists. It does not encode them, which would double the time of a rewrap.
+// equalKeys reports whether two keys and their algorithm lists are equal. Comparing their encodings
+// instead would double the time of a rewrap.
 func equalKeys(first, second PrivateKey) bool {
 	if first.Type() != second.Type() || !equal(first.algorithms(), second.algorithms()) {
 		return false

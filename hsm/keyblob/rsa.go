@@ -20,7 +20,7 @@ func (k RSA) encode(w *writer) error {
 	if len(k.Key.Primes) != 2 {
 		return fmt.Errorf("%w: %d primes: only two", ErrUnsupported, len(k.Key.Primes))
 	}
-	// The error of Validate does not contain any number of the key.
+	// The error of Validate contains no key material, so it is safe to pass on.
 	if err := k.Key.Validate(); err != nil {
 		return fmt.Errorf("%w: %w", ErrMalformed, err)
 	}
@@ -58,12 +58,12 @@ func decodeRSA(r *reader, bits int, algorithms []byte) (PrivateKey, error) {
 	}, algorithms)
 }
 
-// decodeRSACRT reads dP, dQ, p, qInv, q, n, e, and computes d.
+// decodeRSACRT reads a key in Chinese remainder theorem (CRT) form: dP, dQ, p, qInv, q, n, e. It computes d.
 func decodeRSACRT(r *reader, bits int, algorithms []byte) (PrivateKey, error) {
 	if err := checkRSABits(bits); err != nil {
 		return nil, err
 	}
-	half := (bits + 15) / 16
+	half := (bits + 15) / 16 // half the length of the modulus, in bytes
 	key := new(rsa.PrivateKey)
 	key.Precomputed.Dp = readInt(r, half, "dP")
 	key.Precomputed.Dq = readInt(r, half, "dQ")
@@ -84,6 +84,7 @@ func decodeRSACRT(r *reader, bits int, algorithms []byte) (PrivateKey, error) {
 	return finishRSA(key, algorithms)
 }
 
+// finishRSA precomputes the CRT values of key and validates it. It wipes an invalid key.
 func finishRSA(key *rsa.PrivateKey, algorithms []byte) (PrivateKey, error) {
 	key.Precompute()
 	if err := key.Validate(); err != nil {

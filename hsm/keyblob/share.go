@@ -11,23 +11,27 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// This file implements the .pbe (password-based encryption) file, which holds one DKEK share. It consists
+// of shareMagic, a salt, and the share encrypted with AES-256-CBC. The key and the initialisation vector
+// (IV) are derived from the password and the salt.
+
 const (
 	shareMagic          = "Salted__"
 	shareSaltSize       = 8
 	shareCiphertextSize = DKEKSize + aes.BlockSize // PKCS#7 adds a full block of padding
 
-	// shareRounds is fixed by the format. It applies three times, which takes 3 to 30
-	// seconds. The format also prescribes MD5: only a strong password protects a share.
+	// shareRounds is the number of hash iterations, which the format fixes. A derivation runs them three
+	// times and takes 3 to 30 seconds. The format also prescribes MD5, so only a strong password protects a share.
 	shareRounds    = 10_000_000
-	progressRounds = 100_000
+	progressRounds = 100_000 // rounds between progress reports and checks for cancellation
 )
 
-// Progress receives the progress of a password derivation, in rounds. The goroutine that
-// asked for the derivation calls it. It may be nil.
+// Progress is a callback that receives the completed and total rounds of a key derivation. It runs on
+// the goroutine that started the derivation. A nil Progress is allowed.
 type Progress func(done, total int)
 
-// SealShare encrypts one DKEK share of DKEKSize bytes under a password, as a .pbe file of
-// sc-hsm-tool with ShareFile bytes. It takes seconds.
+// SealShare encrypts a DKEK share of [DKEKSize] bytes under a non-empty password. The result is a .pbe
+// file for sc-hsm-tool, of [ShareFile] bytes. The key derivation takes several seconds.
 func SealShare(ctx context.Context, password, share *secret.Bytes, progress Progress) ([]byte, error) {
 	return sealShare(ctx, password, share, progress, shareRounds)
 }
@@ -35,14 +39,14 @@ func SealShare(ctx context.Context, password, share *secret.Bytes, progress Prog
 // ShareKeySize is the length of a share key in bytes: salt (8) || key (32) || IV (16).
 const ShareKeySize = shareSaltSize + 3*md5.Size
 
-// NewShareKey derives the key of one share file from a password and a new random salt. It
-// is for a caller that has the password but not the share. It takes seconds. The caller
-// wipes the key, and uses it for one file only.
+// NewShareKey derives the encryption key for one share file from a non-empty password and a new random
+// salt. It is for a caller that has the password but not the share; see [SealShareWith]. The derivation
+// takes several seconds. The caller must use the key for one file only, and then wipe it.
 func NewShareKey(ctx context.Context, password *secret.Bytes, progress Progress) (*secret.Bytes, error) {
 	return newShareKey(ctx, password, progress, shareRounds)
 }
 
-// SealShareWith is [SealShare] under a share key. It does not take long.
+// SealShareWith is like [SealShare], but uses a key from [NewShareKey] and so skips the slow derivation.
 func SealShareWith(key, share *secret.Bytes) ([]byte, error) {
 	switch {
 	case key.Len() != ShareKeySize:
@@ -55,7 +59,7 @@ func SealShareWith(key, share *secret.Bytes) ([]byte, error) {
 	copy(out, shareMagic)
 	share.With(func(p []byte) { copy(body, p) })
 	for i := DKEKSize; i < len(body); i++ {
-		body[i] = aes.BlockSize
+		body[i] = aes.BlockSize // PKCS#7 padding
 	}
 	var err error
 	key.With(func(p []byte) {
@@ -72,7 +76,7 @@ func SealShareWith(key, share *secret.Bytes) ([]byte, error) {
 	return out, nil
 }
 
-// OpenShareWith is [OpenShare] under the share key with which the file was sealed.
+// OpenShareWith is like [OpenShare], but uses the key from [NewShareKey] with which the file was sealed.
 func OpenShareWith(key *secret.Bytes, file []byte) (*secret.Bytes, error) {
 	if err := checkShareFile(file); err != nil {
 		return nil, err
@@ -86,15 +90,17 @@ func OpenShareWith(key *secret.Bytes, file []byte) (*secret.Bytes, error) {
 	return decryptShare(derived, file)
 }
 
-// OpenShare reverses [SealShare]. The format has no authentication. One wrong password in
-// 2^128 opens to a wrong share, and so may a changed file: only the DKEK's check value
-// shows that. Errors: [ErrMalformed], [ErrWrongPassword].
+// OpenShare decrypts a .pbe file and returns the share, which the caller must wipe. It returns
+// [ErrMalformed] if file is not a share file, and [ErrWrongPassword] if the decrypted padding is invalid.
+//
+// The format is not authenticated. A modified file may decrypt to a wrong share, as does one wrong
+// password in 2^128. Only the key check value of the resulting DKEK reveals that.
 func OpenShare(ctx context.Context, password *secret.Bytes, file []byte, progress Progress) (*secret.Bytes, error) {
 	return openShare(ctx, password, file, progress, shareRounds)
 }
 
 func sealShare(ctx context.Context, password, share *secret.Bytes, progress Progress, rounds int) ([]byte, error) {
-	share = share.Clone() // another goroutine may wipe the original while this computes
+	share = share.Clone() // another goroutine may wipe the original during the slow derivation
 	defer share.Wipe()
 	if n := share.Len(); n != DKEKSize {
 		return nil, fmt.Errorf("keyblob: seal share: a share has %d bytes, not %d", DKEKSize, n)
@@ -108,7 +114,7 @@ func sealShare(ctx context.Context, password, share *secret.Bytes, progress Prog
 }
 
 func newShareKey(ctx context.Context, password *secret.Bytes, progress Progress, rounds int) (*secret.Bytes, error) {
-	password = password.Clone() // see sealShare
+	password = password.Clone() // another goroutine may wipe the original during the slow derivation
 	defer password.Wipe()
 	if password.Len() == 0 {
 		return nil, fmt.Errorf("keyblob: seal share: the password is empty")
@@ -130,12 +136,14 @@ func newShareKey(ctx context.Context, password *secret.Bytes, progress Progress,
 
 func checkShareFile(file []byte) error {
 	if len(file) != ShareFile || string(file[:len(shareMagic)]) != shareMagic {
-		return fmt.Errorf("keyblob: open share: %w: a share file has %d bytes and starts with %s", ErrMalformed, ShareFile, shareMagic)
+		return fmt.Errorf("keyblob: open share: %w: a share file has %d bytes and starts with %s",
+			ErrMalformed, ShareFile, shareMagic)
 	}
 	return nil
 }
 
-func openShare(ctx context.Context, password *secret.Bytes, file []byte, progress Progress, rounds int) (*secret.Bytes, error) {
+func openShare(ctx context.Context, password *secret.Bytes, file []byte, progress Progress,
+	rounds int) (*secret.Bytes, error) {
 	if err := checkShareFile(file); err != nil {
 		return nil, err
 	}
@@ -150,7 +158,7 @@ func openShare(ctx context.Context, password *secret.Bytes, file []byte, progres
 	return decryptShare(derived, file)
 }
 
-// decryptShare decrypts a share file under key (32) || IV (16).
+// decryptShare decrypts a share file and checks its padding. derived is a 32-byte key and a 16-byte IV.
 func decryptShare(derived *secret.Bytes, file []byte) (*secret.Bytes, error) {
 	plain := secret.New(shareCiphertextSize)
 	defer plain.Wipe()
@@ -181,9 +189,10 @@ func decryptShare(derived *secret.Bytes, file []byte) (*secret.Bytes, error) {
 	return share, nil
 }
 
-// deriveKeyAndIV is OpenSSL's EVP_BytesToKey with MD5. It returns key (32) || IV (16). Each
-// 16 bytes are the iterated MD5 of the previous 16 bytes, the password and the salt.
-func deriveKeyAndIV(ctx context.Context, password *secret.Bytes, salt []byte, progress Progress, rounds int) (*secret.Bytes, error) {
+// deriveKeyAndIV implements OpenSSL's EVP_BytesToKey with MD5, and returns a 32-byte key followed by a
+// 16-byte IV. Each 16-byte part is the iterated MD5 of the previous part (if any), the password and the salt.
+func deriveKeyAndIV(ctx context.Context, password *secret.Bytes, salt []byte, progress Progress,
+	rounds int) (*secret.Bytes, error) {
 	const parts = 3
 	derived := secret.New(parts * md5.Size)
 	input := secret.New(md5.Size + password.Len() + len(salt))

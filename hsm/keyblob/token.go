@@ -17,37 +17,36 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// tokenBlobKind is in the place where a SmartCard-HSM's blob has the key type. No type has this value.
+// tokenBlobKind marks a TokenBlob. It is stored where a SmartCard-HSM blob has its Type, and is not a valid Type.
 const tokenBlobKind = 0x11
 
-// TokenBlob is a key that a PKCS#11 token wrapped, with fields that the token's host
-// added. Only Wrapped is authenticated: a caller that unwraps it must check that Public
-// belongs to the key.
+// TokenBlob is a key wrapped by a PKCS#11 token, together with metadata that the token's host added.
+// Only Wrapped is authenticated, so a caller that unwraps it must check that Public matches the key.
 type TokenBlob struct {
-	KCV     [KCVSize]byte    // of the DKEK that the token's wrapping key is derived from
-	Type    Type             // any that is written
-	Public  crypto.PublicKey // as [PrivateKey] returns it
-	Wrapped []byte           // RFC 5649: a private key in PKCS#8, or the bytes of a symmetric key
+	KCV     [KCVSize]byte    // identifies the DKEK from which the wrapping key is derived
+	Type    Type             // any defined type except TypeRSACRT
+	Public  crypto.PublicKey // the result of PrivateKey.Public; nil for a symmetric key
+	Wrapped []byte           // the PKCS#8 or raw symmetric key, wrapped according to RFC 5649
 }
 
-// IsTokenBlob reports whether a blob is a [TokenBlob].
+// IsTokenBlob reports whether blob is marked as a [TokenBlob]. It does not validate the blob.
 func IsTokenBlob(blob []byte) bool { return len(blob) > KCVSize && blob[KCVSize] == tokenBlobKind }
 
-// TypeName returns the name of the key's type as hsm.KeyType has it, or "" if there is none.
+// TypeName returns the name of the key's hsm.KeyType, or "" if no key type matches.
 func (b TokenBlob) TypeName() string {
-	if b.Public == nil { // symmetric keys are whole blocks of RFC 5649
+	if b.Public == nil { // symmetric keys need no padding, so the wrapped length determines their size
 		return keytype.BySize(b.Type.Family(), 8*(len(b.Wrapped)-halfBlock)).Name
 	}
 	return keytype.FromPublicKey(b.Public).Name
 }
 
-// Bytes returns the encoded blob. Errors: [ErrMalformed], [ErrUnsupported].
+// Bytes returns the encoded blob. The error wraps [ErrMalformed] or [ErrUnsupported].
 func (b TokenBlob) Bytes() ([]byte, error) {
 	public, err := b.marshalPublic()
 	if err != nil {
 		return nil, fmt.Errorf("keyblob: token blob: %w", err)
 	}
-	size := KCVSize + 4 + len(public) + len(b.Wrapped)
+	size := KCVSize + 4 + len(public) + len(b.Wrapped) // kind, type and length prefix take 4 bytes
 	if len(b.Wrapped) < minWrappedSize || size > MaxBlob {
 		return nil, fmt.Errorf("keyblob: token blob: %w: %d bytes of wrapped key", ErrMalformed, len(b.Wrapped))
 	}
@@ -60,7 +59,7 @@ func (b TokenBlob) Bytes() ([]byte, error) {
 	return clone(w.b), nil
 }
 
-// marshalPublic returns the public key as it is in the blob: DER, empty for a symmetric key.
+// marshalPublic checks that b.Public matches b.Type, and returns it in DER. It returns nil for a symmetric key.
 func (b TokenBlob) marshalPublic() ([]byte, error) {
 	matches := false
 	switch b.Type {
@@ -89,8 +88,8 @@ func (b TokenBlob) marshalPublic() ([]byte, error) {
 	return der, nil
 }
 
-// ParseTokenBlob reads a blob without decrypting it, so nothing in it is proven. The
-// TokenBlob keeps no reference to blob. Errors: [ErrMalformed], [ErrUnsupported].
+// ParseTokenBlob parses a blob without decrypting it, so no field of the result is verified. The result
+// does not alias blob. The error wraps [ErrMalformed] or [ErrUnsupported].
 func ParseTokenBlob(blob []byte) (TokenBlob, error) {
 	parsed, err := parseTokenBlob(blob)
 	if err != nil {
@@ -105,7 +104,7 @@ func parseTokenBlob(blob []byte) (TokenBlob, error) {
 	}
 	r := &reader{rest: blob}
 	var b TokenBlob
-	copy(b.KCV[:], r.raw(KCVSize+1, "check value"))
+	copy(b.KCV[:], r.raw(KCVSize+1, "check value")) // also skips tokenBlobKind
 	if kind := r.raw(1, "type"); kind != nil {
 		b.Type = Type(kind[0])
 	}
@@ -119,7 +118,8 @@ func parseTokenBlob(blob []byte) (TokenBlob, error) {
 			return TokenBlob{}, fmt.Errorf("%w: public key: %w", ErrMalformed, err)
 		}
 	}
-	// Each blob has only one valid encoding.
+
+	// Require the canonical encoding, so that each blob has only one valid form.
 	if canonical, err := b.marshalPublic(); err != nil {
 		return TokenBlob{}, err
 	} else if !bytes.Equal(canonical, public) {
@@ -131,11 +131,11 @@ func parseTokenBlob(blob []byte) (TokenBlob, error) {
 	return b, nil
 }
 
-// TokenKey returns the AES-256 key under which a PKCS#11 token wraps for this DKEK.
-// Provisioning puts it into the token once. The caller wipes it. After Wipe it is empty.
+// TokenKey returns a copy of the AES-256 wrapping key for PKCS#11 tokens, which is loaded into a token
+// once, during provisioning. The caller must wipe the copy. After [Keys.Wipe], the result is empty.
 func (k *Keys) TokenKey() *secret.Bytes { return k.copyDerivedKey(tokenKeyOffset) }
 
-// copyDerivedKey returns the derived key of 32 bytes at an offset. After Wipe it is empty.
+// copyDerivedKey returns a copy of the 32-byte derived key at offset. After Wipe, the result is empty.
 func (k *Keys) copyDerivedKey(offset int) *secret.Bytes {
 	key := secret.New(sha256.Size)
 	if err := k.withDerived(func(derived []byte) error {
@@ -147,8 +147,8 @@ func (k *Keys) copyDerivedKey(offset int) *secret.Bytes {
 	return key
 }
 
-// WrapForToken returns the key's blob as a PKCS#11 token under this DKEK makes it. The
-// blob is always the same, and has no algorithm list. Errors are those of [Keys.Wrap].
+// WrapForToken wraps key as a PKCS#11 token with this DKEK would, and returns the encoded [TokenBlob].
+// The result is deterministic and has no algorithm list. The errors are those of [Keys.Wrap].
 func (k *Keys) WrapForToken(key PrivateKey) ([]byte, error) {
 	if key == nil {
 		return nil, errors.New("keyblob: wrap: no key")
@@ -177,7 +177,8 @@ func (k *Keys) WrapForToken(key PrivateKey) ([]byte, error) {
 	return blob, nil
 }
 
-// decryptTokenBlob returns the parts of a TokenBlob whose check value is right. The caller wipes the plaintext.
+// decryptTokenBlob parses a token blob and decrypts its key. The caller must have checked the blob's KCV,
+// and must wipe the plaintext.
 func decryptTokenBlob(blob, derived []byte) (TokenBlob, []byte, error) {
 	b, err := parseTokenBlob(blob)
 	if err != nil {
@@ -191,7 +192,7 @@ func decryptTokenBlob(blob, derived []byte) (TokenBlob, []byte, error) {
 	return b, plaintext, err
 }
 
-// unwrapTokenBlob is Unwrap for a TokenBlob whose check value is right.
+// unwrapTokenBlob implements Unwrap for a token blob whose KCV the caller has checked.
 func unwrapTokenBlob(blob, derived []byte, constantTime bool) (PrivateKey, error) {
 	b, plaintext, err := decryptTokenBlob(blob, derived)
 	if err != nil {
@@ -213,8 +214,11 @@ func unwrapTokenBlob(blob, derived []byte, constantTime bool) (PrivateKey, error
 	return key, nil
 }
 
-// ShortKeyHash returns SHA-256 of the wrapped key in a token's blob, if that is so short that it could also be an HMAC key.
-// It returns nil for every other blob. The type in such a blob is not authenticated, and the hash does not depend on it.
+// ShortKeyHash returns the SHA-256 hash of the ciphertext in a token blob, if the key is short enough to
+// pass as an HMAC key. It returns nil for every other blob.
+//
+// The type in a token blob is not authenticated. The hash does not depend on it, so callers can
+// recognise a known key that was relabelled as another type.
 func ShortKeyHash(blob []byte) []byte {
 	const longestHMACKey = 64
 	b, err := parseTokenBlob(blob)

@@ -9,40 +9,41 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// yubihsmBlobKind is in the place where a SmartCard-HSM's blob has the key type. No type has this value.
+// yubihsmBlobKind marks a YubiHSMBlob. It is stored where a SmartCard-HSM blob has its Type, and is not a valid Type.
 const yubihsmBlobKind = 0x12
 
-// CheckSize is the length of YubiHSMBlob.Check in bytes: that of an AES-CMAC.
+// CheckSize is the length in bytes of YubiHSMBlob.Check, which is an AES-CMAC.
 const CheckSize = macSize
 
-// minYubiHSMWrapped is the nonce and the tag of a wrapped key, without any content.
+// minYubiHSMWrapped is the size of the AES-CCM nonce and tag. A wrapped key must be longer than this.
 const minYubiHSMWrapped = 13 + 16
 
-// YubiHSMBlob is a key that a YubiHSM 2 wrapped in its own format, with fields that its host
-// added. Only Wrapped is authenticated, and only a YubiHSM reads it. A caller that unwraps it must
-// check that the other fields belong to the key.
+// YubiHSMBlob is a key wrapped by a YubiHSM 2 in its own format, together with metadata that the device's
+// host added. This package cannot decrypt it. Only Wrapped is authenticated, so a caller that unwraps it
+// in a YubiHSM must check that the other fields match the key.
 type YubiHSMBlob struct {
-	KCV    [KCVSize]byte    // of the DKEK that the wrapping key is derived from
+	KCV    [KCVSize]byte    // identifies the DKEK from which the wrapping key is derived
 	Type   Type             // TypeRSA, TypeEC or TypeAES
 	Number uint16           // the key's object number, which is the same in every YubiHSM
 	Public crypto.PublicKey // *rsa.PublicKey or *ecdsa.PublicKey; nil for AES
 
-	// Only for AES: the length of the key in bytes, and a CMAC by which it is recognised.
+	// Size and Check are set only for an AES key. They are its length in bytes and a CMAC that identifies it.
 	Size  int
 	Check [CheckSize]byte
 
 	Wrapped []byte
 }
 
-// IsYubiHSMBlob reports whether a blob is a [YubiHSMBlob].
+// IsYubiHSMBlob reports whether blob is marked as a [YubiHSMBlob]. It does not validate the blob.
 func IsYubiHSMBlob(blob []byte) bool { return len(blob) > KCVSize && blob[KCVSize] == yubihsmBlobKind }
 
-// Bytes returns the encoded blob. Errors: [ErrMalformed], [ErrUnsupported].
+// Bytes returns the encoded blob. The error wraps [ErrMalformed] or [ErrUnsupported].
 func (b YubiHSMBlob) Bytes() ([]byte, error) {
 	identity, err := b.identity()
 	if err != nil {
 		return nil, fmt.Errorf("keyblob: YubiHSM blob: %w", err)
 	}
+	// The kind, type, object number and length prefix take 6 bytes.
 	if size := KCVSize + 6 + len(identity) + len(b.Wrapped); len(b.Wrapped) <= minYubiHSMWrapped || size > MaxBlob {
 		return nil, fmt.Errorf("keyblob: YubiHSM blob: %w: %d bytes of wrapped key", ErrMalformed, len(b.Wrapped))
 	}
@@ -56,8 +57,8 @@ func (b YubiHSMBlob) Bytes() ([]byte, error) {
 	return clone(w.b), nil
 }
 
-// identity returns what shows which key this is: the public key in DER, or the length and the check
-// value of an AES key.
+// identity encodes the field that identifies the key: the public key in DER or, for an AES key, Size
+// followed by Check.
 func (b YubiHSMBlob) identity() ([]byte, error) {
 	switch {
 	case b.Type == TypeEd25519:
@@ -74,8 +75,8 @@ func (b YubiHSMBlob) identity() ([]byte, error) {
 	return public, err
 }
 
-// ParseYubiHSMBlob reads a blob without decrypting it, so nothing in it is proven. The YubiHSMBlob
-// keeps no reference to blob. Errors: [ErrMalformed], [ErrUnsupported].
+// ParseYubiHSMBlob parses a blob without decrypting it, so no field of the result is verified. The result
+// does not alias blob. The error wraps [ErrMalformed] or [ErrUnsupported].
 func ParseYubiHSMBlob(blob []byte) (YubiHSMBlob, error) {
 	parsed, err := parseYubiHSMBlob(blob)
 	if err != nil {
@@ -89,7 +90,7 @@ func parseYubiHSMBlob(blob []byte) (b YubiHSMBlob, err error) {
 		return b, fmt.Errorf("%w: %d bytes that are not the blob of a YubiHSM", ErrMalformed, len(blob))
 	}
 	r := &reader{rest: blob}
-	copy(b.KCV[:], r.raw(KCVSize+1, "check value"))
+	copy(b.KCV[:], r.raw(KCVSize+1, "check value")) // also skips yubihsmBlobKind
 	if kind := r.raw(1, "type"); kind != nil {
 		b.Type = Type(kind[0])
 	}
@@ -106,7 +107,8 @@ func parseYubiHSMBlob(blob []byte) (b YubiHSMBlob, err error) {
 			return b, fmt.Errorf("%w: public key: %w", ErrMalformed, err)
 		}
 	}
-	// Each blob has only one valid encoding.
+
+	// Require the canonical encoding, so that each blob has only one valid form.
 	if canonical, err := b.identity(); err != nil {
 		return b, err
 	} else if !bytes.Equal(canonical, identity) {
@@ -118,6 +120,6 @@ func parseYubiHSMBlob(blob []byte) (b YubiHSMBlob, err error) {
 	return b, nil
 }
 
-// YubiHSMKey returns the AES-256 key under which a YubiHSM wraps for this DKEK. Provisioning puts
-// it into the device once. The caller wipes it. After Wipe it is empty.
+// YubiHSMKey returns a copy of the AES-256 wrapping key for YubiHSMs, which is loaded into a device
+// once, during provisioning. The caller must wipe the copy. After [Keys.Wipe], the result is empty.
 func (k *Keys) YubiHSMKey() *secret.Bytes { return k.copyDerivedKey(yubihsmKeyOffset) }

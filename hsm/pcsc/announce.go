@@ -12,18 +12,19 @@ import (
 	"strings"
 )
 
-// A helper that has a card tells other processes of this machine its serial, which they cannot
-// ask for. It does so by the name of an abstract socket, which ends with the helper. The name
-// contains the reader's count of events, so that it does not count for the next card.
+// Other processes cannot query a card to which a helper is connected exclusively. The helper therefore
+// publishes the card's serial in the name of an abstract unix socket, which disappears when the helper
+// exits. The name depends on the reader's count of insertions and removals (events), so that it does not
+// apply to the next card in that reader.
 
-// announcementPrefix returns the beginning of the name for the card in a reader. A serial follows.
+// announcementPrefix returns the part of the socket name that precedes the serial.
 func announcementPrefix(reader string, events uint32) string {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%s\x00%s\x00%d", os.Getenv(socketVariable), reader, events))
 	return fmt.Sprintf("@keycustodian-card-%x-", sum[:16])
 }
 
-// announce tells other processes the serial of a card until the result is closed. It returns nil where
-// that is not possible.
+// announce publishes the serial of the card in reader until the result is closed. It returns nil if the
+// socket cannot be created.
 func announce(reader string, events uint32, serial string) io.Closer {
 	if runtime.GOOS != "linux" { // only Linux has abstract sockets
 		return nil
@@ -35,7 +36,7 @@ func announce(reader string, events uint32, serial string) io.Closer {
 	return conn
 }
 
-// announcedSerial returns the serial of a card that a process of keycustodian has, else "".
+// announcedSerial returns the serial that a helper has announced for the card in reader, or "" if there is none.
 func announcedSerial(reader string, events uint32) string {
 	sockets, err := os.ReadFile("/proc/self/net/unix")
 	if err != nil {

@@ -11,23 +11,24 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// identityTTL is how long the answer of a card counts while pcscd reports no event of its reader.
-// pcscd counts from 0 again after a restart, and for a reader that was unplugged, so that
-// another card may have the same count.
+// identityTTL is how long a search trusts the cached identity of a card other than the one it wants. An
+// unchanged event count does not prove that the card is the same, because the count starts again at 0
+// when pcscd restarts or the reader is plugged in again.
 const identityTTL = time.Minute
 
-// identities has the answers of all cards that this process has asked. So a node that looks for
-// its missing card does not ask the other cards again and again.
+// identities caches the identities of the cards that this process has queried, so that a node which
+// searches for its missing card does not query the other cards repeatedly.
 var identities identityCache
 
-// identityCache keeps the last answer of the card in each reader.
+// identityCache stores the result of the most recent query of the card in each reader.
 type identityCache struct {
 	mu     sync.Mutex
-	socket string               // of the pcscd that has these readers
-	last   map[string]candidate // by the reader's name
+	socket string               // identifies the pcscd to which the entries belong
+	last   map[string]candidate // keyed by reader name
 }
 
-// fillAndPrune adds the earlier answers to the readers, and forgets those of cards that were pulled.
+// fillAndPrune copies the cached identities into candidates. It evicts the entry of each reader that is
+// missing, is empty or has a different event count.
 func (m *identityCache) fillAndPrune(candidates []candidate) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -45,8 +46,9 @@ func (m *identityCache) fillAndPrune(candidates []candidate) {
 	m.last = valid
 }
 
-// store keeps the answer of a card. A card with the ATR of a SmartCard-HSM that did not answer as
-// one may do so later.
+// store caches the identity of the card in s and sets s.identifiedAt. fillAndPrune must have run before.
+// The only error that is cached is hsm.ErrUnsupported, and only if the ATR is not that of a
+// SmartCard-HSM: a card with that ATR may respond correctly later.
 func (m *identityCache) store(s *candidate) {
 	if s.Err != nil && (s.LooksRight() || !errors.Is(s.Err, hsm.ErrUnsupported)) {
 		return

@@ -12,12 +12,15 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 )
 
-// sharedUseTimeout is how long a connection waits for a program that shares the card. Another node that
-// looks for its card only needs a fraction of it.
+// This file runs in the helper process. It reads a card's serial without disturbing other programs.
+// The main hazard is the SELECT command, which chooses the card's application and ends any login.
+
+// sharedUseTimeout is how long to wait for another program to close its shared connection to a card.
+// Another node that is searching for its own card needs only a fraction of this time.
 const sharedUseTimeout = 500 * time.Millisecond
 
-// querySerial asks the card in a reader for its serial. The connection is shared, so that other
-// programs can connect at the same time. A card that another program uses is not asked.
+// querySerial handles requestSerial. It connects in shared mode, so that other programs can connect at
+// the same time. It does not query a card that another program is already using.
 func (s *service) querySerial(reader string) []byte {
 	pcscCtx, err := scard.EstablishContext()
 	if err != nil {
@@ -38,9 +41,9 @@ func (s *service) querySerial(reader string) []byte {
 	return errorResponse(err)
 }
 
-// identifyShared is identify for a card to which other programs may connect. It sends a SELECT only
-// if the card does not answer as a SmartCard-HSM without one. A transaction makes other programs wait
-// meanwhile: otherwise one could log in just before the SELECT, which would end its login.
+// identifyShared is like identify, for a card to which other programs may connect. It sends a SELECT only
+// if the card cannot be identified as a SmartCard-HSM without one. A transaction blocks other programs
+// meanwhile. Otherwise one of them could log in just before the SELECT and lose its login.
 func (p *readerState) identifyShared(card *scard.Card) error {
 	if err := card.BeginTransaction(); err != nil {
 		return err
@@ -52,8 +55,9 @@ func (p *readerState) identifyShared(card *scard.Card) error {
 	return p.identify(directCard{card})
 }
 
-// connectWhenFree connects to a card that no other program uses. It waits while a program shares the card,
-// for sharedUseTimeout at most.
+// connectWhenFree connects to the card in reader once no other program uses it. It returns
+// scard.ErrSharingViolation at once if a program has exclusive access, and after sharedUseTimeout if the
+// card remains in shared use.
 func connectWhenFree(pcscCtx *scard.Context, reader string, mode scard.ShareMode) (*scard.Card, readerState, error) {
 	for start := time.Now(); time.Since(start) < sharedUseTimeout; time.Sleep(retryDelay) {
 		states, err := readStates(pcscCtx, reader)
@@ -67,20 +71,21 @@ func connectWhenFree(pcscCtx *scard.Context, reader string, mode scard.ShareMode
 		}
 		card, err := pcscCtx.Connect(reader, mode, scard.ProtocolT0|scard.ProtocolT1)
 		if err == scard.ErrSharingViolation {
-			continue // another program was faster
+			continue // another program connected first
 		}
 		if err != nil {
 			return nil, readerState{}, err
 		}
 		if status, err := card.Status(); err == nil {
-			states[0].ATR = status.Atr // it may have had no power before
+			states[0].ATR = status.Atr // an unpowered card had no ATR before the connection
 		}
 		return card, states[0], nil
 	}
 	return nil, readerState{}, scard.ErrSharingViolation
 }
 
-// identify notes a card's serial, or why it has none. The error is PC/SC's.
+// identify reads the card's serial into p.Serial. It returns only PC/SC errors. Any other failure is taken
+// to mean that the card is not a SmartCard-HSM, and is recorded in p.Foreign.
 func (p *readerState) identify(card smartcard.Card) error {
 	serial, err := smartcard.Serial(context.Background(), card)
 	var pcscErr scard.Error
@@ -93,13 +98,13 @@ func (p *readerState) identify(card smartcard.Card) error {
 	return nil
 }
 
-// selectedCard is a card whose application is already selected. A SELECT is not sent, since it
-// would end the login of a program that has connected in the meantime.
+// selectedCard wraps a card whose application is assumed to be selected already. It suppresses SELECT
+// commands, which would end the login of a program that has connected in the meantime.
 type selectedCard struct{ directCard }
 
 func (s selectedCard) Transmit(ctx context.Context, command []byte) ([]byte, error) {
 	if len(command) > 1 && command[1] == insSelect {
-		return []byte{0x90, 0}, nil
+		return []byte{0x90, 0}, nil // the status word for success
 	}
 	return s.directCard.Transmit(ctx, command)
 }

@@ -15,74 +15,79 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Options says which card to open.
+// Options specifies the card to open and configures its connection.
 type Options struct {
 	// Serial is the serial in the card's certificate.
 	Serial string
-	// Timeout is how long one exchange may take; 0 is DefaultTimeout. An exchange in which a
-	// card makes keys or wipes itself may take LongTimeout, or Timeout if that is longer.
-	// Checking one reader may take three seconds, or Timeout if that is shorter.
+	// Timeout limits one exchange, which is a command and its response. Zero means DefaultTimeout.
+	// Generating a key pair or initialising the card may take LongTimeout, or Timeout if that is longer.
+	// During a search, a query of one reader may take three seconds, or Timeout if that is shorter.
 	Timeout time.Duration
-	// Pulled is called after an idle card was pulled, so that its owner can look at once. It must
-	// not wait. It may be nil.
+	// Pulled, if not nil, is called when an idle card is found to be removed or disconnected, so that
+	// its owner can react immediately. It must not block.
 	Pulled func()
 }
 
 const (
-	// DefaultTimeout is for one ordinary exchange. The slowest, the private operation of
-	// RSA-4096, takes a few seconds.
+	// DefaultTimeout is the default limit for an ordinary exchange. The slowest of these, an RSA-4096
+	// private-key operation, takes a few seconds.
 	DefaultTimeout = 20 * time.Second
-	// LongTimeout is for an exchange in which a card searches for primes, which has no upper
-	// bound: cards take minutes for RSA-4096.
+	// LongTimeout is the limit for generating a key pair or initialising the card. The search for primes
+	// has no upper bound, and takes a card minutes for RSA-4096.
 	LongTimeout = 10 * time.Minute
 
-	listTimeout    = 10 * time.Second // for listing the readers, and for each card that List asks
-	searchTimeout  = 3 * time.Second  // for each reader in a search, since the others wait
+	listTimeout    = 10 * time.Second // limits listing the readers, and each query that List makes
+	searchTimeout  = 3 * time.Second  // limits each query in a search, which delays the other readers
 	closeTimeout   = 2 * time.Second
-	releaseTimeout = 3 * time.Second // until pcscd has released the card of a dead helper
+	releaseTimeout = 3 * time.Second // how long pcscd may take to release the card of a dead helper
 	retryDelay     = 50 * time.Millisecond
 )
 
-// socketVariable names the socket of another pcscd than the system's.
+// socketVariable is the environment variable that overrides the path of pcscd's socket.
 const socketVariable = "PCSCLITE_CSOCK_NAME"
 
-// Names of operations in errors.
+// These are names of operations, as they appear in errors.
 const (
 	opConnect  = "connect"
 	opTransmit = "transmit"
 )
 
-// emptyCommandSize is the size of a command without data: its header and the length of the answer.
+// emptyCommandSize is the size of a command without data: a 4-byte header and the expected response length.
 const emptyCommandSize = 5
 
-// Instructions. GENERATE ASYMMETRIC KEY PAIR and INITIALIZE may take LongTimeout. Without data,
-// INITIALIZE only asks for the free memory.
+// These are the instruction codes (the second byte of a command) of GENERATE ASYMMETRIC KEY PAIR,
+// INITIALIZE and SELECT.
 const (
 	insGenerate   = 0x46
 	insInitialise = 0x50
 	insSelect     = 0xA4
 )
 
-// Card is one card, in any reader. It implements smartcard.Card.
+// Card is an exclusive connection to the card with a given serial, in whichever reader it is inserted.
+// It implements [smartcard.Card].
 type Card struct {
 	options Options
 	conn    serviceConn
 
-	lock         chan struct{} // held by an exchange, even after its caller has left
-	reader       string        // the last reader that had the card
-	helperDiedAt time.Time     // when a helper of this Card last died
-	timedOut     bool          // an exchange was cut off, and the card was not connected again since
-	resetPending bool          // the card lost its state, and the caller had left before it was told
+	// lock guards the four fields below. A send acquires it and a receive releases it. An exchange holds it
+	// until the exchange completes, even if its caller has stopped waiting.
+	lock         chan struct{}
+	reader       string    // the reader in which the card was last found
+	helperDiedAt time.Time // when a helper of this Card last died or was killed
+	timedOut     bool      // an exchange timed out, and the card has not been reconnected since
+	resetPending bool      // the card lost its state, which the next Transmit must report
 
-	watcher *watcher // nil: none
+	watcher *watcher // nil until startWatcher is called
 }
 
 var _ smartcard.Card = (*Card)(nil)
 
-// serviceConn is a connection to the service, usually in a helper process.
+// serviceConn is a connection to the service, which usually runs in a helper process. See [helper.Helper]
+// for the methods.
 type serviceConn interface {
 	Call(ctx context.Context, request []byte) ([]byte, error)
-	CallFor(ctx context.Context, limit time.Duration, request []byte, late func(answer []byte, err error)) ([]byte, error)
+	CallFor(ctx context.Context, limit time.Duration, request []byte,
+		late func(answer []byte, err error)) ([]byte, error)
 	Close() error
 }
 
@@ -90,10 +95,11 @@ func newHelper() (serviceConn, error) {
 	return helper.New(helper.Options{Service: serviceName, Environment: []string{socketVariable}})
 }
 
-// Open finds the card and reserves it for this process until Close. If no reader has the card,
-// the error wraps hsm.ErrGone, and names the cards that there are and the readers that could
-// not be asked. If the card is known to be in a reader and another program uses it, the error
-// wraps hsm.ErrInUse. Other errors: ErrNoService, ErrRefused, ErrNoReader, ErrSilent, a
+// Open finds the card with options.Serial and reserves it for this process until [Card.Close].
+//
+// If the card is not found, the error wraps hsm.ErrGone, and lists the other cards and the readers that
+// could not be queried. If the card is known to be in a reader but another program uses it, the error
+// wraps hsm.ErrInUse. Other errors include [ErrNoService], [ErrRefused], [ErrNoReader], [ErrSilent] and
 // *helper.CrashError.
 func Open(ctx context.Context, options Options) (*Card, error) {
 	p, err := newHelper()
@@ -119,10 +125,12 @@ func newCard(options Options, p serviceConn) *Card {
 	return &Card{options: options, conn: p, lock: make(chan struct{}, 1)}
 }
 
-// Transmit sends one command, as smartcard.Card demands. If the card is not connected any more,
-// Transmit searches for it and returns smartcard.ErrReset. When ctx ends, Transmit returns, but
-// the exchange continues until it is done or its own timeout ends: a working card is not cut
-// off because its caller has left. The next Transmit waits for that exchange.
+// Transmit sends one command to the card and returns its response. If the card is no longer connected,
+// Transmit searches for it instead, and returns [smartcard.ErrReset] if it is found. That error means
+// that the card has lost its state and that the command was not sent.
+//
+// When ctx is done, Transmit returns, but the exchange continues until it completes or times out, so
+// that a cancelled request does not disconnect a working card. The next Transmit waits for that exchange.
 func (c *Card) Transmit(ctx context.Context, command []byte) ([]byte, error) {
 	select {
 	case c.lock <- struct{}{}:
@@ -138,6 +146,8 @@ func (c *Card) Transmit(ctx context.Context, command []byte) ([]byte, error) {
 		<-c.lock
 		return nil, smartcard.ErrReset
 	}
+
+	// The command may contain a secret such as a PIN, so its copy is wiped.
 	request := append(append(make([]byte, 0, 1+len(command)), requestTransmit), command...)
 	defer secret.Wipe(request)
 	limit := c.commandTimeout(command)
@@ -145,6 +155,7 @@ func (c *Card) Transmit(ctx context.Context, command []byte) ([]byte, error) {
 		return c.handleResponse(opTransmit, c.reader, limit, response, err)
 	}
 	response, err := c.conn.CallFor(ctx, limit, request, func(response []byte, err error) {
+		// This callback completes an exchange for which the caller has stopped waiting.
 		response, err = handle(response, err)
 		c.resetPending = err == nil && response[0] == responseReset
 		secret.Wipe(response)
@@ -152,14 +163,14 @@ func (c *Card) Transmit(ctx context.Context, command []byte) ([]byte, error) {
 	})
 	switch {
 	case errors.Is(err, helper.ErrLeft):
-		return nil, ctx.Err()
-	case err != nil && err == ctx.Err():
+		return nil, ctx.Err() // the callback will release the lock
+	case err != nil && err == ctx.Err(): // the request was not sent, so the callback will not run
 		<-c.lock
 		return nil, err
 	}
 	response, err = handle(response, err)
 	if err == nil && response[0] == responseNoCard {
-		return nil, c.reconnect(ctx)
+		return nil, c.reconnect(ctx) // releases the lock
 	}
 	<-c.lock
 	switch {
@@ -171,8 +182,8 @@ func (c *Card) Transmit(ctx context.Context, command []byte) ([]byte, error) {
 	return response[1:], nil
 }
 
-// reconnect searches for the card, and releases the turn when the search has ended, even if its
-// caller has left before.
+// reconnect searches for the card, and returns smartcard.ErrReset if it is found. The caller must hold
+// c.lock. The search releases the lock when it completes, and continues in the background if ctx is done.
 func (c *Card) reconnect(ctx context.Context) error {
 	done := make(chan error, 1)
 	go func() {
@@ -192,6 +203,8 @@ func (c *Card) reconnect(ctx context.Context) error {
 	}
 }
 
+// commandTimeout returns the time limit for command. INITIALIZE without data only queries the free
+// memory, so it has the ordinary limit.
 func (c *Card) commandTimeout(command []byte) time.Duration {
 	if len(command) > emptyCommandSize && (command[1] == insGenerate || command[1] == insInitialise) {
 		return max(LongTimeout, c.options.Timeout)
@@ -199,7 +212,8 @@ func (c *Card) commandTimeout(command []byte) time.Duration {
 	return c.options.Timeout
 }
 
-// call sends one request to the service, with a timeout of its own.
+// call sends one request to the service. If timeout expires or ctx is done while the request is in
+// progress, the helper is killed. op and reader describe the request in errors.
 func (c *Card) call(ctx context.Context, op, reader string, request []byte, timeout time.Duration) ([]byte, error) {
 	limited, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -214,14 +228,15 @@ func (c *Card) call(ctx context.Context, op, reader string, request []byte, time
 	return c.handleResponse(op, reader, timeout, response, err)
 }
 
-// handleResponse turns the service's answer, or the helper's failure to give one, into a result. Its
-// caller must hold the turn.
+// handleResponse converts the outcome of a call to the service into a non-empty response or an error,
+// and records timeouts and helper failures in c. The caller must hold c.lock or be the only user of c.
 func (c *Card) handleResponse(op, reader string, timeout time.Duration, response []byte, err error) ([]byte, error) {
 	switch {
 	case errors.Is(err, helper.ErrLimit):
 		c.helperDiedAt = time.Now()
 		c.timedOut = c.timedOut || op == opTransmit
-		return nil, fmt.Errorf("pcsc: %s %s: no answer within %v: %w: %s", op, reader, words.Duration(timeout), ErrSilent, remedyReplug)
+		return nil, fmt.Errorf("pcsc: %s %s: no answer within %v: %w: %s",
+			op, reader, words.Duration(timeout), ErrSilent, remedyReplug)
 	case err != nil:
 		c.helperDiedAt = time.Now()
 		return nil, fmt.Errorf("pcsc: %s %s: %w", op, reader, err)
@@ -233,14 +248,15 @@ func (c *Card) handleResponse(op, reader string, timeout time.Duration, response
 	return response, nil
 }
 
-// Close releases the card, which loses its power. A running exchange is cut off, and its
-// Transmit ends with an error.
+// Close powers the card down, releases it and stops the helper. An exchange in progress is aborted, and
+// its Transmit returns an error.
 func (c *Card) Close() error {
 	c.watcher.close()
 	select {
 	case c.lock <- struct{}{}:
 		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
-		_, _ = c.conn.Call(ctx, []byte{requestDisconnect}) // otherwise pcscd soon notices that the helper is gone
+		// If this call fails, pcscd releases the card when it notices that the helper has exited.
+		_, _ = c.conn.Call(ctx, []byte{requestDisconnect})
 		cancel()
 		<-c.lock
 	default:

@@ -8,22 +8,22 @@ import (
 )
 
 var (
-	// ErrNoService means that pcscd is not running, or has ended.
+	// ErrNoService means that pcscd is not running, or exited during the call.
 	ErrNoService = errors.New("pcscd is not running")
 	// ErrRefused means that this user may not use card readers.
 	ErrRefused = errors.New("this user is not allowed to use card readers")
-	// ErrNoReader means that pcscd knows no reader at all.
+	// ErrNoReader means that pcscd has found no card reader.
 	ErrNoReader = errors.New("there is no card reader")
-	// ErrSilent means that a card did not answer in time. Its helper was killed.
+	// ErrSilent means that a card timed out. Its helper process was killed.
 	ErrSilent = errors.New("the card does not answer")
 )
 
-// Error is a failed call of PC/SC. It unwraps to an error of this package or of hsm, if one
-// matches.
+// Error describes a failed PC/SC call. It wraps the error of this package or of package hsm that
+// corresponds to Code, if there is one.
 type Error struct {
-	Op     string // "connect", "transmit"
-	Reader string // may be empty
-	Code   uint32 // as in winscard.h, 0x8010000B
+	Op     string // the operation, such as "connect" or "transmit"
+	Reader string // the reader's name; may be empty
+	Code   uint32 // the error code from winscard.h, such as 0x8010000B
 }
 
 func (e *Error) Error() string {
@@ -48,11 +48,11 @@ func (e *Error) Error() string {
 
 func (e *Error) Unwrap() error { return codes[e.Code].cause }
 
-// Remedy says how to correct the error, in words for an operator. Error ends with the same
-// words. It may be empty.
+// Remedy returns advice for the operator on correcting the error, or "" if there is none. The error's
+// message ends with the same advice.
 func (e *Error) Remedy() string { return codes[e.Code].remedy }
 
-// Codes that decide what happens next.
+// These error codes from winscard.h describe the state of a card or its connection.
 const (
 	codeInvalidHandle = 0x80100003
 	codeInUse         = 0x8010000B
@@ -64,7 +64,7 @@ const (
 // codeInfo describes an error code of winscard.h.
 type codeInfo struct {
 	cause        error
-	text, remedy string // text is set if it says more than cause
+	text, remedy string // if text is empty, the message of cause is used
 }
 
 const (
@@ -80,17 +80,20 @@ var codes = map[uint32]codeInfo{
 	0x8010000A:        {text: "PC/SC timed out", remedy: remedyReplug},
 	codeInUse:         {cause: hsm.ErrInUse, remedy: remedyOtherProgram},
 	0x8010000C:        {cause: hsm.ErrGone, text: "no card is in the reader", remedy: "put the card into the reader"},
-	0x8010000F:        {text: "card and reader have no protocol in common", remedy: "see whether the card is in the right way round, and is a SmartCard-HSM"},
-	0x80100010:        {text: "the reader is not ready", remedy: remedyReplug},
-	0x80100013:        {cause: ErrNoService, text: "pcscd closed the connection", remedy: remedyStartService},
-	0x80100016:        {cause: hsm.ErrGone, text: "the exchange was interrupted: the card was pulled, or lost power", remedy: remedyReplug},
-	0x80100017:        {cause: hsm.ErrGone, text: "the reader is gone", remedy: "plug the reader in again"},
-	0x8010001D:        {cause: ErrNoService, remedy: remedyStartService},
-	0x8010001E:        {cause: ErrNoService, text: "pcscd was stopped", remedy: remedyStartService},
+	0x8010000F: {text: "card and reader have no protocol in common",
+		remedy: "see whether the card is in the right way round, and is a SmartCard-HSM"},
+	0x80100010: {text: "the reader is not ready", remedy: remedyReplug},
+	0x80100013: {cause: ErrNoService, text: "pcscd closed the connection", remedy: remedyStartService},
+	0x80100016: {cause: hsm.ErrGone, text: "the exchange was interrupted: the card was pulled, or lost power",
+		remedy: remedyReplug},
+	0x80100017: {cause: hsm.ErrGone, text: "the reader is gone", remedy: "plug the reader in again"},
+	0x8010001D: {cause: ErrNoService, remedy: remedyStartService},
+	0x8010001E: {cause: ErrNoService, text: "pcscd was stopped", remedy: remedyStartService},
 	codeNoReaders: {cause: ErrNoReader, remedy: "plug a reader or a token in; " +
 		"lsusb shows whether the machine sees it, and pcscd's journal whether there is a driver (Debian: libccid)"},
-	0x8010002F:  {cause: hsm.ErrGone, text: "data was lost on the way to the card", remedy: remedyReplug},
-	0x80100066:  {text: "the card does not start", remedy: "see whether the card is in the right way round; try another reader"},
+	0x8010002F: {cause: hsm.ErrGone, text: "data was lost on the way to the card", remedy: remedyReplug},
+	0x80100066: {text: "the card does not start",
+		remedy: "see whether the card is in the right way round; try another reader"},
 	0x80100067:  {cause: hsm.ErrGone, text: "the card has no power", remedy: remedyReplug},
 	codeReset:   {text: "the card was reset by another program", remedy: remedyOtherProgram},
 	codeRemoved: {cause: hsm.ErrGone, text: "the card was pulled", remedy: "put the card into the reader"},

@@ -15,28 +15,31 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/helper"
 )
 
-// candidate is a reader during a search.
+// candidate is a reader that a search examines, with what is known about its card.
 type candidate struct {
 	Reader
-	events       uint32    // how often a card was put in or pulled, as pcscd counts
-	exclusive    bool      // a program uses the card and does not share it
-	identifiedAt time.Time // when the card gave the answer in Reader; zero: it was not asked yet
+	events       uint32    // pcscd's count of card insertions and removals
+	exclusive    bool      // a program has exclusive access to the card
+	identifiedAt time.Time // when the identity in Reader was cached; zero if it was not
 }
 
-// connect searches for the card. If a card is in use, a helper of this Card that was just killed
-// may still have it: pcscd takes a moment to notice that. Until the card answers that helper's
-// last command, pcscd does not release it.
+// connect searches for the card and connects to it. A card that appears to be in use may still be reserved
+// for a helper of this Card that has just died, so connect retries until releaseTimeout after that death.
+// pcscd needs a moment to notice it, and does not release the card until the card has responded to the
+// helper's last command.
 func (c *Card) connect(ctx context.Context) error {
-	helperDiedAt := c.helperDiedAt // not by this search, because another card was silent
+	// Read the time first: this search may itself kill a helper, if an unrelated card times out.
+	helperDiedAt := c.helperDiedAt
 	for {
 		busy, err := c.find(ctx)
 		switch {
 		case err == nil:
 			c.timedOut = false
 			return nil
-		case busy && time.Since(helperDiedAt) <= releaseTimeout:
+		case busy && time.Since(helperDiedAt) <= releaseTimeout: // retry
 		case c.timedOut && errors.Is(err, hsm.ErrInUse):
-			return fmt.Errorf("pcsc: card %s: %w: it is still busy with an exchange that was cut off, or another program uses it: %s (%v)",
+			return fmt.Errorf(
+				"pcsc: card %s: %w: it is still busy with an exchange that was cut off, or another program uses it: %s (%v)",
 				c.options.Serial, ErrSilent, remedyReplug, err)
 		default:
 			return err
@@ -51,9 +54,9 @@ func (c *Card) connect(ctx context.Context) error {
 	}
 }
 
-// find connects to the card if a reader has it. It begins with the reader that is known to have
-// it, and then asks the cards that look right. busy means that the card may be in a reader that
-// another process uses.
+// find makes one pass over the readers, and connects to the card if one of them has it. It first tries the
+// reader with the matching cached serial, then cards with the ATR of a SmartCard-HSM, and then the rest.
+// After a failure, busy reports whether the card may be in a reader that another process is using.
 func (c *Card) find(ctx context.Context) (busy bool, err error) {
 	candidates, err := c.listReaders(ctx)
 	identities.fillAndPrune(candidates)
@@ -81,6 +84,8 @@ func (c *Card) find(ctx context.Context) (busy bool, err error) {
 		if s.Serial != c.options.Serial || s.Err != nil {
 			continue
 		}
+
+		// Connecting reads the serial again and updates s, since the card may have been swapped.
 		if err := c.queryReader(ctx, &s.Reader, connectRequest(s.Name, s.Serial), c.searchTimeout()); err != nil {
 			return false, err
 		}
@@ -93,8 +98,9 @@ func (c *Card) find(ctx context.Context) (busy bool, err error) {
 	return searchError(c.options.Serial, candidates)
 }
 
-// identify finds out which card is in a reader. It asks the card only if no earlier answer
-// counts, and never if another program has exclusive access.
+// identify determines which card is in the reader s. It queries the card unless a program has exclusive
+// access or the cached identity is usable. A cached identity with the wanted serial does not expire,
+// because find verifies it when it connects.
 func (c *Card) identify(ctx context.Context, s *candidate) error {
 	known := !s.identifiedAt.IsZero()
 	switch {
@@ -109,22 +115,22 @@ func (c *Card) identify(ctx context.Context, s *candidate) error {
 	return err
 }
 
-// markInUse notes that a program has exclusive access to the card. If it is a program of
-// keycustodian, the card's serial is known.
+// markInUse records that a program has exclusive access to the card. It also sets the serial if a
+// keycustodian process has announced it.
 func (s *candidate) markInUse() {
-	if s.Err != nil { // another kind of card
+	if s.Err != nil { // the cache shows that the card is not a SmartCard-HSM
 		return
 	}
 	s.Err = &Error{Op: opConnect, Reader: s.Name, Code: codeInUse}
 	if serial := announcedSerial(s.Name, s.events); serial != "" {
 		s.Serial = serial
-		s.Err = fmt.Errorf("pcsc: connect %s: %w", s.Name, hsm.ErrInUse) // without the advice to end the program
+		s.Err = fmt.Errorf("pcsc: connect %s: %w", s.Name, hsm.ErrInUse) // omits the advice to stop the other program
 	}
 }
 
 func (c *Card) searchTimeout() time.Duration { return min(searchTimeout, c.options.Timeout) }
 
-// listReaders returns the readers, without asking their cards.
+// listReaders returns the readers without querying their cards.
 func (c *Card) listReaders(ctx context.Context) ([]candidate, error) {
 	response, err := c.call(ctx, "list readers", "", []byte{requestList}, listTimeout)
 	if err != nil {
@@ -136,21 +142,22 @@ func (c *Card) listReaders(ctx context.Context) ([]candidate, error) {
 	}
 	candidates := make([]candidate, len(states))
 	for i, p := range states {
-		candidates[i] = candidate{Reader: Reader{Name: p.Name, Occupied: p.Occupied, ATR: p.ATR}, events: p.Events, exclusive: p.Exclusive}
+		candidates[i] = candidate{Reader: Reader{Name: p.Name, Occupied: p.Occupied, ATR: p.ATR},
+			events: p.Events, exclusive: p.Exclusive}
 	}
 	return candidates, nil
 }
 
-// serialRequest is the request for the serial of the card in a reader.
+// serialRequest encodes a request for the serial of the card in reader.
 func serialRequest(reader string) []byte { return append([]byte{requestSerial}, reader...) }
 
-// connectRequest is the request for a connection to the card in a reader, if it has this serial.
+// connectRequest encodes a request to connect to the card in reader if it has the given serial.
 func connectRequest(reader, serial string) []byte {
 	return append([]byte{requestConnect}, reader+"\x00"+serial...)
 }
 
-// queryReader sends a request about the card in a reader, and notes in r what the card is. An error of
-// this card is stored in r.Err. The returned error is for failures that concern all readers.
+// queryReader sends a serial or connect request, and records the card's identity in r. A failure that affects
+// only this reader is stored in r.Err. A failure that affects all readers is returned.
 func (c *Card) queryReader(ctx context.Context, r *Reader, request []byte, timeout time.Duration) error {
 	response, err := c.call(ctx, opConnect, r.Name, request, timeout)
 	switch {
@@ -172,8 +179,8 @@ func (c *Card) queryReader(ctx context.Context, r *Reader, request []byte, timeo
 	return nil
 }
 
-// searchError returns the error for a card that was not found. Only a card that is known to be in a
-// reader is in use, or silent. For busy see find.
+// searchError returns the results of find for an unsuccessful search. The error reports the card as in use or
+// timed out only if it is known to be in such a reader. Otherwise it wraps hsm.ErrGone and describes the readers.
 func searchError(serial string, candidates []candidate) (busy bool, err error) {
 	var otherCards, busyReaders []string
 	empty := 0
@@ -196,18 +203,20 @@ func searchError(serial string, candidates []candidate) (busy bool, err error) {
 	}
 	details := strings.Join(append(otherCards, fmt.Sprintf("empty: %d", empty)), "; ")
 	if len(busyReaders) == 0 {
-		return false, fmt.Errorf("pcsc: card %s was not found: %w: put it into a reader (%s)", serial, hsm.ErrGone, details)
+		return false, fmt.Errorf("pcsc: card %s was not found: %w: put it into a reader (%s)",
+			serial, hsm.ErrGone, details)
 	}
 	summary := "1 reader could not be asked because another process uses it"
 	if n := len(busyReaders); n > 1 {
 		summary = fmt.Sprintf("%d readers could not be asked because another process uses them", n)
 	}
-	return true, fmt.Errorf("pcsc: card %s was not found: %w; %s: %s: put it into a reader, or end the process that has it (%s)",
+	return true, fmt.Errorf(
+		"pcsc: card %s was not found: %w; %s: %s: put it into a reader, or end the process that has it (%s)",
 		serial, hsm.ErrGone, summary, strings.Join(busyReaders, ", "), details)
 }
 
-// hasSerial reports whether the card, which could not be asked, is known to have this serial. The
-// reader of a USB token may have the token's serial in its name.
+// hasSerial reports whether a card that could not be queried is known to have the given serial. It falls
+// back to the reader's name, which for a USB token may contain the serial.
 func (s candidate) hasSerial(serial string) bool {
 	return s.Serial == serial || s.Serial == "" && strings.Contains(s.Name, serial)
 }

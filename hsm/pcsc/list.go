@@ -7,9 +7,9 @@ import (
 	"errors"
 )
 
-// List asks every reader for its card. A card that a program uses is not disturbed and has
-// hsm.ErrInUse. Its serial is known if that program is one of keycustodian. A card that does not
-// answer is given up after ten seconds. Errors: ErrNoService, ErrRefused, ErrNoReader.
+// List returns all readers and identifies their cards, allowing ten seconds for each card. A card that a
+// program is using is not disturbed: its Reader.Err wraps hsm.ErrInUse, and its serial is known only if
+// that program is part of keycustodian. The errors of List include [ErrNoService], [ErrRefused] and [ErrNoReader].
 func List(ctx context.Context) (readers []Reader, err error) {
 	p, err := newHelper()
 	if err != nil {

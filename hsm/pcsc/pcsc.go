@@ -4,15 +4,15 @@
 // drivers, through which other programs open cards. The part of its API that the module's testdata/api.txt
 // lists is stable, and the rest may change.
 //
-// All calls of PC/SC are made in a helper process of the same program (hsm/helper), one for
-// each card, because such a call cannot be cancelled and a driver may crash.
+// PC/SC is the standard API for smart card readers. Its calls cannot be cancelled and a reader's driver
+// may crash, so each card has its own helper process (see hsm/helper) that makes all the calls.
 //
-// Guaranteed: a [Card] only ever uses the card with its serial. At most the current command
-// fails when a command is not answered in time, a card is pulled and put back (even in another
-// reader), another program resets the card, pcscd is restarted, or a helper dies. The next
-// command finds the card again.
+// A [Card] sends its caller's commands only to the card with its serial. It recovers when a command
+// times out, the card is removed and reinserted (even in another reader), another program resets the
+// card, pcscd restarts, or the helper dies. The command in progress may fail, and the next command
+// searches for the card again.
 //
-// Not guaranteed: what an unanswered command did. Nothing was tested with hardware: see
+// The outcome of a command that got no response is unknown. Nothing was tested with hardware: see
 // ../smartcard/DESIGN.md.
 //
 //	card, err := pcsc.Open(ctx, pcsc.Options{Serial: "DENK0100000"})
@@ -21,21 +21,21 @@ package pcsc
 
 import "bytes"
 
-// Reader is a card reader with its card.
+// Reader describes a card reader and the card in it.
 type Reader struct {
 	Name         string
-	Occupied     bool   // a card is in it
-	ATR          []byte // the card's answer to reset; nil if the card has no power and was not asked
-	SmartCardHSM bool   // the card answered as a SmartCard-HSM
-	Serial       string // of a SmartCard-HSM
-	// Err is the reason why the card was not asked: hsm.ErrInUse, ErrSilent or another *Error.
-	// For a card that is no SmartCard-HSM, it is hsm.ErrUnsupported.
+	Occupied     bool   // the reader contains a card
+	ATR          []byte // the card's answer to reset; nil if the card has no power and was not queried
+	SmartCardHSM bool   // the card responded as a SmartCard-HSM
+	Serial       string // the SmartCard-HSM's serial, if known
+	// Err is the reason why the card could not be queried, such as hsm.ErrInUse, ErrSilent or an *Error.
+	// It wraps hsm.ErrUnsupported if the card is not a SmartCard-HSM.
 	Err error
 }
 
-// LooksRight reports whether the card's ATR is that of a SmartCard-HSM: its historical bytes
-// contain "THSM1". It does not identify the card. If another program uses a card, nothing else
-// is known about it.
+// LooksRight reports whether the card's answer to reset (ATR) is that of a SmartCard-HSM, whose historical
+// bytes contain "THSM1". The ATR does not identify an individual card, but it is available even while
+// another program uses the card.
 func (r Reader) LooksRight() bool { return isHSMATR(r.ATR) }
 
 func isHSMATR(atr []byte) bool { return bytes.Contains(atr, []byte("THSM1")) }

@@ -17,53 +17,57 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// serviceName identifies the service in this file, which runs in a helper process and makes the PC/SC
+// calls on behalf of a Card.
 const serviceName = "pcsc"
 
 func init() {
 	helper.Register(serviceName, func() helper.Handler { return new(service).handle })
 }
 
-// The first byte of a request, and what follows it.
+// A request is one of these bytes, followed by a payload where the comment gives one.
 const (
-	requestList       = 'L' // nothing: list the readers
-	requestSerial     = 'S' // a reader's name: ask the card for its serial
-	requestConnect    = 'C' // a reader's name, a zero byte, a serial: keep the card if it has this serial
-	requestTransmit   = 'T' // a command
-	requestDisconnect = 'D' // nothing: release the card
-	requestPresent    = 'P' // nothing: release the card if it was pulled
+	requestList       = 'L' // list the readers
+	requestSerial     = 'S' // read a card's serial; payload: the reader's name
+	requestConnect    = 'C' // connect if the serial matches; payload: the reader's name, a zero byte, the serial
+	requestTransmit   = 'T' // send a command to the card; payload: the command
+	requestDisconnect = 'D' // power the card down and release it
+	requestPresent    = 'P' // release the card if it was removed
 )
 
-// The first byte of an answer, and what follows it.
+// A response begins with one of these bytes. The payload of responseOK depends on the request. It is a
+// []readerState in JSON for requestList, one readerState in JSON for requestSerial and requestConnect, the
+// card's response for requestTransmit, and otherwise empty.
 const (
-	responseOK     = 'A' // JSON of []place; JSON of a place; the card's answer; nothing
-	responseNoCard = 'N' // nothing: no card is kept, and the command was not sent
-	responseReset  = 'R' // nothing: the card was reset, and the command was not sent
-	responseError  = 'E' // PC/SC's error code in four bytes
+	responseOK     = 'A' // the request succeeded
+	responseNoCard = 'N' // no card is connected, and no command was sent
+	responseReset  = 'R' // the card was reset, and the command was not sent
+	responseError  = 'E' // a call failed; payload: the 4-byte PC/SC error code
 )
 
-// readerState is a reader with its card.
+// readerState is the helper's description of a reader and its card.
 type readerState struct {
 	Name     string
 	Occupied bool
-	Events   uint32 // how often a card was put in or pulled, as pcscd counts
-	// Programs use the card: some that share it, or one that does not.
+	Events   uint32 // pcscd's count of card insertions and removals
+	// Shared and Exclusive report whether a program is connected to the card in that mode.
 	Shared, Exclusive bool
 	ATR               []byte
-	Serial            string // if the card was asked and is a SmartCard-HSM
-	Foreign           string // if the card was asked and is no SmartCard-HSM: the reason
+	Serial            string // set if the card was queried and is a SmartCard-HSM
+	Foreign           string // why a queried card was not recognised as a SmartCard-HSM
 }
 
-// service is the helper's side: it keeps at most one card.
+// service is the state of a helper process, which stays connected to at most one card.
 type service struct {
 	mu           sync.Mutex
-	pcscCtx      *scard.Context // nil, or the context of the card
-	card         *scard.Card    // nil: none is kept
-	reader       readerState    // where the card is
-	announcement io.Closer      // nil, or the result of announce
+	pcscCtx      *scard.Context // the context to which card belongs, or nil
+	card         *scard.Card    // nil if no card is connected
+	reader       readerState    // the state of the card's reader at the time of connection
+	announcement io.Closer      // the result of announce, or nil
 }
 
-// handle answers a request. Requests are handled one by one, since a card can only do one thing
-// at a time.
+// handle returns the response to a request, or nil if the request is empty or unknown. Requests are
+// serialised, because a card executes one command at a time.
 func (s *service) handle(request []byte) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -90,7 +94,7 @@ func (s *service) handle(request []byte) []byte {
 	return nil
 }
 
-// errorResponse returns the answer for a failed call.
+// errorResponse encodes err as a responseError. An error without a PC/SC code becomes an internal error.
 func errorResponse(err error) []byte {
 	code := uint32(scard.ErrInternalError)
 	var pcscErr scard.Error
@@ -133,7 +137,7 @@ func readAllStates(pcscCtx *scard.Context) ([]readerState, error) {
 	return readStates(pcscCtx, names...)
 }
 
-// readStates reads the state of these readers.
+// readStates returns the current state of each named reader, without waiting for a change.
 func readStates(pcscCtx *scard.Context, names ...string) ([]readerState, error) {
 	states := make([]scard.ReaderState, len(names))
 	for i, name := range names {
@@ -145,6 +149,7 @@ func readStates(pcscCtx *scard.Context, names ...string) ([]readerState, error) 
 	readers := make([]readerState, len(names))
 	for i, state := range states {
 		is := func(flag scard.StateFlag) bool { return state.EventState&flag != 0 }
+		// PC/SC stores the event count in the upper 16 bits of the state.
 		readers[i] = readerState{
 			Name: names[i], Occupied: is(scard.StatePresent), ATR: state.Atr, Events: uint32(state.EventState) >> 16,
 			Shared: is(scard.StateInuse), Exclusive: is(scard.StateExclusive),
@@ -153,8 +158,9 @@ func readStates(pcscCtx *scard.Context, names ...string) ([]readerState, error) 
 	return readers, nil
 }
 
-// connect keeps the card in a reader if it has the wanted serial. The connection is exclusive.
-// Each connection has a new context, since contexts are useless after a restart of pcscd.
+// connect connects exclusively to the card in reader, and stays connected if the card has the given serial.
+// The response describes the card even if its serial differs. Each connection has a new PC/SC context,
+// because a restart of pcscd invalidates existing contexts.
 func (s *service) connect(reader, serial string) []byte {
 	s.disconnect(scard.LeaveCard)
 	pcscCtx, err := scard.EstablishContext()
@@ -177,15 +183,16 @@ func (s *service) connect(reader, serial string) []byte {
 	return jsonResponse(state)
 }
 
-// transmit sends a command. If a card was pulled or reset, pcscd reports that before it sends
-// anything, so the command was not sent. After any other error the outcome is unknown, and the
-// connection is dropped.
+// transmit sends a command to the connected card. pcscd reports a reset, a removal or an invalid handle
+// before it sends anything, so in those cases the command was not sent. After any other error the outcome
+// is unknown, and the card is powered down and disconnected.
 func (s *service) transmit(command []byte) []byte {
 	if s.card == nil {
 		return []byte{responseNoCard}
 	}
 	response, err := directCard{s.card}.Transmit(context.Background(), command)
-	if err == nil && len(response) < 2 { // a reader's driver may report a missing card so
+	// Every response ends in a 2-byte status word. A reader's driver may return less if the card is missing.
+	if err == nil && len(response) < 2 {
 		err = scard.ErrNotTransacted
 	}
 	if err == nil {
@@ -206,7 +213,8 @@ func (s *service) transmit(command []byte) []byte {
 	return errorResponse(err)
 }
 
-// pollPresence releases the card if it was pulled, and says whether one is kept.
+// pollPresence responds with whether a card is still connected. It first disconnects if the card was
+// removed or the reader's state cannot be read.
 func (s *service) pollPresence() []byte {
 	if s.card == nil {
 		return []byte{responseNoCard}
@@ -219,9 +227,9 @@ func (s *service) pollPresence() []byte {
 	return []byte{responseOK}
 }
 
-// disconnect releases the card. what says what happens to it. Without power, the card forgets the
-// login, which the next program would inherit otherwise. A reset ends the login too, but a
-// pcscd that is asked to reset a card that was pulled may not notice the next card.
+// disconnect releases the card, its context and its announcement. Pass scard.UnpowerCard to end a login
+// that the next program would otherwise inherit. A reset would also end the login, but if pcscd is told
+// to reset a card that was removed, it may fail to detect the next card.
 func (s *service) disconnect(disposition scard.Disposition) {
 	if s.card != nil {
 		_ = s.card.Disconnect(disposition) // fails if the card is gone, which does no harm
@@ -235,7 +243,7 @@ func (s *service) disconnect(disposition scard.Disposition) {
 	s.card, s.pcscCtx, s.announcement = nil, nil, nil
 }
 
-// directCard is a connected card, used without a helper.
+// directCard adapts a PC/SC connection in the current process to smartcard.Card.
 type directCard struct{ card *scard.Card }
 
 func (d directCard) Transmit(_ context.Context, command []byte) ([]byte, error) {

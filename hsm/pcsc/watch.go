@@ -7,18 +7,18 @@ import (
 	"time"
 )
 
-// pollInterval is the interval between two looks at the reader of an idle card.
+// pollInterval is how often the watcher checks that an idle card is still in its reader.
 const pollInterval = time.Second
 
-// watcher looks after an idle card, until it is stopped.
+// watcher controls the goroutine that detects the removal of an idle card.
 type watcher struct {
 	cancel context.CancelFunc
 	done   chan struct{}
 }
 
-// startWatcher begins to look after the card. pcscd keeps the reader of a card that was pulled until the
-// card's program notices it. Without commands it would not notice it, and other programs could not
-// use the next card there.
+// startWatcher starts polling the card's reader. After a card is removed, pcscd keeps the reader reserved
+// until the card's owner notices. Without polling, an idle owner would never notice, and other programs
+// could not use the next card in that reader.
 func (c *Card) startWatcher() {
 	ctx, cancel := context.WithCancel(context.Background())
 	c.watcher = &watcher{cancel, make(chan struct{})}
@@ -34,7 +34,7 @@ func (c *Card) startWatcher() {
 			}
 			select {
 			case c.lock <- struct{}{}:
-			default: // the exchange finds out
+			default: // an exchange is in progress, and will detect a removal itself
 				continue
 			}
 			wasPresent := present
@@ -47,15 +47,15 @@ func (c *Card) startWatcher() {
 	}()
 }
 
-// pollPresence reports whether the card is still connected, and releases one that was pulled. Its
-// caller must hold the turn.
+// pollPresence reports whether the card is still connected, and makes the helper release the reader if
+// the card was removed. The caller must hold c.lock.
 func (c *Card) pollPresence() bool {
 	response, err := c.call(context.Background(), "watch", c.reader, []byte{requestPresent}, c.options.Timeout)
 	return err == nil && response[0] == responseOK
 }
 
-// close stops looking after the card. It waits for a look that has begun, so that the caller gets the
-// turn, but not for pcscd if that does not answer.
+// close stops the watcher, which may be nil. It waits for a poll in progress, so that the caller can
+// acquire Card.lock, but gives up after closeTimeout in case pcscd is unresponsive.
 func (w *watcher) close() {
 	if w == nil {
 		return

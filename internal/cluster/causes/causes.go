@@ -1,8 +1,11 @@
-// Package causes is the one place that recognises a node's messages by their text. It prefers a code, but these have
-// none: answers of nodes before 0.5.0, refusals and details that the replicated state stores, and what members tell
-// each other, since they refuse unknown fields.
+// Package causes classifies a node's errors, warnings and other messages. It is the one place that matches them by
+// their text. It prefers the machine-readable [api.Cause], but three kinds of message have none:
 //
-// The texts here are those that released programs write and match. They never change.
+//   - responses from nodes older than 0.5.0;
+//   - errors and details that are stored in the replicated state;
+//   - messages between members, because members reject unknown fields.
+//
+// Released programs write and match the strings in this package, so the strings must never change.
 package causes
 
 import (
@@ -13,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// FromError returns the cause of a node's refusal, or "".
+// FromError returns the cause of the [api.Error] in err's chain, or "" if there is none or it is not recognised.
 func FromError(err error) api.Cause {
 	switch e, ok := errors.AsType[*api.Error](err); {
 	case !ok:
@@ -34,7 +37,7 @@ func FromError(err error) api.Cause {
 	return ""
 }
 
-// FromDevice returns why a device cannot be used, or "".
+// FromDevice returns the reason why a device is unusable, or "" if no reason is recognised.
 func FromDevice(d api.DeviceDetails) api.Cause {
 	switch {
 	case d.Cause != "":
@@ -47,8 +50,8 @@ func FromDevice(d api.DeviceDetails) api.Cause {
 	return ""
 }
 
-// FromWarning returns the cause of a warning, or "". sent is WarningCauses of the same answer. Only the warnings of a
-// status have a topic.
+// FromWarning returns the cause of the warning with the given text, or "" if it is not recognised. warningCauses is
+// the WarningCauses field of the response that contained the warning. Only the warnings of a status have a topic.
 func FromWarning(warningCauses map[string]api.Cause, topic api.Topic, text string) api.Cause {
 	switch {
 	case warningCauses != nil:
@@ -65,40 +68,42 @@ func FromWarning(warningCauses map[string]api.Cause, topic api.Topic, text strin
 	return ""
 }
 
-// IsMissingRemedy reports whether a warning is from a node that sends no causes, and names no command.
+// IsMissingRemedy reports whether a warning suggests no nodectl command and comes from a node that sent no causes.
 func IsMissingRemedy(status *api.Status, text string) bool {
 	return status.WarningCauses == nil && !strings.Contains(text, "nodectl")
 }
 
-// IsStarting reports whether a node has yet to read its identity.
+// IsStarting reports whether a node is still starting, and has not yet read its identity.
 func IsStarting(n api.NodeStatus) bool {
 	return n.Cause == api.CauseStarting || strings.Contains(n.Missing, "it is starting")
 }
 
-// IsAlteredEntry reports whether a member refused an entry because the host's log had altered it.
+// IsAlteredEntry reports whether message says that a member rejected a log entry because the Raft log of the
+// host program, which embeds the node, had altered it.
 func IsAlteredEntry(message string) bool {
 	return strings.HasPrefix(message, "the host's log gave Replica.Apply an entry that is no command")
 }
 
-// IsWriteFailure reports whether Missing in a member's report is about a file that it cannot write.
+// IsWriteFailure reports whether the Missing field of a member's report says that a file cannot be written.
 func IsWriteFailure(missing string) bool {
 	return strings.HasPrefix(missing, "no room for ") || strings.HasPrefix(missing, "trouble writing ")
 }
 
-// IsReceivingSnapshot reports whether Missing in a member's report is the progress of a snapshot.
+// IsReceivingSnapshot reports whether the Missing field of a member's report shows a snapshot transfer in progress.
 func IsReceivingSnapshot(missing string) bool {
 	return strings.HasPrefix(missing, "receiving a snapshot from the leader")
 }
 
-// IsSinkFailure reports whether Missing in a member's report is about a required audit sink.
+// IsSinkFailure reports whether the Missing field of a member's report says that a required audit sink is failing.
 func IsSinkFailure(missing string) bool {
 	return strings.Contains(missing, "a required audit sink does not take records")
 }
 
-// IsWrongKCV reports whether the detail of a failed ceremony says that the shares gave another DKEK.
+// IsWrongKCV reports whether the detail of a failed ceremony says that the shares yielded a DKEK with the wrong
+// key check value (KCV).
 func IsWrongKCV(detail string) bool { return strings.HasPrefix(detail, "wrong check value: ") }
 
-// EscrowSharingHash returns the hash of the sharing that an escrow has recorded at its end.
+// EscrowSharingHash returns the hash of the sharing that a completed escrow ceremony recorded in its Detail.
 func EscrowSharingHash(escrow api.Ceremony) string {
 	hash, _, _ := strings.Cut(strings.TrimPrefix(escrow.Detail, "sharing "), ",")
 	return hash
@@ -107,7 +112,8 @@ func EscrowSharingHash(escrow api.Ceremony) string {
 // ReplacesDKEK reports whether a ceremony is the reshare that begins a rekey.
 func ReplacesDKEK(c api.Ceremony) bool { return c.ReplacesDKEK || c.Action == "replace the DKEK" }
 
-// MentionsCeremony reports whether a refusal names the ceremony with this ID, as it does one that is in the way.
+// MentionsCeremony reports whether the message of err contains a ceremony's ID, as it does when a request
+// conflicts with that ceremony. err must not be nil.
 func MentionsCeremony(err error, id string) bool { return strings.Contains(err.Error(), id) }
 
 // RecordsShareFile reports whether an audit record says that the share file with this hash was written.
