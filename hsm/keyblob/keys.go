@@ -264,7 +264,8 @@ func decode(h Header, plaintext []byte, constantTime bool) (PrivateKey, error) {
 // it could not be wiped.
 func (k *Keys) withDerived(f func(derived []byte) error) (err error) {
 	k.derived.With(func(p []byte) {
-		if err = ErrWiped; len(p) > 0 {
+		err = ErrWiped
+		if len(p) > 0 {
 			err = f(p)
 		}
 	})

@@ -99,7 +99,7 @@ func checkSameKey(from *Keys, blob, oldKeys []byte, to *Keys, newBlob, newKeys [
 	if afterErr == nil {
 		defer after.Wipe()
 	}
-	if fmt.Sprint(beforeErr) != fmt.Sprint(afterErr) || afterErr == nil && !equalKeys(before, after) {
+	if fmt.Sprint(beforeErr) != fmt.Sprint(afterErr) || (afterErr == nil && !equalKeys(before, after)) {
 		return errKeyMismatch
 	}
 	return nil

@@ -92,7 +92,8 @@ func (p *readerState) identify(card smartcard.Card) error {
 	if errors.As(err, &pcscErr) {
 		return pcscErr
 	}
-	if p.Serial, p.Foreign = serial, ""; err != nil {
+	p.Serial, p.Foreign = serial, ""
+	if err != nil {
 		p.Foreign = err.Error()
 	}
 	return nil

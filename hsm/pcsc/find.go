@@ -161,8 +161,7 @@ func connectRequest(reader, serial string) []byte {
 func (c *Card) queryReader(ctx context.Context, r *Reader, request []byte, timeout time.Duration) error {
 	response, err := c.call(ctx, opConnect, r.Name, request, timeout)
 	switch {
-	case err != nil && (ctx.Err() != nil || errors.Is(err, ErrNoService) || errors.Is(err, ErrRefused) ||
-		errors.Is(err, helper.ErrNotSent) || errors.Is(err, helper.ErrClosed)):
+	case err != nil && (ctx.Err() != nil || affectsAllReaders(err)):
 		return err
 	case err != nil:
 		r.Err = err
@@ -177,6 +176,12 @@ func (c *Card) queryReader(ctx context.Context, r *Reader, request []byte, timeo
 		r.Err = fmt.Errorf("pcsc: connect %s: %w: %s", r.Name, hsm.ErrUnsupported, state.Foreign)
 	}
 	return nil
+}
+
+// affectsAllReaders reports whether err means that pcscd or the helper is unavailable to this process.
+func affectsAllReaders(err error) bool {
+	return errors.Is(err, ErrNoService) || errors.Is(err, ErrRefused) ||
+		errors.Is(err, helper.ErrNotSent) || errors.Is(err, helper.ErrClosed)
 }
 
 // searchError returns the results of find for an unsuccessful search. The error reports the card as in use or
@@ -218,5 +223,5 @@ func searchError(serial string, candidates []candidate) (busy bool, err error) {
 // hasSerial reports whether a card that could not be queried is known to have the given serial. It falls
 // back to the reader's name, which for a USB token may contain the serial.
 func (s candidate) hasSerial(serial string) bool {
-	return s.Serial == serial || s.Serial == "" && strings.Contains(s.Name, serial)
+	return s.Serial == serial || (s.Serial == "" && strings.Contains(s.Name, serial))
 }
