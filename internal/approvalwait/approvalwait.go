@@ -11,23 +11,23 @@ import (
 	"time"
 )
 
-type watchKey struct{}
+type observerKey struct{}
 
 // WithObserver returns a context under which begin is called when a wait begins, and its result when the
 // wait ends. Waits may overlap.
 func WithObserver(ctx context.Context, begin func() (end func())) context.Context {
-	return context.WithValue(ctx, watchKey{}, func() func() {
-		outer, own := Begin(ctx), begin()
+	return context.WithValue(ctx, observerKey{}, func() func() {
+		endOuter, endInner := Begin(ctx), begin()
 		return func() {
-			own()
-			outer()
+			endInner()
+			endOuter()
 		}
 	})
 }
 
 // Begin says that a call under ctx waits for approvals, until end is called.
 func Begin(ctx context.Context) (end func()) {
-	if begin, ok := ctx.Value(watchKey{}).(func() func()); ok {
+	if begin, ok := ctx.Value(observerKey{}).(func() func()); ok {
 		return begin()
 	}
 	return func() {}
@@ -48,48 +48,48 @@ func PauseTimeouts(ctx context.Context) (resume func()) {
 // begins again after it. So the context has no deadline of its own.
 func WithTimeout(parent context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
 	inner, cancel := context.WithCancelCause(parent)
-	t := &timeout{Context: inner, limit: limit, done: make(chan struct{})}
+	t := &timeoutContext{Context: inner, limit: limit, done: make(chan struct{})}
 	t.timer = time.AfterFunc(limit, func() { cancel(context.DeadlineExceeded) })
-	context.AfterFunc(inner, t.end)
+	context.AfterFunc(inner, t.finish)
 	if inner.Err() != nil {
-		t.end()
+		t.finish()
 	}
 	pausable := context.WithValue(t, pauseKey{}, func() func() {
-		outer, own := PauseTimeouts(parent), t.pause()
+		resumeOuter, resumeInner := PauseTimeouts(parent), t.pause()
 		return func() {
-			own()
-			outer()
+			resumeInner()
+			resumeOuter()
 		}
 	})
 	return WithObserver(pausable, t.pause), func() {
 		cancel(nil)
-		t.end()
+		t.finish()
 	}
 }
 
-// timeout has a channel of its own, so that contexts below it take their error from Err.
-type timeout struct {
+// timeoutContext has a channel of its own, so that contexts below it take their error from Err.
+type timeoutContext struct {
 	context.Context
 	limit time.Duration
 	timer *time.Timer
 	done  chan struct{}
 
-	mu    sync.Mutex
-	waits int
-	err   error
+	mu     sync.Mutex
+	pauses int
+	err    error
 }
 
 // Done implements context.Context.
-func (t *timeout) Done() <-chan struct{} { return t.done }
+func (t *timeoutContext) Done() <-chan struct{} { return t.done }
 
 // Err implements context.Context.
-func (t *timeout) Err() error {
+func (t *timeoutContext) Err() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.err
 }
 
-func (t *timeout) end() {
+func (t *timeoutContext) finish() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.err != nil {
@@ -102,15 +102,15 @@ func (t *timeout) end() {
 	close(t.done)
 }
 
-func (t *timeout) pause() (resume func()) {
+func (t *timeoutContext) pause() (resume func()) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.waits++
+	t.pauses++
 	t.timer.Stop()
 	return func() {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		if t.waits--; t.waits == 0 && t.err == nil {
+		if t.pauses--; t.pauses == 0 && t.err == nil {
 			t.timer.Reset(t.limit)
 		}
 	}

@@ -59,9 +59,9 @@ func (t *Table[N, V]) Delete(n N) {
 
 // All yields the numbers and their values, in no order.
 func (t *Table[N, V]) All(yield func(N, *V) bool) {
-	for number, p := range t.pages {
+	for pageIndex, p := range t.pages {
 		for i := range p.values {
-			if p.present&(1<<i) != 0 && !yield(number*pageSize+N(i), &p.values[i]) {
+			if p.present&(1<<i) != 0 && !yield(pageIndex*pageSize+N(i), &p.values[i]) {
 				return
 			}
 		}

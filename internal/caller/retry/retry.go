@@ -15,12 +15,12 @@ import (
 // IsTransient reports whether an error may go away by itself: a leader is being elected, or a
 // node restarts.
 func IsTransient(err error) bool {
-	var said *api.Error
-	var silent *client.UnreachableError
-	if errors.As(err, &said) {
-		return said.Code.Exit() == api.ExitRetry || said.Code == api.CodeUnavailable || said.Code == api.CodeTimeout
+	var apiErr *api.Error
+	var unreachableErr *client.UnreachableError
+	if errors.As(err, &apiErr) {
+		return apiErr.Code.Exit() == api.ExitRetry || apiErr.Code == api.CodeUnavailable || apiErr.Code == api.CodeTimeout
 	}
-	return errors.As(err, &silent)
+	return errors.As(err, &unreachableErr)
 }
 
 // Sleep waits for d. If ctx ends first, it returns the error of ctx.
@@ -49,8 +49,8 @@ func StaleReadError() error {
 // FetchConfirmedPolicy returns the policy for a command that builds a change on it. A policy that may be old is an error,
 // because the change would undo newer settings, and could still reach a node with a majority.
 func FetchConfirmedPolicy(ctx context.Context, c *client.Client) (policy api.Policy, err error) {
-	answer, err := c.Do(ctx, api.PolicyShow, nil, &policy)
-	if err == nil && answer.StateAge != 0 {
+	resp, err := c.Do(ctx, api.PolicyShow, nil, &policy)
+	if err == nil && resp.StateAge != 0 {
 		return api.Policy{}, &api.Error{
 			Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back",
 			Message: "no majority confirms the policy of the node that answers, so nothing was changed",
@@ -61,10 +61,10 @@ func FetchConfirmedPolicy(ctx context.Context, c *client.Client) (policy api.Pol
 
 // TrackStaleReads returns a context for requests, and a function that returns [StaleReadError] if one of them was answered
 // from a state that may be old. It replaces any trace of ctx.
-func TrackStaleReads(ctx context.Context) (_ context.Context, unconfirmed func() error) {
+func TrackStaleReads(ctx context.Context) (_ context.Context, checkStale func() error) {
 	var stale atomic.Bool
-	note := func(answer client.Answer, err error) { stale.CompareAndSwap(false, err == nil && answer.StateAge != 0) }
-	return client.WithTrace(ctx, func(string) func(client.Answer, error) { return note }), func() error {
+	record := func(resp client.Answer, err error) { stale.CompareAndSwap(false, err == nil && resp.StateAge != 0) }
+	return client.WithTrace(ctx, func(string) func(client.Answer, error) { return record }), func() error {
 		if stale.Load() {
 			return StaleReadError()
 		}

@@ -59,8 +59,8 @@ func Hours(h *fsm.UseHours) *api.Hours {
 		return nil
 	}
 	const everyDay = 1<<7 - 1
-	clock := func(minute uint16) string { return fmt.Sprintf("%02d:%02d", minute/60, minute%60) }
-	wire := &api.Hours{From: clock(h.From), Until: clock(h.Until), Zone: h.Zone}
+	formatTime := func(minute uint16) string { return fmt.Sprintf("%02d:%02d", minute/60, minute%60) }
+	wire := &api.Hours{From: formatTime(h.From), Until: formatTime(h.Until), Zone: h.Zone}
 	for _, day := range []time.Weekday{1, 2, 3, 4, 5, 6, 0} { // Monday first
 		if h.Days != everyDay && h.Days&(1<<day) != 0 {
 			wire.Days = append(wire.Days, strings.ToLower(day.String()[:3]))

@@ -27,7 +27,7 @@ func Device(m *fsm.Member, keys int) api.Device {
 }
 
 // FormerDevices lists the devices that have left the cluster with a DKEK.
-func FormerDevices(view *fsm.View) (all []api.FormerDevice) {
+func FormerDevices(view *fsm.View) (devices []api.FormerDevice) {
 	for d := range view.FormerDevices() {
 		wire := api.FormerDevice{
 			Serial: d.Serial, Kind: d.Kind, Name: d.Name, KCV: d.KCV.String(),
@@ -42,7 +42,7 @@ func FormerDevices(view *fsm.View) (all []api.FormerDevice) {
 		if d.Node != (dkek.NodeID{}) {
 			wire.Node = d.Node.String()
 		}
-		all = append(all, wire)
+		devices = append(devices, wire)
 	}
-	return all
+	return devices
 }

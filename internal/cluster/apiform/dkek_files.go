@@ -10,19 +10,19 @@ import (
 )
 
 // DKEKFiles converts the record of an escrow or export. The present operators determine who has left since.
-func DKEKFiles(f fsm.DKEKFiles, present fsm.OperatorSet) api.DKEKFiles {
-	recipients, left := map[string]string{}, map[string]bool{}
+func DKEKFiles(f fsm.DKEKFiles, current fsm.OperatorSet) api.DKEKFiles {
+	recipients, removed := map[string]string{}, map[string]bool{}
 	for _, p := range f.People {
 		recipients[p.Name] = p.Recipient
 	}
 	for _, o := range f.Operators {
-		if _, stays := present.Find(o.Fingerprint()); !stays && recipients[o.Name] != "" {
-			left[o.Name] = true
+		if _, isCurrent := current.Find(o.Fingerprint()); !isCurrent && recipients[o.Name] != "" {
+			removed[o.Name] = true
 		}
 	}
 	return api.DKEKFiles{
 		Ceremony: f.Ceremony.String(), At: time.UnixMilli(f.Time).UTC(), KCV: f.KCV.String(), Threshold: f.Threshold,
 		People: slices.Sorted(maps.Keys(recipients)), Recipients: recipients, Unfinished: f.Unfinished,
-		FormerOperators: slices.Sorted(maps.Keys(left)),
+		FormerOperators: slices.Sorted(maps.Keys(removed)),
 	}
 }

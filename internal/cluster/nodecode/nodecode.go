@@ -40,13 +40,13 @@ type Code struct {
 // String returns the code as a word that needs no quotes in a shell.
 func (c Code) String() string {
 	head := Prefix + c.Name + "."
-	texts := strings.Join([]string{c.Address, c.APIAddress, c.DeviceKind, c.DeviceSerial}, "\n")
-	body := slices.Concat(c.ID[:], c.Fingerprint[:], []byte(texts))
+	fields := strings.Join([]string{c.Address, c.APIAddress, c.DeviceKind, c.DeviceSerial}, "\n")
+	body := slices.Concat(c.ID[:], c.Fingerprint[:], []byte(fields))
 	sum := sha256.Sum256(append([]byte(head), body...))
 	return head + encoding.EncodeToString(append(body, sum[:checksumSize]...))
 }
 
-var errDamaged = errors.New("the node code is incomplete or mistyped")
+var errMalformed = errors.New("the node code is incomplete or mistyped")
 
 // LineWrapHint is the advice for an argument that begins like a code, and is none.
 const LineWrapHint = "copy the whole code; if it is wrapped over several lines, put it in quotes"
@@ -68,25 +68,25 @@ func Parse(text string) (Code, error) {
 	c.Name, rest, _ = strings.Cut(rest, ".")
 	body, err := encoding.DecodeString(rest)
 	if err != nil || len(body) < len(c.ID)+len(c.Fingerprint)+checksumSize {
-		return Code{}, errDamaged
+		return Code{}, errMalformed
 	}
 	body = body[copy(c.ID[:], body):]
 	body = body[copy(c.Fingerprint[:], body):]
-	texts := strings.Split(string(body[:len(body)-checksumSize]), "\n")
-	if len(texts) != 4 {
-		return Code{}, errDamaged
+	fields := strings.Split(string(body[:len(body)-checksumSize]), "\n")
+	if len(fields) != 4 {
+		return Code{}, errMalformed
 	}
-	c.Address, c.APIAddress, c.DeviceKind, c.DeviceSerial = texts[0], texts[1], texts[2], texts[3]
+	c.Address, c.APIAddress, c.DeviceKind, c.DeviceSerial = fields[0], fields[1], fields[2], fields[3]
 	if c.String() != text {
-		return Code{}, errDamaged
+		return Code{}, errMalformed
 	}
-	if err := c.check(); err != nil {
+	if err := c.validate(); err != nil {
 		return Code{}, fmt.Errorf("node code: %w", err)
 	}
 	return c, nil
 }
 
-func (c Code) check() error {
+func (c Code) validate() error {
 	if err := fsm.ValidateName(c.Name); err != nil {
 		return err
 	}

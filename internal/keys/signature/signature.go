@@ -25,26 +25,26 @@ import (
 // ErrFormat means that a text or file holds no signature of this kind of key.
 var ErrFormat = errors.New("no signature of this type of key")
 
-type pair struct{ R, S *big.Int }
+type ecdsaSignature struct{ R, S *big.Int }
 
 // Parse returns the signature in content as devices write it: DER for ECDSA, the raw bytes for others.
 // It also reads r||s, which JWS has, and text: base64, hexadecimal digits, PEM, or JSON with a field
 // "signature". Line ends behind the signature are ignored. Errors: [ErrFormat], which says what was found.
 func Parse(public crypto.PublicKey, content []byte) ([]byte, error) {
-	for _, end := range []string{"", "\n", "\r\n", "\n\n", "\r\n\r\n"} { // \r alone may be the last byte of a signature
-		if signature := fromBytes(public, bytes.TrimSuffix(content, []byte(end))); signature != nil {
+	for _, suffix := range []string{"", "\n", "\r\n", "\n\n", "\r\n\r\n"} { // \r alone may be the last byte of a signature
+		if signature := parseBinary(public, bytes.TrimSuffix(content, []byte(suffix))); signature != nil {
 			return signature, nil
 		}
 	}
 	for _, decoded := range textfile.DecodeCandidates(content, "signature") {
-		if signature := fromBytes(public, decoded); signature != nil {
+		if signature := parseBinary(public, decoded); signature != nil {
 			return signature, nil
 		}
 	}
-	return nil, fmt.Errorf("%w: it has %d bytes, and %s", ErrFormat, len(content), wanted(public))
+	return nil, fmt.Errorf("%w: it has %d bytes, and %s", ErrFormat, len(content), describeExpectedFormat(public))
 }
 
-func wanted(public crypto.PublicKey) string {
+func describeExpectedFormat(public crypto.PublicKey) string {
 	switch key := public.(type) {
 	case *ecdsa.PublicKey:
 		return fmt.Sprintf("one of ECDSA is DER, or r and s of %d bytes each", fieldSize(key))
@@ -60,19 +60,19 @@ func wanted(public crypto.PublicKey) string {
 
 func fieldSize(key *ecdsa.PublicKey) int { return (key.Curve.Params().BitSize + 7) / 8 }
 
-// fromBytes returns nil if raw has not the form of a signature by this key.
-func fromBytes(public crypto.PublicKey, raw []byte) []byte {
+// parseBinary returns nil if raw has not the form of a signature by this key.
+func parseBinary(public crypto.PublicKey, raw []byte) []byte {
 	switch key := public.(type) {
 	case *ecdsa.PublicKey:
-		var numbers pair
-		if rest, err := asn1.Unmarshal(raw, &numbers); err == nil && len(rest) == 0 {
+		var parsed ecdsaSignature
+		if rest, err := asn1.Unmarshal(raw, &parsed); err == nil && len(rest) == 0 {
 			return raw
 		}
 		size := fieldSize(key)
-		if len(raw) != 2*size || isDigits(raw) { // digits may be those of a shorter signature
+		if len(raw) != 2*size || isHex(raw) { // digits may be those of a shorter signature
 			return nil
 		}
-		der, err := asn1.Marshal(pair{new(big.Int).SetBytes(raw[:size]), new(big.Int).SetBytes(raw[size:])})
+		der, err := asn1.Marshal(ecdsaSignature{new(big.Int).SetBytes(raw[:size]), new(big.Int).SetBytes(raw[size:])})
 		if err != nil {
 			return nil
 		}
@@ -93,7 +93,7 @@ func fromBytes(public crypto.PublicKey, raw []byte) []byte {
 	return nil
 }
 
-func isDigits(raw []byte) bool {
+func isHex(raw []byte) bool {
 	_, err := hex.Decode(make([]byte, len(raw)/2), raw)
 	return err == nil
 }
@@ -128,14 +128,14 @@ func Normalise[Name ~string](keyType Name, der []byte) []byte {
 	if keyType != "ecdsa-secp256k1" {
 		return der
 	}
-	var numbers pair
-	if rest, err := asn1.Unmarshal(der, &numbers); err != nil || len(rest) > 0 {
+	var parsed ecdsaSignature
+	if rest, err := asn1.Unmarshal(der, &parsed); err != nil || len(rest) > 0 {
 		return der
 	}
-	negated := new(big.Int).Sub(keytype.ByName(keyType).Curve.Params().N, numbers.S)
-	if negated.Sign() <= 0 || negated.Cmp(numbers.S) > 0 {
+	negated := new(big.Int).Sub(keytype.ByName(keyType).Curve.Params().N, parsed.S)
+	if negated.Sign() <= 0 || negated.Cmp(parsed.S) > 0 {
 		return der
 	}
-	low, _ := asn1.Marshal(pair{numbers.R, negated}) // cannot fail for two integers
+	low, _ := asn1.Marshal(ecdsaSignature{parsed.R, negated}) // cannot fail for two integers
 	return low
 }

@@ -11,13 +11,13 @@ import (
 // which is two seconds or more. A connection without traffic is probed, so that it fails as soon. Systems
 // other than Linux notice only that case. A receiver that stops reading for this long counts as dead.
 // After does nothing with connections other than TCP.
-func SetTimeout(conn net.Conn, limit time.Duration) {
+func SetTimeout(conn net.Conn, timeout time.Duration) {
 	tcp, ok := conn.(*net.TCPConn)
 	if !ok {
 		return
 	}
 	// A system that lacks an option keeps its default, with which the connection works too.
-	idle := (limit / 2).Truncate(time.Second)
-	_ = tcp.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: idle, Interval: time.Second, Count: int((limit - idle) / time.Second)})
-	limitUnacknowledged(tcp, limit)
+	idle := (timeout / 2).Truncate(time.Second)
+	_ = tcp.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: idle, Interval: time.Second, Count: int((timeout - idle) / time.Second)})
+	setUserTimeout(tcp, timeout)
 }

@@ -6,13 +6,13 @@ import (
 	"time"
 )
 
-// userTimeout is TCP_USER_TIMEOUT of tcp(7), which package syscall has only for some processors.
-const userTimeout = 0x12
+// tcpUserTimeout is TCP_USER_TIMEOUT of tcp(7), which package syscall has only for some processors.
+const tcpUserTimeout = 0x12
 
-func limitUnacknowledged(conn *net.TCPConn, limit time.Duration) {
+func setUserTimeout(conn *net.TCPConn, limit time.Duration) {
 	if raw, err := conn.SyscallConn(); err == nil {
 		_ = raw.Control(func(fd uintptr) {
-			_ = syscall.SetsockoptInt(int(fd), syscall.IPPROTO_TCP, userTimeout, int(limit.Milliseconds()))
+			_ = syscall.SetsockoptInt(int(fd), syscall.IPPROTO_TCP, tcpUserTimeout, int(limit.Milliseconds()))
 		})
 	}
 }

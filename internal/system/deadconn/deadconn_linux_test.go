@@ -23,7 +23,7 @@ func TestTheKernelHasTheLimit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for option, want := range map[int]int{userTimeout: 6000, syscall.TCP_KEEPIDLE: 3, syscall.TCP_KEEPINTVL: 1, syscall.TCP_KEEPCNT: 3} {
+	for option, want := range map[int]int{tcpUserTimeout: 6000, syscall.TCP_KEEPIDLE: 3, syscall.TCP_KEEPINTVL: 1, syscall.TCP_KEEPCNT: 3} {
 		raw.Control(func(fd uintptr) {
 			if got, err := syscall.GetsockoptInt(int(fd), syscall.IPPROTO_TCP, option); got != want {
 				t.Errorf("option %d is %d, want %d: %v", option, got, want, err)

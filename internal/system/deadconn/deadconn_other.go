@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-func limitUnacknowledged(*net.TCPConn, time.Duration) {}
+func setUserTimeout(*net.TCPConn, time.Duration) {}
 
 // IsIdle is always false: only the version for Linux can tell.
 func IsIdle(net.Conn) bool { return false }

@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// maxPath is the maximum length of a Unix socket's path on Linux, in bytes.
-const maxPath = 107
+// maxPathLen is the maximum length of a Unix socket's path on Linux, in bytes.
+const maxPathLen = 107
 
 // Peer is the process at the other end, as the kernel knows it.
 type Peer struct{ PID, UID, GID int }
@@ -24,9 +24,9 @@ func Listen(path string, mode fs.FileMode) (*net.UnixListener, error) {
 	if err := CheckPath(path); err != nil {
 		return nil, err
 	}
-	if left, err := IsStale(path); err != nil {
+	if stale, err := IsStale(path); err != nil {
 		return nil, err
-	} else if left {
+	} else if stale {
 		if err := os.Remove(path); err != nil {
 			return nil, err
 		}
@@ -34,9 +34,9 @@ func Listen(path string, mode fs.FileMode) (*net.UnixListener, error) {
 	// The socket is created without rights for others: if they were removed
 	// afterwards, others could connect in between.
 	config := net.ListenConfig{Control: func(_, _ string, raw syscall.RawConn) error {
-		var failed error
-		err := raw.Control(func(fd uintptr) { failed = unix.Fchmod(int(fd), uint32(mode&0o600)) })
-		return errors.Join(err, failed)
+		var chmodErr error
+		err := raw.Control(func(fd uintptr) { chmodErr = unix.Fchmod(int(fd), uint32(mode&0o600)) })
+		return errors.Join(err, chmodErr)
 	}}
 	bound, err := config.Listen(context.Background(), "unix", path)
 	if err != nil {
@@ -51,8 +51,8 @@ func Listen(path string, mode fs.FileMode) (*net.UnixListener, error) {
 
 // CheckPath refuses a path that is too long for a socket.
 func CheckPath(path string) error {
-	if len(path) > maxPath {
-		return fmt.Errorf("the path of a socket is longer than %d bytes: set a shorter one", maxPath)
+	if len(path) > maxPathLen {
+		return fmt.Errorf("the path of a socket is longer than %d bytes: set a shorter one", maxPathLen)
 	}
 	return nil
 }

@@ -13,15 +13,15 @@ func PeerCredentials(conn *net.UnixConn) (Peer, error) {
 		return Peer{}, err
 	}
 	var credentials *unix.Ucred
-	var failed error
+	var sockoptErr error
 	err = raw.Control(func(fd uintptr) {
-		credentials, failed = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
+		credentials, sockoptErr = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
 	})
 	if err != nil {
 		return Peer{}, err
 	}
-	if failed != nil {
-		return Peer{}, failed
+	if sockoptErr != nil {
+		return Peer{}, sockoptErr
 	}
 	return Peer{PID: int(credentials.Pid), UID: int(credentials.Uid), GID: int(credentials.Gid)}, nil
 }

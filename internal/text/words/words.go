@@ -37,27 +37,27 @@ var units = []struct {
 // Duration returns "7 days", "1 hour 30 minutes", "1.5 seconds" or "250 ms". It rounds to microseconds below
 // a second, to milliseconds below a minute, and to seconds from there on. Round a measured time first.
 func Duration(d time.Duration) string {
-	size, sign := d.Abs(), ""
+	abs, sign := d.Abs(), ""
 	if d < 0 {
 		sign = "-"
 	}
-	if short := size.Round(time.Microsecond); short < time.Second && size > 0 {
-		return sign + decimal(short, time.Millisecond) + " ms"
+	if rounded := abs.Round(time.Microsecond); rounded < time.Second && abs > 0 {
+		return sign + formatDecimal(rounded, time.Millisecond) + " ms"
 	}
-	if short := size.Round(time.Millisecond); short < time.Minute && short != time.Second {
-		return sign + decimal(short, time.Second) + " seconds"
+	if rounded := abs.Round(time.Millisecond); rounded < time.Minute && rounded != time.Second {
+		return sign + formatDecimal(rounded, time.Second) + " seconds"
 	}
 	var parts []string
-	size = size.Round(time.Second)
+	abs = abs.Round(time.Second)
 	for _, unit := range units {
-		if size >= unit.length {
-			parts = append(parts, Count(size/unit.length, unit.name))
-			size %= unit.length
+		if abs >= unit.length {
+			parts = append(parts, Count(abs/unit.length, unit.name))
+			abs %= unit.length
 		}
 	}
 	return sign + strings.Join(parts, " ")
 }
 
-func decimal(d, unit time.Duration) string {
+func formatDecimal(d, unit time.Duration) string {
 	return strconv.FormatFloat(float64(d)/float64(unit), 'f', -1, 64)
 }

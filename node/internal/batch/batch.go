@@ -30,7 +30,7 @@ type Custodian interface {
 
 // Run calls do for 0 to count-1, in up to workers goroutines, one of which is the caller's. When do returns false, no
 // further call begins. The calls that were made are those for 0 to done-1.
-func Run(count, workers int, do func(i int) (goOn bool)) (done int) {
+func Run(count, workers int, do func(i int) (proceed bool)) (done int) {
 	var next atomic.Int64
 	var stopped atomic.Bool
 	work := func() {
@@ -40,11 +40,11 @@ func Run(count, workers int, do func(i int) (goOn bool)) (done int) {
 			}
 		}
 	}
-	var others sync.WaitGroup
+	var wg sync.WaitGroup
 	for range min(workers, count) - 1 {
-		others.Go(work)
+		wg.Go(work)
 	}
 	work()
-	others.Wait()
+	wg.Wait()
 	return min(int(next.Load()), count)
 }

@@ -10,18 +10,18 @@ import (
 
 // Wrap adds to err what was being done. The text names package node only once, whatever err was
 // wrapped in before.
-func Wrap(err error, what string, args ...any) error {
-	return &failed{fmt.Sprintf(what, args...), err}
+func Wrap(err error, format string, args ...any) error {
+	return &opError{fmt.Sprintf(format, args...), err}
 }
 
-type failed struct {
-	what string
-	err  error
+type opError struct {
+	op  string
+	err error
 }
 
-func (e *failed) Error() string {
+func (e *opError) Error() string {
 	// A device, or a step, may have named the operation already.
-	return "node: " + e.what + ": " + strings.TrimPrefix(api.Plain(e.err.Error()), e.what+": ")
+	return "node: " + e.op + ": " + strings.TrimPrefix(api.Plain(e.err.Error()), e.op+": ")
 }
 
-func (e *failed) Unwrap() error { return e.err }
+func (e *opError) Unwrap() error { return e.err }

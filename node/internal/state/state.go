@@ -19,17 +19,17 @@ import (
 // takes no action itself.
 type State struct {
 	*fsm.Machine
-	Cluster  dkek.ClusterID           // zero: a host's state, and the host has to know whose it is
-	kept     atomic.Pointer[fsm.View] // returned by State until the machine has come as far; nil: none
-	shown    atomic.Bool              // Show was called
-	mu       sync.Mutex
-	watchers []watcher
-	changed  map[fsm.VersionRef]bool // see DrainChangedVersions
-	missed   bool                    // some are not in changed
+	Cluster         dkek.ClusterID           // zero: a host's state, and the host has to know whose it is
+	standIn         atomic.Pointer[fsm.View] // returned by State until the machine has come as far; nil: none
+	standInSet      atomic.Bool              // Show was called
+	mu              sync.Mutex
+	watchers        []watcher
+	changedVersions map[fsm.VersionRef]bool // see DrainChangedVersions
+	incomplete      bool                    // some are not in changed
 }
 
-// maxChanged bounds the changed versions that nobody has asked for.
-const maxChanged = 1 << 16
+// maxChangedVersions bounds the changed versions that nobody has asked for.
+const maxChangedVersions = 1 << 16
 
 // New returns the state of a cluster before its first command. With a zero ID, the state belongs
 // to the cluster that the first command names.
@@ -37,14 +37,14 @@ func New(cluster dkek.ClusterID) *State { return &State{Machine: fsm.New(), Clus
 
 // SetStandInView makes State return this view until the machine has come as far.
 func (s *State) SetStandInView(view *fsm.View) {
-	s.kept.Store(view)
-	s.shown.Store(true)
-	s.changeAll()
+	s.standIn.Store(view)
+	s.standInSet.Store(true)
+	s.markAllChanged()
 }
 
 // HasStandInView reports whether Show was called. If not, State may return the state after only the first
 // entries of the log, which the cluster had long ago.
-func (s *State) HasStandInView() bool { return s.shown.Load() }
+func (s *State) HasStandInView() bool { return s.standInSet.Load() }
 
 // watcher waits for changes in some tables.
 type watcher struct {
@@ -70,7 +70,7 @@ func (s *State) Watch(tables ...fsm.Table) <-chan struct{} {
 	return w.wake
 }
 
-func (s *State) wake(tables uint64) {
+func (s *State) wakeWatchers(tables uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, w := range s.watchers {
@@ -85,43 +85,43 @@ func (s *State) wake(tables uint64) {
 
 // DrainChangedVersions returns the versions whose rows or coverage have changed since the last call, and for
 // each whether it is new. all is false if any version may have changed. Read the state afterwards.
-func (s *State) DrainChangedVersions() (refs map[fsm.VersionRef]bool, all bool) {
+func (s *State) DrainChangedVersions() (refs map[fsm.VersionRef]bool, complete bool) {
 	s.State() // which notices that a view from Show is past
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	refs, all = s.changed, !s.missed
-	s.changed, s.missed = nil, false
-	return refs, all
+	refs, complete = s.changedVersions, !s.incomplete
+	s.changedVersions, s.incomplete = nil, false
+	return refs, complete
 }
 
-// noteVersions adds the versions that a command has changed, or made.
-func (s *State) noteVersions(changes []fsm.Change, made bool) {
+// recordChangedVersions adds the versions that a command has changed, or made.
+func (s *State) recordChangedVersions(changes []fsm.Change, created bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, change := range changes {
 		switch ref, ok := change.Version(); {
-		case !ok || s.missed:
-		case len(s.changed) >= maxChanged:
-			s.changed, s.missed = nil, true
-		case s.changed == nil:
-			s.changed = map[fsm.VersionRef]bool{ref: made}
+		case !ok || s.incomplete:
+		case len(s.changedVersions) >= maxChangedVersions:
+			s.changedVersions, s.incomplete = nil, true
+		case s.changedVersions == nil:
+			s.changedVersions = map[fsm.VersionRef]bool{ref: created}
 		default:
-			s.changed[ref] = made || s.changed[ref]
+			s.changedVersions[ref] = created || s.changedVersions[ref]
 		}
 	}
 }
 
-// changeAll tells everybody that the whole state is another one.
-func (s *State) changeAll() {
+// markAllChanged tells everybody that the whole state is another one.
+func (s *State) markAllChanged() {
 	s.mu.Lock()
-	s.changed, s.missed = nil, true
+	s.changedVersions, s.incomplete = nil, true
 	s.mu.Unlock()
-	s.wake(^uint64(0))
+	s.wakeWatchers(^uint64(0))
 }
 
 // Apply implements replog.Machine.
 func (s *State) Apply(index uint64, command []byte) (any, error) {
-	versions := s.Machine.State().Count(fsm.TableVersions)
+	versionsBefore := s.Machine.State().Count(fsm.TableVersions)
 	result := s.Machine.Apply(index, command)
 	if result.Fatal != nil {
 		return nil, result.Fatal
@@ -130,12 +130,12 @@ func (s *State) Apply(index uint64, command []byte) (any, error) {
 	for _, change := range result.Changes {
 		tables |= 1 << change.Table
 	}
-	made := s.Machine.State().Count(fsm.TableVersions) > versions
-	if s.noteVersions(result.Changes, made); made {
+	created := s.Machine.State().Count(fsm.TableVersions) > versionsBefore
+	if s.recordChangedVersions(result.Changes, created); created {
 		tables &^= 1<<fsm.TableVersions | 1<<fsm.TableCoverage
 	}
 	if tables != 0 {
-		s.wake(tables)
+		s.wakeWatchers(tables)
 	}
 	return result, nil
 }
@@ -143,8 +143,8 @@ func (s *State) Apply(index uint64, command []byte) (any, error) {
 // Snapshot implements replog.Machine.
 func (s *State) Snapshot() (io.WriterTo, error) { return s.Machine.Snapshot(), nil }
 
-// maxSnapshotHead is enough for magic, length and header of a snapshot.
-const maxSnapshotHead = 8 << 10
+// maxSnapshotHeaderSize is enough for magic, length and header of a snapshot.
+const maxSnapshotHeaderSize = 8 << 10
 
 // CheckSnapshotCluster implements replog.Machine. It checks only the cluster; Restore reports anything else that
 // is wrong.
@@ -159,15 +159,15 @@ func (s *State) CheckSnapshotCluster(r io.Reader) error {
 // Restore implements replog.Machine. A snapshot of another cluster is complete and verifies, so
 // its cluster is checked as well.
 func (s *State) Restore(content io.Reader) error {
-	r := bufio.NewReaderSize(content, maxSnapshotHead)
-	head, _ := r.Peek(maxSnapshotHead) // a shorter snapshot is read to its end
+	r := bufio.NewReaderSize(content, maxSnapshotHeaderSize)
+	head, _ := r.Peek(maxSnapshotHeaderSize) // a shorter snapshot is read to its end
 	if err := s.CheckSnapshotCluster(bytes.NewReader(head)); err != nil {
 		return err
 	}
 	if err := s.Machine.Restore(r); err != nil {
 		return fmt.Errorf("node: snapshot: %w", err)
 	}
-	s.changeAll()
+	s.markAllChanged()
 	return nil
 }
 
@@ -179,18 +179,18 @@ func (s *State) Incarnation() uint64 {
 // State returns the current state, or the view that Show was given. It hides the machine's own
 // method.
 func (s *State) State() *fsm.View {
-	now := s.Machine.State()
-	kept := s.kept.Load()
-	if kept == nil {
-		return now
+	applied := s.Machine.State()
+	standIn := s.standIn.Load()
+	if standIn == nil {
+		return applied
 	}
-	if ViewPosition(now).Before(ViewPosition(kept)) {
-		return kept
+	if ViewPosition(applied).Before(ViewPosition(standIn)) {
+		return standIn
 	}
-	if s.kept.CompareAndSwap(kept, nil) {
-		s.changeAll()
+	if s.standIn.CompareAndSwap(standIn, nil) {
+		s.markAllChanged()
 	}
-	return now
+	return applied
 }
 
 // LagsBehind reports whether the log has not brought the state as far as a view that State returned.

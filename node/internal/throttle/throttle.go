@@ -14,44 +14,44 @@ const maxEntries = 256
 type Log struct {
 	Interval time.Duration // the shortest time between two records of the same message
 	mu       sync.Mutex
-	said     map[string]*entry
+	entries  map[string]*entry
 }
 
 // entry describes a message that was logged.
 type entry struct {
-	at    time.Time
-	since int // how often it was suppressed since then
+	loggedAt   time.Time
+	suppressed int // how often it was suppressed since then
 }
 
 // Allow reports whether a message must be logged now, and how often it was suppressed since the last
 // time.
-func (s *Log) Allow(what string) (bool, int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (l *Log) Allow(message string) (bool, int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	now := time.Now()
-	c := s.said[what]
-	if c != nil && now.Sub(c.at) < s.Interval {
-		c.since++
+	e := l.entries[message]
+	if e != nil && now.Sub(e.loggedAt) < l.Interval {
+		e.suppressed++
 		return false, 0
 	}
-	if c == nil {
-		if s.said == nil || len(s.said) >= maxEntries {
-			s.said = map[string]*entry{}
+	if e == nil {
+		if l.entries == nil || len(l.entries) >= maxEntries {
+			l.entries = map[string]*entry{}
 		}
-		c = &entry{}
-		s.said[what] = c
+		e = &entry{}
+		l.entries[message] = e
 	}
-	omitted := c.since
-	c.at, c.since = now, 0
-	return true, omitted
+	suppressed := e.suppressed
+	e.loggedAt, e.suppressed = now, 0
+	return true, suppressed
 }
 
-// ownPort matches this side's address in a network error, which has another port for each
+// localAddrPattern matches this side's address in a network error, which has another port for each
 // connection.
-var ownPort = regexp.MustCompile(`\S+->`)
+var localAddrPattern = regexp.MustCompile(`\S+->`)
 
 // AllowError is Due for an error. The same error on another connection counts as the same message.
-func (s *Log) AllowError(about string, err error) bool {
-	due, _ := s.Allow(about + " " + ownPort.ReplaceAllString(err.Error(), ""))
-	return due
+func (l *Log) AllowError(subject string, err error) bool {
+	allowed, _ := l.Allow(subject + " " + localAddrPattern.ReplaceAllString(err.Error(), ""))
+	return allowed
 }

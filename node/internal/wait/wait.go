@@ -82,7 +82,7 @@ func (s *Signal) Broadcast() {
 type Gate struct {
 	mu     sync.Mutex
 	closed bool
-	inside int
+	active int
 	empty  chan struct{} // closed when inside reaches zero; nil while no caller waits for that
 }
 
@@ -93,7 +93,7 @@ func (g *Gate) Enter() bool {
 	if g.closed {
 		return false
 	}
-	g.inside++
+	g.active++
 	return true
 }
 
@@ -101,7 +101,7 @@ func (g *Gate) Enter() bool {
 func (g *Gate) Leave() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.inside--; g.inside == 0 && g.empty != nil {
+	if g.active--; g.active == 0 && g.empty != nil {
 		close(g.empty)
 		g.empty = nil
 	}
@@ -118,7 +118,7 @@ func (g *Gate) Close(ctx context.Context) {
 // AwaitEmpty waits until all callers have left or ctx ends.
 func (g *Gate) AwaitEmpty(ctx context.Context) {
 	g.mu.Lock()
-	if g.inside == 0 {
+	if g.active == 0 {
 		g.mu.Unlock()
 		return
 	}
