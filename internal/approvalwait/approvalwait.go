@@ -1,8 +1,9 @@
-// Package approvalwait tells the layers above a call when it waits for approvals.
+// Package approvalwait lets a call notify the layers above it, through its context, that it is waiting for people to
+// approve an operation.
 //
-// Such a wait may last for hours, and only its caller decides whether there is one. A layer in
-// between that limits the time of a call must not end it. So that layer uses [WithTimeout] instead of
-// context.WithTimeout, and the code that waits calls [Begin].
+// Such a wait can last for hours, and only the original caller decides whether to wait. A timeout in an intermediate
+// layer must not cut the wait short. Such layers therefore use [WithTimeout] instead of [context.WithTimeout], and
+// the waiting code calls [Begin].
 package approvalwait
 
 import (
@@ -11,10 +12,12 @@ import (
 	"time"
 )
 
+// observerKey is the context key of the function that [Begin] calls.
 type observerKey struct{}
 
-// WithObserver returns a context under which begin is called when a wait begins, and its result when the
-// wait ends. Waits may overlap.
+// WithObserver returns a copy of ctx with an additional observer. Each [Begin] on the returned context calls begin,
+// and the function that begin returns is called when that wait ends. The existing observers of ctx are still
+// notified. Waits may overlap.
 func WithObserver(ctx context.Context, begin func() (end func())) context.Context {
 	return context.WithValue(ctx, observerKey{}, func() func() {
 		endOuter, endInner := Begin(ctx), begin()
@@ -25,7 +28,8 @@ func WithObserver(ctx context.Context, begin func() (end func())) context.Contex
 	})
 }
 
-// Begin says that a call under ctx waits for approvals, until end is called.
+// Begin notifies the observers of ctx that a wait for approvals has started. The caller must call end exactly once,
+// when the wait is over.
 func Begin(ctx context.Context) (end func()) {
 	if begin, ok := ctx.Value(observerKey{}).(func() func()); ok {
 		return begin()
@@ -33,10 +37,12 @@ func Begin(ctx context.Context) (end func()) {
 	return func() {}
 }
 
+// pauseKey is the context key of the function that [PauseTimeouts] calls.
 type pauseKey struct{}
 
-// PauseTimeouts stops the time of each [WithTimeout] above ctx until resume is called, and tells no watcher. It is for a wait for a
-// person that is no wait for approvals, such as for the touch of a key.
+// PauseTimeouts suspends every [WithTimeout] timer that applies to ctx until resume is called. Unlike [Begin], it
+// does not notify observers. Use it when waiting for a person to do something other than approve, such as to touch
+// a security key.
 func PauseTimeouts(ctx context.Context) (resume func()) {
 	if pause, ok := ctx.Value(pauseKey{}).(func() func()); ok {
 		return pause()
@@ -44,16 +50,19 @@ func PauseTimeouts(ctx context.Context) (resume func()) {
 	return func() {}
 }
 
-// WithTimeout is context.WithTimeout, except that the time does not run during a wait for approvals, and
-// begins again after it. So the context has no deadline of its own.
+// WithTimeout is like [context.WithTimeout], except that [Begin] and [PauseTimeouts] suspend its timer. When the last
+// pause ends, the timer restarts with the full limit. The expiry time is therefore unknown, and the context's
+// Deadline method reports only the deadline of parent.
 func WithTimeout(parent context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
 	inner, cancel := context.WithCancelCause(parent)
 	t := &timeoutContext{Context: inner, limit: limit, done: make(chan struct{})}
 	t.timer = time.AfterFunc(limit, func() { cancel(context.DeadlineExceeded) })
 	context.AfterFunc(inner, t.finish)
 	if inner.Err() != nil {
-		t.finish()
+		t.finish() // AfterFunc is asynchronous, but the context must already be done when it is returned
 	}
+
+	// Register the timer with both PauseTimeouts and Begin.
 	pausable := context.WithValue(t, pauseKey{}, func() func() {
 		resumeOuter, resumeInner := PauseTimeouts(parent), t.pause()
 		return func() {
@@ -67,7 +76,9 @@ func WithTimeout(parent context.Context, limit time.Duration) (context.Context, 
 	}
 }
 
-// timeoutContext has a channel of its own, so that contexts below it take their error from Err.
+// timeoutContext implements [WithTimeout]. It has its own done channel, so that derived contexts obtain their error
+// from its Err method. Otherwise they would attach to the embedded context, and report context.Canceled after a
+// timeout.
 type timeoutContext struct {
 	context.Context
 	limit time.Duration
@@ -75,7 +86,7 @@ type timeoutContext struct {
 	done  chan struct{}
 
 	mu     sync.Mutex
-	pauses int
+	pauses int // number of pauses in progress
 	err    error
 }
 
@@ -89,6 +100,7 @@ func (t *timeoutContext) Err() error {
 	return t.err
 }
 
+// finish records the error and closes t.done. The embedded context must already be done. finish is idempotent.
 func (t *timeoutContext) finish() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -102,6 +114,7 @@ func (t *timeoutContext) finish() {
 	close(t.done)
 }
 
+// pause stops the timer. The timer restarts once every pause has been resumed, unless the context is done by then.
 func (t *timeoutContext) pause() (resume func()) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -1,26 +1,30 @@
-// Package paged stores very many values under numbers that lie close together, such as the slots of a device.
+// Package paged provides [Table], a compact map for large numbers of densely packed integer keys, such as the slot
+// numbers of a device.
 //
-// The values of 64 consecutive numbers share one heap object. If they have no pointers, the garbage collector does
-// not read them. Unlike a map of the values, a table has no spare capacity, and shrinks.
+// The values of 64 consecutive keys share one heap object, called a page. If the values contain no pointers, the
+// garbage collector does not scan the pages. Unlike a built-in map, a table reserves no space for values beyond the
+// pages in use, and frees each page that becomes empty.
 package paged
 
+// pageSize is the number of values in a page. It equals the number of bits in page.present.
 const pageSize = 64
 
-// Table maps numbers to values. The zero Table is empty. Like a map, it may only be read concurrently.
+// Table maps integer keys to values. The zero value is an empty table. As with a built-in map, concurrent reads are
+// safe, but a write must not overlap with any other access.
 type Table[N ~uint32 | ~uint64, V any] struct {
 	pages map[N]*page[V]
 	count int
 }
 
 type page[V any] struct {
-	present uint64 // a bit for each value
+	present uint64 // bit i is set if values[i] is in use
 	values  [pageSize]V
 }
 
-// Len counts the values.
+// Len returns the number of keys in the table.
 func (t *Table[N, V]) Len() int { return t.count }
 
-// Get returns the value of a number, or nil.
+// Get returns a pointer to the value for key n, or nil if n is not in the table.
 func (t *Table[N, V]) Get(n N) *V {
 	if p := t.pages[n/pageSize]; p != nil && p.present&(1<<(n%pageSize)) != 0 {
 		return &p.values[n%pageSize]
@@ -28,7 +32,8 @@ func (t *Table[N, V]) Get(n N) *V {
 	return nil
 }
 
-// Put adds a number, and returns its value for the caller to set.
+// Put adds key n if it is absent, and returns a pointer to its value. The caller must set the value of a new key,
+// because it may still hold data from before a Delete.
 func (t *Table[N, V]) Put(n N) *V {
 	if t.pages == nil {
 		t.pages = make(map[N]*page[V])
@@ -45,7 +50,7 @@ func (t *Table[N, V]) Put(n N) *V {
 	return &p.values[n%pageSize]
 }
 
-// Delete removes a number. Pointers to its value stay valid until the number is added again.
+// Delete removes key n, if present. Pointers to its value remain valid until the key is added again.
 func (t *Table[N, V]) Delete(n N) {
 	if t.Get(n) == nil {
 		return
@@ -57,7 +62,7 @@ func (t *Table[N, V]) Delete(n N) {
 	}
 }
 
-// All yields the numbers and their values, in no order.
+// All iterates over the keys and pointers to their values, in unspecified order.
 func (t *Table[N, V]) All(yield func(N, *V) bool) {
 	for pageIndex, p := range t.pages {
 		for i := range p.values {

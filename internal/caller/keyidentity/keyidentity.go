@@ -18,11 +18,12 @@ const labelsCommand = "nodectl key labels (repeat the key's other labels)"
 // A Lister returns a page of a cluster's keys.
 type Lister func(context.Context, api.KeyListQuery) (api.Keys, error)
 
-// FindOwner returns the name of a key that has the attribute and for which ignore is false, or "" if there is none.
-// A key's name counts as its label. Destroyed versions own nothing. All queries use an index.
+// FindOwner returns the name of a key that has the attribute and for which ignore returns false, or "" if there is
+// none. A key's name also counts as its PKCS #11 label. Destroyed versions are ignored. All queries use an index.
 func FindOwner(ctx context.Context, list Lister, a keylabel.Attribute, ignore func(api.Key) bool) (string, error) {
 	var queries []api.KeyListQuery
-	if a.Key == keylabel.PKCS11Label { // a name is the first of those that begin with it
+	if a.Key == keylabel.PKCS11Label {
+		// One result is enough, because an exact match sorts before all other names with the same prefix.
 		queries = append(queries, api.KeyListQuery{Prefix: a.Value, Limit: 1})
 	}
 	for _, value := range a.LookupValues() {
@@ -30,6 +31,7 @@ func FindOwner(ctx context.Context, list Lister, a keylabel.Attribute, ignore fu
 	}
 	for _, query := range queries {
 		byName := query.Label == ""
+		// A name refers to any version of a key, whereas a stored attribute refers to version 1.
 		owns := func(v api.KeyVersion) bool { return !v.Gone() && (byName || v.Number == 1) }
 		for more := true; more; {
 			page, err := list(ctx, query)
@@ -47,8 +49,9 @@ func FindOwner(ctx context.Context, list Lister, a keylabel.Attribute, ignore fu
 	return "", nil
 }
 
-// Warnings describes each of the wanted attributes that version 1 of a new key is missing. It also warns if the key's
-// name is another key's label. If a query fails, the result is less specific.
+// Warnings returns a warning for each of the wanted attributes that version 1 of a new key is missing. It also warns
+// if the key's name is another key's PKCS #11 label. If a query fails, the corresponding warning is less specific
+// or, in the case of the name, omitted.
 func Warnings(ctx context.Context, list Lister, key api.Key, wanted []keylabel.Attribute) (warnings []string) {
 	isSelf := func(other api.Key) bool { return other.Name == key.Name }
 	for _, attribute := range wanted {

@@ -1,5 +1,6 @@
-// Package personfile reads and writes NAME.person, the file with a person's name and public keys. It is an operator's
-// .pub file with one more comment, so every command that takes such a file takes it too. docs/format.md describes it.
+// Package personfile encodes and parses NAME.person, the file that holds a person's name and public keys. The format
+// is that of an operator's .pub file with one additional comment line, so every command that accepts a .pub file also
+// accepts a .person file. docs/format.md describes the format.
 package personfile
 
 import (
@@ -16,40 +17,44 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// The files of a person are named after the person, with these endings.
+// The name of each of a person's files is the person's name followed by one of these extensions.
 const (
 	Extension            = ".person"
 	OperatorKeyExtension = ".pem"
 	EscrowKeyExtension   = ".key"
 )
 
+// recipientLabel starts the comment line that holds [Person.Recipient].
 const recipientLabel = "# escrow:"
 
-// Person is somebody who can be an operator, and keep a share of an escrow.
+// A Person is someone who can be an operator and hold an escrow share.
 type Person struct {
 	Name      string
 	Public    []byte // the operator key, as a DER SubjectPublicKeyInfo
-	Recipient string // the age key to which a share is encrypted
+	Recipient string // the age public key to which the person's escrow share is encrypted
 }
 
 // Operator returns the person as an operator.
 func (p Person) Operator() fsm.Operator { return fsm.Operator{Name: p.Name, Public: p.Public} }
 
-// EscrowHolder returns the person as the keeper of a share.
+// EscrowHolder returns the person as the holder of an escrow share.
 func (p Person) EscrowHolder() dkek.Person { return dkek.Person{Name: p.Name, Recipient: p.Recipient} }
 
-// Encode returns the content of the file.
+// Encode returns the content of the person's .person file.
 func (p Person) Encode() []byte {
 	key := pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: p.Public})
 	return fmt.Appendf(nil, "# %s\n%s %s\n%s", p.Name, recipientLabel, p.Recipient, key)
 }
 
-// Parse reads the content of a file, which an editor may have saved again.
+// Parse decodes and validates a .person file. It tolerates changes that a text editor may have made, such as a
+// byte-order mark or CRLF line endings.
 func Parse(content []byte) (Person, error) {
 	name, public, err := callerkey.ParsePublic(content)
 	if err != nil {
 		return Person{}, err
 	}
+
+	// Pass a copy to textfile.Plain, which may wipe its argument.
 	var recipients []string
 	for line := range strings.Lines(string(textfile.Plain(bytes.Clone(content)))) {
 		if recipient, found := strings.CutPrefix(strings.TrimSpace(line), recipientLabel); found {

@@ -1,4 +1,6 @@
-// Package retry helps loops that wait for a cluster. Programs outside this module cannot import it.
+// Package retry provides helpers for code that polls a cluster or retries requests. They classify errors and detect
+// stale reads, which are responses from a node whose state no quorum has confirmed. Programs outside this module
+// cannot import it.
 package retry
 
 import (
@@ -12,18 +14,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// IsTransient reports whether an error may go away by itself: a leader is being elected, or a
-// node restarts.
+// IsTransient reports whether a request that failed with err may succeed later without intervention, for example
+// because a leader is being elected or a node is restarting.
 func IsTransient(err error) bool {
 	var apiErr *api.Error
 	var unreachableErr *client.UnreachableError
 	if errors.As(err, &apiErr) {
-		return apiErr.Code.Exit() == api.ExitRetry || apiErr.Code == api.CodeUnavailable || apiErr.Code == api.CodeTimeout
+		return apiErr.Code.Exit() == api.ExitRetry ||
+			apiErr.Code == api.CodeUnavailable || apiErr.Code == api.CodeTimeout
 	}
 	return errors.As(err, &unreachableErr)
 }
 
-// Sleep waits for d. If ctx ends first, it returns the error of ctx.
+// Sleep waits for d. If ctx is done first, it returns ctx.Err().
 func Sleep(ctx context.Context, d time.Duration) error {
 	select {
 	case <-ctx.Done():
@@ -33,12 +36,13 @@ func Sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// IsUnknownRoute reports whether a node lacks the route of a request, as one of an older release may.
+// IsUnknownRoute reports whether err means that the node does not implement the requested API route, as can happen
+// if it runs an older release.
 func IsUnknownRoute(err error) bool {
 	return causes.FromError(err) == api.CauseUnknownRoute
 }
 
-// StaleReadError is the error of a command that would skip work because of a state that may be old.
+// StaleReadError returns the error for a command that would otherwise skip work on the basis of a stale read.
 func StaleReadError() error {
 	return &api.Error{
 		Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back",
@@ -46,8 +50,8 @@ func StaleReadError() error {
 	}
 }
 
-// FetchConfirmedPolicy returns the policy for a command that builds a change on it. A policy that may be old is an error,
-// because the change would undo newer settings, and could still reach a node with a majority.
+// FetchConfirmedPolicy fetches the cluster's policy for a command that will modify it and write it back. A stale read
+// is an error, because the write could still reach a node that has a quorum, and would then undo newer settings.
 func FetchConfirmedPolicy(ctx context.Context, c *client.Client) (policy api.Policy, err error) {
 	resp, err := c.Do(ctx, api.PolicyShow, nil, &policy)
 	if err == nil && resp.StateAge != 0 {
@@ -59,8 +63,9 @@ func FetchConfirmedPolicy(ctx context.Context, c *client.Client) (policy api.Pol
 	return policy, err
 }
 
-// TrackStaleReads returns a context for requests, and a function that returns [StaleReadError] if one of them was answered
-// from a state that may be old. It replaces any trace of ctx.
+// TrackStaleReads returns a context that records stale reads. checkStale returns [StaleReadError] if any successful
+// request with that context was a stale read, and otherwise nil. The context replaces any trace that
+// [client.WithTrace] has attached to ctx.
 func TrackStaleReads(ctx context.Context) (_ context.Context, checkStale func() error) {
 	var stale atomic.Bool
 	record := func(resp client.Answer, err error) { stale.CompareAndSwap(false, err == nil && resp.StateAge != 0) }

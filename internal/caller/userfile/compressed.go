@@ -20,8 +20,8 @@ var decompressors = map[string]struct{ format, command string }{
 	"PK\x03\x04":       {"zip", "unzip %s"},
 }
 
-// CheckUncompressed returns an error if head, the start of the file at path, is that of a compressed file. The
-// remedy is part of the message, so that it also appears in warnings.
+// CheckUncompressed returns an error if head, the start of the file at path, has the magic number of a compression
+// format. The decompression command is in the message rather than the hint, so that it also appears in warnings.
 func CheckUncompressed(path string, head []byte) error {
 	for magic, d := range decompressors {
 		if bytes.HasPrefix(head, []byte(magic)) {

@@ -34,7 +34,8 @@ func ReadDir[T any](dir, extension string, parse func(*os.File) (T, error)) (fou
 		switch compressed := errors.Is(err, errCompressed); {
 		case err == nil:
 			found = append(found, value)
-		case errors.Is(err, os.ErrNotExist) && entry.Type().IsRegular(): // pruned since the directory was read
+		case errors.Is(err, os.ErrNotExist) && entry.Type().IsRegular():
+			// The file was deleted after the directory was listed, which is not an error.
 		case filepath.Ext(path) == extension, compressed && strings.Contains(entry.Name(), extension):
 			unreadable = append(unreadable, err)
 		}

@@ -1,4 +1,5 @@
-// Package userfile reads files that a user has named. Programs outside this module cannot import it.
+// Package userfile reads files and directories whose paths a user has supplied. Start with [Read]. Programs outside
+// this module cannot import it.
 package userfile
 
 import (
@@ -11,12 +12,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Read reads a file that a user has named. The file may be a pipe, as from <(...), and
-// reading a pipe into which nobody writes waits for ever: so the read ends with the context.
+// Read opens the file at path, passes it to read, and closes it. The file may be a pipe, as created by the shell's
+// <(...). Reading a pipe can block indefinitely, so Read returns early if ctx is done.
 func Read[T any](ctx context.Context, path string, read func(*os.File) (T, error)) (T, error) {
 	return Await(ctx, path, func() (none T, err error) {
 		file, err := os.Open(path)
-		if err != nil && strings.Contains(path, "\n") { // the content of a file, in place of its name
+		if err != nil && strings.Contains(path, "\n") {
+			// The user probably passed the file's content, which may be secret, instead of its path.
 			return none, secret.RedactPathError(err, secret.RedactPath)
 		}
 		if err != nil {
@@ -30,7 +32,8 @@ func Read[T any](ctx context.Context, path string, read func(*os.File) (T, error
 	})
 }
 
-// Await calls read, and returns early with an error that names the file if ctx ends.
+// Await calls read and returns its result. If ctx is done first, Await returns the context's error in a
+// [*fs.PathError] for name. A call to read that has already started continues in the background.
 func Await[T any](ctx context.Context, name string, read func() (T, error)) (T, error) {
 	value, err := secret.Await(ctx, read)
 	if err != nil && err == ctx.Err() {

@@ -1,5 +1,6 @@
-// Package apiform gives values of the replicated state the form that they have in the API. Nodes answer with it, and
-// their callers use it for ceremonies and backups. Programs outside this module cannot import it.
+// Package apiform converts values of the replicated state (package fsm) to their API types (package api). Nodes use
+// it to build responses, and their callers use it for ceremonies and backups. Programs outside this module cannot
+// import it.
 package apiform
 
 import (
@@ -11,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Policy fills in the defaults.
+// Policy converts the cluster's policy. Unset durations and an unset number of copies are replaced by their defaults.
 func Policy(p fsm.Policy) api.Policy {
 	wire := api.Policy{Copies: p.CopiesOrDefault(), StaleForSeconds: int64(p.StaleTime() / time.Second),
 		DeleteAfterSeconds: int64(p.DeleteTime() / time.Second), Threshold: p.Threshold, Legacy: []string{}}
@@ -30,7 +31,8 @@ func Policy(p fsm.Policy) api.Policy {
 	return wire
 }
 
-// Client returns a client's identity and rights. It leaves out its history, whether it has ended, and the counted uses.
+// Client converts a client's identity and permissions. It does not fill in the client's history, whether the client
+// has expired, or its usage counters.
 func Client(c *fsm.Client) api.Client {
 	wire := api.Client{
 		Name: c.Name, Fingerprint: c.Fingerprint.String(), Role: api.Who(c.Role), Prefixes: c.Prefixes,
@@ -48,17 +50,18 @@ func Client(c *fsm.Client) api.Client {
 	return wire
 }
 
-// Limit leaves out the counted uses.
+// Limit converts a limit on key operations. It does not fill in the usage counters.
 func Limit(l fsm.UseLimit) api.Limit {
 	return api.Limit{Keys: l.Keys, Count: int64(l.Count), PerSeconds: int64(l.Seconds), Hours: Hours(l.Hours)}
 }
 
-// Hours returns nil for nil, and lists no days for every day.
+// Hours converts a recurring window in which key operations are allowed. It returns nil if h is nil. If the window
+// opens on every day of the week, the result lists no days.
 func Hours(h *fsm.UseHours) *api.Hours {
 	if h == nil {
 		return nil
 	}
-	const everyDay = 1<<7 - 1
+	const everyDay = 1<<7 - 1 // h.Days has one bit for each time.Weekday
 	formatTime := func(minute uint16) string { return fmt.Sprintf("%02d:%02d", minute/60, minute%60) }
 	wire := &api.Hours{From: formatTime(h.From), Until: formatTime(h.Until), Zone: h.Zone}
 	for _, day := range []time.Weekday{1, 2, 3, 4, 5, 6, 0} { // Monday first

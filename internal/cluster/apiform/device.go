@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Device converts the device that a member has reported. keys is the number of key versions in it.
+// Device converts the device that member m has reported. keys is the number of key versions in the device.
 func Device(m *fsm.Member, keys int) api.Device {
 	d := m.Device
 	wire := api.Device{
@@ -26,7 +26,8 @@ func Device(m *fsm.Member, keys int) api.Device {
 	return wire
 }
 
-// FormerDevices lists the devices that have left the cluster with a DKEK.
+// FormerDevices converts the records of the devices that held a DKEK (device key encryption key) when they left the
+// cluster.
 func FormerDevices(view *fsm.View) (devices []api.FormerDevice) {
 	for d := range view.FormerDevices() {
 		wire := api.FormerDevice{
@@ -36,6 +37,8 @@ func FormerDevices(view *fsm.View) (devices []api.FormerDevice) {
 		if d.Time != 0 {
 			wire.Left = time.UnixMilli(d.Time).UTC()
 		}
+		// The device may hold a newer DKEK than the one that it reported. In that case, return the key check
+		// values (KCVs) of both.
 		if kcv := d.Exposure(view).KCV; kcv != d.KCV {
 			wire.KCV, wire.ReportedKCV = kcv.String(), wire.KCV
 		}

@@ -9,7 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// DKEKFiles converts the record of an escrow or export. The present operators determine who has left since.
+// DKEKFiles converts the record of an escrow or export of the DKEK. A recipient is listed in FormerOperators if one
+// of the operator keys recorded under their name is missing from the current operator set.
 func DKEKFiles(f fsm.DKEKFiles, current fsm.OperatorSet) api.DKEKFiles {
 	recipients, removed := map[string]string{}, map[string]bool{}
 	for _, p := range f.People {

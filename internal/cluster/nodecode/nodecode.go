@@ -1,5 +1,6 @@
-// Package nodecode reads and writes node codes. A node code is one word that identifies a prepared node to the
-// operators. It is public. Its checksum finds mistakes in copying, and no forgery. docs/format.md describes it.
+// Package nodecode encodes and parses node codes. A node code is a string without spaces that identifies a prepared
+// node to the operators. It contains no secret. Its checksum detects copying mistakes, but does not protect against
+// forgery. docs/format.md describes the format.
 package nodecode
 
 import (
@@ -16,12 +17,12 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// Prefix begins every code.
+// Prefix is the start of every node code.
 const Prefix = "kcnode1."
 
 const (
-	maxLength    = 1024
-	checksumSize = 4
+	maxLength    = 1024 // maximum length of an encoded code, without white space
+	checksumSize = 4    // number of SHA-256 bytes used as the checksum
 )
 
 var encoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
@@ -30,14 +31,14 @@ var encoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPaddin
 type Code struct {
 	Name        string
 	ID          dkek.NodeID
-	Fingerprint dkek.Fingerprint // of the node's key
-	Address     string           // for other nodes, host:port
+	Fingerprint dkek.Fingerprint // fingerprint of the node key
+	Address     string           // host:port to which other nodes connect
 	APIAddress  string           // empty if the API is at Address
 
 	DeviceKind, DeviceSerial string
 }
 
-// String returns the code as a word that needs no quotes in a shell.
+// String encodes c. The encoding of a valid code needs no quoting in a shell.
 func (c Code) String() string {
 	head := Prefix + c.Name + "."
 	fields := strings.Join([]string{c.Address, c.APIAddress, c.DeviceKind, c.DeviceSerial}, "\n")
@@ -48,15 +49,15 @@ func (c Code) String() string {
 
 var errMalformed = errors.New("the node code is incomplete or mistyped")
 
-// LineWrapHint is the advice for an argument that begins like a code, and is none.
+// LineWrapHint is the hint to show when an argument starts with [Prefix] but cannot be parsed.
 const LineWrapHint = "copy the whole code; if it is wrapped over several lines, put it in quotes"
 
-// HasPrefix reports whether a text begins like a code.
+// HasPrefix reports whether text starts with [Prefix], ignoring case and leading white space.
 func HasPrefix(text string) bool {
 	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(text)), Prefix)
 }
 
-// Parse reads a code. It ignores case, and the blanks and line ends that a mail program may have added.
+// Parse decodes and validates a node code. It ignores case, and any white space that a mail program may have added.
 func Parse(text string) (Code, error) {
 	text = strings.ToLower(strings.Join(strings.Fields(text), ""))
 	rest, found := strings.CutPrefix(text, Prefix)
@@ -64,6 +65,8 @@ func Parse(text string) (Code, error) {
 		return Code{}, fmt.Errorf("not a node code, which begins with %q and has at most %d characters",
 			Prefix, maxLength)
 	}
+
+	// The rest is NAME.BODY. The body holds the ID, the fingerprint, four newline-separated fields and the checksum.
 	var c Code
 	c.Name, rest, _ = strings.Cut(rest, ".")
 	body, err := encoding.DecodeString(rest)
@@ -77,6 +80,8 @@ func Parse(text string) (Code, error) {
 		return Code{}, errMalformed
 	}
 	c.Address, c.APIAddress, c.DeviceKind, c.DeviceSerial = fields[0], fields[1], fields[2], fields[3]
+
+	// Encoding the code again verifies the checksum and rejects non-canonical encodings.
 	if c.String() != text {
 		return Code{}, errMalformed
 	}

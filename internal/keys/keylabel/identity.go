@@ -9,6 +9,9 @@ import (
 	"unicode/utf8"
 )
 
+// PKCS #11 applications find a key by its CKA_ID or CKA_LABEL attribute. An imported or adopted key can retain
+// these attributes, so that such applications need not be reconfigured. The cluster stores them as key labels.
+
 // maxValueLen is the replicated state's limit for the value of a label, in bytes.
 const maxValueLen = 256
 
@@ -21,9 +24,11 @@ type Attribute struct {
 	Value string
 }
 
-// IdentityAttributes returns the attributes to store for a key that arrives with a CKA_ID and a CKA_LABEL, and gets the given
-// name. It omits a label that equals the name, because a stored label would stay with version 1 after a rotation. It
-// also omits a label that a cluster has written, which is NAME@VERSION without another program's ID.
+// IdentityAttributes returns the attributes to store for a key that is imported or adopted under name, and whose
+// CKA_ID and CKA_LABEL were id and label.
+//
+// It omits a label that equals name, because a stored label would still refer to version 1 after a rotation. It also
+// omits a label that a cluster generated, which it recognises by the form NAME@VERSION and an empty id.
 func IdentityAttributes(name string, id []byte, label string) (attributes []Attribute) {
 	if len(id) > 0 {
 		attributes = append(attributes, Attribute{PKCS11ID, hex.EncodeToString(id)})
@@ -43,7 +48,8 @@ func (a Attribute) String() string {
 	return fmt.Sprintf("PKCS #11 label %.256q", a.Value)
 }
 
-// RejectionReason returns the reason why no arriving key can retain the attribute, or "" if there is none.
+// RejectionReason explains why the attribute is invalid for any imported or adopted key. It returns "" if the
+// attribute is valid.
 func (a Attribute) RejectionReason() string {
 	decoded, _ := hex.DecodeString(a.Value)
 	switch {

@@ -1,7 +1,8 @@
-// Package keylabel names the labels in which the product keeps settings of a key: see docs/format.md. Programs outside
-// this module cannot import it.
+// Package keylabel defines the key labels in which the product stores per-key settings. docs/format.md describes
+// their values. Programs outside this module cannot import it.
 package keylabel
 
+// These are the names of the labels. The Vault labels store a key's settings for the Vault Transit API.
 const (
 	PKCS11ID    = "pkcs11.id"    // CKA_ID, in hexadecimal
 	PKCS11Label = "pkcs11.label" // CKA_LABEL
@@ -11,7 +12,7 @@ const (
 	VaultEncryption = "vault-min-encryption-version"
 )
 
-// All returns all these labels.
+// All returns the names of all labels that this package defines.
 func All() []string {
 	return []string{PKCS11ID, PKCS11Label, VaultDeletion, VaultDecryption, VaultEncryption}
 }

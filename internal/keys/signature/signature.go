@@ -1,7 +1,7 @@
-// Package signature reads and verifies signatures as other programs write them.
+// Package signature parses and verifies signatures in the encodings that other programs commonly produce.
 //
-// Guaranteed: [Verify] accepts only what the key has signed. Not guaranteed: that a signature has only
-// one form, so compare signatures never by their bytes.
+// [Verify] accepts a signature only if the key has signed the input. However, one signature can have several
+// valid encodings, so never compare signatures by their bytes.
 package signature
 
 import (
@@ -22,16 +22,21 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// ErrFormat means that a text or file holds no signature of this kind of key.
+// ErrFormat indicates that the input is not in a signature format that matches the key's type and size.
 var ErrFormat = errors.New("no signature of this type of key")
 
+// ecdsaSignature is the ASN.1 structure of an ECDSA signature.
 type ecdsaSignature struct{ R, S *big.Int }
 
-// Parse returns the signature in content as devices write it: DER for ECDSA, the raw bytes for others.
-// It also reads r||s, which JWS has, and text: base64, hexadecimal digits, PEM, or JSON with a field
-// "signature". Line ends behind the signature are ignored. Errors: [ErrFormat], which says what was found.
+// Parse decodes the signature in content and returns it in the format that devices produce: DER for ECDSA, and raw
+// bytes for other algorithms. It does not verify the signature.
+//
+// For ECDSA, Parse also accepts the concatenation r||s, which JSON Web Signature (JWS) uses. Any signature may be
+// encoded as base64, hexadecimal, PEM, or JSON with a "signature" field. A binary signature may be followed by up
+// to two line endings. The error wraps [ErrFormat] and reports the actual length and the expected format.
 func Parse(public crypto.PublicKey, content []byte) ([]byte, error) {
-	for _, suffix := range []string{"", "\n", "\r\n", "\n\n", "\r\n\r\n"} { // \r alone may be the last byte of a signature
+	// A lone \r is not trimmed, because it may be the last byte of the signature.
+	for _, suffix := range []string{"", "\n", "\r\n", "\n\n", "\r\n\r\n"} {
 		if signature := parseBinary(public, bytes.TrimSuffix(content, []byte(suffix))); signature != nil {
 			return signature, nil
 		}
@@ -44,6 +49,7 @@ func Parse(public crypto.PublicKey, content []byte) ([]byte, error) {
 	return nil, fmt.Errorf("%w: it has %d bytes, and %s", ErrFormat, len(content), describeExpectedFormat(public))
 }
 
+// describeExpectedFormat describes the format of the key's signatures, for use in an error message.
 func describeExpectedFormat(public crypto.PublicKey) string {
 	switch key := public.(type) {
 	case *ecdsa.PublicKey:
@@ -58,9 +64,11 @@ func describeExpectedFormat(public crypto.PublicKey) string {
 	return "this key signs nothing"
 }
 
+// fieldSize returns the length in bytes of each of r and s in the r||s format.
 func fieldSize(key *ecdsa.PublicKey) int { return (key.Curve.Params().BitSize + 7) / 8 }
 
-// parseBinary returns nil if raw has not the form of a signature by this key.
+// parseBinary returns the binary signature raw in the format that [Parse] returns. It returns nil if raw does not
+// have the structure or length of a signature by the key.
 func parseBinary(public crypto.PublicKey, raw []byte) []byte {
 	switch key := public.(type) {
 	case *ecdsa.PublicKey:
@@ -68,8 +76,11 @@ func parseBinary(public crypto.PublicKey, raw []byte) []byte {
 		if rest, err := asn1.Unmarshal(raw, &parsed); err == nil && len(rest) == 0 {
 			return raw
 		}
+
+		// Try r||s. Hexadecimal text is rejected even if its length matches, because it may encode a shorter
+		// signature.
 		size := fieldSize(key)
-		if len(raw) != 2*size || isHex(raw) { // digits may be those of a shorter signature
+		if len(raw) != 2*size || isHex(raw) {
 			return nil
 		}
 		der, err := asn1.Marshal(ecdsaSignature{new(big.Int).SetBytes(raw[:size]), new(big.Int).SetBytes(raw[size:])})
@@ -98,8 +109,11 @@ func isHex(raw []byte) bool {
 	return err == nil
 }
 
-// Verify reports whether the signature, in any form that [Parse] reads, is good. input is a digest, or for
-// Ed25519 and ML-DSA the message. pss is for RSA: PSS with a salt of any length, else PKCS #1 v1.5.
+// Verify reports whether signature is a valid signature of input. It accepts every format that [Parse] accepts.
+// For Ed25519 and ML-DSA, input is the message itself; otherwise it is a digest.
+//
+// The hash and pss arguments apply only to RSA. If pss is true, the padding must be PSS with a salt of any length.
+// Otherwise it must be PKCS #1 v1.5.
 func Verify(public crypto.PublicKey, input, signature []byte, hash crypto.Hash, pss bool) bool {
 	signature, err := Parse(public, signature)
 	if err != nil {
@@ -121,9 +135,11 @@ func Verify(public crypto.PublicKey, input, signature []byte, hash crypto.Hash, 
 	return false
 }
 
-// Normalise returns the form in which the cluster hands out a signature by a key of the given type. For secp256k1,
-// that is the one of the two valid forms (r, s) and (r, N-s) with the lower s, which Bitcoin and Ethereum require.
-// Other signatures, and malformed ones, are returned unchanged.
+// Normalise converts a signature by a key of the given type to the form that the cluster returns to its clients.
+//
+// If (r, s) is a valid ECDSA signature, so is (r, N-s), where N is the order of the curve. For secp256k1, Normalise
+// selects the form with the lower s, which Bitcoin and Ethereum require. It returns signatures of other key types,
+// and malformed signatures, unchanged.
 func Normalise[Name ~string](keyType Name, der []byte) []byte {
 	if keyType != "ecdsa-secp256k1" {
 		return der

@@ -6,9 +6,10 @@ import (
 	"time"
 )
 
-// tcpUserTimeout is TCP_USER_TIMEOUT of tcp(7), which package syscall has only for some processors.
+// tcpUserTimeout is the TCP_USER_TIMEOUT option in tcp(7). Package syscall defines it only for some architectures.
 const tcpUserTimeout = 0x12
 
+// setUserTimeout limits how long transmitted data may remain unacknowledged. It ignores errors.
 func setUserTimeout(conn *net.TCPConn, limit time.Duration) {
 	if raw, err := conn.SyscallConn(); err == nil {
 		_ = raw.Control(func(fd uintptr) {
@@ -17,7 +18,7 @@ func setUserTimeout(conn *net.TCPConn, limit time.Duration) {
 	}
 }
 
-// IsIdle reports, without waiting, whether a connection is open and has nothing to read. It must be TCP.
+// IsIdle reports, without blocking, whether conn is open and has no data to read. conn must be a [*net.TCPConn].
 func IsIdle(conn net.Conn) (idle bool) {
 	if raw, err := conn.(*net.TCPConn).SyscallConn(); err == nil {
 		_ = raw.Control(func(fd uintptr) {

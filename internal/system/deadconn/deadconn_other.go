@@ -9,5 +9,5 @@ import (
 
 func setUserTimeout(*net.TCPConn, time.Duration) {}
 
-// IsIdle is always false: only the version for Linux can tell.
+// IsIdle always returns false, because the check is implemented only on Linux.
 func IsIdle(net.Conn) bool { return false }

@@ -1,4 +1,5 @@
-// Package unixsocket opens Unix sockets to which only their own user, or a group, can connect.
+// Package unixsocket creates Unix sockets that are restricted to their owner or a group, and identifies the processes
+// that connect to them. Start with [Listen].
 package unixsocket
 
 import (
@@ -16,10 +17,11 @@ import (
 // maxPathLen is the maximum length of a Unix socket's path on Linux, in bytes.
 const maxPathLen = 107
 
-// Peer is the process at the other end, as the kernel knows it.
+// Peer identifies the process at the other end of a connection. See [PeerCredentials].
 type Peer struct{ PID, UID, GID int }
 
-// Listen opens a socket with this mode. It replaces a socket that a crash left behind.
+// Listen listens on a new socket at path with the given file mode. It replaces a stale socket, such as one that a
+// crashed process left behind.
 func Listen(path string, mode fs.FileMode) (*net.UnixListener, error) {
 	if err := CheckPath(path); err != nil {
 		return nil, err
@@ -31,8 +33,9 @@ func Listen(path string, mode fs.FileMode) (*net.UnixListener, error) {
 			return nil, err
 		}
 	}
-	// The socket is created without rights for others: if they were removed
-	// afterwards, others could connect in between.
+
+	// Restrict the socket to its owner before it is bound. If the permissions were restricted only afterwards,
+	// other users could connect in the meantime.
 	config := net.ListenConfig{Control: func(_, _ string, raw syscall.RawConn) error {
 		var chmodErr error
 		err := raw.Control(func(fd uintptr) { chmodErr = unix.Fchmod(int(fd), uint32(mode&0o600)) })
@@ -49,7 +52,7 @@ func Listen(path string, mode fs.FileMode) (*net.UnixListener, error) {
 	return listener, nil
 }
 
-// CheckPath refuses a path that is too long for a socket.
+// CheckPath returns an error if path is too long for a Unix socket.
 func CheckPath(path string) error {
 	if len(path) > maxPathLen {
 		return fmt.Errorf("the path of a socket is longer than %d bytes: set a shorter one", maxPathLen)
@@ -57,8 +60,8 @@ func CheckPath(path string) error {
 	return nil
 }
 
-// IsStale tells whether there is a socket on which no process listens any more.
-// Anything else that exists at its path is an error.
+// IsStale reports whether path is a stale socket, that is, one to which a connection attempt fails. It returns false
+// if path does not exist, and an error if path is not a socket or the connection succeeds.
 func IsStale(path string) (bool, error) {
 	info, err := os.Lstat(path)
 	if errors.Is(err, fs.ErrNotExist) {

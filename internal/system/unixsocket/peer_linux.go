@@ -6,7 +6,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// PeerCredentials asks the kernel who connected.
+// PeerCredentials returns the process, user and group IDs that the kernel recorded when the peer connected.
 func PeerCredentials(conn *net.UnixConn) (Peer, error) {
 	raw, err := conn.SyscallConn()
 	if err != nil {

@@ -7,8 +7,8 @@ import (
 	"os"
 )
 
-// PeerCredentials returns this process's own user: the kernel is not asked here, and the
-// socket's mode alone decides who may connect.
+// PeerCredentials returns the user and group IDs of the current process. On systems other than Linux it does not
+// query the kernel for the peer, so the socket's file mode alone decides who may connect.
 func PeerCredentials(*net.UnixConn) (Peer, error) {
 	return Peer{UID: os.Geteuid(), GID: os.Getegid()}, nil
 }

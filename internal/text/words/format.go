@@ -4,7 +4,7 @@ import (
 	"time"
 )
 
-// Time formats a time for output, as RFC 3339 in UTC. The zero time is "".
+// Time formats t as RFC 3339 in UTC. It returns "" for the zero time.
 func Time(t time.Time) string {
 	if t.IsZero() {
 		return ""
@@ -12,7 +12,7 @@ func Time(t time.Time) string {
 	return t.UTC().Format(time.RFC3339)
 }
 
-// ShortID returns the beginning of an ID, which is enough to recognise it.
+// ShortID truncates id to 12 bytes, which is enough for a person to recognise it.
 func ShortID(id string) string {
 	if len(id) > 12 {
 		return id[:12]

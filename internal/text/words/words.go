@@ -1,7 +1,7 @@
-// Package words writes durations and counts for people: "1 hour 30 minutes", "3 nodes".
+// Package words formats durations, counts and other values for messages: "1 hour 30 minutes", "3 nodes".
 //
-// The wording may change in any release. So it must not be used for text that programs read, or that is
-// hashed or signed. The message of a refusal is neither: the state's digest leaves it out.
+// The wording may change in any release, so it must not be used in text that is parsed, hashed or signed. It may be
+// used in the message with which the state machine refuses a command, because the state's digest omits that message.
 // Programs outside this module cannot import it.
 package words
 
@@ -12,13 +12,13 @@ import (
 	"time"
 )
 
-// Integer is any type that [Count] takes.
+// Integer is the set of types that [Count] accepts.
 type Integer interface {
 	~int | ~int32 | ~int64 | ~uint | ~uint8 | ~uint16 | ~uint32 | ~uint64
 }
 
-// Count returns a number with its noun: "1 node", "0 nodes". If the plural is not the singular with an s,
-// it is given too: Count(n, "key is", "keys are").
+// Count returns n followed by the singular or plural of a noun: "1 node", "0 nodes". The plural defaults to singular
+// with an "s" appended. Pass any other plural explicitly: Count(n, "key is", "keys are").
 func Count[N Integer](n N, singular string, plural ...string) string {
 	switch {
 	case n == 1:
@@ -34,8 +34,9 @@ var units = []struct {
 	name   string
 }{{24 * time.Hour, "day"}, {time.Hour, "hour"}, {time.Minute, "minute"}, {time.Second, "second"}}
 
-// Duration returns "7 days", "1 hour 30 minutes", "1.5 seconds" or "250 ms". It rounds to microseconds below
-// a second, to milliseconds below a minute, and to seconds from there on. Round a measured time first.
+// Duration formats d as in "7 days", "1 hour 30 minutes", "1.5 seconds" or "250 ms". It rounds to microseconds if d is
+// less than a second, to milliseconds if d is less than a minute, and otherwise to seconds. Callers should round a
+// measured duration first, to avoid printing meaningless digits.
 func Duration(d time.Duration) string {
 	abs, sign := d.Abs(), ""
 	if d < 0 {
@@ -44,6 +45,7 @@ func Duration(d time.Duration) string {
 	if rounded := abs.Round(time.Microsecond); rounded < time.Second && abs > 0 {
 		return sign + formatDecimal(rounded, time.Millisecond) + " ms"
 	}
+	// Exactly one second is left to the loop below, which uses the singular.
 	if rounded := abs.Round(time.Millisecond); rounded < time.Minute && rounded != time.Second {
 		return sign + formatDecimal(rounded, time.Second) + " seconds"
 	}
@@ -58,6 +60,7 @@ func Duration(d time.Duration) string {
 	return sign + strings.Join(parts, " ")
 }
 
+// formatDecimal formats d as a decimal number of units, without trailing zeros.
 func formatDecimal(d, unit time.Duration) string {
 	return strconv.FormatFloat(float64(d)/float64(unit), 'f', -1, 64)
 }

@@ -1,4 +1,5 @@
-// Package batch has what the Transit handler, the agent and a node share to use a key for many items.
+// Package batch supports requests that apply one key operation to many items. It is shared by the Vault Transit
+// handler, the agent and the node.
 package batch
 
 import (
@@ -10,26 +11,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Concurrency is how many items are under way at a time if each of them waits for the network.
+// Concurrency is the number of items to process in parallel when each item requires a network round trip.
 const Concurrency = 16
 
-// Operation is what the items of one request have in common.
+// Operation holds the parameters that apply to all items of a request.
 type Operation struct {
 	Verb api.Verb    // sign, encrypt, decrypt or mac
 	Key  string      // NAME or NAME@VERSION
-	Hash crypto.Hash // of a signature or an HMAC
-	PSS  bool
+	Hash crypto.Hash // hash function for a signature or an HMAC
+	PSS  bool        // whether RSA signatures use PSS padding
 }
 
-// Custodian has a further method of an agent's custodian.
+// Custodian is an optional interface that an agent's custodian (its connection to the keys) implements to support
+// batches.
 type Custodian interface {
-	// UseBatch sends the items in one request, and returns the version and the results of the first items. The others
-	// were not tried. There is neither a result nor an error if the items must be sent one by one.
+	// UseBatch sends the items in one request, and returns the key version used and the results in order. If there
+	// are fewer results than items, the remaining items were not attempted. If there are no results and err is nil,
+	// the caller must send the items individually.
 	UseBatch(ctx context.Context, op Operation, items []api.Item) (version uint32, results []api.Result, err error)
 }
 
-// Run calls do for 0 to count-1, in up to workers goroutines, one of which is the caller's. When do returns false, no
-// further call begins. The calls that were made are those for 0 to done-1.
+// Run calls do for each index from 0 to count-1, using up to workers goroutines including the caller's. Once a call
+// returns false, the workers stop claiming new indexes. Run waits for the calls in progress and returns the number
+// of calls made, which covered exactly the indexes from 0 to done-1.
 func Run(count, workers int, do func(i int) (proceed bool)) (done int) {
 	var next atomic.Int64
 	var stopped atomic.Bool

@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Wrap adds to err what was being done. The text names package node only once, whatever err was
-// wrapped in before.
+// Wrap returns an error that wraps err and reads "node: OPERATION: CAUSE", where format and args describe the
+// operation. Package prefixes are removed from the text of err, so that "node:" is not repeated. err must not be nil.
 func Wrap(err error, format string, args ...any) error {
 	return &opError{fmt.Sprintf(format, args...), err}
 }
@@ -20,7 +20,7 @@ type opError struct {
 }
 
 func (e *opError) Error() string {
-	// A device, or a step, may have named the operation already.
+	// A device or an inner step may already have prefixed the same operation, which should appear only once.
 	return "node: " + e.op + ": " + strings.TrimPrefix(api.Plain(e.err.Error()), e.op+": ")
 }
 

@@ -1,5 +1,9 @@
-// Package state holds the replicated state as the log applies it on this node, and wakes the parts
-// of the node that wait for changes of its tables.
+// Package state holds this node's copy of the replicated state, applies log entries to it, and notifies other parts
+// of the node when its tables change. Start with [State.State] and [State.Watch].
+//
+// A view is the state at one position in the log. While an embedded node replays its host program's log, the state
+// machine can be behind a view that the node had earlier. That view can be set as a stand-in, which readers see until
+// the state machine has caught up.
 package state
 
 import (
@@ -15,49 +19,54 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// State applies the log to the machine, and wakes the watchers of the tables that changed. It
-// takes no action itself.
+// State wraps the state machine. It applies log entries and wakes the watchers of the tables that changed. Acting on
+// the changes is left to the watchers.
 type State struct {
 	*fsm.Machine
-	Cluster         dkek.ClusterID           // zero: a host's state, and the host has to know whose it is
-	standIn         atomic.Pointer[fsm.View] // returned by State until the machine has come as far; nil: none
-	standInSet      atomic.Bool              // Show was called
-	mu              sync.Mutex
+
+	// Cluster is the cluster to which snapshots must belong. It is zero if a host program owns the log, in which case
+	// that program is responsible for supplying the right cluster's state.
+	Cluster dkek.ClusterID
+
+	standIn    atomic.Pointer[fsm.View] // the stand-in view, or nil
+	standInSet atomic.Bool              // whether SetStandInView has ever been called
+
+	mu              sync.Mutex // guards the following fields
 	watchers        []watcher
 	changedVersions map[fsm.VersionRef]bool // see DrainChangedVersions
-	incomplete      bool                    // some are not in changed
+	incomplete      bool                    // whether changes are missing from changedVersions
 }
 
-// maxChangedVersions bounds the changed versions that nobody has asked for.
+// maxChangedVersions limits how many changed key versions are recorded between calls to DrainChangedVersions.
 const maxChangedVersions = 1 << 16
 
 // New returns the state of a cluster before its first command. With a zero ID, the state belongs
 // to the cluster that the first command names.
 func New(cluster dkek.ClusterID) *State { return &State{Machine: fsm.New(), Cluster: cluster} }
 
-// SetStandInView makes State return this view until the machine has come as far.
+// SetStandInView makes [State.State] return view until the state machine has reached the view's position. It wakes
+// all watchers.
 func (s *State) SetStandInView(view *fsm.View) {
 	s.standIn.Store(view)
 	s.standInSet.Store(true)
 	s.markAllChanged()
 }
 
-// HasStandInView reports whether Show was called. If not, State may return the state after only the first
-// entries of the log, which the cluster had long ago.
+// HasStandInView reports whether [State.SetStandInView] has ever been called, even if the state machine has since
+// caught up. Without a stand-in, [State.State] may return a very old state while the log is being replayed.
 func (s *State) HasStandInView() bool { return s.standInSet.Load() }
 
-// watcher waits for changes in some tables.
+// A watcher is a subscription created by [State.Watch].
 type watcher struct {
-	tables uint64 // bit per table
+	tables uint64 // bit 1<<t is set for each watched table t
 	wake   chan struct{}
 }
 
-// Watch returns a channel that gets a value when a row of one of these tables may have changed
-// since the last value was received, and once at the start. Read the state after receiving, not
-// before.
+// Watch returns a channel that is signalled once immediately, and then whenever a row in one of the tables may have
+// changed. Signals are coalesced. To avoid missing a change, read the state after receiving a signal, not before.
 //
-// A new version of a key wakes the watchers of TableKeys, and not those of TableVersions and
-// TableCoverage: many may be made each second, and no version that was there has changed.
+// A command that creates a key version wakes the watchers of TableKeys, but not those of TableVersions or
+// TableCoverage. Many versions can be created per second, and creating one does not change the existing versions.
 func (s *State) Watch(tables ...fsm.Table) <-chan struct{} {
 	w := watcher{wake: make(chan struct{}, 1)}
 	for _, table := range tables {
@@ -70,6 +79,7 @@ func (s *State) Watch(tables ...fsm.Table) <-chan struct{} {
 	return w.wake
 }
 
+// wakeWatchers signals the watchers of the tables in the given bit set. It does not wait for them.
 func (s *State) wakeWatchers(tables uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -77,16 +87,17 @@ func (s *State) wakeWatchers(tables uint64) {
 		if w.tables&tables != 0 {
 			select {
 			case w.wake <- struct{}{}:
-			default: // the last value has not been received yet
+			default: // a signal is already pending
 			}
 		}
 	}
 }
 
-// DrainChangedVersions returns the versions whose rows or coverage have changed since the last call, and for
-// each whether it is new. all is false if any version may have changed. Read the state afterwards.
+// DrainChangedVersions returns the key versions whose rows or coverage (copies in devices) have changed since the
+// previous call. A version maps to true if it is new. If complete is false, refs is nil and any version may have
+// changed. To avoid missing a change, read the state after this call.
 func (s *State) DrainChangedVersions() (refs map[fsm.VersionRef]bool, complete bool) {
-	s.State() // which notices that a view from Show is past
+	s.State() // discards an outdated stand-in view, which marks everything as changed
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	refs, complete = s.changedVersions, !s.incomplete
@@ -94,13 +105,15 @@ func (s *State) DrainChangedVersions() (refs map[fsm.VersionRef]bool, complete b
 	return refs, complete
 }
 
-// recordChangedVersions adds the versions that a command has changed, or made.
+// recordChangedVersions records the key versions that a command changed, for DrainChangedVersions. created specifies
+// whether the command increased the number of versions.
 func (s *State) recordChangedVersions(changes []fsm.Change, created bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, change := range changes {
 		switch ref, ok := change.Version(); {
 		case !ok || s.incomplete:
+			// The change does not concern a key version, or all versions already count as changed.
 		case len(s.changedVersions) >= maxChangedVersions:
 			s.changedVersions, s.incomplete = nil, true
 		case s.changedVersions == nil:
@@ -111,7 +124,8 @@ func (s *State) recordChangedVersions(changes []fsm.Change, created bool) {
 	}
 }
 
-// markAllChanged tells everybody that the whole state is another one.
+// markAllChanged marks every key version as changed and wakes all watchers. It is called when the state that readers
+// see has been replaced as a whole.
 func (s *State) markAllChanged() {
 	s.mu.Lock()
 	s.changedVersions, s.incomplete = nil, true
@@ -119,7 +133,7 @@ func (s *State) markAllChanged() {
 	s.wakeWatchers(^uint64(0))
 }
 
-// Apply implements replog.Machine.
+// Apply implements [replog.Machine]. It applies a command and wakes the watchers of the tables that changed.
 func (s *State) Apply(index uint64, command []byte) (any, error) {
 	versionsBefore := s.Machine.State().Count(fsm.TableVersions)
 	result := s.Machine.Apply(index, command)
@@ -132,7 +146,7 @@ func (s *State) Apply(index uint64, command []byte) (any, error) {
 	}
 	created := s.Machine.State().Count(fsm.TableVersions) > versionsBefore
 	if s.recordChangedVersions(result.Changes, created); created {
-		tables &^= 1<<fsm.TableVersions | 1<<fsm.TableCoverage
+		tables &^= 1<<fsm.TableVersions | 1<<fsm.TableCoverage // Watch explains this exception
 	}
 	if tables != 0 {
 		s.wakeWatchers(tables)
@@ -140,27 +154,29 @@ func (s *State) Apply(index uint64, command []byte) (any, error) {
 	return result, nil
 }
 
-// Snapshot implements replog.Machine.
+// Snapshot implements [replog.Machine].
 func (s *State) Snapshot() (io.WriterTo, error) { return s.Machine.Snapshot(), nil }
 
-// maxSnapshotHeaderSize is enough for magic, length and header of a snapshot.
+// maxSnapshotHeaderSize is enough bytes for a snapshot's magic number, header length and header.
 const maxSnapshotHeaderSize = 8 << 10
 
-// CheckSnapshotCluster implements replog.Machine. It checks only the cluster; Restore reports anything else that
-// is wrong.
+// CheckSnapshotCluster implements [replog.Machine]. It returns a [*replog.ForeignLogError] if the snapshot belongs to
+// another cluster. Other problems, including an unreadable header, are left for [State.Restore] to report.
 func (s *State) CheckSnapshotCluster(r io.Reader) error {
 	h, err := fsm.ReadSnapshotHeader(r)
 	if err != nil || s.Cluster == (dkek.ClusterID{}) || h.Cluster == s.Cluster || h.Cluster == (dkek.ClusterID{}) {
 		return nil
 	}
-	return &replog.ForeignLogError{Path: "a snapshot", Owner: "cluster " + h.Cluster.String(), Self: "a node of cluster " + s.Cluster.String()}
+	return &replog.ForeignLogError{
+		Path: "a snapshot", Owner: "cluster " + h.Cluster.String(), Self: "a node of cluster " + s.Cluster.String(),
+	}
 }
 
-// Restore implements replog.Machine. A snapshot of another cluster is complete and verifies, so
-// its cluster is checked as well.
+// Restore implements [replog.Machine]. It replaces the state with a snapshot and wakes all watchers. It checks the
+// cluster ID first, because a snapshot of another cluster would pass the integrity checks.
 func (s *State) Restore(content io.Reader) error {
 	r := bufio.NewReaderSize(content, maxSnapshotHeaderSize)
-	head, _ := r.Peek(maxSnapshotHeaderSize) // a shorter snapshot is read to its end
+	head, _ := r.Peek(maxSnapshotHeaderSize) // if the snapshot is shorter, Peek returns all of it
 	if err := s.CheckSnapshotCluster(bytes.NewReader(head)); err != nil {
 		return err
 	}
@@ -171,13 +187,13 @@ func (s *State) Restore(content io.Reader) error {
 	return nil
 }
 
-// Incarnation implements replog.Machine.
+// Incarnation implements [replog.Machine]. The incarnation increases with each recovery or restore of the cluster.
 func (s *State) Incarnation() uint64 {
 	return s.Position().Incarnation
 }
 
-// State returns the current state, or the view that Show was given. It hides the machine's own
-// method.
+// State returns the state machine's current view, or the stand-in view if that is newer. The first call after the
+// state machine has caught up discards the stand-in and wakes all watchers. This method shadows [fsm.Machine.State].
 func (s *State) State() *fsm.View {
 	applied := s.Machine.State()
 	standIn := s.standIn.Load()
@@ -193,13 +209,13 @@ func (s *State) State() *fsm.View {
 	return applied
 }
 
-// LagsBehind reports whether the log has not brought the state as far as a view that State returned.
+// LagsBehind reports whether the state machine is behind view, as it can be if view is a stand-in.
 func (s *State) LagsBehind(view *fsm.View) bool { return s.Position().Before(ViewPosition(view)) }
 
-// Position returns how far the log has brought the state in the history of its cluster.
+// Position returns the state machine's position in the cluster's history. It ignores any stand-in view.
 func (s *State) Position() replog.Position { return ViewPosition(s.Machine.State()) }
 
-// ViewPosition returns the incarnation and index of a state, or the zero position if it has no cluster.
+// ViewPosition returns the incarnation and log index of view, or the zero position if view has no cluster yet.
 func ViewPosition(view *fsm.View) replog.Position {
 	if cluster, ok := view.Cluster(); ok {
 		return replog.Position{Incarnation: cluster.Incarnation, Index: view.Index()}

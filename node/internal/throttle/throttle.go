@@ -1,4 +1,4 @@
-// Package throttle keeps repeated messages out of a log.
+// Package throttle rate-limits repeated log messages.
 package throttle
 
 import (
@@ -7,12 +7,13 @@ import (
 	"time"
 )
 
-// maxEntries bounds the number of messages that are remembered.
+// maxEntries is the number of distinct messages that a Log tracks. One more message evicts all existing entries.
 const maxEntries = 256
 
-// Log decides which repeated messages are logged.
+// Log decides whether a message is logged or suppressed as a repetition. It does not write anything itself, and is
+// safe for concurrent use.
 type Log struct {
-	Interval time.Duration // the shortest time between two records of the same message
+	Interval time.Duration // how long a message is suppressed after it was logged
 	mu       sync.Mutex
 	entries  map[string]*entry
 }
@@ -20,11 +21,11 @@ type Log struct {
 // entry describes a message that was logged.
 type entry struct {
 	loggedAt   time.Time
-	suppressed int // how often it was suppressed since then
+	suppressed int // number of repetitions suppressed since loggedAt
 }
 
-// Allow reports whether a message must be logged now, and how often it was suppressed since the last
-// time.
+// Allow reports whether the caller should log message now. If so, it starts a new interval for the message, and also
+// returns the number of repetitions that were suppressed since the message was last logged.
 func (l *Log) Allow(message string) (bool, int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -46,11 +47,12 @@ func (l *Log) Allow(message string) (bool, int) {
 	return true, suppressed
 }
 
-// localAddrPattern matches this side's address in a network error, which has another port for each
-// connection.
+// localAddrPattern matches the local address in a network error such as "read tcp LOCAL->REMOTE: ...". Its port
+// differs for each connection.
 var localAddrPattern = regexp.MustCompile(`\S+->`)
 
-// AllowError is Due for an error. The same error on another connection counts as the same message.
+// AllowError is like [Log.Allow] for a message that consists of subject and err. It ignores the local address in a
+// network error, so that the same error on another connection counts as a repetition.
 func (l *Log) AllowError(subject string, err error) bool {
 	allowed, _ := l.Allow(subject + " " + localAddrPattern.ReplaceAllString(err.Error(), ""))
 	return allowed

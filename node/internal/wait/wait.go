@@ -1,5 +1,5 @@
-// Package wait has a node's means to wait: a sleep and a lock that honour a context, a signal for
-// any number of waiters, and a gate that counts requests in progress.
+// Package wait provides a node's synchronisation primitives: a [Sleep] and a [Lock] that honour a context, a [Signal]
+// that wakes any number of waiters, and a [Gate] that counts requests in progress.
 package wait
 
 import (
@@ -8,12 +8,12 @@ import (
 	"time"
 )
 
-// MinDelay is for timers that fire immediately. Zero would do, but Go 1.26's race detector crashes
-// if goroutines of a synctest bubble use such timers at the same time, since these timers then
-// share one context.
+// MinDelay is the duration to use for a timer that should fire immediately. It is not zero, because Go 1.26's race
+// detector crashes if goroutines in a testing/synctest bubble use zero-duration timers concurrently: those timers
+// share one race detector context.
 const MinDelay = time.Nanosecond
 
-// Sleep waits for d. It reports false if ctx ended first.
+// Sleep waits for d and returns true. It returns false if ctx is done first.
 func Sleep(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(max(d, MinDelay))
 	defer timer.Stop()
@@ -25,19 +25,20 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// AfterAligned returns a channel that gets one value within d: at the last whole second, or at the next multiple of a shorter
-// d. So periodic tasks share one wake-up of the process, which costs more than most of them do.
+// AfterAligned is like [time.After], but rounds the expiry time down to a whole second, or to a multiple of d if d is
+// less than a second. Periodic tasks then share one wake-up of the process, which costs more than most of the tasks.
 func AfterAligned(d time.Duration) <-chan time.Time {
 	now := time.Now()
 	return time.After(now.Add(d).Truncate(min(d, time.Second)).Sub(now))
 }
 
-// Lock is a mutex that can be awaited with a context.
+// Lock is a mutex whose acquisition can be cancelled through a context. Create one with [NewLock].
 type Lock chan struct{}
 
+// NewLock returns an unlocked Lock.
 func NewLock() Lock { return make(Lock, 1) }
 
-// Acquire waits for the lock. If ctx ends first, it returns the cause and does not hold the lock.
+// Acquire blocks until it holds the lock. If ctx is done first, it returns context.Cause(ctx) without the lock.
 func (l Lock) Acquire(ctx context.Context) error {
 	select {
 	case l <- struct{}{}:
@@ -50,14 +51,14 @@ func (l Lock) Acquire(ctx context.Context) error {
 // Release releases the lock, which the caller must hold.
 func (l Lock) Release() { <-l }
 
-// Signal tells any number of waiters that something changed. A waiter first calls Next, then
-// checks the state, and then waits for the channel.
+// Signal notifies any number of waiters of a change. To avoid missing a change, a waiter must call [Signal.Next]
+// first, then check its condition, and then wait on the channel. The zero value is ready to use.
 type Signal struct {
 	mu sync.Mutex
 	ch chan struct{}
 }
 
-// Next returns a channel that the next Fire closes.
+// Next returns a channel that the next call to [Signal.Broadcast] closes.
 func (s *Signal) Next() <-chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -67,7 +68,7 @@ func (s *Signal) Next() <-chan struct{} {
 	return s.ch
 }
 
-// Broadcast wakes all that wait on a channel from Next.
+// Broadcast wakes all goroutines that are waiting on a channel from [Signal.Next].
 func (s *Signal) Broadcast() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -77,16 +78,18 @@ func (s *Signal) Broadcast() {
 	}
 }
 
-// Gate counts the futures that callers wait for. Raft forgets the futures in its queue when it is
-// shut down, so all callers must have left the gate before.
+// Gate counts requests in progress, so that a shutdown can reject new requests and wait for the others. For example,
+// Raft never completes the futures that are still queued when it shuts down, so the callers that wait for them must
+// finish first. The zero value is an open gate.
 type Gate struct {
 	mu     sync.Mutex
 	closed bool
-	active int
-	empty  chan struct{} // closed when inside reaches zero; nil while no caller waits for that
+	active int           // number of requests between Enter and Leave
+	empty  chan struct{} // closed when active reaches zero; created on demand by AwaitEmpty
 }
 
-// Enter counts the caller as inside, and must be followed by Leave. It returns false if the gate is closed.
+// Enter registers a request and returns true, unless the gate is closed. If it returns true, the caller must call
+// [Gate.Leave] when the request completes.
 func (g *Gate) Enter() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -97,7 +100,7 @@ func (g *Gate) Enter() bool {
 	return true
 }
 
-// Leave ends what a successful Enter began.
+// Leave records the completion of a request that [Gate.Enter] registered.
 func (g *Gate) Leave() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -107,7 +110,7 @@ func (g *Gate) Leave() {
 	}
 }
 
-// Close refuses new callers, and waits until those inside have left or ctx ends.
+// Close rejects new requests, and waits until no request is in progress or ctx is done.
 func (g *Gate) Close(ctx context.Context) {
 	g.mu.Lock()
 	g.closed = true
@@ -115,7 +118,7 @@ func (g *Gate) Close(ctx context.Context) {
 	g.AwaitEmpty(ctx)
 }
 
-// AwaitEmpty waits until all callers have left or ctx ends.
+// AwaitEmpty waits until no request is in progress or ctx is done. It does not close the gate.
 func (g *Gate) AwaitEmpty(ctx context.Context) {
 	g.mu.Lock()
 	if g.active == 0 {
