@@ -107,7 +107,8 @@ func (t *timeoutContext) finish() {
 	if t.err != nil {
 		return
 	}
-	if t.err = t.Context.Err(); context.Cause(t.Context) == context.DeadlineExceeded {
+	t.err = t.Context.Err()
+	if context.Cause(t.Context) == context.DeadlineExceeded {
 		t.err = context.DeadlineExceeded
 	}
 	t.timer.Stop()

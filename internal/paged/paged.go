@@ -57,7 +57,8 @@ func (t *Table[N, V]) Delete(n N) {
 	}
 	t.count--
 	p := t.pages[n/pageSize]
-	if p.present &^= 1 << (n % pageSize); p.present == 0 {
+	p.present &^= 1 << (n % pageSize)
+	if p.present == 0 {
 		delete(t.pages, n/pageSize)
 	}
 }

@@ -39,7 +39,8 @@ func FindOwner(ctx context.Context, list Lister, a keylabel.Attribute, ignore fu
 				return "", err
 			}
 			for _, key := range page.Keys {
-				if (!byName || key.Name == a.Value) && slices.ContainsFunc(key.Versions, owns) && !ignore(key) {
+				matches := !byName || key.Name == a.Value
+				if matches && slices.ContainsFunc(key.Versions, owns) && !ignore(key) {
 					return key.Name, nil
 				}
 			}

@@ -145,7 +145,8 @@ func (s *State) Apply(index uint64, command []byte) (any, error) {
 		tables |= 1 << change.Table
 	}
 	created := s.Machine.State().Count(fsm.TableVersions) > versionsBefore
-	if s.recordChangedVersions(result.Changes, created); created {
+	s.recordChangedVersions(result.Changes, created)
+	if created {
 		tables &^= 1<<fsm.TableVersions | 1<<fsm.TableCoverage // Watch explains this exception
 	}
 	if tables != 0 {
@@ -164,7 +165,8 @@ const maxSnapshotHeaderSize = 8 << 10
 // another cluster. Other problems, including an unreadable header, are left for [State.Restore] to report.
 func (s *State) CheckSnapshotCluster(r io.Reader) error {
 	h, err := fsm.ReadSnapshotHeader(r)
-	if err != nil || s.Cluster == (dkek.ClusterID{}) || h.Cluster == s.Cluster || h.Cluster == (dkek.ClusterID{}) {
+	bothKnown := err == nil && s.Cluster != (dkek.ClusterID{}) && h.Cluster != (dkek.ClusterID{})
+	if !bothKnown || h.Cluster == s.Cluster {
 		return nil
 	}
 	return &replog.ForeignLogError{
