@@ -25,8 +25,8 @@ const (
 	recordFile = "backup"
 	// Method asks a member for its Report.
 	Method = "backup.newest"
-	// maxAwaited is how many sent backups can wait for their confirmation.
-	maxAwaited = 64
+	// maxPending is how many sent backups can wait for their confirmation.
+	maxPending = 64
 )
 
 // Report is what a member tells another one about backups.
@@ -41,8 +41,8 @@ type Manager struct {
 	node     *local.Node
 	schedule Schedule
 	// Only the schedule uses these two.
-	last      lastFile
-	takenOver bool // see takeOver
+	last          lastFile
+	namesMigrated bool // see migrateFileNames
 
 	newest *exchange.Record[*Record, Report] // nil in it: none is known
 
@@ -52,7 +52,7 @@ type Manager struct {
 
 	mu        sync.Mutex
 	lastError map[dkek.NodeID]string
-	awaited   []sentRecord // sent to callers that will confirm them, oldest first
+	pending   []sentRecord // sent to callers that will confirm them, oldest first
 }
 
 // New returns the backups of a node. It reads no file and starts nothing.
@@ -71,7 +71,7 @@ func (b *Manager) Start(m *local.Membership) {
 	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
 	if b.schedule.Dir != "" {
 		// The timer finds every change. The watched tables only speed up those of which the status warns.
-		n.StartChangeLoop(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(exchange.Interval, b.schedule.Every), b.follow)
+		n.StartChangeLoop(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(exchange.Interval, b.schedule.Every), b.runSchedule)
 	}
 }
 
@@ -81,20 +81,20 @@ var ErrKeyRotating = errors.New("this node's key is being rotated: what it signs
 // Send writes a backup of a state for a caller. If all of it was written, it is the newest backup: at once, or
 // after [Manager.Confirm] if the caller will confirm it.
 func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
-	made, err := b.write(w, view)
+	record, err := b.write(w, view)
 	if err != nil {
 		return err
 	}
 	if !willConfirm {
-		made.Unconfirmed = made.Contents.Version >= unconfirmedSince
-		b.note(made)
+		record.Unconfirmed = record.Contents.Version >= unconfirmedSince
+		b.recordNewest(record)
 		return nil
 	}
-	sent := sentRecord{Record: *made, Digest: view.BackupDigest(), Versions: view.Count(fsm.TableVersions)}
+	sent := sentRecord{Record: *record, Digest: view.BackupDigest(), Versions: view.Count(fsm.TableVersions)}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.awaited = append(b.awaited, sent); len(b.awaited) > maxAwaited {
-		b.awaited = b.awaited[1:]
+	if b.pending = append(b.pending, sent); len(b.pending) > maxPending {
+		b.pending = b.pending[1:]
 	}
 	return nil
 }
@@ -103,13 +103,13 @@ func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 // remoteCaller is the name of the caller, or empty if that uses the node's socket.
 func (b *Manager) Confirm(index uint64, at time.Time, remoteCaller string) bool {
 	b.mu.Lock()
-	awaited := slices.Clone(b.awaited)
+	pending := slices.Clone(b.pending)
 	b.mu.Unlock()
-	for _, sent := range awaited {
+	for _, sent := range pending {
 		if sent.Record.Index != index || sent.Record.Time != at.UnixMilli() {
 			continue
 		}
-		b.note(&sent.Record)
+		b.recordNewest(&sent.Record)
 		if remoteCaller != "" {
 			sent.StoredBy = remoteCaller
 			b.recordOffsite(sent)
@@ -120,21 +120,21 @@ func (b *Manager) Confirm(index uint64, at time.Time, remoteCaller string) bool 
 }
 
 func (b *Manager) write(w io.Writer, view *fsm.View) (*Record, error) {
-	n, own := b.node, b.node.CurrentKey()
-	if self, ok := view.Member(n.ID()); !ok || self.Fingerprint != own.Fingerprint {
+	n, key := b.node, b.node.CurrentKey()
+	if self, ok := view.Member(n.ID()); !ok || self.Fingerprint != key.Fingerprint {
 		return nil, ErrKeyRotating
 	}
-	made := recordOf(view, n.ID(), n.Now().UnixMilli())
-	return made, view.WriteBackup(w, n.ID(), own.Signer, made.Time)
+	record := recordOf(view, n.ID(), n.Now().UnixMilli())
+	return record, view.WriteBackup(w, n.ID(), key.Signer, record.Time)
 }
 
-// note keeps a record if its backup has a later state than the newest one, or the same state and
+// recordNewest keeps a record if its backup has a later state than the newest one, or the same state and
 // was made later.
-func (b *Manager) note(r *Record) {
+func (b *Manager) recordNewest(r *Record) {
 	b.newest.Update(func(newest **Record) bool {
 		if old := *newest; old != nil {
-			order := slices.Compare(r.order(), old.order())
-			if tellsMore := old.Contents == nil && r.Contents != nil; order < 0 || order == 0 && !tellsMore {
+			order := slices.Compare(r.sortKey(), old.sortKey())
+			if addsContents := old.Contents == nil && r.Contents != nil; order < 0 || order == 0 && !addsContents {
 				return false
 			}
 		}
@@ -149,17 +149,17 @@ func (b *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	var queries sync.WaitGroup
 	defer queries.Wait()
 	queries.Go(func() { b.refreshOffsite(ctx, view) })
-	b.newest.QueryMembers(ctx, view, func(from dkek.NodeID, said Report, _ error) {
-		b.setLastError(from, said.LastError)
-		if said.Newest != nil && b.possible(said.Newest) {
-			b.note(said.Newest)
+	b.newest.QueryMembers(ctx, view, func(from dkek.NodeID, report Report, _ error) {
+		b.setLastError(from, report.LastError)
+		if report.Newest != nil && b.isPlausible(report.Newest) {
+			b.recordNewest(report.Newest)
 		}
 	})
 }
 
-// possible reports whether a backup can have been made by now. The record of one that cannot would
+// isPlausible reports whether a backup can have been made by now. The record of one that cannot would
 // stay the newest, whatever backups follow.
-func (b *Manager) possible(r *Record) bool {
+func (b *Manager) isPlausible(r *Record) bool {
 	view := b.node.View()
 	cluster, ok := view.Cluster()
 	return ok && r.Incarnation <= cluster.Incarnation && r.Index <= view.Index() && !exchange.IsInFuture(b.node, r.Time)
@@ -185,5 +185,5 @@ func (b *Manager) Newest(view *fsm.View) *api.Backup {
 		return nil
 	}
 	return &api.Backup{At: time.UnixMilli(r.Time).UTC(), By: local.MemberName(view, r.By), Index: r.Index,
-		Lacks: r.lacks(view), Before: r.before(view), Unconfirmed: r.Unconfirmed}
+		Lacks: r.missingMembers(view), Before: r.urgentChanges(view), Unconfirmed: r.Unconfirmed}
 }

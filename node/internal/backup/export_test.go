@@ -3,7 +3,7 @@ package backup
 // For the tests that need a cluster, and so cannot be in this package.
 var (
 	RecordOf   = recordOf
-	Before     = (*Record).before
+	Before     = (*Record).urgentChanges
 	ForMembers = (*Record).forMembers
 	WriteFile  = (*Manager).writeFile
 	Prune      = (*Manager).prune

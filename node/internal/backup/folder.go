@@ -16,9 +16,9 @@ import (
 )
 
 // A scheduled backup is named MEMBER-CLUSTER-TIME.backup. So nodes and clusters can share a folder.
-const timeInName = "20060102T150405Z"
+const fileTimeLayout = "20060102T150405Z"
 
-var fileName = regexp.MustCompile(`^([a-z0-9][a-z0-9-]*)-[0-9a-f]{8}-([0-9]{8}T[0-9]{6}Z)\.backup$`)
+var fileNamePattern = regexp.MustCompile(`^([a-z0-9][a-z0-9-]*)-[0-9a-f]{8}-([0-9]{8}T[0-9]{6}Z)\.backup$`)
 
 // file is a backup that this node made, under a name like those of scheduled backups.
 type file struct {
@@ -32,8 +32,8 @@ func (b *Manager) prefix(member string) string {
 	return fmt.Sprintf("%s-%.8s-", member, b.node.ClusterID().String())
 }
 
-func (b *Manager) nameFor(member string, made time.Time) string {
-	return b.prefix(member) + made.UTC().Format(timeInName) + ".backup"
+func (b *Manager) nameFor(member string, created time.Time) string {
+	return b.prefix(member) + created.UTC().Format(fileTimeLayout) + ".backup"
 }
 
 // ownFiles returns the files of this node, whichever node their names begin with.
@@ -43,16 +43,16 @@ func (b *Manager) ownFiles() (files []file, err error) {
 		return nil, err
 	}
 	for _, entry := range entries {
-		parts := fileName.FindStringSubmatch(entry.Name())
+		parts := fileNamePattern.FindStringSubmatch(entry.Name())
 		if parts == nil || !entry.Type().IsRegular() {
 			continue
 		}
-		made, err := time.Parse(timeInName, parts[2])
-		if err != nil || entry.Name() != b.nameFor(parts[1], made) {
+		created, err := time.Parse(fileTimeLayout, parts[2])
+		if err != nil || entry.Name() != b.nameFor(parts[1], created) {
 			continue
 		}
 		if incarnation, own := b.isOwn(entry.Name()); own {
-			files = append(files, file{backuppolicy.File{Name: entry.Name(), Time: made, Incarnation: incarnation}, parts[1]})
+			files = append(files, file{backuppolicy.File{Name: entry.Name(), Time: created, Incarnation: incarnation}, parts[1]})
 		}
 	}
 	return files, nil
@@ -85,11 +85,11 @@ func (b *Manager) list(member string, now time.Time) (files []backuppolicy.File,
 	return files, err
 }
 
-// takeOver gives the member's name to the backups that earlier versions named after the host, whose
-// name has changed. A person who renames a backup keeps it for good, so takeOver leaves a file alone
+// migrateFileNames gives the member's name to the backups that earlier versions named after the host, whose
+// name has changed. A person who renames a backup keeps it for good, so migrateFileNames leaves a file alone
 // if its name only adds to another one, or if it is not newer than all that have the member's name.
-func (b *Manager) takeOver(member string) error {
-	if b.takenOver || member == b.node.Name() {
+func (b *Manager) migrateFileNames(member string) error {
+	if b.namesMigrated || member == b.node.Name() {
 		return nil
 	}
 	files, err := b.ownFiles()
@@ -115,7 +115,7 @@ func (b *Manager) takeOver(member string) error {
 		}
 		b.node.Logger().Info("backup: a file under another name of this node is renamed", "from", f.Name, "to", name)
 	}
-	b.takenOver = true
+	b.namesMigrated = true
 	return nil
 }
 

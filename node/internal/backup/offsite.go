@@ -29,7 +29,7 @@ type sentRecord struct {
 // recordOffsite stores r as the newest off-site backup, unless a newer one is known.
 func (b *Manager) recordOffsite(r sentRecord) {
 	b.offsite.Update(func(newest *sentRecord) bool {
-		isNewer := slices.Compare(r.Record.order(), newest.Record.order()) > 0
+		isNewer := slices.Compare(r.Record.sortKey(), newest.Record.sortKey()) > 0
 		if isNewer {
 			*newest = r
 		}
@@ -40,7 +40,7 @@ func (b *Manager) recordOffsite(r sentRecord) {
 // refreshOffsite queries the other members for their newest off-site backup.
 func (b *Manager) refreshOffsite(ctx context.Context, view *fsm.View) {
 	b.offsite.QueryMembers(ctx, view, func(_ dkek.NodeID, r sentRecord, err error) {
-		if err == nil && b.possible(&r.Record) {
+		if err == nil && b.isPlausible(&r.Record) {
 			b.recordOffsite(r)
 		}
 	})
@@ -71,7 +71,7 @@ func (b *Manager) OffsiteStatus(view *fsm.View, versions int) *api.Offsite {
 	if isReplayingLog || r.Digest == view.BackupDigest() {
 		return loss
 	}
-	if opens := r.Record.facts(view); r.StoredBy == "" || (!opens.UnderCurrent && !opens.UnderFormer) {
+	if facts := r.Record.safetyFacts(view); r.StoredBy == "" || (!facts.UnderCurrent && !facts.UnderFormer) {
 		loss = new(api.Offsite)
 		countChanges(loss, view, 0)
 		loss.Versions = versions

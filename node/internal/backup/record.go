@@ -73,18 +73,18 @@ func (r *Record) forMembers(view *fsm.View) *Record {
 	if r == nil || version >= unconfirmedSince {
 		return r
 	}
-	plain := *r
-	plain.Unconfirmed = false
+	stripped := *r
+	stripped.Unconfirmed = false
 	if version < contentsSince {
-		plain.Contents = nil
+		stripped.Contents = nil
 	}
-	return &plain
+	return &stripped
 }
 
-func (r *Record) order() []uint64 { return []uint64{r.Incarnation, r.Index, uint64(max(r.Time, 0))} }
+func (r *Record) sortKey() []uint64 { return []uint64{r.Incarnation, r.Index, uint64(max(r.Time, 0))} }
 
-// lacks names the members that joined after the backup.
-func (r *Record) lacks(view *fsm.View) (names []string) {
+// missingMembers names the members that joined after the backup.
+func (r *Record) missingMembers(view *fsm.View) (names []string) {
 	for _, m := range local.SortedMembers(view) {
 		if !slices.Contains(r.Members, m.ID) {
 			names = append(names, m.Name)
@@ -93,9 +93,9 @@ func (r *Record) lacks(view *fsm.View) (names []string) {
 	return names
 }
 
-// before names the changes since the backup that impair a restore, and of which the status warns at
+// urgentChanges names the changes since the backup that impair a restore, and of which the status warns at
 // once. Whether the backup is behind at all is decided by [fsm.View.BackupDigest].
-func (r *Record) before(view *fsm.View) (changes []string) {
+func (r *Record) urgentChanges(view *fsm.View) (changes []string) {
 	cluster, ok := view.Cluster()
 	if !ok {
 		return nil
@@ -112,7 +112,7 @@ func (r *Record) before(view *fsm.View) (changes []string) {
 		{now.DKEK && !then.DKEK, BeforeDKEK},
 		{cluster.Incarnation > r.Incarnation, "the cluster was recovered or restored"},
 		{now.Rekeyed > then.Rekeyed, "the DKEK was replaced"},
-		{now.Rekeyed == 0 && then.DKEK && now.DKEK && !view.RewrapDue() && !r.facts(view).UnderCurrent, "the keys were wrapped under the new DKEK"},
+		{now.Rekeyed == 0 && then.DKEK && now.DKEK && !view.RewrapDue() && !r.safetyFacts(view).UnderCurrent, "the keys were wrapped under the new DKEK"},
 		{then.Rebuilding && !now.Rebuilding, "the rebuild was finished"},
 		{now.Rules > then.Rules, "a rule was changed"},
 		{now.Version > then.Version, "the command version was raised"},
@@ -124,8 +124,8 @@ func (r *Record) before(view *fsm.View) (changes []string) {
 	return changes
 }
 
-// facts says which DKEKs of a state open the backup. r may be nil.
-func (r *Record) facts(view *fsm.View) safety.Backup {
+// safetyFacts says which DKEKs of a state open the backup. r may be nil.
+func (r *Record) safetyFacts(view *fsm.View) safety.Backup {
 	proven, ok := view.ProvenSharing()
 	if r == nil || !ok || r.Contents != nil && !r.Contents.DKEK {
 		return safety.Backup{}
@@ -136,7 +136,7 @@ func (r *Record) facts(view *fsm.View) safety.Backup {
 	}
 	end := rewrapEnd(view, proven.KCV)
 	sameHistory := r.Incarnation == end[0] || r.Incarnation == view.Incarnation() // one in between may have begun with an older backup
-	b := safety.Backup{Known: true, UnderCurrent: !view.RewrapDue() && sameHistory && slices.Compare(r.order(), end) >= 0}
+	b := safety.Backup{Known: true, UnderCurrent: !view.RewrapDue() && sameHistory && slices.Compare(r.sortKey(), end) >= 0}
 	if former, ok := view.FormerSharing(); ok { // an older backup may be under the DKEK before that one
 		cluster, _ := view.Cluster()
 		b.UnderFormer = former.Plan.Former == nil || rekeyed == former.Plan.Former.Epoch || r.Time >= cluster.Replaced
@@ -164,4 +164,6 @@ func rewrapEnd(view *fsm.View, kcv dkek.KCV) []uint64 {
 }
 
 // SafetyFacts says which DKEKs of a state open the newest backup.
-func (b *Manager) SafetyFacts(view *fsm.View) safety.Backup { return b.newest.Value().facts(view) }
+func (b *Manager) SafetyFacts(view *fsm.View) safety.Backup {
+	return b.newest.Value().safetyFacts(view)
+}

@@ -36,8 +36,8 @@ type lastFile struct {
 	delay  time.Duration // see [backuppolicy.Delay]
 }
 
-// follow writes a backup if one is due, and deletes those that are no longer kept.
-func (b *Manager) follow(ctx context.Context) {
+// runSchedule writes a backup if one is due, and deletes those that are no longer kept.
+func (b *Manager) runSchedule(ctx context.Context) {
 	if !b.node.ConfirmedSinceStart() {
 		return
 	}
@@ -63,40 +63,40 @@ func (b *Manager) writeIfDue(ctx context.Context) error {
 	if err := os.MkdirAll(b.schedule.Dir, 0o700); err != nil {
 		return err
 	}
-	if err := b.takeOver(self.Name); err != nil {
+	if err := b.migrateFileNames(self.Name); err != nil {
 		return err
 	}
 	files, err := b.list(self.Name, now)
 	if err != nil {
 		return err
 	}
-	if b.due(view, files, now) {
+	if b.isDue(view, files, now) {
 		err = b.writeFile(ctx, self.Name, now)
 	}
-	if err != nil && len(files) > 0 && b.recordIn(files[len(files)-1].Name) == nil {
+	if err != nil && len(files) > 0 && b.loadRecord(files[len(files)-1].Name) == nil {
 		return err // the older ones may be the only ones that can be restored
 	}
 	return errors.Join(err, b.prune(self.Name, now)) // also after a failure: the disk may be full
 }
 
-// due reports whether the schedule requires a backup, or this node's last one is damaged or behind view.
-func (b *Manager) due(view *fsm.View, files []backuppolicy.File, now time.Time) bool {
+// isDue reports whether the schedule requires a backup, or this node's last one is damaged or behind view.
+func (b *Manager) isDue(view *fsm.View, files []backuppolicy.File, now time.Time) bool {
 	if b.schedule.retention().IsDue(files, now) {
 		return true
 	}
 	last := files[len(files)-1]
-	r := b.recordIn(last.Name)
+	r := b.loadRecord(last.Name)
 	if r == nil {
 		return true
 	}
 	// The status warns of these rare changes until a backup has them, so they do not wait for the delay.
-	isUrgent := len(r.lacks(view)) > 0 || len(r.before(view)) > 0
+	isUrgent := len(r.missingMembers(view)) > 0 || len(r.urgentChanges(view)) > 0
 	return isUrgent || (now.Sub(last.Time) >= b.last.delay && b.last.digest != view.BackupDigest())
 }
 
-// recordIn describes the backup in a file, or returns nil if it does not verify. A file that verifies
+// loadRecord describes the backup in a file, or returns nil if it does not verify. A file that verifies
 // is read once after a start.
-func (b *Manager) recordIn(name string) *Record {
+func (b *Manager) loadRecord(name string) *Record {
 	if b.last.name == name {
 		return b.last.record
 	}
@@ -105,15 +105,15 @@ func (b *Manager) recordIn(name string) *Record {
 		return nil
 	}
 	defer in.Close()
-	read, err := fsm.VerifyBackup(in)
+	summary, err := fsm.VerifyBackup(in)
 	if err != nil {
 		b.node.Logger().Warn("backup: the last scheduled backup cannot be restored", "file", in.Name(), "reason", err)
 		return nil
 	}
-	b.last = lastFile{name, recordOf(read.State, read.Node, read.Time),
-		read.State.BackupDigest(), backuppolicy.Delay(read.State)}
-	if b.possible(b.last.record) {
-		b.note(b.last.record)
+	b.last = lastFile{name, recordOf(summary.State, summary.Node, summary.Time),
+		summary.State.BackupDigest(), backuppolicy.Delay(summary.State)}
+	if b.isPlausible(b.last.record) {
+		b.recordNewest(b.last.record)
 	}
 	return b.last.record
 }
@@ -132,34 +132,34 @@ func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) e
 	}
 	name := b.nameFor(member, now)
 	path := b.path(name)
-	unfinished, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600, TempName: "." + b.prefix(member) + "new"})
+	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600, TempName: "." + b.prefix(member) + "new"})
 	if err != nil {
 		return err
 	}
-	defer unfinished.Discard()
-	buffered := bufio.NewWriter(unfinished)
-	made, err := b.write(buffered, view)
+	defer temp.Discard()
+	buffered := bufio.NewWriter(temp)
+	record, err := b.write(buffered, view)
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(buffered.Flush(), unfinished.Sync()); err != nil {
+	if err := errors.Join(buffered.Flush(), temp.Sync()); err != nil {
 		return err
 	}
-	if _, err := unfinished.Seek(0, io.SeekStart); err != nil {
+	if _, err := temp.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
-	if _, err := fsm.VerifyBackup(unfinished); err != nil {
+	if _, err := fsm.VerifyBackup(temp); err != nil {
 		return err
 	}
-	if err := unfinished.Commit(); err != nil {
+	if err := temp.Commit(); err != nil {
 		return err
 	}
 	if err := atomicfile.SyncDir(b.schedule.Dir); err != nil {
 		return err
 	}
-	b.last = lastFile{name, made, view.BackupDigest(), backuppolicy.Delay(view)}
-	b.note(made)
-	b.node.Logger().Info("backup: written and verified", "file", path, "index", made.Index)
+	b.last = lastFile{name, record, view.BackupDigest(), backuppolicy.Delay(view)}
+	b.recordNewest(record)
+	b.node.Logger().Info("backup: written and verified", "file", path, "index", record.Index)
 	return nil
 }
 

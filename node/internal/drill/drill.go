@@ -23,7 +23,7 @@ const (
 	// Method asks a member for its Report.
 	Method = "drill.history"
 
-	maxText = 400 // bytes of another member's text
+	maxTextBytes = 400 // bytes of another member's text
 )
 
 // Record describes a drill that has ended.
@@ -71,26 +71,26 @@ type Report struct {
 
 // schedule is a member's schedule, as the member last reported it.
 type schedule struct {
-	every     time.Duration // 0: it has none
+	interval  time.Duration // 0: it has none
 	lastError string
 }
 
 // Manager knows the last drills and the members' schedules, and follows this node's schedule.
 type Manager struct {
-	node       *local.Node
-	every      time.Duration // 0: this node opens no drills
-	ceremonies *ceremony.Manager
-	tried      time.Time // when the scratch device last was of no use; only follow uses it
-	history    *exchange.Record[History, Report]
+	node            *local.Node
+	interval        time.Duration // 0: this node opens no drills
+	ceremonies      *ceremony.Manager
+	scratchFailedAt time.Time // when the scratch device last was of no use; only follow uses it
+	history         *exchange.Record[History, Report]
 
 	mu        sync.Mutex
 	schedules map[dkek.NodeID]schedule
 }
 
 // New returns the drills of a node. It reads no file and starts nothing.
-func New(n *local.Node, every time.Duration) *Manager {
+func New(n *local.Node, interval time.Duration) *Manager {
 	names := exchange.Names{File: historyFile, Method: Method, Subject: "drill: the record of the last drills"}
-	return &Manager{node: n, every: every, history: exchange.New[History, Report](n, names), schedules: map[dkek.NodeID]schedule{}}
+	return &Manager{node: n, interval: interval, history: exchange.New[History, Report](n, names), schedules: map[dkek.NodeID]schedule{}}
 }
 
 // Start records drills, exchanges reports with the members and follows the schedule, until the node
@@ -101,20 +101,20 @@ func (d *Manager) Start(m *local.Membership, ceremonies *ceremony.Manager) {
 	d.history.Start(func(h History) Report {
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		return Report{h, uint32(d.every / time.Second), d.schedules[n.ID()].lastError}
+		return Report{h, uint32(d.interval / time.Second), d.schedules[n.ID()].lastError}
 	})
-	d.setSchedule(n.ID(), schedule{every: d.every})
-	n.StartChangeLoop(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) { d.read(n.View()) })
+	d.setSchedule(n.ID(), schedule{interval: d.interval})
+	n.StartChangeLoop(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) { d.recordFromState(n.View()) })
 	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) {
 		d.Refresh(ctx, n.View())
-		if d.every > 0 && n.ConfirmedSinceStart() {
-			d.follow(ctx)
+		if d.interval > 0 && n.ConfirmedSinceStart() {
+			d.runSchedule(ctx)
 		}
 	})
 }
 
-// read records the last drills of a state.
-func (d *Manager) read(view *fsm.View) {
+// recordFromState records the last drills of a state.
+func (d *Manager) recordFromState(view *fsm.View) {
 	var succeeded, ended *fsm.Ceremony
 	for c := range view.CeremoniesExceptKeyUses() {
 		if c.Kind != fsm.CeremonyDrill || c.Outcome == fsm.OutcomeOpen {
@@ -127,7 +127,7 @@ func (d *Manager) read(view *fsm.View) {
 			ended = c
 		}
 	}
-	d.note(d.recordOf(succeeded), d.recordOf(ended))
+	d.addRecords(d.recordOf(succeeded), d.recordOf(ended))
 }
 
 // recordOf describes a drill that has ended; nil for nil.
@@ -141,13 +141,13 @@ func (d *Manager) recordOf(c *fsm.Ceremony) *Record {
 	}
 	return &Record{
 		Ceremony: c.ID, Incarnation: open.Incarnation, Index: c.Closed, Node: c.Recipients[0], Epoch: open.Source.Epoch,
-		Outcome: c.Outcome, Detail: text.Truncate(c.Detail, maxText),
+		Outcome: c.Outcome, Detail: text.Truncate(c.Detail, maxTextBytes),
 		Time: min(c.ClosedAt, d.node.Now().UnixMilli()), // the log's time may be far ahead
 	}
 }
 
-// note keeps those records that are later than the known ones.
-func (d *Manager) note(records ...*Record) {
+// addRecords keeps those records that are later than the known ones.
+func (d *Manager) addRecords(records ...*Record) {
 	d.history.Update(func(h *History) (changed bool) {
 		for _, r := range records {
 			changed = r != nil && h.add(r) || changed
@@ -162,10 +162,10 @@ func (d *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	if !d.node.IsMember() || !d.started() {
 		return
 	}
-	d.read(view)
-	d.history.QueryMembers(ctx, view, func(from dkek.NodeID, said Report, err error) {
+	d.recordFromState(view)
+	d.history.QueryMembers(ctx, view, func(from dkek.NodeID, report Report, err error) {
 		if err == nil || local.IsUnknownMethod(err) {
-			d.hear(view, from, said)
+			d.mergeReport(view, from, report)
 		}
 	})
 }
@@ -178,14 +178,14 @@ func (d *Manager) started() bool {
 	return ok
 }
 
-func (d *Manager) hear(view *fsm.View, from dkek.NodeID, said Report) {
-	clean := func(s string) string { return text.Truncate(api.OneLine(s), maxText) }
-	d.setSchedule(from, schedule{time.Duration(said.Every) * time.Second, clean(said.LastError)})
-	known := exchange.RetainedCeremonies(view)
-	for _, r := range []*Record{said.History.Succeeded, said.History.Ended} {
-		if r != nil && known.MayOmit(r.Incarnation, r.Index) && !exchange.IsInFuture(d.node, r.Time) {
+func (d *Manager) mergeReport(view *fsm.View, from dkek.NodeID, report Report) {
+	clean := func(s string) string { return text.Truncate(api.OneLine(s), maxTextBytes) }
+	d.setSchedule(from, schedule{time.Duration(report.Every) * time.Second, clean(report.LastError)})
+	retained := exchange.RetainedCeremonies(view)
+	for _, r := range []*Record{report.History.Succeeded, report.History.Ended} {
+		if r != nil && retained.MayOmit(r.Incarnation, r.Index) && !exchange.IsInFuture(d.node, r.Time) {
 			r.Outcome, r.Detail = fsm.Outcome(clean(string(r.Outcome))), clean(r.Detail)
-			d.note(r)
+			d.addRecords(r)
 		}
 	}
 }
@@ -194,7 +194,7 @@ func (d *Manager) hear(view *fsm.View, from dkek.NodeID, said Report) {
 func (d *Manager) setSchedule(id dkek.NodeID, s schedule) schedule {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	former := d.schedules[id]
+	previous := d.schedules[id]
 	d.schedules[id] = s
-	return former
+	return previous
 }

@@ -15,36 +15,36 @@ import (
 )
 
 const (
-	// purpose is in the ceremony request of a scheduled drill, and of no other.
-	purpose = "scheduled drill"
-	// openFor is how long operators have to approve: nearly the longest time that the state allows.
-	openFor = fsm.MaxCeremonyTTL - time.Hour
-	// longPause follows a drill that was denied, expired or failed. shortPause follows one that a
+	// scheduledPurpose is in the ceremony request of a scheduled drill, and of no other.
+	scheduledPurpose = "scheduled drill"
+	// approvalTimeout is how long operators have to approve: nearly the longest time that the state allows.
+	approvalTimeout = fsm.MaxCeremonyTTL - time.Hour
+	// longRetryDelay follows a drill that was denied, expired or failed. shortRetryDelay follows one that a
 	// restart or another ceremony ended, and an attempt with a scratch device that was of no use.
-	longPause, shortPause = 24 * time.Hour, 10 * time.Minute
+	longRetryDelay, shortRetryDelay = 24 * time.Hour, 10 * time.Minute
 )
 
-// due returns when the last success is too old. It is zero if there was none.
-func (h History) due(every time.Duration) time.Time {
+// dueAt returns when the last success is too old. It is zero if there was none.
+func (h History) dueAt(interval time.Duration) time.Time {
 	if h.Succeeded == nil {
 		return time.Time{}
 	}
-	return time.UnixMilli(h.Succeeded.Time).Add(every)
+	return time.UnixMilli(h.Succeeded.Time).Add(interval)
 }
 
-// next returns when the next drill is opened: when it is due, but not soon after one that did not
+// nextAt returns when the next drill is opened: when it is due, but not soon after one that did not
 // succeed.
-func (h History) next(every time.Duration) time.Time {
-	due := h.due(every)
+func (h History) nextAt(interval time.Duration) time.Time {
+	due := h.dueAt(interval)
 	if h.Ended == nil || h.Ended.Outcome == fsm.OutcomeSuccess {
 		return due
 	}
-	pause := longPause
+	delay := longRetryDelay
 	if h.Ended.Outcome == fsm.OutcomeLost || h.Ended.Outcome == fsm.OutcomeVoid {
-		pause = shortPause
+		delay = shortRetryDelay
 	}
-	if again := time.UnixMilli(h.Ended.Time).Add(min(pause, every)); again.After(due) {
-		return again
+	if retryAt := time.UnixMilli(h.Ended.Time).Add(min(delay, interval)); retryAt.After(due) {
+		return retryAt
 	}
 	return due
 }
@@ -64,13 +64,13 @@ func (h History) nextID(cluster *fsm.Cluster) (id fsm.CeremonyID) {
 // hasKeys reports whether there is something that a drill could restore.
 func hasKeys(view *fsm.View) bool { return view.Count(fsm.TableKeys) > 0 }
 
-// openDrill returns a drill that is open, a scheduled one if there is one.
-func openDrill(view *fsm.View) (row *fsm.Ceremony, scheduled bool) {
+// findOpenDrill returns a drill that is open, a scheduled one if there is one.
+func findOpenDrill(view *fsm.View) (row *fsm.Ceremony, scheduled bool) {
 	for c := range view.OpenCeremonies() {
 		if c.Kind != fsm.CeremonyDrill {
 			continue
 		}
-		if open, err := fsm.ParseCeremonyRequest(c.Open); err == nil && open.Purpose == purpose {
+		if open, err := fsm.ParseCeremonyRequest(c.Open); err == nil && open.Purpose == scheduledPurpose {
 			return c, true
 		}
 		row = c
@@ -78,56 +78,56 @@ func openDrill(view *fsm.View) (row *fsm.Ceremony, scheduled bool) {
 	return row, false
 }
 
-// follow opens a drill if one is due, and withdraws one that is no longer due.
-func (d *Manager) follow(ctx context.Context) {
-	if time.Since(d.tried) < min(shortPause, d.every) && d.wanted(d.node.View()) {
+// runSchedule opens a drill if one is due, and withdraws one that is no longer due.
+func (d *Manager) runSchedule(ctx context.Context) {
+	if time.Since(d.scratchFailedAt) < min(shortRetryDelay, d.interval) && d.shouldOpen(d.node.View()) {
 		return
 	}
-	step, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+	stepCtx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	d.withdrawIfNeedless(step)
-	now := schedule{every: d.every}
-	if err := d.openIfDue(step); err != nil && ctx.Err() == nil {
-		now.lastError = api.Plain(err.Error())
+	d.withdrawIfRedundant(stepCtx)
+	current := schedule{interval: d.interval}
+	if err := d.openIfDue(stepCtx); err != nil && ctx.Err() == nil {
+		current.lastError = api.Plain(err.Error())
 	}
-	if former := d.setSchedule(d.node.ID(), now); now.lastError != "" && former.lastError == "" {
-		d.node.Logger().Warn("drill: a drill is due and cannot be opened: it is tried again", "reason", now.lastError)
+	if previous := d.setSchedule(d.node.ID(), current); current.lastError != "" && previous.lastError == "" {
+		d.node.Logger().Warn("drill: a drill is due and cannot be opened: it is tried again", "reason", current.lastError)
 	}
 }
 
-// wanted reports whether this node's schedule asks for a new drill.
-func (d *Manager) wanted(view *fsm.View) bool {
-	open, _ := openDrill(view)
-	return open == nil && hasKeys(view) && !d.node.Now().Before(d.history.Value().next(d.every))
+// shouldOpen reports whether this node's schedule asks for a new drill.
+func (d *Manager) shouldOpen(view *fsm.View) bool {
+	open, _ := findOpenDrill(view)
+	return open == nil && hasKeys(view) && !d.node.Now().Before(d.history.Value().nextAt(d.interval))
 }
 
 func (d *Manager) openIfDue(ctx context.Context) error {
-	if !d.wanted(d.node.View()) {
+	if !d.shouldOpen(d.node.View()) {
 		return nil
 	}
 	view, err := d.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	d.read(view)
+	d.recordFromState(view)
 	cluster, _ := view.Cluster()
 	history := d.history.Value()
-	if !d.wanted(view) {
+	if !d.shouldOpen(view) {
 		return nil
 	}
-	if err := d.obstacle(ctx, view); err != nil {
+	if err := d.checkCanOpen(ctx, view); err != nil {
 		return err
 	}
 	reason := "no drill is known to have succeeded"
 	if last := history.Succeeded; last != nil {
-		reason = "the last successful drill was at " + when(local.FromLogTime(last.Time))
+		reason = "the last successful drill was at " + formatTime(local.FromLogTime(last.Time))
 	}
-	info, err := d.ceremonies.OpenDrill(ctx, ceremony.Options{ID: history.nextID(cluster), Purpose: purpose, Reason: reason, Expires: openFor})
+	info, err := d.ceremonies.OpenDrill(ctx, ceremony.Options{ID: history.nextID(cluster), Purpose: scheduledPurpose, Reason: reason, Expires: approvalTimeout})
 	switch {
 	case errors.Is(err, fsm.Exists): // another node was faster
 		return nil
 	case errors.Is(err, fsm.WrongState):
-		d.tried = time.Now() // each attempt opens the scratch token
+		d.scratchFailedAt = time.Now() // each attempt opens the scratch token
 	case err == nil && info.Opener == d.node.ID():
 		d.node.Logger().Warn("drill: a scheduled drill waits for the operators: nodectl ceremony approve "+info.ID.String(),
 			"reason", reason, "approvals", info.Needed, "expires", local.FromLogTime(info.Expires))
@@ -135,8 +135,8 @@ func (d *Manager) openIfDue(ctx context.Context) error {
 	return err
 }
 
-// obstacle says why a drill could not succeed now, or would be in the way.
-func (d *Manager) obstacle(ctx context.Context, view *fsm.View) error {
+// checkCanOpen says why a drill could not succeed now, or would be in the way.
+func (d *Manager) checkCanOpen(ctx context.Context, view *fsm.View) error {
 	open := 0
 	for c := range view.OpenCeremonies() {
 		if ceremony.IsClientRequest(c.Kind) {
@@ -152,10 +152,10 @@ func (d *Manager) obstacle(ctx context.Context, view *fsm.View) error {
 	return d.ceremonies.CheckEnoughShares(ctx, view)
 }
 
-// withdrawIfNeedless ends this node's scheduled drill if another drill has succeeded meanwhile, and no
+// withdrawIfRedundant ends this node's scheduled drill if another drill has succeeded meanwhile, and no
 // operator has approved this one.
-func (d *Manager) withdrawIfNeedless(ctx context.Context) {
-	row, scheduled := openDrill(d.node.View())
+func (d *Manager) withdrawIfRedundant(ctx context.Context) {
+	row, scheduled := findOpenDrill(d.node.View())
 	last := d.history.Value().Succeeded
 	if !scheduled || row.Opener != d.node.ID() || len(row.Approvals) > 0 || last == nil {
 		return
@@ -168,4 +168,4 @@ func (d *Manager) withdrawIfNeedless(ctx context.Context) {
 	}
 }
 
-func when(t time.Time) string { return t.UTC().Format(time.RFC3339) }
+func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339) }

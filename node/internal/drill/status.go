@@ -12,60 +12,60 @@ import (
 
 // Status describes the last successful drill and the schedule. warning says what operators have to do
 // about them, and is empty if there is nothing.
-func (d *Manager) Status(view *fsm.View) (shown api.Drills, warning string) {
+func (d *Manager) Status(view *fsm.View) (status api.Drills, warning string) {
 	history := d.history.Value()
 	if r := history.Succeeded; r != nil {
-		shown.Last = &api.Drill{
+		status.Last = &api.Drill{
 			Ceremony: r.Ceremony.String(), At: local.FromLogTime(r.Time), Node: local.MemberName(view, r.Node), Epoch: r.Epoch, Detail: r.Detail,
 		}
 	}
-	every, nodes, failures := d.scheduled(view)
-	shown.EverySeconds, shown.Nodes = int64(every/time.Second), nodes
-	row, scheduled := openDrill(view)
+	interval, nodes, failures := d.summariseSchedules(view)
+	status.EverySeconds, status.Nodes = int64(interval/time.Second), nodes
+	row, scheduled := findOpenDrill(view)
 	if scheduled && !d.node.IsReachable(row.Recipients[0]) {
-		return shown, fmt.Sprintf("the scheduled drill waits for %s, which does not answer: "+
+		return status, fmt.Sprintf("the scheduled drill waits for %s, which does not answer: "+
 			"start it, or end the drill (nodectl ceremony deny %s) and run one at another node: nodectl dkek drill --node NODE",
 			local.MemberName(view, row.Recipients[0]), row.ID)
 	}
 	if scheduled && row.Approved == 0 {
 		cluster, _ := view.Cluster()
-		shown.Waiting = row.ID.String()
-		return shown, fmt.Sprintf("a scheduled drill at %s has %d of %d approvals, and expires at %s: nodectl ceremony approve %s",
-			local.MemberName(view, row.Recipients[0]), len(row.Approvals), cluster.Operators.Approvals, when(local.FromLogTime(row.Expires)), row.ID)
+		status.Waiting = row.ID.String()
+		return status, fmt.Sprintf("a scheduled drill at %s has %d of %d approvals, and expires at %s: nodectl ceremony approve %s",
+			local.MemberName(view, row.Recipients[0]), len(row.Approvals), cluster.Operators.Approvals, formatTime(local.FromLogTime(row.Expires)), row.ID)
 	}
 	now := d.node.Now()
-	if every == 0 || row != nil || !hasKeys(view) || now.Before(history.due(every)) {
-		return shown, ""
+	if interval == 0 || row != nil || !hasKeys(view) || now.Before(history.dueAt(interval)) {
+		return status, ""
 	}
 	warning = "a drill is due, as none is known to have succeeded"
-	if shown.Last != nil {
-		warning = "a drill is due, as the last successful one was at " + when(shown.Last.At)
+	if status.Last != nil {
+		warning = "a drill is due, as the last successful one was at " + formatTime(status.Last.At)
 	}
-	switch next := history.next(every); {
+	switch next := history.nextAt(interval); {
 	case now.Before(next):
 		ended := history.Ended
 		warning += fmt.Sprintf(". Drill %s ended as %s (%s), so the next is opened at %s. To run one now: nodectl dkek drill",
-			ended.Ceremony, ended.Outcome, ended.Detail, when(next))
+			ended.Ceremony, ended.Outcome, ended.Detail, formatTime(next))
 	case len(failures) > 0:
 		warning += ". " + strings.Join(failures, ". ") + ". To run one at another node: nodectl dkek drill --node NODE"
 	default:
 		warning += ". A node opens it within a minute, or: nodectl dkek drill"
 	}
-	return shown, warning
+	return status, warning
 }
 
-// scheduled returns the shortest time between drills that a member has, the members that have one, and
+// summariseSchedules returns the shortest time between drills that a member has, the members that have one, and
 // why they cannot open a drill.
-func (d *Manager) scheduled(view *fsm.View) (every time.Duration, nodes, failures []string) {
+func (d *Manager) summariseSchedules(view *fsm.View) (interval time.Duration, nodes, failures []string) {
 	for _, m := range local.SortedMembers(view) {
 		d.mu.Lock()
 		s := d.schedules[m.ID]
 		d.mu.Unlock()
-		if s.every == 0 {
+		if s.interval == 0 {
 			continue
 		}
-		if nodes = append(nodes, m.Name); every == 0 || s.every < every {
-			every = s.every
+		if nodes = append(nodes, m.Name); interval == 0 || s.interval < interval {
+			interval = s.interval
 		}
 		if !d.node.IsReachable(m.ID) {
 			s.lastError = "it does not answer"
@@ -74,5 +74,5 @@ func (d *Manager) scheduled(view *fsm.View) (every time.Duration, nodes, failure
 			failures = append(failures, m.Name+" cannot open it: "+s.lastError)
 		}
 	}
-	return every, nodes, failures
+	return interval, nodes, failures
 }

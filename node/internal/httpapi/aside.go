@@ -9,19 +9,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/orders"
 )
 
-func decideAside(ctx context.Context, r *request, q *api.AsideRequest) (api.Ack, error) {
+func resolveQuarantine(ctx context.Context, r *request, q *api.AsideRequest) (api.Ack, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
-	m, err := memberCalled(r.view, q.Node)
+	m, err := findMember(r.view, q.Node)
 	if err != nil {
 		return api.Ack{}, err
 	}
-	return atDevice(ctx, r, m.ID, q.OperatorWord)
+	return sendDeviceOrder(ctx, r, m.ID, q.OperatorWord)
 }
 
-// atDevice passes an operator's order to the member that has the device.
-func atDevice(ctx context.Context, r *request, id dkek.NodeID, order api.OperatorWord) (api.Ack, error) {
+// sendDeviceOrder passes an operator's order to the member that has the device.
+func sendDeviceOrder(ctx context.Context, r *request, id dkek.NodeID, order api.OperatorWord) (api.Ack, error) {
 	operator, err := parseFingerprint(order.Operator)
 	if err != nil || len(order.Statement) == 0 {
 		return api.Ack{}, &api.Error{
@@ -34,5 +34,5 @@ func atDevice(ctx context.Context, r *request, id dkek.NodeID, order api.Operato
 	if err := r.server.acts.AwaitPermit(ctx, q); err != nil {
 		return api.Ack{}, err
 	}
-	return onMember(ctx, r, id, orders.Method, q, r.server.acts.Execute)
+	return callOnMember(ctx, r, id, orders.Method, q, r.server.acts.Execute)
 }

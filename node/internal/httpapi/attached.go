@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// withMessage returns the context of a request to sign, with the bytes that it carries for approvers.
-func withMessage(ctx context.Context, q *api.SignRequest, hash crypto.Hash) (context.Context, error) {
+// withAttachment returns the context of a request to sign, with the bytes that it carries for approvers.
+func withAttachment(ctx context.Context, q *api.SignRequest, hash crypto.Hash) (context.Context, error) {
 	switch {
 	case len(q.Message) == 0:
 		return ctx, nil
@@ -26,11 +26,11 @@ func withMessage(ctx context.Context, q *api.SignRequest, hash crypto.Hash) (con
 	return keys.WithAttachment(ctx, q.Message), nil
 }
 
-func showAttached(ctx context.Context, r *request, q *api.AttachedQuery) (api.Attached, error) {
+func showAttachment(ctx context.Context, r *request, q *api.AttachedQuery) (api.Attached, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Attached{}, err
 	}
-	row, err := r.ceremonyCalled(q.ID)
+	row, err := r.findCeremony(q.ID)
 	if err != nil {
 		return api.Attached{}, err
 	}

@@ -14,10 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// formerNamed is how many clients, and how many deletions, a warning names.
-const formerNamed = 5
+// maxNamesInWarning is how many clients, and how many deletions, a warning names.
+const maxNamesInWarning = 5
 
-func actToWire(view *fsm.View, act *fsm.Attribution) *api.Act {
+func attributionToWire(view *fsm.View, act *fsm.Attribution) *api.Act {
 	if act == nil {
 		return nil
 	}
@@ -37,8 +37,8 @@ func nameOfVersion(view *fsm.View, v *fsm.Version) string {
 	return keys.FormatVersionRef(key.Name, uint32(v.N))
 }
 
-// actsOf returns the test for the acts of an operator, by name or fingerprint. The empty text is every former operator.
-func actsOf(view *fsm.View, operator string) (func(*fsm.Attribution) bool, error) {
+// operatorMatcher returns the test for the acts of an operator, by name or fingerprint. The empty text is every former operator.
+func operatorMatcher(view *fsm.View, operator string) (func(*fsm.Attribution) bool, error) {
 	if operator == "" {
 		return view.ByFormerOperator, nil
 	}
@@ -53,66 +53,66 @@ func actsOf(view *fsm.View, operator string) (func(*fsm.Attribution) bool, error
 	return nil, &api.Error{Code: api.CodeNotFound, Message: "no operator is or was called " + local.QuoteInput(operator), Hint: "see nodectl operator list"}
 }
 
-func listMade(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, error) {
+func listOperatorChanges(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Made{}, err
 	}
-	theirs, err := actsOf(r.view, q.Operator)
+	matches, err := operatorMatcher(r.view, q.Operator)
 	if err != nil {
 		return api.Made{}, err
 	}
 	made := api.Made{Clients: []api.Client{}, Tokens: []api.Token{}, Deletions: []api.Deletion{}, Members: []api.Invited{}}
-	counted := func(act *fsm.Attribution) bool {
+	countAndMatch := func(act *fsm.Attribution) bool {
 		if act == nil {
 			made.NotKnown++
 		}
-		return theirs(act)
+		return matches(act)
 	}
 	at := newTimes(r.view)
 	for c := range r.view.Clients() {
-		if counted(c.Acts.Added) || theirs(c.Acts.Granted) {
+		if countAndMatch(c.Acts.Added) || matches(c.Acts.Granted) {
 			made.Clients = append(made.Clients, r.clientToWire(c, at))
 		}
 	}
 	for t := range r.view.Tokens() {
-		if t.Expires >= r.view.Time() && counted(t.Made) {
+		if t.Expires >= r.view.Time() && countAndMatch(t.Made) {
 			made.Tokens = append(made.Tokens, tokenToWire(r.view, t))
 		}
 	}
 	for v := range r.view.PendingVersions() {
 		switch {
-		case !counted(v.Deleted):
+		case !countAndMatch(v.Deleted):
 		case len(made.Deletions) == api.MaxPage:
 			made.MoreDeletions++
 		default:
-			deletion := api.Deletion{Key: nameOfVersion(r.view, v), DeleteAt: local.FromLogTime(v.DeleteAfter), Deleted: actToWire(r.view, v.Deleted)}
+			deletion := api.Deletion{Key: nameOfVersion(r.view, v), DeleteAt: local.FromLogTime(v.DeleteAfter), Deleted: attributionToWire(r.view, v.Deleted)}
 			made.Deletions = append(made.Deletions, deletion)
 		}
 	}
 	for _, m := range local.SortedMembers(r.view) {
-		if theirs(m.Invited) {
-			made.Members = append(made.Members, api.Invited{Name: m.Name, Token: actToWire(r.view, m.Invited)})
+		if matches(m.Invited) {
+			made.Members = append(made.Members, api.Invited{Name: m.Name, Token: attributionToWire(r.view, m.Invited)})
 		}
 	}
 	slices.SortFunc(made.Clients, func(x, y api.Client) int { return strings.Compare(x.Name, y.Name) })
 	slices.SortFunc(made.Deletions, func(x, y api.Deletion) int { return strings.Compare(x.Key, y.Key) })
-	addChanges(&made, r.view, theirs)
+	addLastingChanges(&made, r.view, matches)
 	return made, nil
 }
 
-// addChanges adds what only the audit records attribute to an operator.
-func addChanges(made *api.Made, view *fsm.View, theirs func(*fsm.Attribution) bool) {
+// addLastingChanges adds what only the audit records attribute to an operator.
+func addLastingChanges(made *api.Made, view *fsm.View, matches func(*fsm.Attribution) bool) {
 	listed := map[string]int{}
 	made.MoreChanges = map[string]int{}
-	for left := range fsm.LastingChanges(view, theirs) {
-		if listed[left.Effect]++; listed[left.Effect] > api.MaxPage {
-			made.MoreChanges[left.Effect]++
+	for lasting := range fsm.LastingChanges(view, matches) {
+		if listed[lasting.Effect]++; listed[lasting.Effect] > api.MaxPage {
+			made.MoreChanges[lasting.Effect]++
 			continue
 		}
-		change := api.LastingChange{Kind: left.Effect, Target: left.Target, Advice: left.Advice}
-		if left.Record != nil {
-			record := audit.RecordToWire(left.Record)
-			change.Made, change.Action, change.At = actToWire(view, &fsm.Attribution{By: left.By}), record.Action, &record.At
+		change := api.LastingChange{Kind: lasting.Effect, Target: lasting.Target, Advice: lasting.Advice}
+		if lasting.Record != nil {
+			record := audit.RecordToWire(lasting.Record)
+			change.Made, change.Action, change.At = attributionToWire(view, &fsm.Attribution{By: lasting.By}), record.Action, &record.At
 		}
 		made.Changes = append(made.Changes, change)
 	}
@@ -124,7 +124,7 @@ func addChanges(made *api.Made, view *fsm.View, theirs func(*fsm.Attribution) bo
 	}
 }
 
-func acceptMade(ctx context.Context, r *request, q *api.AcceptRequest) (ack api.Ack, err error) {
+func acceptChange(ctx context.Context, r *request, q *api.AcceptRequest) (ack api.Ack, err error) {
 	body := &fsm.Accept{}
 	switch {
 	case (q.Client == "") == (q.Deletion == ""):
@@ -159,28 +159,28 @@ func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 	}
 	w.add(api.TopicFormerOperator, len(clients) > 0, "%s rights from a former operator: %s. See nodectl operator made, "+
 		"and then nodectl client remove NAME or nodectl operator accept --client NAME",
-		words.Count(len(clients), "client has", "clients have"), firstOf(clients, len(clients)))
+		words.Count(len(clients), "client has", "clients have"), summariseNames(clients, len(clients)))
 	if counts.PendingByFormer == 0 {
 		return
 	}
 	for v := range view.PendingVersions() {
 		if view.ByFormerOperator(v.Deleted) {
-			if deletions = append(deletions, nameOfVersion(view, v)); len(deletions) == min(formerNamed, counts.PendingByFormer) {
+			if deletions = append(deletions, nameOfVersion(view, v)); len(deletions) == min(maxNamesInWarning, counts.PendingByFormer) {
 				break
 			}
 		}
 	}
 	w.add(api.TopicFormerOperator, len(deletions) > 0, "%s will be destroyed at a former operator's request: %s. See nodectl operator made, "+
 		"and then nodectl key undelete KEY or nodectl operator accept --deletion KEY",
-		words.Count(counts.PendingByFormer, "key version"), firstOf(deletions, counts.PendingByFormer))
+		words.Count(counts.PendingByFormer, "key version"), summariseNames(deletions, counts.PendingByFormer))
 }
 
-// firstOf joins the first few names, and counts the rest of all.
-func firstOf(names []string, all int) string {
+// summariseNames joins the first few names, and counts the rest of all.
+func summariseNames(names []string, total int) string {
 	slices.Sort(names)
-	names = names[:min(len(names), formerNamed)]
-	if all > len(names) {
-		return fmt.Sprintf("%s and %d more", strings.Join(names, ", "), all-len(names))
+	names = names[:min(len(names), maxNamesInWarning)]
+	if total > len(names) {
+		return fmt.Sprintf("%s and %d more", strings.Join(names, ", "), total-len(names))
 	}
 	return strings.Join(names, ", ")
 }

@@ -16,14 +16,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// backupTimeout is how long a caller may take for one piece of a backup. The whole has no
+// backupWriteTimeout is how long a caller may take for one piece of a backup. The whole has no
 // limit.
-const backupTimeout = 30 * time.Second
+const backupWriteTimeout = 30 * time.Second
 
-// giveBackup sends a backup of the newest state, which needs a majority: a minority's state
+// serveBackup sends a backup of the newest state, which needs a majority: a minority's state
 // could lack what was acknowledged long ago.
-func giveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
-	if err := r.noQuery(); err != nil {
+func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
+	if err := r.rejectQuery(); err != nil {
 		return err
 	}
 	view, err := r.viewForBackup(ctx)
@@ -37,13 +37,13 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	defer endFetch()
 	r.server.heads(w, 0)
 	w.Header().Set("Content-Type", api.TypeBackup)
-	out := &patientWriter{w: w, control: http.NewResponseController(w), headOnly: r.http.Method == http.MethodHead}
+	out := &deadlineWriter{w: w, control: http.NewResponseController(w), headOnly: r.http.Method == http.MethodHead}
 	switch err = r.server.parts.Backups.Send(out, view, r.http.Header.Get(api.HeaderWillConfirm) != ""); {
-	case err == nil || out.began && out.headOnly:
+	case err == nil || out.started && out.headOnly:
 		return nil
 	case errors.Is(err, backup.ErrKeyRotating):
 		return &api.Error{Code: api.CodeUnavailable, Message: err.Error(), Hint: "try again in a moment, or ask another node"}
-	case !out.began:
+	case !out.started:
 		return fmt.Errorf("node: %w", err)
 	}
 	r.node.Logger().Warn("a backup was cut off", "to", r.caller.Name, "reason", err)
@@ -96,20 +96,20 @@ func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 	}
 }
 
-// patientWriter limits the time for each piece, but not for the whole.
-type patientWriter struct {
+// deadlineWriter limits the time for each piece, but not for the whole.
+type deadlineWriter struct {
 	w       http.ResponseWriter
 	control *http.ResponseController
-	began   bool
+	started bool
 	// headOnly makes the first piece fail. Package http would discard the backup, which would then count as the newest one.
 	headOnly bool
 }
 
-func (p *patientWriter) Write(content []byte) (int, error) {
-	if p.began = true; p.headOnly {
+func (p *deadlineWriter) Write(content []byte) (int, error) {
+	if p.started = true; p.headOnly {
 		return 0, http.ErrBodyNotAllowed
 	}
 	// If the connection takes no deadline, the server's own applies.
-	_ = p.control.SetWriteDeadline(time.Now().Add(backupTimeout))
+	_ = p.control.SetWriteDeadline(time.Now().Add(backupWriteTimeout))
 	return p.w.Write(content)
 }

@@ -15,8 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// noQuery refuses a query where none is read: its sender believes that it counts.
-func (r *request) noQuery() error {
+// rejectQuery refuses a query where none is read: its sender believes that it counts.
+func (r *request) rejectQuery() error {
 	if r.http.URL.RawQuery == "" {
 		return nil
 	}
@@ -33,7 +33,7 @@ func decodeBody(content []byte, q any) error {
 	switch {
 	case bytes.HasPrefix(content, []byte("\x1F\x8B")):
 		return errors.New("it is compressed: send it plain")
-	case !isText(content):
+	case !isValidUnicode(content):
 		return errors.New("it is not UTF-8") // encoding/json would replace the wrong bytes
 	}
 	body := json.NewDecoder(bytes.NewReader(content))
@@ -47,8 +47,8 @@ func decodeBody(content []byte, q any) error {
 	return namedOnce(content, reflect.TypeOf(q))
 }
 
-// isText reports whether JSON is UTF-8, and its escapes are characters: half of a pair (\ud83d) is none.
-func isText(content []byte) bool {
+// isValidUnicode reports whether JSON is UTF-8, and its escapes are characters: half of a pair (\ud83d) is none.
+func isValidUnicode(content []byte) bool {
 	if !utf8.Valid(content) {
 		return false
 	}
@@ -58,12 +58,12 @@ func isText(content []byte) bool {
 			return true
 		}
 		rest = rest[at:]
-		first, length := escape(rest)
+		first, length := parseEscape(rest)
 		rest = rest[length:]
 		if !utf16.IsSurrogate(first) {
 			continue
 		}
-		second, length := escape(rest)
+		second, length := parseEscape(rest)
 		if utf16.DecodeRune(first, second) == utf8.RuneError {
 			return false
 		}
@@ -71,9 +71,9 @@ func isText(content []byte) bool {
 	}
 }
 
-// escape returns the unit of UTF-16 that an escape at the beginning of text stands for, and the escape's
+// parseEscape returns the unit of UTF-16 that an escape at the beginning of text stands for, and the escape's
 // length. For all others than \uXXXX the unit is 0.
-func escape(text []byte) (unit rune, length int) {
+func parseEscape(text []byte) (unit rune, length int) {
 	if len(text) < 6 || text[0] != '\\' || text[1] != 'u' {
 		return 0, min(2, len(text))
 	}

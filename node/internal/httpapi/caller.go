@@ -26,9 +26,9 @@ type Caller struct {
 	workload    fsm.Workload // of a login's session
 }
 
-// whoOnPort identifies the caller by the key that it proved in the TLS handshake. A member's
+// identifyTLSCaller identifies the caller by the key that it proved in the TLS handshake. A member's
 // key has no rights here: members have their own protocol.
-func (s *Server) whoOnPort(r *http.Request, view *fsm.View) Caller {
+func (s *Server) identifyTLSCaller(r *http.Request, view *fsm.View) Caller {
 	if r.TLS == nil {
 		return Caller{Role: api.Anyone}
 	}
@@ -40,24 +40,24 @@ func (s *Server) whoOnPort(r *http.Request, view *fsm.View) Caller {
 }
 
 func callerWithKey(view *fsm.View, key dkek.Fingerprint) Caller {
-	v := Caller{Role: api.Anyone, Fingerprint: key}
-	if operator, ok := view.Operator(v.Fingerprint); ok {
-		v.Role, v.Name = api.Operator, operator.Name
-	} else if client, ok := view.Client(v.Fingerprint); ok && client.Auth == fsm.AuthKey {
-		v.Role, v.Name, v.client = api.Who(client.Role), client.Name, client
+	caller := Caller{Role: api.Anyone, Fingerprint: key}
+	if operator, ok := view.Operator(caller.Fingerprint); ok {
+		caller.Role, caller.Name = api.Operator, operator.Name
+	} else if client, ok := view.Client(caller.Fingerprint); ok && client.Auth == fsm.AuthKey {
+		caller.Role, caller.Name, caller.client = api.Who(client.Role), client.Name, client
 	}
-	return v
+	return caller
 }
 
-// whoOnSocket returns the local administrator. Only this process's own user and root can use
+// identifySocketCaller returns the local administrator. Only this process's own user and root can use
 // the socket, and it never gives an operator's rights.
-func whoOnSocket(*http.Request, *fsm.View) Caller {
+func identifySocketCaller(*http.Request, *fsm.View) Caller {
 	return Caller{Role: api.Socket, Name: "local administrator"}
 }
 
-// admit refuses callers whose role may not use this route. While the node is sealed it admits
+// authorise refuses callers whose role may not use this route. While the node is sealed it admits
 // only requests for health, status, profiles and the API's description, and the entry of the seal secret.
-func (r *request) admit(ctx context.Context) error {
+func (r *request) authorise(ctx context.Context) error {
 	if r.node.SealedErr() != nil {
 		switch r.route.Name {
 		case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.ClusterStatus, api.SecretSeal,
@@ -66,7 +66,7 @@ func (r *request) admit(ctx context.Context) error {
 			return r.node.SealedErr()
 		}
 	}
-	refusal := r.mayAsk()
+	refusal := r.checkAccess()
 	switch {
 	case refusal == nil || r.caller.Fingerprint == dkek.Fingerprint{}: // no state says anything about callers without a key
 		return refusal
@@ -74,7 +74,7 @@ func (r *request) admit(ctx context.Context) error {
 		return nil
 	case !r.node.IsMember():
 		return r.node.NotJoinedError()
-	case r.readsAsPinned():
+	case r.admitPinnedOperator():
 		return nil
 	case !r.node.AwaitQuorum(ctx):
 		if r.caller.Role == api.Anyone {
@@ -84,16 +84,16 @@ func (r *request) admit(ctx context.Context) error {
 	}
 	return r.node.DecideWithRecheck(ctx, r.view, func(view *fsm.View) error {
 		r.view, r.caller = view, r.who(r.http, view)
-		return r.mayAsk()
+		return r.checkAccess()
 	})
 }
 
-// mayAsk refuses a caller whose role may not use this route. A client that has ended gets only what anyone gets.
-func (r *request) mayAsk() error {
+// checkAccess refuses a caller whose role may not use this route. A client that has ended gets only what anyone gets.
+func (r *request) checkAccess() error {
 	if c := r.caller.client; c != nil && c.Ends != 0 {
-		if ended, ok := errors.AsType[*fsm.Error](c.CheckEnd(r.view.Now(r.node.Now()))); ok {
+		if expiryErr, ok := errors.AsType[*fsm.Error](c.CheckEnd(r.view.Now(r.node.Now()))); ok {
 			if !r.route.May(api.Anyone) {
-				return &api.Error{Code: api.CodeForbidden, Message: ended.Message,
+				return &api.Error{Code: api.CodeForbidden, Message: expiryErr.Message,
 					Hint: "an operator moves its end: nodectl client set " + c.Name + " --valid-for DURATION"}
 			}
 			r.caller = Caller{Role: api.Anyone, Fingerprint: c.Fingerprint}
@@ -104,7 +104,7 @@ func (r *request) mayAsk() error {
 		return nil
 	case r.caller.Role != api.Anyone:
 		return &api.Error{Code: api.CodeForbidden, Message: string(r.caller.Role) + " " + r.caller.Name + " may not ask for " + r.route.Name,
-			Hint: mayHint(r.route)}
+			Hint: forbiddenHint(r.route)}
 	case r.caller.Fingerprint == dkek.Fingerprint{}:
 		return &api.Error{Code: api.CodeUnauthenticated, Message: "this needs a client key", Hint: "show the key of an operator or client in the TLS handshake"}
 	}
@@ -112,10 +112,10 @@ func (r *request) mayAsk() error {
 		Hint: "an operator lets it in: nodectl client add, also again after client remove"}
 }
 
-// readsAsPinned gives an operator whom this node has pinned the answers that a diagnosis needs, while
+// admitPinnedOperator gives an operator whom this node has pinned the answers that a diagnosis needs, while
 // the node has no state, as after a start without a quorum. Without them the operator could not find
 // out what is wrong. There are no further rights, as the pins may be old.
-func (r *request) readsAsPinned() bool {
+func (r *request) admitPinnedOperator() bool {
 	switch r.route.Name {
 	case api.ClusterStatus, api.DeviceInfo, api.OperatorList, api.Metrics:
 	default:
@@ -131,7 +131,7 @@ func (r *request) readsAsPinned() bool {
 	return ok
 }
 
-func mayHint(route api.Route) string {
+func forbiddenHint(route api.Route) string {
 	if route.May(api.Socket) && !route.May(api.Operator) {
 		return "ask on the node itself, over its unix socket: --addr unix:/path"
 	}

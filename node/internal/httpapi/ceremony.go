@@ -21,7 +21,7 @@ func ceremonyEndpoints() map[string]endpoint {
 		api.DKEKStatus:       withoutBody(showDKEK),
 		api.CeremonyList:     withBody(listCeremonies),
 		api.CeremonyShow:     withBody(showCeremony),
-		api.CeremonyAttached: withBody(showAttached),
+		api.CeremonyAttached: withBody(showAttachment),
 		api.CeremonyApprove:  withBody(approveCeremony),
 		api.CeremonyDeny:     withBody(denyCeremony),
 		api.DKEKCreate:       withBody(openCreate),
@@ -31,9 +31,9 @@ func ceremonyEndpoints() map[string]endpoint {
 		api.DKEKRekey:        withBody(openRekey),
 		api.DKEKRekeyCheck:   withBody(checkRekey),
 		api.DKEKExport:       withBody(openExport),
-		api.DKEKWritten:      withBody(shareWritten),
+		api.DKEKWritten:      withBody(recordShareWritten),
 		api.DKEKEscrow:       withBody(openEscrow),
-		api.EscrowFetch:      withBody(escrowFile),
+		api.EscrowFetch:      withBody(fetchEscrowFile),
 		api.SecretShareKey:   withSecrets(1, exportShare),
 		api.DKEKDrill:        withBody(openDrill),
 		api.DeviceReplace:    withBody(openReplace),
@@ -62,14 +62,14 @@ func (s *Server) openCeremonies(view *fsm.View) []api.Ceremony {
 }
 
 func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ceremony, error) {
-	wait, err := waitOf(q.WaitSeconds)
+	wait, err := parseWait(q.WaitSeconds)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	row, err := r.ceremonyCalled(q.ID)
+	row, err := r.findCeremony(q.ID)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -81,7 +81,7 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	} else {
 		r.node.RefreshReports(ctx, r.view)
 	}
-	waiting, cancel := context.WithTimeout(ctx, wait)
+	waitCtx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	m, err := r.node.Membership()
 	if err != nil {
@@ -99,7 +99,7 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 		select {
 		case <-changed:
 			continue
-		case <-waiting.Done():
+		case <-waitCtx.Done():
 			r.node.RefreshReports(ctx, r.view)
 		case <-r.server.closing:
 		}
@@ -108,17 +108,17 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	return r.server.ceremonyToWire(r.view, row, newTimes(r.view)), nil
 }
 
-// ceremonyCalled finds a ceremony that the caller may see, by its ID or a unique prefix of it.
-func (r *request) ceremonyCalled(text string) (*fsm.Ceremony, error) {
+// findCeremony finds a ceremony that the caller may see, by its ID or a unique prefix of it.
+func (r *request) findCeremony(text string) (*fsm.Ceremony, error) {
 	var id fsm.CeremonyID
 	if local.DecodeID(id[:], text) {
-		if c, ok := r.view.Ceremony(id); ok && c.ID.String() == text && r.sees(c) {
+		if c, ok := r.view.Ceremony(id); ok && c.ID.String() == text && r.canSeeCeremony(c) {
 			return c, nil
 		}
 	}
 	var found []*fsm.Ceremony
 	for c := range r.view.Ceremonies() {
-		if text != "" && strings.HasPrefix(c.ID.String(), text) && r.sees(c) {
+		if text != "" && strings.HasPrefix(c.ID.String(), text) && r.canSeeCeremony(c) {
 			found = append(found, c)
 		}
 	}
@@ -157,8 +157,8 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 	case open.Retire != dkek.KCV{}:
 		wire.Action = "erase the shares of the former DKEK"
 	}
-	set := setNumbered(view, open.Govern.Number)
-	wire.Needed, wire.AskedBy, wire.Denials = view.Needed(c, open, set), askerToWire(view, open, set), denialsToWire(view, c, open, set)
+	set := operatorSetByNumber(view, open.Govern.Number)
+	wire.Needed, wire.AskedBy, wire.Denials = view.Needed(c, open, set), requesterToWire(view, open, set), denialsToWire(view, c, open, set)
 	for _, approval := range c.Approvals {
 		operator, _ := view.Signer(open, set, approval.Operator)
 		wire.Approvals = append(wire.Approvals, api.Approval{
@@ -166,7 +166,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 		})
 	}
 	if c.Outcome == fsm.OutcomeOpen && c.Approved != 0 {
-		wire.Progress, wire.Waiting = ceremony.Progress(view, c, open), s.waiting(view, c)
+		wire.Progress, wire.Waiting = ceremony.Progress(view, c, open), s.blockedMembers(view, c)
 	}
 	if c.Kind == fsm.CeremonyProvision {
 		if successor := view.Successor(c.ID); successor != nil {
@@ -176,8 +176,8 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 	return wire
 }
 
-// waiting names the members that cannot do their part of a ceremony, as they said last.
-func (s *Server) waiting(view *fsm.View, c *fsm.Ceremony) (list []api.CeremonyWait) {
+// blockedMembers names the members that cannot do their part of a ceremony, as they said last.
+func (s *Server) blockedMembers(view *fsm.View, c *fsm.Ceremony) (list []api.CeremonyWait) {
 	if ceremony.ProvisionsDevices(c.Kind) && len(c.Reports) >= len(c.Recipients) {
 		return nil // every device has its DKEK, so what a member said is out of date
 	}
@@ -206,8 +206,8 @@ func ceremonyState(c *fsm.Ceremony) string {
 	return api.CeremonyOpen
 }
 
-// setNumbered returns the operator set with this number.
-func setNumbered(view *fsm.View, number uint64) fsm.OperatorSet {
+// operatorSetByNumber returns the operator set with this number.
+func operatorSetByNumber(view *fsm.View, number uint64) fsm.OperatorSet {
 	for record := range view.OperatorChanges(number) {
 		if record.Number == number {
 			return record.Set

@@ -11,16 +11,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// lookEvery is how often a request that waits for a new ceremony looks at this node's state. To look
+// ceremonyPollInterval is how often a request that waits for a new ceremony looks at this node's state. To look
 // after each entry would cost a busy node more.
-const lookEvery = 500 * time.Millisecond
+const ceremonyPollInterval = 500 * time.Millisecond
 
 func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (api.Ceremonies, error) {
 	limit, err := local.ResolvePageLimit(q.Limit)
 	if err != nil {
 		return api.Ceremonies{}, err
 	}
-	wait, err := waitOf(q.WaitSeconds)
+	wait, err := parseWait(q.WaitSeconds)
 	if err != nil {
 		return api.Ceremonies{}, err
 	}
@@ -31,7 +31,7 @@ func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (
 	if wait > 0 && !r.fresh { // another node may know of new ones
 		return api.Ceremonies{}, local.UnconfirmedError(local.NotFound("there is no newer ceremony"), r.unconfirmed)
 	}
-	rows := r.selected(q, 0)
+	rows := r.selectCeremonies(q, 0)
 	list, at := api.Ceremonies{Ceremonies: []api.Ceremony{}}, newTimes(r.view)
 	var size pageSize
 	for _, row := range rows[:min(limit, len(rows))] {
@@ -45,9 +45,9 @@ func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (
 	return list, r.listed(len(rows), "such ceremonies")
 }
 
-func waitOf(seconds int) (time.Duration, error) {
-	if most := int(api.MaxWait / time.Second); seconds < 0 || seconds > most {
-		return 0, local.Malformed("wait: want 0 to %d seconds", most)
+func parseWait(seconds int) (time.Duration, error) {
+	if limit := int(api.MaxWait / time.Second); seconds < 0 || seconds > limit {
+		return 0, local.Malformed("wait: want 0 to %d seconds", limit)
 	}
 	return time.Duration(seconds) * time.Second, nil
 }
@@ -55,11 +55,11 @@ func waitOf(seconds int) (time.Duration, error) {
 // awaitCeremony returns when this node has a newer ceremony than a query knows, has no majority, or has waited.
 func (r *request) awaitCeremony(ctx context.Context, q *api.CeremonyListQuery, wait time.Duration) {
 	for end := time.Now().Add(wait); time.Now().Before(end) && r.node.HasQuorum(); {
-		if r.view = r.node.View(); len(r.selected(q, q.After)) > 0 {
+		if r.view = r.node.View(); len(r.selectCeremonies(q, q.After)) > 0 {
 			return
 		}
 		select {
-		case <-time.After(lookEvery):
+		case <-time.After(ceremonyPollInterval):
 		case <-ctx.Done():
 			return
 		case <-r.server.closing:
@@ -68,8 +68,8 @@ func (r *request) awaitCeremony(ctx context.Context, q *api.CeremonyListQuery, w
 	}
 }
 
-// selected returns the ceremonies of a query that were opened after a log index, newest first.
-func (r *request) selected(q *api.CeremonyListQuery, after uint64) (rows []*fsm.Ceremony) {
+// selectCeremonies returns the ceremonies of a query that were opened after a log index, newest first.
+func (r *request) selectCeremonies(q *api.CeremonyListQuery, after uint64) (rows []*fsm.Ceremony) {
 	now := max(r.view.Time(), r.node.Now().UnixMilli())
 	all := r.view.Ceremonies()
 	if q.Open || q.Mine {
@@ -79,7 +79,7 @@ func (r *request) selected(q *api.CeremonyListQuery, after uint64) (rows []*fsm.
 		switch {
 		case c.Opened <= after:
 		case q.Mine && (now > c.Expires || !r.view.Awaits(c, r.caller.Fingerprint)):
-		case r.sees(c):
+		case r.canSeeCeremony(c):
 			rows = append(rows, c)
 		}
 	}
@@ -87,34 +87,34 @@ func (r *request) selected(q *api.CeremonyListQuery, after uint64) (rows []*fsm.
 	return rows
 }
 
-// sees reports whether the caller may know of a ceremony. An approver sees those under a rule that names it.
-func (r *request) sees(c *fsm.Ceremony) bool {
+// canSeeCeremony reports whether the caller may know of a ceremony. An approver sees those under a rule that names it.
+func (r *request) canSeeCeremony(c *fsm.Ceremony) bool {
 	if r.caller.Role != api.Approver {
 		return true
 	}
 	o, err := fsm.ParseCeremonyRequest(c.Open)
-	return err == nil && r.seesRule(r.view.RuleOf(o))
+	return err == nil && r.canSeeRule(r.view.RuleOf(o))
 }
 
-func (r *request) seesRule(rule *fsm.RuleRecord) bool {
+func (r *request) canSeeRule(rule *fsm.RuleRecord) bool {
 	return r.caller.Role != api.Approver || rule.Names(r.caller.Fingerprint)
 }
 
-// askerToWire names the one who asked for a ceremony. set is the operator set that it names.
-func askerToWire(view *fsm.View, o *fsm.CeremonyRequest, set fsm.OperatorSet) *api.Asker {
+// requesterToWire names the one who asked for a ceremony. set is the operator set that it names.
+func requesterToWire(view *fsm.View, o *fsm.CeremonyRequest, set fsm.OperatorSet) *api.Asker {
 	f := o.Requester(set)
 	if f == (dkek.Fingerprint{}) {
 		return nil
 	}
-	asker := &api.Asker{Fingerprint: f.String()}
+	requester := &api.Asker{Fingerprint: f.String()}
 	if operator, ok := set.Find(f); ok {
-		asker.Name, asker.Role = operator.Name, "operator"
+		requester.Name, requester.Role = operator.Name, "operator"
 	} else if client, ok := view.Client(f); ok {
-		asker.Name, asker.Role = client.Name, "client"
+		requester.Name, requester.Role = client.Name, "client"
 	} else if member, ok := view.MemberByFingerprint(f); ok {
-		asker.Name, asker.Role = member.Name, "node"
+		requester.Name, requester.Role = member.Name, "node"
 	}
-	return asker
+	return requester
 }
 
 func denialsToWire(view *fsm.View, c *fsm.Ceremony, o *fsm.CeremonyRequest, set fsm.OperatorSet) (denials []api.Denial) {

@@ -43,11 +43,11 @@ func certificateToWire(view *fsm.View, key *fsm.Key, number uint64) *api.Certifi
 func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.KeyCounts) {
 	var expired, expiring examples
 	for c := range view.Expiring(now.UnixMilli()) {
-		which := &expiring
+		group := &expiring
 		if c.Expires < now.UnixMilli() {
-			which = &expired
+			group = &expired
 		}
-		which.add(func() string {
+		group.add(func() string {
 			key, _ := view.KeyByID(c.Key)
 			return keys.FormatVersionRef(key.Name, uint32(c.N)) + " (" + local.FromLogTime(c.Expires).Format(time.RFC3339) + ")"
 		})

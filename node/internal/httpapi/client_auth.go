@@ -49,10 +49,10 @@ func checkIssuerKeys(keys [][]byte) error {
 	return nil
 }
 
-// endFromWire returns a client's end and duration in milliseconds.
-func endFromWire(at *time.Time, seconds int64) (ends, validFor int64, err error) {
-	if most := int64(fsm.MaxClientTTL / time.Second); seconds < 0 || seconds > most {
-		return 0, 0, local.Malformed("valid_for_seconds: want 1 second to %s", api.FormatSeconds(most))
+// expiryFromWire returns a client's end and duration in milliseconds.
+func expiryFromWire(at *time.Time, seconds int64) (ends, validFor int64, err error) {
+	if limit := int64(fsm.MaxClientTTL / time.Second); seconds < 0 || seconds > limit {
+		return 0, 0, local.Malformed("valid_for_seconds: want 1 second to %s", api.FormatSeconds(limit))
 	}
 	if at != nil {
 		if ends = at.UnixMilli(); ends <= 0 {

@@ -11,29 +11,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// longestEndNotice is how long before a client's end the status warns at most.
-const longestEndNotice = 30 * 24 * time.Hour
+// maxExpiryNotice is how long before a client's end the status warns at most.
+const maxExpiryNotice = 30 * 24 * time.Hour
 
-// clientsNearEnd returns the clients that are in the last sixth of their time, and those that ended no longer ago than
+// clientsNearExpiry returns the clients that are in the last sixth of their time, and those that ended no longer ago than
 // that, in the order of their ends. The latter include those that ended early because the log's time is ahead.
-func clientsNearEnd(view *fsm.View, clock time.Time) (ending, ended []*fsm.Client) {
+func clientsNearExpiry(view *fsm.View, clock time.Time) (expiring, expired []*fsm.Client) {
 	now := view.Now(clock)
 	for c := range view.Clients() {
-		switch notice := min((c.Ends-c.EndSet)/6, longestEndNotice.Milliseconds()); {
+		switch notice := min((c.Ends-c.EndSet)/6, maxExpiryNotice.Milliseconds()); {
 		case c.Ends == 0 || now < c.Ends-notice || clock.UnixMilli() >= c.Ends+notice:
 		case c.Expired(now):
-			ended = append(ended, c)
+			expired = append(expired, c)
 		default:
-			ending = append(ending, c)
+			expiring = append(expiring, c)
 		}
 	}
-	byEnd := func(a, b *fsm.Client) int { return cmp.Compare(a.Ends, b.Ends) }
-	slices.SortStableFunc(ending, byEnd)
-	slices.SortStableFunc(ended, byEnd)
-	return ending, ended
+	byExpiry := func(a, b *fsm.Client) int { return cmp.Compare(a.Ends, b.Ends) }
+	slices.SortStableFunc(expiring, byExpiry)
+	slices.SortStableFunc(expired, byExpiry)
+	return expiring, expired
 }
 
-func clientEndWarnings(w *warnings, view *fsm.View, clock time.Time) {
+func clientExpiryWarnings(w *warnings, view *fsm.View, clock time.Time) {
 	warn := func(clients []*fsm.Client, verb string) {
 		for i, c := range clients[:min(len(clients), examplesNamed)] {
 			others := ""
@@ -45,7 +45,7 @@ func clientEndWarnings(w *warnings, view *fsm.View, clock time.Time) {
 				c.Name, verb, local.FromLogTime(c.Ends).UTC().Format(time.RFC3339), others)
 		}
 	}
-	ending, ended := clientsNearEnd(view, clock)
-	warn(ended, "ended")
-	warn(ending, "ends")
+	expiring, expired := clientsNearExpiry(view, clock)
+	warn(expired, "ended")
+	warn(expiring, "ends")
 }

@@ -50,10 +50,10 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 }
 
 func clientSetFromWire(q *api.ClientSetRequest) (body *fsm.ClientSet, err error) {
-	ordered := func(prefixes []string) []string { return slices.Compact(slices.Sorted(slices.Values(prefixes))) }
-	body = &fsm.ClientSet{Prefixes: ordered(q.Prefixes), AddPrefixes: ordered(q.AddPrefixes), RemovePrefixes: ordered(q.RemovePrefixes)}
+	sortedSet := func(prefixes []string) []string { return slices.Compact(slices.Sorted(slices.Values(prefixes))) }
+	body = &fsm.ClientSet{Prefixes: sortedSet(q.Prefixes), AddPrefixes: sortedSet(q.AddPrefixes), RemovePrefixes: sortedSet(q.RemovePrefixes)}
 	body.Forever = q.Forever
-	if body.Ends, body.ValidFor, err = endFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
+	if body.Ends, body.ValidFor, err = expiryFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
 		return nil, err
 	}
 	if body.Login = (*fsm.LoginChange)(q.Login); q.Login != nil {

@@ -21,10 +21,10 @@ import (
 )
 
 const (
-	// catchUpTime is how long a join's answer waits for the cluster's state.
-	catchUpTime = 10 * time.Second
-	// defaultTokenTime is how long a join token works unless said otherwise.
-	defaultTokenTime = time.Hour
+	// catchUpTimeout is how long a join's answer waits for the cluster's state.
+	catchUpTimeout = 10 * time.Second
+	// defaultJoinTokenTTL is how long a join token works unless said otherwise.
+	defaultJoinTokenTTL = time.Hour
 )
 
 func clusterEndpoints() map[string]endpoint {
@@ -36,7 +36,7 @@ func clusterEndpoints() map[string]endpoint {
 		api.ClusterJoin:          withBody(joinCluster),
 		api.ClusterRotate:        withBody(rotateNodeKey),
 		api.ClusterReconnect:     withBody(reconnect),
-		api.ClusterBackup:        content(giveBackup),
+		api.ClusterBackup:        content(serveBackup),
 		api.ClusterBackupConfirm: withBody(confirmBackup),
 		api.ClusterBackupCheck:   withBody(checkBackup),
 		api.ClusterPlan:          withBody(planIncarnation),
@@ -77,27 +77,27 @@ func showStatus(ctx context.Context, r *request) (api.Status, error) {
 }
 
 func initCluster(ctx context.Context, r *request, q *api.InitRequest) (api.InitResponse, error) {
-	return r.begin(ctx, q, fsm.Init{}, false)
+	return r.createCluster(ctx, q, fsm.Init{}, false)
 }
 
-// begin begins the cluster. first has what only a plan can set.
-func (r *request) begin(ctx context.Context, q *api.InitRequest, first fsm.Init, hostChecked bool) (api.InitResponse, error) {
-	first.Name, first.Approvals, first.Policy.DualControl = q.Name, q.Approvals, q.DualControl
+// createCluster begins the cluster. first has what only a plan can set.
+func (r *request) createCluster(ctx context.Context, q *api.InitRequest, command fsm.Init, hostChecked bool) (api.InitResponse, error) {
+	command.Name, command.Approvals, command.Policy.DualControl = q.Name, q.Approvals, q.DualControl
 	for _, o := range q.Operators {
-		first.Operators = append(first.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
+		command.Operators = append(command.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	err := r.server.lifecycle.InitCluster(ctx, first, hostChecked)
-	before := errors.Is(err, local.ErrHasCluster) && r.begunSo(q, approval.NormaliseOperators(first.Operators))
-	if err != nil && !before {
+	err := r.server.lifecycle.InitCluster(ctx, command, hostChecked)
+	isRetry := errors.Is(err, local.ErrHasCluster) && r.matchesExistingCluster(q, approval.NormaliseOperators(command.Operators))
+	if err != nil && !isRetry {
 		return api.InitResponse{}, err
 	}
 	r.view = r.node.View()
-	return api.InitResponse{Cluster: r.server.cluster(r.view), Operators: r.server.pinned(), Before: before}, nil
+	return api.InitResponse{Cluster: r.server.cluster(r.view), Operators: r.server.pinned(), Before: isRetry}, nil
 }
 
-// begunSo reports whether this node's cluster is as q asks for: then the request is a repeated
+// matchesExistingCluster reports whether this node's cluster is as q asks for: then the request is a repeated
 // one.
-func (r *request) begunSo(q *api.InitRequest, operators []fsm.Operator) bool {
+func (r *request) matchesExistingCluster(q *api.InitRequest, operators []fsm.Operator) bool {
 	cluster, ok := r.node.View().Cluster()
 	if !ok || cluster.Operators.Number != 1 || cluster.Name != q.Name || cluster.Operators.Approvals != max(q.Approvals, 1) ||
 		len(cluster.Operators.Operators) != len(operators) || cluster.Policy.DualControl != q.DualControl {
@@ -119,9 +119,9 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 	}
 	defer clear(token.Secret[:])
 	err = r.server.lifecycle.Join(ctx, token)
-	before := errors.Is(err, local.ErrHasCluster) && r.node.ClusterID() == token.Cluster
-	var other *transport.FingerprintError
-	if errors.As(err, &other) {
+	isRetry := errors.Is(err, local.ErrHasCluster) && r.node.ClusterID() == token.Cluster
+	var mismatch *transport.FingerprintError
+	if errors.As(err, &mismatch) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeExpired, Message: "the token is stale: " + err.Error(),
 			Hint: "the member's key was rotated after the token was made, or another node has its address: make another with nodectl cluster token"}
 	}
@@ -133,18 +133,18 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 	if errors.Is(err, replog.ErrRemoved) { // the error says how the node can join again
 		return api.JoinResponse{}, &api.Error{Code: api.CodeWrongState, Message: err.Error()}
 	}
-	if err != nil && !before {
+	if err != nil && !isRetry {
 		return api.JoinResponse{}, err
 	}
-	r.catchUp(ctx)
-	answer := api.JoinResponse{Cluster: r.server.cluster(r.view), Node: r.node.ID().String(), Before: before}
-	answer.Cluster.ID = r.node.ClusterID().String()
-	return answer, nil
+	r.awaitMembership(ctx)
+	response := api.JoinResponse{Cluster: r.server.cluster(r.view), Node: r.node.ID().String(), Before: isRetry}
+	response.Cluster.ID = r.node.ClusterID().String()
+	return response, nil
 }
 
-// catchUp waits until the cluster's state has arrived, but not longer than catchUpTime.
-func (r *request) catchUp(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(catchUpTime))
+// awaitMembership waits until the cluster's state has arrived, but not longer than catchUpTimeout.
+func (r *request) awaitMembership(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(catchUpTimeout))
 	defer cancel()
 	m, err := r.node.Membership()
 	if err != nil {
@@ -178,12 +178,12 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 	}
 	// A repeated request finds the member gone already.
 	if id, err := parseNodeID(q.Node); err == nil {
-		if gone, ok := r.view.Removed(id); ok {
+		if removed, ok := r.view.Removed(id); ok {
 			err := r.node.AwaitAudit(ctx)
 			if q.AcceptLoss {
-				return api.Ack{Index: gone.Index}, err
+				return api.Ack{Index: removed.Index}, err
 			}
-			return api.Ack{Index: gone.Index, AuditPending: err != nil}, nil
+			return api.Ack{Index: removed.Index, AuditPending: err != nil}, nil
 		}
 	}
 	m, err := local.FindMemberExact(r.view, q.Node)
@@ -239,7 +239,7 @@ func listTokens(ctx context.Context, r *request) (api.Tokens, error) {
 }
 
 func tokenToWire(view *fsm.View, t *fsm.Token) api.Token {
-	return api.Token{Fingerprint: t.Fingerprint.String(), Name: t.Name, ExpiresAt: local.FromLogTime(t.Expires), Made: actToWire(view, t.Made)}
+	return api.Token{Fingerprint: t.Fingerprint.String(), Name: t.Name, ExpiresAt: local.FromLogTime(t.Expires), Made: attributionToWire(view, t.Made)}
 }
 
 func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (api.Token, error) {
@@ -247,10 +247,10 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	if err != nil {
 		return api.Token{}, err
 	}
-	wait := time.Duration(q.ExpiresSeconds) * time.Second
+	ttl := time.Duration(q.ExpiresSeconds) * time.Second
 	switch {
 	case q.ExpiresSeconds == 0:
-		wait = defaultTokenTime
+		ttl = defaultJoinTokenTTL
 	case q.ExpiresSeconds < 60 || q.ExpiresSeconds > int64(fsm.MaxJoinTokenTTL/time.Second):
 		return api.Token{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxJoinTokenTTL/time.Second))
 	}
@@ -264,7 +264,7 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	// that is there already is returned.
 	token, ok := r.view.Token(fingerprint)
 	if !ok || token.Name != q.Name {
-		body := &fsm.TokenCreate{Fingerprint: fingerprint, Name: q.Name, Expires: r.node.ComputeExpiry(r.view, wait, fsm.MaxJoinTokenTTL)}
+		body := &fsm.TokenCreate{Fingerprint: fingerprint, Name: q.Name, Expires: r.node.ComputeExpiry(r.view, ttl, fsm.MaxJoinTokenTTL)}
 		if err := r.change(ctx, body); err != nil {
 			return api.Token{}, err
 		}
@@ -319,9 +319,9 @@ func enterSeal(ctx context.Context, r *request, secrets []*secret.Bytes) (api.He
 	return r.server.Health(), nil
 }
 
-// memberCalled finds a member by its name, its ID or a unique prefix of either. A prefix of an
+// findMember finds a member by its name, its ID or a unique prefix of either. A prefix of an
 // ID must have api.ShortestID digits at least.
-func memberCalled(view *fsm.View, text string) (*fsm.Member, error) {
+func findMember(view *fsm.View, text string) (*fsm.Member, error) {
 	var found []*fsm.Member
 	for m := range view.Members() {
 		if m.Name == text || m.ID.String() == text {

@@ -25,9 +25,9 @@ func deviceEndpoints() map[string]endpoint {
 		api.SecretSOPIN:      withSecrets(1, enterSOPIN),
 		api.DeviceList:       withoutBody(listDevices),
 		api.DeviceInfo:       withBody(deviceInfo),
-		api.DeviceWipe:       withBody(wipe),
+		api.DeviceWipe:       withBody(wipeDevice),
 		api.DeviceRetire:     withBody(retireDevice),
-		api.DeviceAside:      withBody(decideAside),
+		api.DeviceAside:      withBody(resolveQuarantine),
 		api.DeviceReseal:     withSecrets(2, resealNode),
 		api.DevicePINChange:  withSecrets(2, changePIN),
 		api.DevicePINUnblock: withSecrets(2, unblockPIN),
@@ -53,22 +53,22 @@ func changePIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ac
 }
 
 func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
-	given := func(s *secret.Bytes) *secret.Bytes { // an empty secret means the node's own
+	nilIfEmpty := func(s *secret.Bytes) *secret.Bytes { // an empty secret means the node's own
 		if s.Len() == 0 {
 			return nil
 		}
 		return s
 	}
-	err := r.server.device.UnblockPIN(ctx, given(secrets[0]), given(secrets[1]))
+	err := r.server.device.UnblockPIN(ctx, nilIfEmpty(secrets[0]), nilIfEmpty(secrets[1]))
 	if d := r.server.device; d != nil && d.HasDerivedPINs() && device.IsPINError(err) {
-		said := r.server.ToAPIError(err)
-		said.Hint = "nodectl device pin unblock, without a source: the node knows its device's SO-PIN"
+		apiErr := r.server.ToAPIError(err)
+		apiErr.Hint = "nodectl device pin unblock, without a source: the node knows its device's SO-PIN"
 		if secrets[0].Len() == 0 {
-			said.Hint = "the device has other PINs than those of its seal secret: " +
+			apiErr.Hint = "the device has other PINs than those of its seal secret: " +
 				"stop the node, delete the device's file, start it, then " +
 				"nodectl device replace --node NODE --reason TEXT: the keys come back from the cluster"
 		}
-		return api.Ack{}, said
+		return api.Ack{}, apiErr
 	}
 	return api.Ack{}, err
 }
@@ -90,11 +90,11 @@ func listDevices(ctx context.Context, r *request) (api.Devices, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Devices{}, err
 	}
-	var asking sync.WaitGroup
+	var queries sync.WaitGroup
 	var loads map[string]*api.DeviceLoad
-	asking.Go(func() { loads = r.server.loads(ctx, r.view) })
+	queries.Go(func() { loads = r.server.loads(ctx, r.view) })
 	r.node.RefreshReports(ctx, r.view)
-	asking.Wait()
+	queries.Wait()
 	devices := r.server.devices(r.view, newTimes(r.view))
 	for i, d := range devices {
 		load, answered := loads[d.Node]
@@ -103,22 +103,22 @@ func listDevices(ctx context.Context, r *request) (api.Devices, error) {
 	return api.Devices{Devices: devices}, nil
 }
 
-// onMember calls here if id is this node, and otherwise asks the member with this ID.
-func onMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, method string, q Q, here func(ctx context.Context, q Q) (A, error)) (A, error) {
+// callOnMember calls here if id is this node, and otherwise asks the member with this ID.
+func callOnMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, method string, q Q, callLocal func(ctx context.Context, q Q) (A, error)) (A, error) {
 	if id == r.node.ID() {
-		return here(ctx, q)
+		return callLocal(ctx, q)
 	}
-	var answer A
-	err := r.node.CallMember(ctx, id, method, q, &answer)
+	var response A
+	err := r.node.CallMember(ctx, id, method, q, &response)
 	switch name := local.MemberName(r.view, id); {
 	case err == nil || ctx.Err() != nil:
-		return answer, err
+		return response, err
 	case local.IsPeerResponse(err):
-		said := r.server.ToAPIError(err)
-		said.Node = name // whose device it is
-		return answer, said
+		apiErr := r.server.ToAPIError(err)
+		apiErr.Node = name // whose device it is
+		return response, apiErr
 	default:
-		return answer, local.NoResponseError(r.view, id, method == orders.Method, err)
+		return response, local.NoResponseError(r.view, id, method == orders.Method, err)
 	}
 }
 
@@ -130,15 +130,15 @@ func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.Device
 		return api.DeviceDetails{}, err
 	}
 	id := r.node.ID()
-	_, known := r.view.Cluster()
-	if itself := q.Node == r.node.Name() || q.Node == id.String(); q.Node != "" && (known || !itself) { // without a state, a node knows only itself
-		m, err := memberCalled(r.view, q.Node)
+	_, hasState := r.view.Cluster()
+	if isSelf := q.Node == r.node.Name() || q.Node == id.String(); q.Node != "" && (hasState || !isSelf) { // without a state, a node knows only itself
+		m, err := findMember(r.view, q.Node)
 		if err != nil {
 			return api.DeviceDetails{}, err
 		}
 		id = m.ID
 	}
-	d, err := onMember(ctx, r, id, MethodDevice, struct{}{}, r.server.deviceDetails)
+	d, err := callOnMember(ctx, r, id, MethodDevice, struct{}{}, r.server.deviceDetails)
 	d.Cause = causes.FromDevice(d) // another member sends none
 	return d, err
 }
@@ -174,50 +174,50 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	}
 	d.Restored = (*api.Restored)(s.report().RestoreProgress)
 	d.UnknownObjects = status.Objects.Undetermined
-	d.Aside = asideToWire(status.Objects.Quarantined)
-	cutAside(&d, maxAside)
+	d.Aside = quarantinedToWire(status.Objects.Quarantined)
+	truncateQuarantined(&d, maxQuarantined)
 	if local.CanSendV4Fields(view) {
-		d.Copies = asideToWire(status.Objects.ForeignCopies)
+		d.Copies = quarantinedToWire(status.Objects.ForeignCopies)
 	}
 	return d, nil
 }
 
 // The numbers of objects that are kept aside which fit into the answer to a client, and to a member.
-const maxAside, maxAsideToMember = 50_000, 3000
+const maxQuarantined, maxQuarantinedToMember = 50_000, 3000
 
 // detailsForMember is deviceDetails within the limit of an answer between nodes.
 func (s *Server) detailsForMember(ctx context.Context, q struct{}) (api.DeviceDetails, error) {
 	d, err := s.deviceDetails(ctx, q)
 	if encoded, _ := local.WireEncoder.Marshal(d); len(encoded) > transport.MaxBodySize-1024 {
-		cutAside(&d, maxAsideToMember)
+		truncateQuarantined(&d, maxQuarantinedToMember)
 	}
 	return d, err
 }
 
-func cutAside(d *api.DeviceDetails, most int) {
-	if more := len(d.Aside) - most; more > 0 {
-		d.Aside, d.MoreAside = d.Aside[:most], d.MoreAside+more
+func truncateQuarantined(d *api.DeviceDetails, limit int) {
+	if more := len(d.Aside) - limit; more > 0 {
+		d.Aside, d.MoreAside = d.Aside[:limit], d.MoreAside+more
 	}
 }
 
-func asideToWire(objects []device.QuarantinedObject) (list []api.AsideObject) {
+func quarantinedToWire(objects []device.QuarantinedObject) (list []api.AsideObject) {
 	for _, o := range objects {
 		list = append(list, api.AsideObject{Slot: uint32(o.Slot), Type: string(o.Type), Label: o.Label, Incarnation: o.Incarnation, Why: o.Why})
 	}
 	return list
 }
 
-// wipe erases a member's device.
-func wipe(ctx context.Context, r *request, q *api.WipeRequest) (api.Ack, error) {
+// wipeDevice erases a member's device.
+func wipeDevice(ctx context.Context, r *request, q *api.WipeRequest) (api.Ack, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
-	m, err := memberCalled(r.view, q.Node)
+	m, err := findMember(r.view, q.Node)
 	if err != nil {
 		return api.Ack{}, err
 	}
 	if r.caller.Role == api.Socket {
 		return api.Ack{}, r.server.acts.WipeForSocket(ctx, m.ID, q.Serial)
 	}
-	return atDevice(ctx, r, m.ID, q.OperatorWord)
+	return sendDeviceOrder(ctx, r, m.ID, q.OperatorWord)
 }

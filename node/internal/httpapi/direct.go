@@ -24,11 +24,11 @@ type Direct struct {
 	refused atomic.Bool // a call has failed, so KeyToUse is only asked for the explanation
 }
 
-// withoutHeaders is the HTTP request of every direct call. It is only read.
-var withoutHeaders http.Request
+// emptyHTTPRequest is the HTTP request of every direct call. It is only read.
+var emptyHTTPRequest http.Request
 
-// who looks only among the clients, and gives no other role than user.
-func (d *Direct) who(_ *http.Request, view *fsm.View) Caller {
+// identifyCaller looks only among the clients, and gives no other role than user.
+func (d *Direct) identifyCaller(_ *http.Request, view *fsm.View) Caller {
 	client, ok := view.Client(d.Client.Fingerprint)
 	if !ok || client.Auth != d.Client.Auth {
 		return Caller{Role: api.Anyone, Fingerprint: d.Client.Fingerprint}
@@ -39,26 +39,26 @@ func (d *Direct) who(_ *http.Request, view *fsm.View) Caller {
 
 // Call is Answer without HTTP and JSON. query has the route's type of request, and answer points to its type of
 // response. age is that of the state, as in the header of an answer.
-func (d *Direct) Call(ctx context.Context, route string, query, answer any) (age float64, err error) {
+func (d *Direct) Call(ctx context.Context, route string, query, response any) (age float64, err error) {
 	s, started := d.Server, time.Now()
-	limited := newRequestContext(local.WithOrigin(ctx, &d.Origin), started.Add(requestTimeout))
-	defer limited.close()
+	callCtx := newRequestContext(local.WithOrigin(ctx, &d.Origin), started.Add(requestTimeout))
+	defer callCtx.close()
 	e := s.named[route]
-	r := &request{server: s, node: s.node, route: e.route, http: &withoutHeaders, who: d.who, view: s.node.View()}
-	r.caller = d.who(nil, r.view)
+	r := &request{server: s, node: s.node, route: e.route, http: &emptyHTTPRequest, who: d.identifyCaller, view: s.node.View()}
+	r.caller = d.identifyCaller(nil, r.view)
 	if e.route.Changes {
 		r.id = local.NewRequestID()
 	}
-	if err = r.admit(limited); err != nil {
-		r.noteRefusal(limited, err)
+	if err = r.authorise(callCtx); err != nil {
+		r.noteRefusal(callCtx, err)
 	} else {
-		err = r.confirmed(e.call(limited, r, query, answer))
+		err = r.confirmed(e.call(callCtx, r, query, response))
 	}
 	if err != nil {
 		d.refused.Store(true)
-		said := s.TranslateAndLogError(err)
-		s.Metrics.answered(route, string(said.Code), time.Since(started))
-		return 0, said
+		apiErr := s.TranslateAndLogError(err)
+		s.Metrics.answered(route, string(apiErr.Code), time.Since(started))
+		return 0, apiErr
 	}
 	s.Metrics.answered(route, "", time.Since(started))
 	return r.ageOf(), nil
@@ -80,16 +80,16 @@ func (d *Direct) caller() local.Caller {
 // of the use, which will not follow.
 func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.Key, error) {
 	s := d.Server
-	right, err := verbsFromWire([]api.Verb{verb})
+	permission, err := verbsFromWire([]api.Verb{verb})
 	if err != nil {
 		return api.Key{}, s.TranslateAndLogError(err)
 	}
 	caller := d.caller()
-	key, versions, err := s.keys.LookUpForOperation(ctx, caller, ref, right)
+	key, versions, err := s.keys.LookUpForOperation(ctx, caller, ref, permission)
 	if err != nil {
 		if name, number, _ := keys.SplitVersion(ref); !d.refused.Swap(true) && s.node.AuditErr() == nil {
-			s.keys.OperationLog.Record(ctx, caller, nil, name, number, right, err)
-			_, err = s.keys.AuditResult(local.WithOrigin(ctx, &d.Origin), caller, nil, name, number, right, keys.OperationResult{}, err)
+			s.keys.OperationLog.Record(ctx, caller, nil, name, number, permission, err)
+			_, err = s.keys.AuditResult(local.WithOrigin(ctx, &d.Origin), caller, nil, name, number, permission, keys.OperationResult{}, err)
 		}
 		return api.Key{}, s.TranslateAndLogError(err)
 	}

@@ -23,24 +23,24 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// meaning translates one of our errors for the API. The first match counts, so an unknown
+// errorMapping translates one of our errors for the API. The first match counts, so an unknown
 // outcome comes before its cause.
-type meaning struct {
-	is   error
-	code api.Code
-	hint string
+type errorMapping struct {
+	sentinel error
+	code     api.Code
+	hint     string
 }
 
 const (
-	hintFill        = "the device waits for the DKEK: nodectl device replace --node NODE --reason TEXT"
+	hintProvision   = "the device waits for the DKEK: nodectl device replace --node NODE --reason TEXT"
 	hintDisk        = "make room on that node's disk, or ask another node: it goes on by itself, and nothing was changed"
 	hintPIN         = "on that node: nodectl device enter pin, then try again"
-	hintProgram     = "correct the program that embeds this node, and start it again: see Replica in package node"
+	hintHostProgram = "correct the program that embeds this node, and start it again: see Replica in package node"
 	hintEmptyFolder = "a node joins another cluster only with an empty data folder" + hints.KeepDataDir
 )
 
-func meanings() []meaning {
-	return []meaning{
+func errorMappings() []errorMapping {
+	return []errorMapping{
 		{replog.ErrOutcomeUnknown, api.CodeTimeout,
 			"repeat it with the same " + api.HeaderRequest + ": it is done only once, even if this one was carried out"},
 		{local.ErrSinkMissing, api.CodeUnavailable, hints.AddSink},
@@ -63,7 +63,7 @@ func meanings() []meaning {
 		{local.ErrUnchanged, api.CodeUnchanged, hints.Default(api.CodeUnchanged)},
 		{local.ErrTooFewShares, api.CodeWrongState, "nodectl dkek status names the holders without a readable share, and says why"},
 		{device.ErrRekey, api.CodeUnavailable, "nothing was changed: try again when devices are refilled; nodectl dkek status says how far the rekey is"},
-		{device.ErrDeviceBlank, api.CodeNoDKEK, hintFill},
+		{device.ErrDeviceBlank, api.CodeNoDKEK, hintProvision},
 		{device.ErrForeignDKEK, api.CodeNoDKEK,
 			"use the device that belongs to this node; or, where nothing in this one is needed: " +
 				"nodectl device replace --node NODE --reason TEXT, which initialises it"},
@@ -97,8 +97,8 @@ func meanings() []meaning {
 		{hsm.ErrTooLarge, api.CodeTooLarge, "sign or take the MAC of its hash; or encrypt a random data key with the custodians, and the " +
 			"document with that; for an HMAC, choose a hash that is as long as the key"},
 		{hsm.ErrBadPINFormat, api.CodeBadRequest, ""},
-		{hsm.ErrSharesMissing, api.CodeNoDKEK, hintFill},
-		{hsm.ErrNotInitialised, api.CodeNoDKEK, hintFill},
+		{hsm.ErrSharesMissing, api.CodeNoDKEK, hintProvision},
+		{hsm.ErrNotInitialised, api.CodeNoDKEK, hintProvision},
 		{hsm.ErrNotLoggedIn, api.CodeSealed, hintPIN},
 		{context.DeadlineExceeded, api.CodeTimeout, "look before you repeat it; a change is repeated with the same " + api.HeaderRequest},
 		{context.Canceled, api.CodeUnavailable, "the node stops or the request was called off: ask another node"},
@@ -107,122 +107,122 @@ func meanings() []meaning {
 
 // ToAPIError translates an error for the caller.
 func (s *Server) ToAPIError(err error) *api.Error {
-	said := &api.Error{Code: api.CodeInternal, Message: err.Error(), Hint: hints.Default(api.CodeInternal)}
+	apiErr := &api.Error{Code: api.CodeInternal, Message: err.Error(), Hint: hints.Default(api.CodeInternal)}
 	var known *api.Error
-	var refused *fsm.Error
-	var pin *hsm.PINError
-	var over *approval.AbortError
-	var far *local.PeerError
+	var stateErr *fsm.Error
+	var pinErr *hsm.PINError
+	var abortErr *approval.AbortError
+	var peerErr *local.PeerError
 	switch {
 	case errors.As(err, &known):
 		copied := *known
-		said = &copied
-	case errors.As(err, &refused) && !errors.Is(err, replog.ErrOutcomeUnknown):
-		said.Code, said.Message, said.Hint = api.Code(refused.Code), refused.Message, ""
-		if causes.IsAlteredEntry(refused.Message) { // also from another node
-			said.Hint = hintProgram
+		apiErr = &copied
+	case errors.As(err, &stateErr) && !errors.Is(err, replog.ErrOutcomeUnknown):
+		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(stateErr.Code), stateErr.Message, ""
+		if causes.IsAlteredEntry(stateErr.Message) { // also from another node
+			apiErr.Hint = hintHostProgram
 		}
-		if fsm.IsClientNotListed(refused) {
-			said.Hint = hintNotNamed
+		if fsm.IsClientNotListed(stateErr) {
+			apiErr.Hint = hintNotNamed
 		}
-	case errors.As(err, &far) && far.Sentinel == nil && api.Code(far.Code).Known() && !errors.Is(err, local.ErrNotHere):
+	case errors.As(err, &peerErr) && peerErr.Sentinel == nil && api.Code(peerErr.Code).Known() && !errors.Is(err, local.ErrNotHere):
 		// ErrNotHere is left out, because it has the errors of several nodes.
-		said.Code, said.Message, said.Hint = api.Code(far.Code), far.Message, ""
-	case errors.As(err, &far) && far.Code == transport.CodeNotMember && !errors.Is(err, replog.ErrOutcomeUnknown):
-		said.Code, said.Hint = api.CodeUnavailable, "the other node has yet to catch up, or this one was removed: try again, or ask another node"
-	case errors.As(err, &over):
-		said.Code, said.Message, said.Hint = api.CodeWrongState, over.Detail, ""
-	case errors.As(err, &pin) && !errors.Is(err, hsm.ErrPINBlocked):
-		said.Code, said.Hint = api.CodeWrongPIN, hints.Default(api.CodeWrongPIN)
-		if pin.Left >= 0 {
-			said.TriesLeft = &pin.Left
+		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(peerErr.Code), peerErr.Message, ""
+	case errors.As(err, &peerErr) && peerErr.Code == transport.CodeNotMember && !errors.Is(err, replog.ErrOutcomeUnknown):
+		apiErr.Code, apiErr.Hint = api.CodeUnavailable, "the other node has yet to catch up, or this one was removed: try again, or ask another node"
+	case errors.As(err, &abortErr):
+		apiErr.Code, apiErr.Message, apiErr.Hint = api.CodeWrongState, abortErr.Detail, ""
+	case errors.As(err, &pinErr) && !errors.Is(err, hsm.ErrPINBlocked):
+		apiErr.Code, apiErr.Hint = api.CodeWrongPIN, hints.Default(api.CodeWrongPIN)
+		if pinErr.Left >= 0 {
+			apiErr.TriesLeft = &pinErr.Left
 		}
 	default:
-		s.translate(said, err)
+		s.applyErrorMapping(apiErr, err)
 	}
-	var device *hsm.Error
-	if errors.As(err, &device) {
-		said.Device = device.Device
+	var deviceErr *hsm.Error
+	if errors.As(err, &deviceErr) {
+		apiErr.Device = deviceErr.Device
 	}
-	var bad *dkek.ShareError
-	if errors.As(err, &bad) {
-		said.Holder = local.MemberName(s.node.View(), bad.Holder)
+	var shareErr *dkek.ShareError
+	if errors.As(err, &shareErr) {
+		apiErr.Holder = local.MemberName(s.node.View(), shareErr.Holder)
 	}
-	if said.Node == "" {
-		said.Node = s.node.Name()
+	if apiErr.Node == "" {
+		apiErr.Node = s.node.Name()
 	}
-	said.Message = api.Plain(said.Message)
+	apiErr.Message = api.Plain(apiErr.Message)
 	if errors.Is(err, local.ErrRebuilding) || errors.Is(err, local.ErrDKEKNotImported) {
-		said.Cause = api.CauseRebuilding
+		apiErr.Cause = api.CauseRebuilding
 	} else if errors.Is(err, local.ErrFenced) {
-		said.Cause = api.CauseFenced
+		apiErr.Cause = api.CauseFenced
 	} else if errors.Is(err, local.ErrSinkMissing) {
-		said.Cause = api.CauseSinkMissing
+		apiErr.Cause = api.CauseSinkMissing
 	} else if errors.As(err, new(members.LastCopyError)) {
-		said.Cause = api.CauseLastCopy
-	} else if refused != nil || far != nil { // neither the state nor a member can send a cause
-		said.Cause = causes.FromError(said)
+		apiErr.Cause = api.CauseLastCopy
+	} else if stateErr != nil || peerErr != nil { // neither the state nor a member can send a cause
+		apiErr.Cause = causes.FromError(apiErr)
 	} else if errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.DKEKBeingCreatedError)) {
-		said.Cause = api.CauseDKEKNotCreated
+		apiErr.Cause = api.CauseDKEKNotCreated
 	}
-	return said
+	return apiErr
 }
 
-func (s *Server) translate(said *api.Error, err error) {
-	for _, m := range meanings() {
-		if errors.Is(err, m.is) {
-			said.Code, said.Hint, said.NoCluster = m.code, m.hint, m.is == local.ErrNoCluster
+func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
+	for _, m := range errorMappings() {
+		if errors.Is(err, m.sentinel) {
+			apiErr.Code, apiErr.Hint, apiErr.NoCluster = m.code, m.hint, m.sentinel == local.ErrNoCluster
 			break
 		}
 	}
-	if said.Code == api.CodeInternal && device.IsDeviceError(err) {
-		said.Code, said.Hint = api.CodeDevice, "look at the device: nodectl device info --node "+s.node.Name()
+	if apiErr.Code == api.CodeInternal && device.IsDeviceError(err) {
+		apiErr.Code, apiErr.Hint = api.CodeDevice, "look at the device: nodectl device info --node "+s.node.Name()
 	}
 	if errors.As(err, new(*hostlog.ResultError)) {
-		said.Hint = hintProgram
+		apiErr.Hint = hintHostProgram
 	}
-	if _, exists := s.node.HostCluster(); exists && said.NoCluster {
-		said.Hint = "if the cluster still has working nodes: nodectl cluster join, over this node's socket"
+	if _, exists := s.node.HostCluster(); exists && apiErr.NoCluster {
+		apiErr.Hint = "if the cluster still has working nodes: nodectl cluster join, over this node's socket"
 	}
-	var led *hostlog.HostLeaderError
-	switch old := said.Code == api.CodeStale; {
-	case (old || said.Code == api.CodeNoQuorum) && errors.As(err, &led):
-		said.Hint = leadElsewhere(led)
-	case (old || said.Code == api.CodeWrongState) && errors.Is(err, replog.ErrHostRestored) && s.node.IsHostBackupTooOld():
-		said.Hint = "the backup is from before the custodians had a cluster: " + hints.RestoreLaterBackup
-	case old && errors.Is(err, replog.ErrHostRestored):
-		said.Hint = "to go on, at this node: nodectl cluster resume"
-	case said.Hint == hints.Default(api.CodeNoQuorum) && s.node.IsCatchingUp():
-		said.Hint = "this node is starting or catching up: try again, or ask another node; nodectl cluster status --wait waits for it"
+	var hostLeaderErr *hostlog.HostLeaderError
+	switch isStale := apiErr.Code == api.CodeStale; {
+	case (isStale || apiErr.Code == api.CodeNoQuorum) && errors.As(err, &hostLeaderErr):
+		apiErr.Hint = leadElsewhere(hostLeaderErr)
+	case (isStale || apiErr.Code == api.CodeWrongState) && errors.Is(err, replog.ErrHostRestored) && s.node.IsHostBackupTooOld():
+		apiErr.Hint = "the backup is from before the custodians had a cluster: " + hints.RestoreLaterBackup
+	case isStale && errors.Is(err, replog.ErrHostRestored):
+		apiErr.Hint = "to go on, at this node: nodectl cluster resume"
+	case apiErr.Hint == hints.Default(api.CodeNoQuorum) && s.node.IsCatchingUp():
+		apiErr.Hint = "this node is starting or catching up: try again, or ask another node; nodectl cluster status --wait waits for it"
 	}
-	var elsewhere *replog.NotLeaderError
-	if errors.As(err, &elsewhere) {
-		said.Leader = elsewhere.Leader.Addr
+	var notLeaderErr *replog.NotLeaderError
+	if errors.As(err, &notLeaderErr) {
+		apiErr.Leader = notLeaderErr.Leader.Addr
 	}
 }
 
 // TranslateAndLogError is Explain, and logs the error if the API has no code for it.
 func (s *Server) TranslateAndLogError(err error) *api.Error {
-	said := s.ToAPIError(err)
-	if said.Code == api.CodeInternal {
+	apiErr := s.ToAPIError(err)
+	if apiErr.Code == api.CodeInternal {
 		s.node.Logger().Error("api: a request failed", "reason", err)
 	}
-	return said
+	return apiErr
 }
 
-// fail answers with an error and returns its code.
-func (s *Server) fail(w http.ResponseWriter, err error) api.Code {
-	said := s.TranslateAndLogError(err)
-	content, err := json.Marshal(said)
+// writeError answers with an error and returns its code.
+func (s *Server) writeError(w http.ResponseWriter, err error) api.Code {
+	apiErr := s.TranslateAndLogError(err)
+	content, err := json.Marshal(apiErr)
 	if err != nil {
 		content = []byte(`{"code":"internal","message":"the error cannot be written"}`)
 	}
 	s.heads(w, s.stateAge(false))
 	w.Header().Set("Content-Type", api.TypeJSON)
-	if said.RetryAfterSeconds > 0 {
-		w.Header().Set("Retry-After", strconv.FormatFloat(math.Ceil(said.RetryAfterSeconds), 'f', 0, 64))
+	if apiErr.RetryAfterSeconds > 0 {
+		w.Header().Set("Retry-After", strconv.FormatFloat(math.Ceil(apiErr.RetryAfterSeconds), 'f', 0, 64))
 	}
-	w.WriteHeader(said.Code.Status())
+	w.WriteHeader(apiErr.Code.Status())
 	w.Write(append(content, '\n')) // the client has gone if this fails
-	return said.Code
+	return apiErr.Code
 }

@@ -30,8 +30,8 @@ func openEscrow(ctx context.Context, r *request, q *api.EscrowRequest) (api.Cere
 	return r.opened(r.server.ceremonies.OpenEscrow(ctx, people, options))
 }
 
-func escrowFile(ctx context.Context, r *request, q *api.EscrowFileRequest) (api.EscrowFile, error) {
-	id, err := ceremonyID(q.Ceremony)
+func fetchEscrowFile(ctx context.Context, r *request, q *api.EscrowFileRequest) (api.EscrowFile, error) {
+	id, err := parseCeremonyID(q.Ceremony)
 	if err != nil {
 		return api.EscrowFile{}, err
 	}
@@ -41,7 +41,7 @@ func escrowFile(ctx context.Context, r *request, q *api.EscrowFileRequest) (api.
 
 // collectEscrowFile does for the operators behind an escrow that allows it what otherwise needs the node's socket.
 func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequest) (none api.EscrowFile, _ error) {
-	id, err := ceremonyID(q.Ceremony)
+	id, err := parseCeremonyID(q.Ceremony)
 	if err != nil {
 		return none, err
 	}
@@ -56,17 +56,17 @@ func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequ
 	if err != nil {
 		return none, err
 	}
-	own := r.caller.Fingerprint.String()
-	approves := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == own })
+	caller := r.caller.Fingerprint.String()
+	hasApproved := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == caller })
 	switch {
 	case !open.AllowsCollection():
 		return none, notAllowed("ceremony %s is not the escrow of a plan: its files are written at the nodes, "+
 			"unless it is opened with allow_collection", c.ID)
-	case !approves && (c.AskedBy == nil || c.AskedBy.Fingerprint != own):
+	case !hasApproved && (c.AskedBy == nil || c.AskedBy.Fingerprint != caller):
 		return none, notAllowed("only operators who have opened or approved escrow %s get its files", c.ID)
 	case q.SHA256 == nil:
-		return escrowFile(ctx, r, &q.EscrowFileRequest)
+		return fetchEscrowFile(ctx, r, &q.EscrowFileRequest)
 	}
-	_, err = shareWritten(ctx, r, &api.WrittenRequest{Ceremony: q.Ceremony, Person: q.Person, SHA256: q.SHA256})
+	_, err = recordShareWritten(ctx, r, &api.WrittenRequest{Ceremony: q.Ceremony, Person: q.Person, SHA256: q.SHA256})
 	return none, err
 }

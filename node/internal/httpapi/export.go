@@ -36,8 +36,8 @@ func exportShare(ctx context.Context, r *request, secrets []*secret.Bytes) (api.
 	return api.ShareFile{Ceremony: id.String(), File: file}, nil
 }
 
-func shareWritten(ctx context.Context, r *request, q *api.WrittenRequest) (api.Ceremony, error) {
-	id, err := ceremonyID(q.Ceremony)
+func recordShareWritten(ctx context.Context, r *request, q *api.WrittenRequest) (api.Ceremony, error) {
+	id, err := parseCeremonyID(q.Ceremony)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -50,7 +50,7 @@ func shareWritten(ctx context.Context, r *request, q *api.WrittenRequest) (api.C
 	return r.ceremonyNow(id)
 }
 
-func ceremonyID(text string) (id fsm.CeremonyID, err error) {
+func parseCeremonyID(text string) (id fsm.CeremonyID, err error) {
 	if !local.DecodeID(id[:], text) {
 		return id, local.Malformed("%.64q is no ceremony ID: want 32 hexadecimal digits", text)
 	}

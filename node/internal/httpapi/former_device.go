@@ -16,21 +16,21 @@ import (
 
 func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ack, error) {
 	var body fsm.Body = &fsm.DeviceRetire{Serial: q.Serial, Index: q.Index, Lost: q.Lost, Reason: q.Reason}
-	what := "retiring a device"
+	feature := "retiring a device"
 	if q.Kept {
 		if q.Lost || q.KCV != "" {
 			return api.Ack{}, local.Malformed("kept cannot be combined with lost or kcv")
 		}
-		body, what = &fsm.DeviceKeep{Serial: q.Serial, Index: q.Index, Reason: q.Reason}, "recording a device as kept"
+		body, feature = &fsm.DeviceKeep{Serial: q.Serial, Index: q.Index, Reason: q.Reason}, "recording a device as kept"
 	}
 	if q.KCV != "" {
 		kcv, err := dkek.ParseKCV(q.KCV)
 		if err != nil || !q.Lost {
 			return api.Ack{}, local.Malformed("kcv: want 16 hexadecimal digits, and only for a lost device")
 		}
-		body, what = &fsm.DeviceLost{Serial: q.Serial, KCV: kcv, Reason: q.Reason}, "recording the loss of a device that is not listed"
+		body, feature = &fsm.DeviceLost{Serial: q.Serial, KCV: kcv, Reason: q.Reason}, "recording the loss of a device that is not listed"
 	}
-	if err := r.node.AwaitKindSupport(ctx, body.Kind(), what); err != nil {
+	if err := r.node.AwaitKindSupport(ctx, body.Kind(), feature); err != nil {
 		return api.Ack{}, err
 	}
 	if err := r.change(ctx, body); err != nil {
@@ -39,41 +39,41 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 	return api.Ack{Index: r.view.Index()}, nil
 }
 
-// formerWarnings warns of devices that left with the DKEK, or with a former one. A lost one is a weakness while it opens a live key.
-func (s *Server) formerWarnings(w *warnings, view *fsm.View) {
+// formerDeviceWarnings warns of devices that left with the DKEK, or with a former one. A lost one is a weakness while it opens a live key.
+func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
 	for d := range view.FormerDevices() {
-		which, heals := "the DKEK", "replace the DKEK and rotate the keys, see docs/repair/stolen.md"
-		e := d.Exposure(view)
-		if e.KCV != d.KCV && !e.Replaced {
-			heals = fmt.Sprintf("it last reported %v, but may have been refilled since: "+
+		whichDKEK, remedy := "the DKEK", "replace the DKEK and rotate the keys, see docs/repair/stolen.md"
+		exposure := d.Exposure(view)
+		if exposure.KCV != d.KCV && !exposure.Replaced {
+			remedy = fmt.Sprintf("it last reported %v, but may have been refilled since: "+
 				"replace the DKEK again and rotate the keys, see docs/repair/stolen.md", d.KCV)
-		} else if e.Replaced {
-			which, heals = "a former DKEK", "with an old backup it gives keys of nodectl key list --older: rotate those whose newest version is older, "+
+		} else if exposure.Replaced {
+			whichDKEK, remedy = "a former DKEK", "with an old backup it gives keys of nodectl key list --older: rotate those whose newest version is older, "+
 				"encrypt stored data again, and only then delete the old versions (docs/repair/stolen.md)"+
 				"; this warning ends when those are destroyed, after the wait of their deletion"
 		}
 		for m := range view.Members() {
 			if d.Serial != "" && m.Device != nil && m.Device.Serial == d.Serial {
-				heals = m.Name + " still uses it, so a rekey gives it the new DKEK too: replace that device or node first; " + heals
+				remedy = m.Name + " still uses it, so a rekey gives it the new DKEK too: replace that device or node first; " + remedy
 			}
 		}
-		what := fmt.Sprintf("device %s %s, which %s had,", d.Kind, d.Serial, d.Name)
+		subject := fmt.Sprintf("device %s %s, which %s had,", d.Kind, d.Serial, d.Name)
 		if d.Name == "" {
-			what = "device " + d.Serial
+			subject = "device " + d.Serial
 		}
-		lost := d.Lost != "" && e.OpensKeys
+		lost := d.Lost != "" && exposure.OpensKeys
 		if d.Serial == "" {
-			what = "a device that the list had no room for"
+			subject = "a device that the list had no room for"
 			w.add(api.TopicFormerDevice, d.Open > 0, "%s left with the DKEK, and the list had no room: see \"device unlisted\" in nodectl audit. For each, %s",
 				words.Count(int(d.Open), "more device"), s.wipeAdvice(d))
 		} else if d.Kept != "" {
-			wrapsKeys := !e.Replaced || (view.IsFormer(e.KCV) && view.RewrapDue())
+			wrapsKeys := !exposure.Replaced || (view.IsFormer(exposure.KCV) && view.RewrapDue())
 			w.add(api.TopicFormerDevice, wrapsKeys, "%s is kept (%s) and still has %s: store it as safely as the "+
-				"share files until a rekey has replaced that DKEK (docs/tasks/rekey.md)", what, d.Kept, which)
+				"share files until a rekey has replaced that DKEK (docs/tasks/rekey.md)", subject, d.Kept, whichDKEK)
 		} else if !lost { // a lost device leaves once more with the restore of a backup in which a member has it
-			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", what, which, s.wipeAdvice(d))
+			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", subject, whichDKEK, s.wipeAdvice(d))
 		}
-		w.add(api.TopicWeakness, lost, "%s is lost with %s %v (%s): %s", what, which, e.KCV, d.Lost, heals)
+		w.add(api.TopicWeakness, lost, "%s is lost with %s %v (%s): %s", subject, whichDKEK, exposure.KCV, d.Lost, remedy)
 	}
 }
 

@@ -36,7 +36,7 @@ func openImport(ctx context.Context, r *request, q *api.ImportDKEKRequest) (api.
 func (r *request) parts(at []api.ImportPart) ([]ceremony.ImportPart, error) {
 	var parts []ceremony.ImportPart
 	for _, part := range at {
-		m, err := memberCalled(r.view, part.Node)
+		m, err := findMember(r.view, part.Node)
 		if err != nil {
 			return nil, err
 		}

@@ -115,7 +115,7 @@ func (r *request) keyToWire(key *fsm.Key, asked uint64) api.Key {
 	for _, v := range info.Versions {
 		version := r.versionToWire(v)
 		if row, ok := r.view.Version(key.ID, v.Number); ok {
-			version.Deleted = actToWire(r.view, row.Deleted)
+			version.Deleted = attributionToWire(r.view, row.Deleted)
 			version.HasAttestation = len(r.view.Attestations(row.Ref())) > 0
 			if key.Type.Symmetric() && row.State.Live() {
 				version.BlobHash = dkek.Hash(sha256.Sum256(row.Material.Blob)).String()
@@ -243,7 +243,7 @@ func openKeyExport(ctx context.Context, r *request, q *api.KeyExportRequest) (ap
 }
 
 func fetchKey(ctx context.Context, r *request, q *api.KeyFileRequest) (api.KeyFile, error) {
-	id, err := ceremonyID(q.Ceremony)
+	id, err := parseCeremonyID(q.Ceremony)
 	if err != nil {
 		return api.KeyFile{}, err
 	}

@@ -208,7 +208,7 @@ func gaugeTable() []gauge {
 			func(g *gaugeInput) float64 { return float64(g.keys.Expired) }},
 		{"keycustodian_clients_ending", "Clients that are in the last sixth of their time, and end within 30 days.",
 			func(g *gaugeInput) float64 {
-				ending, _ := clientsNearEnd(g.view, g.now)
+				ending, _ := clientsNearExpiry(g.view, g.now)
 				return float64(len(ending))
 			}},
 		{"keycustodian_keys_overdue", "Keys whose scheduled rotation is more than half an hour late, or has stopped because a clock was ahead.",

@@ -65,7 +65,7 @@ func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ce
 		return api.Ceremony{}, err
 	}
 	for _, text := range q.Holders {
-		m, err := memberCalled(r.view, text)
+		m, err := findMember(r.view, text)
 		if err != nil {
 			return api.Ceremony{}, err
 		}
@@ -100,7 +100,7 @@ func openDrill(ctx context.Context, r *request, q *api.DrillRequest) (api.Ceremo
 		return api.Ceremony{}, err
 	}
 	if q.Node != "" {
-		m, err := memberCalled(r.view, q.Node)
+		m, err := findMember(r.view, q.Node)
 		if err != nil {
 			return api.Ceremony{}, err
 		}
@@ -122,7 +122,7 @@ func openReplace(ctx context.Context, r *request, q *api.ReplaceRequest) (api.Ce
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	m, err := memberCalled(r.view, q.Node)
+	m, err := findMember(r.view, q.Node)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -233,7 +233,7 @@ func denyCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (
 
 // handIn gives a signature to a verb, and answers with the ceremony.
 func (r *request) handIn(ctx context.Context, q *api.CeremonySignRequest, verb func(fsm.CeremonyID, fsm.Approval) error) (api.Ceremony, error) {
-	id, err := ceremonyID(q.ID)
+	id, err := parseCeremonyID(q.ID)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -245,7 +245,7 @@ func (r *request) handIn(ctx context.Context, q *api.CeremonySignRequest, verb f
 		if err := r.refreshView(ctx); err != nil {
 			return api.Ceremony{}, err
 		}
-		if _, err := r.ceremonyCalled(id.String()); err != nil {
+		if _, err := r.findCeremony(id.String()); err != nil {
 			return api.Ceremony{}, err
 		}
 		if operator != r.caller.Fingerprint {

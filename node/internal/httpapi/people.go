@@ -16,8 +16,8 @@ func peopleEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.OperatorList:   withoutBody(listOperators),
 		api.OperatorChain:  withBody(governChain),
-		api.OperatorMade:   withBody(listMade),
-		api.OperatorAccept: withBody(acceptMade),
+		api.OperatorMade:   withBody(listOperatorChanges),
+		api.OperatorAccept: withBody(acceptChange),
 		api.PolicyShow:     withoutBody(showPolicy),
 		api.ClientList:     withoutBody(listClients),
 		api.ClientRemoved:  withoutBody(listRemovedClients),
@@ -104,7 +104,7 @@ func listClients(ctx context.Context, r *request) (api.Clients, error) {
 func (r *request) clientToWire(c *fsm.Client, at *times) api.Client {
 	wire := apiform.Client(c)
 	wire.Fingerprint = r.listedFingerprint(c).String()
-	wire.Added, wire.Granted = actToWire(r.view, c.Acts.Added), actToWire(r.view, c.Acts.Granted)
+	wire.Added, wire.Granted = attributionToWire(r.view, c.Acts.Added), attributionToWire(r.view, c.Acts.Granted)
 	wire.AddedAt, wire.Ended = at.of(c.Index), c.Expired(r.view.Now(r.node.Now()))
 	for i := range c.Limits {
 		wire.Limits[i].Used = int64(r.server.keys.Limits.Usage(c, &c.Limits[i]))
@@ -126,7 +126,7 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 		Prefixes: slices.Compact(slices.Sorted(slices.Values(q.Prefixes))), Verbs: verbs,
 		Auth: fsm.ClientAuth(q.Auth), Login: (*fsm.LoginBinding)(q.Login),
 	}
-	if body.Ends, body.ValidFor, err = endFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
+	if body.Ends, body.ValidFor, err = expiryFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
 		return api.Client{}, err
 	}
 	if body.Login.HasOptions() {

@@ -31,7 +31,7 @@ func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequ
 		if err := r.refreshView(ctx); err != nil {
 			return api.Ceremony{}, err
 		}
-		m, err := memberCalled(r.view, q.Node)
+		m, err := findMember(r.view, q.Node)
 		if err != nil {
 			return api.Ceremony{}, err
 		}
@@ -45,7 +45,7 @@ func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequ
 }
 
 func sendPrivateKeys(ctx context.Context, r *request, q *api.PrivateKeysRequest) (api.Ceremony, error) {
-	id, err := ceremonyID(q.Ceremony)
+	id, err := parseCeremonyID(q.Ceremony)
 	if err != nil {
 		return api.Ceremony{}, err
 	}

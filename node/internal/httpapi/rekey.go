@@ -67,7 +67,7 @@ func (r *request) rekeyHosts(ctx context.Context, q api.RekeyHosts) (hosts [2]dk
 		if name == "" {
 			continue
 		}
-		m, err := memberCalled(r.view, name)
+		m, err := findMember(r.view, name)
 		if err != nil {
 			return hosts, err
 		}

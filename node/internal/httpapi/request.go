@@ -68,7 +68,7 @@ func withBody[Q, A any](serve func(ctx context.Context, r *request, q *Q) (A, er
 // withoutBody makes an endpoint that takes nothing.
 func withoutBody[A any](serve func(ctx context.Context, r *request) (A, error)) endpoint {
 	return endpoint{Response: *new(A), serve: func(ctx context.Context, w http.ResponseWriter, r *request) (any, error) {
-		if err := r.noQuery(); err != nil {
+		if err := r.rejectQuery(); err != nil {
 			return nil, err
 		}
 		return serve(ctx, r)
@@ -78,7 +78,7 @@ func withoutBody[A any](serve func(ctx context.Context, r *request) (A, error)) 
 // withSecrets makes an endpoint that takes secrets, which are wiped when it is done.
 func withSecrets[A any](count int, serve func(ctx context.Context, r *request, secrets []*secret.Bytes) (A, error)) endpoint {
 	return endpoint{Response: *new(A), Secrets: count, serve: func(ctx context.Context, w http.ResponseWriter, r *request) (any, error) {
-		if err := r.noQuery(); err != nil {
+		if err := r.rejectQuery(); err != nil {
 			return nil, err
 		}
 		if err := r.wantType(api.TypeSecrets); err != nil {
@@ -117,14 +117,14 @@ func (r *request) read(w http.ResponseWriter, q any, plain plainFields) error {
 		}
 		return err
 	}
-	if err := r.noQuery(); err != nil {
+	if err := r.rejectQuery(); err != nil {
 		return err
 	}
 	if err := r.wantType(api.TypeJSON); err != nil {
 		return err
 	}
-	body := takeBuffer(r.http.ContentLength)
-	defer giveBuffer(body)
+	body := getBuffer(r.http.ContentLength)
+	defer putBuffer(body)
 	_, err := body.ReadFrom(http.MaxBytesReader(w, r.http.Body, api.MaxBody))
 	if err == nil && !plain.decode(body.Bytes(), q) {
 		err = decodeBody(body.Bytes(), q)
@@ -250,10 +250,10 @@ func (s *Server) write(w http.ResponseWriter, r *request, reply any) {
 	if r.auditPending {
 		reply = withAuditPending(reply)
 	}
-	body := takeBuffer(0)
-	defer giveBuffer(body)
+	body := getBuffer(0)
+	defer putBuffer(body)
 	if err := json.NewEncoder(body).Encode(reply); err != nil {
-		s.fail(w, err)
+		s.writeError(w, err)
 		return
 	}
 	s.heads(w, r.ageOf())

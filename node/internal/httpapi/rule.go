@@ -86,7 +86,7 @@ func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRul
 	if q.Key == "" {
 		var size pageSize
 		for rule := range r.view.NewestRules() {
-			if wire := r.ruleToWire(rule); wire != nil && rule.Name > q.After && r.seesRule(rule) {
+			if wire := r.ruleToWire(rule); wire != nil && rule.Name > q.After && r.canSeeRule(rule) {
 				if !size.takes(wire, largePage) {
 					list.Next = list.Rules[len(list.Rules)-1].Key
 					break
@@ -97,7 +97,7 @@ func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRul
 		return list, r.listed(len(list.Rules), "rules")
 	}
 	rule := r.view.Rule(q.Key)
-	if wire := r.ruleToWire(rule); wire != nil && r.seesRule(rule) {
+	if wire := r.ruleToWire(rule); wire != nil && r.canSeeRule(rule) {
 		wire.Pinned, wire.NotPinned = r.server.keys.Rules().QueryPinStatus(ctx, r.view, rule)
 		list.Rules = append(list.Rules, *wire)
 	}

@@ -131,7 +131,7 @@ func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Components
 // Serve answers on a listener whose connections have done their TLS handshake.
 func (s *Server) Serve(listener net.Listener) {
 	s.listenToMembers()
-	s.port = s.server(s.whoOnPort)
+	s.port = s.server(s.identifyTLSCaller)
 	s.port.ConnState = s.node.Server().ConnState
 	s.node.Go(func(context.Context) { s.run(s.port, listener) })
 }
@@ -180,7 +180,7 @@ func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, who fun
 	w.Header().Set("Cache-Control", "no-store")
 	e, err := s.find(req)
 	if err != nil {
-		s.fail(w, err)
+		s.writeError(w, err)
 		return
 	}
 	r := &request{server: s, node: s.node, route: e.route, http: req, writer: w, who: who, view: s.node.View()}
@@ -189,7 +189,7 @@ func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, who fun
 		w.Header().Set(api.HeaderMembers, api.Cluster{Incarnation: row.Incarnation, Changes: row.Changes}.Version())
 	}
 	var reply any
-	if err = r.admit(ctx); err != nil {
+	if err = r.authorise(ctx); err != nil {
 		r.noteRefusal(ctx, err)
 	} else if err = r.requestID(); err == nil {
 		var asking context.Context
@@ -200,7 +200,7 @@ func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, who fun
 	}
 	code := ""
 	if err != nil {
-		code = string(s.fail(w, err))
+		code = string(s.writeError(w, err))
 	} else {
 		s.write(w, r, reply)
 	}

@@ -53,7 +53,7 @@ func (p *preparation) begin(ctx context.Context, r *request, terms plandoc.Init,
 		first.RebuiltFrom = append(first.RebuiltFrom, dkek.ClusterID(id))
 	}
 	q := api.InitRequest{Name: terms.Name, Operators: p.Operators, Approvals: p.Approvals, DualControl: terms.DualControl}
-	_, err = r.begin(ctx, &q, first, hostChecked)
+	_, err = r.createCluster(ctx, &q, first, hostChecked)
 	return err
 }
 

@@ -27,7 +27,7 @@ func signWith(ctx context.Context, r *request, q *api.SignRequest) (api.SignResp
 		answer.Version, answer.Results, err = r.useKeyForItems(ctx, use, q.Items)
 		return answer, err
 	}
-	if ctx, err = withMessage(ctx, q, hash); err != nil {
+	if ctx, err = withAttachment(ctx, q, hash); err != nil {
 		return api.SignResponse{}, err
 	}
 	items := make([]api.Item, len(q.Inputs))

@@ -14,7 +14,7 @@ import (
 // process's own user and root get an answer. The data folder is locked by now, so a socket that
 // is there already was left behind by a crash.
 func (s *Server) StartSocket() error {
-	s.socket = s.server(whoOnSocket)
+	s.socket = s.server(identifySocketCaller)
 	path := s.settings.Socket
 	if path == "" {
 		return nil

@@ -133,9 +133,9 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	files := facts.FilesWarning()
 	w.add(api.TopicEscrow, files != "", "%s", files)
 	s.backupWarnings(&w, view, status.Backup)
-	s.formerWarnings(&w, view)
+	s.formerDeviceWarnings(&w, view)
 	ruleWarnings(&w, view, cluster.Operators, view.Now(s.node.Now()))
-	clientEndWarnings(&w, view, s.node.Now())
+	clientExpiryWarnings(&w, view, s.node.Now())
 	absentClientWarnings(&w, view)
 	formerOperatorWarnings(&w, view, status.Keys)
 	for _, m := range local.SortedMembers(view) {
