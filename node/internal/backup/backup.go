@@ -1,6 +1,12 @@
-// Package backup writes backups of the replicated state, on request, on a schedule and after changes.
-// It tracks the newest backup of the cluster, whichever member made it, and the newest one that has
-// left the nodes' machines.
+// Package backup writes backups of the replicated state: on request, on a schedule and after changes. It
+// also tracks the newest backup of the cluster, whichever member created it, and the newest off-site
+// backup, which is one that a remote caller has confirmed storing.
+//
+// Start with [Manager]. Backups are not recorded in the Raft log. Instead, each member stores a [Record]
+// of the newest one in a local file, and polls the other members for theirs.
+//
+// A scheduled backup gets its final file name only after it has been read back and verified. Pruning
+// deletes only files whose header names this node and this cluster.
 package backup
 
 import (
@@ -21,30 +27,30 @@ import (
 )
 
 const (
-	// recordFile has the Record of the newest backup that this node knows.
+	// recordFile is the file in the data directory that stores the Record of the newest known backup.
 	recordFile = "backup"
-	// Method asks a member for its Report.
+	// Method is the name of the RPC that returns a member's Report.
 	Method = "backup.newest"
-	// maxPending is how many sent backups can wait for their confirmation.
+	// maxPending is how many sent backups are remembered for confirmation.
 	maxPending = 64
 )
 
-// Report is what a member tells another one about backups.
+// A Report is the information about backups that a member sends to the other members.
 type Report struct {
 	Newest *Record `cbor:"1,keyasint,omitempty"`
-	// LastError says why the member's last scheduled backup failed.
+	// LastError is the reason why the member's last scheduled backup failed, or empty.
 	LastError string `cbor:"2,keyasint,omitempty"`
 }
 
-// Manager makes this node's backups, and knows of the others'.
+// A Manager writes this node's backups and tracks those of the other members.
 type Manager struct {
 	node     *local.Node
 	schedule Schedule
-	// Only the schedule uses these two.
+	// The next two fields are used only by the goroutine that runs the schedule.
 	last          lastFile
-	namesMigrated bool // see migrateFileNames
+	namesMigrated bool // whether migrateFileNames has completed
 
-	newest *exchange.Record[*Record, Report] // nil in it: none is known
+	newest *exchange.Record[*Record, Report] // its value is nil if no backup is known
 
 	offsite *exchange.Record[sentRecord, sentRecord] // the zero value means that none is known
 	// offsiteCurrentAt is when this node last saw that the off-site backup had every change, in Unix milliseconds.
@@ -52,10 +58,11 @@ type Manager struct {
 
 	mu        sync.Mutex
 	lastError map[dkek.NodeID]string
-	pending   []sentRecord // sent to callers that will confirm them, oldest first
+	pending   []sentRecord // backups sent to callers that promised to confirm them, oldest first
 }
 
-// New returns the backups of a node. It reads no file and starts nothing.
+// New returns a Manager for n. It reads no files and starts no goroutines until [Manager.Start] is
+// called.
 func New(n *local.Node, schedule Schedule) *Manager {
 	names := exchange.Names{File: recordFile, Method: Method, Subject: "backup: the record of the newest backup"}
 	offsite := exchange.Names{File: "backup-offsite", Method: "backup.offsite", Subject: "backup: the off-site record"}
@@ -63,23 +70,28 @@ func New(n *local.Node, schedule Schedule) *Manager {
 		newest: exchange.New[*Record, Report](n, names), offsite: exchange.New[sentRecord, sentRecord](n, offsite)}
 }
 
-// Start answers the members, asks them, and follows the schedule, until the node ends.
+// Start loads the stored records and registers the RPC handlers. It then polls the other members and
+// runs the schedule in the background, until the node stops.
 func (b *Manager) Start(m *local.Membership) {
 	n := b.node
 	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.LastError(n.ID())} })
 	b.offsite.Start(func(r sentRecord) sentRecord { return r })
 	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
 	if b.schedule.Dir != "" {
-		// The timer finds every change. The watched tables only speed up those of which the status warns.
-		n.StartChangeLoop(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(exchange.Interval, b.schedule.Every), b.runSchedule)
+		// The timer alone would detect every change. Watching these tables only speeds up the backup after a
+		// change of which the status warns.
+		n.StartChangeLoop(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules),
+			min(exchange.Interval, b.schedule.Every), b.runSchedule)
 	}
 }
 
-// ErrKeyRotating means that a backup would not verify, because the state has another key for this node.
+// ErrKeyRotating means that a backup's signature would not verify, because the state does not list this
+// node with its current node key.
 var ErrKeyRotating = errors.New("this node's key is being rotated: what it signs now would not verify")
 
-// Send writes a backup of a state for a caller. If all of it was written, it is the newest backup: at once, or
-// after [Manager.Confirm] if the caller will confirm it.
+// Send writes a backup of view to w, for a caller of the API. If willConfirm is true, the backup is
+// recorded when [Manager.Confirm] is called. Otherwise it is recorded as soon as it has been written
+// completely.
 func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 	record, err := b.write(w, view)
 	if err != nil {
@@ -90,6 +102,7 @@ func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 		b.recordNewest(record)
 		return nil
 	}
+
 	sent := sentRecord{Record: *record, Digest: view.BackupDigest(), Versions: view.Count(fsm.TableVersions)}
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -99,8 +112,11 @@ func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 	return nil
 }
 
-// Confirm counts a backup that its caller has stored. It reports whether this node remembers that it sent it.
-// remoteCaller is the name of the caller, or empty if that uses the node's socket.
+// Confirm records that a caller has stored the backup with the given log index and creation time. It
+// returns false if this node does not remember sending that backup.
+//
+// remoteCaller is the caller's name. It is empty if the caller uses the node's Unix socket, in which
+// case the backup does not count as off-site.
 func (b *Manager) Confirm(index uint64, at time.Time, remoteCaller string) bool {
 	b.mu.Lock()
 	pending := slices.Clone(b.pending)
@@ -119,6 +135,7 @@ func (b *Manager) Confirm(index uint64, at time.Time, remoteCaller string) bool 
 	return false
 }
 
+// write writes a backup of view to w, signed with the node key, and returns a record that describes it.
 func (b *Manager) write(w io.Writer, view *fsm.View) (*Record, error) {
 	n, key := b.node, b.node.CurrentKey()
 	if self, ok := view.Member(n.ID()); !ok || self.Fingerprint != key.Fingerprint {
@@ -128,8 +145,8 @@ func (b *Manager) write(w io.Writer, view *fsm.View) (*Record, error) {
 	return record, view.WriteBackup(w, n.ID(), key.Signer, record.Time)
 }
 
-// recordNewest keeps a record if its backup has a later state than the newest one, or the same state and
-// was made later.
+// recordNewest stores r as the newest backup if it sorts after the known one (see [Record.sortKey]). If
+// they sort equally, r is stored only if it adds the Contents that the known record is missing.
 func (b *Manager) recordNewest(r *Record) {
 	b.newest.Update(func(newest **Record) bool {
 		if old := *newest; old != nil {
@@ -143,8 +160,10 @@ func (b *Manager) recordNewest(r *Record) {
 	})
 }
 
-// Refresh asks the other members for their reports. A member that gives none has no trouble to show:
-// status says that it does not answer, and an older one has no schedule.
+// Refresh queries the other members for their reports and their off-site records.
+//
+// If a member returns no report, its last error is cleared. Either it is unreachable, which the status
+// reports separately, or it runs an older release, which has no schedule.
 func (b *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	var queries sync.WaitGroup
 	defer queries.Wait()
@@ -157,28 +176,32 @@ func (b *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	})
 }
 
-// isPlausible reports whether a backup can have been made by now. The record of one that cannot would
-// stay the newest, whatever backups follow.
+// isPlausible reports whether the backup that r describes can already exist, judging by the local state
+// and clock. A record from the future would remain the newest one, whatever backups followed.
 func (b *Manager) isPlausible(r *Record) bool {
 	view := b.node.View()
 	cluster, ok := view.Cluster()
-	return ok && r.Incarnation <= cluster.Incarnation && r.Index <= view.Index() && !exchange.IsInFuture(b.node, r.Time)
+	return ok && r.Incarnation <= cluster.Incarnation && r.Index <= view.Index() &&
+		!exchange.IsInFuture(b.node, r.Time)
 }
 
+// setLastError stores a member's last error. The text may come from another node, so it is truncated and
+// reduced to one line.
 func (b *Manager) setLastError(id dkek.NodeID, text string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.lastError[id] = api.OneLine(fmt.Sprintf("%.400s", text))
 }
 
-// LastError says why the last scheduled backup of a member failed. It is empty if none did.
+// LastError returns the reason why a member's last scheduled backup failed, or "" if no failure is
+// known.
 func (b *Manager) LastError(id dkek.NodeID) string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.lastError[id]
 }
 
-// Newest describes the newest backup that this node knows of. It is nil if there is none.
+// Newest describes the newest backup that is known to this node, or returns nil if there is none.
 func (b *Manager) Newest(view *fsm.View) *api.Backup {
 	r := b.newest.Value()
 	if r == nil {

@@ -15,15 +15,17 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 )
 
-// A scheduled backup is named MEMBER-CLUSTER-TIME.backup. So nodes and clusters can share a folder.
+// fileTimeLayout is the format of TIME in the name of a scheduled backup, MEMBER-CLUSTER-TIME.backup.
+// CLUSTER is the first 8 digits of the cluster ID. These names let several nodes and clusters share a
+// directory.
 const fileTimeLayout = "20060102T150405Z"
 
 var fileNamePattern = regexp.MustCompile(`^([a-z0-9][a-z0-9-]*)-[0-9a-f]{8}-([0-9]{8}T[0-9]{6}Z)\.backup$`)
 
-// file is a backup that this node made, under a name like those of scheduled backups.
+// A file is a backup that this node created, and whose name matches fileNamePattern.
 type file struct {
 	backuppolicy.File
-	node string // the first part of the name
+	node string // the MEMBER part of the file name
 }
 
 func (b *Manager) path(name string) string { return filepath.Join(b.schedule.Dir, name) }
@@ -36,7 +38,8 @@ func (b *Manager) nameFor(member string, created time.Time) string {
 	return b.prefix(member) + created.UTC().Format(fileTimeLayout) + ".backup"
 }
 
-// ownFiles returns the files of this node, whichever node their names begin with.
+// ownFiles returns this node's backups, sorted by file name, regardless of the MEMBER part of their
+// names.
 func (b *Manager) ownFiles() (files []file, err error) {
 	entries, err := os.ReadDir(b.schedule.Dir)
 	if err != nil {
@@ -52,14 +55,16 @@ func (b *Manager) ownFiles() (files []file, err error) {
 			continue
 		}
 		if incarnation, own := b.isOwn(entry.Name()); own {
-			files = append(files, file{backuppolicy.File{Name: entry.Name(), Time: created, Incarnation: incarnation}, parts[1]})
+			files = append(files,
+				file{backuppolicy.File{Name: entry.Name(), Time: created, Incarnation: incarnation}, parts[1]})
 		}
 	}
 	return files, nil
 }
 
-// isOwn reports whether a file says that this node made it. Its name does not show that: a new member
-// can have the name of a removed one.
+// isOwn reports whether the unverified header of a backup file names this node and this cluster, and
+// returns the incarnation in that header. The file name is not sufficient, because a new member can have
+// the name of a removed one.
 func (b *Manager) isOwn(name string) (incarnation uint64, own bool) {
 	in, err := os.Open(b.path(name))
 	if err != nil {
@@ -67,11 +72,12 @@ func (b *Manager) isOwn(name string) (incarnation uint64, own bool) {
 	}
 	defer in.Close()
 	statement, err := fsm.PeekBackup(in)
-	return statement.Incarnation, err == nil && statement.Node == b.node.ID() && statement.Cluster == b.node.ClusterID()
+	return statement.Incarnation,
+		err == nil && statement.Node == b.node.ID() && statement.Cluster == b.node.ClusterID()
 }
 
-// list returns this node's scheduled backups, the oldest first. Those with a time after now were
-// made before the clock was put back, and so are older than the others.
+// list returns this node's scheduled backups under the given member name, oldest first. Files dated
+// after now were created before the clock was set back, so they count as older than the others.
 func (b *Manager) list(member string, now time.Time) (files []backuppolicy.File, err error) {
 	own, err := b.ownFiles() // sorted by name, and so by time
 	for _, f := range own {
@@ -85,9 +91,12 @@ func (b *Manager) list(member string, now time.Time) (files []backuppolicy.File,
 	return files, err
 }
 
-// migrateFileNames gives the member's name to the backups that earlier versions named after the host, whose
-// name has changed. A person who renames a backup keeps it for good, so migrateFileNames leaves a file alone
-// if its name only adds to another one, or if it is not newer than all that have the member's name.
+// migrateFileNames renames this node's backups so that they begin with its member name. Earlier releases
+// named them after the host, whose name may have changed.
+//
+// An administrator can rename a backup to exempt it from pruning, and that must not be undone. A file is
+// therefore skipped if its MEMBER part only adds a prefix or a suffix to another name in use, or if it
+// is not newer than every file that already has the member name.
 func (b *Manager) migrateFileNames(member string) error {
 	if b.namesMigrated || member == b.node.Name() {
 		return nil
@@ -96,7 +105,10 @@ func (b *Manager) migrateFileNames(member string) error {
 	if err != nil {
 		return err
 	}
-	slices.SortFunc(files, func(x, y file) int { return x.Time.Compare(y.Time) }) // so that a later call can go on
+
+	// Rename the oldest first. After an interruption, the remaining files are then still newer than the
+	// renamed ones, so that a later call can continue.
+	slices.SortFunc(files, func(x, y file) int { return x.Time.Compare(y.Time) })
 	for _, f := range files {
 		extends := func(node string) bool {
 			return strings.HasSuffix(f.node, "-"+node) || strings.HasPrefix(f.node, node+"-")

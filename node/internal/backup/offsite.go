@@ -13,7 +13,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// overdueDelay is how much longer than [backuppolicy.Delay] a fetcher may take before the status warns.
+// overdueDelay is how much longer than [backuppolicy.Delay] a change may wait for an off-site backup
+// before the status warns. It applies if the cluster has a fetcher, a client whose role is to download
+// backups.
 const overdueDelay = 15 * time.Minute
 
 // A sentRecord describes a backup that was sent to a caller. Members exchange the newest one that a
@@ -49,8 +51,9 @@ func (b *Manager) refreshOffsite(ctx context.Context, view *fsm.View) {
 	}
 }
 
-// IsCopyStale reports whether a caller whose newest backup has this digest should fetch another one. That
-// includes the case that its confirmation was lost, which an idle cluster would otherwise never correct.
+// IsCopyStale reports whether a caller whose newest backup has the given digest should fetch another
+// one. It also returns true if the backup is current but is not recorded as off-site. That happens if
+// the confirmation was lost, which an idle cluster would otherwise never correct.
 func (b *Manager) IsCopyStale(ctx context.Context, view *fsm.View, digest dkek.Hash) bool {
 	if digest != view.BackupDigest() {
 		return true
@@ -61,9 +64,11 @@ func (b *Manager) IsCopyStale(ctx context.Context, view *fsm.View, digest dkek.H
 	return b.offsite.Value().Digest != digest
 }
 
-// OffsiteStatus describes what a loss of all nodes would lose of view, which has this many key versions that
-// are not destroyed. The digest decides whether anything would be lost; the audit records only supply
-// the amount and the time.
+// OffsiteStatus describes the changes in view that are missing from the newest off-site backup, and
+// would therefore be lost if all nodes were. versions is the number of key versions in view that are not
+// destroyed.
+//
+// The digest decides whether anything is missing. The audit records only supply the amount and the time.
 func (b *Manager) OffsiteStatus(view *fsm.View, versions int) *api.Offsite {
 	r := b.offsite.Value()
 	loss := &api.Offsite{At: time.UnixMilli(r.Record.Time).UTC(), StoredBy: api.OneLine(r.StoredBy)}
@@ -71,7 +76,10 @@ func (b *Manager) OffsiteStatus(view *fsm.View, versions int) *api.Offsite {
 	if isReplayingLog || r.Digest == view.BackupDigest() {
 		return loss
 	}
+
 	if facts := r.Record.safetyFacts(view); r.StoredBy == "" || (!facts.UnderCurrent && !facts.UnderFormer) {
+		// There is no off-site backup, or no remaining DKEK is known to unwrap its keys. Everything would be
+		// lost.
 		loss = new(api.Offsite)
 		countChanges(loss, view, 0)
 		loss.Versions = versions
@@ -84,8 +92,9 @@ func (b *Manager) OffsiteStatus(view *fsm.View, versions int) *api.Offsite {
 		loss.AtLeast = loss.AtLeast || r.Record.Incarnation != view.Incarnation()
 		loss.Versions = min(versions, max(loss.Versions, view.Count(fsm.TableVersions)-r.Versions))
 	}
+
 	if loss.Versions+loss.Changes == 0 {
-		loss.Changes = 1 // one without an audit record of its own, such as a member's report
+		loss.Changes = 1 // a change without an audit record of its own, such as a member's report
 	}
 	loss.Overdue = b.node.Now().Sub(loss.Since) > backuppolicy.Delay(view)+overdueDelay && hasFetcher(view)
 	return loss
@@ -100,12 +109,12 @@ func hasFetcher(view *fsm.View) bool {
 	return false
 }
 
-// AddsKeyVersion reports whether an audit record stands for one new key version.
+// AddsKeyVersion reports whether an audit record represents the addition of one key version.
 func AddsKeyVersion(r *fsm.AuditRecord) bool {
 	return r.Action == "key create" || r.Action == "key rotate" || r.Action == "key import"
 }
 
-// uncountedActions are the actions of audit records that stand for no change. The records of a ceremony's
+// uncountedActions are the audit actions that do not count as changes. The records of a ceremony's
 // opening, approvals and end are not counted either, because its effect has a record of its own.
 var uncountedActions = []string{"audit more", "key abort", "key sign", "key decrypt", "key derive", "key mac"}
 

@@ -17,7 +17,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Schedule says where and how often a node writes backups. Without Dir it writes none.
+// A Schedule specifies where and how often a node writes backups. If Dir is empty, there are no
+// scheduled backups. See [backuppolicy.Retention] for how Every and Keep determine which files are
+// retained.
 type Schedule struct {
 	Dir   string
 	Every time.Duration
@@ -28,7 +30,7 @@ func (s Schedule) retention() backuppolicy.Retention {
 	return backuppolicy.Retention{Interval: s.Every, Keep: s.Keep}
 }
 
-// lastFile is the scheduled backup that this node wrote or verified last.
+// lastFile caches the properties of the scheduled backup that this node most recently wrote or verified.
 type lastFile struct {
 	name   string
 	record *Record
@@ -36,14 +38,19 @@ type lastFile struct {
 	delay  time.Duration // see [backuppolicy.Delay]
 }
 
-// runSchedule writes a backup if one is due, and deletes those that are no longer kept.
+// runSchedule makes one pass of the schedule and stores its result for [Manager.LastError]. Of
+// consecutive failures, it logs only the first. It does nothing until a quorum has confirmed the node's
+// state.
 func (b *Manager) runSchedule(ctx context.Context) {
 	if !b.node.ConfirmedSinceStart() {
 		return
 	}
-	if b.node.FencedErr() != nil { // new files would displace older ones, and pass for backups of the recovered cluster
+	// A fenced node has been declared lost by a recovery. Its new files would displace older ones, and could
+	// be mistaken for backups of the recovered cluster.
+	if b.node.FencedErr() != nil {
 		return
 	}
+
 	lastError := ""
 	if err := b.writeIfDue(ctx); err != nil && ctx.Err() == nil {
 		lastError = err.Error()
@@ -54,6 +61,7 @@ func (b *Manager) runSchedule(ctx context.Context) {
 	b.setLastError(b.node.ID(), lastError)
 }
 
+// writeIfDue writes a backup if one is due, and deletes those that are no longer retained.
 func (b *Manager) writeIfDue(ctx context.Context) error {
 	view, now := b.node.View(), b.node.Now()
 	self, ok := view.Member(b.node.ID())
@@ -70,16 +78,19 @@ func (b *Manager) writeIfDue(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	if b.isDue(view, files, now) {
 		err = b.writeFile(ctx, self.Name, now)
 	}
 	if err != nil && len(files) > 0 && b.loadRecord(files[len(files)-1].Name) == nil {
-		return err // the older ones may be the only ones that can be restored
+		return err // the newest file is damaged too, so the older ones must not be pruned
 	}
-	return errors.Join(err, b.prune(self.Name, now)) // also after a failure: the disk may be full
+	return errors.Join(err, b.prune(self.Name, now)) // prune even after a failure, since the disk may be full
 }
 
-// isDue reports whether the schedule requires a backup, or this node's last one is damaged or behind view.
+// isDue reports whether a backup should be written now: the schedule requires one, the last of files is
+// damaged, or view has changed since that file. Most changes wait until the file is [backuppolicy.Delay]
+// old.
 func (b *Manager) isDue(view *fsm.View, files []backuppolicy.File, now time.Time) bool {
 	if b.schedule.retention().IsDue(files, now) {
 		return true
@@ -94,8 +105,9 @@ func (b *Manager) isDue(view *fsm.View, files []backuppolicy.File, now time.Time
 	return isUrgent || (now.Sub(last.Time) >= b.last.delay && b.last.digest != view.BackupDigest())
 }
 
-// loadRecord describes the backup in a file, or returns nil if it does not verify. A file that verifies
-// is read once after a start.
+// loadRecord verifies a backup file and returns its record, or nil if the file is unreadable or invalid.
+// It caches a valid file in b.last, so that it is not read on every pass, and records it if it is the
+// newest backup.
 func (b *Manager) loadRecord(name string) *Record {
 	if b.last.name == name {
 		return b.last.record
@@ -118,8 +130,8 @@ func (b *Manager) loadRecord(name string) *Record {
 	return b.last.record
 }
 
-// writeFile writes a backup of the newest state. The file gets its name after it was read again
-// and verified.
+// writeFile writes a backup of the latest state, which requires a quorum. The file gets its final name
+// only after it has been read back and verified.
 func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
@@ -130,6 +142,7 @@ func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) e
 	if err := b.checkSpace(view); err != nil {
 		return err
 	}
+
 	name := b.nameFor(member, now)
 	path := b.path(name)
 	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600, TempName: "." + b.prefix(member) + "new"})
@@ -151,6 +164,7 @@ func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) e
 	if _, err := fsm.VerifyBackup(temp); err != nil {
 		return err
 	}
+
 	if err := temp.Commit(); err != nil {
 		return err
 	}
@@ -163,14 +177,16 @@ func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) e
 	return nil
 }
 
-// checkSpace refuses a backup that would fill its disk, which may be that of the log.
+// checkSpace returns an error if a backup of view would leave too little free space on the disk, which
+// may also hold the Raft log.
 func (b *Manager) checkSpace(view *fsm.View) error {
 	size, err := view.Snapshot().WriteTo(io.Discard)
 	if err != nil {
 		return err
 	}
 	if disk := datadir.DiskUsage(b.schedule.Dir); datadir.CheckSpace(disk, "a backup", size) != nil {
-		return fmt.Errorf("the disk of %s has %d KiB free, too little for a backup of %d KiB and a reserve", b.schedule.Dir, disk.Free>>10, size>>10)
+		return fmt.Errorf("the disk of %s has %d KiB free, too little for a backup of %d KiB and a reserve",
+			b.schedule.Dir, disk.Free>>10, size>>10)
 	}
 	return nil
 }

@@ -1,5 +1,11 @@
-// Package drill remembers the last drills of the cluster, and opens the next one on a schedule. It
-// moves no share: a scheduled drill is an ordinary ceremony, which waits for the operators.
+// Package drill tracks the cluster's most recent drills, and opens the next one on a schedule.
+//
+// A drill tests that the DKEK (device key encryption key) and some keys can be restored from the shares.
+// It uses a scratch device, which is erased afterwards. This package never handles a share: a scheduled
+// drill is an ordinary ceremony, which waits for the operators' approval.
+//
+// Start with [Manager]. The replicated state evicts old ceremonies, so each member also stores a
+// [History] in a local file, and polls the other members for theirs.
 package drill
 
 import (
@@ -18,38 +24,39 @@ import (
 )
 
 const (
-	// historyFile has this node's History.
+	// historyFile is the file in the data directory that stores this node's History.
 	historyFile = "drills"
-	// Method asks a member for its Report.
+	// Method is the name of the RPC that returns a member's Report.
 	Method = "drill.history"
 
-	maxTextBytes = 400 // bytes of another member's text
+	maxTextBytes = 400 // limits the texts that are stored in a Record or received from another member
 )
 
 // Record describes a drill that has ended.
 type Record struct {
 	Ceremony    fsm.CeremonyID `cbor:"1,keyasint"`
-	Incarnation uint64         `cbor:"2,keyasint"`
-	Index       uint64         `cbor:"3,keyasint"` // of its end in the log
-	Time        int64          `cbor:"4,keyasint"` // of its end, Unix milliseconds
-	Node        dkek.NodeID    `cbor:"5,keyasint"` // whose scratch device it used
-	Epoch       uint64         `cbor:"6,keyasint"` // of the shares
+	Incarnation uint64         `cbor:"2,keyasint"` // grows with each recovery or restore of the cluster
+	Index       uint64         `cbor:"3,keyasint"` // log index at which the drill ended
+	Time        int64          `cbor:"4,keyasint"` // time at which the drill ended, in Unix milliseconds
+	Node        dkek.NodeID    `cbor:"5,keyasint"` // member whose scratch device was used
+	Epoch       uint64         `cbor:"6,keyasint"` // epoch of the shares that were tested
 	Outcome     fsm.Outcome    `cbor:"7,keyasint"`
 	Detail      string         `cbor:"8,keyasint,omitempty"`
 }
 
-// after reports whether r ended later than other, which may be nil.
+// after reports whether r ended later than other. It returns true if other is nil.
 func (r *Record) after(other *Record) bool {
-	return other == nil || slices.Compare([]uint64{r.Incarnation, r.Index}, []uint64{other.Incarnation, other.Index}) > 0
+	return other == nil ||
+		slices.Compare([]uint64{r.Incarnation, r.Index}, []uint64{other.Incarnation, other.Index}) > 0
 }
 
-// History has the drills that must be known when the state has forgotten their ceremonies.
+// A History holds the drills that must remain known after the state has evicted their ceremonies.
 type History struct {
 	Succeeded *Record `cbor:"1,keyasint,omitempty"` // the last one that succeeded
 	Ended     *Record `cbor:"2,keyasint,omitempty"` // the last one, with any outcome
 }
 
-// add reports whether the record was news.
+// add updates h with r, and reports whether h changed.
 func (h *History) add(r *Record) (changed bool) {
 	if r.Outcome == fsm.OutcomeSuccess && r.after(h.Succeeded) {
 		h.Succeeded, changed = r, true
@@ -60,41 +67,43 @@ func (h *History) add(r *Record) (changed bool) {
 	return changed
 }
 
-// Report is what a member tells another one about drills.
+// A Report is the information about drills that a member sends to the other members.
 type Report struct {
 	History History `cbor:"1,keyasint"`
-	// Every is the member's time between drills, in seconds; 0 if it has no schedule.
+	// Every is the member's interval between drills in seconds, or 0 if it has no schedule.
 	Every uint32 `cbor:"2,keyasint,omitempty"`
-	// LastError says why the member cannot open the drill that is due.
+	// LastError is the reason why the member cannot open the drill that is due, or empty.
 	LastError string `cbor:"3,keyasint,omitempty"`
 }
 
 // schedule is a member's schedule, as the member last reported it.
 type schedule struct {
-	interval  time.Duration // 0: it has none
+	interval  time.Duration // 0 if the member has no schedule
 	lastError string
 }
 
-// Manager knows the last drills and the members' schedules, and follows this node's schedule.
+// A Manager tracks the most recent drills and the members' schedules, and runs this node's schedule.
 type Manager struct {
 	node            *local.Node
-	interval        time.Duration // 0: this node opens no drills
+	interval        time.Duration // 0 if this node schedules no drills
 	ceremonies      *ceremony.Manager
-	scratchFailedAt time.Time // when the scratch device last was of no use; only follow uses it
+	scratchFailedAt time.Time // when the scratch device was last unusable; used only by the schedule's goroutine
 	history         *exchange.Record[History, Report]
 
 	mu        sync.Mutex
 	schedules map[dkek.NodeID]schedule
 }
 
-// New returns the drills of a node. It reads no file and starts nothing.
+// New returns a Manager that opens a drill at the given interval, or never if that is 0. It reads no
+// files and starts no goroutines until [Manager.Start] is called.
 func New(n *local.Node, interval time.Duration) *Manager {
 	names := exchange.Names{File: historyFile, Method: Method, Subject: "drill: the record of the last drills"}
-	return &Manager{node: n, interval: interval, history: exchange.New[History, Report](n, names), schedules: map[dkek.NodeID]schedule{}}
+	return &Manager{node: n, interval: interval, history: exchange.New[History, Report](n, names),
+		schedules: map[dkek.NodeID]schedule{}}
 }
 
-// Start records drills, exchanges reports with the members and follows the schedule, until the node
-// ends.
+// Start loads the history and registers the RPC handler. It then records drills, polls the other members
+// and runs the schedule in the background, until the node stops.
 func (d *Manager) Start(m *local.Membership, ceremonies *ceremony.Manager) {
 	n := d.node
 	d.ceremonies = ceremonies
@@ -104,7 +113,8 @@ func (d *Manager) Start(m *local.Membership, ceremonies *ceremony.Manager) {
 		return Report{h, uint32(d.interval / time.Second), d.schedules[n.ID()].lastError}
 	})
 	d.setSchedule(n.ID(), schedule{interval: d.interval})
-	n.StartChangeLoop(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) { d.recordFromState(n.View()) })
+	n.StartChangeLoop(m.State.Watch(fsm.TableCeremonies), exchange.Interval,
+		func(context.Context) { d.recordFromState(n.View()) })
 	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) {
 		d.Refresh(ctx, n.View())
 		if d.interval > 0 && n.ConfirmedSinceStart() {
@@ -113,7 +123,7 @@ func (d *Manager) Start(m *local.Membership, ceremonies *ceremony.Manager) {
 	})
 }
 
-// recordFromState records the last drills of a state.
+// recordFromState adds to the history the last drill in view that succeeded and the last one that ended.
 func (d *Manager) recordFromState(view *fsm.View) {
 	var succeeded, ended *fsm.Ceremony
 	for c := range view.CeremoniesExceptKeyUses() {
@@ -130,23 +140,23 @@ func (d *Manager) recordFromState(view *fsm.View) {
 	d.addRecords(d.recordOf(succeeded), d.recordOf(ended))
 }
 
-// recordOf describes a drill that has ended; nil for nil.
+// recordOf returns the record of a drill that has ended, or nil if c is nil.
 func (d *Manager) recordOf(c *fsm.Ceremony) *Record {
 	if c == nil {
 		return nil
 	}
 	open, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
-		return nil // the state accepts no such ceremony request
+		return nil // unreachable: the state machine accepts only requests that parse
 	}
 	return &Record{
 		Ceremony: c.ID, Incarnation: open.Incarnation, Index: c.Closed, Node: c.Recipients[0], Epoch: open.Source.Epoch,
 		Outcome: c.Outcome, Detail: text.Truncate(c.Detail, maxTextBytes),
-		Time: min(c.ClosedAt, d.node.Now().UnixMilli()), // the log's time may be far ahead
+		Time: min(c.ClosedAt, d.node.Now().UnixMilli()), // the log time may be far ahead of the clock
 	}
 }
 
-// addRecords keeps those records that are later than the known ones.
+// addRecords stores the records that are newer than those in the history. It ignores nil records.
 func (d *Manager) addRecords(records ...*Record) {
 	d.history.Update(func(h *History) (changed bool) {
 		for _, r := range records {
@@ -156,8 +166,9 @@ func (d *Manager) addRecords(records ...*Record) {
 	})
 }
 
-// Refresh reads a state, and asks the other members for their reports. The schedule of a member that
-// does not answer stays known.
+// Refresh updates the history from view, and queries the other members for their reports. If a member
+// does not respond, its last known schedule is retained. A member whose release does not have the RPC
+// counts as having no schedule.
 func (d *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	if !d.node.IsMember() || !d.started() {
 		return
@@ -170,7 +181,8 @@ func (d *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	})
 }
 
-// started reports whether the file was read. An earlier record would overwrite it.
+// started reports whether Start has loaded the history file, after which it sets this node's schedule.
+// Adding a record before then would overwrite the file.
 func (d *Manager) started() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -178,6 +190,9 @@ func (d *Manager) started() bool {
 	return ok
 }
 
+// mergeReport stores a member's schedule and merges its history. A reported drill cannot be verified, so
+// it is accepted only if an eviction or a restore could have removed it from view, and it is not dated
+// in the future.
 func (d *Manager) mergeReport(view *fsm.View, from dkek.NodeID, report Report) {
 	clean := func(s string) string { return text.Truncate(api.OneLine(s), maxTextBytes) }
 	d.setSchedule(from, schedule{time.Duration(report.Every) * time.Second, clean(report.LastError)})
@@ -190,7 +205,7 @@ func (d *Manager) mergeReport(view *fsm.View, from dkek.NodeID, report Report) {
 	}
 }
 
-// setSchedule returns the former schedule.
+// setSchedule stores a member's schedule and returns the previous one.
 func (d *Manager) setSchedule(id dkek.NodeID, s schedule) schedule {
 	d.mu.Lock()
 	defer d.mu.Unlock()

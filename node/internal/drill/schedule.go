@@ -15,16 +15,17 @@ import (
 )
 
 const (
-	// scheduledPurpose is in the ceremony request of a scheduled drill, and of no other.
+	// scheduledPurpose is the Purpose that identifies the ceremony request of a scheduled drill.
 	scheduledPurpose = "scheduled drill"
-	// approvalTimeout is how long operators have to approve: nearly the longest time that the state allows.
+	// approvalTimeout is how long operators have to approve. It is just below the state machine's limit.
 	approvalTimeout = fsm.MaxCeremonyTTL - time.Hour
-	// longRetryDelay follows a drill that was denied, expired or failed. shortRetryDelay follows one that a
-	// restart or another ceremony ended, and an attempt with a scratch device that was of no use.
+	// longRetryDelay applies after a drill was denied, expired or failed. shortRetryDelay applies after a
+	// drill was interrupted by a restart or another ceremony, and after the scratch device was unusable.
 	longRetryDelay, shortRetryDelay = 24 * time.Hour, 10 * time.Minute
 )
 
-// dueAt returns when the last success is too old. It is zero if there was none.
+// dueAt returns the time at which the last successful drill becomes too old, or the zero time if there
+// is none.
 func (h History) dueAt(interval time.Duration) time.Time {
 	if h.Succeeded == nil {
 		return time.Time{}
@@ -32,8 +33,8 @@ func (h History) dueAt(interval time.Duration) time.Time {
 	return time.UnixMilli(h.Succeeded.Time).Add(interval)
 }
 
-// nextAt returns when the next drill is opened: when it is due, but not soon after one that did not
-// succeed.
+// nextAt returns the time at which to open the next drill. That is when it is due or, if the last drill
+// did not succeed, at the end of the retry delay if that is later.
 func (h History) nextAt(interval time.Duration) time.Time {
 	due := h.dueAt(interval)
 	if h.Ended == nil || h.Ended.Outcome == fsm.OutcomeSuccess {
@@ -49,10 +50,11 @@ func (h History) nextAt(interval time.Duration) time.Time {
 	return due
 }
 
-// nextID is the ID of the next scheduled drill. It is the same at all nodes, so the state accepts the
-// drill of only one of them.
+// nextID returns the ceremony ID for the next scheduled drill. Nodes with the same history derive the
+// same ID, so if several of them open the drill at once, the state machine accepts only one.
 func (h History) nextID(cluster *fsm.Cluster) (id fsm.CeremonyID) {
-	content := binary.BigEndian.AppendUint64(append([]byte("keycustodian scheduled drill\x00"), cluster.ID[:]...), cluster.Incarnation)
+	content := binary.BigEndian.AppendUint64(append([]byte("keycustodian scheduled drill\x00"), cluster.ID[:]...),
+		cluster.Incarnation)
 	if h.Ended != nil {
 		content = append(content, h.Ended.Ceremony[:]...)
 	}
@@ -64,7 +66,7 @@ func (h History) nextID(cluster *fsm.Cluster) (id fsm.CeremonyID) {
 // hasKeys reports whether there is something that a drill could restore.
 func hasKeys(view *fsm.View) bool { return view.Count(fsm.TableKeys) > 0 }
 
-// findOpenDrill returns a drill that is open, a scheduled one if there is one.
+// findOpenDrill returns an open drill, preferring a scheduled one, or nil if none is open.
 func findOpenDrill(view *fsm.View) (row *fsm.Ceremony, scheduled bool) {
 	for c := range view.OpenCeremonies() {
 		if c.Kind != fsm.CeremonyDrill {
@@ -78,11 +80,13 @@ func findOpenDrill(view *fsm.View) (row *fsm.Ceremony, scheduled bool) {
 	return row, false
 }
 
-// runSchedule opens a drill if one is due, and withdraws one that is no longer due.
+// runSchedule withdraws a drill that is no longer needed, and opens one if it is due. It stores any
+// failure to open it for the status, and logs the first of consecutive failures.
 func (d *Manager) runSchedule(ctx context.Context) {
 	if time.Since(d.scratchFailedAt) < min(shortRetryDelay, d.interval) && d.shouldOpen(d.node.View()) {
 		return
 	}
+
 	stepCtx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
 	d.withdrawIfRedundant(stepCtx)
@@ -91,16 +95,19 @@ func (d *Manager) runSchedule(ctx context.Context) {
 		current.lastError = api.Plain(err.Error())
 	}
 	if previous := d.setSchedule(d.node.ID(), current); current.lastError != "" && previous.lastError == "" {
-		d.node.Logger().Warn("drill: a drill is due and cannot be opened: it is tried again", "reason", current.lastError)
+		d.node.Logger().Warn("drill: a drill is due and cannot be opened: it is tried again",
+			"reason", current.lastError)
 	}
 }
 
-// shouldOpen reports whether this node's schedule asks for a new drill.
+// shouldOpen reports whether this node's schedule requires a new drill now.
 func (d *Manager) shouldOpen(view *fsm.View) bool {
 	open, _ := findOpenDrill(view)
 	return open == nil && hasKeys(view) && !d.node.Now().Before(d.history.Value().nextAt(d.interval))
 }
 
+// openIfDue opens a scheduled drill if one is due. It checks the local state first, which is cheap, and
+// then the latest state, in which another node may already have opened or completed a drill.
 func (d *Manager) openIfDue(ctx context.Context) error {
 	if !d.shouldOpen(d.node.View()) {
 		return nil
@@ -118,29 +125,33 @@ func (d *Manager) openIfDue(ctx context.Context) error {
 	if err := d.checkCanOpen(ctx, view); err != nil {
 		return err
 	}
+
 	reason := "no drill is known to have succeeded"
 	if last := history.Succeeded; last != nil {
 		reason = "the last successful drill was at " + formatTime(local.FromLogTime(last.Time))
 	}
-	info, err := d.ceremonies.OpenDrill(ctx, ceremony.Options{ID: history.nextID(cluster), Purpose: scheduledPurpose, Reason: reason, Expires: approvalTimeout})
+	info, err := d.ceremonies.OpenDrill(ctx, ceremony.Options{ID: history.nextID(cluster),
+		Purpose: scheduledPurpose, Reason: reason, Expires: approvalTimeout})
 	switch {
-	case errors.Is(err, fsm.Exists): // another node was faster
+	case errors.Is(err, fsm.Exists): // another node opened the drill first
 		return nil
 	case errors.Is(err, fsm.WrongState):
-		d.scratchFailedAt = time.Now() // each attempt opens the scratch token
+		d.scratchFailedAt = time.Now() // back off, because each attempt opens the scratch device
 	case err == nil && info.Opener == d.node.ID():
-		d.node.Logger().Warn("drill: a scheduled drill waits for the operators: nodectl ceremony approve "+info.ID.String(),
+		d.node.Logger().Warn(
+			"drill: a scheduled drill waits for the operators: nodectl ceremony approve "+info.ID.String(),
 			"reason", reason, "approvals", info.Needed, "expires", local.FromLogTime(info.Expires))
 	}
 	return err
 }
 
-// checkCanOpen says why a drill could not succeed now, or would be in the way.
+// checkCanOpen returns an error if a drill could not succeed now, or would use capacity for open
+// ceremonies that is reserved for operators.
 func (d *Manager) checkCanOpen(ctx context.Context, view *fsm.View) error {
 	open := 0
 	for c := range view.OpenCeremonies() {
 		if ceremony.IsClientRequest(c.Kind) {
-			continue
+			continue // these ceremonies have separate quotas
 		}
 		if open++; ceremony.MayEndDrill(c.Kind) {
 			return fmt.Errorf("the %s ceremony %s has to end first", c.Kind, c.ID)
@@ -152,8 +163,8 @@ func (d *Manager) checkCanOpen(ctx context.Context, view *fsm.View) error {
 	return d.ceremonies.CheckEnoughShares(ctx, view)
 }
 
-// withdrawIfRedundant ends this node's scheduled drill if another drill has succeeded meanwhile, and no
-// operator has approved this one.
+// withdrawIfRedundant closes the scheduled drill that this node opened, if it has no approvals yet and
+// another drill has succeeded since it was opened.
 func (d *Manager) withdrawIfRedundant(ctx context.Context) {
 	row, scheduled := findOpenDrill(d.node.View())
 	last := d.history.Value().Succeeded
@@ -163,7 +174,8 @@ func (d *Manager) withdrawIfRedundant(ctx context.Context) {
 	if cluster, _ := d.node.View().Cluster(); last.Incarnation != cluster.Incarnation || last.Index < row.Opened {
 		return
 	}
-	if err := d.ceremonies.CloseAsFailed(ctx, row.ID, "withdrawn: drill "+last.Ceremony.String()+" has succeeded meanwhile"); err != nil {
+	if err := d.ceremonies.CloseAsFailed(ctx, row.ID,
+		"withdrawn: drill "+last.Ceremony.String()+" has succeeded meanwhile"); err != nil {
 		d.node.Logger().Info("drill: a drill that is no longer due could not be withdrawn yet", "reason", err)
 	}
 }

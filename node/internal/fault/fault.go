@@ -1,20 +1,21 @@
 //go:build faults
 
-// Package fault kills or stops the process at an exact point, in a build with the tag "faults" and
-// if a test has ordered it:
+// Package fault lets a test kill or suspend the process at a named point in the code, a failpoint. It is
+// active only in builds with the tag "faults". The environment variable
 //
 //	KEYCUSTODIAN_CRASH=FILE
 //
-// names a file with an order: "COUNT SIGNAL POINT". When the process reaches the point for the
-// COUNT'th time since the order was first seen, it removes the file and sends itself the signal
-// (9: it dies; 19: it stops). The points are the calls of Reach, among them the steps of a
-// ceremony, and
+// names a file to which the test writes an order of the form "COUNT SIGNAL POINT", without a newline.
+// When the process reaches POINT for the COUNT'th time since the order appeared, it removes the file and
+// sends itself the signal: 9 (SIGKILL) or 19 (SIGSTOP).
 //
-//	before write FILE, after write FILE    of the data folder, likewise append and remove
+// Each call to [Failpoint] defines a point. The points include the steps of a ceremony, and these:
+//
+//	before write FILE, after write FILE    a file in the data directory; likewise append and remove
 //	after Generate, after Unwrap,
-//	after Delete                           of the device
-//	appended COMMAND                       to the log here, not known to be committed
-//	applied COMMAND                        committed, and in the state here
+//	after Delete                           the device has returned from that operation
+//	appended COMMAND                       the command is in the local log, but may not be committed
+//	applied COMMAND                        the command is committed and applied to the local state
 package fault
 
 import (
@@ -28,11 +29,11 @@ const crashOrder = "KEYCUSTODIAN_CRASH"
 
 var orders struct {
 	sync.Mutex
-	last string // the order for which left counts
-	left int
+	last string // the order that is being counted down
+	left int    // how many more times its point must be reached
 }
 
-// Failpoint kills or stops the process if a test has ordered that for this point.
+// Failpoint kills or suspends the process if a test has requested that for the given point.
 func Failpoint(point string) {
 	file := os.Getenv(crashOrder)
 	if file == "" {
@@ -45,9 +46,11 @@ func Failpoint(point string) {
 		return // there is no order
 	}
 	var count, signal int
-	if n, _ := fmt.Sscanf(string(order), "%d %d", &count, &signal); n != 2 || string(order) != fmt.Sprintf("%d %d %s", count, signal, point) {
+	if n, _ := fmt.Sscanf(string(order), "%d %d", &count, &signal); n != 2 ||
+		string(order) != fmt.Sprintf("%d %d %s", count, signal, point) {
 		return
 	}
+
 	if orders.last != string(order) {
 		orders.last, orders.left = string(order), count
 	}

@@ -1,7 +1,7 @@
 //go:build !faults
 
-// Package fault kills or stops the process at an exact point, in a build with the tag "faults" and
-// if a test has ordered it. In this build it does nothing.
+// Package fault lets a test kill or suspend the process at a named point in the code, a failpoint. It is
+// active only in builds with the tag "faults", and does nothing in this one.
 package fault
 
 // Failpoint does nothing in a build without the tag "faults".

@@ -9,6 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/orders"
 )
 
+// resolveQuarantine carries out an operator's decision about quarantined objects. These are objects in a
+// member's device that are unknown to the cluster, and that it otherwise leaves untouched.
 func resolveQuarantine(ctx context.Context, r *request, q *api.AsideRequest) (api.Ack, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
@@ -20,7 +22,8 @@ func resolveQuarantine(ctx context.Context, r *request, q *api.AsideRequest) (ap
 	return sendDeviceOrder(ctx, r, m.ID, q.OperatorWord)
 }
 
-// sendDeviceOrder passes an operator's order to the member that has the device.
+// sendDeviceOrder has member id execute an order, which is an operator's signed instruction to change
+// that member's device. If dual control requires approvals for the order, it requests them first.
 func sendDeviceOrder(ctx context.Context, r *request, id dkek.NodeID, order api.OperatorWord) (api.Ack, error) {
 	operator, err := parseFingerprint(order.Operator)
 	if err != nil || len(order.Statement) == 0 {
@@ -30,7 +33,8 @@ func sendDeviceOrder(ctx context.Context, r *request, id dkek.NodeID, order api.
 			Hint:    "nodectl signs by itself: device wipe, device aside",
 		}
 	}
-	q := orders.Request{Statement: order.Statement, By: fsm.Approval{Operator: operator, Signature: order.Signature}}
+	q := orders.Request{Statement: order.Statement,
+		By: fsm.Approval{Operator: operator, Signature: order.Signature}}
 	if err := r.server.acts.AwaitPermit(ctx, q); err != nil {
 		return api.Ack{}, err
 	}

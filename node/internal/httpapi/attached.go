@@ -11,21 +11,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// withAttachment returns the context of a request to sign, with the bytes that it carries for approvers.
+// withAttachment returns a context that carries the optional message of a signing request, so that
+// approvers can inspect the message instead of its digest. The message must match the request's single
+// input. An empty or oversized message is ignored.
 func withAttachment(ctx context.Context, q *api.SignRequest, hash crypto.Hash) (context.Context, error) {
 	switch {
 	case len(q.Message) == 0:
 		return ctx, nil
 	case len(q.Message) > api.MaxAttached:
-		return ctx, nil // it is signed by its digest, and the approvers are told that they have no more
+		return ctx, nil // the digest is still signed, and the approvers are told that the message is missing
 	case len(q.Inputs) != 1:
 		return nil, local.Malformed("a message belongs to one input, and there are %d", len(q.Inputs))
 	case !bytes.Equal(tobesigned.SignerInput(hash, q.Message), q.Inputs[0]):
-		return nil, local.Malformed("the input is not the digest of the message by this hash, or for Ed25519 the message itself")
+		return nil, local.Malformed(
+			"the input is not the digest of the message by this hash, or for Ed25519 the message itself")
 	}
 	return keys.WithAttachment(ctx, q.Message), nil
 }
 
+// showAttachment returns the message that is attached to a ceremony, or an empty one if none is found.
 func showAttachment(ctx context.Context, r *request, q *api.AttachedQuery) (api.Attached, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Attached{}, err

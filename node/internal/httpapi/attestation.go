@@ -8,6 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 )
 
+// showAttestation returns the attestations of a key version, which are a device's statements about the
+// key's origin. If there are none, the response explains why.
 func showAttestation(ctx context.Context, r *request, q *api.KeyQuery) (api.Attestation, error) {
 	key, version, err := r.key(ctx, q.Key)
 	if err != nil {
@@ -27,5 +29,6 @@ func showAttestation(ctx context.Context, r *request, q *api.KeyQuery) (api.Atte
 }
 
 func addAttestation(ctx context.Context, r *request, q *api.KeyAttestationRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.AddAttestation(ctx, r.asCaller(), r.id, q.Key, hsm.Attestation(q.Attestation)))
+	return r.changed(q.Key,
+		r.server.keys.AddAttestation(ctx, r.asCaller(), r.id, q.Key, hsm.Attestation(q.Attestation)))
 }

@@ -14,7 +14,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// maxNamesInWarning is how many clients, and how many deletions, a warning names.
+// This file reports which operator is responsible for a client, a join token, a pending deletion or
+// another lasting change. Such changes stay in effect when their author is removed, so the remaining
+// operators need to review them, and then undo or accept each one.
+
+// maxNamesInWarning limits the number of clients or deletions that a warning lists by name.
 const maxNamesInWarning = 5
 
 func attributionToWire(view *fsm.View, act *fsm.Attribution) *api.Act {
@@ -22,7 +26,8 @@ func attributionToWire(view *fsm.View, act *fsm.Attribution) *api.Act {
 		return nil
 	}
 	author := func(a fsm.Author) api.Author {
-		return api.Author{Name: a.Name, Fingerprint: a.Fingerprint.String(), Role: a.Role, Former: view.ByFormerOperator(&fsm.Attribution{By: a})}
+		return api.Author{Name: a.Name, Fingerprint: a.Fingerprint.String(), Role: a.Role,
+			Former: view.ByFormerOperator(&fsm.Attribution{By: a})}
 	}
 	wire := &api.Act{By: author(act.By)}
 	if act.AcceptedBy != nil {
@@ -37,22 +42,31 @@ func nameOfVersion(view *fsm.View, v *fsm.Version) string {
 	return keys.FormatVersionRef(key.Name, uint32(v.N))
 }
 
-// operatorMatcher returns the test for the acts of an operator, by name or fingerprint. The empty text is every former operator.
+// operatorMatcher returns a predicate that reports whether the operator with the given name or
+// fingerprint is responsible for a change. That may be a current or a former operator. An empty string
+// matches every former operator.
 func operatorMatcher(view *fsm.View, operator string) (func(*fsm.Attribution) bool, error) {
 	if operator == "" {
 		return view.ByFormerOperator, nil
 	}
 	for record := range view.OperatorChanges(1) {
-		if slices.ContainsFunc(record.Set.Operators, func(o fsm.Operator) bool { return o.Name == operator || o.Fingerprint().String() == operator }) {
+		if slices.ContainsFunc(record.Set.Operators, func(o fsm.Operator) bool {
+			return o.Name == operator || o.Fingerprint().String() == operator
+		}) {
 			return func(act *fsm.Attribution) bool {
 				author, ok := act.Operator()
 				return ok && (author.Name == operator || author.Fingerprint.String() == operator)
 			}, nil
 		}
 	}
-	return nil, &api.Error{Code: api.CodeNotFound, Message: "no operator is or was called " + local.QuoteInput(operator), Hint: "see nodectl operator list"}
+	return nil, &api.Error{Code: api.CodeNotFound,
+		Message: "no operator is or was called " + local.QuoteInput(operator),
+		Hint:    "see nodectl operator list"}
 }
 
+// listOperatorChanges lists the changes that are still in effect and for which q.Operator is responsible
+// (see [operatorMatcher]). It also counts the clients, join tokens and deletions that have no recorded
+// author.
 func listOperatorChanges(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Made{}, err
@@ -61,13 +75,15 @@ func listOperatorChanges(ctx context.Context, r *request, q *api.MadeQuery) (api
 	if err != nil {
 		return api.Made{}, err
 	}
-	made := api.Made{Clients: []api.Client{}, Tokens: []api.Token{}, Deletions: []api.Deletion{}, Members: []api.Invited{}}
+	made := api.Made{Clients: []api.Client{}, Tokens: []api.Token{}, Deletions: []api.Deletion{},
+		Members: []api.Invited{}}
 	countAndMatch := func(act *fsm.Attribution) bool {
 		if act == nil {
 			made.NotKnown++
 		}
 		return matches(act)
 	}
+
 	at := newTimes(r.view)
 	for c := range r.view.Clients() {
 		if countAndMatch(c.Acts.Added) || matches(c.Acts.Granted) {
@@ -85,7 +101,8 @@ func listOperatorChanges(ctx context.Context, r *request, q *api.MadeQuery) (api
 		case len(made.Deletions) == api.MaxPage:
 			made.MoreDeletions++
 		default:
-			deletion := api.Deletion{Key: nameOfVersion(r.view, v), DeleteAt: local.FromLogTime(v.DeleteAfter), Deleted: attributionToWire(r.view, v.Deleted)}
+			deletion := api.Deletion{Key: nameOfVersion(r.view, v), DeleteAt: local.FromLogTime(v.DeleteAfter),
+				Deleted: attributionToWire(r.view, v.Deleted)}
 			made.Deletions = append(made.Deletions, deletion)
 		}
 	}
@@ -94,13 +111,15 @@ func listOperatorChanges(ctx context.Context, r *request, q *api.MadeQuery) (api
 			made.Members = append(made.Members, api.Invited{Name: m.Name, Token: attributionToWire(r.view, m.Invited)})
 		}
 	}
+
 	slices.SortFunc(made.Clients, func(x, y api.Client) int { return strings.Compare(x.Name, y.Name) })
 	slices.SortFunc(made.Deletions, func(x, y api.Deletion) int { return strings.Compare(x.Key, y.Key) })
 	addLastingChanges(&made, r.view, matches)
 	return made, nil
 }
 
-// addLastingChanges adds what only the audit records attribute to an operator.
+// addLastingChanges adds to made the changes whose author can only be found in the audit records. It
+// lists up to api.MaxPage changes of each kind, and counts the rest.
 func addLastingChanges(made *api.Made, view *fsm.View, matches func(*fsm.Attribution) bool) {
 	listed := map[string]int{}
 	made.MoreChanges = map[string]int{}
@@ -112,10 +131,13 @@ func addLastingChanges(made *api.Made, view *fsm.View, matches func(*fsm.Attribu
 		change := api.LastingChange{Kind: lasting.Effect, Target: lasting.Target, Advice: lasting.Advice}
 		if lasting.Record != nil {
 			record := audit.RecordToWire(lasting.Record)
-			change.Made, change.Action, change.At = attributionToWire(view, &fsm.Attribution{By: lasting.By}), record.Action, &record.At
+			change.Made, change.Action, change.At = attributionToWire(view, &fsm.Attribution{By: lasting.By}),
+				record.Action, &record.At
 		}
 		made.Changes = append(made.Changes, change)
 	}
+
+	// If older audit records have been evicted, report how far back the list goes.
 	for oldest := range view.Audit(0) {
 		if oldest.Seq > 1 {
 			made.ChangesSince = new(local.FromLogTime(oldest.Time))
@@ -124,6 +146,7 @@ func addLastingChanges(made *api.Made, view *fsm.View, matches func(*fsm.Attribu
 	}
 }
 
+// acceptChange records that the caller takes over the responsibility for a client or a pending deletion.
 func acceptChange(ctx context.Context, r *request, q *api.AcceptRequest) (ack api.Ack, err error) {
 	body := &fsm.Accept{}
 	switch {
@@ -140,6 +163,7 @@ func acceptChange(ctx context.Context, r *request, q *api.AcceptRequest) (ack ap
 			return ack, err
 		}
 	}
+
 	if err := r.node.AwaitKindSupport(ctx, fsm.KindAccept, "the authors of clients and deletions"); err != nil {
 		return ack, err
 	}
@@ -149,7 +173,8 @@ func acceptChange(ctx context.Context, r *request, q *api.AcceptRequest) (ack ap
 	return api.Ack{Index: r.view.Index()}, nil
 }
 
-// formerOperatorWarnings names the clients and pending deletions of former operators, until somebody removes or accepts them.
+// formerOperatorWarnings warns of the clients and pending deletions for which a former operator is
+// responsible. Each is reported until it is undone or accepted.
 func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 	var clients, deletions []string
 	for c := range view.Clients() {
@@ -157,9 +182,11 @@ func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 			clients = append(clients, c.Name)
 		}
 	}
-	w.add(api.TopicFormerOperator, len(clients) > 0, "%s rights from a former operator: %s. See nodectl operator made, "+
-		"and then nodectl client remove NAME or nodectl operator accept --client NAME",
+	w.add(api.TopicFormerOperator, len(clients) > 0,
+		"%s rights from a former operator: %s. See nodectl operator made, "+
+			"and then nodectl client remove NAME or nodectl operator accept --client NAME",
 		words.Count(len(clients), "client has", "clients have"), summariseNames(clients, len(clients)))
+
 	if counts.PendingByFormer == 0 {
 		return
 	}
@@ -170,12 +197,14 @@ func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 			}
 		}
 	}
-	w.add(api.TopicFormerOperator, len(deletions) > 0, "%s will be destroyed at a former operator's request: %s. See nodectl operator made, "+
-		"and then nodectl key undelete KEY or nodectl operator accept --deletion KEY",
+	w.add(api.TopicFormerOperator, len(deletions) > 0,
+		"%s will be destroyed at a former operator's request: %s. See nodectl operator made, "+
+			"and then nodectl key undelete KEY or nodectl operator accept --deletion KEY",
 		words.Count(counts.PendingByFormer, "key version"), summariseNames(deletions, counts.PendingByFormer))
 }
 
-// summariseNames joins the first few names, and counts the rest of all.
+// summariseNames sorts names in place and joins the first few. If total is larger than the number shown,
+// it appends "and N more".
 func summariseNames(names []string, total int) string {
 	slices.Sort(names)
 	names = names[:min(len(names), maxNamesInWarning)]

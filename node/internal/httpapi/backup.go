@@ -16,12 +16,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// backupWriteTimeout is how long a caller may take for one piece of a backup. The whole has no
-// limit.
+// backupWriteTimeout limits each write of a backup to the connection. The download as a whole has no
+// time limit.
 const backupWriteTimeout = 30 * time.Second
 
-// serveBackup sends a backup of the newest state, which needs a majority: a minority's state
-// could lack what was acknowledged long ago.
+// serveBackup streams a backup of the latest state. It requires a quorum, because the state of a node in
+// a minority could be missing changes that were acknowledged long ago.
 func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	if err := r.rejectQuery(); err != nil {
 		return err
@@ -35,6 +35,7 @@ func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 		return err
 	}
 	defer endFetch()
+
 	r.server.heads(w, 0)
 	w.Header().Set("Content-Type", api.TypeBackup)
 	out := &deadlineWriter{w: w, control: http.NewResponseController(w), headOnly: r.http.Method == http.MethodHead}
@@ -42,14 +43,17 @@ func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	case err == nil || out.started && out.headOnly:
 		return nil
 	case errors.Is(err, backup.ErrKeyRotating):
-		return &api.Error{Code: api.CodeUnavailable, Message: err.Error(), Hint: "try again in a moment, or ask another node"}
+		return &api.Error{Code: api.CodeUnavailable, Message: err.Error(),
+			Hint: "try again in a moment, or ask another node"}
 	case !out.started:
 		return fmt.Errorf("node: %w", err)
 	}
 	r.node.Logger().Warn("a backup was cut off", "to", r.caller.Name, "reason", err)
-	panic(http.ErrAbortHandler) // so that the caller sees that it is not whole
+	panic(http.ErrAbortHandler) // abort the response, so that the caller can tell that it is incomplete
 }
 
+// confirmBackup records that the caller has stored a backup that this node sent. The backup counts as
+// off-site unless the caller uses the node's Unix socket.
 func confirmBackup(_ context.Context, r *request, q *api.BackupConfirmRequest) (api.Ack, error) {
 	remoteCaller := r.caller.Name
 	if r.caller.Role == api.Socket {
@@ -62,7 +66,8 @@ func confirmBackup(_ context.Context, r *request, q *api.BackupConfirmRequest) (
 	return api.Ack{}, nil
 }
 
-// checkBackup compares the caller's backup with the newest state, which needs a majority.
+// checkBackup reports whether the caller should fetch a new backup, given the digest of its newest one.
+// It requires a quorum.
 func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (api.BackupCheck, error) {
 	digest, err := hex.DecodeString(q.Digest)
 	if err != nil || len(digest) != len(dkek.Hash{}) {
@@ -75,16 +80,20 @@ func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (ap
 	return api.BackupCheck{Behind: r.server.parts.Backups.IsCopyStale(ctx, view, dkek.Hash(digest))}, nil
 }
 
-// backupWarnings warns if the newest backup is outdated, and of scheduled backups that fail.
+// backupWarnings warns if the newest backup is unconfirmed or outdated, and if a member's scheduled
+// backups are failing. newest is nil if no backup is known.
 func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
-	w.add(api.TopicBackup, newest != nil && newest.Unconfirmed, "the newest backup may not exist: its caller has not confirmed that it stored the file, "+
-		"and nodectl up to 0.3.0 stores none at this command version. Make one with this release: nodectl cluster backup")
+	w.add(api.TopicBackup, newest != nil && newest.Unconfirmed,
+		"the newest backup may not exist: its caller has not confirmed that it stored the file, "+
+			"and nodectl up to 0.3.0 stores none at this command version. Make one with this release: nodectl cluster backup")
 	if newest != nil && len(newest.Lacks) > 0 {
-		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, cannot be restored at members that joined later: %s",
+		w.add(api.TopicBackup, true,
+			"make a backup now (nodectl cluster backup): the newest one, of %s, cannot be restored at members that joined later: %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))
 	}
 	if newest != nil && len(newest.Before) > 0 {
-		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s",
+		w.add(api.TopicBackup, true,
+			"make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
 	}
 	for _, m := range local.SortedMembers(view) {
@@ -96,12 +105,14 @@ func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 	}
 }
 
-// deadlineWriter limits the time for each piece, but not for the whole.
+// A deadlineWriter writes a response body, and extends the connection's write deadline before each
+// write.
 type deadlineWriter struct {
 	w       http.ResponseWriter
 	control *http.ResponseController
-	started bool
-	// headOnly makes the first piece fail. Package http would discard the backup, which would then count as the newest one.
+	started bool // whether Write has been called
+	// headOnly is set for a HEAD request, and makes Write fail. Otherwise net/http would silently discard
+	// the body, and a backup that nobody received would be recorded as the newest one.
 	headOnly bool
 }
 
@@ -109,7 +120,7 @@ func (p *deadlineWriter) Write(content []byte) (int, error) {
 	if p.started = true; p.headOnly {
 		return 0, http.ErrBodyNotAllowed
 	}
-	// If the connection takes no deadline, the server's own applies.
+	// If the deadline cannot be set, the server's own timeout applies.
 	_ = p.control.SetWriteDeadline(time.Now().Add(backupWriteTimeout))
 	return p.w.Write(content)
 }

@@ -11,6 +11,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// A fetcher is a client whose role is to download backups and store them on another machine. This file
+// limits and audits its downloads.
+
 // viewForBackup returns the newest state. Fetchers share rate-limited read barriers, so that a flood of their requests
 // does not reach the leader.
 func (r *request) viewForBackup(ctx context.Context) (*fsm.View, error) {
@@ -23,9 +26,10 @@ func (r *request) viewForBackup(ctx context.Context) (*fsm.View, error) {
 // beginFetch applies the rate limit to a fetcher's download of a backup of view, and audits the download. Unless it
 // returns an error, the caller must call end after the download. Other roles are neither limited nor audited here.
 //
-// A failing required sink does not stop the download, because the outage might be the start of the disaster for which
-// the backup is needed. The record stays queued for the sink. A node that has no sink although the policy requires one
-// would never record the download, so it refuses.
+// An audit sink is a destination for audit records. If a required sink is failing, the download still
+// proceeds, because the outage might be the start of the disaster for which the backup is needed. The
+// record stays queued for the sink. A node that has no sink although the policy requires one would never
+// record the download, so it refuses.
 func (r *request) beginFetch(ctx context.Context, view *fsm.View) (end func(), _ error) {
 	if r.caller.Role != api.Fetcher {
 		return func() {}, nil
@@ -33,6 +37,7 @@ func (r *request) beginFetch(ctx context.Context, view *fsm.View) (end func(), _
 	if err := r.node.CheckRequiredSink(); err != nil {
 		return nil, err
 	}
+
 	stored, _ := r.server.fetchLimits.LoadOrStore(r.caller.Fingerprint, new(fetchLimit))
 	limit := stored.(*fetchLimit)
 	if !limit.acquire(backuppolicy.Delay(view) / 2) {
@@ -42,6 +47,7 @@ func (r *request) beginFetch(ctx context.Context, view *fsm.View) (end func(), _
 			Hint:    "try again later, and give each machine its own key",
 		}
 	}
+
 	err := r.node.RecordOperations(ctx, local.AuditedOperation{Caller: r.asCaller(), BackupIndex: view.Index()})
 	r.node.Logger().Info("backup: sending to a fetcher", "name", r.caller.Name, "fingerprint", r.caller.Fingerprint,
 		"index", view.Index(), "audit_pending", err != nil)
@@ -64,6 +70,7 @@ func (l *fetchLimit) acquire(interval time.Duration) bool {
 	if !l.downloading.TryLock() {
 		return false
 	}
+	// This is a token bucket: debt is how long the bucket would take to refill after this download.
 	debt := max(time.Until(l.refilled), 0) + interval
 	if debt > fetchBurst*interval {
 		l.downloading.Unlock()

@@ -15,7 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// rejectQuery refuses a query where none is read: its sender believes that it counts.
+// rejectQuery returns an error if the URL has a query string. Routes that read no query call it, because
+// silently ignoring the parameters would let the caller assume that they took effect.
 func (r *request) rejectQuery() error {
 	if r.http.URL.RawQuery == "" {
 		return nil
@@ -23,19 +24,22 @@ func (r *request) rejectQuery() error {
 	if r.route.Request != nil {
 		return local.Malformed("%s takes no query: everything belongs into the body", r.route.Path)
 	}
-	return &api.Error{Code: api.CodeBadRequest, Cause: api.CauseUnknownParameter, Message: r.route.Path + " takes no query"}
+	return &api.Error{Code: api.CodeBadRequest, Cause: api.CauseUnknownParameter,
+		Message: r.route.Path + " takes no query"}
 }
 
-// decodeBody reads a JSON body strictly. It also reads one that an editor has saved: see
-// [textfile.Plain]. It takes over content.
+// decodeBody decodes a JSON body into q. It rejects unknown fields, duplicate fields, invalid Unicode
+// and trailing data. It accepts the byte-order marks and UTF-16 that some editors write (see
+// [textfile.Plain]). It takes ownership of content, and may wipe it.
 func decodeBody(content []byte, q any) error {
 	content = textfile.Plain(content)
 	switch {
-	case bytes.HasPrefix(content, []byte("\x1F\x8B")):
+	case bytes.HasPrefix(content, []byte("\x1F\x8B")): // gzip's magic number
 		return errors.New("it is compressed: send it plain")
 	case !isValidUnicode(content):
-		return errors.New("it is not UTF-8") // encoding/json would replace the wrong bytes
+		return errors.New("it is not UTF-8") // encoding/json would silently replace the invalid bytes
 	}
+
 	body := json.NewDecoder(bytes.NewReader(content))
 	body.DisallowUnknownFields()
 	if err := body.Decode(q); err != nil {
@@ -47,7 +51,8 @@ func decodeBody(content []byte, q any) error {
 	return namedOnce(content, reflect.TypeOf(q))
 }
 
-// isValidUnicode reports whether JSON is UTF-8, and its escapes are characters: half of a pair (\ud83d) is none.
+// isValidUnicode reports whether a JSON text is valid UTF-8 and contains no escape for an unpaired
+// UTF-16 surrogate, such as a lone \ud83d.
 func isValidUnicode(content []byte) bool {
 	if !utf8.Valid(content) {
 		return false
@@ -71,8 +76,8 @@ func isValidUnicode(content []byte) bool {
 	}
 }
 
-// parseEscape returns the unit of UTF-16 that an escape at the beginning of text stands for, and the escape's
-// length. For all others than \uXXXX the unit is 0.
+// parseEscape returns the UTF-16 code unit and the length of the \uXXXX escape at the start of text. For
+// anything else, it returns 0 and the length of a short escape such as \n, limited to len(text).
 func parseEscape(text []byte) (unit rune, length int) {
 	if len(text) < 6 || text[0] != '\\' || text[1] != 'u' {
 		return 0, min(2, len(text))

@@ -16,18 +16,18 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// Caller is who sent a request over HTTP, as the state knows it. It is looked up for every
-// request, so a removal takes effect at the next request.
+// A Caller identifies the sender of an HTTP request. Operators and clients are looked up in the
+// replicated state for every request, so a removal also affects connections that are already open.
 type Caller struct {
 	Role        api.Who          // Operator, User, Auditor, Approver, Fetcher, Socket; Anyone for all others
 	Fingerprint dkek.Fingerprint // zero on the socket and for callers without a key
 	Name        string
-	client      *fsm.Client  // of a user, auditor, approver or fetcher
-	workload    fsm.Workload // of a login's session
+	client      *fsm.Client  // set for a user, auditor, approver or fetcher
+	workload    fsm.Workload // set if the client is a login: the program that owns the session
 }
 
-// identifyTLSCaller identifies the caller by the key that it proved in the TLS handshake. A member's
-// key has no rights here: members have their own protocol.
+// identifyTLSCaller identifies the caller by the key with which it authenticated in the TLS handshake. A
+// member's node key grants no permissions here, because members use a separate protocol.
 func (s *Server) identifyTLSCaller(r *http.Request, view *fsm.View) Caller {
 	if r.TLS == nil {
 		return Caller{Role: api.Anyone}
@@ -39,6 +39,8 @@ func (s *Server) identifyTLSCaller(r *http.Request, view *fsm.View) Caller {
 	return callerWithKey(view, dkek.Fingerprint(peer))
 }
 
+// callerWithKey returns the operator or client that authenticates with key. If there is none, the
+// caller's role is [api.Anyone].
 func callerWithKey(view *fsm.View, key dkek.Fingerprint) Caller {
 	caller := Caller{Role: api.Anyone, Fingerprint: key}
 	if operator, ok := view.Operator(caller.Fingerprint); ok {
@@ -49,14 +51,17 @@ func callerWithKey(view *fsm.View, key dkek.Fingerprint) Caller {
 	return caller
 }
 
-// identifySocketCaller returns the local administrator. Only this process's own user and root can use
-// the socket, and it never gives an operator's rights.
+// identifySocketCaller returns the local administrator. Only root and this process's own user can use
+// the Unix socket, and it never grants the role of an operator.
 func identifySocketCaller(*http.Request, *fsm.View) Caller {
 	return Caller{Role: api.Socket, Name: "local administrator"}
 }
 
-// authorise refuses callers whose role may not use this route. While the node is sealed it admits
-// only requests for health, status, profiles and the API's description, and the entry of the seal secret.
+// authorise returns an error unless the caller may use the request's route. It may update r.caller and
+// r.view.
+//
+// While the node is sealed (waiting for its seal secret), it serves only health, status, profiles, the
+// OpenAPI description and the entry of that secret.
 func (r *request) authorise(ctx context.Context) error {
 	if r.node.SealedErr() != nil {
 		switch r.route.Name {
@@ -66,11 +71,14 @@ func (r *request) authorise(ctx context.Context) error {
 			return r.node.SealedErr()
 		}
 	}
+
+	// The local state may be stale, so a refusal of a key is checked again against the latest state. For a
+	// caller without a key, no state would change the result.
 	refusal := r.checkAccess()
 	switch {
-	case refusal == nil || r.caller.Fingerprint == dkek.Fingerprint{}: // no state says anything about callers without a key
+	case refusal == nil || r.caller.Fingerprint == dkek.Fingerprint{}:
 		return refusal
-	case r.asksAsPrepared():
+	case r.asksAsPrepared(): // an operator whom the local administrator has named for the set-up
 		return nil
 	case !r.node.IsMember():
 		return r.node.NotJoinedError()
@@ -78,7 +86,8 @@ func (r *request) authorise(ctx context.Context) error {
 		return nil
 	case !r.node.AwaitQuorum(ctx):
 		if r.caller.Role == api.Anyone {
-			return fmt.Errorf("%w: this node has yet to catch up, and does not know the caller's key %s", replog.ErrNoLeader, r.caller.Fingerprint)
+			return fmt.Errorf("%w: this node has yet to catch up, and does not know the caller's key %s",
+				replog.ErrNoLeader, r.caller.Fingerprint)
 		}
 		return local.UnconfirmedError(refusal, replog.ErrNoLeader)
 	}
@@ -88,7 +97,8 @@ func (r *request) authorise(ctx context.Context) error {
 	})
 }
 
-// checkAccess refuses a caller whose role may not use this route. A client that has ended gets only what anyone gets.
+// checkAccess returns an error if the caller's role may not use the route. An expired client may use
+// only the routes that are open to anyone, and for those checkAccess demotes r.caller to [api.Anyone].
 func (r *request) checkAccess() error {
 	if c := r.caller.client; c != nil && c.Ends != 0 {
 		if expiryErr, ok := errors.AsType[*fsm.Error](c.CheckEnd(r.view.Now(r.node.Now()))); ok {
@@ -99,22 +109,29 @@ func (r *request) checkAccess() error {
 			r.caller = Caller{Role: api.Anyone, Fingerprint: c.Fingerprint}
 		}
 	}
+
 	switch {
 	case r.route.May(r.caller.Role):
 		return nil
 	case r.caller.Role != api.Anyone:
-		return &api.Error{Code: api.CodeForbidden, Message: string(r.caller.Role) + " " + r.caller.Name + " may not ask for " + r.route.Name,
-			Hint: forbiddenHint(r.route)}
+		return &api.Error{Code: api.CodeForbidden,
+			Message: string(r.caller.Role) + " " + r.caller.Name + " may not ask for " + r.route.Name,
+			Hint:    forbiddenHint(r.route)}
 	case r.caller.Fingerprint == dkek.Fingerprint{}:
-		return &api.Error{Code: api.CodeUnauthenticated, Message: "this needs a client key", Hint: "show the key of an operator or client in the TLS handshake"}
+		return &api.Error{Code: api.CodeUnauthenticated, Message: "this needs a client key",
+			Hint: "show the key of an operator or client in the TLS handshake"}
 	}
-	return &api.Error{Code: api.CodeForbidden, Message: "the key " + r.caller.Fingerprint.String() + " belongs to no client or operator here",
-		Hint: "an operator lets it in: nodectl client add, also again after client remove"}
+	return &api.Error{Code: api.CodeForbidden,
+		Message: "the key " + r.caller.Fingerprint.String() + " belongs to no client or operator here",
+		Hint:    "an operator lets it in: nodectl client add, also again after client remove"}
 }
 
-// admitPinnedOperator gives an operator whom this node has pinned the answers that a diagnosis needs, while
-// the node has no state, as after a start without a quorum. Without them the operator could not find
-// out what is wrong. There are no further rights, as the pins may be old.
+// admitPinnedOperator reports whether the caller may use a diagnostic route although the node has no
+// state, as after a start without a quorum. If so, it sets the caller's role to auditor.
+//
+// The caller must be a pinned operator, that is, one whom this node has verified and stored locally.
+// Without this exception, operators could not find out what is wrong. They get no further permissions,
+// because the pinned set may be outdated.
 func (r *request) admitPinnedOperator() bool {
 	switch r.route.Name {
 	case api.ClusterStatus, api.DeviceInfo, api.OperatorList, api.Metrics:
@@ -138,7 +155,7 @@ func forbiddenHint(route api.Route) string {
 	return hints.Default(api.CodeForbidden)
 }
 
-// whoAmI says what the cluster knows about the caller.
+// whoAmI returns the caller's identity and permissions.
 func whoAmI(r *request) api.Identity {
 	id := api.Identity{Role: r.caller.Role, Name: r.caller.Name, Rebuilding: r.view.Rebuilding()}
 	if cluster, ok := r.view.Cluster(); ok && r.view.OriginID() != cluster.ID {

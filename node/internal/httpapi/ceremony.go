@@ -16,6 +16,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
+// A ceremony is an operation that waits for signed approvals before it runs, such as the creation of the
+// DKEK (device key encryption key) or a change of operators. Its field Open holds the encoded ceremony
+// request, which is what the approvers sign.
+
 func ceremonyEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.DKEKStatus:       withoutBody(showDKEK),
@@ -49,7 +53,8 @@ func showDKEK(ctx context.Context, r *request) (api.DKEK, error) {
 	return r.server.dkek(r.view, newTimes(r.view)), nil
 }
 
-// openCeremonies are those that have not ended, for status.
+// openCeremonies returns the ceremonies that have not ended, for the status. It omits their encoded
+// requests.
 func (s *Server) openCeremonies(view *fsm.View) []api.Ceremony {
 	var open []api.Ceremony
 	at := newTimes(view)
@@ -61,6 +66,8 @@ func (s *Server) openCeremonies(view *fsm.View) []api.Ceremony {
 	return open
 }
 
+// showCeremony returns one ceremony. It supports long polling: it waits for up to q.WaitSeconds until
+// the ceremony's [revision] exceeds q.After, and returns the ceremony whether or not that has happened.
 func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ceremony, error) {
 	wait, err := parseWait(q.WaitSeconds)
 	if err != nil {
@@ -76,11 +83,15 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	if err := r.checkCanDecodeOpen(row.Open); err != nil {
 		return api.Ceremony{}, err
 	}
-	if open, err := fsm.ParseCeremonyRequest(row.Open); err == nil && row.Approved == 0 && survey.MayHaveWarnings(r.view, open) {
+
+	// Warnings for the approvers depend on a survey of the members. Otherwise their status reports suffice.
+	if open, err := fsm.ParseCeremonyRequest(row.Open); err == nil &&
+		row.Approved == 0 && survey.MayHaveWarnings(r.view, open) {
 		r.server.parts.Survey.Refresh(ctx, r.view)
 	} else {
 		r.node.RefreshReports(ctx, r.view)
 	}
+
 	waitCtx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	m, err := r.node.Membership()
@@ -108,7 +119,8 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	return r.server.ceremonyToWire(r.view, row, newTimes(r.view)), nil
 }
 
-// findCeremony finds a ceremony that the caller may see, by its ID or a unique prefix of it.
+// findCeremony looks up a ceremony by its ID or a unique prefix of it, among those that the caller may
+// see.
 func (r *request) findCeremony(text string) (*fsm.Ceremony, error) {
 	var id fsm.CeremonyID
 	if local.DecodeID(id[:], text) {
@@ -126,24 +138,29 @@ func (r *request) findCeremony(text string) (*fsm.Ceremony, error) {
 	case 1:
 		return found[0], nil
 	case 0:
-		return nil, &api.Error{Code: api.CodeNotFound, Message: "no ceremony is called " + local.QuoteInput(text), Hint: "see nodectl ceremony list"}
+		return nil, &api.Error{Code: api.CodeNotFound, Message: "no ceremony is called " + local.QuoteInput(text),
+			Hint: "see nodectl ceremony list"}
 	}
-	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " fits several ceremonies", Hint: "give the whole ID"}
+	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " fits several ceremonies",
+		Hint: "give the whole ID"}
 }
 
+// ceremonyToWire converts c to its API form, including its approvals, warnings and progress.
 func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.Ceremony {
 	wire := api.Ceremony{
 		ID: c.ID.String(), Kind: c.Kind.String(), State: ceremonyState(c), Outcome: string(c.Outcome), Detail: c.Detail,
-		OpenedBy: local.MemberName(view, c.Opener), OpenedAt: local.FromLogTime(c.Time), ExpiresAt: local.FromLogTime(c.Expires), Open: c.Open,
-		Approvals: []api.Approval{}, Revision: revision(view, c), TakesPrehashed: view.CommandVersion() >= fsm.PrehashedSince,
+		OpenedBy: local.MemberName(view, c.Opener), OpenedAt: local.FromLogTime(c.Time),
+		ExpiresAt: local.FromLogTime(c.Expires), Open: c.Open, Approvals: []api.Approval{},
+		Revision: revision(view, c), TakesPrehashed: view.CommandVersion() >= fsm.PrehashedSince,
 	}
 	if c.Outcome != fsm.OutcomeOpen {
 		ended := local.FromLogTime(c.ClosedAt)
 		wire.EndedAt = &ended
 	}
+
 	open, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
-		return wire // the state took it, so it parses
+		return wire // unreachable: the state machine accepts only requests that parse
 	}
 	wire.Reason, wire.Key, wire.Warnings = open.Reason, open.KeyName(), s.parts.Survey.Warnings(view, c, open)
 	wire.WarningCauses = safety.WarningCauses(wire.Warnings)
@@ -157,14 +174,17 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 	case open.Retire != dkek.KCV{}:
 		wire.Action = "erase the shares of the former DKEK"
 	}
+
 	set := operatorSetByNumber(view, open.Govern.Number)
 	wire.Needed, wire.AskedBy, wire.Denials = view.Needed(c, open, set), requesterToWire(view, open, set), denialsToWire(view, c, open, set)
 	for _, approval := range c.Approvals {
 		operator, _ := view.Signer(open, set, approval.Operator)
 		wire.Approvals = append(wire.Approvals, api.Approval{
-			Operator: approval.Operator.String(), Name: operator.Name, Signature: approval.Signature, At: approvedAt(at, c, operator.Name),
+			Operator: approval.Operator.String(), Name: operator.Name, Signature: approval.Signature,
+			At: approvedAt(at, c, operator.Name),
 		})
 	}
+
 	if c.Outcome == fsm.OutcomeOpen && c.Approved != 0 {
 		wire.Progress, wire.Waiting = ceremony.Progress(view, c, open), s.blockedMembers(view, c)
 	}
@@ -176,14 +196,16 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 	return wire
 }
 
-// blockedMembers names the members that cannot do their part of a ceremony, as they said last.
+// blockedMembers lists the members that are holding up a ceremony: unreachable recipients that have not
+// reported a result, and reachable members whose latest status shows that they cannot do their part.
 func (s *Server) blockedMembers(view *fsm.View, c *fsm.Ceremony) (list []api.CeremonyWait) {
 	if ceremony.ProvisionsDevices(c.Kind) && len(c.Reports) >= len(c.Recipients) {
-		return nil // every device has its DKEK, so what a member said is out of date
+		return nil // every device has received the DKEK, so any reported obstacle is stale
 	}
 	for _, m := range local.SortedMembers(view) {
 		if slices.Contains(c.Recipients, m.ID) && !s.node.IsReachable(m.ID) && !c.HasReported(m.ID) {
-			list = append(list, api.CeremonyWait{Node: m.Name, Why: "it does not answer: bring it back, or deny this ceremony"})
+			list = append(list,
+				api.CeremonyWait{Node: m.Name, Why: "it does not answer: bring it back, or deny this ceremony"})
 		}
 		for _, w := range s.node.MemberStatus(m.ID).BlockedCeremonies {
 			if w.Ceremony == c.ID && s.node.IsReachable(m.ID) {
@@ -206,7 +228,8 @@ func ceremonyState(c *fsm.Ceremony) string {
 	return api.CeremonyOpen
 }
 
-// operatorSetByNumber returns the operator set with this number.
+// operatorSetByNumber returns the operator set with the given sequence number, or the zero set if there
+// is none.
 func operatorSetByNumber(view *fsm.View, number uint64) fsm.OperatorSet {
 	for record := range view.OperatorChanges(number) {
 		if record.Number == number {
@@ -217,7 +240,8 @@ func operatorSetByNumber(view *fsm.View, number uint64) fsm.OperatorSet {
 	return fsm.OperatorSet{}
 }
 
-// approvedAt is when an operator approved, by the audit records.
+// approvedAt returns the time at which the named operator approved c, according to the audit records. It
+// returns the zero time if the record is not found.
 func approvedAt(at *times, c *fsm.Ceremony, operator string) time.Time {
 	id := c.ID.String()
 	for r := range at.view.Audit(at.after(c.Opened)) {
@@ -228,16 +252,20 @@ func approvedAt(at *times, c *fsm.Ceremony, operator string) time.Time {
 	return time.Time{}
 }
 
-// revision counts what has happened to a ceremony. It only ever grows.
+// revision returns a counter that grows as the ceremony progresses. Clients use it to wait for the next
+// change.
 func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
-	n := 1 + len(c.Approvals) + len(c.Denials) + len(c.Releases) + len(c.Reports) + len(c.Files) + len(c.Dealings) + len(c.Used)
+	n := 1 + len(c.Approvals) + len(c.Denials) + len(c.Releases) + len(c.Reports) +
+		len(c.Files) + len(c.Dealings) + len(c.Used)
 	if c.Approved != 0 {
 		n++
 	}
 	if c.Outcome != fsm.OutcomeOpen {
 		n++
 	}
-	if c.Kind == fsm.CeremonyRewrap { // its progress counts in percent, and never outweighs another event
+	if c.Kind == fsm.CeremonyRewrap {
+		// A rewrap also counts its progress, from 0 to 100 percent. Every other event counts as 101, so that it
+		// outweighs any change in the percentage.
 		progress := view.RekeyCounts().FormerBlobs * 100 / max(1, view.Count(fsm.TableVersions))
 		if c.Outcome != fsm.OutcomeOpen {
 			progress = 100

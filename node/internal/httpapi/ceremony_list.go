@@ -11,10 +11,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// ceremonyPollInterval is how often a request that waits for a new ceremony looks at this node's state. To look
-// after each entry would cost a busy node more.
+// ceremonyPollInterval is how often a request that waits for a new ceremony polls the local state. On a
+// busy node, checking after each log entry would cost more.
 const ceremonyPollInterval = 500 * time.Millisecond
 
+// listCeremonies returns the ceremonies that match q, newest first, up to the page limit. It first waits
+// for up to q.WaitSeconds for one that was opened after log index q.After. The list includes older ones
+// too.
 func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (api.Ceremonies, error) {
 	limit, err := local.ResolvePageLimit(q.Limit)
 	if err != nil {
@@ -24,13 +27,15 @@ func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (
 	if err != nil {
 		return api.Ceremonies{}, err
 	}
+
 	r.awaitCeremony(ctx, q, wait)
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremonies{}, err
 	}
-	if wait > 0 && !r.fresh { // another node may know of new ones
+	if wait > 0 && !r.fresh { // another node may know of newer ceremonies
 		return api.Ceremonies{}, local.UnconfirmedError(local.NotFound("there is no newer ceremony"), r.unconfirmed)
 	}
+
 	rows := r.selectCeremonies(q, 0)
 	list, at := api.Ceremonies{Ceremonies: []api.Ceremony{}}, newTimes(r.view)
 	var size pageSize
@@ -52,7 +57,9 @@ func parseWait(seconds int) (time.Duration, error) {
 	return time.Duration(seconds) * time.Second, nil
 }
 
-// awaitCeremony returns when this node has a newer ceremony than a query knows, has no majority, or has waited.
+// awaitCeremony waits until the local state has a ceremony that matches q and was opened after q.After.
+// It also returns if wait elapses, the node has no quorum, ctx is done or the server closes. It updates
+// r.view.
 func (r *request) awaitCeremony(ctx context.Context, q *api.CeremonyListQuery, wait time.Duration) {
 	for end := time.Now().Add(wait); time.Now().Before(end) && r.node.HasQuorum(); {
 		if r.view = r.node.View(); len(r.selectCeremonies(q, q.After)) > 0 {
@@ -68,7 +75,8 @@ func (r *request) awaitCeremony(ctx context.Context, q *api.CeremonyListQuery, w
 	}
 }
 
-// selectCeremonies returns the ceremonies of a query that were opened after a log index, newest first.
+// selectCeremonies returns the ceremonies that match q, are visible to the caller and were opened after
+// the given log index, newest first.
 func (r *request) selectCeremonies(q *api.CeremonyListQuery, after uint64) (rows []*fsm.Ceremony) {
 	now := max(r.view.Time(), r.node.Now().UnixMilli())
 	all := r.view.Ceremonies()
@@ -87,7 +95,8 @@ func (r *request) selectCeremonies(q *api.CeremonyListQuery, after uint64) (rows
 	return rows
 }
 
-// canSeeCeremony reports whether the caller may know of a ceremony. An approver sees those under a rule that names it.
+// canSeeCeremony reports whether c is visible to the caller. An approver sees only the ceremonies whose
+// approval rule names that approver. Other roles see all of them.
 func (r *request) canSeeCeremony(c *fsm.Ceremony) bool {
 	if r.caller.Role != api.Approver {
 		return true
@@ -100,7 +109,8 @@ func (r *request) canSeeRule(rule *fsm.RuleRecord) bool {
 	return r.caller.Role != api.Approver || rule.Names(r.caller.Fingerprint)
 }
 
-// requesterToWire names the one who asked for a ceremony. set is the operator set that it names.
+// requesterToWire identifies who requested a ceremony, or returns nil if o has no requester. set is the
+// operator set to which o refers.
 func requesterToWire(view *fsm.View, o *fsm.CeremonyRequest, set fsm.OperatorSet) *api.Asker {
 	f := o.Requester(set)
 	if f == (dkek.Fingerprint{}) {
@@ -117,7 +127,8 @@ func requesterToWire(view *fsm.View, o *fsm.CeremonyRequest, set fsm.OperatorSet
 	return requester
 }
 
-func denialsToWire(view *fsm.View, c *fsm.Ceremony, o *fsm.CeremonyRequest, set fsm.OperatorSet) (denials []api.Denial) {
+func denialsToWire(view *fsm.View, c *fsm.Ceremony, o *fsm.CeremonyRequest,
+	set fsm.OperatorSet) (denials []api.Denial) {
 	for i, denial := range c.Denials {
 		by, _ := view.Signer(o, set, denial.Operator)
 		denials = append(denials, api.Denial{Name: by.Name, Fingerprint: denial.Operator.String()})

@@ -39,7 +39,8 @@ func certificateToWire(view *fsm.View, key *fsm.Key, number uint64) *api.Certifi
 	return &api.CertificateSummary{Digest: c.Digest().String(), ExpiresAt: local.FromLogTime(c.Expires)}
 }
 
-// certificateWarnings counts and names the certificates of keys that have expired, or will soon.
+// certificateWarnings warns of key certificates that have expired or will expire soon, and stores their
+// numbers in counts.
 func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.KeyCounts) {
 	var expired, expiring examples
 	for c := range view.Expiring(now.UnixMilli()) {
@@ -49,9 +50,11 @@ func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api
 		}
 		group.add(func() string {
 			key, _ := view.KeyByID(c.Key)
-			return keys.FormatVersionRef(key.Name, uint32(c.N)) + " (" + local.FromLogTime(c.Expires).Format(time.RFC3339) + ")"
+			return keys.FormatVersionRef(key.Name, uint32(c.N)) +
+				" (" + local.FromLogTime(c.Expires).Format(time.RFC3339) + ")"
 		})
 	}
+
 	counts.Expired, counts.Expiring = expired.count, expiring.count
 	const remedy = "Renew with nodectl key csr and nodectl key certificate set, or remove what is not needed: nodectl key certificate remove"
 	w.add(api.TopicKeyCertificate, expired.count > 0, "%s expired: %s. %s",
@@ -60,8 +63,8 @@ func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api
 		words.Count(expiring.count, "certificate expires", "certificates expire"), expiring, remedy)
 }
 
-// uncertifiedWarning names some keys whose newest version lacks the certificate that an older one has. It does
-// not count them, since a schedule can put every key into that state.
+// uncertifiedWarning names some keys whose newest version has no certificate although an older version
+// has one. It does not count them all, since scheduled rotation can put every key into that state.
 func uncertifiedWarning(w *warnings, view *fsm.View) {
 	var found examples
 	for key := range view.UncertifiedKeys() {

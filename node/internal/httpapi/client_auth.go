@@ -10,13 +10,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// newClientFingerprint returns the fingerprint of the key, token or login that a request adds. It puts the key in
-// its standard form.
+// newClientFingerprint validates the credential of a new client and returns its fingerprint. The
+// credential is a public key, the fingerprint of one, the hash of a token, or a login, which accepts
+// JWTs from an issuer. A public key is normalised in q.Public.
 func newClientFingerprint(q *api.ClientAddRequest) (f dkek.Fingerprint, err error) {
 	switch {
 	case q.Auth == api.AuthKey && q.Fingerprint == "" && q.Login == nil:
 		if q.Public = publickey.NormaliseSPKI(q.Public); len(q.Public) == 0 || len(q.Public) > fsm.MaxPublicKeyBytes {
-			return f, local.Malformed("public: want a DER SubjectPublicKeyInfo of up to %d bytes", fsm.MaxPublicKeyBytes)
+			return f, local.Malformed("public: want a DER SubjectPublicKeyInfo of up to %d bytes",
+				fsm.MaxPublicKeyBytes)
 		}
 		_, err = parseClientKey(q.Public)
 		return fsm.FingerprintOf(q.Public), err
@@ -26,7 +28,7 @@ func newClientFingerprint(q *api.ClientAddRequest) (f dkek.Fingerprint, err erro
 		}
 		return f, nil
 	case q.Auth == api.AuthToken && len(q.Public) == 0 && q.Login == nil:
-		if f, err = parseFingerprint(q.Fingerprint); err != nil { // that error would repeat a token sent by mistake
+		if f, err = parseFingerprint(q.Fingerprint); err != nil { // err would echo a token that was sent by mistake
 			return f, local.Malformed("fingerprint: want the token's hash in 64 hexadecimal digits, not the token")
 		}
 		return f, nil
@@ -35,9 +37,11 @@ func newClientFingerprint(q *api.ClientAddRequest) (f dkek.Fingerprint, err erro
 		if err := checkIssuerKeys(login.Keys); err != nil {
 			return f, err
 		}
-		return login.Fingerprint(), login.Validate() // its advice is more recent than that of the state
+		// The state machine validates the login too, but this error has more recent advice.
+		return login.Fingerprint(), login.Validate()
 	}
-	return f, local.Malformed(`want only one of: public; auth "token" with fingerprint; auth "login" with login; fingerprint`)
+	return f, local.Malformed(
+		`want only one of: public; auth "token" with fingerprint; auth "login" with login; fingerprint`)
 }
 
 func checkIssuerKeys(keys [][]byte) error {
@@ -49,7 +53,8 @@ func checkIssuerKeys(keys [][]byte) error {
 	return nil
 }
 
-// expiryFromWire returns a client's end and duration in milliseconds.
+// expiryFromWire converts a client's expiry time to Unix milliseconds, and its validity period to
+// milliseconds. Each result is zero if it was not specified.
 func expiryFromWire(at *time.Time, seconds int64) (ends, validFor int64, err error) {
 	if limit := int64(fsm.MaxClientTTL / time.Second); seconds < 0 || seconds > limit {
 		return 0, 0, local.Malformed("valid_for_seconds: want 1 second to %s", api.FormatSeconds(limit))

@@ -11,11 +11,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// maxExpiryNotice is how long before a client's end the status warns at most.
+// maxExpiryNotice limits how long before and after a client's expiry the status warns of it.
 const maxExpiryNotice = 30 * 24 * time.Hour
 
-// clientsNearExpiry returns the clients that are in the last sixth of their time, and those that ended no longer ago than
-// that, in the order of their ends. The latter include those that ended early because the log's time is ahead.
+// clientsNearExpiry returns the clients that will expire within their notice period, and those that
+// expired less than that period ago. The period is a sixth of the client's validity period, up to
+// maxExpiryNotice. Both lists are sorted by expiry time.
+//
+// The second list includes clients that expired early because the log time is ahead of clock.
 func clientsNearExpiry(view *fsm.View, clock time.Time) (expiring, expired []*fsm.Client) {
 	now := view.Now(clock)
 	for c := range view.Clients() {
@@ -27,12 +30,15 @@ func clientsNearExpiry(view *fsm.View, clock time.Time) (expiring, expired []*fs
 			expiring = append(expiring, c)
 		}
 	}
+
 	byExpiry := func(a, b *fsm.Client) int { return cmp.Compare(a.Ends, b.Ends) }
 	slices.SortStableFunc(expiring, byExpiry)
 	slices.SortStableFunc(expired, byExpiry)
 	return expiring, expired
 }
 
+// clientExpiryWarnings warns of the first few clients in each list of [clientsNearExpiry], and counts
+// the rest.
 func clientExpiryWarnings(w *warnings, view *fsm.View, clock time.Time) {
 	warn := func(clients []*fsm.Client, verb string) {
 		for i, c := range clients[:min(len(clients), examplesNamed)] {

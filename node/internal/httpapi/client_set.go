@@ -9,6 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// setClient changes a client's permissions, limits, expiry or login, and returns the client as it was
+// before and after the change.
 func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.ClientChange, error) {
 	body, err := clientSetFromWire(q)
 	if err != nil {
@@ -18,6 +20,8 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	if err != nil {
 		return api.ClientChange{}, err
 	}
+
+	// The cluster's command version must support each feature that the change uses.
 	if err := r.node.AwaitKindSupport(ctx, fsm.KindClientSet, "changes of a client's rights"); err != nil {
 		return api.ClientChange{}, err
 	}
@@ -37,6 +41,7 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 			return api.ClientChange{}, err
 		}
 	}
+
 	body.Fingerprint = before.Fingerprint
 	if err := r.change(ctx, body); err != nil {
 		return api.ClientChange{}, err
@@ -46,12 +51,16 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 		return api.ClientChange{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
 	}
 	at := newTimes(r.view)
-	return api.ClientChange{Before: r.clientToWire(before, at), After: r.clientToWire(after, at), AuditPending: r.auditPending}, nil
+	return api.ClientChange{Before: r.clientToWire(before, at), After: r.clientToWire(after, at),
+		AuditPending: r.auditPending}, nil
 }
 
+// clientSetFromWire converts q to a command, and rejects a request that specifies no change. The caller
+// must set the command's Fingerprint and Limits.
 func clientSetFromWire(q *api.ClientSetRequest) (body *fsm.ClientSet, err error) {
 	sortedSet := func(prefixes []string) []string { return slices.Compact(slices.Sorted(slices.Values(prefixes))) }
-	body = &fsm.ClientSet{Prefixes: sortedSet(q.Prefixes), AddPrefixes: sortedSet(q.AddPrefixes), RemovePrefixes: sortedSet(q.RemovePrefixes)}
+	body = &fsm.ClientSet{Prefixes: sortedSet(q.Prefixes), AddPrefixes: sortedSet(q.AddPrefixes),
+		RemovePrefixes: sortedSet(q.RemovePrefixes)}
 	body.Forever = q.Forever
 	if body.Ends, body.ValidFor, err = expiryFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
 		return nil, err

@@ -21,9 +21,9 @@ import (
 )
 
 const (
-	// catchUpTimeout is how long a join's answer waits for the cluster's state.
+	// catchUpTimeout is how long a join request waits for the cluster's state to arrive.
 	catchUpTimeout = 10 * time.Second
-	// defaultJoinTokenTTL is how long a join token works unless said otherwise.
+	// defaultJoinTokenTTL is the lifetime of a join token if the request specifies none.
 	defaultJoinTokenTTL = time.Hour
 )
 
@@ -62,9 +62,9 @@ func showCluster(ctx context.Context, r *request) (api.Cluster, error) {
 	return r.server.cluster(r.view), nil
 }
 
-// showStatus always answers, even if the node is sealed, in no cluster or without a quorum.
-// With a quorum it uses the newest state, so that it does not advise what another node did a
-// moment ago.
+// showStatus returns the status even if the node is sealed, belongs to no cluster or has no quorum. With
+// a quorum it uses the latest state, so that it does not recommend a step that has just been taken at
+// another node.
 func showStatus(ctx context.Context, r *request) (api.Status, error) {
 	if r.refreshAnyView(ctx) != nil {
 		r.view = r.node.View()
@@ -77,17 +77,23 @@ func showStatus(ctx context.Context, r *request) (api.Status, error) {
 }
 
 func initCluster(ctx context.Context, r *request, q *api.InitRequest) (api.InitResponse, error) {
-	return r.createCluster(ctx, q, fsm.Init{}, false)
+	return r.createCluster(ctx, q, fsm.Init{}, false /* hostChecked */)
 }
 
-// createCluster begins the cluster. first has what only a plan can set.
-func (r *request) createCluster(ctx context.Context, q *api.InitRequest, command fsm.Init, hostChecked bool) (api.InitResponse, error) {
+// createCluster creates a cluster with this node as its first member. A retry succeeds, with Before set
+// in the response.
+//
+// command holds the settings that only a signed plan can specify, and the rest comes from q. hostChecked
+// applies to an embedded node, and asserts that no server of the host program runs an older build.
+func (r *request) createCluster(ctx context.Context, q *api.InitRequest, command fsm.Init,
+	hostChecked bool) (api.InitResponse, error) {
 	command.Name, command.Approvals, command.Policy.DualControl = q.Name, q.Approvals, q.DualControl
 	for _, o := range q.Operators {
 		command.Operators = append(command.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
 	err := r.server.lifecycle.InitCluster(ctx, command, hostChecked)
-	isRetry := errors.Is(err, local.ErrHasCluster) && r.matchesExistingCluster(q, approval.NormaliseOperators(command.Operators))
+	isRetry := errors.Is(err, local.ErrHasCluster) &&
+		r.matchesExistingCluster(q, approval.NormaliseOperators(command.Operators))
 	if err != nil && !isRetry {
 		return api.InitResponse{}, err
 	}
@@ -95,11 +101,12 @@ func (r *request) createCluster(ctx context.Context, q *api.InitRequest, command
 	return api.InitResponse{Cluster: r.server.cluster(r.view), Operators: r.server.pinned(), Before: isRetry}, nil
 }
 
-// matchesExistingCluster reports whether this node's cluster is as q asks for: then the request is a repeated
-// one.
+// matchesExistingCluster reports whether this node's cluster still has its first operator set, and has
+// the settings and operators that q requests. If so, q is treated as a retry.
 func (r *request) matchesExistingCluster(q *api.InitRequest, operators []fsm.Operator) bool {
 	cluster, ok := r.node.View().Cluster()
-	if !ok || cluster.Operators.Number != 1 || cluster.Name != q.Name || cluster.Operators.Approvals != max(q.Approvals, 1) ||
+	if !ok || cluster.Operators.Number != 1 || cluster.Name != q.Name ||
+		cluster.Operators.Approvals != max(q.Approvals, 1) ||
 		len(cluster.Operators.Operators) != len(operators) || cluster.Policy.DualControl != q.DualControl {
 		return false
 	}
@@ -112,12 +119,15 @@ func (r *request) matchesExistingCluster(q *api.InitRequest, operators []fsm.Ope
 	return true
 }
 
+// joinCluster joins the cluster that issued the join token. If the node already belongs to that cluster,
+// the request succeeds, with Before set in the response.
 func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinResponse, error) {
 	token, err := api.ParseJoinToken(q.Token)
 	if err != nil {
 		return api.JoinResponse{}, local.Malformed("%v", err)
 	}
 	defer clear(token.Secret[:])
+
 	err = r.server.lifecycle.Join(ctx, token)
 	isRetry := errors.Is(err, local.ErrHasCluster) && r.node.ClusterID() == token.Cluster
 	var mismatch *transport.FingerprintError
@@ -130,19 +140,21 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 			Hint: "the member that the token names cannot be reached from here: " +
 				"if it is down, was removed or has moved, make another token with nodectl cluster token --via NODE"}
 	}
-	if errors.Is(err, replog.ErrRemoved) { // the error says how the node can join again
+	if errors.Is(err, replog.ErrRemoved) { // the error explains how the node can join again
 		return api.JoinResponse{}, &api.Error{Code: api.CodeWrongState, Message: err.Error()}
 	}
 	if err != nil && !isRetry {
 		return api.JoinResponse{}, err
 	}
+
 	r.awaitMembership(ctx)
 	response := api.JoinResponse{Cluster: r.server.cluster(r.view), Node: r.node.ID().String(), Before: isRetry}
 	response.Cluster.ID = r.node.ClusterID().String()
 	return response, nil
 }
 
-// awaitMembership waits until the cluster's state has arrived, but not longer than catchUpTimeout.
+// awaitMembership waits for up to catchUpTimeout until the local state lists this node as a member. It
+// updates r.view.
 func (r *request) awaitMembership(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(catchUpTimeout))
 	defer cancel()
@@ -176,7 +188,9 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
-	// A repeated request finds the member gone already.
+
+	// A retry finds that the member has already been removed, and succeeds. If the request accepts a loss of
+	// shares, a missing audit record is an error. Otherwise the record is reported as pending.
 	if id, err := parseNodeID(q.Node); err == nil {
 		if removed, ok := r.view.Removed(id); ok {
 			err := r.node.AwaitAudit(ctx)
@@ -186,6 +200,7 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 			return api.Ack{Index: removed.Index, AuditPending: err != nil}, nil
 		}
 	}
+
 	m, err := local.FindMemberExact(r.view, q.Node)
 	if err != nil {
 		return api.Ack{}, err
@@ -205,7 +220,8 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 
 func rotateNodeKey(ctx context.Context, r *request, q *api.RotateNodeKeyRequest) (api.RotateNodeKeyResponse, error) {
 	if q.Node != "" && q.Node != r.node.Name() && q.Node != r.node.ID().String() {
-		return api.RotateNodeKeyResponse{}, local.Malformed("this is node %s (%s), not %.64s: nothing was changed", r.node.Name(), r.node.ID(), q.Node)
+		return api.RotateNodeKeyResponse{}, local.Malformed("this is node %s (%s), not %.64s: nothing was changed",
+			r.node.Name(), r.node.ID(), q.Node)
 	}
 	f, err := r.server.parts.Members.RotateNodeKey(ctx)
 	if err != nil {
@@ -221,7 +237,8 @@ func leaveCluster(ctx context.Context, r *request, q *api.MemberLeaveRequest) (a
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
-	if err := r.change(ctx, &fsm.MemberRemove{Node: r.node.ID(), Reason: "left at the request of " + r.caller.Name}); err != nil {
+	if err := r.change(ctx, &fsm.MemberRemove{Node: r.node.ID(),
+		Reason: "left at the request of " + r.caller.Name}); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil
@@ -239,9 +256,11 @@ func listTokens(ctx context.Context, r *request) (api.Tokens, error) {
 }
 
 func tokenToWire(view *fsm.View, t *fsm.Token) api.Token {
-	return api.Token{Fingerprint: t.Fingerprint.String(), Name: t.Name, ExpiresAt: local.FromLogTime(t.Expires), Made: attributionToWire(view, t.Made)}
+	return api.Token{Fingerprint: t.Fingerprint.String(), Name: t.Name, ExpiresAt: local.FromLogTime(t.Expires),
+		Made: attributionToWire(view, t.Made)}
 }
 
+// createToken registers a join token. The caller generates the token and sends only its fingerprint.
 func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (api.Token, error) {
 	fingerprint, err := parseFingerprint(q.Fingerprint)
 	if err != nil {
@@ -257,14 +276,16 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	if q.Name == "" {
 		q.Name = fsm.DefaultTokenName(fingerprint)
 	}
+
 	if err := r.refreshView(ctx); err != nil {
 		return api.Token{}, err
 	}
-	// A repeated request has another time of expiry, and would be another command. So a token
-	// that is there already is returned.
+	// A retry would compute a different expiry time, and so propose a different command. An existing token
+	// with the same fingerprint and name is therefore returned as it is.
 	token, ok := r.view.Token(fingerprint)
 	if !ok || token.Name != q.Name {
-		body := &fsm.TokenCreate{Fingerprint: fingerprint, Name: q.Name, Expires: r.node.ComputeExpiry(r.view, ttl, fsm.MaxJoinTokenTTL)}
+		body := &fsm.TokenCreate{Fingerprint: fingerprint, Name: q.Name,
+			Expires: r.node.ComputeExpiry(r.view, ttl, fsm.MaxJoinTokenTTL)}
 		if err := r.change(ctx, body); err != nil {
 			return api.Token{}, err
 		}
@@ -276,6 +297,7 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	return tokenToWire(r.view, token), r.node.AwaitAudit(ctx)
 }
 
+// removeToken revokes the join token that is identified by a unique prefix of its fingerprint.
 func removeToken(ctx context.Context, r *request, q *api.TokenRemoveRequest) (api.Ack, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
@@ -288,10 +310,12 @@ func removeToken(ctx context.Context, r *request, q *api.TokenRemoveRequest) (ap
 	}
 	switch len(found) {
 	case 0:
-		return api.Ack{}, &fsm.Error{Code: fsm.NotFound, Message: "no join token begins with that: it was used, has expired or was removed"}
+		return api.Ack{}, &fsm.Error{Code: fsm.NotFound,
+			Message: "no join token begins with that: it was used, has expired or was removed"}
 	case 1:
 	default:
-		return api.Ack{}, local.Malformed("%d join tokens begin with %.64s: give the whole fingerprint", len(found), q.Fingerprint)
+		return api.Ack{}, local.Malformed("%d join tokens begin with %.64s: give the whole fingerprint",
+			len(found), q.Fingerprint)
 	}
 	if err := r.change(ctx, &fsm.TokenRemove{Fingerprint: found[0].Fingerprint}); err != nil {
 		return api.Ack{}, err
@@ -299,12 +323,15 @@ func removeToken(ctx context.Context, r *request, q *api.TokenRemoveRequest) (ap
 	return api.Ack{Index: r.view.Index()}, nil
 }
 
+// enterSeal unseals the node with the seal secret in secrets[0]. If the node is already unsealed, it
+// checks that the secret is correct.
 func enterSeal(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Health, error) {
 	seal, err := secret.ReadKey(ctx, secret.StaticSource(secrets[0]), "seal secret")
 	if err != nil {
 		return api.Health{}, local.Malformed("%v", err)
 	}
 	defer seal.Wipe()
+
 	wasSealed := r.node.SealedErr() != nil
 	if err := r.server.lifecycle.Unseal(ctx, seal); err != nil {
 		return api.Health{}, err
@@ -312,15 +339,18 @@ func enterSeal(ctx context.Context, r *request, secrets []*secret.Bytes) (api.He
 	if err := r.server.lifecycle.CheckSeal(seal); err != nil && !wasSealed {
 		return api.Health{}, err
 	}
-	if r.node.IsMember() { // a healthy node must not answer that it lacks a majority or a device
+
+	// Wait for the node to start up. Otherwise a healthy node would report that it has no quorum or no
+	// device.
+	if r.node.IsMember() {
 		r.node.AwaitCatchUp(ctx)
 		r.server.device.AwaitFirstProbe(ctx)
 	}
 	return r.server.Health(), nil
 }
 
-// findMember finds a member by its name, its ID or a unique prefix of either. A prefix of an
-// ID must have api.ShortestID digits at least.
+// findMember looks up a member by its name, its ID or a unique prefix of either. A prefix of an ID must
+// have at least [api.ShortestID] digits.
 func findMember(view *fsm.View, text string) (*fsm.Member, error) {
 	var found []*fsm.Member
 	for m := range view.Members() {
@@ -335,9 +365,11 @@ func findMember(view *fsm.View, text string) (*fsm.Member, error) {
 	case 1:
 		return found[0], nil
 	case 0:
-		return nil, &api.Error{Code: api.CodeNotFound, Message: "no member is called " + local.QuoteInput(text), Hint: "see nodectl cluster members"}
+		return nil, &api.Error{Code: api.CodeNotFound, Message: "no member is called " + local.QuoteInput(text),
+			Hint: "see nodectl cluster members"}
 	}
-	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " fits several members", Hint: "give the whole name or ID"}
+	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " fits several members",
+		Hint: "give the whole name or ID"}
 }
 
 func parseNodeID(text string) (dkek.NodeID, error) {

@@ -6,17 +6,18 @@ import (
 	"time"
 )
 
-// requestContext ends with the connection of the request, at its deadline, or when it is
-// closed. A timer for the deadline and a child of the connection's context would cost a request
-// more than looking up a key. So they are made only when something waits for the end: most
-// requests are answered before.
+// A requestContext is a lazy form of [context.WithDeadline]. It is done when its parent is done, when
+// the deadline passes, or when close is called.
+//
+// Starting a timer and registering with the parent would cost a request more than looking up a key. Both
+// are therefore deferred until the first call to Done, which most requests never make.
 type requestContext struct {
-	context.Context // of the connection
+	context.Context // the parent, which is cancelled when the connection closes
 	deadline        time.Time
 
 	mu     sync.Mutex
-	timed  context.Context    // made by the first Done; nil before
-	cancel context.CancelFunc // of timed
+	timed  context.Context    // nil until the first call to Done
+	cancel context.CancelFunc // cancels timed
 	closed bool
 }
 
@@ -57,7 +58,7 @@ func (c *requestContext) Err() error {
 	return nil
 }
 
-// close ends it.
+// close cancels the context and releases its timer, if it has one.
 func (c *requestContext) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -48,18 +48,23 @@ func enterSOPIN(_ context.Context, r *request, secrets []*secret.Bytes) (api.Hea
 	return r.server.Health(), nil
 }
 
+// changePIN changes the device's user PIN. The secrets are the old PIN and the new PIN.
 func changePIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
 	return api.Ack{}, r.server.device.ChangePIN(ctx, secrets[0], secrets[1])
 }
 
+// unblockPIN resets the device's user PIN. The secrets are the SO-PIN (security officer's PIN) and the
+// new user PIN. An empty secret selects the one that the node already has.
 func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
-	nilIfEmpty := func(s *secret.Bytes) *secret.Bytes { // an empty secret means the node's own
+	nilIfEmpty := func(s *secret.Bytes) *secret.Bytes {
 		if s.Len() == 0 {
 			return nil
 		}
 		return s
 	}
 	err := r.server.device.UnblockPIN(ctx, nilIfEmpty(secrets[0]), nilIfEmpty(secrets[1]))
+
+	// A device whose PINs are derived from the seal secret needs different advice for a wrong PIN.
 	if d := r.server.device; d != nil && d.HasDerivedPINs() && device.IsPINError(err) {
 		apiErr := r.server.ToAPIError(err)
 		apiErr.Hint = "nodectl device pin unblock, without a source: the node knows its device's SO-PIN"
@@ -73,6 +78,7 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 	return api.Ack{}, err
 }
 
+// resealNode replaces the node's seal secret. The secrets are the current one and the new one.
 func resealNode(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
 	var keys [2]*secret.Bytes
 	for i, what := range []string{"present seal secret", "new seal secret"} {
@@ -90,11 +96,13 @@ func listDevices(ctx context.Context, r *request) (api.Devices, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Devices{}, err
 	}
+
 	var queries sync.WaitGroup
 	var loads map[string]*api.DeviceLoad
 	queries.Go(func() { loads = r.server.loads(ctx, r.view) })
 	r.node.RefreshReports(ctx, r.view)
 	queries.Wait()
+
 	devices := r.server.devices(r.view, newTimes(r.view))
 	for i, d := range devices {
 		load, answered := loads[d.Node]
@@ -103,8 +111,10 @@ func listDevices(ctx context.Context, r *request) (api.Devices, error) {
 	return api.Devices{Devices: devices}, nil
 }
 
-// callOnMember calls here if id is this node, and otherwise asks the member with this ID.
-func callOnMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, method string, q Q, callLocal func(ctx context.Context, q Q) (A, error)) (A, error) {
+// callOnMember runs a request on member id. It uses callLocal if that member is this node, and otherwise
+// the RPC with the given method name.
+func callOnMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, method string, q Q,
+	callLocal func(ctx context.Context, q Q) (A, error)) (A, error) {
 	if id == r.node.ID() {
 		return callLocal(ctx, q)
 	}
@@ -115,13 +125,14 @@ func callOnMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, met
 		return response, err
 	case local.IsPeerResponse(err):
 		apiErr := r.server.ToAPIError(err)
-		apiErr.Node = name // whose device it is
+		apiErr.Node = name // attribute the error to the member that has the device
 		return response, apiErr
 	default:
-		return response, local.NoResponseError(r.view, id, method == orders.Method, err)
+		return response, local.NoResponseError(r.view, id, method == orders.Method /* hasSideEffects */, err)
 	}
 }
 
+// deviceInfo returns the details of the device of q.Node, which defaults to this node.
 func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.DeviceDetails, error) {
 	if r.node.ClusterID() == (dkek.ClusterID{}) && q.Node == "" {
 		return r.server.deviceDetails(ctx, struct{}{})
@@ -129,9 +140,11 @@ func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.Device
 	if err := r.refreshAnyView(ctx); err != nil {
 		return api.DeviceDetails{}, err
 	}
+
 	id := r.node.ID()
 	_, hasState := r.view.Cluster()
-	if isSelf := q.Node == r.node.Name() || q.Node == id.String(); q.Node != "" && (hasState || !isSelf) { // without a state, a node knows only itself
+	// A node without a state cannot look up members, but it still recognises its own name and ID.
+	if isSelf := q.Node == r.node.Name() || q.Node == id.String(); q.Node != "" && (hasState || !isSelf) {
 		m, err := findMember(r.view, q.Node)
 		if err != nil {
 			return api.DeviceDetails{}, err
@@ -139,28 +152,31 @@ func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.Device
 		id = m.ID
 	}
 	d, err := callOnMember(ctx, r, id, MethodDevice, struct{}{}, r.server.deviceDetails)
-	d.Cause = causes.FromDevice(d) // another member sends none
+	d.Cause = causes.FromDevice(d) // another member's response does not include the cause
 	return d, err
 }
 
-// MethodDevice asks a member for the details of its device.
+// MethodDevice is the name of the RPC that returns the details of a member's device.
 const MethodDevice = "node.device"
 
-// deviceDetails is what this node says about its own device now.
+// deviceDetails probes this node's device and returns its details.
 func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetails, error) {
 	n := s.node
 	status, err := s.device.ProbeStatus(ctx)
 	if err != nil {
 		return api.DeviceDetails{}, err
 	}
+
 	view := n.View()
 	row := &fsm.Member{ID: n.ID(), Name: n.Name(), Device: &fsm.Device{
-		Kind: status.Info.Kind, Serial: status.Info.Serial, State: status.State, KCV: status.KCV, Types: status.Types, BlobKinds: status.BlobKinds,
-		Slots: uint32(max(status.Info.Slots, 0)), Combines: status.Combines, Weakness: status.Weakness,
+		Kind: status.Info.Kind, Serial: status.Info.Serial, State: status.State, KCV: status.KCV, Types: status.Types,
+		BlobKinds: status.BlobKinds, Slots: uint32(max(status.Info.Slots, 0)), Combines: status.Combines,
+		Weakness: status.Weakness,
 	}}
 	d := api.DeviceDetails{
-		Device: apiform.Device(row, view.VersionsPerNode()[n.ID()]), Label: text.SanitiseLabel(status.Info.Label), Model: text.SanitiseLabel(status.Info.Model),
-		Firmware: text.SanitiseLabel(status.Info.Firmware), LoggedIn: status.Info.LoggedIn, FreeSlots: status.Info.FreeSlots,
+		Device: apiform.Device(row, view.VersionsPerNode()[n.ID()]), Label: text.SanitiseLabel(status.Info.Label),
+		Model: text.SanitiseLabel(status.Info.Model), Firmware: text.SanitiseLabel(status.Info.Firmware),
+		LoggedIn: status.Info.LoggedIn, FreeSlots: status.Info.FreeSlots,
 		UserTries: status.Tries.User, SOTries: status.Tries.SO,
 	}
 	d.ReportedAt = status.ProbedAt.UTC()
@@ -172,6 +188,7 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	} else if errors.Is(status.Err, hsm.ErrInUse) {
 		d.Cause = api.CauseDeviceInUse
 	}
+
 	d.Restored = (*api.Restored)(s.report().RestoreProgress)
 	d.UnknownObjects = status.Objects.Undetermined
 	d.Aside = quarantinedToWire(status.Objects.Quarantined)
@@ -182,10 +199,12 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	return d, nil
 }
 
-// The numbers of objects that are kept aside which fit into the answer to a client, and to a member.
+// maxQuarantined and maxQuarantinedToMember are the numbers of quarantined objects that fit into a
+// response to a client and to a member. These are objects in the device that are unknown to the cluster.
 const maxQuarantined, maxQuarantinedToMember = 50_000, 3000
 
-// detailsForMember is deviceDetails within the limit of an answer between nodes.
+// detailsForMember is like [Server.deviceDetails], but truncates the list of quarantined objects if the
+// response would not fit into an RPC with 1 KiB to spare.
 func (s *Server) detailsForMember(ctx context.Context, q struct{}) (api.DeviceDetails, error) {
 	d, err := s.deviceDetails(ctx, q)
 	if encoded, _ := local.WireEncoder.Marshal(d); len(encoded) > transport.MaxBodySize-1024 {
@@ -194,6 +213,8 @@ func (s *Server) detailsForMember(ctx context.Context, q struct{}) (api.DeviceDe
 	return d, err
 }
 
+// truncateQuarantined shortens d.Aside to at most limit objects, and counts the omitted ones in
+// d.MoreAside.
 func truncateQuarantined(d *api.DeviceDetails, limit int) {
 	if more := len(d.Aside) - limit; more > 0 {
 		d.Aside, d.MoreAside = d.Aside[:limit], d.MoreAside+more
@@ -202,12 +223,14 @@ func truncateQuarantined(d *api.DeviceDetails, limit int) {
 
 func quarantinedToWire(objects []device.QuarantinedObject) (list []api.AsideObject) {
 	for _, o := range objects {
-		list = append(list, api.AsideObject{Slot: uint32(o.Slot), Type: string(o.Type), Label: o.Label, Incarnation: o.Incarnation, Why: o.Why})
+		list = append(list, api.AsideObject{Slot: uint32(o.Slot), Type: string(o.Type), Label: o.Label,
+			Incarnation: o.Incarnation, Why: o.Why})
 	}
 	return list
 }
 
-// wipeDevice erases a member's device.
+// wipeDevice erases a member's device. An operator must supply a signed order. The local administrator
+// needs none, but can only erase this node's device.
 func wipeDevice(ctx context.Context, r *request, q *api.WipeRequest) (api.Ack, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err

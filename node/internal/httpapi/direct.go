@@ -12,22 +12,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Direct calls endpoints in process, for one request that the Transit port has authenticated. Its errors are of type
-// *api.Error.
+// A Direct calls API endpoints in process, on behalf of one request that the Vault-compatible Transit
+// port has authenticated. Its errors are of type [*api.Error].
 type Direct struct {
 	Server *Server
 	Client *fsm.Client
 	Origin local.Origin
-	// Workload is that of the request's session, if the client is a login.
+	// Workload identifies the program that owns the request's session, if the client is a login.
 	Workload fsm.Workload
 
-	refused atomic.Bool // a call has failed, so KeyToUse is only asked for the explanation
+	// refused is set once Call or a key lookup has failed. A later KeyToUse only serves to explain that
+	// failure, and does not record another refusal.
+	refused atomic.Bool
 }
 
-// emptyHTTPRequest is the HTTP request of every direct call. It is only read.
+// emptyHTTPRequest stands in for the HTTP request in every direct call. It must not be modified.
 var emptyHTTPRequest http.Request
 
-// identifyCaller looks only among the clients, and gives no other role than user.
+// identifyCaller looks up d.Client in view. It ignores operators, and never grants a role other than
+// user.
 func (d *Direct) identifyCaller(_ *http.Request, view *fsm.View) Caller {
 	client, ok := view.Client(d.Client.Fingerprint)
 	if !ok || client.Auth != d.Client.Auth {
@@ -37,18 +40,22 @@ func (d *Direct) identifyCaller(_ *http.Request, view *fsm.View) Caller {
 		client: client, workload: d.Workload}
 }
 
-// Call is Answer without HTTP and JSON. query has the route's type of request, and answer points to its type of
-// response. age is that of the state, as in the header of an answer.
+// Call is like [Server.HandleRequest], but without HTTP and JSON. The route's endpoint must have been
+// created by [withBody]. query must have the route's request type, and response must point to its
+// response type. age is the age of the state that was used, as an HTTP response reports it in a header.
 func (d *Direct) Call(ctx context.Context, route string, query, response any) (age float64, err error) {
 	s, started := d.Server, time.Now()
 	callCtx := newRequestContext(local.WithOrigin(ctx, &d.Origin), started.Add(requestTimeout))
 	defer callCtx.close()
+
 	e := s.named[route]
-	r := &request{server: s, node: s.node, route: e.route, http: &emptyHTTPRequest, who: d.identifyCaller, view: s.node.View()}
+	r := &request{server: s, node: s.node, route: e.route, http: &emptyHTTPRequest, who: d.identifyCaller,
+		view: s.node.View()}
 	r.caller = d.identifyCaller(nil, r.view)
 	if e.route.Changes {
 		r.id = local.NewRequestID()
 	}
+
 	if err = r.authorise(callCtx); err != nil {
 		r.noteRefusal(callCtx, err)
 	} else {
@@ -64,7 +71,8 @@ func (d *Direct) Call(ctx context.Context, route string, query, response any) (a
 	return r.ageOf(), nil
 }
 
-// SeemsFree reports whether, by this node's state, the client could create a key of this name now.
+// SeemsFree reports whether the client could create a key with the given name now: the name is unused,
+// the node has a quorum, and the client has permission. It uses the local state, which may be stale.
 func (d *Direct) SeemsFree(name string) bool {
 	n := d.Server.node
 	_, exists := n.View().Key(name)
@@ -76,8 +84,11 @@ func (d *Direct) caller() local.Caller {
 		Workload: d.Workload}
 }
 
-// KeyToUse is keys.Keys.LookUpForOperation. The key has only the fields that a use depends on. A refusal is recorded as that
-// of the use, which will not follow.
+// KeyToUse looks up a key for the operation verb, using keys.Keys.LookUpForOperation. The result has
+// only the fields on which an operation depends.
+//
+// If the lookup fails, the operation will not be attempted, so KeyToUse records the failure as that of
+// the operation. It records nothing if an earlier call has failed or auditing is unavailable.
 func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.Key, error) {
 	s := d.Server
 	permission, err := verbsFromWire([]api.Verb{verb})
@@ -89,10 +100,12 @@ func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.K
 	if err != nil {
 		if name, number, _ := keys.SplitVersion(ref); !d.refused.Swap(true) && s.node.AuditErr() == nil {
 			s.keys.OperationLog.Record(ctx, caller, nil, name, number, permission, err)
-			_, err = s.keys.AuditResult(local.WithOrigin(ctx, &d.Origin), caller, nil, name, number, permission, keys.OperationResult{}, err)
+			_, err = s.keys.AuditResult(local.WithOrigin(ctx, &d.Origin), caller, nil, name, number, permission,
+				keys.OperationResult{}, err)
 		}
 		return api.Key{}, s.TranslateAndLogError(err)
 	}
+
 	wire := api.Key{Name: key.Name, Type: string(key.Type), Usage: verbsToWire(key.Usage), Newest: uint32(key.Newest)}
 	wire.Labels = make(map[string]string, len(key.Labels))
 	for _, l := range key.Labels {

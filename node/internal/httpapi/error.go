@@ -23,8 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// errorMapping translates one of our errors for the API. The first match counts, so an unknown
-// outcome comes before its cause.
+// An errorMapping assigns an API error code and a hint to the errors that wrap a sentinel error.
 type errorMapping struct {
 	sentinel error
 	code     api.Code
@@ -39,12 +38,15 @@ const (
 	hintEmptyFolder = "a node joins another cluster only with an empty data folder" + hints.KeepDataDir
 )
 
+// errorMappings returns the mappings in order of priority. An error can wrap several sentinels, and the
+// first match is used. An unknown outcome comes first, so that it takes precedence over its cause.
 func errorMappings() []errorMapping {
 	return []errorMapping{
 		{replog.ErrOutcomeUnknown, api.CodeTimeout,
 			"repeat it with the same " + api.HeaderRequest + ": it is done only once, even if this one was carried out"},
 		{local.ErrSinkMissing, api.CodeUnavailable, hints.AddSink},
-		{local.ErrAuditSink, api.CodeUnavailable, "ask another node; this one goes on by itself when the sink works again"},
+		{local.ErrAuditSink, api.CodeUnavailable,
+			"ask another node; this one goes on by itself when the sink works again"},
 		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hints.SecondCluster},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
 		{local.ErrSealed, api.CodeSealed, hints.Default(api.CodeSealed)},
@@ -61,17 +63,21 @@ func errorMappings() []errorMapping {
 		{local.ErrDKEKNotImported, api.CodeNoDKEK, hints.FinishRebuild},
 		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Default(api.CodeNoDKEK)},
 		{local.ErrUnchanged, api.CodeUnchanged, hints.Default(api.CodeUnchanged)},
-		{local.ErrTooFewShares, api.CodeWrongState, "nodectl dkek status names the holders without a readable share, and says why"},
-		{device.ErrRekey, api.CodeUnavailable, "nothing was changed: try again when devices are refilled; nodectl dkek status says how far the rekey is"},
+		{local.ErrTooFewShares, api.CodeWrongState,
+			"nodectl dkek status names the holders without a readable share, and says why"},
+		{device.ErrRekey, api.CodeUnavailable,
+			"nothing was changed: try again when devices are refilled; nodectl dkek status says how far the rekey is"},
 		{device.ErrDeviceBlank, api.CodeNoDKEK, hintProvision},
 		{device.ErrForeignDKEK, api.CodeNoDKEK,
 			"use the device that belongs to this node; or, where nothing in this one is needed: " +
 				"nodectl device replace --node NODE --reason TEXT, which initialises it"},
-		{local.ErrNotHere, api.CodeUnavailable, "see nodectl cluster status: the nodes whose devices hold the key do not answer"},
+		{local.ErrNotHere, api.CodeUnavailable,
+			"see nodectl cluster status: the nodes whose devices hold the key do not answer"},
 		{local.ErrForbidden, api.CodeForbidden, hints.Default(api.CodeForbidden)},
 		{replog.ErrRemoved, api.CodeUnavailable, "ask another node"},
 		{replog.ErrClosed, api.CodeUnavailable, "ask another node"},
-		{hostlog.ErrNotAttached, api.CodeNoQuorum, "correct the program that embeds this node: it has to call Replica.Attach when it has opened its log"},
+		{hostlog.ErrNotAttached, api.CodeNoQuorum,
+			"correct the program that embeds this node: it has to call Replica.Attach when it has opened its log"},
 		{replog.ErrNoLeader, api.CodeNoQuorum, hints.Default(api.CodeNoQuorum)},
 		{replog.ErrMmapUnsupported, api.CodeUnsupported,
 			"stop the node, move its data folder to a local disk (ext4, xfs), name that folder in dir, and start it"},
@@ -81,31 +87,39 @@ func errorMappings() []errorMapping {
 		{replog.ErrNotAppended, api.CodeNoQuorum, "nothing was changed: try again"},
 		{replog.ErrTooLarge, api.CodeTooLarge, hints.Default(api.CodeTooLarge)},
 		{device.ErrSOPINRejected, api.CodeWrongPIN, "on that node: nodectl device enter so-pin"},
-		{device.ErrSOPINLastTry, api.CodePINBlocked, "put in another device, then nodectl device replace --node NODE --reason TEXT"},
-		{device.ErrPINRejected, api.CodeWrongPIN, "enter another PIN, or set a new one by the SO-PIN, on that node: nodectl device pin unblock"},
+		{device.ErrSOPINLastTry, api.CodePINBlocked,
+			"put in another device, then nodectl device replace --node NODE --reason TEXT"},
+		{device.ErrPINRejected, api.CodeWrongPIN,
+			"enter another PIN, or set a new one by the SO-PIN, on that node: nodectl device pin unblock"},
 		{device.ErrPINLastTry, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
-		{device.ErrPINDerived, api.CodeNotAllowed, "put the PIN into a file, name that in the device's URI (pin-source=file:PATH), " +
-			"start again, then nodectl device pin unblock; or keep the derived PIN: pin unblock without a source sets it again"},
+		{device.ErrPINDerived, api.CodeNotAllowed,
+			"put the PIN into a file, name that in the device's URI (pin-source=file:PATH), " +
+				"start again, then nodectl device pin unblock; or keep the derived PIN: pin unblock without a source sets it again"},
 		{device.ErrNoSOPIN, api.CodeWrongState, "on that node: nodectl device enter so-pin, then try again"},
 		{device.ErrNoPIN, api.CodeSealed, hintPIN},
 		{hsm.ErrDefaultPIN, api.CodeNotAllowed,
 			"stop the node, set PINs of your own with nodectl device pin change --device URI (and --so), put them where the node reads them, and start it"},
 		{hsm.ErrPINBlocked, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
-		{hsm.ErrDecryption, api.CodeDecryption, "the ciphertext was changed, or belongs to another key, version (NAME@2) or additional data"},
+		{hsm.ErrDecryption, api.CodeDecryption,
+			"the ciphertext was changed, or belongs to another key, version (NAME@2) or additional data"},
 		{hsm.ErrUnsupported, api.CodeUnsupported, hints.Default(api.CodeUnsupported)},
 		{hsm.ErrBadInput, api.CodeBadRequest, ""},
-		{hsm.ErrTooLarge, api.CodeTooLarge, "sign or take the MAC of its hash; or encrypt a random data key with the custodians, and the " +
-			"document with that; for an HMAC, choose a hash that is as long as the key"},
+		{hsm.ErrTooLarge, api.CodeTooLarge,
+			"sign or take the MAC of its hash; or encrypt a random data key with the custodians, and the " +
+				"document with that; for an HMAC, choose a hash that is as long as the key"},
 		{hsm.ErrBadPINFormat, api.CodeBadRequest, ""},
 		{hsm.ErrSharesMissing, api.CodeNoDKEK, hintProvision},
 		{hsm.ErrNotInitialised, api.CodeNoDKEK, hintProvision},
 		{hsm.ErrNotLoggedIn, api.CodeSealed, hintPIN},
-		{context.DeadlineExceeded, api.CodeTimeout, "look before you repeat it; a change is repeated with the same " + api.HeaderRequest},
-		{context.Canceled, api.CodeUnavailable, "the node stops or the request was called off: ask another node"},
+		{context.DeadlineExceeded, api.CodeTimeout,
+			"look before you repeat it; a change is repeated with the same " + api.HeaderRequest},
+		{context.Canceled, api.CodeUnavailable,
+			"the node stops or the request was called off: ask another node"},
 	}
 }
 
-// ToAPIError translates an error for the caller.
+// ToAPIError converts a non-nil error to the form in which the API reports it. An unrecognised error
+// gets the code [api.CodeInternal]. The result is a new value, which the caller may modify.
 func (s *Server) ToAPIError(err error) *api.Error {
 	apiErr := &api.Error{Code: api.CodeInternal, Message: err.Error(), Hint: hints.Default(api.CodeInternal)}
 	var known *api.Error
@@ -119,17 +133,20 @@ func (s *Server) ToAPIError(err error) *api.Error {
 		apiErr = &copied
 	case errors.As(err, &stateErr) && !errors.Is(err, replog.ErrOutcomeUnknown):
 		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(stateErr.Code), stateErr.Message, ""
-		if causes.IsAlteredEntry(stateErr.Message) { // also from another node
+		if causes.IsAlteredEntry(stateErr.Message) { // match the text, since the error may be from another node
 			apiErr.Hint = hintHostProgram
 		}
 		if fsm.IsClientNotListed(stateErr) {
 			apiErr.Hint = hintNotNamed
 		}
-	case errors.As(err, &peerErr) && peerErr.Sentinel == nil && api.Code(peerErr.Code).Known() && !errors.Is(err, local.ErrNotHere):
-		// ErrNotHere is left out, because it has the errors of several nodes.
+	case errors.As(err, &peerErr) && peerErr.Sentinel == nil && api.Code(peerErr.Code).Known() &&
+		!errors.Is(err, local.ErrNotHere):
+		// ErrNotHere is excluded because it wraps the errors of several nodes.
 		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(peerErr.Code), peerErr.Message, ""
-	case errors.As(err, &peerErr) && peerErr.Code == transport.CodeNotMember && !errors.Is(err, replog.ErrOutcomeUnknown):
-		apiErr.Code, apiErr.Hint = api.CodeUnavailable, "the other node has yet to catch up, or this one was removed: try again, or ask another node"
+	case errors.As(err, &peerErr) && peerErr.Code == transport.CodeNotMember &&
+		!errors.Is(err, replog.ErrOutcomeUnknown):
+		apiErr.Code, apiErr.Hint = api.CodeUnavailable,
+			"the other node has yet to catch up, or this one was removed: try again, or ask another node"
 	case errors.As(err, &abortErr):
 		apiErr.Code, apiErr.Message, apiErr.Hint = api.CodeWrongState, abortErr.Detail, ""
 	case errors.As(err, &pinErr) && !errors.Is(err, hsm.ErrPINBlocked):
@@ -140,6 +157,8 @@ func (s *Server) ToAPIError(err error) *api.Error {
 	default:
 		s.applyErrorMapping(apiErr, err)
 	}
+
+	// Identify the device, the share holder and the node that the error concerns.
 	var deviceErr *hsm.Error
 	if errors.As(err, &deviceErr) {
 		apiErr.Device = deviceErr.Device
@@ -152,6 +171,8 @@ func (s *Server) ToAPIError(err error) *api.Error {
 		apiErr.Node = s.node.Name()
 	}
 	apiErr.Message = api.Plain(apiErr.Message)
+
+	// The cause lets programs distinguish between errors that have the same code.
 	if errors.Is(err, local.ErrRebuilding) || errors.Is(err, local.ErrDKEKNotImported) {
 		apiErr.Cause = api.CauseRebuilding
 	} else if errors.Is(err, local.ErrFenced) {
@@ -160,7 +181,7 @@ func (s *Server) ToAPIError(err error) *api.Error {
 		apiErr.Cause = api.CauseSinkMissing
 	} else if errors.As(err, new(members.LastCopyError)) {
 		apiErr.Cause = api.CauseLastCopy
-	} else if stateErr != nil || peerErr != nil { // neither the state nor a member can send a cause
+	} else if stateErr != nil || peerErr != nil { // neither type carries a cause, so it must be inferred
 		apiErr.Cause = causes.FromError(apiErr)
 	} else if errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.DKEKBeingCreatedError)) {
 		apiErr.Cause = api.CauseDKEKNotCreated
@@ -168,6 +189,9 @@ func (s *Server) ToAPIError(err error) *api.Error {
 	return apiErr
 }
 
+// applyErrorMapping sets the code and the hint of apiErr from the first of the [errorMappings] that
+// matches err. It then adapts the hint to the node's situation, and adds the leader's address if err has
+// it.
 func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	for _, m := range errorMappings() {
 		if errors.Is(err, m.sentinel) {
@@ -178,6 +202,8 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	if apiErr.Code == api.CodeInternal && device.IsDeviceError(err) {
 		apiErr.Code, apiErr.Hint = api.CodeDevice, "look at the device: nodectl device info --node "+s.node.Name()
 	}
+
+	// Most of these hints concern an embedded node, which uses the Raft log of its host program.
 	if errors.As(err, new(*hostlog.ResultError)) {
 		apiErr.Hint = hintHostProgram
 	}
@@ -188,20 +214,22 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	switch isStale := apiErr.Code == api.CodeStale; {
 	case (isStale || apiErr.Code == api.CodeNoQuorum) && errors.As(err, &hostLeaderErr):
 		apiErr.Hint = leadElsewhere(hostLeaderErr)
-	case (isStale || apiErr.Code == api.CodeWrongState) && errors.Is(err, replog.ErrHostRestored) && s.node.IsHostBackupTooOld():
+	case (isStale || apiErr.Code == api.CodeWrongState) && errors.Is(err, replog.ErrHostRestored) &&
+		s.node.IsHostBackupTooOld():
 		apiErr.Hint = "the backup is from before the custodians had a cluster: " + hints.RestoreLaterBackup
 	case isStale && errors.Is(err, replog.ErrHostRestored):
 		apiErr.Hint = "to go on, at this node: nodectl cluster resume"
 	case apiErr.Hint == hints.Default(api.CodeNoQuorum) && s.node.IsCatchingUp():
 		apiErr.Hint = "this node is starting or catching up: try again, or ask another node; nodectl cluster status --wait waits for it"
 	}
+
 	var notLeaderErr *replog.NotLeaderError
 	if errors.As(err, &notLeaderErr) {
 		apiErr.Leader = notLeaderErr.Leader.Addr
 	}
 }
 
-// TranslateAndLogError is Explain, and logs the error if the API has no code for it.
+// TranslateAndLogError is like [Server.ToAPIError], but also logs err if its code is [api.CodeInternal].
 func (s *Server) TranslateAndLogError(err error) *api.Error {
 	apiErr := s.ToAPIError(err)
 	if apiErr.Code == api.CodeInternal {
@@ -210,19 +238,19 @@ func (s *Server) TranslateAndLogError(err error) *api.Error {
 	return apiErr
 }
 
-// writeError answers with an error and returns its code.
+// writeError writes err as a JSON error response and returns its code.
 func (s *Server) writeError(w http.ResponseWriter, err error) api.Code {
 	apiErr := s.TranslateAndLogError(err)
 	content, err := json.Marshal(apiErr)
 	if err != nil {
 		content = []byte(`{"code":"internal","message":"the error cannot be written"}`)
 	}
-	s.heads(w, s.stateAge(false))
+	s.heads(w, s.stateAge(false /* fresh */))
 	w.Header().Set("Content-Type", api.TypeJSON)
 	if apiErr.RetryAfterSeconds > 0 {
 		w.Header().Set("Retry-After", strconv.FormatFloat(math.Ceil(apiErr.RetryAfterSeconds), 'f', 0, 64))
 	}
 	w.WriteHeader(apiErr.Code.Status())
-	w.Write(append(content, '\n')) // the client has gone if this fails
+	w.Write(append(content, '\n')) // a failure means that the client has disconnected
 	return apiErr.Code
 }

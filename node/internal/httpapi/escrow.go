@@ -8,6 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// openEscrow opens an escrow ceremony, which gives each of several people an encrypted file with a share
+// of the DKEK. A threshold of these files can recover the DKEK if all nodes are lost.
 func openEscrow(ctx context.Context, r *request, q *api.EscrowRequest) (api.Ceremony, error) {
 	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
@@ -30,6 +32,8 @@ func openEscrow(ctx context.Context, r *request, q *api.EscrowRequest) (api.Cere
 	return r.opened(r.server.ceremonies.OpenEscrow(ctx, people, options))
 }
 
+// fetchEscrowFile returns a person's escrow file. This node must be the writer that is assigned to that
+// person.
 func fetchEscrowFile(ctx context.Context, r *request, q *api.EscrowFileRequest) (api.EscrowFile, error) {
 	id, err := parseCeremonyID(q.Ceremony)
 	if err != nil {
@@ -39,7 +43,9 @@ func fetchEscrowFile(ctx context.Context, r *request, q *api.EscrowFileRequest) 
 	return api.EscrowFile{File: file}, err
 }
 
-// collectEscrowFile does for the operators behind an escrow that allows it what otherwise needs the node's socket.
+// collectEscrowFile lets an operator do remotely what otherwise requires the node's Unix socket. It
+// returns a person's escrow file or, if q.SHA256 is set, records that the file has been saved. The
+// escrow must allow collection, and the caller must have requested or approved it.
 func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequest) (none api.EscrowFile, _ error) {
 	id, err := parseCeremonyID(q.Ceremony)
 	if err != nil {
@@ -56,6 +62,7 @@ func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequ
 	if err != nil {
 		return none, err
 	}
+
 	caller := r.caller.Fingerprint.String()
 	hasApproved := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == caller })
 	switch {

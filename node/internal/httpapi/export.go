@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// openExport opens a ceremony that exports the DKEK as share files, one from each participating holder.
 func openExport(ctx context.Context, r *request, q *api.ExportDKEKRequest) (api.Ceremony, error) {
 	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
@@ -28,6 +29,7 @@ func openExport(ctx context.Context, r *request, q *api.ExportDKEKRequest) (api.
 	return r.opened(r.server.ceremonies.OpenDKEKExport(ctx, options))
 }
 
+// exportShare returns this node's share file for the open export, encrypted under the key in secrets[0].
 func exportShare(ctx context.Context, r *request, secrets []*secret.Bytes) (api.ShareFile, error) {
 	id, file, err := r.server.ceremonies.ExportShare(ctx, r.asCaller(), secrets[0])
 	if err != nil {
@@ -36,6 +38,7 @@ func exportShare(ctx context.Context, r *request, secrets []*secret.Bytes) (api.
 	return api.ShareFile{Ceremony: id.String(), File: file}, nil
 }
 
+// recordShareWritten records that the caller has saved a share file of an export or an escrow.
 func recordShareWritten(ctx context.Context, r *request, q *api.WrittenRequest) (api.Ceremony, error) {
 	id, err := parseCeremonyID(q.Ceremony)
 	if err != nil {

@@ -14,6 +14,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 )
 
+// A former device is one that left the cluster while it still had a DKEK, with which it can unwrap keys.
+// The replicated state lists these devices. If the list is full, one overflow row without a serial
+// number counts the rest.
+
+// retireDevice records what became of a former device: it was wiped or destroyed, is kept, or is lost.
+// With q.KCV, the check value of its DKEK, a lost device does not have to be in the list.
 func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ack, error) {
 	var body fsm.Body = &fsm.DeviceRetire{Serial: q.Serial, Index: q.Index, Lost: q.Lost, Reason: q.Reason}
 	feature := "retiring a device"
@@ -21,15 +27,18 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 		if q.Lost || q.KCV != "" {
 			return api.Ack{}, local.Malformed("kept cannot be combined with lost or kcv")
 		}
-		body, feature = &fsm.DeviceKeep{Serial: q.Serial, Index: q.Index, Reason: q.Reason}, "recording a device as kept"
+		body, feature = &fsm.DeviceKeep{Serial: q.Serial, Index: q.Index, Reason: q.Reason},
+			"recording a device as kept"
 	}
 	if q.KCV != "" {
 		kcv, err := dkek.ParseKCV(q.KCV)
 		if err != nil || !q.Lost {
 			return api.Ack{}, local.Malformed("kcv: want 16 hexadecimal digits, and only for a lost device")
 		}
-		body, feature = &fsm.DeviceLost{Serial: q.Serial, KCV: kcv, Reason: q.Reason}, "recording the loss of a device that is not listed"
+		body, feature = &fsm.DeviceLost{Serial: q.Serial, KCV: kcv, Reason: q.Reason},
+			"recording the loss of a device that is not listed"
 	}
+
 	if err := r.node.AwaitKindSupport(ctx, body.Kind(), feature); err != nil {
 		return api.Ack{}, err
 	}
@@ -39,7 +48,9 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 	return api.Ack{Index: r.view.Index()}, nil
 }
 
-// formerDeviceWarnings warns of devices that left with the DKEK, or with a former one. A lost one is a weakness while it opens a live key.
+// formerDeviceWarnings warns of devices that left with the current DKEK or a former one. A lost device
+// is reported as a weakness for as long as it may be able to unwrap a key version that has not been
+// destroyed.
 func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
 	for d := range view.FormerDevices() {
 		whichDKEK, remedy := "the DKEK", "replace the DKEK and rotate the keys, see docs/repair/stolen.md"
@@ -48,15 +59,18 @@ func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
 			remedy = fmt.Sprintf("it last reported %v, but may have been refilled since: "+
 				"replace the DKEK again and rotate the keys, see docs/repair/stolen.md", d.KCV)
 		} else if exposure.Replaced {
-			whichDKEK, remedy = "a former DKEK", "with an old backup it gives keys of nodectl key list --older: rotate those whose newest version is older, "+
-				"encrypt stored data again, and only then delete the old versions (docs/repair/stolen.md)"+
-				"; this warning ends when those are destroyed, after the wait of their deletion"
+			whichDKEK, remedy = "a former DKEK",
+				"with an old backup it gives keys of nodectl key list --older: rotate those whose newest version is older, "+
+					"encrypt stored data again, and only then delete the old versions (docs/repair/stolen.md)"+
+					"; this warning ends when those are destroyed, after the wait of their deletion"
 		}
 		for m := range view.Members() {
 			if d.Serial != "" && m.Device != nil && m.Device.Serial == d.Serial {
-				remedy = m.Name + " still uses it, so a rekey gives it the new DKEK too: replace that device or node first; " + remedy
+				remedy = m.Name +
+					" still uses it, so a rekey gives it the new DKEK too: replace that device or node first; " + remedy
 			}
 		}
+
 		subject := fmt.Sprintf("device %s %s, which %s had,", d.Kind, d.Serial, d.Name)
 		if d.Name == "" {
 			subject = "device " + d.Serial
@@ -64,23 +78,27 @@ func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
 		lost := d.Lost != "" && exposure.OpensKeys
 		if d.Serial == "" {
 			subject = "a device that the list had no room for"
-			w.add(api.TopicFormerDevice, d.Open > 0, "%s left with the DKEK, and the list had no room: see \"device unlisted\" in nodectl audit. For each, %s",
+			w.add(api.TopicFormerDevice, d.Open > 0,
+				"%s left with the DKEK, and the list had no room: see \"device unlisted\" in nodectl audit. For each, %s",
 				words.Count(int(d.Open), "more device"), s.wipeAdvice(d))
 		} else if d.Kept != "" {
 			wrapsKeys := !exposure.Replaced || (view.IsFormer(exposure.KCV) && view.RewrapDue())
 			w.add(api.TopicFormerDevice, wrapsKeys, "%s is kept (%s) and still has %s: store it as safely as the "+
 				"share files until a rekey has replaced that DKEK (docs/tasks/rekey.md)", subject, d.Kept, whichDKEK)
-		} else if !lost { // a lost device leaves once more with the restore of a backup in which a member has it
+		} else if !lost {
+			// A lost device gets only the warning below. It can be unresolved as well, because restoring a backup in
+			// which a member still has the device makes it leave again.
 			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", subject, whichDKEK, s.wipeAdvice(d))
 		}
-		w.add(api.TopicWeakness, lost, "%s is lost with %s %v (%s): %s", subject, whichDKEK, exposure.KCV, d.Lost, remedy)
+		w.add(api.TopicWeakness, lost, "%s is lost with %s %v (%s): %s",
+			subject, whichDKEK, exposure.KCV, d.Lost, remedy)
 	}
 }
 
 // wipeAdvice returns what to do about a former device. It does not advise a wipe if the device may belong to a second
 // cluster that runs, because the device may then have the only copy of an acknowledged key.
 func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
-	unlisted := d.Serial == "" // the row counts devices of any member
+	unlisted := d.Serial == "" // the overflow row counts the devices of any member
 	mayHaveDevice := func(m recovery.RunningLostMember) bool { return unlisted || m.ID == d.Node }
 	if s.node.FencedErr() != nil || slices.ContainsFunc(s.parts.Fencer.RunningLostMembers(), mayHaveDevice) {
 		return hints.RescueFirst
@@ -88,6 +106,9 @@ func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
 	if unlisted {
 		return hints.RetireDevice(hints.UnlistedDevices)
 	}
+
+	// After a rebuild, the device may come from the previous cluster, which calls for a check before the
+	// wipe.
 	advice := hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)
 	view := s.node.View()
 	_, isMember := view.Member(d.Node)
