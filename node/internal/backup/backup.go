@@ -151,7 +151,7 @@ func (b *Manager) recordNewest(r *Record) {
 	b.newest.Update(func(newest **Record) bool {
 		if old := *newest; old != nil {
 			order := slices.Compare(r.sortKey(), old.sortKey())
-			if addsContents := old.Contents == nil && r.Contents != nil; order < 0 || order == 0 && !addsContents {
+			if addsContents := old.Contents == nil && r.Contents != nil; order < 0 || (order == 0 && !addsContents) {
 				return false
 			}
 		}

@@ -139,7 +139,7 @@ func (r *Record) urgentChanges(view *fsm.View) (changes []string) {
 // the backup. It returns the zero value if r is nil, or if the backup or view has no DKEK.
 func (r *Record) safetyFacts(view *fsm.View) safety.Backup {
 	proven, ok := view.ProvenSharing()
-	if r == nil || !ok || r.Contents != nil && !r.Contents.DKEK {
+	if r == nil || !ok || (r.Contents != nil && !r.Contents.DKEK) {
 		return safety.Backup{}
 	}
 	rekeyed := cmp.Or(r.Contents, &Contents{}).Rekeyed
@@ -169,7 +169,8 @@ func rewrapEnd(view *fsm.View, kcv dkek.KCV) []uint64 {
 	var end []uint64
 	var last uint64
 	for c := range view.CeremoniesExceptKeyUses() {
-		if last = max(last, c.Closed); c.Kind != fsm.CeremonyRewrap || c.Outcome != fsm.OutcomeSuccess {
+		last = max(last, c.Closed)
+		if c.Kind != fsm.CeremonyRewrap || c.Outcome != fsm.OutcomeSuccess {
 			continue
 		}
 		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Source.KCV == kcv &&

@@ -160,7 +160,9 @@ func (d *Manager) recordOf(c *fsm.Ceremony) *Record {
 func (d *Manager) addRecords(records ...*Record) {
 	d.history.Update(func(h *History) (changed bool) {
 		for _, r := range records {
-			changed = r != nil && h.add(r) || changed
+			if r != nil && h.add(r) {
+				changed = true
+			}
 		}
 		return changed
 	})

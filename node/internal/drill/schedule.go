@@ -153,7 +153,8 @@ func (d *Manager) checkCanOpen(ctx context.Context, view *fsm.View) error {
 		if ceremony.IsClientRequest(c.Kind) {
 			continue // these ceremonies have separate quotas
 		}
-		if open++; ceremony.MayEndDrill(c.Kind) {
+		open++
+		if ceremony.MayEndDrill(c.Kind) {
 			return fmt.Errorf("the %s ceremony %s has to end first", c.Kind, c.ID)
 		}
 	}

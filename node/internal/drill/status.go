@@ -71,7 +71,8 @@ func (d *Manager) summariseSchedules(view *fsm.View) (interval time.Duration, no
 		if s.interval == 0 {
 			continue
 		}
-		if nodes = append(nodes, m.Name); interval == 0 || s.interval < interval {
+		nodes = append(nodes, m.Name)
+		if interval == 0 || s.interval < interval {
 			interval = s.interval
 		}
 		if !d.node.IsReachable(m.ID) {

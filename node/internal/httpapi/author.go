@@ -124,7 +124,8 @@ func addLastingChanges(made *api.Made, view *fsm.View, matches func(*fsm.Attribu
 	listed := map[string]int{}
 	made.MoreChanges = map[string]int{}
 	for lasting := range fsm.LastingChanges(view, matches) {
-		if listed[lasting.Effect]++; listed[lasting.Effect] > api.MaxPage {
+		listed[lasting.Effect]++
+		if listed[lasting.Effect] > api.MaxPage {
 			made.MoreChanges[lasting.Effect]++
 			continue
 		}
@@ -192,7 +193,8 @@ func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 	}
 	for v := range view.PendingVersions() {
 		if view.ByFormerOperator(v.Deleted) {
-			if deletions = append(deletions, nameOfVersion(view, v)); len(deletions) == min(maxNamesInWarning, counts.PendingByFormer) {
+			deletions = append(deletions, nameOfVersion(view, v))
+			if len(deletions) == min(maxNamesInWarning, counts.PendingByFormer) {
 				break
 			}
 		}

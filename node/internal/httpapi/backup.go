@@ -40,7 +40,7 @@ func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	w.Header().Set("Content-Type", api.TypeBackup)
 	out := &deadlineWriter{w: w, control: http.NewResponseController(w), headOnly: r.http.Method == http.MethodHead}
 	switch err = r.server.parts.Backups.Send(out, view, r.http.Header.Get(api.HeaderWillConfirm) != ""); {
-	case err == nil || out.started && out.headOnly:
+	case err == nil || (out.started && out.headOnly):
 		return nil
 	case errors.Is(err, backup.ErrKeyRotating):
 		return &api.Error{Code: api.CodeUnavailable, Message: err.Error(),

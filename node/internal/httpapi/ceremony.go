@@ -176,7 +176,8 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 	}
 
 	set := operatorSetByNumber(view, open.Govern.Number)
-	wire.Needed, wire.AskedBy, wire.Denials = view.Needed(c, open, set), requesterToWire(view, open, set), denialsToWire(view, c, open, set)
+	wire.Needed = view.Needed(c, open, set)
+	wire.AskedBy, wire.Denials = requesterToWire(view, open, set), denialsToWire(view, c, open, set)
 	for _, approval := range c.Approvals {
 		operator, _ := view.Signer(open, set, approval.Operator)
 		wire.Approvals = append(wire.Approvals, api.Approval{

@@ -41,7 +41,8 @@ func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (
 	var size pageSize
 	for _, row := range rows[:min(limit, len(rows))] {
 		wire := r.server.ceremonyToWire(r.view, row, at)
-		if wire.Open = []byte{}; !size.takes(wire, largePage) {
+		wire.Open = []byte{} // a list omits the encoded requests
+		if !size.takes(wire, largePage) {
 			break
 		}
 		list.Ceremonies, list.Newest = append(list.Ceremonies, wire), max(list.Newest, row.Opened)

@@ -135,7 +135,7 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 		return api.JoinResponse{}, &api.Error{Code: api.CodeExpired, Message: "the token is stale: " + err.Error(),
 			Hint: "the member's key was rotated after the token was made, or another node has its address: make another with nodectl cluster token"}
 	}
-	if dial := new(net.OpError); ctx.Err() == nil && (errors.Is(err, syscall.ECONNREFUSED) || errors.As(err, &dial) && dial.Op == "dial") {
+	if ctx.Err() == nil && isDialError(err) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeInternal, Message: err.Error(),
 			Hint: "the member that the token names cannot be reached from here: " +
 				"if it is down, was removed or has moved, make another token with nodectl cluster token --via NODE"}
@@ -151,6 +151,11 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 	response := api.JoinResponse{Cluster: r.server.cluster(r.view), Node: r.node.ID().String(), Before: isRetry}
 	response.Cluster.ID = r.node.ClusterID().String()
 	return response, nil
+}
+
+func isDialError(err error) bool {
+	var opErr *net.OpError
+	return errors.Is(err, syscall.ECONNREFUSED) || (errors.As(err, &opErr) && opErr.Op == "dial")
 }
 
 // awaitMembership waits for up to catchUpTimeout until the local state lists this node as a member. It
@@ -357,7 +362,8 @@ func findMember(view *fsm.View, text string) (*fsm.Member, error) {
 		if m.Name == text || m.ID.String() == text {
 			return m, nil
 		}
-		if text != "" && (strings.HasPrefix(m.Name, text) || len(text) >= api.ShortestID && strings.HasPrefix(m.ID.String(), text)) {
+		isIDPrefix := len(text) >= api.ShortestID && strings.HasPrefix(m.ID.String(), text)
+		if text != "" && (strings.HasPrefix(m.Name, text) || isIDPrefix) {
 			found = append(found, m)
 		}
 	}

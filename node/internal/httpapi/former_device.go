@@ -27,16 +27,16 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 		if q.Lost || q.KCV != "" {
 			return api.Ack{}, local.Malformed("kept cannot be combined with lost or kcv")
 		}
-		body, feature = &fsm.DeviceKeep{Serial: q.Serial, Index: q.Index, Reason: q.Reason},
-			"recording a device as kept"
+		body = &fsm.DeviceKeep{Serial: q.Serial, Index: q.Index, Reason: q.Reason}
+		feature = "recording a device as kept"
 	}
 	if q.KCV != "" {
 		kcv, err := dkek.ParseKCV(q.KCV)
 		if err != nil || !q.Lost {
 			return api.Ack{}, local.Malformed("kcv: want 16 hexadecimal digits, and only for a lost device")
 		}
-		body, feature = &fsm.DeviceLost{Serial: q.Serial, KCV: kcv, Reason: q.Reason},
-			"recording the loss of a device that is not listed"
+		body = &fsm.DeviceLost{Serial: q.Serial, KCV: kcv, Reason: q.Reason}
+		feature = "recording the loss of a device that is not listed"
 	}
 
 	if err := r.node.AwaitKindSupport(ctx, body.Kind(), feature); err != nil {
