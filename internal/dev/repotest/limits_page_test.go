@@ -170,7 +170,7 @@ var limits = []limit{
 	{"hsm/pkcs11.MaxSlots", count, "key versions in a PKCS#11 token, if its memory suffices", deviceFull},
 	{"hsm/smartcard.maxSeal", size, "input of AES-GCM in a SmartCard-HSM", tooLarge + ", unless another device takes it"},
 	{"hsm/smartcard.maxCMAC", size, "input of a MAC in a SmartCard-HSM", tooLarge + ", unless another device takes it"},
-	{"node/internal/httpapi.maxAside", count, "listed objects that are quarantined", "the others are counted; fewer are listed through another node"},
+	{"node/internal/httpapi.maxQuarantined", count, "listed objects that are quarantined", "the others are counted; fewer are listed through another node"},
 	{"hsm.MaxPIN", size, "user [PIN](../tasks/pins.md), unless the device has its own rules", "it is refused"},
 	{"hsm.MaxLabel", size, "label of a key in a device", "a longer name is shortened there"},
 
