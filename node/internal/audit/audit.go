@@ -18,19 +18,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// auditSegment is how many audit records one file holds. It is small compared with
+// segmentSize is how many audit records one file holds. It is small compared with
 // fsm.MaxAuditRecords, so that a running node writes a record long before the state forgets it.
-const auditSegment = 1000
+const segmentSize = 1000
 
-const auditFolder = "audit"
+const auditDir = "audit"
 
-// auditEvery is how often a node looks for records to write to disk. It looks several times in
+// writeInterval is how often a node looks for records to write to disk. It looks several times in
 // the time in which the state could forget a file's worth.
-const auditEvery = 500 * time.Millisecond
+const writeInterval = 500 * time.Millisecond
 
-// auditFile names the file that holds records segment*auditSegment+1 and the
+// segmentFile names the file that holds records segment*segmentSize+1 and the
 // following ones.
-func auditFile(segment uint64) string { return fmt.Sprintf("%s/%012d", auditFolder, segment) }
+func segmentFile(segment uint64) string { return fmt.Sprintf("%s/%012d", auditDir, segment) }
 
 // FileStore are the records that the state may have forgotten, on this node's disk.
 type FileStore struct {
@@ -43,28 +43,28 @@ type FileStore struct {
 // written whole, once all its records are there.
 func (a *FileStore) Start() {
 	n := a.Node
-	local.Handle(n, MethodRecords, a.answerRecords)
+	local.Handle(n, MethodRecords, a.handleRecords)
 	n.Go(func(ctx context.Context) {
 		written := map[string]bool{}
-		if names, err := n.Files().List(auditFolder); err == nil {
+		if names, err := n.Files().List(auditDir); err == nil {
 			for _, name := range names {
 				written[name] = true
 			}
 		}
-		tick := wait.AfterAligned(auditEvery) // a watch would wake for every command
-		var expired time.Time
+		tick := wait.AfterAligned(writeInterval) // a watch would wake for every command
+		var lastExpiry time.Time
 		for {
 			select {
 			case <-ctx.Done():
 				return
 			case <-tick:
-				tick = wait.AfterAligned(auditEvery)
+				tick = wait.AfterAligned(writeInterval)
 			}
-			if err := a.write(n.View(), written); err != nil {
+			if err := a.writeSegments(n.View(), written); err != nil {
 				n.Logger().Error("audit: records are not written out yet", "reason", err)
 			}
-			if a.Retention > 0 && n.ConfirmedSinceStart() && time.Since(expired) >= expireEvery {
-				expired = time.Now()
+			if a.Retention > 0 && n.ConfirmedSinceStart() && time.Since(lastExpiry) >= expireInterval {
+				lastExpiry = time.Now()
 				now := min(n.Now().UnixMilli(), n.View().Time()) // a jump of this node's clock alone deletes nothing
 				if err := a.expire(n.View(), time.UnixMilli(now)); err != nil {
 					n.Logger().Warn("audit: old records are not deleted yet", "reason", err)
@@ -74,7 +74,7 @@ func (a *FileStore) Start() {
 	})
 }
 
-func (a *FileStore) write(view *fsm.View, written map[string]bool) error {
+func (a *FileStore) writeSegments(view *fsm.View, written map[string]bool) error {
 	head, _ := view.AuditHead()
 	first := uint64(1)
 	for r := range view.Audit(0) {
@@ -82,15 +82,15 @@ func (a *FileStore) write(view *fsm.View, written map[string]bool) error {
 		break
 	}
 	// The first segment of which all records are still there.
-	for segment := (first + auditSegment - 2) / auditSegment; (segment+1)*auditSegment <= head; segment++ {
-		name := auditFile(segment)
+	for segment := (first + segmentSize - 2) / segmentSize; (segment+1)*segmentSize <= head; segment++ {
+		name := segmentFile(segment)
 		if written[name] {
 			continue
 		}
 		var content bytes.Buffer
 		lines := json.NewEncoder(&content)
-		for r := range view.Audit(segment*auditSegment + 1) {
-			if r.Seq > (segment+1)*auditSegment {
+		for r := range view.Audit(segment*segmentSize + 1) {
+			if r.Seq > (segment+1)*segmentSize {
 				break
 			}
 			if err := lines.Encode(auditLine{RecordToWire(r), r.Previous.String()}); err != nil {
@@ -123,15 +123,15 @@ func RecordToWire(r *fsm.AuditRecord) api.AuditRecord {
 // state will use their numbers again.
 func ArchiveDiscardedRecords(files datadir.Files, view *fsm.View, incarnation uint64) error {
 	head, _ := view.AuditHead()
-	names, err := files.List(auditFolder)
+	names, err := files.List(auditDir)
 	if err != nil {
 		return fmt.Errorf("audit: %w", err)
 	}
-	from, _ := slices.BinarySearch(names, auditFile(head/auditSegment))
+	from, _ := slices.BinarySearch(names, segmentFile(head/segmentSize))
 	for _, name := range names[from:] {
 		content, err := files.Read(name)
 		if err == nil {
-			err = files.Write(fmt.Sprintf("%s-before-%d%s", auditFolder, incarnation, strings.TrimPrefix(name, auditFolder)), content)
+			err = files.Write(fmt.Sprintf("%s-before-%d%s", auditDir, incarnation, strings.TrimPrefix(name, auditDir)), content)
 		}
 		if err == nil {
 			err = files.Remove(name)

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// expireEvery is how often a node looks for files whose time is over.
-const expireEvery = time.Hour
+// expireInterval is how often a node looks for files whose time is over.
+const expireInterval = time.Hour
 
 // expire deletes the files whose records are all older than Keep, are forgotten by the state, and have reached
 // every sink. It goes from the oldest file to the first that stays, so that what is left has no gap.
@@ -19,22 +19,22 @@ func (a *FileStore) expire(state history, now time.Time) error {
 	}
 	needed := uint64(1)
 	for r := range state.Audit(0) {
-		needed = min(r.Seq, a.Sinks.firstLacking())
+		needed = min(r.Seq, a.Sinks.firstUndelivered())
 		break
 	}
 	files := a.Node.Files()
-	names, err := files.List(auditFolder)
+	names, err := files.List(auditDir)
 	if err != nil {
 		return err
 	}
-	end, _ := slices.BinarySearch(names, auditFile((needed-1)/auditSegment))
+	end, _ := slices.BinarySearch(names, segmentFile((needed-1)/segmentSize))
 	var old []string
 	for _, name := range names[:end] {
 		content, err := files.Read(name)
 		if err != nil {
 			return err
 		}
-		newest, ok := newestIn(content)
+		newest, ok := latestRecordTime(content)
 		if old = append(old, name); !ok { // it is damaged, and goes with the next file
 			continue
 		}
@@ -52,9 +52,9 @@ func (a *FileStore) expire(state history, now time.Time) error {
 	return nil
 }
 
-// newestIn returns the latest time of the records in a file. That need not be the last one's: a recovery can set
+// latestRecordTime returns the latest time of the records in a file. That need not be the last one's: a recovery can set
 // the log's time back.
-func newestIn(content []byte) (newest time.Time, ok bool) {
+func latestRecordTime(content []byte) (newest time.Time, ok bool) {
 	for line := range bytes.Lines(content) {
 		var r auditLine
 		if json.Unmarshal(line, &r) == nil && r.At.After(newest) {
@@ -64,8 +64,8 @@ func newestIn(content []byte) (newest time.Time, ok bool) {
 	return newest, !newest.IsZero()
 }
 
-// firstLacking returns the number of the first record of a change that one of the sinks lacks.
-func (s *Sinks) firstLacking() uint64 {
+// firstUndelivered returns the number of the first record of a change that one of the sinks lacks.
+func (s *Sinks) firstUndelivered() uint64 {
 	first := uint64(math.MaxUint64)
 	if s == nil {
 		return first

@@ -10,12 +10,12 @@ func TestAFencedNodeDeletesNoOldFiles(t *testing.T) {
 	state := plainRecords(6000, 4500)
 	files := filed(t, state)
 	files.Retention = time.Hour
-	before, _ := files.Node.Files().List(auditFolder)
+	before, _ := files.Node.Files().List(auditDir)
 	if err := files.Node.Fence(); err != nil {
 		t.Fatal(err)
 	}
 	err := files.expire(state, time.UnixMilli(state.records[5999].Time).Add(2*files.Retention))
-	if after, _ := files.Node.Files().List(auditFolder); err != nil || len(after) == 0 || !slices.Equal(after, before) {
+	if after, _ := files.Node.Files().List(auditDir); err != nil || len(after) == 0 || !slices.Equal(after, before) {
 		t.Errorf("of %v, %v are left: %v", before, after, err)
 	}
 }
@@ -46,14 +46,14 @@ func TestOldFilesAreDeleted(t *testing.T) {
 		files := filed(t, state)
 		files.Retention, files.Sinks = keep, c.sinks
 		if c.damaged {
-			files.Node.Files().Write(auditFile(0), []byte("damaged"))
+			files.Node.Files().Write(segmentFile(0), []byte("damaged"))
 		}
 		err := files.expire(state, c.now)
 		var want []string
 		for _, segment := range c.left {
-			want = append(want, auditFile(segment))
+			want = append(want, segmentFile(segment))
 		}
-		if got, _ := files.Node.Files().List(auditFolder); err != nil || !slices.Equal(got, want) {
+		if got, _ := files.Node.Files().List(auditDir); err != nil || !slices.Equal(got, want) {
 			t.Errorf("%s: %v are left: %v", name, got, err)
 		}
 	}

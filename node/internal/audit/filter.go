@@ -12,15 +12,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// shortestFingerprint is how many digits of a fingerprint a search needs.
-const shortestFingerprint = 8
+// minFingerprintDigits is how many digits of a fingerprint a search needs.
+const minFingerprintDigits = 8
 
 // Filter says which records a search wants. The zero value wants all.
 type Filter struct {
 	since, until time.Time
 	actor, key   string
-	digits       bool     // actor may be the beginning of a fingerprint
-	bearers      []string // the fingerprints that have the actor's name, for records without names
+	actorIsHex   bool     // actor may be the beginning of a fingerprint
+	fingerprints []string // the fingerprints that have the actor's name, for records without names
 	kinds        []string
 }
 
@@ -33,11 +33,11 @@ func ParseFilter(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 		return f, err
 	}
 	if f.actor = strings.ToLower(q.Actor); f.actor != "" {
-		f.digits = len(f.actor) >= shortestFingerprint && len(f.actor) <= 64 && strings.Trim(f.actor, "0123456789abcdef") == ""
-		if !f.digits && fsm.ValidateClientName(fsm.RoleUser, f.actor) != nil {
-			return f, local.Malformed("actor %.80q: want a name, or %d to 64 digits of a fingerprint", q.Actor, shortestFingerprint)
+		f.actorIsHex = len(f.actor) >= minFingerprintDigits && len(f.actor) <= 64 && strings.Trim(f.actor, "0123456789abcdef") == ""
+		if !f.actorIsHex && fsm.ValidateClientName(fsm.RoleUser, f.actor) != nil {
+			return f, local.Malformed("actor %.80q: want a name, or %d to 64 digits of a fingerprint", q.Actor, minFingerprintDigits)
 		}
-		f.bearers = bearersOf(view, f.actor)
+		f.fingerprints = fingerprintsByName(view, f.actor)
 	}
 	if f.key = q.Key; f.key != "" && fsm.ValidateKeyName(f.key) != nil {
 		return f, local.Malformed("key %.80q: want the name of a key, without a version", q.Key)
@@ -60,8 +60,8 @@ func parseTime(name, text string) (time.Time, error) {
 	return at, nil
 }
 
-// bearersOf returns the fingerprints of the clients and members that have a name, and of all operators who ever had it.
-func bearersOf(view *fsm.View, name string) (found []string) {
+// fingerprintsByName returns the fingerprints of the clients and members that have a name, and of all operators who ever had it.
+func fingerprintsByName(view *fsm.View, name string) (found []string) {
 	for set := range view.OperatorChanges(0) {
 		for _, o := range set.Set.Operators {
 			if o.Name == name {
@@ -83,39 +83,39 @@ func bearersOf(view *fsm.View, name string) (found []string) {
 	return slices.Compact(found)
 }
 
-func (f *Filter) wants(r *api.AuditRecord) bool {
+func (f *Filter) matches(r *api.AuditRecord) bool {
 	action := r.Action
 	if action == subject.ActionMore {
 		action = subject.Value(r.Detail, subject.ContinuedAction)
 	}
 	target, _, _ := strings.Cut(r.Target, "@")
-	ofKind := func(kind string) bool { return r.Action == kind || strings.HasPrefix(action+".", kind+".") }
-	return f.within(r.At) &&
-		(f.actor == "" || f.byActor(r, action)) &&
+	hasKind := func(kind string) bool { return r.Action == kind || strings.HasPrefix(action+".", kind+".") }
+	return f.matchesTime(r.At) &&
+		(f.actor == "" || f.matchesActor(r, action)) &&
 		(f.key == "" || target == f.key && strings.HasPrefix(action, "key.") || subject.Value(r.Detail, subject.Key) == f.key) &&
-		(f.kinds == nil || slices.ContainsFunc(f.kinds, ofKind))
+		(f.kinds == nil || slices.ContainsFunc(f.kinds, hasKind))
 }
 
-func (f *Filter) within(at time.Time) bool {
+func (f *Filter) matchesTime(at time.Time) bool {
 	return !at.Before(f.since) && (f.until.IsZero() || at.Before(f.until))
 }
 
-func (f *Filter) byActor(r *api.AuditRecord, action string) bool {
-	is := func(name, fingerprint string) bool {
-		return name == f.actor || f.digits && strings.HasPrefix(fingerprint, f.actor) || name == "" && slices.Contains(f.bearers, fingerprint)
+func (f *Filter) matchesActor(r *api.AuditRecord, action string) bool {
+	isActor := func(name, fingerprint string) bool {
+		return name == f.actor || f.actorIsHex && strings.HasPrefix(fingerprint, f.actor) || name == "" && slices.Contains(f.fingerprints, fingerprint)
 	}
 	name, fingerprint, _ := strings.Cut(subject.Value(r.Detail, subject.Requester), ":")
-	return is(r.ActorName, r.Actor) || action == "ceremony.open" && is(name, fingerprint)
+	return isActor(r.ActorName, r.Actor) || action == "ceremony.open" && isActor(name, fingerprint)
 }
 
-// mayWant is false for most lines of a file that wants would refuse. It takes far less time than to decode them.
-func (f *Filter) mayWant(line []byte) bool {
+// mayMatch is false for most lines of a file that wants would refuse. It takes far less time than to decode them.
+func (f *Filter) mayMatch(line []byte) bool {
 	has := func(text string) bool { return bytes.Contains(line, []byte(text)) }
-	if !has(f.key) || !has(f.actor) && !slices.ContainsFunc(f.bearers, has) || f.kinds != nil && !slices.ContainsFunc(f.kinds, has) {
+	if !has(f.key) || !has(f.actor) && !slices.ContainsFunc(f.fingerprints, has) || f.kinds != nil && !slices.ContainsFunc(f.kinds, has) {
 		return false
 	}
 	_, rest, _ := bytes.Cut(line, []byte(`"at":"`))
 	text, _, _ := bytes.Cut(rest, []byte(`"`))
 	var at time.Time
-	return at.UnmarshalText(text) != nil || f.within(at)
+	return at.UnmarshalText(text) != nil || f.matchesTime(at)
 }

@@ -16,14 +16,14 @@ import (
 // filed writes the records that a state has forgotten, but for some segments.
 func filed(t testing.TB, state chain, without ...uint64) *FileStore {
 	files := &FileStore{Node: localtest.New(t)}
-	for segment := uint64(0); segment*auditSegment < state.forgotten; segment++ {
+	for segment := uint64(0); segment*segmentSize < state.forgotten; segment++ {
 		var content []byte
-		for _, r := range state.records[segment*auditSegment:][:auditSegment] {
+		for _, r := range state.records[segment*segmentSize:][:segmentSize] {
 			line, _ := json.Marshal(auditLine{RecordToWire(r), r.Previous.String()})
 			content = append(append(content, line...), '\n')
 		}
 		if !slices.Contains(without, segment) {
-			if err := files.Node.Files().Write(auditFile(segment), content); err != nil {
+			if err := files.Node.Files().Write(segmentFile(segment), content); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -46,7 +46,7 @@ func searchAll(t testing.TB, files *FileStore, state chain, q api.AuditQuery, be
 	if err != nil {
 		t.Fatal(err)
 	}
-	for f.bearers = bearers; ; {
+	for f.fingerprints = bearers; ; {
 		page := files.Search(state, &q, f)
 		if pages++; len(page.Records) > q.Limit {
 			t.Fatalf("%d records in a page of %d", len(page.Records), q.Limit)
@@ -127,7 +127,7 @@ func TestSearchFindsTheSameInFilesAndState(t *testing.T) {
 }
 
 func TestSearchIsBoundedAndNamesWhatIsMissing(t *testing.T) {
-	const count = maxSearched + 4*auditSegment
+	const count = maxSearched + 4*segmentSize
 	state := plainRecords(count, count-1000)
 	state.records[0].Action = "cluster init"
 	files := filed(t, state, 3, 4)

@@ -19,13 +19,13 @@ import (
 )
 
 const (
-	// sendTime is how long a sink may take for one batch.
-	sendTime = 5 * time.Second
+	// sendTimeout is how long a sink may take for one batch.
+	sendTimeout = 5 * time.Second
 	// requiredTimeout is how long an operation waits for the required sinks: for a batch that is under way,
 	// and for its own.
-	requiredTimeout = 2 * sendTime
-	// closeTime is how long a node that stops goes on delivering.
-	closeTime = 3 * time.Second
+	requiredTimeout = 2 * sendTimeout
+	// closeTimeout is how long a node that stops goes on delivering.
+	closeTimeout = 3 * time.Second
 )
 
 // history is the chain of changes in a state. A *fsm.View is one.
@@ -37,11 +37,11 @@ type history interface {
 
 // source is where the records of changes come from.
 type source struct {
-	cluster dkek.ClusterID
-	state   func() history
-	changed func() <-chan struct{} // is closed at the next change of the state
-	members func() []member        // the other ones
-	behind  func() bool            // the state may lack members
+	cluster      dkek.ClusterID
+	state        func() history
+	changed      func() <-chan struct{} // is closed at the next change of the state
+	members      func() []member        // the other ones
+	isCatchingUp func() bool            // the state may lack members
 }
 
 // Sinks sends this node's audit records to its sinks. Each sink has its own goroutine, so a slow one
@@ -57,8 +57,8 @@ type Sinks struct {
 	failing   atomic.Int32 // required sinks whose last batch failed
 
 	mu       sync.Mutex // for the following, and for the progress of the outlets
-	uses     uses
-	refusals refusals
+	uses     useChain
+	refusals refusalCounter
 	dirty    bool // the progress differs from its file
 }
 
@@ -69,7 +69,7 @@ func NewSinks(n *local.Node, sinks []*auditsink.Sink) *Sinks {
 	}
 	s := &Sinks{node: n}
 	for _, sink := range sinks {
-		s.outlets = append(s.outlets, &outlet{Sink: sink, most: maxBatch, wake: make(chan struct{}, 1), gapFound: make(chan struct{}, 1), turn: wait.NewLock()})
+		s.outlets = append(s.outlets, &outlet{Sink: sink, batchLimit: maxBatch, wake: make(chan struct{}, 1), gapFound: make(chan struct{}, 1), sendLock: wait.NewLock()})
 	}
 	return s
 }
@@ -80,15 +80,15 @@ func (s *Sinks) Start(m *local.Membership) {
 		return
 	}
 	s.start(source{
-		cluster: m.ID, state: func() history { return m.State.State() }, changed: m.State.Changed, members: s.otherMembers, behind: s.node.StateMayBeIncomplete,
+		cluster: m.ID, state: func() history { return m.State.State() }, changed: m.State.Changed, members: s.otherMembers, isCatchingUp: s.node.StateMayBeIncomplete,
 	})
 }
 
 func (s *Sinks) start(from source) {
 	s.source = from
-	former := s.load()
+	previous := s.load()
 	s.mu.Lock()
-	s.beginRun(former)
+	s.beginRun(previous)
 	s.mu.Unlock()
 	if err := s.save(); err != nil {
 		s.node.Logger().Warn("audit: the start of this run cannot be noted in the data folder", "reason", err)
@@ -99,10 +99,10 @@ func (s *Sinks) start(from source) {
 		s.running.Go(func() { s.deliver(ctx, o) })
 		s.running.Go(func() { s.fillGaps(ctx, o) })
 	}
-	s.node.Go(s.keepSaved)
+	s.node.Go(s.saveLoop)
 }
 
-// Close records the node's stop, delivers what it can within closeTime, and keeps the rest for the
+// Close records the node's stop, delivers what it can within closeTimeout, and keeps the rest for the
 // next start. Call it when the node's loops have ended, and there are no more uses.
 func (s *Sinks) Close() {
 	if s == nil || s.stop == nil {
@@ -111,10 +111,10 @@ func (s *Sinks) Close() {
 	s.mu.Lock()
 	end := s.endRun()
 	s.mu.Unlock()
-	ctx, cancel := context.WithTimeout(context.Background(), closeTime)
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	changes := s.hasChanges()
-	_ = s.await(ctx, func(o *outlet) (bool, error) { return o.lastErr != nil || o.usesSent >= end && changes(o), nil }) // the rest is kept
+	hasChanges := s.changesDeliveredFunc()
+	_ = s.await(ctx, func(o *outlet) (bool, error) { return o.lastErr != nil || o.usesSent >= end && hasChanges(o), nil }) // the rest is kept
 	s.stop()
 	ended := make(chan struct{})
 	go func() { s.running.Wait(); close(ended) }()
@@ -137,11 +137,11 @@ func (s *Sinks) Err() error {
 
 // AwaitChangeRecords implements local.AuditSinks.
 func (s *Sinks) AwaitChangeRecords(ctx context.Context) error {
-	return s.awaitRequired(ctx, s.hasChanges())
+	return s.awaitRequired(ctx, s.changesDeliveredFunc())
 }
 
-// hasChanges returns the test of whether a sink has all changes that are in the state now.
-func (s *Sinks) hasChanges() func(*outlet) bool {
+// changesDeliveredFunc returns the test of whether a sink has all changes that are in the state now.
+func (s *Sinks) changesDeliveredFunc() func(*outlet) bool {
 	state := s.source.state()
 	head, _ := state.AuditHead()
 	cluster, ok := state.Cluster()
@@ -152,10 +152,10 @@ func (s *Sinks) hasChanges() func(*outlet) bool {
 	}
 }
 
-func (s *Sinks) awaitRequired(ctx context.Context, has func(*outlet) bool) error {
+func (s *Sinks) awaitRequired(ctx context.Context, isDelivered func(*outlet) bool) error {
 	return s.await(ctx, func(o *outlet) (bool, error) {
 		switch {
-		case !o.Required || has(o):
+		case !o.Required || isDelivered(o):
 			return true, nil
 		case o.lastErr != nil:
 			return false, local.ErrAuditSink
@@ -166,18 +166,18 @@ func (s *Sinks) awaitRequired(ctx context.Context, has func(*outlet) bool) error
 
 // await returns when done is true for all outlets, or at its first error. It calls done with s.mu held.
 func (s *Sinks) await(ctx context.Context, done func(*outlet) (bool, error)) error {
-	var late <-chan time.Time
+	var timeout <-chan time.Time
 	for {
 		next := s.delivered.Next()
 		if all, err := s.allDone(done); all || err != nil {
 			return err
 		}
-		if late == nil {
-			late = time.After(requiredTimeout)
+		if timeout == nil {
+			timeout = time.After(requiredTimeout)
 		}
 		select {
 		case <-next:
-		case <-late:
+		case <-timeout:
 			return local.ErrAuditSink
 		case <-ctx.Done():
 			return fmt.Errorf("node: waiting for a required audit sink: %w", context.Cause(ctx))

@@ -18,27 +18,27 @@ import (
 const (
 	// maxBatch is how many records of each kind one batch has at most.
 	maxBatch = 500
-	// A batch that failed is sent again after firstRetry, and then after twice the time, up to lastRetry.
-	firstRetry, lastRetry = 100 * time.Millisecond, 2 * time.Second
+	// A batch that failed is sent again after minRetryDelay, and then after twice the time, up to maxRetryDelay.
+	minRetryDelay, maxRetryDelay = 100 * time.Millisecond, 2 * time.Second
 )
 
-// errSlow is why a batch is given up after sendTime.
-var errSlow = fmt.Errorf("it has not taken a batch within %v", words.Duration(sendTime))
+// errSendTimeout is why a batch is given up after sendTimeout.
+var errSendTimeout = fmt.Errorf("it has not taken a batch within %v", words.Duration(sendTimeout))
 
 // outlet is a sink, and how far it has come.
 type outlet struct {
 	*auditsink.Sink
 	wake     chan struct{} // there is a new use
 	gapFound chan struct{}
-	turn     wait.Lock // held for each call of the destination
+	sendLock wait.Lock // held for each call of the destination
 
 	// Under Sinks.mu.
 	progress
-	usesSent uint64 // the position in the backlog up to which it has the lines
-	lost     uint64
-	most     uint64 // records of each kind in the next batch, see resize
-	lastErr  error  // why the last batch failed
-	gapErr   error
+	usesSent   uint64 // the position in the backlog up to which it has the lines
+	lost       uint64
+	batchLimit uint64 // records of each kind in the next batch, see resize
+	lastErr    error  // why the last batch failed
+	gapErr     error
 }
 
 // batch is lines for a sink, and where the sink is when it has them.
@@ -51,11 +51,11 @@ type batch struct {
 // deliver sends each record to a sink, and repeats a batch until the sink takes it.
 func (s *Sinks) deliver(ctx context.Context, o *outlet) {
 	defer func() {
-		_ = o.turn.Acquire(context.Background()) // it fails only if its context ends
-		defer o.turn.Release()
+		_ = o.sendLock.Acquire(context.Background()) // it fails only if its context ends
+		defer o.sendLock.Release()
 		o.Close()
 	}()
-	for retry := firstRetry; ctx.Err() == nil; {
+	for retry := minRetryDelay; ctx.Err() == nil; {
 		changed := s.source.changed()
 		b := s.nextBatch(o)
 		if len(b.lines) == 0 {
@@ -70,13 +70,13 @@ func (s *Sinks) deliver(ctx context.Context, o *outlet) {
 		if err != nil && ctx.Err() != nil {
 			return
 		}
-		s.sent(o, b, err)
+		s.recordBatchResult(o, b, err)
 		if err == nil {
-			retry = firstRetry
+			retry = minRetryDelay
 			continue
 		}
 		wait.Sleep(ctx, retry)
-		retry = min(2*retry, lastRetry)
+		retry = min(2*retry, maxRetryDelay)
 	}
 }
 
@@ -84,22 +84,22 @@ func (s *Sinks) deliver(ctx context.Context, o *outlet) {
 func (s *Sinks) nextBatch(o *outlet) batch {
 	state := s.source.state()
 	s.mu.Lock()
-	from, most := o.usesSent-s.uses.dropped, o.most
-	b := batch{usesFrom: o.usesSent, lines: slices.Clone(s.uses.backlog[from:min(from+most, uint64(len(s.uses.backlog)))])}
+	from, limit := o.usesSent-s.uses.dropped, o.batchLimit
+	b := batch{usesFrom: o.usesSent, lines: slices.Clone(s.uses.backlog[from:min(from+limit, uint64(len(s.uses.backlog)))])}
 	b.usesTo = b.usesFrom + uint64(len(b.lines))
 	current, altered := o.align(state)
 	sent := o.Sent
 	s.dirty = s.dirty || altered
 	s.mu.Unlock()
 	if altered {
-		nudge(o.gapFound)
+		notify(o.gapFound)
 		s.delivered.Broadcast()
 	}
 	if !current {
 		return b
 	}
 	for r := range state.Audit(sent + 1) {
-		if r.Seq > sent+most {
+		if r.Seq > sent+limit {
 			break
 		}
 		record := auditlog.FromChange(s.source.cluster, r)
@@ -108,16 +108,16 @@ func (s *Sinks) nextBatch(o *outlet) batch {
 	return b
 }
 
-// resize halves the batches after a failure, which may be due to their size. They grow again as far
-// as the time of a full one lets expect that the sink takes them within sendTime.
-func (o *outlet) resize(lines int, took time.Duration, err error) {
-	const aim = sendTime * 4 / 5
+// adjustBatchLimit halves the batches after a failure, which may be due to their size. They grow again as far
+// as the time of a full one lets expect that the sink takes them within sendTimeout.
+func (o *outlet) adjustBatchLimit(lines int, took time.Duration, err error) {
+	const target = sendTimeout * 4 / 5
 	switch count := uint64(lines); {
 	case err != nil && count > 1:
-		o.most = max(1, min(o.most, count)/2)
-	case err == nil && count >= o.most && took < aim:
-		fits := uint64(math.Ceil(float64(o.most) * float64(aim) / float64(max(took, aim/2))))
-		o.most = min(fits, maxBatch)
+		o.batchLimit = max(1, min(o.batchLimit, count)/2)
+	case err == nil && count >= o.batchLimit && took < target:
+		estimate := uint64(math.Ceil(float64(o.batchLimit) * float64(target) / float64(max(took, target/2))))
+		o.batchLimit = min(estimate, maxBatch)
 	}
 }
 
@@ -125,7 +125,7 @@ func (o *outlet) resize(lines int, took time.Duration, err error) {
 func (s *Sinks) sendAll(ctx context.Context, o *outlet, lines [][]byte) error {
 	for len(lines) > 0 {
 		s.mu.Lock()
-		count := min(int(o.most), len(lines))
+		count := min(int(o.batchLimit), len(lines))
 		s.mu.Unlock()
 		if err := s.send(ctx, o, lines[:count]); err != nil {
 			return err
@@ -138,20 +138,20 @@ func (s *Sinks) sendAll(ctx context.Context, o *outlet, lines [][]byte) error {
 // send gives lines to the destination. If that takes too long, the sink fails even while the call goes
 // on: a write to a file cannot be interrupted.
 func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) (err error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, sendTime, errSlow)
+	ctx, cancel := context.WithTimeoutCause(ctx, sendTimeout, errSendTimeout)
 	defer cancel()
-	if err := o.turn.Acquire(ctx); err != nil {
+	if err := o.sendLock.Acquire(ctx); err != nil {
 		return err
 	}
 	began := time.Now()
 	defer func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		o.resize(len(lines), time.Since(began), err)
+		o.adjustBatchLimit(len(lines), time.Since(began), err)
 	}()
 	done := make(chan error, 1)
 	go func() {
-		defer o.turn.Release()
+		defer o.sendLock.Release()
 		err := checkReserve(datadir.DiskUsage(o.Dir))
 		if err == nil {
 			err = o.Send(ctx, lines)
@@ -176,30 +176,30 @@ func checkReserve(disk *api.Disk) error {
 	return nil
 }
 
-// sent notes how a batch has ended, and wakes the operations that wait.
-func (s *Sinks) sent(o *outlet, b batch, err error) {
+// recordBatchResult notes how a batch has ended, and wakes the operations that wait.
+func (s *Sinks) recordBatchResult(o *outlet, b batch, err error) {
 	s.mu.Lock()
-	failed := o.lastErr != nil
+	wasFailing := o.lastErr != nil
 	if o.lastErr = err; err == nil {
-		s.tookUses(o, b.usesFrom, b.usesTo)
+		s.markUsesDelivered(o, b.usesFrom, b.usesTo)
 		if b.last.Seq != 0 {
-			o.reach(b.last)
+			o.advanceTo(b.last)
 			s.dirty = true
 		}
 	}
 	switch {
-	case o.Required && err != nil && !failed:
+	case o.Required && err != nil && !wasFailing:
 		s.failing.Add(1)
-	case o.Required && err == nil && failed:
+	case o.Required && err == nil && wasFailing:
 		s.failing.Add(-1)
 	}
 	lost := o.lost
 	s.mu.Unlock()
 	s.delivered.Broadcast()
 	switch {
-	case err != nil && !failed:
+	case err != nil && !wasFailing:
 		s.node.Logger().Error("audit: a sink fails, and is tried again", "sink", o.Name, "required", o.Required, "reason", err)
-	case err == nil && failed:
+	case err == nil && wasFailing:
 		s.node.Logger().Info("audit: a sink takes records again", "sink", o.Name, "lost", lost)
 	}
 }

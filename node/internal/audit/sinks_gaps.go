@@ -18,11 +18,11 @@ import (
 const (
 	// MethodRecords asks a member for records of changes. Nodes of earlier versions lack it.
 	MethodRecords = "audit.records"
-	// maxRange is how many records one call asks for. It divides auditSegment, so they are in one file.
+	// maxRange is how many records one call asks for. It divides segmentSize, so they are in one file.
 	maxRange = 250
 
-	askTime  = 5 * time.Second
-	gapRetry = 10 * time.Second
+	fetchTimeout  = 5 * time.Second
+	gapRetryDelay = 10 * time.Second
 )
 
 // Range names records of changes by their numbers.
@@ -38,8 +38,8 @@ type RecordsResponse struct {
 
 // member is another member that can be asked for records.
 type member struct {
-	name string
-	ask  func(context.Context, Range) (RecordsResponse, error)
+	name  string
+	fetch func(context.Context, Range) (RecordsResponse, error)
 }
 
 func (s *Sinks) otherMembers() (members []member) {
@@ -54,19 +54,19 @@ func (s *Sinks) otherMembers() (members []member) {
 	return members
 }
 
-// answerRecords is called at every node, with or without sinks of its own.
-func (a *FileStore) answerRecords(_ context.Context, _ *fsm.Member, q Range) (RecordsResponse, error) {
+// handleRecords is called at every node, with or without sinks of its own.
+func (a *FileStore) handleRecords(_ context.Context, _ *fsm.Member, q Range) (RecordsResponse, error) {
 	if q.First == 0 || q.Last < q.First || q.Last-q.First >= maxRange {
 		return RecordsResponse{}, local.BadRequest("want 1 to %d audit records", maxRange)
 	}
 	if a.Node.StateMayBeIncomplete() {
 		return RecordsResponse{}, local.ErrCatchingUp // it may have them in a moment
 	}
-	return RecordsResponse{a.inRange(a.Node.View(), q)}, nil
+	return RecordsResponse{a.readRange(a.Node.View(), q)}, nil
 }
 
-// inRange returns the records that this node has in its state, and before those in the file of q.First.
-func (a *FileStore) inRange(state history, q Range) []*fsm.AuditRecord {
+// readRange returns the records that this node has in its state, and before those in the file of q.First.
+func (a *FileStore) readRange(state history, q Range) []*fsm.AuditRecord {
 	var older, newer []*fsm.AuditRecord
 	for r := range state.Audit(q.First) {
 		if r.Seq > q.Last {
@@ -80,7 +80,7 @@ func (a *FileStore) inRange(state history, q Range) []*fsm.AuditRecord {
 	if q.Last < q.First {
 		return newer
 	}
-	content, _ := a.Node.Files().Read(auditFile((q.First - 1) / auditSegment)) // a node that was away lacks files
+	content, _ := a.Node.Files().Read(segmentFile((q.First - 1) / segmentSize)) // a node that was away lacks files
 	for line := range strings.Lines(string(content)) {
 		for found := range auditlog.ParseLine([]byte(line)) {
 			if r, err := found.ToChange(); err == nil && q.First <= r.Seq && r.Seq <= q.Last && len(older) < maxRange {
@@ -91,9 +91,9 @@ func (a *FileStore) inRange(state history, q Range) []*fsm.AuditRecord {
 	return append(older, newer...)
 }
 
-// proven returns the longest end of records that leads to the record with this number and hash, and
+// verifiedSuffix returns the longest end of records that leads to the record with this number and hash, and
 // does not begin before q.First.
-func proven(records []*fsm.AuditRecord, q Range, hash dkek.Hash) []*fsm.AuditRecord {
+func verifiedSuffix(records []*fsm.AuditRecord, q Range, hash dkek.Hash) []*fsm.AuditRecord {
 	begin := len(records)
 	for seq := q.Last; begin > 0 && seq >= q.First; seq-- {
 		r := records[begin-1]
@@ -122,7 +122,7 @@ func (s *Sinks) fillGaps(ctx context.Context, o *outlet) {
 		var gapErr error
 		stuck := true
 		for _, g := range gaps {
-			if err := s.fillEnd(ctx, o, g); err != nil {
+			if err := s.fillGapEnd(ctx, o, g); err != nil {
 				gapErr = fmt.Errorf("records %d to %d: %w", g.After+1, g.Last, err)
 			} else {
 				stuck = false
@@ -132,13 +132,13 @@ func (s *Sinks) fillGaps(ctx context.Context, o *outlet) {
 		o.gapErr = gapErr
 		s.mu.Unlock()
 		if stuck {
-			wait.Sleep(ctx, gapRetry)
+			wait.Sleep(ctx, gapRetryDelay)
 		}
 	}
 }
 
-// fillEnd sends the last records of a gap, or gives them up if no member has them.
-func (s *Sinks) fillEnd(ctx context.Context, o *outlet, g gap) error {
+// fillGapEnd sends the last records of a gap, or gives them up if no member has them.
+func (s *Sinks) fillGapEnd(ctx context.Context, o *outlet, g gap) error {
 	q := Range{First: max(g.After, (g.Last-1)/maxRange*maxRange) + 1, Last: g.Last}
 	records, err := s.fetch(ctx, q, g.Hash)
 	if err != nil {
@@ -178,30 +178,30 @@ func (s *Sinks) fillEnd(ctx context.Context, o *outlet, g gap) error {
 // hash only this node's own files count.
 func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.AuditRecord, error) {
 	state := s.source.state()
-	own := (&FileStore{Node: s.node}).inRange(state, q)
-	unproven := hash == dkek.Hash{}
-	if unproven && len(own) > 0 {
+	own := (&FileStore{Node: s.node}).readRange(state, q)
+	hashUnknown := hash == dkek.Hash{}
+	if hashUnknown && len(own) > 0 {
 		hash = own[len(own)-1].Hash
 	}
-	if own = proven(own, q, hash); len(own) > 0 || unproven {
+	if own = verifiedSuffix(own, q, hash); len(own) > 0 || hashUnknown {
 		return own, nil
 	}
-	if s.source.behind() {
+	if s.source.isCatchingUp() {
 		return nil, errors.New("this node has yet to catch up with its cluster")
 	}
-	var silent []string
+	var unavailable []string
 	for _, m := range s.source.members() {
-		asking, cancel := context.WithTimeout(ctx, s.node.ScaleTimeout(askTime))
-		answer, err := m.ask(asking, q)
+		callCtx, cancel := context.WithTimeout(ctx, s.node.ScaleTimeout(fetchTimeout))
+		response, err := m.fetch(callCtx, q)
 		cancel()
 		if err != nil {
-			silent = append(silent, m.name)
-		} else if records := proven(answer.Records, q, hash); len(records) > 0 {
+			unavailable = append(unavailable, m.name)
+		} else if records := verifiedSuffix(response.Records, q, hash); len(records) > 0 {
 			return records, nil
 		}
 	}
-	if len(silent) > 0 {
-		return nil, fmt.Errorf("the members that may have them do not answer, or are of an earlier version: %s", strings.Join(silent, ", "))
+	if len(unavailable) > 0 {
+		return nil, fmt.Errorf("the members that may have them do not answer, or are of an earlier version: %s", strings.Join(unavailable, ", "))
 	}
 	return nil, nil
 }

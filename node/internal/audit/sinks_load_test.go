@@ -54,11 +54,11 @@ func TestRepeatedRefusalsAreCounted(t *testing.T) {
 		want(`"limited"`, 1)
 		want(`"decryption_failed"`, 100)
 		want(`"not_found"`, maxRefusals)
-		virtualtime.Sleep(countFor)
+		virtualtime.Sleep(refusalInterval)
 		want(`"99 more since `, 1)
 		want(fmt.Sprintf(`"%d more since `, 100-maxRefusals), 1)
 
-		virtualtime.Sleep(countFor)
+		virtualtime.Sleep(refusalInterval)
 		for range 3 {
 			fail("k@1", api.CodeLimited)
 		}

@@ -20,8 +20,8 @@ const (
 	progressName = "audit-sinks"
 	// unsentName is the file with the lines of uses that a sink lacked when the node stopped.
 	unsentName = "audit-unsent"
-	// saveEvery is how often the progress is written. After a crash, what came later is sent again.
-	saveEvery = 5 * time.Second
+	// saveInterval is how often the progress is written. After a crash, what came later is sent again.
+	saveInterval = 5 * time.Second
 )
 
 // progressFile is what a node keeps about its sinks from one run to the next.
@@ -56,9 +56,9 @@ type gap struct {
 	Hash  dkek.Hash `cbor:"3,keyasint"` // of record Last; zero if the record after it is lost
 }
 
-// reach notes that the sink has a further record. Of the checkpoints whose distance from it has the same
+// advanceTo notes that the sink has a further record. Of the checkpoints whose distance from it has the same
 // number of bits, only the oldest stays.
-func (p *progress) reach(m checkpoint) {
+func (p *progress) advanceTo(m checkpoint) {
 	p.Sent = m.Seq
 	p.Checkpoints = append(slices.CompactFunc(p.Checkpoints, func(a, b checkpoint) bool { return bits.Len64(m.Seq-a.Seq) == bits.Len64(m.Seq-b.Seq) }), m)
 }
@@ -78,7 +78,7 @@ func (p *progress) align(state history) (current, altered bool) {
 	for r := range state.Audit(p.Sent + 1) {
 		if r.Seq > p.Sent+1 {
 			p.Gaps = append(p.Gaps, gap{After: p.Sent, Last: r.Seq - 1, Hash: r.Previous})
-			p.reach(checkpoint{r.Seq - 1, r.Previous})
+			p.advanceTo(checkpoint{r.Seq - 1, r.Previous})
 			altered = true
 		}
 		break
@@ -88,7 +88,7 @@ func (p *progress) align(state history) (current, altered bool) {
 
 // rewind goes back to the last record that the sink is known to have in common with a new incarnation.
 func (p *progress) rewind(state history) {
-	for len(p.Checkpoints) > 0 && !contains(state, p.Checkpoints[len(p.Checkpoints)-1]) {
+	for len(p.Checkpoints) > 0 && !containsCheckpoint(state, p.Checkpoints[len(p.Checkpoints)-1]) {
 		p.Checkpoints = p.Checkpoints[:len(p.Checkpoints)-1]
 	}
 	if p.Sent = 0; len(p.Checkpoints) > 0 {
@@ -100,7 +100,7 @@ func (p *progress) rewind(state history) {
 	}
 }
 
-func contains(state history, m checkpoint) bool {
+func containsCheckpoint(state history, m checkpoint) bool {
 	for r := range state.Audit(m.Seq) {
 		return r.Seq == m.Seq && r.Hash == m.Hash || r.Seq == m.Seq+1 && r.Previous == m.Hash
 	}
@@ -109,17 +109,17 @@ func contains(state history, m checkpoint) bool {
 
 // load reads how far the sinks have come. Without the file, each gets all changes again.
 func (s *Sinks) load() progressFile {
-	former, err := s.readProgress()
+	previous, err := s.readProgress()
 	if err != nil {
 		s.node.Logger().Warn("audit: it is not known how far the sinks have come, so they get all changes again", "reason", err)
 	}
-	s.inheritUnsent(&former)
-	var lacked uint64
+	s.inheritUnsent(&previous)
+	var maxUnsent uint64
 	for _, o := range s.outlets {
-		lacked = max(lacked, former.Sinks[o.ID].Unsent)
+		maxUnsent = max(maxUnsent, previous.Sinks[o.ID].Unsent)
 	}
 	var unsent []byte
-	if lacked > 0 {
+	if maxUnsent > 0 {
 		if unsent, err = s.node.Files().Read(unsentName); err != nil {
 			s.node.Logger().Error("audit: records of uses from before the start are lost", "reason", err)
 		}
@@ -127,32 +127,32 @@ func (s *Sinks) load() progressFile {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.uses.backlog = bytes.FieldsFunc(unsent, func(r rune) bool { return r == '\n' })
-	s.uses.kept = s.uses.end()
+	s.uses.carriedOver = s.uses.end()
 	for _, o := range s.outlets {
-		o.progress = former.Sinks[o.ID]
-		there := min(o.Unsent, s.uses.kept)
-		o.usesSent, o.lost, o.Unsent = s.uses.kept-there, o.Unsent-there, 0
+		o.progress = previous.Sinks[o.ID]
+		available := min(o.Unsent, s.uses.carriedOver)
+		o.usesSent, o.lost, o.Unsent = s.uses.carriedOver-available, o.Unsent-available, 0
 	}
 	s.dropDelivered()
-	return former
+	return previous
 }
 
 // inheritUnsent gives each new sink the records of uses that a sink lacked which is gone: its address
 // may have been corrected.
-func (s *Sinks) inheritUnsent(former *progressFile) {
+func (s *Sinks) inheritUnsent(previous *progressFile) {
 	var orphans uint64
-	for id, p := range former.Sinks {
+	for id, p := range previous.Sinks {
 		if !slices.ContainsFunc(s.outlets, func(o *outlet) bool { return o.ID == id }) {
 			orphans = max(orphans, p.Unsent)
 		}
 	}
-	taken := orphans == 0
+	inherited := orphans == 0
 	for _, o := range s.outlets {
-		if _, known := former.Sinks[o.ID]; !known && orphans > 0 {
-			former.Sinks[o.ID], taken = progress{Unsent: orphans}, true
+		if _, known := previous.Sinks[o.ID]; !known && orphans > 0 {
+			previous.Sinks[o.ID], inherited = progress{Unsent: orphans}, true
 		}
 	}
-	if !taken {
+	if !inherited {
 		s.node.Logger().Warn("audit: a sink was removed before it had all records of uses", "records", orphans)
 	}
 }
@@ -177,8 +177,8 @@ func (s *Sinks) readProgress() (progressFile, error) {
 	return file, nil
 }
 
-func (s *Sinks) keepSaved(ctx context.Context) {
-	for wait.Sleep(ctx, saveEvery) {
+func (s *Sinks) saveLoop(ctx context.Context) {
+	for wait.Sleep(ctx, saveInterval) {
 		s.mu.Lock()
 		dirty := s.dirty
 		s.mu.Unlock()
@@ -190,7 +190,7 @@ func (s *Sinks) keepSaved(ctx context.Context) {
 
 func (s *Sinks) save() error {
 	s.mu.Lock()
-	file, inFile := progressFile{Run: s.uses.run, Sinks: map[string]progress{}}, s.uses.kept
+	file, inFile := progressFile{Run: s.uses.run, Sinks: map[string]progress{}}, s.uses.carriedOver
 	if s.uses.ended {
 		file.Head, inFile = s.uses.head, s.uses.end()
 	}

@@ -12,17 +12,17 @@ import (
 )
 
 const (
-	// countFor is how long repetitions of a refusal are counted before their record is made.
-	countFor = time.Minute
+	// refusalInterval is how long repetitions of a refusal are counted before their record is made.
+	refusalInterval = time.Minute
 	// maxRefusals is how many different refusals of one caller are counted with their key.
 	maxRefusals = 16
 )
 
-// refusals counts the refused uses that repeat an earlier one, so that a caller without the right
+// refusalCounter counts the refused uses that repeat an earlier one, so that a caller without the right
 // to a result cannot fill a sink.
-type refusals struct {
+type refusalCounter struct {
 	repeated map[auditlog.Record]*repetitions // by the record of the first, before it is chained
-	ofActor  map[string]int                   // entries of repeated
+	perActor map[string]int                   // entries of repeated
 	timer    *time.Timer                      // nil while repeated is empty
 }
 
@@ -40,7 +40,7 @@ func isRefusal(outcome api.Code) bool {
 // countRefusal returns true if it has counted a refusal. Otherwise that needs a record of its own.
 func (s *Sinks) countRefusal(r auditlog.Record) bool {
 	f := &s.refusals
-	if f.repeated[r] == nil && f.ofActor[r.Actor] >= maxRefusals {
+	if f.repeated[r] == nil && f.perActor[r.Actor] >= maxRefusals {
 		r.Target, r.Device = "(other keys)", "" // a caller can make up any number of names
 	}
 	if seen := f.repeated[r]; seen != nil {
@@ -50,16 +50,16 @@ func (s *Sinks) countRefusal(r auditlog.Record) bool {
 		return true
 	}
 	if f.timer == nil {
-		f.repeated, f.ofActor = map[auditlog.Record]*repetitions{}, map[string]int{}
-		f.timer = time.AfterFunc(countFor, s.endCount)
+		f.repeated, f.perActor = map[auditlog.Record]*repetitions{}, map[string]int{}
+		f.timer = time.AfterFunc(refusalInterval, s.flushRefusals)
 	}
 	f.repeated[r] = &repetitions{}
-	f.ofActor[r.Actor]++
+	f.perActor[r.Actor]++
 	return false
 }
 
-// endCount forgets the refusals that were not repeated, and records the counts of the others.
-func (s *Sinks) endCount() {
+// flushRefusals forgets the refusals that were not repeated, and records the counts of the others.
+func (s *Sinks) flushRefusals() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	f := &s.refusals
@@ -69,15 +69,15 @@ func (s *Sinks) endCount() {
 	for r, seen := range f.repeated {
 		if seen.count == 0 {
 			delete(f.repeated, r)
-			f.ofActor[r.Actor]--
+			f.perActor[r.Actor]--
 		}
 	}
 	if len(f.repeated) == 0 {
-		*f = refusals{}
+		*f = refusalCounter{}
 		return
 	}
 	s.recordCounts()
-	f.timer.Reset(countFor)
+	f.timer.Reset(refusalInterval)
 }
 
 // recordCounts makes one record for each refusal that was repeated. If the backlog has no room, the
@@ -88,9 +88,9 @@ func (s *Sinks) recordCounts() {
 		return cmp.Or(all[a].since.Compare(all[b].since), cmp.Compare(a.Target, b.Target))
 	}
 	for _, r := range slices.SortedFunc(maps.Keys(all), inOrder) {
-		if seen := all[r]; seen.count > 0 && s.freeSpace() {
+		if seen := all[r]; seen.count > 0 && s.ensureCapacity() {
 			r.Detail = fmt.Sprintf("%d more since %s", seen.count, auditlog.FormatTime(seen.since))
-			s.add(r)
+			s.appendRecord(r)
 			seen.count = 0
 		}
 	}

@@ -124,7 +124,7 @@ func (f *fixture) open() {
 	n := local.New(local.Config{Name: "a", Logger: slog.New(slog.DiscardHandler), Files: &f.files, Clock: time.Now})
 	f.Sinks = NewSinks(n, []*auditsink.Sink{{Destination: &f.store, Name: "store", ID: f.id, Required: f.required}})
 	n.SetAuditSinks(f.Sinks)
-	f.start(source{changed: f.changed.Next, members: func() []member { return f.others }, behind: func() bool { return false }, state: func() history {
+	f.start(source{changed: f.changed.Next, members: func() []member { return f.others }, isCatchingUp: func() bool { return false }, state: func() history {
 		f.stateMu.Lock()
 		defer f.stateMu.Unlock()
 		return f.state
@@ -204,11 +204,11 @@ func TestARequiredSinkThatFails(t *testing.T) {
 			if err := f.node.AwaitAudit(t.Context()); !errors.Is(err, local.ErrAuditSink) || !errors.Is(err, replog.ErrOutcomeUnknown) {
 				t.Errorf("%s: a change: %v", name, err)
 			}
-			if err := f.use(); !errors.Is(err, local.ErrAuditSink) || f.Err() == nil || time.Since(began) > sendTime {
+			if err := f.use(); !errors.Is(err, local.ErrAuditSink) || f.Err() == nil || time.Since(began) > sendTimeout {
 				t.Errorf("%s: a use, after %v: %v", name, time.Since(began), err)
 			}
 			f.store.set(false, 0)
-			virtualtime.Sleep(takes + lastRetry + time.Second)
+			virtualtime.Sleep(takes + maxRetryDelay + time.Second)
 			if err := errors.Join(f.Err(), f.use(), f.AwaitChangeRecords(t.Context())); err != nil {
 				t.Errorf("%s: afterwards: %v", name, err)
 			}
@@ -233,7 +233,7 @@ func TestABestEffortSinkCatchesUp(t *testing.T) {
 			f.open()
 		}
 		f.store.set(false, 0)
-		virtualtime.Sleep(lastRetry)
+		virtualtime.Sleep(maxRetryDelay)
 		f.complete(0)
 		if lines, _ := f.store.count(); lines != 1203+3+3+1 {
 			t.Errorf("%d lines", lines)
@@ -294,18 +294,18 @@ func holder(name string, c chain, answers *bool) member {
 		if answers != nil && !*answers {
 			return RecordsResponse{}, errors.New("no answer")
 		}
-		return RecordsResponse{files.inRange(c, q)}, nil
+		return RecordsResponse{files.readRange(c, q)}, nil
 	}}
 }
 
 // keep writes the first segment of a chain to the node's own files.
 func (f *fixture) keep(c chain) {
 	var content []byte
-	for _, r := range c.records[:auditSegment] {
+	for _, r := range c.records[:segmentSize] {
 		line, _ := json.Marshal(auditLine{RecordToWire(r), r.Previous.String()})
 		content = append(append(content, line...), '\n')
 	}
-	f.files.Write(auditFile(0), content)
+	f.files.Write(segmentFile(0), content)
 }
 
 // A node that was away fills the gap from its files and from members, and takes only what the chain proves.
@@ -324,7 +324,7 @@ func TestAGapIsFilled(t *testing.T) {
 			forged.records[i] = &changed
 		}
 		f.others = []member{holder("b", f.state.with(1300, "key other"), nil), holder("c", forged, nil),
-			holder("d", chain{records: slices.Concat(make([]*fsm.AuditRecord, auditSegment), later.records[auditSegment:])}, &answers)}
+			holder("d", chain{records: slices.Concat(make([]*fsm.AuditRecord, segmentSize), later.records[segmentSize:])}, &answers)}
 		f.apply(later)
 		if err := f.AwaitChangeRecords(t.Context()); err != nil {
 			t.Errorf("a change waits for the gap: %v", err)
@@ -412,7 +412,7 @@ func FuzzProgress(f *testing.F) {
 func FuzzRecords(f *testing.F) {
 	c := chain{}.with(3, "key create")
 	localtest.FuzzAnswers(f, func(t *testing.T, answer any) {
-		for _, r := range proven(answer.(*RecordsResponse).Records, Range{1, 3}, c.records[2].Hash) {
+		for _, r := range verifiedSuffix(answer.(*RecordsResponse).Records, Range{1, 3}, c.records[2].Hash) {
 			if *r != *c.records[r.Seq-1] {
 				t.Errorf("%+v counts as proven", r)
 			}

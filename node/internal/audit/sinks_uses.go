@@ -18,22 +18,22 @@ import (
 // maxBacklog is how many records of uses wait for a sink: about 25 MiB.
 const maxBacklog = 50_000
 
-// uses is the chain of this node's uses since its start, and the lines that a sink still lacks.
-type uses struct {
+// useChain is the chain of this node's uses since its start, and the lines that a sink still lacks.
+type useChain struct {
 	run, seq uint64
 	head     dkek.Hash
 	ended    bool // the last record is that of the stop
 
-	backlog [][]byte
-	dropped uint64 // lines before the backlog; a line's position counts them too
-	kept    uint64 // lines at the first positions that are from before the start
+	backlog     [][]byte
+	dropped     uint64 // lines before the backlog; a line's position counts them too
+	carriedOver uint64 // lines at the first positions that are from before the start
 }
 
 // end returns the position after the last line.
-func (u *uses) end() uint64 { return u.dropped + uint64(len(u.backlog)) }
+func (u *useChain) end() uint64 { return u.dropped + uint64(len(u.backlog)) }
 
 // dropBefore frees the lines before a position.
-func (u *uses) dropBefore(position uint64) {
+func (u *useChain) dropBefore(position uint64) {
 	count := position - u.dropped
 	clear(u.backlog[:count])
 	u.backlog, u.dropped = u.backlog[count:], position
@@ -41,18 +41,18 @@ func (u *uses) dropBefore(position uint64) {
 
 // RecordOperations implements local.AuditSinks.
 func (s *Sinks) RecordOperations(ctx context.Context, uses ...local.AuditedOperation) error {
-	origin := originFacts(local.OriginFromContext(ctx))
+	origin := formatOrigin(local.OriginFromContext(ctx))
 	s.mu.Lock()
-	begin, made := s.uses.end(), true
+	begin, recorded := s.uses.end(), true
 	for _, use := range uses {
-		made = s.addUse(use, origin) && made
+		recorded = s.addUse(use, origin) && recorded
 	}
 	end := s.uses.end()
 	s.mu.Unlock()
 	switch {
 	case !slices.ContainsFunc(s.outlets, func(o *outlet) bool { return o.Required }):
 		return nil
-	case !made:
+	case !recorded:
 		return local.ErrAuditSink
 	case end == begin: // all were only counted
 		return nil
@@ -87,14 +87,14 @@ func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
 		r.Detail = string(subject.Append(nil, subject.Attr{Name: "reason", Value: text.Truncate(api.OneLine(use.Reason), fsm.MaxReasonLen)}))
 	}
 	r.Detail += origin
-	made := !s.uses.ended && s.freeSpace()
-	if made {
-		s.add(r)
+	canRecord := !s.uses.ended && s.ensureCapacity()
+	if canRecord {
+		s.appendRecord(r)
 	}
-	return made
+	return canRecord
 }
 
-func originFacts(o local.Origin) string {
+func formatOrigin(o local.Origin) string {
 	var detail []byte
 	for _, f := range []subject.Attr{
 		{Name: "auth", Value: o.Auth}, {Name: "source", Value: o.Source}, {Name: "subject", Value: o.Subject},
@@ -107,8 +107,8 @@ func originFacts(o local.Origin) string {
 	return string(detail)
 }
 
-// freeSpace drops the oldest line of a full backlog. It returns false if a required sink lacks that line.
-func (s *Sinks) freeSpace() bool {
+// ensureCapacity drops the oldest line of a full backlog. It returns false if a required sink lacks that line.
+func (s *Sinks) ensureCapacity() bool {
 	u := &s.uses
 	if len(u.backlog) < maxBacklog {
 		return true
@@ -128,8 +128,8 @@ func (s *Sinks) freeSpace() bool {
 	return true
 }
 
-// add makes a record the next one of the chain, and wakes the outlets.
-func (s *Sinks) add(r auditlog.Record) {
+// appendRecord makes a record the next one of the chain, and wakes the outlets.
+func (s *Sinks) appendRecord(r auditlog.Record) {
 	u := &s.uses
 	u.seq++
 	r.Format, r.Kind, r.Cluster, r.Node = auditlog.Format, auditlog.KindUse, s.source.cluster.String(), s.node.ID().String()
@@ -138,11 +138,11 @@ func (s *Sinks) add(r auditlog.Record) {
 	r.Hash = u.head.String()
 	u.backlog = append(u.backlog, r.MarshalLine())
 	for _, o := range s.outlets {
-		nudge(o.wake)
+		notify(o.wake)
 	}
 }
 
-func nudge(c chan struct{}) {
+func notify(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
 	default:
@@ -151,10 +151,10 @@ func nudge(c chan struct{}) {
 
 // beginRun begins the chain of this run. Its first record continues the last one of the former run, if
 // that has ended in order. It also shows at once whether the sinks work.
-func (s *Sinks) beginRun(former progressFile) {
-	s.uses.run = max(uint64(max(s.node.Now().UnixMilli(), 0)), former.Run+1)
-	s.uses.head = former.Head
-	s.add(auditlog.Record{Action: auditlog.ActionStart, Target: s.node.Name(), Follows: former.Run})
+func (s *Sinks) beginRun(previous progressFile) {
+	s.uses.run = max(uint64(max(s.node.Now().UnixMilli(), 0)), previous.Run+1)
+	s.uses.head = previous.Head
+	s.appendRecord(auditlog.Record{Action: auditlog.ActionStart, Target: s.node.Name(), Follows: previous.Run})
 }
 
 // endRun ends the chain, and returns the position after it.
@@ -163,16 +163,16 @@ func (s *Sinks) endRun() uint64 {
 		s.refusals.timer.Stop()
 		s.recordCounts()
 	}
-	s.add(auditlog.Record{Action: auditlog.ActionStop, Target: s.node.Name()})
+	s.appendRecord(auditlog.Record{Action: auditlog.ActionStop, Target: s.node.Name()})
 	s.uses.ended = true
 	return s.uses.end()
 }
 
-// tookUses notes that a sink has the lines from one position up to another.
-func (s *Sinks) tookUses(o *outlet, from, to uint64) {
-	o.lost -= min(o.usesSent, to) - from // freeSpace has counted lines that were under way
+// markUsesDelivered notes that a sink has the lines from one position up to another.
+func (s *Sinks) markUsesDelivered(o *outlet, from, to uint64) {
+	o.lost -= min(o.usesSent, to) - from // ensureCapacity has counted lines that were under way
 	o.usesSent = max(o.usesSent, to)
-	s.dirty = s.dirty || from < s.uses.kept
+	s.dirty = s.dirty || from < s.uses.carriedOver
 	s.dropDelivered()
 }
 

@@ -20,9 +20,9 @@ const (
 	// Interval is how often a node asks the others.
 	Interval = time.Minute
 
-	askTimeout = time.Second
-	// clockSlack is how far a member's record may lie in this node's future.
-	clockSlack = 5 * time.Minute
+	queryTimeout = time.Second
+	// maxClockSkew is how far a member's record may lie in this node's future.
+	maxClockSkew = 5 * time.Minute
 )
 
 // Names are the names of a record. File and Method are part of the released formats.
@@ -99,22 +99,22 @@ func (r *Record[V, R]) Update(change func(*V) bool) {
 	}
 }
 
-// QueryMembers asks the other members of a state for their reports, and waits for askTimeout at most. It calls
+// QueryMembers asks the other members of a state for their reports, and waits for queryTimeout at most. It calls
 // heard for each of them, concurrently. With an error the report is the zero value.
-func (r *Record[V, R]) QueryMembers(ctx context.Context, view *fsm.View, heard func(from dkek.NodeID, report R, err error)) {
-	r.node.QueryOtherMembers(ctx, view, askTimeout, func(ctx context.Context, id dkek.NodeID) {
+func (r *Record[V, R]) QueryMembers(ctx context.Context, view *fsm.View, handle func(from dkek.NodeID, report R, err error)) {
+	r.node.QueryOtherMembers(ctx, view, queryTimeout, func(ctx context.Context, id dkek.NodeID) {
 		var report, none R
 		if err := r.node.CallMember(ctx, id, r.names.Method, local.Empty{}, &report); err != nil {
-			heard(id, none, err)
+			handle(id, none, err)
 			return
 		}
-		heard(id, report, nil)
+		handle(id, report, nil)
 	})
 }
 
 // IsInFuture reports whether a time in Unix milliseconds is later than clocks that differ can explain. A
 // record with such a time would hide that a newer one is due.
-func IsInFuture(n *local.Node, at int64) bool { return at > n.Now().Add(clockSlack).UnixMilli() }
+func IsInFuture(n *local.Node, at int64) bool { return at > n.Now().Add(maxClockSkew).UnixMilli() }
 
 // CeremonyRange says which ceremonies a state has.
 type CeremonyRange struct {

@@ -47,7 +47,7 @@ func TestADamagedFileChangesNothing(t *testing.T) {
 
 func TestClocksMayDifferALittle(t *testing.T) {
 	n := localtest.New(t)
-	for ahead, want := range map[time.Duration]bool{-time.Hour: false, clockSlack: false, time.Hour: true} {
+	for ahead, want := range map[time.Duration]bool{-time.Hour: false, maxClockSkew: false, time.Hour: true} {
 		if got := IsInFuture(n, n.Now().Add(ahead).UnixMilli()); got != want {
 			t.Errorf("%v ahead: %v", ahead, got)
 		}

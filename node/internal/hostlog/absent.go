@@ -6,8 +6,8 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// errNoBeginning: every state begins with the entry that makes the cluster, and it cannot come later.
-var errNoBeginning = &fsm.Error{Code: fsm.WrongState, Message: "this member has the custodians' entries, but not those with which their cluster began: " +
+// errFirstEntriesMissing: every state begins with the entry that makes the cluster, and it cannot come later.
+var errFirstEntriesMissing = &fsm.Error{Code: fsm.WrongState, Message: "this member has the custodians' entries, but not those with which their cluster began: " +
 	"its host was restored from a snapshot of a build without custodians. " +
 	"Upgrade the host on all members. Then remove this member from the host's log and add it again with an empty log of the host, " +
 	"so that it gets everything from a member with the new build"}
@@ -20,7 +20,7 @@ func CheckFirstEntries(r *Replica) error {
 	if _, ok := r.state.Machine.State().Cluster(); ok || r.applyErr != nil || r.state.Machine.AppliedIndex() == 0 {
 		return nil
 	}
-	return errNoBeginning
+	return errFirstEntriesMissing
 }
 
 // IsServerMissing reports whether the host's log has no server with this name, as far as this member knows.

@@ -23,12 +23,12 @@ func TestASnapshotFromBeforeTheCustodians(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := l.whole(); err != nil {
+	if err := l.checkNotRolledBack(); err != nil {
 		t.Errorf("nothing was there, and nothing is missing: %v", err)
 	}
 	r.Apply(7, initEntry(t))
-	if _, ok := r.state.State().Cluster(); !ok || l.whole() != nil {
-		t.Errorf("no cluster can begin after it: %v", l.whole())
+	if _, ok := r.state.State().Cluster(); !ok || l.checkNotRolledBack() != nil {
+		t.Errorf("no cluster can begin after it: %v", l.checkNotRolledBack())
 	}
 }
 
@@ -44,14 +44,14 @@ func TestNoSectionDoesNotEmptyAState(t *testing.T) {
 		t.Fatalf("the host cannot go on: %v", err)
 	}
 	var back *HostRestoredError
-	if err := l.whole(); !errors.As(err, &back) || back.Had != 9 {
+	if err := l.checkNotRolledBack(); !errors.As(err, &back) || back.Had != 9 {
 		t.Errorf("want a state that was put back from entry 9: %v", err)
 	}
 	if index := r.state.State().Index(); index != 9 {
 		t.Errorf("the node shows the state of entry %d", index)
 	}
 	r.Apply(10, nil)
-	if err := l.whole(); err == nil {
+	if err := l.checkNotRolledBack(); err == nil {
 		t.Error("the next entry makes it look complete")
 	}
 }
@@ -59,13 +59,13 @@ func TestNoSectionDoesNotEmptyAState(t *testing.T) {
 // A replica that has only what it could not apply has a state too: the mark of its node says so.
 func TestNoSectionInPlaceOfALaterBuildsState(t *testing.T) {
 	t.Parallel()
-	r := &Replica{state: NewReplica().state, there: make(chan struct{}), unread: []byte("a state of a later version"), applyErr: fsm.ErrUnknownKind}
+	r := &Replica{state: NewReplica().state, logAttached: make(chan struct{}), unusableState: []byte("a state of a later version"), applyErr: fsm.ErrUnknownKind}
 	if err := r.Restore(strings.NewReader("")); err != nil {
 		t.Fatal(err)
 	}
 	l := openScripted(t, r, &scriptedLog{})
 	l.config.AppliedFile.Advance(begunReplica(t, 3).state.Position())
-	if err := l.whole(); err == nil {
+	if err := l.checkNotRolledBack(); err == nil {
 		t.Error("the state is gone, and nobody notices")
 	}
 }
@@ -87,12 +87,12 @@ func TestWhyASectionCannotBeRestored(t *testing.T) {
 	}{
 		"the host's own data":       {strings.NewReader("password and more"), ErrNoSection, "io.MultiReader(decoder.Buffered(), r)"},
 		"a little of it":            {strings.NewReader("pass"), ErrNoSection, "no section"},
-		"the first bytes":           {strings.NewReader(section[:5]), errSection, "ends early"},
-		"the first half":            {strings.NewReader(section[:len(section)/2]), errSection, "ends early"},
-		"all but the last byte":     {strings.NewReader(section[:len(section)-1]), errSection, "ends early"},
-		"another last byte":         {strings.NewReader(section[:len(section)-1] + "?"), errSection, "checksum"},
+		"the first bytes":           {strings.NewReader(section[:5]), errSectionDamaged, "ends early"},
+		"the first half":            {strings.NewReader(section[:len(section)/2]), errSectionDamaged, "ends early"},
+		"all but the last byte":     {strings.NewReader(section[:len(section)-1]), errSectionDamaged, "ends early"},
+		"another last byte":         {strings.NewReader(section[:len(section)-1] + "?"), errSectionDamaged, "checksum"},
 		"a later format":            {strings.NewReader(later), nil, "format 2"},
-		"a stream that was cut":     {iotest.ErrReader(io.ErrUnexpectedEOF), errSection, "ends early"},
+		"a stream that was cut":     {iotest.ErrReader(io.ErrUnexpectedEOF), errSectionDamaged, "ends early"},
 		"a disk that fails":         {iotest.ErrReader(broken), broken, "does not answer"},
 		"a disk that fails later":   {io.MultiReader(strings.NewReader(section[:99]), iotest.ErrReader(broken)), broken, "does not answer"},
 		"a disk that fails at last": {io.MultiReader(strings.NewReader(section[:len(section)-9]), iotest.ErrReader(broken)), broken, "does not answer"},
@@ -112,7 +112,7 @@ func TestWhyASectionCannotBeRestored(t *testing.T) {
 				t.Errorf("%s: the error has %q: %v", name, bad, err)
 			}
 		}
-		if r.state.Digest() != before || r.back.Index != 0 {
+		if r.state.Digest() != before || r.rolledBackFrom.Index != 0 {
 			t.Errorf("%s: the state has changed", name)
 		}
 	}

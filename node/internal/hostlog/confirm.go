@@ -17,21 +17,21 @@ func (l *Log) Term() uint64 {
 
 // CanReadWithoutAppend reports whether reads at rest cost the host no entry: it tells its term, and a
 // majority of its voters have a custodian here that answers.
-func (l *Log) CanReadWithoutAppend(answers func(replog.Peer) bool) bool {
+func (l *Log) CanReadWithoutAppend(responds func(replog.Peer) bool) bool {
 	if _, ok := l.host().(HostTerm); !ok {
 		return false
 	}
-	voters, able := 0, 0
+	voters, responding := 0, 0
 	for _, m := range l.Members() {
 		if !m.Voter {
 			continue
 		}
 		voters++
-		if peer, ok := l.config.MemberByName(m.Name); ok && answers(peer) {
-			able++
+		if peer, ok := l.config.MemberByName(m.Name); ok && responds(peer) {
+			responding++
 		}
 	}
-	return able > voters/2
+	return responding > voters/2
 }
 
 // ReadIndexAsLeader implements replog.RouterBackend. Callers that ask while a barrier is in progress share
@@ -41,7 +41,7 @@ func (l *Log) ReadIndexAsLeader(ctx context.Context, _ replog.ReadRequester) (ui
 		return 0, err
 	}
 	if !l.HasLeaderRole() {
-		return 0, l.notLeader()
+		return 0, l.notLeaderError()
 	}
 	if err := l.barriers.wait(ctx, l.barrier); err != nil {
 		return 0, err
@@ -52,36 +52,36 @@ func (l *Log) ReadIndexAsLeader(ctx context.Context, _ replog.ReadRequester) (ui
 // barrier returns nil if this member has led since the call began, and has applied every entry of
 // the custodians that was committed before.
 func (l *Log) barrier(ctx context.Context) error {
-	if !l.asking.Enter() {
+	if !l.hostCalls.Enter() {
 		return replog.ErrClosed
 	}
-	defer l.asking.Leave()
-	if l.confirmed(ctx) {
+	defer l.hostCalls.Leave()
+	if l.confirmWithoutAppend(ctx) {
 		return nil
 	}
-	now, unknown := l.period(), l.entries.unknownSoFar()
+	current, unknown := l.period(), l.appends.unknownCount()
 	err := l.host().Barrier(ctx)
-	if err == nil && l.period() == now {
-		l.entries.settle(now, unknown)
+	if err == nil && l.period() == current {
+		l.appends.recordBarrier(current, unknown)
 	}
 	return err
 }
 
-// confirmed does what barrier does, without an entry in the host's log. It reports false if a
+// confirmWithoutAppend does what barrier does, without an entry in the host's log. It reports false if a
 // barrier is needed to tell.
 //
 // If a majority of the voters knows no later term after the call began, no later leader has
 // committed anything before. Answers to the host's heartbeats would not prove that: a process that
 // was paused may read answers that were sent long before.
-func (l *Log) confirmed(ctx context.Context) bool {
-	now := l.period()
-	if !l.entries.allApplied(now) {
+func (l *Log) confirmWithoutAppend(ctx context.Context) bool {
+	current := l.period()
+	if !l.appends.allApplied(current) {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, l.config.Heartbeat)
 	defer cancel()
 	members := l.Members()
-	answers := make(chan bool, len(members))
+	responses := make(chan bool, len(members))
 	voters, votes := 0, 0
 	for _, m := range members {
 		switch {
@@ -90,7 +90,7 @@ func (l *Log) confirmed(ctx context.Context) bool {
 		case m.Name == l.config.Name:
 			votes++
 		default:
-			go func() { answers <- l.knowsNoLaterTerm(ctx, m.Name, now.term) }()
+			go func() { responses <- l.knowsNoLaterTerm(ctx, m.Name, current.term) }()
 		}
 		voters++
 	}
@@ -99,7 +99,7 @@ func (l *Log) confirmed(ctx context.Context) bool {
 			return false
 		}
 		select {
-		case confirms := <-answers:
+		case confirms := <-responses:
 			if confirms {
 				votes++
 			}
@@ -107,7 +107,7 @@ func (l *Log) confirmed(ctx context.Context) bool {
 			return false
 		}
 	}
-	return l.HasLeaderRole() && l.period() == now
+	return l.HasLeaderRole() && l.period() == current
 }
 
 func (l *Log) knowsNoLaterTerm(ctx context.Context, name string, term uint64) bool {
@@ -124,48 +124,48 @@ type period struct{ term, restores uint64 }
 
 func (l *Log) period() period { return period{l.Term(), l.config.Replica.restores.Load()} }
 
-// entries tells whether this member has applied all of the custodians' entries that the host's log
+// appendTracker tells whether this member has applied all of the custodians' entries that the host's log
 // can have while this member leads: only the leader appends them.
-type entries struct {
-	mu      sync.Mutex
-	settled period // in which a barrier has passed, and no entry since has an unknown outcome
-	open    int    // entries that the host has not answered yet
-	unknown int    // entries that may still be applied, although the host has answered
+type appendTracker struct {
+	mu            sync.Mutex
+	barrierPeriod period // in which a barrier has passed, and no entry since has an unknown outcome
+	inFlight      int    // entries that the host has not answered yet
+	unknown       int    // entries that may still be applied, although the host has answered
 }
 
-func (e *entries) begin() {
+func (e *appendTracker) begin() {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.open++
+	e.inFlight++
 }
 
-func (e *entries) end(known bool) {
+func (e *appendTracker) end(outcomeKnown bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.open--
-	if !known {
+	e.inFlight--
+	if !outcomeKnown {
 		e.unknown++
-		e.settled = period{}
+		e.barrierPeriod = period{}
 	}
 }
 
-func (e *entries) unknownSoFar() int {
+func (e *appendTracker) unknownCount() int {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return e.unknown
 }
 
-// settle records that a barrier has passed. It began when so many entries had an unknown outcome.
-func (e *entries) settle(now period, unknown int) {
+// recordBarrier records that a barrier has passed. It began when so many entries had an unknown outcome.
+func (e *appendTracker) recordBarrier(current period, unknownAtStart int) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.unknown == unknown {
-		e.settled = now
+	if e.unknown == unknownAtStart {
+		e.barrierPeriod = current
 	}
 }
 
-func (e *entries) allApplied(now period) bool {
+func (e *appendTracker) allApplied(current period) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return now.term != 0 && e.settled == now && e.open == 0
+	return current.term != 0 && e.barrierPeriod == current && e.inFlight == 0
 }

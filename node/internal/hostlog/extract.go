@@ -25,7 +25,7 @@ func ExtractBackup(w io.Writer, file io.ReaderAt, offset int64) (_ *fsm.BackupSu
 	}
 	var stateSize, missedSize byteCounter
 	switch err := copySection(&stateSize, &missedSize, io.NewSectionReader(file, offset, math.MaxInt64)); {
-	case errors.Is(err, ErrNoSection), errors.Is(err, errAbsent):
+	case errors.Is(err, ErrNoSection), errors.Is(err, errSectionAbsent):
 		return nil, fmt.Errorf("no section of the custodians begins at offset %d", offset)
 	case err != nil:
 		return nil, err

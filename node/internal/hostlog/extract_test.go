@@ -69,7 +69,7 @@ func TestExtractNamesTheCause(t *testing.T) {
 		{own + own[:20], fmt.Sprintf("%d (unreadable)", len(own))},
 		{strings.Repeat(sectionMagic, 100_000) + own, "800000 (cluster "},
 		{encodeToString(t, NewReplica().Snapshot()), "before the cluster was set up"},
-		{encodeToString(t, &section{state: written(nil)}), "had dropped log entries"},
+		{encodeToString(t, &section{state: encodedState(nil)}), "had dropped log entries"},
 		{encodeToString(t, &section{state: s.state, missed: []missedEntry{{3, nil}}}), "keys may be missing"},
 	} {
 		_, err := extractString(c.file, -1)
@@ -102,7 +102,7 @@ func FuzzExtract(f *testing.F) {
 	f.Add("rows", encodeToString(f, s.state), uint16(0))
 	f.Add(encodeToString(f, s), "state", uint16(40))
 	f.Fuzz(func(t *testing.T, rows, state string, cut uint16) {
-		file := rows + encodeToString(t, &section{state: written(state)})
+		file := rows + encodeToString(t, &section{state: encodedState(state)})
 		file = file[:max(0, len(file)-int(cut))]
 		backup, err := extractString(file, -1)
 		if err != nil {

@@ -37,9 +37,9 @@ func (l *Log) Members() []HostMember {
 func (l *Log) HasLeaderRole() bool { return l.HostLeader() == l.config.Name }
 
 // IsLeader implements replog.Log.
-func (l *Log) IsLeader() bool { return l.isSettled() && l.HasLeaderRole() }
+func (l *Log) IsLeader() bool { return l.isCaughtUp() && l.HasLeaderRole() }
 
-func (l *Log) notLeader() error {
+func (l *Log) notLeaderError() error {
 	leader, _ := l.Leader()
 	return &replog.NotLeaderError{Leader: leader}
 }

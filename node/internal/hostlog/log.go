@@ -44,12 +44,12 @@ type Config struct {
 // Log implements replog.Log with a host's log.
 type Log struct {
 	*replog.Router
-	config   Config
-	settled  atomic.Pointer[<-chan struct{}] // see isSettled
-	barriers barriers
-	entries  entries
-	asking   wait.Gate // requests that the host's log has not answered yet
-	back     *putBack
+	config        Config
+	caughtUpUntil atomic.Pointer[<-chan struct{}] // see isCaughtUp
+	barriers      barrierBatcher
+	appends       appendTracker
+	hostCalls     wait.Gate // requests that the host's log has not answered yet
+	rollback      *rollbackDetector
 
 	errMu  sync.Mutex
 	err    error
@@ -63,24 +63,24 @@ var _ replog.Log = (*Log)(nil)
 // Open attaches a log to the replica in config and starts its background work.
 func Open(config Config) (*Log, error) {
 	config.Heartbeat = cmp.Or(config.Heartbeat, replog.DefaultHeartbeatTimeout)
-	back, err := openPutBack(config.Files)
+	rollback, err := openRollbackDetector(config.Files)
 	if err != nil {
 		return nil, err
 	}
-	l := &Log{config: config, back: back, failed: make(chan struct{})}
+	l := &Log{config: config, rollback: rollback, failed: make(chan struct{})}
 	l.Router = replog.NewRouter(l, config.ID, config.Peers, config.Heartbeat, 4*config.Heartbeat, replog.DefaultRequestTimeout(config.Heartbeat))
-	if err := config.Replica.watch(l); err != nil {
+	if err := config.Replica.setWatcher(l); err != nil {
 		return nil, err
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
-	l.loops.Go(func() { l.follow(ctx) })
+	l.loops.Go(func() { l.watchLeader(ctx) })
 	return l, nil
 }
 
-// follow watches who leads, and takes over if this member does. Before this member judges a
+// watchLeader watches who leads, and takes over if this member does. Before this member judges a
 // command, its state must have everything that was committed.
-func (l *Log) follow(ctx context.Context) {
+func (l *Log) watchLeader(ctx context.Context) {
 	if !l.awaitAttach(ctx) {
 		return
 	}
@@ -88,36 +88,36 @@ func (l *Log) follow(ctx context.Context) {
 	ticker := time.NewTicker(replog.AppliedIndexSyncInterval)
 	defer ticker.Stop()
 	for ctx.Err() == nil {
-		if l.misnamed() {
+		if l.failIfMisnamed() {
 			return
 		}
-		changed, grown := host.Changed(), l.AppliedChanged()
-		_, led := l.Leader()
-		leads := l.HasLeaderRole()
-		if led = led || leads; led {
-			grown = nil // otherwise the next entry may make the leader's custodian known
+		changed, applied := host.Changed(), l.AppliedChanged()
+		_, leaderKnown := l.Leader()
+		isLeader := l.HasLeaderRole()
+		if leaderKnown = leaderKnown || isLeader; leaderKnown {
+			applied = nil // otherwise the next entry may make the leader's custodian known
 		}
-		if now := l.HostLeader(); now != leader { // requests wait a little for the custodian of a new leader
-			leader = now
+		if current := l.HostLeader(); current != leader { // requests wait a little for the custodian of a new leader
+			leader = current
 			l.SetLeaderKnown(true)
 		}
-		l.SetLeaderKnown(led)
+		l.SetLeaderKnown(leaderKnown)
 		l.NotifyLeaderChanged()
-		if leads && !l.isSettled() {
+		if isLeader && !l.isCaughtUp() {
 			if _, err := l.ReadIndexAsLeader(ctx, replog.ReadRequester{}); err != nil {
 				l.config.Logger.Info("taking over: the host's log gives no barrier yet", "reason", err)
 				wait.Sleep(ctx, l.config.Heartbeat/5)
 				continue
 			}
-			if l.misnamed() { // the state is complete only after the barrier
+			if l.failIfMisnamed() { // the state is complete only after the barrier
 				return
 			}
-			l.settled.Store(&changed)
+			l.caughtUpUntil.Store(&changed)
 			l.NotifyLeaderChanged()
 		}
 		select {
 		case <-changed:
-		case <-grown:
+		case <-applied:
 		case <-ticker.C:
 			if err := l.config.AppliedFile.Sync(); err != nil {
 				l.config.Logger.Error("the applied index could not be marked", "error", err)
@@ -127,9 +127,9 @@ func (l *Log) follow(ctx context.Context) {
 	}
 }
 
-// misnamed stops a node whose Config.Name is not its name in its cluster. These names say which
+// failIfMisnamed stops a node whose Config.Name is not its name in its cluster. These names say which
 // custodian belongs to which member of the host: as leader, this node would remove the others.
-func (l *Log) misnamed() bool {
+func (l *Log) failIfMisnamed() bool {
 	known := l.config.NameInState()
 	if known == "" || known == l.config.Name {
 		return false
@@ -139,11 +139,11 @@ func (l *Log) misnamed() bool {
 	return true
 }
 
-// isSettled reports whether this node has applied every entry that was committed before it started
+// isCaughtUp reports whether this node has applied every entry that was committed before it started
 // to lead: a barrier has confirmed that, and the host's log has reported no change since. A member
 // that leads again before follow has noticed a change may lack what another leader acknowledged.
-func (l *Log) isSettled() bool {
-	changed := l.settled.Load()
+func (l *Log) isCaughtUp() bool {
+	changed := l.caughtUpUntil.Load()
 	if changed == nil {
 		return false
 	}
@@ -155,8 +155,8 @@ func (l *Log) isSettled() bool {
 	}
 }
 
-// note is called by the replica when the state has grown. l is nil if no node is open.
-func (l *Log) note() {
+// advanceAppliedFile is called by the replica when the state has grown. l is nil if no node is open.
+func (l *Log) advanceAppliedFile() {
 	if l != nil {
 		l.config.AppliedFile.Advance(l.config.Replica.state.Position())
 	}
@@ -169,27 +169,27 @@ func (l *Log) host() HostLog {
 }
 
 // Started implements replog.Log.
-func (l *Log) Started() <-chan struct{} { return l.config.Replica.there }
+func (l *Log) Started() <-chan struct{} { return l.config.Replica.logAttached }
 
 // Propose implements replog.Log. The leader may not know that the host was put back. If this node
 // knows it, it proposes only a new incarnation: nothing that this node has applied must be undone,
 // and no share released.
 func (l *Log) Propose(ctx context.Context, command []byte) (replog.AppliedCommand, error) {
 	if !fsm.IsRecover(command) {
-		has, back := l.config.Replica.progress()
-		if err := l.back.check(has, replog.Position{}, back); err != nil { // has may lag behind the host's log, so it is not compared with the mark
+		current, rolledBackFrom := l.config.Replica.positions()
+		if err := l.rollback.check(current, replog.Position{}, rolledBackFrom); err != nil { // has may lag behind the host's log, so it is not compared with the mark
 			// A new incarnation may have begun that this node has yet to apply.
-			if _, still := l.ReadBarrier(ctx); still != nil {
-				return replog.AppliedCommand{}, notWhole(still)
+			if _, barrierErr := l.ReadBarrier(ctx); barrierErr != nil {
+				return replog.AppliedCommand{}, wrapStateError(barrierErr)
 			}
 		}
 	}
 	applied, err := l.Router.Propose(ctx, command)
 	// Nothing was sent. Either the leader's process has ended, and the host will have another leader
 	// soon, or only its custodian.
-	if led := (*HostLeaderError)(nil); errors.Is(err, syscall.ECONNREFUSED) {
-		if _, why := l.Router.ReadBarrier(ctx); errors.As(why, &led) {
-			err = replog.WrapNotAppended(led)
+	if leaderErr := (*HostLeaderError)(nil); errors.Is(err, syscall.ECONNREFUSED) {
+		if _, barrierErr := l.Router.ReadBarrier(ctx); errors.As(barrierErr, &leaderErr) {
+			err = replog.WrapNotAppended(leaderErr)
 		}
 	}
 	return applied, err
@@ -201,16 +201,16 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 		return replog.AppliedCommand{}, replog.WrapNotAppended(err)
 	}
 	if !l.HasLeaderRole() {
-		return replog.AppliedCommand{}, replog.WrapNotAppended(l.notLeader())
+		return replog.AppliedCommand{}, replog.WrapNotAppended(l.notLeaderError())
 	}
-	if !l.isSettled() {
+	if !l.isCaughtUp() {
 		return replog.AppliedCommand{}, replog.WrapNotAppended(replog.ErrTakingOver)
 	}
 	stamped := command
 	if !fsm.IsRecover(command) { // operators signed its time
-		err := l.whole()
+		err := l.checkNotRolledBack()
 		if err != nil {
-			return replog.AppliedCommand{}, notWhole(err)
+			return replog.AppliedCommand{}, wrapStateError(err)
 		}
 		if stamped, err = l.stamp(ctx, command); err != nil {
 			return replog.AppliedCommand{}, err
@@ -221,13 +221,13 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 			replog.MaxCommandSize)}
 	}
 	index, result, err := l.appendToHost(ctx, stamped)
-	switch stopped, is := result.(replog.NotAppliedResult); {
+	switch notApplied, isNotApplied := result.(replog.NotAppliedResult); {
 	case errors.Is(err, replog.ErrNotAppended):
 		return replog.AppliedCommand{}, err
 	case err != nil:
 		return replog.AppliedCommand{}, replog.WrapOutcomeUnknown(err)
-	case is:
-		return replog.AppliedCommand{}, replog.WrapOutcomeUnknown(stopped.Cause)
+	case isNotApplied:
+		return replog.AppliedCommand{}, replog.WrapOutcomeUnknown(notApplied.Cause)
 	}
 	if _, ok := result.(fsm.Result); !ok {
 		return replog.AppliedCommand{}, &ResultError{got: result}
@@ -237,14 +237,14 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 
 // stamp calls Stamp. A refusal counts only if the state had every committed entry, as in package replog.
 func (l *Log) stamp(ctx context.Context, command []byte) ([]byte, error) {
-	current := l.entries.allApplied(l.period())
+	current := l.appends.allApplied(l.period())
 	stamped, err := l.config.Stamp(command)
 	if err != nil && !current {
 		if _, err := l.ReadIndexAsLeader(ctx, replog.ReadRequester{}); err != nil {
 			return nil, replog.WrapNotAppended(err)
 		}
-		if err := l.whole(); err != nil { // the host may have been put back meanwhile
-			return nil, notWhole(err)
+		if err := l.checkNotRolledBack(); err != nil { // the host may have been put back meanwhile
+			return nil, wrapStateError(err)
 		}
 		stamped, err = l.config.Stamp(command)
 	}
@@ -257,35 +257,35 @@ func (l *Log) stamp(ctx context.Context, command []byte) ([]byte, error) {
 // appendToHost is the host's Append. It stops waiting when this member has lost the lead, even if the
 // host does not: another leader may have dropped the entry.
 func (l *Log) appendToHost(ctx context.Context, entry []byte) (uint64, any, error) {
-	if !l.asking.Enter() {
+	if !l.hostCalls.Enter() {
 		return 0, nil, replog.WrapNotAppended(replog.ErrClosed)
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	type answer struct {
+	type response struct {
 		index  uint64
 		result any
 		err    error
 	}
-	answers := make(chan answer, 1)
-	l.entries.begin()
+	responses := make(chan response, 1)
+	l.appends.begin()
 	go func() {
-		defer l.asking.Leave()
+		defer l.hostCalls.Leave()
 		index, result, err := l.host().Append(ctx, entry)
-		l.entries.end(err == nil || errors.Is(err, replog.ErrNotAppended))
-		answers <- answer{index, result, err}
+		l.appends.end(err == nil || errors.Is(err, replog.ErrNotAppended))
+		responses <- response{index, result, err}
 	}()
-	var lost <-chan time.Time // fires when the host has had time to say what became of the entry
+	var giveUp <-chan time.Time // fires when the host has had time to say what became of the entry
 	for {
 		changed := l.host().Changed()
-		if lost == nil && !l.HasLeaderRole() {
-			lost = time.After(l.config.Heartbeat)
+		if giveUp == nil && !l.HasLeaderRole() {
+			giveUp = time.After(l.config.Heartbeat)
 		}
 		select {
-		case a := <-answers:
+		case a := <-responses:
 			return a.index, a.result, a.err
-		case <-lost:
-			return 0, nil, l.notLeader()
+		case <-giveUp:
+			return 0, nil, l.notLeaderError()
 		case <-ctx.Done():
 			return 0, nil, context.Cause(ctx)
 		case <-changed:
@@ -295,24 +295,24 @@ func (l *Log) appendToHost(ctx context.Context, entry []byte) (uint64, any, erro
 
 // ReadBarrier implements replog.Log.
 func (l *Log) ReadBarrier(ctx context.Context) (uint64, error) {
-	restores, has := l.config.Replica.restores.Load(), l.AppliedIndex()
+	restores, applied := l.config.Replica.restores.Load(), l.AppliedIndex()
 	index, err := l.Router.ReadBarrier(ctx)
-	if err == nil && index < has {
-		err = l.awaitRestore(ctx, restores, &olderLeaderError{leader: index, own: has})
+	if err == nil && index < applied {
+		err = l.awaitRestore(ctx, restores, &olderLeaderError{leader: index, own: applied})
 	}
 	if err == nil {
-		err = l.whole()
+		err = l.checkNotRolledBack()
 	}
 	return index, err
 }
 
-// whole fails if the state, which has everything in the host's log, lacks something that this node
+// checkNotRolledBack fails if the state, which has everything in the host's log, lacks something that this node
 // has applied.
-func (l *Log) whole() error {
-	had := l.config.AppliedFile.Latest() // read before the state, which goes on growing
-	has, back := l.config.Replica.progress()
-	err := l.back.check(has, had, back)
-	l.back.sees(err)
+func (l *Log) checkNotRolledBack() error {
+	highest := l.config.AppliedFile.Latest() // read before the state, which goes on growing
+	current, rolledBackFrom := l.config.Replica.positions()
+	err := l.rollback.check(current, highest, rolledBackFrom)
+	l.rollback.recordResult(err)
 	return err
 }
 
@@ -320,13 +320,13 @@ func (l *Log) whole() error {
 // operators have not signed a new incarnation yet. It returns nil while it is not known how much of
 // the state is still missing.
 func (l *Log) HostRestoredErr() error {
-	has, back := l.config.Replica.progress()
-	return l.back.since(has, back)
+	current, rolledBackFrom := l.config.Replica.positions()
+	return l.rollback.knownErr(current, rolledBackFrom)
 }
 
-// notWhole returns the error for a command when the state is not known to be whole. The command can be
+// wrapStateError returns the error for a command when the state is not known to be whole. The command can be
 // repeated unless the host was put back.
-func notWhole(err error) error {
+func wrapStateError(err error) error {
 	if errors.Is(err, replog.ErrHostRestored) {
 		return &replog.RefusedError{Cause: err}
 	}
@@ -420,7 +420,7 @@ func (l *Log) Stats() replog.Stats {
 
 // TakeSnapshot makes the host write a snapshot now, if its log is a Raft group's.
 func (l *Log) TakeSnapshot() error {
-	host, ok := l.host().(*onRaft)
+	host, ok := l.host().(*raftHost)
 	if !ok {
 		return errors.ErrUnsupported
 	}
@@ -434,7 +434,7 @@ func (l *Log) Err() error {
 	return l.err
 }
 
-func (l *Log) end(cause error) bool {
+func (l *Log) setErr(cause error) bool {
 	l.errMu.Lock()
 	defer l.errMu.Unlock()
 	if l.err != nil {
@@ -447,7 +447,7 @@ func (l *Log) end(cause error) bool {
 
 // fail stops the node. l is nil if no node is open.
 func (l *Log) fail(cause error) {
-	if l != nil && l.end(cause) {
+	if l != nil && l.setErr(cause) {
 		go l.config.Fatal(cause)
 	}
 }
@@ -455,18 +455,18 @@ func (l *Log) fail(cause error) {
 // Close implements replog.Log. The host's log and the replica go on. The host may shut its Raft
 // down next, which forgets the requests in its queue. So Close waits for their answers.
 func (l *Log) Close(ctx context.Context) error {
-	l.end(replog.ErrClosed)
-	l.config.Replica.leave(l)
+	l.setErr(replog.ErrClosed)
+	l.config.Replica.clearWatcher(l)
 	l.stop()
 	l.loops.Wait()
-	ctx, cancel := context.WithTimeout(ctx, closeTime)
+	ctx, cancel := context.WithTimeout(ctx, closeTimeout)
 	defer cancel()
-	l.asking.Close(ctx)
-	if host, ok := l.host().(*onRaft); ok {
+	l.hostCalls.Close(ctx)
+	if host, ok := l.host().(*raftHost); ok {
 		host.gate.AwaitEmpty(ctx)
 	}
 	return l.config.AppliedFile.Sync()
 }
 
-// closeTime is the time that a host's log has to answer a node that closes.
-const closeTime = 2 * time.Second
+// closeTimeout is the time that a host's log has to answer a node that closes.
+const closeTimeout = 2 * time.Second

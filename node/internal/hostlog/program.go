@@ -15,12 +15,12 @@ const AttachTimeout = 5 * time.Second
 
 // awaitAttach waits until the program has attached its log. It reports false if ctx ends first.
 func (l *Log) awaitAttach(ctx context.Context) bool {
-	late := time.After(AttachTimeout)
+	overdue := time.After(AttachTimeout)
 	for {
 		select {
-		case <-l.config.Replica.there:
+		case <-l.config.Replica.logAttached:
 			return true
-		case <-late:
+		case <-overdue:
 			l.config.Logger.Warn("this node gets no state and can change nothing", "reason", ErrNotAttached)
 		case <-ctx.Done():
 			return false
@@ -43,20 +43,20 @@ func (e *ResultError) Is(target error) bool { return target == replog.ErrOutcome
 var ErrNotCommand = &fsm.Error{Code: fsm.WrongState, Message: "the host's log gave Replica.Apply an entry that is no command: it is skipped. " +
 	"Replica.Apply must get exactly the bytes that RaftOptions.Tag or HostLog.Append was given: the program's state machine has to cut its tag off first"}
 
-// explained names the likely cause if the state has skipped an entry because it is no command. The
+// explainNonCommand names the likely cause if the state has skipped an entry because it is no command. The
 // state does not keep this answer.
-func explained(result any, entry []byte) any {
-	answer, ok := result.(fsm.Result)
-	if !ok || answer.Err == nil || !isNoCommand(entry) {
+func explainNonCommand(result any, entry []byte) any {
+	applied, ok := result.(fsm.Result)
+	if !ok || applied.Err == nil || !isNonCommand(entry) {
 		return result
 	}
-	answer.Err = ErrNotCommand
-	return answer
+	applied.Err = ErrNotCommand
+	return applied
 }
 
-// isNoCommand tells an entry that is no command from one of a later version, whose kind is unknown.
-func isNoCommand(entry []byte) bool {
+// isNonCommand tells an entry that is no command from one of a later version, whose kind is unknown.
+func isNonCommand(entry []byte) bool {
 	_, err := fsm.Decode(entry)
-	later := errors.Is(err, fsm.ErrUnknownKind) && entry[0] == fsm.EnvelopeFormat
-	return err != nil && !later
+	fromLaterVersion := errors.Is(err, fsm.ErrUnknownKind) && entry[0] == fsm.EnvelopeFormat
+	return err != nil && !fromLaterVersion
 }

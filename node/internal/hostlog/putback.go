@@ -12,10 +12,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// putBackFile records how far this node's state was when its host was put back to an earlier
+// rollbackFile records how far this node's state was when its host was put back to an earlier
 // state. It has the format of the mark. It stays until a new incarnation begins: by its index
 // alone, the state would soon look complete again.
-const putBackFile = "put-back"
+const rollbackFile = "put-back"
 
 // HostRestoredError refuses every change after the host's log was put back, for example from a
 // backup. A change could undo a part of what the custodians have agreed on since that backup.
@@ -32,13 +32,13 @@ type HostRestoredError struct {
 	incarnation uint64
 }
 
-func restoredFrom(had replog.Position) error {
-	return &HostRestoredError{Had: had.Index, incarnation: had.Incarnation}
+func newHostRestoredError(from replog.Position) error {
+	return &HostRestoredError{Had: from.Index, incarnation: from.Incarnation}
 }
 
 // IncarnationBeforeRestore returns the incarnation in which a node was when its host was put back. It refuses
 // changes until a later one begins.
-func IncarnationBeforeRestore(back *HostRestoredError) uint64 { return back.incarnation }
+func IncarnationBeforeRestore(err *HostRestoredError) uint64 { return err.incarnation }
 
 func (e *HostRestoredError) Error() string {
 	return fmt.Sprintf("the host's log was put back to before entry %d, which this node has applied: "+
@@ -61,8 +61,8 @@ func (e *olderLeaderError) Is(target error) bool { return target == replog.ErrNo
 
 // awaitRestore waits until the replica was restored more often than that. It returns why if this takes
 // too long.
-func (l *Log) awaitRestore(ctx context.Context, restores uint64, why error) error {
-	ctx, cancel := context.WithTimeout(ctx, barrierTime)
+func (l *Log) awaitRestore(ctx context.Context, restores uint64, timeoutErr error) error {
+	ctx, cancel := context.WithTimeout(ctx, barrierTimeout)
 	defer cancel()
 	for {
 		changed := l.AppliedChanged()
@@ -74,31 +74,31 @@ func (l *Log) awaitRestore(ctx context.Context, restores uint64, why error) erro
 		case <-l.failed:
 			return l.Err()
 		case <-ctx.Done():
-			return why
+			return timeoutErr
 		}
 	}
 }
 
-// putBack notices and remembers that the state was put back.
-type putBack struct {
+// rollbackDetector notices and remembers that the state was put back.
+type rollbackDetector struct {
 	files datadir.Files
 
-	mu   sync.Mutex
-	had  replog.Position // how far the state was; zero: it was not put back
-	seen bool            // had was compared with all that the host's log has, since the node was opened
+	mu        sync.Mutex
+	from      replog.Position // how far the state was; zero: it was not put back
+	confirmed bool            // had was compared with all that the host's log has, since the node was opened
 }
 
-func openPutBack(files datadir.Files) (*putBack, error) {
-	p := &putBack{files: files}
-	content, err := files.Read(putBackFile)
+func openRollbackDetector(files datadir.Files) (*rollbackDetector, error) {
+	p := &rollbackDetector{files: files}
+	content, err := files.Read(rollbackFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return p, nil
 	}
 	if err == nil {
-		p.had, err = replog.ParsePosition(content)
+		p.from, err = replog.ParsePosition(content)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("node: %s: %w", putBackFile, err)
+		return nil, fmt.Errorf("node: %s: %w", rollbackFile, err)
 	}
 	return p, nil
 }
@@ -107,48 +107,48 @@ func openPutBack(files datadir.Files) (*putBack, error) {
 // host's log has. had is the furthest position that this node has reached. back is the position
 // from which a Restore took the replica back while it ran, or zero: without it, new entries would
 // soon bring has beyond had. After a start, the replica may not have come as far as had again.
-func (p *putBack) check(has, had, back replog.Position) error {
+func (p *rollbackDetector) check(current, highest, rolledBackFrom replog.Position) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.had != (replog.Position{}) && has.Incarnation > p.had.Incarnation {
-		if err := p.files.Remove(putBackFile); err != nil {
+	if p.from != (replog.Position{}) && current.Incarnation > p.from.Incarnation {
+		if err := p.files.Remove(rollbackFile); err != nil {
 			return operr.Wrap(err, "begin a new incarnation")
 		}
-		p.had = replog.Position{}
+		p.from = replog.Position{}
 	}
 	// A whole incarnation may have passed since the last check.
-	if p.had == (replog.Position{}) || p.had.Incarnation < max(had.Incarnation, back.Incarnation) {
-		if back == (replog.Position{}) && !has.Before(had) {
+	if p.from == (replog.Position{}) || p.from.Incarnation < max(highest.Incarnation, rolledBackFrom.Incarnation) {
+		if rolledBackFrom == (replog.Position{}) && !current.Before(highest) {
 			return nil
 		}
-		if had.Before(back) {
-			had = back
+		if highest.Before(rolledBackFrom) {
+			highest = rolledBackFrom
 		}
-		if err := p.files.Write(putBackFile, replog.EncodePosition(had)); err != nil {
+		if err := p.files.Write(rollbackFile, replog.EncodePosition(highest)); err != nil {
 			return operr.Wrap(err, "note that the host was put back")
 		}
-		p.had = had
+		p.from = highest
 	}
-	return restoredFrom(p.had)
+	return newHostRestoredError(p.from)
 }
 
-// sees records that a state with everything in the host's log was compared, and with what result.
-func (p *putBack) sees(result error) {
+// recordResult records that a state with everything in the host's log was compared, and with what result.
+func (p *rollbackDetector) recordResult(result error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.seen = errors.Is(result, replog.ErrHostRestored)
+	p.confirmed = errors.Is(result, replog.ErrHostRestored)
 }
 
-// since returns the error of check while the state has everything that the host's log has, and no new
+// knownErr returns the error of check while the state has everything that the host's log has, and no new
 // incarnation has begun. Unlike check, it writes nothing.
-func (p *putBack) since(has, back replog.Position) error {
+func (p *rollbackDetector) knownErr(current, rolledBackFrom replog.Position) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
-	case p.seen && has.Incarnation <= p.had.Incarnation:
-		return restoredFrom(p.had)
-	case back != replog.Position{}:
-		return restoredFrom(back)
+	case p.confirmed && current.Incarnation <= p.from.Incarnation:
+		return newHostRestoredError(p.from)
+	case rolledBackFrom != replog.Position{}:
+		return newHostRestoredError(rolledBackFrom)
 	}
 	return nil
 }

@@ -75,7 +75,7 @@ func TestOnlyTheNewestStateShowsThatTheHostIsStillPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r, host, files := begunReplica(t, 5), &scriptedLog{last: func() uint64 { return 0 }}, &datadir.Memory{}
-		if err := files.Write(putBackFile, replog.EncodePosition(replog.Position{Incarnation: 1, Index: 9})); err != nil {
+		if err := files.Write(rollbackFile, replog.EncodePosition(replog.Position{Incarnation: 1, Index: 9})); err != nil {
 			t.Fatal(err)
 		}
 		r.Attach(host)
@@ -102,7 +102,7 @@ func TestOnlyTheNewestStateShowsThatTheHostIsStillPutBack(t *testing.T) {
 // Nothing was checked between the beginning of incarnation 2 and the next restore.
 func TestARestoreRightAfterANewIncarnation(t *testing.T) {
 	t.Parallel()
-	p, backup := &putBack{files: &datadir.Memory{}}, replog.Position{Incarnation: 1, Index: 5}
+	p, backup := &rollbackDetector{files: &datadir.Memory{}}, replog.Position{Incarnation: 1, Index: 5}
 	for _, had := range []replog.Position{{Incarnation: 1, Index: 9}, {Incarnation: 2, Index: 12}} {
 		back, ok := errors.AsType[*HostRestoredError](p.check(backup, had, had))
 		if !ok || IncarnationBeforeRestore(back) != had.Incarnation {

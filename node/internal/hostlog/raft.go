@@ -24,7 +24,7 @@ func OnRaft(r *raft.Raft, options RaftOptions) HostLog {
 	if options.Name == nil {
 		options.Name = func(id raft.ServerID) string { return string(id) }
 	}
-	h := &onRaft{raft: r, options: options}
+	h := &raftHost{raft: r, options: options}
 	r.RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
 		switch o.Data.(type) {
 		case raft.LeaderObservation, raft.RaftState, raft.PeerObservation:
@@ -35,23 +35,23 @@ func OnRaft(r *raft.Raft, options RaftOptions) HostLog {
 	return h
 }
 
-type onRaft struct {
-	raft    *raft.Raft
-	options RaftOptions
-	changed wait.Signal
-	gate    wait.Gate
-	tried   atomic.Uint64 // the term of the last transfer
+type raftHost struct {
+	raft         *raft.Raft
+	options      RaftOptions
+	changed      wait.Signal
+	gate         wait.Gate
+	transferTerm atomic.Uint64 // the term of the last transfer
 }
 
-// hostQueueTime is how long an entry waits for a place in the queue of the host's Raft.
-const hostQueueTime = 5 * time.Second
+// enqueueTimeout is how long an entry waits for a place in the queue of the host's Raft.
+const enqueueTimeout = 5 * time.Second
 
 // Append implements HostLog.
-func (h *onRaft) Append(ctx context.Context, entry []byte) (uint64, any, error) {
+func (h *raftHost) Append(ctx context.Context, entry []byte) (uint64, any, error) {
 	future, queued := &replog.FutureWaiter[raft.ApplyFuture]{}, make(chan struct{})
 	err := future.StartAndWait(ctx, &h.gate, func() raft.ApplyFuture {
 		defer close(queued)
-		return h.raft.Apply(h.options.Tag(entry), hostQueueTime)
+		return h.raft.Apply(h.options.Tag(entry), enqueueTimeout)
 	})
 	<-queued // nothing is appended later: see HostTerm
 	switch {
@@ -64,13 +64,13 @@ func (h *onRaft) Append(ctx context.Context, entry []byte) (uint64, any, error) 
 }
 
 // Barrier implements HostLog.
-func (h *onRaft) Barrier(ctx context.Context) error {
+func (h *raftHost) Barrier(ctx context.Context) error {
 	future := &replog.FutureWaiter[raft.Future]{}
-	return future.StartAndWait(ctx, &h.gate, func() raft.Future { return h.raft.Barrier(hostQueueTime) })
+	return future.StartAndWait(ctx, &h.gate, func() raft.Future { return h.raft.Barrier(enqueueTimeout) })
 }
 
 // Leader implements HostLog.
-func (h *onRaft) Leader() string {
+func (h *raftHost) Leader() string {
 	_, id := h.raft.LeaderWithID()
 	if id == "" {
 		return ""
@@ -79,7 +79,7 @@ func (h *onRaft) Leader() string {
 }
 
 // Members implements HostLog.
-func (h *onRaft) Members() []HostMember {
+func (h *raftHost) Members() []HostMember {
 	var members []HostMember
 	for _, server := range h.raft.GetConfiguration().Configuration().Servers {
 		members = append(members, HostMember{Name: h.options.Name(server.ID), Voter: server.Suffrage == raft.Voter})
@@ -88,27 +88,27 @@ func (h *onRaft) Members() []HostMember {
 }
 
 // Changed implements HostLog.
-func (h *onRaft) Changed() <-chan struct{} { return h.changed.Next() }
+func (h *raftHost) Changed() <-chan struct{} { return h.changed.Next() }
 
 // LastIndex implements HostLog.
-func (h *onRaft) LastIndex() uint64 { return h.raft.LastIndex() }
+func (h *raftHost) LastIndex() uint64 { return h.raft.LastIndex() }
 
 // Term implements HostTerm.
-func (h *onRaft) Term() uint64 {
+func (h *raftHost) Term() uint64 {
 	if h.raft.State() == raft.Shutdown { // another Raft may use its stores now, and vote
 		return 0
 	}
 	return h.raft.CurrentTerm()
 }
 
-var _ HostTransfer = (*onRaft)(nil)
+var _ HostTransfer = (*raftHost)(nil)
 
 // MayTransfer implements HostTransfer.
-func (h *onRaft) MayTransfer() bool { return h.tried.Load() != h.Term() }
+func (h *raftHost) MayTransfer() bool { return h.transferTerm.Load() != h.Term() }
 
 // Transfer implements HostTransfer.
-func (h *onRaft) Transfer(ctx context.Context, name string) error {
-	h.tried.Store(h.Term())
+func (h *raftHost) Transfer(ctx context.Context, name string) error {
+	h.transferTerm.Store(h.Term())
 	for _, server := range h.raft.GetConfiguration().Configuration().Servers {
 		if server.Suffrage == raft.Voter && h.options.Name(server.ID) == name {
 			future := &replog.FutureWaiter[raft.Future]{}

@@ -24,16 +24,16 @@ type Replica struct {
 	restores atomic.Uint64
 	changed  wait.Signal // applied grew, or the replica stopped
 
-	mu       sync.Mutex
-	log      HostLog
-	there    chan struct{}   // closed when log is set
-	opened   uint64          // the last index of log when it was attached
-	unread   []byte          // the state before missed, if it is unreadable or another cluster's
-	missed   []missedEntry   // committed, and not applied, in order
-	size     int             // bytes in missed
-	applyErr error           // why nothing more is applied, or nil
-	back     replog.Position // where the state was before a Restore took it back; zero: none did
-	watcher  *Log            // the log of the open node
+	mu             sync.Mutex
+	log            HostLog
+	logAttached    chan struct{}   // closed when log is set
+	indexAtAttach  uint64          // the last index of log when it was attached
+	unusableState  []byte          // the state before missed, if it is unreadable or another cluster's
+	missed         []missedEntry   // committed, and not applied, in order
+	missedBytes    int             // bytes in missed
+	applyErr       error           // why nothing more is applied, or nil
+	rolledBackFrom replog.Position // where the state was before a Restore took it back; zero: none did
+	watcher        *Log            // the log of the open node
 }
 
 // missedEntry is an entry that this build cannot apply, or a later one. It is kept for a build
@@ -43,16 +43,16 @@ type missedEntry struct {
 	entry []byte
 }
 
-// maxMissed bounds the bytes of the entries that a replica keeps for another build.
-const maxMissed = 64 << 20
+// maxMissedBytes bounds the bytes of the entries that a replica keeps for another build.
+const maxMissedBytes = 64 << 20
 
-// errMissed: too many entries were missed, and they were dropped.
-var errMissed = fmt.Errorf("this build cannot apply the entries of the host's log, and more than %d MiB of them came: "+
-	"remove this member from the host's log and add it again, so that its custodian gets its state from another member", maxMissed>>20)
+// errEntriesDropped: too many entries were missed, and they were dropped.
+var errEntriesDropped = fmt.Errorf("this build cannot apply the entries of the host's log, and more than %d MiB of them came: "+
+	"remove this member from the host's log and add it again, so that its custodian gets its state from another member", maxMissedBytes>>20)
 
 // NewReplica returns a replica with an empty state, as at the beginning of a log.
 func NewReplica() *Replica {
-	return &Replica{state: state.New(dkek.ClusterID{}), there: make(chan struct{})}
+	return &Replica{state: state.New(dkek.ClusterID{}), logAttached: make(chan struct{})}
 }
 
 // Attach sets the log from which the replica gets its entries. It panics if it is called twice.
@@ -63,8 +63,8 @@ func (r *Replica) Attach(log HostLog) {
 	if r.log != nil {
 		panic("node: Replica.Attach was called twice: a replica has only one log")
 	}
-	r.log, r.opened = log, last
-	close(r.there)
+	r.log, r.indexAtAttach = log, last
+	close(r.logAttached)
 }
 
 // ReplicaState returns the state of a replica. It is not a method, because programs have no use for it.
@@ -81,18 +81,18 @@ func AttachedLog(r *Replica) HostLog {
 func (r *Replica) attached() (HostLog, uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.log, r.opened
+	return r.log, r.indexAtAttach
 }
 
 // Apply applies a committed entry. An entry that this build cannot apply stops the node and not the
 // host, and is kept for the next snapshots.
 func (r *Replica) Apply(index uint64, entry []byte) any {
 	r.mu.Lock()
-	result, err := r.apply(index, entry)
+	result, err := r.applyLocked(index, entry)
 	watcher := r.watcher
 	r.mu.Unlock()
 	if err == nil {
-		watcher.note()
+		watcher.advanceAppliedFile()
 		r.applied.Store(index)
 	} else {
 		watcher.fail(err)
@@ -102,18 +102,18 @@ func (r *Replica) Apply(index uint64, entry []byte) any {
 	return result
 }
 
-func (r *Replica) apply(index uint64, entry []byte) (any, error) {
+func (r *Replica) applyLocked(index uint64, entry []byte) (any, error) {
 	if r.applyErr == nil {
 		result, fatal := r.state.Apply(index, entry)
 		if fatal == nil {
-			return explained(result, entry), nil
+			return explainNonCommand(result, entry), nil
 		}
 		r.applyErr = fmt.Errorf("node: apply entry %d of the host's log: %w", index, fatal)
 	}
-	if r.size += len(entry); r.size > maxMissed {
-		r.missed, r.applyErr = nil, errMissed
+	if r.missedBytes += len(entry); r.missedBytes > maxMissedBytes {
+		r.missed, r.applyErr = nil, errEntriesDropped
 	}
-	if !errors.Is(r.applyErr, errMissed) {
+	if !errors.Is(r.applyErr, errEntriesDropped) {
 		r.missed = append(r.missed, missedEntry{index, append([]byte(nil), entry...)})
 	}
 	return nil, r.applyErr
@@ -123,26 +123,26 @@ func (r *Replica) apply(index uint64, entry []byte) (any, error) {
 func (r *Replica) Snapshot() io.WriterTo {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	s := &section{state: written(nil), missed: r.missed[:len(r.missed):len(r.missed)]}
+	s := &section{state: encodedState(nil), missed: r.missed[:len(r.missed):len(r.missed)]}
 	switch {
-	case r.givenUp():
-	case r.unread != nil:
-		s.state = written(r.unread)
+	case r.hasDroppedEntriesLocked():
+	case r.unusableState != nil:
+		s.state = encodedState(r.unusableState)
 	default:
 		s.state = r.state.Machine.Snapshot()
 	}
 	return s
 }
 
-// givenUp reports whether the state lacks entries that this replica has dropped. The caller holds
+// hasDroppedEntriesLocked reports whether the state lacks entries that this replica has dropped. The caller holds
 // mu.
-func (r *Replica) givenUp() bool { return errors.Is(r.applyErr, errMissed) }
+func (r *Replica) hasDroppedEntriesLocked() bool { return errors.Is(r.applyErr, errEntriesDropped) }
 
 // Restore replaces the state by a section that Snapshot wrote. An empty reader stands for an empty
 // state. If other data come instead of a section, it returns [ErrNoSection].
 func (r *Replica) Restore(from io.Reader) error {
 	content, missed, err := readSection(from)
-	if errors.Is(err, errAbsent) {
+	if errors.Is(err, errSectionAbsent) {
 		content, err = emptyState()
 	}
 	if err != nil {
@@ -150,10 +150,10 @@ func (r *Replica) Restore(from io.Reader) error {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	before, shown := r.state.Machine.State(), r.state.State()
+	before, visible := r.state.Machine.State(), r.state.State()
 	if len(content) == 0 {
-		r.applyErr, r.missed = errMissed, nil
-		r.watcher.fail(errMissed)
+		r.applyErr, r.missed = errEntriesDropped, nil
+		r.watcher.fail(errEntriesDropped)
 		return nil
 	}
 	if err = r.checkClusterLocked(content); err == nil {
@@ -164,25 +164,25 @@ func (r *Replica) Restore(from io.Reader) error {
 	if err != nil && !unusable {
 		return fmt.Errorf("node: restore a replica: %w", err)
 	}
-	r.applyErr, r.unread, r.missed, r.size = nil, nil, nil, 0
+	r.applyErr, r.unusableState, r.missed, r.missedBytes = nil, nil, nil, 0
 	if unusable {
-		r.applyErr, r.unread = err, content
+		r.applyErr, r.unusableState = err, content
 	}
 	last := r.state.Machine.AppliedIndex()
 	for _, m := range missed {
-		_, err = r.apply(m.index, m.entry)
+		_, err = r.applyLocked(m.index, m.entry)
 		last = m.index
 	}
-	if had := state.ViewPosition(before); r.state.Position().Before(had) {
-		r.state.SetStandInView(shown) // its keys can be used until a new incarnation begins
-		if r.back.Before(had) {
-			r.back = had
+	if previous := state.ViewPosition(before); r.state.Position().Before(previous) {
+		r.state.SetStandInView(visible) // its keys can be used until a new incarnation begins
+		if r.rolledBackFrom.Before(previous) {
+			r.rolledBackFrom = previous
 		}
 	}
 	if err != nil {
 		r.watcher.fail(err)
 	}
-	r.watcher.note()
+	r.watcher.advanceAppliedFile()
 	r.applied.Store(last)
 	r.restores.Add(1)
 	r.changed.Broadcast()
@@ -221,20 +221,20 @@ func emptyState() ([]byte, error) {
 	return content.Bytes(), err
 }
 
-// progress returns how far the state is, and how far it was before a Restore took it back in this
+// positions returns how far the state is, and how far it was before a Restore took it back in this
 // incarnation.
-func (r *Replica) progress() (has, back replog.Position) {
+func (r *Replica) positions() (current, rolledBackFrom replog.Position) {
 	r.mu.Lock() // not during a Restore, which begins with an older state
 	defer r.mu.Unlock()
-	has = r.state.Position()
-	if has.Incarnation > r.back.Incarnation {
-		r.back = replog.Position{}
+	current = r.state.Position()
+	if current.Incarnation > r.rolledBackFrom.Incarnation {
+		r.rolledBackFrom = replog.Position{}
 	}
-	return has, r.back
+	return current, r.rolledBackFrom
 }
 
-// watch connects the replica to an open node. Only one node can be connected at a time.
-func (r *Replica) watch(l *Log) error {
+// setWatcher connects the replica to an open node. Only one node can be connected at a time.
+func (r *Replica) setWatcher(l *Log) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch {
@@ -244,11 +244,11 @@ func (r *Replica) watch(l *Log) error {
 		return r.applyErr
 	}
 	r.watcher = l
-	l.note()
+	l.advanceAppliedFile()
 	return nil
 }
 
-func (r *Replica) leave(l *Log) {
+func (r *Replica) clearWatcher(l *Log) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.watcher == l {

@@ -186,7 +186,7 @@ func TestASectionIsRestoredAtOnce(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- r.Restore(&written) }()
 	for {
-		if err := l.whole(); err != nil {
+		if err := l.checkNotRolledBack(); err != nil {
 			t.Fatalf("within a restore: %v", err)
 		}
 		select {
@@ -232,7 +232,7 @@ func TestASnapshotCanBeWrittenTwice(t *testing.T) {
 	t.Parallel()
 	for name, replica := range map[string]*Replica{
 		"state":                    begunReplica(t, 3),
-		"state of a later version": {unread: []byte("a state of a later version"), applyErr: fsm.ErrUnknownKind},
+		"state of a later version": {unusableState: []byte("a state of a later version"), applyErr: fsm.ErrUnknownKind},
 	} {
 		snapshot := replica.Snapshot()
 		var first, second bytes.Buffer
@@ -259,7 +259,7 @@ func TestARestoreIsNoticedAfterNewEntries(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.Apply(9, nil)
-	if err := l.whole(); !errors.Is(err, replog.ErrHostRestored) {
+	if err := l.checkNotRolledBack(); !errors.Is(err, replog.ErrHostRestored) {
 		t.Errorf("entries 3 to 5 are gone: %v", err)
 	}
 }

@@ -31,11 +31,11 @@ var ErrNoSection = errors.New("the host's snapshot has no section of the custodi
 	"If it was written with one, a decoder of the program has probably read ahead: " +
 	"after a json.Decoder, give Replica.Restore io.MultiReader(decoder.Buffered(), r), and after a bufio.Reader, that reader")
 
-// errSection: the section begins as one, and is not as it was written.
-var errSection = errors.New("the custodians' section of the host's snapshot is damaged")
+// errSectionDamaged: the section begins as one, and is not as it was written.
+var errSectionDamaged = errors.New("the custodians' section of the host's snapshot is damaged")
 
-// errAbsent: the host's snapshot ends where the section would begin.
-var errAbsent = errors.New("the host's snapshot ends before the custodians' section")
+// errSectionAbsent: the host's snapshot ends where the section would begin.
+var errSectionAbsent = errors.New("the host's snapshot ends before the custodians' section")
 
 // section is what a replica puts into a host's snapshot.
 type section struct {
@@ -43,18 +43,18 @@ type section struct {
 	missed []missedEntry
 }
 
-// written is a state that was written before, by this build or a later one.
-type written []byte
+// encodedState is a state that was written before, by this build or a later one.
+type encodedState []byte
 
 // WriteTo implements io.WriterTo. Unlike a bytes.Reader, it writes the same bytes each time.
-func (b written) WriteTo(w io.Writer) (int64, error) {
+func (b encodedState) WriteTo(w io.Writer) (int64, error) {
 	n, err := w.Write(b)
 	return int64(n), err
 }
 
 // WriteTo implements io.WriterTo.
 func (s *section) WriteTo(w io.Writer) (int64, error) {
-	out := &countedWriter{w: w, sum: sha256.New()}
+	out := &checksumWriter{w: w, sum: sha256.New()}
 	err := s.write(out)
 	if err == nil {
 		_, err = out.Write(out.sum.Sum(nil))
@@ -69,14 +69,14 @@ func (s *section) write(w io.Writer) error {
 	if _, err := io.WriteString(w, sectionMagic); err != nil {
 		return err
 	}
-	err := inPieces(w, func(stream io.Writer) error {
+	err := writeStream(w, func(stream io.Writer) error {
 		_, err := s.state.WriteTo(stream)
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	return inPieces(w, func(stream io.Writer) error {
+	return writeStream(w, func(stream io.Writer) error {
 		for _, m := range s.missed {
 			head := binary.BigEndian.AppendUint64(nil, m.index)
 			head = binary.BigEndian.AppendUint32(head, uint32(len(m.entry)))
@@ -97,7 +97,7 @@ func readSection(r io.Reader) (state []byte, missed []missedEntry, err error) {
 	state, entries := stateStream.Bytes(), entryStream.Bytes()
 	for len(entries) > 0 {
 		if len(entries) < 12 || uint64(len(entries)-12) < uint64(binary.BigEndian.Uint32(entries[8:])) {
-			return nil, nil, fmt.Errorf("%w: half an entry", errSection)
+			return nil, nil, fmt.Errorf("%w: half an entry", errSectionDamaged)
 		}
 		end := 12 + int(binary.BigEndian.Uint32(entries[8:]))
 		missed = append(missed, missedEntry{binary.BigEndian.Uint64(entries), entries[12:end]})
@@ -120,10 +120,10 @@ func copySection(state, entries io.Writer, r io.Reader) error {
 	}
 	want, have := sum.Sum(nil), make([]byte, sha256.Size)
 	if _, err := io.ReadFull(r, have); err != nil {
-		return cutOff(err)
+		return wrapReadError(err)
 	}
 	if !bytes.Equal(have, want) {
-		return fmt.Errorf("%w: its checksum does not agree", errSection)
+		return fmt.Errorf("%w: its checksum does not agree", errSectionDamaged)
 	}
 	return nil
 }
@@ -135,9 +135,9 @@ func readMagic(r io.Reader) error {
 	n, err := io.ReadFull(r, magic)
 	switch version := len(sectionMagic) - 1; {
 	case err == io.EOF: // only if there is not a single byte
-		return errAbsent
+		return errSectionAbsent
 	case err != nil && (!errors.Is(err, io.ErrUnexpectedEOF) || strings.HasPrefix(sectionMagic, string(magic[:n]))):
-		return cutOff(err)
+		return wrapReadError(err)
 	case string(magic) == sectionMagic:
 		return nil
 	case string(magic[:version]) == sectionMagic[:version]:
@@ -147,17 +147,17 @@ func readMagic(r io.Reader) error {
 	return ErrNoSection
 }
 
-// cutOff returns the error for a section that cannot be read to its end.
-func cutOff(err error) error {
+// wrapReadError returns the error for a section that cannot be read to its end.
+func wrapReadError(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return fmt.Errorf("%w: it ends early", errSection)
+		return fmt.Errorf("%w: it ends early", errSectionDamaged)
 	}
 	return fmt.Errorf("read the custodians' section of the host's snapshot: %w", err)
 }
 
-// inPieces writes a stream in pieces.
-func inPieces(w io.Writer, write func(io.Writer) error) error {
-	stream := bufio.NewWriterSize(pieces{w}, pieceSize)
+// writeStream writes a stream in pieces.
+func writeStream(w io.Writer, write func(io.Writer) error) error {
+	stream := bufio.NewWriterSize(pieceWriter{w}, pieceSize)
 	if err := write(stream); err != nil {
 		return err
 	}
@@ -168,10 +168,10 @@ func inPieces(w io.Writer, write func(io.Writer) error) error {
 	return err
 }
 
-type pieces struct{ w io.Writer }
+type pieceWriter struct{ w io.Writer }
 
 // Write implements io.Writer.
-func (p pieces) Write(content []byte) (int, error) {
+func (p pieceWriter) Write(content []byte) (int, error) {
 	written := 0
 	for rest := content; len(rest) > 0; {
 		piece := rest[:min(len(rest), pieceSize)]
@@ -198,31 +198,31 @@ type pieceReader struct {
 func (p *pieceReader) Read(buf []byte) (int, error) {
 	if p.left == 0 && !p.atEnd {
 		if err := binary.Read(p.r, binary.BigEndian, &p.left); err != nil {
-			return 0, cutOff(err)
+			return 0, wrapReadError(err)
 		}
 		p.atEnd = p.left == 0
 	}
 	if p.atEnd {
 		return 0, io.EOF
 	} else if p.left > pieceSize {
-		return 0, fmt.Errorf("%w: a piece of %d bytes", errSection, p.left)
+		return 0, fmt.Errorf("%w: a piece of %d bytes", errSectionDamaged, p.left)
 	}
 	n, err := io.ReadFull(p.r, buf[:min(len(buf), int(p.left))])
 	p.left -= uint32(n)
 	if err != nil {
-		return n, cutOff(err)
+		return n, wrapReadError(err)
 	}
 	return n, nil
 }
 
-type countedWriter struct {
+type checksumWriter struct {
 	w   io.Writer
 	sum hash.Hash
 	n   int64
 }
 
 // Write implements io.Writer.
-func (c *countedWriter) Write(p []byte) (int, error) {
+func (c *checksumWriter) Write(p []byte) (int, error) {
 	n, err := c.w.Write(p)
 	c.sum.Write(p[:n])
 	c.n += int64(n)

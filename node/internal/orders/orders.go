@@ -25,10 +25,10 @@ import (
 
 const (
 	// Method passes an operator's signed order to the member whose device it is for.
-	Method        = "node.act"
-	deviceActFile = "device-words"
-	// maxDeviceActs limits the file, and so the orders that operators can give in an hour.
-	maxDeviceActs = 256
+	Method         = "node.act"
+	usedOrdersFile = "device-words"
+	// maxUsedOrders limits the file, and so the orders that operators can give in an hour.
+	maxUsedOrders = 256
 )
 
 // Request is an operator's signed order about this node's device, as another
@@ -38,9 +38,9 @@ type Request struct {
 	By        fsm.Approval `cbor:"2,keyasint"`
 }
 
-// actRecord is the file "device-words", deterministic CBOR. It is not sealed: a person who can
+// usedOrderList is the file "device-words", deterministic CBOR. It is not sealed: a person who can
 // change this disk can destroy the device's keys without it.
-type actRecord struct {
+type usedOrderList struct {
 	Used []usedOrder `cbor:"1,keyasint"`
 }
 
@@ -64,22 +64,22 @@ type Executor struct {
 // order on, not even the leader: the operators are the pinned ones.
 func (o *Executor) Execute(ctx context.Context, q Request) (api.Ack, error) {
 	n := o.Node
-	view, unconfirmed := n.BestEffortView(ctx) // the operator may have been added a moment ago
+	view, viewErr := n.BestEffortView(ctx) // the operator may have been added a moment ago
 	o.Pins.Sync(view)
 	s, err := fsm.VerifyDeviceStatement(o.Pins.Current(), q.Statement, q.By)
 	if err == nil {
-		err = o.meansThis(ctx, s)
+		err = o.checkTarget(ctx, s)
 	}
-	if unconfirmed != nil && local.IsStateRefusal(err) {
-		err = local.UnconfirmedError(err, unconfirmed)
+	if viewErr != nil && local.IsStateRefusal(err) {
+		err = local.UnconfirmedError(err, viewErr)
 	}
 	if err != nil {
 		return api.Ack{}, err
 	}
-	if err := o.use(s); err != nil {
+	if err := o.consumeOrder(s); err != nil {
 		return api.Ack{}, err
 	}
-	if err := o.takePermit(ctx, view, s.Permit(q.By.Operator)); err != nil {
+	if err := o.consumePermit(ctx, view, s.Permit(q.By.Operator)); err != nil {
 		return api.Ack{}, err
 	}
 	operator, _ := o.Pins.Current().Find(q.By.Operator)
@@ -88,7 +88,7 @@ func (o *Executor) Execute(ctx context.Context, q Request) (api.Ack, error) {
 	if s.Act == fsm.ActWipe {
 		err = o.Device.Wipe(ctx, s.DeviceSerial, o.Ceremonies.CheckCanReprovision)
 	} else {
-		err = o.decideAside(ctx, local.Caller{Kind: local.CallerOperator, Fingerprint: q.By.Operator, Name: operator.Name}, s)
+		err = o.resolveQuarantined(ctx, local.Caller{Kind: local.CallerOperator, Fingerprint: q.By.Operator, Name: operator.Name}, s)
 	}
 	if err != nil {
 		log.Warn("device: an operator's order has failed", "reason", device.RedactPINPath(err))
@@ -107,8 +107,8 @@ func (o *Executor) WipeForSocket(ctx context.Context, node dkek.NodeID, serial s
 	return o.Device.Wipe(ctx, serial, o.Ceremonies.CheckCanReprovision)
 }
 
-// meansThis refuses an order for another node, device or incarnation.
-func (o *Executor) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
+// checkTarget refuses an order for another node, device or incarnation.
+func (o *Executor) checkTarget(ctx context.Context, s *fsm.DeviceStatement) error {
 	n := o.Node
 	refuse := func(format string, args ...any) error {
 		return &fsm.Error{Code: fsm.Conflict, Message: "the operator's order is for " + fmt.Sprintf(format, args...) + ": nothing was done"}
@@ -130,9 +130,9 @@ func (o *Executor) meansThis(ctx context.Context, s *fsm.DeviceStatement) error 
 	return nil
 }
 
-// use records on disk that an order is used, and refuses an order that was used before or has
+// consumeOrder records on disk that an order is used, and refuses an order that was used before or has
 // expired. The log's time counts too: an expired order stays expired if the clock is set back.
-func (o *Executor) use(s *fsm.DeviceStatement) error {
+func (o *Executor) consumeOrder(s *fsm.DeviceStatement) error {
 	switch now := o.now(); {
 	case now >= s.Expires:
 		return o.Node.ExpiredError(o.Node.View(), "the operator's order, which can be signed again,", s.Expires)
@@ -143,15 +143,15 @@ func (o *Executor) use(s *fsm.DeviceStatement) error {
 				words.Duration(fsm.MaxDeviceCommandTTL)),
 		}
 	}
-	return o.record(usedOrder{s.Request, s.Expires})
+	return o.recordUsed(usedOrder{s.Request, s.Expires})
 }
 
-// record writes to disk that an order, or the ceremony that permits one, is used. It refuses the second use.
-func (o *Executor) record(order usedOrder) error {
+// recordUsed writes to disk that an order, or the ceremony that permits one, is used. It refuses the second use.
+func (o *Executor) recordUsed(order usedOrder) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	now := o.now()
-	used, err := o.load()
+	used, err := o.loadUsed()
 	if err != nil {
 		return err
 	}
@@ -162,12 +162,12 @@ func (o *Executor) record(order usedOrder) error {
 		}
 	}
 	used = slices.DeleteFunc(used, func(u usedOrder) bool { return now >= u.Expires })
-	if len(used) >= maxDeviceActs {
+	if len(used) >= maxUsedOrders {
 		return &fsm.Error{Code: fsm.TooMany, Message: "this node has carried out too many operators' orders in the last hour: try again later"}
 	}
-	content, err := local.WireEncoder.Marshal(actRecord{append(used, order)})
+	content, err := local.WireEncoder.Marshal(usedOrderList{append(used, order)})
 	if err == nil {
-		err = o.Node.Files().Write(deviceActFile, content)
+		err = o.Node.Files().Write(usedOrdersFile, content)
 	}
 	if err != nil {
 		return fmt.Errorf("node: device: nothing was done: %w", err)
@@ -175,24 +175,24 @@ func (o *Executor) record(order usedOrder) error {
 	return nil
 }
 
-func (o *Executor) load() ([]usedOrder, error) {
-	content, err := o.Node.Files().Read(deviceActFile)
+func (o *Executor) loadUsed() ([]usedOrder, error) {
+	content, err := o.Node.Files().Read(usedOrdersFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
-	var record actRecord
+	var record usedOrderList
 	if err == nil {
 		err = local.WireDecoder.Unmarshal(content, &record)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("node: device: the file %q cannot be read, so it is not known which orders of operators were used: "+
-			"move it away when %v have passed, or act over this node's socket: %w", deviceActFile, fsm.MaxDeviceCommandTTL, err)
+			"move it away when %v have passed, or act over this node's socket: %w", usedOrdersFile, fsm.MaxDeviceCommandTTL, err)
 	}
 	return record.Used, nil
 }
 
-// decideAside adopts or deletes an object that is kept aside, as an operator has signed.
-func (o *Executor) decideAside(ctx context.Context, caller local.Caller, s *fsm.DeviceStatement) error {
+// resolveQuarantined adopts or deletes an object that is kept aside, as an operator has signed.
+func (o *Executor) resolveQuarantined(ctx context.Context, caller local.Caller, s *fsm.DeviceStatement) error {
 	if s.Act == fsm.ActDelete {
 		return o.Keys.DeleteQuarantined(ctx, caller, hsm.Slot(s.Slot))
 	}

@@ -12,12 +12,12 @@ import (
 
 func FuzzOrders(f *testing.F) {
 	n := localtest.New(f)
-	seed, err := local.WireEncoder.Marshal(actRecord{[]usedOrder{{fsm.RequestID{1}, 5}}})
+	seed, err := local.WireEncoder.Marshal(usedOrderList{[]usedOrder{{fsm.RequestID{1}, 5}}})
 	if err != nil {
 		f.Fatal(err)
 	}
-	localtest.FuzzFile(f, n, deviceActFile, seed, func(*testing.T, []byte) error {
-		_, err := (&Executor{Node: n}).load()
+	localtest.FuzzFile(f, n, usedOrdersFile, seed, func(*testing.T, []byte) error {
+		_, err := (&Executor{Node: n}).loadUsed()
 		return err
 	})
 }
@@ -31,7 +31,7 @@ func TestReleasedOrdersAreRead(t *testing.T) {
 	}
 	for _, folder := range folders {
 		acts := Executor{Node: local.New(local.Config{Files: datadir.Dir(folder)})}
-		if used, err := acts.load(); err != nil || len(used) != 1 || used[0].Expires == 0 {
+		if used, err := acts.loadUsed(); err != nil || len(used) != 1 || used[0].Expires == 0 {
 			t.Errorf("%s: %v, %v", folder, used, err)
 		}
 	}

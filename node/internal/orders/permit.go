@@ -17,38 +17,38 @@ func (o *Executor) AwaitPermit(ctx context.Context, q Request) error {
 	if err != nil || !view.DualControl() || s.Permit(q.By.Operator) == nil {
 		return nil
 	}
-	asked := s.Permit(q.By.Operator)
+	permit := s.Permit(q.By.Operator)
 	return o.Keys.AwaitPermit(ctx, func(view *fsm.View) *fsm.Permit {
-		if !view.DualControl() || view.Permitting(asked, o.now()) != nil {
+		if !view.DualControl() || view.Permitting(permit, o.now()) != nil {
 			return nil
 		}
-		return asked
+		return permit
 	})
 }
 
 func (o *Executor) now() int64 { return max(o.Node.View().Time(), o.Node.Now().UnixMilli()) }
 
-// takePermit returns nil if dual control does not stand against an order. This node has then checked the
+// consumePermit returns nil if dual control does not stand against an order. This node has then checked the
 // approvals against its own pins, and has recorded their use in the log and on its disk.
-func (o *Executor) takePermit(ctx context.Context, view *fsm.View, asked *fsm.Permit) error {
-	if asked == nil || !o.Pins.DualControl() && !view.DualControl() {
+func (o *Executor) consumePermit(ctx context.Context, view *fsm.View, permit *fsm.Permit) error {
+	if permit == nil || !o.Pins.DualControl() && !view.DualControl() {
 		return nil
 	}
-	row := view.Permitting(asked, o.now())
+	row := view.Permitting(permit, o.now())
 	if row == nil {
-		return &fsm.Error{Code: fsm.Unapproved, Message: fmt.Sprintf("dual control: no approved ceremony permits this operator to %s: ask again", asked)}
+		return &fsm.Error{Code: fsm.Unapproved, Message: fmt.Sprintf("dual control: no approved ceremony permits this operator to %s: ask again", permit)}
 	}
-	open, err := o.Pins.VerifyPermit(view, row)
+	request, err := o.Pins.VerifyPermit(view, row)
 	if err != nil {
 		return err
 	}
-	if o.now() > open.Expires {
-		return o.Node.ExpiredError(view, "ceremony "+open.Ceremony.String(), open.Expires)
+	if o.now() > request.Expires {
+		return o.Node.ExpiredError(view, "ceremony "+request.Ceremony.String(), request.Expires)
 	}
-	proposing, cancel := local.WithProposeTimeout(ctx)
+	proposeCtx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	if _, err := o.Node.ProposeAsSelf(proposing, &fsm.PermitUsed{Ceremony: row.ID}); err != nil {
+	if _, err := o.Node.ProposeAsSelf(proposeCtx, &fsm.PermitUsed{Ceremony: row.ID}); err != nil {
 		return err
 	}
-	return o.record(usedOrder{fsm.RequestID(open.Ceremony), open.Expires + 1})
+	return o.recordUsed(usedOrder{fsm.RequestID(request.Ceremony), request.Expires + 1})
 }

@@ -8,14 +8,14 @@ import (
 )
 
 // Truncate shortens a text to at most this many bytes, without cutting a character in two.
-func Truncate(text string, most int) string {
-	if len(text) <= most {
+func Truncate(text string, limit int) string {
+	if len(text) <= limit {
 		return text
 	}
-	for most > 0 && text[most]&0xC0 == 0x80 {
-		most--
+	for limit > 0 && text[limit]&0xC0 == 0x80 {
+		limit--
 	}
-	return text[:most]
+	return text[:limit]
 }
 
 // SanitiseLabel replaces control characters and invalid UTF-8 by question marks, and cuts the text to [hsm.MaxLabel] bytes.
