@@ -1,5 +1,16 @@
-// Package audit keeps the audit records that the replicated state has forgotten, and sends all records
-// to the node's sinks. docs/tasks/audit.md has the guarantee.
+// Package audit stores a node's audit records on disk and delivers them to external destinations,
+// called sinks. docs/tasks/audit.md describes the guarantees.
+//
+// There are two kinds of record, each in its own hash chain:
+//
+//   - A change record describes a command that was applied to the replicated state. It is identical
+//     on all members. The state retains only the most recent records and evicts the rest.
+//   - A use record describes a key operation, a login or a download on this node. It is not
+//     replicated. Each run of the node, from start to stop, has its own chain.
+//
+// Start with [FileStore], which writes change records to disk before they are evicted, and [Sinks],
+// which delivers both kinds. A sink can receive a record more than once. If a sink is configured as
+// required, operations wait for it to accept their records, and fail if it does not.
 package audit
 
 import (
@@ -18,29 +29,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// segmentSize is how many audit records one file holds. It is small compared with
-// fsm.MaxAuditRecords, so that a running node writes a record long before the state forgets it.
+// segmentSize is the number of consecutive records in a segment, which is stored as one file. It is much
+// smaller than fsm.MaxAuditRecords, so that a running node writes a record long before it is evicted.
 const segmentSize = 1000
 
 const auditDir = "audit"
 
-// writeInterval is how often a node looks for records to write to disk. It looks several times in
-// the time in which the state could forget a file's worth.
+// writeInterval is how often a node checks for records to write to disk. It allows several checks in
+// the time that the state needs to evict one segment.
 const writeInterval = 500 * time.Millisecond
 
-// segmentFile names the file that holds records segment*segmentSize+1 and the
-// following ones.
+// segmentFile returns the file name of a segment, whose first record is number segment*segmentSize+1.
+// The names sort in numerical order.
 func segmentFile(segment uint64) string { return fmt.Sprintf("%s/%012d", auditDir, segment) }
 
-// FileStore are the records that the state may have forgotten, on this node's disk.
+// A FileStore stores change records on this node's disk, so that they outlive their eviction from the state.
 type FileStore struct {
 	Node      *local.Node
-	Retention time.Duration // how long after its last record a file is kept; 0: for ever
-	Sinks     *Sinks        // a file stays until they have its records; nil: there are none
+	Retention time.Duration // how long a file is retained after its newest record; 0 means for ever
+	Sinks     *Sinks        // if not nil, a file is also retained until all sinks have its records
 }
 
-// Start writes audit records out before the state forgets them. A file is
-// written whole, once all its records are there.
+// Start registers the handler for [MethodRecords], and starts a goroutine that writes each segment
+// once it is complete and deletes expired files.
 func (a *FileStore) Start() {
 	n := a.Node
 	local.Handle(n, MethodRecords, a.handleRecords)
@@ -65,7 +76,7 @@ func (a *FileStore) Start() {
 			}
 			if a.Retention > 0 && n.ConfirmedSinceStart() && time.Since(lastExpiry) >= expireInterval {
 				lastExpiry = time.Now()
-				now := min(n.Now().UnixMilli(), n.View().Time()) // a jump of this node's clock alone deletes nothing
+				now := min(n.Now().UnixMilli(), n.View().Time()) // a jump of the local clock alone deletes nothing
 				if err := a.expire(n.View(), time.UnixMilli(now)); err != nil {
 					n.Logger().Warn("audit: old records are not deleted yet", "reason", err)
 				}
@@ -74,6 +85,7 @@ func (a *FileStore) Start() {
 	})
 }
 
+// writeSegments writes each complete segment in view that is not in written, and adds its file name there.
 func (a *FileStore) writeSegments(view *fsm.View, written map[string]bool) error {
 	head, _ := view.AuditHead()
 	first := uint64(1)
@@ -81,7 +93,8 @@ func (a *FileStore) writeSegments(view *fsm.View, written map[string]bool) error
 		first = r.Seq
 		break
 	}
-	// The first segment of which all records are still there.
+
+	// Round up to the first segment from which no record has been evicted.
 	for segment := (first + segmentSize - 2) / segmentSize; (segment+1)*segmentSize <= head; segment++ {
 		name := segmentFile(segment)
 		if written[name] {
@@ -108,19 +121,20 @@ func (a *FileStore) writeSegments(view *fsm.View, written map[string]bool) error
 // auditLine is one line of an audit file.
 type auditLine struct {
 	api.AuditRecord
-	Previous string `json:"previous"` // the Hash of the record before
+	Previous string `json:"previous"` // the hash of the preceding record
 }
 
 // RecordToWire converts an audit record of the state to its form in the API.
 func RecordToWire(r *fsm.AuditRecord) api.AuditRecord {
 	return api.AuditRecord{
-		Seq: r.Seq, Index: r.Index, At: local.FromLogTime(r.Time), Actor: r.Actor.Who.String(), Node: r.Actor.Node.String(),
+		Seq: r.Seq, Index: r.Index, At: local.FromLogTime(r.Time),
+		Actor: r.Actor.Who.String(), Node: r.Actor.Node.String(),
 		Action: strings.ReplaceAll(r.Action, " ", "."), Target: r.Target, Detail: r.Detail, Hash: r.Hash.String(),
 	}
 }
 
-// ArchiveDiscardedRecords moves files with records that a restored state does not know to another folder: the
-// state will use their numbers again.
+// ArchiveDiscardedRecords moves the files that contain records beyond the end of a restored state to the
+// directory audit-before-<incarnation>, because the state will reuse their sequence numbers.
 func ArchiveDiscardedRecords(files datadir.Files, view *fsm.View, incarnation uint64) error {
 	head, _ := view.AuditHead()
 	names, err := files.List(auditDir)
@@ -131,7 +145,8 @@ func ArchiveDiscardedRecords(files datadir.Files, view *fsm.View, incarnation ui
 	for _, name := range names[from:] {
 		content, err := files.Read(name)
 		if err == nil {
-			err = files.Write(fmt.Sprintf("%s-before-%d%s", auditDir, incarnation, strings.TrimPrefix(name, auditDir)), content)
+			err = files.Write(
+				fmt.Sprintf("%s-before-%d%s", auditDir, incarnation, strings.TrimPrefix(name, auditDir)), content)
 		}
 		if err == nil {
 			err = files.Remove(name)

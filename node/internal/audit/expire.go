@@ -8,16 +8,19 @@ import (
 	"time"
 )
 
-// expireInterval is how often a node looks for files whose time is over.
+// expireInterval is how often a node checks for expired files.
 const expireInterval = time.Hour
 
-// expire deletes the files whose records are all older than Keep, are forgotten by the state, and have reached
-// every sink. It goes from the oldest file to the first that stays, so that what is left has no gap.
+// expire deletes the files whose records are all older than a.Retention, evicted from the state, and
+// delivered to every sink. It starts with the oldest file and stops at the first one that must be
+// retained, so that it creates no gap.
 func (a *FileStore) expire(state history, now time.Time) error {
 	if a.Node.FencedErr() != nil {
-		return nil // the files may be the only record of what the second cluster did
+		// A recovery declared this node lost. If the lost nodes continued as a second cluster, these
+		// files may be the only record of what it did.
+		return nil
 	}
-	needed := uint64(1)
+	needed := uint64(1) // the first record that must be retained regardless of its age
 	for r := range state.Audit(0) {
 		needed = min(r.Seq, a.Sinks.firstUndelivered())
 		break
@@ -35,7 +38,7 @@ func (a *FileStore) expire(state history, now time.Time) error {
 			return err
 		}
 		newest, ok := latestRecordTime(content)
-		if old = append(old, name); !ok { // it is damaged, and goes with the next file
+		if old = append(old, name); !ok { // a damaged file expires together with the next readable one
 			continue
 		}
 		if now.Sub(newest) < a.Retention {
@@ -52,8 +55,8 @@ func (a *FileStore) expire(state history, now time.Time) error {
 	return nil
 }
 
-// latestRecordTime returns the latest time of the records in a file. That need not be the last one's: a recovery can set
-// the log's time back.
+// latestRecordTime returns the latest timestamp in a file, or false if no record is readable. It
+// inspects every record, because a recovery can set the log time back.
 func latestRecordTime(content []byte) (newest time.Time, ok bool) {
 	for line := range bytes.Lines(content) {
 		var r auditLine
@@ -64,7 +67,8 @@ func latestRecordTime(content []byte) (newest time.Time, ok bool) {
 	return newest, !newest.IsZero()
 }
 
-// firstUndelivered returns the number of the first record of a change that one of the sinks lacks.
+// firstUndelivered returns the sequence number of the first change record that any sink is missing,
+// or math.MaxUint64 if there are no sinks.
 func (s *Sinks) firstUndelivered() uint64 {
 	first := uint64(math.MaxUint64)
 	if s == nil {

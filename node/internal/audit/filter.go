@@ -12,19 +12,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// minFingerprintDigits is how many digits of a fingerprint a search needs.
+// minFingerprintDigits is the length of the shortest fingerprint prefix that a search accepts.
+// A complete fingerprint has 64 hexadecimal digits.
 const minFingerprintDigits = 8
 
-// Filter says which records a search wants. The zero value wants all.
+// A Filter selects the records that a search returns. The zero value matches all records.
 type Filter struct {
 	since, until time.Time
 	actor, key   string
-	actorIsHex   bool     // actor may be the beginning of a fingerprint
-	fingerprints []string // the fingerprints that have the actor's name, for records without names
-	kinds        []string
+	actorIsHex   bool     // actor may be a fingerprint prefix
+	fingerprints []string // the fingerprints that belong to the name in actor, to match records without a name
+	kinds        []string // actions such as "key.create", or prefixes such as "key"
 }
 
-// ParseFilter checks the filters of a query.
+// ParseFilter validates the filter parameters of q. It uses view to resolve an actor's name to fingerprints.
 func ParseFilter(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 	if f.since, err = parseTime("since", q.Since); err != nil {
 		return f, err
@@ -33,9 +34,11 @@ func ParseFilter(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 		return f, err
 	}
 	if f.actor = strings.ToLower(q.Actor); f.actor != "" {
-		f.actorIsHex = len(f.actor) >= minFingerprintDigits && len(f.actor) <= 64 && strings.Trim(f.actor, "0123456789abcdef") == ""
+		f.actorIsHex = len(f.actor) >= minFingerprintDigits && len(f.actor) <= 64 &&
+			strings.Trim(f.actor, "0123456789abcdef") == ""
 		if !f.actorIsHex && fsm.ValidateClientName(fsm.RoleUser, f.actor) != nil {
-			return f, local.Malformed("actor %.80q: want a name, or %d to 64 digits of a fingerprint", q.Actor, minFingerprintDigits)
+			return f, local.Malformed("actor %.80q: want a name, or %d to 64 digits of a fingerprint",
+				q.Actor, minFingerprintDigits)
 		}
 		f.fingerprints = fingerprintsByName(view, f.actor)
 	}
@@ -45,13 +48,17 @@ func ParseFilter(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 	if q.Kind != "" {
 		f.kinds = strings.Split(q.Kind, ",")
 	}
-	malformed := func(kind string) bool { return kind == "" || strings.Trim(kind, "abcdefghijklmnopqrstuvwxyz.-") != "" }
+	malformed := func(kind string) bool {
+		return kind == "" || strings.Trim(kind, "abcdefghijklmnopqrstuvwxyz.-") != ""
+	}
 	if len(q.Kind) > fsm.MaxShortTextLen || slices.ContainsFunc(f.kinds, malformed) {
-		return f, local.Malformed("kind %.80q: want actions such as key.create or their first words, with commas between them", q.Kind)
+		return f, local.Malformed(
+			"kind %.80q: want actions such as key.create or their first words, with commas between them", q.Kind)
 	}
 	return f, nil
 }
 
+// parseTime parses the value of the named query parameter. An empty value yields the zero time.
 func parseTime(name, text string) (time.Time, error) {
 	at, err := time.Parse(time.RFC3339, text)
 	if err != nil && text != "" {
@@ -60,7 +67,8 @@ func parseTime(name, text string) (time.Time, error) {
 	return at, nil
 }
 
-// fingerprintsByName returns the fingerprints of the clients and members that have a name, and of all operators who ever had it.
+// fingerprintsByName returns the fingerprints of the clients and members with the given name, and of
+// all operators who have ever had that name.
 func fingerprintsByName(view *fsm.View, name string) (found []string) {
 	for set := range view.OperatorChanges(0) {
 		for _, o := range set.Set.Operators {
@@ -83,12 +91,13 @@ func fingerprintsByName(view *fsm.View, name string) (found []string) {
 	return slices.Compact(found)
 }
 
+// matches reports whether r satisfies every condition of the filter.
 func (f *Filter) matches(r *api.AuditRecord) bool {
 	action := r.Action
-	if action == subject.ActionMore {
+	if action == subject.ActionMore { // a continuation record also matches the action that it continues
 		action = subject.Value(r.Detail, subject.ContinuedAction)
 	}
-	target, _, _ := strings.Cut(r.Target, "@")
+	target, _, _ := strings.Cut(r.Target, "@") // strip the key version
 	hasKind := func(kind string) bool { return r.Action == kind || strings.HasPrefix(action+".", kind+".") }
 	return f.matchesTime(r.At) &&
 		(f.actor == "" || f.matchesActor(r, action)) &&
@@ -100,6 +109,7 @@ func (f *Filter) matchesTime(at time.Time) bool {
 	return !at.Before(f.since) && (f.until.IsZero() || at.Before(f.until))
 }
 
+// matchesActor reports whether f.actor is the record's actor, or requested the ceremony that it opens.
 func (f *Filter) matchesActor(r *api.AuditRecord, action string) bool {
 	isActor := func(name, fingerprint string) bool {
 		return name == f.actor || f.actorIsHex && strings.HasPrefix(fingerprint, f.actor) || name == "" && slices.Contains(f.fingerprints, fingerprint)
@@ -108,7 +118,8 @@ func (f *Filter) matchesActor(r *api.AuditRecord, action string) bool {
 	return isActor(r.ActorName, r.Actor) || action == "ceremony.open" && isActor(name, fingerprint)
 }
 
-// mayMatch is false for most lines of a file that wants would refuse. It takes far less time than to decode them.
+// mayMatch is a prefilter for a line of a segment file, and is much faster than decoding the line.
+// It returns false for most records that do not match. The others must be checked with matches.
 func (f *Filter) mayMatch(line []byte) bool {
 	has := func(text string) bool { return bytes.Contains(line, []byte(text)) }
 	if !has(f.key) || !has(f.actor) && !slices.ContainsFunc(f.fingerprints, has) || f.kinds != nil && !slices.ContainsFunc(f.kinds, has) {

@@ -12,35 +12,41 @@ import (
 )
 
 const (
-	// maxSearched is how many records one request looks at.
+	// maxSearched limits the number of records that one request examines. It is checked after each segment.
 	maxSearched = 50_000
-	// missingFileCost is what a file that is not there counts towards maxSearched.
+	// missingFileCost is how much a missing segment counts towards maxSearched.
 	missingFileCost = 2
 )
 
-// search fills one page.
+// A search holds the state of one call of [FileStore.Search].
 type search struct {
 	Filter
 	page        api.Audit
 	limit       int
 	newestFirst bool
-	cost        int // of maxSearched
+	cost        int // the work done so far, to be compared with maxSearched
 }
 
-// Search returns a page of records: those that the state has forgotten from this node's files, as far as
-// it has them, and the others from the state. q.Limit must be above 0.
+// Search returns a page of the change records that match f. It reads recent records from the state and
+// evicted ones from this node's files. The page also lists the ranges that were found in neither.
+// q.Limit must be positive.
 //
-// It does not search for a time by halving, because a recovery can set the log's time back.
+// Search cannot use a binary search for a time, because a recovery can set the log time back.
 func (a *FileStore) Search(state history, q *api.AuditQuery, f Filter) api.Audit {
 	last, hash := state.AuditHead()
-	s := search{Filter: f, limit: q.Limit, newestFirst: q.Newest, page: api.Audit{Records: []api.AuditRecord{}, Head: hash.String()}}
+	s := search{
+		Filter: f, limit: q.Limit, newestFirst: q.Newest,
+		page: api.Audit{Records: []api.AuditRecord{}, Head: hash.String()},
+	}
 	if q.Before != 0 {
 		last = min(last, q.Before-1)
 	}
 	if q.After >= last {
 		return s.page
 	}
-	// Each round takes the part of one segment at the near end of what is left.
+
+	// The records from first to last remain to be searched. Each iteration scans those in the oldest
+	// remaining segment, or in the newest if q.Newest is set.
 	for first := q.After + 1; ; {
 		part := Range{first, min(last, ((first-1)/segmentSize+1)*segmentSize)}
 		if q.Newest {
@@ -62,10 +68,12 @@ func (a *FileStore) Search(state history, q *api.AuditQuery, f Filter) api.Audit
 	}
 }
 
-// loader returns the record with a number. It is nil if the node has it, but the filter will not want it.
+// A loader returns the record with the given sequence number, and whether the node has it. It may
+// return nil and true for a record that cannot match the filter.
 type loader func(seq uint64) (r *api.AuditRecord, has bool)
 
-// scan adds the wanted records of a part to the page, and returns the number of the last one that it looked at.
+// scan adds the matching records in part to the page until the page is full. It returns the sequence
+// number of the last record examined. A nil load means that the whole part is missing.
 func (s *search) scan(load loader, part Range) (seq uint64) {
 	if load == nil {
 		s.addMissing(part.First, part.Last)
@@ -93,6 +101,7 @@ func (s *search) scan(load loader, part Range) (seq uint64) {
 	return seq
 }
 
+// addMissing adds a range of missing records to the page, merging it with the previous one if they are adjacent.
 func (s *search) addMissing(first, last uint64) {
 	if n := len(s.page.Missing); n > 0 {
 		if gap := &s.page.Missing[n-1]; gap.Last+1 == first || last+1 == gap.First {
@@ -103,7 +112,8 @@ func (s *search) addMissing(first, last uint64) {
 	s.page.Missing = append(s.page.Missing, api.AuditGap{First: first, Last: last})
 }
 
-// newLoader prepares the records of a part of one segment. It returns nil if the node has none of them.
+// newLoader returns a loader for part, which must lie within one segment. It returns nil if the node
+// has none of the records.
 func (a *FileStore) newLoader(state history, part Range, s *search) loader {
 	var inState []api.AuditRecord
 	oldest := part.Last + 1
@@ -133,7 +143,7 @@ func (a *FileStore) newLoader(state history, part Range, s *search) loader {
 		if at >= len(lines) {
 			return nil, false
 		}
-		// In a damaged file, each line is decoded, so that the page says which records are missing.
+		// A file with the wrong number of lines is damaged. Decode every line to report the missing records.
 		if len(lines) == segmentSize && !s.mayMatch(lines[at]) {
 			return nil, true
 		}

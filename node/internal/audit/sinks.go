@@ -21,31 +21,31 @@ import (
 const (
 	// sendTimeout is how long a sink may take for one batch.
 	sendTimeout = 5 * time.Second
-	// requiredTimeout is how long an operation waits for the required sinks: for a batch that is under way,
-	// and for its own.
+	// requiredTimeout is how long an operation waits for the required sinks. It covers a batch that is
+	// already in flight and the batch with the operation's own record.
 	requiredTimeout = 2 * sendTimeout
-	// closeTimeout is how long a node that stops goes on delivering.
+	// closeTimeout is how long delivery continues while the node shuts down.
 	closeTimeout = 3 * time.Second
 )
 
-// history is the chain of changes in a state. A *fsm.View is one.
+// A history provides the change records in the replicated state. It is implemented by *fsm.View.
 type history interface {
 	Cluster() (*fsm.Cluster, bool)
 	AuditHead() (uint64, dkek.Hash)
 	Audit(from uint64) iter.Seq[*fsm.AuditRecord]
 }
 
-// source is where the records of changes come from.
+// A source gives Sinks access to the change records of this node and of the other members.
 type source struct {
 	cluster      dkek.ClusterID
 	state        func() history
-	changed      func() <-chan struct{} // is closed at the next change of the state
-	members      func() []member        // the other ones
-	isCatchingUp func() bool            // the state may lack members
+	changed      func() <-chan struct{} // returns a channel that is closed when the state next changes
+	members      func() []member        // returns the members other than this node
+	isCatchingUp func() bool            // reports whether the state, and so the list of members, may be incomplete
 }
 
-// Sinks sends this node's audit records to its sinks. Each sink has its own goroutine, so a slow one
-// delays no other. Records that are made while a batch is under way go into the next batch.
+// Sinks delivers this node's audit records to its sinks. Each sink has its own goroutines, so a slow sink
+// does not delay the others. Records that are created while a batch is in flight go into a later batch.
 type Sinks struct {
 	node    *local.Node
 	source  source
@@ -53,34 +53,38 @@ type Sinks struct {
 
 	stop      context.CancelFunc // nil before Start
 	running   sync.WaitGroup
-	delivered wait.Signal  // a sink has taken a batch, or has failed
-	failing   atomic.Int32 // required sinks whose last batch failed
+	delivered wait.Signal  // signalled when a sink makes progress or fails
+	failing   atomic.Int32 // the number of required sinks whose last batch failed
 
-	mu       sync.Mutex // for the following, and for the progress of the outlets
+	mu       sync.Mutex // guards the following fields and the delivery state of the outlets
 	uses     useChain
 	refusals refusalCounter
-	dirty    bool // the progress differs from its file
+	dirty    bool // the progress has changed since it was last saved
 }
 
-// NewSinks returns nil if there are none. It opens nothing.
+// NewSinks returns a Sinks for the given destinations, or nil if there are none. It does not open them.
 func NewSinks(n *local.Node, sinks []*auditsink.Sink) *Sinks {
 	if len(sinks) == 0 {
 		return nil
 	}
 	s := &Sinks{node: n}
 	for _, sink := range sinks {
-		s.outlets = append(s.outlets, &outlet{Sink: sink, batchLimit: maxBatch, wake: make(chan struct{}, 1), gapFound: make(chan struct{}, 1), sendLock: wait.NewLock()})
+		s.outlets = append(s.outlets, &outlet{
+			Sink: sink, batchLimit: maxBatch,
+			wake: make(chan struct{}, 1), gapFound: make(chan struct{}, 1), sendLock: wait.NewLock(),
+		})
 	}
 	return s
 }
 
-// Start begins to deliver. Call it before the node can use keys.
+// Start starts delivery. It must be called before the node performs key operations. s may be nil.
 func (s *Sinks) Start(m *local.Membership) {
 	if s == nil {
 		return
 	}
 	s.start(source{
-		cluster: m.ID, state: func() history { return m.State.State() }, changed: m.State.Changed, members: s.otherMembers, isCatchingUp: s.node.StateMayBeIncomplete,
+		cluster: m.ID, state: func() history { return m.State.State() }, changed: m.State.Changed,
+		members: s.otherMembers, isCatchingUp: s.node.StateMayBeIncomplete,
 	})
 }
 
@@ -93,8 +97,10 @@ func (s *Sinks) start(from source) {
 	if err := s.save(); err != nil {
 		s.node.Logger().Warn("audit: the start of this run cannot be noted in the data folder", "reason", err)
 	}
+
+	// Delivery has its own context, because the last operations finish after the node's is cancelled.
 	var ctx context.Context
-	ctx, s.stop = context.WithCancel(context.Background()) // the last uses end after the node's own context
+	ctx, s.stop = context.WithCancel(context.Background())
 	for _, o := range s.outlets {
 		s.running.Go(func() { s.deliver(ctx, o) })
 		s.running.Go(func() { s.fillGaps(ctx, o) })
@@ -102,8 +108,8 @@ func (s *Sinks) start(from source) {
 	s.node.Go(s.saveLoop)
 }
 
-// Close records the node's stop, delivers what it can within closeTimeout, and keeps the rest for the
-// next start. Call it when the node's loops have ended, and there are no more uses.
+// Close records that the node is stopping, delivers what it can within closeTimeout, and saves the rest
+// for the next start. It must be called after the node's goroutines and key operations have finished.
 func (s *Sinks) Close() {
 	if s == nil || s.stop == nil {
 		return
@@ -114,7 +120,10 @@ func (s *Sinks) Close() {
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
 	hasChanges := s.changesDeliveredFunc()
-	_ = s.await(ctx, func(o *outlet) (bool, error) { return o.lastErr != nil || o.usesSent >= end && hasChanges(o), nil }) // the rest is kept
+	// A timeout is harmless, because undelivered records are saved below.
+	_ = s.await(ctx, func(o *outlet) (bool, error) {
+		return o.lastErr != nil || o.usesSent >= end && hasChanges(o), nil
+	})
 	s.stop()
 	ended := make(chan struct{})
 	go func() { s.running.Wait(); close(ended) }()
@@ -140,18 +149,21 @@ func (s *Sinks) AwaitChangeRecords(ctx context.Context) error {
 	return s.awaitRequired(ctx, s.changesDeliveredFunc())
 }
 
-// changesDeliveredFunc returns the test of whether a sink has all changes that are in the state now.
+// changesDeliveredFunc returns a function that reports whether a sink has received the change records
+// up to the present head of the chain, ignoring old gaps. The function must be called with s.mu held.
 func (s *Sinks) changesDeliveredFunc() func(*outlet) bool {
 	state := s.source.state()
 	head, _ := state.AuditHead()
 	cluster, ok := state.Cluster()
-	// An older gap delays nothing. A later one may have the record for which the caller waits.
+	// A recent gap may contain the record for which the caller is waiting. Older gaps must not delay it.
 	recent := func(g gap) bool { return g.Last+fsm.MaxAuditRecords/2 > head }
 	return func(o *outlet) bool {
 		return !ok || o.Incarnation == cluster.Incarnation && o.Sent >= head && !slices.ContainsFunc(o.Gaps, recent)
 	}
 }
 
+// awaitRequired waits until isDelivered is true for every required sink. It fails immediately if it
+// would have to wait for a sink whose last batch failed.
 func (s *Sinks) awaitRequired(ctx context.Context, isDelivered func(*outlet) bool) error {
 	return s.await(ctx, func(o *outlet) (bool, error) {
 		switch {
@@ -164,7 +176,8 @@ func (s *Sinks) awaitRequired(ctx context.Context, isDelivered func(*outlet) boo
 	})
 }
 
-// await returns when done is true for all outlets, or at its first error. It calls done with s.mu held.
+// await waits until done returns true for all outlets or an error for any, but no longer than
+// requiredTimeout. It calls done with s.mu held.
 func (s *Sinks) await(ctx context.Context, done func(*outlet) (bool, error)) error {
 	var timeout <-chan time.Time
 	for {
@@ -199,17 +212,17 @@ func (s *Sinks) allDone(done func(*outlet) (bool, error)) (bool, error) {
 	return all, nil
 }
 
-// SinkState is what status and metrics show of a sink.
+// SinkState describes a sink for the node's status and metrics.
 type SinkState struct {
 	Name      string
 	Required  bool
-	LastError string // why its last batch failed; empty if it did not
-	Backlog   uint64 // records that it has yet to get, with those in gaps
-	GapReason string // why a gap is not filled yet; empty if nothing keeps it from that
-	Lost      uint64 // records since the node's start that it will never get
+	LastError string // the error of the last batch, or empty if it succeeded
+	Backlog   uint64 // the number of undelivered records, including those in gaps
+	GapReason string // the error that prevents a gap from being filled, if any
+	Lost      uint64 // the number of records given up as undeliverable since the node started
 }
 
-// States returns the state of each sink, and nothing for nil.
+// States returns the state of each sink. It returns nil if s is nil.
 func (s *Sinks) States() (states []SinkState) {
 	if s == nil {
 		return nil
@@ -218,7 +231,10 @@ func (s *Sinks) States() (states []SinkState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, o := range s.outlets {
-		state := SinkState{Name: o.Name, Required: o.Required, Lost: o.lost, Backlog: s.uses.end() - o.usesSent + head - min(head, o.Sent)}
+		state := SinkState{
+			Name: o.Name, Required: o.Required, Lost: o.lost,
+			Backlog: s.uses.end() - o.usesSent + head - min(head, o.Sent),
+		}
 		for _, g := range o.Gaps {
 			state.Backlog += g.Last - g.After
 		}

@@ -16,42 +16,42 @@ import (
 )
 
 const (
-	// maxBatch is how many records of each kind one batch has at most.
+	// maxBatch is the maximum number of records of each kind (use and change) in a batch.
 	maxBatch = 500
-	// A batch that failed is sent again after minRetryDelay, and then after twice the time, up to maxRetryDelay.
+	// Failed batches are retried with exponential backoff between these limits.
 	minRetryDelay, maxRetryDelay = 100 * time.Millisecond, 2 * time.Second
 )
 
-// errSendTimeout is why a batch is given up after sendTimeout.
+// errSendTimeout indicates that a sink did not accept a batch within sendTimeout.
 var errSendTimeout = fmt.Errorf("it has not taken a batch within %v", words.Duration(sendTimeout))
 
-// outlet is a sink, and how far it has come.
+// An outlet is a sink together with its delivery state.
 type outlet struct {
 	*auditsink.Sink
-	wake     chan struct{} // there is a new use
-	gapFound chan struct{}
-	sendLock wait.Lock // held for each call of the destination
+	wake     chan struct{} // notifies deliver of a new use record
+	gapFound chan struct{} // notifies fillGaps that there may be a new gap
+	sendLock wait.Lock     // serialises calls of the sink's Send and Close methods
 
-	// Under Sinks.mu.
+	// The following fields are guarded by Sinks.mu.
 	progress
-	usesSent   uint64 // the position in the backlog up to which it has the lines
-	lost       uint64
-	batchLimit uint64 // records of each kind in the next batch, see resize
+	usesSent   uint64 // the position of the next use record to send; see useChain
+	lost       uint64 // the number of records given up as undeliverable
+	batchLimit uint64 // the current limit for each kind of record; see adjustBatchLimit
 	lastErr    error  // why the last batch failed
-	gapErr     error
+	gapErr     error  // why the last attempt to fill the gaps failed
 }
 
-// batch is lines for a sink, and where the sink is when it has them.
+// A batch holds encoded records, and the progress that a sink makes by accepting them.
 type batch struct {
 	lines            [][]byte
-	usesFrom, usesTo uint64
-	last             checkpoint // of the changes; zero if it has none
+	usesFrom, usesTo uint64     // the positions of the use records, excluding usesTo
+	last             checkpoint // the last change record, or zero if there is none
 }
 
-// deliver sends each record to a sink, and repeats a batch until the sink takes it.
+// deliver sends records to a sink, retrying after failures, until ctx is done. It then closes the sink.
 func (s *Sinks) deliver(ctx context.Context, o *outlet) {
 	defer func() {
-		_ = o.sendLock.Acquire(context.Background()) // it fails only if its context ends
+		_ = o.sendLock.Acquire(context.Background()) // cannot fail with this context
 		defer o.sendLock.Release()
 		o.Close()
 	}()
@@ -80,12 +80,16 @@ func (s *Sinks) deliver(ctx context.Context, o *outlet) {
 	}
 }
 
-// nextBatch returns the oldest records that a sink lacks, except those in gaps.
+// nextBatch returns the oldest records that a sink is missing, except those in gaps. It also aligns the
+// sink's progress with the state, which may create a gap.
 func (s *Sinks) nextBatch(o *outlet) batch {
 	state := s.source.state()
 	s.mu.Lock()
 	from, limit := o.usesSent-s.uses.dropped, o.batchLimit
-	b := batch{usesFrom: o.usesSent, lines: slices.Clone(s.uses.backlog[from:min(from+limit, uint64(len(s.uses.backlog)))])}
+	b := batch{
+		usesFrom: o.usesSent,
+		lines:    slices.Clone(s.uses.backlog[from:min(from+limit, uint64(len(s.uses.backlog)))]),
+	}
 	b.usesTo = b.usesFrom + uint64(len(b.lines))
 	current, altered := o.align(state)
 	sent := o.Sent
@@ -108,8 +112,9 @@ func (s *Sinks) nextBatch(o *outlet) batch {
 	return b
 }
 
-// adjustBatchLimit halves the batches after a failure, which may be due to their size. They grow again as far
-// as the time of a full one lets expect that the sink takes them within sendTimeout.
+// adjustBatchLimit halves the batch size after a failure, in case the size was the cause. After a full
+// batch has succeeded, it raises the limit to what the sink can be expected to accept in 80% of
+// sendTimeout, but at most doubles it. The caller must hold Sinks.mu.
 func (o *outlet) adjustBatchLimit(lines int, took time.Duration, err error) {
 	const target = sendTimeout * 4 / 5
 	switch count := uint64(lines); {
@@ -121,7 +126,7 @@ func (o *outlet) adjustBatchLimit(lines int, took time.Duration, err error) {
 	}
 }
 
-// sendAll sends lines in as many batches as the sink needs.
+// sendAll sends lines in batches of at most o.batchLimit, and stops at the first error.
 func (s *Sinks) sendAll(ctx context.Context, o *outlet, lines [][]byte) error {
 	for len(lines) > 0 {
 		s.mu.Lock()
@@ -135,8 +140,8 @@ func (s *Sinks) sendAll(ctx context.Context, o *outlet, lines [][]byte) error {
 	return nil
 }
 
-// send gives lines to the destination. If that takes too long, the sink fails even while the call goes
-// on: a write to a file cannot be interrupted.
+// send sends one batch and adjusts the batch limit. After sendTimeout it returns an error even if the
+// sink's Send method is still running, because a write to a file cannot be interrupted.
 func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) (err error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, sendTimeout, errSendTimeout)
 	defer cancel()
@@ -168,7 +173,8 @@ func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) (err error)
 	return context.Cause(ctx)
 }
 
-// checkReserve keeps a file from filling its disk, which may be that of the node's log.
+// checkReserve returns an error if a file sink's disk is nearly full, because the node's Raft log may be
+// on the same disk. disk is nil if the sink has no directory or the free space is unknown.
 func checkReserve(disk *api.Disk) error {
 	if disk != nil && disk.Free < min(disk.Size/16, datadir.MaxReserve) {
 		return fmt.Errorf("its disk is full: the last %d KiB are left for the node's own files", disk.Free>>10)
@@ -176,7 +182,7 @@ func checkReserve(disk *api.Disk) error {
 	return nil
 }
 
-// recordBatchResult notes how a batch has ended, and wakes the operations that wait.
+// recordBatchResult updates the delivery state after an attempt to send b, and wakes waiting operations.
 func (s *Sinks) recordBatchResult(o *outlet, b batch, err error) {
 	s.mu.Lock()
 	wasFailing := o.lastErr != nil
@@ -198,7 +204,8 @@ func (s *Sinks) recordBatchResult(o *outlet, b batch, err error) {
 	s.delivered.Broadcast()
 	switch {
 	case err != nil && !wasFailing:
-		s.node.Logger().Error("audit: a sink fails, and is tried again", "sink", o.Name, "required", o.Required, "reason", err)
+		s.node.Logger().Error("audit: a sink fails, and is tried again",
+			"sink", o.Name, "required", o.Required, "reason", err)
 	case err == nil && wasFailing:
 		s.node.Logger().Info("audit: a sink takes records again", "sink", o.Name, "lost", lost)
 	}

@@ -15,28 +15,33 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// A gap is a range of change records that were evicted from the replicated state before a sink received
+// them, for example while the sink or the node was down. This file fills gaps from the node's own files
+// and from other members, whose records it verifies against the hash chain.
+
 const (
-	// MethodRecords asks a member for records of changes. Nodes of earlier versions lack it.
+	// MethodRecords is the RPC that fetches change records from a member. Older nodes do not support it.
 	MethodRecords = "audit.records"
-	// maxRange is how many records one call asks for. It divides segmentSize, so they are in one file.
+	// maxRange is the maximum number of records in one request. It divides segmentSize, so that an
+	// aligned range lies within one file.
 	maxRange = 250
 
 	fetchTimeout  = 5 * time.Second
 	gapRetryDelay = 10 * time.Second
 )
 
-// Range names records of changes by their numbers.
+// A Range is an inclusive range of sequence numbers of change records.
 type Range struct {
 	First uint64 `cbor:"1,keyasint"`
 	Last  uint64 `cbor:"2,keyasint"`
 }
 
-// RecordsResponse are those of a Range that a member has, ascending.
+// A RecordsResponse contains the records that a member has in a requested Range, in ascending order.
 type RecordsResponse struct {
 	Records []*fsm.AuditRecord `cbor:"1,keyasint,omitempty"`
 }
 
-// member is another member that can be asked for records.
+// A member is another node from which records can be fetched.
 type member struct {
 	name  string
 	fetch func(context.Context, Range) (RecordsResponse, error)
@@ -54,18 +59,19 @@ func (s *Sinks) otherMembers() (members []member) {
 	return members
 }
 
-// handleRecords is called at every node, with or without sinks of its own.
+// handleRecords serves [MethodRecords]. It is registered even on a node that has no sinks.
 func (a *FileStore) handleRecords(_ context.Context, _ *fsm.Member, q Range) (RecordsResponse, error) {
 	if q.First == 0 || q.Last < q.First || q.Last-q.First >= maxRange {
 		return RecordsResponse{}, local.BadRequest("want 1 to %d audit records", maxRange)
 	}
 	if a.Node.StateMayBeIncomplete() {
-		return RecordsResponse{}, local.ErrCatchingUp // it may have them in a moment
+		return RecordsResponse{}, local.ErrCatchingUp // an empty response could make the caller give up
 	}
 	return RecordsResponse{a.readRange(a.Node.View(), q)}, nil
 }
 
-// readRange returns the records that this node has in its state, and before those in the file of q.First.
+// readRange returns this node's records in q, in ascending order. For evicted records, it reads only the
+// segment file that contains q.First.
 func (a *FileStore) readRange(state history, q Range) []*fsm.AuditRecord {
 	var older, newer []*fsm.AuditRecord
 	for r := range state.Audit(q.First) {
@@ -80,7 +86,7 @@ func (a *FileStore) readRange(state history, q Range) []*fsm.AuditRecord {
 	if q.Last < q.First {
 		return newer
 	}
-	content, _ := a.Node.Files().Read(segmentFile((q.First - 1) / segmentSize)) // a node that was away lacks files
+	content, _ := a.Node.Files().Read(segmentFile((q.First - 1) / segmentSize)) // missing if the node was down
 	for line := range strings.Lines(string(content)) {
 		for found := range auditlog.ParseLine([]byte(line)) {
 			if r, err := found.ToChange(); err == nil && q.First <= r.Seq && r.Seq <= q.Last && len(older) < maxRange {
@@ -91,8 +97,8 @@ func (a *FileStore) readRange(state history, q Range) []*fsm.AuditRecord {
 	return append(older, newer...)
 }
 
-// verifiedSuffix returns the longest end of records that leads to the record with this number and hash, and
-// does not begin before q.First.
+// verifiedSuffix returns the longest suffix of records that lies within q and forms a valid hash chain
+// ending in record q.Last, whose hash must equal hash.
 func verifiedSuffix(records []*fsm.AuditRecord, q Range, hash dkek.Hash) []*fsm.AuditRecord {
 	begin := len(records)
 	for seq := q.Last; begin > 0 && seq >= q.First; seq-- {
@@ -105,8 +111,8 @@ func verifiedSuffix(records []*fsm.AuditRecord, q Range, hash dkek.Hash) []*fsm.
 	return records[begin:]
 }
 
-// fillGaps sends a sink the records that the state forgot before the sink had them. No operation waits
-// for that. It goes backwards, because a record's hash proves the records before it.
+// fillGaps delivers the records in a sink's gaps in the background, until ctx is done. It fills each gap
+// from the end, because a verified record contains the hash that authenticates its predecessor.
 func (s *Sinks) fillGaps(ctx context.Context, o *outlet) {
 	for ctx.Err() == nil {
 		s.mu.Lock()
@@ -137,7 +143,8 @@ func (s *Sinks) fillGaps(ctx context.Context, o *outlet) {
 	}
 }
 
-// fillGapEnd sends the last records of a gap, or gives them up if no member has them.
+// fillGapEnd sends up to maxRange records from the end of g, and shrinks or removes the gap. If no
+// verifiable copy of the records exists, it counts them as lost instead.
 func (s *Sinks) fillGapEnd(ctx context.Context, o *outlet, g gap) error {
 	q := Range{First: max(g.After, (g.Last-1)/maxRange*maxRange) + 1, Last: g.Last}
 	records, err := s.fetch(ctx, q, g.Hash)
@@ -163,7 +170,7 @@ func (s *Sinks) fillGapEnd(ctx context.Context, o *outlet, g gap) error {
 	defer s.mu.Unlock()
 	i := slices.Index(o.Gaps, g)
 	if i < 0 {
-		return nil // a restore came in between
+		return nil // a restore removed the gap in the meantime
 	}
 	if o.Gaps[i] = rest; rest.Last == rest.After {
 		o.Gaps = slices.Delete(o.Gaps, i, i+1)
@@ -173,9 +180,11 @@ func (s *Sinks) fillGapEnd(ctx context.Context, o *outlet, g gap) error {
 	return nil
 }
 
-// fetch returns the last records of a range, from this node or from another member. hash is that of the
-// very last one. It returns none and no error if all members have answered that they have none. Without a
-// hash only this node's own files count.
+// fetch returns a verified suffix of the records in q, from this node or else from another member. It
+// returns no records and no error if every member has responded and none has such a suffix.
+//
+// hash is the hash of record q.Last. If it is zero, the records of other members cannot be verified,
+// so only this node's own are used.
 func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.AuditRecord, error) {
 	state := s.source.state()
 	own := (&FileStore{Node: s.node}).readRange(state, q)
@@ -201,7 +210,8 @@ func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.Audi
 		}
 	}
 	if len(unavailable) > 0 {
-		return nil, fmt.Errorf("the members that may have them do not answer, or are of an earlier version: %s", strings.Join(unavailable, ", "))
+		return nil, fmt.Errorf("the members that may have them do not answer, or are of an earlier version: %s",
+			strings.Join(unavailable, ", "))
 	}
 	return nil, nil
 }

@@ -16,55 +16,61 @@ import (
 )
 
 const (
-	// progressName is the file with a progressFile.
+	// progressName is the name of the file that contains a progressFile.
 	progressName = "audit-sinks"
-	// unsentName is the file with the lines of uses that a sink lacked when the node stopped.
+	// unsentName is the name of the file with the use records that were undelivered when the node stopped.
 	unsentName = "audit-unsent"
-	// saveInterval is how often the progress is written. After a crash, what came later is sent again.
+	// saveInterval is how often progress is saved. After a crash, later change records are sent again.
 	saveInterval = 5 * time.Second
 )
 
-// progressFile is what a node keeps about its sinks from one run to the next.
+// A progressFile is the delivery state that a node persists from one run to the next.
 type progressFile struct {
-	Run   uint64              `cbor:"1,keyasint"`
-	Head  dkek.Hash           `cbor:"2,keyasint"` // of the run's uses; zero until it has ended in order
-	Sinks map[string]progress `cbor:"3,keyasint"` // by ID
+	Run   uint64              `cbor:"1,keyasint"` // the ID of the run that wrote the file
+	Head  dkek.Hash           `cbor:"2,keyasint"` // the hash of the last use record; zero until a clean stop
+	Sinks map[string]progress `cbor:"3,keyasint"` // keyed by sink ID
 }
 
-// progress says which records of changes a sink has: all up to Sent, except those in Gaps.
+// progress describes the change records that a sink has received: all up to Sent, except those in Gaps.
 type progress struct {
 	Incarnation uint64 `cbor:"1,keyasint"`
 	Sent        uint64 `cbor:"2,keyasint"`
-	// Checkpoints are some of the records that were sent, ascending, and denser towards the end. After a
-	// restore they show up to where the sink has the chain that goes on.
+	// Checkpoints is a sample of the records up to Sent, in ascending order and denser towards the end.
+	// After a restore, it shows how much of the sink's chain is also part of the restored chain.
 	Checkpoints []checkpoint `cbor:"3,keyasint,omitempty"`
 	Gaps        []gap        `cbor:"4,keyasint,omitempty"`
-	// Unsent is how many lines at the end of the file unsentName the sink lacks. It is set in the file only.
+	// Unsent is the number of lines at the end of the file unsentName that the sink has not received.
+	// It is set only in a progressFile.
 	Unsent uint64 `cbor:"5,keyasint,omitempty"`
 }
 
-// checkpoint is a record of a change.
+// A checkpoint identifies a change record by its sequence number and hash.
 type checkpoint struct {
 	Seq  uint64    `cbor:"1,keyasint"`
 	Hash dkek.Hash `cbor:"2,keyasint"`
 }
 
-// gap is records that the state forgot before a sink had them.
+// A gap is a range of change records, After+1 to Last, that were evicted before a sink received them.
 type gap struct {
 	After uint64    `cbor:"1,keyasint"`
 	Last  uint64    `cbor:"2,keyasint"`
-	Hash  dkek.Hash `cbor:"3,keyasint"` // of record Last; zero if the record after it is lost
+	Hash  dkek.Hash `cbor:"3,keyasint"` // the hash of record Last, or zero if its successor is lost
 }
 
-// advanceTo notes that the sink has a further record. Of the checkpoints whose distance from it has the same
-// number of bits, only the oldest stays.
+// advanceTo advances Sent to m and adds m as a checkpoint. To keep the number of checkpoints logarithmic,
+// it retains only the oldest of those whose distances from m have the same bit length.
 func (p *progress) advanceTo(m checkpoint) {
 	p.Sent = m.Seq
-	p.Checkpoints = append(slices.CompactFunc(p.Checkpoints, func(a, b checkpoint) bool { return bits.Len64(m.Seq-a.Seq) == bits.Len64(m.Seq-b.Seq) }), m)
+	p.Checkpoints = append(slices.CompactFunc(p.Checkpoints, func(a, b checkpoint) bool {
+		return bits.Len64(m.Seq-a.Seq) == bits.Len64(m.Seq-b.Seq)
+	}), m)
 }
 
-// align makes the progress fit a state, so that the state has the record after Sent, or Sent is its
-// head. current is false if the state is older than what the sink has, as while the log is read again.
+// align adjusts p so that either state contains the record after Sent, or Sent is the last record. It
+// rewinds p after a recovery or restore, and adds a gap if undelivered records have been evicted.
+//
+// current is false if state has no cluster or is older than p, as happens while the log is replayed.
+// altered reports whether p was modified.
 func (p *progress) align(state history) (current, altered bool) {
 	cluster, ok := state.Cluster()
 	head, _ := state.AuditHead()
@@ -86,7 +92,8 @@ func (p *progress) align(state history) (current, altered bool) {
 	return true, altered
 }
 
-// rewind goes back to the last record that the sink is known to have in common with a new incarnation.
+// rewind resets p to the last record that the sink is known to have in common with state, which belongs
+// to a new incarnation. If a gap extends beyond that record, delivery resumes no later than its start.
 func (p *progress) rewind(state history) {
 	for len(p.Checkpoints) > 0 && !containsCheckpoint(state, p.Checkpoints[len(p.Checkpoints)-1]) {
 		p.Checkpoints = p.Checkpoints[:len(p.Checkpoints)-1]
@@ -100,6 +107,7 @@ func (p *progress) rewind(state history) {
 	}
 }
 
+// containsCheckpoint reports whether state contains the record m, or starts with its direct successor.
 func containsCheckpoint(state history, m checkpoint) bool {
 	for r := range state.Audit(m.Seq) {
 		return r.Seq == m.Seq && r.Hash == m.Hash || r.Seq == m.Seq+1 && r.Previous == m.Hash
@@ -107,11 +115,13 @@ func containsCheckpoint(state history, m checkpoint) bool {
 	return false
 }
 
-// load reads how far the sinks have come. Without the file, each gets all changes again.
+// load restores the sinks' progress and the backlog of use records, and returns the previous run's
+// progress file. If that file is missing or unreadable, every sink receives all change records again.
 func (s *Sinks) load() progressFile {
 	previous, err := s.readProgress()
 	if err != nil {
-		s.node.Logger().Warn("audit: it is not known how far the sinks have come, so they get all changes again", "reason", err)
+		s.node.Logger().Warn("audit: it is not known how far the sinks have come, so they get all changes again",
+			"reason", err)
 	}
 	s.inheritUnsent(&previous)
 	var maxUnsent uint64
@@ -137,8 +147,8 @@ func (s *Sinks) load() progressFile {
 	return previous
 }
 
-// inheritUnsent gives each new sink the records of uses that a sink lacked which is gone: its address
-// may have been corrected.
+// inheritUnsent assigns the undelivered use records of removed sinks to each newly configured sink,
+// because the new sink may be the same destination with a corrected address.
 func (s *Sinks) inheritUnsent(previous *progressFile) {
 	var orphans uint64
 	for id, p := range previous.Sinks {
@@ -183,11 +193,13 @@ func (s *Sinks) saveLoop(ctx context.Context) {
 		dirty := s.dirty
 		s.mu.Unlock()
 		if dirty {
-			_ = s.save() // it is tried again, and the worst outcome is duplicates
+			_ = s.save() // retried at the next interval; at worst, records are delivered twice
 		}
 	}
 }
 
+// save writes the progress file. Its Unsent counts refer to the previous run's file of unsent records
+// while the node is running, and to the file written by saveUnsent once the run has ended.
 func (s *Sinks) save() error {
 	s.mu.Lock()
 	file, inFile := progressFile{Run: s.uses.run, Sinks: map[string]progress{}}, s.uses.carriedOver
@@ -213,7 +225,8 @@ func (s *Sinks) save() error {
 	return err
 }
 
-// saveUnsent writes the backlog of a run that has ended. If it cannot, it leaves no older one.
+// saveUnsent persists the backlog at the end of a run. It removes the old file first, so that a failed
+// write does not leave stale records behind.
 func (s *Sinks) saveUnsent() error {
 	s.mu.Lock()
 	content := bytes.Join(s.uses.backlog, []byte{'\n'})

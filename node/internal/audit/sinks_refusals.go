@@ -12,36 +12,38 @@ import (
 )
 
 const (
-	// refusalInterval is how long repetitions of a refusal are counted before their record is made.
+	// refusalInterval is how often the counts of repeated refusals are recorded.
 	refusalInterval = time.Minute
-	// maxRefusals is how many different refusals of one caller are counted with their key.
+	// maxRefusals is the number of distinct refusals per caller that are counted by key name.
+	// Further refusals are counted without regard to the key.
 	maxRefusals = 16
 )
 
-// refusalCounter counts the refused uses that repeat an earlier one, so that a caller without the right
-// to a result cannot fill a sink.
+// A refusalCounter aggregates repeated refusals of the same operation, so that an unauthorised caller
+// cannot flood a sink. The first refusal is recorded immediately, and repetitions as a periodic count.
 type refusalCounter struct {
-	repeated map[auditlog.Record]*repetitions // by the record of the first, before it is chained
-	perActor map[string]int                   // entries of repeated
+	repeated map[auditlog.Record]*repetitions // keyed by the first refusal's record, without the chain fields
+	perActor map[string]int                   // the number of entries in repeated for each actor
 	timer    *time.Timer                      // nil while repeated is empty
 }
 
 type repetitions struct {
 	count int
-	since time.Time // of the first that is counted
+	since time.Time // the time of the first repetition included in count
 }
 
-// isRefusal reports whether a use with this outcome tells its caller nothing that a device has
-// computed with the key.
+// isRefusal reports whether an operation with this outcome failed without revealing anything that a
+// device computed with the key. An empty outcome means success.
 func isRefusal(outcome api.Code) bool {
 	return outcome != "" && outcome != api.CodeDecryption && outcome != api.CodeDevice && outcome != api.CodeInternal
 }
 
-// countRefusal returns true if it has counted a refusal. Otherwise that needs a record of its own.
+// countRefusal counts r and returns true if it repeats a recent refusal. Otherwise it starts tracking r
+// and returns false, and the caller must record r. The caller must hold s.mu.
 func (s *Sinks) countRefusal(r auditlog.Record) bool {
 	f := &s.refusals
 	if f.repeated[r] == nil && f.perActor[r.Actor] >= maxRefusals {
-		r.Target, r.Device = "(other keys)", "" // a caller can make up any number of names
+		r.Target, r.Device = "(other keys)", "" // a caller can invent any number of key names
 	}
 	if seen := f.repeated[r]; seen != nil {
 		if seen.count++; seen.count == 1 {
@@ -58,7 +60,7 @@ func (s *Sinks) countRefusal(r auditlog.Record) bool {
 	return false
 }
 
-// flushRefusals forgets the refusals that were not repeated, and records the counts of the others.
+// flushRefusals records the counts of repeated refusals, and stops tracking those that were not repeated.
 func (s *Sinks) flushRefusals() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -80,8 +82,8 @@ func (s *Sinks) flushRefusals() {
 	f.timer.Reset(refusalInterval)
 }
 
-// recordCounts makes one record for each refusal that was repeated. If the backlog has no room, the
-// count goes on.
+// recordCounts appends a summary record for each repeated refusal and resets its count. If the backlog
+// has no capacity, the count keeps accumulating. The caller must hold s.mu.
 func (s *Sinks) recordCounts() {
 	all := s.refusals.repeated
 	inOrder := func(a, b auditlog.Record) int {

@@ -15,18 +15,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// maxBacklog is how many records of uses wait for a sink: about 25 MiB.
+// maxBacklog limits the number of use records that are queued for delivery. They occupy about 25 MiB.
 const maxBacklog = 50_000
 
-// useChain is the chain of this node's uses since its start, and the lines that a sink still lacks.
+// A useChain is the hash chain of use records (key operations, logins and downloads) for the current run
+// of the node, together with the queue of those that some sink has not received. A record's position is
+// dropped plus its index in backlog, and so does not change when older records are removed.
 type useChain struct {
-	run, seq uint64
-	head     dkek.Hash
-	ended    bool // the last record is that of the stop
+	run, seq uint64    // the ID of the run, and the sequence number of its last record
+	head     dkek.Hash // the hash of the last record
+	ended    bool      // the final record, for the node's stop, has been appended
 
-	backlog     [][]byte
-	dropped     uint64 // lines before the backlog; a line's position counts them too
-	carriedOver uint64 // lines at the first positions that are from before the start
+	backlog     [][]byte // the queued records, each encoded as one line
+	dropped     uint64   // the number of lines removed from the front of backlog
+	carriedOver uint64   // the number of lines loaded from previous runs, which have the first positions
 }
 
 // end returns the position after the last line.
@@ -54,13 +56,14 @@ func (s *Sinks) RecordOperations(ctx context.Context, uses ...local.AuditedOpera
 		return nil
 	case !recorded:
 		return local.ErrAuditSink
-	case end == begin: // all were only counted
+	case end == begin: // repeated refusals were only counted, so there is nothing to wait for
 		return nil
 	}
 	return s.awaitRequired(ctx, func(o *outlet) bool { return o.usesSent >= end })
 }
 
-// addUse makes the record of a use, or counts a refusal that repeats an earlier one. It returns false if it cannot.
+// addUse appends a record for an operation, or counts it if it is a repeated refusal. It returns false if
+// the run has ended or the backlog has no capacity. The caller must hold s.mu.
 func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
 	r := auditlog.Record{
 		Action: "key." + use.Verb.String(), Target: use.Key, Caller: use.Caller.Kind.String(), Name: use.Caller.Name,
@@ -83,8 +86,11 @@ func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
 	if !s.uses.ended && isRefusal(use.Outcome) && s.countRefusal(r) {
 		return true
 	}
-	if use.Reason != "" { // only now, or each other reason would make a refusal a new one
-		r.Detail = string(subject.Append(nil, subject.Attr{Name: "reason", Value: text.Truncate(api.OneLine(use.Reason), fsm.MaxReasonLen)}))
+
+	// Add the reason only after counting, or a caller could make each refusal distinct by varying it.
+	if use.Reason != "" {
+		r.Detail = string(subject.Append(nil,
+			subject.Attr{Name: "reason", Value: text.Truncate(api.OneLine(use.Reason), fsm.MaxReasonLen)}))
 	}
 	r.Detail += origin
 	canRecord := !s.uses.ended && s.ensureCapacity()
@@ -94,6 +100,7 @@ func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
 	return canRecord
 }
 
+// formatOrigin formats the origin of a request as attributes for a record's Detail field.
 func formatOrigin(o local.Origin) string {
 	var detail []byte
 	for _, f := range []subject.Attr{
@@ -107,7 +114,8 @@ func formatOrigin(o local.Origin) string {
 	return string(detail)
 }
 
-// ensureCapacity drops the oldest line of a full backlog. It returns false if a required sink lacks that line.
+// ensureCapacity drops the oldest line if the backlog is full, and counts it as lost for the sinks that
+// have not received it. If one of them is required, it returns false instead. The caller must hold s.mu.
 func (s *Sinks) ensureCapacity() bool {
 	u := &s.uses
 	if len(u.backlog) < maxBacklog {
@@ -128,7 +136,7 @@ func (s *Sinks) ensureCapacity() bool {
 	return true
 }
 
-// appendRecord makes a record the next one of the chain, and wakes the outlets.
+// appendRecord links r into the hash chain, queues it, and wakes the outlets. The caller must hold s.mu.
 func (s *Sinks) appendRecord(r auditlog.Record) {
 	u := &s.uses
 	u.seq++
@@ -149,15 +157,17 @@ func notify(c chan struct{}) {
 	}
 }
 
-// beginRun begins the chain of this run. Its first record continues the last one of the former run, if
-// that has ended in order. It also shows at once whether the sinks work.
+// beginRun appends the start record of this run, which links to the last record of the previous run if
+// that run stopped cleanly. Its delivery also tests the sinks immediately. The caller must hold s.mu.
 func (s *Sinks) beginRun(previous progressFile) {
+	// The run ID is the start time, but must increase even if the clock was set back.
 	s.uses.run = max(uint64(max(s.node.Now().UnixMilli(), 0)), previous.Run+1)
 	s.uses.head = previous.Head
 	s.appendRecord(auditlog.Record{Action: auditlog.ActionStart, Target: s.node.Name(), Follows: previous.Run})
 }
 
-// endRun ends the chain, and returns the position after it.
+// endRun appends the pending refusal counts and the stop record, and returns the position after them.
+// The caller must hold s.mu.
 func (s *Sinks) endRun() uint64 {
 	if s.refusals.timer != nil {
 		s.refusals.timer.Stop()
@@ -168,14 +178,16 @@ func (s *Sinks) endRun() uint64 {
 	return s.uses.end()
 }
 
-// markUsesDelivered notes that a sink has the lines from one position up to another.
+// markUsesDelivered records that a sink has accepted the lines at the positions [from, to).
+// The caller must hold s.mu.
 func (s *Sinks) markUsesDelivered(o *outlet, from, to uint64) {
-	o.lost -= min(o.usesSent, to) - from // ensureCapacity has counted lines that were under way
+	o.lost -= min(o.usesSent, to) - from // ensureCapacity may have counted lines in flight as lost
 	o.usesSent = max(o.usesSent, to)
 	s.dirty = s.dirty || from < s.uses.carriedOver
 	s.dropDelivered()
 }
 
+// dropDelivered frees the lines that no sink still needs. The caller must hold s.mu.
 func (s *Sinks) dropDelivered() {
 	oldest := s.uses.end()
 	for _, o := range s.outlets {

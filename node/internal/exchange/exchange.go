@@ -1,6 +1,8 @@
-// Package exchange keeps a record that members exchange outside the log, such as that of the newest
-// backup. Each member stores the newest one that it knows in a file, and asks the others for theirs.
-// The owner of a record decides which one is newer, and which reports to believe.
+// Package exchange stores records that members share outside the Raft log, such as the record of the
+// latest backup. Each member persists the newest value that it knows, and polls the others for theirs.
+//
+// Start with [Record]. The package that owns a record decides which value is newer and which reports to
+// trust. [IsInFuture] and [CeremonyRange] help it to reject implausible reports.
 package exchange
 
 import (
@@ -17,19 +19,20 @@ import (
 )
 
 const (
-	// Interval is how often a node asks the others.
+	// Interval is how often a node polls the other members.
 	Interval = time.Minute
 
 	queryTimeout = time.Second
-	// maxClockSkew is how far a member's record may lie in this node's future.
+	// maxClockSkew is how far the timestamp of a record may be ahead of this node's clock.
 	maxClockSkew = 5 * time.Minute
 )
 
-// Names are the names of a record. File and Method are part of the released formats.
+// Names identifies a record on disk, in RPCs and in log messages. File and Method are part of the
+// released formats.
 type Names struct {
-	File    string // in the data folder, deterministic CBOR
-	Method  string // of the call that asks a member for its report
-	Subject string // begins the lines of the node's log: "backup: the record of the newest backup"
+	File    string // the file in the data directory, which contains deterministic CBOR
+	Method  string // the RPC that returns a member's report
+	Subject string // the prefix of log messages, such as "backup: the record of the newest backup"
 }
 
 // Record is a value of type V that this node stores, and that members send each other in reports of
@@ -47,13 +50,15 @@ func New[V, R any](n *local.Node, names Names) *Record[V, R] {
 	return &Record[V, R]{node: n, names: names}
 }
 
-// Start reads the file, and answers the members with the result of report. If the file cannot be read,
-// the record starts again with the zero value.
+// Start loads the file and registers the RPC handler, which responds with the result of calling report
+// on the current value. If the file cannot be read, Start logs a warning and leaves the value unchanged.
 func (r *Record[V, R]) Start(report func(V) R) {
 	if err := r.Load(); err != nil {
 		r.node.Logger().Warn(r.names.Subject+" cannot be read, and starts again", "reason", err)
 	}
-	local.Handle(r.node, r.names.Method, func(context.Context, *fsm.Member, local.Empty) (R, error) { return report(r.Value()), nil })
+	local.Handle(r.node, r.names.Method, func(context.Context, *fsm.Member, local.Empty) (R, error) {
+		return report(r.Value()), nil
+	})
 }
 
 // Load reads the file, if there is one. After an error the value is unchanged.
@@ -75,15 +80,15 @@ func (r *Record[V, R]) Load() error {
 	return nil
 }
 
-// Value returns the value. The caller must not change what it points to.
+// Value returns a shallow copy of the value. The caller must not modify any data that it refers to.
 func (r *Record[V, R]) Value() V {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.value
 }
 
-// Update calls change with the value, and writes the file if that reports a change. If the file cannot
-// be written, the new value is still kept in memory.
+// Update calls change with the record locked, and persists the value if change returns true. If the file
+// cannot be written, Update logs a warning and retains the new value in memory.
 func (r *Record[V, R]) Update(change func(*V) bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -99,9 +104,10 @@ func (r *Record[V, R]) Update(change func(*V) bool) {
 	}
 }
 
-// QueryMembers asks the other members of a state for their reports, and waits for queryTimeout at most. It calls
-// heard for each of them, concurrently. With an error the report is the zero value.
-func (r *Record[V, R]) QueryMembers(ctx context.Context, view *fsm.View, handle func(from dkek.NodeID, report R, err error)) {
+// QueryMembers requests a report from each of the other members in view, with a timeout of queryTimeout.
+// It calls handle concurrently for each member. If err is not nil, report is the zero value.
+func (r *Record[V, R]) QueryMembers(ctx context.Context, view *fsm.View,
+	handle func(from dkek.NodeID, report R, err error)) {
 	r.node.QueryOtherMembers(ctx, view, queryTimeout, func(ctx context.Context, id dkek.NodeID) {
 		var report, none R
 		if err := r.node.CallMember(ctx, id, r.names.Method, local.Empty{}, &report); err != nil {
@@ -112,17 +118,17 @@ func (r *Record[V, R]) QueryMembers(ctx context.Context, view *fsm.View, handle 
 	})
 }
 
-// IsInFuture reports whether a time in Unix milliseconds is later than clocks that differ can explain. A
-// record with such a time would hide that a newer one is due.
+// IsInFuture reports whether at, in Unix milliseconds, is further ahead than clock skew can explain.
+// Accepting a record with such a timestamp would conceal that a newer one is due.
 func IsInFuture(n *local.Node, at int64) bool { return at > n.Now().Add(maxClockSkew).UnixMilli() }
 
-// CeremonyRange says which ceremonies a state has.
+// A CeremonyRange describes how much of the history of ceremonies the replicated state covers.
 type CeremonyRange struct {
-	incarnation, index uint64
-	complete           bool // it has forgotten none
+	incarnation, index uint64 // the position of the state
+	complete           bool   // no ceremony has been evicted
 }
 
-// RetainedCeremonies returns the extent of a state. A state without a cluster lacks nothing.
+// RetainedCeremonies returns the range that view covers. A state without a cluster counts as complete.
 func RetainedCeremonies(view *fsm.View) CeremonyRange {
 	e := CeremonyRange{index: view.Index(), complete: view.Count(fsm.TableCeremonies) < fsm.MaxRetainedCeremonies}
 	if cluster, ok := view.Cluster(); ok {
@@ -131,10 +137,12 @@ func RetainedCeremonies(view *fsm.View) CeremonyRange {
 	return e
 }
 
-// MayOmit reports whether a ceremony can have ended at this position, although the state does not show
-// it: the state has forgotten it, or was restored from an earlier backup. Only then does a member's word count.
+// MayOmit reports whether a ceremony that finished at the given position could be missing from the state,
+// because it was evicted or the state was restored from an older backup. Only in that case should a
+// member's report of the ceremony be trusted.
 func (e CeremonyRange) MayOmit(incarnation, index uint64) bool {
-	return incarnation > 0 && incarnation < e.incarnation || incarnation == e.incarnation && index <= e.index && !e.complete
+	return incarnation > 0 && incarnation < e.incarnation ||
+		incarnation == e.incarnation && index <= e.index && !e.complete
 }
 
 // MayBeIncomplete reports whether there is a position for which MayOmit is true.

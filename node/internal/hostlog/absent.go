@@ -6,14 +6,15 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// errFirstEntriesMissing: every state begins with the entry that makes the cluster, and it cannot come later.
+// errFirstEntriesMissing indicates that the replica has applied entries, but not the one that created
+// the cluster. That entry precedes all others, so it will not arrive later.
 var errFirstEntriesMissing = &fsm.Error{Code: fsm.WrongState, Message: "this member has the custodians' entries, but not those with which their cluster began: " +
 	"its host was restored from a snapshot of a build without custodians. " +
 	"Upgrade the host on all members. Then remove this member from the host's log and add it again with an empty log of the host, " +
 	"so that it gets everything from a member with the new build"}
 
-// CheckFirstEntries returns an error if the replica can never get the state of the cluster, because it lacks
-// the first entries.
+// CheckFirstEntries returns an error if the replica cannot build the cluster's state from the log,
+// because it has missed the first entries.
 func CheckFirstEntries(r *Replica) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -23,9 +24,11 @@ func CheckFirstEntries(r *Replica) error {
 	return errFirstEntriesMissing
 }
 
-// IsServerMissing reports whether the host's log has no server with this name, as far as this member knows.
-// A server that the host cannot name may be the one, and a log that is not attached says nothing.
+// IsServerMissing reports whether, as far as this member knows, the host has no server with the given
+// name. It returns false if the log is not attached yet. It also returns false if any server has no
+// name, because that server may be the one in question.
 func (l *Log) IsServerMissing(name string) bool {
 	members := l.Members()
-	return len(members) > 0 && !slices.ContainsFunc(members, func(m HostMember) bool { return m.Name == name || m.Name == "" })
+	return len(members) > 0 &&
+		!slices.ContainsFunc(members, func(m HostMember) bool { return m.Name == name || m.Name == "" })
 }

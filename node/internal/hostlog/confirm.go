@@ -7,7 +7,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// Term returns the host's term on this member, or 0 if the host does not tell it.
+// Before a linearisable read, the leader must confirm that its state is current. The host's Barrier
+// method does that, but may add an entry to the host's log. This file avoids the entry where
+// possible, by querying the other custodians for their Raft terms.
+
+// Term returns the host's Raft term on this member, or 0 if the host does not report one.
 func (l *Log) Term() uint64 {
 	if host, ok := l.host().(HostTerm); ok {
 		return host.Term()
@@ -15,8 +19,9 @@ func (l *Log) Term() uint64 {
 	return 0
 }
 
-// CanReadWithoutAppend reports whether reads at rest cost the host no entry: it tells its term, and a
-// majority of its voters have a custodian here that answers.
+// CanReadWithoutAppend reports whether an idle cluster can confirm reads without adding entries to
+// the host's log. That requires a host that implements [HostTerm], and a majority of its voters
+// must have a custodian in this cluster for which responds returns true.
 func (l *Log) CanReadWithoutAppend(responds func(replog.Peer) bool) bool {
 	if _, ok := l.host().(HostTerm); !ok {
 		return false
@@ -34,8 +39,8 @@ func (l *Log) CanReadWithoutAppend(responds func(replog.Peer) bool) bool {
 	return responding > voters/2
 }
 
-// ReadIndexAsLeader implements replog.RouterBackend. Callers that ask while a barrier is in progress share
-// the next one.
+// ReadIndexAsLeader implements replog.RouterBackend. Callers that arrive while a barrier is in
+// progress share the next one.
 func (l *Log) ReadIndexAsLeader(ctx context.Context, _ replog.ReadRequester) (uint64, error) {
 	if err := l.Err(); err != nil {
 		return 0, err
@@ -46,11 +51,11 @@ func (l *Log) ReadIndexAsLeader(ctx context.Context, _ replog.ReadRequester) (ui
 	if err := l.barriers.wait(ctx, l.barrier); err != nil {
 		return 0, err
 	}
-	return l.AppliedIndex(), l.Err() // an error if an entry could not be applied
+	return l.AppliedIndex(), l.Err() // Err is set if an entry could not be applied
 }
 
-// barrier returns nil if this member has led since the call began, and has applied every entry of
-// the custodians that was committed before.
+// barrier returns nil if this member was still the leader after the call started, and has applied
+// all of the custodians' entries that were committed before the call.
 func (l *Log) barrier(ctx context.Context) error {
 	if !l.hostCalls.Enter() {
 		return replog.ErrClosed
@@ -67,12 +72,12 @@ func (l *Log) barrier(ctx context.Context) error {
 	return err
 }
 
-// confirmWithoutAppend does what barrier does, without an entry in the host's log. It reports false if a
-// barrier is needed to tell.
+// confirmWithoutAppend tries to provide the guarantee of [Log.barrier] without adding an entry to the
+// host's log. If it returns false, the caller must fall back to the host's Barrier method.
 //
-// If a majority of the voters knows no later term after the call began, no later leader has
-// committed anything before. Answers to the host's heartbeats would not prove that: a process that
-// was paused may read answers that were sent long before.
+// If a majority of the voters has seen no later term when queried, then no later leader committed
+// anything before the call. Responses to the host's heartbeats would not prove that, because a
+// process that was paused may read responses that were sent long ago.
 func (l *Log) confirmWithoutAppend(ctx context.Context) bool {
 	current := l.period()
 	if !l.appends.allApplied(current) {
@@ -94,6 +99,8 @@ func (l *Log) confirmWithoutAppend(ctx context.Context) bool {
 		}
 		voters++
 	}
+
+	// Collect responses until a majority is reached or has become impossible.
 	for waiting := voters - votes; votes <= voters/2; waiting-- {
 		if votes+waiting <= voters/2 {
 			return false
@@ -110,6 +117,7 @@ func (l *Log) confirmWithoutAppend(ctx context.Context) bool {
 	return l.HasLeaderRole() && l.period() == current
 }
 
+// knowsNoLaterTerm reports whether the named member confirms that its current term is at most term.
 func (l *Log) knowsNoLaterTerm(ctx context.Context, name string, term uint64) bool {
 	peer, ok := l.config.MemberByName(name)
 	if !ok || l.config.QueryTerm == nil {
@@ -119,18 +127,20 @@ func (l *Log) knowsNoLaterTerm(ctx context.Context, name string, term uint64) bo
 	return err == nil && known != 0 && known <= term
 }
 
-// period is a term, until a snapshot replaces this member's state.
+// A period identifies a span of time in which the Raft term does not change and no snapshot
+// replaces this member's state.
 type period struct{ term, restores uint64 }
 
 func (l *Log) period() period { return period{l.Term(), l.config.Replica.restores.Load()} }
 
-// appendTracker tells whether this member has applied all of the custodians' entries that the host's log
-// can have while this member leads: only the leader appends them.
+// An appendTracker determines whether the leader has applied all of the custodians' entries in the
+// host's log. Only the leader appends such entries, so after one barrier it is sufficient to track
+// the outcomes of its own Append calls.
 type appendTracker struct {
 	mu            sync.Mutex
-	barrierPeriod period // in which a barrier has passed, and no entry since has an unknown outcome
-	inFlight      int    // entries that the host has not answered yet
-	unknown       int    // entries that may still be applied, although the host has answered
+	barrierPeriod period // the period of the last successful barrier; reset by an unknown outcome
+	inFlight      int    // the number of Append calls that have not returned
+	unknown       int    // the total number of Append calls that returned with an unknown outcome
 }
 
 func (e *appendTracker) begin() {
@@ -139,6 +149,8 @@ func (e *appendTracker) begin() {
 	e.inFlight++
 }
 
+// end records that an Append call has returned. If its outcome is unknown, the entry may still be
+// applied later, so another barrier is required.
 func (e *appendTracker) end(outcomeKnown bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -155,7 +167,8 @@ func (e *appendTracker) unknownCount() int {
 	return e.unknown
 }
 
-// recordBarrier records that a barrier has passed. It began when so many entries had an unknown outcome.
+// recordBarrier records a successful barrier. unknownAtStart is the result of unknownCount before the
+// barrier. If the count has since increased, the barrier is ignored: it may not cover those entries.
 func (e *appendTracker) recordBarrier(current period, unknownAtStart int) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -164,6 +177,8 @@ func (e *appendTracker) recordBarrier(current period, unknownAtStart int) {
 	}
 }
 
+// allApplied reports whether every entry is known to be applied, assuming that this member is still
+// the leader. It returns false if the host does not report its term.
 func (e *appendTracker) allApplied(current period) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()

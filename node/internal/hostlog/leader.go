@@ -6,8 +6,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// Leader implements replog.Log. There is none while a program without a custodian in this cluster
-// leads the host's log.
+// Leader implements replog.Log. It reports no leader while the host's leader has no custodian in
+// this cluster.
 func (l *Log) Leader() (replog.Peer, bool) {
 	name := l.HostLeader()
 	if name == "" {
@@ -49,20 +49,22 @@ func (l *Log) NoLeaderError(cause error) error {
 	switch name := l.HostLeader(); {
 	case l.host() == nil:
 		return ErrNotAttached
-	case name == "" || name == l.config.Name || l.config.NameInState() == "": // without a state, this node knows no custodian
+	// A node without state knows no custodians, so it cannot determine whether the leader has one.
+	case name == "" || name == l.config.Name || l.config.NameInState() == "":
 		return replog.WrapNoLeader(cause)
 	default:
 		return &HostLeaderError{Leader: name, Cause: cause}
 	}
 }
 
-// HostLeaderError refuses a change, or a read that must be current, because the member that leads
-// the host's log cannot make it. Keys can be used meanwhile, for as long as without a majority. It
-// is an ErrNoLeader.
+// HostLeaderError indicates that a change or a linearisable read failed because the host's leader
+// has no working custodian. Keys remain usable for as long as they would without a quorum.
+// The error matches ErrNoLeader.
 type HostLeaderError struct {
-	// Leader is the name of that member.
+	// Leader is the name of the member that leads the host's log.
 	Leader string
-	// Cause says why its custodian does not answer. It is nil if it has none in this cluster.
+	// Cause is the reason why the leader's custodian did not respond. It is nil if the leader has no
+	// custodian in this cluster.
 	Cause error
 }
 
@@ -76,10 +78,10 @@ func (e *HostLeaderError) Error() string {
 // Unwrap returns Cause.
 func (e *HostLeaderError) Unwrap() error { return e.Cause }
 
-// Is makes the error an ErrNoLeader.
+// Is reports whether target is ErrNoLeader.
 func (e *HostLeaderError) Is(target error) bool { return target == replog.ErrNoLeader }
 
-// ErrNotAttached: the program has not handed over its log yet.
+// ErrNotAttached indicates that the host has not called [Replica.Attach] yet. It matches ErrNoLeader.
 var ErrNotAttached error = detachedError{}
 
 type detachedError struct{}
@@ -88,5 +90,5 @@ func (detachedError) Error() string {
 	return "the replica has no log yet: the program that embeds this node gives it one (Replica.Attach)"
 }
 
-// Is makes the error an ErrNoLeader.
+// Is reports whether target is ErrNoLeader.
 func (detachedError) Is(target error) bool { return target == replog.ErrNoLeader }

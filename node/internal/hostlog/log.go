@@ -20,24 +20,26 @@ import (
 
 // Config describes a member that uses a host's log.
 type Config struct {
-	ID, Name    string // the node's
+	ID, Name    string // the node's ID and name
 	Cluster     dkek.ClusterID
 	Replica     *Replica
 	AppliedFile *replog.AppliedIndexFile
 	Files       datadir.Files
 	Peers       replog.PeerClient
 	Logger      *slog.Logger
-	// Stamp does the same as RaftConfig.Stamp.
+	// Stamp validates a command and returns a copy that includes the leader's time.
+	// See [replog.RaftConfig].
 	Stamp func(command []byte) ([]byte, error)
-	// MemberByName returns the member with this name, or false if the state knows none.
+	// MemberByName looks up a member in the replicated state, and reports whether it exists.
 	MemberByName func(name string) (replog.Peer, bool)
-	// NameInState returns the name that the state has for this node, or "" while it has none.
+	// NameInState returns this node's name in the replicated state, or "" if it is not listed there.
 	NameInState func() string
-	// QueryTerm asks another member for its [Log.Term].
+	// QueryTerm returns the result of [Log.Term] on another member.
 	QueryTerm func(ctx context.Context, peer replog.Peer) (uint64, error)
-	// Fatal is called once, with the reason why the node must stop. The host goes on.
+	// Fatal is called at most once, with the reason why the node must stop. The host keeps running.
 	Fatal func(error)
-	// Heartbeat sets the pace of retries. Default 500 ms.
+	// Heartbeat is the unit from which retry delays and request timeouts are derived.
+	// The default is 500 ms.
 	Heartbeat time.Duration
 }
 
@@ -45,15 +47,15 @@ type Config struct {
 type Log struct {
 	*replog.Router
 	config        Config
-	caughtUpUntil atomic.Pointer[<-chan struct{}] // see isCaughtUp
+	caughtUpUntil atomic.Pointer[<-chan struct{}] // the host's Changed channel; see isCaughtUp
 	barriers      barrierBatcher
 	appends       appendTracker
-	hostCalls     wait.Gate // requests that the host's log has not answered yet
+	hostCalls     wait.Gate // tracks the appends and barriers in progress, so that Close can wait for them
 	rollback      *rollbackDetector
 
 	errMu  sync.Mutex
 	err    error
-	failed chan struct{} // closed with err
+	failed chan struct{} // closed when err is set
 	stop   context.CancelFunc
 	loops  sync.WaitGroup
 }
@@ -68,7 +70,8 @@ func Open(config Config) (*Log, error) {
 		return nil, err
 	}
 	l := &Log{config: config, rollback: rollback, failed: make(chan struct{})}
-	l.Router = replog.NewRouter(l, config.ID, config.Peers, config.Heartbeat, 4*config.Heartbeat, replog.DefaultRequestTimeout(config.Heartbeat))
+	l.Router = replog.NewRouter(l, config.ID, config.Peers,
+		config.Heartbeat, 4*config.Heartbeat, replog.DefaultRequestTimeout(config.Heartbeat))
 	if err := config.Replica.setWatcher(l); err != nil {
 		return nil, err
 	}
@@ -78,8 +81,9 @@ func Open(config Config) (*Log, error) {
 	return l, nil
 }
 
-// watchLeader watches who leads, and takes over if this member does. Before this member judges a
-// command, its state must have everything that was committed.
+// watchLeader reports changes of the host's leader to the Router, and periodically persists the
+// applied index. When this member becomes the leader, watchLeader runs a barrier, because the state
+// must contain every committed entry before commands are validated against it.
 func (l *Log) watchLeader(ctx context.Context) {
 	if !l.awaitAttach(ctx) {
 		return
@@ -91,13 +95,15 @@ func (l *Log) watchLeader(ctx context.Context) {
 		if l.failIfMisnamed() {
 			return
 		}
+
+		// While the leader's custodian is unknown, any new entry may add it to the state.
 		changed, applied := host.Changed(), l.AppliedChanged()
 		_, leaderKnown := l.Leader()
 		isLeader := l.HasLeaderRole()
 		if leaderKnown = leaderKnown || isLeader; leaderKnown {
-			applied = nil // otherwise the next entry may make the leader's custodian known
+			applied = nil // there is no need to wake for each entry
 		}
-		if current := l.HostLeader(); current != leader { // requests wait a little for the custodian of a new leader
+		if current := l.HostLeader(); current != leader { // let requests wait briefly for the new custodian
 			leader = current
 			l.SetLeaderKnown(true)
 		}
@@ -127,8 +133,9 @@ func (l *Log) watchLeader(ctx context.Context) {
 	}
 }
 
-// failIfMisnamed stops a node whose Config.Name is not its name in its cluster. These names say which
-// custodian belongs to which member of the host: as leader, this node would remove the others.
+// failIfMisnamed stops the node and returns true if Config.Name differs from the node's name in the
+// replicated state. Names map custodians to the host's servers, so a leader that used different
+// names would remove the other custodians.
 func (l *Log) failIfMisnamed() bool {
 	known := l.config.NameInState()
 	if known == "" || known == l.config.Name {
@@ -139,9 +146,11 @@ func (l *Log) failIfMisnamed() bool {
 	return true
 }
 
-// isCaughtUp reports whether this node has applied every entry that was committed before it started
-// to lead: a barrier has confirmed that, and the host's log has reported no change since. A member
-// that leads again before follow has noticed a change may lack what another leader acknowledged.
+// isCaughtUp reports whether this node has applied every entry that was committed before it became
+// the leader: a barrier has confirmed that, and the host has signalled no change since.
+//
+// A boolean flag would not suffice. A member can lose and regain the leadership before watchLeader
+// notices, and may then be missing entries that another leader acknowledged.
 func (l *Log) isCaughtUp() bool {
 	changed := l.caughtUpUntil.Load()
 	if changed == nil {
@@ -155,7 +164,7 @@ func (l *Log) isCaughtUp() bool {
 	}
 }
 
-// advanceAppliedFile is called by the replica when the state has grown. l is nil if no node is open.
+// advanceAppliedFile passes the replica's position to the applied index file. l is nil if no node is open.
 func (l *Log) advanceAppliedFile() {
 	if l != nil {
 		l.config.AppliedFile.Advance(l.config.Replica.state.Position())
@@ -171,22 +180,23 @@ func (l *Log) host() HostLog {
 // Started implements replog.Log.
 func (l *Log) Started() <-chan struct{} { return l.config.Replica.logAttached }
 
-// Propose implements replog.Log. The leader may not know that the host was put back. If this node
-// knows it, it proposes only a new incarnation: nothing that this node has applied must be undone,
-// and no share released.
+// Propose implements replog.Log. If this node has detected a rollback of the host, it refuses every
+// command except the one that starts a new incarnation, so that nothing it has applied is undone
+// and no share is released. It cannot leave that to the leader, which may not know of the rollback.
 func (l *Log) Propose(ctx context.Context, command []byte) (replog.AppliedCommand, error) {
 	if !fsm.IsRecover(command) {
 		current, rolledBackFrom := l.config.Replica.positions()
-		if err := l.rollback.check(current, replog.Position{}, rolledBackFrom); err != nil { // has may lag behind the host's log, so it is not compared with the mark
-			// A new incarnation may have begun that this node has yet to apply.
+		// The replica may merely be lagging, so its position is not compared with the applied index file.
+		if err := l.rollback.check(current, replog.Position{}, rolledBackFrom); err != nil {
+			// Catch up and check again, in case a new incarnation has already been committed.
 			if _, barrierErr := l.ReadBarrier(ctx); barrierErr != nil {
 				return replog.AppliedCommand{}, wrapStateError(barrierErr)
 			}
 		}
 	}
 	applied, err := l.Router.Propose(ctx, command)
-	// Nothing was sent. Either the leader's process has ended, and the host will have another leader
-	// soon, or only its custodian.
+	// After a refused connection, nothing was sent. Either the leader's process has exited, and the host
+	// will soon elect another leader, or only its custodian has. A read barrier distinguishes the two.
 	if leaderErr := (*HostLeaderError)(nil); errors.Is(err, syscall.ECONNREFUSED) {
 		if _, barrierErr := l.Router.ReadBarrier(ctx); errors.As(barrierErr, &leaderErr) {
 			err = replog.WrapNotAppended(leaderErr)
@@ -207,7 +217,7 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 		return replog.AppliedCommand{}, replog.WrapNotAppended(replog.ErrTakingOver)
 	}
 	stamped := command
-	if !fsm.IsRecover(command) { // operators signed its time
+	if !fsm.IsRecover(command) { // a Recover is not stamped, because the operators signed its time
 		err := l.checkNotRolledBack()
 		if err != nil {
 			return replog.AppliedCommand{}, wrapStateError(err)
@@ -217,8 +227,9 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 		}
 	}
 	if len(stamped) > replog.MaxCommandSize {
-		return replog.AppliedCommand{}, &replog.RefusedError{Cause: fmt.Errorf("%w: %d bytes, at most %d", replog.ErrTooLarge, len(stamped),
-			replog.MaxCommandSize)}
+		return replog.AppliedCommand{}, &replog.RefusedError{
+			Cause: fmt.Errorf("%w: %d bytes, at most %d", replog.ErrTooLarge, len(stamped), replog.MaxCommandSize),
+		}
 	}
 	index, result, err := l.appendToHost(ctx, stamped)
 	switch notApplied, isNotApplied := result.(replog.NotAppliedResult); {
@@ -235,7 +246,8 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 	return replog.AppliedCommand{Index: index, Result: result}, nil
 }
 
-// stamp calls Stamp. A refusal counts only if the state had every committed entry, as in package replog.
+// stamp validates and timestamps a command with Config.Stamp. As in package replog, a refusal is final
+// only if the state contained every committed entry. Otherwise stamp runs a barrier and retries once.
 func (l *Log) stamp(ctx context.Context, command []byte) ([]byte, error) {
 	current := l.appends.allApplied(l.period())
 	stamped, err := l.config.Stamp(command)
@@ -243,7 +255,7 @@ func (l *Log) stamp(ctx context.Context, command []byte) ([]byte, error) {
 		if _, err := l.ReadIndexAsLeader(ctx, replog.ReadRequester{}); err != nil {
 			return nil, replog.WrapNotAppended(err)
 		}
-		if err := l.checkNotRolledBack(); err != nil { // the host may have been put back meanwhile
+		if err := l.checkNotRolledBack(); err != nil { // the host may have been restored during the barrier
 			return nil, wrapStateError(err)
 		}
 		stamped, err = l.config.Stamp(command)
@@ -254,8 +266,8 @@ func (l *Log) stamp(ctx context.Context, command []byte) ([]byte, error) {
 	return stamped, nil
 }
 
-// appendToHost is the host's Append. It stops waiting when this member has lost the lead, even if the
-// host does not: another leader may have dropped the entry.
+// appendToHost calls the host's Append method. Shortly after this member loses the leadership, it stops
+// waiting even if Append has not returned, because the new leader may have discarded the entry.
 func (l *Log) appendToHost(ctx context.Context, entry []byte) (uint64, any, error) {
 	if !l.hostCalls.Enter() {
 		return 0, nil, replog.WrapNotAppended(replog.ErrClosed)
@@ -275,7 +287,8 @@ func (l *Log) appendToHost(ctx context.Context, entry []byte) (uint64, any, erro
 		l.appends.end(err == nil || errors.Is(err, replog.ErrNotAppended))
 		responses <- response{index, result, err}
 	}()
-	var giveUp <-chan time.Time // fires when the host has had time to say what became of the entry
+
+	var giveUp <-chan time.Time // fires once the host has had time to report the entry's outcome
 	for {
 		changed := l.host().Changed()
 		if giveUp == nil && !l.HasLeaderRole() {
@@ -293,11 +306,12 @@ func (l *Log) appendToHost(ctx context.Context, entry []byte) (uint64, any, erro
 	}
 }
 
-// ReadBarrier implements replog.Log.
+// ReadBarrier implements replog.Log. It also detects a rollback of the host's state.
 func (l *Log) ReadBarrier(ctx context.Context) (uint64, error) {
 	restores, applied := l.config.Replica.restores.Load(), l.AppliedIndex()
 	index, err := l.Router.ReadBarrier(ctx)
 	if err == nil && index < applied {
+		// The leader is behind this member, so the host was rolled back and has yet to restore this replica.
 		err = l.awaitRestore(ctx, restores, &olderLeaderError{leader: index, own: applied})
 	}
 	if err == nil {
@@ -306,26 +320,25 @@ func (l *Log) ReadBarrier(ctx context.Context) (uint64, error) {
 	return index, err
 }
 
-// checkNotRolledBack fails if the state, which has everything in the host's log, lacks something that this node
-// has applied.
+// checkNotRolledBack returns a [HostRestoredError] if the state has lost entries that this node once
+// applied. The replica must have caught up with the host's log, or lag would look like a rollback.
 func (l *Log) checkNotRolledBack() error {
-	highest := l.config.AppliedFile.Latest() // read before the state, which goes on growing
+	highest := l.config.AppliedFile.Latest() // read first, because both positions advance concurrently
 	current, rolledBackFrom := l.config.Replica.positions()
 	err := l.rollback.check(current, highest, rolledBackFrom)
 	l.rollback.recordResult(err)
 	return err
 }
 
-// HostRestoredErr returns a [HostRestoredError] if the host was put back to the state that the replica has, and
-// operators have not signed a new incarnation yet. It returns nil while it is not known how much of
-// the state is still missing.
+// HostRestoredErr returns a [HostRestoredError] if the host is known to have been rolled back and no
+// new incarnation has started. It returns nil while the replica may merely be catching up.
 func (l *Log) HostRestoredErr() error {
 	current, rolledBackFrom := l.config.Replica.positions()
 	return l.rollback.knownErr(current, rolledBackFrom)
 }
 
-// wrapStateError returns the error for a command when the state is not known to be whole. The command can be
-// repeated unless the host was put back.
+// wrapStateError converts a failed check of the state into the error for a command. The command can
+// be retried unless the host was rolled back.
 func wrapStateError(err error) error {
 	if errors.Is(err, replog.ErrHostRestored) {
 		return &replog.RefusedError{Cause: err}
@@ -333,7 +346,7 @@ func wrapStateError(err error) error {
 	return replog.WrapNotAppended(err)
 }
 
-// StateErr says why the missing part of the state does not arrive by itself, or nil.
+// StateErr returns the reason why the state cannot become complete without intervention, or nil.
 func (l *Log) StateErr() error {
 	if l.host() == nil {
 		return ErrNotAttached
@@ -344,7 +357,7 @@ func (l *Log) StateErr() error {
 	return CheckFirstEntries(l.config.Replica)
 }
 
-// AppliedIndex implements replog.Log: the host's own entries do not count.
+// AppliedIndex implements replog.Log. The host's own entries do not advance the index.
 func (l *Log) AppliedIndex() uint64 { return l.config.Replica.applied.Load() }
 
 // AppliedChanged implements replog.Log.
@@ -364,7 +377,8 @@ func (l *Log) WaitApplied(ctx context.Context, index uint64) error {
 		case <-changed:
 		case <-l.failed:
 		case <-ctx.Done():
-			return fmt.Errorf("node: wait for entry %d of the host's log, at %d: %w", index, l.AppliedIndex(), context.Cause(ctx))
+			return fmt.Errorf("node: wait for entry %d of the host's log, at %d: %w",
+				index, l.AppliedIndex(), context.Cause(ctx))
 		}
 	}
 }
@@ -383,8 +397,8 @@ func (l *Log) LastIndexAtOpen() uint64 {
 	return opened
 }
 
-// LastContact implements replog.Log. A host does not say when it last heard from a leader. So the
-// contact counts as current until the host's log has given the leader up.
+// LastContact implements replog.Log. A host does not report its last contact with the leader, so the
+// contact is considered current for as long as a leader is known.
 func (l *Log) LastContact() time.Time {
 	return l.LeaderLastSeen()
 }
@@ -392,15 +406,18 @@ func (l *Log) LastContact() time.Time {
 // CurrentAsOf implements replog.Log.
 func (l *Log) CurrentAsOf() time.Time { return l.LastContact() }
 
-// DiskErr implements replog.Log. The host looks after its own disk.
+// DiskErr implements replog.Log. It returns nil, because the host manages the log's storage.
 func (l *Log) DiskErr() error { return nil }
 
-// SnapshotWriteErr implements replog.Log, likewise.
+// SnapshotWriteErr implements replog.Log. It returns nil, because the host writes the snapshots.
 func (l *Log) SnapshotWriteErr() error { return nil }
 
 // Stats implements replog.Log.
 func (l *Log) Stats() replog.Stats {
-	stats := replog.Stats{State: "detached", AppliedIndex: l.AppliedIndex(), CommitIndex: l.AppliedIndex(), SnapshotRestores: l.config.Replica.restores.Load()}
+	stats := replog.Stats{
+		State: "detached", AppliedIndex: l.AppliedIndex(), CommitIndex: l.AppliedIndex(),
+		SnapshotRestores: l.config.Replica.restores.Load(),
+	}
 	host := l.host()
 	if host == nil {
 		return stats
@@ -418,7 +435,7 @@ func (l *Log) Stats() replog.Stats {
 	return stats
 }
 
-// TakeSnapshot makes the host write a snapshot now, if its log is a Raft group's.
+// TakeSnapshot makes the host write a snapshot now. It is supported only for a log created by [OnRaft].
 func (l *Log) TakeSnapshot() error {
 	host, ok := l.host().(*raftHost)
 	if !ok {
@@ -434,6 +451,7 @@ func (l *Log) Err() error {
 	return l.err
 }
 
+// setErr records why the log has stopped. It returns false if a cause was already recorded.
 func (l *Log) setErr(cause error) bool {
 	l.errMu.Lock()
 	defer l.errMu.Unlock()
@@ -452,8 +470,8 @@ func (l *Log) fail(cause error) {
 	}
 }
 
-// Close implements replog.Log. The host's log and the replica go on. The host may shut its Raft
-// down next, which forgets the requests in its queue. So Close waits for their answers.
+// Close implements replog.Log. The host's log and the replica keep running. Close waits briefly for
+// pending requests, because the host may shut down its Raft next, which abandons queued requests.
 func (l *Log) Close(ctx context.Context) error {
 	l.setErr(replog.ErrClosed)
 	l.config.Replica.clearWatcher(l)
@@ -468,5 +486,5 @@ func (l *Log) Close(ctx context.Context) error {
 	return l.config.AppliedFile.Sync()
 }
 
-// closeTimeout is the time that a host's log has to answer a node that closes.
+// closeTimeout is how long Close waits for the host to complete pending requests.
 const closeTimeout = 2 * time.Second

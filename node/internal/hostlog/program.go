@@ -10,10 +10,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// AttachTimeout is the time that a program has to attach its log before a node calls that a fault.
+// This file diagnoses mistakes that a host program can make when it integrates a replica.
+
+// AttachTimeout is how long a node waits for [Replica.Attach] before it reports a problem.
 const AttachTimeout = 5 * time.Second
 
-// awaitAttach waits until the program has attached its log. It reports false if ctx ends first.
+// awaitAttach waits until the host has attached its log. It returns false if ctx is done first.
 func (l *Log) awaitAttach(ctx context.Context) bool {
 	overdue := time.After(AttachTimeout)
 	for {
@@ -28,23 +30,23 @@ func (l *Log) awaitAttach(ctx context.Context) bool {
 	}
 }
 
-// ResultError says that the program's state machine does not return what Replica.Apply returned. So
-// the outcome of the command is unknown: it is an ErrOutcomeUnknown.
+// ResultError indicates that the host's state machine did not return the result of [Replica.Apply].
+// The outcome of the command is therefore unknown, and the error matches ErrOutcomeUnknown.
 type ResultError struct{ got any }
 
 func (e *ResultError) Error() string {
 	return fmt.Sprintf("the host's log answered with %T, and not with what Replica.Apply returned", e.got)
 }
 
-// Is makes the error an ErrOutcomeUnknown.
+// Is reports whether target is ErrOutcomeUnknown.
 func (e *ResultError) Is(target error) bool { return target == replog.ErrOutcomeUnknown }
 
-// ErrNotCommand refuses an entry that cannot be a command of any version.
+// ErrNotCommand is the result of applying an entry that cannot be a command of any version.
 var ErrNotCommand = &fsm.Error{Code: fsm.WrongState, Message: "the host's log gave Replica.Apply an entry that is no command: it is skipped. " +
 	"Replica.Apply must get exactly the bytes that RaftOptions.Tag or HostLog.Append was given: the program's state machine has to cut its tag off first"}
 
-// explainNonCommand names the likely cause if the state has skipped an entry because it is no command. The
-// state does not keep this answer.
+// explainNonCommand returns result, with its error replaced by [ErrNotCommand] if the entry was skipped
+// because it is not a command. That error names the likely cause, and is not stored in the state.
 func explainNonCommand(result any, entry []byte) any {
 	applied, ok := result.(fsm.Result)
 	if !ok || applied.Err == nil || !isNonCommand(entry) {
@@ -54,7 +56,8 @@ func explainNonCommand(result any, entry []byte) any {
 	return applied
 }
 
-// isNonCommand tells an entry that is no command from one of a later version, whose kind is unknown.
+// isNonCommand reports whether entry is neither a command that this build can decode nor a command
+// of an unknown kind, which a later version may have written.
 func isNonCommand(entry []byte) bool {
 	_, err := fsm.Decode(entry)
 	fromLaterVersion := errors.Is(err, fsm.ErrUnknownKind) && entry[0] == fsm.EnvelopeFormat

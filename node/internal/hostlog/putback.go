@@ -12,23 +12,27 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// rollbackFile records how far this node's state was when its host was put back to an earlier
-// state. It has the format of the mark. It stays until a new incarnation begins: by its index
-// alone, the state would soon look complete again.
+// Restoring the host from a backup also rolls back the custodians' state. This file detects such a
+// rollback, which error messages describe as the host being "put back". The node then refuses changes
+// until the operators approve a new incarnation, a number that increases with each recovery or restore.
+
+// rollbackFile stores the position that this node had reached before a rollback, in the format of the
+// applied index file. It is retained until a new incarnation starts, because new entries would soon
+// raise the index and make the state look complete again.
 const rollbackFile = "put-back"
 
-// HostRestoredError refuses every change after the host's log was put back, for example from a
-// backup. A change could undo a part of what the custodians have agreed on since that backup.
-// Meanwhile, keys can be used as without a quorum, but nothing is encrypted under a version that the
-// backup lacks: that is refused with this error too. [Node.PlanNewIncarnation] leads out of this
-// state.
+// HostRestoredError indicates that the host's log was rolled back, for example to a backup. The node
+// refuses changes, because they could undo part of what the custodians have committed since the
+// backup. Keys remain usable as they would without a quorum, except that encryption under a key
+// version that is missing from the backup also fails with this error. Use Node.PlanNewIncarnation
+// to resume normal operation.
 //
-// A host that leaves the custodians' section out of a snapshot, or out of what it restores, causes
-// the same error. Correct that first. If other members still have the state, nothing was put back,
-// and this member must get their state by a snapshot.
+// The same error occurs if the host omits the custodians' section when it writes or restores a
+// snapshot. Correct that first. If other members still have the state, there was no rollback, and
+// this member must obtain their state through a snapshot.
 type HostRestoredError struct {
 	Had uint64 // the index of the last entry that this node had applied
-	// incarnation is the one in which it had applied that entry.
+	// incarnation is the incarnation in which the node applied that entry.
 	incarnation uint64
 }
 
@@ -36,8 +40,8 @@ func newHostRestoredError(from replog.Position) error {
 	return &HostRestoredError{Had: from.Index, incarnation: from.Incarnation}
 }
 
-// IncarnationBeforeRestore returns the incarnation in which a node was when its host was put back. It refuses
-// changes until a later one begins.
+// IncarnationBeforeRestore returns the node's incarnation at the time of the rollback. The node
+// refuses changes until a later incarnation starts.
 func IncarnationBeforeRestore(err *HostRestoredError) uint64 { return err.incarnation }
 
 func (e *HostRestoredError) Error() string {
@@ -47,8 +51,8 @@ func (e *HostRestoredError) Error() string {
 
 func (e *HostRestoredError) Unwrap() error { return replog.ErrHostRestored }
 
-// olderLeaderError: the leader proved that it has everything, and that is less than this member has. So
-// the host was put back, and this member does not have the restored state yet.
+// olderLeaderError indicates that the leader's confirmed state is older than this member's. The host
+// must have been rolled back, and this member has not received the restored state yet.
 type olderLeaderError struct{ leader, own uint64 }
 
 func (e *olderLeaderError) Error() string {
@@ -56,11 +60,11 @@ func (e *olderLeaderError) Error() string {
 		e.leader, e.own)
 }
 
-// Is makes the error an ErrNoLeader: this member cannot get the newest state.
+// Is reports whether target is ErrNoLeader. As without a leader, the current state is unavailable.
 func (e *olderLeaderError) Is(target error) bool { return target == replog.ErrNoLeader }
 
-// awaitRestore waits until the replica was restored more often than that. It returns why if this takes
-// too long.
+// awaitRestore waits until the replica's count of restored snapshots differs from restores. It
+// returns timeoutErr if barrierTimeout elapses or ctx is done first.
 func (l *Log) awaitRestore(ctx context.Context, restores uint64, timeoutErr error) error {
 	ctx, cancel := context.WithTimeout(ctx, barrierTimeout)
 	defer cancel()
@@ -79,13 +83,13 @@ func (l *Log) awaitRestore(ctx context.Context, restores uint64, timeoutErr erro
 	}
 }
 
-// rollbackDetector notices and remembers that the state was put back.
+// A rollbackDetector detects a rollback of the state and persists it in rollbackFile.
 type rollbackDetector struct {
 	files datadir.Files
 
 	mu        sync.Mutex
-	from      replog.Position // how far the state was; zero: it was not put back
-	confirmed bool            // had was compared with all that the host's log has, since the node was opened
+	from      replog.Position // the position before the rollback, or zero if there was none
+	confirmed bool            // the last check of a caught-up state found a rollback; not persisted
 }
 
 func openRollbackDetector(files datadir.Files) (*rollbackDetector, error) {
@@ -103,10 +107,13 @@ func openRollbackDetector(files datadir.Files) (*rollbackDetector, error) {
 	return p, nil
 }
 
-// check fails if the state was put back. has is the position of a state with everything that the
-// host's log has. had is the furthest position that this node has reached. back is the position
-// from which a Restore took the replica back while it ran, or zero: without it, new entries would
-// soon bring has beyond had. After a start, the replica may not have come as far as had again.
+// check returns a [HostRestoredError] if the state was rolled back and no new incarnation has started.
+// It writes or removes rollbackFile accordingly.
+//
+// current is the replica's position. highest is the furthest position that this node has ever
+// reached, and must be zero unless the replica has caught up with the host's log. rolledBackFrom is
+// the position from which [Replica.Restore] rolled back the running replica, or zero. Without it,
+// new entries would soon advance current beyond highest and hide the rollback.
 func (p *rollbackDetector) check(current, highest, rolledBackFrom replog.Position) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -116,11 +123,13 @@ func (p *rollbackDetector) check(current, highest, rolledBackFrom replog.Positio
 		}
 		p.from = replog.Position{}
 	}
-	// A whole incarnation may have passed since the last check.
+
+	// A recorded rollback can be outdated, because a whole incarnation may have passed since the last check.
 	if p.from == (replog.Position{}) || p.from.Incarnation < max(highest.Incarnation, rolledBackFrom.Incarnation) {
 		if rolledBackFrom == (replog.Position{}) && !current.Before(highest) {
 			return nil
 		}
+		// Record the later position. After a restart, the replica may not have reached highest again.
 		if highest.Before(rolledBackFrom) {
 			highest = rolledBackFrom
 		}
@@ -132,15 +141,15 @@ func (p *rollbackDetector) check(current, highest, rolledBackFrom replog.Positio
 	return newHostRestoredError(p.from)
 }
 
-// recordResult records that a state with everything in the host's log was compared, and with what result.
+// recordResult records the result of check for a state that had caught up with the host's log.
 func (p *rollbackDetector) recordResult(result error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.confirmed = errors.Is(result, replog.ErrHostRestored)
 }
 
-// knownErr returns the error of check while the state has everything that the host's log has, and no new
-// incarnation has begun. Unlike check, it writes nothing.
+// knownErr returns a [HostRestoredError] if a check of a caught-up state found a rollback and no new
+// incarnation has started, or if rolledBackFrom is set. Unlike check, it writes nothing.
 func (p *rollbackDetector) knownErr(current, rolledBackFrom replog.Position) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()

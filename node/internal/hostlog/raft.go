@@ -13,10 +13,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// OnRaft makes a [HostLog] from a host's Raft group. The host's state machine must answer an entry
-// of the custodians with what [Replica.Apply] returned. Custodians that are idle add no entries: see
-// [HostTerm]. A barrier, which is needed after an election or during changes, costs an entry without
-// data. There is at most one barrier at a time.
+// OnRaft adapts a hashicorp/raft group to the [HostLog] interface. For the custodians' entries, the
+// host's state machine must return the result of [Replica.Apply].
+//
+// Idle custodians add no entries to the log; see [HostTerm]. A barrier, which is needed after an
+// election or during changes, adds one empty entry. At most one barrier runs at a time.
 func OnRaft(r *raft.Raft, options RaftOptions) HostLog {
 	if options.Tag == nil {
 		options.Tag = func(entry []byte) []byte { return entry }
@@ -40,10 +41,10 @@ type raftHost struct {
 	options      RaftOptions
 	changed      wait.Signal
 	gate         wait.Gate
-	transferTerm atomic.Uint64 // the term of the last transfer
+	transferTerm atomic.Uint64 // the term of the last attempt to transfer the leadership
 }
 
-// enqueueTimeout is how long an entry waits for a place in the queue of the host's Raft.
+// enqueueTimeout is how long an entry may wait to enter the queue of the host's Raft.
 const enqueueTimeout = 5 * time.Second
 
 // Append implements HostLog.
@@ -53,9 +54,10 @@ func (h *raftHost) Append(ctx context.Context, entry []byte) (uint64, any, error
 		defer close(queued)
 		return h.raft.Apply(h.options.Tag(entry), enqueueTimeout)
 	})
-	<-queued // nothing is appended later: see HostTerm
+	<-queued // HostTerm requires that the entry is not enqueued after Append has returned
 	switch {
-	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrEnqueueTimeout), errors.Is(err, raft.ErrLeadershipTransferInProgress):
+	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrEnqueueTimeout),
+		errors.Is(err, raft.ErrLeadershipTransferInProgress):
 		return 0, nil, replog.WrapNotAppended(err)
 	case err != nil:
 		return 0, nil, err
@@ -95,7 +97,7 @@ func (h *raftHost) LastIndex() uint64 { return h.raft.LastIndex() }
 
 // Term implements HostTerm.
 func (h *raftHost) Term() uint64 {
-	if h.raft.State() == raft.Shutdown { // another Raft may use its stores now, and vote
+	if h.raft.State() == raft.Shutdown { // a new instance may be using the same stores and voting in later terms
 		return 0
 	}
 	return h.raft.CurrentTerm()
@@ -103,7 +105,8 @@ func (h *raftHost) Term() uint64 {
 
 var _ HostTransfer = (*raftHost)(nil)
 
-// MayTransfer implements HostTransfer.
+// MayTransfer implements HostTransfer. It allows one attempt per term, because hashicorp/raft may
+// stop accepting entries after two failed transfers.
 func (h *raftHost) MayTransfer() bool { return h.transferTerm.Load() != h.Term() }
 
 // Transfer implements HostTransfer.
@@ -112,7 +115,9 @@ func (h *raftHost) Transfer(ctx context.Context, name string) error {
 	for _, server := range h.raft.GetConfiguration().Configuration().Servers {
 		if server.Suffrage == raft.Voter && h.options.Name(server.ID) == name {
 			future := &replog.FutureWaiter[raft.Future]{}
-			return future.StartAndWait(ctx, &h.gate, func() raft.Future { return h.raft.LeadershipTransferToServer(server.ID, server.Address) })
+			return future.StartAndWait(ctx, &h.gate, func() raft.Future {
+				return h.raft.LeadershipTransferToServer(server.ID, server.Address)
+			})
 		}
 	}
 	return fmt.Errorf("the host's log has no voter %.63s", name)

@@ -15,40 +15,41 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// Replica is the custodians' part of a host's own state machine. The Replica of package node has the
-// same methods, and describes what a host has to do.
+// Replica is the custodians' part of the host's state machine. It applies entries whether or not a
+// node is open. The public node.Replica has the same methods, and documents how a host must call them.
 type Replica struct {
 	state *state.State
 
-	applied  atomic.Uint64 // index of the last entry, applied or missed
-	restores atomic.Uint64
-	changed  wait.Signal // applied grew, or the replica stopped
+	applied  atomic.Uint64 // the index of the last entry that was applied or restored from a section
+	restores atomic.Uint64 // the number of snapshots restored
+	changed  wait.Signal   // signalled when an entry is processed or a snapshot is restored
 
 	mu             sync.Mutex
 	log            HostLog
 	logAttached    chan struct{}   // closed when log is set
 	indexAtAttach  uint64          // the last index of log when it was attached
-	unusableState  []byte          // the state before missed, if it is unreadable or another cluster's
-	missed         []missedEntry   // committed, and not applied, in order
-	missedBytes    int             // bytes in missed
-	applyErr       error           // why nothing more is applied, or nil
-	rolledBackFrom replog.Position // where the state was before a Restore took it back; zero: none did
-	watcher        *Log            // the log of the open node
+	unusableState  []byte          // the restored state, if it is unreadable or belongs to another cluster
+	missed         []missedEntry   // the committed entries that were not applied, in order
+	missedBytes    int             // the total size of the missed entries
+	applyErr       error           // the reason why entries are no longer applied, or nil
+	rolledBackFrom replog.Position // the position before Restore rolled the state back, or zero
+	watcher        *Log            // the log of the open node, or nil
 }
 
-// missedEntry is an entry that this build cannot apply, or a later one. It is kept for a build
-// that can apply it.
+// A missedEntry is an entry that this build cannot apply, or any entry after it. It is included in
+// snapshots, so that a newer build can apply it.
 type missedEntry struct {
 	index uint64
 	entry []byte
 }
 
-// maxMissedBytes bounds the bytes of the entries that a replica keeps for another build.
+// maxMissedBytes limits the total size of the missed entries that a replica retains.
 const maxMissedBytes = 64 << 20
 
-// errEntriesDropped: too many entries were missed, and they were dropped.
-var errEntriesDropped = fmt.Errorf("this build cannot apply the entries of the host's log, and more than %d MiB of them came: "+
-	"remove this member from the host's log and add it again, so that its custodian gets its state from another member", maxMissedBytes>>20)
+// errEntriesDropped indicates that the missed entries exceeded maxMissedBytes and were discarded.
+var errEntriesDropped = fmt.Errorf(
+	"this build cannot apply the entries of the host's log, and more than %d MiB of them came: "+
+		"remove this member from the host's log and add it again, so that its custodian gets its state from another member", maxMissedBytes>>20)
 
 // NewReplica returns a replica with an empty state, as at the beginning of a log.
 func NewReplica() *Replica {
@@ -57,7 +58,7 @@ func NewReplica() *Replica {
 
 // Attach sets the log from which the replica gets its entries. It panics if it is called twice.
 func (r *Replica) Attach(log HostLog) {
-	last := log.LastIndex() // before the lock: the host may wait for Apply, which takes it too
+	last := log.LastIndex() // called without r.mu, because the host may wait for Apply, which acquires it
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.log != nil {
@@ -67,7 +68,7 @@ func (r *Replica) Attach(log HostLog) {
 	close(r.logAttached)
 }
 
-// ReplicaState returns the state of a replica. It is not a method, because programs have no use for it.
+// ReplicaState returns the state of a replica. It is not a method, because host programs do not need it.
 func ReplicaState(r *Replica) *state.State { return r.state }
 
 // AttachedLog returns the host's log, or nil until it is attached.
@@ -84,8 +85,8 @@ func (r *Replica) attached() (HostLog, uint64) {
 	return r.log, r.indexAtAttach
 }
 
-// Apply applies a committed entry. An entry that this build cannot apply stops the node and not the
-// host, and is kept for the next snapshots.
+// Apply applies a committed entry. An entry that this build cannot apply stops the node but not the
+// host. That entry and its successors are retained for snapshots, up to maxMissedBytes.
 func (r *Replica) Apply(index uint64, entry []byte) any {
 	r.mu.Lock()
 	result, err := r.applyLocked(index, entry)
@@ -102,6 +103,8 @@ func (r *Replica) Apply(index uint64, entry []byte) any {
 	return result
 }
 
+// applyLocked applies an entry or, once an entry has failed, records it as missed and returns
+// r.applyErr. The caller must hold r.mu.
 func (r *Replica) applyLocked(index uint64, entry []byte) (any, error) {
 	if r.applyErr == nil {
 		result, fatal := r.state.Apply(index, entry)
@@ -125,7 +128,7 @@ func (r *Replica) Snapshot() io.WriterTo {
 	defer r.mu.Unlock()
 	s := &section{state: encodedState(nil), missed: r.missed[:len(r.missed):len(r.missed)]}
 	switch {
-	case r.hasDroppedEntriesLocked():
+	case r.hasDroppedEntriesLocked(): // an empty state stream indicates dropped entries
 	case r.unusableState != nil:
 		s.state = encodedState(r.unusableState)
 	default:
@@ -134,12 +137,11 @@ func (r *Replica) Snapshot() io.WriterTo {
 	return s
 }
 
-// hasDroppedEntriesLocked reports whether the state lacks entries that this replica has dropped. The caller holds
-// mu.
+// hasDroppedEntriesLocked reports whether missed entries were discarded. The caller must hold r.mu.
 func (r *Replica) hasDroppedEntriesLocked() bool { return errors.Is(r.applyErr, errEntriesDropped) }
 
-// Restore replaces the state by a section that Snapshot wrote. An empty reader stands for an empty
-// state. If other data come instead of a section, it returns [ErrNoSection].
+// Restore replaces the state with a section that Snapshot wrote. An empty reader represents an empty
+// state. If the reader contains something other than a section, the error wraps [ErrNoSection].
 func (r *Replica) Restore(from io.Reader) error {
 	content, missed, err := readSection(from)
 	if errors.Is(err, errSectionAbsent) {
@@ -151,7 +153,7 @@ func (r *Replica) Restore(from io.Reader) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	before, visible := r.state.Machine.State(), r.state.State()
-	if len(content) == 0 {
+	if len(content) == 0 { // the replica that wrote the section had dropped entries
 		r.applyErr, r.missed = errEntriesDropped, nil
 		r.watcher.fail(errEntriesDropped)
 		return nil
@@ -168,13 +170,17 @@ func (r *Replica) Restore(from io.Reader) error {
 	if unusable {
 		r.applyErr, r.unusableState = err, content
 	}
+
+	// This build may be able to apply the entries that the section's writer could not.
 	last := r.state.Machine.AppliedIndex()
 	for _, m := range missed {
 		_, err = r.applyLocked(m.index, m.entry)
 		last = m.index
 	}
+
+	// A state that is older than the one it replaces means that the host was rolled back.
 	if previous := state.ViewPosition(before); r.state.Position().Before(previous) {
-		r.state.SetStandInView(visible) // its keys can be used until a new incarnation begins
+		r.state.SetStandInView(visible) // the previous keys remain usable until a new incarnation starts
 		if r.rolledBackFrom.Before(previous) {
 			r.rolledBackFrom = previous
 		}
@@ -214,17 +220,17 @@ func ForeignStateError(found, own dkek.ClusterID) error {
 		"(docs/repair/repair-host.md)%.0w", e.Path, e.Owner, e.Self, e)
 }
 
-// emptyState returns the state before the first entry, as a section has it.
+// emptyState returns the encoding of a state to which no entry has been applied.
 func emptyState() ([]byte, error) {
 	var content bytes.Buffer
 	_, err := fsm.New().Snapshot().WriteTo(&content)
 	return content.Bytes(), err
 }
 
-// positions returns how far the state is, and how far it was before a Restore took it back in this
-// incarnation.
+// positions returns the state's current position, and the position from which Restore rolled it back,
+// if any. It clears the latter once a later incarnation has started.
 func (r *Replica) positions() (current, rolledBackFrom replog.Position) {
-	r.mu.Lock() // not during a Restore, which begins with an older state
+	r.mu.Lock() // excludes Restore, during which the state is temporarily older
 	defer r.mu.Unlock()
 	current = r.state.Position()
 	if current.Incarnation > r.rolledBackFrom.Incarnation {

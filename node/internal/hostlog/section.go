@@ -14,36 +14,41 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
-// sectionMagic begins a replica's section of a host's snapshot. Its last byte is the version of
-// the format. It is followed by two streams, and by the SHA-256 of everything before. The first
-// stream is the state, as fsm writes it. The second has the entries that are committed but not
-// applied, each after its index (8 bytes) and its length (4 bytes).
+// A section is the part of a host's snapshot that contains a replica. It consists of:
 //
-// A stream is cut into pieces of at most 64 KiB, each after its length (4 bytes), and ends with a
-// length of 0. So a reader takes nothing that the host wrote after the section. Numbers are big
-// endian.
+//   - sectionMagic;
+//   - a stream with the state, as package fsm encodes it;
+//   - a stream with the entries that are committed but not applied, each preceded by its index
+//     (8 bytes) and its length (4 bytes);
+//   - the SHA-256 of all the above.
+//
+// A stream is divided into pieces of at most pieceSize bytes, each preceded by its length (4 bytes),
+// and ends with a length of 0. A reader therefore never consumes data that the host wrote after the
+// section. Integers are big-endian.
+
+// sectionMagic marks the start of a section. Its last byte is the format version.
 const sectionMagic = "KCHOST\x00\x01"
 
 const pieceSize = 64 << 10
 
-// ErrNoSection: the host's snapshot continues with something else than a section of the custodians.
+// ErrNoSection indicates that the host's snapshot contains other data where a section was expected.
 var ErrNoSection = errors.New("the host's snapshot has no section of the custodians at this place. " +
 	"If it was written with one, a decoder of the program has probably read ahead: " +
 	"after a json.Decoder, give Replica.Restore io.MultiReader(decoder.Buffered(), r), and after a bufio.Reader, that reader")
 
-// errSectionDamaged: the section begins as one, and is not as it was written.
+// errSectionDamaged indicates that a section is truncated or corrupt.
 var errSectionDamaged = errors.New("the custodians' section of the host's snapshot is damaged")
 
-// errSectionAbsent: the host's snapshot ends where the section would begin.
+// errSectionAbsent indicates that the host's snapshot ends where a section was expected.
 var errSectionAbsent = errors.New("the host's snapshot ends before the custodians' section")
 
-// section is what a replica puts into a host's snapshot.
+// A section holds the contents of a replica until the host writes them to its snapshot.
 type section struct {
 	state  io.WriterTo // writes nothing if entries were dropped
 	missed []missedEntry
 }
 
-// encodedState is a state that was written before, by this build or a later one.
+// An encodedState is a state that has already been encoded, possibly by a newer build.
 type encodedState []byte
 
 // WriteTo implements io.WriterTo. Unlike a bytes.Reader, it writes the same bytes each time.
@@ -96,6 +101,7 @@ func readSection(r io.Reader) (state []byte, missed []missedEntry, err error) {
 	}
 	state, entries := stateStream.Bytes(), entryStream.Bytes()
 	for len(entries) > 0 {
+		// The 12-byte header consists of the entry's index (8 bytes) and length (4 bytes).
 		if len(entries) < 12 || uint64(len(entries)-12) < uint64(binary.BigEndian.Uint32(entries[8:])) {
 			return nil, nil, fmt.Errorf("%w: half an entry", errSectionDamaged)
 		}
@@ -128,16 +134,16 @@ func copySection(state, entries io.Writer, r io.Reader) error {
 	return nil
 }
 
-// readMagic reads the beginning of a section. Its errors do not show what is there instead, which
-// is the host's own data.
+// readMagic reads and validates sectionMagic. Its errors do not quote unexpected bytes, because those
+// are the host's own data.
 func readMagic(r io.Reader) error {
 	magic := make([]byte, len(sectionMagic))
 	n, err := io.ReadFull(r, magic)
 	switch version := len(sectionMagic) - 1; {
-	case err == io.EOF: // only if there is not a single byte
+	case err == io.EOF: // not a single byte was read
 		return errSectionAbsent
 	case err != nil && (!errors.Is(err, io.ErrUnexpectedEOF) || strings.HasPrefix(sectionMagic, string(magic[:n]))):
-		return wrapReadError(err)
+		return wrapReadError(err) // an I/O error, or a section that is truncated within the magic
 	case string(magic) == sectionMagic:
 		return nil
 	case string(magic[:version]) == sectionMagic[:version]:
@@ -155,7 +161,7 @@ func wrapReadError(err error) error {
 	return fmt.Errorf("read the custodians' section of the host's snapshot: %w", err)
 }
 
-// writeStream writes a stream in pieces.
+// writeStream writes the output of write to w as a sequence of pieces, followed by a length of 0.
 func writeStream(w io.Writer, write func(io.Writer) error) error {
 	stream := bufio.NewWriterSize(pieceWriter{w}, pieceSize)
 	if err := write(stream); err != nil {
@@ -168,6 +174,7 @@ func writeStream(w io.Writer, write func(io.Writer) error) error {
 	return err
 }
 
+// A pieceWriter divides its input into length-prefixed pieces.
 type pieceWriter struct{ w io.Writer }
 
 // Write implements io.Writer.
@@ -215,6 +222,7 @@ func (p *pieceReader) Read(buf []byte) (int, error) {
 	return n, nil
 }
 
+// A checksumWriter hashes and counts the bytes that it writes to w.
 type checksumWriter struct {
 	w   io.Writer
 	sum hash.Hash

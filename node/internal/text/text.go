@@ -1,4 +1,4 @@
-// Package text makes texts from other sources fit for a message, a field or a terminal.
+// Package text truncates and sanitises untrusted strings for use in messages, fields and terminals.
 package text
 
 import (
@@ -7,18 +7,19 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Truncate shortens a text to at most this many bytes, without cutting a character in two.
+// Truncate shortens text to at most limit bytes, without splitting a UTF-8 sequence.
 func Truncate(text string, limit int) string {
 	if len(text) <= limit {
 		return text
 	}
-	for limit > 0 && text[limit]&0xC0 == 0x80 {
+	for limit > 0 && text[limit]&0xC0 == 0x80 { // a UTF-8 continuation byte
 		limit--
 	}
 	return text[:limit]
 }
 
-// SanitiseLabel replaces control characters and invalid UTF-8 by question marks, and cuts the text to [hsm.MaxLabel] bytes.
+// SanitiseLabel replaces control characters and invalid UTF-8 with question marks, and truncates the
+// result to [hsm.MaxLabel] bytes. Unlike [Truncate], it may split the last character.
 func SanitiseLabel(text string) string {
 	text = strings.Map(func(r rune) rune {
 		if r < 0x20 || 0x7f <= r && r < 0xa0 || r == 0xfffd {
