@@ -38,7 +38,8 @@ func (a *FileStore) expire(state history, now time.Time) error {
 			return err
 		}
 		newest, ok := latestRecordTime(content)
-		if old = append(old, name); !ok { // a damaged file expires together with the next readable one
+		old = append(old, name)
+		if !ok { // a damaged file expires together with the next readable one
 			continue
 		}
 		if now.Sub(newest) < a.Retention {

@@ -98,10 +98,11 @@ func (f *Filter) matches(r *api.AuditRecord) bool {
 		action = subject.Value(r.Detail, subject.ContinuedAction)
 	}
 	target, _, _ := strings.Cut(r.Target, "@") // strip the key version
+	targetsKey := target == f.key && strings.HasPrefix(action, "key.")
 	hasKind := func(kind string) bool { return r.Action == kind || strings.HasPrefix(action+".", kind+".") }
 	return f.matchesTime(r.At) &&
 		(f.actor == "" || f.matchesActor(r, action)) &&
-		(f.key == "" || target == f.key && strings.HasPrefix(action, "key.") || subject.Value(r.Detail, subject.Key) == f.key) &&
+		(f.key == "" || targetsKey || subject.Value(r.Detail, subject.Key) == f.key) &&
 		(f.kinds == nil || slices.ContainsFunc(f.kinds, hasKind))
 }
 
@@ -112,17 +113,22 @@ func (f *Filter) matchesTime(at time.Time) bool {
 // matchesActor reports whether f.actor is the record's actor, or requested the ceremony that it opens.
 func (f *Filter) matchesActor(r *api.AuditRecord, action string) bool {
 	isActor := func(name, fingerprint string) bool {
-		return name == f.actor || f.actorIsHex && strings.HasPrefix(fingerprint, f.actor) || name == "" && slices.Contains(f.fingerprints, fingerprint)
+		return name == f.actor ||
+			(f.actorIsHex && strings.HasPrefix(fingerprint, f.actor)) ||
+			(name == "" && slices.Contains(f.fingerprints, fingerprint))
 	}
 	name, fingerprint, _ := strings.Cut(subject.Value(r.Detail, subject.Requester), ":")
-	return isActor(r.ActorName, r.Actor) || action == "ceremony.open" && isActor(name, fingerprint)
+	return isActor(r.ActorName, r.Actor) || (action == "ceremony.open" && isActor(name, fingerprint))
 }
 
 // mayMatch is a prefilter for a line of a segment file, and is much faster than decoding the line.
 // It returns false for most records that do not match. The others must be checked with matches.
 func (f *Filter) mayMatch(line []byte) bool {
 	has := func(text string) bool { return bytes.Contains(line, []byte(text)) }
-	if !has(f.key) || !has(f.actor) && !slices.ContainsFunc(f.fingerprints, has) || f.kinds != nil && !slices.ContainsFunc(f.kinds, has) {
+	hasSearchTerms := has(f.key) &&
+		(has(f.actor) || slices.ContainsFunc(f.fingerprints, has)) &&
+		(f.kinds == nil || slices.ContainsFunc(f.kinds, has))
+	if !hasSearchTerms {
 		return false
 	}
 	_, rest, _ := bytes.Cut(line, []byte(`"at":"`))

@@ -77,13 +77,15 @@ type loader func(seq uint64) (r *api.AuditRecord, has bool)
 func (s *search) scan(load loader, part Range) (seq uint64) {
 	if load == nil {
 		s.addMissing(part.First, part.Last)
-		if s.cost += missingFileCost; s.newestFirst {
+		s.cost += missingFileCost
+		if s.newestFirst {
 			return part.First
 		}
 		return part.Last
 	}
 	for i := uint64(0); i <= part.Last-part.First && len(s.page.Records) < s.limit; i++ {
-		if seq = part.First + i; s.newestFirst {
+		seq = part.First + i
+		if s.newestFirst {
 			seq = part.Last - i
 		}
 		s.cost++
@@ -94,7 +96,8 @@ func (s *search) scan(load loader, part Range) (seq uint64) {
 		if r == nil {
 			continue
 		}
-		if r.ActorName = subject.Value(r.Detail, subject.ActorName); s.matches(r) {
+		r.ActorName = subject.Value(r.Detail, subject.ActorName)
+		if s.matches(r) {
 			s.page.Records = append(s.page.Records, *r)
 		}
 	}

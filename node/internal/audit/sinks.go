@@ -122,7 +122,7 @@ func (s *Sinks) Close() {
 	hasChanges := s.changesDeliveredFunc()
 	// A timeout is harmless, because undelivered records are saved below.
 	_ = s.await(ctx, func(o *outlet) (bool, error) {
-		return o.lastErr != nil || o.usesSent >= end && hasChanges(o), nil
+		return o.lastErr != nil || (o.usesSent >= end && hasChanges(o)), nil
 	})
 	s.stop()
 	ended := make(chan struct{})
@@ -158,7 +158,7 @@ func (s *Sinks) changesDeliveredFunc() func(*outlet) bool {
 	// A recent gap may contain the record for which the caller is waiting. Older gaps must not delay it.
 	recent := func(g gap) bool { return g.Last+fsm.MaxAuditRecords/2 > head }
 	return func(o *outlet) bool {
-		return !ok || o.Incarnation == cluster.Incarnation && o.Sent >= head && !slices.ContainsFunc(o.Gaps, recent)
+		return !ok || (o.Incarnation == cluster.Incarnation && o.Sent >= head && !slices.ContainsFunc(o.Gaps, recent))
 	}
 }
 

@@ -186,7 +186,8 @@ func checkReserve(disk *api.Disk) error {
 func (s *Sinks) recordBatchResult(o *outlet, b batch, err error) {
 	s.mu.Lock()
 	wasFailing := o.lastErr != nil
-	if o.lastErr = err; err == nil {
+	o.lastErr = err
+	if err == nil {
 		s.markUsesDelivered(o, b.usesFrom, b.usesTo)
 		if b.last.Seq != 0 {
 			o.advanceTo(b.last)

@@ -172,7 +172,8 @@ func (s *Sinks) fillGapEnd(ctx context.Context, o *outlet, g gap) error {
 	if i < 0 {
 		return nil // a restore removed the gap in the meantime
 	}
-	if o.Gaps[i] = rest; rest.Last == rest.After {
+	o.Gaps[i] = rest
+	if rest.Last == rest.After {
 		o.Gaps = slices.Delete(o.Gaps, i, i+1)
 	}
 	o.lost, s.dirty = o.lost+lost, true

@@ -74,7 +74,7 @@ func (p *progress) advanceTo(m checkpoint) {
 func (p *progress) align(state history) (current, altered bool) {
 	cluster, ok := state.Cluster()
 	head, _ := state.AuditHead()
-	if !ok || cluster.Incarnation < p.Incarnation || cluster.Incarnation == p.Incarnation && head < p.Sent {
+	if !ok || cluster.Incarnation < p.Incarnation || (cluster.Incarnation == p.Incarnation && head < p.Sent) {
 		return false, false
 	}
 	if cluster.Incarnation > p.Incarnation {
@@ -98,7 +98,8 @@ func (p *progress) rewind(state history) {
 	for len(p.Checkpoints) > 0 && !containsCheckpoint(state, p.Checkpoints[len(p.Checkpoints)-1]) {
 		p.Checkpoints = p.Checkpoints[:len(p.Checkpoints)-1]
 	}
-	if p.Sent = 0; len(p.Checkpoints) > 0 {
+	p.Sent = 0
+	if len(p.Checkpoints) > 0 {
 		p.Sent = p.Checkpoints[len(p.Checkpoints)-1].Seq
 	}
 	if undone := slices.IndexFunc(p.Gaps, func(g gap) bool { return g.Last > p.Sent }); undone >= 0 {
@@ -110,7 +111,7 @@ func (p *progress) rewind(state history) {
 // containsCheckpoint reports whether state contains the record m, or starts with its direct successor.
 func containsCheckpoint(state history, m checkpoint) bool {
 	for r := range state.Audit(m.Seq) {
-		return r.Seq == m.Seq && r.Hash == m.Hash || r.Seq == m.Seq+1 && r.Previous == m.Hash
+		return (r.Seq == m.Seq && r.Hash == m.Hash) || (r.Seq == m.Seq+1 && r.Previous == m.Hash)
 	}
 	return false
 }

@@ -140,7 +140,8 @@ func (s *Sinks) ensureCapacity() bool {
 func (s *Sinks) appendRecord(r auditlog.Record) {
 	u := &s.uses
 	u.seq++
-	r.Format, r.Kind, r.Cluster, r.Node = auditlog.Format, auditlog.KindUse, s.source.cluster.String(), s.node.ID().String()
+	r.Format, r.Kind = auditlog.Format, auditlog.KindUse
+	r.Cluster, r.Node = s.source.cluster.String(), s.node.ID().String()
 	r.Run, r.Seq, r.At, r.Previous = u.run, u.seq, auditlog.FormatTime(s.node.Now()), u.head.String()
 	u.head = r.UseDigest()
 	r.Hash = u.head.String()

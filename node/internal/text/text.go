@@ -22,7 +22,7 @@ func Truncate(text string, limit int) string {
 // result to [hsm.MaxLabel] bytes. Unlike [Truncate], it may split the last character.
 func SanitiseLabel(text string) string {
 	text = strings.Map(func(r rune) rune {
-		if r < 0x20 || 0x7f <= r && r < 0xa0 || r == 0xfffd {
+		if r < 0x20 || (0x7f <= r && r < 0xa0) || r == 0xfffd {
 			return '?'
 		}
 		return r
