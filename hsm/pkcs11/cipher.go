@@ -27,7 +27,7 @@ const (
 // afterwards, and discard the output if it is set.
 type tokenCipher struct {
 	session *session
-	key     held
+	key     keyHandle
 	err     error
 }
 
@@ -52,7 +52,7 @@ func (b *tokenCipher) Decrypt(_, _ []byte) {
 	b.err = fmt.Errorf("%w: decrypting a block", hsm.ErrUnsupported)
 }
 
-func (s *session) encrypt(h held, m []*pkcs11.Mechanism, plaintext []byte) ([]byte, error) {
+func (s *session) encrypt(h keyHandle, m []*pkcs11.Mechanism, plaintext []byte) ([]byte, error) {
 	if err := s.module.EncryptInit(s.handle, m, h.handle); err != nil {
 		return nil, err
 	}
@@ -60,8 +60,8 @@ func (s *session) encrypt(h held, m []*pkcs11.Mechanism, plaintext []byte) ([]by
 }
 
 // withAESKey calls do with the key in slot. It fails if that is not an AES key, or if size exceeds limit.
-func (t *token) withAESKey(op string, slot hsm.Slot, size, limit int, do func(*session, held) error) error {
-	return t.useKey(op, slot, func(s *session, h held) error {
+func (t *token) withAESKey(op string, slot hsm.Slot, size, limit int, do func(*session, keyHandle) error) error {
+	return t.withKey(op, slot, func(s *session, h keyHandle) error {
 		switch {
 		case h.key.object.Type.Family() != hsm.FamilyAES:
 			return s.fail(op, hsm.ErrBadInput, "this needs an AES key")
@@ -75,10 +75,10 @@ func (t *token) withAESKey(op string, slot hsm.Slot, size, limit int, do func(*s
 // seal encrypts with AES-GCM and returns the concatenation of nonce, ciphertext and tag.
 func (t *token) seal(slot hsm.Slot, plaintext, additional []byte) (sealed []byte, err error) {
 	size := max(len(plaintext), len(additional))
-	err = t.withAESKey("seal", slot, size, t.capabilities().MaxSeal, func(s *session, h held) error {
+	err = t.withAESKey("seal", slot, size, t.capabilities().MaxSeal, func(s *session, h keyHandle) error {
 		nonce := make([]byte, nonceSize)
 		rand.Read(nonce)
-		if !s.has(pkcs11.CKM_AES_GCM) {
+		if !s.hasMechanism(pkcs11.CKM_AES_GCM) {
 			b := &tokenCipher{session: s, key: h}
 			gcm, err := cipher.NewGCM(b)
 			if err == nil && b.err == nil {
@@ -102,7 +102,7 @@ func (t *token) seal(slot hsm.Slot, plaintext, additional []byte) (sealed []byte
 
 // sealGCM encrypts with the token's own AES-GCM mechanism. If the token replaces the nonce with one
 // that it generated, the result contains the token's nonce.
-func (s *session) sealGCM(h held, nonce, plaintext, additional []byte) ([]byte, error) {
+func (s *session) sealGCM(h keyHandle, nonce, plaintext, additional []byte) ([]byte, error) {
 	parameters := pkcs11.NewGCMParams(nonce, additional, 8*tagSize)
 	defer parameters.Free()
 	out, err := s.encrypt(h, mechanism(pkcs11.CKM_AES_GCM, parameters), plaintext)
@@ -124,12 +124,12 @@ func (s *session) sealGCM(h held, nonce, plaintext, additional []byte) ([]byte, 
 func (t *token) unseal(slot hsm.Slot, sealed, additional []byte) (plaintext []byte, err error) {
 	const op = "open"
 	size := max(len(sealed)-nonceSize-tagSize, len(additional))
-	err = t.withAESKey(op, slot, size, t.capabilities().MaxSeal, func(s *session, h held) error {
+	err = t.withAESKey(op, slot, size, t.capabilities().MaxSeal, func(s *session, h keyHandle) error {
 		if len(sealed) < nonceSize+tagSize {
 			return s.fail(op, hsm.ErrDecryption, "")
 		}
 		nonce, rest := sealed[:nonceSize], sealed[nonceSize:]
-		if !s.has(pkcs11.CKM_AES_GCM) {
+		if !s.hasMechanism(pkcs11.CKM_AES_GCM) {
 			b := &tokenCipher{session: s, key: h}
 			gcm, err := cipher.NewGCM(b)
 			if err == nil && b.err == nil {
@@ -142,7 +142,7 @@ func (t *token) unseal(slot hsm.Slot, sealed, additional []byte) (plaintext []by
 
 		parameters := pkcs11.NewGCMParams(nonce, additional, 8*tagSize)
 		defer parameters.Free()
-		plaintext, err = s.plaintext(h, mechanism(pkcs11.CKM_AES_GCM, parameters), rest)
+		plaintext, err = s.callDecrypt(h, mechanism(pkcs11.CKM_AES_GCM, parameters), rest)
 		// SoftHSM reports a wrong tag only as a general error.
 		if isCode(err, pkcs11.CKR_GENERAL_ERROR, codeAEADDecryptFailed) {
 			return s.fail(op, hsm.ErrDecryption, "")
@@ -155,21 +155,21 @@ func (t *token) unseal(slot hsm.Slot, sealed, additional []byte) (plaintext []by
 // cmac returns the AES-CMAC of a message.
 func (t *token) cmac(slot hsm.Slot, message []byte) (mac []byte, err error) {
 	const op = "CMAC"
-	err = t.withAESKey(op, slot, len(message), t.capabilities().MaxCMAC, func(s *session, h held) error {
-		if !s.has(pkcs11.CKM_AES_CMAC) {
+	err = t.withAESKey(op, slot, len(message), t.capabilities().MaxCMAC, func(s *session, h keyHandle) error {
+		if !s.hasMechanism(pkcs11.CKM_AES_CMAC) {
 			b := &tokenCipher{session: s, key: h}
 			sum := keyblob.CMAC(b, message)
 			mac = sum[:]
 			return b.err
 		}
-		mac, err = s.signature(h, mechanism(pkcs11.CKM_AES_CMAC, nil), message)
+		mac, err = s.callSign(h, mechanism(pkcs11.CKM_AES_CMAC, nil), message)
 		return err
 	})
 	return mac, err
 }
 
 // hmac returns the HMAC of a message.
-func (s *session) hmac(op string, h held, message []byte, o hsm.SignOptions) ([]byte, error) {
+func (s *session) hmac(op string, h keyHandle, message []byte, o hsm.SignOptions) ([]byte, error) {
 	m, known := hmacs[o.Hash]
 	switch limit := s.capabilities().MaxCMAC; {
 	case o.Scheme != hsm.HMAC || !known:
@@ -177,7 +177,7 @@ func (s *session) hmac(op string, h held, message []byte, o hsm.SignOptions) ([]
 	case len(message) > limit:
 		return nil, s.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", limit))
 	}
-	mac, err := s.signature(h, mechanism(m, nil), message)
+	mac, err := s.callSign(h, mechanism(m, nil), message)
 	// SoftHSM requires a key that is at least as long as the hash. Report that like an oversized input,
 	// because in both cases another device may accept the request.
 	if isCode(err, pkcs11.CKR_KEY_SIZE_RANGE, pkcs11.CKR_MECHANISM_INVALID) &&

@@ -32,12 +32,12 @@ func (s *session) publicObjects() (map[string]publicObject, error) {
 		return nil, err
 	}
 	for _, object := range found {
-		values, err := s.get(object, pkcs11.CKA_ID, pkcs11.CKA_KEY_TYPE)
+		values, err := s.getAttributes(object, pkcs11.CKA_ID, pkcs11.CKA_KEY_TYPE)
 		var point [][]byte
 		if err == nil {
 			byID[string(values[0])] = publicObject{handle: object}
 			if kind := decodeUint(values[1]); kind == pkcs11.CKK_EC || kind == keyTypeEdwards {
-				point, err = s.get(object, pkcs11.CKA_EC_POINT)
+				point, err = s.getAttributes(object, pkcs11.CKA_EC_POINT)
 			}
 		}
 		switch {
@@ -54,7 +54,7 @@ func (s *session) publicObjects() (map[string]publicObject, error) {
 // describeKey reads the identity, type and public key of a private or secret key object. publics is the
 // result of publicObjects.
 func (s *session) describeKey(class uint, handle pkcs11.ObjectHandle, publics map[string]publicObject) (*key, error) {
-	values, err := s.get(handle, pkcs11.CKA_ID, pkcs11.CKA_LABEL, pkcs11.CKA_KEY_TYPE)
+	values, err := s.getAttributes(handle, pkcs11.CKA_ID, pkcs11.CKA_LABEL, pkcs11.CKA_KEY_TYPE)
 	if err != nil {
 		return nil, err
 	}
@@ -64,7 +64,7 @@ func (s *session) describeKey(class uint, handle pkcs11.ObjectHandle, publics ma
 	kind, detail := decodeUint(values[2]), ""
 	switch {
 	case class == pkcs11.CKO_SECRET_KEY && secretFamilies[kind] != "":
-		values, err := s.get(handle, pkcs11.CKA_VALUE_LEN)
+		values, err := s.getAttributes(handle, pkcs11.CKA_VALUE_LEN)
 		if err != nil {
 			return nil, err
 		}
@@ -76,14 +76,14 @@ func (s *session) describeKey(class uint, handle pkcs11.ObjectHandle, publics ma
 			k.object.Type, detail = typeBySize(secretFamilies[kind], 8*size), strconv.Itoa(8*size)
 		}
 	case class == pkcs11.CKO_PRIVATE_KEY && kind == pkcs11.CKK_RSA:
-		values, err := s.get(handle, pkcs11.CKA_MODULUS, pkcs11.CKA_PUBLIC_EXPONENT)
+		values, err := s.getAttributes(handle, pkcs11.CKA_MODULUS, pkcs11.CKA_PUBLIC_EXPONENT)
 		if err != nil {
 			return nil, err
 		}
 		k.object.Public = rsaPublic(values[0], values[1])
 		k.object.Type, detail = typeOf(k.object.Public), strconv.Itoa(new(big.Int).SetBytes(values[0]).BitLen())
 	case class == pkcs11.CKO_PRIVATE_KEY && (kind == pkcs11.CKK_EC || kind == keyTypeEdwards):
-		values, err := s.get(handle, pkcs11.CKA_EC_PARAMS)
+		values, err := s.getAttributes(handle, pkcs11.CKA_EC_PARAMS)
 		if err != nil {
 			return nil, err
 		}
@@ -102,7 +102,7 @@ var secretFamilies = map[uint]hsm.Family{pkcs11.CKK_AES: hsm.FamilyAES, pkcs11.C
 // secretKeySize returns the length of a symmetric key in bytes, computed from the length of its wrapped
 // form. It returns 0 if the key cannot be wrapped.
 func (s *session) secretKeySize(key pkcs11.ObjectHandle) int {
-	under, _, err := s.backup("list")
+	under, _, err := s.requireWrappingKey("list")
 	if err != nil {
 		return 0
 	}

@@ -32,7 +32,7 @@ import (
 type Device struct {
 	options    Options // Open fills in the token's serial
 	helper     *helper.Helper
-	about      about               // the token's properties, read when it is first opened
+	about      tokenSummary        // the token's properties, read when it is first opened
 	gate       *semaphore.Weighted // an ordinary call acquires one unit, an exclusive one all maxCalls
 	closed     atomic.Bool
 	generation atomic.Uint64 // incremented each time the token is opened
@@ -320,7 +320,7 @@ func (d *Device) reopenLocked() error {
 	if len(parts) != 1 {
 		return errors.New("pkcs11: open: the helper's answer is malformed")
 	}
-	var found about
+	var found tokenSummary
 	if err := json.Unmarshal(parts[0], &found); err != nil {
 		return fmt.Errorf("pkcs11: open: %w", err)
 	}

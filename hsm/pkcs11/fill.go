@@ -214,7 +214,7 @@ func (d *Device) dkekStatusLocked(op string) (status hsm.DKEKStatus, err error) 
 		parts, err = d.callOrReopenLocked(op, request{kind: reqDKEK})
 	}
 	if err == nil {
-		err = parse(parts, &status)
+		err = decodeJSON(parts, &status)
 	}
 	return d.countPendingLocked(status), err
 }
@@ -233,7 +233,7 @@ func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	var status hsm.DKEKStatus
 	parts, err := d.call(ctx, op, request{kind: reqDKEK})
 	if err == nil {
-		err = parse(parts, &status)
+		err = decodeJSON(parts, &status)
 	}
 	if err != nil || status.Missing == 0 {
 		return status, err

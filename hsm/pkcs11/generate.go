@@ -109,7 +109,7 @@ func (s *session) publicTemplate(family hsm.Family, id []byte, label string) []*
 // new key, which is then cached, or with nil if no key was created.
 func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType,
 	a hsm.Attributes) (release func(*key), r record, err error) {
-	if _, r, err = s.backup(op); err != nil {
+	if _, r, err = s.requireWrappingKey(op); err != nil {
 		return nil, r, err
 	}
 	switch {
@@ -219,12 +219,12 @@ func (s *session) generateSecret(k *key, trusted bool) error {
 		attribute(pkcs11.CKA_VALUE_LEN, keyType.Bits()/8))
 	handle, err := s.module.GenerateKey(s.handle, mechanism(generators[keyType.Family()], nil), template)
 	if err == nil {
-		return s.acceptGenerated(held{k, handle}, 0, trusted)
+		return s.acceptGenerated(keyHandle{k, handle}, 0, trusted)
 	}
 	// Retry with a session object, only to find out whether the token's storage caused the failure.
-	return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
+	return s.diagnoseStorage(err, func() ([]pkcs11.ObjectHandle, error) {
 		temporary, err := s.module.GenerateKey(s.handle,
-			mechanism(generators[keyType.Family()], nil), passing(template))
+			mechanism(generators[keyType.Family()], nil), sessionTemplate(template))
 		return []pkcs11.ObjectHandle{temporary}, err
 	})
 }
@@ -244,22 +244,22 @@ func (s *session) generatePair(k *key, trusted bool) error {
 	publicHandle, handle, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), public, private)
 	if err != nil {
 		// Retry with session objects, only to find out whether the token's storage caused the failure.
-		return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
+		return s.diagnoseStorage(err, func() ([]pkcs11.ObjectHandle, error) {
 			tempPublic, tempPrivate, err := s.module.GenerateKeyPair(s.handle,
-				mechanism(generators[family], nil), passing(public), passing(private))
+				mechanism(generators[family], nil), sessionTemplate(public), sessionTemplate(private))
 			return []pkcs11.ObjectHandle{tempPublic, tempPrivate}, err
 		})
 	}
 
 	var publicKey crypto.PublicKey
 	if family == hsm.FamilyRSA {
-		values, err := s.get(publicHandle, pkcs11.CKA_MODULUS, pkcs11.CKA_PUBLIC_EXPONENT)
+		values, err := s.getAttributes(publicHandle, pkcs11.CKA_MODULUS, pkcs11.CKA_PUBLIC_EXPONENT)
 		if err != nil {
 			return partialError{err}
 		}
 		publicKey = rsaPublic(values[0], values[1])
 	} else {
-		values, err := s.get(publicHandle, pkcs11.CKA_EC_POINT)
+		values, err := s.getAttributes(publicHandle, pkcs11.CKA_EC_POINT)
 		if err != nil {
 			return partialError{err}
 		}
@@ -269,5 +269,5 @@ func (s *session) generatePair(k *key, trusted bool) error {
 		return partialError{fmt.Errorf("asked for a %s key, but its public key is a %T", keyType, publicKey)}
 	}
 	k.object.Public = publicKey
-	return s.acceptGenerated(held{k, handle}, publicHandle, trusted)
+	return s.acceptGenerated(keyHandle{k, handle}, publicHandle, trusted)
 }

@@ -21,10 +21,10 @@ import (
 // An error after the wipe is never an *hsm.Error, which would mean that the token is unchanged.
 func (t *token) initialise(so, pin []byte, label string, shares int) error {
 	const op = "initialise"
-	if !t.wraps() {
-		return t.unable(op, "")
+	if !t.canWrap() {
+		return t.cannotHoldDKEK(op, "")
 	}
-	if err := t.rehearse(op, so); err != nil {
+	if err := t.trialBeforeWipe(op, so); err != nil {
 		return err
 	}
 	before, err := t.info()
@@ -64,7 +64,7 @@ func (t *token) wipe(op string, so []byte, label string) error {
 	_ = t.module.CloseSession(t.anchor) // C_InitToken fails while a session is open
 	err := t.module.InitToken(t.slot, pinString(so), label)
 	t.mu.Lock()
-	t.recorded, t.known = nil, nil
+	t.cachedRecord, t.known = nil, nil
 	t.mu.Unlock()
 	var openErr error
 	if t.anchor, openErr = t.openSession(); openErr != nil {
@@ -97,11 +97,11 @@ func (t *token) setUpAfterWipe(op string, so, pin []byte, r record, skipTrial bo
 		return err
 	}
 	if !skipTrial {
-		if err := t.with(op, false, func(s *session) error { return s.qualify(op) }); err != nil {
+		if err := t.withSession(op, false, func(s *session) error { return s.trialForInit(op) }); err != nil {
 			return err
 		}
 	}
-	if err := t.with(op, true, func(s *session) error { return s.keep(r) }); err != nil {
+	if err := t.withSession(op, true, func(s *session) error { return s.writeRecord(r) }); err != nil {
 		return err
 	}
 	return t.logOut(op)

@@ -75,7 +75,7 @@ func (k *key) searchTemplate() []*pkcs11.Attribute {
 // changed while it ran. The objects of other programs get slots from firstForeignSlot upwards, or are
 // omitted if the token is owner-managed (Options.Initialised).
 func (s *session) list() (map[hsm.Slot]*key, error) {
-	defer s.reading()()
+	defer s.readLockObjects()()
 	s.mu.Lock()
 	changesBefore := s.changes
 	s.mu.Unlock()
@@ -99,7 +99,7 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		for _, handle := range found {
 			k, err := s.describeKey(class, handle, publics)
 			if err == nil && k.isHostKey() {
-				err = s.inspectKey(held{k, handle}, publics[string(k.id)].handle, r.trusted)
+				err = s.inspectKey(keyHandle{k, handle}, publics[string(k.id)].handle, r.trusted)
 			}
 			if isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID) {
 				continue // the key was deleted after the search
@@ -177,10 +177,10 @@ func (t *token) invalidateKeys() {
 }
 
 // findKey is like findObject, but fails unless the object is a key of a supported type.
-func (s *session) findKey(op string, slot hsm.Slot) (held, error) {
+func (s *session) findKey(op string, slot hsm.Slot) (keyHandle, error) {
 	h, err := s.findObject(op, slot)
 	if err == nil && h.key.object.Type.Family() == "" {
-		return held{}, s.fail(op, hsm.ErrUnsupported,
+		return keyHandle{}, s.fail(op, hsm.ErrUnsupported,
 			fmt.Sprintf("slot %d holds an object of type %s", slot, h.key.object.Type))
 	}
 	return h, err
@@ -188,19 +188,19 @@ func (s *session) findKey(op string, slot hsm.Slot) (held, error) {
 
 // findObject returns the object in slot together with this session's handle for it, which it caches.
 // It returns hsm.ErrNoKey if the slot is empty.
-func (s *session) findObject(op string, slot hsm.Slot) (held, error) {
+func (s *session) findObject(op string, slot hsm.Slot) (keyHandle, error) {
 	s.mu.Lock()
 	listed, k := s.known != nil, s.known[slot]
 	s.mu.Unlock()
 	if !listed {
 		known, err := s.list()
 		if err != nil {
-			return held{}, err
+			return keyHandle{}, err
 		}
 		k = known[slot]
 	}
 	if k == nil {
-		return held{}, s.fail(op, hsm.ErrNoKey, "")
+		return keyHandle{}, s.fail(op, hsm.ErrNoKey, "")
 	}
 	if h := s.keys[slot]; h.key == k {
 		return h, nil
@@ -209,7 +209,7 @@ func (s *session) findObject(op string, slot hsm.Slot) (held, error) {
 	found, err := s.find(1, k.searchTemplate()...)
 	switch {
 	case err != nil:
-		return held{}, err
+		return keyHandle{}, err
 	case len(found) == 0:
 		s.mu.Lock()
 		if s.known[slot] == k {
@@ -217,9 +217,9 @@ func (s *session) findObject(op string, slot hsm.Slot) (held, error) {
 			s.changes++
 		}
 		s.mu.Unlock()
-		return held{}, s.fail(op, hsm.ErrNoKey, "another program has deleted it")
+		return keyHandle{}, s.fail(op, hsm.ErrNoKey, "another program has deleted it")
 	}
-	s.keys[slot] = held{k, found[0]}
+	s.keys[slot] = keyHandle{k, found[0]}
 	return s.keys[slot], nil
 }
 
@@ -261,7 +261,7 @@ func (t *token) remove(slot hsm.Slot) error {
 
 // removeObject deletes an object and, for a private key, its public key. The private key is deleted first,
 // so that an interruption leaves an empty slot and not an incomplete key.
-func (s *session) removeObject(slot hsm.Slot, h held) error {
+func (s *session) removeObject(slot hsm.Slot, h keyHandle) error {
 	if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
 		return err
 	}

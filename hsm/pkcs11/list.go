@@ -25,7 +25,7 @@ func List(ctx context.Context, module string) (found []Found, err error) {
 		if err != nil {
 			return err
 		}
-		return parse(parts, &list)
+		return decodeJSON(parts, &list)
 	})
 	if err != nil {
 		return nil, err
@@ -35,7 +35,7 @@ func List(ctx context.Context, module string) (found []Found, err error) {
 
 // tokens implements List in the helper process.
 func (s *service) tokens(path string) ([]Found, error) {
-	if err := s.begin(path); err != nil {
+	if err := s.resetModule(path); err != nil {
 		return nil, err
 	}
 	slots, err := s.module.GetSlotList(true) // only slots that contain a token
@@ -65,7 +65,7 @@ func (s *service) tokens(path string) ([]Found, error) {
 		}
 		if mechanisms, err := s.module.GetMechanismList(slot); err == nil {
 			f.WrapsNothing = !slices.ContainsFunc(mechanisms, func(m *pkcs11.Mechanism) bool {
-				return m.Mechanism == mechanismYubicoWrap || slices.Contains(keyWraps, m.Mechanism)
+				return m.Mechanism == mechanismYubicoWrap || slices.Contains(keyWrapMechanisms, m.Mechanism)
 			})
 		}
 		list = append(list, f)

@@ -118,7 +118,7 @@ func (d *Device) reloginLocked(op string) error {
 func (d *Device) triesLocked(op string) (tries hsm.PINTries, err error) {
 	parts, err := d.callOrReopenLocked(op, request{kind: reqPINTries})
 	if err == nil {
-		err = parse(parts, &tries)
+		err = decodeJSON(parts, &tries)
 	}
 	return tries, err
 }
@@ -191,7 +191,7 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 func (d *Device) infoLocked(op string) (info hsm.Info, err error) {
 	parts, err := d.callOrReopenLocked(op, request{kind: reqInfo})
 	if err == nil {
-		err = parse(parts, &info)
+		err = decodeJSON(parts, &info)
 	}
 	return info, err
 }
@@ -201,7 +201,7 @@ func (d *Device) infoLocked(op string) (info hsm.Info, err error) {
 func (d *Device) Tries(ctx context.Context) (tries hsm.PINTries, err error) {
 	parts, err := d.call(ctx, "tries", request{kind: reqPINTries})
 	if err == nil {
-		err = parse(parts, &tries)
+		err = decodeJSON(parts, &tries)
 	}
 	return tries, err
 }

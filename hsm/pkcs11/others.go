@@ -106,7 +106,7 @@ func (s *session) listForeignObjects(paired map[string]bool) (list []*key, err e
 // describeObject describes an object that is not a private or secret key. Data objects have no CKA_ID, so
 // the driver's own metadata record is reported with the wrapping key's ID, to distinguish it from foreign data.
 func (s *session) describeObject(handle pkcs11.ObjectHandle) (*key, error) {
-	values, err := s.get(handle, pkcs11.CKA_CLASS)
+	values, err := s.getAttributes(handle, pkcs11.CKA_CLASS)
 	if err != nil {
 		return nil, err
 	}
@@ -132,7 +132,7 @@ func (s *session) describeObject(handle pkcs11.ObjectHandle) (*key, error) {
 
 // getOptional reads one attribute. It returns nil if the object does not have it or will not reveal it.
 func (s *session) getOptional(handle pkcs11.ObjectHandle, attribute uint) ([]byte, error) {
-	values, err := s.get(handle, attribute)
+	values, err := s.getAttributes(handle, attribute)
 	if isCode(err, pkcs11.CKR_ATTRIBUTE_TYPE_INVALID, pkcs11.CKR_ATTRIBUTE_SENSITIVE) {
 		return nil, nil
 	}
@@ -161,7 +161,7 @@ func (t *token) withLoginOrBlank(op string, changes bool, do func(*session) erro
 		return err
 	}
 	defer t.invalidateKeys() // a listing after a later login may show more objects
-	return t.with(op, changes, func(s *session) error {
+	return t.withSession(op, changes, func(s *session) error {
 		if known, listErr := s.list(); listErr != nil || len(known) == 0 {
 			return firstErr(listErr, err)
 		}

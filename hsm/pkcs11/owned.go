@@ -21,9 +21,9 @@ func (t *token) allowsPublicData() (allows bool) {
 	if t.implementation == implNSS { // NSS accepts data objects in a session, but does not persist them
 		return false
 	}
-	_ = t.with("open", false, func(s *session) error {
+	_ = t.withSession("open", false, func(s *session) error {
 		object, err := s.module.CreateObject(s.handle,
-			append(passing(recordTemplate()), attribute(pkcs11.CKA_PRIVATE, false)))
+			append(sessionTemplate(recordTemplate()), attribute(pkcs11.CKA_PRIVATE, false)))
 		if allows = err == nil; allows {
 			_ = s.module.DestroyObject(s.handle, object) // if this fails, the object is deleted with the session
 		}
@@ -55,20 +55,20 @@ func (s *session) ownedState(r record) (state hsm.State, hidden bool, err error)
 // this package created, writes a new record, and logs out. The user must be logged in.
 func (t *token) reset(label string, shares int) error {
 	const op = "initialise"
-	if !t.wraps() {
-		return t.unable(op, "")
+	if !t.canWrap() {
+		return t.cannotHoldDKEK(op, "")
 	}
 	if !t.loggedIn {
 		return t.fail(op, hsm.ErrNotLoggedIn, "")
 	}
 
-	err := t.with(op, false, func(s *session) error { return s.qualify(op) })
+	err := t.withSession(op, false, func(s *session) error { return s.trialForInit(op) })
 	if err == nil {
-		err = t.with(op, true, func(s *session) error {
+		err = t.withSession(op, true, func(s *session) error {
 			if err := s.vendor.clear(s); err != nil {
 				return partialError{err}
 			}
-			if err := s.keep(record{shares: shares, label: label}); err != nil {
+			if err := s.writeRecord(record{shares: shares, label: label}); err != nil {
 				return partialError{err}
 			}
 			return nil
@@ -89,7 +89,7 @@ func (standardToken) clear(s *session) error {
 			return err
 		}
 		for _, object := range found {
-			values, err := s.get(object, pkcs11.CKA_ID)
+			values, err := s.getAttributes(object, pkcs11.CKA_ID)
 			if err != nil {
 				return err
 			}

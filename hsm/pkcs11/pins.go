@@ -37,7 +37,7 @@ func (t *token) logOut(op string) error {
 		return errClosed
 	}
 	t.loggedIn = false
-	t.dropSessions()
+	t.closeIdleSessions()
 	err := t.module.Logout(t.anchor)
 	if isCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN) {
 		return nil

@@ -93,7 +93,7 @@ func isGone(err error) bool {
 
 // getAvailable is like get, but returns a nil value for each attribute that the token refuses to report.
 func (s *session) getAvailable(object pkcs11.ObjectHandle, kinds ...uint) ([][]byte, error) {
-	values, err := s.get(object, kinds...)
+	values, err := s.getAttributes(object, kinds...)
 	if err == nil || isGone(err) {
 		return values, err
 	}
@@ -140,7 +140,7 @@ func (s *session) readBack(key pkcs11.ObjectHandle, want map[uint]bool, secretPa
 
 // inspectKey sets h.key.flaws. It does not lock token.mu, so the key must not be in token.known yet. public
 // is the handle of the public key, or 0. trusted specifies whether CKA_WRAP_WITH_TRUSTED is expected.
-func (s *session) inspectKey(h held, public pkcs11.ObjectHandle, trusted bool) (err error) {
+func (s *session) inspectKey(h keyHandle, public pkcs11.ObjectHandle, trusted bool) (err error) {
 	k, family := h.key, h.key.object.Type.Family()
 	want := protectionsIn(s.secretTemplate(k.class, family, k.id, k.name, trusted))
 	for _, use := range usagesByClass[k.class] { // also check the forbidden usages that a short template omits
@@ -163,7 +163,7 @@ func (s *session) inspectKey(h held, public pkcs11.ObjectHandle, trusted bool) (
 
 // acceptGenerated inspects a newly generated key. If the key has a serious flaw, acceptGenerated deletes
 // it and returns an error. That is safe because nothing depends on the key yet.
-func (s *session) acceptGenerated(h held, public pkcs11.ObjectHandle, trusted bool) error {
+func (s *session) acceptGenerated(h keyHandle, public pkcs11.ObjectHandle, trusted bool) error {
 	if err := s.inspectKey(h, public, trusted); err != nil {
 		return partialError{err}
 	}
@@ -197,5 +197,5 @@ func (s *session) createWrappingKey(op string, template []*pkcs11.Attribute) (pk
 		return 0, partialError{fmt.Errorf(
 			"a wrapping key that may be unprotected is still in the token: %w", destroyErr)}
 	}
-	return 0, firstErr(err, s.unable(op, f.describeIgnored("a wrapping key")))
+	return 0, firstErr(err, s.cannotHoldDKEK(op, f.describeIgnored("a wrapping key")))
 }

@@ -99,7 +99,7 @@ func (v standardToken) provision(t *token, op string, so, pin, value []byte, r r
 		}
 	}
 
-	return t.with(op, true, func(s *session) error {
+	return t.withSession(op, true, func(s *session) error {
 		before, err := s.record()
 		if err != nil {
 			return err
@@ -117,7 +117,7 @@ func (v standardToken) provision(t *token, op string, so, pin, value []byte, r r
 			}
 			r.confined = !s.unwrapsUnrestricted(under, r.check)
 		}
-		return s.keep(r)
+		return s.writeRecord(r)
 	})
 }
 
@@ -141,7 +141,7 @@ func (t *token) provisionTrusted(op string, so, pin, value, check []byte) (trust
 	if err := t.loginAs(op, pkcs11.CKU_SO, so); err != nil {
 		return false, err
 	}
-	err = t.with(op, true, func(s *session) error {
+	err = t.withSession(op, true, func(s *session) error {
 		public := []*pkcs11.Attribute{attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_TRUSTED, true),
 			attribute(pkcs11.CKA_MODIFIABLE, false),
 			unwrapTemplate(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE, pkcs11.CKA_WRAP_WITH_TRUSTED)}
@@ -167,7 +167,7 @@ func (s *session) enforcesTrustedWrap(op string, value, check []byte, public []*
 		return false
 	}
 	defer s.module.DestroyObject(s.handle, key)
-	m, err := s.matching(key, check)
+	m, err := s.findWrapMechanism(key, check)
 	if err != nil || m == 0 {
 		return false
 	}
@@ -184,12 +184,12 @@ func (s *session) enforcesTrustedWrap(op string, value, check []byte, public []*
 	}
 
 	// The token must wrap a key that has CKA_WRAP_WITH_TRUSTED under the trusted key, but not under another.
-	restricted, err := s.fixedKey(attribute(pkcs11.CKA_WRAP_WITH_TRUSTED, true))
+	restricted, err := s.createCheckKey(attribute(pkcs11.CKA_WRAP_WITH_TRUSTED, true))
 	if err != nil {
 		return false
 	}
 	defer s.module.DestroyObject(s.handle, restricted)
-	untrusted, err := s.fixedKey(attribute(pkcs11.CKA_WRAP, true))
+	untrusted, err := s.createCheckKey(attribute(pkcs11.CKA_WRAP, true))
 	if err != nil {
 		return false
 	}
@@ -223,7 +223,7 @@ func (s *session) provisionPrivate(op string, value, check []byte) error {
 	if err != nil {
 		return err
 	}
-	m, err := s.matching(key, check)
+	m, err := s.findWrapMechanism(key, check)
 	if err == nil && m == 0 {
 		_ = s.module.DestroyObject(s.handle, key)
 		return s.fail(op, hsm.ErrUnsupported, "this token does not wrap keys according to RFC 5649")

@@ -26,16 +26,16 @@ type record struct {
 }
 
 const (
-	recordName    = "keycustodian"
-	recordVersion = 1
-	labelVersion  = 2 // has a label
-	flagComplete  = 1
-	flagTrusted   = 2
-	flagConfined  = 4
-	recordHeader  = 3 + len(hsm.KCV{})
+	recordName            = "keycustodian"
+	recordVersion         = 1
+	recordVersionLabelled = 2 // has a label
+	flagComplete          = 1
+	flagTrusted           = 2
+	flagConfined          = 4
+	recordHeaderSize      = 3 + len(hsm.KCV{})
 )
 
-func (r record) bytes() []byte {
+func (r record) encode() []byte {
 	flags := byte(0)
 	if r.complete {
 		flags |= flagComplete
@@ -48,19 +48,19 @@ func (r record) bytes() []byte {
 	}
 	out := append([]byte{recordVersion, byte(r.shares), flags}, r.kcv[:]...)
 	if r.label != "" {
-		out[0] = labelVersion
+		out[0] = recordVersionLabelled
 		out = append(append(out, byte(len(r.label))), r.label...)
 	}
 	return append(out, r.check...)
 }
 
 func parseRecord(b []byte) (r record, ok bool) {
-	if len(b) < recordHeader || b[0] != recordVersion && b[0] != labelVersion || b[1] == 0 {
+	if len(b) < recordHeaderSize || b[0] != recordVersion && b[0] != recordVersionLabelled || b[1] == 0 {
 		return record{}, false
 	}
-	r = record{shares: int(b[1]), complete: b[2]&flagComplete != 0, trusted: b[2]&flagTrusted != 0, confined: b[2]&flagConfined != 0, check: b[recordHeader:]}
+	r = record{shares: int(b[1]), complete: b[2]&flagComplete != 0, trusted: b[2]&flagTrusted != 0, confined: b[2]&flagConfined != 0, check: b[recordHeaderSize:]}
 	copy(r.kcv[:], b[3:])
-	if b[0] == labelVersion {
+	if b[0] == recordVersionLabelled {
 		if len(r.check) == 0 || len(r.check) < 1+int(r.check[0]) {
 			return record{}, false
 		}
@@ -87,20 +87,20 @@ func recordTemplate() []*pkcs11.Attribute {
 	}
 }
 
-// labelTemplate describes the key that has a record in its label. Its value is not secret.
-func labelTemplate() []*pkcs11.Attribute {
+// recordKeyTemplate describes the key that has a record in its label. Its value is not secret.
+func recordKeyTemplate() []*pkcs11.Attribute {
 	return []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_TOKEN, true),
 		attribute(pkcs11.CKA_ID, objectID(0, []byte(recordName))),
 	}
 }
 
-// records returns the objects that have a record, and its bytes.
-func (s *session) records() (objects []pkcs11.ObjectHandle, contents [][]byte, err error) {
+// findRecords returns the objects that have a record, and its bytes.
+func (s *session) findRecords() (objects []pkcs11.ObjectHandle, contents [][]byte, err error) {
 	add := func(template []*pkcs11.Attribute, value uint) error {
 		found, err := s.find(0, template...)
 		for _, object := range found {
-			values, err := s.get(object, value)
+			values, err := s.getAttributes(object, value)
 			if err != nil {
 				return err
 			}
@@ -112,9 +112,9 @@ func (s *session) records() (objects []pkcs11.ObjectHandle, contents [][]byte, e
 	if !s.options.Initialised || s.traits.privateRecord || err != nil && !isTemplateError(err) {
 		return objects, contents, err
 	}
-	inData := len(contents)
-	err = add(labelTemplate(), pkcs11.CKA_LABEL)
-	for i := inData; i < len(contents); i++ {
+	dataCount := len(contents)
+	err = add(recordKeyTemplate(), pkcs11.CKA_LABEL)
+	for i := dataCount; i < len(contents); i++ {
 		contents[i], _ = base64.RawURLEncoding.DecodeString(string(contents[i])) // parseRecord refuses what is none
 	}
 	return objects, contents, err
@@ -125,10 +125,10 @@ func (s *session) records() (objects []pkcs11.ObjectHandle, contents [][]byte, e
 func (s *session) record() (record, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.recorded != nil {
-		return *s.recorded, nil
+	if s.cachedRecord != nil {
+		return *s.cachedRecord, nil
 	}
-	_, contents, err := s.records()
+	_, contents, err := s.findRecords()
 	hidden := isTemplateError(err) || !s.loggedIn && isCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN)
 	if err != nil && !hidden {
 		return record{}, err
@@ -140,28 +140,28 @@ func (s *session) record() (record, error) {
 		}
 	}
 	if s.loggedIn && !hidden || best.shares > 0 {
-		s.recorded = &best
+		s.cachedRecord = &best
 	}
 	return best, nil
 }
 
-// keep writes a record and then removes the earlier ones.
-func (s *session) keep(r record) error {
-	before, _, err := s.records()
+// writeRecord writes a record and then removes the earlier ones.
+func (s *session) writeRecord(r record) error {
+	previous, _, err := s.findRecords()
 	if err != nil {
 		return err
 	}
-	template := append(recordTemplate(), attribute(pkcs11.CKA_PRIVATE, s.traits.privateRecord), attribute(pkcs11.CKA_VALUE, r.bytes()))
+	template := append(recordTemplate(), attribute(pkcs11.CKA_PRIVATE, s.traits.privateRecord), attribute(pkcs11.CKA_VALUE, r.encode()))
 	written, err := s.module.CreateObject(s.handle, template)
 	if s.options.Initialised && !s.traits.privateRecord && isTemplateError(err) {
-		written, err = s.module.CreateObject(s.handle, append(labelTemplate(),
-			attribute(pkcs11.CKA_LABEL, base64.RawURLEncoding.EncodeToString(r.bytes())),
+		written, err = s.module.CreateObject(s.handle, append(recordKeyTemplate(),
+			attribute(pkcs11.CKA_LABEL, base64.RawURLEncoding.EncodeToString(r.encode())),
 			attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_VALUE, []byte(checkKey))))
 	}
 	if err != nil {
 		return err
 	}
-	for _, object := range before {
+	for _, object := range previous {
 		if object == written { // NSS overwrites a key that has the same CKA_ID
 			continue
 		}
@@ -171,6 +171,6 @@ func (s *session) keep(r record) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.recorded = &r
+	s.cachedRecord = &r
 	return nil
 }

@@ -14,57 +14,57 @@ import (
 // has found are valid until it is closed.
 type session struct {
 	*token
-	handle   pkcs11.SessionHandle
-	keys     map[hsm.Slot]held
-	wrapping wrapping
-	inTrial  bool // its new keys are session objects, and are public unless the user is logged in
-	holds    bool // it has locked the token's objects, see token.objects
+	handle    pkcs11.SessionHandle
+	keys      map[hsm.Slot]keyHandle
+	wrapping  wrapping
+	inTrial   bool // its new keys are session objects, and are public unless the user is logged in
+	holdsLock bool // it has locked the token's objects, see token.objects
 }
 
-// held is a session's handle on a key. It is valid for this key only: a module may reuse the
+// keyHandle is a session's handle on a key. It is valid for this key only: a module may reuse the
 // handle of a deleted key.
-type held struct {
+type keyHandle struct {
 	key    *key
 	handle pkcs11.ObjectHandle
 }
 
 // pool has the sessions that no operation uses.
 type pool struct {
-	inUse chan struct{} // one entry for each session in use
-	free  chan *session
-	sole  bool // the token allows only one session: operations use the anchor
+	inUse      chan struct{} // one entry for each session in use
+	free       chan *session
+	anchorOnly bool // the token allows only one session: operations use the anchor
 }
 
 func newPool(info pkcs11.TokenInfo) pool {
 	size := uint(maxSessions)
-	for _, most := range []uint{info.MaxSessionCount, info.MaxRwSessionCount} {
-		if most != pkcs11.CK_EFFECTIVELY_INFINITE && most != pkcs11.CK_UNAVAILABLE_INFORMATION {
-			size = min(size, most-1) // without the anchor
+	for _, limit := range []uint{info.MaxSessionCount, info.MaxRwSessionCount} {
+		if limit != pkcs11.CK_EFFECTIVELY_INFINITE && limit != pkcs11.CK_UNAVAILABLE_INFORMATION {
+			size = min(size, limit-1) // without the anchor
 		}
 	}
-	sole := size == 0
+	anchorOnly := size == 0
 	size = max(size, 1)
-	return pool{inUse: make(chan struct{}, size), free: make(chan *session, size), sole: sole}
+	return pool{inUse: make(chan struct{}, size), free: make(chan *session, size), anchorOnly: anchorOnly}
 }
 
 func (t *token) openSession() (pkcs11.SessionHandle, error) {
 	return t.module.OpenSession(t.slot, pkcs11.CKF_SERIAL_SESSION|pkcs11.CKF_RW_SESSION)
 }
 
-// with calls do with a session. After an error the session is closed, because its state is
+// withSession calls do with a session. After an error the session is closed, because its state is
 // unknown.
-func (t *token) with(op string, changes bool, do func(*session) error) error {
+func (t *token) withSession(op string, changes bool, do func(*session) error) error {
 	if t.lost.Load() {
 		return errClosed
 	}
 	t.pool.inUse <- struct{}{}
 	defer func() { <-t.pool.inUse }()
-	s, err := t.take()
+	s, err := t.acquireSession()
 	if err != nil {
 		return t.classifyError(op, false, err)
 	}
 	if err := s.run(changes, do); err != nil {
-		t.discard(s, err)
+		t.discardSession(s, err)
 		var code pkcs11.Error
 		if changes && errors.As(err, &code) { // the token may have changed, whatever the code: list it again
 			t.invalidateKeys()
@@ -88,47 +88,47 @@ func (s *session) run(changes bool, do func(*session) error) error {
 	default:
 		return do(s)
 	}
-	s.holds = true
-	defer func() { s.holds = false }()
+	s.holdsLock = true
+	defer func() { s.holdsLock = false }()
 	return do(s)
 }
 
-func (t *token) take() (*session, error) {
+func (t *token) acquireSession() (*session, error) {
 	select {
 	case s := <-t.pool.free:
 		return s, nil
 	default:
 	}
 	handle, err := t.anchor, error(nil)
-	if !t.pool.sole {
+	if !t.pool.anchorOnly {
 		handle, err = t.openSession()
 	}
 	if err != nil {
 		return nil, err
 	}
-	return &session{token: t, handle: handle, keys: map[hsm.Slot]held{}}, nil
+	return &session{token: t, handle: handle, keys: map[hsm.Slot]keyHandle{}}, nil
 }
 
-// discard closes a session after an error. If it is the only one, the login ends with it, so it
+// discardSession closes a session after an error. If it is the only one, the login ends with it, so it
 // stays open unless the module reported the error.
-func (t *token) discard(s *session, err error) {
+func (t *token) discardSession(s *session, err error) {
 	var code pkcs11.Error
-	if t.pool.sole && !errors.As(err, &code) {
+	if t.pool.anchorOnly && !errors.As(err, &code) {
 		return
 	}
 	_ = t.module.CloseSession(s.handle) // may fail if the session is gone
-	if t.pool.sole {
+	if t.pool.anchorOnly {
 		t.lost.Store(true)
 	}
 }
 
-// dropSessions closes the free sessions, since a logout invalidates their handles on private
+// closeIdleSessions closes the free sessions, since a logout invalidates their handles on private
 // objects. No other operation runs meanwhile.
-func (t *token) dropSessions() {
+func (t *token) closeIdleSessions() {
 	for {
 		select {
 		case s := <-t.pool.free:
-			if !t.pool.sole {
+			if !t.pool.anchorOnly {
 				_ = t.module.CloseSession(s.handle)
 			}
 		default:
@@ -137,40 +137,40 @@ func (t *token) dropSessions() {
 	}
 }
 
-// reading prevents changes of SoftHSM's objects until end is called.
-func (s *session) reading() (end func()) {
-	if s.implementation != implSoftHSM || s.holds {
+// readLockObjects prevents changes of SoftHSM's objects until end is called.
+func (s *session) readLockObjects() (unlock func()) {
+	if s.implementation != implSoftHSM || s.holdsLock {
 		return func() {}
 	}
 	s.objects.RLock()
-	s.holds = true
+	s.holdsLock = true
 	return func() {
-		s.holds = false
+		s.holdsLock = false
 		s.objects.RUnlock()
 	}
 }
 
 // find returns up to most objects that have these attributes; 0 is all.
-func (s *session) find(most int, template ...*pkcs11.Attribute) (found []pkcs11.ObjectHandle, err error) {
-	defer s.reading()()
+func (s *session) find(limit int, template ...*pkcs11.Attribute) (found []pkcs11.ObjectHandle, err error) {
+	defer s.readLockObjects()()
 	if err := s.module.FindObjectsInit(s.handle, template); err != nil {
 		return nil, err
 	}
-	for most == 0 || len(found) < most {
-		some, _, err := s.module.FindObjects(s.handle, 64)
+	for limit == 0 || len(found) < limit {
+		batch, _, err := s.module.FindObjects(s.handle, 64)
 		if err != nil {
 			return nil, err
 		}
-		if len(some) == 0 {
+		if len(batch) == 0 {
 			break
 		}
-		found = append(found, some...)
+		found = append(found, batch...)
 	}
 	return found, s.module.FindObjectsFinal(s.handle)
 }
 
-// get reads attributes of an object.
-func (s *session) get(object pkcs11.ObjectHandle, types ...uint) ([][]byte, error) {
+// getAttributes reads attributes of an object.
+func (s *session) getAttributes(object pkcs11.ObjectHandle, types ...uint) ([][]byte, error) {
 	template := make([]*pkcs11.Attribute, len(types))
 	for i, t := range types {
 		template[i] = pkcs11.NewAttribute(t, nil)

@@ -23,11 +23,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// available reports whether h is a hash that this program has.
-func available(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && h.Available() }
+// hashAvailable reports whether h is a hash that this program has.
+func hashAvailable(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && h.Available() }
 
-// useKey calls do with the key in a slot.
-func (t *token) useKey(op string, slot hsm.Slot, do func(*session, held) error) error {
+// withKey calls do with the key in a slot.
+func (t *token) withKey(op string, slot hsm.Slot, do func(*session, keyHandle) error) error {
 	return t.withLogin(op, false, func(s *session) error {
 		h, err := s.findKey(op, slot)
 		if err != nil {
@@ -37,9 +37,9 @@ func (t *token) useKey(op string, slot hsm.Slot, do func(*session, held) error) 
 	})
 }
 
-func (t *token) signWith(slot hsm.Slot, input []byte, o hsm.SignOptions) (signature []byte, err error) {
+func (t *token) signWithSlot(slot hsm.Slot, input []byte, o hsm.SignOptions) (signature []byte, err error) {
 	const op = "sign"
-	err = t.useKey(op, slot, func(s *session, h held) error {
+	err = t.withKey(op, slot, func(s *session, h keyHandle) error {
 		signature, err = s.sign(op, h, input, o)
 		return err
 	})
@@ -47,11 +47,11 @@ func (t *token) signWith(slot hsm.Slot, input []byte, o hsm.SignOptions) (signat
 }
 
 // sign signs a digest, or a message with Ed25519 and HMAC.
-func (s *session) sign(op string, h held, input []byte, o hsm.SignOptions) ([]byte, error) {
+func (s *session) sign(op string, h keyHandle, input []byte, o hsm.SignOptions) ([]byte, error) {
 	if h.key.object.Type.Family() == hsm.FamilyHMAC {
 		return s.hmac(op, h, input, o)
 	}
-	if o.Hash != 0 && (!available(o.Hash) || o.Hash.Size() != len(input)) {
+	if o.Hash != 0 && (!hashAvailable(o.Hash) || o.Hash.Size() != len(input)) {
 		return nil, s.fail(op, hsm.ErrBadInput, "the input is not as long as a digest of the hash")
 	}
 	switch public := h.key.object.Public.(type) {
@@ -61,25 +61,25 @@ func (s *session) sign(op string, h held, input []byte, o hsm.SignOptions) ([]by
 		}
 		// ECDSA ignores the part of a digest that is longer than the curve's field (FIPS 186-5,
 		// section 6.4.1), and a token may refuse it.
-		field := (public.Curve.Params().BitSize + 7) / 8
-		plain, err := s.signature(h, mechanism(pkcs11.CKM_ECDSA, nil), input[:min(len(input), field)])
+		fieldSize := (public.Curve.Params().BitSize + 7) / 8
+		raw, err := s.callSign(h, mechanism(pkcs11.CKM_ECDSA, nil), input[:min(len(input), fieldSize)])
 		if err != nil {
 			return nil, err
 		}
-		half := len(plain) / 2
-		return asn1.Marshal(struct{ R, S *big.Int }{new(big.Int).SetBytes(plain[:half]), new(big.Int).SetBytes(plain[half:])})
+		half := len(raw) / 2
+		return asn1.Marshal(struct{ R, S *big.Int }{new(big.Int).SetBytes(raw[:half]), new(big.Int).SetBytes(raw[half:])})
 	case ed25519.PublicKey:
 		if o.Scheme != hsm.EdDSA || o.Hash != 0 {
 			return nil, s.fail(op, hsm.ErrBadInput, "an Ed25519 key signs a message with scheme ed25519 and no hash")
 		}
-		return s.signature(h, mechanism(mechanismEdDSA, nil), input)
+		return s.callSign(h, mechanism(mechanismEdDSA, nil), input)
 	case *rsa.PublicKey:
 		return s.signRSA(op, h, public, input, o)
 	}
 	return nil, s.fail(op, hsm.ErrBadInput, "this key does not sign")
 }
 
-func (s *session) signature(h held, m []*pkcs11.Mechanism, input []byte) ([]byte, error) {
+func (s *session) callSign(h keyHandle, m []*pkcs11.Mechanism, input []byte) ([]byte, error) {
 	if err := s.module.SignInit(s.handle, m, h.handle); err != nil {
 		return nil, err
 	}
@@ -88,7 +88,7 @@ func (s *session) signature(h held, m []*pkcs11.Mechanism, input []byte) ([]byte
 
 // signRSA uses raw RSA if the token has it, so that the token need not know the hash. Other
 // tokens pad by themselves, with the hashes that they know.
-func (s *session) signRSA(op string, h held, public *rsa.PublicKey, input []byte, o hsm.SignOptions) ([]byte, error) {
+func (s *session) signRSA(op string, h keyHandle, public *rsa.PublicKey, input []byte, o hsm.SignOptions) ([]byte, error) {
 	var padded []byte
 	var err error
 	switch {
@@ -102,16 +102,16 @@ func (s *session) signRSA(op string, h held, public *rsa.PublicKey, input []byte
 	switch {
 	case err != nil:
 		return nil, s.fail(op, hsm.ErrBadInput, err.Error())
-	case s.has(pkcs11.CKM_RSA_X_509):
-		return s.signature(h, mechanism(pkcs11.CKM_RSA_X_509, nil), padded)
+	case s.hasMechanism(pkcs11.CKM_RSA_X_509):
+		return s.callSign(h, mechanism(pkcs11.CKM_RSA_X_509, nil), padded)
 	case o.Scheme == hsm.PKCS1v15: // the token adds 00 01 FF.. 00
-		return s.signature(h, mechanism(pkcs11.CKM_RSA_PKCS, nil), padded[2+bytes.IndexByte(padded[2:], 0)+1:])
+		return s.callSign(h, mechanism(pkcs11.CKM_RSA_PKCS, nil), padded[2+bytes.IndexByte(padded[2:], 0)+1:])
 	}
 	names, known := hashMechanisms[o.Hash]
 	if !known {
 		return nil, s.fail(op, hsm.ErrUnsupported, "this token does not sign with this hash")
 	}
-	return s.signature(h, mechanism(pkcs11.CKM_RSA_PKCS_PSS, pkcs11.NewPSSParams(names.hash, names.mgf, uint(o.Hash.Size()))), input)
+	return s.callSign(h, mechanism(pkcs11.CKM_RSA_PKCS_PSS, pkcs11.NewPSSParams(names.hash, names.mgf, uint(o.Hash.Size()))), input)
 }
 
 // hashMechanisms maps a hash to the names of the hash and of its MGF1 in PSS and OAEP.
@@ -125,23 +125,23 @@ var hashMechanisms = map[crypto.Hash]struct{ hash, mgf uint }{
 
 func (t *token) decrypt(slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) (message []byte, err error) {
 	const op = "decrypt"
-	err = t.useKey(op, slot, func(s *session, h held) error {
+	err = t.withKey(op, slot, func(s *session, h keyHandle) error {
 		public, ok := h.key.object.Public.(*rsa.PublicKey)
 		if !ok {
 			return s.fail(op, hsm.ErrBadInput, "this decryption needs an RSA key")
 		}
-		oaep := o.Scheme == hsm.OAEP && available(o.Hash)
+		oaep := o.Scheme == hsm.OAEP && hashAvailable(o.Hash)
 		if !oaep && (o.Scheme != hsm.PKCS1v15 || o.Hash != 0) {
 			return s.fail(op, hsm.ErrBadInput, "an RSA key decrypts with scheme pkcs1v15, or oaep and a hash")
 		}
 		if len(ciphertext) != public.Size() || bytes.Compare(ciphertext, public.N.Bytes()) >= 0 {
 			return s.fail(op, hsm.ErrDecryption, "")
 		}
-		if !s.has(pkcs11.CKM_RSA_X_509) {
+		if !s.hasMechanism(pkcs11.CKM_RSA_X_509) {
 			message, err = s.decryptPadded(op, h, ciphertext, o)
 			return err
 		}
-		raw, err := s.plaintext(h, mechanism(pkcs11.CKM_RSA_X_509, nil), ciphertext)
+		raw, err := s.callDecrypt(h, mechanism(pkcs11.CKM_RSA_X_509, nil), ciphertext)
 		if err != nil {
 			return err
 		}
@@ -166,7 +166,7 @@ func (t *token) decrypt(slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) 
 	return message, err
 }
 
-func (s *session) plaintext(h held, m []*pkcs11.Mechanism, ciphertext []byte) ([]byte, error) {
+func (s *session) callDecrypt(h keyHandle, m []*pkcs11.Mechanism, ciphertext []byte) ([]byte, error) {
 	if err := s.module.DecryptInit(s.handle, m, h.handle); err != nil {
 		return nil, err
 	}
@@ -174,7 +174,7 @@ func (s *session) plaintext(h held, m []*pkcs11.Mechanism, ciphertext []byte) ([
 }
 
 // decryptPadded leaves the padding to the token.
-func (s *session) decryptPadded(op string, h held, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
+func (s *session) decryptPadded(op string, h keyHandle, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
 	m := mechanism(pkcs11.CKM_RSA_PKCS, nil)
 	if o.Scheme == hsm.OAEP {
 		names, known := hashMechanisms[o.Hash]
@@ -183,7 +183,7 @@ func (s *session) decryptPadded(op string, h held, ciphertext []byte, o hsm.Decr
 		}
 		m = mechanism(pkcs11.CKM_RSA_PKCS_OAEP, pkcs11.NewOAEPParams(names.hash, names.mgf, pkcs11.CKZ_DATA_SPECIFIED, o.Label))
 	}
-	message, err := s.plaintext(h, m, ciphertext)
+	message, err := s.callDecrypt(h, m, ciphertext)
 	if isCode(err, pkcs11.CKR_GENERAL_ERROR) { // SoftHSM's answer to wrong padding
 		return nil, s.fail(op, hsm.ErrDecryption, "")
 	}

@@ -32,11 +32,11 @@ func SoftHSMConfiguration(getenv func(string) string, exists func(path string) b
 	return "/etc/softhsm/softhsm2.conf", unset
 }
 
-var softHSMSetting = regexp.MustCompile(`(?m)^\s*directories\.tokendir\s*=\s*(\S+)`)
+var tokenDirPattern = regexp.MustCompile(`(?m)^\s*directories\.tokendir\s*=\s*(\S+)`)
 
 // SoftHSMFolder returns the folder of tokens that a configuration of SoftHSM2 names.
 func SoftHSMFolder(configuration []byte) string {
-	if m := softHSMSetting.FindSubmatch(configuration); m != nil {
+	if m := tokenDirPattern.FindSubmatch(configuration); m != nil {
 		return filepath.Clean(string(m[1]))
 	}
 	return "/var/lib/softhsm/tokens"

@@ -32,8 +32,8 @@ func implementationOf(info pkcs11.TokenInfo) implementation {
 	return ""
 }
 
-// adjust returns the traits of a token with the limits of this implementation.
-func (i implementation) adjust(t traits) traits {
+// adjustTraits returns the traits of a token with the limits of this implementation.
+func (i implementation) adjustTraits(t traits) traits {
 	switch i {
 	case implNSS: // concurrent changes can block each other for minutes
 		t.exclusiveChanges = true
@@ -49,7 +49,7 @@ func (i implementation) adjust(t traits) traits {
 // hasPublicWrappingKey reports whether the wrapping key is a public object. Releases up to 0.3.0 made
 // such a key in openCryptoki, which stores it unencrypted.
 func (t *token) hasPublicWrappingKey() bool {
-	r, err := t.looked("open")
+	r, err := t.readRecord("open")
 	return err == nil && r.trusted
 }
 

@@ -52,7 +52,7 @@ type token struct {
 	known         map[hsm.Slot]*key   // the object in each slot; nil: the token must be listed first
 	orphanPublics map[hsm.Slot][]byte // CKA_ID of each public key that has no private key
 	reserved      map[hsm.Slot]bool   // slots for which a key is being generated or unwrapped
-	recorded      *record             // nil: the record must be read first
+	cachedRecord  *record             // nil: the record must be read first
 	changes       int                 // counts changes of known, so that a listing that overlaps one is not cached
 }
 
@@ -97,22 +97,22 @@ func (t *token) probe() error {
 		}
 	}
 	t.vendor = t.detectVendor()
-	t.traits = t.implementation.adjust(t.vendor.traits())
-	if !t.wraps() {
+	t.traits = t.implementation.adjustTraits(t.vendor.traits())
+	if !t.canWrap() {
 		return nil
 	}
 	for _, keyType := range hsm.KeyTypes() {
-		if t.makes(keyType) && t.offers(keyType) {
+		if t.canGenerate(keyType) && t.offersType(keyType) {
 			t.types = append(t.types, keyType)
 		}
 	}
 	return nil
 }
 
-// offers reports whether a type for which the token has a mechanism belongs in its capabilities. A mechanism specifies
+// offersType reports whether a type for which the token has a mechanism belongs in its capabilities. A mechanism specifies
 // sizes but no curves, so a generic curve needs an enrolment or a trial. So does Ed25519, whose keys SoftHSM 2.6
 // generates but cannot wrap.
-func (t *token) offers(keyType hsm.KeyType) bool {
+func (t *token) offersType(keyType hsm.KeyType) bool {
 	switch {
 	case t.options.Types != nil:
 		return slices.Contains(t.options.Types, keyType)
@@ -122,21 +122,21 @@ func (t *token) offers(keyType hsm.KeyType) bool {
 	return keyType != hsm.Ed25519 || t.tryCurve(keyType)
 }
 
-func (t *token) has(mechanism uint) bool { _, has := t.mechanisms[mechanism]; return has }
+func (t *token) hasMechanism(mechanism uint) bool { _, has := t.mechanisms[mechanism]; return has }
 
-// wraps reports whether the token has a mechanism to wrap keys. Without one, no key can have a backup.
-func (t *token) wraps() bool { return slices.ContainsFunc(t.traits.wrapMechanisms, t.has) }
+// canWrap reports whether the token has a mechanism to wrap keys. Without one, no key can have a backup.
+func (t *token) canWrap() bool { return slices.ContainsFunc(t.traits.wrapMechanisms, t.hasMechanism) }
 
 // slots returns how many keys of the host the token may hold.
 func (t *token) slots() int { return min(t.options.slots(), t.traits.maxSlots) }
 
-// makes reports whether the token has a mechanism that generates keys of this type and size.
-func (t *token) makes(keyType hsm.KeyType) bool {
+// canGenerate reports whether the token has a mechanism that generates keys of this type and size.
+func (t *token) canGenerate(keyType hsm.KeyType) bool {
 	if slices.Contains(t.traits.excludedTypes, keyType) { // no blob can hold such a key
 		return false
 	}
 	generator, known := generators[keyType.Family()]
-	if hash := keytype.ByName(keyType).Hash; !known || hash != 0 && !(t.has(hmacs[hash]) && t.has(hmacs[crypto.SHA256])) { // SHA-256 proves each HMAC key
+	if hash := keytype.ByName(keyType).Hash; !known || hash != 0 && !(t.hasMechanism(hmacs[hash]) && t.hasMechanism(hmacs[crypto.SHA256])) { // SHA-256 proves each HMAC key
 		return false
 	}
 	info, has := t.mechanisms[generator]
@@ -154,8 +154,8 @@ func (t *token) tryCurve(keyType hsm.KeyType) (wraps bool) {
 	if t.traits.blobKind != hsm.BlobPKCS11 { // a YubiHSM has no session objects
 		return false
 	}
-	err := t.with("open", false, func(s *session) error {
-		under, err := s.fixedKey(attribute(pkcs11.CKA_WRAP, true))
+	err := t.withSession("open", false, func(s *session) error {
+		under, err := s.createCheckKey(attribute(pkcs11.CKA_WRAP, true))
 		if err != nil {
 			return nil
 		}
@@ -169,13 +169,13 @@ func (t *token) tryCurve(keyType hsm.KeyType) (wraps bool) {
 			attribute(pkcs11.CKA_EC_PARAMS, keytype.ByName(keyType).OID),
 		}
 		generator := mechanism(generators[keyType.Family()], nil)
-		half, key, err := s.module.GenerateKeyPair(s.handle, generator, public, private)
+		publicKey, key, err := s.module.GenerateKeyPair(s.handle, generator, public, private)
 		if err != nil {
 			return nil
 		}
-		defer s.module.DestroyObject(s.handle, half)
+		defer s.module.DestroyObject(s.handle, publicKey)
 		defer s.module.DestroyObject(s.handle, key)
-		wraps = slices.ContainsFunc(s.keyWraps(), func(m uint) bool {
+		wraps = slices.ContainsFunc(s.supportedKeyWraps(), func(m uint) bool {
 			_, err := s.module.WrapKey(s.handle, mechanism(m, nil), under, key)
 			return err == nil
 		})
@@ -188,13 +188,13 @@ func (t *token) name() string { return Kind + " " + t.serial }
 
 func (t *token) capabilities() hsm.Capabilities {
 	c := hsm.Capabilities{Types: t.types, BlobKinds: []string{t.traits.blobKind}, MaxSeal: maxSeal, MaxCMAC: maxCMAC}
-	if !t.wraps() {
+	if !t.canWrap() {
 		c.BlobKinds = nil
 	}
-	if !t.has(pkcs11.CKM_AES_GCM) {
+	if !t.hasMechanism(pkcs11.CKM_AES_GCM) {
 		c.MaxSeal = maxBlockwiseInput
 	}
-	if !t.has(pkcs11.CKM_AES_CMAC) {
+	if !t.hasMechanism(pkcs11.CKM_AES_CMAC) {
 		c.MaxCMAC = maxBlockwiseInput
 	}
 	return c
@@ -214,7 +214,7 @@ func (t *token) weakness() string {
 		return exports
 	}
 	weak := ""
-	_ = t.with("open", false, func(s *session) error {
+	_ = t.withSession("open", false, func(s *session) error {
 		r, err := s.record()
 		if r.complete && !r.confined {
 			weak = exports
@@ -255,7 +255,7 @@ func (t *token) info() (hsm.Info, error) {
 	if info.Flags&initialised != initialised && !t.options.Initialised {
 		return out, nil
 	}
-	err = t.with(op, false, func(s *session) error {
+	err = t.withSession(op, false, func(s *session) error {
 		r, err := s.record()
 		out.State = r.state()
 		if r.label != "" {
@@ -284,12 +284,12 @@ func (t *token) withLogin(op string, changes bool, do func(*session) error) erro
 		}
 		return t.fail(op, hsm.ErrNotLoggedIn, "")
 	}
-	return t.with(op, changes, do)
+	return t.withSession(op, changes, do)
 }
 
-// dkek returns the status of the DKEK. For the token, either all shares are missing or none: the
+// dkekStatus returns the status of the DKEK. For the token, either all shares are missing or none: the
 // Device in the parent process collects them, and sends the wrapping key after the last one.
-func (t *token) dkek() (status hsm.DKEKStatus, err error) {
+func (t *token) dkekStatus() (status hsm.DKEKStatus, err error) {
 	const op = "DKEK status"
 	err = t.withLogin(op, false, func(s *session) error {
 		r, err := s.record()
@@ -301,7 +301,7 @@ func (t *token) dkek() (status hsm.DKEKStatus, err error) {
 		}
 		status = hsm.DKEKStatus{Shares: r.shares, Missing: r.shares}
 		if r.complete {
-			_, _, err = s.backup(op) // checks that the wrapping key belongs to the record's KCV
+			_, _, err = s.requireWrappingKey(op) // checks that the wrapping key belongs to the record's KCV
 			status.Missing, status.KCV = 0, r.kcv
 		}
 		return err

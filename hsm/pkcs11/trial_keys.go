@@ -30,14 +30,14 @@ func (s *session) tryTypes(op string, types []hsm.KeyType, try func(hsm.KeyType)
 	var failed []string
 	for _, keyType := range types {
 		restored, err := try(keyType)
-		var refused *hsm.Error
+		var hsmErr *hsm.Error
 		switch {
 		case isGone(err):
 			return err
 		case restored.serious():
-			return s.unable(op, restored.describeIgnored("an unwrapped "+string(keyType)+" key"))
-		case errors.As(err, &refused):
-			failed = append(failed, fmt.Sprintf("%s (%s)", keyType, refused.Detail))
+			return s.cannotHoldDKEK(op, restored.describeIgnored("an unwrapped "+string(keyType)+" key"))
+		case errors.As(err, &hsmErr):
+			failed = append(failed, fmt.Sprintf("%s (%s)", keyType, hsmErr.Detail))
 		case err != nil:
 			failed = append(failed, fmt.Sprintf("%s (%v)", keyType, err))
 		}
@@ -55,8 +55,8 @@ func (s *session) tryType(under wrapping, keyType hsm.KeyType) (flaws, error) {
 	s.inTrial = true
 	defer func() {
 		s.inTrial = false
-		made, _ := s.find(0, id) // otherwise they are deleted with the session
-		for _, object := range made {
+		created, _ := s.find(0, id) // otherwise they are deleted with the session
+		for _, object := range created {
 			_ = s.module.DestroyObject(s.handle, object)
 		}
 	}()

@@ -13,13 +13,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// errAnswer would mean that the helper is another program, which cannot happen.
-var errAnswer = errors.New("pkcs11: the helper's answer is malformed")
+// errBadResponse would mean that the helper is another program, which cannot happen.
+var errBadResponse = errors.New("pkcs11: the helper's answer is malformed")
 
-// parse reads an answer that consists of one JSON value.
-func parse(parts [][]byte, into any) error {
+// decodeJSON reads an answer that consists of one JSON value.
+func decodeJSON(parts [][]byte, into any) error {
 	if len(parts) != 1 {
-		return errAnswer
+		return errBadResponse
 	}
 	return json.Unmarshal(parts[0], into)
 }
@@ -28,7 +28,7 @@ func parse(parts [][]byte, into any) error {
 func (d *Device) Info(ctx context.Context) (info hsm.Info, err error) {
 	parts, err := d.call(ctx, "info", request{kind: reqInfo})
 	if err == nil {
-		err = parse(parts, &info)
+		err = decodeJSON(parts, &info)
 	}
 	return info, err
 }
@@ -47,27 +47,27 @@ func (d *Device) Weakness() string { return d.about.Weakness }
 // Sync returns at once: a token stores before it answers.
 func (d *Device) Sync(ctx context.Context) error { return d.checkUsable(ctx, "sync") }
 
-// one sends a request whose answer is one string of bytes. It wipes the frame of the answer.
-func (d *Device) one(ctx context.Context, op string, r request) ([]byte, error) {
+// callForBytes sends a request whose answer is one string of bytes. It wipes the frame of the answer.
+func (d *Device) callForBytes(ctx context.Context, op string, r request) ([]byte, error) {
 	parts, err := d.call(ctx, op, r)
 	if err != nil {
 		return nil, err
 	}
 	if len(parts) != 1 {
-		return nil, errAnswer
+		return nil, errBadResponse
 	}
 	defer secret.Wipe(parts[0])
 	return append(make([]byte, 0, len(parts[0])), parts[0]...), nil
 }
 
-func (d *Device) object(ctx context.Context, op string, r request) (hsm.Object, error) {
+func (d *Device) callForObject(ctx context.Context, op string, r request) (hsm.Object, error) {
 	parts, err := d.call(ctx, op, r)
 	if err != nil {
 		return hsm.Object{}, err
 	}
 	objects, err := decodeObjects(parts)
 	if err == nil && len(objects) != 1 {
-		err = errAnswer
+		err = errBadResponse
 	}
 	if err != nil {
 		return hsm.Object{}, fmt.Errorf("hsm: %s: %s: %w", op, d.name(), err)
@@ -77,7 +77,7 @@ func (d *Device) object(ctx context.Context, op string, r request) (hsm.Object, 
 
 // Generate makes a key in an empty slot.
 func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, a hsm.Attributes) (hsm.Object, error) {
-	return d.object(ctx, "generate", request{kind: reqGenerate, slot: slot, parts: [][]byte{[]byte(t), []byte(a.Label), a.Tag}})
+	return d.callForObject(ctx, "generate", request{kind: reqGenerate, slot: slot, parts: [][]byte{[]byte(t), []byte(a.Label), a.Tag}})
 }
 
 // List returns every object in the token. Those of other programs have slots beyond Info.Slots and no
@@ -102,27 +102,27 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	if kinds := d.about.Capabilities.BlobKinds; kind != "" && len(kinds) > 0 && !slices.Contains(kinds, kind) {
 		return nil, d.fail("wrap", hsm.ErrUnsupported, fmt.Sprintf("this token wraps no key as %q", kind))
 	}
-	return d.one(ctx, "wrap", request{kind: reqWrap, slot: slot})
+	return d.callForBytes(ctx, "wrap", request{kind: reqWrap, slot: slot})
 }
 
 // Unwrap puts a wrapped key into an empty slot, and checks that it belongs to its public key.
 func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
-	return d.object(ctx, "unwrap", request{kind: reqUnwrap, slot: slot, parts: [][]byte{blob, []byte(a.Type), []byte(a.Label), a.Tag}})
+	return d.callForObject(ctx, "unwrap", request{kind: reqUnwrap, slot: slot, parts: [][]byte{blob, []byte(a.Type), []byte(a.Label), a.Tag}})
 }
 
 // Sign signs a digest, or a message with Ed25519.
 func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.SignOptions) ([]byte, error) {
-	return d.one(ctx, "sign", request{kind: reqSign, slot: slot, number: uint32(o.Hash), parts: [][]byte{input, []byte(o.Scheme)}})
+	return d.callForBytes(ctx, "sign", request{kind: reqSign, slot: slot, number: uint32(o.Hash), parts: [][]byte{input, []byte(o.Scheme)}})
 }
 
 // Decrypt decrypts with an RSA key. It does not say why it failed.
 func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
-	return d.one(ctx, "decrypt", request{kind: reqDecrypt, slot: slot, number: uint32(o.Hash), parts: [][]byte{ciphertext, []byte(o.Scheme), o.Label}})
+	return d.callForBytes(ctx, "decrypt", request{kind: reqDecrypt, slot: slot, number: uint32(o.Hash), parts: [][]byte{ciphertext, []byte(o.Scheme), o.Label}})
 }
 
 // ECDH agrees with a peer's point on the key's own curve.
 func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Secret, error) {
-	shared, err := d.one(ctx, "ECDH", request{kind: reqECDH, slot: slot, parts: [][]byte{peer}})
+	shared, err := d.callForBytes(ctx, "ECDH", request{kind: reqECDH, slot: slot, parts: [][]byte{peer}})
 	if err != nil {
 		return nil, err
 	}
@@ -131,24 +131,24 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 
 // Seal encrypts with AES-GCM.
 func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
-	return d.one(ctx, "seal", request{kind: reqSeal, slot: slot, parts: [][]byte{plaintext, additional}})
+	return d.callForBytes(ctx, "seal", request{kind: reqSeal, slot: slot, parts: [][]byte{plaintext, additional}})
 }
 
 // Open reverses Seal.
 func (d *Device) Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error) {
-	return d.one(ctx, "open", request{kind: reqUnseal, slot: slot, parts: [][]byte{sealed, additional}})
+	return d.callForBytes(ctx, "open", request{kind: reqUnseal, slot: slot, parts: [][]byte{sealed, additional}})
 }
 
 // CMAC returns the 16-byte AES-CMAC of a message.
 func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
-	return d.one(ctx, "CMAC", request{kind: reqCMAC, slot: slot, parts: [][]byte{message}})
+	return d.callForBytes(ctx, "CMAC", request{kind: reqCMAC, slot: slot, parts: [][]byte{message}})
 }
 
 // Random returns n bytes from the token's generator.
 func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	const op = "random"
-	asked := min(max(n, 0), hsm.MaxRandom)
-	out, err := d.one(ctx, op, request{kind: reqRandom, number: uint32(asked)})
+	clamped := min(max(n, 0), hsm.MaxRandom)
+	out, err := d.callForBytes(ctx, op, request{kind: reqRandom, number: uint32(clamped)})
 	switch {
 	case err != nil:
 		return nil, err

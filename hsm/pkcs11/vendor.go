@@ -38,11 +38,11 @@ type vendor interface {
 	// generate makes a key for a reserved slot.
 	generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes, r record) (*key, error)
 	// blob returns the blob of a key that the token has wrapped.
-	blob(s *session, op string, h held, r record, wrapped []byte) ([]byte, error)
+	blob(s *session, op string, h keyHandle, r record, wrapped []byte) ([]byte, error)
 	// unwrap puts the key of a blob into an empty slot, and proves that it is the key that the blob describes.
 	unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error)
 	// remove empties a slot of the host.
-	remove(s *session, slot hsm.Slot, h held) error
+	remove(s *session, slot hsm.Slot, h keyHandle) error
 }
 
 // traits are the constant properties of a kind of token.
@@ -64,7 +64,7 @@ type traits struct {
 
 // detectVendor returns the implementation for a token whose mechanisms are known.
 func (t *token) detectVendor() vendor {
-	if t.has(mechanismYubicoWrap) {
+	if t.hasMechanism(mechanismYubicoWrap) {
 		return newYubiHSM()
 	}
 	return standardToken{}
@@ -75,7 +75,7 @@ func (t *token) detectVendor() vendor {
 type standardToken struct{}
 
 func (standardToken) traits() traits {
-	return traits{blobKind: hsm.BlobPKCS11, wrapMechanisms: keyWraps, maxSlots: math.MaxInt, aesSigns: true, publicKeyObjects: true}
+	return traits{blobKind: hsm.BlobPKCS11, wrapMechanisms: keyWrapMechanisms, maxSlots: math.MaxInt, aesSigns: true, publicKeyObjects: true}
 }
 
 func (standardToken) afterLogin(*token) {}
@@ -86,4 +86,6 @@ func (standardToken) assignSlots(_ *session, _ map[hsm.Slot]*key, found []*key) 
 
 func (standardToken) isOwn(*key) bool { return false }
 
-func (standardToken) remove(s *session, slot hsm.Slot, h held) error { return s.removeObject(slot, h) }
+func (standardToken) remove(s *session, slot hsm.Slot, h keyHandle) error {
+	return s.removeObject(slot, h)
+}

@@ -20,7 +20,7 @@ import (
 func (d *Device) Inspect(ctx context.Context) (weakness string, err error) {
 	parts, err := d.call(ctx, "inspect", request{kind: reqInspect})
 	if err == nil {
-		err = parse(parts, &weakness)
+		err = decodeJSON(parts, &weakness)
 	}
 	return weakness, err
 }
@@ -38,7 +38,7 @@ func (t *token) inspect() (weakness string, err error) {
 	case !t.loggedIn:
 		return cmp.Or(general, hsm.WeaknessUnknown+"the check needs the PIN"), nil
 	}
-	err = t.with(op, false, func(s *session) error {
+	err = t.withSession(op, false, func(s *session) error {
 		weakness, err = s.weaknessOfKeys(op, general)
 		return err
 	})
@@ -46,7 +46,7 @@ func (t *token) inspect() (weakness string, err error) {
 }
 
 func (s *session) weaknessOfKeys(op, general string) (string, error) {
-	under, r, err := s.backup(op)
+	under, r, err := s.requireWrappingKey(op)
 	if err != nil {
 		return "", err
 	}

@@ -20,28 +20,28 @@ type wrapping struct {
 // It is not secret.
 const checkKey = "keycustodian v1 pkcs11 check key"
 
-// keyWraps lists the mechanisms that may be RFC 5649. Vendors disagree about the numbers:
+// keyWrapMechanisms lists the mechanisms that may be RFC 5649. Vendors disagree about the numbers:
 // SoftHSM has it under one that other tokens use for a padding of their own. So a mechanism is
 // believed by its bytes only.
-var keyWraps = []uint{
+var keyWrapMechanisms = []uint{
 	mechanismKeyWrapKWP,
 	0x80000171, // CKM_AES_KWP of Thales Luna
 	0x8000216F, // CKM_CLOUDHSM_AES_KEY_WRAP_ZERO_PAD of AWS CloudHSM
 	pkcs11.CKM_AES_KEY_WRAP_PAD,
 }
 
-// keyWraps returns those of the mechanisms that the token has.
-func (t *token) keyWraps() (mechanisms []uint) {
-	for _, m := range keyWraps {
-		if t.has(m) {
+// supportedKeyWraps returns those of the mechanisms that the token has.
+func (t *token) supportedKeyWraps() (mechanisms []uint) {
+	for _, m := range keyWrapMechanisms {
+		if t.hasMechanism(m) {
 			mechanisms = append(mechanisms, m)
 		}
 	}
 	return mechanisms
 }
 
-// fixedKey creates checkKey as a session object.
-func (s *session) fixedKey(more ...*pkcs11.Attribute) (pkcs11.ObjectHandle, error) {
+// createCheckKey creates checkKey as a session object.
+func (s *session) createCheckKey(more ...*pkcs11.Attribute) (pkcs11.ObjectHandle, error) {
 	return s.module.CreateObject(s.handle, append([]*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
 		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn), attribute(pkcs11.CKA_SENSITIVE, false),
@@ -49,24 +49,24 @@ func (s *session) fixedKey(more ...*pkcs11.Attribute) (pkcs11.ObjectHandle, erro
 	}, more...))
 }
 
-// matching returns the mechanism with which key wraps checkKey to the bytes in check, or 0.
-func (s *session) matching(key pkcs11.ObjectHandle, check []byte) (uint, error) {
-	fixed, err := s.fixedKey()
+// findWrapMechanism returns the mechanism with which key wraps checkKey to the bytes in check, or 0.
+func (s *session) findWrapMechanism(key pkcs11.ObjectHandle, check []byte) (uint, error) {
+	fixed, err := s.createCheckKey()
 	if err != nil {
 		return 0, err
 	}
 	defer s.module.DestroyObject(s.handle, fixed)
-	var odd error
-	for _, m := range s.keyWraps() {
+	var unexpectedErr error
+	for _, m := range s.supportedKeyWraps() {
 		wrapped, err := s.module.WrapKey(s.handle, mechanism(m, nil), key, fixed)
 		if err == nil && bytes.Equal(wrapped, check) {
 			return m, nil
 		}
 		if err != nil && !isRefusal(err) {
-			odd = err
+			unexpectedErr = err
 		}
 	}
-	return 0, odd
+	return 0, unexpectedErr
 }
 
 func isRefusal(err error) bool {
@@ -74,14 +74,14 @@ func isRefusal(err error) bool {
 	return ok && refusals[code] != nil
 }
 
-// backup returns the wrapping key, after checking that it matches the record.
-func (s *session) backup(op string) (wrapping, record, error) {
+// requireWrappingKey returns the wrapping key, after checking that it matches the record.
+func (s *session) requireWrappingKey(op string) (wrapping, record, error) {
 	r, err := s.record()
 	switch {
 	case err != nil:
 		return wrapping{}, r, err
-	case !s.wraps():
-		return wrapping{}, r, s.unable(op, "")
+	case !s.canWrap():
+		return wrapping{}, r, s.cannotHoldDKEK(op, "")
 	case r.shares == 0:
 		return wrapping{}, r, s.fail(op, hsm.ErrNoBackup, "initialise it with keycustodian")
 	case !r.complete:
@@ -104,7 +104,7 @@ func (standardToken) wrappingKey(s *session, r record) (wrapping, error) {
 	}
 	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_ID, objectID(0, nil)), protected)
 	for _, key := range found {
-		m, err := s.matching(key, r.check)
+		m, err := s.findWrapMechanism(key, r.check)
 		if err != nil || m != 0 {
 			return wrapping{key, m}, err
 		}

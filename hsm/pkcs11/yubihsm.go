@@ -49,9 +49,9 @@ const (
 	labelRestoring = yubihsmPrefix + "wrapped " // and the class and number of a key
 )
 
-// yubihsmWrappingKey describes the wrapping key with this value. It does not encrypt data: whoever
+// yubihsmWrappingTemplate describes the wrapping key with this value. It does not encrypt data: whoever
 // has the PIN could decrypt wrapped keys with it.
-func yubihsmWrappingKey(value []byte, label string) []*pkcs11.Attribute {
+func yubihsmWrappingTemplate(value []byte, label string) []*pkcs11.Attribute {
 	return []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, uint(keyTypeYubicoWrap)),
 		attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_SENSITIVE, true), attribute(pkcs11.CKA_EXTRACTABLE, false),
@@ -60,7 +60,7 @@ func yubihsmWrappingKey(value []byte, label string) []*pkcs11.Attribute {
 }
 
 func (*yubiHSM) wrappingProtections(record) map[uint]bool {
-	return protectionsIn(yubihsmWrappingKey(nil, ""))
+	return protectionsIn(yubihsmWrappingTemplate(nil, ""))
 }
 
 func wrappingLabel(kcv hsm.KCV) string { return fmt.Sprintf("%s%X", labelWrapping, kcv) }
@@ -76,16 +76,16 @@ func (*yubiHSM) wrappingKey(s *session, r record) (wrapping, error) {
 }
 
 func (*yubiHSM) provision(t *token, op string, _, _, value []byte, r record) error {
-	return t.with(op, true, func(s *session) error {
+	return t.withSession(op, true, func(s *session) error {
 		before, err := s.record()
 		if err != nil {
 			return err
 		}
 		r.label = before.label
-		if _, err := s.createWrappingKey(op, yubihsmWrappingKey(value, wrappingLabel(r.kcv))); err != nil {
+		if _, err := s.createWrappingKey(op, yubihsmWrappingTemplate(value, wrappingLabel(r.kcv))); err != nil {
 			return err
 		}
-		return s.keep(r)
+		return s.writeRecord(r)
 	})
 }
 
@@ -95,15 +95,15 @@ func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 		return s.fail(op, hsm.ErrNotLoggedIn, "")
 	}
 	err := s.tryYubiHSM(op, types)
-	left := s.discardLabelled(func(label string) bool { return label == labelTrial })
+	cleanupErr := s.deleteByLabel(func(label string) bool { return label == labelTrial })
 	switch code := codeOf(err); {
 	case err == nil:
-		return left
-	case code == 0 && err != errOther, lostCodes[code], code == pkcs11.CKR_DEVICE_REMOVED, code == pkcs11.CKR_DEVICE_MEMORY:
+		return cleanupErr
+	case code == 0 && err != errKeyMismatch, lostCodes[code], code == pkcs11.CKR_DEVICE_REMOVED, code == pkcs11.CKR_DEVICE_MEMORY:
 		return err
 	}
 	const hint = "the authentication key in the PIN needs all capabilities and delegated capabilities"
-	return s.unable(op, fmt.Sprintf("it does not give a key back that it has wrapped (%s): %v", hint, err))
+	return s.cannotHoldDKEK(op, fmt.Sprintf("it does not give a key back that it has wrapped (%s): %v", hint, err))
 }
 
 // tryYubiHSM stores a wrapping key and a data object, makes a key, and brings it back from its wrapped
@@ -111,7 +111,7 @@ func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 func (s *session) tryYubiHSM(op string, types []hsm.KeyType) error {
 	value := make([]byte, sha256.Size)
 	rand.Read(value)
-	under, err := s.createWrappingKey(op, yubihsmWrappingKey(value, labelTrial))
+	under, err := s.createWrappingKey(op, yubihsmWrappingTemplate(value, labelTrial))
 	if err != nil {
 		return err
 	}
@@ -127,7 +127,7 @@ func (s *session) tryYubiHSM(op string, types []hsm.KeyType) error {
 
 // tryYubiHSMType is tryType with a stored key.
 func (s *session) tryYubiHSMType(under pkcs11.ObjectHandle, keyType hsm.KeyType) (flaws, error) {
-	id, err := s.freeNumber(classOf(keyType))
+	id, err := s.pickObjectNumber(classOf(keyType))
 	if err != nil {
 		return flaws{}, err
 	}
@@ -137,7 +137,7 @@ func (s *session) tryYubiHSMType(under pkcs11.ObjectHandle, keyType hsm.KeyType)
 	}
 	found, err := s.find(1, k.searchTemplate()...)
 	if err != nil || len(found) == 0 {
-		return flaws{}, firstErr(err, errOther)
+		return flaws{}, firstErr(err, errKeyMismatch)
 	}
 	wrapped, err := s.module.WrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), under, found[0])
 	if err != nil {
@@ -146,20 +146,20 @@ func (s *session) tryYubiHSMType(under pkcs11.ObjectHandle, keyType hsm.KeyType)
 	if err := s.module.DestroyObject(s.handle, found[0]); err != nil {
 		return flaws{}, err
 	}
-	back, err := s.module.UnwrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), under, wrapped, nil)
+	restored, err := s.module.UnwrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), under, wrapped, nil)
 	if err != nil {
 		return flaws{}, err
 	}
-	if err = s.inspectKey(held{k, back}, 0, false); err == nil && !keyType.Symmetric() {
-		err = s.prove(held{k, back})
+	if err = s.inspectKey(keyHandle{k, restored}, 0, false); err == nil && !keyType.Symmetric() {
+		err = s.verifyKeyPair(keyHandle{k, restored})
 	}
-	return k.flaws, firstErr(err, s.module.DestroyObject(s.handle, back))
+	return k.flaws, firstErr(err, s.module.DestroyObject(s.handle, restored))
 }
 
-// discardLabelled deletes the objects whose label is chosen.
-func (s *session) discardLabelled(chosen func(label string) bool) error {
+// deleteByLabel deletes the objects whose label is chosen.
+func (s *session) deleteByLabel(match func(label string) bool) error {
 	for _, class := range []uint{pkcs11.CKO_SECRET_KEY, pkcs11.CKO_PRIVATE_KEY, pkcs11.CKO_DATA} {
-		found, err := s.labelled(class, chosen)
+		found, err := s.findByLabel(class, match)
 		if err != nil {
 			return err
 		}
@@ -178,15 +178,15 @@ type labelledObject struct {
 	label  string
 }
 
-// labelled lists the objects of a class whose label is chosen.
-func (s *session) labelled(class uint, chosen func(label string) bool) (list []labelledObject, err error) {
+// findByLabel lists the objects of a class whose label is chosen.
+func (s *session) findByLabel(class uint, match func(label string) bool) (list []labelledObject, err error) {
 	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, class))
 	for _, object := range found {
-		values, err := s.get(object, pkcs11.CKA_LABEL)
+		values, err := s.getAttributes(object, pkcs11.CKA_LABEL)
 		if err != nil {
 			return nil, err
 		}
-		if label := string(values[0]); chosen(label) {
+		if label := string(values[0]); match(label) {
 			list = append(list, labelledObject{object, label})
 		}
 	}
@@ -202,8 +202,8 @@ func (s *session) putData(label string, value []byte) error {
 	return err
 }
 
-// dropData deletes the data objects with this label.
-func (s *session) dropData(label string) error {
+// deleteData deletes the data objects with this label.
+func (s *session) deleteData(label string) error {
 	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_DATA), attribute(pkcs11.CKA_LABEL, label))
 	for _, object := range found {
 		if err := s.module.DestroyObject(s.handle, object); err != nil {
@@ -216,5 +216,5 @@ func (s *session) dropData(label string) error {
 func (*yubiHSM) isOwn(k *key) bool { return strings.HasPrefix(k.name, yubihsmPrefix) }
 
 func (*yubiHSM) clear(s *session) error {
-	return s.discardLabelled(func(label string) bool { return strings.HasPrefix(label, yubihsmPrefix) })
+	return s.deleteByLabel(func(label string) bool { return strings.HasPrefix(label, yubihsmPrefix) })
 }

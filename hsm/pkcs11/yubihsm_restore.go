@@ -19,64 +19,64 @@ import (
 //
 // Meanwhile, a data object has the key, as the token has just wrapped it. If restoreInPlace is interrupted, the
 // next login restores the key from there.
-func (y *yubiHSM) restoreInPlace(s *session, op string, k *key, h held, is [sha256.Size]byte, under wrapping, b keyblob.YubiHSMBlob) error {
-	own, err := s.module.WrapKey(s.handle, mechanism(under.mechanism, nil), under.key, h.handle)
+func (y *yubiHSM) restoreInPlace(s *session, op string, k *key, h keyHandle, fingerprint [sha256.Size]byte, under wrapping, b keyblob.YubiHSMBlob) error {
+	saved, err := s.module.WrapKey(s.handle, mechanism(under.mechanism, nil), under.key, h.handle)
 	if err != nil {
 		return err
 	}
-	if err := s.putData(restoringLabel(k), append(is[:], own...)); err != nil {
+	if err := s.putData(restoringLabel(k), append(fingerprint[:], saved...)); err != nil {
 		return err
 	}
 	if err := s.putEntry(k); err != nil {
-		return firstErr(s.dropData(restoringLabel(k)), err)
+		return firstErr(s.deleteData(restoringLabel(k)), err)
 	}
 	if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
 		s.lost.Store(true) // the login that follows finds out what is there
 		return partialError{err}
 	}
-	failed := s.bring(op, k, under, b)
-	if failed != nil {
-		_, err := s.unwrapped(under, own)
-		if err == errRefused && h.key.fresh { // no host relies on it yet
+	unwrapErr := s.unwrapAndVerify(op, k, under, b)
+	if unwrapErr != nil {
+		_, err := s.unwrapYubiHSMKey(under, saved)
+		if err == errUnwrapRejected && h.key.fresh { // no host relies on it yet
 			s.invalidateKeys()
-			if err := firstErr(s.dropData(restoringLabel(k)), s.dropData(slotLabel(k.object.Slot))); err != nil {
+			if err := firstErr(s.deleteData(restoringLabel(k)), s.deleteData(slotLabel(k.object.Slot))); err != nil {
 				return partialError{err}
 			}
 			return s.fail(op, hsm.ErrUnsupported, fmt.Sprintf("it does not restore a key of type %s that it has wrapped", k.object.Type))
 		}
 		if err != nil {
 			s.lost.Store(true)
-			return partialError{fmt.Errorf("%w, and the key that was there is not restored before the next login: %w", failed, err)}
+			return partialError{fmt.Errorf("%w, and the key that was there is not restored before the next login: %w", unwrapErr, err)}
 		}
 	}
-	s.renew(k)
-	if err := s.dropData(restoringLabel(k)); err != nil {
+	s.invalidateHandles(k)
+	if err := s.deleteData(restoringLabel(k)); err != nil {
 		s.lost.Store(true)
 		return partialError{err}
 	}
-	if failed != nil {
-		return s.withoutEntry(k, failed)
+	if unwrapErr != nil {
+		return s.rollBackEntry(k, unwrapErr)
 	}
-	y.restored(b)
+	y.markRestored(b)
 	return nil
 }
 
-// renew makes sessions search for a key again, which has another handle now.
-func (s *session) renew(k *key) {
+// invalidateHandles makes sessions search for a key again, which has another handle now.
+func (s *session) invalidateHandles(k *key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for slot, other := range s.known {
-		if k.isSame(other) {
-			again := *other
-			again.fresh = false
-			s.known[slot] = &again
+		if k.hasSameNumber(other) {
+			clone := *other
+			clone.fresh = false
+			s.known[slot] = &clone
 		}
 	}
 }
 
-// restored notes that a key came back from a blob. The same blob is not proven again, since the key may
+// markRestored notes that a key came back from a blob. The same blob is not proven again, since the key may
 // be in use by then.
-func (y *yubiHSM) restored(b keyblob.YubiHSMBlob) {
+func (y *yubiHSM) markRestored(b keyblob.YubiHSMBlob) {
 	y.mu.Lock()
 	defer y.mu.Unlock()
 	if len(y.proven) >= maxProven {
@@ -96,7 +96,7 @@ func (y *yubiHSM) isRestored(b keyblob.YubiHSMBlob) bool {
 func restoringLabel(k *key) string { return fmt.Sprintf("%s%d %X", labelRestoring, k.class, k.id) }
 
 func (y *yubiHSM) afterLogin(t *token) {
-	_ = t.with("login", true, y.finishRestores) // what is still missing is tried at the next login
+	_ = t.withSession("login", true, y.finishRestores) // what is still missing is tried at the next login
 }
 
 // finishRestores restores the keys that an interrupted restoreInPlace has left in data objects.
@@ -109,9 +109,9 @@ func (y *yubiHSM) finishRestores(s *session) error {
 	if err != nil || under.mechanism == 0 {
 		return err
 	}
-	left, err := s.labelled(pkcs11.CKO_DATA, func(label string) bool { return strings.HasPrefix(label, labelRestoring) })
-	for _, object := range left {
-		values, err := s.get(object.handle, pkcs11.CKA_VALUE)
+	pending, err := s.findByLabel(pkcs11.CKO_DATA, func(label string) bool { return strings.HasPrefix(label, labelRestoring) })
+	for _, object := range pending {
+		values, err := s.getAttributes(object.handle, pkcs11.CKA_VALUE)
 		if err != nil {
 			return err
 		}
@@ -119,8 +119,8 @@ func (y *yubiHSM) finishRestores(s *session) error {
 		if n, err := fmt.Sscanf(object.label, labelRestoring+"%d %X", &k.class, &k.id); n != 2 || len(values[0]) < sha256.Size {
 			return err
 		}
-		err = s.restore(k, under, values[0][:sha256.Size], values[0][sha256.Size:])
-		if err == errRefused {
+		err = s.restoreIfMissing(k, under, values[0][:sha256.Size], values[0][sha256.Size:])
+		if err == errUnwrapRejected {
 			continue // the data object keeps it
 		}
 		if err != nil {
@@ -133,9 +133,9 @@ func (y *yubiHSM) finishRestores(s *session) error {
 	return err
 }
 
-// restore brings a key back unless it is there. Another key under its number is one that restoreInPlace could
+// restoreIfMissing brings a key back unless it is there. Another key under its number is one that restoreInPlace could
 // not delete.
-func (s *session) restore(k *key, under wrapping, fingerprint, wrapped []byte) error {
+func (s *session) restoreIfMissing(k *key, under wrapping, fingerprint, wrapped []byte) error {
 	found, err := s.find(1, k.searchTemplate()...)
 	if err != nil {
 		return err
@@ -145,17 +145,17 @@ func (s *session) restore(k *key, under wrapping, fingerprint, wrapped []byte) e
 		if err != nil {
 			return err
 		}
-		there, err := s.describeKey(k.class, found[0], publics)
+		existing, err := s.describeKey(k.class, found[0], publics)
 		if err != nil {
 			return err
 		}
-		if is, err := s.fingerprint(held{there, found[0]}); err != nil || bytes.Equal(is[:], fingerprint) {
+		if actual, err := s.fingerprint(keyHandle{existing, found[0]}); err != nil || bytes.Equal(actual[:], fingerprint) {
 			return err
 		}
 		if err := s.module.DestroyObject(s.handle, found[0]); err != nil {
 			return err
 		}
 	}
-	_, err = s.unwrapped(under, wrapped)
+	_, err = s.unwrapYubiHSMKey(under, wrapped)
 	return err
 }

@@ -25,8 +25,8 @@ import (
 //	01 | class of the key (1) | object number (2) | length (1) | label | tag, to the end
 
 const (
-	entryVersion = 1
-	entryHeader  = 5
+	entryVersion    = 1
+	entryHeaderSize = 5
 )
 
 func slotLabel(slot hsm.Slot) string { return fmt.Sprintf("%s%d", labelSlot, slot) }
@@ -50,28 +50,28 @@ func parseEntry(label string, value []byte) (*key, bool) {
 	if _, err := fmt.Sscanf(label, labelSlot+"%d", &slot); err != nil || slotLabel(slot) != label || slot < 1 || slot > lastHostSlot {
 		return nil, false
 	}
-	if len(value) < entryHeader || value[0] != entryVersion || len(value) < entryHeader+int(value[4]) {
+	if len(value) < entryHeaderSize || value[0] != entryVersion || len(value) < entryHeaderSize+int(value[4]) {
 		return nil, false
 	}
-	text, tag := value[entryHeader:][:value[4]], value[entryHeader+int(value[4]):]
+	text, tag := value[entryHeaderSize:][:value[4]], value[entryHeaderSize+int(value[4]):]
 	object := hsm.Object{Slot: slot, Attributes: hsm.Attributes{Label: string(text), Tag: tag}}
 	return &key{class: uint(value[1]), id: value[2:4], name: labelKey, object: object}, true
 }
 
-// isSame reports whether two slots have the same key.
-func (k *key) isSame(other *key) bool {
+// hasSameNumber reports whether two slots have the same key.
+func (k *key) hasSameNumber(other *key) bool {
 	return k.class == other.class && string(k.id) == string(other.id)
 }
 
 // assignSlots adds the keys that entries name to known, each in its slot, and returns the other ones.
 func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key) (others []*key, err error) {
-	entries, err := s.labelled(pkcs11.CKO_DATA, func(label string) bool { return strings.HasPrefix(label, labelSlot) })
+	entries, err := s.findByLabel(pkcs11.CKO_DATA, func(label string) bool { return strings.HasPrefix(label, labelSlot) })
 	if err != nil {
 		return nil, err
 	}
 	stale := map[hsm.Slot]bool{}
 	for _, object := range entries {
-		values, err := s.get(object.handle, pkcs11.CKA_VALUE)
+		values, err := s.getAttributes(object.handle, pkcs11.CKA_VALUE)
 		if err != nil {
 			return nil, err
 		}
@@ -81,7 +81,7 @@ func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key)
 		}
 		stale[entry.object.Slot] = true
 		for _, k := range found {
-			if k.name == labelKey && k.isSame(entry) {
+			if k.name == labelKey && k.hasSameNumber(entry) {
 				entry.object.Type, entry.object.Public, entry.flaws = k.object.Type, k.object.Public, k.flaws
 				known[entry.object.Slot] = entry
 				delete(stale, entry.object.Slot)
@@ -99,14 +99,14 @@ func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key)
 	return others, nil
 }
 
-// dropStale deletes the entries without a key. This comes before a key gets an object number: the entry
+// deleteStaleEntries deletes the entries without a key. This comes before a key gets an object number: the entry
 // could name that number.
-func (y *yubiHSM) dropStale(s *session) error {
+func (y *yubiHSM) deleteStaleEntries(s *session) error {
 	y.mu.Lock()
 	stale := maps.Clone(y.stale)
 	y.mu.Unlock()
 	for slot := range stale {
-		if err := s.dropData(slotLabel(slot)); err != nil {
+		if err := s.deleteData(slotLabel(slot)); err != nil {
 			return err
 		}
 		y.mu.Lock()
@@ -121,16 +121,16 @@ func (s *session) slotsOf(k *key) (same []hsm.Slot) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for slot, other := range s.known {
-		if k.isSame(other) {
+		if k.hasSameNumber(other) {
 			same = append(same, slot)
 		}
 	}
 	return same
 }
 
-// freeNumber draws an object number that no key of this class has. All numbers are equally likely, so
+// pickObjectNumber draws an object number that no key of this class has. All numbers are equally likely, so
 // that keys of different devices seldom have the same.
-func (s *session) freeNumber(class uint) ([]byte, error) {
+func (s *session) pickObjectNumber(class uint) ([]byte, error) {
 	for {
 		id := make([]byte, 2)
 		rand.Read(id)
@@ -145,12 +145,12 @@ func (s *session) freeNumber(class uint) ([]byte, error) {
 }
 
 func (y *yubiHSM) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes, _ record) (*key, error) {
-	if err := y.dropStale(s); err != nil {
+	if err := y.deleteStaleEntries(s); err != nil {
 		return nil, err
 	}
 	k := yubihsmKey(slot, keyType, nil, a)
 	var err error
-	if k.id, err = s.freeNumber(k.class); err != nil {
+	if k.id, err = s.pickObjectNumber(k.class); err != nil {
 		return nil, err
 	}
 	if err := s.putEntry(k); err != nil {
@@ -165,7 +165,7 @@ func (y *yubiHSM) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm
 }
 
 // remove empties a slot. The key stays if another slot has it too.
-func (*yubiHSM) remove(s *session, slot hsm.Slot, h held) error {
+func (*yubiHSM) remove(s *session, slot hsm.Slot, h keyHandle) error {
 	if len(s.slotsOf(h.key)) < 2 {
 		if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
 			return err
@@ -175,7 +175,7 @@ func (*yubiHSM) remove(s *session, slot hsm.Slot, h held) error {
 	delete(s.known, slot)
 	s.changes++
 	s.mu.Unlock()
-	if err := s.dropData(slotLabel(slot)); err != nil {
+	if err := s.deleteData(slotLabel(slot)); err != nil {
 		s.invalidateKeys()
 		return partialError{err}
 	}
@@ -186,13 +186,13 @@ func (*yubiHSM) remove(s *session, slot hsm.Slot, h held) error {
 const checkMessage = "keycustodian v1 yubihsm check value"
 
 // checkValue returns the CMAC by which an AES key is recognised.
-func (s *session) checkValue(h held) ([keyblob.CheckSize]byte, error) {
+func (s *session) checkValue(h keyHandle) ([keyblob.CheckSize]byte, error) {
 	b := &tokenCipher{session: s, key: h}
 	sum := keyblob.CMAC(b, []byte(checkMessage))
 	return sum, b.err
 }
 
-func (*yubiHSM) blob(s *session, _ string, h held, r record, wrapped []byte) ([]byte, error) {
+func (*yubiHSM) blob(s *session, _ string, h keyHandle, r record, wrapped []byte) ([]byte, error) {
 	b := keyblob.YubiHSMBlob{
 		KCV: r.kcv, Type: keyblob.TypeOf(h.key.object.Type.Family()), Number: binary.BigEndian.Uint16(h.key.id),
 		Public: h.key.object.Public, Wrapped: wrapped,

@@ -21,11 +21,11 @@ import (
 // unwrap restores a key under its old object number. If the key is there already, its backup is proven
 // all the same: see restoreInPlace.
 func (y *yubiHSM) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
-	under, r, err := s.backup(op)
+	under, r, err := s.requireWrappingKey(op)
 	if err != nil {
 		return hsm.Object{}, err
 	}
-	b, keyType, err := s.readYubiHSMBlob(op, blob, r, a.Type)
+	b, keyType, err := s.parseYubiHSMBlob(op, blob, r, a.Type)
 	if err != nil {
 		return hsm.Object{}, err
 	}
@@ -33,26 +33,26 @@ func (y *yubiHSM) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hs
 	if err != nil {
 		return hsm.Object{}, err
 	}
-	var made *key
-	defer func() { release(made) }()
-	if err := y.dropStale(s); err != nil {
+	var created *key
+	defer func() { release(created) }()
+	if err := y.deleteStaleEntries(s); err != nil {
 		return hsm.Object{}, err
 	}
 	k := yubihsmKey(slot, keyType, binary.BigEndian.AppendUint16(nil, b.Number), a)
 	k.object.Public = b.Public
-	if err := y.admit(s, op, k, under, b); err != nil {
+	if err := y.loadIntoSlot(s, op, k, under, b); err != nil {
 		return hsm.Object{}, err
 	}
-	made = k
+	created = k
 	return k.object, nil
 }
 
-// readYubiHSMBlob parses a blob and checks it, as far as possible without the token.
-func (s *session) readYubiHSMBlob(op string, blob []byte, r record, want hsm.KeyType) (keyblob.YubiHSMBlob, hsm.KeyType, error) {
+// parseYubiHSMBlob parses a blob and checks it, as far as possible without the token.
+func (s *session) parseYubiHSMBlob(op string, blob []byte, r record, want hsm.KeyType) (keyblob.YubiHSMBlob, hsm.KeyType, error) {
 	b, err := keyblob.ParseYubiHSMBlob(blob)
-	_, card := keyblob.ParseHeader(blob)
+	_, cardErr := keyblob.ParseHeader(blob)
 	switch {
-	case !keyblob.IsYubiHSMBlob(blob) && (card == nil || keyblob.IsTokenBlob(blob)):
+	case !keyblob.IsYubiHSMBlob(blob) && (cardErr == nil || keyblob.IsTokenBlob(blob)):
 		return b, "", s.fail(op, hsm.ErrUnsupported, "another device's blob: a YubiHSM reads only what a YubiHSM has wrapped")
 	case err != nil:
 		return b, "", s.fail(op, hsm.ErrBadBlob, err.Error())
@@ -69,105 +69,105 @@ func (s *session) readYubiHSMBlob(op string, blob []byte, r record, want hsm.Key
 	return b, keyType, nil
 }
 
-// admit puts a wrapped key into its slot.
-func (y *yubiHSM) admit(s *session, op string, k *key, under wrapping, b keyblob.YubiHSMBlob) error {
-	there := s.slotsOf(k)
-	if len(there) == 0 {
+// loadIntoSlot puts a wrapped key into its slot.
+func (y *yubiHSM) loadIntoSlot(s *session, op string, k *key, under wrapping, b keyblob.YubiHSMBlob) error {
+	existing := s.slotsOf(k)
+	if len(existing) == 0 {
 		if err := s.putEntry(k); err != nil {
 			return err
 		}
-		if err := s.bring(op, k, under, b); err != nil {
-			return s.withoutEntry(k, err)
+		if err := s.unwrapAndVerify(op, k, under, b); err != nil {
+			return s.rollBackEntry(k, err)
 		}
-		y.restored(b)
+		y.markRestored(b)
 		return nil
 	}
-	h, err := s.findKey(op, there[0])
+	h, err := s.findKey(op, existing[0])
 	if err != nil {
 		return err
 	}
-	if err := s.inspectKey(held{k, h.handle}, 0, false); err != nil {
+	if err := s.inspectKey(keyHandle{k, h.handle}, 0, false); err != nil {
 		return err
 	}
-	is, err := s.fingerprint(h)
+	fingerprint, err := s.fingerprint(h)
 	switch {
 	case err != nil:
 		return err
-	case is != fingerprintOf(k.object.Type, b.Public, b.Check):
-		return s.fail(op, &hsm.ClashError{Slot: there[0]}, "")
+	case fingerprint != fingerprintOf(k.object.Type, b.Public, b.Check):
+		return s.fail(op, &hsm.ClashError{Slot: existing[0]}, "")
 	case y.isRestored(b):
 		return s.putEntry(k)
 	}
-	return y.restoreInPlace(s, op, k, h, is, under, b)
+	return y.restoreInPlace(s, op, k, h, fingerprint, under, b)
 }
 
-// withoutEntry deletes the entry of a key that did not come. If that fails, a stale entry remains.
-func (s *session) withoutEntry(k *key, cause error) error {
-	var some partialError
-	if !errors.As(cause, &some) && s.dropData(slotLabel(k.object.Slot)) != nil {
+// rollBackEntry deletes the entry of a key that did not come. If that fails, a stale entry remains.
+func (s *session) rollBackEntry(k *key, cause error) error {
+	var partial partialError
+	if !errors.As(cause, &partial) && s.deleteData(slotLabel(k.object.Slot)) != nil {
 		s.invalidateKeys()
 	}
 	return cause
 }
 
-// errRefused: the token does not unwrap this key.
-var errRefused = errors.New("the token does not accept the wrapped key")
+// errUnwrapRejected: the token does not unwrap this key.
+var errUnwrapRejected = errors.New("the token does not accept the wrapped key")
 
-// unwrapped unwraps a key. For one that it does not accept, a YubiHSM reports a device error, as if it had
+// unwrapYubiHSMKey unwraps a key. For one that it does not accept, a YubiHSM reports a device error, as if it had
 // failed itself.
-func (s *session) unwrapped(under wrapping, wrapped []byte) (pkcs11.ObjectHandle, error) {
+func (s *session) unwrapYubiHSMKey(under wrapping, wrapped []byte) (pkcs11.ObjectHandle, error) {
 	handle, err := s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, wrapped, nil)
 	if isCode(err, pkcs11.CKR_DEVICE_ERROR) {
-		if _, failed := s.module.GenerateRandom(s.handle, 1); failed == nil {
-			return 0, errRefused
+		if _, probeErr := s.module.GenerateRandom(s.handle, 1); probeErr == nil {
+			return 0, errUnwrapRejected
 		}
 	}
 	return handle, err
 }
 
-// bring unwraps a key, and proves that it is the one that the blob describes. After an error that is
+// unwrapAndVerify unwraps a key, and proves that it is the one that the blob describes. After an error that is
 // not partly, it is not in the token.
-func (s *session) bring(op string, k *key, under wrapping, b keyblob.YubiHSMBlob) error {
-	handle, err := s.unwrapped(under, b.Wrapped)
+func (s *session) unwrapAndVerify(op string, k *key, under wrapping, b keyblob.YubiHSMBlob) error {
+	handle, err := s.unwrapYubiHSMKey(under, b.Wrapped)
 	switch {
 	case isCode(err, pkcs11.CKR_ATTRIBUTE_VALUE_INVALID):
 		const text = "another program's object has the number of this key, %d (hexadecimal %04X): delete it with the vendor's tool"
 		return s.fail(op, hsm.ErrWrongState, fmt.Sprintf(text, b.Number, b.Number))
-	case err == errRefused:
+	case err == errUnwrapRejected:
 		return s.fail(op, hsm.ErrBadBlob, err.Error())
 	case isCode(err, pkcs11.CKR_DEVICE_ERROR):
 		return partialError{err}
 	case err != nil:
 		return err
 	}
-	if err = s.proveYubiHSMKey(held{k, handle}, b); err == nil {
-		err = s.inspectKey(held{k, handle}, 0, false)
+	if err = s.verifyYubiHSMKey(keyHandle{k, handle}, b); err == nil {
+		err = s.inspectKey(keyHandle{k, handle}, 0, false)
 	}
 	if err == nil {
 		return nil
 	}
-	if undone := s.module.DestroyObject(s.handle, handle); undone != nil {
-		return partialError{undone}
+	if destroyErr := s.module.DestroyObject(s.handle, handle); destroyErr != nil {
+		return partialError{destroyErr}
 	}
-	if err == errOther || refusals[codeOf(err)] != nil {
+	if err == errKeyMismatch || refusals[codeOf(err)] != nil {
 		return s.fail(op, hsm.ErrBadBlob, err.Error())
 	}
 	return err
 }
 
-// proveYubiHSMKey checks that an unwrapped key has the object number of its blob, and is the key that the
+// verifyYubiHSMKey checks that an unwrapped key has the object number of its blob, and is the key that the
 // blob describes.
-func (s *session) proveYubiHSMKey(h held, b keyblob.YubiHSMBlob) error {
-	values, err := s.get(h.handle, pkcs11.CKA_ID)
+func (s *session) verifyYubiHSMKey(h keyHandle, b keyblob.YubiHSMBlob) error {
+	values, err := s.getAttributes(h.handle, pkcs11.CKA_ID)
 	if err == nil && !bytes.Equal(values[0], h.key.id) {
-		err = errOther
+		err = errKeyMismatch
 	}
 	if err != nil || b.Type != keyblob.TypeAES {
-		return firstErr(err, s.prove(h))
+		return firstErr(err, s.verifyKeyPair(h))
 	}
 	check, err := s.checkValue(h)
 	if err == nil && check != b.Check {
-		err = errOther
+		err = errKeyMismatch
 	}
 	return err
 }
@@ -179,7 +179,7 @@ func fingerprintOf(keyType hsm.KeyType, public crypto.PublicKey, check [keyblob.
 }
 
 // fingerprint identifies a key in the token.
-func (s *session) fingerprint(h held) ([sha256.Size]byte, error) {
+func (s *session) fingerprint(h keyHandle) ([sha256.Size]byte, error) {
 	var check [keyblob.CheckSize]byte
 	var err error
 	if h.key.object.Type.Symmetric() {

@@ -41,20 +41,20 @@ func (s *Store) LookupCaller(ctx context.Context, fingerprint string) Caller {
 		}
 	}
 	var list api.Clients
-	if answer, err := s.Client.Do(ctx, api.ClientList, nil, &list); err == nil {
+	if resp, err := s.Client.Do(ctx, api.ClientList, nil, &list); err == nil {
 		for _, c := range list.Clients {
 			if c.Fingerprint == fingerprint {
-				return Caller{Fingerprint: fingerprint, Role: "client", Name: c.Name, Source: s.sourceOf(answer.Node)}
+				return Caller{Fingerprint: fingerprint, Role: "client", Name: c.Name, Source: s.describeSource(resp.Node)}
 			}
 		}
 	} else if errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
-		return s.askingClient(ctx, fingerprint)
+		return s.lookupRequester(ctx, fingerprint)
 	}
 	return Caller{Fingerprint: fingerprint}
 }
 
-// sourceOf names the node with this ID, which an answer gives as its own.
-func (s *Store) sourceOf(id string) string {
+// describeSource names the node with this ID, which an answer gives as its own.
+func (s *Store) describeSource(id string) string {
 	for _, m := range s.Members() {
 		if m.ID == id {
 			return "node " + m.Name
@@ -63,13 +63,13 @@ func (s *Store) sourceOf(id string) string {
 	return "the node that answered"
 }
 
-// askingClient finds a client among those who asked for a ceremony. An approver may not list clients.
-func (s *Store) askingClient(ctx context.Context, fingerprint string) Caller {
+// lookupRequester finds a client among those who asked for a ceremony. An approver may not list clients.
+func (s *Store) lookupRequester(ctx context.Context, fingerprint string) Caller {
 	var list api.Ceremonies
-	if answer, err := s.Client.Do(ctx, api.CeremonyList, api.CeremonyListQuery{Limit: api.MaxPage}, &list); err == nil {
+	if resp, err := s.Client.Do(ctx, api.CeremonyList, api.CeremonyListQuery{Limit: api.MaxPage}, &list); err == nil {
 		for _, c := range list.Ceremonies {
 			if by := c.AskedBy; by != nil && by.Fingerprint == fingerprint && by.Role == "client" {
-				return Caller{Fingerprint: fingerprint, Role: "client", Name: by.Name, Source: s.sourceOf(answer.Node)}
+				return Caller{Fingerprint: fingerprint, Role: "client", Name: by.Name, Source: s.describeSource(resp.Node)}
 			}
 		}
 	}

@@ -27,7 +27,7 @@ func (s *Store) Members() []api.Endpoint {
 	if s.File.Operators == nil {
 		return members
 	}
-	pending, _ := s.pending(s.File.Cluster) // Save reports the error before anything is signed
+	pending, _ := s.readPending(s.File.Cluster) // Save reports the error before anything is signed
 	for _, dropped := range pending.Dropped {
 		if !clusterfile.ContainsID(members, dropped.ID) {
 			members = append(members, dropped)
@@ -76,7 +76,7 @@ func (s *Store) Unpin(ctx context.Context, m api.Endpoint) {
 func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
 	// A whole ID comes first and must be unique: a node could list another member with that ID as its name or ID.
 	var found []api.Endpoint
-	for _, fits := range []func(api.Endpoint) bool{
+	for _, matches := range []func(api.Endpoint) bool{
 		func(m api.Endpoint) bool { return m.ID == text },
 		func(m api.Endpoint) bool { return m.Name == text },
 		func(m api.Endpoint) bool {
@@ -84,7 +84,7 @@ func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
 				len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text)
 		},
 	} {
-		found = slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return !fits(m) })
+		found = slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return !matches(m) })
 		if len(found) > 0 {
 			break
 		}

@@ -31,7 +31,7 @@ func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	if err != nil {
 		return pinned, err
 	}
-	next, err := followChain(pinned, chain)
+	next, err := verifyChain(pinned, chain)
 	if err != nil {
 		return pinned, hints.Wrap("do not trust this cluster's answers: compare with the other operators", err)
 	}
@@ -41,7 +41,7 @@ func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 		if err := s.saveOperators(); err != nil {
 			return next, err
 		}
-		s.Infof("%s: pinned set %d, %d of %d must approve", whatChanged(pinned, next), next.Number, next.Approvals,
+		s.Infof("%s: pinned set %d, %d of %d must approve", describeSetChange(pinned, next), next.Number, next.Approvals,
 			len(next.Operators))
 	}
 	return next, nil
@@ -61,9 +61,9 @@ func (s *Store) saveOperators() error {
 	return s.persist(func() error { return stored.Write(s.Path) })
 }
 
-// whatChanged says what is new in a set. A change of policy makes a new set too, with the same
+// describeSetChange says what is new in a set. A change of policy makes a new set too, with the same
 // operators.
-func whatChanged(before, after fsm.OperatorSet) string {
+func describeSetChange(before, after fsm.OperatorSet) string {
 	same := func(a, b fsm.Operator) bool { return a.Name == b.Name && a.Fingerprint() == b.Fingerprint() }
 	switch {
 	case !slices.EqualFunc(before.Operators, after.Operators, same):
@@ -74,8 +74,8 @@ func whatChanged(before, after fsm.OperatorSet) string {
 	return "the policy has changed, the operators have not"
 }
 
-// followChain verifies every change since the pinned set.
-func followChain(pinned fsm.OperatorSet, chain api.GovernChain) (fsm.OperatorSet, error) {
+// verifyChain verifies every change since the pinned set.
+func verifyChain(pinned fsm.OperatorSet, chain api.GovernChain) (fsm.OperatorSet, error) {
 	for _, link := range chain.Records {
 		approvals, err := ApprovalsFromWire(link.Approvals)
 		if err != nil {

@@ -37,7 +37,7 @@ func FuzzFollowChain(f *testing.F) {
 		if json.Unmarshal(answer, &chain) != nil {
 			return
 		}
-		set, err := followChain(pinned, chain)
+		set, err := verifyChain(pinned, chain)
 		links := len(chain.Records)
 		switch digest := set.Digest(); {
 		case err != nil:

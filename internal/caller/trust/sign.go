@@ -14,15 +14,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// cardStatement is the longest statement that stays below 256 bytes with its domain. Some OpenPGP cards sign no more
+// maxCardStatement is the longest statement that stays below 256 bytes with its domain. Some OpenPGP cards sign no more
 // with Ed25519, and gpg-agent before 2.5.2 passes no more than 476 bytes to any card.
-const cardStatement = 230
+const maxCardStatement = 230
 
 // mayExceedCard reports whether a key may be on a card that cannot sign a statement of this length.
 func mayExceedCard(key crypto.Signer, statement []byte) bool {
 	_, inAgent := key.(*client.SSHAgentKey)
 	_, signsWhole := key.Public().(ed25519.PublicKey)
-	return inAgent && signsWhole && len(statement) > cardStatement
+	return inAgent && signsWhole && len(statement) > maxCardStatement
 }
 
 // SignCeremony signs the approval or denial of a ceremony. It ends with ctx, since a key in ssh-agent may wait for
@@ -47,13 +47,13 @@ func SignCeremony(ctx context.Context, key crypto.Signer, domain fsm.Domain, c a
 // SignStatement signs a plan or an order. It does not know which builds will verify the signature, so it makes a
 // prehashed one only if ssh-agent refuses the whole statement.
 func SignStatement(
-	ctx context.Context, key crypto.Signer, domain fsm.Domain, statement []byte, say func(string, ...any),
+	ctx context.Context, key crypto.Signer, domain fsm.Domain, statement []byte, notef func(string, ...any),
 ) ([]byte, error) {
 	signature, err := secret.Await(ctx, func() ([]byte, error) { return fsm.SignMessage(key, domain, statement) })
 	if !mayExceedCard(key, statement) || !errors.Is(err, client.ErrSSHAgentRefused) {
 		return signature, err
 	}
-	say("ssh-agent refused a statement of %d bytes, which may be too long for a card: asking it to sign the hash, "+
+	notef("ssh-agent refused a statement of %d bytes, which may be too long for a card: asking it to sign the hash, "+
 		"which nodes up to 0.3.0 do not accept", len(statement))
 	return secret.Await(ctx, func() ([]byte, error) { return fsm.SignPrehashed(key, domain, statement) })
 }

@@ -42,7 +42,7 @@ func TestACardSignsStatementsOfEveryLength(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer key.Close()
-	for _, length := range []int{cardStatement, cardStatement + 1, 5000} {
+	for _, length := range []int{maxCardStatement, maxCardStatement + 1, 5000} {
 		statement := make([]byte, length)
 		signature, err := SignCeremony(t.Context(), key, fsm.DomainApproval,
 			api.Ceremony{Open: statement, TakesPrehashed: true})

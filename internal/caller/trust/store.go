@@ -34,14 +34,14 @@ type Store struct {
 	Infof, Notef func(format string, args ...any)
 	Busy         func(what string) (done func())
 
-	accepted []api.Endpoint // used without a Path; nil until the members first change
-	removed  []api.Endpoint // by the caller: see Unpin
-	reported uint64         // the incarnation of the last list that Save has seen
+	accepted        []api.Endpoint // used without a Path; nil until the members first change
+	removed         []api.Endpoint // by the caller: see Unpin
+	seenIncarnation uint64         // the incarnation of the last list that Save has seen
 }
 
 // Incarnation returns that of the cluster file, or the later one of a list that Save has refused only because members
 // are gone. So a plan that removes the members lost in a recovery can be reviewed before their pins are dropped.
-func (s *Store) Incarnation() uint64 { return max(s.File.Cluster.Incarnation, s.reported, 1) }
+func (s *Store) Incarnation() uint64 { return max(s.File.Cluster.Incarnation, s.seenIncarnation, 1) }
 
 // ErrMemberGone means that a member of an operator's cluster file is missing from a node's list.
 var ErrMemberGone = errors.New("is no longer a member, or has another key")
@@ -100,14 +100,14 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	}
 	defer s.lock()()
 	stored := s.storedFile()
-	pending, err := s.pending(stored.Cluster)
+	pending, err := s.readPending(stored.Cluster)
 	if err != nil && !s.TrustRemovals {
 		return err
 	}
 	if cluster.OlderThan(stored.Cluster) { // another program was faster
 		cluster = stored.Cluster
 	}
-	s.reported = cluster.Incarnation
+	s.seenIncarnation = cluster.Incarnation
 	before := slices.Concat(pending.Dropped, clusterfile.SubtractMembers(stored.Cluster.Members, pending.Dropped))
 	if stored.Operators != nil && !s.TrustRemovals {
 		expected := s.Client.FollowKeys(ctx, clusterfile.SubtractMembers(before, s.removed), cluster.Members)
@@ -125,7 +125,7 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	if err := s.persist(func() error { return s.write(ctx, stored, cluster) }); err != nil {
 		return err
 	}
-	s.noteAdded(cluster)
+	s.reportAdded(cluster)
 	if s.TrustRemovals {
 		_, gone := memberChanges(clusterfile.SubtractMembers(pending.Dropped, known), cluster.Members)
 		for _, text := range gone {
@@ -141,7 +141,7 @@ func (s *Store) write(ctx context.Context, stored client.ClusterFile, cluster ap
 	if s.Path == "" {
 		return nil
 	}
-	if err := (clusterfile.Pending{Unconfirmed: s.unconfirmed(ctx, cluster)}).Write(s.Path, cluster); err != nil {
+	if err := (clusterfile.Pending{Unconfirmed: s.unconfirmedMembers(ctx, cluster)}).Write(s.Path, cluster); err != nil {
 		return err
 	}
 	if reflect.DeepEqual(cluster, stored.Cluster) {
@@ -178,7 +178,7 @@ func (s *Store) lock() (unlock func()) {
 	return clusterfile.Lock(s.Path)
 }
 
-func (s *Store) pending(cluster api.Cluster) (clusterfile.Pending, error) {
+func (s *Store) readPending(cluster api.Cluster) (clusterfile.Pending, error) {
 	if s.Path == "" {
 		return clusterfile.Pending{}, nil
 	}
@@ -195,9 +195,9 @@ func (s *Store) storedFile() client.ClusterFile {
 	return *s.File
 }
 
-// unconfirmed returns the members of a list that too few nodes have named. Without that mark, members
+// unconfirmedMembers returns the members of a list that too few nodes have named. Without that mark, members
 // that one node has invented could outvote the others.
-func (s *Store) unconfirmed(ctx context.Context, cluster api.Cluster) []api.Endpoint {
+func (s *Store) unconfirmedMembers(ctx context.Context, cluster api.Cluster) []api.Endpoint {
 	confirmed := s.Client.Pins().Confirmed()
 	if s.TrustRemovals || len(confirmed) == 0 || confirmed[0].ID == "" { // the client has no cluster file, as on a socket
 		return nil
@@ -208,26 +208,26 @@ func (s *Store) unconfirmed(ctx context.Context, cluster api.Cluster) []api.Endp
 // ReportAddedMembers names the members that the client has added to the cluster file.
 func (s *Store) ReportAddedMembers() {
 	if pins := s.Client.Pins(); !errors.Is(pins.Warning, clusterfile.ErrNotSaved) {
-		s.noteAdded(pins.Cluster)
+		s.reportAdded(pins.Cluster)
 	}
 }
 
-// noteAdded names the members that the session's cluster file lacked.
-func (s *Store) noteAdded(cluster api.Cluster) {
-	came, _ := memberChanges(s.File.Cluster.Members, cluster.Members)
-	for _, text := range came {
+// reportAdded names the members that the session's cluster file lacked.
+func (s *Store) reportAdded(cluster api.Cluster) {
+	added, _ := memberChanges(s.File.Cluster.Members, cluster.Members)
+	for _, text := range added {
 		s.Notef("new in the cluster file: %s", text)
 	}
 }
 
 // memberChanges names the members that came and went. A member whose key changed is in both
 // lists.
-func memberChanges(before, after []api.Endpoint) (came, gone []string) {
+func memberChanges(before, after []api.Endpoint) (added, gone []string) {
 	for _, m := range clusterfile.SubtractMembers(after, before) {
-		came = append(came, describe.Member(m))
+		added = append(added, describe.Member(m))
 	}
 	for _, m := range clusterfile.SubtractMembers(before, after) {
 		gone = append(gone, describe.Member(m))
 	}
-	return came, gone
+	return added, gone
 }
