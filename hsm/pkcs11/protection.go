@@ -91,7 +91,7 @@ func isGone(err error) bool {
 	return lostCodes[code] || deviceFaultCodes[code] || code == pkcs11.CKR_OBJECT_HANDLE_INVALID
 }
 
-// getAvailable is like get, but returns a nil value for each attribute that the token refuses to report.
+// getAvailable is like getAttributes, but returns nil for each attribute that the token refuses to report.
 func (s *session) getAvailable(object pkcs11.ObjectHandle, kinds ...uint) ([][]byte, error) {
 	values, err := s.getAttributes(object, kinds...)
 	if err == nil || isGone(err) {

@@ -10,25 +10,28 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// record is what the token keeps about its DKEK, in a public data object, so that the token's
-// state can be read without a login. On a token that its owner keeps and that has no data objects,
-// the record is in the label of a key. It is trusted only as far as the wrapping key confirms it.
+// record is the metadata that the driver stores in a token about its DKEK. It is normally a public data
+// object, so that the token's state can be read without a login. An owner-managed token without data
+// objects stores it in the label of a key. A public record can be forged without the PIN, so
+// requireWrappingKey verifies it against the wrapping key.
+//
+// There are two encodings. Sizes are in bytes, and KCV is the DKEK's key check value.
 //
 //	01 | number of shares (1) | flags (1) | KCV (8) | check, to the end
 //	02 | number of shares (1) | flags (1) | KCV (8) | length (1) | label | check, to the end
 type record struct {
-	label             string // for a token whose own label does not change; else empty
-	shares            int    // 0: there is none
-	complete, trusted bool   // the DKEK is complete; only an SO could have made the wrapping key
-	confined          bool   // keys leave under no other key, even with the PIN
+	label             string // the device's label if the token's own label must not change, otherwise empty
+	shares            int    // the number of DKEK shares; 0 means that the token has no record
+	complete, trusted bool   // all shares were imported; the security officer marked the wrapping key as trusted
+	confined          bool   // even with the PIN, keys cannot be exported under another wrapping key
 	kcv               hsm.KCV
-	check             []byte // checkKey wrapped under the wrapping key; a YubiHSM has none
+	check             []byte // checkKey wrapped under the wrapping key; empty in a YubiHSM
 }
 
 const (
 	recordName            = "keycustodian"
 	recordVersion         = 1
-	recordVersionLabelled = 2 // has a label
+	recordVersionLabelled = 2
 	flagComplete          = 1
 	flagTrusted           = 2
 	flagConfined          = 4
@@ -54,11 +57,14 @@ func (r record) encode() []byte {
 	return append(out, r.check...)
 }
 
+// parseRecord reverses record.encode. The result's check shares b's memory.
 func parseRecord(b []byte) (r record, ok bool) {
 	if len(b) < recordHeaderSize || b[0] != recordVersion && b[0] != recordVersionLabelled || b[1] == 0 {
 		return record{}, false
 	}
-	r = record{shares: int(b[1]), complete: b[2]&flagComplete != 0, trusted: b[2]&flagTrusted != 0, confined: b[2]&flagConfined != 0, check: b[recordHeaderSize:]}
+
+	r = record{shares: int(b[1]), complete: b[2]&flagComplete != 0, trusted: b[2]&flagTrusted != 0,
+		confined: b[2]&flagConfined != 0, check: b[recordHeaderSize:]}
 	copy(r.kcv[:], b[3:])
 	if b[0] == recordVersionLabelled {
 		if len(r.check) == 0 || len(r.check) < 1+int(r.check[0]) {
@@ -87,7 +93,8 @@ func recordTemplate() []*pkcs11.Attribute {
 	}
 }
 
-// recordKeyTemplate describes the key that has a record in its label. Its value is not secret.
+// recordKeyTemplate identifies the dummy key whose label holds the record in a token without data objects.
+// The key's value is not secret.
 func recordKeyTemplate() []*pkcs11.Attribute {
 	return []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_TOKEN, true),
@@ -95,7 +102,7 @@ func recordKeyTemplate() []*pkcs11.Attribute {
 	}
 }
 
-// findRecords returns the objects that have a record, and its bytes.
+// findRecords returns the objects that hold a record, and the encoded record of each.
 func (s *session) findRecords() (objects []pkcs11.ObjectHandle, contents [][]byte, err error) {
 	add := func(template []*pkcs11.Attribute, value uint) error {
 		found, err := s.find(0, template...)
@@ -112,22 +119,25 @@ func (s *session) findRecords() (objects []pkcs11.ObjectHandle, contents [][]byt
 	if !s.options.Initialised || s.traits.privateRecord || err != nil && !isTemplateError(err) {
 		return objects, contents, err
 	}
+
+	// An owner-managed token may store the record in the label of a key instead.
 	dataCount := len(contents)
 	err = add(recordKeyTemplate(), pkcs11.CKA_LABEL)
 	for i := dataCount; i < len(contents); i++ {
-		contents[i], _ = base64.RawURLEncoding.DecodeString(string(contents[i])) // parseRecord refuses what is none
+		contents[i], _ = base64.RawURLEncoding.DecodeString(string(contents[i])) // parseRecord validates it
 	}
 	return objects, contents, err
 }
 
-// record reads the token's record, and caches it. A token may have no data objects, or show none
-// without a login: then there is no record, as far as this session knows.
+// record returns the token's record, or the zero record if none is visible: a token may not support data
+// objects, or may hide them until the user logs in. The result is cached unless a record could be hidden.
 func (s *session) record() (record, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.cachedRecord != nil {
 		return *s.cachedRecord, nil
 	}
+
 	_, contents, err := s.findRecords()
 	hidden := isTemplateError(err) || !s.loggedIn && isCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN)
 	if err != nil && !hidden {
@@ -136,7 +146,7 @@ func (s *session) record() (record, error) {
 	best := record{}
 	for _, content := range contents {
 		if r, ok := parseRecord(content); ok && !best.complete {
-			best = r // an interruption may leave two: the complete one counts
+			best = r // an interrupted writeRecord can leave two records; prefer the complete one
 		}
 	}
 	if s.loggedIn && !hidden || best.shares > 0 {
@@ -145,22 +155,27 @@ func (s *session) record() (record, error) {
 	return best, nil
 }
 
-// writeRecord writes a record and then removes the earlier ones.
+// writeRecord stores and caches r. It deletes the previous records only after the write, so that an
+// interruption does not leave the token without a record.
 func (s *session) writeRecord(r record) error {
 	previous, _, err := s.findRecords()
 	if err != nil {
 		return err
 	}
-	template := append(recordTemplate(), attribute(pkcs11.CKA_PRIVATE, s.traits.privateRecord), attribute(pkcs11.CKA_VALUE, r.encode()))
+	template := append(recordTemplate(),
+		attribute(pkcs11.CKA_PRIVATE, s.traits.privateRecord), attribute(pkcs11.CKA_VALUE, r.encode()))
 	written, err := s.module.CreateObject(s.handle, template)
 	if s.options.Initialised && !s.traits.privateRecord && isTemplateError(err) {
+		// The token does not support data objects, so fall back to the label of a key.
 		written, err = s.module.CreateObject(s.handle, append(recordKeyTemplate(),
 			attribute(pkcs11.CKA_LABEL, base64.RawURLEncoding.EncodeToString(r.encode())),
-			attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_VALUE, []byte(checkKey))))
+			attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES), attribute(pkcs11.CKA_PRIVATE, true),
+			attribute(pkcs11.CKA_VALUE, []byte(checkKey))))
 	}
 	if err != nil {
 		return err
 	}
+
 	for _, object := range previous {
 		if object == written { // NSS overwrites a key that has the same CKA_ID
 			continue

@@ -10,36 +10,37 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// session is one of the token's sessions, used by one operation at a time. The handles that it
-// has found are valid until it is closed.
+// session is a PKCS#11 session, which one operation uses at a time. It caches the object handles that it
+// has looked up.
 type session struct {
 	*token
 	handle    pkcs11.SessionHandle
 	keys      map[hsm.Slot]keyHandle
 	wrapping  wrapping
-	inTrial   bool // its new keys are session objects, and are public unless the user is logged in
-	holdsLock bool // it has locked the token's objects, see token.objects
+	inTrial   bool // new keys are temporary session objects, and are public unless the user is logged in
+	holdsLock bool // the session holds the token.objects lock
 }
 
-// keyHandle is a session's handle on a key. It is valid for this key only: a module may reuse the
-// handle of a deleted key.
+// keyHandle pairs a key with a session's handle for it. A module may reuse the handle of a deleted key, so
+// a cached handle is valid only while its slot still holds the same key.
 type keyHandle struct {
 	key    *key
 	handle pkcs11.ObjectHandle
 }
 
-// pool has the sessions that no operation uses.
+// pool limits the number of concurrent sessions, and retains idle ones for reuse.
 type pool struct {
-	inUse      chan struct{} // one entry for each session in use
+	inUse      chan struct{} // a semaphore with one entry for each session in use
 	free       chan *session
-	anchorOnly bool // the token allows only one session: operations use the anchor
+	anchorOnly bool // the token allows only one session, so operations use token.anchor
 }
 
+// newPool returns an empty pool that respects the token's session limits.
 func newPool(info pkcs11.TokenInfo) pool {
 	size := uint(maxSessions)
 	for _, limit := range []uint{info.MaxSessionCount, info.MaxRwSessionCount} {
 		if limit != pkcs11.CK_EFFECTIVELY_INFINITE && limit != pkcs11.CK_UNAVAILABLE_INFORMATION {
-			size = min(size, limit-1) // without the anchor
+			size = min(size, limit-1) // token.anchor takes one session
 		}
 	}
 	anchorOnly := size == 0
@@ -51,8 +52,9 @@ func (t *token) openSession() (pkcs11.SessionHandle, error) {
 	return t.module.OpenSession(t.slot, pkcs11.CKF_SERIAL_SESSION|pkcs11.CKF_RW_SESSION)
 }
 
-// withSession calls do with a session. After an error the session is closed, because its state is
-// unknown.
+// withSession calls do with a session from the pool, waiting for one if necessary. op names the operation in
+// errors, and changes specifies whether do can modify the token's objects. If do fails, the session is
+// discarded because its state is unknown, and the error is converted by classifyError.
 func (t *token) withSession(op string, changes bool, do func(*session) error) error {
 	if t.lost.Load() {
 		return errClosed
@@ -63,10 +65,11 @@ func (t *token) withSession(op string, changes bool, do func(*session) error) er
 	if err != nil {
 		return t.classifyError(op, false, err)
 	}
+
 	if err := s.run(changes, do); err != nil {
 		t.discardSession(s, err)
 		var code pkcs11.Error
-		if changes && errors.As(err, &code) { // the token may have changed, whatever the code: list it again
+		if changes && errors.As(err, &code) { // the token may have changed, whatever the return code
 			t.invalidateKeys()
 		}
 		return t.classifyError(op, changes, err)
@@ -75,8 +78,8 @@ func (t *token) withSession(op string, changes bool, do func(*session) error) er
 	return nil
 }
 
-// run calls do. If the token is SoftHSM, a call that changes objects locks them. With
-// traits.exclusiveChanges it also waits for all other calls.
+// run calls do, and holds the token.objects lock meanwhile if the token needs that. In SoftHSM, a change excludes
+// other changes and searches. With traits.exclusiveChanges, a change excludes all other operations.
 func (s *session) run(changes bool, do func(*session) error) error {
 	switch {
 	case changes && (s.implementation == implSoftHSM || s.traits.exclusiveChanges):
@@ -93,6 +96,7 @@ func (s *session) run(changes bool, do func(*session) error) error {
 	return do(s)
 }
 
+// acquireSession returns an idle session or a new one. The caller must have added an entry to pool.inUse.
 func (t *token) acquireSession() (*session, error) {
 	select {
 	case s := <-t.pool.free:
@@ -109,8 +113,8 @@ func (t *token) acquireSession() (*session, error) {
 	return &session{token: t, handle: handle, keys: map[hsm.Slot]keyHandle{}}, nil
 }
 
-// discardSession closes a session after an error. If it is the only one, the login ends with it, so it
-// stays open unless the module reported the error.
+// discardSession closes a session after an error. Closing the token's only session also ends the login, so
+// such a session is closed only if the error came from the module. The token must then be reopened.
 func (t *token) discardSession(s *session, err error) {
 	var code pkcs11.Error
 	if t.pool.anchorOnly && !errors.As(err, &code) {
@@ -122,8 +126,8 @@ func (t *token) discardSession(s *session, err error) {
 	}
 }
 
-// closeIdleSessions closes the free sessions, since a logout invalidates their handles on private
-// objects. No other operation runs meanwhile.
+// closeIdleSessions empties the pool. It is needed at a logout, which invalidates the cached handles of
+// private objects. No other operation may be running.
 func (t *token) closeIdleSessions() {
 	for {
 		select {
@@ -137,7 +141,8 @@ func (t *token) closeIdleSessions() {
 	}
 }
 
-// readLockObjects prevents changes of SoftHSM's objects until end is called.
+// readLockObjects blocks changes to SoftHSM's objects until unlock is called. It does nothing for other
+// tokens, or if the session already holds the lock.
 func (s *session) readLockObjects() (unlock func()) {
 	if s.implementation != implSoftHSM || s.holdsLock {
 		return func() {}
@@ -150,7 +155,8 @@ func (s *session) readLockObjects() (unlock func()) {
 	}
 }
 
-// find returns up to most objects that have these attributes; 0 is all.
+// find returns the objects that match template. It stops once it has at least limit objects, but reads them
+// in batches and so may return more. A limit of 0 means no limit.
 func (s *session) find(limit int, template ...*pkcs11.Attribute) (found []pkcs11.ObjectHandle, err error) {
 	defer s.readLockObjects()()
 	if err := s.module.FindObjectsInit(s.handle, template); err != nil {
@@ -169,7 +175,7 @@ func (s *session) find(limit int, template ...*pkcs11.Attribute) (found []pkcs11
 	return found, s.module.FindObjectsFinal(s.handle)
 }
 
-// getAttributes reads attributes of an object.
+// getAttributes returns the values of an object's attributes, in the order of types.
 func (s *session) getAttributes(object pkcs11.ObjectHandle, types ...uint) ([][]byte, error) {
 	template := make([]*pkcs11.Attribute, len(types))
 	for i, t := range types {

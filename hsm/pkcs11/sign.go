@@ -23,10 +23,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// hashAvailable reports whether h is a hash that this program has.
+// hashAvailable reports whether h is a valid hash function that is linked into the program.
 func hashAvailable(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && h.Available() }
 
-// withKey calls do with the key in a slot.
+// withKey calls do with a session and the key in slot. The user must be logged in.
 func (t *token) withKey(op string, slot hsm.Slot, do func(*session, keyHandle) error) error {
 	return t.withLogin(op, false, func(s *session) error {
 		h, err := s.findKey(op, slot)
@@ -46,7 +46,7 @@ func (t *token) signWithSlot(slot hsm.Slot, input []byte, o hsm.SignOptions) (si
 	return signature, err
 }
 
-// sign signs a digest, or a message with Ed25519 and HMAC.
+// sign signs input, which is the whole message for an Ed25519 or HMAC key, and otherwise a digest.
 func (s *session) sign(op string, h keyHandle, input []byte, o hsm.SignOptions) ([]byte, error) {
 	if h.key.object.Type.Family() == hsm.FamilyHMAC {
 		return s.hmac(op, h, input, o)
@@ -66,8 +66,10 @@ func (s *session) sign(op string, h keyHandle, input []byte, o hsm.SignOptions) 
 		if err != nil {
 			return nil, err
 		}
+		// The token returns r and s concatenated, whereas callers expect ASN.1.
 		half := len(raw) / 2
-		return asn1.Marshal(struct{ R, S *big.Int }{new(big.Int).SetBytes(raw[:half]), new(big.Int).SetBytes(raw[half:])})
+		return asn1.Marshal(struct{ R, S *big.Int }{
+			new(big.Int).SetBytes(raw[:half]), new(big.Int).SetBytes(raw[half:])})
 	case ed25519.PublicKey:
 		if o.Scheme != hsm.EdDSA || o.Hash != 0 {
 			return nil, s.fail(op, hsm.ErrBadInput, "an Ed25519 key signs a message with scheme ed25519 and no hash")
@@ -79,6 +81,7 @@ func (s *session) sign(op string, h keyHandle, input []byte, o hsm.SignOptions) 
 	return nil, s.fail(op, hsm.ErrBadInput, "this key does not sign")
 }
 
+// callSign calls C_SignInit and C_Sign.
 func (s *session) callSign(h keyHandle, m []*pkcs11.Mechanism, input []byte) ([]byte, error) {
 	if err := s.module.SignInit(s.handle, m, h.handle); err != nil {
 		return nil, err
@@ -86,9 +89,10 @@ func (s *session) callSign(h keyHandle, m []*pkcs11.Mechanism, input []byte) ([]
 	return s.module.Sign(s.handle, input)
 }
 
-// signRSA uses raw RSA if the token has it, so that the token need not know the hash. Other
-// tokens pad by themselves, with the hashes that they know.
-func (s *session) signRSA(op string, h keyHandle, public *rsa.PublicKey, input []byte, o hsm.SignOptions) ([]byte, error) {
+// signRSA signs with an RSA key. If the token supports raw RSA (CKM_RSA_X_509), the driver applies the
+// padding, so the token need not support the hash. Otherwise the token applies the padding.
+func (s *session) signRSA(op string, h keyHandle, public *rsa.PublicKey, input []byte,
+	o hsm.SignOptions) ([]byte, error) {
 	var padded []byte
 	var err error
 	switch {
@@ -104,17 +108,19 @@ func (s *session) signRSA(op string, h keyHandle, public *rsa.PublicKey, input [
 		return nil, s.fail(op, hsm.ErrBadInput, err.Error())
 	case s.hasMechanism(pkcs11.CKM_RSA_X_509):
 		return s.callSign(h, mechanism(pkcs11.CKM_RSA_X_509, nil), padded)
-	case o.Scheme == hsm.PKCS1v15: // the token adds 00 01 FF.. 00
+	case o.Scheme == hsm.PKCS1v15: // strip the prefix 00 01 FF.. 00, which the token adds itself
 		return s.callSign(h, mechanism(pkcs11.CKM_RSA_PKCS, nil), padded[2+bytes.IndexByte(padded[2:], 0)+1:])
 	}
 	names, known := hashMechanisms[o.Hash]
 	if !known {
 		return nil, s.fail(op, hsm.ErrUnsupported, "this token does not sign with this hash")
 	}
-	return s.callSign(h, mechanism(pkcs11.CKM_RSA_PKCS_PSS, pkcs11.NewPSSParams(names.hash, names.mgf, uint(o.Hash.Size()))), input)
+	return s.callSign(h,
+		mechanism(pkcs11.CKM_RSA_PKCS_PSS, pkcs11.NewPSSParams(names.hash, names.mgf, uint(o.Hash.Size()))), input)
 }
 
-// hashMechanisms maps a hash to the names of the hash and of its MGF1 in PSS and OAEP.
+// hashMechanisms maps a hash to the PKCS#11 identifiers that PSS and OAEP need: those of the hash itself
+// and of its mask generation function (MGF1).
 var hashMechanisms = map[crypto.Hash]struct{ hash, mgf uint }{
 	crypto.SHA1:   {pkcs11.CKM_SHA_1, pkcs11.CKG_MGF1_SHA1},
 	crypto.SHA224: {pkcs11.CKM_SHA224, pkcs11.CKG_MGF1_SHA224},
@@ -123,6 +129,7 @@ var hashMechanisms = map[crypto.Hash]struct{ hash, mgf uint }{
 	crypto.SHA512: {pkcs11.CKM_SHA512, pkcs11.CKG_MGF1_SHA512},
 }
 
+// decrypt decrypts with the RSA key in slot. If the token supports raw RSA, the driver removes the padding.
 func (t *token) decrypt(slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) (message []byte, err error) {
 	const op = "decrypt"
 	err = t.withKey(op, slot, func(s *session, h keyHandle) error {
@@ -141,6 +148,7 @@ func (t *token) decrypt(slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) 
 			message, err = s.decryptPadded(op, h, ciphertext, o)
 			return err
 		}
+
 		raw, err := s.callDecrypt(h, mechanism(pkcs11.CKM_RSA_X_509, nil), ciphertext)
 		if err != nil {
 			return err
@@ -160,12 +168,13 @@ func (t *token) decrypt(slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) 
 		if !ok {
 			return s.fail(op, hsm.ErrDecryption, "")
 		}
-		message = bytes.Clone(message)
+		message = bytes.Clone(message) // message points into padded, which is about to be wiped
 		return nil
 	})
 	return message, err
 }
 
+// callDecrypt calls C_DecryptInit and C_Decrypt.
 func (s *session) callDecrypt(h keyHandle, m []*pkcs11.Mechanism, ciphertext []byte) ([]byte, error) {
 	if err := s.module.DecryptInit(s.handle, m, h.handle); err != nil {
 		return nil, err
@@ -173,7 +182,7 @@ func (s *session) callDecrypt(h keyHandle, m []*pkcs11.Mechanism, ciphertext []b
 	return s.module.Decrypt(s.handle, ciphertext)
 }
 
-// decryptPadded leaves the padding to the token.
+// decryptPadded decrypts in a token without raw RSA, which checks and removes the padding itself.
 func (s *session) decryptPadded(op string, h keyHandle, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
 	m := mechanism(pkcs11.CKM_RSA_PKCS, nil)
 	if o.Scheme == hsm.OAEP {
@@ -181,10 +190,11 @@ func (s *session) decryptPadded(op string, h keyHandle, ciphertext []byte, o hsm
 		if !known {
 			return nil, s.fail(op, hsm.ErrUnsupported, "this token does not decrypt with this hash")
 		}
-		m = mechanism(pkcs11.CKM_RSA_PKCS_OAEP, pkcs11.NewOAEPParams(names.hash, names.mgf, pkcs11.CKZ_DATA_SPECIFIED, o.Label))
+		m = mechanism(pkcs11.CKM_RSA_PKCS_OAEP,
+			pkcs11.NewOAEPParams(names.hash, names.mgf, pkcs11.CKZ_DATA_SPECIFIED, o.Label))
 	}
 	message, err := s.callDecrypt(h, m, ciphertext)
-	if isCode(err, pkcs11.CKR_GENERAL_ERROR) { // SoftHSM's answer to wrong padding
+	if isCode(err, pkcs11.CKR_GENERAL_ERROR) { // SoftHSM reports invalid padding with this code
 		return nil, s.fail(op, hsm.ErrDecryption, "")
 	}
 	return message, err

@@ -11,9 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// diagnoseStorage returns ErrStorage if the token refused to store an object but accepts the same object
-// for a session. Modules report a full disk only as a failed function, as they do many other
-// errors.
+// diagnoseStorage checks whether err, a failure to create a persistent object, was caused by the token's
+// storage. Modules report a full disk with the same generic code as many other errors. Unless the code has
+// a known meaning, diagnoseStorage calls createInSession to create the same objects in memory. If that
+// works, it returns an error that wraps hsm.ErrStorage. Otherwise it returns err.
 func (s *session) diagnoseStorage(err error, createInSession func() ([]pkcs11.ObjectHandle, error)) error {
 	var code pkcs11.Error
 	if !errors.As(err, &code) || refusals[code] != nil || lostCodes[code] || deviceFaultCodes[code] || code == pkcs11.CKR_HOST_MEMORY {
@@ -24,12 +25,13 @@ func (s *session) diagnoseStorage(err error, createInSession func() ([]pkcs11.Ob
 		return err
 	}
 	for _, object := range objects {
-		_ = s.module.DestroyObject(s.handle, object) // otherwise it is deleted with the session
+		_ = s.module.DestroyObject(s.handle, object) // if this fails, the object is deleted with the session
 	}
-	return fmt.Errorf("%w: the token can make the object but not store it (the disk of a software token may be full): %w", hsm.ErrStorage, err)
+	return fmt.Errorf("%w: the token can make the object but not store it (the disk of a software token may be full): %w",
+		hsm.ErrStorage, err)
 }
 
-// sessionTemplate returns the template for the same object that only lives as long as the session.
+// sessionTemplate returns a copy of template for a session object, which exists only until its session closes.
 func sessionTemplate(template []*pkcs11.Attribute) []*pkcs11.Attribute {
 	out := []*pkcs11.Attribute{attribute(pkcs11.CKA_TOKEN, false)}
 	for _, a := range template {

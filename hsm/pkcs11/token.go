@@ -22,41 +22,41 @@ type token struct {
 	// These fields are set by openToken.
 	options          Options
 	module           *pkcs11.Ctx
-	slot             uint // the module's slot that has the token; not an hsm.Slot
+	slot             uint // the PKCS#11 slot ID, not an hsm.Slot
 	serial           string
 	noSerial         bool // the token reports no serial, so it is found by its label
 	implementation   implementation
-	software         bool // the token keeps its keys in files of its host
-	recordsArePublic bool // with Options.Initialised: the record can be read without a login
+	software         bool // the token is known to store its keys in ordinary files
+	recordsArePublic bool // the token is owner-managed, and its record can be read without a login
 	pins             pinLimits
 	mechanisms       map[uint]pkcs11.MechanismInfo
 	types            []hsm.KeyType // the types that the token can both generate and restore from a blob
 	vendor           vendor
-	traits           traits // of vendor
+	traits           traits // the vendor's traits, adjusted for the implementation
 
 	anchor         pkcs11.SessionHandle // stays open, because a module logs out when its last session closes
 	pool           pool
 	loggedIn       bool
 	lost           atomic.Bool // the connection is broken, and the token must be opened again
-	shortTemplates atomic.Bool // the token refuses templates that list what a key may not do: see usageAttributes
+	shortTemplates atomic.Bool // the token rejects templates with forbidden usages; see usageAttributes
 
-	hiddenKeys atomic.Int64 // for hsm.Info
+	hiddenKeys atomic.Int64 // the number of other programs' keys that the last listing omitted
 
-	// objects keeps changes of objects apart from other calls, for the tokens that need it: see
-	// session.run. SoftHSM 2.6 reads its folder again for each search, and mistakes an object that
-	// another thread is writing for a duplicate or a broken one.
+	// objects serialises changes to objects with other calls, for the tokens that need it (see session.run).
+	// For example, SoftHSM 2.6 rereads its directory for each search, and mistakes an object that another
+	// thread is writing for a duplicate or a corrupt one.
 	objects sync.RWMutex
 
-	// mu guards the cache of the token's content.
+	// mu guards the following fields, which cache the token's contents.
 	mu            sync.Mutex
-	known         map[hsm.Slot]*key   // the object in each slot; nil: the token must be listed first
+	known         map[hsm.Slot]*key   // the object in each slot; nil if the token must be listed first
 	orphanPublics map[hsm.Slot][]byte // CKA_ID of each public key that has no private key
 	reserved      map[hsm.Slot]bool   // slots for which a key is being generated or unwrapped
-	cachedRecord  *record             // nil: the record must be read first
+	cachedRecord  *record             // nil if the record must be read first
 	changes       int                 // counts changes of known, so that a listing that overlaps one is not cached
 }
 
-// openToken finds a token in a module that was just initialised, and finds out what it can do.
+// openToken finds the token that o selects in a freshly initialised module, and probes its capabilities.
 func openToken(module *pkcs11.Ctx, o Options) (*token, error) {
 	slot, err := findToken(module, o)
 	if err != nil {
@@ -67,8 +67,9 @@ func openToken(module *pkcs11.Ctx, o Options) (*token, error) {
 		return nil, fmt.Errorf("C_GetTokenInfo: %w: %v", hsm.ErrGone, err)
 	}
 	t := &token{
-		options: o, module: module, slot: slot, serial: serialOf(slot, info), noSerial: trimPadding(info.SerialNumber) == "",
-		implementation: implementationOf(info), pins: pinLimitsOf(info), pool: newPool(info), reserved: map[hsm.Slot]bool{},
+		options: o, module: module, slot: slot, serial: serialOf(slot, info),
+		noSerial: trimPadding(info.SerialNumber) == "", implementation: implementationOf(info),
+		pins: pinLimitsOf(info), pool: newPool(info), reserved: map[hsm.Slot]bool{},
 	}
 	t.software = t.implementation != ""
 	if t.serial == "" {
@@ -84,7 +85,7 @@ func openToken(module *pkcs11.Ctx, o Options) (*token, error) {
 	return t, nil
 }
 
-// probe reads the token's mechanisms. They determine its vendor and its key types.
+// probe reads the token's mechanisms (its algorithms), and derives its vendor, traits and key types from them.
 func (t *token) probe() error {
 	list, err := t.module.GetMechanismList(t.slot)
 	if err != nil {
@@ -96,6 +97,7 @@ func (t *token) probe() error {
 			t.mechanisms[m.Mechanism] = info
 		}
 	}
+
 	t.vendor = t.detectVendor()
 	t.traits = t.implementation.adjustTraits(t.vendor.traits())
 	if !t.canWrap() {
@@ -109,9 +111,9 @@ func (t *token) probe() error {
 	return nil
 }
 
-// offersType reports whether a type for which the token has a mechanism belongs in its capabilities. A mechanism specifies
-// sizes but no curves, so a generic curve needs an enrolment or a trial. So does Ed25519, whose keys SoftHSM 2.6
-// generates but cannot wrap.
+// offersType reports whether to advertise a key type for which the token has a mechanism. A mechanism lists
+// key sizes but no curves, so a less common ("generic") curve must be tested, either here or during the
+// device's enrolment. The same applies to Ed25519, whose keys SoftHSM 2.6 generates but cannot wrap.
 func (t *token) offersType(keyType hsm.KeyType) bool {
 	switch {
 	case t.options.Types != nil:
@@ -124,10 +126,10 @@ func (t *token) offersType(keyType hsm.KeyType) bool {
 
 func (t *token) hasMechanism(mechanism uint) bool { _, has := t.mechanisms[mechanism]; return has }
 
-// canWrap reports whether the token has a mechanism to wrap keys. Without one, no key can have a backup.
+// canWrap reports whether the token has a key wrapping mechanism. Without one, keys cannot be backed up.
 func (t *token) canWrap() bool { return slices.ContainsFunc(t.traits.wrapMechanisms, t.hasMechanism) }
 
-// slots returns how many keys of the host the token may hold.
+// slots returns the maximum number of keys that the host may store in the token.
 func (t *token) slots() int { return min(t.options.slots(), t.traits.maxSlots) }
 
 // canGenerate reports whether the token has a mechanism that generates keys of this type and size.
@@ -136,11 +138,12 @@ func (t *token) canGenerate(keyType hsm.KeyType) bool {
 		return false
 	}
 	generator, known := generators[keyType.Family()]
-	if hash := keytype.ByName(keyType).Hash; !known || hash != 0 && !(t.hasMechanism(hmacs[hash]) && t.hasMechanism(hmacs[crypto.SHA256])) { // SHA-256 proves each HMAC key
+	// An HMAC key also needs HMAC-SHA-256, with which it is verified whatever its own hash is.
+	if hash := keytype.ByName(keyType).Hash; !known || hash != 0 && !(t.hasMechanism(hmacs[hash]) && t.hasMechanism(hmacs[crypto.SHA256])) {
 		return false
 	}
 	info, has := t.mechanisms[generator]
-	// The range of sizes is not checked for symmetric keys, where some modules give bytes and others bits.
+	// Symmetric key sizes are not checked, because some modules report them in bytes and others in bits.
 	if !has || keyType.Symmetric() || keyType == hsm.Ed25519 {
 		return has
 	}
@@ -148,8 +151,8 @@ func (t *token) canGenerate(keyType hsm.KeyType) bool {
 	return info.MaxKeySize == 0 || info.MinKeySize <= bits && bits <= info.MaxKeySize
 }
 
-// tryCurve reports whether the token can generate and wrap a key on the curve of a type. It uses session objects, and
-// returns false if they require a login.
+// tryCurve reports whether the token can generate and wrap a key on the curve of keyType. It uses temporary
+// session objects, and returns false if the token requires a login to create them.
 func (t *token) tryCurve(keyType hsm.KeyType) (wraps bool) {
 	if t.traits.blobKind != hsm.BlobPKCS11 { // a YubiHSM has no session objects
 		return false
@@ -161,8 +164,9 @@ func (t *token) tryCurve(keyType hsm.KeyType) (wraps bool) {
 		}
 		defer s.module.DestroyObject(s.handle, under)
 		private := []*pkcs11.Attribute{
-			attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_SENSITIVE, false),
-			attribute(pkcs11.CKA_EXTRACTABLE, true), attribute(pkcs11.CKA_SIGN, true),
+			attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, false),
+			attribute(pkcs11.CKA_SENSITIVE, false), attribute(pkcs11.CKA_EXTRACTABLE, true),
+			attribute(pkcs11.CKA_SIGN, true),
 		}
 		public := []*pkcs11.Attribute{
 			attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, false),
@@ -200,8 +204,8 @@ func (t *token) capabilities() hsm.Capabilities {
 	return c
 }
 
-// weakness returns a warning if the PIN is enough to get the keys out of the token, else "". That is
-// not known yet for a hardware token that has no DKEK.
+// weakness returns a warning if keys can be extracted with the token's PIN or files, and otherwise "". It
+// also returns "" if that is not known yet, as for a hardware token that awaits its DKEK.
 func (t *token) weakness() string {
 	const exports = "anyone with the PIN can export the token's keys, wrapped under a key of their own"
 	switch {
@@ -210,7 +214,7 @@ func (t *token) weakness() string {
 			"so replace the DKEK"
 	case t.software:
 		return "the token is software: anyone with its files and its PIN has its keys"
-	case t.options.Initialised: // no SO has made its wrapping key, so the token accepts any other
+	case t.options.Initialised: // without a trusted wrapping key, the token wraps under any key
 		return exports
 	}
 	weak := ""
@@ -246,7 +250,8 @@ func (t *token) info() (hsm.Info, error) {
 		return hsm.Info{}, err
 	}
 	out := hsm.Info{
-		Kind: Kind, Serial: t.serial, Label: trimPadding(info.Label), Model: trimPadding(info.ManufacturerID) + " " + trimPadding(info.Model),
+		Kind: Kind, Serial: t.serial, Label: trimPadding(info.Label),
+		Model:    trimPadding(info.ManufacturerID) + " " + trimPadding(info.Model),
 		Firmware: fmt.Sprintf("%d.%d", info.FirmwareVersion.Major, info.FirmwareVersion.Minor),
 		LoggedIn: t.loggedIn, Slots: t.slots(), FreeSlots: -1, FreeBytes: -1, State: hsm.Blank,
 		HiddenKeys: int(t.hiddenKeys.Load()),
@@ -269,7 +274,7 @@ func (t *token) info() (hsm.Info, error) {
 	return out, err
 }
 
-// withLogin calls do with a session, like with. It fails if the user is not logged in.
+// withLogin is like withSession, but fails if the user is not logged in.
 func (t *token) withLogin(op string, changes bool, do func(*session) error) error {
 	if t.lost.Load() {
 		return errClosed
@@ -287,8 +292,8 @@ func (t *token) withLogin(op string, changes bool, do func(*session) error) erro
 	return t.withSession(op, changes, do)
 }
 
-// dkekStatus returns the status of the DKEK. For the token, either all shares are missing or none: the
-// Device in the parent process collects them, and sends the wrapping key after the last one.
+// dkekStatus returns the status of the DKEK. It reports either all shares or none as missing, because the
+// Device in the parent process collects the shares, and sends the wrapping key only after the last one.
 func (t *token) dkekStatus() (status hsm.DKEKStatus, err error) {
 	const op = "DKEK status"
 	err = t.withLogin(op, false, func(s *session) error {
@@ -301,7 +306,7 @@ func (t *token) dkekStatus() (status hsm.DKEKStatus, err error) {
 		}
 		status = hsm.DKEKStatus{Shares: r.shares, Missing: r.shares}
 		if r.complete {
-			_, _, err = s.requireWrappingKey(op) // checks that the wrapping key belongs to the record's KCV
+			_, _, err = s.requireWrappingKey(op) // verifies that the wrapping key matches the record
 			status.Missing, status.KCV = 0, r.kcv
 		}
 		return err

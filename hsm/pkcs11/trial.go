@@ -16,11 +16,15 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
+// This file implements the trial, a test with temporary keys of whether a token can hold a DKEK. Running it
+// before an initialisation avoids wiping a token that would turn out to be unusable. The SO is the token's
+// security officer.
+
 // trialKey is the value of the wrapping key in a trial. It is not secret.
 const trialKey = "keycustodian v1 pkcs11 trial key"
 
-// trial uses objects that only this session has. It does what a token with a DKEK must do: take a
-// wrapping key, and wrap and unwrap a key according to RFC 5649.
+// trial tests that the token can import a wrapping key, and wrap and unwrap a key as RFC 5649 (AES key wrap
+// with padding) specifies. It then tests the given key types. It creates only session objects.
 func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 	key, err := s.createBestWrappingKey(op, []byte(trialKey),
 		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn))
@@ -31,6 +35,8 @@ func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 		return err
 	}
 	defer s.module.DestroyObject(s.handle, key)
+
+	// Find a mechanism whose output matches this program's implementation of RFC 5649.
 	block, err := aes.NewCipher([]byte(trialKey))
 	if err != nil {
 		return err
@@ -48,6 +54,7 @@ func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 	case m == 0:
 		return s.cannotHoldDKEK(op, "none of its mechanisms wraps keys according to RFC 5649")
 	}
+
 	restored, err := s.unwrapObject(wrapping{key, m}, check, []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
 		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn),
@@ -59,12 +66,13 @@ func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 	if err != nil {
 		return err
 	}
-	_ = s.module.DestroyObject(s.handle, restored) // otherwise it is deleted with the session
+	_ = s.module.DestroyObject(s.handle, restored) // if this fails, the key is deleted with the session
 	return s.tryTypes(op, types, func(t hsm.KeyType) (flaws, error) { return s.tryType(wrapping{key, m}, t) })
 }
 
-// trialForInit is the trial for an initialisation. A family of keys that fails is no obstacle: the host may not
-// need it. Keys are tried only in a token without a record, so that a cluster can refill the tokens that it has.
+// trialForInit runs the trial for an initialisation. It tolerates a key family that fails, because the host
+// may not need that family. It skips the key types if the token already has a record, so that a cluster
+// can provision its existing tokens again.
 func (s *session) trialForInit(op string) error {
 	r, err := s.record()
 	if err != nil {
@@ -80,8 +88,8 @@ func (s *session) trialForInit(op string) error {
 	return err
 }
 
-// tryDKEK does the trial for a host that does not initialise the token yet. Without a login, only a
-// success counts.
+// tryDKEK runs the trial without initialising the token. If the user is not logged in, a failed trial is
+// inconclusive and is reported as hsm.ErrNotLoggedIn.
 func (t *token) tryDKEK() error {
 	const op = "try"
 	if !t.canWrap() {
@@ -90,21 +98,26 @@ func (t *token) tryDKEK() error {
 	if t.loggedIn {
 		return t.withSession(op, false, func(s *session) error { return s.vendor.trial(s, op, s.trialTypes()) })
 	}
+
 	var trialErr error
-	err := t.withSession(op, false, func(s *session) error { trialErr = s.vendor.trial(s, op, s.trialTypes()); return nil })
+	err := t.withSession(op, false,
+		func(s *session) error { trialErr = s.vendor.trial(s, op, s.trialTypes()); return nil })
 	if err == nil && trialErr != nil {
 		return t.fail(op, hsm.ErrNotLoggedIn, "only its user can find out whether it can hold a DKEK")
 	}
 	return err
 }
 
-// TryDKEK implements hsm.Trier.
+// TryDKEK implements [hsm.Trier]. It tests with temporary keys whether the token can hold a DKEK, and leaves
+// existing keys untouched. The error matches [hsm.ErrWrapsNothing] if the token cannot, and
+// [hsm.ErrNotLoggedIn] if the test is inconclusive without a login.
 func (d *Device) TryDKEK(ctx context.Context) error {
 	_, err := d.call(ctx, "try", request{kind: reqTrial})
 	return err
 }
 
-// importHint says how an nShield takes keys from outside, which it refuses by default.
+// importHint returns advice on enabling key import in an nShield, which forbids it by default. For other
+// tokens it returns "".
 func (t *token) importHint() string {
 	if !strings.Contains(filepath.Base(t.options.Module), "cknfast") {
 		return ""
@@ -112,16 +125,18 @@ func (t *token) importHint() string {
 	return " (an nShield allows it if the variable CKNFAST_OVERRIDE_SECURITY_ASSURANCES contains import)"
 }
 
-// cannotHoldDKEK says why the token cannot hold a DKEK. An empty reason means that it lacks the mechanism.
+// cannotHoldDKEK returns an hsm.ErrWrapsNothing error with the reason why. An empty reason means that the
+// token has no wrapping mechanism.
 func (t *token) cannotHoldDKEK(op, why string) error {
-	if why == "" && t.hasMechanism(pkcs11.CKM_AES_KEY_GEN) { // for others, the error's advice about cards is more useful
+	// For a token without AES, the error's default advice about smart cards is more useful.
+	if why == "" && t.hasMechanism(pkcs11.CKM_AES_KEY_GEN) {
 		why = "it wraps no keys according to RFC 5649: its module lacks the mechanism CKM_AES_KEY_WRAP_KWP"
 	}
 	return t.fail(op, hsm.ErrWrapsNothing, why)
 }
 
-// trialBeforeWipe does the trial before an initialisation deletes anything: as the user who is logged
-// in, or else as the SO. Nothing can be tried on a token that was never initialised.
+// trialBeforeWipe runs the trial as the user if the user is logged in, and otherwise as the SO, whose PIN is
+// so. It returns nil if the wipe may proceed. A token that was never initialised cannot be tested, and passes.
 func (t *token) trialBeforeWipe(op string, so []byte) error {
 	info, err := t.tokenInfo()
 	if err != nil || info.Flags&pkcs11.CKF_TOKEN_INITIALIZED == 0 {
@@ -130,6 +145,7 @@ func (t *token) trialBeforeWipe(op string, so []byte) error {
 	if t.loggedIn {
 		return t.withSession(op, false, func(s *session) error { return s.trialForInit(op) })
 	}
+
 	var trialErr error
 	err = t.asSO(op, so, func(pkcs11.SessionHandle) error {
 		return t.withSession(op, false, func(s *session) error { trialErr = s.trialForInit(op); return nil })
@@ -141,17 +157,17 @@ func (t *token) trialBeforeWipe(op string, so []byte) error {
 		return err
 	}
 	if trialErr == nil || info.Flags&pkcs11.CKF_USER_PIN_INITIALIZED == 0 {
-		return nil // without a user it has no keys
+		return nil // the trial passed, or the token has no user and hence no keys to lose
 	}
 	if r, err := t.readRecord(op); err != nil || r.shares > 0 && !r.complete {
-		return err // an interrupted initialisation has left it without keys
+		return err // after an interrupted initialisation there are no keys to lose either
 	}
-	// Many tokens let the SO do nothing with keys.
+	// The failure is inconclusive, because many tokens do not let the SO use keys.
 	return t.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("only its user can find out whether the token can hold a DKEK, "+
 		"so nothing was deleted: log in first (the SO's trial: %v)", trialErr))
 }
 
-// readRecord returns the token's record.
+// readRecord calls session.record with a session from the pool.
 func (t *token) readRecord(op string) (r record, err error) {
 	err = t.withSession(op, false, func(s *session) error {
 		r, err = s.record()

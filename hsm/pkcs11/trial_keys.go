@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// trialTypes returns one of the token's types for each family, the most common one if the token has it.
+// trialTypes returns one supported key type from each family, preferring the most common type.
 func (t *token) trialTypes() (types []hsm.KeyType) {
 	seen := map[hsm.Family]bool{}
 	for _, keyType := range append([]hsm.KeyType{hsm.AES256, hsm.ECDSAP256, hsm.RSA2048}, t.types...) {
@@ -24,8 +24,9 @@ func (t *token) trialTypes() (types []hsm.KeyType) {
 	return types
 }
 
-// tryTypes calls try, such as tryType, for each type. A token that would leave restored keys unprotected
-// cannot hold a DKEK. Other failures concern only their families, and are no hsm.ErrWrapsNothing.
+// tryTypes calls try, which generates and restores a key, for each type. If the token leaves a restored key
+// unprotected, it cannot hold a DKEK and the error is hsm.ErrWrapsNothing. A lost connection also ends the
+// test. Other failures affect only their key families, and are reported together as hsm.ErrUnsupported.
 func (s *session) tryTypes(op string, types []hsm.KeyType, try func(hsm.KeyType) (flaws, error)) error {
 	var failed []string
 	for _, keyType := range types {
@@ -48,18 +49,20 @@ func (s *session) tryTypes(op string, types []hsm.KeyType, try func(hsm.KeyType)
 	return s.fail(op, hsm.ErrUnsupported, "it failed to make and restore keys of "+strings.Join(failed, ", "))
 }
 
-// tryType does with session objects what a host does with a new key. It returns the flaws of the restored key.
+// tryType generates, wraps and unwraps a key, as a host does with a new key, but uses session objects. It
+// returns the flaws of the restored key.
 func (s *session) tryType(under wrapping, keyType hsm.KeyType) (flaws, error) {
 	a := hsm.Attributes{Label: labelTrial, Tag: []byte("trial")}
 	id := attribute(pkcs11.CKA_ID, objectID(0, a.Tag))
 	s.inTrial = true
 	defer func() {
 		s.inTrial = false
-		created, _ := s.find(0, id) // otherwise they are deleted with the session
+		created, _ := s.find(0, id) // if this fails, the objects are deleted with the session
 		for _, object := range created {
 			_ = s.module.DestroyObject(s.handle, object)
 		}
 	}()
+
 	k, err := s.vendor.generate(s, 0, keyType, a, record{})
 	if err != nil {
 		return flaws{}, err

@@ -13,10 +13,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// errBadResponse would mean that the helper is another program, which cannot happen.
+// This file contains the methods of Device that query the token and operate on keys. They run in the parent
+// process, and serve.go handles their requests in the helper.
+
+// errBadResponse reports a malformed response. It should not occur, since the helper is the same executable.
 var errBadResponse = errors.New("pkcs11: the helper's answer is malformed")
 
-// decodeJSON reads an answer that consists of one JSON value.
+// decodeJSON decodes a response that consists of one JSON value.
 func decodeJSON(parts [][]byte, into any) error {
 	if len(parts) != 1 {
 		return errBadResponse
@@ -24,7 +27,7 @@ func decodeJSON(parts [][]byte, into any) error {
 	return json.Unmarshal(parts[0], into)
 }
 
-// Info identifies the token and says what state it is in.
+// Info returns the token's identity and state. It does not require a login.
 func (d *Device) Info(ctx context.Context) (info hsm.Info, err error) {
 	parts, err := d.call(ctx, "info", request{kind: reqInfo})
 	if err == nil {
@@ -33,21 +36,22 @@ func (d *Device) Info(ctx context.Context) (info hsm.Info, err error) {
 	return info, err
 }
 
-// Capabilities reports what the token can do with its mechanisms.
+// Capabilities returns the key types, blob formats and size limits that were determined when the token
+// was opened.
 func (d *Device) Capabilities() hsm.Capabilities {
 	c := d.about.Capabilities
 	c.Types = slices.DeleteFunc(slices.Clone(c.Types), isDisabled)
 	return c
 }
 
-// Weakness says why this token protects less than it could, in words for hsm.Token. It is what
-// was known when the token was opened: see [Device.Inspect].
+// Weakness returns a warning about how the token fails to protect its keys, for use in [hsm.Token], or ""
+// if no weakness was known when the token was opened. [Device.Inspect] makes a current and fuller check.
 func (d *Device) Weakness() string { return d.about.Weakness }
 
-// Sync returns at once: a token stores before it answers.
+// Sync only checks that the Device is usable, because a token persists each change before it responds.
 func (d *Device) Sync(ctx context.Context) error { return d.checkUsable(ctx, "sync") }
 
-// callForBytes sends a request whose answer is one string of bytes. It wipes the frame of the answer.
+// callForBytes sends a request whose response is one byte string. It returns a copy and wipes the original.
 func (d *Device) callForBytes(ctx context.Context, op string, r request) ([]byte, error) {
 	parts, err := d.call(ctx, op, r)
 	if err != nil {
@@ -60,6 +64,7 @@ func (d *Device) callForBytes(ctx context.Context, op string, r request) ([]byte
 	return append(make([]byte, 0, len(parts[0])), parts[0]...), nil
 }
 
+// callForObject sends a request whose response describes one object.
 func (d *Device) callForObject(ctx context.Context, op string, r request) (hsm.Object, error) {
 	parts, err := d.call(ctx, op, r)
 	if err != nil {
@@ -75,14 +80,15 @@ func (d *Device) callForObject(ctx context.Context, op string, r request) (hsm.O
 	return objects[0], nil
 }
 
-// Generate makes a key in an empty slot.
+// Generate generates a key of type t in an empty slot.
 func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, a hsm.Attributes) (hsm.Object, error) {
-	return d.callForObject(ctx, "generate", request{kind: reqGenerate, slot: slot, parts: [][]byte{[]byte(t), []byte(a.Label), a.Tag}})
+	return d.callForObject(ctx, "generate",
+		request{kind: reqGenerate, slot: slot, parts: [][]byte{[]byte(t), []byte(a.Label), a.Tag}})
 }
 
-// List returns every object in the token. Those of other programs have slots beyond Info.Slots and no
-// tag. They can be deleted by their slot, and used if they are keys of a type that hsm knows. With
-// Options.Initialised they are left out.
+// List returns the objects in the token, apart from the driver's own bookkeeping. The objects of other
+// programs have slots above Info.Slots and no tag. They can be deleted by slot, and used if they are keys of
+// a type that package hsm supports. With Options.Initialised they are omitted.
 func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 	parts, err := d.call(ctx, "list", request{kind: reqList})
 	if err != nil {
@@ -91,13 +97,14 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 	return decodeObjects(parts)
 }
 
-// Delete empties a slot.
+// Delete deletes the object in slot.
 func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
 	_, err := d.call(ctx, "delete", request{kind: reqDelete, slot: slot})
 	return err
 }
 
-// Wrap returns a key's blob. Except in a YubiHSM, it is always the same for one key.
+// Wrap exports the key in slot as a blob, encrypted under a key derived from the DKEK. kind must be empty or
+// one of the token's BlobKinds. Except in a YubiHSM, wrapping a key again yields the same blob.
 func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, error) {
 	if kinds := d.about.Capabilities.BlobKinds; kind != "" && len(kinds) > 0 && !slices.Contains(kinds, kind) {
 		return nil, d.fail("wrap", hsm.ErrUnsupported, fmt.Sprintf("this token wraps no key as %q", kind))
@@ -105,22 +112,27 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	return d.callForBytes(ctx, "wrap", request{kind: reqWrap, slot: slot})
 }
 
-// Unwrap puts a wrapped key into an empty slot, and checks that it belongs to its public key.
+// Unwrap imports a wrapped key into an empty slot, and verifies that it is the key that the blob describes.
 func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
-	return d.callForObject(ctx, "unwrap", request{kind: reqUnwrap, slot: slot, parts: [][]byte{blob, []byte(a.Type), []byte(a.Label), a.Tag}})
+	return d.callForObject(ctx, "unwrap",
+		request{kind: reqUnwrap, slot: slot, parts: [][]byte{blob, []byte(a.Type), []byte(a.Label), a.Tag}})
 }
 
-// Sign signs a digest, or a message with Ed25519.
+// Sign signs input with the key in slot. input is the whole message for an Ed25519 or HMAC key, and
+// otherwise a digest.
 func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.SignOptions) ([]byte, error) {
-	return d.callForBytes(ctx, "sign", request{kind: reqSign, slot: slot, number: uint32(o.Hash), parts: [][]byte{input, []byte(o.Scheme)}})
+	return d.callForBytes(ctx, "sign",
+		request{kind: reqSign, slot: slot, number: uint32(o.Hash), parts: [][]byte{input, []byte(o.Scheme)}})
 }
 
-// Decrypt decrypts with an RSA key. It does not say why it failed.
+// Decrypt decrypts ciphertext with the RSA key in slot. It reports an invalid ciphertext as
+// [hsm.ErrDecryption], without revealing what is wrong with the padding.
 func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
-	return d.callForBytes(ctx, "decrypt", request{kind: reqDecrypt, slot: slot, number: uint32(o.Hash), parts: [][]byte{ciphertext, []byte(o.Scheme), o.Label}})
+	return d.callForBytes(ctx, "decrypt", request{kind: reqDecrypt, slot: slot, number: uint32(o.Hash),
+		parts: [][]byte{ciphertext, []byte(o.Scheme), o.Label}})
 }
 
-// ECDH agrees with a peer's point on the key's own curve.
+// ECDH returns the secret shared by the key in slot and peer, which must be a point on the key's curve.
 func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Secret, error) {
 	shared, err := d.callForBytes(ctx, "ECDH", request{kind: reqECDH, slot: slot, parts: [][]byte{peer}})
 	if err != nil {
@@ -129,12 +141,12 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 	return hsm.NewSecret(shared), nil
 }
 
-// Seal encrypts with AES-GCM.
+// Seal encrypts plaintext and authenticates the additional data with AES-GCM, using the key in slot.
 func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
 	return d.callForBytes(ctx, "seal", request{kind: reqSeal, slot: slot, parts: [][]byte{plaintext, additional}})
 }
 
-// Open reverses Seal.
+// Open authenticates and decrypts the output of [Device.Seal].
 func (d *Device) Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error) {
 	return d.callForBytes(ctx, "open", request{kind: reqUnseal, slot: slot, parts: [][]byte{sealed, additional}})
 }
@@ -144,9 +156,10 @@ func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byt
 	return d.callForBytes(ctx, "CMAC", request{kind: reqCMAC, slot: slot, parts: [][]byte{message}})
 }
 
-// Random returns n bytes from the token's generator.
+// Random returns n bytes from the token's random number generator. n must be between 0 and [hsm.MaxRandom].
 func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	const op = "random"
+	// The request is sent even if n is invalid, so an error about the token's state takes precedence.
 	clamped := min(max(n, 0), hsm.MaxRandom)
 	out, err := d.callForBytes(ctx, op, request{kind: reqRandom, number: uint32(clamped)})
 	switch {

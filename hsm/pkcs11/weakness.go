@@ -15,8 +15,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Inspect returns the token's present weakness, for hsm.Token. The keys are checked only after a login.
-// Their attributes are as they were when each was last made, unwrapped or listed.
+// Inspect returns a warning about how the token currently fails to protect its keys, for use in [hsm.Token],
+// or "" if it finds no weakness. It checks the keys only if the user is logged in, and uses the attributes
+// that were read when each key was last generated, unwrapped or listed.
 func (d *Device) Inspect(ctx context.Context) (weakness string, err error) {
 	parts, err := d.call(ctx, "inspect", request{kind: reqInspect})
 	if err == nil {
@@ -25,7 +26,7 @@ func (d *Device) Inspect(ctx context.Context) (weakness string, err error) {
 	return weakness, err
 }
 
-// inspect joins the weaknesses of the wrapping key, of the other keys and of the token, the worst first.
+// inspect is the helper's side of Device.Inspect.
 func (t *token) inspect() (weakness string, err error) {
 	const op = "inspect"
 	info, err := t.info()
@@ -45,6 +46,8 @@ func (t *token) inspect() (weakness string, err error) {
 	return weakness, err
 }
 
+// weaknessOfKeys joins the weaknesses of the wrapping key and of the host's keys with general, the weakness
+// of the token itself. The most severe come first.
 func (s *session) weaknessOfKeys(op, general string) (string, error) {
 	under, r, err := s.requireWrappingKey(op)
 	if err != nil {
@@ -58,12 +61,14 @@ func (s *session) weaknessOfKeys(op, general string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	var found []string
-	if wrapping.serious() { // createWrappingKey would refuse the next one
+	if wrapping.serious() { // createWrappingKey would fail for the next DKEK
 		found = append(found, devicekind.TakesNoDKEK+wrapping.describeIgnored("its wrapping key"))
 	} else if len(wrapping.ignored) > 0 {
 		found = append(found, wrapping.describeIgnored("its wrapping key"))
 	}
+
 	var readable, others flaws
 	exposed, unreported := 0, wrapping.unreported
 	for _, f := range keys {
@@ -92,7 +97,7 @@ func (s *session) weaknessOfKeys(op, general string) (string, error) {
 	return strings.Join(found, "; "), nil
 }
 
-// flawsOfKeys returns what was noted about each key. It lists the keys if they are not known yet.
+// flawsOfKeys returns the recorded flaws of each key. It lists the keys first if they are not cached.
 func (s *session) flawsOfKeys() (all []flaws, err error) {
 	s.mu.Lock()
 	known := s.known

@@ -14,12 +14,13 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// yubiHSM is the vendor implementation for a YubiHSM 2, in the files yubihsm*.go. Its keys have object
-// numbers, and are wrapped in the vendor's format.
+// yubiHSM is the vendor implementation for a YubiHSM 2, which spans the files yubihsm*.go. A YubiHSM
+// identifies a key by a 16-bit object number, which its module reports as CKA_ID. It wraps keys in Yubico's
+// own format, and unwraps a key only under its original number.
 type yubiHSM struct {
 	mu     sync.Mutex
-	stale  map[hsm.Slot]bool          // slots that have an entry but no key
-	proven map[[sha256.Size]byte]bool // hashes of the wrapped keys that were restored
+	stale  map[hsm.Slot]bool          // slots that have an entry (see yubihsm_slots.go) but no key
+	proven map[[sha256.Size]byte]bool // hashes of the wrapped keys that were successfully restored
 }
 
 func newYubiHSM() *yubiHSM { return &yubiHSM{proven: map[[sha256.Size]byte]bool{}} }
@@ -28,34 +29,37 @@ func (*yubiHSM) traits() traits {
 	return traits{
 		blobKind: hsm.BlobYubiHSM, wrapMechanisms: []uint{mechanismYubicoWrap}, maxSlots: yubihsmSlots,
 		excludedTypes: []hsm.KeyType{hsm.Ed25519, hsm.HMAC256, hsm.HMAC384, hsm.HMAC512}, privateRecord: true,
-		exclusiveChanges: true, // restoreInPlace deletes a key for a moment
+		exclusiveChanges: true, // restoreInPlace briefly deletes a key
 	}
 }
 
 const (
 	mechanismYubicoWrap = 0xD9554204 // CKM_YUBICO_AES_CCM_WRAP
 	keyTypeYubicoWrap   = 0xD955422A // CKK_YUBICO_AES256_CCM_WRAP
-	// yubihsmSlots is how many keys fit: each takes two of 256 objects, and some are taken.
+	// yubihsmSlots is the key capacity. A key and its entry take two of the 256 objects, and a few objects
+	// are needed for other purposes.
 	yubihsmSlots = 124
 )
 
-// The labels of the objects in a YubiHSM, up to 40 bytes each. All begin with yubihsmPrefix.
+// These are the labels of the driver's objects in a YubiHSM, which allows up to 40 bytes.
 const (
 	yubihsmPrefix  = recordName + " "
 	labelKey       = yubihsmPrefix + "key"
 	labelTrial     = yubihsmPrefix + "trial"
-	labelWrapping  = yubihsmPrefix + "DKEK "    // and the KCV
-	labelSlot      = yubihsmPrefix + "slot "    // and its number
-	labelRestoring = yubihsmPrefix + "wrapped " // and the class and number of a key
+	labelWrapping  = yubihsmPrefix + "DKEK "    // followed by the DKEK's key check value
+	labelSlot      = yubihsmPrefix + "slot "    // followed by the slot number
+	labelRestoring = yubihsmPrefix + "wrapped " // followed by a key's class and object number
 )
 
-// yubihsmWrappingTemplate describes the wrapping key with this value. It does not encrypt data: whoever
-// has the PIN could decrypt wrapped keys with it.
+// yubihsmWrappingTemplate returns the template for a wrapping key. The key must not be usable on ordinary
+// data, or anyone with the PIN could decrypt wrapped keys with it.
 func yubihsmWrappingTemplate(value []byte, label string) []*pkcs11.Attribute {
 	return []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, uint(keyTypeYubicoWrap)),
-		attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_SENSITIVE, true), attribute(pkcs11.CKA_EXTRACTABLE, false),
-		attribute(pkcs11.CKA_LABEL, label), attribute(pkcs11.CKA_WRAP, true), attribute(pkcs11.CKA_UNWRAP, true), attribute(pkcs11.CKA_VALUE, value),
+		attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, true),
+		attribute(pkcs11.CKA_SENSITIVE, true), attribute(pkcs11.CKA_EXTRACTABLE, false),
+		attribute(pkcs11.CKA_LABEL, label), attribute(pkcs11.CKA_WRAP, true), attribute(pkcs11.CKA_UNWRAP, true),
+		attribute(pkcs11.CKA_VALUE, value),
 	}
 }
 
@@ -65,10 +69,11 @@ func (*yubiHSM) wrappingProtections(record) map[uint]bool {
 
 func wrappingLabel(kcv hsm.KCV) string { return fmt.Sprintf("%s%X", labelWrapping, kcv) }
 
-// wrappingKey finds the wrapping key of a DKEK. Its label names the DKEK. That is as safe as a
-// record that the key confirms: both can be changed with the PIN only.
+// wrappingKey finds the wrapping key by its label, which contains the DKEK's key check value. That is as
+// safe as comparing record.check in other tokens, since forging either requires the PIN.
 func (*yubiHSM) wrappingKey(s *session, r record) (wrapping, error) {
-	found, err := s.find(1, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_LABEL, wrappingLabel(r.kcv)))
+	found, err := s.find(1,
+		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_LABEL, wrappingLabel(r.kcv)))
 	if err != nil || len(found) == 0 {
 		return wrapping{}, err
 	}
@@ -89,7 +94,7 @@ func (*yubiHSM) provision(t *token, op string, _, _, value []byte, r record) err
 	})
 }
 
-// trial stores a few objects and deletes them at the end, since a YubiHSM has no session objects.
+// trial uses persistent objects and deletes them afterwards, because a YubiHSM has no session objects.
 func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 	if !s.loggedIn {
 		return s.fail(op, hsm.ErrNotLoggedIn, "")
@@ -99,15 +104,16 @@ func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 	switch code := codeOf(err); {
 	case err == nil:
 		return cleanupErr
-	case code == 0 && err != errKeyMismatch, lostCodes[code], code == pkcs11.CKR_DEVICE_REMOVED, code == pkcs11.CKR_DEVICE_MEMORY:
-		return err
+	case code == 0 && err != errKeyMismatch,
+		lostCodes[code], code == pkcs11.CKR_DEVICE_REMOVED, code == pkcs11.CKR_DEVICE_MEMORY:
+		return err // already classified, or the device is unreachable or full
 	}
 	const hint = "the authentication key in the PIN needs all capabilities and delegated capabilities"
 	return s.cannotHoldDKEK(op, fmt.Sprintf("it does not give a key back that it has wrapped (%s): %v", hint, err))
 }
 
-// tryYubiHSM stores a wrapping key and a data object, makes a key, and brings it back from its wrapped
-// form.
+// tryYubiHSM stores a wrapping key and a data object, and then generates and restores keys. The caller must
+// delete the objects with labelTrial.
 func (s *session) tryYubiHSM(op string, types []hsm.KeyType) error {
 	value := make([]byte, sha256.Size)
 	rand.Read(value)
@@ -125,7 +131,8 @@ func (s *session) tryYubiHSM(op string, types []hsm.KeyType) error {
 	return s.tryTypes(op, types, try)
 }
 
-// tryYubiHSMType is tryType with a stored key.
+// tryYubiHSMType is like tryType, but uses a persistent key. It deletes the key before unwrapping it, to
+// free its object number.
 func (s *session) tryYubiHSMType(under pkcs11.ObjectHandle, keyType hsm.KeyType) (flaws, error) {
 	id, err := s.pickObjectNumber(classOf(keyType))
 	if err != nil {
@@ -156,7 +163,7 @@ func (s *session) tryYubiHSMType(under pkcs11.ObjectHandle, keyType hsm.KeyType)
 	return k.flaws, firstErr(err, s.module.DestroyObject(s.handle, restored))
 }
 
-// deleteByLabel deletes the objects whose label is chosen.
+// deleteByLabel deletes the secret keys, private keys and data objects whose label satisfies match.
 func (s *session) deleteByLabel(match func(label string) bool) error {
 	for _, class := range []uint{pkcs11.CKO_SECRET_KEY, pkcs11.CKO_PRIVATE_KEY, pkcs11.CKO_DATA} {
 		found, err := s.findByLabel(class, match)
@@ -178,7 +185,7 @@ type labelledObject struct {
 	label  string
 }
 
-// findByLabel lists the objects of a class whose label is chosen.
+// findByLabel returns the objects of a class whose label satisfies match.
 func (s *session) findByLabel(class uint, match func(label string) bool) (list []labelledObject, err error) {
 	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, class))
 	for _, object := range found {
@@ -193,11 +200,11 @@ func (s *session) findByLabel(class uint, match func(label string) bool) (list [
 	return list, err
 }
 
-// putData stores a data object.
+// putData stores a private data object.
 func (s *session) putData(label string, value []byte) error {
 	_, err := s.module.CreateObject(s.handle, []*pkcs11.Attribute{
-		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_DATA), attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, true),
-		attribute(pkcs11.CKA_LABEL, label), attribute(pkcs11.CKA_VALUE, value),
+		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_DATA), attribute(pkcs11.CKA_TOKEN, true),
+		attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_LABEL, label), attribute(pkcs11.CKA_VALUE, value),
 	})
 	return err
 }

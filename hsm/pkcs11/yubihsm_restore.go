@@ -14,12 +14,14 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// restoreInPlace replaces a key in the token by what a blob gives. A YubiHSM cannot hold a second copy with
-// which a host could test the backup. So the key itself is deleted and restored, and two slots have it.
+// restoreInPlace tests the blob b of a key that is already in the token as h. A host tests a backup by
+// unwrapping it into a second slot, but a YubiHSM cannot hold two copies of a key. restoreInPlace therefore
+// deletes the key and restores it from b. Afterwards both the original slot and k's slot refer to the key.
 //
-// Meanwhile, a data object has the key, as the token has just wrapped it. If restoreInPlace is interrupted, the
-// next login restores the key from there.
-func (y *yubiHSM) restoreInPlace(s *session, op string, k *key, h keyHandle, fingerprint [sha256.Size]byte, under wrapping, b keyblob.YubiHSMBlob) error {
+// The key may be the host's only copy, so it is first wrapped and saved in a data object. It is restored
+// from that saved copy if b is bad, or at the next login if restoreInPlace is interrupted.
+func (y *yubiHSM) restoreInPlace(s *session, op string, k *key, h keyHandle, fingerprint [sha256.Size]byte,
+	under wrapping, b keyblob.YubiHSMBlob) error {
 	saved, err := s.module.WrapKey(s.handle, mechanism(under.mechanism, nil), under.key, h.handle)
 	if err != nil {
 		return err
@@ -31,24 +33,29 @@ func (y *yubiHSM) restoreInPlace(s *session, op string, k *key, h keyHandle, fin
 		return firstErr(s.deleteData(restoringLabel(k)), err)
 	}
 	if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
-		s.lost.Store(true) // the login that follows finds out what is there
+		s.lost.Store(true) // force a new login, at which finishRestores checks whether the key still exists
 		return partialError{err}
 	}
+
 	unwrapErr := s.unwrapAndVerify(op, k, under, b)
 	if unwrapErr != nil {
+		// Fall back to the saved copy.
 		_, err := s.unwrapYubiHSMKey(under, saved)
-		if err == errUnwrapRejected && h.key.fresh { // no host relies on it yet
+		if err == errUnwrapRejected && h.key.fresh { // the key is lost, but no host relies on it yet
 			s.invalidateKeys()
 			if err := firstErr(s.deleteData(restoringLabel(k)), s.deleteData(slotLabel(k.object.Slot))); err != nil {
 				return partialError{err}
 			}
-			return s.fail(op, hsm.ErrUnsupported, fmt.Sprintf("it does not restore a key of type %s that it has wrapped", k.object.Type))
+			return s.fail(op, hsm.ErrUnsupported,
+				fmt.Sprintf("it does not restore a key of type %s that it has wrapped", k.object.Type))
 		}
 		if err != nil {
 			s.lost.Store(true)
-			return partialError{fmt.Errorf("%w, and the key that was there is not restored before the next login: %w", unwrapErr, err)}
+			return partialError{fmt.Errorf("%w, and the key that was there is not restored before the next login: %w",
+				unwrapErr, err)}
 		}
 	}
+
 	s.invalidateHandles(k)
 	if err := s.deleteData(restoringLabel(k)); err != nil {
 		s.lost.Store(true)
@@ -61,7 +68,8 @@ func (y *yubiHSM) restoreInPlace(s *session, op string, k *key, h keyHandle, fin
 	return nil
 }
 
-// invalidateHandles makes sessions search for a key again, which has another handle now.
+// invalidateHandles makes sessions look up a restored key again, because its handle has changed. Sessions
+// compare key pointers, so replacing each cached key with a copy is enough. It also clears key.fresh.
 func (s *session) invalidateHandles(k *key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -74,8 +82,8 @@ func (s *session) invalidateHandles(k *key) {
 	}
 }
 
-// markRestored notes that a key came back from a blob. The same blob is not proven again, since the key may
-// be in use by then.
+// markRestored records that a key was successfully restored from b. While that is cached, the blob is not
+// tested again, because the test deletes a key that may be in use by then.
 func (y *yubiHSM) markRestored(b keyblob.YubiHSMBlob) {
 	y.mu.Lock()
 	defer y.mu.Unlock()
@@ -91,12 +99,12 @@ func (y *yubiHSM) isRestored(b keyblob.YubiHSMBlob) bool {
 	return y.proven[sha256.Sum256(b.Wrapped)]
 }
 
-// restoringLabel names the data object that has a key while restoreInPlace replaces it. Its content is the
-// fingerprint (32) and the wrapped key.
+// restoringLabel returns the label of the data object in which restoreInPlace saves k. The object contains
+// the key's fingerprint (32 bytes), followed by the wrapped key.
 func restoringLabel(k *key) string { return fmt.Sprintf("%s%d %X", labelRestoring, k.class, k.id) }
 
 func (y *yubiHSM) afterLogin(t *token) {
-	_ = t.withSession("login", true, y.finishRestores) // what is still missing is tried at the next login
+	_ = t.withSession("login", true, y.finishRestores) // after a failure, the next login retries
 }
 
 // finishRestores restores the keys that an interrupted restoreInPlace has left in data objects.
@@ -109,7 +117,9 @@ func (y *yubiHSM) finishRestores(s *session) error {
 	if err != nil || under.mechanism == 0 {
 		return err
 	}
-	pending, err := s.findByLabel(pkcs11.CKO_DATA, func(label string) bool { return strings.HasPrefix(label, labelRestoring) })
+
+	pending, err := s.findByLabel(pkcs11.CKO_DATA,
+		func(label string) bool { return strings.HasPrefix(label, labelRestoring) })
 	for _, object := range pending {
 		values, err := s.getAttributes(object.handle, pkcs11.CKA_VALUE)
 		if err != nil {
@@ -121,7 +131,7 @@ func (y *yubiHSM) finishRestores(s *session) error {
 		}
 		err = s.restoreIfMissing(k, under, values[0][:sha256.Size], values[0][sha256.Size:])
 		if err == errUnwrapRejected {
-			continue // the data object keeps it
+			continue // keep the data object, which may be the only copy of the key
 		}
 		if err != nil {
 			return err
@@ -133,8 +143,8 @@ func (y *yubiHSM) finishRestores(s *session) error {
 	return err
 }
 
-// restoreIfMissing brings a key back unless it is there. Another key under its number is one that restoreInPlace could
-// not delete.
+// restoreIfMissing unwraps a saved key unless the token already holds it. A different key with the same
+// object number is one that restoreInPlace rejected but failed to delete, and is replaced.
 func (s *session) restoreIfMissing(k *key, under wrapping, fingerprint, wrapped []byte) error {
 	found, err := s.find(1, k.searchTemplate()...)
 	if err != nil {

@@ -15,12 +15,13 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// A YubiHSM keeps only an object number and a label with a key, and both are the same wherever the key
-// is. So a data object for each slot, its entry, says which key is there, and has what the host stores
-// with the key. Two slots may have the same key: see restoreInPlace.
+// This file maps slots to the keys in a YubiHSM. The device stores only an object number and a label with
+// a key, and both are part of the wrapped key, so they cannot encode a slot. Each slot therefore has an
+// entry: a data object that identifies the key and holds the host's label and tag. Two slots may refer to
+// the same key (see restoreInPlace).
 //
-// An entry is written before its key is there, and deleted after the key. So no key is without an entry,
-// and an entry without a key is an empty slot.
+// An entry is written before its key is created, and deleted after the key. Every key thus has an entry. An
+// entry without a key is stale, and counts as an empty slot. The encoding, with sizes in bytes, is:
 //
 //	01 | class of the key (1) | object number (2) | length (1) | label | tag, to the end
 
@@ -31,7 +32,7 @@ const (
 
 func slotLabel(slot hsm.Slot) string { return fmt.Sprintf("%s%d", labelSlot, slot) }
 
-// yubihsmKey describes a key with this object number in a slot.
+// yubihsmKey returns the description of a key in slot whose object number is id.
 func yubihsmKey(slot hsm.Slot, keyType hsm.KeyType, id []byte, a hsm.Attributes) *key {
 	object := hsm.Object{Slot: slot, Type: keyType, Attributes: hsm.Attributes{Label: a.Label, Tag: a.Tag}}
 	return &key{class: classOf(keyType), id: id, name: labelKey, object: object}
@@ -44,7 +45,8 @@ func (s *session) putEntry(k *key) error {
 	return s.putData(slotLabel(k.object.Slot), append(value, k.object.Tag...))
 }
 
-// parseEntry reads an entry: the key has only a class, an object number, a slot, a label and a tag.
+// parseEntry decodes an entry from its data object's label and value, and reports whether it is valid. The
+// result has no key type or public key, since an entry does not store them.
 func parseEntry(label string, value []byte) (*key, bool) {
 	var slot hsm.Slot
 	if _, err := fmt.Sscanf(label, labelSlot+"%d", &slot); err != nil || slotLabel(slot) != label || slot < 1 || slot > lastHostSlot {
@@ -58,14 +60,16 @@ func parseEntry(label string, value []byte) (*key, bool) {
 	return &key{class: uint(value[1]), id: value[2:4], name: labelKey, object: object}, true
 }
 
-// hasSameNumber reports whether two slots have the same key.
+// hasSameNumber reports whether two keys have the same class and object number, which identify a YubiHSM object.
 func (k *key) hasSameNumber(other *key) bool {
 	return k.class == other.class && string(k.id) == string(other.id)
 }
 
-// assignSlots adds the keys that entries name to known, each in its slot, and returns the other ones.
+// assignSlots adds each key to known under the slots whose entries refer to it, and records the stale
+// entries. It returns the keys that are not labelled as the host's.
 func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key) (others []*key, err error) {
-	entries, err := s.findByLabel(pkcs11.CKO_DATA, func(label string) bool { return strings.HasPrefix(label, labelSlot) })
+	entries, err := s.findByLabel(pkcs11.CKO_DATA,
+		func(label string) bool { return strings.HasPrefix(label, labelSlot) })
 	if err != nil {
 		return nil, err
 	}
@@ -99,8 +103,8 @@ func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key)
 	return others, nil
 }
 
-// deleteStaleEntries deletes the entries without a key. This comes before a key gets an object number: the entry
-// could name that number.
+// deleteStaleEntries deletes the entries that have no key. It must run before a key is created, because a
+// stale entry could refer to the new key's object number.
 func (y *yubiHSM) deleteStaleEntries(s *session) error {
 	y.mu.Lock()
 	stale := maps.Clone(y.stale)
@@ -116,7 +120,7 @@ func (y *yubiHSM) deleteStaleEntries(s *session) error {
 	return nil
 }
 
-// slotsOf returns the slots that have the same key as k.
+// slotsOf returns the cached slots whose key has the class and object number of k.
 func (s *session) slotsOf(k *key) (same []hsm.Slot) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -128,13 +132,13 @@ func (s *session) slotsOf(k *key) (same []hsm.Slot) {
 	return same
 }
 
-// pickObjectNumber draws an object number that no key of this class has. All numbers are equally likely, so
-// that keys of different devices seldom have the same.
+// pickObjectNumber returns an object number that no key of this class uses. It chooses uniformly at random,
+// so that keys generated in different devices rarely collide.
 func (s *session) pickObjectNumber(class uint) ([]byte, error) {
 	for {
 		id := make([]byte, 2)
 		rand.Read(id)
-		if number := binary.BigEndian.Uint16(id); number == 0 || number == 0xFFFF { // reserved
+		if number := binary.BigEndian.Uint16(id); number == 0 || number == 0xFFFF { // the device reserves these numbers
 			continue
 		}
 		found, err := s.find(1, attribute(pkcs11.CKA_CLASS, class), attribute(pkcs11.CKA_ID, id))
@@ -164,7 +168,7 @@ func (y *yubiHSM) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm
 	return k, nil
 }
 
-// remove empties a slot. The key stays if another slot has it too.
+// remove deletes a slot's entry, and also its key unless another slot refers to that key.
 func (*yubiHSM) remove(s *session, slot hsm.Slot, h keyHandle) error {
 	if len(s.slotsOf(h.key)) < 2 {
 		if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
@@ -182,10 +186,10 @@ func (*yubiHSM) remove(s *session, slot hsm.Slot, h keyHandle) error {
 	return nil
 }
 
-// checkMessage is what an AES key authenticates to be recognised.
+// checkMessage is the fixed input of checkValue.
 const checkMessage = "keycustodian v1 yubihsm check value"
 
-// checkValue returns the CMAC by which an AES key is recognised.
+// checkValue returns the CMAC of checkMessage. It identifies an AES key, which has no public key to compare.
 func (s *session) checkValue(h keyHandle) ([keyblob.CheckSize]byte, error) {
 	b := &tokenCipher{session: s, key: h}
 	sum := keyblob.CMAC(b, []byte(checkMessage))

@@ -18,8 +18,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// unwrap restores a key under its old object number. If the key is there already, its backup is proven
-// all the same: see restoreInPlace.
+// unwrap restores a key under its original object number. The blob is tested even if the token already
+// holds the key (see loadIntoSlot).
 func (y *yubiHSM) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
 	under, r, err := s.requireWrappingKey(op)
 	if err != nil {
@@ -47,13 +47,16 @@ func (y *yubiHSM) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hs
 	return k.object, nil
 }
 
-// parseYubiHSMBlob parses a blob and checks it, as far as possible without the token.
-func (s *session) parseYubiHSMBlob(op string, blob []byte, r record, want hsm.KeyType) (keyblob.YubiHSMBlob, hsm.KeyType, error) {
+// parseYubiHSMBlob parses a blob and checks that it was wrapped under the DKEK in r. Unless want is empty,
+// the key must be of that type.
+func (s *session) parseYubiHSMBlob(op string, blob []byte, r record,
+	want hsm.KeyType) (keyblob.YubiHSMBlob, hsm.KeyType, error) {
 	b, err := keyblob.ParseYubiHSMBlob(blob)
-	_, cardErr := keyblob.ParseHeader(blob)
+	_, cardErr := keyblob.ParseHeader(blob) // nil for the blob of a SmartCard-HSM
 	switch {
 	case !keyblob.IsYubiHSMBlob(blob) && (cardErr == nil || keyblob.IsTokenBlob(blob)):
-		return b, "", s.fail(op, hsm.ErrUnsupported, "another device's blob: a YubiHSM reads only what a YubiHSM has wrapped")
+		return b, "", s.fail(op, hsm.ErrUnsupported,
+			"another device's blob: a YubiHSM reads only what a YubiHSM has wrapped")
 	case err != nil:
 		return b, "", s.fail(op, hsm.ErrBadBlob, err.Error())
 	case b.KCV != r.kcv:
@@ -69,7 +72,9 @@ func (s *session) parseYubiHSMBlob(op string, blob []byte, r record, want hsm.Ke
 	return b, keyType, nil
 }
 
-// loadIntoSlot puts a wrapped key into its slot.
+// loadIntoSlot makes the key in b available in k's slot. If the token already holds that key, it tests b
+// with restoreInPlace, unless b has been restored before. If a different key of the host has the same
+// object number, it returns an hsm.ClashError.
 func (y *yubiHSM) loadIntoSlot(s *session, op string, k *key, under wrapping, b keyblob.YubiHSMBlob) error {
 	existing := s.slotsOf(k)
 	if len(existing) == 0 {
@@ -82,6 +87,7 @@ func (y *yubiHSM) loadIntoSlot(s *session, op string, k *key, under wrapping, b 
 		y.markRestored(b)
 		return nil
 	}
+
 	h, err := s.findKey(op, existing[0])
 	if err != nil {
 		return err
@@ -101,7 +107,8 @@ func (y *yubiHSM) loadIntoSlot(s *session, op string, k *key, under wrapping, b 
 	return y.restoreInPlace(s, op, k, h, fingerprint, under, b)
 }
 
-// rollBackEntry deletes the entry of a key that did not come. If that fails, a stale entry remains.
+// rollBackEntry deletes the entry of a key that could not be unwrapped, and returns cause. It keeps the entry
+// after a partialError, since the key may then exist. If the deletion fails, a stale entry remains.
 func (s *session) rollBackEntry(k *key, cause error) error {
 	var partial partialError
 	if !errors.As(cause, &partial) && s.deleteData(slotLabel(k.object.Slot)) != nil {
@@ -110,11 +117,10 @@ func (s *session) rollBackEntry(k *key, cause error) error {
 	return cause
 }
 
-// errUnwrapRejected: the token does not unwrap this key.
 var errUnwrapRejected = errors.New("the token does not accept the wrapped key")
 
-// unwrapYubiHSMKey unwraps a key. For one that it does not accept, a YubiHSM reports a device error, as if it had
-// failed itself.
+// unwrapYubiHSMKey calls C_UnwrapKey. A YubiHSM returns CKR_DEVICE_ERROR both for a real fault and for a
+// wrapped key that it rejects. If the device still responds to another call, the error is errUnwrapRejected.
 func (s *session) unwrapYubiHSMKey(under wrapping, wrapped []byte) (pkcs11.ObjectHandle, error) {
 	handle, err := s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, wrapped, nil)
 	if isCode(err, pkcs11.CKR_DEVICE_ERROR) {
@@ -125,8 +131,8 @@ func (s *session) unwrapYubiHSMKey(under wrapping, wrapped []byte) (pkcs11.Objec
 	return handle, err
 }
 
-// unwrapAndVerify unwraps a key, and proves that it is the one that the blob describes. After an error that is
-// not partly, it is not in the token.
+// unwrapAndVerify unwraps a key, verifies that it is the one that b describes, and records its flaws in k.
+// After an error other than a partialError, the key is not in the token.
 func (s *session) unwrapAndVerify(op string, k *key, under wrapping, b keyblob.YubiHSMBlob) error {
 	handle, err := s.unwrapYubiHSMKey(under, b.Wrapped)
 	switch {
@@ -140,6 +146,7 @@ func (s *session) unwrapAndVerify(op string, k *key, under wrapping, b keyblob.Y
 	case err != nil:
 		return err
 	}
+
 	if err = s.verifyYubiHSMKey(keyHandle{k, handle}, b); err == nil {
 		err = s.inspectKey(keyHandle{k, handle}, 0, false)
 	}
@@ -172,13 +179,13 @@ func (s *session) verifyYubiHSMKey(h keyHandle, b keyblob.YubiHSMBlob) error {
 	return err
 }
 
-// fingerprintOf identifies a key by its type and its public key, or the check value of an AES key.
+// fingerprintOf returns a hash of a key's type and its public key or, for an AES key, its check value.
 func fingerprintOf(keyType hsm.KeyType, public crypto.PublicKey, check [keyblob.CheckSize]byte) [sha256.Size]byte {
 	der, _ := keytype.MarshalPublic(public) // fails only without a public key
 	return sha256.Sum256(slices.Concat([]byte(keyType), check[:], der))
 }
 
-// fingerprint identifies a key in the token.
+// fingerprint computes fingerprintOf for a key in the token.
 func (s *session) fingerprint(h keyHandle) ([sha256.Size]byte, error) {
 	var check [keyblob.CheckSize]byte
 	var err error

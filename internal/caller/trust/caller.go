@@ -8,14 +8,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Caller is the owner of a key that asks for something.
+// Caller identifies the owner of the key that made a request.
 type Caller struct {
 	Fingerprint string
-	Role        string // "operator", "the program of node" or "client"; empty if nobody is known to have the key
+	Role        string // "operator", "the program of node" or "client"; empty if the key is unknown
 	Name        string
-	Source      string // the node that gave the name; empty if the name is from the cluster file
+	Source      string // the node that reported the name; empty if the name is from the cluster file
 }
 
+// String describes the caller for a person, and points out a name that only a node has vouched for.
 func (c Caller) String() string {
 	switch {
 	case c.Role == "":
@@ -26,7 +27,9 @@ func (c Caller) String() string {
 	return fmt.Sprintf("%s %s, %s", c.Role, c.Name, c.Fingerprint)
 }
 
-// LookupCaller names a key: an operator's or a node's by the cluster file, and a client's as a node lists it.
+// LookupCaller identifies the owner of a key. It finds operators and members in the cluster file, after
+// refreshing the operators, and queries a node for clients. If the key is not found, possibly because a
+// request failed, only the result's Fingerprint is set.
 func (s *Store) LookupCaller(ctx context.Context, fingerprint string) Caller {
 	if set, err := s.RefreshOperators(ctx); err == nil {
 		for _, o := range set.Operators {
@@ -40,11 +43,13 @@ func (s *Store) LookupCaller(ctx context.Context, fingerprint string) Caller {
 			return Caller{Fingerprint: fingerprint, Role: "the program of node", Name: m.Name}
 		}
 	}
+
 	var list api.Clients
 	if resp, err := s.Client.Do(ctx, api.ClientList, nil, &list); err == nil {
 		for _, c := range list.Clients {
 			if c.Fingerprint == fingerprint {
-				return Caller{Fingerprint: fingerprint, Role: "client", Name: c.Name, Source: s.describeSource(resp.Node)}
+				return Caller{Fingerprint: fingerprint, Role: "client", Name: c.Name,
+					Source: s.describeSource(resp.Node)}
 			}
 		}
 	} else if errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
@@ -53,7 +58,7 @@ func (s *Store) LookupCaller(ctx context.Context, fingerprint string) Caller {
 	return Caller{Fingerprint: fingerprint}
 }
 
-// describeSource names the node with this ID, which an answer gives as its own.
+// describeSource returns the Caller.Source for a response that claims to come from the node with this ID.
 func (s *Store) describeSource(id string) string {
 	for _, m := range s.Members() {
 		if m.ID == id {
@@ -63,13 +68,15 @@ func (s *Store) describeSource(id string) string {
 	return "the node that answered"
 }
 
-// lookupRequester finds a client among those who asked for a ceremony. An approver may not list clients.
+// lookupRequester searches for a client among the requesters of one page of ceremonies. It is the fallback
+// for approvers, who are not authorised to list clients.
 func (s *Store) lookupRequester(ctx context.Context, fingerprint string) Caller {
 	var list api.Ceremonies
 	if resp, err := s.Client.Do(ctx, api.CeremonyList, api.CeremonyListQuery{Limit: api.MaxPage}, &list); err == nil {
 		for _, c := range list.Ceremonies {
 			if by := c.AskedBy; by != nil && by.Fingerprint == fingerprint && by.Role == "client" {
-				return Caller{Fingerprint: fingerprint, Role: "client", Name: by.Name, Source: s.describeSource(resp.Node)}
+				return Caller{Fingerprint: fingerprint, Role: "client", Name: by.Name,
+					Source: s.describeSource(resp.Node)}
 			}
 		}
 	}

@@ -36,7 +36,8 @@ func (s *Store) Members() []api.Endpoint {
 	return members
 }
 
-// ResolveMember refreshes the members, and finds one by [FindMember]. Without a cluster file it believes the node's list.
+// ResolveMember refreshes the members and selects one with [FindMember]. Without a cluster file, it trusts
+// the node's member list.
 func (s *Store) ResolveMember(ctx context.Context, text string) (api.Endpoint, error) {
 	var cluster api.Cluster
 	var err error
@@ -51,8 +52,8 @@ func (s *Store) ResolveMember(ctx context.Context, text string) (api.Endpoint, e
 	return FindMember(cluster.Members, text)
 }
 
-// ResolveMemberExact is Member for changes that cannot be undone: it needs the whole name or the ID.
-// A command for node-1 that is repeated after node-1 is gone must not take node-10.
+// ResolveMemberExact is like [Store.ResolveMember], but rejects a prefix of a name. It is for irreversible
+// changes: a command for node-1 that is repeated after node-1 is gone must not select node-10.
 func (s *Store) ResolveMemberExact(ctx context.Context, text string) (api.Endpoint, error) {
 	m, err := s.ResolveMember(ctx, text)
 	if err != nil || m.Name == text || len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text) {
@@ -62,8 +63,9 @@ func (s *Store) ResolveMemberExact(ctx context.Context, text string) (api.Endpoi
 		fmt.Errorf("no member is called %.80q", text))
 }
 
-// Unpin refreshes the cluster file after the caller has removed m. From now on a node's list may lack m, but no
-// other member: the next refresh reports that. Any other failure is only noted, since the removal is done.
+// Unpin refreshes the cluster file after the caller has removed m from the cluster. From then on, the Store
+// accepts a member list without m. If another member is missing too, the next refresh reports that. Other
+// failures are only passed to Notef, because the removal itself has succeeded.
 func (s *Store) Unpin(ctx context.Context, m api.Endpoint) {
 	s.removed = append(s.removed, m)
 	if err := s.Refresh(ctx); err != nil && !errors.Is(err, ErrMemberGone) {
@@ -71,10 +73,11 @@ func (s *Store) Unpin(ctx context.Context, m api.Endpoint) {
 	}
 }
 
-// FindMember returns the member with this name or ID, or else the only one whose name or ID begins with text.
-// The beginning of an ID needs at least [api.ShortestID] characters.
+// FindMember returns the member whose ID or name is text, or else the only one whose name or ID starts with
+// text. A prefix of an ID must have at least [api.ShortestID] characters.
 func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
-	// A whole ID comes first and must be unique: a node could list another member with that ID as its name or ID.
+	// A full ID takes precedence and must be unique, because a malicious node could list another member with
+	// that ID as its name or ID.
 	var found []api.Endpoint
 	for _, matches := range []func(api.Endpoint) bool{
 		func(m api.Endpoint) bool { return m.ID == text },
@@ -99,7 +102,8 @@ func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
 		fmt.Errorf("%.80q fits %d members", text, len(found)))
 }
 
-// CheckHolder compares a node's key with the one in the cluster file.
+// CheckHolder returns an error unless the share holder h is a member in the cluster file, with the same
+// key. Without a cluster file it returns nil.
 func (s *Store) CheckHolder(h dkek.Holder) error {
 	if s.File == nil {
 		return nil
@@ -124,15 +128,16 @@ func (s *Store) UnacceptedMembers() []api.Endpoint {
 	return clusterfile.SubtractMembers(s.Members(), s.readAccepted(s.File.Cluster))
 }
 
-// AcceptMembers records that the operator has checked these members.
+// AcceptMembers records that the operator has verified the keys of these members.
 func (s *Store) AcceptMembers(members []api.Endpoint) error {
 	defer s.lock()()
 	stillNew := clusterfile.SubtractMembers(s.UnacceptedMembers(), members)
 	return s.writeAccepted(clusterfile.SubtractMembers(s.Members(), stillNew))
 }
 
-// saveAccepted writes the accepted members before the cluster file gets those of next. A member stays
-// accepted with a key that its accepted key has signed.
+// saveAccepted persists the accepted members of an operator's file. It must run before next is written to
+// the cluster file, because without a stored list every member in the file counts as accepted. A member
+// that has rotated its key stays accepted if the accepted key signed the rotation.
 func (s *Store) saveAccepted(ctx context.Context, file client.ClusterFile, next []api.Endpoint) error {
 	if file.Operators == nil {
 		return nil
@@ -140,6 +145,7 @@ func (s *Store) saveAccepted(ctx context.Context, file client.ClusterFile, next 
 	return s.writeAccepted(s.Client.FollowKeys(ctx, s.readAccepted(file.Cluster), next))
 }
 
+// readAccepted returns the accepted members. Until a list is stored, those are all the members of cluster.
 func (s *Store) readAccepted(cluster api.Cluster) []api.Endpoint {
 	switch {
 	case s.Path != "":
@@ -154,11 +160,11 @@ func (s *Store) writeAccepted(members []api.Endpoint) error {
 	if s.Path != "" {
 		return s.persist(func() error { return clusterfile.WriteAccepted(s.Path, s.File.Cluster.ID, members) })
 	}
-	s.accepted = append([]api.Endpoint{}, members...)
+	s.accepted = append([]api.Endpoint{}, members...) // non-nil even if empty; see readAccepted
 	return nil
 }
 
-// ReportUnaccepted says how new members are accepted, if there are any.
+// ReportUnaccepted tells the user how to accept the given members. It does nothing if there are none.
 func (s *Store) ReportUnaccepted(members []api.Endpoint) {
 	if len(members) > 0 {
 		s.Notef("you have not accepted %s yet: compare the keys with what cluster join printed on those machines, "+

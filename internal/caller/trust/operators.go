@@ -16,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// RefreshOperators returns the operator set that the caller has pinned, after the signed govern records
-// since. It believes only their signatures, not the node.
+// RefreshOperators fetches the changes to the operator set since the pinned set, verifies them, and pins and
+// returns the resulting set. It relies on the operators' signatures, and does not trust the node.
 func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	if s.File == nil || s.File.Operators == nil {
 		return fsm.OperatorSet{}, hints.Wrap("give the cluster file of an operator with NODECTL_CLUSTER or --cluster",
@@ -27,6 +27,7 @@ func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	if err != nil {
 		return pinned, fmt.Errorf("cluster file: %w", err)
 	}
+
 	chain, err := s.Client.OperatorChain(ctx, api.ChainQuery{After: pinned.Number})
 	if err != nil {
 		return pinned, err
@@ -41,13 +42,14 @@ func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 		if err := s.saveOperators(); err != nil {
 			return next, err
 		}
-		s.Infof("%s: pinned set %d, %d of %d must approve", describeSetChange(pinned, next), next.Number, next.Approvals,
-			len(next.Operators))
+		s.Infof("%s: pinned set %d, %d of %d must approve",
+			describeSetChange(pinned, next), next.Number, next.Approvals, len(next.Operators))
 	}
 	return next, nil
 }
 
-// saveOperators stores the pinned set. It keeps the members, or a newer set, that another program stored meanwhile.
+// saveOperators writes the pinned set to the cluster file. If another program has updated the file
+// meanwhile, it preserves that program's members, and its operator set if that is newer.
 func (s *Store) saveOperators() error {
 	if s.Path == "" {
 		return nil
@@ -61,8 +63,8 @@ func (s *Store) saveOperators() error {
 	return s.persist(func() error { return stored.Write(s.Path) })
 }
 
-// describeSetChange says what is new in a set. A change of policy makes a new set too, with the same
-// operators.
+// describeSetChange summarises how two operator sets differ. A policy change also creates a new set, with
+// the same operators.
 func describeSetChange(before, after fsm.OperatorSet) string {
 	same := func(a, b fsm.Operator) bool { return a.Name == b.Name && a.Fingerprint() == b.Fingerprint() }
 	switch {
@@ -74,7 +76,8 @@ func describeSetChange(before, after fsm.OperatorSet) string {
 	return "the policy has changed, the operators have not"
 }
 
-// verifyChain verifies every change since the pinned set.
+// verifyChain verifies each change in chain against the preceding set, starting from pinned, and returns the
+// last verified set.
 func verifyChain(pinned fsm.OperatorSet, chain api.GovernChain) (fsm.OperatorSet, error) {
 	for _, link := range chain.Records {
 		approvals, err := ApprovalsFromWire(link.Approvals)
@@ -109,7 +112,8 @@ func OperatorSetFromWire(cluster string, wire api.OperatorSet) (fsm.OperatorSet,
 	return set, nil
 }
 
-// NewOperatorSet returns an operator set with its operators sorted by fingerprint.
+// NewOperatorSet returns an operator set with its operators sorted by fingerprint. number is the set's
+// sequence number, and approvals is the number of operators who must approve a ceremony.
 func NewOperatorSet(cluster dkek.ClusterID, number uint64, approvals int, operators []api.OperatorKey) fsm.OperatorSet {
 	set := fsm.OperatorSet{Cluster: cluster, Number: number, Approvals: approvals}
 	for _, o := range operators {
@@ -119,7 +123,7 @@ func NewOperatorSet(cluster dkek.ClusterID, number uint64, approvals int, operat
 	return set
 }
 
-// SortOperators sorts by fingerprint, which is the order that is signed.
+// SortOperators sorts list by fingerprint, the canonical order in which a set is signed.
 func SortOperators(list []fsm.Operator) {
 	slices.SortFunc(list, func(a, b fsm.Operator) int {
 		x, y := a.Fingerprint(), b.Fingerprint()
@@ -150,6 +154,7 @@ func ApprovalsFromWire(list []api.Approval) ([]fsm.Approval, error) {
 	return approvals, nil
 }
 
+// ParseClusterID parses a cluster ID of 32 hexadecimal digits.
 func ParseClusterID(text string) (dkek.ClusterID, error) {
 	var id dkek.ClusterID
 	raw, err := hex.DecodeString(text)

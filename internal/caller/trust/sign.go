@@ -14,19 +14,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// maxCardStatement is the longest statement that stays below 256 bytes with its domain. Some OpenPGP cards sign no more
-// with Ed25519, and gpg-agent before 2.5.2 passes no more than 476 bytes to any card.
+// maxCardStatement is the size of the longest statement that stays below 256 bytes with its domain prefix.
+// Some OpenPGP cards cannot sign longer messages with Ed25519, and gpg-agent before 2.5.2 passes at most
+// 476 bytes to any card.
 const maxCardStatement = 230
 
-// mayExceedCard reports whether a key may be on a card that cannot sign a statement of this length.
+// mayExceedCard reports whether key may be on a smart card that cannot sign a statement of this length.
+// That affects Ed25519 keys in ssh-agent, because Ed25519 signs the whole message instead of a digest.
 func mayExceedCard(key crypto.Signer, statement []byte) bool {
 	_, inAgent := key.(*client.SSHAgentKey)
 	_, signsWhole := key.Public().(ed25519.PublicKey)
 	return inAgent && signsWhole && len(statement) > maxCardStatement
 }
 
-// SignCeremony signs the approval or denial of a ceremony. It ends with ctx, since a key in ssh-agent may wait for
-// a touch.
+// SignCeremony signs the approval or denial of a ceremony, depending on domain. If the request may be too
+// long for a card, it signs the request's hash, provided that the cluster accepts that. It returns early
+// if ctx is done, since a key in ssh-agent may wait for the user to touch it.
 func SignCeremony(ctx context.Context, key crypto.Signer, domain fsm.Domain, c api.Ceremony) ([]byte, error) {
 	return secret.Await(ctx, func() ([]byte, error) {
 		long := mayExceedCard(key, c.Open)
@@ -44,8 +47,9 @@ func SignCeremony(ctx context.Context, key crypto.Signer, domain fsm.Domain, c a
 	})
 }
 
-// SignStatement signs a plan or an order. It does not know which builds will verify the signature, so it makes a
-// prehashed one only if ssh-agent refuses the whole statement.
+// SignStatement signs a statement such as a plan. The verifier may be an old release that rejects prehashed
+// signatures, so it signs the hash only if ssh-agent refuses a statement that may be too long for a card.
+// It reports that fallback through notef.
 func SignStatement(
 	ctx context.Context, key crypto.Signer, domain fsm.Domain, statement []byte, notef func(string, ...any),
 ) ([]byte, error) {
@@ -64,7 +68,8 @@ func SignerFingerprint(signer crypto.Signer) (string, error) {
 	return fingerprint.String(), err
 }
 
-// VerifiedRecipients returns the recipients' statements of an opened ceremony, each checked by [fsm.CeremonyRequest.Recipient].
+// VerifiedRecipients returns the recipients' statements in a ceremony request, after verifying each with
+// [fsm.CeremonyRequest.Recipient].
 func VerifiedRecipients(o *fsm.CeremonyRequest) ([]*fsm.RecipientStatement, error) {
 	var list []*fsm.RecipientStatement
 	for _, entry := range o.Recipients {
@@ -81,6 +86,6 @@ func VerifiedRecipients(o *fsm.CeremonyRequest) ([]*fsm.RecipientStatement, erro
 	return list, nil
 }
 
-// ErrCeremonyMismatch means that an answer is about another ceremony, or other bytes, than those that were
-// checked.
+// ErrCeremonyMismatch means that a response refers to a different ceremony, or contains a different ceremony
+// request, from the one that the caller verified.
 var ErrCeremonyMismatch = errors.New("the answer is about another ceremony")

@@ -1,6 +1,14 @@
-// Package trust keeps what a caller believes about a cluster whatever a node says: the pinned members and operators,
-// and the members that were accepted. It also signs with the caller's key. Package operator and nodectl share it.
+// Package trust maintains what a caller knows about a cluster independently of any node's claims: the pinned members
+// and operators, and the accepted members. It also signs with the caller's key. Package operator and nodectl share it.
 // Programs outside this module cannot import it.
+//
+// Start with [Store]. Members and operators are pinned by storing their keys in the caller's cluster file.
+// A node may be malicious, so these rules apply to an operator's cluster file:
+//
+//   - The operator set advances only through changes that the preceding set has signed.
+//   - A member that disappears from a node's list causes [ErrMemberGone], until the operator acknowledges the
+//     removal or unless the operator removed the member.
+//   - A new member is added to the file, but is unaccepted until the operator has verified its key.
 package trust
 
 import (
@@ -23,34 +31,38 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Store guards the pins of a cluster file. It is not safe for concurrent use.
+// Store validates and saves updates to a cluster file. It is not safe for concurrent use.
 type Store struct {
 	Client            *client.Client
-	File              *client.ClusterFile // updated in place; nil if there is none, as on a socket
-	Path              string              // where File is saved; empty keeps everything in memory
-	ClientUpdatesFile bool                // the caller is no operator, so Client keeps the file up to date
-	TrustRemovals     bool                // a node is believed about which members are gone
+	File              *client.ClusterFile // updated in place; nil if there is none, as on a node's local socket
+	Path              string              // where File is saved; if empty, all state stays in memory
+	ClientUpdatesFile bool                // the caller is not an operator, so Client keeps the file up to date
+	TrustRemovals     bool                // the caller acknowledges the removals that a node reports
 
+	// Infof and Notef report messages to the user. Busy indicates an activity until done is called.
 	Infof, Notef func(format string, args ...any)
 	Busy         func(what string) (done func())
 
-	accepted        []api.Endpoint // used without a Path; nil until the members first change
-	removed         []api.Endpoint // by the caller: see Unpin
-	seenIncarnation uint64         // the incarnation of the last list that Save has seen
+	accepted        []api.Endpoint // the accepted members if Path is empty; nil until first written
+	removed         []api.Endpoint // the members that the caller has removed; see Unpin
+	seenIncarnation uint64         // the incarnation of the last member list that Save has seen
 }
 
-// Incarnation returns that of the cluster file, or the later one of a list that Save has refused only because members
-// are gone. So a plan that removes the members lost in a recovery can be reviewed before their pins are dropped.
+// Incarnation returns the cluster's incarnation, a number that grows with each recovery or restore. It is the
+// cluster file's value, or that of the last member list that Save has seen if that is higher, even if Save
+// rejected the list because members were missing. An operator can thus review a plan that removes the
+// members lost in a recovery while they are still pinned.
 func (s *Store) Incarnation() uint64 { return max(s.File.Cluster.Incarnation, s.seenIncarnation, 1) }
 
 // ErrMemberGone means that a member of an operator's cluster file is missing from a node's list.
 var ErrMemberGone = errors.New("is no longer a member, or has another key")
 
-// Refresh refreshes the cluster file now, before its members are compared with something that
-// is signed. If the answering node knows an older list than the file, the file stays. Only
-// commands that have to update the file (Trusting) return that as an error.
+// Refresh updates the cluster file from a node's member list. Call it before comparing the members with
+// anything that is to be signed. If the node's list is older than the file, the file's members are retained,
+// which is an error only with TrustRemovals.
 //
-// A file with operators is guarded here whoever calls: it may not know yet that the caller is one.
+// If the file pins operators, Refresh clears ClientUpdatesFile so that the checks of [Store.Save] apply to
+// any caller: the file may not show yet that the caller is an operator. TrustRemovals also clears that field.
 func (s *Store) Refresh(ctx context.Context) error {
 	if s.File != nil && (s.File.Operators != nil || s.TrustRemovals) {
 		s.ClientUpdatesFile = false
@@ -59,7 +71,8 @@ func (s *Store) Refresh(ctx context.Context) error {
 	return err
 }
 
-// RefreshMembers is Refresh for a command that signs nothing. It returns the members, confirmed or not.
+// RefreshMembers is like [Store.Refresh], for a command that signs nothing, and leaves ClientUpdatesFile
+// unchanged. It returns the members, including those that too few nodes have confirmed.
 func (s *Store) RefreshMembers(ctx context.Context) ([]api.Endpoint, error) {
 	if s.File == nil {
 		return nil, nil
@@ -73,7 +86,7 @@ func (s *Store) RefreshMembers(ctx context.Context) ([]api.Endpoint, error) {
 			"get another copy of the cluster file from an operator whom you trust", err)
 	case errors.Is(err, client.ErrOlder):
 		s.Notef("the nodes that answer know an older list of members than the cluster file: it stays as it is")
-		cluster = s.File.Cluster // a client may have dropped members from it
+		cluster = s.File.Cluster // still run Save's checks, since a client may have dropped members from the file
 	case err != nil:
 		return nil, err
 	}
@@ -85,15 +98,16 @@ func (s *Store) RefreshMembers(ctx context.Context) ([]api.Endpoint, error) {
 	return cluster.Members, s.Save(ctx, cluster)
 }
 
-// Save stores the result of a refresh: it writes the cluster file if the members have changed, and
-// updates its modification time if they have not. For a caller who is no operator the client has done
-// that, and Save returns its warning.
+// Save stores the result of a refresh. It writes the cluster file if the cluster has changed, and otherwise
+// updates the file's modification time. With ClientUpdatesFile the client has already done that, and Save
+// only returns the client's warning.
 //
-// The list may come from one node alone. Save names new members, and they stay among [Store.UnacceptedMembers]
-// until they are accepted. If a member of an operator's file is gone or has another key, Save returns
-// [ErrMemberGone], except in commands that acknowledge this (Trusting): a node that could hide members could
-// have all shares dealt to itself. That includes members that the client has already dropped from the file.
-// A key that the member's former key has signed is taken in any command.
+// The member list may come from a single node. Save reports new members, which remain in
+// [Store.UnacceptedMembers] until they are accepted. If a member of an operator's file is missing or has a
+// different key, Save returns [ErrMemberGone], because a node that could hide members could have all shares
+// dealt to itself. The check includes members that a client has already dropped from the file. It is
+// skipped with TrustRemovals, and exempts members passed to [Store.Unpin] and new keys that the member's
+// previous key has signed.
 func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	if s.ClientUpdatesFile {
 		return s.Client.Pins().Warning
@@ -104,10 +118,11 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	if err != nil && !s.TrustRemovals {
 		return err
 	}
-	if cluster.OlderThan(stored.Cluster) { // another program was faster
+	if cluster.OlderThan(stored.Cluster) { // another program has already saved a newer list
 		cluster = stored.Cluster
 	}
 	s.seenIncarnation = cluster.Incarnation
+
 	before := slices.Concat(pending.Dropped, clusterfile.SubtractMembers(stored.Cluster.Members, pending.Dropped))
 	if stored.Operators != nil && !s.TrustRemovals {
 		expected := s.Client.FollowKeys(ctx, clusterfile.SubtractMembers(before, s.removed), cluster.Members)
@@ -116,15 +131,17 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 				fmt.Errorf("the node says that %s %w", strings.Join(gone, ", "), ErrMemberGone))
 		}
 	}
+
 	if len(pending.Dropped) > 0 || len(clusterfile.SubtractMembers(cluster.Members, before)) > 0 {
 		if err := s.saveAccepted(ctx, stored, cluster.Members); err != nil {
 			return err
 		}
 	}
-	known := s.Members() // the write clears the dropped members
+	known := s.Members() // read this first, because the write clears the list of dropped members
 	if err := s.persist(func() error { return s.write(ctx, stored, cluster) }); err != nil {
 		return err
 	}
+
 	s.reportAdded(cluster)
 	if s.TrustRemovals {
 		_, gone := memberChanges(clusterfile.SubtractMembers(pending.Dropped, known), cluster.Members)
@@ -136,7 +153,8 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	return nil
 }
 
-// write stores the cluster file with the members of cluster.
+// write saves stored with the members of cluster. It first replaces the pending changes, which records the
+// unconfirmed members and clears the dropped ones.
 func (s *Store) write(ctx context.Context, stored client.ClusterFile, cluster api.Cluster) error {
 	if s.Path == "" {
 		return nil
@@ -171,6 +189,7 @@ func (s *Store) persist(write func() error) error {
 	return write()
 }
 
+// lock locks the cluster file against updates by other programs.
 func (s *Store) lock() (unlock func()) {
 	if s.Path == "" {
 		return func() {}
@@ -178,6 +197,7 @@ func (s *Store) lock() (unlock func()) {
 	return clusterfile.Lock(s.Path)
 }
 
+// readPending returns the membership changes that await confirmation, which are stored next to the cluster file.
 func (s *Store) readPending(cluster api.Cluster) (clusterfile.Pending, error) {
 	if s.Path == "" {
 		return clusterfile.Pending{}, nil
@@ -185,7 +205,8 @@ func (s *Store) readPending(cluster api.Cluster) (clusterfile.Pending, error) {
 	return clusterfile.ReadPending(s.Path, cluster)
 }
 
-// storedFile returns the cluster file as it is now: another program may have changed it during the session.
+// storedFile rereads the cluster file, which another program may have changed. It falls back to s.File if
+// s.Path is not a readable regular file for the same cluster.
 func (s *Store) storedFile() client.ClusterFile {
 	if info, err := os.Stat(s.Path); err == nil && info.Mode().IsRegular() {
 		if file, err := client.ReadClusterFile(s.Path); err == nil && file.Cluster.ID == s.File.Cluster.ID {
@@ -195,24 +216,25 @@ func (s *Store) storedFile() client.ClusterFile {
 	return *s.File
 }
 
-// unconfirmedMembers returns the members of a list that too few nodes have named. Without that mark, members
-// that one node has invented could outvote the others.
+// unconfirmedMembers returns the members of cluster that too few nodes have listed. Unless they are marked
+// as unconfirmed, members that a single node has invented could outvote the real ones.
 func (s *Store) unconfirmedMembers(ctx context.Context, cluster api.Cluster) []api.Endpoint {
 	confirmed := s.Client.Pins().Confirmed()
-	if s.TrustRemovals || len(confirmed) == 0 || confirmed[0].ID == "" { // the client has no cluster file, as on a socket
+	// A client without a cluster file, as on a node's local socket, knows no member IDs.
+	if s.TrustRemovals || len(confirmed) == 0 || confirmed[0].ID == "" {
 		return nil
 	}
 	return clusterfile.SubtractMembers(cluster.Members, s.Client.FollowKeys(ctx, confirmed, cluster.Members))
 }
 
-// ReportAddedMembers names the members that the client has added to the cluster file.
+// ReportAddedMembers notifies the user of the members that the client has added to the cluster file.
 func (s *Store) ReportAddedMembers() {
 	if pins := s.Client.Pins(); !errors.Is(pins.Warning, clusterfile.ErrNotSaved) {
 		s.reportAdded(pins.Cluster)
 	}
 }
 
-// reportAdded names the members that the session's cluster file lacked.
+// reportAdded notifies the user of the members of cluster that are not in s.File.
 func (s *Store) reportAdded(cluster api.Cluster) {
 	added, _ := memberChanges(s.File.Cluster.Members, cluster.Members)
 	for _, text := range added {
@@ -220,8 +242,7 @@ func (s *Store) reportAdded(cluster api.Cluster) {
 	}
 }
 
-// memberChanges names the members that came and went. A member whose key changed is in both
-// lists.
+// memberChanges describes the members that were added and removed. A member whose key changed is in both lists.
 func memberChanges(before, after []api.Endpoint) (added, gone []string) {
 	for _, m := range clusterfile.SubtractMembers(after, before) {
 		added = append(added, describe.Member(m))
