@@ -59,7 +59,7 @@ func (r record) encode() []byte {
 
 // parseRecord reverses record.encode. The result's check shares b's memory.
 func parseRecord(b []byte) (r record, ok bool) {
-	if len(b) < recordHeaderSize || b[0] != recordVersion && b[0] != recordVersionLabelled || b[1] == 0 {
+	if len(b) < recordHeaderSize || (b[0] != recordVersion && b[0] != recordVersionLabelled) || b[1] == 0 {
 		return record{}, false
 	}
 
@@ -116,7 +116,7 @@ func (s *session) findRecords() (objects []pkcs11.ObjectHandle, contents [][]byt
 		return err
 	}
 	err = add(recordTemplate(), pkcs11.CKA_VALUE)
-	if !s.options.Initialised || s.traits.privateRecord || err != nil && !isTemplateError(err) {
+	if !s.options.Initialised || s.traits.privateRecord || (err != nil && !isTemplateError(err)) {
 		return objects, contents, err
 	}
 
@@ -139,7 +139,7 @@ func (s *session) record() (record, error) {
 	}
 
 	_, contents, err := s.findRecords()
-	hidden := isTemplateError(err) || !s.loggedIn && isCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN)
+	hidden := isTemplateError(err) || (!s.loggedIn && isCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN))
 	if err != nil && !hidden {
 		return record{}, err
 	}
@@ -149,7 +149,7 @@ func (s *session) record() (record, error) {
 			best = r // an interrupted writeRecord can leave two records; prefer the complete one
 		}
 	}
-	if s.loggedIn && !hidden || best.shares > 0 {
+	if (s.loggedIn && !hidden) || best.shares > 0 {
 		s.cachedRecord = &best
 	}
 	return best, nil

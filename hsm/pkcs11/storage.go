@@ -17,7 +17,9 @@ import (
 // works, it returns an error that wraps hsm.ErrStorage. Otherwise it returns err.
 func (s *session) diagnoseStorage(err error, createInSession func() ([]pkcs11.ObjectHandle, error)) error {
 	var code pkcs11.Error
-	if !errors.As(err, &code) || refusals[code] != nil || lostCodes[code] || deviceFaultCodes[code] || code == pkcs11.CKR_HOST_MEMORY {
+	hasCode := errors.As(err, &code)
+	knownCause := refusals[code] != nil || lostCodes[code] || deviceFaultCodes[code] || code == pkcs11.CKR_HOST_MEMORY
+	if !hasCode || knownCause {
 		return err
 	}
 	objects, sessionErr := createInSession()

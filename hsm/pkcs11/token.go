@@ -139,7 +139,9 @@ func (t *token) canGenerate(keyType hsm.KeyType) bool {
 	}
 	generator, known := generators[keyType.Family()]
 	// An HMAC key also needs HMAC-SHA-256, with which it is verified whatever its own hash is.
-	if hash := keytype.ByName(keyType).Hash; !known || hash != 0 && !(t.hasMechanism(hmacs[hash]) && t.hasMechanism(hmacs[crypto.SHA256])) {
+	hash := keytype.ByName(keyType).Hash
+	hmacMissing := hash != 0 && !(t.hasMechanism(hmacs[hash]) && t.hasMechanism(hmacs[crypto.SHA256]))
+	if !known || hmacMissing {
 		return false
 	}
 	info, has := t.mechanisms[generator]
@@ -148,7 +150,7 @@ func (t *token) canGenerate(keyType hsm.KeyType) bool {
 		return has
 	}
 	bits := uint(keyType.Bits())
-	return info.MaxKeySize == 0 || info.MinKeySize <= bits && bits <= info.MaxKeySize
+	return info.MaxKeySize == 0 || (info.MinKeySize <= bits && bits <= info.MaxKeySize)
 }
 
 // tryCurve reports whether the token can generate and wrap a key on the curve of keyType. It uses temporary

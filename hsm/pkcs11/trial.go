@@ -159,7 +159,7 @@ func (t *token) trialBeforeWipe(op string, so []byte) error {
 	if trialErr == nil || info.Flags&pkcs11.CKF_USER_PIN_INITIALIZED == 0 {
 		return nil // the trial passed, or the token has no user and hence no keys to lose
 	}
-	if r, err := t.readRecord(op); err != nil || r.shares > 0 && !r.complete {
+	if r, err := t.readRecord(op); err != nil || (r.shares > 0 && !r.complete) {
 		return err // after an interrupted initialisation there are no keys to lose either
 	}
 	// The failure is inconclusive, because many tokens do not let the SO use keys.

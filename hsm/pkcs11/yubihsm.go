@@ -160,7 +160,8 @@ func (s *session) tryYubiHSMType(under pkcs11.ObjectHandle, keyType hsm.KeyType)
 	if err = s.inspectKey(keyHandle{k, restored}, 0, false); err == nil && !keyType.Symmetric() {
 		err = s.verifyKeyPair(keyHandle{k, restored})
 	}
-	return k.flaws, firstErr(err, s.module.DestroyObject(s.handle, restored))
+	destroyErr := s.module.DestroyObject(s.handle, restored)
+	return k.flaws, firstErr(err, destroyErr)
 }
 
 // deleteByLabel deletes the secret keys, private keys and data objects whose label satisfies match.

@@ -126,7 +126,8 @@ func (y *yubiHSM) finishRestores(s *session) error {
 			return err
 		}
 		k := &key{name: labelKey}
-		if n, err := fmt.Sscanf(object.label, labelRestoring+"%d %X", &k.class, &k.id); n != 2 || len(values[0]) < sha256.Size {
+		n, err := fmt.Sscanf(object.label, labelRestoring+"%d %X", &k.class, &k.id)
+		if n != 2 || len(values[0]) < sha256.Size {
 			return err
 		}
 		err = s.restoreIfMissing(k, under, values[0][:sha256.Size], values[0][sha256.Size:])
@@ -159,7 +160,8 @@ func (s *session) restoreIfMissing(k *key, under wrapping, fingerprint, wrapped 
 		if err != nil {
 			return err
 		}
-		if actual, err := s.fingerprint(keyHandle{existing, found[0]}); err != nil || bytes.Equal(actual[:], fingerprint) {
+		actual, err := s.fingerprint(keyHandle{existing, found[0]})
+		if err != nil || bytes.Equal(actual[:], fingerprint) {
 			return err
 		}
 		if err := s.module.DestroyObject(s.handle, found[0]); err != nil {

@@ -49,7 +49,8 @@ func (s *session) putEntry(k *key) error {
 // result has no key type or public key, since an entry does not store them.
 func parseEntry(label string, value []byte) (*key, bool) {
 	var slot hsm.Slot
-	if _, err := fmt.Sscanf(label, labelSlot+"%d", &slot); err != nil || slotLabel(slot) != label || slot < 1 || slot > lastHostSlot {
+	_, err := fmt.Sscanf(label, labelSlot+"%d", &slot)
+	if err != nil || slotLabel(slot) != label || slot < 1 || slot > lastHostSlot {
 		return nil, false
 	}
 	if len(value) < entryHeaderSize || value[0] != entryVersion || len(value) < entryHeaderSize+int(value[4]) {

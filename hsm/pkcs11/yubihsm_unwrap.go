@@ -66,7 +66,7 @@ func (s *session) parseYubiHSMBlob(op string, blob []byte, r record,
 	if b.Type == keyblob.TypeAES {
 		keyType = typeBySize(hsm.FamilyAES, 8*b.Size)
 	}
-	if keyType == "" || want != "" && want != keyType {
+	if keyType == "" || (want != "" && want != keyType) {
 		return b, "", s.fail(op, hsm.ErrBadBlob, "it holds another type of key")
 	}
 	return b, keyType, nil

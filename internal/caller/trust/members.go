@@ -56,7 +56,7 @@ func (s *Store) ResolveMember(ctx context.Context, text string) (api.Endpoint, e
 // changes: a command for node-1 that is repeated after node-1 is gone must not select node-10.
 func (s *Store) ResolveMemberExact(ctx context.Context, text string) (api.Endpoint, error) {
 	m, err := s.ResolveMember(ctx, text)
-	if err != nil || m.Name == text || len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text) {
+	if err != nil || m.Name == text || (len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text)) {
 		return m, err
 	}
 	return api.Endpoint{}, hints.Wrap("give the whole name or the ID: this cannot be undone",
@@ -83,8 +83,8 @@ func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
 		func(m api.Endpoint) bool { return m.ID == text },
 		func(m api.Endpoint) bool { return m.Name == text },
 		func(m api.Endpoint) bool {
-			return text != "" && strings.HasPrefix(m.Name, text) ||
-				len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text)
+			return (text != "" && strings.HasPrefix(m.Name, text)) ||
+				(len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text))
 		},
 	} {
 		found = slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return !matches(m) })
