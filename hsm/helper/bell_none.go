@@ -2,11 +2,11 @@
 
 package helper
 
-// bell does nothing: without unix there are no sockets to wait for.
-type bell struct{}
+// waker does nothing: without unix there are no sockets to wait for.
+type waker struct{}
 
-func newBell(endpoint) (*bell, error) { return &bell{}, nil }
+func newWaker(endpoint) (*waker, error) { return &waker{}, nil }
 
-func (*bell) close()     {}
-func (*bell) ring()      {}
-func (*bell) wait() bool { return false }
+func (*waker) close()     {}
+func (*waker) wake()      {}
+func (*waker) wait() bool { return false }

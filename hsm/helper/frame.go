@@ -71,8 +71,8 @@ type reader struct {
 
 func newReader(from io.Reader) *reader { return &reader{from: from, buffer: make([]byte, bufferSize)} }
 
-// ahead reports whether more data was read than returned.
-func (r *reader) ahead() bool { return r.end > r.start }
+// hasBuffered reports whether more data was read than returned.
+func (r *reader) hasBuffered() bool { return r.end > r.start }
 
 // next returns the payload of the next frame, as a copy, which the caller wipes. At a
 // clean end it returns io.EOF.
@@ -105,7 +105,7 @@ func (r *reader) fill(n int) error {
 		return nil
 	}
 	if len(r.buffer)-r.start < n {
-		r.move(n)
+		r.reserve(n)
 	}
 	for r.end-r.start < n {
 		got, err := r.from.Read(r.buffer[r.end:])
@@ -120,8 +120,8 @@ func (r *reader) fill(n int) error {
 	return nil
 }
 
-// move makes room for n bytes, if necessary in a larger buffer, and wipes the old place.
-func (r *reader) move(n int) {
+// reserve makes room for n bytes, if necessary in a larger buffer, and wipes the old place.
+func (r *reader) reserve(n int) {
 	waiting := r.buffer[r.start:r.end]
 	buffer := r.buffer
 	if n > len(buffer) {

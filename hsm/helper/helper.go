@@ -48,12 +48,12 @@ type Options struct {
 // Helper is a handle for a service. It runs at most one process at a time. Its methods
 // may be called concurrently.
 type Helper struct {
-	options Options
-	current atomic.Pointer[process]
-	turn    chan struct{} // held by the goroutine that starts a process
-	crashes crashes       // guarded by turn
-	closed  chan struct{}
-	ending  atomic.Bool
+	options   Options
+	current   atomic.Pointer[process]
+	startLock chan struct{} // held by the goroutine that starts a process
+	crashes   crashBackoff  // guarded by turn
+	closed    chan struct{}
+	closing   atomic.Bool
 }
 
 // New makes a handle. It does not start the process yet. It fails if no package of this
@@ -65,7 +65,7 @@ func New(options Options) (*Helper, error) {
 	if options.Stderr == nil {
 		options.Stderr = os.Stderr
 	}
-	return &Helper{options: options, turn: make(chan struct{}, 1), closed: make(chan struct{})}, nil
+	return &Helper{options: options, startLock: make(chan struct{}, 1), closed: make(chan struct{})}, nil
 }
 
 // Call sends one request of up to MaxFrame bytes and returns the answer. It neither keeps
@@ -83,7 +83,7 @@ func (h *Helper) Call(ctx context.Context, request []byte) ([]byte, error) {
 // request was sent. A call that takes longer than limit ends with [ErrLimit], and the
 // helper is killed.
 func (h *Helper) CallFor(ctx context.Context, limit time.Duration, request []byte, late func(answer []byte, err error)) ([]byte, error) {
-	return h.send(ctx, request, func(p *process) ([]byte, error) { return p.callFor(ctx, limit, usual, request, late) })
+	return h.send(ctx, request, func(p *process) ([]byte, error) { return p.callFor(ctx, limit, normalCall, request, late) })
 }
 
 // CallTogether is CallFor for a request that needs only processor time, less than a
@@ -91,14 +91,14 @@ func (h *Helper) CallFor(ctx context.Context, limit time.Duration, request []byt
 // and are then sent in batches, which saves most of the cost of a call. A slow request
 // delays those behind it.
 func (h *Helper) CallTogether(ctx context.Context, limit time.Duration, request []byte, late func(answer []byte, err error)) ([]byte, error) {
-	return h.send(ctx, request, func(p *process) ([]byte, error) { return p.callFor(ctx, limit, together, request, late) })
+	return h.send(ctx, request, func(p *process) ([]byte, error) { return p.callFor(ctx, limit, batchedCall, request, late) })
 }
 
 // CallLong is CallFor for a request that may stop the helper from answering others until
 // it is done, for example while a token makes a key. That time does not count towards the
 // limits of other calls.
 func (h *Helper) CallLong(ctx context.Context, limit time.Duration, request []byte, late func(answer []byte, err error)) ([]byte, error) {
-	return h.send(ctx, request, func(p *process) ([]byte, error) { return p.callFor(ctx, limit, long, request, late) })
+	return h.send(ctx, request, func(p *process) ([]byte, error) { return p.callFor(ctx, limit, longCall, request, late) })
 }
 
 // send sends a request to a running process, and to the next one if the first did not accept it.
@@ -107,7 +107,7 @@ func (h *Helper) send(ctx context.Context, request []byte, call func(*process) (
 		return nil, fmt.Errorf("%w: a request of %d bytes: at most %d", ErrNotSent, len(request), MaxFrame)
 	}
 	for {
-		p, err := h.running(ctx)
+		p, err := h.ensureRunning(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -118,8 +118,8 @@ func (h *Helper) send(ctx context.Context, request []byte, call func(*process) (
 	}
 }
 
-// running returns the process, and starts one if none is running.
-func (h *Helper) running(ctx context.Context) (*process, error) {
+// ensureRunning returns the process, and starts one if none is running.
+func (h *Helper) ensureRunning(ctx context.Context) (*process, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
@@ -127,8 +127,8 @@ func (h *Helper) running(ctx context.Context) (*process, error) {
 		return p, nil
 	}
 	select {
-	case h.turn <- struct{}{}:
-		defer func() { <-h.turn }()
+	case h.startLock <- struct{}{}:
+		defer func() { <-h.startLock }()
 	case <-h.closed:
 		return nil, ErrClosed
 	case <-ctx.Done():
@@ -139,14 +139,14 @@ func (h *Helper) running(ctx context.Context) (*process, error) {
 			return p, nil
 		}
 		h.current.Store(nil)
-		p.bury(&h.crashes)
+		p.reap(&h.crashes)
 	}
 	return h.start(ctx)
 }
 
 // start starts a process, after the pause that earlier crashes require. The caller holds turn.
 func (h *Helper) start(ctx context.Context) (*process, error) {
-	pause, err := h.crashes.pause(h.options.Service, time.Now())
+	pause, err := h.crashes.restartDelay(h.options.Service, time.Now())
 	if err != nil {
 		return nil, err
 	}
@@ -160,22 +160,22 @@ func (h *Helper) start(ctx context.Context) (*process, error) {
 			return nil, ctx.Err()
 		}
 	}
-	if h.ending.Load() {
+	if h.closing.Load() {
 		return nil, ErrClosed
 	}
-	p, err := start(ctx, h.options, h.closed)
+	p, err := startProcess(ctx, h.options, h.closed)
 	if err != nil {
 		switch {
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
-		case h.ending.Load():
+		case h.closing.Load():
 			return nil, ErrClosed
 		}
-		h.crashes.add(0, err, time.Now())
+		h.crashes.record(0, err, time.Now())
 		return nil, fmt.Errorf("helper %s: start: %w: %w", h.options.Service, ErrNotSent, err)
 	}
 	h.current.Store(p)
-	if h.ending.Load() { // Close ran before this process was stored
+	if h.closing.Load() { // Close ran before this process was stored
 		p.kill(ErrClosed)
 		return nil, ErrClosed
 	}
@@ -185,14 +185,14 @@ func (h *Helper) start(ctx context.Context) (*process, error) {
 // Close ends the process within two seconds, and ends every call with [ErrClosed]. A
 // second Close does nothing.
 func (h *Helper) Close() error {
-	if !h.ending.CompareAndSwap(false, true) {
+	if !h.closing.CompareAndSwap(false, true) {
 		return nil
 	}
 	close(h.closed)
-	h.turn <- struct{}{} // a goroutine that is starting a process sees closed and stops
-	defer func() { <-h.turn }()
+	h.startLock <- struct{}{} // a goroutine that is starting a process sees closed and stops
+	defer func() { <-h.startLock }()
 	if p := h.current.Load(); p != nil {
-		p.end()
+		p.close()
 	}
 	return nil
 }

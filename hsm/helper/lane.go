@@ -9,30 +9,30 @@ import (
 // lane is a connection to one goroutine of the helper, which answers the requests on it
 // one after the other.
 type lane struct {
-	conn     endpoint
-	wake     *bell // wakes the caller that reads, so that it can leave
-	out      *writer
-	in       *reader
-	calls    []*call // sent, but not answered yet
-	together bool    // it has calls of CallTogether
-	crowd    bool    // calls were waiting for this lane
-	yields   yields
+	conn      endpoint
+	waker     *waker // wakes the caller that reads, so that it can leave
+	out       *writer
+	in        *reader
+	calls     []*call // sent, but not answered yet
+	batched   bool    // it has calls of CallTogether
+	contended bool    // calls were waiting for this lane
+	yielder   yielder
 }
 
 func (l *lane) close() {
 	l.conn.Close()
-	l.wake.close()
+	l.waker.close()
 }
 
 // call is one request. Its caller waits for reply.
 type call struct {
-	request  []byte
-	together bool
-	reply    chan reply
+	request []byte
+	batched bool
+	reply   chan reply
 }
 
-func newCall(request []byte, together bool) *call {
-	return &call{request: request, together: together && headerSize+len(request) <= bufferSize, reply: make(chan reply, 1)}
+func newCall(request []byte, batched bool) *call {
+	return &call{request: request, batched: batched && headerSize+len(request) <= bufferSize, reply: make(chan reply, 1)}
 }
 
 // reply has an answer, or the error that there is instead. Or it has a lane: then the
@@ -48,62 +48,62 @@ type reply struct {
 // the request had no effect.
 var errUnwritten = errors.New("the process ended before it received the request")
 
-// enter sends a call, or queues it to be sent in a batch.
-func (p *process) enter(c *call) error {
-	l, err := p.take(c)
+// submit sends a call, or queues it to be sent in a batch.
+func (p *process) submit(c *call) error {
+	l, err := p.acquireLaneOrQueue(c)
 	if l != nil && (l.out.add(c.request) != nil || l.out.flush() != nil) {
 		err = errUnwritten
 	}
 	switch {
 	case err == errUnwritten:
-		p.fail()
+		p.shutdown()
 	case l != nil:
 		c.reply <- reply{lane: l}
 	}
 	return err
 }
 
-// take returns a lane for a call. If it returns none, the call is queued, and the caller
+// acquireLaneOrQueue returns a lane for a call. If it returns none, the call is queued, and the caller
 // that finishes with a lane sends it.
-func (p *process) take(c *call) (*lane, error) {
+func (p *process) acquireLaneOrQueue(c *call) (*lane, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.over {
+	if p.stopped {
 		return nil, errUnwritten
 	}
-	if c.together && p.together == processors {
+	if c.batched && p.batchedLanes == maxBatchedLanes {
 		p.queue = append(p.queue, c)
 		return nil, nil
 	}
 	if len(p.free) == 0 {
-		if err := p.open(); err != nil {
+		if err := p.openLaneLocked(); err != nil {
 			return nil, err
 		}
 	}
 	last := len(p.free) - 1 // the lane that was used last, whose thread may still be active
 	l := p.free[last]
 	p.free = p.free[:last]
-	l.calls, l.together, l.crowd = append(l.calls[:0], c), c.together, false
-	if c.together {
-		p.together++
+	l.calls, l.batched, l.contended = append(l.calls[:0], c), c.batched, false
+	if c.batched {
+		p.batchedLanes++
 	}
 	return l, nil
 }
 
-// open makes a lane. The caller holds mu.
-func (p *process) open() error {
+// openLaneLocked makes a lane. The caller holds mu.
+func (p *process) openLaneLocked() error {
 	ours, theirs, err := socketPair()
 	if err != nil {
 		return fmt.Errorf("helper %s: %w: %w", p.service, ErrNotSent, err)
 	}
 	defer theirs.Close()
-	wake, err := newBell(ours)
+	wake, err := newWaker(ours)
 	if err != nil {
 		ours.Close()
 		return fmt.Errorf("helper %s: %w: %w", p.service, ErrNotSent, err)
 	}
-	l := &lane{conn: ours, wake: wake, out: newWriter(ours), in: newReader(ours)}
-	if hand(p.control, theirs) != nil {
+	l := &lane{conn: ours, waker: wake, out: newWriter(ours), in: newReader(ours)}
+	if sendFD(p.control, theirs) != nil {
 		l.close()
 		return errUnwritten
 	}
@@ -114,7 +114,7 @@ func (p *process) open() error {
 // await waits for the answer to a call. If the call receives a lane, await also reads the
 // answers to the other calls there. When ctx ends, it returns with left set; it may be
 // called again for the same call.
-func (p *process) await(ctx context.Context, c *call) (r reply, left bool) {
+func (p *process) await(ctx context.Context, c *call) (r reply, cancelled bool) {
 	select {
 	case r = <-c.reply:
 	case <-ctx.Done():
@@ -124,29 +124,29 @@ func (p *process) await(ctx context.Context, c *call) (r reply, left bool) {
 	if l == nil {
 		return r, false
 	}
-	l.yields.yield(l.crowd) // lets callers with answers make their next calls, which then go in one batch
+	l.yielder.maybeYield(l.contended) // lets callers with answers make their next calls, which then go in one batch
 	if ctx.Done() != nil {
-		stop := context.AfterFunc(ctx, l.wake.ring)
+		stop := context.AfterFunc(ctx, l.waker.wake)
 		defer stop()
-		for l.wake.wait() {
+		for l.waker.wait() {
 			if ctx.Err() != nil {
 				c.reply <- r
 				return reply{}, true
 			}
 		}
 	}
-	for _, of := range l.calls {
+	for _, pending := range l.calls {
 		answer, err := l.in.next()
 		if err != nil {
-			p.fail()
-			err = p.lost()
+			p.shutdown()
+			err = p.lostCallError()
 		}
-		if of == c {
+		if pending == c {
 			r = reply{answer: answer, err: err}
 		} else {
-			of.reply <- reply{answer: answer, err: err}
+			pending.reply <- reply{answer: answer, err: err}
 		}
 	}
-	p.next(l)
+	p.releaseLane(l)
 	return r, false
 }

@@ -15,66 +15,66 @@ import (
 
 const (
 	startTimeout = 10 * time.Second // for a new process to report that it is up
-	endTimeout   = time.Second      // for a process to end after it was told to
+	exitTimeout  = time.Second      // for a process to end after it was told to
 
-	atOnce = 64 // the number of separate calls at the same time; others wait
-	up     = 1  // the first byte that a new process sends
+	maxUnbatchedCalls = 64 // the number of separate calls at the same time; others wait
+	readyByte         = 1  // the first byte that a new process sends
 )
 
 // process is one process of a helper.
 type process struct {
-	service string
-	command *exec.Cmd
-	control endpoint      // sends lanes to the process; closing it ends the process
-	running chan struct{} // one element for each separate call
-	born    time.Time
-	long    longCalls
-	exited  chan struct{} // closed when the process has ended; exit and died are set then
-	exit    error
-	died    time.Time
-	failing sync.Once
+	service      string
+	command      *exec.Cmd
+	control      endpoint      // sends lanes to the process; closing it ends the process
+	callSlots    chan struct{} // one element for each separate call
+	startedAt    time.Time
+	long         longCalls
+	exited       chan struct{} // closed when the process has ended; exit and died are set then
+	exitErr      error
+	exitedAt     time.Time
+	shutdownOnce sync.Once
 
-	mu       sync.Mutex
-	lanes    []*lane
-	free     []*lane // the lanes without a call
-	together int     // number of lanes with calls of CallTogether
-	queue    []*call // calls of CallTogether that wait for a lane
-	over     bool    // no more answers can come
-	cause    error   // why it was killed; nil if it died by itself
+	mu           sync.Mutex
+	lanes        []*lane
+	free         []*lane // the lanes without a call
+	batchedLanes int     // number of lanes with calls of CallTogether
+	queue        []*call // calls of CallTogether that wait for a lane
+	stopped      bool    // no more answers can come
+	killCause    error   // why it was killed; nil if it died by itself
 }
 
-// start starts a process and waits until it is up.
-func start(ctx context.Context, options Options, closed <-chan struct{}) (*process, error) {
+// startProcess starts a process and waits until it is up.
+func startProcess(ctx context.Context, options Options, closed <-chan struct{}) (*process, error) {
 	control, theirs, err := socketPair()
 	if err != nil {
 		return nil, err
 	}
 	p := &process{
-		service: options.Service, control: control, running: make(chan struct{}, atOnce), born: time.Now(), exited: make(chan struct{}),
+		service: options.Service, control: control, callSlots: make(chan struct{}, maxUnbatchedCalls), startedAt: time.Now(), exited: make(chan struct{}),
 		command: &exec.Cmd{
-			Path: self, Args: []string{prefix + options.Service}, Env: environment(options.Environment),
-			Stderr: &discreet{to: options.Stderr}, ExtraFiles: []*os.File{theirs}, SysProcAttr: attributes(),
-			WaitDelay: endTimeout, Dir: "/",
+			Path: executable, Args: []string{processNamePrefix + options.Service}, Env: environment(options.Environment),
+			Stderr: &crashFilter{to: options.Stderr}, ExtraFiles: []*os.File{theirs}, SysProcAttr: sysProcAttr(),
+			WaitDelay: exitTimeout, Dir: "/",
 		},
 	}
 	started := make(chan error)
-	go p.live(started)
+	go p.run(started)
 	err = <-started
 	theirs.Close() // otherwise the end of the child would not close the connection
 	if err != nil {
 		control.Close()
 		return nil, err
 	}
-	if err := p.comeUp(ctx, closed); err != nil {
+	if err := p.waitReady(ctx, closed); err != nil {
 		p.kill(err)
 		return nil, err
 	}
 	return p, nil
 }
 
-// live starts the process and waits for its end, both on one locked thread. On Linux a process
+// run starts the process and waits for its end, both on one locked thread. On Linux a process
 // dies with the thread that started it (Pdeathsig), so that thread must not end early.
-func (p *process) live(started chan<- error) {
+func (p *process) run(started chan<- error) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	err := p.command.Start()
@@ -82,30 +82,30 @@ func (p *process) live(started chan<- error) {
 	if err != nil {
 		return
 	}
-	p.exit = p.command.Wait()
-	p.died = time.Now()
+	p.exitErr = p.command.Wait()
+	p.exitedAt = time.Now()
 	close(p.exited)
 	p.control.Close()
 }
 
-// comeUp waits for the first byte from the process.
-func (p *process) comeUp(ctx context.Context, closed <-chan struct{}) error {
-	isUp := make(chan error, 1)
+// waitReady waits for the first byte from the process.
+func (p *process) waitReady(ctx context.Context, closed <-chan struct{}) error {
+	ready := make(chan error, 1)
 	go func() {
-		said := make([]byte, 1)
-		_, err := p.control.Read(said)
-		if err == nil && said[0] != up {
-			err = fmt.Errorf("its first byte was %q", said)
+		first := make([]byte, 1)
+		_, err := p.control.Read(first)
+		if err == nil && first[0] != readyByte {
+			err = fmt.Errorf("its first byte was %q", first)
 		}
-		isUp <- err
+		ready <- err
 	}()
 	timer := time.NewTimer(startTimeout)
 	defer timer.Stop()
 	select {
-	case err := <-isUp:
+	case err := <-ready:
 		if err != nil {
-			p.wait()
-			return fmt.Errorf("%v: %w", err, p.ending())
+			p.terminate()
+			return fmt.Errorf("%v: %w", err, p.exitReason())
 		}
 		return nil
 	case <-closed:
@@ -126,21 +126,21 @@ func (p *process) alive() bool {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.cause == nil && !p.over
+	return p.killCause == nil && !p.stopped
 }
 
 // call sends a request and waits for its answer.
 func (p *process) call(ctx context.Context, request []byte) ([]byte, error) {
 	select {
-	case p.running <- struct{}{}:
-		defer func() { <-p.running }()
+	case p.callSlots <- struct{}{}:
+		defer func() { <-p.callSlots }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 	stop := context.AfterFunc(ctx, func() { p.kill(ctx.Err()) })
 	defer stop()
 	c := newCall(request, false)
-	r := reply{err: p.enter(c)}
+	r := reply{err: p.submit(c)}
 	if r.err == nil {
 		r, _ = p.await(context.Background(), c)
 	}
@@ -150,13 +150,13 @@ func (p *process) call(ctx context.Context, request []byte) ([]byte, error) {
 	return r.answer, r.err
 }
 
-// fail ends the process and all its calls.
-func (p *process) fail() {
-	p.failing.Do(func() {
-		p.wait()
+// shutdown ends the process and all its calls.
+func (p *process) shutdown() {
+	p.shutdownOnce.Do(func() {
+		p.terminate()
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		p.over = true
+		p.stopped = true
 		for _, l := range p.lanes {
 			l.close()
 		}
@@ -167,13 +167,13 @@ func (p *process) fail() {
 	})
 }
 
-// wait waits for the end of a process after closing the connection to it, and kills it if
+// terminate waits for the end of a process after closing the connection to it, and kills it if
 // it takes too long. It does not wait longer for a process that is stuck in the kernel.
-func (p *process) wait() {
+func (p *process) terminate() {
 	p.control.Close()
-	timer := time.AfterFunc(endTimeout, func() { p.command.Process.Kill() })
+	timer := time.AfterFunc(exitTimeout, func() { p.command.Process.Kill() })
 	defer timer.Stop()
-	giveUp := time.NewTimer(2 * endTimeout)
+	giveUp := time.NewTimer(2 * exitTimeout)
 	defer giveUp.Stop()
 	select {
 	case <-p.exited:
@@ -181,52 +181,52 @@ func (p *process) wait() {
 	}
 }
 
-// lost returns the error of a call that was running when the process ended.
-func (p *process) lost() error {
+// lostCallError returns the error of a call that was running when the process ended.
+func (p *process) lostCallError() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
-	case errors.Is(p.cause, ErrClosed):
+	case errors.Is(p.killCause, ErrClosed):
 		return fmt.Errorf("helper %s: %w", p.service, ErrClosed)
-	case p.cause != nil:
-		return fmt.Errorf("helper %s: %w: it was killed, because another call took too long: %v", p.service, ErrDied, p.cause)
+	case p.killCause != nil:
+		return fmt.Errorf("helper %s: %w: it was killed, because another call took too long: %v", p.service, ErrDied, p.killCause)
 	}
-	return fmt.Errorf("helper %s: %w: %w", p.service, ErrDied, p.ending())
+	return fmt.Errorf("helper %s: %w: %w", p.service, ErrDied, p.exitReason())
 }
 
 // kill ends the process at once.
 func (p *process) kill(cause error) {
-	p.blame(cause)
+	p.setKillCause(cause)
 	p.command.Process.Kill()
-	p.fail()
+	p.shutdown()
 }
 
-// end closes the connection, which ends the process in order. It kills a process
+// close closes the connection, which ends the process in order. It kills a process
 // that does not end.
-func (p *process) end() {
-	p.blame(ErrClosed)
-	p.fail()
+func (p *process) close() {
+	p.setKillCause(ErrClosed)
+	p.shutdown()
 }
 
-// blame notes the reason for killing a process.
-func (p *process) blame(cause error) {
+// setKillCause notes the reason for killing a process.
+func (p *process) setKillCause(cause error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	select {
 	case <-p.exited:
 	default:
-		if p.cause == nil {
-			p.cause = cause
+		if p.killCause == nil {
+			p.killCause = cause
 		}
 	}
 }
 
-// ending returns how the process ended.
-func (p *process) ending() error {
+// exitReason returns how the process ended.
+func (p *process) exitReason() error {
 	select {
 	case <-p.exited:
-		if p.exit != nil {
-			return p.exit
+		if p.exitErr != nil {
+			return p.exitErr
 		}
 		return errors.New("it ended by itself")
 	default:
@@ -234,21 +234,21 @@ func (p *process) ending() error {
 	}
 }
 
-// bury counts the end of a process that died by itself.
-func (p *process) bury(c *crashes) {
-	p.fail()
+// reap counts the end of a process that died by itself.
+func (p *process) reap(c *crashBackoff) {
+	p.shutdown()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.cause != nil {
+	if p.killCause != nil {
 		return
 	}
 	died := time.Now()
 	select {
 	case <-p.exited:
-		died = p.died
+		died = p.exitedAt
 	default:
 	}
-	c.add(died.Sub(p.born), p.ending(), died)
+	c.record(died.Sub(p.startedAt), p.exitReason(), died)
 }
 
 // environment returns the variables with these names. GOTRACEBACK=none keeps registers

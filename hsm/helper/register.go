@@ -6,12 +6,12 @@ import (
 	"sync"
 )
 
-// prefix is the start of the first argument of a helper's process, which is its name in
+// processNamePrefix is the start of the first argument of a helper's process, which is its name in
 // the list of processes. The name of the service follows.
-const prefix = "keycustodian-helper:"
+const processNamePrefix = "keycustodian-helper:"
 
-// socket is the descriptor of a helper's connection to its parent, after the three standard ones.
-const socket = 3
+// controlFD is the descriptor of a helper's connection to its parent, after the three standard ones.
+const controlFD = 3
 
 var services struct {
 	sync.Mutex
@@ -27,7 +27,7 @@ var services struct {
 // never runs inside one. A helper cannot start helpers, because it never reaches that code.
 // These are the reasons why this init function may have an effect and call os.Exit.
 func Register(name string, service func() Handler) {
-	if len(os.Args) > 0 && os.Args[0] == prefix+name {
+	if len(os.Args) > 0 && os.Args[0] == processNamePrefix+name {
 		os.Exit(serve(service))
 	}
 	if name == "" || strings.ContainsAny(name, "\x00: ") {

@@ -12,8 +12,8 @@ import (
 // serve runs a helper and returns its exit code. It ends when the parent closes the
 // connection, even during a request.
 func serve(service func() Handler) int {
-	closeOthers()
-	syscall.CloseOnExec(socket)
+	closeInheritedFDs()
+	syscall.CloseOnExec(controlFD)
 	if err := secret.HardenProcess(); err != nil {
 		fmt.Fprintln(os.Stderr, "helper:", err)
 		return 2
@@ -22,8 +22,8 @@ func serve(service func() Handler) int {
 	// which then ends this process. SIGPIPE comes if a library writes to a log whose reader has gone.
 	signal.Ignore(syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
 	handle := service()
-	control := endpoint{os.NewFile(socket, "parent")}
-	if _, err := control.Write([]byte{up}); err != nil {
+	control := endpoint{os.NewFile(controlFD, "parent")}
+	if _, err := control.Write([]byte{readyByte}); err != nil {
 		return 2
 	}
 	ended := make(chan struct{})
@@ -31,23 +31,23 @@ func serve(service func() Handler) int {
 	go func() {
 		defer close(ended)
 		for {
-			lane, err := accept(control)
+			lane, err := receiveFD(control)
 			if err != nil {
 				return
 			}
-			go answer(lane, handle)
+			go serveLane(lane, handle)
 		}
 	}()
 	<-ended
 	return 0
 }
 
-// answer answers the requests on a lane. It waits in the kernel, which wakes only this
+// serveLane answers the requests on a lane. It waits in the kernel, which wakes only this
 // goroutine's thread. Requests that came in one batch are answered in one batch.
-func answer(lane *os.File, handle Handler) {
+func serveLane(lane *os.File, handle Handler) {
 	defer lane.Close()
 	in, out := newReader(lane), newWriter(lane)
-	for y := yields(0); ; y.yield(false) {
+	for y := yielder(0); ; y.maybeYield(false) {
 		request, err := in.next()
 		if err != nil {
 			return
@@ -56,7 +56,7 @@ func answer(lane *os.File, handle Handler) {
 		secret.Wipe(request)
 		err = out.add(answer)
 		secret.Wipe(answer)
-		if err == nil && !in.ahead() {
+		if err == nil && !in.hasBuffered() {
 			err = out.flush()
 		}
 		if err != nil { // the parent has gone

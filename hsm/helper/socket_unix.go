@@ -35,39 +35,39 @@ func socketPair() (ours endpoint, theirs *os.File, err error) {
 	return endpoint{os.NewFile(uintptr(pair[0]), "helper")}, os.NewFile(uintptr(pair[1]), "parent"), nil
 }
 
-// hand sends a descriptor to the process at the other end.
-func hand(control endpoint, file *os.File) error {
+// sendFD sends a descriptor to the process at the other end.
+func sendFD(control endpoint, file *os.File) error {
 	to, err := control.SyscallConn()
 	if err != nil {
 		return err
 	}
-	what, err := file.SyscallConn()
+	rawFile, err := file.SyscallConn()
 	if err != nil {
 		return err
 	}
-	var sent error
-	return errors.Join(what.Control(func(fd uintptr) {
+	var sendErr error
+	return errors.Join(rawFile.Control(func(fd uintptr) {
 		err = to.Control(func(socket uintptr) {
-			sent = syscall.Sendmsg(int(socket), []byte{0}, syscall.UnixRights(int(fd)), nil, 0)
+			sendErr = syscall.Sendmsg(int(socket), []byte{0}, syscall.UnixRights(int(fd)), nil, 0)
 		})
-	}), err, sent)
+	}), err, sendErr)
 }
 
-// accept waits for a descriptor from the process at the other end.
-func accept(control endpoint) (*os.File, error) {
+// receiveFD waits for a descriptor from the process at the other end.
+func receiveFD(control endpoint) (*os.File, error) {
 	from, err := control.SyscallConn()
 	if err != nil {
 		return nil, err
 	}
 	rights := make([]byte, syscall.CmsgSpace(4))
 	n, size := 0, 0
-	got := error(syscall.EINTR)
+	recvErr := error(syscall.EINTR)
 	err = from.Control(func(socket uintptr) {
-		for got == syscall.EINTR {
-			n, size, _, _, got = syscall.Recvmsg(int(socket), make([]byte, 1), rights, 0)
+		for recvErr == syscall.EINTR {
+			n, size, _, _, recvErr = syscall.Recvmsg(int(socket), make([]byte, 1), rights, 0)
 		}
 	})
-	if err = errors.Join(err, got); err != nil {
+	if err = errors.Join(err, recvErr); err != nil {
 		return nil, err
 	}
 	if n == 0 {

@@ -8,12 +8,12 @@ import (
 	"syscall"
 )
 
-func attributes() *syscall.SysProcAttr { return nil }
+func sysProcAttr() *syscall.SysProcAttr { return nil }
 
-// self is the path of this program. If it is unknown, starting a helper fails with an error.
-var self, _ = os.Executable()
+// executable is the path of this program. If it is unknown, starting a helper fails with an error.
+var executable, _ = os.Executable()
 
-func closeOthers() {}
+func closeInheritedFDs() {}
 
 type endpoint struct{ *os.File }
 
@@ -21,6 +21,6 @@ func socketPair() (ours endpoint, theirs *os.File, err error) {
 	return endpoint{}, nil, errors.New("helpers need a unix system")
 }
 
-func hand(endpoint, *os.File) error { return errors.ErrUnsupported }
+func sendFD(endpoint, *os.File) error { return errors.ErrUnsupported }
 
-func accept(endpoint) (*os.File, error) { return nil, errors.ErrUnsupported }
+func receiveFD(endpoint) (*os.File, error) { return nil, errors.ErrUnsupported }

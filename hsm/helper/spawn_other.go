@@ -7,11 +7,11 @@ import (
 	"syscall"
 )
 
-// attributes protect the child from the signals of its parent's terminal. The child ends
+// sysProcAttr protect the child from the signals of its parent's terminal. The child ends
 // when its connection is closed.
-func attributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
+func sysProcAttr() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
 
-// self is the path of this program. If it is unknown, starting a helper fails with an error.
-var self, _ = os.Executable()
+// executable is the path of this program. If it is unknown, starting a helper fails with an error.
+var executable, _ = os.Executable()
 
-func closeOthers() {}
+func closeInheritedFDs() {}

@@ -5,30 +5,30 @@ import (
 	"io"
 )
 
-// discreet passes on whole lines of a helper's error output, until the runtime describes
+// crashFilter passes on whole lines of a helper's error output, until the runtime describes
 // a crash. For a crash in C code the runtime writes registers and arguments, even with
 // GOTRACEBACK=none.
-type discreet struct {
-	to   io.Writer
-	line []byte
-	over bool
+type crashFilter struct {
+	to         io.Writer
+	line       []byte
+	discarding bool
 }
 
-// descriptions are the beginnings of lines after which values follow.
-var descriptions = [][]byte{[]byte("PC="), []byte("[signal "), []byte("goroutine "), []byte("runtime stack:")}
+// crashDumpPrefixes are the beginnings of lines after which values follow.
+var crashDumpPrefixes = [][]byte{[]byte("PC="), []byte("[signal "), []byte("goroutine "), []byte("runtime stack:")}
 
-func (d *discreet) Write(p []byte) (int, error) {
+func (d *crashFilter) Write(p []byte) (int, error) {
 	for _, b := range p {
-		if d.over {
+		if d.discarding {
 			break
 		}
 		if d.line = append(d.line, b); b != '\n' && len(d.line) < 4096 {
 			continue
 		}
-		for _, start := range descriptions {
-			d.over = d.over || bytes.HasPrefix(d.line, start)
+		for _, start := range crashDumpPrefixes {
+			d.discarding = d.discarding || bytes.HasPrefix(d.line, start)
 		}
-		if !d.over {
+		if !d.discarding {
 			if _, err := d.to.Write(d.line); err != nil {
 				return 0, err
 			}

@@ -5,31 +5,31 @@ import (
 	"slices"
 )
 
-// processors is the number of batched calls that are answered at the same time.
-var processors = runtime.NumCPU()
+// maxBatchedLanes is the number of batched calls that are answered at the same time.
+var maxBatchedLanes = runtime.NumCPU()
 
-// next sends the waiting calls on a lane. The first of their callers then reads the answers.
-func (p *process) next(l *lane) {
-	if !p.load(l) {
+// releaseLane sends the waiting calls on a lane. The first of their callers then reads the answers.
+func (p *process) releaseLane(l *lane) {
+	if !p.fillBatchOrFree(l) {
 		return
 	}
 	if l.out.flush() == nil {
 		l.calls[0].reply <- reply{lane: l}
 		return
 	}
-	p.fail()
+	p.shutdown()
 	for _, c := range l.calls {
 		c.reply <- reply{err: errUnwritten}
 	}
 }
 
-// load gives a lane its share of the waiting calls. If there are none, the lane becomes free.
-func (p *process) load(l *lane) bool {
+// fillBatchOrFree gives a lane its share of the waiting calls. If there are none, the lane becomes free.
+func (p *process) fillBatchOrFree(l *lane) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	l.calls, l.crowd = l.calls[:0], true
-	if l.together {
-		share := (len(p.queue) + processors - 1) / processors
+	l.calls, l.contended = l.calls[:0], true
+	if l.batched {
+		share := (len(p.queue) + maxBatchedLanes - 1) / maxBatchedLanes
 		for _, c := range p.queue[:share] {
 			if !l.out.fits(c.request) {
 				break
@@ -42,8 +42,8 @@ func (p *process) load(l *lane) bool {
 	if len(l.calls) > 0 {
 		return true
 	}
-	if l.together {
-		p.together--
+	if l.batched {
+		p.batchedLanes--
 	}
 	p.free = append(p.free, l)
 	return false

@@ -35,7 +35,7 @@ func (d *Device) Attestations(ctx context.Context) (map[string][]byte, error) {
 		content, err := d.readFile(ctx, op, id)
 		if err == nil {
 			files[fmt.Sprintf("%04X", id)] = content
-		} else if isContext(err) || isCause(err, hsm.ErrGone) {
+		} else if isContextError(err) || isCause(err, hsm.ErrGone) {
 			return files, err
 		} else if !isNoFile(err) {
 			readErr = err

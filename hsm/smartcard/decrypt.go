@@ -15,7 +15,7 @@ import (
 // driver removes the padding in constant time. An invalid ciphertext causes [hsm.ErrDecryption], without a reason.
 func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
 	const op = "decrypt"
-	object, done, err := d.beginWith(ctx, op, slot)
+	object, done, err := d.beginWithKey(ctx, op, slot)
 	if err != nil {
 		return nil, err
 	}
@@ -24,7 +24,7 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, 
 	if !ok {
 		return nil, d.fail(op, hsm.ErrBadInput, "this decryption needs an RSA key")
 	}
-	oaep := o.Scheme == hsm.OAEP && known(o.Hash)
+	oaep := o.Scheme == hsm.OAEP && hashAvailable(o.Hash)
 	if !oaep && (o.Scheme != hsm.PKCS1v15 || o.Hash != 0) {
 		return nil, d.fail(op, hsm.ErrBadInput, "an RSA key decrypts with scheme pkcs1v15, or oaep and a hash")
 	}
@@ -36,7 +36,7 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, 
 		class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmRSADecrypt,
 		data: ciphertext, expected: anyLength, readOnly: true,
 	}
-	padded, err := d.private(ctx, op, slot, command, public.Size())
+	padded, err := d.executeRSA(ctx, op, slot, command, public.Size())
 	if err != nil {
 		return nil, err
 	}
@@ -56,7 +56,7 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, 
 // ECDH returns the shared secret of the EC key in slot and the point peer, which must be on the key's curve.
 func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Secret, error) {
 	const op = "ECDH"
-	object, done, err := d.beginWith(ctx, op, slot)
+	object, done, err := d.beginWithKey(ctx, op, slot)
 	if err != nil {
 		return nil, err
 	}
@@ -74,7 +74,7 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 		class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmECDH,
 		data: peer, expected: anyLength, readOnly: true,
 	}
-	response, err := d.use(ctx, op, slot, command)
+	response, err := d.executeWithKey(ctx, op, slot, command)
 	if err != nil {
 		return nil, err
 	}

@@ -145,7 +145,7 @@ type Device struct {
 	// keepsDescription is true for each key-creating instruction that was seen to leave the key's description intact.
 	keepsDescription map[byte]bool
 	mayHaveJournal   bool // this Device may have left a journal in the card; see journal.go
-	pins             pins
+	pins             pinState
 }
 
 var (
@@ -163,7 +163,7 @@ func Open(ctx context.Context, card Card, options Options) (*Device, error) {
 	}
 	d := &Device{
 		card: card, options: options, lock: make(chan struct{}, 1), closeCard: sync.OnceValue(card.Close),
-		keyCache: map[hsm.Slot]hsm.Object{}, keepsDescription: map[byte]bool{}, pins: newPINs(),
+		keyCache: map[hsm.Slot]hsm.Object{}, keepsDescription: map[byte]bool{}, pins: newPINState(),
 	}
 	var err error
 	if d.identity, err = d.identify(ctx); err != nil {
@@ -199,10 +199,10 @@ func (d *Device) beginLoggedIn(ctx context.Context, op string) (done func(), err
 	}
 	if d.pins.user == nil {
 		// Query the state of the PIN to choose the right error.
-		_, word, err := d.ask(ctx, op, verify(userPIN, nil))
+		_, word, err := d.sendWithRetry(ctx, op, verifyCommand(userPIN, nil))
 		blank := false
 		if err == nil {
-			blank, err = d.hasNoPIN(ctx, op, word, d.ask)
+			blank, err = d.hasNoPIN(ctx, op, word, d.sendWithRetry)
 		}
 		done()
 		switch {
@@ -257,7 +257,7 @@ func (d *Device) Close() error {
 		cancel()
 	}
 	d.closed = true
-	d.pins.forget()
+	d.pins.dropLogin()
 	return d.closeCard()
 }
 

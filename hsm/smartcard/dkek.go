@@ -33,12 +33,12 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 		return hsm.DKEKStatus{}, err
 	}
 	var response []byte
-	word, err := with(func(data []byte) (_ []byte, word status, err error) {
-		response, word, err = d.plain(ctx, op, apdu{class: 0x80, instruction: 0x52, data: data, expected: 256})
+	word, err := sendSecrets(func(data []byte) (_ []byte, word status, err error) {
+		response, word, err = d.sendOnce(ctx, op, apdu{class: 0x80, instruction: 0x52, data: data, expected: 256})
 		return nil, word, err
 	}, share)
 	if err == nil {
-		err = d.refusal(op, word)
+		err = d.statusError(op, word)
 	}
 	if err != nil {
 		return hsm.DKEKStatus{}, err
@@ -62,21 +62,21 @@ func (d *Device) ClearDKEK(ctx context.Context) (bool, error) {
 	if err := d.ensureLoggedIn(ctx, op); err != nil {
 		return false, err
 	}
-	_, word, err := d.plain(ctx, op, apdu{class: 0x80, instruction: 0x52, p1: 0x04, expected: 256})
+	_, word, err := d.sendOnce(ctx, op, apdu{class: 0x80, instruction: 0x52, p1: 0x04, expected: 256})
 	if err != nil {
 		return false, err
 	}
 	switch word {
-	case statusParameters, statusUnsupported, statusInstruction, statusConditions:
+	case statusBadParameters, statusUnsupported, statusBadInstruction, statusConditions:
 		return false, nil
 	}
-	return word == statusOK, d.refusal(op, word)
+	return word == statusOK, d.statusError(op, word)
 }
 
 // ensureLoggedIn restores the session if the card is no longer logged in. Without a login, one firmware accepts
 // shares and stores them unencrypted until the next login.
 func (d *Device) ensureLoggedIn(ctx context.Context, op string) error {
-	left, err := d.left(ctx, op, userPIN, d.ask)
+	left, err := d.triesLeft(ctx, op, userPIN, d.sendWithRetry)
 	if err != nil || left < 0 { // a negative number of tries means that the card is logged in
 		return err
 	}
@@ -102,23 +102,23 @@ func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 // may be wrong.
 func (d *Device) readDKEKStatus(ctx context.Context, op string) (hsm.DKEKStatus, hsm.State, error) {
 	command := apdu{class: 0x80, instruction: 0x52, expected: 256, mayBeUnsupported: true}
-	data, word, err := d.ask(ctx, op, command)
-	if err == nil && word == statusInstruction {
+	data, word, err := d.sendWithRetry(ctx, op, command)
+	if err == nil && word == statusBadInstruction {
 		// Either the card was initialised without shares, or another application is selected. In the second case
 		// the card rejects VERIFY too, which makes the driver select its application again.
-		if _, _, err := d.ask(ctx, op, verify(userPIN, nil)); err != nil {
+		if _, _, err := d.sendWithRetry(ctx, op, verifyCommand(userPIN, nil)); err != nil {
 			return hsm.DKEKStatus{}, "", err
 		}
-		data, word, err = d.ask(ctx, op, command)
+		data, word, err = d.sendWithRetry(ctx, op, command)
 	}
 	if err != nil {
 		return hsm.DKEKStatus{}, "", err
 	}
 	switch word {
-	case statusInstruction, statusNotFound, statusConditions, statusNoFile, statusParameters:
+	case statusBadInstruction, statusNotFound, statusConditions, statusNoFile, statusBadParameters:
 		return hsm.DKEKStatus{}, hsm.NoBackup, nil
 	}
-	if err := d.refusal(op, word); err != nil {
+	if err := d.statusError(op, word); err != nil {
 		return hsm.DKEKStatus{}, "", err
 	}
 	status, ok := parseDKEKStatus(data)

@@ -158,7 +158,7 @@ func (d *Device) transmit(ctx context.Context, a apdu, command []byte) ([]byte, 
 	}
 	word := status(response[n])<<8 | status(response[n+1])
 	if trace, ok := ctx.Value(traceKey{}).(func(Exchange)); ok {
-		trace(a.traced(word, n))
+		trace(a.traceEntry(word, n))
 	}
 	return response[:n], word, nil
 }

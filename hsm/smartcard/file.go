@@ -38,12 +38,12 @@ func isNoFile(err error) bool { return errors.Is(err, errNoFile) }
 // readFile reads a whole file. If the file does not exist, the error wraps errNoFile. If the card rejects the
 // command, the error names the file.
 func (d *Device) readFile(ctx context.Context, op string, id int) ([]byte, error) {
-	return d.readFileWith(ctx, op, id, min(readChunkSize, d.options.Answer-2), d.ask)
+	return d.readFileWith(ctx, op, id, min(readChunkSize, d.options.Answer-2), d.sendWithRetry)
 }
 
 // readFileWith is like readFile, but reads chunkSize bytes at a time and sends the commands with send. A short
 // response alone does not prove the end of the file, because the reader may have truncated it.
-func (d *Device) readFileWith(ctx context.Context, op string, id, chunkSize int, send asker) ([]byte, error) {
+func (d *Device) readFileWith(ctx context.Context, op string, id, chunkSize int, send sendFunc) ([]byte, error) {
 	var content []byte
 	for len(content) < maxFile {
 		offset := len(content)
@@ -56,13 +56,13 @@ func (d *Device) readFileWith(ctx context.Context, op string, id, chunkSize int,
 			return nil, err
 		case word == statusNoFile || word == statusNotFound:
 			return nil, fmt.Errorf("file %04X: %w", id, errNoFile)
-		case word == statusOffset && offset > 0:
+		case word == statusBadOffset && offset > 0:
 			return content, nil
-		case word != statusOK && word != statusShort && chunkSize > ShortAnswer-2:
+		case word != statusOK && word != statusEndOfFile && chunkSize > ShortAnswer-2:
 			chunkSize = ShortAnswer - 2 // the reader may have dropped the status word, so retry with less
 			continue
-		case word != statusOK && word != statusShort:
-			return nil, d.refusalOf(op, fmt.Sprintf("file %04X", id), word)
+		case word != statusOK && word != statusEndOfFile:
+			return nil, d.statusErrorFor(op, fmt.Sprintf("file %04X", id), word)
 		}
 		content = append(content, data...)
 		if len(data) == 0 || (len(data) < chunkSize && isCompleteTLV(content)) {
@@ -90,7 +90,7 @@ func (d *Device) writeFile(ctx context.Context, op string, id int, content []byt
 		part := content[offset:min(offset+chunkSize, len(content))]
 		// In UPDATE BINARY (D7), tag 54 holds the offset and tag 53 the data.
 		data := cvc.Append([]byte{0x54, 0x02, byte(offset >> 8), byte(offset)}, 0x53, part)
-		if _, err := d.do(ctx, op, apdu{instruction: 0xD7, p1: byte(id >> 8), p2: byte(id), data: data}); err != nil {
+		if _, err := d.execute(ctx, op, apdu{instruction: 0xD7, p1: byte(id >> 8), p2: byte(id), data: data}); err != nil {
 			return err
 		}
 	}
@@ -100,7 +100,7 @@ func (d *Device) writeFile(ctx context.Context, op string, id int, content []byt
 // deleteObject deletes a file or key, and reports whether it existed.
 func (d *Device) deleteObject(ctx context.Context, op string, id int) (bool, error) {
 	d.memory.known = false
-	_, word, err := d.ask(ctx, op, apdu{instruction: 0xE4, p1: 0x02, data: []byte{byte(id >> 8), byte(id)}})
+	_, word, err := d.sendWithRetry(ctx, op, apdu{instruction: 0xE4, p1: 0x02, data: []byte{byte(id >> 8), byte(id)}})
 	if err != nil {
 		return false, err
 	}
@@ -108,7 +108,7 @@ func (d *Device) deleteObject(ctx context.Context, op string, id int) (bool, err
 	if word == statusNoFile || word == statusNotFound {
 		return false, nil
 	}
-	return true, d.refusal(op, word)
+	return true, d.statusError(op, word)
 }
 
 // inventory lists the keys and files in a card.
@@ -128,7 +128,7 @@ func (d *Device) mayBeTruncated(data []byte) bool {
 
 // enumerate lists the card's keys and files, apart from the card's own key (reference 0).
 func (d *Device) enumerate(ctx context.Context, op string) (inventory, error) {
-	data, err := d.do(ctx, op, apdu{class: 0x80, instruction: 0x58, expected: anyLength})
+	data, err := d.execute(ctx, op, apdu{class: 0x80, instruction: 0x58, expected: anyLength})
 	if err != nil {
 		return inventory{}, err
 	}

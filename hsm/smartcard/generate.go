@@ -152,7 +152,7 @@ func (d *Device) Generate(
 	if err := d.writeDescriptionAndJournal(ctx, op, p.instruction, entry, all); err != nil {
 		return hsm.Object{}, d.rollBack(ctx, op, slot, false /* keyCreated */, err)
 	}
-	response, err := d.do(ctx, op, apdu{
+	response, err := d.execute(ctx, op, apdu{
 		instruction: p.instruction, p1: byte(slot), p2: p.p2,
 		data: p.data, expected: generateResponseLength(t), createsKey: true,
 	})
@@ -171,14 +171,14 @@ func (d *Device) Generate(
 		if object.Public, err = verifyKeyRequest(response, t); err == nil {
 			err = d.storeKeyRequest(ctx, op, slot, response)
 		} else { // the reader may have truncated the response, so compute the public key from signatures
-			object.Public, err = d.finishAs(ctx, op, slot, t, attributes)
+			object.Public, err = d.completeKeyPairOfType(ctx, op, slot, t, attributes)
 		}
 		if err != nil {
 			return hsm.Object{}, d.rollBack(ctx, op, slot, true /* keyCreated */, err)
 		}
 	}
 	d.keyCache[slot] = object
-	if isWhole(statement) { // return a complete statement even if the driver cannot parse it
+	if startsWithTLV(statement) { // return a complete statement even if the driver cannot parse it
 		object.Attestation = &hsm.Attestation{
 			Format: hsm.AttestationCVC, Statement: bytes.Clone(statement), Chain: bytes.Clone(d.certificate),
 		}
@@ -189,7 +189,7 @@ func (d *Device) Generate(
 // completeResponse returns the full response to GENERATE if the reader truncated it and the card stored a copy in the
 // key's file. Otherwise it returns response unchanged.
 func (d *Device) completeResponse(ctx context.Context, op string, slot hsm.Slot, response []byte) ([]byte, error) {
-	if isWhole(response) {
+	if startsWithTLV(response) {
 		return response, nil
 	}
 	stored, err := d.readFile(ctx, op, fileID(prefixPublic, slot))
@@ -276,10 +276,10 @@ func (d *Device) rollBack(ctx context.Context, op string, slot hsm.Slot, keyCrea
 			continue
 		case !keyCreated:
 			return cause
-		case isContext(err):
+		case isContextError(err):
 			return err
 		}
-		return d.doubt(op, fmt.Sprintf("%v; and undoing it failed: %v", cause, err), cause, err)
+		return d.partialFailure(op, fmt.Sprintf("%v; and undoing it failed: %v", cause, err), cause, err)
 	}
 	return cause
 }

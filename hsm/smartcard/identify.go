@@ -40,11 +40,11 @@ type identity struct {
 // identify selects the application, which logs the card out, and reads the card's certificate.
 func (d *Device) identify(ctx context.Context) (identity, error) {
 	const op = "open"
-	control, word, err := d.plain(ctx, op, selectApplication())
+	control, word, err := d.sendOnce(ctx, op, selectApplication())
 	// SELECT is idempotent and does not depend on the card's state, so it can be retried after a reset.
 	if errors.Is(err, ErrReset) || errors.Is(err, errResetMidResponse) {
 		d.needsReselect = false
-		control, word, err = d.plain(ctx, op, selectApplication())
+		control, word, err = d.sendOnce(ctx, op, selectApplication())
 	}
 	if err != nil {
 		return identity{}, err
@@ -55,7 +55,7 @@ func (d *Device) identify(ctx context.Context) (identity, error) {
 	options, version := parseControlInfo(control)
 
 	// Use short responses, which every reader supports.
-	certificate, err := d.readFileWith(ctx, op, fileIdentity, ShortAnswer-2, d.plain)
+	certificate, err := d.readFileWith(ctx, op, fileIdentity, ShortAnswer-2, d.sendOnce)
 	if isNoFile(err) {
 		return identity{}, d.fail(op, hsm.ErrUnsupported, "the card has no certificate of its own: "+err.Error())
 	}
@@ -162,7 +162,7 @@ func (d *Device) reselect(ctx context.Context, op string) error {
 	}
 	if current.serial != d.serial {
 		d.needsReselect = true
-		d.pins.forget()
+		d.pins.dropLogin()
 		return d.fail(op, hsm.ErrGone, "there is another card in its place: "+current.serial)
 	}
 	d.identity = current
@@ -173,7 +173,7 @@ func (d *Device) reselect(ctx context.Context, op string) error {
 // A blank card has neither a user PIN nor an SO-PIN.
 func (d *Device) readLoginState(ctx context.Context, op string) (loggedIn, blank bool, err error) {
 	for _, reference := range []byte{userPIN, soPIN} {
-		_, word, err := d.ask(ctx, op, verify(reference, nil))
+		_, word, err := d.sendWithRetry(ctx, op, verifyCommand(reference, nil))
 		_, counted := word.tries()
 		switch {
 		case err != nil:
@@ -184,10 +184,10 @@ func (d *Device) readLoginState(ctx context.Context, op string) (loggedIn, blank
 			continue
 		case word == statusOK:
 			return reference == userPIN, false, nil
-		case counted || word == statusBlocked || word == statusInvalid || word == statusKeys:
+		case counted || word == statusBlocked || word == statusInvalid || word == statusPublicKeyAuth:
 			return false, false, nil
 		}
-		return false, false, d.refusalOf(op, fmt.Sprintf("PIN %02X", reference), word)
+		return false, false, d.statusErrorFor(op, fmt.Sprintf("PIN %02X", reference), word)
 	}
 	return false, true, nil
 }
@@ -229,7 +229,7 @@ func (d *Device) Info(ctx context.Context) (hsm.Info, error) {
 		info.FreeSlots = 0
 	}
 	if !d.memory.known {
-		if err := d.freeMemory(ctx, op); err != nil {
+		if err := d.readFreeMemory(ctx, op); err != nil {
 			return hsm.Info{}, err
 		}
 	}

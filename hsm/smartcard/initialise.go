@@ -31,18 +31,18 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	// Read how many tries the security officer's PIN (SO-PIN) has left. If the card rejects the command, a drop in
 	// this number shows that the SO-PIN was wrong.
 	blank := false
-	left, err := d.left(ctx, op, soPIN, d.ask)
+	left, err := d.triesLeft(ctx, op, soPIN, d.sendWithRetry)
 	switch {
 	case isBlank(err): // a blank card accepts any SO-PIN
 		blank = true
-	case isCause(err, errTransport): // the number of tries is known only afterwards
+	case isCause(err, errTransportPIN): // the number of tries is known only afterwards
 		left = -1
 	case err != nil:
 		return err
 	case left == 0:
 		return d.fail(op, hsm.ErrSOPINBlocked, "")
 	}
-	d.pins.forget()
+	d.pins.dropLogin()
 	d.dkekComplete, d.memory = false, memory{}
 	clear(d.keyCache)
 	command := apdu{class: 0x80, instruction: 0x50, data: encodeInitData(o, so)} // INITIALIZE DEVICE
@@ -51,23 +51,23 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	switch {
 	case err != nil:
 	case blank:
-		err = d.verdict(op, word, true /* SO-PIN */)
+		err = d.pinStatusError(op, word, true /* SO-PIN */)
 	default:
-		err = d.soVerdict(ctx, op, word, left, true /* initialise */)
+		err = d.checkSOPINStatus(ctx, op, word, left, true /* initialise */)
 	}
 	switch {
-	case isContext(err):
+	case isContextError(err):
 		return err
 	case err != nil && wiped:
-		return d.doubt(op, fmt.Sprintf("the card may have been wiped, and then this failed: %v", err), err)
+		return d.partialFailure(op, fmt.Sprintf("the card may have been wiped, and then this failed: %v", err), err)
 	case err != nil:
 		return err
 	}
-	d.pins.right(o.PIN)
-	d.pins.maximum = o.Tries
+	d.pins.clearSuspect(o.PIN)
+	d.pins.maxUserTries = o.Tries
 	if err := d.finishInit(ctx, op, o); err != nil {
 		d.needsReselect = true
-		if isContext(err) {
+		if isContextError(err) {
 			return err
 		}
 		return d.outcomeUnknown(op, fmt.Errorf("the card was wiped and initialised, but then this failed: %v", err))
@@ -96,14 +96,14 @@ func (d *Device) validateInitOptions(op string, o hsm.InitOptions, so *secret.By
 		return d.fail(op, hsm.ErrBadInput, "PIN tries are 1 to 10")
 	case len(o.Label) > maxLabel:
 		return d.fail(op, hsm.ErrBadInput, "a label has up to 32 bytes")
-	case !goodPIN(o.PIN):
-		return d.badPIN(op)
+	case !validPINLength(o.PIN):
+		return d.pinFormatError(op)
 	case so == nil:
-		return d.badSOPIN(op)
-	case o.Tries > mostTries(o.PIN.Len()):
+		return d.soPINFormatError(op)
+	case o.Tries > maxTriesForLength(o.PIN.Len()):
 		return d.fail(op, hsm.ErrBadInput,
 			fmt.Sprintf("a PIN of %d characters has at most %d tries: choose a longer PIN, or fewer tries",
-				o.PIN.Len(), mostTries(o.PIN.Len())))
+				o.PIN.Len(), maxTriesForLength(o.PIN.Len())))
 	}
 	return nil
 }
@@ -120,11 +120,11 @@ func encodeInitData(o hsm.InitOptions, so *secret.Bytes) []byte {
 
 // writeLabel logs in with the new PIN and writes the card's label. The Device does not retain the PIN.
 func (d *Device) writeLabel(ctx context.Context, op string, o hsm.InitOptions) error {
-	if err := d.send(ctx, op, o.PIN, o.Tries); err != nil {
+	if err := d.verifyUserPIN(ctx, op, o.PIN, o.Tries); err != nil {
 		return err
 	}
 	err := d.writeFile(ctx, op, fileTokenInfo, encodeTokenInfo(o.Label))
-	d.pins.forget()
+	d.pins.dropLogin()
 	return err
 }
 

@@ -140,7 +140,7 @@ func (d *Device) keyMatchesJournal(ctx context.Context, op string, entry journal
 	}
 
 	// The algorithm list is readable in the header of the wrapped key.
-	blob, word, err := d.ask(ctx, op, wrapCommand(entry.slot))
+	blob, word, err := d.sendWithRetry(ctx, op, wrapCommand(entry.slot))
 	if err != nil || word != statusOK {
 		return false, err
 	}

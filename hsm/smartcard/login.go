@@ -19,43 +19,43 @@ const (
 	soPIN   = 0x88
 )
 
-// pins remembers the PIN that logged in, so that the driver can log in again when the card has
+// pinState remembers the PIN that logged in, so that the driver can log in again when the card has
 // lost the login. It also remembers which PINs were rejected during such a login, or may have
 // been.
-type pins struct {
-	user    *secret.Bytes // nil: not logged in
-	key     [32]byte
-	suspect map[[32]byte]int // by keyed hash: the tries left before the PIN was sent, or rejected
-	maximum int              // of tries; -1: unknown
+type pinState struct {
+	user         *secret.Bytes // nil: not logged in
+	hashKey      [32]byte
+	suspect      map[[32]byte]int // by keyed hash: the tries left before the PIN was sent, or rejected
+	maxUserTries int              // of tries; -1: unknown
 }
 
-// rejected marks a PIN that is certainly wrong. It is more than the tries that a card can
+// pinRejected marks a PIN that is certainly wrong. It is more than the tries that a card can
 // count.
-const rejected = 16
+const pinRejected = 16
 
-func newPINs() pins {
-	p := pins{suspect: map[[32]byte]int{}, maximum: -1}
-	rand.Read(p.key[:])
+func newPINState() pinState {
+	p := pinState{suspect: map[[32]byte]int{}, maxUserTries: -1}
+	rand.Read(p.hashKey[:])
 	return p
 }
 
-// forget drops the login.
-func (p *pins) forget() {
+// dropLogin drops the login.
+func (p *pinState) dropLogin() {
 	p.user.Wipe()
 	p.user = nil
 }
 
 // hash returns the keyed hash of a PIN.
-func (p *pins) hash(pin *secret.Bytes) (sum [32]byte) {
-	mac := hmac.New(sha256.New, p.key[:])
+func (p *pinState) hash(pin *secret.Bytes) (sum [32]byte) {
+	mac := hmac.New(sha256.New, p.hashKey[:])
 	pin.With(func(b []byte) { mac.Write(b) })
 	mac.Sum(sum[:0])
 	return sum
 }
 
-// held reports whether a PIN must not be sent, given the number of tries left. A PIN that was
+// checkSuspect reports whether a PIN must not be sent, given the number of tries left. A PIN that was
 // sent but not answered may be sent again if it has cost no try.
-func (p *pins) held(pin *secret.Bytes, left int) bool {
+func (p *pinState) checkSuspect(pin *secret.Bytes, left int) bool {
 	pinHash := p.hash(pin)
 	before, suspect := p.suspect[pinHash]
 	if suspect && left >= before {
@@ -65,38 +65,38 @@ func (p *pins) held(pin *secret.Bytes, left int) bool {
 	return suspect
 }
 
-// sending notes a PIN as suspect before it is sent. settle handles the answer.
-func (p *pins) sending(pin *secret.Bytes, left int) (pinHash [32]byte) {
+// markSuspect notes a PIN as suspect before it is sent. settle handles the answer.
+func (p *pinState) markSuspect(pin *secret.Bytes, left int) (pinHash [32]byte) {
 	pinHash = p.hash(pin)
 	if left < 0 { // then it stays suspect, whatever the count
-		left = rejected
+		left = pinRejected
 	}
 	p.suspect[pinHash] = left
 	return pinHash
 }
 
-// settle clears the suspicion if the card has answered, whatever the answer: loginAgain notes a
+// recordOutcome clears the suspicion if the card has answered, whatever the answer: loginAgain notes a
 // rejected PIN again. Without an answer, the PIN may have been rejected. Then it stays suspect,
 // and the login is dropped.
-func (p *pins) settle(pinHash [32]byte, err error) {
-	var known *hsm.Error
-	if err == nil || errors.As(err, &known) || errors.Is(err, ErrReset) {
+func (p *pinState) recordOutcome(pinHash [32]byte, err error) {
+	var hsmErr *hsm.Error
+	if err == nil || errors.As(err, &hsmErr) || errors.Is(err, ErrReset) {
 		delete(p.suspect, pinHash)
 		return
 	}
-	p.forget()
+	p.dropLogin()
 }
 
-// right clears the suspicion of a PIN that was just set.
-func (p *pins) right(pin *secret.Bytes) { delete(p.suspect, p.hash(pin)) }
+// clearSuspect clears the suspicion of a PIN that was just set.
+func (p *pinState) clearSuspect(pin *secret.Bytes) { delete(p.suspect, p.hash(pin)) }
 
-// verify returns the command that checks a PIN. With nil data it asks how many tries are left.
-func verify(reference byte, data []byte) apdu {
+// verifyCommand returns the command that checks a PIN. With nil data it asks how many tries are left.
+func verifyCommand(reference byte, data []byte) apdu {
 	return apdu{instruction: 0x20, p2: reference, data: data}
 }
 
-// with calls f with the joined bytes of the secrets, and wipes the bytes afterwards.
-func with(f func(data []byte) ([]byte, status, error), parts ...*secret.Bytes) (status, error) {
+// sendSecrets calls f with the joined bytes of the secrets, and wipes the bytes afterwards.
+func sendSecrets(send func(data []byte) ([]byte, status, error), parts ...*secret.Bytes) (status, error) {
 	var data []byte
 	n := 0
 	for _, p := range parts {
@@ -107,35 +107,35 @@ func with(f func(data []byte) ([]byte, status, error), parts ...*secret.Bytes) (
 		p.With(func(b []byte) { data = append(data, b...) })
 	}
 	defer wipe(data[:cap(data)])
-	_, word, err := f(data)
+	_, word, err := send(data)
 	return word, err
 }
 
-// errTransport means that nobody has set the PIN yet. The card reports nothing else about it.
-var errTransport = fmt.Errorf("%w: the PIN is still the transport PIN", hsm.ErrUnsupported)
+// errTransportPIN means that nobody has set the PIN yet. The card reports nothing else about it.
+var errTransportPIN = fmt.Errorf("%w: the PIN is still the transport PIN", hsm.ErrUnsupported)
 
-// errKeys means that the PIN alone does not log in.
-var errKeys = fmt.Errorf("%w: the card wants an authentication by public keys in addition to the PIN", hsm.ErrUnsupported)
+// errPublicKeyAuth means that the PIN alone does not log in.
+var errPublicKeyAuth = fmt.Errorf("%w: the card wants an authentication by public keys in addition to the PIN", hsm.ErrUnsupported)
 
 // hasNoPIN reports whether this answer about the user PIN means that the card has none. Firmware 1
 // answers as for a transport PIN, but has no SO-PIN either.
-func (d *Device) hasNoPIN(ctx context.Context, op string, word status, ask asker) (bool, error) {
+func (d *Device) hasNoPIN(ctx context.Context, op string, word status, send sendFunc) (bool, error) {
 	if word != statusInvalid {
 		return word == statusNotFound, nil
 	}
-	_, word, err := ask(ctx, op, verify(soPIN, nil))
+	_, word, err := send(ctx, op, verifyCommand(soPIN, nil))
 	return word == statusNotFound, err
 }
 
-// left asks how many tries a PIN has; -1: somebody is logged in with it.
-func (d *Device) left(ctx context.Context, op string, reference byte, ask asker) (int, error) {
-	_, word, err := ask(ctx, op, verify(reference, nil))
+// triesLeft asks how many tries a PIN has; -1: somebody is logged in with it.
+func (d *Device) triesLeft(ctx context.Context, op string, reference byte, send sendFunc) (int, error) {
+	_, word, err := send(ctx, op, verifyCommand(reference, nil))
 	if err != nil {
 		return 0, err
 	}
-	none, err := word == statusNotFound, error(nil)
+	noPIN, err := word == statusNotFound, error(nil)
 	if reference == userPIN {
-		if none, err = d.hasNoPIN(ctx, op, word, ask); err != nil {
+		if noPIN, err = d.hasNoPIN(ctx, op, word, send); err != nil {
 			return 0, err
 		}
 	}
@@ -147,31 +147,31 @@ func (d *Device) left(ctx context.Context, op string, reference byte, ask asker)
 		return -1, nil
 	case word == statusBlocked:
 		return 0, nil
-	case none:
+	case noPIN:
 		return 0, d.fail(op, hsm.ErrNotInitialised, "")
-	case word == statusKeys:
-		return 0, d.fail(op, errKeys, "initialise the card, or use its vendor's software")
+	case word == statusPublicKeyAuth:
+		return 0, d.fail(op, errPublicKeyAuth, "initialise the card, or use its vendor's software")
 	case word == statusInvalid:
-		return 0, d.fail(op, errTransport, "initialise the card")
+		return 0, d.fail(op, errTransportPIN, "initialise the card")
 	}
-	return 0, d.refusal(op, word)
+	return 0, d.statusError(op, word)
 }
 
-// count is left for the user PIN. While somebody is logged in, the card hides the count, so
+// logOutAndReadTries is left for the user PIN. While somebody is logged in, the card hides the count, so
 // count logs out first.
-func (d *Device) count(ctx context.Context, op string) (int, error) {
-	left, err := d.left(ctx, op, userPIN, d.ask)
+func (d *Device) logOutAndReadTries(ctx context.Context, op string) (int, error) {
+	left, err := d.triesLeft(ctx, op, userPIN, d.sendWithRetry)
 	if err != nil || left >= 0 {
 		return left, err
 	}
 	if err := d.reselect(ctx, op); err != nil {
 		return 0, err
 	}
-	return d.left(ctx, op, userPIN, d.plain)
+	return d.triesLeft(ctx, op, userPIN, d.sendOnce)
 }
 
-// notAgain returns the error for a PIN that is held.
-func (d *Device) notAgain(op string, left int) error {
+// suspectPINError returns the error for a PIN that is held.
+func (d *Device) suspectPINError(op string, left int) error {
 	return d.fail(op, &hsm.PINError{Left: left}, "the card rejected this PIN when it was logged in again, so it was not sent again")
 }
 
@@ -184,46 +184,46 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 		return err
 	}
 	defer done()
-	d.pins.forget()
-	left, err := d.count(ctx, op)
+	d.pins.dropLogin()
+	left, err := d.logOutAndReadTries(ctx, op)
 	switch {
 	case err != nil:
 		return err
 	case left == 0:
 		return d.fail(op, hsm.ErrPINBlocked, "")
-	case !goodPIN(pin):
-		return d.badPIN(op)
-	case d.pins.held(pin, left):
-		return d.notAgain(op, left)
+	case !validPINLength(pin):
+		return d.pinFormatError(op)
+	case d.pins.checkSuspect(pin, left):
+		return d.suspectPINError(op, left)
 	}
-	return d.send(ctx, op, pin, left)
+	return d.verifyUserPIN(ctx, op, pin, left)
 }
 
-// send sends the user PIN exactly once. left is the number of tries left.
-func (d *Device) send(ctx context.Context, op string, pin *secret.Bytes, left int) error {
-	pinHash := d.pins.sending(pin, left)
-	word, err := with(func(data []byte) ([]byte, status, error) { return d.plain(ctx, op, verify(userPIN, data)) }, pin)
+// verifyUserPIN sends the user PIN exactly once. left is the number of tries left.
+func (d *Device) verifyUserPIN(ctx context.Context, op string, pin *secret.Bytes, left int) error {
+	pinHash := d.pins.markSuspect(pin, left)
+	word, err := sendSecrets(func(data []byte) ([]byte, status, error) { return d.sendOnce(ctx, op, verifyCommand(userPIN, data)) }, pin)
 	if err == nil {
-		err = d.verdict(op, word, false)
+		err = d.pinStatusError(op, word, false)
 	}
-	d.pins.settle(pinHash, err)
+	d.pins.recordOutcome(pinHash, err)
 	if err != nil {
 		return err
 	}
-	d.pins.forget()
+	d.pins.dropLogin()
 	d.pins.user = pin.Clone()
 	return nil
 }
 
-// verdict turns a card's answer to a PIN into an error.
-func (d *Device) verdict(op string, word status, so bool) error {
+// pinStatusError turns a card's answer to a PIN into an error.
+func (d *Device) pinStatusError(op string, word status, so bool) error {
 	if left, counted := word.tries(); counted {
 		return d.fail(op, &hsm.PINError{SO: so, Left: left}, "")
 	}
 	if word == statusBlocked { // it was not blocked before, so this was the last try
 		return d.fail(op, &hsm.PINError{SO: so, Left: 0}, "")
 	}
-	return d.refusal(op, word)
+	return d.statusError(op, word)
 }
 
 // loginAgain logs in with the last accepted PIN, if there was a login. It never spends the last
@@ -234,22 +234,22 @@ func (d *Device) loginAgain(ctx context.Context, op string) error {
 	if pin == nil {
 		return nil
 	}
-	left, err := d.left(ctx, op, userPIN, d.plain)
+	left, err := d.triesLeft(ctx, op, userPIN, d.sendOnce)
 	if err != nil {
 		return err
 	}
 	if left >= 0 && left <= lastTry {
-		d.pins.forget()
+		d.pins.dropLogin()
 		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("the card has lost the login, and %s left: log in by hand", words.Count(left, "try is", "tries are")))
 	}
 	sent := pin.Clone()
 	defer sent.Wipe()
-	err = d.send(ctx, op, sent, left)
-	var wrong *hsm.PINError
-	if errors.As(err, &wrong) {
-		d.pins.suspect[d.pins.hash(sent)] = rejected
-		d.pins.forget()
-		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, wrong),
+	err = d.verifyUserPIN(ctx, op, sent, left)
+	var pinErr *hsm.PINError
+	if errors.As(err, &pinErr) {
+		d.pins.suspect[d.pins.hash(sent)] = pinRejected
+		d.pins.dropLogin()
+		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, pinErr),
 			"the card has lost the login, and the PIN was changed elsewhere: enter the right one")
 	}
 	return err

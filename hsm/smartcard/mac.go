@@ -22,7 +22,7 @@ func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byt
 		mac := keyblob.CMAC(block, nil)
 		return mac[:], block.err
 	}
-	mac, err := d.use(ctx, op, slot, cipherCommand(slot, algorithmCMAC, message))
+	mac, err := d.executeWithKey(ctx, op, slot, cipherCommand(slot, algorithmCMAC, message))
 	if isCause(err, hsm.ErrBadInput) && len(message)+commandOverhead > safeCommandSize {
 		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("some readers carry no message of %d bytes", len(message)))
 	}
@@ -46,11 +46,11 @@ func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	case n > hsm.MaxRandom:
 		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", hsm.MaxRandom))
 	}
-	piece := min(readChunkSize, d.options.Answer-2)
+	chunkSize := min(readChunkSize, d.options.Answer-2)
 	out := make([]byte, 0, n)
 	for len(out) < n {
-		want := min(piece, n-len(out))
-		data, err := d.do(ctx, op, apdu{instruction: 0x84, expected: want, readOnly: true})
+		want := min(chunkSize, n-len(out))
+		data, err := d.execute(ctx, op, apdu{instruction: 0x84, expected: want, readOnly: true})
 		if err != nil {
 			return nil, err
 		}

@@ -14,10 +14,10 @@ type memory struct {
 	free  int // bytes; -1: the card does not tell
 }
 
-// freeMemory asks the card for its free memory. That makes the card collect what was deleted:
+// readFreeMemory asks the card for its free memory. That makes the card collect what was deleted:
 // before, it may refuse a command because it is full. The command is INITIALIZE without data.
-func (d *Device) freeMemory(ctx context.Context, op string) error {
-	data, word, err := d.plain(ctx, op, apdu{class: 0x80, instruction: 0x50, expected: 256, readOnly: true})
+func (d *Device) readFreeMemory(ctx context.Context, op string) error {
+	data, word, err := d.sendOnce(ctx, op, apdu{class: 0x80, instruction: 0x50, expected: 256, readOnly: true})
 	if err != nil {
 		return err
 	}
@@ -37,23 +37,23 @@ func parseMemory(data []byte, word status) int {
 // sendInit sends INITIALIZE. A card may wipe itself and then say that it is full, because it has
 // not collected what it has deleted. Then the command is sent again, and wiped is true.
 func (d *Device) sendInit(ctx context.Context, op string, command apdu) (word status, wiped bool, err error) {
-	_, word, err = d.plain(ctx, op, command)
+	_, word, err = d.sendOnce(ctx, op, command)
 	if err != nil || word != statusFull {
 		return word, false, err
 	}
-	if err = d.freeMemory(ctx, op); err == nil {
-		_, word, err = d.plain(ctx, op, command)
+	if err = d.readFreeMemory(ctx, op); err == nil {
+		_, word, err = d.sendOnce(ctx, op, command)
 	}
 	return word, true, err
 }
 
-// doubt returns the error for an operation that may have been done in part. It quotes the causes,
+// partialFailure returns the error for an operation that may have been done in part. It quotes the causes,
 // since wrapping them would say that nothing was done. Only a rejected PIN is wrapped.
-func (d *Device) doubt(op string, text string, causes ...error) error {
+func (d *Device) partialFailure(op string, text string, causes ...error) error {
 	err := errors.New(text)
-	var wrong *hsm.PINError
-	if errors.As(errors.Join(causes...), &wrong) {
-		err = fmt.Errorf("%s: %w", text, wrong)
+	var pinErr *hsm.PINError
+	if errors.As(errors.Join(causes...), &pinErr) {
+		err = fmt.Errorf("%s: %w", text, pinErr)
 	}
 	return d.outcomeUnknown(op, err)
 }

@@ -29,7 +29,7 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 	objects := make([]hsm.Object, 0, len(all.keys))
 	clear(d.keyCache)
 	for _, slot := range all.keys {
-		object, err := d.read(ctx, op, slot, all)
+		object, err := d.readKey(ctx, op, slot, all)
 		if err != nil {
 			return nil, err
 		}
@@ -37,7 +37,7 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 		object.Attributes, object.ID = cloneAttributes(object.Attributes), slices.Clone(object.ID)
 		objects = append(objects, object)
 	}
-	others, err := d.others(ctx, op, all)
+	others, err := d.listForeignObjects(ctx, op, all)
 	return append(objects, others...), err
 }
 
@@ -56,18 +56,18 @@ func (d *Device) Peek(ctx context.Context) ([]hsm.Object, error) {
 	}
 	objects := make([]hsm.Object, 0, len(all.keys))
 	for _, slot := range all.keys {
-		object, err := d.peek(ctx, op, slot, all)
+		object, err := d.peekKey(ctx, op, slot, all)
 		if err != nil {
 			return nil, err
 		}
 		objects = append(objects, object)
 	}
-	others, err := d.others(ctx, op, all)
+	others, err := d.listForeignObjects(ctx, op, all)
 	return append(objects, others...), err
 }
 
-// peek reads the files about a key, without checking them.
-func (d *Device) peek(ctx context.Context, op string, slot hsm.Slot, all inventory) (hsm.Object, error) {
+// peekKey reads the files about a key, without checking them.
+func (d *Device) peekKey(ctx context.Context, op string, slot hsm.Slot, all inventory) (hsm.Object, error) {
 	contents := map[int][]byte{}
 	for _, prefix := range []int{prefixDescription, prefixPublic} {
 		if id := fileID(prefix, slot); all.files[id] {
@@ -80,27 +80,27 @@ func (d *Device) peek(ctx context.Context, op string, slot hsm.Slot, all invento
 	}
 	described, _ := parseDescription(contents[prefixDescription])
 	object := hsm.Object{Slot: slot, Type: keyTypeBySize(described.family, described.bits), Attributes: described.attributes(slot)}
-	object.ID, object.Public = described.id, publicIn(contents[prefixPublic])
-	object.Type = typeIn(object, contents[prefixPublic])
+	object.ID, object.Public = described.id, parsePublicKeyFile(contents[prefixPublic])
+	object.Type = inferKeyType(object, contents[prefixPublic])
 	var err error
-	object.Certificate, err = d.certificateOf(ctx, op, object, all, contents[prefixPublic])
+	object.Certificate, err = d.readKeyCertificate(ctx, op, object, all, contents[prefixPublic])
 	return object, err
 }
 
-// typeIn returns the type of a key with these files. A description has the size of a curve and
+// inferKeyType returns the type of a key with these files. A description has the size of a curve and
 // not its name, so the type of an EC key is unknown without its public half.
-func typeIn(described hsm.Object, certificate []byte) hsm.KeyType {
+func inferKeyType(described hsm.Object, certificate []byte) hsm.KeyType {
 	switch {
 	case described.Public != nil:
 		return publicKeyType(described.Public)
-	case described.Type.Family() == hsm.FamilyEC || isWhole(certificate) && !isCV(certificate):
+	case described.Type.Family() == hsm.FamilyEC || startsWithTLV(certificate) && !isCV(certificate):
 		return ""
 	}
 	return described.Type
 }
 
-// object returns a key, from the cache or from the card.
-func (d *Device) object(ctx context.Context, op string, slot hsm.Slot) (hsm.Object, error) {
+// lookupKey returns a key, from the cache or from the card.
+func (d *Device) lookupKey(ctx context.Context, op string, slot hsm.Slot) (hsm.Object, error) {
 	if object, found := d.keyCache[slot]; found {
 		return object, nil
 	}
@@ -111,16 +111,16 @@ func (d *Device) object(ctx context.Context, op string, slot hsm.Slot) (hsm.Obje
 	if !all.hasKey(slot) {
 		return hsm.Object{}, d.fail(op, hsm.ErrNoKey, "")
 	}
-	object, err := d.read(ctx, op, slot, all)
+	object, err := d.readKey(ctx, op, slot, all)
 	if err == nil {
 		d.keyCache[slot] = object
 	}
 	return object, err
 }
 
-// read reads the card's files about a key. If another program made the key, its kind may be
+// readKey reads the card's files about a key. If another program made the key, its kind may be
 // unknown; its Type is empty then.
-func (d *Device) read(ctx context.Context, op string, slot hsm.Slot, all inventory) (hsm.Object, error) {
+func (d *Device) readKey(ctx context.Context, op string, slot hsm.Slot, all inventory) (hsm.Object, error) {
 	object := hsm.Object{Slot: slot}
 	var described description
 	if id := fileID(prefixDescription, slot); all.files[id] {
@@ -142,34 +142,34 @@ func (d *Device) read(ctx context.Context, op string, slot hsm.Slot, all invento
 			return hsm.Object{}, err
 		}
 	}
-	object.Public = publicIn(content)
+	object.Public = parsePublicKeyFile(content)
 	if object.Public == nil && described.family != "" {
 		var err error
-		if object.Public, err = d.missing(ctx, op, slot, described, content); err != nil {
+		if object.Public, err = d.recoverMissingPublicKey(ctx, op, slot, described, content); err != nil {
 			return hsm.Object{}, err
 		}
 	}
-	object.Type = typeIn(object, content)
+	object.Type = inferKeyType(object, content)
 	var err error
-	object.Certificate, err = d.certificateOf(ctx, op, object, all, content)
+	object.Certificate, err = d.readKeyCertificate(ctx, op, object, all, content)
 	return object, err
 }
 
-// missing computes the public half of a key pair if no file has it completely. It completes the
+// recoverMissingPublicKey computes the public half of a key pair if no file has it completely. It completes the
 // files after an interrupted Unwrap of this driver, but does not write to the files of other
 // programs. It returns nil if the public half cannot be computed, for example because the key
 // may not sign.
-func (d *Device) missing(ctx context.Context, op string, slot hsm.Slot, described description, content []byte) (public crypto.PublicKey, err error) {
+func (d *Device) recoverMissingPublicKey(ctx context.Context, op string, slot hsm.Slot, described description, content []byte) (public crypto.PublicKey, err error) {
 	switch {
 	case described.isUnfinished(slot):
-		public, err = d.finish(ctx, op, slot, described.family, described.attributes(slot))
+		public, err = d.completeKeyPair(ctx, op, slot, described.family, described.attributes(slot))
 		if isCause(err, hsm.ErrFull) { // the files stay incomplete
-			public, err = d.recover(ctx, op, slot, described.family, nil)
+			public, err = d.recoverPublicKey(ctx, op, slot, described.family, nil)
 		}
-	case isWhole(content) && !isIssued(content): // an unsupported kind of certificate, or a forged one
+	case startsWithTLV(content) && !isCVCertificate(content): // an unsupported kind of certificate, or a forged one
 		return nil, nil
 	default:
-		public, err = d.recover(ctx, op, slot, described.family, nil)
+		public, err = d.recoverPublicKey(ctx, op, slot, described.family, nil)
 	}
 	if isCause(err, hsm.ErrUnsupported) || isCause(err, hsm.ErrBadInput) {
 		return nil, nil
@@ -177,8 +177,8 @@ func (d *Device) missing(ctx context.Context, op string, slot hsm.Slot, describe
 	return public, err
 }
 
-// isWhole reports whether a file is neither empty nor truncated.
-func isWhole(content []byte) bool {
+// startsWithTLV reports whether a file is neither empty nor truncated.
+func startsWithTLV(content []byte) bool {
 	_, _, err := cvc.Take(content)
 	return err == nil
 }
@@ -189,17 +189,17 @@ func isCV(content []byte) bool {
 	return err == nil
 }
 
-// isIssued reports whether a file begins with a CV certificate. An issuer has signed it, who is
+// isCVCertificate reports whether a file begins with a CV certificate. An issuer has signed it, who is
 // unknown here, so it proves nothing about the public key.
-func isIssued(content []byte) bool {
+func isCVCertificate(content []byte) bool {
 	_, _, err := cvc.ParseCertificate(content)
 	return err == nil
 }
 
-// publicIn returns the public key from an X.509 certificate, or from a request that the key
+// parsePublicKeyFile returns the public key from an X.509 certificate, or from a request that the key
 // itself has signed. Certificates of issuers may follow. It returns nil for anything else, and for
 // unsupported kinds of key.
-func publicIn(content []byte) crypto.PublicKey {
+func parsePublicKeyFile(content []byte) crypto.PublicKey {
 	if request, _, err := cvc.Parse(content); err == nil {
 		if request.Check(request.Public) != nil {
 			return nil
@@ -226,7 +226,7 @@ func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
 	}
 	defer done()
 	if slot < 1 || slot > maxSlots {
-		return d.removeOther(ctx, op, slot)
+		return d.deleteForeignObject(ctx, op, slot)
 	}
 	delete(d.keyCache, slot)
 	found, err := d.deleteObject(ctx, op, fileID(prefixKey, slot))
@@ -239,8 +239,8 @@ func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
 	for _, prefix := range []int{prefixDescription, prefixPublic} {
 		if _, err := d.deleteObject(ctx, op, fileID(prefix, slot)); err != nil {
 			// The key is gone, even if the card refuses to delete its files.
-			var known *hsm.Error
-			if asError(err, &known) {
+			var hsmErr *hsm.Error
+			if asError(err, &hsmErr) {
 				continue
 			}
 			return err

@@ -14,9 +14,9 @@ import (
 // initialised, so they are listed like keys. Their slot is the identifier of the file, which is
 // greater than that of any key.
 
-// otherFiles has, for the first byte of such a file's identifier, what the file is and the first byte
+// foreignFileKinds has, for the first byte of such a file's identifier, what the file is and the first byte
 // of the file that describes it.
-var otherFiles = map[int]struct {
+var foreignFileKinds = map[int]struct {
 	name  hsm.KeyType
 	about int
 }{
@@ -26,12 +26,12 @@ var otherFiles = map[int]struct {
 	prefixSecretData: {"data", prefixDataDescription},
 }
 
-// others lists the certificates and data of other programs. A certificate that belongs to a key in the
+// listForeignObjects lists the certificates and data of other programs. A certificate that belongs to a key in the
 // card is part of that key.
-func (d *Device) others(ctx context.Context, op string, all inventory) (objects []hsm.Object, err error) {
+func (d *Device) listForeignObjects(ctx context.Context, op string, all inventory) (objects []hsm.Object, err error) {
 	files := maps.Clone(all.files)
-	for about := range all.files {
-		described, err := d.describedFiles(ctx, op, about, all)
+	for descriptionID := range all.files {
+		described, err := d.describedFiles(ctx, op, descriptionID, all)
 		if err != nil {
 			return nil, err
 		}
@@ -40,7 +40,7 @@ func (d *Device) others(ctx context.Context, op string, all inventory) (objects 
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(files)) {
-		kind, known := otherFiles[id>>8]
+		kind, known := foreignFileKinds[id>>8]
 		if !known || id>>8 == prefixPublic && all.hasKey(hsm.Slot(id&0xFF)) {
 			continue
 		}
@@ -49,7 +49,7 @@ func (d *Device) others(ctx context.Context, op string, all inventory) (objects 
 			if err != nil && !isNoFile(err) {
 				return nil, err
 			}
-			if _, ours := parseJournal(content); ours || id>>8 == prefixPublic && (!isWhole(content) || isCV(content)) {
+			if _, ours := parseJournal(content); ours || id>>8 == prefixPublic && (!startsWithTLV(content) || isCV(content)) {
 				continue // left by a key that was deleted
 			}
 		}
@@ -57,12 +57,12 @@ func (d *Device) others(ctx context.Context, op string, all inventory) (objects 
 		if id>>8 == prefixPublic {
 			object.KeySlot = hsm.Slot(id & 0xFF)
 		}
-		if about := kind.about<<8 | id&0xFF; all.files[about] {
-			content, err := d.readFile(ctx, op, about)
+		if descriptionID := kind.about<<8 | id&0xFF; all.files[descriptionID] {
+			content, err := d.readFile(ctx, op, descriptionID)
 			if err != nil && !isNoFile(err) {
 				return nil, err
 			}
-			object.Label = labelIn(content)
+			object.Label = parseObjectLabel(content)
 		}
 		objects = append(objects, object)
 	}
@@ -71,11 +71,11 @@ func (d *Device) others(ctx context.Context, op string, all inventory) (objects 
 
 // describedFiles returns the existing files to which the description in the file about may belong, apart from the
 // certificate of a key. Some firmware enumerates only the descriptions, so files that are not listed are probed.
-func (d *Device) describedFiles(ctx context.Context, op string, about int, all inventory) (found []int, _ error) {
-	slot := hsm.Slot(about & 0xFF)
+func (d *Device) describedFiles(ctx context.Context, op string, descriptionID int, all inventory) (found []int, _ error) {
+	slot := hsm.Slot(descriptionID & 0xFF)
 	for _, prefix := range []int{prefixCACert, prefixPublic, prefixData, prefixSecretData} {
 		id := fileID(prefix, slot)
-		if otherFiles[prefix].about != about>>8 || (prefix == prefixPublic && all.hasKey(slot)) {
+		if foreignFileKinds[prefix].about != descriptionID>>8 || (prefix == prefixPublic && all.hasKey(slot)) {
 			continue
 		}
 		if all.files[id] {
@@ -83,13 +83,13 @@ func (d *Device) describedFiles(ctx context.Context, op string, about int, all i
 			continue
 		}
 		probe := apdu{instruction: 0xB1, p1: byte(prefix), p2: byte(slot), data: []byte{0x54, 2, 0, 0}, expected: 1}
-		_, word, err := d.ask(ctx, op, probe)
+		_, word, err := d.sendWithRetry(ctx, op, probe)
 		if err != nil {
 			return nil, err
 		}
 		// Without a login, a card may refuse to read private data whether or not it exists. It is then assumed
 		// to exist, unless the description is already accounted for.
-		missing := word == statusNoFile || word == statusNotFound || (word == statusLogin && len(found) > 0)
+		missing := word == statusNoFile || word == statusNotFound || (word == statusLoginRequired && len(found) > 0)
 		if !missing {
 			found = append(found, id)
 		}
@@ -97,9 +97,9 @@ func (d *Device) describedFiles(ctx context.Context, op string, about int, all i
 	return found, nil
 }
 
-// certificateOf returns the X.509 certificate that is stored with a key, or nil. content is that of the key's
+// readKeyCertificate returns the X.509 certificate that is stored with a key, or nil. content is that of the key's
 // certificate file if the card lists the file. Otherwise the file is read here, because some firmware hides it.
-func (d *Device) certificateOf(
+func (d *Device) readKeyCertificate(
 	ctx context.Context, op string, key hsm.Object, all inventory, content []byte,
 ) (_ *hsm.StoredCertificate, err error) {
 	id := fileID(prefixPublic, key.Slot)
@@ -108,14 +108,14 @@ func (d *Device) certificateOf(
 			return nil, err
 		}
 	}
-	if der := x509In(content); der != nil {
+	if der := extractX509(content); der != nil {
 		return &hsm.StoredCertificate{Slot: hsm.Slot(id), DER: der}, nil
 	}
 	return nil, nil
 }
 
-// x509In returns the X.509 certificate with which a file begins, or nil.
-func x509In(content []byte) []byte {
+// extractX509 returns the X.509 certificate with which a file begins, or nil.
+func extractX509(content []byte) []byte {
 	if first, _, err := cvc.Take(content); err == nil && first.Tag == keyblob.CertificateX509 {
 		return first.Whole
 	}
@@ -135,8 +135,8 @@ func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (details hsm.Key
 	if err != nil && !isNoFile(err) {
 		return details, err
 	}
-	details.Certificate = x509In(content)
-	value, _, err := d.ask(ctx, op, apdu{instruction: 0xA4, p2: 4, data: []byte{prefixKey, byte(slot)}, expected: 256})
+	details.Certificate = extractX509(content)
+	value, _, err := d.sendWithRetry(ctx, op, apdu{instruction: 0xA4, p2: 4, data: []byte{prefixKey, byte(slot)}, expected: 256})
 	for _, tag := range []uint32{0x62, 0xA5, 0x90} {
 		fields, _ := cvc.Split(value)
 		value, _ = cvc.Find(fields, tag)
@@ -145,8 +145,8 @@ func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (details hsm.Key
 	return details, err
 }
 
-// labelIn returns the label in a PKCS#15 description of any kind, or "".
-func labelIn(description []byte) string {
+// parseObjectLabel returns the label in a PKCS#15 description of any kind, or "".
+func parseObjectLabel(description []byte) string {
 	outer, _, err := cvc.Take(description)
 	if err != nil {
 		return ""
@@ -163,11 +163,11 @@ func labelIn(description []byte) string {
 	return string(label)
 }
 
-// removeOther deletes a file that others lists, or the X.509 certificate of a key. It then deletes the file's
+// deleteForeignObject deletes a file that others lists, or the X.509 certificate of a key. It then deletes the file's
 // description, unless another file shares it: some firmware would no longer reveal that file.
-func (d *Device) removeOther(ctx context.Context, op string, slot hsm.Slot) error {
+func (d *Device) deleteForeignObject(ctx context.Context, op string, slot hsm.Slot) error {
 	id := int(slot)
-	kind, known := otherFiles[id>>8]
+	kind, known := foreignFileKinds[id>>8]
 	if !known {
 		return d.fail(op, hsm.ErrNoKey, "")
 	}
@@ -180,7 +180,7 @@ func (d *Device) removeOther(ctx context.Context, op string, slot hsm.Slot) erro
 		if err != nil && !isNoFile(err) {
 			return err
 		}
-		if x509In(content) == nil {
+		if extractX509(content) == nil {
 			return d.fail(op, hsm.ErrNoKey, "")
 		}
 		delete(d.keyCache, key)
@@ -193,11 +193,11 @@ func (d *Device) removeOther(ctx context.Context, op string, slot hsm.Slot) erro
 		return err
 	}
 	delete(all.files, id)
-	about := kind.about<<8 | id&0xFF
-	if left, err := d.describedFiles(ctx, op, about, all); err != nil || len(left) > 0 {
+	descriptionID := kind.about<<8 | id&0xFF
+	if remaining, err := d.describedFiles(ctx, op, descriptionID, all); err != nil || len(remaining) > 0 {
 		return err
 	}
-	_, err = d.deleteObject(ctx, op, about)
+	_, err = d.deleteObject(ctx, op, descriptionID)
 	if isCause(err, hsm.ErrUnsupported) { // the object is gone, even if the card keeps its description
 		return nil
 	}

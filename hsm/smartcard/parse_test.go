@@ -123,7 +123,7 @@ func FuzzParsers(f *testing.F) {
 			t.Errorf("%+v", j)
 		}
 		parseSharedSecret(data, 32)
-		publicIn(data)
+		parsePublicKeyFile(data)
 		for _, slot := range parseInventory(data).keys {
 			if slot < 1 || slot > maxSlots {
 				t.Errorf("slot %d", slot)
@@ -138,7 +138,7 @@ func FuzzParsers(f *testing.F) {
 // A description of 256 bits may be that of a Brainpool key.
 func TestACurveIsNotGuessedFromItsSize(t *testing.T) {
 	for described, want := range map[hsm.KeyType]hsm.KeyType{hsm.ECDSAP256: "", hsm.RSA2048: hsm.RSA2048, hsm.AES128: hsm.AES128, "": ""} {
-		if got := typeIn(hsm.Object{Type: described}, nil); got != want {
+		if got := inferKeyType(hsm.Object{Type: described}, nil); got != want {
 			t.Errorf("a key that is described as %q is listed as %q", described, got)
 		}
 	}

@@ -16,19 +16,19 @@ func (d *Device) Tries(ctx context.Context) (hsm.PINTries, error) {
 		return hsm.PINTries{}, err
 	}
 	defer done()
-	tries := hsm.PINTries{UserMax: d.pins.maximum, SOMax: -1}
-	tries.User, err = d.left(ctx, op, userPIN, d.ask)
+	tries := hsm.PINTries{UserMax: d.pins.maxUserTries, SOMax: -1}
+	tries.User, err = d.triesLeft(ctx, op, userPIN, d.sendWithRetry)
 	switch {
-	case isCause(err, errTransport) || isCause(err, errKeys):
+	case isCause(err, errTransportPIN) || isCause(err, errPublicKeyAuth):
 		tries.User = -1
 	case err != nil:
 		return hsm.PINTries{}, err
 	case tries.User < 0: // logged in: the maximum, which may be unknown
-		tries.User = d.pins.maximum
+		tries.User = d.pins.maxUserTries
 	}
-	tries.SO, err = d.left(ctx, op, soPIN, d.ask)
+	tries.SO, err = d.triesLeft(ctx, op, soPIN, d.sendWithRetry)
 	switch {
-	case isCause(err, errTransport):
+	case isCause(err, errTransportPIN):
 		tries.SO = -1
 	case err != nil:
 		return hsm.PINTries{}, err
@@ -44,32 +44,32 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 		return err
 	}
 	defer done()
-	left, err := d.count(ctx, op)
+	left, err := d.logOutAndReadTries(ctx, op)
 	switch {
 	case err != nil:
 		return err
-	case !goodPIN(old) || !goodPIN(new):
-		return d.badPIN(op)
+	case !validPINLength(old) || !validPINLength(new):
+		return d.pinFormatError(op)
 	case left == 0:
 		return d.fail(op, hsm.ErrPINBlocked, "")
-	case d.pins.held(old, left):
-		return d.notAgain(op, left)
+	case d.pins.checkSuspect(old, left):
+		return d.suspectPINError(op, left)
 	}
-	wasIn := d.pins.user != nil
-	d.pins.forget() // also if the outcome is unknown: then neither PIN is sent automatically
-	pinHash := d.pins.sending(old, left)
-	word, err := with(func(data []byte) ([]byte, status, error) {
-		return d.plain(ctx, op, apdu{instruction: 0x24, p2: userPIN, data: data})
+	wasLoggedIn := d.pins.user != nil
+	d.pins.dropLogin() // also if the outcome is unknown: then neither PIN is sent automatically
+	pinHash := d.pins.markSuspect(old, left)
+	word, err := sendSecrets(func(data []byte) ([]byte, status, error) {
+		return d.sendOnce(ctx, op, apdu{instruction: 0x24, p2: userPIN, data: data})
 	}, old, new)
 	if err == nil {
-		err = d.verdict(op, word, false)
+		err = d.pinStatusError(op, word, false)
 	}
-	d.pins.settle(pinHash, err)
+	d.pins.recordOutcome(pinHash, err)
 	if err != nil {
 		return err
 	}
-	d.pins.right(new)
-	if wasIn {
+	d.pins.clearSuspect(new)
+	if wasLoggedIn {
 		d.pins.user = new.Clone() // if the card is not logged in, the driver logs in when needed
 	}
 	return nil
@@ -87,11 +87,11 @@ func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 	defer raw.Wipe()
 	switch {
 	case raw == nil:
-		return d.badSOPIN(op)
-	case !goodPIN(new):
-		return d.badPIN(op)
+		return d.soPINFormatError(op)
+	case !validPINLength(new):
+		return d.pinFormatError(op)
 	}
-	left, err := d.left(ctx, op, soPIN, d.ask)
+	left, err := d.triesLeft(ctx, op, soPIN, d.sendWithRetry)
 	switch {
 	case err != nil:
 		return err
@@ -100,17 +100,17 @@ func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 	case !d.allowsPINReset:
 		return d.fail(op, hsm.ErrUnsupported, "the card was initialised so that the SO-PIN cannot set a user PIN")
 	}
-	d.pins.forget()
-	word, err := with(func(data []byte) ([]byte, status, error) {
-		return d.plain(ctx, op, apdu{instruction: 0x2C, p2: userPIN, data: data})
+	d.pins.dropLogin()
+	word, err := sendSecrets(func(data []byte) ([]byte, status, error) {
+		return d.sendOnce(ctx, op, apdu{instruction: 0x2C, p2: userPIN, data: data})
 	}, raw, new)
 	if err != nil {
 		return err
 	}
-	if err := d.soVerdict(ctx, op, word, left, false); err != nil {
+	if err := d.checkSOPINStatus(ctx, op, word, left, false); err != nil {
 		return err
 	}
-	d.pins.right(new)
+	d.pins.clearSuspect(new)
 	return nil
 }
 
@@ -127,37 +127,37 @@ func (d *Device) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	defer from.Wipe()
 	defer to.Wipe()
 	if from == nil || to == nil {
-		return d.badSOPIN(op)
+		return d.soPINFormatError(op)
 	}
-	left, err := d.left(ctx, op, soPIN, d.ask)
+	left, err := d.triesLeft(ctx, op, soPIN, d.sendWithRetry)
 	switch {
 	case err != nil:
 		return err
 	case left == 0:
 		return d.fail(op, hsm.ErrSOPINBlocked, "")
 	}
-	word, err := with(func(data []byte) ([]byte, status, error) {
-		return d.plain(ctx, op, apdu{instruction: 0x24, p2: soPIN, data: data})
+	word, err := sendSecrets(func(data []byte) ([]byte, status, error) {
+		return d.sendOnce(ctx, op, apdu{instruction: 0x24, p2: soPIN, data: data})
 	}, from, to)
 	if err != nil {
 		return err
 	}
-	return d.soVerdict(ctx, op, word, left, false)
+	return d.checkSOPINStatus(ctx, op, word, left, false)
 }
 
-// soVerdict turns the answer of a card that is not blank to an SO-PIN into an error. before is
+// checkSOPINStatus turns the answer of a card that is not blank to an SO-PIN into an error. before is
 // the number of tries that were left, or -1 if unknown. Not every command has a known status
 // for a wrong SO-PIN, so the number of tries decides. If that cannot be read or has grown, the
 // outcome is unknown.
-func (d *Device) soVerdict(ctx context.Context, op string, word status, before int, initialise bool) error {
+func (d *Device) checkSOPINStatus(ctx context.Context, op string, word status, before int, initialise bool) error {
 	if _, counted := word.tries(); word == statusOK || word == statusBlocked || counted {
-		return d.verdict(op, word, true)
+		return d.pinStatusError(op, word, true)
 	}
-	left, err := d.left(ctx, op, soPIN, d.plain)
+	left, err := d.triesLeft(ctx, op, soPIN, d.sendOnce)
 	// OpenSC treats "not allowed" from INITIALIZE as a wrong SO-PIN.
-	wrong := initialise && (word == statusConditions || word == statusLogin)
+	wrong := initialise && (word == statusConditions || word == statusLoginRequired)
 	switch {
-	case isContext(err):
+	case isContextError(err):
 		return err
 	case err != nil:
 		return d.outcomeUnknown(op, fmt.Errorf("the card answered with %v, and its SO-PIN's tries cannot be read: %v", word, err))
@@ -166,5 +166,5 @@ func (d *Device) soVerdict(ctx context.Context, op string, word status, before i
 	case left < before || wrong:
 		return d.fail(op, &hsm.PINError{SO: true, Left: left}, "the card answered with "+word.String())
 	}
-	return d.refusal(op, word)
+	return d.statusError(op, word)
 }

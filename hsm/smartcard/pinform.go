@@ -18,8 +18,8 @@ var PINRules hsm.PINRules = pinRules{}
 type pinRules struct{}
 
 func (pinRules) CheckPIN(pin *hsm.Secret) error {
-	if !goodPIN(pin) {
-		return fmt.Errorf("%w: %s", hsm.ErrBadPINFormat, pinForm)
+	if !validPINLength(pin) {
+		return fmt.Errorf("%w: %s", hsm.ErrBadPINFormat, pinFormat)
 	}
 	return nil
 }
@@ -27,7 +27,7 @@ func (pinRules) CheckPIN(pin *hsm.Secret) error {
 func (pinRules) CheckSOPIN(soPIN *hsm.Secret) error {
 	raw := hsm.SOPINBytes(soPIN)
 	if raw == nil {
-		return fmt.Errorf("%w: %s", hsm.ErrBadPINFormat, soPINForm)
+		return fmt.Errorf("%w: %s", hsm.ErrBadPINFormat, soPINFormat)
 	}
 	raw.Wipe()
 	return nil
@@ -39,18 +39,20 @@ func (d *Device) CheckPIN(pin *hsm.Secret) error { return PINRules.CheckPIN(pin)
 // CheckSOPIN applies [PINRules].
 func (d *Device) CheckSOPIN(soPIN *hsm.Secret) error { return PINRules.CheckSOPIN(soPIN) }
 
-const soPINForm = "an SO-PIN has 16 hexadecimal digits"
+const soPINFormat = "an SO-PIN has 16 hexadecimal digits"
 
-var pinForm = fmt.Sprintf("a PIN has %d to %d characters", minPIN, maxPIN)
+var pinFormat = fmt.Sprintf("a PIN has %d to %d characters", minPIN, maxPIN)
 
-func goodPIN(pin *hsm.Secret) bool { return pin.Len() >= minPIN && pin.Len() <= maxPIN }
+func validPINLength(pin *hsm.Secret) bool { return pin.Len() >= minPIN && pin.Len() <= maxPIN }
 
-// badPIN returns the error for a user PIN of another length, and badSOPIN that for an SO-PIN.
-func (d *Device) badPIN(op string) error   { return d.fail(op, hsm.ErrBadPINFormat, pinForm) }
-func (d *Device) badSOPIN(op string) error { return d.fail(op, hsm.ErrBadPINFormat, soPINForm) }
+// pinFormatError returns the error for a user PIN of another length, and soPINFormatError that for an SO-PIN.
+func (d *Device) pinFormatError(op string) error { return d.fail(op, hsm.ErrBadPINFormat, pinFormat) }
+func (d *Device) soPINFormatError(op string) error {
+	return d.fail(op, hsm.ErrBadPINFormat, soPINFormat)
+}
 
-// mostTries returns how many tries a card allows for a PIN of this length.
-func mostTries(length int) int {
+// maxTriesForLength returns how many tries a card allows for a PIN of this length.
+func maxTriesForLength(length int) int {
 	switch length {
 	case 6:
 		return 3

@@ -22,7 +22,7 @@ func (d *Device) recoverRSA(ctx context.Context, op string, slot hsm.Slot,
 	if err != nil {
 		return nil, err
 	}
-	if key, ok := expected.(*rsa.PublicKey); ok && key.Size() == size && givesTwo(root, key.E, key.N) {
+	if key, ok := expected.(*rsa.PublicKey); ok && key.Size() == size && isRootOfTwo(root, key.E, key.N) {
 		return key, nil
 	}
 	n := new(big.Int)
@@ -40,7 +40,7 @@ func (d *Device) recoverRSA(ctx context.Context, op string, slot hsm.Slot,
 			return nil, err
 		}
 		multiple := new(big.Int).Mul(a, b)
-		withoutSmall(n.GCD(nil, nil, n, multiple.Sub(multiple, ab).Abs(multiple)))
+		removeSmallFactors(n.GCD(nil, nil, n, multiple.Sub(multiple, ab).Abs(multiple)))
 		if n.BitLen() != 8*size {
 			continue
 		}
@@ -51,8 +51,8 @@ func (d *Device) recoverRSA(ctx context.Context, op string, slot hsm.Slot,
 	return nil, d.fail(op, hsm.ErrUnsupported, "cannot find the public half of this RSA key")
 }
 
-// givesTwo reports whether root^e = 2 (mod n).
-func givesTwo(root *big.Int, e int, n *big.Int) bool {
+// isRootOfTwo reports whether root^e = 2 (mod n).
+func isRootOfTwo(root *big.Int, e int, n *big.Int) bool {
 	return e > 1 && new(big.Int).Exp(root, big.NewInt(int64(e)), n).Cmp(big.NewInt(2)) == 0
 }
 
@@ -60,7 +60,7 @@ func givesTwo(root *big.Int, e int, n *big.Int) bool {
 // e = i*step - j if root^(i*step) = 2 root^j. That takes up to 100,000 multiplications, and no use of the card.
 func findExponent(root, n *big.Int) (e int, found bool) {
 	const common, step, limit = 65537, 1 << 15, 1 << 31
-	if givesTwo(root, common, n) {
+	if isRootOfTwo(root, common, n) {
 		return common, true
 	}
 	steps, x := make(map[uint64]int64, step), big.NewInt(2) // j by the lowest bits of 2 root^j
@@ -73,16 +73,16 @@ func findExponent(root, n *big.Int) (e int, found bool) {
 	x.Set(giant)
 	for power := int64(step); power <= limit; power += step {
 		if j, ok := steps[low.And(x, mask).Uint64()]; ok {
-			return int(power - j), givesTwo(root, int(power-j), n)
+			return int(power - j), isRootOfTwo(root, int(power-j), n)
 		}
 		x.Mul(x, giant).Mod(x, n)
 	}
 	return 0, false
 }
 
-// withoutSmall removes small prime factors from a multiple of a modulus. The modulus has none,
+// removeSmallFactors removes small prime factors from a multiple of a modulus. The modulus has none,
 // but the multiples often share some: every second multiple is even.
-func withoutSmall(n *big.Int) {
+func removeSmallFactors(n *big.Int) {
 	if n.Sign() == 0 {
 		return
 	}
@@ -98,15 +98,15 @@ func withoutSmall(n *big.Int) {
 // privateOperation finds the size of an RSA key in bytes. It returns the key's private
 // operation for small numbers, which caches its results.
 func (d *Device) privateOperation(ctx context.Context, op string, slot hsm.Slot) (func(int64) (*big.Int, error), int, error) {
-	seen := map[int64]*big.Int{}
+	cache := map[int64]*big.Int{}
 	command := func(number int64, size int) apdu {
 		return signCommand(slot, algorithmRSARaw, big.NewInt(number).FillBytes(make([]byte, size)))
 	}
-	why := "this RSA key does not work without padding, whatever its size: " + readerHint
+	detail := "this RSA key does not work without padding, whatever its size: " + readerHint
 	for _, size := range []int{256, 128, 384, 512} {
-		out, word, err := d.ask(ctx, op, command(2, size))
+		out, word, err := d.sendWithRetry(ctx, op, command(2, size))
 		if isCause(err, hsm.ErrTooLarge) { // for the reader; the key may be smaller
-			why = "the reader carries too little to use this RSA key: use another reader, or another device"
+			detail = "the reader carries too little to use this RSA key: use another reader, or another device"
 			continue
 		}
 		if err != nil {
@@ -116,18 +116,18 @@ func (d *Device) privateOperation(ctx context.Context, op string, slot hsm.Slot)
 		if word != statusOK || len(out) > size || len(out) < size-maxZeros {
 			continue // another size
 		}
-		seen[2] = new(big.Int).SetBytes(out)
+		cache[2] = new(big.Int).SetBytes(out)
 		return func(number int64) (*big.Int, error) {
-			if known := seen[number]; known != nil {
+			if known := cache[number]; known != nil {
 				return known, nil
 			}
-			out, err := d.do(ctx, op, command(number, size))
+			out, err := d.execute(ctx, op, command(number, size))
 			if err != nil {
 				return nil, err
 			}
-			seen[number] = new(big.Int).SetBytes(out)
-			return seen[number], nil
+			cache[number] = new(big.Int).SetBytes(out)
+			return cache[number], nil
 		}, size, nil
 	}
-	return nil, 0, d.fail(op, hsm.ErrUnsupported, why)
+	return nil, 0, d.fail(op, hsm.ErrUnsupported, detail)
 }

@@ -23,18 +23,18 @@ const (
 	algorithmECDH       = 0x80
 )
 
-// known reports whether h is a hash that this program has.
-func known(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && h.Available() }
+// hashAvailable reports whether h is a hash that this program has.
+func hashAvailable(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && h.Available() }
 
 func signCommand(slot hsm.Slot, algorithm byte, input []byte) apdu {
 	return apdu{class: 0x80, instruction: 0x68, p1: byte(slot), p2: algorithm, data: input, expected: anyLength, readOnly: true}
 }
 
-// signEC returns the command for an ECDSA signature. ECDSA ignores the part of a digest that is
+// ecdsaCommand returns the command for an ECDSA signature. ECDSA ignores the part of a digest that is
 // longer than the curve's field (FIPS 186-5, section 6.4.1), but a card may not know that. A
 // card may also refuse a digest that is shorter than SHA-1's, so it is padded with leading
 // zeros, which do not change the signature.
-func signEC(slot hsm.Slot, public *ecdsa.PublicKey, digest []byte) apdu {
+func ecdsaCommand(slot hsm.Slot, public *ecdsa.PublicKey, digest []byte) apdu {
 	field := (public.Curve.Params().BitSize + 7) / 8
 	digest = digest[:min(len(digest), field)]
 	if short := sha1.Size - len(digest); short > 0 {
@@ -43,13 +43,13 @@ func signEC(slot hsm.Slot, public *ecdsa.PublicKey, digest []byte) apdu {
 	return signCommand(slot, algorithmECDSA, digest)
 }
 
-// beginWith begins an operation with the key in a slot. If there is no error, the caller must
+// beginWithKey begins an operation with the key in a slot. If there is no error, the caller must
 // call done.
-func (d *Device) beginWith(ctx context.Context, op string, slot hsm.Slot) (object hsm.Object, done func(), err error) {
+func (d *Device) beginWithKey(ctx context.Context, op string, slot hsm.Slot) (object hsm.Object, done func(), err error) {
 	if done, err = d.beginLoggedIn(ctx, op); err != nil {
 		return hsm.Object{}, nil, err
 	}
-	if object, err = d.object(ctx, op, slot); err != nil {
+	if object, err = d.lookupKey(ctx, op, slot); err != nil {
 		done()
 		return hsm.Object{}, nil, err
 	}
@@ -60,12 +60,12 @@ func (d *Device) beginWith(ctx context.Context, op string, slot hsm.Slot) (objec
 // command serves PSS and PKCS#1 with every hash.
 func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.SignOptions) ([]byte, error) {
 	const op = "sign"
-	object, done, err := d.beginWith(ctx, op, slot)
+	object, done, err := d.beginWithKey(ctx, op, slot)
 	if err != nil {
 		return nil, err
 	}
 	defer done()
-	if o.Hash != 0 && (!known(o.Hash) || o.Hash.Size() != len(input)) {
+	if o.Hash != 0 && (!hashAvailable(o.Hash) || o.Hash.Size() != len(input)) {
 		return nil, d.fail(op, hsm.ErrBadInput, "the input is not as long as a digest of the hash")
 	}
 	switch public := object.Public.(type) {
@@ -73,7 +73,7 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.Si
 		if o.Scheme != hsm.ECDSA || o.Hash == 0 {
 			return nil, d.fail(op, hsm.ErrBadInput, "an ECDSA key signs a digest with scheme ecdsa")
 		}
-		return d.use(ctx, op, slot, signEC(slot, public, input))
+		return d.executeWithKey(ctx, op, slot, ecdsaCommand(slot, public, input))
 	case *rsa.PublicKey:
 		var padded []byte
 		var err error
@@ -88,24 +88,24 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.Si
 		if err != nil {
 			return nil, d.fail(op, hsm.ErrBadInput, err.Error())
 		}
-		return d.private(ctx, op, slot, signCommand(slot, algorithmRSARaw, padded), public.Size())
+		return d.executeRSA(ctx, op, slot, signCommand(slot, algorithmRSARaw, padded), public.Size())
 	}
 	return nil, d.fail(op, hsm.ErrBadInput, "this key does not sign")
 }
 
-// use is do for a command that uses a key. If the key is gone, use removes it from the cache.
-func (d *Device) use(ctx context.Context, op string, slot hsm.Slot, a apdu) ([]byte, error) {
-	data, err := d.do(ctx, op, a)
+// executeWithKey is do for a command that uses a key. If the key is gone, use removes it from the cache.
+func (d *Device) executeWithKey(ctx context.Context, op string, slot hsm.Slot, a apdu) ([]byte, error) {
+	data, err := d.execute(ctx, op, a)
 	if isCause(err, hsm.ErrNoKey) {
 		delete(d.keyCache, slot)
 	}
 	return data, err
 }
 
-// private does an RSA operation and returns size bytes: it restores leading zeros, which a card
+// executeRSA does an RSA operation and returns size bytes: it restores leading zeros, which a card
 // may leave out.
-func (d *Device) private(ctx context.Context, op string, slot hsm.Slot, a apdu, size int) ([]byte, error) {
-	out, err := d.use(ctx, op, slot, a)
+func (d *Device) executeRSA(ctx context.Context, op string, slot hsm.Slot, a apdu, size int) ([]byte, error) {
+	out, err := d.executeWithKey(ctx, op, slot, a)
 	if err != nil {
 		return nil, err
 	}
@@ -121,7 +121,7 @@ func (d *Device) private(ctx context.Context, op string, slot hsm.Slot, a apdu, 
 // selfSign signs the SHA-256 digest of a key's own request, in the format of such requests.
 func (d *Device) selfSign(ctx context.Context, op string, slot hsm.Slot, public crypto.PublicKey, digest []byte) ([]byte, error) {
 	if p, ok := public.(*ecdsa.PublicKey); ok {
-		der, err := d.do(ctx, op, signEC(slot, p, digest))
+		der, err := d.execute(ctx, op, ecdsaCommand(slot, p, digest))
 		if err != nil {
 			return nil, err
 		}
@@ -132,5 +132,5 @@ func (d *Device) selfSign(ctx context.Context, op string, slot hsm.Slot, public 
 	if err != nil {
 		return nil, err
 	}
-	return d.private(ctx, op, slot, signCommand(slot, algorithmRSARaw, padded), size)
+	return d.executeRSA(ctx, op, slot, signCommand(slot, algorithmRSARaw, padded), size)
 }

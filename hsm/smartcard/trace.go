@@ -20,8 +20,8 @@ type (
 )
 
 // WithTrace returns a context in which the driver calls note for every command that a card answers.
-func WithTrace(ctx context.Context, note func(Exchange)) context.Context {
-	return context.WithValue(ctx, traceKey{}, note)
+func WithTrace(ctx context.Context, trace func(Exchange)) context.Context {
+	return context.WithValue(ctx, traceKey{}, trace)
 }
 
 // WithChains returns a context in which every long command is sent as a chain, to test whether a card accepts that.
@@ -29,8 +29,8 @@ func WithChains(ctx context.Context) context.Context {
 	return context.WithValue(ctx, chainsKey{}, true)
 }
 
-// traced returns what a trace may know of a command.
-func (a apdu) traced(word status, received int) Exchange {
+// traceEntry returns what a trace may know of a command.
+func (a apdu) traceEntry(word status, received int) Exchange {
 	e := Exchange{fmt.Sprintf("%02X %02X", a.class, a.instruction), uint16(word), len(a.data), received}
 	switch a.instruction {
 	case 0x20, 0x62, 0x68, 0x78:

@@ -35,7 +35,7 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	case slot < 1 || slot > maxSlots:
 		return nil, d.fail(op, hsm.ErrNoKey, "")
 	}
-	blob, word, err := d.ask(ctx, op, wrapCommand(slot))
+	blob, word, err := d.sendWithRetry(ctx, op, wrapCommand(slot))
 	switch {
 	case err != nil:
 		return nil, err
@@ -44,7 +44,7 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	case word == statusConditions:
 		return nil, d.fail(op, hsm.ErrUnsupported, "this key cannot leave the card: its algorithm list lacks the wrap (92), or the card makes no backups")
 	}
-	if err := d.refusal(op, word); err != nil {
+	if err := d.statusError(op, word); err != nil {
 		return nil, err
 	}
 	if d.mayBeTruncated(blob) {
@@ -74,7 +74,7 @@ func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attribu
 	if _, err := d.prepareSlot(ctx, op, slot, attributes); err != nil {
 		return hsm.Object{}, err
 	}
-	family, bits, err := d.foreign(ctx, op, blob, attributes.Type)
+	family, bits, err := d.validateBlob(ctx, op, blob, attributes.Type)
 	if err != nil {
 		return hsm.Object{}, err
 	}
@@ -84,7 +84,7 @@ func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attribu
 	}
 	word, err := d.sendBlob(ctx, op, slot, blob)
 	if err == nil {
-		err = d.refused(op, word)
+		err = d.unwrapStatusError(op, word)
 	}
 	if err != nil {
 		return hsm.Object{}, d.rollBack(ctx, op, slot, false, err)
@@ -95,11 +95,11 @@ func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attribu
 			return hsm.Object{}, d.rollBack(ctx, op, slot, true, err)
 		}
 	} else {
-		if object.Public, err = d.finish(ctx, op, slot, family, attributes); err != nil {
+		if object.Public, err = d.completeKeyPair(ctx, op, slot, family, attributes); err != nil {
 			return hsm.Object{}, d.rollBack(ctx, op, slot, true, err)
 		}
 		if object.Type = publicKeyType(object.Public); attributes.Type != "" && attributes.Type != object.Type {
-			return hsm.Object{}, d.rollBack(ctx, op, slot, true, d.otherType(op, object.Type, attributes.Type))
+			return hsm.Object{}, d.rollBack(ctx, op, slot, true, d.typeMismatchError(op, object.Type, attributes.Type))
 		}
 	}
 	d.keyCache[slot] = object
@@ -113,13 +113,13 @@ func (d *Device) sendBlob(ctx context.Context, op string, slot hsm.Slot, blob []
 	fits := len(blob)+commandOverhead <= min(d.options.Buffer, safeCommandSize) && (!d.options.shortLengthsOnly() || len(blob) <= 255)
 	if fits || ctx.Value(chainsKey{}) != nil {
 		command.data = blob
-		_, word, err := d.ask(ctx, op, command)
+		_, word, err := d.sendWithRetry(ctx, op, command)
 		return word, err
 	}
 	if err := d.writeFile(ctx, op, fileBlob, blob); err != nil {
 		return 0, err
 	}
-	_, word, err := d.ask(ctx, op, command)
+	_, word, err := d.sendWithRetry(ctx, op, command)
 	if err == nil {
 		// The file only takes up memory. If it stays, the next long key replaces it.
 		_, _ = d.deleteObject(ctx, op, fileBlob)
@@ -127,25 +127,25 @@ func (d *Device) sendBlob(ctx context.Context, op string, slot hsm.Slot, blob []
 	return word, err
 }
 
-// otherType returns the error for a blob that holds another type of key than the host said.
-func (d *Device) otherType(op string, held, want hsm.KeyType) error {
-	return d.fail(op, hsm.ErrBadBlob, fmt.Sprintf("it holds a key of type %s, not %s", held, want))
+// typeMismatchError returns the error for a blob that holds another type of key than the host said.
+func (d *Device) typeMismatchError(op string, got, want hsm.KeyType) error {
+	return d.fail(op, hsm.ErrBadBlob, fmt.Sprintf("it holds a key of type %s, not %s", got, want))
 }
 
-// refused turns the status of an unwrap into an error.
-func (d *Device) refused(op string, word status) error {
+// unwrapStatusError turns the status of an unwrap into an error.
+func (d *Device) unwrapStatusError(op string, word status) error {
 	switch word {
-	case statusData, statusInvalid:
+	case statusBadData, statusInvalid:
 		return d.fail(op, hsm.ErrBadBlob, "the card answered with "+word.String())
 	case statusLength:
 		return d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("the card answered with %s: %s", word, readerHint))
 	}
-	return d.refusal(op, word)
+	return d.statusError(op, word)
 }
 
-// foreign checks a blob before the card sees it. It returns the family and size of the key in
+// validateBlob checks a blob before the card sees it. It returns the family and size of the key in
 // the blob. For AES, the host's type may decide the size; for RSA and EC, the size is unknown.
-func (d *Device) foreign(ctx context.Context, op string, blob []byte, want hsm.KeyType) (hsm.Family, int, error) {
+func (d *Device) validateBlob(ctx context.Context, op string, blob []byte, want hsm.KeyType) (hsm.Family, int, error) {
 	if err := d.ensureLoggedIn(ctx, op); err != nil { // without a login, a card may show a check value of zeros
 		return "", 0, err
 	}
@@ -171,7 +171,7 @@ func (d *Device) foreign(ctx context.Context, op string, blob []byte, want hsm.K
 	case keyblob.TypeEC:
 		family = hsm.FamilyEC
 	case keyblob.TypeAES:
-		family, bits = hsm.FamilyAES, bitsOfAES(ciphertextOf(blob, header), want)
+		family, bits = hsm.FamilyAES, aesKeyBits(ciphertextLength(blob, header), want)
 	case keyblob.TypeEd25519:
 		return "", 0, d.fail(op, hsm.ErrUnsupported, "a SmartCard-HSM has no Ed25519")
 	default:
@@ -187,18 +187,18 @@ func (d *Device) foreign(ctx context.Context, op string, blob []byte, want hsm.K
 	case want.Family() != family:
 		return "", 0, d.fail(op, hsm.ErrBadBlob, fmt.Sprintf("it holds an %s key, not one of type %s", header.Type, want))
 	case want.Bits() != bits:
-		return "", 0, d.otherType(op, keyTypeBySize(family, bits), want)
+		return "", 0, d.typeMismatchError(op, keyTypeBySize(family, bits), want)
 	}
 	return family, bits, nil
 }
 
-// bitsOfAES returns the size of an AES key by the size of its ciphertext: 8 random bytes, 2
+// aesKeyBits returns the size of an AES key by the size of its ciphertext: 8 random bytes, 2
 // bytes of length, the key, padding. Keys of 192 and 256 bits have the same size there, so the
 // host's type decides.
-func bitsOfAES(ciphertext int, want hsm.KeyType) int {
-	const small = 32
+func aesKeyBits(ciphertext int, want hsm.KeyType) int {
+	const aes128Ciphertext = 32
 	switch {
-	case ciphertext <= small:
+	case ciphertext <= aes128Ciphertext:
 		return 128
 	case want == hsm.AES192:
 		return 192
@@ -206,16 +206,16 @@ func bitsOfAES(ciphertext int, want hsm.KeyType) int {
 	return 256
 }
 
-// ciphertextOf returns the length of a blob's ciphertext.
-func ciphertextOf(blob []byte, h keyblob.Header) int {
+// ciphertextLength returns the length of a blob's ciphertext.
+func ciphertextLength(blob []byte, h keyblob.Header) int {
 	const fixed = keyblob.KCVSize + 1 + 4*2 + 16 // type, four lengths, MAC
 	return len(blob) - fixed - len(h.DefaultAlgorithm) - len(h.Algorithms) - len(h.AccessConditions) - len(h.KeyOID)
 }
 
-// finish computes a key's public half and writes the files about it. Both signatures in the
+// completeKeyPair computes a key's public half and writes the files about it. Both signatures in the
 // request that it writes are by the key itself: no card vouches for it.
-func (d *Device) finish(ctx context.Context, op string, slot hsm.Slot, family hsm.Family, attributes hsm.Attributes) (crypto.PublicKey, error) {
-	public, err := d.recover(ctx, op, slot, family, attributes.Expected)
+func (d *Device) completeKeyPair(ctx context.Context, op string, slot hsm.Slot, family hsm.Family, attributes hsm.Attributes) (crypto.PublicKey, error) {
+	public, err := d.recoverPublicKey(ctx, op, slot, family, attributes.Expected)
 	if err != nil {
 		return nil, err
 	}
@@ -223,11 +223,11 @@ func (d *Device) finish(ctx context.Context, op string, slot hsm.Slot, family hs
 	template := cvc.Template{Authority: "UTCA00001", Holder: "UTKCUST00001", Public: public}
 	request, err := template.Request(sign, template.Holder, sign)
 	if err != nil {
-		return nil, d.unwrapped(err)
+		return nil, d.signerError(err)
 	}
-	check, err := cvc.ParseRequest(request)
+	parsed, err := cvc.ParseRequest(request)
 	if err == nil {
-		err = check.Check(public)
+		err = parsed.Check(public)
 	}
 	if err != nil {
 		return nil, d.fail(op, hsm.ErrUnsupported, "the key's signature does not match the public key that was found: "+err.Error())
@@ -240,25 +240,25 @@ func (d *Device) finish(ctx context.Context, op string, slot hsm.Slot, family hs
 	return public, d.writeFile(ctx, op, fileID(prefixDescription, slot), full)
 }
 
-// finishAs is finish for a key that must have this type.
-func (d *Device) finishAs(ctx context.Context, op string, slot hsm.Slot, t hsm.KeyType, attributes hsm.Attributes) (crypto.PublicKey, error) {
-	public, err := d.finish(ctx, op, slot, t.Family(), attributes)
+// completeKeyPairOfType is finish for a key that must have this type.
+func (d *Device) completeKeyPairOfType(ctx context.Context, op string, slot hsm.Slot, t hsm.KeyType, attributes hsm.Attributes) (crypto.PublicKey, error) {
+	public, err := d.completeKeyPair(ctx, op, slot, t.Family(), attributes)
 	if err == nil && publicKeyType(public) != t {
 		err = d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("the card has made a key of type %s, not %s", publicKeyType(public), t))
 	}
 	return public, err
 }
 
-// unwrapped returns the signer's error without what cvc added to it.
-func (d *Device) unwrapped(err error) error {
+// signerError returns the signer's error without what cvc added to it.
+func (d *Device) signerError(err error) error {
 	if inner := errors.Unwrap(err); inner != nil {
 		return inner
 	}
 	return err
 }
 
-// digestOf returns the n-th digest that is signed to find a public key.
-func digestOf(n int) []byte {
+// recoveryDigest returns the n-th digest that is signed to find a public key.
+func recoveryDigest(n int) []byte {
 	sum := sha256.Sum256([]byte{byte(n)})
 	return sum[:20] // shorter than every curve's order, so nothing is cut off
 }

@@ -6,8 +6,8 @@ import (
 	"fmt"
 )
 
-// algorithms names algorithms and curves. RSA, Ed25519 and NIST's prime curves, which are read, have no name here.
-var algorithms = map[string]string{
+// unsupportedNames names algorithms and curves. RSA, Ed25519 and NIST's prime curves, which are read, have no name here.
+var unsupportedNames = map[string]string{
 	"1.2.840.113549.1.1.1": "", "1.3.101.112": "",
 	"1.3.132.0.33": "", "1.2.840.10045.3.1.7": "", "1.3.132.0.34": "", "1.3.132.0.35": "",
 
@@ -38,7 +38,7 @@ func DescribeUnsupported(der []byte) string {
 	if _, err := asn1.Unmarshal(curve, &id.Algorithm); curve != nil && err != nil {
 		return "an EC key with explicit parameters: openssl ec -param_enc named_curve converts it"
 	}
-	name, known := algorithms[id.Algorithm.String()]
+	name, known := unsupportedNames[id.Algorithm.String()]
 	switch {
 	case !known:
 		return fmt.Sprintf("a key of the algorithm or curve with the OID %.60s", id.Algorithm)

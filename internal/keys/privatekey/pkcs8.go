@@ -22,7 +22,7 @@ import (
 // Bounds for what a file may demand of the machine.
 const (
 	maxRounds       = 20_000_000
-	maxScrypt       = 1 << 30 // bytes of memory for N
+	maxScryptMemory = 1 << 30 // bytes of memory for N
 	maxScryptWork   = 1 << 25 // N*r*p
 	maxScryptBlocks = 1 << 16 // r*p
 )
@@ -36,14 +36,14 @@ type encryptedKey struct {
 	Sealed []byte
 }
 
-type pbkdf2Values struct {
+type pbkdf2Params struct {
 	Salt   []byte
 	Rounds *big.Int
 	Size   int                      `asn1:"optional"`
 	Random pkix.AlgorithmIdentifier `asn1:"optional"`
 }
 
-type scryptValues struct {
+type scryptParams struct {
 	Salt    []byte
 	N, R, P int64
 	Size    int `asn1:"optional"`
@@ -71,21 +71,21 @@ var (
 
 // DecryptPKCS8 decrypts what openssl pkey -aes256 writes. The caller wipes the result.
 func DecryptPKCS8(der []byte, passphrases PassphraseFunc) ([]byte, error) {
-	return DecryptPBES2(der, passphrases, keyIn)
+	return DecryptPBES2(der, passphrases, extractKey)
 }
 
 // DecryptPBES2 decrypts any content in the form of an encrypted key. read takes over the plaintext with its padding.
-func DecryptPBES2(der []byte, passphrases PassphraseFunc, read func(plain []byte) ([]byte, error)) ([]byte, error) {
+func DecryptPBES2(der []byte, passphrases PassphraseFunc, parse func(plain []byte) ([]byte, error)) ([]byte, error) {
 	var sealed encryptedKey
 	if _, err := asn1.Unmarshal(der, &sealed); err != nil || !sealed.Scheme.Algorithm.Equal(pbes2) {
 		return nil, errScheme
 	}
-	with, known := ciphersByID[sealed.Scheme.Values.Cipher.Algorithm.String()]
+	cipherSpec, known := ciphersByID[sealed.Scheme.Values.Cipher.Algorithm.String()]
 	var iv []byte
 	if _, err := asn1.Unmarshal(sealed.Scheme.Values.Cipher.Parameters.FullBytes, &iv); err != nil || !known {
 		return nil, errScheme
 	}
-	derive, err := derivation(sealed.Scheme.Values.Derivation, with.size)
+	derive, err := parseKDF(sealed.Scheme.Values.Derivation, cipherSpec.size)
 	if err != nil {
 		return nil, err
 	}
@@ -95,13 +95,13 @@ func DecryptPBES2(der []byte, passphrases PassphraseFunc, read func(plain []byte
 			return nil, fmt.Errorf("its key derivation fails: %w", err)
 		}
 		defer secret.Wipe(key)
-		block, err := with.new(key)
+		block, err := cipherSpec.new(key)
 		if err != nil || len(iv) != block.BlockSize() || len(sealed.Sealed) == 0 || len(sealed.Sealed)%len(iv) != 0 {
 			return nil, errScheme
 		}
 		plain := make([]byte, len(sealed.Sealed))
 		cipher.NewCBCDecrypter(block, iv).CryptBlocks(plain, sealed.Sealed)
-		return read(plain)
+		return parse(plain)
 	})
 }
 
@@ -116,27 +116,27 @@ func CheckRounds(rounds *big.Int) error {
 	return nil
 }
 
-// derivation checks the costs of a key derivation, and returns it.
-func derivation(by pkix.AlgorithmIdentifier, size int) (func(passphrase string) ([]byte, error), error) {
+// parseKDF checks the costs of a key derivation, and returns it.
+func parseKDF(kdf pkix.AlgorithmIdentifier, size int) (func(passphrase string) ([]byte, error), error) {
 	switch {
-	case by.Algorithm.Equal(pbkdf2ID):
-		var v pbkdf2Values
-		_, err := asn1.Unmarshal(by.Parameters.FullBytes, &v)
-		random := hashesByID[v.Random.Algorithm.String()]
-		if err != nil || random == nil || v.Rounds.Sign() < 0 {
+	case kdf.Algorithm.Equal(pbkdf2ID):
+		var v pbkdf2Params
+		_, err := asn1.Unmarshal(kdf.Parameters.FullBytes, &v)
+		prf := hashesByID[v.Random.Algorithm.String()]
+		if err != nil || prf == nil || v.Rounds.Sign() < 0 {
 			return nil, errScheme
 		}
 		return func(passphrase string) ([]byte, error) {
-			return pbkdf2.Key(random, passphrase, v.Salt, int(v.Rounds.Int64()), size)
+			return pbkdf2.Key(prf, passphrase, v.Salt, int(v.Rounds.Int64()), size)
 		}, CheckRounds(v.Rounds)
-	case by.Algorithm.Equal(scryptID):
-		var v scryptValues
-		if _, err := asn1.Unmarshal(by.Parameters.FullBytes, &v); err != nil || v.N < 2 || v.R < 1 || v.P < 1 {
+	case kdf.Algorithm.Equal(scryptID):
+		var v scryptParams
+		if _, err := asn1.Unmarshal(kdf.Parameters.FullBytes, &v); err != nil || v.N < 2 || v.R < 1 || v.P < 1 {
 			return nil, errScheme
 		}
-		if v.N > maxScrypt/128/v.R || v.P > maxScryptBlocks/v.R || v.N*v.R*v.P > maxScryptWork {
+		if v.N > maxScryptMemory/128/v.R || v.P > maxScryptBlocks/v.R || v.N*v.R*v.P > maxScryptWork {
 			return nil, fmt.Errorf("it asks for scrypt with N=%d, r=%d, p=%d, and the limits are %d MiB of memory, "+
-				"%d for r*p and %d for N*r*p", v.N, v.R, v.P, maxScrypt>>20, maxScryptBlocks, maxScryptWork)
+				"%d for r*p and %d for N*r*p", v.N, v.R, v.P, maxScryptMemory>>20, maxScryptBlocks, maxScryptWork)
 		}
 		return func(passphrase string) ([]byte, error) {
 			return scrypt.Key([]byte(passphrase), v.Salt, int(v.N), int(v.R), int(v.P), size)

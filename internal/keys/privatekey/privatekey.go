@@ -47,13 +47,13 @@ func DecryptPEM(block *pem.Block, passphrases PassphraseFunc) ([]byte, error) {
 		if err != nil && !errors.Is(err, x509.IncorrectPasswordError) {
 			return nil, errScheme
 		}
-		return keyIn(plain)
+		return extractKey(plain)
 	})
 }
 
-// keyIn takes over a plaintext, and returns the key that it begins with. A key of any algorithm is a sequence that
+// extractKey takes over a plaintext, and returns the key that it begins with. A key of any algorithm is a sequence that
 // begins with a version. The padding proves less: it is right by chance for one wrong passphrase in 256.
-func keyIn(plain []byte) ([]byte, error) {
+func extractKey(plain []byte) ([]byte, error) {
 	var key struct {
 		Version int32
 		Next    asn1.RawValue
@@ -71,7 +71,7 @@ func keyIn(plain []byte) ([]byte, error) {
 func ParseOpenSSH(block *pem.Block, passphrases PassphraseFunc) (crypto.PrivateKey, error) {
 	text := pem.EncodeToMemory(block)
 	defer secret.Wipe(text)
-	result := func(key crypto.PrivateKey, err error) (crypto.PrivateKey, error) {
+	convert := func(key crypto.PrivateKey, err error) (crypto.PrivateKey, error) {
 		switch edwards, isEdwards := key.(*ed25519.PrivateKey); {
 		case errors.Is(err, x509.IncorrectPasswordError):
 			return nil, ErrPassphrase
@@ -85,9 +85,9 @@ func ParseOpenSSH(block *pem.Block, passphrases PassphraseFunc) (crypto.PrivateK
 	}
 	key, err := ssh.ParseRawPrivateKey(text)
 	if !errors.As(err, new(*ssh.PassphraseMissingError)) {
-		return result(key, err)
+		return convert(key, err)
 	}
 	return TryPassphrases(passphrases, func(passphrase string) (crypto.PrivateKey, error) {
-		return result(ssh.ParseRawPrivateKeyWithPassphrase(text, []byte(passphrase)))
+		return convert(ssh.ParseRawPrivateKeyWithPassphrase(text, []byte(passphrase)))
 	})
 }

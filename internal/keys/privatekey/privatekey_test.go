@@ -37,7 +37,7 @@ func TestOnlyTheRightPassphraseDecrypts(t *testing.T) {
 		file := encryptedKey{Sealed: append(bytes.Clone(key), draw(16)...)}
 		v := &file.Scheme.Values
 		file.Scheme.Algorithm, v.Derivation.Algorithm = pbes2, pbkdf2ID
-		v.Derivation.Parameters.FullBytes = must(asn1.Marshal(pbkdf2Values{Salt: salt, Rounds: big.NewInt(2)}))
+		v.Derivation.Parameters.FullBytes = must(asn1.Marshal(pbkdf2Params{Salt: salt, Rounds: big.NewInt(2)}))
 		v.Cipher.Algorithm = asn1.ObjectIdentifier{2, 16, 840, 1, 101, 3, 4, 1, 2 + i%3*20 + i%2*4}
 		v.Cipher.Parameters.FullBytes = must(asn1.Marshal(iv))
 		block := must(aes.NewCipher(must(pbkdf2.Key(sha1.New, "right", salt, 2, 16+i%3*8))))

@@ -28,7 +28,7 @@ const ActionMore = "audit.more"
 // JSON string. strconv.Quote would not do: its result depends on the Unicode tables of the build.
 func Append(detail []byte, f Attr) []byte {
 	detail = append(append(append(detail, '\t'), f.Name...), '=')
-	if bare(f.Value) {
+	if canOmitQuotes(f.Value) {
 		return append(detail, f.Value...)
 	}
 	detail = append(detail, '"')
@@ -41,7 +41,7 @@ func Append(detail []byte, f Attr) []byte {
 	return append(detail, '"')
 }
 
-func bare(value string) bool {
+func canOmitQuotes(value string) bool {
 	for _, c := range []byte(value) {
 		if !('a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || strings.IndexByte("._/-:@,+", c) >= 0) {
 			return false
