@@ -2,7 +2,7 @@
 
 package helper
 
-// waker does nothing: without unix there are no sockets to wait for.
+// waker is a stub, because helpers run only on Unix systems.
 type waker struct{}
 
 func newWaker(endpoint) (*waker, error) { return &waker{}, nil }

@@ -9,11 +9,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// waker wakes a goroutine that waits in the kernel for data from a socket. Without it,
-// such a wait ends only when the socket has data or is closed.
+// waker uses a pipe to interrupt a goroutine that is blocked in the kernel, waiting for data from a socket. Without
+// it, the wait would end only when the socket has data or is closed.
 type waker struct {
 	socket, pipeRead, pipeWrite syscall.RawConn
-	files                       [2]*os.File // both ends of a pipe that does not block
+	files                       [2]*os.File // both ends of the non-blocking pipe
 }
 
 func newWaker(socket endpoint) (*waker, error) {
@@ -40,12 +40,13 @@ func (b *waker) close() {
 	}
 }
 
-// wake wakes the goroutine that waits. If there is none, the next call of wait returns at once.
+// wake interrupts the current call of wait. If there is none, the next call returns immediately.
 func (b *waker) wake() {
 	_ = b.pipeWrite.Control(func(fd uintptr) { _, _ = unix.Write(int(fd), []byte{0}) })
 }
 
-// wait returns false when the socket has data or was closed, and true after ring was called.
+// wait blocks until the socket has data or is closed, or until wake is called. It returns true if it was woken and
+// the socket is not ready.
 func (b *waker) wait() (woken bool) {
 	_ = b.socket.Control(func(socket uintptr) {
 		_ = b.pipeRead.Control(func(pipe uintptr) {

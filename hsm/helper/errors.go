@@ -9,26 +9,25 @@ import (
 )
 
 var (
-	// ErrDied means that the helper died while it had the request. Whether the request
-	// was done is unknown.
+	// ErrDied means that the helper died after the request was sent. The outcome of the request is unknown.
 	ErrDied = errors.New("the helper process died")
 	// ErrNotSent means that no helper received the request.
 	ErrNotSent = errors.New("the request was not sent")
-	// ErrClosed means that the handle was closed.
+	// ErrClosed means that [Helper.Close] was called.
 	ErrClosed = errors.New("the helper is closed")
-	// ErrLeft means that the caller stopped waiting, and that the call goes on.
+	// ErrLeft means that the caller abandoned a call, which continues in the background. See [Helper.CallFor].
 	ErrLeft = errors.New("the caller stopped waiting, and the call goes on")
-	// ErrLimit means that a call exceeded its limit, and that the helper was killed.
+	// ErrLimit means that a call timed out, and that the helper was killed as a result.
 	ErrLimit = errors.New("no answer in time")
 )
 
-// CrashError is the error for a helper that crashes again after each start. It is not
-// started again until Pause is over. A CrashError is an ErrNotSent.
+// CrashError means that a helper has crashed repeatedly and will not be restarted until Pause has elapsed.
+// It matches [ErrNotSent] in [errors.Is].
 type CrashError struct {
 	Service string
-	Crashes int           // in a row
-	Pause   time.Duration // until a call may start it again
-	Last    error         // how the last process ended
+	Crashes int           // the number of consecutive crashes
+	Pause   time.Duration // the time until a call may restart the helper
+	Last    error         // why the last process exited or failed to start
 }
 
 func (e *CrashError) Error() string {
@@ -36,7 +35,8 @@ func (e *CrashError) Error() string {
 		e.Service, e.Crashes, words.Duration(e.Pause.Round(time.Millisecond)), e.Last)
 }
 
+// Is reports whether target is [ErrNotSent].
 func (e *CrashError) Is(target error) bool { return target == ErrNotSent }
 
-// Unwrap returns how the last process ended.
+// Unwrap returns e.Last.
 func (e *CrashError) Unwrap() error { return e.Last }

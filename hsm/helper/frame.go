@@ -8,19 +8,19 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// MaxFrame is the longest request or answer in bytes.
+// MaxFrame is the maximum size of a request or response, in bytes.
 const MaxFrame = 1 << 20
 
-// A frame is a length of four bytes, big-endian, and then a request or an answer of that length.
+// A frame consists of a four-byte big-endian length and a payload of that length, which is a request or a response.
 const headerSize = 4
 
-// bufferSize is the size of a buffer that is kept between frames.
+// bufferSize is the size of the buffers that readers and writers reuse between frames.
 const bufferSize = 4096
 
 // writer writes frames. It sends several small frames with one write.
 type writer struct {
 	to io.Writer
-	// buffer has the data that is not written yet. It is wiped after each write and reused.
+	// buffer holds the data that has not been written yet. It is wiped after each write and reused.
 	buffer []byte
 }
 
@@ -31,7 +31,7 @@ func (w *writer) fits(payload []byte) bool {
 	return len(w.buffer)+headerSize+len(payload) <= cap(w.buffer)
 }
 
-// add writes a frame, at the latest with the next flush.
+// add buffers a frame, flushing first if there is no space for it. A frame larger than the buffer is written directly.
 func (w *writer) add(payload []byte) error {
 	fits := w.fits(payload)
 	if !fits {
@@ -62,11 +62,11 @@ func (w *writer) flush() error {
 	return err
 }
 
-// reader reads frames. It wipes its buffer once a frame was returned.
+// reader reads frames. Frames may contain secrets, so it wipes each one from its buffer when it returns the payload.
 type reader struct {
 	from       io.Reader
 	buffer     []byte
-	start, end int // the data that was read and not returned yet
+	start, end int // buffer[start:end] has been read but not yet returned
 }
 
 func newReader(from io.Reader) *reader { return &reader{from: from, buffer: make([]byte, bufferSize)} }
@@ -74,8 +74,8 @@ func newReader(from io.Reader) *reader { return &reader{from: from, buffer: make
 // hasBuffered reports whether more data was read than returned.
 func (r *reader) hasBuffered() bool { return r.end > r.start }
 
-// next returns the payload of the next frame, as a copy, which the caller wipes. At a
-// clean end it returns io.EOF.
+// next returns a copy of the next frame's payload, which the caller must wipe. It returns io.EOF if the stream ends
+// between frames.
 func (r *reader) next() (payload []byte, err error) {
 	if err := r.fill(headerSize); err != nil {
 		return nil, err
@@ -99,7 +99,7 @@ func (r *reader) next() (payload []byte, err error) {
 	return payload, nil
 }
 
-// fill reads until the buffer has n bytes.
+// fill reads until at least n bytes are buffered.
 func (r *reader) fill(n int) error {
 	if r.end-r.start >= n {
 		return nil
@@ -120,7 +120,7 @@ func (r *reader) fill(n int) error {
 	return nil
 }
 
-// reserve makes room for n bytes, if necessary in a larger buffer, and wipes the old place.
+// reserve moves the buffered data to the start of a buffer of at least n bytes, and wipes its old location.
 func (r *reader) reserve(n int) {
 	waiting := r.buffer[r.start:r.end]
 	buffer := r.buffer

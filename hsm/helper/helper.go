@@ -2,17 +2,23 @@
 // crashes does no harm to the rest of the program. It is for device drivers that call C libraries. Its API
 // may change in any release.
 //
-// A package names its service with [Register] in an init function. [New] makes a handle
-// for the service, and [Helper.Call] sends it a request. The first call starts the
-// process, and so does the first call after the process died.
+// A package registers its service with [Register] in an init function. [New] creates a handle for the service, and
+// [Helper.Call] sends it a request. The process, called a helper, is started by the first call, and again by the first
+// call after it has died.
 //
-// Guaranteed: a call ends when its context ends. The process is killed then, because a
-// call into C code cannot be cancelled. A helper that crashes repeatedly is started at
-// growing intervals; calls in between get a *[CrashError]. A helper dies with its parent.
-// It inherits only a pipe to the parent's standard error, its sockets to the parent, and
-// the named environment variables. Each side wipes requests and answers when it is done
-// with them. Not guaranteed: that a request was not done if the helper died meanwhile
-// ([ErrDied]); and that nothing stays in the kernel's socket buffers.
+// The package guarantees the following:
+//
+//   - Call returns when its context is done. It kills the helper, because a call into C code cannot be cancelled.
+//     [Helper.CallFor] instead lets the request continue until a timeout.
+//   - A helper that crashes repeatedly is restarted with exponential backoff. After several crashes, calls during
+//     the delay fail with a *[CrashError].
+//   - A helper dies with its parent.
+//   - A helper inherits only a pipe for its standard error, its sockets to the parent, and the specified environment
+//     variables. On systems other than Linux, it also inherits descriptors that C code left open.
+//   - Both processes wipe their copies of requests and responses after use.
+//
+// A request may have been executed even if the helper died before responding ([ErrDied]). Data may remain in the
+// kernel's socket buffers.
 //
 //	func init() { helper.Register("echo", func() helper.Handler { return bytes.Clone }) }
 //
@@ -29,19 +35,19 @@ import (
 	"time"
 )
 
-// Handler answers one request. It may be called concurrently. It must not keep the
-// request or the answer, which are wiped, and it must not panic.
+// Handler serves one request in the helper process and returns the response. It may be called concurrently. It must
+// not panic, and must not retain the request or the response, both of which are wiped afterwards.
 type Handler func(request []byte) (answer []byte)
 
-// Options selects the helper to run.
+// Options configures a [Helper].
 type Options struct {
-	// Service is the name under which it was registered.
+	// Service is the name that was passed to [Register].
 	Service string
-	// Environment has the names of the variables that the helper inherits, where they are
-	// set. Every user who may read its /proc entry can see them.
+	// Environment lists the names of the environment variables that the helper inherits, if they are set. Their
+	// values are visible to any user who can read the helper's /proc entry.
 	Environment []string
-	// Stderr receives the helper's error output, such as the report of a crash, but without
-	// the memory contents in that report. nil is the standard error of this process.
+	// Stderr receives the helper's error output. A crash report is cut off before it shows memory contents.
+	// If Stderr is nil, [os.Stderr] is used.
 	Stderr io.Writer
 }
 
@@ -50,14 +56,13 @@ type Options struct {
 type Helper struct {
 	options   Options
 	current   atomic.Pointer[process]
-	startLock chan struct{} // held by the goroutine that starts a process
-	crashes   crashBackoff  // guarded by turn
+	startLock chan struct{} // a semaphore, held while starting or closing a process
+	crashes   crashBackoff  // guarded by startLock
 	closed    chan struct{}
 	closing   atomic.Bool
 }
 
-// New makes a handle. It does not start the process yet. It fails if no package of this
-// program registered the service.
+// New returns a handle for a service, without starting a process. It fails if the service is not registered.
 func New(options Options) (*Helper, error) {
 	if !registered(options.Service) {
 		return nil, fmt.Errorf("helper: no service %q in this program", options.Service)
@@ -68,40 +73,53 @@ func New(options Options) (*Helper, error) {
 	return &Helper{options: options, startLock: make(chan struct{}, 1), closed: make(chan struct{})}, nil
 }
 
-// Call sends one request of up to MaxFrame bytes and returns the answer. It neither keeps
-// nor wipes the request; the caller wipes the answer. If ctx ends first, the helper is
-// killed, which ends all its other calls too. Errors: that of ctx; [ErrDied], if the
-// outcome is unknown; [ErrClosed]; and [ErrNotSent], including *[CrashError], if the
-// request was not sent.
+// Call sends a request of up to [MaxFrame] bytes and returns the response, which the caller must wipe. Call neither
+// retains nor wipes the request. If ctx is done while the request is in flight, the helper is killed, and its other
+// calls in flight fail too.
+//
+// The error is ctx.Err(), or it matches [ErrClosed], [ErrDied] (the outcome is unknown) or [ErrNotSent] (which
+// includes *[CrashError]).
 func (h *Helper) Call(ctx context.Context, request []byte) ([]byte, error) {
 	return h.send(ctx, request, func(p *process) ([]byte, error) { return p.call(ctx, request) })
 }
 
-// CallFor is Call for a caller that may stop waiting. When ctx ends, CallFor returns
-// [ErrLeft], and the call goes on. late is then called once with the result, and wipes
-// the answer. After every other error, late is not called; nor if ctx ends before the
-// request was sent. A call that takes longer than limit ends with [ErrLimit], and the
-// helper is killed.
-func (h *Helper) CallFor(ctx context.Context, limit time.Duration, request []byte, late func(answer []byte, err error)) ([]byte, error) {
-	return h.send(ctx, request, func(p *process) ([]byte, error) { return p.callFor(ctx, limit, normalCall, request, late) })
+// CallFor is like [Helper.Call], but has a timeout and lets the caller abandon the call without killing the helper.
+// If the call takes longer than limit, the helper is killed and the call fails with [ErrLimit].
+//
+// If ctx is done after the request was sent, CallFor returns [ErrLeft] and the call continues in the background.
+// Another goroutine then calls late once with the result, and late must wipe the response. If CallFor returns
+// anything else, such as ctx.Err() for a request that was not sent, late is not called.
+func (h *Helper) CallFor(
+	ctx context.Context, limit time.Duration, request []byte, late func(answer []byte, err error),
+) ([]byte, error) {
+	return h.send(ctx, request, func(p *process) ([]byte, error) {
+		return p.callFor(ctx, limit, normalCall, request, late)
+	})
 }
 
-// CallTogether is CallFor for a request that needs only processor time, less than a
-// millisecond. At most one such request per processor runs at a time. The others wait,
-// and are then sent in batches, which saves most of the cost of a call. A slow request
-// delays those behind it.
-func (h *Helper) CallTogether(ctx context.Context, limit time.Duration, request []byte, late func(answer []byte, err error)) ([]byte, error) {
-	return h.send(ctx, request, func(p *process) ([]byte, error) { return p.callFor(ctx, limit, batchedCall, request, late) })
+// CallTogether is like [Helper.CallFor], but batches requests. It is meant for CPU-bound requests that take less than
+// a millisecond. At most one of them runs per CPU. The others are queued and then sent in batches, which saves most
+// of the overhead of a call. A slow request delays those behind it. Requests of about 4 KiB or more are not batched.
+func (h *Helper) CallTogether(
+	ctx context.Context, limit time.Duration, request []byte, late func(answer []byte, err error),
+) ([]byte, error) {
+	return h.send(ctx, request, func(p *process) ([]byte, error) {
+		return p.callFor(ctx, limit, batchedCall, request, late)
+	})
 }
 
-// CallLong is CallFor for a request that may stop the helper from answering others until
-// it is done, for example while a token makes a key. That time does not count towards the
-// limits of other calls.
-func (h *Helper) CallLong(ctx context.Context, limit time.Duration, request []byte, late func(answer []byte, err error)) ([]byte, error) {
-	return h.send(ctx, request, func(p *process) ([]byte, error) { return p.callFor(ctx, limit, longCall, request, late) })
+// CallLong is like [Helper.CallFor], but is meant for a request that may block all others, such as key generation in
+// a PKCS #11 token. The timeouts of CallFor and CallTogether are extended so that this time does not count.
+func (h *Helper) CallLong(
+	ctx context.Context, limit time.Duration, request []byte, late func(answer []byte, err error),
+) ([]byte, error) {
+	return h.send(ctx, request, func(p *process) ([]byte, error) {
+		return p.callFor(ctx, limit, longCall, request, late)
+	})
 }
 
-// send sends a request to a running process, and to the next one if the first did not accept it.
+// send invokes call on a running process. If that process dies before it receives the request, send retries with a
+// new one.
 func (h *Helper) send(ctx context.Context, request []byte, call func(*process) ([]byte, error)) ([]byte, error) {
 	if len(request) > MaxFrame {
 		return nil, fmt.Errorf("%w: a request of %d bytes: at most %d", ErrNotSent, len(request), MaxFrame)
@@ -118,7 +136,7 @@ func (h *Helper) send(ctx context.Context, request []byte, call func(*process) (
 	}
 }
 
-// ensureRunning returns the process, and starts one if none is running.
+// ensureRunning returns the current process, or starts a new one if none is alive.
 func (h *Helper) ensureRunning(ctx context.Context) (*process, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -144,7 +162,7 @@ func (h *Helper) ensureRunning(ctx context.Context) (*process, error) {
 	return h.start(ctx)
 }
 
-// start starts a process, after the pause that earlier crashes require. The caller holds turn.
+// start waits for any restart delay and then starts a process. The caller must hold h.startLock.
 func (h *Helper) start(ctx context.Context) (*process, error) {
 	pause, err := h.crashes.restartDelay(h.options.Service, time.Now())
 	if err != nil {
@@ -182,8 +200,8 @@ func (h *Helper) start(ctx context.Context) (*process, error) {
 	return p, nil
 }
 
-// Close ends the process within two seconds, and ends every call with [ErrClosed]. A
-// second Close does nothing.
+// Close stops the process and waits up to two seconds for it to exit. Pending and future calls fail with [ErrClosed].
+// Calling Close again does nothing.
 func (h *Helper) Close() error {
 	if !h.closing.CompareAndSwap(false, true) {
 		return nil

@@ -6,16 +6,16 @@ import (
 	"fmt"
 )
 
-// lane is a connection to one goroutine of the helper, which answers the requests on it
-// one after the other.
+// A lane is a socket to one goroutine in the helper, which serves the lane's requests in order. A lane carries one
+// call, or one batch of calls, at a time.
 type lane struct {
 	conn      endpoint
-	waker     *waker // wakes the caller that reads, so that it can leave
+	waker     *waker // interrupts the caller that waits on conn when its context is done
 	out       *writer
 	in        *reader
-	calls     []*call // sent, but not answered yet
-	batched   bool    // it has calls of CallTogether
-	contended bool    // calls were waiting for this lane
+	calls     []*call // the calls in flight, in order
+	batched   bool    // the calls come from CallTogether
+	contended bool    // the calls were queued before they were sent
 	yielder   yielder
 }
 
@@ -31,13 +31,15 @@ type call struct {
 	reply   chan reply
 }
 
+// newCall creates a call. A request that does not fit in a lane's write buffer is never batched.
 func newCall(request []byte, batched bool) *call {
-	return &call{request: request, batched: batched && headerSize+len(request) <= bufferSize, reply: make(chan reply, 1)}
+	return &call{
+		request: request, batched: batched && headerSize+len(request) <= bufferSize, reply: make(chan reply, 1),
+	}
 }
 
-// reply has an answer, or the error that there is instead. Or it has a lane: then the
-// caller that receives it must read the answers to all calls on that lane. A separate
-// goroutine for that would cost a switch for each answer.
+// reply holds a response, an error or a lane. A caller that receives a lane must read the responses to all calls on
+// that lane and deliver them. A dedicated reader goroutine would cost a context switch for each response.
 type reply struct {
 	answer []byte
 	err    error
@@ -48,7 +50,7 @@ type reply struct {
 // the request had no effect.
 var errUnwritten = errors.New("the process ended before it received the request")
 
-// submit sends a call, or queues it to be sent in a batch.
+// submit sends a call, or queues it to be sent in a batch. On success, the caller must call await.
 func (p *process) submit(c *call) error {
 	l, err := p.acquireLaneOrQueue(c)
 	if l != nil && (l.out.add(c.request) != nil || l.out.flush() != nil) {
@@ -63,8 +65,8 @@ func (p *process) submit(c *call) error {
 	return err
 }
 
-// acquireLaneOrQueue returns a lane for a call. If it returns none, the call is queued, and the caller
-// that finishes with a lane sends it.
+// acquireLaneOrQueue assigns c to a free or new lane. If c is batched and the limit of batched lanes is reached, it
+// queues c and returns nil, nil. A later releaseLane then sends c.
 func (p *process) acquireLaneOrQueue(c *call) (*lane, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -90,7 +92,7 @@ func (p *process) acquireLaneOrQueue(c *call) (*lane, error) {
 	return l, nil
 }
 
-// openLaneLocked makes a lane. The caller holds mu.
+// openLaneLocked creates a lane and adds it to p.free. The caller must hold p.mu.
 func (p *process) openLaneLocked() error {
 	ours, theirs, err := socketPair()
 	if err != nil {
@@ -111,9 +113,9 @@ func (p *process) openLaneLocked() error {
 	return nil
 }
 
-// await waits for the answer to a call. If the call receives a lane, await also reads the
-// answers to the other calls there. When ctx ends, it returns with left set; it may be
-// called again for the same call.
+// await waits for the response to c. If c receives a lane, await also delivers the responses to the lane's other
+// calls, and releases the lane. If ctx is done first, await sets cancelled. The caller must then either withdraw c or
+// call await again.
 func (p *process) await(ctx context.Context, c *call) (r reply, cancelled bool) {
 	select {
 	case r = <-c.reply:
@@ -124,13 +126,15 @@ func (p *process) await(ctx context.Context, c *call) (r reply, cancelled bool) 
 	if l == nil {
 		return r, false
 	}
-	l.yielder.maybeYield(l.contended) // lets callers with answers make their next calls, which then go in one batch
+
+	// Let the callers of the previous batch submit their next calls, so that these form one batch.
+	l.yielder.maybeYield(l.contended)
 	if ctx.Done() != nil {
 		stop := context.AfterFunc(ctx, l.waker.wake)
 		defer stop()
 		for l.waker.wait() {
 			if ctx.Err() != nil {
-				c.reply <- r
+				c.reply <- r // leave the lane for the next await
 				return reply{}, true
 			}
 		}

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// watchdog is the time limit of a call. It kills the process if the call takes too long.
+// A watchdog kills the process if a call exceeds its timeout.
 type watchdog struct {
 	mu      sync.Mutex
 	timer   *time.Timer
@@ -15,8 +15,8 @@ type watchdog struct {
 	expired bool
 }
 
-// start starts the limit of a call. If a call of CallLong was running within the last
-// limit, the limit of another call does not expire: it starts again in full.
+// start arms the watchdog. long specifies that the call comes from CallLong. Any other call may be blocked by a long
+// one, so its timer restarts in full if a long call was running at any time during the period that has just elapsed.
 func (w *watchdog) start(p *process, limit time.Duration, long bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -37,7 +37,7 @@ func (w *watchdog) start(p *process, limit time.Duration, long bool) {
 	})
 }
 
-// end stops the limit and reports whether it had expired.
+// stop disarms the watchdog and reports whether it had expired.
 func (w *watchdog) stop() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -49,7 +49,7 @@ func (w *watchdog) stop() bool {
 // longCalls counts the calls of CallLong, which may delay others.
 type longCalls struct {
 	active       atomic.Int32
-	lastFinished atomic.Int64 // when the last one ended, measured from the start of the process
+	lastFinished atomic.Int64 // a time.Duration since the process started, or 0 if none has finished
 }
 
 func (p *process) finishLongCall() {
@@ -57,7 +57,7 @@ func (p *process) finishLongCall() {
 	p.long.active.Add(-1)
 }
 
-// hadLongCallWithin reports whether a long call was running at any time during the last limit.
+// hadLongCallWithin reports whether a long call is running, or finished less than limit ago.
 func (p *process) hadLongCallWithin(limit time.Duration) bool {
 	if p.long.active.Load() > 0 {
 		return true
@@ -66,7 +66,6 @@ func (p *process) hadLongCallWithin(limit time.Duration) bool {
 	return ended != 0 && time.Since(p.startedAt)-time.Duration(ended) < limit
 }
 
-// callKind is the kind of a call.
 type callKind int
 
 const (
@@ -75,10 +74,11 @@ const (
 	longCall             // see Helper.CallLong
 )
 
-// callFor is call for a caller that may stop waiting: see Helper.CallFor. The caller
-// itself waits for the answer, so no other goroutine has to wake it. Only if it leaves, a
-// goroutine waits instead.
-func (p *process) callFor(ctx context.Context, limit time.Duration, kind callKind, request []byte, late func(answer []byte, err error)) ([]byte, error) {
+// callFor implements Helper.CallFor and its variants. The calling goroutine waits for the response itself, so that no
+// other goroutine has to wake it. A background goroutine takes over only if the caller abandons the call.
+func (p *process) callFor(
+	ctx context.Context, limit time.Duration, kind callKind, request []byte, late func(answer []byte, err error),
+) ([]byte, error) {
 	c := newCall(request, kind == batchedCall)
 	if !c.batched {
 		select {
@@ -112,6 +112,8 @@ func (p *process) callFor(ctx context.Context, limit time.Duration, kind callKin
 	if !cancelled {
 		return finish(r)
 	}
+
+	// ctx is done. A call that is still queued can be withdrawn, but the response to one that was sent must be read.
 	if p.withdraw(c) {
 		_, _ = finish(reply{})
 		return nil, ctx.Err()
@@ -119,7 +121,7 @@ func (p *process) callFor(ctx context.Context, limit time.Duration, kind callKin
 	go func() {
 		r, _ := p.await(context.Background(), c)
 		answer, err := finish(r)
-		if err == errUnwritten { // nobody sends the request again after the caller has left
+		if err == errUnwritten { // an abandoned call is not retried
 			err = ErrNotSent
 		}
 		late(answer, err)

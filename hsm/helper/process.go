@@ -14,45 +14,47 @@ import (
 )
 
 const (
-	startTimeout = 10 * time.Second // for a new process to report that it is up
-	exitTimeout  = time.Second      // for a process to end after it was told to
+	startTimeout = 10 * time.Second // how long a new process has to report that it is ready
+	exitTimeout  = time.Second      // how long a process has to exit before it is killed
 
-	maxUnbatchedCalls = 64 // the number of separate calls at the same time; others wait
+	maxUnbatchedCalls = 64 // limits concurrent unbatched calls; further calls wait
 	readyByte         = 1  // the first byte that a new process sends
 )
 
-// process is one process of a helper.
+// process is the parent's handle for one helper process.
 type process struct {
 	service      string
 	command      *exec.Cmd
-	control      endpoint      // sends lanes to the process; closing it ends the process
-	callSlots    chan struct{} // one element for each separate call
+	control      endpoint      // passes new lanes to the process, which exits when this socket is closed
+	callSlots    chan struct{} // a semaphore with one element for each unbatched call in flight
 	startedAt    time.Time
 	long         longCalls
-	exited       chan struct{} // closed when the process has ended; exit and died are set then
+	exited       chan struct{} // closed after the process has exited and exitErr and exitedAt are set
 	exitErr      error
 	exitedAt     time.Time
 	shutdownOnce sync.Once
 
-	mu           sync.Mutex
+	mu           sync.Mutex // guards the remaining fields
 	lanes        []*lane
 	free         []*lane // the lanes without a call
 	batchedLanes int     // number of lanes with calls of CallTogether
 	queue        []*call // calls of CallTogether that wait for a lane
-	stopped      bool    // no more answers can come
-	killCause    error   // why it was killed; nil if it died by itself
+	stopped      bool    // shutdown has closed the lanes
+	killCause    error   // why the parent stopped the process; nil if it is running or has crashed
 }
 
-// startProcess starts a process and waits until it is up.
+// startProcess starts a helper process and waits until it is ready.
 func startProcess(ctx context.Context, options Options, closed <-chan struct{}) (*process, error) {
 	control, theirs, err := socketPair()
 	if err != nil {
 		return nil, err
 	}
 	p := &process{
-		service: options.Service, control: control, callSlots: make(chan struct{}, maxUnbatchedCalls), startedAt: time.Now(), exited: make(chan struct{}),
+		service: options.Service, control: control, callSlots: make(chan struct{}, maxUnbatchedCalls),
+		startedAt: time.Now(), exited: make(chan struct{}),
 		command: &exec.Cmd{
-			Path: executable, Args: []string{processNamePrefix + options.Service}, Env: environment(options.Environment),
+			Path: executable, Args: []string{processNamePrefix + options.Service},
+			Env:    environment(options.Environment),
 			Stderr: &crashFilter{to: options.Stderr}, ExtraFiles: []*os.File{theirs}, SysProcAttr: sysProcAttr(),
 			WaitDelay: exitTimeout, Dir: "/",
 		},
@@ -60,7 +62,7 @@ func startProcess(ctx context.Context, options Options, closed <-chan struct{}) 
 	started := make(chan error)
 	go p.run(started)
 	err = <-started
-	theirs.Close() // otherwise the end of the child would not close the connection
+	theirs.Close() // otherwise the socket would stay open after the child exits
 	if err != nil {
 		control.Close()
 		return nil, err
@@ -72,8 +74,8 @@ func startProcess(ctx context.Context, options Options, closed <-chan struct{}) 
 	return p, nil
 }
 
-// run starts the process and waits for its end, both on one locked thread. On Linux a process
-// dies with the thread that started it (Pdeathsig), so that thread must not end early.
+// run starts the process and waits for it to exit, both on one locked thread. On Linux, the process dies with the
+// thread that started it (Pdeathsig), so that thread must not exit early.
 func (p *process) run(started chan<- error) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
@@ -117,7 +119,7 @@ func (p *process) waitReady(ctx context.Context, closed <-chan struct{}) error {
 	}
 }
 
-// alive reports whether the process can still answer calls.
+// alive reports whether the process can still serve calls.
 func (p *process) alive() bool {
 	select {
 	case <-p.exited:
@@ -129,7 +131,8 @@ func (p *process) alive() bool {
 	return p.killCause == nil && !p.stopped
 }
 
-// call sends a request and waits for its answer.
+// call implements Helper.Call. It sends a request and waits for the response, and kills the process if ctx is done
+// in the meantime.
 func (p *process) call(ctx context.Context, request []byte) ([]byte, error) {
 	select {
 	case p.callSlots <- struct{}{}:
@@ -150,7 +153,7 @@ func (p *process) call(ctx context.Context, request []byte) ([]byte, error) {
 	return r.answer, r.err
 }
 
-// shutdown ends the process and all its calls.
+// shutdown terminates the process, closes its lanes and fails the queued calls. It is idempotent.
 func (p *process) shutdown() {
 	p.shutdownOnce.Do(func() {
 		p.terminate()
@@ -167,8 +170,8 @@ func (p *process) shutdown() {
 	})
 }
 
-// terminate waits for the end of a process after closing the connection to it, and kills it if
-// it takes too long. It does not wait longer for a process that is stuck in the kernel.
+// terminate closes the control socket and waits for the process to exit. It kills the process after exitTimeout, and
+// stops waiting after twice that time, since the process may be stuck in the kernel.
 func (p *process) terminate() {
 	p.control.Close()
 	timer := time.AfterFunc(exitTimeout, func() { p.command.Process.Kill() })
@@ -181,7 +184,7 @@ func (p *process) terminate() {
 	}
 }
 
-// lostCallError returns the error of a call that was running when the process ended.
+// lostCallError returns the error for a call that was in flight when the process exited.
 func (p *process) lostCallError() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -189,26 +192,26 @@ func (p *process) lostCallError() error {
 	case errors.Is(p.killCause, ErrClosed):
 		return fmt.Errorf("helper %s: %w", p.service, ErrClosed)
 	case p.killCause != nil:
-		return fmt.Errorf("helper %s: %w: it was killed, because another call took too long: %v", p.service, ErrDied, p.killCause)
+		return fmt.Errorf("helper %s: %w: it was killed, because another call took too long: %v",
+			p.service, ErrDied, p.killCause)
 	}
 	return fmt.Errorf("helper %s: %w: %w", p.service, ErrDied, p.exitReason())
 }
 
-// kill ends the process at once.
+// kill stops the process immediately.
 func (p *process) kill(cause error) {
 	p.setKillCause(cause)
 	p.command.Process.Kill()
 	p.shutdown()
 }
 
-// close closes the connection, which ends the process in order. It kills a process
-// that does not end.
+// close lets the process exit gracefully, and kills it only if it does not exit in time.
 func (p *process) close() {
 	p.setKillCause(ErrClosed)
 	p.shutdown()
 }
 
-// setKillCause notes the reason for killing a process.
+// setKillCause records why the parent is stopping the process, unless it has already exited. The first cause wins.
 func (p *process) setKillCause(cause error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -221,7 +224,7 @@ func (p *process) setKillCause(cause error) {
 	}
 }
 
-// exitReason returns how the process ended.
+// exitReason describes why the process stopped responding. It never returns nil.
 func (p *process) exitReason() error {
 	select {
 	case <-p.exited:
@@ -234,7 +237,7 @@ func (p *process) exitReason() error {
 	}
 }
 
-// reap counts the end of a process that died by itself.
+// reap cleans up after a dead process, and records a crash in c unless the parent stopped the process.
 func (p *process) reap(c *crashBackoff) {
 	p.shutdown()
 	p.mu.Lock()
@@ -251,8 +254,8 @@ func (p *process) reap(c *crashBackoff) {
 	c.record(died.Sub(p.startedAt), p.exitReason(), died)
 }
 
-// environment returns the variables with these names. GOTRACEBACK=none keeps registers
-// out of the report of a crash, whatever the names.
+// environment returns the helper's environment: the named variables that are set, and GOTRACEBACK=none. The latter
+// cannot be overridden, because it keeps register contents out of most crash reports (see also crashFilter).
 func environment(names []string) []string {
 	out := []string{"GOTRACEBACK=none"}
 	for _, name := range names {

@@ -6,11 +6,10 @@ import (
 	"sync"
 )
 
-// processNamePrefix is the start of the first argument of a helper's process, which is its name in
-// the list of processes. The name of the service follows.
+// A helper's argv[0], which is its name in the process list, is processNamePrefix followed by the service's name.
 const processNamePrefix = "keycustodian-helper:"
 
-// controlFD is the descriptor of a helper's connection to its parent, after the three standard ones.
+// controlFD is the helper's descriptor for the control socket to its parent. It follows the three standard ones.
 const controlFD = 3
 
 var services struct {
@@ -18,14 +17,13 @@ var services struct {
 	names map[string]bool
 }
 
-// Register names a service of this program. Call it from an init function of the package
-// that has the service.
+// Register makes a service available to [New]. Call it from an init function of the package that implements the
+// service. It panics if name is empty or contains a colon, a space or a NUL byte.
 //
-// In a process that was started as this service, Register does not return: it serves until
-// the parent closes the connection, and then ends the process. So a program that embeds the
-// package does not have to know about helpers. Its main cannot forget to run a helper, and
-// never runs inside one. A helper cannot start helpers, because it never reaches that code.
-// These are the reasons why this init function may have an effect and call os.Exit.
+// In a process that was started as this service's helper, Register does not return. It calls service to obtain the
+// handler, serves requests until the parent closes the connection, and then calls [os.Exit]. This is unusual for an
+// init function, but it means that a program that imports the package needs no knowledge of helpers. Its main
+// function cannot forget to run a helper, and never runs inside one, so a helper does not start further helpers.
 func Register(name string, service func() Handler) {
 	if len(os.Args) > 0 && os.Args[0] == processNamePrefix+name {
 		os.Exit(serve(service))

@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// serve runs a helper and returns its exit code. It ends when the parent closes the
-// connection, even during a request.
+// serve is the main function of a helper process, and returns its exit code. It returns when the parent closes the
+// control socket, even if a request is in progress.
 func serve(service func() Handler) int {
 	closeInheritedFDs()
 	syscall.CloseOnExec(controlFD)
@@ -18,8 +18,8 @@ func serve(service func() Handler) int {
 		fmt.Fprintln(os.Stderr, "helper:", err)
 		return 2
 	}
-	// A signal to all processes of a service or of a terminal is meant for the parent,
-	// which then ends this process. SIGPIPE comes if a library writes to a log whose reader has gone.
+	// A signal to all processes of a system service or a terminal is meant for the parent, which then stops this
+	// process. SIGPIPE is raised if a library writes to a log whose reader has exited.
 	signal.Ignore(syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
 	handle := service()
 	control := endpoint{os.NewFile(controlFD, "parent")}
@@ -27,7 +27,7 @@ func serve(service func() Handler) int {
 		return 2
 	}
 	ended := make(chan struct{})
-	// This goroutine is locked to one thread during init, which would make every switch expensive.
+	// Use a new goroutine: the current one is locked to its thread during init, which makes context switches expensive.
 	go func() {
 		defer close(ended)
 		for {
@@ -42,8 +42,8 @@ func serve(service func() Handler) int {
 	return 0
 }
 
-// serveLane answers the requests on a lane. It waits in the kernel, which wakes only this
-// goroutine's thread. Requests that came in one batch are answered in one batch.
+// serveLane serves the requests on a lane in order. It blocks in the kernel, which wakes only this goroutine's thread.
+// If requests arrive in a batch, their responses are also sent in a batch.
 func serveLane(lane *os.File, handle Handler) {
 	defer lane.Close()
 	in, out := newReader(lane), newWriter(lane)

@@ -9,11 +9,11 @@ import (
 	"syscall"
 )
 
-// endpoint is one end of a socket in blocking mode. A thread that waits in the kernel wakes
-// faster than one that the runtime's poller wakes: this saves a fourth of the time of a call.
+// endpoint is one end of a socket in blocking mode. A thread that blocks in the kernel wakes faster than one that
+// waits for the runtime's poller, which saves a quarter of a call's latency.
 type endpoint struct{ *os.File }
 
-// Close also ends reads and writes that are running.
+// Close shuts the socket down, which interrupts blocked reads and writes, and then closes it.
 func (e endpoint) Close() error {
 	if raw, err := e.SyscallConn(); err == nil {
 		_ = raw.Control(func(fd uintptr) { _ = syscall.Shutdown(int(fd), syscall.SHUT_RDWR) })
@@ -21,7 +21,8 @@ func (e endpoint) Close() error {
 	return e.File.Close()
 }
 
-// socketPair returns the two ends of a socket. Only the intended child inherits one.
+// socketPair returns two connected sockets. It marks them close-on-exec while holding ForkLock, so that no unrelated
+// child process inherits them.
 func socketPair() (ours endpoint, theirs *os.File, err error) {
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()
@@ -59,7 +60,7 @@ func receiveFD(control endpoint) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	rights := make([]byte, syscall.CmsgSpace(4))
+	rights := make([]byte, syscall.CmsgSpace(4)) // space for one 4-byte descriptor (SCM_RIGHTS)
 	n, size := 0, 0
 	recvErr := error(syscall.EINTR)
 	err = from.Control(func(socket uintptr) {

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// sysProcAttr let the child die with its parent, but not with the signals of its terminal.
+// sysProcAttr makes the child die with its parent. A separate process group shields it from the terminal's signals.
 func sysProcAttr() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }
@@ -16,8 +16,8 @@ func sysProcAttr() *syscall.SysProcAttr {
 // executable is the running program, even if its file was replaced by another version.
 const executable = "/proc/self/exe"
 
-// closeInheritedFDs closes the descriptors that C code of the parent left open. Every
-// descriptor that this process opened itself has close-on-exec set, and is kept.
+// closeInheritedFDs closes the descriptors that leaked from C code in the parent. Descriptors that this process opened
+// itself are marked close-on-exec, and stay open.
 func closeInheritedFDs() {
 	entries, err := os.ReadDir("/proc/self/fd")
 	if err != nil {

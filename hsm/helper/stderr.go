@@ -5,16 +5,16 @@ import (
 	"io"
 )
 
-// crashFilter passes on whole lines of a helper's error output, until the runtime describes
-// a crash. For a crash in C code the runtime writes registers and arguments, even with
-// GOTRACEBACK=none.
+// crashFilter forwards a helper's error output line by line, and discards everything from the start of a crash dump.
+// For a crash in C code, the runtime prints registers and arguments even with GOTRACEBACK=none, and they may contain
+// secrets.
 type crashFilter struct {
 	to         io.Writer
 	line       []byte
 	discarding bool
 }
 
-// crashDumpPrefixes are the beginnings of lines after which values follow.
+// crashDumpPrefixes identifies the lines with which a crash dump can start.
 var crashDumpPrefixes = [][]byte{[]byte("PC="), []byte("[signal "), []byte("goroutine "), []byte("runtime stack:")}
 
 func (d *crashFilter) Write(p []byte) (int, error) {

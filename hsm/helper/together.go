@@ -5,10 +5,11 @@ import (
 	"slices"
 )
 
-// maxBatchedLanes is the number of batched calls that are answered at the same time.
+// maxBatchedLanes limits how many lanes carry calls of CallTogether at the same time.
 var maxBatchedLanes = runtime.NumCPU()
 
-// releaseLane sends the waiting calls on a lane. The first of their callers then reads the answers.
+// releaseLane is called when all responses on l have been read. It either frees l, or sends a batch of queued calls
+// on it and passes it to the first of their callers, which reads the responses.
 func (p *process) releaseLane(l *lane) {
 	if !p.fillBatchOrFree(l) {
 		return
@@ -23,7 +24,8 @@ func (p *process) releaseLane(l *lane) {
 	}
 }
 
-// fillBatchOrFree gives a lane its share of the waiting calls. If there are none, the lane becomes free.
+// fillBatchOrFree moves a fair share of the queued calls into l's write buffer and returns true. If the queue is empty
+// or l is not a batched lane, it frees l and returns false.
 func (p *process) fillBatchOrFree(l *lane) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -34,7 +36,9 @@ func (p *process) fillBatchOrFree(l *lane) bool {
 			if !l.out.fits(c.request) {
 				break
 			}
-			_ = l.out.add(c.request) // a copy: a caller that leaves wipes its request
+			// Copy the request while holding p.mu, because a caller that abandons its call then wipes the request.
+			// The frame fits in the buffer, so add cannot fail.
+			_ = l.out.add(c.request)
 			l.calls = append(l.calls, c)
 		}
 		p.queue = slices.Delete(p.queue, 0, len(l.calls))
@@ -49,7 +53,7 @@ func (p *process) fillBatchOrFree(l *lane) bool {
 	return false
 }
 
-// withdraw removes a call from the queue, if it was not sent yet.
+// withdraw removes c from the queue and reports whether it was still there.
 func (p *process) withdraw(c *call) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -2,10 +2,9 @@ package helper
 
 import "runtime"
 
-// yielder makes a goroutine yield its processor every 32 calls. A goroutine that only
-// waits in the kernel and calls C looks busy to the runtime. From the tenth millisecond
-// on, the runtime takes the processor from it at every system call, and looks for more
-// such goroutines every 20 µs, which costs a tenth of a call.
+// yielder makes a goroutine yield to the scheduler every 32 calls. To the runtime, a goroutine that only blocks in the
+// kernel and calls C appears to be running continuously. After 10 ms, the runtime takes away its processor at every
+// system call, and polls for more such goroutines every 20 µs. That adds a tenth to the cost of a call.
 type yielder uint8
 
 func (y *yielder) maybeYield(force bool) {

@@ -34,7 +34,8 @@ func (b *cardBlock) Encrypt(dst, src []byte) {
 		return
 	}
 	var out []byte
-	out, b.err = b.device.executeWithKey(b.ctx, b.op, b.slot, cipherCommand(b.slot, algorithmCBCEncrypt, src[:aes.BlockSize]))
+	out, b.err = b.device.executeWithKey(b.ctx, b.op, b.slot,
+		cipherCommand(b.slot, algorithmCBCEncrypt, src[:aes.BlockSize]))
 	if b.err == nil && len(out) != aes.BlockSize {
 		b.err = b.device.fail(b.op, hsm.ErrUnsupported, "the card's answer is not an AES block")
 	}

@@ -13,24 +13,24 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// References of PINs: parameter P2.
+// A card has a user PIN and an SO-PIN (security officer's PIN). Commands select one by passing its reference as
+// parameter P2. Each wrong PIN uses up a try, and a PIN with no tries left is blocked.
 const (
 	userPIN = 0x81
 	soPIN   = 0x88
 )
 
-// pinState remembers the PIN that logged in, so that the driver can log in again when the card has
-// lost the login. It also remembers which PINs were rejected during such a login, or may have
-// been.
+// pinState retains the user PIN so that the driver can log in again after the card has lost the login. To avoid
+// wasting tries, it also tracks suspect PINs: those that the card rejected during such an automatic login, and those
+// that were sent with an unknown outcome.
 type pinState struct {
-	user         *secret.Bytes // nil: not logged in
+	user         *secret.Bytes // nil if not logged in
 	hashKey      [32]byte
-	suspect      map[[32]byte]int // by keyed hash: the tries left before the PIN was sent, or rejected
-	maxUserTries int              // of tries; -1: unknown
+	suspect      map[[32]byte]int // maps a PIN's keyed hash to the tries left before it was sent, or to pinRejected
+	maxUserTries int              // -1 (unknown) unless this Device initialised the card
 }
 
-// pinRejected marks a PIN that is certainly wrong. It is more than the tries that a card can
-// count.
+// pinRejected marks a PIN that stays suspect however many tries are left. A card reports at most 15.
 const pinRejected = 16
 
 func newPINState() pinState {
@@ -39,7 +39,7 @@ func newPINState() pinState {
 	return p
 }
 
-// dropLogin drops the login.
+// dropLogin wipes the retained PIN, which disables automatic logins. It sends nothing to the card.
 func (p *pinState) dropLogin() {
 	p.user.Wipe()
 	p.user = nil
@@ -53,8 +53,8 @@ func (p *pinState) hash(pin *secret.Bytes) (sum [32]byte) {
 	return sum
 }
 
-// checkSuspect reports whether a PIN must not be sent, given the number of tries left. A PIN that was
-// sent but not answered may be sent again if it has cost no try.
+// checkSuspect reports whether pin is suspect and must not be sent. left is the current number of tries. If that
+// shows that an attempt with an unknown outcome did not use up a try, checkSuspect clears the suspicion.
 func (p *pinState) checkSuspect(pin *secret.Bytes, left int) bool {
 	pinHash := p.hash(pin)
 	before, suspect := p.suspect[pinHash]
@@ -65,19 +65,19 @@ func (p *pinState) checkSuspect(pin *secret.Bytes, left int) bool {
 	return suspect
 }
 
-// markSuspect notes a PIN as suspect before it is sent. settle handles the answer.
+// markSuspect marks a PIN that is about to be sent. The caller then passes the result to recordOutcome.
 func (p *pinState) markSuspect(pin *secret.Bytes, left int) (pinHash [32]byte) {
 	pinHash = p.hash(pin)
-	if left < 0 { // then it stays suspect, whatever the count
+	if left < 0 { // without a count to compare with, checkSuspect must not clear the suspicion
 		left = pinRejected
 	}
 	p.suspect[pinHash] = left
 	return pinHash
 }
 
-// recordOutcome clears the suspicion if the card has answered, whatever the answer: loginAgain notes a
-// rejected PIN again. Without an answer, the PIN may have been rejected. Then it stays suspect,
-// and the login is dropped.
+// recordOutcome clears the mark of markSuspect if err shows a definite outcome, even a rejection (loginAgain marks a
+// rejected PIN again). If the outcome is unknown, the PIN may have been rejected, so it stays suspect and the login
+// is dropped.
 func (p *pinState) recordOutcome(pinHash [32]byte, err error) {
 	var hsmErr *hsm.Error
 	if err == nil || errors.As(err, &hsmErr) || errors.Is(err, ErrReset) {
@@ -90,12 +90,12 @@ func (p *pinState) recordOutcome(pinHash [32]byte, err error) {
 // clearSuspect clears the suspicion of a PIN that was just set.
 func (p *pinState) clearSuspect(pin *secret.Bytes) { delete(p.suspect, p.hash(pin)) }
 
-// verifyCommand returns the command that checks a PIN. With nil data it asks how many tries are left.
+// verifyCommand returns the VERIFY command, which checks a PIN. With nil data, it queries the number of tries left.
 func verifyCommand(reference byte, data []byte) apdu {
 	return apdu{instruction: 0x20, p2: reference, data: data}
 }
 
-// sendSecrets calls f with the joined bytes of the secrets, and wipes the bytes afterwards.
+// sendSecrets calls send with the concatenation of parts, and then wipes that copy.
 func sendSecrets(send func(data []byte) ([]byte, status, error), parts ...*secret.Bytes) (status, error) {
 	var data []byte
 	n := 0
@@ -111,14 +111,16 @@ func sendSecrets(send func(data []byte) ([]byte, status, error), parts ...*secre
 	return word, err
 }
 
-// errTransportPIN means that nobody has set the PIN yet. The card reports nothing else about it.
+// errTransportPIN means that the card still has the temporary PIN that its owner must replace before use. The card
+// does not report the tries of such a PIN.
 var errTransportPIN = fmt.Errorf("%w: the PIN is still the transport PIN", hsm.ErrUnsupported)
 
-// errPublicKeyAuth means that the PIN alone does not log in.
-var errPublicKeyAuth = fmt.Errorf("%w: the card wants an authentication by public keys in addition to the PIN", hsm.ErrUnsupported)
+// errPublicKeyAuth means that a login requires public-key authentication as well as the PIN.
+var errPublicKeyAuth = fmt.Errorf("%w: the card wants an authentication by public keys in addition to the PIN",
+	hsm.ErrUnsupported)
 
-// hasNoPIN reports whether this answer about the user PIN means that the card has none. Firmware 1
-// answers as for a transport PIN, but has no SO-PIN either.
+// hasNoPIN reports whether word, the response to a query of the user PIN, means that the card has no PIN. A blank
+// card with firmware 1 responds as if it had a transport PIN, and is recognised by having no SO-PIN.
 func (d *Device) hasNoPIN(ctx context.Context, op string, word status, send sendFunc) (bool, error) {
 	if word != statusInvalid {
 		return word == statusNotFound, nil
@@ -127,7 +129,7 @@ func (d *Device) hasNoPIN(ctx context.Context, op string, word status, send send
 	return word == statusNotFound, err
 }
 
-// triesLeft asks how many tries a PIN has; -1: somebody is logged in with it.
+// triesLeft queries how many tries a PIN has left. It returns -1 if the card is logged in with that PIN.
 func (d *Device) triesLeft(ctx context.Context, op string, reference byte, send sendFunc) (int, error) {
 	_, word, err := send(ctx, op, verifyCommand(reference, nil))
 	if err != nil {
@@ -157,8 +159,8 @@ func (d *Device) triesLeft(ctx context.Context, op string, reference byte, send 
 	return 0, d.statusError(op, word)
 }
 
-// logOutAndReadTries is left for the user PIN. While somebody is logged in, the card hides the count, so
-// count logs out first.
+// logOutAndReadTries returns how many tries the user PIN has left. A card does not report this while it is logged
+// in, so any login on the card is first ended by selecting the application.
 func (d *Device) logOutAndReadTries(ctx context.Context, op string) (int, error) {
 	left, err := d.triesLeft(ctx, op, userPIN, d.sendWithRetry)
 	if err != nil || left >= 0 {
@@ -170,13 +172,17 @@ func (d *Device) logOutAndReadTries(ctx context.Context, op string) (int, error)
 	return d.triesLeft(ctx, op, userPIN, d.sendOnce)
 }
 
-// suspectPINError returns the error for a PIN that is held.
+// suspectPINError returns the error for a PIN that was not sent because it is suspect.
 func (d *Device) suspectPINError(op string, left int) error {
-	return d.fail(op, &hsm.PINError{Left: left}, "the card rejected this PIN when it was logged in again, so it was not sent again")
+	return d.fail(op, &hsm.PINError{Left: left},
+		"the card rejected this PIN when it was logged in again, so it was not sent again")
 }
 
-// Login sends the user PIN once. The PIN is kept in locked memory until Close or a permanent
-// logout, so that the driver can log in again when the card has lost the login.
+// Login logs in with the user PIN, which it sends at most once. The PIN is retained in locked memory until Close or
+// a permanent logout, so that the driver can log in again if the card loses the login.
+//
+// Login returns an [hsm.PINError] without sending the PIN if the card rejected it during an automatic login, or if
+// an earlier attempt with an unknown outcome appears to have used up a try.
 func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	const op = "login"
 	done, err := d.begin(ctx, op)
@@ -199,10 +205,13 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	return d.verifyUserPIN(ctx, op, pin, left)
 }
 
-// verifyUserPIN sends the user PIN exactly once. left is the number of tries left.
+// verifyUserPIN sends the user PIN, without retrying, and retains a copy if the card accepts it. left is the number
+// of tries before this attempt.
 func (d *Device) verifyUserPIN(ctx context.Context, op string, pin *secret.Bytes, left int) error {
 	pinHash := d.pins.markSuspect(pin, left)
-	word, err := sendSecrets(func(data []byte) ([]byte, status, error) { return d.sendOnce(ctx, op, verifyCommand(userPIN, data)) }, pin)
+	word, err := sendSecrets(func(data []byte) ([]byte, status, error) {
+		return d.sendOnce(ctx, op, verifyCommand(userPIN, data))
+	}, pin)
 	if err == nil {
 		err = d.pinStatusError(op, word, false)
 	}
@@ -215,20 +224,21 @@ func (d *Device) verifyUserPIN(ctx context.Context, op string, pin *secret.Bytes
 	return nil
 }
 
-// pinStatusError turns a card's answer to a PIN into an error.
+// pinStatusError converts the status of a command that checked a PIN to an error, or to nil on success.
+// so specifies that the PIN was the SO-PIN.
 func (d *Device) pinStatusError(op string, word status, so bool) error {
 	if left, counted := word.tries(); counted {
 		return d.fail(op, &hsm.PINError{SO: so, Left: left}, "")
 	}
-	if word == statusBlocked { // it was not blocked before, so this was the last try
+	if word == statusBlocked { // the PIN was not blocked before, so this was its last try
 		return d.fail(op, &hsm.PINError{SO: so, Left: 0}, "")
 	}
 	return d.statusError(op, word)
 }
 
-// loginAgain logs in with the last accepted PIN, if there was a login. It never spends the last
-// try. If the card rejects the PIN, it was changed elsewhere, and it is not sent again. The
-// error then wraps both hsm.ErrNotLoggedIn and the *hsm.PINError.
+// loginAgain logs in with the retained PIN, if there is one. It never uses the last try. If the card rejects the PIN,
+// another program has changed it, so loginAgain marks it as rejected. The error then wraps both hsm.ErrNotLoggedIn
+// and an *hsm.PINError.
 func (d *Device) loginAgain(ctx context.Context, op string) error {
 	pin := d.pins.user
 	if pin == nil {
@@ -240,9 +250,10 @@ func (d *Device) loginAgain(ctx context.Context, op string) error {
 	}
 	if left >= 0 && left <= lastTry {
 		d.pins.dropLogin()
-		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("the card has lost the login, and %s left: log in by hand", words.Count(left, "try is", "tries are")))
+		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf(
+			"the card has lost the login, and %s left: log in by hand", words.Count(left, "try is", "tries are")))
 	}
-	sent := pin.Clone()
+	sent := pin.Clone() // verifyUserPIN may wipe d.pins.user
 	defer sent.Wipe()
 	err = d.verifyUserPIN(ctx, op, sent, left)
 	var pinErr *hsm.PINError

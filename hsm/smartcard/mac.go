@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// CMAC returns the 16-byte AES-CMAC of a message. For an empty message it is computed here,
-// since it is unknown how a card answers an empty command.
+// CMAC returns the 16-byte AES-CMAC of message. It is unknown how cards respond to a CMAC command without data, so
+// the driver computes the CMAC of an empty message itself, using the card to encrypt single blocks.
 func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
 	const op = "CMAC"
 	done, block, err := d.beginSymmetric(ctx, op, slot, len(message), d.Capabilities().MaxCMAC)
@@ -32,7 +32,7 @@ func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byt
 	return mac, err
 }
 
-// Random returns n bytes from the card's generator.
+// Random returns n bytes from the card's random number generator. n must not exceed [hsm.MaxRandom].
 func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	const op = "random"
 	done, err := d.beginLoggedIn(ctx, op)
@@ -46,16 +46,17 @@ func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	case n > hsm.MaxRandom:
 		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", hsm.MaxRandom))
 	}
-	chunkSize := min(readChunkSize, d.options.Answer-2)
+	chunkSize := min(readChunkSize, d.options.Answer-2) // two bytes for the status word
 	out := make([]byte, 0, n)
 	for len(out) < n {
 		want := min(chunkSize, n-len(out))
-		data, err := d.execute(ctx, op, apdu{instruction: 0x84, expected: want, readOnly: true})
+		data, err := d.execute(ctx, op, apdu{instruction: 0x84, expected: want, readOnly: true}) // GET CHALLENGE
 		if err != nil {
 			return nil, err
 		}
 		if len(data) != want {
-			return nil, d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("the card gave %d random bytes of %d", len(data), want))
+			return nil, d.fail(op, hsm.ErrUnsupported,
+				fmt.Sprintf("the card gave %d random bytes of %d", len(data), want))
 		}
 		out = append(out, data...)
 	}

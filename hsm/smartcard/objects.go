@@ -10,8 +10,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
-// List reads every key from the card, with three exchanges or more for each. After the keys it lists
-// the certificates and data of other programs.
+// A card stores up to two files with each key: a PKCS #15 description, which has the label and size, and a certificate
+// file, which has the public key. The latter holds an X.509 certificate, or a card verifiable (CV) certificate or
+// certificate request (see package cvc).
+
+// List returns the card's keys, followed by the certificates and data objects of other programs. It reads each key's
+// files from the card, which takes several commands per key. It also computes missing public keys, and repairs the
+// files that an interrupted Generate or Unwrap left incomplete.
 func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 	const op = "list"
 	done, err := d.beginLoggedIn(ctx, op)
@@ -41,8 +46,8 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 	return append(objects, others...), err
 }
 
-// Peek lists the same objects as List, without a login, and the keys as their files describe them. It
-// computes no missing public keys and completes no files.
+// Peek lists the same objects as [Device.List], but does not require a login. It reports keys as their files describe
+// them, without computing missing public keys or repairing files.
 func (d *Device) Peek(ctx context.Context) ([]hsm.Object, error) {
 	const op = "peek"
 	done, err := d.begin(ctx, op)
@@ -66,7 +71,7 @@ func (d *Device) Peek(ctx context.Context) ([]hsm.Object, error) {
 	return append(objects, others...), err
 }
 
-// peekKey reads the files about a key, without checking them.
+// peekKey describes a key from its files alone, without checking that they match the private key.
 func (d *Device) peekKey(ctx context.Context, op string, slot hsm.Slot, all inventory) (hsm.Object, error) {
 	contents := map[int][]byte{}
 	for _, prefix := range []int{prefixDescription, prefixPublic} {
@@ -79,7 +84,9 @@ func (d *Device) peekKey(ctx context.Context, op string, slot hsm.Slot, all inve
 		}
 	}
 	described, _ := parseDescription(contents[prefixDescription])
-	object := hsm.Object{Slot: slot, Type: keyTypeBySize(described.family, described.bits), Attributes: described.attributes(slot)}
+	object := hsm.Object{
+		Slot: slot, Type: keyTypeBySize(described.family, described.bits), Attributes: described.attributes(slot),
+	}
 	object.ID, object.Public = described.id, parsePublicKeyFile(contents[prefixPublic])
 	object.Type = inferKeyType(object, contents[prefixPublic])
 	var err error
@@ -87,8 +94,9 @@ func (d *Device) peekKey(ctx context.Context, op string, slot hsm.Slot, all inve
 	return object, err
 }
 
-// inferKeyType returns the type of a key with these files. A description has the size of a curve and
-// not its name, so the type of an EC key is unknown without its public half.
+// inferKeyType returns a key's type, given what was parsed from its files and the content of its certificate file.
+// Without a public key, it returns "" (unknown) for an EC key, whose description has the curve's size but not its
+// name, and for a key with an unsupported certificate.
 func inferKeyType(described hsm.Object, certificate []byte) hsm.KeyType {
 	switch {
 	case described.Public != nil:
@@ -118,8 +126,8 @@ func (d *Device) lookupKey(ctx context.Context, op string, slot hsm.Slot) (hsm.O
 	return object, err
 }
 
-// readKey reads the card's files about a key. If another program made the key, its kind may be
-// unknown; its Type is empty then.
+// readKey describes a key from its files, and tries to compute the public key if it is missing. Type is empty if it
+// cannot be determined, which can happen for a key that another program created.
 func (d *Device) readKey(ctx context.Context, op string, slot hsm.Slot, all inventory) (hsm.Object, error) {
 	object := hsm.Object{Slot: slot}
 	var described description
@@ -155,18 +163,20 @@ func (d *Device) readKey(ctx context.Context, op string, slot hsm.Slot, all inve
 	return object, err
 }
 
-// recoverMissingPublicKey computes the public half of a key pair if no file has it completely. It completes the
-// files after an interrupted Unwrap of this driver, but does not write to the files of other
-// programs. It returns nil if the public half cannot be computed, for example because the key
-// may not sign.
-func (d *Device) recoverMissingPublicKey(ctx context.Context, op string, slot hsm.Slot, described description, content []byte) (public crypto.PublicKey, err error) {
+// recoverMissingPublicKey computes a public key that could not be taken from content, the key's certificate file.
+// It completes the files after an interrupted Unwrap of this driver, but does not write to the files of other
+// programs. It returns nil, nil if the public key cannot be computed, for example because the key is not allowed
+// to sign.
+func (d *Device) recoverMissingPublicKey(
+	ctx context.Context, op string, slot hsm.Slot, described description, content []byte,
+) (public crypto.PublicKey, err error) {
 	switch {
 	case described.isUnfinished(slot):
 		public, err = d.completeKeyPair(ctx, op, slot, described.family, described.attributes(slot))
 		if isCause(err, hsm.ErrFull) { // the files stay incomplete
 			public, err = d.recoverPublicKey(ctx, op, slot, described.family, nil)
 		}
-	case startsWithTLV(content) && !isCVCertificate(content): // an unsupported kind of certificate, or a forged one
+	case startsWithTLV(content) && !isCVCertificate(content): // an unsupported or forged certificate
 		return nil, nil
 	default:
 		public, err = d.recoverPublicKey(ctx, op, slot, described.family, nil)
@@ -177,7 +187,8 @@ func (d *Device) recoverMissingPublicKey(ctx context.Context, op string, slot hs
 	return public, err
 }
 
-// startsWithTLV reports whether a file is neither empty nor truncated.
+// startsWithTLV reports whether a file starts with a complete tag-length-value element, and so is neither empty nor
+// truncated.
 func startsWithTLV(content []byte) bool {
 	_, _, err := cvc.Take(content)
 	return err == nil
@@ -189,16 +200,15 @@ func isCV(content []byte) bool {
 	return err == nil
 }
 
-// isCVCertificate reports whether a file begins with a CV certificate. An issuer has signed it, who is
-// unknown here, so it proves nothing about the public key.
+// isCVCertificate reports whether a file begins with a CV certificate. The driver does not know the issuer and cannot
+// verify the signature, so the certificate proves nothing about the public key.
 func isCVCertificate(content []byte) bool {
 	_, _, err := cvc.ParseCertificate(content)
 	return err == nil
 }
 
-// parsePublicKeyFile returns the public key from an X.509 certificate, or from a request that the key
-// itself has signed. Certificates of issuers may follow. It returns nil for anything else, and for
-// unsupported kinds of key.
+// parsePublicKeyFile returns the public key from an X.509 certificate or a self-signed CV request, which may be
+// followed by the issuers' certificates. It returns nil for other content and for unsupported key types.
 func parsePublicKeyFile(content []byte) crypto.PublicKey {
 	if request, _, err := cvc.Parse(content); err == nil {
 		if request.Check(request.Public) != nil {
@@ -217,7 +227,8 @@ func parsePublicKeyFile(content []byte) crypto.PublicKey {
 	return certificate.PublicKey
 }
 
-// Delete empties a slot: the key first, then the files about it.
+// Delete deletes the key in slot, and then the key's files. It also accepts the slot of a certificate or data object,
+// as reported by [Device.List].
 func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
 	const op = "delete"
 	done, err := d.beginLoggedIn(ctx, op)

@@ -10,12 +10,12 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// Other programs keep certificates and data in files of a card. They are lost when the card is
-// initialised, so they are listed like keys. Their slot is the identifier of the file, which is
-// greater than that of any key.
+// Foreign objects are the certificates and data that other programs store in a card's files. They are lost when the
+// card is initialised, so the driver lists them along with the keys. The slot of such an object is its file
+// identifier, which is greater than any key's slot. The high byte of an identifier, its prefix, is the kind of file.
+// The low byte links the file to its description or key.
 
-// foreignFileKinds has, for the first byte of such a file's identifier, what the file is and the first byte
-// of the file that describes it.
+// foreignFileKinds maps the prefix of a foreign object's file to the object's type and the prefix of its description.
 var foreignFileKinds = map[int]struct {
 	name  hsm.KeyType
 	about int
@@ -26,8 +26,8 @@ var foreignFileKinds = map[int]struct {
 	prefixSecretData: {"data", prefixDataDescription},
 }
 
-// listForeignObjects lists the certificates and data of other programs. A certificate that belongs to a key in the
-// card is part of that key.
+// listForeignObjects lists the certificates and data of other programs. It omits the certificate of a key that is in
+// the card, which is reported with that key.
 func (d *Device) listForeignObjects(ctx context.Context, op string, all inventory) (objects []hsm.Object, err error) {
 	files := maps.Clone(all.files)
 	for descriptionID := range all.files {
@@ -50,7 +50,7 @@ func (d *Device) listForeignObjects(ctx context.Context, op string, all inventor
 				return nil, err
 			}
 			if _, ours := parseJournal(content); ours || id>>8 == prefixPublic && (!startsWithTLV(content) || isCV(content)) {
-				continue // left by a key that was deleted
+				continue // this driver's journal, or a leftover of a deleted key
 			}
 		}
 		object := hsm.Object{Slot: hsm.Slot(id), Type: kind.name}
@@ -69,9 +69,11 @@ func (d *Device) listForeignObjects(ctx context.Context, op string, all inventor
 	return objects, nil
 }
 
-// describedFiles returns the existing files to which the description in the file about may belong, apart from the
-// certificate of a key. Some firmware enumerates only the descriptions, so files that are not listed are probed.
-func (d *Device) describedFiles(ctx context.Context, op string, descriptionID int, all inventory) (found []int, _ error) {
+// describedFiles returns the existing files to which a description may belong, except for the certificate of a key.
+// Some firmware enumerates only the descriptions, so files that are not listed are probed.
+func (d *Device) describedFiles(
+	ctx context.Context, op string, descriptionID int, all inventory,
+) (found []int, _ error) {
 	slot := hsm.Slot(descriptionID & 0xFF)
 	for _, prefix := range []int{prefixCACert, prefixPublic, prefixData, prefixSecretData} {
 		id := fileID(prefix, slot)
@@ -82,6 +84,7 @@ func (d *Device) describedFiles(ctx context.Context, op string, descriptionID in
 			found = append(found, id)
 			continue
 		}
+		// Probe with a READ BINARY of one byte at offset 0.
 		probe := apdu{instruction: 0xB1, p1: byte(prefix), p2: byte(slot), data: []byte{0x54, 2, 0, 0}, expected: 1}
 		_, word, err := d.sendWithRetry(ctx, op, probe)
 		if err != nil {
@@ -97,8 +100,8 @@ func (d *Device) describedFiles(ctx context.Context, op string, descriptionID in
 	return found, nil
 }
 
-// readKeyCertificate returns the X.509 certificate that is stored with a key, or nil. content is that of the key's
-// certificate file if the card lists the file. Otherwise the file is read here, because some firmware hides it.
+// readKeyCertificate returns the X.509 certificate that is stored with a key, or nil. If the card lists the key's
+// certificate file, the caller passes its content. Otherwise the file is read here, because some firmware hides it.
 func (d *Device) readKeyCertificate(
 	ctx context.Context, op string, key hsm.Object, all inventory, content []byte,
 ) (_ *hsm.StoredCertificate, err error) {
@@ -122,8 +125,8 @@ func extractX509(content []byte) []byte {
 	return nil
 }
 
-// InspectKey reads a key's certificate, and its control information. That has a use counter as the data object 90
-// in A5, where the vendor's scripts read it. A card that refuses to select the key shows no counter.
+// InspectKey returns a key's X.509 certificate, if any, and reports whether the key has a use counter, which limits
+// its number of operations. If the card refuses to select the key, no counter is reported.
 func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (details hsm.KeyDetails, _ error) {
 	const op = "inspect"
 	done, err := d.begin(ctx, op)
@@ -136,7 +139,11 @@ func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (details hsm.Key
 		return details, err
 	}
 	details.Certificate = extractX509(content)
-	value, _, err := d.sendWithRetry(ctx, op, apdu{instruction: 0xA4, p2: 4, data: []byte{prefixKey, byte(slot)}, expected: 256})
+
+	// SELECT returns the key's control information (tag 62). The vendor's scripts read the counter from tag 90 inside
+	// tag A5. A value of all ones means that there is no limit.
+	value, _, err := d.sendWithRetry(ctx, op,
+		apdu{instruction: 0xA4, p2: 4, data: []byte{prefixKey, byte(slot)}, expected: 256})
 	for _, tag := range []uint32{0x62, 0xA5, 0x90} {
 		fields, _ := cvc.Split(value)
 		value, _ = cvc.Find(fields, tag)
@@ -159,12 +166,12 @@ func parseObjectLabel(description []byte) string {
 	if err != nil {
 		return ""
 	}
-	label, _ := cvc.Find(fields, 0x0C)
+	label, _ := cvc.Find(fields, 0x0C) // UTF8String
 	return string(label)
 }
 
-// deleteForeignObject deletes a file that others lists, or the X.509 certificate of a key. It then deletes the file's
-// description, unless another file shares it: some firmware would no longer reveal that file.
+// deleteForeignObject deletes a foreign object or the X.509 certificate of a key. It then deletes the description,
+// unless another file shares it: with some firmware, that file could no longer be found.
 func (d *Device) deleteForeignObject(ctx context.Context, op string, slot hsm.Slot) error {
 	id := int(slot)
 	kind, known := foreignFileKinds[id>>8]

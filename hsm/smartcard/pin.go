@@ -7,8 +7,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Tries reports how many wrong PINs are left, without spending one. For a transport PIN the
-// card does not report it: -1.
+// Tries reports how many tries each PIN has left, without using one. A count is -1 if it is unknown, as it is for a
+// transport PIN (a temporary PIN that the owner has yet to replace).
 func (d *Device) Tries(ctx context.Context) (hsm.PINTries, error) {
 	const op = "tries"
 	done, err := d.begin(ctx, op)
@@ -23,7 +23,7 @@ func (d *Device) Tries(ctx context.Context) (hsm.PINTries, error) {
 		tries.User = -1
 	case err != nil:
 		return hsm.PINTries{}, err
-	case tries.User < 0: // logged in: the maximum, which may be unknown
+	case tries.User < 0: // a successful login has reset the count to the maximum, which may be unknown
 		tries.User = d.pins.maxUserTries
 	}
 	tries.SO, err = d.triesLeft(ctx, op, soPIN, d.sendWithRetry)
@@ -36,7 +36,7 @@ func (d *Device) Tries(ctx context.Context) (hsm.PINTries, error) {
 	return tries, nil
 }
 
-// ChangePIN replaces the user PIN. A wrong old one costs a try and logs out.
+// ChangePIN replaces the user PIN. If old is wrong, a try is used up and the Device is logged out.
 func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change PIN"
 	done, err := d.begin(ctx, op)
@@ -56,10 +56,10 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 		return d.suspectPINError(op, left)
 	}
 	wasLoggedIn := d.pins.user != nil
-	d.pins.dropLogin() // also if the outcome is unknown: then neither PIN is sent automatically
+	d.pins.dropLogin() // if the outcome turns out to be unknown, neither PIN may be sent automatically
 	pinHash := d.pins.markSuspect(old, left)
 	word, err := sendSecrets(func(data []byte) ([]byte, status, error) {
-		return d.sendOnce(ctx, op, apdu{instruction: 0x24, p2: userPIN, data: data})
+		return d.sendOnce(ctx, op, apdu{instruction: 0x24, p2: userPIN, data: data}) // CHANGE REFERENCE DATA
 	}, old, new)
 	if err == nil {
 		err = d.pinStatusError(op, word, false)
@@ -75,7 +75,7 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	return nil
 }
 
-// UnblockPIN sets a new user PIN with full tries, and logs out.
+// UnblockPIN uses the SO-PIN (security officer's PIN) to set a new user PIN and reset its tries. It logs out.
 func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 	const op = "unblock PIN"
 	done, err := d.begin(ctx, op)
@@ -102,20 +102,20 @@ func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 	}
 	d.pins.dropLogin()
 	word, err := sendSecrets(func(data []byte) ([]byte, status, error) {
-		return d.sendOnce(ctx, op, apdu{instruction: 0x2C, p2: userPIN, data: data})
+		return d.sendOnce(ctx, op, apdu{instruction: 0x2C, p2: userPIN, data: data}) // RESET RETRY COUNTER
 	}, raw, new)
 	if err != nil {
 		return err
 	}
-	if err := d.checkSOPINStatus(ctx, op, word, left, false); err != nil {
+	if err := d.checkSOPINStatus(ctx, op, word, left, false /* initialise */); err != nil {
 		return err
 	}
 	d.pins.clearSuspect(new)
 	return nil
 }
 
-// ChangeSOPIN replaces the SO-PIN. The keys and the user PIN stay. A wrong old SO-PIN
-// permanently costs a try.
+// ChangeSOPIN replaces the SO-PIN, without affecting the keys or the user PIN. If old is wrong, a try is used up
+// permanently.
 func (d *Device) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change SO-PIN"
 	done, err := d.begin(ctx, op)
@@ -137,18 +137,20 @@ func (d *Device) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 		return d.fail(op, hsm.ErrSOPINBlocked, "")
 	}
 	word, err := sendSecrets(func(data []byte) ([]byte, status, error) {
-		return d.sendOnce(ctx, op, apdu{instruction: 0x24, p2: soPIN, data: data})
+		return d.sendOnce(ctx, op, apdu{instruction: 0x24, p2: soPIN, data: data}) // CHANGE REFERENCE DATA
 	}, from, to)
 	if err != nil {
 		return err
 	}
-	return d.checkSOPINStatus(ctx, op, word, left, false)
+	return d.checkSOPINStatus(ctx, op, word, left, false /* initialise */)
 }
 
-// checkSOPINStatus turns the answer of a card that is not blank to an SO-PIN into an error. before is
-// the number of tries that were left, or -1 if unknown. Not every command has a known status
-// for a wrong SO-PIN, so the number of tries decides. If that cannot be read or has grown, the
-// outcome is unknown.
+// checkSOPINStatus converts the status of a command that sent the SO-PIN to an error, or to nil on success. The card
+// must not be blank. before is the number of tries before the command, or -1 if unknown, and initialise specifies
+// that the command was INITIALIZE.
+//
+// The status for a wrong SO-PIN is not known for every command, so an ambiguous status is resolved by reading the
+// number of tries again. If that cannot be read or has grown, the outcome is unknown.
 func (d *Device) checkSOPINStatus(ctx context.Context, op string, word status, before int, initialise bool) error {
 	if _, counted := word.tries(); word == statusOK || word == statusBlocked || counted {
 		return d.pinStatusError(op, word, true)
@@ -160,9 +162,11 @@ func (d *Device) checkSOPINStatus(ctx context.Context, op string, word status, b
 	case isContextError(err):
 		return err
 	case err != nil:
-		return d.outcomeUnknown(op, fmt.Errorf("the card answered with %v, and its SO-PIN's tries cannot be read: %v", word, err))
+		return d.outcomeUnknown(op,
+			fmt.Errorf("the card answered with %v, and its SO-PIN's tries cannot be read: %v", word, err))
 	case left < 0 || left > before:
-		return d.outcomeUnknown(op, fmt.Errorf("the card answered with %v, and its SO-PIN's tries went from %d to %d", word, before, left))
+		return d.outcomeUnknown(op,
+			fmt.Errorf("the card answered with %v, and its SO-PIN's tries went from %d to %d", word, before, left))
 	case left < before || wrong:
 		return d.fail(op, &hsm.PINError{SO: true, Left: left}, "the card answered with "+word.String())
 	}

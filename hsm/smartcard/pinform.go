@@ -12,7 +12,8 @@ const (
 	maxPIN = 16
 )
 
-// PINRules are the rules of every card for the form of its PINs.
+// PINRules validates the format of PINs without a card. A user PIN has 6 to 16 bytes, and an SO-PIN has 16
+// hexadecimal digits.
 var PINRules hsm.PINRules = pinRules{}
 
 type pinRules struct{}
@@ -33,10 +34,10 @@ func (pinRules) CheckSOPIN(soPIN *hsm.Secret) error {
 	return nil
 }
 
-// CheckPIN applies [PINRules].
+// CheckPIN validates the format of a user PIN against [PINRules]. It sends nothing to the card.
 func (d *Device) CheckPIN(pin *hsm.Secret) error { return PINRules.CheckPIN(pin) }
 
-// CheckSOPIN applies [PINRules].
+// CheckSOPIN validates the format of an SO-PIN against [PINRules]. It sends nothing to the card.
 func (d *Device) CheckSOPIN(soPIN *hsm.Secret) error { return PINRules.CheckSOPIN(soPIN) }
 
 const soPINFormat = "an SO-PIN has 16 hexadecimal digits"
@@ -45,8 +46,9 @@ var pinFormat = fmt.Sprintf("a PIN has %d to %d characters", minPIN, maxPIN)
 
 func validPINLength(pin *hsm.Secret) bool { return pin.Len() >= minPIN && pin.Len() <= maxPIN }
 
-// pinFormatError returns the error for a user PIN of another length, and soPINFormatError that for an SO-PIN.
 func (d *Device) pinFormatError(op string) error { return d.fail(op, hsm.ErrBadPINFormat, pinFormat) }
+
+// soPINFormatError returns the error for a malformed SO-PIN.
 func (d *Device) soPINFormatError(op string) error {
 	return d.fail(op, hsm.ErrBadPINFormat, soPINFormat)
 }

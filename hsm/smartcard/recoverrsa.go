@@ -10,8 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// recoverRSA returns the expected key if that reverses f, the private operation. Otherwise it finds n as the
-// greatest common divisor of the numbers f(a) f(b) - f(a b), and searches for e.
+// recoverRSA computes the public key (n, e) from the private operation f(x) = x^d mod n. It returns expected if that
+// key maps f(2) back to 2. Otherwise it finds n as the greatest common divisor of several numbers f(a)*f(b) - f(a*b),
+// each of which is a multiple of n, and then searches for e.
 func (d *Device) recoverRSA(ctx context.Context, op string, slot hsm.Slot,
 	expected crypto.PublicKey) (crypto.PublicKey, error) {
 	private, size, err := d.privateOperation(ctx, op, slot)
@@ -56,14 +57,15 @@ func isRootOfTwo(root *big.Int, e int, n *big.Int) bool {
 	return e > 1 && new(big.Int).Exp(root, big.NewInt(int64(e)), n).Cmp(big.NewInt(2)) == 0
 }
 
-// findExponent returns the e below 2^31 with root^e = 2 (mod n). For an uncommon one it uses baby-step giant-step:
-// e = i*step - j if root^(i*step) = 2 root^j. That takes up to 100,000 multiplications, and no use of the card.
+// findExponent returns the e below 2^31 for which root^e = 2 (mod n). If that is not 65537, it uses the baby-step
+// giant-step algorithm: e = i*step - j if root^(i*step) = 2*root^j. The search takes up to 100,000 multiplications
+// and does not use the card.
 func findExponent(root, n *big.Int) (e int, found bool) {
 	const common, step, limit = 65537, 1 << 15, 1 << 31
 	if isRootOfTwo(root, common, n) {
 		return common, true
 	}
-	steps, x := make(map[uint64]int64, step), big.NewInt(2) // j by the lowest bits of 2 root^j
+	steps, x := make(map[uint64]int64, step), big.NewInt(2) // maps the low 64 bits of 2*root^j to j
 	low, mask := new(big.Int), new(big.Int).SetUint64(math.MaxUint64)
 	for j := range int64(step) {
 		steps[low.And(x, mask).Uint64()] = j
@@ -80,8 +82,8 @@ func findExponent(root, n *big.Int) (e int, found bool) {
 	return 0, false
 }
 
-// removeSmallFactors removes small prime factors from a multiple of a modulus. The modulus has none,
-// but the multiples often share some: every second multiple is even.
+// removeSmallFactors divides n, a multiple of a modulus, by its small prime factors. The modulus has none, but its
+// multiples often share some: every second multiple is even.
 func removeSmallFactors(n *big.Int) {
 	if n.Sign() == 0 {
 		return
@@ -95,9 +97,11 @@ func removeSmallFactors(n *big.Int) {
 	}
 }
 
-// privateOperation finds the size of an RSA key in bytes. It returns the key's private
-// operation for small numbers, which caches its results.
-func (d *Device) privateOperation(ctx context.Context, op string, slot hsm.Slot) (func(int64) (*big.Int, error), int, error) {
+// privateOperation returns a function that applies the RSA private key in slot to a small number and caches the
+// result. It also returns the key's size in bytes, which it finds by trying inputs of each supported size.
+func (d *Device) privateOperation(
+	ctx context.Context, op string, slot hsm.Slot,
+) (func(int64) (*big.Int, error), int, error) {
 	cache := map[int64]*big.Int{}
 	command := func(number int64, size int) apdu {
 		return signCommand(slot, algorithmRSARaw, big.NewInt(number).FillBytes(make([]byte, size)))
@@ -105,7 +109,7 @@ func (d *Device) privateOperation(ctx context.Context, op string, slot hsm.Slot)
 	detail := "this RSA key does not work without padding, whatever its size: " + readerHint
 	for _, size := range []int{256, 128, 384, 512} {
 		out, word, err := d.sendWithRetry(ctx, op, command(2, size))
-		if isCause(err, hsm.ErrTooLarge) { // for the reader; the key may be smaller
+		if isCause(err, hsm.ErrTooLarge) { // too large for the reader, but the key may be smaller
 			detail = "the reader carries too little to use this RSA key: use another reader, or another device"
 			continue
 		}
@@ -114,7 +118,7 @@ func (d *Device) privateOperation(ctx context.Context, op string, slot hsm.Slot)
 		}
 		// A card may leave out leading zeros, but never more than maxZeros of them.
 		if word != statusOK || len(out) > size || len(out) < size-maxZeros {
-			continue // another size
+			continue // the key has a different size
 		}
 		cache[2] = new(big.Int).SetBytes(out)
 		return func(number int64) (*big.Int, error) {

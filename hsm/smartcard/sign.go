@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/rsapad"
 )
 
+// These identifiers select the algorithm in parameter P2 of the SIGN and DECIPHER commands.
 const (
 	algorithmRSARaw     = 0x20
 	algorithmRSADecrypt = 0x21
@@ -23,17 +24,19 @@ const (
 	algorithmECDH       = 0x80
 )
 
-// hashAvailable reports whether h is a hash that this program has.
+// hashAvailable reports whether h is a valid hash that is linked into this program.
 func hashAvailable(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && h.Available() }
 
 func signCommand(slot hsm.Slot, algorithm byte, input []byte) apdu {
-	return apdu{class: 0x80, instruction: 0x68, p1: byte(slot), p2: algorithm, data: input, expected: anyLength, readOnly: true}
+	return apdu{
+		class: 0x80, instruction: 0x68, p1: byte(slot), p2: algorithm, data: input, expected: anyLength, readOnly: true,
+	}
 }
 
-// ecdsaCommand returns the command for an ECDSA signature. ECDSA ignores the part of a digest that is
-// longer than the curve's field (FIPS 186-5, section 6.4.1), but a card may not know that. A
-// card may also refuse a digest that is shorter than SHA-1's, so it is padded with leading
-// zeros, which do not change the signature.
+// ecdsaCommand returns the command for an ECDSA signature. It adjusts the digest in two ways that do not affect the
+// signature. A digest longer than the curve's field is truncated, as ECDSA specifies (FIPS 186-5, section 6.4.1),
+// because a card may not do so. A digest shorter than SHA-1's is padded with leading zeros, because a card may
+// reject it.
 func ecdsaCommand(slot hsm.Slot, public *ecdsa.PublicKey, digest []byte) apdu {
 	field := (public.Curve.Params().BitSize + 7) / 8
 	digest = digest[:min(len(digest), field)]
@@ -43,9 +46,10 @@ func ecdsaCommand(slot hsm.Slot, public *ecdsa.PublicKey, digest []byte) apdu {
 	return signCommand(slot, algorithmECDSA, digest)
 }
 
-// beginWithKey begins an operation with the key in a slot. If there is no error, the caller must
-// call done.
-func (d *Device) beginWithKey(ctx context.Context, op string, slot hsm.Slot) (object hsm.Object, done func(), err error) {
+// beginWithKey is like beginLoggedIn, and also looks up the key in slot. On success, the caller must call done.
+func (d *Device) beginWithKey(
+	ctx context.Context, op string, slot hsm.Slot,
+) (object hsm.Object, done func(), err error) {
 	if done, err = d.beginLoggedIn(ctx, op); err != nil {
 		return hsm.Object{}, nil, err
 	}
@@ -56,8 +60,8 @@ func (d *Device) beginWithKey(ctx context.Context, op string, slot hsm.Slot) (ob
 	return object, done, nil
 }
 
-// Sign signs a digest. RSA is padded here, and the card only does the private operation: so one
-// command serves PSS and PKCS#1 with every hash.
+// Sign signs a digest with an ECDSA or RSA key. For RSA, the driver applies the padding and the card performs only the
+// raw private-key operation, so one command supports both PSS and PKCS #1 v1.5 with any hash.
 func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.SignOptions) ([]byte, error) {
 	const op = "sign"
 	object, done, err := d.beginWithKey(ctx, op, slot)
@@ -93,7 +97,7 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.Si
 	return nil, d.fail(op, hsm.ErrBadInput, "this key does not sign")
 }
 
-// executeWithKey is do for a command that uses a key. If the key is gone, use removes it from the cache.
+// executeWithKey is like execute, but evicts the key in slot from the cache if the card no longer has it.
 func (d *Device) executeWithKey(ctx context.Context, op string, slot hsm.Slot, a apdu) ([]byte, error) {
 	data, err := d.execute(ctx, op, a)
 	if isCause(err, hsm.ErrNoKey) {
@@ -102,8 +106,8 @@ func (d *Device) executeWithKey(ctx context.Context, op string, slot hsm.Slot, a
 	return data, err
 }
 
-// executeRSA does an RSA operation and returns size bytes: it restores leading zeros, which a card
-// may leave out.
+// executeRSA performs a raw RSA operation and returns exactly size bytes. It restores leading zeros, which a card
+// may omit.
 func (d *Device) executeRSA(ctx context.Context, op string, slot hsm.Slot, a apdu, size int) ([]byte, error) {
 	out, err := d.executeWithKey(ctx, op, slot, a)
 	if err != nil {
@@ -118,8 +122,10 @@ func (d *Device) executeRSA(ctx context.Context, op string, slot hsm.Slot, a apd
 	return full, nil
 }
 
-// selfSign signs the SHA-256 digest of a key's own request, in the format of such requests.
-func (d *Device) selfSign(ctx context.Context, op string, slot hsm.Slot, public crypto.PublicKey, digest []byte) ([]byte, error) {
+// selfSign signs the SHA-256 digest of a key's own certificate request, in the signature format of package cvc.
+func (d *Device) selfSign(
+	ctx context.Context, op string, slot hsm.Slot, public crypto.PublicKey, digest []byte,
+) ([]byte, error) {
 	if p, ok := public.(*ecdsa.PublicKey); ok {
 		der, err := d.execute(ctx, op, ecdsaCommand(slot, p, digest))
 		if err != nil {

@@ -8,21 +8,21 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// status is a status word.
+// status is a status word: the last two bytes of a response, which report the command's result (ISO 7816-4).
 type status uint16
 
 const (
 	statusOK             status = 0x9000
-	statusMore           status = 0x6100 // plus the number of bytes
-	statusEndOfFile      status = 0x6282 // a file ended early
-	statusPublicKeyAuth  status = 0x6300 // to VERIFY: public keys authenticate, in addition to the PIN
-	statusTries          status = 0x63C0 // plus the number of tries
-	statusWrongLength    status = 0x6C00 // plus the right length
-	statusLength         status = 0x6700
+	statusMore           status = 0x6100 // the low byte is the number of bytes still available
+	statusEndOfFile      status = 0x6282 // the file ended before the requested length
+	statusPublicKeyAuth  status = 0x6300 // from VERIFY: the card also requires public-key authentication
+	statusTries          status = 0x63C0 // the low four bits are the number of tries left
+	statusWrongLength    status = 0x6C00 // wrong response length requested; the low byte is the right one
+	statusLength         status = 0x6700 // the command has the wrong length
 	statusLoginRequired  status = 0x6982
 	statusBlocked        status = 0x6983
-	statusInvalid        status = 0x6984 // a transport PIN; data of another DKEK; a key without uses left
-	statusConditions     status = 0x6985
+	statusInvalid        status = 0x6984 // a transport PIN, data of another DKEK, or an exhausted use counter
+	statusConditions     status = 0x6985 // the conditions of use are not satisfied
 	statusBadData        status = 0x6A80
 	statusUnsupported    status = 0x6A81
 	statusNoFile         status = 0x6A82
@@ -37,13 +37,13 @@ const (
 
 func (s status) String() string { return fmt.Sprintf("status %04X", uint16(s)) }
 
-// tries returns the count of 63Cx; ok is false for any other status.
+// tries returns the number of tries in a status 63Cx. For any other status, ok is false.
 func (s status) tries() (left int, ok bool) { return int(s & 0x0F), s&0xFFF0 == statusTries }
 
-// sendFunc is the type of ask and plain, which send a command.
+// sendFunc is the type of Device.sendOnce and Device.sendWithRetry.
 type sendFunc func(ctx context.Context, op string, a apdu) ([]byte, status, error)
 
-// sendOnce sends a command without repeating it.
+// sendOnce sends a command without restoring the session or retrying. The caller must check the status word.
 func (d *Device) sendOnce(ctx context.Context, op string, a apdu) ([]byte, status, error) {
 	data, word, err := d.exchange(ctx, a)
 	if err != nil {
@@ -52,10 +52,10 @@ func (d *Device) sendOnce(ctx context.Context, op string, a apdu) ([]byte, statu
 	return data, word, nil
 }
 
-// handleExchangeError returns the error for a command without an answer. Usually, the card is selected
-// again before the next command. That is not necessary if the caller's context ended during a
-// command that changes nothing: the next Transmit reports whether the card lost its state
-// meanwhile.
+// handleExchangeError returns the error for a command that received no valid response, and usually arranges for the
+// application to be selected again before the next command. That is unnecessary if the command was too long to be
+// sent. It is also unnecessary if ctx interrupted a read-only command, because the next Transmit reports whether the
+// card has lost its state.
 func (d *Device) handleExchangeError(ctx context.Context, op string, a apdu, err error) error {
 	var long tooLongError
 	if errors.As(err, &long) {
@@ -69,14 +69,14 @@ func (d *Device) handleExchangeError(ctx context.Context, op string, a apdu, err
 	return ctx.Err()
 }
 
-// isContextError reports whether an error only says that a context has ended.
+// isContextError reports whether err was caused by a cancelled or expired context.
 func isContextError(err error) bool {
 	return errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
 }
 
-// sendWithRetry sends a command. If the card had lost its state and did not execute the command, ask
-// sends it once more. That happens after a reset, a SELECT by another program, or a logout. A
-// card that is full gets the command once more after it has collected what was deleted.
+// sendWithRetry sends a command, and retries it once in either of two cases. If the card did not execute the command
+// because it had lost its state (after a reset, another program's SELECT or a logout), the session is restored first.
+// If the card is full, it first reclaims the memory of deleted objects. The caller must check the status word.
 func (d *Device) sendWithRetry(ctx context.Context, op string, a apdu) ([]byte, status, error) {
 	if d.needsReselect {
 		if err := d.restoreSession(ctx, op); err != nil {
@@ -89,7 +89,8 @@ func (d *Device) sendWithRetry(ctx context.Context, op string, a apdu) ([]byte, 
 	data, word, err := d.exchange(ctx, a)
 	stateLost := errors.Is(err, ErrReset)
 	if err == nil {
-		stateLost = word == statusBadInstruction && !a.mayBeUnsupported || word == statusBadClass || word == statusLoginRequired && d.pins.user != nil
+		stateLost = word == statusBadInstruction && !a.mayBeUnsupported || word == statusBadClass ||
+			word == statusLoginRequired && d.pins.user != nil
 	}
 	if stateLost {
 		if err := d.restoreSession(ctx, op); err != nil {
@@ -107,14 +108,14 @@ func (d *Device) sendWithRetry(ctx context.Context, op string, a apdu) ([]byte, 
 		if err := d.readFreeMemory(ctx, op); err != nil {
 			return nil, 0, err
 		}
-		d.memory.known = false // the command will use some of it
+		d.memory.known = false // the command will consume memory
 		return d.sendOnce(ctx, op, a)
 	}
 	return data, word, nil
 }
 
-// checkKeyCreation refuses a command that makes a key if the key would have no backup. Another program
-// may have initialised the card since the last check.
+// checkKeyCreation rejects a command that creates a key unless the DKEK is complete, because the key would have no
+// backup. Another program may have initialised the card since the last check.
 func (d *Device) checkKeyCreation(ctx context.Context, op string, a apdu) error {
 	if !a.createsKey || d.dkekComplete {
 		return nil
@@ -122,27 +123,29 @@ func (d *Device) checkKeyCreation(ctx context.Context, op string, a apdu) error 
 	return d.checkDKEKComplete(ctx, op)
 }
 
-// execute is ask for a command whose only good answer is 9000.
+// execute is like sendWithRetry, but returns an error for any status other than statusOK.
 func (d *Device) execute(ctx context.Context, op string, a apdu) ([]byte, error) {
 	data, word, err := d.sendWithRetry(ctx, op, a)
 	if err != nil {
 		return nil, err
 	}
 	if word == statusInvalid && a.readOnly {
-		return nil, d.fail(op, errConditions, "the key's use counter has run out: the program that made the key has set it")
+		return nil, d.fail(op, errConditions,
+			"the key's use counter has run out: the program that made the key has set it")
 	}
 	return data, d.statusError(op, word)
 }
 
-// errConditions is for a command that the card may support but refuses in its current state. So
-// it does not prove a limit of the card.
+// errConditions means that the card rejected a command in its current state. It does not prove that the card is
+// unable to perform the command.
 var errConditions = fmt.Errorf("%w: %w", hsm.ErrUnsupported, hsm.ErrWrongState)
 
-// statusError returns the error for a status that means the same for all commands, or nil for 9000.
-// If the status does not say whether the command was executed, the error is not an *hsm.Error.
+// statusError converts a status to an error by its general meaning, or to nil for statusOK. If the status does not
+// show whether the command was executed, the error is not an *hsm.Error. If the card requires a login, statusError
+// also drops the retained PIN.
 func (d *Device) statusError(op string, word status) error { return d.statusErrorFor(op, "", word) }
 
-// statusErrorFor is refusal for a command about a named thing, such as a file.
+// statusErrorFor is like statusError, but the error names what the command applied to, such as a file.
 func (d *Device) statusErrorFor(op, what string, word status) error {
 	if what != "" {
 		what += ": "

@@ -5,13 +5,13 @@ import (
 	"fmt"
 )
 
-// Exchange describes one command and the card's answer. It has none of their data, and not the length of a PIN.
+// Exchange describes one command and the card's response. It contains neither their data nor the length of a PIN.
 type Exchange struct {
-	// Command has class and instruction in hexadecimal, and the parameters that choose an algorithm, a PIN or a
-	// kind of file: "80 68 70", "00 20 81 without data".
+	// Command is the class and instruction in hexadecimal, followed by any parameter that selects an algorithm, a PIN
+	// or a kind of file. Examples are "80 68 70" and "00 20 81 without data".
 	Command        string
-	Status         uint16
-	Sent, Received int // bytes of data
+	Status         uint16 // the status word of the response
+	Sent, Received int    // data lengths in bytes; Sent is 0 for a command that carries a PIN
 }
 
 type (
@@ -19,23 +19,24 @@ type (
 	chainsKey struct{}
 )
 
-// WithTrace returns a context in which the driver calls note for every command that a card answers.
+// WithTrace returns a context that makes the driver call trace for every command to which the card responds.
 func WithTrace(ctx context.Context, trace func(Exchange)) context.Context {
 	return context.WithValue(ctx, traceKey{}, trace)
 }
 
-// WithChains returns a context in which every long command is sent as a chain, to test whether a card accepts that.
+// WithChains returns a context that forces command chaining for commands with more than 255 bytes of data. It is used
+// to test whether a card supports chaining.
 func WithChains(ctx context.Context) context.Context {
 	return context.WithValue(ctx, chainsKey{}, true)
 }
 
-// traceEntry returns what a trace may know of a command.
+// traceEntry describes the command and its response without revealing secrets.
 func (a apdu) traceEntry(word status, received int) Exchange {
 	e := Exchange{fmt.Sprintf("%02X %02X", a.class, a.instruction), uint16(word), len(a.data), received}
 	switch a.instruction {
-	case 0x20, 0x62, 0x68, 0x78:
+	case 0x20, 0x62, 0x68, 0x78: // VERIFY, DECIPHER, SIGN and the AES command
 		e.Command += fmt.Sprintf(" %02X", a.p2)
-	case 0x52, 0xB1, 0xD7:
+	case 0x52, 0xB1, 0xD7: // the DKEK command, READ BINARY and UPDATE BINARY
 		e.Command += fmt.Sprintf(" %02X", a.p1)
 	}
 	switch a.instruction {

@@ -21,7 +21,8 @@ const (
 
 func asError(err error, target **hsm.Error) bool { return errors.As(err, target) }
 
-// Wrap returns the key encrypted under the DKEK, in the card's own format only.
+// Wrap returns the key in slot as a blob, that is, encrypted under the DKEK. Only the card's native format is
+// supported, so kind must be empty or [hsm.BlobSmartCardHSM].
 func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, error) {
 	const op = "wrap"
 	done, err := d.beginLoggedIn(ctx, op)
@@ -42,14 +43,16 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	case word == statusNotFound || word == statusNoFile:
 		delete(d.keyCache, slot)
 	case word == statusConditions:
-		return nil, d.fail(op, hsm.ErrUnsupported, "this key cannot leave the card: its algorithm list lacks the wrap (92), or the card makes no backups")
+		return nil, d.fail(op, hsm.ErrUnsupported,
+			"this key cannot leave the card: its algorithm list lacks the wrap (92), or the card makes no backups")
 	}
 	if err := d.statusError(op, word); err != nil {
 		return nil, err
 	}
 	if d.mayBeTruncated(blob) {
 		return nil, d.fail(op, hsm.ErrTooLarge,
-			fmt.Sprintf("the reader carries answers of %d bytes, and the wrapped key is longer: use another reader", d.options.Answer))
+			fmt.Sprintf("the reader carries answers of %d bytes, and the wrapped key is longer: use another reader",
+				d.options.Answer))
 	}
 	if _, err := keyblob.ParseHeader(blob); err != nil {
 		return nil, d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("the card's blob is malformed: %v: %s", err, readerHint))
@@ -61,10 +64,13 @@ func wrapCommand(slot hsm.Slot) apdu {
 	return apdu{class: 0x80, instruction: 0x72, p1: byte(slot), p2: algorithmWrap, expected: anyLength, readOnly: true}
 }
 
-// Unwrap puts a wrapped key into an empty slot. A card does not return the public half of that
-// key, so Unwrap computes it from signatures, unless it can verify attributes.Expected for an RSA key.
-// If an AES key may have 192 or 256 bits, attributes.Type decides, and without it the key has 256.
-func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
+// Unwrap imports a wrapped key into an empty slot. A card does not return the public key, so Unwrap computes it from
+// signatures. For an RSA key, it first checks whether attributes.Expected is the public key, which is faster.
+//
+// AES-192 and AES-256 blobs are indistinguishable. Unwrap assumes AES-256 unless attributes.Type is [hsm.AES192].
+func (d *Device) Unwrap(
+	ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes,
+) (hsm.Object, error) {
 	const op = "unwrap"
 	done, err := d.beginLoggedIn(ctx, op)
 	if err != nil {
@@ -78,9 +84,11 @@ func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attribu
 	if err != nil {
 		return hsm.Object{}, err
 	}
+
+	// Write the description first, so that an interruption does not leave a key without its label and tag.
 	description := newDescription(slot, family, bits, attributes).encode(slot)
 	if err := d.writeFile(ctx, op, fileID(prefixDescription, slot), description); err != nil {
-		return hsm.Object{}, d.rollBack(ctx, op, slot, false, err)
+		return hsm.Object{}, d.rollBack(ctx, op, slot, false /* keyCreated */, err)
 	}
 	word, err := d.sendBlob(ctx, op, slot, blob)
 	if err == nil {
@@ -89,6 +97,8 @@ func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attribu
 	if err != nil {
 		return hsm.Object{}, d.rollBack(ctx, op, slot, false, err)
 	}
+
+	// The key now exists, so a rollback must delete it too.
 	object := hsm.Object{Slot: slot, Type: keyTypeBySize(family, bits), Attributes: cloneAttributes(attributes)}
 	if family == hsm.FamilyAES {
 		if err := d.confirmDescription(ctx, op, insUnwrap, slot, description); err != nil {
@@ -106,11 +116,12 @@ func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attribu
 	return object, nil
 }
 
-// sendBlob sends a wrapped key to the card. A long one goes into a file first, in pieces, as the
-// vendor's scripts and OpenSC do it.
+// sendBlob sends the UNWRAP command. A blob that is too long for one command is first written to a file in chunks, as
+// the vendor's scripts and OpenSC do.
 func (d *Device) sendBlob(ctx context.Context, op string, slot hsm.Slot, blob []byte) (status, error) {
 	command := apdu{class: 0x80, instruction: insUnwrap, p1: byte(slot), p2: algorithmUnwrap, createsKey: true}
-	fits := len(blob)+commandOverhead <= min(d.options.Buffer, safeCommandSize) && (!d.options.shortLengthsOnly() || len(blob) <= 255)
+	fits := len(blob)+commandOverhead <= min(d.options.Buffer, safeCommandSize) &&
+		(!d.options.shortLengthsOnly() || len(blob) <= 255)
 	if fits || ctx.Value(chainsKey{}) != nil {
 		command.data = blob
 		_, word, err := d.sendWithRetry(ctx, op, command)
@@ -121,18 +132,18 @@ func (d *Device) sendBlob(ctx context.Context, op string, slot hsm.Slot, blob []
 	}
 	_, word, err := d.sendWithRetry(ctx, op, command)
 	if err == nil {
-		// The file only takes up memory. If it stays, the next long key replaces it.
+		// A failure to delete the file only wastes memory, and the next long blob replaces it.
 		_, _ = d.deleteObject(ctx, op, fileBlob)
 	}
 	return word, err
 }
 
-// typeMismatchError returns the error for a blob that holds another type of key than the host said.
+// typeMismatchError returns the error for a blob whose key does not have the type that the caller specified.
 func (d *Device) typeMismatchError(op string, got, want hsm.KeyType) error {
 	return d.fail(op, hsm.ErrBadBlob, fmt.Sprintf("it holds a key of type %s, not %s", got, want))
 }
 
-// unwrapStatusError turns the status of an unwrap into an error.
+// unwrapStatusError converts the status of UNWRAP to an error, or to nil on success.
 func (d *Device) unwrapStatusError(op string, word status) error {
 	switch word {
 	case statusBadData, statusInvalid:
@@ -143,8 +154,8 @@ func (d *Device) unwrapStatusError(op string, word status) error {
 	return d.statusError(op, word)
 }
 
-// validateBlob checks a blob before the card sees it. It returns the family and size of the key in
-// the blob. For AES, the host's type may decide the size; for RSA and EC, the size is unknown.
+// validateBlob checks that a blob suits this card and its DKEK, and is consistent with want unless that is empty. It
+// returns the key's family and its size in bits. The size is 0 (unknown) for RSA and EC; for AES, see aesKeyBits.
 func (d *Device) validateBlob(ctx context.Context, op string, blob []byte, want hsm.KeyType) (hsm.Family, int, error) {
 	if err := d.ensureLoggedIn(ctx, op); err != nil { // without a login, a card may show a check value of zeros
 		return "", 0, err
@@ -162,7 +173,8 @@ func (d *Device) validateBlob(ctx context.Context, op string, blob []byte, want 
 	case err != nil:
 		return "", 0, d.fail(op, hsm.ErrBadBlob, err.Error())
 	case hsm.KCV(header.KCV) != state.KCV:
-		return "", 0, d.fail(op, hsm.ErrWrongDKEK, fmt.Sprintf("its check value is %x, the card's is %x", header.KCV, state.KCV))
+		return "", 0, d.fail(op, hsm.ErrWrongDKEK,
+			fmt.Sprintf("its check value is %x, the card's is %x", header.KCV, state.KCV))
 	}
 	family, bits := hsm.Family(""), 0
 	switch header.Type {
@@ -179,22 +191,23 @@ func (d *Device) validateBlob(ctx context.Context, op string, blob []byte, want 
 	}
 	if d.version == firmware31 && family != hsm.FamilyAES && len(header.Algorithms) > 0 {
 		return "", 0, d.fail(op, hsm.ErrUnsupported,
-			fmt.Sprintf("firmware %s takes back no %s key that has an algorithm list: %s", d.version, header.Type, firmwareUpdateHint))
+			fmt.Sprintf("firmware %s takes back no %s key that has an algorithm list: %s",
+				d.version, header.Type, firmwareUpdateHint))
 	}
 	switch {
 	case want == "" || want.Family() == family && bits == 0:
 		return family, bits, nil
 	case want.Family() != family:
-		return "", 0, d.fail(op, hsm.ErrBadBlob, fmt.Sprintf("it holds an %s key, not one of type %s", header.Type, want))
+		return "", 0, d.fail(op, hsm.ErrBadBlob,
+			fmt.Sprintf("it holds an %s key, not one of type %s", header.Type, want))
 	case want.Bits() != bits:
 		return "", 0, d.typeMismatchError(op, keyTypeBySize(family, bits), want)
 	}
 	return family, bits, nil
 }
 
-// aesKeyBits returns the size of an AES key by the size of its ciphertext: 8 random bytes, 2
-// bytes of length, the key, padding. Keys of 192 and 256 bits have the same size there, so the
-// host's type decides.
+// aesKeyBits infers the size of an AES key from the length of its ciphertext, which covers 8 random bytes, a 2-byte
+// length, the key and padding. The length is the same for 192 and 256 bits, so want decides between those.
 func aesKeyBits(ciphertext int, want hsm.KeyType) int {
 	const aes128Ciphertext = 32
 	switch {
@@ -208,13 +221,15 @@ func aesKeyBits(ciphertext int, want hsm.KeyType) int {
 
 // ciphertextLength returns the length of a blob's ciphertext.
 func ciphertextLength(blob []byte, h keyblob.Header) int {
-	const fixed = keyblob.KCVSize + 1 + 4*2 + 16 // type, four lengths, MAC
+	const fixed = keyblob.KCVSize + 1 + 4*2 + 16 // check value, type, four 2-byte lengths, MAC
 	return len(blob) - fixed - len(h.DefaultAlgorithm) - len(h.Algorithms) - len(h.AccessConditions) - len(h.KeyOID)
 }
 
-// completeKeyPair computes a key's public half and writes the files about it. Both signatures in the
-// request that it writes are by the key itself: no card vouches for it.
-func (d *Device) completeKeyPair(ctx context.Context, op string, slot hsm.Slot, family hsm.Family, attributes hsm.Attributes) (crypto.PublicKey, error) {
+// completeKeyPair computes the public key of the key in slot, stores it in the card as a certificate request, and
+// writes the full description. The key itself creates both of the request's signatures, so no card attests it.
+func (d *Device) completeKeyPair(
+	ctx context.Context, op string, slot hsm.Slot, family hsm.Family, attributes hsm.Attributes,
+) (crypto.PublicKey, error) {
 	public, err := d.recoverPublicKey(ctx, op, slot, family, attributes.Expected)
 	if err != nil {
 		return nil, err
@@ -230,7 +245,8 @@ func (d *Device) completeKeyPair(ctx context.Context, op string, slot hsm.Slot, 
 		err = parsed.Check(public)
 	}
 	if err != nil {
-		return nil, d.fail(op, hsm.ErrUnsupported, "the key's signature does not match the public key that was found: "+err.Error())
+		return nil, d.fail(op, hsm.ErrUnsupported,
+			"the key's signature does not match the public key that was found: "+err.Error())
 	}
 	if err := d.storeKeyRequest(ctx, op, slot, request); err != nil {
 		return nil, err
@@ -240,16 +256,19 @@ func (d *Device) completeKeyPair(ctx context.Context, op string, slot hsm.Slot, 
 	return public, d.writeFile(ctx, op, fileID(prefixDescription, slot), full)
 }
 
-// completeKeyPairOfType is finish for a key that must have this type.
-func (d *Device) completeKeyPairOfType(ctx context.Context, op string, slot hsm.Slot, t hsm.KeyType, attributes hsm.Attributes) (crypto.PublicKey, error) {
+// completeKeyPairOfType is like completeKeyPair, but returns an error unless the key has type t.
+func (d *Device) completeKeyPairOfType(
+	ctx context.Context, op string, slot hsm.Slot, t hsm.KeyType, attributes hsm.Attributes,
+) (crypto.PublicKey, error) {
 	public, err := d.completeKeyPair(ctx, op, slot, t.Family(), attributes)
 	if err == nil && publicKeyType(public) != t {
-		err = d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("the card has made a key of type %s, not %s", publicKeyType(public), t))
+		err = d.fail(op, hsm.ErrUnsupported,
+			fmt.Sprintf("the card has made a key of type %s, not %s", publicKeyType(public), t))
 	}
 	return public, err
 }
 
-// signerError returns the signer's error without what cvc added to it.
+// signerError strips the wrapping that package cvc adds to a signer's error.
 func (d *Device) signerError(err error) error {
 	if inner := errors.Unwrap(err); inner != nil {
 		return inner
@@ -257,8 +276,8 @@ func (d *Device) signerError(err error) error {
 	return err
 }
 
-// recoveryDigest returns the n-th digest that is signed to find a public key.
+// recoveryDigest returns the nth digest that recoverEC signs.
 func recoveryDigest(n int) []byte {
 	sum := sha256.Sum256([]byte{byte(n)})
-	return sum[:20] // shorter than every curve's order, so nothing is cut off
+	return sum[:20] // shorter than every curve's order, so it is never truncated
 }

@@ -6,7 +6,8 @@ import (
 	"fmt"
 )
 
-// unsupportedNames names algorithms and curves. RSA, Ed25519 and NIST's prime curves, which are read, have no name here.
+// unsupportedNames maps the OIDs of algorithms and curves to their names for error messages. The supported ones (RSA,
+// Ed25519, and P-224 to P-521) map to "".
 var unsupportedNames = map[string]string{
 	"1.2.840.113549.1.1.1": "", "1.3.101.112": "",
 	"1.3.132.0.33": "", "1.2.840.10045.3.1.7": "", "1.3.132.0.34": "", "1.3.132.0.35": "",
@@ -18,8 +19,8 @@ var unsupportedNames = map[string]string{
 	"1.3.36.3.3.2.8.1.1.9": "brainpoolP320r1",
 }
 
-// DescribeUnsupported describes a key in PKCS #8 or SEC 1 that is not RSA, Ed25519 or on one of NIST's prime curves by name.
-// For all other input it returns "".
+// DescribeUnsupported describes an unsupported PKCS #8 or SEC 1 key for an error message. It returns "" if der is in
+// neither format, or if the key is supported: RSA, Ed25519, or EC on one of the named curves P-224 to P-521.
 func DescribeUnsupported(der []byte) string {
 	var parts []asn1.RawValue // they point into der, so no secret is copied
 	if _, err := asn1.Unmarshal(der, &parts); err != nil || len(parts) < 3 || parts[0].Tag != asn1.TagInteger {
@@ -35,6 +36,7 @@ func DescribeUnsupported(der []byte) string {
 	case err != nil:
 		return ""
 	}
+	// For an EC key, look up the curve's OID instead of the algorithm's.
 	if _, err := asn1.Unmarshal(curve, &id.Algorithm); curve != nil && err != nil {
 		return "an EC key with explicit parameters: openssl ec -param_enc named_curve converts it"
 	}

@@ -19,15 +19,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Bounds for what a file may demand of the machine.
+// These limits bound the time and memory that a file's key derivation can consume.
 const (
 	maxRounds       = 20_000_000
-	maxScryptMemory = 1 << 30 // bytes of memory for N
+	maxScryptMemory = 1 << 30 // 128*N*r, in bytes
 	maxScryptWork   = 1 << 25 // N*r*p
 	maxScryptBlocks = 1 << 16 // r*p
 )
 
-// encryptedKey is an EncryptedPrivateKeyInfo (RFC 5958) under PBES2 (RFC 8018).
+// encryptedKey is an EncryptedPrivateKeyInfo (RFC 5958) that uses PBES2, the password-based encryption of RFC 8018.
 type encryptedKey struct {
 	Scheme struct {
 		Algorithm asn1.ObjectIdentifier
@@ -40,7 +40,7 @@ type pbkdf2Params struct {
 	Salt   []byte
 	Rounds *big.Int
 	Size   int                      `asn1:"optional"`
-	Random pkix.AlgorithmIdentifier `asn1:"optional"`
+	Random pkix.AlgorithmIdentifier `asn1:"optional"` // the pseudorandom function; HMAC-SHA-1 by default
 }
 
 type scryptParams struct {
@@ -63,18 +63,20 @@ var (
 	}{
 		"2.16.840.1.101.3.4.1.2": {16, aes.NewCipher}, "2.16.840.1.101.3.4.1.22": {24, aes.NewCipher},
 		"2.16.840.1.101.3.4.1.42": {32, aes.NewCipher}, "1.2.840.113549.3.7": {24, des.NewTripleDESCipher},
-		// Some Go programs write CBC under the identifiers of GCM. Real GCM has other parameters, and is refused.
+		// Some Go programs label CBC with these OIDs of GCM. Real GCM has different parameters, and is rejected.
 		"2.16.840.1.101.3.4.1.6": {16, aes.NewCipher}, "2.16.840.1.101.3.4.1.26": {24, aes.NewCipher},
 		"2.16.840.1.101.3.4.1.46": {32, aes.NewCipher},
 	}
 )
 
-// DecryptPKCS8 decrypts what openssl pkey -aes256 writes. The caller wipes the result.
+// DecryptPKCS8 decrypts a PKCS #8 key, as written by "openssl pkey -aes256". The caller must wipe the result.
 func DecryptPKCS8(der []byte, passphrases PassphraseFunc) ([]byte, error) {
 	return DecryptPBES2(der, passphrases, extractKey)
 }
 
-// DecryptPBES2 decrypts any content in the form of an encrypted key. read takes over the plaintext with its padding.
+// DecryptPBES2 decrypts arbitrary content that has the structure of an encrypted PKCS #8 key, and returns the result
+// of parse. For each passphrase that is tried, parse takes ownership of the plaintext, including its padding. It must
+// return [ErrPassphrase] if the plaintext shows that the passphrase was wrong.
 func DecryptPBES2(der []byte, passphrases PassphraseFunc, parse func(plain []byte) ([]byte, error)) ([]byte, error) {
 	var sealed encryptedKey
 	if _, err := asn1.Unmarshal(der, &sealed); err != nil || !sealed.Scheme.Algorithm.Equal(pbes2) {
@@ -105,7 +107,7 @@ func DecryptPBES2(der []byte, passphrases PassphraseFunc, parse func(plain []byt
 	})
 }
 
-// CheckRounds refuses an iteration count that would take too long.
+// CheckRounds returns an error if a key derivation with this iteration count would take too long.
 func CheckRounds(rounds *big.Int) error {
 	switch {
 	case !rounds.IsInt64():
@@ -116,7 +118,8 @@ func CheckRounds(rounds *big.Int) error {
 	return nil
 }
 
-// parseKDF checks the costs of a key derivation, and returns it.
+// parseKDF parses the parameters of a key derivation function and checks them against the limits. It returns a
+// function that derives a key of size bytes.
 func parseKDF(kdf pkix.AlgorithmIdentifier, size int) (func(passphrase string) ([]byte, error), error) {
 	switch {
 	case kdf.Algorithm.Equal(pbkdf2ID):

@@ -1,5 +1,8 @@
-// Package privatekey decrypts the private keys that openssl and ssh-keygen write, for callers' keys and for imports.
-// It limits the memory and time that a file can ask for, and tells a wrong passphrase from an unsupported key.
+// Package privatekey decrypts private key files written by openssl and ssh-keygen. It is used both for the keys with
+// which callers authenticate and for keys that are imported. It limits the memory and time that a file can consume,
+// and distinguishes a wrong passphrase from an unsupported key.
+//
+// Start with [DecryptPKCS8], [DecryptPEM] or [ParseOpenSSH], depending on the file's format.
 package privatekey
 
 import (
@@ -16,16 +19,17 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// ErrPassphrase means that no passphrase fits.
+// ErrPassphrase means that none of the passphrases decrypts the file.
 var ErrPassphrase = errors.New("the passphrase does not open it, or the file is damaged")
 
 var errScheme = errors.New("the ENCRYPTED PRIVATE KEY in it is damaged, or encrypted in a way that is not supported: " +
 	"pipe it through openssl pkey -aes256 to convert it")
 
-// PassphraseFunc returns the spellings of a passphrase. It is called only for a file that needs one.
+// PassphraseFunc returns the variants of a passphrase to try. It is called only for a file that needs a passphrase.
 type PassphraseFunc func() ([]string, error)
 
-// TryPassphrases calls open with each spelling, until it returns something other than [ErrPassphrase].
+// TryPassphrases calls open with each variant, and returns the first result other than [ErrPassphrase]. If there is
+// none, it returns ErrPassphrase.
 func TryPassphrases[T any](passphrases PassphraseFunc, open func(passphrase string) (T, error)) (none T, _ error) {
 	all, err := passphrases()
 	if err != nil {
@@ -39,7 +43,8 @@ func TryPassphrases[T any](passphrases PassphraseFunc, open func(passphrase stri
 	return none, ErrPassphrase
 }
 
-// DecryptPEM decrypts a block with the header DEK-Info, as openssl -traditional writes it. The caller wipes the result.
+// DecryptPEM decrypts a legacy PEM block with a DEK-Info header, as openssl writes with -traditional. The caller must
+// wipe the result.
 func DecryptPEM(block *pem.Block, passphrases PassphraseFunc) ([]byte, error) {
 	return TryPassphrases(passphrases, func(passphrase string) ([]byte, error) {
 		//lint:ignore SA1019 people have such files
@@ -51,8 +56,9 @@ func DecryptPEM(block *pem.Block, passphrases PassphraseFunc) ([]byte, error) {
 	})
 }
 
-// extractKey takes over a plaintext, and returns the key that it begins with. A key of any algorithm is a sequence that
-// begins with a version. The padding proves less: it is right by chance for one wrong passphrase in 256.
+// extractKey returns the DER key at the start of plain and wipes the rest. If there is no key, it wipes all of plain
+// and returns ErrPassphrase. A key of any algorithm is recognised as a sequence that starts with a version. Checking
+// the padding would be less reliable, since one wrong passphrase in 256 yields valid padding.
 func extractKey(plain []byte) ([]byte, error) {
 	var key struct {
 		Version int32
@@ -67,7 +73,8 @@ func extractKey(plain []byte) ([]byte, error) {
 	return plain[:len(plain)-len(padding)], nil
 }
 
-// ParseOpenSSH reads a key of ssh-keygen, encrypted or not. Package ssh limits the rounds, and names them.
+// ParseOpenSSH parses a private key in OpenSSH format, decrypting it if necessary. Package ssh limits the rounds of
+// key derivation itself, and includes their number in its error.
 func ParseOpenSSH(block *pem.Block, passphrases PassphraseFunc) (crypto.PrivateKey, error) {
 	text := pem.EncodeToMemory(block)
 	defer secret.Wipe(text)

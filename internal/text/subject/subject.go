@@ -1,31 +1,34 @@
-// Package subject writes and reads the facts in the detail of an audit record. docs/reference/audit-records.md
-// describes them. What it writes is hashed into the replicated state, so it must never change.
-// Programs outside this module cannot import it.
+// Package subject encodes and parses facts, the name=value attributes in the detail field of an audit record.
+// docs/reference/audit-records.md describes them. The encoding is hashed into the replicated state, so it must never
+// change. Programs outside this module cannot import it.
 //
-// A detail is a text for people, and then a tab before each fact: name=value. Neither the text nor a value
-// has a control character, also in released records. So nothing that a user wrote can pass for a fact.
+// A detail consists of human-readable text followed by facts, each of which is preceded by a tab. Neither the text
+// nor a value contains control characters, even in records from earlier releases, so user input cannot forge a fact.
+//
+// Start with [Append] and [Parse].
 package subject
 
 import "strings"
 
-// Attr is one thing that a record says. A name can occur several times.
+// Attr is one fact of an audit record. A record may have several facts with the same name.
 type Attr struct{ Name, Value string }
 
-// These facts are read by the product itself.
+// These are the names of the facts that the product itself reads.
 const (
-	ActorName       = "actor_name" // the actor's name at that time
-	NodeName        = "node_name"  // that of the node that proposed the change
-	Requester       = "asker"      // who asked for a ceremony
-	Key             = "key"        // the key's name, where it is not the target
-	Continues       = "continues"  // in a record of the action More: the number of the record that it continues
-	ContinuedAction = "of_action"  // and that record's action
+	ActorName       = "actor_name" // the actor's name when the record was written
+	NodeName        = "node_name"  // the name of the node that proposed the change
+	Requester       = "asker"      // who requested a ceremony
+	Key             = "key"        // the key's name, if the key is not the record's target
+	Continues       = "continues"  // in an ActionMore record, the number of the record that it continues
+	ContinuedAction = "of_action"  // in an ActionMore record, the action of the record that it continues
 )
 
-// ActionMore is the action of a record with the facts for which the record before had no room.
+// ActionMore is the action of a continuation record, which holds facts that did not fit in the previous record.
 const ActionMore = "audit.more"
 
-// Append adds a fact to a detail. A value with more than letters, digits and a few signs is written as a
-// JSON string. strconv.Quote would not do: its result depends on the Unicode tables of the build.
+// Append appends a fact to detail. The value must not contain control characters. It is written as a JSON string if it
+// is empty or contains anything but ASCII letters, digits and a few punctuation marks. strconv.Quote is unsuitable,
+// because its result depends on the Unicode tables of the build.
 func Append(detail []byte, f Attr) []byte {
 	detail = append(append(append(detail, '\t'), f.Name...), '=')
 	if canOmitQuotes(f.Value) {
@@ -43,7 +46,8 @@ func Append(detail []byte, f Attr) []byte {
 
 func canOmitQuotes(value string) bool {
 	for _, c := range []byte(value) {
-		if !('a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || strings.IndexByte("._/-:@,+", c) >= 0) {
+		if !('a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' ||
+			strings.IndexByte("._/-:@,+", c) >= 0) {
 			return false
 		}
 	}
@@ -69,7 +73,7 @@ func Text(detail string) string {
 	return text
 }
 
-// Value returns the value of the first fact with a name, or "".
+// Value returns the value of the first fact with the given name, or "" if there is none.
 func Value(detail, name string) string {
 	_, rest, _ := strings.Cut(detail, "\t"+name+"=")
 	value, _, _ := strings.Cut(rest, "\t")
@@ -90,15 +94,16 @@ func unquote(value string) string {
 	return string(plain)
 }
 
-// JSONSizeBound returns how many bytes a text takes at most in a line of JSON that has only ASCII.
+// JSONSizeBound returns an upper bound on the size of text when it is escaped as ASCII-only JSON. It assumes valid
+// UTF-8 with no control characters other than tabs.
 func JSONSizeBound(text []byte) int {
 	size := 0
 	for _, c := range text {
 		switch {
 		case c == '<' || c == '>' || c == '&':
-			size += 6
+			size += 6 // \u00XX
 		case c >= 0x80:
-			size += 3
+			size += 3 // at worst, two bytes become one \uXXXX, or four bytes become two
 		case c == '"' || c == '\\' || c == '\t':
 			size += 2
 		default:
