@@ -47,11 +47,12 @@ func sendFD(control endpoint, file *os.File) error {
 		return err
 	}
 	var sendErr error
-	return errors.Join(rawFile.Control(func(fd uintptr) {
+	fileErr := rawFile.Control(func(fd uintptr) {
 		err = to.Control(func(socket uintptr) {
 			sendErr = syscall.Sendmsg(int(socket), []byte{0}, syscall.UnixRights(int(fd)), nil, 0)
 		})
-	}), err, sendErr)
+	})
+	return errors.Join(fileErr, err, sendErr)
 }
 
 // receiveFD waits for a descriptor from the process at the other end.

@@ -90,7 +90,8 @@ func (d *Device) writeFile(ctx context.Context, op string, id int, content []byt
 		part := content[offset:min(offset+chunkSize, len(content))]
 		// In UPDATE BINARY (D7), tag 54 holds the offset and tag 53 the data.
 		data := cvc.Append([]byte{0x54, 0x02, byte(offset >> 8), byte(offset)}, 0x53, part)
-		if _, err := d.execute(ctx, op, apdu{instruction: 0xD7, p1: byte(id >> 8), p2: byte(id), data: data}); err != nil {
+		command := apdu{instruction: 0xD7, p1: byte(id >> 8), p2: byte(id), data: data}
+		if _, err := d.execute(ctx, op, command); err != nil {
 			return err
 		}
 	}

@@ -101,7 +101,7 @@ func inferKeyType(described hsm.Object, certificate []byte) hsm.KeyType {
 	switch {
 	case described.Public != nil:
 		return publicKeyType(described.Public)
-	case described.Type.Family() == hsm.FamilyEC || startsWithTLV(certificate) && !isCV(certificate):
+	case described.Type.Family() == hsm.FamilyEC || (startsWithTLV(certificate) && !isCV(certificate)):
 		return ""
 	}
 	return described.Type

@@ -17,8 +17,8 @@ import (
 
 // foreignFileKinds maps the prefix of a foreign object's file to the object's type and the prefix of its description.
 var foreignFileKinds = map[int]struct {
-	name  hsm.KeyType
-	about int
+	name              hsm.KeyType
+	descriptionPrefix int
 }{
 	prefixCACert:     {"certificate", prefixCertDescription},
 	prefixPublic:     {"certificate", prefixCertDescription},
@@ -41,7 +41,7 @@ func (d *Device) listForeignObjects(ctx context.Context, op string, all inventor
 	}
 	for _, id := range slices.Sorted(maps.Keys(files)) {
 		kind, known := foreignFileKinds[id>>8]
-		if !known || id>>8 == prefixPublic && all.hasKey(hsm.Slot(id&0xFF)) {
+		if !known || (id>>8 == prefixPublic && all.hasKey(hsm.Slot(id&0xFF))) {
 			continue
 		}
 		if id == fileJournal || id>>8 == prefixPublic {
@@ -49,7 +49,8 @@ func (d *Device) listForeignObjects(ctx context.Context, op string, all inventor
 			if err != nil && !isNoFile(err) {
 				return nil, err
 			}
-			if _, ours := parseJournal(content); ours || id>>8 == prefixPublic && (!startsWithTLV(content) || isCV(content)) {
+			_, isJournal := parseJournal(content)
+			if isJournal || (id>>8 == prefixPublic && (!startsWithTLV(content) || isCV(content))) {
 				continue // this driver's journal, or a leftover of a deleted key
 			}
 		}
@@ -57,7 +58,7 @@ func (d *Device) listForeignObjects(ctx context.Context, op string, all inventor
 		if id>>8 == prefixPublic {
 			object.KeySlot = hsm.Slot(id & 0xFF)
 		}
-		if descriptionID := kind.about<<8 | id&0xFF; all.files[descriptionID] {
+		if descriptionID := kind.descriptionPrefix<<8 | id&0xFF; all.files[descriptionID] {
 			content, err := d.readFile(ctx, op, descriptionID)
 			if err != nil && !isNoFile(err) {
 				return nil, err
@@ -77,7 +78,8 @@ func (d *Device) describedFiles(
 	slot := hsm.Slot(descriptionID & 0xFF)
 	for _, prefix := range []int{prefixCACert, prefixPublic, prefixData, prefixSecretData} {
 		id := fileID(prefix, slot)
-		if foreignFileKinds[prefix].about != descriptionID>>8 || (prefix == prefixPublic && all.hasKey(slot)) {
+		if foreignFileKinds[prefix].descriptionPrefix != descriptionID>>8 ||
+			(prefix == prefixPublic && all.hasKey(slot)) {
 			continue
 		}
 		if all.files[id] {
@@ -200,7 +202,7 @@ func (d *Device) deleteForeignObject(ctx context.Context, op string, slot hsm.Sl
 		return err
 	}
 	delete(all.files, id)
-	descriptionID := kind.about<<8 | id&0xFF
+	descriptionID := kind.descriptionPrefix<<8 | id&0xFF
 	if remaining, err := d.describedFiles(ctx, op, descriptionID, all); err != nil || len(remaining) > 0 {
 		return err
 	}

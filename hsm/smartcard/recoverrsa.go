@@ -41,7 +41,9 @@ func (d *Device) recoverRSA(ctx context.Context, op string, slot hsm.Slot,
 			return nil, err
 		}
 		multiple := new(big.Int).Mul(a, b)
-		removeSmallFactors(n.GCD(nil, nil, n, multiple.Sub(multiple, ab).Abs(multiple)))
+		multiple.Sub(multiple, ab).Abs(multiple)
+		n.GCD(nil, nil, n, multiple)
+		removeSmallFactors(n)
 		if n.BitLen() != 8*size {
 			continue
 		}

@@ -89,8 +89,8 @@ func (d *Device) sendWithRetry(ctx context.Context, op string, a apdu) ([]byte, 
 	data, word, err := d.exchange(ctx, a)
 	stateLost := errors.Is(err, ErrReset)
 	if err == nil {
-		stateLost = word == statusBadInstruction && !a.mayBeUnsupported || word == statusBadClass ||
-			word == statusLoginRequired && d.pins.user != nil
+		stateLost = (word == statusBadInstruction && !a.mayBeUnsupported) || word == statusBadClass ||
+			(word == statusLoginRequired && d.pins.user != nil)
 	}
 	if stateLost {
 		if err := d.restoreSession(ctx, op); err != nil {

@@ -108,7 +108,8 @@ func (d *Device) Unwrap(
 		if object.Public, err = d.completeKeyPair(ctx, op, slot, family, attributes); err != nil {
 			return hsm.Object{}, d.rollBack(ctx, op, slot, true, err)
 		}
-		if object.Type = publicKeyType(object.Public); attributes.Type != "" && attributes.Type != object.Type {
+		object.Type = publicKeyType(object.Public)
+		if attributes.Type != "" && attributes.Type != object.Type {
 			return hsm.Object{}, d.rollBack(ctx, op, slot, true, d.typeMismatchError(op, object.Type, attributes.Type))
 		}
 	}
@@ -195,7 +196,7 @@ func (d *Device) validateBlob(ctx context.Context, op string, blob []byte, want 
 				d.version, header.Type, firmwareUpdateHint))
 	}
 	switch {
-	case want == "" || want.Family() == family && bits == 0:
+	case want == "" || (want.Family() == family && bits == 0):
 		return family, bits, nil
 	case want.Family() != family:
 		return "", 0, d.fail(op, hsm.ErrBadBlob,

@@ -65,7 +65,7 @@ func extractKey(plain []byte) ([]byte, error) {
 		Next    asn1.RawValue
 	}
 	padding, err := asn1.Unmarshal(plain, &key)
-	if err != nil || key.Version != 0 && key.Version != 1 {
+	if err != nil || (key.Version != 0 && key.Version != 1) {
 		secret.Wipe(plain)
 		return nil, ErrPassphrase
 	}

@@ -46,8 +46,8 @@ func Append(detail []byte, f Attr) []byte {
 
 func canOmitQuotes(value string) bool {
 	for _, c := range []byte(value) {
-		if !('a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' ||
-			strings.IndexByte("._/-:@,+", c) >= 0) {
+		alphanumeric := ('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z') || ('0' <= c && c <= '9')
+		if !alphanumeric && strings.IndexByte("._/-:@,+", c) < 0 {
 			return false
 		}
 	}
