@@ -166,7 +166,7 @@ var limits = []limit{
 
 	{what: "Devices"},
 	{"hsm/soft.MaxSlots", count, "key versions in a software device, unless its `slots` are fewer", deviceFull},
-	{"hsm/smartcard.slots", count, "key versions in a SmartCard-HSM, if its memory suffices", deviceFull},
+	{"hsm/smartcard.maxSlots", count, "key versions in a SmartCard-HSM, if its memory suffices", deviceFull},
 	{"hsm/pkcs11.MaxSlots", count, "key versions in a PKCS#11 token, if its memory suffices", deviceFull},
 	{"hsm/smartcard.maxSeal", size, "input of AES-GCM in a SmartCard-HSM", tooLarge + ", unless another device takes it"},
 	{"hsm/smartcard.maxCMAC", size, "input of a MAC in a SmartCard-HSM", tooLarge + ", unless another device takes it"},
