@@ -56,7 +56,7 @@ func (n *Node) OpenKeyPolicy(ctx context.Context, name string, edit KeyPolicyEdi
 }
 
 // openKeyUse is the keys.CeremonyOpener of the node.
-func (n *Node) openKeyUse(ctx context.Context, asking keys.ApprovalOptions, fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) error {
-	_, err := n.ceremonies.Open(ctx, fsm.CeremonyKeyUse, ceremony.Options{Reason: asking.Reason, Expires: asking.Expires}, fill)
+func (n *Node) openKeyUse(ctx context.Context, options keys.ApprovalOptions, fillRequest func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) error {
+	_, err := n.ceremonies.Open(ctx, fsm.CeremonyKeyUse, ceremony.Options{Reason: options.Reason, Expires: options.Expires}, fillRequest)
 	return err
 }

@@ -23,8 +23,8 @@ type AuditSink struct {
 	Required bool
 }
 
-// sinks reads the URLs of the audit sinks.
-func (c *Config) sinks() (sinks []*auditsink.Sink, err error) {
+// parseAuditSinks reads the URLs of the audit sinks.
+func (c *Config) parseAuditSinks() (sinks []*auditsink.Sink, err error) {
 	for i, sink := range c.AuditSinks {
 		if sinks, err = auditsink.ParseAndAppend(sinks, sink.URL, sink.Required, c.Name); err != nil {
 			return nil, badConfig("AuditSinks[%d]: %w", i, err)
@@ -33,8 +33,8 @@ func (c *Config) sinks() (sinks []*auditsink.Sink, err error) {
 	return sinks, nil
 }
 
-func (n *Node) makeSinks() {
-	sinks, _ := n.config.sinks() // validate has read them
+func (n *Node) initAuditSinks() {
+	sinks, _ := n.config.parseAuditSinks() // validate has read them
 	if n.sinks = audit.NewSinks(n.local, sinks); n.sinks != nil {
 		n.local.SetAuditSinks(n.sinks)
 	}

@@ -41,24 +41,24 @@ func (c Config) Available() error {
 	if c.Socket == "" {
 		return nil
 	}
-	if err := c.socketAvailable(); err != nil {
+	if err := c.checkSocketAvailable(); err != nil {
 		return &httpapi.SocketError{Path: c.Socket, Err: err}
 	}
 	return nil
 }
 
-func (c Config) socketAvailable() error {
+func (c Config) checkSocketAvailable() error {
 	if err := unixsocket.CheckPath(c.Socket); err != nil {
 		return err
 	}
 	if _, err := unixsocket.IsStale(c.Socket); err != nil {
 		return err
 	}
-	folder := filepath.Dir(c.Socket)
-	if relative, err := filepath.Rel(c.Dir, folder); c.Dir != "" && err == nil && filepath.IsLocal(relative) {
+	dir := filepath.Dir(c.Socket)
+	if relative, err := filepath.Rel(c.Dir, dir); c.Dir != "" && err == nil && filepath.IsLocal(relative) {
 		return nil // in the data folder, which Open makes
 	}
-	info, err := os.Stat(folder)
+	info, err := os.Stat(dir)
 	if err == nil && !info.IsDir() {
 		err = errors.New("its folder is a file")
 	}

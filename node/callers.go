@@ -31,9 +31,9 @@ func (c Caller) toLocal() local.Caller {
 	return local.Caller{Kind: c.Kind, Fingerprint: c.Fingerprint, Name: c.Name}
 }
 
-// keyUser converts the caller of a key operation. The embedding program has no session, so if it calls as a login, it
+// keyOperationCaller converts the caller of a key operation. The embedding program has no session, so if it calls as a login, it
 // is the workload with the empty subject, which no session has. Without a workload it could request no approval.
-func (n *Node) keyUser(c Caller) local.Caller {
+func (n *Node) keyOperationCaller(c Caller) local.Caller {
 	caller, view := c.toLocal(), n.local.View()
 	if view.CommandVersion() >= fsm.WorkloadsSince && view.AuthOf(c.Fingerprint) == fsm.AuthLogin {
 		caller.Workload.ID = fsm.SubjectID("")

@@ -8,12 +8,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certfile"
 )
 
-// certificateEvery is how often the node checks the files of the ordinary certificate for changes.
-const certificateEvery = 2 * time.Second
+// certificatePollInterval is how often the node checks the files of the ordinary certificate for changes.
+const certificatePollInterval = 2 * time.Second
 
-// openCertificate reads the ordinary certificate, if it is in files. If it cannot be
+// loadCertificate reads the ordinary certificate, if it is in files. If it cannot be
 // used, the node runs without it, because access to keys is more important.
-func (n *Node) openCertificate() {
+func (n *Node) loadCertificate() {
 	if n.config.APICertificateFile != "" {
 		n.certificate = certfile.Open(n.config.APICertificateFile, n.config.APICertificateKeyFile)
 	}
@@ -27,13 +27,13 @@ func (n *Node) apiCertificate() *tls.Certificate {
 	return n.config.APICertificate
 }
 
-// renewCertificate lets the API use a certificate as soon as its owner has renewed the files.
-func (n *Node) renewCertificate() {
+// startCertificateReload lets the API use a certificate as soon as its owner has renewed the files.
+func (n *Node) startCertificateReload() {
 	if n.certificate == nil {
 		return
 	}
-	told := ""
-	n.local.StartChangeLoop(nil, certificateEvery, func(context.Context) {
+	lastWarning := ""
+	n.local.StartChangeLoop(nil, certificatePollInterval, func(context.Context) {
 		if n.certificate.ReloadIfChanged() {
 			c := n.certificate.Current()
 			n.local.Logger().Info("the API shows another certificate", "file", n.config.APICertificateFile, "until", c.Leaf.NotAfter)
@@ -41,8 +41,8 @@ func (n *Node) renewCertificate() {
 		if n.local.SealedErr() == nil { // a sealed node has only the Transit port, which asks at each handshake
 			n.local.Server().SetAPICertificate(n.certificate.Current())
 		}
-		if warning := n.certificate.Warning(n.local.Now()); warning != told {
-			told = warning
+		if warning := n.certificate.Warning(n.local.Now()); warning != lastWarning {
+			lastWarning = warning
 			if warning != "" {
 				n.local.Logger().Warn("the API's certificate", "trouble", warning)
 			}

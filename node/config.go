@@ -163,13 +163,13 @@ func (s *BackupSchedule) validate() error {
 	return nil
 }
 
-// sharesAPI reports whether the API is on a port of the program around the node.
-func (c *Config) sharesAPI() bool {
+// servesAPIOnSharedPort reports whether the API is on a port of the program around the node.
+func (c *Config) servesAPIOnSharedPort() bool {
 	shared, ok := c.Network.(*transport.Shared)
 	return ok && c.APIListen == "" && c.Listen == shared.Addr()
 }
 
-var nodeName = regexp.MustCompile(`^[a-z0-9][a-z0-9-]{0,62}$`)
+var nodeNamePattern = regexp.MustCompile(`^[a-z0-9][a-z0-9-]{0,62}$`)
 
 // validate fills in defaults, and returns an error that says what is wrong and what to do.
 func (c *Config) validate() error {
@@ -180,7 +180,7 @@ func (c *Config) validate() error {
 		return badConfig("Name %.80q is an address: choose a name of a-z 0-9 -. "+
 			"If the servers of the program's own Raft have addresses as IDs, RaftOptions.Name returns the name that belongs to each", c.Name)
 	}
-	if !nodeName.MatchString(c.Name) {
+	if !nodeNamePattern.MatchString(c.Name) {
 		return badConfig("Name %.80q: must be a letter or digit, then up to 62 of a-z 0-9 -", c.Name)
 	}
 	if (c.Device.Device == nil) == (c.OpenDevice == nil) {
@@ -227,7 +227,7 @@ func (c *Config) validate() error {
 	if err := c.Backups.validate(); err != nil {
 		return err
 	}
-	if _, err := c.sinks(); err != nil {
+	if _, err := c.parseAuditSinks(); err != nil {
 		return err
 	}
 	if c.DrillEvery != 0 && (c.DrillEvery < time.Minute || c.DrillEvery > 10*365*24*time.Hour) {
@@ -251,8 +251,8 @@ func (c *Config) validate() error {
 // MinAuditKeep is the shortest [Config.AuditKeep].
 const MinAuditKeep = 24 * time.Hour
 
-// shared returns the settings that the members compare.
-func (c *Config) shared() api.NodeSettings {
+// reportedSettings returns the settings that the members compare.
+func (c *Config) reportedSettings() api.NodeSettings {
 	return api.NodeSettings{
 		RequiredSink:       slices.ContainsFunc(c.AuditSinks, func(s AuditSink) bool { return s.Required }),
 		TransitPort:        c.TransitListen != "",

@@ -10,12 +10,12 @@ import (
 // Encrypt encrypts with a key by its name, as [Key.Encrypt] does. NAME uses the newest
 // version. The answer names that version: keep it with the ciphertext.
 func (n *Node) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
-	used, err := n.UseKey(ctx, n.Self(), KeyUse{Key: key, Verb: fsm.Encrypt, Input: plaintext, Additional: additional})
-	return api.EncryptResponse{Version: uint32(used.Version), Ciphertext: used.Output}, err
+	result, err := n.UseKey(ctx, n.Self(), KeyUse{Key: key, Verb: fsm.Encrypt, Input: plaintext, Additional: additional})
+	return api.EncryptResponse{Version: uint32(result.Version), Ciphertext: result.Output}, err
 }
 
 // Decrypt reverses Encrypt; key is NAME@VERSION.
 func (n *Node) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
-	used, err := n.UseKey(ctx, n.Self(), KeyUse{Key: key, Verb: fsm.Decrypt, Input: ciphertext, Additional: additional})
-	return used.Output, err
+	result, err := n.UseKey(ctx, n.Self(), KeyUse{Key: key, Verb: fsm.Decrypt, Input: ciphertext, Additional: additional})
+	return result.Output, err
 }

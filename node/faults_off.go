@@ -4,6 +4,6 @@ package node
 
 import "github.com/keycustodian/keycustodian/node/internal/datadir"
 
-// patch does nothing here. A build with the tag "faults" has another patch, for
+// injectFaults does nothing here. A build with the tag "faults" has another injectFaults, for
 // tests: see faults.go.
-func (*Config) patch(files datadir.Files) datadir.Files { return files }
+func (*Config) injectFaults(files datadir.Files) datadir.Files { return files }

@@ -14,12 +14,12 @@ import (
 // the node had, or was restored or recovered while the others continued. A program that starts
 // nodes automatically should leave such a node to a person.
 func Final(err error) bool {
-	var system syscall.Errno // an error of the system may be temporary: a disk may work again
+	var errno syscall.Errno // an error of the system may be temporary: a disk may work again
 	var rolledBack *members.RolledBackError
 	var behind *replog.BehindMarkError
 	var foreign *replog.ForeignLogError
 	var damaged *replog.DamagedLogError
-	return !errors.As(err, &system) && (errors.Is(err, replog.ErrRemoved) || errors.Is(err, replog.ErrRestoreAbandoned) ||
+	return !errors.As(err, &errno) && (errors.Is(err, replog.ErrRemoved) || errors.Is(err, replog.ErrRestoreAbandoned) ||
 		errors.Is(err, recovery.ErrSplitBrain) ||
 		errors.As(err, &rolledBack) || errors.As(err, &behind) || errors.As(err, &foreign) || errors.As(err, &damaged))
 }

@@ -14,11 +14,11 @@ import (
 )
 
 const (
-	// handOnEvery is how often HandOnLead looks whether the node is ready.
-	handOnEvery = time.Second
-	// handOnAfter is how long the node may be unready while its program leads: after a start or an
+	// readinessPollInterval is how often HandOnLead looks whether the node is ready.
+	readinessPollInterval = time.Second
+	// leadershipTransferDelay is how long the node may be unready while its program leads: after a start or an
 	// election it is for a moment.
-	handOnAfter = 3 * time.Second
+	leadershipTransferDelay = 3 * time.Second
 )
 
 // HandOnLead hands on the lead of the host's log, which must be a [HostTransfer]. While a program
@@ -35,20 +35,20 @@ func (n *Node) HandOnLead(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(n.local.Context(), cancel)()
-	var unready time.Time // since when this program leads with an unready node; zero: it does not
-	for wait.Sleep(ctx, handOnEvery) {
+	var unreadySince time.Time // since when this program leads with an unready node; zero: it does not
+	for wait.Sleep(ctx, readinessPollInterval) {
 		switch {
-		case n.Ready() == nil || !n.hostIsLedHere():
-			unready = time.Time{}
-		case unready.IsZero():
-			unready = time.Now()
-		case time.Since(unready) >= handOnAfter:
-			n.handOn(ctx)
+		case n.Ready() == nil || !n.isHostLeader():
+			unreadySince = time.Time{}
+		case unreadySince.IsZero():
+			unreadySince = time.Now()
+		case time.Since(unreadySince) >= leadershipTransferDelay:
+			n.maybeTransferLeadership(ctx)
 		}
 	}
 }
 
-func (n *Node) hostIsLedHere() bool {
+func (n *Node) isHostLeader() bool {
 	if n.config.Replica == nil {
 		return false
 	}
@@ -56,74 +56,74 @@ func (n *Node) hostIsLedHere() bool {
 	return log != nil && log.Leader() == n.local.Name()
 }
 
-// handOn lets another voter of the host's log lead if this member does and the other node can do more.
-func (n *Node) handOn(ctx context.Context) {
+// maybeTransferLeadership lets another voter of the host's log lead if this member does and the other node can do more.
+func (n *Node) maybeTransferLeadership(ctx context.Context) {
 	if n.handingOn.Acquire(ctx) != nil {
 		return
 	}
 	defer n.handingOn.Release()
-	if !n.hostIsLedHere() {
+	if !n.isHostLeader() {
 		return
 	}
 	log := hostlog.AttachedLog(n.config.Replica.host)
-	lead, ok := log.(hostlog.HostTransfer)
-	if !ok || !lead.MayTransfer() {
+	transferer, ok := log.(hostlog.HostTransfer)
+	if !ok || !transferer.MayTransfer() {
 		return
 	}
-	own, view := decides, hostlog.ReplicaState(n.config.Replica.host).State() // it has the members even if this node is not one
+	own, view := levelMember, hostlog.ReplicaState(n.config.Replica.host).State() // it has the members even if this node is not one
 	switch {
 	case !n.local.IsMember() || n.Err() != nil:
-		own = absent
+		own = levelUnavailable
 	case n.api.Health().State == api.StateOpen: // only its state is too old, which another leader does not mend
-		own = ready
+		own = levelReady
 	}
-	best, able, others := "", own, n.abilities(ctx, view, own)
+	best, bestLevel, levels := "", own, n.queryServiceLevels(ctx, view, own)
 	for _, m := range log.Members() {
-		if m.Voter && others[m.Name] > able {
-			best, able = m.Name, others[m.Name]
+		if m.Voter && levels[m.Name] > bestLevel {
+			best, bestLevel = m.Name, levels[m.Name]
 		}
 	}
 	if best == "" {
 		return
 	}
-	if err := lead.Transfer(ctx, best); err != nil {
+	if err := transferer.Transfer(ctx, best); err != nil {
 		n.local.Logger().Error("the program's lead could not be handed on: make another member lead", "to", best, "reason", err)
 		return
 	}
 	n.local.Logger().Info("the program's lead is handed on", "to", best, "reason", n.Ready())
 }
 
-// ability is what the node of a leading program can do.
-type ability int
+// serviceLevel is what the node of a leading program can do.
+type serviceLevel int
 
 const (
-	absent  ability = iota // it is in no cluster, or does not answer
-	decides                // the cluster can change its state
-	ready                  // the program can also use its keys
+	levelUnavailable serviceLevel = iota // it is in no cluster, or does not answer
+	levelMember                          // the cluster can change its state
+	levelReady                           // the program can also use its keys
 )
 
-// abilities asks the other members of the cluster, and returns their abilities by name. They answer
+// queryServiceLevels asks the other members of the cluster, and returns their abilities by name. They answer
 // a node only if it is one of them.
-func (n *Node) abilities(ctx context.Context, view *fsm.View, own ability) map[string]ability {
-	if own != absent {
+func (n *Node) queryServiceLevels(ctx context.Context, view *fsm.View, own serviceLevel) map[string]serviceLevel {
+	if own != levelUnavailable {
 		n.local.RefreshReports(ctx, view)
 	}
-	able := map[string]ability{}
+	levels := map[string]serviceLevel{}
 	for m := range view.Members() {
 		switch {
 		case m.Name == n.local.Name():
-		case own == absent:
+		case own == levelUnavailable:
 			if n.presentsMemberKey(ctx, m) {
-				able[m.Name] = decides
+				levels[m.Name] = levelMember
 			}
 		case !n.local.IsReachable(m.ID):
 		case n.local.MemberStatus(m.ID).State == api.StateOpen:
-			able[m.Name] = ready
+			levels[m.Name] = levelReady
 		default:
-			able[m.Name] = decides
+			levels[m.Name] = levelMember
 		}
 	}
-	return able
+	return levels
 }
 
 // presentsMemberKey reports whether the node at m's address has m's key. An open port is not enough: if all members
@@ -132,7 +132,7 @@ func (n *Node) abilities(ctx context.Context, view *fsm.View, own ability) map[s
 // This node may be sealed and have no identity, so it presents no certificate. The member rejects it for that, but in
 // TLS 1.3 only after it has proven its own key.
 func (n *Node) presentsMemberKey(ctx context.Context, m *fsm.Member) bool {
-	ctx, cancel := context.WithTimeout(ctx, n.local.ScaleTimeout(handOnEvery))
+	ctx, cancel := context.WithTimeout(ctx, n.local.ScaleTimeout(readinessPollInterval))
 	defer cancel()
 	conn, err := n.config.Network.Dial(ctx, local.NormaliseAddress(m.Addr))
 	if err != nil {

@@ -17,9 +17,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// emptyState returns the state to which the log is applied. The replica of a host may
+// initialState returns the state to which the log is applied. The replica of a host may
 // already have entries.
-func (n *Node) emptyState(cluster dkek.ClusterID) *state.State {
+func (n *Node) initialState(cluster dkek.ClusterID) *state.State {
 	if n.config.Replica != nil {
 		return hostlog.ReplicaState(n.config.Replica.host)
 	}
@@ -34,8 +34,8 @@ func (n *Node) hostReplica() *hostlog.Replica {
 	return n.config.Replica.host
 }
 
-// ride enters a cluster whose log is that of the host program.
-func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, error) {
+// openHostLog enters a cluster whose log is that of the host program.
+func (n *Node) openHostLog(ctx context.Context, m *local.Membership) (*hostlog.Log, error) {
 	if cluster, ok := m.State.State().Cluster(); ok && cluster.ID != m.ID {
 		return nil, hostlog.ForeignStateError(cluster.ID, m.ID)
 	}
@@ -52,15 +52,15 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 	if err != nil {
 		return nil, err
 	}
-	n.recallState()
-	n.local.Go(n.keepStates)
+	n.loadStateCopy()
+	n.local.Go(n.saveStateCopyPeriodically)
 	changed := m.State.Watch(fsm.TableCluster)
-	n.local.Go(func(ctx context.Context) { n.followIncarnation(ctx, m.State, changed) })
+	n.local.Go(func(ctx context.Context) { n.watchIncarnation(ctx, m.State, changed) })
 	peers := members.PeerLogClient{Node: n.local, Directory: n.members.Directory}
 	return hostlog.Open(hostlog.Config{
 		ID: n.local.ID().String(), Name: n.local.Name(), Replica: n.config.Replica.host, AppliedFile: appliedFile,
 		Files: n.local.Files(), Peers: peers, QueryTerm: peers.HostTerm, Logger: n.local.Logger(), Cluster: m.ID,
-		Stamp: func(command []byte) ([]byte, error) { return n.stamp(m, command) },
+		Stamp: func(command []byte) ([]byte, error) { return n.stampAndValidate(m, command) },
 		MemberByName: func(name string) (replog.Peer, bool) {
 			member, ok := local.MemberByName(m.State.State(), name)
 			if !ok {
@@ -74,13 +74,13 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 			}
 			return ""
 		},
-		Fatal: n.local.StopWithError, Heartbeat: n.heartbeat(),
+		Fatal: n.local.StopWithError, Heartbeat: n.heartbeatTimeout(),
 	})
 }
 
-// followIncarnation lists the device again when a new incarnation begins while the node runs.
+// watchIncarnation lists the device again when a new incarnation begins while the node runs.
 // An object that was made in the former incarnation and is not in the state belongs to no key.
-func (n *Node) followIncarnation(ctx context.Context, now *state.State, changed <-chan struct{}) {
+func (n *Node) watchIncarnation(ctx context.Context, now *state.State, changed <-chan struct{}) {
 	last := state.ViewPosition(now.State()).Incarnation
 	for {
 		select {
@@ -97,9 +97,9 @@ func (n *Node) followIncarnation(ctx context.Context, now *state.State, changed 
 	}
 }
 
-// hostLeads returns nil if a cluster can begin at this member: it must lead the host's
+// checkHostLeader returns nil if a cluster can begin at this member: it must lead the host's
 // log, because no other member knows a custodian there yet. It waits for an election.
-func (n *Node) hostLeads(ctx context.Context) error {
+func (n *Node) checkHostLeader(ctx context.Context) error {
 	if n.config.Replica == nil {
 		return nil
 	}
@@ -109,8 +109,8 @@ func (n *Node) hostLeads(ctx context.Context) error {
 		if log != nil {
 			leader = log.Leader()
 		}
-		switch cluster, begun := hostlog.ReplicaState(n.config.Replica.host).Machine.State().Cluster(); {
-		case leader == n.local.Name() && begun:
+		switch cluster, exists := hostlog.ReplicaState(n.config.Replica.host).Machine.State().Cluster(); {
+		case leader == n.local.Name() && exists:
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log already has the cluster %s: "+
 				"let this node join it or, if all its nodes are lost, see docs/repair/repair-host.md", cluster.ID)}
 		case leader == n.local.Name():

@@ -27,8 +27,8 @@ type joinRequest struct {
 	Govern uint64 `cbor:"4,keyasint"`
 }
 
-// joinAnswer is the answer of the member.
-type joinAnswer struct {
+// joinResponse is the answer of the member.
+type joinResponse struct {
 	Sponsors []members.SeedNode      `cbor:"1,keyasint"`
 	Chain    []fsm.OperatorSetRecord `cbor:"2,keyasint"` // from number Govern to the newest
 }
@@ -41,7 +41,7 @@ type joinAnswer struct {
 func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if err := n.ready(); err != nil {
+	if err := n.checkCanEnterCluster(); err != nil {
 		return err
 	}
 	if n.config.Replica != nil {
@@ -49,50 +49,50 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 			return fmt.Errorf("node: join: %w", err)
 		}
 	}
-	n.handOn(ctx) // nobody can be admitted while a program leads whose node is in no cluster
+	n.maybeTransferLeadership(ctx) // nobody can be admitted while a program leads whose node is in no cluster
 	cluster := dkek.ClusterID(token.Cluster)
-	answer, err := n.askToJoin(ctx, cluster, token)
+	response, err := n.sendJoinRequest(ctx, cluster, token)
 	if err != nil {
 		return err
 	}
 	// The token has the digest that the operator pinned. Only a chain that ends with this
 	// digest is accepted, whatever the member says.
-	if err := n.pins.PinFromJoinToken(cluster, answer.Chain, token.Govern, dkek.Hash(token.Operators)); err != nil {
+	if err := n.pins.PinFromJoinToken(cluster, response.Chain, token.Govern, dkek.Hash(token.Operators)); err != nil {
 		return fmt.Errorf("node: join: %w", err)
 	}
-	if err := n.members.Directory.SaveSeedNodes(answer.Sponsors); err != nil {
+	if err := n.members.Directory.SaveSeedNodes(response.Sponsors); err != nil {
 		return err
 	}
-	if err := n.belongTo(cluster); err != nil {
+	if err := n.saveClusterID(cluster); err != nil {
 		return err
 	}
 	return n.enter(ctx, cluster)
 }
 
-func (n *Node) askToJoin(ctx context.Context, cluster dkek.ClusterID, token *api.JoinToken) (joinAnswer, error) {
+func (n *Node) sendJoinRequest(ctx context.Context, cluster dkek.ClusterID, token *api.JoinToken) (joinResponse, error) {
 	member := n.newMember()
 	signed, err := fsm.SignStatement(n.local.CurrentKey().Signer, fsm.DomainJoin, &fsm.JoinStatement{
 		Cluster: cluster, Token: tokenFingerprint(token), Member: member,
 	})
 	if err != nil {
-		return joinAnswer{}, err
+		return joinResponse{}, err
 	}
 	body, err := local.WireEncoder.Marshal(joinRequest{Cluster: cluster, Member: member, Signed: signed, Govern: token.Govern})
 	if err != nil {
-		return joinAnswer{}, err
+		return joinResponse{}, err
 	}
 	body, err = transport.Join(ctx, transport.JoinAttempt{
 		Network: n.config.Network, Identity: n.local.CurrentKey().TLS, TokenSecret: token.Secret[:], Body: body,
 		Seed: transport.Peer{Fingerprint: transport.Fingerprint(token.Fingerprint), Addr: token.Address},
 	})
 	if err != nil {
-		return joinAnswer{}, fmt.Errorf("node: join: %w", local.FromWireError(err))
+		return joinResponse{}, fmt.Errorf("node: join: %w", local.FromWireError(err))
 	}
-	var answer joinAnswer
-	if err := local.WireDecoder.Unmarshal(body, &answer); err != nil {
-		return joinAnswer{}, fmt.Errorf("node: join: the answer cannot be read: %w", err)
+	var response joinResponse
+	if err := local.WireDecoder.Unmarshal(body, &response); err != nil {
+		return joinResponse{}, fmt.Errorf("node: join: the answer cannot be read: %w", err)
 	}
-	return answer, nil
+	return response, nil
 }
 
 func tokenFingerprint(token *api.JoinToken) dkek.Fingerprint {
@@ -103,63 +103,63 @@ func tokenFingerprint(token *api.JoinToken) dkek.Fingerprint {
 	return dkek.Fingerprint(f)
 }
 
-// answerJoin admits a joining node. Every member can do this.
-func (n *Node) answerJoin(ctx context.Context, request transport.JoinRequest) ([]byte, error) {
-	answer, err := n.letIn(ctx, request)
+// handleJoin admits a joining node. Every member can do this.
+func (n *Node) handleJoin(ctx context.Context, request transport.JoinRequest) ([]byte, error) {
+	response, err := n.admitMember(ctx, request)
 	if err != nil {
 		return nil, local.ToWireError(err)
 	}
-	return local.WireEncoder.Marshal(answer)
+	return local.WireEncoder.Marshal(response)
 }
 
-func (n *Node) letIn(ctx context.Context, request transport.JoinRequest) (joinAnswer, error) {
-	var asked joinRequest
-	if err := local.WireDecoder.Unmarshal(request.Body, &asked); err != nil {
-		return joinAnswer{}, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the join request cannot be read"}
+func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (joinResponse, error) {
+	var body joinRequest
+	if err := local.WireDecoder.Unmarshal(request.Body, &body); err != nil {
+		return joinResponse{}, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the join request cannot be read"}
 	}
-	if asked.Cluster != n.Cluster() {
-		return joinAnswer{}, &fsm.Error{
+	if body.Cluster != n.Cluster() {
+		return joinResponse{}, &fsm.Error{
 			Code:    fsm.NotFound,
-			Message: fmt.Sprintf("this is a member of cluster %s, the token is for %s", n.Cluster(), asked.Cluster),
+			Message: fmt.Sprintf("this is a member of cluster %s, the token is for %s", n.Cluster(), body.Cluster),
 		}
 	}
-	if fsm.FingerprintOf(asked.Member.Public) != dkek.Fingerprint(request.Peer) {
-		return joinAnswer{}, &fsm.Error{Code: fsm.NotAllowed, Message: "the joining node did not name its own key"}
+	if fsm.FingerprintOf(body.Member.Public) != dkek.Fingerprint(request.Peer) {
+		return joinResponse{}, &fsm.Error{Code: fsm.NotAllowed, Message: "the joining node did not name its own key"}
 	}
-	if err := n.members.AwaitInHostLog(ctx, asked.Member.Name); err != nil {
-		return joinAnswer{}, err
+	if err := n.members.AwaitInHostLog(ctx, body.Member.Name); err != nil {
+		return joinResponse{}, err
 	}
 	// A node that did not get the answer asks again: it is already a member then.
-	if member, ok := n.local.View().Member(asked.Member.ID); !ok || member.Fingerprint != dkek.Fingerprint(request.Peer) {
-		if err := n.tokenIsKnown(ctx, dkek.Fingerprint(request.TokenFingerprint)); err != nil {
-			return joinAnswer{}, err
+	if member, ok := n.local.View().Member(body.Member.ID); !ok || member.Fingerprint != dkek.Fingerprint(request.Peer) {
+		if err := n.checkJoinToken(ctx, dkek.Fingerprint(request.TokenFingerprint)); err != nil {
+			return joinResponse{}, err
 		}
-		if err := n.members.CheckJoinConflict(asked.Member); err != nil {
-			return joinAnswer{}, err
+		if err := n.members.CheckJoinConflict(body.Member); err != nil {
+			return joinResponse{}, err
 		}
-		if _, err := n.local.ProposeAsSelf(ctx, &fsm.MemberAdd{Member: asked.Member, Token: dkek.Fingerprint(request.TokenFingerprint),
-			Signed: asked.Signed}); err != nil {
-			return joinAnswer{}, err
+		if _, err := n.local.ProposeAsSelf(ctx, &fsm.MemberAdd{Member: body.Member, Token: dkek.Fingerprint(request.TokenFingerprint),
+			Signed: body.Signed}); err != nil {
+			return joinResponse{}, err
 		}
 	} else if err := n.local.AwaitAudit(ctx); err != nil {
-		return joinAnswer{}, err
+		return joinResponse{}, err
 	}
 	view := n.local.View()
-	var answer joinAnswer
+	var response joinResponse
 	for m := range view.Members() {
-		if m.ID != asked.Member.ID {
-			answer.Sponsors = append(answer.Sponsors, members.SeedNode{Node: m.ID.String(), Fingerprint: m.Fingerprint.String(), Addr: m.Addr})
+		if m.ID != body.Member.ID {
+			response.Sponsors = append(response.Sponsors, members.SeedNode{Node: m.ID.String(), Fingerprint: m.Fingerprint.String(), Addr: m.Addr})
 		}
 	}
-	for record := range view.OperatorChanges(asked.Govern) {
-		answer.Chain = append(answer.Chain, *record)
+	for record := range view.OperatorChanges(body.Govern) {
+		response.Chain = append(response.Chain, *record)
 	}
-	return answer, nil
+	return response, nil
 }
 
-// tokenIsKnown refuses requests without a valid token before anything is proposed for
+// checkJoinToken refuses requests without a valid token before anything is proposed for
 // them: anybody with some key can sign a request.
-func (n *Node) tokenIsKnown(ctx context.Context, token dkek.Fingerprint) error {
+func (n *Node) checkJoinToken(ctx context.Context, token dkek.Fingerprint) error {
 	if _, ok := n.local.View().Token(token); ok {
 		return nil
 	}
@@ -179,8 +179,8 @@ func (n *Node) newMember() fsm.NewMember {
 		ReadsTo: n.local.MaxCommandVersion()}
 }
 
-// ready returns an error if this node cannot enter a cluster.
-func (n *Node) ready() error {
+// checkCanEnterCluster returns an error if this node cannot enter a cluster.
+func (n *Node) checkCanEnterCluster() error {
 	if err := n.local.Context().Err(); err != nil {
 		return replog.ErrClosed
 	}
@@ -196,10 +196,10 @@ func (n *Node) ready() error {
 	return nil
 }
 
-// belongTo stores the cluster of this node.
-func (n *Node) belongTo(cluster dkek.ClusterID) error {
-	return n.local.UpdateIdentity(func(who *local.Identity) bool {
-		who.Cluster = cluster
+// saveClusterID stores the cluster of this node.
+func (n *Node) saveClusterID(cluster dkek.ClusterID) error {
+	return n.local.UpdateIdentity(func(identity *local.Identity) bool {
+		identity.Cluster = cluster
 		return true
 	})
 }
@@ -226,30 +226,30 @@ type InitOptions struct {
 // The cluster gets the newest command version of this build, so nodes of builds that do not
 // read it cannot join.
 func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, error) {
-	return n.begin(ctx, false, options)
+	return n.initCluster(ctx, false, options)
 }
 
-// begin is Init. hostChecked says that no server of the host has an older build.
-func (n *Node) begin(ctx context.Context, hostChecked bool, options InitOptions) (dkek.ClusterID, error) {
+// initCluster is Init. hostChecked says that no server of the host has an older build.
+func (n *Node) initCluster(ctx context.Context, hostChecked bool, options InitOptions) (dkek.ClusterID, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	again := n.begun()
-	if err := n.ready(); err != nil && !again {
+	resuming := n.isInitInterrupted()
+	if err := n.checkCanEnterCluster(); err != nil && !resuming {
 		return dkek.ClusterID{}, err
 	}
-	command, err := n.initCommand(options, again, hostChecked)
+	command, err := n.buildInitCommand(options, resuming, hostChecked)
 	if err != nil {
 		return dkek.ClusterID{}, err
 	}
-	if err := n.hostLeads(ctx); err != nil { // before anything is written that would prevent a join
+	if err := n.checkHostLeader(ctx); err != nil { // before anything is written that would prevent a join
 		return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 	}
-	if !again {
+	if !resuming {
 		set := fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals, Operators: command.Operators}
 		if err := n.pins.PinInitial(set); err != nil {
 			return dkek.ClusterID{}, err
 		}
-		if err := n.belongTo(command.Cluster); err != nil {
+		if err := n.saveClusterID(command.Cluster); err != nil {
 			return dkek.ClusterID{}, err
 		}
 		if err := n.enter(ctx, command.Cluster); err != nil {
@@ -280,9 +280,9 @@ func (n *Node) begin(ctx context.Context, hostChecked bool, options InitOptions)
 // to date, and believes no single node.
 func (n *Node) Pins() (api.Cluster, api.OperatorSet) { return n.api.ClusterAndPinnedOperators() }
 
-// begun reports whether an Init was interrupted: the operators are pinned, but their
+// isInitInterrupted reports whether an Init was interrupted: the operators are pinned, but their
 // cluster does not exist yet.
-func (n *Node) begun() bool {
+func (n *Node) isInitInterrupted() bool {
 	if !n.local.IsMember() || n.members.Directory.SeedNodes.Load() != nil {
 		return false
 	}
@@ -290,8 +290,8 @@ func (n *Node) begun() bool {
 	return !exists
 }
 
-// initCommand checks the options with the rules of the state before anything is written.
-func (n *Node) initCommand(options InitOptions, again, hostChecked bool) (*fsm.Init, error) {
+// buildInitCommand checks the options with the rules of the state before anything is written.
+func (n *Node) buildInitCommand(options InitOptions, resuming, hostChecked bool) (*fsm.Init, error) {
 	// A replica of an older build would skip that Init and go on without the cluster. At a raise of the version it stops.
 	if options.Policy.DualControl && n.config.Replica != nil && !hostChecked {
 		return nil, fmt.Errorf("node: init: %w", &fsm.Error{
@@ -299,7 +299,7 @@ func (n *Node) initCommand(options InitOptions, again, hostChecked bool) (*fsm.I
 			Message: "a cluster on a host's log begins without dual control: turn it on afterwards, with nodectl operator policy --dual-control",
 		})
 	}
-	if options.Policy.RequireAudit && !n.config.shared().RequiredSink {
+	if options.Policy.RequireAudit && !n.config.reportedSettings().RequiredSink {
 		return nil, local.BadRequest("a cluster can start with required auditing only on a node with a required audit sink")
 	}
 	if options.Policy.RequireAudit && n.config.Replica != nil && !hostChecked {
@@ -321,14 +321,14 @@ func (n *Node) initCommand(options InitOptions, again, hostChecked bool) (*fsm.I
 		command.Name = "custodian"
 	}
 	rand.Read(command.Cluster[:])
-	if again {
+	if resuming {
 		command.Cluster = n.Cluster()
 	}
 	trial := fsm.Command{Header: fsm.Header{Request: local.NewRequestID(), Time: n.local.Now().UnixMilli(), Actor: n.local.Actor()}, Body: command}
 	if err := fsm.Validate(fsm.New().State(), trial); err != nil {
 		return nil, fmt.Errorf("node: init: %w", err)
 	}
-	if set := (fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals, Operators: command.Operators}); again &&
+	if set := (fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals, Operators: command.Operators}); resuming &&
 		n.pins.Current().Digest() != set.Digest() {
 		return nil, fmt.Errorf("node: init: this node began a cluster with other operators: give the same operators again, or begin with an empty data folder")
 	}

@@ -19,7 +19,7 @@ func FuzzJoinAnswers(f *testing.F) {
 	set := fsm.OperatorSet{Cluster: cluster, Number: 1, Approvals: 1, Operators: []fsm.Operator{{Name: "o", Public: []byte{1}}}}
 	n := localtest.New(f)
 	localtest.FuzzAnswers(f, func(t *testing.T, answer any) {
-		join, ok := answer.(*joinAnswer)
+		join, ok := answer.(*joinResponse)
 		if !ok {
 			return
 		}
@@ -30,7 +30,7 @@ func FuzzJoinAnswers(f *testing.F) {
 		if err := p.PinFromJoinToken(cluster, join.Chain, 1, dkek.Hash{1}); err == nil || p.Current().Number != 0 {
 			t.Fatalf("%+v is accepted", join.Chain)
 		}
-	}, joinAnswer{[]members.SeedNode{{Node: "n"}}, []fsm.OperatorSetRecord{{Number: 1, Set: set}}},
+	}, joinResponse{[]members.SeedNode{{Node: "n"}}, []fsm.OperatorSetRecord{{Number: 1, Set: set}}},
 		local.StatusReport{State: api.StateSealed, RestoreProgress: &local.RestoreProgress{Total: 1, Done: 2, Failed: 3, Unable: 1, Full: true}},
 		api.DeviceDetails{Label: "l"},
 		api.Ack{Index: 1})

@@ -24,23 +24,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// keptFile is a copy of the replicated state in the format of fsm's snapshots. A node on
+// stateCopyFile is a copy of the replicated state in the format of fsm's snapshots. A node on
 // a host's log has it, because the host may need a key to read that log. It contains only
 // what is also in the log: public or encrypted data.
-const keptFile = "state"
+const stateCopyFile = "state"
 
-// keepEvery is how often the copy is renewed if the state has changed.
-const keepEvery = time.Minute
+// stateCopyInterval is how often the copy is renewed if the state has changed.
+const stateCopyInterval = time.Minute
 
-// keptState writes the copy.
-type keptState struct {
+// stateCopy writes the copy.
+type stateCopy struct {
 	mu       sync.Mutex               // held while writing
 	written  atomic.Pointer[fsm.View] // the state in the copy; nil: there is no copy
 	writeErr atomic.Pointer[error]    // why the last copy was not written; nil if it was written
 }
 
 // position returns that of the copy, or zero if there is none.
-func (k *keptState) position() replog.Position {
+func (k *stateCopy) position() replog.Position {
 	if written := k.written.Load(); written != nil {
 		return state.ViewPosition(written)
 	}
@@ -77,10 +77,10 @@ func (n *Node) KeepState(context.Context) error {
 	if n.config.Replica != nil && n.local.IsMember() {
 		n.keys.HostLogKeys.KeepStateCalled.Store(true)
 	}
-	return n.keepState()
+	return n.saveStateCopy()
 }
 
-func (n *Node) keepState() error {
+func (n *Node) saveStateCopy() error {
 	m, err := n.local.Membership()
 	if err != nil {
 		return local.ErrNoCluster
@@ -88,15 +88,15 @@ func (n *Node) keepState() error {
 	if n.config.Replica == nil {
 		return nil
 	}
-	n.kept.mu.Lock()
-	defer n.kept.mu.Unlock()
+	n.stateCopy.mu.Lock()
+	defer n.stateCopy.mu.Unlock()
 	view := m.State.State()
-	now := state.ViewPosition(view)
-	if !n.kept.position().Before(now) {
+	current := state.ViewPosition(view)
+	if !n.stateCopy.position().Before(current) {
 		return nil
 	}
-	if before := n.kept.position(); before.Incarnation != 0 && before.Incarnation < now.Incarnation {
-		if err := n.keepFormer(before.Incarnation); err != nil {
+	if saved := n.stateCopy.position(); saved.Incarnation != 0 && saved.Incarnation < current.Incarnation {
+		if err := n.archiveStateCopy(saved.Incarnation); err != nil {
 			return operr.Wrap(err, "keep the state")
 		}
 	}
@@ -107,54 +107,54 @@ func (n *Node) keepState() error {
 	const what = "the copy of the state"
 	err = datadir.CheckSpace(datadir.DiskUsage(n.config.Dir), what, int64(content.Len()))
 	if err == nil {
-		err = n.local.Files().Write(keptFile, content.Bytes())
+		err = n.local.Files().Write(stateCopyFile, content.Bytes())
 	}
 	if err != nil {
 		writeErr := datadir.WrapWriteError(what, err)
-		n.kept.writeErr.Store(&writeErr)
+		n.stateCopy.writeErr.Store(&writeErr)
 		return operr.Wrap(err, "keep the state")
 	}
-	n.kept.written.Store(view)
-	n.kept.writeErr.Store(nil)
+	n.stateCopy.written.Store(view)
+	n.stateCopy.writeErr.Store(nil)
 	return nil
 }
 
-// keepUsed returns the result of a use when the copy of the state has the version of the
+// persistUsedVersion returns the result of a use when the copy of the state has the version of the
 // key, if the program may need that version to read its log: the log has it too, but then
 // cannot be read without it.
-func (n *Node) keepUsed(caller Caller, use KeyUse, used keys.OperationResult, err error) (KeyUsed, error) {
-	lasting := use.Verb&(fsm.Encrypt|fsm.Derive|fsm.MAC) != 0
-	if err != nil || !lasting || n.config.Replica == nil || caller.Kind != CallerSelf {
-		return KeyUsed(used), err
+func (n *Node) persistUsedVersion(caller Caller, use KeyUse, result keys.OperationResult, err error) (KeyUsed, error) {
+	neededLater := use.Verb&(fsm.Encrypt|fsm.Derive|fsm.MAC) != 0
+	if err != nil || !neededLater || n.config.Replica == nil || caller.Kind != CallerSelf {
+		return KeyUsed(result), err
 	}
-	if kept := n.kept.written.Load(); kept != nil {
+	if saved := n.stateCopy.written.Load(); saved != nil {
 		name, _, _ := strings.Cut(use.Key, "@")
-		if key, ok := kept.Key(name); ok {
-			if _, ok = kept.Version(key.ID, used.Version); ok {
-				return KeyUsed(used), nil
+		if key, ok := saved.Key(name); ok {
+			if _, ok = saved.Version(key.ID, result.Version); ok {
+				return KeyUsed(result), nil
 			}
 		}
 	}
-	if err := n.keepState(); err != nil {
+	if err := n.saveStateCopy(); err != nil {
 		return KeyUsed{}, err
 	}
-	return KeyUsed(used), nil
+	return KeyUsed(result), nil
 }
 
-// keepFormer keeps the copy from before a new incarnation, which may have more than the
+// archiveStateCopy keeps the copy from before a new incarnation, which may have more than the
 // new state. No program reads it.
-func (n *Node) keepFormer(incarnation uint64) error {
-	content, err := n.local.Files().Read(keptFile)
+func (n *Node) archiveStateCopy(incarnation uint64) error {
+	content, err := n.local.Files().Read(stateCopyFile)
 	if err == nil {
-		err = n.local.Files().Write(fmt.Sprintf("%s-before-%d", keptFile, incarnation+1), content)
+		err = n.local.Files().Write(fmt.Sprintf("%s-before-%d", stateCopyFile, incarnation+1), content)
 	}
 	return err
 }
 
-// recallState lets the replica show the copy until the host's log has reached the same
+// loadStateCopy lets the replica show the copy until the host's log has reached the same
 // position. A damaged copy is ignored and does no harm, because the log has the same data.
-func (n *Node) recallState() {
-	content, err := n.local.Files().Read(keptFile)
+func (n *Node) loadStateCopy() {
+	content, err := n.local.Files().Read(stateCopyFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return
 	}
@@ -163,24 +163,24 @@ func (n *Node) recallState() {
 		err = machine.Restore(bytes.NewReader(content))
 	}
 	if err != nil {
-		n.local.Logger().Warn("the copy of the state cannot be read: no key can be used before the host's log is attached", "file", keptFile, "reason", err)
+		n.local.Logger().Warn("the copy of the state cannot be read: no key can be used before the host's log is attached", "file", stateCopyFile, "reason", err)
 		return
 	}
-	n.kept.written.Store(machine.State())
+	n.stateCopy.written.Store(machine.State())
 	hostlog.ReplicaState(n.config.Replica.host).SetStandInView(machine.State())
 }
 
-func (n *Node) keepStates(ctx context.Context) {
-	for wait.Sleep(ctx, keepEvery) {
-		if err := n.keepState(); err != nil {
+func (n *Node) saveStateCopyPeriodically(ctx context.Context) {
+	for wait.Sleep(ctx, stateCopyInterval) {
+		if err := n.saveStateCopy(); err != nil {
 			n.local.Logger().Error("the copy of the state could not be written", "reason", err)
 		}
 	}
 }
 
-// startWithPresentState makes the present state the one that this node has at its next start, before it reaches a
+// persistCurrentState makes the present state the one that this node has at its next start, before it reaches a
 // majority or its host's log.
-func (n *Node) startWithPresentState() error {
+func (n *Node) persistCurrentState() error {
 	m, err := n.local.Membership()
 	if err != nil {
 		return err
@@ -190,19 +190,19 @@ func (n *Node) startWithPresentState() error {
 			return err
 		}
 	}
-	return n.keepState()
+	return n.saveStateCopy()
 }
 
-// forgetFormerBlobs replaces the snapshot or the copy of the state when the last blob under a former DKEK is dropped.
-func (n *Node) forgetFormerBlobs(m *local.Membership) {
-	had := false
-	n.local.StartChangeLoop(m.State.Watch(fsm.TableVersions), keepEvery, func(context.Context) {
+// startFormerBlobPurge replaces the snapshot or the copy of the state when the last blob under a former DKEK is dropped.
+func (n *Node) startFormerBlobPurge(m *local.Membership) {
+	needsPurge := false
+	n.local.StartChangeLoop(m.State.Watch(fsm.TableVersions), stateCopyInterval, func(context.Context) {
 		counts := m.State.State().RekeyCounts()
 		if counts.NotRewrapped+counts.FormerBlobs > 0 {
-			had = true
-		} else if had {
-			err := n.startWithPresentState()
-			if had = err != nil; had {
+			needsPurge = true
+		} else if needsPurge {
+			err := n.persistCurrentState()
+			if needsPurge = err != nil; needsPurge {
 				n.local.Logger().Warn("no snapshot without the keys under the former DKEK was written yet", "reason", err)
 			}
 		}

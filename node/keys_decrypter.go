@@ -34,7 +34,7 @@ func (d decrypter) Public() crypto.PublicKey { return d.key.public }
 
 func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, options crypto.DecrypterOpts) ([]byte, error) {
 	use := KeyUse{Verb: fsm.Decrypt, Input: ciphertext, Scheme: hsm.PKCS1v15}
-	session := 0
+	sessionKeyLen := 0
 	switch o := options.(type) {
 	case nil:
 	case *rsa.OAEPOptions:
@@ -47,12 +47,12 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, options crypto.Decryp
 		use.Scheme, use.Hash, use.Additional = hsm.OAEP, o.Hash, o.Label
 	//lint:ignore SA1019 callers with such ciphertexts ask for it; OAEP is the default
 	case *rsa.PKCS1v15DecryptOptions:
-		session = o.SessionKeyLen
+		sessionKeyLen = o.SessionKeyLen
 	default:
 		return nil, local.BadRequest("decrypt with options of type %T", options)
 	}
-	plaintext, err := d.key.output(d.key.ctx, use)
-	if session <= 0 {
+	plaintext, err := d.key.perform(d.key.ctx, use)
+	if sessionKeyLen <= 0 {
 		return plaintext, err
 	}
 	if err != nil && !errors.Is(err, hsm.ErrDecryption) {
@@ -60,12 +60,12 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, options crypto.Decryp
 	}
 	// As in crypto/rsa, the result must not show whether the padding was right, so a
 	// random key replaces a wrong one.
-	key := make([]byte, session)
+	key := make([]byte, sessionKeyLen)
 	rand.Read(key)
-	same := subtle.ConstantTimeEq(int32(len(plaintext)), int32(session))
-	padded := make([]byte, session)
+	lengthMatches := subtle.ConstantTimeEq(int32(len(plaintext)), int32(sessionKeyLen))
+	padded := make([]byte, sessionKeyLen)
 	copy(padded, plaintext)
-	subtle.ConstantTimeCopy(same, key, padded)
+	subtle.ConstantTimeCopy(lengthMatches, key, padded)
 	secret.Wipe(padded)
 	secret.Wipe(plaintext)
 	return key, nil

@@ -35,26 +35,26 @@ type Timing struct {
 	TrailingLogs uint64
 }
 
-func (n *Node) heartbeat() time.Duration {
+func (n *Node) heartbeatTimeout() time.Duration {
 	return cmp.Or(n.config.Timing.Heartbeat, n.local.ScaleTimeout(replog.DefaultHeartbeatTimeout))
 }
 
 // openLog starts this node's own Raft group.
 func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, error) {
 	if n.config.Replica != nil {
-		return n.ride(ctx, m)
+		return n.openHostLog(ctx, m)
 	}
 	if err := replog.RecoverInterruptedReplace(n.logFolder()); err != nil {
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
 	streams := members.RaftStreamLayer{RaftLayer: n.local.Server().Raft(), Directory: n.members.Directory}
-	carrier := replog.NewTransport(streams, n.local.ScaleTimeout(10*time.Second), n.local.Logger())
+	raftTransport := replog.NewTransport(streams, n.local.ScaleTimeout(10*time.Second), n.local.Logger())
 	peers := members.PeerLogClient{Node: n.local, Directory: n.members.Directory}
 	config := replog.RaftConfig{
 		ID: n.local.ID().String(), ClusterID: m.ID.String(), Dir: n.logFolder(), Machine: m.State,
 		Peers: peers, FetchLogEnd: peers.LogEnd, Logger: n.local.Logger(),
-		Transport: carrier, ExitDetector: streams,
-		Stamp: func(command []byte, now time.Time) ([]byte, error) { return n.stamp(m, command) },
+		Transport: raftTransport, ExitDetector: streams,
+		Stamp: func(command []byte, now time.Time) ([]byte, error) { return n.stampAndValidate(m, command) },
 		BeforeStart: func(last uint64) error {
 			if err := n.members.CheckNoDuplicateProcess(ctx); err != nil {
 				return err
@@ -68,14 +68,14 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 		CheckMember:      n.members.CheckRollbackWith,
 		OnPeerIndex:      n.members.PeerIndexes.Advance,
 		OnFatal:          n.local.StopWithError,
-		HeartbeatTimeout: n.heartbeat(), SnapshotAfter: n.config.Timing.SnapshotAfter, TrailingLogs: n.config.Timing.TrailingLogs,
+		HeartbeatTimeout: n.heartbeatTimeout(), SnapshotAfter: n.config.Timing.SnapshotAfter, TrailingLogs: n.config.Timing.TrailingLogs,
 	}
 	if n.config.Memory != nil {
 		config.Memory = &n.config.Memory.log
 	}
 	log, err := replog.OpenRaft(config)
 	if err != nil {
-		return nil, errors.Join(err, carrier.Close())
+		return nil, errors.Join(err, raftTransport.Close())
 	}
 	return log, nil
 }
@@ -91,9 +91,9 @@ func endsWithRestore(view *fsm.View, index uint64) bool {
 	return false
 }
 
-// stamp is the leader's part in a command. It adds the time, and checks whether the state
+// stampAndValidate is the leader's part in a command. It adds the time, and checks whether the state
 // will accept the command. A refused command never reaches the log.
-func (n *Node) stamp(m *local.Membership, command []byte) ([]byte, error) {
+func (n *Node) stampAndValidate(m *local.Membership, command []byte) ([]byte, error) {
 	stamped, err := fsm.Stamp(command, n.local.Now())
 	if err != nil {
 		return nil, err

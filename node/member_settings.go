@@ -27,7 +27,7 @@ func (c *Config) memberSettings() fsm.MemberSettings {
 
 // sinkKinds returns the sorted, distinct URL schemes of the required audit sinks, or of the others.
 func (c *Config) sinkKinds(required bool) (kinds []string) {
-	sinks, _ := c.sinks() // validate has parsed them
+	sinks, _ := c.parseAuditSinks() // validate has parsed them
 	for _, sink := range sinks {
 		if sink.Required == required {
 			kinds = append(kinds, sink.Kind)

@@ -10,10 +10,10 @@ import (
 type Memory struct {
 	files datadir.Memory
 	log   replog.MemoryStores
-	// readsTo replaces fsm.CommandVersion in what the node reports, unless it is 0.
-	readsTo uint64
+	// maxCommandVersion replaces fsm.CommandVersion in what the node reports, unless it is 0.
+	maxCommandVersion uint64
 }
 
 // ReadUpTo makes the nodes that open m from now on report that they read commands up to this
 // version, as an older build does. That holds their cluster at the version. 0 ends it.
-func (m *Memory) ReadUpTo(version uint64) { m.readsTo = version }
+func (m *Memory) ReadUpTo(version uint64) { m.maxCommandVersion = version }

@@ -29,7 +29,7 @@ type wholeNode struct{ *Node }
 
 // InitCluster is Init.
 func (n wholeNode) InitCluster(ctx context.Context, first fsm.Init, hostChecked bool) error {
-	_, err := n.begin(ctx, hostChecked, InitOptions{
+	_, err := n.initCluster(ctx, hostChecked, InitOptions{
 		Name: first.Name, Operators: first.Operators, Approvals: first.Approvals, Policy: first.Policy,
 		RebuiltFrom: first.RebuiltFrom,
 	})
@@ -50,7 +50,7 @@ func (n wholeNode) CertificateWarning() string {
 
 // SpaceErr returns which large file cannot be written and why, although the node works, or nil.
 func (n wholeNode) SpaceErr() error {
-	if err := n.kept.writeErr.Load(); err != nil {
+	if err := n.stateCopy.writeErr.Load(); err != nil {
 		return *err
 	}
 	if m, err := n.local.Membership(); err == nil {

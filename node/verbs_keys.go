@@ -218,8 +218,8 @@ type KeyUsed struct {
 // UseKey does one operation for a caller, in this node's device. If that is a token which has
 // more to do than another node's, or if it fails, the other one does it.
 func (n *Node) UseKey(ctx context.Context, caller Caller, use KeyUse) (KeyUsed, error) {
-	used, err := n.keys.Perform(ctx, n.keyUser(caller), keys.Operation(use))
-	return n.keepUsed(caller, use, used, err)
+	used, err := n.keys.Perform(ctx, n.keyOperationCaller(caller), keys.Operation(use))
+	return n.persistUsedVersion(caller, use, used, err)
 }
 
 // Random returns up to 64 KiB of random bytes from this node's device or, if that cannot

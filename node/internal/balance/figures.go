@@ -15,5 +15,5 @@ type Stats struct {
 func (q *Queue) Stats() Stats {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return Stats{Waiting: len(q.waiting), InFlight: len(q.inside), Concurrency: q.width.places, Completed: q.done, TotalDuration: q.took}
+	return Stats{Waiting: len(q.waiting), InFlight: len(q.inFlight), Concurrency: q.tuner.limit, Completed: q.completed, TotalDuration: q.totalDuration}
 }

@@ -10,33 +10,33 @@ import (
 // Queue lets as many operations into a device as it does at a time. The others wait in order, where
 // they can still be cancelled.
 type Queue struct {
-	mu      sync.Mutex
-	times   times
-	width   width
-	inside  []*Ticket
-	waiting []*Ticket
-	done    int64         // operations that were measured
-	took    time.Duration // all of these together
+	mu            sync.Mutex
+	durations     durationTable
+	tuner         concurrencyTuner
+	inFlight      []*Ticket
+	waiting       []*Ticket
+	completed     int64         // operations that were measured
+	totalDuration time.Duration // all of these together
 }
 
 // Ticket is the place of one operation in a queue.
 type Ticket struct {
-	queue *Queue
-	work  OperationKind
-	ready chan struct{} // closed when the operation may begin
-	begun time.Time
-	trial bool // it began during a trial of another width, so it may have taken longer, or less long
+	queue     *Queue
+	kind      OperationKind
+	ready     chan struct{} // closed when the operation may begin
+	startedAt time.Time
+	inTrial   bool // it began during a trial of another width, so it may have taken longer, or less long
 }
 
 // NewQueue returns the queue of a device of which nothing is known yet.
-func NewQueue() *Queue { return &Queue{times: times{}, width: newWidth()} }
+func NewQueue() *Queue { return &Queue{durations: durationTable{}, tuner: newConcurrencyTuner()} }
 
 // Acquire waits until the device has a place for an operation. The caller must then call End.
-func (q *Queue) Acquire(ctx context.Context, w OperationKind) (*Ticket, error) {
-	t := &Ticket{queue: q, work: w, ready: make(chan struct{})}
+func (q *Queue) Acquire(ctx context.Context, kind OperationKind) (*Ticket, error) {
+	t := &Ticket{queue: q, kind: kind, ready: make(chan struct{})}
 	q.mu.Lock()
 	q.waiting = append(q.waiting, t)
-	q.admit()
+	q.admitLocked()
 	q.mu.Unlock()
 	select {
 	case <-t.ready:
@@ -48,7 +48,7 @@ func (q *Queue) Acquire(ctx context.Context, w OperationKind) (*Ticket, error) {
 	if i := slices.Index(q.waiting, t); i >= 0 {
 		q.waiting = slices.Delete(q.waiting, i, i+1)
 	} else { // it was let in at the same moment
-		q.leave(t)
+		q.releaseLocked(t)
 	}
 	return nil, ctx.Err()
 }
@@ -67,42 +67,42 @@ const (
 )
 
 // Release gives the place to the next operation.
-func (t *Ticket) Release(how Outcome) {
+func (t *Ticket) Release(outcome Outcome) {
 	q := t.queue
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	now := time.Now()
-	took := now.Sub(t.begun)
-	usual, known := q.times.of(t.work, now)
+	elapsed := now.Sub(t.startedAt)
+	usual, known := q.durations.lookup(t.kind, now)
 	if !known {
-		usual = took
+		usual = elapsed
 	}
-	if how == Succeeded || how == Cancelled && (!known || took > usual) {
-		if !t.trial && !q.width.trying() {
-			q.times.add(t.work, took, now)
-			q.done++
-			q.took += took
+	if outcome == Succeeded || outcome == Cancelled && (!known || elapsed > usual) {
+		if !t.inTrial && !q.tuner.usesTrialLimit() {
+			q.durations.add(t.kind, elapsed, now)
+			q.completed++
+			q.totalDuration += elapsed
 		}
-		if stretch := q.width.ended(t.work, usual, len(q.inside)-1+len(q.waiting), now); stretch != 1 {
-			q.times.scale(stretch)
+		if factor := q.tuner.recordCompletion(t.kind, usual, len(q.inFlight)-1+len(q.waiting), now); factor != 1 {
+			q.durations.scale(factor)
 		}
 	}
-	q.leave(t)
+	q.releaseLocked(t)
 }
 
-func (q *Queue) leave(t *Ticket) {
-	i := slices.Index(q.inside, t)
-	q.inside = slices.Delete(q.inside, i, i+1)
-	q.admit()
+func (q *Queue) releaseLocked(t *Ticket) {
+	i := slices.Index(q.inFlight, t)
+	q.inFlight = slices.Delete(q.inFlight, i, i+1)
+	q.admitLocked()
 }
 
-// admit lets operations in while there are places.
-func (q *Queue) admit() {
-	for len(q.waiting) > 0 && len(q.inside) < q.width.now() {
+// admitLocked lets operations in while there are places.
+func (q *Queue) admitLocked() {
+	for len(q.waiting) > 0 && len(q.inFlight) < q.tuner.effectiveLimit() {
 		next := q.waiting[0]
 		q.waiting = slices.Delete(q.waiting, 0, 1)
-		q.inside = append(q.inside, next)
-		next.begun, next.trial = time.Now(), q.width.trying()
+		q.inFlight = append(q.inFlight, next)
+		next.startedAt, next.inTrial = time.Now(), q.tuner.usesTrialLimit()
 		close(next.ready)
 	}
 }
@@ -148,45 +148,45 @@ func (l Load) Cost() time.Duration {
 }
 
 // Load returns how much the device has to do, and how long one operation of this kind takes.
-func (q *Queue) Load(w OperationKind) Load {
+func (q *Queue) Load(kind OperationKind) Load {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	now := time.Now()
-	l := Load{Concurrency: q.width.places, Waiting: len(q.waiting), InFlight: len(q.inside), Overdue: q.overdue(now)}
-	took, recent := q.times.of(w, now)
-	l.LastDuration, l.Measured = took, took > 0
+	l := Load{Concurrency: q.tuner.limit, Waiting: len(q.waiting), InFlight: len(q.inFlight), Overdue: q.overdueLocked(now)}
+	duration, recent := q.durations.lookup(kind, now)
+	l.LastDuration, l.Measured = duration, duration > 0
 	if recent {
-		l.Duration = took
+		l.Duration = duration
 	}
 	if l.Waiting == 0 && l.InFlight < l.Concurrency {
 		return l
 	}
-	for _, t := range q.inside {
-		usual, _ := q.times.of(t.work, now)
-		l.Wait += max(usual-now.Sub(t.begun), 0)
+	for _, t := range q.inFlight {
+		usual, _ := q.durations.lookup(t.kind, now)
+		l.Wait += max(usual-now.Sub(t.startedAt), 0)
 	}
 	for _, t := range q.waiting {
-		usual, _ := q.times.of(t.work, now)
+		usual, _ := q.durations.lookup(t.kind, now)
 		l.Wait += usual
 	}
 	l.Wait /= time.Duration(l.Concurrency)
 	return l
 }
 
-// overdue returns for how long the device should have had a free place. It is zero unless every place
+// overdueLocked returns for how long the device should have had a free place. It is zero unless every place
 // has an operation that has taken twice as long as usual, and at least Soon.
-func (q *Queue) overdue(now time.Time) (least time.Duration) {
-	if len(q.inside) < q.width.now() {
+func (q *Queue) overdueLocked(now time.Time) (least time.Duration) {
+	if len(q.inFlight) < q.tuner.effectiveLimit() {
 		return 0
 	}
-	for _, t := range q.inside {
-		usual, _ := q.times.of(t.work, now)
-		took := now.Sub(t.begun)
-		if took < max(2*usual, HealthyLatency) {
+	for _, t := range q.inFlight {
+		usual, _ := q.durations.lookup(t.kind, now)
+		elapsed := now.Sub(t.startedAt)
+		if elapsed < max(2*usual, HealthyLatency) {
 			return 0
 		}
-		if least == 0 || took-usual < least {
-			least = took - usual
+		if least == 0 || elapsed-usual < least {
+			least = elapsed - usual
 		}
 	}
 	return least

@@ -114,20 +114,20 @@ func TestAWaitIsCancelled(t *testing.T) {
 
 // One long operation does not make a device slow, and a device that is slow is believed to be soon.
 func TestTimes(t *testing.T) {
-	all, now := times{}, time.Now()
+	all, now := durationTable{}, time.Now()
 	all.add(work, 30*time.Millisecond, now)
 	all.add(work, time.Minute, now)
-	all.add(work, time.Minute, now.Add(2*forget)) // it may be the first one for a long time
-	if took, _ := all.of(work, now); took > 80*time.Millisecond {
+	all.add(work, time.Minute, now.Add(2*measurementTTL)) // it may be the first one for a long time
+	if took, _ := all.lookup(work, now); took > 80*time.Millisecond {
 		t.Errorf("after two long operations: %v", took)
 	}
 	for range 20 {
 		all.add(work, 500*time.Millisecond, now)
 	}
-	if took, _ := all.of(work, now); took < 400*time.Millisecond {
+	if took, _ := all.lookup(work, now); took < 400*time.Millisecond {
 		t.Errorf("after 20 slow ones: %v", took)
 	}
-	if _, recent := all.of(work, now.Add(2*forget)); recent {
+	if _, recent := all.lookup(work, now.Add(2*measurementTTL)); recent {
 		t.Error("an old measurement is believed")
 	}
 }

@@ -23,44 +23,44 @@ type OperationKind struct {
 // A card does with AES-GCM.
 func SizeClass(input []byte) int { return bits.Len(uint(len(input) / 32)) }
 
-// forget is the age from which a measured time is not believed any more. So a device that was slow
+// measurementTTL is the age from which a measured time is not believed any more. So a device that was slow
 // for a moment is tried again, even if other devices have done all its work since.
-const forget = 10 * time.Second
+const measurementTTL = 10 * time.Second
 
-// times has how long a device takes for each kind of work.
-type times map[OperationKind]measured
+// durationTable has how long a device takes for each kind of work.
+type durationTable map[OperationKind]measurement
 
-type measured struct {
-	took time.Duration
-	at   time.Time
+type measurement struct {
+	duration time.Duration
+	at       time.Time
 }
 
-func (m measured) recent(now time.Time) bool { return now.Sub(m.at) <= forget }
+func (m measurement) isRecent(now time.Time) bool { return now.Sub(m.at) <= measurementTTL }
 
 // add takes a new measurement into account. A single long one changes little: the device may have
 // been busy with something else.
-func (t times) add(w OperationKind, took time.Duration, now time.Time) {
-	last, ok := t[w]
+func (t durationTable) add(kind OperationKind, sample time.Duration, now time.Time) {
+	last, ok := t[kind]
 	switch {
 	case !ok:
-		last.took = took
-	case took > last.took:
-		last.took += min((took-last.took)/4, last.took/2+time.Millisecond)
+		last.duration = sample
+	case sample > last.duration:
+		last.duration += min((sample-last.duration)/4, last.duration/2+time.Millisecond)
 	default:
-		last.took -= (last.took - took) / 4
+		last.duration -= (last.duration - sample) / 4
 	}
-	t[w] = measured{last.took, now}
+	t[kind] = measurement{last.duration, now}
 }
 
-// of returns how long a kind of work takes. It returns false if that is not known.
-func (t times) of(w OperationKind, now time.Time) (time.Duration, bool) {
-	last, ok := t[w]
-	return last.took, ok && last.recent(now)
+// lookup returns how long a kind of work takes. It returns false if that is not known.
+func (t durationTable) lookup(kind OperationKind, now time.Time) (time.Duration, bool) {
+	last, ok := t[kind]
+	return last.duration, ok && last.isRecent(now)
 }
 
 // scale corrects all times after a change that affects each of them.
-func (t times) scale(by float64) {
-	for w, last := range t {
-		t[w] = measured{time.Duration(float64(last.took) * by), last.at}
+func (t durationTable) scale(factor float64) {
+	for kind, last := range t {
+		t[kind] = measurement{time.Duration(float64(last.duration) * factor), last.at}
 	}
 }

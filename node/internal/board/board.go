@@ -39,40 +39,40 @@ type plan struct {
 
 type report struct {
 	api.PlanProgress
-	by        Caller
-	at        time.Time
+	poster    Caller
+	postedAt  time.Time
 	approvers []string
 }
 
 // Post stores the caller's report, and returns the plan without its document.
-func (b *Board) Post(by Caller, q api.PlanPostRequest, now time.Time) (api.PostedPlan, error) {
-	if err := check(q); err != nil {
+func (b *Board) Post(caller Caller, req api.PlanPostRequest, now time.Time) (api.PostedPlan, error) {
+	if err := validatePost(req); err != nil {
 		return api.PostedPlan{}, err
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	p := b.plans[q.ID]
-	if p == nil && len(q.Document) > 0 {
-		p = &plan{document: q.Document, reports: map[string]report{}}
+	p := b.plans[req.ID]
+	if p == nil && len(req.Document) > 0 {
+		p = &plan{document: req.Document, reports: map[string]report{}}
 		p.summary = sync.OnceValue(func() plandoc.Summary { return plandoc.Summarise(p.document) })
 	}
-	if p == nil || !p.visibleTo(by) {
-		return api.PostedPlan{}, notFound(q.ID)
+	if p == nil || !p.visibleTo(caller) {
+		return api.PostedPlan{}, notFound(req.ID)
 	}
-	last, repeated := p.reports[by.Fingerprint]
+	last, repeated := p.reports[caller.Fingerprint]
 	if !repeated {
-		b.makeRoom(by)
+		b.evictIfAtLimitLocked(caller)
 	}
 	if last.State != api.PlanCancelled {
-		q.Detail = api.OneLine(q.Detail)
-		p.reports[by.Fingerprint] = report{PlanProgress: q.PlanProgress, by: by, at: now, approvers: q.Approvers}
+		req.Detail = api.OneLine(req.Detail)
+		p.reports[caller.Fingerprint] = report{PlanProgress: req.PlanProgress, poster: caller, postedAt: now, approvers: req.Approvers}
 	}
 	if b.plans == nil {
 		b.plans = map[string]*plan{}
 	}
-	b.plans[q.ID] = p
-	b.dropOrphans()
-	return p.toWire(q.ID, now), nil
+	b.plans[req.ID] = p
+	b.dropOrphansLocked()
+	return p.toWire(req.ID, now), nil
 }
 
 // Summary describes a posted plan. It is zero if there is none, or if its document cannot be read.
@@ -86,29 +86,29 @@ func (b *Board) Summary(id string) plandoc.Summary {
 	return p.summary()
 }
 
-func check(q api.PlanPostRequest) error {
+func validatePost(req api.PlanPostRequest) error {
 	states := []api.PlanState{api.PlanRunning, api.PlanStopped, api.PlanDone, api.PlanCancelled}
 	switch {
-	case len(q.Document) > api.MaxPlan:
-		return refusal(api.CodeTooLarge, "the plan has %d bytes, and the limit is %d", len(q.Document), api.MaxPlan)
-	case len(q.Document) > 0 && api.PlanID(q.Document) != q.ID:
-		return refusal(api.CodeBadRequest, "the ID is not the SHA-256 of the document")
-	case !slices.Contains(states, q.State) || q.Done < 0:
-		return refusal(api.CodeBadRequest, "the state must be one of %q, and done must not be negative", states)
-	case max(len(q.Detail), len(q.Signature)) > api.MaxPlanReport:
-		return refusal(api.CodeBadRequest, "detail and signature may have %d bytes each", api.MaxPlanReport)
-	case len(q.Approvers) > api.MaxPlanApprovers,
-		slices.ContainsFunc(q.Approvers, func(f string) bool { return len(f) != 2*sha256.Size }):
-		return refusal(api.CodeBadRequest, "approvers must be at most %d fingerprints", api.MaxPlanApprovers)
+	case len(req.Document) > api.MaxPlan:
+		return apiError(api.CodeTooLarge, "the plan has %d bytes, and the limit is %d", len(req.Document), api.MaxPlan)
+	case len(req.Document) > 0 && api.PlanID(req.Document) != req.ID:
+		return apiError(api.CodeBadRequest, "the ID is not the SHA-256 of the document")
+	case !slices.Contains(states, req.State) || req.Done < 0:
+		return apiError(api.CodeBadRequest, "the state must be one of %q, and done must not be negative", states)
+	case max(len(req.Detail), len(req.Signature)) > api.MaxPlanReport:
+		return apiError(api.CodeBadRequest, "detail and signature may have %d bytes each", api.MaxPlanReport)
+	case len(req.Approvers) > api.MaxPlanApprovers,
+		slices.ContainsFunc(req.Approvers, func(f string) bool { return len(f) != 2*sha256.Size }):
+		return apiError(api.CodeBadRequest, "approvers must be at most %d fingerprints", api.MaxPlanApprovers)
 	}
 	return nil
 }
 
-// makeRoom drops one report of a caller who is at the limit: the oldest that has ended, or else the oldest.
-func (b *Board) makeRoom(by Caller) {
+// evictIfAtLimitLocked drops one report of a caller who is at the limit: the oldest that has ended, or else the oldest.
+func (b *Board) evictIfAtLimitLocked(caller Caller) {
 	var own, ended []*plan
 	for _, p := range b.plans {
-		if r, ok := p.reports[by.Fingerprint]; ok {
+		if r, ok := p.reports[caller.Fingerprint]; ok {
 			own = append(own, p)
 			if r.State == api.PlanDone || r.State == api.PlanCancelled {
 				ended = append(ended, p)
@@ -122,9 +122,9 @@ func (b *Board) makeRoom(by Caller) {
 		own = ended
 	}
 	oldest := slices.MinFunc(own, func(p, q *plan) int {
-		return p.reports[by.Fingerprint].at.Compare(q.reports[by.Fingerprint].at)
+		return p.reports[caller.Fingerprint].postedAt.Compare(q.reports[caller.Fingerprint].postedAt)
 	})
-	delete(oldest.reports, by.Fingerprint)
+	delete(oldest.reports, caller.Fingerprint)
 }
 
 // Expire drops the reports that are too old, and those of callers who no longer have their role.
@@ -133,41 +133,41 @@ func (b *Board) Expire(now time.Time, hasRole func(Caller) bool) {
 	defer b.mu.Unlock()
 	for _, p := range b.plans {
 		maps.DeleteFunc(p.reports, func(_ string, r report) bool {
-			return now.Sub(r.at) > api.PlanRetention || !hasRole(r.by)
+			return now.Sub(r.postedAt) > api.PlanRetention || !hasRole(r.poster)
 		})
 	}
-	b.dropOrphans()
+	b.dropOrphansLocked()
 }
 
-// dropOrphans drops the reports of approvers whom no operator names, and then the plans without a report.
-func (b *Board) dropOrphans() {
+// dropOrphansLocked drops the reports of approvers whom no operator names, and then the plans without a report.
+func (b *Board) dropOrphansLocked() {
 	maps.DeleteFunc(b.plans, func(_ string, p *plan) bool {
-		maps.DeleteFunc(p.reports, func(_ string, r report) bool { return !p.visibleTo(r.by) })
+		maps.DeleteFunc(p.reports, func(_ string, r report) bool { return !p.visibleTo(r.poster) })
 		return len(p.reports) == 0
 	})
 }
 
 // List returns the plans that the caller may see, without their documents.
-func (b *Board) List(by Caller, now time.Time) api.PostedPlans {
+func (b *Board) List(caller Caller, now time.Time) api.PostedPlans {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	list := api.PostedPlans{Plans: []api.PostedPlan{}}
-	for _, id := range b.matching(by, "") {
+	for _, id := range b.matchingIDsLocked(caller, "") {
 		list.Plans = append(list.Plans, b.plans[id].toWire(id, now))
 	}
 	return list
 }
 
 // Lookup returns a plan with its document, by its ID or a unique prefix of it.
-func (b *Board) Lookup(by Caller, prefix string, now time.Time) (api.PostedPlan, error) {
+func (b *Board) Lookup(caller Caller, prefix string, now time.Time) (api.PostedPlan, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	ids := b.matching(by, prefix)
+	ids := b.matchingIDsLocked(caller, prefix)
 	switch {
 	case len(ids) == 0 || prefix == "":
 		return api.PostedPlan{}, notFound(prefix)
 	case len(ids) > 1:
-		return api.PostedPlan{}, refusal(api.CodeBadRequest, "%q fits several plans: give the whole ID", prefix)
+		return api.PostedPlan{}, apiError(api.CodeBadRequest, "%q fits several plans: give the whole ID", prefix)
 	}
 	p := b.plans[ids[0]]
 	wire := p.toWire(ids[0], now)
@@ -175,9 +175,9 @@ func (b *Board) Lookup(by Caller, prefix string, now time.Time) (api.PostedPlan,
 	return wire, nil
 }
 
-func (b *Board) matching(by Caller, prefix string) []string {
+func (b *Board) matchingIDsLocked(caller Caller, prefix string) []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(b.plans)), func(id string) bool {
-		return !strings.HasPrefix(id, prefix) || !b.plans[id].visibleTo(by)
+		return !strings.HasPrefix(id, prefix) || !b.plans[id].visibleTo(caller)
 	})
 }
 
@@ -186,7 +186,7 @@ func (p *plan) visibleTo(c Caller) bool {
 		return true
 	}
 	for _, r := range p.reports {
-		if r.by.Role == api.Operator && slices.Contains(r.approvers, c.Fingerprint) {
+		if r.poster.Role == api.Operator && slices.Contains(r.approvers, c.Fingerprint) {
 			return true
 		}
 	}
@@ -197,20 +197,20 @@ func (p *plan) toWire(id string, now time.Time) api.PostedPlan {
 	wire := api.PostedPlan{ID: id}
 	for _, r := range p.reports {
 		wire.Reports = append(wire.Reports, api.PlanReport{
-			Name: r.by.Name, Fingerprint: r.by.Fingerprint, PlanProgress: r.PlanProgress,
-			AgeSeconds: int64(max(now.Sub(r.at), 0) / time.Second),
+			Name: r.poster.Name, Fingerprint: r.poster.Fingerprint, PlanProgress: r.PlanProgress,
+			AgeSeconds: int64(max(now.Sub(r.postedAt), 0) / time.Second),
 		})
 	}
 	slices.SortFunc(wire.Reports, func(a, b api.PlanReport) int { return cmp.Compare(a.Name, b.Name) })
 	return wire
 }
 
-func refusal(code api.Code, format string, args ...any) *api.Error {
+func apiError(code api.Code, format string, args ...any) *api.Error {
 	return &api.Error{Code: code, Message: fmt.Sprintf(format, args...)}
 }
 
 func notFound(id string) error {
-	err := refusal(api.CodeNotFound, "this node has no plan %.64q", id)
+	err := apiError(api.CodeNotFound, "this node has no plan %.64q", id)
 	err.Hint = "see nodectl plan list; a node that was restarted gets a plan back when its author's command runs"
 	return err
 }

@@ -26,32 +26,32 @@ type settings struct {
 }
 
 type report struct {
-	Settings settings   `cbor:"1,keyasint"`
-	Plans    []progress `cbor:"2,keyasint,omitempty"`
+	Settings settings       `cbor:"1,keyasint"`
+	Plans    []planProgress `cbor:"2,keyasint,omitempty"`
 }
 
 // Peers exchanges the facts with the members that are not in the log: their settings, and how far plans have come.
 type Peers struct {
 	node    *local.Node
 	own     api.NodeSettings
-	plans   *exchange.Record[[]progress, report]
+	plans   *exchange.Record[[]planProgress, report]
 	started atomic.Bool // the file was read; an earlier record would overwrite it
 
-	mu    sync.Mutex
-	heard map[dkek.NodeID]api.NodeSettings // from the members that answered the last call
+	mu       sync.Mutex
+	reported map[dkek.NodeID]api.NodeSettings // from the members that answered the last call
 }
 
 // NewPeers reads no file and starts nothing.
 func NewPeers(n *local.Node, own api.NodeSettings) *Peers {
 	names := exchange.Names{File: "plan-progress", Method: Method, Subject: "plan: the record of the progress of plans"}
 	return &Peers{
-		node: n, own: own, plans: exchange.New[[]progress, report](n, names), heard: map[dkek.NodeID]api.NodeSettings{},
+		node: n, own: own, plans: exchange.New[[]planProgress, report](n, names), reported: map[dkek.NodeID]api.NodeSettings{},
 	}
 }
 
 // Start answers the members and asks them, until the node ends.
 func (p *Peers) Start() {
-	p.plans.Start(func(plans []progress) report { return report{settings(p.own), plans} })
+	p.plans.Start(func(plans []planProgress) report { return report{settings(p.own), plans} })
 	p.started.Store(true)
 	p.node.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { p.Refresh(ctx, p.node.View()) })
 }
@@ -62,13 +62,13 @@ func (p *Peers) Refresh(ctx context.Context, view *fsm.View) {
 		return
 	}
 	p.plans.QueryMembers(ctx, view, func(from dkek.NodeID, theirs report, err error) {
-		p.notePlans(theirs.Plans)
+		p.recordPlans(theirs.Plans)
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		if err == nil {
-			p.heard[from] = api.NodeSettings(theirs.Settings)
+			p.reported[from] = api.NodeSettings(theirs.Settings)
 		} else if !errors.Is(ctx.Err(), context.Canceled) {
-			delete(p.heard, from)
+			delete(p.reported, from)
 		}
 	})
 }
@@ -80,7 +80,7 @@ func (p *Peers) Settings(id dkek.NodeID) *api.NodeSettings {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if s, ok := p.heard[id]; ok {
+	if s, ok := p.reported[id]; ok {
 		return &s
 	}
 	return nil

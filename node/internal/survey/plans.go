@@ -16,8 +16,8 @@ const (
 	maxPlanText = 300
 )
 
-// progress is how far a plan has come. Done and Ended never go back, so members can merge their records in any order.
-type progress struct {
+// planProgress is how far a plan has come. Done and Ended never go back, so members can merge their records in any order.
+type planProgress struct {
 	ID          string `cbor:"1,keyasint"`
 	Author      string `cbor:"2,keyasint"`
 	Intention   string `cbor:"3,keyasint"`
@@ -32,40 +32,40 @@ type progress struct {
 }
 
 // RecordPlanReport records what an operator has posted about a plan: the author's progress, or anybody's cancellation.
-func (p *Peers) RecordPlanReport(id string, plan plandoc.Summary, by api.PlanReport) {
-	news := progress{
+func (p *Peers) RecordPlanReport(id string, plan plandoc.Summary, posted api.PlanReport) {
+	update := planProgress{
 		ID: id, Intention: plan.Intention, Incarnation: plan.Incarnation, Steps: plan.Steps,
-		Created: plan.Created.UnixMilli(), Deadline: plan.Deadline.UnixMilli(), Ended: by.State == api.PlanCancelled,
+		Created: plan.Created.UnixMilli(), Deadline: plan.Deadline.UnixMilli(), Ended: posted.State == api.PlanCancelled,
 	}
-	if by.Fingerprint == plan.Author {
-		news.Author, news.Done, news.Ended = by.Name, by.Done, news.Ended || by.Done >= plan.Steps
-		news.Reported, news.Running = p.node.Now().UnixMilli(), by.State == api.PlanRunning
+	if posted.Fingerprint == plan.Author {
+		update.Author, update.Done, update.Ended = posted.Name, posted.Done, update.Ended || posted.Done >= plan.Steps
+		update.Reported, update.Running = p.node.Now().UnixMilli(), posted.State == api.PlanRunning
 	}
-	if p.started.Load() && (by.Fingerprint == plan.Author || news.Ended) {
-		p.notePlans([]progress{news})
+	if p.started.Load() && (posted.Fingerprint == plan.Author || update.Ended) {
+		p.recordPlans([]planProgress{update})
 	}
 }
 
-func (p *Peers) notePlans(news []progress) {
-	p.plans.Update(func(plans *[]progress) bool {
+func (p *Peers) recordPlans(updates []planProgress) {
+	p.plans.Update(func(plans *[]planProgress) bool {
 		before := *plans
-		*plans = merged(before, news[:min(len(news), maxPlans)], p.node.Now())
-		return !slices.EqualFunc(before, *plans, func(a, b progress) bool {
+		*plans = mergePlans(before, updates[:min(len(updates), maxPlans)], p.node.Now())
+		return !slices.EqualFunc(before, *plans, func(a, b planProgress) bool {
 			a.Reported = b.Reported // which changes every second, and is not worth a write
 			return a == b
 		})
 	})
 }
 
-// merged returns the plans of both lists that are still kept, newest first.
-func merged(known, news []progress, now time.Time) []progress {
+// mergePlans returns the plans of both lists that are still kept, newest first.
+func mergePlans(known, updates []planProgress, now time.Time) []planProgress {
 	all := slices.Clone(known)
-	for _, n := range news {
+	for _, n := range updates {
 		for _, field := range []*string{&n.ID, &n.Author, &n.Intention} {
 			*field = text.Truncate(api.OneLine(*field), maxPlanText)
 		}
 		n.Reported = min(n.Reported, now.UnixMilli())
-		i := slices.IndexFunc(all, func(p progress) bool { return p.ID == n.ID })
+		i := slices.IndexFunc(all, func(p planProgress) bool { return p.ID == n.ID })
 		if i < 0 {
 			all = append(all, n)
 			continue
@@ -76,8 +76,8 @@ func merged(known, news []progress, now time.Time) []progress {
 			p.Reported, p.Running = n.Reported, n.Running
 		}
 	}
-	all = slices.DeleteFunc(all, func(p progress) bool { return p.forgotten(now) })
-	slices.SortFunc(all, func(a, b progress) int {
+	all = slices.DeleteFunc(all, func(p planProgress) bool { return p.isOutsideRetention(now) })
+	slices.SortFunc(all, func(a, b planProgress) int {
 		return cmp.Or(cmp.Compare(b.Created, a.Created), cmp.Compare(a.ID, b.ID))
 	})
 	begun := map[string]bool{} // the intentions of later plans
@@ -93,7 +93,7 @@ func merged(known, news []progress, now time.Time) []progress {
 	return all[:min(len(all), maxPlans)]
 }
 
-func (p progress) forgotten(now time.Time) bool {
+func (p planProgress) isOutsideRetention(now time.Time) bool {
 	left := time.UnixMilli(p.Deadline).Sub(now)
 	return left < -api.PlanRetention || left > plandoc.MaxLifetime+api.PlanRetention
 }
@@ -102,9 +102,9 @@ func (p progress) forgotten(now time.Time) bool {
 func (p *Peers) StoppedPlans(view *fsm.View) (stopped []api.StoppedPlan) {
 	now := p.node.Now()
 	for _, plan := range p.plans.Value() {
-		runs := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < plandoc.ReportTTL
+		running := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < plandoc.ReportTTL
 		mayHaveBegun := plan.Done > 0 || plan.Running // a program that is killed does not report its last steps
-		if mayHaveBegun && !runs && !plan.Ended && !plan.forgotten(now) && plan.Incarnation == view.Incarnation() {
+		if mayHaveBegun && !running && !plan.Ended && !plan.isOutsideRetention(now) && plan.Incarnation == view.Incarnation() {
 			stopped = append(stopped,
 				api.StoppedPlan{ID: plan.ID, Author: plan.Author, Intention: plan.Intention, Done: plan.Done, Steps: plan.Steps})
 		}

@@ -19,8 +19,8 @@ import (
 )
 
 const (
-	silent     = "does not answer"
-	unreadable = "cannot read its share"
+	reasonNoResponse = "does not answer"
+	reasonUnreadable = "cannot read its share"
 )
 
 // Collector collects the facts for one node.
@@ -39,12 +39,12 @@ type Collector struct {
 
 // Refresh asks the members for their reports and records.
 func (s *Collector) Refresh(ctx context.Context, view *fsm.View) {
-	var asking sync.WaitGroup
-	asking.Go(func() { s.Backups.Refresh(ctx, view) })
-	asking.Go(func() { s.Escrows.Refresh(ctx, view) })
-	asking.Go(func() { s.refreshQuarantines(ctx, view, false) })
+	var wg sync.WaitGroup
+	wg.Go(func() { s.Backups.Refresh(ctx, view) })
+	wg.Go(func() { s.Escrows.Refresh(ctx, view) })
+	wg.Go(func() { s.refreshQuarantines(ctx, view, false) })
 	s.Node.RefreshReports(ctx, view)
-	asking.Wait()
+	wg.Wait()
 }
 
 // Facts returns the facts as the members last reported them. It asks nobody.
@@ -83,33 +83,33 @@ func (s *Collector) CollectVerifiedFacts(ctx context.Context, view *fsm.View) sa
 		return f
 	}
 	if proven, ok := view.ProvenSharing(); ok {
-		s.verify(ctx, proven, f.Current.Shares)
+		s.probeShares(ctx, proven, f.Current.Shares)
 	}
 	if former, ok := view.FormerSharing(); ok {
-		s.verify(ctx, former, f.Former.Shares)
+		s.probeShares(ctx, former, f.Former.Shares)
 	}
 	return f
 }
 
-func (s *Collector) verify(ctx context.Context, sharing *fsm.SharingRow, shares []safety.Share) {
-	var asking sync.WaitGroup
+func (s *Collector) probeShares(ctx context.Context, sharing *fsm.SharingRow, shares []safety.Share) {
+	var wg sync.WaitGroup
 	for i := range shares {
 		share := &shares[i]
 		if share.State == safety.ShareRemoved || !s.Node.CanParticipate(share.Node) {
 			continue
 		}
-		asking.Go(func() {
+		wg.Go(func() {
 			switch readable, err := s.ProbeShare(ctx, sharing, share.Node); {
 			case err == nil && readable:
 				share.State, share.Reason = safety.ShareAvailable, ""
 			case err == nil && share.State > safety.ShareDamaged:
-				share.State, share.Reason = safety.ShareDamaged, unreadable
+				share.State, share.Reason = safety.ShareDamaged, reasonUnreadable
 			case share.State == safety.ShareAvailable:
-				share.State, share.Reason = safety.ShareUnavailable, silent
+				share.State, share.Reason = safety.ShareUnavailable, reasonNoResponse
 			}
 		})
 	}
-	asking.Wait()
+	wg.Wait()
 }
 
 // ReportedFacts returns the facts about shares, devices and keys, without escrows and backups.
@@ -119,43 +119,43 @@ func ReportedFacts(n *local.Node, view *fsm.View) safety.Facts {
 	former, _ := view.FormerSharing()
 	lost := safety.LostDevicesFromView(view)
 	for _, m := range local.SortedMembers(view) {
-		said := n.MemberStatus(m.ID)
-		if why := whyAway(n, m, said); why != "" {
-			lower(f.Current, m.ID, safety.ShareUnavailable, why)
-			lower(f.Former, m.ID, safety.ShareUnavailable, why)
+		status := n.MemberStatus(m.ID)
+		if reason := unavailableReason(n, m, status); reason != "" {
+			downgradeShare(f.Current, m.ID, safety.ShareUnavailable, reason)
+			downgradeShare(f.Former, m.ID, safety.ShareUnavailable, reason)
 		} else if proven != nil && (m.Share == nil || !local.ShareBelongsTo(m.Share, proven)) {
-			lower(f.Current, m.ID, safety.ShareUnavailable, "has not reported its share")
+			downgradeShare(f.Current, m.ID, safety.ShareUnavailable, "has not reported its share")
 		}
 		// If the member is further behind, its report is about the former DKEK of an earlier rekey.
-		if said.FormerShareMissing && former != nil && said.AppliedIndex >= min(former.Proven, view.Index()) {
-			lower(f.Former, m.ID, safety.ShareDamaged, unreadable)
+		if status.FormerShareMissing && former != nil && status.AppliedIndex >= min(former.Proven, view.Index()) {
+			downgradeShare(f.Former, m.ID, safety.ShareDamaged, reasonUnreadable)
 		}
 		if m.Device == nil {
 			continue
 		}
 		d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Responsive: n.CanParticipate(m.ID), Refill: ProvisionApprovalIndex(view, m.ID)}
-		if said.State == api.StateSealed { // it could not report that its device is out of use
+		if status.State == api.StateSealed { // it could not report that its device is out of use
 			d.State = "locked"
 		}
 		d.Lost = slices.Contains(lost, d.Serial)
-		if said.RestoreProgress != nil {
-			d.Loaded = api.Restored(*said.RestoreProgress)
+		if status.RestoreProgress != nil {
+			d.Loaded = api.Restored(*status.RestoreProgress)
 		}
 		f.Devices = append(f.Devices, d)
 	}
 	return f
 }
 
-// whyAway says why a member could release no share now. It is empty if it could.
-func whyAway(n *local.Node, m *fsm.Member, said local.StatusReport) string {
+// unavailableReason says why a member could release no share now. It is empty if it could.
+func unavailableReason(n *local.Node, m *fsm.Member, status local.StatusReport) string {
 	switch {
 	case n.IsAbsentFromHostLog(m):
 		return "its server is not in the host's log"
 	case !n.IsReachable(m.ID):
-		return silent
-	case said.LogUnwritable:
+		return reasonNoResponse
+	case status.LogUnwritable:
 		return "cannot write on its disk"
-	case m.ID == n.ID() && n.SealedErr() != nil, m.ID != n.ID() && said.State == api.StateSealed:
+	case m.ID == n.ID() && n.SealedErr() != nil, m.ID != n.ID() && status.State == api.StateSealed:
 		return "sealed"
 	case n.IsLagging(m.ID):
 		return "has not caught up"
@@ -163,11 +163,11 @@ func whyAway(n *local.Node, m *fsm.Member, said local.StatusReport) string {
 	return ""
 }
 
-// lower gives a holder's share a state, unless it has a worse one.
-func lower(d safety.DKEK, id dkek.NodeID, state safety.ShareState, why string) {
+// downgradeShare gives a holder's share a state, unless it has a worse one.
+func downgradeShare(d safety.DKEK, id dkek.NodeID, state safety.ShareState, reason string) {
 	for i, share := range d.Shares {
 		if share.Node == id && share.State > state {
-			d.Shares[i].State, d.Shares[i].Reason = state, why
+			d.Shares[i].State, d.Shares[i].Reason = state, reason
 		}
 	}
 }
@@ -222,51 +222,51 @@ func ShareFacts(view *fsm.View, plan *dkek.Plan) safety.DKEK {
 }
 
 // MayHaveWarnings reports whether a ceremony can have warnings: it begins a rekey, follows one, or permits a loss.
-func MayHaveWarnings(view *fsm.View, o *fsm.CeremonyRequest) bool {
-	if o.Permit != nil {
-		return o.Permit.Remove != nil || o.Permit.Device != nil
+func MayHaveWarnings(view *fsm.View, request *fsm.CeremonyRequest) bool {
+	if request.Permit != nil {
+		return request.Permit.Remove != nil || request.Permit.Device != nil
 	}
-	if o.Kind == fsm.CeremonyProvision && view.Count(fsm.TableFormerDevices) > 0 { // its device may be recorded as lost
+	if request.Kind == fsm.CeremonyProvision && view.Count(fsm.TableFormerDevices) > 0 { // its device may be recorded as lost
 		return true
 	}
 	proven, ok := view.ProvenSharing()
-	return ok && o.Source != fsm.SharingRef{} && (proven.Plan.Former != nil || o.Plan != nil && o.Plan.IsRekey())
+	return ok && request.Source != fsm.SharingRef{} && (proven.Plan.Former != nil || request.Plan != nil && request.Plan.IsRekey())
 }
 
 // Warnings returns what the approvers of a ceremony should know. It asks nobody.
-func (s *Collector) Warnings(view *fsm.View, c *fsm.Ceremony, open *fsm.CeremonyRequest) []string {
+func (s *Collector) Warnings(view *fsm.View, c *fsm.Ceremony, request *fsm.CeremonyRequest) []string {
 	switch {
 	case c.Outcome != fsm.OutcomeOpen || c.Approved != 0:
 		return nil
-	case IsNoOp(view, open):
+	case IsNoOp(view, request):
 		return []string{"this is already in force: approving it only voids the requests that are open under it"}
 	}
 	var warnings []string
-	if MayHaveWarnings(view, open) {
-		warnings = s.Facts(view).CeremonyWarnings(open, c.Recipients)
+	if MayHaveWarnings(view, request) {
+		warnings = s.Facts(view).CeremonyWarnings(request, c.Recipients)
 	}
-	if open.Escrow != nil {
-		warnings = append(warnings, safety.WeakEscrowWarnings(open.Escrow, s.Escrows.Newest(view))...)
+	if request.Escrow != nil {
+		warnings = append(warnings, safety.WeakEscrowWarnings(request.Escrow, s.Escrows.Newest(view))...)
 	}
 	if proven, ok := view.ProvenSharing(); ok {
-		warnings = append(warnings, safety.LoweredThresholdWarnings(open, proven.Plan.Threshold)...)
+		warnings = append(warnings, safety.LoweredThresholdWarnings(request, proven.Plan.Threshold)...)
 	}
 	return warnings
 }
 
 // IsNoOp reports whether a ceremony request sets the operators and the policy, or a key's rule, to what is in force.
-func IsNoOp(view *fsm.View, o *fsm.CeremonyRequest) bool {
+func IsNoOp(view *fsm.View, request *fsm.CeremonyRequest) bool {
 	switch {
-	case o.Proposal != nil:
+	case request.Proposal != nil:
 		cluster, ok := view.Cluster()
-		return ok && !o.Proposal.Changes(cluster.Operators, cluster.Policy)
-	case o.Change != nil:
-		var present fsm.KeyRule
-		if record := view.Rule(o.Change.Name); record != nil {
-			present = record.Rule
+		return ok && !request.Proposal.Changes(cluster.Operators, cluster.Policy)
+	case request.Change != nil:
+		var current fsm.KeyRule
+		if record := view.Rule(request.Change.Name); record != nil {
+			current = record.Rule
 		}
-		_, exists := view.Key(o.Change.Name) // a name without a key or a rule may be mistyped
-		return (exists || present.Approvals > 0) && o.Change.Rule.Equal(present)
+		_, exists := view.Key(request.Change.Name) // a name without a key or a rule may be mistyped
+		return (exists || current.Approvals > 0) && request.Change.Rule.Equal(current)
 	}
 	return false
 }
