@@ -10,31 +10,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 )
 
-// ApprovalOptions say how approvals are asked for, if the rule of a key or dual control demands them.
+// ApprovalOptions control how a call requests approvals when a key's approval rule or dual control requires them.
 type ApprovalOptions struct {
 	// Reason is shown to the approvers.
 	Reason string
-	// Expires is how long the approvals can be given and used, 24 hours at most. 0 is an hour.
+	// Expires is how long the approvals can be given and used. The maximum is 24 hours. Zero means one hour.
 	Expires time.Duration
-	// Wait is how long a call waits for the approvals. After that its error is an *api.Error with
-	// the code api.CodeUnapproved, and the same call succeeds once they are given.
+	// Wait is how long a call waits for the approvals. After that, it returns an *api.Error with the code
+	// api.CodeUnapproved. The same call succeeds once the approvals have been given.
 	Wait time.Duration
-	// Attach says which messages of [Key.MessageSigner], and of Ed25519, the approvers can read. The zero
-	// value attaches certificates and the other kinds of api.AttachKnown.
+	// Attach selects which messages are attached to the request for the approvers to read. It applies to
+	// [Key.MessageSigner] and to keys that sign whole messages, such as Ed25519. The zero value attaches
+	// certificates and the other kinds of message that api.AttachKnown lists.
 	Attach api.Attach
 }
 
-// WithApproval returns a context under which uses of keys, [Node.EnableKey] and [Node.DeleteKey]
-// ask for approvals in this way. Without it they give no reason, and do not wait. With
-// [Key.WithContext] it makes a crypto.Signer that waits.
+// WithApproval returns a context that makes key operations, [Node.EnableKey] and [Node.DeleteKey] request
+// approvals with the given options. By default, they state no reason and do not wait. Pass the context to
+// [Key.WithContext] to obtain a crypto.Signer that waits for approvals.
 func WithApproval(ctx context.Context, options ApprovalOptions) context.Context {
 	return keys.WithApproval(ctx, keys.ApprovalOptions(options))
 }
 
-// OpenKeyRule opens the ceremony after which a key needs this many approvals of these operators and approvers,
-// or with no names of all present operators. 0 approvals remove the rule. The key need not exist yet. If it
-// has a rule, that says who approves the ceremony; otherwise the operators do.
-func (n *Node) OpenKeyRule(ctx context.Context, name string, approvals int, approvers []string, options CeremonyOptions) (*CeremonyInfo, error) {
+// OpenKeyRule opens a ceremony that sets the approval rule of the named key, which need not exist yet. The rule
+// requires the given number of approvals from the operators and approvers listed in approvers. An empty list stands
+// for all current operators. Passing zero approvals removes the rule.
+//
+// If the key already has a rule, that rule determines who approves the ceremony. Otherwise the operators approve it.
+func (n *Node) OpenKeyRule(ctx context.Context, name string, approvals int, approvers []string,
+	options CeremonyOptions) (*CeremonyInfo, error) {
 	terms, err := n.keys.RuleTerms(ctx, keys.RuleRequest{Key: name, Approvals: approvals, Approvers: approvers})
 	if err != nil {
 		return nil, err
@@ -42,12 +46,15 @@ func (n *Node) OpenKeyRule(ctx context.Context, name string, approvals int, appr
 	return publicInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyRule, ceremony.Options(options), terms))
 }
 
-// KeyPolicyEdit says how the named clients or the copies of a key are to change.
+// KeyPolicyEdit describes a change to a key's policy: the clients to which the key is restricted, and the number
+// of devices that must hold it.
 type KeyPolicyEdit = fsm.KeyPolicyEdit
 
-// OpenKeyPolicy opens the ceremony that changes the named clients or the copies of a key. The operators approve
-// it, and also the approvers of the key's rule. The last approval makes the change. This takes command version 11.
-func (n *Node) OpenKeyPolicy(ctx context.Context, name string, edit KeyPolicyEdit, options CeremonyOptions) (*CeremonyInfo, error) {
+// OpenKeyPolicy opens a ceremony that applies edit to the policy of the named key. The operators must approve it,
+// and so must the approvers of the key's rule, if it has one. The change takes effect with the last approval.
+// OpenKeyPolicy requires command version 11.
+func (n *Node) OpenKeyPolicy(ctx context.Context, name string, edit KeyPolicyEdit,
+	options CeremonyOptions) (*CeremonyInfo, error) {
 	terms, err := n.keys.PolicyTerms(ctx, name, edit)
 	if err != nil {
 		return nil, err
@@ -55,8 +62,10 @@ func (n *Node) OpenKeyPolicy(ctx context.Context, name string, edit KeyPolicyEdi
 	return publicInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyPolicy, ceremony.Options(options), terms))
 }
 
-// openKeyUse is the keys.CeremonyOpener of the node.
-func (n *Node) openKeyUse(ctx context.Context, options keys.ApprovalOptions, fillRequest func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) error {
-	_, err := n.ceremonies.Open(ctx, fsm.CeremonyKeyUse, ceremony.Options{Reason: options.Reason, Expires: options.Expires}, fillRequest)
+// openKeyUse opens a ceremony that requests approvals for a key operation. It is the node's [keys.CeremonyOpener].
+func (n *Node) openKeyUse(ctx context.Context, options keys.ApprovalOptions,
+	fillRequest func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) error {
+	_, err := n.ceremonies.Open(ctx, fsm.CeremonyKeyUse,
+		ceremony.Options{Reason: options.Reason, Expires: options.Expires}, fillRequest)
 	return err
 }

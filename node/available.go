@@ -12,14 +12,16 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// Available returns an error if a node could not listen at Listen, APIListen, TransitListen or Socket.
-// It needs no other field and creates nothing. [Open] would find this out only after it
-// made a data folder and a device, which a failed first start should not leave behind.
+// Available checks that a node could listen at Listen, APIListen, TransitListen and Socket. It requires no other
+// field and creates no files. Call it before the first [Open], which would detect an unusable address only after
+// creating a data directory and a device, and would leave those behind.
 func (c Config) Available() error {
 	network := c.Network
 	if network == nil {
 		network = transport.TCP()
 	}
+
+	// The listeners stay open until the end, so that two fields with the same address conflict.
 	var bound []net.Listener
 	defer func() {
 		for _, l := range bound {
@@ -56,7 +58,7 @@ func (c Config) checkSocketAvailable() error {
 	}
 	dir := filepath.Dir(c.Socket)
 	if relative, err := filepath.Rel(c.Dir, dir); c.Dir != "" && err == nil && filepath.IsLocal(relative) {
-		return nil // in the data folder, which Open makes
+		return nil // the socket is inside the data directory, which Open creates
 	}
 	info, err := os.Stat(dir)
 	if err == nil && !info.IsDir() {

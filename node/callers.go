@@ -15,12 +15,12 @@ type CallerKind = local.CallerKind
 const (
 	CallerSelf     = local.CallerSelf     // the program that this node runs in
 	CallerSocket   = local.CallerSocket   // the administrator of this machine, over the unix socket
-	CallerMember   = local.CallerMember   // another node, for itself
+	CallerMember   = local.CallerMember   // another node, acting on its own behalf
 	CallerOperator = local.CallerOperator // an operator's key
 	CallerClient   = local.CallerClient   // a client's key
 )
 
-// Caller is the sender of a request, as far as the connection proves it.
+// Caller identifies the sender of a request, as authenticated by the connection.
 type Caller struct {
 	Kind        CallerKind
 	Fingerprint dkek.Fingerprint
@@ -31,8 +31,11 @@ func (c Caller) toLocal() local.Caller {
 	return local.Caller{Kind: c.Kind, Fingerprint: c.Fingerprint, Name: c.Name}
 }
 
-// keyOperationCaller converts the caller of a key operation. The embedding program has no session, so if it calls as a login, it
-// is the workload with the empty subject, which no session has. Without a workload it could request no approval.
+// keyOperationCaller converts the caller of a key operation to its internal form.
+//
+// A login (a client that authenticates with JWTs) needs a workload identity to request approvals, and normally takes
+// it from its session. The host program has no session. If it calls as a login, it therefore acts as the workload
+// with the empty subject, which no session can have.
 func (n *Node) keyOperationCaller(c Caller) local.Caller {
 	caller, view := c.toLocal(), n.local.View()
 	if view.CommandVersion() >= fsm.WorkloadsSince && view.AuthOf(c.Fingerprint) == fsm.AuthLogin {
@@ -45,5 +48,6 @@ func publicCaller(c local.Caller) Caller {
 	return Caller{Kind: c.Kind, Fingerprint: c.Fingerprint, Name: c.Name}
 }
 
-// ScratchLabel marks a token for [Config.OpenScratch]: such a token is erased.
+// ScratchLabel is the token label that marks a device as a scratch device, which the node may erase.
+// See [Config.OpenScratch].
 const ScratchLabel = ceremony.ScratchLabel

@@ -8,18 +8,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certfile"
 )
 
-// certificatePollInterval is how often the node checks the files of the ordinary certificate for changes.
+// certificatePollInterval is how often the node checks [Config.APICertificateFile] and its key file for changes.
 const certificatePollInterval = 2 * time.Second
 
-// loadCertificate reads the ordinary certificate, if it is in files. If it cannot be
-// used, the node runs without it, because access to keys is more important.
+// loadCertificate loads the API certificate, if it is configured as files. If the certificate is unusable, the node
+// runs without it, because access to keys is more important.
 func (n *Node) loadCertificate() {
 	if n.config.APICertificateFile != "" {
 		n.certificate = certfile.Open(n.config.APICertificateFile, n.config.APICertificateKeyFile)
 	}
 }
 
-// apiCertificate returns the current ordinary certificate, or nil.
+// apiCertificate returns the configured API certificate as last loaded, or nil if there is none.
 func (n *Node) apiCertificate() *tls.Certificate {
 	if n.certificate != nil {
 		return n.certificate.Current()
@@ -27,7 +27,8 @@ func (n *Node) apiCertificate() *tls.Certificate {
 	return n.config.APICertificate
 }
 
-// startCertificateReload lets the API use a certificate as soon as its owner has renewed the files.
+// startCertificateReload starts a goroutine that reloads the API certificate when its files change, and logs each
+// new warning about it.
 func (n *Node) startCertificateReload() {
 	if n.certificate == nil {
 		return
@@ -36,9 +37,11 @@ func (n *Node) startCertificateReload() {
 	n.local.StartChangeLoop(nil, certificatePollInterval, func(context.Context) {
 		if n.certificate.ReloadIfChanged() {
 			c := n.certificate.Current()
-			n.local.Logger().Info("the API shows another certificate", "file", n.config.APICertificateFile, "until", c.Leaf.NotAfter)
+			n.local.Logger().Info("the API shows another certificate",
+				"file", n.config.APICertificateFile, "until", c.Leaf.NotAfter)
 		}
-		if n.local.SealedErr() == nil { // a sealed node has only the Transit port, which asks at each handshake
+		// A sealed node has no server to update. Its Transit port looks up the certificate at each handshake.
+		if n.local.SealedErr() == nil {
 			n.local.Server().SetAPICertificate(n.certificate.Current())
 		}
 		if warning := n.certificate.Warning(n.local.Now()); warning != lastWarning {

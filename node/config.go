@@ -21,82 +21,77 @@ import (
 // Config configures a node. Dir (or Memory), Name, Listen, Device (or OpenDevice) and
 // Seal are required; every other field has a default.
 type Config struct {
-	// Dir is the data folder, which is made with mode 0700 if it is missing. Only one process
-	// can use it at a time. Never restore it from a disk image: the other members notice that.
+	// Dir is the data directory. It is created with mode 0700 if it does not exist. Only one process can use it at
+	// a time. Never restore it from a disk image: the other members detect the rollback.
 	Dir string
-	// Memory keeps everything in memory instead of Dir: for tests.
+	// Memory, if set instead of Dir, stores all data in memory. It is intended for tests.
 	Memory *Memory
-	// Name is the node's name for people: [a-z0-9][a-z0-9-]{0,62}, unique in its cluster,
-	// and the same at every start. After this node is removed, another node can have its
-	// name, but never its node ID. With [OnRaft] it is the ID of the program's server, or what
-	// RaftOptions.Name makes of that.
+	// Name is the node's human-readable name. It must match [a-z0-9][a-z0-9-]{0,62}, be unique in the cluster, and
+	// be the same at every start. After the node is removed, its name can be reused, but its node ID cannot. With
+	// [OnRaft], Name must be the ID of the program's Raft server, or the name to which RaftOptions.Name maps it.
 	Name string
-	// Listen is the address, such as "10.0.0.1:7400", for the other members and, unless
-	// APIListen is set, for the API.
+	// Listen is the address, such as "10.0.0.1:7400", at which the node accepts connections from other members.
+	// The API is also served there, unless APIListen is set.
 	Listen string
 	// Advertise is the address at which other members reach Listen. The default is
 	// Listen. It must not be an unspecified address such as 0.0.0.0.
 	Advertise string
-	// Peers are addresses, host:port, at which other members may be. If the node does not
-	// reach all members by itself, it asks at these addresses too. After all members have
-	// moved, one address that leads to any member is enough. An address may be outdated,
-	// or this node's own. It does not identify a member.
+	// Peers lists additional host:port addresses that the node tries if it cannot reach all members. If all members
+	// have moved, the address of any one of them is enough. An address is only a hint and does not identify a
+	// member, so it may be outdated or be this node's own.
 	Peers []string
-	// APIListen is a separate address for the API, which Listen then does not serve.
+	// APIListen, if set, is the address at which the API is served instead of Listen.
 	APIListen string
 	// APICertificate is an ordinary server certificate for browsers and proxies. Only the API and
 	// the Transit port use it. If it is nil, the API uses the node's self-signed certificate. The
 	// clients of this project do not need it: they always check the node's own key.
 	APICertificate *tls.Certificate
-	// APICertificateFile and APICertificateKeyFile are used instead of APICertificate.
-	// They are PEM files with such a certificate and its key. The API uses a renewed
-	// certificate within seconds. A certificate that cannot be used or expires soon does
-	// not stop the node: status has a warning.
+	// APICertificateFile and APICertificateKeyFile are an alternative to APICertificate. They name PEM files that
+	// contain the certificate and its key. A renewed certificate is picked up within seconds. If the certificate is
+	// unusable or expires soon, the node continues to run and its status shows a warning.
 	APICertificateFile, APICertificateKeyFile string
-	// TransitListen is an address at which the node serves Vault's Transit API to clients with a token, also while
-	// it is sealed. It needs one of the certificates above. If it is empty, there is no such port.
+	// TransitListen, if set, is the address at which the node serves Vault's Transit API to clients with a token.
+	// The port is open even while the node is sealed. It requires APICertificate or APICertificateFile.
 	TransitListen string
-	// JWKS allows logins at that port whose issuer's keys are not pinned.
+	// JWKS lets the Transit port fetch the keys of JWT issuers, for logins whose issuer's keys are not pinned.
 	JWKS JWKS
 	// HealthListen is the address at which the program serves health probes, if any. The node does not listen there.
 	// It only records the port in the cluster's backups, as it does for its own ports.
 	HealthListen string
-	// Socket is the path of the unix socket for local administration. Its folder is Dir, or
-	// one that exists. If it is empty, there is none.
+	// Socket, if set, is the path of the unix socket for local administration. It must be in Dir or in an existing
+	// directory.
 	Socket string
 	// Device is the node's HSM. The node closes it.
 	Device hsm.Token
-	// OpenDevice is used instead of Device for a device that is sealed under the node's
-	// seal secret (drivers.OpenWith). Such a device cannot be open before the node is
-	// unsealed, and it changes with the secret: see [Node.Reseal]. The node calls
-	// OpenDevice when it has its seal secret, and again at each Unseal until it succeeds.
-	// After an interrupted Reseal it also calls it with the former secret. If the error
-	// is hsm.ErrNoSecret, the node stays sealed; any other error ends Open. OpenDevice
-	// must not keep seal.
+	// OpenDevice is an alternative to Device, for a device that is encrypted under the node's seal secret (see
+	// drivers.OpenWith). Such a device cannot be opened until the node is unsealed, and [Node.Reseal] re-encrypts it.
+	//
+	// The node calls OpenDevice once it has its seal secret, and again at each Unseal until a call succeeds. After
+	// an interrupted Reseal, it also calls OpenDevice with the previous secret. If the error is hsm.ErrNoSecret, the
+	// node stays sealed. Any other error makes Open fail. OpenDevice must not retain seal.
 	OpenDevice func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error)
-	// OpenScratch opens the device in which reshares and drills prove shares: a blank token,
-	// or one with ScratchLabel, that has a PIN and a SOPIN. The node erases it before and
-	// after use, and closes it. If OpenScratch is nil and the node's own device is a
-	// software device, a software device in memory is used. Otherwise this node proves
-	// nothing, because its host must not have the DKEK. The device must be able to restore
-	// keys: drivers.OpenScratch opens a card with everything that it can do.
+	// OpenScratch opens the scratch device, in which reshares and drills test shares by loading the DKEK. The token
+	// must be blank or labelled [ScratchLabel], must have a PIN and a SOPIN, and must be able to restore keys.
+	// (drivers.OpenScratch opens a card with all its capabilities.) The node erases the device before and after
+	// use, and closes it.
+	//
+	// If OpenScratch is nil, a node with a software device uses another software device in memory. Any other node
+	// then tests no shares, because its machine must not learn the DKEK.
 	OpenScratch func(ctx context.Context) (hsm.Token, error)
-	// DrillEvery makes this node open a drill in its scratch device when the cluster's last
-	// successful drill is older than this: a minute to ten years. The drill waits for the
-	// operators' approvals like any other, and status warns of it. If several nodes have a
-	// schedule, one of them opens the drill. 0 opens none.
+	// DrillEvery schedules drills, the ceremonies that test the shares and some keys. The node opens a drill in its
+	// scratch device when the cluster's last successful drill is older than DrillEvery. Like any drill, it waits for
+	// the operators' approvals, and the status shows a warning meanwhile. If several nodes have a schedule, one of
+	// them opens the drill. DrillEvery must be between a minute and ten years, or zero for no scheduled drills.
 	DrillEvery time.Duration
 	// Seal fetches the seal secret (32 bytes raw, or 64 hexadecimal digits). Keep the
 	// secret off the disk that holds Dir. A node that cannot get it starts sealed.
 	Seal hsm.Source
-	// SealWeakness describes, for status, why the seal secret is not kept safely. It is
-	// empty if there is nothing to report.
+	// SealWeakness, if not empty, describes why the seal secret is not stored safely. It is shown in the status.
 	SealWeakness string
-	// SealCopyWanted makes status warn until somebody has shown the node a copy of its
-	// seal secret: nodectl seal check, or [Node.CheckSeal]. Set it if the machine
-	// provides the secret, for example as a systemd credential, and not a person at each
-	// start. Without a copy elsewhere, the loss of the machine is the loss of everything
-	// that the node has sealed.
+	// SealCopyWanted makes the status show a warning until a copy of the seal secret has been verified with
+	// nodectl seal check or [Node.CheckSeal]. Set it if the machine provides the secret, for example as a systemd
+	// credential, rather than a person at each start. Without a copy elsewhere, losing the machine means losing
+	// everything that the node has sealed.
 	SealCopyWanted bool
 	// SettingDigests is reported unchanged in the status on the socket. nodectl uses it to detect that a node was
 	// started with other settings than those in its configuration file. Other programs can leave it nil.
@@ -104,52 +99,53 @@ type Config struct {
 	// Replica lets the node use the log of the program that embeds it, instead of
 	// its own Raft group.
 	Replica *Replica
-	// LogKeys are the keys without which the program cannot read or write that log: see
-	// [Node.KeepState]. This node refuses to give them a rule, and to disable or delete their
-	// newest versions. Name the same at every member.
+	// LogKeys names the keys that the program needs to read or write its log. See [Node.KeepState]. The node refuses
+	// to give these keys an approval rule, and to disable or delete their newest versions. LogKeys requires Replica,
+	// and should be the same on every member.
 	LogKeys []string
-	// RemoveAfter is how long a custodian stays a member while its server is missing from the
-	// log of the program, with Replica. If a server of the same name comes back before that,
-	// the custodian goes on as before. Otherwise it is removed for ever, and a new one can
-	// join under its name and address. The member that leads counts the time, from when it
-	// first saw the server missing. 0 is 72 hours; if it is negative, custodians are removed
-	// at once.
+	// RemoveAfter is how long a node remains a member after its server has left the program's Raft group. It applies
+	// only with Replica. If a server with the same name returns in time, the node continues as before. Otherwise
+	// the node is removed permanently, and a new one can join with its name and address. The leader measures the
+	// time from when it first found the server missing. Zero means 72 hours, and a negative value means no delay.
 	RemoveAfter time.Duration
 	// Backups makes the node write backups of the cluster's state. The zero value writes none.
 	Backups BackupSchedule
-	// AuditSinks get the records of changes, and of the uses of keys at this node, as they occur.
+	// AuditSinks receive the records of changes, and of this node's key operations, as they occur.
 	AuditSinks []AuditSink
-	// AuditKeep is how long the node keeps records of changes on its disk, a day at least. It keeps those that
-	// the state has, or that one of its sinks lacks, longer. 0 is for ever.
+	// AuditKeep is how long the node retains the records of changes on its disk. A record is retained longer if it
+	// is still in the replicated state, or if one of the node's sinks has not received it. AuditKeep must be at
+	// least [MinAuditKeep], or zero to retain the records for ever.
 	AuditKeep time.Duration
-	// Network carries the connections; nil is TCP. A host that has its own port can share
-	// it with the custodian: [transport.Shared]. Set APIListen too then:
-	// nodectl cannot connect to a shared port unless the host hands over plain TLS connections.
+	// Network provides the node's connections. If it is nil, TCP is used. A program can share its own port with the
+	// node by using [transport.Shared]. It should then also set APIListen, because nodectl cannot connect to a
+	// shared port unless the program passes plain TLS connections to the node.
 	Network transport.Network
-	// Logger receives the node's log messages, which never contain a secret. nil discards them.
+	// Logger receives the node's log messages, which never contain a secret. If it is nil, they are discarded.
 	Logger *slog.Logger
-	// Now is the node's clock; nil is time.Now. It is used for log time, expiries and
-	// audit records, but not for timeouts.
+	// Now is the node's clock. If it is nil, time.Now is used. The clock is used for the timestamps of log entries
+	// and audit records and for expiry times, but not for timeouts.
 	Now func() time.Time
-	// Timing has the timeouts. The zero value suits members with a round trip of up to 200 ms.
+	// Timing sets the timeouts. The zero value suits a round-trip time of up to 200 ms between members.
 	Timing Timing
 }
 
-// BackupSchedule says where and how often a node writes backups. The node verifies each file
-// before it gives it its name, NODE-CLUSTER-TIME.backup. NODE is its name as a member. It also writes
-// one after every change that a rebuild would undo, within two minutes for up to 10,000 keys. If it
-// cannot, status has a warning.
+// BackupSchedule specifies where and how often a node writes backups. The node verifies each file before giving it
+// its final name, NODE-CLUSTER-TIME.backup, where NODE is the node's member name.
+//
+// The node also writes a backup after every change that a rebuild from the previous backup would undo. With up to
+// 10,000 keys, it does so within two minutes. If it cannot write a backup, its status shows a warning.
 type BackupSchedule struct {
-	// Dir is the folder, which is made with mode 0700 if it is missing. Choose another disk than
-	// that of the data folder. Nodes and clusters can share one folder.
+	// Dir is the backup directory. It is created with mode 0700 if it does not exist, and should not be on the same
+	// disk as the data directory. Several nodes and clusters can share it.
 	Dir string
-	// Every is the time between two backups, a second at least. 0 is a day.
+	// Every is the interval between backups. The minimum is one second. Zero means one day.
 	Every time.Duration
 	// Keep is how many of its scheduled backups the node retains, besides its newest backup and the last
-	// one before a restore. It deletes only its own files. 0 is 30.
+	// one before a restore. It deletes only its own files. Zero means 30.
 	Keep int
 }
 
+// validate checks the schedule and, if backups are enabled, fills in the defaults.
 func (s *BackupSchedule) validate() error {
 	switch {
 	case s.Dir == "" && *s != BackupSchedule{}:
@@ -163,7 +159,7 @@ func (s *BackupSchedule) validate() error {
 	return nil
 }
 
-// servesAPIOnSharedPort reports whether the API is on a port of the program around the node.
+// servesAPIOnSharedPort reports whether the API is served on a port that belongs to the host program.
 func (c *Config) servesAPIOnSharedPort() bool {
 	shared, ok := c.Network.(*transport.Shared)
 	return ok && c.APIListen == "" && c.Listen == shared.Addr()
@@ -171,7 +167,7 @@ func (c *Config) servesAPIOnSharedPort() bool {
 
 var nodeNamePattern = regexp.MustCompile(`^[a-z0-9][a-z0-9-]{0,62}$`)
 
-// validate fills in defaults, and returns an error that says what is wrong and what to do.
+// validate checks the configuration and fills in the defaults. Its errors match [ErrConfig].
 func (c *Config) validate() error {
 	if (c.Dir == "") == (c.Memory == nil) {
 		return badConfig("set one of Dir and Memory")
@@ -231,7 +227,8 @@ func (c *Config) validate() error {
 		return err
 	}
 	if c.DrillEvery != 0 && (c.DrillEvery < time.Minute || c.DrillEvery > 10*365*24*time.Hour) {
-		return badConfig("DrillEvery %v: must be between a minute and ten years, or 0 for no scheduled drills", c.DrillEvery)
+		return badConfig("DrillEvery %v: must be between a minute and ten years, or 0 for no scheduled drills",
+			c.DrillEvery)
 	}
 	if trip := c.Timing.RoundTrip; trip < 0 || trip > transport.MaxRoundTrip {
 		return badConfig("Timing.RoundTrip %v: must be between 0 and %v", trip, transport.MaxRoundTrip)
@@ -251,7 +248,7 @@ func (c *Config) validate() error {
 // MinAuditKeep is the shortest [Config.AuditKeep].
 const MinAuditKeep = 24 * time.Hour
 
-// reportedSettings returns the settings that the members compare.
+// reportedSettings returns the settings that the members report to each other for comparison.
 func (c *Config) reportedSettings() api.NodeSettings {
 	return api.NodeSettings{
 		RequiredSink:       slices.ContainsFunc(c.AuditSinks, func(s AuditSink) bool { return s.Required }),

@@ -7,15 +7,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Encrypt encrypts with a key by its name, as [Key.Encrypt] does. NAME uses the newest
-// version. The answer names that version: keep it with the ciphertext.
+// Encrypt is like [Key.Encrypt], but looks up the key by name. A name without a version selects the newest version.
+// The response includes the version that was used, which must be stored with the ciphertext.
 func (n *Node) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
-	result, err := n.UseKey(ctx, n.Self(), KeyUse{Key: key, Verb: fsm.Encrypt, Input: plaintext, Additional: additional})
+	result, err := n.UseKey(ctx, n.Self(),
+		KeyUse{Key: key, Verb: fsm.Encrypt, Input: plaintext, Additional: additional})
 	return api.EncryptResponse{Version: uint32(result.Version), Ciphertext: result.Output}, err
 }
 
-// Decrypt reverses Encrypt; key is NAME@VERSION.
+// Decrypt decrypts a ciphertext from [Node.Encrypt]. Pass key as NAME@VERSION, with the version that encrypted it.
 func (n *Node) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
-	result, err := n.UseKey(ctx, n.Self(), KeyUse{Key: key, Verb: fsm.Decrypt, Input: ciphertext, Additional: additional})
+	result, err := n.UseKey(ctx, n.Self(),
+		KeyUse{Key: key, Verb: fsm.Decrypt, Input: ciphertext, Additional: additional})
 	return result.Output, err
 }

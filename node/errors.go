@@ -11,58 +11,59 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/members"
 )
 
-// Errors on which a caller of this package can act. Test them with errors.Is. The errors
-// of the log are in logerrors.go. A refusal by the replicated state is a *fsm.Error, and
-// one by a device an *hsm.Error.
+// Errors that a caller can test for with errors.Is. In addition, the replicated state rejects a command with a
+// *fsm.Error, and a device rejects an operation with an *hsm.Error. See also [ErrNoLeader] and the other log errors.
 var (
-	// ErrConfig: a field of [Config] is missing or invalid.
+	// ErrConfig indicates that a field of [Config] is missing or invalid.
 	ErrConfig = errors.New("node: config")
-	// ErrSealed: the node lacks its seal secret or PIN. It answers only health and status.
+	// ErrSealed indicates that the node is missing its seal secret or PIN. It reports only its health and status.
 	ErrSealed = local.ErrSealed
-	// ErrNoCluster: the node is not in a cluster yet.
+	// ErrNoCluster indicates that the node is not in a cluster yet.
 	ErrNoCluster = local.ErrNoCluster
-	// ErrHasCluster: the node is already in a cluster.
+	// ErrHasCluster indicates that the node is already in a cluster.
 	ErrHasCluster = local.ErrHasCluster
-	// ErrStale: the node has had no contact to a quorum for longer than the policy allows.
+	// ErrStale indicates that the node has been out of contact with a quorum for longer than the policy allows.
 	ErrStale = local.ErrStale
-	// ErrNoDKEK: the cluster has no proven DKEK yet.
+	// ErrNoDKEK indicates that the cluster has no proven DKEK (device key encryption key) yet.
 	ErrNoDKEK = local.ErrNoDKEK
-	// ErrRebuilding: no key is used or generated until the operators have finished the cluster's rebuild.
+	// ErrRebuilding indicates that keys cannot be used or generated until the operators have finished rebuilding
+	// the cluster.
 	ErrRebuilding = local.ErrRebuilding
-	// ErrUnchanged: no ceremony was opened, because of [CeremonyOptions.IfChanged].
+	// ErrUnchanged indicates that a ceremony was not opened because it would change nothing.
+	// See [CeremonyOptions.IfChanged].
 	ErrUnchanged = local.ErrUnchanged
-	// ErrNotHere: the key cannot be used on this node, and no other node was reached.
+	// ErrNotHere indicates that the key cannot be used on this node, and no other node was reached.
 	ErrNotHere = local.ErrNotHere
-	// ErrForbidden: the caller's role does not allow this.
+	// ErrForbidden indicates that the caller's role does not permit the request.
 	ErrForbidden = local.ErrForbidden
-	// ErrInUse: another process has the data folder open.
+	// ErrInUse indicates that another process has the data directory open.
 	ErrInUse = local.ErrInUse
-	// ErrLost: the ceremony needs a key or a dealt secret that was only in the memory of
-	// a process that ended.
+	// ErrLost indicates that a ceremony needs a key or a dealt secret that existed only in the memory of a process
+	// that has since exited.
 	ErrLost = ceremony.ErrLost
 )
 
-// Errors of devices, in addition to those of package hsm.
+// Device errors, in addition to those of package hsm.
 var (
-	// ErrForeignDKEK: the device holds the DKEK of another cluster.
+	// ErrForeignDKEK indicates that the device holds the DKEK of another cluster.
 	ErrForeignDKEK = device.ErrForeignDKEK
-	// ErrRekey: the DKEK is being replaced, and this node's device cannot make or load the key now. Try again,
-	// or at another node.
+	// ErrRekey indicates that this node's device cannot generate or load the key at present, because the DKEK is
+	// being replaced. Retry later or at another node.
 	ErrRekey = device.ErrRekey
-	// ErrDeviceBlank: the device holds no DKEK yet.
+	// ErrDeviceBlank indicates that the device holds no DKEK yet.
 	ErrDeviceBlank = device.ErrDeviceBlank
-	// ErrPINRejected: the device rejected this same PIN before. It was not sent again.
+	// ErrPINRejected indicates that a PIN was not sent, because the device has already rejected the same PIN.
 	ErrPINRejected = device.ErrPINRejected
-	// ErrLastTry: one more wrong PIN would block the device, so the PIN was not sent.
+	// ErrLastTry indicates that one more wrong PIN would block the device, so the PIN was not sent.
 	ErrLastTry = device.ErrPINLastTry
-	// ErrNoPIN: the device needs a PIN, and the node has none.
+	// ErrNoPIN indicates that the device needs a PIN, and the node has none.
 	ErrNoPIN = device.ErrNoPIN
-	// ErrPINDerived: the PIN is derived from the secret that seals the device, so no
-	// other PIN was set.
+	// ErrPINDerived indicates that the PIN cannot be changed, because it is derived from the secret that seals the
+	// device.
 	ErrPINDerived = device.ErrPINDerived
 )
 
-// Errors with more details, found with errors.As.
+// Error types that carry details, for use with errors.As.
 type (
 	// OutcomeUnknownError reports that a key version may or may not have been created, or is not yet as
 	// durable as required. Retry with the same request ID until the result is definite. Without a retry, the

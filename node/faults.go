@@ -14,10 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/fault"
 )
 
-// In a build with the tag "faults" the environment controls the node, so that a test can
-// make it die, lie or fail at a given moment: see also package fault.
+// In a build with the tag "faults", environment variables let a test crash the node or make it misbehave at a
+// chosen moment. See also package fault.
 
-// injectFaults wraps the node's clock, files and device.
+// injectFaults wraps c.Now, c.OpenDevice and files so that a test can control them. It returns the wrapped files.
 func (c *Config) injectFaults(files datadir.Files) datadir.Files {
 	c.Now = shiftedClock(c.Now)
 	if open := c.OpenDevice; open != nil {
@@ -32,7 +32,7 @@ func (c *Config) injectFaults(files datadir.Files) datadir.Files {
 	return failpointFiles{files}
 }
 
-// failpointFiles can kill the process before and after every change.
+// failpointFiles adds a failpoint, at which a test can kill the process, before and after each change to a file.
 type failpointFiles struct{ datadir.Files }
 
 func (f failpointFiles) withFailpoints(op, name string, do func() error) error {
@@ -54,15 +54,17 @@ func (f failpointFiles) Remove(name string) error {
 	return f.withFailpoints("remove", name, func() error { return f.Files.Remove(name) })
 }
 
-// failpointDevice can kill the process after every change of the device's keys.
+// failpointDevice adds a failpoint after each generation, unwrapping or deletion of a key.
 type failpointDevice struct{ hsm.Device }
 
-func (d failpointDevice) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
+func (d failpointDevice) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType,
+	attributes hsm.Attributes) (hsm.Object, error) {
 	defer fault.Failpoint("after Generate")
 	return d.Device.Generate(ctx, slot, keyType, attributes)
 }
 
-func (d failpointDevice) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
+func (d failpointDevice) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte,
+	attributes hsm.Attributes) (hsm.Object, error) {
 	defer fault.Failpoint("after Unwrap")
 	return d.Device.Unwrap(ctx, slot, blob, attributes)
 }
@@ -72,8 +74,8 @@ func (d failpointDevice) Delete(ctx context.Context, slot hsm.Slot) error {
 	return d.Device.Delete(ctx, slot)
 }
 
-// clockOffsetEnv names a file with the number of seconds by which this node's clock is wrong.
-// It is read at each use of the clock.
+// clockOffsetEnv is an environment variable that names a file. The file contains a number of seconds to add to this
+// node's clock, and is read each time the clock is.
 const clockOffsetEnv = "KEYCUSTODIAN_CLOCK"
 
 func shiftedClock(now func() time.Time) func() time.Time {

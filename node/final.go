@@ -9,12 +9,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// Final reports whether [Open] refused a data folder for a reason that another try does
-// not change: the node was removed, or its log is damaged, belongs to another node, is older than what
-// the node had, or was restored or recovered while the others continued. A program that starts
-// nodes automatically should leave such a node to a person.
+// Final reports whether an error from [Open] is permanent, so that retrying with the same data directory cannot
+// succeed. This is the case if the node was removed from its cluster, or if its log is damaged, belongs to another
+// node, was rolled back, or was restored or recovered while the other members continued. A program that restarts
+// nodes automatically should leave such a node to an administrator.
 func Final(err error) bool {
-	var errno syscall.Errno // an error of the system may be temporary: a disk may work again
+	var errno syscall.Errno // a system error may be temporary: a disk, for example, can recover
 	var rolledBack *members.RolledBackError
 	var behind *replog.BehindMarkError
 	var foreign *replog.ForeignLogError

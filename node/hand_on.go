@@ -14,28 +14,31 @@ import (
 )
 
 const (
-	// readinessPollInterval is how often HandOnLead looks whether the node is ready.
+	// readinessPollInterval is how often HandOnLead checks whether the node is ready.
 	readinessPollInterval = time.Second
-	// leadershipTransferDelay is how long the node may be unready while its program leads: after a start or an
-	// election it is for a moment.
+	// leadershipTransferDelay is how long HandOnLead tolerates a leader whose node is not ready. A node is briefly
+	// unready after a start or an election.
 	leadershipTransferDelay = 3 * time.Second
 )
 
-// HandOnLead hands on the lead of the host's log, which must be a [HostTransfer]. While a program
-// leads whose node is in no cluster, no key can be made anywhere. While one leads whose node is not
-// ready, that program cannot use its keys. So every program with a [Config].Replica should run this
-// in a goroutine of its own, from [Open] until it ends. It returns when ctx or the node ends.
+// HandOnLead transfers the leadership of the host program's Raft log to another server whenever this server is the
+// leader and its node is not ready. The log must implement [HostTransfer]. HandOnLead blocks until ctx is done or
+// the node is closed.
 //
-// It does nothing while [Node.Ready] returns nil. Otherwise, it lets a voter lead whose node can do
-// more: one that is in the cluster, or, if this one is too, one that is ready. If there is none,
-// for example because no cluster exists yet, the lead stays. After a transfer that
-// failed, the log says when it may try again. With [OnRaft] that is in the next term, since a
-// hashicorp/raft may stop accepting entries after two transfers that fail.
+// Every program that sets [Config].Replica should run HandOnLead in its own goroutine after [Open]. If the leader's
+// node is not in a cluster, no member can create keys. If it is not ready, the leading program cannot use its keys.
+//
+// HandOnLead does nothing while [Node.Ready] returns nil. Otherwise it looks for a voter whose node is in a better
+// state: one that is in the cluster if this node is not, or else one that is ready. If there is none, for example
+// because no cluster exists yet, the leadership stays where it is.
+//
+// After a failed transfer, the log decides when another may be attempted. [OnRaft] waits for the next term, because
+// hashicorp/raft may stop accepting entries after two failed transfers.
 func (n *Node) HandOnLead(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(n.local.Context(), cancel)()
-	var unreadySince time.Time // since when this program leads with an unready node; zero: it does not
+	var unreadySince time.Time // zero unless this program is the leader and its node is not ready
 	for wait.Sleep(ctx, readinessPollInterval) {
 		switch {
 		case n.Ready() == nil || !n.isHostLeader():
@@ -48,6 +51,7 @@ func (n *Node) HandOnLead(ctx context.Context) {
 	}
 }
 
+// isHostLeader reports whether the node uses a host program's log, and its own server leads that log.
 func (n *Node) isHostLeader() bool {
 	if n.config.Replica == nil {
 		return false
@@ -56,7 +60,8 @@ func (n *Node) isHostLeader() bool {
 	return log != nil && log.Leader() == n.local.Name()
 }
 
-// maybeTransferLeadership lets another voter of the host's log lead if this member does and the other node can do more.
+// maybeTransferLeadership transfers the leadership of the host's log if this server is the leader and the node of
+// another voter has a higher [serviceLevel]. A failed transfer is logged.
 func (n *Node) maybeTransferLeadership(ctx context.Context) {
 	if n.handingOn.Acquire(ctx) != nil {
 		return
@@ -70,11 +75,13 @@ func (n *Node) maybeTransferLeadership(ctx context.Context) {
 	if !ok || !transferer.MayTransfer() {
 		return
 	}
-	own, view := levelMember, hostlog.ReplicaState(n.config.Replica.host).State() // it has the members even if this node is not one
+
+	// The replica's state lists the members even if this node is not one of them.
+	own, view := levelMember, hostlog.ReplicaState(n.config.Replica.host).State()
 	switch {
 	case !n.local.IsMember() || n.Err() != nil:
 		own = levelUnavailable
-	case n.api.Health().State == api.StateOpen: // only its state is too old, which another leader does not mend
+	case n.api.Health().State == api.StateOpen: // at worst its state is stale, which a new leader would not fix
 		own = levelReady
 	}
 	best, bestLevel, levels := "", own, n.queryServiceLevels(ctx, view, own)
@@ -87,23 +94,25 @@ func (n *Node) maybeTransferLeadership(ctx context.Context) {
 		return
 	}
 	if err := transferer.Transfer(ctx, best); err != nil {
-		n.local.Logger().Error("the program's lead could not be handed on: make another member lead", "to", best, "reason", err)
+		n.local.Logger().Error("the program's lead could not be handed on: make another member lead",
+			"to", best, "reason", err)
 		return
 	}
 	n.local.Logger().Info("the program's lead is handed on", "to", best, "reason", n.Ready())
 }
 
-// serviceLevel is what the node of a leading program can do.
+// serviceLevel ranks a node by what would work if its program were the leader. Higher is better.
 type serviceLevel int
 
 const (
-	levelUnavailable serviceLevel = iota // it is in no cluster, or does not answer
+	levelUnavailable serviceLevel = iota // the node is not in the cluster, has stopped, or does not respond
 	levelMember                          // the cluster can change its state
 	levelReady                           // the program can also use its keys
 )
 
-// queryServiceLevels asks the other members of the cluster, and returns their abilities by name. They answer
-// a node only if it is one of them.
+// queryServiceLevels returns the levels of the other members by name, omitting the unavailable ones. own is this
+// node's level. Members report their status only to other members, so a node at levelUnavailable can only check that
+// they are running.
 func (n *Node) queryServiceLevels(ctx context.Context, view *fsm.View, own serviceLevel) map[string]serviceLevel {
 	if own != levelUnavailable {
 		n.local.RefreshReports(ctx, view)

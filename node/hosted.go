@@ -17,8 +17,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// initialState returns the state to which the log is applied. The replica of a host may
-// already have entries.
+// This file runs a node on the Raft log of the program that embeds it, called the host. See [Replica].
+
+// initialState returns the state to which the log will be applied. It is empty, unless it belongs to a host's
+// replica that has already applied entries.
 func (n *Node) initialState(cluster dkek.ClusterID) *state.State {
 	if n.config.Replica != nil {
 		return hostlog.ReplicaState(n.config.Replica.host)
@@ -26,7 +28,7 @@ func (n *Node) initialState(cluster dkek.ClusterID) *state.State {
 	return state.New(cluster)
 }
 
-// hostReplica returns nil if the node has its own log.
+// hostReplica returns the replica in the host's state machine, or nil if the node has its own log.
 func (n *Node) hostReplica() *hostlog.Replica {
 	if n.config.Replica == nil {
 		return nil
@@ -34,7 +36,8 @@ func (n *Node) hostReplica() *hostlog.Replica {
 	return n.config.Replica.host
 }
 
-// openHostLog enters a cluster whose log is that of the host program.
+// openHostLog connects the node to the host's log. It also loads the on-disk copy of the state, and starts the
+// goroutines that update that copy and watch for a new incarnation.
 func (n *Node) openHostLog(ctx context.Context, m *local.Membership) (*hostlog.Log, error) {
 	if cluster, ok := m.State.State().Cluster(); ok && cluster.ID != m.ID {
 		return nil, hostlog.ForeignStateError(cluster.ID, m.ID)
@@ -46,8 +49,8 @@ func (n *Node) openHostLog(ctx context.Context, m *local.Membership) (*hostlog.L
 	if n.config.Memory == nil {
 		path = filepath.Join(n.config.Dir, "mark")
 	}
-	// Whether the state is older than the mark can be seen only when it has everything
-	// that the host's log has.
+	// The file records the highest index that this node has applied. A rollback cannot be detected until the host
+	// has replayed its whole log, so MaxUint64 disables the check here.
 	appliedFile, err := replog.OpenAppliedIndexFile(path, n.members.Directory.CaughtUpBefore.Load(), math.MaxUint64)
 	if err != nil {
 		return nil, err
@@ -78,8 +81,8 @@ func (n *Node) openHostLog(ctx context.Context, m *local.Membership) (*hostlog.L
 	})
 }
 
-// watchIncarnation lists the device again when a new incarnation begins while the node runs.
-// An object that was made in the former incarnation and is not in the state belongs to no key.
+// watchIncarnation makes the node list its device again whenever a recovery or restore starts a new incarnation of
+// the cluster. The device may then hold objects from the previous incarnation that belong to no key in the state.
 func (n *Node) watchIncarnation(ctx context.Context, now *state.State, changed <-chan struct{}) {
 	last := state.ViewPosition(now.State()).Incarnation
 	for {
@@ -97,8 +100,9 @@ func (n *Node) watchIncarnation(ctx context.Context, now *state.State, changed <
 	}
 }
 
-// checkHostLeader returns nil if a cluster can begin at this member: it must lead the host's
-// log, because no other member knows a custodian there yet. It waits for an election.
+// checkHostLeader returns an error if the host's log does not allow this node to create a cluster. The log must not
+// contain a cluster yet, and this server must be its leader, because the node knows no other node to which it could
+// forward a command. checkHostLeader waits a limited time for the log to be attached and to elect a leader.
 func (n *Node) checkHostLeader(ctx context.Context) error {
 	if n.config.Replica == nil {
 		return nil
@@ -116,12 +120,15 @@ func (n *Node) checkHostLeader(ctx context.Context) error {
 		case leader == n.local.Name():
 			return nil
 		case leader != "" && !members.HasHostMember(log.Members(), n.local.Name()):
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log has no member %.63s, and is led by %.63s: add it there first; "+
-				"where it is there under another name, that has to be Config.Name, or what RaftOptions.Name makes of it", n.local.Name(), leader)}
+			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+				"the host's log has no member %.63s, and is led by %.63s: add it there first; "+
+					"where it is there under another name, that has to be Config.Name, or what RaftOptions.Name makes of it",
+				n.local.Name(), leader)}
 		case leader != "":
 			return &fsm.Error{
-				Code:    fsm.WrongState,
-				Message: fmt.Sprintf("the host's log is led by %.63s: begin the cluster there, and let this node join it", leader),
+				Code: fsm.WrongState,
+				Message: fmt.Sprintf(
+					"the host's log is led by %.63s: begin the cluster there, and let this node join it", leader),
 			}
 		case log == nil && (time.Since(start) > hostlog.AttachTimeout || !wait.Sleep(ctx, members.PollInterval)):
 			return hostlog.ErrNotAttached

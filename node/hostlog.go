@@ -8,28 +8,28 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// What a program provides so that its custodians use its log. Package host describes the fields and
-// methods.
+// The types through which a host program lets its embedded nodes (custodians) use its Raft log. Package host
+// documents their fields and methods.
 type (
 	// HostLog is the replicated log of a program that embeds the node. The node uses it instead
-	// of its own Raft group: see [Replica]. [OnRaft] makes one from a hashicorp/raft, and the
-	// module node/etcdraft makes one from an etcd-io/raft.
+	// of its own Raft group: see [Replica]. [OnRaft] implements it for hashicorp/raft, and the
+	// module node/etcdraft for etcd-io/raft.
 	HostLog = host.HostLog
-	// HostTerm is for a [HostLog] that can also tell its Raft term. Reads and idle custodians
-	// then add no entries.
+	// HostTerm is an optional interface for a [HostLog] that can report its Raft term. With it, reads and idle
+	// nodes add no log entries.
 	HostTerm = host.HostTerm
-	// HostTransfer is for a [HostLog] that can also make another member lead. [Node.HandOnLead]
-	// needs it.
+	// HostTransfer is an optional interface for a [HostLog] that can transfer its leadership. [Node.HandOnLead]
+	// requires it.
 	HostTransfer = host.HostTransfer
 	// HostMember is a member of a host's log.
 	HostMember = host.HostMember
-	// RaftOptions say how the node uses a host's hashicorp/raft.
+	// RaftOptions configure how the node uses a host's hashicorp/raft.
 	RaftOptions = host.RaftOptions
 	// RaftTransport is a host's hashicorp/raft transport, as wrapped by [GuardHeartbeats].
 	RaftTransport = host.RaftTransport
 )
 
-// Errors about a host's log, found with errors.As.
+// Error types that concern a host's log, for use with errors.As.
 type (
 	// HostRestoredError is returned for every change after the host's log was restored to an earlier state,
 	// for example from a backup. Continue with [Node.PlanNewIncarnation]. It has one field:
@@ -45,9 +45,9 @@ type (
 	HostLeaderError = hostlog.HostLeaderError
 )
 
-// OnRaft makes a [HostLog] from a host's Raft group. For an entry of the custodians, the
-// host's state machine must return the result of [Replica.Apply]. Idle custodians add no
-// entries. After an election and during changes, reads can cost entries without data.
+// OnRaft returns a [HostLog] that uses the host's hashicorp/raft instance. For each entry that a node has appended,
+// the host's state machine must return the result of [Replica.Apply]. Idle nodes append no entries. Reads may append
+// empty entries after an election and while changes are in progress.
 //
 // Wrap the host's transport with [GuardHeartbeats], or the states of its servers can diverge.
 //

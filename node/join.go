@@ -27,17 +27,19 @@ type joinRequest struct {
 	Govern uint64 `cbor:"4,keyasint"`
 }
 
-// joinResponse is the answer of the member.
+// joinResponse is what a member sends to a node that it has admitted.
 type joinResponse struct {
-	Sponsors []members.SeedNode      `cbor:"1,keyasint"`
-	Chain    []fsm.OperatorSetRecord `cbor:"2,keyasint"` // from number Govern to the newest
+	Sponsors []members.SeedNode      `cbor:"1,keyasint"` // the other members, for the new node to contact
+	Chain    []fsm.OperatorSetRecord `cbor:"2,keyasint"` // the operator sets from joinRequest.Govern onwards
 }
 
-// Join makes this node a member of the cluster that the token names. It returns when the
-// node is admitted as a non-voter. The node then catches up and becomes a voter in the
-// background. A token is valid for one node. If an admitted node is interrupted, it
-// continues automatically when it is opened again. If its program leads the host's log, another
-// member has to lead meanwhile: with a [HostTransfer], Join sees to that.
+// Join makes this node a member of the cluster that issued the token. A token is valid for one node.
+//
+// Join returns once the node has been admitted as a non-voter. The node then catches up and becomes a voter in the
+// background. If that is interrupted, it resumes when the node is opened again.
+//
+// With [Config].Replica, a node cannot join while its own program leads the host's log. If the log implements
+// [HostTransfer], Join transfers the leadership first.
 func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -49,14 +51,15 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 			return fmt.Errorf("node: join: %w", err)
 		}
 	}
-	n.maybeTransferLeadership(ctx) // nobody can be admitted while a program leads whose node is in no cluster
+	n.maybeTransferLeadership(ctx) // no node can be admitted while the leader's node is outside the cluster
 	cluster := dkek.ClusterID(token.Cluster)
 	response, err := n.sendJoinRequest(ctx, cluster, token)
 	if err != nil {
 		return err
 	}
-	// The token has the digest that the operator pinned. Only a chain that ends with this
-	// digest is accepted, whatever the member says.
+
+	// The member is not trusted. Its chain of operator sets is accepted only if it contains the set whose digest
+	// the operator put in the token.
 	if err := n.pins.PinFromJoinToken(cluster, response.Chain, token.Govern, dkek.Hash(token.Operators)); err != nil {
 		return fmt.Errorf("node: join: %w", err)
 	}
@@ -69,7 +72,9 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 	return n.enter(ctx, cluster)
 }
 
-func (n *Node) sendJoinRequest(ctx context.Context, cluster dkek.ClusterID, token *api.JoinToken) (joinResponse, error) {
+// sendJoinRequest signs a join request and sends it to the member that the token names.
+func (n *Node) sendJoinRequest(ctx context.Context, cluster dkek.ClusterID,
+	token *api.JoinToken) (joinResponse, error) {
 	member := n.newMember()
 	signed, err := fsm.SignStatement(n.local.CurrentKey().Signer, fsm.DomainJoin, &fsm.JoinStatement{
 		Cluster: cluster, Token: tokenFingerprint(token), Member: member,
@@ -77,7 +82,8 @@ func (n *Node) sendJoinRequest(ctx context.Context, cluster dkek.ClusterID, toke
 	if err != nil {
 		return joinResponse{}, err
 	}
-	body, err := local.WireEncoder.Marshal(joinRequest{Cluster: cluster, Member: member, Signed: signed, Govern: token.Govern})
+	body, err := local.WireEncoder.Marshal(
+		joinRequest{Cluster: cluster, Member: member, Signed: signed, Govern: token.Govern})
 	if err != nil {
 		return joinResponse{}, err
 	}
@@ -103,7 +109,7 @@ func tokenFingerprint(token *api.JoinToken) dkek.Fingerprint {
 	return dkek.Fingerprint(f)
 }
 
-// handleJoin admits a joining node. Every member can do this.
+// handleJoin serves the join protocol. It runs on every member, not only on the leader.
 func (n *Node) handleJoin(ctx context.Context, request transport.JoinRequest) ([]byte, error) {
 	response, err := n.admitMember(ctx, request)
 	if err != nil {
@@ -112,6 +118,7 @@ func (n *Node) handleJoin(ctx context.Context, request transport.JoinRequest) ([
 	return local.WireEncoder.Marshal(response)
 }
 
+// admitMember validates a join request and adds its sender to the cluster. It is idempotent.
 func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (joinResponse, error) {
 	var body joinRequest
 	if err := local.WireDecoder.Unmarshal(request.Body, &body); err != nil {
@@ -129,7 +136,9 @@ func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (
 	if err := n.members.AwaitInHostLog(ctx, body.Member.Name); err != nil {
 		return joinResponse{}, err
 	}
-	// A node that did not get the answer asks again: it is already a member then.
+
+	// A node that missed the response retries, and is then already a member. The retry only has to wait for the
+	// audit record of the admission.
 	if member, ok := n.local.View().Member(body.Member.ID); !ok || member.Fingerprint != dkek.Fingerprint(request.Peer) {
 		if err := n.checkJoinToken(ctx, dkek.Fingerprint(request.TokenFingerprint)); err != nil {
 			return joinResponse{}, err
@@ -137,8 +146,9 @@ func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (
 		if err := n.members.CheckJoinConflict(body.Member); err != nil {
 			return joinResponse{}, err
 		}
-		if _, err := n.local.ProposeAsSelf(ctx, &fsm.MemberAdd{Member: body.Member, Token: dkek.Fingerprint(request.TokenFingerprint),
-			Signed: body.Signed}); err != nil {
+		if _, err := n.local.ProposeAsSelf(ctx, &fsm.MemberAdd{
+			Member: body.Member, Token: dkek.Fingerprint(request.TokenFingerprint), Signed: body.Signed,
+		}); err != nil {
 			return joinResponse{}, err
 		}
 	} else if err := n.local.AwaitAudit(ctx); err != nil {
@@ -148,7 +158,8 @@ func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (
 	var response joinResponse
 	for m := range view.Members() {
 		if m.ID != body.Member.ID {
-			response.Sponsors = append(response.Sponsors, members.SeedNode{Node: m.ID.String(), Fingerprint: m.Fingerprint.String(), Addr: m.Addr})
+			response.Sponsors = append(response.Sponsors,
+				members.SeedNode{Node: m.ID.String(), Fingerprint: m.Fingerprint.String(), Addr: m.Addr})
 		}
 	}
 	for record := range view.OperatorChanges(body.Govern) {
@@ -157,29 +168,30 @@ func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (
 	return response, nil
 }
 
-// checkJoinToken refuses requests without a valid token before anything is proposed for
-// them: anybody with some key can sign a request.
+// checkJoinToken returns an error unless the state contains the join token. Anyone can generate a key and sign a
+// join request, so this check must precede any proposal to the log.
 func (n *Node) checkJoinToken(ctx context.Context, token dkek.Fingerprint) error {
 	if _, ok := n.local.View().Token(token); ok {
 		return nil
 	}
-	view, err := n.local.LatestView(ctx) // it may be newer than this node's state
+	view, err := n.local.LatestView(ctx) // the token may be newer than this node's state
 	if err != nil {
 		return err
 	}
 	if _, ok := view.Token(token); !ok {
-		return &fsm.Error{Code: fsm.NotFound, Message: "the token is not known, was used, or has expired: make another with nodectl cluster token"}
+		return &fsm.Error{Code: fsm.NotFound,
+			Message: "the token is not known, was used, or has expired: make another with nodectl cluster token"}
 	}
 	return nil
 }
 
-// newMember returns how this node introduces itself.
+// newMember describes this node for the command that makes it a member.
 func (n *Node) newMember() fsm.NewMember {
-	return fsm.NewMember{ID: n.local.ID(), Name: n.local.Name(), Public: n.local.CurrentKey().SPKI, Addr: n.local.AdvertiseAddress(),
-		ReadsTo: n.local.MaxCommandVersion()}
+	return fsm.NewMember{ID: n.local.ID(), Name: n.local.Name(), Public: n.local.CurrentKey().SPKI,
+		Addr: n.local.AdvertiseAddress(), ReadsTo: n.local.MaxCommandVersion()}
 }
 
-// checkCanEnterCluster returns an error if this node cannot enter a cluster.
+// checkCanEnterCluster returns an error if the node is closed, is sealed, has stopped, or is already in a cluster.
 func (n *Node) checkCanEnterCluster() error {
 	if err := n.local.Context().Err(); err != nil {
 		return replog.ErrClosed
@@ -187,7 +199,7 @@ func (n *Node) checkCanEnterCluster() error {
 	if err := n.Sealed(); err != nil {
 		return err
 	}
-	if err := n.Err(); err != nil { // for example, it was removed
+	if err := n.Err(); err != nil { // for example, the node was removed
 		return err
 	}
 	if n.local.IsMember() {
@@ -196,7 +208,7 @@ func (n *Node) checkCanEnterCluster() error {
 	return nil
 }
 
-// saveClusterID stores the cluster of this node.
+// saveClusterID records in the identity file that this node belongs to cluster.
 func (n *Node) saveClusterID(cluster dkek.ClusterID) error {
 	return n.local.UpdateIdentity(func(identity *local.Identity) bool {
 		identity.Cluster = cluster
@@ -204,32 +216,36 @@ func (n *Node) saveClusterID(cluster dkek.ClusterID) error {
 	})
 }
 
-// InitOptions describe the cluster to begin.
+// InitOptions describe the cluster that [Node.Init] creates.
 type InitOptions struct {
-	Name string // [a-z0-9][a-z0-9-]{0,62}; "" is "custodian"
-	// Operators approve ceremonies. There must be at least one. The field has their
-	// public keys, as in the PEM files of nodectl operator new. Their private keys do not
-	// belong on any node.
+	// Name is the name of the cluster. It must match [a-z0-9][a-z0-9-]{0,62}. The default is "custodian".
+	Name string
+	// Operators lists the people who approve ceremonies, with the public keys from nodectl operator new. There must
+	// be at least one. Their private keys should not be stored on any node.
 	Operators []Operator
-	Approvals int    // how many operators must approve a ceremony; 0 is 1
-	Policy    Policy // the zero value suits most clusters; with [Config].Replica, turn DualControl and RequireAudit on later
-	// RebuiltFrom has the IDs of the clusters that this one replaces, newest first, so that their tokens can be added.
-	// It turns Policy.Rebuilding on: see [ErrRebuilding]. With [Config].Replica it is refused.
+	// Approvals is the number of operators who must approve a ceremony. Zero means one.
+	Approvals int
+	// Policy is the initial policy. The zero value suits most clusters. With [Config].Replica, DualControl and
+	// RequireAudit can be turned on only after Init.
+	Policy Policy
+	// RebuiltFrom lists the clusters that this one replaces, newest first, so that their tokens can be added.
+	// It turns on Policy.Rebuilding: see [ErrRebuilding]. It cannot be used with [Config].Replica.
 	RebuiltFrom []dkek.ClusterID
 }
 
-// Init begins a cluster with this node as its only member, and pins its first operators.
+// Init creates a cluster with this node as its only member, and pins its first operators.
 // Call it once, on one node only: later calls return [ErrHasCluster]. To finish an
 // interrupted Init, call it again with the same operators. With [Config].Replica, call it on
 // the node that leads the host's log: others return fsm.WrongState, which names the leader.
 //
-// The cluster gets the newest command version of this build, so nodes of builds that do not
-// read it cannot join.
+// The cluster uses the newest command version of this build, so nodes whose build does not support that version
+// cannot join.
 func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, error) {
 	return n.initCluster(ctx, false, options)
 }
 
-// initCluster is Init. hostChecked says that no server of the host has an older build.
+// initCluster implements Init. hostChecked indicates that the caller has verified that no server of the host program
+// runs an older build.
 func (n *Node) initCluster(ctx context.Context, hostChecked bool, options InitOptions) (dkek.ClusterID, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -241,7 +257,7 @@ func (n *Node) initCluster(ctx context.Context, hostChecked bool, options InitOp
 	if err != nil {
 		return dkek.ClusterID{}, err
 	}
-	if err := n.checkHostLeader(ctx); err != nil { // before anything is written that would prevent a join
+	if err := n.checkHostLeader(ctx); err != nil { // must precede the writes below, which would prevent a Join
 		return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 	}
 	if !resuming {
@@ -268,20 +284,21 @@ func (n *Node) initCluster(ctx context.Context, hostChecked bool, options InitOp
 	if _, err := n.local.ProposeAsSelf(ctx, command); err != nil && !errors.Is(err, fsm.Exists) {
 		return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 	}
-	// The cluster exists, so Init does not fail any more: the status says if an upgrade is left to do.
+
+	// The cluster now exists, so a failed upgrade must not fail Init. The status shows that it is outstanding.
 	if err := n.local.UpgradeNewCluster(ctx); err != nil {
 		n.local.Logger().Info("the new cluster does not have the newest command version yet", "reason", err)
 	}
 	return command.Cluster, nil
 }
 
-// Pins returns the members and operators as this node knows them: the content of a cluster file. Both lists are empty
-// while the node is in no cluster. Write the file once, after [Node.Init]. From then on package operator keeps it up
-// to date, and believes no single node.
+// Pins returns the content of a cluster file: the members and the operators, as known to this node. Both lists are
+// empty while the node is not in a cluster. Write the file once, after [Node.Init]. Package operator then keeps it
+// up to date without trusting any single node.
 func (n *Node) Pins() (api.Cluster, api.OperatorSet) { return n.api.ClusterAndPinnedOperators() }
 
-// isInitInterrupted reports whether an Init was interrupted: the operators are pinned, but their
-// cluster does not exist yet.
+// isInitInterrupted reports whether Init has set up this node, but the state does not contain the cluster yet.
+// A node that has just joined also has no cluster in its state, but it has seed nodes.
 func (n *Node) isInitInterrupted() bool {
 	if !n.local.IsMember() || n.members.Directory.SeedNodes.Load() != nil {
 		return false
@@ -290,9 +307,13 @@ func (n *Node) isInitInterrupted() bool {
 	return !exists
 }
 
-// buildInitCommand checks the options with the rules of the state before anything is written.
+// buildInitCommand builds the command that creates the cluster, and validates it against an empty state, so that
+// invalid options are rejected before anything is written. If resuming is true, it reuses the cluster ID of the
+// interrupted Init and requires the same operators. See initCluster for hostChecked.
 func (n *Node) buildInitCommand(options InitOptions, resuming, hostChecked bool) (*fsm.Init, error) {
-	// A replica of an older build would skip that Init and go on without the cluster. At a raise of the version it stops.
+	// A host's replica that runs an older build would skip an Init with dual control, required auditing or a rebuild,
+	// and would continue without the cluster. Turning a feature on later is safe, because such a replica stops when
+	// the command version is raised.
 	if options.Policy.DualControl && n.config.Replica != nil && !hostChecked {
 		return nil, fmt.Errorf("node: init: %w", &fsm.Error{
 			Code:    fsm.BadRequest,
@@ -300,7 +321,8 @@ func (n *Node) buildInitCommand(options InitOptions, resuming, hostChecked bool)
 		})
 	}
 	if options.Policy.RequireAudit && !n.config.reportedSettings().RequiredSink {
-		return nil, local.BadRequest("a cluster can start with required auditing only on a node with a required audit sink")
+		return nil, local.BadRequest(
+			"a cluster can start with required auditing only on a node with a required audit sink")
 	}
 	if options.Policy.RequireAudit && n.config.Replica != nil && !hostChecked {
 		return nil, local.BadRequest("a cluster on a host's log must start without required auditing: " +
@@ -311,7 +333,7 @@ func (n *Node) buildInitCommand(options InitOptions, resuming, hostChecked bool)
 		Approvals: max(options.Approvals, 1), Policy: options.Policy, Hosted: n.config.Replica != nil,
 	}
 	if command.RebuiltFrom = options.RebuiltFrom; len(command.RebuiltFrom) > 0 {
-		if command.Hosted && (!hostChecked || len(n.config.LogKeys) > 0) { // a replica of an older build would skip this Init
+		if command.Hosted && (!hostChecked || len(n.config.LogKeys) > 0) {
 			return nil, local.BadRequest("a cluster on a host's log cannot begin as a rebuild if the log needs a key, " +
 				"or without a plan for all its servers: import its DKEK and keys one step at a time")
 		}
@@ -324,7 +346,11 @@ func (n *Node) buildInitCommand(options InitOptions, resuming, hostChecked bool)
 	if resuming {
 		command.Cluster = n.Cluster()
 	}
-	trial := fsm.Command{Header: fsm.Header{Request: local.NewRequestID(), Time: n.local.Now().UnixMilli(), Actor: n.local.Actor()}, Body: command}
+
+	trial := fsm.Command{
+		Header: fsm.Header{Request: local.NewRequestID(), Time: n.local.Now().UnixMilli(), Actor: n.local.Actor()},
+		Body:   command,
+	}
 	if err := fsm.Validate(fsm.New().State(), trial); err != nil {
 		return nil, fmt.Errorf("node: init: %w", err)
 	}

@@ -24,22 +24,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// stateCopyFile is a copy of the replicated state in the format of fsm's snapshots. A node on
-// a host's log has it, because the host may need a key to read that log. It contains only
-// what is also in the log: public or encrypted data.
+// stateCopyFile names the file that holds a copy of the replicated state, in fsm's snapshot format. A node that uses
+// a host program's log maintains this copy because the host may need a key before it can read that log. Like the
+// log, the copy contains only public or encrypted data.
 const stateCopyFile = "state"
 
-// stateCopyInterval is how often the copy is renewed if the state has changed.
+// stateCopyInterval is how often the copy is rewritten if the state has changed.
 const stateCopyInterval = time.Minute
 
-// stateCopy writes the copy.
+// stateCopy tracks the content of [stateCopyFile].
 type stateCopy struct {
 	mu       sync.Mutex               // held while writing
-	written  atomic.Pointer[fsm.View] // the state in the copy; nil: there is no copy
-	writeErr atomic.Pointer[error]    // why the last copy was not written; nil if it was written
+	written  atomic.Pointer[fsm.View] // the state in the file, or nil if there is no usable copy
+	writeErr atomic.Pointer[error]    // why the last write failed, or nil if it succeeded
 }
 
-// position returns that of the copy, or zero if there is none.
+// position returns the log position of the copy, or zero if there is no copy.
 func (k *stateCopy) position() replog.Position {
 	if written := k.written.Load(); written != nil {
 		return state.ViewPosition(written)
@@ -47,32 +47,30 @@ func (k *stateCopy) position() replog.Position {
 	return replog.Position{}
 }
 
-// KeepState is for a program whose log cannot be read or written without a key of its
-// cluster, for example because package envelope encrypts the entries. It returns when the
-// current state of this node is on its disk, separate from that log. A node with its own
-// Raft group does not need this: KeepState returns nil at once.
+// KeepState saves a copy of the node's current replicated state to disk, separately from the host's log. It is for
+// programs that need a key of the cluster to read or write their log, for example because package envelope encrypts
+// the entries. It does nothing on a member with its own Raft group, and returns [ErrNoCluster] outside a cluster.
 //
-// What such a program has to do:
-//   - At each start, open the node first, then start the log, and [Replica.Attach] it.
-//     Every key in the copy can be used before the log is read.
-//   - Keep the wrapped data keys outside the log.
-//   - Name the keys in [Config.LogKeys]. They cannot have a rule, since approvals need the log.
-//   - If a member needs keys with which another one has encrypted, call KeepState on it
-//     before it stores such data. For what a node itself encrypts, derives or
-//     authenticates for the program, it keeps the version of the key before it returns.
-//     It also keeps its state at most once a minute, after a change, and when it closes.
-//   - [HostLog].Leader must name a new leader before its first entry is stored. [OnRaft]
-//     does.
+// Such a program must follow these rules:
+//   - At each start, open the node, then start the log, and then call [Replica.Attach]. The keys in the copy can be
+//     used before the log has been read.
+//   - Store the wrapped data keys outside the log.
+//   - List the keys in [Config.LogKeys]. They cannot have an approval rule, because approvals need the log.
+//   - Call KeepState before a member stores data that was encrypted at another member. A node saves the key version
+//     automatically before it returns a ciphertext, derived secret or MAC to its own program. It also saves a
+//     changed state once a minute, and when it closes.
+//   - [HostLog].Leader must report a new leader before that leader's first entry is stored, as [OnRaft] does.
+//   - Before deleting a key version, wait for every absent member to return, and rewrap its data keys.
 //
-// What holds then: until the log is attached, the program may use keys whatever the age of
-// the state. After that, a use first needs a read barrier if none has passed since the
-// start, or for longer than the policy allows. The log may need that use to give a barrier.
-// So if the log has a leader and gives none within a second, the program may use keys by
-// the last state that this node knows, until a barrier passes. Such a key may have been
-// disabled since. Before you delete a version of a key, let each member that was away
-// come back, and wrap its data keys again. While the log has no leader, the policy's
-// stale-for counts for the program too: a member that was cut off or removed stops using
-// keys. All this is only for the program itself, not for clients or other nodes.
+// For the program itself, but not for clients or other nodes, the limit on stale state then works as follows:
+//   - Until the log is attached, the program may use keys however old the state is.
+//   - After that, a key operation first confirms the state with a read barrier, if no barrier has succeeded since
+//     the start or within the time that the policy allows.
+//   - The barrier may itself need the key. If the log has a leader but the barrier does not succeed within a second,
+//     the program may therefore use keys according to the last known state until one succeeds. Such a key may have
+//     been disabled in the meantime.
+//   - While the log has no leader, the policy's stale-for limit applies to the program too, so a member that was
+//     partitioned or removed stops using keys.
 func (n *Node) KeepState(context.Context) error {
 	if n.config.Replica != nil && n.local.IsMember() {
 		n.keys.HostLogKeys.KeepStateCalled.Store(true)
@@ -80,6 +78,7 @@ func (n *Node) KeepState(context.Context) error {
 	return n.saveStateCopy()
 }
 
+// saveStateCopy writes the state to [stateCopyFile], unless the file is up to date or the node has its own log.
 func (n *Node) saveStateCopy() error {
 	m, err := n.local.Membership()
 	if err != nil {
@@ -119,9 +118,9 @@ func (n *Node) saveStateCopy() error {
 	return nil
 }
 
-// persistUsedVersion returns the result of a use when the copy of the state has the version of the
-// key, if the program may need that version to read its log: the log has it too, but then
-// cannot be read without it.
+// persistUsedVersion passes on the result and error of a key operation. If the host program has encrypted, derived
+// or computed a MAC, it first ensures that the copy of the state contains the key version. The program may need that
+// version to read its log, so it is not enough that the version is in the log.
 func (n *Node) persistUsedVersion(caller Caller, use KeyUse, result keys.OperationResult, err error) (KeyUsed, error) {
 	neededLater := use.Verb&(fsm.Encrypt|fsm.Derive|fsm.MAC) != 0
 	if err != nil || !neededLater || n.config.Replica == nil || caller.Kind != CallerSelf {
@@ -141,8 +140,8 @@ func (n *Node) persistUsedVersion(caller Caller, use KeyUse, result keys.Operati
 	return KeyUsed(result), nil
 }
 
-// archiveStateCopy keeps the copy from before a new incarnation, which may have more than the
-// new state. No program reads it.
+// archiveStateCopy preserves the copy from the given incarnation under another name, because it may contain changes
+// that a restore has undone. The node never reads the archived file.
 func (n *Node) archiveStateCopy(incarnation uint64) error {
 	content, err := n.local.Files().Read(stateCopyFile)
 	if err == nil {
@@ -151,8 +150,8 @@ func (n *Node) archiveStateCopy(incarnation uint64) error {
 	return err
 }
 
-// loadStateCopy lets the replica show the copy until the host's log has reached the same
-// position. A damaged copy is ignored and does no harm, because the log has the same data.
+// loadStateCopy makes the replica serve the saved copy of the state until the host's log has caught up with it.
+// A damaged copy is ignored with a warning, because the log contains the same data.
 func (n *Node) loadStateCopy() {
 	content, err := n.local.Files().Read(stateCopyFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -163,7 +162,9 @@ func (n *Node) loadStateCopy() {
 		err = machine.Restore(bytes.NewReader(content))
 	}
 	if err != nil {
-		n.local.Logger().Warn("the copy of the state cannot be read: no key can be used before the host's log is attached", "file", stateCopyFile, "reason", err)
+		n.local.Logger().Warn(
+			"the copy of the state cannot be read: no key can be used before the host's log is attached",
+			"file", stateCopyFile, "reason", err)
 		return
 	}
 	n.stateCopy.written.Store(machine.State())
@@ -178,8 +179,8 @@ func (n *Node) saveStateCopyPeriodically(ctx context.Context) {
 	}
 }
 
-// persistCurrentState makes the present state the one that this node has at its next start, before it reaches a
-// majority or its host's log.
+// persistCurrentState ensures that the node has the current state at its next start, even before it reaches a quorum
+// or its host's log. It takes a Raft snapshot or, on a host's log, saves the copy of the state.
 func (n *Node) persistCurrentState() error {
 	m, err := n.local.Membership()
 	if err != nil {
@@ -193,7 +194,8 @@ func (n *Node) persistCurrentState() error {
 	return n.saveStateCopy()
 }
 
-// startFormerBlobPurge replaces the snapshot or the copy of the state when the last blob under a former DKEK is dropped.
+// startFormerBlobPurge starts a goroutine that rewrites the snapshot, or the copy of the state, once a rekey has
+// dropped the last key that was wrapped under the former DKEK. The old file still contains such wrapped keys.
 func (n *Node) startFormerBlobPurge(m *local.Membership) {
 	needsPurge := false
 	n.local.StartChangeLoop(m.State.Watch(fsm.TableVersions), stateCopyInterval, func(context.Context) {
@@ -203,7 +205,8 @@ func (n *Node) startFormerBlobPurge(m *local.Membership) {
 		} else if needsPurge {
 			err := n.persistCurrentState()
 			if needsPurge = err != nil; needsPurge {
-				n.local.Logger().Warn("no snapshot without the keys under the former DKEK was written yet", "reason", err)
+				n.local.Logger().Warn("no snapshot without the keys under the former DKEK was written yet",
+					"reason", err)
 			}
 		}
 	})

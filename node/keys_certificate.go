@@ -10,15 +10,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
-// SetCertificate replaces the certificate chain of NAME@VERSION, or of the newest version of NAME. chain is
-// in DER: the key's own certificate, and then the issuer of each. An empty one removes the chain. This takes
-// command version 9.
+// SetCertificate replaces the certificate chain of a key version. ref is NAME@VERSION, or NAME for the newest
+// version. chain holds DER certificates, starting with the key's own, each followed by its issuer. An empty chain
+// removes the stored one. SetCertificate requires command version 9.
 func (n *Node) SetCertificate(ctx context.Context, ref string, chain [][]byte) error {
 	return n.keys.SetCertificate(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, chain)
 }
 
-// Certificate returns the chain that [Node.SetCertificate] has stored. It is as current as the result of
-// [Node.ShowKey]. If there is none, the error is an [ErrNotFound].
+// Certificate returns the chain stored by [Node.SetCertificate]. The result is as up to date as that of
+// [Node.ShowKey]. If there is no chain, the error matches [ErrNotFound].
 func (n *Node) Certificate(ctx context.Context, ref string) (chain [][]byte, err error) {
 	if err := n.keys.CheckReady(); err != nil {
 		return nil, err
@@ -37,7 +37,7 @@ func (n *Node) Certificate(ctx context.Context, ref string) (chain [][]byte, err
 	return chain, nil
 }
 
-// TLSCertificate returns this version with its stored chain, for a [tls.Config].
+// TLSCertificate returns k with its stored certificate chain, for use in a [tls.Config].
 func (k *Key) TLSCertificate(ctx context.Context) (tls.Certificate, error) {
 	chain, err := k.node.Certificate(ctx, keys.FormatVersionRef(k.name, uint32(k.version)))
 	if err != nil {

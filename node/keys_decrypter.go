@@ -14,9 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// decrypter is an RSA key that decrypts. A Key itself does not implement
-// crypto.Decrypter: crypto/tls refuses an ECDSA or Ed25519 key that does. With an RSA
-// key, a peer could make crypto/tls use the key exchange that padding oracles break.
+// decrypter implements crypto.Decrypter for an RSA key. Key itself must not implement that interface: crypto/tls
+// rejects an ECDSA or Ed25519 key that does, and with an RSA key a peer could negotiate the RSA key exchange, which
+// is vulnerable to padding oracle attacks.
 type decrypter struct{ key *Key }
 
 // Decrypter returns an RSA key as a crypto.Decrypter. Its options are *rsa.OAEPOptions,
@@ -45,7 +45,7 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, options crypto.Decryp
 			return nil, local.BadRequest("OAEP: the mask's hash must be the label's")
 		}
 		use.Scheme, use.Hash, use.Additional = hsm.OAEP, o.Hash, o.Label
-	//lint:ignore SA1019 callers with such ciphertexts ask for it; OAEP is the default
+		//lint:ignore SA1019 callers that have PKCS #1 v1.5 ciphertexts need this option
 	case *rsa.PKCS1v15DecryptOptions:
 		sessionKeyLen = o.SessionKeyLen
 	default:
@@ -58,8 +58,9 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, options crypto.Decryp
 	if err != nil && !errors.Is(err, hsm.ErrDecryption) {
 		return nil, err
 	}
-	// As in crypto/rsa, the result must not show whether the padding was right, so a
-	// random key replaces a wrong one.
+
+	// As in crypto/rsa, the result must not reveal whether the padding was valid. Start with a random key, and
+	// overwrite it in constant time if the plaintext has the expected length.
 	key := make([]byte, sessionKeyLen)
 	rand.Read(key)
 	lengthMatches := subtle.ConstantTimeEq(int32(len(plaintext)), int32(sessionKeyLen))

@@ -9,33 +9,32 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 )
 
-// KeySpec describes the key to make.
+// KeySpec describes a key to create.
 type KeySpec struct {
-	// Name is [a-z0-9][A-Za-z0-9._/-]{0,127}, and was never used before.
+	// Name must match [a-z0-9][A-Za-z0-9._/-]{0,127}, and must never have been used before.
 	Name string
 	Type hsm.KeyType
-	// Usage restricts the key. 0 allows everything that the type can do. For an ECDSA key
-	// it allows only signing and verifying: deriving secrets must be requested here.
+	// Usage restricts the operations that the key permits. Zero permits all that its type supports, except that an
+	// ECDSA key can derive secrets only if Usage includes [Derive].
 	Usage Verbs
-	// Labels for people and filters.
+	// Labels are name-value pairs that describe the key. A [KeyFilter] can select keys by label.
 	Labels map[string]string
-	// Copies is the number of devices that must hold the key before it is acknowledged; 0
-	// is the cluster's policy.
+	// Copies is the number of devices that must hold the key before its creation is acknowledged. Zero selects the
+	// number in the cluster's policy.
 	Copies int
-	// Clients, if there are any, are the only clients that may use the key. They can use
-	// it only in the device of the node that they are connected to, because no node
-	// trusts another one about the identity of a client.
+	// Clients, if not empty, lists the only clients that may use the key. Their operations are not forwarded to the
+	// devices of other nodes, because a node does not trust another node to identify a client.
 	Clients []dkek.Fingerprint
 	// Legacy permits weak types, SHA-1 and MD5.
 	Legacy bool
-	// RequestID makes a repetition harmless: give the same ID again after an
-	// [OutcomeUnknownError]. Zero draws a new one.
+	// RequestID makes the request idempotent. After an [OutcomeUnknownError], retry with the same ID. If it is zero,
+	// a new ID is generated.
 	RequestID RequestID
-	// RotateEvery gives a new key a schedule, as [Node.ScheduleRotation] does. An import takes none.
+	// RotateEvery schedules the rotation of the new key, like [Node.ScheduleRotation]. Leave it zero for an import.
 	RotateEvery time.Duration
 }
 
-// KeyInfo has the details of a key from the state.
+// KeyInfo describes a key as recorded in the replicated state. See [KeySpec] for the fields that both types have.
 type KeyInfo struct {
 	ID       fsm.KeyID
 	Name     string
@@ -45,46 +44,46 @@ type KeyInfo struct {
 	Copies   int // devices that must hold a version before it is acknowledged
 	Clients  []dkek.Fingerprint
 	Legacy   bool
-	Created  time.Time // in log time
-	Newest   uint64
-	Versions []VersionInfo // the oldest first
-	Omitted  int           // how many of the oldest destroyed versions are left out, of a key with more than 1,000
+	Created  time.Time     // the time recorded in the log, which follows the leader's clock
+	Newest   uint64        // the number of the newest version
+	Versions []VersionInfo // oldest first
+	Omitted  int           // how many old destroyed versions were omitted because the key has over 1,000 versions
 }
 
-// VersionInfo is one version of a key.
+// VersionInfo describes one version of a key.
 type VersionInfo struct {
-	Number      uint64 // from 1
+	Number      uint64 // starts at 1
 	State       fsm.VersionState
-	Public      []byte // DER SubjectPublicKeyInfo; nil for AES
+	Public      []byte // DER SubjectPublicKeyInfo, or nil for a symmetric key
 	Created     time.Time
 	DeleteAfter time.Time     // zero unless its deletion is pending
-	HeldBy      []dkek.NodeID // nodes whose devices hold it
-	BlobKind    string        // how it is wrapped; this never changes
-	Homes       []dkek.NodeID // nodes whose devices could hold it, and have not refused it; none after it is destroyed
-	LaterHomes  []dkek.NodeID // nodes that become homes when a rekey has given their devices the new DKEK
+	HeldBy      []dkek.NodeID // nodes whose devices hold the version
+	BlobKind    string        // the format of the wrapped key, which never changes
+	Homes       []dkek.NodeID // eligible nodes: their devices could hold it and have not refused it; none if destroyed
+	LaterHomes  []dkek.NodeID // nodes that become eligible once a rekey has given their devices the new DKEK
 	Awaiting    []dkek.NodeID // nodes whose devices have not confirmed its destruction yet
-	Except      []dkek.NodeID // nodes that will not confirm it, as an operator decided
-	KCV         dkek.KCV      // of the DKEK that wraps its blob
-	// Imported is the SHA-256 of the imported blob if the key was made outside the
-	// cluster, and zero otherwise. The cluster does not know who used such a key before,
-	// or which backups there are outside.
+	Except      []dkek.NodeID // nodes that an operator has exempted from confirming its destruction
+	KCV         dkek.KCV      // the key check value of the DKEK under which it is wrapped
+	// Imported is the SHA-256 of the imported wrapped key, or zero if the key was generated in the cluster. The
+	// cluster cannot know who used an imported key before, or which copies of it exist elsewhere.
 	Imported dkek.Hash
-	// Weak says why the version can be guessed, and must be replaced. It is empty if the
-	// version is not known to be weak.
+	// Weak explains why the key material is guessable and must be replaced. It is empty if no weakness is known.
 	Weak string
-	// Mark is that of [Node.DisableMarked], while [Node.EnableMarked] would enable the version.
+	// Mark is the tag with which [Node.DisableMarked] disabled the version. It is set for as long as
+	// [Node.EnableMarked] would enable the version.
 	Mark string
-	// Older says that the version is older than the DKEK. A former DKEK and a backup of its time give this key.
+	// Older indicates that the version predates the current DKEK. Anyone who has a former DKEK and a backup from
+	// that time can recover it.
 	Older bool
 }
 
 // KeyFilter selects a page of keys.
 type KeyFilter struct {
-	Prefix string // of the names
+	Prefix string // selects the keys whose name has this prefix
 	After  string // the last name of the previous page
-	Limit  int    // up to 1000; 0 is 100
-	Label  string // NAME or NAME=VALUE
-	Older  bool   // only keys with a version that is older than the DKEK
+	Limit  int    // the page size, at most 1000; zero means 100
+	Label  string // selects the keys with this label, given as NAME or NAME=VALUE
+	Older  bool   // selects the keys with a version that predates the current DKEK
 	// Client, unless it is zero, selects the keys whose policy names this fingerprint.
 	Client dkek.Fingerprint
 }
@@ -92,15 +91,15 @@ type KeyFilter struct {
 // KeyPage is a page of keys, sorted by name.
 type KeyPage struct {
 	Keys []KeyInfo
-	Next string        // After of the next page; empty at the end
-	Age  time.Duration // the greatest possible age of the state that it shows
+	Next string        // the KeyFilter.After for the next page, or empty on the last page
+	Age  time.Duration // an upper bound on the age of the state from which the page was read
 }
 
-// keyInfo returns the details of a key from a state.
+// keyInfo returns the details of key as recorded in view.
 func (n *Node) keyInfo(view *fsm.View, key *fsm.Key) KeyInfo {
 	d := keys.Describe(view, key, 0, n.local.DeviceRefusesVersion)
-	info := KeyInfo{ID: d.ID, Name: d.Name, Type: d.Type, Usage: d.Usage, Labels: d.Labels, Copies: d.Copies, Clients: d.Clients,
-		Legacy: d.Legacy, Created: d.Created, Newest: d.Newest, Omitted: d.OmittedVersions}
+	info := KeyInfo{ID: d.ID, Name: d.Name, Type: d.Type, Usage: d.Usage, Labels: d.Labels, Copies: d.Copies,
+		Clients: d.Clients, Legacy: d.Legacy, Created: d.Created, Newest: d.Newest, Omitted: d.OmittedVersions}
 	for _, version := range d.Versions {
 		info.Versions = append(info.Versions, VersionInfo(version))
 	}

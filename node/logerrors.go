@@ -5,34 +5,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// The errors of the log. Test them with errors.Is.
+// Errors of the replicated log. Test for them with errors.Is.
 var (
-	// ErrNotAppended: the command was certainly not appended. The error also wraps the reason.
+	// ErrNotAppended indicates that the command was certainly not appended. The error also wraps the reason.
 	ErrNotAppended = replog.ErrNotAppended
-	// ErrOutcomeUnknown: the command may have been appended, or may still be appended.
+	// ErrOutcomeUnknown indicates that the command may have been appended, or may still be appended.
 	ErrOutcomeUnknown = replog.ErrOutcomeUnknown
-	// ErrNoLeader: no leader is known, so no majority of members can be reached. On a host's log it
-	// may also be a [HostLeaderError].
+	// ErrNoLeader indicates that no leader is known, usually because a majority of the members is unreachable.
+	// On a host's log, the error may be a [HostLeaderError].
 	ErrNoLeader = replog.ErrNoLeader
-	// ErrRemoved: this node is no longer a member.
+	// ErrRemoved indicates that this node is no longer a member.
 	ErrRemoved = replog.ErrRemoved
-	// ErrRestoreAbandoned: this node has stopped, because it has carried out a restore and a majority runs without that.
+	// ErrRestoreAbandoned indicates that this node has stopped because it restored a backup, but a majority of the
+	// members is running without that restore.
 	ErrRestoreAbandoned = replog.ErrRestoreAbandoned
-	// ErrClosed: the node was closed.
+	// ErrClosed indicates that the node was closed.
 	ErrClosed = replog.ErrClosed
-	// ErrInitialised: a cluster was already created or joined in this data folder.
+	// ErrInitialised indicates that a cluster was already created or joined with this data directory.
 	ErrInitialised = replog.ErrInitialised
-	// ErrTooLarge: a command is longer than 64 KiB.
+	// ErrTooLarge indicates that a command is longer than 64 KiB.
 	ErrTooLarge = replog.ErrTooLarge
-	// ErrDisk: this node cannot write its log, because its disk is full or failing. It still
-	// serves what it has, accepts no change, and recovers automatically when it can write again.
+	// ErrDisk indicates that this node cannot write its log, because its disk is full or failing. The node still
+	// serves its current state but accepts no changes. It recovers automatically once it can write again.
 	ErrDisk = replog.ErrDisk
-	// ErrNoSection: the snapshot that a host gave to [Replica.Restore] continues with data of the
-	// host, and not with a section of the custodians. Such a snapshot may be older than they are.
+	// ErrNoSection indicates that [Replica.Restore] found the host's data where it expected the output of
+	// [Replica.Snapshot]. The snapshot may date from before the host embedded any nodes.
 	ErrNoSection = hostlog.ErrNoSection
 )
 
-// Errors with more details, found with errors.As.
+// Log error types that carry details, for use with errors.As.
 type (
 	// NotLeaderError reports that a request needs the leader, and this member is not the leader. It matches
 	// [ErrNoLeader] if no leader is known. It has one field:

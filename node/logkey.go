@@ -6,10 +6,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 )
 
-// PlanLogKey is for a program that cannot read or write its log, because the key of that log has a
-// rule, is disabled, or is pending deletion. It needs no log, and changes nothing. The approvers of the
-// key's rule sign the plan, or the operators if it has none (domain fsm.DomainRecover, as by nodectl
-// operator sign). Then call [Node.PermitLogKey].
+// PlanLogKey creates a recovery plan for a program that is locked out of its own log, because the key that encrypts
+// the log has an approval rule, is disabled, or is pending deletion. It works without the log and changes nothing.
+//
+// The plan must be signed by the approvers of the key's rule, or by the operators if there is no rule. They sign in
+// the domain fsm.DomainRecover, as nodectl operator sign does. Then pass the plan to [Node.PermitLogKey].
 func (n *Node) PlanLogKey(name, reason string) (*RecoveryPlan, error) {
 	if err := n.keys.CheckReady(); err != nil {
 		return nil, err
@@ -21,12 +22,12 @@ func (n *Node) PlanLogKey(name, reason string) (*RecoveryPlan, error) {
 	return (*RecoveryPlan)(plan), nil
 }
 
-// PermitLogKey lets this program encrypt, decrypt, derive and take MACs with the key of a signed plan of
-// [Node.PlanLogKey], without approvals and even if the key is not enabled. Call it at every member with
-// the same plan, before the log starts. Then remove the rule, or enable the key.
+// PermitLogKey verifies a signed plan from [Node.PlanLogKey]. It then lets this program encrypt, decrypt, derive and
+// compute MACs with the plan's key, without further approvals and even if the key is not enabled. Call it on every
+// member with the same plan before starting the log. Afterwards, remove the rule or enable the key.
 //
-// The permission ends when the node closes, when the rule or the operators change, and 24 hours after
-// the plan was made. It gives nothing to clients, operators or other nodes.
+// The permission expires when the node closes, when the rule or the operators change, or 24 hours after the plan was
+// created. It does not extend to clients, operators or other nodes.
 func (n *Node) PermitLogKey(plan *RecoveryPlan, approvals []fsm.Approval) error {
 	if err := n.keys.CheckReady(); err != nil {
 		return err

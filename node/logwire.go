@@ -14,24 +14,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// Timing has the timeouts of a node, and the sizes of its own Raft group. All members should
-// have the same values.
+// Timing configures a node's timeouts and the log compaction of its own Raft group. All members should use the same
+// values.
 type Timing struct {
-	// RoundTrip is the greatest round trip between two members, a second at most. The default is
-	// 200 ms. All timeouts that wait for members grow in proportion, and so does the time without
-	// a leader after one has failed. A smaller value shortens nothing. Status warns of members that
-	// are farther apart. The log of a program that embeds the node has its own timeouts.
+	// RoundTrip is the longest expected round-trip time between two members. The default is 200 ms and the maximum
+	// is one second. A larger value scales up the timeouts for other members, and with them the time needed to
+	// replace a failed leader. A value below the default shortens nothing. The status warns of members with a longer
+	// round trip. A host program's log has its own timeouts.
 	RoundTrip time.Duration
-	// Heartbeat is how long a follower waits for a leader before it asks for votes. If it
-	// is shorter than the longest pause of a machine, the leadership changes without
-	// need. The default is two and a half times RoundTrip, and 500 ms at least: a leader that
-	// stops answering costs about twice that.
+	// Heartbeat is how long a follower waits for contact from the leader before it starts an election. If it is
+	// shorter than a machine's longest pause, the leadership changes needlessly. The default is 2.5 times RoundTrip,
+	// and at least 500 ms. Replacing an unresponsive leader takes about twice as long as Heartbeat.
 	Heartbeat time.Duration
-	// SnapshotAfter is the number of entries after which a snapshot is made. By default it is 8192,
-	// or more while the commands since the last snapshot have less than a 32nd of its size.
+	// SnapshotAfter is the number of log entries after which the node takes a snapshot. By default, it waits for
+	// 8192 entries, and also until the commands since the last snapshot amount to 1/32 of that snapshot's size.
 	SnapshotAfter uint64
-	// TrailingLogs is the number of entries that the log keeps although a snapshot has
-	// them. The default, 10240, is also the minimum.
+	// TrailingLogs is the number of entries that remain in the log after a snapshot. The default, 10240, is also
+	// the minimum.
 	TrailingLogs uint64
 }
 
@@ -39,7 +38,7 @@ func (n *Node) heartbeatTimeout() time.Duration {
 	return cmp.Or(n.config.Timing.Heartbeat, n.local.ScaleTimeout(replog.DefaultHeartbeatTimeout))
 }
 
-// openLog starts this node's own Raft group.
+// openLog opens the replicated log: the host program's if Config.Replica is set, and otherwise the node's own.
 func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, error) {
 	if n.config.Replica != nil {
 		return n.openHostLog(ctx, m)
@@ -68,7 +67,9 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 		CheckMember:      n.members.CheckRollbackWith,
 		OnPeerIndex:      n.members.PeerIndexes.Advance,
 		OnFatal:          n.local.StopWithError,
-		HeartbeatTimeout: n.heartbeatTimeout(), SnapshotAfter: n.config.Timing.SnapshotAfter, TrailingLogs: n.config.Timing.TrailingLogs,
+		HeartbeatTimeout: n.heartbeatTimeout(),
+		SnapshotAfter:    n.config.Timing.SnapshotAfter,
+		TrailingLogs:     n.config.Timing.TrailingLogs,
 	}
 	if n.config.Memory != nil {
 		config.Memory = &n.config.Memory.log
@@ -80,7 +81,7 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 	return log, nil
 }
 
-// endsWithRestore reports whether the last change of a state was the restore of a backup, at this log index.
+// endsWithRestore reports whether the newest audit record in view is the restore of a backup at the given log index.
 func endsWithRestore(view *fsm.View, index uint64) bool {
 	newest, _ := view.AuditHead()
 	for record := range view.Audit(newest) {
@@ -91,8 +92,8 @@ func endsWithRestore(view *fsm.View, index uint64) bool {
 	return false
 }
 
-// stampAndValidate is the leader's part in a command. It adds the time, and checks whether the state
-// will accept the command. A refused command never reaches the log.
+// stampAndValidate runs on the leader before a command is appended. It adds the leader's time to the command and
+// validates it against the current state. A command that it rejects never reaches the log.
 func (n *Node) stampAndValidate(m *local.Membership, command []byte) ([]byte, error) {
 	stamped, err := fsm.Stamp(command, n.local.Now())
 	if err != nil {

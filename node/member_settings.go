@@ -25,7 +25,7 @@ func (c *Config) memberSettings() fsm.MemberSettings {
 	}
 }
 
-// sinkKinds returns the sorted, distinct URL schemes of the required audit sinks, or of the others.
+// sinkKinds returns the sorted, distinct URL schemes of the audit sinks whose Required field equals required.
 func (c *Config) sinkKinds(required bool) (kinds []string) {
 	sinks, _ := c.parseAuditSinks() // validate has parsed them
 	for _, sink := range sinks {

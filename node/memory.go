@@ -5,15 +5,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// Memory is a data folder in memory, for tests. It can be used again after the node was closed:
-// a node opened with it then is the same node, started again. The zero value is empty.
+// Memory is an in-memory data directory for tests. Closing a node and opening another with the same Memory restarts
+// the same node. The zero value is an empty directory.
 type Memory struct {
 	files datadir.Memory
 	log   replog.MemoryStores
-	// maxCommandVersion replaces fsm.CommandVersion in what the node reports, unless it is 0.
+	// maxCommandVersion, if not zero, is the version that the node reports instead of fsm.CommandVersion.
 	maxCommandVersion uint64
 }
 
-// ReadUpTo makes the nodes that open m from now on report that they read commands up to this
-// version, as an older build does. That holds their cluster at the version. 0 ends it.
+// ReadUpTo simulates an older build. Nodes that are later opened with m report version as the highest command
+// version that they support, which prevents their cluster from upgrading beyond it. Zero removes the limit.
 func (m *Memory) ReadUpTo(version uint64) { m.maxCommandVersion = version }

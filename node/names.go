@@ -2,35 +2,33 @@ package node
 
 import "github.com/keycustodian/keycustodian/fsm"
 
-// Types of the replicated state, so that a program need not import package fsm. That
-// package documents lengths and defaults.
+// Aliases for types of the replicated state, so that a program need not import package fsm. That package documents
+// their limits and defaults.
 type (
-	// Operator is a person who approves ceremonies, by name and public key.
+	// Operator is a person who approves ceremonies, identified by a name and a public key.
 	Operator = fsm.Operator
-	// Policy has the rules on which the operators agreed for all keys. The zero value
-	// suits most clusters.
+	// Policy holds the cluster-wide settings on which the operators have agreed. The zero value suits most clusters.
 	Policy = fsm.Policy
-	// Verbs are operations that are allowed with a key, combined with |.
+	// Verbs is a set of key operations, combined with |.
 	Verbs = fsm.Verbs
-	// RequestID makes it harmless to repeat a change: 16 random bytes, the same for
-	// each repetition.
+	// RequestID makes a change idempotent. It consists of 16 random bytes, and must be the same for each retry.
 	RequestID = fsm.RequestID
 )
 
-// Operations with a key, for Verb of a [KeyUse] and Usage of a [KeySpec].
+// The key operations, for [KeyUse].Verb and [KeySpec].Usage.
 const (
-	Sign    = fsm.Sign    // make signatures: RSA, ECDSA, Ed25519
+	Sign    = fsm.Sign    // create signatures: RSA, ECDSA, Ed25519, ML-DSA
 	Verify  = fsm.Verify  // check signatures
 	Encrypt = fsm.Encrypt // encrypt: RSA, AES
 	Decrypt = fsm.Decrypt // decrypt: RSA, AES
 	Derive  = fsm.Derive  // compute a shared secret with ECDH: ECDSA keys
-	MAC     = fsm.MAC     // compute a MAC: AES
+	MAC     = fsm.MAC     // compute a MAC: AES, HMAC
 )
 
-// Refusals of the replicated state on which a program can act. Test them with errors.Is.
+// Errors from the replicated state that a program can test for with errors.Is.
 var (
-	// ErrNotFound: there is no such key, or no such version of it.
+	// ErrNotFound indicates that the requested object, such as a key or a key version, does not exist.
 	ErrNotFound error = fsm.NotFound
-	// ErrExists: the name is taken. The name of a key stays taken even after the key is destroyed.
+	// ErrExists indicates that a name is taken. A key's name remains taken even after the key is destroyed.
 	ErrExists error = fsm.Exists
 )

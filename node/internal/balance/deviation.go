@@ -5,18 +5,18 @@ import (
 	"time"
 )
 
-// Deviation is by how much longer operations usually take than expected. On a busy machine that is much,
-// and does not mean that a device is late.
+// Deviation tracks how much longer than expected operations usually take. On a busy machine the excess can be large
+// even though no device is slow. The zero value is ready for concurrent use.
 type Deviation struct{ average atomic.Int64 }
 
-// maxDeviation bounds what one operation adds: a device that was late is no reason to wait for others.
+// maxDeviation caps a single sample, so that one slow device does not lengthen the wait for the others.
 const maxDeviation = 100 * time.Millisecond
 
-// Add takes an operation into account that took this much longer than expected, or less if negative.
+// Add records that an operation took excess longer than expected. A negative excess counts as zero.
 func (d *Deviation) Add(excess time.Duration) {
 	last := d.average.Load()
 	d.average.Store(last + (int64(min(max(excess, 0), maxDeviation))-last)/8) // a lost update does no harm
 }
 
-// Average returns the average of the recent ones.
+// Average returns the moving average of the samples, in which the newest has a weight of 1/8.
 func (d *Deviation) Average() time.Duration { return time.Duration(d.average.Load()) }

@@ -8,37 +8,40 @@ import (
 )
 
 const (
-	// initialRoundTrip is how long a request to another node and its answer take, until that was measured.
+	// initialRoundTrip is the round-trip time that is assumed for a peer before any has been measured.
 	initialRoundTrip = time.Millisecond
-	// pollInterval is how often a node that gets no work is asked for its load.
+	// pollInterval is the minimum time between the last contact with a peer and a poll for its load.
 	pollInterval = 250 * time.Millisecond
-	// longWait is from which wait on a device gets no work for so long that it may be free much sooner.
+	// longWait is the expected wait above which a peer is polled. Such a peer may receive no work for a long time,
+	// although its device may become idle much sooner than expected.
 	longWait = time.Second
 )
 
-// PeerLoads is what a node knows about the devices of the other nodes: what they said in their answers,
-// and what was sent to them since.
+// PeerLoads estimates the load on the devices of the other nodes, from the load that each reported in its last
+// response and the requests sent to it since. It is safe for concurrent use.
 type PeerLoads struct {
 	mu    sync.Mutex
 	nodes map[dkek.NodeID]*peer
 }
 
+// peer holds the estimates for one other node.
 type peer struct {
-	idleAt      time.Time // when the device is expected to have done all that it has to do
+	idleAt      time.Time // when the device is expected to have finished its pending work
 	concurrency int
 	durations   durationTable
-	timeouts    durationTable // by then, the node had not done such work
-	roundTrip   time.Duration // of a request and its answer, without the time that the node took
+	timeouts    durationTable // lower bounds on the durations, assumed after requests timed out
+	roundTrip   time.Duration // moving average, excluding the peer's processing time
 
-	overdue       measurement // as the node last said
-	lastContact   time.Time   // of its last answer, or of the last question for its load
-	polling       bool        // that question has not ended
-	reportsNoLoad bool        // it has a software device, or an earlier version: its answers have no load
+	overdue       measurement // the Load.Overdue that the peer last reported
+	lastContact   time.Time   // the time of the last response or poll
+	polling       bool        // a poll is in progress
+	reportsNoLoad bool        // its responses contain no load: it has a software device or runs an older version
 }
 
-// NewPeerLoads returns the others of a node that knows nothing about them yet.
+// NewPeerLoads returns an empty PeerLoads.
 func NewPeerLoads() *PeerLoads { return &PeerLoads{nodes: map[dkek.NodeID]*peer{}} }
 
+// peerLocked returns the entry for a node, creating it if necessary. The caller must hold p.mu.
 func (p *PeerLoads) peerLocked(id dkek.NodeID) *peer {
 	n := p.nodes[id]
 	if n == nil {
@@ -48,9 +51,8 @@ func (p *PeerLoads) peerLocked(id dkek.NodeID) *peer {
 	return n
 }
 
-// MinDuration returns the shortest time that the work takes in any device: the node's own, which takes
-// own, or another one. Zero means that it is not known. A device that was not measured lately is
-// expected to be as fast.
+// MinDuration returns the shortest recently measured duration of an operation in any device, including the local
+// one, whose duration is own. For both own and the result, zero means unknown.
 func (p *PeerLoads) MinDuration(kind OperationKind, own time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -63,12 +65,14 @@ func (p *PeerLoads) MinDuration(kind OperationKind, own time.Duration) time.Dura
 	return own
 }
 
-// Load returns how much a node's device has to do. Takes is fastest if it is not known.
+// Load returns the estimated load on a peer's device. A device without a recent measurement is assumed to take
+// fastest, the result of [PeerLoads.MinDuration]. A recent timeout can raise the estimate.
 func (p *PeerLoads) Load(id dkek.NodeID, kind OperationKind, fastest time.Duration) Load {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	n, now := p.peerLocked(id), time.Now()
-	l := Load{RoundTrip: n.roundTrip, Wait: max(n.idleAt.Sub(now), 0), Duration: fastest, LastDuration: fastest, Concurrency: n.concurrency}
+	l := Load{RoundTrip: n.roundTrip, Wait: max(n.idleAt.Sub(now), 0), Duration: fastest, LastDuration: fastest,
+		Concurrency: n.concurrency}
 	if duration, recent := n.durations.lookup(kind, now); recent {
 		l.Duration, l.LastDuration, l.Measured = duration, duration, true
 	} else if duration > 0 {
@@ -83,14 +87,14 @@ func (p *PeerLoads) Load(id dkek.NodeID, kind OperationKind, fastest time.Durati
 	return l
 }
 
-// Concurrency returns how many operations a node's device does at a time.
+// Concurrency returns the concurrency limit of a peer's device, or 1 if it is unknown.
 func (p *PeerLoads) Concurrency(id dkek.NodeID) int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.peerLocked(id).concurrency
 }
 
-// RecordRequest counts work that is on its way to a node.
+// RecordRequest adds an operation with the given expected duration to a peer's pending work.
 func (p *PeerLoads) RecordRequest(id dkek.NodeID, expected time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -101,8 +105,8 @@ func (p *PeerLoads) RecordRequest(id dkek.NodeID, expected time.Duration) {
 	n.idleAt = n.idleAt.Add(expected / time.Duration(n.concurrency))
 }
 
-// RecordResponse takes a node's answer into account. l is what the node said about its device. took is the
-// time until the answer, of which the node says that it spent some.
+// RecordResponse updates the estimates from a peer's response, which reported the load l. elapsed is the time from
+// request to response, and processing is the part of it that the peer reports having spent itself.
 func (p *PeerLoads) RecordResponse(id dkek.NodeID, kind OperationKind, l Load, elapsed, processing time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -121,8 +125,8 @@ func (n *peer) recordLoad(l Load, now time.Time) {
 	n.lastContact, n.reportsNoLoad = now, l.Concurrency == 0
 }
 
-// isAvoided reports whether the node gets no work because of something that may be over: it was late, or
-// its device is overdue or has much to do. No answer to a use would then tell of a change.
+// isAvoided reports whether the peer is probably receiving no work because of a condition that may have passed: a
+// timeout, an overdue device or a long queue. Without work it sends no responses, so only a poll shows its recovery.
 func (n *peer) isAvoided(now time.Time) bool {
 	for _, timeout := range n.timeouts {
 		if timeout.isRecent(now) {
@@ -132,7 +136,8 @@ func (n *peer) isAvoided(now time.Time) bool {
 	return n.overdue.duration > 0 && n.overdue.isRecent(now) || n.idleAt.Sub(now) > longWait
 }
 
-// TryBeginPoll reports whether a node is to be asked for its load now. The caller must then call EndPoll.
+// TryBeginPoll reports whether the caller should poll a peer for its load now. If so, it marks the poll as in
+// progress, and the caller must call EndPoll.
 func (p *PeerLoads) TryBeginPoll(id dkek.NodeID) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -144,8 +149,8 @@ func (p *PeerLoads) TryBeginPoll(id dkek.NodeID) bool {
 	return true
 }
 
-// EndPoll takes into account what a node said about its load, if it answered. A node that answers
-// soon is not late any more. If its device still is, the load says so.
+// EndPoll records the result of a poll. A missing or slow response leaves the estimates unchanged. A prompt response
+// that contains a load clears the peer's timeouts: if its device is still slow, the load shows that.
 func (p *PeerLoads) EndPoll(id dkek.NodeID, l Load, elapsed time.Duration, responded bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -159,14 +164,14 @@ func (p *PeerLoads) EndPoll(id dkek.NodeID, l Load, elapsed time.Duration, respo
 	}
 }
 
-// RecordTimeout notes that a node had not answered after some time. It may be slow, or gone. If that happens
-// again, the node is expected to take twice as long.
+// RecordTimeout records that a peer has not responded after the given time, because it is slow or down. The
+// operation is then assumed to take at least that long there, and each further timeout doubles the estimate.
 func (p *PeerLoads) RecordTimeout(id dkek.NodeID, kind OperationKind, after time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	n, now := p.peerLocked(id), time.Now()
 	last := n.timeouts[kind]
-	if last.at.Before(now.Add(-after)) { // otherwise both requests were on their way at the same time
+	if last.at.Before(now.Add(-after)) { // requests that were in flight together count as one timeout
 		last.duration *= 2
 	}
 	n.timeouts[kind] = measurement{max(after, last.duration), now}

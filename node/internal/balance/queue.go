@@ -7,31 +7,32 @@ import (
 	"time"
 )
 
-// Queue lets as many operations into a device as it does at a time. The others wait in order, where
-// they can still be cancelled.
+// Queue limits the number of concurrent operations in the local device, and measures their durations. Each running
+// operation occupies a slot. The others wait in FIFO order, and can be cancelled while they wait. A Queue is safe
+// for concurrent use.
 type Queue struct {
 	mu            sync.Mutex
 	durations     durationTable
 	tuner         concurrencyTuner
 	inFlight      []*Ticket
 	waiting       []*Ticket
-	completed     int64         // operations that were measured
-	totalDuration time.Duration // all of these together
+	completed     int64         // operations whose duration has been measured
+	totalDuration time.Duration // the sum of those durations
 }
 
-// Ticket is the place of one operation in a queue.
+// Ticket represents one operation in a [Queue].
 type Ticket struct {
 	queue     *Queue
 	kind      OperationKind
 	ready     chan struct{} // closed when the operation may begin
 	startedAt time.Time
-	inTrial   bool // it began during a trial of another width, so it may have taken longer, or less long
+	inTrial   bool // it started under a trial concurrency limit, so its duration is not representative
 }
 
-// NewQueue returns the queue of a device of which nothing is known yet.
+// NewQueue returns a queue with no measurements and an initial concurrency limit of 1.
 func NewQueue() *Queue { return &Queue{durations: durationTable{}, tuner: newConcurrencyTuner()} }
 
-// Acquire waits until the device has a place for an operation. The caller must then call End.
+// Acquire waits for a free slot, or until ctx is done. If it succeeds, the caller must call [Ticket.Release].
 func (q *Queue) Acquire(ctx context.Context, kind OperationKind) (*Ticket, error) {
 	t := &Ticket{queue: q, kind: kind, ready: make(chan struct{})}
 	q.mu.Lock()
@@ -47,26 +48,26 @@ func (q *Queue) Acquire(ctx context.Context, kind OperationKind) (*Ticket, error
 	defer q.mu.Unlock()
 	if i := slices.Index(q.waiting, t); i >= 0 {
 		q.waiting = slices.Delete(q.waiting, i, i+1)
-	} else { // it was let in at the same moment
+	} else { // the ticket was admitted just as ctx was cancelled
 		q.releaseLocked(t)
 	}
 	return nil, ctx.Err()
 }
 
-// Outcome says how an operation ended.
+// Outcome describes how an operation ended, which determines whether its duration is a valid measurement.
 type Outcome int
 
 const (
-	// Failed operations, and those beside which the device did something else that takes long, say
-	// nothing about its speed.
+	// Failed means that the duration does not reflect the device's speed, because the operation failed or the device
+	// was busy with another slow task.
 	Failed Outcome = iota
-	// Succeeded operations ran to their end, so their time shows the device's speed.
+	// Succeeded means that the operation ran to completion.
 	Succeeded
-	// Cancelled operations would have taken longer than they did.
+	// Cancelled means that the operation was interrupted, so its duration is only a lower bound.
 	Cancelled
 )
 
-// Release gives the place to the next operation.
+// Release frees the ticket's slot and, depending on outcome, records the duration of the operation.
 func (t *Ticket) Release(outcome Outcome) {
 	q := t.queue
 	q.mu.Lock()
@@ -77,6 +78,8 @@ func (t *Ticket) Release(outcome Outcome) {
 	if !known {
 		usual = elapsed
 	}
+
+	// The duration of a cancelled operation is a lower bound, so it must not reduce a recent estimate.
 	if outcome == Succeeded || outcome == Cancelled && (!known || elapsed > usual) {
 		if !t.inTrial && !q.tuner.usesTrialLimit() {
 			q.durations.add(t.kind, elapsed, now)
@@ -96,7 +99,7 @@ func (q *Queue) releaseLocked(t *Ticket) {
 	q.admitLocked()
 }
 
-// admitLocked lets operations in while there are places.
+// admitLocked starts waiting operations while there are free slots. The caller must hold q.mu.
 func (q *Queue) admitLocked() {
 	for len(q.waiting) > 0 && len(q.inFlight) < q.tuner.effectiveLimit() {
 		next := q.waiting[0]
@@ -107,39 +110,40 @@ func (q *Queue) admitLocked() {
 	}
 }
 
-// Load is how much a device has to do.
+// Load describes how busy a device is, and how long it takes for one kind of operation.
 type Load struct {
-	RoundTrip    time.Duration // to the device's node and back; 0 for a node's own device
-	Wait         time.Duration // until it can begin with something new
-	Overdue      time.Duration // for so long, the operations in all its places should have ended; 0: not all are late
-	Duration     time.Duration // for one operation of the kind that was asked for; 0: not known
-	LastDuration time.Duration // the same when it was last measured, however long ago
-	Measured     bool          // Took was measured, and is not that of another device
-	Concurrency  int           // operations at a time
-	Waiting      int           // operations that have not begun
-	InFlight     int           // operations that have begun
+	RoundTrip    time.Duration // the round-trip time to the device's node, or 0 for the local device
+	Wait         time.Duration // the expected time until a new operation can start
+	Overdue      time.Duration // how long ago a slot should have become free, or 0 unless all slots are running late
+	Duration     time.Duration // the expected duration of one operation, or 0 if unknown
+	LastDuration time.Duration // like Duration, but from the last measurement, however old
+	Measured     bool          // LastDuration was measured on this device, not assumed from another
+	Concurrency  int           // the concurrency limit
+	Waiting      int           // operations that are waiting for a slot
+	InFlight     int           // operations that are running in the device
 }
 
-// ExpectedLatency is how long a new operation takes, as far as that was measured.
+// ExpectedLatency estimates the total time until a new operation would return its result.
 func (l Load) ExpectedLatency() time.Duration { return l.RoundTrip + l.Wait + l.LastDuration }
 
-// HealthyLatency is the time within which a healthy node answers over a healthy link. Nothing is late before.
+// HealthyLatency is the time within which a healthy node responds over a healthy link. An operation that has taken
+// less is not considered late.
 const HealthyLatency = 100 * time.Millisecond
 
-// maxTimeout bounds how long a device is waited for because it took long the last time.
+// maxTimeout caps the part of [Load.Timeout] that is derived from the last measured duration.
 const maxTimeout = 5 * time.Second
 
-// Timeout is how long an operation may take until something seems to be wrong.
+// Timeout returns how long an operation may take before the caller should suspect a failure.
 func (l Load) Timeout() time.Duration {
 	return 2*(l.RoundTrip+l.Wait) + min(2*l.LastDuration, maxTimeout)
 }
 
-// idleFactor is how much longer a device may take that has nothing to do, so that an operation goes
-// there and does not wait for a faster one. That leaves the faster one to the next operation.
+// idleFactor biases the choice towards idle devices. An idle device is preferred to a busy one even if it takes up
+// to this many times as long, which leaves the faster device available for the next operation.
 const idleFactor = 5
 
-// Cost is the figure by which devices are compared: the lowest one gets the operation. A device that
-// is overdue is expected to take as long again.
+// Cost ranks devices: an operation should go to the one with the lowest cost. An overdue device is assumed to stay
+// busy for as long as it has already been overdue.
 func (l Load) Cost() time.Duration {
 	if wait := l.Wait + l.Overdue; wait > 0 {
 		return l.RoundTrip + idleFactor*(wait+l.Duration)
@@ -147,7 +151,7 @@ func (l Load) Cost() time.Duration {
 	return l.RoundTrip + l.Duration
 }
 
-// Load returns how much the device has to do, and how long one operation of this kind takes.
+// Load returns the current load on the local device, with its duration for the given kind of operation.
 func (q *Queue) Load(kind OperationKind) Load {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -161,6 +165,8 @@ func (q *Queue) Load(kind OperationKind) Load {
 	if l.Waiting == 0 && l.InFlight < l.Concurrency {
 		return l
 	}
+
+	// A new operation would have to wait for the remaining work, which is divided among the slots.
 	for _, t := range q.inFlight {
 		usual, _ := q.durations.lookup(t.kind, now)
 		l.Wait += max(usual-now.Sub(t.startedAt), 0)
@@ -173,8 +179,9 @@ func (q *Queue) Load(kind OperationKind) Load {
 	return l
 }
 
-// overdueLocked returns for how long the device should have had a free place. It is zero unless every place
-// has an operation that has taken twice as long as usual, and at least Soon.
+// overdueLocked returns the smallest time by which a running operation has exceeded its usual duration. It returns
+// zero unless every slot holds an operation that has taken twice as long as usual, and at least [HealthyLatency].
+// The caller must hold q.mu.
 func (q *Queue) overdueLocked(now time.Time) (least time.Duration) {
 	if len(q.inFlight) < q.tuner.effectiveLimit() {
 		return 0

@@ -6,47 +6,49 @@ import (
 )
 
 const (
-	// maxConcurrency is the most operations that a device gets at a time.
+	// maxConcurrency is the highest concurrency limit of a device.
 	maxConcurrency = 64
-	// trialRounds is how many operations a trial takes for each place.
+	// trialRounds is the number of operations per slot that each phase of a trial measures.
 	trialRounds = 8
 	// trialPause is the pause after a trial that changed nothing. It doubles each time, up to
 	// maxTrialPause.
 	trialPause, maxTrialPause = time.Minute, time.Hour
-	// minRatioToRaise is how much faster a device must be if it gets twice as many operations at a time, and
-	// loss how much slower it may be if it gets half as many. Otherwise the width stays.
+	// minRatioToRaise and minRatioToLower are the throughputs, relative to that of the current limit, which a trial
+	// of twice or half the limit must reach for the limit to change.
 	minRatioToRaise, minRatioToLower = 1.1, 0.9
 )
 
-// concurrencyTuner finds out how many operations a device does at a time: a card does one, a network HSM
-// several. While operations wait, it tries twice as many and half as many.
+// concurrencyTuner discovers how many operations a device can perform concurrently: one for a smart card, several
+// for a network HSM. While the device is saturated, it runs trials with twice or half the current limit.
 type concurrencyTuner struct {
 	limit     int
 	trial     trial
-	tryLower  bool // the next trial is of half as many
-	nextTrial time.Time
-	pause     time.Duration
+	tryLower  bool          // the current or next trial halves the limit instead of doubling it
+	nextTrial time.Time     // the earliest start of the next trial
+	pause     time.Duration // the pause after the next trial that changes nothing
 }
 
-// trial compares how fast a device is with another width than before and after it. So a device that
-// became faster meanwhile, as after it had loaded its keys, is not taken for a wider one.
+// A trial measures the throughput in three phases: with the current limit, with the trial limit, and with the
+// current limit again. The third phase prevents an unrelated speed-up, as when the device has finished loading its
+// keys, from being attributed to the trial limit.
 type trial struct {
-	limit       int                             // the other width; 0: no trial
-	usual       map[OperationKind]time.Duration // what operations took when the trial began
+	limit       int                             // the limit under test, or 0 if no trial is running
+	usual       map[OperationKind]time.Duration // the weight of each kind: its usual duration when first seen
 	phase       trialPhase
-	throughputs []float64 // the speeds with the present width, with the other one, and with the present one
+	throughputs []float64 // the results of the completed phases
 }
 
-// trialPhase measures how much work a device does, once it has as many operations as it is to get.
+// trialPhase measures the throughput in one phase. It starts with a warm-up, during which the number of running
+// operations adjusts to the phase's limit.
 type trialPhase struct {
 	startedAt time.Time
-	completed int // negative before it has begun
-	work      time.Duration
+	completed int           // negative during the warm-up
+	work      time.Duration // the total weight of the completed operations
 }
 
 func newConcurrencyTuner() concurrencyTuner { return concurrencyTuner{limit: 1, pause: trialPause} }
 
-// now returns how many operations the device gets at the moment.
+// effectiveLimit returns the concurrency limit that applies at the moment.
 func (c *concurrencyTuner) effectiveLimit() int {
 	if c.usesTrialLimit() {
 		return c.trial.limit
@@ -54,16 +56,17 @@ func (c *concurrencyTuner) effectiveLimit() int {
 	return c.limit
 }
 
-// trying reports whether the device gets another number of operations than usual.
+// usesTrialLimit reports whether a trial is in its second phase.
 func (c *concurrencyTuner) usesTrialLimit() bool { return len(c.trial.throughputs) == 1 }
 
-// ended counts an operation that has ended. usual is how long such an operation takes. others is how
-// many operations were in the device and in its queue besides. If ended changes the width, it returns
-// how much longer operations take from now on, and otherwise 1.
-func (c *concurrencyTuner) recordCompletion(kind OperationKind, usual time.Duration, others int, now time.Time) (factor float64) {
+// recordCompletion starts, advances or abandons a trial after an operation has completed. usual is the usual
+// duration of that kind of operation, and others is the number of other running and waiting operations. It returns
+// the factor by which durations are expected to change because of a new limit, or 1 if the limit is unchanged.
+func (c *concurrencyTuner) recordCompletion(kind OperationKind, usual time.Duration, others int,
+	now time.Time) (factor float64) {
 	t := &c.trial
 	switch {
-	case others < c.limit: // the device has no more to do than it can
+	case others < c.limit: // the device is not saturated, so its throughput cannot be measured
 		*t = trial{}
 	case t.limit == 0:
 		if !now.Before(c.nextTrial) {
@@ -100,7 +103,8 @@ func (c *concurrencyTuner) startTrial() {
 	}
 }
 
-// decide ends a trial with whose width the device was this much faster.
+// finishTrial ends the trial and adjusts the limit. ratio is the throughput with the trial limit divided by that
+// with the current limit. See recordCompletion for the result.
 func (c *concurrencyTuner) finishTrial(ratio float64, now time.Time) (factor float64) {
 	previous, tried := c.limit, c.trial.limit
 	c.trial = trial{}
@@ -108,6 +112,7 @@ func (c *concurrencyTuner) finishTrial(ratio float64, now time.Time) (factor flo
 	case c.tryLower && ratio >= minRatioToLower:
 		c.limit = tried
 	case !c.tryLower && ratio >= minRatioToRaise:
+		// Raise the limit only in proportion to the gain in throughput.
 		c.limit = min(tried, int(math.Ceil(ratio*float64(previous))))
 	default:
 		c.tryLower = !c.tryLower

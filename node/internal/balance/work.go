@@ -1,6 +1,8 @@
-// Package balance says which device is expected to do a use of a key first. A node has one [Queue],
-// in which uses wait for its own device, and [PeerLoads], which is what it knows about the devices of
-// the other nodes. Neither decides anything.
+// Package balance estimates which device in the cluster would complete a key operation first.
+//
+// A node has one [Queue], in which operations wait for its own device, and one [PeerLoads], which tracks the devices
+// of the other nodes. Both describe a device as a [Load]. They only provide estimates: package keys compares the
+// loads and decides where an operation runs.
 package balance
 
 import (
@@ -11,23 +13,23 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// OperationKind is a kind of use that takes a device about as long each time.
+// OperationKind identifies a class of operations that take about the same time on a given device.
 type OperationKind struct {
 	Verb      fsm.Verbs
-	Type      hsm.KeyType // of the key; empty: random bytes
+	Type      hsm.KeyType // the key type, or empty for a request for random bytes
 	LoadsKey  bool        // the device must load the key first
-	SizeClass int         // what [SizeClass] returns for the input; 0 if its length changes little
+	SizeClass int         // the [SizeClass] of the input, or 0 if its length hardly matters
 }
 
-// SizeClass is the same for inputs that take a device about as long, if it needs its time for each block.
-// A card does with AES-GCM.
+// SizeClass groups input lengths by powers of two, with class 0 for less than 32 bytes. It is for operations whose
+// duration grows with the number of blocks, such as AES-GCM on a smart card.
 func SizeClass(input []byte) int { return bits.Len(uint(len(input) / 32)) }
 
-// measurementTTL is the age from which a measured time is not believed any more. So a device that was slow
-// for a moment is tried again, even if other devices have done all its work since.
+// measurementTTL is how long a measurement is trusted. Because measurements expire, a device that was briefly slow
+// is tried again, even if other devices have taken all its work since.
 const measurementTTL = 10 * time.Second
 
-// durationTable has how long a device takes for each kind of work.
+// durationTable records how long a device takes for each kind of operation.
 type durationTable map[OperationKind]measurement
 
 type measurement struct {
@@ -37,8 +39,8 @@ type measurement struct {
 
 func (m measurement) isRecent(now time.Time) bool { return now.Sub(m.at) <= measurementTTL }
 
-// add takes a new measurement into account. A single long one changes little: the device may have
-// been busy with something else.
+// add moves the estimate a quarter of the way towards a new sample. One sample can raise the estimate by only about
+// half, because the device may have been busy with something else.
 func (t durationTable) add(kind OperationKind, sample time.Duration, now time.Time) {
 	last, ok := t[kind]
 	switch {
@@ -52,13 +54,13 @@ func (t durationTable) add(kind OperationKind, sample time.Duration, now time.Ti
 	t[kind] = measurement{last.duration, now}
 }
 
-// lookup returns how long a kind of work takes. It returns false if that is not known.
+// lookup returns the last estimate for kind, or zero if there is none, and reports whether the estimate is recent.
 func (t durationTable) lookup(kind OperationKind, now time.Time) (time.Duration, bool) {
 	last, ok := t[kind]
 	return last.duration, ok && last.isRecent(now)
 }
 
-// scale corrects all times after a change that affects each of them.
+// scale multiplies all estimates by factor, without changing their age.
 func (t durationTable) scale(factor float64) {
 	for kind, last := range t {
 		t[kind] = measurement{time.Duration(float64(last.duration) * factor), last.at}

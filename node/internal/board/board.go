@@ -1,8 +1,9 @@
-// Package board keeps the plans that operators post to a node, so that other operators and approvers can find them.
-// It keeps them in memory only, and accepts any document.
+// Package board stores the plans that operators post to a node, so that other operators and approvers can find them.
+// A plan is a signed list of steps, and a report is one caller's statement of its progress. A [Board] holds both in
+// memory only, and does not verify the content of a plan.
 //
-// Each caller has room for a fixed number of reports, and a plan stays while any operator has a report about it. So
-// no caller can remove, replace or hide what another operator has posted.
+// Each caller has a fixed quota of reports, and a plan is retained while any operator has a report on it. No caller
+// can therefore remove, replace or hide what another operator has posted.
 package board
 
 import (
@@ -19,13 +20,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Board is safe for concurrent use. The zero value is empty.
+// Board holds the posted plans and their reports. It is safe for concurrent use. The zero value is an empty board.
 type Board struct {
 	mu    sync.Mutex
 	plans map[string]*plan // by ID
 }
 
-// Caller is who posts or reads.
+// Caller identifies the person who posts or reads a plan.
 type Caller struct {
 	Name, Fingerprint string
 	Role              api.Who
@@ -33,18 +34,19 @@ type Caller struct {
 
 type plan struct {
 	document []byte
-	summary  func() plandoc.Summary
-	reports  map[string]report // by fingerprint
+	summary  func() plandoc.Summary // parses document on the first call
+	reports  map[string]report      // the latest report of each caller, by fingerprint
 }
 
 type report struct {
 	api.PlanProgress
 	poster    Caller
 	postedAt  time.Time
-	approvers []string
+	approvers []string // the fingerprints of the approvers who may see the plan, if poster is an operator
 }
 
-// Post stores the caller's report, and returns the plan without its document.
+// Post stores the caller's report on a plan, and returns the plan without its document. The report replaces the
+// caller's previous one, unless that cancelled the plan. The first post of a plan must include its document.
 func (b *Board) Post(caller Caller, req api.PlanPostRequest, now time.Time) (api.PostedPlan, error) {
 	if err := validatePost(req); err != nil {
 		return api.PostedPlan{}, err
@@ -75,7 +77,7 @@ func (b *Board) Post(caller Caller, req api.PlanPostRequest, now time.Time) (api
 	return p.toWire(req.ID, now), nil
 }
 
-// Summary describes a posted plan. It is zero if there is none, or if its document cannot be read.
+// Summary describes a posted plan. It returns the zero value if the plan is unknown or cannot be parsed.
 func (b *Board) Summary(id string) plandoc.Summary {
 	b.mu.Lock()
 	p := b.plans[id]
@@ -104,7 +106,8 @@ func validatePost(req api.PlanPostRequest) error {
 	return nil
 }
 
-// evictIfAtLimitLocked drops one report of a caller who is at the limit: the oldest that has ended, or else the oldest.
+// evictIfAtLimitLocked evicts one report of a caller whose quota is full: the oldest that is done or cancelled, or
+// otherwise the oldest of all. The caller must hold b.mu.
 func (b *Board) evictIfAtLimitLocked(caller Caller) {
 	var own, ended []*plan
 	for _, p := range b.plans {
@@ -139,7 +142,8 @@ func (b *Board) Expire(now time.Time, hasRole func(Caller) bool) {
 	b.dropOrphansLocked()
 }
 
-// dropOrphansLocked drops the reports of approvers whom no operator names, and then the plans without a report.
+// dropOrphansLocked drops the reports of approvers who may no longer see their plan, and then the plans that have no
+// report left. The caller must hold b.mu.
 func (b *Board) dropOrphansLocked() {
 	maps.DeleteFunc(b.plans, func(_ string, p *plan) bool {
 		maps.DeleteFunc(p.reports, func(_ string, r report) bool { return !p.visibleTo(r.poster) })
@@ -175,12 +179,14 @@ func (b *Board) Lookup(caller Caller, prefix string, now time.Time) (api.PostedP
 	return wire, nil
 }
 
+// matchingIDsLocked returns the sorted IDs that start with prefix, among the plans that caller may see.
 func (b *Board) matchingIDsLocked(caller Caller, prefix string) []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(b.plans)), func(id string) bool {
 		return !strings.HasPrefix(id, prefix) || !b.plans[id].visibleTo(caller)
 	})
 }
 
+// visibleTo reports whether c may see the plan. Only approvers are restricted: an operator's report must name them.
 func (p *plan) visibleTo(c Caller) bool {
 	if c.Role != api.Approver {
 		return true

@@ -14,10 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Method asks a member for its settings, and for the progress of plans.
+// Method is the peer RPC that requests a member's settings and its records of the progress of plans.
 const Method = "node.protections"
 
-// settings are api.NodeSettings between members.
+// settings is the wire format of [api.NodeSettings].
 type settings struct {
 	RequiredSink       bool  `cbor:"1,keyasint"`
 	TransitPort        bool  `cbor:"2,keyasint"`
@@ -25,38 +25,43 @@ type settings struct {
 	BackupEverySeconds int64 `cbor:"4,keyasint"`
 }
 
+// report is the response to [Method].
 type report struct {
 	Settings settings       `cbor:"1,keyasint"`
 	Plans    []planProgress `cbor:"2,keyasint,omitempty"`
 }
 
-// Peers exchanges the facts with the members that are not in the log: their settings, and how far plans have come.
+// Peers exchanges information that is not in the replicated log with the other members: their settings, and the
+// progress of the operators' plans.
 type Peers struct {
 	node    *local.Node
 	own     api.NodeSettings
 	plans   *exchange.Record[[]planProgress, report]
-	started atomic.Bool // the file was read; an earlier record would overwrite it
+	started atomic.Bool // Start has loaded the file of plans, which an earlier update would overwrite
 
 	mu       sync.Mutex
-	reported map[dkek.NodeID]api.NodeSettings // from the members that answered the last call
+	reported map[dkek.NodeID]api.NodeSettings // the settings of the members that responded to the last query
 }
 
-// NewPeers reads no file and starts nothing.
+// NewPeers returns a Peers that reports own as this node's settings. It is inactive until Start is called.
 func NewPeers(n *local.Node, own api.NodeSettings) *Peers {
-	names := exchange.Names{File: "plan-progress", Method: Method, Subject: "plan: the record of the progress of plans"}
+	names := exchange.Names{File: "plan-progress", Method: Method,
+		Subject: "plan: the record of the progress of plans"}
 	return &Peers{
-		node: n, own: own, plans: exchange.New[[]planProgress, report](n, names), reported: map[dkek.NodeID]api.NodeSettings{},
+		node: n, own: own, plans: exchange.New[[]planProgress, report](n, names),
+		reported: map[dkek.NodeID]api.NodeSettings{},
 	}
 }
 
-// Start answers the members and asks them, until the node ends.
+// Start loads the stored progress of plans, serves [Method], and polls the members until the node stops.
 func (p *Peers) Start() {
 	p.plans.Start(func(plans []planProgress) report { return report{settings(p.own), plans} })
 	p.started.Store(true)
 	p.node.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { p.Refresh(ctx, p.node.View()) })
 }
 
-// Refresh asks the other members.
+// Refresh queries the other members and records their reports. If a query fails, that member's settings become
+// unknown, unless ctx was cancelled. Refresh does nothing before Start.
 func (p *Peers) Refresh(ctx context.Context, view *fsm.View) {
 	if !p.started.Load() {
 		return

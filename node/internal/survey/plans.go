@@ -11,12 +11,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
+// A plan is a signed list of steps that an operator's command executes. The members record the progress of each
+// plan, so that they can report a plan that has stopped halfway.
 const (
-	maxPlans    = 200
-	maxPlanText = 300
+	maxPlans    = 200 // the maximum number of plans that are tracked
+	maxPlanText = 300 // the maximum length of each text field of a plan
 )
 
-// planProgress is how far a plan has come. Done and Ended never go back, so members can merge their records in any order.
+// planProgress records the progress of one plan. Done and Ended only ever advance, so members can merge their
+// records in any order.
 type planProgress struct {
 	ID          string `cbor:"1,keyasint"`
 	Author      string `cbor:"2,keyasint"`
@@ -25,17 +28,18 @@ type planProgress struct {
 	Created     int64  `cbor:"5,keyasint"` // Unix milliseconds, like the other times
 	Deadline    int64  `cbor:"6,keyasint"`
 	Steps       int    `cbor:"7,keyasint"`
-	Done        int    `cbor:"8,keyasint"`
-	Ended       bool   `cbor:"9,keyasint"`  // it is done or cancelled, or a later plan has taken over
+	Done        int    `cbor:"8,keyasint"`  // the number of completed steps
+	Ended       bool   `cbor:"9,keyasint"`  // the plan is complete, cancelled, or superseded by a later plan
 	Reported    int64  `cbor:"10,keyasint"` // when its author last reported
-	Running     bool   `cbor:"11,keyasint"` // in that report
+	Running     bool   `cbor:"11,keyasint"` // the plan was running according to that report
 }
 
 // RecordPlanReport records what an operator has posted about a plan: the author's progress, or anybody's cancellation.
 func (p *Peers) RecordPlanReport(id string, plan plandoc.Summary, posted api.PlanReport) {
 	update := planProgress{
 		ID: id, Intention: plan.Intention, Incarnation: plan.Incarnation, Steps: plan.Steps,
-		Created: plan.Created.UnixMilli(), Deadline: plan.Deadline.UnixMilli(), Ended: posted.State == api.PlanCancelled,
+		Created: plan.Created.UnixMilli(), Deadline: plan.Deadline.UnixMilli(),
+		Ended: posted.State == api.PlanCancelled,
 	}
 	if posted.Fingerprint == plan.Author {
 		update.Author, update.Done, update.Ended = posted.Name, posted.Done, update.Ended || posted.Done >= plan.Steps
@@ -46,21 +50,23 @@ func (p *Peers) RecordPlanReport(id string, plan plandoc.Summary, posted api.Pla
 	}
 }
 
+// recordPlans merges updates into the stored progress of plans.
 func (p *Peers) recordPlans(updates []planProgress) {
 	p.plans.Update(func(plans *[]planProgress) bool {
 		before := *plans
 		*plans = mergePlans(before, updates[:min(len(updates), maxPlans)], p.node.Now())
 		return !slices.EqualFunc(before, *plans, func(a, b planProgress) bool {
-			a.Reported = b.Reported // which changes every second, and is not worth a write
+			a.Reported = b.Reported // Reported changes every second, which does not justify a write to disk
 			return a == b
 		})
 	})
 }
 
-// mergePlans returns the plans of both lists that are still kept, newest first.
+// mergePlans merges updates into a copy of known. It returns at most maxPlans unexpired plans, newest first.
 func mergePlans(known, updates []planProgress, now time.Time) []planProgress {
 	all := slices.Clone(known)
 	for _, n := range updates {
+		// The update may come from another member, so limit its texts and its timestamp.
 		for _, field := range []*string{&n.ID, &n.Author, &n.Intention} {
 			*field = text.Truncate(api.OneLine(*field), maxPlanText)
 		}
@@ -80,11 +86,15 @@ func mergePlans(known, updates []planProgress, now time.Time) []planProgress {
 	slices.SortFunc(all, func(a, b planProgress) int {
 		return cmp.Or(cmp.Compare(b.Created, a.Created), cmp.Compare(a.ID, b.ID))
 	})
-	begun := map[string]bool{} // the intentions of later plans
+
+	// A plan is superseded once a later plan with the same intention has completed a step.
+	begun := map[string]bool{}
 	for i, p := range all {
 		all[i].Ended = p.Ended || begun[p.Intention]
 		begun[p.Intention] = begun[p.Intention] || p.Done > 0
 	}
+
+	// If there are too many plans, first evict the oldest of those that have ended or have completed no step.
 	for i := len(all) - 1; i >= 0 && len(all) > maxPlans; i-- {
 		if all[i].Ended || all[i].Done == 0 {
 			all = slices.Delete(all, i, i+1)
@@ -93,20 +103,22 @@ func mergePlans(known, updates []planProgress, now time.Time) []planProgress {
 	return all[:min(len(all), maxPlans)]
 }
 
+// isOutsideRetention reports whether the plan's deadline passed too long ago, or is implausibly far in the future.
 func (p planProgress) isOutsideRetention(now time.Time) bool {
 	left := time.UnixMilli(p.Deadline).Sub(now)
 	return left < -api.PlanRetention || left > plandoc.MaxLifetime+api.PlanRetention
 }
 
-// StoppedPlans returns the plans that may have begun, and neither run nor have ended.
+// StoppedPlans returns the plans of the current incarnation that may have started, but are neither running nor ended.
 func (p *Peers) StoppedPlans(view *fsm.View) (stopped []api.StoppedPlan) {
 	now := p.node.Now()
 	for _, plan := range p.plans.Value() {
 		running := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < plandoc.ReportTTL
 		mayHaveBegun := plan.Done > 0 || plan.Running // a program that is killed does not report its last steps
 		if mayHaveBegun && !running && !plan.Ended && !plan.isOutsideRetention(now) && plan.Incarnation == view.Incarnation() {
-			stopped = append(stopped,
-				api.StoppedPlan{ID: plan.ID, Author: plan.Author, Intention: plan.Intention, Done: plan.Done, Steps: plan.Steps})
+			stopped = append(stopped, api.StoppedPlan{
+				ID: plan.ID, Author: plan.Author, Intention: plan.Intention, Done: plan.Done, Steps: plan.Steps,
+			})
 		}
 	}
 	return stopped

@@ -13,7 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// MethodQuarantine requests the keys that a member's device holds in quarantine.
+// MethodQuarantine is the peer RPC that requests the quarantined keys in a member's device. These are keys that are
+// unknown to the cluster, which leaves them untouched.
 const MethodQuarantine = "node.quarantine"
 
 // MaxQuarantined is the largest number of keys in a [safety.Quarantine].

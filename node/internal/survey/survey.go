@@ -1,5 +1,11 @@
-// Package survey collects the facts from which package safety computes what would bring the keys back. They come from
-// the state, the members' reports, and the records of escrows and backups.
+// Package survey collects the facts from which package safety determines whether the cluster's keys could be
+// recovered after a loss.
+//
+// The facts are built up in layers. [StoredFacts] uses only the replicated state. [ReportedFacts] adds the members'
+// cached status reports, and [Collector.Facts] adds escrows, backups and quarantined keys. None of these contacts
+// another node. Before an irreversible step, use [Collector.CollectVerifiedFacts], which does.
+//
+// [Peers] separately tracks the members' settings and the progress of plans.
 package survey
 
 import (
@@ -18,6 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// Values of [safety.Share.Reason].
 const (
 	reasonNoResponse = "does not answer"
 	reasonUnreadable = "cannot read its share"
@@ -29,7 +36,7 @@ type Collector struct {
 	Escrows *escrows.Tracker
 	Backups *backup.Manager
 	Peers   *Peers
-	// ProbeShare asks a holder to read its share. It is called only while this node is a member.
+	// ProbeShare reports whether a holder can read its share. It is called only while this node is a member.
 	ProbeShare func(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error)
 	// OwnQuarantine returns the quarantined keys in this node's device. See [QuarantineRequest] for inspect.
 	OwnQuarantine func(ctx context.Context, inspect bool) (safety.Quarantine, error)
@@ -37,7 +44,7 @@ type Collector struct {
 	quarantines sync.Map // the last safety.Quarantine of each dkek.NodeID
 }
 
-// Refresh asks the members for their reports and records.
+// Refresh queries the members for their status, their quarantined keys, and their records of backups and escrows.
 func (s *Collector) Refresh(ctx context.Context, view *fsm.View) {
 	var wg sync.WaitGroup
 	wg.Go(func() { s.Backups.Refresh(ctx, view) })
@@ -47,7 +54,7 @@ func (s *Collector) Refresh(ctx context.Context, view *fsm.View) {
 	wg.Wait()
 }
 
-// Facts returns the facts as the members last reported them. It asks nobody.
+// Facts returns the facts as the members last reported them, without sending any request.
 func (s *Collector) Facts(view *fsm.View) safety.Facts {
 	f := ReportedFacts(s.Node, view)
 	f.Current.HasFiles, f.Former.HasFiles = s.Escrows.HasFiles(view, f.Current.KCV), s.Escrows.HasFiles(view, f.Former.KCV)
@@ -73,11 +80,11 @@ func (s *Collector) FactsWithKeyNames(view *fsm.View) safety.Facts {
 	return f
 }
 
-// CollectVerifiedFacts returns the facts after each holder that answers has read its shares again. A holder does that only once a day
-// by itself, which is not enough for a step that cannot be undone.
+// CollectVerifiedFacts refreshes the facts, and makes each available holder read its shares again. On its own, a
+// holder checks its shares only once a day, which is not enough before an irreversible step.
 func (s *Collector) CollectVerifiedFacts(ctx context.Context, view *fsm.View) safety.Facts {
 	s.Refresh(ctx, view)
-	s.refreshQuarantines(ctx, view, true)
+	s.refreshQuarantines(ctx, view, true /* inspect */)
 	f := s.Facts(view)
 	if _, err := s.Node.Membership(); err != nil {
 		return f
@@ -91,6 +98,7 @@ func (s *Collector) CollectVerifiedFacts(ctx context.Context, view *fsm.View) sa
 	return f
 }
 
+// probeShares checks concurrently whether the available holders can read their shares, and updates shares in place.
 func (s *Collector) probeShares(ctx context.Context, sharing *fsm.SharingRow, shares []safety.Share) {
 	var wg sync.WaitGroup
 	for i := range shares {
@@ -102,7 +110,7 @@ func (s *Collector) probeShares(ctx context.Context, sharing *fsm.SharingRow, sh
 			switch readable, err := s.ProbeShare(ctx, sharing, share.Node); {
 			case err == nil && readable:
 				share.State, share.Reason = safety.ShareAvailable, ""
-			case err == nil && share.State > safety.ShareDamaged:
+			case err == nil && share.State > safety.ShareDamaged: // a greater state is a better one
 				share.State, share.Reason = safety.ShareDamaged, reasonUnreadable
 			case share.State == safety.ShareAvailable:
 				share.State, share.Reason = safety.ShareUnavailable, reasonNoResponse
@@ -133,8 +141,9 @@ func ReportedFacts(n *local.Node, view *fsm.View) safety.Facts {
 		if m.Device == nil {
 			continue
 		}
-		d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Responsive: n.CanParticipate(m.ID), Refill: ProvisionApprovalIndex(view, m.ID)}
-		if status.State == api.StateSealed { // it could not report that its device is out of use
+		d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Responsive: n.CanParticipate(m.ID),
+			Refill: ProvisionApprovalIndex(view, m.ID)}
+		if status.State == api.StateSealed { // a sealed member cannot report that its device is out of use
 			d.State = "locked"
 		}
 		d.Lost = slices.Contains(lost, d.Serial)
@@ -146,7 +155,7 @@ func ReportedFacts(n *local.Node, view *fsm.View) safety.Facts {
 	return f
 }
 
-// unavailableReason says why a member could release no share now. It is empty if it could.
+// unavailableReason returns the reason why a member could not release a share now, or "" if it could.
 func unavailableReason(n *local.Node, m *fsm.Member, status local.StatusReport) string {
 	switch {
 	case n.IsAbsentFromHostLog(m):
@@ -163,7 +172,7 @@ func unavailableReason(n *local.Node, m *fsm.Member, status local.StatusReport) 
 	return ""
 }
 
-// downgradeShare gives a holder's share a state, unless it has a worse one.
+// downgradeShare lowers the state of a holder's share in d.Shares, unless it is already as bad or worse.
 func downgradeShare(d safety.DKEK, id dkek.NodeID, state safety.ShareState, reason string) {
 	for i, share := range d.Shares {
 		if share.Node == id && share.State > state {
@@ -172,7 +181,8 @@ func downgradeShare(d safety.DKEK, id dkek.NodeID, state safety.ShareState, reas
 	}
 }
 
-// ProvisionApprovalIndex returns [safety.Device.Refill].
+// ProvisionApprovalIndex returns the log index at which an open ceremony to provision a node's device was approved,
+// or 0 if there is no such ceremony.
 func ProvisionApprovalIndex(view *fsm.View, id dkek.NodeID) uint64 {
 	for c := range view.OpenCeremonies() {
 		if c.Kind == fsm.CeremonyProvision && c.Approved != 0 && slices.Contains(c.Recipients, id) {
@@ -182,7 +192,7 @@ func ProvisionApprovalIndex(view *fsm.View, id dkek.NodeID) uint64 {
 	return 0
 }
 
-// StoredFacts returns the facts about shares and keys that a state has, as if every member answered.
+// StoredFacts returns the facts about shares and keys that view records, assuming that every member is available.
 func StoredFacts(view *fsm.View) (f safety.Facts) {
 	proven, ok := view.ProvenSharing()
 	if !ok {
@@ -199,13 +209,14 @@ func StoredFacts(view *fsm.View) (f safety.Facts) {
 	}
 	for class, count := range view.Census() {
 		if class.State.Live() {
-			f.Keys = append(f.Keys, safety.KeyGroup{VersionClass: class, Count: count, HeldBy: slices.Collect(class.Holders())})
+			f.Keys = append(f.Keys,
+				safety.KeyGroup{VersionClass: class, Count: count, HeldBy: slices.Collect(class.Holders())})
 		}
 	}
 	return f
 }
 
-// ShareFacts returns what a state knows about the shares of a plan.
+// ShareFacts returns the state of each share of a dealing plan as recorded in view, sorted by the holder's name.
 func ShareFacts(view *fsm.View, plan *dkek.Plan) safety.DKEK {
 	d := safety.DKEK{Epoch: plan.Epoch, Threshold: plan.Threshold}
 	for _, h := range plan.Holders {
@@ -221,19 +232,21 @@ func ShareFacts(view *fsm.View, plan *dkek.Plan) safety.DKEK {
 	return d
 }
 
-// MayHaveWarnings reports whether a ceremony can have warnings: it begins a rekey, follows one, or permits a loss.
+// MayHaveWarnings reports whether [safety.Facts.CeremonyWarnings] can apply to a ceremony: one that starts or
+// follows a rekey, permits the loss of a member or device, or provisions a device that may be recorded as lost.
 func MayHaveWarnings(view *fsm.View, request *fsm.CeremonyRequest) bool {
 	if request.Permit != nil {
 		return request.Permit.Remove != nil || request.Permit.Device != nil
 	}
-	if request.Kind == fsm.CeremonyProvision && view.Count(fsm.TableFormerDevices) > 0 { // its device may be recorded as lost
+	if request.Kind == fsm.CeremonyProvision && view.Count(fsm.TableFormerDevices) > 0 {
 		return true
 	}
 	proven, ok := view.ProvenSharing()
 	return ok && request.Source != fsm.SharingRef{} && (proven.Plan.Former != nil || request.Plan != nil && request.Plan.IsRekey())
 }
 
-// Warnings returns what the approvers of a ceremony should know. It asks nobody.
+// Warnings returns the warnings to show to the approvers of a ceremony, or nil if it is no longer awaiting approval.
+// It uses cached facts and sends no request.
 func (s *Collector) Warnings(view *fsm.View, c *fsm.Ceremony, request *fsm.CeremonyRequest) []string {
 	switch {
 	case c.Outcome != fsm.OutcomeOpen || c.Approved != 0:
@@ -254,7 +267,8 @@ func (s *Collector) Warnings(view *fsm.View, c *fsm.Ceremony, request *fsm.Cerem
 	return warnings
 }
 
-// IsNoOp reports whether a ceremony request sets the operators and the policy, or a key's rule, to what is in force.
+// IsNoOp reports whether a ceremony request would set the operators and the policy, or a key's approval rule, to
+// their current values.
 func IsNoOp(view *fsm.View, request *fsm.CeremonyRequest) bool {
 	switch {
 	case request.Proposal != nil:
