@@ -196,7 +196,8 @@ func (c *Config) validate() error {
 	if _, _, err := net.SplitHostPort(c.Listen); err != nil {
 		return badConfig("Listen %q: must be HOST:PORT", c.Listen)
 	}
-	if (c.APICertificateFile == "") != (c.APICertificateKeyFile == "") || c.APICertificateFile != "" && c.APICertificate != nil {
+	hasCertFile, hasKeyFile := c.APICertificateFile != "", c.APICertificateKeyFile != ""
+	if hasCertFile != hasKeyFile || (hasCertFile && c.APICertificate != nil) {
 		return badConfig("set APICertificate, or both APICertificateFile and APICertificateKeyFile")
 	}
 	if c.TransitListen != "" && c.APICertificateFile == "" && c.APICertificate == nil {
@@ -209,7 +210,7 @@ func (c *Config) validate() error {
 	if err != nil {
 		return badConfig("Advertise %q: must be HOST:PORT", c.Advertise)
 	}
-	if ip := net.ParseIP(host); host == "" || ip != nil && ip.IsUnspecified() || port == "0" {
+	if ip := net.ParseIP(host); host == "" || (ip != nil && ip.IsUnspecified()) || port == "0" {
 		return badConfig("Advertise %q: others cannot dial that: give this node's own address", c.Advertise)
 	}
 	for _, addr := range c.Peers {

@@ -14,12 +14,15 @@ import (
 // node, was rolled back, or was restored or recovered while the other members continued. A program that restarts
 // nodes automatically should leave such a node to an administrator.
 func Final(err error) bool {
-	var errno syscall.Errno // a system error may be temporary: a disk, for example, can recover
+	var errno syscall.Errno
+	if errors.As(err, &errno) {
+		return false // a system error may be temporary: a disk, for example, can recover
+	}
 	var rolledBack *members.RolledBackError
 	var behind *replog.BehindMarkError
 	var foreign *replog.ForeignLogError
 	var damaged *replog.DamagedLogError
-	return !errors.As(err, &errno) && (errors.Is(err, replog.ErrRemoved) || errors.Is(err, replog.ErrRestoreAbandoned) ||
+	return errors.Is(err, replog.ErrRemoved) || errors.Is(err, replog.ErrRestoreAbandoned) ||
 		errors.Is(err, recovery.ErrSplitBrain) ||
-		errors.As(err, &rolledBack) || errors.As(err, &behind) || errors.As(err, &foreign) || errors.As(err, &damaged))
+		errors.As(err, &rolledBack) || errors.As(err, &behind) || errors.As(err, &foreign) || errors.As(err, &damaged)
 }

@@ -83,20 +83,20 @@ func (n *Node) openHostLog(ctx context.Context, m *local.Membership) (*hostlog.L
 
 // watchIncarnation makes the node list its device again whenever a recovery or restore starts a new incarnation of
 // the cluster. The device may then hold objects from the previous incarnation that belong to no key in the state.
-func (n *Node) watchIncarnation(ctx context.Context, now *state.State, changed <-chan struct{}) {
-	last := state.ViewPosition(now.State()).Incarnation
+func (n *Node) watchIncarnation(ctx context.Context, replicated *state.State, changed <-chan struct{}) {
+	last := state.ViewPosition(replicated.State()).Incarnation
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-changed:
 		}
-		now := state.ViewPosition(now.State()).Incarnation
-		if now > last && last != 0 {
+		current := state.ViewPosition(replicated.State()).Incarnation
+		if current > last && last != 0 {
 			n.device.Slots().Invalidate()
 			n.device.RequestProbe()
 		}
-		last = now
+		last = current
 	}
 }
 

@@ -122,7 +122,8 @@ func (n *Node) handleJoin(ctx context.Context, request transport.JoinRequest) ([
 func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (joinResponse, error) {
 	var body joinRequest
 	if err := local.WireDecoder.Unmarshal(request.Body, &body); err != nil {
-		return joinResponse{}, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the join request cannot be read"}
+		return joinResponse{}, &transport.RemoteError{Code: transport.CodeMalformed,
+			Message: "the join request cannot be read"}
 	}
 	if body.Cluster != n.Cluster() {
 		return joinResponse{}, &fsm.Error{
@@ -139,7 +140,8 @@ func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (
 
 	// A node that missed the response retries, and is then already a member. The retry only has to wait for the
 	// audit record of the admission.
-	if member, ok := n.local.View().Member(body.Member.ID); !ok || member.Fingerprint != dkek.Fingerprint(request.Peer) {
+	member, ok := n.local.View().Member(body.Member.ID)
+	if !ok || member.Fingerprint != dkek.Fingerprint(request.Peer) {
 		if err := n.checkJoinToken(ctx, dkek.Fingerprint(request.TokenFingerprint)); err != nil {
 			return joinResponse{}, err
 		}
@@ -261,7 +263,8 @@ func (n *Node) initCluster(ctx context.Context, hostChecked bool, options InitOp
 		return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 	}
 	if !resuming {
-		set := fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals, Operators: command.Operators}
+		set := fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals,
+			Operators: command.Operators}
 		if err := n.pins.PinInitial(set); err != nil {
 			return dkek.ClusterID{}, err
 		}
@@ -332,7 +335,8 @@ func (n *Node) buildInitCommand(options InitOptions, resuming, hostChecked bool)
 		Name: options.Name, Member: n.newMember(), Operators: approval.NormaliseOperators(options.Operators),
 		Approvals: max(options.Approvals, 1), Policy: options.Policy, Hosted: n.config.Replica != nil,
 	}
-	if command.RebuiltFrom = options.RebuiltFrom; len(command.RebuiltFrom) > 0 {
+	command.RebuiltFrom = options.RebuiltFrom
+	if len(command.RebuiltFrom) > 0 {
 		if command.Hosted && (!hostChecked || len(n.config.LogKeys) > 0) {
 			return nil, local.BadRequest("a cluster on a host's log cannot begin as a rebuild if the log needs a key, " +
 				"or without a plan for all its servers: import its DKEK and keys one step at a time")
@@ -354,8 +358,9 @@ func (n *Node) buildInitCommand(options InitOptions, resuming, hostChecked bool)
 	if err := fsm.Validate(fsm.New().State(), trial); err != nil {
 		return nil, fmt.Errorf("node: init: %w", err)
 	}
-	if set := (fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals, Operators: command.Operators}); resuming &&
-		n.pins.Current().Digest() != set.Digest() {
+	set := fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals,
+		Operators: command.Operators}
+	if resuming && n.pins.Current().Digest() != set.Digest() {
 		return nil, fmt.Errorf("node: init: this node began a cluster with other operators: give the same operators again, or begin with an empty data folder")
 	}
 	return command, nil

@@ -204,7 +204,8 @@ func (n *Node) startFormerBlobPurge(m *local.Membership) {
 			needsPurge = true
 		} else if needsPurge {
 			err := n.persistCurrentState()
-			if needsPurge = err != nil; needsPurge {
+			needsPurge = err != nil
+			if err != nil {
 				n.local.Logger().Warn("no snapshot without the keys under the former DKEK was written yet",
 					"reason", err)
 			}

@@ -133,7 +133,7 @@ func (n *peer) isAvoided(now time.Time) bool {
 			return true
 		}
 	}
-	return n.overdue.duration > 0 && n.overdue.isRecent(now) || n.idleAt.Sub(now) > longWait
+	return (n.overdue.duration > 0 && n.overdue.isRecent(now)) || n.idleAt.Sub(now) > longWait
 }
 
 // TryBeginPoll reports whether the caller should poll a peer for its load now. If so, it marks the poll as in
@@ -159,7 +159,8 @@ func (p *PeerLoads) EndPoll(id dkek.NodeID, l Load, elapsed time.Duration, respo
 	if !responded || elapsed > HealthyLatency+n.roundTrip {
 		return
 	}
-	if n.recordLoad(l, time.Now()); !n.reportsNoLoad {
+	n.recordLoad(l, time.Now())
+	if !n.reportsNoLoad {
 		clear(n.timeouts)
 	}
 }

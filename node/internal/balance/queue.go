@@ -80,7 +80,7 @@ func (t *Ticket) Release(outcome Outcome) {
 	}
 
 	// The duration of a cancelled operation is a lower bound, so it must not reduce a recent estimate.
-	if outcome == Succeeded || outcome == Cancelled && (!known || elapsed > usual) {
+	if outcome == Succeeded || (outcome == Cancelled && (!known || elapsed > usual)) {
 		if !t.inTrial && !q.tuner.usesTrialLimit() {
 			q.durations.add(t.kind, elapsed, now)
 			q.completed++
@@ -156,7 +156,8 @@ func (q *Queue) Load(kind OperationKind) Load {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	now := time.Now()
-	l := Load{Concurrency: q.tuner.limit, Waiting: len(q.waiting), InFlight: len(q.inFlight), Overdue: q.overdueLocked(now)}
+	l := Load{Concurrency: q.tuner.limit, Waiting: len(q.waiting), InFlight: len(q.inFlight),
+		Overdue: q.overdueLocked(now)}
 	duration, recent := q.durations.lookup(kind, now)
 	l.LastDuration, l.Measured = duration, duration > 0
 	if recent {

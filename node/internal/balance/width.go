@@ -95,7 +95,8 @@ func (c *concurrencyTuner) recordCompletion(kind OperationKind, usual time.Durat
 
 func (c *concurrencyTuner) startTrial() {
 	limit := min(2*c.limit, maxConcurrency)
-	if c.tryLower = c.tryLower && c.limit > 1; c.tryLower {
+	c.tryLower = c.tryLower && c.limit > 1
+	if c.tryLower {
 		limit = c.limit / 2
 	}
 	if limit != c.limit {

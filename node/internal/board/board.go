@@ -67,7 +67,8 @@ func (b *Board) Post(caller Caller, req api.PlanPostRequest, now time.Time) (api
 	}
 	if last.State != api.PlanCancelled {
 		req.Detail = api.OneLine(req.Detail)
-		p.reports[caller.Fingerprint] = report{PlanProgress: req.PlanProgress, poster: caller, postedAt: now, approvers: req.Approvers}
+		p.reports[caller.Fingerprint] = report{PlanProgress: req.PlanProgress, poster: caller, postedAt: now,
+			approvers: req.Approvers}
 	}
 	if b.plans == nil {
 		b.plans = map[string]*plan{}

@@ -78,7 +78,7 @@ func mergePlans(known, updates []planProgress, now time.Time) []planProgress {
 		}
 		p := &all[i]
 		p.Done, p.Ended = max(p.Done, n.Done), p.Ended || n.Ended
-		if n.Reported > p.Reported || n.Reported == p.Reported && !n.Running {
+		if n.Reported > p.Reported || (n.Reported == p.Reported && !n.Running) {
 			p.Reported, p.Running = n.Reported, n.Running
 		}
 	}
@@ -115,7 +115,8 @@ func (p *Peers) StoppedPlans(view *fsm.View) (stopped []api.StoppedPlan) {
 	for _, plan := range p.plans.Value() {
 		running := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < plandoc.ReportTTL
 		mayHaveBegun := plan.Done > 0 || plan.Running // a program that is killed does not report its last steps
-		if mayHaveBegun && !running && !plan.Ended && !plan.isOutsideRetention(now) && plan.Incarnation == view.Incarnation() {
+		interrupted := mayHaveBegun && !running && !plan.Ended
+		if interrupted && !plan.isOutsideRetention(now) && plan.Incarnation == view.Incarnation() {
 			stopped = append(stopped, api.StoppedPlan{
 				ID: plan.ID, Author: plan.Author, Intention: plan.Intention, Done: plan.Done, Steps: plan.Steps,
 			})

@@ -57,7 +57,8 @@ func (s *Collector) Refresh(ctx context.Context, view *fsm.View) {
 // Facts returns the facts as the members last reported them, without sending any request.
 func (s *Collector) Facts(view *fsm.View) safety.Facts {
 	f := ReportedFacts(s.Node, view)
-	f.Current.HasFiles, f.Former.HasFiles = s.Escrows.HasFiles(view, f.Current.KCV), s.Escrows.HasFiles(view, f.Former.KCV)
+	f.Current.HasFiles = s.Escrows.HasFiles(view, f.Current.KCV)
+	f.Former.HasFiles = s.Escrows.HasFiles(view, f.Former.KCV)
 	f.Backup = s.Backups.SafetyFacts(view)
 	for i, d := range f.Devices {
 		f.Devices[i].Quarantine = s.quarantineOf(view, d.Node)
@@ -242,7 +243,10 @@ func MayHaveWarnings(view *fsm.View, request *fsm.CeremonyRequest) bool {
 		return true
 	}
 	proven, ok := view.ProvenSharing()
-	return ok && request.Source != fsm.SharingRef{} && (proven.Plan.Former != nil || request.Plan != nil && request.Plan.IsRekey())
+	if !ok || request.Source == (fsm.SharingRef{}) {
+		return false
+	}
+	return proven.Plan.Former != nil || (request.Plan != nil && request.Plan.IsRekey())
 }
 
 // Warnings returns the warnings to show to the approvers of a ceremony, or nil if it is no longer awaiting approval.
