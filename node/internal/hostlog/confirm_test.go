@@ -48,7 +48,8 @@ func openLeader(t testing.TB, r *Replica, known map[string]uint64) (*Log, *termL
 	host.term.Store(7)
 	r.Attach(host)
 	l, err := Open(Config{
-		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
+		Cluster: testCluster,
+		ID:      "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
 		MemberByName: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, name != "e" }, Fatal: func(error) {},
 		NameInState: func() string { return "a" },
 		Stamp:       func(command []byte) ([]byte, error) { return command, nil },

@@ -26,7 +26,8 @@ func (l *leaderAt) ReadIndex(context.Context, replog.Peer, uint64) (uint64, erro
 func openFollower(t *testing.T, r *Replica, leader *leaderAt, files datadir.Files) *Log {
 	t.Helper()
 	l, err := Open(Config{
-		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: files, Logger: slog.New(slog.DiscardHandler), Peers: leader,
+		Cluster: testCluster,
+		ID:      "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: files, Logger: slog.New(slog.DiscardHandler), Peers: leader,
 		MemberByName: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
 		NameInState: func() string { return "a" },
 	})

@@ -62,7 +62,7 @@ func initEntry(t testing.TB) []byte {
 	entry, err := fsm.Encode(fsm.Command{
 		Header: fsm.Header{Request: fsm.RequestID{1}, Time: 1, Actor: fsm.Actor{Who: fsm.FingerprintOf(member), Node: id}},
 		Body: &fsm.Init{
-			Cluster: dkek.ClusterID{1}, Name: "c", Approvals: 1, Hosted: true, Operators: []fsm.Operator{{Name: "anna", Public: public(2)}},
+			Cluster: testCluster, Name: "c", Approvals: 1, Hosted: true, Operators: []fsm.Operator{{Name: "anna", Public: public(2)}},
 			Member: fsm.NewMember{ID: id, Name: "a", Public: member, Addr: "a:7400", ReadsTo: fsm.CommandVersion},
 		},
 	})
@@ -96,7 +96,8 @@ func openScripted(t testing.TB, r *Replica, log *scriptedLog) *Log {
 	}
 	r.Attach(log)
 	l, err := Open(Config{
-		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
+		Cluster: testCluster,
+		ID:      "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
 		MemberByName: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
 		NameInState: func() string { return "a" },
 	})
@@ -263,3 +264,6 @@ func TestARestoreIsNoticedAfterNewEntries(t *testing.T) {
 		t.Errorf("entries 3 to 5 are gone: %v", err)
 	}
 }
+
+// testCluster is the cluster of the replicas and logs in these tests.
+var testCluster = dkek.ClusterID{1}
