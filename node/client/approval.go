@@ -44,11 +44,11 @@ func WithApproval(ctx context.Context, approval Approval) context.Context {
 
 // ApprovalFor returns how requests under ctx ask for approvals: as [WithApproval] has set, else as Config.Approval.
 func (c *Client) ApprovalFor(ctx context.Context) Approval {
-	return *cmp.Or(ownApproval(ctx), &c.approval)
+	return *cmp.Or(contextApproval(ctx), &c.approval)
 }
 
-// ownApproval returns the Approval of WithApproval, or nil.
-func ownApproval(ctx context.Context) *Approval {
+// contextApproval returns the Approval of WithApproval, or nil.
+func contextApproval(ctx context.Context) *Approval {
 	approval, _ := ctx.Value(approvalKey{}).(*Approval)
 	return approval
 }
@@ -65,47 +65,47 @@ func (a *Approval) setHeaders(h http.Header) {
 	}
 }
 
-// askAgainAfter is the pause before a request that waits for approvals is sent again.
-const askAgainAfter = time.Second
+// approvalPollInterval is the pause before a request that waits for approvals is sent again.
+const approvalPollInterval = time.Second
 
-// askApproved is ask, which it repeats while the call waits for approvals.
-func (c *Client) askApproved(ctx context.Context, call *call, request, response any) (Answer, error) {
+// runUntilApproved is ask, which it repeats while the call waits for approvals.
+func (c *Client) runUntilApproved(ctx context.Context, call *call, request, response any) (Answer, error) {
 	var last api.Pending
-	var ends time.Time
-	resume := func() {}
-	defer func() { resume() }()
+	var expiry time.Time
+	resumeTimeouts := func() {}
+	defer func() { resumeTimeouts() }()
 	for mayAttach := true; ; {
-		answer, err := c.ask(ctx, call, response, false)
+		answer, err := c.runRound(ctx, call, response, false)
 		if err == nil {
 			return answer, nil
 		}
-		var said *api.Error
-		refused := errors.As(err, &said)
-		if mayAttach && refused && said.Pending != nil && said.Pending.WantsMessage {
-			mayAttach = c.attach(ctx, call, request)
+		var apiErr *api.Error
+		refused := errors.As(err, &apiErr)
+		if mayAttach && refused && apiErr.Pending != nil && apiErr.Pending.WantsMessage {
+			mayAttach = c.attachMessage(ctx, call, request)
 		}
 		switch {
 		case !call.approval.Wait:
 			return answer, err
-		case refused && said.Pending != nil:
+		case refused && apiErr.Pending != nil:
 			if last.Ceremony == "" {
-				resume = approvalwait.Begin(ctx)
+				resumeTimeouts = approvalwait.Begin(ctx)
 			}
-			now := *said.Pending
-			ends = time.Now().Add(time.Duration(now.SecondsLeft) * time.Second)
-			if call.approval.Progress != nil && ctx.Err() == nil && (now.Ceremony != last.Ceremony || now.Approvals != last.Approvals) {
-				call.approval.Progress(now)
+			pending := *apiErr.Pending
+			expiry = time.Now().Add(time.Duration(pending.SecondsLeft) * time.Second)
+			if call.approval.Progress != nil && ctx.Err() == nil && (pending.Ceremony != last.Ceremony || pending.Approvals != last.Approvals) {
+				call.approval.Progress(pending)
 			}
-			last = now
-		case last.Ceremony == "", refused && !another(said.Code) && said.Code != api.CodeTimeout:
+			last = pending
+		case last.Ceremony == "", refused && !isRetryable(apiErr.Code) && apiErr.Code != api.CodeTimeout:
 			return answer, err
 		}
-		if ctx.Err() == nil && time.Until(ends) < 2*askAgainAfter { // a request after the expiry would open another ceremony
+		if ctx.Err() == nil && time.Until(expiry) < 2*approvalPollInterval { // a request after the expiry would open another ceremony
 			return answer, &api.Error{Code: api.CodeExpired, Hint: "ask again, with more time if the approvers need it",
 				Message: fmt.Sprintf("ceremony %s expires with %d of %d approvals", last.Ceremony, last.Approvals, last.Needed)}
 		}
 		select {
-		case <-time.After(askAgainAfter):
+		case <-time.After(approvalPollInterval):
 		case <-ctx.Done():
 			return answer, fmt.Errorf("client: %s: ceremony %s still waits for approvals: %w", call.route.Name, last.Ceremony, ctx.Err())
 		}

@@ -31,10 +31,10 @@ func (k messageSigner) SignMessage(_ io.Reader, message []byte, opts crypto.Sign
 	return k.WithContext(tobesigned.WithMessage(k.ctx, message)).Sign(nil, digest, opts)
 }
 
-// attach sends a request to sign once more, with the bytes that a node has asked for. It returns false if
+// attachMessage sends a request to sign once more, with the bytes that a node has asked for. It returns false if
 // there are none to give. The answer does not matter: a node of an earlier version refuses the field, and
 // the request works without it.
-func (c *Client) attach(ctx context.Context, first *call, request any) bool {
+func (c *Client) attachMessage(ctx context.Context, first *call, request any) bool {
 	q, ok := request.(api.SignRequest)
 	if pointer, isPointer := request.(*api.SignRequest); isPointer {
 		q, ok = *pointer, true
@@ -49,11 +49,11 @@ func (c *Client) attach(ctx context.Context, first *call, request any) bool {
 	if !first.approval.Attach.Permits(q.Message) || !bytes.Equal(tobesigned.SignerInput(hash, q.Message), q.Inputs[0]) {
 		return false
 	}
-	again, err := newCall(ctx, first.route, q)
+	withMessage, err := newCall(ctx, first.route, q)
 	if err != nil {
 		return false
 	}
-	again.approval = first.approval
-	_, _ = c.ask(ctx, again, nil, false)
+	withMessage.approval = first.approval
+	_, _ = c.runRound(ctx, withMessage, nil, false)
 	return true
 }

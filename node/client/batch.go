@@ -12,31 +12,31 @@ import (
 )
 
 const (
-	// enough is how many signatures of one kind must be under way before further calls are
+	// batchThreshold is how many signatures of one kind must be under way before further calls are
 	// gathered. Two callers gain nothing from it. With more callers, one batch at a time is
 	// cheaper than two small ones. See BenchmarkCompare/batch.
-	enough = 2
-	// maxGathering is the longest time that a call waits to be joined with others.
-	maxGathering = 10 * time.Millisecond
-	// maxBatch is how many bytes of inputs one request may have. 1,000 digests fit, and the
+	batchThreshold = 2
+	// maxBatchDelay is the longest time that a call waits to be joined with others.
+	maxBatchDelay = 10 * time.Millisecond
+	// maxBatchBytes is how many bytes of inputs one request may have. 1,000 digests fit, and the
 	// body stays far below api.MaxBody.
-	maxBatch = 64 << 10
-	// A node is fast if a request takes at most soonAnswered, plus soonSigned for each
+	maxBatchBytes = 64 << 10
+	// A node is fast if a request takes at most fastRequestTime, plus fastSignatureTime for each
 	// signature that was under way with it.
-	soonAnswered = 5 * time.Millisecond
-	soonSigned   = 500 * time.Microsecond
+	fastRequestTime   = 5 * time.Millisecond
+	fastSignatureTime = 500 * time.Microsecond
 )
 
 // signKind is what calls must have in common to share a request.
 type signKind struct{ hash, scheme string }
 
-// batches has the batchers of one key.
-type batches struct {
+// batcherSet has the batchers of one key.
+type batcherSet struct {
 	mu    sync.Mutex
 	kinds map[signKind]*batcher
 }
 
-func (b *batches) of(client *Client, key string, kind signKind) *batcher {
+func (b *batcherSet) get(client *Client, key string, kind signKind) *batcher {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.kinds == nil {
@@ -58,7 +58,7 @@ type batcher struct {
 
 	mu       sync.Mutex
 	fast     bool     // whether the node was fast at its last answer
-	underWay int      // number of signatures
+	inFlight int      // number of signatures
 	waiting  []*batch // batches that are not sent yet; only the last one is not full
 }
 
@@ -66,57 +66,57 @@ type batcher struct {
 type batch struct {
 	ctx    context.Context // ends when no caller waits any more
 	cancel context.CancelFunc
-	late   *time.Timer
-	ended  chan struct{}
+	timer  *time.Timer
+	done   chan struct{}
 
-	inputs  [][]byte // nil where the caller stopped waiting before the batch was sent
-	bytes   int
-	callers int
-	sent    bool
-	among   int // how many signatures were under way when it was sent, with its own
+	inputs   [][]byte // nil where the caller stopped waiting before the batch was sent
+	bytes    int
+	callers  int
+	sent     bool
+	inFlight int // how many signatures were under way when it was sent, with its own
 
 	// The outcome; valid once ended is closed.
 	signatures [][]byte // in the order of inputs
 	err        error
-	singly     bool // each caller sends a request of its own
+	unbatched  bool // each caller sends a request of its own
 }
 
 // sign signs one input, by a request of its own or in a batch.
 func (b *batcher) sign(ctx context.Context, input []byte) ([]byte, error) {
-	if ownApproval(ctx) != nil { // a joint request could not give this caller's reason
-		return b.alone(ctx, input)
+	if contextApproval(ctx) != nil { // a joint request could not give this caller's reason
+		return b.signAlone(ctx, input)
 	}
-	joined, i, among := b.enter(input)
+	joined, i, inFlight := b.join(input)
 	if joined == nil {
 		began := time.Now()
-		signature, err := b.alone(ctx, input)
-		b.answered(1, among, time.Since(began), err)
+		signature, err := b.signAlone(ctx, input)
+		b.finishRequest(1, inFlight, time.Since(began), err)
 		return signature, err
 	}
 	select {
-	case <-joined.ended:
+	case <-joined.done:
 	case <-ctx.Done():
 		b.leave(joined, i)
 		return nil, fmt.Errorf("client: %s: %w", api.KeySign, ctx.Err())
 	}
 	switch {
-	case joined.singly:
-		return b.alone(ctx, input)
+	case joined.unbatched:
+		return b.signAlone(ctx, input)
 	case joined.err != nil:
 		return nil, joined.err
 	}
 	return joined.signatures[i], nil
 }
 
-func (b *batcher) alone(ctx context.Context, input []byte) ([]byte, error) {
-	signatures, err := b.ask(ctx, [][]byte{input})
+func (b *batcher) signAlone(ctx context.Context, input []byte) ([]byte, error) {
+	signatures, err := b.requestSignatures(ctx, [][]byte{input})
 	if err != nil {
 		return nil, err
 	}
 	return signatures[0], nil
 }
 
-func (b *batcher) ask(ctx context.Context, inputs [][]byte) ([][]byte, error) {
+func (b *batcher) requestSignatures(ctx context.Context, inputs [][]byte) ([][]byte, error) {
 	request := api.SignRequest{Key: b.key, Inputs: inputs, Hash: b.kind.hash, Scheme: b.kind.scheme}
 	var response api.SignResponse
 	if _, err := b.client.Do(ctx, api.KeySign, request, &response); err != nil {
@@ -128,19 +128,19 @@ func (b *batcher) ask(ctx context.Context, inputs [][]byte) ([][]byte, error) {
 	return response.Signatures, nil
 }
 
-// enter puts an input into a batch, as its i-th. It returns a nil batch where the input gets
+// join puts an input into a batch, as its i-th. It returns a nil batch where the input gets
 // a request of its own; among is then how many signatures are under way. An input that cannot
 // be a digest is always sent alone: a node would refuse it with the whole batch, and the rest
 // would be signed twice.
-func (b *batcher) enter(input []byte) (joined *batch, i, among int) {
+func (b *batcher) join(input []byte) (joined *batch, i, inFlight int) {
 	hash, _ := api.HashNamed(b.kind.hash)
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if !b.fast || b.underWay < enough || len(input) > maxBatch || hash != 0 && len(input) != hash.Size() {
-		return nil, 0, b.begin(1)
+	if !b.fast || b.inFlight < batchThreshold || len(input) > maxBatchBytes || hash != 0 && len(input) != hash.Size() {
+		return nil, 0, b.addInFlightLocked(1)
 	}
 	last := len(b.waiting) - 1
-	if last < 0 || len(b.waiting[last].inputs) == api.MaxInputs || b.waiting[last].bytes+len(input) > maxBatch {
+	if last < 0 || len(b.waiting[last].inputs) == api.MaxInputs || b.waiting[last].bytes+len(input) > maxBatchBytes {
 		b.waiting = append(b.waiting, b.newBatch())
 		last++
 	}
@@ -152,32 +152,32 @@ func (b *batcher) enter(input []byte) (joined *batch, i, among int) {
 	return joined, len(joined.inputs) - 1, 0
 }
 
-// begin counts the signatures of a new request, and returns how many are under way.
-func (b *batcher) begin(signatures int) int {
-	b.underWay += signatures
-	return b.underWay
+// addInFlightLocked counts the signatures of a new request, and returns how many are under way.
+func (b *batcher) addInFlightLocked(signatures int) int {
+	b.inFlight += signatures
+	return b.inFlight
 }
 
 func (b *batcher) newBatch() *batch {
-	joined := &batch{ended: make(chan struct{})}
+	joined := &batch{done: make(chan struct{})}
 	joined.ctx, joined.cancel = context.WithCancel(context.Background())
-	joined.late = time.AfterFunc(maxGathering, func() {
+	joined.timer = time.AfterFunc(maxBatchDelay, func() {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		b.dissolve(joined)
+		b.dissolveLocked(joined)
 	})
 	return joined
 }
 
-// dissolve makes the callers of a batch send requests of their own, unless the batch was
+// dissolveLocked makes the callers of a batch send requests of their own, unless the batch was
 // sent.
-func (b *batcher) dissolve(joined *batch) {
+func (b *batcher) dissolveLocked(joined *batch) {
 	if i := slices.Index(b.waiting, joined); i >= 0 {
 		b.waiting = slices.Delete(b.waiting, i, i+1)
-		joined.late.Stop()
+		joined.timer.Stop()
 		joined.cancel()
-		joined.singly = true
-		close(joined.ended)
+		joined.unbatched = true
+		close(joined.done)
 	}
 }
 
@@ -191,17 +191,17 @@ func (b *batcher) leave(joined *batch, i int) {
 	}
 	if joined.callers == 0 {
 		joined.cancel()
-		b.dissolve(joined)
+		b.dissolveLocked(joined)
 	}
 }
 
-// answered records how long a request for this many signatures took, with among under way. It
+// finishRequest records how long a request for this many signatures took, with among under way. It
 // then sends what has gathered meanwhile.
-func (b *batcher) answered(signatures, among int, took time.Duration, err error) {
+func (b *batcher) finishRequest(signatures, inFlight int, elapsed time.Duration, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.underWay -= signatures
-	if took > soonAnswered+time.Duration(among)*soonSigned {
+	b.inFlight -= signatures
+	if elapsed > fastRequestTime+time.Duration(inFlight)*fastSignatureTime {
 		b.fast = false
 	} else if err == nil {
 		b.fast = true
@@ -209,12 +209,12 @@ func (b *batcher) answered(signatures, among int, took time.Duration, err error)
 	for len(b.waiting) > 0 {
 		switch first := b.waiting[0]; {
 		case !b.fast:
-			b.dissolve(first)
-		case b.underWay < enough:
+			b.dissolveLocked(first)
+		case b.inFlight < batchThreshold:
 			b.waiting = slices.Delete(b.waiting, 0, 1)
-			first.late.Stop()
+			first.timer.Stop()
 			first.sent = true
-			first.among = b.begin(first.callers)
+			first.inFlight = b.addInFlightLocked(first.callers)
 			go b.send(first)
 		default:
 			return
@@ -227,22 +227,22 @@ func (b *batcher) answered(signatures, among int, took time.Duration, err error)
 func (b *batcher) send(joined *batch) {
 	defer joined.cancel()
 	var inputs [][]byte
-	var of []int
+	var positions []int
 	for i, input := range joined.inputs {
 		if input != nil {
-			inputs, of = append(inputs, input), append(of, i)
+			inputs, positions = append(inputs, input), append(positions, i)
 		}
 	}
 	began := time.Now()
 	approval := b.client.approval
 	approval.Wait = false // each caller waits for its own
-	signatures, err := b.ask(WithApproval(joined.ctx, approval), inputs)
-	b.answered(len(inputs), joined.among, time.Since(began), err)
+	signatures, err := b.requestSignatures(WithApproval(joined.ctx, approval), inputs)
+	b.finishRequest(len(inputs), joined.inFlight, time.Since(began), err)
 	joined.signatures, joined.err = make([][]byte, len(joined.inputs)), err
 	for i, signature := range signatures {
-		joined.signatures[of[i]] = signature
+		joined.signatures[positions[i]] = signature
 	}
-	var said *api.Error
-	joined.singly = errors.As(err, &said) && !another(said.Code) && !ofOneNode(said.Code)
-	close(joined.ended)
+	var apiErr *api.Error
+	joined.unbatched = errors.As(err, &apiErr) && !isRetryable(apiErr.Code) && !isNodeFailure(apiErr.Code)
+	close(joined.done)
 }

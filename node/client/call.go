@@ -19,8 +19,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxAnswer is the longest answer that is read, in bytes.
-const maxAnswer = 16 << 20
+// maxResponseBytes is the longest answer that is read, in bytes.
+const maxResponseBytes = 16 << 20
 
 // Answer says which node answered and how old its state is.
 type Answer struct {
@@ -124,41 +124,41 @@ func (c *Client) doUntraced(ctx context.Context, name string, request, response 
 	if err != nil {
 		return Answer{}, err
 	}
-	call.approval = cmp.Or(ownApproval(ctx), &c.approval)
-	answer, err := c.askApproved(ctx, call, request, response)
-	if err != nil && call.id != "" && call.doubtful.Load() {
+	call.approval = cmp.Or(contextApproval(ctx), &c.approval)
+	answer, err := c.runUntilApproved(ctx, call, request, response)
+	if err != nil && call.id != "" && call.outcomeUnknown.Load() {
 		err = &OutcomeUnknownError{Request: call.id, Err: err}
 	}
 	return answer, err
 }
 
-// ask sends a call to one address after the other, until an answer counts. For again, see round.once.
-func (c *Client) ask(ctx context.Context, call *call, response any, again bool) (Answer, error) {
-	asking, cancel := context.WithCancel(ctx)
+// runRound sends a call to one address after the other, until an answer counts. For again, see round.once.
+func (c *Client) runRound(ctx context.Context, call *call, response any, again bool) (Answer, error) {
+	roundCtx, cancel := context.WithCancel(ctx)
 	r := c.roundFor(ctx, call, response, again)
-	decide := sync.OnceValues(func() (Answer, error) { return r.decide(ctx, asking, cancel, response) })
+	decide := sync.OnceValues(func() (Answer, error) { return r.decide(ctx, roundCtx, cancel, response) })
 	// A use saves a goroutine: the caller's own asks the first node. If that node is quiet, the goroutine of the timer
 	// goes on with the round, and cancels the request. Closing a connection of Config.Dial might hold the caller up.
-	if call.uses() && c.direct.dial != nil {
-		r.prepare(asking, func() { decide() })()
+	if call.usesKey() && c.direct.dial != nil {
+		r.prepare(roundCtx, func() { decide() })()
 	}
 	return decide()
 }
 
 // decide takes the outcomes of a round until one counts. Its requests run under asking, which it then cancels.
-func (r *round) decide(ctx, asking context.Context, cancel context.CancelFunc, response any) (Answer, error) {
+func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc, response any) (Answer, error) {
 	defer cancel()
 	c, call := r.client, r.call
 	var refused *api.Error
-	var old *outcome        // the first answer to a look-up that no majority has confirmed
+	var stale *outcome      // the first answer to a look-up that no majority has confirmed
 	var nodeFailure outcome // the first answer that reports trouble of one node
 	tries := make([]error, len(r.addresses))
-	for o, ok := r.next(asking); ok; o, ok = r.next(asking) {
+	for o, ok := r.next(roundCtx); ok; o, ok = r.next(roundCtx) {
 		address, err := r.addresses[o.of], o.err
-		if err == nil && r.read == nil && r.only == nil && call.looksUp() && o.answer.StateAge != 0 && (old != nil || c.seeksMajority()) {
-			if old == nil {
-				old = &o
-				defer time.AfterFunc(2*c.silence, cancel).Stop()
+		if err == nil && r.read == nil && r.only == nil && call.isLookup() && o.answer.StateAge != 0 && (stale != nil || c.seeksMajority()) {
+			if stale == nil {
+				stale = &o
+				defer time.AfterFunc(2*c.probeDelay, cancel).Stop()
 			}
 			continue
 		}
@@ -176,46 +176,46 @@ func (r *round) decide(ctx, asking context.Context, cancel context.CancelFunc, r
 			return Answer{}, fmt.Errorf("client: %s: %w", call.route.Name, ctx.Err())
 		}
 		if errors.As(err, new(*SSHAgentError)) { // the next node would ask the same person again
-			if old != nil {
+			if stale != nil {
 				break
 			}
 			return Answer{}, err
 		}
-		var said *api.Error
-		if !errors.As(err, &said) {
+		var apiErr *api.Error
+		if !errors.As(err, &apiErr) {
 			tries[o.of] = withAddress(address, err)
 			continue
 		}
 		switch {
 		case r.only != nil:
-			return o.answer, said
-		case old != nil: // a node of an earlier build may refuse by a state that is older still
-		case said.Code == api.CodeLimited: // a node that was asked earlier may have counted the use, and still do it
+			return o.answer, apiErr
+		case stale != nil: // a node of an earlier build may refuse by a state that is older still
+		case apiErr.Code == api.CodeLimited: // a node that was asked earlier may have counted the use, and still do it
 			c.Prefer(address)
 			r.askNoMore()
-			nodeFailure.answer, nodeFailure.err = o.answer, said
-		case another(said.Code), said.NoCluster:
+			nodeFailure.answer, nodeFailure.err = o.answer, apiErr
+		case isRetryable(apiErr.Code), apiErr.NoCluster:
 			if refused == nil || refused.NoCluster { // a member's reason tells more
-				refused = said
+				refused = apiErr
 			}
-		case ofOneNode(said.Code) && len(r.waiting) > 0, (call.makes() || call.uses()) && ofDevice(said.Code):
+		case isNodeFailure(apiErr.Code) && len(r.waiting) > 0, (call.createsKey() || call.usesKey()) && isDeviceFailure(apiErr.Code):
 			if nodeFailure.err == nil {
-				nodeFailure.answer, nodeFailure.err = o.answer, said
+				nodeFailure.answer, nodeFailure.err = o.answer, apiErr
 			}
 		default:
 			c.Prefer(address)
-			return o.answer, said
+			return o.answer, apiErr
 		}
 	}
-	if old != nil {
-		c.foundNoMajority(r.addresses[old.of])
-		return old.answer, call.parse(old.body, response)
+	if stale != nil {
+		c.foundNoMajority(r.addresses[stale.of])
+		return stale.answer, call.parse(stale.body, response)
 	}
 	if nodeFailure.err != nil {
 		return nodeFailure.answer, nodeFailure.err
 	}
 	if r.once && slices.ContainsFunc(tries, endedEarly) {
-		return c.ask(ctx, call, response, true)
+		return c.runRound(ctx, call, response, true)
 	}
 	if refused != nil { // a node's reason tells more than the errors of silent nodes
 		return Answer{}, refused
@@ -231,14 +231,14 @@ func withAddress(address string, err error) error {
 	return fmt.Errorf("%s: %w", address, err)
 }
 
-// another reports whether another node may succeed after this code.
-func another(code api.Code) bool {
+// isRetryable reports whether another node may succeed after this code.
+func isRetryable(code api.Code) bool {
 	return code.Exit() == api.ExitRetry || code == api.CodeUnavailable
 }
 
-// ofOneNode reports whether a code is about the node and its device rather than about the
+// isNodeFailure reports whether a code is about the node and its device rather than about the
 // request.
-func ofOneNode(code api.Code) bool {
+func isNodeFailure(code api.Code) bool {
 	switch code {
 	case api.CodeDevice, api.CodeInternal, api.CodeNoDKEK, api.CodeTimeout,
 		api.CodeWrongPIN, api.CodePINBlocked, api.CodeUnsupported:
@@ -247,9 +247,9 @@ func ofOneNode(code api.Code) bool {
 	return false
 }
 
-// ofDevice reports whether a code says that the node's own device cannot be used, or does not
+// isDeviceFailure reports whether a code says that the node's own device cannot be used, or does not
 // support the request.
-func ofDevice(code api.Code) bool {
+func isDeviceFailure(code api.Code) bool {
 	switch code {
 	case api.CodeDevice, api.CodeNoDKEK, api.CodeWrongPIN, api.CodePINBlocked, api.CodeUnsupported:
 		return true
@@ -259,31 +259,33 @@ func ofDevice(code api.Code) bool {
 
 // call is a request that can be sent more than once.
 type call struct {
-	route api.Route
-	query string
-	body  []byte
-	id    string // request ID, hex; empty for a request that changes nothing
-	work  string // the route and the key; such calls take about the same time each
+	route      api.Route
+	query      string
+	body       []byte
+	id         string // request ID, hex; empty for a request that changes nothing
+	latencyKey string // the route and the key; such calls take about the same time each
 	// approval says how approvals are asked for; nil for calls that need none.
 	approval *Approval
-	// doubtful is set where a try may have reached a node, and no answer said what became of
+	// outcomeUnknown is set where a try may have reached a node, and no answer said what became of
 	// it.
-	doubtful atomic.Bool
+	outcomeUnknown atomic.Bool
 }
 
-// makes reports whether the call makes a key. Any node's device may do that, and a request ID
+// createsKey reports whether the call makes a key. Any node's device may do that, and a request ID
 // makes only one key, whichever nodes were asked before.
-func (c *call) makes() bool { return c.route.Name == api.KeyCreate || c.route.Name == api.KeyRotate }
+func (c *call) createsKey() bool {
+	return c.route.Name == api.KeyCreate || c.route.Name == api.KeyRotate
+}
 
-// uses reports whether the call uses a device and changes nothing. Every node can answer such
+// usesKey reports whether the call uses a device and changes nothing. Every node can answer such
 // a call, and should do so soon. Looking up a key does not count: a node that is cut off
 // would answer sooner than one that asks a majority, and know less.
-func (c *call) uses() bool {
+func (c *call) usesKey() bool {
 	return c.route.Verb != "" && c.route.Verb != api.VerbList && !c.route.Changes
 }
 
-// looksUp reports whether the call asks what there is. A node without a majority may know only a part.
-func (c *call) looksUp() bool {
+// isLookup reports whether the call asks what there is. A node without a majority may know only a part.
+func (c *call) isLookup() bool {
 	switch c.route.Name {
 	case api.ClientList, api.ClientRemoved, api.TokenList, api.CeremonyList, api.KeyRuleList, api.OperatorChain,
 		api.PolicyShow:
@@ -293,7 +295,7 @@ func (c *call) looksUp() bool {
 }
 
 func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
-	c := &call{route: route, work: route.Name}
+	c := &call{route: route, latencyKey: route.Name}
 	want := route.Request
 	if want == nil {
 		want = route.Query
@@ -301,9 +303,9 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 	if reflect.TypeOf(request) != reflect.TypeOf(want) && (request != nil || route.Request != nil) {
 		return nil, fmt.Errorf("client: %s: the request must be a %T, not a %T", route.Name, want, request)
 	}
-	if c.uses() && request != nil {
+	if c.usesKey() && request != nil {
 		if key := reflect.ValueOf(request).FieldByName("Key"); key.IsValid() {
-			c.work += " " + key.String()
+			c.latencyKey += " " + key.String()
 		}
 	}
 	switch {
@@ -315,7 +317,7 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 		if len(body) > api.MaxBody {
 			return nil, &api.Error{Code: api.CodeTooLarge, Message: fmt.Sprintf("request is longer than %d bytes", api.MaxBody)}
 		}
-		if hasReplaced(body) {
+		if hadInvalidUTF8(body) {
 			return nil, &api.Error{Code: api.CodeBadRequest, Message: "a text of the request is not UTF-8", Hint: "nothing was sent: write it in UTF-8"}
 		}
 		c.body = body
@@ -332,9 +334,9 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 	return c, nil
 }
 
-// hasReplaced reports whether encoding/json has replaced bytes that are not UTF-8. It writes an escape
+// hadInvalidUTF8 reports whether encoding/json has replaced bytes that are not UTF-8. It writes an escape
 // only then: U+FFFD in a text stays as it is.
-func hasReplaced(body []byte) bool {
+func hadInvalidUTF8(body []byte) bool {
 	for {
 		at := bytes.Index(body, []byte(`\ufffd`))
 		if at < 0 {

@@ -100,13 +100,13 @@ func (c *Config) validate() error {
 
 // withoutBlanks returns the addresses of a list that a person wrote: "a:7400, b:7400," has two.
 func withoutBlanks(addresses []string) []string {
-	var written []string
+	var trimmed []string
 	for _, address := range addresses {
 		if address = strings.TrimSpace(address); address != "" {
-			written = append(written, address)
+			trimmed = append(trimmed, address)
 		}
 	}
-	return written
+	return trimmed
 }
 
 // Client sends requests to a cluster. It is safe for concurrent use.
@@ -115,11 +115,11 @@ type Client struct {
 	cluster      string
 	timeout      time.Duration
 	http         *http.Client
-	direct       direct             // has dial only for plain TCP on Linux, without links
+	direct       directPool         // has dial only for plain TCP on Linux, without links
 	probe        *http.Client       // asks for signs of life
-	asking       singleflight.Group // one question for a sign of life at a time, by host
-	silence      time.Duration      // without an answer, before the first sign of life is asked for
-	aliveTimeout time.Duration      // the wait for a sign of life, and the pause between two
+	probeGroup   singleflight.Group // one question for a sign of life at a time, by host
+	probeDelay   time.Duration      // without an answer, before the first sign of life is asked for
+	probeTimeout time.Duration      // the wait for a sign of life, and the pause between two
 	routes       map[string]api.Route
 	spread       spread
 	links        *links // of a key in ssh-agent; nil for other keys
@@ -130,15 +130,15 @@ type Client struct {
 	config       Config  // as given to New
 	inProcess    Handler // set only by InProcess
 
-	mu           sync.Mutex
-	members      Pins
-	ownAddresses bool // the user chose the addresses, so they do not follow the members
-	addresses    []string
-	pins         map[Fingerprint]bool     // the keys of members, and those that follow from them
-	noMajority   time.Time                // when a look-up last found no node with a majority
-	current      int                      // the address that answered last
-	usual        map[string]time.Duration // time that recent answers took on average, by route
-	slowest      map[string]time.Duration // longest time that recent answers took, by call.work; only slow ones
+	mu             sync.Mutex
+	members        Pins
+	fixedAddresses bool // the user chose the addresses, so they do not follow the members
+	addresses      []string
+	pins           map[Fingerprint]bool     // the keys of members, and those that follow from them
+	noMajorityAt   time.Time                // when a look-up last found no node with a majority
+	current        int                      // the address that answered last
+	meanLatency    map[string]time.Duration // time that recent answers took on average, by route
+	peakLatency    map[string]time.Duration // longest time that recent answers took, by call.latencyKey; only slow ones
 }
 
 // New makes a client. It connects at the first request.
@@ -151,8 +151,8 @@ func New(config Config) (*Client, error) {
 		cluster: config.Cluster, timeout: config.Timeout, approval: config.Approval, config: config,
 		members:   Pins{Cluster: api.Cluster{ID: config.Cluster, Incarnation: config.Incarnation, Changes: config.Changes}},
 		addresses: append([]string(nil), config.Addresses...),
-		routes:    map[string]api.Route{}, usual: map[string]time.Duration{}, slowest: map[string]time.Duration{},
-		silence: silence, aliveTimeout: aliveTimeout,
+		routes:    map[string]api.Route{}, meanLatency: map[string]time.Duration{}, peakLatency: map[string]time.Duration{},
+		probeDelay: probeDelay, probeTimeout: probeTimeout,
 	}
 	if c.timeout == 0 {
 		c.timeout = 150 * time.Second
@@ -169,23 +169,23 @@ func New(config Config) (*Client, error) {
 	if err := c.startMembers(config); err != nil {
 		return nil, err
 	}
-	to := &dialer{connect: config.Dial, pinned: c.pinned}
-	if to.connect == nil {
-		to.connect = func(ctx context.Context, address string) (net.Conn, error) {
+	d := &dialer{connect: config.Dial, pinned: c.pinned}
+	if d.connect == nil {
+		d.connect = func(ctx context.Context, address string) (net.Conn, error) {
 			return (&net.Dialer{}).DialContext(ctx, "tcp", address)
 		}
 	}
-	to.follow = func(ctx context.Context, address string, shown Fingerprint) bool {
-		return c.follow(ctx, to, address, shown)
+	d.pinRotatedKey = func(ctx context.Context, address string, shown Fingerprint) bool {
+		return c.pinRotatedKey(ctx, d, address, shown)
 	}
-	transport, err := c.transportFor(config.Key, to)
+	transport, err := c.transportFor(config.Key, d)
 	if err != nil {
 		return nil, err
 	}
 	c.http = &http.Client{Transport: transport, CheckRedirect: refuseRedirect}
-	c.probe = &http.Client{Transport: to.probes(), CheckRedirect: refuseRedirect}
+	c.probe = &http.Client{Transport: d.probeTransport(), CheckRedirect: refuseRedirect}
 	if config.Dial == nil && c.links == nil && runtime.GOOS == "linux" {
-		c.direct.dial = to.dial
+		c.direct.dial = d.dial
 	}
 	return c, nil
 }
@@ -205,20 +205,20 @@ func (c *Client) For(cluster api.Cluster) (*Client, error) {
 }
 
 // transportFor returns the transport for the requests of a caller with this key, which may be nil.
-func (c *Client) transportFor(key crypto.Signer, to *dialer) (http.RoundTripper, error) {
+func (c *Client) transportFor(key crypto.Signer, d *dialer) (http.RoundTripper, error) {
 	if key == nil {
-		return to.transport(), nil
+		return d.transport(), nil
 	}
-	own, err := certificateFor(key)
+	cert, err := certificateFor(key)
 	if err != nil {
 		return nil, err
 	}
 	if inAgent, ok := key.(*SSHAgentKey); ok {
 		c.links = &inAgent.links
-		return &linked{links: c.links, dialer: *to, own: *own, alivePath: c.routes[api.HealthAlive].Path}, nil
+		return &linked{links: c.links, dialer: *d, own: *cert, alivePath: c.routes[api.HealthAlive].Path}, nil
 	}
-	to.own = []tls.Certificate{*own}
-	return to.transport(), nil
+	d.clientCerts = []tls.Certificate{*cert}
+	return d.transport(), nil
 }
 
 // refuseRedirect makes redirects an error: no route has any, and a request must go to no

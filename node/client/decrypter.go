@@ -22,7 +22,7 @@ type decrypter struct{ key *Key }
 // the node can still detect the failure by the length of the node's answer.
 func (k *Key) Decrypter() (crypto.Decrypter, error) {
 	if _, ok := k.public.(*rsa.PublicKey); !ok {
-		return nil, fmt.Errorf("client: a key of type %.40s is no crypto.Decrypter: only RSA keys are", k.found.Type)
+		return nil, fmt.Errorf("client: a key of type %.40s is no crypto.Decrypter: only RSA keys are", k.info.Type)
 	}
 	return decrypter{k}, nil
 }
@@ -31,7 +31,7 @@ func (d decrypter) Public() crypto.PublicKey { return d.key.public }
 
 func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, opts crypto.DecrypterOpts) ([]byte, error) {
 	request := api.DecryptRequest{Key: d.key.ref, Ciphertext: ciphertext}
-	session := 0
+	sessionKeyLen := 0
 	switch o := opts.(type) {
 	case *rsa.OAEPOptions:
 		if o.MGFHash != 0 && o.MGFHash != o.Hash {
@@ -44,15 +44,15 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, opts crypto.Decrypter
 		request.Scheme, request.Hash, request.Additional = api.SchemeOAEP, name, o.Label
 	//lint:ignore SA1019 some programs have such ciphertexts; OAEP is the default
 	case *rsa.PKCS1v15DecryptOptions:
-		request.Scheme, session = api.SchemePKCS1v15, o.SessionKeyLen
+		request.Scheme, sessionKeyLen = api.SchemePKCS1v15, o.SessionKeyLen
 	case nil:
 		request.Scheme = api.SchemePKCS1v15
 	default:
 		return nil, fmt.Errorf("client: decrypt: options of type %T are not supported", opts)
 	}
 	response, err := d.key.client.KeyDecrypt(d.key.ctx, request)
-	if session > 0 && (errors.Is(err, &api.Error{Code: api.CodeDecryption}) || err == nil && len(response.Plaintext) != session) {
-		key := make([]byte, session)
+	if sessionKeyLen > 0 && (errors.Is(err, &api.Error{Code: api.CodeDecryption}) || err == nil && len(response.Plaintext) != sessionKeyLen) {
+		key := make([]byte, sessionKeyLen)
 		rand.Read(key)
 		return key, nil
 	}

@@ -34,12 +34,12 @@ const protocolPinned = "keycustodian-pinned"
 
 // dialer makes connections to nodes.
 type dialer struct {
-	connect func(ctx context.Context, address string) (net.Conn, error)
-	pinned  func(Fingerprint) bool
-	own     []tls.Certificate // the caller's certificate
-	http2   bool              // HTTP/2 is offered too
-	// follow reports whether a server's key follows from a pinned one, which it then pins too.
-	follow func(ctx context.Context, address string, shown Fingerprint) bool
+	connect     func(ctx context.Context, address string) (net.Conn, error)
+	pinned      func(Fingerprint) bool
+	clientCerts []tls.Certificate // the caller's certificate
+	http2       bool              // HTTP/2 is offered too
+	// pinRotatedKey reports whether a server's key follows from a pinned one, which it then pins too.
+	pinRotatedKey func(ctx context.Context, address string, shown Fingerprint) bool
 }
 
 // dial checks only that the server's key is pinned: the names and dates of a self-signed
@@ -48,25 +48,25 @@ func (d *dialer) dial(ctx context.Context, _, address string) (net.Conn, error) 
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
 	name, _, _ := net.SplitHostPort(address)
-	conn, err := d.secure(ctx, address, name)
-	var stranger *PinError
-	if errors.As(err, &stranger) && net.ParseIP(name) == nil {
+	conn, err := d.dialTLS(ctx, address, name)
+	var pinErr *PinError
+	if errors.As(err, &pinErr) && net.ParseIP(name) == nil {
 		// A node that does not know protocolPinned shows its ordinary certificate to a client
 		// that asks for a name in that certificate. So ask again without a name.
-		conn, err = d.secure(ctx, address, "")
+		conn, err = d.dialTLS(ctx, address, "")
 	}
-	if errors.As(err, &stranger) && d.follow(ctx, address, stranger.Fingerprint) {
-		return d.secure(ctx, address, "")
+	if errors.As(err, &pinErr) && d.pinRotatedKey(ctx, address, pinErr.Fingerprint) {
+		return d.dialTLS(ctx, address, "")
 	}
 	return conn, err
 }
 
-func (d *dialer) secure(ctx context.Context, address, name string) (net.Conn, error) {
+func (d *dialer) dialTLS(ctx context.Context, address, name string) (net.Conn, error) {
 	raw, err := d.connect(ctx, address)
 	if err != nil {
 		return nil, err
 	}
-	deadconn.SetTimeout(raw, aliveTimeout)
+	deadconn.SetTimeout(raw, probeTimeout)
 	protocols := []string{"h2", "http/1.1", protocolPinned}
 	if !d.http2 {
 		protocols = protocols[1:]
@@ -75,7 +75,7 @@ func (d *dialer) secure(ctx context.Context, address, name string) (net.Conn, er
 		MinVersion:   tls.VersionTLS13,
 		NextProtos:   protocols,
 		ServerName:   name,
-		Certificates: d.own,
+		Certificates: d.clientCerts,
 		// VerifyConnection checks the key, and the chain is not needed.
 		InsecureSkipVerify:     true,
 		SessionTicketsDisabled: true,
@@ -99,46 +99,46 @@ func (d *dialer) secure(ctx context.Context, address, name string) (net.Conn, er
 
 // transport returns the transport for requests.
 func (d *dialer) transport() *http.Transport {
-	under := dials{to: map[string]chan struct{}{}}
+	limiter := dialLimiter{slots: map[string]chan struct{}{}}
 	return &http.Transport{
 		IdleConnTimeout: time.Minute, MaxIdleConnsPerHost: idleConnections, MaxConnsPerHost: maxConnections,
 		WriteBufferSize: writeBuffer,
 		DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
-			end, err := under.begin(ctx, address)
+			release, err := limiter.acquire(ctx, address)
 			if err != nil {
 				return nil, err
 			}
-			defer end()
+			defer release()
 			return d.dial(ctx, network, address)
 		},
 	}
 }
 
-// probes returns the transport for signs of life. They wait for no request and have a
+// probeTransport returns the transport for signs of life. They wait for no request and have a
 // connection of their own. Nodes answer them without a client key, and without one they do
 // not count as connections of this client.
-func (d *dialer) probes() *http.Transport {
-	stranger := *d
-	stranger.own = nil
-	return &http.Transport{DialTLSContext: stranger.dial, DisableKeepAlives: true}
+func (d *dialer) probeTransport() *http.Transport {
+	anonymous := *d
+	anonymous.clientCerts = nil
+	return &http.Transport{DialTLSContext: anonymous.dial, DisableKeepAlives: true}
 }
 
-// dials limits the connections that are being made to one address to maxDials.
-type dials struct {
-	mu sync.Mutex
-	to map[string]chan struct{}
+// dialLimiter limits the connections that are being made to one address to maxDials.
+type dialLimiter struct {
+	mu    sync.Mutex
+	slots map[string]chan struct{}
 }
 
-func (d *dials) begin(ctx context.Context, address string) (end func(), err error) {
+func (d *dialLimiter) acquire(ctx context.Context, address string) (release func(), err error) {
 	d.mu.Lock()
-	if d.to[address] == nil {
-		d.to[address] = make(chan struct{}, maxDials)
+	if d.slots[address] == nil {
+		d.slots[address] = make(chan struct{}, maxDials)
 	}
-	turns := d.to[address]
+	slots := d.slots[address]
 	d.mu.Unlock()
 	select {
-	case turns <- struct{}{}:
-		return func() { <-turns }, nil
+	case slots <- struct{}{}:
+		return func() { <-slots }, nil
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}

@@ -22,16 +22,16 @@ const (
 	maxDirectBody = 128 << 10        // a node reads so much even of a request that it refuses
 )
 
-// direct has connections on which the caller's own goroutine writes a request and reads the answer. http.Transport
+// directPool has connections on which the caller's own goroutine writes a request and reads the answer. http.Transport
 // passes each request through two further goroutines. Only frequent uses of keys get direct connections. No request
 // waits for one: if none is free, it goes through http.Transport.
-type direct struct {
+type directPool struct {
 	dial func(ctx context.Context, network, address string) (net.Conn, error)
 
-	mu     sync.Mutex
-	conns  map[string][]*directConn // by address, with those that are being made
-	misses int
-	unused *time.Timer
+	mu        sync.Mutex
+	conns     map[string][]*directConn // by address, with those that are being made
+	misses    int
+	idleTimer *time.Timer
 }
 
 type directConn struct {
@@ -43,14 +43,14 @@ type directConn struct {
 	out   *bufio.Writer
 }
 
-// take returns a free connection, or nil.
-func (d *direct) take(address string) *directConn {
+// acquire returns a free connection, or nil.
+func (d *directPool) acquire(address string) *directConn {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.unused == nil {
-		d.conns, d.unused = map[string][]*directConn{}, time.AfterFunc(directTimeout, d.close)
+	if d.idleTimer == nil {
+		d.conns, d.idleTimer = map[string][]*directConn{}, time.AfterFunc(directTimeout, d.close)
 	}
-	d.unused.Reset(directTimeout)
+	d.idleTimer.Reset(directTimeout)
 	for _, conn := range d.conns[address] {
 		if conn.idle {
 			conn.idle = false
@@ -65,16 +65,16 @@ func (d *direct) take(address string) *directConn {
 	return nil
 }
 
-func (d *direct) connect(address string, conn *directConn) {
-	made, err := d.dial(context.Background(), "tcp", address)
+func (d *directPool) connect(address string, conn *directConn) {
+	dialed, err := d.dial(context.Background(), "tcp", address)
 	if err == nil { // otherwise the requests through http.Transport report the reason
-		conn.tcp, conn.state = made.(*tls.Conn).NetConn(), made.(*tls.Conn).ConnectionState()
-		conn.limit.R, conn.in, conn.out = made, bufio.NewReader(&conn.limit), bufio.NewWriterSize(made, writeBuffer)
+		conn.tcp, conn.state = dialed.(*tls.Conn).NetConn(), dialed.(*tls.Conn).ConnectionState()
+		conn.limit.R, conn.in, conn.out = dialed, bufio.NewReader(&conn.limit), bufio.NewWriterSize(dialed, writeBuffer)
 	}
 	d.release(address, conn, err == nil)
 }
 
-func (d *direct) release(address string, conn *directConn, reusable bool) {
+func (d *directPool) release(address string, conn *directConn, reusable bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	i := slices.Index(d.conns[address], conn)
@@ -87,7 +87,7 @@ func (d *direct) release(address string, conn *directConn, reusable bool) {
 }
 
 // close closes the idle connections now, and the others after their request.
-func (d *direct) close() {
+func (d *directPool) close() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, conns := range d.conns {
@@ -102,8 +102,8 @@ func (d *direct) close() {
 }
 
 // do sends a request, and returns the answer with its body. Without a free connection all results are nil.
-func (d *direct) do(ctx context.Context, req *http.Request, w watcher) (answer *http.Response, body []byte, err error) {
-	conn := d.take(req.URL.Host)
+func (d *directPool) do(ctx context.Context, req *http.Request, w requestHooks) (resp *http.Response, body []byte, err error) {
+	conn := d.acquire(req.URL.Host)
 	if conn == nil {
 		return nil, nil, nil
 	}
@@ -112,21 +112,21 @@ func (d *direct) do(ctx context.Context, req *http.Request, w watcher) (answer *
 		return nil, nil, nil
 	}
 	w.connected()
-	keep := context.AfterFunc(ctx, func() { conn.tcp.Close() })
+	stopClose := context.AfterFunc(ctx, func() { conn.tcp.Close() })
 	defer func() {
-		d.release(req.URL.Host, conn, keep() && err == nil && !answer.Close && conn.in.Buffered() == 0)
+		d.release(req.URL.Host, conn, stopClose() && err == nil && !resp.Close && conn.in.Buffered() == 0)
 	}()
 	err = req.Write(conn.out)
 	flushErr := conn.out.Flush()
 	err = cmp.Or(flushErr, err) // Write may hide the connection's error
-	for conn.limit.N = maxAnswer + http.DefaultMaxHeaderBytes; err == nil; {
-		if answer, err = http.ReadResponse(conn.in, req); err != nil {
+	for conn.limit.N = maxResponseBytes + http.DefaultMaxHeaderBytes; err == nil; {
+		if resp, err = http.ReadResponse(conn.in, req); err != nil {
 			break
 		}
-		if answer.TLS = &conn.state; answer.StatusCode < http.StatusOK {
-			w.interim(answer.Header)
-		} else if body, err = readBody(answer); err == nil {
-			return answer, body, nil
+		if resp.TLS = &conn.state; resp.StatusCode < http.StatusOK {
+			w.handleInterim(resp.Header)
+		} else if body, err = readBody(resp); err == nil {
+			return resp, body, nil
 		}
 	}
 	return nil, nil, cmp.Or(context.Cause(ctx), err)

@@ -13,13 +13,13 @@ import (
 
 func TestUnusedDirectConnectionsAreClosed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		d := direct{dial: func(context.Context, string, string) (net.Conn, error) {
+		d := directPool{dial: func(context.Context, string, string) (net.Conn, error) {
 			pipe, _ := net.Pipe()
 			return tls.Client(pipe, &tls.Config{}), nil
 		}}
 		take := func() (conn *directConn) {
 			for ; conn == nil; synctest.Wait() {
-				conn = d.take("node")
+				conn = d.acquire("node")
 			}
 			return conn
 		}

@@ -10,7 +10,7 @@ import (
 // SetAliveTimeout sets how long a request waits before its node is asked for a sign of life, and
 // how long that may take.
 func (c *Client) SetAliveTimeout(silence, aliveTimeout time.Duration) {
-	c.silence, c.aliveTimeout = silence, aliveTimeout
+	c.probeDelay, c.probeTimeout = silence, aliveTimeout
 }
 
 // SetTransport replaces the transport for requests.

@@ -17,34 +17,34 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// follow reports whether a server's key follows from a pinned one, and then pins it too. It asks
+// pinRotatedKey reports whether a server's key follows from a pinned one, and then pins it too. It asks
 // the server itself, without showing the client's own key: the signatures prove the answer.
-func (c *Client) follow(ctx context.Context, d *dialer, address string, shown Fingerprint) bool {
+func (c *Client) pinRotatedKey(ctx context.Context, d *dialer, address string, shown Fingerprint) bool {
 	cluster, err := hex.DecodeString(c.cluster)
 	if err != nil || len(cluster) != 16 {
 		return false // a step could be of any cluster
 	}
-	stranger := &dialer{connect: d.connect, pinned: func(f Fingerprint) bool { return f == shown }}
+	anonymous := &dialer{connect: d.connect, pinned: func(f Fingerprint) bool { return f == shown }}
 	transport := &http.Transport{DisableKeepAlives: true, DialTLSContext: func(ctx context.Context, _, address string) (net.Conn, error) {
 		name, _, _ := net.SplitHostPort(address)
-		return stranger.secure(ctx, address, name)
+		return anonymous.dialTLS(ctx, address, name)
 	}}
-	question, err := http.NewRequestWithContext(untraced{ctx}, http.MethodGet, "https://"+address+c.routes[api.ClusterSuccessions].Path, nil)
+	req, err := http.NewRequestWithContext(untraced{ctx}, http.MethodGet, "https://"+address+c.routes[api.ClusterSuccessions].Path, nil)
 	if err != nil {
 		return false
 	}
-	answer, err := (&http.Client{Transport: transport, CheckRedirect: refuseRedirect}).Do(question)
+	resp, err := (&http.Client{Transport: transport, CheckRedirect: refuseRedirect}).Do(req)
 	if err != nil {
 		return false
 	}
-	defer answer.Body.Close()
-	var said api.Successions
-	if answer.StatusCode != http.StatusOK || json.NewDecoder(io.LimitReader(answer.Body, maxAnswer)).Decode(&said) != nil {
+	defer resp.Body.Close()
+	var rotations api.Successions
+	if resp.StatusCode != http.StatusOK || json.NewDecoder(io.LimitReader(resp.Body, maxResponseBytes)).Decode(&rotations) != nil {
 		return false
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !leads(c.pins, cluster, said.Steps, shown) {
+	if !hasRotationChain(c.pins, cluster, rotations.Steps, shown) {
 		return false
 	}
 	pins := map[Fingerprint]bool{shown: true}
@@ -64,22 +64,22 @@ func (c *Client) FollowKeys(ctx context.Context, known, claimed []api.Endpoint) 
 	if err != nil || len(cluster) != 16 {
 		return followed
 	}
-	var said *api.Successions
+	var rotations *api.Successions
 	for i, m := range known {
 		at := slices.IndexFunc(claimed, func(other api.Endpoint) bool { return other.ID == m.ID })
 		if at < 0 || claimed[at].Fingerprint == m.Fingerprint {
 			continue
 		}
-		if said == nil {
-			said = new(api.Successions)
-			if _, err := c.doUntraced(ctx, api.ClusterSuccessions, nil, said); err != nil {
+		if rotations == nil {
+			rotations = new(api.Successions)
+			if _, err := c.doUntraced(ctx, api.ClusterSuccessions, nil, rotations); err != nil {
 				return followed
 			}
 		}
 		from, errFrom := ParseFingerprint(m.Fingerprint)
 		to, errTo := ParseFingerprint(claimed[at].Fingerprint)
-		own := slices.DeleteFunc(slices.Clone(said.Steps), func(s api.Succession) bool { return s.Node != m.ID })
-		if errFrom == nil && errTo == nil && leads(map[Fingerprint]bool{from: true}, cluster, own, to) {
+		own := slices.DeleteFunc(slices.Clone(rotations.Steps), func(s api.Succession) bool { return s.Node != m.ID })
+		if errFrom == nil && errTo == nil && hasRotationChain(map[Fingerprint]bool{from: true}, cluster, own, to) {
 			followed[i].Fingerprint = claimed[at].Fingerprint
 		}
 	}
@@ -99,16 +99,16 @@ func (u untraced) Value(key any) any {
 	return value
 }
 
-// leads reports whether an unbroken chain of steps of one node goes from a pinned key to another
+// hasRotationChain reports whether an unbroken chain of steps of one node goes from a pinned key to another
 // key. It goes back from that key, so that it checks few signatures of an answer that is long.
-func leads(pins map[Fingerprint]bool, cluster []byte, steps []api.Succession, to Fingerprint) bool {
+func hasRotationChain(pins map[Fingerprint]bool, cluster []byte, steps []api.Succession, to Fingerprint) bool {
 	node := ""
 	for i := len(steps) - 1; i >= 0; i-- {
 		s := steps[i]
 		if sha256.Sum256(s.New) != to || node != "" && s.Node != node {
 			continue
 		}
-		if !signedStep(cluster, s) {
+		if !isSignedRotation(cluster, s) {
 			return false
 		}
 		node, to = s.Node, sha256.Sum256(s.Old)
@@ -119,9 +119,9 @@ func leads(pins map[Fingerprint]bool, cluster []byte, steps []api.Succession, to
 	return false
 }
 
-// signedStep checks the former key's signature over the RotateStatement, whose deterministic CBOR
+// isSignedRotation checks the former key's signature over the RotateStatement, whose deterministic CBOR
 // is a map of four byte strings: cluster, node, fingerprint of the former key, new key.
-func signedStep(cluster []byte, s api.Succession) bool {
+func isSignedRotation(cluster []byte, s api.Succession) bool {
 	node, err := hex.DecodeString(s.Node)
 	if err != nil || len(node) != 16 || len(s.New) < 24 || len(s.New) > 255 {
 		return false

@@ -60,7 +60,7 @@ func TestOnlyAnUnbrokenChainLeadsToANewKey(t *testing.T) {
 		"a chain from a key of no pin":  {[]api.Succession{step(thief, thief, third, 7, 1)}, false},
 		"the new key signs for the old": {[]api.Succession{step(third, first, third, 7, 1)}, false},
 	} {
-		if got := leads(pins, cluster, c.steps, sha256.Sum256(third.public)); got != c.want {
+		if got := hasRotationChain(pins, cluster, c.steps, sha256.Sum256(third.public)); got != c.want {
 			t.Errorf("%s: %v", name, got)
 		}
 	}

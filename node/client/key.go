@@ -20,12 +20,12 @@ import (
 // accepted as a private key: in crypto/tls, crypto/x509, golang.org/x/crypto/ssh. Safe for
 // concurrent use.
 type Key struct {
-	client *Client
-	ctx    context.Context // for Sign and Decrypt, which get no context from their caller
-	found  api.PublicKey
-	ref    string // NAME@VERSION
-	public crypto.PublicKey
-	joint  *batches
+	client   *Client
+	ctx      context.Context // for Sign and Decrypt, which get no context from their caller
+	info     api.PublicKey
+	ref      string // NAME@VERSION
+	public   crypto.PublicKey
+	batchers *batcherSet
 }
 
 // Key looks up the public half of NAME, or of NAME@VERSION. The handle stays with the version
@@ -45,7 +45,7 @@ func (c *Client) Key(ctx context.Context, name string) (*Key, error) {
 		return nil, fmt.Errorf("client: public key of %.140s: %w", name, err)
 	}
 	ref := fmt.Sprintf("%s@%d", found.Key, found.Version)
-	return &Key{client: c, ctx: context.Background(), found: found, ref: ref, public: public, joint: &batches{}}, nil
+	return &Key{client: c, ctx: context.Background(), info: found, ref: ref, public: public, batchers: &batcherSet{}}, nil
 }
 
 // WithContext returns a handle whose Sign, and whose Decrypter, run under ctx. It is for
@@ -58,13 +58,13 @@ func (k *Key) WithContext(ctx context.Context) *Key {
 }
 
 // Name is the key's name.
-func (k *Key) Name() string { return k.found.Key }
+func (k *Key) Name() string { return k.info.Key }
 
 // Version is the number of the version, from 1.
-func (k *Key) Version() uint64 { return uint64(k.found.Version) }
+func (k *Key) Version() uint64 { return uint64(k.info.Version) }
 
 // Type is the key's type, as "ecdsa-p256".
-func (k *Key) Type() string { return k.found.Type }
+func (k *Key) Type() string { return k.info.Type }
 
 // Public returns *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey of filippo.io/mldsa.
 func (k *Key) Public() crypto.PublicKey { return k.public }
@@ -115,7 +115,7 @@ func (k *Key) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, 
 	default:
 		return nil, fmt.Errorf("client: sign: a %T cannot sign", public)
 	}
-	return k.joint.of(k.client, k.ref, kind).sign(k.ctx, digest)
+	return k.batchers.get(k.client, k.ref, kind).sign(k.ctx, digest)
 }
 
 func hashName(hash crypto.Hash) (string, error) {

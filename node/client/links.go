@@ -163,8 +163,8 @@ func (l *linked) handshake(address, name string) (*link, error) {
 	key := &handshakeKey{SSHAgentKey: l.key, pause: func() func() { return approvalwait.PauseTimeouts(ctx) }}
 	own, d := l.own, l.dialer
 	own.PrivateKey = key
-	d.own, d.http2 = []tls.Certificate{own}, true
-	conn, err := d.secure(ctx, address, name)
+	d.clientCerts, d.http2 = []tls.Certificate{own}, true
+	conn, err := d.dialTLS(ctx, address, name)
 	var to *link
 	if err == nil {
 		to, err = l.begin(ctx, conn.(*tls.Conn), address)
@@ -203,7 +203,7 @@ func (l *linked) ping(ctx context.Context, to *link, address string) error {
 	if err != nil {
 		return err
 	}
-	io.Copy(io.Discard, io.LimitReader(answer.Body, maxAnswer))
+	io.Copy(io.Discard, io.LimitReader(answer.Body, maxResponseBytes))
 	return answer.Body.Close()
 }
 

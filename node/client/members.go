@@ -99,7 +99,7 @@ func (c *Client) setMembers(p Pins) {
 			c.pins[f] = true
 		}
 	}
-	if addresses := withAddresses(nil, p.all()); !c.ownAddresses && len(addresses) > 0 && !slices.Equal(addresses, c.addresses) {
+	if addresses := withAddresses(nil, p.all()); !c.fixedAddresses && len(addresses) > 0 && !slices.Equal(addresses, c.addresses) {
 		c.addresses, c.current = addresses, 0
 	}
 }
@@ -172,10 +172,10 @@ func (c *Client) take(p *poll, list api.Cluster, confirmed, automatic bool) erro
 	if slices.ContainsFunc(c.members.all(), func(m api.Endpoint) bool { _, stays := withKey(next.all(), m.Fingerprint); return !stays }) {
 		defer c.closeIdle() // a pin is checked only when a connection is made
 	}
-	c.ownAddresses = c.ownAddresses && automatic
+	c.fixedAddresses = c.fixedAddresses && automatic
 	former := slices.Concat(c.addresses[c.current:], c.addresses[:c.current])
 	c.setMembers(next)
-	if automatic && !c.ownAddresses { // the program may have put its nearest node first
+	if automatic && !c.fixedAddresses { // the program may have put its nearest node first
 		kept := slices.DeleteFunc(former, func(address string) bool { return !slices.Contains(c.addresses, address) })
 		c.addresses, c.current = withAddresses(kept, next.all()), 0
 	}

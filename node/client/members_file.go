@@ -18,10 +18,10 @@ func (c *Client) startMembers(config Config) error {
 		return err
 	}
 	known, pending, refreshed := c.members, clusterfile.Pending{}, time.Now()
-	c.ownAddresses = len(config.Addresses) != len(config.Members)
+	c.fixedAddresses = len(config.Addresses) != len(config.Members)
 	for i, fingerprint := range config.Members {
 		m := api.Endpoint{Fingerprint: fingerprint}
-		if !c.ownAddresses {
+		if !c.fixedAddresses {
 			m.Address = config.Addresses[i]
 		}
 		known.Cluster.Members = append(known.Cluster.Members, m)
@@ -37,7 +37,7 @@ func (c *Client) startMembers(config Config) error {
 			return err
 		}
 		if file.Cluster.Version() == known.Cluster.Version() { // otherwise another program has just refreshed it
-			c.ownAddresses = !slices.Equal(config.Addresses, file.Addresses())
+			c.fixedAddresses = !slices.Equal(config.Addresses, file.Addresses())
 		}
 		pending, _ = clusterfile.ReadPending(c.file, file.Cluster) // saveFile reports a failure
 		known = Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed}

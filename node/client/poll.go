@@ -64,7 +64,7 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 		}
 		if o.err != nil {
 			tries[o.of] = withAddress(said.address, o.err)
-			if refusal := (*api.Error)(nil); errors.As(o.err, &refusal) && (refused == nil || !another(refusal.Code)) {
+			if refusal := (*api.Error)(nil); errors.As(o.err, &refusal) && (refused == nil || !isRetryable(refusal.Code)) {
 				refused = refusal
 			}
 			continue
@@ -78,7 +78,7 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 			break
 		}
 		if r.atOnce && said.settled() {
-			defer time.AfterFunc(2*c.silence, cancel).Stop()
+			defer time.AfterFunc(2*c.probeDelay, cancel).Stop()
 		}
 	}
 	switch {
@@ -112,12 +112,12 @@ func (c *Client) voterOf(ctx context.Context, voters []api.Endpoint, address str
 	}
 	var said api.Successions
 	cluster, _ := hex.DecodeString(c.cluster) // without the ID, no signature is valid
-	_, body, err := c.try(ctx, address, &call{route: c.routes[api.ClusterSuccessions]}, nil, watcher{quiet: func() {}})
+	_, body, err := c.try(ctx, address, &call{route: c.routes[api.ClusterSuccessions]}, nil, requestHooks{probeLate: func() {}})
 	if err != nil || parseAnswer(body, &said) != nil {
 		return ""
 	}
 	for _, m := range voters {
-		if from, err := ParseFingerprint(m.Fingerprint); err == nil && leads(map[Fingerprint]bool{from: true}, cluster, said.Steps, shown) {
+		if from, err := ParseFingerprint(m.Fingerprint); err == nil && hasRotationChain(map[Fingerprint]bool{from: true}, cluster, said.Steps, shown) {
 			return m.Fingerprint
 		}
 	}

@@ -62,8 +62,8 @@ type outcome struct {
 
 func (c *Client) newRound(call *call, addresses []string, response any, again bool) *round {
 	r := &round{client: c, call: call, again: again, addresses: addresses, waiting: map[int]bool{}}
-	if call.uses() {
-		r.addresses, r.spread = c.spread.order(call.work, r.addresses)
+	if call.usesKey() {
+		r.addresses, r.spread = c.spread.order(call.latencyKey, r.addresses)
 		r.once = !again && len(r.addresses) > 1
 	}
 	r.read, _ = response.(func(io.Reader) error)
@@ -117,28 +117,28 @@ func (r *round) prepare(ctx context.Context, whenQuiet func()) func() {
 	quiet := sync.OnceFunc(func() { r.quiet <- i; whenQuiet() })
 	answered := func(time.Duration, error) {}
 	if r.spread {
-		answered = r.client.spread.ask(r.call.work, r.addresses[i])
+		answered = r.client.spread.ask(r.call.latencyKey, r.addresses[i])
 	}
 	return func() {
-		began, w := time.Now(), watcher{quiet: quiet, repeated: i > 0 || r.again, once: r.once}
-		if r.call.uses() && r.client.links == nil { // a further node would cost a key in ssh-agent a signature
-			w.notPassedOn = func() { r.client.spread.begin(r.call.work) }
+		began, w := time.Now(), requestHooks{probeLate: quiet, repeated: i > 0 || r.again, noRetry: r.once}
+		if r.call.usesKey() && r.client.links == nil { // a further node would cost a key in ssh-agent a signature
+			w.notForwarded = func() { r.client.spread.begin(r.call.latencyKey) }
 			delay := r.client.hedgeDelay(r.call)
 			late := time.AfterFunc(delay, quiet)
 			defer late.Stop()
-			w.expects = func(takes time.Duration) { late.Reset(max(delay, soon+2*takes)) }
+			w.gotEstimate = func(takes time.Duration) { late.Reset(max(delay, soon+2*takes)) }
 		}
 		if r.identify != nil || r.only != nil {
-			w.shown = new(Fingerprint)
+			w.serverKey = new(Fingerprint)
 		}
 		answer, body, err := r.client.try(ctx, r.addresses[i], r.call, r.read, w)
 		if r.only != nil && (err == nil || errors.As(err, new(*api.Error))) {
-			err = cmp.Or(r.checkServer(*w.shown), err)
+			err = cmp.Or(r.checkServer(*w.serverKey), err)
 		}
 		o := outcome{of: i, answer: answer, body: body, err: err, took: time.Since(began)}
 		answered(o.took, err)
 		if r.identify != nil && err == nil {
-			o.server, o.voter = *w.shown, r.identify(ctx, r.addresses[i], *w.shown)
+			o.server, o.voter = *w.serverKey, r.identify(ctx, r.addresses[i], *w.serverKey)
 		}
 		r.ended <- o
 	}
@@ -150,7 +150,7 @@ func (r *round) prepare(ctx context.Context, whenQuiet func()) func() {
 func (c *Client) hedgeDelay(call *call) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return min(max(soon, 2*c.slowest[call.work], 2*c.usual[call.route.Name]), longest)
+	return min(max(soon, 2*c.peakLatency[call.latencyKey], 2*c.meanLatency[call.route.Name]), longest)
 }
 
 // mayTakeLong reports whether a call may take a node so long that the client should know. That is not
@@ -158,23 +158,23 @@ func (c *Client) hedgeDelay(call *call) time.Duration {
 func (c *Client) mayTakeLong(call *call) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	usual := c.usual[call.route.Name]
-	return usual == 0 || usual > soonAnswered || c.slowest[call.work] > 0
+	usual := c.meanLatency[call.route.Name]
+	return usual == 0 || usual > fastRequestTime || c.peakLatency[call.latencyKey] > 0
 }
 
 // took records how long an answer took. Later answers gradually replace it.
 func (c *Client) took(call *call, took time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.usual[call.route.Name] += (took - c.usual[call.route.Name]) / 8
-	before := c.slowest[call.work]
+	c.meanLatency[call.route.Name] += (took - c.meanLatency[call.route.Name]) / 8
+	before := c.peakLatency[call.latencyKey]
 	if now := max(took, before-(before-took)/8); now > soon/2 {
-		if len(c.slowest) == maxSlowest {
-			clear(c.slowest)
+		if len(c.peakLatency) == maxSlowest {
+			clear(c.peakLatency)
 		}
-		c.slowest[call.work] = now
+		c.peakLatency[call.latencyKey] = now
 	} else {
-		delete(c.slowest, call.work)
+		delete(c.peakLatency, call.latencyKey)
 	}
 }
 
@@ -183,7 +183,7 @@ func (c *Client) took(call *call, took time.Duration) {
 func (c *Client) seeksMajority() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return len(c.addresses) > 1 && time.Since(c.noMajority) > 2*c.aliveTimeout
+	return len(c.addresses) > 1 && time.Since(c.noMajorityAt) > 2*c.probeTimeout
 }
 
 // foundNoMajority records that the answer of this address was the best there was.
@@ -191,5 +191,5 @@ func (c *Client) foundNoMajority(address string) {
 	c.Prefer(address)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.noMajority = time.Now()
+	c.noMajorityAt = time.Now()
 }

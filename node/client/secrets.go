@@ -46,14 +46,14 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 	}
 	req.ContentLength = int64(len(body))
 	req.Header.Set("Content-Type", api.TypeSecrets)
-	answer, content, err := c.send(req, call, nil, watcher{quiet: func() {}})
+	answer, content, err := c.send(req, call, nil, requestHooks{probeLate: func() {}})
 	if err == nil {
 		err = call.parse(content, response)
 	}
 	var said *api.Error
 	switch {
 	case err == nil || errors.As(err, &said):
-	case call.doubtful.Load():
+	case call.outcomeUnknown.Load():
 		err = fmt.Errorf("client: it is unknown whether the node accepted the secrets: %w", err)
 	default:
 		err = &UnreachableError{Tries: []error{err}}

@@ -20,7 +20,7 @@ const tryAgain = 750 * time.Millisecond
 // first.
 type spread struct {
 	mu    sync.Mutex
-	works map[string]*work // by call.work; only those that are or were spread
+	works map[string]*work // by call.latencyKey; only those that are or were spread
 }
 
 type work struct {

@@ -25,7 +25,7 @@ import (
 // try sends a call to one address. It returns the body of the answer, unless read takes it.
 // It tells w about the progress. If the connection ends early, try repeats a call that changes
 // nothing, and a change that was not sent yet. If it was dead, try repeats every call.
-func (c *Client) try(ctx context.Context, address string, call *call, read func(io.Reader) error, w watcher) (Answer, []byte, error) {
+func (c *Client) try(ctx context.Context, address string, call *call, read func(io.Reader) error, w requestHooks) (Answer, []byte, error) {
 	if read == nil {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.timeout)
@@ -37,7 +37,7 @@ func (c *Client) try(ctx context.Context, address string, call *call, read func(
 		if dead {
 			c.closeIdle() // what has forgotten one has forgotten all
 		}
-		if pause > lastPause || read != nil || w.once || !endedEarly(err) || call.route.Changes && call.doubtful.Load() && !dead {
+		if pause > lastPause || read != nil || w.noRetry || !endedEarly(err) || call.route.Changes && call.outcomeUnknown.Load() && !dead {
 			return answer, body, err
 		}
 		w.repeated = true
@@ -66,7 +66,7 @@ func endedEarly(err error) bool {
 	return err != nil && strings.HasSuffix(err.Error(), "server closed idle connection") // net/http exports no error for it
 }
 
-func (c *Client) tryOnce(ctx context.Context, address string, call *call, read func(io.Reader) error, w watcher) (Answer, []byte, error) {
+func (c *Client) tryOnce(ctx context.Context, address string, call *call, read func(io.Reader) error, w requestHooks) (Answer, []byte, error) {
 	req, err := http.NewRequestWithContext(ctx, call.route.Method, c.url(address, call), bytes.NewReader(call.body))
 	if err != nil {
 		return Answer{}, nil, err
@@ -91,16 +91,16 @@ func (c *Client) url(address string, call *call) string {
 // userAgent lets nodes distinguish this client from those of release 0.5.0 and earlier, which send Go's default.
 const userAgent = "keycustodian/0.6"
 
-func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error, w watcher) (Answer, []byte, error) {
+func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error, w requestHooks) (Answer, []byte, error) {
 	req.Header.Set("User-Agent", userAgent)
 	if call.id != "" {
 		req.Header.Set(api.HeaderRequest, call.id)
 	}
 	call.approval.setHeaders(req.Header)
-	if call.uses() && c.mayTakeLong(call) {
+	if call.usesKey() && c.mayTakeLong(call) {
 		req.Header.Set(api.HeaderInterim, "1")
 	}
-	if call.uses() && w.repeated {
+	if call.usesKey() && w.repeated {
 		req.Header.Set(api.HeaderRepeated, "1")
 	}
 	if call.route.Name == api.ClusterBackup && req.Context().Value(willConfirmKey{}) != nil {
@@ -111,16 +111,16 @@ func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	answer, body, err := c.exchange(req, call, read, w)
 	var said *api.Error
 	if err != nil && connected && (!errors.As(err, &said) || said.Code == api.CodeTimeout) {
-		call.doubtful.Store(true)
+		call.outcomeUnknown.Store(true)
 	}
 	return answer, body, err
 }
 
-func (c *Client) byTransport(ctx context.Context, req *http.Request, w watcher) (*http.Response, error) {
+func (c *Client) byTransport(ctx context.Context, req *http.Request, w requestHooks) (*http.Response, error) {
 	answer, err := c.http.Do(req.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GotConn: func(httptrace.GotConnInfo) { w.connected() },
 		Got1xxResponse: func(_ int, head textproto.MIMEHeader) error {
-			w.interim(http.Header(head))
+			w.handleInterim(http.Header(head))
 			return nil
 		},
 	})))
@@ -131,38 +131,38 @@ func (c *Client) byTransport(ctx context.Context, req *http.Request, w watcher) 
 }
 
 func readBody(answer *http.Response) ([]byte, error) {
-	body, err := io.ReadAll(io.LimitReader(answer.Body, maxAnswer+1))
-	if err == nil && len(body) > maxAnswer {
-		err = fmt.Errorf("client: answer is longer than %d bytes", maxAnswer)
+	body, err := io.ReadAll(io.LimitReader(answer.Body, maxResponseBytes+1))
+	if err == nil && len(body) > maxResponseBytes {
+		err = fmt.Errorf("client: answer is longer than %d bytes", maxResponseBytes)
 	}
 	return body, err
 }
 
-func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) error, w watcher) (Answer, []byte, error) {
-	ctx, done := c.whileAlive(req, w.quiet)
+func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) error, w requestHooks) (Answer, []byte, error) {
+	ctx, done := c.whileAlive(req, w.probeLate)
 	defer done()
 	var answer *http.Response
 	var body []byte
 	var err error
-	if ctx.Err() == nil && c.direct.dial != nil && call.uses() && read == nil && len(call.body) <= maxDirectBody {
+	if ctx.Err() == nil && c.direct.dial != nil && call.usesKey() && read == nil && len(call.body) <= maxDirectBody {
 		answer, body, err = c.direct.do(ctx, req, w)
 	}
 	if answer == nil && err == nil {
 		answer, err = c.byTransport(ctx, req, w)
 	}
 	if err != nil {
-		if silent, ok := context.Cause(ctx).(*silentError); ok {
+		if silent, ok := context.Cause(ctx).(*unresponsiveError); ok {
 			err = silent
 		}
 		return Answer{}, nil, err
 	}
 	defer answer.Body.Close()
 	a := Answer{Node: answer.Header.Get(api.HeaderNode), StateAge: -1}
-	if w.shown != nil && answer.TLS != nil {
-		*w.shown = sha256.Sum256(answer.TLS.PeerCertificates[0].RawSubjectPublicKeyInfo)
+	if w.serverKey != nil && answer.TLS != nil {
+		*w.serverKey = sha256.Sum256(answer.TLS.PeerCertificates[0].RawSubjectPublicKeyInfo)
 	}
-	if answer.Header.Get(api.HeaderNotPassedOn) != "" && w.notPassedOn != nil {
-		w.notPassedOn()
+	if answer.Header.Get(api.HeaderNotPassedOn) != "" && w.notForwarded != nil {
+		w.notForwarded()
 	}
 	if seconds, err := strconv.ParseFloat(answer.Header.Get(api.HeaderStateAge), 64); err == nil && seconds >= 0 && seconds < 1e9 {
 		a.StateAge = time.Duration(seconds * float64(time.Second))
@@ -187,7 +187,7 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 func (c *call) parse(body []byte, response any) error {
 	err := parseAnswer(body, response)
 	if err != nil {
-		c.doubtful.Store(true)
+		c.outcomeUnknown.Store(true)
 	}
 	return err
 }

@@ -72,8 +72,8 @@ func (c *ClientChange) Explain() review.Step {
 
 // HasAuthOrExpiry reports whether the step needs [fsm.ClientAuthSince].
 func (c *ClientChange) HasAuthOrExpiry() bool {
-	hasEnd := func(r *Permissions) bool { return r != nil && r.EndsAt != nil }
-	return c.Auth != api.AuthKey || hasEnd(c.Before) || hasEnd(c.After)
+	hasExpiry := func(r *Permissions) bool { return r != nil && r.EndsAt != nil }
+	return c.Auth != api.AuthKey || hasExpiry(c.Before) || hasExpiry(c.After)
 }
 
 // Validate refuses terms that are not those of one request.
@@ -203,10 +203,10 @@ func (r *Permissions) sameAccess(other *Permissions) bool {
 }
 
 func (r *Permissions) SameExpiry(other *Permissions) bool {
-	return !r.outlasts(other) && !other.outlasts(r)
+	return !r.expiresAfter(other) && !other.expiresAfter(r)
 }
 
-func (r *Permissions) outlasts(other *Permissions) bool {
+func (r *Permissions) expiresAfter(other *Permissions) bool {
 	return other.EndsAt != nil && (r.EndsAt == nil || r.EndsAt.After(*other.EndsAt))
 }
 
@@ -216,7 +216,7 @@ func (r *Permissions) CoversKey(name string) bool {
 
 // Exceeds reports whether r has a verb or a key that other lacks, ends later, or changes the login.
 func (r *Permissions) Exceeds(other *Permissions) bool {
-	return wire.VerbSet(r.Verbs)&^wire.VerbSet(other.Verbs) != 0 || r.outlasts(other) || r.Login != nil ||
+	return wire.VerbSet(r.Verbs)&^wire.VerbSet(other.Verbs) != 0 || r.expiresAfter(other) || r.Login != nil ||
 		slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return !other.CoversKey(prefix) })
 }
 
@@ -237,7 +237,7 @@ func (r *Permissions) RestrictedBy(next *Permissions) *Permissions {
 		return r
 	}
 	kept.EndsAt = r.EndsAt
-	if r.outlasts(next) {
+	if r.expiresAfter(next) {
 		kept.EndsAt = next.EndsAt
 	}
 	for _, l := range next.Limits {

@@ -68,7 +68,7 @@ func (s *Provision) CheckFeasible(st api.Status, step *Step) error {
 }
 
 func (s *Drop) CheckFeasible(st api.Status, step *Step) error {
-	if now := st.DKEK.Rekey; now != nil && now.FormerKCV != s.Former && st.DKEK.KCV != s.Former {
+	if rekey := st.DKEK.Rekey; rekey != nil && rekey.FormerKCV != s.Former && st.DKEK.KCV != s.Former {
 		return errors.New("a later rekey has begun outside the plan")
 	}
 	for _, m := range step.Plan.Doc.Members {

@@ -93,14 +93,14 @@ type ShareTerms struct {
 	Threshold int      `json:"threshold"`
 }
 
-func (s ShareTerms) facts(step *Step, what string) (Facts, error) {
+func (s ShareTerms) facts(step *Step, action string) (Facts, error) {
 	members, err := step.Plan.StayingMembers(s.Holders...)
 	if n := len(s.Holders); err != nil || s.Threshold <= n/2 || s.Threshold > n {
 		return Facts{}, cmp.Or(err, fmt.Errorf("the threshold %d is no majority of %d holders", s.Threshold, n))
 	}
 	holders := MemberEndpoints(members)
 	facts := Facts{
-		Text:     fmt.Sprintf("%s: any %d of %s", what, s.Threshold, describe.MemberNames(holders)),
+		Text:     fmt.Sprintf("%s: any %d of %s", action, s.Threshold, describe.MemberNames(holders)),
 		SeesDKEK: exposedHosts(members), Ceremony: fsm.CeremonyReshare, Fields: []string{"Plan"}, reshares: true,
 	}
 	for _, m := range step.Plan.Doc.Members {
@@ -114,12 +114,12 @@ func (s ShareTerms) facts(step *Step, what string) (Facts, error) {
 	return facts, nil
 }
 
-func (s ShareTerms) MatchesSharing(now api.DKEK) bool {
+func (s ShareTerms) MatchesSharing(current api.DKEK) bool {
 	var holders []string
-	for _, h := range now.Holders {
+	for _, h := range current.Holders {
 		holders = append(holders, h.Node)
 	}
-	return now.Threshold == s.Threshold && wire.SameSet(holders, s.Holders)
+	return current.Threshold == s.Threshold && wire.SameSet(holders, s.Holders)
 }
 
 // Reshare deals new shares of the DKEK in force.

@@ -35,18 +35,18 @@ func Parse(content []byte) (*Plan, error) {
 	if err := p.Sets[0].Validate(); err != nil {
 		return nil, session.Invalidf("the operators of the plan: %w", err)
 	}
-	return p, p.readSteps()
+	return p, p.decodeSteps()
 }
 
-// readSteps decodes and describes the steps of the document.
-func (p *Plan) readSteps() error {
+// decodeSteps decodes and describes the steps of the document.
+func (p *Plan) decodeSteps() error {
 	for i, encoded := range p.Doc.Steps {
-		row, ok := stepKinds[encoded.Kind]
+		prototype, ok := stepKinds[encoded.Kind]
 		if !ok {
 			return session.Invalidf("step %d has the unknown kind %.40q: it may be from a newer release",
 				i+1, encoded.Kind)
 		}
-		s := reflect.New(reflect.TypeOf(row).Elem()).Interface().(Terms)
+		s := reflect.New(reflect.TypeOf(prototype).Elem()).Interface().(Terms)
 		if err := plandoc.DecodeCanonical(encoded.Terms, s); err != nil {
 			return session.Invalidf("step %d (%s): %w", i+1, encoded.Kind, err)
 		}
@@ -58,23 +58,23 @@ func (p *Plan) readSteps() error {
 
 // describeSteps derives the facts of each step from its terms and from the steps before it.
 func (p *Plan) describeSteps() (err error) {
-	before := &Step{}
+	previous := &Step{}
 	for i, step := range p.Steps {
 		step.Operators = p.Sets[len(p.Sets)-1]
-		step.AfterNewDKEK = before.AfterNewDKEK || before.NewDKEK
-		step.AfterNewSharing = before.AfterNewSharing || before.reshares || step.AfterNewDKEK
+		step.AfterNewDKEK = previous.AfterNewDKEK || previous.NewDKEK
+		step.AfterNewSharing = previous.AfterNewSharing || previous.reshares || step.AfterNewDKEK
 		if step.Facts, err = step.Describe(step); err != nil {
 			return session.Invalidf("step %d (%s): %w", i+1, p.Doc.Steps[i].Kind, err)
 		}
-		if step.Group != "" && step.Group == before.Group {
-			step.GroupStart = before.GroupStart
+		if step.Group != "" && step.Group == previous.Group {
+			step.GroupStart = previous.GroupStart
 		}
 		if s, ok := step.Terms.(governingStep); ok {
 			next := s.OperatorsAfter(step.Operators)
 			next.Number = step.Operators.Number + 1
 			p.Sets = append(p.Sets, next)
 		}
-		before = step
+		previous = step
 	}
 	return nil
 }

@@ -50,8 +50,8 @@ var stepKinds = map[string]Terms{
 // EmptyTerms returns new, empty terms of every kind of step, by the name of the kind.
 func EmptyTerms() map[string]Terms {
 	all := map[string]Terms{}
-	for kind, row := range stepKinds {
-		all[kind] = reflect.New(reflect.TypeOf(row).Elem()).Interface().(Terms)
+	for kind, prototype := range stepKinds {
+		all[kind] = reflect.New(reflect.TypeOf(prototype).Elem()).Interface().(Terms)
 	}
 	return all
 }
@@ -62,7 +62,7 @@ type Terms interface {
 	// plan are decoded by then, and the earlier ones have their facts.
 	Describe(step *Step) (Facts, error)
 	// project states what the step does to the protections. All kinds have it in protections.go.
-	project(p projecting)
+	project(p stepProjection)
 }
 
 // governingStep changes the operators or the policy.
@@ -125,8 +125,8 @@ func (step *Step) String() string {
 }
 
 func EncodeStep(s Terms) (plandoc.Step, error) {
-	for kind, row := range stepKinds {
-		if reflect.TypeOf(row) == reflect.TypeOf(s) {
+	for kind, prototype := range stepKinds {
+		if reflect.TypeOf(prototype) == reflect.TypeOf(s) {
 			terms, err := json.Marshal(s)
 			return plandoc.Step{Kind: kind, Terms: terms}, err
 		}
