@@ -12,17 +12,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// This file detects unresponsive nodes. While a request waits for its response, the client sends liveness
+// probes to the node. Without them, a slow operation would look like a stopped process or a lost machine.
+// HTTP/2 has pings for this purpose, but it raises a node's cost per signature by half. Requests therefore
+// normally use HTTP/1.1, and probes use a separate connection.
+
 const (
 	dialTimeout = 5 * time.Second
-	// probeDelay is how long a request waits for its answer before its node is asked for a sign
-	// of life. A node that is not busy gives one within the same time.
+	// probeDelay is how long a request waits for its response before the client probes the node. A node
+	// that is not busy responds to the probe within the same time.
 	probeDelay = time.Second
-	// probeTimeout is how long a sign of life may take, and the pause before the next one is
-	// asked for. It is also how long a connection may go without an acknowledgement.
+	// probeTimeout is how long a node has to respond to a probe, and the pause after a successful one. It is
+	// also how long a connection may go without a TCP acknowledgement.
 	probeTimeout = 5 * time.Second
 )
 
-// unresponsiveError means that a node gave no sign of life, though it may accept connections.
+// unresponsiveError means that a node did not respond to liveness probes, although it may accept connections.
 type unresponsiveError struct {
 	timeout time.Duration
 	cause   error
@@ -33,23 +38,23 @@ func (e *unresponsiveError) Error() string {
 }
 func (e *unresponsiveError) Unwrap() error { return e.cause }
 
-// requestHooks is called about the progress of a request before there is an answer.
+// requestHooks holds the progress callbacks and the options for sending a request to one address.
 type requestHooks struct {
-	connected func() // from then on the request may reach the node
-	probeLate func() // the node gave no sign of life soon
-	// expects, if set, gets the time until the answer when the node says that it will take long.
+	connected func() // called when there is a connection, after which the request may reach the node
+	probeLate func() // called when the node has not responded to a probe within probeDelay
+	// gotEstimate, if set, is called when the node announces how long its response will take.
 	gotEstimate func(time.Duration)
-	// notForwarded, if set, is called if the answer has api.HeaderNotPassedOn.
+	// notForwarded, if set, is called if the response has api.HeaderNotPassedOn.
 	notForwarded func()
-	// shown, if set, gets the fingerprint of the server that answers.
+	// serverKey, if set, receives the fingerprint of the server that responds.
 	serverKey *Fingerprint
-	// repeated says that the request was sent before.
+	// repeated is set if the request has been tried before, at this or another address.
 	repeated bool
-	// noRetry says that it is not sent to this address again.
+	// noRetry prevents a retry at this address if the connection breaks.
 	noRetry bool
 }
 
-// handleInterim takes the header of an answer with a status below 200.
+// handleInterim passes the time estimate of a 1xx response to gotEstimate. It ignores implausible values.
 func (w requestHooks) handleInterim(head http.Header) {
 	seconds, err := strconv.ParseFloat(head.Get(api.HeaderExpected), 64)
 	if err == nil && w.gotEstimate != nil && seconds > 0 && seconds < 1e6 {
@@ -57,10 +62,9 @@ func (w requestHooks) handleInterim(head http.Header) {
 	}
 }
 
-// whileAlive returns a context that lasts while a request's node gives signs of life. Without them, an
-// answer that takes long could not be told from a stopped process or a machine that went
-// away. HTTP/2 has pings for that, but makes a signature half as expensive again for a node.
-// So requests go over HTTP/1.1, and signs of life over a connection of their own.
+// whileAlive returns a context for req that is cancelled, with an unresponsiveError as its cause, if the node
+// stops responding to probes. It calls probeLate each time a probe takes longer than c.probeDelay. The caller
+// must call the returned function to stop the probes.
 func (c *Client) whileAlive(req *http.Request, probeLate func()) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(req.Context())
 	watch := time.AfterFunc(c.probeDelay, func() {
@@ -83,15 +87,15 @@ func (c *Client) whileAlive(req *http.Request, probeLate func()) (context.Contex
 	}
 }
 
-// awaitAlive waits for a sign of life from a request's node. It asks again after an error, which
-// may only mean that the node has as many connections as it accepts.
+// awaitAlive waits up to c.probeTimeout for the node of req to respond to a probe. It retries after an error,
+// which may only mean that the node has reached its connection limit.
 func (c *Client) awaitAlive(ctx context.Context, req *http.Request) error {
 	ctx, cancel := context.WithTimeout(ctx, c.probeTimeout)
 	defer cancel()
 	var lastErr error
 	for ctx.Err() == nil {
-		// There is one question at a time, and its answer serves all requests that wait for
-		// the node. So it must not end with the request that started it.
+		// All requests that wait for the node share one probe, so the probe must not be cancelled together
+		// with the request that started it.
 		results := c.probeGroup.DoChan(req.URL.Host, func() (any, error) {
 			return nil, c.sendProbe(context.WithoutCancel(ctx), req)
 		})
@@ -106,8 +110,8 @@ func (c *Client) awaitAlive(ctx context.Context, req *http.Request) error {
 	return cmp.Or(lastErr, ctx.Err())
 }
 
-// sendProbe asks a request's node once whether its process runs. After an error it returns
-// only when the next question is due.
+// sendProbe sends one liveness probe to the node of req. Any HTTP status counts as success. A probe that gets no
+// response takes at least c.probeDelay, which paces the retries.
 func (c *Client) sendProbe(ctx context.Context, req *http.Request) error {
 	ctx, cancel := context.WithTimeout(ctx, c.probeTimeout)
 	defer cancel()

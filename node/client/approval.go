@@ -14,40 +14,40 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Approval says how approvals are asked for, if the rule of a key demands them. With the zero value
-// such a request opens a ceremony without a reason, and fails with [api.CodeUnapproved] until that
-// is approved.
+// Approval configures requests for a key whose approval rule requires people to approve each operation. Such a
+// request opens a ceremony, in which the cluster collects the approvals. With the zero value, the ceremony has no
+// reason, and the request fails with [api.CodeUnapproved] until the ceremony is approved.
 type Approval struct {
 	// Reason is shown to the approvers.
 	Reason string
-	// Expires is how long the approvals can be given and used, a minute to 24 hours. 0 is an hour.
+	// Expires is how long the approvals can be given and used, from a minute to 24 hours. Zero means an hour.
 	Expires time.Duration
 	// Wait makes a request wait until it is approved or denied, its ceremony expires, or its context
-	// ends. It goes on waiting while nodes restart or have no quorum.
+	// is done. The wait continues while nodes restart or have no quorum.
 	Wait bool
 	// Progress, if set, is called when a request begins to wait, and after each further approval.
 	Progress func(api.Pending)
-	// Attach says which messages of [Key.MessageSigner], and of Ed25519, the approvers can read. The zero
-	// value attaches certificates and the other kinds of [api.AttachKnown].
+	// Attach selects the messages that the approvers can read, among those signed with [Key.MessageSigner] or
+	// with Ed25519. The zero value attaches certificates and the other kinds listed at [api.AttachKnown].
 	Attach api.Attach
 }
 
 type approvalKey struct{}
 
-// WithApproval returns a context under which requests ask for approvals in this way, instead of
-// that of Config.Approval. With [Key.WithContext] it makes a crypto.Signer that waits:
+// WithApproval returns a context that overrides Config.Approval for the requests that use it. Combine it with
+// [Key.WithContext] to get a crypto.Signer that waits for approvals:
 //
 //	signer := key.WithContext(client.WithApproval(ctx, client.Approval{Reason: "release 1.4", Wait: true}))
 func WithApproval(ctx context.Context, approval Approval) context.Context {
 	return context.WithValue(ctx, approvalKey{}, &approval)
 }
 
-// ApprovalFor returns how requests under ctx ask for approvals: as [WithApproval] has set, else as Config.Approval.
+// ApprovalFor returns the Approval for requests that use ctx: the one set by [WithApproval], or else Config.Approval.
 func (c *Client) ApprovalFor(ctx context.Context) Approval {
 	return *cmp.Or(contextApproval(ctx), &c.approval)
 }
 
-// contextApproval returns the Approval of WithApproval, or nil.
+// contextApproval returns the Approval that WithApproval has stored in ctx, or nil.
 func contextApproval(ctx context.Context) *Approval {
 	approval, _ := ctx.Value(approvalKey{}).(*Approval)
 	return approval
@@ -68,9 +68,10 @@ func (a *Approval) setHeaders(h http.Header) {
 // approvalPollInterval is the pause before a request that waits for approvals is sent again.
 const approvalPollInterval = time.Second
 
-// runUntilApproved is ask, which it repeats while the call waits for approvals.
+// runUntilApproved sends a call with runRound. If approvals are missing and call.approval.Wait is set, it repeats
+// the call until the call succeeds or fails permanently, the ceremony is about to expire, or ctx is done.
 func (c *Client) runUntilApproved(ctx context.Context, call *call, request, response any) (Answer, error) {
-	var last api.Pending
+	var last api.Pending // zero until the wait starts
 	var expiry time.Time
 	resumeTimeouts := func() {}
 	defer func() { resumeTimeouts() }()
@@ -79,6 +80,7 @@ func (c *Client) runUntilApproved(ctx context.Context, call *call, request, resp
 		if err == nil {
 			return answer, nil
 		}
+
 		var apiErr *api.Error
 		refused := errors.As(err, &apiErr)
 		if mayAttach && refused && apiErr.Pending != nil && apiErr.Pending.WantsMessage {
@@ -93,21 +95,27 @@ func (c *Client) runUntilApproved(ctx context.Context, call *call, request, resp
 			}
 			pending := *apiErr.Pending
 			expiry = time.Now().Add(time.Duration(pending.SecondsLeft) * time.Second)
-			if call.approval.Progress != nil && ctx.Err() == nil && (pending.Ceremony != last.Ceremony || pending.Approvals != last.Approvals) {
+			if call.approval.Progress != nil && ctx.Err() == nil &&
+				(pending.Ceremony != last.Ceremony || pending.Approvals != last.Approvals) {
 				call.approval.Progress(pending)
 			}
 			last = pending
 		case last.Ceremony == "", refused && !isRetryable(apiErr.Code) && apiErr.Code != api.CodeTimeout:
+			// Transient errors are tolerated only once the wait has started.
 			return answer, err
 		}
-		if ctx.Err() == nil && time.Until(expiry) < 2*approvalPollInterval { // a request after the expiry would open another ceremony
+
+		// Give up shortly before the expiry, because a request after it would open another ceremony.
+		if ctx.Err() == nil && time.Until(expiry) < 2*approvalPollInterval {
 			return answer, &api.Error{Code: api.CodeExpired, Hint: "ask again, with more time if the approvers need it",
-				Message: fmt.Sprintf("ceremony %s expires with %d of %d approvals", last.Ceremony, last.Approvals, last.Needed)}
+				Message: fmt.Sprintf("ceremony %s expires with %d of %d approvals",
+					last.Ceremony, last.Approvals, last.Needed)}
 		}
 		select {
 		case <-time.After(approvalPollInterval):
 		case <-ctx.Done():
-			return answer, fmt.Errorf("client: %s: ceremony %s still waits for approvals: %w", call.route.Name, last.Ceremony, ctx.Err())
+			return answer, fmt.Errorf("client: %s: ceremony %s still waits for approvals: %w",
+				call.route.Name, last.Ceremony, ctx.Err())
 		}
 	}
 }

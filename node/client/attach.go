@@ -12,8 +12,8 @@ import (
 )
 
 // MessageSigner returns the key as a signer that hashes messages itself, and otherwise signs as [Key.Sign] does.
-// If approvals are missing, the approvers get the message as [Approval] says. So they see what
-// x509.CreateCertificate and x509.CreateRevocationList are about to issue.
+// If approvals are missing, the signer sends the message to the approvers, provided that [Approval].Attach permits it.
+// They can then see what x509.CreateCertificate or x509.CreateRevocationList is about to issue.
 //
 // Key has no SignMessage of its own: x509 and tls would prefer it to the Sign of a type that embeds a Key.
 func (k *Key) MessageSigner() crypto.MessageSigner { return messageSigner{k} }
@@ -31,9 +31,9 @@ func (k messageSigner) SignMessage(_ io.Reader, message []byte, opts crypto.Sign
 	return k.WithContext(tobesigned.WithMessage(k.ctx, message)).Sign(nil, digest, opts)
 }
 
-// attachMessage sends a request to sign once more, with the bytes that a node has asked for. It returns false if
-// there are none to give. The answer does not matter: a node of an earlier version refuses the field, and
-// the request works without it.
+// attachMessage resends a signing request together with the unhashed message, which a node has requested for the
+// approvers. It returns false if there is no message that it may attach. The response is ignored, because a node of an
+// earlier release rejects the field, and the request works without it.
 func (c *Client) attachMessage(ctx context.Context, first *call, request any) bool {
 	q, ok := request.(api.SignRequest)
 	if pointer, isPointer := request.(*api.SignRequest); isPointer {
@@ -43,12 +43,15 @@ func (c *Client) attachMessage(ctx context.Context, first *call, request any) bo
 	if !ok || err != nil || len(q.Inputs) != 1 || q.Message != nil {
 		return false
 	}
+
+	// Without a hash function, the input is the message itself.
 	if q.Message = q.Inputs[0]; hash != 0 {
 		q.Message = tobesigned.FromContext(ctx)
 	}
 	if !first.approval.Attach.Permits(q.Message) || !bytes.Equal(tobesigned.SignerInput(hash, q.Message), q.Inputs[0]) {
 		return false
 	}
+
 	withMessage, err := newCall(ctx, first.route, q)
 	if err != nil {
 		return false

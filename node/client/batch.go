@@ -12,17 +12,17 @@ import (
 )
 
 const (
-	// batchThreshold is how many signatures of one kind must be under way before further calls are
-	// gathered. Two callers gain nothing from it. With more callers, one batch at a time is
-	// cheaper than two small ones. See BenchmarkCompare/batch.
+	// batchThreshold is how many signatures of one kind must be in flight before further calls are batched.
+	// Two callers gain nothing from batching. With more callers, one batch at a time is cheaper than two
+	// small ones. See BenchmarkCompare/batch.
 	batchThreshold = 2
-	// maxBatchDelay is the longest time that a call waits to be joined with others.
+	// maxBatchDelay is how long a batch may wait to be sent. After that, its callers send separate requests.
 	maxBatchDelay = 10 * time.Millisecond
-	// maxBatchBytes is how many bytes of inputs one request may have. 1,000 digests fit, and the
+	// maxBatchBytes limits the total size of the inputs in a batch. 1,000 digests fit, and the
 	// body stays far below api.MaxBody.
 	maxBatchBytes = 64 << 10
-	// A node is fast if a request takes at most fastRequestTime, plus fastSignatureTime for each
-	// signature that was under way with it.
+	// A node counts as fast if a request takes at most fastRequestTime, plus fastSignatureTime for each
+	// signature that was in flight when the request was sent.
 	fastRequestTime   = 5 * time.Millisecond
 	fastSignatureTime = 500 * time.Microsecond
 )
@@ -30,7 +30,7 @@ const (
 // signKind is what calls must have in common to share a request.
 type signKind struct{ hash, scheme string }
 
-// batcherSet has the batchers of one key.
+// batcherSet holds the batchers of one key, which it creates on demand.
 type batcherSet struct {
 	mu    sync.Mutex
 	kinds map[signKind]*batcher
@@ -48,42 +48,42 @@ func (b *batcherSet) get(client *Client, key string, kind signKind) *batcher {
 	return b.kinds[kind]
 }
 
-// batcher joins calls of one kind while they come faster than requests are answered, as a
-// database makes them at its commits. Nearly all that a node spends on a call, apart from the
-// signature itself, is spent for each request and not for each signature.
+// batcher combines signing calls of one kind into one request while they arrive faster than the node
+// responds, like group commit in a database. Apart from the signature itself, nearly all of a node's cost
+// is per request and not per signature.
 type batcher struct {
 	client *Client
 	key    string
 	kind   signKind
 
 	mu       sync.Mutex
-	fast     bool     // whether the node was fast at its last answer
-	inFlight int      // number of signatures
-	waiting  []*batch // batches that are not sent yet; only the last one is not full
+	fast     bool     // set by a fast success and cleared by a slow request; batching requires it
+	inFlight int      // the number of signatures in outstanding requests
+	waiting  []*batch // unsent batches, oldest first; new inputs go into the last one
 }
 
-// batch has the calls that share one request.
+// batch holds the calls that share one request.
 type batch struct {
-	ctx    context.Context // ends when no caller waits any more
+	ctx    context.Context // cancelled when no caller is waiting any more
 	cancel context.CancelFunc
-	timer  *time.Timer
+	timer  *time.Timer // dissolves the batch after maxBatchDelay
 	done   chan struct{}
 
 	inputs   [][]byte // nil where the caller stopped waiting before the batch was sent
 	bytes    int
 	callers  int
 	sent     bool
-	inFlight int // how many signatures were under way when it was sent, with its own
+	inFlight int // the signatures in flight when the batch was sent, including its own
 
-	// The outcome; valid once ended is closed.
+	// The remaining fields hold the result. They are valid once done is closed.
 	signatures [][]byte // in the order of inputs
 	err        error
-	unbatched  bool // each caller sends a request of its own
+	unbatched  bool // each caller must send a separate request
 }
 
-// sign signs one input, by a request of its own or in a batch.
+// sign signs one input, either in a separate request or as part of a batch.
 func (b *batcher) sign(ctx context.Context, input []byte) ([]byte, error) {
-	if contextApproval(ctx) != nil { // a joint request could not give this caller's reason
+	if contextApproval(ctx) != nil { // a batch could not carry this caller's reason
 		return b.signAlone(ctx, input)
 	}
 	joined, i, inFlight := b.join(input)
@@ -93,6 +93,7 @@ func (b *batcher) sign(ctx context.Context, input []byte) ([]byte, error) {
 		b.finishRequest(1, inFlight, time.Since(began), err)
 		return signature, err
 	}
+
 	select {
 	case <-joined.done:
 	case <-ctx.Done():
@@ -128,10 +129,11 @@ func (b *batcher) requestSignatures(ctx context.Context, inputs [][]byte) ([][]b
 	return response.Signatures, nil
 }
 
-// join puts an input into a batch, as its i-th. It returns a nil batch where the input gets
-// a request of its own; among is then how many signatures are under way. An input that cannot
-// be a digest is always sent alone: a node would refuse it with the whole batch, and the rest
-// would be signed twice.
+// join adds an input to a batch, and returns the batch and the input's index in it. If the input must be sent
+// separately, join counts it as in flight, and returns a nil batch and the new count.
+//
+// A digest of the wrong length is never batched. It would make the node reject the whole batch, and the other
+// inputs would be signed twice.
 func (b *batcher) join(input []byte) (joined *batch, i, inFlight int) {
 	hash, _ := api.HashNamed(b.kind.hash)
 	b.mu.Lock()
@@ -139,20 +141,22 @@ func (b *batcher) join(input []byte) (joined *batch, i, inFlight int) {
 	if !b.fast || b.inFlight < batchThreshold || len(input) > maxBatchBytes || hash != 0 && len(input) != hash.Size() {
 		return nil, 0, b.addInFlightLocked(1)
 	}
+
 	last := len(b.waiting) - 1
 	if last < 0 || len(b.waiting[last].inputs) == api.MaxInputs || b.waiting[last].bytes+len(input) > maxBatchBytes {
 		b.waiting = append(b.waiting, b.newBatch())
 		last++
 	}
 	joined = b.waiting[last]
-	// A copy, because the caller may stop waiting and reuse the slice. It is never nil.
+	// Copy the input, because the caller may stop waiting and reuse the slice. The copy must not be nil,
+	// which marks a caller that has left.
 	joined.inputs = append(joined.inputs, append([]byte{}, input...))
 	joined.bytes += len(input)
 	joined.callers++
 	return joined, len(joined.inputs) - 1, 0
 }
 
-// addInFlightLocked counts the signatures of a new request, and returns how many are under way.
+// addInFlightLocked counts the signatures of a new request, and returns the total. The caller must hold b.mu.
 func (b *batcher) addInFlightLocked(signatures int) int {
 	b.inFlight += signatures
 	return b.inFlight
@@ -169,8 +173,8 @@ func (b *batcher) newBatch() *batch {
 	return joined
 }
 
-// dissolveLocked makes the callers of a batch send requests of their own, unless the batch was
-// sent.
+// dissolveLocked discards a waiting batch, so that its callers send separate requests. It does nothing if the
+// batch has already been sent or dissolved. The caller must hold b.mu.
 func (b *batcher) dissolveLocked(joined *batch) {
 	if i := slices.Index(b.waiting, joined); i >= 0 {
 		b.waiting = slices.Delete(b.waiting, i, i+1)
@@ -181,7 +185,7 @@ func (b *batcher) dissolveLocked(joined *batch) {
 	}
 }
 
-// leave takes a caller out of a batch. When the last caller leaves, the batch ends.
+// leave removes the caller of input i from a batch. When the last caller leaves, the batch is cancelled.
 func (b *batcher) leave(joined *batch, i int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -195,8 +199,9 @@ func (b *batcher) leave(joined *batch, i int) {
 	}
 }
 
-// finishRequest records how long a request for this many signatures took, with among under way. It
-// then sends what has gathered meanwhile.
+// finishRequest records the completion of a request for the given number of signatures. inFlight is the value
+// of b.inFlight when the request was sent. If the node is fast, finishRequest then sends waiting batches until
+// batchThreshold is reached. Otherwise it dissolves them.
 func (b *batcher) finishRequest(signatures, inFlight int, elapsed time.Duration, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -206,6 +211,7 @@ func (b *batcher) finishRequest(signatures, inFlight int, elapsed time.Duration,
 	} else if err == nil {
 		b.fast = true
 	}
+
 	for len(b.waiting) > 0 {
 		switch first := b.waiting[0]; {
 		case !b.fast:
@@ -222,22 +228,24 @@ func (b *batcher) finishRequest(signatures, inFlight int, elapsed time.Duration,
 	}
 }
 
-// send sends a batch. If the node refuses it, the reason may be a single input, so each
-// caller sends a request of its own.
+// send sends a batch and wakes its callers. If the node rejects the request itself, a single input may be the
+// cause, so each caller then retries separately.
 func (b *batcher) send(joined *batch) {
 	defer joined.cancel()
 	var inputs [][]byte
-	var positions []int
+	var positions []int // the index of each input in joined.inputs
 	for i, input := range joined.inputs {
 		if input != nil {
 			inputs, positions = append(inputs, input), append(positions, i)
 		}
 	}
+
 	began := time.Now()
 	approval := b.client.approval
-	approval.Wait = false // each caller waits for its own
+	approval.Wait = false // each caller waits for approvals in its separate retry
 	signatures, err := b.requestSignatures(WithApproval(joined.ctx, approval), inputs)
 	b.finishRequest(len(inputs), joined.inFlight, time.Since(began), err)
+
 	joined.signatures, joined.err = make([][]byte, len(joined.inputs)), err
 	for i, signature := range signatures {
 		joined.signatures[positions[i]] = signature

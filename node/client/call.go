@@ -19,22 +19,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxResponseBytes is the longest answer that is read, in bytes.
+// maxResponseBytes limits the size of a response body that the client reads into memory.
 const maxResponseBytes = 16 << 20
 
-// Answer says which node answered and how old its state is.
+// Answer is the metadata of a response, such as which node sent it and how stale that node's state may be.
 type Answer struct {
-	// Node is the ID of the node that answered.
+	// Node is the ID of the node that responded.
 	Node string
-	// StateAge is how long ago that node heard from a quorum; -1 if never.
+	// StateAge is the time since that node's last contact with a quorum, or -1 if there has been none.
 	StateAge time.Duration
-	// AuditPending is the response's field of that name: the change is made, but a required audit sink fails.
+	// AuditPending is copied from the response. It means that the change was applied, but that a required
+	// audit sink is failing.
 	AuditPending bool
-	// CeremonyState is the State of a response that is an [api.Ceremony], and else empty.
+	// CeremonyState is the State of a response that is an [api.Ceremony]. It is empty for other responses.
 	CeremonyState string
 }
 
-// UnreachableError means that no address answered.
+// UnreachableError means that no address returned a usable response.
 type UnreachableError struct {
 	// Tries has one error for each address, in the order tried.
 	Tries []error
@@ -50,8 +51,8 @@ func (e *UnreachableError) Error() string {
 
 func (e *UnreachableError) Unwrap() []error { return e.Tries }
 
-// OutcomeUnknownError means that a change may have been made, or may still be made. Send it
-// again with the same ID ([WithRequestID]): it is then made only once.
+// OutcomeUnknownError means that a change may have been applied, or may still be applied. Retry it with
+// the same request ID (see [WithRequestID]), so that it is applied only once.
 type OutcomeUnknownError struct {
 	// Request is the request ID, 32 hexadecimal digits.
 	Request string
@@ -66,48 +67,58 @@ func (e *OutcomeUnknownError) Unwrap() error { return e.Err }
 
 type requestIDKey struct{}
 
-// WithRequestID makes the next change under ctx carry this ID. To repeat a change after an
-// unknown outcome, perhaps after a restart, give it the same ID. Use each ID for one change
-// only. Without an ID, or with zeros, each change gets a new one.
+// WithRequestID returns a context that sets the request ID, or idempotency key, of a change. To retry a
+// change after an unknown outcome, even after a restart, pass the same ID. Use each ID, and therefore the
+// returned context, for one change only. If no ID is set, or it is all zeros, each change gets a random one.
 func WithRequestID(ctx context.Context, id [16]byte) context.Context {
 	return context.WithValue(ctx, requestIDKey{}, id)
 }
 
-// Do sends a request to the route of this name. request is a value of the type that the route
-// takes as its query or body, or nil. response points to the type of the answer, or to a
-// []byte where the answer is not JSON, or is nil. A response that is a func(io.Reader) error
-// reads an answer of any length, in any time. It is called at most once for each address, and
-// its error ends the try.
+// Do sends a request to the named route of package api. request is a value of the route's query or body
+// type, and may be nil if the route has no body. response is one of:
 //
-// Addresses are tried in turn until one answers with something other than sealed, no quorum, no cluster
-// or unavailable. A request that makes or uses a key also goes to the next node where a node
-// says that its device is in trouble or does not support it.
+//   - a pointer to the route's response type;
+//   - a *[]byte, for a response that is not JSON;
+//   - nil, to discard the response;
+//   - a func(io.Reader) error, to stream the response without a limit on its size or duration. The function
+//     is called at most once for each address, and an error from it fails that attempt.
 //
-// A use of a key changes nothing, so a slow node costs little: the next address is asked as
-// well after 150 ms without an answer. If such answers took long lately, for this key or for
-// most keys, the client waits twice that time instead, but at most five seconds. If the node
-// says that it will take longer, the client waits twice as long as the node says. The first
-// answer counts that does not report trouble of one node.
+// A request that needs approvals waits for them if [Approval].Wait is set.
 //
-// A use that is sent to several nodes counts once against the client's limits, as long as these
-// nodes reach each other. After a refusal with [api.CodeLimited] no further node is asked, and
-// the client does not wait for the limit: api.Error.RetryAfterSeconds says when to try again.
+// # Failover
 //
-// A node that has not answered is asked for a sign of life after a second, and then every
-// five seconds. If none comes within a second, other requests that change nothing are sent to
-// the next address too, unless response is a func(io.Reader) error. If none comes within five
-// seconds, the client gives up the node. If the node's host acknowledges nothing on a connection for
-// five seconds, as after a firewall has forgotten it, the request is sent again on a new one. On
-// other systems than Linux, the client notices that only of connections with nothing to send.
+// Do tries the addresses in turn. It moves on if a node cannot be reached, is sealed or unavailable, has no
+// quorum, or is in no cluster. A request that creates or uses a key also moves on if the node's device has
+// failed or does not support the request.
 //
-// If keys, clients, rules, tokens or ceremonies are looked up at a node without a majority, the
-// other addresses are asked too, for up to two seconds. Its answer counts only if none of them
-// has a majority.
+// If a node without a quorum responds to a lookup of keys, clients, rules, tokens or ceremonies, Do tries the
+// other addresses for up to two seconds. It returns the possibly stale response if it finds no node with a
+// quorum, and then omits this search for ten seconds.
 //
-// A request that needs approvals waits for them if its [Approval] says so.
+// # Slow nodes
 //
-// The error is an *[api.Error], an *[UnreachableError], an *[SSHAgentError], or that of ctx. Where a
-// change may have been made in spite of the error, an *[OutcomeUnknownError] wraps it.
+// A key operation, such as signing, changes no state, so Do hedges it: after 150 ms without a response, it
+// also sends the request to the next address. If recent responses were slow, for this key or for most keys,
+// the delay is twice their latency, but at most five seconds. If the node announces that it needs longer, the
+// delay is twice the announced time. Do returns the first response that does not report a failure of one node.
+//
+// An operation that is sent to several nodes counts once against the client's limits, as long as those nodes
+// can reach each other. After a rejection with [api.CodeLimited], Do tries no further node and does not wait
+// for the limit to reset. api.Error.RetryAfterSeconds specifies when to retry.
+//
+// If a node has not responded after a second, Do sends it a liveness probe, and repeats that every five
+// seconds. If a probe takes more than a second, any read-only request is also sent to the next address, unless
+// its response is streamed. If a probe takes more than five seconds, Do gives up on the node.
+//
+// If the node's host acknowledges nothing on a connection for five seconds, for example because a firewall has
+// dropped the connection, Do resends the request on a new one. On systems other than Linux, it detects this only
+// for connections that have nothing to send.
+//
+// # Errors
+//
+// Unless the arguments are invalid, the error is an *[api.Error], an *[UnreachableError] or an *[SSHAgentError],
+// or it wraps the error of ctx. If a change may have been applied despite the error, an *[OutcomeUnknownError]
+// wraps it.
 func (c *Client) Do(ctx context.Context, name string, request, response any) (Answer, error) {
 	return traced(ctx, name, response, func() (Answer, error) { return c.doUntraced(ctx, name, request, response) })
 }
@@ -132,30 +143,35 @@ func (c *Client) doUntraced(ctx context.Context, name string, request, response 
 	return answer, err
 }
 
-// runRound sends a call to one address after the other, until an answer counts. For again, see round.once.
+// runRound sends a call to one address after another until it has a final response. again is set for the second
+// round of a key operation, which runs if connections broke during the first and no node performed the operation.
 func (c *Client) runRound(ctx context.Context, call *call, response any, again bool) (Answer, error) {
 	roundCtx, cancel := context.WithCancel(ctx)
 	r := c.roundFor(ctx, call, response, again)
 	decide := sync.OnceValues(func() (Answer, error) { return r.decide(ctx, roundCtx, cancel, response) })
-	// A use saves a goroutine: the caller's own asks the first node. If that node is quiet, the goroutine of the timer
-	// goes on with the round, and cancels the request. Closing a connection of Config.Dial might hold the caller up.
+
+	// To save a goroutine, a key operation is sent to the first node on the caller's goroutine. If that node is slow,
+	// a timer's goroutine continues the round and finally cancels the first request. This is not done with
+	// Config.Dial, because closing one of its connections might block the caller.
 	if call.usesKey() && c.direct.dial != nil {
 		r.prepare(roundCtx, func() { decide() })()
 	}
 	return decide()
 }
 
-// decide takes the outcomes of a round until one counts. Its requests run under asking, which it then cancels.
+// decide receives the outcomes of a round until one is final. If none is, it returns the most useful one. ctx is the
+// caller's context. The requests run under roundCtx, which decide cancels when it returns.
 func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc, response any) (Answer, error) {
 	defer cancel()
 	c, call := r.client, r.call
-	var refused *api.Error
-	var stale *outcome      // the first answer to a look-up that no majority has confirmed
-	var nodeFailure outcome // the first answer that reports trouble of one node
+	var refused *api.Error  // a rejection after which another node may succeed
+	var stale *outcome      // the first response to a lookup that no quorum has confirmed
+	var nodeFailure outcome // the first failure of a node or its device, or a rejection due to a limit
 	tries := make([]error, len(r.addresses))
 	for o, ok := r.next(roundCtx); ok; o, ok = r.next(roundCtx) {
 		address, err := r.addresses[o.of], o.err
 		if err == nil && r.read == nil && r.only == nil && call.isLookup() && o.answer.StateAge != 0 && (stale != nil || c.seeksMajority()) {
+			// Hold the response as a fallback, and allow the other nodes a short time to give a current one.
 			if stale == nil {
 				stale = &o
 				defer time.AfterFunc(2*c.probeDelay, cancel).Stop()
@@ -172,10 +188,11 @@ func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc,
 			c.took(call, o.took)
 			return o.answer, nil
 		}
+
 		if ctx.Err() != nil {
 			return Answer{}, fmt.Errorf("client: %s: %w", call.route.Name, ctx.Err())
 		}
-		if errors.As(err, new(*SSHAgentError)) { // the next node would ask the same person again
+		if errors.As(err, new(*SSHAgentError)) { // the next node would prompt the same person again
 			if stale != nil {
 				break
 			}
@@ -187,18 +204,20 @@ func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc,
 			continue
 		}
 		switch {
-		case r.only != nil:
+		case r.only != nil: // the caller has selected one member, so there is no failover
 			return o.answer, apiErr
-		case stale != nil: // a node of an earlier build may refuse by a state that is older still
-		case apiErr.Code == api.CodeLimited: // a node that was asked earlier may have counted the use, and still do it
+		case stale != nil: // ignore it: a node of an earlier release may reject based on an even older state
+		case apiErr.Code == api.CodeLimited:
+			// Wait for the outstanding requests. An earlier node may have counted the operation, and still perform it.
 			c.Prefer(address)
 			r.askNoMore()
 			nodeFailure.answer, nodeFailure.err = o.answer, apiErr
 		case isRetryable(apiErr.Code), apiErr.NoCluster:
-			if refused == nil || refused.NoCluster { // a member's reason tells more
+			if refused == nil || refused.NoCluster { // a member's error is more informative
 				refused = apiErr
 			}
-		case isNodeFailure(apiErr.Code) && len(r.waiting) > 0, (call.createsKey() || call.usesKey()) && isDeviceFailure(apiErr.Code):
+		case isNodeFailure(apiErr.Code) && len(r.waiting) > 0,
+			(call.createsKey() || call.usesKey()) && isDeviceFailure(apiErr.Code):
 			if nodeFailure.err == nil {
 				nodeFailure.answer, nodeFailure.err = o.answer, apiErr
 			}
@@ -207,6 +226,7 @@ func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc,
 			return o.answer, apiErr
 		}
 	}
+
 	if stale != nil {
 		c.foundNoMajority(r.addresses[stale.of])
 		return stale.answer, call.parse(stale.body, response)
@@ -217,27 +237,26 @@ func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc,
 	if r.once && slices.ContainsFunc(tries, endedEarly) {
 		return c.runRound(ctx, call, response, true)
 	}
-	if refused != nil { // a node's reason tells more than the errors of silent nodes
+	if refused != nil { // a node's rejection is more informative than connection errors
 		return Answer{}, refused
 	}
 	return Answer{}, &UnreachableError{Tries: tries}
 }
 
-// withAddress returns the error of one try, with the address in its text.
+// withAddress adds the address to the error of one attempt.
 func withAddress(address string, err error) error {
-	if errors.As(err, new(*PinError)) { // its text has the address
+	if errors.As(err, new(*PinError)) { // the message already includes the address
 		return err
 	}
 	return fmt.Errorf("%s: %w", address, err)
 }
 
-// isRetryable reports whether another node may succeed after this code.
+// isRetryable reports whether a request that failed with code may succeed at another node.
 func isRetryable(code api.Code) bool {
 	return code.Exit() == api.ExitRetry || code == api.CodeUnavailable
 }
 
-// isNodeFailure reports whether a code is about the node and its device rather than about the
-// request.
+// isNodeFailure reports whether code concerns one node or its device, rather than the request.
 func isNodeFailure(code api.Code) bool {
 	switch code {
 	case api.CodeDevice, api.CodeInternal, api.CodeNoDKEK, api.CodeTimeout,
@@ -247,8 +266,7 @@ func isNodeFailure(code api.Code) bool {
 	return false
 }
 
-// isDeviceFailure reports whether a code says that the node's own device cannot be used, or does not
-// support the request.
+// isDeviceFailure reports whether code means that the node's device is unusable or does not support the request.
 func isDeviceFailure(code api.Code) bool {
 	switch code {
 	case api.CodeDevice, api.CodeNoDKEK, api.CodeWrongPIN, api.CodePINBlocked, api.CodeUnsupported:
@@ -262,29 +280,28 @@ type call struct {
 	route      api.Route
 	query      string
 	body       []byte
-	id         string // request ID, hex; empty for a request that changes nothing
-	latencyKey string // the route and the key; such calls take about the same time each
-	// approval says how approvals are asked for; nil for calls that need none.
+	id         string // the request ID in hexadecimal; empty for a read-only request
+	latencyKey string // the route and, for a key operation, the key; groups calls of similar latency
+	// approval may be nil for a call that needs no approvals.
 	approval *Approval
-	// outcomeUnknown is set where a try may have reached a node, and no answer said what became of
-	// it.
+	// outcomeUnknown is set if an attempt may have reached a node, and no response reported its result.
 	outcomeUnknown atomic.Bool
 }
 
-// createsKey reports whether the call makes a key. Any node's device may do that, and a request ID
-// makes only one key, whichever nodes were asked before.
+// createsKey reports whether the call generates a key or key version. Any node's device may do that, and one
+// request ID creates only one key, however many nodes receive the request.
 func (c *call) createsKey() bool {
 	return c.route.Name == api.KeyCreate || c.route.Name == api.KeyRotate
 }
 
-// usesKey reports whether the call uses a device and changes nothing. Every node can answer such
-// a call, and should do so soon. Looking up a key does not count: a node that is cut off
-// would answer sooner than one that asks a majority, and know less.
+// usesKey reports whether the call is a key operation: one that uses a device and changes no state. Every node
+// can serve such a call quickly, so it may be hedged. Key lookups are excluded, because a partitioned node would
+// respond sooner than one that consults a quorum, but with stale data.
 func (c *call) usesKey() bool {
 	return c.route.Verb != "" && c.route.Verb != api.VerbList && !c.route.Changes
 }
 
-// isLookup reports whether the call asks what there is. A node without a majority may know only a part.
+// isLookup reports whether the call reads records that may be incomplete on a node without a quorum.
 func (c *call) isLookup() bool {
 	switch c.route.Name {
 	case api.ClientList, api.ClientRemoved, api.TokenList, api.CeremonyList, api.KeyRuleList, api.OperatorChain,
@@ -294,6 +311,7 @@ func (c *call) isLookup() bool {
 	return c.route.Verb == api.VerbList
 }
 
+// newCall checks the type of request and encodes it. For a change, it also assigns the request ID.
 func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 	c := &call{route: route, latencyKey: route.Name}
 	want := route.Request
@@ -308,6 +326,7 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 			c.latencyKey += " " + key.String()
 		}
 	}
+
 	switch {
 	case route.Request != nil:
 		body, err := json.Marshal(request)
@@ -315,15 +334,18 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 			return nil, fmt.Errorf("client: %s: %w", route.Name, err)
 		}
 		if len(body) > api.MaxBody {
-			return nil, &api.Error{Code: api.CodeTooLarge, Message: fmt.Sprintf("request is longer than %d bytes", api.MaxBody)}
+			return nil, &api.Error{Code: api.CodeTooLarge,
+				Message: fmt.Sprintf("request is longer than %d bytes", api.MaxBody)}
 		}
 		if hadInvalidUTF8(body) {
-			return nil, &api.Error{Code: api.CodeBadRequest, Message: "a text of the request is not UTF-8", Hint: "nothing was sent: write it in UTF-8"}
+			return nil, &api.Error{Code: api.CodeBadRequest, Message: "a text of the request is not UTF-8",
+				Hint: "nothing was sent: write it in UTF-8"}
 		}
 		c.body = body
 	case request != nil:
 		c.query = api.EncodeQuery(request).Encode()
 	}
+
 	if route.Changes {
 		id, given := ctx.Value(requestIDKey{}).([16]byte)
 		if !given || id == ([16]byte{}) {
@@ -334,8 +356,8 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 	return c, nil
 }
 
-// hadInvalidUTF8 reports whether encoding/json has replaced bytes that are not UTF-8. It writes an escape
-// only then: U+FFFD in a text stays as it is.
+// hadInvalidUTF8 reports whether encoding/json replaced invalid UTF-8 when it produced body. The encoder writes
+// the escape \ufffd only in that case, and leaves a real U+FFFD character unescaped.
 func hadInvalidUTF8(body []byte) bool {
 	for {
 		at := bytes.Index(body, []byte(`\ufffd`))
@@ -343,7 +365,8 @@ func hadInvalidUTF8(body []byte) bool {
 			return false
 		}
 		before := body[:at]
-		if (len(before)-len(bytes.TrimRight(before, `\`)))%2 == 0 { // else the text itself has \ufffd in it
+		// After an odd number of backslashes, the match is an escaped backslash followed by the letters "ufffd".
+		if (len(before)-len(bytes.TrimRight(before, `\`)))%2 == 0 {
 			return true
 		}
 		body = body[at+len(`\ufffd`):]

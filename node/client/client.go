@@ -2,20 +2,25 @@
 // keys but do not embed a node; those that do use package node. Its API is stable.
 //
 // Start with [ReadClusterFile] and [New], then [Client.Key]. A [Key] is a crypto.Signer whose
-// private half stays in the custodians' devices. Every route of package api has a method with
+// private key stays in the nodes' devices. Every route of package api has a method with
 // the name of its constant, such as [Client.KeyRotate]. [Client.Do] describes their retries and errors.
-//
-// Guaranteed: the client trusts a server only by a pinned fingerprint, over TLS 1.3. A change
-// carries a request ID, so that trying it again at the next address does not make it twice. A
-// request with a PIN or a seal secret is sent once. A client that was made from a cluster file
-// follows the cluster's members while it is used, and one node cannot make it drop the others
-// ([Client.Refresh]). It writes no file unless [Config].File is set. Not guaranteed: that the list
-// of members is up to date. The client trusts a removed member until others confirm the removal.
 //
 //	file, err := client.ReadClusterFile("cluster.json")
 //	c, err := client.New(file.Config(own))
 //	key, err := c.Key(ctx, "tables-2026")
 //	signature, err := key.Sign(rand.Reader, digest, crypto.SHA256)
+//
+// The package makes these guarantees:
+//
+//   - Over the network, the client uses TLS 1.3, and trusts a server only by the pinned fingerprint of its key.
+//   - A change (a request that modifies the cluster's state) carries a request ID, so that a retry at the next
+//     address does not apply it twice.
+//   - A request that contains a PIN or a seal secret is sent only once.
+//   - A client that was created from a cluster file tracks membership changes while it is in use, and a single
+//     node cannot make it drop the other members. See [Client.Refresh].
+//   - The client writes no file unless [Config].File is set.
+//
+// The list of members can be out of date: the client trusts a removed member until others confirm the removal.
 package client
 
 import (
@@ -36,44 +41,43 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Config says how to reach a cluster and with which key.
+// Config specifies how a [Client] connects and authenticates to a cluster. [ClusterFile.Config] returns one.
 type Config struct {
-	// Addresses are the host:port of the members' APIs, which are tried in turn, or only the
-	// unix:/path of a node's own socket.
+	// Addresses lists the host:port of each member's API. The client tries them in turn. To use a node's
+	// local socket instead, set unix:/path as the only address.
 	Addresses []string
-	// Members are the fingerprints that a server may have: 64 hexadecimal
-	// digits, the SHA-256 of its DER SubjectPublicKeyInfo. Not used on a
-	// socket.
+	// Members lists the fingerprints of the trusted server keys. Each is the SHA-256 of the key's DER
+	// SubjectPublicKeyInfo, as 64 hexadecimal digits. It is ignored for a Unix socket.
 	Members []string
-	// Cluster is the ID that the cluster must have when the list of members is refreshed;
-	// empty accepts any cluster.
+	// Cluster is the ID that the cluster must have when the list of members is refreshed. If it is empty,
+	// any cluster is accepted.
 	Cluster string
-	// Incarnation and Changes are those of the cluster file from which Addresses and Members
-	// are. [Client.Refresh] accepts no older list. Zero accepts any.
+	// Incarnation and Changes are the version of the member list in Addresses and Members, as recorded in the
+	// cluster file. [Client.Refresh] rejects an older list. If they are zero, it accepts any.
 	//
-	// With an Incarnation and a Key, the client refreshes its members in the background: when an
-	// answer announces a change, and at the first answer after ten minutes. With an [SSHAgentKey]
+	// If Incarnation and Key are set, the client refreshes its members in the background, both when a
+	// response announces a change and at the first response after ten minutes. With an [SSHAgentKey],
 	// it does so only if it writes File.
 	Incarnation, Changes uint64
-	// Key is the caller's own: Ed25519, ECDSA or RSA. Nil on a socket, and for routes that
-	// need no client key. It may be a crypto.MessageSigner, such as an [SSHAgentKey].
+	// Key is the Ed25519, ECDSA or RSA key that authenticates the caller. It may be a crypto.MessageSigner,
+	// such as an [SSHAgentKey]. Leave it nil for a Unix socket, and for routes that need no client key.
 	Key crypto.Signer
-	// Timeout of one try at one address; 0 is 150 seconds. A node answers within two minutes,
-	// even where a device takes long to make a key. A dead connection is noticed in seconds,
-	// whatever Timeout is.
+	// Timeout limits one attempt at one address. Zero means 150 seconds, since a node responds within two
+	// minutes even if its device is slow to generate a key. A dead connection is detected within seconds,
+	// regardless of Timeout.
 	Timeout time.Duration
-	// Approval says how requests ask for approvals, if the rule of a key demands them.
+	// Approval configures the requests for keys that have an approval rule.
 	Approval Approval
-	// Dial makes the connection to one of Addresses, for a tunnel or a network in memory. The
-	// client speaks TLS on it. Nil is TCP; not used on a socket.
+	// Dial, if set, replaces TCP for connections to Addresses, for example with a tunnel or an in-memory
+	// network. The client runs TLS over the connection. Dial is ignored for a Unix socket.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
-	// DialSocket, if set, makes the connections for an address unix:NAME, as Node.DialSocket does for a node in this
-	// process. Secrets cross them unencrypted.
+	// DialSocket, if set, opens the connections for an address unix:NAME. Use Node.DialSocket to reach a node in
+	// this process. Secrets are sent over these connections unencrypted.
 	DialSocket func(ctx context.Context) (net.Conn, error)
-	// File is the path of the cluster file from which this Config was made, if the client is to keep
-	// it up to date for the program's next start. The file's members then count in place of Members.
-	// The client also writes files beside it, so it needs to write to the folder. It writes nothing
-	// if Key is that of one of the file's operators, who refresh their files with nodectl.
+	// File, if set, is the path of the cluster file from which this Config was created. The client keeps that
+	// file up to date for the program's next start, and trusts the file's members instead of Members.
+	// It also creates files next to it, so the directory must be writable. The client writes nothing
+	// if Key belongs to one of the file's operators, who refresh their files with nodectl.
 	File string
 }
 
@@ -98,7 +102,7 @@ func (c *Config) validate() error {
 	return nil
 }
 
-// withoutBlanks returns the addresses of a list that a person wrote: "a:7400, b:7400," has two.
+// withoutBlanks trims the addresses and drops empty ones, which result from splitting a list like "a:7400, b:7400,".
 func withoutBlanks(addresses []string) []string {
 	var trimmed []string
 	for _, address := range addresses {
@@ -111,18 +115,18 @@ func withoutBlanks(addresses []string) []string {
 
 // Client sends requests to a cluster. It is safe for concurrent use.
 type Client struct {
-	socket       string // path, or empty
+	socket       string // the path of the Unix socket, or empty
 	cluster      string
 	timeout      time.Duration
 	http         *http.Client
-	direct       directPool         // has dial only for plain TCP on Linux, without links
-	probe        *http.Client       // asks for signs of life
-	probeGroup   singleflight.Group // one question for a sign of life at a time, by host
-	probeDelay   time.Duration      // without an answer, before the first sign of life is asked for
-	probeTimeout time.Duration      // the wait for a sign of life, and the pause between two
+	direct       directPool         // enabled only for TCP on Linux, and not for a key in ssh-agent
+	probe        *http.Client       // sends liveness probes
+	probeGroup   singleflight.Group // allows one probe at a time for each address
+	probeDelay   time.Duration      // see the constant; tests override it
+	probeTimeout time.Duration      // see the constant; tests override it
 	routes       map[string]api.Route
 	spread       spread
-	links        *links // of a key in ssh-agent; nil for other keys
+	links        *links // the connections of a key in ssh-agent; nil for other keys
 	approval     Approval
 	file         string // path of the cluster file, or empty
 	writesFile   bool
@@ -130,18 +134,18 @@ type Client struct {
 	config       Config  // as given to New
 	inProcess    Handler // set only by InProcess
 
-	mu             sync.Mutex
+	mu             sync.Mutex // guards the fields below
 	members        Pins
-	fixedAddresses bool // the user chose the addresses, so they do not follow the members
+	fixedAddresses bool // the user chose the addresses, so membership changes do not update them
 	addresses      []string
-	pins           map[Fingerprint]bool     // the keys of members, and those that follow from them
-	noMajorityAt   time.Time                // when a look-up last found no node with a majority
-	current        int                      // the address that answered last
-	meanLatency    map[string]time.Duration // time that recent answers took on average, by route
-	peakLatency    map[string]time.Duration // longest time that recent answers took, by call.latencyKey; only slow ones
+	pins           map[Fingerprint]bool     // the members' keys and their verified successors
+	noMajorityAt   time.Time                // when a lookup last found no node with a quorum
+	current        int                      // the index of the address to try first
+	meanLatency    map[string]time.Duration // a moving average, by route
+	peakLatency    map[string]time.Duration // a decaying maximum, by call.latencyKey; only for slow calls
 }
 
-// New makes a client. It connects at the first request.
+// New returns a client for the given configuration. The client does not connect until its first request.
 func New(config Config) (*Client, error) {
 	config.Addresses = withoutBlanks(config.Addresses)
 	if err := config.validate(); err != nil {
@@ -149,9 +153,11 @@ func New(config Config) (*Client, error) {
 	}
 	c := &Client{
 		cluster: config.Cluster, timeout: config.Timeout, approval: config.Approval, config: config,
-		members:   Pins{Cluster: api.Cluster{ID: config.Cluster, Incarnation: config.Incarnation, Changes: config.Changes}},
-		addresses: append([]string(nil), config.Addresses...),
-		routes:    map[string]api.Route{}, meanLatency: map[string]time.Duration{}, peakLatency: map[string]time.Duration{},
+		members: Pins{
+			Cluster: api.Cluster{ID: config.Cluster, Incarnation: config.Incarnation, Changes: config.Changes},
+		},
+		addresses: append([]string(nil), config.Addresses...), routes: map[string]api.Route{},
+		meanLatency: map[string]time.Duration{}, peakLatency: map[string]time.Duration{},
 		probeDelay: probeDelay, probeTimeout: probeTimeout,
 	}
 	if c.timeout == 0 {
@@ -166,6 +172,7 @@ func New(config Config) (*Client, error) {
 		c.probe = &http.Client{Transport: socketTransport(path, config.DialSocket), CheckRedirect: refuseRedirect}
 		return c, nil
 	}
+
 	if err := c.startMembers(config); err != nil {
 		return nil, err
 	}
@@ -190,21 +197,23 @@ func New(config Config) (*Client, error) {
 	return c, nil
 }
 
-// Handler carries out a request as [Client.Do] describes it.
+// Handler serves the requests of an [InProcess] client. Its arguments and results are those of [Client.Do].
 type Handler func(ctx context.Context, route string, request, response any) (Answer, error)
 
-// InProcess returns a client that gives each request to a handler, once. It has no connections and no members, so
-// use only [Client.Do] and the methods for keys. The Transit port of a node calls the node's own routes this way.
+// InProcess returns a client that passes each request to handler, without retries. It has no connections and no
+// members, so use only [Client.Do] and the methods for keys. A node's Transit port calls the node's routes this way.
 func InProcess(handler Handler) *Client { return &Client{inProcess: handler} }
 
-// For returns a new client with the same key and settings that asks and trusts only the members of cluster.
+// For returns a new client that contacts and trusts only the members of cluster. It has the same Key, Timeout,
+// Approval and Dial as c.
 func (c *Client) For(cluster api.Cluster) (*Client, error) {
 	config := (&ClusterFile{Cluster: cluster}).Config(c.config.Key)
 	config.Timeout, config.Approval, config.Dial = c.config.Timeout, c.config.Approval, c.config.Dial
 	return New(config)
 }
 
-// transportFor returns the transport for the requests of a caller with this key, which may be nil.
+// transportFor returns a transport that authenticates with key, or an anonymous one if key is nil. It sets c.links
+// for a key in ssh-agent, and d.clientCerts for any other key.
 func (c *Client) transportFor(key crypto.Signer, d *dialer) (http.RoundTripper, error) {
 	if key == nil {
 		return d.transport(), nil
@@ -221,12 +230,12 @@ func (c *Client) transportFor(key crypto.Signer, d *dialer) (http.RoundTripper, 
 	return d.transport(), nil
 }
 
-// refuseRedirect makes redirects an error: no route has any, and a request must go to no
-// other server.
+// refuseRedirect stops an http.Client from following redirects. No route redirects, and a request must not
+// reach any other server.
 func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 
-// Close closes idle connections. Those of an [SSHAgentKey] stay until that is closed. If the client
-// is refreshing [Config].File, Close first waits for that, which gives up after five seconds.
+// Close closes idle connections. The connections of an [SSHAgentKey] stay open until the key is closed. If the
+// client is refreshing [Config].File, Close first waits for the refresh, which times out after five seconds.
 func (c *Client) Close() {
 	if c.inProcess == nil {
 		c.refresher.wait(c.file != "")
@@ -250,8 +259,8 @@ func (c *Client) Addresses() []string {
 	return addresses
 }
 
-// Prefer makes requests try one of the client's addresses first, until another one answers in its place.
-// It ignores any other address.
+// Prefer makes requests try address first, until another address responds in its place. It does nothing if
+// address is not one of the client's addresses.
 func (c *Client) Prefer(address string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

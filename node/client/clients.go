@@ -6,7 +6,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// SetClient changes the prefixes and verbs of a user, and keeps its limits. It needs an operator's key.
+// SetClient changes the permissions (key name prefixes and verbs) of a client whose role is user, and keeps its
+// limits. The caller must be an operator.
 func (c *Client) SetClient(ctx context.Context, request api.ClientSetRequest) (api.ClientChange, error) {
 	return c.ClientSet(ctx, request)
 }

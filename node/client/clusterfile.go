@@ -17,23 +17,23 @@ import (
 // ClusterFormat is the format number of a cluster file.
 const ClusterFormat = 1
 
-// maxClusterFile bounds a cluster file, in bytes.
+// maxClusterFile is the maximum size of a cluster file, in bytes.
 const maxClusterFile = 1 << 20
 
-// ClusterFile is what a client stores about a cluster. It contains no secret, but a person
-// who can change it can lead its owner to another cluster.
+// ClusterFile lists the addresses and key fingerprints of a cluster's members. It contains no secret, but
+// anyone who can modify the file can redirect its owner to another cluster.
 type ClusterFile struct {
 	// Format is ClusterFormat.
 	Format int `json:"format"`
-	// Cluster and the addresses of its members, as of the last refresh.
+	// Cluster describes the cluster and its members, as of the last refresh.
 	Cluster api.Cluster `json:"cluster"`
-	// Operators is the set that the owner has pinned. It is written at cluster init and
-	// changed only by verified govern records, never taken from an answer. Clients that are
-	// no operators do not need it.
+	// Operators is the operator set that the file's owner has pinned. It is written at cluster init, and changes
+	// only through verified records of operator changes. It is never copied from a node's response. Clients
+	// that are not operators do not need it.
 	Operators *api.OperatorSet `json:"operators,omitempty"`
 }
 
-// ParseClusterFile reads and checks a cluster file; unknown fields are refused.
+// ParseClusterFile decodes and validates the content of a cluster file. It rejects unknown fields.
 func ParseClusterFile(content []byte) (*ClusterFile, error) {
 	f := &ClusterFile{}
 	if err := textfile.JSON(content, f, true); err != nil {
@@ -54,7 +54,7 @@ func ParseClusterFile(content []byte) (*ClusterFile, error) {
 	return f, nil
 }
 
-// ReadClusterFile reads and checks a cluster file.
+// ReadClusterFile reads the cluster file at path, and parses it with [ParseClusterFile].
 func ReadClusterFile(path string) (*ClusterFile, error) {
 	file, err := os.Open(path)
 	if err != nil {
@@ -80,8 +80,7 @@ func (f *ClusterFile) Write(path string) error {
 	return nil
 }
 
-// Config returns how to reach the cluster with a key, by the addresses and fingerprints of
-// the file.
+// Config returns the configuration of a client that connects to the file's members and authenticates with key.
 func (f *ClusterFile) Config(key crypto.Signer) Config {
 	return Config{
 		Addresses: f.Addresses(), Members: f.Fingerprints(), Key: key,
@@ -89,7 +88,7 @@ func (f *ClusterFile) Config(key crypto.Signer) Config {
 	}
 }
 
-// Addresses are the members' addresses.
+// Addresses returns the members' addresses.
 func (f *ClusterFile) Addresses() []string {
 	addresses := make([]string, len(f.Cluster.Members))
 	for i, m := range f.Cluster.Members {
@@ -98,7 +97,7 @@ func (f *ClusterFile) Addresses() []string {
 	return addresses
 }
 
-// Fingerprints are the members' fingerprints.
+// Fingerprints returns the fingerprints of the members' node keys.
 func (f *ClusterFile) Fingerprints() []string {
 	fingerprints := make([]string, len(f.Cluster.Members))
 	for i, m := range f.Cluster.Members {
@@ -107,11 +106,12 @@ func (f *ClusterFile) Fingerprints() []string {
 	return fingerprints
 }
 
-// HasOperator reports whether a key, which may be nil, is that of an operator whom the file pins.
+// HasOperator reports whether key, which may be nil, belongs to one of the file's pinned operators.
 func (f *ClusterFile) HasOperator(key crypto.Signer) bool {
 	if f.Operators == nil || key == nil {
 		return false
 	}
 	own, err := KeyFingerprint(key.Public())
-	return err == nil && slices.ContainsFunc(f.Operators.Operators, func(o api.OperatorKey) bool { return sha256.Sum256(o.Public) == own })
+	return err == nil && slices.ContainsFunc(f.Operators.Operators,
+		func(o api.OperatorKey) bool { return sha256.Sum256(o.Public) == own })
 }

@@ -11,15 +11,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// decrypter is an RSA key that decrypts. Key itself is not a crypto.Decrypter for two
-// reasons. crypto/tls refuses an ECDSA or Ed25519 key that is one. And with an RSA key that
-// is one, a peer could make crypto/tls use the key exchange that padding oracles break.
+// decrypter implements crypto.Decrypter for an RSA key. Key itself does not, for two reasons. First, crypto/tls
+// rejects an ECDSA or Ed25519 key that implements the interface. Second, with an RSA key that implements it, a
+// peer could negotiate the RSA key exchange, which is vulnerable to padding oracles.
 type decrypter struct{ key *Key }
 
 // Decrypter returns an RSA key as a crypto.Decrypter. Its options are *rsa.OAEPOptions,
-// *rsa.PKCS1v15DecryptOptions, or nil for PKCS #1 v1.5. With a SessionKeyLen a failed
+// *rsa.PKCS1v15DecryptOptions, or nil for PKCS #1 v1.5. If SessionKeyLen is set, a failed
 // decryption returns a random session key, as in crypto/rsa. An observer of the connection to
-// the node can still detect the failure by the length of the node's answer.
+// the node can still detect the failure from the length of the node's response.
 func (k *Key) Decrypter() (crypto.Decrypter, error) {
 	if _, ok := k.public.(*rsa.PublicKey); !ok {
 		return nil, fmt.Errorf("client: a key of type %.40s is no crypto.Decrypter: only RSA keys are", k.info.Type)
@@ -50,6 +50,7 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, opts crypto.Decrypter
 	default:
 		return nil, fmt.Errorf("client: decrypt: options of type %T are not supported", opts)
 	}
+
 	response, err := d.key.client.KeyDecrypt(d.key.ctx, request)
 	if sessionKeyLen > 0 && (errors.Is(err, &api.Error{Code: api.CodeDecryption}) || err == nil && len(response.Plaintext) != sessionKeyLen) {
 		key := make([]byte, sessionKeyLen)

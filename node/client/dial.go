@@ -17,33 +17,32 @@ const (
 	// idleConnections is how many idle connections to one node are kept for later requests,
 	// because a handshake costs more than a signature.
 	idleConnections = 64
-	// maxConnections is how many connections there may be to one node. Further requests wait
+	// maxConnections limits the connections of an http.Transport to one node. Further requests wait
 	// until one is free.
 	maxConnections = 128
-	// maxDials is how many connections to one node are made at the same time. A node of the
+	// maxDials limits the concurrent connection attempts to one node. A node of the
 	// first release treats more than 32 handshakes from one host as an attack.
 	maxDials = 16
-	// writeBuffer has room for a request with 4 KiB to encrypt, so that the request is one packet
-	// and not two. Each costs the client and the node a system call.
+	// writeBuffer is large enough for a request to encrypt 4 KiB, so that the request is sent as one packet
+	// and not two. Each packet costs both the client and the node a system call.
 	writeBuffer = 8 << 10
 )
 
-// protocolPinned is an ALPN name that no server speaks. It tells a node to show this client
-// its own key, and not an ordinary certificate for its host name.
+// protocolPinned is an ALPN (TLS protocol negotiation) name that no server selects. Offering it makes a node
+// present its node key instead of an ordinary certificate for its host name.
 const protocolPinned = "keycustodian-pinned"
 
-// dialer makes connections to nodes.
+// dialer opens TLS connections to nodes.
 type dialer struct {
 	connect     func(ctx context.Context, address string) (net.Conn, error)
 	pinned      func(Fingerprint) bool
-	clientCerts []tls.Certificate // the caller's certificate
-	http2       bool              // HTTP/2 is offered too
-	// pinRotatedKey reports whether a server's key follows from a pinned one, which it then pins too.
+	clientCerts []tls.Certificate // empty for anonymous connections
+	http2       bool              // whether to offer HTTP/2 as well
+	// pinRotatedKey pins a server's key if it is a successor of a pinned key, and reports whether it is.
 	pinRotatedKey func(ctx context.Context, address string, shown Fingerprint) bool
 }
 
-// dial checks only that the server's key is pinned: the names and dates of a self-signed
-// certificate prove nothing.
+// dial opens a TLS connection to a node whose key is pinned, or is a successor of a pinned key.
 func (d *dialer) dial(ctx context.Context, _, address string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
@@ -51,8 +50,8 @@ func (d *dialer) dial(ctx context.Context, _, address string) (net.Conn, error) 
 	conn, err := d.dialTLS(ctx, address, name)
 	var pinErr *PinError
 	if errors.As(err, &pinErr) && net.ParseIP(name) == nil {
-		// A node that does not know protocolPinned shows its ordinary certificate to a client
-		// that asks for a name in that certificate. So ask again without a name.
+		// A node that does not know protocolPinned presents its ordinary certificate if the client
+		// requests a server name in that certificate. Retry without a name.
 		conn, err = d.dialTLS(ctx, address, "")
 	}
 	if errors.As(err, &pinErr) && d.pinRotatedKey(ctx, address, pinErr.Fingerprint) {
@@ -61,6 +60,8 @@ func (d *dialer) dial(ctx context.Context, _, address string) (net.Conn, error) 
 	return conn, err
 }
 
+// dialTLS connects and performs the handshake, with name as the server name (SNI). It verifies only that the
+// server's key is pinned, since the names and dates in a self-signed certificate prove nothing.
 func (d *dialer) dialTLS(ctx context.Context, address, name string) (net.Conn, error) {
 	raw, err := d.connect(ctx, address)
 	if err != nil {
@@ -114,19 +115,19 @@ func (d *dialer) transport() *http.Transport {
 	}
 }
 
-// probeTransport returns the transport for signs of life. They wait for no request and have a
-// connection of their own. Nodes answer them without a client key, and without one they do
-// not count as connections of this client.
+// probeTransport returns the transport for liveness probes. Each probe opens its own connection, so that it never
+// queues behind a request. It presents no client key: nodes do not require one for probes, and the connection
+// then does not count as one of this client's.
 func (d *dialer) probeTransport() *http.Transport {
 	anonymous := *d
 	anonymous.clientCerts = nil
 	return &http.Transport{DialTLSContext: anonymous.dial, DisableKeepAlives: true}
 }
 
-// dialLimiter limits the connections that are being made to one address to maxDials.
+// dialLimiter limits the concurrent connection attempts to each address to maxDials.
 type dialLimiter struct {
 	mu    sync.Mutex
-	slots map[string]chan struct{}
+	slots map[string]chan struct{} // a semaphore for each address
 }
 
 func (d *dialLimiter) acquire(ctx context.Context, address string) (release func(), err error) {
@@ -144,10 +145,10 @@ func (d *dialLimiter) acquire(ctx context.Context, address string) (release func
 	}
 }
 
+// socketTransport returns a transport for the Unix socket at path. If dial is not nil, it opens the connections.
 func socketTransport(path string, dial func(context.Context) (net.Conn, error)) *http.Transport {
 	return &http.Transport{
-		// Each request has its own connection, so that no secret stays in the buffers of a
-		// connection that is kept.
+		// Each request has its own connection, so that no secret remains in the buffers of an idle one.
 		DisableKeepAlives: true,
 		MaxConnsPerHost:   maxConnections,
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {

@@ -16,34 +16,34 @@ import (
 )
 
 const (
-	maxDirect     = 8                // direct connections to one node
-	missesPerDial = 64               // one is made after this many uses have found none free
-	directTimeout = 10 * time.Second // all are closed after this time without a use
-	maxDirectBody = 128 << 10        // a node reads so much even of a request that it refuses
+	maxDirect     = 8                // the maximum number of direct connections to one node
+	missesPerDial = 64               // how many requests must find no idle connection before one is opened
+	directTimeout = 10 * time.Second // the pool closes its connections after being unused for this long
+	maxDirectBody = 128 << 10        // the largest request body; a node reads this much even if it rejects it
 )
 
-// directPool has connections on which the caller's own goroutine writes a request and reads the answer. http.Transport
-// passes each request through two further goroutines. Only frequent uses of keys get direct connections. No request
-// waits for one: if none is free, it goes through http.Transport.
+// directPool holds direct connections, on which the caller's own goroutine writes a request and reads the response.
+// That is faster than http.Transport, which passes each request through two more goroutines. The pool opens
+// connections only for frequent key operations. If none is idle, a request uses http.Transport instead of waiting.
 type directPool struct {
-	dial func(ctx context.Context, network, address string) (net.Conn, error)
+	dial func(ctx context.Context, network, address string) (net.Conn, error) // nil if the pool is disabled
 
 	mu        sync.Mutex
-	conns     map[string][]*directConn // by address, with those that are being made
+	conns     map[string][]*directConn // by address, including connections that are still being opened
 	misses    int
 	idleTimer *time.Timer
 }
 
 type directConn struct {
-	idle  bool // guarded by direct.mu
+	idle  bool // guarded by directPool.mu
 	tcp   net.Conn
 	state tls.ConnectionState
-	limit io.LimitedReader // of one answer with all its headers
+	limit io.LimitedReader // limits the size of one response, including all headers
 	in    *bufio.Reader
 	out   *bufio.Writer
 }
 
-// acquire returns a free connection, or nil.
+// acquire reserves an idle connection. If there is none, it returns nil, and may open one in the background.
 func (d *directPool) acquire(address string) *directConn {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -74,6 +74,7 @@ func (d *directPool) connect(address string, conn *directConn) {
 	d.release(address, conn, err == nil)
 }
 
+// release marks conn as idle. It closes conn instead if reusable is false or conn is no longer in the pool.
 func (d *directPool) release(address string, conn *directConn, reusable bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -101,8 +102,9 @@ func (d *directPool) close() {
 	d.misses = 0
 }
 
-// do sends a request, and returns the answer with its body. Without a free connection all results are nil.
-func (d *directPool) do(ctx context.Context, req *http.Request, w requestHooks) (resp *http.Response, body []byte, err error) {
+// do sends a request, and returns the response and its body. If no usable connection is idle, all results are nil.
+func (d *directPool) do(ctx context.Context, req *http.Request,
+	w requestHooks) (resp *http.Response, body []byte, err error) {
 	conn := d.acquire(req.URL.Host)
 	if conn == nil {
 		return nil, nil, nil
@@ -111,6 +113,7 @@ func (d *directPool) do(ctx context.Context, req *http.Request, w requestHooks) 
 		d.release(req.URL.Host, conn, false)
 		return nil, nil, nil
 	}
+
 	w.connected()
 	stopClose := context.AfterFunc(ctx, func() { conn.tcp.Close() })
 	defer func() {
@@ -119,6 +122,8 @@ func (d *directPool) do(ctx context.Context, req *http.Request, w requestHooks) 
 	err = req.Write(conn.out)
 	flushErr := conn.out.Flush()
 	err = cmp.Or(flushErr, err) // Write may hide the connection's error
+
+	// Read any interim (1xx) responses, and then the final one.
 	for conn.limit.N = maxResponseBytes + http.DefaultMaxHeaderBytes; err == nil; {
 		if resp, err = http.ReadResponse(conn.in, req); err != nil {
 			break

@@ -17,19 +17,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// pinRotatedKey reports whether a server's key follows from a pinned one, and then pins it too. It asks
-// the server itself, without showing the client's own key: the signatures prove the answer.
+// A node can rotate the key that identifies it. The old key then signs the new one, in an [api.Succession]. This
+// file verifies chains of these signatures, so that a client that has pinned an old key can trust its successor.
+
+// pinRotatedKey pins the key shown by a server if it is a successor of a pinned key, and reports whether it is. It
+// fetches the rotations from that untrusted server, without presenting the client's key, and verifies their signatures.
 func (c *Client) pinRotatedKey(ctx context.Context, d *dialer, address string, shown Fingerprint) bool {
 	cluster, err := hex.DecodeString(c.cluster)
 	if err != nil || len(cluster) != 16 {
-		return false // a step could be of any cluster
+		return false // without the cluster's ID, a rotation could belong to any cluster
 	}
+
 	anonymous := &dialer{connect: d.connect, pinned: func(f Fingerprint) bool { return f == shown }}
-	transport := &http.Transport{DisableKeepAlives: true, DialTLSContext: func(ctx context.Context, _, address string) (net.Conn, error) {
-		name, _, _ := net.SplitHostPort(address)
-		return anonymous.dialTLS(ctx, address, name)
-	}}
-	req, err := http.NewRequestWithContext(untraced{ctx}, http.MethodGet, "https://"+address+c.routes[api.ClusterSuccessions].Path, nil)
+	transport := &http.Transport{DisableKeepAlives: true,
+		DialTLSContext: func(ctx context.Context, _, address string) (net.Conn, error) {
+			name, _, _ := net.SplitHostPort(address)
+			return anonymous.dialTLS(ctx, address, name)
+		}}
+	req, err := http.NewRequestWithContext(untraced{ctx}, http.MethodGet,
+		"https://"+address+c.routes[api.ClusterSuccessions].Path, nil)
 	if err != nil {
 		return false
 	}
@@ -39,9 +45,11 @@ func (c *Client) pinRotatedKey(ctx context.Context, d *dialer, address string, s
 	}
 	defer resp.Body.Close()
 	var rotations api.Successions
-	if resp.StatusCode != http.StatusOK || json.NewDecoder(io.LimitReader(resp.Body, maxResponseBytes)).Decode(&rotations) != nil {
+	if resp.StatusCode != http.StatusOK ||
+		json.NewDecoder(io.LimitReader(resp.Body, maxResponseBytes)).Decode(&rotations) != nil {
 		return false
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !hasRotationChain(c.pins, cluster, rotations.Steps, shown) {
@@ -55,9 +63,9 @@ func (c *Client) pinRotatedKey(ctx context.Context, d *dialer, address string, s
 	return true
 }
 
-// FollowKeys returns the known members, each with the key that it has in claimed if its known key proves
-// that one by the signatures of its rotations. All other members are returned as they are, also if
-// no node answers.
+// FollowKeys applies verified node key rotations to a copy of known, and returns the copy. A member gets its
+// fingerprint from claimed if a chain of signed rotations leads from its known key to the claimed one. The other
+// members are unchanged. If no node responds, or Config.Cluster is empty, all members are unchanged.
 func (c *Client) FollowKeys(ctx context.Context, known, claimed []api.Endpoint) []api.Endpoint {
 	followed := slices.Clone(known)
 	cluster, err := hex.DecodeString(c.cluster)
@@ -86,9 +94,9 @@ func (c *Client) FollowKeys(ctx context.Context, known, claimed []api.Endpoint) 
 	return followed
 }
 
-// untraced hides the trace of the request for which a connection is being made. Otherwise the
-// connection of another request would count as its own, and a change that was never sent as one
-// that may have been made.
+// untraced is a context that hides the httptrace hooks of the request that caused a dial. Otherwise the connection
+// that fetches the rotations would count as that request's own, and a change that was never sent would be reported
+// as having an unknown outcome.
 type untraced struct{ context.Context }
 
 func (u untraced) Value(key any) any {
@@ -99,8 +107,8 @@ func (u untraced) Value(key any) any {
 	return value
 }
 
-// hasRotationChain reports whether an unbroken chain of steps of one node goes from a pinned key to another
-// key. It goes back from that key, so that it checks few signatures of an answer that is long.
+// hasRotationChain reports whether an unbroken chain of one node's rotations leads from a pinned key to the key
+// with the fingerprint to. It walks backwards from that key, so that it verifies few signatures even in a long list.
 func hasRotationChain(pins map[Fingerprint]bool, cluster []byte, steps []api.Succession, to Fingerprint) bool {
 	node := ""
 	for i := len(steps) - 1; i >= 0; i-- {
@@ -119,19 +127,23 @@ func hasRotationChain(pins map[Fingerprint]bool, cluster []byte, steps []api.Suc
 	return false
 }
 
-// isSignedRotation checks the former key's signature over the RotateStatement, whose deterministic CBOR
-// is a map of four byte strings: cluster, node, fingerprint of the former key, new key.
+// isSignedRotation verifies the old key's signature over the RotateStatement. The statement's deterministic CBOR
+// is a map of four byte strings: the cluster ID, the node ID, the fingerprint of the old key, and the new key.
 func isSignedRotation(cluster []byte, s api.Succession) bool {
 	node, err := hex.DecodeString(s.Node)
 	if err != nil || len(node) != 16 || len(s.New) < 24 || len(s.New) > 255 {
 		return false
 	}
+
+	// In CBOR, 0xa4 starts a map of four entries, whose keys here are 1 to 4. 0x50 starts a string of 16 bytes,
+	// and 0x58 a string of 24 to 255 bytes whose length is in the next byte.
 	old := sha256.Sum256(s.Old)
 	message := append([]byte("keycustodian v1 rotate\x00"), 0xa4, 1, 0x50)
 	message = append(append(message, cluster...), 2, 0x50)
 	message = append(append(message, node...), 3, 0x58, 32)
 	message = append(append(message, old[:]...), 4, 0x58, byte(len(s.New)))
 	message = append(message, s.New...)
+
 	public, err := x509.ParsePKIXPublicKey(s.Old)
 	if err != nil {
 		return false

@@ -16,9 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Key is one version of a remote key. It is a crypto.Signer, and works wherever one is
-// accepted as a private key: in crypto/tls, crypto/x509, golang.org/x/crypto/ssh. Safe for
-// concurrent use.
+// Key is a handle to one version of a key in the cluster. It implements crypto.Signer, so it can serve as the
+// private key in crypto/tls, crypto/x509 and golang.org/x/crypto/ssh. It is safe for concurrent use.
 type Key struct {
 	client   *Client
 	ctx      context.Context // for Sign and Decrypt, which get no context from their caller
@@ -28,13 +27,13 @@ type Key struct {
 	batchers *batcherSet
 }
 
-// Key looks up the public half of NAME, or of NAME@VERSION. The handle stays with the version
-// that is newest at the time of the call. AES keys have no public half: use [Client.Encrypt],
-// [Client.Decrypt] and [Client.MAC].
+// Key fetches the public key of NAME or NAME@VERSION, and returns a handle. Without a version, the handle is
+// bound to the version that is newest at the time of the call. AES keys have no public key: use
+// [Client.Encrypt], [Client.Decrypt] and [Client.MAC] for them.
 //
-// The look-up requires the verb list, in addition to the verbs for the key's operations, such as sign.
+// The caller needs permission for the verb "list", in addition to the verbs for its operations, such as "sign".
 //
-// ctx limits the look-up only. [Key.WithContext] sets a context for the handle.
+// ctx applies only to the lookup. [Key.WithContext] sets a context for the handle.
 func (c *Client) Key(ctx context.Context, name string) (*Key, error) {
 	var found api.PublicKey
 	if _, err := c.Do(ctx, api.KeyPublic, api.KeyQuery{Key: name}, &found); err != nil {
@@ -45,44 +44,42 @@ func (c *Client) Key(ctx context.Context, name string) (*Key, error) {
 		return nil, fmt.Errorf("client: public key of %.140s: %w", name, err)
 	}
 	ref := fmt.Sprintf("%s@%d", found.Key, found.Version)
-	return &Key{client: c, ctx: context.Background(), info: found, ref: ref, public: public, batchers: &batcherSet{}}, nil
+	return &Key{client: c, ctx: context.Background(), info: found, ref: ref, public: public,
+		batchers: &batcherSet{}}, nil
 }
 
-// WithContext returns a handle whose Sign, and whose Decrypter, run under ctx. It is for
-// callers of Sign that pass on no context, such as a TLS server, which can use the context of
-// each handshake.
+// WithContext returns a copy of the handle that uses ctx for signing and decryption, since crypto.Signer and
+// crypto.Decrypter accept no context. For example, a TLS server can pass the context of each handshake.
 func (k *Key) WithContext(ctx context.Context) *Key {
 	other := *k
 	other.ctx = ctx
 	return &other
 }
 
-// Name is the key's name.
+// Name returns the key's name, without the version.
 func (k *Key) Name() string { return k.info.Key }
 
-// Version is the number of the version, from 1.
+// Version returns the number of the key version. The first version is 1.
 func (k *Key) Version() uint64 { return uint64(k.info.Version) }
 
-// Type is the key's type, as "ecdsa-p256".
+// Type returns the key's type, such as "ecdsa-p256".
 func (k *Key) Type() string { return k.info.Type }
 
 // Public returns *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey of filippo.io/mldsa.
 func (k *Key) Public() crypto.PublicKey { return k.public }
 
-// Sign signs a digest of opts.HashFunc(). For Ed25519 and ML-DSA, with crypto.Hash(0) or nil, it signs
-// the message itself. ECDSA signatures are ASN.1 DER. RSA signs by PKCS #1 v1.5, or by PSS
-// where opts are *rsa.PSSOptions. The salt of PSS is as long as the hash, even where
-// rsa.PSSSaltLengthAuto asks for the longest. The randomness comes from the device; the
-// reader is not used. Sign may take as long as Config.Timeout at each address: see
-// [Key.WithContext].
+// Sign signs a digest that was computed with opts.HashFunc(). For Ed25519 and ML-DSA, pass the message itself,
+// with crypto.Hash(0) or nil as opts. ECDSA signatures are encoded in ASN.1 DER. RSA keys use PKCS #1 v1.5, or
+// PSS if opts is an *rsa.PSSOptions. The PSS salt is as long as the hash, even with rsa.PSSSaltLengthAuto. The
+// device provides the randomness, so the reader is ignored. Sign may take up to Config.Timeout at each address.
+// Use [Key.WithContext] to set a deadline.
 //
-// Signatures that share a request cost a node less than half as much. So concurrent calls on
-// one handle, and on handles that WithContext made from it, are joined into one request if
-// they have the same hash and scheme and two such signatures are already under way. They wait
-// until one or both of these are answered, but at most 10 ms. Calls are joined only while the
-// node is fast: its last answer took at most 5 ms, plus 0.5 ms for each signature that was
-// under way with it. When a caller's context ends, only that caller stops waiting. If a joint
-// request is refused, each signature is asked for alone.
+// Sign batches concurrent calls, because signatures that share a request cost a node less than half as much.
+// Calls on one handle and its WithContext copies are batched if they have the same hash and scheme, and two such
+// signatures are already in flight. They wait until fewer are in flight, but for at most 10 ms. Calls are batched
+// only while the node is fast, meaning that its last response took at most 5 ms, plus 0.5 ms for each signature
+// in flight. Calls that use [WithApproval] are not batched. Cancelling a context affects only its own call. If
+// the node rejects a batch, each call is retried separately.
 func (k *Key) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, error) {
 	if opts == nil {
 		opts = crypto.Hash(0)
@@ -107,7 +104,8 @@ func (k *Key) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, 
 		}
 		pss, ok := opts.(*rsa.PSSOptions)
 		if _, isRSA := public.(*rsa.PublicKey); ok && isRSA {
-			if salt := pss.SaltLength; salt != rsa.PSSSaltLengthEqualsHash && salt != rsa.PSSSaltLengthAuto && salt != pss.Hash.Size() {
+			if salt := pss.SaltLength; salt != rsa.PSSSaltLengthEqualsHash && salt != rsa.PSSSaltLengthAuto &&
+				salt != pss.Hash.Size() {
 				return nil, errors.New("client: sign: the salt of PSS must be as long as the hash")
 			}
 			kind.scheme = api.SchemePSS

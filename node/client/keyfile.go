@@ -16,9 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// ParseKey reads the caller's own key, [Config].Key, from PEM: PKCS #8, as nodectl client new
-// writes it without a passphrase, or SEC 1. It must be Ed25519 or ECDSA P-256. Certificates, public
-// keys and text around it are ignored. Errors contain no part of the key.
+// ParseKey parses a PEM-encoded private key for use as [Config].Key. It accepts SEC 1 and unencrypted PKCS #8,
+// which "nodectl client new" writes if there is no passphrase. The key must be Ed25519 or ECDSA P-256.
+// Certificates, public keys and surrounding text are ignored. Errors contain no part of the key.
 func ParseKey(content []byte) (crypto.Signer, error) {
 	content = bytes.Clone(content)
 	defer func() { clear(content) }()
@@ -27,6 +27,7 @@ func ParseKey(content []byte) (crypto.Signer, error) {
 	if err != nil {
 		return nil, fmt.Errorf("client: not a private key: %w", err)
 	}
+
 	var private *pem.Block
 	for _, block := range file.Blocks {
 		if !strings.HasSuffix(block.Type, "PRIVATE KEY") {
@@ -44,6 +45,7 @@ func ParseKey(content []byte) (crypto.Signer, error) {
 	case private == nil:
 		return nil, fmt.Errorf("client: not a private key, but %s", file.DescribeTypes())
 	}
+
 	key, err := parsePrivate(private)
 	if err != nil {
 		return nil, err
@@ -60,13 +62,15 @@ func ParseKey(content []byte) (crypto.Signer, error) {
 	case *rsa.PrivateKey:
 		what = "RSA"
 	}
-	return nil, fmt.Errorf("client: a caller's key must be Ed25519 or ECDSA P-256, not %s: nodectl client new makes one", what)
+	return nil, fmt.Errorf(
+		"client: a caller's key must be Ed25519 or ECDSA P-256, not %s: nodectl client new makes one", what)
 }
 
 func parsePrivate(block *pem.Block) (key any, err error) {
 	switch {
 	case block.Headers["DEK-Info"] != "" || block.Type == "ENCRYPTED PRIVATE KEY":
-		return nil, fmt.Errorf("client: the private key is encrypted (%s): openssl pkey -in FILE -out NEW decrypts it", block.Type)
+		return nil, fmt.Errorf("client: the private key is encrypted (%s): openssl pkey -in FILE -out NEW decrypts it",
+			block.Type)
 	case block.Type == "PRIVATE KEY":
 		key, err = x509.ParsePKCS8PrivateKey(block.Bytes)
 	case block.Type == "EC PRIVATE KEY":

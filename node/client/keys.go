@@ -8,13 +8,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// CreateKey makes a key and returns when it is committed and proven.
+// CreateKey generates a key. It returns once the key is committed and proven, that is, shown to work in a device.
 func (c *Client) CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error) {
 	return c.KeyCreate(ctx, spec)
 }
 
-// ImportKey takes over a key that was wrapped under the cluster's DKEK elsewhere, and returns
-// when it is committed and proven. The caller must be an operator.
+// ImportKey imports a key that was wrapped elsewhere under the cluster's DKEK (device key encryption key). It
+// returns once the key is committed and proven. The caller must be an operator.
 func (c *Client) ImportKey(ctx context.Context, spec api.KeyImportRequest) (api.Key, error) {
 	return c.KeyImport(ctx, spec)
 }
@@ -27,7 +27,8 @@ func (c *Client) ExportKey(ctx context.Context, ceremony string) ([]byte, error)
 	return file.File, err
 }
 
-// Keys yields the keys that the caller may see, by name, page by page.
+// Keys iterates over the keys that the caller may see, in order of name, and fetches pages as needed. The
+// iteration stops after an error.
 func (c *Client) Keys(ctx context.Context, query api.KeyListQuery) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
 		for {
@@ -49,19 +50,20 @@ func (c *Client) Keys(ctx context.Context, query api.KeyListQuery) iter.Seq2[api
 	}
 }
 
-// Encrypt encrypts with AES-GCM, up to api.MaxMessage bytes, or RSA-OAEP with SHA-256. Keep
-// the version with the ciphertext, because Decrypt needs it in the name (NAME@2).
+// Encrypt encrypts up to api.MaxMessage bytes with AES-GCM or, for an RSA key, uses OAEP with SHA-256. Store the
+// returned key version with the ciphertext, because Decrypt needs it in the name, as in NAME@2.
 func (c *Client) Encrypt(ctx context.Context, name string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	return c.KeyEncrypt(ctx, api.EncryptRequest{Key: name, Plaintext: plaintext, Additional: additional})
 }
 
-// Decrypt reverses Encrypt.
+// Decrypt decrypts a ciphertext from [Client.Encrypt]. additional must be the data that was passed to Encrypt.
 func (c *Client) Decrypt(ctx context.Context, name string, ciphertext, additional []byte) ([]byte, error) {
 	response, err := c.KeyDecrypt(ctx, api.DecryptRequest{Key: name, Ciphertext: ciphertext, Additional: additional})
 	return response.Plaintext, err
 }
 
-// MAC computes the 16-byte AES-CMAC of a message, or with an HMAC key its HMAC with the hash that is as long as the key.
+// MAC computes the 16-byte AES-CMAC of a message. For an HMAC key, it computes the HMAC with the hash function
+// whose output is as long as the key.
 func (c *Client) MAC(ctx context.Context, name string, message []byte) ([]byte, error) {
 	response, err := c.KeyMAC(ctx, api.MACRequest{Key: name, Message: message})
 	return response.MAC, err
@@ -77,21 +79,21 @@ func (c *Client) HMAC(ctx context.Context, name string, hash crypto.Hash, messag
 	return response.MAC, err
 }
 
-// Derive agrees on a secret by ECDH with a peer's key, given as DER SubjectPublicKeyInfo. It
-// returns the raw X coordinate: pass that through a KDF.
+// Derive performs an ECDH key agreement with a peer's public key, given as DER SubjectPublicKeyInfo. It returns
+// the raw X coordinate, which the caller should pass through a key derivation function.
 func (c *Client) Derive(ctx context.Context, name string, peer []byte) ([]byte, error) {
 	response, err := c.KeyDerive(ctx, api.DeriveRequest{Key: name, Peer: peer})
 	return response.Shared, err
 }
 
-// Random returns n bytes, up to api.MaxRandom, from a device's own generator.
+// Random returns n bytes from a device's random number generator. n must not exceed api.MaxRandom.
 func (c *Client) Random(ctx context.Context, n int) ([]byte, error) {
 	var response api.RandomResponse
 	_, err := c.Do(ctx, api.Random, api.RandomQuery{Bytes: n}, &response)
 	return response.Random, err
 }
 
-// Status returns what the answering node knows about the cluster and itself.
+// Status returns the responding node's view of the cluster and of itself.
 func (c *Client) Status(ctx context.Context) (api.Status, Answer, error) {
 	var status api.Status
 	answer, err := c.Do(ctx, api.ClusterStatus, nil, &status)

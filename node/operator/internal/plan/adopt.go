@@ -10,19 +10,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Adopt makes keys of the cluster from the keys that a member's card already has.
+// Adopt is the step that imports the existing keys on a member's card into the cluster.
 type Adopt struct {
 	Node    string       `json:"node"`
 	Objects []CardObject `json:"objects"`
 }
 
-// CardObject is an object with the name that it gets. One without a name is not adopted.
+// CardObject is an object on a card, with the key name to assign to it. An object without a name is not adopted.
 type CardObject struct {
 	api.CardObject
 	Name string `json:"name,omitempty"`
 }
 
-// AdoptedObjects returns the objects that are adopted.
+// AdoptedObjects returns the objects that have been assigned a name.
 func (s *Adopt) AdoptedObjects() []CardObject {
 	return slices.DeleteFunc(slices.Clone(s.Objects), func(o CardObject) bool { return o.Name == "" })
 }
@@ -31,7 +31,8 @@ func (s *Adopt) Describe(step *Step) (Facts, error) {
 	m, err := step.Plan.Member(s.Node)
 	card := "the card of " + m.Name
 	facts := Facts{
-		Text:   fmt.Sprintf("adopt %s from %s, which is not initialised", words.Count(len(s.AdoptedObjects()), "key"), card),
+		Text: fmt.Sprintf("adopt %s from %s, which is not initialised",
+			words.Count(len(s.AdoptedObjects()), "key"), card),
 		Pauses: "other programs cannot open " + card + " while its node runs; their keys stay in it",
 		Warnings: []string{
 			"whoever has " + card + " and its PIN can still use the originals, also after a key is deleted here",

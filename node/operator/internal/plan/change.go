@@ -34,6 +34,7 @@ type Sequence struct {
 	later []Change // the following steps with the same subject; set by Parse
 }
 
+// Position implements [Change] for the types that embed a Sequence.
 func (s *Sequence) Position() *Sequence { return s }
 
 // LaterSteps returns the following steps of the plan that have the same subject.
@@ -45,7 +46,7 @@ func (step *Step) IsBatchableChange() bool {
 	return ok && step.Group != "" // a change of the policy has no group
 }
 
-// facts returns what all kinds of change have in common.
+// facts converts the description of a change into Facts, and groups the step with the others of its round.
 func (s *Sequence) facts(step *Step, shown review.Step) Facts {
 	group := fmt.Sprint("round ", s.Round)
 	if step.Index > 0 && step.Plan.Steps[step.Index-1].Group == group {
@@ -57,7 +58,7 @@ func (s *Sequence) facts(step *Step, shown review.Step) Facts {
 	}
 }
 
-// linkChanges tells each change the later ones with the same subject.
+// linkChanges records in each change the later changes that have the same subject.
 func linkChanges(steps []*Step) {
 	bySubject := map[string][]Change{}
 	for _, step := range steps {
@@ -72,7 +73,7 @@ func linkChanges(steps []*Step) {
 	}
 }
 
-// ConflictError is the error of a step that does not find the value which it is to replace.
+// ConflictError returns the error for a step whose subject, named by what, has changed since the plan was created.
 func (step *Step) ConflictError(what string) error {
 	hint := fmt.Sprintf("run nodectl plan cancel %.16s, and give the same command again", step.Plan.ID)
 	if FindTerms[*Import](step.Plan.Steps) != nil { // a new plan would have the same step
@@ -121,6 +122,7 @@ func (c *PolicyChange) Explain() review.Step {
 	return s
 }
 
+// DisablesDualControl reports whether the change turns off dual control, under which granting access needs approvals.
 func (c *PolicyChange) DisablesDualControl() bool {
 	return describe.HasDualControl(c.Before) && !describe.HasDualControl(c.After)
 }
@@ -133,7 +135,7 @@ func (c *PolicyChange) OperatorsAfter(set fsm.OperatorSet) fsm.OperatorSet {
 func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.Explain())
 	facts.Ceremony, facts.Fields = fsm.CeremonyOperatorChange, []string{"Proposal"}
-	facts.Group = "" // it ends all other open ceremonies, so it runs alone
+	facts.Group = "" // a policy change aborts all other open ceremonies, so it runs alone
 	if c.ApprovalsAfter > 1 && c.ApprovalsAfter == len(step.Operators.Operators) {
 		facts.Warnings = append(facts.Warnings, review.AllMustApproveWarning)
 	}
@@ -147,7 +149,7 @@ func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 		verify.Equal("present number of approvals", c.ApprovalsBefore, step.Operators.Approvals))
 }
 
-// IsApplied reports whether the member that answers has the new policy.
+// IsApplied reports whether the responding member has the new policy and the new number of approvals.
 func (c *PolicyChange) IsApplied(ctx context.Context, member *client.Client) (bool, error) {
 	set, err := member.OperatorList(ctx)
 	if err != nil || set.Approvals != c.ApprovalsAfter {

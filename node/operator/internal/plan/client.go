@@ -42,7 +42,8 @@ func (c *ClientChange) Explain() review.Step {
 	if c.Revives {
 		s.Warnings = []string{review.ReaddedClientWarning(c.Name, c.Auth)}
 	}
-	// Field shows equal values once, so a client that is added or removed gets the same rights on both sides.
+
+	// AddField shows equal values once, so an added or removed client gets the same permissions on both sides.
 	old, next := cmp.Or(c.Before, c.After, &Permissions{}), cmp.Or(c.After, c.Before, &Permissions{})
 	prefix := func(text string) string { return cmp.Or(text, "EVERY KEY") }
 	s.AddField(string(c.Role), c.Fingerprint, c.Fingerprint)
@@ -70,13 +71,14 @@ func (c *ClientChange) Explain() review.Step {
 	return s
 }
 
-// HasAuthOrExpiry reports whether the step needs [fsm.ClientAuthSince].
+// HasAuthOrExpiry reports whether the client uses a token or a login, or has an expiry before or after the change.
+// Such a step requires the command version [fsm.ClientAuthSince].
 func (c *ClientChange) HasAuthOrExpiry() bool {
 	hasExpiry := func(r *Permissions) bool { return r != nil && r.EndsAt != nil }
 	return c.Auth != api.AuthKey || hasExpiry(c.Before) || hasExpiry(c.After)
 }
 
-// Validate refuses terms that are not those of one request.
+// Validate returns an error if the change has no effect, or cannot be expressed as one valid API request.
 func (c *ClientChange) Validate() error {
 	for _, r := range []*Permissions{c.Before, c.After} {
 		switch {
@@ -109,7 +111,8 @@ func sameLogin(a, b *api.LoginBinding) bool {
 	return (*fsm.LoginBinding)(a).Equal((*fsm.LoginBinding)(b))
 }
 
-// checkCredential checks that the client is exactly one of a key, a token and a login, with that one's fingerprint.
+// checkCredential verifies that the client has exactly one kind of credential: a key, a token or a login. If the client
+// is added with a public key or a login, Fingerprint must match that credential.
 func (c *ClientChange) checkCredential() error {
 	isLogin := c.Auth == api.AuthLogin
 	switch {
@@ -128,7 +131,8 @@ func (c *ClientChange) checkCredential() error {
 	return errors.New("a token or login is a user without a key, and there is no other kind")
 }
 
-// NeedsInlineLimits reports whether the step changes a limit and anything else, which needs [fsm.InlineLimitsSince].
+// NeedsInlineLimits reports whether the step changes several limits, or one limit together with other permissions.
+// Such a step requires the command version [fsm.InlineLimitsSince].
 func (c *ClientChange) NeedsInlineLimits() bool {
 	before := cmp.Or(c.Before, &Permissions{})
 	n := len(ChangedLimits(before, cmp.Or(c.After, before)))
@@ -140,13 +144,16 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 		return Facts{}, err
 	}
 	facts := c.facts(step, c.Explain())
-	if c.After == nil { // dual control guards only what adds rights
+	if c.After == nil { // dual control applies only to changes that grant access
 		return facts, nil
 	}
 	loosens := func(l api.Limit) bool { return !limitWithin(l, c.Before.Limit(l.Keys)) }
 	if c.Before == nil || c.After.Exceeds(c.Before) || slices.ContainsFunc(ChangedLimits(c.Before, c.After), loosens) {
 		facts.Ceremony, facts.Fields = fsm.CeremonyPermit, []string{"Permit"}
 	}
+
+	// If later steps change the same client, these permissions are temporary. Warn if they exceed both the
+	// previous and the final ones.
 	if len(c.later) == 0 {
 		return facts, nil
 	}
@@ -162,14 +169,16 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 	return facts, nil
 }
 
-// Matches reports whether a client is that of the change and has these rights, or whether both are nil.
+// Matches reports whether client is the subject of the change and has exactly the permissions r. A nil client
+// matches nil permissions.
 func (c *ClientChange) Matches(client *api.Client, r *Permissions) bool {
 	if client == nil || r == nil {
 		return client == nil && r == nil
 	}
 	return client.Name == c.Name && client.Fingerprint == c.Fingerprint && client.Role == c.Role &&
 		sameLogin(client.Login, cmp.Or(r.Login, c.Login)) &&
-		client.Auth == c.Auth && r.Equal(&Permissions{client.Prefixes, client.Verbs, client.Limits, client.EndsAt, r.Login})
+		client.Auth == c.Auth &&
+		r.Equal(&Permissions{client.Prefixes, client.Verbs, client.Limits, client.EndsAt, r.Login})
 }
 
 // Permissions are what a client may do, and until when.
@@ -177,12 +186,12 @@ type Permissions struct {
 	Prefixes []string    `json:"prefixes,omitempty"`
 	Verbs    []api.Verb  `json:"verbs,omitempty"`
 	Limits   []api.Limit `json:"limits,omitempty"`
-	EndsAt   *time.Time  `json:"ends_at,omitempty"` // in whole milliseconds; nil is never
-	// Login, only in After, replaces that of the change.
+	EndsAt   *time.Time  `json:"ends_at,omitempty"` // the expiry, in whole milliseconds; nil means none
+	// Login, if set, replaces ClientChange.Login. It is valid only in ClientChange.After.
 	Login *api.LoginBinding `json:"login,omitempty"`
 }
 
-// Equal reports whether both allow the same in the same words, or both are nil.
+// Equal reports whether r and other have the same prefixes, verbs, limits, expiry and login, or are both nil.
 func (r *Permissions) Equal(other *Permissions) bool {
 	if r == nil || other == nil {
 		return r == other
@@ -190,18 +199,20 @@ func (r *Permissions) Equal(other *Permissions) bool {
 	return r.sameAccess(other) && len(ChangedLimits(r, other)) == 0
 }
 
-// OverlapsLimit reports whether a limit covers a key that these rights allow to use.
+// OverlapsLimit reports whether l applies to any key that r permits the client to use.
 func (r *Permissions) OverlapsLimit(l api.Limit) bool {
 	return wire.VerbSet(r.Verbs)&fsm.KeyVerbs != 0 && slices.ContainsFunc(r.Prefixes, func(prefix string) bool {
 		return strings.HasPrefix(strings.ToLower(l.Keys), strings.ToLower(prefix)) || LimitCovers(l, prefix)
 	})
 }
 
+// sameAccess reports whether r and other are equal apart from their limits.
 func (r *Permissions) sameAccess(other *Permissions) bool {
 	return wire.SameSet(r.Prefixes, other.Prefixes) && wire.VerbSet(r.Verbs) == wire.VerbSet(other.Verbs) &&
 		r.SameExpiry(other) && sameLogin(r.Login, other.Login)
 }
 
+// SameExpiry reports whether r and other expire at the same time, or neither expires.
 func (r *Permissions) SameExpiry(other *Permissions) bool {
 	return !r.expiresAfter(other) && !other.expiresAfter(r)
 }
@@ -210,24 +221,28 @@ func (r *Permissions) expiresAfter(other *Permissions) bool {
 	return other.EndsAt != nil && (r.EndsAt == nil || r.EndsAt.After(*other.EndsAt))
 }
 
+// CoversKey reports whether name starts with one of r's prefixes.
 func (r *Permissions) CoversKey(name string) bool {
 	return slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return strings.HasPrefix(name, prefix) })
 }
 
-// Exceeds reports whether r has a verb or a key that other lacks, ends later, or changes the login.
+// Exceeds reports whether r permits a verb or key that other does not, expires later, or changes the login. It ignores
+// limits.
 func (r *Permissions) Exceeds(other *Permissions) bool {
 	return wire.VerbSet(r.Verbs)&^wire.VerbSet(other.Verbs) != 0 || r.expiresAfter(other) || r.Login != nil ||
 		slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return !other.CoversKey(prefix) })
 }
 
-// ExceedsForKey reports whether r may allow a use of a key that other refuses.
+// ExceedsForKey reports whether r may permit an operation with key that other denies, taking limits into account.
 func (r *Permissions) ExceedsForKey(key string, other *Permissions) bool {
 	stricter := func(l api.Limit) bool { return LimitCovers(l, key) && !limitWithin(r.Limit(l.Keys), l) }
 	onKey := &Permissions{Prefixes: []string{key}, Verbs: r.Verbs, EndsAt: r.EndsAt}
 	return r.CoversKey(key) && (onKey.Exceeds(other) || slices.ContainsFunc(other.Limits, stricter))
 }
 
-// RestrictedBy returns r with those changes towards next that only restrict, as far as nodes accept the result.
+// RestrictedBy returns r with only the restrictions of next applied, and none of its grants. It returns r unchanged
+// if nodes would reject the result for having no verbs, no prefixes or too many prefixes. It omits a new limit that
+// applies to none of the remaining keys, or would exceed the maximum number of limits.
 func (r *Permissions) RestrictedBy(next *Permissions) *Permissions {
 	commonVerbs := wire.VerbList(wire.VerbSet(r.Verbs) & wire.VerbSet(next.Verbs))
 	kept := &Permissions{Verbs: commonVerbs, Limits: slices.Clone(r.Limits)}
@@ -253,7 +268,7 @@ func (r *Permissions) RestrictedBy(next *Permissions) *Permissions {
 
 func sortedSet(texts []string) []string { return slices.Compact(slices.Sorted(slices.Values(texts))) }
 
-// Limit returns the limit on some keys, which restricts nothing if there is none.
+// Limit returns the limit whose Keys field equals keys. If there is none, it returns a limit that restricts nothing.
 func (r *Permissions) Limit(keys string) api.Limit {
 	if i := slices.IndexFunc(r.Limits, func(l api.Limit) bool { return l.Keys == keys }); i >= 0 {
 		return r.Limits[i]
@@ -261,6 +276,7 @@ func (r *Permissions) Limit(keys string) api.Limit {
 	return api.Limit{Keys: keys}
 }
 
+// limitKeys returns the distinct Keys fields of the limits in a and b, sorted.
 func limitKeys(a, b *Permissions) (keys []string) {
 	for _, l := range slices.Concat(a.Limits, b.Limits) {
 		keys = append(keys, l.Keys)
@@ -268,7 +284,7 @@ func limitKeys(a, b *Permissions) (keys []string) {
 	return sortedSet(keys)
 }
 
-// ChangedLimits returns the new value of each limit that differs.
+// ChangedLimits returns the new value of each limit that differs. A removed limit has only its Keys field set.
 func ChangedLimits(before, after *Permissions) (changed []api.Limit) {
 	for _, keys := range limitKeys(before, after) {
 		if old, next := before.Limit(keys), after.Limit(keys); !limitWithin(old, next) || !limitWithin(next, old) {
@@ -278,9 +294,11 @@ func ChangedLimits(before, after *Permissions) (changed []api.Limit) {
 	return changed
 }
 
+// LimitCovers reports whether l applies to the named key.
 func LimitCovers(l api.Limit, key string) bool { return (&fsm.UseLimit{Keys: l.Keys}).Covers(key) }
 
-// limitWithin reports whether l is at least as strict as other. Different periods or hours are not compared.
+// limitWithin reports whether l is known to be at least as strict as other. Limits with different periods or different
+// hours are not comparable, so the result for them is false.
 func limitWithin(l, other api.Limit) bool {
 	noMoreUses := l.Count != 0 && l.Count <= other.Count && l.PerSeconds == other.PerSeconds
 	if other.Count != 0 && !noMoreUses {

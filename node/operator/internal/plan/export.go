@@ -7,15 +7,16 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// Export writes one version of a key, wrapped under the DKEK, into the author's folder.
+// Export is the step that writes one key version, wrapped under the DKEK, to the author's directory.
 type Export struct {
 	Key     string `json:"key"`
 	Version uint32 `json:"version"`
 }
 
+// Ref returns the key version as NAME@VERSION.
 func (s *Export) Ref() string { return fmt.Sprintf("%s@%d", s.Key, s.Version) }
 
-// FileName has "+", which no key's name has, for each slash.
+// FileName returns the name of the exported file. Each slash is replaced by "+", which key names cannot contain.
 func (s *Export) FileName() string { return strings.ReplaceAll(s.Ref(), "/", "+") + ".wrapped" }
 
 func (s *Export) Describe(*Step) (Facts, error) {

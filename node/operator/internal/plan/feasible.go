@@ -10,9 +10,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// FeasibilityChecker is a step that relies on the shares or devices that the cluster had when its plan was made.
+// FeasibilityChecker is implemented by steps that rely on the shares or devices that the cluster had when the plan
+// was created.
 type FeasibilityChecker interface {
-	// CheckFeasible returns an error if a change has made the step impossible. Ignore it if the step is done.
+	// CheckFeasible returns an error if a change in the cluster has made the step impossible. The caller must
+	// ignore the error if the step is already complete.
 	CheckFeasible(st api.Status, step *Step) error
 }
 
@@ -26,13 +28,14 @@ func (step *Step) checkEpoch(st api.Status) error {
 	return nil
 }
 
-// ExposesDKEKToHost reports whether a plan names a kind of device that combines shares itself,
-// while the host does that for the actual kind.
+// ExposesDKEKToHost reports whether the actual kind of device exposes the DKEK to its host, although the planned
+// kind would have combined the shares inside the device.
 func ExposesDKEKToHost(planned, actual string) bool {
 	return hostCombines(actual) && !hostCombines(planned)
 }
 
-// hostCombines reports whether an honest host has the whole DKEK when it fills a kind of device. "" is any kind.
+// hostCombines reports whether even an honest host sees the whole DKEK when it provisions a device of the given kind.
+// An empty kind stands for any device, so the result is then true.
 func hostCombines(kind string) bool {
 	traits := devicekind.Named(kind)
 	return kind == "" || traits.Software || traits.HostKeepsShares
@@ -52,7 +55,7 @@ func (*Rewrap) CheckFeasible(st api.Status, step *Step) error { return step.chec
 func (*Escrow) CheckFeasible(st api.Status, step *Step) error { return step.checkEpoch(st) }
 
 func (s *Deal) CheckFeasible(st api.Status, step *Step) error {
-	// A deal keeps the present holders and threshold, so even after a planned reshare they must be its own.
+	// A deal keeps the current holders and threshold, so they must match its terms even after a planned reshare.
 	if st.DKEK.Epoch > step.Plan.Doc.Epoch && (!s.MatchesSharing(st.DKEK) || st.DKEK.KCV != s.Former) {
 		return errReshared
 	}
@@ -79,6 +82,7 @@ func (s *Drop) CheckFeasible(st api.Status, step *Step) error {
 	return nil
 }
 
+// refills reports whether the plan has a Refill step for the member with the given ID.
 func (p *Plan) refills(member string) bool {
 	return slices.ContainsFunc(p.Steps, func(step *Step) bool {
 		s, ok := step.Terms.(*Refill)

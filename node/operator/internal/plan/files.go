@@ -12,13 +12,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Escrow deals shares to people. Approvers fetch and check their own files, and the author fetches the others.
+// Escrow is the step that deals shares of the DKEK to people, as encrypted files for disaster recovery. Approvers
+// fetch and verify their own files, and the author fetches the rest.
 type Escrow struct {
 	Threshold int                `json:"threshold"`
 	People    []api.EscrowPerson `json:"people"`
 	Writer    string             `json:"writer"` // the ID of the holder that assembles the files
 }
 
+// Request returns the API request for the escrow, with Writer as the node for each person's file.
 func (s *Escrow) Request() api.EscrowRequest {
 	q := api.EscrowRequest{Threshold: s.Threshold, People: slices.Clone(s.People)}
 	for i := range q.People {
@@ -37,6 +39,7 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 		return facts, fmt.Errorf("an escrow needs from 2 to %d people, and a threshold from 2 to their number",
 			dkek.MaxHolders)
 	}
+
 	var names []string
 	for i, p := range s.People {
 		same := func(o api.EscrowPerson) bool { return o.Name == p.Name || o.Recipient == p.Recipient }
@@ -57,13 +60,14 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 	return facts, nil
 }
 
-// Backup writes a verified backup into the author's folder.
+// Backup is the step that writes a verified backup to the author's directory.
 type Backup struct{}
 
 func (*Backup) Describe(step *Step) (Facts, error) {
 	return Facts{Text: "write the backup " + step.BackupName() + " on the author's machine", Evidence: ByAuthor}, nil
 }
 
+// BackupName returns the name of the file that a [Backup] step writes.
 func (step *Step) BackupName() string {
 	return fmt.Sprintf("plan-%.8s-step-%d.backup", step.Plan.ID, step.Index+1)
 }

@@ -18,7 +18,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// NoClient is a fingerprint that no client has. As a key's only client it admits nobody: an empty list admits all.
+// NoClient is a fingerprint that no client has. Making it a key's only client denies access to everyone. An empty
+// list cannot express that, because it means that the key is not restricted to specific clients.
 var NoClient = strings.Repeat("f", 64)
 
 // KeyChange creates a key, or changes its labels, schedule, clients or copies.
@@ -26,22 +27,22 @@ type KeyChange struct {
 	Sequence
 	Before  *api.KeyCreateRequest `json:"before,omitempty"` // nil if the key is created
 	After   api.KeyCreateRequest  `json:"after"`
-	Rotated time.Time             `json:"rotated,omitzero"` // when the newest version was made
-	Tokens  []string              `json:"tokens,omitempty"` // new clients that are tokens; only for a warning
-	Rule    api.KeyRule           `json:"rule,omitzero"`    // the present one
+	Rotated time.Time             `json:"rotated,omitzero"` // when the newest version was created
+	Tokens  []string              `json:"tokens,omitempty"` // new clients that use tokens; only for a warning
+	Rule    api.KeyRule           `json:"rule,omitzero"`    // the key's current approval rule
 }
 
 func (c *KeyChange) Subject() string { return "key " + c.After.Name }
 
-// ChangesPolicy reports whether an existing key gets other clients or copies, which needs a ceremony.
+// ChangesPolicy reports whether an existing key's clients or number of copies change, which requires a ceremony.
 func (c *KeyChange) ChangesPolicy() bool {
 	return c.Before != nil && (c.Before.Copies != c.After.Copies || !slices.Equal(c.Before.Clients, c.After.Clients))
 }
 
-// Explain implements [Change].
+// Explain implements [Change]. Since there is no plan yet, it assumes a deadline in 24 hours.
 func (c *KeyChange) Explain() review.Step { return c.explain(time.Now().Add(24 * time.Hour)) }
 
-// explain marks a rotation as final if the new schedule makes it due before the deadline.
+// explain describes the change. If a new schedule makes a rotation due before deadline, it lists that as irreversible.
 func (c *KeyChange) explain(deadline time.Time) review.Step {
 	s := review.Step{Kind: "key", Text: "change key " + c.After.Name}
 	old, next := cmp.Or(c.Before, &c.After), &c.After
@@ -76,6 +77,7 @@ var defaultKeySettings = map[string]string{
 	"clients": "any", "copies": "as in the policy", "labels": "", "legacy": "false", "rotate-every": "",
 }
 
+// keySettings returns the display text of each of a key's settings, by the setting's name.
 func keySettings(k *api.KeyCreateRequest) map[string]string {
 	texts := maps.Clone(defaultKeySettings)
 	texts["clients"] = cmp.Or(strings.Join(k.Clients, ", "), texts["clients"])
@@ -91,6 +93,7 @@ func keySettings(k *api.KeyCreateRequest) map[string]string {
 	return texts
 }
 
+// EffectiveUsage returns the operations that a key permits: those in k.Usage, or else the default for its type.
 func EffectiveUsage(k *api.KeyCreateRequest) fsm.Verbs {
 	return cmp.Or(wire.VerbSet(k.Usage), fsm.DefaultUsage(hsm.KeyType(k.Type)))
 }
@@ -102,7 +105,8 @@ func (c *KeyChange) Describe(step *Step) (Facts, error) {
 		return facts, errors.New("the name, type, usage and legacy permission of a key cannot change")
 	}
 	if c.ChangesPolicy() {
-		facts.Ceremony, facts.Fields, facts.Approvers = fsm.CeremonyKeyPolicy, []string{"KeyPolicy"}, ClientApprovers(c.Rule)
+		facts.Ceremony, facts.Fields, facts.Approvers =
+			fsm.CeremonyKeyPolicy, []string{"KeyPolicy"}, ClientApprovers(c.Rule)
 	}
 	if slices.Equal(next.Clients, []string{NoClient}) {
 		facts.Pauses = fmt.Sprintf("nobody can use key %s until it has its new rule and clients", next.Name)
@@ -110,6 +114,7 @@ func (c *KeyChange) Describe(step *Step) (Facts, error) {
 	return facts, nil
 }
 
+// Request returns the API request that changes the key's clients and copies. c.Before must not be nil.
 func (c *KeyChange) Request(step *Step) api.KeySetRequest {
 	q := api.KeySetRequest{CeremonyTerms: step.CeremonyTerms(), Key: c.After.Name, Clients: c.After.Clients}
 	q.AnyClient = len(q.Clients) == 0
@@ -165,7 +170,8 @@ func (c *RuleChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.Explain())
 	rule := describe.RuleFromWire(c.After)
 	facts.Ceremony, facts.Fields, facts.Approvers = fsm.CeremonyKeyRule, []string{"Change"}, ClientApprovers(c.Before)
-	for _, a := range describe.RuleFromWire(c.Before).Named() { // a name may stay and get another key
+	// Compare approvers by fingerprint, because the new rule may have the same name with a different key.
+	for _, a := range describe.RuleFromWire(c.Before).Named() {
 		if _, stays := (fsm.OperatorSet{Operators: rule.Named()}).Find(a.Fingerprint()); !stays {
 			facts.Details = append(facts.Details, fmt.Sprintf("no longer an approver: %s, %s", a.Name, a.Fingerprint()))
 		}
@@ -173,6 +179,7 @@ func (c *RuleChange) Describe(step *Step) (Facts, error) {
 	if rule.Approvals > 0 {
 		facts.Details = append(facts.Details, "own requests: "+describe.SelfApproval(rule.ExcludesAsker))
 	}
+
 	for _, a := range rule.Approvers {
 		if pinned, ok := step.Operators.Find(a.Fingerprint()); !ok || pinned.Name != a.Name {
 			return facts, fmt.Errorf("no operator has the name %.63q and the key %s", a.Name, a.Fingerprint())

@@ -14,10 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// joinTokenSeconds is short, since a token is delivered as soon as it is made.
+// joinTokenSeconds is the lifetime of a join token. It is short, since the token is delivered as soon as it is created.
 const joinTokenSeconds = 600
 
-// Join makes a join token, and gives it to a prepared node.
+// Join is the step that creates a join token and delivers it to a prepared node.
 type Join struct {
 	Node string `json:"node"`
 }
@@ -30,12 +30,13 @@ func (s *Join) Describe(step *Step) (Facts, error) {
 	return Facts{Text: "let " + m.Name + " join", Ceremony: fsm.CeremonyPermit, Fields: []string{"Permit"}}, err
 }
 
+// TokenRequest returns the API request that creates the join token.
 func (s *Join) TokenRequest(step *Step) api.TokenCreateRequest {
 	m, _ := step.Plan.Member(s.Node)
 	return api.TokenCreateRequest{Name: m.Name, ExpiresSeconds: joinTokenSeconds}
 }
 
-// Remove removes a member. It never accepts the loss of a share that is needed.
+// Remove is the step that removes a member. It never accepts the loss of a share that is still needed.
 type Remove struct {
 	Node string `json:"node"`
 	// AcceptLoss permits the removal of the last working device that can hold a key, and of the last copy of a
@@ -65,7 +66,7 @@ func (p *Plan) AcceptsLoss() bool {
 	})
 }
 
-// Provision fills the blank device of a member with the DKEK in force.
+// Provision is the step that loads the current DKEK, and then the keys, into a member's blank device.
 type Provision struct {
 	Node string `json:"node"`
 }
@@ -78,8 +79,9 @@ func (s *Provision) Describe(step *Step) (Facts, error) {
 	}, err
 }
 
-// exposedHosts returns the names of members that are sent enough shares to rebuild the DKEK. A card is no exception:
-// its host can keep the shares, and only the author and that host say that it is a card.
+// exposedHosts returns the names for Facts.SeesDKEK, given the members that receive enough shares to rebuild the DKEK.
+// It includes members with a card: the host can retain the shares, and only the author and that host claim that the
+// device is a card.
 func exposedHosts(members []plandoc.Member) (names []string) {
 	for _, m := range members {
 		names = append(names, m.Name)
@@ -89,10 +91,11 @@ func exposedHosts(members []plandoc.Member) (names []string) {
 
 // ShareTerms are the terms of a step that deals shares.
 type ShareTerms struct {
-	Holders   []string `json:"holders"`
+	Holders   []string `json:"holders"` // the IDs of the members that receive a share
 	Threshold int      `json:"threshold"`
 }
 
+// facts validates the holders and the threshold, and returns the facts of a reshare whose summary starts with action.
 func (s ShareTerms) facts(step *Step, action string) (Facts, error) {
 	members, err := step.Plan.StayingMembers(s.Holders...)
 	if n := len(s.Holders); err != nil || s.Threshold <= n/2 || s.Threshold > n {
@@ -114,6 +117,7 @@ func (s ShareTerms) facts(step *Step, action string) (Facts, error) {
 	return facts, nil
 }
 
+// MatchesSharing reports whether the current sharing has the same holders and threshold as s.
 func (s ShareTerms) MatchesSharing(current api.DKEK) bool {
 	var holders []string
 	for _, h := range current.Holders {
@@ -122,10 +126,10 @@ func (s ShareTerms) MatchesSharing(current api.DKEK) bool {
 	return current.Threshold == s.Threshold && wire.SameSet(holders, s.Holders)
 }
 
-// Reshare deals new shares of the DKEK in force.
+// Reshare is the step that deals new shares of the current DKEK.
 type Reshare struct {
 	ShareTerms
-	From *Source `json:"from,omitempty"` // nil takes the present shares
+	From *Source `json:"from,omitempty"` // if nil, the DKEK comes from the current shares
 }
 
 func (s *Reshare) Describe(step *Step) (Facts, error) {

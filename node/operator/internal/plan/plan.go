@@ -1,4 +1,13 @@
-// Package plan parses a plan. For each kind of step it has the terms, their validation, and what follows from them.
+// Package plan parses a plan, validates its steps, and describes their effects to approvers.
+//
+// A plan is a list of steps that one operator, the author, writes, and that each approver reviews and signs once.
+// Most steps run a ceremony, which is an operation that needs approvals. Many of them concern the DKEK (device key
+// encryption key), under which the cluster's keys are wrapped, or a sharing, which is one division of the DKEK
+// into shares.
+//
+// Start with [Parse]. Each [Step] has [Terms], which are the parameters that the author wrote, and [Facts], which
+// this package derives from them. The author is not trusted, and Parse does not consult any node. Package engine
+// runs the steps, and package gate checks each ceremony against its step.
 package plan
 
 import (
@@ -22,7 +31,7 @@ type Plan struct {
 	Content []byte
 	Doc     *plandoc.Document
 	Steps   []*Step
-	Sets    []fsm.OperatorSet // at the start and after each change, without the cluster's ID
+	Sets    []fsm.OperatorSet // the operators at the start and after each governingStep, without the cluster's ID
 }
 
 // Parse decodes and validates the document of a plan.
@@ -31,14 +40,15 @@ func Parse(content []byte) (*Plan, error) {
 	if err != nil {
 		return nil, session.Invalidf("%w", err)
 	}
-	p := &Plan{ID: api.PlanID(content), Content: content, Doc: doc, Sets: []fsm.OperatorSet{OperatorsWithoutClusterID(doc.Operators)}}
+	p := &Plan{ID: api.PlanID(content), Content: content, Doc: doc,
+		Sets: []fsm.OperatorSet{OperatorsWithoutClusterID(doc.Operators)}}
 	if err := p.Sets[0].Validate(); err != nil {
 		return nil, session.Invalidf("the operators of the plan: %w", err)
 	}
 	return p, p.decodeSteps()
 }
 
-// decodeSteps decodes and describes the steps of the document.
+// decodeSteps fills p.Steps from the document, and derives their facts.
 func (p *Plan) decodeSteps() error {
 	for i, encoded := range p.Doc.Steps {
 		prototype, ok := stepKinds[encoded.Kind]
@@ -79,11 +89,13 @@ func (p *Plan) describeSteps() (err error) {
 	return nil
 }
 
-// OperatorsWithoutClusterID returns an operator set without the cluster's ID, which a plan for a new cluster cannot know.
+// OperatorsWithoutClusterID converts an operator set from its API form. It leaves the cluster's ID zero, because a
+// plan for a new cluster cannot know it.
 func OperatorsWithoutClusterID(wire api.OperatorSet) fsm.OperatorSet {
 	return trust.NewOperatorSet(dkek.ClusterID{}, max(wire.Number, 1), wire.Approvals, wire.Operators)
 }
 
+// MemberEndpoints returns the endpoint of each member.
 func MemberEndpoints(members []plandoc.Member) (all []api.Endpoint) {
 	for _, m := range members {
 		all = append(all, m.Endpoint)
@@ -101,7 +113,8 @@ func (p *Plan) Member(id string) (plandoc.Member, error) {
 	return plandoc.Member{}, fmt.Errorf("node %.40q is not in the plan", id)
 }
 
-// StayingMembers returns the members with these IDs, which must be distinct and must not leave.
+// StayingMembers returns the members with the given IDs. It returns an error if an ID is unknown or repeated, or if
+// the plan removes that member.
 func (p *Plan) StayingMembers(ids ...string) (members []plandoc.Member, _ error) {
 	for _, id := range ids {
 		m, err := p.Member(id)
@@ -122,6 +135,7 @@ func (p *Plan) ApproverClients() (all []string) {
 	return slices.Compact(all)
 }
 
+// ExplainSteps returns the steps as approvers see them. It sanitises each text, since the author controls parts of it.
 func (p *Plan) ExplainSteps() []review.Step {
 	clean := func(texts []string) (lines []string) {
 		for _, text := range texts {

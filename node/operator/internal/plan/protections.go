@@ -8,8 +8,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// ProjectProtections applies some steps to a status. ask returns what a node that joins says about itself.
-func ProjectProtections(st api.Status, steps []*Step, setupState func(plandoc.Member) api.SetupState) *safety.Projection {
+// ProjectProtections predicts the cluster's protections, such as spare shares, escrows and backups, after steps have
+// run on a cluster with the status st. setupState returns the state that a joining node reports about itself.
+func ProjectProtections(st api.Status, steps []*Step,
+	setupState func(plandoc.Member) api.SetupState) *safety.Projection {
 	after := safety.NewProjection(st)
 	for _, step := range steps {
 		join := func(id string) {
@@ -22,11 +24,11 @@ func ProjectProtections(st api.Status, steps []*Step, setupState func(plandoc.Me
 	return after
 }
 
-// stepProjection is what a step needs to state its effect on the protections.
+// stepProjection is the projection to which one step applies its effect.
 type stepProjection struct {
 	*safety.Projection
 	step *Step
-	join func(id string)
+	join func(id string) // adds a node of the plan, unless it is already a member
 }
 
 func (s *Join) project(p stepProjection)      { p.join(s.Node) }

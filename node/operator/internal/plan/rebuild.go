@@ -12,12 +12,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
 
-// Import imports the keys of a backup that the author has. Approvers check the result before they sign the [Resume].
+// This file defines the steps of a rebuild, which creates a new cluster from a backup and the escrow.
+
+// Import is the step that imports the keys of the author's backup. Approvers verify the result before they sign the
+// [Resume] step.
 type Import struct {
-	Backup   string    `json:"backup"` // its hash
+	Backup   string    `json:"backup"` // the backup's hash
 	Made     time.Time `json:"made"`
 	Versions int       `json:"versions"`
-	Digest   string    `json:"digest"` // of those versions: see verify.KeyVersionSet
+	Digest   string    `json:"digest"` // the digest of the key versions; see verify.KeyVersionSet
 
 	// Unsigned records that the approvers accept a backup that no member has signed.
 	Unsigned bool `json:"unsigned,omitempty"`
@@ -26,13 +29,13 @@ type Import struct {
 	Records *Records `json:"records,omitempty"`
 }
 
-// Records summarises what the new cluster inherits from the backup. See [fsm.InheritedRecord].
+// Records counts the records that the new cluster inherits from the backup. See [fsm.InheritedRecord].
 type Records struct {
 	Digest    string `json:"digest"`    // see [fsm.Inheritance]
-	Destroyed int    `json:"destroyed"` // key versions
-	Clients   int    `json:"clients"`   // removed or left out
-	Keys      int    `json:"keys"`      // of removed operators and members
-	Devices   int    `json:"devices"`   // of former and present members
+	Destroyed int    `json:"destroyed"` // destroyed key versions
+	Clients   int    `json:"clients"`   // clients that were removed or are left out
+	Keys      int    `json:"keys"`      // keys of removed operators and members
+	Devices   int    `json:"devices"`   // devices of past and current members
 	Files     int    `json:"files"`     // escrows and exports
 }
 
@@ -75,7 +78,7 @@ func (s *Import) Describe(step *Step) (Facts, error) {
 	return facts, nil
 }
 
-// Resume ends a rebuild and sets the policy. Keys can be used from then on.
+// Resume is the step that completes a rebuild and sets the policy. Keys can be used from then on.
 type Resume struct {
 	Policy api.Policy `json:"policy"`
 }
@@ -107,7 +110,7 @@ func (s *Resume) Describe(step *Step) (Facts, error) {
 	return facts, nil
 }
 
-// FindTerms returns the terms of the first step of a kind, or nil.
+// FindTerms returns the terms of the first step whose terms have the type T, or nil if there is none.
 func FindTerms[T Terms](steps []*Step) (none T) {
 	for _, step := range steps {
 		if s, ok := step.Terms.(T); ok {

@@ -14,24 +14,28 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// RekeyTerms name a rekey by the check value of the DKEK that it replaces.
+// This file defines the steps of a rekey, which replaces the DKEK. In order, they are Deal, Rewrap, a Refill for each
+// device, Drop and Retire.
+
+// RekeyTerms identify a rekey by the key check value (KCV) of the former DKEK, which it replaces.
 type RekeyTerms struct {
 	Former string `json:"former"`
 }
 
 func (s RekeyTerms) validate() error { return checkKCV(s.Former) }
 
-// BackupName is that of the backup from before the rekey. It does not depend on the plan, so a later plan finds it.
+// BackupName returns the file name of the backup that is taken before the rekey. The name does not depend on the
+// plan, so that a later plan can find the file.
 func (s RekeyTerms) BackupName() string { return "before-rekey-" + s.Former + ".backup" }
 
-// EscrowsNewDKEK reports whether the plan makes an escrow after it has replaced the DKEK.
+// EscrowsNewDKEK reports whether the plan creates an escrow after a step that introduces a new DKEK.
 func (p *Plan) EscrowsNewDKEK() bool {
 	return slices.ContainsFunc(p.Steps, func(step *Step) bool {
 		return step.AfterNewDKEK && step.Ceremony == fsm.CeremonyEscrow
 	})
 }
 
-// Deal generates a new DKEK.
+// Deal is the step that generates a new DKEK and deals its shares.
 type Deal struct {
 	RekeyTerms
 	ShareTerms
@@ -47,11 +51,11 @@ func (s *Deal) Describe(step *Step) (Facts, error) {
 	return facts, cmp.Or(err, s.validate(), verify.Equal("DKEK", s.Former, step.Plan.Doc.KCV))
 }
 
-// Rewrap wraps every key under the new DKEK.
+// Rewrap is the step that wraps every key under the new DKEK.
 type Rewrap struct {
 	RekeyTerms
-	Writer  string `json:"writer"`
-	Checker string `json:"checker"`
+	Writer  string `json:"writer"`  // the ID of the member that rewraps the keys
+	Checker string `json:"checker"` // the ID of the member that verifies the result
 }
 
 func (s *Rewrap) Describe(step *Step) (Facts, error) {
@@ -67,7 +71,7 @@ func (s *Rewrap) Describe(step *Step) (Facts, error) {
 	}, s.validate()
 }
 
-// Refill gives one device the new DKEK.
+// Refill is the step that provisions one device with the new DKEK.
 type Refill struct {
 	RekeyTerms
 	Provision
@@ -84,19 +88,19 @@ func (s *Refill) Describe(step *Step) (Facts, error) {
 	return facts, cmp.Or(err, s.validate())
 }
 
-// Drop waits until the leader has dropped the former wrapped keys.
+// Drop is the step that waits until the leader has deleted the copies of keys that are wrapped under the former DKEK.
 type Drop struct{ RekeyTerms }
 
 func (s *Drop) Describe(step *Step) (Facts, error) {
 	facts := Facts{Text: "wait until no key is wrapped under the former DKEK any more"}
-	// A thief has the keys without any file.
+	// The warning is omitted after a theft, because the thief has the keys even without such files.
 	if !slices.ContainsFunc(step.Plan.Doc.Members, func(m plandoc.Member) bool { return m.Stolen }) {
 		facts.Warnings = []string{"old escrow and share files still open old backups, with all keys that exist now"}
 	}
 	return facts, s.validate()
 }
 
-// Retire erases the shares of the former DKEK.
+// Retire is the step that erases the shares of the former DKEK, and reshares the current one.
 type Retire struct {
 	RekeyTerms
 	ShareTerms

@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 )
 
-// Init makes a cluster of one prepared node.
+// Init is the step that creates a cluster whose only member is one prepared node.
 type Init plandoc.Init
 
 func (s *Init) Describe(step *Step) (Facts, error) {
@@ -21,6 +21,7 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 	} else if nameErr := fsm.ValidateName(s.Name); nameErr != nil {
 		err = nameErr
 	}
+
 	set := step.Operators
 	facts := Facts{Evidence: ByCaller, Text: fmt.Sprintf("begin the cluster %s at %s", s.Name, m.Name)}
 	for _, o := range set.Operators {
@@ -46,11 +47,12 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 	return facts, err
 }
 
-// Create generates or imports the DKEK, and gives every member of the plan a share and a provisioned device.
+// Create is the step that generates or imports the DKEK, deals a share to every member of the plan, and provisions
+// their devices.
 type Create struct {
 	Threshold   int     `json:"threshold"`
-	DualControl bool    `json:"dual_control"`   // the policy must have it
-	From        *Source `json:"from,omitempty"` // nil generates the DKEK
+	DualControl bool    `json:"dual_control"`   // whether the policy must have dual control
+	From        *Source `json:"from,omitempty"` // if nil, the DKEK is generated
 	// RequireAudit makes each approver check that the policy requires auditing.
 	RequireAudit bool `json:"require_audit,omitempty"`
 }

@@ -14,17 +14,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// Source says that the DKEK of a step comes from files, which people enter at nodes.
+// Source specifies that a step obtains the DKEK from share files or escrow files, which people enter at nodes.
 type Source struct {
-	KCV string           `json:"kcv"`
-	At  []api.ImportPart `json:"at"` // by the IDs of members
-	// People give their escrow files, in the order of At. Without them, the files are share files.
+	KCV string           `json:"kcv"` // the key check value that the resulting DKEK must have
+	At  []api.ImportPart `json:"at"`  // how many files are entered at each member, identified by its ID
+	// People lists the owners of the escrow files, in the order of At. If it is empty, the files are share files.
 	People []string `json:"people,omitempty"`
-	// Sharing identifies that escrow, so that operators notice files of different ones. No node checks it.
+	// Sharing identifies the escrow, so that operators notice files from different escrows. No node checks it.
 	Sharing string `json:"sharing,omitempty"`
 }
 
-// Parts returns where files are entered; nil for a nil Source.
+// Parts returns s.At, or nil if s is nil.
 func (s *Source) Parts() []api.ImportPart { return cmp.Or(s, &Source{}).At }
 
 // StepSource returns the Source of a step, or nil.
@@ -38,7 +38,7 @@ func StepSource(step *Step) *Source {
 	return nil
 }
 
-// describe checks the terms, and adds them to the facts of their step.
+// describe validates the source, and adds its description to the facts of the step.
 func (s *Source) describe(step *Step, facts *Facts) error {
 	facts.Fields = append(facts.Fields, "Files")
 	facts.Details = append(facts.Details, "the files must give the DKEK with the check value "+s.KCV)
@@ -46,6 +46,7 @@ func (s *Source) describe(step *Step, facts *Facts) error {
 		facts.Details = append(facts.Details,
 			fmt.Sprintf("%s give their files of the escrow with sharing %s", strings.Join(s.People, ", "), s.Sharing))
 	}
+
 	var ids []string
 	total := 0
 	for _, part := range s.At {
@@ -62,7 +63,7 @@ func (s *Source) describe(step *Step, facts *Facts) error {
 		return fmt.Errorf("%s entered, and %d people take part", words.Count(total, "file is", "files are"),
 			len(s.People))
 	}
-	for _, name := range s.People { // they become part of a command
+	for _, name := range s.People { // Commands puts the names into a shell command, unquoted
 		if strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789._-") != "" {
 			return fmt.Errorf("%.64q is not the name of a person", name)
 		}
@@ -71,9 +72,10 @@ func (s *Source) describe(step *Step, facts *Facts) error {
 	return cmp.Or(err, checkKCV(s.KCV))
 }
 
+// checkKCV returns an error unless text is a non-zero key check value in canonical form.
 func checkKCV(text string) error {
 	kcv, err := dkek.ParseKCV(text)
-	if err == nil && kcv == (dkek.KCV{}) { // to a node, that means any DKEK
+	if err == nil && kcv == (dkek.KCV{}) { // a node would accept any DKEK
 		return errors.New("the check value is zero")
 	}
 	return cmp.Or(err, verify.Equal("check value", text, kcv.String()))

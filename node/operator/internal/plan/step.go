@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// stepKinds has a nil pointer of the type of each kind of step. The JSON of that type is the terms of the step.
+// stepKinds maps each kind of step to a nil pointer of the type into which its JSON terms are decoded.
 var stepKinds = map[string]Terms{
 	// Set-up.
 	plandoc.KindInit: (*Init)(nil),
@@ -25,7 +25,7 @@ var stepKinds = map[string]Terms{
 	"import": (*Import)(nil),
 	"resume": (*Resume)(nil),
 
-	// Keys from and for cards.
+	// Moving keys from and to cards.
 	"adopt":  (*Adopt)(nil),
 	"export": (*Export)(nil),
 
@@ -56,58 +56,59 @@ func EmptyTerms() map[string]Terms {
 	return all
 }
 
-// Terms is what the author has written for one step. A step has at most one ceremony.
+// Terms holds the parameters that the author has written for one step. A step has at most one ceremony.
 type Terms interface {
 	// Describe checks the terms, which an untrusted author wrote, and derives the facts from them. All steps of the
 	// plan are decoded by then, and the earlier ones have their facts.
 	Describe(step *Step) (Facts, error)
-	// project states what the step does to the protections. All kinds have it in protections.go.
+	// project applies the step's effect to a forecast of the cluster's protections. See protections.go.
 	project(p stepProjection)
 }
 
-// governingStep changes the operators or the policy.
+// governingStep is implemented by the terms of steps that change the operators or the policy.
 type governingStep interface {
-	// OperatorsAfter returns the operators and the approvals afterwards. The caller raises the number of the set.
+	// OperatorsAfter returns the operator set after the step. The caller increments the set's number.
 	OperatorsAfter(before fsm.OperatorSet) fsm.OperatorSet
 }
 
-// Facts is what follows from the terms of a step.
+// Facts holds what is derived from a step's terms: the texts for the review, and the properties that control how
+// the step is approved and run.
 type Facts struct {
-	Text     string   // what happens: "remove member b"
-	Details  []string // the remaining terms, with whole fingerprints
+	Text     string   // a summary, such as "remove member b"
+	Details  []string // the remaining terms, with full fingerprints
 	SeesDKEK []string // the names of the hosts that see the DKEK
 	Final    string   // what cannot be undone
-	Pauses   string   // what does not work meanwhile
+	Pauses   string   // what is temporarily unavailable
 	Warnings []string
 	Headline string // what an approver must know before reading the plan
 
 	Ceremony  fsm.CeremonyKind // 0 if the step never needs approvals
-	Fields    []string         // the fields of fsm.CeremonyRequest, by name, that the gate compares
+	Fields    []string         // the optional fields of fsm.CeremonyRequest that package gate permits and compares
 	Approvers []string         // fingerprints of the approver clients who may have to sign
-	Answers   []session.Topic  // questions of the verb that the review has answered
-	reshares  bool             // a new sharing is in force afterwards
-	NewDKEK   bool             // that sharing is of a new DKEK
+	Answers   []session.Topic  // the confirmation prompts that the review of the plan has already answered
+	reshares  bool             // whether the step creates a new sharing
+	NewDKEK   bool             // whether that sharing is of a new DKEK
 
-	// Group, if set, lets adjacent steps with the same group run in any order, and together.
+	// Group, if set, lets adjacent steps with the same group run concurrently and in any order.
 	Group    string
 	Evidence Evidence
 }
 
-// Evidence says how the end of a step is established.
+// Evidence specifies how the completion of a step is verified.
 type Evidence int
 
 const (
-	ByMajority Evidence = iota // a majority of the members shows the result
-	ByCaller                   // the caller checks it once, without a majority
-	ByAuthor                   // only the author can see it; the others skip it unless it is last
+	ByMajority Evidence = iota // a majority of the members must report the result
+	ByCaller                   // the caller checks the result without a majority
+	ByAuthor                   // only the author can check; others skip it, or await the author if it is last
 )
 
-// WaitingError is the error of a step that must be tried again later. Its text says who has to do what.
+// WaitingError means that a step must be retried later. Its message states who has to do what.
 type WaitingError string
 
 func (w WaitingError) Error() string { return string(w) }
 
-// Step is a step at its place in a plan.
+// Step is one step of a plan, with its position and the state that the earlier steps leave behind.
 type Step struct {
 	Terms
 	Facts
@@ -115,15 +116,16 @@ type Step struct {
 	Index      int
 	GroupStart int // the index of the first step of its group
 
-	Operators       fsm.OperatorSet // who approves it; without the cluster's ID
+	Operators       fsm.OperatorSet // the operators who approve the step, without the cluster's ID
 	AfterNewSharing bool            // an earlier step deals a sharing
-	AfterNewDKEK    bool            // an earlier step generates a DKEK
+	AfterNewDKEK    bool            // an earlier step generates or imports a new DKEK
 }
 
 func (step *Step) String() string {
 	return fmt.Sprintf("step %d of %d (%s)", step.Index+1, len(step.Plan.Steps), api.OneLine(step.Text))
 }
 
+// EncodeStep encodes terms as a step of a plan document.
 func EncodeStep(s Terms) (plandoc.Step, error) {
 	for kind, prototype := range stepKinds {
 		if reflect.TypeOf(prototype) == reflect.TypeOf(s) {
@@ -137,14 +139,15 @@ func EncodeStep(s Terms) (plandoc.Step, error) {
 // StepTTL is the longest time for which the ceremony of a step is open.
 const StepTTL = 12 * time.Hour
 
-// CeremonyTerms returns the terms for the ceremony of a step. Its reason names the plan and the step.
+// CeremonyTerms returns the reason and lifetime of the step's ceremony. The reason identifies the plan and the step.
+// The ceremony expires a minute before the plan's deadline, but lasts at least a minute and at most [StepTTL].
 func (step *Step) CeremonyTerms() api.CeremonyTerms {
 	reason := marker.WithStep(step.Plan.ID, step.Index+1, step.Plan.Doc.Reason)
 	lifetime := max(min(time.Until(step.Plan.Doc.Deadline)-time.Minute, StepTTL), time.Minute)
 	return api.CeremonyTerms{Reason: reason, ExpiresSeconds: int64(lifetime / time.Second)}
 }
 
-// StepForReason returns the step that the reason of a ceremony names, or nil.
+// StepForReason returns the step that a ceremony's reason identifies, or nil if it identifies no step of this plan.
 func (p *Plan) StepForReason(reason string) *Step {
 	if id, n, ok := marker.ParseStep(reason); ok && id == p.ID[:32] && n <= len(p.Steps) {
 		return p.Steps[n-1]
