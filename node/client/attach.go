@@ -45,7 +45,8 @@ func (c *Client) attachMessage(ctx context.Context, first *call, request any) bo
 	}
 
 	// Without a hash function, the input is the message itself.
-	if q.Message = q.Inputs[0]; hash != 0 {
+	q.Message = q.Inputs[0]
+	if hash != 0 {
 		q.Message = tobesigned.FromContext(ctx)
 	}
 	if !first.approval.Attach.Permits(q.Message) || !bytes.Equal(tobesigned.SignerInput(hash, q.Message), q.Inputs[0]) {

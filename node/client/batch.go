@@ -138,7 +138,7 @@ func (b *batcher) join(input []byte) (joined *batch, i, inFlight int) {
 	hash, _ := api.HashNamed(b.kind.hash)
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if !b.fast || b.inFlight < batchThreshold || len(input) > maxBatchBytes || hash != 0 && len(input) != hash.Size() {
+	if !b.fast || b.inFlight < batchThreshold || len(input) > maxBatchBytes || (hash != 0 && len(input) != hash.Size()) {
 		return nil, 0, b.addInFlightLocked(1)
 	}
 

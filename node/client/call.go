@@ -170,7 +170,8 @@ func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc,
 	tries := make([]error, len(r.addresses))
 	for o, ok := r.next(roundCtx); ok; o, ok = r.next(roundCtx) {
 		address, err := r.addresses[o.of], o.err
-		if err == nil && r.read == nil && r.only == nil && call.isLookup() && o.answer.StateAge != 0 && (stale != nil || c.seeksMajority()) {
+		prefersQuorum := r.read == nil && r.only == nil && call.isLookup()
+		if err == nil && prefersQuorum && o.answer.StateAge != 0 && (stale != nil || c.seeksMajority()) {
 			// Hold the response as a fallback, and allow the other nodes a short time to give a current one.
 			if stale == nil {
 				stale = &o

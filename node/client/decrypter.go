@@ -52,7 +52,8 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, opts crypto.Decrypter
 	}
 
 	response, err := d.key.client.KeyDecrypt(d.key.ctx, request)
-	if sessionKeyLen > 0 && (errors.Is(err, &api.Error{Code: api.CodeDecryption}) || err == nil && len(response.Plaintext) != sessionKeyLen) {
+	wrongLength := err == nil && len(response.Plaintext) != sessionKeyLen
+	if sessionKeyLen > 0 && (errors.Is(err, &api.Error{Code: api.CodeDecryption}) || wrongLength) {
 		key := make([]byte, sessionKeyLen)
 		rand.Read(key)
 		return key, nil

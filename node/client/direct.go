@@ -82,7 +82,8 @@ func (d *directPool) release(address string, conn *directConn, reusable bool) {
 	if i >= 0 && !reusable {
 		d.conns[address] = slices.Delete(d.conns[address], i, i+1)
 	}
-	if conn.idle = i >= 0 && reusable; !conn.idle && conn.tcp != nil {
+	conn.idle = i >= 0 && reusable
+	if !conn.idle && conn.tcp != nil {
 		conn.tcp.Close()
 	}
 }
@@ -117,7 +118,8 @@ func (d *directPool) do(ctx context.Context, req *http.Request,
 	w.connected()
 	stopClose := context.AfterFunc(ctx, func() { conn.tcp.Close() })
 	defer func() {
-		d.release(req.URL.Host, conn, stopClose() && err == nil && !resp.Close && conn.in.Buffered() == 0)
+		stillOpen := stopClose()
+		d.release(req.URL.Host, conn, stillOpen && err == nil && !resp.Close && conn.in.Buffered() == 0)
 	}()
 	err = req.Write(conn.out)
 	flushErr := conn.out.Flush()
@@ -128,7 +130,8 @@ func (d *directPool) do(ctx context.Context, req *http.Request,
 		if resp, err = http.ReadResponse(conn.in, req); err != nil {
 			break
 		}
-		if resp.TLS = &conn.state; resp.StatusCode < http.StatusOK {
+		resp.TLS = &conn.state
+		if resp.StatusCode < http.StatusOK {
 			w.handleInterim(resp.Header)
 		} else if body, err = readBody(resp); err == nil {
 			return resp, body, nil

@@ -113,7 +113,7 @@ func hasRotationChain(pins map[Fingerprint]bool, cluster []byte, steps []api.Suc
 	node := ""
 	for i := len(steps) - 1; i >= 0; i-- {
 		s := steps[i]
-		if sha256.Sum256(s.New) != to || node != "" && s.Node != node {
+		if sha256.Sum256(s.New) != to || (node != "" && s.Node != node) {
 			continue
 		}
 		if !isSignedRotation(cluster, s) {

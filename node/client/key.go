@@ -94,7 +94,7 @@ func (k *Key) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, 
 			return nil, errors.New("client: sign: Ed25519 with a context is not supported")
 		}
 	case *mldsa.PublicKey:
-		if o, ok := opts.(*mldsa.Options); opts.HashFunc() != 0 || ok && o.Context != "" {
+		if o, ok := opts.(*mldsa.Options); opts.HashFunc() != 0 || (ok && o.Context != "") {
 			return nil, errors.New("client: sign: ML-DSA signs whole messages, without a context: use crypto.Hash(0)")
 		}
 	case *rsa.PublicKey, *ecdsa.PublicKey:

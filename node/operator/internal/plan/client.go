@@ -95,7 +95,8 @@ func (c *ClientChange) Validate() error {
 		return errors.New("it changes nothing")
 	}
 	changesLogin := c.After != nil && c.After.Login != nil
-	if changesLogin && (c.Before == nil || c.LoginChange() == nil) || c.Before != nil && c.Before.Login != nil {
+	invalidLoginChange := changesLogin && (c.Before == nil || c.LoginChange() == nil)
+	if invalidLoginChange || (c.Before != nil && c.Before.Login != nil) {
 		return errors.New("only the issuer's keys and the session length of an existing login can be changed")
 	}
 	return c.checkCredential()
@@ -304,5 +305,5 @@ func limitWithin(l, other api.Limit) bool {
 	if other.Count != 0 && !noMoreUses {
 		return false
 	}
-	return other.Hours == nil || l.Hours != nil && l.Hours.String() == other.Hours.String()
+	return other.Hours == nil || (l.Hours != nil && l.Hours.String() == other.Hours.String())
 }

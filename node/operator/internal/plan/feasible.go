@@ -64,7 +64,8 @@ func (s *Deal) CheckFeasible(st api.Status, step *Step) error {
 
 func (s *Provision) CheckFeasible(st api.Status, step *Step) error {
 	m, _ := step.Plan.Member(s.Node)
-	if serial := wire.MemberDevice(st, s.Node).Serial; serial != "" && m.DeviceSerial != "" && serial != m.DeviceSerial {
+	serial := wire.MemberDevice(st, s.Node).Serial
+	if serial != "" && m.DeviceSerial != "" && serial != m.DeviceSerial {
 		return fmt.Errorf("%s has another device than the plan names", m.Name)
 	}
 	return step.checkEpoch(st)

@@ -51,7 +51,7 @@ func (c *KeyChange) explain(deadline time.Time) review.Step {
 	}
 	before, after := keySettings(old), keySettings(next)
 	for _, name := range slices.Sorted(maps.Keys(after)) {
-		if before[name] != after[name] || c.Before == nil && after[name] != defaultKeySettings[name] {
+		if before[name] != after[name] || (c.Before == nil && after[name] != defaultKeySettings[name]) {
 			s.AddField(name, before[name], after[name])
 		}
 	}
@@ -101,7 +101,8 @@ func EffectiveUsage(k *api.KeyCreateRequest) fsm.Verbs {
 func (c *KeyChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.explain(step.Plan.Doc.Deadline))
 	old, next := cmp.Or(c.Before, &c.After), &c.After
-	if old.Name != next.Name || old.Type != next.Type || EffectiveUsage(old) != EffectiveUsage(next) || old.Legacy != next.Legacy {
+	if old.Name != next.Name || old.Type != next.Type || EffectiveUsage(old) != EffectiveUsage(next) ||
+		old.Legacy != next.Legacy {
 		return facts, errors.New("the name, type, usage and legacy permission of a key cannot change")
 	}
 	if c.ChangesPolicy() {

@@ -59,7 +59,7 @@ func (s *Source) describe(step *Step, facts *Facts) error {
 		}
 		ids, total = append(ids, part.Node), total+part.Files
 	}
-	if total == 0 || len(s.People) > 0 && total != len(s.People) {
+	if total == 0 || (len(s.People) > 0 && total != len(s.People)) {
 		return fmt.Errorf("%s entered, and %d people take part", words.Count(total, "file is", "files are"),
 			len(s.People))
 	}
