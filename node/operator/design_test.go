@@ -25,10 +25,10 @@ func sources(t *testing.T) map[string]string {
 
 func TestOnlyThePersonAndTheGateApprove(t *testing.T) {
 	for use, want := range map[string]string{
-		".SignApproval":      "internal/gate/gate.go internal/verbs/person.go",
-		"trust.SignCeremony": "internal/session/session.go",
-		"fsm.DomainApproval": "internal/gate/request_checks.go internal/session/session.go", // the first verifies the author's
-		"verbs.ByPerson":     "operator.go",                                                 // so no step acts as the person
+		".SignApproval":        "internal/gate/gate.go internal/verbs/person.go",
+		"trust.SignCeremony":   "internal/session/session.go",
+		"fsm.DomainApproval":   "internal/gate/request_checks.go internal/session/session.go", // the first verifies the author's
+		"verbs.NewInteractive": "operator.go",                                                 // so no step acts as the person
 	} {
 		var found []string
 		for path, source := range sources(t) {

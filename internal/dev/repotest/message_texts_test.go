@@ -43,7 +43,7 @@ var readsMessages = map[string]string{
 	"node/internal/ceremony/rekey_check.go checkRekeyReprovision": displayOnly,
 	"node/internal/httpapi/members.go answerMembers":              displayOnly,
 
-	"internal/cluster/safety/steps.go CausesOf":        ownConstant,
+	"internal/cluster/safety/steps.go WarningCauses":   ownConstant,
 	"node/internal/device/erase_check.go":              ownConstant,
 	"node/internal/device/report.go ProbeStatus":       ownConstant,
 	"node/internal/httpapi/error.go applyErrorMapping": ownConstant,
