@@ -67,8 +67,8 @@ const (
 	ExitDrift = 7 // nodectl apply: the cluster differs from the file
 )
 
-// meaning has each code's HTTP status and exit code.
-var meaning = map[Code]struct{ status, exit int }{
+// codeInfo has each code's HTTP status and exit code.
+var codeInfo = map[Code]struct{ status, exit int }{
 	CodeBadRequest:      {http.StatusBadRequest, ExitFailed},
 	CodeNotFound:        {http.StatusNotFound, ExitFailed},
 	CodeExists:          {http.StatusConflict, ExitFailed},
@@ -100,19 +100,19 @@ var meaning = map[Code]struct{ status, exit int }{
 
 // Codes lists all codes, in no order.
 func Codes() []Code {
-	all := make([]Code, 0, len(meaning))
-	for code := range meaning {
+	all := make([]Code, 0, len(codeInfo))
+	for code := range codeInfo {
 		all = append(all, code)
 	}
 	return all
 }
 
 // Known reports whether the code is in this package.
-func (c Code) Known() bool { _, ok := meaning[c]; return ok }
+func (c Code) Known() bool { _, ok := codeInfo[c]; return ok }
 
 // Status is the HTTP status that goes with the code; 500 for an unknown one.
 func (c Code) Status() int {
-	if m, ok := meaning[c]; ok {
+	if m, ok := codeInfo[c]; ok {
 		return m.status
 	}
 	return http.StatusInternalServerError
@@ -120,7 +120,7 @@ func (c Code) Status() int {
 
 // Exit is the exit code with which nodectl reports the code.
 func (c Code) Exit() int {
-	if m, ok := meaning[c]; ok {
+	if m, ok := codeInfo[c]; ok {
 		return m.exit
 	}
 	return ExitFailed
@@ -157,13 +157,13 @@ type Error struct {
 	Cause Cause `json:"cause,omitempty"`
 }
 
-// packageNames matches the names of packages with which their errors begin, alone or joined.
+// packagePrefixes matches the names of packages with which their errors begin, alone or joined.
 // They mean nothing to users.
-var packageNames = regexp.MustCompile(`(^|: |; |\n|\()(?:(?:node|fsm|dkek|hsm|soft|keyblob|drivers|smartcard|pkcs11|transport|secret|client|api): )+`)
+var packagePrefixes = regexp.MustCompile(`(^|: |; |\n|\()(?:(?:node|fsm|dkek|hsm|soft|keyblob|drivers|smartcard|pkcs11|transport|secret|client|api): )+`)
 
 // Plain turns an error's text into one line for people, without the names of packages.
 func Plain(text string) string {
-	return strings.ReplaceAll(packageNames.ReplaceAllString(text, "$1"), "\n", "; ")
+	return strings.ReplaceAll(packagePrefixes.ReplaceAllString(text, "$1"), "\n", "; ")
 }
 
 // OneLine makes text from another machine safe to show in a terminal or a log. Characters

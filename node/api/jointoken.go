@@ -33,10 +33,10 @@ type JoinToken struct {
 var ErrJoinToken = errors.New("not a join token: a letter is missing or wrong")
 
 const (
-	joinTokenPrefix  = "kcjoin1."
-	joinTokenCheck   = 8 // bytes of SHA-256 at the end
-	joinTokenFixed   = 16 + 32 + 8 + 32 + 32 + 1
-	maxJoinTokenText = 1024
+	joinTokenPrefix   = "kcjoin1."
+	joinTokenSumLen   = 8 // bytes of SHA-256 at the end
+	joinTokenFixedLen = 16 + 32 + 8 + 32 + 32 + 1
+	maxJoinTokenText  = 1024
 )
 
 // Format prints a placeholder for every verb.
@@ -56,7 +56,7 @@ func (t *JoinToken) Text() (string, error) {
 	if len(t.Address) == 0 || len(t.Address) > 255 {
 		return "", errors.New("api: join token: an address has 1 to 255 bytes")
 	}
-	b := make([]byte, 0, joinTokenFixed+len(t.Address)+joinTokenCheck)
+	b := make([]byte, 0, joinTokenFixedLen+len(t.Address)+joinTokenSumLen)
 	b = append(b, t.Cluster[:]...)
 	b = append(b, t.Fingerprint[:]...)
 	b = binary.BigEndian.AppendUint64(b, t.Govern)
@@ -71,7 +71,7 @@ func (t *JoinToken) Text() (string, error) {
 
 func joinTokenSum(b []byte) []byte {
 	sum := sha256.Sum256(append([]byte(joinTokenPrefix), b...))
-	return sum[:joinTokenCheck]
+	return sum[:joinTokenSumLen]
 }
 
 // ParseJoinToken reverses Text. It ignores space around the text, and returns [ErrJoinToken]
@@ -83,11 +83,11 @@ func ParseJoinToken(text string) (*JoinToken, error) {
 		return nil, ErrJoinToken
 	}
 	b, err := base64.RawURLEncoding.Strict().DecodeString(rest)
-	if err != nil || len(b) < joinTokenFixed+joinTokenCheck {
+	if err != nil || len(b) < joinTokenFixedLen+joinTokenSumLen {
 		return nil, ErrJoinToken
 	}
 	defer clear(b)
-	b, sum := b[:len(b)-joinTokenCheck], b[len(b)-joinTokenCheck:]
+	b, sum := b[:len(b)-joinTokenSumLen], b[len(b)-joinTokenSumLen:]
 	if !bytes.Equal(joinTokenSum(b), sum) {
 		return nil, ErrJoinToken
 	}

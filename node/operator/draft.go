@@ -94,7 +94,7 @@ type DKEKSource struct {
 // [Config].Cluster is nil until following the plan has written it to [Config].Path. Until then [Config].Client only
 // supplies the key and the way to connect: the Operator replaces it, so call [Operator.Close].
 func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
-	return publish(op.drafter.PlanSetup(ctx, draft.Setup{
+	return publicPlan(op.drafter.PlanSetup(ctx, draft.Setup{
 		Name: s.Name, Nodes: s.Nodes, People: s.People, Escrow: s.Escrow, Threshold: s.Threshold,
 		EscrowThreshold: s.EscrowThreshold, NoEscrow: s.NoEscrow, NoDualControl: s.NoDualControl, Reason: s.Reason,
 		Lifetime: s.Lifetime, NoWait: s.NoWait, DKEK: (*draft.DKEKSource)(s.DKEK), From: (*draft.Rebuild)(s.From),
@@ -133,7 +133,7 @@ type Replacement struct {
 //
 // If another operator is running a plan with the same steps and reason, that plan is returned instead of a new one.
 func (op *Operator) PlanReplacement(ctx context.Context, q Replacement) (*Plan, error) {
-	return publish(op.drafter.PlanReplacement(ctx, draft.Replacement(q)))
+	return publicPlan(op.drafter.PlanReplacement(ctx, draft.Replacement(q)))
 }
 
 // RemoveStolen removes the member that q replaces and records its device as lost, after asking [TopicRemoveStolen].
@@ -174,7 +174,7 @@ type ClusterChange struct {
 //
 // If another operator is running a plan with the same steps and reason, that plan is returned instead of a new one.
 func (op *Operator) PlanClusterChange(ctx context.Context, q ClusterChange) (*Plan, error) {
-	return publish(op.drafter.PlanClusterChange(ctx, draft.ClusterChange{
+	return publicPlan(op.drafter.PlanClusterChange(ctx, draft.ClusterChange{
 		Add: q.Add, Remove: q.Remove, Threshold: q.Threshold, DKEK: (*draft.DKEKSource)(q.DKEK), Rekey: q.Rekey,
 		Hosts: q.Hosts, Escrow: q.Escrow, EscrowThreshold: q.EscrowThreshold, Retire: q.Retire, Reason: q.Reason,
 		Expires: q.Expires, AcceptLoss: q.AcceptLoss,
@@ -199,7 +199,7 @@ type Change interface {
 func (op *Operator) PlanChanges(
 	ctx context.Context, intention, reason string, lifetime time.Duration, changes []Change,
 ) (*Plan, error) {
-	return publish(op.drafter.PlanChanges(ctx, intention, reason, lifetime, internalChanges(changes)))
+	return publicPlan(op.drafter.PlanChanges(ctx, intention, reason, lifetime, internalChanges(changes)))
 }
 
 // CheckOrder returns the error of [Operator.PlanChanges] for changes that have no safe order. It asks no node.

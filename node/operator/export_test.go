@@ -62,7 +62,7 @@ func OpenKeyImport(op *Operator, ctx context.Context, q api.PrivateImportRequest
 }
 
 // ReviewAnswer lets a test choose the node's answer to [Operator.Review].
-var ReviewAnswer = (*Operator).reviewAnswer
+var ReviewAnswer = (*Operator).reviewResponse
 
 // DraftPlan returns a plan of any steps, whose terms may be in any form of JSON.
 func (op *Operator) DraftPlan(ctx context.Context, members []plandoc.Member, steps ...plandoc.Step) (*Plan, error) {
@@ -74,7 +74,7 @@ func (op *Operator) DraftPlan(ctx context.Context, members []plandoc.Member, ste
 		}
 		draft.Steps = append(draft.Steps, s)
 	}
-	return publish(op.engine.NewPlan(ctx, draft))
+	return publicPlan(op.engine.NewPlan(ctx, draft))
 }
 
 // TermsOfStep returns the terms for the ceremony of a step, counted from 1.
@@ -128,5 +128,5 @@ func (op *Operator) WithoutRecords(ctx context.Context, p *Plan) (*Plan, error) 
 	for _, step := range p.inner.Steps {
 		draft.Steps = append(draft.Steps, step.Terms)
 	}
-	return publish(op.engine.NewPlan(ctx, draft))
+	return publicPlan(op.engine.NewPlan(ctx, draft))
 }

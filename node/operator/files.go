@@ -114,5 +114,5 @@ func (op *Operator) EnterShares(
 func (op *Operator) PlanExport(
 	ctx context.Context, prefix, folder, reason string, lifetime time.Duration,
 ) (*Plan, error) {
-	return publish(op.drafter.PlanExport(ctx, prefix, folder, reason, lifetime))
+	return publicPlan(op.drafter.PlanExport(ctx, prefix, folder, reason, lifetime))
 }

@@ -21,7 +21,7 @@ func TestOnlyBytesWithTheDigestOfTheOpenAreShown(t *testing.T) {
 		{"good", "other", strong[:], true, 0},
 	} {
 		in := Input{Digest: hex.EncodeToString(c.digest), Hash: c.hash}
-		err := in.take([]byte(c.message))
+		err := in.verifyAndSetMessage([]byte(c.message))
 		if shown := c.lines > 0; (err != nil) != c.refused || len(in.Lines) != c.lines ||
 			(in.Message != nil) != shown || (in.Missing == "") != shown {
 			t.Errorf("%q by %q: %v, %+v", c.message, c.hash, err, in)

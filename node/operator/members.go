@@ -34,9 +34,9 @@ func (op *Operator) AcceptMembers(ctx context.Context, fingerprints ...string) e
 // believes the nodes that answer, even a single one, about which members are gone. Call it only after a removal
 // that you know of, and check the result: a node that can hide members can have all shares dealt to itself.
 func (op *Operator) RefreshMembers(ctx context.Context) (dropped []api.Endpoint, err error) {
-	before, follows := op.session.Trust.Members(), op.session.Trust.ClientUpdatesFile
+	before, updatesFile := op.session.Trust.Members(), op.session.Trust.ClientUpdatesFile
 	op.session.Trust.TrustRemovals = true
-	defer func() { op.session.Trust.TrustRemovals, op.session.Trust.ClientUpdatesFile = false, follows }()
+	defer func() { op.session.Trust.TrustRemovals, op.session.Trust.ClientUpdatesFile = false, updatesFile }()
 	err = op.session.Trust.Refresh(ctx)
 	return clusterfile.SubtractMembers(before, op.session.Trust.Members()), err
 }

@@ -61,8 +61,8 @@ type PlanStep struct {
 	Warnings []string `json:"warnings,omitempty"`
 }
 
-// publish returns the public form of a plan, which may be nil, and passes err on.
-func publish(inner *engine.ReviewedPlan, err error) (*Plan, error) {
+// publicPlan returns the public form of a plan, which may be nil, and passes err on.
+func publicPlan(inner *engine.ReviewedPlan, err error) (*Plan, error) {
 	if inner == nil {
 		return nil, err
 	}
@@ -109,12 +109,12 @@ func (op *Operator) Plans(ctx context.Context) ([]*Plan, error) {
 
 // ReviewPlan fetches a plan by its ID or a prefix of it, explains it, and checks it against the pins. It signs nothing.
 func (op *Operator) ReviewPlan(ctx context.Context, id string) (*Plan, error) {
-	return publish(op.engine.ReviewPlan(ctx, id))
+	return publicPlan(op.engine.ReviewPlan(ctx, id))
 }
 
 // ReadPlan is [Operator.ReviewPlan] for the content of a file.
 func (op *Operator) ReadPlan(ctx context.Context, content []byte) (*Plan, error) {
-	return publish(op.engine.ReadPlan(ctx, content))
+	return publicPlan(op.engine.ReadPlan(ctx, content))
 }
 
 // ApprovePlan signs a plan and records that in the caller's journal, unless it is there already. It signs no step,

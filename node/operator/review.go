@@ -95,11 +95,11 @@ func (op *Operator) Review(ctx context.Context, id string) (*Review, error) {
 	if err != nil {
 		return nil, err
 	}
-	return op.reviewAnswer(ctx, id, c)
+	return op.reviewResponse(ctx, id, c)
 }
 
-// reviewAnswer reviews the ceremony that a node gave when it was asked for id.
-func (op *Operator) reviewAnswer(ctx context.Context, id string, c api.Ceremony) (*Review, error) {
+// reviewResponse reviews the ceremony that a node gave when it was asked for id.
+func (op *Operator) reviewResponse(ctx context.Context, id string, c api.Ceremony) (*Review, error) {
 	_, approvalErr := op.verbs.CheckApproval(ctx, c) // first, since it updates the pins
 	r, err := op.Explain(ctx, c)
 	if err != nil {
@@ -115,32 +115,32 @@ func (op *Operator) reviewAnswer(ctx context.Context, id string, c api.Ceremony)
 // Explain is [Operator.Review] for showing or denying a ceremony. It leaves out the checks against the pins, which
 // ask all members. So Refusal is set only if the node gives a wrong input.
 func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error) {
-	o, err := fsm.ParseCeremonyRequest(c.Open)
+	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, err
 	}
-	recipients, err := trust.VerifiedRecipients(o)
+	recipients, err := trust.VerifiedRecipients(request)
 	if err != nil {
 		return nil, err
 	}
-	op.session.RefreshMembersIfUnknown(ctx, o, recipients)
-	x, err := review.ExplainCeremony(ctx, op.session, c, o, recipients)
+	op.session.RefreshMembersIfUnknown(ctx, request, recipients)
+	explanation, err := review.ExplainCeremony(ctx, op.session, c, request, recipients)
 	if err != nil {
 		return nil, err
 	}
 	r := &Review{
-		Ceremony: c, Terms: o, Digest: fmt.Sprintf("%x", sha256.Sum256(c.Open)), NewMembers: op.session.UnacceptedMembersIn(o),
-		UnknownKeys: x.UnknownKeys, Requester: Requester(x.Requester),
-		Summary: x.Summary, Lines: publicLines(x.Lines), reviewed: c,
+		Ceremony: c, Terms: request, Digest: fmt.Sprintf("%x", sha256.Sum256(c.Open)), NewMembers: op.session.UnacceptedMembersIn(request),
+		UnknownKeys: explanation.UnknownKeys, Requester: Requester(explanation.Requester),
+		Summary: explanation.Summary, Lines: publicLines(explanation.Lines), reviewed: c,
 	}
 	r.reviewed.Open = bytes.Clone(c.Open)
 	for _, recipient := range recipients {
 		r.Recipients = append(r.Recipients, op.session.HolderEndpoint(recipient.Node))
 	}
-	for _, holder := range wire.PlannedHolders(o) {
+	for _, holder := range wire.PlannedHolders(request) {
 		r.Holders = append(r.Holders, op.session.HolderEndpoint(holder))
 	}
-	r.Input, r.mismatchErr = op.inputFor(ctx, c)
+	r.Input, r.mismatchErr = op.fetchInput(ctx, c)
 	r.Refusal = r.mismatchErr
 	lines := r.Lines
 	if r.Input != nil {
@@ -156,11 +156,11 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 
 // Approve repeats the checks of [Operator.Review], and signs the bytes that were reviewed.
 func (op *Operator) Approve(ctx context.Context, r *Review) (api.Ceremony, error) {
-	o, err := op.verbs.CheckApproval(ctx, r.reviewed)
+	request, err := op.verbs.CheckApproval(ctx, r.reviewed)
 	if err := cmp.Or(err, r.mismatchErr); err != nil {
 		return api.Ceremony{}, err
 	}
-	if err := op.session.ConfirmNewMembers(ctx, o); err != nil {
+	if err := op.session.ConfirmNewMembers(ctx, request); err != nil {
 		return api.Ceremony{}, err
 	}
 	return op.verbs.Approver.Approve(ctx, r.reviewed)
@@ -196,33 +196,33 @@ type Input struct {
 	Missing string
 }
 
-// inputFor returns the input of a ceremony, or nil if it has none. It returns an error too if the node
+// fetchInput returns the input of a ceremony, or nil if it has none. It returns an error too if the node
 // gives bytes that are not the input.
-func (op *Operator) inputFor(ctx context.Context, c api.Ceremony) (*Input, error) {
-	o, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || o.Use == nil || o.Use.Input == nil {
+func (op *Operator) fetchInput(ctx context.Context, c api.Ceremony) (*Input, error) {
+	request, err := fsm.ParseCeremonyRequest(c.Open)
+	if err != nil || request.Use == nil || request.Use.Input == nil {
 		return nil, err
 	}
-	in := &Input{Digest: fmt.Sprintf("%x", o.Use.Input.Digest)}
-	in.What, in.Hash = review.DescribeInput(o.Use)
-	if o.Use.Action != fsm.ActionSign {
+	in := &Input{Digest: fmt.Sprintf("%x", request.Use.Input.Digest)}
+	in.What, in.Hash = review.DescribeInput(request.Use)
+	if request.Use.Action != fsm.ActionSign {
 		return in, nil
 	}
 	if wire.HasEnded(c) {
 		in.Missing = "nodes keep the bytes only while the ceremony is open"
 		return in, nil
 	}
-	query := api.AttachedQuery{ID: o.Ceremony.String()}
+	query := api.AttachedQuery{ID: request.Ceremony.String()}
 	attached, err := op.session.Client.CeremonyAttached(op.session.WithTrace(ctx), query)
 	if err != nil {
 		in.Missing = "the node does not give the bytes: " + api.OneLine(api.Plain(err.Error()))
 		return in, nil
 	}
-	return in, in.take(attached.Message)
+	return in, in.verifyAndSetMessage(attached.Message)
 }
 
-// take describes bytes that have the digest in a ceremony request, and refuses others.
-func (in *Input) take(message []byte) error {
+// verifyAndSetMessage describes bytes that have the digest in a ceremony request, and refuses others.
+func (in *Input) verifyAndSetMessage(message []byte) error {
 	if len(message) == 0 {
 		in.Missing = fmt.Sprintf("only the digest is known: the caller attached no bytes, they are more than %d KiB, "+
 			"or the nodes have restarted since",
