@@ -3,18 +3,21 @@
 // operator, whose requests, responses and errors are declared here, and for authors of other clients. Its
 // API is stable.
 //
-// Start with [Routes], the table of all routes. The OpenAPI document ([Document]) is made
-// from it, and the server is tested against it.
+// Start with [Routes], the table of all routes. The OpenAPI document ([Document]) is generated
+// from that table, and the server is tested against it. The glossary in
+// docs/getting-started/concepts.md defines terms such as ceremony, log time and command version.
 //
-// Bodies are JSON, except where a route takes secrets (see [EncodeSecrets]). Bytes are
-// standard base64, identities (nodes, clusters, ceremonies) 32 and fingerprints 64 lower-case
-// hexadecimal digits, times RFC 3339 in UTC, durations whole seconds. A server refuses fields
-// that it does not know; a client ignores them. Key names contain "/", so a request names its
-// key in the query or the body, never in the path.
+// Bodies are JSON, except for secrets (see [EncodeSecrets]), backups and metrics. Byte strings are
+// standard base64. The ID of a node, cluster or ceremony has 32 lower-case hexadecimal digits, and
+// a fingerprint has 64. Times are RFC 3339 in UTC, and durations are in seconds. A server rejects
+// unknown fields, whereas a client ignores them. Key names can contain "/", so a request specifies
+// its key in the query or the body, never in the path.
 //
-// A caller is identified by its key. It connects with TLS 1.3 and a self-signed client
-// certificate, and is known by the SHA-256 of its DER SubjectPublicKeyInfo. A unix socket of
-// mode 0600 has routes of its own and is never an operator.
+// A caller connects with TLS 1.3 and a self-signed client certificate. It is identified by its
+// fingerprint, the SHA-256 of its DER SubjectPublicKeyInfo. A node's Unix socket, which has mode
+// 0600, serves its own set of routes, and a caller on the socket is never treated as an operator.
+//
+// For example, this request signs one digest:
 //
 //	POST /v1/key/sign
 //	{"key": "tables-2026@2", "hash": "sha256", "inputs": ["uU0nuZNNPgilLlLX2n2r+sSE7+N6U4DukIj3rOLvzek="]}
@@ -22,34 +25,34 @@ package api
 
 import "time"
 
-// Headers of requests and answers.
+// These are the headers of requests and responses.
 const (
 	// HeaderRequest carries the request ID of a change: 32 hexadecimal digits for 16 random
-	// bytes. Sending the same ID again changes nothing and gets the same answer.
+	// bytes. A retry with the same ID changes nothing and receives the same response.
 	HeaderRequest = "Idempotency-Key"
-	// HeaderNode names the node that answered, by its ID.
+	// HeaderNode carries the ID of the responding node.
 	HeaderNode = "X-Custodian-Node"
-	// HeaderStateAge is how many seconds ago the answering node last heard from a quorum,
-	// with a decimal fraction; 0 for a linearizable answer, -1 where the node never heard
-	// from one.
+	// HeaderStateAge is the number of seconds, with a decimal fraction, since the responding node
+	// was last in contact with a quorum. It is 0 for a linearizable response, and -1 if the node
+	// has had no such contact.
 	HeaderStateAge = "X-Custodian-State-Age"
-	// HeaderInterim, with any value, asks for interim answers (102 Processing) with HeaderExpected
-	// while the answer takes long.
+	// HeaderInterim, with any value, requests interim responses (102 Processing) during a slow
+	// request. They carry HeaderExpected.
 	HeaderInterim = "X-Custodian-Interim"
-	// HeaderExpected is in how many seconds the node expects to answer.
+	// HeaderExpected is the number of seconds until the node expects to respond.
 	HeaderExpected = "X-Custodian-Expected"
-	// HeaderRepeated, with any value, says that the client has sent the same use of a key to another
-	// node just before. The two are then counted once against the client's limits.
+	// HeaderRepeated, with any value, indicates that the client has just sent the same key operation
+	// to another node. The two requests then count only once against the client's limits.
 	HeaderRepeated = "X-Custodian-Repeated"
-	// HeaderNotPassedOn is in the answer to a use of a key that had to wait for the node's device and
-	// could not be passed on to another node. The client may choose the node for each further use.
+	// HeaderNotPassedOn is set in the response to a key operation that was queued for the node's device
+	// and could not be forwarded. The client may then spread such operations over the nodes itself.
 	HeaderNotPassedOn = "X-Custodian-Not-Passed-On"
-	// HeaderWillConfirm, with any value in a request for a backup, keeps the node from counting the
-	// backup until the caller confirms it by [ClusterBackupConfirm].
+	// HeaderWillConfirm, with any value in a backup request, prevents the node from counting the
+	// backup until the caller confirms it with [ClusterBackupConfirm].
 	HeaderWillConfirm = "X-Custodian-Will-Confirm"
 )
 
-// Types of bodies.
+// These are the media types of request and response bodies.
 const (
 	TypeJSON    = "application/json"
 	TypeSecrets = "application/vnd.keycustodian.secrets"
@@ -57,36 +60,35 @@ const (
 	TypeBackup  = "application/vnd.keycustodian.backup"
 )
 
-// Maximums.
+// These are the limits on requests and responses.
 const (
-	// MaxBody is the largest body of a request in bytes.
+	// MaxBody is the maximum size of a request body in bytes.
 	MaxBody = 1 << 20
-	// MaxMessage is the largest document to be encrypted, signed whole (Ed25519)
-	// or authenticated, in bytes.
+	// MaxMessage is the maximum size in bytes of a message to be encrypted, authenticated, or
+	// signed without prehashing (Ed25519).
 	MaxMessage = 256 << 10
-	// MaxCiphertext is the largest ciphertext in bytes: what AES-GCM makes of
-	// MaxMessage, with nonce (12) and tag (16).
+	// MaxCiphertext is the maximum size of a ciphertext in bytes: MaxMessage plus the 12-byte
+	// nonce and the 16-byte tag of AES-GCM.
 	MaxCiphertext = MaxMessage + 12 + 16
-	// MaxInputs is the most inputs of one sign request.
+	// MaxInputs is the maximum number of inputs in a sign request.
 	MaxInputs = 1000
-	// MaxRandom is the most random bytes of one answer.
+	// MaxRandom is the maximum number of random bytes in a response.
 	MaxRandom = 64 << 10
-	// MaxPage is the most entries of one page. DefaultPage is how many a page has where the
-	// request does not say.
+	// MaxPage is the maximum number of entries in a page. DefaultPage applies if the request
+	// specifies no limit.
 	MaxPage     = 1000
 	DefaultPage = 100
 	// MaxWait is how long a request may wait for a change.
 	MaxWait = 30 * time.Second
-	// MaxSecret is the longest secret in bytes.
+	// MaxSecret is the maximum size of a secret in bytes.
 	MaxSecret = 4096
 )
 
-// Ack answers a change that has no other result.
+// Ack is the response to a change that has no other result.
 type Ack struct {
-	// Index is the position in the log at which the change was applied; 0 where it was not
-	// written to the log.
+	// Index is the log index at which the change was applied, or 0 if it was not written to the log.
 	Index uint64 `json:"index"`
-	// AuditPending is set in the answer to a change that was made although a required audit sink
-	// fails. The sink gets the record when it works again.
+	// AuditPending is true if the change was made although a required audit sink is failing. The
+	// sink receives the record when it recovers.
 	AuditPending bool `json:"audit_pending,omitempty"`
 }

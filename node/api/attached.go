@@ -2,25 +2,25 @@ package api
 
 import "github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 
-// MaxAttached is the most bytes that a request to sign can carry for its approvers.
+// MaxAttached is the maximum size in bytes of the message that a sign request can attach for its approvers.
 const MaxAttached = tobesigned.MaxSize
 
-// Attach says which bytes a caller hands to the approvers of a signature. They are sent only after a
-// node has answered that approvals are missing.
+// Attach specifies which kinds of message a caller attaches to a sign request, so that approvers can see what would
+// be signed. The message is sent only after a node has responded that approvals are missing.
 type Attach string
 
-// The values of Attach. The empty one means AttachKnown.
+// These are the values of [Attach]. The empty string is equivalent to AttachKnown.
 const (
 	// AttachKnown attaches the signed part of an X.509 certificate, CRL or certificate request, an SSH
 	// certificate, an SSH signature and an SSH login.
 	AttachKnown Attach = "known"
-	// AttachAll attaches any bytes.
+	// AttachAll attaches any kind of message.
 	AttachAll Attach = "all"
 	// AttachNone attaches nothing.
 	AttachNone Attach = "none"
 )
 
-// Permits reports whether these bytes are attached.
+// Permits reports whether message may be attached. It is false if message is empty or larger than [MaxAttached].
 func (a Attach) Permits(message []byte) bool {
 	if len(message) == 0 || len(message) > MaxAttached {
 		return false
@@ -28,16 +28,16 @@ func (a Attach) Permits(message []byte) bool {
 	return a == AttachAll || (a == AttachKnown || a == "") && tobesigned.Describe(message).Kind != tobesigned.Other
 }
 
-// AttachedQuery asks for the bytes that a request to sign has carried.
+// AttachedQuery requests the message that was attached to a sign request.
 type AttachedQuery struct {
 	// ID is the ceremony's ID or a unique prefix of it.
 	ID string `query:"id"`
 }
 
-// Attached is what the caller of a ceremony wants to sign, by the node's word. Compare its digest with
-// the one in the ceremony's Open.
+// Attached is the message that the requester of a ceremony wants to sign, as the node reports it. Verify it by
+// comparing its digest with the digest in the ceremony's Open field.
 type Attached struct {
-	// Message is left out if the caller attached nothing, the ceremony has ended, or no node that
-	// answers has the bytes.
+	// Message is omitted if the requester attached nothing, the ceremony has ended, or no reachable
+	// node has the message.
 	Message []byte `json:"message,omitempty"`
 }

@@ -1,40 +1,40 @@
 package api
 
-// Attestation is what the cluster stores about where a key version was made. Nodes do not vouch for it:
-// the caller verifies the statements against a root certificate that it trusts.
+// Attestation is the stored evidence of where a key version was generated. Nodes do not vouch for it, so
+// the caller must verify the statements against a root certificate that it trusts.
 type Attestation struct {
-	// Key is the name.
+	// Key is the name of the key.
 	Key string `json:"key"`
-	// Version is its number.
+	// Version is the version number.
 	Version uint32 `json:"version"`
 	// Public is the version's SubjectPublicKeyInfo in DER. A symmetric key has none.
 	Public []byte `json:"public,omitempty"`
-	// Serial names the device that made the version. It is empty for a version that was imported or adopted.
+	// Serial identifies the device that generated the version. It is empty for an imported or adopted version.
 	Serial string `json:"serial,omitempty"`
 	// Statements normally has one entry, or none. If members have stored different statements, it has all of
 	// them, and one that verifies is enough.
 	Statements []AttestationStatement `json:"statements,omitempty"`
-	// Absent says why there is no statement: symmetric, destroyed, imported, device (its kind signs none),
-	// upgrade (the cluster stores none before command version 11), or missing.
+	// Absent is the reason why there is no statement: "symmetric", "destroyed", "imported", "device" (this kind of
+	// device signs none), "upgrade" (the cluster stores none before command version 11), or "missing".
 	Absent string `json:"absent,omitempty"`
 	// Reason explains Absent in a sentence.
 	Reason string `json:"reason,omitempty"`
 }
 
-// AttestationStatement is what a device signed when it made a key pair.
+// AttestationStatement is the statement that a device signed when it generated a key pair.
 type AttestationStatement struct {
 	// Format is sc-hsm-cvc for a SmartCard-HSM.
 	Format string `json:"format"`
-	// Statement is the device's answer, unchanged: for sc-hsm-cvc, an authenticated request. It has up to 4 KiB.
+	// Statement is the device's unmodified response, up to 4 KiB. For sc-hsm-cvc, it is an authenticated request.
 	Statement []byte `json:"statement"`
-	// Chain has the certificates of the device, unchanged: for sc-hsm-cvc, its file 2F02. It has up to 4 KiB.
+	// Chain contains the device's unmodified certificates, up to 4 KiB. For sc-hsm-cvc, it is the card's file 2F02.
 	Chain []byte `json:"chain"`
 }
 
-// KeyAttestationRequest adds a statement to an imported version. This takes command version 11.
+// KeyAttestationRequest adds a statement to an imported version. It requires command version 11.
 type KeyAttestationRequest struct {
 	// Key is NAME, for the newest version, or NAME@VERSION.
 	Key string `json:"key"`
-	// Attestation is the statement that the version had in the cluster that it comes from.
+	// Attestation is the statement that the version had in its original cluster.
 	Attestation AttestationStatement `json:"attestation"`
 }

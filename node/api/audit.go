@@ -6,33 +6,33 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
-// AuditRecord is one accepted change. Signatures and decryptions are in each node's own log
-// instead.
+// AuditRecord describes one accepted change. Key operations, such as signing and decryption, are
+// recorded in each node's own log instead.
 type AuditRecord struct {
-	// Seq counts records from 1.
+	// Seq is the sequence number of the record, starting at 1.
 	Seq uint64 `json:"seq"`
-	// Index in the log.
+	// Index is the log index of the change.
 	Index uint64 `json:"index"`
-	// At by the log's time.
+	// At is the log time of the change.
 	At time.Time `json:"at"`
-	// Actor is the caller's fingerprint; empty where the node acted by itself.
+	// Actor is the caller's fingerprint. It is empty if the node initiated the change itself.
 	Actor string `json:"actor,omitempty"`
 	// ActorName is the actor's name at that time, from Detail. It is empty before command version 8.
 	ActorName string `json:"actor_name,omitempty"`
-	// Node that proposed it, by ID.
+	// Node is the ID of the node that proposed the change.
 	Node string `json:"node"`
-	// Action, as "key.create".
+	// Action is the kind of change, such as "key.create".
 	Action string `json:"action"`
-	// Target of the action: a key's name, a node's ID.
+	// Target identifies what was changed, for example by a key name or a node ID.
 	Target string `json:"target,omitempty"`
-	// Detail is a text for people. From command version 8 on facts follow, each as a tab and name=value.
-	// A value that begins with a quotation mark is a JSON string.
+	// Detail is a human-readable description. From command version 8, it is followed by facts, each written as a
+	// tab and name=value. A value that begins with a quotation mark is a JSON string.
 	Detail string `json:"detail,omitempty"`
-	// Hash of the chain up to here, 64 hexadecimal digits.
+	// Hash is the value of the hash chain at this record, as 64 hexadecimal digits.
 	Hash string `json:"hash"`
 }
 
-// AuditFact is one thing that a record says about its subject. A name can occur several times.
+// AuditFact is a name-value pair that describes the subject of an audit record. A name can occur several times.
 type AuditFact struct {
 	Name  string `json:"name"`
 	Value string `json:"value"`
@@ -47,19 +47,19 @@ func (r AuditRecord) Subject() (text string, facts []AuditFact) {
 	return text, facts
 }
 
-// AuditGap is a run of records that a node does not have.
+// AuditGap is a range of consecutive records that a node does not have.
 type AuditGap struct {
-	// First is the Seq of the first one.
+	// First is the Seq of the first missing record.
 	First uint64 `json:"first"`
-	// Last is the Seq of the last one.
+	// Last is the Seq of the last missing record.
 	Last uint64 `json:"last"`
 }
 
-// Audit is a page of audit records, oldest first unless the query has Newest. A node searches only so many
-// records for one request, so a page can be short or empty although Next is not 0.
+// Audit is a page of audit records, oldest first unless the query sets Newest. A node searches a limited number of
+// records per request, so a page can be short or empty although Next is not 0.
 type Audit struct {
 	Records []AuditRecord `json:"records"`
-	// Next is the After of the next page, or with Newest its Before; 0 at the end.
+	// Next is the cursor of the next page, or 0 on the last page. Pass it as After, or as Before if Newest is set.
 	Next uint64 `json:"next,omitempty"`
 	// Head is the hash of the newest record.
 	Head string `json:"head"`
@@ -67,26 +67,26 @@ type Audit struct {
 	Missing []AuditGap `json:"missing,omitempty"`
 }
 
-// AuditQuery asks for a page of audit records. A record must pass all filters. A node of 0.2.0 or older
-// knows only After and Limit, and refuses the others with bad_request.
+// AuditQuery requests a page of the audit records that match all filters. Nodes of release 0.2.0 or earlier
+// support only After and Limit, and reject the other parameters with bad_request.
 type AuditQuery struct {
-	// After is the Seq of the last record of the page before.
+	// After is the Seq of the last record on the previous page.
 	After uint64 `query:"after"`
-	// Limit is the most records of the page, up to 1000; 0 is 100.
+	// Limit is the maximum number of records, up to 1000. Zero means 100.
 	Limit int `query:"limit"`
-	// Newest asks for the newest records first.
+	// Newest returns the newest records first.
 	Newest bool `query:"newest"`
-	// Before leaves out the record with this Seq and all later ones; 0 leaves out none.
+	// Before, if not 0, excludes the record with this Seq and all later records.
 	Before uint64 `query:"before"`
-	// Since leaves out the records before this time, in RFC 3339.
+	// Since excludes the records before this RFC 3339 time.
 	Since string `query:"since"`
-	// Until leaves out the records from this time on, in RFC 3339.
+	// Until excludes the records at or after this RFC 3339 time.
 	Until string `query:"until"`
-	// Actor is a name, or at least 8 digits of a fingerprint. It also finds the opening of a ceremony that
-	// the actor asked for.
+	// Actor is a name, or at least 8 digits of a fingerprint. It also matches the opening of a ceremony that
+	// the actor requested.
 	Actor string `query:"actor"`
-	// Key is the name of a key. It also finds the ceremonies about that key.
+	// Key is the name of a key. It also matches the ceremonies that concern the key.
 	Key string `query:"key"`
-	// Kind is an action such as "key.create", or its first words such as "key". Commas separate several.
+	// Kind is a comma-separated list of actions, such as "key.create", or of their first words, such as "key".
 	Kind string `query:"kind"`
 }

@@ -2,19 +2,19 @@ package api
 
 import "time"
 
-// Author is who asked for a change, with the name that they had then.
+// Author identifies who requested a change.
 type Author struct {
-	// Name of the operator, client or member.
+	// Name is the name that the operator, client or member had at that time.
 	Name string `json:"name"`
-	// Fingerprint of its key.
+	// Fingerprint identifies the author's key.
 	Fingerprint string `json:"fingerprint"`
 	// Role is "operator", "client", or "member" for a program that embeds a node.
 	Role string `json:"role"`
-	// Former is set for an operator who has been removed since.
+	// Former is true for an operator who has since been removed.
 	Former bool `json:"former,omitempty"`
 }
 
-// String returns the name, with the role unless it is a present operator's.
+// String returns the name, followed by the role unless the author is a current operator.
 func (a Author) String() string {
 	switch {
 	case a.Former:
@@ -25,14 +25,14 @@ func (a Author) String() string {
 	return a.Name
 }
 
-// Act says who did something that lasts. It is not known of what was done below command version 8.
+// Act attributes a lasting change to its author. Changes made before command version 8 have no attribution.
 type Act struct {
 	By Author `json:"by"`
-	// AcceptedBy is the operator who let it stand after its author was removed.
+	// AcceptedBy is the operator who accepted the change after its author was removed.
 	AcceptedBy *Author `json:"accepted_by,omitempty"`
 }
 
-// String names the author, and who accepted the act. For nil it returns "not known".
+// String returns the author and, if there is one, the accepting operator. It returns "not known" if a is nil.
 func (a *Act) String() string {
 	switch {
 	case a == nil:
@@ -43,47 +43,48 @@ func (a *Act) String() string {
 	return a.By.String()
 }
 
-// MadeQuery asks what an operator has made or accepted.
+// MadeQuery requests the lasting changes that an operator has made or accepted.
 type MadeQuery struct {
-	// Operator is the name or fingerprint of a present or former operator; empty: all former ones.
+	// Operator is the name or fingerprint of a current or former operator. Empty means all former operators.
 	Operator string `query:"operator"`
 }
 
-// Made is what operators have made or accepted, and is still there.
+// Made lists the changes that the selected operators made or accepted and that are still in effect.
 type Made struct {
-	// Clients that they added, or to which they were the last to give rights.
+	// Clients are the clients that the operators added, or to which they were the last to grant permissions.
 	Clients []Client `json:"clients"`
-	// Tokens that have not expired. They end with their maker's removal.
+	// Tokens are the unexpired join tokens. A token is revoked when its creator is removed.
 	Tokens []Token `json:"tokens"`
-	// Deletions that are pending, 1000 at most.
+	// Deletions lists up to 1000 pending deletions.
 	Deletions []Deletion `json:"deletions"`
-	// MoreDeletions is how many deletions are left out.
+	// MoreDeletions is the number of omitted deletions.
 	MoreDeletions int `json:"more_deletions,omitempty"`
-	// Members that joined by their tokens.
+	// Members are the members that joined with the operators' tokens.
 	Members []Invited `json:"members"`
-	// NotKnown is how many clients, tokens and pending deletions do not say who made them.
+	// NotKnown is the number of clients, tokens and pending deletions that have no recorded author.
 	NotKnown int `json:"not_known,omitempty"`
-	// Changes are the other lasting changes that they or their clients made, the newest first, and 1000 of each kind at most.
+	// Changes are the other lasting changes by the operators or their clients, newest first, up to 1000 of each kind.
 	Changes []LastingChange `json:"changes,omitempty"`
-	// MoreChanges is how many changes of each kind are left out.
+	// MoreChanges is the number of omitted changes of each kind.
 	MoreChanges map[string]int `json:"more_changes,omitempty"`
-	// ChangesSince is set if Changes lacks what was done before this time, because the state no longer has those audit records.
+	// ChangesSince is set if Changes covers only the period since this time, because the replicated state no longer
+	// has the earlier audit records.
 	ChangesSince *time.Time `json:"changes_since,omitempty"`
 }
 
 // LastingChange is a change that outlasts the removal of the operator who is responsible for it.
 type LastingChange struct {
-	// Kind of the change, such as "schedule", "certificate", "import" or "limit". Kinds may be added.
+	// Kind classifies the change, for example as "schedule", "certificate", "import" or "limit". Kinds may be added.
 	Kind string `json:"kind"`
 	// Target is the key, version, client, member or device that was changed.
 	Target string `json:"target"`
-	// Made says who made it; null for a schedule that is older than the audit records of the state.
+	// Made identifies the author. It is omitted for a schedule that predates the audit records in the replicated state.
 	Made *Act `json:"made,omitempty"`
-	// Action is that of its audit record, such as "key.schedule"; empty if Made is null.
+	// Action is the action in the change's audit record, such as "key.schedule". It is omitted if Made is omitted.
 	Action string `json:"action,omitempty"`
-	// At is when it was made; null if Made is.
+	// At is the time of the change. It is omitted if Made is omitted.
 	At *time.Time `json:"at,omitempty"`
-	// Advice says what to do if the change is not wanted.
+	// Advice explains what to do if the change is unwanted.
 	Advice string `json:"advice"`
 }
 
@@ -91,24 +92,25 @@ type LastingChange struct {
 type Deletion struct {
 	// Key is NAME@VERSION.
 	Key string `json:"key"`
-	// DeleteAt is when it falls due.
+	// DeleteAt is when the deletion is due.
 	DeleteAt time.Time `json:"delete_at"`
-	// Deleted says who asked for it.
+	// Deleted identifies who requested the deletion.
 	Deleted *Act `json:"deleted"`
 }
 
-// Invited is a member that joined by a token.
+// Invited is a member that joined with a join token.
 type Invited struct {
-	// Name of the member.
+	// Name is the member's name.
 	Name string `json:"name"`
-	// Token says who made the token.
+	// Token identifies who created the token.
 	Token *Act `json:"token"`
 }
 
-// AcceptRequest lets a client or a pending deletion of a former operator stand. It has one of its fields.
+// AcceptRequest accepts a client that a former operator added, or a deletion that a former operator requested.
+// Exactly one field must be set.
 type AcceptRequest struct {
 	// Client is a name or a fingerprint.
 	Client string `json:"client,omitempty"`
-	// Deletion is a key's name, or NAME@VERSION. It is destroyed when its wait is over.
+	// Deletion is a key's name, or NAME@VERSION. The versions are destroyed when their waiting period ends.
 	Deletion string `json:"deletion,omitempty"`
 }

@@ -1,15 +1,15 @@
 package api
 
-// Cause tells programs more exactly than a [Code], a [Topic] or a state what an error or a warning is about.
+// Cause is a machine-readable reason for an error or a warning. It is more specific than a [Code], [Topic] or state.
 // Causes are stable, and more may be added. Most messages have none, and nodes before 0.5.0 send none.
 type Cause string
 
 // Causes of errors.
 const (
 	CauseUnknownRoute     Cause = "unknown_route"     // the node does not have the route
-	CauseUnknownParameter Cause = "unknown_parameter" // the route does not have a parameter of the query
+	CauseUnknownParameter Cause = "unknown_parameter" // the route does not support a query parameter
 	CauseDKEKNotCreated   Cause = "dkek_not_created"  // the cluster has no DKEK, and is not known to be creating one
-	CauseKeyForbids       Cause = "key_forbids"       // because of the key, such as its usage or its named clients
+	CauseKeyForbids       Cause = "key_forbids"       // the key forbids it, for example by its usage or clients
 	CauseKeyUnchanged     Cause = "key_unchanged"     // the key already has these clients and copies
 	CauseLastCopy         Cause = "last_copy"         // the member may have the last copy of a quarantined key
 	CauseRebuilding       Cause = "rebuilding"        // no key is used or generated until the rebuild is finished
@@ -19,7 +19,7 @@ const (
 // Causes of the state of a node or a device.
 const (
 	CauseStarting      Cause = "starting"       // the node is sealed only because it has not read its identity yet
-	CauseDeviceInUse   Cause = "device_in_use"  // another program has the device
+	CauseDeviceInUse   Cause = "device_in_use"  // another program is using the device
 	CauseDeviceStorage Cause = "device_storage" // the device cannot read or write its storage
 	// CauseFenced means that a recovery declared the node lost, and that it refuses key operations and changes.
 	// It is also the cause of those errors, and of the node's warning about it.
@@ -33,8 +33,8 @@ const CauseSinkMissing Cause = "sink_missing"
 // Causes of warnings.
 const (
 	CauseEscrowDue   Cause = "escrow_due"   // a rekey will stop until the new DKEK has an escrow
-	CauseBackupFails Cause = "backup_fails" // a member writes no scheduled backups
-	CauseSinkFails   Cause = "sink_fails"   // an audit sink lacks records that it can still get
+	CauseBackupFails Cause = "backup_fails" // a member is failing to write scheduled backups
+	CauseSinkFails   Cause = "sink_fails"   // an audit sink is missing records that can still be delivered
 	CauseJWKSFails   Cause = "jwks_fails"   // the node cannot fetch the keys of a login's issuer
-	CauseNotFenced   Cause = "not_fenced"   // a member that was declared lost runs, and may still serve keys
+	CauseNotFenced   Cause = "not_fenced"   // a member that was declared lost is running, and may still serve keys
 )

@@ -2,29 +2,29 @@ package api
 
 import "time"
 
-// CertificateSummary is what a list says of the certificate chain of a key version.
+// CertificateSummary summarises the certificate chain of a key version.
 type CertificateSummary struct {
-	// Digest differs between any two chains, so a program can keep a chain while this stays the same.
+	// Digest identifies the chain, so a program can cache the chain until the digest changes.
 	Digest string `json:"digest"`
-	// ExpiresAt is when the first of its certificates expires.
+	// ExpiresAt is the earliest expiry of any certificate in the chain.
 	ExpiresAt time.Time `json:"expires_at"`
 }
 
 // Certificate is the certificate chain of a key version.
 type Certificate struct {
-	// Key is the name.
+	// Key is the name of the key.
 	Key string `json:"key"`
-	// Version is its number.
+	// Version is the version number.
 	Version uint32 `json:"version"`
-	// Chain has the certificates in DER: that of the key, and then the issuer of each.
+	// Chain contains the DER certificates. The key's own comes first, and each is followed by its issuer's.
 	Chain [][]byte `json:"chain"`
 }
 
-// KeyCertificateRequest stores or removes a certificate chain. This takes command version 9.
+// KeyCertificateRequest stores or removes a certificate chain. It requires command version 9.
 type KeyCertificateRequest struct {
 	// Key is NAME, for the newest version, or NAME@VERSION.
 	Key string `json:"key"`
-	// Chain has up to 10 certificates in DER, of 32 KiB in all: that of the key, and then the
-	// issuer of each. An empty list removes the chain.
+	// Chain contains up to 10 DER certificates, of at most 32 KiB in total. The key's own comes first,
+	// and each is followed by its issuer's. An empty list removes the chain.
 	Chain [][]byte `json:"chain"`
 }

@@ -2,39 +2,39 @@ package api
 
 import "time"
 
-// ClientSetRequest changes the rights of a user, and keeps its other limits. The cluster first replaces, then
-// removes, then adds. One prefix and one verb must be left.
+// ClientSetRequest changes a user's permissions. Limits that it does not mention are unchanged. The cluster applies
+// replacements first, then removals, then additions. At least one prefix and one verb must remain.
 type ClientSetRequest struct {
 	// Client is a name or a fingerprint.
 	Client string `json:"client"`
-	// Prefixes replace all its prefixes; none keeps them. "" is every key.
+	// Prefixes, if not empty, replaces all of the client's key name prefixes. The prefix "" matches every key.
 	Prefixes []string `json:"prefixes,omitempty"`
-	// Verbs replace all its verbs; none keeps them.
+	// Verbs, if not empty, replaces all of the client's verbs.
 	Verbs []Verb `json:"verbs,omitempty"`
-	// AddPrefixes are prefixes that it gets.
+	// AddPrefixes are the prefixes to grant.
 	AddPrefixes []string `json:"add_prefixes,omitempty"`
-	// AddVerbs are verbs that it gets.
+	// AddVerbs are the verbs to grant.
 	AddVerbs []Verb `json:"add_verbs,omitempty"`
-	// RemovePrefixes are prefixes that it loses. It must have each of them.
+	// RemovePrefixes are the prefixes to revoke. The client must have each of them.
 	RemovePrefixes []string `json:"remove_prefixes,omitempty"`
-	// RemoveVerbs are verbs that it loses.
+	// RemoveVerbs are the verbs to revoke.
 	RemoveVerbs []Verb `json:"remove_verbs,omitempty"`
-	// Limits are set in the same step. Each replaces the limit with the same Keys, or removes it if it has no count
-	// and no hours. They need command version 11.
+	// Limits are set in the same change. Each entry replaces the limit with the same Keys, and an entry with neither
+	// a count nor hours removes that limit. The field requires command version 11.
 	Limits []Limit `json:"limits,omitempty"`
-	// EndsAt moves the end of a client of any role, also of one that has ended. It needs command version 11.
+	// EndsAt sets the expiry of a client of any role, even if it has already expired. It requires command version 11.
 	EndsAt *time.Time `json:"ends_at,omitempty"`
-	// ValidForSeconds, in place of EndsAt, counts from when the change is made, which is after any approvals.
+	// ValidForSeconds is an alternative to EndsAt. It counts from when the change is applied, after any approvals.
 	ValidForSeconds int64 `json:"valid_for_seconds,omitempty"`
-	// Forever, in place of both, removes the end.
+	// Forever removes the expiry. It is an alternative to EndsAt and ValidForSeconds.
 	Forever bool `json:"forever,omitempty"`
-	// Login changes a login. It keeps its fingerprint. A shorter session length ends all its sessions.
-	// This needs command version 12.
+	// Login changes the settings of a login, which retains its fingerprint. Shortening the session lifetime ends all
+	// of the login's sessions. The field requires command version 12.
 	Login *LoginChange `json:"login,omitempty"`
 }
 
-// LoginChange has the terms of a LoginBinding that can be changed. At most one of the first three is set, and
-// replaces whichever of them the login has.
+// LoginChange contains the settings of a LoginBinding that can be changed. At most one of Keys, JWKSURL and
+// DiscoveryURL may be set, and it replaces whichever of the three the login has.
 type LoginChange struct {
 	// Keys are up to 8 keys of the issuer, each a DER SubjectPublicKeyInfo.
 	Keys [][]byte `json:"keys,omitempty"`
@@ -42,16 +42,16 @@ type LoginChange struct {
 	JWKSURL string `json:"jwks_url,omitempty"`
 	// DiscoveryURL is the https address of the issuer's OpenID configuration.
 	DiscoveryURL string `json:"discovery_url,omitempty"`
-	// SessionSeconds is how long new sessions last. Zero is 15 minutes. If it is absent, the length stays.
+	// SessionSeconds is the lifetime of new sessions. Zero means 15 minutes. If omitted, the lifetime is unchanged.
 	SessionSeconds *int64 `json:"session_seconds,omitempty"`
 }
 
-// ClientChange is a client before and after a change of its rights.
+// ClientChange shows a client before and after a change of its permissions.
 type ClientChange struct {
-	// Before is the client when the request arrived. For a repeated request it has the change already.
+	// Before is the client as it was when the request arrived. For a repeated request, it already includes the change.
 	Before Client `json:"before"`
 	// After is the client now.
 	After Client `json:"after"`
-	// AuditPending is set if rights were taken away although a required audit sink fails.
+	// AuditPending is true if permissions were revoked although a required audit sink is failing.
 	AuditPending bool `json:"audit_pending,omitempty"`
 }

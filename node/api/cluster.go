@@ -5,128 +5,125 @@ import (
 	"time"
 )
 
-// Cluster is what a client keeps about a cluster in its cluster file.
+// Cluster identifies a cluster and its members. A client stores it in its cluster file.
 type Cluster struct {
-	// ID of the cluster.
+	// ID identifies the cluster.
 	ID string `json:"id"`
-	// Name that was given at init.
+	// Name is the name with which the cluster was initialised.
 	Name string `json:"name"`
-	// Incarnation is 1 at first, and rises with each recovery and restore.
+	// Incarnation starts at 1, and increases with each recovery and restore.
 	Incarnation uint64 `json:"incarnation"`
-	// Changes counts the members that joined or left, and new keys of members. Within an
-	// incarnation, the list with the higher number is the newer one.
+	// Changes counts how often a member has joined, left or changed its node key. Within an
+	// incarnation, the member list with the higher count is newer.
 	Changes uint64 `json:"changes"`
-	// Members and where their API answers.
+	// Members lists the members with their API addresses.
 	Members []Endpoint `json:"members"`
 }
 
-// OlderThan reports whether this list of members was replaced before the other one. Where
-// neither is older, their addresses may still differ.
+// OlderThan reports whether c has an older member list than other. If neither list is older,
+// their addresses may still differ.
 func (c Cluster) OlderThan(other Cluster) bool {
 	return cmp.Or(cmp.Compare(c.Incarnation, other.Incarnation), cmp.Compare(c.Changes, other.Changes)) < 0
 }
 
-// Endpoint is a member as a client reaches it.
+// Endpoint contains what a client needs to connect to a member.
 type Endpoint struct {
-	// ID of the node.
+	// ID is the node's ID.
 	ID string `json:"id"`
-	// Name of the node.
+	// Name is the node's name.
 	Name string `json:"name"`
-	// Address of its API, host:port.
+	// Address is the node's API address, as host:port.
 	Address string `json:"address"`
-	// Fingerprint of its key.
+	// Fingerprint identifies the node key.
 	Fingerprint string `json:"fingerprint"`
 }
 
-// InitRequest makes a cluster of the one node that is asked.
+// InitRequest creates a cluster whose only member is the receiving node.
 type InitRequest struct {
-	// Name of the cluster, [a-z0-9][a-z0-9-]{0,62}.
+	// Name is the cluster's name. It must match [a-z0-9][a-z0-9-]{0,62}.
 	Name string `json:"name"`
-	// Operators are the first operator set.
+	// Operators is the initial operator set.
 	Operators []OperatorKey `json:"operators"`
-	// Approvals is how many operators must approve a ceremony, 1 to the
-	// number of operators; 0 is 1.
+	// Approvals is how many operators must approve a ceremony, from 1 to the number of operators. Zero means 1.
 	Approvals int `json:"approvals,omitempty"`
-	// DualControl is that of the first policy.
+	// DualControl enables dual control in the initial policy.
 	DualControl bool `json:"dual_control,omitempty"`
 }
 
-// InitResponse is a new cluster.
+// InitResponse describes the new cluster.
 type InitResponse struct {
 	Cluster Cluster `json:"cluster"`
 	// Operators is the set that was pinned.
 	Operators OperatorSet `json:"operators"`
-	// Before is true where the node was in this cluster already. Nothing was changed then.
+	// Before is true if the node already belonged to this cluster, in which case nothing was changed.
 	Before bool `json:"before,omitempty"`
 }
 
-// JoinRequest makes the node that is asked join a cluster. The token contains a secret, so
-// the request goes over the unix socket only.
+// JoinRequest instructs the receiving node to join a cluster. The token contains a secret, so
+// the request is accepted only on the Unix socket.
 type JoinRequest struct {
-	// Token as nodectl cluster token printed it.
+	// Token is the join token, as printed by nodectl cluster token.
 	Token string `json:"token"`
 }
 
-// JoinResponse is the cluster that the node joined. It is a non-voter at first.
+// JoinResponse describes the cluster that the node joined. The node starts as a non-voter.
 type JoinResponse struct {
 	Cluster Cluster `json:"cluster"`
 	// Node is the ID of the node that joined.
 	Node string `json:"node"`
-	// Before is true where the node was a member already. The token was then not used.
+	// Before is true if the node was already a member, in which case the token was not used.
 	Before bool `json:"before"`
 }
 
 // Member is a node of the cluster.
 type Member struct {
-	// ID of the node; it never changes.
+	// ID is the node's ID, which never changes.
 	ID string `json:"id"`
-	// Name of the node, unique among members.
+	// Name is the node's name, which is unique among the members.
 	Name string `json:"name"`
-	// Address for other members, host:port.
+	// Address is the address to which other members connect, as host:port.
 	Address string `json:"address"`
-	// APIAddress is where its API answers, host:port.
+	// APIAddress is the node's API address, as host:port.
 	APIAddress string `json:"api_address"`
-	// Fingerprint of its key.
+	// Fingerprint identifies the node key.
 	Fingerprint string `json:"fingerprint"`
 	// Suffrage is "voter" or "nonvoter".
 	Suffrage string `json:"suffrage"`
-	// Leader is set for the member that the answering node takes for the leader.
+	// Leader is true for the member that the responding node considers to be the leader.
 	Leader bool `json:"leader,omitempty"`
-	// Reachable is what gossip says; a hint.
+	// Reachable is true if gossip reports the member as reachable. It is only a hint.
 	Reachable bool `json:"reachable"`
-	// SilentSeconds is how long ago the member last answered the node that was asked. It is
-	// set only where the member does not answer; -1 if it has not answered since that node's
-	// start.
+	// SilentSeconds is set only for an unresponsive member. It is the time since the responding node last
+	// received a response from the member, or -1 if the node has received none since it started.
 	SilentSeconds float64 `json:"silent_seconds,omitempty"`
-	// State is "open", "sealed" or "unready", as last heard; empty if never.
+	// State is "open", "sealed" or "unready", as last reported. It is empty if there has been no report.
 	State string `json:"state,omitempty"`
-	// Version of the program that it runs, as last reported.
+	// Version is the member's program version, as last reported.
 	Version string `json:"version,omitempty"`
-	// ReadsTo is the newest command version that it reads, as last reported.
+	// ReadsTo is the highest command version that the member supports, as last reported.
 	ReadsTo uint64 `json:"reads_to"`
-	// ClockAheadSeconds is how far its clock was ahead of the median of the members' clocks,
-	// or behind where negative; absent where it did not answer.
+	// ClockAheadSeconds is the offset of the member's clock from the median of all members' clocks. It is
+	// negative if the clock is behind, and omitted if the member did not respond.
 	ClockAheadSeconds *float64 `json:"clock_ahead_seconds,omitempty"`
-	// Share is the health of the share that it holds.
+	// Share is the health of the member's DKEK share.
 	Share *ShareHealth `json:"share,omitempty"`
-	// JoinedAt is when it joined.
+	// JoinedAt is when the member joined.
 	JoinedAt time.Time `json:"joined_at"`
-	// Removal is set where the program that embeds the nodes has no server of this name in its
-	// log any more.
+	// Removal is set if the log of the program that embeds the nodes no longer has a server with this name.
 	Removal *Removal `json:"removal,omitempty"`
-	// ReplacedBy is the node whose device was filled in place of this member's, which holds no
-	// share any more and is to be removed; empty where there is none.
+	// ReplacedBy is the node whose device was provisioned to replace this member's device, if any. A
+	// replaced member no longer holds a share, and should be removed.
 	ReplacedBy string `json:"replaced_by,omitempty"`
-	// Settings are those on which the cluster relies; null if the member has not told them.
+	// Settings are the member's settings on which the cluster relies. They are omitted until it has reported them.
 	Settings *NodeSettings `json:"settings,omitempty"`
 }
 
-// Removal says what becomes of a member whose server is missing from the log of the program that
-// embeds the nodes. If the server comes back, the member stays.
+// Removal describes the pending removal of a member whose server is missing from the log of the program
+// that embeds the nodes. If the server returns, the member is not removed.
 type Removal struct {
-	// At is when it will be removed; absent where the leader has not said so.
+	// At is when the member will be removed. It is omitted if the leader has not reported a time.
 	At *time.Time `json:"at,omitempty"`
-	// Prevented says why it cannot be removed yet; empty where it can.
+	// Prevented, if set, explains why the member cannot be removed yet.
 	Prevented string `json:"prevented,omitempty"`
 }
 
@@ -135,22 +132,22 @@ type Members struct {
 	Members []Member `json:"members"`
 }
 
-// IncarnationPlanRequest asks for a plan to go on after a program that embeds the node has
-// put its log back to an earlier state.
+// IncarnationPlanRequest requests a recovery plan for resuming operation after the program that
+// embeds the node has restored its log to an earlier state.
 type IncarnationPlanRequest struct {
-	// Reason for the record.
+	// Reason is the reason to record.
 	Reason string `json:"reason,omitempty"`
 }
 
-// IncarnationPlan is a plan to go on after that.
+// IncarnationPlan is a recovery plan for resuming operation after the host program has restored its log.
 type IncarnationPlan struct {
 	// Plan is the file that operators sign.
 	Plan []byte `json:"plan"`
 }
 
-// IncarnationRequest carries out a plan.
+// IncarnationRequest executes an IncarnationPlan.
 type IncarnationRequest struct {
-	// Plan is the file as it was given.
+	// Plan is the unmodified file from the IncarnationPlan.
 	Plan []byte `json:"plan"`
 	// Approvals are operators' signatures over the plan's statement, without names and times.
 	Approvals []Approval `json:"approvals"`
@@ -158,34 +155,34 @@ type IncarnationRequest struct {
 
 // MemberRemoveRequest removes a member.
 type MemberRemoveRequest struct {
-	// Node is a whole name or ID.
+	// Node is the member's full name or ID.
 	Node string `json:"node"`
-	// AcceptLoss removes it even if too few other holders answer with a readable share. Under dual control that needs approvals.
+	// AcceptLoss removes the member even if too few other holders respond and have a readable share. Under dual
+	// control, this requires approvals.
 	AcceptLoss bool `json:"accept_loss,omitempty"`
-	// AcceptLastCopy removes it even if its device may have the last copy of a quarantined key. AcceptLoss implies
-	// this. Nodes before release 0.6.0 refuse the field, so set it after a refusal with the cause "last_copy".
+	// AcceptLastCopy removes the member even if its device may have the last copy of a quarantined key. AcceptLoss
+	// implies it. Nodes before release 0.6.0 reject the field, so set it after an error with the cause "last_copy".
 	AcceptLastCopy bool `json:"accept_last_copy,omitempty"`
 }
 
-// RotateNodeKeyRequest gives the node that is asked a new key.
+// RotateNodeKeyRequest replaces the node key of the receiving node.
 type RotateNodeKeyRequest struct {
-	// Node, if set, is the ID or name that this node must have.
+	// Node, if set, must be the ID or name of the receiving node.
 	Node string `json:"node,omitempty"`
 }
 
-// RotateNodeKeyResponse is the new key.
+// RotateNodeKeyResponse identifies the new node key.
 type RotateNodeKeyResponse struct {
 	Fingerprint string `json:"fingerprint"`
 }
 
-// ReconnectRequest names new addresses of other members.
+// ReconnectRequest informs the receiving node of other members' new addresses.
 type ReconnectRequest struct {
-	// Addresses of other members, host:port, 1 to 30. One at which a member answers is
-	// enough.
+	// Addresses lists 1 to 30 addresses, as host:port. It is sufficient that a member responds at one of them.
 	Addresses []string `json:"addresses"`
 }
 
-// ReconnectResponse says which members answer there.
+// ReconnectResponse reports which members responded at the addresses of a ReconnectRequest.
 type ReconnectResponse struct {
 	// Answers are in the order of the addresses.
 	Answers []ReconnectAnswer `json:"answers"`
@@ -193,34 +190,34 @@ type ReconnectResponse struct {
 
 // ReconnectAnswer is the result for one address.
 type ReconnectAnswer struct {
-	// Address that was asked.
+	// Address is the address that was contacted.
 	Address string `json:"address"`
-	// Node is the ID of the member that answers there; empty for none.
+	// Node is the ID of the member that responded, if any.
 	Node string `json:"node,omitempty"`
-	// Name of that member; empty where this node's state does not have it yet.
+	// Name is that member's name. It is empty if the member is not yet in the receiving node's state.
 	Name string `json:"name,omitempty"`
-	// Error says why no member was found there.
+	// Error explains why no member was found at the address.
 	Error string `json:"error,omitempty"`
 }
 
-// MemberLeaveRequest makes the node that is asked leave.
+// MemberLeaveRequest instructs the receiving node to leave the cluster.
 type MemberLeaveRequest struct {
-	// Node is the ID of the node that is asked. Any other node refuses with bad_request, so
-	// that a request that went to the wrong node does no harm.
+	// Node must be the ID of the receiving node. Any other node responds with bad_request, so
+	// that a misdirected request does no harm.
 	Node string `json:"node"`
 }
 
-// Token is a join token as the cluster knows it, without its secret.
+// Token is the cluster's record of a join token. It does not contain the secret.
 type Token struct {
-	// Fingerprint of the token's public key.
+	// Fingerprint identifies the token's public key.
 	Fingerprint string `json:"fingerprint"`
-	// Name for people.
+	// Name is a human-readable label.
 	Name string `json:"name,omitempty"`
-	// ExpiresAt is when it stops working.
+	// ExpiresAt is when the token expires.
 	ExpiresAt time.Time `json:"expires_at"`
-	// Used is set once a node has joined with it.
+	// Used is true once a node has joined with the token.
 	Used bool `json:"used,omitempty"`
-	// Made says who made it; null if that is not known. It ends with that operator's removal.
+	// Made identifies who created the token, if known. The token is revoked when that operator is removed.
 	Made *Act `json:"made,omitempty"`
 }
 
@@ -229,22 +226,22 @@ type Tokens struct {
 	Tokens []Token `json:"tokens"`
 }
 
-// TokenCreateRequest registers a token that nodectl has drawn.
+// TokenCreateRequest registers a join token that the caller has generated.
 type TokenCreateRequest struct {
-	// Fingerprint of the token's public key.
+	// Fingerprint identifies the token's public key.
 	Fingerprint string `json:"fingerprint"`
-	// Name for people.
+	// Name is a human-readable label.
 	Name string `json:"name,omitempty"`
-	// ExpiresSeconds is how long it works, 60 to 2592000; 0 is 3600.
+	// ExpiresSeconds is the token's lifetime, from 60 to 2592000 (30 days). Zero means 3600.
 	ExpiresSeconds int64 `json:"expires_seconds,omitempty"`
 }
 
 // TokenRemoveRequest revokes a token.
 type TokenRemoveRequest struct {
-	// Fingerprint of the token's public key, or a unique prefix of it.
+	// Fingerprint is the fingerprint of the token's public key, or a unique prefix of it.
 	Fingerprint string `json:"fingerprint"`
 }
 
-// ShortestID is the fewest characters of an ID that name a node. A shorter text, like b,
-// could be meant as the name of another node, which may have been removed meanwhile.
+// ShortestID is the minimum length of an ID prefix that selects a node. A shorter string, such as
+// "b", could be intended as the name of another node that has since been removed.
 const ShortestID = 4

@@ -2,82 +2,80 @@ package api
 
 import "time"
 
-// DeviceFormer is the state of a device that has the DKEK which is being replaced. It uses keys, and makes none.
+// DeviceFormer is the state of a device whose DKEK is being replaced. The device uses keys, but generates none.
 const DeviceFormer = "former DKEK"
 
-// Device is a node's device as the cluster knows it.
+// Device is the cluster's record of a node's device.
 type Device struct {
-	// Node is the ID of its node.
+	// Node is the ID of the device's node.
 	Node string `json:"node"`
-	// Name of its node.
+	// Name is the name of the device's node.
 	Name string `json:"name"`
 	// Kind is "soft", "smartcard-hsm" or "pkcs11".
 	Kind string `json:"kind"`
-	// Serial of the device.
+	// Serial is the device's serial number.
 	Serial string `json:"serial"`
 	// State is "blank", "shares missing", "ready", "no backup", "gone", "locked", "foreign DKEK" or "former DKEK".
 	State string `json:"state"`
-	// KCV of its DKEK; empty where it has none.
+	// KCV is the key check value of the device's DKEK, if it has one.
 	KCV string `json:"kcv,omitempty"`
-	// Types of keys that it can hold.
+	// Types are the key types that the device supports.
 	Types []string `json:"types,omitempty"`
-	// BlobKinds are the forms of wrapped keys that it reads: "smartcard-hsm", "pkcs11", "yubihsm".
+	// BlobKinds are the formats of wrapped keys that the device supports: "smartcard-hsm", "pkcs11" or "yubihsm".
 	BlobKinds []string `json:"blob_kinds,omitempty"`
-	// Slots is how many keys the device has room for.
+	// Slots is the number of keys that the device can hold.
 	Slots int `json:"slots"`
-	// Keys is how many key versions it is known to hold.
+	// Keys is the number of key versions that the device is known to hold.
 	Keys int `json:"keys"`
-	// Restored is how many of the key versions that it should hold are loaded, as its node
-	// last said; null if never.
+	// Restored is the progress of loading keys into the device, as last reported. It is omitted if
+	// the node has never reported it.
 	Restored *Restored `json:"restored,omitempty"`
-	// Weakness says why it protects less than it could; empty where it does not.
+	// Weakness, if set, explains why the device provides less protection than it could.
 	Weakness string `json:"weakness,omitempty"`
-	// OnlyCopies names the objects of which the cluster had no copy when the node last reported. It is a text for
-	// people, and is recorded from command version 13.
+	// OnlyCopies is a human-readable list of the objects of which the cluster had no copy when the node last
+	// reported. It is recorded from command version 13.
 	OnlyCopies string `json:"only_copies,omitempty" cbor:"-"` // members refuse unknown fields
-	// Combines is true where the device itself puts the DKEK together; otherwise its host
-	// does.
+	// Combines is true if the device itself reconstructs the DKEK from shares, and false if its host does.
 	Combines bool `json:"combines"`
-	// ReportedAt is when its node last reported how its device is. It is the year 1 where the
-	// node that answers has not heard from that one since it started.
+	// ReportedAt is when the device's node last reported its state. It is the zero time (year 1) if
+	// the responding node has received no report since it started.
 	ReportedAt time.Time `json:"reported_at"`
-	// Silent is true where its node does not answer now. The other fields are then as it last
-	// reported them.
+	// Silent is true if the device's node is not responding. The other fields are then from its last report.
 	Silent bool `json:"silent,omitempty"`
-	// Load is how much it has to do. Only the list of devices has it; null
-	// where its node does not answer, or is of an earlier version.
+	// Load is the device's workload, and is set only in the list of devices. It is omitted if the
+	// device's node is not responding or is too old to report it.
 	Load *DeviceLoad `json:"load,omitempty"`
 }
 
-// DeviceLoad is how much a device has to do. Uses of keys include random bytes. Rates are those of
-// the last 10 to 20 seconds.
+// DeviceLoad describes a device's workload. Requests for random bytes count as key operations.
+// Rates cover the last 10 to 20 seconds.
 type DeviceLoad struct {
-	// Rate is how many uses of keys it does a second.
+	// Rate is the number of key operations per second.
 	Rate float64 `json:"rate"`
-	// Waiting is how many uses wait for it now. None ever waits for a software device.
+	// Waiting is the number of queued operations. It is always 0 for a software device.
 	Waiting int `json:"waiting"`
-	// UnderWay is how many uses it does now; for a software device an average.
+	// UnderWay is the number of operations in progress. For a software device, it is an average.
 	UnderWay int `json:"under_way"`
-	// AtOnce is how many uses it does at a time; for a software device the number of processors.
+	// AtOnce is the device's concurrency. For a software device, it is the number of processors.
 	AtOnce int `json:"at_once"`
-	// Capacity is how many uses a second it can do, of the kinds that it did lately. Left out
-	// where it did none, and for a software device.
+	// Capacity is how many operations per second the device can perform, for its recent mix of
+	// operations. It is omitted if there were none, and for a software device.
 	Capacity float64 `json:"capacity,omitempty"`
 }
 
-// Restored says how many of the key versions that a device should hold are loaded.
+// Restored reports how many of the key versions that a device should hold are loaded.
 type Restored struct {
-	// Total is how many versions there are.
+	// Total is the total number of versions.
 	Total int `json:"total"`
-	// Done is how many of them it holds, proven since its node started.
+	// Done is the number of versions that are loaded, and were proven to work since the node started.
 	Done int `json:"done"`
-	// Failed is how many could not be loaded or proven; each is tried again.
+	// Failed is the number of versions that could not be loaded or proven. The node retries them.
 	Failed int `json:"failed"`
-	// Unable is how many it cannot hold, because of their type or the way they are wrapped.
-	// The devices of other nodes use them.
+	// Unable is the number of versions whose key type or wrapping format the device does not support.
+	// The devices of other nodes serve them.
 	Unable int `json:"unable"`
-	// Full is true where the device had no room for another key at the last look. A key that
-	// is not loaded then replaces the least used one when it is needed.
+	// Full is true if the device had no space for another key when it was last checked. A key that
+	// is not loaded then evicts the least used key when it is needed.
 	Full bool `json:"full"`
 }
 
@@ -86,102 +84,100 @@ type Devices struct {
 	Devices []Device `json:"devices"`
 }
 
-// DeviceQuery names a node's device.
+// DeviceQuery selects a node's device.
 type DeviceQuery struct {
-	// Node is a name, an ID or a unique prefix (of an ID, at least 4 characters); empty is
-	// the node asked.
+	// Node is a name, an ID or a unique prefix (at least 4 characters for an ID). Empty means the
+	// receiving node.
 	Node string `query:"node"`
 }
 
-// DeviceDetails is what a node says about its own device now.
+// DeviceDetails is a node's current report on its own device.
 type DeviceDetails struct {
 	Device
-	// Label, Model and Firmware as the device gives them.
+	// Label, Model and Firmware are as the device reports them.
 	Label    string `json:"label,omitempty"`
 	Model    string `json:"model,omitempty"`
 	Firmware string `json:"firmware,omitempty"`
-	// Why says why its keys cannot be used now; empty where they can.
+	// Why, if set, explains why the device's keys cannot be used now.
 	Why string `json:"why,omitempty"`
-	// Cause is Why for programs: "device_in_use", "device_storage", or empty.
+	// Cause is the machine-readable form of Why: "device_in_use", "device_storage", or empty.
 	Cause Cause `json:"cause,omitempty" cbor:"-"` // members refuse unknown fields
-	// LoggedIn is true where its PIN was accepted.
+	// LoggedIn is true if the device has accepted the PIN.
 	LoggedIn bool `json:"logged_in"`
-	// FreeSlots is how many more keys it has room for, at least; -1 where it cannot tell.
+	// FreeSlots is a lower bound on how many more keys the device can hold, or -1 if unknown.
 	FreeSlots int `json:"free_slots"`
-	// UserTries and SOTries are how many wrong PINs and SO-PINs are left; -1 where it cannot
-	// tell.
+	// UserTries and SOTries are the remaining attempts for the PIN and the security officer's PIN
+	// (SO-PIN), or -1 if unknown.
 	UserTries int `json:"user_tries"`
 	SOTries   int `json:"so_tries"`
-	// Aside are objects that belong to no key that the cluster knows.
+	// Aside lists the quarantined objects, which belong to no key of the cluster.
 	Aside []AsideObject `json:"aside,omitempty"`
-	// MoreAside is how many further ones, in higher slots, do not fit into the answer.
+	// MoreAside is the number of further quarantined objects, in higher slots, that do not fit into the response.
 	MoreAside int `json:"more_aside,omitempty"`
-	// Copies are objects of other programs whose keys are keys of the cluster too, as after an
-	// adoption. They stay for these programs.
+	// Copies are other programs' objects whose keys the cluster also has, for example after an
+	// adoption. They are retained for those programs.
 	Copies []AsideObject `json:"copies,omitempty"`
-	// UnknownObjects is how many more objects may belong to no key. The node can tell only
-	// when it has the cluster's state.
+	// UnknownObjects is the number of further objects that may belong to no key. The node can
+	// classify them only once it has the cluster's state.
 	UnknownObjects int `json:"unknown_objects,omitempty"`
 }
 
-// AsideObject is an object in a device that is left alone until an operator decides about it.
+// AsideObject is a quarantined object in a device. It is left untouched until an operator adopts or deletes it.
 type AsideObject struct {
-	// Slot in the device.
+	// Slot is the object's slot in the device.
 	Slot uint32 `json:"slot"`
-	// Type of the key; empty where it is not known.
+	// Type is the key type, if known.
 	Type string `json:"type,omitempty"`
-	// Label that the device stores.
+	// Label is the object's label in the device.
 	Label string `json:"label,omitempty"`
-	// Incarnation in which it was made; 0 where it is not known.
+	// Incarnation is the cluster incarnation in which the object was created, or 0 if unknown.
 	Incarnation uint64 `json:"incarnation,omitempty"`
-	// Why it is left alone.
+	// Why explains why the object is left untouched.
 	Why string `json:"why"`
 }
 
-// ReplaceRequest opens a provision ceremony for a blank device that replaces the node's last
-// one.
+// ReplaceRequest opens a provision ceremony for a blank device that replaces the node's previous device.
 type ReplaceRequest struct {
-	// Node is a name, an ID or a unique prefix (of an ID, at least 4 characters).
+	// Node is a name, an ID or a unique prefix (at least 4 characters for an ID).
 	Node string `json:"node"`
-	// Replaces is a member that is gone: name, ID or unique prefix. The reshare that follows
-	// drops its share. Empty where the node itself survived.
+	// Replaces is the name, ID or unique prefix of a lost member, whose share the subsequent reshare
+	// drops. Leave it empty if the node itself survived.
 	Replaces string `json:"replaces,omitempty"`
-	// NewDKEK matters only while the DKEK is being replaced and keys are not rewrapped yet. The device then gets the
-	// new DKEK, and makes keys. Otherwise it gets the former one, and loads the keys that there are.
+	// NewDKEK applies only during a rekey, before the keys are rewrapped. If it is true, the device receives the new
+	// DKEK and can generate keys. Otherwise the device receives the former DKEK and loads the existing keys.
 	NewDKEK bool `json:"new_dkek,omitempty"`
-	// AcceptOutage lets a rekey erase the device even if no other one serves its keys. It needs command version 12.
+	// AcceptOutage lets a rekey erase the device even if no other device serves its keys. It requires command
+	// version 12.
 	AcceptOutage bool `json:"accept_outage,omitempty"`
 	CeremonyTerms
 }
 
-// OperatorWord is an operator's signed order for one act on one node's device. That node
-// checks the signature itself, against the operators that it has pinned, and trusts no node
-// on the way.
+// OperatorWord is an operator's signed authorisation of one action on one node's device. That node
+// verifies the signature against its own pinned operators, so it need not trust a node that
+// forwards the request.
 type OperatorWord struct {
 	// Statement is an fsm.DeviceStatement in the exact bytes that are signed. It names the
-	// node, its device, the act and an expiry, and can be used once.
+	// node, its device, the action and an expiry, and can be used once.
 	Statement []byte `json:"statement,omitempty"`
 	// Operator is the fingerprint of the signing key.
 	Operator string `json:"operator,omitempty"`
-	// Signature over Statement, in the domain of a device.
+	// Signature covers Statement, in the signature domain for device statements.
 	Signature []byte `json:"signature,omitempty"`
 }
 
-// WipeRequest erases a device. Its keys are restored from their blobs only with the approval
-// of operators.
+// WipeRequest erases a device. Restoring its keys from the wrapped keys requires the operators' approval.
 type WipeRequest struct {
-	// Node is a name, an ID or a unique prefix (of an ID, at least 4 characters).
+	// Node is a name, an ID or a unique prefix (at least 4 characters for an ID).
 	Node string `json:"node"`
-	// Serial of the device, so that no other device is erased.
+	// Serial must be the device's serial number, which guards against erasing the wrong device.
 	Serial string `json:"serial"`
 	// OperatorWord is not needed on the node's own socket.
 	OperatorWord
 }
 
-// AsideRequest decides about an object that was quarantined. Its statement names the object
-// and says whether to adopt or delete it.
+// AsideRequest adopts or deletes a quarantined object. Its statement specifies the object and the action.
 type AsideRequest struct {
-	// Node is a name, an ID or a unique prefix (of an ID, at least 4 characters).
+	// Node is a name, an ID or a unique prefix (at least 4 characters for an ID).
 	Node string `json:"node"`
 	OperatorWord
 }

@@ -2,200 +2,198 @@ package api
 
 import "time"
 
-// DKEK is the public state of the DKEK.
+// DKEK is the public state of the device key encryption key, under which all keys are wrapped. A sharing is one
+// division of the DKEK into shares, and a holder is a node that has a share.
 type DKEK struct {
-	// State is "none", "dealing", "staged" or "proven". It is "unknown" where the node has
-	// not received the cluster's state since its start.
+	// State is "none", "dealing", "staged" or "proven". It is "unknown" if the node has
+	// not received the cluster's state since it started.
 	State string `json:"state"`
-	// KCV is its key check value, 16 upper-case hexadecimal digits.
+	// KCV is the DKEK's key check value, as 16 upper-case hexadecimal digits.
 	KCV string `json:"kcv,omitempty"`
 	// Origin is "dealt", "imported" or "single".
 	Origin string `json:"origin,omitempty"`
-	// Epoch of the newest proven sharing; 0 before there is one.
+	// Epoch is the number of the newest proven sharing, or 0 if there is none.
 	Epoch uint64 `json:"epoch"`
-	// Proven is true where enough quorums of the newest sharing gave the KCV.
+	// Proven is true if enough combinations of the newest sharing's shares have produced the KCV.
 	Proven bool `json:"proven"`
 	// Unproven is the epoch of a staged sharing that no drill has proven yet.
 	Unproven uint64 `json:"unproven,omitempty"`
-	// UnprovenHolders are the node IDs of the holders of that sharing; left out by nodes before 0.5.0.
+	// UnprovenHolders are the node IDs of the staged sharing's holders. Nodes before 0.5.0 omit the field.
 	UnprovenHolders []string `json:"unproven_holders,omitempty"`
-	// Threshold is how many holders are needed to put the DKEK together.
+	// Threshold is the number of holders required to reconstruct the DKEK.
 	Threshold int `json:"threshold"`
-	// Holders of the proven sharing.
+	// Holders are the holders of the proven sharing.
 	Holders []ShareHolder `json:"holders"`
-	// ReshareDue says why a reshare is due; empty where none is.
+	// ReshareDue, if set, explains why a reshare is due.
 	ReshareDue string `json:"reshare_due,omitempty"`
-	// Escrow is the newest escrow of this DKEK; null where none is known, and from nodes before 0.3.0.
+	// Escrow is the newest known escrow of this DKEK, if any. Nodes before 0.3.0 omit the field.
 	Escrow *Escrow `json:"escrow,omitempty"`
 	// FormerDevices left the cluster with the DKEK, and are not known to be wiped or destroyed.
 	FormerDevices []FormerDevice `json:"former_devices,omitempty"`
-	// Rekey is the newest replacement of the DKEK; null if none has begun.
+	// Rekey is the most recent replacement of the DKEK. It is omitted if none has been started.
 	Rekey *Rekey `json:"rekey,omitempty"`
-	// Recovery says what would bring the keys back now; left out without a DKEK, and by nodes of older versions.
+	// Recovery describes how the keys could be recovered now. It is omitted if there is no DKEK, and by older nodes.
 	Recovery *KeyRecovery `json:"recovery,omitempty"`
 	// Files are all known escrows and exports of the DKEK, oldest first. Those of the former DKEK are listed for as
 	// long as it wraps a key.
 	Files []DKEKFiles `json:"files,omitempty"`
-	// FilesIncomplete says that earlier ones may have been forgotten.
+	// FilesIncomplete is true if older entries may be missing from Files.
 	FilesIncomplete bool `json:"files_incomplete,omitempty"`
 	// FormerOperators are the names of all removed operator keys. The review of an escrow warns of these people.
 	FormerOperators []string `json:"former_operators,omitempty"`
 }
 
-// Escrow is an escrow that succeeded: the files of all its people were recorded as written. It stays
-// valid after a reshare. The nodes do not know whether the files still exist.
+// Escrow describes a completed escrow, in which a file with a DKEK share was written for each of several people.
+// It remains valid after a reshare. The nodes do not know whether the files still exist.
 type Escrow struct {
 	// Ceremony is the escrow's ID.
 	Ceremony string `json:"ceremony"`
-	// At is when it ended, after its last file was written.
+	// At is when the ceremony ended, after the last file was written.
 	At time.Time `json:"at"`
-	// Threshold is how many of the people are needed to put the DKEK together.
+	// Threshold is the number of people required to reconstruct the DKEK.
 	Threshold int `json:"threshold"`
 	// People are the names of those who have a file, sorted.
 	People []string `json:"people"`
 }
 
-// ShareHolder is a holder as the answering node sees it.
+// ShareHolder is a node that holds a DKEK share, as the responding node sees it.
 type ShareHolder struct {
 	// Node is the holder's ID.
 	Node string `json:"node"`
-	// Name of the node.
+	// Name is the holder's name.
 	Name string `json:"name"`
-	// Reachable is what gossip says; a hint.
+	// Reachable is true if gossip reports the holder as reachable. It is only a hint.
 	Reachable bool `json:"reachable"`
-	// Share is the health that the holder reported last.
+	// Share is the health of the share, as last reported by the holder.
 	Share *ShareHealth `json:"share,omitempty"`
 }
 
 // ShareHealth is what a holder reports about its share.
 type ShareHealth struct {
-	// Epoch of the share.
+	// Epoch is the number of the sharing to which the share belongs.
 	Epoch uint64 `json:"epoch"`
-	// OK is true where the share could be unsealed and matched its commitments.
+	// OK is true if the share could be unsealed and matched its commitments.
 	OK bool `json:"ok"`
-	// Text says what is wrong; empty where nothing is.
+	// Text describes the problem, if there is one.
 	Text string `json:"text,omitempty"`
-	// CheckedAt is when the holder checked it.
+	// CheckedAt is when the holder checked the share.
 	CheckedAt time.Time `json:"checked_at"`
 }
 
-// CreateDKEKRequest opens a create ceremony over all members.
+// CreateDKEKRequest opens a create ceremony, which generates the DKEK and shares it among all members.
 type CreateDKEKRequest struct {
-	// Threshold is how many holders are needed to put the DKEK together; 0 is the majority.
+	// Threshold is the number of holders required to reconstruct the DKEK. Zero means a majority.
 	Threshold int `json:"threshold,omitempty"`
 	CeremonyTerms
 }
 
-// ImportDKEKRequest opens a create ceremony for a DKEK that exists already. The nodes at
-// which its share files are typed in deal it to all members.
+// ImportDKEKRequest opens a create ceremony for an existing DKEK. The nodes at which its share
+// files are entered deal new shares to all members.
 type ImportDKEKRequest struct {
-	// At says at which nodes share files are typed in, and how many at each.
+	// At specifies the nodes at which share files are entered, and the number of files at each.
 	At []ImportPart `json:"at"`
-	// KCV is the check value that the DKEK must have, 16 hexadecimal digits. Empty where
-	// nobody knows it; then a missing share is not noticed.
+	// KCV is the expected key check value, as 16 hexadecimal digits. It may be empty if the value
+	// is unknown, but a missing share then goes undetected.
 	KCV string `json:"kcv,omitempty"`
-	// Threshold is how many holders are needed to put the DKEK together; 0 is the majority.
+	// Threshold is the number of holders required to reconstruct the DKEK. Zero means a majority.
 	Threshold int `json:"threshold,omitempty"`
 	CeremonyTerms
 }
 
-// ImportPart is a node at which share files are typed in.
+// ImportPart specifies a node at which share files are entered.
 type ImportPart struct {
 	// Node is a name, ID or unique prefix.
 	Node string `json:"node"`
-	// Files is how many are typed in there, 1 to 128.
+	// Files is the number of files that are entered at the node, from 1 to 128.
 	Files int `json:"files"`
 }
 
 // ExportDKEKRequest opens an export ceremony.
 type ExportDKEKRequest struct {
-	// Holders are names, IDs or unique prefixes, as many as the threshold. Empty is the first
-	// holders that can give their share.
+	// Holders selects a threshold of holders by name, ID or unique prefix. Empty means the first
+	// holders that can release their shares.
 	Holders []string `json:"holders,omitempty"`
 	CeremonyTerms
 }
 
-// ShareFile is a node's share file of an export, encrypted under the key that the caller
-// gave.
+// ShareFile is a node's share file from an export, encrypted under the key that the caller supplied.
 type ShareFile struct {
 	// Ceremony is the export's ID.
 	Ceremony string `json:"ceremony"`
-	// File is its content: a .pbe file of 64 bytes.
+	// File is the content of the .pbe file, which is 64 bytes long.
 	File []byte `json:"file"`
 }
 
 // EscrowRequest opens an escrow ceremony.
 type EscrowRequest struct {
-	// Threshold is how many of the people are needed to put the DKEK together, at least 2.
+	// Threshold is the number of people required to reconstruct the DKEK. It must be at least 2.
 	Threshold int `json:"threshold"`
-	// People get a share each, up to 15.
+	// People lists up to 15 people, who each receive a share.
 	People []EscrowPerson `json:"people"`
-	// AllowCollection lets the operators who open or approve the escrow fetch all its files over the port.
-	// It needs command version 12.
+	// AllowCollection lets the operators who open or approve the escrow fetch all its files over the API port.
+	// It requires command version 12.
 	AllowCollection bool `json:"allow_collection,omitempty"`
 	CeremonyTerms
 }
 
-// EscrowPerson is somebody who gets a share of an escrow.
+// EscrowPerson is a person who receives a share of an escrow.
 type EscrowPerson struct {
-	// Name of the person, 1 to 63 of a-z, 0-9, '.', '_' and '-'.
+	// Name is the person's name: 1 to 63 characters from a-z, 0-9, '.', '_' and '-'.
 	Name string `json:"name"`
-	// Recipient is the person's public age key: age1 and 58 characters.
+	// Recipient is the person's public age key: "age1" followed by 58 characters.
 	Recipient string `json:"recipient"`
-	// Node at which the file is written, which must be a holder: name, ID or unique prefix;
-	// empty is the node that is asked.
+	// Node is the name, ID or unique prefix of the holder at which the file is written. Empty means
+	// the receiving node.
 	Node string `json:"node,omitempty"`
 }
 
-// EscrowFileRequest asks for a person's file of an approved escrow, at the node that
-// writes it.
+// EscrowFileRequest fetches a person's file of an approved escrow from the node that writes the file.
 type EscrowFileRequest struct {
 	// Ceremony is the escrow's ID.
 	Ceremony string `json:"ceremony"`
-	// Person is the name of the person whose file is asked for.
+	// Person is the name of the file's owner.
 	Person string `json:"person"`
 }
 
-// EscrowFile is a person's file. Its secret parts are encrypted to that person.
+// EscrowFile is a person's escrow file. Its secret parts are encrypted to that person.
 type EscrowFile struct {
-	// File is its content, in the format that docs/format.md describes.
+	// File is the file's content, in the format that docs/format.md describes.
 	File []byte `json:"file"`
 }
 
-// WrittenRequest says that a share file was written, synced and read back.
+// WrittenRequest confirms that a share file or escrow file was written, synced and read back.
 type WrittenRequest struct {
 	// Ceremony is the export's or escrow's ID.
 	Ceremony string `json:"ceremony"`
-	// Person is the name of the person whose file it is; for an escrow only.
+	// Person is the name of the file's owner. It applies only to an escrow.
 	Person string `json:"person,omitempty"`
-	// SHA256 of the file's content, 32 bytes.
+	// SHA256 is the 32-byte hash of the file's content.
 	SHA256 []byte `json:"sha256"`
 }
 
 // ReshareRequest opens a reshare ceremony.
 type ReshareRequest struct {
-	// At says at which nodes share files of the DKEK are typed in, and how many at each. They
-	// replace the shares where too few of those are left. Empty is an ordinary reshare.
+	// At specifies the nodes at which share files are entered, and the number of files at each. The files
+	// are used instead of the nodes' shares when too few of those remain. It is empty for an ordinary reshare.
 	At []ImportPart `json:"at,omitempty"`
-	// Retire is the check value of the former DKEK. With it, the reshare erases the shares of that DKEK.
+	// Retire, if set, is the key check value of the former DKEK, whose shares the reshare then erases.
 	Retire string `json:"retire,omitempty"`
-	// Holders are names, IDs or unique prefixes; empty is all members.
+	// Holders selects the new holders by name, ID or unique prefix. Empty means all members.
 	Holders []string `json:"holders,omitempty"`
-	// Threshold is how many holders are needed to put the DKEK together; 0 is the majority.
+	// Threshold is the number of holders required to reconstruct the DKEK. Zero means a majority.
 	Threshold int `json:"threshold,omitempty"`
 	CeremonyTerms
 }
 
-// DrillRequest opens a drill. A scratch device is provisioned, the shares and a sample of the
-// blobs are proven in it, and it is wiped.
+// DrillRequest opens a drill, which provisions a scratch device, proves that the shares and a sample
+// of the wrapped keys work in it, and then wipes it.
 type DrillRequest struct {
-	// Node whose scratch device is used: name, ID or unique prefix; empty is
-	// the node that is asked.
+	// Node is the name, ID or unique prefix of the node whose scratch device is used. Empty means
+	// the receiving node.
 	Node string `json:"node,omitempty"`
-	// Sample is how many blobs are proven; 0 is 10.
+	// Sample is the number of wrapped keys to prove. Zero means 10.
 	Sample int `json:"sample,omitempty"`
-	// InForce drills the shares in force. Otherwise shares that still wait for their proof
-	// are drilled first.
+	// InForce selects the current sharing. Otherwise a sharing that is not yet proven takes precedence.
 	InForce bool `json:"in_force,omitempty"`
 	CeremonyTerms
 }

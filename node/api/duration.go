@@ -2,7 +2,7 @@ package api
 
 import "strconv"
 
-// FormatSeconds writes a time for people, in the largest unit that divides it: 30d, 36h, 90m, 45s.
+// FormatSeconds formats a duration in the largest unit that divides it exactly, as in 30d, 36h, 90m or 45s.
 func FormatSeconds(seconds int64) string {
 	for _, unit := range []struct {
 		seconds int64

@@ -9,47 +9,47 @@ import (
 	"unicode"
 )
 
-// Code says what went wrong, for programs. Codes are stable.
+// Code is a machine-readable error code. Codes are stable.
 type Code string
 
-// Codes of the replicated state. Every node refuses the change with the same code.
+// The replicated state machine rejects changes with these codes. Every node returns the same code for such a change.
 const (
-	CodeBadRequest Code = "bad_request" // malformed or out of limits: do not repeat it
+	CodeBadRequest Code = "bad_request" // the request is malformed or out of range; do not retry it
 	CodeNotFound   Code = "not_found"
 	CodeExists     Code = "exists"
 	CodeNotAllowed Code = "not_allowed" // the key's usage, the policy or a rule forbids it
-	CodeConflict   Code = "conflict"    // based on a state that has changed since
+	CodeConflict   Code = "conflict"    // the request is based on state that has since changed
 	CodeExpired    Code = "expired"
 	CodeTooMany    Code = "too_many"
-	CodeWrongState Code = "wrong_state" // not possible now: disabled, pending, not approved
-	// CodeUnknownKind is a command that some version does not know.
+	CodeWrongState Code = "wrong_state" // for example, the target is disabled, pending or not approved
+	// CodeUnknownKind means that some node's version does not support the command.
 	CodeUnknownKind Code = "unknown_kind"
-	// CodeUnapproved: the rule of the key demands approvals that are still missing. Repeat the
-	// request when they are given.
+	// CodeUnapproved means that the request requires approvals that are still missing, for example
+	// under the key's approval rule. Retry the request once it is approved.
 	CodeUnapproved Code = "unapproved"
 )
 
-// Codes of the answering node itself.
+// These codes originate in the responding node.
 const (
-	CodeUnauthenticated Code = "unauthenticated" // no client key
-	CodeForbidden       Code = "forbidden"       // this client key lacks the right
+	CodeUnauthenticated Code = "unauthenticated" // the caller presented no client key
+	CodeForbidden       Code = "forbidden"       // the caller does not have the permission
 	CodeTooLarge        Code = "too_large"
-	CodeTimeout         Code = "timeout" // the outcome is unknown: repeat with the same request ID
+	CodeTimeout         Code = "timeout" // the outcome is unknown; retry with the same request ID
 	CodeSealed          Code = "sealed"
 	CodeNoQuorum        Code = "no_quorum"
-	CodeStale           Code = "stale"   // without a quorum for longer than the policy allows
+	CodeStale           Code = "stale"   // the node has had no quorum for longer than the policy allows
 	CodeNoDKEK          Code = "no_dkek" // the cluster or the device has no DKEK yet
 	CodeUnsupported     Code = "unsupported"
 	CodeWrongPIN        Code = "wrong_pin"
 	CodePINBlocked      Code = "pin_blocked"
 	CodeDevice          Code = "device" // the device failed or is gone
 	CodeDecryption      Code = "decryption_failed"
-	CodeUnavailable     Code = "unavailable" // stopping, overloaded, or no node with the key answers
+	CodeUnavailable     Code = "unavailable" // the node is stopping or overloaded, or no node with the key responds
 	CodeInternal        Code = "internal"
-	// CodeLimited: a limit of this client forbids the use now. Other nodes would refuse it too.
-	// Error.RetryAfterSeconds says when to try again.
+	// CodeLimited means that one of the client's limits forbids the operation now. Other nodes would
+	// reject it too. Error.RetryAfterSeconds specifies when to retry.
 	CodeLimited Code = "limited"
-	// CodeUnchanged: a request with IfChanged asks for what is already in force, so no ceremony was opened.
+	// CodeUnchanged means that a request with IfChanged would change nothing, so no ceremony was opened.
 	CodeUnchanged Code = "unchanged"
 )
 
@@ -59,7 +59,7 @@ const (
 	ExitFailed = 1
 	ExitUsage  = 2
 	ExitRetry  = 3 // sealed or no quorum: try again
-	ExitFinal  = 4 // nodectl run: the node refuses its data folder, and would do so again
+	ExitFinal  = 4 // nodectl run: the node rejects its data directory, and restarting will not help
 
 	ExitInvalid = 5 // nodectl key attest: the statement does not verify
 	ExitAbsent  = 6 // nodectl key attest: the version has no statement
@@ -67,7 +67,7 @@ const (
 	ExitDrift = 7 // nodectl apply: the cluster differs from the file
 )
 
-// codeInfo has each code's HTTP status and exit code.
+// codeInfo maps each code to its HTTP status and exit code.
 var codeInfo = map[Code]struct{ status, exit int }{
 	CodeBadRequest:      {http.StatusBadRequest, ExitFailed},
 	CodeNotFound:        {http.StatusNotFound, ExitFailed},
@@ -98,7 +98,7 @@ var codeInfo = map[Code]struct{ status, exit int }{
 	CodeLimited:         {http.StatusTooManyRequests, ExitFailed},
 }
 
-// Codes lists all codes, in no order.
+// Codes returns all codes in an unspecified order.
 func Codes() []Code {
 	all := make([]Code, 0, len(codeInfo))
 	for code := range codeInfo {
@@ -107,10 +107,10 @@ func Codes() []Code {
 	return all
 }
 
-// Known reports whether the code is in this package.
+// Known reports whether this package defines the code.
 func (c Code) Known() bool { _, ok := codeInfo[c]; return ok }
 
-// Status is the HTTP status that goes with the code; 500 for an unknown one.
+// Status returns the HTTP status for the code, or 500 if the code is unknown.
 func (c Code) Status() int {
 	if m, ok := codeInfo[c]; ok {
 		return m.status
@@ -118,7 +118,7 @@ func (c Code) Status() int {
 	return http.StatusInternalServerError
 }
 
-// Exit is the exit code with which nodectl reports the code.
+// Exit returns nodectl's exit code for the code, or [ExitFailed] if the code is unknown.
 func (c Code) Exit() int {
 	if m, ok := codeInfo[c]; ok {
 		return m.exit
@@ -126,42 +126,41 @@ func (c Code) Exit() int {
 	return ExitFailed
 }
 
-// Error is the body of every answer that is not 2xx.
+// Error is the body of every error response.
 type Error struct {
-	// Code for programs.
+	// Code is the machine-readable error code.
 	Code Code `json:"code"`
-	// Message for people: what failed, on which node and device.
+	// Message is a human-readable description of what failed, and on which node and device.
 	Message string `json:"message"`
-	// Hint says what to do next.
+	// Hint suggests what to do next.
 	Hint string `json:"hint,omitempty"`
-	// Node that answered, by name.
+	// Node is the name of the responding node.
 	Node string `json:"node,omitempty"`
-	// Device concerned: kind and serial.
+	// Device is the kind and serial number of the affected device.
 	Device string `json:"device,omitempty"`
-	// Leader is the API address of the leader, set where the leader must be asked instead.
+	// Leader is the leader's API address. It is set if the request must be sent to the leader instead.
 	Leader string `json:"leader,omitempty"`
-	// TriesLeft is how many wrong PINs are left; null where no PIN was wrong.
+	// TriesLeft is the number of remaining PIN attempts. It is set only after a wrong PIN.
 	TriesLeft *int `json:"tries_left,omitempty"`
-	// RetryAfterSeconds is the time before which the request would be refused again, with the code
-	// "limited".
+	// RetryAfterSeconds accompanies the code "limited", and is the minimum delay before a retry can succeed.
 	RetryAfterSeconds float64 `json:"retry_after_seconds,omitempty"`
-	// Holder is the node whose share was bad, by name.
+	// Holder is the name of the node whose share was invalid.
 	Holder string `json:"holder,omitempty"`
-	// Pending is the ceremony that waits for approvals of this request; null with other codes than
+	// Pending is the ceremony that collects the approvals for this request. It is set only with the code
 	// "unapproved".
 	Pending *Pending `json:"pending,omitempty"`
-	// NoCluster says that the node is in no cluster, for example because it is still joining. Ask another node.
+	// NoCluster is true if the node belongs to no cluster, for example because it is still joining. Try another node.
 	NoCluster bool `json:"no_cluster,omitempty"`
-	// Cause tells apart some errors of one code: "unknown_route", "unknown_parameter", "dkek_not_created", "rebuilding",
-	// "fenced", "sink_missing", "key_forbids" or "key_unchanged".
+	// Cause distinguishes some errors that share a code: "unknown_route", "unknown_parameter", "dkek_not_created",
+	// "rebuilding", "fenced", "sink_missing", "key_forbids", "key_unchanged", "last_copy" or "token_removed".
 	Cause Cause `json:"cause,omitempty"`
 }
 
-// packagePrefixes matches the names of packages with which their errors begin, alone or joined.
-// They mean nothing to users.
+// packagePrefixes matches prefixes such as "fsm: " at the start of an error message, or of a wrapped
+// or joined error within it. Package names mean nothing to users.
 var packagePrefixes = regexp.MustCompile(`(^|: |; |\n|\()(?:(?:node|fsm|dkek|hsm|soft|keyblob|drivers|smartcard|pkcs11|transport|secret|client|api): )+`)
 
-// Plain turns an error's text into one line for people, without the names of packages.
+// Plain prepares an error message for display. It removes package prefixes such as "fsm: ", and joins lines with "; ".
 func Plain(text string) string {
 	return strings.ReplaceAll(packagePrefixes.ReplaceAllString(text, "$1"), "\n", "; ")
 }
@@ -177,9 +176,9 @@ func OneLine(text string) string {
 	}, text)
 }
 
-// UnmarshalJSON reads an error, and passes each of its texts through [OneLine].
+// UnmarshalJSON decodes an error, and sanitises its strings with [OneLine].
 func (e *Error) UnmarshalJSON(content []byte) error {
-	type plain Error
+	type plain Error // has no methods, so Unmarshal does not recurse
 	if err := json.Unmarshal(content, (*plain)(e)); err != nil {
 		return err
 	}
@@ -193,7 +192,7 @@ func (e *Error) UnmarshalJSON(content []byte) error {
 	return nil
 }
 
-// Error gives the message, with the node that answered.
+// Error returns the message, prefixed with the name of the responding node if it is known.
 func (e *Error) Error() string {
 	if e.Node == "" {
 		return e.Message
@@ -201,7 +200,7 @@ func (e *Error) Error() string {
 	return fmt.Sprintf("node %s: %s", e.Node, e.Message)
 }
 
-// Is lets errors.Is(err, &api.Error{Code: c}) match by the code.
+// Is lets errors.Is(err, &api.Error{Code: c}) match by code. The target must have no other field set.
 func (e *Error) Is(target error) bool {
 	t, ok := target.(*Error)
 	return ok && *t == Error{Code: t.Code} && t.Code == e.Code

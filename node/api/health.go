@@ -4,24 +4,23 @@ import "time"
 
 // Health states.
 const (
-	StateOpen    = "open"    // works
-	StateSealed  = "sealed"  // lacks its seal secret or PIN, or met a command that it does not know
-	StateUnready = "unready" // not in a cluster yet, or without a DKEK
+	StateOpen    = "open"    // the node is operational
+	StateSealed  = "sealed"  // the seal secret or PIN is missing, or the log has an unsupported command
+	StateUnready = "unready" // the node is not in a cluster yet, or has no DKEK
 )
 
-// Health is what a node says about itself to anybody. It holds nothing that
+// Health is the status that a node reports without authentication. It contains nothing that
 // helps an attacker.
 type Health struct {
 	// State is "open", "sealed" or "unready".
 	State string `json:"state"`
-	// Ready is true where the node can use keys, and has applied what the cluster did while
-	// it was away.
+	// Ready is true if the node can use keys, and has caught up with the changes that it missed.
 	Ready bool `json:"ready"`
-	// Quorum is true where the node hears from a majority of voters.
+	// Quorum is true if the node is in contact with a majority of the voters.
 	Quorum bool `json:"quorum"`
-	// Missing says what a sealed or unready node waits for.
+	// Missing describes what a sealed or unready node is waiting for.
 	Missing string `json:"missing,omitempty"`
-	// Cause is Missing for programs: "starting", "fenced", "sink_missing", or empty.
+	// Cause is the machine-readable form of Missing: "starting", "fenced", "sink_missing", or empty.
 	Cause Cause `json:"cause,omitempty"`
 	// Version is the program's version.
 	Version string `json:"version"`
@@ -29,13 +28,13 @@ type Health struct {
 
 // Identity is what the cluster knows about a caller.
 type Identity struct {
-	// Fingerprint of the caller's key; empty on the socket.
+	// Fingerprint identifies the caller's key. It is empty on the Unix socket.
 	Fingerprint string `json:"fingerprint,omitempty"`
-	// Role is "operator", "user", "auditor" or "socket".
+	// Role is the caller's role, such as "operator", "user", "auditor" or "socket".
 	Role Who `json:"role"`
-	// Name that operators gave the caller.
+	// Name is the name under which the caller is registered.
 	Name string `json:"name,omitempty"`
-	// EndsAt is the time from which the client has no rights; absent if it has no end.
+	// EndsAt is when the client's permissions expire. It is omitted if they do not.
 	EndsAt *time.Time `json:"ends_at,omitempty"`
 	// Prefixes are the key name prefixes of a user.
 	Prefixes []string `json:"prefixes,omitempty"`

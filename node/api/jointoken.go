@@ -11,47 +11,48 @@ import (
 	"strings"
 )
 
-// JoinToken lets one node join a cluster, once. An operator's nodectl makes it from its own
-// pinned data: what it says about the cluster and its operators comes from no node's answer.
+// JoinToken is a single-use credential that lets one node join a cluster. An operator's program
+// creates it from locally pinned data, so its description of the cluster and the operators does not
+// depend on any node's response.
 //
-// A token contains a secret. It prints as a placeholder; only Text shows it.
+// A token contains a secret, so a *JoinToken prints as a placeholder. Use [JoinToken.Text] to encode it.
 type JoinToken struct {
 	// Cluster is the cluster's ID.
 	Cluster [16]byte
-	// Address of a member, host:port, up to 255 bytes.
+	// Address is a member's address, as host:port, in up to 255 bytes.
 	Address string
-	// Fingerprint of that member's key.
+	// Fingerprint identifies that member's node key.
 	Fingerprint [32]byte
-	// Govern is the number of the operator set, Operators its digest.
+	// Govern is the sequence number of the operator set, and Operators is the set's digest.
 	Govern    uint64
 	Operators [32]byte
-	// Secret from which the token's key is derived.
+	// Secret is the seed from which the token's key is derived.
 	Secret [32]byte
 }
 
-// ErrJoinToken means that a text is no join token, or was mistyped.
+// ErrJoinToken means that a string is not a join token, or was mistyped.
 var ErrJoinToken = errors.New("not a join token: a letter is missing or wrong")
 
 const (
 	joinTokenPrefix   = "kcjoin1."
-	joinTokenSumLen   = 8 // bytes of SHA-256 at the end
-	joinTokenFixedLen = 16 + 32 + 8 + 32 + 32 + 1
+	joinTokenSumLen   = 8                         // length of the trailing checksum
+	joinTokenFixedLen = 16 + 32 + 8 + 32 + 32 + 1 // length of the fields before the address; see Text
 	maxJoinTokenText  = 1024
 )
 
 // Format prints a placeholder for every verb.
 func (t *JoinToken) Format(f fmt.State, _ rune) { io.WriteString(f, "[join token]") }
 
-// MarshalJSON refuses, because only Text may show a token.
+// MarshalJSON always returns an error, so that the secret is not encoded by accident.
 func (t *JoinToken) MarshalJSON() ([]byte, error) {
 	return nil, errors.New("api: refused to encode a join token")
 }
 
-// Text is the token as people pass it on: "kcjoin1." and base64url without padding of
+// Text encodes the token, including its secret, as "kcjoin1." followed by the unpadded base64url of
 //
 //	cluster (16) || fingerprint (32) || govern number (8, big-endian)
 //	|| operator set digest (32) || secret (32) || length of the address (1)
-//	|| address || first 8 bytes of SHA-256 of all before, prefix included
+//	|| address || first 8 bytes of the SHA-256 of the prefix and all preceding fields
 func (t *JoinToken) Text() (string, error) {
 	if len(t.Address) == 0 || len(t.Address) > 255 {
 		return "", errors.New("api: join token: an address has 1 to 255 bytes")
@@ -74,8 +75,8 @@ func joinTokenSum(b []byte) []byte {
 	return sum[:joinTokenSumLen]
 }
 
-// ParseJoinToken reverses Text. It ignores space around the text, and returns [ErrJoinToken]
-// for anything that is no token.
+// ParseJoinToken decodes the result of [JoinToken.Text], ignoring surrounding white space. It returns
+// [ErrJoinToken] if text is not a valid token.
 func ParseJoinToken(text string) (*JoinToken, error) {
 	text = strings.TrimSpace(text)
 	rest, ok := strings.CutPrefix(text, joinTokenPrefix)
@@ -91,6 +92,7 @@ func ParseJoinToken(text string) (*JoinToken, error) {
 	if !bytes.Equal(joinTokenSum(b), sum) {
 		return nil, ErrJoinToken
 	}
+
 	t := &JoinToken{}
 	next := func(n int) []byte { part := b[:n]; b = b[n:]; return part }
 	copy(t.Cluster[:], next(16))

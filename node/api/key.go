@@ -4,41 +4,43 @@ import "time"
 
 // Key is a key with its versions.
 type Key struct {
-	// Name, [a-z0-9][A-Za-z0-9._/-]{0,127}.
+	// Name is the key's name, which matches [a-z0-9][A-Za-z0-9._/-]{0,127}.
 	Name string `json:"name"`
-	// Type, as "ecdsa-p256".
+	// Type is the key type, such as "ecdsa-p256".
 	Type string `json:"type"`
 	// Usage is what the key may be used for.
 	Usage []Verb `json:"usage"`
-	// Labels for people and filters.
+	// Labels are user-defined metadata, by which keys can be filtered.
 	Labels map[string]string `json:"labels,omitempty"`
 	// Copies is how many devices must hold a version before it is acknowledged.
 	Copies int `json:"copies"`
-	// Clients are the fingerprints that alone may use it; empty is every client whose role
-	// allows it.
+	// Clients restricts the key to the callers with these fingerprints. Empty means every client
+	// whose permissions cover the key.
 	Clients []string `json:"clients,omitempty"`
-	// AbsentClients are those of Clients that belong to no user, operator or member, or to a login.
+	// AbsentClients are the entries of Clients that match no user, operator or member, or that belong to a login.
 	AbsentClients []string `json:"absent_clients,omitempty"`
-	// TokenClients are those of Clients that are tokens. Each node that has been sent such a token can use the key.
+	// TokenClients are the entries of Clients that are client tokens. Any node that has received such a token can
+	// use the key.
 	TokenClients []string `json:"token_clients,omitempty"`
-	// Rule says who must approve what is done with the key; null if nobody must.
+	// Rule specifies who must approve operations on the key. It is omitted if the key has no approval rule.
 	Rule *KeyRule `json:"rule,omitempty"`
-	// Legacy is set where weak types, SHA-1 or MD5 are permitted.
+	// Legacy is true if weak key types, SHA-1 and MD5 are permitted.
 	Legacy bool `json:"legacy,omitempty"`
-	// CreatedAt by the log's time.
+	// CreatedAt is when the key was created, in log time.
 	CreatedAt time.Time `json:"created_at"`
 	// Newest is the number of the version used by default.
 	Newest uint32 `json:"newest"`
-	// RotateEverySeconds is how long after each new version the key gets another one; 0 is never.
+	// RotateEverySeconds is the age of the newest version at which the key is rotated. Zero means never.
 	RotateEverySeconds int64 `json:"rotate_every_seconds,omitempty"`
-	// RotateAt is when that is next due. A key whose newest version is not enabled is not rotated.
+	// RotateAt is when the next rotation is due. A key whose newest version is not enabled is not rotated.
 	RotateAt *time.Time `json:"rotate_at,omitempty"`
-	// Versions, oldest first. Beyond 1,000 the oldest destroyed ones are left out, unless the request names one.
+	// Versions lists the versions, oldest first. If there are more than 1,000, the oldest destroyed versions are
+	// omitted, except for a version that the request specifies.
 	Versions []KeyVersion `json:"versions"`
-	// Omitted is how many versions are left out.
+	// Omitted is the number of omitted versions.
 	Omitted int `json:"omitted,omitempty"`
-	// AuditPending is set in the answer to a change that was made although a required audit sink
-	// fails. The sink gets the record when it works again.
+	// AuditPending is true in the response to a change that was made although a required audit sink
+	// is failing. The sink receives the record when it recovers.
 	AuditPending bool `json:"audit_pending,omitempty"`
 }
 
@@ -47,147 +49,145 @@ const (
 	VersionEnabled  = "enabled"
 	VersionDisabled = "disabled"
 	VersionPending  = "pending deletion"
-	// VersionDestroying: the blob is gone, and devices have yet to confirm that
-	// they do not hold the version.
+	// VersionDestroying means that the wrapped key has been erased, but some devices have yet to
+	// confirm that they no longer hold the version.
 	VersionDestroying = "destroying"
-	// VersionDestroyed: the devices of all members have confirmed.
+	// VersionDestroyed means that the devices of all members have confirmed the destruction.
 	VersionDestroyed = "destroyed"
-	// VersionDestroyedExcept: all devices have confirmed but those that an operator waived.
+	// VersionDestroyedExcept means that an operator has waived the confirmations that are missing.
 	VersionDestroyedExcept = "destroyed except"
 )
 
-// VersionStates lists all states.
+// VersionStates returns all states of a key version.
 func VersionStates() []string {
 	return []string{VersionEnabled, VersionDisabled, VersionPending, VersionDestroying, VersionDestroyed, VersionDestroyedExcept}
 }
 
 // KeyVersion is one version of a key.
 type KeyVersion struct {
-	// Number from 1.
+	// Number is the version number, starting at 1.
 	Number uint32 `json:"number"`
-	// State is "enabled", "disabled", "pending deletion", "destroying" (the blob is
-	// gone, devices have yet to confirm), "destroyed" (all have confirmed) or
-	// "destroyed except" (all but those waived).
+	// State is "enabled", "disabled", "pending deletion", "destroying" (the wrapped key is erased,
+	// but some devices have yet to confirm), "destroyed" (all devices have confirmed) or
+	// "destroyed except" (an operator has waived the missing confirmations).
 	State string `json:"state"`
 	// Awaiting are the nodes whose devices have yet to confirm a destruction.
 	Awaiting []string `json:"awaiting,omitempty"`
-	// Except are the nodes whose confirmation an operator waived: the version may
-	// live on in their devices.
+	// Except are the nodes whose confirmation an operator has waived. Their devices may still hold the version.
 	Except []string `json:"except,omitempty"`
-	// Public is the DER SubjectPublicKeyInfo; empty for AES.
+	// Public is the DER SubjectPublicKeyInfo. It is empty for a symmetric key.
 	Public []byte `json:"public,omitempty"`
-	// CreatedAt by the log's time.
+	// CreatedAt is when the version was created, in log time.
 	CreatedAt time.Time `json:"created_at"`
-	// DeleteAt is when a pending deletion falls due.
+	// DeleteAt is when a pending deletion is due.
 	DeleteAt *time.Time `json:"delete_at,omitempty"`
-	// Deleted says who asked for its deletion; null if nobody did, or if that is not known.
+	// Deleted identifies who requested the deletion. It is omitted if nobody did, or if the requester is unknown.
 	Deleted *Act `json:"deleted,omitempty"`
-	// HeldBy are the names of the nodes whose devices hold it now.
+	// HeldBy are the names of the nodes whose devices currently hold the version.
 	HeldBy []string `json:"held_by"`
-	// BlobKind is how it is wrapped: "smartcard-hsm", "pkcs11" or "yubihsm". It never changes.
+	// BlobKind is the format of the wrapped key: "smartcard-hsm", "pkcs11" or "yubihsm". It never changes.
 	BlobKind string `json:"blob_kind,omitempty"`
-	// Homes are the names of the nodes whose devices could hold it, because of its type and
-	// the way it is wrapped, and have not refused it. It can be loaded into no other device.
-	// Empty for a destroyed version.
+	// Homes are the names of the nodes with eligible devices: those that support the version's key
+	// type and wrapping format, and have not rejected it. No other device can load the version.
+	// The list is empty for a destroyed version.
 	Homes []string `json:"homes"`
-	// LaterHomes are the nodes that become homes when a rekey has given their devices the new DKEK.
+	// LaterHomes are the nodes whose devices become eligible once a rekey has provisioned them with the new DKEK.
 	LaterHomes []string `json:"later_homes,omitempty"`
-	// KCV of the DKEK that wraps its blob.
+	// KCV is the key check value of the DKEK that wraps the version.
 	KCV string `json:"kcv"`
-	// BlobHash is the SHA-256 of a symmetric version's blob, in hexadecimal. It identifies the version in a backup.
-	// A rekey changes it. It is empty once the version is destroyed, and at nodes of release 0.5.0 or earlier.
+	// BlobHash is the hexadecimal SHA-256 of a symmetric version's wrapped key, which identifies the version in a
+	// backup. A rekey changes it. It is omitted for a destroyed version, and by nodes of release 0.5.0 or earlier.
 	BlobHash string `json:"blob_hash,omitempty"`
-	// Imported is set for a version that was made outside the cluster: the SHA-256 of the
-	// blob that was handed in, or the source of a private key, in hexadecimal. The cluster does
-	// not know who used such a version before, and there may be backups of it elsewhere.
+	// Imported is set for a version that was generated outside the cluster. It is the SHA-256 of the
+	// imported wrapped key, or the source hash of an imported private key, in hexadecimal. The cluster
+	// does not know who used such a version before, and there may be backups of it elsewhere.
 	Imported string `json:"imported,omitempty"`
-	// Weak says why the version can be guessed: make a new version, and delete this one once
-	// nothing needs it. Empty where the version is not known to be weak.
+	// Weak explains why the version can be guessed, and is empty if no weakness is known. If it is
+	// set, create a new version, and delete this one once nothing needs it.
 	Weak string `json:"weak,omitempty"`
-	// Older is true for a version that is older than the DKEK. A former DKEK and a backup of its time give this key.
+	// Older is true if the version predates the DKEK. Anyone with a former DKEK and a backup from that time can
+	// obtain the key.
 	Older bool `json:"older,omitempty"`
-	// Mark is set for a version that was disabled with this mark, and not otherwise since.
+	// Mark is the tag with which the version was disabled, unless it has since been disabled in another way.
 	Mark string `json:"mark,omitempty"`
 	// Certificate is set for a version that has a certificate chain.
 	Certificate *CertificateSummary `json:"certificate,omitempty"`
-	// HasAttestation says that a device's statement about the version is stored. It does not say that it verifies.
+	// HasAttestation is true if an attestation statement is stored. This does not imply that the statement is valid.
 	HasAttestation bool `json:"has_attestation,omitempty"`
 }
 
-// Gone reports whether the version is lost for ever, even if some devices have yet to
-// confirm.
+// Gone reports whether the version is irreversibly destroyed, even if some devices have yet to confirm it.
 func (v KeyVersion) Gone() bool {
 	return v.State == VersionDestroying || v.State == VersionDestroyed || v.State == VersionDestroyedExcept
 }
 
-// MaxPageBytes is the size of its entries, as JSON, at which a page of keys ends. It has one entry at least.
+// MaxPageBytes is the size of the JSON entries at which a page of keys is cut off. The first entry is always included.
 const MaxPageBytes = 4 << 20
 
-// Keys is a page of keys, by name. It may have fewer than were asked for, and still a Next.
+// Keys is a page of keys, sorted by name. A page may be shorter than requested even if it is not the last.
 type Keys struct {
 	Keys []Key `json:"keys"`
-	// Next is the After of the next page; empty at the end.
+	// Next is the value to pass as After for the next page. It is empty on the last page.
 	Next string `json:"next,omitempty"`
 }
 
-// KeyListQuery asks for a page of keys.
+// KeyListQuery requests a page of keys.
 type KeyListQuery struct {
-	// Prefix of the names.
+	// Prefix selects the keys whose names start with it.
 	Prefix string `query:"prefix"`
-	// After is the last name of the page before.
+	// After is the last name on the previous page.
 	After string `query:"after"`
-	// Limit is the most keys of the page, up to 1000; 0 is 100.
+	// Limit is the maximum number of keys, up to 1000. Zero means 100.
 	Limit int `query:"limit"`
-	// Label filters: NAME or NAME=VALUE.
+	// Label selects the keys that have a label, specified as NAME or NAME=VALUE.
 	Label string `query:"label"`
 	// Older selects the keys with a version that is older than the DKEK.
 	Older bool `query:"older"`
-	// Client selects the keys that name this fingerprint among their clients.
+	// Client selects the keys whose Clients include this fingerprint.
 	Client string `query:"client"`
 }
 
-// KeyQuery names a key, or a version of it as in NAME@2.
+// KeyQuery selects a key, or one of its versions.
 type KeyQuery struct {
 	// Key is NAME or NAME@VERSION.
 	Key string `query:"key"`
 }
 
-// PublicKey is the public half of one version.
+// PublicKey is the public key of one key version.
 type PublicKey struct {
-	// Key is the name.
+	// Key is the name of the key.
 	Key string `json:"key"`
-	// Version is its number.
+	// Version is the version number.
 	Version uint32 `json:"version"`
-	// Type of the key.
+	// Type is the key type.
 	Type string `json:"type"`
 	// Public is the DER SubjectPublicKeyInfo.
 	Public []byte `json:"public"`
 }
 
-// KeyImportRequest takes over a key that was made elsewhere and wrapped under the cluster's
-// DKEK.
+// KeyImportRequest imports a key that was generated elsewhere and wrapped under the cluster's DKEK.
 type KeyImportRequest struct {
-	// Name of the key. A new key needs a name that was never used. With Version it is the key
-	// that gets another version.
+	// Name is the name of the key to create, which must never have been used, or of the existing key
+	// to which Version is added.
 	Name string `json:"name"`
-	// File is what sc-hsm-tool --wrap-key writes, or a bare blob as a device wraps keys.
+	// File is the output of sc-hsm-tool --wrap-key, or a raw wrapped key from a device.
 	File []byte `json:"file"`
-	// Version is the number of the new version: 0 or 1 makes a new key. A higher number must
-	// be the next version of Name. That takes the usage, labels and policy of the key, so the
-	// request has none.
+	// Version is the number of the new version. 0 or 1 creates a new key. A higher number must be the
+	// next version of the existing key. That version inherits the key's usage, labels and policy, so
+	// the request must not specify them.
 	Version uint32 `json:"version,omitempty"`
-	// KeepNumber lets Version be any number that no version of Name has, so versions can come in
-	// any order and with gaps. The key is made if there is none. Otherwise its oldest version must
-	// have been imported. This takes command version 7.
+	// KeepNumber allows Version to be any unused number, so that versions can be imported in any
+	// order and with gaps. The key is created if it does not exist. Otherwise its oldest version must
+	// have been imported. The field requires command version 7.
 	KeepNumber bool `json:"keep_number,omitempty"`
-	// Reserved, with KeepNumber, is the highest number that the key had where it comes from.
-	// Rotations go on above it.
+	// Reserved, with KeepNumber, is the highest version number that the key had at its origin.
+	// Later rotations use higher numbers.
 	Reserved uint32 `json:"reserved,omitempty"`
 	// Disabled imports the version as disabled: nobody can use it before it is enabled.
 	Disabled bool `json:"disabled,omitempty"`
-	// Older says that the version was older than the DKEK where it comes from, and stays so here. This takes command version 11.
+	// Older marks a version that predated the DKEK in its original cluster. It requires command version 11.
 	Older bool `json:"older,omitempty"`
-	// Weak says why the version can be guessed, if that is known. This takes command version 11.
+	// Weak explains why the version can be guessed, if a weakness is known. It requires command version 11.
 	Weak string `json:"weak,omitempty"`
 	// CreatedAt is when the version was created in the cluster that this one was rebuilt from. It requires command
 	// version 13.
@@ -198,24 +198,23 @@ type KeyImportRequest struct {
 	// WrappedHash is the SHA-256 that a backup records for the ciphertext of a key that was first imported in
 	// plaintext. Nodes then refuse that ciphertext as a key of another type. It requires command version 13.
 	WrappedHash []byte `json:"wrapped_hash,omitempty"`
-	// Type may be left out where the file contains it.
+	// Type is the key type. It may be omitted if the file specifies it.
 	Type string `json:"type,omitempty"`
-	// Usage restricts the key; empty is the default for a new key of its type.
+	// Usage lists the permitted operations. Empty means the default for a new key of this type.
 	Usage []Verb `json:"usage,omitempty"`
-	// Labels for people and filters.
+	// Labels are user-defined metadata, by which keys can be filtered.
 	Labels map[string]string `json:"labels,omitempty"`
-	// Copies is how many devices must hold the key before it is acknowledged; 0 is the
-	// cluster's policy.
+	// Copies is how many devices must hold the key before it is acknowledged. Zero means the
+	// number in the cluster's policy.
 	Copies int `json:"copies,omitempty"`
-	// Clients are the fingerprints that alone may use it; empty is every client whose role
-	// allows it.
+	// Clients restricts the key to the callers with these fingerprints. Empty means every client
+	// whose permissions cover the key.
 	Clients []string `json:"clients,omitempty"`
 	// Legacy permits weak types, SHA-1 and MD5.
 	Legacy bool `json:"legacy,omitempty"`
 }
 
-// KeyExportRequest opens the ceremony that lets one version of a key out, wrapped under
-// the DKEK.
+// KeyExportRequest opens the ceremony that exports one key version, wrapped under the DKEK.
 type KeyExportRequest struct {
 	// Key is NAME, for the newest version, or NAME@VERSION.
 	Key string `json:"key"`
@@ -230,71 +229,71 @@ type KeyFileRequest struct {
 
 // KeyFile is a wrapped key.
 type KeyFile struct {
-	// File is what sc-hsm-tool --unwrap-key reads. Together with the DKEK it gives the key
-	// away.
+	// File is the input for sc-hsm-tool --unwrap-key. Anyone who has both this file and the DKEK can
+	// obtain the key.
 	File []byte `json:"file"`
 }
 
-// KeyCreateRequest makes a key.
+// KeyCreateRequest generates a new key.
 type KeyCreateRequest struct {
-	// Name, [a-z0-9][A-Za-z0-9._/-]{0,127}; never used before.
+	// Name must match [a-z0-9][A-Za-z0-9._/-]{0,127}, and must never have been used before.
 	Name string `json:"name"`
-	// Type, as "ecdsa-p256".
+	// Type is the key type, such as "ecdsa-p256".
 	Type string `json:"type"`
-	// Usage restricts the key. Empty is everything that its type can do, except that a key
-	// that signs does not get "derive": name that to agree on secrets.
+	// Usage lists the permitted operations. Empty means all that the key type supports, except that
+	// a signing key permits key agreement only if "derive" is listed explicitly.
 	Usage []Verb `json:"usage,omitempty"`
-	// Labels for people and filters.
+	// Labels are user-defined metadata, by which keys can be filtered.
 	Labels map[string]string `json:"labels,omitempty"`
-	// Copies is how many devices must hold the key before it is acknowledged; 0 is the
-	// cluster's policy.
+	// Copies is how many devices must hold the key before it is acknowledged. Zero means the
+	// number in the cluster's policy.
 	Copies int `json:"copies,omitempty"`
-	// Clients are the fingerprints that alone may use it; empty is every client whose role
-	// allows it.
+	// Clients restricts the key to the callers with these fingerprints. Empty means every client
+	// whose permissions cover the key.
 	Clients []string `json:"clients,omitempty"`
 	// Legacy permits weak types, SHA-1 and MD5.
 	Legacy bool `json:"legacy,omitempty"`
-	// RotateEverySeconds gives the key a schedule, as in a KeyScheduleRequest. A user needs the
-	// verb rotate for it.
+	// RotateEverySeconds sets a rotation schedule, as in a KeyScheduleRequest. A user must have the
+	// verb "rotate" to set it.
 	RotateEverySeconds int64 `json:"rotate_every_seconds,omitempty"`
 }
 
-// KeyScheduleRequest has a key rotated on a schedule. This takes command version 9.
+// KeyScheduleRequest sets or removes a key's rotation schedule. It requires command version 9.
 type KeyScheduleRequest struct {
-	// Key is NAME.
+	// Key is the name of the key.
 	Key string `json:"key"`
-	// RotateEverySeconds is how long after each new version the key gets another one: an hour to
-	// ten years. 0 ends the schedule.
+	// RotateEverySeconds is the age of the newest version at which the key is rotated, from one hour
+	// to ten years. Zero removes the schedule.
 	RotateEverySeconds int64 `json:"rotate_every_seconds"`
 }
 
-// KeyRequest names a key for a change that needs nothing else.
+// KeyRequest selects the key for a change that has no other parameters.
 type KeyRequest struct {
 	// Key is NAME for all versions or NAME@VERSION for one.
 	Key string `json:"key"`
 }
 
-// KeyMarkRequest disables versions with a mark, or enables those that have it. This takes
-// command version 8.
+// KeyMarkRequest disables versions and tags them with a mark, or enables the versions that have
+// the mark. It requires command version 8.
 type KeyMarkRequest struct {
 	// Key is NAME for all versions or NAME@VERSION for one.
 	Key string `json:"key"`
-	// Mark is a text of 1 to 64 bytes that says what disables the versions.
+	// Mark is a tag of 1 to 64 bytes that identifies what disabled the versions.
 	Mark string `json:"mark"`
 }
 
-// KeyDeleteRequest starts the wait before a deletion.
+// KeyDeleteRequest schedules the deletion of key versions after a waiting period.
 type KeyDeleteRequest struct {
 	// Key is NAME for all versions or NAME@VERSION for one. From command version 11 on, NAME@1-40 or
 	// NAME@1-3,7 names several, which must all exist and be older than the newest.
 	Key string `json:"key"`
-	// AfterSeconds is the wait; null is the cluster's policy, by default 7 days.
+	// AfterSeconds is the waiting period. If it is omitted, the cluster's policy applies, by default 7 days.
 	AfterSeconds *int64 `json:"after_seconds,omitempty"`
 }
 
 // KeyLabelsRequest replaces a key's labels.
 type KeyLabelsRequest struct {
-	// Key is NAME.
+	// Key is the name of the key.
 	Key string `json:"key"`
 	// Labels replace all labels that the key has.
 	Labels map[string]string `json:"labels"`
@@ -305,6 +304,6 @@ type KeyLabelsRequest struct {
 type DestroyExceptRequest struct {
 	// Key is NAME@VERSION.
 	Key string `json:"key"`
-	// Nodes that will not confirm: whole names or IDs.
+	// Nodes are the full names or IDs of the nodes whose confirmation is waived.
 	Nodes []string `json:"nodes"`
 }

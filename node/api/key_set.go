@@ -1,19 +1,19 @@
 package api
 
-// KeySetRequest opens the ceremony that changes the named clients or the copies of a key. What it leaves
-// out stays as it is. Clients are given by their fingerprints.
+// KeySetRequest opens the ceremony that changes which clients may use a key, or how many devices must hold it.
+// Omitted settings are unchanged. Clients are specified by their fingerprints.
 type KeySetRequest struct {
 	CeremonyTerms
-	// Key is the name.
+	// Key is the name of the key.
 	Key string `json:"key"`
-	// Copies is how many devices must hold a new version; 0 is the cluster's policy.
+	// Copies is how many devices must hold a new version. Zero means the number in the cluster's policy.
 	Copies *int `json:"copies,omitempty"`
-	// Clients replace the named clients.
+	// Clients replaces the list of clients to which the key is restricted.
 	Clients []string `json:"clients,omitempty"`
-	// AddClients are added to the list of a key that names clients.
+	// AddClients are added to the key's list of clients. The key must already have such a list.
 	AddClients []string `json:"add_clients,omitempty"`
-	// RemoveClients are taken out of that list. At least one client must remain.
+	// RemoveClients are removed from the key's list of clients. At least one client must remain.
 	RemoveClients []string `json:"remove_clients,omitempty"`
-	// AnyClient removes the list, so that everybody with the right may use the key.
+	// AnyClient removes the list, so that every client whose permissions cover the key may use it.
 	AnyClient bool `json:"any_client,omitempty"`
 }

@@ -2,19 +2,20 @@ package api
 
 import "time"
 
-// LastUses says who last used a key, as far as the present members remember it. It is each member's own word, by its own
-// clock. Uses of a public key outside the cluster are not seen.
+// LastUses reports who last used a key, according to the current members. Their reports are not verified, and each
+// member uses its own clock. Operations with the public key outside the cluster are not included.
 type LastUses struct {
 	Key string `json:"key"`
-	// Used has the last successful use of each version, the newest first.
+	// Used lists the last successful operation with each version, newest first.
 	Used []LastUse `json:"used"`
-	// Refused has the last request for each version that came while it was not enabled, the newest first.
+	// Refused lists, for each version, the last request that arrived while it was not enabled, newest first.
 	Refused []LastUse `json:"refused"`
-	// Since is the time from which all members that answered have noted uses. A member that has crashed lacks those just before the crash.
+	// Since is the time from which all responding members have recorded operations. A crash loses a member's most
+	// recent records.
 	Since time.Time `json:"since"`
-	// Silent names the members that did not answer. Their uses are missing.
+	// Silent names the members that did not respond. Their operations are missing.
 	Silent []string `json:"silent,omitempty"`
-	// Older names the members whose release notes no uses. Their uses are missing.
+	// Older names the members whose release does not record operations. Their operations are missing.
 	Older []string `json:"older,omitempty"`
 }
 
@@ -27,6 +28,6 @@ type LastUse struct {
 	// Role is "operator", "client", or "member" for a program that embeds a node.
 	Role string `json:"role"`
 	Verb Verb   `json:"verb"`
-	// Node is the name of the member that was asked.
+	// Node is the name of the member that received the request.
 	Node string `json:"node"`
 }

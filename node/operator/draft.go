@@ -14,25 +14,28 @@ import (
 
 // Setup describes a new cluster, for [Operator.PlanSetup].
 type Setup struct {
-	// Name is that of the cluster; "" is "keycustodian".
+	// Name is the cluster's name. The default is "keycustodian".
 	Name string
-	// Nodes are the codes that nodectl node setup has printed.
+	// Nodes are the node codes that nodectl node setup printed on each machine.
 	Nodes []string
-	// People must include all operators that the nodes were given. The first operator among them makes the plan.
+	// People must include every operator with whom the nodes were prepared. The first operator in the list creates
+	// the plan.
 	People []api.OperatorKey
-	// Escrow names who gets a share of the escrow. It must be empty exactly if NoEscrow is set, but see EscrowKeys.
+	// Escrow lists the people who receive an escrow share. It must be empty if NoEscrow is set. Otherwise it is
+	// required, except as described for EscrowKeys.
 	Escrow []api.EscrowPerson
-	// Threshold and EscrowThreshold are how many nodes, and how many people, can rebuild the DKEK; 0 is a majority.
+	// Threshold and EscrowThreshold are the numbers of nodes and of people required to reconstruct the DKEK. Zero
+	// means a majority, except that a rebuild takes the previous thresholds into account.
 	Threshold, EscrowThreshold int
 	NoEscrow, NoDualControl    bool
 	Reason                     string
-	// Lifetime is that of the plan; 0 is a day.
+	// Lifetime is how long the plan is valid. Zero means one day.
 	Lifetime time.Duration
-	// NoWait makes a plan instead of waiting for that of the first operator.
+	// NoWait creates a plan instead of waiting for the first operator's plan.
 	NoWait bool
 	// DKEK, if set, imports the DKEK instead of generating one.
 	DKEK *DKEKSource
-	// From, if set, also restores the keys, rules, clients and policy of a backup. It needs DKEK. By default the
+	// From, if set, also restores the keys, rules, clients and policy of a backup. It requires DKEK. By default the
 	// cluster then has the backup's name, and dual control only if the backup has it.
 	From *Rebuild
 	// RequireAudit specifies whether the policy requires auditing. Every node must then have a required audit sink.
@@ -46,14 +49,14 @@ type Setup struct {
 	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
 }
 
-// Rebuild names the backup from which a [Setup] restores a cluster. If [Config].Cluster is that of the backup's
-// cluster, the backup is verified with it, and the plan keeps its file under another name.
+// Rebuild specifies the backup from which a [Setup] rebuilds a cluster. If [Config].Cluster describes the backup's
+// cluster, the backup is verified against it, and the plan retains the old cluster file under another name.
 type Rebuild struct {
 	// Backup is the path of the file, or of a directory whose newest backup is used. Each operator needs a copy.
 	Backup string
-	// WithoutKeys, each NAME or NAME@VERSION, and WithoutClients are left out.
+	// WithoutKeys and WithoutClients list the keys and clients to omit. A key is NAME or NAME@VERSION.
 	WithoutKeys, WithoutClients []string
-	// AcceptLoss leaves out the keys that no new device can import, or that the DKEK does not open.
+	// AcceptLoss omits the keys that no new device can import, or that the DKEK cannot unwrap.
 	AcceptLoss bool
 	// Readmit names the operators and escrow holders who may have the operator key or escrow key of a removed
 	// operator. For anybody else, such a key is refused if the backup or the cluster file shows the removal.
@@ -64,35 +67,37 @@ type Rebuild struct {
 	AcceptUnsigned bool
 }
 
-// RehearseRebuild checks that an escrow file fits the backup at a path, and says what a rebuild would restore. It
-// needs no client and no key, and does not assemble the DKEK. It does not check who made the backup.
+// RehearseRebuild checks that an escrow file matches the backup at the given path, and describes what a rebuild would
+// restore. It requires no client or signing key, and does not reconstruct the DKEK. It does not verify who created
+// the backup.
 func (op *Operator) RehearseRebuild(ctx context.Context, backup string, file EscrowFile) ([]Line, error) {
 	lines, err := op.drafter.RehearseRebuild(ctx, backup, localfile.EscrowFile(file))
 	return publicLines(lines), err
 }
 
-// DKEKSource names the files from which a plan takes the DKEK. While the plan waits, people enter them at the nodes
-// with [Operator.EnterEscrowFiles] or [Operator.EnterShares].
+// DKEKSource specifies the escrow files or share files from which a plan imports the DKEK. The plan waits while people
+// enter the files at the nodes with [Operator.EnterEscrowFiles] or [Operator.EnterShares].
 type DKEKSource struct {
-	// KCV is the key check value that the files must give. An escrow file has its own.
+	// KCV is the key check value that the files must produce. An escrow file contains its own.
 	KCV string
-	// Escrow is the content of one file of an escrow, in binary or in the text form for paper. It is not decrypted.
-	// Without it, the files are share files.
+	// Escrow is the content of one of the escrow files, in binary or in the printable text form. It is not decrypted.
+	// If neither Escrow nor EscrowPath is set, the files are share files.
 	Escrow []byte
-	// With names the people who enter their escrow files. By default operators come first.
+	// With names the people who enter their escrow files. By default, operators are preferred.
 	With []string
-	// At says how many files are entered at which nodes. By default escrow files are spread over the first nodes.
+	// At specifies how many files are entered at each node. By default, escrow files are spread over the first nodes.
 	At []api.ImportPart
 	// EscrowPath is the path from which Escrow was read, so that printed commands can name the file. If Escrow is nil,
-	// it is a directory, from which the escrow that fits the backup or the cluster is picked.
+	// EscrowPath is a directory, from which the escrow that matches the backup or the cluster is selected.
 	EscrowPath string
 }
 
-// PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a backup.
-// Every operator calls it with the same Setup, and all get the same plan. It changes nothing at the nodes.
+// PlanSetup checks the prepared nodes, and returns a plan that forms them into a cluster with a DKEK, an escrow and a
+// backup. Every operator calls it with the same Setup and receives the same plan. It changes nothing on the nodes.
 //
-// [Config].Cluster is nil until following the plan has written it to [Config].Path. Until then [Config].Client only
-// supplies the key and the way to connect: the Operator replaces it, so call [Operator.Close].
+// For a new cluster, [Config].Cluster is nil until [Operator.FollowPlan] has written it to [Config].Path. Until then,
+// [Config].Client supplies only the key and the connection settings. The Operator replaces that client with its own,
+// so call [Operator.Close] when you are done.
 func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
 	return publicPlan(op.drafter.PlanSetup(ctx, draft.Setup{
 		Name: s.Name, Nodes: s.Nodes, People: s.People, Escrow: s.Escrow, Threshold: s.Threshold,
@@ -102,58 +107,61 @@ func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
 	}))
 }
 
-// Replacement says which member is replaced, and how. See docs/repair/repair-node.md and docs/repair/stolen.md.
+// Replacement specifies which member is replaced, and how. See docs/repair/repair-node.md and docs/repair/stolen.md.
 type Replacement struct {
-	// Node is the whole name or ID of the member that leaves or has left.
+	// Node is the full name or ID of the member that is leaving or has left.
 	Node string
-	// With is the node code of a prepared machine, or the name of a member that has joined and holds no share. Only
-	// with Stolen may it be empty.
+	// With is the node code of a prepared machine, or the name of a member that has joined and holds no share. It may
+	// be empty only if Stolen is set.
 	With string
-	// Stolen also replaces the DKEK. The next three fields belong to it.
+	// Stolen also replaces the DKEK. Hosts, Escrow and EscrowThreshold configure that rekey.
 	Stolen bool
-	// Hosts rewrap the keys. Members with software devices stand in for those that are not named.
+	// Hosts are the members that rewrap the keys. An unspecified host defaults to a member with a software device.
 	Hosts api.RekeyHosts
-	// Escrow lists the people who get files of the new DKEK. It is needed if people have files of the present one.
+	// Escrow lists the people who receive escrow files for the new DKEK. It is required if people have files for the
+	// current DKEK.
 	Escrow []api.EscrowPerson
-	// EscrowThreshold is how many of them can recover the DKEK. 0 is that of the present escrow, or else a majority.
+	// EscrowThreshold is the number of people required to reconstruct the DKEK. Zero means the threshold of the
+	// current escrow, or else a majority.
 	EscrowThreshold int
-	// Retire asks for the second plan after a theft, which erases the shares of the former DKEK.
+	// Retire requests the second plan after a theft, which erases the shares of the former DKEK.
 	Retire bool
 
 	Reason string
-	// Expires is how long the plan is valid. 0 is a day.
+	// Expires is how long the plan is valid. Zero means one day.
 	Expires time.Duration
 	// AcceptLoss removes the member even if it has the last working device that can hold a key. Stolen implies it.
 	AcceptLoss bool
 }
 
-// PlanReplacement returns the caller's earlier plan for the same replacement if that is done or can go on, and
-// otherwise a new plan for what is left. It changes nothing but scratch devices. After a theft, call
-// [Operator.RemoveStolen] first.
+// PlanReplacement plans the replacement of a member. If the caller already has a plan for the same replacement that
+// is complete or can be resumed, it returns that plan. Otherwise it returns a new plan for the remaining work. It
+// changes nothing but scratch devices. After a theft, call [Operator.RemoveStolen] first.
 //
 // If another operator is running a plan with the same steps and reason, that plan is returned instead of a new one.
 func (op *Operator) PlanReplacement(ctx context.Context, q Replacement) (*Plan, error) {
 	return publicPlan(op.drafter.PlanReplacement(ctx, draft.Replacement(q)))
 }
 
-// RemoveStolen removes the member that q replaces and records its device as lost, after asking [TopicRemoveStolen].
-// That needs no approvals, so call it before [Operator.PlanReplacement]. It takes no answer from that member, and does
-// nothing that is already done. The nodes refuse it if too few good shares would remain.
+// RemoveStolen removes the member q.Node and records its device as lost, after prompting with [TopicRemoveStolen].
+// This requires no approvals, so call it before [Operator.PlanReplacement]. It accepts no response from the stolen
+// member, and skips whatever is already done. The nodes reject the removal if too few healthy shares would remain.
 func (op *Operator) RemoveStolen(ctx context.Context, q Replacement) error {
 	return op.drafter.RemoveStolen(ctx, draft.Replacement(q))
 }
 
-// ClusterChange names what changes about the members, the shares and the DKEK. All fields but Retire can be combined.
+// ClusterChange specifies changes to the members, the shares and the DKEK. All changes except Retire can be combined.
 type ClusterChange struct {
-	// Add has the node codes of prepared machines, or the names of members that have joined. Each gets a share.
+	// Add lists the node codes of prepared machines, or the names of members that have joined. Each receives a share.
 	Add []string
-	// Remove has the whole names or IDs of members that leave, or that a recovery has dropped.
+	// Remove lists the full names or IDs of the members to remove, or of members that a recovery has dropped.
 	Remove []string
-	// Threshold is how many nodes can rebuild the DKEK. 0 is the least that the policy allows, unless it was raised.
+	// Threshold is the number of nodes required to reconstruct the DKEK. Zero means the minimum that the policy
+	// allows, except that a threshold which the operators have raised is retained.
 	Threshold int
-	// DKEK names files that replace the shares, if too few are left. The holders' blank devices are provisioned too.
+	// DKEK specifies files that replace the shares if too few remain. The holders' blank devices are provisioned too.
 	DKEK *DKEKSource
-	// Rekey replaces the DKEK. The next three fields belong to it, and are as in [Replacement].
+	// Rekey replaces the DKEK. Hosts, Escrow and EscrowThreshold configure the rekey, as in [Replacement].
 	Rekey           bool
 	Hosts           api.RekeyHosts
 	Escrow          []api.EscrowPerson
@@ -162,15 +170,18 @@ type ClusterChange struct {
 	Retire bool
 
 	Reason string
-	// Expires is how long the plan is valid. 0 is a day.
+	// Expires is how long the plan is valid. Zero means one day.
 	Expires time.Duration
 	// AcceptLoss removes a member even if it has the last working device that can hold a key.
 	AcceptLoss bool
 }
 
-// PlanClusterChange returns the caller's earlier plan for the same change if that can go on, or is done and its results
-// stand. Otherwise it returns a new plan for what is left, which may have no steps. A finished rekey stands until the
-// deadline of its plan, and for the same Reason. At the nodes, the call changes nothing but scratch devices.
+// PlanClusterChange plans a change to the members, the shares or the DKEK. It changes nothing on the nodes except
+// scratch devices.
+//
+// If the caller already has a plan for the same change, that plan is returned if it can be resumed, or if it is
+// complete and its results are still in effect. A completed rekey counts only until its plan's deadline, and only for
+// the same Reason. Otherwise the result is a new plan for the remaining work, which may have no steps.
 //
 // If another operator is running a plan with the same steps and reason, that plan is returned instead of a new one.
 func (op *Operator) PlanClusterChange(ctx context.Context, q ClusterChange) (*Plan, error) {
@@ -189,20 +200,22 @@ type Change interface {
 	internal() plan.Change
 }
 
-// PlanChanges returns a plan that makes some changes, at most one for each client, key and rule. Between its steps,
-// no client can use a key in a way that is allowed neither before nor after the plan. A lifetime of 0 is a day.
-// It refuses changes that have no such order, and below command version 11 those that need rights and limits set
-// in one step, a token, a login or an end.
+// PlanChanges returns a plan that applies changes, of which there may be at most one for each client, key and rule.
+// A lifetime of 0 means one day.
 //
-// If the caller has an unfinished plan with this intention, PlanChanges returns that one. Otherwise it returns
-// [ErrUnchanged] if there are no changes.
+// The steps are ordered so that no client temporarily gains access that it has neither before nor after the plan.
+// PlanChanges returns an error if there is no such order. Before command version 11, it also rejects changes that
+// involve a client token, a login or an expiry, or that must set permissions and limits in a single step.
+//
+// If the caller has an unfinished plan with the same intention that can be resumed, PlanChanges returns that plan.
+// Otherwise it returns [ErrUnchanged] if changes is empty.
 func (op *Operator) PlanChanges(
 	ctx context.Context, intention, reason string, lifetime time.Duration, changes []Change,
 ) (*Plan, error) {
 	return publicPlan(op.drafter.PlanChanges(ctx, intention, reason, lifetime, internalChanges(changes)))
 }
 
-// CheckOrder returns the error of [Operator.PlanChanges] for changes that have no safe order. It asks no node.
+// CheckOrder returns the same error as [Operator.PlanChanges] if changes have no safe order. It contacts no node.
 func CheckOrder(changes []Change) error {
 	_, err := draft.OrderChanges(internalChanges(changes))
 	return err
@@ -219,7 +232,7 @@ func internalChanges(changes []Change) (all []plan.Change) {
 
 // sequence is the position of a change among the steps of a plan.
 type sequence struct {
-	// Round is set by PlanChanges. The steps of one round are independent of each other.
+	// Round groups the steps that are independent of each other. PlanChanges ignores it, and assigns its own rounds.
 	Round int `json:"round"`
 }
 
@@ -241,19 +254,19 @@ func (c *PolicyChange) internal() plan.Change {
 	}
 }
 
-// ClientChange adds, changes or removes a client. To give a client another name, role, key or token, or a login another
-// issuer, audience or claim, remove it and add it.
+// ClientChange adds, changes or removes a client. To change a client's name, role, key or token, or a login's issuer,
+// audience or claims, remove the client and add it again.
 type ClientChange struct {
 	sequence
 	Name        string  `json:"name"`
 	Fingerprint string  `json:"fingerprint"`
 	Role        api.Who `json:"role"`
-	// Public is the key of a client that is added. Only an approver needs it.
+	// Public is the public key of a client that is added. It is required only for the role approver.
 	Public []byte `json:"public,omitempty"`
 	// Auth and Login are as in [api.Client].
 	Auth  api.ClientAuth    `json:"auth,omitempty"`
 	Login *api.LoginBinding `json:"login,omitempty"`
-	// Before is nil if the client is added, and After if it is removed.
+	// Before is nil if the client is added, and After is nil if it is removed.
 	Before *Rights `json:"before,omitempty"`
 	After  *Rights `json:"after,omitempty"`
 	// Revives allows adding a token that was removed before the plan, which nodes otherwise refuse. The review warns
@@ -271,23 +284,23 @@ func (c *ClientChange) internal() plan.Change {
 	}
 }
 
-// Rights are what a client may do, and until when. Auditors and approvers have at most an end.
+// Rights are a client's permissions and their expiry. Only EndsAt applies to auditors and approvers.
 type Rights struct {
 	Prefixes []string    `json:"prefixes,omitempty"`
 	Verbs    []api.Verb  `json:"verbs,omitempty"`
 	Limits   []api.Limit `json:"limits,omitempty"`
-	EndsAt   *time.Time  `json:"ends_at,omitempty"` // in whole milliseconds; nil is never
-	// Login, only in After, gives an existing login other issuer's keys or another session length. Its other terms are
-	// those of [ClientChange.Login]. It needs command version 12.
+	EndsAt   *time.Time  `json:"ends_at,omitempty"` // expiry, in whole milliseconds; nil means never
+	// Login, which may be set only in After, changes the issuer's keys or the session lifetime of an existing login.
+	// Its other settings are those of [ClientChange.Login]. It requires command version 12.
 	Login *api.LoginBinding `json:"login,omitempty"`
 }
 
-// Equal reports whether both allow the same in the same words, or both are nil.
+// Equal reports whether r and other have the same prefixes, verbs, limits, expiry and login, or are both nil.
 func (r *Rights) Equal(other *Rights) bool {
 	return (*plan.Permissions)(r).Equal((*plan.Permissions)(other))
 }
 
-// Reaches reports whether a limit covers a key that these rights allow to use. Nodes refuse any other new limit.
+// Reaches reports whether l covers any key that r permits the client to use. Nodes reject a new limit that does not.
 func (r *Rights) Reaches(l api.Limit) bool { return (*plan.Permissions)(r).OverlapsLimit(l) }
 
 // KeyChange creates a key, or changes its labels, schedule, clients or copies.
@@ -296,22 +309,22 @@ type KeyChange struct {
 	// Before is nil if the key is created.
 	Before *api.KeyCreateRequest `json:"before,omitempty"`
 	After  api.KeyCreateRequest  `json:"after"`
-	// Rotated is when the newest version was made. A schedule counts from then.
+	// Rotated is when the newest version was created, which is the starting point of a rotation schedule.
 	Rotated time.Time `json:"rotated,omitzero"`
-	// Tokens are the names of those of its new clients that are tokens. They only add a warning, and are not verified.
+	// Tokens names the key's new clients that are client tokens. It only adds a warning, and is not verified.
 	Tokens []string `json:"tokens,omitempty"`
-	// Rule is the key's present rule. Its approvers must agree to other clients or copies.
+	// Rule is the key's current approval rule. Its approvers must approve a change to the key's clients or copies.
 	Rule api.KeyRule `json:"rule,omitzero"`
 }
 
-// Explain implements [Change]. It marks a rotation as final that falls due within a day.
+// Explain implements [Change]. If a rotation would be due within a day, it is reported in [PlanStep].Final.
 func (c *KeyChange) Explain() PlanStep { return PlanStep(c.internal().Explain()) }
 
 func (c *KeyChange) internal() plan.Change {
 	return &plan.KeyChange{Before: c.Before, After: c.After, Rotated: c.Rotated, Tokens: c.Tokens, Rule: c.Rule}
 }
 
-// RuleChange sets or removes the approval rule of a key. A rule with 0 approvals is none.
+// RuleChange sets or removes the approval rule of a key. A rule with 0 approvals stands for no rule.
 type RuleChange struct {
 	sequence
 	Key    string      `json:"key"`

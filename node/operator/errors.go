@@ -7,16 +7,16 @@ import (
 )
 
 var (
-	// ErrInvalid matches the errors of requests that are wrong in themselves. Nothing was opened.
-	// What only a node refuses is an [api.Error] instead.
+	// ErrInvalid matches the errors for requests that fail local validation. No ceremony was opened.
+	// A request that is rejected only by a node returns an [api.Error] instead.
 	ErrInvalid = session.ErrInvalid
-	// ErrNotConfirmed means that there was a [Question], and no [Config].Confirm to answer it.
+	// ErrNotConfirmed means that a [Question] required confirmation, but [Config].Confirm is nil.
 	ErrNotConfirmed = session.ErrNotConfirmed
-	// ErrUnchanged means that nothing was opened, because what was asked for is in force. For a policy or a rule, that
-	// is a node's word.
+	// ErrUnchanged means that no ceremony was opened, because the request would change nothing. For a policy or a
+	// rule, this relies on a node's unverified report.
 	ErrUnchanged = session.ErrUnchanged
-	// ErrMemberGone means that a node's list lacks a pinned member. Nothing is approved until the member is listed
-	// again, or [Operator.RefreshMembers] drops it.
+	// ErrMemberGone means that a pinned member is missing from a node's member list. Nothing is approved until the
+	// member is listed again, or [Operator.RefreshMembers] drops it.
 	ErrMemberGone = session.ErrMemberGone
 	// ErrPlanDiffers means that a ceremony was not signed, because it is not what the plan permits at this point.
 	ErrPlanDiffers = gate.ErrPlanDiffers
@@ -24,7 +24,7 @@ var (
 	ErrPlanCancelled = engine.ErrPlanCancelled
 )
 
-// Hint returns what a person can do about an error of this package, or "" if nothing is known.
+// Hint returns advice on how to resolve an error from this package, or "" if there is none.
 func Hint(err error) string { return session.Hint(err) }
 
 // Blocked is the error of a procedure or a plan that a guard has stopped. Find it with errors.As, as a
@@ -41,7 +41,7 @@ const (
 	GuardObstacle   Guard = session.GuardObstacle   // the nodes report something that prevents the next steps
 	GuardOrder      Guard = session.GuardOrder      // an earlier step, ceremony or rekey must end first
 	GuardBackup     Guard = session.GuardBackup     // a file is not the backup that the step needs
-	GuardEscrow     Guard = session.GuardEscrow     // people have files of the former DKEK only
-	GuardDevices    Guard = session.GuardDevices    // a device cannot be refilled, lacks its keys, or alone has a key
-	GuardComparison Guard = session.GuardComparison // the new backup lacks a key version of the old one
+	GuardEscrow     Guard = session.GuardEscrow     // people have files for the former DKEK only
+	GuardDevices    Guard = session.GuardDevices    // a device cannot be provisioned, lacks keys, or has an only copy
+	GuardComparison Guard = session.GuardComparison // the new backup is missing a key version of the old backup
 )

@@ -4,7 +4,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// Event tells a person what happens.
+// Event is a message for the user, which is passed to [Config].Notify.
 type Event struct {
 	Kind EventKind
 	Text string // one line, without control characters
@@ -17,12 +17,12 @@ const (
 	EventInfo     EventKind = session.EventInfo     // what was done, or comes next
 	EventNote     EventKind = session.EventNote     // something unusual
 	EventWarning  EventKind = session.EventWarning  // a risk
-	EventProgress EventKind = session.EventProgress // the state of a wait; it replaces the last one, and may repeat it
-	EventBusy     EventKind = session.EventBusy     // work begins that is worth showing only if it takes long
+	EventProgress EventKind = session.EventProgress // the status of a wait; replaces the last one, and may equal it
+	EventBusy     EventKind = session.EventBusy     // work has started; worth showing only if it takes long
 	EventIdle     EventKind = session.EventIdle     // the wait or the work is over; it has no text
 )
 
-// Question asks whether to take a risk.
+// Question is a prompt to confirm a risky action, which is passed to [Config].Confirm.
 type Question struct {
 	Topic Topic
 	Text  string // what happens if the caller agrees

@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// AcceptMembers records that the caller has checked the members with these keys. A cluster file takes new members as a
-// node lists them, so get each fingerprint from the member's own machine.
+// AcceptMembers records that the caller has verified the members with these fingerprints. New members enter the
+// cluster file on the basis of a node's report, so obtain each fingerprint from the member's own machine.
 func (op *Operator) AcceptMembers(ctx context.Context, fingerprints ...string) error {
 	if op.session.Trust.File == nil {
 		return session.Invalidf("there is no cluster file")
@@ -31,7 +31,7 @@ func (op *Operator) AcceptMembers(ctx context.Context, fingerprints ...string) e
 }
 
 // RefreshMembers updates the pinned members, and returns those that it has dropped. Unlike all other methods, it
-// believes the nodes that answer, even a single one, about which members are gone. Call it only after a removal
+// trusts the responding nodes, even a single one, to report which members were removed. Call it only after a removal
 // that you know of, and check the result: a node that can hide members can have all shares dealt to itself.
 func (op *Operator) RefreshMembers(ctx context.Context) (dropped []api.Endpoint, err error) {
 	before, updatesFile := op.session.Trust.Members(), op.session.Trust.ClientUpdatesFile
@@ -41,17 +41,18 @@ func (op *Operator) RefreshMembers(ctx context.Context) (dropped []api.Endpoint,
 	return clusterfile.SubtractMembers(before, op.session.Trust.Members()), err
 }
 
-// CreateJoinToken registers a token with which one node can join, and returns its secret text. The token names the
-// pinned operators, and the pinned member via, or one that answers if via is empty. The cluster gets only a
-// fingerprint, which replaces that of q. For dual control, see [SendGuarded].
+// CreateJoinToken registers a token with which one node can join, and returns the token's secret text. The token
+// identifies the pinned operators and the pinned member to contact. That member is via or, if via is empty, one that
+// responds. The cluster receives only the token's fingerprint, which overrides q.Fingerprint. For dual control, see
+// [SendGuarded].
 func (op *Operator) CreateJoinToken(
 	ctx context.Context, q api.TokenCreateRequest, via string,
 ) (string, api.Token, error) {
 	return op.verbs.CreateJoinToken(ctx, q, via)
 }
 
-// RemoveMember removes a member for ever, and drops its pin and no other. It takes no prefix of a name. The other
-// operators then need [Operator.RefreshMembers]. For dual control, see [SendGuarded].
+// RemoveMember permanently removes a member, and unpins only that member. q.Node must be a full name or ID. The other
+// operators must then call [Operator.RefreshMembers]. For dual control, see [SendGuarded].
 func (op *Operator) RemoveMember(ctx context.Context, q api.MemberRemoveRequest) (api.Ack, error) {
 	return op.verbs.RemoveMember(ctx, q)
 }

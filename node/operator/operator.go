@@ -3,19 +3,22 @@
 // operators otherwise do with nodectl. Its API is stable.
 //
 // Start with [Dial], or [New] if you have a client. A method such as [Operator.ReplaceDevice] opens a ceremony and
-// signs the caller's approval. The others call [Operator.Review], and then [Operator.Approve] or [Operator.Deny].
-// [Operator.Wait] follows a ceremony to its end.
-// Work of several ceremonies is a [Procedure], which [Operator.Run] carries out.
-// A [Plan] lets each approver review all of such work once.
+// signs the caller's approval. The other operators call [Operator.Review], and then [Operator.Approve] or
+// [Operator.Deny]. [Operator.Wait] waits for a ceremony to end.
 //
-// No single node is trusted. Before anything is approved, the exact bytes are compared with the members and operators
-// that the cluster file pins, and with the caller's own request. A ceremony that differs from the request is denied.
-// Not verified: the state and progress of a ceremony, and all else in an [api.Ceremony].
+// Some tasks require several ceremonies. [Operator.Run] executes a [Procedure], whose ceremonies are approved one by
+// one. A [Plan] instead lets each approver review the whole task once.
 //
-// Escrow and share files are written and entered at a node. For that, give [New] only a Client of the node's socket.
+// The package trusts no single node. The caller's cluster file pins the members and the operators, which means that it
+// stores their keys locally, where a node cannot replace them. Before a ceremony is approved, the exact bytes to be
+// signed are checked against these pins and against the caller's own request. A ceremony that differs from the request
+// is denied. The other fields of an [api.Ceremony], such as its state and progress, are not verified.
 //
-// Requests name a member by its name, its ID, or a unique prefix of either. The texts of events, questions, errors and
-// reviews are for people, and may change in any release.
+// Escrow files and share files contain shares of the DKEK (device key encryption key), under which all keys are
+// wrapped. To write or enter them at a node, call [New] with only a Client for that node's Unix socket.
+//
+// Unless stated otherwise, a request specifies a member by its name, its ID, or a unique prefix of either. The texts of
+// events, questions, errors and reviews are meant for display, and may change in any release.
 package operator
 
 import (
@@ -31,12 +34,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
-// DefaultClockSkew allows for a wrong time zone and some drift.
+// DefaultClockSkew is the default for [Config].ClockSkew. It allows for a time zone that is off by an hour, plus drift.
 const DefaultClockSkew = time.Hour + 5*time.Minute
 
-// Config says as whom an [Operator] acts, and what it trusts.
+// Config specifies the identity of an [Operator], and what it trusts.
 type Config struct {
-	// Client reaches the cluster, or one node's socket. Only [Operator.ReviewRecovery],
+	// Client connects to the cluster, or to one node's Unix socket. Only [Operator.ReviewRecovery],
 	// [Operator.ApproveRecovery] and [Operator.RehearseRebuild] work without one.
 	Client *client.Client
 	// Signer is the key of an operator, or of a client with the role approver.
@@ -46,16 +49,16 @@ type Config struct {
 	// Cluster pins the members and operators. The Operator updates it in place. Without pinned operators, no ceremony
 	// can be opened or approved.
 	Cluster *client.ClusterFile
-	// Path is the file from which Cluster was read. New pins are saved there, and accepted members beside it. If it is
-	// empty, both stay in memory, and the members that Cluster has at first count as accepted.
+	// Path is the file from which Cluster was read. New pins are saved there, and accepted members in a file next to
+	// it. If Path is empty, both are held in memory, and the initial members of Cluster count as accepted.
 	Path string
 	// ClockSkew is how far the cluster's clocks may differ from this machine's. A node can keep a ceremony open for
-	// that much longer than was asked for. 0 is [DefaultClockSkew]; a negative value allows no difference.
+	// that much longer than requested. Zero means [DefaultClockSkew], and a negative value allows no difference.
 	ClockSkew time.Duration
 	// Notify, if set, receives events, on the goroutine of the method that causes them.
 	Notify func(Event)
-	// Confirm answers a question: nil agrees, and an error ends the method. If it is not set, every question is
-	// refused with [ErrNotConfirmed].
+	// Confirm is called before a risky action. It returns nil to proceed, or an error to abort the calling method. If
+	// Confirm is nil, every such action fails with [ErrNotConfirmed].
 	Confirm func(context.Context, Question) error
 }
 
@@ -63,7 +66,7 @@ type Config struct {
 // Client and a Path, but each needs its own [Config].Cluster.
 type Operator struct {
 	session *session.Session
-	verbs   *verbs.Verbs // with the person as approver
+	verbs   *verbs.Verbs // requests that the user approves directly, outside a plan
 	engine  *engine.Engine
 	drafter *draft.Drafter
 }
@@ -86,8 +89,8 @@ func New(config Config) *Operator {
 	return op
 }
 
-// Dial is [New] with a client of its own, which connects at the first request. It needs a Signer, and reads Cluster
-// from Path unless it is set. Call [Operator.Close] when you are done.
+// Dial is like [New], but creates the client, which connects on the first request. config must have a Signer and no
+// Client. If config.Cluster is nil, it is read from config.Path. Call [Operator.Close] when you are done.
 func Dial(config Config) (*Operator, error) {
 	if config.Client != nil || config.Signer == nil {
 		return nil, session.Invalidf("Dial needs a Signer and no Client")

@@ -13,16 +13,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// Plan is a list of steps that each approver reviews once. Show it, call [Operator.ApprovePlan], and then
-// [Operator.FollowPlan]. Unless a field says otherwise, this program derives it from the signed steps. Changing a
-// field does not change what is signed.
+// Plan is a list of steps that each approver reviews once. Show it to the user, call [Operator.ApprovePlan], and then
+// call [Operator.FollowPlan]. The caller's decisions and progress are recorded in a local journal.
+//
+// Unless stated otherwise, the fields are derived locally from the signed plan. Changing a field does not change what
+// is signed.
 type Plan struct {
 	// ID is the SHA-256 of the plan's document, in hexadecimal.
 	ID string `json:"id"`
-	// Intention and Reason are the author's own words.
+	// Intention and Reason are free text from the author.
 	Intention string `json:"intention"`
 	Reason    string `json:"reason,omitempty"`
-	// Author is the name of the operator whose program carries the steps out. Mine says that this is the caller.
+	// Author is the name of the operator whose program executes the steps. Mine is true if the caller is the author.
 	Author   string    `json:"author"`
 	Mine     bool      `json:"mine"`
 	Created  time.Time `json:"created"`
@@ -30,17 +32,17 @@ type Plan struct {
 	// Lines explain the plan as a whole. An approver must see Steps too.
 	Lines []Line     `json:"-"`
 	Steps []PlanStep `json:"steps"`
-	// Needed is how many operators must approve. Approved says that the caller's journal has the caller's approval.
+	// Needed is how many operators must approve. Approved is true if the journal records the caller's approval.
 	Needed   int  `json:"needed"`
 	Approved bool `json:"approved"`
 	// State and Done, the number of finished steps, are from the caller's journal or from the author's report.
 	State api.PlanState `json:"state"`
 	Done  int           `json:"done"`
-	// Reports say who follows the plan. Only the signatures of operators in them are verified.
+	// Reports come from the people who are following the plan. Only the operators' signatures in them are verified.
 	Reports []api.PlanReport `json:"reports"`
-	// Refusal says why the plan cannot be approved or continued.
+	// Refusal, if not nil, is the reason why the plan cannot be approved or continued.
 	Refusal error `json:"-"`
-	// Headline, if set, is the one of the warnings in Lines that should also be shown first.
+	// Headline, if set, repeats a warning from Lines that should be shown first.
 	Headline string `json:"headline,omitempty"`
 
 	inner *engine.ReviewedPlan
@@ -55,13 +57,13 @@ type PlanStep struct {
 	Ceremony string `json:"ceremony,omitempty"`
 	// SeesDKEK names the hosts that see the DKEK, or pass enough shares of it to their devices.
 	SeesDKEK []string `json:"sees_dkek,omitempty"`
-	// Final says what cannot be undone, and Pauses what does not work meanwhile.
+	// Final describes what cannot be undone, and Pauses describes what is unavailable during the step.
 	Final    string   `json:"final,omitempty"`
 	Pauses   string   `json:"pauses,omitempty"`
 	Warnings []string `json:"warnings,omitempty"`
 }
 
-// publicPlan returns the public form of a plan, which may be nil, and passes err on.
+// publicPlan converts a plan, which may be nil, to its public form. It returns err unchanged.
 func publicPlan(inner *engine.ReviewedPlan, err error) (*Plan, error) {
 	if inner == nil {
 		return nil, err
@@ -69,7 +71,7 @@ func publicPlan(inner *engine.ReviewedPlan, err error) (*Plan, error) {
 	return new(Plan).update(inner), err
 }
 
-// update sets all fields, and returns p.
+// update sets all fields of p from inner, and returns p.
 func (p *Plan) update(inner *engine.ReviewedPlan) *Plan {
 	doc := inner.Doc
 	*p = Plan{
@@ -84,8 +86,8 @@ func (p *Plan) update(inner *engine.ReviewedPlan) *Plan {
 	return p
 }
 
-// internal returns a copy for one call to change, since copies of a Plan share p.inner. The reports that the caller has
-// left in p are verified again.
+// internal returns a shallow copy of p.inner for the engine to modify, because copies of a Plan share that pointer.
+// The copy has p.Reports, which the caller may have changed and which the engine verifies again.
 func (p *Plan) internal() *engine.ReviewedPlan {
 	inner := *cmp.Or(p.inner, &engine.ReviewedPlan{Plan: &plan.Plan{}})
 	inner.Reports = p.Reports
@@ -97,7 +99,7 @@ func (p *Plan) Encode() ([]byte, error) {
 	return json.MarshalIndent(p.internal().ToPostedPlan(), "", "  ")
 }
 
-// Plans reviews the plans that the members carry and those in the caller's journal, newest first.
+// Plans reviews and returns the plans that are posted on the members or stored in the caller's journal, newest first.
 func (op *Operator) Plans(ctx context.Context) ([]*Plan, error) {
 	found, err := op.engine.ListPlans(ctx)
 	var plans []*Plan
@@ -112,14 +114,14 @@ func (op *Operator) ReviewPlan(ctx context.Context, id string) (*Plan, error) {
 	return publicPlan(op.engine.ReviewPlan(ctx, id))
 }
 
-// ReadPlan is [Operator.ReviewPlan] for the content of a file.
+// ReadPlan is like [Operator.ReviewPlan], but reads the plan from the output of [Plan.Encode].
 func (op *Operator) ReadPlan(ctx context.Context, content []byte) (*Plan, error) {
 	return publicPlan(op.engine.ReadPlan(ctx, content))
 }
 
-// ApprovePlan signs a plan and records that in the caller's journal, unless it is there already. It signs no step,
-// and tells no node of it. If the plan was made because a change of shares or devices has made an earlier one
-// impossible, that one is cancelled.
+// ApprovePlan signs a plan and records the approval in the caller's journal, unless it is already recorded. It signs
+// no step, and does not send the approval to any node. If p replaces a plan that a change of shares or devices has made
+// infeasible, the replaced plan is cancelled.
 func (op *Operator) ApprovePlan(ctx context.Context, p *Plan) error {
 	inner := p.internal()
 	defer p.update(inner)
@@ -128,21 +130,24 @@ func (op *Operator) ApprovePlan(ctx context.Context, p *Plan) error {
 
 // PlanOptions are the caller's own settings for following a plan. They are not part of the plan.
 type PlanOptions struct {
-	// Progress, if set, is called when the number of finished steps changes, or what the caller waits for.
+	// Progress, if set, is called when the number of finished steps or the reason for waiting changes.
 	Progress func(done int, detail string)
-	// Folder gets backups and escrow files. Without it the author uses the current folder, and others store nothing.
+	// Folder is the directory for backups and escrow files. If it is empty, the author uses the current directory, and
+	// other approvers store nothing.
 	Folder string
 	// EscrowKeys, if set, returns the caller's age keys, with which their own escrow file is checked.
 	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
-	// SendShare, in a rebuild, opens the escrow file of [Setup].DKEK with EscrowKeys, and sends its share, encrypted,
-	// to the node at which the plan has it entered. If that is not possible, it only warns.
+	// SendShare applies to a rebuild. It decrypts the escrow file in [Setup].DKEK with EscrowKeys, and sends the share,
+	// encrypted, to the node at which the plan expects it. If that is not possible, the result is only a warning.
 	SendShare bool
 }
 
-// FollowPlan follows a plan that the caller has approved to its end, and keeps p up to date. For the author it carries
-// the steps out. For everybody it signs each ceremony that the plan permits, and returns [ErrPlanDiffers] at any other
-// that claims to be a step. It can be interrupted at any time, and called again. It may ask [TopicRepeatStep].
-// Other methods that a callback calls meanwhile are not part of the plan, and sign as they always do.
+// FollowPlan takes part in a plan until the plan ends, and keeps p up to date. The caller must have approved the plan.
+// If the caller is the author, FollowPlan executes the steps. For every caller, it signs each ceremony that the plan
+// permits, and returns [ErrPlanDiffers] if any other ceremony claims to be a step.
+//
+// It can be interrupted at any time and called again. It may prompt with [TopicRepeatStep]. If a callback calls other
+// methods of the Operator, those calls are not part of the plan, and sign as usual.
 func (op *Operator) FollowPlan(ctx context.Context, p *Plan, options PlanOptions) error {
 	inner := p.internal()
 	defer p.update(inner)
@@ -157,8 +162,9 @@ func (op *Operator) FollowPlan(ctx context.Context, p *Plan, options PlanOptions
 	return op.engine.FollowPlan(ctx, inner, engine.Options(options))
 }
 
-// CancelPlan ends a plan for the caller, denies its ceremonies that still wait for approvals, and tells the others,
-// whose programs stop if the caller is an operator. Finished steps stay in force, and approved ceremonies go on.
+// CancelPlan cancels a plan for the caller, denies its ceremonies that are still waiting for approvals, and notifies
+// the other approvers. Their programs stop if the caller is an operator. Finished steps are not undone, and approved
+// ceremonies continue.
 func (op *Operator) CancelPlan(ctx context.Context, p *Plan, reason string) error {
 	inner := p.internal()
 	defer p.update(inner)

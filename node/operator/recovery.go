@@ -11,20 +11,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
 
-// RecoveryReview is a node's plan to recover, to restore, to go on after its host was restored, or to permit a log
-// key. It is read from the exact bytes that would be signed. Changing a field does not change what is signed.
+// RecoveryReview describes a node's recovery plan, which authorises it to recover from a lost quorum, restore a backup,
+// resume after its host program was restored, or use a log key. The fields are derived from the exact bytes that would
+// be signed. Changing a field does not change what is signed.
 type RecoveryReview struct {
-	// Terms are the parsed bytes. Make sure that none of the Lost members ever comes back.
+	// Terms is the parsed statement. Make sure that none of the members in Terms.Lost ever comes back.
 	Terms *fsm.RecoverStatement
-	// Summary says what a signature approves. It names members as they are pinned, else by their IDs.
+	// Summary describes what a signature approves. It shows pinned members by name, and others by ID.
 	Summary string
 
 	reviewed []byte
 }
 
-// ReviewRecovery explains the Statement of a node.RecoveryPlan. It refuses a plan for another cluster than the pinned
-// one, if any is pinned. If backup is not nil, it refuses a plan that does not restore this backup. It sends no
-// request, so [Config].Client may be nil.
+// ReviewRecovery explains the Statement of a node.RecoveryPlan. If [Config].Cluster is set, it rejects a plan for a
+// different cluster. If backup is not nil, it rejects a plan that does not restore that backup. It sends no request,
+// so [Config].Client may be nil.
 func (op *Operator) ReviewRecovery(statement []byte, backup *fsm.Backup) (*RecoveryReview, error) {
 	terms := new(fsm.RecoverStatement)
 	if err := (fsm.Signed{Statement: statement}).DecodeUnverified(terms); err != nil {
@@ -41,10 +42,10 @@ func (op *Operator) ReviewRecovery(statement []byte, backup *fsm.Backup) (*Recov
 	return &RecoveryReview{Terms: terms, Summary: summary, reviewed: bytes.Clone(statement)}, nil
 }
 
-// ApproveRecovery signs the bytes that were reviewed, and sends no request. Give the approvals of enough operators to
-// the node, as with node.Stopped.Recover, node.Stopped.Restore or node.Node.BeginIncarnation.
+// ApproveRecovery signs the bytes that were reviewed, and sends no request. Once enough operators have approved, pass
+// their approvals to a method such as node.Stopped.Recover, node.Stopped.Restore or node.Node.BeginIncarnation.
 func (op *Operator) ApproveRecovery(ctx context.Context, r *RecoveryReview) (fsm.Approval, error) {
-	if _, err := op.ReviewRecovery(r.reviewed, nil); err != nil { // r may be another Operator's
+	if _, err := op.ReviewRecovery(r.reviewed, nil); err != nil { // r may come from an Operator of another cluster
 		return fsm.Approval{}, err
 	}
 	return op.session.SignStatement(ctx, fsm.DomainRecover, r.reviewed)

@@ -22,40 +22,42 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Review is a ceremony as an approver sees it. Unless a field says otherwise, it is read from the exact bytes that
-// would be signed. Changing a field does not change what is signed.
+// Review describes a ceremony for an approver. Unless stated otherwise, the fields are derived from the ceremony
+// request, which is the exact bytes that would be signed. Changing a field does not change what is signed.
 type Review struct {
-	// Ceremony is the node's answer, which is not verified.
+	// Ceremony is the node's response, which is not verified.
 	Ceremony api.Ceremony
-	// Terms are the parsed bytes: the kind, the reason, the expiry, and all that an approval permits.
+	// Terms is the parsed request: the kind, the reason, the expiry, and everything that an approval permits.
 	Terms *fsm.CeremonyRequest
-	// Digest is the SHA-256 of the bytes, in hexadecimal.
+	// Digest is the SHA-256 of the request, in hexadecimal.
 	Digest string
-	// Recipients are sent shares or keys, and Holders hold a share afterwards. One that is not pinned has no name.
+	// Recipients receive shares or keys, and Holders hold a share afterwards. A node that is not pinned has no name.
 	Recipients, Holders []api.Endpoint
-	// NewMembers take part, and were not accepted: see [Operator.AcceptMembers].
+	// NewMembers are the participants that the caller has not accepted yet. See [Operator.AcceptMembers].
 	NewMembers []api.Endpoint
-	// UnknownKeys are the fingerprints that should be those of pinned operators or accepted members, and are not.
+	// UnknownKeys are the fingerprints that should belong to pinned operators or accepted members, but do not.
 	UnknownKeys []string
-	// Requester may use, export or import the key, or make the change. It is zero for kinds that name nobody.
+	// Requester is whom the ceremony authorises to use, export or import the key, or to make the change. It is zero
+	// for kinds of ceremony that name no requester.
 	Requester Requester
 	// Input is set if the ceremony permits the use of a key for one input.
 	Input *Input
-	// Warnings are the texts of the lines that warn, in Lines and in Input. An input without a Message has none, and
-	// a later [Input.Match] adds none here.
+	// Warnings are the texts of the warnings in Lines and Input.Lines. An input without a Message contributes none,
+	// and a later call to [Input.Match] does not update this field.
 	Warnings []string
-	// Refusal says why the ceremony cannot be approved. If it is nil, whether it should be is the caller's decision.
+	// Refusal is the reason why the ceremony cannot be approved. If it is nil, the caller must still decide whether
+	// the ceremony should be approved.
 	Refusal error
-	// Summary is one sentence: "ci asks to sign with release@2: version 2.0".
+	// Summary is one sentence, such as "ci asks to sign with release@2: version 2.0".
 	Summary string
 	// Lines explain the ceremony to a person.
 	Lines []Line
 
-	reviewed    api.Ceremony // with its own copy of the bytes
-	mismatchErr error        // the node gave another ceremony or input than it was asked for
+	reviewed    api.Ceremony // has a private copy of Open, which the caller cannot modify
+	mismatchErr error        // set if the node returned the wrong ceremony or input
 }
 
-// Requester is the owner of a key that asks for something.
+// Requester identifies who requested a ceremony.
 type Requester struct {
 	Fingerprint string
 	Role        string // "operator", "the program of node" or "client"; empty if nobody is known to have the key
@@ -66,20 +68,20 @@ type Requester struct {
 // Line is one line of an explanation. It has no control characters.
 type Line struct {
 	Label, Text string
-	Detail      bool     // it belongs to the line before
-	Warning     bool     // it names a risk or an unusual power
-	Unverified  bool     // a node reports it, and it is not signed
+	Detail      bool     // the line elaborates on the preceding line
+	Warning     bool     // the line describes a risk or an unusual privilege
+	Unverified  bool     // the information comes from a node, and is not signed
 	Code        LineCode `json:",omitempty"`
 }
 
 // LineCode tells a program how to present a line of a ceremony's review. Most lines have none.
 type LineCode string
 
-// The codes of lines. More may be added: keep a line with an unknown code in sight.
+// These are the line codes. More may be added, so do not hide a line whose code is unknown.
 const (
-	LineUnknownKey LineCode = review.LineUnknownKey // it names a key that the cluster file lacks, or has otherwise
-	LineRoutine    LineCode = review.LineRoutine    // other parts of the review repeat it, or nobody can compare it
-	LineQuote      LineCode = review.LineQuote      // it repeats the summary, with words that the requester chose
+	LineUnknownKey LineCode = review.LineUnknownKey // names a key that is not in the cluster file, or differs from it
+	LineRoutine    LineCode = review.LineRoutine    // is repeated elsewhere in the review, or cannot be checked
+	LineQuote      LineCode = review.LineQuote      // repeats the summary, with text that the requester chose
 )
 
 func publicLines(lines []review.Line) (public []Line) {
@@ -98,9 +100,9 @@ func (op *Operator) Review(ctx context.Context, id string) (*Review, error) {
 	return op.reviewResponse(ctx, id, c)
 }
 
-// reviewResponse reviews the ceremony that a node gave when it was asked for id.
+// reviewResponse reviews the ceremony that a node returned in response to a query for id.
 func (op *Operator) reviewResponse(ctx context.Context, id string, c api.Ceremony) (*Review, error) {
-	_, approvalErr := op.verbs.CheckApproval(ctx, c) // first, since it updates the pins
+	_, approvalErr := op.verbs.CheckApproval(ctx, c) // must precede Explain, because it updates the pins
 	r, err := op.Explain(ctx, c)
 	if err != nil {
 		return nil, err
@@ -112,8 +114,8 @@ func (op *Operator) reviewResponse(ctx context.Context, id string, c api.Ceremon
 	return r, nil
 }
 
-// Explain is [Operator.Review] for showing or denying a ceremony. It leaves out the checks against the pins, which
-// ask all members. So Refusal is set only if the node gives a wrong input.
+// Explain is like [Operator.Review], but is meant for displaying or denying a ceremony. It skips the checks against
+// the pins, which query all members, so Refusal is set only if the node returns the wrong input.
 func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error) {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
@@ -128,8 +130,10 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 	if err != nil {
 		return nil, err
 	}
+
 	r := &Review{
-		Ceremony: c, Terms: request, Digest: fmt.Sprintf("%x", sha256.Sum256(c.Open)), NewMembers: op.session.UnacceptedMembersIn(request),
+		Ceremony: c, Terms: request, Digest: fmt.Sprintf("%x", sha256.Sum256(c.Open)),
+		NewMembers:  op.session.UnacceptedMembersIn(request),
 		UnknownKeys: explanation.UnknownKeys, Requester: Requester(explanation.Requester),
 		Summary: explanation.Summary, Lines: publicLines(explanation.Lines), reviewed: c,
 	}
@@ -142,6 +146,7 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 	}
 	r.Input, r.mismatchErr = op.fetchInput(ctx, c)
 	r.Refusal = r.mismatchErr
+
 	lines := r.Lines
 	if r.Input != nil {
 		lines = slices.Concat(lines, r.Input.Lines)
@@ -166,8 +171,8 @@ func (op *Operator) Approve(ctx context.Context, r *Review) (api.Ceremony, error
 	return op.verbs.Approver.Approve(ctx, r.reviewed)
 }
 
-// Deny signs against the bytes that were reviewed. That ends the ceremony, unless it removes an operator or
-// approver and enough others can still approve it.
+// Deny signs a denial of the bytes that were reviewed. A denial ends the ceremony, unless the ceremony removes an
+// operator or approver and enough others can still approve it.
 func (op *Operator) Deny(ctx context.Context, r *Review, reason string) (api.Ceremony, error) {
 	if errors.Is(r.mismatchErr, trust.ErrCeremonyMismatch) {
 		return api.Ceremony{}, r.mismatchErr
@@ -178,26 +183,26 @@ func (op *Operator) Deny(ctx context.Context, r *Review, reason string) (api.Cer
 	return op.session.SignDenial(ctx, r.reviewed, reason)
 }
 
-// Purpose says what a ceremony in a list asks for: "to sign with release". A list lacks the bytes that are signed,
-// so this is not verified.
+// Purpose describes what a listed ceremony requests, such as "to sign with release". A list does not include the
+// signed bytes, so the description is not verified.
 func Purpose(c api.Ceremony) string { return review.Purpose(c) }
 
 // Input is the one input for which a ceremony permits the use of a key.
 type Input struct {
-	What   string // what the digest is: "sha256 digest", "sha256 of the ciphertext"
-	Hash   string // by which the digest is made of a file: "sha256"
+	What   string // describes Digest, for example as "sha256 digest" or "sha256 of the ciphertext"
+	Hash   string // the hash function that produces Digest from a file, such as "sha256"
 	Digest string // from the ceremony request, in hexadecimal
-	// Message is the bytes to be signed. It is set only if they have that digest, as computed here.
+	// Message is the message to be signed. It is set only if its locally computed digest equals Digest.
 	Message []byte
-	// Title and Lines say what Message is.
+	// Title and Lines describe Message.
 	Title string
 	Lines []Line
-	// Missing says why there is no Message. It is empty for other uses than signing.
+	// Missing explains why there is no Message. It is empty for operations other than signing.
 	Missing string
 }
 
-// fetchInput returns the input of a ceremony, or nil if it has none. It returns an error too if the node
-// gives bytes that are not the input.
+// fetchInput returns the input of a ceremony, or nil if it has none. For a pending signature, it fetches the attached
+// message from a node. If that message does not match the digest, it returns both the input and an error.
 func (op *Operator) fetchInput(ctx context.Context, c api.Ceremony) (*Input, error) {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || request.Use == nil || request.Use.Input == nil {
@@ -221,7 +226,8 @@ func (op *Operator) fetchInput(ctx context.Context, c api.Ceremony) (*Input, err
 	return in, in.verifyAndSetMessage(attached.Message)
 }
 
-// verifyAndSetMessage describes bytes that have the digest in a ceremony request, and refuses others.
+// verifyAndSetMessage stores and describes message if it matches in.Digest. Otherwise it sets in.Missing, and returns
+// an error unless message is empty. An oversized message counts as a mismatch.
 func (in *Input) verifyAndSetMessage(message []byte) error {
 	if len(message) == 0 {
 		in.Missing = fmt.Sprintf("only the digest is known: the caller attached no bytes, they are more than %d KiB, "+
@@ -238,7 +244,8 @@ func (in *Input) verifyAndSetMessage(message []byte) error {
 	return nil
 }
 
-// Match reports whether message has the digest of an input that is signed. If so, it becomes Message, and is described.
+// Match reports whether message matches the digest of the input to be signed. If so, it sets Message, describes the
+// message in Title and Lines, and clears Missing.
 func (in *Input) Match(message []byte) bool {
 	hash, err := api.HashNamed(in.Hash)
 	digest, digestErr := hex.DecodeString(in.Digest)
