@@ -25,7 +25,8 @@ func (a Attach) Permits(message []byte) bool {
 	if len(message) == 0 || len(message) > MaxAttached {
 		return false
 	}
-	return a == AttachAll || (a == AttachKnown || a == "") && tobesigned.Describe(message).Kind != tobesigned.Other
+	knownOnly := a == AttachKnown || a == ""
+	return a == AttachAll || (knownOnly && tobesigned.Describe(message).Kind != tobesigned.Other)
 }
 
 // AttachedQuery requests the message that was attached to a sign request.

@@ -60,7 +60,9 @@ const (
 
 // VersionStates returns all states of a key version.
 func VersionStates() []string {
-	return []string{VersionEnabled, VersionDisabled, VersionPending, VersionDestroying, VersionDestroyed, VersionDestroyedExcept}
+	return []string{
+		VersionEnabled, VersionDisabled, VersionPending, VersionDestroying, VersionDestroyed, VersionDestroyedExcept,
+	}
 }
 
 // KeyVersion is one version of a key.
