@@ -15,12 +15,12 @@ func (im *importer) warn(format string, args ...any) {
 	im.report.Warnings = append(im.report.Warnings, fmt.Sprintf(format, args...))
 }
 
-// keepsExposure reports whether the cluster can record lost devices, and versions that are older or weak.
-func (im *importer) keepsExposure() bool { return im.status.CommandVersion >= fsm.ExposureSince }
+// canRecordExposure reports whether the cluster can record lost devices, and versions that are older or weak.
+func (im *importer) canRecordExposure() bool { return im.status.CommandVersion >= fsm.ExposureSince }
 
-// devices reports the former devices of the backup that give its keys, and records the lost ones in the cluster.
+// reportFormerDevices reports the former devices of the backup that give its keys, and records the lost ones in the cluster.
 // It runs before the first key is imported, so that an interrupted import leaves no key without that warning.
-func (im *importer) devices(ctx context.Context) error {
+func (im *importer) reportFormerDevices(ctx context.Context) error {
 	wasReplaced := im.view.IsFormer(im.kcv)
 	if wasReplaced {
 		im.warn("this cluster has the DKEK %v, which the former cluster was replacing. If it was stolen, it gives every key here, "+
@@ -58,7 +58,7 @@ func (im *importer) recordLoss(ctx context.Context, q api.RetireRequest) error {
 	if slices.ContainsFunc(im.status.DKEK.FormerDevices, func(d api.FormerDevice) bool { return d.Serial == q.Serial && d.KCV == q.KCV && d.Lost != "" }) {
 		return nil
 	}
-	if !im.keepsExposure() {
+	if !im.canRecordExposure() {
 		im.warn("the status of this cluster will not show that loss: run nodectl cluster upgrade, and then import again")
 		return nil
 	}
@@ -66,14 +66,14 @@ func (im *importer) recordLoss(ctx context.Context, q api.RetireRequest) error {
 }
 
 // noteExposure names a version that must be replaced. It does so at every import, so that a repeated one looks no better than the first.
-func (im *importer) noteExposure(name string, v *fsm.Version, here api.KeyVersion) {
-	if here.Gone() {
+func (im *importer) noteExposure(name string, v *fsm.Version, target api.KeyVersion) {
+	if target.Gone() {
 		return
 	}
 	if v.Weak != "" {
 		im.note(name, v.N, "it was known to be weak: replace it")
 	}
-	if here.Older {
+	if target.Older {
 		im.note(name, v.N, "it is older than the DKEK, so a former DKEK and an old backup give it: after a theft, rotate the key")
 	} else if im.view.IsOlder(v) {
 		im.note(name, v.N, "a former DKEK and an old backup give it, and nodectl key list --older does not show that here: after a theft, rotate the key")

@@ -12,13 +12,13 @@ import (
 // call makes a request, and ends the import if it fails in a way that every other key would meet too.
 func (im *importer) call(ctx context.Context, route string, request, response any) error {
 	err := im.cluster(ctx, route, request, response)
-	if err != nil && !isAboutOneKey(err) {
-		im.ended = true
+	if err != nil && !isKeySpecific(err) {
+		im.aborted = true
 	}
 	return err
 }
 
-func isAboutOneKey(err error) bool {
+func isKeySpecific(err error) bool {
 	refused, ok := errors.AsType[*api.Error](err)
 	if !ok {
 		return false
@@ -31,18 +31,18 @@ func isAboutOneKey(err error) bool {
 	return false
 }
 
-// fail reports the failure of a key, or of its version n. Import returns the first one, unless a later one is more urgent.
-func (im *importer) fail(name string, n uint64, err error) {
+// recordFailure reports the failure of a key, or of its version n. Import returns the first one, unless a later one is more urgent.
+func (im *importer) recordFailure(name string, n uint64, err error) {
 	forged := errors.Is(err, ErrForged)
 	if im.kcv == (dkek.KCV{}) && errors.Is(err, &api.Error{Code: api.CodeConflict}) { // the cluster has another DKEK
-		im.ended = true
+		im.aborted = true
 	}
 	if forged {
 		im.note(name, n, "do not use it: %v", err)
-	} else if !im.ended {
+	} else if !im.aborted {
 		im.leaveOut(name, n, "%v", err)
 	}
-	if im.failure == nil || forged || im.ended {
+	if im.failure == nil || forged || im.aborted {
 		im.failure = fmt.Errorf("%s of the backup: %w", Item{Key: name, Version: n}.name(), err)
 	}
 }

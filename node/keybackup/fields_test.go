@@ -57,7 +57,7 @@ func CheckEveryField(t *testing.T, view *fsm.View) {
 			response.(*api.Key).Versions = []api.KeyVersion{{Number: 1, Imported: fmt.Sprintf("%x", sha256.Sum256(blob))}}
 			return nil
 		}
-		err := im.version(t.Context(), &rows.Key, &rows.Version, true, &api.Key{})
+		err := im.importVersion(t.Context(), &rows.Key, &rows.Version, true, &api.Key{})
 		return fmt.Sprint(sent, im.report, err)
 	}
 	plain := outcome()

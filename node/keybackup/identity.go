@@ -39,11 +39,11 @@ func (im *importer) clearIdentityInUse(ctx context.Context, q *api.KeyImportRequ
 }
 
 // ownedInBackup reports whether a key of the cluster is also in the current part of the backup, with the attribute.
-func (im *importer) ownedInBackup(here api.Key, attribute keylabel.Attribute) bool {
-	key, ok := im.keys.Key(here.Name)
+func (im *importer) ownedInBackup(target api.Key, attribute keylabel.Attribute) bool {
+	key, ok := im.keys.Key(target.Name)
 	if !ok || (key.Name != attribute.Value && !slices.Contains(key.Labels, fsm.Label(attribute))) {
 		return false
 	}
-	isHere := func(v *fsm.Version) bool { _, found := find(here, v); return found }
-	return im.options.As == "" && slices.ContainsFunc(live(im.keys, key), isHere)
+	inCluster := func(v *fsm.Version) bool { _, found := findVersion(target, v); return found }
+	return im.options.As == "" && slices.ContainsFunc(liveVersions(im.keys, key), inCluster)
 }

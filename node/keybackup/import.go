@@ -131,8 +131,8 @@ func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Rep
 	return (&File{view, func(yield func(*fsm.View, error) bool) { yield(view, nil) }, options}).Import(ctx, call)
 }
 
-// partVersions is about how many versions of a [File] are in memory at once, unless the file is very large.
-const partVersions = 10_000
+// versionsPerPart is about how many versions of a [File] are in memory at once, unless the file is very large.
+const versionsPerPart = 10_000
 
 // File is a verified backup whose keys are read as they are imported.
 type File struct {
@@ -157,11 +157,11 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 	if err := options.checkHash(b.Hash); err != nil {
 		return nil, err
 	}
-	parts := b.Parts(file, partVersions, options.Names...)
+	parts := b.Parts(file, versionsPerPart, options.Names...)
 	if len(options.Names) > 0 {
 		for keys, err := range parts {
 			if err == nil {
-				err = check(keys, options)
+				err = checkNames(keys, options)
 			}
 			if err != nil {
 				return nil, err
@@ -182,26 +182,26 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 		im.options.Parallel = 1
 	}
 	if im.kcv != (dkek.KCV{}) {
-		if err := im.devices(ctx); err != nil {
+		if err := im.reportFormerDevices(ctx); err != nil {
 			return im.report, err
 		}
 	}
-	ruled := map[string]bool{}
+	hasRule := map[string]bool{}
 	for keys, err := range f.parts {
 		if err != nil {
 			return im.report, errors.Join(err, im.failure)
 		}
 		im.keys = keys
-		if im.part(ctx, ruled); im.ended {
+		if im.importPart(ctx, hasRule); im.aborted {
 			return im.report, im.failure
 		}
 	}
 	for rule := range im.view.NewestRules() {
-		if !ruled[rule.Name] && rule.RequiresApproval() && len(f.options.Names) == 0 {
+		if !hasRule[rule.Name] && rule.RequiresApproval() && len(f.options.Names) == 0 {
 			im.leaveOut(rule.Name, 0, "the backup has its rule (%s), but no such key", rule.Rule)
 		}
 	}
-	return im.report, cmp.Or(im.failure, im.needsRule)
+	return im.report, cmp.Or(im.failure, im.ruleErr)
 }
 
 // Check returns the error of an [Import] that needs no cluster to be seen: an [ErrNoKey], or a wrong hash.
@@ -212,20 +212,20 @@ func Check(b *fsm.Backup, options Options) error {
 	if err := options.checkHash(b.Hash); err != nil {
 		return err
 	}
-	return check(b.Machine.State(), options)
+	return checkNames(b.Machine.State(), options)
 }
 
-func check(view *fsm.View, options Options) error {
+func checkNames(view *fsm.View, options Options) error {
 	for _, name := range options.Names {
-		if key, ok := view.Key(name); !ok || len(live(view, key)) == 0 {
+		if key, ok := view.Key(name); !ok || len(liveVersions(view, key)) == 0 {
 			return fmt.Errorf("%.128s: %w", name, ErrNoKey)
 		}
 	}
 	return nil
 }
 
-// live returns the versions of a key that have a blob, the oldest first.
-func live(view *fsm.View, key *fsm.Key) []*fsm.Version {
+// liveVersions returns the versions of a key that have a blob, the oldest first.
+func liveVersions(view *fsm.View, key *fsm.Key) []*fsm.Version {
 	return slices.DeleteFunc(slices.Collect(view.Versions(key.ID)), func(v *fsm.Version) bool { return !v.State.Live() })
 }
 
@@ -243,21 +243,21 @@ type importer struct {
 }
 
 type outcome struct {
-	report    Report
-	versions  int // see Options.Progress
-	needsRule error
-	failure   error // see fail
-	ended     bool  // by a failure that every further key would meet
+	report   Report
+	versions int // see Options.Progress
+	ruleErr  error
+	failure  error // see fail
+	aborted  bool  // by a failure that every further key would meet
 }
 
 // readCluster asks for the policy and the status, and finds out which blobs the cluster reads.
 // A backup that was made during a rekey has those of two DKEKs.
 func (im *importer) readCluster(ctx context.Context) error {
-	var here api.DKEK // the status alone may be from before the DKEK was imported
-	if err := im.call(ctx, api.DKEKStatus, nil, &here); err != nil {
+	var current api.DKEK // the status alone may be from before the DKEK was imported
+	if err := im.call(ctx, api.DKEKStatus, nil, &current); err != nil {
 		return err
 	}
-	if kcv, err := dkek.ParseKCV(here.KCV); err == nil { // without a DKEK, the first import is refused with advice
+	if kcv, err := dkek.ParseKCV(current.KCV); err == nil { // without a DKEK, the first import is refused with advice
 		for class := range im.view.Census() {
 			if class.Under(kcv) {
 				im.kcv = kcv
@@ -283,31 +283,31 @@ func (im *importer) leaveOut(name string, n uint64, format string, args ...any) 
 	im.report.LeftOut = append(im.report.LeftOut, Item{name, n, fmt.Sprintf(format, args...)})
 }
 
-// key imports those of these live versions of a key that the cluster lacks.
-func (im *importer) key(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
+// importKey imports those of these live versions of a key that the cluster lacks.
+func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
 	if len(versions) == 0 {
 		im.leaveOut(key.Name, 0, "it was destroyed")
 		return nil
 	}
-	var here api.Key
-	if err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &here); err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+	var target api.Key
+	if err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &target); err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return err
 	}
-	isHere := func(v *fsm.Version) bool { _, ok := find(here, v); return ok }
+	inCluster := func(v *fsm.Version) bool { _, ok := findVersion(target, v); return ok }
 	// If a rebuild has left the key out, the cluster has only its destroyed versions.
-	isInherited := func(h api.KeyVersion) bool {
-		v, ok := im.keys.Version(key.ID, uint64(h.Number))
-		return ok && im.preservesHistory() && !v.State.Live() && h.CreatedAt.UnixMilli() == v.FirstCreated()
+	isInherited := func(stored api.KeyVersion) bool {
+		v, ok := im.keys.Version(key.ID, uint64(stored.Number))
+		return ok && im.preservesHistory() && !v.State.Live() && stored.CreatedAt.UnixMilli() == v.FirstCreated()
 	}
-	isSameKey := slices.ContainsFunc(versions, isHere) || slices.ContainsFunc(here.Versions, isInherited)
-	if len(here.Versions) > 0 && !isSameKey {
+	isSameKey := slices.ContainsFunc(versions, inCluster) || slices.ContainsFunc(target.Versions, isInherited)
+	if len(target.Versions) > 0 && !isSameKey {
 		return &api.Error{Code: api.CodeExists, Message: "the cluster has another key of this name"}
 	}
-	anyMissing := slices.ContainsFunc(versions, func(v *fsm.Version) bool { return !isHere(v) })
-	if err := im.rule(ctx, key.Name, anyMissing); err != nil {
+	anyMissing := slices.ContainsFunc(versions, func(v *fsm.Version) bool { return !inCluster(v) })
+	if err := im.checkRule(ctx, key.Name, anyMissing); err != nil {
 		return err
 	}
-	whole := true
+	complete := true
 	gaps := uint64(len(versions)) != key.Next()-1 || slices.ContainsFunc(versions, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
 	for v := range im.keys.Versions(key.ID) {
 		if !v.State.Live() {
@@ -316,31 +316,31 @@ func (im *importer) key(ctx context.Context, key *fsm.Key, versions []*fsm.Versi
 			continue
 		} else if im.blobOf(v) == nil {
 			im.leaveOut(key.Name, v.N, "the backup was made during a rekey, and has it only under the other DKEK")
-		} else if err := im.version(ctx, key, v, gaps, &here); err != nil {
-			if im.fail(key.Name, v.N, err); im.ended {
+		} else if err := im.importVersion(ctx, key, v, gaps, &target); err != nil {
+			if im.recordFailure(key.Name, v.N, err); im.aborted {
 				return nil
 			}
-			whole = false
+			complete = false
 		}
 	}
-	if len(here.Versions) == 0 {
+	if len(target.Versions) == 0 {
 		return nil
 	}
-	if err := im.policy(ctx, key, here); err != nil {
+	if err := im.notePolicyDifferences(ctx, key, target); err != nil {
 		return err
 	}
-	if err := im.attestations(ctx, key.Name, versions, here); err != nil {
+	if err := im.importAttestations(ctx, key.Name, versions, target); err != nil {
 		return err
 	}
 	// A schedule must not give the number of a version that is still to be imported.
-	return im.extras(ctx, key, versions, here, whole && (im.options.Resume || im.report.Imported > 0))
+	return im.importSettings(ctx, key, versions, target, complete && (im.options.Resume || im.report.Imported > 0))
 }
 
-// extras copies the certificates and the schedule of a key that has just got its last versions. Otherwise it only notes
+// importSettings copies the certificates and the schedule of a key that has just got its last versions. Otherwise it only notes
 // what the cluster lacks, since somebody may have removed it. A refusal is a note too, so that the other keys are imported.
-func (im *importer) extras(ctx context.Context, key *fsm.Key, versions []*fsm.Version, here api.Key, imported bool) error {
+func (im *importer) importSettings(ctx context.Context, key *fsm.Key, versions []*fsm.Version, target api.Key, apply bool) error {
 	set := func(n uint64, what, route string, request any) error {
-		if !imported {
+		if !apply {
 			im.note(key.Name, n, "it had a %s, and has none here", what)
 			return nil
 		}
@@ -355,7 +355,7 @@ func (im *importer) extras(ctx context.Context, key *fsm.Key, versions []*fsm.Ve
 	}
 	for _, v := range versions {
 		chain := im.keys.Chain(key.ID, v.N)
-		if h, _ := find(here, v); chain == nil || h.Certificate != nil || h.Gone() {
+		if stored, _ := findVersion(target, v); chain == nil || stored.Certificate != nil || stored.Gone() {
 			continue
 		}
 		q := api.KeyCertificateRequest{Key: fmt.Sprintf("%s@%d", key.Name, v.N), Chain: chain}
@@ -363,71 +363,71 @@ func (im *importer) extras(ctx context.Context, key *fsm.Key, versions []*fsm.Ve
 			return err
 		}
 	}
-	if s, ok := im.keys.Schedule(key.ID); ok && here.RotateEverySeconds == 0 {
+	if s, ok := im.keys.Schedule(key.ID); ok && target.RotateEverySeconds == 0 {
 		return set(0, "schedule", api.KeySchedule, api.KeyScheduleRequest{Key: key.Name, RotateEverySeconds: s.Every / 1000})
 	}
 	return nil
 }
 
-// rule compares a key's rule with that in the cluster. lacking says whether there are versions to import.
-func (im *importer) rule(ctx context.Context, name string, lacking bool) error {
-	had := im.view.Rule(im.options.nameInBackup(name))
-	if !had.RequiresApproval() {
+// checkRule compares a key's rule with that in the cluster. lacking says whether there are versions to import.
+func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool) error {
+	old := im.view.Rule(im.options.nameInBackup(name))
+	if !old.RequiresApproval() {
 		return nil
 	}
-	var has api.KeyRules
-	if err := im.call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: name}, &has); err != nil {
+	var current api.KeyRules
+	if err := im.call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: name}, &current); err != nil {
 		return fmt.Errorf("the rule of %s: %w", name, err)
 	}
 	switch {
-	case len(has.Rules) > 0 && has.Rules[0].Approvals < had.Rule.Approvals:
-		im.note(name, 0, "it needed the approval of %s, and needs only %d here", had.Rule, has.Rules[0].Approvals)
-	case len(has.Rules) > 0:
-	case im.options.WithoutRules || !lacking:
-		im.note(name, 0, "it needed the approval of %s, and needs none here", had.Rule)
+	case len(current.Rules) > 0 && current.Rules[0].Approvals < old.Rule.Approvals:
+		im.note(name, 0, "it needed the approval of %s, and needs only %d here", old.Rule, current.Rules[0].Approvals)
+	case len(current.Rules) > 0:
+	case im.options.WithoutRules || !anyMissing:
+		im.note(name, 0, "it needed the approval of %s, and needs none here", old.Rule)
 	default:
-		im.leaveOut(name, 0, "it needed the approval of %s, and has no rule here", had.Rule)
+		im.leaveOut(name, 0, "it needed the approval of %s, and has no rule here", old.Rule)
 		return ErrNeedsRule
 	}
 	return nil
 }
 
-// find returns the version of a key in the cluster that is a version of the backup.
-func find(here api.Key, v *fsm.Version) (api.KeyVersion, bool) {
+// findVersion returns the version of a key in the cluster that is a version of the backup.
+func findVersion(target api.Key, v *fsm.Version) (api.KeyVersion, bool) {
 	sources := []string{dkek.Hash(sha256.Sum256(v.Material.Blob)).String()}
 	if v.Former != nil {
 		sources = append(sources, dkek.Hash(sha256.Sum256(v.Former.Blob)).String())
 	}
-	for _, h := range here.Versions {
-		if slices.Contains(sources, h.Imported) || len(h.Public) > 0 && bytes.Equal(h.Public, v.Material.Public) {
-			return h, true
+	for _, stored := range target.Versions {
+		if slices.Contains(sources, stored.Imported) || len(stored.Public) > 0 && bytes.Equal(stored.Public, v.Material.Public) {
+			return stored, true
 		}
-		if slices.Contains(sources, h.BlobHash) { // the backup is from this cluster
-			return h, true
+		if slices.Contains(sources, stored.BlobHash) { // the backup is from this cluster
+			return stored, true
 		}
 	}
 	return api.KeyVersion{}, false
 }
 
-// version imports a version unless it is here, and updates here. A key without gaps is imported in the
+// importVersion imports a version unless it is here, and updates here. A key without gaps is imported in the
 // way that clusters of every command version know.
-func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, gaps bool, here *api.Key) error {
-	if h, ok := find(*here, v); ok {
+func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Version, gaps bool, target *api.Key) error {
+	if stored, ok := findVersion(*target, v); ok {
 		im.report.Here++
-		im.noteExposure(key.Name, v, h)
-		return asInBackup(v, h)
+		im.noteExposure(key.Name, v, stored)
+		return checkMatchesBackup(v, stored)
 	}
-	q, err := request(key, v, im.blobOf(v), len(here.Versions) == 0)
+	q, err := newImportRequest(key, v, im.blobOf(v), len(target.Versions) == 0)
 	if err != nil {
 		return err
 	}
 	if err := im.clearIdentityInUse(ctx, &q); err != nil {
 		return err
 	}
-	if gaps || uint64(here.Newest)+1 != v.N {
+	if gaps || uint64(target.Newest)+1 != v.N {
 		q.KeepNumber, q.Reserved = true, uint32(key.Next()-1)
 	}
-	if im.keepsExposure() {
+	if im.canRecordExposure() {
 		q.Older, q.Weak = im.view.IsOlder(v), v.Weak
 	}
 	if im.status.CommandVersion >= fsm.ImportHistorySince {
@@ -439,11 +439,11 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 			q.Mark = v.Mark
 		}
 	}
-	now, err := im.send(ctx, q, v.Material.BlobKind, len(here.Versions) == 0)
+	updated, err := im.sendImport(ctx, q, v.Material.BlobKind, len(target.Versions) == 0)
 	if err != nil {
 		return err
 	}
-	*here = now
+	*target = updated
 	im.report.Imported++
 	if v.State == fsm.Pending {
 		im.note(key.Name, v.N, "it waited for its deletion, and is disabled here: enable it, or delete it again")
@@ -454,12 +454,12 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 	if !bytes.Equal(v.WrappedHash(), q.WrappedHash) {
 		im.note(key.Name, v.N, "it was first imported in the clear, so an operator may know it, and this cluster does not record that")
 	}
-	h, ok := find(now, v)
+	stored, ok := findVersion(updated, v)
 	if !ok {
 		return errors.New("the node does not show what it has imported")
 	}
-	im.noteExposure(key.Name, v, h)
-	return asInBackup(v, h)
+	im.noteExposure(key.Name, v, stored)
+	return checkMatchesBackup(v, stored)
 }
 
 // preservesHistory reports whether versions retain their creation times and marks. They do if the cluster was rebuilt
@@ -470,8 +470,8 @@ func (im *importer) preservesHistory() bool {
 	return isSuccessor && im.status.CommandVersion >= fsm.ImportHistorySince
 }
 
-// request returns the import of a version. first says that it makes the key.
-func request(key *fsm.Key, v *fsm.Version, wrapped []byte, first bool) (q api.KeyImportRequest, err error) {
+// newImportRequest returns the import of a version. first says that it makes the key.
+func newImportRequest(key *fsm.Key, v *fsm.Version, wrapped []byte, first bool) (q api.KeyImportRequest, err error) {
 	q = api.KeyImportRequest{Name: key.Name, File: wrapped, Version: uint32(v.N), Type: string(key.Type), Disabled: v.State != fsm.Enabled}
 	if first {
 		q.Copies, q.Legacy, q.Labels = key.Policy.Copies, key.Legacy, map[string]string{}
@@ -492,13 +492,13 @@ func request(key *fsm.Key, v *fsm.Version, wrapped []byte, first bool) (q api.Ke
 	return q, err
 }
 
-// asInBackup returns an error if a version in the cluster has another key or number than in the backup.
-func asInBackup(v *fsm.Version, here api.KeyVersion) error {
-	if !bytes.Equal(here.Public, v.Material.Public) {
+// checkMatchesBackup returns an error if a version in the cluster has another key or number than in the backup.
+func checkMatchesBackup(v *fsm.Version, target api.KeyVersion) error {
+	if !bytes.Equal(target.Public, v.Material.Public) {
 		return ErrForged
 	}
-	if uint64(here.Number) != v.N {
-		return fmt.Errorf("it is here as version %d", here.Number)
+	if uint64(target.Number) != v.N {
+		return fmt.Errorf("it is here as version %d", target.Number)
 	}
 	return nil
 }

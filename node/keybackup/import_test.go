@@ -15,11 +15,11 @@ import (
 // is then not the one whose public key the backup names, and others have.
 func TestABackupThatSwapsKeys(t *testing.T) {
 	said := &fsm.Version{N: 1, State: fsm.Enabled, Material: fsm.Material{Public: []byte("this one")}}
-	if err := asInBackup(said, api.KeyVersion{Number: 1, Public: []byte("another")}); err == nil ||
+	if err := checkMatchesBackup(said, api.KeyVersion{Number: 1, Public: []byte("another")}); err == nil ||
 		!strings.Contains(err.Error(), "not the one that the backup names") {
 		t.Errorf("another key: %v", err)
 	}
-	if err := asInBackup(said, api.KeyVersion{Number: 1, Public: []byte("this one")}); err != nil {
+	if err := checkMatchesBackup(said, api.KeyVersion{Number: 1, Public: []byte("this one")}); err != nil {
 		t.Errorf("the same key: %v", err)
 	}
 }
@@ -29,7 +29,7 @@ func TestABackupThatSwapsKeys(t *testing.T) {
 func TestABackupSaysWhichAESKeyItHas(t *testing.T) {
 	long, _ := hex.DecodeString("01020304050607080F00086086480165030401" + "000000000000" + strings.Repeat("11", 64)) // the size for 192 and for 256 bits
 	for _, keyType := range []hsm.KeyType{hsm.AES192, hsm.AES256} {
-		q, err := request(&fsm.Key{Name: "k", Type: keyType}, &fsm.Version{N: 1}, long, true)
+		q, err := newImportRequest(&fsm.Key{Name: "k", Type: keyType}, &fsm.Version{N: 1}, long, true)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -49,7 +49,7 @@ func TestHomesAreCountedByTheKindAfterTheImport(t *testing.T) {
 	}}
 	for node, want := range map[string]int{"soft": 3, "card": 2, "token": 3} {
 		status.Node.ID = node
-		if got := homes(&status, "aes-256", hsm.BlobSmartCardHSM); got != want {
+		if got := countEligibleDevices(&status, "aes-256", hsm.BlobSmartCardHSM); got != want {
 			t.Errorf("at %s: %d, want %d", node, got, want)
 		}
 	}

@@ -11,23 +11,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// send makes an import. If that of a key's first version is refused, and the key or the cluster's policy wants more
+// sendImport makes an import. If that of a key's first version is refused, and the key or the cluster's policy wants more
 // copies than devices can hold it, it asks for fewer.
-func (im *importer) send(ctx context.Context, q api.KeyImportRequest, kind string, first bool) (api.Key, error) {
-	var now api.Key
-	err := im.call(ctx, api.KeyImport, q, &now)
+func (im *importer) sendImport(ctx context.Context, q api.KeyImportRequest, kind string, first bool) (api.Key, error) {
+	var key api.Key
+	err := im.call(ctx, api.KeyImport, q, &key)
 	if first && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
-		if able := homes(&im.status, q.Type, kind); 0 < able && able < cmp.Or(q.Copies, im.copies) {
-			q.Copies = able
-			err = im.call(ctx, api.KeyImport, q, &now)
+		if eligible := countEligibleDevices(&im.status, q.Type, kind); 0 < eligible && eligible < cmp.Or(q.Copies, im.copies) {
+			q.Copies = eligible
+			err = im.call(ctx, api.KeyImport, q, &key)
 		}
 	}
-	return now, err
+	return key, err
 }
 
-// homes counts the devices that can hold a key once it is imported from a blob of this kind. The importing device
+// countEligibleDevices counts the devices that can hold a key once it is imported from a blob of this kind. The importing device
 // wraps it anew, in that of its kinds which most devices read. It is the answering node's, if that reads the blob.
-func homes(status *api.Status, keyType, kind string) (most int) {
+func countEligibleDevices(status *api.Status, keyType, kind string) (most int) {
 	readers := func(kind string) []api.Device {
 		return slices.DeleteFunc(slices.Clone(status.Devices), func(d api.Device) bool {
 			return !slices.Contains(d.Types, keyType) || !slices.Contains(d.BlobKinds, kind)
@@ -45,27 +45,27 @@ func homes(status *api.Status, keyType, kind string) (most int) {
 	return most
 }
 
-// policy notes that a key has fewer copies than in the backup, or names clients that the cluster lacks. Its list of
+// notePolicyDifferences notes that a key has fewer copies than in the backup, or names clients that the cluster lacks. Its list of
 // clients is never shortened: an empty one would let every client use the key.
-func (im *importer) policy(ctx context.Context, key *fsm.Key, here api.Key) error {
-	if here.Copies < key.Policy.Copies {
+func (im *importer) notePolicyDifferences(ctx context.Context, key *fsm.Key, target api.Key) error {
+	if target.Copies < key.Policy.Copies {
 		im.note(key.Name, 0, "it had %d copies, and has %d here: once there are enough devices, run nodectl key set %s --copies %d",
-			key.Policy.Copies, here.Copies, key.Name, key.Policy.Copies)
-	} else if key.Policy.Copies == 0 && here.Copies < im.copies {
+			key.Policy.Copies, target.Copies, key.Name, key.Policy.Copies)
+	} else if key.Policy.Copies == 0 && target.Copies < im.copies {
 		im.note(key.Name, 0, "the cluster's policy wants %d copies, and it has %d: once enough devices can hold it, "+
-			"run nodectl key set with --copies 0", im.copies, here.Copies)
+			"run nodectl key set with --copies 0", im.copies, target.Copies)
 	}
-	if len(here.Clients) == 0 {
+	if len(target.Clients) == 0 {
 		return nil
 	}
 	known, err := im.listCallers(ctx)
 	if err != nil {
 		return err
 	}
-	var lacking []string
+	var missing []string
 	for _, fingerprint := range key.Policy.Clients {
 		name := fingerprint.String()
-		if known[name] || !slices.Contains(here.Clients, name) {
+		if known[name] || !slices.Contains(target.Clients, name) {
 			continue
 		}
 		if c, ok := im.view.Client(fingerprint); ok {
@@ -73,12 +73,12 @@ func (im *importer) policy(ctx context.Context, key *fsm.Key, here api.Key) erro
 		} else {
 			name += " (no client in the backup either: it may have been removed after a theft)"
 		}
-		lacking = append(lacking, name)
+		missing = append(missing, name)
 	}
-	if len(lacking) > 0 {
+	if len(missing) > 0 {
 		im.note(key.Name, 0, "only the clients that it names can use it, and this cluster lacks %s: "+
 			"name others with nodectl key set, or add them with the same public keys unless they were revoked",
-			strings.Join(lacking, ", "))
+			strings.Join(missing, ", "))
 	}
 	return nil
 }

@@ -9,17 +9,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// renamedKey imports versions of a key under the name in [Options.As]. It skips the versions that
+// importRenamedKey imports versions of a key under the name in [Options.As]. It skips the versions that
 // the cluster has under the original name: a second copy of a symmetric key would not be subject to
 // the original's rule, nor be destroyed with it.
-func (im *importer) renamedKey(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
+func (im *importer) importRenamedKey(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
 	var original api.Key
 	err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &original)
 	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return err
 	}
 	missing := slices.DeleteFunc(slices.Clone(versions), func(v *fsm.Version) bool {
-		_, found := find(original, v)
+		_, found := findVersion(original, v)
 		return found
 	})
 	im.report.Here += len(versions) - len(missing)
@@ -28,7 +28,7 @@ func (im *importer) renamedKey(ctx context.Context, key *fsm.Key, versions []*fs
 	}
 	renamed := *key
 	renamed.Name = im.options.As
-	return im.key(ctx, &renamed, missing)
+	return im.importKey(ctx, &renamed, missing)
 }
 
 // nameInBackup returns the name that an imported key has in the backup.

@@ -24,35 +24,35 @@ const lastUse = -1
 func (c caller) isOwner() bool { return c.hash == "" && !c.anonymous }
 
 var (
-	// uncounted are the paths for which Vault needs no token. They do not use one up.
-	uncounted = []string{"sys/health", "sys/seal-status", "sys/leader", "sys/init"}
-	// ofDefaultPolicy are the further paths that a token with only the policy default may use.
-	ofDefaultPolicy = []string{"auth/token/lookup-self", "auth/token/renew-self", "auth/token/revoke-self"}
+	// unauthenticatedPaths are the paths for which Vault needs no token. They do not use one up.
+	unauthenticatedPaths = []string{"sys/health", "sys/seal-status", "sys/leader", "sys/init"}
+	// defaultPolicyPaths are the further paths that a token with only the policy default may use.
+	defaultPolicyPaths = []string{"auth/token/lookup-self", "auth/token/renew-self", "auth/token/revoke-self"}
 
-	errEnded = refuse(http.StatusForbidden, "permission denied: invalid token: it has expired, is used up or revoked, or is for another agent: get a new one").
-			because(reasonToken)
+	errInactiveToken = refuse(http.StatusForbidden, "permission denied: invalid token: it has expired, is used up or revoked, or is for another agent: get a new one").
+				withReason(reasonToken)
 	errWrongToken = refuse(http.StatusForbidden, "permission denied: invalid token: X-Vault-Token is not the token of this agent").
-			because(reasonToken)
+			withReason(reasonToken)
 )
 
 // admit finds out who asks, and counts one use of the token. It compares hashes, so that the
 // time does not reveal the length of the permanent token.
 func (s *server) admit(q *request) error {
 	c, path := &q.caller, q.path()
-	if s.token != "" && c.presented == "" && slices.Contains(uncounted, path) {
+	if s.token != "" && c.presented == "" && slices.Contains(unauthenticatedPaths, path) {
 		c.anonymous = true
 		return nil
 	}
 	permanent := s.token != "" && subtle.ConstantTimeCompare([]byte(hashOf(s.token)), []byte(hashOf(c.presented))) == 1
-	made := !permanent && strings.HasPrefix(c.presented, tokenPrefix)
-	if s.token != "" && !permanent && !made {
+	issued := !permanent && strings.HasPrefix(c.presented, tokenPrefix)
+	if s.token != "" && !permanent && !issued {
 		return errWrongToken
 	}
-	if !made {
+	if !issued {
 		return nil
 	}
-	err := s.identify(q.http, c, path)
-	if err == errEnded && s.token == "" && isLogin(path) { // clients log in again with their old token still set
+	err := s.verifyIssuedToken(q.http, c, path)
+	if err == errInactiveToken && s.token == "" && isLogin(path) { // clients log in again with their old token still set
 		*c = caller{namespace: c.namespace}
 		return nil
 	}
@@ -69,35 +69,35 @@ func presentedToken(r *http.Request) string {
 	return ""
 }
 
-// identify looks the caller's token up, and counts the use.
-func (s *server) identify(r *http.Request, c *caller, path string) error {
+// verifyIssuedToken looks the caller's token up, and counts the use.
+func (s *server) verifyIssuedToken(r *http.Request, c *caller, path string) error {
 	all, err := s.tokens.read()
 	if err != nil {
 		return err
 	}
-	if c.hash = hashOf(c.presented); !s.accepts(all, c.hash) {
-		return errEnded
+	if c.hash = hashOf(c.presented); !s.acceptsToken(all, c.hash) {
+		return errInactiveToken
 	}
 	c.token = all[c.hash]
-	if slices.Contains(uncounted, path) {
+	if slices.Contains(unauthenticatedPaths, path) {
 		return nil
 	}
 	if c.Uses > 0 {
-		if err := s.tokens.change(r.Context(), func(all tokens) error { return s.use(all, c) }); err != nil {
+		if err := s.tokens.change(r.Context(), func(all tokens) error { return s.consumeTokenUse(all, c) }); err != nil {
 			return err
 		}
 	}
-	if c.NoKeys && !slices.Contains(ofDefaultPolicy, path) {
+	if c.NoKeys && !slices.Contains(defaultPolicyPaths, path) {
 		return refuse(http.StatusForbidden, "permission denied: a token with only the policy default may only look up, renew and revoke itself: "+
 			"make one without policies")
 	}
 	return nil
 }
 
-// use takes one use from a token. Another request may have taken the last one meanwhile.
-func (s *server) use(all tokens, c *caller) error {
-	if !s.accepts(all, c.hash) {
-		return errEnded
+// consumeTokenUse takes one use from a token. Another request may have taken the last one meanwhile.
+func (s *server) consumeTokenUse(all tokens, c *caller) error {
+	if !s.acceptsToken(all, c.hash) {
+		return errInactiveToken
 	}
 	c.token = all[c.hash]
 	c.Uses--
@@ -110,9 +110,9 @@ func (s *server) use(all tokens, c *caller) error {
 	return nil
 }
 
-// accepts reports whether a token is valid, and is for this agent. Others that share the state
+// acceptsToken reports whether a token is valid, and is for this agent. Others that share the state
 // folder may have another client's rights.
-func (s *server) accepts(all tokens, hash string) bool {
+func (s *server) acceptsToken(all tokens, hash string) bool {
 	_, valid := all.end(hash, time.Now())
 	t := all[hash]
 	return valid && t.Client == s.client && (s.token == "" || t.Issuer == "" || t.Issuer == s.issuer())
@@ -126,8 +126,8 @@ func (s *server) issuer() string {
 	return hashOf(s.token)
 }
 
-// mayUse refuses a mount outside the namespace in which the caller's token was made.
-func (c caller) mayUse(mount string) error {
+// checkNamespace refuses a mount outside the namespace in which the caller's token was made.
+func (c caller) checkNamespace(mount string) error {
 	if !strings.HasPrefix(mount+"/", c.Within) {
 		return refuse(http.StatusForbidden, "permission denied: the token is only for the namespace %s", c.Within)
 	}

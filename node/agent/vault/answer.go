@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// answer is what a client gets.
-type answer struct {
+// response is what a client gets.
+type response struct {
 	status     int // 0 is 200
 	data       any
 	auth       any
@@ -20,7 +20,7 @@ type answer struct {
 }
 
 // writeBody writes the body, which for most answers is an envelope. Clients expect all of its fields.
-func (a *answer) writeBody(w *jsonWriter) {
+func (a *response) writeBody(w *jsonWriter) {
 	if a.body != nil {
 		w.value(a.body)
 		return
@@ -37,7 +37,7 @@ func (a *answer) writeBody(w *jsonWriter) {
 	w.WriteByte('}')
 }
 
-func (a *answer) write(w http.ResponseWriter) {
+func (a *response) write(w http.ResponseWriter) {
 	status := a.status
 	if status == 0 || status == http.StatusNoContent && len(a.warnings) > 0 {
 		status = http.StatusOK
@@ -51,9 +51,9 @@ func (a *answer) write(w http.ResponseWriter) {
 		return
 	}
 	body := jsonWriter{Buffer: buffers.Get().(*bytes.Buffer)}
-	defer release(body.Buffer)
+	defer releaseBuffer(body.Buffer)
 	if a.writeBody(&body); body.err != nil {
-		refused(errors.New("the answer cannot be written")).write(w)
+		errorResponse(errors.New("the answer cannot be written")).write(w)
 		return
 	}
 	body.WriteByte('\n')
@@ -68,20 +68,20 @@ func (a *answer) write(w http.ResponseWriter) {
 type refusal struct {
 	status int
 	text   string
-	// ofKey is set where the error applies to every item of a batch, missing where the key or
+	// affectsAllItems is set where the error applies to every item of a batch, missing where the key or
 	// the version does not exist, and unapproved where a rule demands approvals.
-	ofKey, missing, unapproved bool
+	affectsAllItems, missing, unapproved bool
 
-	ofCustodian   bool   // the custodian has refused, and not the handler
+	fromCustodian bool   // the custodian has refused, and not the handler
 	reason, field string // see Refusal; without a reason, it follows from the status
 	retryAfter    int    // in seconds
 }
 
 func (r *refusal) Error() string { return r.text }
 
-// general reports whether the cause is the key, the client or the custodians, and not what was sent.
-func (r *refusal) general() bool {
-	return r.ofKey || r.status != http.StatusBadRequest && r.status != http.StatusRequestEntityTooLarge
+// isGeneral reports whether the cause is the key, the client or the custodians, and not what was sent.
+func (r *refusal) isGeneral() bool {
+	return r.affectsAllItems || r.status != http.StatusBadRequest && r.status != http.StatusRequestEntityTooLarge
 }
 
 func refuse(status int, format string, args ...any) *refusal {
@@ -92,7 +92,7 @@ func invalid(format string, args ...any) error {
 	return refuse(http.StatusBadRequest, format, args...)
 }
 
-var errNothing = &refusal{status: http.StatusNotFound}
+var errEmptyNotFound = &refusal{status: http.StatusNotFound}
 
 func refusalOf(err error) *refusal {
 	if r, ok := errors.AsType[*refusal](err); ok {
@@ -101,9 +101,9 @@ func refusalOf(err error) *refusal {
 	return refuse(http.StatusInternalServerError, "%v", err)
 }
 
-// withIgnored adds the warnings about ignored fields to an error in the request, which a misspelt field may
+// withIgnoredFields adds the warnings about ignored fields to an error in the request, which a misspelt field may
 // have caused. Clients show no warnings beside an error.
-func withIgnored(err error, warnings []string) error {
+func withIgnoredFields(err error, warnings []string) error {
 	if r := *refusalOf(err); len(warnings) > 0 && r.status == http.StatusBadRequest {
 		r.text += " (" + strings.Join(warnings, "; ") + ")"
 		return &r
@@ -111,11 +111,11 @@ func withIgnored(err error, warnings []string) error {
 	return err
 }
 
-func refused(err error) *answer {
+func errorResponse(err error) *response {
 	r := refusalOf(err)
 	texts := []string{}
 	if r.text != "" {
 		texts = append(texts, r.text)
 	}
-	return &answer{status: r.status, retryAfter: r.retryAfter, body: map[string]any{"errors": texts}}
+	return &response{status: r.status, retryAfter: r.retryAfter, body: map[string]any{"errors": texts}}
 }

@@ -45,16 +45,16 @@ func (all items) each(step func(*item) error) {
 	}
 }
 
-// answerItems answers a request with or without batch_input. operate gives each item a result or an error. The error
+// processItems answers a request with or without batch_input. operate gives each item a result or an error. The error
 // takes the place of the result, beside the fields of blank. Only if nothing was done, for a reason that is not that of
 // an item, is the answer an error without results.
-func (s *server) answerItems(ctx context.Context, q *request, blank map[string]any, operate func(items)) (*answer, error) {
+func (s *server) processItems(ctx context.Context, q *request, errorFields map[string]any, operate func(items)) (*response, error) {
 	if !q.fields.has("batch_input") {
-		only := &item{fields: q.fields}
-		if operate(items{only}); only.failed != nil {
-			return nil, only.failed
+		single := &item{fields: q.fields}
+		if operate(items{single}); single.failed != nil {
+			return nil, single.failed
 		}
-		return &answer{data: only.result}, nil
+		return &response{data: single.result}, nil
 	}
 	elements := valueOf[[]any](q.fields, "batch_input")
 	if s.host != nil && q.sharedBytes() > MaxBody/len(elements) {
@@ -69,22 +69,22 @@ func (s *server) answerItems(ctx context.Context, q *request, blank map[string]a
 		if results[i] = it.result; it.failed != nil {
 			failures = append(failures, it.failed)
 			results[i] = map[string]any{"error": it.failed.text}
-			maps.Copy(results[i], blank)
+			maps.Copy(results[i], errorFields)
 		}
 		own, _ := elements[i].(map[string]any)
 		reference, _ := scalar(own["reference"])
 		results[i]["reference"] = cmp.Or(reference, sharedReference)
 	}
 	if len(failures) == len(all) {
-		if err := s.ofAll(ctx, q.key, failures); err != nil {
+		if err := s.wholeBatchError(ctx, q.key, failures); err != nil {
 			return nil, err
 		}
 	}
-	found := &answer{status: q.batchStatus(failures, len(all)), data: map[string]any{"batch_results": results}}
+	resp := &response{status: q.batchStatus(failures, len(all)), data: map[string]any{"batch_results": results}}
 	for _, failed := range failures {
-		found.retryAfter = max(found.retryAfter, failed.retryAfter)
+		resp.retryAfter = max(resp.retryAfter, failed.retryAfter)
 	}
-	return found, nil
+	return resp, nil
 }
 
 // sharedBytes returns the size of the texts beside batch_input. Each item may repeat them in its work and its result.
@@ -96,13 +96,13 @@ func (q *request) sharedBytes() (n int) {
 	return n
 }
 
-// ofAll returns the error of a batch in which every item has failed, or nil if each has its own.
-func (s *server) ofAll(ctx context.Context, key string, failures []*refusal) error {
-	if i := slices.IndexFunc(failures, (*refusal).general); i >= 0 {
+// wholeBatchError returns the error of a batch in which every item has failed, or nil if each has its own.
+func (s *server) wholeBatchError(ctx context.Context, key string, failures []*refusal) error {
+	if i := slices.IndexFunc(failures, (*refusal).isGeneral); i >= 0 {
 		return failures[i]
 	}
 	if i := slices.IndexFunc(failures, func(r *refusal) bool { return r.missing }); i >= 0 {
-		if _, err := s.key(ctx, key); err != nil { // otherwise only versions are missing
+		if _, err := s.lookUpKey(ctx, key); err != nil { // otherwise only versions are missing
 			return failures[i]
 		}
 	}
@@ -113,7 +113,7 @@ func (s *server) ofAll(ctx context.Context, key string, failures []*refusal) err
 // only where the client can choose another.
 func (q *request) batchStatus(failures []*refusal, items int) int {
 	const name = "partial_failure_response_code"
-	if _, tells := q.fields.table[name]; !tells || len(failures) == 0 {
+	if _, hasField := q.fields.table[name]; !hasField || len(failures) == 0 {
 		return http.StatusOK
 	}
 	if chosen := q.fields.number(name); q.fields.has(name) && len(failures) < items {
@@ -122,7 +122,7 @@ func (q *request) batchStatus(failures []*refusal, items int) int {
 		}
 		q.warn("%s is not used: want 200 to 599, and a status whose answer has a body", name)
 	}
-	if slices.ContainsFunc(failures, func(r *refusal) bool { return !r.general() }) {
+	if slices.ContainsFunc(failures, func(r *refusal) bool { return !r.isGeneral() }) {
 		return http.StatusBadRequest
 	}
 	return failures[0].status
@@ -132,7 +132,7 @@ func (q *request) batchStatus(failures []*refusal, items int) int {
 func (q *request) decodeItems(elements []any) items {
 	all, unknown := make(items, len(elements)), map[string]bool{}
 	for i, raw := range elements {
-		decoded, names, err := q.item(raw)
+		decoded, names, err := q.decodeItem(raw)
 		for _, name := range names {
 			unknown[name] = true
 		}
@@ -141,18 +141,18 @@ func (q *request) decodeItems(elements []any) items {
 		}
 	}
 	if len(unknown) > 0 {
-		q.warn("%s in the items of batch_input", unrecognized(slices.Sorted(maps.Keys(unknown))))
+		q.warn("%s in the items of batch_input", unknownFieldsWarning(slices.Sorted(maps.Keys(unknown))))
 	}
 	for _, name := range slices.Sorted(maps.Keys(q.fields.given)) {
-		if q.fields.table[name].place == ofItem && !isZero(q.fields.value(name)) {
+		if q.fields.table[name].place == perItem && !isZero(q.fields.value(name)) {
 			q.warn("Endpoint ignored %s beside batch_input for the items that have their own", name)
 		}
 	}
 	return all
 }
 
-// item decodes an item, and adds the fields of the request that hold for it.
-func (q *request) item(raw any) (item fields, unknown []string, err error) {
+// decodeItem decodes an item, and adds the fields of the request that hold for it.
+func (q *request) decodeItem(raw any) (item fields, unknown []string, err error) {
 	own, ok := raw.(map[string]any)
 	if !ok && raw != nil {
 		return item, nil, invalid("batch_input: want an object as each item")
@@ -162,12 +162,12 @@ func (q *request) item(raw any) (item fields, unknown []string, err error) {
 		return item, nil, err
 	}
 	for _, name := range sortedNames(make([]string, 0, 8), item.given) {
-		if t[name].place != ofRequest {
+		if t[name].place != perRequest {
 			continue
 		}
-		if mine, all := item.value(name), q.fields.value(name); !reflect.DeepEqual(mine, all) && !(isZero(mine) && isZero(all)) {
+		if value, shared := item.value(name), q.fields.value(name); !reflect.DeepEqual(value, shared) && !(isZero(value) && isZero(shared)) {
 			err := invalid("%s is not supported in an item: set it beside batch_input, for all items", name)
-			if !t[name].excuses(occurrence{q, name, own, true}, err) {
+			if !t[name].warnIfIrrelevant(occurrence{q, name, own, true}, err) {
 				return item, unknown, err
 			}
 			delete(item.given, name)
@@ -185,7 +185,7 @@ func (q *request) item(raw any) (item fields, unknown []string, err error) {
 // inherits reports whether an item gets the value that a field has beside batch_input. It gets a payload only if it has
 // nothing in its place, and if that payload is not empty: some clients send an empty one with every batch.
 func (q *request) inherits(item fields, name string) bool {
-	if item.table[name].place != ofItem {
+	if item.table[name].place != perItem {
 		return !item.has(name)
 	}
 	_, named := item.raw[name]

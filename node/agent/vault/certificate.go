@@ -17,9 +17,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// pairOf returns the key of a request, and its version in the field "version".
-func (s *server) pairOf(ctx context.Context, q *request) (api.Key, api.KeyVersion, crypto.PublicKey, error) {
-	key, err := s.key(ctx, q.key)
+// requestedKeyPair returns the key of a request, and its version in the field "version".
+func (s *server) requestedKeyPair(ctx context.Context, q *request) (api.Key, api.KeyVersion, crypto.PublicKey, error) {
+	key, err := s.lookUpKey(ctx, q.key)
 	if err != nil {
 		return key, api.KeyVersion{}, nil, err
 	}
@@ -27,9 +27,9 @@ func (s *server) pairOf(ctx context.Context, q *request) (api.Key, api.KeyVersio
 	return key, version, public, err
 }
 
-// signRequest signs a certificate request. It takes the subject and the extensions of the one in the field "csr".
-func signRequest(s *server, ctx context.Context, q *request) (*answer, error) {
-	key, version, public, err := s.pairOf(ctx, q)
+// createCSR signs a certificate request. It takes the subject and the extensions of the one in the field "csr".
+func createCSR(s *server, ctx context.Context, q *request) (*response, error) {
+	key, version, public, err := s.requestedKeyPair(ctx, q)
 	if err != nil {
 		return nil, err
 	}
@@ -55,12 +55,12 @@ func signRequest(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	return about(q, key, "csr", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: der}))), nil
+	return keyResponse(q, key, "csr", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: der}))), nil
 }
 
-// about returns an answer with one field beside the name and the type of a key.
-func about(q *request, key api.Key, field string, value any) *answer {
-	return &answer{data: map[string]any{"name": strings.TrimPrefix(key.Name, q.mount+"/"), "type": typeOf(key), field: value}}
+// keyResponse returns an answer with one field beside the name and the type of a key.
+func keyResponse(q *request, key api.Key, field string, value any) *response {
+	return &response{data: map[string]any{"name": strings.TrimPrefix(key.Name, q.mount+"/"), "type": typeOf(key), field: value}}
 }
 
 // messageSigner gets whole messages from package certs, so that approvers can read them.
@@ -90,8 +90,8 @@ func (s *server) certifier() (agent.Certifier, error) {
 // cluster's limit for a chain, so it refuses no request that could succeed.
 const maxCertificates = 32
 
-func setCertificate(s *server, ctx context.Context, q *request) (*answer, error) {
-	key, version, _, err := s.pairOf(ctx, q)
+func setCertificate(s *server, ctx context.Context, q *request) (*response, error) {
+	key, version, _, err := s.requestedKeyPair(ctx, q)
 	if err != nil {
 		return nil, err
 	}
@@ -123,7 +123,7 @@ func setCertificate(s *server, ctx context.Context, q *request) (*answer, error)
 	if _, err := certifier.SetCertificate(ctx, agent.Ref(q.key, version.Number), chain.DER()); err != nil {
 		return nil, s.explain(ctx, err, api.VerbManage, q.key)
 	}
-	return about(q, key, "certificate_chain", text), nil
+	return keyResponse(q, key, "certificate_chain", text), nil
 }
 
 // chainText returns the chain of a version as Vault writes it, or "" if it has none.

@@ -9,7 +9,7 @@ import (
 
 // The form of ciphertexts and signatures: docs/format.md, "Vault's ciphertexts and signatures".
 
-var sealedPrefix = regexp.MustCompile(`^vault:v[1-9][0-9]{0,9}:`)
+var versionPrefix = regexp.MustCompile(`^vault:v[1-9][0-9]{0,9}:`)
 
 // encoded is bytes in an answer. They are turned into base64 when the answer is written.
 type encoded struct {
@@ -34,7 +34,7 @@ func (e encoded) MarshalText() ([]byte, error) { return e.appendTo(nil), nil }
 
 // decode splits a text that encode, or a real Vault, has written.
 func decode(what, text string, encoding *base64.Encoding) (version uint32, content []byte, err error) {
-	if !sealedPrefix.MatchString(text[:min(len(text), len("vault:v4294967295:"))]) {
+	if !versionPrefix.MatchString(text[:min(len(text), len("vault:v4294967295:"))]) {
 		return 0, nil, invalid("invalid %s: no prefix: want vault:vN: and base64", what)
 	}
 	digits, rest, _ := strings.Cut(text[len("vault:v"):], ":")

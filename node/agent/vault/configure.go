@@ -31,8 +31,8 @@ func (s *server) manager() (agent.Manager, error) {
 
 // keyToChange looks up a key whose present settings decide what has to be changed, so a majority must confirm them.
 func (s *server) keyToChange(ctx context.Context, name string) (api.Key, error) {
-	watched, wasStale := stale.WithTracking(ctx)
-	key, err := s.key(watched, name)
+	trackedCtx, wasStale := stale.WithTracking(ctx)
+	key, err := s.lookUpKey(trackedCtx, name)
 	if err == nil && wasStale() {
 		err = s.explain(ctx, retry.StaleReadError(), api.VerbList, name)
 	}
@@ -41,17 +41,17 @@ func (s *server) keyToChange(ctx context.Context, name string) (api.Key, error) 
 
 // configureKey changes only the settings that differ from the request. Without a difference
 // it needs no right. It checks all settings before it changes one.
-func configureKey(s *server, ctx context.Context, q *request) (*answer, error) {
+func configureKey(s *server, ctx context.Context, q *request) (*response, error) {
 	key, err := s.keyToChange(ctx, q.key)
 	if err != nil {
 		return nil, err
 	}
-	labels, err := wantedLabels(key, q.fields)
+	labels, err := updatedLabels(key, q.fields)
 	if err != nil {
 		return nil, err
 	}
-	defer s.recent.forget(q.key)
-	if key, err = s.schedule(ctx, q, key); err != nil { // first: only the cluster knows the longest period
+	defer s.keyCache.evict(q.key)
+	if key, err = s.updateSchedule(ctx, q, key); err != nil { // first: only the cluster knows the longest period
 		return nil, err
 	}
 	if q.fields.has("min_decryption_version") {
@@ -71,43 +71,43 @@ func configureKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	return s.describe(ctx, q, key), nil
 }
 
-// schedule sets auto_rotate_period if the request has another one, and returns the key after that.
-func (s *server) schedule(ctx context.Context, q *request, key api.Key) (api.Key, error) {
-	every := q.fields.duration("auto_rotate_period")
-	if !q.fields.has("auto_rotate_period") || int64(every/time.Second) == key.RotateEverySeconds {
+// updateSchedule sets auto_rotate_period if the request has another one, and returns the key after that.
+func (s *server) updateSchedule(ctx context.Context, q *request, key api.Key) (api.Key, error) {
+	period := q.fields.duration("auto_rotate_period")
+	if !q.fields.has("auto_rotate_period") || int64(period/time.Second) == key.RotateEverySeconds {
 		return key, nil
 	}
 	scheduler, ok := s.custodian.(agent.Scheduler)
 	if !ok {
 		return key, invalid("auto_rotate_period: keys get no schedule here: use nodectl key schedule")
 	}
-	key, err := scheduler.ScheduleRotation(ctx, q.key, every)
+	key, err := scheduler.ScheduleRotation(ctx, q.key, period)
 	if err != nil {
 		return key, s.explain(ctx, err, api.VerbRotate, q.key)
 	}
 	return key, nil
 }
 
-// wantedLabels returns the labels of a key with the settings of a request. A setting with its
+// updatedLabels returns the labels of a key with the settings of a request. A setting with its
 // default value has no label.
-func wantedLabels(key api.Key, wanted fields) (map[string]string, error) {
+func updatedLabels(key api.Key, settings fields) (map[string]string, error) {
 	labels := map[string]string{}
 	maps.Copy(labels, key.Labels)
-	set := func(label string, value, otherwise any) {
-		if labels[label] = fmt.Sprint(value); value == otherwise {
+	set := func(label string, value, defaultValue any) {
+		if labels[label] = fmt.Sprint(value); value == defaultValue {
 			delete(labels, label)
 		}
 	}
-	if wanted.has("deletion_allowed") {
-		set(labelDeletion, wanted.flag("deletion_allowed"), false)
+	if settings.has("deletion_allowed") {
+		set(labelDeletion, settings.flag("deletion_allowed"), false)
 	}
 	decryption, encryption := minDecryption(key), minEncryption(key)
-	if wanted.has("min_decryption_version") {
-		decryption = uint32(max(1, wanted.number("min_decryption_version")))
+	if settings.has("min_decryption_version") {
+		decryption = uint32(max(1, settings.number("min_decryption_version")))
 		set(labelDecryption, decryption, uint32(1))
 	}
-	if wanted.has("min_encryption_version") {
-		encryption = uint32(wanted.number("min_encryption_version"))
+	if settings.has("min_encryption_version") {
+		encryption = uint32(settings.number("min_encryption_version"))
 		set(labelEncryption, encryption, uint32(0))
 	}
 	switch {
@@ -115,9 +115,9 @@ func wantedLabels(key api.Key, wanted fields) (map[string]string, error) {
 		return nil, invalid("min_decryption_version: cannot set min decryption version of %d, latest key version is %d", decryption, key.Newest)
 	case encryption > key.Newest:
 		return nil, invalid("min_encryption_version: cannot set min encryption version of %d, latest key version is %d", encryption, key.Newest)
-	case encryption > 0 && encryption < decryption && (wanted.has("min_encryption_version") || wanted.has("min_decryption_version")):
+	case encryption > 0 && encryption < decryption && (settings.has("min_encryption_version") || settings.has("min_decryption_version")):
 		return nil, invalid("min_encryption_version: want 0, or at least min_decryption_version, which is %d", decryption)
-	case decryption < min(minDecryption(key), oldestAvailable(key)) && !kept(key.Versions[0]):
+	case decryption < min(minDecryption(key), oldestAvailable(key)) && !isAvailable(key.Versions[0]):
 		return nil, invalid("min_decryption_version: want at least min_available_version, which is %d: "+
 			"nodectl key undelete %s@VERSION brings a version back until it is destroyed", oldestAvailable(key), key.Name)
 	}

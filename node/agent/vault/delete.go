@@ -13,7 +13,7 @@ import (
 // deleteKey starts the wait after which a key is destroyed, and tells the client when the
 // wait ends. For the client the key is gone at once, because it cannot be used or read any
 // more.
-func deleteKey(s *server, ctx context.Context, q *request) (*answer, error) {
+func deleteKey(s *server, ctx context.Context, q *request) (*response, error) {
 	key, err := s.keyToChange(ctx, q.key)
 	if err != nil {
 		return nil, err
@@ -26,11 +26,11 @@ func deleteKey(s *server, ctx context.Context, q *request) (*answer, error) {
 		return nil, err
 	}
 	key, err = manager.DeleteKey(ctx, q.key)
-	s.recent.forget(q.key)
+	s.keyCache.evict(q.key)
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbManage, q.key)
 	}
-	return &answer{warnings: []string{fmt.Sprintf("key %s cannot be used any more, but is not destroyed before %s: "+
+	return &response{warnings: []string{fmt.Sprintf("key %s cannot be used any more, but is not destroyed before %s: "+
 		"until then nodectl key undelete %s brings it back. Its name is not used again",
 		q.key, destroyedAt(key).Format(time.RFC3339), q.key)}}, nil
 }
@@ -48,18 +48,18 @@ func destroyedAt(key api.Key) time.Time {
 
 // trimKey deletes the versions before min_available_version, with the same wait as deleteKey.
 // None of them is enabled, because they are before min_decryption_version.
-func trimKey(s *server, ctx context.Context, q *request) (*answer, error) {
+func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
 	key, err := s.keyToChange(ctx, q.key)
 	if err != nil {
 		return nil, err
 	}
 	oldest := uint32(q.fields.number("min_available_version"))
-	switch most := min(minDecryption(key), minEncryption(key)); {
+	switch limit := min(minDecryption(key), minEncryption(key)); {
 	case oldest == 0:
 		return nil, invalid("missing min_available_version: want the oldest version to keep")
 	case oldest < oldestAvailable(key):
 		return nil, invalid("min_available_version cannot be lowered: nodectl key undelete %s@VERSION brings a version back until it is destroyed", q.key)
-	case oldest > most:
+	case oldest > limit:
 		return nil, invalid("min_available_version: raise min_decryption_version and min_encryption_version to %d first", oldest)
 	}
 	manager, err := s.manager()
@@ -68,7 +68,7 @@ func trimKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	}
 	trimmed := false
 	for _, v := range key.Versions {
-		if v.Number < oldest && kept(v) {
+		if v.Number < oldest && isAvailable(v) {
 			if key, err = manager.DeleteKey(ctx, agent.Ref(q.key, v.Number)); err != nil {
 				return nil, s.explain(ctx, err, api.VerbManage, q.key)
 			}

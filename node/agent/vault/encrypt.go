@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func encrypt(s *server, ctx context.Context, q *request) (*answer, error) {
-	return s.answerItems(ctx, q, nil, func(all items) {
+func encrypt(s *server, ctx context.Context, q *request) (*response, error) {
+	return s.processItems(ctx, q, nil, func(all items) {
 		all.each(func(it *item) error {
 			if !it.has("plaintext") {
 				return invalid("missing plaintext to encrypt")
@@ -34,8 +34,8 @@ func returnCiphertext(it *item) error {
 	return nil
 }
 
-func decrypt(s *server, ctx context.Context, q *request) (*answer, error) {
-	return s.answerItems(ctx, q, map[string]any{"plaintext": ""}, func(all items) {
+func decrypt(s *server, ctx context.Context, q *request) (*response, error) {
+	return s.processItems(ctx, q, map[string]any{"plaintext": ""}, func(all items) {
 		all.each(planDecryption)
 		q.useKey(ctx, all)
 		all.each(func(it *item) error {
@@ -56,18 +56,18 @@ func planDecryption(it *item) error {
 	return err
 }
 
-func dataKey(s *server, ctx context.Context, q *request) (*answer, error) {
+func dataKey(s *server, ctx context.Context, q *request) (*response, error) {
 	bits := q.fields.number("bits")
 	if bits != 128 && bits != 256 && bits != 512 {
 		return nil, invalid("bits: invalid bit length: want 128, 256 or 512")
 	}
-	made := make([]byte, bits/8)
-	rand.Read(made)
-	return s.answerItems(ctx, q, nil, func(all items) {
-		all.each(func(it *item) error { return q.planEncryption(it, made) })
+	plaintext := make([]byte, bits/8)
+	rand.Read(plaintext)
+	return s.processItems(ctx, q, nil, func(all items) {
+		all.each(func(it *item) error { return q.planEncryption(it, plaintext) })
 		q.useKey(ctx, all)
 		if all.each(returnCiphertext); all[0].failed == nil && q.part("{kind}") == "plaintext" {
-			all[0].result["plaintext"] = base64.StdEncoding.EncodeToString(made)
+			all[0].result["plaintext"] = base64.StdEncoding.EncodeToString(plaintext)
 		}
 	})
 }

@@ -15,11 +15,11 @@ import (
 )
 
 // export returns the public keys or the chains of all enabled versions, or of the one in the path.
-func export(s *server, ctx context.Context, q *request) (*answer, error) {
+func export(s *server, ctx context.Context, q *request) (*response, error) {
 	what := q.part("{type}")
-	key, err := s.key(ctx, q.key)
+	key, err := s.lookUpKey(ctx, q.key)
 	if isMissing(err) {
-		return nil, errNothing
+		return nil, errEmptyNotFound
 	}
 	if err != nil {
 		return nil, err
@@ -55,10 +55,10 @@ func export(s *server, ctx context.Context, q *request) (*answer, error) {
 		}
 		texts[strconv.FormatUint(uint64(v.Number), 10)] = text
 	}
-	return about(q, key, "keys", texts), nil
+	return keyResponse(q, key, "keys", texts), nil
 }
 
-func refuseExport(_ *server, _ context.Context, q *request) (*answer, error) {
+func refuseExport(_ *server, _ context.Context, q *request) (*response, error) {
 	return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported", q.part("{export}"), stays)
 }
 

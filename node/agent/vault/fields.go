@@ -9,19 +9,19 @@ import (
 	"time"
 )
 
-// table has the fields of one operation, by name. An operation gets only what its table has
+// fieldTable has the fields of one operation, by name. An operation gets only what its table has
 // decoded. A field that the table lacks is named in a warning.
-type table map[string]field
+type fieldTable map[string]field
 
 // field says what becomes of a field: the operation reads it, or it is accepted only with
 // values that change nothing.
 type field struct {
-	kind      kind
-	otherwise any // the value where the field is missing; nil is the zero of its kind
-	place     place
+	decoder      valueDecoder
+	defaultValue any // the value where the field is missing; nil is the zero of its kind
+	place        place
 	// If why is set, every value but zero and those in harmless is refused for that reason.
-	why      string
-	harmless []any
+	refusalReason string
+	harmless      []any
 	// Where irrelevant holds, a value that would be refused is ignored with a warning. It may be nil.
 	irrelevant condition
 }
@@ -30,32 +30,34 @@ type field struct {
 type place int
 
 const (
-	ofRequest place = iota // beside batch_input, for all items
-	ofItem                 // in each item; see [request.inherits] for a value beside batch_input
-	ofEither               // in an item, or beside batch_input for the items that lack it
+	perRequest       place = iota // beside batch_input, for all items
+	perItem                       // in each item; see [request.inherits] for a value beside batch_input
+	perRequestOrItem              // in an item, or beside batch_input for the items that lack it
 )
 
-// reading is a field that the operation reads.
-func reading(k kind) field { return field{kind: k} }
+// supported is a field that the operation reads.
+func supported(k valueDecoder) field { return field{decoder: k} }
 
-// refusing is a field that is refused for this reason, unless it is empty, zero or false, or has
+// rejected is a field that is refused for this reason, unless it is empty, zero or false, or has
 // one of the harmless values.
-func refusing(k kind, why string, harmless ...any) field {
-	return field{kind: orOff(k), place: ofEither, why: why, harmless: harmless}
+func rejected(k valueDecoder, why string, harmless ...any) field {
+	return field{decoder: orOff(k), place: perRequestOrItem, refusalReason: why, harmless: harmless}
 }
 
-// needless is a field of which no value changes anything here. Its row says why.
-func needless(k kind) field { return field{kind: k, place: ofEither, irrelevant: anywhere} }
+// noEffect is a field of which no value changes anything here. Its row says why.
+func noEffect(k valueDecoder) field {
+	return field{decoder: k, place: perRequestOrItem, irrelevant: anywhere}
+}
 
 // payload is a field with the data of one operation, of which a batch has one in each item.
-func payload(k kind) field { return field{kind: k, place: ofItem, irrelevant: besideBatch} }
+func payload(k valueDecoder) field { return field{decoder: k, place: perItem, irrelevant: besideBatch} }
 
-func (f field) or(otherwise any) field        { f.otherwise = otherwise; return f }
+func (f field) withDefault(value any) field   { f.defaultValue = value; return f }
 func (f field) in(p place) field              { f.place = p; return f }
 func (f field) lenient(where condition) field { f.irrelevant = where; return f }
 
 // with returns a table with the rows of both. Those of more replace those of t.
-func (t table) with(more table) table {
+func (t fieldTable) with(more fieldTable) fieldTable {
 	both := maps.Clone(t)
 	maps.Copy(both, more)
 	return both
@@ -63,33 +65,33 @@ func (t table) with(more table) table {
 
 // decode decodes the fields that the table has, and returns the names of the others. A field
 // with the value null is missing.
-func (t table) decode(raw map[string]any) (found fields, unknown []string, err error) {
-	found = fields{table: t, raw: raw, given: map[string]any{}}
+func (t fieldTable) decode(raw map[string]any) (decoded fields, unknown []string, err error) {
+	decoded = fields{table: t, raw: raw, given: map[string]any{}}
 	for _, name := range sortedNames(make([]string, 0, 8), raw) {
 		row, known := t[name]
 		if raw[name] == nil {
 			continue
 		}
 		if !known {
-			unknown, found.incomplete = append(unknown, name), true
+			unknown, decoded.incomplete = append(unknown, name), true
 			continue
 		}
-		value, err := row.kind(raw[name])
+		value, err := row.decoder(raw[name])
 		if err != nil {
-			return found, nil, wrongField(name, ": "+err.Error())
+			return decoded, nil, fieldError(name, ": "+err.Error())
 		}
-		if row.why != "" && !isZero(value) && !slices.ContainsFunc(row.harmless, func(h any) bool { return reflect.DeepEqual(h, value) }) {
-			return found, nil, wrongField(name, " is not supported: "+row.why)
+		if row.refusalReason != "" && !isZero(value) && !slices.ContainsFunc(row.harmless, func(h any) bool { return reflect.DeepEqual(h, value) }) {
+			return decoded, nil, fieldError(name, " is not supported: "+row.refusalReason)
 		}
 		if value != nil {
-			found.given[name] = value
+			decoded.given[name] = value
 		}
 	}
-	return found, unknown, nil
+	return decoded, unknown, nil
 }
 
-// wrongField refuses a field of a table. Its text is the name and the problem.
-func wrongField(name, problem string) error {
+// fieldError refuses a field of a table. Its text is the name and the problem.
+func fieldError(name, problem string) error {
 	return &refusal{status: http.StatusBadRequest, text: name + problem, reason: reasonField, field: name}
 }
 
@@ -98,15 +100,15 @@ func isZero(value any) bool {
 	return value == nil || v.IsZero() || (v.Kind() == reflect.Slice || v.Kind() == reflect.Map) && v.Len() == 0
 }
 
-// unrecognized is the warning about fields that are in no table, in the words that Vault's
+// unknownFieldsWarning is the warning about fields that are in no table, in the words that Vault's
 // clients know.
-func unrecognized(names []string) string {
+func unknownFieldsWarning(names []string) string {
 	return fmt.Sprintf("Endpoint ignored these unrecognized parameters: %.80s", names)
 }
 
 // fields are the decoded fields of a request, or of one item of a batch.
 type fields struct {
-	table table
+	table fieldTable
 	raw   map[string]any
 	given map[string]any
 	// incomplete is set if the client has sent something that was ignored.
@@ -126,7 +128,7 @@ func (f fields) value(name string) any {
 	if f.has(name) {
 		return f.given[name]
 	}
-	return f.table[name].otherwise
+	return f.table[name].defaultValue
 }
 
 func (f fields) text(name string) string            { return valueOf[string](f, name) }

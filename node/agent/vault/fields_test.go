@@ -12,7 +12,7 @@ import (
 
 func TestSpellings(t *testing.T) {
 	for _, c := range []struct {
-		kind  kind
+		kind  valueDecoder
 		texts string // in JSON
 		want  any
 	}{

@@ -11,12 +11,12 @@ import (
 
 func isHMAC(key api.Key) bool { return keytype.ByName(key.Type).Family == keytype.HMAC }
 
-func makeHMAC(s *server, ctx context.Context, q *request) (*answer, error) {
+func computeHMAC(s *server, ctx context.Context, q *request) (*response, error) {
 	hashName := q.hashName("algorithm")
 	if _, err := q.keyFor(uint32(q.fields.number("key_version"))); err != nil {
 		return nil, err
 	}
-	return s.answerItems(ctx, q, nil, func(all items) {
+	return s.processItems(ctx, q, nil, func(all items) {
 		all.each(func(it *item) error {
 			key, number, err := q.keyToSign(it)
 			if err != nil {
@@ -34,14 +34,14 @@ func makeHMAC(s *server, ctx context.Context, q *request) (*answer, error) {
 
 // planHMAC asks for the HMAC of an item's input by a version. 0 is the newest.
 func (q *request) planHMAC(ctx context.Context, it *item, key api.Key, number uint32, hashName string) error {
-	_, able := q.server.custodian.(agent.HMACer)
+	_, supportsHMAC := q.server.custodian.(agent.HMACer)
 	switch {
-	case !able:
-		return ofKey("hmac: there are no HMACs here: use nodectl key mac")
+	case !supportsHMAC:
+		return keyError("hmac: there are no HMACs here: use nodectl key mac")
 	case !isHMAC(key):
-		return ofKey("hmac: key %s is of type %s, and only a key of type hmac makes HMACs here", key.Name, typeOf(key))
+		return keyError("hmac: key %s is of type %s, and only a key of type hmac makes HMACs here", key.Name, typeOf(key))
 	case !keytype.IsHMACHash(hashes[hashName]):
-		return ofKey("algorithm: unsupported algorithm %.40q: HMAC keys take sha2-256, sha2-384 or sha2-512 here", hashName)
+		return keyError("algorithm: unsupported algorithm %.40q: HMAC keys take sha2-256, sha2-384 or sha2-512 here", hashName)
 	case !it.has("input"):
 		return invalid("missing input")
 	}

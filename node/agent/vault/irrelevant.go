@@ -45,9 +45,9 @@ func inItems(c condition) condition {
 	return func(o occurrence) bool { return o.inItem && c(o) }
 }
 
-// hashIsSettled holds for the name of a hash if the path or another field takes precedence. In an item, it holds if
+// hashIsRedundant holds for the name of a hash if the path or another field takes precedence. In an item, it holds if
 // the item names none or that of the whole batch, or if the key signs without a hash.
-func hashIsSettled(o occurrence) bool {
+func hashIsRedundant(o occurrence) bool {
 	if o.inItem {
 		return o.raw[o.name] == "" || o.raw[o.name] == o.request.hashName("hash_algorithm", "algorithm") || forKeys(keytype.Ed25519, keytype.MLDSA)(o)
 	}
@@ -58,15 +58,15 @@ func hashIsSettled(o occurrence) bool {
 // withoutPadding holds for keys whose signatures have no padding and no salt.
 var withoutPadding = forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA)
 
-// saltIsUsual holds if a request to sign names the length of salt that every signature gets.
-func saltIsUsual(o occurrence) bool {
+// saltIsDefault holds if a request to sign names the length of salt that every signature gets.
+func saltIsDefault(o occurrence) bool {
 	salt, _ := asSalt(o.raw[o.name])
 	how, _ := o.request.scheme() // sign has checked it
 	return salt == rsa.PSSSaltLengthAuto || salt == rsa.PSSSaltLengthEqualsHash || how.hash != 0 && salt == how.hash.Size() || withoutPadding(o)
 }
 
-// excuses reports whether a field that would be refused for this reason is irrelevant. If so, it warns.
-func (f field) excuses(o occurrence, reason error) bool {
+// warnIfIrrelevant reports whether a field that would be refused for this reason is irrelevant. If so, it warns.
+func (f field) warnIfIrrelevant(o occurrence, reason error) bool {
 	if f.irrelevant == nil || !f.irrelevant(o) {
 		return false
 	}
@@ -75,18 +75,18 @@ func (f field) excuses(o occurrence, reason error) bool {
 }
 
 // decode is [table.decode] for the fields of the request or of an item, without the wrong values that are irrelevant.
-func (q *request) decode(t table, raw map[string]any, inItem bool) (fields, []string, error) {
-	found, unknown, err := t.decode(raw)
+func (q *request) decode(t fieldTable, raw map[string]any, inItem bool) (fields, []string, error) {
+	decoded, unknown, err := t.decode(raw)
 	if err == nil {
-		return found, unknown, nil
+		return decoded, unknown, nil
 	}
 	relevant := maps.Clone(raw)
 	for _, name := range slices.Sorted(maps.Keys(raw)) {
-		if _, _, err := t.decode(map[string]any{name: raw[name]}); err != nil && t[name].excuses(occurrence{q, name, raw, inItem}, err) {
+		if _, _, err := t.decode(map[string]any{name: raw[name]}); err != nil && t[name].warnIfIrrelevant(occurrence{q, name, raw, inItem}, err) {
 			delete(relevant, name)
 		}
 	}
-	found, unknown, err = t.decode(relevant)
-	found.incomplete = true
-	return found, unknown, err
+	decoded, unknown, err = t.decode(relevant)
+	decoded.incomplete = true
+	return decoded, unknown, err
 }

@@ -13,15 +13,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/plainjson"
 )
 
-// maxPooled is the largest buffer that is used again.
-const maxPooled = 64 << 10
+// maxPooledSize is the largest buffer that is used again.
+const maxPooledSize = 64 << 10
 
 var buffers = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
-// release erases a buffer, which may hold a plaintext or a token, and returns it to the pool.
-func release(b *bytes.Buffer) {
+// releaseBuffer erases a buffer, which may hold a plaintext or a token, and returns it to the pool.
+func releaseBuffer(b *bytes.Buffer) {
 	clear(b.Bytes())
-	if b.Reset(); b.Cap() <= maxPooled {
+	if b.Reset(); b.Cap() <= maxPooledSize {
 		buffers.Put(b)
 	}
 }
@@ -119,10 +119,10 @@ func (w *jsonWriter) object(object map[string]any) {
 }
 
 // sortedNames returns the names of an object in order. It allocates nothing if they fit in room.
-func sortedNames(room []string, object map[string]any) []string {
+func sortedNames(buf []string, object map[string]any) []string {
 	for name := range object {
-		room = append(room, name)
+		buf = append(buf, name)
 	}
-	slices.Sort(room)
-	return room
+	slices.Sort(buf)
+	return buf
 }

@@ -14,7 +14,7 @@ import (
 
 // The operations of a mount that use no key.
 
-func randomBytes(s *server, ctx context.Context, q *request) (*answer, error) {
+func randomBytes(s *server, ctx context.Context, q *request) (*response, error) {
 	n := q.fields.number("bytes")
 	if inPath, err := strconv.Atoi(q.part("{bytes}")); err == nil {
 		if q.fields.has("bytes") && n != inPath {
@@ -25,15 +25,15 @@ func randomBytes(s *server, ctx context.Context, q *request) (*answer, error) {
 	if n < 1 || n > api.MaxRandom {
 		return nil, invalid("bytes: want 1 to %d", api.MaxRandom)
 	}
-	made, err := s.custodian.Random(ctx, n)
+	random, err := s.custodian.Random(ctx, n)
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbRandom, "")
 	}
-	return &answer{data: map[string]any{"random_bytes": q.formatted(made)}}, nil
+	return &response{data: map[string]any{"random_bytes": q.encodeOutput(random)}}, nil
 }
 
 // hash computes a digest in the agent itself.
-func hash(_ *server, _ context.Context, q *request) (*answer, error) {
+func hash(_ *server, _ context.Context, q *request) (*response, error) {
 	if !q.fields.has("input") {
 		return nil, invalid("missing input")
 	}
@@ -43,10 +43,10 @@ func hash(_ *server, _ context.Context, q *request) (*answer, error) {
 	}
 	h := hashes[name].New()
 	h.Write(q.fields.data("input"))
-	return &answer{data: map[string]any{"sum": q.formatted(h.Sum(nil))}}, nil
+	return &response{data: map[string]any{"sum": q.encodeOutput(h.Sum(nil))}}, nil
 }
 
-func (q *request) formatted(content []byte) string {
+func (q *request) encodeOutput(content []byte) string {
 	if q.fields.text("format") == "hex" {
 		return hex.EncodeToString(content)
 	}
@@ -54,22 +54,22 @@ func (q *request) formatted(content []byte) string {
 }
 
 // configureUpsert says that encrypting makes no key, which cannot be changed.
-func configureUpsert(_ *server, _ context.Context, q *request) (*answer, error) {
+func configureUpsert(_ *server, _ context.Context, q *request) (*response, error) {
 	if q.fields.has("disable_upsert") && !q.fields.flag("disable_upsert") {
 		return nil, invalid("disable_upsert false is not supported: encrypting never creates a key, since a mistyped name would be used up for ever")
 	}
-	return &answer{data: map[string]any{"disable_upsert": true}}, nil
+	return &response{data: map[string]any{"disable_upsert": true}}, nil
 }
 
-// minCache is the least size of a cache that Vault takes, apart from 0.
-const minCache = 10
+// minCacheSize is the least size of a cache that Vault takes, apart from 0.
+const minCacheSize = 10
 
 // configureCache accepts any size, because the agent holds no secret key that a size could limit.
-func configureCache(_ *server, _ context.Context, q *request) (*answer, error) {
-	if size := q.fields.number("size"); size >= minCache {
+func configureCache(_ *server, _ context.Context, q *request) (*response, error) {
+	if size := q.fields.number("size"); size >= minCacheSize {
 		q.warn("size has no effect and stays 0: the keys are in the devices, and not in a cache")
 	} else if size != 0 {
-		return nil, invalid("size: want 0, or at least %d", minCache)
+		return nil, invalid("size: want 0, or at least %d", minCacheSize)
 	}
-	return &answer{data: map[string]any{"size": 0}}, nil
+	return &response{data: map[string]any{"size": 0}}, nil
 }

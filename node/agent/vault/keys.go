@@ -22,27 +22,27 @@ import (
 // keyTypes has the key types for which Vault and the cluster have different names.
 var keyTypes = map[string]string{"aes256-gcm96": "aes-256", "aes128-gcm96": "aes-128"}
 
-// sameTypes have the same name in both.
-var sameTypes = []string{"ecdsa-p256", "ecdsa-p384", "ecdsa-p521", "ed25519", "mldsa-44", "mldsa-65", "mldsa-87", "rsa-2048", "rsa-3072", "rsa-4096"}
+// sameNameTypes have the same name in both.
+var sameNameTypes = []string{"ecdsa-p256", "ecdsa-p384", "ecdsa-p521", "ed25519", "mldsa-44", "mldsa-65", "mldsa-87", "rsa-2048", "rsa-3072", "rsa-4096"}
 
 // typeOf returns Vault's name of a key's type.
 func typeOf(key api.Key) string {
 	if isHMAC(key) {
 		return keytype.HMAC
 	}
-	for vaults, ours := range keyTypes {
-		if ours == key.Type {
-			return vaults
+	for vaultType, clusterType := range keyTypes {
+		if clusterType == key.Type {
+			return vaultType
 		}
 	}
 	return key.Type
 }
 
-// key looks a key up. A deleted key counts as missing, as in Vault, though an operator can
+// lookUpKey looks a key up. A deleted key counts as missing, as in Vault, though an operator can
 // still restore it.
-func (s *server) key(ctx context.Context, name string) (api.Key, error) {
+func (s *server) lookUpKey(ctx context.Context, name string) (api.Key, error) {
 	key, err := s.show(ctx, name)
-	if err == nil && deleted(key) {
+	if err == nil && isDeleted(key) {
 		if err = unusable.ConfirmWithQuorum(ctx, s.show, name); err == nil {
 			err = &api.Error{
 				Code: api.CodeNotFound, Message: "key " + name + " is deleted", Hint: "nodectl key undelete " + name + " brings it back until it is destroyed",
@@ -55,12 +55,12 @@ func (s *server) key(ctx context.Context, name string) (api.Key, error) {
 	return key, nil
 }
 
-func deleted(key api.Key) bool {
-	return !slices.ContainsFunc(key.Versions, kept)
+func isDeleted(key api.Key) bool {
+	return !slices.ContainsFunc(key.Versions, isAvailable)
 }
 
-// kept reports whether a version is not deleted.
-func kept(v api.KeyVersion) bool {
+// isAvailable reports whether a version is not deleted.
+func isAvailable(v api.KeyVersion) bool {
 	return v.State == api.VersionEnabled || v.State == api.VersionDisabled
 }
 
@@ -69,10 +69,10 @@ func isMissing(err error) bool {
 	return errors.As(err, &r) && r.missing
 }
 
-func readKey(s *server, ctx context.Context, q *request) (*answer, error) {
+func readKey(s *server, ctx context.Context, q *request) (*response, error) {
 	key, err := s.keyToShow(ctx, q)
 	if isMissing(err) {
-		return nil, errNothing
+		return nil, errEmptyNotFound
 	}
 	if err != nil {
 		return nil, err
@@ -80,7 +80,7 @@ func readKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	return s.describe(ctx, q, key), nil
 }
 
-func listKeys(s *server, ctx context.Context, q *request) (*answer, error) {
+func listKeys(s *server, ctx context.Context, q *request) (*response, error) {
 	names := []string{}
 	var narrowing agent.Narrowing
 	if after := q.mount + "/" + q.fields.text("after"); keyname.Valid(after) {
@@ -93,7 +93,7 @@ func listKeys(s *server, ctx context.Context, q *request) (*answer, error) {
 		// In Vault, "keys" always includes "latest_version", and clients that read every listed key rely on that.
 		// describe omits a version that is not enabled, so that no verifier trusts its public key.
 		_, enabled := agent.Version(key, key.Newest)
-		listed := enabled || (isHMAC(key) && !deleted(key)) // an HMAC key is described without "keys"
+		listed := enabled || (isHMAC(key) && !isDeleted(key)) // an HMAC key is described without "keys"
 		name := strings.TrimPrefix(key.Name, q.mount+"/")
 		if listed && name > q.fields.text("after") && !strings.Contains(name, "/") {
 			if names = append(names, name); len(names) == q.fields.number("limit") {
@@ -102,13 +102,13 @@ func listKeys(s *server, ctx context.Context, q *request) (*answer, error) {
 		}
 	}
 	if len(names) == 0 {
-		return nil, errNothing
+		return nil, errEmptyNotFound
 	}
-	return &answer{data: map[string]any{"keys": names}}, nil
+	return &response{data: map[string]any{"keys": names}}, nil
 }
 
 // describe answers with a key. It may follow a change, so a chain that cannot be fetched is only a warning.
-func (s *server) describe(ctx context.Context, q *request, key api.Key) *answer {
+func (s *server) describe(ctx context.Context, q *request, key api.Key) *response {
 	versions := map[string]any{}
 	for _, v := range key.Versions {
 		if v.State != api.VersionEnabled {
@@ -120,7 +120,7 @@ func (s *server) describe(ctx context.Context, q *request, key api.Key) *answer 
 		}
 		versions[strconv.FormatUint(uint64(v.Number), 10)] = describeVersion(key, v, chain)
 	}
-	can := func(right api.Verb) bool { return slices.Contains(key.Usage, right) }
+	can := func(verb api.Verb) bool { return slices.Contains(key.Usage, verb) }
 	imported := slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Imported != "" })
 	data := map[string]any{
 		"name": strings.TrimPrefix(key.Name, q.mount+"/"), "type": typeOf(key), "keys": versions,
@@ -135,7 +135,7 @@ func (s *server) describe(ctx context.Context, q *request, key api.Key) *answer 
 		data["key_size"] = keytype.ByName(key.Type).Bits / 8
 		delete(data, "keys") // as in Vault
 	}
-	return &answer{data: data}
+	return &response{data: data}
 }
 
 // describeVersion returns a version's time of creation, and its public key if it has one.
@@ -152,29 +152,29 @@ func describeVersion(key api.Key, v api.KeyVersion, chain string) any {
 }
 
 // typeToCreate returns the cluster's name of the type in a request.
-func typeToCreate(wanted string, size int) (string, error) {
-	ours, known := keyTypes[cmp.Or(wanted, "aes256-gcm96")]
+func typeToCreate(requested string, size int) (string, error) {
+	clusterType, known := keyTypes[cmp.Or(requested, "aes256-gcm96")]
 	switch {
-	case wanted == keytype.HMAC:
-		if ours = keytype.BySize(keytype.HMAC, 8*min(max(size, 0), 1<<10)).Name; ours == "" {
+	case requested == keytype.HMAC:
+		if clusterType = keytype.BySize(keytype.HMAC, 8*min(max(size, 0), 1<<10)).Name; clusterType == "" {
 			return "", invalid("key_size: an HMAC key has 32, 48 or 64 bytes here, not %d", size)
 		}
 	case size != 0:
 		return "", invalid("key_size: only HMAC keys have one, and the type of any other key gives its size")
-	case slices.Contains(sameTypes, wanted):
-		ours = wanted
-	case keytype.ByName(wanted).Generic && !keytype.ByName(wanted).Legacy: // Vault has no name for these curves
-		ours = wanted
+	case slices.Contains(sameNameTypes, requested):
+		clusterType = requested
+	case keytype.ByName(requested).Generic && !keytype.ByName(requested).Legacy: // Vault has no name for these curves
+		clusterType = requested
 	case !known:
 		return "", invalid("unknown key type %.40q: one of %s, %s, hmac",
-			wanted, strings.Join(slices.Sorted(maps.Keys(keyTypes)), ", "), strings.Join(sameTypes, ", "))
+			requested, strings.Join(slices.Sorted(maps.Keys(keyTypes)), ", "), strings.Join(sameNameTypes, ", "))
 	}
-	return ours, nil
+	return clusterType, nil
 }
 
-func createKey(s *server, ctx context.Context, q *request) (*answer, error) {
-	wanted := q.fields.text("type")
-	ours, err := typeToCreate(wanted, q.fields.number("key_size"))
+func createKey(s *server, ctx context.Context, q *request) (*response, error) {
+	requested := q.fields.text("type")
+	clusterType, err := typeToCreate(requested, q.fields.number("key_size"))
 	if err != nil {
 		return nil, err
 	}
@@ -185,7 +185,7 @@ func createKey(s *server, ctx context.Context, q *request) (*answer, error) {
 		key, err = s.keyToShow(ctx, q)
 	}
 	if free || isMissing(err) || s.host != nil && isDenied(err) { // at a node, the right to create is enough
-		spec := api.KeyCreateRequest{Name: q.key, Type: ours, RotateEverySeconds: int64(q.fields.duration("auto_rotate_period") / time.Second)}
+		spec := api.KeyCreateRequest{Name: q.key, Type: clusterType, RotateEverySeconds: int64(q.fields.duration("auto_rotate_period") / time.Second)}
 		if key, err = s.custodian.CreateKey(ctx, spec); err == nil {
 			return s.describe(ctx, q, key), nil
 		}
@@ -199,7 +199,7 @@ func createKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	if wanted != "" && key.Type != ours {
+	if requested != "" && key.Type != clusterType {
 		return nil, invalid("key %s exists already, and is of type %s", q.key, typeOf(key))
 	}
 	q.warn("key %s already existed", q.key)
@@ -208,13 +208,13 @@ func createKey(s *server, ctx context.Context, q *request) (*answer, error) {
 
 // allDisabled reports whether some of the versions are disabled, and none is enabled.
 func allDisabled(versions []api.KeyVersion) bool {
-	return slices.ContainsFunc(versions, kept) && !slices.ContainsFunc(versions, func(v api.KeyVersion) bool { return v.State == api.VersionEnabled })
+	return slices.ContainsFunc(versions, isAvailable) && !slices.ContainsFunc(versions, func(v api.KeyVersion) bool { return v.State == api.VersionEnabled })
 }
 
 // rotateKey refuses a disabled key, which a new version would make usable. A client that may rotate need not
 // have the right to look, and an operator may disable the key after the look: then there is only a warning.
-func rotateKey(s *server, ctx context.Context, q *request) (*answer, error) {
-	key, err := s.key(ctx, q.key)
+func rotateKey(s *server, ctx context.Context, q *request) (*response, error) {
+	key, err := s.lookUpKey(ctx, q.key)
 	switch {
 	case err != nil && !isDenied(err):
 		return nil, err
@@ -223,7 +223,7 @@ func rotateKey(s *server, ctx context.Context, q *request) (*answer, error) {
 			"or rotates it with nodectl key rotate %[1]s", q.key, agent.Ref(q.key, key.Newest))
 	}
 	key, err = s.custodian.RotateKey(ctx, q.key)
-	s.recent.forget(q.key)
+	s.keyCache.evict(q.key)
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbRotate, q.key)
 	}
@@ -238,8 +238,8 @@ func rotateKey(s *server, ctx context.Context, q *request) (*answer, error) {
 
 // keyToShow looks up the key of a request, and warns if it may be outdated.
 func (s *server) keyToShow(ctx context.Context, q *request) (api.Key, error) {
-	watched, wasStale := stale.WithTracking(ctx)
-	key, err := s.key(watched, q.key)
+	trackedCtx, wasStale := stale.WithTracking(ctx)
+	key, err := s.lookUpKey(trackedCtx, q.key)
 	if err == nil && wasStale() {
 		q.warn("this answer may be outdated, because no majority has confirmed it")
 	}

@@ -12,9 +12,9 @@ import (
 	"time"
 )
 
-// kind decodes a value of JSON, a query or a form, in every spelling that Vault takes. It returns
+// valueDecoder decodes a value of JSON, a query or a form, in every spelling that Vault takes. It returns
 // nil for a value that stands for none. Its error never quotes the value, which may be a secret.
-type kind func(raw any) (any, error)
+type valueDecoder func(raw any) (any, error)
 
 // scalar returns a text, a number or a boolean as text.
 func scalar(raw any) (string, bool) {
@@ -41,7 +41,7 @@ func asText(raw any) (any, error) {
 }
 
 // asOneOf is a text that must be one of these.
-func asOneOf(texts ...string) kind {
+func asOneOf(texts ...string) valueDecoder {
 	return func(raw any) (any, error) {
 		text, ok := scalar(raw)
 		if ok && text == "" {
@@ -55,7 +55,7 @@ func asOneOf(texts ...string) kind {
 }
 
 // orOff also takes false and 0, with which clients turn off an option of any kind. They stand for its zero, or for none.
-func orOff(k kind) kind {
+func orOff(k valueDecoder) valueDecoder {
 	return func(raw any) (any, error) {
 		value, err := k(raw)
 		if text, _ := scalar(raw); (text == "0" || text == "false") && (err != nil || !isZero(value)) {
@@ -126,7 +126,7 @@ func asDuration(raw any) (any, error) {
 		digits, unit = days, 24*time.Hour
 	}
 	duration, err := time.ParseDuration(text)
-	if count, wrong := strconv.ParseInt(digits, 10, 64); wrong == nil && count >= 0 && count <= int64(math.MaxInt64/unit) {
+	if count, intErr := strconv.ParseInt(digits, 10, 64); intErr == nil && count >= 0 && count <= int64(math.MaxInt64/unit) {
 		duration, err = time.Duration(count)*unit, nil
 	}
 	if _, isFlag := raw.(bool); isFlag || err != nil || duration < 0 {

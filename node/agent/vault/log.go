@@ -19,39 +19,39 @@ type Refusal struct {
 
 const reasonToken, reasonLogin, reasonField = "token", "login", "field"
 
-// reasons has the reason of a refusal that names none.
-var reasons = map[int]string{
+// defaultReasons has the reason of a refusal that names none.
+var defaultReasons = map[int]string{
 	http.StatusBadRequest: "request", http.StatusForbidden: "right", http.StatusNotFound: "path",
 	http.StatusMethodNotAllowed: "method", http.StatusRequestEntityTooLarge: "size",
 }
 
-func (r *refusal) because(reason string) *refusal { r.reason = reason; return r }
+func (r *refusal) withReason(reason string) *refusal { r.reason = reason; return r }
 
 // report describes a refusal, and says whether it is the handler's own. An empty list or a missing key is none.
-func (r *refusal) report(client string) (what Refusal, own bool) {
-	what = Refusal{r.status, cmp.Or(r.reason, reasons[r.status], "failure"), r.field, client}
-	return what, !r.ofCustodian && r != errNothing
+func (r *refusal) report(client string) (summary Refusal, own bool) {
+	summary = Refusal{r.status, cmp.Or(r.reason, defaultReasons[r.status], "failure"), r.field, client}
+	return summary, !r.fromCustodian && r != errEmptyNotFound
 }
 
-// logPause is the least time between two lines, since clients repeat a request that got status 500.
-const logPause = 10 * time.Second
+// minLogInterval is the least time between two lines, since clients repeat a request that got status 500.
+const minLogInterval = 10 * time.Second
 
 // failureLog logs the answers with status 500, which the agent's owner has to mend.
 type failureLog struct {
-	to *slog.Logger
+	logger *slog.Logger
 
 	mu   sync.Mutex
 	last time.Time
 }
 
 func (l *failureLog) add(r *refusal) {
-	if l.to == nil || r.status != http.StatusInternalServerError {
+	if l.logger == nil || r.status != http.StatusInternalServerError {
 		return
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if time.Since(l.last) >= logPause {
+	if time.Since(l.last) >= minLogInterval {
 		l.last = time.Now()
-		l.to.Error("requests fail with status 500", "protocol", "vault", "error", r.text)
+		l.logger.Error("requests fail with status 500", "protocol", "vault", "error", r.text)
 	}
 }

@@ -39,13 +39,13 @@ func (s *server) setMinimum(ctx context.Context, q *request, key api.Key, oldest
 // because an operator may have disabled one since the key was read. The newest is first, so that
 // the field is right if a step fails.
 func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (api.Key, error) {
-	name, former := key.Name, minDecryption(key)
+	name, previous := key.Name, minDecryption(key)
 	refuseLowering := func(why string) error {
 		return invalid("min_decryption_version cannot be lowered from %d here, because an operator may have disabled those versions too (%s): "+
-			"nodectl key enable %s enables one, and lowers it", former, why, agent.Ref(name, oldest))
+			"nodectl key enable %s enables one, and lowers it", previous, why, agent.Ref(name, oldest))
 	}
 	for _, v := range slices.Backward(key.Versions) {
-		if v.Number < oldest || v.State != api.VersionDisabled || v.Number >= former && v.Mark != minimumMark {
+		if v.Number < oldest || v.State != api.VersionDisabled || v.Number >= previous && v.Mark != minimumMark {
 			continue
 		}
 		marker, ok := s.custodian.(agent.Marker)
@@ -54,8 +54,8 @@ func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (ap
 		}
 		var err error
 		if key, err = marker.EnableMarked(ctx, agent.Ref(name, v.Number), minimumMark); err != nil {
-			if said, lacks := lacksMarks(err); lacks && v.Mark != minimumMark {
-				return key, refuseLowering(api.Plain(said.Message))
+			if apiErr, noMarks := marksUnsupported(err); noMarks && v.Mark != minimumMark {
+				return key, refuseLowering(api.Plain(apiErr.Message))
 			}
 			return key, s.explain(ctx, err, api.VerbManage, name)
 		}
@@ -66,7 +66,7 @@ func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (ap
 // disableBefore disables the versions before oldest in the cluster, so that no agent can use them.
 func (s *server) disableBefore(ctx context.Context, key api.Key, oldest uint32) (api.Key, error) {
 	name := key.Name
-	marker, marks := s.custodian.(agent.Marker)
+	marker, useMarks := s.custodian.(agent.Marker)
 	for _, v := range key.Versions {
 		if v.Number >= oldest || v.State != api.VersionEnabled {
 			continue
@@ -75,12 +75,12 @@ func (s *server) disableBefore(ctx context.Context, key api.Key, oldest uint32) 
 		if err != nil {
 			return key, err
 		}
-		if marks {
+		if useMarks {
 			key, err = marker.DisableMarked(ctx, agent.Ref(name, v.Number), minimumMark)
-			_, lacks := lacksMarks(err)
-			marks = !lacks
+			_, noMarks := marksUnsupported(err)
+			useMarks = !noMarks
 		}
-		if !marks {
+		if !useMarks {
 			key, err = manager.DisableKey(ctx, agent.Ref(name, v.Number))
 		}
 		if err != nil {
@@ -90,9 +90,9 @@ func (s *server) disableBefore(ctx context.Context, key api.Key, oldest uint32) 
 	return key, nil
 }
 
-// lacksMarks reports whether an error is one with which an older node or cluster refuses a mark.
+// marksUnsupported reports whether an error is one with which an older node or cluster refuses a mark.
 // If it has another cause, the request without a mark is refused for that too.
-func lacksMarks(err error) (said *api.Error, lacks bool) {
-	lacks = errors.As(err, &said) && (said.Code == api.CodeNotFound || said.Code == api.CodeWrongState)
-	return said, lacks
+func marksUnsupported(err error) (apiErr *api.Error, ok bool) {
+	ok = errors.As(err, &apiErr) && (apiErr.Code == api.CodeNotFound || apiErr.Code == api.CodeWrongState)
+	return apiErr, ok
 }

@@ -27,12 +27,12 @@ type mount struct {
 // mounts has mounts by their paths, without the last slash.
 type mounts map[string]mount
 
-// resolve replaces the path of a request's mount by the prefix of its keys.
-func (s *server) resolve(q *request) error {
+// resolveMount replaces the path of a request's mount by the prefix of its keys.
+func (s *server) resolveMount(q *request) error {
 	if q.mount == "" {
 		return nil
 	}
-	if err := q.caller.mayUse(q.mount); err != nil {
+	if err := q.caller.checkNamespace(q.mount); err != nil {
 		return err
 	}
 	all, err := s.mounts.read()
@@ -41,7 +41,7 @@ func (s *server) resolve(q *request) error {
 	case err != nil || !known:
 		return err
 	case m.Unmounted:
-		return refuse(http.StatusNotFound, "no handler for this path: %s/ was unmounted at this agent. %s", q.mount, m.kept(q.mount))
+		return refuse(http.StatusNotFound, "no handler for this path: %s/ was unmounted at this agent. %s", q.mount, m.remountHint(q.mount))
 	case q.key != "":
 		q.key = m.Prefix + strings.TrimPrefix(q.key, q.mount)
 		if !keyname.Valid(q.key) {
@@ -52,8 +52,8 @@ func (s *server) resolve(q *request) error {
 	return nil
 }
 
-// kept says where the keys of an unmounted path are.
-func (m mount) kept(path string) string {
+// remountHint says where the keys of an unmounted path are.
+func (m mount) remountHint(path string) string {
 	return fmt.Sprintf("No key was deleted: nodectl key list --prefix %[1]s/ shows them, and vault secrets enable -path=%[2]s -options=prefix=%[1]s transit "+
 		"serves them here again", m.Prefix, path)
 }
@@ -64,7 +64,7 @@ func (q *request) mountPath() (string, error) {
 	if first, _, _ := strings.Cut(path, "/"); first == "sys" || first == "auth" {
 		return "", invalid("path %s/ is reserved: choose another", first)
 	}
-	return path, q.caller.mayUse(path)
+	return path, q.caller.checkNamespace(path)
 }
 
 // hasKeys reports whether the cluster has, or had, a key below a prefix.
@@ -83,12 +83,12 @@ func (s *server) hasKeys(ctx context.Context, prefix string) (bool, error) {
 
 func isDenied(err error) bool { return err != nil && refusalOf(err).status == http.StatusForbidden }
 
-// laterPrefix matches what follows a path in the prefix that it gets if it is mounted again.
-var laterPrefix = regexp.MustCompile(`^(/mount-[a-z2-7]{8})?$`)
+// remountSuffix matches what follows a path in the prefix that it gets if it is mounted again.
+var remountSuffix = regexp.MustCompile(`^(/mount-[a-z2-7]{8})?$`)
 
 // enableMount records a Transit engine. After an unmount the engine is empty, as in Vault. The
 // former keys keep their names, so the new ones need another prefix.
-func enableMount(s *server, ctx context.Context, q *request) (*answer, error) {
+func enableMount(s *server, ctx context.Context, q *request) (*response, error) {
 	path, err := q.mountPath()
 	if err != nil {
 		return nil, err
@@ -101,20 +101,20 @@ func enableMount(s *server, ctx context.Context, q *request) (*answer, error) {
 		return nil, err
 	}
 	chosen := strings.TrimSuffix(settings.Options["prefix"], "/")
-	if rest, below := strings.CutPrefix(chosen, path); chosen != "" && !(below && laterPrefix.MatchString(rest)) {
+	if rest, below := strings.CutPrefix(chosen, path); chosen != "" && !(below && remountSuffix.MatchString(rest)) {
 		return nil, invalid("options.prefix: want %[1]s, or a prefix %[1]s/mount-... that the path has had", path)
 	}
 	m := mount{Prefix: cmp.Or(chosen, path), mountSettings: settings}
 	var warnings []string
 	err = s.mounts.change(ctx, func(all mounts) error {
-		former, known := all[path]
-		if known && !former.Unmounted {
+		previous, known := all[path]
+		if known && !previous.Unmounted {
 			return invalid("path is already in use at %s/", path)
 		}
 		if known && chosen == "" {
 			m.Prefix = path + "/mount-" + strings.ToLower(rand.Text()[:8])
 			warnings = []string{fmt.Sprintf("%s/ was unmounted before, and begins empty: its keys are now %s/NAME in the cluster, "+
-				"and other agents serve them at that path. The former keys are still below %s/", path, m.Prefix, former.Prefix)}
+				"and other agents serve them at that path. The former keys are still below %s/", path, m.Prefix, previous.Prefix)}
 		}
 		return all.put(path, m)
 	})
@@ -126,7 +126,7 @@ func enableMount(s *server, ctx context.Context, q *request) (*answer, error) {
 			warnings = []string{"the cluster has keys below " + path + "/ already, and this mount serves them"}
 		}
 	}
-	return &answer{status: http.StatusNoContent, warnings: warnings}, nil
+	return &response{status: http.StatusNoContent, warnings: warnings}, nil
 }
 
 func (all mounts) put(path string, m mount) error {
@@ -139,7 +139,7 @@ func (all mounts) put(path string, m mount) error {
 
 // disableMount stops serving a path at this agent. It changes nothing in the cluster. A path
 // that never had a key is forgotten.
-func disableMount(s *server, ctx context.Context, q *request) (*answer, error) {
+func disableMount(s *server, ctx context.Context, q *request) (*response, error) {
 	path, err := q.mountPath()
 	if err != nil {
 		return nil, err
@@ -148,18 +148,18 @@ func disableMount(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil && !isDenied(err) {
 		return nil, err
 	}
-	unseen := err != nil // a client may use keys that it cannot list
+	listDenied := err != nil // a client may use keys that it cannot list
 	var warnings []string
 	err = s.mounts.change(ctx, func(all mounts) error {
 		m := mount{Prefix: cmp.Or(all[path].Prefix, path), Unmounted: true}
-		if !used && !unseen {
+		if !used && !listDenied {
 			delete(all, path)
 			return nil
 		}
-		warnings = []string{"this agent no longer serves " + path + "/, but other agents do. " + m.kept(path)}
+		warnings = []string{"this agent no longer serves " + path + "/, but other agents do. " + m.remountHint(path)}
 		return all.put(path, m)
 	})
-	return &answer{status: http.StatusNoContent, warnings: warnings}, err
+	return &response{status: http.StatusNoContent, warnings: warnings}, err
 }
 
 // knownMounts returns the paths that are mounts even without a key.
@@ -189,25 +189,25 @@ func (s *server) requestedMount(ctx context.Context, q *request) (path string, m
 	}
 	m, found, err := s.findMount(ctx, path)
 	if err == nil && !found && !s.identity.reaches(path) {
-		err = noMount(path)
+		err = noMountError(path)
 	}
 	return path, m, err
 }
 
-// noMount has the words by which Terraform's provider knows that a mount is gone.
-func noMount(path string) error { return invalid("No secret engine mount at %.140s/", path) }
+// noMountError has the words by which Terraform's provider knows that a mount is gone.
+func noMountError(path string) error { return invalid("No secret engine mount at %.140s/", path) }
 
-func tuneMount(s *server, ctx context.Context, q *request) (*answer, error) {
+func tuneMount(s *server, ctx context.Context, q *request) (*response, error) {
 	path, m, err := s.requestedMount(ctx, q)
 	if err != nil {
 		return nil, err
 	}
-	return &answer{status: http.StatusNoContent}, s.mounts.change(ctx, func(all mounts) error {
-		if now, known := all[path]; known {
-			m = now
+	return &response{status: http.StatusNoContent}, s.mounts.change(ctx, func(all mounts) error {
+		if current, known := all[path]; known {
+			m = current
 		}
 		if m.Unmounted {
-			return noMount(path)
+			return noMountError(path)
 		}
 		if err := m.tune(q, q.fields); err != nil {
 			return err

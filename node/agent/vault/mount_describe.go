@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxScanned is how many keys are looked at to find the paths that nobody mounted.
-const maxScanned = 5000
+// maxScannedKeys is how many keys are looked at to find the paths that nobody mounted.
+const maxScannedKeys = 5000
 
 func (m mount) describe() map[string]any {
 	id := hashOf(m.Prefix) // the same at every agent
@@ -30,24 +30,24 @@ func (m mount) describe() map[string]any {
 	}
 }
 
-// twice returns data both below data and at the top, where older clients read it.
-func twice(data map[string]any, warnings []string) *answer {
+// legacyResponse returns data both below data and at the top, where older clients read it.
+func legacyResponse(data map[string]any, warnings []string) *response {
 	body := map[string]any{
 		"request_id": "", "lease_id": "", "renewable": false, "lease_duration": 0, "data": data, "wrap_info": nil, "warnings": warnings, "auth": nil,
 	}
 	maps.Copy(body, data)
-	return &answer{body: body}
+	return &response{body: body}
 }
 
-func readMount(s *server, ctx context.Context, q *request) (*answer, error) {
+func readMount(s *server, ctx context.Context, q *request) (*response, error) {
 	_, m, err := s.requestedMount(ctx, q)
 	if err != nil {
 		return nil, err
 	}
-	return twice(m.describe(), q.warnings), nil
+	return legacyResponse(m.describe(), q.warnings), nil
 }
 
-func readTuning(s *server, ctx context.Context, q *request) (*answer, error) {
+func readTuning(s *server, ctx context.Context, q *request) (*response, error) {
 	_, m, err := s.requestedMount(ctx, q)
 	if err != nil {
 		return nil, err
@@ -58,7 +58,7 @@ func readTuning(s *server, ctx context.Context, q *request) (*answer, error) {
 	if len(m.Options) > 0 {
 		data["options"] = m.Options
 	}
-	return twice(data, q.warnings), nil
+	return legacyResponse(data, q.warnings), nil
 }
 
 // visibleMounts describes the mounts in the request's namespace: those that the agent
@@ -79,44 +79,44 @@ func (s *server) visibleMounts(ctx context.Context, q *request) (map[string]any,
 			}
 			break
 		}
-		if scanned++; scanned > maxScanned {
-			q.warn("paths that nobody mounted are listed only for the first %d keys", maxScanned)
+		if scanned++; scanned > maxScannedKeys {
+			q.warn("paths that nobody mounted are listed only for the first %d keys", maxScannedKeys)
 			break
 		}
-		if prefix := path.Dir(key.Name); prefix != "." && !served[prefix] && !deleted(key) {
+		if prefix := path.Dir(key.Name); prefix != "." && !served[prefix] && !isDeleted(key) {
 			all[prefix] = mount{Prefix: prefix}
 		}
 	}
 	maps.Copy(all, known)
 	described := map[string]any{}
 	for at, m := range all {
-		if rest, within := strings.CutPrefix(at, q.caller.namespace); within && !m.Unmounted && q.caller.mayUse(at) == nil {
+		if rest, within := strings.CutPrefix(at, q.caller.namespace); within && !m.Unmounted && q.caller.checkNamespace(at) == nil {
 			described[rest+"/"] = m.describe()
 		}
 	}
 	return described, nil
 }
 
-func listMounts(s *server, ctx context.Context, q *request) (*answer, error) {
+func listMounts(s *server, ctx context.Context, q *request) (*response, error) {
 	described, err := s.visibleMounts(ctx, q)
-	return twice(described, q.warnings), err
+	return legacyResponse(described, q.warnings), err
 }
 
-func listMountsForUI(s *server, ctx context.Context, q *request) (*answer, error) {
+func listMountsForUI(s *server, ctx context.Context, q *request) (*response, error) {
 	described, err := s.visibleMounts(ctx, q)
-	return &answer{data: map[string]any{"secret": described, "auth": map[string]any{}}}, err
+	return &response{data: map[string]any{"secret": described, "auth": map[string]any{}}}, err
 }
 
-// maxDepth is how many segments a mount of a path that mountOfPath is asked about may have.
+// maxMountDepth is how many segments a mount of a path that mountOfPath is asked about may have.
 // Each costs a call of the cluster.
-const maxDepth = 8
+const maxMountDepth = 8
 
 // mountOfPath finds the longest mount with which a path begins.
-func mountOfPath(s *server, ctx context.Context, q *request) (*answer, error) {
+func mountOfPath(s *server, ctx context.Context, q *request) (*response, error) {
 	segments := split(q.part("{any}"))
-	for n := min(len(segments), maxDepth); n > 0; n-- {
+	for n := min(len(segments), maxMountDepth); n > 0; n-- {
 		at := strings.Join(segments[:n], "/")
-		if q.caller.mayUse(q.caller.namespace+at) != nil {
+		if q.caller.checkNamespace(q.caller.namespace+at) != nil {
 			break
 		}
 		m, found, err := s.findMount(ctx, q.caller.namespace+at)
@@ -126,7 +126,7 @@ func mountOfPath(s *server, ctx context.Context, q *request) (*answer, error) {
 		if found {
 			data := m.describe()
 			data["path"] = at + "/"
-			return &answer{data: data}, nil
+			return &response{data: data}, nil
 		}
 	}
 	return nil, refuse(http.StatusForbidden, "preflight capability check returned 403: no mount has the path %.140q", q.part("{any}"))

@@ -25,38 +25,38 @@ const (
 	noPlugins  = "there are no plugins"
 	noAuditLog = "the audit log never has the content of a request"
 	noHeaders  = "Transit reads and writes no headers of its own"
-	onlyOfAuth = "it is a setting of auth methods"
+	authOnly   = "it is a setting of auth methods"
 )
 
 // tuneFields are the fields of tune, and of config in a request to mount.
-var tuneFields = table{
-	"description":        reading(asNote),
-	"default_lease_ttl":  reading(asLeaseTTL),
-	"max_lease_ttl":      reading(asLeaseTTL),
-	"force_no_cache":     reading(asFlag),
-	"listing_visibility": reading(asOneOf("hidden", "unauth")),
-	"options":            reading(asNotes),
+var tuneFields = fieldTable{
+	"description":        supported(asNote),
+	"default_lease_ttl":  supported(asLeaseTTL),
+	"max_lease_ttl":      supported(asLeaseTTL),
+	"force_no_cache":     supported(asFlag),
+	"listing_visibility": supported(asOneOf("hidden", "unauth")),
+	"options":            supported(asNotes),
 
-	"plugin_name":                  refusing(asText, noPlugins, "transit"),
-	"plugin_version":               refusing(asText, noPlugins, "v"+version),
-	"audit_non_hmac_request_keys":  refusing(asList, noAuditLog),
-	"audit_non_hmac_response_keys": refusing(asList, noAuditLog),
-	"passthrough_request_headers":  refusing(asList, noHeaders),
-	"allowed_response_headers":     refusing(asList, noHeaders),
-	"allowed_managed_keys":         refusing(asList, onlyDevices),
-	"token_type":                   refusing(asText, onlyOfAuth),
-	"user_lockout_config":          refusing(asObject, onlyOfAuth),
-	"delegated_auth_accessors":     refusing(asList, "mounts do not log in"),
-	"identity_token_key":           refusing(asText, "there are no identity tokens"),
+	"plugin_name":                  rejected(asText, noPlugins, "transit"),
+	"plugin_version":               rejected(asText, noPlugins, "v"+version),
+	"audit_non_hmac_request_keys":  rejected(asList, noAuditLog),
+	"audit_non_hmac_response_keys": rejected(asList, noAuditLog),
+	"passthrough_request_headers":  rejected(asList, noHeaders),
+	"allowed_response_headers":     rejected(asList, noHeaders),
+	"allowed_managed_keys":         rejected(asList, onlyDevices),
+	"token_type":                   rejected(asText, authOnly),
+	"user_lockout_config":          rejected(asObject, authOnly),
+	"delegated_auth_accessors":     rejected(asList, "mounts do not log in"),
+	"identity_token_key":           rejected(asText, "there are no identity tokens"),
 }
 
-var mountFields = table{
-	"type":                    reading(asText),
-	"plugin_name":             reading(asText),
-	"config":                  reading(asObject),
-	"local":                   reading(asFlag),
-	"seal_wrap":               reading(asFlag),
-	"external_entropy_access": reading(asFlag),
+var mountFields = fieldTable{
+	"type":                    supported(asText),
+	"plugin_name":             supported(asText),
+	"config":                  supported(asObject),
+	"local":                   supported(asFlag),
+	"seal_wrap":               supported(asFlag),
+	"external_entropy_access": supported(asFlag),
 	"description":             tuneFields["description"],
 	"options":                 tuneFields["options"],
 	"plugin_version":          tuneFields["plugin_version"],
@@ -79,7 +79,7 @@ func (q *request) newMountSettings() (mountSettings, error) {
 		return m, err
 	}
 	if len(unknown) > 0 {
-		q.warn("%s", unrecognized(unknown))
+		q.warn("%s", unknownFieldsWarning(unknown))
 	}
 	engine := f.text("type")
 	if engine == "plugin" {

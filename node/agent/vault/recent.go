@@ -9,26 +9,26 @@ import (
 )
 
 const (
-	// recentTime is how long a key is remembered for signing. A version that others add may
+	// keyCacheTTL is how long a key is remembered for signing. A version that others add may
 	// be used that much later.
-	recentTime = time.Second
-	// maxRecent is how many keys are remembered. When it is reached, all are forgotten.
-	maxRecent = 1000
+	keyCacheTTL = time.Second
+	// maxCachedKeys is how many keys are remembered. When it is reached, all are forgotten.
+	maxCachedKeys = 1000
 )
 
-// recent remembers keys for a short time, so that a program that makes many signatures does
+// keyCache remembers keys for a short time, so that a program that makes many signatures does
 // not look up the key for each of them. It is nil at a node, and then remembers nothing.
-type recent struct {
+type keyCache struct {
 	mu   sync.Mutex
-	keys map[string]seen
+	keys map[string]cachedKey
 }
 
-type seen struct {
-	key api.Key
-	at  time.Time
+type cachedKey struct {
+	key       api.Key
+	fetchedAt time.Time
 }
 
-func (r *recent) forget(name string) {
+func (r *keyCache) evict(name string) {
 	if r == nil {
 		return
 	}
@@ -37,56 +37,56 @@ func (r *recent) forget(name string) {
 	delete(r.keys, name)
 }
 
-func (r *recent) get(name string) (api.Key, bool) {
+func (r *keyCache) get(name string) (api.Key, bool) {
 	if r == nil {
 		return api.Key{}, false
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	known, ok := r.keys[name]
-	return known.key, ok && time.Since(known.at) < recentTime
+	entry, ok := r.keys[name]
+	return entry.key, ok && time.Since(entry.fetchedAt) < keyCacheTTL
 }
 
-func (r *recent) put(name string, known seen) {
+func (r *keyCache) put(name string, entry cachedKey) {
 	if r == nil {
 		return
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.keys == nil || len(r.keys) >= maxRecent {
-		r.keys = map[string]seen{}
+	if r.keys == nil || len(r.keys) >= maxCachedKeys {
+		r.keys = map[string]cachedKey{}
 	}
-	r.keys[name] = known
+	r.keys[name] = entry
 }
 
-// lookedUp is what one request knows of its key.
-type lookedUp struct {
-	mu                sync.Mutex
-	key               api.Key
-	err               error
-	remembered, fresh bool // key is from recent, or from the custodian
+// keyLookup is what one request knows of its key.
+type keyLookup struct {
+	mu              sync.Mutex
+	key             api.Key
+	err             error
+	cached, fetched bool // key is from recent, or from the custodian
 }
 
 // keyFor returns the key of a request, for the use of a version. It looks the key up at most once, and not at all for
 // the newest version of a key that the server remembers. So min_encryption_version holds at once for all older ones.
 func (q *request) keyFor(version uint32) (api.Key, error) {
-	s, l := q.server, &q.lookedUp
+	s, l := q.server, &q.keyLookup
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if !l.remembered && !l.fresh {
-		l.key, l.remembered = s.recent.get(q.key)
+	if !l.cached && !l.fetched {
+		l.key, l.cached = s.keyCache.get(q.key)
 	}
-	if v, usable := agent.Version(l.key, version); l.remembered && usable && v.Number == l.key.Newest {
+	if v, usable := agent.Version(l.key, version); l.cached && usable && v.Number == l.key.Newest {
 		return l.key, nil
 	}
-	if !l.fresh {
+	if !l.fetched {
 		now := time.Now()
-		key, err := s.key(q.http.Context(), q.key)
-		if l.fresh, l.err = true, err; err != nil {
-			s.recent.forget(q.key)
+		key, err := s.lookUpKey(q.http.Context(), q.key)
+		if l.fetched, l.err = true, err; err != nil {
+			s.keyCache.evict(q.key)
 		} else {
 			l.key = key
-			s.recent.put(q.key, seen{key, now})
+			s.keyCache.put(q.key, cachedKey{key, now})
 		}
 	}
 	return l.key, l.err

@@ -175,7 +175,7 @@ func (c *comparison) withFields(e endpoint, usual call, thorough bool) {
 	if before.refused() {
 		return
 	}
-	all := table{}
+	all := fieldTable{}
 	if thorough && usual.keyType != "" {
 		for _, other := range ofMount {
 			maps.Copy(all, other.fields)
@@ -183,7 +183,7 @@ func (c *comparison) withFields(e endpoint, usual call, thorough bool) {
 	}
 	all = all.with(e.fields)
 	for _, name := range slices.Sorted(maps.Keys(all)) {
-		from, own := all, e.fields[name].kind != nil
+		from, own := all, e.fields[name].decoder != nil
 		if own {
 			from = e.fields
 		}

@@ -54,7 +54,7 @@ func examplesOf(name string, f field) []any {
 		return values
 	}
 	for _, value := range genericValues {
-		if _, err := f.kind(value); err == nil {
+		if _, err := f.decoder(value); err == nil {
 			return []any{value}
 		}
 	}
@@ -122,7 +122,7 @@ func (c call) asBatch() call {
 }
 
 // variantsOf returns the call with each example of a field. If thorough is set, it adds odd values and the other places for the field.
-func (c call) variantsOf(name string, t table, thorough bool) (calls []call) {
+func (c call) variantsOf(name string, t fieldTable, thorough bool) (calls []call) {
 	_, batches := t["batch_input"]
 	batches = batches && thorough && name != "batch_input"
 	values := examplesOf(name, t[name])

@@ -14,19 +14,19 @@ import (
 
 // request is a request with its path split into parts, and its fields decoded.
 type request struct {
-	http     *http.Request
-	server   *server
-	method   string   // see methodOf
-	segments []string // of the path below /v1/
-	pattern  string   // the path of the endpoint
-	matched  []string // the segments that fit pattern
-	mount    string   // the beginning of key names, without its last slash
-	key      string   // the key's whole name, with the mount; empty where the path has none
-	fields   fields
-	caller   caller
-	lookedUp lookedUp
-	versions map[uint32]versionOrError // those that the custodian was asked about
-	warnings []string
+	http      *http.Request
+	server    *server
+	method    string   // see methodOf
+	segments  []string // of the path below /v1/
+	pattern   string   // the path of the endpoint
+	matched   []string // the segments that fit pattern
+	mount     string   // the beginning of key names, without its last slash
+	key       string   // the key's whole name, with the mount; empty where the path has none
+	fields    fields
+	caller    caller
+	keyLookup keyLookup
+	versions  map[uint32]versionOrError // those that the custodian was asked about
+	warnings  []string
 }
 
 func newRequest(r *http.Request) *request {
@@ -51,26 +51,26 @@ func (q *request) warn(format string, args ...any) {
 }
 
 // headers has Vault's own headers, in the spelling of net/http.
-var headers = table{
-	"X-Vault-Token":     reading(asText),
-	"X-Vault-Request":   reading(asText),
-	"X-Vault-Namespace": reading(asText),
+var headers = fieldTable{
+	"X-Vault-Token":     supported(asText),
+	"X-Vault-Request":   supported(asText),
+	"X-Vault-Namespace": supported(asText),
 
-	"X-Vault-Wrap-Ttl":         refusing(asDuration, "there is no response wrapping (X-Vault-Wrap-TTL), so the answer would not be wrapped"),
-	"X-Vault-Mfa":              refusing(asText, "no second factor is checked; give the key a rule that demands approvals"),
-	"X-Vault-Inline-Auth-Path": refusing(asText, "the request would have the rights of its token or socket, and not those of that login"),
+	"X-Vault-Wrap-Ttl":         rejected(asDuration, "there is no response wrapping (X-Vault-Wrap-TTL), so the answer would not be wrapped"),
+	"X-Vault-Mfa":              rejected(asText, "no second factor is checked; give the key a rule that demands approvals"),
+	"X-Vault-Inline-Auth-Path": rejected(asText, "the request would have the rights of its token or socket, and not those of that login"),
 
-	"X-Vault-Wrap-Format":           needless(asText), // nothing is wrapped
-	"X-Vault-Policy-Override":       needless(asText), // there are no policies that may be overridden
-	"X-Vault-No-Request-Forwarding": needless(asText), // the agent is no standby of another
-	"X-Vault-Forward":               needless(asText),
-	"X-Vault-Inconsistent":          needless(asText),
+	"X-Vault-Wrap-Format":           noEffect(asText), // nothing is wrapped
+	"X-Vault-Policy-Override":       noEffect(asText), // there are no policies that may be overridden
+	"X-Vault-No-Request-Forwarding": noEffect(asText), // the agent is no standby of another
+	"X-Vault-Forward":               noEffect(asText),
+	"X-Vault-Inconsistent":          noEffect(asText),
 }
 
 // read decodes the headers and the fields of a request. As in Vault, the fields of a write are in
 // its body, and those of the other methods in the query. Those in the other place are named in a
 // warning, or refused if they ask for something that is not supported.
-func (q *request) read(w http.ResponseWriter, r *http.Request, t table) error {
+func (q *request) read(w http.ResponseWriter, r *http.Request, t fieldTable) error {
 	if err := q.readHeaders(r.Header); err != nil {
 		return err
 	}
@@ -88,7 +88,7 @@ func (q *request) read(w http.ResponseWriter, r *http.Request, t table) error {
 	}
 	if len(stray) > 0 {
 		options := maps.Clone(stray)
-		maps.DeleteFunc(options, func(name string, _ any) bool { return t[name].why == "" })
+		maps.DeleteFunc(options, func(name string, _ any) bool { return t[name].refusalReason == "" })
 		if _, _, err := q.decode(t, options, false); err != nil {
 			return err
 		}
@@ -96,17 +96,17 @@ func (q *request) read(w http.ResponseWriter, r *http.Request, t table) error {
 	}
 	var unknown []string
 	if q.fields, unknown, err = q.decode(t, own, false); len(unknown) > 0 {
-		q.warn("%s", unrecognized(unknown))
+		q.warn("%s", unknownFieldsWarning(unknown))
 	}
 	q.fields.incomplete = q.fields.incomplete || len(stray) > 0
 	return err
 }
 
 // ofQuery has the parameters of a query that choose the kind of operation.
-var ofQuery = table{
-	"list": reading(asFlag).lenient(anywhere),
-	"scan": refusing(asFlag, "the keys of a mount are not nested; use list"),
-	"help": refusing(asText, "there is no help for paths; see docs/integration/agent-vault.md"),
+var ofQuery = fieldTable{
+	"list": supported(asFlag).lenient(anywhere),
+	"scan": rejected(asFlag, "the keys of a mount are not nested; use list"),
+	"help": rejected(asText, "there is no help for paths; see docs/integration/agent-vault.md"),
 }
 
 // readQuery checks the parameters that ofQuery has, and returns the others.
@@ -116,14 +116,14 @@ func (q *request) readQuery(text string) (map[string]any, error) {
 	}
 	query, _ := readForm(text) // a malformed parameter is refused by its name, if it is needed
 	_, _, err := q.decode(ofQuery, query, false)
-	maps.DeleteFunc(query, func(name string, _ any) bool { return ofQuery[name].kind != nil })
+	maps.DeleteFunc(query, func(name string, _ any) bool { return ofQuery[name].decoder != nil })
 	return query, err
 }
 
 func (q *request) readHeaders(all http.Header) error {
 	var names []string // those that are unknown, or may be refused
 	for name := range all {
-		if row, known := headers[name]; strings.HasPrefix(name, "X-Vault-") && (!known || row.why != "") {
+		if row, known := headers[name]; strings.HasPrefix(name, "X-Vault-") && (!known || row.refusalReason != "") {
 			names = append(names, name)
 		}
 	}
@@ -150,7 +150,7 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 		limit, advice = MaxOpenBody, "that is the limit without a token"
 	}
 	body := buffers.Get().(*bytes.Buffer)
-	defer release(body)
+	defer releaseBuffer(body)
 	_, err := body.ReadFrom(http.MaxBytesReader(w, r.Body, limit))
 	if _, long := errors.AsType[*http.MaxBytesError](err); long {
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the request is longer than %d bytes: %s", limit, advice)

@@ -13,8 +13,8 @@ import (
 //
 // A batch is done in rounds that double in size. In a single round, a client could spend its whole rate limit on
 // decryptions, and so never get a result.
-func rewrap(s *server, ctx context.Context, q *request) (*answer, error) {
-	return s.answerItems(ctx, q, nil, func(rest items) {
+func rewrap(s *server, ctx context.Context, q *request) (*response, error) {
+	return s.processItems(ctx, q, nil, func(rest items) {
 		var newest newestVersion
 		for size := batch.Concurrency / 2; len(rest) > 0; size *= 2 {
 			round := rest[:min(size, len(rest))]

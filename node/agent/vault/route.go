@@ -34,7 +34,7 @@ func methodOf(r *http.Request) string {
 type endpoint struct {
 	method, path string
 	do           operation
-	fields       table
+	fields       fieldTable
 }
 
 // variables says which texts each variable segment may have. A mount may have the same name

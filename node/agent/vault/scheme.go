@@ -49,7 +49,7 @@ func (q *request) scheme() (scheme, error) {
 }
 
 func (s *scheme) unknownHash() error {
-	return ofKey("hash_algorithm: invalid hash algorithm %.40q: RSA and ECDSA keys sign with sha2-256, sha2-384 or sha2-512 here", s.hashName)
+	return keyError("hash_algorithm: invalid hash algorithm %.40q: RSA and ECDSA keys sign with sha2-256, sha2-384 or sha2-512 here", s.hashName)
 }
 
 // hashName returns the hash that the path names, or else the first of these fields that names one.
@@ -89,7 +89,7 @@ func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, 
 	}
 	input := item.data("input")
 	if keyType.Family == keytype.MLDSA && s.prehashed {
-		return nil, 0, ofKey("prehashed: an ML-DSA key signs the message itself here")
+		return nil, 0, keyError("prehashed: an ML-DSA key signs the message itself here")
 	}
 	if keyType.SignsMessages() {
 		if s.prehashed {

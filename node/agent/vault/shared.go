@@ -62,7 +62,7 @@ func NewShared(host Host) http.Handler {
 		s := &server{host: host}
 		found, err := s.handleShared(w, r)
 		if err != nil {
-			found = refused(err)
+			found = errorResponse(err)
 			if what, own := refusalOf(err).report(s.identity.Client); own {
 				host.Refused(r, what)
 			}
@@ -93,10 +93,10 @@ func SharedRoutes() []Route {
 }
 
 var errNoToken = refuse(http.StatusForbidden, "permission denied: missing client token: send it as X-Vault-Token").
-	because(reasonToken)
+	withReason(reasonToken)
 
 // handleShared answers the only request of this server.
-func (s *server) handleShared(w http.ResponseWriter, r *http.Request) (*answer, error) {
+func (s *server) handleShared(w http.ResponseWriter, r *http.Request) (*response, error) {
 	q := newRequest(r)
 	// The token is not looked at here, because clients log in again with their old one still set.
 	if e, _ := q.find(openAtNode, joinLogin(q.segments)); e != nil {

@@ -12,9 +12,9 @@ import (
 
 // openAtNode has the paths that a node answers without a token.
 var openAtNode = slices.Concat(ofStatus, []endpoint{
-	{reads, "sys/health", health, healthFields.with(table{"quorum": reading(asFlag)})},
-	{writes, "auth/{any}/login", loginAtNode, table{
-		"role": reading(asNote), "jwt": reading(asText), "role_id": reading(asNote), "secret_id": reading(asText),
+	{reads, "sys/health", health, healthFields.with(fieldTable{"quorum": supported(asFlag)})},
+	{writes, "auth/{any}/login", loginAtNode, fieldTable{
+		"role": supported(asNote), "jwt": supported(asText), "role_id": supported(asNote), "secret_id": supported(asText),
 	}},
 })
 
@@ -30,7 +30,7 @@ var ofNode = slices.Concat(ofBoth, []endpoint{
 	{writes, "sys/mounts/{any}", acceptMount, mountFields},
 	{reads, "auth/token/lookup-self", lookupIdentity, ownTokenField},
 	{writes, "auth/token/lookup-self", lookupIdentity, ownTokenField},
-	{writes, "auth/token/renew-self", renewIdentity, ownTokenField.with(table{"increment": needless(asLifetime)})},
+	{writes, "auth/token/renew-self", renewIdentity, ownTokenField.with(fieldTable{"increment": noEffect(asLifetime)})},
 
 	{deletes, "sys/mounts/{any}", never("unmounting: " + noMounts), nil},
 	{writes, "sys/mounts/{any}/tune", never("tuning: " + noMounts), nil},
@@ -49,21 +49,21 @@ func joinLogin(path []string) []string {
 }
 
 // loginAtNode serves the methods jwt, kubernetes and approle. The fields say which is meant, whatever the mount.
-func loginAtNode(s *server, _ context.Context, q *request) (*answer, error) {
+func loginAtNode(s *server, _ context.Context, q *request) (*response, error) {
 	role, jwt := q.fields.text("role"), strings.TrimSpace(q.fields.text("jwt")) // files often end with a line break
 	roleID, secretID := q.fields.text("role_id"), strings.TrimSpace(q.fields.text("secret_id"))
 	switch {
 	case jwt != "" && secretID == "":
 		text, id, err := s.host.Login(q.http, cmp.Or(role, authmount.Name(q.http.URL.Path)), jwt)
 		if err != nil {
-			return nil, translate(err).because(reasonLogin)
+			return nil, translate(err).withReason(reasonLogin)
 		}
 		return id.lease(text), nil
 	case roleID != "" && secretID != "" && jwt == "":
 		err := s.authenticate(q.http, secretID)
 		if isDenied(err) || err == nil && s.identity.Client != roleID {
 			err = refuse(http.StatusForbidden, "permission denied: invalid role or secret ID: "+
-				"want the name of a client that has not ended, and its token").because(reasonLogin)
+				"want the name of a client that has not ended, and its token").withReason(reasonLogin)
 		}
 		if err != nil {
 			return nil, err
@@ -91,7 +91,7 @@ func (id Identity) reaches(path string) bool {
 }
 
 // acceptMount changes nothing, because a node serves every path. It is for programs that mount first.
-func acceptMount(s *server, _ context.Context, q *request) (*answer, error) {
+func acceptMount(s *server, _ context.Context, q *request) (*response, error) {
 	path, err := q.mountPath()
 	if err != nil {
 		return nil, err
@@ -107,5 +107,5 @@ func acceptMount(s *server, _ context.Context, q *request) (*answer, error) {
 		return nil, invalid("options.prefix is not supported: use that prefix as the path")
 	}
 	q.warn("nothing was stored: a node serves every path without a mount, with the keys that it has already")
-	return &answer{status: http.StatusNoContent}, nil
+	return &response{status: http.StatusNoContent}, nil
 }

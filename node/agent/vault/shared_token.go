@@ -49,21 +49,21 @@ const maxSessionLease = 15 * time.Minute
 
 // lease answers a login or a renewal with the time that is left, and extends nothing. A token without an end gets
 // longestTTL each time, because renewal loops take a lease of 0 for one that is over.
-func (id Identity) lease(text string) *answer {
+func (id Identity) lease(text string) *response {
 	if id.Ends.IsZero() {
 		id.Ends = time.Now().Add(longestTTL)
 	}
 	if strings.HasPrefix(text, api.SessionPrefix) && time.Until(id.Ends) > maxSessionLease {
 		id.Ends = time.Now().Add(maxSessionLease)
 	}
-	return &answer{auth: id.token(text).auth(text)}
+	return &response{auth: id.token(text).auth(text)}
 }
 
-func lookupIdentity(s *server, _ context.Context, q *request) (*answer, error) {
-	return &answer{data: s.identity.token(q.caller.presented).describe(q.caller.presented)}, nil
+func lookupIdentity(s *server, _ context.Context, q *request) (*response, error) {
+	return &response{data: s.identity.token(q.caller.presented).describe(q.caller.presented)}, nil
 }
 
-func renewIdentity(s *server, _ context.Context, q *request) (*answer, error) {
+func renewIdentity(s *server, _ context.Context, q *request) (*response, error) {
 	return s.identity.lease(q.caller.presented), nil
 }
 
@@ -72,9 +72,9 @@ func renewIdentity(s *server, _ context.Context, q *request) (*answer, error) {
 func tokenRefusal(err error) *refusal {
 	r := translate(err)
 	if said, ok := errors.AsType[*api.Error](err); ok && r.status == http.StatusForbidden {
-		r.text = "permission denied: invalid token: " + text(said)
+		r.text = "permission denied: invalid token: " + messageWithHint(said)
 	}
-	return r.because(reasonToken)
+	return r.withReason(reasonToken)
 }
 
 // renewalDelay is how long the refusal of a renewal takes.

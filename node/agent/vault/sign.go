@@ -58,7 +58,7 @@ func (s *server) askForVersion(ctx context.Context, key api.Key, number uint32) 
 func (q *request) signingVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
 	version, err := q.enabledVersion(ctx, key, number)
 	if err == nil && len(version.Public) == 0 {
-		err = ofKey("key type %s does not support signing", typeOf(key))
+		err = keyError("key type %s does not support signing", typeOf(key))
 	}
 	return version, err
 }
@@ -73,7 +73,7 @@ func (q *request) versionOf(ctx context.Context, key api.Key, number uint32) (ap
 	return version, public, err
 }
 
-func sign(s *server, ctx context.Context, q *request) (*answer, error) {
+func sign(s *server, ctx context.Context, q *request) (*response, error) {
 	how, err := q.scheme()
 	if err != nil {
 		return nil, err
@@ -83,7 +83,7 @@ func sign(s *server, ctx context.Context, q *request) (*answer, error) {
 		return nil, err
 	}
 	keyType := keytype.ByName(key.Type)
-	return s.answerItems(ctx, q, map[string]any{"key_version": 0}, func(all items) {
+	return s.processItems(ctx, q, map[string]any{"key_version": 0}, func(all items) {
 		all.each(func(it *item) error { return q.planSignature(ctx, it, &how, keyType) })
 		q.useKey(ctx, all)
 		all.each(func(it *item) error {
@@ -120,7 +120,7 @@ func (q *request) planSignature(ctx context.Context, it *item, how *scheme, keyT
 	}
 	pss := keyType.Family == keytype.RSA && how.padding != "pkcs1v15"
 	if pss && how.salt != rsa.PSSSaltLengthAuto && how.salt != rsa.PSSSaltLengthEqualsHash && how.salt != hash.Size() {
-		return ofKey("salt_length: the devices take a salt that is as long as the hash")
+		return keyError("salt_length: the devices take a salt that is as long as the hash")
 	}
 	it.use, it.input.Input = keyUse{verb: api.VerbSign, version: version.Number, hash: hash, pss: pss}, digest
 	it.result = map[string]any{"key_version": version.Number}

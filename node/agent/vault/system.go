@@ -23,11 +23,11 @@ const (
 )
 
 var (
-	tokenField     = table{"token": reading(asText)}
-	accessorField  = table{"accessor": reading(asText)}
-	incrementField = table{"increment": reading(asLifetime)}
+	tokenField     = fieldTable{"token": supported(asText)}
+	accessorField  = fieldTable{"accessor": supported(asText)}
+	incrementField = fieldTable{"increment": supported(asLifetime)}
 	// ownTokenField is for paths about the caller's token. Vault documents the field as unused there.
-	ownTokenField = table{"token": needless(asText)}
+	ownTokenField = fieldTable{"token": noEffect(asText)}
 )
 
 // ofStatus has the paths beside sys/health that need no token.
@@ -69,7 +69,7 @@ var ofAgent = slices.Concat(ofStatus, ofBoth, []endpoint{
 	{reads, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
 	{writes, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
 	{writes, "auth/token/lookup-accessor", lookup(byAccessor), accessorField},
-	{writes, "auth/token/renew-self", renew(self), ownTokenField.with(table{"increment": incrementField["increment"].lenient(forOwner)})},
+	{writes, "auth/token/renew-self", renew(self), ownTokenField.with(fieldTable{"increment": incrementField["increment"].lenient(forOwner)})},
 	{writes, "auth/token/renew", renew(byToken), tokenField.with(incrementField)},
 	{writes, "auth/token/renew-accessor", renew(byAccessor), accessorField.with(incrementField)},
 	{writes, "auth/token/revoke-self", logOut, nil},
@@ -108,7 +108,7 @@ func joinRest(path []string) []string {
 
 // never refuses an operation that Vault has and custodians do not.
 func never(why string) operation {
-	return func(*server, context.Context, *request) (*answer, error) {
+	return func(*server, context.Context, *request) (*response, error) {
 		return nil, invalid("not supported: %s", why)
 	}
 }
@@ -127,7 +127,7 @@ type probe struct {
 	sealed bool
 }
 
-// probeTime is how long such a request to the cluster may take. Its result holds for recentTime.
+// probeTime is how long such a request to the cluster may take. Its result holds for keyCacheTTL.
 const probeTime = 5 * time.Second
 
 func (s *server) health(ctx context.Context, q *request) Health {
@@ -140,7 +140,7 @@ func (s *server) health(ctx context.Context, q *request) Health {
 	}
 	s.probe.mu.Lock()
 	defer s.probe.mu.Unlock()
-	if time.Since(s.probe.at) >= recentTime {
+	if time.Since(s.probe.at) >= keyCacheTTL {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeTime) // other callers get the result too
 		defer cancel()
 		s.probe.sealed, s.probe.at = s.sealed(ctx), time.Now()
@@ -157,12 +157,12 @@ func (h Health) describe() map[string]any {
 	}
 }
 
-var healthFields = table{
-	"activecode": reading(asStatus).or(http.StatusOK).lenient(anywhere),
-	"sealedcode": reading(asStatus).or(http.StatusServiceUnavailable).lenient(anywhere),
+var healthFields = fieldTable{
+	"activecode": supported(asStatus).withDefault(http.StatusOK).lenient(anywhere),
+	"sealedcode": supported(asStatus).withDefault(http.StatusServiceUnavailable).lenient(anywhere),
 	// The agent is always initialized, and is no standby and no replica.
-	"uninitcode": needless(asStatus), "standbycode": needless(asStatus), "standbyok": needless(asFlag),
-	"perfstandbyok": needless(asFlag), "performancestandbycode": needless(asStatus), "drsecondarycode": needless(asStatus),
+	"uninitcode": noEffect(asStatus), "standbycode": noEffect(asStatus), "standbyok": noEffect(asFlag),
+	"perfstandbyok": noEffect(asFlag), "performancestandbycode": noEffect(asStatus), "drsecondarycode": noEffect(asStatus),
 }
 
 // asStatus is an HTTP status that ends a request.
@@ -174,7 +174,7 @@ func asStatus(raw any) (any, error) {
 	return value, nil
 }
 
-func health(s *server, ctx context.Context, q *request) (*answer, error) {
+func health(s *server, ctx context.Context, q *request) (*response, error) {
 	h := s.health(ctx, q)
 	state := h.describe()
 	if s.host != nil {
@@ -184,19 +184,19 @@ func health(s *server, ctx context.Context, q *request) (*answer, error) {
 		state["warnings"] = q.warnings
 	}
 	if h.Sealed || !h.Ready || q.fields.flag("quorum") && !h.Quorum {
-		return &answer{status: q.fields.number("sealedcode"), body: state}, nil
+		return &response{status: q.fields.number("sealedcode"), body: state}, nil
 	}
-	return &answer{status: q.fields.number("activecode"), body: state}, nil
+	return &response{status: q.fields.number("activecode"), body: state}, nil
 }
 
-func sealStatus(s *server, ctx context.Context, q *request) (*answer, error) {
-	return &answer{body: s.health(ctx, q).describe()}, nil
+func sealStatus(s *server, ctx context.Context, q *request) (*response, error) {
+	return &response{body: s.health(ctx, q).describe()}, nil
 }
 
 // always answers every request with the same body.
 func always(body map[string]any) operation {
-	return func(*server, context.Context, *request) (*answer, error) { return &answer{body: body}, nil }
+	return func(*server, context.Context, *request) (*response, error) { return &response{body: body}, nil }
 }
 
 // none answers a request to list something of which the agent has none.
-func none(*server, context.Context, *request) (*answer, error) { return nil, errNothing }
+func none(*server, context.Context, *request) (*response, error) { return nil, errEmptyNotFound }

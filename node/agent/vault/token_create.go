@@ -15,26 +15,26 @@ import (
 // maxNote is how many bytes a text or a map may have that the agent only keeps and shows.
 const maxNote = 1024
 
-var tokenFields = table{
-	"ttl":               reading(asLifetime),
-	"lease":             reading(asLifetime), // the former name of ttl
-	"explicit_max_ttl":  reading(asLifetime),
-	"period":            reading(asLifetime),
-	"renewable":         reading(asFlag).or(true),
-	"num_uses":          reading(asCount),
-	"no_parent":         reading(asFlag),
-	"policies":          reading(asList),
-	"no_default_policy": reading(asFlag),
-	"display_name":      reading(asNote),
-	"meta":              reading(asNotes),
+var tokenFields = fieldTable{
+	"ttl":               supported(asLifetime),
+	"lease":             supported(asLifetime), // the former name of ttl
+	"explicit_max_ttl":  supported(asLifetime),
+	"period":            supported(asLifetime),
+	"renewable":         supported(asFlag).withDefault(true),
+	"num_uses":          supported(asCount),
+	"no_parent":         supported(asFlag),
+	"policies":          supported(asList),
+	"no_default_policy": supported(asFlag),
+	"display_name":      supported(asNote),
+	"meta":              supported(asNotes),
 
-	"type":              refusing(asText, "the agent makes only tokens of the type service", "service"),
-	"id":                refusing(asText, "the agent chooses every token itself"),
-	"entity_alias":      refusing(asText, "the agent has no entities"),
-	"role_name":         refusing(asText, noRoles),
-	"bound_cidrs":       refusing(asList, onlyLocal),
-	"token_bound_cidrs": refusing(asList, onlyLocal),
-	"wrap_ttl":          refusing(asLifetime, noWrapping),
+	"type":              rejected(asText, "the agent makes only tokens of the type service", "service"),
+	"id":                rejected(asText, "the agent chooses every token itself"),
+	"entity_alias":      rejected(asText, "the agent has no entities"),
+	"role_name":         rejected(asText, noRoles),
+	"bound_cidrs":       rejected(asList, onlyLocal),
+	"token_bound_cidrs": rejected(asList, onlyLocal),
+	"wrap_ttl":          rejected(asLifetime, noWrapping),
 }
 
 // asLifetime is asDuration, but a fraction of one second is not taken for 0, which is no limit.
@@ -100,7 +100,7 @@ var (
 	errOrphan = invalid("only the permanent token and the socket make an orphan token, because it would outlive the token that asks")
 )
 
-func createToken(s *server, ctx context.Context, q *request) (*answer, error) {
+func createToken(s *server, ctx context.Context, q *request) (*response, error) {
 	f := q.fields
 	t := token{
 		Path: q.path(), Orphan: f.flag("no_parent") || q.path() == "auth/token/create-orphan", Uses: f.number("num_uses"),
@@ -139,7 +139,7 @@ func onlyDefault(f fields) (bool, error) {
 
 // login makes a token for a program that insists on logging in. It has the right already, by its
 // token or by the socket.
-func login(s *server, ctx context.Context, q *request) (*answer, error) {
+func login(s *server, ctx context.Context, q *request) (*response, error) {
 	method := q.segments[1] // what follows login may be a user's name
 	if len(method) > maxNote {
 		return nil, errNoPath
@@ -151,7 +151,7 @@ func login(s *server, ctx context.Context, q *request) (*answer, error) {
 }
 
 // issue makes a token below the caller's. With a ttl of 0 it ends only with its parent.
-func (s *server) issue(ctx context.Context, q *request, t token, ttl time.Duration) (*answer, error) {
+func (s *server) issue(ctx context.Context, q *request, t token, ttl time.Duration) (*response, error) {
 	c := q.caller
 	if c.Uses != 0 {
 		return nil, invalid("restricted use token cannot generate child tokens: they would have more uses")
@@ -159,10 +159,10 @@ func (s *server) issue(ctx context.Context, q *request, t token, ttl time.Durati
 	if t.Within = cmp.Or(c.namespace, c.Within); len(t.Within) > maxNote {
 		return nil, invalid("X-Vault-Namespace: want at most %d bytes", maxNote)
 	}
-	if err := c.mayUse(t.Within); err != nil {
+	if err := c.checkNamespace(t.Within); err != nil {
 		return nil, err
 	}
-	now, text, made := time.Now().UTC(), tokenPrefix+rand.Text(), &answer{}
+	now, text, made := time.Now().UTC(), tokenPrefix+rand.Text(), &response{}
 	t.Accessor, t.Parent, t.Client, t.Issuer, t.CreatedAt = rand.Text(), c.hash, s.client, c.Issuer, now
 	if c.isOwner() {
 		t.Issuer = s.issuer()
@@ -173,8 +173,8 @@ func (s *server) issue(ctx context.Context, q *request, t token, ttl time.Durati
 	}
 	return made, s.tokens.change(ctx, func(all tokens) error {
 		all.prune(now)
-		if !c.isOwner() && !s.accepts(all, c.hash) {
-			return errEnded
+		if !c.isOwner() && !s.acceptsToken(all, c.hash) {
+			return errInactiveToken
 		}
 		if err := all.makeRoom(t); err != nil {
 			return err

@@ -49,7 +49,7 @@ func byAccessor(s *server, q *request, all tokens) (target, error) {
 		return target{}, invalid("missing accessor")
 	}
 	for hash, t := range all {
-		if t.Accessor != accessor || !s.accepts(all, hash) {
+		if t.Accessor != accessor || !s.acceptsToken(all, hash) {
 			continue
 		}
 		if !all.descends(hash, q.caller.hash) {
@@ -76,36 +76,36 @@ func (t target) id() string {
 var owner = token{Name: "keycustodian-agent", Path: "auth/token/root", Orphan: true}
 
 func lookup(find selector) operation {
-	return func(s *server, _ context.Context, q *request) (*answer, error) {
+	return func(s *server, _ context.Context, q *request) (*response, error) {
 		all, unreadable := s.tokens.read()
 		found, err := find(s, q, all)
 		switch {
 		case err == nil && found.hash == "":
-			return &answer{data: owner.describe(found.id())}, nil
+			return &response{data: owner.describe(found.id())}, nil
 		case unreadable != nil || err != nil:
 			return nil, cmp.Or(unreadable, err)
 		case found.hash == q.caller.hash && q.caller.Uses == lastUse:
-			return &answer{data: q.caller.describe(found.shown)}, nil
-		case !s.accepts(all, found.hash):
+			return &response{data: q.caller.describe(found.shown)}, nil
+		case !s.acceptsToken(all, found.hash):
 			return nil, refuse(http.StatusForbidden, "bad token: it is unknown, or has ended")
 		}
-		return &answer{data: all.effective(found.hash).describe(found.shown)}, nil
+		return &response{data: all.effective(found.hash).describe(found.shown)}, nil
 	}
 }
 
 func renew(find selector) operation {
-	return func(s *server, ctx context.Context, q *request) (*answer, error) {
+	return func(s *server, ctx context.Context, q *request) (*response, error) {
 		if found, err := find(s, q, nil); err == nil && found.hash == "" {
-			return &answer{auth: owner.auth(found.id())}, nil // it never ends, so there is nothing to do
+			return &response{auth: owner.auth(found.id())}, nil // it never ends, so there is nothing to do
 		}
-		renewed := &answer{}
+		renewed := &response{}
 		return renewed, s.tokens.change(ctx, func(all tokens) error {
 			found, err := find(s, q, all)
 			t := all[found.hash]
 			switch {
 			case err != nil:
 				return err
-			case !s.accepts(all, found.hash):
+			case !s.acceptsToken(all, found.hash):
 				return invalid("token not found: it is unknown, or has ended")
 			case !t.CanRenew:
 				return invalid("lease is not renewable: the token was made with renewable false, or without a lifetime")
@@ -124,7 +124,7 @@ var errPermanent = invalid("only tokens that the agent made can be revoked. The 
 
 // revoke ends a token and all that descend from it.
 func revoke(find selector) operation {
-	return func(s *server, ctx context.Context, q *request) (*answer, error) {
+	return func(s *server, ctx context.Context, q *request) (*response, error) {
 		err := s.tokens.change(ctx, func(all tokens) error {
 			found, err := find(s, q, all)
 			// A socket does not know the permanent token, so any that the agent did not make may be it.
@@ -136,33 +136,33 @@ func revoke(find selector) operation {
 			return err
 		})
 		if err == errNoAccessor {
-			return &answer{warnings: []string{"No token found with this accessor"}}, nil
+			return &response{warnings: []string{"No token found with this accessor"}}, nil
 		}
-		return &answer{status: http.StatusNoContent}, err
+		return &response{status: http.StatusNoContent}, err
 	}
 }
 
 // logOut revokes the caller's token. The socket admits without one, so there may be nothing to revoke.
-func logOut(s *server, ctx context.Context, q *request) (*answer, error) {
+func logOut(s *server, ctx context.Context, q *request) (*response, error) {
 	if s.token == "" && q.caller.isOwner() {
-		return &answer{status: http.StatusNoContent}, nil
+		return &response{status: http.StatusNoContent}, nil
 	}
 	return revoke(self)(s, ctx, q)
 }
 
 // revokeOrphan ends a token, and lets its children live on without a parent.
-func revokeOrphan(s *server, ctx context.Context, q *request) (*answer, error) {
+func revokeOrphan(s *server, ctx context.Context, q *request) (*response, error) {
 	if !q.caller.isOwner() {
 		return nil, errOrphan
 	}
-	return &answer{status: http.StatusNoContent}, s.tokens.change(ctx, func(all tokens) error {
+	return &response{status: http.StatusNoContent}, s.tokens.change(ctx, func(all tokens) error {
 		found, err := byToken(s, q, all)
 		switch {
 		case err != nil:
 			return err
 		case found.hash == "":
 			return errPermanent
-		case !s.accepts(all, found.hash):
+		case !s.acceptsToken(all, found.hash):
 			return invalid("token to revoke not found: it is unknown, or has ended")
 		}
 		for hash, t := range all {
@@ -176,26 +176,26 @@ func revokeOrphan(s *server, ctx context.Context, q *request) (*answer, error) {
 	})
 }
 
-func listAccessors(s *server, _ context.Context, q *request) (*answer, error) {
+func listAccessors(s *server, _ context.Context, q *request) (*response, error) {
 	all, err := s.tokens.read()
 	if err != nil {
 		return nil, err
 	}
 	var accessors []string
 	for hash, t := range all {
-		if s.accepts(all, hash) && all.descends(hash, q.caller.hash) {
+		if s.acceptsToken(all, hash) && all.descends(hash, q.caller.hash) {
 			accessors = append(accessors, t.Accessor)
 		}
 	}
 	if len(accessors) == 0 {
-		return nil, errNothing
+		return nil, errEmptyNotFound
 	}
 	slices.Sort(accessors)
-	return &answer{data: map[string]any{"keys": accessors}}, nil
+	return &response{data: map[string]any{"keys": accessors}}, nil
 }
 
-func tidy(s *server, ctx context.Context, _ *request) (*answer, error) {
-	return &answer{status: http.StatusAccepted}, s.tokens.change(ctx, func(all tokens) error {
+func tidy(s *server, ctx context.Context, _ *request) (*response, error) {
+	return &response{status: http.StatusAccepted}, s.tokens.change(ctx, func(all tokens) error {
 		all.prune(time.Now())
 		return nil
 	})

@@ -25,17 +25,17 @@ var ofMount = []endpoint{
 	{writes, "sign/{key}/{hash}", sign, signFields},
 	{writes, "verify/{key}", verify, verifyFields},
 	{writes, "verify/{key}/{hash}", verify, verifyFields},
-	{writes, "hmac/{key}", makeHMAC, hmacFields},
-	{writes, "hmac/{key}/{hash}", makeHMAC, hmacFields},
-	{lists, "keys", listKeys, table{"after": reading(asText), "limit": reading(asNumber)}},
-	{reads, "keys/{key}", readKey, table{"context": needless(asData)}}, // no key is derived
+	{writes, "hmac/{key}", computeHMAC, hmacFields},
+	{writes, "hmac/{key}/{hash}", computeHMAC, hmacFields},
+	{lists, "keys", listKeys, fieldTable{"after": supported(asText), "limit": supported(asNumber)}},
+	{reads, "keys/{key}", readKey, fieldTable{"context": noEffect(asData)}}, // no key is derived
 	{writes, "keys/{key}", createKey, createFields},
 	{deletes, "keys/{key}", deleteKey, nil},
 	{writes, "keys/{key}/rotate", rotateKey, managedFields},
 	{writes, "keys/{key}/config", configureKey, configFields},
-	{writes, "keys/{key}/trim", trimKey, table{"min_available_version": reading(asCount)}},
-	{writes, "keys/{key}/csr", signRequest, table{"version": reading(asCount), "csr": reading(asText)}},
-	{writes, "keys/{key}/set-certificate", setCertificate, table{"version": reading(asCount), "certificate_chain": reading(asText)}},
+	{writes, "keys/{key}/trim", trimKey, fieldTable{"min_available_version": supported(asCount)}},
+	{writes, "keys/{key}/csr", createCSR, fieldTable{"version": supported(asCount), "csr": supported(asText)}},
+	{writes, "keys/{key}/set-certificate", setCertificate, fieldTable{"version": supported(asCount), "certificate_chain": supported(asText)}},
 	{reads, "export/{type}/{key}", export, exportFields},
 	{reads, "export/{type}/{key}/{version}", export, exportFields},
 	{writes, "random", randomBytes, randomFields},
@@ -45,9 +45,9 @@ var ofMount = []endpoint{
 	{writes, "hash", hash, hashFields},
 	{writes, "hash/{hash}", hash, hashFields},
 	{reads, "config/keys", configureUpsert, nil},
-	{writes, "config/keys", configureUpsert, table{"disable_upsert": reading(asFlag)}},
+	{writes, "config/keys", configureUpsert, fieldTable{"disable_upsert": supported(asFlag)}},
 	{reads, "cache-config", configureCache, nil},
-	{writes, "cache-config", configureCache, table{"size": reading(asCount)}},
+	{writes, "cache-config", configureCache, fieldTable{"size": supported(asCount)}},
 
 	// These come before the paths of longer mounts: a success would make the client believe that its key is stored.
 	{writes, "restore", never("restore: the custodians bring their keys back by themselves"), nil},
@@ -73,103 +73,103 @@ var unsupported = []endpoint{
 
 // The fields of OpenBao, Vault and Vault Enterprise that several operations share.
 var (
-	managedFields = table{
-		"managed_key_name": refusing(asText, onlyDevices),
-		"managed_key_id":   refusing(asText, onlyDevices),
-		"external_key_ref": refusing(asText, onlyDevices),
+	managedFields = fieldTable{
+		"managed_key_name": rejected(asText, onlyDevices),
+		"managed_key_id":   rejected(asText, onlyDevices),
+		"external_key_ref": rejected(asText, onlyDevices),
 	}
-	contextField  = table{"context": refusing(asText, notDerived)}
-	derivedFields = table{
-		"derived":               refusing(asFlag, notDerived),
-		"convergent_encryption": refusing(asFlag, notDerived),
+	contextField  = fieldTable{"context": rejected(asText, notDerived)}
+	derivedFields = fieldTable{
+		"derived":               rejected(asFlag, notDerived),
+		"convergent_encryption": rejected(asFlag, notDerived),
 	}
-	paddingField = refusing(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES))
-	cipherFields = table{
+	paddingField = rejected(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES))
+	cipherFields = fieldTable{
 		// Vault ignores the context for a key that is not derived, and Ceph always sends one. It must not become
 		// associated data: what Vault has encrypted with an imported key would not decrypt.
-		"context":         refusing(asText, noContext).lenient(isText),
-		"nonce":           refusing(asText, notDerived),
-		"associated_data": reading(asData).in(ofEither),
+		"context":         rejected(asText, noContext).lenient(isText),
+		"nonce":           rejected(asText, notDerived),
+		"associated_data": supported(asData).in(perRequestOrItem),
 		"padding_scheme":  paddingField,
 	}
-	encryptingFields = cipherFields.with(derivedFields).with(table{"iv": refusing(asText, notDerived), "encrypt_padding_scheme": paddingField})
-	batchFields      = table{
-		"batch_input": reading(asItems),
-		"reference":   reading(asText).in(ofEither).lenient(anywhere),
+	encryptingFields = cipherFields.with(derivedFields).with(fieldTable{"iv": rejected(asText, notDerived), "encrypt_padding_scheme": paddingField})
+	batchFields      = fieldTable{
+		"batch_input": supported(asItems),
+		"reference":   supported(asText).in(perRequestOrItem).lenient(anywhere),
 	}
-	schemeFields = contextField.with(batchFields).with(table{
+	schemeFields = contextField.with(batchFields).with(fieldTable{
 		"input":                payload(asData),
-		"hash_algorithm":       reading(asText).or(defaultHash).lenient(hashIsSettled),
-		"algorithm":            reading(asText).or(defaultHash).lenient(hashIsSettled),
-		"prehashed":            reading(asFlag).lenient(inItems(forKeys(keytype.Ed25519))),
-		"signature_algorithm":  reading(asOneOf("pss", "pkcs1v15")).or("pss").lenient(inItems(withoutPadding)),
-		"marshaling_algorithm": reading(asOneOf("asn1", "jws")).or("asn1"),
-		"salt_length":          reading(asSalt).lenient(inItems(withoutPadding)),
-		"signature_context":    refusing(asText, "the devices sign with pure Ed25519 and ML-DSA, without a context").lenient(forKeys(keytype.EC, keytype.RSA)),
+		"hash_algorithm":       supported(asText).withDefault(defaultHash).lenient(hashIsRedundant),
+		"algorithm":            supported(asText).withDefault(defaultHash).lenient(hashIsRedundant),
+		"prehashed":            supported(asFlag).lenient(inItems(forKeys(keytype.Ed25519))),
+		"signature_algorithm":  supported(asOneOf("pss", "pkcs1v15")).withDefault("pss").lenient(inItems(withoutPadding)),
+		"marshaling_algorithm": supported(asOneOf("asn1", "jws")).withDefault("asn1"),
+		"salt_length":          supported(asSalt).lenient(inItems(withoutPadding)),
+		"signature_context":    rejected(asText, "the devices sign with pure Ed25519 and ML-DSA, without a context").lenient(forKeys(keytype.EC, keytype.RSA)),
 	})
-	settingFields = contextField.with(derivedFields).with(table{
-		"exportable":             refusing(asFlag, stays),
-		"allow_plaintext_backup": refusing(asFlag, stays),
-		"auto_rotate_period":     reading(orOff(asPeriod)),
-		"parameter_set":          refusing(asText, noPQC),
-		"hybrid_key_type_ec":     refusing(asText, noPQC),
-		"hybrid_key_type_pqc":    refusing(asText, noPQC),
+	settingFields = contextField.with(derivedFields).with(fieldTable{
+		"exportable":             rejected(asFlag, stays),
+		"allow_plaintext_backup": rejected(asFlag, stays),
+		"auto_rotate_period":     supported(orOff(asPeriod)),
+		"parameter_set":          rejected(asText, noPQC),
+		"hybrid_key_type_ec":     rejected(asText, noPQC),
+		"hybrid_key_type_pqc":    rejected(asText, noPQC),
 	})
 )
 
 // The fields of each operation.
 var (
-	encryptFields = encryptingFields.with(batchFields).with(table{
+	encryptFields = encryptingFields.with(batchFields).with(fieldTable{
 		"plaintext":                     payload(asData),
-		"key_version":                   reading(asCount).in(ofEither),
-		"partial_failure_response_code": reading(asNumber).lenient(anywhere),
-		"type":                          needless(asText), // of the key to make if there is none, and none is made
+		"key_version":                   supported(asCount).in(perRequestOrItem),
+		"partial_failure_response_code": supported(asNumber).lenient(anywhere),
+		"type":                          noEffect(asText), // of the key to make if there is none, and none is made
 	})
-	decryptFields = cipherFields.with(batchFields).with(table{
+	decryptFields = cipherFields.with(batchFields).with(fieldTable{
 		"decrypt_padding_scheme":        paddingField,
 		"ciphertext":                    payload(asText),
-		"partial_failure_response_code": reading(asNumber).lenient(anywhere),
+		"partial_failure_response_code": supported(asNumber).lenient(anywhere),
 	})
-	rewrapFields = encryptingFields.with(batchFields).with(table{
+	rewrapFields = encryptingFields.with(batchFields).with(fieldTable{
 		"decrypt_padding_scheme": paddingField,
 		"ciphertext":             payload(asText),
-		"key_version":            reading(asCount).in(ofEither),
+		"key_version":            supported(asCount).in(perRequestOrItem),
 	})
-	dataKeyFields = encryptingFields.with(table{
-		"bits":        reading(asNumber).or(256),
-		"key_version": reading(asCount),
+	dataKeyFields = encryptingFields.with(fieldTable{
+		"bits":        supported(asNumber).withDefault(256),
+		"key_version": supported(asCount),
 	})
-	signFields = schemeFields.with(table{
-		"key_version": reading(asCount).in(ofEither),
-		"salt_length": reading(asSalt).lenient(inItems(saltIsUsual)),
+	signFields = schemeFields.with(fieldTable{
+		"key_version": supported(asCount).in(perRequestOrItem),
+		"salt_length": supported(asSalt).lenient(inItems(saltIsDefault)),
 	})
-	verifyFields = schemeFields.with(table{
+	verifyFields = schemeFields.with(fieldTable{
 		"signature":  payload(asText),
 		"hmac":       payload(orOff(asText)),
-		"cmac":       refusing(asText, noCMAC),
-		"mac_length": refusing(asNumber, noCMAC).lenient(forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA, keytype.RSA)),
+		"cmac":       rejected(asText, noCMAC),
+		"mac_length": rejected(asNumber, noCMAC).lenient(forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA, keytype.RSA)),
 	})
-	hmacFields = batchFields.with(table{
+	hmacFields = batchFields.with(fieldTable{
 		"input":       payload(asData),
-		"algorithm":   reading(asText).or(defaultHash),
-		"key_version": reading(asCount).in(ofEither),
+		"algorithm":   supported(asText).withDefault(defaultHash),
+		"key_version": supported(asCount).in(perRequestOrItem),
 	})
-	createFields = settingFields.with(managedFields).with(table{"type": reading(asText), "key_size": reading(orOff(asNumber))})
-	configFields = settingFields.with(table{
-		"key_size":               refusing(asNumber, "the size of a key does not change"),
-		"deletion_allowed":       reading(asFlag),
-		"min_decryption_version": reading(asCount),
-		"min_encryption_version": reading(orOff(asCount)),
+	createFields = settingFields.with(managedFields).with(fieldTable{"type": supported(asText), "key_size": supported(orOff(asNumber))})
+	configFields = settingFields.with(fieldTable{
+		"key_size":               rejected(asNumber, "the size of a key does not change"),
+		"deletion_allowed":       supported(asFlag),
+		"min_decryption_version": supported(asCount),
+		"min_encryption_version": supported(orOff(asCount)),
 	})
-	exportFields = table{"format": reading(asOneOf("pem", "der", "raw"))}
-	randomFields = table{
-		"bytes":  reading(asNumber).or(32).lenient(bytesInPath),
-		"format": reading(asOneOf("base64", "hex")).or("base64"),
-		"source": needless(asOneOf("platform", "seal", "all")), // the bytes always come from a device
+	exportFields = fieldTable{"format": supported(asOneOf("pem", "der", "raw"))}
+	randomFields = fieldTable{
+		"bytes":  supported(asNumber).withDefault(32).lenient(bytesInPath),
+		"format": supported(asOneOf("base64", "hex")).withDefault("base64"),
+		"source": noEffect(asOneOf("platform", "seal", "all")), // the bytes always come from a device
 	}
-	hashFields = table{
-		"input":     reading(asData),
-		"algorithm": reading(asText).or(defaultHash),
-		"format":    reading(asOneOf("hex", "base64")).or("hex"),
+	hashFields = fieldTable{
+		"input":     supported(asData),
+		"algorithm": supported(asText).withDefault(defaultHash),
+		"format":    supported(asOneOf("hex", "base64")).withDefault("hex"),
 	}
 )

@@ -116,7 +116,7 @@ func (q *request) useOneByOne(ctx context.Context, all items) {
 		defer mu.Unlock()
 		if it.failed == nil {
 			delete(failures, use.version)
-		} else if it.failed.general() && !it.failed.unapproved { // each item has its own approvals
+		} else if it.failed.isGeneral() && !it.failed.unapproved { // each item has its own approvals
 			failures[use.version] = append(failures[use.version], it.failed)
 		}
 		return true

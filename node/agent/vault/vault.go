@@ -64,7 +64,7 @@ type server struct {
 	client   string
 	tokens   *store[tokens, token]
 	mounts   *store[mounts, mount]
-	recent   *recent
+	keyCache *keyCache
 	probe    probe
 	refused  func(*http.Request, Refusal)
 	failures failureLog
@@ -73,8 +73,8 @@ type server struct {
 // New returns a handler for all paths below /v1/.
 func New(config Config) http.Handler {
 	return &server{
-		custodian: config.Custodian, token: config.Token, client: config.Client, failures: failureLog{to: config.Log},
-		recent: &recent{}, refused: config.Refused,
+		custodian: config.Custodian, token: config.Token, client: config.Client, failures: failureLog{logger: config.Log},
+		keyCache: &keyCache{}, refused: config.Refused,
 		tokens: newStore[tokens](config.State, "vault-tokens.json", "delete it, which revokes all tokens but the permanent one"),
 		mounts: newStore[mounts](config.State, "vault-mounts.json", "delete it, and mount again as docs/integration/agent-vault.md says"),
 	}
@@ -83,7 +83,7 @@ func New(config Config) http.Handler {
 func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	found, err := s.handle(w, r)
 	if err != nil {
-		found = refused(err)
+		found = errorResponse(err)
 		s.failures.add(refusalOf(err))
 		if what, own := refusalOf(err).report(""); own && s.refused != nil {
 			s.refused(r, what)
@@ -92,7 +92,7 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	found.write(w)
 }
 
-func (s *server) handle(w http.ResponseWriter, r *http.Request) (*answer, error) {
+func (s *server) handle(w http.ResponseWriter, r *http.Request) (*response, error) {
 	q := newRequest(r)
 	if err := s.admit(q); err != nil {
 		q.delayRefusedRenewal()
@@ -102,14 +102,14 @@ func (s *server) handle(w http.ResponseWriter, r *http.Request) (*answer, error)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.resolve(q); err != nil {
+	if err := s.resolveMount(q); err != nil {
 		return nil, err
 	}
 	return s.run(w, q, e)
 }
 
 // run reads the fields of a request that was admitted, and carries it out.
-func (s *server) run(w http.ResponseWriter, q *request, e *endpoint) (*answer, error) {
+func (s *server) run(w http.ResponseWriter, q *request, e *endpoint) (*response, error) {
 	r := q.http
 	q.server = s
 	if err := q.read(w, r, e.fields); err != nil {
@@ -121,11 +121,11 @@ func (s *server) run(w http.ResponseWriter, q *request, e *endpoint) (*answer, e
 	}
 	found, err := e.do(s, r.Context(), q)
 	if err != nil {
-		return nil, withIgnored(err, ignored)
+		return nil, withIgnoredFields(err, ignored)
 	}
 	found.warnings = append(found.warnings, q.warnings...)
 	return found, nil
 }
 
 // operation answers one kind of request.
-type operation func(s *server, ctx context.Context, q *request) (*answer, error)
+type operation func(s *server, ctx context.Context, q *request) (*response, error)

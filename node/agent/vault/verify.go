@@ -23,12 +23,12 @@ import (
 const maxGenericBatch = 32
 
 // verify checks signatures in the handler itself, with the public key.
-func verify(s *server, ctx context.Context, q *request) (*answer, error) {
+func verify(s *server, ctx context.Context, q *request) (*response, error) {
 	how, err := q.scheme()
 	if err != nil {
 		return nil, err
 	}
-	key, err := s.key(ctx, q.key)
+	key, err := s.lookUpKey(ctx, q.key)
 	if err != nil {
 		return nil, err
 	}
@@ -37,7 +37,7 @@ func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 		return nil, invalid("batch_input: a request can verify at most %d signatures of type %s, not %d: "+
 			"send several requests", maxGenericBatch, key.Type, count)
 	}
-	return s.answerItems(ctx, q, map[string]any{"valid": false}, func(all items) {
+	return s.processItems(ctx, q, map[string]any{"valid": false}, func(all items) {
 		checks := make([]func() bool, len(all))
 		for i, it := range all {
 			it.do(func(it *item) (err error) {

@@ -11,7 +11,7 @@ import (
 // oldestAvailable returns the first version that is not deleted, 0 if that is version 1.
 func oldestAvailable(key api.Key) uint32 {
 	for _, v := range key.Versions {
-		if kept(v) {
+		if isAvailable(v) {
 			if v.Number == 1 {
 				return 0
 			}

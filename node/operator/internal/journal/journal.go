@@ -19,7 +19,7 @@ import (
 
 // Store has the journals that lie beside one cluster file.
 type Store struct {
-	folder string
+	dir    string
 	memory map[string][]byte // by path; nil if the records are on disk
 }
 
@@ -28,22 +28,22 @@ func Open(clusterFile string) Store {
 	if clusterFile == "" {
 		return Store{memory: map[string][]byte{}}
 	}
-	return Store{folder: clusterFile + ".plans"}
+	return Store{dir: clusterFile + ".plans"}
 }
 
 // Journal returns the journal of the person with the fingerprint own, for the plan with this ID.
-func (s Store) Journal(own, id string) Journal {
-	return Journal{folder: filepath.Join(s.folder, own[:16], id), memory: s.memory}
+func (s Store) Journal(fingerprint, id string) Journal {
+	return Journal{dir: filepath.Join(s.dir, fingerprint[:16], id), memory: s.memory}
 }
 
 // Plans returns the plans in the caller's journal whose IDs begin with prefix.
-func (s Store) Plans(own, prefix string) (map[string]api.PostedPlan, error) {
-	root, ids := s.Journal(own, ""), map[string]bool{} // root is the folder above the person's journals
+func (s Store) Plans(fingerprint, prefix string) (map[string]api.PostedPlan, error) {
+	root, ids := s.Journal(fingerprint, ""), map[string]bool{} // root is the folder above the person's journals
 	for path := range root.memory {
 		ids[filepath.Base(filepath.Dir(path))] = true
 	}
 	if root.memory == nil {
-		entries, err := os.ReadDir(root.folder)
+		entries, err := os.ReadDir(root.dir)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
 		}
@@ -52,11 +52,11 @@ func (s Store) Plans(own, prefix string) (map[string]api.PostedPlan, error) {
 		}
 	}
 	plans := map[string]api.PostedPlan{}
-	for id, isFolder := range ids {
-		if !isFolder || !strings.HasPrefix(id, prefix) {
+	for id, isDir := range ids {
+		if !isDir || !strings.HasPrefix(id, prefix) {
 			continue
 		}
-		if posted, err := Read[api.PostedPlan](s.Journal(own, id), RecordPlan); err != nil {
+		if posted, err := Read[api.PostedPlan](s.Journal(fingerprint, id), RecordPlan); err != nil {
 			return nil, err
 		} else if posted.ID == id {
 			plans[id] = posted
@@ -68,7 +68,7 @@ func (s Store) Plans(own, prefix string) (map[string]api.PostedPlan, error) {
 // Journal is what one person has decided and signed for one plan. Each record is a file that is replaced atomically,
 // and read again at each use, since the person may run two programs.
 type Journal struct {
-	folder string
+	dir    string
 	memory map[string][]byte // by path; nil if the records are on disk
 }
 
@@ -77,7 +77,7 @@ func (j Journal) CreateDir() error {
 	if j.memory != nil {
 		return nil
 	}
-	return localfile.MkdirAll(j.folder)
+	return localfile.MkdirAll(j.dir)
 }
 
 // The names of the records. Each signed step also has one: see SignedStep.
@@ -105,7 +105,7 @@ func RenamedTokenRecordName(index int) string { return fmt.Sprintf("rename-%d", 
 
 // Read returns the zero value if there is no such record.
 func Read[T any](j Journal, name string) (value T, err error) {
-	path := filepath.Join(j.folder, name)
+	path := filepath.Join(j.dir, name)
 	content, found := j.memory[path]
 	if j.memory == nil {
 		content, err = os.ReadFile(path)
@@ -117,7 +117,7 @@ func Read[T any](j Journal, name string) (value T, err error) {
 		err = json.Unmarshal(content, &value)
 	}
 	if err != nil {
-		return value, hints.Wrap("if it is damaged, remove the folder "+j.folder+" and review the plan again",
+		return value, hints.Wrap("if it is damaged, remove the folder "+j.dir+" and review the plan again",
 			fmt.Errorf("cannot read the journal record %s: %w", path, err))
 	}
 	return value, nil
@@ -125,19 +125,19 @@ func Read[T any](j Journal, name string) (value T, err error) {
 
 // Write returns when the record is on disk.
 func Write[T any](j Journal, name string, value T) (err error) {
-	path := filepath.Join(j.folder, name)
+	path := filepath.Join(j.dir, name)
 	if j.memory != nil {
 		j.memory[path], err = json.Marshal(value)
 		return err
 	}
 	if name == RecordPlan { // a plan's first record
-		err = localfile.MkdirAll(j.folder)
+		err = localfile.MkdirAll(j.dir)
 	}
 	if err == nil {
 		err = clusterfile.Write(path, "", value)
 	}
 	if err == nil {
-		err = atomicfile.SyncDir(j.folder)
+		err = atomicfile.SyncDir(j.dir)
 	}
 	if err != nil {
 		return hints.Wrap("keep the cluster file in a folder that you can write to, with free space",
@@ -151,19 +151,19 @@ func CompareAndSwap[T comparable](j Journal, name string, old, next T) error {
 	busy := false // another program has the lock
 	if j.memory == nil {
 		var unlock func()
-		unlock, busy = clusterfile.TryLock(filepath.Join(j.folder, name))
+		unlock, busy = clusterfile.TryLock(filepath.Join(j.dir, name))
 		defer unlock()
 	}
-	switch present, err := Read[T](j, name); {
+	switch current, err := Read[T](j, name); {
 	case err != nil:
 		return err
-	case present == next: // nothing to write, so the lock is not needed
+	case current == next: // nothing to write, so the lock is not needed
 		return nil
-	case present != old:
-		return fmt.Errorf("your journal has %v as the plan's %s, not %v", present, name, next)
+	case current != old:
+		return fmt.Errorf("your journal has %v as the plan's %s, not %v", current, name, next)
 	case busy:
 		return hints.Wrap("end your other program that follows this plan, and give the same command again",
-			fmt.Errorf("the journal %s is locked", j.folder))
+			fmt.Errorf("the journal %s is locked", j.dir))
 	}
 	return Write(j, name, next)
 }

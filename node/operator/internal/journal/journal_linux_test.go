@@ -10,8 +10,8 @@ import (
 
 func TestNothingIsRecordedWhileAnotherProgramHasTheLock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		j := Journal{folder: t.TempDir()}
-		unlock := clusterfile.Lock(filepath.Join(j.folder, RecordKCV))
+		j := Journal{dir: t.TempDir()}
+		unlock := clusterfile.Lock(filepath.Join(j.dir, RecordKCV))
 		if CompareAndSwap(j, RecordKCV, "", "a") == nil {
 			t.Error("the record was written without the lock")
 		}
