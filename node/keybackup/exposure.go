@@ -1,5 +1,8 @@
 package keybackup
 
+// This file carries over what the backup records about exposure, that is, the ways in which an outsider might obtain a
+// key: devices that left the cluster with a DKEK, weak versions, and versions that a former DKEK has wrapped.
+
 import (
 	"cmp"
 	"context"
@@ -15,17 +18,20 @@ func (im *importer) warn(format string, args ...any) {
 	im.report.Warnings = append(im.report.Warnings, fmt.Sprintf(format, args...))
 }
 
-// canRecordExposure reports whether the cluster can record lost devices, and versions that are older or weak.
+// canRecordExposure reports whether the cluster can record the backup's lost devices, and imported versions that are
+// weak or older than the DKEK.
 func (im *importer) canRecordExposure() bool { return im.status.CommandVersion >= fsm.ExposureSince }
 
-// reportFormerDevices reports the former devices of the backup that give its keys, and records the lost ones in the cluster.
-// It runs before the first key is imported, so that an interrupted import leaves no key without that warning.
+// reportFormerDevices warns about the devices that left the backup's cluster and may be able to unwrap its keys, and
+// records the lost ones in the target cluster. It also warns if the target's DKEK was being replaced.
+// It runs before the first key is imported, so that an interrupted import leaves no key without these warnings.
 func (im *importer) reportFormerDevices(ctx context.Context) error {
 	wasReplaced := im.view.IsFormer(im.kcv)
 	if wasReplaced {
 		im.warn("this cluster has the DKEK %v, which the former cluster was replacing. If it was stolen, it gives every key here, "+
 			"also new ones: replace it with nodectl dkek rekey, and rotate the keys only then", im.kcv)
 	}
+
 	for d := range im.view.FormerDevices() {
 		e, name := d.Exposure(im.view), cmp.Or(d.Serial, "without a listed serial")
 		if !e.OpensKeys {
@@ -45,7 +51,8 @@ func (im *importer) reportFormerDevices(ctx context.Context) error {
 		case e.KCV == im.kcv:
 			im.warn("device %s is lost with the DKEK of this cluster (%s): replace the DKEK and rotate the keys, see docs/repair/stolen.md", name, d.Lost)
 		default:
-			im.warn("device %s is lost with the former DKEK %v (%s): rotate the keys that are older than the DKEK", name, e.KCV, d.Lost)
+			im.warn("device %s is lost with the former DKEK %v (%s): rotate the keys that are older than the DKEK",
+				name, e.KCV, d.Lost)
 		}
 		if err := im.recordLoss(ctx, api.RetireRequest{Serial: d.Serial, KCV: e.KCV.String(), Lost: true, Reason: d.Lost}); err != nil {
 			return fmt.Errorf("the lost device %s: %w", name, err)
@@ -54,8 +61,11 @@ func (im *importer) reportFormerDevices(ctx context.Context) error {
 	return nil
 }
 
+// recordLoss records a lost device unless the cluster already lists it. If the cluster is too old, it only warns.
 func (im *importer) recordLoss(ctx context.Context, q api.RetireRequest) error {
-	if slices.ContainsFunc(im.status.DKEK.FormerDevices, func(d api.FormerDevice) bool { return d.Serial == q.Serial && d.KCV == q.KCV && d.Lost != "" }) {
+	if slices.ContainsFunc(im.status.DKEK.FormerDevices, func(d api.FormerDevice) bool {
+		return d.Serial == q.Serial && d.KCV == q.KCV && d.Lost != ""
+	}) {
 		return nil
 	}
 	if !im.canRecordExposure() {
@@ -65,7 +75,8 @@ func (im *importer) recordLoss(ctx context.Context, q api.RetireRequest) error {
 	return im.call(ctx, api.DeviceRetire, q, new(api.Ack))
 }
 
-// noteExposure names a version that must be replaced. It does so at every import, so that a repeated one looks no better than the first.
+// noteExposure adds a note if a version is weak or older than the DKEK. It is also called for versions that were
+// imported earlier, so that the report of a repeated import does not hide the risk.
 func (im *importer) noteExposure(name string, v *fsm.Version, target api.KeyVersion) {
 	if target.Gone() {
 		return
@@ -74,7 +85,8 @@ func (im *importer) noteExposure(name string, v *fsm.Version, target api.KeyVers
 		im.note(name, v.N, "it was known to be weak: replace it")
 	}
 	if target.Older {
-		im.note(name, v.N, "it is older than the DKEK, so a former DKEK and an old backup give it: after a theft, rotate the key")
+		im.note(name, v.N,
+			"it is older than the DKEK, so a former DKEK and an old backup give it: after a theft, rotate the key")
 	} else if im.view.IsOlder(v) {
 		im.note(name, v.N, "a former DKEK and an old backup give it, and nodectl key list --older does not show that here: after a theft, rotate the key")
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// call makes a request, and ends the import if it fails in a way that every other key would meet too.
+// call sends a request to the cluster. It sets im.aborted after a failure that would affect the other keys too.
 func (im *importer) call(ctx context.Context, route string, request, response any) error {
 	err := im.cluster(ctx, route, request, response)
 	if err != nil && !isKeySpecific(err) {
@@ -24,14 +24,15 @@ func isKeySpecific(err error) bool {
 		return false
 	}
 	switch refused.Code {
-	case api.CodeBadRequest, api.CodeNotFound, api.CodeExists, api.CodeNotAllowed, api.CodeConflict, api.CodeTooMany, api.CodeWrongState,
-		api.CodeUnapproved, api.CodeTooLarge, api.CodeUnsupported, api.CodeDevice:
+	case api.CodeBadRequest, api.CodeNotFound, api.CodeExists, api.CodeNotAllowed, api.CodeConflict, api.CodeTooMany,
+		api.CodeWrongState, api.CodeUnapproved, api.CodeTooLarge, api.CodeUnsupported, api.CodeDevice:
 		return true
 	}
 	return false
 }
 
-// recordFailure reports the failure of a key, or of its version n. Import returns the first one, unless a later one is more urgent.
+// recordFailure records an error for version n of a key, or for the whole key if n is 0. im.failure retains the first
+// error, unless a later one is an ErrForged or aborts the import.
 func (im *importer) recordFailure(name string, n uint64, err error) {
 	forged := errors.Is(err, ErrForged)
 	if im.kcv == (dkek.KCV{}) && errors.Is(err, &api.Error{Code: api.CodeConflict}) { // the cluster has another DKEK

@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// clearIdentityInUse empties the PKCS #11 ID and label in a request if another key of the cluster owns them, and notes
-// that in the report. Keys that already shared a value in the backup continue to share it.
+// clearIdentityInUse clears the PKCS #11 ID or label in q if another key of the cluster owns that value, and notes
+// this in the report. Keys that already shared a value in the backup continue to share it.
 func (im *importer) clearIdentityInUse(ctx context.Context, q *api.KeyImportRequest) error {
 	if im.options.Resume || im.status.Keys.Keys == 0 {
 		return nil // all keys come from the backup

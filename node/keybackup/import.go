@@ -6,12 +6,18 @@
 //	...
 //	report, err := backup.Import(ctx, keybackup.Through(op.Client()))
 //
-// Keys keep their names and the numbers of their versions, so stored ciphertexts still name the right
-// version. They also keep their type, usage, labels, clients, copies, certificates, attestations and schedule.
-// Rules do not come along, since the operators of another cluster signed them.
-// Versions that were weak or older than the DKEK stay so, and lost devices stay on record. All versions count as
-// imported. They keep their creation times only in a cluster that was rebuilt from the backup's cluster.
-// The report names every other difference, and each key and version that is left out.
+// Keys retain their names and version numbers, so stored ciphertexts still refer to the right version.
+// They also retain their type, usage, labels, permitted clients, number of copies, certificates,
+// attestations and rotation schedule. Approval rules are not imported, because they were signed by the
+// operators of another cluster.
+//
+// Versions that were weak or older than the DKEK remain flagged, and lost devices remain on record. All
+// versions are recorded as imported. They retain their creation times only in a cluster that was rebuilt
+// from the backup's cluster. The [Report] lists the other differences, and the keys and versions that
+// were left out.
+//
+// Only live versions can be imported. A version is live if it is enabled, disabled or pending deletion.
+// The backup then contains its blob, which is the key material wrapped under the DKEK.
 package keybackup
 
 import (
@@ -38,19 +44,21 @@ import (
 )
 
 var (
-	// ErrNeedsRule means that keys were left out because they had a rule, and have none in the cluster.
-	// All other keys are imported.
+	// ErrNeedsRule means that some keys were left out because they have an approval rule in the backup but none in
+	// the cluster. It is returned only if no other key failed. See [Options.WithoutRules].
 	ErrNeedsRule = errors.New("keys that needed approvals have no rule in this cluster")
-	// ErrNoKey means that the backup has no key of a name that was asked for, or only its destroyed versions.
+	// ErrNoKey means that a key in [Options.Names] is not in the backup, or has no live version.
 	ErrNoKey = errors.New("the backup has no such key that can be restored")
-	// ErrForged means that a version was imported whose blob has another key than the backup says.
+	// ErrForged means that an imported version has a different public key than the backup records for it.
+	// The version remains in the cluster, and must not be used.
 	ErrForged = errors.New("the key in its blob is not the one that the backup names")
 )
 
-// Call makes a request of the HTTP API with an operator's key. route is a name such as [api.KeyImport].
+// A Call sends a request to the cluster's HTTP API, authenticated as an operator, and decodes the result into
+// response. route is a route name such as [api.KeyImport].
 type Call func(ctx context.Context, route string, request, response any) error
 
-// Through returns the Call of a client.
+// Through returns a [Call] that sends its requests with c.
 func Through(c *client.Client) Call {
 	return func(ctx context.Context, route string, request, response any) error {
 		_, err := c.Do(ctx, route, request, response)
@@ -58,28 +66,32 @@ func Through(c *client.Client) Call {
 	}
 }
 
-// Options say what is imported.
+// Options configures an import.
 type Options struct {
-	// Names are the keys to import; none is all.
+	// Names lists the keys to import. If it is empty, all keys are imported.
 	Names []string
-	// As, if set, is another name for the only key in Names. The versions that the cluster does not have under
-	// the original name are imported under this one, with their numbers. If the key had a rule, this name needs one.
+	// As, if set, imports a key under this new name. Names must then have exactly one element. Versions that the
+	// cluster has under the original name are skipped, and the others retain their numbers. If the key had an
+	// approval rule, the cluster must have one for the new name, unless WithoutRules is set.
 	As string
-	// WithoutRules also imports keys that had a rule and have none in the cluster. They then need no approvals.
+	// WithoutRules also imports keys that have an approval rule in the backup but none in the cluster.
+	// Those keys can then be used without approval.
 	WithoutRules bool
-	// Skip selects live versions that are left out without a line in the report. Their numbers stay reserved.
-	// A key with no other live version is left out whole.
+	// Skip, if not nil, reports whether to omit a live version. Skipped versions are not listed in the report, and
+	// their numbers remain reserved. If all live versions of a key are skipped, the key is omitted too.
 	Skip func(key *fsm.Key, v *fsm.Version) bool
-	// Progress is told after each key how many live versions are dealt with so far, without the skipped ones.
+	// Progress, if not nil, is called after each key with the number of live versions processed so far, excluding
+	// those that Skip selected.
 	Progress func(versions int)
-	// Resume says that only this import has changed the cluster. Certificates and schedules that an interrupted
-	// import did not set are then set. Otherwise they are only noted, since somebody may have removed them.
+	// Resume asserts that nothing but this import has modified the cluster. Certificates and schedules that an
+	// interrupted import did not set are then added. Without Resume, their absence from an already imported key is
+	// only noted in the report, because they may have been removed deliberately.
 	Resume bool
-	// Parallel is how many keys are imported at a time; 0 is 1. With more, the [Call] must be safe for
-	// concurrent use. Skip and Progress are never called concurrently, and the report keeps its order.
-	// A cluster with a hardware device gets one key at a time, since requests that queue for it would time out.
+	// Parallel is the maximum number of keys to import concurrently. Zero means 1. Above 1, the [Call] must be safe
+	// for concurrent use. Skip and Progress are never called concurrently, and the report's order is unaffected.
+	// Parallel is ignored if the cluster has a hardware device, because requests queued for it would time out.
 	Parallel int
-	// Hash, if set, refuses a backup with another [fsm.BackupStatement.Hash], as an [fsm.ErrBackup].
+	// Hash, if not zero, is the expected [fsm.BackupStatement.Hash]. A mismatch is reported as [fsm.ErrBackup].
 	Hash dkek.Hash
 	// AcceptUnsigned lets [Open] read a backup that was extracted from a host's snapshot. No member vouches for
 	// the names and settings of its keys, and rules may have been removed from it.
@@ -93,23 +105,25 @@ func (o Options) checkHash(hash dkek.Hash) error {
 	return nil
 }
 
-// Report says what an import has done.
+// Report describes the result of an import.
 type Report struct {
-	Imported int    `json:"imported"`           // versions
-	Here     int    `json:"here"`               // versions that the cluster had already
-	Notes    []Item `json:"notes,omitempty"`    // what is imported, but differs from the backup
-	LeftOut  []Item `json:"left_out,omitempty"` // what is not imported
-	// Warnings say who else may have the keys: they name lost devices, and a DKEK that was being replaced.
+	Imported int    `json:"imported"`           // the number of versions imported
+	Here     int    `json:"here"`               // the number of versions that the cluster already had
+	Notes    []Item `json:"notes,omitempty"`    // risks, and differences from the backup
+	LeftOut  []Item `json:"left_out,omitempty"` // keys and versions that were not imported
+	// Warnings describes how others might obtain the keys: through devices that were lost or left the backup's
+	// cluster, or through a DKEK that was being replaced.
 	Warnings []string `json:"warnings,omitempty"`
 }
 
-// Item says something about a key, or about one of its versions.
+// Item is an entry in a [Report]. It concerns a key or one of its versions.
 type Item struct {
 	Key     string `json:"key"`
-	Version uint64 `json:"version,omitempty"` // 0: the whole key
-	Why     string `json:"why"`
+	Version uint64 `json:"version,omitempty"` // 0 if the entry concerns the whole key
+	Why     string `json:"why"`               // a human-readable explanation
 }
 
+// String formats the item as "KEY: WHY" or "KEY@VERSION: WHY".
 func (i Item) String() string { return i.name() + ": " + i.Why }
 
 func (i Item) name() string {
@@ -119,10 +133,12 @@ func (i Item) name() string {
 	return fmt.Sprintf("%s@%d", i.Key, i.Version)
 }
 
-// Import imports the keys of a backup. A version that waited for its deletion is
-// imported as disabled. A key or version that is refused does not stop the others: the report names each, and
-// the error is that of one of them. A failure that is not about one key, such as a lost connection, ends the
-// import. After any error, the report says what was done, and the same call imports the rest.
+// Import imports the keys of a backup that is held in memory. A version that was pending deletion is imported as
+// disabled.
+//
+// If the cluster refuses a key or version, Import continues with the others. The report lists each refusal, and one
+// of them is returned as the error. A failure that is not specific to one key, such as a lost connection, aborts the
+// import. After any error, the report describes what was done, and the call can be repeated to import the rest.
 func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Report, error) {
 	if err := Check(b, options); err != nil {
 		return Report{}, err
@@ -131,7 +147,7 @@ func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Rep
 	return (&File{view, func(yield func(*fsm.View, error) bool) { yield(view, nil) }, options}).Import(ctx, call)
 }
 
-// versionsPerPart is about how many versions of a [File] are in memory at once, unless the file is very large.
+// versionsPerPart is roughly how many versions of a [File] are held in memory at once, unless the file is very large.
 const versionsPerPart = 10_000
 
 // File is a verified backup whose keys are read as they are imported.
@@ -141,7 +157,8 @@ type File struct {
 	options Options
 }
 
-// Open verifies a backup, and does what [Check] does. The file must stay open until the import ends.
+// Open verifies a backup file and validates the options as [Check] does. The file must remain open until the import
+// has finished.
 func Open(file io.ReaderAt, options Options) (*File, error) {
 	if err := options.checkAs(); err != nil {
 		return nil, err
@@ -157,6 +174,7 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 	if err := options.checkHash(b.Hash); err != nil {
 		return nil, err
 	}
+
 	parts := b.Parts(file, versionsPerPart, options.Names...)
 	if len(options.Names) > 0 {
 		for keys, err := range parts {
@@ -171,8 +189,8 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 	return &File{b.State, parts, options}, nil
 }
 
-// Import is [Import] without memory for all keys. If the file changes meanwhile, it imports nothing of
-// the new content, and ends with [fsm.ErrBackup].
+// Import is like the function [Import], but reads the keys in parts to limit memory use. If it finds that the file has
+// changed since [Open], it imports none of the new content and fails with [fsm.ErrBackup].
 func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 	im := importer{cluster: call, view: f.view, options: f.options, callers: new(atomic.Pointer[map[string]bool])}
 	if err := im.readCluster(ctx); err != nil {
@@ -186,6 +204,7 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 			return im.report, err
 		}
 	}
+
 	hasRule := map[string]bool{}
 	for keys, err := range f.parts {
 		if err != nil {
@@ -196,6 +215,8 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 			return im.report, im.failure
 		}
 	}
+
+	// Report the approval rules for which the backup has no key.
 	for rule := range im.view.NewestRules() {
 		if !hasRule[rule.Name] && rule.RequiresApproval() && len(f.options.Names) == 0 {
 			im.leaveOut(rule.Name, 0, "the backup has its rule (%s), but no such key", rule.Rule)
@@ -204,7 +225,8 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 	return im.report, cmp.Or(im.failure, im.ruleErr)
 }
 
-// Check returns the error of an [Import] that needs no cluster to be seen: an [ErrNoKey], or a wrong hash.
+// Check performs the checks of [Import] that require no cluster. It validates [Options.As] and [Options.Hash], and
+// fails with [ErrNoKey] if a key in [Options.Names] cannot be restored from b.
 func Check(b *fsm.Backup, options Options) error {
 	if err := options.checkAs(); err != nil {
 		return err
@@ -224,46 +246,51 @@ func checkNames(view *fsm.View, options Options) error {
 	return nil
 }
 
-// liveVersions returns the versions of a key that have a blob, the oldest first.
+// liveVersions returns the versions of a key that still have a blob, oldest first.
 func liveVersions(view *fsm.View, key *fsm.Key) []*fsm.Version {
-	return slices.DeleteFunc(slices.Collect(view.Versions(key.ID)), func(v *fsm.Version) bool { return !v.State.Live() })
+	return slices.DeleteFunc(slices.Collect(view.Versions(key.ID)),
+		func(v *fsm.Version) bool { return !v.State.Live() })
 }
 
-// importer is the state of an import. Each key is imported by a copy of it, with an outcome of its own.
+// importer holds the state of an import. Each key is imported by a copy of the importer that has its own outcome, so
+// that keys can be imported concurrently. In its methods, target is a key or version as the target cluster reports it.
 type importer struct {
 	cluster Call
-	status  api.Status                       // of the cluster, before the import
-	copies  int                              // of the cluster's policy
-	callers *atomic.Pointer[map[string]bool] // see listCallers
-	view    *fsm.View                        // of the backup; it may lack the keys
+	status  api.Status                       // the cluster's status before the import
+	copies  int                              // the number of copies that the cluster's policy requires
+	callers *atomic.Pointer[map[string]bool] // the cache of listCallers, shared between all keys
+	view    *fsm.View                        // the backup's state, possibly without its keys
 	keys    *fsm.View                        // the part of the backup that is being imported
-	kcv     dkek.KCV                         // of the cluster's DKEK; zero if the backup has no blob under it
+	kcv     dkek.KCV                         // the cluster's DKEK check value; zero if no blob matches it
 	options Options
 	outcome
 }
 
+// outcome is the result of importing one key, or the accumulated result of the import.
 type outcome struct {
 	report   Report
-	versions int // see Options.Progress
-	ruleErr  error
-	failure  error // see fail
-	aborted  bool  // by a failure that every further key would meet
+	versions int   // see Options.Progress
+	ruleErr  error // ErrNeedsRule, if a key was left out for that reason
+	failure  error // see recordFailure
+	aborted  bool  // a failure occurred that would affect all remaining keys
 }
 
-// readCluster asks for the policy and the status, and finds out which blobs the cluster reads.
-// A backup that was made during a rekey has those of two DKEKs.
+// readCluster fetches the cluster's policy and status, and determines which blobs the cluster can unwrap.
+// A backup that was taken during a rekey contains blobs under two DKEKs.
 func (im *importer) readCluster(ctx context.Context) error {
-	var current api.DKEK // the status alone may be from before the DKEK was imported
+	var current api.DKEK // queried separately, because the cluster status may predate the import of the DKEK
 	if err := im.call(ctx, api.DKEKStatus, nil, &current); err != nil {
 		return err
 	}
-	if kcv, err := dkek.ParseKCV(current.KCV); err == nil { // without a DKEK, the first import is refused with advice
+	// A missing DKEK is not an error here, because the cluster then refuses the first key with a helpful message.
+	if kcv, err := dkek.ParseKCV(current.KCV); err == nil {
 		for class := range im.view.Census() {
 			if class.Under(kcv) {
 				im.kcv = kcv
 			}
 		}
 	}
+
 	var policy api.Policy
 	if err := im.call(ctx, api.PolicyShow, nil, &policy); err != nil {
 		return err
@@ -272,7 +299,8 @@ func (im *importer) readCluster(ctx context.Context) error {
 	return im.call(ctx, api.ClusterStatus, nil, &im.status)
 }
 
-// blobOf returns the blob of a live version that is imported; nil if it has none under the cluster's DKEK.
+// blobOf returns the blob of a live version under the cluster's DKEK, or nil if there is none. If no blob in the backup
+// matches that DKEK, it returns the version's current blob and leaves the refusal to the cluster.
 func (im *importer) blobOf(v *fsm.Version) []byte { return v.BlobUnder(cmp.Or(im.kcv, v.Material.KCV)) }
 
 func (im *importer) note(name string, n uint64, format string, args ...any) {
@@ -283,7 +311,8 @@ func (im *importer) leaveOut(name string, n uint64, format string, args ...any) 
 	im.report.LeftOut = append(im.report.LeftOut, Item{name, n, fmt.Sprintf(format, args...)})
 }
 
-// importKey imports those of these live versions of a key that the cluster lacks.
+// importKey imports those of the given live versions that are missing from the cluster, and then the key's metadata.
+// The failure of an individual version is recorded in im.outcome rather than returned.
 func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
 	if len(versions) == 0 {
 		im.leaveOut(key.Name, 0, "it was destroyed")
@@ -293,6 +322,7 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 	if err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &target); err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return err
 	}
+
 	inCluster := func(v *fsm.Version) bool { _, ok := findVersion(target, v); return ok }
 	// If a rebuild has left the key out, the cluster has only its destroyed versions.
 	isInherited := func(stored api.KeyVersion) bool {
@@ -307,8 +337,10 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 	if err := im.checkRule(ctx, key.Name, anyMissing); err != nil {
 		return err
 	}
+
 	complete := true
-	gaps := uint64(len(versions)) != key.Next()-1 || slices.ContainsFunc(versions, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
+	gaps := uint64(len(versions)) != key.Next()-1 ||
+		slices.ContainsFunc(versions, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
 	for v := range im.keys.Versions(key.ID) {
 		if !v.State.Live() {
 			im.leaveOut(key.Name, v.N, "it was destroyed")
@@ -326,19 +358,23 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 	if len(target.Versions) == 0 {
 		return nil
 	}
+
 	if err := im.notePolicyDifferences(ctx, key, target); err != nil {
 		return err
 	}
 	if err := im.importAttestations(ctx, key.Name, versions, target); err != nil {
 		return err
 	}
-	// A schedule must not give the number of a version that is still to be imported.
+	// Apply no settings to an incomplete key: a scheduled rotation could take the number of a missing version.
 	return im.importSettings(ctx, key, versions, target, complete && (im.options.Resume || im.report.Imported > 0))
 }
 
-// importSettings copies the certificates and the schedule of a key that has just got its last versions. Otherwise it only notes
-// what the cluster lacks, since somebody may have removed it. A refusal is a note too, so that the other keys are imported.
-func (im *importer) importSettings(ctx context.Context, key *fsm.Key, versions []*fsm.Version, target api.Key, apply bool) error {
+// importSettings copies the certificates and the rotation schedule that are missing from target. If apply is false, it
+// only notes their absence, because they may have been removed deliberately. A setting that the cluster refuses as
+// invalid or inapplicable is also noted, and does not fail the import.
+func (im *importer) importSettings(
+	ctx context.Context, key *fsm.Key, versions []*fsm.Version, target api.Key, apply bool,
+) error {
 	set := func(n uint64, what, route string, request any) error {
 		if !apply {
 			im.note(key.Name, n, "it had a %s, and has none here", what)
@@ -346,7 +382,8 @@ func (im *importer) importSettings(ctx context.Context, key *fsm.Key, versions [
 		}
 		err := im.call(ctx, route, request, new(api.Key))
 		var refused *api.Error
-		if errors.As(err, &refused) && slices.Contains([]api.Code{api.CodeBadRequest, api.CodeWrongState, api.CodeNotFound}, refused.Code) {
+		if errors.As(err, &refused) &&
+			slices.Contains([]api.Code{api.CodeBadRequest, api.CodeWrongState, api.CodeNotFound}, refused.Code) {
 			im.note(key.Name, n, "its %s is not imported: %s", what, refused.Message)
 		} else if err != nil {
 			return fmt.Errorf("the %s of %s: %w", what, key.Name, err)
@@ -364,12 +401,15 @@ func (im *importer) importSettings(ctx context.Context, key *fsm.Key, versions [
 		}
 	}
 	if s, ok := im.keys.Schedule(key.ID); ok && target.RotateEverySeconds == 0 {
-		return set(0, "schedule", api.KeySchedule, api.KeyScheduleRequest{Key: key.Name, RotateEverySeconds: s.Every / 1000})
+		return set(0, "schedule", api.KeySchedule,
+			api.KeyScheduleRequest{Key: key.Name, RotateEverySeconds: s.Every / 1000}) // Every is in milliseconds
 	}
 	return nil
 }
 
-// checkRule compares a key's rule with that in the cluster. lacking says whether there are versions to import.
+// checkRule compares a key's approval rule in the backup with its rule in the cluster, and notes if fewer approvals
+// are required. It returns ErrNeedsRule if the rule is absent and there are versions to import (anyMissing), unless
+// [Options.WithoutRules] is set.
 func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool) error {
 	old := im.view.Rule(im.options.nameInBackup(name))
 	if !old.RequiresApproval() {
@@ -392,14 +432,16 @@ func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool)
 	return nil
 }
 
-// findVersion returns the version of a key in the cluster that is a version of the backup.
+// findVersion returns the version of target that corresponds to the backup's version v. It matches by blob hash or
+// public key, not by version number.
 func findVersion(target api.Key, v *fsm.Version) (api.KeyVersion, bool) {
 	sources := []string{dkek.Hash(sha256.Sum256(v.Material.Blob)).String()}
 	if v.Former != nil {
 		sources = append(sources, dkek.Hash(sha256.Sum256(v.Former.Blob)).String())
 	}
 	for _, stored := range target.Versions {
-		if slices.Contains(sources, stored.Imported) || len(stored.Public) > 0 && bytes.Equal(stored.Public, v.Material.Public) {
+		if slices.Contains(sources, stored.Imported) ||
+			len(stored.Public) > 0 && bytes.Equal(stored.Public, v.Material.Public) {
 			return stored, true
 		}
 		if slices.Contains(sources, stored.BlobHash) { // the backup is from this cluster
@@ -409,14 +451,16 @@ func findVersion(target api.Key, v *fsm.Version) (api.KeyVersion, bool) {
 	return api.KeyVersion{}, false
 }
 
-// importVersion imports a version unless it is here, and updates here. A key without gaps is imported in the
-// way that clusters of every command version know.
+// importVersion imports v unless the cluster already has it, and updates *target. gaps specifies whether some of the
+// key's version numbers will not be imported. Consecutive versions of a key without gaps are sent without KeepNumber,
+// so that clusters of every command version accept them.
 func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Version, gaps bool, target *api.Key) error {
 	if stored, ok := findVersion(*target, v); ok {
 		im.report.Here++
 		im.noteExposure(key.Name, v, stored)
 		return checkMatchesBackup(v, stored)
 	}
+
 	q, err := newImportRequest(key, v, im.blobOf(v), len(target.Versions) == 0)
 	if err != nil {
 		return err
@@ -439,12 +483,14 @@ func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Vers
 			q.Mark = v.Mark
 		}
 	}
+
 	updated, err := im.sendImport(ctx, q, v.Material.BlobKind, len(target.Versions) == 0)
 	if err != nil {
 		return err
 	}
 	*target = updated
 	im.report.Imported++
+
 	if v.State == fsm.Pending {
 		im.note(key.Name, v.N, "it waited for its deletion, and is disabled here: enable it, or delete it again")
 	}
@@ -470,9 +516,12 @@ func (im *importer) preservesHistory() bool {
 	return isSuccessor && im.status.CommandVersion >= fsm.ImportHistorySince
 }
 
-// newImportRequest returns the import of a version. first says that it makes the key.
+// newImportRequest builds the request that imports v from the blob wrapped. If first is true, the request creates the
+// key, and therefore includes the key's attributes.
 func newImportRequest(key *fsm.Key, v *fsm.Version, wrapped []byte, first bool) (q api.KeyImportRequest, err error) {
-	q = api.KeyImportRequest{Name: key.Name, File: wrapped, Version: uint32(v.N), Type: string(key.Type), Disabled: v.State != fsm.Enabled}
+	q = api.KeyImportRequest{
+		Name: key.Name, File: wrapped, Version: uint32(v.N), Type: string(key.Type), Disabled: v.State != fsm.Enabled,
+	}
 	if first {
 		q.Copies, q.Legacy, q.Labels = key.Policy.Copies, key.Legacy, map[string]string{}
 		for _, l := range key.Labels {
@@ -485,14 +534,16 @@ func newImportRequest(key *fsm.Key, v *fsm.Version, wrapped []byte, first bool) 
 			q.Clients = append(q.Clients, c.String())
 		}
 	}
+
 	blob, err := keyfile.Read(q.File)
-	if err == nil && blob.Type == "" && key.Type.Family() == hsm.FamilyAES { // a card cannot see the type in the blob alone
+	if err == nil && blob.Type == "" && key.Type.Family() == hsm.FamilyAES {
+		// A card cannot determine the type from the blob alone, so send a key file that specifies it.
 		q.File, err = keyfile.Write(keyfile.Key{Blob: blob.Blob, Type: key.Type}, nil)
 	}
 	return q, err
 }
 
-// checkMatchesBackup returns an error if a version in the cluster has another key or number than in the backup.
+// checkMatchesBackup returns an error if target has a different public key or number than the backup's version v.
 func checkMatchesBackup(v *fsm.Version, target api.KeyVersion) error {
 	if !bytes.Equal(target.Public, v.Material.Public) {
 		return ErrForged

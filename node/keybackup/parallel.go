@@ -9,9 +9,10 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// importPart imports the keys of im.keys, and adds those with a rule to ruled. No request is under way when it returns.
+// importPart imports the selected keys of im.keys, and adds the names of those that require approval to hasRule.
+// No request is in flight when it returns.
 func (im *importer) importPart(ctx context.Context, hasRule map[string]bool) {
-	var running []chan outcome // in the order of their keys
+	var running []chan outcome // in key order, which makes the report's order deterministic
 	for key := range im.keys.Keys("", "") {
 		if len(im.options.Names) > 0 && !slices.Contains(im.options.Names, key.Name) {
 			continue
@@ -26,6 +27,7 @@ func (im *importer) importPart(ctx context.Context, hasRule map[string]bool) {
 				continue
 			}
 		}
+
 		if running = append(running, im.startImport(ctx, key, versions)); len(running) >= im.options.Parallel {
 			im.mergeOutcome(<-running[0])
 			running = running[1:]
@@ -39,7 +41,8 @@ func (im *importer) importPart(ctx context.Context, hasRule map[string]bool) {
 	}
 }
 
-// startImport imports a key with a copy of the importer: in the background, if the options allow that.
+// startImport imports a key with a copy of the importer, and returns the channel that receives the outcome. It runs in
+// a new goroutine if [Options.Parallel] is above 1.
 func (im *importer) startImport(ctx context.Context, key *fsm.Key, versions []*fsm.Version) chan outcome {
 	worker, done := *im, make(chan outcome, 1)
 	worker.outcome = outcome{versions: len(versions)}
@@ -63,7 +66,7 @@ func (im *importer) startImport(ctx context.Context, key *fsm.Key, versions []*f
 	return done
 }
 
-// mergeOutcome adds the outcome of a key to that of the import.
+// mergeOutcome adds the outcome of one key to that of the import, and reports progress.
 func (im *importer) mergeOutcome(key outcome) {
 	im.report.Imported += key.report.Imported
 	im.report.Here += key.report.Here

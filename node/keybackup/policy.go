@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// sendImport makes an import. If that of a key's first version is refused, and the key or the cluster's policy wants more
-// copies than devices can hold it, it asks for fewer.
+// sendImport sends an import request for a blob of the given kind. If the request that creates the key (first) is
+// refused, and more copies are required than there are eligible devices, it retries with that lower number of copies.
 func (im *importer) sendImport(ctx context.Context, q api.KeyImportRequest, kind string, first bool) (api.Key, error) {
 	var key api.Key
 	err := im.call(ctx, api.KeyImport, q, &key)
@@ -25,8 +25,9 @@ func (im *importer) sendImport(ctx context.Context, q api.KeyImportRequest, kind
 	return key, err
 }
 
-// countEligibleDevices counts the devices that can hold a key once it is imported from a blob of this kind. The importing device
-// wraps it anew, in that of its kinds which most devices read. It is the answering node's, if that reads the blob.
+// countEligibleDevices returns how many devices can hold a key after it is imported from a blob of the given kind.
+// The importing device rewraps the key, in whichever of its blob kinds the most devices can read. That device is the
+// responding node's own if it can read the blob. Otherwise the result is the maximum over all devices that can.
 func countEligibleDevices(status *api.Status, keyType, kind string) (most int) {
 	readers := func(kind string) []api.Device {
 		return slices.DeleteFunc(slices.Clone(status.Devices), func(d api.Device) bool {
@@ -45,8 +46,8 @@ func countEligibleDevices(status *api.Status, keyType, kind string) (most int) {
 	return most
 }
 
-// notePolicyDifferences notes that a key has fewer copies than in the backup, or names clients that the cluster lacks. Its list of
-// clients is never shortened: an empty one would let every client use the key.
+// notePolicyDifferences adds a note if target has fewer copies than intended, or is restricted to clients that the
+// cluster does not know. Such clients are never removed from the list, because an empty list lifts the restriction.
 func (im *importer) notePolicyDifferences(ctx context.Context, key *fsm.Key, target api.Key) error {
 	if target.Copies < key.Policy.Copies {
 		im.note(key.Name, 0, "it had %d copies, and has %d here: once there are enough devices, run nodectl key set %s --copies %d",
@@ -55,6 +56,7 @@ func (im *importer) notePolicyDifferences(ctx context.Context, key *fsm.Key, tar
 		im.note(key.Name, 0, "the cluster's policy wants %d copies, and it has %d: once enough devices can hold it, "+
 			"run nodectl key set with --copies 0", im.copies, target.Copies)
 	}
+
 	if len(target.Clients) == 0 {
 		return nil
 	}
@@ -83,7 +85,7 @@ func (im *importer) notePolicyDifferences(ctx context.Context, key *fsm.Key, tar
 	return nil
 }
 
-// listCallers returns the fingerprints that the cluster knows. It keeps the answer for later keys.
+// listCallers returns the fingerprints of the cluster's clients, operators and members. It caches the result.
 func (im *importer) listCallers(ctx context.Context) (map[string]bool, error) {
 	if known := im.callers.Load(); known != nil {
 		return *known, nil
@@ -96,6 +98,7 @@ func (im *importer) listCallers(ctx context.Context) (map[string]bool, error) {
 	if err := im.call(ctx, api.OperatorList, nil, &set); err != nil {
 		return nil, err
 	}
+
 	known := map[string]bool{}
 	for _, c := range clients.Clients {
 		known[c.Fingerprint] = true

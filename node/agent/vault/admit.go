@@ -1,5 +1,8 @@
 package vault
 
+// This file authenticates requests to an agent. A request may carry the permanent token ([Config.Token]) or a token
+// that the agent has issued. An agent without a permanent token relies on the permissions of its Unix socket.
+
 import (
 	"crypto/subtle"
 	"net/http"
@@ -8,41 +11,43 @@ import (
 	"time"
 )
 
-// caller is who makes a request: a token that the agent made, or the agent's owner. The owner
-// has the permanent token, or uses the socket.
+// caller identifies the sender of a request. Unless it is anonymous, an agent's caller is either the holder of an
+// issued token or the agent's owner, who presents the permanent token or connects through the socket.
 type caller struct {
-	presented string // the token of the request, whatever it is
-	hash      string // empty for the owner
-	token            // as it was after this use; Uses is lastUse if that was the last
-	namespace string // of the request, with its last slash
-	anonymous bool   // the path needs no token, and none was checked
+	presented string // the token sent with the request, valid or not
+	hash      string // the hash of the issued token; empty for the owner
+	token            // the issued token after this request was counted; Uses is lastUse if that exhausted it
+	namespace string // the request's namespace, with a trailing slash
+	anonymous bool   // the path requires no token, and none was checked
 }
 
-// lastUse is what Vault shows as num_uses during the last use, because 0 means no limit.
+// lastUse is the num_uses that Vault reports during a token's final request, because 0 means unlimited.
 const lastUse = -1
 
 func (c caller) isOwner() bool { return c.hash == "" && !c.anonymous }
 
 var (
-	// unauthenticatedPaths are the paths for which Vault needs no token. They do not use one up.
+	// unauthenticatedPaths require no token in Vault. Requests for them do not count against a token's use limit.
 	unauthenticatedPaths = []string{"sys/health", "sys/seal-status", "sys/leader", "sys/init"}
-	// defaultPolicyPaths are the further paths that a token with only the policy default may use.
+	// defaultPolicyPaths are the additional paths that are open to a token whose only policy is "default".
 	defaultPolicyPaths = []string{"auth/token/lookup-self", "auth/token/renew-self", "auth/token/revoke-self"}
 
 	errInactiveToken = refuse(http.StatusForbidden, "permission denied: invalid token: it has expired, is used up or revoked, or is for another agent: get a new one").
 				withReason(reasonToken)
-	errWrongToken = refuse(http.StatusForbidden, "permission denied: invalid token: X-Vault-Token is not the token of this agent").
-			withReason(reasonToken)
+	errWrongToken = refuse(http.StatusForbidden,
+		"permission denied: invalid token: X-Vault-Token is not the token of this agent").
+		withReason(reasonToken)
 )
 
-// admit finds out who asks, and counts one use of the token. It compares hashes, so that the
-// time does not reveal the length of the permanent token.
+// admit authenticates a request and fills in q.caller. It compares the permanent token by hash, so that timing does
+// not reveal the token's length.
 func (s *server) admit(q *request) error {
 	c, path := &q.caller, q.path()
 	if s.token != "" && c.presented == "" && slices.Contains(unauthenticatedPaths, path) {
 		c.anonymous = true
 		return nil
 	}
+
 	permanent := s.token != "" && subtle.ConstantTimeCompare([]byte(hashOf(s.token)), []byte(hashOf(c.presented))) == 1
 	issued := !permanent && strings.HasPrefix(c.presented, tokenPrefix)
 	if s.token != "" && !permanent && !issued {
@@ -51,8 +56,10 @@ func (s *server) admit(q *request) error {
 	if !issued {
 		return nil
 	}
+
 	err := s.verifyIssuedToken(q.http, c, path)
-	if err == errInactiveToken && s.token == "" && isLogin(path) { // clients log in again with their old token still set
+	if err == errInactiveToken && s.token == "" && isLogin(path) {
+		// Clients still send their old token when they log in again. On the socket, treat them as the owner.
 		*c = caller{namespace: c.namespace}
 		return nil
 	}
@@ -69,7 +76,8 @@ func presentedToken(r *http.Request) string {
 	return ""
 }
 
-// verifyIssuedToken looks the caller's token up, and counts the use.
+// verifyIssuedToken validates the token that c presented and stores its record in c. If path requires a token, it
+// also counts the request against the token's use limit and checks the token's policy.
 func (s *server) verifyIssuedToken(r *http.Request, c *caller, path string) error {
 	all, err := s.tokens.read()
 	if err != nil {
@@ -82,19 +90,24 @@ func (s *server) verifyIssuedToken(r *http.Request, c *caller, path string) erro
 	if slices.Contains(unauthenticatedPaths, path) {
 		return nil
 	}
+
 	if c.Uses > 0 {
-		if err := s.tokens.change(r.Context(), func(all tokens) error { return s.consumeTokenUse(all, c) }); err != nil {
+		if err := s.tokens.change(r.Context(), func(all tokens) error {
+			return s.consumeTokenUse(all, c)
+		}); err != nil {
 			return err
 		}
 	}
 	if c.NoKeys && !slices.Contains(defaultPolicyPaths, path) {
-		return refuse(http.StatusForbidden, "permission denied: a token with only the policy default may only look up, renew and revoke itself: "+
-			"make one without policies")
+		return refuse(http.StatusForbidden,
+			"permission denied: a token with only the policy default may only look up, renew and revoke itself: "+
+				"make one without policies")
 	}
 	return nil
 }
 
-// consumeTokenUse takes one use from a token. Another request may have taken the last one meanwhile.
+// consumeTokenUse decrements the remaining uses of the caller's token, and deletes the token if none are left. It
+// validates the token again, because a concurrent request may have consumed the last use.
 func (s *server) consumeTokenUse(all tokens, c *caller) error {
 	if !s.acceptsToken(all, c.hash) {
 		return errInactiveToken
@@ -110,15 +123,16 @@ func (s *server) consumeTokenUse(all tokens, c *caller) error {
 	return nil
 }
 
-// acceptsToken reports whether a token is valid, and is for this agent. Others that share the state
-// folder may have another client's rights.
+// acceptsToken reports whether a token is valid and was issued for this agent. Other agents that share the state
+// directory may have the permissions of a different client.
 func (s *server) acceptsToken(all tokens, hash string) bool {
 	_, valid := all.end(hash, time.Now())
 	t := all[hash]
 	return valid && t.Client == s.client && (s.token == "" || t.Issuer == "" || t.Issuer == s.issuer())
 }
 
-// issuer ties a token to the permanent one, so that it ends when that is replaced.
+// issuer returns the hash of the permanent token, or "" if there is none. Issued tokens record this hash, so that
+// replacing the permanent token invalidates them.
 func (s *server) issuer() string {
 	if s.token == "" {
 		return ""
@@ -126,7 +140,7 @@ func (s *server) issuer() string {
 	return hashOf(s.token)
 }
 
-// checkNamespace refuses a mount outside the namespace in which the caller's token was made.
+// checkNamespace returns an error if mount is outside the namespace in which the caller's token was created.
 func (c caller) checkNamespace(mount string) error {
 	if !strings.HasPrefix(mount+"/", c.Within) {
 		return refuse(http.StatusForbidden, "permission denied: the token is only for the namespace %s", c.Within)
@@ -134,7 +148,7 @@ func (c caller) checkNamespace(mount string) error {
 	return nil
 }
 
-// isLogin reports whether a path is auth/METHOD/login, with or without a user's name.
+// isLogin reports whether path is auth/METHOD/login, optionally followed by a user name.
 func isLogin(path string) bool {
 	segments := split(path)
 	return len(segments) >= 3 && segments[0] == "auth" && segments[2] == "login"

@@ -9,17 +9,17 @@ import (
 	"strings"
 )
 
-// response is what a client gets.
+// response is an HTTP response. Its data, auth and warnings go into Vault's standard JSON envelope.
 type response struct {
-	status     int // 0 is 200
+	status     int // the HTTP status; 0 means 200
 	data       any
 	auth       any
 	warnings   []string
-	body       any // if set, the whole body, without an envelope
-	retryAfter int // in seconds
+	body       any // if not nil, replaces the envelope
+	retryAfter int // the Retry-After header in seconds; 0 omits it
 }
 
-// writeBody writes the body, which for most answers is an envelope. Clients expect all of its fields.
+// writeBody writes a.body if it is set, and otherwise the envelope. Clients expect even its unused fields.
 func (a *response) writeBody(w *jsonWriter) {
 	if a.body != nil {
 		w.value(a.body)
@@ -37,6 +37,7 @@ func (a *response) writeBody(w *jsonWriter) {
 	w.WriteByte('}')
 }
 
+// write sends the response. Status 204 becomes 200 if there are warnings, because those require a body.
 func (a *response) write(w http.ResponseWriter) {
 	status := a.status
 	if status == 0 || status == http.StatusNoContent && len(a.warnings) > 0 {
@@ -50,6 +51,7 @@ func (a *response) write(w http.ResponseWriter) {
 		w.WriteHeader(status)
 		return
 	}
+
 	body := jsonWriter{Buffer: buffers.Get().(*bytes.Buffer)}
 	defer releaseBuffer(body.Buffer)
 	if a.writeBody(&body); body.err != nil {
@@ -57,29 +59,28 @@ func (a *response) write(w http.ResponseWriter) {
 		return
 	}
 	body.WriteByte('\n')
-	w.Header().Set("Content-Length", strconv.Itoa(body.Len())) // otherwise a long answer is sent in chunks
-	w.Header().Set("Content-Type", "application/json")         // hvac reads errors only with exactly this type
+	w.Header().Set("Content-Length", strconv.Itoa(body.Len())) // avoids chunked encoding of long responses
+	w.Header().Set("Content-Type", "application/json")         // the hvac client parses errors only with this type
 	w.WriteHeader(status)
-	w.Write(body.Bytes()) // the client has gone if this fails
+	w.Write(body.Bytes()) // an error means that the client has disconnected
 }
 
-// refusal is an error with its HTTP status. Without a text it means that there is nothing to
-// return, which clients do not treat as an error.
+// refusal is an error with an HTTP status.
 type refusal struct {
 	status int
 	text   string
-	// affectsAllItems is set where the error applies to every item of a batch, missing where the key or
-	// the version does not exist, and unapproved where a rule demands approvals.
+	// affectsAllItems marks an error with status 400 that applies to every item of a batch. missing means that the
+	// key or version does not exist. unapproved means that the key's approval rule is not satisfied.
 	affectsAllItems, missing, unapproved bool
 
-	fromCustodian bool   // the custodian has refused, and not the handler
-	reason, field string // see Refusal; without a reason, it follows from the status
-	retryAfter    int    // in seconds
+	fromCustodian bool   // the error originated in the custodian rather than in this package
+	reason, field string // see Refusal; an empty reason is derived from the status
+	retryAfter    int    // the Retry-After header in seconds
 }
 
 func (r *refusal) Error() string { return r.text }
 
-// isGeneral reports whether the cause is the key, the client or the custodians, and not what was sent.
+// isGeneral reports whether the cause lies with the key, the client or the cluster, rather than with the input.
 func (r *refusal) isGeneral() bool {
 	return r.affectsAllItems || r.status != http.StatusBadRequest && r.status != http.StatusRequestEntityTooLarge
 }
@@ -88,12 +89,15 @@ func refuse(status int, format string, args ...any) *refusal {
 	return &refusal{status: status, text: fmt.Sprintf(format, args...)}
 }
 
+// invalid returns a refusal with status 400.
 func invalid(format string, args ...any) error {
 	return refuse(http.StatusBadRequest, format, args...)
 }
 
+// errEmptyNotFound is a 404 without a message, which Vault clients treat as an empty result rather than as an error.
 var errEmptyNotFound = &refusal{status: http.StatusNotFound}
 
+// refusalOf returns the refusal in err's chain. If there is none, it returns a new one with status 500.
 func refusalOf(err error) *refusal {
 	if r, ok := errors.AsType[*refusal](err); ok {
 		return r
@@ -101,8 +105,8 @@ func refusalOf(err error) *refusal {
 	return refuse(http.StatusInternalServerError, "%v", err)
 }
 
-// withIgnoredFields adds the warnings about ignored fields to an error in the request, which a misspelt field may
-// have caused. Clients show no warnings beside an error.
+// withIgnoredFields appends the warnings about ignored fields to an error with status 400. A misspelt field may have
+// caused the error, and clients do not display warnings that accompany an error.
 func withIgnoredFields(err error, warnings []string) error {
 	if r := *refusalOf(err); len(warnings) > 0 && r.status == http.StatusBadRequest {
 		r.text += " (" + strings.Join(warnings, "; ") + ")"

@@ -1,5 +1,8 @@
 package vault
 
+// Several Transit operations accept a list of items in the field batch_input. They treat a request without that field
+// as a single item, so that one implementation serves both forms.
+
 import (
 	"cmp"
 	"context"
@@ -11,25 +14,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxBatch is the most items of a request.
+// maxBatch is the maximum number of items in a request.
 const maxBatch = api.MaxInputs
 
-// item is one set of fields on its way through an operation: those of the request, or of an element of batch_input.
+// item holds the fields and the processing state of one element of batch_input, or of a request without a batch.
 type item struct {
 	fields
-	use    keyUse
-	input  api.Item // of the use
-	output []byte   // of the use
-	result map[string]any
-	failed *refusal
+	use    keyUse         // the key operation that request.useKey is to perform
+	input  api.Item       // the key operation's input
+	output []byte         // the key operation's output
+	result map[string]any // the item's part of the response
+	failed *refusal       // if set, the remaining steps are skipped
 }
 
 type items []*item
 
-// batchResults has one result for each item, and so is never empty.
+// batchResults holds one result for each item. It is never empty, which [jsonWriter.value] relies on.
 type batchResults []map[string]any
 
-// do takes a step, unless the item has failed.
+// do runs step and records its error, unless the item has already failed.
 func (it *item) do(step func(*item) error) {
 	if it.failed != nil {
 		return
@@ -39,16 +42,19 @@ func (it *item) do(step func(*item) error) {
 	}
 }
 
+// each runs step for every item that has not failed.
 func (all items) each(step func(*item) error) {
 	for _, it := range all {
 		it.do(step)
 	}
 }
 
-// processItems answers a request with or without batch_input. operate gives each item a result or an error. The error
-// takes the place of the result, beside the fields of blank. Only if nothing was done, for a reason that is not that of
-// an item, is the answer an error without results.
-func (s *server) processItems(ctx context.Context, q *request, errorFields map[string]any, operate func(items)) (*response, error) {
+// processItems passes the items of a request to operate, which must set a result or an error on each, and builds the
+// response. In a batch, the result of a failed item consists of its error message and errorFields. Failed items fail
+// the batch as a whole only if none succeeded and [server.wholeBatchError] finds a cause that is not specific to one.
+func (s *server) processItems(
+	ctx context.Context, q *request, errorFields map[string]any, operate func(items),
+) (*response, error) {
 	if !q.fields.has("batch_input") {
 		single := &item{fields: q.fields}
 		if operate(items{single}); single.failed != nil {
@@ -56,6 +62,7 @@ func (s *server) processItems(ctx context.Context, q *request, errorFields map[s
 		}
 		return &response{data: single.result}, nil
 	}
+
 	elements := valueOf[[]any](q.fields, "batch_input")
 	if s.host != nil && q.sharedBytes() > MaxBody/len(elements) {
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the fields beside batch_input count for each item, "+
@@ -63,6 +70,7 @@ func (s *server) processItems(ctx context.Context, q *request, errorFields map[s
 	}
 	all := q.decodeItems(elements)
 	operate(all)
+
 	results, sharedReference := make(batchResults, len(all)), q.fields.text("reference")
 	var failures []*refusal
 	for i, it := range all {
@@ -80,6 +88,7 @@ func (s *server) processItems(ctx context.Context, q *request, errorFields map[s
 			return nil, err
 		}
 	}
+
 	resp := &response{status: q.batchStatus(failures, len(all)), data: map[string]any{"batch_results": results}}
 	for _, failed := range failures {
 		resp.retryAfter = max(resp.retryAfter, failed.retryAfter)
@@ -87,7 +96,8 @@ func (s *server) processItems(ctx context.Context, q *request, errorFields map[s
 	return resp, nil
 }
 
-// sharedBytes returns the size of the texts beside batch_input. Each item may repeat them in its work and its result.
+// sharedBytes returns the total size of the request's top-level scalar fields. Every item may inherit them, which
+// multiplies both the work and the size of the response.
 func (q *request) sharedBytes() (n int) {
 	for _, raw := range q.fields.raw {
 		text, _ := scalar(raw)
@@ -96,21 +106,22 @@ func (q *request) sharedBytes() (n int) {
 	return n
 }
 
-// wholeBatchError returns the error of a batch in which every item has failed, or nil if each has its own.
+// wholeBatchError returns the error for a batch in which every item has failed. It returns nil if the failures are
+// specific to the items and should be reported individually.
 func (s *server) wholeBatchError(ctx context.Context, key string, failures []*refusal) error {
 	if i := slices.IndexFunc(failures, (*refusal).isGeneral); i >= 0 {
 		return failures[i]
 	}
 	if i := slices.IndexFunc(failures, func(r *refusal) bool { return r.missing }); i >= 0 {
-		if _, err := s.lookUpKey(ctx, key); err != nil { // otherwise only versions are missing
+		if _, err := s.lookUpKey(ctx, key); err != nil { // if the key exists, only versions are missing
 			return failures[i]
 		}
 	}
 	return nil
 }
 
-// batchStatus returns the status of an answer with results. As in Vault, it tells of failed items
-// only where the client can choose another.
+// batchStatus returns the HTTP status of a response with batch results. As in Vault, failed items affect the status
+// only in operations that let the client override it with partial_failure_response_code.
 func (q *request) batchStatus(failures []*refusal, items int) int {
 	const name = "partial_failure_response_code"
 	if _, hasField := q.fields.table[name]; !hasField || len(failures) == 0 {
@@ -128,7 +139,7 @@ func (q *request) batchStatus(failures []*refusal, items int) int {
 	return failures[0].status
 }
 
-// decodeItems decodes the elements of batch_input. One that is wrong gives an item that has failed.
+// decodeItems decodes the elements of batch_input. An invalid element yields a failed item.
 func (q *request) decodeItems(elements []any) items {
 	all, unknown := make(items, len(elements)), map[string]bool{}
 	for i, raw := range elements {
@@ -140,6 +151,7 @@ func (q *request) decodeItems(elements []any) items {
 			all[i].failed = refusalOf(err)
 		}
 	}
+
 	if len(unknown) > 0 {
 		q.warn("%s in the items of batch_input", unknownFieldsWarning(slices.Sorted(maps.Keys(unknown))))
 	}
@@ -151,7 +163,8 @@ func (q *request) decodeItems(elements []any) items {
 	return all
 }
 
-// decodeItem decodes an item, and adds the fields of the request that hold for it.
+// decodeItem decodes one element of batch_input and adds the top-level fields that it inherits. It also returns the
+// names of the element's unknown fields.
 func (q *request) decodeItem(raw any) (item fields, unknown []string, err error) {
 	own, ok := raw.(map[string]any)
 	if !ok && raw != nil {
@@ -161,6 +174,8 @@ func (q *request) decodeItem(raw any) (item fields, unknown []string, err error)
 	if item, unknown, err = q.decode(t, own, true); err != nil {
 		return item, nil, err
 	}
+
+	// An item may repeat a per-request field, but must not change its value unless that value is irrelevant.
 	for _, name := range sortedNames(make([]string, 0, 8), item.given) {
 		if t[name].place != perRequest {
 			continue
@@ -173,6 +188,7 @@ func (q *request) decodeItem(raw any) (item fields, unknown []string, err error)
 			delete(item.given, name)
 		}
 	}
+
 	for name, value := range q.fields.given {
 		if name != "batch_input" && q.inherits(item, name) {
 			item.given[name] = value
@@ -182,8 +198,9 @@ func (q *request) decodeItem(raw any) (item fields, unknown []string, err error)
 	return item, unknown, nil
 }
 
-// inherits reports whether an item gets the value that a field has beside batch_input. It gets a payload only if it has
-// nothing in its place, and if that payload is not empty: some clients send an empty one with every batch.
+// inherits reports whether an item takes the named field from the top level of the request. A payload is inherited
+// only if the item contains nothing that may be meant as its own, and only if it is not empty, because some clients
+// send an empty payload with every batch.
 func (q *request) inherits(item fields, name string) bool {
 	if item.table[name].place != perItem {
 		return !item.has(name)

@@ -17,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// requestedKeyPair returns the key of a request, and its version in the field "version".
+// requestedKeyPair returns the request's key, the version that the field "version" selects, and its public key.
 func (s *server) requestedKeyPair(ctx context.Context, q *request) (api.Key, api.KeyVersion, crypto.PublicKey, error) {
 	key, err := s.lookUpKey(ctx, q.key)
 	if err != nil {
@@ -27,7 +27,8 @@ func (s *server) requestedKeyPair(ctx context.Context, q *request) (api.Key, api
 	return key, version, public, err
 }
 
-// createCSR signs a certificate request. It takes the subject and the extensions of the one in the field "csr".
+// createCSR creates a certificate signing request (CSR) for a key. If the field "csr" contains a template, its subject
+// and extensions are copied.
 func createCSR(s *server, ctx context.Context, q *request) (*response, error) {
 	key, version, public, err := s.requestedKeyPair(ctx, q)
 	if err != nil {
@@ -36,6 +37,7 @@ func createCSR(s *server, ctx context.Context, q *request) (*response, error) {
 	if keytype.ByName(key.Type).Family == keytype.MLDSA {
 		return nil, invalid("csr: %v", certs.ErrMLDSA)
 	}
+
 	var template x509.CertificateRequest
 	if text := q.fields.text("csr"); text != "" {
 		given, err := certs.DecodeRequest([]byte(text))
@@ -44,8 +46,10 @@ func createCSR(s *server, ctx context.Context, q *request) (*response, error) {
 		}
 		template.RawSubject, template.ExtraExtensions = given.RawSubject, given.Extensions
 	}
+
 	signer := &messageSigner{public: public, sign: func(message []byte, hash crypto.Hash) ([]byte, error) {
-		signature, err := s.custodian.Sign(tobesigned.WithMessage(ctx, message), agent.Ref(q.key, version.Number), tobesigned.SignerInput(hash, message), hash)
+		signature, err := s.custodian.Sign(tobesigned.WithMessage(ctx, message),
+			agent.Ref(q.key, version.Number), tobesigned.SignerInput(hash, message), hash)
 		if err != nil {
 			return nil, s.explain(ctx, err, api.VerbSign, q.key)
 		}
@@ -55,15 +59,19 @@ func createCSR(s *server, ctx context.Context, q *request) (*response, error) {
 	if err != nil {
 		return nil, err
 	}
-	return keyResponse(q, key, "csr", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: der}))), nil
+	return keyResponse(q, key, "csr",
+		string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: der}))), nil
 }
 
-// keyResponse returns an answer with one field beside the name and the type of a key.
+// keyResponse returns a response with the name and type of a key, and one additional field.
 func keyResponse(q *request, key api.Key, field string, value any) *response {
-	return &response{data: map[string]any{"name": strings.TrimPrefix(key.Name, q.mount+"/"), "type": typeOf(key), field: value}}
+	return &response{data: map[string]any{
+		"name": strings.TrimPrefix(key.Name, q.mount+"/"), "type": typeOf(key), field: value,
+	}}
 }
 
-// messageSigner gets whole messages from package certs, so that approvers can read them.
+// messageSigner is a [crypto.MessageSigner]. It receives whole messages rather than digests, so that approvers can
+// read what is being signed.
 type messageSigner struct {
 	public crypto.PublicKey
 	sign   func(message []byte, hash crypto.Hash) ([]byte, error)
@@ -90,11 +98,13 @@ func (s *server) certifier() (agent.Certifier, error) {
 // cluster's limit for a chain, so it refuses no request that could succeed.
 const maxCertificates = 32
 
+// setCertificate attaches a certificate chain to a key version. Every certificate sent must be part of the chain.
 func setCertificate(s *server, ctx context.Context, q *request) (*response, error) {
 	key, version, _, err := s.requestedKeyPair(ctx, q)
 	if err != nil {
 		return nil, err
 	}
+
 	text := q.fields.text("certificate_chain")
 	all, err := certs.Decode([]byte(text))
 	if err != nil {
@@ -114,8 +124,10 @@ func setCertificate(s *server, ctx context.Context, q *request) (*response, erro
 		return nil, invalid("certificate_chain: %v", err)
 	}
 	if len(others) > 0 {
-		return nil, invalid("certificate_chain: the certificate of %s has not issued another one in it", certs.QuotedSubject(others[0]))
+		return nil, invalid("certificate_chain: the certificate of %s has not issued another one in it",
+			certs.QuotedSubject(others[0]))
 	}
+
 	certifier, err := s.certifier()
 	if err != nil {
 		return nil, err
@@ -126,7 +138,7 @@ func setCertificate(s *server, ctx context.Context, q *request) (*response, erro
 	return keyResponse(q, key, "certificate_chain", text), nil
 }
 
-// chainText returns the chain of a version as Vault writes it, or "" if it has none.
+// chainText returns a version's certificate chain in PEM, trimmed as in Vault, or "" if it has no certificate.
 func (s *server) chainText(ctx context.Context, name string, v api.KeyVersion) (string, error) {
 	if v.Certificate == nil {
 		return "", nil

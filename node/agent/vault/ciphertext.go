@@ -7,18 +7,19 @@ import (
 	"strings"
 )
 
-// The form of ciphertexts and signatures: docs/format.md, "Vault's ciphertexts and signatures".
+// Vault represents ciphertexts, signatures and HMACs as "vault:vN:" followed by base64, where N is the key version.
+// See "Vault's ciphertexts and signatures" in docs/format.md.
 
 var versionPrefix = regexp.MustCompile(`^vault:v[1-9][0-9]{0,9}:`)
 
-// encoded is bytes in an answer. They are turned into base64 when the answer is written.
+// encoded is binary data in a response. Its base64 encoding is deferred until the response is written.
 type encoded struct {
 	version  uint32 // 0 for a plaintext, which has no prefix
 	content  []byte
 	encoding *base64.Encoding
 }
 
-// encode returns a ciphertext or signature with the version of the key that made it.
+// encode pairs a ciphertext, signature or HMAC with the key version that produced it.
 func encode(version uint32, content []byte, encoding *base64.Encoding) encoded {
 	return encoded{version, content, encoding}
 }
@@ -32,7 +33,7 @@ func (e encoded) appendTo(text []byte) []byte {
 
 func (e encoded) MarshalText() ([]byte, error) { return e.appendTo(nil), nil }
 
-// decode splits a text that encode, or a real Vault, has written.
+// decode parses a value that was produced by encode or by Vault itself. Error messages call the value what.
 func decode(what, text string, encoding *base64.Encoding) (version uint32, content []byte, err error) {
 	if !versionPrefix.MatchString(text[:min(len(text), len("vault:v4294967295:"))]) {
 		return 0, nil, invalid("invalid %s: no prefix: want vault:vN: and base64", what)

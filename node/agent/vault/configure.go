@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// The labels in which a key keeps its settings: docs/format.md, "Vault's ciphertexts and signatures".
+// These key labels store Vault's per-key settings. See "Vault's ciphertexts and signatures" in docs/format.md.
 const (
 	labelDeletion   = keylabel.VaultDeletion
 	labelDecryption = keylabel.VaultDecryption
@@ -29,7 +29,8 @@ func (s *server) manager() (agent.Manager, error) {
 	return nil, invalid("keys are not changed or deleted here: use nodectl key")
 }
 
-// keyToChange looks up a key whose present settings decide what has to be changed, so a majority must confirm them.
+// keyToChange looks up a key that is about to be modified. The current settings determine which changes are made, so
+// it returns an error for a stale read, which no quorum has confirmed.
 func (s *server) keyToChange(ctx context.Context, name string) (api.Key, error) {
 	trackedCtx, wasStale := stale.WithTracking(ctx)
 	key, err := s.lookUpKey(trackedCtx, name)
@@ -39,8 +40,8 @@ func (s *server) keyToChange(ctx context.Context, name string) (api.Key, error) 
 	return key, err
 }
 
-// configureKey changes only the settings that differ from the request. Without a difference
-// it needs no right. It checks all settings before it changes one.
+// configureKey applies the requested settings that differ from the key's current ones. A request that changes nothing
+// requires only the permission to read the key. The settings are validated before any is changed.
 func configureKey(s *server, ctx context.Context, q *request) (*response, error) {
 	key, err := s.keyToChange(ctx, q.key)
 	if err != nil {
@@ -51,7 +52,9 @@ func configureKey(s *server, ctx context.Context, q *request) (*response, error)
 		return nil, err
 	}
 	defer s.keyCache.evict(q.key)
-	if key, err = s.updateSchedule(ctx, q, key); err != nil { // first: only the cluster knows the longest period
+
+	// Update the schedule first, because only the cluster can check the period against its maximum.
+	if key, err = s.updateSchedule(ctx, q, key); err != nil {
 		return nil, err
 	}
 	if q.fields.has("min_decryption_version") {
@@ -71,7 +74,7 @@ func configureKey(s *server, ctx context.Context, q *request) (*response, error)
 	return s.describe(ctx, q, key), nil
 }
 
-// updateSchedule sets auto_rotate_period if the request has another one, and returns the key after that.
+// updateSchedule applies auto_rotate_period if it differs from the key's period, and returns the resulting key.
 func (s *server) updateSchedule(ctx context.Context, q *request, key api.Key) (api.Key, error) {
 	period := q.fields.duration("auto_rotate_period")
 	if !q.fields.has("auto_rotate_period") || int64(period/time.Second) == key.RotateEverySeconds {
@@ -88,8 +91,8 @@ func (s *server) updateSchedule(ctx context.Context, q *request, key api.Key) (a
 	return key, nil
 }
 
-// updatedLabels returns the labels of a key with the settings of a request. A setting with its
-// default value has no label.
+// updatedLabels validates the settings and returns a copy of the key's labels with the settings applied. A setting
+// that has its default value is stored without a label.
 func updatedLabels(key api.Key, settings fields) (map[string]string, error) {
 	labels := map[string]string{}
 	maps.Copy(labels, key.Labels)
@@ -110,16 +113,21 @@ func updatedLabels(key api.Key, settings fields) (map[string]string, error) {
 		encryption = uint32(settings.number("min_encryption_version"))
 		set(labelEncryption, encryption, uint32(0))
 	}
+
 	switch {
 	case decryption > key.Newest:
-		return nil, invalid("min_decryption_version: cannot set min decryption version of %d, latest key version is %d", decryption, key.Newest)
+		return nil, invalid("min_decryption_version: cannot set min decryption version of %d, latest key version is %d",
+			decryption, key.Newest)
 	case encryption > key.Newest:
-		return nil, invalid("min_encryption_version: cannot set min encryption version of %d, latest key version is %d", encryption, key.Newest)
+		return nil, invalid("min_encryption_version: cannot set min encryption version of %d, latest key version is %d",
+			encryption, key.Newest)
 	case encryption > 0 && encryption < decryption && (settings.has("min_encryption_version") || settings.has("min_decryption_version")):
-		return nil, invalid("min_encryption_version: want 0, or at least min_decryption_version, which is %d", decryption)
+		return nil, invalid("min_encryption_version: want 0, or at least min_decryption_version, which is %d",
+			decryption)
 	case decryption < min(minDecryption(key), oldestAvailable(key)) && !isAvailable(key.Versions[0]):
 		return nil, invalid("min_decryption_version: want at least min_available_version, which is %d: "+
-			"nodectl key undelete %s@VERSION brings a version back until it is destroyed", oldestAvailable(key), key.Name)
+			"nodectl key undelete %s@VERSION brings a version back until it is destroyed",
+			oldestAvailable(key), key.Name)
 	}
 	return labels, nil
 }

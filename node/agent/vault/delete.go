@@ -10,17 +10,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// deleteKey starts the wait after which a key is destroyed, and tells the client when the
-// wait ends. For the client the key is gone at once, because it cannot be used or read any
-// more.
+// deleteKey schedules a key for destruction after the cluster's waiting period, and reports the time in a warning.
+// To the client the key appears deleted immediately, because it can no longer be used or read.
 func deleteKey(s *server, ctx context.Context, q *request) (*response, error) {
 	key, err := s.keyToChange(ctx, q.key)
 	if err != nil {
 		return nil, err
 	}
 	if !deletionAllowed(key) {
-		return nil, invalid("deletion is not allowed for this key: set deletion_allowed at keys/%s/config first", strings.TrimPrefix(q.key, q.mount+"/"))
+		return nil, invalid("deletion is not allowed for this key: set deletion_allowed at keys/%s/config first",
+			strings.TrimPrefix(q.key, q.mount+"/"))
 	}
+
 	manager, err := s.manager()
 	if err != nil {
 		return nil, err
@@ -35,7 +36,7 @@ func deleteKey(s *server, ctx context.Context, q *request) (*response, error) {
 		q.key, destroyedAt(key).Format(time.RFC3339), q.key)}}, nil
 }
 
-// destroyedAt is when the last version of a deleted key is destroyed.
+// destroyedAt returns the latest time at which a version of key is scheduled for destruction.
 func destroyedAt(key api.Key) time.Time {
 	var last time.Time
 	for _, v := range key.Versions {
@@ -46,8 +47,8 @@ func destroyedAt(key api.Key) time.Time {
 	return last.UTC()
 }
 
-// trimKey deletes the versions before min_available_version, with the same wait as deleteKey.
-// None of them is enabled, because they are before min_decryption_version.
+// trimKey deletes the versions below min_available_version, with the same waiting period as deleteKey.
+// None of them is enabled, because they must also be below min_decryption_version.
 func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
 	key, err := s.keyToChange(ctx, q.key)
 	if err != nil {
@@ -60,8 +61,10 @@ func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
 	case oldest < oldestAvailable(key):
 		return nil, invalid("min_available_version cannot be lowered: nodectl key undelete %s@VERSION brings a version back until it is destroyed", q.key)
 	case oldest > limit:
-		return nil, invalid("min_available_version: raise min_decryption_version and min_encryption_version to %d first", oldest)
+		return nil, invalid(
+			"min_available_version: raise min_decryption_version and min_encryption_version to %d first", oldest)
 	}
+
 	manager, err := s.manager()
 	if err != nil {
 		return nil, err

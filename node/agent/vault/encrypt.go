@@ -21,13 +21,15 @@ func encrypt(s *server, ctx context.Context, q *request) (*response, error) {
 	})
 }
 
+// planEncryption prepares an item so that [request.useKey] encrypts plaintext, and enforces min_encryption_version.
 func (q *request) planEncryption(it *item, plaintext []byte) error {
 	it.use = keyUse{verb: api.VerbEncrypt, version: uint32(it.number("key_version"))}
 	it.input = api.Item{Input: plaintext, Additional: it.data("associated_data")}
-	it.output = nil // in a rewrap, it was the plaintext
+	it.output = nil // during a rewrap, output still holds the decrypted plaintext
 	return q.checkMinimum(it.use.version)
 }
 
+// returnCiphertext sets the result of an item that has been encrypted.
 func returnCiphertext(it *item) error {
 	version := it.use.version
 	it.result = map[string]any{"ciphertext": encode(version, it.output, base64.StdEncoding), "key_version": version}
@@ -45,6 +47,7 @@ func decrypt(s *server, ctx context.Context, q *request) (*response, error) {
 	})
 }
 
+// planDecryption prepares an item so that [request.useKey] decrypts its ciphertext.
 func planDecryption(it *item) error {
 	text := it.text("ciphertext")
 	if text == "" {
@@ -56,6 +59,7 @@ func planDecryption(it *item) error {
 	return err
 }
 
+// dataKey generates a random data key and returns it encrypted. The path datakey/plaintext also returns the plaintext.
 func dataKey(s *server, ctx context.Context, q *request) (*response, error) {
 	bits := q.fields.number("bits")
 	if bits != 128 && bits != 256 && bits != 512 {

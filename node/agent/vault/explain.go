@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// explain turns an error of the custodian into Vault's words and status codes. right is the
-// right to the key that the request needed. Clients try again only after 5xx.
+// explain converts an error from the custodian into a refusal with Vault's wording and status code. verb is the
+// permission that the failed call required on key. The status matters because clients retry after a 5xx.
 func (s *server) explain(ctx context.Context, err error, verb api.Verb, key string) error {
 	r := *translate(err)
 	if apiErr := (*api.Error)(nil); r.status == http.StatusForbidden && !r.unapproved && errors.As(err, &apiErr) {
@@ -24,7 +24,7 @@ func (s *server) explain(ctx context.Context, err error, verb api.Verb, key stri
 	return &r
 }
 
-// translate gives an error of a custodian or a host its status.
+// translate maps an error from a custodian or a [Host] to an HTTP status and a message.
 func translate(err error) *refusal {
 	var apiErr *api.Error
 	if !errors.As(err, &apiErr) {
@@ -56,20 +56,21 @@ func translate(err error) *refusal {
 		return r
 	case api.CodeTimeout:
 		return refuse(http.StatusGatewayTimeout, "%s", messageWithHint(apiErr))
-	case api.CodeBadRequest, api.CodeWrongState, api.CodeUnsupported, api.CodeTooMany, api.CodeConflict, api.CodeExists, api.CodeExpired, api.CodeUnknownKind:
+	case api.CodeBadRequest, api.CodeWrongState, api.CodeUnsupported, api.CodeTooMany, api.CodeConflict,
+		api.CodeExists, api.CodeExpired, api.CodeUnknownKind:
 		return refuse(http.StatusBadRequest, "%s", messageWithHint(apiErr))
 	}
 	return refuse(http.StatusInternalServerError, "%s", messageWithHint(apiErr))
 }
 
-// keyError makes an error that is about the key and not about one item of a batch.
+// keyError returns a refusal with status 400 that concerns the key, and therefore every item of a batch.
 func keyError(format string, args ...any) error {
 	r := refuse(http.StatusBadRequest, format, args...)
 	r.affectsAllItems = true
 	return r
 }
 
-// messageWithHint returns a refusal of the cluster as text for people, with what to do.
+// messageWithHint returns the message of apiErr, followed by its hint if it has one.
 func messageWithHint(apiErr *api.Error) string {
 	if apiErr.Hint == "" {
 		return apiErr.Error()
@@ -77,12 +78,13 @@ func messageWithHint(apiErr *api.Error) string {
 	return apiErr.Error() + ": " + apiErr.Hint
 }
 
-// explainDenial explains a refused request. Either the key is not made for that use, or the client
-// lacks the right.
+// explainDenial returns an error that explains why verb was denied on the named key. Either the key's own restrictions
+// forbid the operation, or the client is missing a permission, in which case the error shows how to grant it.
 func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.Verb, name string) error {
 	if key, err := s.show(ctx, name); err == nil && slices.Contains(usageVerbs, verb) {
 		if !slices.Contains(key.Usage, verb) {
-			return keyError("key type %s does not support this: key %s is for %s, not for %s", typeOf(key), name, joinVerbs(key.Usage), verb)
+			return keyError("key type %s does not support this: key %s is for %s, not for %s",
+				typeOf(key), name, joinVerbs(key.Usage), verb)
 		}
 		if len(key.Clients) > 0 {
 			return refuse(http.StatusForbidden, "permission denied: %s", messageWithHint(apiErr))
@@ -91,13 +93,14 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 	if causes.FromError(apiErr) == api.CauseKeyForbids {
 		return translate(apiErr)
 	}
+
 	prefix := cmp.Or(name[:strings.LastIndex(name, "/")+1], name)
 	who, client, also := "The agent's client", "NAME", ""
 	if s.host != nil {
 		who, client = "The client", s.identity.Client
 	}
 	if verb == api.VerbList && s.right != "" {
-		verb = s.right
+		verb = s.right // at a node, the operation's own verb authorises the lookup
 	}
 	if verb == api.VerbList {
 		also = ` To create a key it needs "create" too, to sign "sign", and to change or delete a key "manage".`
@@ -107,7 +110,7 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 		apiErr.Message, who, verb, name, also, client, verb, prefix)
 }
 
-// usageVerbs are the rights to which a key can be restricted.
+// usageVerbs are the verbs to which a key's usage can be restricted.
 var usageVerbs = []api.Verb{api.VerbSign, api.VerbVerify, api.VerbEncrypt, api.VerbDecrypt, api.VerbDerive, api.VerbMAC}
 
 func joinVerbs(verbs []api.Verb) string {

@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// export returns the public keys or the chains of all enabled versions, or of the one in the path.
+// export returns the public keys or certificate chains of all enabled versions, or of the version in the path.
 func export(s *server, ctx context.Context, q *request) (*response, error) {
 	what := q.part("{type}")
 	key, err := s.lookUpKey(ctx, q.key)
@@ -24,6 +24,7 @@ func export(s *server, ctx context.Context, q *request) (*response, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	versions := key.Versions
 	if text := q.part("{version}"); text != "" {
 		number, _ := strconv.Atoi(strings.TrimPrefix(text, "v"))
@@ -36,6 +37,7 @@ func export(s *server, ctx context.Context, q *request) (*response, error) {
 		}
 		versions = []api.KeyVersion{version}
 	}
+
 	texts := map[string]string{}
 	for _, v := range versions {
 		if v.State != api.VersionEnabled {
@@ -51,7 +53,7 @@ func export(s *server, ctx context.Context, q *request) (*response, error) {
 			return nil, err
 		}
 		if keytype.ByName(key.Type).Curve != nil {
-			text = strings.TrimSpace(text) // as Vault does, and only for these keys
+			text = strings.TrimSpace(text) // Vault trims the PEM of elliptic-curve keys, but not that of RSA keys
 		}
 		texts[strconv.FormatUint(uint64(v.Number), 10)] = text
 	}
@@ -59,11 +61,12 @@ func export(s *server, ctx context.Context, q *request) (*response, error) {
 }
 
 func refuseExport(_ *server, _ context.Context, q *request) (*response, error) {
-	return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported", q.part("{export}"), stays)
+	return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported",
+		q.part("{export}"), stays)
 }
 
-// publicText returns the public key of a version as pem, der or raw. Without a format it is raw
-// for Ed25519 and ML-DSA, and pem for the others.
+// publicText returns the public key of a version in the format "pem", "der" or "raw". The last two are base64-encoded.
+// An empty format means "raw" for Ed25519 and ML-DSA keys, and "pem" for other keys.
 func publicText(v api.KeyVersion, format string) (string, error) {
 	if len(v.Public) == 0 {
 		return "", invalid("a symmetric key has no public key")
@@ -76,6 +79,7 @@ func publicText(v api.KeyVersion, format string) (string, error) {
 	case *mldsa.PublicKey:
 		raw = public.Bytes()
 	}
+
 	isRaw := raw != nil
 	switch {
 	case format == "der":

@@ -9,62 +9,62 @@ import (
 	"time"
 )
 
-// fieldTable has the fields of one operation, by name. An operation gets only what its table has
-// decoded. A field that the table lacks is named in a warning.
+// fieldTable declares the request fields of one operation, by name. The operation receives the values that its table
+// has decoded. A field that is not in the table is ignored with a warning.
 type fieldTable map[string]field
 
-// field says what becomes of a field: the operation reads it, or it is accepted only with
-// values that change nothing.
+// field describes how a request field is decoded and validated. Create one with [supported], [rejected], [noEffect]
+// or [payload].
 type field struct {
 	decoder      valueDecoder
-	defaultValue any // the value where the field is missing; nil is the zero of its kind
+	defaultValue any // used if the field is absent; nil means the zero value
 	place        place
-	// If why is set, every value but zero and those in harmless is refused for that reason.
+	// If refusalReason is set, a non-zero value is refused with that reason, unless it is listed in harmless.
 	refusalReason string
 	harmless      []any
-	// Where irrelevant holds, a value that would be refused is ignored with a warning. It may be nil.
+	// If irrelevant is not nil and returns true, a value that would be refused is ignored with a warning.
 	irrelevant condition
 }
 
-// place says where a field may be in a request with batch_input.
+// place specifies where a field belongs in a request with batch_input.
 type place int
 
 const (
-	perRequest       place = iota // beside batch_input, for all items
-	perItem                       // in each item; see [request.inherits] for a value beside batch_input
-	perRequestOrItem              // in an item, or beside batch_input for the items that lack it
+	perRequest       place = iota // at the top level, where it applies to all items
+	perItem                       // in each item; see [request.inherits] for a top-level value
+	perRequestOrItem              // in an item, or at the top level as the default for all items
 )
 
-// supported is a field that the operation reads.
+// supported declares a field that the operation reads.
 func supported(k valueDecoder) field { return field{decoder: k} }
 
-// rejected is a field that is refused for this reason, unless it is empty, zero or false, or has
-// one of the harmless values.
+// rejected declares a field of an unsupported feature. It is refused with the reason why, unless its value is empty,
+// zero, false or listed in harmless.
 func rejected(k valueDecoder, why string, harmless ...any) field {
 	return field{decoder: orOff(k), place: perRequestOrItem, refusalReason: why, harmless: harmless}
 }
 
-// noEffect is a field of which no value changes anything here. Its row says why.
+// noEffect declares a field that is accepted because none of its values could change the result here.
 func noEffect(k valueDecoder) field {
 	return field{decoder: k, place: perRequestOrItem, irrelevant: anywhere}
 }
 
-// payload is a field with the data of one operation, of which a batch has one in each item.
+// payload declares a field that holds the input of an operation. In a batch, each item has its own.
 func payload(k valueDecoder) field { return field{decoder: k, place: perItem, irrelevant: besideBatch} }
 
 func (f field) withDefault(value any) field   { f.defaultValue = value; return f }
 func (f field) in(p place) field              { f.place = p; return f }
 func (f field) lenient(where condition) field { f.irrelevant = where; return f }
 
-// with returns a table with the rows of both. Those of more replace those of t.
+// with returns the union of two tables. Entries in more take precedence.
 func (t fieldTable) with(more fieldTable) fieldTable {
 	both := maps.Clone(t)
 	maps.Copy(both, more)
 	return both
 }
 
-// decode decodes the fields that the table has, and returns the names of the others. A field
-// with the value null is missing.
+// decode decodes the fields of raw that t declares, and returns the names of the others in unknown. A field whose
+// value is null is treated as absent.
 func (t fieldTable) decode(raw map[string]any) (decoded fields, unknown []string, err error) {
 	decoded = fields{table: t, raw: raw, given: map[string]any{}}
 	for _, name := range sortedNames(make([]string, 0, 8), raw) {
@@ -90,18 +90,18 @@ func (t fieldTable) decode(raw map[string]any) (decoded fields, unknown []string
 	return decoded, unknown, nil
 }
 
-// fieldError refuses a field of a table. Its text is the name and the problem.
+// fieldError returns a refusal that is attributed to the named field. Its message is name followed by problem.
 func fieldError(name, problem string) error {
 	return &refusal{status: http.StatusBadRequest, text: name + problem, reason: reasonField, field: name}
 }
 
+// isZero reports whether value is nil, a zero value, or an empty slice or map.
 func isZero(value any) bool {
 	v := reflect.ValueOf(value)
 	return value == nil || v.IsZero() || (v.Kind() == reflect.Slice || v.Kind() == reflect.Map) && v.Len() == 0
 }
 
-// unknownFieldsWarning is the warning about fields that are in no table, in the words that Vault's
-// clients know.
+// unknownFieldsWarning returns the warning about undeclared fields, in the wording that Vault's clients recognise.
 func unknownFieldsWarning(names []string) string {
 	return fmt.Sprintf("Endpoint ignored these unrecognized parameters: %.80s", names)
 }
@@ -109,8 +109,8 @@ func unknownFieldsWarning(names []string) string {
 // fields are the decoded fields of a request, or of one item of a batch.
 type fields struct {
 	table fieldTable
-	raw   map[string]any
-	given map[string]any
+	raw   map[string]any // the values before decoding
+	given map[string]any // the decoded values, including those that an item inherits
 	// incomplete is set if the client has sent something that was ignored.
 	incomplete bool
 }
@@ -121,9 +121,10 @@ func (f fields) mayBeMisplaced(name string) bool {
 	return f.incomplete && !named && !f.has(name)
 }
 
-// has reports whether the client has sent a field.
+// has reports whether the client supplied a value for the field.
 func (f fields) has(name string) bool { return f.given[name] != nil }
 
+// value returns the decoded value of a field, or its default if the field is absent.
 func (f fields) value(name string) any {
 	if f.has(name) {
 		return f.given[name]

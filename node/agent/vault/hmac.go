@@ -32,16 +32,19 @@ func computeHMAC(s *server, ctx context.Context, q *request) (*response, error) 
 	})
 }
 
-// planHMAC asks for the HMAC of an item's input by a version. 0 is the newest.
+// planHMAC prepares an item so that [request.useKey] computes the HMAC of its input. number is the key version, or 0
+// for the newest.
 func (q *request) planHMAC(ctx context.Context, it *item, key api.Key, number uint32, hashName string) error {
 	_, supportsHMAC := q.server.custodian.(agent.HMACer)
 	switch {
 	case !supportsHMAC:
 		return keyError("hmac: there are no HMACs here: use nodectl key mac")
 	case !isHMAC(key):
-		return keyError("hmac: key %s is of type %s, and only a key of type hmac makes HMACs here", key.Name, typeOf(key))
+		return keyError("hmac: key %s is of type %s, and only a key of type hmac makes HMACs here",
+			key.Name, typeOf(key))
 	case !keytype.IsHMACHash(hashes[hashName]):
-		return keyError("algorithm: unsupported algorithm %.40q: HMAC keys take sha2-256, sha2-384 or sha2-512 here", hashName)
+		return keyError("algorithm: unsupported algorithm %.40q: HMAC keys take sha2-256, sha2-384 or sha2-512 here",
+			hashName)
 	case !it.has("input"):
 		return invalid("missing input")
 	}

@@ -1,7 +1,7 @@
 package vault
 
-// This file decides when a value that would be refused cannot change the result of its request.
-// Such a value is ignored with a warning.
+// An invalid or unsupported field value normally fails its request. This file defines the conditions under which such
+// a value cannot affect the result, and is ignored with a warning instead.
 
 import (
 	"crypto/rsa"
@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// occurrence is a field in a request, or in one item of its batch.
+// occurrence identifies a field at the top level of a request, or in one item of a batch.
 type occurrence struct {
 	request *request
 	name    string
@@ -19,7 +19,7 @@ type occurrence struct {
 	inItem  bool
 }
 
-// condition reports whether a field cannot change the result where it occurs.
+// A condition reports whether an occurrence of a field is irrelevant to the result.
 type condition func(occurrence) bool
 
 func anywhere(occurrence) bool { return true }
@@ -30,10 +30,11 @@ func besideBatch(o occurrence) bool { return !o.inItem && o.raw["batch_input"] !
 
 func bytesInPath(o occurrence) bool { return o.request.part("{bytes}") != "" }
 
-// forOwner holds for the permanent token and the socket.
+// forOwner is true if the caller is the agent's owner, who uses the permanent token or the socket.
 func forOwner(o occurrence) bool { return o.request.caller.isOwner() }
 
-// forKeys holds for keys of these families. It does not hold if the client may not look the key up.
+// forKeys returns a condition that is true if the request's key belongs to one of the families. It is false if the
+// lookup fails, for example because the client is not permitted to read the key.
 func forKeys(families ...string) condition {
 	return func(o occurrence) bool {
 		key, err := o.request.keyFor(0)
@@ -45,27 +46,31 @@ func inItems(c condition) condition {
 	return func(o occurrence) bool { return o.inItem && c(o) }
 }
 
-// hashIsRedundant holds for the name of a hash if the path or another field takes precedence. In an item, it holds if
-// the item names none or that of the whole batch, or if the key signs without a hash.
+// hashIsRedundant is the condition for fields that name a hash algorithm. At the top level, it is true if the path or
+// hash_algorithm takes precedence. In an item, it is true if the value is empty or equals the batch's algorithm, or if
+// the key signs without a separate hash.
 func hashIsRedundant(o occurrence) bool {
 	if o.inItem {
-		return o.raw[o.name] == "" || o.raw[o.name] == o.request.hashName("hash_algorithm", "algorithm") || forKeys(keytype.Ed25519, keytype.MLDSA)(o)
+		return o.raw[o.name] == "" || o.raw[o.name] == o.request.hashName("hash_algorithm", "algorithm") ||
+			forKeys(keytype.Ed25519, keytype.MLDSA)(o)
 	}
 	preferred, _ := scalar(o.raw["hash_algorithm"])
 	return o.request.part("{hash}") != "" || preferred != ""
 }
 
-// withoutPadding holds for keys whose signatures have no padding and no salt.
+// withoutPadding is true for keys whose signatures have no padding and no salt.
 var withoutPadding = forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA)
 
-// saltIsDefault holds if a request to sign names the length of salt that every signature gets.
+// saltIsDefault is true if the requested salt length is automatic or the size of the hash, which every RSA-PSS
+// signature uses anyway, or if the key uses no salt.
 func saltIsDefault(o occurrence) bool {
 	salt, _ := asSalt(o.raw[o.name])
-	how, _ := o.request.scheme() // sign has checked it
+	how, _ := o.request.scheme() // sign has already validated the scheme
 	return salt == rsa.PSSSaltLengthAuto || salt == rsa.PSSSaltLengthEqualsHash || how.hash != 0 && salt == how.hash.Size() || withoutPadding(o)
 }
 
-// warnIfIrrelevant reports whether a field that would be refused for this reason is irrelevant. If so, it warns.
+// warnIfIrrelevant reports whether an occurrence of f can be ignored instead of being refused with the given reason.
+// If so, it adds a warning to the response.
 func (f field) warnIfIrrelevant(o occurrence, reason error) bool {
 	if f.irrelevant == nil || !f.irrelevant(o) {
 		return false
@@ -74,12 +79,14 @@ func (f field) warnIfIrrelevant(o occurrence, reason error) bool {
 	return true
 }
 
-// decode is [table.decode] for the fields of the request or of an item, without the wrong values that are irrelevant.
+// decode is like [fieldTable.decode], but drops invalid values that are irrelevant, with a warning. inItem specifies
+// whether raw is an element of batch_input.
 func (q *request) decode(t fieldTable, raw map[string]any, inItem bool) (fields, []string, error) {
 	decoded, unknown, err := t.decode(raw)
 	if err == nil {
 		return decoded, unknown, nil
 	}
+
 	relevant := maps.Clone(raw)
 	for _, name := range slices.Sorted(maps.Keys(raw)) {
 		if _, _, err := t.decode(map[string]any{name: raw[name]}); err != nil && t[name].warnIfIrrelevant(occurrence{q, name, raw, inItem}, err) {

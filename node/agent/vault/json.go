@@ -1,7 +1,7 @@
 package vault
 
-// Most of a request or an answer is base64, on which encoding/json spends more time than a software device on the
-// encryption. This file reads and writes the usual forms directly, and leaves all others to encoding/json.
+// Requests and responses consist mostly of base64, on which encoding/json spends more time than a software device
+// spends on the encryption. This file has fast paths for the common cases, and falls back to encoding/json.
 
 import (
 	"bytes"
@@ -13,12 +13,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/plainjson"
 )
 
-// maxPooledSize is the largest buffer that is used again.
+// maxPooledSize is the capacity in bytes above which a buffer is discarded instead of being reused.
 const maxPooledSize = 64 << 10
 
 var buffers = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
-// releaseBuffer erases a buffer, which may hold a plaintext or a token, and returns it to the pool.
+// releaseBuffer zeroes b, which may hold a plaintext or a token, and returns it to the pool unless it is too large.
 func releaseBuffer(b *bytes.Buffer) {
 	clear(b.Bytes())
 	if b.Reset(); b.Cap() <= maxPooledSize {
@@ -26,7 +26,8 @@ func releaseBuffer(b *bytes.Buffer) {
 	}
 }
 
-// decodeJSON decodes an object, or null, which Vault's own client sends. The result does not refer to content.
+// decodeJSON decodes a JSON object. It also accepts null, which Vault's own client sends. The result shares no memory
+// with content.
 func decodeJSON(content []byte) (object map[string]any, ok bool) {
 	if flat, ok := decodeFlat(content); ok {
 		return flat, true
@@ -34,14 +35,15 @@ func decodeJSON(content []byte) (object map[string]any, ok bool) {
 	return decodeAny(content)
 }
 
+// decodeAny is the slow path of decodeJSON. It discards the decoder's error, which might quote a secret.
 func decodeAny(content []byte) (object map[string]any, ok bool) {
 	decoder := json.NewDecoder(bytes.NewReader(content))
 	decoder.UseNumber()
-	ok = decoder.Decode(&object) == nil && decoder.InputOffset() == int64(len(content)) // its error may quote a secret
+	ok = decoder.Decode(&object) == nil && decoder.InputOffset() == int64(len(content))
 	return object, ok
 }
 
-// decodeFlat decodes an object that has only booleans and plain strings. It fails for anything else.
+// decodeFlat is the fast path of decodeJSON. It accepts only an object of booleans and strings without escapes.
 func decodeFlat(content []byte) (map[string]any, bool) {
 	s, object := plainjson.Scanner(content), map[string]any{}
 	ok := s.ScanSequence("{", "}", func() bool {
@@ -63,7 +65,7 @@ func decodeFlat(content []byte) (map[string]any, bool) {
 	return object, ok && len(s) == 0
 }
 
-// jsonWriter appends to a buffer. err is set if a value cannot be written.
+// jsonWriter appends JSON to a buffer. It sets err if a value cannot be marshalled.
 type jsonWriter struct {
 	*bytes.Buffer
 	err error
@@ -118,7 +120,8 @@ func (w *jsonWriter) object(object map[string]any) {
 	w.WriteByte('}')
 }
 
-// sortedNames returns the names of an object in order. It allocates nothing if they fit in room.
+// sortedNames returns the sorted keys of object. It stores them in the empty slice buf, and does not allocate if they
+// fit.
 func sortedNames(buf []string, object map[string]any) []string {
 	for name := range object {
 		buf = append(buf, name)

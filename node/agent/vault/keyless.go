@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// The operations of a mount that use no key.
+// This file implements the Transit operations that involve no key.
 
 func randomBytes(s *server, ctx context.Context, q *request) (*response, error) {
 	n := q.fields.number("bytes")
@@ -32,14 +32,15 @@ func randomBytes(s *server, ctx context.Context, q *request) (*response, error) 
 	return &response{data: map[string]any{"random_bytes": q.encodeOutput(random)}}, nil
 }
 
-// hash computes a digest in the agent itself.
+// hash computes a digest locally, without calling the custodian.
 func hash(_ *server, _ context.Context, q *request) (*response, error) {
 	if !q.fields.has("input") {
 		return nil, invalid("missing input")
 	}
 	name := q.hashName("algorithm")
 	if hashes[name] == 0 {
-		return nil, invalid("unsupported algorithm %.40q: one of %s", name, strings.Join(slices.Sorted(maps.Keys(hashes)), ", "))
+		return nil, invalid("unsupported algorithm %.40q: one of %s",
+			name, strings.Join(slices.Sorted(maps.Keys(hashes)), ", "))
 	}
 	h := hashes[name].New()
 	h.Write(q.fields.data("input"))
@@ -53,7 +54,8 @@ func (q *request) encodeOutput(content []byte) string {
 	return base64.StdEncoding.EncodeToString(content)
 }
 
-// configureUpsert says that encrypting makes no key, which cannot be changed.
+// configureUpsert serves config/keys. Upsert is Vault's term for creating a key on its first use for encryption. It is
+// permanently disabled here.
 func configureUpsert(_ *server, _ context.Context, q *request) (*response, error) {
 	if q.fields.has("disable_upsert") && !q.fields.flag("disable_upsert") {
 		return nil, invalid("disable_upsert false is not supported: encrypting never creates a key, since a mistyped name would be used up for ever")
@@ -61,10 +63,10 @@ func configureUpsert(_ *server, _ context.Context, q *request) (*response, error
 	return &response{data: map[string]any{"disable_upsert": true}}, nil
 }
 
-// minCacheSize is the least size of a cache that Vault takes, apart from 0.
+// minCacheSize is the smallest non-zero cache size that Vault accepts.
 const minCacheSize = 10
 
-// configureCache accepts any size, because the agent holds no secret key that a size could limit.
+// configureCache serves cache-config. It validates the size and then ignores it, because no secret keys are cached.
 func configureCache(_ *server, _ context.Context, q *request) (*response, error) {
 	if size := q.fields.number("size"); size >= minCacheSize {
 		q.warn("size has no effect and stays 0: the keys are in the devices, and not in a cache")

@@ -19,13 +19,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// keyTypes has the key types for which Vault and the cluster have different names.
+// keyTypes maps Vault's names of key types to the cluster's names, where the two differ.
 var keyTypes = map[string]string{"aes256-gcm96": "aes-256", "aes128-gcm96": "aes-128"}
 
-// sameNameTypes have the same name in both.
-var sameNameTypes = []string{"ecdsa-p256", "ecdsa-p384", "ecdsa-p521", "ed25519", "mldsa-44", "mldsa-65", "mldsa-87", "rsa-2048", "rsa-3072", "rsa-4096"}
+// sameNameTypes lists the key types whose names need no translation.
+var sameNameTypes = []string{
+	"ecdsa-p256", "ecdsa-p384", "ecdsa-p521", "ed25519", "mldsa-44", "mldsa-65", "mldsa-87",
+	"rsa-2048", "rsa-3072", "rsa-4096",
+}
 
-// typeOf returns Vault's name of a key's type.
+// typeOf returns Vault's name for the type of key, or the cluster's name if Vault has none.
 func typeOf(key api.Key) string {
 	if isHMAC(key) {
 		return keytype.HMAC
@@ -38,14 +41,15 @@ func typeOf(key api.Key) string {
 	return key.Type
 }
 
-// lookUpKey looks a key up. A deleted key counts as missing, as in Vault, though an operator can
-// still restore it.
+// lookUpKey fetches a key from the custodian. As in Vault, a deleted key is reported as not found, although an operator
+// may still be able to restore it. A quorum must confirm the deletion first.
 func (s *server) lookUpKey(ctx context.Context, name string) (api.Key, error) {
 	key, err := s.show(ctx, name)
 	if err == nil && isDeleted(key) {
 		if err = unusable.ConfirmWithQuorum(ctx, s.show, name); err == nil {
 			err = &api.Error{
-				Code: api.CodeNotFound, Message: "key " + name + " is deleted", Hint: "nodectl key undelete " + name + " brings it back until it is destroyed",
+				Code: api.CodeNotFound, Message: "key " + name + " is deleted",
+				Hint: "nodectl key undelete " + name + " brings it back until it is destroyed",
 			}
 		}
 	}
@@ -59,7 +63,7 @@ func isDeleted(key api.Key) bool {
 	return !slices.ContainsFunc(key.Versions, isAvailable)
 }
 
-// isAvailable reports whether a version is not deleted.
+// isAvailable reports whether a version has not been deleted. It may be disabled.
 func isAvailable(v api.KeyVersion) bool {
 	return v.State == api.VersionEnabled || v.State == api.VersionDisabled
 }
@@ -80,6 +84,7 @@ func readKey(s *server, ctx context.Context, q *request) (*response, error) {
 	return s.describe(ctx, q, key), nil
 }
 
+// listKeys lists the keys directly below the mount. The fields "after" and "limit" paginate the list.
 func listKeys(s *server, ctx context.Context, q *request) (*response, error) {
 	names := []string{}
 	var narrowing agent.Narrowing
@@ -107,7 +112,8 @@ func listKeys(s *server, ctx context.Context, q *request) (*response, error) {
 	return &response{data: map[string]any{"keys": names}}, nil
 }
 
-// describe answers with a key. It may follow a change, so a chain that cannot be fetched is only a warning.
+// describe returns the response that describes a key and its enabled versions. The caller may already have modified
+// the key, so a failure to fetch a certificate chain only causes a warning.
 func (s *server) describe(ctx context.Context, q *request, key api.Key) *response {
 	versions := map[string]any{}
 	for _, v := range key.Versions {
@@ -120,13 +126,14 @@ func (s *server) describe(ctx context.Context, q *request, key api.Key) *respons
 		}
 		versions[strconv.FormatUint(uint64(v.Number), 10)] = describeVersion(key, v, chain)
 	}
+
 	can := func(verb api.Verb) bool { return slices.Contains(key.Usage, verb) }
 	imported := slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Imported != "" })
 	data := map[string]any{
 		"name": strings.TrimPrefix(key.Name, q.mount+"/"), "type": typeOf(key), "keys": versions,
 		"latest_version": key.Newest, "min_available_version": oldestAvailable(key),
-		"min_decryption_version": minDecryption(key), "min_encryption_version": minEncryption(key), "soft_deleted": false,
-		"deletion_allowed": deletionAllowed(key), "derived": false, "exportable": false,
+		"min_decryption_version": minDecryption(key), "min_encryption_version": minEncryption(key),
+		"soft_deleted": false, "deletion_allowed": deletionAllowed(key), "derived": false, "exportable": false,
 		"allow_plaintext_backup": false, "auto_rotate_period": key.RotateEverySeconds, "imported_key": imported,
 		"supports_encryption": can(api.VerbEncrypt), "supports_decryption": can(api.VerbDecrypt),
 		"supports_signing": can(api.VerbSign), "supports_derivation": false,
@@ -138,7 +145,8 @@ func (s *server) describe(ctx context.Context, q *request, key api.Key) *respons
 	return &response{data: data}
 }
 
-// describeVersion returns a version's time of creation, and its public key if it has one.
+// describeVersion returns a version's entry in "keys": the creation time as a Unix timestamp for a symmetric key, and
+// an object for a key pair.
 func describeVersion(key api.Key, v api.KeyVersion, chain string) any {
 	if len(v.Public) == 0 {
 		return v.CreatedAt.Unix()
@@ -148,14 +156,18 @@ func describeVersion(key api.Key, v api.KeyVersion, chain string) any {
 		name = curve.Params().Name
 	}
 	public, _ := publicText(v, "")
-	return map[string]any{"name": name, "public_key": public, "creation_time": v.CreatedAt.UTC().Format(time.RFC3339Nano), "certificate_chain": chain}
+	return map[string]any{
+		"name": name, "public_key": public, "creation_time": v.CreatedAt.UTC().Format(time.RFC3339Nano),
+		"certificate_chain": chain,
+	}
 }
 
-// typeToCreate returns the cluster's name of the type in a request.
+// typeToCreate returns the cluster's name for a requested key type. size is the length of an HMAC key in bytes.
 func typeToCreate(requested string, size int) (string, error) {
 	clusterType, known := keyTypes[cmp.Or(requested, "aes256-gcm96")]
 	switch {
 	case requested == keytype.HMAC:
+		// Clamp size, so that the conversion to bits cannot overflow.
 		if clusterType = keytype.BySize(keytype.HMAC, 8*min(max(size, 0), 1<<10)).Name; clusterType == "" {
 			return "", invalid("key_size: an HMAC key has 32, 48 or 64 bytes here, not %d", size)
 		}
@@ -172,27 +184,35 @@ func typeToCreate(requested string, size int) (string, error) {
 	return clusterType, nil
 }
 
+// createKey creates a key. If the key exists, it is returned with a warning, unless a different type was requested.
 func createKey(s *server, ctx context.Context, q *request) (*response, error) {
 	requested := q.fields.text("type")
 	clusterType, err := typeToCreate(requested, q.fields.number("key_size"))
 	if err != nil {
 		return nil, err
 	}
+
+	// A lookup costs a Raft read barrier, so skip it if the node's local state shows the name as unused. CreateKey
+	// makes the authoritative check.
 	var key api.Key
 	local, atNode := s.custodian.(interface{ SeemsFree(name string) bool })
-	free := atNode && local.SeemsFree(q.key) // saves the read barrier of a lookup; the creation decides
+	free := atNode && local.SeemsFree(q.key)
 	if !free {
 		key, err = s.keyToShow(ctx, q)
 	}
-	if free || isMissing(err) || s.host != nil && isDenied(err) { // at a node, the right to create is enough
-		spec := api.KeyCreateRequest{Name: q.key, Type: clusterType, RotateEverySeconds: int64(q.fields.duration("auto_rotate_period") / time.Second)}
+	if free || isMissing(err) || s.host != nil && isDenied(err) { // at a node, the create permission is sufficient
+		spec := api.KeyCreateRequest{
+			Name: q.key, Type: clusterType,
+			RotateEverySeconds: int64(q.fields.duration("auto_rotate_period") / time.Second),
+		}
 		if key, err = s.custodian.CreateKey(ctx, spec); err == nil {
 			return s.describe(ctx, q, key), nil
 		}
 		if !errors.Is(err, &api.Error{Code: api.CodeExists}) {
 			return nil, s.explain(ctx, err, api.VerbCreate, q.key)
 		}
-		if key, err = s.keyToShow(ctx, q); isMissing(err) { // otherwise another request was faster
+		// The name is taken, either by a deleted key or by one that another request has created.
+		if key, err = s.keyToShow(ctx, q); isMissing(err) {
 			return nil, invalid("there was a key %s, which is deleted: names are not used again; choose another", q.key)
 		}
 	}
@@ -208,11 +228,13 @@ func createKey(s *server, ctx context.Context, q *request) (*response, error) {
 
 // allDisabled reports whether some of the versions are disabled, and none is enabled.
 func allDisabled(versions []api.KeyVersion) bool {
-	return slices.ContainsFunc(versions, isAvailable) && !slices.ContainsFunc(versions, func(v api.KeyVersion) bool { return v.State == api.VersionEnabled })
+	return slices.ContainsFunc(versions, isAvailable) &&
+		!slices.ContainsFunc(versions, func(v api.KeyVersion) bool { return v.State == api.VersionEnabled })
 }
 
-// rotateKey refuses a disabled key, which a new version would make usable. A client that may rotate need not
-// have the right to look, and an operator may disable the key after the look: then there is only a warning.
+// rotateKey adds a version to a key. It refuses a disabled key, which a new version would make usable again. The check
+// is best effort: the client may be permitted to rotate the key but not to read it, and an operator may disable the key
+// after the lookup. In those cases the rotation succeeds with a warning.
 func rotateKey(s *server, ctx context.Context, q *request) (*response, error) {
 	key, err := s.lookUpKey(ctx, q.key)
 	switch {
@@ -222,11 +244,13 @@ func rotateKey(s *server, ctx context.Context, q *request) (*response, error) {
 		return nil, invalid("key %s is disabled, and a new version would make it usable again: an operator enables it with nodectl key enable %s, "+
 			"or rotates it with nodectl key rotate %[1]s", q.key, agent.Ref(q.key, key.Newest))
 	}
+
 	key, err = s.custodian.RotateKey(ctx, q.key)
 	s.keyCache.evict(q.key)
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbRotate, q.key)
 	}
+
 	if allDisabled(slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return v.Number == key.Newest })) {
 		q.warn("key %s was disabled, and its new version can be used: nodectl key disable %[1]s stops that", q.key)
 	}
@@ -236,7 +260,7 @@ func rotateKey(s *server, ctx context.Context, q *request) (*response, error) {
 	return s.describe(ctx, q, key), nil
 }
 
-// keyToShow looks up the key of a request, and warns if it may be outdated.
+// keyToShow looks up the request's key, and adds a warning if the result may be stale.
 func (s *server) keyToShow(ctx context.Context, q *request) (api.Key, error) {
 	trackedCtx, wasStale := stale.WithTracking(ctx)
 	key, err := s.lookUpKey(trackedCtx, q.key)

@@ -12,11 +12,11 @@ import (
 	"time"
 )
 
-// valueDecoder decodes a value of JSON, a query or a form, in every spelling that Vault takes. It returns
-// nil for a value that stands for none. Its error never quotes the value, which may be a secret.
+// A valueDecoder converts a value from a JSON body, a query or a form, in any notation that Vault accepts. It returns
+// nil for a value that means "not set". Its errors never quote the value, which may be a secret.
 type valueDecoder func(raw any) (any, error)
 
-// scalar returns a text, a number or a boolean as text.
+// scalar converts a string, number or boolean to a string. It returns false for any other type.
 func scalar(raw any) (string, bool) {
 	switch v := raw.(type) {
 	case string:
@@ -40,7 +40,7 @@ func asText(raw any) (any, error) {
 	return text, nil
 }
 
-// asOneOf is a text that must be one of these.
+// asOneOf returns a decoder that accepts the given strings, and treats the empty string as not set.
 func asOneOf(texts ...string) valueDecoder {
 	return func(raw any) (any, error) {
 		text, ok := scalar(raw)
@@ -54,7 +54,8 @@ func asOneOf(texts ...string) valueDecoder {
 	}
 }
 
-// orOff also takes false and 0, with which clients turn off an option of any kind. They stand for its zero, or for none.
+// orOff extends k to accept false and 0, which clients send to turn off an option of any type. They are treated as not
+// set, unless k itself decodes them to its zero value.
 func orOff(k valueDecoder) valueDecoder {
 	return func(raw any) (any, error) {
 		value, err := k(raw)
@@ -65,7 +66,7 @@ func orOff(k valueDecoder) valueDecoder {
 	}
 }
 
-// asData is bytes in base64.
+// asData decodes base64 to a []byte.
 func asData(raw any) (any, error) {
 	text, ok := scalar(raw)
 	if !ok {
@@ -78,7 +79,7 @@ func asData(raw any) (any, error) {
 	return content, nil
 }
 
-// asNumber is an int, which may be negative.
+// asNumber decodes an int, which may be negative or have a base prefix such as 0x.
 func asNumber(raw any) (any, error) {
 	if raw == "" {
 		return nil, nil
@@ -86,7 +87,7 @@ func asNumber(raw any) (any, error) {
 	text, _ := scalar(raw)
 	number, err := strconv.ParseInt(text, 0, 0)
 	if err != nil {
-		number, err = strconv.ParseInt(text, 10, 0) // such as 08, which is not octal
+		number, err = strconv.ParseInt(text, 10, 0) // a value such as 08 is not valid octal
 	}
 	if err != nil {
 		return nil, errors.New("want a whole number")
@@ -94,7 +95,7 @@ func asNumber(raw any) (any, error) {
 	return int(number), nil
 }
 
-// asCount is an int that is not negative and fits the number of a version.
+// asCount decodes a non-negative int that is small enough to be a version number.
 func asCount(raw any) (any, error) {
 	value, err := asNumber(raw)
 	if number, _ := value.(int); number < 0 || number > math.MaxInt32 {
@@ -115,7 +116,7 @@ func asFlag(raw any) (any, error) {
 	return flag, nil
 }
 
-// asDuration is a time.Duration in whole seconds: a number of seconds, or a text such as 90m or 2d.
+// asDuration decodes a number of seconds, or a string such as "90m" or "2d", to a time.Duration in whole seconds.
 func asDuration(raw any) (any, error) {
 	if raw == "" {
 		return nil, nil
@@ -135,7 +136,7 @@ func asDuration(raw any) (any, error) {
 	return duration.Truncate(time.Second), nil
 }
 
-// asList is a []string: a list, or one text with commas.
+// asList decodes a list or a comma-separated string to a []string. It trims the elements and drops empty ones.
 func asList(raw any) (any, error) {
 	texts := []string{}
 	members, isList := raw.([]any)
@@ -158,7 +159,7 @@ func asList(raw any) (any, error) {
 	return texts, nil
 }
 
-// asObject is a map[string]any whose values are not decoded yet. A table can decode them.
+// asObject accepts a map[string]any and leaves its values undecoded. A [fieldTable] can decode them.
 func asObject(raw any) (any, error) {
 	if object, ok := raw.(map[string]any); ok {
 		return object, nil
@@ -166,7 +167,7 @@ func asObject(raw any) (any, error) {
 	return nil, errors.New("want an object")
 }
 
-// asItems is the []any of a batch. Each item is decoded when its turn comes.
+// asItems accepts batch_input as a []any and checks its length. [request.decodeItems] decodes the elements later.
 func asItems(raw any) (any, error) {
 	items, ok := raw.([]any)
 	switch {
@@ -180,7 +181,7 @@ func asItems(raw any) (any, error) {
 	return items, nil
 }
 
-// asPeriod is the time between two rotations of a key, or 0 for none.
+// asPeriod decodes a key's rotation period. Zero disables automatic rotation.
 func asPeriod(raw any) (any, error) {
 	value, err := asDuration(raw)
 	if period, _ := value.(time.Duration); period != 0 && period < time.Hour {

@@ -7,7 +7,7 @@ import (
 	"os"
 )
 
-// tryLock refuses: without a lock two processes could undo each other's changes.
+// tryLock always fails on systems without flock. Without a lock, two processes could overwrite each other's changes.
 func tryLock(string) (*os.File, error) {
 	return nil, errors.New("a state folder is not supported on this system")
 }

@@ -8,8 +8,8 @@ import (
 	"syscall"
 )
 
-// tryLock makes and locks a file, until it is closed or the process ends. It returns no file
-// if another has the lock.
+// tryLock creates a file if necessary and locks it exclusively, without blocking. The lock is held until the file is
+// closed or the process exits. If the file is already locked, tryLock returns nil, nil.
 func tryLock(path string) (*os.File, error) {
 	file, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {

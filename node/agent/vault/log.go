@@ -8,18 +8,18 @@ import (
 	"time"
 )
 
-// Refusal describes a refused request for a log or a metric. It has no text from the request, so there are only so
-// many different ones.
+// Refusal describes a refused request for logs and metrics. It contains no free text from the request, so the number of
+// distinct values is bounded.
 type Refusal struct {
-	Status int    // of HTTP
-	Reason string // token, login, right, path, method, size, field, request or failure
-	Field  string // the name of the field or header, with the reason field
+	Status int    // the HTTP status code
+	Reason string // "token", "login", "right" (permission), "path", "method", "size", "field", "request" or "failure"
+	Field  string // the name of the refused field or header, if Reason is "field"
 	Client string // [Identity.Client], if a [Host] has accepted the token
 }
 
 const reasonToken, reasonLogin, reasonField = "token", "login", "field"
 
-// defaultReasons has the reason of a refusal that names none.
+// defaultReasons maps an HTTP status to the reason that is reported for a refusal without an explicit one.
 var defaultReasons = map[int]string{
 	http.StatusBadRequest: "request", http.StatusForbidden: "right", http.StatusNotFound: "path",
 	http.StatusMethodNotAllowed: "method", http.StatusRequestEntityTooLarge: "size",
@@ -27,16 +27,17 @@ var defaultReasons = map[int]string{
 
 func (r *refusal) withReason(reason string) *refusal { r.reason = reason; return r }
 
-// report describes a refusal, and says whether it is the handler's own. An empty list or a missing key is none.
+// report summarises r for the Refused callback, which is to be called only if own is true. own is false for an error
+// from the custodian and for errEmptyNotFound, which signals an empty list or a missing key.
 func (r *refusal) report(client string) (summary Refusal, own bool) {
 	summary = Refusal{r.status, cmp.Or(r.reason, defaultReasons[r.status], "failure"), r.field, client}
 	return summary, !r.fromCustodian && r != errEmptyNotFound
 }
 
-// minLogInterval is the least time between two lines, since clients repeat a request that got status 500.
+// minLogInterval is the minimum time between two log entries. Clients retry after status 500 and would flood the log.
 const minLogInterval = 10 * time.Second
 
-// failureLog logs the answers with status 500, which the agent's owner has to mend.
+// failureLog is a rate-limited log of responses with status 500, whose causes the agent's owner has to fix.
 type failureLog struct {
 	logger *slog.Logger
 

@@ -1,5 +1,9 @@
 package vault
 
+// This file implements min_decryption_version by disabling the older versions in the cluster. Each such version gets a
+// mark, which records why it was disabled, so that lowering the minimum does not enable a version that an operator has
+// disabled.
+
 import (
 	"context"
 	"errors"
@@ -9,11 +13,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// minimumMark is the mark of the versions that min_decryption_version has disabled.
+// minimumMark identifies the versions that were disabled because of min_decryption_version.
 const minimumMark = labelDecryption
 
-// setMinimum makes the states of a key's versions follow min_decryption_version. It warns of the
-// versions from oldest on that stay disabled, since the client expects that they can be used.
+// setMinimum enables and disables versions to match a min_decryption_version of oldest, and returns the updated key.
+// It warns about versions at or above oldest that remain disabled, because the client expects them to be usable.
 func (s *server) setMinimum(ctx context.Context, q *request, key api.Key, oldest uint32) (api.Key, error) {
 	key, err := s.enableFrom(ctx, key, oldest)
 	if err != nil {
@@ -22,6 +26,7 @@ func (s *server) setMinimum(ctx context.Context, q *request, key api.Key, oldest
 	if key, err = s.disableBefore(ctx, key, oldest); err != nil {
 		return key, err
 	}
+
 	var disabled []uint32
 	for _, v := range key.Versions {
 		if v.Number >= oldest && v.State == api.VersionDisabled {
@@ -35,9 +40,9 @@ func (s *server) setMinimum(ctx context.Context, q *request, key api.Key, oldest
 	return key, nil
 }
 
-// enableFrom enables the versions from oldest on that have the mark. The cluster decides which have,
-// because an operator may have disabled one since the key was read. The newest is first, so that
-// the field is right if a step fails.
+// enableFrom enables the versions at or above oldest that carry minimumMark. The cluster checks the mark, because an
+// operator may have disabled a version since the key was read. Versions are enabled from newest to oldest, so that the
+// reported min_decryption_version is still correct if a step fails.
 func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (api.Key, error) {
 	name, previous := key.Name, minDecryption(key)
 	refuseLowering := func(why string) error {
@@ -63,7 +68,8 @@ func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (ap
 	return key, nil
 }
 
-// disableBefore disables the versions before oldest in the cluster, so that no agent can use them.
+// disableBefore disables the versions below oldest in the cluster, so that no agent can use them. It sets minimumMark
+// on them if the custodian and the cluster support marks.
 func (s *server) disableBefore(ctx context.Context, key api.Key, oldest uint32) (api.Key, error) {
 	name := key.Name
 	marker, useMarks := s.custodian.(agent.Marker)
@@ -90,8 +96,8 @@ func (s *server) disableBefore(ctx context.Context, key api.Key, oldest uint32) 
 	return key, nil
 }
 
-// marksUnsupported reports whether an error is one with which an older node or cluster refuses a mark.
-// If it has another cause, the request without a mark is refused for that too.
+// marksUnsupported reports whether err has one of the codes with which an older node or cluster refuses a mark. These
+// codes can have other causes, but a retry without the mark then fails for the same reason.
 func marksUnsupported(err error) (apiErr *api.Error, ok bool) {
 	ok = errors.As(err, &apiErr) && (apiErr.Code == api.CodeNotFound || apiErr.Code == api.CodeWrongState)
 	return apiErr, ok

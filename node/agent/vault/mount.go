@@ -1,5 +1,8 @@
 package vault
 
+// In Vault, a mount is the path at which a secrets engine is enabled. Here a path serves the keys whose names begin
+// with it, whether or not it was mounted. An agent records mounts locally for the clients that manage them.
+
 import (
 	"cmp"
 	"context"
@@ -13,21 +16,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxMounts is how many paths an agent remembers.
+// maxMounts is the maximum number of paths that an agent records, including unmounted ones.
 const maxMounts = 1000
 
-// mount is what the agent keeps of a path that was mounted, tuned or unmounted. Any other path
-// serves the keys whose names begin with it. node/agent/DESIGN.md describes the fields.
+// mount is the agent's record of a path that was mounted, tuned or unmounted.
+// node/agent/DESIGN.md describes the fields.
 type mount struct {
-	Prefix    string `json:"prefix"` // of the names of its keys, without the last slash
+	Prefix    string `json:"prefix"` // the prefix of the mount's key names, without a trailing slash
 	Unmounted bool   `json:"unmounted,omitempty"`
 	mountSettings
 }
 
-// mounts has mounts by their paths, without the last slash.
+// mounts maps paths, without a trailing slash, to their records.
 type mounts map[string]mount
 
-// resolveMount replaces the path of a request's mount by the prefix of its keys.
+// resolveMount replaces the mount path in q.mount and q.key with the mount's key prefix. It returns an error if the
+// path was unmounted or is outside the namespace of the caller's token.
 func (s *server) resolveMount(q *request) error {
 	if q.mount == "" {
 		return nil
@@ -41,7 +45,8 @@ func (s *server) resolveMount(q *request) error {
 	case err != nil || !known:
 		return err
 	case m.Unmounted:
-		return refuse(http.StatusNotFound, "no handler for this path: %s/ was unmounted at this agent. %s", q.mount, m.remountHint(q.mount))
+		return refuse(http.StatusNotFound, "no handler for this path: %s/ was unmounted at this agent. %s",
+			q.mount, m.remountHint(q.mount))
 	case q.key != "":
 		q.key = m.Prefix + strings.TrimPrefix(q.key, q.mount)
 		if !keyname.Valid(q.key) {
@@ -52,13 +57,13 @@ func (s *server) resolveMount(q *request) error {
 	return nil
 }
 
-// remountHint says where the keys of an unmounted path are.
+// remountHint explains how to list the keys of an unmounted path, and how to serve them again.
 func (m mount) remountHint(path string) string {
 	return fmt.Sprintf("No key was deleted: nodectl key list --prefix %[1]s/ shows them, and vault secrets enable -path=%[2]s -options=prefix=%[1]s transit "+
 		"serves them here again", m.Prefix, path)
 }
 
-// mountPath returns the path that a request below sys/mounts is about.
+// mountPath validates and returns the mount path, including the namespace, of a request below sys/mounts.
 func (q *request) mountPath() (string, error) {
 	path := q.caller.namespace + q.part("{any}")
 	if first, _, _ := strings.Cut(path, "/"); first == "sys" || first == "auth" {
@@ -69,7 +74,7 @@ func (q *request) mountPath() (string, error) {
 
 // hasKeys reports whether the cluster has, or had, a key below a prefix.
 func (s *server) hasKeys(ctx context.Context, prefix string) (bool, error) {
-	if !keyname.Valid(prefix + "/k") {
+	if !keyname.Valid(prefix + "/k") { // not even a one-letter key name would be valid
 		return false, nil
 	}
 	for _, err := range s.custodian.Keys(ctx, prefix+"/") {
@@ -83,11 +88,11 @@ func (s *server) hasKeys(ctx context.Context, prefix string) (bool, error) {
 
 func isDenied(err error) bool { return err != nil && refusalOf(err).status == http.StatusForbidden }
 
-// remountSuffix matches what follows a path in the prefix that it gets if it is mounted again.
+// remountSuffix matches the part of a key prefix after the mount path. It is empty unless the path was remounted.
 var remountSuffix = regexp.MustCompile(`^(/mount-[a-z2-7]{8})?$`)
 
-// enableMount records a Transit engine. After an unmount the engine is empty, as in Vault. The
-// former keys keep their names, so the new ones need another prefix.
+// enableMount records a Transit mount. As in Vault, a path starts empty when it is remounted. The previous keys retain
+// their names, so the new mount gets a random prefix, unless the option "prefix" selects one.
 func enableMount(s *server, ctx context.Context, q *request) (*response, error) {
 	path, err := q.mountPath()
 	if err != nil {
@@ -104,6 +109,7 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 	if rest, below := strings.CutPrefix(chosen, path); chosen != "" && !(below && remountSuffix.MatchString(rest)) {
 		return nil, invalid("options.prefix: want %[1]s, or a prefix %[1]s/mount-... that the path has had", path)
 	}
+
 	m := mount{Prefix: cmp.Or(chosen, path), mountSettings: settings}
 	var warnings []string
 	err = s.mounts.change(ctx, func(all mounts) error {
@@ -114,15 +120,17 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 		if known && chosen == "" {
 			m.Prefix = path + "/mount-" + strings.ToLower(rand.Text()[:8])
 			warnings = []string{fmt.Sprintf("%s/ was unmounted before, and begins empty: its keys are now %s/NAME in the cluster, "+
-				"and other agents serve them at that path. The former keys are still below %s/", path, m.Prefix, previous.Prefix)}
+				"and other agents serve them at that path. The former keys are still below %s/",
+				path, m.Prefix, previous.Prefix)}
 		}
 		return all.put(path, m)
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	if warnings == nil && chosen == "" {
-		if found, _ := s.hasKeys(ctx, path); found { // the mount is made, whether or not the cluster answers
+		if found, _ := s.hasKeys(ctx, path); found { // the mount is already recorded, so ignore an error
 			warnings = []string{"the cluster has keys below " + path + "/ already, and this mount serves them"}
 		}
 	}
@@ -137,8 +145,8 @@ func (all mounts) put(path string, m mount) error {
 	return nil
 }
 
-// disableMount stops serving a path at this agent. It changes nothing in the cluster. A path
-// that never had a key is forgotten.
+// disableMount stops serving a path at this agent. It changes nothing in the cluster. If the path is known never to
+// have had a key, its record is simply deleted.
 func disableMount(s *server, ctx context.Context, q *request) (*response, error) {
 	path, err := q.mountPath()
 	if err != nil {
@@ -149,6 +157,7 @@ func disableMount(s *server, ctx context.Context, q *request) (*response, error)
 		return nil, err
 	}
 	listDenied := err != nil // a client may use keys that it cannot list
+
 	var warnings []string
 	err = s.mounts.change(ctx, func(all mounts) error {
 		m := mount{Prefix: cmp.Or(all[path].Prefix, path), Unmounted: true}
@@ -162,7 +171,8 @@ func disableMount(s *server, ctx context.Context, q *request) (*response, error)
 	return &response{status: http.StatusNoContent, warnings: warnings}, err
 }
 
-// knownMounts returns the paths that are mounts even without a key.
+// knownMounts returns the mounts that are known without listing keys. An agent reads its records, which include
+// unmounted paths. A node derives the mounts from the client's permitted prefixes.
 func (s *server) knownMounts() (mounts, error) {
 	if s.host != nil {
 		return s.identity.mounts(), nil
@@ -170,7 +180,7 @@ func (s *server) knownMounts() (mounts, error) {
 	return s.mounts.read()
 }
 
-// findMount returns the mount at a path. A path that has keys is one even if nobody mounted it.
+// findMount returns the mount at path. A path without a record counts as a mount if it has keys.
 func (s *server) findMount(ctx context.Context, path string) (m mount, found bool, err error) {
 	all, err := s.knownMounts()
 	if m, known := all[path]; known || err != nil {
@@ -182,7 +192,8 @@ func (s *server) findMount(ctx context.Context, path string) (m mount, found boo
 	return mount{Prefix: path}, found, err
 }
 
-// requestedMount returns the mount that a request below sys/mounts is about.
+// requestedMount returns the mount that a request below sys/mounts refers to. At a node, every path in which the client
+// may have keys counts as a mount.
 func (s *server) requestedMount(ctx context.Context, q *request) (path string, m mount, err error) {
 	if path, err = q.mountPath(); err != nil {
 		return path, m, err
@@ -194,9 +205,10 @@ func (s *server) requestedMount(ctx context.Context, q *request) (path string, m
 	return path, m, err
 }
 
-// noMountError has the words by which Terraform's provider knows that a mount is gone.
+// noMountError returns the message that Terraform's Vault provider matches to detect a removed mount.
 func noMountError(path string) error { return invalid("No secret engine mount at %.140s/", path) }
 
+// tuneMount updates the settings of a mount.
 func tuneMount(s *server, ctx context.Context, q *request) (*response, error) {
 	path, m, err := s.requestedMount(ctx, q)
 	if err != nil {
@@ -204,7 +216,7 @@ func tuneMount(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 	return &response{status: http.StatusNoContent}, s.mounts.change(ctx, func(all mounts) error {
 		if current, known := all[path]; known {
-			m = current
+			m = current // a concurrent request may have changed the record
 		}
 		if m.Unmounted {
 			return noMountError(path)

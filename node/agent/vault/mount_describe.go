@@ -11,11 +11,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxScannedKeys is how many keys are looked at to find the paths that nobody mounted.
+// maxScannedKeys limits the number of keys that are listed to discover paths that were never mounted explicitly.
 const maxScannedKeys = 5000
 
 func (m mount) describe() map[string]any {
-	id := hashOf(m.Prefix) // the same at every agent
+	id := hashOf(m.Prefix) // deterministic, so that all agents report the same accessor and UUID
 	config := map[string]any{"default_lease_ttl": m.DefaultTTL, "max_lease_ttl": m.MaxTTL, "force_no_cache": m.NoCache}
 	if m.Visibility != "" {
 		config["listing_visibility"] = m.Visibility
@@ -23,17 +23,19 @@ func (m mount) describe() map[string]any {
 	options := map[string]string{}
 	maps.Copy(options, m.Options)
 	return map[string]any{
-		"type": "transit", "description": m.Description, "config": config, "options": options, "key_prefix": m.Prefix + "/",
-		"accessor": "transit_" + id[:8], "uuid": id[:8] + "-" + id[8:12] + "-" + id[12:16] + "-" + id[16:20] + "-" + id[20:32],
-		"local": m.Local, "seal_wrap": m.SealWrap, "external_entropy_access": m.Entropy,
-		"plugin_version": "", "running_plugin_version": "v" + version, "running_sha256": "", "deprecation_status": "supported",
+		"type": "transit", "description": m.Description, "config": config, "options": options,
+		"key_prefix": m.Prefix + "/", "accessor": "transit_" + id[:8],
+		"uuid":  id[:8] + "-" + id[8:12] + "-" + id[12:16] + "-" + id[16:20] + "-" + id[20:32],
+		"local": m.Local, "seal_wrap": m.SealWrap, "external_entropy_access": m.Entropy, "plugin_version": "",
+		"running_plugin_version": "v" + version, "running_sha256": "", "deprecation_status": "supported",
 	}
 }
 
-// legacyResponse returns data both below data and at the top, where older clients read it.
+// legacyResponse returns a response that repeats the entries of data at the top level, where older clients read them.
 func legacyResponse(data map[string]any, warnings []string) *response {
 	body := map[string]any{
-		"request_id": "", "lease_id": "", "renewable": false, "lease_duration": 0, "data": data, "wrap_info": nil, "warnings": warnings, "auth": nil,
+		"request_id": "", "lease_id": "", "renewable": false, "lease_duration": 0,
+		"data": data, "wrap_info": nil, "warnings": warnings, "auth": nil,
 	}
 	maps.Copy(body, data)
 	return &response{body: body}
@@ -61,13 +63,14 @@ func readTuning(s *server, ctx context.Context, q *request) (*response, error) {
 	return legacyResponse(data, q.warnings), nil
 }
 
-// visibleMounts describes the mounts in the request's namespace: those that the agent
-// remembers, and the other paths that have keys.
+// visibleMounts describes the mounts in the request's namespace, indexed by relative path. It combines the known mounts
+// with the other paths that contain keys.
 func (s *server) visibleMounts(ctx context.Context, q *request) (map[string]any, error) {
 	known, err := s.knownMounts()
 	if err != nil {
 		return nil, err
 	}
+
 	all, served, scanned := mounts{}, map[string]bool{}, 0
 	for _, m := range known {
 		served[m.Prefix] = !m.Unmounted || served[m.Prefix]
@@ -88,6 +91,7 @@ func (s *server) visibleMounts(ctx context.Context, q *request) (map[string]any,
 		}
 	}
 	maps.Copy(all, known)
+
 	described := map[string]any{}
 	for at, m := range all {
 		if rest, within := strings.CutPrefix(at, q.caller.namespace); within && !m.Unmounted && q.caller.checkNamespace(at) == nil {
@@ -107,11 +111,10 @@ func listMountsForUI(s *server, ctx context.Context, q *request) (*response, err
 	return &response{data: map[string]any{"secret": described, "auth": map[string]any{}}}, err
 }
 
-// maxMountDepth is how many segments a mount of a path that mountOfPath is asked about may have.
-// Each costs a call of the cluster.
+// maxMountDepth is the maximum number of path segments that mountOfPath considers. Each may cost a call to the cluster.
 const maxMountDepth = 8
 
-// mountOfPath finds the longest mount with which a path begins.
+// mountOfPath describes the longest mount that is a prefix of the requested path.
 func mountOfPath(s *server, ctx context.Context, q *request) (*response, error) {
 	segments := split(q.part("{any}"))
 	for n := min(len(segments), maxMountDepth); n > 0; n-- {
@@ -129,5 +132,6 @@ func mountOfPath(s *server, ctx context.Context, q *request) (*response, error) 
 			return &response{data: data}, nil
 		}
 	}
-	return nil, refuse(http.StatusForbidden, "preflight capability check returned 403: no mount has the path %.140q", q.part("{any}"))
+	return nil, refuse(http.StatusForbidden, "preflight capability check returned 403: no mount has the path %.140q",
+		q.part("{any}"))
 }

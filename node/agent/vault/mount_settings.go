@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// mountSettings are kept and shown, so that Terraform finds what it has set. None of them changes
-// what Transit does, in Vault either: it has no leases, and here every key is in a device.
+// mountSettings are stored and reported so that Terraform reads back what it has set. Apart from the option "prefix",
+// they have no effect: Transit has no leases, even in Vault, and here every key is stored in a device.
 type mountSettings struct {
 	Description string            `json:"description,omitempty"`
 	DefaultTTL  int64             `json:"default_ttl,omitempty"` // in seconds
@@ -21,6 +21,7 @@ type mountSettings struct {
 	Options     map[string]string `json:"options,omitempty"`
 }
 
+// These are the reasons given for refusing unsupported mount settings.
 const (
 	noPlugins  = "there are no plugins"
 	noAuditLog = "the audit log never has the content of a request"
@@ -28,7 +29,7 @@ const (
 	authOnly   = "it is a setting of auth methods"
 )
 
-// tuneFields are the fields of tune, and of config in a request to mount.
+// tuneFields declares the fields of a tune request, and of the object "config" in a mount request.
 var tuneFields = fieldTable{
 	"description":        supported(asNote),
 	"default_lease_ttl":  supported(asLeaseTTL),
@@ -62,7 +63,7 @@ var mountFields = fieldTable{
 	"plugin_version":          tuneFields["plugin_version"],
 }
 
-// asLeaseTTL is asDuration, or the word for the default.
+// asLeaseTTL is like asDuration, but also accepts "system", which selects the default.
 func asLeaseTTL(raw any) (any, error) {
 	if raw == "system" {
 		return time.Duration(0), nil
@@ -70,10 +71,12 @@ func asLeaseTTL(raw any) (any, error) {
 	return asDuration(raw)
 }
 
-// newMountSettings returns the settings in a request to mount.
+// newMountSettings validates a mount request and returns its settings.
 func (q *request) newMountSettings() (mountSettings, error) {
 	f := q.fields
-	m := mountSettings{Local: f.flag("local"), SealWrap: f.flag("seal_wrap"), Entropy: f.flag("external_entropy_access")}
+	m := mountSettings{
+		Local: f.flag("local"), SealWrap: f.flag("seal_wrap"), Entropy: f.flag("external_entropy_access"),
+	}
 	config, unknown, err := tuneFields.decode(f.object("config"))
 	if err != nil {
 		return m, err
@@ -81,6 +84,7 @@ func (q *request) newMountSettings() (mountSettings, error) {
 	if len(unknown) > 0 {
 		q.warn("%s", unknownFieldsWarning(unknown))
 	}
+
 	engine := f.text("type")
 	if engine == "plugin" {
 		engine = cmp.Or(f.text("plugin_name"), config.text("plugin_name"))
@@ -91,13 +95,14 @@ func (q *request) newMountSettings() (mountSettings, error) {
 	if name := f.text("plugin_name"); name != "" && name != engine {
 		return m, invalid("plugin_name is not supported: %s", noPlugins)
 	}
+
 	if err := m.tune(q, config); err != nil {
 		return m, err
 	}
 	return m, m.tune(q, f)
 }
 
-// tune changes the settings that a request has. An option with an empty value is removed.
+// tune applies the settings that are present in f. An option with an empty value is removed.
 func (m *mountSettings) tune(q *request, f fields) error {
 	for name, setting := range map[string]*string{"description": &m.Description, "listing_visibility": &m.Visibility} {
 		if f.has(name) {
@@ -115,7 +120,8 @@ func (m *mountSettings) tune(q *request, f fields) error {
 	if f.has("force_no_cache") {
 		m.NoCache = f.flag("force_no_cache")
 	}
-	options := map[string]string{} // others may be reading the former map
+
+	options := map[string]string{} // a copy, because concurrent requests may be reading m.Options
 	maps.Copy(options, m.Options)
 	maps.Copy(options, valueOf[map[string]string](f, "options"))
 	maps.DeleteFunc(options, func(_, value string) bool { return value == "" })
@@ -123,9 +129,10 @@ func (m *mountSettings) tune(q *request, f fields) error {
 		return invalid("options: %v", err)
 	}
 	m.Options = options
+
 	given := valueOf[map[string]string](f, "options")
 	for _, name := range slices.Sorted(maps.Keys(given)) {
-		if name != "prefix" && given[name] != "" && given[name] != "false" { // false asks for nothing
+		if name != "prefix" && given[name] != "" && given[name] != "false" { // a disabled option needs no warning
 			q.warn("options: %.80q is kept, but has no effect: the only option is prefix", name)
 		}
 	}

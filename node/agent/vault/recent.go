@@ -9,15 +9,14 @@ import (
 )
 
 const (
-	// keyCacheTTL is how long a key is remembered for signing. A version that others add may
-	// be used that much later.
+	// keyCacheTTL is how long a cached key is valid. A rotation made elsewhere may take this long to be noticed.
 	keyCacheTTL = time.Second
-	// maxCachedKeys is how many keys are remembered. When it is reached, all are forgotten.
+	// maxCachedKeys is the capacity of the cache. When the cache is full, all entries are evicted.
 	maxCachedKeys = 1000
 )
 
-// keyCache remembers keys for a short time, so that a program that makes many signatures does
-// not look up the key for each of them. It is nil at a node, and then remembers nothing.
+// keyCache briefly caches key metadata, so that a program that signs frequently does not cause a lookup for each
+// signature. A nil *keyCache, which a node uses, caches nothing.
 type keyCache struct {
 	mu   sync.Mutex
 	keys map[string]cachedKey
@@ -59,16 +58,17 @@ func (r *keyCache) put(name string, entry cachedKey) {
 	r.keys[name] = entry
 }
 
-// keyLookup is what one request knows of its key.
+// keyLookup memoises the lookup of a request's key.
 type keyLookup struct {
 	mu              sync.Mutex
 	key             api.Key
 	err             error
-	cached, fetched bool // key is from recent, or from the custodian
+	cached, fetched bool // whether keyCache had the key, and whether the custodian has been called
 }
 
-// keyFor returns the key of a request, for the use of a version. It looks the key up at most once, and not at all for
-// the newest version of a key that the server remembers. So min_encryption_version holds at once for all older ones.
+// keyFor returns the request's key for an operation with the given version, where 0 means the newest. It looks the key
+// up at most once per request. The server's cache is used only for the newest version, so a change of
+// min_encryption_version applies to older versions immediately.
 func (q *request) keyFor(version uint32) (api.Key, error) {
 	s, l := q.server, &q.keyLookup
 	l.mu.Lock()
@@ -79,6 +79,7 @@ func (q *request) keyFor(version uint32) (api.Key, error) {
 	if v, usable := agent.Version(l.key, version); l.cached && usable && v.Number == l.key.Newest {
 		return l.key, nil
 	}
+
 	if !l.fetched {
 		now := time.Now()
 		key, err := s.lookUpKey(q.http.Context(), q.key)

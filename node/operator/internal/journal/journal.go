@@ -1,4 +1,9 @@
-// Package journal keeps what one person has decided and signed for each plan, beside the cluster file.
+// Package journal records what a person has decided and signed for each plan. A plan is a signed list of steps that
+// each approver reviews once.
+//
+// Start with [Open] and [Store.Journal], and access records with [Read], [Write] and [CompareAndSwap]. Each record is a
+// JSON file next to the cluster file, at CLUSTERFILE.plans/PERSON/PLAN/RECORD. PERSON is the first 16 characters of
+// the person's fingerprint.
 package journal
 
 import (
@@ -17,13 +22,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 )
 
-// Store has the journals that lie beside one cluster file.
+// Store holds the journals that belong to one cluster file.
 type Store struct {
 	dir    string
-	memory map[string][]byte // by path; nil if the records are on disk
+	memory map[string][]byte // the records, indexed by path; nil if they are on disk
 }
 
-// Open returns the journals of a cluster file. If that has no path, they are in memory.
+// Open returns the store for the cluster file at the given path. If the path is empty, the store is held in memory, and
+// is not safe for concurrent use.
 func Open(clusterFile string) Store {
 	if clusterFile == "" {
 		return Store{memory: map[string][]byte{}}
@@ -31,14 +37,14 @@ func Open(clusterFile string) Store {
 	return Store{dir: clusterFile + ".plans"}
 }
 
-// Journal returns the journal of the person with the fingerprint own, for the plan with this ID.
+// Journal returns the journal of the person with the given fingerprint for the plan with the given ID.
 func (s Store) Journal(fingerprint, id string) Journal {
 	return Journal{dir: filepath.Join(s.dir, fingerprint[:16], id), memory: s.memory}
 }
 
-// Plans returns the plans in the caller's journal whose IDs begin with prefix.
+// Plans returns the plans in a person's journals whose IDs begin with prefix, indexed by ID.
 func (s Store) Plans(fingerprint, prefix string) (map[string]api.PostedPlan, error) {
-	root, ids := s.Journal(fingerprint, ""), map[string]bool{} // root is the folder above the person's journals
+	root, ids := s.Journal(fingerprint, ""), map[string]bool{} // root is the parent directory of the journals
 	for path := range root.memory {
 		ids[filepath.Base(filepath.Dir(path))] = true
 	}
@@ -51,6 +57,7 @@ func (s Store) Plans(fingerprint, prefix string) (map[string]api.PostedPlan, err
 			ids[entry.Name()] = entry.IsDir()
 		}
 	}
+
 	plans := map[string]api.PostedPlan{}
 	for id, isDir := range ids {
 		if !isDir || !strings.HasPrefix(id, prefix) {
@@ -65,14 +72,15 @@ func (s Store) Plans(fingerprint, prefix string) (map[string]api.PostedPlan, err
 	return plans, nil
 }
 
-// Journal is what one person has decided and signed for one plan. Each record is a file that is replaced atomically,
-// and read again at each use, since the person may run two programs.
+// Journal records what one person has decided and signed for one plan. Each record is a file that is replaced
+// atomically. Records are not cached, because the person may run two programs at once.
 type Journal struct {
 	dir    string
-	memory map[string][]byte // by path; nil if the records are on disk
+	memory map[string][]byte // shared with the Store; nil if the records are on disk
 }
 
-// CreateDir makes the folder of a journal that has no record of a plan.
+// CreateDir creates the journal's directory. It is needed only for a journal that has no [RecordPlan], because writing
+// that record creates the directory.
 func (j Journal) CreateDir() error {
 	if j.memory != nil {
 		return nil
@@ -80,12 +88,12 @@ func (j Journal) CreateDir() error {
 	return localfile.MkdirAll(j.dir)
 }
 
-// The names of the records. Each signed step also has one: see SignedStep.
+// These are the names of a journal's records. See also [StepRecordName] and [RenamedTokenRecordName].
 const (
 	RecordPlan     = "plan"      // api.PostedPlan
 	RecordApproval = "approval"  // api.PlanReport
 	RecordCancel   = "cancelled" // api.PlanReport
-	RecordDone     = "done"      // the number of steps at the start of the plan that are done
+	RecordDone     = "done"      // the number of consecutive completed steps, counted from the first
 	RecordCluster  = "cluster"   // the ID of the cluster that the plan has created
 	RecordKCV      = "kcv"       // the check value of the DKEK that the plan has generated
 )
@@ -96,14 +104,14 @@ type SignedStep struct {
 	Hash     string `json:"hash"`
 }
 
-// StepRecordName returns the name of the SignedStep of the step with this index.
+// StepRecordName returns the name of the [SignedStep] record for the step with the given zero-based index.
 func StepRecordName(index int) string { return fmt.Sprintf("step-%d", index+1) }
 
-// RenamedTokenRecordName returns the name of the record that is true once the plan has removed the token which the step
-// with this index adds under another name.
+// RenamedTokenRecordName returns the name of a boolean record for the step with the given index, which adds a client
+// token under a new name. The record is true once the same plan has removed the token under its old name.
 func RenamedTokenRecordName(index int) string { return fmt.Sprintf("rename-%d", index+1) }
 
-// Read returns the zero value if there is no such record.
+// Read decodes the named record. If the record does not exist, Read returns the zero value and no error.
 func Read[T any](j Journal, name string) (value T, err error) {
 	path := filepath.Join(j.dir, name)
 	content, found := j.memory[path]
@@ -123,13 +131,14 @@ func Read[T any](j Journal, name string) (value T, err error) {
 	return value, nil
 }
 
-// Write returns when the record is on disk.
+// Write creates or replaces the named record. Unless the journal is in memory, it syncs the record to disk.
 func Write[T any](j Journal, name string, value T) (err error) {
 	path := filepath.Join(j.dir, name)
 	if j.memory != nil {
 		j.memory[path], err = json.Marshal(value)
 		return err
 	}
+
 	if name == RecordPlan { // a plan's first record
 		err = localfile.MkdirAll(j.dir)
 	}
@@ -146,14 +155,16 @@ func Write[T any](j Journal, name string, value T) (err error) {
 	return nil
 }
 
-// CompareAndSwap writes next if the record is still old, and returns an error if it is neither.
+// CompareAndSwap replaces the record's value old with next. It does nothing if the value is already next. Otherwise it
+// fails if the value is not old, or if another program holds the record's lock.
 func CompareAndSwap[T comparable](j Journal, name string, old, next T) error {
-	busy := false // another program has the lock
+	busy := false // whether another program holds the lock
 	if j.memory == nil {
 		var unlock func()
 		unlock, busy = clusterfile.TryLock(filepath.Join(j.dir, name))
 		defer unlock()
 	}
+
 	switch current, err := Read[T](j, name); {
 	case err != nil:
 		return err
