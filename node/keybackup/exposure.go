@@ -54,7 +54,8 @@ func (im *importer) reportFormerDevices(ctx context.Context) error {
 			im.warn("device %s is lost with the former DKEK %v (%s): rotate the keys that are older than the DKEK",
 				name, e.KCV, d.Lost)
 		}
-		if err := im.recordLoss(ctx, api.RetireRequest{Serial: d.Serial, KCV: e.KCV.String(), Lost: true, Reason: d.Lost}); err != nil {
+		loss := api.RetireRequest{Serial: d.Serial, KCV: e.KCV.String(), Lost: true, Reason: d.Lost}
+		if err := im.recordLoss(ctx, loss); err != nil {
 			return fmt.Errorf("the lost device %s: %w", name, err)
 		}
 	}

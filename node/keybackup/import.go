@@ -211,7 +211,8 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 			return im.report, errors.Join(err, im.failure)
 		}
 		im.keys = keys
-		if im.importPart(ctx, hasRule); im.aborted {
+		im.importPart(ctx, hasRule)
+		if im.aborted {
 			return im.report, im.failure
 		}
 	}
@@ -319,7 +320,8 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 		return nil
 	}
 	var target api.Key
-	if err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &target); err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+	err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &target)
+	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return err
 	}
 
@@ -349,7 +351,8 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 		} else if im.blobOf(v) == nil {
 			im.leaveOut(key.Name, v.N, "the backup was made during a rekey, and has it only under the other DKEK")
 		} else if err := im.importVersion(ctx, key, v, gaps, &target); err != nil {
-			if im.recordFailure(key.Name, v.N, err); im.aborted {
+			im.recordFailure(key.Name, v.N, err)
+			if im.aborted {
 				return nil
 			}
 			complete = false
@@ -441,7 +444,7 @@ func findVersion(target api.Key, v *fsm.Version) (api.KeyVersion, bool) {
 	}
 	for _, stored := range target.Versions {
 		if slices.Contains(sources, stored.Imported) ||
-			len(stored.Public) > 0 && bytes.Equal(stored.Public, v.Material.Public) {
+			(len(stored.Public) > 0 && bytes.Equal(stored.Public, v.Material.Public)) {
 			return stored, true
 		}
 		if slices.Contains(sources, stored.BlobHash) { // the backup is from this cluster

@@ -28,7 +28,8 @@ func (im *importer) importPart(ctx context.Context, hasRule map[string]bool) {
 			}
 		}
 
-		if running = append(running, im.startImport(ctx, key, versions)); len(running) >= im.options.Parallel {
+		running = append(running, im.startImport(ctx, key, versions))
+		if len(running) >= im.options.Parallel {
 			im.mergeOutcome(<-running[0])
 			running = running[1:]
 		}
@@ -73,11 +74,13 @@ func (im *importer) mergeOutcome(key outcome) {
 	im.report.Notes = append(im.report.Notes, key.report.Notes...)
 	im.report.LeftOut = append(im.report.LeftOut, key.report.LeftOut...)
 	im.ruleErr = cmp.Or(im.ruleErr, key.ruleErr)
-	if im.failure == nil || !im.aborted && (key.aborted || errors.Is(key.failure, ErrForged)) {
+	takesPrecedence := key.aborted || errors.Is(key.failure, ErrForged)
+	if im.failure == nil || (!im.aborted && takesPrecedence) {
 		im.failure = key.failure
 	}
 	im.aborted = im.aborted || key.aborted
-	if im.versions += key.versions; im.options.Progress != nil && !im.aborted {
+	im.versions += key.versions
+	if im.options.Progress != nil && !im.aborted {
 		im.options.Progress(im.versions)
 	}
 }

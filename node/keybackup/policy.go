@@ -17,7 +17,8 @@ func (im *importer) sendImport(ctx context.Context, q api.KeyImportRequest, kind
 	var key api.Key
 	err := im.call(ctx, api.KeyImport, q, &key)
 	if first && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
-		if eligible := countEligibleDevices(&im.status, q.Type, kind); 0 < eligible && eligible < cmp.Or(q.Copies, im.copies) {
+		eligible := countEligibleDevices(&im.status, q.Type, kind)
+		if 0 < eligible && eligible < cmp.Or(q.Copies, im.copies) {
 			q.Copies = eligible
 			err = im.call(ctx, api.KeyImport, q, &key)
 		}

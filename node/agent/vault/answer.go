@@ -27,7 +27,8 @@ func (a *response) writeBody(w *jsonWriter) {
 	}
 	w.WriteString(`{"request_id":"","lease_id":"","renewable":false,"lease_duration":0,"data":`)
 	w.value(a.data)
-	if w.WriteString(`,"wrap_info":null,"warnings":`); a.warnings == nil {
+	w.WriteString(`,"wrap_info":null,"warnings":`)
+	if a.warnings == nil {
 		w.value(nil)
 	} else {
 		w.value(a.warnings)
@@ -40,7 +41,7 @@ func (a *response) writeBody(w *jsonWriter) {
 // write sends the response. Status 204 becomes 200 if there are warnings, because those require a body.
 func (a *response) write(w http.ResponseWriter) {
 	status := a.status
-	if status == 0 || status == http.StatusNoContent && len(a.warnings) > 0 {
+	if status == 0 || (status == http.StatusNoContent && len(a.warnings) > 0) {
 		status = http.StatusOK
 	}
 	w.Header().Set("Cache-Control", "no-store")
@@ -54,7 +55,8 @@ func (a *response) write(w http.ResponseWriter) {
 
 	body := jsonWriter{Buffer: buffers.Get().(*bytes.Buffer)}
 	defer releaseBuffer(body.Buffer)
-	if a.writeBody(&body); body.err != nil {
+	a.writeBody(&body)
+	if body.err != nil {
 		errorResponse(errors.New("the answer cannot be written")).write(w)
 		return
 	}
@@ -82,7 +84,7 @@ func (r *refusal) Error() string { return r.text }
 
 // isGeneral reports whether the cause lies with the key, the client or the cluster, rather than with the input.
 func (r *refusal) isGeneral() bool {
-	return r.affectsAllItems || r.status != http.StatusBadRequest && r.status != http.StatusRequestEntityTooLarge
+	return r.affectsAllItems || (r.status != http.StatusBadRequest && r.status != http.StatusRequestEntityTooLarge)
 }
 
 func refuse(status int, format string, args ...any) *refusal {

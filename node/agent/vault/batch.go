@@ -57,7 +57,8 @@ func (s *server) processItems(
 ) (*response, error) {
 	if !q.fields.has("batch_input") {
 		single := &item{fields: q.fields}
-		if operate(items{single}); single.failed != nil {
+		operate(items{single})
+		if single.failed != nil {
 			return nil, single.failed
 		}
 		return &response{data: single.result}, nil
@@ -180,7 +181,8 @@ func (q *request) decodeItem(raw any) (item fields, unknown []string, err error)
 		if t[name].place != perRequest {
 			continue
 		}
-		if value, shared := item.value(name), q.fields.value(name); !reflect.DeepEqual(value, shared) && !(isZero(value) && isZero(shared)) {
+		value, shared := item.value(name), q.fields.value(name)
+		if !reflect.DeepEqual(value, shared) && !(isZero(value) && isZero(shared)) {
 			err := invalid("%s is not supported in an item: set it beside batch_input, for all items", name)
 			if !t[name].warnIfIrrelevant(occurrence{q, name, own, true}, err) {
 				return item, unknown, err
@@ -206,6 +208,6 @@ func (q *request) inherits(item fields, name string) bool {
 		return !item.has(name)
 	}
 	_, named := item.raw[name]
-	replaced := name == "signature" && !isZero(item.raw["hmac"]) || name == "hmac" && !isZero(item.raw["signature"])
+	replaced := (name == "signature" && !isZero(item.raw["hmac"])) || (name == "hmac" && !isZero(item.raw["signature"]))
 	return !named && !replaced && !item.incomplete && !isZero(q.fields.value(name))
 }

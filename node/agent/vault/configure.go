@@ -114,6 +114,7 @@ func updatedLabels(key api.Key, settings fields) (map[string]string, error) {
 		set(labelEncryption, encryption, uint32(0))
 	}
 
+	setsMinimum := settings.has("min_encryption_version") || settings.has("min_decryption_version")
 	switch {
 	case decryption > key.Newest:
 		return nil, invalid("min_decryption_version: cannot set min decryption version of %d, latest key version is %d",
@@ -121,7 +122,7 @@ func updatedLabels(key api.Key, settings fields) (map[string]string, error) {
 	case encryption > key.Newest:
 		return nil, invalid("min_encryption_version: cannot set min encryption version of %d, latest key version is %d",
 			encryption, key.Newest)
-	case encryption > 0 && encryption < decryption && (settings.has("min_encryption_version") || settings.has("min_decryption_version")):
+	case encryption > 0 && encryption < decryption && setsMinimum:
 		return nil, invalid("min_encryption_version: want 0, or at least min_decryption_version, which is %d",
 			decryption)
 	case decryption < min(minDecryption(key), oldestAvailable(key)) && !isAvailable(key.Versions[0]):

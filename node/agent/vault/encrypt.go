@@ -70,7 +70,8 @@ func dataKey(s *server, ctx context.Context, q *request) (*response, error) {
 	return s.processItems(ctx, q, nil, func(all items) {
 		all.each(func(it *item) error { return q.planEncryption(it, plaintext) })
 		q.useKey(ctx, all)
-		if all.each(returnCiphertext); all[0].failed == nil && q.part("{kind}") == "plaintext" {
+		all.each(returnCiphertext)
+		if all[0].failed == nil && q.part("{kind}") == "plaintext" {
 			all[0].result["plaintext"] = base64.StdEncoding.EncodeToString(plaintext)
 		}
 	})

@@ -80,7 +80,8 @@ func (t fieldTable) decode(raw map[string]any) (decoded fields, unknown []string
 		if err != nil {
 			return decoded, nil, fieldError(name, ": "+err.Error())
 		}
-		if row.refusalReason != "" && !isZero(value) && !slices.ContainsFunc(row.harmless, func(h any) bool { return reflect.DeepEqual(h, value) }) {
+		equalsValue := func(h any) bool { return reflect.DeepEqual(h, value) }
+		if row.refusalReason != "" && !isZero(value) && !slices.ContainsFunc(row.harmless, equalsValue) {
 			return decoded, nil, fieldError(name, " is not supported: "+row.refusalReason)
 		}
 		if value != nil {
@@ -98,7 +99,7 @@ func fieldError(name, problem string) error {
 // isZero reports whether value is nil, a zero value, or an empty slice or map.
 func isZero(value any) bool {
 	v := reflect.ValueOf(value)
-	return value == nil || v.IsZero() || (v.Kind() == reflect.Slice || v.Kind() == reflect.Map) && v.Len() == 0
+	return value == nil || v.IsZero() || ((v.Kind() == reflect.Slice || v.Kind() == reflect.Map) && v.Len() == 0)
 }
 
 // unknownFieldsWarning returns the warning about undeclared fields, in the wording that Vault's clients recognise.

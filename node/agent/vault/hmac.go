@@ -49,6 +49,7 @@ func (q *request) planHMAC(ctx context.Context, it *item, key api.Key, number ui
 		return invalid("missing input")
 	}
 	version, err := q.enabledVersion(ctx, key, number)
-	it.use, it.input.Input = keyUse{verb: api.VerbMAC, version: version.Number, hash: hashes[hashName]}, it.data("input")
+	it.use = keyUse{verb: api.VerbMAC, version: version.Number, hash: hashes[hashName]}
+	it.input.Input = it.data("input")
 	return err
 }

@@ -66,7 +66,8 @@ var withoutPadding = forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA)
 func saltIsDefault(o occurrence) bool {
 	salt, _ := asSalt(o.raw[o.name])
 	how, _ := o.request.scheme() // sign has already validated the scheme
-	return salt == rsa.PSSSaltLengthAuto || salt == rsa.PSSSaltLengthEqualsHash || how.hash != 0 && salt == how.hash.Size() || withoutPadding(o)
+	return salt == rsa.PSSSaltLengthAuto || salt == rsa.PSSSaltLengthEqualsHash ||
+		(how.hash != 0 && salt == how.hash.Size()) || withoutPadding(o)
 }
 
 // warnIfIrrelevant reports whether an occurrence of f can be ignored instead of being refused with the given reason.
@@ -89,7 +90,8 @@ func (q *request) decode(t fieldTable, raw map[string]any, inItem bool) (fields,
 
 	relevant := maps.Clone(raw)
 	for _, name := range slices.Sorted(maps.Keys(raw)) {
-		if _, _, err := t.decode(map[string]any{name: raw[name]}); err != nil && t[name].warnIfIrrelevant(occurrence{q, name, raw, inItem}, err) {
+		_, _, err := t.decode(map[string]any{name: raw[name]})
+		if err != nil && t[name].warnIfIrrelevant(occurrence{q, name, raw, inItem}, err) {
 			delete(relevant, name)
 		}
 	}

@@ -200,7 +200,7 @@ func createKey(s *server, ctx context.Context, q *request) (*response, error) {
 	if !free {
 		key, err = s.keyToShow(ctx, q)
 	}
-	if free || isMissing(err) || s.host != nil && isDenied(err) { // at a node, the create permission is sufficient
+	if free || isMissing(err) || (s.host != nil && isDenied(err)) { // at a node, the create permission is sufficient
 		spec := api.KeyCreateRequest{
 			Name: q.key, Type: clusterType,
 			RotateEverySeconds: int64(q.fields.duration("auto_rotate_period") / time.Second),
@@ -251,7 +251,8 @@ func rotateKey(s *server, ctx context.Context, q *request) (*response, error) {
 		return nil, s.explain(ctx, err, api.VerbRotate, q.key)
 	}
 
-	if allDisabled(slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return v.Number == key.Newest })) {
+	isNewest := func(v api.KeyVersion) bool { return v.Number == key.Newest }
+	if allDisabled(slices.DeleteFunc(slices.Clone(key.Versions), isNewest)) {
 		q.warn("key %s was disabled, and its new version can be used: nodectl key disable %[1]s stops that", q.key)
 	}
 	if warning := describe.MissingCertificateWarning(key); warning != "" {

@@ -127,7 +127,8 @@ func asDuration(raw any) (any, error) {
 		digits, unit = days, 24*time.Hour
 	}
 	duration, err := time.ParseDuration(text)
-	if count, intErr := strconv.ParseInt(digits, 10, 64); intErr == nil && count >= 0 && count <= int64(math.MaxInt64/unit) {
+	count, intErr := strconv.ParseInt(digits, 10, 64)
+	if intErr == nil && count >= 0 && count <= int64(math.MaxInt64/unit) {
 		duration, err = time.Duration(count)*unit, nil
 	}
 	if _, isFlag := raw.(bool); isFlag || err != nil || duration < 0 {

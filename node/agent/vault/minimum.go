@@ -50,7 +50,7 @@ func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (ap
 			"nodectl key enable %s enables one, and lowers it", previous, why, agent.Ref(name, oldest))
 	}
 	for _, v := range slices.Backward(key.Versions) {
-		if v.Number < oldest || v.State != api.VersionDisabled || v.Number >= previous && v.Mark != minimumMark {
+		if v.Number < oldest || v.State != api.VersionDisabled || (v.Number >= previous && v.Mark != minimumMark) {
 			continue
 		}
 		marker, ok := s.custodian.(agent.Marker)

@@ -56,7 +56,8 @@ func readTuning(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 	data := m.describe()["config"].(map[string]any)
 	data["description"] = m.Description
-	data["default_lease_ttl"], data["max_lease_ttl"] = cmp.Or(m.DefaultTTL, wholeSeconds(longestTTL)), cmp.Or(m.MaxTTL, wholeSeconds(longestTTL))
+	data["default_lease_ttl"] = cmp.Or(m.DefaultTTL, wholeSeconds(longestTTL))
+	data["max_lease_ttl"] = cmp.Or(m.MaxTTL, wholeSeconds(longestTTL))
 	if len(m.Options) > 0 {
 		data["options"] = m.Options
 	}
@@ -94,7 +95,8 @@ func (s *server) visibleMounts(ctx context.Context, q *request) (map[string]any,
 
 	described := map[string]any{}
 	for at, m := range all {
-		if rest, within := strings.CutPrefix(at, q.caller.namespace); within && !m.Unmounted && q.caller.checkNamespace(at) == nil {
+		rest, within := strings.CutPrefix(at, q.caller.namespace)
+		if within && !m.Unmounted && q.caller.checkNamespace(at) == nil {
 			described[rest+"/"] = m.describe()
 		}
 	}

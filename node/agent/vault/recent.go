@@ -9,8 +9,9 @@ import (
 )
 
 const (
-	// keyCacheTTL is how long a cached key is valid. A rotation made elsewhere may take this long to be noticed.
-	keyCacheTTL = time.Second
+	// cacheTTL is how long a cached key or health probe is valid. A rotation made elsewhere may
+	// take this long to be noticed.
+	cacheTTL = time.Second
 	// maxCachedKeys is the capacity of the cache. When the cache is full, all entries are evicted.
 	maxCachedKeys = 1000
 )
@@ -43,7 +44,7 @@ func (r *keyCache) get(name string) (api.Key, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	entry, ok := r.keys[name]
-	return entry.key, ok && time.Since(entry.fetchedAt) < keyCacheTTL
+	return entry.key, ok && time.Since(entry.fetchedAt) < cacheTTL
 }
 
 func (r *keyCache) put(name string, entry cachedKey) {

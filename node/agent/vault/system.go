@@ -127,7 +127,7 @@ type probe struct {
 	sealed bool
 }
 
-// probeTime is how long such a request to the cluster may take. Its result holds for keyCacheTTL.
+// probeTime is how long such a request to the cluster may take. Its result holds for cacheTTL.
 const probeTime = 5 * time.Second
 
 func (s *server) health(ctx context.Context, q *request) Health {
@@ -140,7 +140,7 @@ func (s *server) health(ctx context.Context, q *request) Health {
 	}
 	s.probe.mu.Lock()
 	defer s.probe.mu.Unlock()
-	if time.Since(s.probe.at) >= keyCacheTTL {
+	if time.Since(s.probe.at) >= cacheTTL {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeTime) // other callers get the result too
 		defer cancel()
 		s.probe.sealed, s.probe.at = s.sealed(ctx), time.Now()
