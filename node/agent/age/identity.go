@@ -67,24 +67,24 @@ func (e *UnusableError) Error() string { return e.Err.Error() }
 func (e *UnusableError) Unwrap() []error { return []error{e.Err, age.ErrIncorrectIdentity} }
 
 func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
-	connecting, cancel := context.WithTimeout(context.Background(), timeout)
+	connectCtx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	custodian, err := i.Connect(connecting)
+	custodian, err := i.Connect(connectCtx)
 	if err != nil {
 		return nil, err
 	}
 	ctx, cancel := approvalwait.WithTimeout(context.Background(), timeout) // a person may have taken long to type a passphrase
 	defer cancel()
-	key, err := i.look(ctx, custodian)
+	key, err := i.lookupKey(ctx, custodian)
 	if err != nil {
 		return nil, err
 	}
-	var refused, destroyed error
+	var openErr, destroyedErr error
 	for _, version := range slices.Backward(key.Versions) {
 		ref := agent.Ref(key.Name, version.Number)
 		recipient, public, err := recipientOf(version)
 		if err != nil { // a destroyed version has no public key
-			destroyed = fmt.Errorf("age: the file is for another key, or for %s, which is %s", ref, version.State)
+			destroyedErr = fmt.Errorf("age: the file is for another key, or for %s, which is %s", ref, version.State)
 			continue
 		}
 		for _, s := range tagged {
@@ -95,12 +95,12 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 			if err == nil {
 				return fileKey, nil
 			}
-			if refused == nil && !errors.Is(err, age.ErrIncorrectIdentity) {
-				refused = err // the file may be for another version too
+			if openErr == nil && !errors.Is(err, age.ErrIncorrectIdentity) {
+				openErr = err // the file may be for another version too
 			}
 		}
 	}
-	return nil, cmp.Or(refused, destroyed, age.ErrIncorrectIdentity)
+	return nil, cmp.Or(openErr, destroyedErr, age.ErrIncorrectIdentity)
 }
 
 // Recipient returns the recipient of the key's newest version, for new files.
@@ -112,7 +112,7 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	if err != nil {
 		return nil, err
 	}
-	key, err := i.look(ctx, custodian)
+	key, err := i.lookupKey(ctx, custodian)
 	if err != nil {
 		return nil, err
 	}
@@ -124,7 +124,7 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	return recipient, err
 }
 
-func (i *Identity) look(ctx context.Context, custodian agent.Custodian) (api.Key, error) {
+func (i *Identity) lookupKey(ctx context.Context, custodian agent.Custodian) (api.Key, error) {
 	key, err := custodian.Key(ctx, i.Key)
 	if err == nil && (key.Type != "ecdsa-p256" || !slices.Contains(key.Usage, api.VerbDerive)) {
 		err = fmt.Errorf("age: %s cannot be used: make a key with nodectl key create NAME --type ecdsa-p256 --usage derive", i.Key)

@@ -49,12 +49,12 @@ func parseStanzas(all []*age.Stanza) (tagged []stanza, err error) {
 		if len(s.Args) != 2 || len(s.Body) != wrappedSize {
 			return nil, errMalformed
 		}
-		mark, err1 := base64.RawStdEncoding.Strict().DecodeString(s.Args[0])
+		keyTag, err1 := base64.RawStdEncoding.Strict().DecodeString(s.Args[0])
 		sender, err2 := base64.RawStdEncoding.Strict().DecodeString(s.Args[1])
-		if err1 != nil || err2 != nil || len(mark) != 4 || len(sender) != 65 {
+		if err1 != nil || err2 != nil || len(keyTag) != 4 || len(sender) != 65 {
 			return nil, errMalformed
 		}
-		tagged = append(tagged, stanza{label, mark, sender, s.Body})
+		tagged = append(tagged, stanza{label, keyTag, sender, s.Body})
 	}
 	return tagged, nil
 }
@@ -64,11 +64,11 @@ var errMalformed = errors.New("age: a stanza of the file's header is malformed")
 func (s stanza) isFor(recipient *tag.Recipient) bool {
 	if s.label == labelV2 { // go.mod allows age 1.3, which lacks Recipient.TagV2
 		digest := sha256.Sum256(recipient.Bytes())
-		mark, err := hkdf.Extract(sha256.New, slices.Concat(s.sender, digest[:]), []byte(s.label))
-		return err == nil && bytes.Equal(mark[:4], s.tag)
+		expected, err := hkdf.Extract(sha256.New, slices.Concat(s.sender, digest[:]), []byte(s.label))
+		return err == nil && bytes.Equal(expected[:4], s.tag)
 	}
-	mark, err := recipient.Tag(s.sender)
-	return err == nil && bytes.Equal(mark, s.tag)
+	expected, err := recipient.Tag(s.sender)
+	return err == nil && bytes.Equal(expected, s.tag)
 }
 
 // open unwraps the file key. It returns age.ErrIncorrectIdentity where the stanza is for

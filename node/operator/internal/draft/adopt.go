@@ -18,9 +18,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// adoptions returns a step for each card that was prepared with its keys, and sets the check value in s to theirs.
+// draftAdoptions returns a step for each card that was prepared with its keys, and sets the check value in s to theirs.
 // It adds each card's warnings to the map, by node ID.
-func (dr *Drafter) adoptions(
+func (dr *Drafter) draftAdoptions(
 	ctx context.Context, s *Setup, codes []nodecode.Code, warnings map[string][]string,
 ) (steps []plan.Terms, _ error) {
 	names, owners := keyNames{}, identityOwners{}
@@ -86,11 +86,11 @@ func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (wa
 // keyNames has the names that are given, by the fingerprints of their keys.
 type keyNames map[string]string
 
-var notInName = regexp.MustCompile(`[^a-z0-9._/-]+`)
+var invalidNameChars = regexp.MustCompile(`[^a-z0-9._/-]+`)
 
-// nameOf makes a valid name of a label, or "". It leaves room for a suffix.
-func nameOf(label string) string {
-	name := strings.Trim(notInName.ReplaceAllString(strings.ToLower(label), "-"), "._/-")
+// nameFromLabel makes a valid name of a label, or "". It leaves room for a suffix.
+func nameFromLabel(label string) string {
+	name := strings.Trim(invalidNameChars.ReplaceAllString(strings.ToLower(label), "-"), "._/-")
 	return name[:min(len(name), fsm.MaxKeyNameLen-16)]
 }
 
@@ -102,13 +102,13 @@ func (names keyNames) assign(objects []api.CardObject) (named []plan.CardObject)
 		isTaken := func(name string) bool {
 			return slices.Contains(slices.Collect(maps.Values(names)), name) ||
 				slices.ContainsFunc(objects, func(other api.CardObject) bool {
-					return other.Obstacle == "" && other.Fingerprint != o.Fingerprint && nameOf(other.Label) == name
+					return other.Obstacle == "" && other.Fingerprint != o.Fingerprint && nameFromLabel(other.Label) == name
 				})
 		}
 		if first, ok := names[o.Fingerprint]; ok {
 			entry.Obstacle = "it is the same key as " + first
 		} else if o.Obstacle == "" {
-			for entry.Name = nameOf(o.Label); entry.Name == "" || isTaken(entry.Name); {
+			for entry.Name = nameFromLabel(o.Label); entry.Name == "" || isTaken(entry.Name); {
 				entry.Name = fmt.Sprintf("%s-%d", cmp.Or(entry.Name, "key"), o.Slot)
 			}
 			names[o.Fingerprint] = entry.Name

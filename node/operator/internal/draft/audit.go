@@ -94,9 +94,9 @@ func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (en
 // checkMemberSinks refuses a plan while the policy requires auditing and a member that stays has no required sink.
 // That member would refuse its part in the plan's ceremonies.
 func (r *changer) checkMemberSinks() error {
-	for _, m := range r.st.Members {
+	for _, m := range r.status.Members {
 		noSink := m.Settings != nil && !m.Settings.RequiredSink
-		if r.st.RequireAudit && noSink && !r.leaves(m.ID) {
+		if r.status.RequireAudit && noSink && !r.isLeaving(m.ID) {
 			return session.NewBlocked(session.GuardObstacle, hints.AddSink,
 				fmt.Errorf("the policy requires auditing, but member %s has no required audit sink", m.Name))
 		}

@@ -80,12 +80,12 @@ const (
 
 // ordering divides changes into steps of one request or ceremony each.
 type ordering struct {
-	steps    []plan.Terms
-	rounds   map[subjectPhase]int        // how many are taken
-	rules    map[string]*plan.RuleChange // by key
-	replaced []string                    // the keys whose rule or clients change in phaseReplace
-	needed   map[string]bool             // the fingerprints of the approvers of rules that have to agree
-	added    map[string]bool             // the names and fingerprints of new clients
+	steps           []plan.Terms
+	rounds          map[subjectPhase]int        // how many are taken
+	rules           map[string]*plan.RuleChange // by key
+	replacedKeys    []string                    // the keys whose rule or clients change in phaseReplace
+	neededApprovers map[string]bool             // the fingerprints of the approvers of rules that have to agree
+	newClients      map[string]bool             // the names and fingerprints of new clients
 }
 
 type subjectPhase struct {
@@ -96,8 +96,8 @@ type subjectPhase struct {
 // OrderChanges returns the steps for some changes.
 func OrderChanges(changes []plan.Change) ([]plan.Terms, error) {
 	o := &ordering{
-		rounds: map[subjectPhase]int{}, rules: map[string]*plan.RuleChange{}, needed: map[string]bool{},
-		added: map[string]bool{},
+		rounds: map[subjectPhase]int{}, rules: map[string]*plan.RuleChange{}, neededApprovers: map[string]bool{},
+		newClients: map[string]bool{},
 	}
 	var keys []plan.KeyChange
 	var clients []plan.ClientChange
@@ -112,7 +112,7 @@ func OrderChanges(changes []plan.Change) ([]plan.Terms, error) {
 		case *plan.ClientChange:
 			clients = append(clients, *c)
 			if c.Before == nil {
-				o.added[c.Name], o.added[c.Fingerprint] = true, true
+				o.newClients[c.Name], o.newClients[c.Fingerprint] = true, true
 			}
 		}
 	}
@@ -140,21 +140,21 @@ func (o *ordering) add(p phase, c plan.Change) {
 
 func (o *ordering) addRule(c plan.RuleChange) {
 	o.rules[c.Key] = &c
-	o.needApprovers(c.Before)
+	o.markApproversNeeded(c.Before)
 	switch {
 	case c.Before.Approvals == 0: // the key gets its first rule
 		o.add(phaseRestrict, &c)
 	case c.After.Approvals == 0: // the rule is removed
 		o.add(phaseGrant, &c)
 	default:
-		o.replaced = append(o.replaced, c.Key)
+		o.replacedKeys = append(o.replacedKeys, c.Key)
 		o.add(phaseReplace, &c)
 	}
 }
 
-func (o *ordering) needApprovers(rule api.KeyRule) {
+func (o *ordering) markApproversNeeded(rule api.KeyRule) {
 	for _, fingerprint := range plan.ClientApprovers(rule) {
-		o.needed[fingerprint] = true
+		o.neededApprovers[fingerprint] = true
 	}
 }
 
@@ -164,7 +164,7 @@ func (o *ordering) addKey(c plan.KeyChange) {
 		o.add(phaseKeys, &c)
 		return
 	}
-	o.needApprovers(c.Rule)
+	o.markApproversNeeded(c.Rule)
 	rule, old, next := o.rules[c.After.Name], c.Before.Clients, c.After.Clients
 	add := func(p phase, c plan.KeyChange) {
 		o.add(p, &c)
@@ -179,7 +179,7 @@ func (o *ordering) addKey(c plan.KeyChange) {
 	case len(next) == 0 || len(kept) == len(old): // no client is removed
 		add(phaseGrant, c)
 	case rule == nil || rule.Before.Approvals == 0 || rule.After.Approvals == 0: // the rule is not replaced too
-		o.replaced = append(o.replaced, c.After.Name)
+		o.replacedKeys = append(o.replacedKeys, c.After.Name)
 		add(phaseReplace, c)
 	default: // former clients must not get the new rule, nor new clients the former one
 		first := c
@@ -196,7 +196,7 @@ func (o *ordering) addKey(c plan.KeyChange) {
 
 func (o *ordering) addClient(c plan.ClientChange) error {
 	switch {
-	case c.After == nil && o.needed[c.Fingerprint] && !o.added[c.Name] && !o.added[c.Fingerprint]:
+	case c.After == nil && o.neededApprovers[c.Fingerprint] && !o.newClients[c.Name] && !o.newClients[c.Fingerprint]:
 		o.add(phaseCleanUp, &c) // it has yet to approve, and no new client needs its name or key
 	case c.After == nil:
 		o.add(phaseRevoke, &c)
@@ -205,31 +205,31 @@ func (o *ordering) addClient(c plan.ClientChange) error {
 	case c.Before == nil:
 		o.add(phaseGrant, &c)
 	default:
-		return o.changeUser(c)
+		return o.addUserChange(c)
 	}
 	return nil
 }
 
-// changeUser first takes rights away, which needs no approvals, and makes the rest of the change in one step. A key's
+// addUserChange first takes rights away, which needs no approvals, and makes the rest of the change in one step. A key's
 // new rule or clients must not meet rights that this step removes, nor its former ones rights that this step gives.
-func (o *ordering) changeUser(c plan.ClientChange) error {
+func (o *ordering) addUserChange(c plan.ClientChange) error {
 	first := c
 	first.After = c.Before.RestrictedBy(c.After)
 	if !first.After.Equal(c.Before) {
 		o.add(phaseRevoke, &first)
 	}
 	c.Before = first.After // c is now the rest of the change
-	loses := slices.IndexFunc(o.replaced, func(key string) bool { return c.Before.ExceedsForKey(key, c.After) })
+	lossIndex := slices.IndexFunc(o.replacedKeys, func(key string) bool { return c.Before.ExceedsForKey(key, c.After) })
 	switch {
 	case c.Before.Equal(c.After): // the first step was the whole change
-	case loses < 0:
+	case lossIndex < 0:
 		o.add(phaseUsers, &c)
-	case !slices.ContainsFunc(o.replaced, func(key string) bool { return c.After.ExceedsForKey(key, c.Before) }):
+	case !slices.ContainsFunc(o.replacedKeys, func(key string) bool { return c.After.ExceedsForKey(key, c.Before) }):
 		o.add(phaseEarlyUsers, &c)
 	default:
 		return hints.Wrap("nothing was changed; apply these two changes one after the other", fmt.Errorf(
 			"client %s cannot change together with the rule or clients of key %s: between the steps "+
-				"it could do what is allowed neither before nor after", c.Name, o.replaced[loses]))
+				"it could do what is allowed neither before nor after", c.Name, o.replacedKeys[lossIndex]))
 	}
 	return nil
 }

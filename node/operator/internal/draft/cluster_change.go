@@ -37,9 +37,9 @@ type ClusterChange struct {
 	AcceptLoss bool
 }
 
-var errNoneStays = session.Invalidf("one of the present members must stay: remove it with a second command")
+var errNoMemberRemains = session.Invalidf("one of the present members must stay: remove it with a second command")
 
-func (q ClusterChange) check() error {
+func (q ClusterChange) validate() error {
 	changes := len(q.Add)+len(q.Remove) > 0 || q.Threshold != 0 || q.DKEK != nil || q.Rekey
 	switch {
 	case changes == q.Retire:
@@ -65,7 +65,7 @@ func (q ClusterChange) intention() string {
 // PlanClusterChange returns the caller's earlier plan for the same change if that can go on or its results stand, and
 // otherwise a plan for what is left: the one that another operator is running, or a new one.
 func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*engine.ReviewedPlan, error) {
-	if err := q.check(); err != nil {
+	if err := q.validate(); err != nil {
 		return nil, err
 	} else if dr.Trust.File == nil {
 		return nil, session.Invalidf("a change of the cluster needs a cluster file")
@@ -78,48 +78,48 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	if q.DKEK, err = dr.pickChangeEscrow(ctx, q.DKEK, st.DKEK); err != nil {
 		return nil, err
 	}
-	earlier, err := dr.FindPlan(ctx, q.intention())
+	previous, err := dr.FindPlan(ctx, q.intention())
 	if err != nil {
 		return nil, err
 	}
-	r := dr.newChanger(q, q.intention(), st, earlier)
-	if err := r.findLeaving(ctx); err != nil {
+	r := dr.newChanger(q, q.intention(), st, previous)
+	if err := r.resolveLeaving(ctx); err != nil {
 		return nil, err
-	} else if r.resumes() {
-		return r.preferWaitingPlan(ctx, earlier)
+	} else if r.canResume() {
+		return r.preferWaitingPlan(ctx, previous)
 	} else if err := r.draftChange(ctx); err != nil {
 		return nil, err
-	} else if r.Steps == nil && r.wasDone() {
-		return earlier, nil
+	} else if r.Steps == nil && r.previousDone() {
+		return previous, nil
 	}
-	r.add(r.Steps == nil && earlier != nil, &plan.Backup{}) // the earlier plan has ended before that step
+	r.addStepIf(r.Steps == nil && previous != nil, &plan.Backup{}) // the earlier plan has ended before that step
 	p, err := r.NewPlan(ctx, r.Draft)
 	if err != nil {
 		return p, err
-	} else if err := r.checkDevices(p); err != nil {
+	} else if err := r.checkNoKeyLost(p); err != nil {
 		if classes := p.After.LostClasses(); classes != nil {
-			err = fmt.Errorf("%w: %s", err, r.namesIn(ctx, classes))
+			err = fmt.Errorf("%w: %s", err, r.describeLostVersions(ctx, classes))
 		}
 		return nil, err
 	}
 	return r.preferWaitingPlan(ctx, p)
 }
 
-// namesIn names the first key versions of some classes that no device holds which stays. The search is bounded.
-func (r *changer) namesIn(ctx context.Context, classes []api.KeyClass) string {
-	const most, searchTime = 20, 30 * time.Second
-	ctx, cancel := context.WithTimeout(ctx, searchTime)
+// describeLostVersions names the first key versions of some classes that no device holds which stays. The search is bounded.
+func (r *changer) describeLostVersions(ctx context.Context, classes []api.KeyClass) string {
+	const maxNames, searchTimeout = 20, 30 * time.Second
+	ctx, cancel := context.WithTimeout(ctx, searchTimeout)
 	defer cancel()
 	var names []string
 	for key, err := range r.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
-		if err != nil || len(names) >= most {
+		if err != nil || len(names) >= maxNames {
 			names = append(names, "... (nodectl key list -o json has the homes of each key)")
 			break
 		}
 		for _, v := range key.Versions {
-			has := func(c api.KeyClass) bool { return c.Type == key.Type && c.BlobKind == v.BlobKind }
-			keeps := func(m api.Member) bool { return !r.leaves(m.ID) && slices.Contains(v.HeldBy, m.Name) }
-			if len(v.Homes) > 0 && slices.ContainsFunc(classes, has) && !slices.ContainsFunc(r.st.Members, keeps) {
+			inClass := func(c api.KeyClass) bool { return c.Type == key.Type && c.BlobKind == v.BlobKind }
+			retains := func(m api.Member) bool { return !r.isLeaving(m.ID) && slices.Contains(v.HeldBy, m.Name) }
+			if len(v.Homes) > 0 && slices.ContainsFunc(classes, inClass) && !slices.ContainsFunc(r.status.Members, retains) {
 				names = append(names, fmt.Sprintf("%s@%d", key.Name, v.Number))
 			}
 		}
@@ -127,25 +127,25 @@ func (r *changer) namesIn(ctx context.Context, classes []api.KeyClass) string {
 	return api.OneLine(strings.Join(names, ", "))
 }
 
-func (r *changer) wasDone() bool { return r.Previous != nil && r.Previous.State == api.PlanDone }
+func (r *changer) previousDone() bool { return r.Previous != nil && r.Previous.State == api.PlanDone }
 
-// findLeaving finds the present or former members that Remove names.
-func (r *changer) findLeaving(ctx context.Context) error {
+// resolveLeaving finds the present or former members that Remove names.
+func (r *changer) resolveLeaving(ctx context.Context) error {
 	for _, name := range r.Remove {
-		if all := r.st.Members; len(all) == 1 && (all[0].Name == name || all[0].ID == name) {
-			return errNoneStays // findReplaced would find no other member to ask
+		if all := r.status.Members; len(all) == 1 && (all[0].Name == name || all[0].ID == name) {
+			return errNoMemberRemains // findReplaced would find no other member to ask
 		}
 		old, _, err := r.findReplaced(ctx, Replacement{Node: name}, r.Add...)
-		switch gone := !wire.IsMember(r.st, old.ID); {
+		switch gone := !wire.IsMember(r.status, old.ID); {
 		case errors.Is(err, &api.Error{Code: api.CodeNotFound}) && r.Previous != nil:
 			continue // the earlier plan knew it, so the name is no mistake
 		case err != nil:
 			return err
-		case r.leaves(old.ID):
+		case r.isLeaving(old.ID):
 			return session.Invalidf("%s is named twice", old.Name)
 		case gone && clusterfile.ContainsMember(r.Trust.Members(), old): // its pin is dropped even if this draft fails
 			r.RecordRemovedMember(ctx, plandoc.Member{Endpoint: old})
-		case gone && r.wasDone():
+		case gone && r.previousDone():
 			continue
 		}
 		r.leaving = append(r.leaving, old)
@@ -154,12 +154,12 @@ func (r *changer) findLeaving(ctx context.Context) error {
 }
 
 func (r *changer) draftChange(ctx context.Context) error {
-	if err := r.checkMembers(); err != nil {
+	if err := r.checkRemainingMembers(); err != nil {
 		return err
 	} else if err := r.draftMembers(ctx, "--add"); err != nil {
 		return err
 	}
-	shares, policy, err := r.newShares(ctx)
+	shares, policy, err := r.newShareTerms(ctx)
 	if err != nil {
 		return err
 	} else if err := r.chooseSource(shares); err != nil {
@@ -178,14 +178,14 @@ func (r *changer) draftChange(ctx context.Context) error {
 	return r.draftSteps(ctx, shares)
 }
 
-// checkMembers keeps a holder from losing its share only because it is silent now.
-func (r *changer) checkMembers() error {
-	staying := slices.DeleteFunc(slices.Clone(r.st.Members), func(m api.Member) bool { return r.leaves(m.ID) })
+// checkRemainingMembers keeps a holder from losing its share only because it is silent now.
+func (r *changer) checkRemainingMembers() error {
+	staying := slices.DeleteFunc(slices.Clone(r.status.Members), func(m api.Member) bool { return r.isLeaving(m.ID) })
 	if len(staying) == 0 {
-		return errNoneStays
+		return errNoMemberRemains
 	}
 	for _, m := range staying {
-		if !m.Reachable && (r.holds(m.ID) || slices.Contains(r.Add, m.Name)) {
+		if !m.Reachable && (r.isHolder(m.ID) || slices.Contains(r.Add, m.Name)) {
 			return session.NewBlocked(session.GuardObstacle, "bring it back, or remove it with --remove "+m.Name,
 				fmt.Errorf("member %s does not answer, so it cannot get a share", m.Name))
 		}
@@ -195,31 +195,31 @@ func (r *changer) checkMembers() error {
 
 // chooseSource takes the DKEK from files only if the shares are too few.
 func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
-	d, rekey := r.st.DKEK, r.st.DKEK.Rekey
-	r.renews = slices.ContainsFunc(d.Holders, func(h api.ShareHolder) bool {
+	d, rekey := r.status.DKEK, r.status.DKEK.Rekey
+	r.forceReshare = slices.ContainsFunc(d.Holders, func(h api.ShareHolder) bool {
 		return h.Share != nil && h.Share.Epoch == d.Epoch && !h.Share.OK
 	})
 	// No reshare renews the shares of the former DKEK.
 	formerLost := rekey.Step == api.RekeyRewrap && rekey.NotRewrapped+rekey.FormerBlobs > 0 &&
 		len(rekey.FormerHolders) < rekey.FormerThreshold
 	switch {
-	case r.st.Restore.Possible:
+	case r.status.Restore.Possible:
 		if r.DKEK != nil && r.Previous == nil {
 			r.Notef("enough holders have their shares, so no files are needed")
 		}
 		return nil
-	case r.DKEK == nil, len(r.st.Restore.Holders) >= d.Threshold, formerLost,
+	case r.DKEK == nil, len(r.status.Restore.Holders) >= d.Threshold, formerLost,
 		d.Recovery != nil && d.Recovery.Way == api.ByRebuild:
-		return r.cannotFill()
+		return r.cannotProvisionErr()
 	}
 	holders := slices.DeleteFunc(slices.Clone(r.Members), func(m plandoc.Member) bool {
 		return !slices.Contains(shares.Holders, m.ID)
 	})
-	if r.from, err = r.DKEK.resolve(holders, r.Trust.File.Operators.Operators, d.KCV); err != nil {
+	if r.source, err = r.DKEK.resolve(holders, r.Trust.File.Operators.Operators, d.KCV); err != nil {
 		return err
-	} else if r.from.KCV != d.KCV {
+	} else if r.source.KCV != d.KCV {
 		return session.NewBlocked(session.GuardEscrow, "nodectl dkek status lists the escrows and exports that fit",
-			fmt.Errorf("the files are for the DKEK %s, and the cluster has %s", r.from.KCV, d.KCV))
+			fmt.Errorf("the files are for the DKEK %s, and the cluster has %s", r.source.KCV, d.KCV))
 	}
 	return nil
 }
@@ -227,7 +227,7 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 // chooseThreshold lets the least threshold follow the number of holders. It does not lower one that people have
 // raised, and does not by itself give one node the whole DKEK.
 func (r *changer) chooseThreshold(shares plan.ShareTerms, policy fsm.Policy) (int, error) {
-	d, n := r.st.DKEK, len(shares.Holders)
+	d, n := r.status.DKEK, len(shares.Holders)
 	switch least := policy.LeastThreshold(n); {
 	case n == 0 || n > fsm.MaxVoters:
 		return 0, session.Invalidf("%d members would hold a share, and it must be from 1 to %d", n, fsm.MaxVoters)
@@ -247,13 +247,13 @@ func (r *changer) chooseThreshold(shares plan.ShareTerms, policy fsm.Policy) (in
 
 // checkEarlyRemovals refuses a plan that would stop because the nodes keep a holder whose name a spare needs.
 func (r *changer) checkEarlyRemovals() error {
-	good := slices.Clone(r.st.Restore.Holders)
+	available := slices.Clone(r.status.Restore.Holders)
 	for _, old := range r.leaving {
-		if !wire.IsMember(r.st, old.ID) || !r.holds(old.ID) || !r.goesFirst(old) {
+		if !wire.IsMember(r.status, old.ID) || !r.isHolder(old.ID) || !r.isRemovedEarly(old) {
 			continue
 		}
-		good = slices.DeleteFunc(good, func(name string) bool { return name == old.Name })
-		if len(good) < r.st.DKEK.Threshold {
+		available = slices.DeleteFunc(available, func(name string) bool { return name == old.Name })
+		if len(available) < r.status.DKEK.Threshold {
 			return session.NewBlocked(session.GuardOrder, "set up the new nodes with new names and addresses",
 				fmt.Errorf("%s would have to leave before the reshare, and too few shares would remain", old.Name))
 		}
@@ -264,23 +264,23 @@ func (r *changer) checkEarlyRemovals() error {
 // chooseRekey decides whether the request begins a rekey, or means the last one. The same words begin another once
 // their plan is done and has expired.
 func (r *changer) chooseRekey() error {
-	d, now, p := r.st.DKEK, r.st.DKEK.Rekey, r.Previous
-	if !r.Rekey || now.ReplacedAt == nil {
+	d, rekey, p := r.status.DKEK, r.status.DKEK.Rekey, r.Previous
+	if !r.Rekey || rekey.ReplacedAt == nil {
 		return nil
 	}
-	own := p != nil && (p.Doc.KCV == now.FormerKCV || p.Doc.KCV == d.KCV)
-	ended, fits := wire.IsRekeyStepDone(r.st, now.FormerKCV, api.RekeyDrop), r.presentDKEKFits()
-	when := words.Time(*now.ReplacedAt)
+	ownRekey := p != nil && (p.Doc.KCV == rekey.FormerKCV || p.Doc.KCV == d.KCV)
+	dropDone, suffices := wire.IsRekeyStepDone(r.status, rekey.FormerKCV, api.RekeyDrop), r.currentDKEKSuffices()
+	when := words.Time(*rekey.ReplacedAt)
 	switch {
-	case fits && ended && own && r.wasDone() && p.Doc.Reason == r.Draft.Reason && time.Now().Before(p.Doc.Deadline):
+	case suffices && dropDone && ownRekey && r.previousDone() && p.Doc.Reason == r.Draft.Reason && time.Now().Before(p.Doc.Deadline):
 		r.Notef("the DKEK was replaced at %s; to replace it again, give another --reason", when)
-	case now.Step == api.RekeyDone:
+	case rekey.Step == api.RekeyDone:
 		return nil
-	case fits && (!ended || own && !r.wasDone()):
+	case suffices && (!dropDone || ownRekey && !r.previousDone()):
 		r.Warnf("this plan generates no DKEK: it finishes the rekey of %s", when)
-	case ended:
+	case dropDone:
 		return session.NewBlocked(session.GuardOrder, "run nodectl cluster change --retire, and then this command again",
-			fmt.Errorf("the DKEK %s, which was replaced at %s, is not retired yet", now.FormerKCV, when))
+			fmt.Errorf("the DKEK %s, which was replaced at %s, is not retired yet", rekey.FormerKCV, when))
 	default:
 		return session.NewBlocked(session.GuardOrder,
 			"finish that rekey and retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
@@ -290,18 +290,18 @@ func (r *changer) chooseRekey() error {
 	return nil
 }
 
-// presentDKEKFits reports whether only those are known to have the DKEK in force who would also get a new one.
-func (r *changer) presentDKEKFits() bool {
-	d := r.st.DKEK
+// currentDKEKSuffices reports whether only those are known to have the DKEK in force who would also get a new one.
+func (r *changer) currentDKEKSuffices() bool {
+	d := r.status.DKEK
 	files := d.Files
 	if files == nil && d.Escrow != nil { // nodes before 0.5.0 tell only of the newest escrow
 		files = []api.DKEKFiles{{KCV: d.KCV, People: d.Escrow.People, Threshold: d.Escrow.Threshold}}
 	}
 	differs := func(f api.DKEKFiles) bool {
-		lacks := func(p api.EscrowPerson) bool {
+		isMissing := func(p api.EscrowPerson) bool {
 			return !slices.Contains(f.People, p.Name) || cmp.Or(f.Recipients[p.Name], p.Recipient) != p.Recipient
 		}
-		return f.KCV == d.KCV && (len(f.People) != len(r.Escrow) || slices.ContainsFunc(r.Escrow, lacks) ||
+		return f.KCV == d.KCV && (len(f.People) != len(r.Escrow) || slices.ContainsFunc(r.Escrow, isMissing) ||
 			cmp.Or(r.EscrowThreshold, f.Threshold) != f.Threshold)
 	}
 	return !r.removesMember() && !slices.ContainsFunc(files, differs) &&

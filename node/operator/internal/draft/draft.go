@@ -50,7 +50,7 @@ func sortedPeople(people []api.EscrowPerson) []api.EscrowPerson {
 // With requireAudit, or if the cluster's policy requires auditing, each node must also have a required audit sink.
 func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes ...nodecode.Code) error {
 	var peers, problems []string
-	ahead := map[string]time.Duration{} // of this machine's clock, by node
+	clockOffsets := map[string]time.Duration{} // of this machine's clock, by node
 	states, hosted := map[string]api.SetupState{}, false
 	if dr.Trust.File.Cluster.ID != "" {
 		status, err := dr.Client.ClusterStatus(ctx)
@@ -58,7 +58,7 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 			return err
 		}
 		peers = strings.Fields(status.Node.Address) // one address, or none if it is empty
-		ahead[status.Node.Name] = time.Until(status.Node.Time)
+		clockOffsets[status.Node.Name] = time.Until(status.Node.Time)
 		hosted = status.HostLog != nil
 		requireAudit = requireAudit || status.RequireAudit
 	}
@@ -74,15 +74,15 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 			problems = append(problems, api.Plain(err.Error()))
 			continue
 		}
-		ahead[code.Name], states[code.Name] = time.Until(state.Time), state
-		for _, text := range dr.problemsOf(code, state) {
+		clockOffsets[code.Name], states[code.Name] = time.Until(state.Time), state
+		for _, text := range dr.nodeProblems(code, state) {
 			problems = append(problems, "node "+code.Name+": "+api.OneLine(text))
 		}
 		if text := sinkProblem(state); requireAudit && text != "" {
 			problems = append(problems, "node "+code.Name+": "+text)
 		}
 	}
-	problems = slices.Concat(problems, dr.clockProblems(ahead), dr.hostProblems(hosted, codes, states))
+	problems = slices.Concat(problems, dr.clockProblems(clockOffsets), dr.hostLogProblems(hosted, codes, states))
 	if len(problems) > 0 {
 		return cmp.Or(ctx.Err(), hints.Wrap("the plan has not begun: correct that, and give the same command again",
 			errors.New(strings.Join(problems, "; "))))
@@ -90,13 +90,13 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 	return nil
 }
 
-func (dr *Drafter) problemsOf(code nodecode.Code, state api.SetupState) []string {
+func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []string {
 	file := dr.Trust.File
-	named := api.OperatorSet{Number: file.Operators.Number, Approvals: state.Approvals, Operators: state.Operators}
+	prepared := api.OperatorSet{Number: file.Operators.Number, Approvals: state.Approvals, Operators: state.Operators}
 	switch {
 	case state.Cluster != "" && state.Cluster != file.Cluster.ID:
 		return []string{"it belongs to cluster " + state.Cluster}
-	case plan.OperatorsWithoutClusterID(named).Ref() != plan.OperatorsWithoutClusterID(*file.Operators).Ref():
+	case plan.OperatorsWithoutClusterID(prepared).Ref() != plan.OperatorsWithoutClusterID(*file.Operators).Ref():
 		problem := "nodectl node setup was given other operators or approvals there than the other nodes have"
 		if file.Cluster.ID != "" { // RefreshPinsAndIdentify has pinned the present operators
 			problem += ": copy your cluster file there, which is up to date now, " +
@@ -111,19 +111,19 @@ func (dr *Drafter) problemsOf(code nodecode.Code, state api.SetupState) []string
 }
 
 // clockProblems compares the fastest clock with the slowest and, if those agree, with this machine's.
-func (dr *Drafter) clockProblems(ahead map[string]time.Duration) []string {
+func (dr *Drafter) clockProblems(offsets map[string]time.Duration) []string {
 	var fastest, slowest string
-	for name, by := range ahead {
-		if fastest == "" || by > ahead[fastest] {
+	for name, offset := range offsets {
+		if fastest == "" || offset > offsets[fastest] {
 			fastest = name
 		}
-		if slowest == "" || by < ahead[slowest] {
+		if slowest == "" || offset < offsets[slowest] {
 			slowest = name
 		}
 	}
-	gap, comparedWith := ahead[fastest]-ahead[slowest], slowest
+	gap, comparedWith := offsets[fastest]-offsets[slowest], slowest
 	if gap <= maxClockGap {
-		gap, comparedWith = ahead[fastest].Abs(), "this machine"
+		gap, comparedWith = offsets[fastest].Abs(), "this machine"
 		if gap <= max(dr.ClockSkew, maxClockGap) {
 			return nil
 		}

@@ -27,7 +27,7 @@ const maxExports = 255
 
 // PlanExport returns the plan that exports the versions of keys with a prefix whose files a folder lacks.
 func (dr *Drafter) PlanExport(
-	ctx context.Context, prefix, folder, reason string, lifetime time.Duration,
+	ctx context.Context, prefix, dir, reason string, lifetime time.Duration,
 ) (*engine.ReviewedPlan, error) {
 	draft := engine.Draft{Intention: fmt.Sprintf("key export-all %q", prefix), Reason: reason, Lifetime: lifetime}
 	p, err := dr.FindPlan(ctx, draft.Intention)
@@ -42,9 +42,9 @@ func (dr *Drafter) PlanExport(
 		found = true
 		for _, v := range key.Versions {
 			step := &plan.Export{Key: key.Name, Version: v.Number}
-			if due, err := dr.isExportDue(key, v, filepath.Join(folder, step.FileName())); err != nil {
+			if needed, err := dr.shouldExport(key, v, filepath.Join(dir, step.FileName())); err != nil {
 				return nil, err
-			} else if due {
+			} else if needed {
 				draft.Steps = append(draft.Steps, step)
 				kcvs[v.KCV] = true
 			}
@@ -64,8 +64,8 @@ func (dr *Drafter) PlanExport(
 	return dr.NewPlan(ctx, draft)
 }
 
-// isExportDue reports whether a plan exports a version, and warns of what it leaves behind.
-func (dr *Drafter) isExportDue(key api.Key, v api.KeyVersion, path string) (bool, error) {
+// shouldExport reports whether a plan exports a version, and warns of what it leaves behind.
+func (dr *Drafter) shouldExport(key api.Key, v api.KeyVersion, path string) (bool, error) {
 	switch content, err := os.ReadFile(path); {
 	case v.Gone():
 	case v.BlobKind != hsm.BlobSmartCardHSM || !keyblob.TypeOf(hsm.KeyType(key.Type).Family()).OfVendor():

@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// hostProblems checks that the nodes are all on one host's log, or that none is. states has the answers by name.
-func (dr *Drafter) hostProblems(hosted bool, codes []nodecode.Code, states map[string]api.SetupState) (all []string) {
+// hostLogProblems checks that the nodes are all on one host's log, or that none is. states has the answers by name.
+func (dr *Drafter) hostLogProblems(hosted bool, codes []nodecode.Code, states map[string]api.SetupState) (all []string) {
 	cluster := dr.Trust.File.Cluster.ID
 	for _, state := range states {
 		hosted = hosted || cluster == "" && state.HostLog != nil
@@ -26,15 +26,15 @@ func (dr *Drafter) hostProblems(hosted bool, codes []nodecode.Code, states map[s
 			all = append(all, fmt.Sprintf("the host's log already has the cluster %.32q, and cannot have a second: "+
 				"see docs/repair/repair-host.md", h.Cluster))
 		case cluster == "":
-			all = append(all, unnamedServers(h, codes)...)
+			all = append(all, missingServerProblems(h, codes)...)
 		}
 	}
 	slices.Sort(all)
 	return slices.Compact(all)
 }
 
-// unnamedServers finds servers whose build is not known to read the first entry of a new cluster.
-func unnamedServers(h *api.HostLog, codes []nodecode.Code) (problems []string) {
+// missingServerProblems finds servers whose build is not known to read the first entry of a new cluster.
+func missingServerProblems(h *api.HostLog, codes []nodecode.Code) (problems []string) {
 	for _, s := range h.Servers {
 		if !slices.ContainsFunc(codes, func(c nodecode.Code) bool { return c.Name == s.Name }) {
 			problems = append(problems, fmt.Sprintf(

@@ -14,7 +14,7 @@ import (
 // checkNames refuses steps with a name that the cluster's command version does not allow yet.
 func checkNames(version uint64, steps []plan.Terms) error {
 	for _, s := range steps {
-		if name := wideName(s); name != "" && version < fsm.ExtendedNamesSince {
+		if name := findExtendedName(s); name != "" && version < fsm.ExtendedNamesSince {
 			return hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("the name %s needs command version %d", name, fsm.ExtendedNamesSince))
 		}
@@ -22,8 +22,8 @@ func checkNames(version uint64, steps []plan.Terms) error {
 	return nil
 }
 
-// wideName returns a name in a step that needs [fsm.ExtendedNamesSince], or "".
-func wideName(step plan.Terms) string {
+// findExtendedName returns a name in a step that needs [fsm.ExtendedNamesSince], or "".
+func findExtendedName(step plan.Terms) string {
 	var keys []string
 	switch c := step.(type) {
 	case *plan.KeyChange:

@@ -42,14 +42,14 @@ type rebuilder struct {
 	Rebuild
 	backup *fsm.BackupSummary
 	former *fsm.Cluster
-	own    engine.LocalBackup
+	local  engine.LocalBackup
 
 	hasOldNodes bool                // the new cluster will not have the command version that inherits records
-	known       *client.ClusterFile // the caller's file of the backup's cluster, or nil
+	formerFile  *client.ClusterFile // the caller's file of the backup's cluster, or nil
 }
 
 func (r *rebuilder) warn(format string, args ...any) {
-	r.own.Warnings = append(r.own.Warnings, fmt.Sprintf(format, args...))
+	r.local.Warnings = append(r.local.Warnings, fmt.Sprintf(format, args...))
 }
 
 // openBackup verifies a backup by itself.
@@ -72,7 +72,7 @@ func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error
 	}
 	r := &rebuilder{Rebuild: q, backup: b}
 	r.former, _ = b.State.Cluster() // every verified backup has one
-	r.own.Path, r.own.Options.Hash, r.own.Options.AcceptUnsigned = q.Backup, b.Hash, b.Unsigned()
+	r.local.Path, r.local.Options.Hash, r.local.Options.AcceptUnsigned = q.Backup, b.Hash, b.Unsigned()
 	return r, nil
 }
 
@@ -92,7 +92,7 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 		return nil, err
 	} else if s.DKEK == nil {
 		return nil, session.Invalidf("a rebuild needs the DKEK: give --escrow FILE, or --at NODE for share files")
-	} else if r.backup.Unsigned() && s.keepsPeople() {
+	} else if r.backup.Unsigned() && s.inheritsPeople() {
 		return nil, session.Invalidf("an unsigned backup cannot confirm the escrow keys: name everybody's .person file")
 	}
 	id := r.backup.Cluster.String()
@@ -111,10 +111,10 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 		return nil, hints.Wrap("take a newer backup; to use this one unchecked, name a new cluster file with --cluster",
 			fmt.Errorf("%s: %w", r.Backup, err))
 	}
-	r.known = known
+	r.formerFile = known
 	r.warnOfOrigin(checks, known)
-	r.own.Warnings = append(r.own.Warnings, backupfile.OutdatedWarnings(ctx, dr.StartProgress, r.Backup, r.backup, nil)...)
-	r.own.Warnings = append(r.own.Warnings, backupfile.SubdirectoryWarnings(s.From.Backup, r.backup.Time)...)
+	r.local.Warnings = append(r.local.Warnings, backupfile.OutdatedWarnings(ctx, dr.StartProgress, r.Backup, r.backup, nil)...)
+	r.local.Warnings = append(r.local.Warnings, backupfile.SubdirectoryWarnings(s.From.Backup, r.backup.Time)...)
 	if known != nil && known == dr.Trust.File {
 		if dr.AnyMemberResponds(ctx) {
 			r.warn("a node of the former cluster still runs, and this plan does not stop it; " +
@@ -158,7 +158,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	if differences := operatorDifferences(r.former.Operators, set); differences != nil {
 		r.warn("the operators differ from the backup's: %s", strings.Join(differences, "; "))
 	}
-	devices, err := dr.newDevices(ctx, r, d.Members)
+	devices, err := dr.queryNewDevices(ctx, r, d.Members)
 	if err != nil {
 		return err
 	}
@@ -169,11 +169,11 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	if err := r.addRecords(keys, create.From.KCV, s.DKEK.Escrow); err != nil {
 		return err
 	}
-	changes, err := r.clientsAndRules(set)
+	changes, err := r.draftClientsAndRules(set)
 	if err != nil {
 		return err
 	}
-	policy := r.policyFor(s, len(d.Members))
+	policy := r.adaptPolicy(s, len(d.Members))
 	first.Name, first.RebuiltFrom = cmp.Or(s.Name, r.former.Name), r.formerIDs()
 	// Until the end, the policy admits every key of the backup, and does not wait for copies.
 	interim := policy
@@ -181,14 +181,14 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	first.Policy = new(apiform.Policy(interim))
 	first.DualControl, create.DualControl = policy.DualControl, policy.DualControl
 	proven, _ := r.backup.State.ProvenSharing()
-	create.Threshold = max(r.threshold("nodes", proven.Plan, s.Threshold, len(d.Members)), policy.Threshold)
+	create.Threshold = max(r.chooseThreshold("nodes", proven.Plan, s.Threshold, len(d.Members)), policy.Threshold)
 	if file, err := escrow.Parse(s.DKEK.Escrow); err == nil && !s.NoEscrow {
-		s.EscrowThreshold = r.threshold("people", file.Sharing.Plan, s.EscrowThreshold, len(s.Escrow))
+		s.EscrowThreshold = r.chooseThreshold("people", file.Sharing.Plan, s.EscrowThreshold, len(s.Escrow))
 	}
 	kcv, _ := dkek.ParseKCV(create.From.KCV) // scanKeys has checked it
 	stored, imported := keys.importedClasses(devices)
-	r.own.Summary, r.own.Status, r.own.Imported = r.backup, safety.StatusFromBackup(r.backup, kcv, stored), imported
-	d.Backup, r.own.Escrow = &r.own, s.DKEK.Escrow
+	r.local.Summary, r.local.Status, r.local.Imported = r.backup, safety.StatusFromBackup(r.backup, kcv, stored), imported
+	d.Backup, r.local.Escrow = &r.local, s.DKEK.Escrow
 	resume := &plan.Resume{Policy: apiform.Policy(policy)}
 	if r.former.Policy.RequireAudit {
 		resume.Policy.RequireAudit = s.RequireAudit // false is explicit, so that the review warns of it
@@ -197,10 +197,10 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	return nil
 }
 
-// isOvertaken reports whether the policy was changed outside the plan of an unfinished rebuild, for example to turn
+// isSuperseded reports whether the policy was changed outside the plan of an unfinished rebuild, for example to turn
 // required auditing off. The new operator set has the number that the plan expects after its own last change, so the
 // plan still matches the pins, although none of its remaining ceremonies can be signed.
-func (dr *Drafter) isOvertaken(ctx context.Context, p *engine.ReviewedPlan) bool {
+func (dr *Drafter) isSuperseded(ctx context.Context, p *engine.ReviewedPlan) bool {
 	if plan.FindTerms[*plan.Resume](p.Steps) == nil || dr.Trust.File.Operators.Number <= p.Sets[0].Number {
 		return false
 	}
@@ -208,8 +208,8 @@ func (dr *Drafter) isOvertaken(ctx context.Context, p *engine.ReviewedPlan) bool
 	return err == nil && describe.IsRebuilding(policy)
 }
 
-// checkNotEnded refuses to leave anything out of a rebuild that has ended, which is when its plan has no import.
-func (dr *Drafter) checkNotEnded(q *Rebuild, p *engine.ReviewedPlan) error {
+// checkRebuildOmissions refuses to leave anything out of a rebuild that has ended, which is when its plan has no import.
+func (dr *Drafter) checkRebuildOmissions(q *Rebuild, p *engine.ReviewedPlan) error {
 	if q == nil || plan.FindTerms[*plan.Import](p.Steps) != nil {
 		return nil
 	} else if len(q.WithoutKeys)+len(q.WithoutClients) > 0 {
@@ -220,9 +220,9 @@ func (dr *Drafter) checkNotEnded(q *Rebuild, p *engine.ReviewedPlan) error {
 	return nil
 }
 
-// newDevices returns what the devices of the new nodes can hold. It refuses a cluster that is no rebuild of the former.
+// queryNewDevices returns what the devices of the new nodes can hold. It refuses a cluster that is no rebuild of the former.
 // It also sets r.hasOldNodes.
-func (dr *Drafter) newDevices(
+func (dr *Drafter) queryNewDevices(
 	ctx context.Context, r *rebuilder, members []plandoc.Member,
 ) (devices []api.Device, _ error) {
 	if dr.Trust.File.Cluster.ID != "" {
@@ -251,8 +251,8 @@ func (dr *Drafter) newDevices(
 	return devices, nil
 }
 
-// policyFor returns the backup's policy, as far as the new cluster can keep it.
-func (r *rebuilder) policyFor(s *Setup, nodes int) fsm.Policy {
+// adaptPolicy returns the backup's policy, as far as the new cluster can keep it.
+func (r *rebuilder) adaptPolicy(s *Setup, nodes int) fsm.Policy {
 	policy := r.former.Policy
 	policy.Rebuilding = false
 	policy.RequireAudit = false // withRequiredAudit adds it to all steps that specify it
@@ -260,9 +260,9 @@ func (r *rebuilder) policyFor(s *Setup, nodes int) fsm.Policy {
 		r.warn("the policy wanted %d copies of each key, and will want %d", policy.Copies, nodes)
 		policy.Copies = nodes
 	}
-	if most := cmp.Or(s.Threshold, nodes); policy.Threshold > most {
-		r.warn("the policy wanted a threshold of at least %d, and will want %d", policy.Threshold, most)
-		policy.Threshold = most
+	if limit := cmp.Or(s.Threshold, nodes); policy.Threshold > limit {
+		r.warn("the policy wanted a threshold of at least %d, and will want %d", policy.Threshold, limit)
+		policy.Threshold = limit
 	}
 	if policy.DualControl && s.NoDualControl {
 		r.warn("the former cluster had dual control, and this one will not")
@@ -271,8 +271,8 @@ func (r *rebuilder) policyFor(s *Setup, nodes int) fsm.Policy {
 	return policy
 }
 
-// threshold returns the given one, or else a majority. A higher former one stays, unless there are fewer holders.
-func (r *rebuilder) threshold(who string, former dkek.Plan, given, holders int) int {
+// chooseThreshold returns the given one, or else a majority. A higher former one stays, unless there are fewer holders.
+func (r *rebuilder) chooseThreshold(who string, former dkek.Plan, given, holders int) int {
 	threshold := cmp.Or(given, holders/2+1)
 	if given == 0 && holders >= len(former.Holders) {
 		threshold = max(threshold, former.Threshold)

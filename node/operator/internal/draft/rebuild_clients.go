@@ -17,8 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// clientsAndRules returns the steps that restore the clients and rules of the backup, for new operators.
-func (r *rebuilder) clientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
+// draftClientsAndRules returns the steps that restore the clients and rules of the backup, for new operators.
+func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
 	var changes []plan.Change
 	byName := func(a, b *fsm.Client) int { return cmp.Compare(a.Name, b.Name) }
 	clients := slices.SortedFunc(r.backup.State.Clients(), byName)
@@ -34,8 +34,8 @@ func (r *rebuilder) clientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
 	}
 	approvers := map[dkek.Fingerprint]string{}
 	for _, c := range clients {
-		if r.keepsClient(c, set) {
-			changes = append(changes, addition(c))
+		if r.includesClient(c, set) {
+			changes = append(changes, clientAddition(c))
 			if byFormerOperator(c.Acts.Added) || byFormerOperator(c.Acts.Granted) {
 				r.warn("client %s has rights from a former operator: --without-client leaves it out", c.Name)
 			}
@@ -48,7 +48,7 @@ func (r *rebuilder) clientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
 		if !record.RequiresApproval() {
 			continue
 		}
-		if rule, ok := r.ruleFor(record, set, approvers); ok {
+		if rule, ok := r.adaptRule(record, set, approvers); ok {
 			changes = append(changes, &plan.RuleChange{Key: record.Name, After: ruleToWire(rule)})
 		} else if !slices.Contains(r.WithoutKeys, record.Name) {
 			return nil, hints.Wrap("name more operators in nodectl node setup, or leave the key out with --without-key",
@@ -58,9 +58,9 @@ func (r *rebuilder) clientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
 	return OrderChanges(changes)
 }
 
-// keepsClient reports whether a client gets a step. A user that has ended since the backup gets one, so that the
+// includesClient reports whether a client gets a step. A user that has ended since the backup gets one, so that the
 // operators' drafts do not depend on the time. The plan skips that step.
-func (r *rebuilder) keepsClient(c *fsm.Client, set fsm.OperatorSet) bool {
+func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 	isApprover := c.Role == fsm.RoleApprover
 	isOperator := slices.ContainsFunc(set.Operators, func(o fsm.Operator) bool {
 		return o.Fingerprint() == c.Fingerprint || isApprover && o.Name == c.Name
@@ -80,24 +80,24 @@ func (r *rebuilder) keepsClient(c *fsm.Client, set fsm.OperatorSet) bool {
 	return false
 }
 
-// addition returns the change that adds a client. It omits limits that restrict nothing, which nodes refuse.
-func addition(c *fsm.Client) *plan.ClientChange {
+// clientAddition returns the change that adds a client. It omits limits that restrict nothing, which nodes refuse.
+func clientAddition(c *fsm.Client) *plan.ClientChange {
 	client := apiform.Client(c)
 	if c.Login != nil { // a changed login is added with its present binding, and so gets another fingerprint
 		client.Fingerprint = c.Login.Fingerprint().String()
 	}
-	rights := &plan.Permissions{Prefixes: client.Prefixes, Verbs: client.Verbs, EndsAt: client.EndsAt}
-	rights.Limits = slices.DeleteFunc(client.Limits, func(l api.Limit) bool { return !rights.OverlapsLimit(l) })
+	permissions := &plan.Permissions{Prefixes: client.Prefixes, Verbs: client.Verbs, EndsAt: client.EndsAt}
+	permissions.Limits = slices.DeleteFunc(client.Limits, func(l api.Limit) bool { return !permissions.OverlapsLimit(l) })
 	return &plan.ClientChange{
 		Name: c.Name, Fingerprint: client.Fingerprint, Role: client.Role, Public: c.Public, Auth: client.Auth,
-		Login: client.Login, After: rights,
+		Login: client.Login, After: permissions,
 	}
 }
 
-// ruleFor returns a rule with the people of the new cluster, whose approver clients are given by their keys. An
+// adaptRule returns a rule with the people of the new cluster, whose approver clients are given by their keys. An
 // operator takes the place of the approver with the same key, or else the same name. If too few are left, all
 // operators become approvers. The number of approvals is never lowered: ok is false if it cannot be reached.
-func (r *rebuilder) ruleFor(
+func (r *rebuilder) adaptRule(
 	record *fsm.RuleRecord, set fsm.OperatorSet, clients map[dkek.Fingerprint]string,
 ) (rule fsm.KeyRule, ok bool) {
 	old := record.Rule
@@ -129,12 +129,12 @@ func (r *rebuilder) ruleFor(
 }
 
 func ruleToWire(rule fsm.KeyRule) api.KeyRule {
-	sent := api.KeyRule{Approvals: rule.Approvals, ExcludesAsker: rule.ExcludesAsker}
+	result := api.KeyRule{Approvals: rule.Approvals, ExcludesAsker: rule.ExcludesAsker}
 	for _, a := range rule.Named() {
-		sent.Approvers = append(sent.Approvers, api.OperatorKey{Name: a.Name, Public: a.Public})
+		result.Approvers = append(result.Approvers, api.OperatorKey{Name: a.Name, Public: a.Public})
 	}
 	for _, a := range rule.Clients {
-		sent.Clients = append(sent.Clients, a.Name)
+		result.Clients = append(result.Clients, a.Name)
 	}
-	return sent
+	return result
 }

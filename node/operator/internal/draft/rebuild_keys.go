@@ -81,13 +81,13 @@ func (k *backupKeys) legacyTypes() (types []hsm.KeyType) {
 // scanKeys finds out which key versions come back with a DKEK, and sets the options of their import. escrowFile may be
 // nil. With nil devices, any device is assumed.
 func (r *rebuilder) scanKeys(
-	ctx context.Context, busy backupfile.ProgressFunc, checkValue string, escrowFile []byte, devices []api.Device,
+	ctx context.Context, progress backupfile.ProgressFunc, checkValue string, escrowFile []byte, devices []api.Device,
 ) (*backupKeys, error) {
 	kcv, _ := dkek.ParseKCV(checkValue) // checkDKEK refuses zero
 	if err := r.checkDKEK(kcv, escrowFile); err != nil {
 		return nil, err
 	}
-	r.own.Options.Skip = func(key *fsm.Key, v *fsm.Version) bool {
+	r.local.Options.Skip = func(key *fsm.Key, v *fsm.Version) bool {
 		_, homes := wire.ChooseImportDevice(devices, string(key.Type), v.Material.BlobKind)
 		return r.omits(key, v) || v.BlobUnder(kcv) == nil || devices != nil && homes == nil
 	}
@@ -96,7 +96,7 @@ func (r *rebuilder) scanKeys(
 	byID, unknown := map[fsm.KeyID]*fsm.Key{}, slices.Clone(r.WithoutKeys)
 	var coverage ruleCoverage
 	addKey := func(key *fsm.Key) { byID[key.ID] = key }
-	again, err := backupfile.ScanAllowUnsigned(ctx, busy, r.Backup, addKey, func(v *fsm.Version) {
+	rescanned, err := backupfile.ScanAllowUnsigned(ctx, progress, r.Backup, addKey, func(v *fsm.Version) {
 		key := cmp.Or(byID[v.Key], &fsm.Key{})
 		name, class := versionName(key, v), keyClass{key.Type, v.Material.BlobKind}
 		unknown = slices.DeleteFunc(unknown, func(given string) bool { return given == key.Name || given == name })
@@ -114,7 +114,7 @@ func (r *rebuilder) scanKeys(
 			found.otherDKEK = append(found.otherDKEK, name)
 		default:
 			found.copies[class] = max(found.copies[class], key.Policy.Copies)
-			if found.classes[class] = append(found.classes[class], name); !r.own.Options.Skip(key, v) {
+			if found.classes[class] = append(found.classes[class], name); !r.local.Options.Skip(key, v) {
 				wanted.Add(asImported(key, v, kcv))
 				if r.backup.Unsigned() {
 					coverage.add(r.backup.State, key, v)
@@ -123,7 +123,7 @@ func (r *rebuilder) scanKeys(
 		}
 	})
 	unknown = slices.DeleteFunc(unknown, func(name string) bool { return r.backup.State.Rule(name).RequiresApproval() })
-	if err != nil || again.Hash != r.backup.Hash {
+	if err != nil || rescanned.Hash != r.backup.Hash {
 		return nil, cmp.Or(err, fmt.Errorf("%s has changed while it was read", r.Backup))
 	} else if len(unknown) > 0 {
 		return nil, session.Invalidf("the backup has no key %.200q to leave out", unknown[0])
@@ -163,9 +163,9 @@ func asImported(key *fsm.Key, v *fsm.Version, kcv dkek.KCV) (*api.Key, *api.KeyV
 func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 	view := r.backup.State
 	proven, _ := view.ProvenSharing()
-	fits := kcv == proven.KCV
+	matches := kcv == proven.KCV
 	for class := range view.Census() {
-		fits = fits || class.Under(kcv)
+		matches = matches || class.Under(kcv)
 	}
 	what, hint := "the share files are", "give the files of that DKEK, or another backup"
 	if file, err := escrow.Parse(escrowFile); err == nil {
@@ -185,7 +185,7 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 			hint = "the escrow file is outdated: pass the newer one, or its directory, to --escrow"
 		}
 	}
-	if !fits {
+	if !matches {
 		return hints.Wrap(hint,
 			fmt.Errorf("%s for the DKEK %v, and %s needs the DKEK %s", what, kcv, r.Backup, r.kcv()))
 	}

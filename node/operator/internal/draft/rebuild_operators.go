@@ -17,7 +17,7 @@ import (
 // [Rebuild.Readmit] names that person. It then adds a warning instead. set is the operator set of the new nodes.
 func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 	var refused, problems []string
-	found := func(name, kind, owner string) {
+	report := func(name, kind, owner string) {
 		text := fmt.Sprintf("operator %s was removed, and %s has the same %s", owner, name, kind)
 		if slices.Contains(r.Readmit, name) {
 			r.warn("%s: whoever holds that key is trusted again", text)
@@ -26,14 +26,14 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 		}
 	}
 	last := r.former.Operators // the newest set of the lost cluster that the caller knows of
-	if r.known != nil && r.known.Operators != nil && r.known.Operators.Number > last.Number {
-		last = plan.OperatorsWithoutClusterID(*r.known.Operators)
+	if r.formerFile != nil && r.formerFile.Operators != nil && r.formerFile.Operators.Number > last.Number {
+		last = plan.OperatorsWithoutClusterID(*r.formerFile.Operators)
 	}
 	all := fsm.OperatorSet{Operators: slices.Concat(r.backup.State.RemovedOperators(), r.former.Operators.Operators)}
 	checkKey := func(name string, public []byte) {
 		old, wasOperator := all.Find(fsm.FingerprintOf(public))
 		if _, isOperator := last.Find(fsm.FingerprintOf(public)); wasOperator && !isOperator {
-			found(name, "operator key", old.Name)
+			report(name, "operator key", old.Name)
 		}
 	}
 	for _, o := range set.Operators {
@@ -48,7 +48,7 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 	owners := r.removedEscrowKeys(last)
 	for _, p := range s.Escrow {
 		if owner, ok := owners[p.Recipient]; ok {
-			found(p.Name, "escrow key", owner)
+			report(p.Name, "escrow key", owner)
 		}
 	}
 	if refused == nil {

@@ -20,8 +20,8 @@ import (
 // from the caller's cluster file and the changes that they have signed, and the age recipients from the caller's own
 // escrow file. That file is not signed either, so the backup must have the same recipients.
 
-// keepsPeople reports whether s is such a rebuild.
-func (s Setup) keepsPeople() bool {
+// inheritsPeople reports whether s is such a rebuild.
+func (s Setup) inheritsPeople() bool {
 	return s.From != nil && len(s.People)+len(s.Escrow) == 0 && !s.NoEscrow
 }
 

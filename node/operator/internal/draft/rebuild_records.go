@@ -38,7 +38,7 @@ func (r *rebuilder) addRecords(keys *backupKeys, checkValue string, escrowFile [
 	devices, files := r.deviceRecords(kcv), r.fileRecords(kcv, escrowFile)
 
 	all, err := fsm.NewInheritance(slices.Concat(keys.destroyed, identities, grants, removals, devices, files))
-	r.own.Records = engine.InheritedRecords{
+	r.local.Records = engine.InheritedRecords{
 		Batches: all.Batches, Access: slices.Concat(devices, files), LeftOut: keys.leftOut,
 	}
 	keys.step.Records = &plan.Records{

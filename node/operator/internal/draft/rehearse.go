@@ -39,7 +39,7 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 	if err != nil {
 		return nil, err
 	}
-	steps, err := r.clientsAndRules(r.former.Operators)
+	steps, err := r.draftClientsAndRules(r.former.Operators)
 	if err != nil {
 		return nil, err
 	}
@@ -48,17 +48,17 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 		{Label: "it takes", Text: fmt.Sprintf("any %d of %s, whose files must all show the sharing %v",
 			sharing.Threshold, wire.JoinTruncated(file.Names()), file.SharingHash())},
 	}
-	for _, text := range r.contents(keys, steps) {
+	for _, text := range r.describeContents(keys, steps) {
 		lines = append(lines, review.Line{Label: "comes back", Text: api.OneLine(text)})
 	}
 	const limits = "the DKEK was not assembled, so a false share from a dealer or a bad wrapped key shows only in a " +
 		"rebuild; the other people's files, and changes after the backup, are not known"
-	lines = append(lines, review.WarningLines(r.own.Warnings)...)
+	lines = append(lines, review.WarningLines(r.local.Warnings)...)
 	return append(lines, review.Line{Label: "not proven", Text: limits}), nil
 }
 
-// contents describes what the steps of a rebuild restore.
-func (r *rebuilder) contents(keys *backupKeys, steps []plan.Terms) (texts []string) {
+// describeContents describes what the steps of a rebuild restore.
+func (r *rebuilder) describeContents(keys *backupKeys, steps []plan.Terms) (texts []string) {
 	for _, class := range keys.sortedClasses() {
 		names := keys.classes[class]
 		texts = append(texts, fmt.Sprintf("%s of type %s, for devices that read the format %s: %s",

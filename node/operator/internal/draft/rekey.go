@@ -22,18 +22,18 @@ import (
 
 // draftRekey adds the steps that are left of a rekey.
 func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error {
-	now, rekey := r.st.DKEK.Rekey, plan.RekeyTerms{Former: r.st.DKEK.KCV}
+	progress, rekey := r.status.DKEK.Rekey, plan.RekeyTerms{Former: r.status.DKEK.KCV}
 	switch {
 	case r.rekeyed:
-		rekey.Former = now.FormerKCV // an earlier plan has dealt the new DKEK
-	case now.Step == api.RekeyDeal && len(now.Ceremonies) > 0:
+		rekey.Former = progress.FormerKCV // an earlier plan has dealt the new DKEK
+	case progress.Step == api.RekeyDeal && len(progress.Ceremonies) > 0:
 		r.openRekeyErr = session.NewBlocked(session.GuardOrder,
-			"end it (nodectl ceremony deny "+now.Ceremonies[0]+"), and give the same command again",
+			"end it (nodectl ceremony deny "+progress.Ceremonies[0]+"), and give the same command again",
 			errors.New("the first ceremony of another rekey is open"))
 		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
-	case now.Step != api.RekeyDone && !r.stolen: // its DKEK waits for drills
-		return session.NewBlocked(session.GuardOrder, now.Todo, errors.New("an earlier rekey has not ended"))
-	case now.Step != api.RekeyDone:
+	case progress.Step != api.RekeyDone && !r.stolen: // its DKEK waits for drills
+		return session.NewBlocked(session.GuardOrder, progress.Todo, errors.New("an earlier rekey has not ended"))
+	case progress.Step != api.RekeyDone:
 		return session.NewBlocked(session.GuardOrder,
 			"make its share worthless now (nodectl dkek reshare), finish that rekey and "+
 				"retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
@@ -41,35 +41,35 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	default:
 		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
 	}
-	if wire.IsRekeyStepDone(r.st, rekey.Former, api.RekeyDrop) {
+	if wire.IsRekeyStepDone(r.status, rekey.Former, api.RekeyDrop) {
 		return nil
-	} else if !wire.IsRekeyStepDone(r.st, rekey.Former, api.RekeyRewrap) {
+	} else if !wire.IsRekeyStepDone(r.status, rekey.Former, api.RekeyRewrap) {
 		if err := r.draftRewrap(rekey, shares); err != nil {
 			return err
 		}
 	}
-	found, err := r.checkRekey(ctx)
+	check, err := r.checkRekey(ctx)
 	if err != nil {
 		return err
-	} else if err := r.checkOutages(found); err != nil {
+	} else if err := r.checkOutages(check); err != nil {
 		return err
-	} else if err := r.draftEscrow(shares, found); err != nil {
+	} else if err := r.draftEscrow(shares, check); err != nil {
 		return err
 	}
 	for _, software := range []bool{true, false} { // software devices first
 		for _, m := range r.Members {
 			// A spare is filled before the deal, so it will have the former DKEK too.
-			hasFormer := wire.MemberDevice(r.st, m.ID).KCV == rekey.Former || (m.Joins || r.fills(m)) && !r.rekeyed
+			hasFormer := wire.MemberDevice(r.status, m.ID).KCV == rekey.Former || (m.Joins || r.provisions(m)) && !r.rekeyed
 			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
 				r.Steps = append(r.Steps, &plan.Refill{RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}})
-				if text := describe.RekeyErasureWarning(ctx, r.Client, wire.MemberDevice(r.st, m.ID)); text != "" {
+				if text := describe.RekeyErasureWarning(ctx, r.Client, wire.MemberDevice(r.status, m.ID)); text != "" {
 					r.Warnf("%s", text)
 				}
 			}
 		}
 	}
 	r.Steps = append(r.Steps, &plan.Drop{RekeyTerms: rekey})
-	r.warnOfObstacles(shares, found)
+	r.warnOfObstacles(shares, check)
 	return nil
 }
 
@@ -78,8 +78,8 @@ func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) err
 	names, ids := []string{r.Hosts.Writer, r.Hosts.Checker}, make([]string, 2)
 	for i, name := range names {
 		found := slices.IndexFunc(r.Members, func(m plandoc.Member) bool {
-			standsIn := devicekind.Named(m.DeviceKind).Software && slices.Contains(shares.Holders, m.ID)
-			wanted := m.Name == name || name == "" && standsIn
+			isDefault := devicekind.Named(m.DeviceKind).Software && slices.Contains(shares.Holders, m.ID)
+			wanted := m.Name == name || name == "" && isDefault
 			hasOtherRole := m.Name == names[1-i]
 			return !m.Leaves && !hasOtherRole && wanted
 		})
@@ -94,32 +94,32 @@ func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) err
 }
 
 // draftEscrow adds the escrow of the new DKEK. It takes no recipient from a node, which could name its own keys.
-func (r *changer) draftEscrow(shares plan.ShareTerms, found api.RekeyCheck) error {
-	present, which := r.st.DKEK.Escrow, "former"
+func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) error {
+	current, which := r.status.DKEK.Escrow, "former"
 	if r.stolen {
 		which = "stolen"
 	}
 	switch {
-	case present != nil && r.rekeyed: // the new DKEK has its escrow
+	case current != nil && r.rekeyed: // the new DKEK has its escrow
 		return nil
-	case len(r.Escrow) == 0 && present != nil:
-		return verify.EscrowRequiredError(strings.Join(present.People, ", "), which)
+	case len(r.Escrow) == 0 && current != nil:
+		return verify.EscrowRequiredError(strings.Join(current.People, ", "), which)
 	case len(r.Escrow) == 0:
-		return verify.NoEscrowDue(found, which)
+		return verify.NoEscrowDue(check, which)
 	}
-	writer := slices.IndexFunc(shares.Holders, r.knowsPlans)
+	writer := slices.IndexFunc(shares.Holders, r.supportsPlans)
 	if writer < 0 {
 		return session.NewBlocked(session.GuardEscrow,
 			"upgrade a holder, or run nodectl dkek reshare and then follow docs/tasks/rekey.md",
 			errors.New("holders of release 0.3.0 or older cannot hand out escrow files in a plan"))
 	}
-	before := cmp.Or(present, &api.Escrow{}).Threshold
-	for _, f := range slices.Backward(r.st.DKEK.Files) { // after the deal, only this list has the former escrow
-		if before == 0 && !f.Unfinished {
-			before = f.Threshold
+	oldThreshold := cmp.Or(current, &api.Escrow{}).Threshold
+	for _, f := range slices.Backward(r.status.DKEK.Files) { // after the deal, only this list has the former escrow
+		if oldThreshold == 0 && !f.Unfinished {
+			oldThreshold = f.Threshold
 		}
 	}
-	threshold := cmp.Or(r.EscrowThreshold, before, len(r.Escrow)/2+1)
+	threshold := cmp.Or(r.EscrowThreshold, oldThreshold, len(r.Escrow)/2+1)
 	r.Steps = append(r.Steps, &plan.Escrow{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[writer]},
 		&plan.Backup{}) // the first one that the new files open
 	return nil
@@ -127,8 +127,8 @@ func (r *changer) draftEscrow(shares plan.ShareTerms, found api.RekeyCheck) erro
 
 func (r *changer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
 	var hosts api.RekeyHosts // the nodes may not know the planned ones yet, and any two do for this check
-	for _, m := range r.st.Members {
-		if m.Reachable && !r.leaves(m.ID) {
+	for _, m := range r.status.Members {
+		if m.Reachable && !r.isLeaving(m.ID) {
 			hosts.Writer, hosts.Checker = m.ID, hosts.Writer // keeps the last two
 		}
 	}
@@ -137,9 +137,9 @@ func (r *changer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
 
 // checkOutages returns an error if the plan would stop at its first step, because a plan cannot accept an outage.
 // A plan with steps before the deal, or one that follows a theft, only gets a warning: see warnOfObstacles.
-func (r *changer) checkOutages(found api.RekeyCheck) error {
+func (r *changer) checkOutages(check api.RekeyCheck) error {
 	beginsRekey := !r.rekeyed && r.openRekeyErr == nil
-	if len(found.Outages) == 0 || r.stolen || !beginsRekey {
+	if len(check.Outages) == 0 || r.stolen || !beginsRekey {
 		return nil
 	}
 	if _, dealsFirst := r.Steps[0].(*plan.Deal); !dealsFirst {
@@ -148,26 +148,26 @@ func (r *changer) checkOutages(found api.RekeyCheck) error {
 	return session.NewBlocked(session.GuardObstacle,
 		"nothing was changed; add a node that can hold those keys with --add, "+
 			"or run nodectl dkek rekey --accept-outage instead (docs/tasks/rekey.md)",
-		errors.New("the rekey is blocked: "+strings.Join(found.Outages, "; ")))
+		errors.New("the rekey is blocked: "+strings.Join(check.Outages, "; ")))
 }
 
 // warnOfObstacles only warns: the spare may remove an obstacle, and the steps before the rekey should not wait.
-func (r *changer) warnOfObstacles(shares plan.ShareTerms, found api.RekeyCheck) {
-	reshares := r.renews || !shares.MatchesSharing(r.st.DKEK)
-	for _, text := range slices.Concat(found.Obstacles, found.Warnings) {
-		if !reshares || !slices.Contains(found.MissingShares, text) {
+func (r *changer) warnOfObstacles(shares plan.ShareTerms, check api.RekeyCheck) {
+	reshares := r.forceReshare || !shares.MatchesSharing(r.status.DKEK)
+	for _, text := range slices.Concat(check.Obstacles, check.Warnings) {
+		if !reshares || !slices.Contains(check.MissingShares, text) {
 			r.Warnf("this may stop the replacement of the DKEK: %s", text)
 		}
 	}
 }
 
 func (r *changer) draftRetire(shares plan.ShareTerms) error {
-	if now := r.st.DKEK.Rekey; now.Step == api.RekeyRetire {
-		retire := &plan.Retire{RekeyTerms: plan.RekeyTerms{Former: now.FormerKCV}, ShareTerms: shares}
+	if progress := r.status.DKEK.Rekey; progress.Step == api.RekeyRetire {
+		retire := &plan.Retire{RekeyTerms: plan.RekeyTerms{Former: progress.FormerKCV}, ShareTerms: shares}
 		r.Steps = []plan.Terms{retire, &plan.Backup{}}
-	} else if now.Step != api.RekeyDone {
+	} else if progress.Step != api.RekeyDone {
 		return session.NewBlocked(session.GuardOrder, "finish it first: nodectl cluster change --rekey FILE.person...",
-			errors.New("a rekey is under way, and its next step is "+now.Step))
+			errors.New("a rekey is under way, and its next step is "+progress.Step))
 	}
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 func TestTheEscrowAfterATheftIsNotPlannedAtAnOldNode(t *testing.T) {
 	t.Parallel()
 	r := &changer{ClusterChange: ClusterChange{Escrow: make([]api.EscrowPerson, 2)}}
-	r.st.Members = []api.Member{{ID: "old", ReadsTo: 10}, {ID: "new", ReadsTo: 11}}
+	r.status.Members = []api.Member{{ID: "old", ReadsTo: 10}, {ID: "new", ReadsTo: 11}}
 	if err := r.draftEscrow(plan.ShareTerms{Holders: []string{"old"}}, api.RekeyCheck{}); !errors.As(err, new(*session.Blocked)) {
 		t.Fatal(err)
 	}

@@ -42,8 +42,8 @@ func (q Replacement) intention() string {
 	return fmt.Sprintf("replace node %s (options %.4x)", q.Node, options)
 }
 
-// change returns the same request in the general form.
-func (q Replacement) change() ClusterChange {
+// toClusterChange returns the same request in the general form.
+func (q Replacement) toClusterChange() ClusterChange {
 	c := ClusterChange{
 		Rekey: q.Stolen, Hosts: q.Hosts, Escrow: q.Escrow, EscrowThreshold: q.EscrowThreshold, Retire: q.Retire,
 		Reason: q.Reason, Expires: q.Expires, AcceptLoss: q.AcceptLoss && !q.Stolen,
@@ -77,13 +77,13 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 			dr.Warnf("member %s does not answer either: bring it back, or replace it too", m.Name)
 		}
 	}
-	earlier, err := dr.FindPlan(ctx, q.intention())
-	r := &replacer{dr.newChanger(q.change(), q.intention(), st, earlier), old}
+	previous, err := dr.FindPlan(ctx, q.intention())
+	r := &replacer{dr.newChanger(q.toClusterChange(), q.intention(), st, previous), old}
 	r.leaving, r.stolen, r.rekeyed = []api.Endpoint{old}, q.Stolen, r.isRekeyed()
-	if err != nil || r.stands(earlier) {
-		return earlier, err
-	} else if r.resumes() {
-		return r.preferWaitingPlan(ctx, earlier)
+	if err != nil || r.isStillEffective(previous) {
+		return previous, err
+	} else if r.canResume() {
+		return r.preferWaitingPlan(ctx, previous)
 	} else if findErr != nil {
 		return nil, findErr
 	} else if err := r.draft(ctx); err != nil {
@@ -92,46 +92,46 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	p, err := r.NewPlan(ctx, r.Draft)
 	if err != nil {
 		return p, err
-	} else if err := r.checkDevices(p); err != nil {
+	} else if err := r.checkNoKeyLost(p); err != nil {
 		return nil, err
 	}
 	return r.preferWaitingPlan(ctx, p)
 }
 
-// stands reports whether an earlier plan is done, and its results still hold. A name can be used again, and a restore
+// isStillEffective reports whether an earlier plan is done, and its results still hold. A name can be used again, and a restore
 // can undo a plan.
-func (r *replacer) stands(p *engine.ReviewedPlan) bool {
-	if !r.wasDone() || r.Retire && p.Doc.KCV != r.st.DKEK.KCV {
+func (r *replacer) isStillEffective(p *engine.ReviewedPlan) bool {
+	if !r.previousDone() || r.Retire && p.Doc.KCV != r.status.DKEK.KCV {
 		return false
 	}
 	m, _ := p.Member(r.old.ID)
-	rekeyed := r.rekeyed || m.Stolen && p.Doc.KCV != r.st.DKEK.KCV
+	rekeyed := r.rekeyed || m.Stolen && p.Doc.KCV != r.status.DKEK.KCV
 	noRekeyDue := !r.stolen || r.Retire || rekeyed
-	return p.Doc.Incarnation == r.st.Cluster.Incarnation && !wire.IsMember(r.st, r.old.ID) && noRekeyDue
+	return p.Doc.Incarnation == r.status.Cluster.Incarnation && !wire.IsMember(r.status, r.old.ID) && noRekeyDue
 }
 
 // isRekeyed reports whether the DKEK in force is one that the old member cannot have seen.
 func (r *replacer) isRekeyed() bool {
-	d := wire.LastFormerDevice(r.st, r.old.ID)
-	replacedAt := r.st.DKEK.Rekey.ReplacedAt
-	leftWithOtherDKEK := !wire.IsMember(r.st, r.old.ID) && d.Node != "" && d.KCV != r.st.DKEK.KCV
+	d := wire.LastFormerDevice(r.status, r.old.ID)
+	replacedAt := r.status.DKEK.Rekey.ReplacedAt
+	leftWithOtherDKEK := !wire.IsMember(r.status, r.old.ID) && d.Node != "" && d.KCV != r.status.DKEK.KCV
 	return leftWithOtherDKEK && replacedAt != nil && d.Left.Before(*replacedAt)
 }
 
 func (r *replacer) draft(ctx context.Context) error {
-	if !r.st.Restore.Possible {
-		return r.cannotFill()
+	if !r.status.Restore.Possible {
+		return r.cannotProvisionErr()
 	}
 	if err := r.draftMembers(ctx, "--with"); err != nil {
 		return err
-	} else if r.spareAddsNoHolder() {
+	} else if r.successorAlreadyHolder() {
 		return session.NewBlocked(session.GuardObstacle,
 			"give --with a new machine, or a member without a share; to go on with one "+
 				"member less, use nodectl cluster change --remove, or --stolen without --with after a theft",
-			fmt.Errorf("%s already holds a share, so it cannot take the place of %s", r.spares[0].Name, r.old.Name))
+			fmt.Errorf("%s already holds a share, so it cannot take the place of %s", r.newHolders[0].Name, r.old.Name))
 	}
-	shares, _, err := r.newShares(ctx)
-	switch now := r.st.DKEK; {
+	shares, _, err := r.newShareTerms(ctx)
+	switch current := r.status.DKEK; {
 	case err != nil:
 		return err
 	case shares.Threshold > len(shares.Holders):
@@ -142,16 +142,16 @@ func (r *replacer) draft(ctx context.Context) error {
 			return err
 		}
 		return r.draftSteps(ctx, shares)
-	case r.removesMember() || wire.LastFormerDevice(r.st, r.old.ID).KCV == now.KCV || now.Rekey.FormerKCV == "" ||
-		!wire.IsRekeyStepDone(r.st, now.Rekey.FormerKCV, api.RekeyDrop):
+	case r.removesMember() || wire.LastFormerDevice(r.status, r.old.ID).KCV == current.KCV || current.Rekey.FormerKCV == "" ||
+		!wire.IsRekeyStepDone(r.status, current.Rekey.FormerKCV, api.RekeyDrop):
 		return session.NewBlocked(session.GuardOrder, "see nodectl dkek status, and give the command without --retire first",
 			fmt.Errorf("the DKEK that %s has is not replaced yet, or a rekey is under way", r.old.Name))
 	}
 	return r.draftRetire(shares)
 }
 
-// spareAddsNoHolder reports whether the spare has a share that it did not get in place of the old member.
-func (r *replacer) spareAddsNoHolder() bool {
+// successorAlreadyHolder reports whether the spare has a share that it did not get in place of the old member.
+func (r *replacer) successorAlreadyHolder() bool {
 	begun := r.Previous != nil && slices.Contains(plan.MemberEndpoints(r.Previous.Doc.Members), r.old)
-	return r.spares != nil && r.holds(r.spares[0].ID) && !begun && (r.holds(r.old.ID) || r.removesMember())
+	return r.newHolders != nil && r.isHolder(r.newHolders[0].ID) && !begun && (r.isHolder(r.old.ID) || r.removesMember())
 }

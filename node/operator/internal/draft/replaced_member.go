@@ -37,7 +37,7 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 // has a key only if the caller has removed it in a replacement, or still has it pinned. The nodes with the codes
 // q.With and spares may have taken over the name.
 func (dr *Drafter) findReplaced(
-	ctx context.Context, q Replacement, spares ...string,
+	ctx context.Context, q Replacement, newCodes ...string,
 ) (old api.Endpoint, st api.Status, err error) {
 	if dr.Trust.File == nil || fsm.ValidateName(q.Node) != nil || q.Node == q.With {
 		return old, st, session.Invalidf(
@@ -48,8 +48,8 @@ func (dr *Drafter) findReplaced(
 	}
 	isOld := func(m api.Endpoint) bool { // never with Retire, which is about a former member
 		isCode := func(text string) bool { code, _ := nodecode.Parse(text); return code.ID.String() == m.ID }
-		isSpare := isCode(q.With) || slices.ContainsFunc(spares, isCode)
-		return (m.Name == q.Node || m.ID == q.Node) && !isSpare && !q.Retire
+		isNew := isCode(q.With) || slices.ContainsFunc(newCodes, isCode)
+		return (m.Name == q.Node || m.ID == q.Node) && !isNew && !q.Retire
 	}
 	pinned := wire.FindFirst(dr.Trust.Members(), isOld)
 	if st, _, err = dr.Verbs.StatusFromOtherMember(ctx, pinned); err != nil {
@@ -63,9 +63,9 @@ func (dr *Drafter) findReplaced(
 	old = cmp.Or(joined, pinned)
 	switch {
 	case pinned.ID != "" && joined.ID != "":
-		return old, st, reusedName(pinned, joined)
+		return old, st, reusedNameErr(pinned, joined)
 	case q.Stolen && exposed && wire.IsMember(st, old.ID):
-		return old, st, reusedName(former, old)
+		return old, st, reusedNameErr(former, old)
 	case old.ID != "": // also if the journal cannot be read, which must not delay a removal
 		return old, st, nil
 	case formerErr != nil:
@@ -98,9 +98,9 @@ func (dr *Drafter) findFormer(ctx context.Context, st api.Status, name string) (
 	return m.Endpoint, m.Stolen || d.Node != "", err
 }
 
-// reusedName refuses to guess: either a good member would be removed, or a stolen one would stay.
-func reusedName(former, present api.Endpoint) error {
+// reusedNameErr refuses to guess: either a good member would be removed, or a stolen one would stay.
+func reusedNameErr(former, current api.Endpoint) error {
 	const hint = "give an ID in place of the name: %s for the former member, or %s to remove the present one"
-	return session.NewBlocked(session.GuardObstacle, fmt.Sprintf(hint, former.ID, present.ID),
-		fmt.Errorf("a new member has taken over the name %s, so nothing was changed", present.Name))
+	return session.NewBlocked(session.GuardObstacle, fmt.Sprintf(hint, former.ID, current.ID),
+		fmt.Errorf("a new member has taken over the name %s, so nothing was changed", current.Name))
 }

@@ -50,15 +50,15 @@ type Setup struct {
 
 // PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a backup.
 func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan, error) {
-	codes, err := s.codes()
+	codes, err := s.parseNodeCodes()
 	if err != nil {
 		return nil, err
 	}
 	backup, err := dr.beginRebuild(ctx, s, joiningMember(codes[0]).Endpoint)
-	keepsPeople := s.keepsPeople()
+	inheritsPeople := s.inheritsPeople()
 	var confirmed fsm.OperatorSet
-	if err == nil && keepsPeople {
-		confirmed, err = backupfile.ConfirmedOperators(backup.backup, backup.known)
+	if err == nil && inheritsPeople {
+		confirmed, err = backupfile.ConfirmedOperators(backup.backup, backup.formerFile)
 		s.People = trust.OperatorSetToWire(confirmed).Operators
 	}
 	if err != nil {
@@ -77,12 +77,12 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	if err != nil {
 		return nil, err
 	}
-	own, err := dr.RefreshPinsAndIdentify(ctx)
+	ownFingerprint, err := dr.RefreshPinsAndIdentify(ctx)
 	if err != nil {
 		return nil, err
 	}
 	s.DKEK, err = dr.pickSetupEscrow(ctx, s, joiningMember(codes[0]).Endpoint, backup)
-	if err == nil && keepsPeople {
+	if err == nil && inheritsPeople {
 		err = backup.fillEscrowHolders(ctx, &s, confirmed, plan.OperatorsWithoutClusterID(*dr.Trust.File.Operators))
 	}
 	if err != nil {
@@ -96,10 +96,10 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 		draft = withRequiredAudit(draft)
 	}
 	author := dr.firstOperator(s.People)
-	isAuthor := s.NoWait || author.Fingerprint().String() == own
+	isAuthor := s.NoWait || author.Fingerprint().String() == ownFingerprint
 	// All operators give the same command. One drafts the plan, and the others wait here until they find it.
 	for firstTry := true; ; firstTry = false {
-		p, err := dr.findSetup(ctx, draft, s.RequireAudit == nil)
+		p, err := dr.findSetupPlan(ctx, draft, s.RequireAudit == nil)
 		notBegun := p == nil || !p.Approved || dr.Trust.File.Cluster.ID == ""
 		if err == nil && firstTry && notBegun {
 			err = dr.checkPrepared(ctx, requireAudit, codes...)
@@ -113,14 +113,14 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 			dr.AddForecast(ctx, p)
 		}
 		if p == nil && err == nil && isAuthor {
-			p, err = dr.newSetup(ctx, s, draft)
+			p, err = dr.newSetupPlan(ctx, s, draft)
 		}
 		if err != nil {
 			return p, err
 		} else if p != nil {
 			dr.AddCardWarnings(p, draft.CardWarnings)
-			return p, dr.checkNotEnded(s.From, p)
-		} else if firstTry && keepsPeople {
+			return p, dr.checkRebuildOmissions(s.From, p)
+		} else if firstTry && inheritsPeople {
 			dr.Infof("waiting for %s to run the same command; if they are away, name those present with --with",
 				author.Name)
 		} else if firstTry {
@@ -133,11 +133,11 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	}
 }
 
-// codes returns the nodes, sorted by name.
-func (s Setup) codes() (codes []nodecode.Code, _ error) {
+// parseNodeCodes returns the nodes, sorted by name.
+func (s Setup) parseNodeCodes() (codes []nodecode.Code, _ error) {
 	if len(s.Nodes) == 0 || len(s.Nodes) > fsm.MaxVoters {
 		return nil, session.Invalidf("a cluster is set up with 1 to %d nodes", fsm.MaxVoters)
-	} else if s.NoEscrow != (len(s.Escrow) == 0) && !s.keepsPeople() {
+	} else if s.NoEscrow != (len(s.Escrow) == 0) && !s.inheritsPeople() {
 		return nil, session.Invalidf("give either Escrow or NoEscrow")
 	}
 	for i, text := range s.Nodes {
@@ -171,7 +171,7 @@ func (dr *Drafter) draftSetup(
 		}
 	}
 	d.CardWarnings = map[string][]string{}
-	adoptions, err := dr.adoptions(ctx, &s, codes, d.CardWarnings)
+	adoptions, err := dr.draftAdoptions(ctx, &s, codes, d.CardWarnings)
 	if err != nil {
 		return d, err
 	}
@@ -236,9 +236,9 @@ func (dr *Drafter) firstOperator(people []api.OperatorKey) fsm.Operator {
 	return fsm.Operator{Name: "an operator"}
 }
 
-// findSetup returns a plan that does what the draft says, or nil. Of several, it takes the oldest with most approvals.
+// findSetupPlan returns a plan that does what the draft says, or nil. Of several, it takes the oldest with most approvals.
 // With anyAudit, a plan also matches if it adds required auditing, which its author may have chosen at a prompt.
-func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft, anyAudit bool) (found *engine.ReviewedPlan, _ error) {
+func (dr *Drafter) findSetupPlan(ctx context.Context, draft engine.Draft, anyAudit bool) (found *engine.ReviewedPlan, _ error) {
 	plans, err := dr.ListPlans(ctx)
 	var conflictErr error
 	for _, p := range plans {
@@ -251,7 +251,7 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft, anyAudit b
 		notJoined := clusterfile.SubtractMembers(plan.MemberEndpoints(draft.Members), dr.Trust.Members())
 		skipsJoins := p.Doc.KCV != "" && len(notJoined) > 0 // a plan that begins with a DKEK has no Join
 		refused := p.Refusal != nil && p.State != api.PlanDone
-		if p.Doc.Intention != draft.Intention || skipsJoins || refused || dr.isOvertaken(ctx, p) {
+		if p.Doc.Intention != draft.Intention || skipsJoins || refused || dr.isSuperseded(ctx, p) {
 			continue
 		}
 		if err := dr.checkHasRecords(p, draft); err != nil {
@@ -282,7 +282,7 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft, anyAudit b
 
 // setupDifference names where a plan differs from a draft, or returns "".
 func setupDifference(p *engine.ReviewedPlan, draft engine.Draft) string {
-	steps := stepsLeft(draft, p.Doc.Cluster, p.Doc.KCV, plan.FindTerms[*plan.Resume](p.Steps) != nil)
+	steps := remainingSteps(draft, p.Doc.Cluster, p.Doc.KCV, plan.FindTerms[*plan.Resume](p.Steps) != nil)
 	if !slices.Equal(p.Doc.Members, draft.Members) {
 		return "the nodes"
 	} else if s := plan.FindTerms[*plan.Import](p.Steps); s != nil && draft.Backup != nil &&
@@ -300,8 +300,8 @@ func setupDifference(p *engine.ReviewedPlan, draft engine.Draft) string {
 	return ""
 }
 
-// stepsLeft omits what a plan has done that was cancelled or has expired: the cluster, its DKEK, or a rebuild.
-func stepsLeft(draft engine.Draft, cluster, kcv string, rebuilding bool) []plan.Terms {
+// remainingSteps omits what a plan has done that was cancelled or has expired: the cluster, its DKEK, or a rebuild.
+func remainingSteps(draft engine.Draft, cluster, kcv string, rebuilding bool) []plan.Terms {
 	resume := slices.IndexFunc(draft.Steps, func(s plan.Terms) bool { _, ok := s.(*plan.Resume); return ok })
 	switch {
 	case cluster == "":
@@ -314,7 +314,7 @@ func stepsLeft(draft engine.Draft, cluster, kcv string, rebuilding bool) []plan.
 	return draft.Steps[len(draft.Members)+1:] // also without each Join and the Create
 }
 
-func (dr *Drafter) newSetup(ctx context.Context, s Setup, draft engine.Draft) (*engine.ReviewedPlan, error) {
+func (dr *Drafter) newSetupPlan(ctx context.Context, s Setup, draft engine.Draft) (*engine.ReviewedPlan, error) {
 	draft, err := dr.chooseAudit(ctx, s, draft)
 	if err != nil {
 		return nil, err
@@ -339,7 +339,7 @@ func (dr *Drafter) newSetup(ctx context.Context, s Setup, draft engine.Draft) (*
 		} else if describe.IsRebuilding(policy) && draft.Backup == nil {
 			return nil, session.Invalidf("the cluster is being rebuilt: give its backup with --from")
 		}
-		draft.Steps = stepsLeft(draft, cluster.ID, sharing.KCV, describe.IsRebuilding(policy))
+		draft.Steps = remainingSteps(draft, cluster.ID, sharing.KCV, describe.IsRebuilding(policy))
 	}
 	return dr.NewPlan(ctx, draft)
 }

@@ -90,8 +90,8 @@ func (s *DKEKSource) readEscrow(from *plan.Source, operators []api.OperatorKey) 
 	}
 	from.KCV, from.Sharing = kcv, file.SharingHash().String()
 	from.People = slices.Compact(slices.Sorted(slices.Values(people)))
-	isStranger := func(name string) bool { return !slices.Contains(holders, name) }
-	if len(from.People) != needed || slices.ContainsFunc(people, isStranger) {
+	isNotHolder := func(name string) bool { return !slices.Contains(holders, name) }
+	if len(from.People) != needed || slices.ContainsFunc(people, isNotHolder) {
 		return session.Invalidf("--with must name exactly %d of %s", needed, strings.Join(holders, ", "))
 	}
 	return nil

@@ -76,12 +76,12 @@ func (r *changer) findWaitingPlan(ctx context.Context, own *engine.ReviewedPlan)
 func (r *changer) remainingChanges(p *engine.ReviewedPlan) plandoc.Document {
 	changes := plandoc.Document{Epoch: p.Doc.Epoch, KCV: p.Doc.KCV, Reason: p.Doc.Reason}
 	for _, m := range p.Doc.Members {
-		if !m.Leaves || wire.IsMember(r.st, m.ID) {
+		if !m.Leaves || wire.IsMember(r.status, m.ID) {
 			changes.Members = append(changes.Members, m)
 		}
 	}
 	for i, step := range p.Steps {
-		if removal, ok := step.Terms.(*plan.Remove); !ok || wire.IsMember(r.st, removal.Node) {
+		if removal, ok := step.Terms.(*plan.Remove); !ok || wire.IsMember(r.status, removal.Node) {
 			changes.Steps = append(changes.Steps, p.Doc.Steps[i])
 		}
 	}
