@@ -2,8 +2,10 @@
 // of a Raft group of their own. It is for authors of an adapter to another Raft library. Package node
 // exports the same types under the same names. Its API is stable.
 //
-// For a program on hashicorp/raft, node.OnRaft makes the [HostLog]; for one on etcd-io/raft, the
-// module node/etcdraft does. node.Replica is the other part: the custodians' part of the program's state.
+// The program that embeds the nodes is the host program. Each member of its Raft group runs one node.
+// An adapter implements [HostLog], and optionally [HostTerm] and [HostTransfer]. Adapters already exist
+// for hashicorp/raft (node.OnRaft) and etcd-io/raft (the module node/etcdraft). The host program's state
+// machine passes the nodes' committed entries to node.Replica, which holds their replicated state.
 package host
 
 import (
@@ -12,78 +14,91 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// HostLog is the replicated log of the program.
+// A HostLog is the replicated log of the host program.
 //
-// The node trusts it no more than it trusts Raft: the log orders and keeps what the custodians
-// agree on, and cannot make any of them give away its share. A program may drop, repeat and reorder
-// what was proposed. It must not apply an entry that another member does not apply at the same
-// index.
+// A node trusts the log no more than it trusts its own Raft group: the log orders and stores the
+// nodes' commands, but cannot make a node release its share. The host program may drop, duplicate and
+// reorder proposals. However, all members must apply the same entry at each index.
 //
-// All methods may be called concurrently, with any number of calls of Append and Barrier at the
-// same time. These two must return when their context ends, and Append also when this member loses
-// the lead.
+// All methods must be safe for concurrent use, including any number of simultaneous calls to Append
+// and Barrier. Those two methods must return when their context is done. Append must also return
+// when this member loses leadership.
 //
-// Idle custodians add no entries to a log that is a [HostTerm] too. For any other log each of them asks
-// for a Barrier once a minute, to know that its state is current. If the cluster's stale-for is not
-// an hour, it asks once in a 60th of that. The leader may also ask for one before it refuses a change.
+// If the log also implements [HostTerm], idle nodes add no entries to it. Otherwise each node
+// periodically requests a Barrier to confirm that its state is current. The interval is one 60th of
+// the cluster's stale-for setting, so one minute if that is an hour. The leader may also call Barrier
+// before it rejects a change.
 type HostLog interface {
-	// Append is called on the leader. It appends an entry of at most 64 KiB, and returns when this
-	// member has applied it: the entry's index, and what node.Replica.Apply returned for it. An error
-	// that wraps node.ErrNotAppended says that the entry was certainly not appended. After any other
-	// error it may have been appended, or may still be.
+	// Append appends an entry of at most 64 KiB and waits until this member has applied it. It is
+	// called on the leader, and returns the entry's index and the result of node.Replica.Apply.
+	//
+	// An error that wraps node.ErrNotAppended guarantees that the entry was not appended. After any
+	// other error the outcome is unknown: the entry may have been appended, or may be appended later.
 	Append(ctx context.Context, entry []byte) (index uint64, result any, err error)
-	// Barrier returns nil when this member has led since the call began, and has applied
-	// everything that was committed before. It may cost an entry in the log.
+
+	// Barrier returns nil once it has confirmed that this member has been the leader since the call
+	// began, and has applied all entries committed before then. It may append an entry to do so.
 	Barrier(ctx context.Context) error
-	// Leader returns the Name of the leader, as far as this member knows, or "" if there is none.
+
+	// Leader returns the [HostMember.Name] of the leader, or "" if this member knows of no leader.
 	// It must return "" within seconds after this member has lost contact with a majority.
 	Leader() string
-	// Members returns the members of the newest configuration that this member knows.
+
+	// Members returns the members in the latest Raft configuration known to this member.
 	Members() []HostMember
+
 	// Changed returns a channel that is closed when the result of Leader or Members may have
-	// changed. Call it before you call them.
+	// changed. To avoid missing a change, call Changed before those methods.
 	Changed() <-chan struct{}
+
 	// LastIndex returns the index of the last entry in this member's log or snapshot.
 	LastIndex() uint64
 }
 
-// HostTerm is for a [HostLog] that can also tell its Raft term. Then reads and idle custodians cost the
-// program no entries: custodians of a majority of the voters confirm the term instead. The log of
-// node.OnRaft is one.
+// HostTerm is an optional interface for a [HostLog] that can report its Raft term. With it, reads and
+// idle nodes add no entries to the log, because the nodes on a majority of the voters confirm the term
+// instead. The log returned by node.OnRaft implements it.
 type HostTerm interface {
-	// Term returns the latest term that this member knows, or 0 if its Raft has stopped. A member
-	// that votes in a term must know that term before its vote counts.
+	// Term returns the latest term known to this member, or 0 if its Raft instance has stopped. If
+	// the member votes in a term, Term must reflect that term before the vote is counted.
 	//
 	// A HostLog with this method must not append an entry after Append has returned an error for it.
 	Term() uint64
 }
 
-// HostTransfer is for a [HostLog] that can also make another member lead, as those of node.OnRaft and
-// of the module node/etcdraft can. node.Node.HandOnLead needs it.
+// HostTransfer is an optional interface for a [HostLog] that can transfer leadership to another member.
+// node.Node.HandOnLead requires it. The logs of node.OnRaft and the module node/etcdraft implement it.
 type HostTransfer interface {
-	// MayTransfer reports whether this member may call Transfer now. It should be false for some time
-	// after a transfer that failed, if each one holds up the log.
+	// MayTransfer reports whether this member may call Transfer now. If an attempt stalls the log,
+	// MayTransfer should return false for some time after a failed transfer.
 	MayTransfer() bool
-	// Transfer is called on the leader. It makes the member with this name lead, and returns an error
-	// if that has failed. It must return when its context ends.
+
+	// Transfer transfers leadership to the named member, and returns an error if that fails. It is
+	// called on the leader, and must return when ctx is done.
 	Transfer(ctx context.Context, name string) error
 }
 
-// HostMember is a member of the program's log.
+// A HostMember is a member of the host program's Raft group.
 type HostMember struct {
-	Name  string // node.Config.Name of its custodian; "": not known, and then no custodian is removed
+	// Name is the node.Config.Name of the member's node, or "" if that is unknown. While any name is
+	// unknown, no node is removed automatically.
+	Name string
+	// Voter reports whether the member votes in Raft.
 	Voter bool
 }
 
-// RaftOptions say how node.OnRaft uses a program's hashicorp/raft.
+// RaftOptions configures how node.OnRaft uses the host program's hashicorp/raft instance.
 type RaftOptions struct {
-	// Tag marks an entry as one for the custodians, so that the program's state machine can tell it
-	// from its own. node.Replica.Apply must get the bytes that Tag was given. Nil leaves entries as
-	// they are.
+	// Tag marks a node's entry before it is appended, so that the host program's state machine can
+	// distinguish it from its own entries. The state machine must pass the original, untagged bytes
+	// to node.Replica.Apply. If Tag is nil, entries are appended unchanged.
 	Tag func(entry []byte) []byte
-	// Name returns the node.Config.Name of the custodian that runs with a server; nil: the server's
-	// ID. It must never change: a custodian whose name no server has is removed from its cluster
-	// after node.Config.RemoveAfter. For a server that it does not know it returns "", and then no
-	// custodian is removed.
+
+	// Name returns the node.Config.Name of the node that runs on a Raft server. If Name is nil, the
+	// server's ID is used.
+	//
+	// A server's name must never change, because a node whose name matches no server is removed from
+	// its cluster after node.Config.RemoveAfter. For an unknown server, Name must return "", which
+	// suspends all such removals.
 	Name func(raft.ServerID) string
 }

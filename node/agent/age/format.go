@@ -8,19 +8,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
 )
 
-// PluginName is the NAME in age-plugin-NAME, the program that age starts for our identities.
+// PluginName is the NAME in age-plugin-NAME, the program that age runs for keycustodian identities.
 const PluginName = "keycustodian"
 
 // identityVersion is the first byte of an identity's data. The key's name follows.
 const identityVersion = 1
 
-// FormatIdentity returns the identity for a key's name, as it is written in age's identity
-// files.
+// FormatIdentity encodes a key name as a plugin identity, in the form used in age identity files.
+// The identity contains no secret.
 func FormatIdentity(key string) string {
 	return plugin.EncodeIdentity(PluginName, append([]byte{identityVersion}, key...))
 }
 
-// ParseIdentity returns the key's name from an identity's data, as age gives it to plugins.
+// ParseIdentity returns the key name in data, the decoded identity that age passes to a plugin.
 func ParseIdentity(data []byte) (key string, err error) {
 	if len(data) == 0 || data[0] != identityVersion {
 		return "", errors.New("age: this identity was made for another version of the plugin")

@@ -1,10 +1,12 @@
 // Package age decrypts age files (age-encryption.org) with a key in a cluster. It is for Go programs that
 // use the age library; the age command uses age-plugin-keycustodian instead. Its API is stable.
 //
-// The recipient of such a file is the public half of an ECDSA P-256 key whose usage includes
-// derive. It is written as age1tag1..., and age can encrypt to it without a plugin from
-// version 1.3 on. The [Identity] is the key's name. It opens files that were encrypted to any
-// version of the key.
+// The recipient of such a file is the public key of an ECDSA P-256 key whose usage includes
+// derive. It has the form age1tag1..., and age 1.3 or later can encrypt to it without a plugin.
+//
+// To decrypt a file, pass an [Identity] to age.Decrypt. An Identity refers to the key by name, and
+// decrypts files that were encrypted to any usable version of it. The cluster performs only the
+// key agreement (ECDH), and the file is decrypted locally.
 package age
 
 import (
@@ -27,21 +29,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// timeout is how long the custodians may take to open a file, apart from a wait for approvals.
+// timeout limits the time to connect and, separately, the time to unwrap a file key. Waiting for
+// approvals does not count.
 const timeout = time.Minute
 
-// Identity opens files for a key of a cluster. It is an age.Identity.
+// An Identity decrypts files with a key in a cluster. It implements age.Identity.
 type Identity struct {
-	// Key is the key's name.
+	// Key is the name of the key, without a version.
 	Key string
-	// Connect is called only if a file may be for a key of a cluster.
+	// Connect returns a connection to the cluster. Recipient calls it, and so does Unwrap if the
+	// file may have been encrypted to a key in a cluster.
 	Connect func(context.Context) (agent.Custodian, error)
 }
 
-// Unwrap finds the file key. It asks the cluster only where a stanza is for a P-256 key.
+// Unwrap returns the file key, given the stanzas of a file's header. It contacts the cluster only if
+// there is a stanza for a tagged P-256 recipient. If the file is for another key, the error matches
+// age.ErrIncorrectIdentity.
 //
-// If the cluster or the key cannot be used, the error is an [UnusableError], and age goes on to its
-// next identity.
+// If the cluster or the key cannot be used, the error is an [UnusableError], and age tries its next
+// identity.
 func (i *Identity) Unwrap(stanzas []*age.Stanza) ([]byte, error) {
 	tagged, err := parseStanzas(stanzas)
 	if err != nil {
@@ -57,8 +63,8 @@ func (i *Identity) Unwrap(stanzas []*age.Stanza) ([]byte, error) {
 	return fileKey, err
 }
 
-// UnusableError says why an identity cannot open a file that may be for it. To errors.Is it is also
-// age.ErrIncorrectIdentity, because age tries no further identity after any other error.
+// An UnusableError reports why an identity cannot decrypt a file that may have been encrypted to it.
+// It also matches age.ErrIncorrectIdentity, because age stops trying identities after any other error.
 type UnusableError struct{ Err error }
 
 func (e *UnusableError) Error() string { return e.Err.Error() }
@@ -66,6 +72,7 @@ func (e *UnusableError) Error() string { return e.Err.Error() }
 // Unwrap returns Err and age.ErrIncorrectIdentity.
 func (e *UnusableError) Unwrap() []error { return []error{e.Err, age.ErrIncorrectIdentity} }
 
+// unwrap tries each version of the key, newest first, on the stanzas whose tag matches that version.
 func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 	connectCtx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -73,12 +80,15 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := approvalwait.WithTimeout(context.Background(), timeout) // a person may have taken long to type a passphrase
+
+	// Start a new timeout, because Connect may have waited a long time for a passphrase.
+	ctx, cancel := approvalwait.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	key, err := i.lookupKey(ctx, custodian)
 	if err != nil {
 		return nil, err
 	}
+
 	var openErr, destroyedErr error
 	for _, version := range slices.Backward(key.Versions) {
 		ref := agent.Ref(key.Name, version.Number)
@@ -96,14 +106,15 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 				return fileKey, nil
 			}
 			if openErr == nil && !errors.Is(err, age.ErrIncorrectIdentity) {
-				openErr = err // the file may be for another version too
+				openErr = err // keep trying: the file may also be encrypted to another version
 			}
 		}
 	}
 	return nil, cmp.Or(openErr, destroyedErr, age.ErrIncorrectIdentity)
 }
 
-// Recipient returns the recipient of the key's newest version, for new files.
+// Recipient returns the recipient to which new files should be encrypted, which is that of the key's
+// newest version. It returns an error if that version is not usable.
 func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	if !keyname.Valid(i.Key) {
 		return nil, fmt.Errorf("age: %.140q is not a key's name: give the name without a version, since an identity opens the files of all versions", i.Key)
@@ -124,6 +135,7 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	return recipient, err
 }
 
+// lookupKey fetches the key's metadata, and checks that its type and usage are suitable for age.
 func (i *Identity) lookupKey(ctx context.Context, custodian agent.Custodian) (api.Key, error) {
 	key, err := custodian.Key(ctx, i.Key)
 	if err == nil && (key.Type != "ecdsa-p256" || !slices.Contains(key.Usage, api.VerbDerive)) {
@@ -145,6 +157,8 @@ func recipientOf(version api.KeyVersion) (*tag.Recipient, *ecdsa.PublicKey, erro
 	if err != nil {
 		return nil, nil, err
 	}
-	recipient, err := tag.NewClassicRecipient(append([]byte{2 + raw[64]&1}, raw[1:33]...)) // compressed
+
+	// raw is 0x04 || X || Y. age expects the compressed point: 0x02 or 0x03 for the parity of Y, then X.
+	recipient, err := tag.NewClassicRecipient(append([]byte{2 + raw[64]&1}, raw[1:33]...))
 	return recipient, point, err
 }

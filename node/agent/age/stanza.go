@@ -20,8 +20,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent"
 )
 
-// wrappedSize is the length of a wrapped file key: 16 bytes and their authentication tag.
-// Bodies of other lengths are refused, so that no body opens under two keys.
+// wrappedSize is the length of a wrapped file key: 16 bytes of key and a 16-byte authentication tag.
+// Other lengths are rejected, so that an attacker cannot craft a body that decrypts under two keys.
 const wrappedSize = 32
 
 // The labels of the stanza types that age 1.3 and age 1.4 write.
@@ -31,15 +31,16 @@ const (
 	labelV2     = labelPrefix + "p256tagv2"
 )
 
-// stanza is a file key wrapped for a P-256 key.
+// A stanza is an entry in an age file's header. It holds the file key, encrypted to a P-256 key with
+// HPKE (hybrid public key encryption, RFC 9180).
 type stanza struct {
 	label   string
-	tag     []byte // tag of the recipient
-	sender  []byte // the ephemeral public key
+	tag     []byte // a 4-byte hash that identifies the recipient
+	sender  []byte // the ephemeral public key, as an uncompressed point of 65 bytes
 	wrapped []byte
 }
 
-// parseStanzas reads the stanzas of the types p256tag and p256tagv2.
+// parseStanzas parses the stanzas of type p256tag or p256tagv2, and ignores all others.
 func parseStanzas(all []*age.Stanza) (tagged []stanza, err error) {
 	for _, s := range all {
 		label := labelPrefix + s.Type
@@ -61,6 +62,7 @@ func parseStanzas(all []*age.Stanza) (tagged []stanza, err error) {
 
 var errMalformed = errors.New("age: a stanza of the file's header is malformed")
 
+// isFor reports whether the stanza's tag matches recipient. Tags are short, so false matches can occur.
 func (s stanza) isFor(recipient *tag.Recipient) bool {
 	if s.label == labelV2 { // go.mod allows age 1.3, which lacks Recipient.TagV2
 		digest := sha256.Sum256(recipient.Bytes())
@@ -71,8 +73,8 @@ func (s stanza) isFor(recipient *tag.Recipient) bool {
 	return err == nil && bytes.Equal(expected, s.tag)
 }
 
-// open unwraps the file key. It returns age.ErrIncorrectIdentity where the stanza is for
-// another key, whose short tag was the same by chance.
+// open unwraps the file key. It returns age.ErrIncorrectIdentity if decryption fails, as it does when
+// the stanza is for another key whose tag happens to match.
 func (s stanza) open(private *exchanger) ([]byte, error) {
 	key, err := hpke.NewDHKEMPrivateKey(private)
 	if err != nil {
@@ -89,7 +91,7 @@ func (s stanza) open(private *exchanger) ([]byte, error) {
 	return fileKey, nil
 }
 
-// exchanger is a version of a key, as a private key that can only agree on secrets.
+// An exchanger presents a key version as an ECDH private key, whose key agreement runs in the cluster.
 type exchanger struct {
 	ctx       context.Context
 	custodian agent.Custodian

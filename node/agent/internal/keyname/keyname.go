@@ -1,4 +1,4 @@
-// Package keyname checks the names of keys for the agent's protocols, which do not import the state machine.
+// Package keyname validates key names for the agent's protocol packages, which do not import the state machine.
 package keyname
 
 import (
@@ -7,11 +7,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent"
 )
 
-// Rule describes a valid name in an error.
+// Rule describes the valid names, for use in error messages.
 const Rule = "the cluster's names have 128 characters at most of a-z A-Z 0-9 . _ - and no capital letters at the start"
 
-// Valid is [agent.IsKeyName], but also allows capitals after the first character.
+// Valid reports whether name is a valid key name. Unlike [agent.IsKeyName], it allows capital letters after the first
+// character.
 func Valid(name string) bool {
-	lower := strings.ToLower(name) // shorter if a letter outside ASCII became one of a-z
+	lower := strings.ToLower(name) // shorter than name if a non-ASCII letter, such as the Kelvin sign, maps to a-z
 	return agent.IsKeyName(lower) && len(lower) == len(name) && lower[0] == name[0]
 }

@@ -18,8 +18,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// draftAdoptions returns a step for each card that was prepared with its keys, and sets the check value in s to theirs.
-// It adds each card's warnings to the map, by node ID.
+// draftAdoptions returns an Adopt step for each card that was prepared with existing keys, which the cluster will take
+// over. It sets s.DKEK.KCV to the cards' key check value, and stores each card's warnings in warnings, by node ID.
 func (dr *Drafter) draftAdoptions(
 	ctx context.Context, s *Setup, codes []nodecode.Code, warnings map[string][]string,
 ) (steps []plan.Terms, _ error) {
@@ -32,8 +32,8 @@ func (dr *Drafter) draftAdoptions(
 		switch card := state.Card; {
 		case err != nil && s.DKEK != nil: // otherwise checkPrepared reports it, if the node is still needed
 			return nil, err
-		case card == nil:
-		case s.From != nil: // its keys could get other names than their rules have
+		case card == nil: // nothing to adopt
+		case s.From != nil: // an adopted key could get a new name, to which its restored rule would not apply
 			return nil, fmt.Errorf("a rebuild adopts no keys: set up %s with a blank device", code.Name)
 		case s.DKEK == nil:
 			return nil, hints.Wrap("say with --at where its share files are entered: see docs/tasks/existing-card.md",
@@ -42,7 +42,7 @@ func (dr *Drafter) draftAdoptions(
 			return nil, hints.Wrap("leave out --kcv, and use only cards with the same DKEK",
 				fmt.Errorf("the card of %s has the DKEK %.16q, not %.16q", code.Name, card.KCV, s.DKEK.KCV))
 		default:
-			s.DKEK = new(*s.DKEK) // the caller's stays as it is
+			s.DKEK = new(*s.DKEK) // modify a copy of the caller's value
 			s.DKEK.KCV = card.KCV
 			step := &plan.Adopt{Node: code.ID.String(), Objects: names.assign(card.Objects)}
 			warnings[step.Node] = owners.assign(step.Objects, card.IDs)
@@ -56,14 +56,14 @@ func (dr *Drafter) draftAdoptions(
 type identityOwners map[keylabel.Attribute]string
 
 // assign predicts which IDs and labels the node will store when it adopts the objects in order, and returns a warning
-// for each of the others.
+// for each one that a key will lose. ids holds the PKCS #11 ID of each object.
 func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (warnings []string) {
 	if len(ids) != len(objects) {
 		return []string{"the keys may lose their PKCS #11 IDs and labels: upgrade the node, and repeat node setup"}
 	}
 	for i, o := range objects {
 		if o.Name == "" {
-			continue
+			continue // the object is not adopted
 		}
 		name := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: o.Name}
 		if owners[name] = cmp.Or(owners[name], o.Name); owners[name] != o.Name {
@@ -83,26 +83,28 @@ func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (wa
 	return warnings
 }
 
-// keyNames has the names that are given, by the fingerprints of their keys.
+// keyNames maps the fingerprint of each adopted key to the name assigned to it.
 type keyNames map[string]string
 
 var invalidNameChars = regexp.MustCompile(`[^a-z0-9._/-]+`)
 
-// nameFromLabel makes a valid name of a label, or "". It leaves room for a suffix.
+// nameFromLabel converts a label to a valid key name, reserving 16 bytes for a suffix. It returns "" if the label has
+// no usable characters.
 func nameFromLabel(label string) string {
 	name := strings.Trim(invalidNameChars.ReplaceAllString(strings.ToLower(label), "-"), "._/-")
 	return name[:min(len(name), fsm.MaxKeyNameLen-16)]
 }
 
-// assign names keys after their labels. If several labels give one name, each key gets its slot appended, so that no
-// application finds the wrong key under the plain name.
+// assign names keys after their labels. If several labels yield the same name, each key's slot number is appended, so
+// that no application finds the wrong key under the plain name. Duplicates and objects with an Obstacle stay unnamed.
 func (names keyNames) assign(objects []api.CardObject) (named []plan.CardObject) {
 	for _, o := range objects {
 		entry := plan.CardObject{CardObject: o}
 		isTaken := func(name string) bool {
 			return slices.Contains(slices.Collect(maps.Values(names)), name) ||
 				slices.ContainsFunc(objects, func(other api.CardObject) bool {
-					return other.Obstacle == "" && other.Fingerprint != o.Fingerprint && nameFromLabel(other.Label) == name
+					return other.Obstacle == "" && other.Fingerprint != o.Fingerprint &&
+						nameFromLabel(other.Label) == name
 				})
 		}
 		if first, ok := names[o.Fingerprint]; ok {

@@ -72,6 +72,7 @@ func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (en
 		}
 		return d, nil
 	}
+
 	if s.RequireAudit != nil || s.OfferAudit == nil {
 		return d, nil
 	}
@@ -91,8 +92,8 @@ func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (en
 	return d, err
 }
 
-// checkMemberSinks refuses a plan while the policy requires auditing and a member that stays has no required sink.
-// That member would refuse its part in the plan's ceremonies.
+// checkMemberSinks returns an error if the policy requires auditing and a remaining member has no required audit sink.
+// That member would refuse to take part in the plan's ceremonies.
 func (r *changer) checkMemberSinks() error {
 	for _, m := range r.status.Members {
 		noSink := m.Settings != nil && !m.Settings.RequiredSink

@@ -14,7 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// PlanChanges returns a plan that makes some changes, at most one for each client, key and rule.
+// PlanChanges returns a plan that applies changes, which may contain at most one change for each client, key and rule.
+// It resumes the caller's unfinished plan with the same intention if possible. Otherwise, if changes is empty, it
+// returns [session.ErrUnchanged].
 func (dr *Drafter) PlanChanges(
 	ctx context.Context, intention, reason string, lifetime time.Duration, changes []plan.Change,
 ) (*engine.ReviewedPlan, error) {
@@ -25,6 +27,7 @@ func (dr *Drafter) PlanChanges(
 	} else if len(changes) == 0 {
 		return nil, session.ErrUnchanged
 	}
+
 	steps, err := OrderChanges(changes)
 	if err != nil {
 		return nil, err
@@ -58,34 +61,37 @@ func (dr *Drafter) PlanChanges(
 	return dr.NewPlan(ctx, engine.Draft{Intention: intention, Reason: reason, Lifetime: lifetime, Steps: steps})
 }
 
-// phase orders the steps of changes. A use of a key needs the client's rights, its limits, the key's clients and the
-// key's rule to allow it. So for each client and key, the steps that only restrict come first, then at most one step
-// that does both, and then those that only allow.
+// A phase determines when a step runs. The steps of a plan are not applied atomically, so they are ordered such that no
+// intermediate state allows an operation that is forbidden both before and after the plan.
+//
+// A key operation must be allowed by the client's permissions, its limits, the key's client list and the key's rule.
+// For each pair of client and key, the steps that only restrict access therefore come first, then at most one step
+// that both restricts and grants, and then the steps that only grant.
 type phase int
 
 const (
-	phaseRevoke     phase = iota // clients lose rights, or are removed
-	phasePolicy                  // it ends open ceremonies, and new keys may depend on it
-	phaseApprover                // new rules may name new approvers
-	phaseRestrict                // fewer clients of a key, first rules
-	phaseEarlyUsers              // other rights, for users who lose some on a key of phaseReplace
-	phaseReplace                 // rules and clients of keys that restrict some uses and allow others
-	phaseUsers                   // other rights, for all other users
-	phaseKeys                    // new keys, labels and schedules
-	phaseGrant                   // new clients, more clients of a key, removed rules
-	phaseCleanUp                 // the approvers of former rules are removed
+	phaseRevoke     phase = iota // revoke permissions and remove clients
+	phasePolicy                  // change the policy, which aborts open ceremonies; new keys may depend on it
+	phaseApprover                // add or change approvers, which new rules may name
+	phaseRestrict                // narrow client lists, and add rules to keys that have none
+	phaseEarlyUsers              // finish changing the users that lose access to a key of phaseReplace
+	phaseReplace                 // replace rules and client lists, which may both restrict and grant
+	phaseUsers                   // finish changing all other users
+	phaseKeys                    // create keys, and change labels and schedules
+	phaseGrant                   // add clients, widen client lists and remove rules
+	phaseCleanUp                 // remove the approvers that the old rules still needed
 
-	roundsPerPhase = 100 // more than the steps of one subject
+	roundsPerPhase = 100 // exceeds the number of steps that one subject can have
 )
 
-// ordering divides changes into steps of one request or ceremony each.
+// An ordering splits changes into steps of one request or ceremony each, and assigns each step to a round.
 type ordering struct {
 	steps           []plan.Terms
-	rounds          map[subjectPhase]int        // how many are taken
-	rules           map[string]*plan.RuleChange // by key
-	replacedKeys    []string                    // the keys whose rule or clients change in phaseReplace
-	neededApprovers map[string]bool             // the fingerprints of the approvers of rules that have to agree
-	newClients      map[string]bool             // the names and fingerprints of new clients
+	rounds          map[subjectPhase]int        // the number of rounds used so far
+	rules           map[string]*plan.RuleChange // indexed by key name
+	replacedKeys    []string                    // keys whose rule or client list changes in phaseReplace
+	neededApprovers map[string]bool             // fingerprints of the clients that may have to approve a step
+	newClients      map[string]bool             // names and fingerprints of the clients being added
 }
 
 type subjectPhase struct {
@@ -93,7 +99,8 @@ type subjectPhase struct {
 	phase   phase
 }
 
-// OrderChanges returns the steps for some changes.
+// OrderChanges splits changes into steps and sorts them into a safe order (see [phase]). It returns an error if it
+// finds no such order.
 func OrderChanges(changes []plan.Change) ([]plan.Terms, error) {
 	o := &ordering{
 		rounds: map[subjectPhase]int{}, rules: map[string]*plan.RuleChange{}, neededApprovers: map[string]bool{},
@@ -116,6 +123,8 @@ func OrderChanges(changes []plan.Change) ([]plan.Terms, error) {
 			}
 		}
 	}
+
+	// addKey depends on the rule changes, and addClient on both the rule changes and the key changes.
 	for _, c := range keys {
 		o.addKey(c)
 	}
@@ -130,7 +139,7 @@ func OrderChanges(changes []plan.Change) ([]plan.Terms, error) {
 	return o.steps, nil
 }
 
-// add puts a step into a phase, after the steps that its subject already has there.
+// add appends c to phase p, in the round after any steps that its subject already has in that phase.
 func (o *ordering) add(p phase, c plan.Change) {
 	at := subjectPhase{c.Subject(), p}
 	c.Position().Round = int(p)*roundsPerPhase + o.rounds[at]
@@ -158,6 +167,7 @@ func (o *ordering) markApproversNeeded(rule api.KeyRule) {
 	}
 }
 
+// addKey adds the steps of a key change. Their phases depend on how the key's client list changes.
 func (o *ordering) addKey(c plan.KeyChange) {
 	if !c.ChangesPolicy() {
 		c.Rule = api.KeyRule{}
@@ -168,10 +178,11 @@ func (o *ordering) addKey(c plan.KeyChange) {
 	rule, old, next := o.rules[c.After.Name], c.Before.Clients, c.After.Clients
 	add := func(p phase, c plan.KeyChange) {
 		o.add(p, &c)
-		if rule != nil && rule.Round < c.Round { // the new rule is in force by then
+		if rule != nil && rule.Round < c.Round { // the new rule is already active when this step runs
 			c.Rule = rule.After
 		}
 	}
+
 	kept := slices.DeleteFunc(slices.Clone(old), func(f string) bool { return !slices.Contains(next, f) })
 	switch { // an empty list admits every client
 	case len(old) == 0 || len(next) > 0 && len(kept) == len(next): // no client is added
@@ -181,7 +192,9 @@ func (o *ordering) addKey(c plan.KeyChange) {
 	case rule == nil || rule.Before.Approvals == 0 || rule.After.Approvals == 0: // the rule is not replaced too
 		o.replacedKeys = append(o.replacedKeys, c.After.Name)
 		add(phaseReplace, c)
-	default: // former clients must not get the new rule, nor new clients the former one
+	default:
+		// Removed clients must not have access under the new rule, nor added clients under the old one. Narrow the
+		// list to the common clients before the rule is replaced, and widen it afterwards.
 		first := c
 		first.After = *c.Before
 		first.After.Clients = kept
@@ -197,7 +210,7 @@ func (o *ordering) addKey(c plan.KeyChange) {
 func (o *ordering) addClient(c plan.ClientChange) error {
 	switch {
 	case c.After == nil && o.neededApprovers[c.Fingerprint] && !o.newClients[c.Name] && !o.newClients[c.Fingerprint]:
-		o.add(phaseCleanUp, &c) // it has yet to approve, and no new client needs its name or key
+		o.add(phaseCleanUp, &c) // the client may still have to approve, and no new client needs its name or key
 	case c.After == nil:
 		o.add(phaseRevoke, &c)
 	case c.Role == api.Approver:
@@ -210,8 +223,9 @@ func (o *ordering) addClient(c plan.ClientChange) error {
 	return nil
 }
 
-// addUserChange first takes rights away, which needs no approvals, and makes the rest of the change in one step. A key's
-// new rule or clients must not meet rights that this step removes, nor its former ones rights that this step gives.
+// addUserChange splits the change of an existing user into at most two steps. The first only revokes permissions, which
+// needs no approvals, and the second applies the rest. If the second step reduces access to a key of phaseReplace, it
+// must precede that phase, and if it extends access, it must follow it. A step that does both causes an error.
 func (o *ordering) addUserChange(c plan.ClientChange) error {
 	first := c
 	first.After = c.Before.RestrictedBy(c.After)

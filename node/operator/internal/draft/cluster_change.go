@@ -21,7 +21,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// ClusterChange names what changes about the members, the shares and the DKEK. Package operator explains the fields.
+// A ClusterChange is a request to change the members, the shares or the DKEK. The fields are documented in package
+// operator.
 type ClusterChange struct {
 	Add, Remove     []string
 	Threshold       int
@@ -42,7 +43,7 @@ var errNoMemberRemains = session.Invalidf("one of the present members must stay:
 func (q ClusterChange) validate() error {
 	changes := len(q.Add)+len(q.Remove) > 0 || q.Threshold != 0 || q.DKEK != nil || q.Rekey
 	switch {
-	case changes == q.Retire:
+	case changes == q.Retire: // exactly one of the two is required
 		return session.Invalidf("give --add, --remove, --threshold, --escrow, --at or --rekey, or else only --retire")
 	case !q.Rekey && (q.Hosts != api.RekeyHosts{} || len(q.Escrow) > 0 || q.EscrowThreshold != 0):
 		return session.Invalidf("--writer, --checker and the people of a new escrow need --rekey")
@@ -52,7 +53,7 @@ func (q ClusterChange) validate() error {
 	return nil
 }
 
-// intention returns the text by which the same request finds its plan again.
+// intention returns the string that identifies q's plan, so that a repeated request can find it.
 func (q ClusterChange) intention() string {
 	if q.Retire {
 		return "retire the former DKEK"
@@ -62,8 +63,9 @@ func (q ClusterChange) intention() string {
 	return fmt.Sprintf("change the cluster (options %.8x)", sha256.Sum256(options))
 }
 
-// PlanClusterChange returns the caller's earlier plan for the same change if that can go on or its results stand, and
-// otherwise a plan for what is left: the one that another operator is running, or a new one.
+// PlanClusterChange returns a plan that carries out q. This is the caller's previous plan for the same request if that
+// can be resumed, or if it is done and nothing is left to change. Otherwise it is a new plan for the remaining work.
+// If another operator is already running an equivalent plan, that plan is preferred.
 func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*engine.ReviewedPlan, error) {
 	if err := q.validate(); err != nil {
 		return nil, err
@@ -78,6 +80,7 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	if q.DKEK, err = dr.pickChangeEscrow(ctx, q.DKEK, st.DKEK); err != nil {
 		return nil, err
 	}
+
 	previous, err := dr.FindPlan(ctx, q.intention())
 	if err != nil {
 		return nil, err
@@ -92,7 +95,8 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	} else if r.Steps == nil && r.previousDone() {
 		return previous, nil
 	}
-	r.addStepIf(r.Steps == nil && previous != nil, &plan.Backup{}) // the earlier plan has ended before that step
+	r.addStepIf(r.Steps == nil && previous != nil, &plan.Backup{}) // the previous plan stopped before its backup
+
 	p, err := r.NewPlan(ctx, r.Draft)
 	if err != nil {
 		return p, err
@@ -105,7 +109,8 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	return r.preferWaitingPlan(ctx, p)
 }
 
-// describeLostVersions names the first key versions of some classes that no device holds which stays. The search is bounded.
+// describeLostVersions lists, for an error message, the key versions of the given classes that no remaining member
+// holds. The list is truncated if it grows too long, or if the search fails or times out.
 func (r *changer) describeLostVersions(ctx context.Context, classes []api.KeyClass) string {
 	const maxNames, searchTimeout = 20, 30 * time.Second
 	ctx, cancel := context.WithTimeout(ctx, searchTimeout)
@@ -119,7 +124,8 @@ func (r *changer) describeLostVersions(ctx context.Context, classes []api.KeyCla
 		for _, v := range key.Versions {
 			inClass := func(c api.KeyClass) bool { return c.Type == key.Type && c.BlobKind == v.BlobKind }
 			retains := func(m api.Member) bool { return !r.isLeaving(m.ID) && slices.Contains(v.HeldBy, m.Name) }
-			if len(v.Homes) > 0 && slices.ContainsFunc(classes, inClass) && !slices.ContainsFunc(r.status.Members, retains) {
+			if len(v.Homes) > 0 && slices.ContainsFunc(classes, inClass) &&
+				!slices.ContainsFunc(r.status.Members, retains) {
 				names = append(names, fmt.Sprintf("%s@%d", key.Name, v.Number))
 			}
 		}
@@ -129,21 +135,22 @@ func (r *changer) describeLostVersions(ctx context.Context, classes []api.KeyCla
 
 func (r *changer) previousDone() bool { return r.Previous != nil && r.Previous.State == api.PlanDone }
 
-// resolveLeaving finds the present or former members that Remove names.
+// resolveLeaving sets r.leaving to the current or former members that r.Remove names.
 func (r *changer) resolveLeaving(ctx context.Context) error {
 	for _, name := range r.Remove {
 		if all := r.status.Members; len(all) == 1 && (all[0].Name == name || all[0].ID == name) {
-			return errNoMemberRemains // findReplaced would find no other member to ask
+			return errNoMemberRemains // findReplaced would have no other member to query
 		}
 		old, _, err := r.findReplaced(ctx, Replacement{Node: name}, r.Add...)
 		switch gone := !wire.IsMember(r.status, old.ID); {
 		case errors.Is(err, &api.Error{Code: api.CodeNotFound}) && r.Previous != nil:
-			continue // the earlier plan knew it, so the name is no mistake
+			continue // the previous plan accepted the name, so it is not a typo
 		case err != nil:
 			return err
 		case r.isLeaving(old.ID):
 			return session.Invalidf("%s is named twice", old.Name)
-		case gone && clusterfile.ContainsMember(r.Trust.Members(), old): // its pin is dropped even if this draft fails
+		case gone && clusterfile.ContainsMember(r.Trust.Members(), old):
+			// Record the member now, because draftMembers unpins it even if the draft then fails.
 			r.RecordRemovedMember(ctx, plandoc.Member{Endpoint: old})
 		case gone && r.previousDone():
 			continue
@@ -153,6 +160,7 @@ func (r *changer) resolveLeaving(ctx context.Context) error {
 	return nil
 }
 
+// draftChange validates the request against the cluster status, and fills in the draft's members and steps.
 func (r *changer) draftChange(ctx context.Context) error {
 	if err := r.checkRemainingMembers(); err != nil {
 		return err
@@ -178,7 +186,8 @@ func (r *changer) draftChange(ctx context.Context) error {
 	return r.draftSteps(ctx, shares)
 }
 
-// checkRemainingMembers keeps a holder from losing its share only because it is silent now.
+// checkRemainingMembers returns an error if no member would remain, or if a member that should get a share is
+// unreachable. Otherwise a holder would lose its share merely because it is temporarily down.
 func (r *changer) checkRemainingMembers() error {
 	staying := slices.DeleteFunc(slices.Clone(r.status.Members), func(m api.Member) bool { return r.isLeaving(m.ID) })
 	if len(staying) == 0 {
@@ -193,13 +202,14 @@ func (r *changer) checkRemainingMembers() error {
 	return nil
 }
 
-// chooseSource takes the DKEK from files only if the shares are too few.
+// chooseSource sets r.source if too few shares are available, so that the DKEK must be imported from files. It also
+// sets r.forceReshare if a holder reports that its current share is damaged.
 func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 	d, rekey := r.status.DKEK, r.status.DKEK.Rekey
 	r.forceReshare = slices.ContainsFunc(d.Holders, func(h api.ShareHolder) bool {
 		return h.Share != nil && h.Share.Epoch == d.Epoch && !h.Share.OK
 	})
-	// No reshare renews the shares of the former DKEK.
+	// An unfinished rewrap also needs the shares of the former DKEK, which a reshare cannot restore.
 	formerLost := rekey.Step == api.RekeyRewrap && rekey.NotRewrapped+rekey.FormerBlobs > 0 &&
 		len(rekey.FormerHolders) < rekey.FormerThreshold
 	switch {
@@ -210,8 +220,9 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 		return nil
 	case r.DKEK == nil, len(r.status.Restore.Holders) >= d.Threshold, formerLost,
 		d.Recovery != nil && d.Recovery.Way == api.ByRebuild:
-		return r.cannotProvisionErr()
+		return r.cannotProvisionErr() // no files were specified, or they would not help
 	}
+
 	holders := slices.DeleteFunc(slices.Clone(r.Members), func(m plandoc.Member) bool {
 		return !slices.Contains(shares.Holders, m.ID)
 	})
@@ -224,8 +235,9 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 	return nil
 }
 
-// chooseThreshold lets the least threshold follow the number of holders. It does not lower one that people have
-// raised, and does not by itself give one node the whole DKEK.
+// chooseThreshold returns the threshold of the new sharing. Unless the request specifies one, a threshold that is at
+// the policy's minimum follows the number of holders. A threshold that the operators have raised is not lowered
+// automatically, and no threshold is automatically lowered to 1, which would give one node the whole DKEK.
 func (r *changer) chooseThreshold(shares plan.ShareTerms, policy fsm.Policy) (int, error) {
 	d, n := r.status.DKEK, len(shares.Holders)
 	switch least := policy.LeastThreshold(n); {
@@ -245,7 +257,8 @@ func (r *changer) chooseThreshold(shares plan.ShareTerms, policy fsm.Policy) (in
 	return shares.Threshold, nil
 }
 
-// checkEarlyRemovals refuses a plan that would stop because the nodes keep a holder whose name a spare needs.
+// checkEarlyRemovals returns an error if too few shares would remain after the removals that precede the reshare, as
+// when a new node needs a holder's name. The nodes would reject such a removal, and the plan would stop.
 func (r *changer) checkEarlyRemovals() error {
 	available := slices.Clone(r.status.Restore.Holders)
 	for _, old := range r.leaving {
@@ -261,8 +274,9 @@ func (r *changer) checkEarlyRemovals() error {
 	return nil
 }
 
-// chooseRekey decides whether the request begins a rekey, or means the last one. The same words begin another once
-// their plan is done and has expired.
+// chooseRekey decides whether the request starts a new rekey or refers to the most recent one, in which case it sets
+// r.rekeyed. An identical command starts a new rekey once its plan is done and has expired. chooseRekey returns an
+// error if a new rekey is needed but the most recent one must first be finished or retired.
 func (r *changer) chooseRekey() error {
 	d, rekey, p := r.status.DKEK, r.status.DKEK.Rekey, r.Previous
 	if !r.Rekey || rekey.ReplacedAt == nil {
@@ -279,7 +293,8 @@ func (r *changer) chooseRekey() error {
 	case suffices && (!dropDone || ownRekey && !r.previousDone()):
 		r.Warnf("this plan generates no DKEK: it finishes the rekey of %s", when)
 	case dropDone:
-		return session.NewBlocked(session.GuardOrder, "run nodectl cluster change --retire, and then this command again",
+		return session.NewBlocked(session.GuardOrder,
+			"run nodectl cluster change --retire, and then this command again",
 			fmt.Errorf("the DKEK %s, which was replaced at %s, is not retired yet", rekey.FormerKCV, when))
 	default:
 		return session.NewBlocked(session.GuardOrder,
@@ -290,11 +305,12 @@ func (r *changer) chooseRekey() error {
 	return nil
 }
 
-// currentDKEKSuffices reports whether only those are known to have the DKEK in force who would also get a new one.
+// currentDKEKSuffices reports whether everyone who is known to have the current DKEK would also receive a new one. This
+// requires that no member is being removed, no lost device has the DKEK, and its files match the requested escrow.
 func (r *changer) currentDKEKSuffices() bool {
 	d := r.status.DKEK
 	files := d.Files
-	if files == nil && d.Escrow != nil { // nodes before 0.5.0 tell only of the newest escrow
+	if files == nil && d.Escrow != nil { // nodes older than 0.5.0 report only the newest escrow
 		files = []api.DKEKFiles{{KCV: d.KCV, People: d.Escrow.People, Threshold: d.Escrow.Threshold}}
 	}
 	differs := func(f api.DKEKFiles) bool {

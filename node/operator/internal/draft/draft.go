@@ -1,5 +1,13 @@
-// Package draft writes the plans for a set-up, and for changes of members, the DKEK, clients and keys. Approvers do not
-// rely on it: they review the steps.
+// Package draft turns an operator's command into a plan, which is a list of steps that the operators review and sign
+// once. It drafts plans that set up or rebuild a cluster, export keys, or change the members, the clients, the keys or
+// the DKEK (device key encryption key).
+//
+// Start with the Plan methods of [Drafter], such as [Drafter.PlanSetup] and [Drafter.PlanClusterChange]. Each plan has
+// an intention, a string that identifies the command. A repeated command uses the intention to find and resume its
+// plan. If that plan cannot be resumed, a new one is drafted for the remaining work.
+//
+// Approvers do not trust the author's draft: they review the steps themselves. In this package, "the caller" is the
+// operator who runs the command.
 package draft
 
 import (
@@ -21,15 +29,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
-// Drafter writes plans. It signs none.
+// A Drafter drafts plans for one operator. It does not sign them.
 type Drafter struct {
 	*engine.Engine
-	Verbs *verbs.Verbs // with the person as approver
+	Verbs *verbs.Verbs // performs single operations, with that operator as the approver
 }
 
-// maxClockGap is how far the clocks of new nodes may differ. Beyond it the status of a cluster warns.
+// maxClockGap is the largest difference allowed between the clocks of new nodes. The cluster status warns of more.
 const maxClockGap = 10 * time.Second
 
+// joiningMember returns a plan's entry for a new node, given the node code that "nodectl node setup" printed there.
 func joiningMember(code nodecode.Code) plandoc.Member {
 	return plandoc.Member{
 		Endpoint: api.Endpoint{
@@ -40,17 +49,18 @@ func joiningMember(code nodecode.Code) plandoc.Member {
 	}
 }
 
-// sortedPeople returns a sorted copy, so that a command finds its plan again with the people in any order.
+// sortedPeople returns a copy of people sorted by name, so that a repeated command matches its plan in any order.
 func sortedPeople(people []api.EscrowPerson) []api.EscrowPerson {
 	byName := func(a, b api.EscrowPerson) int { return cmp.Compare(a.Name, b.Name) }
 	return slices.SortedFunc(slices.Values(people), byName)
 }
 
-// checkPrepared returns all that would keep these nodes from becoming working members. It changes nothing.
+// checkPrepared queries the prepared nodes, and returns an error that lists the problems that would prevent them from
+// becoming working members. It has no side effects.
 // With requireAudit, or if the cluster's policy requires auditing, each node must also have a required audit sink.
 func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes ...nodecode.Code) error {
 	var peers, problems []string
-	clockOffsets := map[string]time.Duration{} // of this machine's clock, by node
+	clockOffsets := map[string]time.Duration{} // how far each node is ahead of the local clock, by name
 	states, hosted := map[string]api.SetupState{}, false
 	if dr.Trust.File.Cluster.ID != "" {
 		status, err := dr.Client.ClusterStatus(ctx)
@@ -62,6 +72,7 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 		hosted = status.HostLog != nil
 		requireAudit = requireAudit || status.RequireAudit
 	}
+
 	for _, code := range codes {
 		others := slices.Clone(peers)
 		for _, other := range codes {
@@ -82,6 +93,7 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 			problems = append(problems, "node "+code.Name+": "+text)
 		}
 	}
+
 	problems = slices.Concat(problems, dr.clockProblems(clockOffsets), dr.hostLogProblems(hosted, codes, states))
 	if len(problems) > 0 {
 		return cmp.Or(ctx.Err(), hints.Wrap("the plan has not begun: correct that, and give the same command again",
@@ -90,6 +102,8 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 	return nil
 }
 
+// nodeProblems returns the first mismatch between a node's state and the cluster file or the node's code. If there is
+// none, it returns the problems that the node itself reports.
 func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []string {
 	file := dr.Trust.File
 	prepared := api.OperatorSet{Number: file.Operators.Number, Approvals: state.Approvals, Operators: state.Operators}
@@ -98,7 +112,7 @@ func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []stri
 		return []string{"it belongs to cluster " + state.Cluster}
 	case plan.OperatorsWithoutClusterID(prepared).Ref() != plan.OperatorsWithoutClusterID(*file.Operators).Ref():
 		problem := "nodectl node setup was given other operators or approvals there than the other nodes have"
-		if file.Cluster.ID != "" { // RefreshPinsAndIdentify has pinned the present operators
+		if file.Cluster.ID != "" { // RefreshPinsAndIdentify has pinned the current operators
 			problem += ": copy your cluster file there, which is up to date now, " +
 				"and repeat nodectl node setup --cluster FILE"
 		}
@@ -110,7 +124,8 @@ func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []stri
 	return state.Problems
 }
 
-// clockProblems compares the fastest clock with the slowest and, if those agree, with this machine's.
+// clockProblems compares the node clock that is furthest ahead with the one that is furthest behind and, if those
+// agree, with the local clock. offsets holds each node's offset from the local clock.
 func (dr *Drafter) clockProblems(offsets map[string]time.Duration) []string {
 	var fastest, slowest string
 	for name, offset := range offsets {
@@ -121,6 +136,7 @@ func (dr *Drafter) clockProblems(offsets map[string]time.Duration) []string {
 			slowest = name
 		}
 	}
+
 	gap, comparedWith := offsets[fastest]-offsets[slowest], slowest
 	if gap <= maxClockGap {
 		gap, comparedWith = offsets[fastest].Abs(), "this machine"

@@ -22,10 +22,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// maxExports is how many keys a card has room for.
+// maxExports is the number of keys that a card can store.
 const maxExports = 255
 
-// PlanExport returns the plan that exports the versions of keys with a prefix whose files a folder lacks.
+// PlanExport returns a plan that exports the keys whose names start with prefix, skipping the versions that already
+// have a file in dir. It resumes the caller's unfinished plan for that prefix if possible. If keys match but nothing
+// is left to export, it returns [session.ErrUnchanged].
 func (dr *Drafter) PlanExport(
 	ctx context.Context, prefix, dir, reason string, lifetime time.Duration,
 ) (*engine.ReviewedPlan, error) {
@@ -34,6 +36,7 @@ func (dr *Drafter) PlanExport(
 	if err != nil || p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine {
 		return p, err
 	}
+
 	found, kcvs := false, map[string]bool{}
 	for key, err := range dr.Client.Keys(ctx, api.KeyListQuery{Prefix: prefix}) {
 		if err != nil {
@@ -58,13 +61,15 @@ func (dr *Drafter) PlanExport(
 	} else if len(draft.Steps) == 0 {
 		return nil, session.ErrUnchanged
 	}
+
 	for kcv := range kcvs { // there can be two during a rekey
 		dr.Warnf("the receiving card needs the DKEK with check value %s", kcv)
 	}
 	return dr.NewPlan(ctx, draft)
 }
 
-// shouldExport reports whether a plan exports a version, and warns of what it leaves behind.
+// shouldExport reports whether the plan should export v to path, and warns if the plan cannot export a live version.
+// An existing file is not overwritten. It causes an error if it is invalid, or has a different DKEK or public key.
 func (dr *Drafter) shouldExport(key api.Key, v api.KeyVersion, path string) (bool, error) {
 	switch content, err := os.ReadFile(path); {
 	case v.Gone():

@@ -8,15 +8,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// hostLogProblems checks that the nodes are all on one host's log, or that none is. states has the answers by name.
-func (dr *Drafter) hostLogProblems(hosted bool, codes []nodecode.Code, states map[string]api.SetupState) (all []string) {
+// hostLogProblems checks that either all nodes use the replicated log of a host program, or none does. hosted reports
+// whether the existing cluster uses such a log. states holds the responses of the new nodes, by name.
+func (dr *Drafter) hostLogProblems(
+	hosted bool, codes []nodecode.Code, states map[string]api.SetupState,
+) (all []string) {
 	cluster := dr.Trust.File.Cluster.ID
 	for _, state := range states {
 		hosted = hosted || cluster == "" && state.HostLog != nil
 	}
 	for name, state := range states {
 		switch h := state.HostLog; {
-		case state.Member, cluster != "" && state.Settings == nil: // a node before 0.5.0 does not say what it uses
+		case state.Member, cluster != "" && state.Settings == nil: // a node older than 0.5.0 does not report its log
 		case h == nil && hosted:
 			all = append(all, "node "+name+": unlike others, it is not on a host's log, or is older than 0.5.0")
 		case h == nil:
@@ -33,7 +36,8 @@ func (dr *Drafter) hostLogProblems(hosted bool, codes []nodecode.Code, states ma
 	return slices.Compact(all)
 }
 
-// missingServerProblems finds servers whose build is not known to read the first entry of a new cluster.
+// missingServerProblems returns a problem for each server of the host program that is missing from codes. Such a
+// server might run a build that cannot read the first log entry of the new cluster.
 func missingServerProblems(h *api.HostLog, codes []nodecode.Code) (problems []string) {
 	for _, s := range h.Servers {
 		if !slices.ContainsFunc(codes, func(c nodecode.Code) bool { return c.Name == s.Name }) {

@@ -21,31 +21,33 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// changer drafts the steps that change members, shares and the DKEK. The status is one node's word, so all that follows
-// from it is reviewed.
+// A changer drafts the steps that change the members, the shares and the DKEK. It works from the status reported by a
+// single node, which may be malicious, so everything derived from that status is subject to the approvers' review.
 type changer struct {
 	ClusterChange
 	engine.Draft
 	*Drafter
 	status       api.Status
-	leaving      []api.Endpoint   // one has no Fingerprint if it has left, and its key is no longer known
-	newHolders   []plandoc.Member // those of Add
-	source       *plan.Source     // set if the shares come from files
+	leaving      []api.Endpoint   // the members to remove; Fingerprint is empty if one has left and its key is unknown
+	newHolders   []plandoc.Member // the nodes specified in Add
+	source       *plan.Source     // non-nil if the DKEK is imported from files
 	stolen       bool             // the leaving members were stolen
-	rekeyed      bool             // the DKEK in force is already the new one
-	forceReshare bool             // the shares are replaced even if holders and threshold stay
+	rekeyed      bool             // the current DKEK is already the result of the requested rekey
+	forceReshare bool             // reshare even if the holders and the threshold are unchanged
 
 	// openRekeyErr is set if another rekey waits for its first approvals. The draft can then only join that plan.
 	openRekeyErr error
 }
 
-func (dr *Drafter) newChanger(q ClusterChange, intention string, st api.Status, previous *engine.ReviewedPlan) *changer {
-	st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone}) // no rekey counts as a finished one
+func (dr *Drafter) newChanger(
+	q ClusterChange, intention string, st api.Status, previous *engine.ReviewedPlan,
+) *changer {
+	st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone}) // treat "never rekeyed" as "done"
 	draft := engine.Draft{Intention: intention, Reason: q.Reason, Lifetime: q.Expires, Previous: previous}
 	return &changer{ClusterChange: q, Draft: draft, Drafter: dr, status: st}
 }
 
-// canResume reports whether the earlier plan is unfinished, and can go on.
+// canResume reports whether the previous plan is unfinished and still valid for this request.
 func (r *changer) canResume() bool {
 	p := r.Previous
 	if p == nil || p.State == api.PlanDone || p.Refusal != nil || r.Retire && p.Doc.KCV != r.status.DKEK.KCV {
@@ -54,6 +56,7 @@ func (r *changer) canResume() bool {
 	return p.AcceptsLoss() == r.AcceptLoss || !r.removesMember() // AcceptLoss matters only until the removal
 }
 
+// removesMember reports whether any of the leaving nodes is still a member.
 func (r *changer) removesMember() bool {
 	return slices.ContainsFunc(r.leaving, func(m api.Endpoint) bool { return wire.IsMember(r.status, m.ID) })
 }
@@ -66,21 +69,24 @@ func (r *changer) isHolder(id string) bool {
 	return slices.ContainsFunc(r.status.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == id })
 }
 
-// supportsPlans is false for a member that runs release 0.3.0 or an older one. Those read up to command version 10.
+// supportsPlans reports whether a node supports plans. The result is false for a member that runs release 0.3.0 or
+// older, which reads command versions up to 10.
 func (r *changer) supportsPlans(id string) bool {
 	return !slices.ContainsFunc(r.status.Members, func(m api.Member) bool { return m.ID == id && m.ReadsTo <= 10 })
 }
 
-// cannotProvisionErr is the error for a status without Restore.Possible.
+// cannotProvisionErr returns the error for a cluster that cannot provision a device (Restore.Possible is false).
 func (r *changer) cannotProvisionErr() error {
 	advice := "mend what nodectl cluster diagnose finds, and give the same command again"
 	if way := r.status.DKEK.Recovery; way != nil && way.Way != api.ByShares {
 		advice = way.Advice
 	}
-	return session.NewBlocked(session.GuardObstacle, advice, errors.New("no device can be filled now: "+r.status.Restore.Why))
+	return session.NewBlocked(session.GuardObstacle, advice,
+		errors.New("no device can be filled now: "+r.status.Restore.Why))
 }
 
-// draftMembers lists the members with their devices, and finds the spares, which the command takes with this flag.
+// draftMembers updates the pinned members and fills in r.Members and r.newHolders. flag is the command-line flag that
+// specifies new nodes, for use in hints.
 func (r *changer) draftMembers(ctx context.Context, flag string) error {
 	if err := r.checkMemberSinks(); err != nil {
 		return err
@@ -93,6 +99,7 @@ func (r *changer) draftMembers(ctx context.Context, flag string) error {
 	if err := r.Trust.Refresh(ctx); err != nil {
 		return err
 	}
+
 	for _, pinned := range r.Trust.Members() {
 		if d := wire.MemberDevice(r.status, pinned.ID); !r.isLeaving(pinned.ID) {
 			r.Members = append(r.Members, plandoc.Member{Endpoint: pinned, DeviceKind: d.Kind, DeviceSerial: d.Serial})
@@ -109,9 +116,12 @@ func (r *changer) draftMembers(ctx context.Context, flag string) error {
 	return r.draftNewHolders(ctx, flag)
 }
 
+// draftNewHolders resolves each entry of r.Add, which is a member's name or a node code, and appends it to
+// r.newHolders. Nodes that have yet to join are also added to r.Members, and checked for problems.
 func (r *changer) draftNewHolders(ctx context.Context, flag string) error {
 	var codes []nodecode.Code
-	canAdmit := slices.ContainsFunc(r.Members, func(m plandoc.Member) bool { return !m.Leaves && r.supportsPlans(m.ID) })
+	canAdmit := slices.ContainsFunc(r.Members,
+		func(m plandoc.Member) bool { return !m.Leaves && r.supportsPlans(m.ID) })
 	for _, text := range r.Add {
 		code, err := nodecode.Parse(text)
 		i := slices.IndexFunc(r.Members, func(m plandoc.Member) bool {
@@ -120,7 +130,7 @@ func (r *changer) draftNewHolders(ctx context.Context, flag string) error {
 		switch {
 		case i >= 0 && r.Members[i].Joins:
 			return session.Invalidf("%s is named twice", r.Members[i].Name)
-		case i >= 0: // the review shows it as new even if it has joined, since the approvers may not have it pinned
+		case i >= 0: // already a member, but shown as new in the review because approvers may not have pinned it
 			r.Members[i].Joins = true
 		case err != nil:
 			return session.Invalidf("the new node is neither a member nor the code that nodectl node setup printed: %w",
@@ -142,7 +152,9 @@ func (r *changer) draftNewHolders(ctx context.Context, flag string) error {
 	return r.checkPrepared(ctx, r.status.RequireAudit, codes...)
 }
 
-// newShareTerms returns the holders that stay and answer, and the spares. It never lowers the threshold.
+// newShareTerms returns the holders and the threshold of the next sharing, and a policy with only Threshold set. The
+// holders are the new holders and the remaining ones. Unreachable holders are dropped unless r.Retire is set. The
+// threshold is never lower than the current one.
 func (r *changer) newShareTerms(ctx context.Context) (s plan.ShareTerms, _ fsm.Policy, _ error) {
 	for _, m := range r.Members {
 		holds := func(h api.ShareHolder) bool { return h.Node == m.ID && (h.Reachable || r.Retire) }
@@ -162,13 +174,15 @@ func (r *changer) addStepIf(condition bool, s plan.Terms) {
 	}
 }
 
-// draftSteps adds the steps that are left. A deal keeps the present holders, so the rekey comes last.
+// draftSteps adds the steps that remain to be done. A rekey deals the new DKEK to the existing holders, so it comes
+// after the membership changes.
 func (r *changer) draftSteps(ctx context.Context, shares plan.ShareTerms) (err error) {
 	r.draftRemovals(true)
 	for _, m := range r.newHolders {
 		r.addStepIf(!wire.IsMember(r.status, m.ID), &plan.Join{Node: m.ID})
 	}
-	r.addStepIf(r.source != nil, &plan.Reshare{ShareTerms: shares, From: r.source}) // no device can be filled before that
+	// If the shares are lost, they must be restored from files before any device can be provisioned.
+	r.addStepIf(r.source != nil, &plan.Reshare{ShareTerms: shares, From: r.source})
 	for _, m := range r.Members {
 		r.addStepIf(r.provisions(m), &plan.Provision{Node: m.ID})
 	}
@@ -181,21 +195,27 @@ func (r *changer) draftSteps(ctx context.Context, shares plan.ShareTerms) (err e
 	return err
 }
 
-// provisions reports whether the plan provisions a member's device: that of a spare, or of a holder after a loss of shares.
+// provisions reports whether the plan provisions m's device. It does if the device has no DKEK and m is a new holder.
+// If the request specifies DKEK files, it also provisions the blank devices of the remaining holders.
 func (r *changer) provisions(m plandoc.Member) bool {
 	d := wire.MemberDevice(r.status, m.ID)
 	return d.KCV == "" && (m.Joins || r.DKEK != nil && !m.Leaves && r.isHolder(m.ID) && d.State == string(hsm.Blank))
 }
 
+// draftRemovals adds the removals that precede the joins if early is true, and the other removals if it is false.
 func (r *changer) draftRemovals(early bool) {
 	for _, old := range r.leaving {
-		r.addStepIf(old.Fingerprint != "" && r.isRemovedEarly(old) == early, &plan.Remove{Node: old.ID, AcceptLoss: r.AcceptLoss})
+		r.addStepIf(old.Fingerprint != "" && r.isRemovedEarly(old) == early,
+			&plan.Remove{Node: old.ID, AcceptLoss: r.AcceptLoss})
 	}
 }
 
-// isRemovedEarly reports whether a member is removed before the spares join. A dead voter only raises the majority, but
-// the nodes keep a holder while shares are short. A voter that runs stays until the end, since the cluster would
-// tolerate one failure less without it, unless it is stolen, or a spare needs its name or address.
+// isRemovedEarly reports whether old is removed before the new nodes join. That is always so if it was stolen, or if a
+// new node needs its name or address.
+//
+// Otherwise a running voter is removed late, because the cluster would tolerate one failure fewer without it. An
+// unreachable voter only enlarges the quorum, so it is removed early, unless it is a holder and the shares must first
+// be restored from files. The nodes refuse to remove a holder while there are too few shares.
 func (r *changer) isRemovedEarly(old api.Endpoint) bool {
 	stays := slices.ContainsFunc(r.status.Members, func(m api.Member) bool {
 		return m.ID == old.ID && (m.Reachable || r.source != nil && r.isHolder(m.ID))
@@ -223,7 +243,8 @@ func (r *changer) checkLostDevices() error {
 	return nil
 }
 
-// checkNoKeyLost returns an error if a key would lose its last working device, or its last copy in quarantine.
+// checkNoKeyLost returns an error if a key would lose its last working device, or its last copy in quarantine. The
+// check is skipped after a theft, or if the request accepts the loss.
 func (r *changer) checkNoKeyLost(p *engine.ReviewedPlan) error {
 	if r.stolen || r.AcceptLoss {
 		return nil

@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// checkNames refuses steps with a name that the cluster's command version does not allow yet.
+// checkNames returns an error if a step contains a name that the given command version does not allow yet.
 func checkNames(version uint64, steps []plan.Terms) error {
 	for _, s := range steps {
 		if name := findExtendedName(s); name != "" && version < fsm.ExtendedNamesSince {
@@ -22,7 +22,8 @@ func checkNames(version uint64, steps []plan.Terms) error {
 	return nil
 }
 
-// findExtendedName returns a name in a step that needs [fsm.ExtendedNamesSince], or "".
+// findExtendedName returns a name in step that requires [fsm.ExtendedNamesSince], or "" if there is none. Such a name
+// is a client name with '_' or '.', or a key name or prefix with a capital letter.
 func findExtendedName(step plan.Terms) string {
 	var keys []string
 	switch c := step.(type) {

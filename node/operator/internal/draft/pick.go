@@ -31,7 +31,8 @@ func (dr *Drafter) pickBackup(ctx context.Context, path string, first api.Endpoi
 			return "", err
 		}
 		// Any operator or member can post a plan, which must not steer the caller to an older backup.
-		planned, err := dr.plannedSteps(ctx, func(p *engine.ReviewedPlan) bool { return p.Approved && isSetupOf(first)(p) })
+		planned, err := dr.plannedSteps(ctx,
+			func(p *engine.ReviewedPlan) bool { return p.Approved && isSetupOf(first)(p) })
 		if err != nil {
 			return "", err
 		}
@@ -46,10 +47,11 @@ func (dr *Drafter) pickBackup(ctx context.Context, path string, first api.Endpoi
 	return backupfile.SelectNewest(ctx, dr, path, q)
 }
 
-// isSetupOf selects the plans that set up a cluster with the node first.
+// isSetupOf returns a predicate that matches the set-up plans whose members include first.
 func isSetupOf(first api.Endpoint) func(*engine.ReviewedPlan) bool {
 	return func(p *engine.ReviewedPlan) bool {
-		return p.Doc.Intention == "cluster setup" && clusterfile.ContainsMember(plan.MemberEndpoints(p.Doc.Members), first)
+		return p.Doc.Intention == "cluster setup" &&
+			clusterfile.ContainsMember(plan.MemberEndpoints(p.Doc.Members), first)
 	}
 }
 
@@ -65,7 +67,7 @@ func (dr *Drafter) plannedSteps(ctx context.Context, selects func(*engine.Review
 	return steps, err
 }
 
-// pickSetupEscrow is pickEscrow for a set-up. backup is nil unless it is a rebuild.
+// pickSetupEscrow calls pickEscrow with the preferences of a set-up. backup is nil unless the set-up is a rebuild.
 func (dr *Drafter) pickSetupEscrow(
 	ctx context.Context, s Setup, first api.Endpoint, backup *rebuilder,
 ) (*DKEKSource, error) {
@@ -83,7 +85,7 @@ func (dr *Drafter) pickSetupEscrow(
 	return dr.pickEscrow(ctx, s.DKEK, isSetupOf(first), preferences...)
 }
 
-// pickChangeEscrow is pickEscrow for a running cluster. It prefers the newest completed escrow of the current DKEK.
+// pickChangeEscrow calls pickEscrow for a running cluster, preferring the newest completed escrow of the current DKEK.
 func (dr *Drafter) pickChangeEscrow(ctx context.Context, s *DKEKSource, d api.DKEK) (*DKEKSource, error) {
 	isUnfinished := func(p *engine.ReviewedPlan) bool { return p.State != api.PlanDone && p.Refusal == nil }
 	return dr.pickEscrow(ctx, s, isUnfinished, escrowfile.PreferDKEK(d.KCV), func(f escrowfile.File) bool {
@@ -111,6 +113,7 @@ func (dr *Drafter) pickEscrow(
 		dr.EscrowDir = filepath.Dir(s.EscrowPath)
 		return s, nil
 	}
+
 	steps, err := dr.plannedSteps(ctx, selects)
 	if err != nil {
 		return nil, err

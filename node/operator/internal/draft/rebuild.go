@@ -27,7 +27,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// Rebuild names the backup from which a set-up restores a cluster. Package operator explains the fields.
+// A Rebuild specifies the backup from which a set-up recreates a lost cluster. The fields are documented in package
+// operator.
 type Rebuild struct {
 	Backup                      string
 	WithoutKeys, WithoutClients []string
@@ -36,23 +37,26 @@ type Rebuild struct {
 	AcceptUnsigned              bool
 }
 
-// rebuilder turns a backup into steps. The member that signed the backup could have invented any of it, so each
-// client and rule becomes a step to review, and its word alone never decides on operators or escrow holders.
+// A rebuilder converts a backup into plan steps. The member that signed the backup could have forged any of it.
+// Each client and rule therefore becomes a step that the operators review, and the backup alone never determines the
+// operators or the escrow holders.
 type rebuilder struct {
 	Rebuild
 	backup *fsm.BackupSummary
-	former *fsm.Cluster
-	local  engine.LocalBackup
+	former *fsm.Cluster       // the lost cluster, as recorded in the backup
+	local  engine.LocalBackup // what the engine needs to review and import the backup
 
-	hasOldNodes bool                // the new cluster will not have the command version that inherits records
-	formerFile  *client.ClusterFile // the caller's file of the backup's cluster, or nil
+	hasOldNodes bool                // the new cluster's command version will be too old to inherit records
+	formerFile  *client.ClusterFile // the caller's cluster file for the lost cluster, or nil
 }
 
+// warn adds a warning to the plan's review.
 func (r *rebuilder) warn(format string, args ...any) {
 	r.local.Warnings = append(r.local.Warnings, fmt.Sprintf(format, args...))
 }
 
-// openBackup verifies a backup by itself.
+// openBackup verifies the integrity of a backup and checks that it is usable for a rebuild. It does not compare the
+// backup with a cluster file.
 func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error) {
 	if info, err := os.Stat(q.Backup); err == nil && !info.Mode().IsRegular() {
 		return nil, session.Invalidf("%s is read several times, so it must be a regular file", q.Backup)
@@ -76,8 +80,9 @@ func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error
 	return r, nil
 }
 
-// beginRebuild verifies the backup of a set-up against the caller's former cluster file. It returns nil if the set-up
-// has no backup. If that file is still in its place, the session drops its pins, and the plan sets it aside.
+// beginRebuild opens the backup in s.From and verifies it against the caller's cluster file for the lost cluster, if
+// there is one. It returns nil if s is not a rebuild. If that file is still the active cluster file, beginRebuild drops
+// its pins from the session, and the plan later renames the file.
 func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint) (*rebuilder, error) {
 	if s.From == nil {
 		return nil, nil
@@ -95,9 +100,11 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 	} else if r.backup.Unsigned() && s.inheritsPeople() {
 		return nil, session.Invalidf("an unsigned backup cannot confirm the escrow keys: name everybody's .person file")
 	}
+
 	id := r.backup.Cluster.String()
 	known, _ := client.ReadClusterFile(clusterfile.FormerPath(dr.Trust.Path, id)) // without it, the review warns
-	if file := dr.Trust.File; file != nil && file.Cluster.ID != "" && !clusterfile.ContainsMember(file.Cluster.Members, first) {
+	if file := dr.Trust.File; file != nil && file.Cluster.ID != "" &&
+		!clusterfile.ContainsMember(file.Cluster.Members, first) {
 		if known != nil && file.Cluster.ID != id {
 			return nil, hints.Wrap("to give up that cluster and begin again, move "+dr.Trust.Path+" away",
 				fmt.Errorf("your cluster file is of an earlier rebuild, and does not have the node %s", first.Name))
@@ -111,9 +118,11 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 		return nil, hints.Wrap("take a newer backup; to use this one unchecked, name a new cluster file with --cluster",
 			fmt.Errorf("%s: %w", r.Backup, err))
 	}
+
 	r.formerFile = known
 	r.warnOfOrigin(checks, known)
-	r.local.Warnings = append(r.local.Warnings, backupfile.OutdatedWarnings(ctx, dr.StartProgress, r.Backup, r.backup, nil)...)
+	r.local.Warnings = append(r.local.Warnings,
+		backupfile.OutdatedWarnings(ctx, dr.StartProgress, r.Backup, r.backup, nil)...)
 	r.local.Warnings = append(r.local.Warnings, backupfile.SubdirectoryWarnings(s.From.Backup, r.backup.Time)...)
 	if known != nil && known == dr.Trust.File {
 		if dr.AnyMemberResponds(ctx) {
@@ -139,7 +148,7 @@ func (r *rebuilder) warnOfOrigin(checks backupfile.OriginChecks, known *client.C
 	}
 }
 
-// kcv returns the check value of the DKEK under which the backup has all keys; "" for nil.
+// kcv returns the check value of the DKEK that can unwrap all keys in the backup, or "" if r is nil.
 func (r *rebuilder) kcv() string {
 	if r == nil {
 		return ""
@@ -147,8 +156,8 @@ func (r *rebuilder) kcv() string {
 	return backupfile.RequiredKCV(r.backup)
 }
 
-// addRebuild adds the steps that restore the backup to a draft that ends with its plan.Create. It adapts the
-// earlier steps, and the threshold of the escrow in s.
+// addRebuild appends the steps that restore the backup to d, which must start with Init and end with Create. It also
+// adapts those two steps and s.EscrowThreshold to the settings of the lost cluster.
 func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *engine.Draft) error {
 	first, create := d.Steps[0].(*plan.Init), d.Steps[len(d.Steps)-1].(*plan.Create)
 	set := plan.OperatorsWithoutClusterID(*dr.Trust.File.Operators)
@@ -158,6 +167,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	if differences := operatorDifferences(r.former.Operators, set); differences != nil {
 		r.warn("the operators differ from the backup's: %s", strings.Join(differences, "; "))
 	}
+
 	devices, err := dr.queryNewDevices(ctx, r, d.Members)
 	if err != nil {
 		return err
@@ -173,9 +183,10 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	if err != nil {
 		return err
 	}
+
 	policy := r.adaptPolicy(s, len(d.Members))
 	first.Name, first.RebuiltFrom = cmp.Or(s.Name, r.former.Name), r.formerIDs()
-	// Until the end, the policy admits every key of the backup, and does not wait for copies.
+	// Until the Resume step, an interim policy allows every key type in the backup and requires only one copy.
 	interim := policy
 	interim.Copies, interim.Legacy = 1, keys.legacyTypes()
 	first.Policy = new(apiform.Policy(interim))
@@ -185,6 +196,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	if file, err := escrow.Parse(s.DKEK.Escrow); err == nil && !s.NoEscrow {
 		s.EscrowThreshold = r.chooseThreshold("people", file.Sharing.Plan, s.EscrowThreshold, len(s.Escrow))
 	}
+
 	kcv, _ := dkek.ParseKCV(create.From.KCV) // scanKeys has checked it
 	stored, imported := keys.importedClasses(devices)
 	r.local.Summary, r.local.Status, r.local.Imported = r.backup, safety.StatusFromBackup(r.backup, kcv, stored), imported
@@ -208,7 +220,8 @@ func (dr *Drafter) isSuperseded(ctx context.Context, p *engine.ReviewedPlan) boo
 	return err == nil && describe.IsRebuilding(policy)
 }
 
-// checkRebuildOmissions refuses to leave anything out of a rebuild that has ended, which is when its plan has no import.
+// checkRebuildOmissions handles a command that is repeated after the rebuild has completed, so that p has no Import
+// step. It then returns an error if q omits keys or clients, and otherwise warns that the backup is not used.
 func (dr *Drafter) checkRebuildOmissions(q *Rebuild, p *engine.ReviewedPlan) error {
 	if q == nil || plan.FindTerms[*plan.Import](p.Steps) != nil {
 		return nil
@@ -220,8 +233,8 @@ func (dr *Drafter) checkRebuildOmissions(q *Rebuild, p *engine.ReviewedPlan) err
 	return nil
 }
 
-// queryNewDevices returns what the devices of the new nodes can hold. It refuses a cluster that is no rebuild of the former.
-// It also sets r.hasOldNodes.
+// queryNewDevices returns the capabilities of the new nodes' devices, and sets r.hasOldNodes. It returns an error if
+// the nodes already form a cluster that is not a rebuild of the lost one.
 func (dr *Drafter) queryNewDevices(
 	ctx context.Context, r *rebuilder, members []plandoc.Member,
 ) (devices []api.Device, _ error) {
@@ -233,7 +246,7 @@ func (dr *Drafter) queryNewDevices(
 			return nil, hints.Wrap("a rebuild needs nodes that are in no cluster; nodectl key import-backup adds keys",
 				fmt.Errorf("%s is in a cluster that was not begun from a backup of cluster %s",
 					members[0].Name, r.backup.Cluster))
-		case st.DKEK.KCV != "": // from here on, a majority of the nodes is enough
+		case st.DKEK.KCV != "": // once the DKEK exists, only a majority of the nodes needs to be reachable
 			r.hasOldNodes = st.CommandVersion < fsm.MinCommandVersion(fsm.KindInherit)
 			return st.Devices, nil
 		}
@@ -251,7 +264,7 @@ func (dr *Drafter) queryNewDevices(
 	return devices, nil
 }
 
-// adaptPolicy returns the backup's policy, as far as the new cluster can keep it.
+// adaptPolicy returns the backup's policy, relaxed with a warning where s or the number of nodes requires it.
 func (r *rebuilder) adaptPolicy(s *Setup, nodes int) fsm.Policy {
 	policy := r.former.Policy
 	policy.Rebuilding = false
@@ -271,7 +284,9 @@ func (r *rebuilder) adaptPolicy(s *Setup, nodes int) fsm.Policy {
 	return policy
 }
 
-// chooseThreshold returns the given one, or else a majority. A higher former one stays, unless there are fewer holders.
+// chooseThreshold returns given if it is non-zero, and otherwise a majority of holders. That default is raised to the
+// former threshold unless there are now fewer holders. If the result is below the former threshold, it adds a warning,
+// in which who is the word for the holders.
 func (r *rebuilder) chooseThreshold(who string, former dkek.Plan, given, holders int) int {
 	threshold := cmp.Or(given, holders/2+1)
 	if given == 0 && holders >= len(former.Holders) {
@@ -283,7 +298,7 @@ func (r *rebuilder) chooseThreshold(who string, former dkek.Plan, given, holders
 	return threshold
 }
 
-// formerIDs returns the clusters whose tokens go on working, the newest first.
+// formerIDs returns the IDs of the previous clusters whose client tokens remain valid, newest first.
 func (r *rebuilder) formerIDs() []string {
 	ids := []string{r.backup.Cluster.String()}
 	for _, id := range r.former.RebuiltFrom {

@@ -17,7 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// draftClientsAndRules returns the steps that restore the clients and rules of the backup, for new operators.
+// draftClientsAndRules returns the steps that restore the backup's clients and rules in a cluster whose operators are
+// set. It returns an error if too few approvers remain for a rule, unless its key is left out.
 func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
 	var changes []plan.Change
 	byName := func(a, b *fsm.Client) int { return cmp.Compare(a.Name, b.Name) }
@@ -27,6 +28,7 @@ func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, err
 			return nil, session.Invalidf("the backup has no client %.63q to leave out", name)
 		}
 	}
+
 	byFormerOperator := func(a *fsm.Attribution) bool {
 		author, isOperator := a.Operator()
 		_, stays := set.Find(author.Fingerprint)
@@ -44,6 +46,7 @@ func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, err
 			}
 		}
 	}
+
 	for record := range r.backup.State.NewestRules() {
 		if !record.RequiresApproval() {
 			continue
@@ -58,8 +61,8 @@ func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, err
 	return OrderChanges(changes)
 }
 
-// includesClient reports whether a client gets a step. A user that has ended since the backup gets one, so that the
-// operators' drafts do not depend on the time. The plan skips that step.
+// includesClient reports whether the plan has a step that adds c, and may add a warning. A user that has expired since
+// the backup is included, so that the operators' drafts do not depend on the time. The plan skips that step.
 func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 	isApprover := c.Role == fsm.RoleApprover
 	isOperator := slices.ContainsFunc(set.Operators, func(o fsm.Operator) bool {
@@ -73,30 +76,33 @@ func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 	case c.Expired(r.backup.Time):
 	case c.Expired(time.Now().UnixMilli()):
 		r.warn("left out: client %s, which has ended at %s", c.Name, words.Time(time.UnixMilli(c.Ends)))
-		return !isApprover // no new rule may name it
+		return !isApprover // a new rule must not name an expired approver
 	default:
 		return true
 	}
 	return false
 }
 
-// clientAddition returns the change that adds a client. It omits limits that restrict nothing, which nodes refuse.
+// clientAddition returns the change that adds c. It omits limits that have no effect, because nodes reject them.
 func clientAddition(c *fsm.Client) *plan.ClientChange {
 	client := apiform.Client(c)
-	if c.Login != nil { // a changed login is added with its present binding, and so gets another fingerprint
+	if c.Login != nil { // a login is added with its current binding, so its fingerprint differs if it was changed
 		client.Fingerprint = c.Login.Fingerprint().String()
 	}
 	permissions := &plan.Permissions{Prefixes: client.Prefixes, Verbs: client.Verbs, EndsAt: client.EndsAt}
-	permissions.Limits = slices.DeleteFunc(client.Limits, func(l api.Limit) bool { return !permissions.OverlapsLimit(l) })
+	permissions.Limits = slices.DeleteFunc(client.Limits,
+		func(l api.Limit) bool { return !permissions.OverlapsLimit(l) })
 	return &plan.ClientChange{
 		Name: c.Name, Fingerprint: client.Fingerprint, Role: client.Role, Public: c.Public, Auth: client.Auth,
 		Login: client.Login, After: permissions,
 	}
 }
 
-// adaptRule returns a rule with the people of the new cluster, whose approver clients are given by their keys. An
-// operator takes the place of the approver with the same key, or else the same name. If too few are left, all
-// operators become approvers. The number of approvals is never lowered: ok is false if it cannot be reached.
+// adaptRule rewrites a rule for the people of the new cluster. set holds the new operators, and clients maps the
+// fingerprints of the restored approver clients to their names.
+//
+// An operator replaces the approver with the same key or, failing that, the same name. If too few approvers remain, all
+// operators become approvers. The number of approvals is never lowered, and ok is false if it cannot be reached.
 func (r *rebuilder) adaptRule(
 	record *fsm.RuleRecord, set fsm.OperatorSet, clients map[dkek.Fingerprint]string,
 ) (rule fsm.KeyRule, ok bool) {
@@ -115,6 +121,7 @@ func (r *rebuilder) adaptRule(
 			rule.Approvers = append(rule.Approvers, o)
 		}
 	}
+
 	if rule.Spare(rule.Named(), set) < 0 {
 		rule.Approvers = set.Operators
 	}

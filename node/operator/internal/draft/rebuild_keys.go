@@ -27,20 +27,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// keyClass is what decides which devices can hold a key version.
+// A keyClass holds the properties of a key version that determine which devices can hold it.
 type keyClass struct {
 	keyType  hsm.KeyType
 	blobKind string
 }
 
-// backupKeys are the key versions of a backup that the caller wants, each as NAME@VERSION.
+// backupKeys is the result of scanning the key versions in a backup. Versions are named NAME@VERSION.
 type backupKeys struct {
 	step      *plan.Import
-	classes   map[keyClass][]string // under the chosen DKEK
-	otherDKEK []string
+	classes   map[keyClass][]string // the requested versions that the chosen DKEK can unwrap
+	otherDKEK []string              // the requested versions that it cannot unwrap
 	destroyed []fsm.InheritedRecord
-	leftOut   map[string]bool  // see gate.Gate.LeftOut
-	copies    map[keyClass]int // the most that a key of the class wants
+	leftOut   map[string]bool  // the hashes of the wrapped keys that WithoutKeys omits
+	copies    map[keyClass]int // the highest number of copies that a key of the class requires
 }
 
 func (k *backupKeys) sortedClasses() []keyClass {
@@ -59,7 +59,8 @@ func (k *backupKeys) importedClasses(devices []api.Device) (before, after []api.
 			continue
 		}
 		before = append(before, class)
-		class.BlobKind = wire.FindFirst(importer.BlobKinds, func(kind string) bool { // one that all homes can read
+		// Find a format that all eligible devices (homes) can read.
+		class.BlobKind = wire.FindFirst(importer.BlobKinds, func(kind string) bool {
 			return !slices.ContainsFunc(devices, func(d api.Device) bool {
 				return slices.Contains(homes, d.Name) && !slices.Contains(d.BlobKinds, kind)
 			})
@@ -78,12 +79,13 @@ func (k *backupKeys) legacyTypes() (types []hsm.KeyType) {
 	return slices.Compact(types)
 }
 
-// scanKeys finds out which key versions come back with a DKEK, and sets the options of their import. escrowFile may be
-// nil. With nil devices, any device is assumed.
+// scanKeys rereads the backup to determine which key versions can be restored with the DKEK identified by checkValue,
+// and sets r.local.Options.Skip to skip the others. escrowFile may be nil. If devices is nil, as in a rehearsal, device
+// capabilities are not checked.
 func (r *rebuilder) scanKeys(
 	ctx context.Context, progress backupfile.ProgressFunc, checkValue string, escrowFile []byte, devices []api.Device,
 ) (*backupKeys, error) {
-	kcv, _ := dkek.ParseKCV(checkValue) // checkDKEK refuses zero
+	kcv, _ := dkek.ParseKCV(checkValue) // an invalid value yields zero, which checkDKEK rejects
 	if err := r.checkDKEK(kcv, escrowFile); err != nil {
 		return nil, err
 	}
@@ -91,11 +93,13 @@ func (r *rebuilder) scanKeys(
 		_, homes := wire.ChooseImportDevice(devices, string(key.Type), v.Material.BlobKind)
 		return r.omits(key, v) || v.BlobUnder(kcv) == nil || devices != nil && homes == nil
 	}
+
 	var wanted verify.KeyVersionSet
 	found := &backupKeys{classes: map[keyClass][]string{}, copies: map[keyClass]int{}, leftOut: map[string]bool{}}
 	byID, unknown := map[fsm.KeyID]*fsm.Key{}, slices.Clone(r.WithoutKeys)
 	var coverage ruleCoverage
 	addKey := func(key *fsm.Key) { byID[key.ID] = key }
+	// The signature need not be required again, because the hash is compared with that of the first scan below.
 	rescanned, err := backupfile.ScanAllowUnsigned(ctx, progress, r.Backup, addKey, func(v *fsm.Version) {
 		key := cmp.Or(byID[v.Key], &fsm.Key{})
 		name, class := versionName(key, v), keyClass{key.Type, v.Material.BlobKind}
@@ -122,12 +126,15 @@ func (r *rebuilder) scanKeys(
 			}
 		}
 	})
+
+	// WithoutKeys may also name a rule that has no key.
 	unknown = slices.DeleteFunc(unknown, func(name string) bool { return r.backup.State.Rule(name).RequiresApproval() })
 	if err != nil || rescanned.Hash != r.backup.Hash {
 		return nil, cmp.Or(err, fmt.Errorf("%s has changed while it was read", r.Backup))
 	} else if len(unknown) > 0 {
 		return nil, session.Invalidf("the backup has no key %.200q to leave out", unknown[0])
 	}
+
 	for _, names := range found.classes {
 		slices.Sort(names)
 	}
@@ -159,7 +166,8 @@ func asImported(key *fsm.Key, v *fsm.Version, kcv dkek.KCV) (*api.Key, *api.KeyV
 	return listed, version
 }
 
-// checkDKEK refuses a DKEK that opens nothing in the backup, and an escrow file that contradicts the backup's record.
+// checkDKEK returns an error if kcv is neither the backup's current DKEK nor one that wraps any of its keys, or if the
+// escrow file contradicts the backup's record of that escrow. It adds a warning if the DKEK may be exposed.
 func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 	view := r.backup.State
 	proven, _ := view.ProvenSharing()
@@ -167,6 +175,7 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 	for class := range view.Census() {
 		matches = matches || class.Under(kcv)
 	}
+
 	what, hint := "the share files are", "give the files of that DKEK, or another backup"
 	if file, err := escrow.Parse(escrowFile); err == nil {
 		what = "the escrow file of " + words.Time(time.UnixMilli(file.Time)) + " is"
@@ -189,6 +198,7 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 		return hints.Wrap(hint,
 			fmt.Errorf("%s for the DKEK %v, and %s needs the DKEK %s", what, kcv, r.Backup, r.kcv()))
 	}
+
 	exposed := kcv != proven.KCV
 	if exposed && view.RekeyCounts().NotRewrapped == 0 {
 		r.warn("the newer DKEK %v opens every key too: if you have its escrow files, use those", proven.KCV)
@@ -202,7 +212,8 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 	return nil
 }
 
-// checkLosses names the versions that some devices cannot hold, and refuses to leave any out unless that is accepted.
+// checkLosses returns an error if a requested key version cannot be restored, unless r.AcceptLoss is set. It adds
+// warnings for the versions that are left out, and for those that only some of the devices can hold.
 func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 	var losses []string
 	hint := "give the files of the other DKEK, or another backup"
@@ -210,7 +221,8 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 		losses = []string{"a rekey was under way, and only the other DKEK opens " + wire.JoinTruncated(found.otherDKEK)}
 	}
 	for _, class := range found.sortedClasses() {
-		keys := fmt.Sprintf("%s (%s, format %s)", wire.JoinTruncated(found.classes[class]), class.keyType, class.blobKind)
+		keys := fmt.Sprintf("%s (%s, format %s)",
+			wire.JoinTruncated(found.classes[class]), class.keyType, class.blobKind)
 		_, homes := wire.ChooseImportDevice(devices, string(class.keyType), class.blobKind)
 		if most := found.copies[class]; homes != nil && most > len(homes) {
 			r.warn("keys of type %s wanted up to %d copies, and will want %d", class.keyType, most, len(homes))
@@ -229,6 +241,7 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 			r.warn("only %s can hold %s", wire.JoinTruncated(homes), keys)
 		}
 	}
+
 	if len(losses) > 0 && !r.AcceptLoss {
 		return hints.Wrap(hint+"; with --accept-loss, a rebuild leaves them out",
 			errors.New(strings.Join(losses, "; ")))

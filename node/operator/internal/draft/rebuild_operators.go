@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// checkRemovedKeys refuses a set-up in which an operator or an escrow holder has a key of a removed operator, unless
-// [Rebuild.Readmit] names that person. It then adds a warning instead. set is the operator set of the new nodes.
+// checkRemovedKeys returns an error if an operator or an escrow holder has a key of a removed operator. If
+// [Rebuild.Readmit] names that person, it adds a warning instead. set is the operator set of the new nodes.
 func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 	var refused, problems []string
 	report := func(name, kind, owner string) {
@@ -25,6 +25,7 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 			refused, problems = append(refused, name), append(problems, text)
 		}
 	}
+
 	last := r.former.Operators // the newest set of the lost cluster that the caller knows of
 	if r.formerFile != nil && r.formerFile.Operators != nil && r.formerFile.Operators.Number > last.Number {
 		last = plan.OperatorsWithoutClusterID(*r.formerFile.Operators)
@@ -45,12 +46,14 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 			checkKey(p.Name, p.Public)
 		}
 	}
+
 	owners := r.removedEscrowKeys(last)
 	for _, p := range s.Escrow {
 		if owner, ok := owners[p.Recipient]; ok {
 			report(p.Name, "escrow key", owner)
 		}
 	}
+
 	if refused == nil {
 		return nil
 	}

@@ -16,17 +16,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 )
 
-// A rebuild that names nobody has the people of the lost cluster. One member can forge a backup, so the operators come
-// from the caller's cluster file and the changes that they have signed, and the age recipients from the caller's own
-// escrow file. That file is not signed either, so the backup must have the same recipients.
+// If a rebuild names no people, it inherits the operators and escrow holders of the lost cluster. A single member can
+// forge a backup, so the operators come from the caller's cluster file and the changes that they have signed since.
+// The age recipients come from the caller's own escrow file. That file is unsigned, so the backup must confirm them.
 
-// inheritsPeople reports whether s is such a rebuild.
+// inheritsPeople reports whether s is a rebuild that inherits the people of the lost cluster.
 func (s Setup) inheritsPeople() bool {
 	return s.From != nil && len(s.People)+len(s.Escrow) == 0 && !s.NoEscrow
 }
 
-// fillEscrowHolders sets s.Escrow to the people in the caller's escrow file. confirmed is the set of s.People.
-// The new nodes must have been prepared with the same set, or an operator who was left out would still get a share.
+// fillEscrowHolders sets s.Escrow to the people in the caller's escrow file, and may reorder s.People. confirmed is the
+// operator set from which s.People was taken, and prepared is that of the new nodes. The two must be equal, or an
+// operator who was left out would still get a share.
 func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, prepared fsm.OperatorSet) error {
 	const hint = "use your own newest escrow file (--escrow DIRECTORY picks it), or name everybody's .person file: " +
 		"see docs/repair/repair-everything.md"
@@ -44,7 +45,8 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 		return hints.Wrap("if that is intended, name the .person file of everybody who stays",
 			fmt.Errorf("the nodes have different operators: %s", api.OneLine(strings.Join(differences, "; "))))
 	}
-	// The first person carries the plan out, so it must be one whose share is needed anyway.
+
+	// The first person in s.People runs the plan, so choose one who must be present anyway to enter a share.
 	present := file.Names()
 	if len(s.DKEK.With) > 0 {
 		present = s.DKEK.With

@@ -16,7 +16,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// maxRemovedClients is how many removals the replicated state retains.
+// A rebuilt cluster inherits the lost cluster's records of destroyed key versions, of removed operators, members and
+// clients, and of the devices and files that may hold a DKEK. This file derives those records from the backup.
+
+// maxRemovedClients is the number of client removals that the replicated state retains.
 const maxRemovedClients = 10 * fsm.MaxClients
 
 // addRecords derives the records that the new cluster inherits, and adds their digest to the import step. Every
@@ -49,16 +52,16 @@ func (r *rebuilder) addRecords(keys *backupKeys, checkValue string, escrowFile [
 	return err
 }
 
-// clientRecords returns who granted each client its access, and the removals. Every client of the backup gets a
-// removal, which takes effect only if the client is missing when the rebuild ends. This covers each reason for leaving
-// a client out, including an expiry between two operators' drafts.
+// clientRecords returns the records of who granted each client its access, and of client removals. Every client in the
+// backup gets a removal record, which takes effect only if the client is missing when the rebuild completes. This
+// covers every reason for leaving a client out, including an expiry between two operators' drafts.
 func (r *rebuilder) clientRecords() (grants, removals []fsm.InheritedRecord) {
 	removed := r.backup.State.RemovedClients()
 	slices.SortStableFunc(removed, func(a, b *fsm.RemovedClient) int { return cmp.Compare(a.Index, b.Index) })
 	for c := range r.backup.State.Clients() {
 		current := c.Fingerprint
 		if c.Login != nil {
-			current = c.Login.Fingerprint() // it differs if the login was changed; see addition
+			current = c.Login.Fingerprint() // it differs if the login was changed; see clientAddition
 		}
 		removed = append(removed, &fsm.RemovedClient{Fingerprint: current, Name: c.Name})
 		if current != c.Fingerprint && slices.Contains(r.WithoutClients, c.Name) {
@@ -75,7 +78,8 @@ func (r *rebuilder) clientRecords() (grants, removals []fsm.InheritedRecord) {
 	return grants, removals
 }
 
-// deviceRecords returns the backup's former devices, and its members' devices, which leave with the same DKEK.
+// deviceRecords returns a record for each former device in the backup, and for each member's device that is not blank.
+// The latter become former devices, and are assumed to still hold the DKEK kcv.
 func (r *rebuilder) deviceRecords(kcv dkek.KCV) (records []fsm.InheritedRecord) {
 	view := r.backup.State
 	for former := range view.FormerDevices() {
@@ -103,8 +107,8 @@ func (r *rebuilder) deviceRecords(kcv dkek.KCV) (records []fsm.InheritedRecord) 
 	return records
 }
 
-// fileRecords returns the escrows and exports of a DKEK. They include the escrow of escrowFile, which may be newer
-// than the backup, or older than its oldest ceremony.
+// fileRecords returns the records of the escrows and exports of the DKEK kcv. They include the escrow of escrowFile,
+// which may be newer than the backup, or older than the oldest ceremony that the backup retains.
 func (r *rebuilder) fileRecords(kcv dkek.KCV, escrowFile []byte) (records []fsm.InheritedRecord) {
 	all := r.backup.State.DKEKFiles()
 	file, err := escrow.Parse(escrowFile) // it fails if the DKEK comes from share files
@@ -123,9 +127,9 @@ func (r *rebuilder) fileRecords(kcv dkek.KCV, escrowFile []byte) (records []fsm.
 	return records
 }
 
-// checkHasRecords refuses a plan that omits the records of the caller's draft, as a plan by release 0.5.0 does. So that
-// an upgrade does not interrupt a rebuild, it accepts a plan that the caller has already approved, or whose rebuild has
-// ended, which the pins show as a newer operator set.
+// checkHasRecords returns an error if p omits the inherited records that draft has, as a plan from release 0.5.0 does.
+// So that an upgrade does not interrupt a rebuild, it accepts a plan that the caller has already approved, or whose
+// rebuild has completed, in which case the pinned operator set is newer than the plan's.
 func (dr *Drafter) checkHasRecords(p *engine.ReviewedPlan, draft engine.Draft) error {
 	isOmitted := func(step plan.Terms) bool {
 		drafted, isImport := step.(*plan.Import)
@@ -141,8 +145,8 @@ func (dr *Drafter) checkHasRecords(p *engine.ReviewedPlan, draft engine.Draft) e
 		fmt.Errorf("the plan of %s omits the records of what was removed, destroyed or exposed", p.Author))
 }
 
-// withRecordsAsIn returns a drafted step in the form in which it is compared with a plan. Whether the plan may omit
-// the records is for [Drafter.checkHasRecords] to decide.
+// withRecordsAsIn prepares a drafted step for comparison with p: if p's Import step has no records, it strips them from
+// a drafted Import step too. [Drafter.checkHasRecords] decides whether p may omit them.
 func withRecordsAsIn(p *engine.ReviewedPlan, step plan.Terms) plan.Terms {
 	drafted, isImport := step.(*plan.Import)
 	if planned := plan.FindTerms[*plan.Import](p.Steps); !isImport || planned == nil || planned.Records != nil {

@@ -32,7 +32,7 @@ func (r *rebuilder) warnOfCoverage(c ruleCoverage) {
 	if c.withoutRule != nil {
 		r.warn("check that none of these keys had a rule: %s", wire.JoinTruncated(c.withoutRule))
 	}
-	for chunk := range slices.Chunk(c.withRule, 10) {
+	for chunk := range slices.Chunk(c.withRule, 10) { // short lists, so that no key is truncated away
 		r.warn("compare the keys that have a rule with public keys that you trust: %s", wire.JoinTruncated(chunk))
 	}
 }

@@ -17,10 +17,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// planReserve is the room in a plan for its members, its operators, and the steps of every set-up.
+// planReserve is the number of bytes reserved in a plan for its members, its operators and the standard set-up steps.
 const planReserve = 32 << 10
 
-// RehearseRebuild checks that an escrow file fits a backup, and says what its operators could restore.
+// RehearseRebuild is a dry run of a rebuild. It checks that the caller's escrow file matches the backup at path, and
+// describes what the backup's operators could restore. It does not assemble the DKEK.
 func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfile.EscrowFile) ([]review.Line, error) {
 	r, err := dr.openBackup(ctx, Rebuild{Backup: path})
 	if err != nil {
@@ -43,6 +44,7 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 	if err != nil {
 		return nil, err
 	}
+
 	lines := []review.Line{
 		{Label: "your share", Text: "good: it matches its dealers' commitments, and names the DKEK of all these keys"},
 		{Label: "it takes", Text: fmt.Sprintf("any %d of %s, whose files must all show the sharing %v",
@@ -57,13 +59,15 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 	return append(lines, review.Line{Label: "not proven", Text: limits}), nil
 }
 
-// describeContents describes what the steps of a rebuild restore.
+// describeContents describes the keys, clients, rules and policy that a rebuild would restore. It adds a warning if
+// the steps may exceed the maximum size of a plan.
 func (r *rebuilder) describeContents(keys *backupKeys, steps []plan.Terms) (texts []string) {
 	for _, class := range keys.sortedClasses() {
 		names := keys.classes[class]
 		texts = append(texts, fmt.Sprintf("%s of type %s, for devices that read the format %s: %s",
 			words.Count(len(names), "key version"), class.keyType, class.blobKind, wire.JoinTruncated(names)))
 	}
+
 	names, size := map[string][]string{}, planReserve
 	for _, step := range steps {
 		switch c := step.(type) {

@@ -20,7 +20,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// draftRekey adds the steps that are left of a rekey.
+// A rekey replaces the DKEK in stages. The holders deal a new DKEK, two hosts rewrap every key under it, each device is
+// provisioned again (Refill), and the keys wrapped under the former DKEK are dropped. A separate plan later retires
+// the former DKEK, which erases its shares.
+
+// draftRekey adds the remaining steps of a rekey, up to and including Drop.
 func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error {
 	progress, rekey := r.status.DKEK.Rekey, plan.RekeyTerms{Former: r.status.DKEK.KCV}
 	switch {
@@ -31,7 +35,7 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 			"end it (nodectl ceremony deny "+progress.Ceremonies[0]+"), and give the same command again",
 			errors.New("the first ceremony of another rekey is open"))
 		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
-	case progress.Step != api.RekeyDone && !r.stolen: // its DKEK waits for drills
+	case progress.Step != api.RekeyDone && !r.stolen: // the DKEK of that rekey is waiting for drills
 		return session.NewBlocked(session.GuardOrder, progress.Todo, errors.New("an earlier rekey has not ended"))
 	case progress.Step != api.RekeyDone:
 		return session.NewBlocked(session.GuardOrder,
@@ -41,6 +45,7 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	default:
 		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
 	}
+
 	if wire.IsRekeyStepDone(r.status, rekey.Former, api.RekeyDrop) {
 		return nil
 	} else if !wire.IsRekeyStepDone(r.status, rekey.Former, api.RekeyRewrap) {
@@ -56,10 +61,12 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	} else if err := r.draftEscrow(shares, check); err != nil {
 		return err
 	}
+
 	for _, software := range []bool{true, false} { // software devices first
 		for _, m := range r.Members {
-			// A spare is filled before the deal, so it will have the former DKEK too.
-			hasFormer := wire.MemberDevice(r.status, m.ID).KCV == rekey.Former || (m.Joins || r.provisions(m)) && !r.rekeyed
+			// A device that this plan provisions before the deal will have the former DKEK too.
+			hasFormer := wire.MemberDevice(r.status, m.ID).KCV == rekey.Former ||
+				(m.Joins || r.provisions(m)) && !r.rekeyed
 			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
 				r.Steps = append(r.Steps, &plan.Refill{RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}})
 				if text := describe.RekeyErasureWarning(ctx, r.Client, wire.MemberDevice(r.status, m.ID)); text != "" {
@@ -73,7 +80,8 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	return nil
 }
 
-// draftRewrap adds the rewrap. A holder with a software device stands in for a host that is not named.
+// draftRewrap adds the Rewrap step, which needs two different members as its writer and checker. A role that the
+// request does not specify defaults to a holder with a software device.
 func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) error {
 	names, ids := []string{r.Hosts.Writer, r.Hosts.Checker}, make([]string, 2)
 	for i, name := range names {
@@ -93,20 +101,22 @@ func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) err
 	return nil
 }
 
-// draftEscrow adds the escrow of the new DKEK. It takes no recipient from a node, which could name its own keys.
+// draftEscrow adds an escrow of the new DKEK and a backup, if the request names escrow holders. It returns an error if
+// they are required but missing. Recipients come only from the request, because a node could substitute its own keys.
 func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) error {
 	current, which := r.status.DKEK.Escrow, "former"
 	if r.stolen {
 		which = "stolen"
 	}
 	switch {
-	case current != nil && r.rekeyed: // the new DKEK has its escrow
+	case current != nil && r.rekeyed: // the new DKEK already has an escrow
 		return nil
 	case len(r.Escrow) == 0 && current != nil:
 		return verify.EscrowRequiredError(strings.Join(current.People, ", "), which)
 	case len(r.Escrow) == 0:
 		return verify.NoEscrowDue(check, which)
 	}
+
 	writer := slices.IndexFunc(shares.Holders, r.supportsPlans)
 	if writer < 0 {
 		return session.NewBlocked(session.GuardEscrow,
@@ -121,18 +131,21 @@ func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) erro
 	}
 	threshold := cmp.Or(r.EscrowThreshold, oldThreshold, len(r.Escrow)/2+1)
 	r.Steps = append(r.Steps, &plan.Escrow{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[writer]},
-		&plan.Backup{}) // the first one that the new files open
+		&plan.Backup{}) // the first backup that can be used with the new escrow files
 	return nil
 }
 
+// checkRekey runs the preflight check of a rekey. The planned hosts may not be members yet, so it specifies two
+// arbitrary reachable members, which is sufficient for the check.
 func (r *changer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
-	var hosts api.RekeyHosts // the nodes may not know the planned ones yet, and any two do for this check
+	var hosts api.RekeyHosts
 	for _, m := range r.status.Members {
 		if m.Reachable && !r.isLeaving(m.ID) {
 			hosts.Writer, hosts.Checker = m.ID, hosts.Writer // keeps the last two
 		}
 	}
-	return r.Verbs.CheckRekey(ctx, verbs.Rekey{Hosts: hosts, WithoutEscrow: len(r.Escrow) > 0}) // the plan makes it
+	// A missing escrow is no obstacle if the plan itself creates one.
+	return r.Verbs.CheckRekey(ctx, verbs.Rekey{Hosts: hosts, WithoutEscrow: len(r.Escrow) > 0})
 }
 
 // checkOutages returns an error if the plan would stop at its first step, because a plan cannot accept an outage.
@@ -151,7 +164,8 @@ func (r *changer) checkOutages(check api.RekeyCheck) error {
 		errors.New("the rekey is blocked: "+strings.Join(check.Outages, "; ")))
 }
 
-// warnOfObstacles only warns: the spare may remove an obstacle, and the steps before the rekey should not wait.
+// warnOfObstacles prints the problems in check, except for missing shares that the plan's reshare will replace. They
+// are not errors, because a new node may resolve them, and the steps before the rekey should not be delayed.
 func (r *changer) warnOfObstacles(shares plan.ShareTerms, check api.RekeyCheck) {
 	reshares := r.forceReshare || !shares.MatchesSharing(r.status.DKEK)
 	for _, text := range slices.Concat(check.Obstacles, check.Warnings) {
@@ -161,6 +175,7 @@ func (r *changer) warnOfObstacles(shares plan.ShareTerms, check api.RekeyCheck) 
 	}
 }
 
+// draftRetire drafts the steps that retire the former DKEK. There are none if no rekey is in progress.
 func (r *changer) draftRetire(shares plan.ShareTerms) error {
 	if progress := r.status.DKEK.Rekey; progress.Step == api.RekeyRetire {
 		retire := &plan.Retire{RekeyTerms: plan.RekeyTerms{Former: progress.FormerKCV}, ShareTerms: shares}

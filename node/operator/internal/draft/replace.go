@@ -15,7 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Replacement says which member is replaced, and how. Package operator explains the fields.
+// A Replacement is a request to replace one member. The fields are documented in package operator.
 type Replacement struct {
 	Node            string
 	With            string
@@ -30,7 +30,7 @@ type Replacement struct {
 	AcceptLoss bool
 }
 
-// intention returns the text by which the same request finds its plan again.
+// intention returns the string that identifies q's plan, so that a repeated request can find it.
 func (q Replacement) intention() string {
 	if q.Retire {
 		return "retire the DKEK that was stolen with " + q.Node
@@ -42,7 +42,7 @@ func (q Replacement) intention() string {
 	return fmt.Sprintf("replace node %s (options %.4x)", q.Node, options)
 }
 
-// toClusterChange returns the same request in the general form.
+// toClusterChange converts q to the more general request. It leaves Remove empty: PlanReplacement resolves q.Node.
 func (q Replacement) toClusterChange() ClusterChange {
 	c := ClusterChange{
 		Rekey: q.Stolen, Hosts: q.Hosts, Escrow: q.Escrow, EscrowThreshold: q.EscrowThreshold, Retire: q.Retire,
@@ -54,14 +54,15 @@ func (q Replacement) toClusterChange() ClusterChange {
 	return c
 }
 
-// replacer is a changer with one member that leaves, and at most one spare.
+// A replacer is a changer for one leaving member, old, and at most one successor.
 type replacer struct {
 	*changer
 	old api.Endpoint
 }
 
-// PlanReplacement returns the caller's earlier plan for the same replacement if that is done or can go on, and
-// otherwise a plan for what is left: the one that another operator is running, or a new one.
+// PlanReplacement returns a plan that carries out q. This is the caller's previous plan for the same request if that
+// can be resumed, or if it is done and still effective. Otherwise it is a new plan for the remaining work. If another
+// operator is already running an equivalent plan, that plan is preferred.
 func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.ReviewedPlan, error) {
 	hasTheftOptions := q.Retire || q.Hosts != api.RekeyHosts{} || len(q.Escrow)+q.EscrowThreshold > 0
 	if !q.Stolen && (q.With == "" || hasTheftOptions) {
@@ -69,7 +70,8 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 			"unless a node is stolen, its replacement needs With, and has no hosts, escrow or retire")
 	}
 	old, st, findErr := dr.findReplaced(ctx, q)
-	if findErr != nil && !errors.Is(findErr, &api.Error{Code: api.CodeNotFound}) { // a plan may have removed it
+	// An unknown name is not an error yet, because the previous plan may have removed the member.
+	if findErr != nil && !errors.Is(findErr, &api.Error{Code: api.CodeNotFound}) {
 		return nil, findErr
 	}
 	for _, m := range st.Members {
@@ -77,6 +79,7 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 			dr.Warnf("member %s does not answer either: bring it back, or replace it too", m.Name)
 		}
 	}
+
 	previous, err := dr.FindPlan(ctx, q.intention())
 	r := &replacer{dr.newChanger(q.toClusterChange(), q.intention(), st, previous), old}
 	r.leaving, r.stolen, r.rekeyed = []api.Endpoint{old}, q.Stolen, r.isRekeyed()
@@ -89,6 +92,7 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	} else if err := r.draft(ctx); err != nil {
 		return nil, err
 	}
+
 	p, err := r.NewPlan(ctx, r.Draft)
 	if err != nil {
 		return p, err
@@ -98,8 +102,8 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	return r.preferWaitingPlan(ctx, p)
 }
 
-// isStillEffective reports whether an earlier plan is done, and its results still hold. A name can be used again, and a restore
-// can undo a plan.
+// isStillEffective reports whether p, the previous plan, is done and its results still hold. They may not, because a
+// new member can reuse the name, and a restore can undo the plan.
 func (r *replacer) isStillEffective(p *engine.ReviewedPlan) bool {
 	if !r.previousDone() || r.Retire && p.Doc.KCV != r.status.DKEK.KCV {
 		return false
@@ -110,7 +114,7 @@ func (r *replacer) isStillEffective(p *engine.ReviewedPlan) bool {
 	return p.Doc.Incarnation == r.status.Cluster.Incarnation && !wire.IsMember(r.status, r.old.ID) && noRekeyDue
 }
 
-// isRekeyed reports whether the DKEK in force is one that the old member cannot have seen.
+// isRekeyed reports whether the current DKEK was created after the old member left, so that it cannot have seen it.
 func (r *replacer) isRekeyed() bool {
 	d := wire.LastFormerDevice(r.status, r.old.ID)
 	replacedAt := r.status.DKEK.Rekey.ReplacedAt
@@ -118,6 +122,7 @@ func (r *replacer) isRekeyed() bool {
 	return leftWithOtherDKEK && replacedAt != nil && d.Left.Before(*replacedAt)
 }
 
+// draft validates the replacement against the cluster status, and fills in the draft's members and steps.
 func (r *replacer) draft(ctx context.Context) error {
 	if !r.status.Restore.Possible {
 		return r.cannotProvisionErr()
@@ -130,27 +135,31 @@ func (r *replacer) draft(ctx context.Context) error {
 				"member less, use nodectl cluster change --remove, or --stolen without --with after a theft",
 			fmt.Errorf("%s already holds a share, so it cannot take the place of %s", r.newHolders[0].Name, r.old.Name))
 	}
+
 	shares, _, err := r.newShareTerms(ctx)
 	switch current := r.status.DKEK; {
 	case err != nil:
 		return err
 	case shares.Threshold > len(shares.Holders):
-		return session.NewBlocked(session.GuardObstacle, "bring the other holders back, or name a new machine with --with",
+		return session.NewBlocked(session.GuardObstacle,
+			"bring the other holders back, or name a new machine with --with",
 			fmt.Errorf("%d holders are needed, and only %d would remain", shares.Threshold, len(shares.Holders)))
 	case !r.Retire:
 		if err := r.checkLostDevices(); err != nil {
 			return err
 		}
 		return r.draftSteps(ctx, shares)
-	case r.removesMember() || wire.LastFormerDevice(r.status, r.old.ID).KCV == current.KCV || current.Rekey.FormerKCV == "" ||
-		!wire.IsRekeyStepDone(r.status, current.Rekey.FormerKCV, api.RekeyDrop):
-		return session.NewBlocked(session.GuardOrder, "see nodectl dkek status, and give the command without --retire first",
+	case r.removesMember() || wire.LastFormerDevice(r.status, r.old.ID).KCV == current.KCV ||
+		current.Rekey.FormerKCV == "" || !wire.IsRekeyStepDone(r.status, current.Rekey.FormerKCV, api.RekeyDrop):
+		return session.NewBlocked(session.GuardOrder,
+			"see nodectl dkek status, and give the command without --retire first",
 			fmt.Errorf("the DKEK that %s has is not replaced yet, or a rekey is under way", r.old.Name))
 	}
 	return r.draftRetire(shares)
 }
 
-// successorAlreadyHolder reports whether the spare has a share that it did not get in place of the old member.
+// successorAlreadyHolder reports whether the successor holds a share that it did not receive through this replacement.
+// The replacement would then add no holder in place of the old member.
 func (r *replacer) successorAlreadyHolder() bool {
 	begun := r.Previous != nil && slices.Contains(plan.MemberEndpoints(r.Previous.Doc.Members), r.old)
 	return r.newHolders != nil && r.isHolder(r.newHolders[0].ID) && !begun && (r.isHolder(r.old.ID) || r.removesMember())

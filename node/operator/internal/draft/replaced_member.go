@@ -15,8 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// RemoveStolen removes the member that q replaces and records its device as lost, after asking
-// [session.TopicRemoveStolen].
+// RemoveStolen removes the member q.Node immediately, without a plan, and records its device as lost. Unless both are
+// already done, it first prompts for confirmation with [session.TopicRemoveStolen].
 func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 	old, st, err := dr.findReplaced(ctx, q)
 	if err != nil {
@@ -33,9 +33,9 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 	return dr.Verbs.RemoveStolen(ctx, old, q.Reason)
 }
 
-// findReplaced returns the present or former member that q replaces, and the status at another one. A former member
-// has a key only if the caller has removed it in a replacement, or still has it pinned. The nodes with the codes
-// q.With and spares may have taken over the name.
+// findReplaced resolves q.Node to a current or former member, and fetches the cluster status from another member.
+// A former member has a Fingerprint only if it is in the caller's journal of removed members, or is still pinned.
+// The nodes whose codes are q.With or newCodes are ignored, because they may have taken over the name.
 func (dr *Drafter) findReplaced(
 	ctx context.Context, q Replacement, newCodes ...string,
 ) (old api.Endpoint, st api.Status, err error) {
@@ -46,7 +46,7 @@ func (dr *Drafter) findReplaced(
 	if _, err := nodecode.Parse(q.With); err != nil && q.With != "" && fsm.ValidateName(q.With) != nil {
 		return old, st, session.Invalidf("%w", err)
 	}
-	isOld := func(m api.Endpoint) bool { // never with Retire, which is about a former member
+	isOld := func(m api.Endpoint) bool { // false with Retire, which refers to a former member
 		isCode := func(text string) bool { code, _ := nodecode.Parse(text); return code.ID.String() == m.ID }
 		isNew := isCode(q.With) || slices.ContainsFunc(newCodes, isCode)
 		return (m.Name == q.Node || m.ID == q.Node) && !isNew && !q.Retire
@@ -55,7 +55,8 @@ func (dr *Drafter) findReplaced(
 	if st, _, err = dr.Verbs.StatusFromOtherMember(ctx, pinned); err != nil {
 		return old, st, err
 	}
-	// A node may name a member that is newer than the cluster file, but may not rename a pinned one.
+
+	// The status is trusted to name a member that is newer than the cluster file, but not to rename a pinned member.
 	joined := wire.FindFirst(st.Cluster.Members, func(m api.Endpoint) bool {
 		return isOld(m) && !slices.ContainsFunc(dr.Trust.Members(), func(p api.Endpoint) bool { return p.ID == m.ID })
 	})
@@ -66,7 +67,7 @@ func (dr *Drafter) findReplaced(
 		return old, st, reusedNameErr(pinned, joined)
 	case q.Stolen && exposed && wire.IsMember(st, old.ID):
 		return old, st, reusedNameErr(former, old)
-	case old.ID != "": // also if the journal cannot be read, which must not delay a removal
+	case old.ID != "": // ignore formerErr: an unreadable journal must not delay a removal
 		return old, st, nil
 	case formerErr != nil:
 		return former, st, formerErr
@@ -81,8 +82,9 @@ func (dr *Drafter) findReplaced(
 		Hint: "give the whole name, as in nodectl cluster members"}
 }
 
-// findFormer returns the last former member with this name or ID, or zero. It also reports whether that was stolen, or
-// its device is not known to be wiped.
+// findFormer returns the most recent former member with the given name or ID, or the zero value. The boolean reports
+// whether the member was stolen or its device is not known to be wiped. If the journal cannot be read, findFormer
+// returns the error together with the results from st.
 func (dr *Drafter) findFormer(ctx context.Context, st api.Status, name string) (api.Endpoint, bool, error) {
 	var m plandoc.Member
 	j, err := dr.RemovedMembersJournal(ctx)
@@ -92,13 +94,14 @@ func (dr *Drafter) findFormer(ctx context.Context, st api.Status, name string) (
 	ofMember := func(d api.FormerDevice) bool { return wire.IsMember(st, d.Node) }
 	st.DKEK.FormerDevices = slices.DeleteFunc(slices.Clone(st.DKEK.FormerDevices), ofMember)
 	d := wire.LastFormerDevice(st, name)
-	if wire.IsMember(st, m.ID) || d.Node != "" && d.Node != m.ID { // the journal's record is out of date or missing
+	if wire.IsMember(st, m.ID) || d.Node != "" && d.Node != m.ID { // the journal's record is stale or missing
 		m = plandoc.Member{Endpoint: api.Endpoint{ID: d.Node, Name: d.Name}}
 	}
 	return m.Endpoint, m.Stolen || d.Node != "", err
 }
 
-// reusedNameErr refuses to guess: either a good member would be removed, or a stolen one would stay.
+// reusedNameErr returns the error for a name that matches both a former and a current member. A wrong guess would
+// either remove a healthy member or leave a stolen one in the cluster.
 func reusedNameErr(former, current api.Endpoint) error {
 	const hint = "give an ID in place of the name: %s for the former member, or %s to remove the present one"
 	return session.NewBlocked(session.GuardObstacle, fmt.Sprintf(hint, former.ID, current.ID),

@@ -30,7 +30,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// Setup describes a new cluster, for PlanSetup. Package operator explains the fields.
+// A Setup describes a new cluster for [Drafter.PlanSetup]. The fields are documented in package operator.
 type Setup struct {
 	Name                       string
 	Nodes                      []string
@@ -48,7 +48,11 @@ type Setup struct {
 	EscrowKeys                 func(context.Context) ([]*age.X25519Identity, error)
 }
 
-// PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a backup.
+// PlanSetup checks the prepared nodes, and returns a plan that turns them into a cluster with a DKEK, an escrow (unless
+// s.NoEscrow is set) and a backup. If s.From is set, the plan rebuilds a lost cluster from its backup.
+//
+// Every operator calls PlanSetup with an equivalent Setup. The first operator in s.People creates the plan. Unless
+// s.NoWait is set, the others block until a plan appears that matches their own draft.
 func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan, error) {
 	codes, err := s.parseNodeCodes()
 	if err != nil {
@@ -68,6 +72,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 		s.RequireAudit = new(true)
 	}
 	requireAudit := s.RequireAudit != nil && *s.RequireAudit
+
 	if file := dr.Trust.File; file == nil || file.Cluster.ID == "" {
 		err = dr.pinPrepared(ctx, codes[0], s.People)
 	} else if !clusterfile.ContainsMember(file.Cluster.Members, joiningMember(codes[0]).Endpoint) {
@@ -81,6 +86,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	if err != nil {
 		return nil, err
 	}
+
 	s.DKEK, err = dr.pickSetupEscrow(ctx, s, joiningMember(codes[0]).Endpoint, backup)
 	if err == nil && inheritsPeople {
 		err = backup.fillEscrowHolders(ctx, &s, confirmed, plan.OperatorsWithoutClusterID(*dr.Trust.File.Operators))
@@ -88,6 +94,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	if err != nil {
 		return nil, err
 	}
+
 	draft, err := dr.draftSetup(ctx, s, codes, backup)
 	if err != nil {
 		return nil, err
@@ -95,9 +102,10 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	if requireAudit {
 		draft = withRequiredAudit(draft)
 	}
+
 	author := dr.firstOperator(s.People)
 	isAuthor := s.NoWait || author.Fingerprint().String() == ownFingerprint
-	// All operators give the same command. One drafts the plan, and the others wait here until they find it.
+	// Poll for a matching plan. If there is none, the author creates it.
 	for firstTry := true; ; firstTry = false {
 		p, err := dr.findSetupPlan(ctx, draft, s.RequireAudit == nil)
 		notBegun := p == nil || !p.Approved || dr.Trust.File.Cluster.ID == ""
@@ -105,7 +113,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 			err = dr.checkPrepared(ctx, requireAudit, codes...)
 			unpinned := err != nil && dr.Trust.File.Cluster.ID == ""
 			if unpinned && dr.pinPrepared(ctx, codes[0], s.People) == nil && dr.Trust.File.Cluster.ID != "" {
-				return dr.PlanSetup(ctx, s) // the author has begun the cluster meanwhile
+				return dr.PlanSetup(ctx, s) // the author has created the cluster in the meantime
 			}
 		}
 		if p != nil && err == nil {
@@ -133,7 +141,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	}
 }
 
-// parseNodeCodes returns the nodes, sorted by name.
+// parseNodeCodes validates the nodes and the escrow options in s, and returns the node codes sorted by name.
 func (s Setup) parseNodeCodes() (codes []nodecode.Code, _ error) {
 	if len(s.Nodes) == 0 || len(s.Nodes) > fsm.MaxVoters {
 		return nil, session.Invalidf("a cluster is set up with 1 to %d nodes", fsm.MaxVoters)
@@ -148,7 +156,8 @@ func (s Setup) parseNodeCodes() (codes []nodecode.Code, _ error) {
 		for _, o := range codes {
 			sameDevice := c.DeviceSerial != "" && o.DeviceKind == c.DeviceKind && o.DeviceSerial == c.DeviceSerial
 			if o.Name == c.Name || o.Address == c.Address || sameDevice {
-				return nil, session.Invalidf("the nodes %s and %s have the same name, address or device", o.Name, c.Name)
+				return nil, session.Invalidf("the nodes %s and %s have the same name, address or device",
+					o.Name, c.Name)
 			}
 		}
 		codes = append(codes, c)
@@ -157,7 +166,8 @@ func (s Setup) parseNodeCodes() (codes []nodecode.Code, _ error) {
 	return codes, nil
 }
 
-// draftSetup returns all steps of a set-up. backup is nil unless it is a rebuild.
+// draftSetup returns a draft with all steps of a set-up, including any that are already done. backup is nil unless the
+// set-up is a rebuild.
 func (dr *Drafter) draftSetup(
 	ctx context.Context, s Setup, codes []nodecode.Code, backup *rebuilder,
 ) (_ engine.Draft, err error) {
@@ -170,6 +180,7 @@ func (dr *Drafter) draftSetup(
 			d.Steps = append(d.Steps, &plan.Join{Node: code.ID.String()})
 		}
 	}
+
 	d.CardWarnings = map[string][]string{}
 	adoptions, err := dr.draftAdoptions(ctx, &s, codes, d.CardWarnings)
 	if err != nil {
@@ -181,7 +192,8 @@ func (dr *Drafter) draftSetup(
 	}
 	d.Steps = append(d.Steps, create)
 	if backup != nil {
-		lost := safety.LostDevicesFromView(backup.backup.State) // the new nodes get these records only after the DKEK
+		// Check for lost devices here, because the new nodes inherit those records only after they have the DKEK.
+		lost := safety.LostDevicesFromView(backup.backup.State)
 		for _, m := range d.Members {
 			if err := verify.DeviceNotLost(lost, m.Name, m.DeviceSerial, s.Reason); err != nil {
 				return d, err
@@ -191,6 +203,7 @@ func (dr *Drafter) draftSetup(
 			return d, err
 		}
 	}
+
 	if !s.NoEscrow {
 		people := sortedPeople(s.Escrow)
 		threshold := cmp.Or(s.EscrowThreshold, len(people)/2+1)
@@ -200,13 +213,15 @@ func (dr *Drafter) draftSetup(
 	return d, nil
 }
 
-// pinPrepared pins the first node and its operators, who must be among the people that the caller knows.
+// pinPrepared pins the first node and the operators with which it was prepared, all of whom must be in people. If the
+// node is already a member of a cluster, it pins that cluster too.
 func (dr *Drafter) pinPrepared(ctx context.Context, first nodecode.Code, people []api.OperatorKey) error {
 	state, err := dr.QuerySetupState(ctx, joiningMember(first).Endpoint, nil)
 	if err != nil {
 		return err
 	}
-	set := trust.OperatorSetToWire(plan.OperatorsWithoutClusterID(api.OperatorSet{Approvals: state.Approvals, Operators: state.Operators}))
+	set := trust.OperatorSetToWire(
+		plan.OperatorsWithoutClusterID(api.OperatorSet{Approvals: state.Approvals, Operators: state.Operators}))
 	for _, o := range set.Operators {
 		same := func(p api.OperatorKey) bool { return p.Name == o.Name && bytes.Equal(p.Public, o.Public) }
 		if !slices.ContainsFunc(people, same) {
@@ -227,6 +242,7 @@ func (dr *Drafter) pinPrepared(ctx context.Context, first nodecode.Code, people 
 	return dr.PinNewCluster(ctx)
 }
 
+// firstOperator returns the first of people who is a pinned operator, or a placeholder for use in messages.
 func (dr *Drafter) firstOperator(people []api.OperatorKey) fsm.Operator {
 	for _, p := range people {
 		if o, ok := plan.OperatorsWithoutClusterID(*dr.Trust.File.Operators).Find(fsm.FingerprintOf(p.Public)); ok {
@@ -236,24 +252,30 @@ func (dr *Drafter) firstOperator(people []api.OperatorKey) fsm.Operator {
 	return fsm.Operator{Name: "an operator"}
 }
 
-// findSetupPlan returns a plan that does what the draft says, or nil. Of several, it takes the oldest with most approvals.
+// findSetupPlan returns an existing plan that matches draft, or nil. If several match, it returns the oldest of those
+// with the most approvals. If none matches but another operator is running a conflicting set-up, it returns an error.
 // With anyAudit, a plan also matches if it adds required auditing, which its author may have chosen at a prompt.
-func (dr *Drafter) findSetupPlan(ctx context.Context, draft engine.Draft, anyAudit bool) (found *engine.ReviewedPlan, _ error) {
+func (dr *Drafter) findSetupPlan(
+	ctx context.Context, draft engine.Draft, anyAudit bool,
+) (found *engine.ReviewedPlan, _ error) {
 	plans, err := dr.ListPlans(ctx)
 	var conflictErr error
 	for _, p := range plans {
 		if p.Doc.Intention == draft.Intention && err == nil {
 			err = dr.SyncPlan(ctx, p)
 		}
-		if !p.Approved && p.State == api.PlanDone { // reports are not signed; following the plan asks a majority
+		// Progress reports are unsigned, so do not trust a claim that the plan is done. Following the plan confirms
+		// its progress with a majority of the nodes.
+		if !p.Approved && p.State == api.PlanDone {
 			p.State, p.Done = api.PlanStopped, 0
 		}
 		notJoined := clusterfile.SubtractMembers(plan.MemberEndpoints(draft.Members), dr.Trust.Members())
-		skipsJoins := p.Doc.KCV != "" && len(notJoined) > 0 // a plan that begins with a DKEK has no Join
+		skipsJoins := p.Doc.KCV != "" && len(notJoined) > 0 // a plan drafted after the DKEK exists has no Join steps
 		refused := p.Refusal != nil && p.State != api.PlanDone
 		if p.Doc.Intention != draft.Intention || skipsJoins || refused || dr.isSuperseded(ctx, p) {
 			continue
 		}
+
 		if err := dr.checkHasRecords(p, draft); err != nil {
 			if p.State == api.PlanRunning && !p.Mine {
 				conflictErr = err
@@ -280,7 +302,7 @@ func (dr *Drafter) findSetupPlan(ctx context.Context, draft engine.Draft, anyAud
 	return nil, cmp.Or(err, conflictErr)
 }
 
-// setupDifference names where a plan differs from a draft, or returns "".
+// setupDifference describes the first difference between p and draft, or returns "" if they match.
 func setupDifference(p *engine.ReviewedPlan, draft engine.Draft) string {
 	steps := remainingSteps(draft, p.Doc.Cluster, p.Doc.KCV, plan.FindTerms[*plan.Resume](p.Steps) != nil)
 	if !slices.Equal(p.Doc.Members, draft.Members) {
@@ -300,20 +322,23 @@ func setupDifference(p *engine.ReviewedPlan, draft engine.Draft) string {
 	return ""
 }
 
-// remainingSteps omits what a plan has done that was cancelled or has expired: the cluster, its DKEK, or a rebuild.
+// remainingSteps returns the steps of draft without those that a cancelled or expired plan has already completed.
+// cluster is the cluster ID and kcv is the DKEK's check value; each is empty if it does not exist yet. rebuilding
+// reports whether a rebuild is still in progress.
 func remainingSteps(draft engine.Draft, cluster, kcv string, rebuilding bool) []plan.Terms {
 	resume := slices.IndexFunc(draft.Steps, func(s plan.Terms) bool { _, ok := s.(*plan.Resume); return ok })
 	switch {
 	case cluster == "":
 		return draft.Steps
 	case kcv == "":
-		return draft.Steps[1:] // without the Init
+		return draft.Steps[1:] // skip Init
 	case resume >= 0 && !rebuilding:
-		return draft.Steps[resume+1:]
+		return draft.Steps[resume+1:] // skip the completed rebuild
 	}
-	return draft.Steps[len(draft.Members)+1:] // also without each Join and the Create
+	return draft.Steps[len(draft.Members)+1:] // skip Init, the Join steps and Create
 }
 
+// newSetupPlan creates a plan from the remaining steps of draft, with the caller as its author.
 func (dr *Drafter) newSetupPlan(ctx context.Context, s Setup, draft engine.Draft) (*engine.ReviewedPlan, error) {
 	draft, err := dr.chooseAudit(ctx, s, draft)
 	if err != nil {

@@ -15,7 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// DKEKSource names the files from which a DKEK comes. Package operator explains the fields.
+// A DKEKSource specifies the escrow files or share files from which a plan imports the DKEK. The fields are documented
+// in package operator.
 type DKEKSource struct {
 	KCV    string
 	Escrow []byte
@@ -31,8 +32,8 @@ func (s DKEKSource) String() string {
 	return fmt.Sprintf("&{%v %v %v %v}", s.KCV, s.Escrow, s.With, s.At)
 }
 
-// resolve returns the terms of a step, or nil for nil. Files are entered at the members, the first ones by default.
-// kcv is the check value if the source has none; the caller compares it otherwise.
+// resolve converts s to the form used in a plan step. It returns nil if s is nil. members are the nodes at which files
+// may be entered. kcv is the default key check value; if s has its own, resolve does not compare the two.
 func (s *DKEKSource) resolve(members []plandoc.Member, operators []api.OperatorKey, kcv string) (*plan.Source, error) {
 	if s == nil {
 		return nil, nil
@@ -44,10 +45,12 @@ func (s *DKEKSource) resolve(members []plandoc.Member, operators []api.OperatorK
 			return nil, err
 		}
 	case len(s.With) > 0 || len(s.At) == 0:
-		return nil, session.Invalidf("give an escrow file with --escrow, or say with --at where share files are entered")
+		return nil, session.Invalidf(
+			"give an escrow file with --escrow, or say with --at where share files are entered")
 	case from.KCV == "":
 		return nil, session.Invalidf("give the key check value of the share files with --kcv")
 	}
+
 	members = slices.DeleteFunc(slices.Clone(members), func(m plandoc.Member) bool { return m.Leaves })
 	for _, part := range s.At {
 		m := wire.FindFirst(members, func(m plandoc.Member) bool { return m.Name == part.Node || m.ID == part.Node })
@@ -57,7 +60,7 @@ func (s *DKEKSource) resolve(members []plandoc.Member, operators []api.OperatorK
 		}
 		from.At = append(from.At, api.ImportPart{Node: m.ID, Files: part.Files})
 	}
-	if len(s.At) == 0 { // as few files at each node as possible
+	if len(s.At) == 0 { // spread the files evenly, so that each node sees as few as possible
 		for i, m := range members[:min(len(members), len(from.People))] {
 			files := (len(from.People) - i + len(members) - 1) / len(members)
 			from.At = append(from.At, api.ImportPart{Node: m.ID, Files: files})
@@ -66,7 +69,8 @@ func (s *DKEKSource) resolve(members []plandoc.Member, operators []api.OperatorK
 	return from, nil
 }
 
-// readEscrow takes the check value and the people from the escrow file. By default, operators give their files.
+// readEscrow sets the key check value, the sharing and the people in from, using the escrow file. Unless s.With names
+// the people who enter their files, it selects a threshold of them, preferring operators.
 func (s *DKEKSource) readEscrow(from *plan.Source, operators []api.OperatorKey) error {
 	file, err := escrow.Parse(s.Escrow)
 	if err != nil {
@@ -76,6 +80,7 @@ func (s *DKEKSource) readEscrow(from *plan.Source, operators []api.OperatorKey) 
 	if s.KCV != "" && from.KCV != kcv {
 		return session.Invalidf("the escrow file is for the DKEK %s, not %.16s", kcv, s.KCV)
 	}
+
 	people := s.With
 	if len(people) == 0 {
 		var others []string
@@ -88,6 +93,7 @@ func (s *DKEKSource) readEscrow(from *plan.Source, operators []api.OperatorKey) 
 		}
 		people = append(people, others...)[:needed]
 	}
+
 	from.KCV, from.Sharing = kcv, file.SharingHash().String()
 	from.People = slices.Compact(slices.Sorted(slices.Values(people)))
 	isNotHolder := func(name string) bool { return !slices.Contains(holders, name) }
