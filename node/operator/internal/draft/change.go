@@ -37,7 +37,8 @@ func (dr *Drafter) PlanChanges(
 		return nil, err
 	}
 	for _, s := range steps {
-		if c, ok := s.(*plan.ClientChange); ok && status.CommandVersion < fsm.InlineLimitsSince && c.NeedsInlineLimits() {
+		c, ok := s.(*plan.ClientChange)
+		if ok && status.CommandVersion < fsm.InlineLimitsSince && c.NeedsInlineLimits() {
 			return nil, hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("setting the rights and limits of client %s in one step needs command version %d",
 					c.Name, fsm.InlineLimitsSince))
@@ -185,7 +186,7 @@ func (o *ordering) addKey(c plan.KeyChange) {
 
 	kept := slices.DeleteFunc(slices.Clone(old), func(f string) bool { return !slices.Contains(next, f) })
 	switch { // an empty list admits every client
-	case len(old) == 0 || len(next) > 0 && len(kept) == len(next): // no client is added
+	case len(old) == 0 || (len(next) > 0 && len(kept) == len(next)): // no client is added
 		add(phaseRestrict, c)
 	case len(next) == 0 || len(kept) == len(old): // no client is removed
 		add(phaseGrant, c)

@@ -285,8 +285,9 @@ func (r *changer) chooseRekey() error {
 	ownRekey := p != nil && (p.Doc.KCV == rekey.FormerKCV || p.Doc.KCV == d.KCV)
 	dropDone, suffices := wire.IsRekeyStepDone(r.status, rekey.FormerKCV, api.RekeyDrop), r.currentDKEKSuffices()
 	when := words.Time(*rekey.ReplacedAt)
+	alreadyDone := suffices && dropDone && ownRekey && r.previousDone()
 	switch {
-	case suffices && dropDone && ownRekey && r.previousDone() && p.Doc.Reason == r.Draft.Reason && time.Now().Before(p.Doc.Deadline):
+	case alreadyDone && p.Doc.Reason == r.Draft.Reason && time.Now().Before(p.Doc.Deadline):
 		r.Notef("the DKEK was replaced at %s; to replace it again, give another --reason", when)
 	case rekey.Step == api.RekeyDone:
 		return nil

@@ -33,7 +33,8 @@ func (dr *Drafter) PlanExport(
 ) (*engine.ReviewedPlan, error) {
 	draft := engine.Draft{Intention: fmt.Sprintf("key export-all %q", prefix), Reason: reason, Lifetime: lifetime}
 	p, err := dr.FindPlan(ctx, draft.Intention)
-	if err != nil || p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine {
+	resumable := p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine
+	if err != nil || resumable {
 		return p, err
 	}
 

@@ -15,7 +15,7 @@ func (dr *Drafter) hostLogProblems(
 ) (all []string) {
 	cluster := dr.Trust.File.Cluster.ID
 	for _, state := range states {
-		hosted = hosted || cluster == "" && state.HostLog != nil
+		hosted = hosted || (cluster == "" && state.HostLog != nil)
 	}
 	for name, state := range states {
 		switch h := state.HostLog; {

@@ -50,7 +50,7 @@ func (dr *Drafter) newChanger(
 // canResume reports whether the previous plan is unfinished and still valid for this request.
 func (r *changer) canResume() bool {
 	p := r.Previous
-	if p == nil || p.State == api.PlanDone || p.Refusal != nil || r.Retire && p.Doc.KCV != r.status.DKEK.KCV {
+	if p == nil || p.State == api.PlanDone || p.Refusal != nil || (r.Retire && p.Doc.KCV != r.status.DKEK.KCV) {
 		return false
 	}
 	return p.AcceptsLoss() == r.AcceptLoss || !r.removesMember() // AcceptLoss matters only until the removal
@@ -158,7 +158,7 @@ func (r *changer) draftNewHolders(ctx context.Context, flag string) error {
 func (r *changer) newShareTerms(ctx context.Context) (s plan.ShareTerms, _ fsm.Policy, _ error) {
 	for _, m := range r.Members {
 		holds := func(h api.ShareHolder) bool { return h.Node == m.ID && (h.Reachable || r.Retire) }
-		if m.Joins || !m.Leaves && slices.ContainsFunc(r.status.DKEK.Holders, holds) {
+		if m.Joins || (!m.Leaves && slices.ContainsFunc(r.status.DKEK.Holders, holds)) {
 			s.Holders = append(s.Holders, m.ID)
 		}
 	}
@@ -186,7 +186,8 @@ func (r *changer) draftSteps(ctx context.Context, shares plan.ShareTerms) (err e
 	for _, m := range r.Members {
 		r.addStepIf(r.provisions(m), &plan.Provision{Node: m.ID})
 	}
-	r.addStepIf(r.source == nil && (r.forceReshare || !shares.MatchesSharing(r.status.DKEK)), &plan.Reshare{ShareTerms: shares})
+	needsReshare := r.source == nil && (r.forceReshare || !shares.MatchesSharing(r.status.DKEK))
+	r.addStepIf(needsReshare, &plan.Reshare{ShareTerms: shares})
 	r.draftRemovals(false)
 	if r.Rekey {
 		err = r.draftRekey(ctx, shares)
@@ -199,7 +200,10 @@ func (r *changer) draftSteps(ctx context.Context, shares plan.ShareTerms) (err e
 // If the request specifies DKEK files, it also provisions the blank devices of the remaining holders.
 func (r *changer) provisions(m plandoc.Member) bool {
 	d := wire.MemberDevice(r.status, m.ID)
-	return d.KCV == "" && (m.Joins || r.DKEK != nil && !m.Leaves && r.isHolder(m.ID) && d.State == string(hsm.Blank))
+	if d.KCV != "" {
+		return false
+	}
+	return m.Joins || (r.DKEK != nil && !m.Leaves && r.isHolder(m.ID) && d.State == string(hsm.Blank))
 }
 
 // draftRemovals adds the removals that precede the joins if early is true, and the other removals if it is false.
@@ -218,7 +222,7 @@ func (r *changer) draftRemovals(early bool) {
 // be restored from files. The nodes refuse to remove a holder while there are too few shares.
 func (r *changer) isRemovedEarly(old api.Endpoint) bool {
 	stays := slices.ContainsFunc(r.status.Members, func(m api.Member) bool {
-		return m.ID == old.ID && (m.Reachable || r.source != nil && r.isHolder(m.ID))
+		return m.ID == old.ID && (m.Reachable || (r.source != nil && r.isHolder(m.ID)))
 	})
 	conflicts := func(m plandoc.Member) bool { return m.Name == old.Name || m.Address == old.Address }
 	return !stays || r.stolen || slices.ContainsFunc(r.newHolders, conflicts)
@@ -236,7 +240,8 @@ func (r *changer) checkLostDevices() error {
 		if m.Leaves || !getsDKEK {
 			continue
 		}
-		if err := verify.DeviceNotLost(safety.LostDevicesFromStatus(r.status), m.Name, m.DeviceSerial, r.Draft.Reason); err != nil {
+		lost := safety.LostDevicesFromStatus(r.status)
+		if err := verify.DeviceNotLost(lost, m.Name, m.DeviceSerial, r.Draft.Reason); err != nil {
 			return err
 		}
 	}

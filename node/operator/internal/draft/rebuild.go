@@ -199,7 +199,8 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 
 	kcv, _ := dkek.ParseKCV(create.From.KCV) // scanKeys has checked it
 	stored, imported := keys.importedClasses(devices)
-	r.local.Summary, r.local.Status, r.local.Imported = r.backup, safety.StatusFromBackup(r.backup, kcv, stored), imported
+	status := safety.StatusFromBackup(r.backup, kcv, stored)
+	r.local.Summary, r.local.Status, r.local.Imported = r.backup, status, imported
 	d.Backup, r.local.Escrow = &r.local, s.DKEK.Escrow
 	resume := &plan.Resume{Policy: apiform.Policy(policy)}
 	if r.former.Policy.RequireAudit {

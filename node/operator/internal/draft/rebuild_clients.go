@@ -66,7 +66,7 @@ func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, err
 func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 	isApprover := c.Role == fsm.RoleApprover
 	isOperator := slices.ContainsFunc(set.Operators, func(o fsm.Operator) bool {
-		return o.Fingerprint() == c.Fingerprint || isApprover && o.Name == c.Name
+		return o.Fingerprint() == c.Fingerprint || (isApprover && o.Name == c.Name)
 	})
 	switch {
 	case slices.Contains(r.WithoutClients, c.Name):
@@ -116,7 +116,7 @@ func (r *rebuilder) adaptRule(
 	for _, o := range set.Operators {
 		if slices.ContainsFunc(old.Named(), func(a fsm.Operator) bool {
 			_, keyStays := set.Find(a.Fingerprint())
-			return a.Fingerprint() == o.Fingerprint() || a.Name == o.Name && !keyStays
+			return a.Fingerprint() == o.Fingerprint() || (a.Name == o.Name && !keyStays)
 		}) {
 			rule.Approvers = append(rule.Approvers, o)
 		}

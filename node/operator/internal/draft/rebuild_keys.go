@@ -91,7 +91,7 @@ func (r *rebuilder) scanKeys(
 	}
 	r.local.Options.Skip = func(key *fsm.Key, v *fsm.Version) bool {
 		_, homes := wire.ChooseImportDevice(devices, string(key.Type), v.Material.BlobKind)
-		return r.omits(key, v) || v.BlobUnder(kcv) == nil || devices != nil && homes == nil
+		return r.omits(key, v) || v.BlobUnder(kcv) == nil || (devices != nil && homes == nil)
 	}
 
 	var wanted verify.KeyVersionSet
@@ -118,7 +118,8 @@ func (r *rebuilder) scanKeys(
 			found.otherDKEK = append(found.otherDKEK, name)
 		default:
 			found.copies[class] = max(found.copies[class], key.Policy.Copies)
-			if found.classes[class] = append(found.classes[class], name); !r.local.Options.Skip(key, v) {
+			found.classes[class] = append(found.classes[class], name)
+			if !r.local.Options.Skip(key, v) {
 				wanted.Add(asImported(key, v, kcv))
 				if r.backup.Unsigned() {
 					coverage.add(r.backup.State, key, v)
@@ -204,7 +205,7 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 		r.warn("the newer DKEK %v opens every key too: if you have its escrow files, use those", proven.KCV)
 	}
 	for d := range view.FormerDevices() {
-		exposed = exposed || d.Lost != "" && d.Exposure(view).KCV == kcv
+		exposed = exposed || (d.Lost != "" && d.Exposure(view).KCV == kcv)
 	}
 	if exposed {
 		r.warn("this DKEK was being replaced, or a lost device has it: afterwards run nodectl cluster change --rekey")

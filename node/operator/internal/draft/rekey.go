@@ -66,7 +66,7 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 		for _, m := range r.Members {
 			// A device that this plan provisions before the deal will have the former DKEK too.
 			hasFormer := wire.MemberDevice(r.status, m.ID).KCV == rekey.Former ||
-				(m.Joins || r.provisions(m)) && !r.rekeyed
+				((m.Joins || r.provisions(m)) && !r.rekeyed)
 			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
 				r.Steps = append(r.Steps, &plan.Refill{RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}})
 				if text := describe.RekeyErasureWarning(ctx, r.Client, wire.MemberDevice(r.status, m.ID)); text != "" {
@@ -87,7 +87,7 @@ func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) err
 	for i, name := range names {
 		found := slices.IndexFunc(r.Members, func(m plandoc.Member) bool {
 			isDefault := devicekind.Named(m.DeviceKind).Software && slices.Contains(shares.Holders, m.ID)
-			wanted := m.Name == name || name == "" && isDefault
+			wanted := m.Name == name || (name == "" && isDefault)
 			hasOtherRole := m.Name == names[1-i]
 			return !m.Leaves && !hasOtherRole && wanted
 		})

@@ -105,11 +105,11 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 // isStillEffective reports whether p, the previous plan, is done and its results still hold. They may not, because a
 // new member can reuse the name, and a restore can undo the plan.
 func (r *replacer) isStillEffective(p *engine.ReviewedPlan) bool {
-	if !r.previousDone() || r.Retire && p.Doc.KCV != r.status.DKEK.KCV {
+	if !r.previousDone() || (r.Retire && p.Doc.KCV != r.status.DKEK.KCV) {
 		return false
 	}
 	m, _ := p.Member(r.old.ID)
-	rekeyed := r.rekeyed || m.Stolen && p.Doc.KCV != r.status.DKEK.KCV
+	rekeyed := r.rekeyed || (m.Stolen && p.Doc.KCV != r.status.DKEK.KCV)
 	noRekeyDue := !r.stolen || r.Retire || rekeyed
 	return p.Doc.Incarnation == r.status.Cluster.Incarnation && !wire.IsMember(r.status, r.old.ID) && noRekeyDue
 }
@@ -162,5 +162,6 @@ func (r *replacer) draft(ctx context.Context) error {
 // The replacement would then add no holder in place of the old member.
 func (r *replacer) successorAlreadyHolder() bool {
 	begun := r.Previous != nil && slices.Contains(plan.MemberEndpoints(r.Previous.Doc.Members), r.old)
-	return r.newHolders != nil && r.isHolder(r.newHolders[0].ID) && !begun && (r.isHolder(r.old.ID) || r.removesMember())
+	hasShare := r.newHolders != nil && r.isHolder(r.newHolders[0].ID)
+	return hasShare && !begun && (r.isHolder(r.old.ID) || r.removesMember())
 }

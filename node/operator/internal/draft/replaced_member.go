@@ -94,7 +94,7 @@ func (dr *Drafter) findFormer(ctx context.Context, st api.Status, name string) (
 	ofMember := func(d api.FormerDevice) bool { return wire.IsMember(st, d.Node) }
 	st.DKEK.FormerDevices = slices.DeleteFunc(slices.Clone(st.DKEK.FormerDevices), ofMember)
 	d := wire.LastFormerDevice(st, name)
-	if wire.IsMember(st, m.ID) || d.Node != "" && d.Node != m.ID { // the journal's record is stale or missing
+	if wire.IsMember(st, m.ID) || (d.Node != "" && d.Node != m.ID) { // the journal's record is stale or missing
 		m = plandoc.Member{Endpoint: api.Endpoint{ID: d.Node, Name: d.Name}}
 	}
 	return m.Endpoint, m.Stolen || d.Node != "", err
