@@ -11,7 +11,7 @@ import (
 // showAttestation returns the attestations of a key version, which are a device's statements about the
 // key's origin. If there are none, the response explains why.
 func showAttestation(ctx context.Context, r *request, q *api.KeyQuery) (api.Attestation, error) {
-	key, version, err := r.key(ctx, q.Key)
+	key, version, err := r.lookupKey(ctx, q.Key)
 	if err != nil {
 		return api.Attestation{}, err
 	}
@@ -29,6 +29,6 @@ func showAttestation(ctx context.Context, r *request, q *api.KeyQuery) (api.Atte
 }
 
 func addAttestation(ctx context.Context, r *request, q *api.KeyAttestationRequest) (api.Key, error) {
-	return r.changed(q.Key,
+	return r.keyResponse(q.Key,
 		r.server.keys.AddAttestation(ctx, r.asCaller(), r.id, q.Key, hsm.Attestation(q.Attestation)))
 }

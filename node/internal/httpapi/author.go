@@ -154,7 +154,7 @@ func acceptChange(ctx context.Context, r *request, q *api.AcceptRequest) (ack ap
 	case (q.Client == "") == (q.Deletion == ""):
 		return ack, local.Malformed("want either client or deletion")
 	case q.Client != "":
-		client, err := r.clientCalled(ctx, q.Client)
+		client, err := r.findClient(ctx, q.Client)
 		if err != nil {
 			return ack, err
 		}
@@ -168,7 +168,7 @@ func acceptChange(ctx context.Context, r *request, q *api.AcceptRequest) (ack ap
 	if err := r.node.AwaitKindSupport(ctx, fsm.KindAccept, "the authors of clients and deletions"); err != nil {
 		return ack, err
 	}
-	if err := r.change(ctx, body); err != nil {
+	if err := r.propose(ctx, body); err != nil {
 		return ack, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil

@@ -48,7 +48,7 @@ func decodeBody(content []byte, q any) error {
 	if _, end := body.Token(); end != io.EOF {
 		return errors.New("something follows the body")
 	}
-	return namedOnce(content, reflect.TypeOf(q))
+	return rejectDuplicateNames(content, reflect.TypeOf(q))
 }
 
 // isValidUnicode reports whether a JSON text is valid UTF-8 and contains no escape for an unpaired

@@ -92,7 +92,7 @@ func (r *request) authorise(ctx context.Context) error {
 		return local.UnconfirmedError(refusal, replog.ErrNoLeader)
 	}
 	return r.node.DecideWithRecheck(ctx, r.view, func(view *fsm.View) error {
-		r.view, r.caller = view, r.who(r.http, view)
+		r.view, r.caller = view, r.identify(r.http, view)
 		return r.checkAccess()
 	})
 }

@@ -28,8 +28,8 @@ func ceremonyEndpoints() map[string]endpoint {
 		api.CeremonyAttached: withBody(showAttachment),
 		api.CeremonyApprove:  withBody(approveCeremony),
 		api.CeremonyDeny:     withBody(denyCeremony),
-		api.DKEKCreate:       withBody(openCreate),
-		api.DKEKImport:       withBody(openImport),
+		api.DKEKCreate:       withBody(openDKEKCreate),
+		api.DKEKImport:       withBody(openDKEKImport),
 		api.SecretShares:     withSecrets(1, enterShares),
 		api.DKEKReshare:      withBody(openReshare),
 		api.DKEKRekey:        withBody(openRekey),
@@ -41,7 +41,7 @@ func ceremonyEndpoints() map[string]endpoint {
 		api.SecretShareKey:   withSecrets(1, exportShare),
 		api.DKEKDrill:        withBody(openDrill),
 		api.DeviceReplace:    withBody(openReplace),
-		api.OperatorGovern:   withBody(openGovern),
+		api.OperatorGovern:   withBody(openOperatorChange),
 	}
 }
 

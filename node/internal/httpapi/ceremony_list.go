@@ -33,7 +33,7 @@ func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (
 		return api.Ceremonies{}, err
 	}
 	if wait > 0 && !r.fresh { // another node may know of newer ceremonies
-		return api.Ceremonies{}, local.UnconfirmedError(local.NotFound("there is no newer ceremony"), r.unconfirmed)
+		return api.Ceremonies{}, local.UnconfirmedError(local.NotFound("there is no newer ceremony"), r.refreshErr)
 	}
 
 	rows := r.selectCeremonies(q, 0)
@@ -42,13 +42,13 @@ func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (
 	for _, row := range rows[:min(limit, len(rows))] {
 		wire := r.server.ceremonyToWire(r.view, row, at)
 		wire.Open = []byte{} // a list omits the encoded requests
-		if !size.takes(wire, largePage) {
+		if !size.tryAdd(wire, largePageBytes) {
 			break
 		}
 		list.Ceremonies, list.Newest = append(list.Ceremonies, wire), max(list.Newest, row.Opened)
 	}
 	list.More = len(list.Ceremonies) < len(rows)
-	return list, r.listed(len(rows), "such ceremonies")
+	return list, r.rejectUnconfirmedEmpty(len(rows), "such ceremonies")
 }
 
 func parseWait(seconds int) (time.Duration, error) {

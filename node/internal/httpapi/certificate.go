@@ -12,7 +12,7 @@ import (
 )
 
 func showCertificate(ctx context.Context, r *request, q *api.KeyQuery) (api.Certificate, error) {
-	key, version, err := r.key(ctx, q.Key)
+	key, version, err := r.lookupKey(ctx, q.Key)
 	if err != nil {
 		return api.Certificate{}, err
 	}
@@ -28,7 +28,7 @@ func setCertificate(ctx context.Context, r *request, q *api.KeyCertificateReques
 	if q.Chain == nil {
 		return api.Key{}, local.Malformed("chain: want the certificates, or an empty list to remove them")
 	}
-	return r.changed(q.Key, r.server.keys.SetCertificate(ctx, r.asCaller(), r.id, q.Key, q.Chain))
+	return r.keyResponse(q.Key, r.server.keys.SetCertificate(ctx, r.asCaller(), r.id, q.Key, q.Chain))
 }
 
 func certificateToWire(view *fsm.View, key *fsm.Key, number uint64) *api.CertificateSummary {

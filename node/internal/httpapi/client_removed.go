@@ -17,7 +17,7 @@ func listRemovedClients(ctx context.Context, r *request) (api.RemovedClients, er
 	for _, c := range r.view.RemovedClients() {
 		list.Clients = append(list.Clients, api.RemovedClient{Name: c.Name, Fingerprint: c.Fingerprint.String()})
 	}
-	return list, r.listed(len(list.Clients), "removed clients")
+	return list, r.rejectUnconfirmedEmpty(len(list.Clients), "removed clients")
 }
 
 // checkTokenNotRemoved refuses to add a token that was removed, since it may have been stolen. The check is here and

@@ -16,7 +16,7 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	if err != nil {
 		return api.ClientChange{}, err
 	}
-	before, err := r.clientCalled(ctx, q.Client)
+	before, err := r.findClient(ctx, q.Client)
 	if err != nil {
 		return api.ClientChange{}, err
 	}
@@ -28,7 +28,7 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	if err := r.node.AwaitKeyNameSupport(ctx, slices.Concat(q.Prefixes, q.AddPrefixes)...); err != nil {
 		return api.ClientChange{}, err
 	}
-	if body.Limits, err = r.limitsWithRights(ctx, q.Limits); err != nil {
+	if body.Limits, err = r.parseInlineLimits(ctx, q.Limits); err != nil {
 		return api.ClientChange{}, err
 	}
 	if body.ChangesExpiry() {
@@ -43,7 +43,7 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	}
 
 	body.Fingerprint = before.Fingerprint
-	if err := r.change(ctx, body); err != nil {
+	if err := r.propose(ctx, body); err != nil {
 		return api.ClientChange{}, err
 	}
 	after, ok := r.view.Client(before.Fingerprint)

@@ -36,7 +36,7 @@ func clusterEndpoints() map[string]endpoint {
 		api.ClusterJoin:          withBody(joinCluster),
 		api.ClusterRotate:        withBody(rotateNodeKey),
 		api.ClusterReconnect:     withBody(reconnect),
-		api.ClusterBackup:        content(serveBackup),
+		api.ClusterBackup:        withRawResponse(serveBackup),
 		api.ClusterBackupConfirm: withBody(confirmBackup),
 		api.ClusterBackupCheck:   withBody(checkBackup),
 		api.ClusterPlan:          withBody(planIncarnation),
@@ -98,7 +98,7 @@ func (r *request) createCluster(ctx context.Context, q *api.InitRequest, command
 		return api.InitResponse{}, err
 	}
 	r.view = r.node.View()
-	return api.InitResponse{Cluster: r.server.cluster(r.view), Operators: r.server.pinned(), Before: isRetry}, nil
+	return api.InitResponse{Cluster: r.server.cluster(r.view), Operators: r.server.pinnedOperators(), Before: isRetry}, nil
 }
 
 // matchesExistingCluster reports whether this node's cluster still has its first operator set, and has
@@ -217,7 +217,7 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 		removal.Reason += ", who accepted that it may have the last copy of quarantined keys"
 		ctx = members.WithLastCopyAccepted(ctx)
 	}
-	if err := r.change(ctx, removal); err != nil {
+	if err := r.propose(ctx, removal); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil
@@ -242,7 +242,7 @@ func leaveCluster(ctx context.Context, r *request, q *api.MemberLeaveRequest) (a
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
-	if err := r.change(ctx, &fsm.MemberRemove{Node: r.node.ID(),
+	if err := r.propose(ctx, &fsm.MemberRemove{Node: r.node.ID(),
 		Reason: "left at the request of " + r.caller.Name}); err != nil {
 		return api.Ack{}, err
 	}
@@ -257,7 +257,7 @@ func listTokens(ctx context.Context, r *request) (api.Tokens, error) {
 	for t := range r.view.Tokens() {
 		tokens = append(tokens, tokenToWire(r.view, t))
 	}
-	return api.Tokens{Tokens: tokens}, r.listed(len(tokens), "join tokens")
+	return api.Tokens{Tokens: tokens}, r.rejectUnconfirmedEmpty(len(tokens), "join tokens")
 }
 
 func tokenToWire(view *fsm.View, t *fsm.Token) api.Token {
@@ -291,7 +291,7 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	if !ok || token.Name != q.Name {
 		body := &fsm.TokenCreate{Fingerprint: fingerprint, Name: q.Name,
 			Expires: r.node.ComputeExpiry(r.view, ttl, fsm.MaxJoinTokenTTL)}
-		if err := r.change(ctx, body); err != nil {
+		if err := r.propose(ctx, body); err != nil {
 			return api.Token{}, err
 		}
 		token, ok = r.view.Token(fingerprint)
@@ -322,7 +322,7 @@ func removeToken(ctx context.Context, r *request, q *api.TokenRemoveRequest) (ap
 		return api.Ack{}, local.Malformed("%d join tokens begin with %.64s: give the whole fingerprint",
 			len(found), q.Fingerprint)
 	}
-	if err := r.change(ctx, &fsm.TokenRemove{Fingerprint: found[0].Fingerprint}); err != nil {
+	if err := r.propose(ctx, &fsm.TokenRemove{Fingerprint: found[0].Fingerprint}); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil

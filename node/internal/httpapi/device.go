@@ -99,7 +99,7 @@ func listDevices(ctx context.Context, r *request) (api.Devices, error) {
 
 	var queries sync.WaitGroup
 	var loads map[string]*api.DeviceLoad
-	queries.Go(func() { loads = r.server.loads(ctx, r.view) })
+	queries.Go(func() { loads = r.server.queryLoads(ctx, r.view) })
 	r.node.RefreshReports(ctx, r.view)
 	queries.Wait()
 
@@ -189,7 +189,7 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 		d.Cause = api.CauseDeviceInUse
 	}
 
-	d.Restored = (*api.Restored)(s.report().RestoreProgress)
+	d.Restored = (*api.Restored)(s.statusReport().RestoreProgress)
 	d.UnknownObjects = status.Objects.Undetermined
 	d.Aside = quarantinedToWire(status.Objects.Quarantined)
 	truncateQuarantined(&d, maxQuarantined)

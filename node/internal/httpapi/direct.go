@@ -49,7 +49,7 @@ func (d *Direct) Call(ctx context.Context, route string, query, response any) (a
 	defer callCtx.close()
 
 	e := s.named[route]
-	r := &request{server: s, node: s.node, route: e.route, http: &emptyHTTPRequest, who: d.identifyCaller,
+	r := &request{server: s, node: s.node, route: e.route, http: &emptyHTTPRequest, identify: d.identifyCaller,
 		view: s.node.View()}
 	r.caller = d.identifyCaller(nil, r.view)
 	if e.route.Changes {
@@ -59,15 +59,15 @@ func (d *Direct) Call(ctx context.Context, route string, query, response any) (a
 	if err = r.authorise(callCtx); err != nil {
 		r.noteRefusal(callCtx, err)
 	} else {
-		err = r.confirmed(e.call(callCtx, r, query, response))
+		err = r.wrapIfUnconfirmed(e.call(callCtx, r, query, response))
 	}
 	if err != nil {
 		d.refused.Store(true)
 		apiErr := s.TranslateAndLogError(err)
-		s.Metrics.answered(route, string(apiErr.Code), time.Since(started))
+		s.Metrics.observeRequest(route, string(apiErr.Code), time.Since(started))
 		return 0, apiErr
 	}
-	s.Metrics.answered(route, "", time.Since(started))
+	s.Metrics.observeRequest(route, "", time.Since(started))
 	return r.ageOf(), nil
 }
 
@@ -116,7 +116,7 @@ func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.K
 	}
 	for _, v := range versions {
 		wire.Versions = append(wire.Versions,
-			api.KeyVersion{Number: uint32(v.N), State: versionState(v.State), Public: v.Material.Public})
+			api.KeyVersion{Number: uint32(v.N), State: versionStateToWire(v.State), Public: v.Material.Public})
 	}
 	return wire, nil
 }

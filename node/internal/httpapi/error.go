@@ -137,7 +137,7 @@ func (s *Server) ToAPIError(err error) *api.Error {
 			apiErr.Hint = hintHostProgram
 		}
 		if fsm.IsClientNotListed(stateErr) {
-			apiErr.Hint = hintNotNamed
+			apiErr.Hint = hintClientNotListed
 		}
 	case errors.As(err, &peerErr) && peerErr.Sentinel == nil && api.Code(peerErr.Code).Known() &&
 		!errors.Is(err, local.ErrNotHere):

@@ -11,7 +11,7 @@ import (
 // openEscrow opens an escrow ceremony, which gives each of several people an encrypted file with a share
 // of the DKEK. A threshold of these files can recover the DKEK if all nodes are lost.
 func openEscrow(ctx context.Context, r *request, q *api.EscrowRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -23,13 +23,13 @@ func openEscrow(ctx context.Context, r *request, q *api.EscrowRequest) (api.Cere
 	for _, p := range q.People {
 		person := fsm.EscrowPerson{Name: p.Name, Recipient: p.Recipient}
 		if p.Node != "" {
-			if person.Writer, err = r.holderCalled(p.Node); err != nil {
+			if person.Writer, err = r.findHolder(p.Node); err != nil {
 				return api.Ceremony{}, err
 			}
 		}
 		people = append(people, person)
 	}
-	return r.opened(r.server.ceremonies.OpenEscrow(ctx, people, options))
+	return r.openedResponse(r.server.ceremonies.OpenEscrow(ctx, people, options))
 }
 
 // fetchEscrowFile returns a person's escrow file. This node must be the writer that is assigned to that
@@ -54,7 +54,7 @@ func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequ
 	if err := r.refreshView(ctx); err != nil {
 		return none, err
 	}
-	c, err := r.ceremonyNow(id)
+	c, err := r.ceremonyResponse(id)
 	if err != nil {
 		return none, err
 	}

@@ -12,7 +12,7 @@ import (
 
 // openExport opens a ceremony that exports the DKEK as share files, one from each participating holder.
 func openExport(ctx context.Context, r *request, q *api.ExportDKEKRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -20,13 +20,13 @@ func openExport(ctx context.Context, r *request, q *api.ExportDKEKRequest) (api.
 		return api.Ceremony{}, err
 	}
 	for _, text := range q.Holders {
-		id, err := r.holderCalled(text)
+		id, err := r.findHolder(text)
 		if err != nil {
 			return api.Ceremony{}, err
 		}
 		options.Holders = append(options.Holders, id)
 	}
-	return r.opened(r.server.ceremonies.OpenDKEKExport(ctx, options))
+	return r.openedResponse(r.server.ceremonies.OpenDKEKExport(ctx, options))
 }
 
 // exportShare returns this node's share file for the open export, encrypted under the key in secrets[0].
@@ -50,7 +50,7 @@ func recordShareWritten(ctx context.Context, r *request, q *api.WrittenRequest) 
 	if err := r.server.ceremonies.RecordFileWritten(ctx, id, q.Person, dkek.Hash(q.SHA256)); err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.ceremonyNow(id)
+	return r.ceremonyResponse(id)
 }
 
 func parseCeremonyID(text string) (id fsm.CeremonyID, err error) {

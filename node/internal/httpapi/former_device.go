@@ -42,7 +42,7 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 	if err := r.node.AwaitKindSupport(ctx, body.Kind(), feature); err != nil {
 		return api.Ack{}, err
 	}
-	if err := r.change(ctx, body); err != nil {
+	if err := r.propose(ctx, body); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil

@@ -65,7 +65,7 @@ func (s *Server) ReadinessErr(view *fsm.View) error {
 	if _, ok := view.ProvenSharing(); !ok {
 		return n.ExplainNoDKEK()
 	}
-	if err := s.deviceStanding(view); err != nil {
+	if err := s.deviceReadinessErr(view); err != nil {
 		return err
 	}
 	if err := n.AuditErr(); err != nil {
@@ -84,8 +84,8 @@ func (s *Server) ReadinessErr(view *fsm.View) error {
 	return local.ErrStale
 }
 
-// deviceStanding says what keeps keys from being used in this node's device.
-func (s *Server) deviceStanding(view *fsm.View) error {
+// deviceReadinessErr says what keeps keys from being used in this node's device.
+func (s *Server) deviceReadinessErr(view *fsm.View) error {
 	err := s.device.CheckUsableIn(view)
 	if err != nil && device.IsPINError(err) {
 		return fmt.Errorf("%w: the device: %w", local.ErrSealed, device.RedactPINPath(err))

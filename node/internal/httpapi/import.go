@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-func openImport(ctx context.Context, r *request, q *api.ImportDKEKRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+func openDKEKImport(ctx context.Context, r *request, q *api.ImportDKEKRequest) (api.Ceremony, error) {
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -25,15 +25,15 @@ func openImport(ctx context.Context, r *request, q *api.ImportDKEKRequest) (api.
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	parts, err := r.parts(q.At)
+	parts, err := r.resolveImportParts(q.At)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.opened(r.server.ceremonies.OpenDKEKImport(ctx, parts, kcv, options))
+	return r.openedResponse(r.server.ceremonies.OpenDKEKImport(ctx, parts, kcv, options))
 }
 
-// parts returns the nodes at which share files are typed in.
-func (r *request) parts(at []api.ImportPart) ([]ceremony.ImportPart, error) {
+// resolveImportParts returns the nodes at which share files are typed in.
+func (r *request) resolveImportParts(at []api.ImportPart) ([]ceremony.ImportPart, error) {
 	var parts []ceremony.ImportPart
 	for _, part := range at {
 		m, err := findMember(r.view, part.Node)
@@ -53,23 +53,23 @@ func enterShares(ctx context.Context, r *request, secrets []*secret.Bytes) (api.
 			s.Wipe()
 		}
 	}()
-	whole := true
+	validLength := true
 	secrets[0].With(func(p []byte) {
-		if whole = len(p) > 0 && len(p)%dkek.Size == 0; !whole {
+		if validLength = len(p) > 0 && len(p)%dkek.Size == 0; !validLength {
 			return
 		}
-		for at := 0; at < len(p); at += dkek.Size {
+		for offset := 0; offset < len(p); offset += dkek.Size {
 			share := secret.New(dkek.Size)
-			share.With(func(q []byte) { copy(q, p[at:]) })
+			share.With(func(q []byte) { copy(q, p[offset:]) })
 			shares = append(shares, share)
 		}
 	})
-	if !whole {
+	if !validLength {
 		return api.Ceremony{}, local.Malformed("want shares of %d bytes each", dkek.Size)
 	}
 	id, err := r.server.ceremonies.EnterShares(ctx, shares)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.ceremonyNow(id)
+	return r.ceremonyResponse(id)
 }

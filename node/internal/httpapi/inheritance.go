@@ -11,7 +11,7 @@ func inheritRecords(ctx context.Context, r *request, q *api.InheritRequest) (api
 	if err := r.node.AwaitKindSupport(ctx, fsm.KindInherit, "inheriting the records of a backup"); err != nil {
 		return api.Ack{}, err
 	}
-	err := r.change(ctx, &fsm.Inherit{Batch: q.Batch})
+	err := r.propose(ctx, &fsm.Inherit{Batch: q.Batch})
 	return api.Ack{Index: r.view.Index()}, err
 }
 

@@ -9,10 +9,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-const hintNotNamed = "nodectl key show lists the key's clients; operators add one with nodectl key set NAME --add-client FINGERPRINT"
+const hintClientNotListed = "nodectl key show lists the key's clients; operators add one with nodectl key set NAME --add-client FINGERPRINT"
 
 func openKeyPolicy(ctx context.Context, r *request, q *api.KeySetRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	clients, clientsErr := parseFingerprints(q.Clients)
 	add, addErr := parseFingerprints(q.AddClients)
 	remove, removeErr := parseFingerprints(q.RemoveClients)
@@ -24,7 +24,7 @@ func openKeyPolicy(ctx context.Context, r *request, q *api.KeySetRequest) (api.C
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.opened(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyPolicy, options, terms))
+	return r.openedResponse(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyPolicy, options, terms))
 }
 
 func parseFingerprints(texts []string) (all []dkek.Fingerprint, err error) {
@@ -38,35 +38,35 @@ func parseFingerprints(texts []string) (all []dkek.Fingerprint, err error) {
 	return all, nil
 }
 
-// keysPerAbsentClient is how many keys of one absent client the status looks at. It may have had a million.
-const keysPerAbsentClient = 1000
+// maxKeysPerAbsentClient is how many keys of one absent client the status looks at. It may have had a million.
+const maxKeysPerAbsentClient = 1000
 
 // absentClientWarnings warns of the first few fingerprints that keys name and that nobody has.
 func absentClientWarnings(w *warnings, view *fsm.View) {
 	warned := 0
 	for _, client := range view.AbsentClients(view.NamedClients()) {
-		locked, shared := keysOfAbsent(view, client)
-		all, one := "gone, or were never added", "gone, or was never added"
+		locked, shared := keysOfAbsentClient(view, client)
+		pluralReason, singularReason := "gone, or were never added", "gone, or was never added"
 		if view.AuthOf(client) == fsm.AuthLogin {
-			all, one = "gone or are logins, which such a key never admits", "a login, which such a key never admits"
+			pluralReason, singularReason = "gone or are logins, which such a key never admits", "a login, which such a key never admits"
 		}
 		w.add(api.TopicKeyClients, locked.count > 0, "nobody can use key %s: all named clients are %s. "+
 			"Name another one: nodectl key set NAME --client CLIENT. To find the keys: nodectl key list --client %v",
-			locked, all, client)
+			locked, pluralReason, client)
 		w.add(api.TopicKeyClients, shared.count > 0, "a named client of key %s is %s. "+
-			"Take it out: nodectl key set NAME --remove-client %v", shared, one, client)
+			"Take it out: nodectl key set NAME --remove-client %v", shared, singularReason, client)
 		if warned += min(1, locked.count+shared.count); warned == examplesNamed {
 			return
 		}
 	}
 }
 
-// keysOfAbsent returns the keys that name an absent client: those without any other client, and the rest.
-func keysOfAbsent(view *fsm.View, client dkek.Fingerprint) (locked, shared examples) {
+// keysOfAbsentClient returns the keys that name an absent client: those without any other client, and the rest.
+func keysOfAbsentClient(view *fsm.View, client dkek.Fingerprint) (locked, shared examples) {
 	for key := range view.KeysNaming(client, "", "") {
 		name := func() string { return key.Name }
 		switch {
-		case locked.count+shared.count == keysPerAbsentClient:
+		case locked.count+shared.count == maxKeysPerAbsentClient:
 			return locked, shared
 		case view.KeyDeleted(key):
 		case len(view.AbsentClients(key.Policy.Clients)) == len(key.Policy.Clients):

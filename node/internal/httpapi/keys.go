@@ -65,16 +65,16 @@ func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, e
 	if err := r.refreshView(ctx); err != nil {
 		return api.Keys{}, err
 	}
-	filter, err := keyFilterOf(*q)
+	filter, err := parseKeyFilter(*q)
 	if err != nil {
 		return api.Keys{}, err
 	}
-	found, next, err := r.server.keys.List(r.view, r.unconfirmed, r.asCaller(), filter)
+	found, next, err := r.server.keys.List(r.view, r.refreshErr, r.asCaller(), filter)
 	page := api.Keys{Keys: []api.Key{}, Next: next}
 	var size pageSize
 	for i, key := range found {
 		wire := r.keyToWire(key, 0)
-		if !size.takes(wire, api.MaxPageBytes) {
+		if !size.tryAdd(wire, api.MaxPageBytes) {
 			page.Next = found[i-1].Name
 			break
 		}
@@ -83,7 +83,7 @@ func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, e
 	return page, err
 }
 
-func keyFilterOf(q api.KeyListQuery) (filter keys.Filter, err error) {
+func parseKeyFilter(q api.KeyListQuery) (filter keys.Filter, err error) {
 	filter = keys.Filter{Prefix: q.Prefix, After: q.After, Limit: q.Limit, Label: q.Label, Older: q.Older}
 	if q.Client != "" {
 		filter.Client, err = parseFingerprint(q.Client)
@@ -92,8 +92,8 @@ func keyFilterOf(q api.KeyListQuery) (filter keys.Filter, err error) {
 }
 
 // keyToWire describes a key, with version asked among its versions.
-func (r *request) keyToWire(key *fsm.Key, asked uint64) api.Key {
-	info := keys.Describe(r.view, key, asked, r.node.DeviceRefusesVersion)
+func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
+	info := keys.Describe(r.view, key, includeVersion, r.node.DeviceRefusesVersion)
 	wire := api.Key{
 		Name: info.Name, Type: string(info.Type), Usage: verbsToWire(info.Usage), Labels: info.Labels, Copies: info.Copies,
 		Legacy: info.Legacy, CreatedAt: local.FromLogTime(key.Created), Newest: uint32(info.Newest), Versions: []api.KeyVersion{},
@@ -129,7 +129,7 @@ func (r *request) keyToWire(key *fsm.Key, asked uint64) api.Key {
 
 func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 	wire := api.KeyVersion{
-		Number: uint32(v.Number), State: versionState(v.State), Public: v.Public, CreatedAt: v.Created.UTC(),
+		Number: uint32(v.Number), State: versionStateToWire(v.State), Public: v.Public, CreatedAt: v.Created.UTC(),
 		KCV: v.KCV.String(), BlobKind: v.BlobKind, Weak: v.Weak, Mark: v.Mark, Older: v.Older,
 	}
 	if v.Imported != (dkek.Hash{}) {
@@ -152,8 +152,8 @@ func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 	return wire
 }
 
-// versionState returns the API's name of a state.
-func versionState(s fsm.VersionState) string {
+// versionStateToWire returns the API's name of a state.
+func versionStateToWire(s fsm.VersionState) string {
 	switch s {
 	case fsm.Enabled:
 		return api.VersionEnabled
@@ -169,8 +169,8 @@ func versionState(s fsm.VersionState) string {
 	return api.VersionDestroying // this claims the least
 }
 
-// key finds the key and the version that a reference names, if the caller may see the key.
-func (r *request) key(ctx context.Context, ref string) (*fsm.Key, *fsm.Version, error) {
+// lookupKey finds the key and the version that a reference names, if the caller may see the key.
+func (r *request) lookupKey(ctx context.Context, ref string) (*fsm.Key, *fsm.Version, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return nil, nil, err
 	}
@@ -178,7 +178,7 @@ func (r *request) key(ctx context.Context, ref string) (*fsm.Key, *fsm.Version, 
 }
 
 func showKey(ctx context.Context, r *request, q *api.KeyQuery) (api.Key, error) {
-	key, version, err := r.key(ctx, q.Key)
+	key, version, err := r.lookupKey(ctx, q.Key)
 	if err != nil {
 		return api.Key{}, err
 	}
@@ -187,7 +187,7 @@ func showKey(ctx context.Context, r *request, q *api.KeyQuery) (api.Key, error) 
 }
 
 func publicKey(ctx context.Context, r *request, q *api.KeyQuery) (api.PublicKey, error) {
-	key, version, err := r.key(ctx, q.Key)
+	key, version, err := r.lookupKey(ctx, q.Key)
 	if err != nil {
 		return api.PublicKey{}, err
 	}
@@ -201,14 +201,14 @@ func publicKey(ctx context.Context, r *request, q *api.KeyQuery) (api.PublicKey,
 func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Key, error) {
 	spec := keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
 	spec.RotateEvery = periodOf(q.RotateEverySeconds)
-	if err := restrict(&spec, q.Usage, q.Clients); err != nil {
+	if err := parseRestrictions(&spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
 	}
-	return r.changed(q.Name, r.server.keys.Create(ctx, r.asCaller(), spec))
+	return r.keyResponse(q.Name, r.server.keys.Create(ctx, r.asCaller(), spec))
 }
 
-// restrict reads who may use the key, and for what.
-func restrict(s *keys.Spec, usage []api.Verb, clients []string) (err error) {
+// parseRestrictions reads who may use the key, and for what.
+func parseRestrictions(s *keys.Spec, usage []api.Verb, clients []string) (err error) {
 	if s.Usage, err = verbsFromWire(usage); err != nil {
 		return err
 	}
@@ -223,15 +223,15 @@ func importKey(ctx context.Context, r *request, q *api.KeyImportRequest) (api.Ke
 		spec.Created = q.CreatedAt.UnixMilli()
 	}
 	spec.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
-	if err := restrict(&spec.Spec, q.Usage, q.Clients); err != nil {
+	if err := parseRestrictions(&spec.Spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
 	}
 	_, err := r.server.keys.ImportKey(ctx, r.asCaller(), spec)
-	return r.changed(q.Name, err)
+	return r.keyResponse(q.Name, err)
 }
 
 func openKeyExport(ctx context.Context, r *request, q *api.KeyExportRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -239,7 +239,7 @@ func openKeyExport(ctx context.Context, r *request, q *api.KeyExportRequest) (ap
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.opened(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyExport, options, terms))
+	return r.openedResponse(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyExport, options, terms))
 }
 
 func fetchKey(ctx context.Context, r *request, q *api.KeyFileRequest) (api.KeyFile, error) {
@@ -253,11 +253,11 @@ func fetchKey(ctx context.Context, r *request, q *api.KeyFileRequest) (api.KeyFi
 
 func rotateKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
 	_, err := r.server.keys.Rotate(ctx, r.asCaller(), q.Key, r.id)
-	return r.changed(q.Key, err)
+	return r.keyResponse(q.Key, err)
 }
 
-// changed returns the key of NAME or NAME@VERSION after a change, or the error of that change.
-func (r *request) changed(ref string, err error) (api.Key, error) {
+// keyResponse returns the key of NAME or NAME@VERSION after a change, or the error of that change.
+func (r *request) keyResponse(ref string, err error) (api.Key, error) {
 	if err != nil {
 		return api.Key{}, err
 	}
@@ -272,23 +272,23 @@ func (r *request) changed(ref string, err error) (api.Key, error) {
 }
 
 func enableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.SetDisabled(ctx, r.asCaller(), r.id, q.Key, false))
+	return r.keyResponse(q.Key, r.server.keys.SetDisabled(ctx, r.asCaller(), r.id, q.Key, false))
 }
 
 func disableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.SetDisabled(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key, true))
+	return r.keyResponse(q.Key, r.server.keys.SetDisabled(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key, true))
 }
 
 func enableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.SetDisabledWithMark(ctx, r.asCaller(), r.id, q.Key, q.Mark, false))
+	return r.keyResponse(q.Key, r.server.keys.SetDisabledWithMark(ctx, r.asCaller(), r.id, q.Key, q.Mark, false))
 }
 
 func disableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.SetDisabledWithMark(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key, q.Mark, true))
+	return r.keyResponse(q.Key, r.server.keys.SetDisabledWithMark(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key, q.Mark, true))
 }
 
 func undeleteKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.CancelDeletion(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key))
+	return r.keyResponse(q.Key, r.server.keys.CancelDeletion(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key))
 }
 
 func deleteKey(ctx context.Context, r *request, q *api.KeyDeleteRequest) (api.Key, error) {
@@ -300,15 +300,15 @@ func deleteKey(ctx context.Context, r *request, q *api.KeyDeleteRequest) (api.Ke
 		seconds := min(*q.AfterSeconds, math.MaxInt64/int64(time.Second)) // the state refuses far less
 		after = max(time.Millisecond, time.Duration(seconds)*time.Second)
 	}
-	return r.changed(q.Key, r.server.keys.ScheduleDeletion(ctx, r.asCaller(), r.id, q.Key, after))
+	return r.keyResponse(q.Key, r.server.keys.ScheduleDeletion(ctx, r.asCaller(), r.id, q.Key, after))
 }
 
 func labelKey(ctx context.Context, r *request, q *api.KeyLabelsRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.SetLabels(ctx, r.asCaller(), r.id, q.Key, q.Labels))
+	return r.keyResponse(q.Key, r.server.keys.SetLabels(ctx, r.asCaller(), r.id, q.Key, q.Labels))
 }
 
 func destroyExcept(ctx context.Context, r *request, q *api.DestroyExceptRequest) (api.Key, error) {
-	key, _, err := r.key(ctx, q.Key)
+	key, _, err := r.lookupKey(ctx, q.Key)
 	if err != nil {
 		return api.Key{}, err
 	}
@@ -322,5 +322,5 @@ func destroyExcept(ctx context.Context, r *request, q *api.DestroyExceptRequest)
 	}
 	slices.SortFunc(nodes, func(x, y dkek.NodeID) int { return slices.Compare(x[:], y[:]) })
 	err = r.server.keys.DestroyExcept(ctx, r.asCaller(), r.id, q.Key, nodes, "waived by "+r.caller.Name)
-	return r.changed(key.Name, err)
+	return r.keyResponse(key.Name, err)
 }

@@ -20,30 +20,30 @@ func showLastUses(ctx context.Context, r *request, q *api.KeyQuery) (api.LastUse
 	if errors.Is(err, fsm.NotAllowed) {
 		// This refusal is final even without a majority. Each key show of a client that may only list gets it,
 		// and would otherwise wait for the nodes that are down.
-		r.unconfirmed = nil
+		r.refreshErr = nil
 	}
 	return uses, err
 }
 
-// refreshWanted asks the members which deleted keys are still asked for.
-func (s *Server) refreshWanted(ctx context.Context, view *fsm.View) {
+// refreshDeletedInUse asks the members which deleted keys are still asked for.
+func (s *Server) refreshDeletedInUse(ctx context.Context, view *fsm.View) {
 	if s.node.SealedErr() == nil && s.keys.CheckReady() == nil {
 		s.keys.LastUses.Refresh(ctx, view)
 	}
 }
 
-// wantedWarning names the versions that were asked for while their deletion is pending.
-func (s *Server) wantedWarning(w *warnings, view *fsm.View) {
+// deletedInUseWarning names the versions that were asked for while their deletion is pending.
+func (s *Server) deletedInUseWarning(w *warnings, view *fsm.View) {
 	if s.node.SealedErr() != nil || s.keys.CheckReady() != nil {
 		return
 	}
-	var wanted examples
+	var requested examples
 	for _, e := range s.keys.LastUses.PendingDeletionEvents(view) {
-		wanted.add(func() string {
+		requested.add(func() string {
 			return fmt.Sprintf("%s@%d (by %s %.64s at %s)", e.Key, e.Version, e.Kind, api.OneLine(e.Caller), local.FromLogTime(e.At).Format(time.RFC3339))
 		})
 	}
-	w.add(api.TopicDeletedInUse, wanted.count > 0, "deleted, but still asked for: %s. To keep a key, run nodectl key undelete KEY before its wait ends", wanted)
+	w.add(api.TopicDeletedInUse, requested.count > 0, "deleted, but still asked for: %s. To keep a key, run nodectl key undelete KEY before its wait ends", requested)
 }
 
 // clientDeletionWarning names the pending deletions that clients have asked for. A program may delete a key by accident.

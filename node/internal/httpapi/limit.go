@@ -14,11 +14,11 @@ func limitClient(ctx context.Context, r *request, q *api.ClientLimitRequest) (ap
 	if wire.Count < 0 || wire.PerSeconds < 0 || wire.Count == 0 && wire.Hours == nil {
 		return api.Client{}, local.Malformed("a limit needs a count with per_seconds, both above 0, or hours, or both")
 	}
-	to, err := limitFromWire(wire)
+	newLimit, err := limitFromWire(wire)
 	if err != nil {
 		return api.Client{}, err
 	}
-	return r.setLimit(ctx, q.Client, to)
+	return r.setLimit(ctx, q.Client, newLimit)
 }
 
 // limitFromWire leaves the bounds to the state, for which a negative number is too large.
@@ -27,8 +27,8 @@ func limitFromWire(l api.Limit) (fsm.UseLimit, error) {
 	return fsm.UseLimit{Keys: l.Keys, Count: uint64(l.Count), Seconds: uint64(l.PerSeconds), Hours: hours}, err
 }
 
-// limitsWithRights translates the limits of a request that also sets rights, if the cluster's version allows them.
-func (r *request) limitsWithRights(ctx context.Context, wire []api.Limit) (limits []fsm.UseLimit, err error) {
+// parseInlineLimits translates the limits of a request that also sets rights, if the cluster's version allows them.
+func (r *request) parseInlineLimits(ctx context.Context, wire []api.Limit) (limits []fsm.UseLimit, err error) {
 	if len(wire) == 0 {
 		return nil, nil
 	} else if len(wire) > 2*fsm.MaxUseLimits {
@@ -50,18 +50,18 @@ func unlimitClient(ctx context.Context, r *request, q *api.ClientUnlimitRequest)
 	return r.setLimit(ctx, q.Client, fsm.UseLimit{Keys: q.Keys})
 }
 
-func (r *request) setLimit(ctx context.Context, name string, to fsm.UseLimit) (api.Client, error) {
-	client, err := r.clientCalled(ctx, name)
+func (r *request) setLimit(ctx context.Context, name string, newLimit fsm.UseLimit) (api.Client, error) {
+	client, err := r.findClient(ctx, name)
 	if err != nil {
 		return api.Client{}, err
 	}
 	if err := r.node.AwaitKindSupport(ctx, fsm.KindClientLimit, "limits of clients"); err != nil {
 		return api.Client{}, err
 	}
-	if err := r.node.AwaitKeyNameSupport(ctx, to.Keys); err != nil {
+	if err := r.node.AwaitKeyNameSupport(ctx, newLimit.Keys); err != nil {
 		return api.Client{}, err
 	}
-	if err := r.change(ctx, &fsm.ClientLimit{Fingerprint: client.Fingerprint, Limit: to}); err != nil {
+	if err := r.propose(ctx, &fsm.ClientLimit{Fingerprint: client.Fingerprint, Limit: newLimit}); err != nil {
 		return api.Client{}, err
 	}
 	client, ok := r.view.Client(client.Fingerprint)
@@ -73,9 +73,9 @@ func (r *request) setLimit(ctx context.Context, name string, to fsm.UseLimit) (a
 	return wire, nil
 }
 
-// limited returns the context for the uses of this request, so that they are counted together and once.
+// withLimitRequest returns the context for the uses of this request, so that they are counted together and once.
 // inputs are those of a request that may have several.
-func (r *request) limited(ctx context.Context, inputs [][]byte) context.Context {
+func (r *request) withLimitRequest(ctx context.Context, inputs [][]byte) context.Context {
 	if r.caller.client == nil || len(r.caller.client.Limits) == 0 {
 		return ctx
 	}

@@ -25,7 +25,7 @@ type DeviceLoad struct {
 	Capacity uint64 `cbor:"5,keyasint,omitempty"`
 }
 
-func (s *Server) answerLoad(context.Context, *fsm.Member, local.Empty) (DeviceLoad, error) {
+func (s *Server) handleLoad(context.Context, *fsm.Member, local.Empty) (DeviceLoad, error) {
 	l := s.device.Utilisation()
 	return DeviceLoad{
 		Rate: uint64(max(l.Rate, 0) * 1000), Capacity: uint64(l.Capacity * 1000),
@@ -33,15 +33,15 @@ func (s *Server) answerLoad(context.Context, *fsm.Member, local.Empty) (DeviceLo
 	}, nil
 }
 
-// loads returns how much the members' devices have to do, by the members' IDs. It is nil for members
+// queryLoads returns how much the members' devices have to do, by the members' IDs. It is nil for members
 // that do not know the question. Those that do not answer are missing.
-func (s *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.DeviceLoad {
+func (s *Server) queryLoads(ctx context.Context, view *fsm.View) map[string]*api.DeviceLoad {
 	type answer struct {
 		load  *api.DeviceLoad
 		given bool
 	}
-	answers := local.QueryMembers(ctx, s.node, view, loadTimeout, func(ctx context.Context, m *fsm.Member) answer {
-		l, err := s.loadOf(ctx, m.ID)
+	results := local.QueryMembers(ctx, s.node, view, loadTimeout, func(ctx context.Context, m *fsm.Member) answer {
+		l, err := s.queryLoad(ctx, m.ID)
 		if err != nil {
 			return answer{nil, local.IsPeerResponse(err)}
 		}
@@ -50,7 +50,7 @@ func (s *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.Devi
 		}, true}
 	})
 	all := map[string]*api.DeviceLoad{}
-	for _, a := range answers {
+	for _, a := range results {
 		if a.Result.given {
 			all[a.Member.ID.String()] = a.Result.load
 		}
@@ -58,9 +58,9 @@ func (s *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.Devi
 	return all
 }
 
-func (s *Server) loadOf(ctx context.Context, id dkek.NodeID) (l DeviceLoad, err error) {
+func (s *Server) queryLoad(ctx context.Context, id dkek.NodeID) (l DeviceLoad, err error) {
 	if id == s.node.ID() {
-		return s.answerLoad(ctx, nil, local.Empty{})
+		return s.handleLoad(ctx, nil, local.Empty{})
 	}
 	return l, s.node.CallMember(ctx, id, MethodLoad, local.Empty{}, &l)
 }

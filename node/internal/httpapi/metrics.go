@@ -25,13 +25,13 @@ import (
 // metrics are the node's figures for Prometheus. They have their own registry, as several nodes
 // may run in one process.
 type metrics struct {
-	registry *prometheus.Registry
-	serve    http.Handler
-	requests *prometheus.CounterVec
-	latency  *prometheus.HistogramVec
-	device   *prometheus.CounterVec
-	took     *prometheus.HistogramVec
-	counts   *prometheus.Registry // device and took alone
+	registry       *prometheus.Registry
+	handler        http.Handler
+	requests       *prometheus.CounterVec
+	latency        *prometheus.HistogramVec
+	deviceOps      *prometheus.CounterVec
+	deviceLatency  *prometheus.HistogramVec
+	deviceRegistry *prometheus.Registry // device and took alone
 
 	TransitRefusals *prometheus.CounterVec
 }
@@ -44,38 +44,38 @@ func newMetrics(s *Server) *metrics {
 		latency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "keycustodian_api_request_seconds", Help: "How long API requests took.",
 			Buckets: prometheus.ExponentialBuckets(0.001, 4, 8)}, []string{"route"}),
-		device: prometheus.NewCounterVec(prometheus.CounterOpts{
+		deviceOps: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "keycustodian_device_operations_total", Help: "Device operations by kind and whether they failed."}, []string{"operation", "failed"}),
-		took: prometheus.NewHistogramVec(prometheus.HistogramOpts{
+		deviceLatency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "keycustodian_device_operation_seconds", Help: "How long device operations took.",
 			Buckets: prometheus.ExponentialBuckets(0.0001, 4, 10)}, []string{"operation"}),
 	}
-	m.registry.MustRegister(m.requests, m.latency, m.device, m.took, &gauges{s}, sinkMetrics{s}, collectors.NewGoCollector(),
+	m.registry.MustRegister(m.requests, m.latency, m.deviceOps, m.deviceLatency, &gaugeCollector{s}, sinkMetrics{s}, collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	m.TransitRefusals = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "keycustodian_transit_refusals_total", Help: "Requests that the Transit port refused by itself.",
 	}, []string{"status", "reason"})
 	m.registry.MustRegister(m.TransitRefusals)
-	m.counts = prometheus.NewRegistry()
-	m.counts.MustRegister(m.device, m.took)
-	m.serve = promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{})
+	m.deviceRegistry = prometheus.NewRegistry()
+	m.deviceRegistry.MustRegister(m.deviceOps, m.deviceLatency)
+	m.handler = promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{})
 	return m
 }
 
-func (m *metrics) answered(route, code string, took time.Duration) {
+func (m *metrics) observeRequest(route, code string, took time.Duration) {
 	m.requests.WithLabelValues(route, code).Inc()
 	m.latency.WithLabelValues(route).Observe(took.Seconds())
 }
 
 // ObserveOperation implements device.Metrics.
 func (m *metrics) ObserveOperation(operation string, failed bool, took time.Duration) {
-	m.device.WithLabelValues(operation, strconv.FormatBool(failed)).Inc()
-	m.took.WithLabelValues(operation).Observe(took.Seconds())
+	m.deviceOps.WithLabelValues(operation, strconv.FormatBool(failed)).Inc()
+	m.deviceLatency.WithLabelValues(operation).Observe(took.Seconds())
 }
 
 // KeyOperationTotals implements device.Metrics.
 func (m *metrics) KeyOperationTotals() (done float64, took time.Duration) {
-	families, err := m.counts.Gather()
+	families, err := m.deviceRegistry.Gather()
 	if err != nil {
 		return 0, 0 // the metrics are two of a registry that accepts them
 	}
@@ -85,7 +85,7 @@ func (m *metrics) KeyOperationTotals() (done float64, took time.Duration) {
 			for _, l := range metric.GetLabel() {
 				labels[l.GetName()] = l.GetValue()
 			}
-			if slices.Contains(deviceUses, labels["operation"]) {
+			if slices.Contains(keyOperations, labels["operation"]) {
 				if labels["failed"] == "false" {
 					done += metric.GetCounter().GetValue()
 				}
@@ -96,11 +96,11 @@ func (m *metrics) KeyOperationTotals() (done float64, took time.Duration) {
 	return done, took
 }
 
-// deviceUses are the operations that use a key, or draw random bytes.
-var deviceUses = []string{"sign", "decrypt", "ecdh", "seal", "open", "cmac", "random"}
+// keyOperations are the operations that use a key, or draw random bytes.
+var keyOperations = []string{"sign", "decrypt", "ecdh", "seal", "open", "cmac", "random"}
 
-// gauges reads the node's state when Prometheus asks for it.
-type gauges struct{ server *Server }
+// gaugeCollector reads the node's state when Prometheus asks for it.
+type gaugeCollector struct{ server *Server }
 
 // gauge is one figure and where it comes from.
 type gauge struct {
@@ -110,32 +110,32 @@ type gauge struct {
 
 // gaugeInput is what all gauges of one scrape are read from.
 type gaugeInput struct {
-	view       *fsm.View
-	log        replog.Stats
-	age        float64
-	backupAge  float64
-	offsite    api.Offsite
-	status     api.Status
-	farthest   time.Duration
-	health     api.Health
-	keys       api.KeyCounts
-	rekey      api.Rekey
-	self       *fsm.Member
-	back       device.LoadProgress
-	aside      int
-	load       device.Utilisation
-	clocks     local.ClockComparison
-	device     *device.Health // nil before the first look
-	disk       *api.Disk      // nil where it cannot be asked
-	usable     bool
-	drills     api.Drills
-	now        time.Time
-	ceremonies int // that are open
-	near       int // members that answer
-	gossip     int // gossip's measure of this node's health: 0 is healthy
+	view         *fsm.View
+	log          replog.Stats
+	stateAge     float64
+	backupAge    float64
+	offsite      api.Offsite
+	status       api.Status
+	maxRoundTrip time.Duration
+	health       api.Health
+	keys         api.KeyCounts
+	rekey        api.Rekey
+	self         *fsm.Member
+	restore      device.LoadProgress
+	quarantined  int
+	load         device.Utilisation
+	clocks       local.ClockComparison
+	device       *device.Health // nil before the first look
+	disk         *api.Disk      // nil where it cannot be asked
+	usable       bool
+	drills       api.Drills
+	now          time.Time
+	ceremonies   int // that are open
+	reachable    int // members that answer
+	gossip       int // gossip's measure of this node's health: 0 is healthy
 }
 
-func one(b bool) float64 {
+func boolToFloat(b bool) float64 {
 	if b {
 		return 1
 	}
@@ -144,10 +144,10 @@ func one(b bool) float64 {
 
 func gaugeTable() []gauge {
 	return []gauge{
-		{"keycustodian_ready", "1 where the node can use keys.", func(g *gaugeInput) float64 { return one(g.health.Ready) }},
-		{"keycustodian_sealed", "1 where the node is sealed.", func(g *gaugeInput) float64 { return one(g.health.State == api.StateSealed) }},
-		{"keycustodian_quorum", "1 where the node hears from a majority.", func(g *gaugeInput) float64 { return one(g.health.Quorum) }},
-		{"keycustodian_state_age_seconds", "How long ago the node heard from a majority; -1 if never.", func(g *gaugeInput) float64 { return g.age }},
+		{"keycustodian_ready", "1 where the node can use keys.", func(g *gaugeInput) float64 { return boolToFloat(g.health.Ready) }},
+		{"keycustodian_sealed", "1 where the node is sealed.", func(g *gaugeInput) float64 { return boolToFloat(g.health.State == api.StateSealed) }},
+		{"keycustodian_quorum", "1 where the node hears from a majority.", func(g *gaugeInput) float64 { return boolToFloat(g.health.Quorum) }},
+		{"keycustodian_state_age_seconds", "How long ago the node heard from a majority; -1 if never.", func(g *gaugeInput) float64 { return g.stateAge }},
 		{"keycustodian_backup_age_seconds",
 			"How long ago a member last wrote a scheduled backup, or sent a whole one; -1 if none is known, or if it lacks the DKEK.",
 			func(g *gaugeInput) float64 { return g.backupAge }},
@@ -157,7 +157,7 @@ func gaugeTable() []gauge {
 			func(g *gaugeInput) float64 { return float64(g.offsite.Changes) }},
 		{"keycustodian_offsite_lag_seconds", "Age of the oldest change that a loss of all nodes would lose; 0 if none.",
 			func(g *gaugeInput) float64 { return max(0, g.now.Sub(cmp.Or(g.offsite.Since, g.now)).Seconds()) }},
-		{"keycustodian_raft_leader", "1 where this node leads.", func(g *gaugeInput) float64 { return one(g.log.State == "leader") }},
+		{"keycustodian_raft_leader", "1 where this node leads.", func(g *gaugeInput) float64 { return boolToFloat(g.log.State == "leader") }},
 		{"keycustodian_raft_term", "Raft's term.", func(g *gaugeInput) float64 { return float64(g.log.Term) }},
 		{"keycustodian_raft_applied_index", "Last log index applied.", func(g *gaugeInput) float64 { return float64(g.log.AppliedIndex) }},
 		{"keycustodian_raft_last_index", "Last log index held.", func(g *gaugeInput) float64 { return float64(g.log.LastIndex) }},
@@ -178,9 +178,9 @@ func gaugeTable() []gauge {
 			return float64(cluster.Version)
 		}},
 		{"keycustodian_members", "Members of the cluster.", func(g *gaugeInput) float64 { return float64(g.view.Count(fsm.TableMembers)) }},
-		{"keycustodian_members_reachable", "Members that answer this one, itself included.", func(g *gaugeInput) float64 { return float64(g.near) }},
+		{"keycustodian_members_reachable", "Members that answer this one, itself included.", func(g *gaugeInput) float64 { return float64(g.reachable) }},
 		{"keycustodian_round_trip_seconds", "The longest round trip from this node to a member that answers; 0 if none was measured.",
-			func(g *gaugeInput) float64 { return g.farthest.Seconds() }},
+			func(g *gaugeInput) float64 { return g.maxRoundTrip.Seconds() }},
 		{"keycustodian_can_lose_nodes", "How many more nodes can be lost, with a majority and enough shares left.",
 			func(g *gaugeInput) float64 { return float64(g.status.CanLose.Nodes) }},
 		{"keycustodian_can_lose_operators", "How many operators' keys can be lost, with enough left for ceremonies and for the rule of each key.",
@@ -222,14 +222,14 @@ func gaugeTable() []gauge {
 		}},
 		{"keycustodian_drill_every_seconds", "The age of the last successful drill at which a member opens the next one; 0 if none does.",
 			func(g *gaugeInput) float64 { return float64(g.drills.EverySeconds) }},
-		{"keycustodian_drill_waiting", "1 while a scheduled drill waits for approvals.", func(g *gaugeInput) float64 { return one(g.drills.Waiting != "") }},
+		{"keycustodian_drill_waiting", "1 while a scheduled drill waits for approvals.", func(g *gaugeInput) float64 { return boolToFloat(g.drills.Waiting != "") }},
 		{"keycustodian_restore_wanted", "Key versions that this node's device should hold.",
-			func(g *gaugeInput) float64 { return float64(g.back.Total - g.back.Unable) }},
+			func(g *gaugeInput) float64 { return float64(g.restore.Total - g.restore.Unable) }},
 		{"keycustodian_restore_done", "Key versions that this node's device holds, and that were proven since the start.",
-			func(g *gaugeInput) float64 { return float64(g.back.Done) }},
+			func(g *gaugeInput) float64 { return float64(g.restore.Done) }},
 		{"keycustodian_restore_failed", "Key versions that this node's device could not load or prove yet.",
-			func(g *gaugeInput) float64 { return float64(g.back.Failed) }},
-		{"keycustodian_device_usable", "1 where keys can be used in this node's device.", func(g *gaugeInput) float64 { return one(g.usable) }},
+			func(g *gaugeInput) float64 { return float64(g.restore.Failed) }},
+		{"keycustodian_device_usable", "1 where keys can be used in this node's device.", func(g *gaugeInput) float64 { return boolToFloat(g.usable) }},
 		{"keycustodian_device_waiting", "Uses of keys that wait for the device.", func(g *gaugeInput) float64 { return float64(g.load.Waiting) }},
 		{"keycustodian_device_under_way", "Uses of keys in the device; for a software device the average of the last seconds.", func(g *gaugeInput) float64 {
 			return float64(g.load.InFlight)
@@ -270,7 +270,7 @@ func gaugeTable() []gauge {
 			"it grows if others do not answer or consider the node dead.", func(g *gaugeInput) float64 {
 			return float64(g.gossip)
 		}},
-		{"keycustodian_device_aside", "Objects in the device that belong to no key.", func(g *gaugeInput) float64 { return float64(g.aside) }},
+		{"keycustodian_device_aside", "Objects in the device that belong to no key.", func(g *gaugeInput) float64 { return float64(g.quarantined) }},
 		{"keycustodian_dkek_epoch", "Epoch of the sharing that is in force; 0 without a DKEK.", func(g *gaugeInput) float64 {
 			proven, ok := g.view.ProvenSharing()
 			if !ok {
@@ -284,13 +284,13 @@ func gaugeTable() []gauge {
 				if ok && g.self != nil && !slices.ContainsFunc(proven.Plan.Holders, func(h dkek.Holder) bool { return h.Node == g.self.ID }) {
 					return -1
 				}
-				return one(ok && g.self != nil && g.self.Share != nil && local.ShareBelongsTo(g.self.Share, proven) && g.self.Share.OK)
+				return boolToFloat(ok && g.self != nil && g.self.Share != nil && local.ShareBelongsTo(g.self.Share, proven) && g.self.Share.OK)
 			}},
 	}
 }
 
 // Describe implements prometheus.Collector.
-func (g *gauges) Describe(out chan<- *prometheus.Desc) {
+func (g *gaugeCollector) Describe(out chan<- *prometheus.Desc) {
 	for _, gauge := range gaugeTable() {
 		out <- prometheus.NewDesc(gauge.name, gauge.help, nil, nil)
 	}
@@ -305,9 +305,9 @@ func warningsDesc() *prometheus.Desc {
 		[]string{"topic"}, nil)
 }
 
-// topics are the topics of a status, in its order. A topic without a warning has a value too,
+// warningTopics are the topics of a status, in its order. A topic without a warning has a value too,
 // so that a dashboard shows when a warning began.
-var topics = []api.Topic{
+var warningTopics = []api.Topic{
 	api.TopicStopped, api.TopicRecord, api.TopicAudit, api.TopicDistance, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost,
 	api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
 	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue,
@@ -326,51 +326,51 @@ func coverageDesc() *prometheus.Desc {
 }
 
 // Collect implements prometheus.Collector.
-func (g *gauges) Collect(out chan<- prometheus.Metric) {
-	f, n := g.server, g.server.node
-	in := &gaugeInput{view: n.View(), health: f.Health(), age: f.stateAge(false), disk: datadir.DiskUsage(f.settings.Dir), gossip: n.GossipScore()}
-	in.status, in.farthest = f.statusAsHeard(in.view, false), f.farthest()
+func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
+	s, n := g.server, g.server.node
+	in := &gaugeInput{view: n.View(), health: s.Health(), stateAge: s.stateAge(false), disk: datadir.DiskUsage(s.settings.Dir), gossip: n.GossipScore()}
+	in.status, in.maxRoundTrip = s.statusAsHeard(in.view, false), s.farthest()
 	in.clocks, in.backupAge = n.ClockComparison(in.view), -1
 	if newest := in.status.Backup; newest != nil && !slices.Contains(newest.Before, backup.BeforeDKEK) {
 		in.backupAge = max(0, n.Now().Sub(newest.At).Seconds())
 	}
 	in.ceremonies = len(in.status.Ceremonies)
-	in.drills, _ = f.parts.Drills.Status(in.view)
+	in.drills, _ = s.parts.Drills.Status(in.view)
 	in.now = n.Now()
 	in.offsite = *cmp.Or(in.status.Offsite, &api.Offsite{})
 	in.keys, in.rekey = in.status.Keys, *cmp.Or(in.status.DKEK.Rekey, &api.Rekey{})
 	if m, err := n.Membership(); err == nil {
 		in.log = m.Log.Stats()
 		in.self, _ = in.view.Member(n.ID())
-		in.back, in.aside = f.device.RestoreProgress(), len(f.device.Slots().Summary().Quarantined)
-		in.load = f.device.Utilisation()
-		in.device, in.usable = f.device.Health(), f.device.CheckUsableIn(in.view) == nil
+		in.restore, in.quarantined = s.device.RestoreProgress(), len(s.device.Slots().Summary().Quarantined)
+		in.load = s.device.Utilisation()
+		in.device, in.usable = s.device.Health(), s.device.CheckUsableIn(in.view) == nil
 	}
-	believed := map[string]int{"alive": 0, "dead": 0}
+	gossipCounts := map[string]int{"alive": 0, "dead": 0}
 	for m := range in.view.Members() {
 		if n.IsReachable(m.ID) {
-			in.near++
+			in.reachable++
 		}
 		switch {
 		case m.ID == n.ID():
 		case n.IsAliveInGossip(m.ID):
-			believed["alive"]++
+			gossipCounts["alive"]++
 		default:
-			believed["dead"]++
+			gossipCounts["dead"]++
 		}
 	}
-	for state, count := range believed {
+	for state, count := range gossipCounts {
 		out <- prometheus.MustNewConstMetric(gossipDesc(), prometheus.GaugeValue, float64(count), state)
 	}
 	for _, gauge := range gaugeTable() {
 		out <- prometheus.MustNewConstMetric(prometheus.NewDesc(gauge.name, gauge.help, nil, nil), prometheus.GaugeValue, gauge.value(in))
 	}
-	warned := map[api.Topic]int{}
+	counts := map[api.Topic]int{}
 	for _, topic := range in.status.Topics {
-		warned[topic]++
+		counts[topic]++
 	}
-	for _, topic := range topics {
-		out <- prometheus.MustNewConstMetric(warningsDesc(), prometheus.GaugeValue, float64(warned[topic]), string(topic))
+	for _, topic := range warningTopics {
+		out <- prometheus.MustNewConstMetric(warningsDesc(), prometheus.GaugeValue, float64(counts[topic]), string(topic))
 	}
 	collectProtections(out, in.status.Protections)
 	covered := in.view.VersionsPerNode()

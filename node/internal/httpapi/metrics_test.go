@@ -17,11 +17,11 @@ func TestEachTopicHasASeries(t *testing.T) {
 		t.Fatal(err)
 	}
 	defined := regexp.MustCompile(`(?m)^\tTopic\w+ +Topic = "(\w+)"`).FindAllSubmatch(source, -1)
-	if len(defined) != len(topics) {
-		t.Errorf("%d topics are defined, and %d have a series", len(defined), len(topics))
+	if len(defined) != len(warningTopics) {
+		t.Errorf("%d topics are defined, and %d have a series", len(defined), len(warningTopics))
 	}
 	for _, topic := range defined {
-		if !slices.Contains(topics, api.Topic(topic[1])) {
+		if !slices.Contains(warningTopics, api.Topic(topic[1])) {
 			t.Errorf("topic %s has no series", topic[1])
 		}
 	}

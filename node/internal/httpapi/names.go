@@ -8,15 +8,15 @@ import (
 	"strings"
 )
 
-// namedOnce refuses a body in which an object has a name twice. encoding/json takes the last of
+// rejectDuplicateNames refuses a body in which an object has a name twice. encoding/json takes the last of
 // them, and ignores the case of a field's name; a proxy or a log that reads the same body may
 // take the first. The body has been decoded into a t, so it is well formed and no deeper than
 // t.
-func namedOnce(body []byte, t reflect.Type) error {
-	return objectsOnce(json.NewDecoder(bytes.NewReader(body)), t)
+func rejectDuplicateNames(body []byte, t reflect.Type) error {
+	return checkValueNames(json.NewDecoder(bytes.NewReader(body)), t)
 }
 
-func objectsOnce(d *json.Decoder, t reflect.Type) error {
+func checkValueNames(d *json.Decoder, t reflect.Type) error {
 	for t.Kind() == reflect.Pointer {
 		t = t.Elem()
 	}
@@ -27,7 +27,7 @@ func objectsOnce(d *json.Decoder, t reflect.Type) error {
 	switch token {
 	case json.Delim('['):
 		for d.More() {
-			if err := objectsOnce(d, t.Elem()); err != nil {
+			if err := checkValueNames(d, t.Elem()); err != nil {
 				return err
 			}
 		}
@@ -38,12 +38,12 @@ func objectsOnce(d *json.Decoder, t reflect.Type) error {
 			if err != nil {
 				return err
 			}
-			name, of := member(t, token.(string)) // names of members are strings
+			name, valueType := resolveJSONName(t, token.(string)) // names of members are strings
 			if seen[name] {
 				return fmt.Errorf("%.40q is there twice", name)
 			}
 			seen[name] = true
-			if err := objectsOnce(d, of); err != nil {
+			if err := checkValueNames(d, valueType); err != nil {
 				return err
 			}
 		}
@@ -54,14 +54,14 @@ func objectsOnce(d *json.Decoder, t reflect.Type) error {
 	return err
 }
 
-// member returns the field of t that JSON calls name: the field's own name and its type.
-func member(t reflect.Type, name string) (string, reflect.Type) {
+// resolveJSONName returns the field of t that JSON calls name: the field's own name and its type.
+func resolveJSONName(t reflect.Type, name string) (string, reflect.Type) {
 	if t.Kind() != reflect.Struct {
 		return name, t.Elem()
 	}
 	for _, field := range reflect.VisibleFields(t) {
-		if called, _, _ := strings.Cut(field.Tag.Get("json"), ","); called != "" && strings.EqualFold(called, name) {
-			return called, field.Type
+		if tagName, _, _ := strings.Cut(field.Tag.Get("json"), ","); tagName != "" && strings.EqualFold(tagName, name) {
+			return tagName, field.Type
 		}
 	}
 	return name, reflect.TypeFor[any]() // cannot be: unknown fields are refused

@@ -14,9 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// terms are the options of a ceremony that is opened for the caller. The request
+// ceremonyOptions are the options of a ceremony that is opened for the caller. The request
 // ID becomes the ceremony's, so that the same request opens no second one.
-func (r *request) terms(t api.CeremonyTerms) (ceremony.Options, error) {
+func (r *request) ceremonyOptions(t api.CeremonyTerms) (ceremony.Options, error) {
 	if t.ExpiresSeconds != 0 && (t.ExpiresSeconds < 60 || t.ExpiresSeconds > int64(fsm.MaxCeremonyTTL/time.Second)) {
 		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxCeremonyTTL/time.Second))
 	}
@@ -29,15 +29,15 @@ func (r *request) terms(t api.CeremonyTerms) (ceremony.Options, error) {
 	}, nil
 }
 
-// opened answers with the ceremony that was opened.
-func (r *request) opened(info *ceremony.Info, err error) (api.Ceremony, error) {
+// openedResponse answers with the ceremony that was opened.
+func (r *request) openedResponse(info *ceremony.Info, err error) (api.Ceremony, error) {
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.ceremonyNow(info.ID)
+	return r.ceremonyResponse(info.ID)
 }
 
-func (r *request) ceremonyNow(id fsm.CeremonyID) (api.Ceremony, error) {
+func (r *request) ceremonyResponse(id fsm.CeremonyID) (api.Ceremony, error) {
 	r.view, r.fresh = r.node.View(), true
 	row, ok := r.view.Ceremony(id)
 	if !ok {
@@ -46,17 +46,17 @@ func (r *request) ceremonyNow(id fsm.CeremonyID) (api.Ceremony, error) {
 	return r.server.ceremonyToWire(r.view, row, newTimes(r.view)), nil
 }
 
-func openCreate(ctx context.Context, r *request, q *api.CreateDKEKRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+func openDKEKCreate(ctx context.Context, r *request, q *api.CreateDKEKRequest) (api.Ceremony, error) {
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
 	options.Threshold = q.Threshold
-	return r.opened(r.server.ceremonies.OpenCreate(ctx, options))
+	return r.openedResponse(r.server.ceremonies.OpenCreate(ctx, options))
 }
 
 func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -76,22 +76,22 @@ func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ce
 		if !local.DecodeID(former[:], q.Retire) || len(q.At) > 0 {
 			return api.Ceremony{}, local.Malformed("retire: want the 16 hexadecimal digits of the former DKEK's check value, and no share files")
 		}
-		return r.opened(r.server.ceremonies.OpenRetire(ctx, former, options))
+		return r.openedResponse(r.server.ceremonies.OpenRetire(ctx, former, options))
 	}
 	if len(q.At) == 0 {
-		return r.opened(r.server.ceremonies.OpenReshare(ctx, options))
+		return r.openedResponse(r.server.ceremonies.OpenReshare(ctx, options))
 	}
-	parts, err := r.parts(q.At)
+	parts, err := r.resolveImportParts(q.At)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.opened(r.server.ceremonies.OpenReshareFromFiles(ctx, parts, options))
+	return r.openedResponse(r.server.ceremonies.OpenReshareFromFiles(ctx, parts, options))
 }
 
 // openDrill drills a sharing that is not proven yet, if there is one, unless the request asks
 // for the one in force.
 func openDrill(ctx context.Context, r *request, q *api.DrillRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -111,11 +111,11 @@ func openDrill(ctx context.Context, r *request, q *api.DrillRequest) (api.Ceremo
 			options.Sharing = staged.Ref()
 		}
 	}
-	return r.opened(r.server.ceremonies.OpenDrill(ctx, options))
+	return r.openedResponse(r.server.ceremonies.OpenDrill(ctx, options))
 }
 
 func openReplace(ctx context.Context, r *request, q *api.ReplaceRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -128,16 +128,16 @@ func openReplace(ctx context.Context, r *request, q *api.ReplaceRequest) (api.Ce
 	}
 	options.Node, options.NewDKEK, options.AcceptOutage = m.ID, q.NewDKEK, q.AcceptOutage
 	if q.Replaces != "" {
-		if options.Replaces, err = r.holderCalled(q.Replaces); err != nil {
+		if options.Replaces, err = r.findHolder(q.Replaces); err != nil {
 			return api.Ceremony{}, err
 		}
 	}
-	return r.opened(r.server.ceremonies.OpenProvision(ctx, options))
+	return r.openedResponse(r.server.ceremonies.OpenProvision(ctx, options))
 }
 
-// holderCalled finds a holder of the sharing in force by its name, its ID or a unique prefix of
+// findHolder finds a holder of the sharing in force by its name, its ID or a unique prefix of
 // either. The holder may have been removed from the cluster.
-func (r *request) holderCalled(text string) (dkek.NodeID, error) {
+func (r *request) findHolder(text string) (dkek.NodeID, error) {
 	proven, ok := r.view.ProvenSharing()
 	if !ok {
 		return dkek.NodeID{}, r.node.ExplainNoDKEK()
@@ -159,9 +159,9 @@ func (r *request) holderCalled(text string) (dkek.NodeID, error) {
 		Hint: "see nodectl dkek status; a dead member that has no share any more only needs nodectl cluster remove"}
 }
 
-// openGovern turns a change into the whole proposal that operators sign.
-func openGovern(ctx context.Context, r *request, q *api.GovernRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+// openOperatorChange turns a change into the whole proposal that operators sign.
+func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (api.Ceremony, error) {
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -212,27 +212,27 @@ func openGovern(ctx context.Context, r *request, q *api.GovernRequest) (api.Cere
 		proposal.Operators = append(proposal.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
 	options.IfChanged = q.IfChanged
-	return r.opened(r.server.ceremonies.OpenOperatorChange(r.withLateRecord(ctx), proposal, options))
+	return r.openedResponse(r.server.ceremonies.OpenOperatorChange(r.withLateAudit(ctx), proposal, options))
 }
 
 func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
 	if q.Reason != "" {
 		return api.Ceremony{}, local.Malformed("reason: only a denial has one")
 	}
-	return r.handIn(ctx, q, func(id fsm.CeremonyID, approval fsm.Approval) error {
+	return r.submitSignature(ctx, q, func(id fsm.CeremonyID, approval fsm.Approval) error {
 		defer r.server.parts.Members.DelayDisconnect(r.caller.Fingerprint)()
-		return r.server.ceremonies.Approve(r.withLateRecord(ctx), r.asCaller(), r.id, id, approval)
+		return r.server.ceremonies.Approve(r.withLateAudit(ctx), r.asCaller(), r.id, id, approval)
 	})
 }
 
 func denyCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
-	return r.handIn(ctx, q, func(id fsm.CeremonyID, denial fsm.Approval) error {
-		return r.server.ceremonies.Deny(r.withLateRecord(ctx), r.asCaller(), r.id, id, denial, q.Reason)
+	return r.submitSignature(ctx, q, func(id fsm.CeremonyID, denial fsm.Approval) error {
+		return r.server.ceremonies.Deny(r.withLateAudit(ctx), r.asCaller(), r.id, id, denial, q.Reason)
 	})
 }
 
-// handIn gives a signature to a verb, and answers with the ceremony.
-func (r *request) handIn(ctx context.Context, q *api.CeremonySignRequest, verb func(fsm.CeremonyID, fsm.Approval) error) (api.Ceremony, error) {
+// submitSignature gives a signature to a verb, and answers with the ceremony.
+func (r *request) submitSignature(ctx context.Context, q *api.CeremonySignRequest, submit func(fsm.CeremonyID, fsm.Approval) error) (api.Ceremony, error) {
 	id, err := parseCeremonyID(q.ID)
 	if err != nil {
 		return api.Ceremony{}, err
@@ -252,8 +252,8 @@ func (r *request) handIn(ctx context.Context, q *api.CeremonySignRequest, verb f
 			return api.Ceremony{}, &fsm.Error{Code: fsm.NotAllowed, Message: "an approver hands in only its own signature"}
 		}
 	}
-	if err := verb(id, fsm.Approval{Operator: operator, Signature: q.Signature}); err != nil {
+	if err := submit(id, fsm.Approval{Operator: operator, Signature: q.Signature}); err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.ceremonyNow(id)
+	return r.ceremonyResponse(id)
 }

@@ -4,17 +4,17 @@ import (
 	"encoding/json"
 )
 
-// largePage is for lists that earlier releases read as one answer. A client reads 16 MiB.
-const largePage = 15 << 20
+// largePageBytes is for lists that earlier releases read as one answer. A client reads 16 MiB.
+const largePageBytes = 15 << 20
 
 // pageSize counts the bytes of the entries of a page.
 type pageSize int
 
-// takes reports whether there is room for an entry, and counts it. There always is for the first one.
-func (s *pageSize) takes(entry any, most pageSize) bool {
+// tryAdd reports whether there is room for an entry, and counts it. There always is for the first one.
+func (s *pageSize) tryAdd(entry any, limit pageSize) bool {
 	first := *s == 0
 	_ = json.NewEncoder(s).Encode(entry) // the answer fails in the same way
-	return first || *s <= most
+	return first || *s <= limit
 }
 
 func (s *pageSize) Write(content []byte) (int, error) {

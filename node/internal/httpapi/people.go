@@ -12,10 +12,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-func peopleEndpoints() map[string]endpoint {
+func accessEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.OperatorList:   withoutBody(listOperators),
-		api.OperatorChain:  withBody(governChain),
+		api.OperatorChain:  withBody(showOperatorChain),
 		api.OperatorMade:   withBody(listOperatorChanges),
 		api.OperatorAccept: withBody(acceptChange),
 		api.PolicyShow:     withoutBody(showPolicy),
@@ -34,7 +34,7 @@ func listOperators(ctx context.Context, r *request) (api.OperatorSet, error) {
 	if r.refreshAnyView(ctx) == nil {
 		r.server.pins.Sync(r.view)
 	}
-	return r.server.pinned(), nil
+	return r.server.pinnedOperators(), nil
 }
 
 func showPolicy(ctx context.Context, r *request) (api.Policy, error) {
@@ -46,11 +46,11 @@ func showPolicy(ctx context.Context, r *request) (api.Policy, error) {
 
 // ClusterAndPinnedOperators returns the members in this node's state, and the operators that it has pinned.
 func (s *Server) ClusterAndPinnedOperators() (api.Cluster, api.OperatorSet) {
-	return s.cluster(s.node.View()), s.pinned()
+	return s.cluster(s.node.View()), s.pinnedOperators()
 }
 
-// pinned is the operator set that this node believes, whatever the log says.
-func (s *Server) pinned() api.OperatorSet {
+// pinnedOperators is the operator set that this node believes, whatever the log says.
+func (s *Server) pinnedOperators() api.OperatorSet {
 	wire := api.OperatorSet{Operators: []api.OperatorKey{}}
 	if s.node.SealedErr() != nil {
 		return wire
@@ -63,9 +63,9 @@ func (s *Server) pinned() api.OperatorSet {
 	return wire
 }
 
-// governChain returns the signed changes of the operators. The first set is not signed: it is
+// showOperatorChain returns the signed changes of the operators. The first set is not signed: it is
 // pinned by hand.
-func governChain(ctx context.Context, r *request, q *api.ChainQuery) (api.GovernChain, error) {
+func showOperatorChain(ctx context.Context, r *request, q *api.ChainQuery) (api.GovernChain, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.GovernChain{}, err
 	}
@@ -98,7 +98,7 @@ func listClients(ctx context.Context, r *request) (api.Clients, error) {
 		clients = append(clients, r.clientToWire(c, at))
 	}
 	slices.SortFunc(clients, func(x, y api.Client) int { return strings.Compare(x.Name, y.Name) })
-	return api.Clients{Clients: clients}, r.listed(len(clients), "clients")
+	return api.Clients{Clients: clients}, r.rejectUnconfirmedEmpty(len(clients), "clients")
 }
 
 func (r *request) clientToWire(c *fsm.Client, at *times) api.Client {
@@ -143,7 +143,7 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	if err := r.node.AwaitClientNameSupport(ctx, body); err != nil {
 		return api.Client{}, err
 	}
-	if body.Limits, err = r.limitsWithRights(ctx, q.Limits); err != nil {
+	if body.Limits, err = r.parseInlineLimits(ctx, q.Limits); err != nil {
 		return api.Client{}, err
 	}
 	if q.Role == api.Approver {
@@ -162,7 +162,7 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 			return api.Client{}, err
 		}
 	}
-	if err := r.change(ctx, body); err != nil {
+	if err := r.propose(ctx, body); err != nil {
 		return api.Client{}, err
 	}
 	client, ok := r.view.Client(body.Fingerprint)
@@ -173,18 +173,18 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 }
 
 func removeClient(ctx context.Context, r *request, q *api.ClientRemoveRequest) (api.Ack, error) {
-	c, err := r.clientCalled(ctx, q.Client)
+	c, err := r.findClient(ctx, q.Client)
 	if err != nil {
 		return api.Ack{}, err
 	}
-	if err := r.change(ctx, &fsm.ClientRemove{Fingerprint: c.Fingerprint}); err != nil {
+	if err := r.propose(ctx, &fsm.ClientRemove{Fingerprint: c.Fingerprint}); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil
 }
 
-// clientCalled finds a client by its name or its fingerprint.
-func (r *request) clientCalled(ctx context.Context, name string) (*fsm.Client, error) {
+// findClient finds a client by its name or its fingerprint.
+func (r *request) findClient(ctx context.Context, name string) (*fsm.Client, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return nil, err
 	}

@@ -41,7 +41,7 @@ func (f plainFields) decode(body []byte, q any) bool {
 		field, known := f[string(name)]
 		isNew := seen&(1<<field) == 0
 		seen |= 1 << field
-		return isText && known && isNew && s.Consume(":") && plainValue(&s, into.Field(field))
+		return isText && known && isNew && s.Consume(":") && scanPlainValue(&s, into.Field(field))
 	})
 	if ok = ok && s.AtEnd(); !ok {
 		into.SetZero()
@@ -49,7 +49,7 @@ func (f plainFields) decode(body []byte, q any) bool {
 	return ok
 }
 
-func plainValue(s *plainjson.Scanner, field reflect.Value) (ok bool) {
+func scanPlainValue(s *plainjson.Scanner, field reflect.Value) (ok bool) {
 	switch into := field.Addr().Interface().(type) {
 	case *string:
 		var text []byte
@@ -59,8 +59,8 @@ func plainValue(s *plainjson.Scanner, field reflect.Value) (ok bool) {
 		*into, ok = s.ScanBase64()
 	case *[][]byte:
 		ok = s.ScanSequence("[", "]", func() bool {
-			one, ok := s.ScanBase64()
-			*into = append(*into, one)
+			item, ok := s.ScanBase64()
+			*into = append(*into, item)
 			return ok
 		})
 	}

@@ -12,14 +12,14 @@ import (
 func planEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.PlanList: withoutBody(func(_ context.Context, r *request) (api.PostedPlans, error) {
-			return r.board().List(r.boardCaller(), r.node.Now()), nil
+			return r.prunedBoard().List(r.boardCaller(), r.node.Now()), nil
 		}),
 		api.PlanShow: withBody(func(_ context.Context, r *request, q *api.PlanQuery) (api.PostedPlan, error) {
-			return r.board().Lookup(r.boardCaller(), q.ID, r.node.Now())
+			return r.prunedBoard().Lookup(r.boardCaller(), q.ID, r.node.Now())
 		}),
 		api.PlanPost: withBody(func(_ context.Context, r *request, q *api.PlanPostRequest) (api.PostedPlan, error) {
 			by := r.boardCaller()
-			posted, err := r.board().Post(by, *q, r.node.Now())
+			posted, err := r.prunedBoard().Post(by, *q, r.node.Now())
 			if err == nil && by.Role == api.Operator {
 				report := api.PlanReport{Name: by.Name, Fingerprint: by.Fingerprint, PlanProgress: q.PlanProgress}
 				r.server.parts.Peers.RecordPlanReport(q.ID, r.server.plans.Summary(q.ID), report)
@@ -29,8 +29,8 @@ func planEndpoints() map[string]endpoint {
 	}
 }
 
-// board returns the node's board, after dropping what has expired or was posted by callers who have been removed.
-func (r *request) board() *board.Board {
+// prunedBoard returns the node's board, after dropping what has expired or was posted by callers who have been removed.
+func (r *request) prunedBoard() *board.Board {
 	r.server.plans.Expire(r.node.Now(), func(c board.Caller) bool {
 		var f dkek.Fingerprint
 		local.DecodeID(f[:], c.Fingerprint)

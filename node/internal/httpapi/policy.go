@@ -23,14 +23,14 @@ func (r *request) policy() (api.Policy, error) {
 // policyFromWire sets every field, also to a default, so that a later change of a default
 // changes nothing that operators signed. The maximums are those of the state.
 func policyFromWire(q api.Policy) (fsm.Policy, error) {
-	stalest, longest := int64(fsm.MaxStaleFor/time.Second), int64(fsm.MaxDeleteWait/time.Second)
+	maxStaleFor, maxDeleteWait := int64(fsm.MaxStaleFor/time.Second), int64(fsm.MaxDeleteWait/time.Second)
 	switch {
 	case q.Copies < 1:
 		return fsm.Policy{}, local.Malformed("policy: copies: want at least 1")
-	case q.StaleForSeconds < 0 || q.StaleForSeconds > stalest:
-		return fsm.Policy{}, local.Malformed("policy: stale_for_seconds: want 0 (not at all) to %d", stalest)
-	case q.DeleteAfterSeconds < 1 || q.DeleteAfterSeconds > longest:
-		return fsm.Policy{}, local.Malformed("policy: delete_after_seconds: want 1 to %d", longest)
+	case q.StaleForSeconds < 0 || q.StaleForSeconds > maxStaleFor:
+		return fsm.Policy{}, local.Malformed("policy: stale_for_seconds: want 0 (not at all) to %d", maxStaleFor)
+	case q.DeleteAfterSeconds < 1 || q.DeleteAfterSeconds > maxDeleteWait:
+		return fsm.Policy{}, local.Malformed("policy: delete_after_seconds: want 1 to %d", maxDeleteWait)
 	}
 	p := fsm.Policy{
 		Copies: q.Copies, StaleFor: q.StaleForSeconds * 1000, DeleteWait: q.DeleteAfterSeconds * 1000, Threshold: q.Threshold,

@@ -11,13 +11,13 @@ import (
 )
 
 func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	wanted := keys.PrivateImportRequest{}
-	wanted.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
-	if err := restrict(&wanted.Spec, q.Usage, q.Clients); err != nil {
+	req := keys.PrivateImportRequest{}
+	req.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
+	if err := parseRestrictions(&req.Spec, q.Usage, q.Clients); err != nil {
 		return api.Ceremony{}, err
 	}
 	for _, k := range q.Keys {
@@ -25,7 +25,7 @@ func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequ
 		if !local.DecodeID(key.Source[:], k.Source) {
 			return api.Ceremony{}, local.Malformed("source: want 64 hexadecimal digits")
 		}
-		wanted.Keys = append(wanted.Keys, key)
+		req.Keys = append(req.Keys, key)
 	}
 	if q.Node != "" {
 		if err := r.refreshView(ctx); err != nil {
@@ -35,13 +35,13 @@ func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequ
 		if err != nil {
 			return api.Ceremony{}, err
 		}
-		wanted.Recipient = m.ID
+		req.Recipient = m.ID
 	}
-	to, terms, err := r.server.keys.PlanPrivateImport(ctx, r.asCaller(), wanted)
+	recipient, terms, err := r.server.keys.PlanPrivateImport(ctx, r.asCaller(), req)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.opened(r.server.ceremonies.OpenKeyImport(ctx, to, terms, options))
+	return r.openedResponse(r.server.ceremonies.OpenKeyImport(ctx, recipient, terms, options))
 }
 
 func sendPrivateKeys(ctx context.Context, r *request, q *api.PrivateKeysRequest) (api.Ceremony, error) {
@@ -55,5 +55,5 @@ func sendPrivateKeys(ctx context.Context, r *request, q *api.PrivateKeysRequest)
 	if err := r.server.ceremonies.SendImportKeys(ctx, id, q.Sealed); err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.ceremonyNow(id)
+	return r.ceremonyResponse(id)
 }

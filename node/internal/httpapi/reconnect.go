@@ -22,22 +22,22 @@ func reconnect(ctx context.Context, r *request, q *api.ReconnectRequest) (api.Re
 	if !r.node.IsMember() && r.server.parts.Members.AddressExchange.Load() == nil {
 		return api.ReconnectResponse{}, r.node.NotJoinedError()
 	}
-	answers := make([]api.ReconnectAnswer, len(q.Addresses))
-	var asking sync.WaitGroup
+	results := make([]api.ReconnectAnswer, len(q.Addresses))
+	var wg sync.WaitGroup
 	for i, addr := range q.Addresses {
-		asking.Go(func() {
-			answers[i].Address = addr
+		wg.Go(func() {
+			results[i].Address = addr
 			id, err := r.server.parts.Members.Reconnect(ctx, addr)
 			if err != nil {
-				answers[i].Error = api.Plain(err.Error())
+				results[i].Error = api.Plain(err.Error())
 				return
 			}
-			answers[i].Node = id.String()
+			results[i].Node = id.String()
 			if m, ok := r.node.View().Member(id); ok {
-				answers[i].Name = m.Name
+				results[i].Name = m.Name
 			}
 		})
 	}
-	asking.Wait()
-	return api.ReconnectResponse{Answers: answers}, nil
+	wg.Wait()
+	return api.ReconnectResponse{Answers: results}, nil
 }

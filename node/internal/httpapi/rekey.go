@@ -16,7 +16,7 @@ import (
 )
 
 func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -24,20 +24,20 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 		return api.Ceremony{}, local.Malformed("accept_outage: only a deal has it")
 	}
 	if q.Step == api.RekeyDeal && q.RekeyHosts == (api.RekeyHosts{}) {
-		return r.opened(r.server.ceremonies.OpenRekey(ctx, options))
+		return r.openedResponse(r.server.ceremonies.OpenRekey(ctx, options))
 	}
 	if q.Step != api.RekeyRewrap {
 		return api.Ceremony{}, local.Malformed(`step: want "rewrap", or "deal" without a writer and a checker`)
 	}
-	hosts, err := r.rekeyHosts(ctx, q.RekeyHosts)
+	hosts, err := r.resolveRekeyHosts(ctx, q.RekeyHosts)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.opened(r.server.ceremonies.OpenRewrap(ctx, hosts[0], hosts[1], options))
+	return r.openedResponse(r.server.ceremonies.OpenRewrap(ctx, hosts[0], hosts[1], options))
 }
 
 func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCheck, error) {
-	hosts, err := r.rekeyHosts(ctx, *q)
+	hosts, err := r.resolveRekeyHosts(ctx, *q)
 	if err != nil {
 		return api.RekeyCheck{}, err
 	}
@@ -55,8 +55,8 @@ func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCh
 	return wire, err
 }
 
-// rekeyHosts returns the writer and the checker; zero for one that is not named.
-func (r *request) rekeyHosts(ctx context.Context, q api.RekeyHosts) (hosts [2]dkek.NodeID, err error) {
+// resolveRekeyHosts returns the writer and the checker; zero for one that is not named.
+func (r *request) resolveRekeyHosts(ctx context.Context, q api.RekeyHosts) (hosts [2]dkek.NodeID, err error) {
 	if _, err := r.node.Membership(); err != nil {
 		return hosts, err
 	}
@@ -79,25 +79,25 @@ func (r *request) rekeyHosts(ctx context.Context, q api.RekeyHosts) (hosts [2]dk
 // rekeySteps are the steps by their numbers.
 var rekeySteps = []string{api.RekeyDone, api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire}
 
-// rekeyOf says how far the newest replacement of the DKEK is; nil if none has begun.
-func rekeyOf(view *fsm.View, facts safety.Facts, proven *fsm.SharingRow) *api.Rekey {
+// rekeyStatus says how far the newest replacement of the DKEK is; nil if none has begun.
+func rekeyStatus(view *fsm.View, facts safety.Facts, proven *fsm.SharingRow) *api.Rekey {
 	r := &api.Rekey{Step: api.RekeyDeal, FormerKCV: proven.KCV.String(), Todo: "the holders deal a new DKEK; nothing has changed yet"}
 	staged, unproven := stagedAfter(view, proven)
-	switch dealing := openOfStep(view, api.RekeyDeal); {
+	switch dealing := openCeremoniesOfStep(view, api.RekeyDeal); {
 	case dealing != nil:
 	case unproven && staged.Plan.IsRekey():
 		r.Todo = "a new DKEK is dealt, and comes into force when each holder has proven it: nodectl dkek drill --node NODE"
 	case proven.Plan.Former == nil:
 		return nil
 	default:
-		r = replaced(view, facts, proven.Plan.Former)
+		r = rekeyStatusAfterDeal(view, facts, proven.Plan.Former)
 	}
-	r.Number, r.Ceremonies = slices.Index(rekeySteps, r.Step), openOfStep(view, r.Step)
+	r.Number, r.Ceremonies = slices.Index(rekeySteps, r.Step), openCeremoniesOfStep(view, r.Step)
 	return r
 }
 
-// replaced is rekeyOf for a state in which the new DKEK is in force.
-func replaced(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Rekey {
+// rekeyStatusAfterDeal is rekeyStatus for a state in which the new DKEK is in force.
+func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Rekey {
 	cluster, _ := view.Cluster()
 	counts := view.RekeyCounts()
 	r := &api.Rekey{
@@ -137,21 +137,21 @@ func refillTodo(facts safety.Facts, notRefilled []string) string {
 	text := fmt.Sprintf("the former DKEK opens new backups until the devices of %s have the new one, "+
 		"and no key can be made or rotated until enough devices have it", strings.Join(notRefilled, ", "))
 	refills := facts.PendingRefills()
-	waits := slices.Concat(refills.Unavailable, refills.Failures, refills.Outages)
+	blockers := slices.Concat(refills.Unavailable, refills.Failures, refills.Outages)
 	if facts.EscrowDue() {
-		waits = append(waits, "the rekey waits for an escrow or export of the new DKEK: nodectl dkek escrow, or go on with --without-escrow")
+		blockers = append(blockers, "the rekey waits for an escrow or export of the new DKEK: nodectl dkek escrow, or go on with --without-escrow")
 	}
 	if shortage := facts.DescribeShareShortage(); shortage != "" {
-		waits = []string{shortage + ": " + facts.RecoveryAdvice()}
+		blockers = []string{shortage + ": " + facts.RecoveryAdvice()}
 	}
-	if len(waits) > 0 {
-		text += ". First, " + strings.Join(waits, "; ") + ". Then"
+	if len(blockers) > 0 {
+		text += ". First, " + strings.Join(blockers, "; ") + ". Then"
 	}
 	return text + ": nodectl dkek rekey"
 }
 
-// openOfStep returns the IDs of the open ceremonies that belong to a step of a rekey.
-func openOfStep(view *fsm.View, step string) (ids []string) {
+// openCeremoniesOfStep returns the IDs of the open ceremonies that belong to a step of a rekey.
+func openCeremoniesOfStep(view *fsm.View, step string) (ids []string) {
 	for c := range view.OpenCeremonies() {
 		belongs := step == api.RekeyRewrap && c.Kind == fsm.CeremonyRewrap || step == api.RekeyRefill && c.Kind == fsm.CeremonyProvision
 		if c.Kind == fsm.CeremonyReshare {

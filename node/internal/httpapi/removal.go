@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// removal says what becomes of an absent member; nil for any other.
-func (s *Server) removal(view *fsm.View, m *fsm.Member) *api.Removal {
+// removalStatus says what becomes of an absent member; nil for any other.
+func (s *Server) removalStatus(view *fsm.View, m *fsm.Member) *api.Removal {
 	if !s.node.IsAbsentFromHostLog(m) {
 		return nil
 	}

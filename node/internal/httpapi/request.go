@@ -20,18 +20,18 @@ import (
 
 // request is one request, and what is known of it so far.
 type request struct {
-	server      *Server
-	node        *local.Node
-	route       api.Route
-	http        *http.Request
-	writer      http.ResponseWriter                   // nil in a call of Direct
-	who         func(*http.Request, *fsm.View) Caller // nil for the program that embeds the node
-	caller      Caller
-	id          fsm.RequestID // of a change
-	view        *fsm.View     // the local state when the request came
-	fresh       bool          // view is linearizable
-	unconfirmed error         // why refreshView could not get the newest state
-	age         time.Duration // of the state at another node that carried it out
+	server         *Server
+	node           *local.Node
+	route          api.Route
+	http           *http.Request
+	writer         http.ResponseWriter                   // nil in a call of Direct
+	identify       func(*http.Request, *fsm.View) Caller // nil for the program that embeds the node
+	caller         Caller
+	id             fsm.RequestID // of a change
+	view           *fsm.View     // the local state when the request came
+	fresh          bool          // view is linearizable
+	refreshErr     error         // why refreshView could not get the newest state
+	remoteStateAge time.Duration // of the state at another node that carried it out
 
 	auditPending bool // its change is in force, and a required sink lacks the record
 }
@@ -52,7 +52,7 @@ func withBody[Q, A any](serve func(ctx context.Context, r *request, q *Q) (A, er
 	plain := plainFieldsOf(reflect.TypeFor[Q]())
 	return endpoint{Request: *new(Q), Response: *new(A), serve: func(ctx context.Context, w http.ResponseWriter, r *request) (any, error) {
 		q := new(Q)
-		if err := r.read(w, q, plain); err != nil {
+		if err := r.decodeInput(w, q, plain); err != nil {
 			return nil, err
 		}
 		return serve(ctx, r, q)
@@ -81,7 +81,7 @@ func withSecrets[A any](count int, serve func(ctx context.Context, r *request, s
 		if err := r.rejectQuery(); err != nil {
 			return nil, err
 		}
-		if err := r.wantType(api.TypeSecrets); err != nil {
+		if err := r.checkContentType(api.TypeSecrets); err != nil {
 			return nil, err
 		}
 		raw, err := api.ReadSecrets(http.MaxBytesReader(w, r.http.Body, api.MaxBody), count)
@@ -98,15 +98,15 @@ func withSecrets[A any](count int, serve func(ctx context.Context, r *request, s
 	}}
 }
 
-// content makes an endpoint whose answer is not JSON of our types.
-func content(serve func(ctx context.Context, w http.ResponseWriter, r *request) error) endpoint {
+// withRawResponse makes an endpoint whose answer is not JSON of our types.
+func withRawResponse(serve func(ctx context.Context, w http.ResponseWriter, r *request) error) endpoint {
 	return endpoint{serve: func(ctx context.Context, w http.ResponseWriter, r *request) (any, error) {
 		return nil, serve(ctx, w, r)
 	}}
 }
 
-// read fills q from the query or the body, strictly. plain are the fields of its type.
-func (r *request) read(w http.ResponseWriter, q any, plain plainFields) error {
+// decodeInput fills q from the query or the body, strictly. plain are the fields of its type.
+func (r *request) decodeInput(w http.ResponseWriter, q any, plain plainFields) error {
 	if r.route.Query != nil {
 		values, err := url.ParseQuery(r.http.URL.RawQuery) // URL.Query leaves out what it cannot read
 		if err == nil {
@@ -120,7 +120,7 @@ func (r *request) read(w http.ResponseWriter, q any, plain plainFields) error {
 	if err := r.rejectQuery(); err != nil {
 		return err
 	}
-	if err := r.wantType(api.TypeJSON); err != nil {
+	if err := r.checkContentType(api.TypeJSON); err != nil {
 		return err
 	}
 	body := getBuffer(r.http.ContentLength)
@@ -129,8 +129,8 @@ func (r *request) read(w http.ResponseWriter, q any, plain plainFields) error {
 	if err == nil && !plain.decode(body.Bytes(), q) {
 		err = decodeBody(body.Bytes(), q)
 	}
-	var large *http.MaxBytesError
-	if errors.As(err, &large) {
+	var tooLarge *http.MaxBytesError
+	if errors.As(err, &tooLarge) {
 		return &api.Error{Code: api.CodeTooLarge, Message: "the request is longer than 1 MiB", Hint: "send less at once"}
 	}
 	if err != nil {
@@ -139,28 +139,28 @@ func (r *request) read(w http.ResponseWriter, q any, plain plainFields) error {
 	return nil
 }
 
-// wantType refuses a body of another type. HTML forms cannot send these types, so a web page
+// checkContentType refuses a body of another type. HTML forms cannot send these types, so a web page
 // cannot make a browser send requests under its user's key.
-func (r *request) wantType(want string) error {
-	given := r.http.Header.Get("Content-Type")
-	if given == want {
+func (r *request) checkContentType(want string) error {
+	header := r.http.Header.Get("Content-Type")
+	if header == want {
 		return nil
 	}
-	got, _, err := mime.ParseMediaType(given)
+	got, _, err := mime.ParseMediaType(header)
 	if err != nil || got != want {
 		return local.Malformed("the body of %s is of type %s", r.route.Path, want)
 	}
 	return nil
 }
 
-// requestID reads the ID that makes a repeated change harmless.
-func (r *request) requestID() error {
-	given := r.http.Header.Get(api.HeaderRequest)
+// parseRequestID reads the ID that makes a repeated change harmless.
+func (r *request) parseRequestID() error {
+	header := r.http.Header.Get(api.HeaderRequest)
 	if !r.route.Changes {
 		return nil
 	}
-	raw, err := hex.DecodeString(given)
-	if err != nil || len(raw) != len(r.id) || hex.EncodeToString(raw) != given {
+	raw, err := hex.DecodeString(header)
+	if err != nil || len(raw) != len(r.id) || hex.EncodeToString(raw) != header {
 		return &api.Error{Code: api.CodeBadRequest, Message: "a change carries the header " + api.HeaderRequest + " with a request ID of 32 hexadecimal digits",
 			Hint: "draw 16 random bytes for each change, and send the same ones when you repeat it"}
 	}
@@ -174,7 +174,7 @@ func (r *request) requestID() error {
 // refreshView brings the view up to date if a majority answers soon. Otherwise the answer comes from
 // what this node has, and says how old that is. A node that has no state yet refuses.
 func (r *request) refreshView(ctx context.Context) error {
-	if err := r.refreshBy(ctx, r.node.BestEffortView); err != nil {
+	if err := r.refreshWith(ctx, r.node.BestEffortView); err != nil {
 		return err
 	}
 	if _, known := r.view.Cluster(); !known {
@@ -185,65 +185,65 @@ func (r *request) refreshView(ctx context.Context) error {
 
 // refreshAnyView is refreshView for the answers that a node can give without a state.
 func (r *request) refreshAnyView(ctx context.Context) error {
-	return r.refreshBy(ctx, r.node.BestEffortViewNoWait)
+	return r.refreshWith(ctx, r.node.BestEffortViewNoWait)
 }
 
-func (r *request) refreshBy(ctx context.Context, look func(context.Context) (*fsm.View, error)) error {
+func (r *request) refreshWith(ctx context.Context, getView func(context.Context) (*fsm.View, error)) error {
 	if _, err := r.node.Membership(); err != nil {
 		return err
 	}
-	r.view, r.unconfirmed = look(ctx)
-	r.fresh = r.unconfirmed == nil
+	r.view, r.refreshErr = getView(ctx)
+	r.fresh = r.refreshErr == nil
 	if r.caller.client != nil {
-		if now := r.who(r.http, r.view); now.Role == r.caller.Role { // it may have been added again, with other prefixes
-			r.caller = now
+		if current := r.identify(r.http, r.view); current.Role == r.caller.Role { // it may have been added again, with other prefixes
+			r.caller = current
 		}
 	}
 	return nil
 }
 
-// confirmed returns an error of an endpoint, unless it is a refusal that follows a refresh without a
+// wrapIfUnconfirmed returns an error of an endpoint, unless it is a refusal that follows a refresh without a
 // majority: then the caller is told to try again.
-func (r *request) confirmed(err error) error {
-	if r.unconfirmed != nil && !r.fresh && local.IsStateRefusal(err) {
-		return local.UnconfirmedError(err, r.unconfirmed)
+func (r *request) wrapIfUnconfirmed(err error) error {
+	if r.refreshErr != nil && !r.fresh && local.IsStateRefusal(err) {
+		return local.UnconfirmedError(err, r.refreshErr)
 	}
 	return err
 }
 
-// listed refuses to send an empty list that no majority has confirmed: it would say that there is no
+// rejectUnconfirmedEmpty refuses to send an empty list that no majority has confirmed: it would say that there is no
 // such thing.
-func (r *request) listed(count int, what string) error {
+func (r *request) rejectUnconfirmedEmpty(count int, what string) error {
 	if count > 0 || r.fresh {
 		return nil
 	}
 	return local.NotFound("there are no %s", what)
 }
 
-// withLateRecord returns the context for a change whose answer can say that its audit record is pending.
-func (r *request) withLateRecord(ctx context.Context) context.Context {
+// withLateAudit returns the context for a change whose answer can say that its audit record is pending.
+func (r *request) withLateAudit(ctx context.Context) context.Context {
 	return local.WithLateAudit(ctx, &r.auditPending)
 }
 
-// change proposes in the caller's name, under the caller's request ID, and
+// propose proposes in the caller's name, under the caller's request ID, and
 // brings the view up to date.
-func (r *request) change(ctx context.Context, body fsm.Body) error {
+func (r *request) propose(ctx context.Context, body fsm.Body) error {
 	command := r.node.NewCommand(r.asCaller(), r.id, body)
 	err := r.server.keys.ProposeWithPermit(ctx, command, func() error {
-		_, err := r.server.parts.Members.Propose(r.withLateRecord(ctx), command)
+		_, err := r.server.parts.Members.Propose(r.withLateAudit(ctx), command)
 		return err
 	})
 	r.view = r.node.View()
 	if err == nil {
 		r.fresh = true // it contains the change, and everything before it
 	} else if local.IsPeerResponse(err) {
-		r.unconfirmed = nil // the leader has refused it
+		r.refreshErr = nil // the leader has refused it
 	}
 	return err
 }
 
-// write sends an answer. Endpoints made by content have sent theirs already.
-func (s *Server) write(w http.ResponseWriter, r *request, reply any) {
+// writeResponse sends an answer. Endpoints made by content have sent theirs already.
+func (s *Server) writeResponse(w http.ResponseWriter, r *request, reply any) {
 	if reply == nil {
 		return
 	}

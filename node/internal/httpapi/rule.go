@@ -87,25 +87,25 @@ func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRul
 		var size pageSize
 		for rule := range r.view.NewestRules() {
 			if wire := r.ruleToWire(rule); wire != nil && rule.Name > q.After && r.canSeeRule(rule) {
-				if !size.takes(wire, largePage) {
+				if !size.tryAdd(wire, largePageBytes) {
 					list.Next = list.Rules[len(list.Rules)-1].Key
 					break
 				}
 				list.Rules = append(list.Rules, *wire)
 			}
 		}
-		return list, r.listed(len(list.Rules), "rules")
+		return list, r.rejectUnconfirmedEmpty(len(list.Rules), "rules")
 	}
 	rule := r.view.Rule(q.Key)
 	if wire := r.ruleToWire(rule); wire != nil && r.canSeeRule(rule) {
 		wire.Pinned, wire.NotPinned = r.server.keys.Rules().QueryPinStatus(ctx, r.view, rule)
 		list.Rules = append(list.Rules, *wire)
 	}
-	return list, r.listed(len(list.Rules), "rules for this key")
+	return list, r.rejectUnconfirmedEmpty(len(list.Rules), "rules for this key")
 }
 
 func openRule(ctx context.Context, r *request, q *api.KeyRuleRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -114,11 +114,11 @@ func openRule(ctx context.Context, r *request, q *api.KeyRuleRequest) (api.Cerem
 		return api.Ceremony{}, err
 	}
 	options.IfChanged = q.IfChanged
-	return r.opened(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyRule, options, terms))
+	return r.openedResponse(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyRule, options, terms))
 }
 
 func openUses(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Ceremony, error) {
-	options, err := r.terms(q.CeremonyTerms)
+	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -142,5 +142,5 @@ func openUses(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Cerem
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.ceremonyNow(id)
+	return r.ceremonyResponse(id)
 }

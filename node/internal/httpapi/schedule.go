@@ -13,7 +13,7 @@ import (
 )
 
 func scheduleKey(ctx context.Context, r *request, q *api.KeyScheduleRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.SetRotationSchedule(ctx, r.asCaller(), r.id, q.Key, periodOf(q.RotateEverySeconds)))
+	return r.keyResponse(q.Key, r.server.keys.SetRotationSchedule(ctx, r.asCaller(), r.id, q.Key, periodOf(q.RotateEverySeconds)))
 }
 
 // periodOf does not overflow. The state refuses far less than that takes.

@@ -117,7 +117,7 @@ type Settings struct {
 func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Components) *Server {
 	s := &Server{node: n, lifecycle: lifecycle, settings: settings, parts: parts, routes: map[string]endpoint{}, closing: make(chan struct{})}
 	s.Metrics = newMetrics(s)
-	n.SetStatusReporter(local.StatusReporter{Report: s.report, RefusedVersions: s.refusedHere})
+	n.SetStatusReporter(local.StatusReporter{Report: s.statusReport, RefusedVersions: s.refusedVersions})
 	s.named = Endpoints()
 	for _, route := range api.Routes() {
 		if e, ok := s.named[route.Name]; ok {
@@ -130,7 +130,7 @@ func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Components
 
 // Serve answers on a listener whose connections have done their TLS handshake.
 func (s *Server) Serve(listener net.Listener) {
-	s.listenToMembers()
+	s.registerPeerHandlers()
 	s.port = s.server(s.identifyTLSCaller)
 	s.port.ConnState = s.node.Server().ConnState
 	s.node.Go(func(context.Context) { s.run(s.port, listener) })
@@ -183,7 +183,7 @@ func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, who fun
 		s.writeError(w, err)
 		return
 	}
-	r := &request{server: s, node: s.node, route: e.route, http: req, writer: w, who: who, view: s.node.View()}
+	r := &request{server: s, node: s.node, route: e.route, http: req, writer: w, identify: who, view: s.node.View()}
 	r.caller = who(req, r.view)
 	if row, ok := r.view.Cluster(); ok && r.caller.Role != api.Anyone {
 		w.Header().Set(api.HeaderMembers, api.Cluster{Incarnation: row.Incarnation, Changes: row.Changes}.Version())
@@ -191,20 +191,20 @@ func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, who fun
 	var reply any
 	if err = r.authorise(ctx); err != nil {
 		r.noteRefusal(ctx, err)
-	} else if err = r.requestID(); err == nil {
+	} else if err = r.parseRequestID(); err == nil {
 		var asking context.Context
 		if asking, err = r.asking(ctx); err == nil {
 			reply, err = e.serve(asking, w, r)
-			err = r.confirmed(err)
+			err = r.wrapIfUnconfirmed(err)
 		}
 	}
 	code := ""
 	if err != nil {
 		code = string(s.writeError(w, err))
 	} else {
-		s.write(w, r, reply)
+		s.writeResponse(w, r, reply)
 	}
-	s.Metrics.answered(e.route.Name, code, time.Since(started))
+	s.Metrics.observeRequest(e.route.Name, code, time.Since(started))
 }
 
 // find answers HEAD with the route for GET. Package http leaves out the body.

@@ -103,7 +103,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	} else if p == nil && !r.server.hasEntered() {
 		return api.SetupState{}, r.node.NotJoinedError()
 	} else if p == nil {
-		set, state := r.server.pinned(), api.SetupState{Member: true, Time: r.node.Now(), Card: card}
+		set, state := r.server.pinnedOperators(), api.SetupState{Member: true, Time: r.node.Now(), Card: card}
 		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.ClusterID().String()
 		r.server.describeEquipment(&state)
 		state.SOState, state.APIAddress = r.server.device.SOPINState(ctx), r.node.APIAddress()

@@ -16,7 +16,7 @@ func (s *Server) DescribeKey(ctx context.Context, ref string) (api.Key, error) {
 	}
 	key, version, err := s.keys.Get(r.view, s.node.SelfCaller(), ref)
 	if err != nil {
-		return api.Key{}, operr.Wrap(r.confirmed(err), "show key")
+		return api.Key{}, operr.Wrap(r.wrapIfUnconfirmed(err), "show key")
 	}
 	return r.keyToWire(key, version.N), nil
 }
@@ -28,12 +28,12 @@ func (s *Server) ListKeys(ctx context.Context, q api.KeyListQuery) (iter.Seq[api
 		return nil, err
 	}
 	q.Limit = 1
-	filter, err := keyFilterOf(q)
+	filter, err := parseKeyFilter(q)
 	if err != nil {
 		return nil, err
 	}
 	caller := s.node.SelfCaller()
-	if _, _, err := s.keys.List(r.view, r.unconfirmed, caller, filter); err != nil {
+	if _, _, err := s.keys.List(r.view, r.refreshErr, caller, filter); err != nil {
 		return nil, err
 	}
 	return func(yield func(api.Key) bool) {

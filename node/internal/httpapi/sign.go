@@ -34,7 +34,7 @@ func signWith(ctx context.Context, r *request, q *api.SignRequest) (api.SignResp
 	for i, input := range q.Inputs {
 		items[i].Input = input
 	}
-	ctx = r.limited(ctx, q.Inputs)
+	ctx = r.withLimitRequest(ctx, q.Inputs)
 	results, err := r.useBatch(ctx, keys.Batch{Operation: use, Items: items})
 	for i, result := range results {
 		if result.Err != nil {

@@ -20,7 +20,7 @@ import (
 func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
 	var asking sync.WaitGroup
 	asking.Go(func() { s.parts.Drills.Refresh(ctx, view) })
-	asking.Go(func() { s.refreshWanted(ctx, view) })
+	asking.Go(func() { s.refreshDeletedInUse(ctx, view) })
 	asking.Go(func() { s.parts.Peers.Refresh(ctx, view) })
 	s.parts.Survey.Refresh(ctx, view)
 	asking.Wait()
@@ -121,7 +121,7 @@ func (s *Server) memberRows(view *fsm.View, at *times) []api.Member {
 			ID: m.ID.String(), Name: m.Name, Address: local.NormaliseAddress(m.Addr), APIAddress: s.addressOf(m), Fingerprint: m.Fingerprint.String(),
 			Suffrage: "nonvoter", Leader: m.ID.String() == leader, Reachable: s.node.IsReachable(m.ID), State: said.State, Version: said.BuildVersion,
 			ReadsTo: m.ReadsTo, ClockAheadSeconds: clocks.SkewSeconds(m.Name),
-			Share: shareToWire(m.Share, at), JoinedAt: at.of(m.Added), Removal: s.removal(view, m),
+			Share: shareToWire(m.Share, at), JoinedAt: at.of(m.Added), Removal: s.removalStatus(view, m),
 		}
 		if !wire.Reachable {
 			wire.SilentSeconds = s.node.CachedReport(m.ID).SecondsSinceResponse()

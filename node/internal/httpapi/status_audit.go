@@ -50,7 +50,7 @@ func sinkTable() []sinkMetric {
 	}
 	return []sinkMetric{
 		{desc("keycustodian_audit_sink_up", "1 where an audit sink took the last records that it was sent."), prometheus.GaugeValue,
-			func(s audit.SinkState) float64 { return one(s.LastError == "") }},
+			func(s audit.SinkState) float64 { return boolToFloat(s.LastError == "") }},
 		{desc("keycustodian_audit_sink_behind", "Records that an audit sink has yet to get."), prometheus.GaugeValue,
 			func(s audit.SinkState) float64 { return float64(s.Backlog) }},
 		{desc("keycustodian_audit_sink_lost_total", "Records that an audit sink will never get."), prometheus.CounterValue,

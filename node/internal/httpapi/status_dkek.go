@@ -37,7 +37,7 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	}
 	d.State, d.Proven, d.Epoch, d.Threshold = "proven", true, proven.Plan.Epoch, proven.Plan.Threshold
 	d.KCV, d.Origin = proven.KCV.String(), string(proven.Plan.Origin)
-	d.Escrow, d.Rekey = s.parts.Escrows.Newest(view), rekeyOf(view, facts, proven)
+	d.Escrow, d.Rekey = s.parts.Escrows.Newest(view), rekeyStatus(view, facts, proven)
 	wrapping := facts.WrappingKCVs()
 	d.Files, d.FilesIncomplete = s.parts.Escrows.Files(view, wrapping)
 	for _, o := range view.RemovedOperators() {

@@ -77,7 +77,7 @@ func protectionDesc() *prometheus.Desc {
 
 func collectProtections(out chan<- prometheus.Metric, rows []api.Protection) {
 	for _, row := range rows {
-		value := one(row.State == api.ProtectionGood) - one(row.State == api.ProtectionUnknown)
+		value := boolToFloat(row.State == api.ProtectionGood) - boolToFloat(row.State == api.ProtectionUnknown)
 		out <- prometheus.MustNewConstMetric(protectionDesc(), prometheus.GaugeValue, value, string(row.Name))
 	}
 }

@@ -117,7 +117,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
 		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
 		words.Count(status.Keys.Weak, "key version"), weakNames(view, status.Keys.Weak))
-	s.wantedWarning(&w, view)
+	s.deletedInUseWarning(&w, view)
 	clientDeletionWarning(&w, view)
 	certificateWarnings(&w, view, s.node.Now(), &status.Keys)
 	uncertifiedWarning(&w, view)

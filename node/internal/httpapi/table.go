@@ -12,7 +12,7 @@ import (
 func Endpoints() map[string]endpoint {
 	all := map[string]endpoint{}
 	for _, part := range []map[string]endpoint{
-		healthEndpoints(), clusterEndpoints(), peopleEndpoints(), deviceEndpoints(), ceremonyEndpoints(), keyEndpoints(), useEndpoints(), ruleEndpoints(),
+		healthEndpoints(), clusterEndpoints(), accessEndpoints(), deviceEndpoints(), ceremonyEndpoints(), keyEndpoints(), useEndpoints(), ruleEndpoints(),
 		planEndpoints(), setupEndpoints(),
 	} {
 		maps.Copy(all, part)
@@ -24,15 +24,15 @@ func healthEndpoints() map[string]endpoint {
 	health := withoutBody(func(_ context.Context, r *request) (api.Health, error) { return r.server.Health(), nil })
 	return map[string]endpoint{
 		api.HealthAlive: health, api.HealthReady: health, api.HealthState: health,
-		api.OpenAPI: content(func(_ context.Context, w http.ResponseWriter, r *request) error {
+		api.OpenAPI: withRawResponse(func(_ context.Context, w http.ResponseWriter, r *request) error {
 			r.server.heads(w, r.ageOf())
 			w.Header().Set("Content-Type", api.TypeJSON)
 			w.Write(api.Document())
 			return nil
 		}),
-		api.Metrics: content(func(_ context.Context, w http.ResponseWriter, r *request) error {
+		api.Metrics: withRawResponse(func(_ context.Context, w http.ResponseWriter, r *request) error {
 			r.server.heads(w, r.ageOf())
-			r.server.Metrics.serve.ServeHTTP(w, r.http)
+			r.server.Metrics.handler.ServeHTTP(w, r.http)
 			return nil
 		}),
 		api.NodeProfile: withBody(takeProfile),

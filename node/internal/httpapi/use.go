@@ -28,7 +28,7 @@ func useEndpoints() map[string]endpoint {
 // useKey does the one operation of a request.
 func (r *request) useKey(ctx context.Context, use keys.Operation) (keys.OperationResult, error) {
 	items := []api.Item{{Input: use.Input, Additional: use.Additional}}
-	results, err := r.useBatch(r.limited(ctx, nil), keys.Batch{Operation: use, Items: items})
+	results, err := r.useBatch(r.withLimitRequest(ctx, nil), keys.Batch{Operation: use, Items: items})
 	if err != nil {
 		return keys.OperationResult{}, err
 	}
@@ -77,7 +77,7 @@ func encryptWith(ctx context.Context, r *request, q *api.EncryptRequest) (api.En
 		r.fresh = unconfirmed == nil
 	}
 	if r.fresh {
-		defer func() { r.age = 0 }() // this node chooses the version, even if another one uses it
+		defer func() { r.remoteStateAge = 0 }() // this node chooses the version, even if another one uses it
 	}
 	use := keys.Operation{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash}
 	if q.Items != nil {
@@ -141,8 +141,8 @@ func parseClientKey(spki []byte) (crypto.PublicKey, error) {
 // ageOf is the age of the state for this answer's header.
 func (r *request) ageOf() float64 {
 	age := r.server.stateAge(r.fresh)
-	if r.age > 0 && age >= 0 {
-		age = max(age, float64(r.age.Round(time.Millisecond).Milliseconds())/1000)
+	if r.remoteStateAge > 0 && age >= 0 {
+		age = max(age, float64(r.remoteStateAge.Round(time.Millisecond).Milliseconds())/1000)
 	}
 	return age
 }

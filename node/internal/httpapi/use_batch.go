@@ -15,7 +15,7 @@ func (r *request) useKeyForItems(ctx context.Context, use keys.Operation, items 
 	if len(use.Input)+len(use.Additional) > 0 {
 		return 0, nil, errInputBesideItems
 	}
-	results, err := r.useBatch(r.limited(ctx, nil), keys.Batch{Operation: use, Items: items, Partial: true})
+	results, err := r.useBatch(r.withLimitRequest(ctx, nil), keys.Batch{Operation: use, Items: items, Partial: true})
 	if err != nil {
 		return 0, nil, err
 	}
@@ -47,14 +47,14 @@ func (r *request) useBatch(ctx context.Context, b keys.Batch) ([]keys.ItemResult
 			return nil, local.Malformed("only encrypt and decrypt take additional data")
 		}
 	}
-	route := &keys.RouteTrace{OnEstimate: r.expects}
+	route := &keys.RouteTrace{OnEstimate: r.sendInterimResponse}
 	results, err := r.server.keys.PerformBatch(ctx, r.asCaller(), b, route)
 	if route.QueuedUnforwardable && r.writer != nil {
 		r.writer.Header().Set(api.HeaderNotPassedOn, "1")
 	}
 	for _, result := range results {
 		if result.Err == nil && result.Node != r.node.ID() {
-			r.age = max(r.age, result.Age)
+			r.remoteStateAge = max(r.remoteStateAge, result.Age)
 		}
 	}
 	return results, err

@@ -32,8 +32,8 @@ type JWKS struct {
 	Transport http.RoundTripper
 }
 
-// endpoint returns the host and port of an HTTPS address, and "" for any other.
-func endpoint(address string) string {
+// httpsHostPort returns the host and port of an HTTPS address, and "" for any other.
+func httpsHostPort(address string) string {
 	u, err := url.Parse(address)
 	if err != nil || u.Scheme != "https" || u.Hostname() == "" || u.User != nil {
 		return ""
@@ -42,14 +42,14 @@ func endpoint(address string) string {
 }
 
 func (j JWKS) allows(address string) bool {
-	at := endpoint(address)
-	return at != "" && slices.ContainsFunc(j.Hosts, func(host string) bool { return endpoint("https://"+host) == at })
+	target := httpsHostPort(address)
+	return target != "" && slices.ContainsFunc(j.Hosts, func(host string) bool { return httpsHostPort("https://"+host) == target })
 }
 
 // CheckHosts refuses what is not HOST or HOST:PORT.
 func (j JWKS) CheckHosts() error {
 	for i, host := range j.Hosts {
-		if endpoint("https://"+host) == "" || strings.ContainsAny(host, "/?#*") {
+		if httpsHostPort("https://"+host) == "" || strings.ContainsAny(host, "/?#*") {
 			return fmt.Errorf("jwks-hosts: entry %d: want HOST or HOST:PORT, without a scheme, path or wildcard", i+1)
 		}
 	}
@@ -88,15 +88,15 @@ func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	answer, err := j.Transport.RoundTrip(request)
+	response, err := j.Transport.RoundTrip(request)
 	if err != nil {
 		return nil, err
 	}
-	defer answer.Body.Close()
-	if answer.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("the answer has status %d, not 200", answer.StatusCode)
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("the answer has status %d, not 200", response.StatusCode)
 	}
-	content, err := io.ReadAll(io.LimitReader(answer.Body, maxSetSize+1))
+	content, err := io.ReadAll(io.LimitReader(response.Body, maxSetSize+1))
 	if len(content) > maxSetSize {
 		return nil, errors.New("the answer is longer than 256 KiB")
 	}

@@ -88,7 +88,7 @@ func TestASlowIssuerDelaysOnlyUnknownKeys(t *testing.T) {
 		_, err := l.verify(t.Context(), binding, right)
 		wantError(t, "after a caller hung up", err, "")
 
-		time.Sleep(fetchPause)
+		time.Sleep(minFetchInterval)
 		issuer.delay = time.Hour
 		began, done := time.Now(), make(chan error)
 		for range 20 {

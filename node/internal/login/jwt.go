@@ -16,30 +16,30 @@ import (
 )
 
 const (
-	maxJWT     = 16 << 10
-	maxSubject = 256
-	skew       = time.Minute // by which the issuer's clock may differ
+	maxJWTSize    = 16 << 10
+	maxSubjectLen = 256
+	maxClockSkew  = time.Minute // by which the issuer's clock may differ
 )
 
 var algorithms = []jose.SignatureAlgorithm{jose.RS256, jose.PS256, jose.ES256, jose.ES384, jose.EdDSA}
 
 // parseJWT checks the form. Its refusals depend on no role.
 func parseJWT(token string) (*jose.JSONWebSignature, error) {
-	if len(token) > maxJWT {
-		return nil, refuse("the JWT is longer than 16 KiB")
+	if len(token) > maxJWTSize {
+		return nil, forbidden("the JWT is longer than 16 KiB")
 	}
 	signed, err := jose.ParseSignedCompact(strings.TrimSpace(token), algorithms)
 	if err != nil { // its text may repeat a part of the JWT
-		return nil, refuse("not a JWT that is signed with RS256, PS256, ES256, ES384 or EdDSA")
+		return nil, forbidden("not a JWT that is signed with RS256, PS256, ES256, ES384 or EdDSA")
 	}
 	return signed, nil
 }
 
 // verify returns the payload if a key of the binding has signed it. Keys and addresses in the header are ignored.
 func (l *Manager) verify(ctx context.Context, binding *fsm.LoginBinding, signed *jose.JSONWebSignature) ([]byte, error) {
-	set := l.setAt(sourceOf(binding))
+	set := l.keySetFor(sourceOf(binding))
 	if set == nil {
-		return l.verifyWith(ctx, pinned(binding), signed)
+		return l.verifyWith(ctx, pinnedKeys(binding), signed)
 	}
 	before := set.state.Load()
 	payload, err := l.verifyWith(ctx, before.keysAt(l.node.Now()), signed)
@@ -53,8 +53,8 @@ func (l *Manager) verify(ctx context.Context, binding *fsm.LoginBinding, signed 
 	return nil, err
 }
 
-// pinned returns the usable keys of a binding. The state does not parse them.
-func pinned(binding *fsm.LoginBinding) (keys []issuerkeys.Key) {
+// pinnedKeys returns the usable keys of a binding. The state does not parse them.
+func pinnedKeys(binding *fsm.LoginBinding) (keys []issuerkeys.Key) {
 	for _, der := range binding.Keys {
 		if key, err := x509.ParsePKIXPublicKey(der); err == nil && issuerkeys.Supported(key) {
 			keys = append(keys, issuerkeys.Key{Public: key})
@@ -63,19 +63,21 @@ func pinned(binding *fsm.LoginBinding) (keys []issuerkeys.Key) {
 	return keys
 }
 
-func fits(key issuerkeys.Key, kid string) bool { return kid == "" || key.ID == "" || key.ID == kid }
+func matchesKeyID(key issuerkeys.Key, kid string) bool {
+	return kid == "" || key.ID == "" || key.ID == kid
+}
 
 // verifyWith tries a bounded number of keys. Callers wait in the order of their arrival.
 func (l *Manager) verifyWith(ctx context.Context, keys []issuerkeys.Key, signed *jose.JSONWebSignature) ([]byte, error) {
 	select {
-	case l.verifying <- struct{}{}:
-		defer func() { <-l.verifying }()
+	case l.verifySlots <- struct{}{}:
+		defer func() { <-l.verifySlots }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 	id, tries := signed.Signatures[0].Header.KeyID, 0
 	for _, key := range keys {
-		if tries < fsm.MaxLoginKeys && fits(key, id) {
+		if tries < fsm.MaxLoginKeys && matchesKeyID(key, id) {
 			if payload, err := signed.Verify(key.Public); err == nil {
 				return payload, nil
 			}
@@ -90,32 +92,32 @@ func (l *Manager) verifyWith(ctx context.Context, keys []issuerkeys.Key, signed 
 func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subject string, err error) {
 	var c jwt.Claims
 	if json.Unmarshal(payload, &c) != nil {
-		return "", refuse("the JWT's claims are malformed: want an object with each name once, " +
+		return "", forbidden("the JWT's claims are malformed: want an object with each name once, " +
 			"strings as iss, sub and jti, and numbers as exp, nbf and iat")
 	}
 	subject = c.Subject
-	clock := ": this node's time is " + shownTime(now)
+	clock := ": this node's time is " + formatTime(now)
 	switch {
 	case c.Issuer == "":
-		return subject, refuse("the JWT has no issuer (iss), which every login requires: " +
+		return subject, forbidden("the JWT has no issuer (iss), which every login requires: " +
 			"for SPIRE, set jwt_issuer in the server's configuration to the issuer of the role")
 	case c.Issuer != binding.Issuer:
-		return subject, refuse(fmt.Sprintf("the JWT's issuer (iss) %.200q is not that of the role", c.Issuer))
+		return subject, forbidden(fmt.Sprintf("the JWT's issuer (iss) %.200q is not that of the role", c.Issuer))
 	case !c.Audience.Contains(binding.Audience):
-		return subject, refuse("the JWT's audience (aud) does not include that of the role")
+		return subject, forbidden("the JWT's audience (aud) does not include that of the role")
 	case c.Expiry == nil:
-		return subject, refuse("the JWT has no expiry (exp)")
-	case int64(*c.Expiry) <= now.Add(-skew).Unix():
-		return subject, refuse("the JWT expired at " + shownTime(c.Expiry.Time()) + clock)
-	case max(c.NotBefore.Time().Unix(), c.IssuedAt.Time().Unix()) > now.Add(skew).Unix():
-		return subject, refuse("the JWT is not valid yet (nbf, iat)" + clock)
+		return subject, forbidden("the JWT has no expiry (exp)")
+	case int64(*c.Expiry) <= now.Add(-maxClockSkew).Unix():
+		return subject, forbidden("the JWT expired at " + formatTime(c.Expiry.Time()) + clock)
+	case max(c.NotBefore.Time().Unix(), c.IssuedAt.Time().Unix()) > now.Add(maxClockSkew).Unix():
+		return subject, forbidden("the JWT is not valid yet (nbf, iat)" + clock)
 	}
 	for _, name := range binding.ClaimNames() {
-		switch value, ok := scalar(claim(payload, name)); {
+		switch value, ok := scalarText(lookupClaim(payload, name)); {
 		case !ok:
-			return subject, refuse(fmt.Sprintf("the JWT has no claim %q that is a string, number or boolean", name))
+			return subject, forbidden(fmt.Sprintf("the JWT has no claim %q that is a string, number or boolean", name))
 		case value != binding.Claims[name]:
-			return subject, refuse(fmt.Sprintf("the role does not allow the value %.200q of the claim %q", value, name))
+			return subject, forbidden(fmt.Sprintf("the role does not allow the value %.200q of the claim %q", value, name))
 		}
 	}
 	return subject, checkPatterns(binding, payload)
@@ -123,8 +125,8 @@ func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subj
 
 var pointerEscapes = strings.NewReplacer("~1", "/", "~0", "~")
 
-// claim returns nil if there is none. A name that begins with a slash is a JSON pointer through objects.
-func claim(value json.RawMessage, name string) json.RawMessage {
+// lookupClaim returns nil if there is none. A name that begins with a slash is a JSON pointer through objects.
+func lookupClaim(value json.RawMessage, name string) json.RawMessage {
 	path := []string{name}
 	if pointer, nested := strings.CutPrefix(name, "/"); nested {
 		path = strings.Split(pointer, "/")
@@ -142,8 +144,8 @@ func claim(value json.RawMessage, name string) json.RawMessage {
 	return value
 }
 
-// scalar returns a string, or a number or boolean as it is written.
-func scalar(value json.RawMessage) (found string, ok bool) {
+// scalarText returns a string, or a number or boolean as it is written.
+func scalarText(value json.RawMessage) (found string, ok bool) {
 	if len(value) == 0 {
 		return "", false
 	}

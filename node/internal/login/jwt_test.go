@@ -61,7 +61,7 @@ func TestOnlyTheIssuersSignatureCounts(t *testing.T) {
 			{"its own key", stranger.SignRaw(`{"alg":"ES256","jwk":`+stranger.JWK()+`}`, string(payload)), "no key"},
 			{"critical header", i.SignRaw(`{"alg":"`+algorithm+`","crit":["x"],"x":1}`, string(payload)), "no key"},
 			{"repeated claim", i.SignRaw(`{"alg":"`+algorithm+`"}`, `{"sub":"x",`+string(payload[1:])), "malformed"},
-			{"long", good + strings.Repeat(" ", maxJWT), "longer than"},
+			{"long", good + strings.Repeat(" ", maxJWTSize), "longer than"},
 		} {
 			wantError(t, algorithm+": "+row[0], check(t, binding, row[1], time.Now()), row[2])
 		}

@@ -17,18 +17,18 @@ import (
 )
 
 const (
-	fetchPause = time.Minute     // between two fetches from one source
-	refreshAge = 5 * time.Minute // at which a set is fetched again, so that withdrawn keys stop working
-	maxSetAge  = 24 * time.Hour
-	setsFolder = "jwks"
+	minFetchInterval = time.Minute     // between two fetches from one source
+	refreshAge       = 5 * time.Minute // at which a set is fetched again, so that withdrawn keys stop working
+	maxSetAge        = 24 * time.Hour
+	keySetDir        = "jwks"
 )
 
 // keySet is the JWK set of one source. A login whose key is known does not wait for a fetch.
 type keySet struct {
 	keySource
-	state    atomic.Pointer[setState]
-	fetching wait.Lock // guards asked
-	asked    time.Time
+	state       atomic.Pointer[setState]
+	fetchLock   wait.Lock // guards asked
+	lastAttempt time.Time
 }
 
 type setState struct {
@@ -53,15 +53,15 @@ type setFile struct {
 	Discovered string `cbor:"4,keyasint,omitempty"`
 }
 
-// setAt returns the set of a source, or nil if this node does not allow that.
-func (l *Manager) setAt(source keySource) *keySet {
+// keySetFor returns the set of a source, or nil if this node does not allow that.
+func (l *Manager) keySetFor(source keySource) *keySet {
 	if !l.jwks.allows(source.address) {
 		return nil
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.sets[source] == nil {
-		l.sets[source] = &keySet{keySource: source, fetching: wait.NewLock()}
+		l.sets[source] = &keySet{keySource: source, fetchLock: wait.NewLock()}
 		l.sets[source].state.Store(l.readSet(source))
 	}
 	return l.sets[source]
@@ -70,7 +70,7 @@ func (l *Manager) setAt(source keySource) *keySet {
 // readSet treats a damaged file as a missing one: the next fetch replaces it.
 func (l *Manager) readSet(source keySource) *setState {
 	var file setFile
-	content, err := l.node.Files().Read(source.file())
+	content, err := l.node.Files().Read(source.cacheFile())
 	if err == nil && local.WireDecoder.Unmarshal(content, &file) == nil && file.Format == 1 {
 		allowed := source.issuer == "" || l.jwks.allows(file.Discovered)
 		if keys, _, err := issuerkeys.ParseSet(file.Content); err == nil && allowed {
@@ -80,18 +80,18 @@ func (l *Manager) readSet(source keySource) *setState {
 	return &setState{}
 }
 
-// refresh fetches a set, unless that was tried within fetchPause. ctx ends only the wait for another fetch: otherwise
+// refresh fetches a set, unless that was tried within minFetchInterval. ctx ends only the wait for another fetch: otherwise
 // callers who hang up could make every fetch fail.
 func (l *Manager) refresh(ctx context.Context, set *keySet) {
-	if set.fetching.Acquire(ctx) != nil {
+	if set.fetchLock.Acquire(ctx) != nil {
 		return
 	}
-	defer set.fetching.Release()
+	defer set.fetchLock.Release()
 	now := l.node.Now().Round(0) // the clock by which keys expire, so that they are fetched at once after it jumps
-	if now.Sub(set.asked).Abs() < fetchPause {
+	if now.Sub(set.lastAttempt).Abs() < minFetchInterval {
 		return
 	}
-	set.asked = now
+	set.lastAttempt = now
 	next := *set.state.Load()
 	if err := l.fetchInto(&next, set.keySource); err != nil && l.node.Context().Err() == nil {
 		next.failure = text.Truncate(api.OneLine(err.Error()), 300)
@@ -120,11 +120,11 @@ func (l *Manager) fetchInto(state *setState, source keySource) error {
 	if content, err = local.WireEncoder.Marshal(file); err != nil {
 		return err
 	}
-	return l.node.Files().Write(source.file(), content)
+	return l.node.Files().Write(source.cacheFile(), content)
 }
 
-// roles returns the login clients that have not ended.
-func (l *Manager) roles(view *fsm.View) []*fsm.Client {
+// activeRoles returns the login clients that have not ended.
+func (l *Manager) activeRoles(view *fsm.View) []*fsm.Client {
 	return slices.DeleteFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool {
 		return c.Auth != fsm.AuthLogin || c.Expired(view.Now(l.node.Now()))
 	})
@@ -133,8 +133,8 @@ func (l *Manager) roles(view *fsm.View) []*fsm.Client {
 // Start keeps the sets of all roles fresh, also without logins, and deletes the other sets.
 func (l *Manager) Start() {
 	l.node.StartChangeLoop(nil, 10*time.Second, func(ctx context.Context) {
-		for _, role := range l.roles(l.node.View()) {
-			if set := l.setAt(sourceOf(role.Login)); set != nil {
+		for _, role := range l.activeRoles(l.node.View()) {
+			if set := l.keySetFor(sourceOf(role.Login)); set != nil {
 				if s := set.state.Load(); s.failure != "" || l.node.Now().Sub(s.fetched).Abs() >= refreshAge {
 					l.refresh(ctx, set)
 				}
@@ -152,11 +152,11 @@ func (l *Manager) deleteUnusedSets() {
 	needed := map[string]bool{}
 	for client := range l.node.View().Clients() {
 		if client.Login != nil {
-			needed[sourceOf(client.Login).file()] = true
+			needed[sourceOf(client.Login).cacheFile()] = true
 		}
 	}
-	maps.DeleteFunc(l.sets, func(source keySource, _ *keySet) bool { return !needed[source.file()] })
-	names, _ := l.node.Files().List(setsFolder) // after an error, the next round tries again
+	maps.DeleteFunc(l.sets, func(source keySource, _ *keySet) bool { return !needed[source.cacheFile()] })
+	names, _ := l.node.Files().List(keySetDir) // after an error, the next round tries again
 	for _, name := range names {
 		if !needed[name] {
 			l.node.Files().Remove(name)
@@ -167,10 +167,10 @@ func (l *Manager) deleteUnusedSets() {
 // Warnings says which roles cannot log in at this node, now or soon. It maps each line to its cause, if any.
 func (l *Manager) Warnings(view *fsm.View) map[string]api.Cause {
 	affected, cause, warnings := map[string][]string{}, map[string]api.Cause{}, map[string]api.Cause{}
-	for _, role := range l.roles(view) {
-		if problem := l.problem(role.Login); problem != "" {
+	for _, role := range l.activeRoles(view) {
+		if problem := l.keyProblem(role.Login); problem != "" {
 			affected[problem] = append(affected[problem], role.Name)
-			if endpoint(sourceOf(role.Login).address) != "" {
+			if httpsHostPort(sourceOf(role.Login).address) != "" {
 				cause[problem] = api.CauseJWKSFails
 			}
 		}
@@ -185,23 +185,23 @@ func (l *Manager) Warnings(view *fsm.View) map[string]api.Cause {
 	return warnings
 }
 
-func (l *Manager) problem(binding *fsm.LoginBinding) string {
+func (l *Manager) keyProblem(binding *fsm.LoginBinding) string {
 	source := sourceOf(binding)
-	set, host := l.setAt(source), endpoint(source.address)
+	set, host := l.keySetFor(source), httpsHostPort(source.address)
 	switch {
-	case len(pinned(binding)) > 0:
+	case len(pinnedKeys(binding)) > 0:
 		return ""
 	case host == "":
 		return "fail: the client has no usable key or JWKS address: remove it, and add it again"
 	case set == nil:
 		return "fail: the setting jwks-hosts does not allow " + host
 	}
-	state, when := set.state.Load(), "fail"
+	state, outcome := set.state.Load(), "fail"
 	if state.failure == "" {
 		return ""
 	}
 	if state.keysAt(l.node.Now()) != nil {
-		when = "will fail from " + shownTime(state.fetched.Add(maxSetAge))
+		outcome = "will fail from " + formatTime(state.fetched.Add(maxSetAge))
 	}
-	return fmt.Sprintf("%s: the keys from %s were not refreshed: %s", when, set.address, state.failure)
+	return fmt.Sprintf("%s: the keys from %s were not refreshed: %s", outcome, set.address, state.failure)
 }

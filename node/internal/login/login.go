@@ -32,32 +32,32 @@ const (
 )
 
 // errUnverified is the refusal for all who have not shown a signature of the role's issuer.
-var errUnverified = refuse("the role is unknown, or this node has no key of its issuer that verifies the JWT: " +
+var errUnverified = forbidden("the role is unknown, or this node has no key of its issuer that verifies the JWT: " +
 	"an operator can check with nodectl client list and nodectl cluster diagnose")
 
-func refuse(why string) error { return &api.Error{Code: api.CodeForbidden, Message: why} }
+func forbidden(reason string) error { return &api.Error{Code: api.CodeForbidden, Message: reason} }
 
 // Manager is a node's part in logins. Its methods may be called concurrently.
 type Manager struct {
-	node      *local.Node
-	jwks      JWKS
-	verifying chan struct{} // bounds the processors that verify JWTs
-	sessions  sessionCache
-	logged    throttle.Log
-	refusals  refusals
+	node        *local.Node
+	jwks        JWKS
+	verifySlots chan struct{} // bounds the processors that verify JWTs
+	sessions    sessionCache
+	successLog  throttle.Log
+	refusals    refusalLog
 
-	mu       sync.Mutex
-	sets     map[keySource]*keySet
-	refilled map[dkek.Fingerprint]time.Time // when a role has its whole burst again
+	mu           sync.Mutex
+	sets         map[keySource]*keySet
+	bucketFullAt map[dkek.Fingerprint]time.Time // when a role has its whole burst again
 }
 
 // New makes the part. It reads no file and starts nothing.
 func New(node *local.Node, jwks JWKS) *Manager {
 	return &Manager{
-		node: node, jwks: jwks, verifying: make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2)),
-		sessions: sessionCache{verified: map[dkek.Hash]*statement{}}, logged: throttle.Log{Interval: time.Minute},
-		refusals: refusals{newest: map[refused]refusal{}},
-		sets:     map[keySource]*keySet{}, refilled: map[dkek.Fingerprint]time.Time{},
+		node: node, jwks: jwks, verifySlots: make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2)),
+		sessions: sessionCache{verified: map[dkek.Hash]*statement{}}, successLog: throttle.Log{Interval: time.Minute},
+		refusals: refusalLog{newest: map[refusalKey]refusal{}},
+		sets:     map[keySource]*keySet{}, bucketFullAt: map[dkek.Fingerprint]time.Time{},
 	}
 }
 
@@ -67,15 +67,15 @@ func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token,
 	signed, err := parseJWT(token)
 	if err != nil {
 		plain, mounted := clientOfRole(view, role), clientOfRole(view, mount+"-"+role)
-		l.noteRefusal(attempt{role, "", source}, cmp.Or(mounted, plain), Session{}, err)
+		l.recordRefusal(attempt{role, "", source}, cmp.Or(mounted, plain), Session{}, err)
 		return Session{}, err
 	}
 	var s Session // has a client only if its issuer has signed the JWT
 	var client *fsm.Client
-	var wholeSubject string
-	err = l.node.DecideWithRecheck(ctx, view, func(deciding *fsm.View) error {
-		view, s = deciding, Session{}
-		client = l.clientAt(ctx, view, mount, role, signed)
+	var fullSubject string
+	err = l.node.DecideWithRecheck(ctx, view, func(current *fsm.View) error {
+		view, s = current, Session{}
+		client = l.selectClient(ctx, view, mount, role, signed)
 		if client == nil {
 			return errUnverified
 		}
@@ -83,8 +83,8 @@ func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token,
 		if err != nil {
 			return err
 		}
-		wholeSubject, err = checkClaims(client.Login, payload, l.node.Now())
-		s.Client, s.Subject = client, displaySubject(wholeSubject)
+		fullSubject, err = checkClaims(client.Login, payload, l.node.Now())
+		s.Client, s.Subject = client, displaySubject(fullSubject)
 		if err != nil {
 			return err
 		}
@@ -92,28 +92,28 @@ func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token,
 	})
 	sent := attempt{role, signed.Signatures[0].Header.KeyID, source}
 	if local.IsStateRefusal(err) {
-		l.noteRefusal(sent, client, s, err)
+		l.recordRefusal(sent, client, s, err)
 	}
 	if s.Client == nil || err != nil && !local.IsStateRefusal(err) {
 		return Session{}, err
 	}
-	if failing := l.node.AuditErr(); failing != nil {
-		return Session{}, failing
+	if auditErr := l.node.AuditErr(); auditErr != nil {
+		return Session{}, auditErr
 	}
 	var outcome api.Code
 	if err != nil {
 		outcome = api.CodeForbidden
-	} else if !l.withinRate(s.Client.Fingerprint) {
+	} else if !l.takeRateToken(s.Client.Fingerprint) {
 		outcome = api.CodeLimited
 		err = &api.Error{Code: outcome, RetryAfterSeconds: 1,
 			Message: "this role logs in too often: use each session until it ends"}
-		l.noteRefusal(sent, client, s, err)
+		l.recordRefusal(sent, client, s, err)
 	}
-	recordErr := l.record(ctx, s, source, outcome, err) // refusals are recorded too
+	recordErr := l.auditLogin(ctx, s, source, outcome, err) // refusals are recorded too
 	if err := cmp.Or(err, recordErr); err != nil {
 		return Session{}, err
 	}
-	return l.issue(view, s.Client, wholeSubject)
+	return l.issue(view, s.Client, fullSubject)
 }
 
 func clientOfRole(view *fsm.View, role string) *fsm.Client {
@@ -125,39 +125,39 @@ func clientOfRole(view *fsm.View, role string) *fsm.Client {
 	return nil
 }
 
-func shownTime(t time.Time) string { return t.UTC().Format(time.RFC3339) }
+func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339) }
 
-// withinRate counts a login. Only correct ones get here, so wrong ones cannot use up a role's rate.
-func (l *Manager) withinRate(role dkek.Fingerprint) bool {
+// takeRateToken counts a login. Only correct ones get here, so wrong ones cannot use up a role's rate.
+func (l *Manager) takeRateToken(role dkek.Fingerprint) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
-	maps.DeleteFunc(l.refilled, func(_ dkek.Fingerprint, at time.Time) bool { return at.Before(now) })
-	used := max(l.refilled[role].Sub(now), 0) + loginInterval
+	maps.DeleteFunc(l.bucketFullAt, func(_ dkek.Fingerprint, at time.Time) bool { return at.Before(now) })
+	used := max(l.bucketFullAt[role].Sub(now), 0) + loginInterval
 	if used > loginBurst*loginInterval {
 		return false
 	}
-	l.refilled[role] = now.Add(used)
+	l.bucketFullAt[role] = now.Add(used)
 	return true
 }
 
-// record writes a login with a verified signature to the sinks, which only count repeated refusals. It logs a success.
-func (l *Manager) record(ctx context.Context, s Session, source string, outcome api.Code, refusal error) error {
-	use := local.AuditedOperation{IsLogin: true, Outcome: outcome,
+// auditLogin writes a login with a verified signature to the sinks, which only count repeated refusals. It logs a success.
+func (l *Manager) auditLogin(ctx context.Context, s Session, source string, outcome api.Code, refusal error) error {
+	op := local.AuditedOperation{IsLogin: true, Outcome: outcome,
 		Caller: local.Caller{Kind: local.CallerClient, Fingerprint: s.Client.Fingerprint, Name: s.Client.Name}}
 	if refusal != nil {
-		use.Reason = api.Plain(refusal.Error())
+		op.Reason = api.Plain(refusal.Error())
 	}
 	if l.node.IsAuditing() {
 		origin := &local.Origin{Auth: string(fsm.AuthLogin), Source: source, Subject: s.Subject}
-		if err := l.node.RecordOperations(local.WithOrigin(ctx, origin), use); err != nil {
+		if err := l.node.RecordOperations(local.WithOrigin(ctx, origin), op); err != nil {
 			return err
 		}
 	}
 	if refusal != nil {
 		return nil
 	}
-	if due, omitted := l.logged.Allow(s.Client.Name); due {
+	if due, omitted := l.successLog.Allow(s.Client.Name); due {
 		l.node.Logger().Info("login", "role", s.Client.Name, "subject", s.Subject, "source", source, "omitted", omitted)
 	}
 	return nil

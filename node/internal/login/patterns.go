@@ -12,23 +12,23 @@ import (
 // checkPatterns requires of each claim with patterns that it matches one, or is a list with an item that does.
 func checkPatterns(binding *fsm.LoginBinding, payload []byte) error {
 	for _, name := range binding.PatternNames() {
-		value := claim(payload, name)
+		value := lookupClaim(payload, name)
 		if value == nil {
-			return refuse(fmt.Sprintf("the JWT has no claim %q", name))
+			return forbidden(fmt.Sprintf("the JWT has no claim %q", name))
 		}
 		var items []json.RawMessage
 		if json.Unmarshal(value, &items) != nil {
 			items = []json.RawMessage{value}
 		}
 		if !slices.ContainsFunc(items, func(item json.RawMessage) bool {
-			text, ok := scalar(item)
+			text, ok := scalarText(item)
 			return ok && fsm.MatchesClaim(binding.ClaimPatterns[name], text)
 		}) {
-			shown, ok := scalar(value)
+			shown, ok := scalarText(value)
 			if !ok {
 				shown = string(value)
 			}
-			return refuse(fmt.Sprintf("the role does not allow the value %.200q of the claim %q", shown, name))
+			return forbidden(fmt.Sprintf("the role does not allow the value %.200q of the claim %q", shown, name))
 		}
 	}
 	return nil

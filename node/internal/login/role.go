@@ -9,9 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// clientAt returns the client ROLE or MOUNT-ROLE, or nil. If both exist, ROLE keeps every JWT that it accepts, so that
+// selectClient returns the client ROLE or MOUNT-ROLE, or nil. If both exist, ROLE keeps every JWT that it accepts, so that
 // adding MOUNT-ROLE moves no working login. The caller still has to check the JWT.
-func (l *Manager) clientAt(
+func (l *Manager) selectClient(
 	ctx context.Context, view *fsm.View, mount, role string, signed *jose.JSONWebSignature,
 ) *fsm.Client {
 	plain, mounted := clientOfRole(view, role), clientOfRole(view, mount+"-"+role)

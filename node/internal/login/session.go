@@ -16,12 +16,12 @@ import (
 )
 
 const (
-	maxSignerAhead = 45 * time.Minute // by which a session from another clock may exceed its lifetime
-	maxSession     = 1 << 10          // bytes of a token
-	maxCached      = 10_000
+	maxSignerAhead    = 45 * time.Minute // by which a session from another clock may exceed its lifetime
+	maxTokenSize      = 1 << 10          // bytes of a token
+	maxCachedSessions = 10_000
 )
 
-var errNoSession = refuse("the session is not signed by a present member of this cluster: log in again")
+var errInvalidSession = forbidden("the session is not signed by a present member of this cluster: log in again")
 
 // Session is the result of a login.
 type Session struct {
@@ -93,7 +93,7 @@ func encodeSession(s fsm.Signed) string {
 
 // parseSession reads a token without verifying it. The statement is nil if it is malformed.
 func parseSession(token string) (*statement, fsm.Signed) {
-	if len(token) > maxSession {
+	if len(token) > maxTokenSize {
 		return nil, fsm.Signed{}
 	}
 	content, err := base64.RawURLEncoding.DecodeString(strings.TrimPrefix(token, api.SessionPrefix))
@@ -116,15 +116,15 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	var signed fsm.Signed
 	if !cached {
 		if s, signed = parseSession(token); s == nil {
-			return Session{}, errNoSession
+			return Session{}, errInvalidSession
 		}
 	}
 	signer, isMember := view.MemberByFingerprint(s.Signer)
 	if !isMember || s.Cluster != l.node.ClusterID() {
-		return Session{}, errNoSession
+		return Session{}, errInvalidSession
 	}
 	if !cached && fsm.VerifyMessage(signer.Public, fsm.DomainSession, signed.Statement, signed.Signature) != nil {
-		return Session{}, errNoSession
+		return Session{}, errInvalidSession
 	}
 	now := l.node.Now()
 	client, exists := view.Client(s.Client)
@@ -132,19 +132,19 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	case s.Ends <= now.UnixMilli():
 		// No newer state can change this. Decide does not confirm this code, so it is a 403 without a majority too.
 		return Session{}, &api.Error{Code: api.CodeUnauthenticated,
-			Message: "the session ended at " + shownTime(time.UnixMilli(s.Ends)) + ": log in again"}
+			Message: "the session ended at " + formatTime(time.UnixMilli(s.Ends)) + ": log in again"}
 	case s.Incarnation != view.Incarnation():
-		return Session{}, refuse("the cluster was restored or recovered since the login: log in again")
+		return Session{}, forbidden("the cluster was restored or recovered since the login: log in again")
 	case !exists || client.Auth != fsm.AuthLogin || client.Index != s.Index:
-		return Session{}, refuse("the session's client was removed")
+		return Session{}, forbidden("the session's client was removed")
 	case !cached && cmp.Or(client.FirstLogin, client.Login).Fingerprint() != s.Client:
 		// A leader's snapshot can call any client a login.
-		return Session{}, refuse("the session's client does not have the fingerprint of its binding")
+		return Session{}, forbidden("the session's client does not have the fingerprint of its binding")
 	case s.Shortenings != client.Shortenings,
 		client.Login == nil || lifetime(s.Seconds) > lifetime(client.Login.SessionSeconds):
-		return Session{}, refuse("the login's sessions were shortened: log in again")
+		return Session{}, forbidden("the login's sessions were shortened: log in again")
 	case s.Ends > now.Add(lifetime(s.Seconds)+maxSignerAhead).UnixMilli():
-		return Session{}, refuse("the session would last longer than its login allows: compare the clocks of the nodes")
+		return Session{}, forbidden("the session would last longer than its login allows: compare the clocks of the nodes")
 	}
 	if err := client.CheckEnd(view.Now(now)); err != nil {
 		return Session{}, err
@@ -171,7 +171,7 @@ func (c *sessionCache) get(hash dkek.Hash) (*statement, bool) {
 func (c *sessionCache) put(hash dkek.Hash, s *statement) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.verified) >= maxCached {
+	if len(c.verified) >= maxCachedSessions {
 		clear(c.verified) // most have ended, and the others cost one verification each
 	}
 	c.verified[hash] = s

@@ -21,7 +21,7 @@ func tokenOf(t testing.TB, s statement) string {
 
 func TestASessionHasOneSpelling(t *testing.T) {
 	draw := rand.New(rand.NewPCG(1, 2))
-	for size := range maxSubject + 1 {
+	for size := range maxSubjectLen + 1 {
 		want := statement{Incarnation: draw.Uint64(), Index: draw.Uint64(), Ends: draw.Int64()}
 		want.Subject = strings.Repeat("s", size)
 		token := tokenOf(t, want)
@@ -36,17 +36,17 @@ func TestASessionHasOneSpelling(t *testing.T) {
 			}
 		}
 	}
-	if got, _ := parseSession(tokenOf(t, statement{Subject: strings.Repeat("s", maxSession)})); got != nil {
+	if got, _ := parseSession(tokenOf(t, statement{Subject: strings.Repeat("s", maxTokenSize)})); got != nil {
 		t.Error("a long session is accepted")
 	}
 }
 
 func TestTheCacheOfSessionsIsBounded(t *testing.T) {
 	cache := &New(nil, JWKS{}).sessions
-	for i := range 2 * maxCached {
+	for i := range 2 * maxCachedSessions {
 		hash := dkek.Hash{byte(i), byte(i >> 8)}
 		cache.put(hash, &statement{})
-		if _, ok := cache.get(hash); !ok || len(cache.verified) > maxCached {
+		if _, ok := cache.get(hash); !ok || len(cache.verified) > maxCachedSessions {
 			t.Fatalf("found: %t, entries: %d", ok, len(cache.verified))
 		}
 	}
@@ -58,7 +58,7 @@ func FuzzSession(f *testing.F) {
 	f.Add(token, seed.Statement)
 	f.Fuzz(func(t *testing.T, text string, content []byte) {
 		for _, token := range []string{text, encodeSession(fsm.Signed{Signature: seed.Signature, Statement: content})} {
-			if s, _ := parseSession(token); s != nil && len(s.Subject) <= maxSubject {
+			if s, _ := parseSession(token); s != nil && len(s.Subject) <= maxSubjectLen {
 				if again, _ := parseSession(tokenOf(t, *s)); again == nil || *again != *s {
 					t.Fatalf("%+v is read again as %+v", s, again)
 				}

@@ -31,12 +31,12 @@ func sourceOf(binding *fsm.LoginBinding) keySource {
 	return keySource{u.String(), binding.Issuer}
 }
 
-func (s keySource) file() string {
+func (s keySource) cacheFile() string {
 	name := s.address
 	if s.issuer != "" {
 		name += "\n" + s.issuer
 	}
-	return fmt.Sprintf("%s/%x", setsFolder, sha256.Sum256([]byte(name)))
+	return fmt.Sprintf("%s/%x", keySetDir, sha256.Sum256([]byte(name)))
 }
 
 // fetchSet returns a source's JWK set, and the address to which a discovery document has led, if any.
@@ -46,7 +46,7 @@ func (j JWKS) fetchSet(ctx context.Context, source keySource) (content []byte, d
 	if content, err = j.fetch(ctx, source.address); err != nil || source.issuer == "" {
 		return content, "", err
 	}
-	if discovered, err = j.discover(content, source.issuer); err != nil {
+	if discovered, err = j.parseDiscovery(content, source.issuer); err != nil {
 		return nil, "", err
 	}
 	if content, err = j.fetch(ctx, discovered); err != nil {
@@ -55,20 +55,20 @@ func (j JWKS) fetchSet(ctx context.Context, source keySource) (content []byte, d
 	return content, discovered, nil
 }
 
-// discover returns the allowed address of the JWK set that an issuer's discovery document names.
-func (j JWKS) discover(content []byte, issuer string) (string, error) {
+// parseDiscovery returns the allowed address of the JWK set that an issuer's discovery document names.
+func (j JWKS) parseDiscovery(content []byte, issuer string) (string, error) {
 	var document struct {
 		Issuer string `json:"issuer"`
 		Keys   string `json:"jwks_uri"`
 	}
 	switch err := json.Unmarshal(content, &document); {
-	case err != nil || endpoint(document.Keys) == "":
+	case err != nil || httpsHostPort(document.Keys) == "":
 		return "", errors.New("not a discovery document: want JSON with an https address as jwks_uri")
 	case document.Issuer != issuer:
 		return "", fmt.Errorf("the document names the issuer %.120q, and the login %.120q", document.Issuer, issuer)
 	case !j.allows(document.Keys):
 		return "", fmt.Errorf("the setting jwks-hosts does not allow %s, the host of its jwks_uri",
-			endpoint(document.Keys))
+			httpsHostPort(document.Keys))
 	}
 	return document.Keys, nil
 }

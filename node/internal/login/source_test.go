@@ -75,7 +75,7 @@ func FuzzDiscover(f *testing.F) {
 	f.Add(document("i", "https://a.test/keys"))
 	f.Add(document("i", "https://a.test@b.test"))
 	f.Fuzz(func(t *testing.T, content string) {
-		if address, err := (JWKS{Hosts: []string{"a.test"}}).discover([]byte(content), "i"); err == nil {
+		if address, err := (JWKS{Hosts: []string{"a.test"}}).parseDiscovery([]byte(content), "i"); err == nil {
 			r, err := http.NewRequest(http.MethodGet, address, nil)
 			if err != nil || r.URL.Scheme != "https" || !strings.EqualFold(r.URL.Hostname(), "a.test") {
 				t.Fatalf("%q is allowed: %v", address, err)

@@ -14,7 +14,7 @@ import (
 
 // displaySubject returns a JWT's subject as sessions, logs and records show it. Different subjects can have the same
 // result, so it must not be used to identify a workload.
-func displaySubject(subject string) string { return text.Truncate(api.OneLine(subject), maxSubject) }
+func displaySubject(subject string) string { return text.Truncate(api.OneLine(subject), maxSubjectLen) }
 
 // identifiesWorkload reports whether a decoded subject stands for exactly one value of the claim. The JSON decoder
 // replaces every invalid sequence with U+FFFD, so a subject with that character does not.
@@ -44,7 +44,7 @@ func (s *statement) workload(view *fsm.View, token string) fsm.Workload {
 	if w.ID != (dkek.Hash{}) {
 		return w
 	}
-	mayBeAltered := len(s.Subject) > maxSubject-utf8.UTFMax || strings.Contains(s.Subject, " ")
+	mayBeAltered := len(s.Subject) > maxSubjectLen-utf8.UTFMax || strings.Contains(s.Subject, " ")
 	if identifiesWorkload(s.Subject) && !mayBeAltered {
 		w.ID = fsm.SubjectID(s.Subject)
 	} else {

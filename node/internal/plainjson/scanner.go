@@ -53,19 +53,19 @@ func (s *Scanner) ScanSequence(opening, closing string, member func() bool) bool
 
 // ScanString reads a plain string. The result is a part of the JSON text.
 func (s *Scanner) ScanString() ([]byte, bool) {
-	text, ok := s.quoted()
+	text, ok := s.scanQuoted()
 	return text, ok && IsPlain(text)
 }
 
 // ScanBase64 reads a string of base64.
 func (s *Scanner) ScanBase64() ([]byte, bool) {
-	text, ok := s.quoted()
+	text, ok := s.scanQuoted()
 	raw := make([]byte, base64.StdEncoding.DecodedLen(len(text)))
 	n, err := base64.StdEncoding.Decode(raw, text)
 	return raw[:n], ok && err == nil && base64.StdEncoding.EncodedLen(n) == len(text) // Decode skips line ends, which JSON forbids
 }
 
-func (s *Scanner) quoted() (text []byte, ok bool) {
+func (s *Scanner) scanQuoted() (text []byte, ok bool) {
 	if s.Consume(`"`) {
 		text, *s, ok = bytes.Cut(*s, []byte(`"`))
 	}
