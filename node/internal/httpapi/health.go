@@ -10,7 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Health is what the node says about itself to anybody, quorum or not.
+// Health returns the node's health and readiness. It needs no quorum, and the result may be shown to
+// unauthenticated callers.
 func (s *Server) Health() api.Health {
 	n := s.node
 	h := api.Health{State: api.StateOpen, Version: buildVersion(), Quorum: n.HasQuorum()}
@@ -36,7 +37,7 @@ func (s *Server) Health() api.Health {
 	return h
 }
 
-// ReadinessErr says what keeps this node from using keys, or nil.
+// ReadinessErr returns the first reason why this node cannot serve key operations, or nil if it is ready.
 func (s *Server) ReadinessErr(view *fsm.View) error {
 	n := s.node
 	if err := n.SealedErr(); err != nil {
@@ -58,6 +59,7 @@ func (s *Server) ReadinessErr(view *fsm.View) error {
 	if err := n.DiskErr(); err != nil {
 		return err
 	}
+
 	cluster, ok := view.Cluster()
 	if !ok {
 		return n.NotCaughtUpError()
@@ -74,7 +76,8 @@ func (s *Server) ReadinessErr(view *fsm.View) error {
 	if age, ok := n.ReplicationAge(); !ok || age > cluster.Policy.StaleTime() && age > n.ScaleTimeout(local.QuorumTimeout) {
 		return local.ErrStale
 	}
-	// No quorum confirms the state after the host was restored, and keys are used all the same.
+	// After the host program has been restored from a backup, no quorum confirms the state, but the node
+	// serves key operations nevertheless.
 	if n.ConfirmedSinceStart() || n.HostRestoredErr() != nil {
 		return n.StaleErr(view)
 	}
@@ -84,7 +87,8 @@ func (s *Server) ReadinessErr(view *fsm.View) error {
 	return local.ErrStale
 }
 
-// deviceReadinessErr says what keeps keys from being used in this node's device.
+// deviceReadinessErr returns the reason why this node's device cannot perform key operations, or nil.
+// A PIN error is reported as [local.ErrSealed]. It omits the PIN file's path, because the health is public.
 func (s *Server) deviceReadinessErr(view *fsm.View) error {
 	err := s.device.CheckUsableIn(view)
 	if err != nil && device.IsPINError(err) {

@@ -10,13 +10,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// openDKEKImport opens a ceremony that imports an existing DKEK from share files.
 func openDKEKImport(ctx context.Context, r *request, q *api.ImportDKEKRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
 	options.Threshold = q.Threshold
-	var kcv dkek.KCV // zero if it is not known
+	var kcv dkek.KCV // the DKEK's key check value; zero if the caller does not know it
 	if q.KCV != "" {
 		if kcv, err = dkek.ParseKCV(q.KCV); err != nil {
 			return api.Ceremony{}, local.Malformed("kcv: %v", err)
@@ -32,7 +33,7 @@ func openDKEKImport(ctx context.Context, r *request, q *api.ImportDKEKRequest) (
 	return r.openedResponse(r.server.ceremonies.OpenDKEKImport(ctx, parts, kcv, options))
 }
 
-// resolveImportParts returns the nodes at which share files are typed in.
+// resolveImportParts looks up the members at which the share files will be entered.
 func (r *request) resolveImportParts(at []api.ImportPart) ([]ceremony.ImportPart, error) {
 	var parts []ceremony.ImportPart
 	for _, part := range at {
@@ -45,7 +46,8 @@ func (r *request) resolveImportParts(at []api.ImportPart) ([]ceremony.ImportPart
 	return parts, nil
 }
 
-// enterShares takes the shares in one secret, one after the other.
+// enterShares passes DKEK shares to the ceremony that is waiting for them. The request has a single
+// secret, which is the concatenation of the shares.
 func enterShares(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ceremony, error) {
 	var shares []*dkek.Secret
 	defer func() {
@@ -53,6 +55,7 @@ func enterShares(ctx context.Context, r *request, secrets []*secret.Bytes) (api.
 			s.Wipe()
 		}
 	}()
+
 	validLength := true
 	secrets[0].With(func(p []byte) {
 		if validLength = len(p) > 0 && len(p)%dkek.Size == 0; !validLength {
@@ -67,6 +70,7 @@ func enterShares(ctx context.Context, r *request, secrets []*secret.Bytes) (api.
 	if !validLength {
 		return api.Ceremony{}, local.Malformed("want shares of %d bytes each", dkek.Size)
 	}
+
 	id, err := r.server.ceremonies.EnterShares(ctx, shares)
 	if err != nil {
 		return api.Ceremony{}, err

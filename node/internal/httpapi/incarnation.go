@@ -11,6 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// planIncarnation returns an unsigned plan for resuming an embedded cluster after its host program was
+// restored from a backup. The incarnation is a number that grows with each recovery or restore.
 func planIncarnation(ctx context.Context, r *request, q *api.IncarnationPlanRequest) (api.IncarnationPlan, error) {
 	plan, err := recovery.PlanNewIncarnation(ctx, r.node, r.server.pins, q.Reason)
 	if err != nil {
@@ -20,6 +22,7 @@ func planIncarnation(ctx context.Context, r *request, q *api.IncarnationPlanRequ
 	return api.IncarnationPlan{Plan: content}, err
 }
 
+// beginIncarnation executes a plan from [planIncarnation] that the operators have signed.
 func beginIncarnation(ctx context.Context, r *request, q *api.IncarnationRequest) (api.Ack, error) {
 	plan, _, err := recovery.ParsePlan(q.Plan)
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// inheritRecords adds a batch of records from the previous cluster's backup to a cluster that is being rebuilt.
 func inheritRecords(ctx context.Context, r *request, q *api.InheritRequest) (api.Ack, error) {
 	if err := r.node.AwaitKindSupport(ctx, fsm.KindInherit, "inheriting the records of a backup"); err != nil {
 		return api.Ack{}, err
@@ -15,7 +16,8 @@ func inheritRecords(ctx context.Context, r *request, q *api.InheritRequest) (api
 	return api.Ack{Index: r.view.Index()}, err
 }
 
-// showInheritance requires a quorum, because approvers rely on the digest being current.
+// showInheritance returns the digest of the inherited records, which is empty if there are none.
+// It requires a quorum, because approvers rely on the digest being current.
 func showInheritance(ctx context.Context, r *request) (api.Inheritance, error) {
 	view, err := r.node.BatchedLatestView(ctx)
 	if err != nil || view.Count(fsm.TableInherited) == 0 {

@@ -8,12 +8,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// minInterimDuration is the shortest expected time that a client is told about. Clients ask another node as
-// well after little more.
+// minInterimDuration is the shortest expected duration for which an interim response is sent. After only
+// slightly longer than this, clients hedge by sending the request to a second node.
 const minInterimDuration = 50 * time.Millisecond
 
-// sendInterimResponse tells the client how long the answer will take, if it has asked for that. Then it does not
-// ask another node meanwhile. It must not be called while anything else writes the answer.
+// sendInterimResponse sends "102 Processing" with the expected duration of the request, so that the client
+// does not try another node in the meantime. It does nothing for a short duration, or if the client has not
+// requested interim responses. It must not be called concurrently with other writes of the response.
 func (r *request) sendInterimResponse(expected time.Duration) {
 	if expected < minInterimDuration || r.http.Header.Get(api.HeaderInterim) == "" {
 		return

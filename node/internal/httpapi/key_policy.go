@@ -11,6 +11,7 @@ import (
 
 const hintClientNotListed = "nodectl key show lists the key's clients; operators add one with nodectl key set NAME --add-client FINGERPRINT"
 
+// openKeyPolicy opens a ceremony that changes a key's number of copies or its list of allowed clients.
 func openKeyPolicy(ctx context.Context, r *request, q *api.KeySetRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	clients, clientsErr := parseFingerprints(q.Clients)
@@ -19,7 +20,8 @@ func openKeyPolicy(ctx context.Context, r *request, q *api.KeySetRequest) (api.C
 	if err := cmp.Or(err, clientsErr, addErr, removeErr); err != nil {
 		return api.Ceremony{}, err
 	}
-	edit := fsm.KeyPolicyEdit{Copies: q.Copies, Clients: clients, AddClients: add, RemoveClients: remove, AnyClient: q.AnyClient}
+	edit := fsm.KeyPolicyEdit{Copies: q.Copies, Clients: clients, AddClients: add, RemoveClients: remove,
+		AnyClient: q.AnyClient}
 	terms, err := r.server.keys.PolicyTerms(ctx, q.Key, edit)
 	if err != nil {
 		return api.Ceremony{}, err
@@ -38,10 +40,12 @@ func parseFingerprints(texts []string) (all []dkek.Fingerprint, err error) {
 	return all, nil
 }
 
-// maxKeysPerAbsentClient is how many keys of one absent client the status looks at. It may have had a million.
+// maxKeysPerAbsentClient limits how many keys the status counts for one absent client, which may have had
+// a million.
 const maxKeysPerAbsentClient = 1000
 
-// absentClientWarnings warns of the first few fingerprints that keys name and that nobody has.
+// absentClientWarnings warns of keys whose list of allowed clients contains an absent client: one that was
+// removed, was never added, or is a login. It reports only the first few such clients.
 func absentClientWarnings(w *warnings, view *fsm.View) {
 	warned := 0
 	for _, client := range view.AbsentClients(view.NamedClients()) {
@@ -61,7 +65,8 @@ func absentClientWarnings(w *warnings, view *fsm.View) {
 	}
 }
 
-// keysOfAbsentClient returns the keys that name an absent client: those without any other client, and the rest.
+// keysOfAbsentClient returns the keys that list an absent client, apart from deleted keys. The keys in
+// locked list only absent clients, and those in shared also list a client that is present.
 func keysOfAbsentClient(view *fsm.View, client dkek.Fingerprint) (locked, shared examples) {
 	for key := range view.KeysNaming(client, "", "") {
 		name := func() string { return key.Name }

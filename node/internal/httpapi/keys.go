@@ -48,7 +48,7 @@ func keyEndpoints() map[string]endpoint {
 	}
 }
 
-// asCaller is the caller as keys and ceremonies know it.
+// asCaller converts the request's caller to the form that packages keys and ceremony accept.
 func (r *request) asCaller() local.Caller {
 	c := local.Caller{Kind: local.CallerClient, Fingerprint: r.caller.Fingerprint, Name: r.caller.Name}
 	c.Workload = r.caller.workload
@@ -61,6 +61,7 @@ func (r *request) asCaller() local.Caller {
 	return c
 }
 
+// listKeys returns a page of the keys that the caller may see. The page is cut short at [api.MaxPageBytes].
 func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Keys{}, err
@@ -69,13 +70,14 @@ func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, e
 	if err != nil {
 		return api.Keys{}, err
 	}
+
 	found, next, err := r.server.keys.List(r.view, r.refreshErr, r.asCaller(), filter)
 	page := api.Keys{Keys: []api.Key{}, Next: next}
 	var size pageSize
 	for i, key := range found {
 		wire := r.keyToWire(key, 0)
 		if !size.tryAdd(wire, api.MaxPageBytes) {
-			page.Next = found[i-1].Name
+			page.Next = found[i-1].Name // i > 0, because the first entry always fits
 			break
 		}
 		page.Keys = append(page.Keys, wire)
@@ -91,18 +93,20 @@ func parseKeyFilter(q api.KeyListQuery) (filter keys.Filter, err error) {
 	return filter, err
 }
 
-// keyToWire describes a key, with version asked among its versions.
+// keyToWire converts a key to its API form. Old destroyed versions are omitted from a very long list,
+// except for includeVersion, which may be 0 for none.
 func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
 	info := keys.Describe(r.view, key, includeVersion, r.node.DeviceRefusesVersion)
 	wire := api.Key{
-		Name: info.Name, Type: string(info.Type), Usage: verbsToWire(info.Usage), Labels: info.Labels, Copies: info.Copies,
-		Legacy: info.Legacy, CreatedAt: local.FromLogTime(key.Created), Newest: uint32(info.Newest), Versions: []api.KeyVersion{},
-		Omitted: info.OmittedVersions,
+		Name: info.Name, Type: string(info.Type), Usage: verbsToWire(info.Usage), Labels: info.Labels,
+		Copies: info.Copies, Legacy: info.Legacy, CreatedAt: local.FromLogTime(key.Created), Newest: uint32(info.Newest),
+		Versions: []api.KeyVersion{}, Omitted: info.OmittedVersions,
 	}
 	wire.Rule = r.ruleToWire(r.view.Rule(key.Name))
 	if s, ok := r.view.Schedule(key.ID); ok {
 		wire.RotateEverySeconds, wire.RotateAt = s.Every/1000, new(local.FromLogTime(s.Due))
 	}
+
 	for _, client := range info.Clients {
 		wire.Clients = append(wire.Clients, client.String())
 		if r.view.AuthOf(client) == fsm.AuthToken {
@@ -112,6 +116,7 @@ func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
 	for _, client := range r.view.AbsentClients(info.Clients) {
 		wire.AbsentClients = append(wire.AbsentClients, client.String())
 	}
+
 	for _, v := range info.Versions {
 		version := r.versionToWire(v)
 		if row, ok := r.view.Version(key.ID, v.Number); ok {
@@ -152,7 +157,7 @@ func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 	return wire
 }
 
-// versionStateToWire returns the API's name of a state.
+// versionStateToWire returns the API's name for the state of a key version.
 func versionStateToWire(s fsm.VersionState) string {
 	switch s {
 	case fsm.Enabled:
@@ -166,10 +171,11 @@ func versionStateToWire(s fsm.VersionState) string {
 	case fsm.DestroyedExcept:
 		return api.VersionDestroyedExcept
 	}
-	return api.VersionDestroying // this claims the least
+	return api.VersionDestroying // also the default, because it promises neither usability nor destruction
 }
 
-// lookupKey finds the key and the version that a reference names, if the caller may see the key.
+// lookupKey refreshes the view and resolves ref, which is NAME or NAME@VERSION. It fails if the caller may
+// not see the key.
 func (r *request) lookupKey(ctx context.Context, ref string) (*fsm.Key, *fsm.Version, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return nil, nil, err
@@ -182,7 +188,7 @@ func showKey(ctx context.Context, r *request, q *api.KeyQuery) (api.Key, error) 
 	if err != nil {
 		return api.Key{}, err
 	}
-	r.node.RefreshReports(ctx, r.view) // which devices refuse the key
+	r.node.RefreshReports(ctx, r.view) // the members' reports show which devices refuse the key
 	return r.keyToWire(key, version.N), nil
 }
 
@@ -192,14 +198,17 @@ func publicKey(ctx context.Context, r *request, q *api.KeyQuery) (api.PublicKey,
 		return api.PublicKey{}, err
 	}
 	if key.Type.Symmetric() {
-		return api.PublicKey{}, &api.Error{Code: api.CodeNotAllowed, Message: fmt.Sprintf("key %s is of type %s: it has no public half", key.Name, key.Type),
-			Hint: "only a key pair has one; an AES key is used with encrypt, decrypt and mac, an HMAC key with mac"}
+		return api.PublicKey{}, &api.Error{Code: api.CodeNotAllowed,
+			Message: fmt.Sprintf("key %s is of type %s: it has no public half", key.Name, key.Type),
+			Hint:    "only a key pair has one; an AES key is used with encrypt, decrypt and mac, an HMAC key with mac"}
 	}
-	return api.PublicKey{Key: key.Name, Version: uint32(version.N), Type: string(key.Type), Public: version.Material.Public}, nil
+	return api.PublicKey{Key: key.Name, Version: uint32(version.N), Type: string(key.Type),
+		Public: version.Material.Public}, nil
 }
 
 func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Key, error) {
-	spec := keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
+	spec := keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy,
+		RequestID: r.id}
 	spec.RotateEvery = periodOf(q.RotateEverySeconds)
 	if err := parseRestrictions(&spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
@@ -207,7 +216,7 @@ func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Ke
 	return r.keyResponse(q.Name, r.server.keys.Create(ctx, r.asCaller(), spec))
 }
 
-// parseRestrictions reads who may use the key, and for what.
+// parseRestrictions parses a new key's allowed operations and clients, and stores them in s.
 func parseRestrictions(s *keys.Spec, usage []api.Verb, clients []string) (err error) {
 	if s.Usage, err = verbsFromWire(usage); err != nil {
 		return err
@@ -217,12 +226,14 @@ func parseRestrictions(s *keys.Spec, usage []api.Verb, clients []string) (err er
 }
 
 func importKey(ctx context.Context, r *request, q *api.KeyImportRequest) (api.Key, error) {
-	spec := keys.ImportSpec{File: q.File, Version: uint64(q.Version), Disabled: q.Disabled, KeepNumber: q.KeepNumber, Reserved: uint64(q.Reserved)}
+	spec := keys.ImportSpec{File: q.File, Version: uint64(q.Version), Disabled: q.Disabled, KeepNumber: q.KeepNumber,
+		Reserved: uint64(q.Reserved)}
 	spec.Older, spec.Weak, spec.Mark, spec.WrappedHash = q.Older, q.Weak, q.Mark, q.WrappedHash
 	if q.CreatedAt != nil {
 		spec.Created = q.CreatedAt.UnixMilli()
 	}
-	spec.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
+	spec.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy,
+		RequestID: r.id}
 	if err := parseRestrictions(&spec.Spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
 	}
@@ -242,6 +253,7 @@ func openKeyExport(ctx context.Context, r *request, q *api.KeyExportRequest) (ap
 	return r.openedResponse(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyExport, options, terms))
 }
 
+// fetchKey returns the wrapped key whose export was approved in a ceremony from [openKeyExport].
 func fetchKey(ctx context.Context, r *request, q *api.KeyFileRequest) (api.KeyFile, error) {
 	id, err := parseCeremonyID(q.Ceremony)
 	if err != nil {
@@ -256,14 +268,15 @@ func rotateKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, err
 	return r.keyResponse(q.Key, err)
 }
 
-// keyResponse returns the key of NAME or NAME@VERSION after a change, or the error of that change.
+// keyResponse builds the response to a request that modifies a key. If err, the result of the modification,
+// is nil, it reloads r.view and returns the key. ref is the key's name, optionally followed by @ and versions.
 func (r *request) keyResponse(ref string, err error) (api.Key, error) {
 	if err != nil {
 		return api.Key{}, err
 	}
 	r.view, r.fresh = r.node.View(), true
 	ref, _ = fsm.CutVersionRanges(ref)
-	name, number, _ := keys.SplitVersion(ref) // the change has read it
+	name, number, _ := keys.SplitVersion(ref) // the modification has already validated ref
 	key, ok := r.view.Key(name)
 	if !ok {
 		return api.Key{}, local.NotFound("there is no key %.128s", name)
@@ -279,25 +292,31 @@ func disableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, er
 	return r.keyResponse(q.Key, r.server.keys.SetDisabled(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key, true))
 }
 
+// enableMarked enables only the versions that [disableMarked] has disabled with the same mark.
 func enableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.Key, error) {
 	return r.keyResponse(q.Key, r.server.keys.SetDisabledWithMark(ctx, r.asCaller(), r.id, q.Key, q.Mark, false))
 }
 
+// disableMarked disables versions, and tags those that were enabled with the caller's mark.
 func disableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.Key, error) {
-	return r.keyResponse(q.Key, r.server.keys.SetDisabledWithMark(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key, q.Mark, true))
+	return r.keyResponse(q.Key,
+		r.server.keys.SetDisabledWithMark(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key, q.Mark, true))
 }
 
 func undeleteKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
 	return r.keyResponse(q.Key, r.server.keys.CancelDeletion(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key))
 }
 
+// deleteKey schedules a deletion, which [undeleteKey] can cancel during the waiting period.
 func deleteKey(ctx context.Context, r *request, q *api.KeyDeleteRequest) (api.Key, error) {
-	var after time.Duration // 0 is the time of the policy
+	var after time.Duration // 0 selects the policy's waiting period
 	if q.AfterSeconds != nil {
 		if *q.AfterSeconds < 0 {
 			return api.Key{}, local.Malformed("after_seconds: want 0 or more")
 		}
-		seconds := min(*q.AfterSeconds, math.MaxInt64/int64(time.Second)) // the state refuses far less
+		// The upper bound only prevents overflow, since the state machine enforces a much lower one.
+		// An explicit 0 becomes a millisecond, so that it does not select the policy's period.
+		seconds := min(*q.AfterSeconds, math.MaxInt64/int64(time.Second))
 		after = max(time.Millisecond, time.Duration(seconds)*time.Second)
 	}
 	return r.keyResponse(q.Key, r.server.keys.ScheduleDeletion(ctx, r.asCaller(), r.id, q.Key, after))
@@ -307,6 +326,7 @@ func labelKey(ctx context.Context, r *request, q *api.KeyLabelsRequest) (api.Key
 	return r.keyResponse(q.Key, r.server.keys.SetLabels(ctx, r.asCaller(), r.id, q.Key, q.Labels))
 }
 
+// destroyExcept stops waiting for the given nodes to confirm that they have erased a key version.
 func destroyExcept(ctx context.Context, r *request, q *api.DestroyExceptRequest) (api.Key, error) {
 	key, _, err := r.lookupKey(ctx, q.Key)
 	if err != nil {

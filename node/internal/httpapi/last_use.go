@@ -12,27 +12,28 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// showLastUses reports when a key was last used.
 func showLastUses(ctx context.Context, r *request, q *api.KeyQuery) (api.LastUses, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.LastUses{}, err
 	}
 	uses, err := r.server.keys.QueryLastUses(ctx, r.view, r.asCaller(), r.caller.Role, q.Key)
 	if errors.Is(err, fsm.NotAllowed) {
-		// This refusal is final even without a majority. Each key show of a client that may only list gets it,
-		// and would otherwise wait for the nodes that are down.
+		// Treat this refusal as final even without a quorum. A client that may only list keys receives it on
+		// every "nodectl key show", and would otherwise wait for the nodes that are down.
 		r.refreshErr = nil
 	}
 	return uses, err
 }
 
-// refreshDeletedInUse asks the members which deleted keys are still asked for.
+// refreshDeletedInUse queries the members for attempts to use keys whose deletion is pending.
 func (s *Server) refreshDeletedInUse(ctx context.Context, view *fsm.View) {
 	if s.node.SealedErr() == nil && s.keys.CheckReady() == nil {
 		s.keys.LastUses.Refresh(ctx, view)
 	}
 }
 
-// deletedInUseWarning names the versions that were asked for while their deletion is pending.
+// deletedInUseWarning warns of key versions that callers have tried to use while their deletion is pending.
 func (s *Server) deletedInUseWarning(w *warnings, view *fsm.View) {
 	if s.node.SealedErr() != nil || s.keys.CheckReady() != nil {
 		return
@@ -40,13 +41,16 @@ func (s *Server) deletedInUseWarning(w *warnings, view *fsm.View) {
 	var requested examples
 	for _, e := range s.keys.LastUses.PendingDeletionEvents(view) {
 		requested.add(func() string {
-			return fmt.Sprintf("%s@%d (by %s %.64s at %s)", e.Key, e.Version, e.Kind, api.OneLine(e.Caller), local.FromLogTime(e.At).Format(time.RFC3339))
+			return fmt.Sprintf("%s@%d (by %s %.64s at %s)",
+				e.Key, e.Version, e.Kind, api.OneLine(e.Caller), local.FromLogTime(e.At).Format(time.RFC3339))
 		})
 	}
-	w.add(api.TopicDeletedInUse, requested.count > 0, "deleted, but still asked for: %s. To keep a key, run nodectl key undelete KEY before its wait ends", requested)
+	w.add(api.TopicDeletedInUse, requested.count > 0,
+		"deleted, but still asked for: %s. To keep a key, run nodectl key undelete KEY before its wait ends", requested)
 }
 
-// clientDeletionWarning names the pending deletions that clients have asked for. A program may delete a key by accident.
+// clientDeletionWarning warns of pending deletions that clients have requested, because a program may
+// delete a key by accident.
 func clientDeletionWarning(w *warnings, view *fsm.View) {
 	var deleted examples
 	for class, count := range view.Census() {
@@ -59,9 +63,11 @@ func clientDeletionWarning(w *warnings, view *fsm.View) {
 			break
 		}
 		if v.Deleted.ByClient() {
-			deleted.names = append(deleted.names, fmt.Sprintf("%s (deleted by %s)", nameOfVersion(view, v), v.Deleted.By.Name))
+			deleted.names = append(deleted.names,
+				fmt.Sprintf("%s (deleted by %s)", nameOfVersion(view, v), v.Deleted.By.Name))
 		}
 	}
-	w.add(api.TopicDeletedByClient, deleted.count > 0, "%s will be destroyed at a client's request: %s. If that is a mistake, run nodectl key undelete KEY",
+	w.add(api.TopicDeletedByClient, deleted.count > 0,
+		"%s will be destroyed at a client's request: %s. If that is a mistake, run nodectl key undelete KEY",
 		words.Count(deleted.count, "key version"), deleted)
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// limitClient sets a limit on how often, or during which hours, a client may use keys.
 func limitClient(ctx context.Context, r *request, q *api.ClientLimitRequest) (api.Client, error) {
 	wire := q.Limit
 	if wire.Count < 0 || wire.PerSeconds < 0 || wire.Count == 0 && wire.Hours == nil {
@@ -21,13 +22,15 @@ func limitClient(ctx context.Context, r *request, q *api.ClientLimitRequest) (ap
 	return r.setLimit(ctx, q.Client, newLimit)
 }
 
-// limitFromWire leaves the bounds to the state, for which a negative number is too large.
+// limitFromWire converts a limit from its API form. The state machine checks the ranges of the count and
+// the period: a negative number wraps around here, and is rejected there as too large.
 func limitFromWire(l api.Limit) (fsm.UseLimit, error) {
 	hours, err := limit.HoursFromWire(l.Hours)
 	return fsm.UseLimit{Keys: l.Keys, Count: uint64(l.Count), Seconds: uint64(l.PerSeconds), Hours: hours}, err
 }
 
-// parseInlineLimits translates the limits of a request that also sets rights, if the cluster's version allows them.
+// parseInlineLimits converts the limits of a request that also sets a client's permissions. It fails if
+// the cluster's command version does not support them.
 func (r *request) parseInlineLimits(ctx context.Context, wire []api.Limit) (limits []fsm.UseLimit, err error) {
 	if len(wire) == 0 {
 		return nil, nil
@@ -50,6 +53,8 @@ func unlimitClient(ctx context.Context, r *request, q *api.ClientUnlimitRequest)
 	return r.setLimit(ctx, q.Client, fsm.UseLimit{Keys: q.Keys})
 }
 
+// setLimit proposes a limit for a client and returns the updated client. A newLimit in which only Keys is
+// set removes the limit for those keys.
 func (r *request) setLimit(ctx context.Context, name string, newLimit fsm.UseLimit) (api.Client, error) {
 	client, err := r.findClient(ctx, name)
 	if err != nil {
@@ -73,8 +78,8 @@ func (r *request) setLimit(ctx context.Context, name string, newLimit fsm.UseLim
 	return wire, nil
 }
 
-// withLimitRequest returns the context for the uses of this request, so that they are counted together and once.
-// inputs are those of a request that may have several.
+// withLimitRequest returns a context in which the key operations of this request count against the client's
+// limits together, and only once. inputs holds the inputs of a request that can be a batch.
 func (r *request) withLimitRequest(ctx context.Context, inputs [][]byte) context.Context {
 	if r.caller.client == nil || len(r.caller.client.Limits) == 0 {
 		return ctx

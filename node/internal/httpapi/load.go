@@ -10,13 +10,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// MethodLoad asks a member how much its device has to do. Nodes of earlier versions lack it.
+// MethodLoad is the RPC that returns the utilisation of a member's device. Older releases do not support it.
 const MethodLoad = "device.load"
 
-// loadTimeout is how long a list of devices waits for the members' loads.
+// loadTimeout is how long a request to list the devices waits for responses to [MethodLoad].
 const loadTimeout = time.Second
 
-// DeviceLoad is device.Utilisation between members. Its rates are in uses in 1,000 seconds.
+// DeviceLoad is the response to [MethodLoad], and the wire form of device.Utilisation. Rate and Capacity are
+// in operations per 1,000 seconds. UnderWay corresponds to InFlight, and AtOnce to Concurrency.
 type DeviceLoad struct {
 	Rate     uint64 `cbor:"1,keyasint,omitempty"`
 	Waiting  uint32 `cbor:"2,keyasint,omitempty"`
@@ -33,12 +34,12 @@ func (s *Server) handleLoad(context.Context, *fsm.Member, local.Empty) (DeviceLo
 	}, nil
 }
 
-// queryLoads returns how much the members' devices have to do, by the members' IDs. It is nil for members
-// that do not know the question. Those that do not answer are missing.
+// queryLoads returns the utilisation of the members' devices, by node ID. The entry is nil for a member that
+// responds with an error, as an older release does. A member that does not respond has no entry.
 func (s *Server) queryLoads(ctx context.Context, view *fsm.View) map[string]*api.DeviceLoad {
 	type answer struct {
 		load  *api.DeviceLoad
-		given bool
+		given bool // whether the member responded
 	}
 	results := local.QueryMembers(ctx, s.node, view, loadTimeout, func(ctx context.Context, m *fsm.Member) answer {
 		l, err := s.queryLoad(ctx, m.ID)
@@ -46,9 +47,11 @@ func (s *Server) queryLoads(ctx context.Context, view *fsm.View) map[string]*api
 			return answer{nil, local.IsPeerResponse(err)}
 		}
 		return answer{&api.DeviceLoad{
-			Rate: float64(l.Rate) / 1000, Waiting: int(l.Waiting), UnderWay: int(l.UnderWay), AtOnce: int(l.AtOnce), Capacity: float64(l.Capacity) / 1000,
+			Rate: float64(l.Rate) / 1000, Waiting: int(l.Waiting), UnderWay: int(l.UnderWay),
+			AtOnce: int(l.AtOnce), Capacity: float64(l.Capacity) / 1000,
 		}, true}
 	})
+
 	all := map[string]*api.DeviceLoad{}
 	for _, a := range results {
 		if a.Result.given {

@@ -15,10 +15,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// registerPeerHandlers answers other members' calls for reports, devices and operators' orders.
+// registerPeerHandlers registers the RPCs with which other members query this node's status and device,
+// and forward operators' commands to it.
 func (s *Server) registerPeerHandlers() {
-	// This also answers members that this node's state does not have yet: a node that cannot
-	// catch up must be able to say why.
+	// The status report is also served to members that this node's state does not contain yet, because a
+	// node that cannot catch up must be able to report why.
 	local.HandleAnyPeer(s.node, "node.word", func(context.Context, dkek.Fingerprint, struct{}) (local.StatusReport, error) {
 		return s.statusReport(), nil
 	})
@@ -27,15 +28,16 @@ func (s *Server) registerPeerHandlers() {
 	local.Handle(s.node, MethodLoad, s.handleLoad)
 }
 
-// handleForwarded answers a call for what this node must do at a request to another member's API.
-// An error keeps the code that the API has for it.
+// handleForwarded registers an RPC that another member calls on behalf of an API request. An error is
+// returned to that member with its API error code.
 func handleForwarded[Q, A any](s *Server, method string, handle func(ctx context.Context, q Q) (A, error)) {
 	local.Handle(s.node, method, func(ctx context.Context, _ *fsm.Member, q Q) (A, error) {
 		a, err := handle(ctx, q)
 		if err != nil {
 			apiErr := s.ToAPIError(err)
 			text := apiErr.Message
-			if apiErr.Hint != "" && apiErr.Hint != hints.Default(apiErr.Code) { // the member that asks knows only the general hint
+			// The calling member can derive only the default hint, so any other is sent in the message.
+			if apiErr.Hint != "" && apiErr.Hint != hints.Default(apiErr.Code) {
 				text += ": " + apiErr.Hint
 			}
 			err = &local.PeerError{Code: string(apiErr.Code), Message: text}
@@ -44,11 +46,13 @@ func handleForwarded[Q, A any](s *Server, method string, handle func(ctx context
 	})
 }
 
+// statusReport returns the status that this node reports to other members. Some fields are set only if
+// the cluster's command version allows them.
 func (s *Server) statusReport() local.StatusReport {
 	n, health := s.node, s.Health()
-	report := local.StatusReport{LogUnwritable: n.DiskErr() != nil, State: health.State, Problem: health.Missing, BuildVersion: buildVersion(),
-		APIAddress:  n.APIAddress(),
-		ClockMillis: n.Now().UnixMilli(), MaxCommandVersion: n.MaxCommandVersion()}
+	report := local.StatusReport{
+		LogUnwritable: n.DiskErr() != nil, State: health.State, Problem: health.Missing, BuildVersion: buildVersion(),
+		APIAddress: n.APIAddress(), ClockMillis: n.Now().UnixMilli(), MaxCommandVersion: n.MaxCommandVersion()}
 	if err := s.lifecycle.SpaceErr(); err != nil && report.State == api.StateOpen && report.Problem == "" {
 		report.Problem = api.Plain(err.Error())
 	}
@@ -58,6 +62,7 @@ func (s *Server) statusReport() local.StatusReport {
 	if m, err := n.Membership(); err == nil {
 		report.AppliedIndex = m.Log.AppliedIndex()
 	}
+
 	if n.SealedErr() == nil {
 		if local.CanSendV4Fields(n.View()) {
 			report.BlockedCeremonies, report.RefusedVersions = s.blockedCeremonies(), s.device.Reconciler().RefusedVersions()
@@ -69,13 +74,14 @@ func (s *Server) statusReport() local.StatusReport {
 		report.NoQuorum = local.CanReportNoQuorum(n.View()) && !n.HasQuorum()
 		report.AuditSinkFailing = local.CanReportSinkFailure(n.View()) && n.AuditErr() != nil
 		if p := s.device.RestoreProgress(); !p.At.IsZero() {
-			report.RestoreProgress = &local.RestoreProgress{Total: p.Total, Done: p.Done, Failed: p.Failed, Unable: p.Unable, Full: !p.Room}
+			report.RestoreProgress = &local.RestoreProgress{
+				Total: p.Total, Done: p.Done, Failed: p.Failed, Unable: p.Unable, Full: !p.Room}
 		}
 	}
 	return report
 }
 
-// blockedCeremonies says in which ceremonies this node cannot do its part, and why.
+// blockedCeremonies lists the ceremonies in which this node cannot perform its step, with the reasons.
 func (s *Server) blockedCeremonies() (list []local.BlockedCeremony) {
 	for id, err := range s.ceremonies.StepErrors() {
 		apiErr := s.ToAPIError(device.RedactPINPath(err))
@@ -83,12 +89,13 @@ func (s *Server) blockedCeremonies() (list []local.BlockedCeremony) {
 		if apiErr.Hint != "" {
 			reason += ": " + apiErr.Hint
 		}
-		list = append(list, local.BlockedCeremony{Ceremony: id, Reason: text.Truncate(api.OneLine(reason), fsm.MaxReasonLen)})
+		list = append(list,
+			local.BlockedCeremony{Ceremony: id, Reason: text.Truncate(api.OneLine(reason), fsm.MaxReasonLen)})
 	}
 	return list
 }
 
-// buildVersion is what the build recorded about the program.
+// buildVersion returns the version of the program's main module, or "unknown".
 var buildVersion = sync.OnceValue(func() string {
 	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" {
 		return info.Main.Version
@@ -96,7 +103,7 @@ var buildVersion = sync.OnceValue(func() string {
 	return "unknown"
 })
 
-// refusedVersions returns the key versions that this node's device refuses.
+// refusedVersions returns the key versions that this node's device refuses to load, or nil if the node is sealed.
 func (s *Server) refusedVersions() []fsm.VersionRef {
 	if s.node.SealedErr() != nil {
 		return nil

@@ -22,8 +22,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// metrics are the node's figures for Prometheus. They have their own registry, as several nodes
-// may run in one process.
+// metrics holds a node's Prometheus metrics. It has its own registry, because several nodes may run in
+// one process.
 type metrics struct {
 	registry       *prometheus.Registry
 	handler        http.Handler
@@ -31,7 +31,7 @@ type metrics struct {
 	latency        *prometheus.HistogramVec
 	deviceOps      *prometheus.CounterVec
 	deviceLatency  *prometheus.HistogramVec
-	deviceRegistry *prometheus.Registry // device and took alone
+	deviceRegistry *prometheus.Registry // contains only deviceOps and deviceLatency, for KeyOperationTotals
 
 	TransitRefusals *prometheus.CounterVec
 }
@@ -40,28 +40,32 @@ func newMetrics(s *Server) *metrics {
 	m := &metrics{
 		registry: prometheus.NewRegistry(),
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "keycustodian_api_requests_total", Help: "API requests by route and error code; an empty code is success."}, []string{"route", "code"}),
+			Name: "keycustodian_api_requests_total", Help: "API requests by route and error code; an empty code is success."},
+			[]string{"route", "code"}),
 		latency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "keycustodian_api_request_seconds", Help: "How long API requests took.",
 			Buckets: prometheus.ExponentialBuckets(0.001, 4, 8)}, []string{"route"}),
 		deviceOps: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "keycustodian_device_operations_total", Help: "Device operations by kind and whether they failed."}, []string{"operation", "failed"}),
+			Name: "keycustodian_device_operations_total", Help: "Device operations by kind and whether they failed."},
+			[]string{"operation", "failed"}),
 		deviceLatency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "keycustodian_device_operation_seconds", Help: "How long device operations took.",
 			Buckets: prometheus.ExponentialBuckets(0.0001, 4, 10)}, []string{"operation"}),
 	}
-	m.registry.MustRegister(m.requests, m.latency, m.deviceOps, m.deviceLatency, &gaugeCollector{s}, sinkMetrics{s}, collectors.NewGoCollector(),
-		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	m.registry.MustRegister(m.requests, m.latency, m.deviceOps, m.deviceLatency, &gaugeCollector{s}, sinkMetrics{s},
+		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	m.TransitRefusals = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "keycustodian_transit_refusals_total", Help: "Requests that the Transit port refused by itself.",
 	}, []string{"status", "reason"})
 	m.registry.MustRegister(m.TransitRefusals)
+
 	m.deviceRegistry = prometheus.NewRegistry()
 	m.deviceRegistry.MustRegister(m.deviceOps, m.deviceLatency)
 	m.handler = promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{})
 	return m
 }
 
+// observeRequest records a completed API request. code is the error code, or empty on success.
 func (m *metrics) observeRequest(route, code string, took time.Duration) {
 	m.requests.WithLabelValues(route, code).Inc()
 	m.latency.WithLabelValues(route).Observe(took.Seconds())
@@ -73,11 +77,12 @@ func (m *metrics) ObserveOperation(operation string, failed bool, took time.Dura
 	m.deviceLatency.WithLabelValues(operation).Observe(took.Seconds())
 }
 
-// KeyOperationTotals implements device.Metrics.
+// KeyOperationTotals implements device.Metrics. It returns the number of successful key operations, and the
+// total duration of all key operations, including failed ones.
 func (m *metrics) KeyOperationTotals() (done float64, took time.Duration) {
 	families, err := m.deviceRegistry.Gather()
 	if err != nil {
-		return 0, 0 // the metrics are two of a registry that accepts them
+		return 0, 0 // not expected: the registry validated both metrics when they were registered
 	}
 	for _, family := range families {
 		for _, metric := range family.GetMetric() {
@@ -96,43 +101,43 @@ func (m *metrics) KeyOperationTotals() (done float64, took time.Duration) {
 	return done, took
 }
 
-// keyOperations are the operations that use a key, or draw random bytes.
+// keyOperations lists the device operations that use a key or generate random bytes.
 var keyOperations = []string{"sign", "decrypt", "ecdh", "seal", "open", "cmac", "random"}
 
-// gaugeCollector reads the node's state when Prometheus asks for it.
+// gaugeCollector is a prometheus.Collector that reads the node's state at each scrape.
 type gaugeCollector struct{ server *Server }
 
-// gauge is one figure and where it comes from.
+// A gauge defines a metric without labels, and the function that computes its value.
 type gauge struct {
 	name, help string
 	value      func(g *gaugeInput) float64
 }
 
-// gaugeInput is what all gauges of one scrape are read from.
+// gaugeInput holds the data from which the gauges of one scrape are computed.
 type gaugeInput struct {
 	view         *fsm.View
 	log          replog.Stats
-	stateAge     float64
-	backupAge    float64
+	stateAge     float64 // in seconds; -1 if the node has had no contact with a quorum
+	backupAge    float64 // in seconds; -1 if no backup is known, or if the newest predates the DKEK
 	offsite      api.Offsite
 	status       api.Status
 	maxRoundTrip time.Duration
 	health       api.Health
 	keys         api.KeyCounts
-	rekey        api.Rekey
-	self         *fsm.Member
+	rekey        api.Rekey   // zero if no rekey has begun
+	self         *fsm.Member // nil if the view does not contain this node
 	restore      device.LoadProgress
 	quarantined  int
 	load         device.Utilisation
 	clocks       local.ClockComparison
-	device       *device.Health // nil before the first look
-	disk         *api.Disk      // nil where it cannot be asked
+	device       *device.Health // nil before the first health check
+	disk         *api.Disk      // nil if the disk usage is unavailable
 	usable       bool
 	drills       api.Drills
 	now          time.Time
-	ceremonies   int // that are open
-	reachable    int // members that answer
-	gossip       int // gossip's measure of this node's health: 0 is healthy
+	ceremonies   int // number of open ceremonies
+	reachable    int // number of reachable members, including this node
+	gossip       int // the gossip protocol's health score for this node; 0 is healthy
 }
 
 func boolToFloat(b bool) float64 {
@@ -144,10 +149,14 @@ func boolToFloat(b bool) float64 {
 
 func gaugeTable() []gauge {
 	return []gauge{
-		{"keycustodian_ready", "1 where the node can use keys.", func(g *gaugeInput) float64 { return boolToFloat(g.health.Ready) }},
-		{"keycustodian_sealed", "1 where the node is sealed.", func(g *gaugeInput) float64 { return boolToFloat(g.health.State == api.StateSealed) }},
-		{"keycustodian_quorum", "1 where the node hears from a majority.", func(g *gaugeInput) float64 { return boolToFloat(g.health.Quorum) }},
-		{"keycustodian_state_age_seconds", "How long ago the node heard from a majority; -1 if never.", func(g *gaugeInput) float64 { return g.stateAge }},
+		{"keycustodian_ready", "1 where the node can use keys.",
+			func(g *gaugeInput) float64 { return boolToFloat(g.health.Ready) }},
+		{"keycustodian_sealed", "1 where the node is sealed.",
+			func(g *gaugeInput) float64 { return boolToFloat(g.health.State == api.StateSealed) }},
+		{"keycustodian_quorum", "1 where the node hears from a majority.",
+			func(g *gaugeInput) float64 { return boolToFloat(g.health.Quorum) }},
+		{"keycustodian_state_age_seconds", "How long ago the node heard from a majority; -1 if never.",
+			func(g *gaugeInput) float64 { return g.stateAge }},
 		{"keycustodian_backup_age_seconds",
 			"How long ago a member last wrote a scheduled backup, or sent a whole one; -1 if none is known, or if it lacks the DKEK.",
 			func(g *gaugeInput) float64 { return g.backupAge }},
@@ -157,52 +166,66 @@ func gaugeTable() []gauge {
 			func(g *gaugeInput) float64 { return float64(g.offsite.Changes) }},
 		{"keycustodian_offsite_lag_seconds", "Age of the oldest change that a loss of all nodes would lose; 0 if none.",
 			func(g *gaugeInput) float64 { return max(0, g.now.Sub(cmp.Or(g.offsite.Since, g.now)).Seconds()) }},
-		{"keycustodian_raft_leader", "1 where this node leads.", func(g *gaugeInput) float64 { return boolToFloat(g.log.State == "leader") }},
+		{"keycustodian_raft_leader", "1 where this node leads.",
+			func(g *gaugeInput) float64 { return boolToFloat(g.log.State == "leader") }},
 		{"keycustodian_raft_term", "Raft's term.", func(g *gaugeInput) float64 { return float64(g.log.Term) }},
-		{"keycustodian_raft_applied_index", "Last log index applied.", func(g *gaugeInput) float64 { return float64(g.log.AppliedIndex) }},
-		{"keycustodian_raft_last_index", "Last log index held.", func(g *gaugeInput) float64 { return float64(g.log.LastIndex) }},
+		{"keycustodian_raft_applied_index", "Last log index applied.",
+			func(g *gaugeInput) float64 { return float64(g.log.AppliedIndex) }},
+		{"keycustodian_raft_last_index", "Last log index held.",
+			func(g *gaugeInput) float64 { return float64(g.log.LastIndex) }},
 		{"keycustodian_raft_lag", "Committed log entries that are not applied yet.", func(g *gaugeInput) float64 {
 			return max(0, float64(g.log.CommitIndex)-float64(g.log.AppliedIndex))
 		}},
-		{"keycustodian_raft_store_bytes", "Size of the log's file.", func(g *gaugeInput) float64 { return float64(g.log.StoreBytes) }},
-		{"keycustodian_clock_ahead_seconds", "How far this node's clock is ahead of the median of the members' clocks; negative behind.",
+		{"keycustodian_raft_store_bytes", "Size of the log's file.",
+			func(g *gaugeInput) float64 { return float64(g.log.StoreBytes) }},
+		{"keycustodian_clock_ahead_seconds",
+			"How far this node's clock is ahead of the median of the members' clocks; negative behind.",
 			func(g *gaugeInput) float64 { return -g.clocks.MedianOffset.Seconds() }},
-		{"keycustodian_log_time_ahead_seconds", "How far the log's time is ahead of the median of the members' clocks.", func(g *gaugeInput) float64 {
-			return max(0, g.clocks.LogTimeSkew.Seconds())
-		}},
-		{"keycustodian_command_version", "The newest version of commands that may be written.", func(g *gaugeInput) float64 {
-			cluster, ok := g.view.Cluster()
-			if !ok {
-				return 0
-			}
-			return float64(cluster.Version)
-		}},
-		{"keycustodian_members", "Members of the cluster.", func(g *gaugeInput) float64 { return float64(g.view.Count(fsm.TableMembers)) }},
-		{"keycustodian_members_reachable", "Members that answer this one, itself included.", func(g *gaugeInput) float64 { return float64(g.reachable) }},
-		{"keycustodian_round_trip_seconds", "The longest round trip from this node to a member that answers; 0 if none was measured.",
+		{"keycustodian_log_time_ahead_seconds", "How far the log's time is ahead of the median of the members' clocks.",
+			func(g *gaugeInput) float64 { return max(0, g.clocks.LogTimeSkew.Seconds()) }},
+		{"keycustodian_command_version", "The newest version of commands that may be written.",
+			func(g *gaugeInput) float64 {
+				cluster, ok := g.view.Cluster()
+				if !ok {
+					return 0
+				}
+				return float64(cluster.Version)
+			}},
+		{"keycustodian_members", "Members of the cluster.",
+			func(g *gaugeInput) float64 { return float64(g.view.Count(fsm.TableMembers)) }},
+		{"keycustodian_members_reachable", "Members that answer this one, itself included.",
+			func(g *gaugeInput) float64 { return float64(g.reachable) }},
+		{"keycustodian_round_trip_seconds",
+			"The longest round trip from this node to a member that answers; 0 if none was measured.",
 			func(g *gaugeInput) float64 { return g.maxRoundTrip.Seconds() }},
 		{"keycustodian_can_lose_nodes", "How many more nodes can be lost, with a majority and enough shares left.",
 			func(g *gaugeInput) float64 { return float64(g.status.CanLose.Nodes) }},
-		{"keycustodian_can_lose_operators", "How many operators' keys can be lost, with enough left for ceremonies and for the rule of each key.",
+		{"keycustodian_can_lose_operators",
+			"How many operators' keys can be lost, with enough left for ceremonies and for the rule of each key.",
 			func(g *gaugeInput) float64 { return float64(g.status.CanLose.Operators) }},
 		{"keycustodian_keys", "Keys by name.", func(g *gaugeInput) float64 { return float64(g.keys.Keys) }},
-		{"keycustodian_key_versions", "Key versions that are not destroyed.", func(g *gaugeInput) float64 { return float64(g.keys.Versions) }},
+		{"keycustodian_key_versions", "Key versions that are not destroyed.",
+			func(g *gaugeInput) float64 { return float64(g.keys.Versions) }},
 		{"keycustodian_key_versions_short", "Key versions on fewer devices than their policy wants.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Short) }},
-		{"keycustodian_key_versions_on_demand", "Key versions that full devices load when they are used, and that would otherwise count as short.",
+		{"keycustodian_key_versions_on_demand",
+			"Key versions that full devices load when they are used, and that would otherwise count as short.",
 			func(g *gaugeInput) float64 { return float64(g.keys.OnDemand) }},
 		{"keycustodian_key_versions_one_home", "Key versions that one device at most can hold.",
 			func(g *gaugeInput) float64 { return float64(g.keys.OneHome) }},
 		{"keycustodian_key_versions_weak", "Key versions that can be guessed, and must be replaced.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Weak) }},
-		{"keycustodian_key_versions_older", "Key versions that are older than the DKEK.", func(g *gaugeInput) float64 { return float64(g.keys.Older) }},
+		{"keycustodian_key_versions_older", "Key versions that are older than the DKEK.",
+			func(g *gaugeInput) float64 { return float64(g.keys.Older) }},
 		{"keycustodian_key_versions_not_rewrapped", "Key versions that are wrapped only under the former DKEK.",
 			func(g *gaugeInput) float64 { return float64(g.rekey.NotRewrapped) }},
-		{"keycustodian_rekey_step", "The step of a rekey that is due: 1 deal, 2 rewrap, 3 refill, 4 drop, 5 retire; 0 if none is.",
+		{"keycustodian_rekey_step",
+			"The step of a rekey that is due: 1 deal, 2 rewrap, 3 refill, 4 drop, 5 retire; 0 if none is.",
 			func(g *gaugeInput) float64 { return float64(g.rekey.Number) }},
 		{"keycustodian_rekey_devices", "Devices of members that have the former DKEK.",
 			func(g *gaugeInput) float64 { return float64(len(g.rekey.NotRefilled)) }},
-		{"keycustodian_key_certificates_expiring", "Certificates of keys in use that are in the last sixth of their lifetime, and end within 90 days.",
+		{"keycustodian_key_certificates_expiring",
+			"Certificates of keys in use that are in the last sixth of their lifetime, and end within 90 days.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Expiring) }},
 		{"keycustodian_key_certificates_expired", "Certificates of keys in use that have expired.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Expired) }},
@@ -211,74 +234,92 @@ func gaugeTable() []gauge {
 				ending, _ := clientsNearExpiry(g.view, g.now)
 				return float64(len(ending))
 			}},
-		{"keycustodian_keys_overdue", "Keys whose scheduled rotation is more than half an hour late, or has stopped because a clock was ahead.",
+		{"keycustodian_keys_overdue",
+			"Keys whose scheduled rotation is more than half an hour late, or has stopped because a clock was ahead.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Overdue) }},
-		{"keycustodian_ceremonies_open", "Ceremonies that have not ended.", func(g *gaugeInput) float64 { return float64(g.ceremonies) }},
-		{"keycustodian_drill_age_seconds", "How long ago a drill last succeeded; -1 if none is known.", func(g *gaugeInput) float64 {
-			if g.drills.Last == nil {
-				return -1
-			}
-			return max(0, g.now.Sub(g.drills.Last.At).Seconds())
-		}},
-		{"keycustodian_drill_every_seconds", "The age of the last successful drill at which a member opens the next one; 0 if none does.",
+		{"keycustodian_ceremonies_open", "Ceremonies that have not ended.",
+			func(g *gaugeInput) float64 { return float64(g.ceremonies) }},
+		{"keycustodian_drill_age_seconds", "How long ago a drill last succeeded; -1 if none is known.",
+			func(g *gaugeInput) float64 {
+				if g.drills.Last == nil {
+					return -1
+				}
+				return max(0, g.now.Sub(g.drills.Last.At).Seconds())
+			}},
+		{"keycustodian_drill_every_seconds",
+			"The age of the last successful drill at which a member opens the next one; 0 if none does.",
 			func(g *gaugeInput) float64 { return float64(g.drills.EverySeconds) }},
-		{"keycustodian_drill_waiting", "1 while a scheduled drill waits for approvals.", func(g *gaugeInput) float64 { return boolToFloat(g.drills.Waiting != "") }},
+		{"keycustodian_drill_waiting", "1 while a scheduled drill waits for approvals.",
+			func(g *gaugeInput) float64 { return boolToFloat(g.drills.Waiting != "") }},
 		{"keycustodian_restore_wanted", "Key versions that this node's device should hold.",
 			func(g *gaugeInput) float64 { return float64(g.restore.Total - g.restore.Unable) }},
-		{"keycustodian_restore_done", "Key versions that this node's device holds, and that were proven since the start.",
+		{"keycustodian_restore_done",
+			"Key versions that this node's device holds, and that were proven since the start.",
 			func(g *gaugeInput) float64 { return float64(g.restore.Done) }},
 		{"keycustodian_restore_failed", "Key versions that this node's device could not load or prove yet.",
 			func(g *gaugeInput) float64 { return float64(g.restore.Failed) }},
-		{"keycustodian_device_usable", "1 where keys can be used in this node's device.", func(g *gaugeInput) float64 { return boolToFloat(g.usable) }},
-		{"keycustodian_device_waiting", "Uses of keys that wait for the device.", func(g *gaugeInput) float64 { return float64(g.load.Waiting) }},
-		{"keycustodian_device_under_way", "Uses of keys in the device; for a software device the average of the last seconds.", func(g *gaugeInput) float64 {
-			return float64(g.load.InFlight)
-		}},
-		{"keycustodian_device_at_once", "How many uses of keys the device does at a time.", func(g *gaugeInput) float64 { return float64(g.load.Concurrency) }},
-		{"keycustodian_device_capacity", "How many uses of keys the device can do a second, of the kinds that it did lately; -1 if unknown.",
+		{"keycustodian_device_usable", "1 where keys can be used in this node's device.",
+			func(g *gaugeInput) float64 { return boolToFloat(g.usable) }},
+		{"keycustodian_device_waiting", "Uses of keys that wait for the device.",
+			func(g *gaugeInput) float64 { return float64(g.load.Waiting) }},
+		{"keycustodian_device_under_way",
+			"Uses of keys in the device; for a software device the average of the last seconds.",
+			func(g *gaugeInput) float64 { return float64(g.load.InFlight) }},
+		{"keycustodian_device_at_once", "How many uses of keys the device does at a time.",
+			func(g *gaugeInput) float64 { return float64(g.load.Concurrency) }},
+		{"keycustodian_device_capacity",
+			"How many uses of keys the device can do a second, of the kinds that it did lately; -1 if unknown.",
 			func(g *gaugeInput) float64 {
 				if g.load.Capacity == 0 {
 					return -1
 				}
 				return g.load.Capacity
 			}},
-		{"keycustodian_device_free_slots", "How many more keys fit into the device at least; -1 where it cannot tell.", func(g *gaugeInput) float64 {
-			if g.device == nil {
-				return -1
-			}
-			return float64(g.device.Info.FreeSlots)
-		}},
-		{"keycustodian_device_free_bytes", "Free key memory of the device; -1 where it cannot tell.", func(g *gaugeInput) float64 {
-			if g.device == nil {
-				return -1
-			}
-			return float64(g.device.Info.FreeBytes)
-		}},
-		{"keycustodian_device_pin_tries", "Wrong PINs that the device takes before it is blocked; -1 where it does not tell.", func(g *gaugeInput) float64 {
-			if g.device == nil || g.device.Info.State == hsm.Blank { // a blank device has no PIN yet
-				return -1
-			}
-			return float64(g.device.Tries.User)
-		}},
-		{"keycustodian_disk_free_bytes", "Free space for the node on the disk of its data folder; -1 if unknown.", func(g *gaugeInput) float64 {
-			if g.disk == nil {
-				return -1
-			}
-			return float64(g.disk.Free)
-		}},
+		{"keycustodian_device_free_slots", "How many more keys fit into the device at least; -1 where it cannot tell.",
+			func(g *gaugeInput) float64 {
+				if g.device == nil {
+					return -1
+				}
+				return float64(g.device.Info.FreeSlots)
+			}},
+		{"keycustodian_device_free_bytes", "Free key memory of the device; -1 where it cannot tell.",
+			func(g *gaugeInput) float64 {
+				if g.device == nil {
+					return -1
+				}
+				return float64(g.device.Info.FreeBytes)
+			}},
+		{"keycustodian_device_pin_tries",
+			"Wrong PINs that the device takes before it is blocked; -1 where it does not tell.",
+			func(g *gaugeInput) float64 {
+				if g.device == nil || g.device.Info.State == hsm.Blank { // a blank device has no PIN yet
+					return -1
+				}
+				return float64(g.device.Tries.User)
+			}},
+		{"keycustodian_disk_free_bytes", "Free space for the node on the disk of its data folder; -1 if unknown.",
+			func(g *gaugeInput) float64 {
+				if g.disk == nil {
+					return -1
+				}
+				return float64(g.disk.Free)
+			}},
 		{"keycustodian_gossip_score", "How badly this node takes part in gossip, by its own measure: 0 is good; " +
 			"it grows if others do not answer or consider the node dead.", func(g *gaugeInput) float64 {
 			return float64(g.gossip)
 		}},
-		{"keycustodian_device_aside", "Objects in the device that belong to no key.", func(g *gaugeInput) float64 { return float64(g.quarantined) }},
-		{"keycustodian_dkek_epoch", "Epoch of the sharing that is in force; 0 without a DKEK.", func(g *gaugeInput) float64 {
-			proven, ok := g.view.ProvenSharing()
-			if !ok {
-				return 0
-			}
-			return float64(proven.Plan.Epoch)
-		}},
-		{"keycustodian_share_healthy", "1 where this node's share of the proven epoch was unsealed and checked; -1 where the epoch has none for it.",
+		{"keycustodian_device_aside", "Objects in the device that belong to no key.",
+			func(g *gaugeInput) float64 { return float64(g.quarantined) }},
+		{"keycustodian_dkek_epoch", "Epoch of the sharing that is in force; 0 without a DKEK.",
+			func(g *gaugeInput) float64 {
+				proven, ok := g.view.ProvenSharing()
+				if !ok {
+					return 0
+				}
+				return float64(proven.Plan.Epoch)
+			}},
+		{"keycustodian_share_healthy",
+			"1 where this node's share of the proven epoch was unsealed and checked; -1 where the epoch has none for it.",
 			func(g *gaugeInput) float64 {
 				proven, ok := g.view.ProvenSharing()
 				if ok && g.self != nil && !slices.ContainsFunc(proven.Plan.Holders, func(h dkek.Holder) bool { return h.Node == g.self.ID }) {
@@ -301,35 +342,40 @@ func (g *gaugeCollector) Describe(out chan<- *prometheus.Desc) {
 }
 
 func warningsDesc() *prometheus.Desc {
-	return prometheus.NewDesc("keycustodian_warnings", "Warnings in the status of this node, by topic; cluster status shows their text.",
-		[]string{"topic"}, nil)
+	return prometheus.NewDesc("keycustodian_warnings",
+		"Warnings in the status of this node, by topic; cluster status shows their text.", []string{"topic"}, nil)
 }
 
-// warningTopics are the topics of a status, in its order. A topic without a warning has a value too,
-// so that a dashboard shows when a warning began.
+// warningTopics lists the topics of warnings in the order of the status. A topic without warnings is
+// exported as 0, so that a dashboard shows when a warning began.
 var warningTopics = []api.Topic{
-	api.TopicStopped, api.TopicRecord, api.TopicAudit, api.TopicDistance, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost,
-	api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
-	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue,
-	api.TopicWeakKeys, api.TopicCopies, api.TopicEscrow, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate, api.TopicFormerDevice,
-	api.TopicSecondCluster,
-	api.TopicFormerOperator, api.TopicKeyCertificate, api.TopicRotation, api.TopicLimit, api.TopicRekey, api.TopicKeyClients, api.TopicSnapshot,
-	api.TopicDeletedInUse, api.TopicDeletedByClient, api.TopicClientEnd, api.TopicLogin, api.TopicProtection, api.TopicRebuild,
+	api.TopicStopped, api.TopicRecord, api.TopicAudit, api.TopicDistance, api.TopicRestored, api.TopicLeader,
+	api.TopicHost, api.TopicQuorum, api.TopicLost, api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach,
+	api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed, api.TopicDevice, api.TopicUnready,
+	api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue,
+	api.TopicWeakKeys, api.TopicCopies, api.TopicEscrow, api.TopicBackup, api.TopicRule, api.TopicWeakness,
+	api.TopicCertificate, api.TopicFormerDevice, api.TopicSecondCluster, api.TopicFormerOperator,
+	api.TopicKeyCertificate, api.TopicRotation, api.TopicLimit, api.TopicRekey, api.TopicKeyClients, api.TopicSnapshot,
+	api.TopicDeletedInUse, api.TopicDeletedByClient, api.TopicClientEnd, api.TopicLogin, api.TopicProtection,
+	api.TopicRebuild,
 }
 
 func gossipDesc() *prometheus.Desc {
-	return prometheus.NewDesc("keycustodian_gossip_members", "Other members by what gossip believes of them: alive, or dead.", []string{"state"}, nil)
+	return prometheus.NewDesc("keycustodian_gossip_members",
+		"Other members by what gossip believes of them: alive, or dead.", []string{"state"}, nil)
 }
 
 func coverageDesc() *prometheus.Desc {
-	return prometheus.NewDesc("keycustodian_device_keys", "Key versions that a member's device is known to hold.", []string{"member"}, nil)
+	return prometheus.NewDesc("keycustodian_device_keys",
+		"Key versions that a member's device is known to hold.", []string{"member"}, nil)
 }
 
-// Collect implements prometheus.Collector.
+// Collect implements prometheus.Collector. It uses the members' cached reports instead of querying them.
 func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 	s, n := g.server, g.server.node
-	in := &gaugeInput{view: n.View(), health: s.Health(), stateAge: s.stateAge(false), disk: datadir.DiskUsage(s.settings.Dir), gossip: n.GossipScore()}
-	in.status, in.maxRoundTrip = s.statusAsHeard(in.view, false), s.farthest()
+	in := &gaugeInput{view: n.View(), health: s.Health(), stateAge: s.stateAge(false /* fresh */),
+		disk: datadir.DiskUsage(s.settings.Dir), gossip: n.GossipScore()}
+	in.status, in.maxRoundTrip = s.statusAsHeard(in.view, false /* fresh */), s.farthest()
 	in.clocks, in.backupAge = n.ClockComparison(in.view), -1
 	if newest := in.status.Backup; newest != nil && !slices.Contains(newest.Before, backup.BeforeDKEK) {
 		in.backupAge = max(0, n.Now().Sub(newest.At).Seconds())
@@ -346,6 +392,7 @@ func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 		in.load = s.device.Utilisation()
 		in.device, in.usable = s.device.Health(), s.device.CheckUsableIn(in.view) == nil
 	}
+
 	gossipCounts := map[string]int{"alive": 0, "dead": 0}
 	for m := range in.view.Members() {
 		if n.IsReachable(m.ID) {
@@ -359,18 +406,22 @@ func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 			gossipCounts["dead"]++
 		}
 	}
+
 	for state, count := range gossipCounts {
 		out <- prometheus.MustNewConstMetric(gossipDesc(), prometheus.GaugeValue, float64(count), state)
 	}
 	for _, gauge := range gaugeTable() {
-		out <- prometheus.MustNewConstMetric(prometheus.NewDesc(gauge.name, gauge.help, nil, nil), prometheus.GaugeValue, gauge.value(in))
+		out <- prometheus.MustNewConstMetric(prometheus.NewDesc(gauge.name, gauge.help, nil, nil),
+			prometheus.GaugeValue, gauge.value(in))
 	}
+
 	counts := map[api.Topic]int{}
 	for _, topic := range in.status.Topics {
 		counts[topic]++
 	}
 	for _, topic := range warningTopics {
-		out <- prometheus.MustNewConstMetric(warningsDesc(), prometheus.GaugeValue, float64(counts[topic]), string(topic))
+		out <- prometheus.MustNewConstMetric(warningsDesc(),
+			prometheus.GaugeValue, float64(counts[topic]), string(topic))
 	}
 	collectProtections(out, in.status.Protections)
 	covered := in.view.VersionsPerNode()

@@ -8,14 +8,17 @@ import (
 	"strings"
 )
 
-// rejectDuplicateNames refuses a body in which an object has a name twice. encoding/json takes the last of
-// them, and ignores the case of a field's name; a proxy or a log that reads the same body may
-// take the first. The body has been decoded into a t, so it is well formed and no deeper than
-// t.
+// rejectDuplicateNames returns an error if a JSON object in body contains a name twice. encoding/json uses
+// the last value and matches field names case-insensitively, whereas a proxy or a log that reads the same
+// body may use the first.
+//
+// The caller must already have decoded body into a value of type t, which ensures that body is well formed
+// and nested no deeper than t.
 func rejectDuplicateNames(body []byte, t reflect.Type) error {
 	return checkValueNames(json.NewDecoder(bytes.NewReader(body)), t)
 }
 
+// checkValueNames reads one JSON value of type t from d, and checks it recursively for duplicate names.
 func checkValueNames(d *json.Decoder, t reflect.Type) error {
 	for t.Kind() == reflect.Pointer {
 		t = t.Elem()
@@ -38,7 +41,7 @@ func checkValueNames(d *json.Decoder, t reflect.Type) error {
 			if err != nil {
 				return err
 			}
-			name, valueType := resolveJSONName(t, token.(string)) // names of members are strings
+			name, valueType := resolveJSONName(t, token.(string)) // an object's keys are always strings
 			if seen[name] {
 				return fmt.Errorf("%.40q is there twice", name)
 			}
@@ -50,11 +53,12 @@ func checkValueNames(d *json.Decoder, t reflect.Type) error {
 	default:
 		return nil
 	}
-	_, err = d.Token()
+	_, err = d.Token() // consume the closing bracket
 	return err
 }
 
-// resolveJSONName returns the field of t that JSON calls name: the field's own name and its type.
+// resolveJSONName returns the canonical spelling of an object key and the type of its value. t is the struct
+// or map into which the object is decoded.
 func resolveJSONName(t reflect.Type, name string) (string, reflect.Type) {
 	if t.Kind() != reflect.Struct {
 		return name, t.Elem()
@@ -64,5 +68,5 @@ func resolveJSONName(t reflect.Type, name string) (string, reflect.Type) {
 			return tagName, field.Type
 		}
 	}
-	return name, reflect.TypeFor[any]() // cannot be: unknown fields are refused
+	return name, reflect.TypeFor[any]() // unreachable, because decoding rejects unknown fields
 }

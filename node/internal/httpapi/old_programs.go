@@ -9,6 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// This file keeps the API compatible with "old programs": nodectl and the Go client up to release 0.5.0.
+
 // renameTimeout is how long an old program has to finish renaming a token. It is the default lifetime of a plan.
 const renameTimeout = 24 * time.Hour
 
@@ -40,12 +42,13 @@ func (r *request) checkCanDecodeOpen(encoded []byte) error {
 	return nil
 }
 
-// listedFingerprint returns the fingerprint that a response has for a client.
+// listedFingerprint returns the fingerprint under which a client appears in the response.
 //
-// A login keeps its fingerprint when its terms change. Release 0.4.0 takes the fingerprint for the hash of the present
-// terms, so its apply --diff would miss the change, and its export would be invalid. An auditor's old program therefore
-// gets that hash, with which both commands of 0.5.0 work too. An operator's cannot get it: the plans of 0.5.0 require
-// that a login has the same fingerprint before and after a step, and in the step's ceremony.
+// A login retains its fingerprint when its binding changes. Release 0.4.0 assumes that the fingerprint is the hash
+// of the current binding, so its "apply --diff" would miss the change, and its "export" would be invalid. An auditor
+// with an old program therefore receives that hash, with which both commands also work in 0.5.0. An operator must
+// receive the real fingerprint, because the plans of 0.5.0 require a login to have the same fingerprint before a
+// step, after it, and in the step's ceremony.
 func (r *request) listedFingerprint(c *fsm.Client) dkek.Fingerprint {
 	if c.FirstLogin != nil && r.caller.Role == api.Auditor && r.isFromOldProgram() {
 		return c.Login.Fingerprint()

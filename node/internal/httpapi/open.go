@@ -14,11 +14,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// ceremonyOptions are the options of a ceremony that is opened for the caller. The request
-// ID becomes the ceremony's, so that the same request opens no second one.
+// This file contains handlers that open, approve and deny ceremonies. A ceremony is a sensitive operation
+// that runs only after enough approvers have signed its request.
+
+// ceremonyOptions validates the terms that all ceremonies have in common, and converts them to options. The
+// request ID becomes the ceremony ID, so that a retry does not open a second ceremony.
 func (r *request) ceremonyOptions(t api.CeremonyTerms) (ceremony.Options, error) {
 	if t.ExpiresSeconds != 0 && (t.ExpiresSeconds < 60 || t.ExpiresSeconds > int64(fsm.MaxCeremonyTTL/time.Second)) {
-		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxCeremonyTTL/time.Second))
+		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d",
+			int64(fsm.MaxCeremonyTTL/time.Second))
 	}
 	if _, err := r.node.Membership(); err != nil {
 		return ceremony.Options{}, err
@@ -29,7 +33,7 @@ func (r *request) ceremonyOptions(t api.CeremonyTerms) (ceremony.Options, error)
 	}, nil
 }
 
-// openedResponse answers with the ceremony that was opened.
+// openedResponse converts the result of opening a ceremony to an API response.
 func (r *request) openedResponse(info *ceremony.Info, err error) (api.Ceremony, error) {
 	if err != nil {
 		return api.Ceremony{}, err
@@ -37,6 +41,7 @@ func (r *request) openedResponse(info *ceremony.Info, err error) (api.Ceremony, 
 	return r.ceremonyResponse(info.ID)
 }
 
+// ceremonyResponse reloads r.view and returns a ceremony on which this request has just acted.
 func (r *request) ceremonyResponse(id fsm.CeremonyID) (api.Ceremony, error) {
 	r.view, r.fresh = r.node.View(), true
 	row, ok := r.view.Ceremony(id)
@@ -55,6 +60,8 @@ func openDKEKCreate(ctx context.Context, r *request, q *api.CreateDKEKRequest) (
 	return r.openedResponse(r.server.ceremonies.OpenCreate(ctx, options))
 }
 
+// openReshare opens a ceremony that replaces all shares of the DKEK. With q.Retire, the ceremony also erases
+// the shares of the former DKEK. With q.At, it starts from share files.
 func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
@@ -71,10 +78,12 @@ func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ce
 		}
 		options.Holders = append(options.Holders, m.ID)
 	}
+
 	if q.Retire != "" {
 		var former dkek.KCV
 		if !local.DecodeID(former[:], q.Retire) || len(q.At) > 0 {
-			return api.Ceremony{}, local.Malformed("retire: want the 16 hexadecimal digits of the former DKEK's check value, and no share files")
+			return api.Ceremony{}, local.Malformed(
+				"retire: want the 16 hexadecimal digits of the former DKEK's check value, and no share files")
 		}
 		return r.openedResponse(r.server.ceremonies.OpenRetire(ctx, former, options))
 	}
@@ -88,8 +97,8 @@ func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ce
 	return r.openedResponse(r.server.ceremonies.OpenReshareFromFiles(ctx, parts, options))
 }
 
-// openDrill drills a sharing that is not proven yet, if there is one, unless the request asks
-// for the one in force.
+// openDrill opens a drill, a ceremony that tests the shares and a sample of the keys. If a newer sharing is
+// waiting to be proven, the drill tests that sharing, unless q.InForce selects the current one.
 func openDrill(ctx context.Context, r *request, q *api.DrillRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
@@ -114,6 +123,7 @@ func openDrill(ctx context.Context, r *request, q *api.DrillRequest) (api.Ceremo
 	return r.openedResponse(r.server.ceremonies.OpenDrill(ctx, options))
 }
 
+// openReplace opens a ceremony that provisions a member's device with the DKEK.
 func openReplace(ctx context.Context, r *request, q *api.ReplaceRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
@@ -135,8 +145,8 @@ func openReplace(ctx context.Context, r *request, q *api.ReplaceRequest) (api.Ce
 	return r.openedResponse(r.server.ceremonies.OpenProvision(ctx, options))
 }
 
-// findHolder finds a holder of the sharing in force by its name, its ID or a unique prefix of
-// either. The holder may have been removed from the cluster.
+// findHolder finds a holder of the current sharing by its name, its ID or a unique prefix of either.
+// The holder may have been removed from the cluster.
 func (r *request) findHolder(text string) (dkek.NodeID, error) {
 	proven, ok := r.view.ProvenSharing()
 	if !ok {
@@ -159,7 +169,8 @@ func (r *request) findHolder(text string) (dkek.NodeID, error) {
 		Hint: "see nodectl dkek status; a dead member that has no share any more only needs nodectl cluster remove"}
 }
 
-// openOperatorChange turns a change into the whole proposal that operators sign.
+// openOperatorChange opens a ceremony that changes the operators or the policy. The request specifies only
+// the changes, which are expanded into the complete proposal that the operators sign.
 func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
@@ -176,6 +187,7 @@ func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (
 		return api.Ceremony{}, &api.Error{Code: api.CodeConflict, Hint: "look again and repeat: nodectl operator list",
 			Message: "the change was meant for another operator set than the one in force"}
 	}
+
 	proposal := fsm.Proposal{Approvals: cluster.Operators.Approvals, Policy: cluster.Policy}
 	if q.Approvals != 0 {
 		proposal.Approvals = q.Approvals
@@ -184,6 +196,8 @@ func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (
 		if proposal.Policy, err = policyFromWire(*q.Policy); err != nil {
 			return api.Ceremony{}, err
 		}
+		// These three settings retain their current values if the request omits them. Turning one off is
+		// recorded explicitly in the proposal.
 		proposal.Policy.DualControl = *cmp.Or(q.Policy.DualControl, &cluster.Policy.DualControl)
 		proposal.EndsDualControl = cluster.Policy.DualControl && !proposal.Policy.DualControl
 		proposal.Policy.Rebuilding = *cmp.Or(q.Policy.Rebuilding, &cluster.Policy.Rebuilding)
@@ -194,6 +208,7 @@ func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (
 	if err := r.checkCanDecodeProposal(&proposal); err != nil {
 		return api.Ceremony{}, err
 	}
+
 	for _, text := range q.Remove {
 		f, err := parseFingerprint(text)
 		if err != nil {
@@ -211,6 +226,7 @@ func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (
 	for _, o := range q.Add {
 		proposal.Operators = append(proposal.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
+
 	options.IfChanged = q.IfChanged
 	return r.openedResponse(r.server.ceremonies.OpenOperatorChange(r.withLateAudit(ctx), proposal, options))
 }
@@ -220,6 +236,7 @@ func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest
 		return api.Ceremony{}, local.Malformed("reason: only a denial has one")
 	}
 	return r.submitSignature(ctx, q, func(id fsm.CeremonyID, approval fsm.Approval) error {
+		// This approval may remove the calling operator, who should still receive the response.
 		defer r.server.parts.Members.DelayDisconnect(r.caller.Fingerprint)()
 		return r.server.ceremonies.Approve(r.withLateAudit(ctx), r.asCaller(), r.id, id, approval)
 	})
@@ -231,8 +248,11 @@ func denyCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (
 	})
 }
 
-// submitSignature gives a signature to a verb, and answers with the ceremony.
-func (r *request) submitSignature(ctx context.Context, q *api.CeremonySignRequest, submit func(fsm.CeremonyID, fsm.Approval) error) (api.Ceremony, error) {
+// submitSignature passes a signed approval or denial to submit, and returns the updated ceremony. A caller
+// with the approver role may submit only its own signature, and only for a ceremony that it may see.
+func (r *request) submitSignature(
+	ctx context.Context, q *api.CeremonySignRequest, submit func(fsm.CeremonyID, fsm.Approval) error,
+) (api.Ceremony, error) {
 	id, err := parseCeremonyID(q.ID)
 	if err != nil {
 		return api.Ceremony{}, err
@@ -249,7 +269,8 @@ func (r *request) submitSignature(ctx context.Context, q *api.CeremonySignReques
 			return api.Ceremony{}, err
 		}
 		if operator != r.caller.Fingerprint {
-			return api.Ceremony{}, &fsm.Error{Code: fsm.NotAllowed, Message: "an approver hands in only its own signature"}
+			return api.Ceremony{}, &fsm.Error{Code: fsm.NotAllowed,
+				Message: "an approver hands in only its own signature"}
 		}
 	}
 	if err := submit(id, fsm.Approval{Operator: operator, Signature: q.Signature}); err != nil {

@@ -4,16 +4,18 @@ import (
 	"encoding/json"
 )
 
-// largePageBytes is for lists that earlier releases read as one answer. A client reads 16 MiB.
+// largePageBytes is the page size for lists that older clients expect in a single response. It is just
+// below the 16 MiB that a client accepts.
 const largePageBytes = 15 << 20
 
-// pageSize counts the bytes of the entries of a page.
+// pageSize is an io.Writer that counts the encoded bytes of a page's entries.
 type pageSize int
 
-// tryAdd reports whether there is room for an entry, and counts it. There always is for the first one.
+// tryAdd adds the JSON size of entry to s, and reports whether the page is still within limit. The first
+// entry is always accepted, so that pagination makes progress.
 func (s *pageSize) tryAdd(entry any, limit pageSize) bool {
 	first := *s == 0
-	_ = json.NewEncoder(s).Encode(entry) // the answer fails in the same way
+	_ = json.NewEncoder(s).Encode(entry) // any error recurs when the response is encoded
 	return first || *s <= limit
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// accessEndpoints returns the endpoints for operators, clients, the policy and the audit log.
 func accessEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.OperatorList:   withoutBody(listOperators),
@@ -30,6 +31,7 @@ func accessEndpoints() map[string]endpoint {
 	}
 }
 
+// listOperators returns the pinned operators, after updating them from the replicated state if possible.
 func listOperators(ctx context.Context, r *request) (api.OperatorSet, error) {
 	if r.refreshAnyView(ctx) == nil {
 		r.server.pins.Sync(r.view)
@@ -49,7 +51,8 @@ func (s *Server) ClusterAndPinnedOperators() (api.Cluster, api.OperatorSet) {
 	return s.cluster(s.node.View()), s.pinnedOperators()
 }
 
-// pinnedOperators is the operator set that this node believes, whatever the log says.
+// pinnedOperators returns the operator set that this node has verified and stored locally, which may differ
+// from the one in the replicated state. The set is empty while the node is sealed.
 func (s *Server) pinnedOperators() api.OperatorSet {
 	wire := api.OperatorSet{Operators: []api.OperatorKey{}}
 	if s.node.SealedErr() != nil {
@@ -58,20 +61,21 @@ func (s *Server) pinnedOperators() api.OperatorSet {
 	set := s.pins.Current()
 	wire.Number, wire.Digest, wire.Approvals = set.Number, set.Digest().String(), set.Approvals
 	for _, o := range set.Operators {
-		wire.Operators = append(wire.Operators, api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})
+		wire.Operators = append(wire.Operators,
+			api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})
 	}
 	return wire
 }
 
-// showOperatorChain returns the signed changes of the operators. The first set is not signed: it is
-// pinned by hand.
+// showOperatorChain returns a page of the signed changes of the operator set. The chain starts at number 2,
+// because the first set is unsigned and must be pinned manually.
 func showOperatorChain(ctx context.Context, r *request, q *api.ChainQuery) (api.GovernChain, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.GovernChain{}, err
 	}
 	chain := api.GovernChain{Records: []api.GovernRecord{}}
 	if q.After == ^uint64(0) {
-		return chain, nil
+		return chain, nil // q.After+1 would overflow
 	}
 	for record := range r.view.OperatorChanges(max(q.After+1, 2)) {
 		if err := r.checkCanDecodeOpen(record.Open); err != nil {
@@ -79,7 +83,8 @@ func showOperatorChain(ctx context.Context, r *request, q *api.ChainQuery) (api.
 		}
 		wire := api.GovernRecord{Number: record.Number, Open: record.Open}
 		for _, approval := range record.Approvals {
-			wire.Approvals = append(wire.Approvals, api.Approval{Operator: approval.Operator.String(), Signature: approval.Signature})
+			wire.Approvals = append(wire.Approvals,
+				api.Approval{Operator: approval.Operator.String(), Signature: approval.Signature})
 		}
 		chain.Records = append(chain.Records, wire)
 		if len(chain.Records) == api.MaxPage {
@@ -129,6 +134,8 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	if body.Ends, body.ValidFor, err = expiryFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
 		return api.Client{}, err
 	}
+
+	// Each newer feature requires a command version that shows that all members support it.
 	if body.Login.HasOptions() {
 		const what = "logins with a discovery address, a session length or claim patterns"
 		if err := r.node.AwaitCommandVersion(ctx, fsm.LoginOptionsSince, what); err != nil {
@@ -157,6 +164,7 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 			return api.Client{}, err
 		}
 	}
+
 	if body.Auth == fsm.AuthToken && !q.Revive {
 		if err := r.checkTokenNotRemoved(ctx, body); err != nil {
 			return api.Client{}, err
@@ -183,7 +191,7 @@ func removeClient(ctx context.Context, r *request, q *api.ClientRemoveRequest) (
 	return api.Ack{Index: r.view.Index()}, nil
 }
 
-// findClient finds a client by its name or its fingerprint.
+// findClient refreshes the view and finds a client by its name or its fingerprint.
 func (r *request) findClient(ctx context.Context, name string) (*fsm.Client, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return nil, err
@@ -193,11 +201,12 @@ func (r *request) findClient(ctx context.Context, name string) (*fsm.Client, err
 			return c, nil
 		}
 	}
-	return nil, &api.Error{Code: api.CodeNotFound, Message: "no client is called " + local.QuoteInput(name), Hint: "see nodectl client list"}
+	return nil, &api.Error{Code: api.CodeNotFound, Message: "no client is called " + local.QuoteInput(name),
+		Hint: "see nodectl client list"}
 }
 
-// listAudit returns a page of records. Those that the state has forgotten come from this node's
-// files, the others from the state.
+// listAudit returns a page of audit records. Recent records come from the replicated state, and those that
+// have been pruned from it come from this node's files.
 func listAudit(ctx context.Context, r *request, q *api.AuditQuery) (api.Audit, error) {
 	limit, err := local.ResolvePageLimit(q.Limit)
 	if err != nil {

@@ -7,11 +7,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/plainjson"
 )
 
-// plainFields are the fields of a request type by their names in JSON. They serve to decode most
-// bodies in one pass, without encoding/json.
+// plainFields maps the JSON names of a request type's fields to their indexes in the struct. It supports a
+// fast path that decodes most request bodies in one pass, without encoding/json.
 type plainFields map[string]int
 
-// plainFieldsOf returns the fields of a type that are strings, bytes, or lists of bytes.
+// plainFieldsOf returns the fields of t that have a JSON name and the type string, []byte or [][]byte.
 func plainFieldsOf(t reflect.Type) plainFields {
 	fields := plainFields{}
 	if t.Kind() != reflect.Struct {
@@ -30,12 +30,12 @@ func plainFieldsOf(t reflect.Type) plainFields {
 	return fields
 }
 
-// decode fills the struct to which q points from a body like {"key":"k","inputs":["YQ=="]}. It
-// returns false for every body that has anything else than known names, each once, and ASCII
-// strings without escapes. Such a body may still be correct, and q is then unchanged.
+// decode decodes a body like {"key":"k","inputs":["YQ=="]} into the zero struct to which q points. It accepts
+// only known names, each at most once, and ASCII strings without escapes. If it returns false, the struct is
+// zero again, and the caller must fall back to encoding/json, since the body may still be valid.
 func (f plainFields) decode(body []byte, q any) bool {
 	into := reflect.ValueOf(q).Elem()
-	s, seen := plainjson.Scanner(body), 0
+	s, seen := plainjson.Scanner(body), 0 // seen is a bit set of field indexes
 	ok := s.ScanSequence("{", "}", func() bool {
 		name, isText := s.ScanString()
 		field, known := f[string(name)]
@@ -49,6 +49,7 @@ func (f plainFields) decode(body []byte, q any) bool {
 	return ok
 }
 
+// scanPlainValue reads the next JSON value into field, and reports whether it succeeded.
 func scanPlainValue(s *plainjson.Scanner, field reflect.Value) (ok bool) {
 	switch into := field.Addr().Interface().(type) {
 	case *string:

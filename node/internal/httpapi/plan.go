@@ -9,6 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// planEndpoints returns the endpoints of the node's board, where operators post plans (signed lists of steps)
+// for other operators and approvers to find.
 func planEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.PlanList: withoutBody(func(_ context.Context, r *request) (api.PostedPlans, error) {
@@ -29,13 +31,14 @@ func planEndpoints() map[string]endpoint {
 	}
 }
 
-// prunedBoard returns the node's board, after dropping what has expired or was posted by callers who have been removed.
+// prunedBoard returns the node's board, after deleting expired posts and the posts of callers who have been
+// removed or now have a different role.
 func (r *request) prunedBoard() *board.Board {
 	r.server.plans.Expire(r.node.Now(), func(c board.Caller) bool {
 		var f dkek.Fingerprint
 		local.DecodeID(f[:], c.Fingerprint)
 		view := r.node.View()
-		_, known := view.Cluster() // a node without a state knows of no removal
+		_, known := view.Cluster() // without a state, the node cannot tell who was removed
 		return !known || callerWithKey(view, f).Role == c.Role
 	})
 	return &r.server.plans

@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// policy returns the state's policy, with defaults filled in.
+// policy returns the cluster's policy from r.view, with defaults filled in.
 func (r *request) policy() (api.Policy, error) {
 	cluster, ok := r.view.Cluster()
 	if !ok {
@@ -20,8 +20,9 @@ func (r *request) policy() (api.Policy, error) {
 	return apiform.Policy(cluster.Policy), nil
 }
 
-// policyFromWire sets every field, also to a default, so that a later change of a default
-// changes nothing that operators signed. The maximums are those of the state.
+// policyFromWire validates a policy and converts it from its API form. Values are stored explicitly even if
+// they equal a default, so that a later change of the default cannot alter what the operators signed. The
+// upper bounds are those of the state machine. The caller sets DualControl, Rebuilding and RequireAudit.
 func policyFromWire(q api.Policy) (fsm.Policy, error) {
 	maxStaleFor, maxDeleteWait := int64(fsm.MaxStaleFor/time.Second), int64(fsm.MaxDeleteWait/time.Second)
 	switch {
@@ -32,11 +33,13 @@ func policyFromWire(q api.Policy) (fsm.Policy, error) {
 	case q.DeleteAfterSeconds < 1 || q.DeleteAfterSeconds > maxDeleteWait:
 		return fsm.Policy{}, local.Malformed("policy: delete_after_seconds: want 1 to %d", maxDeleteWait)
 	}
+
 	p := fsm.Policy{
-		Copies: q.Copies, StaleFor: q.StaleForSeconds * 1000, DeleteWait: q.DeleteAfterSeconds * 1000, Threshold: q.Threshold,
+		Copies: q.Copies, StaleFor: q.StaleForSeconds * 1000, DeleteWait: q.DeleteAfterSeconds * 1000,
+		Threshold: q.Threshold,
 	}
 	if p.StaleFor == 0 {
-		p.StaleFor = -1
+		p.StaleFor = -1 // in fsm.Policy, 0 selects the default, and a negative value means "not at all"
 	}
 	for _, name := range q.Legacy {
 		keyType, err := hsm.ParseKeyType(name)

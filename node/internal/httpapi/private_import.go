@@ -10,13 +10,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// openPrivateImport opens a ceremony that imports keys which were generated outside the cluster. The request
+// only identifies the keys. The caller sends them afterwards, with [sendPrivateKeys].
 func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
 	req := keys.PrivateImportRequest{}
-	req.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
+	req.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy,
+		RequestID: r.id}
 	if err := parseRestrictions(&req.Spec, q.Usage, q.Clients); err != nil {
 		return api.Ceremony{}, err
 	}
@@ -37,6 +40,7 @@ func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequ
 		}
 		req.Recipient = m.ID
 	}
+
 	recipient, terms, err := r.server.keys.PlanPrivateImport(ctx, r.asCaller(), req)
 	if err != nil {
 		return api.Ceremony{}, err
@@ -44,6 +48,7 @@ func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequ
 	return r.openedResponse(r.server.ceremonies.OpenKeyImport(ctx, recipient, terms, options))
 }
 
+// sendPrivateKeys delivers the encrypted keys of an import ceremony to the member that will import them.
 func sendPrivateKeys(ctx context.Context, r *request, q *api.PrivateKeysRequest) (api.Ceremony, error) {
 	id, err := parseCeremonyID(q.Ceremony)
 	if err != nil {

@@ -10,12 +10,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// takeProfile profiles the whole process. It also runs while the node is sealed.
+// takeProfile returns a CPU or goroutine profile of the whole process. It also works while the node is sealed.
 func takeProfile(ctx context.Context, r *request, q *api.ProfileRequest) (_ api.Profile, err error) {
 	var file bytes.Buffer
 	switch {
 	case q.Kind == api.ProfileGoroutine && q.Seconds == 0:
-		err = pprof.Lookup("goroutine").WriteTo(&file, 0) // format 2 would print the values of arguments
+		err = pprof.Lookup("goroutine").WriteTo(&file, 0) // debug level 2 would reveal the values of arguments
 	case q.Kind == api.ProfileCPU && q.Seconds >= 1 && q.Seconds <= api.MaxProfileSeconds:
 		err = r.server.profileCPU(ctx, &file, time.Duration(q.Seconds)*time.Second)
 	default:

@@ -9,7 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// reconnect looks for members at all the addresses at once.
+// reconnect contacts the given addresses concurrently, to find members that have moved. The response shows,
+// for each address, the member that was found or the error.
 func reconnect(ctx context.Context, r *request, q *api.ReconnectRequest) (api.ReconnectResponse, error) {
 	if len(q.Addresses) == 0 || len(q.Addresses) > fsm.MaxVoters+fsm.MaxNonvoters {
 		return api.ReconnectResponse{}, local.Malformed("addresses: want 1 to %d", fsm.MaxVoters+fsm.MaxNonvoters)
@@ -22,6 +23,7 @@ func reconnect(ctx context.Context, r *request, q *api.ReconnectRequest) (api.Re
 	if !r.node.IsMember() && r.server.parts.Members.AddressExchange.Load() == nil {
 		return api.ReconnectResponse{}, r.node.NotJoinedError()
 	}
+
 	results := make([]api.ReconnectAnswer, len(q.Addresses))
 	var wg sync.WaitGroup
 	for i, addr := range q.Addresses {

@@ -15,6 +15,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// A rekey replaces the DKEK (device key encryption key) in five steps:
+//
+//  1. Deal: the holders generate the shares of a new DKEK.
+//  2. Rewrap: one member, the writer, wraps every key under the new DKEK. Another, the checker, verifies that.
+//  3. Refill: each device is provisioned with the new DKEK.
+//  4. Drop: the leader deletes the wrapped keys that depend on the former DKEK.
+//  5. Retire: a reshare erases the shares of the former DKEK.
+
+// openRekey opens the ceremony for the deal or the rewrap step.
 func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
@@ -36,6 +45,7 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 	return r.openedResponse(r.server.ceremonies.OpenRewrap(ctx, hosts[0], hosts[1], options))
 }
 
+// checkRekey reports what would block a rekey and which outages it would cause, without starting one.
 func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCheck, error) {
 	hosts, err := r.resolveRekeyHosts(ctx, *q)
 	if err != nil {
@@ -55,7 +65,8 @@ func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCh
 	return wire, err
 }
 
-// resolveRekeyHosts returns the writer and the checker; zero for one that is not named.
+// resolveRekeyHosts returns the IDs of the writer and the checker, in that order. An ID is zero if the
+// request leaves the choice to the node.
 func (r *request) resolveRekeyHosts(ctx context.Context, q api.RekeyHosts) (hosts [2]dkek.NodeID, err error) {
 	if _, err := r.node.Membership(); err != nil {
 		return hosts, err
@@ -76,15 +87,18 @@ func (r *request) resolveRekeyHosts(ctx context.Context, q api.RekeyHosts) (host
 	return hosts, nil
 }
 
-// rekeySteps are the steps by their numbers.
-var rekeySteps = []string{api.RekeyDone, api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire}
+// rekeySteps lists the steps of a rekey, indexed by step number.
+var rekeySteps = []string{
+	api.RekeyDone, api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire,
+}
 
-// rekeyStatus says how far the newest replacement of the DKEK is; nil if none has begun.
+// rekeyStatus returns the progress of the most recent rekey, or nil if none has begun. proven is the current sharing.
 func rekeyStatus(view *fsm.View, facts safety.Facts, proven *fsm.SharingRow) *api.Rekey {
-	r := &api.Rekey{Step: api.RekeyDeal, FormerKCV: proven.KCV.String(), Todo: "the holders deal a new DKEK; nothing has changed yet"}
+	r := &api.Rekey{Step: api.RekeyDeal, FormerKCV: proven.KCV.String(),
+		Todo: "the holders deal a new DKEK; nothing has changed yet"}
 	staged, unproven := stagedAfter(view, proven)
 	switch dealing := openCeremoniesOfStep(view, api.RekeyDeal); {
-	case dealing != nil:
+	case dealing != nil: // r already describes an open deal
 	case unproven && staged.Plan.IsRekey():
 		r.Todo = "a new DKEK is dealt, and comes into force when each holder has proven it: nodectl dkek drill --node NODE"
 	case proven.Plan.Former == nil:
@@ -96,19 +110,20 @@ func rekeyStatus(view *fsm.View, facts safety.Facts, proven *fsm.SharingRow) *ap
 	return r
 }
 
-// rekeyStatusAfterDeal is rekeyStatus for a state in which the new DKEK is in force.
+// rekeyStatusAfterDeal returns the progress of a rekey whose new DKEK has become the current one.
 func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Rekey {
 	cluster, _ := view.Cluster()
 	counts := view.RekeyCounts()
 	r := &api.Rekey{
-		FormerKCV: former.KCV.String(), ReplacedAt: new(local.FromLogTime(cluster.Replaced)), NotRewrapped: counts.NotRewrapped,
-		FormerBlobs: counts.FormerBlobs,
-		EscrowDue:   facts.EscrowDue(), FormerHolders: facts.Former.Holders(safety.ShareUnavailable), FormerThreshold: facts.Former.Threshold,
+		FormerKCV: former.KCV.String(), ReplacedAt: new(local.FromLogTime(cluster.Replaced)),
+		NotRewrapped: counts.NotRewrapped, FormerBlobs: counts.FormerBlobs, EscrowDue: facts.EscrowDue(),
+		FormerHolders: facts.Former.Holders(safety.ShareUnavailable), FormerThreshold: facts.Former.Threshold,
 	}
 	for _, m := range view.MembersWithFormerDKEK() {
 		r.NotRefilled = append(r.NotRefilled, m.Name)
 	}
 	slices.Sort(r.NotRefilled)
+
 	switch {
 	case !former.RetainsShares():
 		r.Step, r.Todo = api.RekeyDone, "the former DKEK may still be in devices that left, in share and escrow files, and in copies of data folders"
@@ -132,14 +147,15 @@ func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Forme
 	return r
 }
 
-// refillTodo says what is refused in step 3, and what that step waits for.
+// refillTodo returns the advice for the refill step: which operations are refused, and what blocks the step.
 func refillTodo(facts safety.Facts, notRefilled []string) string {
 	text := fmt.Sprintf("the former DKEK opens new backups until the devices of %s have the new one, "+
 		"and no key can be made or rotated until enough devices have it", strings.Join(notRefilled, ", "))
 	refills := facts.PendingRefills()
 	blockers := slices.Concat(refills.Unavailable, refills.Failures, refills.Outages)
 	if facts.EscrowDue() {
-		blockers = append(blockers, "the rekey waits for an escrow or export of the new DKEK: nodectl dkek escrow, or go on with --without-escrow")
+		blockers = append(blockers,
+			"the rekey waits for an escrow or export of the new DKEK: nodectl dkek escrow, or go on with --without-escrow")
 	}
 	if shortage := facts.DescribeShareShortage(); shortage != "" {
 		blockers = []string{shortage + ": " + facts.RecoveryAdvice()}
@@ -165,7 +181,7 @@ func openCeremoniesOfStep(view *fsm.View, step string) (ids []string) {
 	return ids
 }
 
-// rekeyWarning says which step of a rekey is due. r may be nil.
+// rekeyWarning adds a warning with the next step of an unfinished rekey. r may be nil.
 func rekeyWarning(w *warnings, r *api.Rekey) {
 	if r == nil || r.Step == api.RekeyDone {
 		return

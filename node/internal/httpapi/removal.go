@@ -8,7 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// removalStatus says what becomes of an absent member; nil for any other.
+// removalStatus reports when an absent member will be removed automatically, or what prevents that. A member
+// is absent if its server has left the host program's Raft group. The result is nil for other members.
 func (s *Server) removalStatus(view *fsm.View, m *fsm.Member) *api.Removal {
 	if !s.node.IsAbsentFromHostLog(m) {
 		return nil
@@ -20,11 +21,12 @@ func (s *Server) removalStatus(view *fsm.View, m *fsm.Member) *api.Removal {
 	return r
 }
 
-// removalWarning says what to do about an absent member.
+// removalWarning returns the warning about an absent member. m.Removal must not be nil.
 func removalWarning(m api.Member) string {
 	r, when := m.Removal, ""
 	if r.Prevented != "" {
-		return fmt.Sprintf("%s: its server is no longer in the host's log. The custodian stays a member, since it cannot be removed: %s", m.Name, r.Prevented)
+		return fmt.Sprintf("%s: its server is no longer in the host's log. The custodian stays a member, since it cannot be removed: %s",
+			m.Name, r.Prevented)
 	}
 	if r.At != nil {
 		when = " at " + r.At.Format(time.RFC3339)

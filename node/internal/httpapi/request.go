@@ -18,97 +18,108 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// request is one request, and what is known of it so far.
+// A request holds the state of one API request while it is being served.
 type request struct {
-	server         *Server
-	node           *local.Node
-	route          api.Route
-	http           *http.Request
-	writer         http.ResponseWriter                   // nil in a call of Direct
-	identify       func(*http.Request, *fsm.View) Caller // nil for the program that embeds the node
-	caller         Caller
-	id             fsm.RequestID // of a change
-	view           *fsm.View     // the local state when the request came
-	fresh          bool          // view is linearizable
-	refreshErr     error         // why refreshView could not get the newest state
-	remoteStateAge time.Duration // of the state at another node that carried it out
+	server *Server
+	node   *local.Node
+	route  api.Route
+	http   *http.Request
+	writer http.ResponseWriter // nil for a call through [Direct]
 
-	auditPending bool // its change is in force, and a required sink lacks the record
+	// identify determines the caller according to a view. It is nil if the caller is the host program.
+	identify func(*http.Request, *fsm.View) Caller
+	caller   Caller
+	id       fsm.RequestID // the idempotency key of a request that modifies the state
+
+	view           *fsm.View     // the local state at the request's arrival, until a refresh or a proposal replaces it
+	fresh          bool          // whether view is linearisable
+	refreshErr     error         // why the last refresh could not obtain the latest state
+	remoteStateAge time.Duration // the age of another node's state, if that node performed the operation
+
+	// auditPending is set if the request's change has taken effect, but a required audit sink has not
+	// received its record yet.
+	auditPending bool
 }
 
-// endpoint serves one route. Request and Response are zero values of its types, for the test
-// that compares them with the table of routes.
+// An endpoint serves one route. Request and Response hold zero values of the handler's types, and Secrets is
+// the number of secrets in the body. A test compares them with the table of routes.
 type endpoint struct {
 	route             api.Route
 	Request, Response any
 	Secrets           int
 	serve             func(ctx context.Context, w http.ResponseWriter, r *request) (any, error)
-	// call is serve for [Direct]. Only the endpoints of withBody have it.
+	// call replaces serve for in-process calls through [Direct]. Only [withBody] sets it.
 	call func(ctx context.Context, r *request, query, answer any) error
 }
 
-// withBody makes an endpoint that takes a query or a JSON body.
+// withBody returns an endpoint whose input is decoded from the query string or a JSON body.
 func withBody[Q, A any](serve func(ctx context.Context, r *request, q *Q) (A, error)) endpoint {
 	plain := plainFieldsOf(reflect.TypeFor[Q]())
-	return endpoint{Request: *new(Q), Response: *new(A), serve: func(ctx context.Context, w http.ResponseWriter, r *request) (any, error) {
-		q := new(Q)
-		if err := r.decodeInput(w, q, plain); err != nil {
-			return nil, err
-		}
-		return serve(ctx, r, q)
-	}, call: func(ctx context.Context, r *request, query, answer any) error {
-		result, err := serve(ctx, r, new(query.(Q)))
-		if err == nil {
-			*answer.(*A) = result
-		}
-		return err
-	}}
+	return endpoint{Request: *new(Q), Response: *new(A),
+		serve: func(ctx context.Context, w http.ResponseWriter, r *request) (any, error) {
+			q := new(Q)
+			if err := r.decodeInput(w, q, plain); err != nil {
+				return nil, err
+			}
+			return serve(ctx, r, q)
+		}, call: func(ctx context.Context, r *request, query, answer any) error {
+			result, err := serve(ctx, r, new(query.(Q)))
+			if err == nil {
+				*answer.(*A) = result
+			}
+			return err
+		}}
 }
 
-// withoutBody makes an endpoint that takes nothing.
+// withoutBody returns an endpoint that has no input.
 func withoutBody[A any](serve func(ctx context.Context, r *request) (A, error)) endpoint {
-	return endpoint{Response: *new(A), serve: func(ctx context.Context, w http.ResponseWriter, r *request) (any, error) {
-		if err := r.rejectQuery(); err != nil {
-			return nil, err
-		}
-		return serve(ctx, r)
-	}}
+	return endpoint{Response: *new(A),
+		serve: func(ctx context.Context, w http.ResponseWriter, r *request) (any, error) {
+			if err := r.rejectQuery(); err != nil {
+				return nil, err
+			}
+			return serve(ctx, r)
+		}}
 }
 
-// withSecrets makes an endpoint that takes secrets, which are wiped when it is done.
-func withSecrets[A any](count int, serve func(ctx context.Context, r *request, secrets []*secret.Bytes) (A, error)) endpoint {
-	return endpoint{Response: *new(A), Secrets: count, serve: func(ctx context.Context, w http.ResponseWriter, r *request) (any, error) {
-		if err := r.rejectQuery(); err != nil {
-			return nil, err
-		}
-		if err := r.checkContentType(api.TypeSecrets); err != nil {
-			return nil, err
-		}
-		raw, err := api.ReadSecrets(http.MaxBytesReader(w, r.http.Body, api.MaxBody), count)
-		var secrets []*secret.Bytes
-		for _, b := range raw {
-			s := secret.Take(b)
-			defer s.Wipe()
-			secrets = append(secrets, s)
-		}
-		if err != nil {
-			return nil, local.Malformed("%v", err)
-		}
-		return serve(ctx, r, secrets)
-	}}
+// withSecrets returns an endpoint whose body consists of count secrets. They are wiped when serve returns.
+func withSecrets[A any](
+	count int, serve func(ctx context.Context, r *request, secrets []*secret.Bytes) (A, error),
+) endpoint {
+	return endpoint{Response: *new(A), Secrets: count,
+		serve: func(ctx context.Context, w http.ResponseWriter, r *request) (any, error) {
+			if err := r.rejectQuery(); err != nil {
+				return nil, err
+			}
+			if err := r.checkContentType(api.TypeSecrets); err != nil {
+				return nil, err
+			}
+			raw, err := api.ReadSecrets(http.MaxBytesReader(w, r.http.Body, api.MaxBody), count)
+			var secrets []*secret.Bytes
+			for _, b := range raw {
+				s := secret.Take(b)
+				defer s.Wipe()
+				secrets = append(secrets, s)
+			}
+			if err != nil {
+				return nil, local.Malformed("%v", err)
+			}
+			return serve(ctx, r, secrets)
+		}}
 }
 
-// withRawResponse makes an endpoint whose answer is not JSON of our types.
+// withRawResponse returns an endpoint that writes its own response, instead of returning a value to encode as JSON.
 func withRawResponse(serve func(ctx context.Context, w http.ResponseWriter, r *request) error) endpoint {
 	return endpoint{serve: func(ctx context.Context, w http.ResponseWriter, r *request) (any, error) {
 		return nil, serve(ctx, w, r)
 	}}
 }
 
-// decodeInput fills q from the query or the body, strictly. plain are the fields of its type.
+// decodeInput strictly decodes the query string or the JSON body, depending on the route, into q. plain is the
+// result of [plainFieldsOf] for the type to which q points.
 func (r *request) decodeInput(w http.ResponseWriter, q any, plain plainFields) error {
 	if r.route.Query != nil {
-		values, err := url.ParseQuery(r.http.URL.RawQuery) // URL.Query leaves out what it cannot read
+		values, err := url.ParseQuery(r.http.URL.RawQuery) // URL.Query would silently drop malformed pairs
 		if err == nil {
 			err = api.DecodeQuery(values, q)
 		}
@@ -123,6 +134,7 @@ func (r *request) decodeInput(w http.ResponseWriter, q any, plain plainFields) e
 	if err := r.checkContentType(api.TypeJSON); err != nil {
 		return err
 	}
+
 	body := getBuffer(r.http.ContentLength)
 	defer putBuffer(body)
 	_, err := body.ReadFrom(http.MaxBytesReader(w, r.http.Body, api.MaxBody))
@@ -131,7 +143,8 @@ func (r *request) decodeInput(w http.ResponseWriter, q any, plain plainFields) e
 	}
 	var tooLarge *http.MaxBytesError
 	if errors.As(err, &tooLarge) {
-		return &api.Error{Code: api.CodeTooLarge, Message: "the request is longer than 1 MiB", Hint: "send less at once"}
+		return &api.Error{Code: api.CodeTooLarge, Message: "the request is longer than 1 MiB",
+			Hint: "send less at once"}
 	}
 	if err != nil {
 		return local.Malformed("the body is not what %s takes: %v", r.route.Path, err)
@@ -139,8 +152,8 @@ func (r *request) decodeInput(w http.ResponseWriter, q any, plain plainFields) e
 	return nil
 }
 
-// checkContentType refuses a body of another type. HTML forms cannot send these types, so a web page
-// cannot make a browser send requests under its user's key.
+// checkContentType returns an error unless the body has the given media type. This prevents cross-site request
+// forgery: HTML forms cannot send the API's types, so a web page cannot submit requests with its visitor's key.
 func (r *request) checkContentType(want string) error {
 	header := r.http.Header.Get("Content-Type")
 	if header == want {
@@ -153,7 +166,7 @@ func (r *request) checkContentType(want string) error {
 	return nil
 }
 
-// parseRequestID reads the ID that makes a repeated change harmless.
+// parseRequestID sets r.id from the request header, if the route modifies the state. The ID makes retries idempotent.
 func (r *request) parseRequestID() error {
 	header := r.http.Header.Get(api.HeaderRequest)
 	if !r.route.Changes {
@@ -161,8 +174,9 @@ func (r *request) parseRequestID() error {
 	}
 	raw, err := hex.DecodeString(header)
 	if err != nil || len(raw) != len(r.id) || hex.EncodeToString(raw) != header {
-		return &api.Error{Code: api.CodeBadRequest, Message: "a change carries the header " + api.HeaderRequest + " with a request ID of 32 hexadecimal digits",
-			Hint: "draw 16 random bytes for each change, and send the same ones when you repeat it"}
+		return &api.Error{Code: api.CodeBadRequest,
+			Message: "a change carries the header " + api.HeaderRequest + " with a request ID of 32 hexadecimal digits",
+			Hint:    "draw 16 random bytes for each change, and send the same ones when you repeat it"}
 	}
 	copy(r.id[:], raw)
 	if r.id == (fsm.RequestID{}) {
@@ -171,8 +185,8 @@ func (r *request) parseRequestID() error {
 	return nil
 }
 
-// refreshView brings the view up to date if a majority answers soon. Otherwise the answer comes from
-// what this node has, and says how old that is. A node that has no state yet refuses.
+// refreshView updates r.view to the latest state if a quorum responds promptly. Otherwise it falls back to the
+// local state, whose age the response will report. It fails if the node is not a member or has no state yet.
 func (r *request) refreshView(ctx context.Context) error {
 	if err := r.refreshWith(ctx, r.node.BestEffortView); err != nil {
 		return err
@@ -183,11 +197,13 @@ func (r *request) refreshView(ctx context.Context) error {
 	return nil
 }
 
-// refreshAnyView is refreshView for the answers that a node can give without a state.
+// refreshAnyView is like [request.refreshView], but accepts an empty state and does not wait for the first election.
 func (r *request) refreshAnyView(ctx context.Context) error {
 	return r.refreshWith(ctx, r.node.BestEffortViewNoWait)
 }
 
+// refreshWith replaces r.view with the result of getView. An error from getView only means that the view is
+// unconfirmed, so it is stored in r.refreshErr instead of being returned.
 func (r *request) refreshWith(ctx context.Context, getView func(context.Context) (*fsm.View, error)) error {
 	if _, err := r.node.Membership(); err != nil {
 		return err
@@ -195,15 +211,16 @@ func (r *request) refreshWith(ctx context.Context, getView func(context.Context)
 	r.view, r.refreshErr = getView(ctx)
 	r.fresh = r.refreshErr == nil
 	if r.caller.client != nil {
-		if current := r.identify(r.http, r.view); current.Role == r.caller.Role { // it may have been added again, with other prefixes
+		// The client may have been removed and added again, with different key prefixes.
+		if current := r.identify(r.http, r.view); current.Role == r.caller.Role {
 			r.caller = current
 		}
 	}
 	return nil
 }
 
-// wrapIfUnconfirmed returns an error of an endpoint, unless it is a refusal that follows a refresh without a
-// majority: then the caller is told to try again.
+// wrapIfUnconfirmed turns a handler's refusal into a retryable error if a newer state might allow the request
+// and the refresh of the view has failed. It returns other errors unchanged.
 func (r *request) wrapIfUnconfirmed(err error) error {
 	if r.refreshErr != nil && !r.fresh && local.IsStateRefusal(err) {
 		return local.UnconfirmedError(err, r.refreshErr)
@@ -211,8 +228,8 @@ func (r *request) wrapIfUnconfirmed(err error) error {
 	return err
 }
 
-// rejectUnconfirmedEmpty refuses to send an empty list that no majority has confirmed: it would say that there is no
-// such thing.
+// rejectUnconfirmedEmpty returns an error if a list is empty and no quorum has confirmed the view, since the
+// caller would wrongly conclude that no such items exist. [request.wrapIfUnconfirmed] makes the error retryable.
 func (r *request) rejectUnconfirmedEmpty(count int, what string) error {
 	if count > 0 || r.fresh {
 		return nil
@@ -220,13 +237,14 @@ func (r *request) rejectUnconfirmedEmpty(count int, what string) error {
 	return local.NotFound("there are no %s", what)
 }
 
-// withLateAudit returns the context for a change whose answer can say that its audit record is pending.
+// withLateAudit returns a context in which a protective change, such as disabling a key, may succeed before its
+// audit record is delivered. The response then reports the record as pending. See [local.WithLateAudit].
 func (r *request) withLateAudit(ctx context.Context) context.Context {
 	return local.WithLateAudit(ctx, &r.auditPending)
 }
 
-// propose proposes in the caller's name, under the caller's request ID, and
-// brings the view up to date.
+// propose proposes a command on the caller's behalf, with the caller's request ID, and then reloads r.view.
+// If dual control applies to the command, it first obtains the operators' permit.
 func (r *request) propose(ctx context.Context, body fsm.Body) error {
 	command := r.node.NewCommand(r.asCaller(), r.id, body)
 	err := r.server.keys.ProposeWithPermit(ctx, command, func() error {
@@ -235,14 +253,14 @@ func (r *request) propose(ctx context.Context, body fsm.Body) error {
 	})
 	r.view = r.node.View()
 	if err == nil {
-		r.fresh = true // it contains the change, and everything before it
+		r.fresh = true // the view contains this command and all earlier ones
 	} else if local.IsPeerResponse(err) {
-		r.refreshErr = nil // the leader has refused it
+		r.refreshErr = nil // the refusal comes from the leader, so it is final
 	}
 	return err
 }
 
-// writeResponse sends an answer. Endpoints made by content have sent theirs already.
+// writeResponse sends reply as JSON. reply is nil if the endpoint has already written its own response.
 func (s *Server) writeResponse(w http.ResponseWriter, r *request, reply any) {
 	if reply == nil {
 		return
@@ -262,6 +280,6 @@ func (s *Server) writeResponse(w http.ResponseWriter, r *request, reply any) {
 	if health, ok := reply.(api.Health); ok && r.route.Name == api.HealthReady && !health.Ready {
 		w.WriteHeader(http.StatusServiceUnavailable)
 	}
-	// The client has gone if this fails, and there is nobody to tell.
+	// A write error means that the client has disconnected, so it cannot be reported.
 	w.Write(body.Bytes())
 }

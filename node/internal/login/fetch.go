@@ -25,14 +25,16 @@ const (
 	maxSetSize   = 256 << 10
 )
 
-// JWKS is node.JWKS.
+// JWKS specifies the hosts from which the node may fetch JSON Web Key Sets, the public keys of JWT issuers.
+// It must have the same fields as node.JWKS, which documents them.
 type JWKS struct {
 	Hosts     []string
 	CAFile    string
 	Transport http.RoundTripper
 }
 
-// httpsHostPort returns the host and port of an HTTPS address, and "" for any other.
+// httpsHostPort returns the normalised HOST:PORT of an HTTPS URL. It returns "" for any other address, and for
+// a URL that contains credentials.
 func httpsHostPort(address string) string {
 	u, err := url.Parse(address)
 	if err != nil || u.Scheme != "https" || u.Hostname() == "" || u.User != nil {
@@ -41,12 +43,13 @@ func httpsHostPort(address string) string {
 	return net.JoinHostPort(strings.ToLower(u.Hostname()), cmp.Or(u.Port(), "443"))
 }
 
+// allows reports whether address is an HTTPS URL whose host and port are in j.Hosts.
 func (j JWKS) allows(address string) bool {
 	target := httpsHostPort(address)
 	return target != "" && slices.ContainsFunc(j.Hosts, func(host string) bool { return httpsHostPort("https://"+host) == target })
 }
 
-// CheckHosts refuses what is not HOST or HOST:PORT.
+// CheckHosts returns an error unless each entry of j.Hosts has the form HOST or HOST:PORT.
 func (j JWKS) CheckHosts() error {
 	for i, host := range j.Hosts {
 		if httpsHostPort("https://"+host) == "" || strings.ContainsAny(host, "/?#*") {
@@ -56,7 +59,7 @@ func (j JWKS) CheckHosts() error {
 	return nil
 }
 
-// LoadRootCAs reads CAFile. Without one it returns nil, which stands for the system's authorities.
+// LoadRootCAs reads the certificates in j.CAFile. If CAFile is empty, it returns nil, which selects the system's roots.
 func (j JWKS) LoadRootCAs() (*x509.CertPool, error) {
 	if j.CAFile == "" {
 		return nil, nil
@@ -72,7 +75,8 @@ func (j JWKS) LoadRootCAs() (*x509.CertPool, error) {
 	return roots, nil
 }
 
-// fetch makes one request. It uses no http.Client, and so follows no redirect.
+// fetch sends a GET request and returns the response body. The caller must have checked that address is allowed.
+// fetch avoids http.Client, so that it does not follow redirects, which could lead to other hosts.
 func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
 	if j.Transport == nil {
 		roots, err := j.LoadRootCAs()
@@ -84,6 +88,7 @@ func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
 			TLSClientConfig: &tls.Config{RootCAs: roots}, DisableKeepAlives: true, MaxResponseHeaderBytes: 32 << 10,
 		}
 	}
+
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
 	if err != nil {
 		return nil, err

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
-	"github.com/go-jose/go-jose/v4/json" // unlike encoding/json, it minds case and refuses repeated names
+	"github.com/go-jose/go-jose/v4/json" // unlike encoding/json, it is case-sensitive and rejects duplicates
 	"github.com/go-jose/go-jose/v4/jwt"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -18,29 +18,33 @@ import (
 const (
 	maxJWTSize    = 16 << 10
 	maxSubjectLen = 256
-	maxClockSkew  = time.Minute // by which the issuer's clock may differ
+	maxClockSkew  = time.Minute // the tolerated difference between the issuer's clock and this node's
 )
 
 var algorithms = []jose.SignatureAlgorithm{jose.RS256, jose.PS256, jose.ES256, jose.ES384, jose.EdDSA}
 
-// parseJWT checks the form. Its refusals depend on no role.
+// parseJWT parses a JWT without verifying it. Its errors do not depend on the role, and so reveal nothing about it.
 func parseJWT(token string) (*jose.JSONWebSignature, error) {
 	if len(token) > maxJWTSize {
 		return nil, forbidden("the JWT is longer than 16 KiB")
 	}
 	signed, err := jose.ParseSignedCompact(strings.TrimSpace(token), algorithms)
-	if err != nil { // its text may repeat a part of the JWT
+	if err != nil { // err is not passed on, because it may quote part of the JWT
 		return nil, forbidden("not a JWT that is signed with RS256, PS256, ES256, ES384 or EdDSA")
 	}
 	return signed, nil
 }
 
-// verify returns the payload if a key of the binding has signed it. Keys and addresses in the header are ignored.
-func (l *Manager) verify(ctx context.Context, binding *fsm.LoginBinding, signed *jose.JSONWebSignature) ([]byte, error) {
+// verify returns the payload of a JWT if one of the binding's keys has signed it, and errUnverified if none has.
+// It may fetch the issuer's key set. Keys and URLs in the JWT's header are ignored.
+func (l *Manager) verify(
+	ctx context.Context, binding *fsm.LoginBinding, signed *jose.JSONWebSignature,
+) ([]byte, error) {
 	set := l.keySetFor(sourceOf(binding))
 	if set == nil {
 		return l.verifyWith(ctx, pinnedKeys(binding), signed)
 	}
+
 	before := set.state.Load()
 	payload, err := l.verifyWith(ctx, before.keysAt(l.node.Now()), signed)
 	if err != errUnverified {
@@ -53,7 +57,8 @@ func (l *Manager) verify(ctx context.Context, binding *fsm.LoginBinding, signed 
 	return nil, err
 }
 
-// pinnedKeys returns the usable keys of a binding. The state does not parse them.
+// pinnedKeys returns the keys that are stored in the binding itself. The state machine does not parse them, so
+// malformed and unsupported keys are skipped here.
 func pinnedKeys(binding *fsm.LoginBinding) (keys []issuerkeys.Key) {
 	for _, der := range binding.Keys {
 		if key, err := x509.ParsePKIXPublicKey(der); err == nil && issuerkeys.Supported(key) {
@@ -63,18 +68,23 @@ func pinnedKeys(binding *fsm.LoginBinding) (keys []issuerkeys.Key) {
 	return keys
 }
 
+// matchesKeyID reports whether key is a candidate for a JWT with the given key ID. An empty ID matches any other.
 func matchesKeyID(key issuerkeys.Key, kid string) bool {
 	return kid == "" || key.ID == "" || key.ID == kid
 }
 
-// verifyWith tries a bounded number of keys. Callers wait in the order of their arrival.
-func (l *Manager) verifyWith(ctx context.Context, keys []issuerkeys.Key, signed *jose.JSONWebSignature) ([]byte, error) {
+// verifyWith returns the payload of a JWT if one of keys has signed it. To bound the CPU time that anonymous
+// callers can consume, it tries at most [fsm.MaxLoginKeys] keys, and queues for a slot in l.verifySlots.
+func (l *Manager) verifyWith(
+	ctx context.Context, keys []issuerkeys.Key, signed *jose.JSONWebSignature,
+) ([]byte, error) {
 	select {
 	case l.verifySlots <- struct{}{}:
 		defer func() { <-l.verifySlots }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	id, tries := signed.Signatures[0].Header.KeyID, 0
 	for _, key := range keys {
 		if tries < fsm.MaxLoginKeys && matchesKeyID(key, id) {
@@ -87,8 +97,10 @@ func (l *Manager) verifyWith(ctx context.Context, keys []issuerkeys.Key, signed 
 	return nil, errUnverified
 }
 
-// checkClaims compares a verified payload with a binding. A refusal names the claim but not the wanted value, because
-// a public issuer signs for anybody. The whole subject, which is untrusted text, is returned with a refusal too.
+// checkClaims checks a JWT's claims against a binding. It does not verify the signature. An error names the claim
+// but not the required value, because anybody can obtain a signed JWT from a public issuer.
+//
+// The subject is untruncated and untrusted text. It is also returned with an error, unless the payload is malformed.
 func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subject string, err error) {
 	var c jwt.Claims
 	if json.Unmarshal(payload, &c) != nil {
@@ -112,6 +124,7 @@ func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subj
 	case max(c.NotBefore.Time().Unix(), c.IssuedAt.Time().Unix()) > now.Add(maxClockSkew).Unix():
 		return subject, forbidden("the JWT is not valid yet (nbf, iat)" + clock)
 	}
+
 	for _, name := range binding.ClaimNames() {
 		switch value, ok := scalarText(lookupClaim(payload, name)); {
 		case !ok:
@@ -125,7 +138,8 @@ func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subj
 
 var pointerEscapes = strings.NewReplacer("~1", "/", "~0", "~")
 
-// lookupClaim returns nil if there is none. A name that begins with a slash is a JSON pointer through objects.
+// lookupClaim returns the named claim of a payload, or nil if there is none. A name that begins with a slash is a
+// JSON pointer (RFC 6901), which can descend into objects but not into arrays.
 func lookupClaim(value json.RawMessage, name string) json.RawMessage {
 	path := []string{name}
 	if pointer, nested := strings.CutPrefix(name, "/"); nested {
@@ -144,7 +158,8 @@ func lookupClaim(value json.RawMessage, name string) json.RawMessage {
 	return value
 }
 
-// scalarText returns a string, or a number or boolean as it is written.
+// scalarText returns the content of a JSON string, or the literal text of a number or boolean. It returns false
+// for an object, an array, null or a missing value.
 func scalarText(value json.RawMessage) (found string, ok bool) {
 	if len(value) == 0 {
 		return "", false

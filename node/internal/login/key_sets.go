@@ -17,27 +17,30 @@ import (
 )
 
 const (
-	minFetchInterval = time.Minute     // between two fetches from one source
-	refreshAge       = 5 * time.Minute // at which a set is fetched again, so that withdrawn keys stop working
-	maxSetAge        = 24 * time.Hour
-	keySetDir        = "jwks"
+	minFetchInterval = time.Minute     // the minimum time between two fetches from one source
+	refreshAge       = 5 * time.Minute // the age at which a set is refetched, so that revoked keys stop working
+	maxSetAge        = 24 * time.Hour  // the age at which a set expires if it cannot be refreshed
+	keySetDir        = "jwks"          // the subdirectory of the data directory that caches the sets
 )
 
-// keySet is the JWK set of one source. A login whose key is known does not wait for a fetch.
+// A keySet caches the JSON Web Key Set of one source. Its state is replaced atomically, so a login whose key is
+// cached does not wait for a fetch.
 type keySet struct {
 	keySource
 	state       atomic.Pointer[setState]
-	fetchLock   wait.Lock // guards asked
+	fetchLock   wait.Lock // serialises fetches and guards lastAttempt
 	lastAttempt time.Time
 }
 
+// A setState is a snapshot of a keySet. It is immutable once it has been stored there.
 type setState struct {
 	keys    []issuerkeys.Key
-	skipped []string // have been logged
-	fetched time.Time
-	failure string // of the last fetch
+	skipped []string  // why unusable keys were skipped; retained to avoid logging the reasons again
+	fetched time.Time // the time of the last successful fetch
+	failure string    // the error of the last refresh, or empty
 }
 
+// keysAt returns the keys, or nil if they have expired. They also expire if the clock is set far back.
 func (s *setState) keysAt(now time.Time) []issuerkeys.Key {
 	if now.Sub(s.fetched).Abs() >= maxSetAge {
 		return nil
@@ -45,7 +48,7 @@ func (s *setState) keysAt(now time.Time) []issuerkeys.Key {
 	return s.keys
 }
 
-// setFile is the last good answer from an address. node/DESIGN.md describes it.
+// setFile is the on-disk form of the last valid key set from a source. node/DESIGN.md describes the format.
 type setFile struct {
 	Format     int    `cbor:"1,keyasint"`
 	Fetched    int64  `cbor:"2,keyasint"`
@@ -53,7 +56,8 @@ type setFile struct {
 	Discovered string `cbor:"4,keyasint,omitempty"`
 }
 
-// keySetFor returns the set of a source, or nil if this node does not allow that.
+// keySetFor returns the key set of a source, which it loads from disk on first use. It returns nil if the source
+// has no address, or one that this node's configuration does not allow.
 func (l *Manager) keySetFor(source keySource) *keySet {
 	if !l.jwks.allows(source.address) {
 		return nil
@@ -67,7 +71,8 @@ func (l *Manager) keySetFor(source keySource) *keySet {
 	return l.sets[source]
 }
 
-// readSet treats a damaged file as a missing one: the next fetch replaces it.
+// readSet loads a cached key set from disk. The result is empty if the file is missing or damaged, or if the keys
+// were discovered at a host that is no longer allowed. The next successful fetch replaces the file.
 func (l *Manager) readSet(source keySource) *setState {
 	var file setFile
 	content, err := l.node.Files().Read(source.cacheFile())
@@ -80,14 +85,17 @@ func (l *Manager) readSet(source keySource) *setState {
 	return &setState{}
 }
 
-// refresh fetches a set, unless that was tried within minFetchInterval. ctx ends only the wait for another fetch: otherwise
-// callers who hang up could make every fetch fail.
+// refresh fetches a key set, unless a fetch was attempted within minFetchInterval. Cancelling ctx only stops the
+// wait for a concurrent fetch. If it cancelled the fetch itself, callers could make every fetch fail by disconnecting.
 func (l *Manager) refresh(ctx context.Context, set *keySet) {
 	if set.fetchLock.Acquire(ctx) != nil {
 		return
 	}
 	defer set.fetchLock.Release()
-	now := l.node.Now().Round(0) // the clock by which keys expire, so that they are fetched at once after it jumps
+
+	// Round(0) strips the monotonic reading. Keys expire by the wall clock, so a jump of that clock must allow
+	// an immediate fetch.
+	now := l.node.Now().Round(0)
 	if now.Sub(set.lastAttempt).Abs() < minFetchInterval {
 		return
 	}
@@ -100,6 +108,8 @@ func (l *Manager) refresh(ctx context.Context, set *keySet) {
 	set.state.Store(&next)
 }
 
+// fetchInto fetches a key set, stores it in state and writes it to disk. state retains its old keys if the set
+// cannot be fetched or parsed, but has the new keys if only the write fails.
 func (l *Manager) fetchInto(state *setState, source keySource) error {
 	content, discovered, err := l.jwks.fetchSet(l.node.Context(), source)
 	if err != nil {
@@ -115,6 +125,7 @@ func (l *Manager) fetchInto(state *setState, source keySource) error {
 	if err != nil {
 		return err
 	}
+
 	*state = setState{keys: keys, skipped: skipped, fetched: l.node.Now()}
 	file := setFile{1, state.fetched.UnixMilli(), content, discovered}
 	if content, err = local.WireEncoder.Marshal(file); err != nil {
@@ -123,14 +134,15 @@ func (l *Manager) fetchInto(state *setState, source keySource) error {
 	return l.node.Files().Write(source.cacheFile(), content)
 }
 
-// activeRoles returns the login clients that have not ended.
+// activeRoles returns the login clients that have not expired.
 func (l *Manager) activeRoles(view *fsm.View) []*fsm.Client {
 	return slices.DeleteFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool {
 		return c.Auth != fsm.AuthLogin || c.Expired(view.Now(l.node.Now()))
 	})
 }
 
-// Start keeps the sets of all roles fresh, also without logins, and deletes the other sets.
+// Start starts a background loop that refreshes the key sets of the active roles, even if nobody logs in, and
+// deletes the sets that no client refers to.
 func (l *Manager) Start() {
 	l.node.StartChangeLoop(nil, 10*time.Second, func(ctx context.Context) {
 		for _, role := range l.activeRoles(l.node.View()) {
@@ -140,7 +152,7 @@ func (l *Manager) Start() {
 				}
 			}
 		}
-		if l.node.ConfirmedSinceStart() { // after a start, the state may still lack roles
+		if l.node.ConfirmedSinceStart() { // until then, roles may be missing from the state
 			l.deleteUnusedSets()
 		}
 	})
@@ -164,7 +176,8 @@ func (l *Manager) deleteUnusedSets() {
 	}
 }
 
-// Warnings says which roles cannot log in at this node, now or soon. It maps each line to its cause, if any.
+// Warnings returns messages about the roles that cannot log in at this node, or will soon be unable to, for lack
+// of issuer keys. It maps each message to its cause, which may be empty.
 func (l *Manager) Warnings(view *fsm.View) map[string]api.Cause {
 	affected, cause, warnings := map[string][]string{}, map[string]api.Cause{}, map[string]api.Cause{}
 	for _, role := range l.activeRoles(view) {
@@ -185,6 +198,8 @@ func (l *Manager) Warnings(view *fsm.View) map[string]api.Cause {
 	return warnings
 }
 
+// keyProblem describes a problem with a binding's keys, as a phrase that follows "logins as ROLE". It returns ""
+// if no problem is known.
 func (l *Manager) keyProblem(binding *fsm.LoginBinding) string {
 	source := sourceOf(binding)
 	set, host := l.keySetFor(source), httpsHostPort(source.address)
@@ -196,6 +211,7 @@ func (l *Manager) keyProblem(binding *fsm.LoginBinding) string {
 	case set == nil:
 		return "fail: the setting jwks-hosts does not allow " + host
 	}
+
 	state, outcome := set.state.Load(), "fail"
 	if state.failure == "" {
 		return ""

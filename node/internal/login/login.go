@@ -1,13 +1,22 @@
-// Package login exchanges a JWT for a session, and checks sessions. A session is a statement that one member signs
-// with its node key and that all members accept, so a login writes nothing to the replicated log.
+// Package login exchanges a JWT (JSON Web Token) for a session, and verifies sessions. A session is a statement that
+// one member signs with its node key and that all members accept, so a login writes nothing to the replicated log.
 //
-// Guaranteed: a session stands only for a client of the kind login. A caller without a JWT that the role's issuer
-// has signed gets the same refusal, whatever is wrong. No refusal has a value of a binding, and no error, log line
-// or record has a JWT or a session. Not guaranteed: that a member signs only after a login, that a JWT is used
-// once, or that the duration of a refusal hides whether a role exists.
+// A role, as in Vault, is what a caller logs in as: a client whose authentication is [fsm.AuthLogin]. The role's
+// binding specifies the issuer, its keys, and the claims that a JWT must have. Start with [Manager.Login] and
+// [Manager.VerifySession].
 //
-// JWTs and sessions expire by the node's clock alone. The log's time stands still while it is ahead of the clocks,
-// so it would prolong sessions or refuse all JWTs.
+// The package guarantees the following:
+//
+//   - A session can authenticate only a login client, never a client that has a key or a token.
+//   - A well-formed JWT that the role's issuer has not signed receives the same refusal, whatever else is wrong.
+//   - No refusal reveals a value that a binding requires.
+//   - No error, log line or audit record contains a JWT or a session token.
+//
+// It does not prevent a malicious member from signing a session without a login, or a JWT from being used more than
+// once. The timing of a refusal may reveal whether a role exists.
+//
+// JWTs and sessions expire by the node's clock, not by log time. Log time stands still while it is ahead of the
+// clocks, so using it would prolong sessions or reject every JWT.
 package login
 
 import (
@@ -25,33 +34,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/throttle"
 )
 
-// A role may log in loginBurst times at once at a node, and then once in each loginInterval.
+// Each node limits the logins of each role with a token bucket, which holds loginBurst tokens and gains one every
+// loginInterval.
 const (
 	loginBurst    = 500
 	loginInterval = 20 * time.Millisecond
 )
 
-// errUnverified is the refusal for all who have not shown a signature of the role's issuer.
+// errUnverified is the refusal for both an unknown role and an invalid signature, so that it does not reveal which
+// roles exist.
 var errUnverified = forbidden("the role is unknown, or this node has no key of its issuer that verifies the JWT: " +
 	"an operator can check with nodectl client list and nodectl cluster diagnose")
 
 func forbidden(reason string) error { return &api.Error{Code: api.CodeForbidden, Message: reason} }
 
-// Manager is a node's part in logins. Its methods may be called concurrently.
+// A Manager handles the logins and sessions of one node. It is safe for concurrent use.
 type Manager struct {
 	node        *local.Node
 	jwks        JWKS
-	verifySlots chan struct{} // bounds the processors that verify JWTs
+	verifySlots chan struct{} // a semaphore that limits concurrent verifications of JWTs
 	sessions    sessionCache
 	successLog  throttle.Log
 	refusals    refusalLog
 
-	mu           sync.Mutex
+	mu           sync.Mutex // guards the following fields
 	sets         map[keySource]*keySet
-	bucketFullAt map[dkek.Fingerprint]time.Time // when a role has its whole burst again
+	bucketFullAt map[dkek.Fingerprint]time.Time // when each role's token bucket will be full again
 }
 
-// New makes the part. It reads no file and starts nothing.
+// New returns a Manager. It reads no files and starts no goroutines; see [Manager.Start].
 func New(node *local.Node, jwks JWKS) *Manager {
 	return &Manager{
 		node: node, jwks: jwks, verifySlots: make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2)),
@@ -61,8 +72,9 @@ func New(node *local.Node, jwks JWKS) *Manager {
 	}
 }
 
-// Login returns a session if the JWT meets the binding of the client that role names. It confirms a refusal with the
-// newest state. source is the caller's address, for the record.
+// Login returns a new session if token is a JWT that satisfies the binding of the client named ROLE or MOUNT-ROLE.
+// mount is the name of the Vault auth mount in the request's path. source is the caller's address, for the log and
+// the audit record. A refusal that a stale view could have caused is rechecked against the latest state.
 func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token, source string) (Session, error) {
 	signed, err := parseJWT(token)
 	if err != nil {
@@ -70,7 +82,8 @@ func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token,
 		l.recordRefusal(attempt{role, "", source}, cmp.Or(mounted, plain), Session{}, err)
 		return Session{}, err
 	}
-	var s Session // has a client only if its issuer has signed the JWT
+
+	var s Session // s.Client is set only after the JWT's signature has been verified
 	var client *fsm.Client
 	var fullSubject string
 	err = l.node.DecideWithRecheck(ctx, view, func(current *fsm.View) error {
@@ -94,6 +107,8 @@ func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token,
 	if local.IsStateRefusal(err) {
 		l.recordRefusal(sent, client, s, err)
 	}
+
+	// An attempt is audited only if it has a valid signature and was definitely accepted or refused.
 	if s.Client == nil || err != nil && !local.IsStateRefusal(err) {
 		return Session{}, err
 	}
@@ -109,6 +124,7 @@ func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token,
 			Message: "this role logs in too often: use each session until it ends"}
 		l.recordRefusal(sent, client, s, err)
 	}
+
 	recordErr := l.auditLogin(ctx, s, source, outcome, err) // refusals are recorded too
 	if err := cmp.Or(err, recordErr); err != nil {
 		return Session{}, err
@@ -116,6 +132,7 @@ func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token,
 	return l.issue(view, s.Client, fullSubject)
 }
 
+// clientOfRole returns the login client with the given name, or nil.
 func clientOfRole(view *fsm.View, role string) *fsm.Client {
 	for client := range view.Clients() {
 		if client.Name == role && client.Auth == fsm.AuthLogin {
@@ -127,7 +144,8 @@ func clientOfRole(view *fsm.View, role string) *fsm.Client {
 
 func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339) }
 
-// takeRateToken counts a login. Only correct ones get here, so wrong ones cannot use up a role's rate.
+// takeRateToken consumes a token from the role's bucket, and reports whether one was available. It is called only
+// for valid logins, so that invalid ones cannot exhaust the bucket.
 func (l *Manager) takeRateToken(role dkek.Fingerprint) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -141,7 +159,8 @@ func (l *Manager) takeRateToken(role dkek.Fingerprint) bool {
 	return true
 }
 
-// auditLogin writes a login with a verified signature to the sinks, which only count repeated refusals. It logs a success.
+// auditLogin sends a login attempt with a verified signature to the audit sinks, where repeated refusals are only
+// counted. It also logs a successful login, at most once a minute for each role.
 func (l *Manager) auditLogin(ctx context.Context, s Session, source string, outcome api.Code, refusal error) error {
 	op := local.AuditedOperation{IsLogin: true, Outcome: outcome,
 		Caller: local.Caller{Kind: local.CallerClient, Fingerprint: s.Client.Fingerprint, Name: s.Client.Name}}

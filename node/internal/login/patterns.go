@@ -9,7 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// checkPatterns requires of each claim with patterns that it matches one, or is a list with an item that does.
+// checkPatterns checks each claim for which the binding has patterns. The claim must match one of its patterns, or
+// be an array with an element that does.
 func checkPatterns(binding *fsm.LoginBinding, payload []byte) error {
 	for _, name := range binding.PatternNames() {
 		value := lookupClaim(payload, name)

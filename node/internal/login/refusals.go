@@ -18,31 +18,35 @@ import (
 
 const (
 	refusalTTL       = 10 * time.Minute
-	maxRefusalsShown = 20 // in a status, and in a minute of the log
+	maxRefusalsShown = 20 // limits the entries in the status, and the log lines per minute
 )
 
-// refusalLog tells operators why logins fail. Anybody can cause a refusal, so none is a warning, the clients bound
-// their number, and those without the issuer's signature never replace those with it.
+// A refusalLog records recently refused logins, so that operators can see why logins fail.
+//
+// Anybody can cause a refusal. Refusals therefore raise no warnings, the number of entries is bounded by the number
+// of clients, and a refusal without the issuer's signature never replaces one that had it.
 type refusalLog struct {
 	mu          sync.Mutex
 	newest      map[refusalKey]refusal
-	windowStart time.Time           // when logged began
-	logged      map[refusalKey]bool // in that minute
-	omitted     int                 // refusals since the last line of the log
+	windowStart time.Time           // the start of the current one-minute logging window
+	logged      map[refusalKey]bool // the keys that have been logged in this window
+	omitted     int                 // the number of refusals since the last log line
 }
 
+// A refusalKey identifies a group of refusals that are counted together.
 type refusalKey struct {
 	client string // empty for all unknown roles
-	signed bool   // by the client's issuer
+	signed bool   // whether the client's issuer signed the JWT
 }
 
+// A refusal holds the reason and time of a group's latest refusal, and the size of the group.
 type refusal struct {
 	reason string
 	at     time.Time
 	count  int
 }
 
-// add reports whether the refusal is to be logged, and if so how many were omitted before it.
+// add records a refusal. It reports whether to log it and, if so, how many were omitted since the last log line.
 func (r *refusalLog) add(key refusalKey, reason string) (shouldLog bool, omitted int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -65,7 +69,7 @@ func (r *refusalLog) expireLocked() {
 	maps.DeleteFunc(r.newest, func(_ refusalKey, last refusal) bool { return time.Since(last.at) >= refusalTTL })
 }
 
-// RecentRefusals describes the logins that this node has lately refused, the newest first.
+// RecentRefusals describes the logins that this node has recently refused, newest first.
 func (l *Manager) RecentRefusals() (lines []string) {
 	r := &l.refusals
 	r.mu.Lock()
@@ -82,10 +86,11 @@ func (l *Manager) RecentRefusals() (lines []string) {
 	return lines
 }
 
-// attempt is what a caller has sent, and from where.
+// An attempt holds the role and the key ID that a caller sent, both untrusted, and the caller's address.
 type attempt struct{ role, kid, source string }
 
-// recordRefusal keeps a refusal for operators. Nothing that an anonymous caller wrote gets into the status.
+// recordRefusal records a refusal for the status, and logs it at a limited rate. client is nil for an unknown role.
+// No text from an unauthenticated caller reaches the status.
 func (l *Manager) recordRefusal(a attempt, client *fsm.Client, s Session, err error) {
 	key, reason := refusalKey{signed: s.Client != nil}, text.Truncate(api.OneLine(api.Plain(err.Error())), 400)
 	if client != nil {
@@ -100,6 +105,7 @@ func (l *Manager) recordRefusal(a attempt, client *fsm.Client, s Session, err er
 	}
 }
 
+// explainUnverified returns, for operators, the specific reason that errUnverified hides from the caller.
 func (l *Manager) explainUnverified(client *fsm.Client, kid string) string {
 	if client == nil {
 		return "no login has this name, which is the field role in the node's log"
@@ -116,9 +122,10 @@ func (l *Manager) explainUnverified(client *fsm.Client, kid string) string {
 	return "no usable key from " + set.address + " has the JWT's kid"
 }
 
-var loggablePattern = regexp.MustCompile(`^[\w.:/+=-]{0,64}$`) // every JWT is longer
+var loggablePattern = regexp.MustCompile(`^[\w.:/+=-]{0,64}$`) // too short to match a JWT
 
-// sanitiseForLog returns what the log may have of an anonymous caller's text.
+// sanitiseForLog returns text from an unauthenticated caller in a form that is safe to log. It redacts anything
+// but a short word, because the caller may have put a secret into the wrong field.
 func sanitiseForLog(sent string) string {
 	if !loggablePattern.MatchString(sent) {
 		return secret.Redacted

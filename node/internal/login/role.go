@@ -9,8 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// selectClient returns the client ROLE or MOUNT-ROLE, or nil. If both exist, ROLE keeps every JWT that it accepts, so that
-// adding MOUNT-ROLE moves no working login. The caller still has to check the JWT.
+// selectClient returns the login client named ROLE or MOUNT-ROLE, or nil if neither exists. If both exist, it prefers
+// ROLE whenever that client accepts the JWT, so that adding MOUNT-ROLE does not redirect a working login. The caller
+// must still verify the JWT and check its claims.
 func (l *Manager) selectClient(
 	ctx context.Context, view *fsm.View, mount, role string, signed *jose.JSONWebSignature,
 ) *fsm.Client {
@@ -18,7 +19,8 @@ func (l *Manager) selectClient(
 	if plain == nil || mounted == nil {
 		return cmp.Or(plain, mounted)
 	}
-	// The claims come first, so that the JWT of another issuer does not wait for a fetch of this issuer's keys.
+
+	// Check the claims first, so that a JWT from another issuer does not wait for a fetch of this issuer's keys.
 	_, err := checkClaims(plain.Login, signed.UnsafePayloadWithoutVerification(), l.node.Now())
 	if err != nil || plain.Expired(view.Now(l.node.Now())) {
 		return mounted

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	maxSignerAhead    = 45 * time.Minute // by which a session from another clock may exceed its lifetime
-	maxTokenSize      = 1 << 10          // bytes of a token
+	maxSignerAhead    = 45 * time.Minute // how far the signing member's clock may be ahead of this node's
+	maxTokenSize      = 1 << 10          // in bytes
 	maxCachedSessions = 10_000
 )
 
@@ -25,37 +25,39 @@ var errInvalidSession = forbidden("the session is not signed by a present member
 
 // Session is the result of a login.
 type Session struct {
-	Token   string // a secret
+	Token   string // the bearer token, which is a secret
 	Client  *fsm.Client
-	Subject string // the JWT's claim sub, for display
+	Subject string // the JWT's "sub" claim, for display only
 	Issued  time.Time
 	Expires time.Time
-	// Workload is what approvals are bound to. It is zero below [fsm.WorkloadsSince].
+	// Workload distinguishes the programs that share a login, and approvals are bound to it. It is zero while
+	// the command version is below [fsm.WorkloadsSince].
 	Workload fsm.Workload
 }
 
-// statement is what a member signs. node/DESIGN.md describes it.
+// A statement is the signed content of a session token. node/DESIGN.md describes the format.
 type statement struct {
 	Cluster     dkek.ClusterID   `cbor:"1,keyasint"`
 	Incarnation uint64           `cbor:"2,keyasint"`
 	Signer      dkek.Fingerprint `cbor:"3,keyasint"`
 	Client      dkek.Fingerprint `cbor:"4,keyasint"`
-	Index       uint64           `cbor:"5,keyasint"` // of the client: one that is added again has another
+	Index       uint64           `cbor:"5,keyasint"` // the client's log index, which changes if it is re-added
 	Subject     string           `cbor:"6,keyasint"`
-	Ends        int64            `cbor:"7,keyasint"` // Unix milliseconds
-	// The client's SessionSeconds and Shortenings at the login. Both are 0 while members of 0.4.0, which would refuse
-	// them, can exist.
+	Ends        int64            `cbor:"7,keyasint"` // the expiry, in Unix milliseconds
+	// Seconds is the client's session length at the time of the login, and Shortenings is how often that had been
+	// reduced. Both are 0 while the cluster can have members of release 0.4.0, which would reject the fields.
 	Seconds     int64  `cbor:"8,keyasint,omitempty"`
 	Shortenings uint64 `cbor:"9,keyasint,omitempty"`
 	// Workload is the result of newWorkloadID. It is zero below [fsm.WorkloadsSince], since older members refuse it.
 	Workload dkek.Hash `cbor:"10,keyasint,omitzero"`
 }
 
-// lifetime returns how long a session lasts whose login has this SessionSeconds.
+// lifetime converts a binding's SessionSeconds, in which 0 selects the default, to a duration.
 func lifetime(seconds int64) time.Duration {
 	return time.Duration(cmp.Or(seconds, fsm.DefaultSessionSeconds)) * time.Second
 }
 
+// session converts the statement to a Session, which expires no later than its client.
 func (s *statement) session(view *fsm.View, token string, client *fsm.Client) Session {
 	ends := s.Ends
 	if client.Ends != 0 {
@@ -68,7 +70,7 @@ func (s *statement) session(view *fsm.View, token string, client *fsm.Client) Se
 	}
 }
 
-// issue signs a new session for a JWT with this whole subject.
+// issue signs a new session for client. subject is the JWT's subject, unmodified.
 func (l *Manager) issue(view *fsm.View, client *fsm.Client, subject string) (Session, error) {
 	key := l.node.CurrentKey()
 	s := &statement{
@@ -91,7 +93,7 @@ func encodeSession(s fsm.Signed) string {
 	return api.SessionPrefix + base64.RawURLEncoding.EncodeToString(slices.Concat(s.Signature, s.Statement))
 }
 
-// parseSession reads a token without verifying it. The statement is nil if it is malformed.
+// parseSession decodes a token without verifying it. It returns a nil statement if the token is malformed.
 func parseSession(token string) (*statement, fsm.Signed) {
 	if len(token) > maxTokenSize {
 		return nil, fsm.Signed{}
@@ -102,14 +104,17 @@ func parseSession(token string) (*statement, fsm.Signed) {
 	}
 	var s statement
 	signed := fsm.Signed{Signature: content[:ed25519.SignatureSize], Statement: content[ed25519.SignatureSize:]}
-	if encodeSession(signed) != token || signed.DecodeUnverified(&s) != nil { // other spellings would fill the cache
+	// Accept only the canonical encoding, because variants of a single token could fill the cache.
+	if encodeSession(signed) != token || signed.DecodeUnverified(&s) != nil {
 		return nil, fsm.Signed{}
 	}
 	return &s, signed
 }
 
-// VerifySession returns the session that a token stands for in this state. Call it in [local.Node.DecideWithRecheck]: the state may not
-// have the client or the signer yet. Only the checks of signature and binding are cached.
+// VerifySession verifies a session token against view and returns the session. Call it within
+// [local.Node.DecideWithRecheck], because a stale view may not contain the client or the signing member yet.
+//
+// The checks of the signature and of the binding's fingerprint are cached. All other checks run on every call.
 func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	hash := sha256.Sum256([]byte(token))
 	s, cached := l.sessions.get(hash)
@@ -119,6 +124,7 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 			return Session{}, errInvalidSession
 		}
 	}
+
 	signer, isMember := view.MemberByFingerprint(s.Signer)
 	if !isMember || s.Cluster != l.node.ClusterID() {
 		return Session{}, errInvalidSession
@@ -126,11 +132,13 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	if !cached && fsm.VerifyMessage(signer.Public, fsm.DomainSession, signed.Statement, signed.Signature) != nil {
 		return Session{}, errInvalidSession
 	}
+
 	now := l.node.Now()
 	client, exists := view.Client(s.Client)
 	switch {
 	case s.Ends <= now.UnixMilli():
-		// No newer state can change this. Decide does not confirm this code, so it is a 403 without a majority too.
+		// A newer state cannot revive an expired session. DecideWithRecheck does not recheck this error code, so
+		// the caller receives a 403 even without a quorum.
 		return Session{}, &api.Error{Code: api.CodeUnauthenticated,
 			Message: "the session ended at " + formatTime(time.UnixMilli(s.Ends)) + ": log in again"}
 	case s.Incarnation != view.Incarnation():
@@ -138,7 +146,8 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	case !exists || client.Auth != fsm.AuthLogin || client.Index != s.Index:
 		return Session{}, forbidden("the session's client was removed")
 	case !cached && cmp.Or(client.FirstLogin, client.Login).Fingerprint() != s.Client:
-		// A leader's snapshot can call any client a login.
+		// A malicious leader's snapshot can mark any client as a login, but only a real login has the hash of its
+		// original binding as its fingerprint.
 		return Session{}, forbidden("the session's client does not have the fingerprint of its binding")
 	case s.Shortenings != client.Shortenings,
 		client.Login == nil || lifetime(s.Seconds) > lifetime(client.Login.SessionSeconds):
@@ -155,7 +164,7 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	return s.session(view, token, client), nil
 }
 
-// sessionCache has the statements whose signatures were verified, by the hash of their token.
+// A sessionCache holds the statements whose signatures have been verified, keyed by the hash of their token.
 type sessionCache struct {
 	mu       sync.RWMutex
 	verified map[dkek.Hash]*statement
@@ -172,7 +181,7 @@ func (c *sessionCache) put(hash dkek.Hash, s *statement) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(c.verified) >= maxCachedSessions {
-		clear(c.verified) // most have ended, and the others cost one verification each
+		clear(c.verified) // most entries have expired, and the others only need to be verified again
 	}
 	c.verified[hash] = s
 }

@@ -14,12 +14,13 @@ import (
 
 const discoveryPath = "/.well-known/openid-configuration"
 
-// keySource is where the keys of a login are fetched. It is zero for pinned keys.
+// A keySource specifies where an issuer's keys are fetched from. It is zero if the binding contains the keys itself.
 type keySource struct {
-	address string // of a JWK set, or with issuer of a discovery document
-	issuer  string // whom that document must name
+	address string // the URL of a key set or, if issuer is set, of an OpenID Connect discovery document
+	issuer  string // the issuer that the discovery document must specify
 }
 
+// sourceOf returns a binding's key source. It appends discoveryPath to a discovery URL that does not end with it.
 func sourceOf(binding *fsm.LoginBinding) keySource {
 	u, err := url.Parse(binding.DiscoveryURL)
 	if binding.DiscoveryURL == "" || err != nil {
@@ -31,6 +32,7 @@ func sourceOf(binding *fsm.LoginBinding) keySource {
 	return keySource{u.String(), binding.Issuer}
 }
 
+// cacheFile returns the path of the source's cached key set, relative to the data directory.
 func (s keySource) cacheFile() string {
 	name := s.address
 	if s.issuer != "" {
@@ -39,7 +41,7 @@ func (s keySource) cacheFile() string {
 	return fmt.Sprintf("%s/%x", keySetDir, sha256.Sum256([]byte(name)))
 }
 
-// fetchSet returns a source's JWK set, and the address to which a discovery document has led, if any.
+// fetchSet fetches a source's key set. If the source is a discovery document, discovered is the URL of the set.
 func (j JWKS) fetchSet(ctx context.Context, source keySource) (content []byte, discovered string, err error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, fetchTimeout, errors.New("no answer within 5 seconds"))
 	defer cancel()
@@ -55,7 +57,8 @@ func (j JWKS) fetchSet(ctx context.Context, source keySource) (content []byte, d
 	return content, discovered, nil
 }
 
-// parseDiscovery returns the allowed address of the JWK set that an issuer's discovery document names.
+// parseDiscovery returns the key set's URL from a discovery document. It fails if the document belongs to a
+// different issuer, or if the URL is not allowed.
 func (j JWKS) parseDiscovery(content []byte, issuer string) (string, error) {
 	var document struct {
 		Issuer string `json:"issuer"`

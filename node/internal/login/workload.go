@@ -12,6 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
+// A workload is one of the programs that share a login, and is identified by the subject of its JWT. Approvals are
+// bound to the workload, so that one program cannot use an approval that was granted to another.
+
 // displaySubject returns a JWT's subject as sessions, logs and records show it. Different subjects can have the same
 // result, so it must not be used to identify a workload.
 func displaySubject(subject string) string { return text.Truncate(api.OneLine(subject), maxSubjectLen) }
@@ -32,10 +35,11 @@ func newWorkloadID(subject string) (id dkek.Hash) {
 	return id
 }
 
-// workload returns the workload of the session with this token. It is zero below [fsm.WorkloadsSince].
+// workload returns the session's workload. It is zero while the command version is below [fsm.WorkloadsSince].
 //
-// A session that was issued below that version has only the result of displaySubject. If that may differ from the
-// JWT's subject, because it is near the limit or has a space, the session is a workload of its own.
+// A session that was issued below that version has no workload ID, only the result of displaySubject. That result
+// may differ from the JWT's subject if it is near the length limit or contains a space. The session then counts as a
+// separate workload, as it does if it has no usable subject.
 func (s *statement) workload(view *fsm.View, token string) fsm.Workload {
 	if view.CommandVersion() < fsm.WorkloadsSince {
 		return fsm.Workload{}
