@@ -98,7 +98,8 @@ func (r *request) createCluster(ctx context.Context, q *api.InitRequest, command
 		return api.InitResponse{}, err
 	}
 	r.view = r.node.View()
-	return api.InitResponse{Cluster: r.server.cluster(r.view), Operators: r.server.pinnedOperators(), Before: isRetry}, nil
+	return api.InitResponse{Cluster: r.server.cluster(r.view), Operators: r.server.pinnedOperators(),
+		Before: isRetry}, nil
 }
 
 // matchesExistingCluster reports whether this node's cluster still has its first operator set, and has

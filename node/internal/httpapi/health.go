@@ -73,7 +73,8 @@ func (s *Server) ReadinessErr(view *fsm.View) error {
 	if err := n.AuditErr(); err != nil {
 		return err
 	}
-	if age, ok := n.ReplicationAge(); !ok || age > cluster.Policy.StaleTime() && age > n.ScaleTimeout(local.QuorumTimeout) {
+	age, ok := n.ReplicationAge()
+	if !ok || (age > cluster.Policy.StaleTime() && age > n.ScaleTimeout(local.QuorumTimeout)) {
 		return local.ErrStale
 	}
 	// After the host program has been restored from a backup, no quorum confirms the state, but the node

@@ -52,14 +52,18 @@ func absentClientWarnings(w *warnings, view *fsm.View) {
 		locked, shared := keysOfAbsentClient(view, client)
 		pluralReason, singularReason := "gone, or were never added", "gone, or was never added"
 		if view.AuthOf(client) == fsm.AuthLogin {
-			pluralReason, singularReason = "gone or are logins, which such a key never admits", "a login, which such a key never admits"
+			pluralReason = "gone or are logins, which such a key never admits"
+			singularReason = "a login, which such a key never admits"
 		}
 		w.add(api.TopicKeyClients, locked.count > 0, "nobody can use key %s: all named clients are %s. "+
 			"Name another one: nodectl key set NAME --client CLIENT. To find the keys: nodectl key list --client %v",
 			locked, pluralReason, client)
 		w.add(api.TopicKeyClients, shared.count > 0, "a named client of key %s is %s. "+
 			"Take it out: nodectl key set NAME --remove-client %v", shared, singularReason, client)
-		if warned += min(1, locked.count+shared.count); warned == examplesNamed {
+		if locked.count+shared.count > 0 {
+			warned++
+		}
+		if warned == examplesNamed {
 			return
 		}
 	}

@@ -99,8 +99,8 @@ func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
 	info := keys.Describe(r.view, key, includeVersion, r.node.DeviceRefusesVersion)
 	wire := api.Key{
 		Name: info.Name, Type: string(info.Type), Usage: verbsToWire(info.Usage), Labels: info.Labels,
-		Copies: info.Copies, Legacy: info.Legacy, CreatedAt: local.FromLogTime(key.Created), Newest: uint32(info.Newest),
-		Versions: []api.KeyVersion{}, Omitted: info.OmittedVersions,
+		Copies: info.Copies, Legacy: info.Legacy, CreatedAt: local.FromLogTime(key.Created),
+		Newest: uint32(info.Newest), Versions: []api.KeyVersion{}, Omitted: info.OmittedVersions,
 	}
 	wire.Rule = r.ruleToWire(r.view.Rule(key.Name))
 	if s, ok := r.view.Schedule(key.ID); ok {

@@ -12,7 +12,7 @@ import (
 // limitClient sets a limit on how often, or during which hours, a client may use keys.
 func limitClient(ctx context.Context, r *request, q *api.ClientLimitRequest) (api.Client, error) {
 	wire := q.Limit
-	if wire.Count < 0 || wire.PerSeconds < 0 || wire.Count == 0 && wire.Hours == nil {
+	if wire.Count < 0 || wire.PerSeconds < 0 || (wire.Count == 0 && wire.Hours == nil) {
 		return api.Client{}, local.Malformed("a limit needs a count with per_seconds, both above 0, or hours, or both")
 	}
 	newLimit, err := limitFromWire(wire)

@@ -20,9 +20,10 @@ import (
 func (s *Server) registerPeerHandlers() {
 	// The status report is also served to members that this node's state does not contain yet, because a
 	// node that cannot catch up must be able to report why.
-	local.HandleAnyPeer(s.node, "node.word", func(context.Context, dkek.Fingerprint, struct{}) (local.StatusReport, error) {
-		return s.statusReport(), nil
-	})
+	local.HandleAnyPeer(s.node, "node.word",
+		func(context.Context, dkek.Fingerprint, struct{}) (local.StatusReport, error) {
+			return s.statusReport(), nil
+		})
 	handleForwarded(s, MethodDevice, s.detailsForMember)
 	handleForwarded(s, orders.Method, s.acts.Execute)
 	local.Handle(s.node, MethodLoad, s.handleLoad)
@@ -56,7 +57,8 @@ func (s *Server) statusReport() local.StatusReport {
 	if err := s.lifecycle.SpaceErr(); err != nil && report.State == api.StateOpen && report.Problem == "" {
 		report.Problem = api.Plain(err.Error())
 	}
-	if progress := s.snapshotProgress(n.ID()); progress != "" && report.State != api.StateSealed && !report.LogUnwritable {
+	progress := s.snapshotProgress(n.ID())
+	if progress != "" && report.State != api.StateSealed && !report.LogUnwritable {
 		report.Problem = progress
 	}
 	if m, err := n.Membership(); err == nil {
@@ -65,7 +67,8 @@ func (s *Server) statusReport() local.StatusReport {
 
 	if n.SealedErr() == nil {
 		if local.CanSendV4Fields(n.View()) {
-			report.BlockedCeremonies, report.RefusedVersions = s.blockedCeremonies(), s.device.Reconciler().RefusedVersions()
+			report.BlockedCeremonies = s.blockedCeremonies()
+			report.RefusedVersions = s.device.Reconciler().RefusedVersions()
 		}
 		if local.CanReportRemovals(n.View()) {
 			report.ScheduledRemovals = s.parts.Members.ScheduledRemovals()

@@ -40,7 +40,8 @@ func newMetrics(s *Server) *metrics {
 	m := &metrics{
 		registry: prometheus.NewRegistry(),
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "keycustodian_api_requests_total", Help: "API requests by route and error code; an empty code is success."},
+			Name: "keycustodian_api_requests_total",
+			Help: "API requests by route and error code; an empty code is success."},
 			[]string{"route", "code"}),
 		latency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "keycustodian_api_request_seconds", Help: "How long API requests took.",
@@ -322,10 +323,13 @@ func gaugeTable() []gauge {
 			"1 where this node's share of the proven epoch was unsealed and checked; -1 where the epoch has none for it.",
 			func(g *gaugeInput) float64 {
 				proven, ok := g.view.ProvenSharing()
-				if ok && g.self != nil && !slices.ContainsFunc(proven.Plan.Holders, func(h dkek.Holder) bool { return h.Node == g.self.ID }) {
+				if !ok || g.self == nil {
+					return 0
+				}
+				if !slices.ContainsFunc(proven.Plan.Holders, func(h dkek.Holder) bool { return h.Node == g.self.ID }) {
 					return -1
 				}
-				return boolToFloat(ok && g.self != nil && g.self.Share != nil && local.ShareBelongsTo(g.self.Share, proven) && g.self.Share.OK)
+				return boolToFloat(g.self.Share != nil && local.ShareBelongsTo(g.self.Share, proven) && g.self.Share.OK)
 			}},
 	}
 }

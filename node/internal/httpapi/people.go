@@ -143,7 +143,8 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 		}
 	}
 	if body.Auth != fsm.AuthKey || body.Ends != 0 || body.ValidFor != 0 {
-		if err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "tokens, logins and clients with an end"); err != nil {
+		err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "tokens, logins and clients with an end")
+		if err != nil {
 			return api.Client{}, err
 		}
 	}

@@ -29,7 +29,8 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	if options.AcceptOutage = q.AcceptOutage; q.AcceptOutage && q.Step != api.RekeyDeal {
+	options.AcceptOutage = q.AcceptOutage
+	if q.AcceptOutage && q.Step != api.RekeyDeal {
 		return api.Ceremony{}, local.Malformed("accept_outage: only a deal has it")
 	}
 	if q.Step == api.RekeyDeal && q.RekeyHosts == (api.RekeyHosts{}) {
@@ -169,10 +170,18 @@ func refillTodo(facts safety.Facts, notRefilled []string) string {
 // openCeremoniesOfStep returns the IDs of the open ceremonies that belong to a step of a rekey.
 func openCeremoniesOfStep(view *fsm.View, step string) (ids []string) {
 	for c := range view.OpenCeremonies() {
-		belongs := step == api.RekeyRewrap && c.Kind == fsm.CeremonyRewrap || step == api.RekeyRefill && c.Kind == fsm.CeremonyProvision
-		if c.Kind == fsm.CeremonyReshare {
+		belongs := false
+		switch c.Kind {
+		case fsm.CeremonyRewrap:
+			belongs = step == api.RekeyRewrap
+		case fsm.CeremonyProvision:
+			belongs = step == api.RekeyRefill
+		case fsm.CeremonyReshare:
 			o, err := fsm.ParseCeremonyRequest(c.Open)
-			belongs = err == nil && (step == api.RekeyDeal && o.Plan.IsRekey() || step == api.RekeyRetire && o.Retire != dkek.KCV{})
+			if err != nil {
+				continue
+			}
+			belongs = (step == api.RekeyDeal && o.Plan.IsRekey()) || (step == api.RekeyRetire && o.Retire != dkek.KCV{})
 		}
 		if belongs {
 			ids = append(ids, c.ID.String())

@@ -62,7 +62,8 @@ func withBody[Q, A any](serve func(ctx context.Context, r *request, q *Q) (A, er
 				return nil, err
 			}
 			return serve(ctx, r, q)
-		}, call: func(ctx context.Context, r *request, query, answer any) error {
+		},
+		call: func(ctx context.Context, r *request, query, answer any) error {
 			result, err := serve(ctx, r, new(query.(Q)))
 			if err == nil {
 				*answer.(*A) = result

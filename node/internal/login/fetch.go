@@ -46,7 +46,8 @@ func httpsHostPort(address string) string {
 // allows reports whether address is an HTTPS URL whose host and port are in j.Hosts.
 func (j JWKS) allows(address string) bool {
 	target := httpsHostPort(address)
-	return target != "" && slices.ContainsFunc(j.Hosts, func(host string) bool { return httpsHostPort("https://"+host) == target })
+	return target != "" &&
+		slices.ContainsFunc(j.Hosts, func(host string) bool { return httpsHostPort("https://"+host) == target })
 }
 
 // CheckHosts returns an error unless each entry of j.Hosts has the form HOST or HOST:PORT.

@@ -130,7 +130,8 @@ func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subj
 		case !ok:
 			return subject, forbidden(fmt.Sprintf("the JWT has no claim %q that is a string, number or boolean", name))
 		case value != binding.Claims[name]:
-			return subject, forbidden(fmt.Sprintf("the role does not allow the value %.200q of the claim %q", value, name))
+			return subject, forbidden(
+				fmt.Sprintf("the role does not allow the value %.200q of the claim %q", value, name))
 		}
 	}
 	return subject, checkPatterns(binding, payload)

@@ -109,7 +109,7 @@ func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token,
 	}
 
 	// An attempt is audited only if it has a valid signature and was definitely accepted or refused.
-	if s.Client == nil || err != nil && !local.IsStateRefusal(err) {
+	if s.Client == nil || (err != nil && !local.IsStateRefusal(err)) {
 		return Session{}, err
 	}
 	if auditErr := l.node.AuditErr(); auditErr != nil {
