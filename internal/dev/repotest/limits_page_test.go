@@ -94,7 +94,7 @@ var limits = []limit{
 	{"node/internal/transit.headerTimeout", duration, "time for a handshake, or a header", "the connection is closed"},
 	{"node/internal/transit.readTimeout", duration, "time to send a request", "the connection is closed"},
 	{"node/internal/transit.idleTimeout", duration, "time between two requests", "the connection is closed"},
-	{"node/internal/login.maxJWT", size, "JWT of a login", "HTTP status 403"},
+	{"node/internal/login.maxJWTSize", size, "JWT of a login", "HTTP status 403"},
 	{"node/internal/login.loginBurst", count, "logins of one role at once", "HTTP status 429"},
 	{"node/internal/login.maxSetSize", size, "JWK set of an issuer", "the fetch fails"},
 	{"internal/keys/issuerkeys.MaxSet", count, "keys in that set", "the fetch fails"},

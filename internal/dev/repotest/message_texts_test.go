@@ -41,7 +41,7 @@ var readsMessages = map[string]string{
 	"node/operator/internal/verbs/rekey.go poll":                  displayOnly,
 	"node/agent/pkcs11/origin.go":                                 displayOnly,
 	"node/internal/ceremony/rekey_check.go checkRekeyReprovision": displayOnly,
-	"node/internal/httpapi/members.go answerMembers":              displayOnly,
+	"node/internal/httpapi/members.go handleForwarded":            displayOnly,
 
 	"internal/cluster/safety/steps.go WarningCauses":   ownConstant,
 	"node/internal/device/erase_check.go":              ownConstant,

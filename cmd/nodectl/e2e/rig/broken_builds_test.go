@@ -29,7 +29,7 @@ type brokenBuild struct {
 var brokenBuilds = []brokenBuild{
 	{
 		name: "a create is acknowledged before it is committed", file: "httpapi/keys.go",
-		lines: "\treturn r.changed(q.Name, r.server.keys.Create(ctx, r.asCaller(), spec))\n",
+		lines: "\treturn r.keyResponse(q.Name, r.server.keys.Create(ctx, r.asCaller(), spec))\n",
 		then: `	made := make(chan error, 1)
 	go func() { made <- r.server.keys.Create(context.WithoutCancel(ctx), r.asCaller(), spec) }()
 	second, stop := context.WithTimeout(ctx, 1e9)
@@ -40,7 +40,7 @@ var brokenBuilds = []brokenBuild{
 	case <-second.Done():
 		return api.Key{Name: q.Name, Type: q.Type, Versions: []api.KeyVersion{{Number: 1, State: api.VersionEnabled}}}, nil
 	}
-	return r.changed(q.Name, err)
+	return r.keyResponse(q.Name, err)
 `,
 		happens: "^majority lost$", says: "without a majority . has made|LOST: .* was acknowledged",
 	},
