@@ -88,12 +88,12 @@ func TestFromTheBox(t *testing.T) {
 	d.says(d.nodectl(0, "device", "mechanisms", "--device", uri), "before it is enrolled")
 	record := filepath.Join(d.dir, "enrolment.json")
 	d.says(d.nodectl(0, "device", "enroll", "--device", uri, "--pin-source", pin, "--scratch", "--out", record,
-		"--types", "rsa-1024,ecdsa-p256,ecdsa-p192,aes-128"), "3 of 4 types can be restored")
+		"--types", "rsa-1024,ecdsa-p256,ed25519,aes-128"), "3 of 4 types can be restored")
 
 	enrolled := uri + "?pin-source=" + pin + "&enrolment=" + record
 	said := d.nodectl(0, "device", "mechanisms", "--device", enrolled)
 	d.says(said, "ecdsa-p256", "aes-128")
-	if strings.Contains(said, "rsa-2048") || strings.Contains(said, "p192") {
+	if strings.Contains(said, "rsa-2048") || strings.Contains(said, "ed25519") {
 		t.Errorf("it makes what did not come back: %s", said)
 	}
 	d.says(d.nodectl(0, "device", "objects", "--device", enrolled), "FINGERPRINT")
