@@ -169,9 +169,9 @@ func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc,
 	var nodeFailure outcome // the first failure of a node or its device, or a rejection due to a limit
 	tries := make([]error, len(r.addresses))
 	for o, ok := r.next(roundCtx); ok; o, ok = r.next(roundCtx) {
-		address, err := r.addresses[o.of], o.err
+		address, err := r.addresses[o.index], o.err
 		prefersQuorum := r.read == nil && r.only == nil && call.isLookup()
-		if err == nil && prefersQuorum && o.answer.StateAge != 0 && (stale != nil || c.seeksMajority()) {
+		if err == nil && prefersQuorum && o.answer.StateAge != 0 && (stale != nil || c.shouldSeekQuorum()) {
 			// Hold the response as a fallback, and allow the other nodes a short time to give a current one.
 			if stale == nil {
 				stale = &o
@@ -183,10 +183,10 @@ func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc,
 			err = call.parse(o.body, response)
 		}
 		if err == nil {
-			if !r.spread && r.only == nil {
+			if !r.balanced && r.only == nil {
 				c.Prefer(address)
 			}
-			c.took(call, o.took)
+			c.recordLatency(call, o.latency)
 			return o.answer, nil
 		}
 
@@ -201,7 +201,7 @@ func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc,
 		}
 		var apiErr *api.Error
 		if !errors.As(err, &apiErr) {
-			tries[o.of] = withAddress(address, err)
+			tries[o.index] = withAddress(address, err)
 			continue
 		}
 		switch {
@@ -211,13 +211,13 @@ func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc,
 		case apiErr.Code == api.CodeLimited:
 			// Wait for the outstanding requests. An earlier node may have counted the operation, and still perform it.
 			c.Prefer(address)
-			r.askNoMore()
+			r.skipRemaining()
 			nodeFailure.answer, nodeFailure.err = o.answer, apiErr
 		case isRetryable(apiErr.Code), apiErr.NoCluster:
 			if refused == nil || refused.NoCluster { // a member's error is more informative
 				refused = apiErr
 			}
-		case isNodeFailure(apiErr.Code) && len(r.waiting) > 0,
+		case isNodeFailure(apiErr.Code) && len(r.inFlight) > 0,
 			(call.createsKey() || call.usesKey()) && isDeviceFailure(apiErr.Code):
 			if nodeFailure.err == nil {
 				nodeFailure.answer, nodeFailure.err = o.answer, apiErr
@@ -229,13 +229,13 @@ func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc,
 	}
 
 	if stale != nil {
-		c.foundNoMajority(r.addresses[stale.of])
+		c.recordNoQuorum(r.addresses[stale.index])
 		return stale.answer, call.parse(stale.body, response)
 	}
 	if nodeFailure.err != nil {
 		return nodeFailure.answer, nodeFailure.err
 	}
-	if r.once && slices.ContainsFunc(tries, endedEarly) {
+	if r.noRetry && slices.ContainsFunc(tries, isConnectionLost) {
 		return c.runRound(ctx, call, response, true)
 	}
 	if refused != nil { // a node's rejection is more informative than connection errors

@@ -125,8 +125,8 @@ type Client struct {
 	probeDelay   time.Duration      // see the constant; tests override it
 	probeTimeout time.Duration      // see the constant; tests override it
 	routes       map[string]api.Route
-	spread       spread
-	links        *links // the connections of a key in ssh-agent; nil for other keys
+	balancer     balancer
+	links        *linkPool // the connections of a key in ssh-agent; nil for other keys
 	approval     Approval
 	file         string // path of the cluster file, or empty
 	writesFile   bool
@@ -173,7 +173,7 @@ func New(config Config) (*Client, error) {
 		return c, nil
 	}
 
-	if err := c.startMembers(config); err != nil {
+	if err := c.initMembers(config); err != nil {
 		return nil, err
 	}
 	d := &dialer{connect: config.Dial, pinned: c.pinned}
@@ -224,7 +224,7 @@ func (c *Client) transportFor(key crypto.Signer, d *dialer) (http.RoundTripper, 
 	}
 	if inAgent, ok := key.(*SSHAgentKey); ok {
 		c.links = &inAgent.links
-		return &linked{links: c.links, dialer: *d, own: *cert, alivePath: c.routes[api.HealthAlive].Path}, nil
+		return &linkTransport{linkPool: c.links, dialer: *d, cert: *cert, alivePath: c.routes[api.HealthAlive].Path}, nil
 	}
 	d.clientCerts = []tls.Certificate{*cert}
 	return d.transport(), nil

@@ -34,7 +34,7 @@ func (c *Client) IdleDirect(address string) (count int) {
 }
 
 // Soon is how long a use of a key waits before the next node is asked too.
-const Soon = soon
+const Soon = minHedgeDelay
 
 // AwaitRefresh returns when the refresh in the background has ended.
 func (c *Client) AwaitRefresh() { c.refresher.wait(true) }

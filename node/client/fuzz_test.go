@@ -45,11 +45,11 @@ func FuzzAnswers(f *testing.F) {
 			return
 		}
 		answer := reflect.New(reflect.TypeOf(routes[i].Response)).Interface()
-		if parseAnswer(body, answer) != nil {
+		if parseResponse(body, answer) != nil {
 			return
 		}
 		again, err := json.Marshal(answer)
-		if err == nil && parseAnswer(again, reflect.New(reflect.TypeOf(routes[i].Response)).Interface()) != nil {
+		if err == nil && parseResponse(again, reflect.New(reflect.TypeOf(routes[i].Response)).Interface()) != nil {
 			t.Fatalf("%s: %q could be read, but not after it was encoded again: %s", routes[i].Name, body, again)
 		}
 	})

@@ -15,8 +15,8 @@ import (
 const (
 	// maxUnconfirmed bounds the members that a node can make a client remember on its word alone.
 	maxUnconfirmed = 64
-	// maxEndpoint bounds the ID, name and address of a member together, in bytes.
-	maxEndpoint = 512
+	// maxEndpointBytes bounds the ID, name and address of a member together, in bytes.
+	maxEndpointBytes = 512
 )
 
 // ErrOlder means that all nodes that answered know only a list of members that was replaced
@@ -53,8 +53,8 @@ func (p Pins) Confirmed() []api.Endpoint {
 // others did not answer.
 func (p Pins) all() []api.Endpoint { return slices.Concat(p.Unconfirmed, p.Cluster.Members) }
 
-// add returns p with those members as unconfirmed that it lacks.
-func (p Pins) add(members []api.Endpoint) Pins {
+// withUnconfirmed returns p with those members as unconfirmed that it lacks.
+func (p Pins) withUnconfirmed(members []api.Endpoint) Pins {
 	for _, m := range slices.Backward(members) {
 		known := slices.ContainsFunc(p.all(), func(o api.Endpoint) bool { return o.Fingerprint == m.Fingerprint && o.Address == m.Address })
 		if !known && isUsable(m) && len(p.Unconfirmed) < maxUnconfirmed {
@@ -67,11 +67,11 @@ func (p Pins) add(members []api.Endpoint) Pins {
 // isUsable reports whether a client can store an entry, and start with it.
 func isUsable(m api.Endpoint) bool {
 	_, _, err := net.SplitHostPort(m.Address)
-	return err == nil && !strings.HasPrefix(strings.TrimSpace(m.Address), "unix:") && len(m.ID)+len(m.Name)+len(m.Address) <= maxEndpoint
+	return err == nil && !strings.HasPrefix(strings.TrimSpace(m.Address), "unix:") && len(m.ID)+len(m.Name)+len(m.Address) <= maxEndpointBytes
 }
 
-// withKey returns the member that has a key.
-func withKey(members []api.Endpoint, fingerprint string) (api.Endpoint, bool) {
+// findByKey returns the member that has a key.
+func findByKey(members []api.Endpoint, fingerprint string) (api.Endpoint, bool) {
 	for _, m := range members {
 		if strings.EqualFold(m.Fingerprint, fingerprint) {
 			return m, true
@@ -80,8 +80,8 @@ func withKey(members []api.Endpoint, fingerprint string) (api.Endpoint, bool) {
 	return api.Endpoint{}, false
 }
 
-// withAddresses appends those addresses of members that are not among addresses.
-func withAddresses(addresses []string, members []api.Endpoint) []string {
+// mergeAddresses appends those addresses of members that are not among addresses.
+func mergeAddresses(addresses []string, members []api.Endpoint) []string {
 	addresses = slices.Clone(addresses)
 	for _, m := range members {
 		if m.Address != "" && !slices.Contains(addresses, m.Address) {
@@ -99,7 +99,7 @@ func (c *Client) setMembers(p Pins) {
 			c.pins[f] = true
 		}
 	}
-	if addresses := withAddresses(nil, p.all()); !c.fixedAddresses && len(addresses) > 0 && !slices.Equal(addresses, c.addresses) {
+	if addresses := mergeAddresses(nil, p.all()); !c.fixedAddresses && len(addresses) > 0 && !slices.Equal(addresses, c.addresses) {
 		c.addresses, c.current = addresses, 0
 	}
 }
@@ -124,7 +124,7 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 	c.loadNewerFile()
 	known, addresses := c.Pins(), c.Addresses()
 	p, err := c.poll(ctx, known, addresses)
-	if all := withAddresses(addresses, known.all()); err == nil && automatic && len(all) > len(addresses) && !p.decided() && !p.unchanged() {
+	if all := mergeAddresses(addresses, known.all()); err == nil && automatic && len(all) > len(addresses) && !p.decided() && !p.unchanged() {
 		p, err = c.poll(ctx, known, all)
 	}
 	if err != nil {
@@ -136,12 +136,12 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 			return api.Cluster{}, err
 		}
 	} else if automatic {
-		list = p.keepingTunnels(list)
+		list = p.keepTunnelAddresses(list)
 	}
 	if c.socket != "" {
 		return list, nil
 	}
-	if err := c.take(p, list, confirmed, automatic); err != nil {
+	if err := c.applyPoll(p, list, confirmed, automatic); err != nil {
 		return list, err
 	}
 	if err := c.saveFile(confirmed); err != nil {
@@ -153,8 +153,8 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 	return list, nil
 }
 
-// take changes the client's members after a poll whose result is list.
-func (c *Client) take(p *poll, list api.Cluster, confirmed, automatic bool) error {
+// applyPoll changes the client's members after a poll whose result is list.
+func (c *Client) applyPoll(p *poll, list api.Cluster, confirmed, automatic bool) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if list.OlderThan(c.members.Cluster) { // another call was faster and got a newer list
@@ -165,28 +165,28 @@ func (c *Client) take(p *poll, list api.Cluster, confirmed, automatic bool) erro
 	if !confirmed {
 		next = c.members
 		for _, r := range p.replies {
-			next = next.add(r.list.Members)
+			next = next.withUnconfirmed(r.list.Members)
 		}
-		next.Warning = stillPinned(next, list)
+		next.Warning = stillPinnedWarning(next, list)
 	}
-	if slices.ContainsFunc(c.members.all(), func(m api.Endpoint) bool { _, stays := withKey(next.all(), m.Fingerprint); return !stays }) {
+	if slices.ContainsFunc(c.members.all(), func(m api.Endpoint) bool { _, stays := findByKey(next.all(), m.Fingerprint); return !stays }) {
 		defer c.closeIdle() // a pin is checked only when a connection is made
 	}
 	c.fixedAddresses = c.fixedAddresses && automatic
-	former := slices.Concat(c.addresses[c.current:], c.addresses[:c.current])
+	previous := slices.Concat(c.addresses[c.current:], c.addresses[:c.current])
 	c.setMembers(next)
 	if automatic && !c.fixedAddresses { // the program may have put its nearest node first
-		kept := slices.DeleteFunc(former, func(address string) bool { return !slices.Contains(c.addresses, address) })
-		c.addresses, c.current = withAddresses(kept, next.all()), 0
+		kept := slices.DeleteFunc(previous, func(address string) bool { return !slices.Contains(c.addresses, address) })
+		c.addresses, c.current = mergeAddresses(kept, next.all()), 0
 	}
 	return nil
 }
 
-// stillPinned returns a warning that names the keys which stay pinned although a list lacks them, or nil.
-func stillPinned(p Pins, list api.Cluster) error {
+// stillPinnedWarning returns a warning that names the keys which stay pinned although a list lacks them, or nil.
+func stillPinnedWarning(p Pins, list api.Cluster) error {
 	var names []string
 	for _, m := range p.all() {
-		if _, listed := withKey(list.Members, m.Fingerprint); !listed {
+		if _, listed := findByKey(list.Members, m.Fingerprint); !listed {
 			names = append(names, strings.TrimSpace(fmt.Sprintf("%s %.12s", m.Name, m.Fingerprint)))
 		}
 	}

@@ -12,8 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// startMembers sets the members that a new client knows, and when it first refreshes them.
-func (c *Client) startMembers(config Config) error {
+// initMembers sets the members that a new client knows, and when it first refreshes them.
+func (c *Client) initMembers(config Config) error {
 	if _, err := parsePins(config.Members); err != nil {
 		return err
 	}
@@ -48,7 +48,7 @@ func (c *Client) startMembers(config Config) error {
 	c.setMembers(known)
 	_, inAgent := config.Key.(*SSHAgentKey) // a refresh that is not stored is not worth a touch
 	c.refresher.enabled = config.Key != nil && known.Cluster.Incarnation != 0 && (c.writesFile || !inAgent)
-	c.refresher.due, c.refresher.announced = refreshed.Add(refreshEvery), cmp.Or(pending.Announced, known.Cluster.Version())
+	c.refresher.due, c.refresher.announced = refreshed.Add(refreshInterval), cmp.Or(pending.Announced, known.Cluster.Version())
 	return nil
 }
 
@@ -98,7 +98,7 @@ func (c *Client) saveFile(confirmed bool) error {
 		return c.dropRemoved(file, pending, own.Cluster)
 	}
 	if !confirmed && !file.Cluster.OlderThan(own.Cluster) { // keep what other programs have stored
-		own = Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed}.add(own.Unconfirmed)
+		own = Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed}.withUnconfirmed(own.Unconfirmed)
 	}
 	pending.Unconfirmed, pending.Announced = own.Unconfirmed, ""
 	if announced := c.refresher.lastAnnounced(); !confirmed && announced != own.Cluster.Version() {

@@ -12,9 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// settledAge is the greatest age of a state with which the search for a newer one ends. A
+// maxFreshAge is the greatest age of a state with which the search for a newer one ends. A
 // node that hears from a majority answers a read request with age 0.
-const settledAge = time.Second
+const maxFreshAge = time.Second
 
 var errDisputed = errors.New("client: the nodes that answer deny that the others are members: ask only an address that you trust")
 
@@ -33,7 +33,7 @@ type reply struct {
 	age     time.Duration
 }
 
-func (r reply) settled() bool { return 0 <= r.age && r.age <= settledAge }
+func (r reply) isFresh() bool { return 0 <= r.age && r.age <= maxFreshAge }
 
 // poll asks addresses for the members, until further answers can change nothing. After the first
 // answer of a node with a majority, the others have two seconds. With a key in ssh-agent each further
@@ -43,41 +43,41 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 	if err != nil {
 		return nil, err
 	}
-	asking, cancel := context.WithCancel(ctx)
+	pollCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	p, r := &poll{known: known}, c.newRound(call, addresses, nil, false)
-	r.atOnce = c.links == nil
+	r.parallel = c.links == nil
 	r.identify = func(ctx context.Context, address string, shown Fingerprint) string {
 		return c.voterOf(ctx, known.Confirmed(), address, shown)
 	}
 	byOperator := c.file != "" && !c.writesFile // who compares the keys of new members, so that only a removal is worth a touch
 	var unusable, refused error
 	tries := make([]error, len(addresses))
-	for o, ok := r.next(asking); ok; o, ok = r.next(asking) {
-		said := reply{address: addresses[o.of], server: o.server.String(), voter: o.voter, age: o.answer.StateAge}
+	for o, ok := r.next(pollCtx); ok; o, ok = r.next(pollCtx) {
+		received := reply{address: addresses[o.index], server: o.server.String(), voter: o.voter, age: o.answer.StateAge}
 		if o.err == nil {
-			o.err = call.parse(o.body, &said.list)
+			o.err = call.parse(o.body, &received.list)
 		}
 		if errors.As(o.err, new(*SSHAgentError)) { // the next node would ask the same person again
 			refused = o.err
 			break
 		}
 		if o.err != nil {
-			tries[o.of] = withAddress(said.address, o.err)
+			tries[o.index] = withAddress(received.address, o.err)
 			if refusal := (*api.Error)(nil); errors.As(o.err, &refusal) && (refused == nil || !isRetryable(refusal.Code)) {
 				refused = refusal
 			}
 			continue
 		}
-		if err := c.checkList(said.list, known.Cluster); err != nil {
+		if err := c.checkList(received.list, known.Cluster); err != nil {
 			unusable = err
 			continue
 		}
-		p.replies = append(p.replies, said)
-		if p.decided() || !r.atOnce && (p.unchanged() || byOperator && said.settled() && stillPinned(known, said.list) == nil) {
+		p.replies = append(p.replies, received)
+		if p.decided() || !r.parallel && (p.unchanged() || byOperator && received.isFresh() && stillPinnedWarning(known, received.list) == nil) {
 			break
 		}
-		if r.atOnce && said.settled() {
+		if r.parallel && received.isFresh() {
 			defer time.AfterFunc(2*c.probeDelay, cancel).Stop()
 		}
 	}
@@ -107,17 +107,17 @@ func (c *Client) checkList(list, known api.Cluster) error {
 // voterOf returns the fingerprint of the member that has a key, or whose key has signed it. So a node
 // has one vote, however many addresses and keys it has.
 func (c *Client) voterOf(ctx context.Context, voters []api.Endpoint, address string, shown Fingerprint) string {
-	if m, ok := withKey(voters, shown.String()); ok || len(voters) == 0 {
+	if m, ok := findByKey(voters, shown.String()); ok || len(voters) == 0 {
 		return m.Fingerprint
 	}
-	var said api.Successions
+	var rotations api.Successions
 	cluster, _ := hex.DecodeString(c.cluster) // without the ID, no signature is valid
-	_, body, err := c.try(ctx, address, &call{route: c.routes[api.ClusterSuccessions]}, nil, requestHooks{probeLate: func() {}})
-	if err != nil || parseAnswer(body, &said) != nil {
+	_, body, err := c.tryAddress(ctx, address, &call{route: c.routes[api.ClusterSuccessions]}, nil, requestHooks{probeLate: func() {}})
+	if err != nil || parseResponse(body, &rotations) != nil {
 		return ""
 	}
 	for _, m := range voters {
-		if from, err := ParseFingerprint(m.Fingerprint); err == nil && hasRotationChain(map[Fingerprint]bool{from: true}, cluster, said.Steps, shown) {
+		if from, err := ParseFingerprint(m.Fingerprint); err == nil && hasRotationChain(map[Fingerprint]bool{from: true}, cluster, rotations.Steps, shown) {
 			return m.Fingerprint
 		}
 	}
@@ -125,10 +125,10 @@ func (c *Client) voterOf(ctx context.Context, voters []api.Endpoint, address str
 }
 
 // votes returns the replies that fit, one of each confirmed member.
-func (p *poll) votes(fits func(reply) bool) []reply {
+func (p *poll) votes(matches func(reply) bool) []reply {
 	var votes []reply
 	for _, r := range p.replies {
-		if r.voter != "" && fits(r) && !slices.ContainsFunc(votes, func(o reply) bool { return o.voter == r.voter }) {
+		if r.voter != "" && matches(r) && !slices.ContainsFunc(votes, func(o reply) bool { return o.voter == r.voter }) {
 			votes = append(votes, r)
 		}
 	}
@@ -147,7 +147,7 @@ func sameMembers(a, b api.Cluster) bool {
 func (p *poll) decided() bool {
 	return slices.ContainsFunc(p.replies, func(r reply) bool {
 		same := p.votes(func(o reply) bool {
-			return o.settled() && sameMembers(o.list, r.list) && slices.Equal(o.list.Members, r.list.Members)
+			return o.isFresh() && sameMembers(o.list, r.list) && slices.Equal(o.list.Members, r.list.Members)
 		})
 		return 2*len(same) > len(p.known.Confirmed())
 	})
@@ -157,12 +157,12 @@ func (p *poll) decided() bool {
 func (p *poll) unchanged() bool {
 	known := p.known.all()
 	isNew := func(m api.Endpoint) bool {
-		o, found := withKey(known, m.Fingerprint)
+		o, found := findByKey(known, m.Fingerprint)
 		return !found || o.Address != "" && o.Address != m.Address
 	}
 	return !slices.ContainsFunc(p.replies, func(r reply) bool {
 		newer := p.known.Cluster.Incarnation != 0 && p.known.Cluster.OlderThan(r.list)
-		return !r.settled() || newer || len(r.list.Members) != len(known) || slices.ContainsFunc(r.list.Members, isNew)
+		return !r.isFresh() || newer || len(r.list.Members) != len(known) || slices.ContainsFunc(r.list.Members, isNew)
 	})
 }
 
@@ -170,7 +170,7 @@ func (p *poll) unchanged() bool {
 // confirm nothing against a newer list: the cluster may have gone on without them.
 func (p *poll) confirmed() (api.Cluster, bool) {
 	current := func(r reply) bool {
-		return r.settled() || !slices.ContainsFunc(p.replies, func(o reply) bool { return r.list.OlderThan(o.list) })
+		return r.isFresh() || !slices.ContainsFunc(p.replies, func(o reply) bool { return r.list.OlderThan(o.list) })
 	}
 	needed := max(min(2, len(p.known.Confirmed())), len(p.votes(current))/2+1)
 	for _, r := range p.replies {
@@ -191,7 +191,7 @@ func (p *poll) confirmed() (api.Cluster, bool) {
 // addressOf returns the address of member i in lists that have the same members. The member's own word
 // counts most, then the number of nodes that name an address, then the address that the client knows.
 func (p *poll) addressOf(votes []reply, i int) string {
-	known, _ := withKey(p.known.Cluster.Members, votes[0].list.Members[i].Fingerprint)
+	known, _ := findByKey(p.known.Cluster.Members, votes[0].list.Members[i].Fingerprint)
 	best, weights := votes[0].list.Members[i].Address, map[string]int{known.Address: 1}
 	for _, r := range votes {
 		m := r.list.Members[i]
@@ -213,8 +213,8 @@ func (p *poll) addressOf(votes []reply, i int) string {
 func (p *poll) newest() (api.Cluster, error) {
 	undisputed := slices.DeleteFunc(slices.Clone(p.replies), func(r reply) bool {
 		return slices.ContainsFunc(p.replies, func(o reply) bool {
-			_, claims := withKey(o.list.Members, o.server)
-			_, listed := withKey(r.list.Members, o.server)
+			_, claims := findByKey(o.list.Members, o.server)
+			_, listed := findByKey(r.list.Members, o.server)
 			return o.voter != "" && o.age == 0 && claims && !listed
 		})
 	})
@@ -230,13 +230,13 @@ func (p *poll) newest() (api.Cluster, error) {
 	return best, nil
 }
 
-// keepingTunnels returns a list with the addresses that the client knows, if a member has answered at
+// keepTunnelAddresses returns a list with the addresses that the client knows, if a member has answered at
 // one of these that the cluster does not name. Then the cluster's addresses may be out of reach.
-func (p *poll) keepingTunnels(list api.Cluster) api.Cluster {
-	known, named := withAddresses(nil, p.known.Cluster.Members), withAddresses(nil, list.Members)
+func (p *poll) keepTunnelAddresses(list api.Cluster) api.Cluster {
+	known, advertised := mergeAddresses(nil, p.known.Cluster.Members), mergeAddresses(nil, list.Members)
 	if !slices.ContainsFunc(p.replies, func(r reply) bool {
-		_, member := withKey(list.Members, r.server)
-		return member && slices.Contains(known, r.address) && !slices.Contains(named, r.address)
+		_, member := findByKey(list.Members, r.server)
+		return member && slices.Contains(known, r.address) && !slices.Contains(advertised, r.address)
 	}) {
 		return list
 	}

@@ -12,15 +12,15 @@ import (
 )
 
 const (
-	// refreshEvery is the time after which a request causes a refresh even if no change is announced. A new
+	// refreshInterval is the time after which a request causes a refresh even if no change is announced. A new
 	// address is not announced, and nodes up to 0.3.0 announce nothing.
-	refreshEvery = 10 * time.Minute
-	// refreshPause follows a refresh that brought nothing new, so that false announcements cost little.
-	refreshPause = time.Second
+	refreshInterval = 10 * time.Minute
+	// refreshRetryDelay follows a refresh that brought nothing new, so that false announcements cost little.
+	refreshRetryDelay = time.Second
 	// refreshTimeout bounds an automatic refresh.
 	refreshTimeout = 5 * time.Second
-	// outageWait is how long the end of a program waits for a refresh that began at a node without a majority.
-	outageWait = time.Second
+	// outageCloseTimeout is how long the end of a program waits for a refresh that began at a node without a majority.
+	outageCloseTimeout = time.Second
 )
 
 // refresher says when a client refreshes its members by itself. Only an answer starts a refresh, so an
@@ -39,13 +39,13 @@ type refresher struct {
 
 // refreshIfDue starts a refresh in the background if an answer announces other members, or the last
 // refresh was long ago.
-func (c *Client) refreshIfDue(call *call, answer *http.Response, stateAge time.Duration) {
+func (c *Client) refreshIfDue(call *call, resp *http.Response, stateAge time.Duration) {
 	r := &c.refresher
 	if !r.enabled || call.route.Name == api.ClusterShow || call.route.Name == api.ClusterSuccessions ||
-		answer.StatusCode == http.StatusUnauthorized || answer.StatusCode == http.StatusForbidden {
+		resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden {
 		return
 	}
-	announced, now := answer.Header.Get(api.HeaderMembers), time.Now()
+	announced, now := resp.Header.Get(api.HeaderMembers), time.Now()
 	if len(announced) > len("18446744073709551615.18446744073709551615") {
 		announced = ""
 	}
@@ -55,9 +55,9 @@ func (c *Client) refreshIfDue(call *call, answer *http.Response, stateAge time.D
 		return
 	}
 	ctx, cancel := approvalwait.WithTimeout(context.Background(), refreshTimeout)
-	former := r.announced
-	r.due, r.announced, r.done, r.cancel = now.Add(refreshEvery), announced, make(chan struct{}), cancel
-	r.inOutage = !reply{age: stateAge}.settled()
+	previous := r.announced
+	r.due, r.announced, r.done, r.cancel = now.Add(refreshInterval), announced, make(chan struct{}), cancel
+	r.inOutage = !reply{age: stateAge}.isFresh()
 	go func() {
 		defer cancel()
 		before := c.Pins()
@@ -66,10 +66,10 @@ func (c *Client) refreshIfDue(call *call, answer *http.Response, stateAge time.D
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if err != nil {
-			r.announced = former // the next announcement tries again
+			r.announced = previous // the next announcement tries again
 		}
 		if !before.Cluster.OlderThan(after.Cluster) && len(before.Unconfirmed) == len(after.Unconfirmed) {
-			r.notBefore = time.Now().Add(refreshPause)
+			r.notBefore = time.Now().Add(refreshRetryDelay)
 		}
 		close(r.done)
 		r.done = nil
@@ -95,7 +95,7 @@ func (r *refresher) wait(finish bool) {
 	if !finish {
 		cancel()
 	} else if inOutage {
-		defer time.AfterFunc(outageWait, cancel).Stop()
+		defer time.AfterFunc(outageCloseTimeout, cancel).Stop()
 	}
 	<-done
 }

@@ -31,8 +31,8 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 	if err != nil {
 		return Answer{}, err
 	}
-	once := &once{rest: body, all: body}
-	defer once.wipe()
+	reader := &secretBody{rest: body, all: body}
+	defer reader.wipe()
 	call, err := newCall(ctx, route, nil)
 	if err != nil {
 		return Answer{}, err
@@ -40,7 +40,7 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	// net/http cannot send this body again, because it does not know the reader's type.
-	req, err := http.NewRequestWithContext(ctx, route.Method, c.url("", call), once)
+	req, err := http.NewRequestWithContext(ctx, route.Method, c.url("", call), reader)
 	if err != nil {
 		return Answer{}, err
 	}
@@ -50,9 +50,9 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 	if err == nil {
 		err = call.parse(content, response)
 	}
-	var said *api.Error
+	var apiErr *api.Error
 	switch {
-	case err == nil || errors.As(err, &said):
+	case err == nil || errors.As(err, &apiErr):
 	case call.outcomeUnknown.Load():
 		err = fmt.Errorf("client: it is unknown whether the node accepted the secrets: %w", err)
 	default:
@@ -61,27 +61,27 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 	return answer, err
 }
 
-// once is a body that can be read once, and is then wiped. net/http may still be reading it
+// secretBody is a body that can be read once, and is then wiped. net/http may still be reading it
 // then, since it does not wait for the end of the body where an answer comes early.
-type once struct {
+type secretBody struct {
 	mu        sync.Mutex
 	rest, all []byte
 }
 
-func (o *once) Read(p []byte) (int, error) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if len(o.rest) == 0 {
+func (b *secretBody) Read(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.rest) == 0 {
 		return 0, io.EOF
 	}
-	n := copy(p, o.rest)
-	o.rest = o.rest[n:]
+	n := copy(p, b.rest)
+	b.rest = b.rest[n:]
 	return n, nil
 }
 
-func (o *once) wipe() {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	clear(o.all)
-	o.rest = nil
+func (b *secretBody) wipe() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	clear(b.all)
+	b.rest = nil
 }

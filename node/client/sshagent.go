@@ -25,8 +25,8 @@ const (
 	listTimeout = 10 * time.Second
 	// signTimeout is how long ssh-agent may take for a signature. A node waits longer for a handshake.
 	signTimeout = time.Minute
-	// touchAfter is the time after which a signature probably waits for a person.
-	touchAfter = 500 * time.Millisecond
+	// touchPromptDelay is the time after which a signature probably waits for a person.
+	touchPromptDelay = 500 * time.Millisecond
 )
 
 // SSHAgentConfig names one key in ssh-agent. Without Public and Name, that is the only key of a supported type.
@@ -66,13 +66,13 @@ func (e *SSHAgentError) Unwrap() error { return e.Err }
 // [SSHAgentKey.Close]. These clients do not send a use to a second node only because the first is slow.
 type SSHAgentKey struct {
 	config SSHAgentConfig
-	listed ssh.PublicKey
+	sshKey ssh.PublicKey
 	public crypto.PublicKey
 
-	life    context.Context // ends at Close
-	end     context.CancelFunc
-	signing sync.Mutex
-	links   links
+	ctx    context.Context // ends at Close
+	cancel context.CancelFunc
+	signMu sync.Mutex
+	links  linkPool
 }
 
 var _ crypto.MessageSigner = (*SSHAgentKey)(nil)
@@ -81,39 +81,39 @@ var _ crypto.MessageSigner = (*SSHAgentKey)(nil)
 func OpenSSHAgentKey(ctx context.Context, config SSHAgentConfig) (*SSHAgentKey, error) {
 	k := &SSHAgentKey{config: config}
 	var all []*agent.Key
-	err := k.ask(ctx, listTimeout, "check that ssh-add -l answers; if not, restart the agent", func(a agent.Agent) (err error) {
+	err := k.callAgent(ctx, listTimeout, "check that ssh-add -l answers; if not, restart the agent", func(a agent.Agent) (err error) {
 		all, err = a.List()
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	if k.listed, err = chooseKey(all, config); err != nil {
+	if k.sshKey, err = chooseKey(all, config); err != nil {
 		return nil, err
 	}
-	k.public = k.listed.(ssh.CryptoPublicKey).CryptoPublicKey()
-	k.life, k.end = context.WithCancel(context.Background())
-	k.links = links{key: k, turn: make(chan struct{}, 1), open: map[string]*link{}}
+	k.public = k.sshKey.(ssh.CryptoPublicKey).CryptoPublicKey()
+	k.ctx, k.cancel = context.WithCancel(context.Background())
+	k.links = linkPool{key: k, handshakeLock: make(chan struct{}, 1), open: map[string]*link{}}
 	return k, nil
 }
 
-// ask does one request, on a connection of its own: so the key outlasts a restart of the agent.
-func (k *SSHAgentKey) ask(ctx context.Context, limit time.Duration, hint string, request func(agent.Agent) error) error {
-	limited, cancel := context.WithTimeout(ctx, limit)
+// callAgent does one request, on a connection of its own: so the key outlasts a restart of the agent.
+func (k *SSHAgentKey) callAgent(ctx context.Context, timeout time.Duration, hint string, request func(agent.Agent) error) error {
+	callCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	conn, err := k.connect(limited)
+	conn, err := k.connect(callCtx)
 	if err != nil {
 		return cmp.Or[error](ctx.Err(), &SSHAgentError{err, "start ssh-agent or gpg-agent, and set SSH_AUTH_SOCK to its socket"})
 	}
 	defer conn.Close()
-	defer context.AfterFunc(limited, func() { conn.Close() })()
+	defer context.AfterFunc(callCtx, func() { conn.Close() })()
 	switch err := request(agent.NewClient(conn)); {
 	case err == nil:
 		return nil
 	case ctx.Err() != nil:
 		return ctx.Err()
-	case limited.Err() != nil:
-		return &SSHAgentError{fmt.Errorf("no answer in %s", words.Duration(limit)), hint}
+	case callCtx.Err() != nil:
+		return &SSHAgentError{fmt.Errorf("no answer in %s", words.Duration(timeout)), hint}
 	default:
 		return &SSHAgentError{fmt.Errorf("%w (%.200v)", ErrSSHAgentRefused, err), hint}
 	}
@@ -138,7 +138,7 @@ func (k *SSHAgentKey) Public() crypto.PublicKey { return k.public }
 
 // Sign is SignMessage for an Ed25519 key. It fails for a P-256 key, because ssh-agent signs no digests.
 func (k *SSHAgentKey) Sign(_ io.Reader, message []byte, options crypto.SignerOpts) ([]byte, error) {
-	if _, hashes := k.public.(*ecdsa.PublicKey); hashes {
+	if _, isECDSA := k.public.(*ecdsa.PublicKey); isECDSA {
 		return nil, errors.New("client: ssh-agent signs messages, not digests: use crypto.SignMessage")
 	}
 	return k.SignMessage(nil, message, options)
@@ -148,27 +148,27 @@ func (k *SSHAgentKey) Sign(_ io.Reader, message []byte, options crypto.SignerOpt
 // DER, and none for Ed25519. It waits for the agent for a minute at most, and verifies its answer.
 func (k *SSHAgentKey) SignMessage(_ io.Reader, message []byte, options crypto.SignerOpts) ([]byte, error) {
 	hash := crypto.Hash(0)
-	if _, hashes := k.public.(*ecdsa.PublicKey); hashes {
+	if _, isECDSA := k.public.(*ecdsa.PublicKey); isECDSA {
 		hash = crypto.SHA256
 	}
 	if options.HashFunc() != hash {
-		return nil, fmt.Errorf("client: ssh-agent cannot sign with %v and a key of type %s", options.HashFunc(), k.listed.Type())
+		return nil, fmt.Errorf("client: ssh-agent cannot sign with %v and a key of type %s", options.HashFunc(), k.sshKey.Type())
 	}
-	k.signing.Lock()
-	defer k.signing.Unlock()
+	k.signMu.Lock()
+	defer k.signMu.Unlock()
 	if k.config.Waiting != nil {
-		defer time.AfterFunc(touchAfter, k.config.Waiting).Stop()
+		defer time.AfterFunc(touchPromptDelay, k.config.Waiting).Stop()
 	}
 	var signature *ssh.Signature
 	const hint = "touch the key or confirm when asked; ssh-add -l shows whether the agent still has it, and ssh-add -X unlocks the agent"
-	err := k.ask(k.life, signTimeout, hint, func(a agent.Agent) (err error) {
-		signature, err = a.Sign(k.listed, message)
+	err := k.callAgent(k.ctx, signTimeout, hint, func(a agent.Agent) (err error) {
+		signature, err = a.Sign(k.sshKey, message)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	if k.listed.Verify(message, signature) != nil {
+	if k.sshKey.Verify(message, signature) != nil {
 		return nil, &SSHAgentError{errors.New("its signature does not verify"), "check that the right card is plugged in, and add the key again"}
 	}
 	if hash == 0 {
@@ -182,4 +182,4 @@ func (k *SSHAgentKey) SignMessage(_ io.Reader, message []byte, options crypto.Si
 }
 
 // Close ends the connections to nodes, and the wait for a signature. The key cannot be used afterwards.
-func (k *SSHAgentKey) Close() { k.end() }
+func (k *SSHAgentKey) Close() { k.cancel() }

@@ -22,27 +22,27 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// try sends a call to one address. It returns the body of the answer, unless read takes it.
+// tryAddress sends a call to one address. It returns the body of the answer, unless read takes it.
 // It tells w about the progress. If the connection ends early, try repeats a call that changes
 // nothing, and a change that was not sent yet. If it was dead, try repeats every call.
-func (c *Client) try(ctx context.Context, address string, call *call, read func(io.Reader) error, w requestHooks) (Answer, []byte, error) {
+func (c *Client) tryAddress(ctx context.Context, address string, call *call, read func(io.Reader) error, hooks requestHooks) (Answer, []byte, error) {
 	if read == nil {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.timeout)
 		defer cancel()
 	}
-	for pause := firstPause; ; pause *= 4 {
-		answer, body, err := c.tryOnce(ctx, address, call, read, w)
+	for backoff := initialBackoff; ; backoff *= 4 {
+		answer, body, err := c.tryOnce(ctx, address, call, read, hooks)
 		dead := errors.Is(err, syscall.ETIMEDOUT)
 		if dead {
 			c.closeIdle() // what has forgotten one has forgotten all
 		}
-		if pause > lastPause || read != nil || w.noRetry || !endedEarly(err) || call.route.Changes && call.outcomeUnknown.Load() && !dead {
+		if backoff > maxBackoff || read != nil || hooks.noRetry || !isConnectionLost(err) || call.route.Changes && call.outcomeUnknown.Load() && !dead {
 			return answer, body, err
 		}
-		w.repeated = true
+		hooks.repeated = true
 		select {
-		case <-time.After(mathrand.N(pause)):
+		case <-time.After(mathrand.N(backoff)):
 		case <-ctx.Done():
 			return answer, body, err
 		}
@@ -51,22 +51,22 @@ func (c *Client) try(ctx context.Context, address string, call *call, read func(
 
 // The pauses before the same node is asked again are random, and at most this long.
 const (
-	firstPause = 10 * time.Millisecond
-	lastPause  = 16 * firstPause
+	initialBackoff = 10 * time.Millisecond
+	maxBackoff     = 16 * initialBackoff
 )
 
-// endedEarly reports whether a connection ended before there was an answer. A node closes
+// isConnectionLost reports whether a connection ended before there was an answer. A node closes
 // connections that are too many, and may accept a new one a moment later.
-func endedEarly(err error) bool {
-	for _, end := range []error{io.EOF, io.ErrUnexpectedEOF, syscall.ECONNRESET, syscall.EPIPE, syscall.ETIMEDOUT, net.ErrClosed} {
-		if errors.Is(err, end) {
+func isConnectionLost(err error) bool {
+	for _, target := range []error{io.EOF, io.ErrUnexpectedEOF, syscall.ECONNRESET, syscall.EPIPE, syscall.ETIMEDOUT, net.ErrClosed} {
+		if errors.Is(err, target) {
 			return true
 		}
 	}
 	return err != nil && strings.HasSuffix(err.Error(), "server closed idle connection") // net/http exports no error for it
 }
 
-func (c *Client) tryOnce(ctx context.Context, address string, call *call, read func(io.Reader) error, w requestHooks) (Answer, []byte, error) {
+func (c *Client) tryOnce(ctx context.Context, address string, call *call, read func(io.Reader) error, hooks requestHooks) (Answer, []byte, error) {
 	req, err := http.NewRequestWithContext(ctx, call.route.Method, c.url(address, call), bytes.NewReader(call.body))
 	if err != nil {
 		return Answer{}, nil, err
@@ -74,24 +74,24 @@ func (c *Client) tryOnce(ctx context.Context, address string, call *call, read f
 	if call.route.Request != nil {
 		req.Header.Set("Content-Type", api.TypeJSON)
 	}
-	return c.send(req, call, read, w)
+	return c.send(req, call, read, hooks)
 }
 
 func (c *Client) url(address string, call *call) string {
-	at := "https://" + address + call.route.Path
+	target := "https://" + address + call.route.Path
 	if c.socket != "" {
-		at = "http://localhost" + call.route.Path
+		target = "http://localhost" + call.route.Path
 	}
 	if call.query != "" {
-		at += "?" + call.query
+		target += "?" + call.query
 	}
-	return at
+	return target
 }
 
 // userAgent lets nodes distinguish this client from those of release 0.5.0 and earlier, which send Go's default.
 const userAgent = "keycustodian/0.6"
 
-func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error, w requestHooks) (Answer, []byte, error) {
+func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error, hooks requestHooks) (Answer, []byte, error) {
 	req.Header.Set("User-Agent", userAgent)
 	if call.id != "" {
 		req.Header.Set(api.HeaderRequest, call.id)
@@ -100,84 +100,84 @@ func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	if call.usesKey() && c.mayTakeLong(call) {
 		req.Header.Set(api.HeaderInterim, "1")
 	}
-	if call.usesKey() && w.repeated {
+	if call.usesKey() && hooks.repeated {
 		req.Header.Set(api.HeaderRepeated, "1")
 	}
 	if call.route.Name == api.ClusterBackup && req.Context().Value(willConfirmKey{}) != nil {
 		req.Header.Set(api.HeaderWillConfirm, "1")
 	}
 	connected := false
-	w.connected = func() { connected = true }
-	answer, body, err := c.exchange(req, call, read, w)
-	var said *api.Error
-	if err != nil && connected && (!errors.As(err, &said) || said.Code == api.CodeTimeout) {
+	hooks.connected = func() { connected = true }
+	answer, body, err := c.exchange(req, call, read, hooks)
+	var apiErr *api.Error
+	if err != nil && connected && (!errors.As(err, &apiErr) || apiErr.Code == api.CodeTimeout) {
 		call.outcomeUnknown.Store(true)
 	}
 	return answer, body, err
 }
 
-func (c *Client) byTransport(ctx context.Context, req *http.Request, w requestHooks) (*http.Response, error) {
-	answer, err := c.http.Do(req.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		GotConn: func(httptrace.GotConnInfo) { w.connected() },
+func (c *Client) sendByTransport(ctx context.Context, req *http.Request, hooks requestHooks) (*http.Response, error) {
+	resp, err := c.http.Do(req.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GotConn: func(httptrace.GotConnInfo) { hooks.connected() },
 		Got1xxResponse: func(_ int, head textproto.MIMEHeader) error {
-			w.handleInterim(http.Header(head))
+			hooks.handleInterim(http.Header(head))
 			return nil
 		},
 	})))
-	if at, ok := errors.AsType[*url.Error](err); ok { // it repeats the address and the route
-		err = at.Err
+	if urlErr, ok := errors.AsType[*url.Error](err); ok { // it repeats the address and the route
+		err = urlErr.Err
 	}
-	return answer, err
+	return resp, err
 }
 
-func readBody(answer *http.Response) ([]byte, error) {
-	body, err := io.ReadAll(io.LimitReader(answer.Body, maxResponseBytes+1))
+func readBody(resp *http.Response) ([]byte, error) {
+	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes+1))
 	if err == nil && len(body) > maxResponseBytes {
 		err = fmt.Errorf("client: answer is longer than %d bytes", maxResponseBytes)
 	}
 	return body, err
 }
 
-func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) error, w requestHooks) (Answer, []byte, error) {
-	ctx, done := c.whileAlive(req, w.probeLate)
+func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) error, hooks requestHooks) (Answer, []byte, error) {
+	ctx, done := c.whileAlive(req, hooks.probeLate)
 	defer done()
-	var answer *http.Response
+	var resp *http.Response
 	var body []byte
 	var err error
 	if ctx.Err() == nil && c.direct.dial != nil && call.usesKey() && read == nil && len(call.body) <= maxDirectBody {
-		answer, body, err = c.direct.do(ctx, req, w)
+		resp, body, err = c.direct.do(ctx, req, hooks)
 	}
-	if answer == nil && err == nil {
-		answer, err = c.byTransport(ctx, req, w)
+	if resp == nil && err == nil {
+		resp, err = c.sendByTransport(ctx, req, hooks)
 	}
 	if err != nil {
-		if silent, ok := context.Cause(ctx).(*unresponsiveError); ok {
-			err = silent
+		if cause, ok := context.Cause(ctx).(*unresponsiveError); ok {
+			err = cause
 		}
 		return Answer{}, nil, err
 	}
-	defer answer.Body.Close()
-	a := Answer{Node: answer.Header.Get(api.HeaderNode), StateAge: -1}
-	if w.serverKey != nil && answer.TLS != nil {
-		*w.serverKey = sha256.Sum256(answer.TLS.PeerCertificates[0].RawSubjectPublicKeyInfo)
+	defer resp.Body.Close()
+	a := Answer{Node: resp.Header.Get(api.HeaderNode), StateAge: -1}
+	if hooks.serverKey != nil && resp.TLS != nil {
+		*hooks.serverKey = sha256.Sum256(resp.TLS.PeerCertificates[0].RawSubjectPublicKeyInfo)
 	}
-	if answer.Header.Get(api.HeaderNotPassedOn) != "" && w.notForwarded != nil {
-		w.notForwarded()
+	if resp.Header.Get(api.HeaderNotPassedOn) != "" && hooks.notForwarded != nil {
+		hooks.notForwarded()
 	}
-	if seconds, err := strconv.ParseFloat(answer.Header.Get(api.HeaderStateAge), 64); err == nil && seconds >= 0 && seconds < 1e9 {
+	if seconds, err := strconv.ParseFloat(resp.Header.Get(api.HeaderStateAge), 64); err == nil && seconds >= 0 && seconds < 1e9 {
 		a.StateAge = time.Duration(seconds * float64(time.Second))
 	}
-	c.refreshIfDue(call, answer, a.StateAge)
-	if read != nil && answer.StatusCode/100 == 2 {
-		return a, nil, read(answer.Body)
+	c.refreshIfDue(call, resp, a.StateAge)
+	if read != nil && resp.StatusCode/100 == 2 {
+		return a, nil, read(resp.Body)
 	}
 	if body == nil {
-		if body, err = readBody(answer); err != nil {
+		if body, err = readBody(resp); err != nil {
 			return Answer{}, nil, err
 		}
 	}
-	if answer.StatusCode/100 != 2 && !(call.route.Name == api.HealthReady && answer.StatusCode == http.StatusServiceUnavailable) {
-		return a, nil, parseError(answer.StatusCode, body)
+	if resp.StatusCode/100 != 2 && !(call.route.Name == api.HealthReady && resp.StatusCode == http.StatusServiceUnavailable) {
+		return a, nil, parseError(resp.StatusCode, body)
 	}
 	return a, body, nil
 }
@@ -185,14 +185,14 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 // parse reads an answer into response. If it cannot be read, the outcome of the call is
 // unknown.
 func (c *call) parse(body []byte, response any) error {
-	err := parseAnswer(body, response)
+	err := parseResponse(body, response)
 	if err != nil {
 		c.outcomeUnknown.Store(true)
 	}
 	return err
 }
 
-func parseAnswer(body []byte, response any) error {
+func parseResponse(body []byte, response any) error {
 	switch r := response.(type) {
 	case nil:
 		return nil
@@ -209,9 +209,9 @@ func parseAnswer(body []byte, response any) error {
 // parseError reads the body of a refusal. An answer without such a body, as a proxy may send
 // it, becomes an error too.
 func parseError(status int, body []byte) error {
-	said := &api.Error{}
-	if json.Unmarshal(body, said) != nil || said.Code == "" {
+	apiErr := &api.Error{}
+	if json.Unmarshal(body, apiErr) != nil || apiErr.Code == "" {
 		return &api.Error{Code: api.CodeInternal, Message: fmt.Sprintf("answer %d %s without a reason", status, http.StatusText(status))}
 	}
-	return said
+	return apiErr
 }

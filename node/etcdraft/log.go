@@ -57,14 +57,14 @@ type Log struct {
 	options      Options
 	timeoutTicks int // ticks after which a leader that sends nothing is lost
 
-	mu       sync.Mutex
-	changed  chan struct{} // closed at the next change of the leader or the members
-	state    raft.SoftState
-	silence  int         // ticks since this member last answered its leader
-	lead     *leadership // nil unless this member leads
-	transfer *transfer   // the last one; nil if there is a new leader since
-	last     uint64      // index of the last entry
-	applied  uint64
+	mu          sync.Mutex
+	changed     chan struct{} // closed at the next change of the leader or the members
+	state       raft.SoftState
+	silentTicks int         // ticks since this member last answered its leader
+	lead        *leadership // nil unless this member leads
+	transfer    *transfer   // the last one; nil if there is a new leader since
+	lastIndex   uint64      // index of the last entry
+	applied     uint64
 }
 
 var _ node.HostLog = (*Log)(nil)
@@ -88,7 +88,7 @@ func New(n raft.Node, config *raft.Config, options Options) (*Log, error) {
 	if options.Name == nil {
 		options.Name = func(id uint64) string { return strconv.FormatUint(id, 10) }
 	}
-	return &Log{Node: n, id: config.ID, options: options, timeoutTicks: 2 * config.ElectionTick, last: last, changed: make(chan struct{})}, nil
+	return &Log{Node: n, id: config.ID, options: options, timeoutTicks: 2 * config.ElectionTick, lastIndex: last, changed: make(chan struct{})}, nil
 }
 
 // Observe takes note of what is ready. Call it with each Ready, before you save or send anything
@@ -97,24 +97,24 @@ func (l *Log) Observe(ready raft.Ready) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if !raft.IsEmptySnap(ready.Snapshot) {
-		l.last = value[uint64](ready.Snapshot.Metadata.Index)
-		l.fire()
+		l.lastIndex = deref[uint64](ready.Snapshot.Metadata.Index)
+		l.notifyLocked()
 	}
 	if n := len(ready.Entries); n > 0 {
-		l.last = value[uint64](ready.Entries[n-1].Index)
+		l.lastIndex = deref[uint64](ready.Entries[n-1].Index)
 	}
 	for i := range ready.Messages {
-		switch value[raftpb.MessageType](ready.Messages[i].Type) {
+		switch deref[raftpb.MessageType](ready.Messages[i].Type) {
 		case raftpb.MsgAppResp, raftpb.MsgHeartbeatResp: // only a leader gets these
-			l.heard()
+			l.recordLeaderContactLocked()
 		}
 	}
 	if ready.SoftState != nil {
-		l.follow(*ready.SoftState)
+		l.setStateLocked(*ready.SoftState)
 	}
 	if l.lead != nil {
-		l.lead.confirm(ready.ReadStates)
-		l.lead.reached(l.applied)
+		l.lead.confirmReads(ready.ReadStates)
+		l.lead.completeReads(l.applied)
 	}
 }
 
@@ -126,8 +126,8 @@ func (l *Log) Applied(index uint64, entry []byte, result any) {
 	defer l.mu.Unlock()
 	l.applied = index
 	if l.lead != nil {
-		l.lead.answer(index, entry, result)
-		l.lead.reached(index)
+		l.lead.completeAppends(index, entry, result)
+		l.lead.completeReads(index)
 	}
 }
 
@@ -137,9 +137,9 @@ func (l *Log) ApplyConfChange(change raftpb.ConfChangeI) *raftpb.ConfState {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.lead != nil && state != nil {
-		l.lead.unconfirmed = len(state.Voters) == 1 && len(state.VotersOutgoing) == 0 && state.Voters[0] != l.id
+		l.lead.readsUnsafe = len(state.Voters) == 1 && len(state.VotersOutgoing) == 0 && state.Voters[0] != l.id
 	}
-	l.fire()
+	l.notifyLocked()
 	return state
 }
 
@@ -155,8 +155,8 @@ func (l *Log) Tick() {
 	if l.lead != nil {
 		return
 	}
-	if l.silence++; l.silence == l.timeoutTicks {
-		l.fire()
+	if l.silentTicks++; l.silentTicks == l.timeoutTicks {
+		l.notifyLocked()
 	}
 }
 
@@ -165,9 +165,9 @@ func (l *Log) Stop() {
 	l.Node.Stop()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.follow(raft.SoftState{})
+	l.setStateLocked(raft.SoftState{})
 	if l.transfer != nil {
-		l.transfer.end(raft.ErrStopped)
+		l.transfer.finish(raft.ErrStopped)
 	}
 }
 
@@ -175,7 +175,7 @@ func (l *Log) Stop() {
 func (l *Log) Leader() string {
 	l.mu.Lock()
 	leader := l.state.Lead
-	if l.silence >= l.timeoutTicks {
+	if l.silentTicks >= l.timeoutTicks {
 		leader = raft.None
 	}
 	l.mu.Unlock()
@@ -214,46 +214,46 @@ func (l *Log) Changed() <-chan struct{} {
 func (l *Log) LastIndex() uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.last
+	return l.lastIndex
 }
 
-// follow takes note of who leads. The caller holds mu. Between two times in which this member leads,
+// setStateLocked takes note of who leads. The caller holds mu. Between two times in which this member leads,
 // raft always reports a state in which it does not: its vote for itself has to be saved first.
-func (l *Log) follow(state raft.SoftState) {
+func (l *Log) setStateLocked(state raft.SoftState) {
 	if l.lead != nil {
-		l.lead.end()
+		l.lead.cancel()
 		l.lead = nil
 	}
 	if state.RaftState == raft.StateLeader {
-		l.lead = newLeadership(l.last)
+		l.lead = newLeadership(l.lastIndex)
 	}
-	if l.transfer != nil && l.transfer.follow(state.Lead) {
+	if l.transfer != nil && l.transfer.finishIfElected(state.Lead) {
 		l.transfer = nil
 	}
-	l.state, l.silence = state, 0
-	l.fire()
+	l.state, l.silentTicks = state, 0
+	l.notifyLocked()
 }
 
-// heard takes note of a message from the leader. The caller holds mu.
-func (l *Log) heard() {
-	if l.silence >= l.timeoutTicks {
-		l.fire()
+// recordLeaderContactLocked takes note of a message from the leader. The caller holds mu.
+func (l *Log) recordLeaderContactLocked() {
+	if l.silentTicks >= l.timeoutTicks {
+		l.notifyLocked()
 	}
-	l.silence = 0
+	l.silentTicks = 0
 }
 
-// fire reports a change. The caller holds mu.
-func (l *Log) fire() {
+// notifyLocked reports a change. The caller holds mu.
+func (l *Log) notifyLocked() {
 	close(l.changed)
 	l.changed = make(chan struct{})
 }
 
-// value returns what v is or points to: the fields of messages are values in version 3.6 of raft, and
+// deref returns what v is or points to: the fields of messages are values in version 3.6 of raft, and
 // pointers in version 3.7.
-func value[T any](v any) T {
+func deref[T any](v any) T {
 	if p, ok := v.(*T); ok && p != nil {
 		return *p
 	}
-	is, _ := v.(T)
-	return is
+	plain, _ := v.(T)
+	return plain
 }

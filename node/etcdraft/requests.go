@@ -15,13 +15,13 @@ import (
 // leadership is a time in which this member leads without interruption, and what the custodians
 // asked of it. The mutex of its Log guards the fields.
 type leadership struct {
-	began   uint64 // the last index at its beginning: no entry above it was committed before
-	ctx     context.Context
-	end     context.CancelFunc
-	appends map[string][]*request // by the entry
-	reads   map[string]*request   // by the context of the ReadIndex
-	// unconfirmed says that the group's only voter is another member. Raft then confirms reads without asking it.
-	unconfirmed bool
+	startIndex uint64 // the last index at its beginning: no entry above it was committed before
+	ctx        context.Context
+	cancel     context.CancelFunc
+	appends    map[string][]*request // by the entry
+	reads      map[string]*request   // by the context of the ReadIndex
+	// readsUnsafe says that the group's only voter is another member. Raft then confirms reads without asking it.
+	readsUnsafe bool
 }
 
 // request is an entry that is to be applied, or a read that waits for an index.
@@ -35,14 +35,14 @@ type request struct {
 var errNotLeader = errors.New("this member does not lead the program's log")
 
 func newLeadership(last uint64) *leadership {
-	lead := &leadership{began: last, appends: map[string][]*request{}, reads: map[string]*request{}}
-	lead.ctx, lead.end = context.WithCancel(context.Background())
+	lead := &leadership{startIndex: last, appends: map[string][]*request{}, reads: map[string]*request{}}
+	lead.ctx, lead.cancel = context.WithCancel(context.Background())
 	return lead
 }
 
-// answer answers those who have appended this entry. Equal entries are one command that was sent
+// completeAppends answers those who have appended this entry. Equal entries are one command that was sent
 // twice, so the first one answers all.
-func (lead *leadership) answer(index uint64, entry []byte, result any) {
+func (lead *leadership) completeAppends(index uint64, entry []byte, result any) {
 	for _, r := range lead.appends[string(entry)] {
 		r.index, r.result = index, result
 		close(r.done)
@@ -50,18 +50,18 @@ func (lead *leadership) answer(index uint64, entry []byte, result any) {
 	delete(lead.appends, string(entry))
 }
 
-// confirm takes note of reads for which a majority has confirmed the leader. A group of one confirms
+// confirmReads takes note of reads for which a majority has confirmed the leader. A group of one confirms
 // at once, even before the leader knows what its predecessor committed: so none is below began.
-func (lead *leadership) confirm(reads []raft.ReadState) {
+func (lead *leadership) confirmReads(reads []raft.ReadState) {
 	for _, read := range reads {
 		if r := lead.reads[string(read.RequestCtx)]; r != nil {
-			r.index = max(read.Index, lead.began)
+			r.index = max(read.Index, lead.startIndex)
 		}
 	}
 }
 
-// reached answers the reads that wait for no later entry.
-func (lead *leadership) reached(applied uint64) {
+// completeReads answers the reads that wait for no later entry.
+func (lead *leadership) completeReads(applied uint64) {
 	for id, r := range lead.reads {
 		if r.index != 0 && r.index <= applied {
 			close(r.done)
@@ -70,8 +70,8 @@ func (lead *leadership) reached(applied uint64) {
 	}
 }
 
-// during returns the present leadership, or nil, and a context that also ends with it.
-func (l *Log) during(ctx context.Context) (*leadership, context.Context, context.CancelFunc) {
+// leadershipContext returns the present leadership, or nil, and a context that also ends with it.
+func (l *Log) leadershipContext(ctx context.Context) (*leadership, context.Context, context.CancelFunc) {
 	l.mu.Lock()
 	lead := l.lead
 	l.mu.Unlock()
@@ -85,7 +85,7 @@ func (l *Log) during(ctx context.Context) (*leadership, context.Context, context
 
 // Append implements node.HostLog.
 func (l *Log) Append(ctx context.Context, entry []byte) (uint64, any, error) {
-	lead, ctx, cancel := l.during(ctx)
+	lead, ctx, cancel := l.leadershipContext(ctx)
 	defer cancel()
 	if lead == nil {
 		return 0, nil, fmt.Errorf("%w: %w", node.ErrNotAppended, errNotLeader)
@@ -94,7 +94,7 @@ func (l *Log) Append(ctx context.Context, entry []byte) (uint64, any, error) {
 	l.mu.Lock()
 	lead.appends[string(entry)] = append(lead.appends[string(entry)], r)
 	l.mu.Unlock()
-	defer l.forget(lead, entry, r)
+	defer l.removeAppend(lead, entry, r)
 	err := l.Propose(ctx, l.options.Tag(entry))
 	switch {
 	case errors.Is(err, raft.ErrProposalDropped):
@@ -112,8 +112,8 @@ func (l *Log) Append(ctx context.Context, entry []byte) (uint64, any, error) {
 	}
 }
 
-// forget removes a request, unless it was answered.
-func (l *Log) forget(lead *leadership, entry []byte, r *request) {
+// removeAppend removes a request, unless it was answered.
+func (l *Log) removeAppend(lead *leadership, entry []byte, r *request) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	others := slices.DeleteFunc(lead.appends[string(entry)], func(other *request) bool { return other == r })
@@ -123,11 +123,11 @@ func (l *Log) forget(lead *leadership, entry []byte, r *request) {
 	}
 }
 
-// checkConfirmed refuses raft's confirmation of a leader that has not stepped down at its removal.
-func (l *Log) checkConfirmed(lead *leadership) error {
+// checkReadsSafe refuses raft's confirmation of a leader that has not stepped down at its removal.
+func (l *Log) checkReadsSafe(lead *leadership) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if lead.unconfirmed {
+	if lead.readsUnsafe {
 		return errors.New("this member leads the program's log, and another one is its only voter: set raft.Config.StepDownOnRemoval")
 	}
 	return nil
@@ -135,7 +135,7 @@ func (l *Log) checkConfirmed(lead *leadership) error {
 
 // Barrier implements node.HostLog. It costs a heartbeat, and no entry.
 func (l *Log) Barrier(ctx context.Context) error {
-	lead, ctx, cancel := l.during(ctx)
+	lead, ctx, cancel := l.leadershipContext(ctx)
 	defer cancel()
 	if lead == nil {
 		return errNotLeader
@@ -150,7 +150,7 @@ func (l *Log) Barrier(ctx context.Context) error {
 	if err == nil {
 		select {
 		case <-r.done:
-			return l.checkConfirmed(lead)
+			return l.checkReadsSafe(lead)
 		case <-ctx.Done():
 			err = context.Cause(ctx)
 		}

@@ -24,7 +24,7 @@ func FuzzMessage(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if len(message) > maxMessage || len(message) != len(framed)-5 {
+		if len(message) > maxMessageBytes || len(message) != len(framed)-5 {
 			t.Fatalf("%d bytes of %d", len(message), len(framed))
 		}
 		read, err := parseFields(message)

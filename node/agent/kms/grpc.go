@@ -15,8 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxMessage is the longest request, in bytes. Seeds have 32, and annotations at most 32 kB.
-const maxMessage = 64 << 10
+// maxMessageBytes is the longest request, in bytes. Seeds have 32, and annotations at most 32 kB.
+const maxMessageBytes = 64 << 10
 
 // code is a status code of gRPC.
 type code int
@@ -44,50 +44,50 @@ var codes = map[api.Code]code{
 	api.CodeUnavailable: unavailable, api.CodeTimeout: deadlineExceeded, api.CodeLimited: resourceExhausted,
 }
 
-// refusal is an error with its gRPC status.
-type refusal struct {
+// statusError is an error with its gRPC status.
+type statusError struct {
 	code code
 	text string
 }
 
-func (r *refusal) Error() string { return r.text }
+func (e *statusError) Error() string { return e.text }
 
-func refuse(c code, format string, arguments ...any) error {
-	return &refusal{c, fmt.Sprintf(format, arguments...)}
+func statusErrorf(c code, format string, arguments ...any) error {
+	return &statusError{c, fmt.Sprintf(format, arguments...)}
 }
 
-// explain turns an error into a refusal that tells an operator of Kubernetes what to do.
-func explain(err error) *refusal {
-	var known *refusal
-	var said *api.Error
+// toStatus turns an error into a refusal that tells an operator of Kubernetes what to do.
+func toStatus(err error) *statusError {
+	var statusErr *statusError
+	var apiErr *api.Error
 	switch {
-	case errors.As(err, &known):
-		return known
-	case errors.As(err, &said):
-		c, ok := codes[said.Code]
+	case errors.As(err, &statusErr):
+		return statusErr
+	case errors.As(err, &apiErr):
+		c, ok := codes[apiErr.Code]
 		if !ok {
 			c = internal
 		}
-		text := api.Plain(said.Error())
-		if said.Hint != "" {
-			text += " (" + said.Hint + ")"
+		text := api.Plain(apiErr.Error())
+		if apiErr.Hint != "" {
+			text += " (" + apiErr.Hint + ")"
 		}
 		if c == permissionDenied {
 			text += "; the plugin's client needs the verbs encrypt, decrypt and list for the key"
 		}
-		return &refusal{c, text}
+		return &statusError{c, text}
 	case errors.Is(err, context.DeadlineExceeded):
-		return &refusal{deadlineExceeded, "the custodians did not answer in time"}
+		return &statusError{deadlineExceeded, "the custodians did not answer in time"}
 	case errors.Is(err, context.Canceled):
-		return &refusal{canceled, "the request was cancelled"}
+		return &statusError{canceled, "the request was cancelled"}
 	}
-	return &refusal{unavailable, api.Plain(err.Error())}
+	return &statusError{unavailable, api.Plain(err.Error())}
 }
 
 // passes reports whether the problem can end without a change of the key or of rights.
 // A limit ends by itself, and so do a client's closed hours.
-func (r *refusal) passes() bool {
-	return r.code == unavailable || r.code == deadlineExceeded || r.code == resourceExhausted
+func (e *statusError) isTemporary() bool {
+	return e.code == unavailable || e.code == deadlineExceeded || e.code == resourceExhausted
 }
 
 func isGRPC(r *http.Request) bool {
@@ -97,16 +97,16 @@ func isGRPC(r *http.Request) bool {
 // readMessage reads the only message of a request: 0 for "not compressed", the length (4),
 // and the message.
 func readMessage(body io.Reader) ([]byte, error) {
-	framed, err := io.ReadAll(io.LimitReader(body, 5+maxMessage+1))
+	framed, err := io.ReadAll(io.LimitReader(body, 5+maxMessageBytes+1))
 	switch {
 	case err != nil:
-		return nil, refuse(canceled, "the request ended early")
-	case len(framed) > 5+maxMessage:
-		return nil, refuse(resourceExhausted, "the request is longer than %d bytes", maxMessage)
+		return nil, statusErrorf(canceled, "the request ended early")
+	case len(framed) > 5+maxMessageBytes:
+		return nil, statusErrorf(resourceExhausted, "the request is longer than %d bytes", maxMessageBytes)
 	case len(framed) < 5 || uint64(binary.BigEndian.Uint32(framed[1:])) != uint64(len(framed)-5):
-		return nil, refuse(invalidArgument, "the request is not a single gRPC message")
+		return nil, statusErrorf(invalidArgument, "the request is not a single gRPC message")
 	case framed[0] != 0:
-		return nil, refuse(unimplemented, "compressed messages are not supported")
+		return nil, statusErrorf(unimplemented, "compressed messages are not supported")
 	}
 	return framed[5:], nil
 }
@@ -115,9 +115,9 @@ func writeMessage(w http.ResponseWriter, message []byte, err error) {
 	w.Header().Set("Content-Type", "application/grpc")
 	w.Header().Set("Trailer", "Grpc-Status, Grpc-Message")
 	if err != nil {
-		r := explain(err)
-		w.Header().Set("Grpc-Status", strconv.Itoa(int(r.code)))
-		w.Header().Set("Grpc-Message", escape(r.text))
+		status := toStatus(err)
+		w.Header().Set("Grpc-Status", strconv.Itoa(int(status.code)))
+		w.Header().Set("Grpc-Message", escape(status.text))
 		return
 	}
 	w.Write(append(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(message))), message...))
@@ -154,7 +154,7 @@ func parseFields(message []byte) (fields, error) {
 			}
 		}
 		if n < 0 {
-			return nil, refuse(invalidArgument, "the request is not a protobuf message")
+			return nil, statusErrorf(invalidArgument, "the request is not a protobuf message")
 		}
 		message = message[n:]
 	}

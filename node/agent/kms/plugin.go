@@ -16,10 +16,10 @@ const statusTimeout = 2 * time.Second
 type plugin struct {
 	custodian agent.Custodian
 	config    Config
-	proofs    proofs
+	selfTest  selfTestState
 
-	mu    sync.Mutex
-	named version // that the last Status returned
+	mu     sync.Mutex
+	active version // that the last Status returned
 }
 
 // status returns the version to encrypt with, as keyID. health is "ok" or a problem. While
@@ -31,9 +31,9 @@ type plugin struct {
 func (p *plugin) status(ctx context.Context) (health, keyID string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	advanceErr, err := p.check(ctx)
-	named := p.current()
-	if err != nil && (named.Number == 0 || !explain(err).passes()) {
+	advanceErr, err := p.refreshVersion(ctx)
+	active := p.activeVersion()
+	if err != nil && (active.Number == 0 || !toStatus(err).isTemporary()) {
 		return "", "", err
 	}
 	if err != nil {
@@ -41,62 +41,62 @@ func (p *plugin) status(ctx context.Context) (health, keyID string, err error) {
 	}
 	health = "ok"
 	if advanceErr != nil {
-		health = explain(advanceErr).text
+		health = toStatus(advanceErr).text
 	}
-	return health, agent.Ref(p.config.Key, named.Number), nil
+	return health, agent.Ref(p.config.Key, active.Number), nil
 }
 
-// check changes to the newest usable version, or checks that the present one is still there.
+// refreshVersion changes to the newest usable version, or checks that the present one is still there.
 // advanceErr is the reason why it did not change to a newer version.
-func (p *plugin) check(ctx context.Context) (advanceErr, err error) {
+func (p *plugin) refreshVersion(ctx context.Context) (advanceErr, err error) {
 	key, err := p.custodian.Key(ctx, p.config.Key)
-	named := p.current()
-	if err != nil && named.Number != 0 && explain(err).code == notFound {
-		return nil, refuse(notFound, "%s; %s", explain(err).text, ifRestored("make the key again, and rotate it beyond version %d", named.Number))
+	active := p.activeVersion()
+	if err != nil && active.Number != 0 && toStatus(err).code == notFound {
+		return nil, statusErrorf(notFound, "%s; %s", toStatus(err).text, restoreHint("make the key again, and rotate it beyond version %d", active.Number))
 	}
 	if err != nil {
 		return nil, err
 	}
-	if next := newestUsable(key); next.Number > named.Number {
+	if next := newestUsable(key); next.Number > active.Number {
 		advanceErr = p.advance(ctx, next)
-		if advanceErr == nil || named.Number == 0 {
+		if advanceErr == nil || active.Number == 0 {
 			return nil, advanceErr
 		}
 	}
-	if err := named.stillIn(key); err != nil {
+	if err := active.checkUsable(key); err != nil {
 		return nil, err
 	}
-	if named.Number == 0 {
-		return nil, refuse(failedPrecondition, "%s has no usable version: nodectl key enable, or nodectl key rotate", p.config.Key)
+	if active.Number == 0 {
+		return nil, statusErrorf(failedPrecondition, "%s has no usable version: nodectl key enable, or nodectl key rotate", p.config.Key)
 	}
-	if advanceErr != nil || !p.proofs.doubted.Load() {
+	if advanceErr != nil || !p.selfTest.needsRetest.Load() {
 		return advanceErr, nil
 	}
-	return nil, p.prove(ctx, named)
+	return nil, p.runSelfTest(ctx, active)
 }
 
 // advance changes to a version, after it has checked that the version works and stored its
 // number.
 func (p *plugin) advance(ctx context.Context, next version) error {
-	if err := p.prove(ctx, next); err != nil {
+	if err := p.runSelfTest(ctx, next); err != nil {
 		return err
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if next.Number <= p.named.Number { // another call was faster
+	if next.Number <= p.active.Number { // another call was faster
 		return nil
 	}
-	if err := p.keep(next); err != nil {
+	if err := p.saveState(next); err != nil {
 		return err
 	}
-	p.named = next
+	p.active = next
 	return nil
 }
 
-func (p *plugin) current() version {
+func (p *plugin) activeVersion() version {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.named
+	return p.active
 }
 
 func newestUsable(key api.Key) (newest version) {
@@ -108,28 +108,28 @@ func newestUsable(key api.Key) (newest version) {
 	return newest
 }
 
-// seal encrypts, and checks that the result can be decrypted, because all of etcd may depend
+// encryptAndVerify encrypts, and checks that the result can be decrypted, because all of etcd may depend
 // on it.
-func (p *plugin) seal(ctx context.Context, v version, plaintext []byte) ([]byte, error) {
+func (p *plugin) encryptAndVerify(ctx context.Context, v version, plaintext []byte) ([]byte, error) {
 	ref := agent.Ref(p.config.Key, v.Number)
-	sealed, err := p.custodian.Encrypt(ctx, ref, plaintext, nil)
+	encrypted, err := p.custodian.Encrypt(ctx, ref, plaintext, nil)
 	if err != nil {
 		return nil, err
 	}
-	if err := p.opensTo(ctx, ref, sealed.Ciphertext, plaintext); err != nil {
+	if err := p.verifyDecryption(ctx, ref, encrypted.Ciphertext, plaintext); err != nil {
 		return nil, err
 	}
-	return sealed.Ciphertext, nil
+	return encrypted.Ciphertext, nil
 }
 
-func (p *plugin) opensTo(ctx context.Context, ref string, ciphertext, plaintext []byte) error {
-	opened, err := p.custodian.Decrypt(ctx, ref, ciphertext, nil)
-	defer clear(opened)
+func (p *plugin) verifyDecryption(ctx context.Context, ref string, ciphertext, plaintext []byte) error {
+	decrypted, err := p.custodian.Decrypt(ctx, ref, ciphertext, nil)
+	defer clear(decrypted)
 	if err != nil {
 		return err
 	}
-	if !bytes.Equal(opened, plaintext) {
-		return refuse(internal, "%s does not decrypt to what it encrypted", ref)
+	if !bytes.Equal(decrypted, plaintext) {
+		return statusErrorf(internal, "%s does not decrypt to what it encrypted", ref)
 	}
 	return nil
 }
@@ -137,15 +137,15 @@ func (p *plugin) opensTo(ctx context.Context, ref string, ciphertext, plaintext 
 // encrypt uses the version that the last Status returned, as kube-apiserver requires.
 func (p *plugin) encrypt(ctx context.Context, plaintext []byte) (ciphertext []byte, keyID string, err error) {
 	defer clear(plaintext)
-	if p.current().Number == 0 {
+	if p.activeVersion().Number == 0 {
 		if _, _, err := p.status(ctx); err != nil {
 			return nil, "", err
 		}
 	}
-	named := p.current()
-	ciphertext, err = p.seal(ctx, named, plaintext)
-	p.proofs.note(err)
-	return ciphertext, agent.Ref(p.config.Key, named.Number), err
+	active := p.activeVersion()
+	ciphertext, err = p.encryptAndVerify(ctx, active, plaintext)
+	p.selfTest.recordOutcome(err)
+	return ciphertext, agent.Ref(p.config.Key, active.Number), err
 }
 
 // decrypt accepts only this plugin's key. Otherwise a name in etcd could choose any key that
@@ -153,12 +153,12 @@ func (p *plugin) encrypt(ctx context.Context, plaintext []byte) (ciphertext []by
 func (p *plugin) decrypt(ctx context.Context, ciphertext []byte, keyID string) ([]byte, error) {
 	name, number, err := agent.ParseRef(keyID)
 	if err != nil || number == 0 || name != p.config.Key {
-		return nil, refuse(invalidArgument, "this was encrypted with %.140q, but the plugin serves %s: configure a provider for each key", keyID, p.config.Key)
+		return nil, statusErrorf(invalidArgument, "this was encrypted with %.140q, but the plugin serves %s: configure a provider for each key", keyID, p.config.Key)
 	}
 	plaintext, err := p.custodian.Decrypt(ctx, keyID, ciphertext, nil)
 	if err != nil {
-		p.proofs.note(err)
-		return nil, unreadable(err)
+		p.selfTest.recordOutcome(err)
+		return nil, withDecryptHint(err)
 	}
 	return plaintext, nil
 }

@@ -88,7 +88,7 @@ func TestHealthChecksCostNoUses(t *testing.T) {
 	onMeter(t, func(t *testing.T, m *metered, p *plugin) {
 		probe(t, p, 24*time.Hour, "ok", "etcd@1")
 		restarted := &plugin{custodian: m, config: p.config}
-		if err := restarted.restore(); err != nil {
+		if err := restarted.loadState(); err != nil {
 			t.Fatal(err)
 		}
 		wantStatus(t, restarted, "ok", "etcd@1")
@@ -112,11 +112,11 @@ func TestHealthChecksCostNoUses(t *testing.T) {
 func TestALimitPasses(t *testing.T) {
 	onMeter(t, func(t *testing.T, m *metered, p *plugin) {
 		m.limit = m.used
-		if _, _, err := p.encrypt(t.Context(), []byte("seed")); explain(err).code != resourceExhausted {
+		if _, _, err := p.encrypt(t.Context(), []byte("seed")); toStatus(err).code != resourceExhausted {
 			t.Errorf("a seed beyond the limit: %v", err)
 		}
 		wantStatus(t, p, "ok", "etcd@1")
-		p.proofs.doubted.Store(true)
+		p.selfTest.needsRetest.Store(true)
 		wantStatus(t, p, "limit", "etcd@1")
 		m.rotate()
 		for range 2 {
@@ -139,7 +139,7 @@ func TestFailedProofsBecomeRare(t *testing.T) {
 			t.Errorf("%d uses in an hour", m.used-before)
 		}
 		m.fails = nil
-		virtualtime.Sleep(longestPause)
+		virtualtime.Sleep(maxBackoff)
 		wantStatus(t, p, "ok", "etcd@1")
 	})
 }

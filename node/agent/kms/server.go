@@ -42,7 +42,7 @@ type Config struct {
 // program that can connect can decrypt.
 func New(custodian agent.Custodian, config Config) (*http.Server, error) {
 	p := &plugin{custodian: custodian, config: config}
-	if err := p.restore(); err != nil {
+	if err := p.loadState(); err != nil {
 		return nil, err
 	}
 	protocols := &http.Protocols{}
@@ -59,14 +59,14 @@ func (p *plugin) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	message, err := readMessage(r.Body)
 	if err == nil {
-		message, err = p.call(r.Context(), r.URL.Path, message)
+		message, err = p.dispatch(r.Context(), r.URL.Path, message)
 	}
 	writeMessage(w, message, err)
 }
 
-// call answers a method. The methods and the numbers of their fields are those of
+// dispatch answers a method. The methods and the numbers of their fields are those of
 // k8s.io/kms/apis/v2/api.proto.
-func (p *plugin) call(ctx context.Context, method string, request []byte) ([]byte, error) {
+func (p *plugin) dispatch(ctx context.Context, method string, request []byte) ([]byte, error) {
 	in, err := parseFields(request)
 	if err != nil {
 		return nil, err
@@ -82,5 +82,5 @@ func (p *plugin) call(ctx context.Context, method string, request []byte) ([]byt
 		plaintext, err := p.decrypt(ctx, in[1], string(in[3]))
 		return fields{1: plaintext}.encode(), err
 	}
-	return nil, refuse(unimplemented, "%.80q is not a method of KMS v2", method)
+	return nil, statusErrorf(unimplemented, "%.80q is not a method of KMS v2", method)
 }

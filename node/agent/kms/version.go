@@ -31,21 +31,21 @@ type state struct {
 	version
 }
 
-// stillIn returns an error if a version that was used before cannot be used any more.
-func (v version) stillIn(key api.Key) error {
+// checkUsable returns an error if a version that was used before cannot be used any more.
+func (v version) checkUsable(key api.Key) error {
 	if v.Number == 0 {
 		return nil
 	}
 	ref := agent.Ref(key.Name, v.Number)
-	now, usable := agent.Version(key, v.Number)
+	listed, usable := agent.Version(key, v.Number)
 	switch {
-	case now.Number == 0:
-		return refuse(failedPrecondition, "%s is not known to the custodian that answers: its state may be old; %s",
-			ref, ifRestored(rotateBeyond, v.Number))
-	case !now.CreatedAt.Equal(v.CreatedAt):
-		return refuse(failedPrecondition, "%s is another key than before; %s", ref, ifRestored(rotateBeyond, v.Number))
+	case listed.Number == 0:
+		return statusErrorf(failedPrecondition, "%s is not known to the custodian that answers: its state may be old; %s",
+			ref, restoreHint(rotateHint, v.Number))
+	case !listed.CreatedAt.Equal(v.CreatedAt):
+		return statusErrorf(failedPrecondition, "%s is another key than before; %s", ref, restoreHint(rotateHint, v.Number))
 	case !usable:
-		return refuse(failedPrecondition, "%s is %s: %s", ref, now.State, ifDisabled)
+		return statusErrorf(failedPrecondition, "%s is %s: %s", ref, listed.State, disabledHint)
 	}
 	return nil
 }
@@ -53,34 +53,34 @@ func (v version) stillIn(key api.Key) error {
 // These texts have Kubernetes' half of a repair. kube-apiserver keeps seeds in its memory for a day, and
 // encrypts a secret anew only when it is written.
 const (
-	rotateBeyond = "use nodectl key rotate until there is a version beyond %d"
-	ifDisabled   = "use nodectl key enable, after nodectl key undelete if it is deleted, and do not restart kube-apiserver before that; " +
+	rotateHint   = "use nodectl key rotate until there is a version beyond %d"
+	disabledHint = "use nodectl key enable, after nodectl key undelete if it is deleted, and do not restart kube-apiserver before that; " +
 		"to give up a version, use nodectl key rotate and write all secrets again first"
 )
 
-func ifRestored(repair string, version uint32) string {
+func restoreHint(repair string, version uint32) string {
 	return "if the cluster was restored from an older backup, do not restart kube-apiserver, whose memory has the only copy of its seeds: " +
 		fmt.Sprintf(repair, version) + ", and write all secrets again at once"
 }
 
-// unreadable adds to the error of a decryption what an operator of Kubernetes can do.
-func unreadable(err error) error {
-	var said *api.Error
-	if !errors.As(err, &said) {
+// withDecryptHint adds to the error of a decryption what an operator of Kubernetes can do.
+func withDecryptHint(err error) error {
+	var apiErr *api.Error
+	if !errors.As(err, &apiErr) {
 		return err
 	}
-	r := explain(err)
-	switch said.Code {
+	status := toStatus(err)
+	switch apiErr.Code {
 	case api.CodeWrongState:
-		r.text += "; secrets still need this version: " + ifDisabled
+		status.text += "; secrets still need this version: " + disabledHint
 	case api.CodeNotFound, api.CodeDecryption:
-		r.text += "; if the cluster was restored from an older backup, restart no kube-apiserver: one that still reads this secret must write it again at once"
+		status.text += "; if the cluster was restored from an older backup, restart no kube-apiserver: one that still reads this secret must write it again at once"
 	}
-	return r
+	return status
 }
 
-// restore reads the last version from the state file. It ignores a file for another key.
-func (p *plugin) restore() error {
+// loadState reads the last version from the state file. It ignores a file for another key.
+func (p *plugin) loadState() error {
 	if p.config.State == "" {
 		return nil
 	}
@@ -88,23 +88,23 @@ func (p *plugin) restore() error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	var kept state
+	var saved state
 	if err == nil {
-		err = json.Unmarshal(content, &kept)
+		err = json.Unmarshal(content, &saved)
 	}
-	if err == nil && kept.Format != stateFormat {
-		err = fmt.Errorf("format %d, this program reads %d", kept.Format, stateFormat)
+	if err == nil && saved.Format != stateFormat {
+		err = fmt.Errorf("format %d, this program reads %d", saved.Format, stateFormat)
 	}
 	if err != nil {
 		return fmt.Errorf("kms: state in %s: %w", p.config.State, err)
 	}
-	if kept.Key == p.config.Key {
-		p.named = kept.version
+	if saved.Key == p.config.Key {
+		p.active = saved.version
 	}
 	return nil
 }
 
-func (p *plugin) keep(v version) error {
+func (p *plugin) saveState(v version) error {
 	if p.config.State == "" {
 		return nil
 	}
@@ -113,7 +113,7 @@ func (p *plugin) keep(v version) error {
 		err = secret.WriteFile(p.config.State, append(content, '\n'))
 	}
 	if err != nil {
-		return refuse(unavailable, "%s is not used yet, because the plugin cannot store its number: %v", agent.Ref(p.config.Key, v.Number), err)
+		return statusErrorf(unavailable, "%s is not used yet, because the plugin cannot store its number: %v", agent.Ref(p.config.Key, v.Number), err)
 	}
 	return nil
 }

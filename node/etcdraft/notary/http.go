@@ -28,7 +28,7 @@ func (n *notary) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	default:
 		var number int
 		var signature []byte
-		if number, signature, err = n.enter(r.Context(), body); err == nil {
+		if number, signature, err = n.registerText(r.Context(), body); err == nil {
 			fmt.Fprintf(w, "%d %x\n", number, signature)
 		}
 	}
@@ -37,27 +37,27 @@ func (n *notary) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// others sends messages to the other processes.
-type others struct {
+// peerClient sends messages to the other processes.
+type peerClient struct {
 	client *http.Client
 	urls   map[uint64]string
 }
 
-func newOthers(c config) others {
+func newPeerClient(c config) peerClient {
 	dial := func(ctx context.Context, _, address string) (net.Conn, error) { return c.network.Dial(ctx, address) }
-	o := others{&http.Client{Transport: &http.Transport{DialContext: dial}, Timeout: 2 * time.Second}, map[uint64]string{}}
+	client := peerClient{&http.Client{Transport: &http.Transport{DialContext: dial}, Timeout: 2 * time.Second}, map[uint64]string{}}
 	for i, p := range c.peers {
-		o.urls[uint64(i+1)] = "http://" + net.JoinHostPort(p.address, raftPort) + "/raft"
+		client.urls[uint64(i+1)] = "http://" + net.JoinHostPort(p.address, raftPort) + "/raft"
 	}
-	return o
+	return client
 }
 
 // send sends messages, in any order. Raft repeats what is lost.
-func (o others) send(ctx context.Context, log *etcdraft.Log, messages []raftpb.Message) {
+func (c peerClient) send(ctx context.Context, log *etcdraft.Log, messages []raftpb.Message) {
 	for _, m := range messages {
 		go func() {
 			status := raft.SnapshotFinish
-			if err := o.post(ctx, m); err != nil {
+			if err := c.post(ctx, m); err != nil {
 				log.ReportUnreachable(m.To)
 				status = raft.SnapshotFailure
 			}
@@ -68,16 +68,16 @@ func (o others) send(ctx context.Context, log *etcdraft.Log, messages []raftpb.M
 	}
 }
 
-func (o others) post(ctx context.Context, m raftpb.Message) error {
+func (c peerClient) post(ctx context.Context, m raftpb.Message) error {
 	content, err := m.Marshal()
 	if err != nil {
 		return err
 	}
-	request, err := http.NewRequestWithContext(ctx, http.MethodPost, o.urls[m.To], bytes.NewReader(content))
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, c.urls[m.To], bytes.NewReader(content))
 	if err != nil {
 		return err
 	}
-	response, err := o.client.Do(request)
+	response, err := c.client.Do(request)
 	if err != nil {
 		return err
 	}

@@ -64,14 +64,14 @@ const (
 
 type peer struct{ name, address string }
 
-// of returns a member.
-func (c config) of(id uint64) peer { return c.peers[id-1] }
+// peerByID returns a member.
+func (c config) peerByID(id uint64) peer { return c.peers[id-1] }
 
 func main() {
 	signal.Ignore(syscall.SIGHUP, syscall.SIGPIPE) // of a terminal that closes, and of a log whose reader has gone
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	c, err := parse(os.Args[1:])
+	c, err := parseFlags(os.Args[1:])
 	if errors.Is(err, flag.ErrHelp) {
 		return
 	}
@@ -102,7 +102,7 @@ func run(ctx context.Context, c config) error {
 // open starts a process, which has to end after an error. The replica must exist before the log that
 // is applied to it. The custodian may start after the log.
 func open(ctx context.Context, c config) (*notary, error) {
-	listener, err := c.network.Listen(net.JoinHostPort(c.of(c.self).address, raftPort)) // a second process under this name ends here
+	listener, err := c.network.Listen(net.JoinHostPort(c.peerByID(c.self).address, raftPort)) // a second process under this name ends here
 	if err != nil {
 		return nil, err
 	}
@@ -110,7 +110,7 @@ func open(ctx context.Context, c config) (*notary, error) {
 	if err != nil {
 		return nil, err
 	}
-	n := &notary{storage: storage, custody: node.NewReplica(), others: newOthers(c), failed: make(chan error, 1)}
+	n := &notary{storage: storage, replica: node.NewReplica(), peers: newPeerClient(c), failed: make(chan error, 1)}
 	if err := n.restore(snapshot); err != nil {
 		return nil, err
 	}
@@ -120,24 +120,24 @@ func open(ctx context.Context, c config) (*notary, error) {
 	}
 	n.log, err = etcdraft.New(startRaft(settings, len(c.peers)), settings, etcdraft.Options{
 		Tag:  tag,
-		Name: func(id uint64) string { return c.of(id).name },
+		Name: func(id uint64) string { return c.peerByID(id).name },
 	})
 	if err != nil {
 		return nil, err
 	}
-	n.custody.Attach(n.log)
+	n.replica.Attach(n.log)
 	n.start(listener)
-	n.custodian, err = openCustodian(ctx, c, n.custody)
+	n.custodian, err = openCustodian(ctx, c, n.replica)
 	return n, err
 }
 
 // openCustodian starts the custodian of this process. Its device is a file here; a SmartCard-HSM or
 // a PKCS#11 token is another URI.
-func openCustodian(ctx context.Context, c config, custody *node.Replica) (*node.Node, error) {
+func openCustodian(ctx context.Context, c config, replica *node.Replica) (*node.Node, error) {
 	dir := filepath.Join(c.dir, "custodian")
 	custodian, err := node.Open(ctx, node.Config{
-		Replica: custody, Dir: dir, Name: c.of(c.self).name, Seal: c.seal, Logger: slog.Default(),
-		Listen: net.JoinHostPort(c.of(c.self).address, custodianPort), Socket: c.socket, Network: c.network,
+		Replica: replica, Dir: dir, Name: c.peerByID(c.self).name, Seal: c.seal, Logger: slog.Default(),
+		Listen: net.JoinHostPort(c.peerByID(c.self).address, custodianPort), Socket: c.socket, Network: c.network,
 		OpenDevice: func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error) {
 			return drivers.OpenWith(ctx, "soft:"+filepath.Join(dir, "device"), seal)
 		},
@@ -154,7 +154,7 @@ func openCustodian(ctx context.Context, c config, custody *node.Replica) (*node.
 	return custodian, nil
 }
 
-func parse(args []string) (config, error) {
+func parseFlags(args []string) (config, error) {
 	c := config{network: transport.TCP()}
 	flags := flag.NewFlagSet("notary", flag.ContinueOnError)
 	flags.Usage = func() {

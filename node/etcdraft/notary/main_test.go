@@ -94,7 +94,7 @@ func TestNotary(t *testing.T) {
 			t.Helper()
 			entered++
 			text := fmt.Appendf(nil, "text %d", entered)
-			number, signature, err := n.enter(t.Context(), text)
+			number, signature, err := n.registerText(t.Context(), text)
 			if err != nil || number != entered {
 				t.Fatalf("text %d got number %d: %v", entered, number, err)
 			}
@@ -106,13 +106,13 @@ func TestNotary(t *testing.T) {
 				t.Errorf("the signature of text %d is wrong", entered)
 			}
 		}
-		for i := range snapshotEvery {
+		for i := range entriesPerSnapshot {
 			enter(all[i%3])
 		}
 		stop(t, all)
 		all, _ = start(t, configs)
 		for _, n := range all {
-			if first, err := n.storage.FirstIndex(); err != nil || first < snapshotEvery {
+			if first, err := n.storage.FirstIndex(); err != nil || first < entriesPerSnapshot {
 				t.Errorf("it begins at entry %d, and not with a snapshot: %v", first, err)
 			}
 			enter(n)

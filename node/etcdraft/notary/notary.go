@@ -25,14 +25,14 @@ import (
 type notary struct {
 	log       *etcdraft.Log
 	storage   *storage
-	others    others
+	peers     peerClient
 	server    *http.Server
 	custodian *node.Node
 	stop      context.CancelFunc
 	loop      sync.WaitGroup
 	failed    chan error // gets the error that has ended run
 
-	custody *node.Replica
+	replica *node.Replica
 	members *raftpb.ConfState // nil: as in the last snapshot
 	texts   []string          // only run uses it
 	waiting sync.Map          // by the ID of a text, a channel that gets its number
@@ -46,8 +46,8 @@ const (
 
 const idSize = 16
 
-// snapshotEvery is the number of entries from one snapshot to the next.
-const snapshotEvery = 100
+// entriesPerSnapshot is the number of entries from one snapshot to the next.
+const entriesPerSnapshot = 100
 
 func tag(entry []byte) []byte { return append([]byte{custodyEntry}, entry...) }
 
@@ -70,7 +70,7 @@ func (n *notary) close() error {
 	n.stop()
 	err = errors.Join(err, n.server.Close())
 	n.loop.Wait()
-	n.others.client.CloseIdleConnections()
+	n.peers.client.CloseIdleConnections()
 	return err
 }
 
@@ -90,7 +90,7 @@ func (n *notary) run(ctx context.Context) error {
 			if err := n.storage.save(ready); err != nil {
 				return err
 			}
-			n.others.send(ctx, n.log, ready.Messages)
+			n.peers.send(ctx, n.log, ready.Messages)
 			if err := n.restore(ready.Snapshot); err != nil {
 				return err
 			}
@@ -106,7 +106,7 @@ func (n *notary) run(ctx context.Context) error {
 
 // apply applies a committed entry, and tells the log so.
 func (n *notary) apply(entry raftpb.Entry) error {
-	var custodial []byte // the entry, if it is one of the custodians
+	var replicaEntry []byte // the entry, if it is one of the custodians
 	var result any
 	switch {
 	case entry.Type == raftpb.EntryConfChange:
@@ -117,8 +117,8 @@ func (n *notary) apply(entry raftpb.Entry) error {
 		n.members = n.log.ApplyConfChange(change)
 	case len(entry.Data) == 0: // the first entry of a leader
 	case entry.Data[0] == custodyEntry:
-		custodial = entry.Data[1:]
-		result = n.custody.Apply(entry.Index, custodial)
+		replicaEntry = entry.Data[1:]
+		result = n.replica.Apply(entry.Index, replicaEntry)
 	case entry.Data[0] == textEntry:
 		id, text := entry.Data[1:1+idSize], entry.Data[1+idSize:]
 		n.texts = append(n.texts, string(text))
@@ -126,8 +126,8 @@ func (n *notary) apply(entry raftpb.Entry) error {
 			sender.(chan int) <- len(n.texts)
 		}
 	}
-	n.log.Applied(entry.Index, custodial, result)
-	if entry.Index%snapshotEvery == 0 {
+	n.log.Applied(entry.Index, replicaEntry, result)
+	if entry.Index%entriesPerSnapshot == 0 {
 		return n.snapshot(entry.Index)
 	}
 	return nil
@@ -139,7 +139,7 @@ func (n *notary) snapshot(index uint64) error {
 	if err := gob.NewEncoder(&content).Encode(n.texts); err != nil {
 		return err
 	}
-	if _, err := n.custody.Snapshot().WriteTo(&content); err != nil {
+	if _, err := n.replica.Snapshot().WriteTo(&content); err != nil {
 		return err
 	}
 	if _, err := n.storage.CreateSnapshot(index, n.members, content.Bytes()); err != nil {
@@ -158,23 +158,23 @@ func (n *notary) restore(snapshot raftpb.Snapshot) error {
 	if err := gob.NewDecoder(content).Decode(&n.texts); err != nil {
 		return err
 	}
-	return n.custody.Restore(content)
+	return n.replica.Restore(content)
 }
 
-// enter adds a text to the register, in whichever process, and signs its number and its hash. After an
+// registerText adds a text to the register, in whichever process, and signs its number and its hash. After an
 // error the text may still be entered.
-func (n *notary) enter(ctx context.Context, text []byte) (number int, signature []byte, err error) {
+func (n *notary) registerText(ctx context.Context, text []byte) (number int, signature []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
-	id, entered := make([]byte, idSize), make(chan int, 1)
+	id, applied := make([]byte, idSize), make(chan int, 1)
 	rand.Read(id)
-	n.waiting.Store(string(id), entered)
+	n.waiting.Store(string(id), applied)
 	defer n.waiting.Delete(string(id))
 	if err := n.log.Propose(ctx, append(append([]byte{textEntry}, id...), text...)); err != nil {
 		return 0, nil, err
 	}
 	select {
-	case number = <-entered:
+	case number = <-applied:
 	case <-ctx.Done():
 		return 0, nil, ctx.Err()
 	}

@@ -44,10 +44,10 @@ func openStorage(path string) (*storage, raftpb.Snapshot, error) {
 	if err := m.Unmarshal(content); err != nil {
 		return nil, raftpb.Snapshot{}, fmt.Errorf("%s is damaged: %w", path, err)
 	}
-	return s, *m.Snapshot, s.keep(raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}, m.Entries, *m.Snapshot)
+	return s, *m.Snapshot, s.storeInMemory(raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}, m.Entries, *m.Snapshot)
 }
 
-func (s *storage) keep(state raftpb.HardState, entries []raftpb.Entry, snapshot raftpb.Snapshot) error {
+func (s *storage) storeInMemory(state raftpb.HardState, entries []raftpb.Entry, snapshot raftpb.Snapshot) error {
 	if !raft.IsEmptySnap(snapshot) {
 		if err := s.ApplySnapshot(snapshot); err != nil {
 			return err
@@ -63,7 +63,7 @@ func (s *storage) keep(state raftpb.HardState, entries []raftpb.Entry, snapshot 
 
 // save returns when the disk has what a Ready wants saved.
 func (s *storage) save(ready raft.Ready) error {
-	if err := s.keep(ready.HardState, ready.Entries, ready.Snapshot); err != nil {
+	if err := s.storeInMemory(ready.HardState, ready.Entries, ready.Snapshot); err != nil {
 		return err
 	}
 	if !ready.MustSync && raft.IsEmptySnap(ready.Snapshot) {
@@ -87,11 +87,11 @@ func (s *storage) save(ready raft.Ready) error {
 	if err != nil {
 		return err
 	}
-	return replace(s.path, content)
+	return writeFileAtomic(s.path, content)
 }
 
-// replace gives a file new content, whole or not at all.
-func replace(path string, content []byte) error {
+// writeFileAtomic gives a file new content, whole or not at all.
+func writeFileAtomic(path string, content []byte) error {
 	file, err := os.OpenFile(path+".new", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
 		return err
@@ -103,10 +103,10 @@ func replace(path string, content []byte) error {
 	if err := os.Rename(file.Name(), path); err != nil {
 		return err
 	}
-	folder, err := os.Open(filepath.Dir(path))
+	dir, err := os.Open(filepath.Dir(path))
 	if err != nil {
 		return err
 	}
-	defer folder.Close()
-	return folder.Sync()
+	defer dir.Close()
+	return dir.Sync()
 }
