@@ -224,7 +224,8 @@ func (c *Client) transportFor(key crypto.Signer, d *dialer) (http.RoundTripper, 
 	}
 	if inAgent, ok := key.(*SSHAgentKey); ok {
 		c.links = &inAgent.links
-		return &linkTransport{linkPool: c.links, dialer: *d, cert: *cert, alivePath: c.routes[api.HealthAlive].Path}, nil
+		return &linkTransport{linkPool: c.links, dialer: *d, cert: *cert,
+			alivePath: c.routes[api.HealthAlive].Path}, nil
 	}
 	d.clientCerts = []tls.Certificate{*cert}
 	return d.transport(), nil

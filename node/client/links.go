@@ -21,31 +21,37 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
+// This file manages the connections of a key in ssh-agent. Each TLS handshake costs a signature, for which the user
+// may have to touch a hardware key or enter a PIN. All clients with that key therefore share one long-lived
+// connection to each node, called a link.
+
 const (
-	// keepAliveInterval is the pause between the requests that keep a link open. A node closes a connection after
-	// two minutes without one.
+	// keepAliveInterval is the time between the pings that keep a link open. A node closes a connection that
+	// has been idle for two minutes.
 	keepAliveInterval = 45 * time.Second
-	// refusalTTL is how long no link is made after the agent gave no signature, so that a person who
-	// has refused is not asked again for each node and each request.
+	// refusalTTL is how long an agent's failure to sign is cached. No link is opened in that time, so that a user
+	// who has refused is not prompted again for each node and each request.
 	refusalTTL = 10 * time.Second
-	// legacyHandshakeTimeout is how long a node up to 0.2.0 waits for a handshake.
+	// legacyHandshakeTimeout is the handshake timeout of nodes up to release 0.2.0.
 	legacyHandshakeTimeout = 2 * time.Second
 )
 
-// linkPool are the connections of a key in ssh-agent, one for each address. They speak HTTP/2, so that
-// requests at the same time need no further handshake. A node checks the caller's rights at each request.
+// linkPool holds the links of one key, at most one for each address. Links use HTTP/2, so concurrent requests need
+// no further handshake. It is safe to keep them open, because a node checks permissions on every request.
 type linkPool struct {
 	key       *SSHAgentKey
-	dialGroup singleflight.Group // by address
-	// handshakeLock lets one handshake run at a time, so that no node's timeout runs during the touch for another node.
+	dialGroup singleflight.Group // merges concurrent attempts to connect to one address
+	// handshakeLock serialises handshakes, so that one node does not time out while the user is prompted for
+	// another. It also guards refusal and refusedAt.
 	handshakeLock chan struct{}
-	refusal       error // guarded by turn
+	refusal       error // the most recent SSHAgentError
 	refusedAt     time.Time
 
 	mu   sync.Mutex
-	open map[string]*link
+	open map[string]*link // by address; guarded by mu
 }
 
+// link is an authenticated connection to one node.
 type link struct {
 	*http.ClientConn
 	conn   net.Conn
@@ -62,16 +68,18 @@ func (l *linkPool) get(address string) *link {
 	return nil
 }
 
-// openFirst moves the addresses to the front that need no signature.
+// openFirst moves the addresses with an open link to the front, since they cost no signature. It overwrites
+// its argument.
 func (l *linkPool) openFirst(addresses []string) []string {
 	open := slices.DeleteFunc(slices.Clone(addresses), func(address string) bool { return l.get(address) == nil })
-	return append(open, slices.DeleteFunc(addresses, func(address string) bool { return slices.Contains(open, address) })...)
+	return append(open,
+		slices.DeleteFunc(addresses, func(address string) bool { return slices.Contains(open, address) })...)
 }
 
-// linkTransport is the transport of one client whose key has links.
+// linkTransport sends the requests of one client over the shared links of its key.
 type linkTransport struct {
 	*linkPool
-	dialer    dialer // with the pins of that client, and without a certificate
+	dialer    dialer // checks this client's pins, and has no client certificate
 	cert      tls.Certificate
 	alivePath string
 }
@@ -87,13 +95,13 @@ func (l *linkTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	}
 	resp, err := ln.RoundTrip(req)
 	if err != nil && req.Context().Err() == nil && ln.Available() == 0 && ln.InFlight() == 0 {
-		ln.Close() // the node has announced its end
+		ln.Close() // the node has announced that it is closing the connection
 	}
 	return resp, err
 }
 
-// getOrConnect returns a link to a server that this client has pinned. A link is finished even if ctx ends,
-// so that no touch is in vain.
+// getOrConnect returns a link to a server whose key this client has pinned. If ctx is cancelled, the handshake
+// continues in the background, so that the user's touch is not wasted.
 func (l *linkTransport) getOrConnect(ctx context.Context, address string) (*link, error) {
 	if ln := l.get(address); ln != nil && l.dialer.pinned(ln.server) {
 		return ln, nil
@@ -113,28 +121,30 @@ func (l *linkTransport) getOrConnect(ctx context.Context, address string) (*link
 			return nil, result.Err
 		}
 		ln := result.Val.(*link)
-		if !l.dialer.pinned(ln.server) { // another client has made it
+		if !l.dialer.pinned(ln.server) { // a client with different pins opened the link
 			return nil, &PinError{Address: address, Fingerprint: ln.server}
 		}
 		return ln, nil
 	}
 }
 
+// connect opens a link and stores it in the pool, in place of any previous link to the address.
 func (l *linkTransport) connect(address string) (*link, error) {
-	// A handshake without the key comes first, so that a node that is down never has the turn.
+	// Try an anonymous handshake first, so that handshakeLock is not held while waiting for a node that is down.
 	trial, err := l.dialer.dial(l.key.ctx, "", address)
 	if err != nil {
 		return nil, err
 	}
 	serverName := trial.(*tls.Conn).ConnectionState().ServerName
 	trial.Close()
+
 	l.handshakeLock <- struct{}{}
 	defer func() { <-l.handshakeLock }()
 	if l.refusal != nil && time.Since(l.refusedAt) < refusalTTL {
 		return nil, l.refusal
 	}
 	ln, err := l.handshake(address, serverName)
-	if errors.Is(err, errSignedLate) { // the agent may have the PIN now, or the card remember the touch
+	if errors.Is(err, errSignedLate) { // the agent may now have cached the PIN, or the card the touch
 		ln, err = l.handshake(address, serverName)
 	}
 	if errors.As(err, new(*SSHAgentError)) {
@@ -143,6 +153,7 @@ func (l *linkTransport) connect(address string) (*link, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if old := l.open[address]; old != nil {
@@ -153,10 +164,12 @@ func (l *linkTransport) connect(address string) (*link, error) {
 	return ln, nil
 }
 
+// errSignedLate means that a handshake failed after signing took so long that the node probably timed out.
 var errSignedLate = errors.New("the node did not wait for it")
 
-// handshake costs one signature. It returns when the node has answered a request: in TLS 1.3 a client
-// cannot tell earlier that the node has given up, and a change would then have an unknown outcome.
+// handshake opens a link, at the cost of one signature. It waits for the response to a ping, because a TLS 1.3
+// client cannot tell any sooner that the node has abandoned the handshake. A change that was sent on such a
+// connection would have an unknown outcome.
 func (l *linkTransport) handshake(address, serverName string) (*link, error) {
 	ctx, cancel := approvalwait.WithTimeout(l.key.ctx, dialTimeout)
 	defer cancel()
@@ -170,17 +183,20 @@ func (l *linkTransport) handshake(address, serverName string) (*link, error) {
 		ln, err = l.startHTTP(ctx, conn.(*tls.Conn), address)
 	}
 	switch {
-	case key.err != nil: // crypto/tls keeps only its text
+	case key.err != nil: // err contains only the text of this error, since crypto/tls does not wrap it
 		return nil, key.err
 	case err != nil && key.elapsed >= legacyHandshakeTimeout:
-		return nil, &SSHAgentError{fmt.Errorf("the signature took %s, and %w", words.Duration(key.elapsed.Round(time.Second)), errSignedLate),
+		return nil, &SSHAgentError{
+			fmt.Errorf("the signature took %s, and %w", words.Duration(key.elapsed.Round(time.Second)), errSignedLate),
 			"nodes up to 0.2.0 wait two seconds: touch the key at once, or upgrade them"}
 	}
 	return ln, err
 }
 
+// startHTTP turns a TLS connection into a link, and pings the node. It closes conn if either step fails.
 func (l *linkTransport) startHTTP(ctx context.Context, conn *tls.Conn, address string) (*link, error) {
-	transport := &http.Transport{ForceAttemptHTTP2: true, DialTLSContext: func(context.Context, string, string) (net.Conn, error) { return conn, nil }}
+	transport := &http.Transport{ForceAttemptHTTP2: true,
+		DialTLSContext: func(context.Context, string, string) (net.Conn, error) { return conn, nil }}
 	httpConn, err := transport.NewClientConn(ctx, "https", address)
 	if err != nil {
 		conn.Close()
@@ -207,7 +223,7 @@ func (l *linkTransport) ping(ctx context.Context, ln *link, address string) erro
 	return resp.Body.Close()
 }
 
-// keepAlive keeps a link open until the key is closed or the node fails.
+// keepAlive pings the node periodically. It closes the link when the key is closed or a ping fails.
 func (l *linkTransport) keepAlive(ln *link, address string) {
 	defer ln.Close()
 	for {
@@ -225,7 +241,7 @@ func (l *linkTransport) keepAlive(ln *link, address string) {
 	}
 }
 
-// handshakeKey stops the timeout of a handshake while it signs, and records the outcome.
+// handshakeKey signs for one handshake. It pauses the handshake's timeout meanwhile, and records the outcome.
 type handshakeKey struct {
 	*SSHAgentKey
 	pause   func() (resume func())
@@ -234,7 +250,8 @@ type handshakeKey struct {
 }
 
 // SignMessage implements crypto.MessageSigner.
-func (k *handshakeKey) SignMessage(random io.Reader, message []byte, options crypto.SignerOpts) (signature []byte, _ error) {
+func (k *handshakeKey) SignMessage(random io.Reader, message []byte,
+	options crypto.SignerOpts) (signature []byte, _ error) {
 	defer k.pause()()
 	start := time.Now()
 	signature, k.err = k.SSHAgentKey.SignMessage(random, message, options)

@@ -13,29 +13,28 @@ import (
 )
 
 const (
-	// maxUnconfirmed bounds the members that a node can make a client remember on its word alone.
+	// maxUnconfirmed limits how many unconfirmed members a client stores, since a single node can invent them.
 	maxUnconfirmed = 64
-	// maxEndpointBytes bounds the ID, name and address of a member together, in bytes.
+	// maxEndpointBytes limits the combined length of a member's ID, name and address.
 	maxEndpointBytes = 512
 )
 
-// ErrOlder means that all nodes that answered know only a list of members that was replaced
-// since.
+// ErrOlder means that the nodes that responded have an older list of members than the client.
 var ErrOlder = errors.New("client: the nodes that answer know an older list of members than this client does")
 
-// Pins are the members whose keys a client accepts.
+// Pins lists the members whose server keys a client trusts.
 type Pins struct {
-	// Cluster is the last list that members have confirmed, and at first that of the [Config].
+	// Cluster is the most recent confirmed list (see [Client.Refresh]). Initially it comes from the [Config].
 	Cluster api.Cluster
-	// Unconfirmed are members that too few others have named, the newest first. The client asks
-	// them too, but their lists confirm nothing: a node that lies may have invented them.
+	// Unconfirmed lists the members that too few others have reported, newest first. The client sends requests
+	// to them, but does not count their lists as confirmation, because a malicious node may have invented them.
 	Unconfirmed []api.Endpoint
-	// Warning says what the last refresh left undone, or is nil: the cluster file could not be written,
-	// or a member stays pinned because too few others confirm that it is gone.
+	// Warning, if not nil, describes a problem with the last refresh: either the cluster file could not be
+	// written, or a member is still trusted because too few others have confirmed its removal.
 	Warning error
 }
 
-// Pins returns the members whose keys the client accepts now.
+// Pins returns the members whose server keys the client currently trusts.
 func (c *Client) Pins() Pins {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -44,19 +43,21 @@ func (c *Client) Pins() Pins {
 	return p
 }
 
-// Confirmed returns the members whose lists count.
+// Confirmed returns the members of Cluster that are not in Unconfirmed. Only these can confirm a new list.
 func (p Pins) Confirmed() []api.Endpoint {
-	return slices.DeleteFunc(slices.Clone(p.Cluster.Members), func(m api.Endpoint) bool { return slices.Contains(p.Unconfirmed, m) })
+	return slices.DeleteFunc(slices.Clone(p.Cluster.Members),
+		func(m api.Endpoint) bool { return slices.Contains(p.Unconfirmed, m) })
 }
 
-// all returns the members in the order in which they are tried. If some are unconfirmed, most of the
-// others did not answer.
+// all returns the members in the order in which to try them. Unconfirmed members come first, because their presence
+// suggests that most of the others did not respond.
 func (p Pins) all() []api.Endpoint { return slices.Concat(p.Unconfirmed, p.Cluster.Members) }
 
-// withUnconfirmed returns p with those members as unconfirmed that it lacks.
+// withUnconfirmed returns p with the new, usable entries of members prepended to Unconfirmed, up to maxUnconfirmed.
 func (p Pins) withUnconfirmed(members []api.Endpoint) Pins {
 	for _, m := range slices.Backward(members) {
-		known := slices.ContainsFunc(p.all(), func(o api.Endpoint) bool { return o.Fingerprint == m.Fingerprint && o.Address == m.Address })
+		known := slices.ContainsFunc(p.all(),
+			func(o api.Endpoint) bool { return o.Fingerprint == m.Fingerprint && o.Address == m.Address })
 		if !known && isUsable(m) && len(p.Unconfirmed) < maxUnconfirmed {
 			p.Unconfirmed = append([]api.Endpoint{m}, p.Unconfirmed...)
 		}
@@ -64,13 +65,14 @@ func (p Pins) withUnconfirmed(members []api.Endpoint) Pins {
 	return p
 }
 
-// isUsable reports whether a client can store an entry, and start with it.
+// isUsable reports whether m is small enough to store, and has a network address that [New] would accept.
 func isUsable(m api.Endpoint) bool {
 	_, _, err := net.SplitHostPort(m.Address)
-	return err == nil && !strings.HasPrefix(strings.TrimSpace(m.Address), "unix:") && len(m.ID)+len(m.Name)+len(m.Address) <= maxEndpointBytes
+	return err == nil && !strings.HasPrefix(strings.TrimSpace(m.Address), "unix:") &&
+		len(m.ID)+len(m.Name)+len(m.Address) <= maxEndpointBytes
 }
 
-// findByKey returns the member that has a key.
+// findByKey returns the first member whose key has the given fingerprint.
 func findByKey(members []api.Endpoint, fingerprint string) (api.Endpoint, bool) {
 	for _, m := range members {
 		if strings.EqualFold(m.Fingerprint, fingerprint) {
@@ -80,7 +82,7 @@ func findByKey(members []api.Endpoint, fingerprint string) (api.Endpoint, bool) 
 	return api.Endpoint{}, false
 }
 
-// mergeAddresses appends those addresses of members that are not among addresses.
+// mergeAddresses returns a copy of addresses, followed by those of the members' addresses that it did not contain.
 func mergeAddresses(addresses []string, members []api.Endpoint) []string {
 	addresses = slices.Clone(addresses)
 	for _, m := range members {
@@ -91,7 +93,7 @@ func mergeAddresses(addresses []string, members []api.Endpoint) []string {
 	return addresses
 }
 
-// setMembers makes the client trust and ask these members. The caller holds c.mu.
+// setMembers replaces the client's trusted keys and, unless they are fixed, its addresses. The caller must hold c.mu.
 func (c *Client) setMembers(p Pins) {
 	c.members, c.pins = p, map[Fingerprint]bool{}
 	for _, m := range p.all() {
@@ -104,22 +106,24 @@ func (c *Client) setMembers(p Pins) {
 	}
 }
 
-// Refresh asks the client's addresses for the cluster's members, and from then on uses the members'
-// addresses. A client whose [Config] is from a cluster file refreshes by itself.
+// Refresh fetches the list of members from the client's addresses, and from then on uses the members' addresses.
+// A client whose [Config] comes from a cluster file normally refreshes automatically; see [Config].Incarnation.
 //
-// A list replaces the client's own only if it is confirmed: at least two members that the client knows
-// give it, and more than half of those that answer. If the client knows one member, that one is enough.
-// Other lists only add to [Pins].Unconfirmed, so one node cannot make the client drop the others.
+// A list replaces the client's own only if it is confirmed: of the members in [Pins.Confirmed], at least two must
+// return it, and more than half of those that respond. If the client knows only one member, that one is enough.
+// Without a confirmed list, new members are only added to [Pins].Unconfirmed, so a single node cannot make the
+// client drop the others.
 //
-// The result is the confirmed list. If there is none, it is the newest one that leaves out no member
-// which says itself, with a majority, that it is one. That may be the word of one node: to keep a
-// cluster file up to date, set [Config].File instead of storing the result.
+// Refresh returns the confirmed list or, if there is none, the newest undisputed list. A list is disputed if it omits
+// a confirmed member that claims to have a quorum and to be a member still. An undisputed list may come from a single
+// node, so do not store the result. To keep a cluster file up to date, set [Config].File instead.
 //
-// Where all lists are older than the client's own, nothing changes and the error is [ErrOlder]. On a
-// socket nothing is pinned and nothing changes.
+// If all lists are older than the client's own, Refresh changes nothing and returns [ErrOlder]. A client on a Unix
+// socket pins no keys, so Refresh only returns the list.
 func (c *Client) Refresh(ctx context.Context) (api.Cluster, error) { return c.refresh(ctx, false) }
 
-// refresh is Refresh. An automatic one keeps the addresses that the user chose.
+// refresh implements Refresh. An automatic refresh preserves the addresses that the user chose, but also polls the
+// other known members if the responses from those addresses are inconclusive.
 func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, error) {
 	c.loadNewerFile()
 	known, addresses := c.Pins(), c.Addresses()
@@ -130,6 +134,7 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 	if err != nil {
 		return api.Cluster{}, err
 	}
+
 	list, confirmed := p.confirmed()
 	if !confirmed {
 		if list, err = p.newest(); err != nil {
@@ -147,17 +152,20 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 	if err := c.saveFile(confirmed); err != nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.members.Warning = fmt.Errorf("%w: %s; once the members in it are replaced, a program that starts with it finds no node: "+
-			"make its folder writable, with free space, or put a current cluster file there", clusterfile.ErrNotSaved, api.Plain(err.Error()))
+		c.members.Warning = fmt.Errorf(
+			"%w: %s; once the members in it are replaced, a program that starts with it finds no node: "+
+				"make its folder writable, with free space, or put a current cluster file there",
+			clusterfile.ErrNotSaved, api.Plain(err.Error()))
 	}
 	return list, nil
 }
 
-// applyPoll changes the client's members after a poll whose result is list.
+// applyPoll updates the client's members after a poll that resulted in list. A confirmed list replaces the members.
+// Otherwise, the new members from all replies are added as unconfirmed.
 func (c *Client) applyPoll(p *poll, list api.Cluster, confirmed, automatic bool) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if list.OlderThan(c.members.Cluster) { // another call was faster and got a newer list
+	if list.OlderThan(c.members.Cluster) { // a concurrent refresh has installed a newer list
 		return ErrOlder
 	}
 	list.Members = slices.Clone(list.Members)
@@ -169,20 +177,22 @@ func (c *Client) applyPoll(p *poll, list api.Cluster, confirmed, automatic bool)
 		}
 		next.Warning = stillPinnedWarning(next, list)
 	}
-	if slices.ContainsFunc(c.members.all(), func(m api.Endpoint) bool { _, stays := findByKey(next.all(), m.Fingerprint); return !stays }) {
-		defer c.closeIdle() // a pin is checked only when a connection is made
+	if slices.ContainsFunc(c.members.all(),
+		func(m api.Endpoint) bool { _, stays := findByKey(next.all(), m.Fingerprint); return !stays }) {
+		defer c.closeIdle() // a key was dropped, and pins are checked only when a connection is opened
 	}
+
 	c.fixedAddresses = c.fixedAddresses && automatic
 	previous := slices.Concat(c.addresses[c.current:], c.addresses[:c.current])
 	c.setMembers(next)
-	if automatic && !c.fixedAddresses { // the program may have put its nearest node first
+	if automatic && !c.fixedAddresses { // preserve the order: the program may have put its nearest node first
 		kept := slices.DeleteFunc(previous, func(address string) bool { return !slices.Contains(c.addresses, address) })
 		c.addresses, c.current = mergeAddresses(kept, next.all()), 0
 	}
 	return nil
 }
 
-// stillPinnedWarning returns a warning that names the keys which stay pinned although a list lacks them, or nil.
+// stillPinnedWarning returns a warning that names the keys of p that are missing from list, or nil if there are none.
 func stillPinnedWarning(p Pins, list api.Cluster) error {
 	var names []string
 	for _, m := range p.all() {

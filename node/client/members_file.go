@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// initMembers sets the members that a new client knows, and when it first refreshes them.
+// initMembers sets the members of a new client from config or its cluster file, and schedules the first refresh.
 func (c *Client) initMembers(config Config) error {
 	if _, err := parsePins(config.Members); err != nil {
 		return err
@@ -26,11 +26,12 @@ func (c *Client) initMembers(config Config) error {
 		}
 		known.Cluster.Members = append(known.Cluster.Members, m)
 	}
+
 	info, err := os.Stat(config.File)
 	if config.File != "" && err != nil {
 		return fmt.Errorf("client: cluster file: %w", err)
 	}
-	if err == nil && info.Mode().IsRegular() { // a pipe cannot be read again, nor replaced
+	if err == nil && info.Mode().IsRegular() { // a pipe can be neither reread nor replaced
 		c.file = config.File
 		file, err := c.readFile()
 		if err != nil {
@@ -45,13 +46,15 @@ func (c *Client) initMembers(config Config) error {
 			refreshed = info.ModTime()
 		}
 	}
+
 	c.setMembers(known)
-	_, inAgent := config.Key.(*SSHAgentKey) // a refresh that is not stored is not worth a touch
+	_, inAgent := config.Key.(*SSHAgentKey) // prompt the user for a refresh only if its result will be saved
 	c.refresher.enabled = config.Key != nil && known.Cluster.Incarnation != 0 && (c.writesFile || !inAgent)
 	c.refresher.due, c.refresher.announced = refreshed.Add(refreshInterval), cmp.Or(pending.Announced, known.Cluster.Version())
 	return nil
 }
 
+// readFile reads the cluster file, and checks that it belongs to the client's cluster.
 func (c *Client) readFile() (*ClusterFile, error) {
 	file, err := ReadClusterFile(c.file)
 	if err == nil && file.Cluster.ID != c.cluster {
@@ -60,7 +63,8 @@ func (c *Client) readFile() (*ClusterFile, error) {
 	return file, err
 }
 
-// loadNewerFile takes the members of the cluster file if a person or another program has refreshed it.
+// loadNewerFile adopts the members of the cluster file if a user or another program has stored a newer list there.
+// It ignores a file that cannot be read.
 func (c *Client) loadNewerFile() {
 	if c.file == "" {
 		return
@@ -78,8 +82,9 @@ func (c *Client) loadNewerFile() {
 	}
 }
 
-// saveFile stores the client's members after a refresh, in which they were confirmed or not. An operator
-// may use the same file, so it first records what that operator still has to check.
+// saveFile writes the client's members to the cluster file and its sidecar files, unless the file has a newer list.
+// confirmed specifies whether the refresh found a confirmed list. An operator may use the same file, so saveFile first
+// records which changes the operator has yet to review. With an operator's own key, it saves only removals.
 func (c *Client) saveFile(confirmed bool) error {
 	if c.file == "" || (!c.writesFile && !confirmed) {
 		return nil
@@ -106,15 +111,19 @@ func (c *Client) saveFile(confirmed bool) error {
 	}
 	changed := !reflect.DeepEqual(file.Cluster, own.Cluster)
 	if changed && file.Operators != nil {
-		pending.Dropped = clusterfile.SubtractMembers(slices.Concat(pending.Dropped, file.Cluster.Members), own.Cluster.Members)
-		if err := clusterfile.WriteAccepted(c.file, c.cluster, clusterfile.ReadAccepted(c.file, file.Cluster)); err != nil {
+		pending.Dropped = clusterfile.SubtractMembers(
+			slices.Concat(pending.Dropped, file.Cluster.Members), own.Cluster.Members)
+		if err := clusterfile.WriteAccepted(c.file, c.cluster,
+			clusterfile.ReadAccepted(c.file, file.Cluster)); err != nil {
 			return err
 		}
 	}
 	if err := pending.Write(c.file, own.Cluster); err != nil {
 		return err
 	}
+
 	if !changed {
+		// The modification time records the last refresh. See initMembers.
 		now := time.Now()
 		os.Chtimes(c.file, now, now) // if this fails, the next program refreshes again
 		return nil
@@ -138,9 +147,10 @@ func (c *Client) dropRemoved(file *ClusterFile, pending clusterfile.Pending, con
 		return err
 	}
 	pending.Dropped = append(clusterfile.SubtractMembers(pending.Dropped, removed), removed...)
-	pending.Unconfirmed = slices.DeleteFunc(clusterfile.SubtractMembers(pending.Unconfirmed, confirmed.Members), isRemoved)
-	// The file gets the version of the confirmed list without its new members. The previous version makes the next
-	// program refresh, and learn of them.
+	pending.Unconfirmed = slices.DeleteFunc(
+		clusterfile.SubtractMembers(pending.Unconfirmed, confirmed.Members), isRemoved)
+	// The file gets the version of the confirmed list, but not its new members. Recording the previous version as
+	// announced makes the next program refresh the list and discover them.
 	pending.Announced = previous.Version()
 	if err := pending.Write(c.file, next); err != nil {
 		return err

@@ -10,9 +10,10 @@ import (
 
 type memberKey struct{}
 
-// WithMember returns a context under which only the answer of one member counts, which is identified by its key. Use
-// it to compare what the members say. If the client lacks the member's address, as behind tunnels, the request goes to
-// its other addresses too, so it must be safe to repeat. It has no effect on [Client.Refresh] or on a socket.
+// WithMember returns a context whose requests accept a response only from the given member, identified by its key.
+// Use it to compare the members' responses. If the member's address is not among the client's, for example because
+// the client uses tunnels, the request is also sent to the client's addresses, so it must be safe to repeat.
+// WithMember has no effect on [Client.Refresh] or on a Unix socket.
 func WithMember(ctx context.Context, member api.Endpoint) context.Context {
 	return context.WithValue(ctx, memberKey{}, member)
 }
@@ -32,7 +33,7 @@ func (c *Client) roundFor(ctx context.Context, call *call, response any, again b
 	return r
 }
 
-// checkServer returns an error if the round is for one member, and another key has answered.
+// checkServer returns an error unless the server presented the key of r.only, which must not be nil.
 func (r *round) checkServer(shown Fingerprint) error {
 	if shown.String() != r.only.Fingerprint {
 		return fmt.Errorf("the node that answers is not %s", r.only.Name)

@@ -12,32 +12,33 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxFreshAge is the greatest age of a state with which the search for a newer one ends. A
-// node that hears from a majority answers a read request with age 0.
+// maxFreshAge is the maximum [Answer].StateAge at which a reply counts as up to date. A node that is in contact
+// with a quorum reports an age of 0 for a read request.
 const maxFreshAge = time.Second
 
 var errDisputed = errors.New("client: the nodes that answer deny that the others are members: ask only an address that you trust")
 
-// poll has the lists of members that nodes have given, and decides which one counts.
+// poll collects the member lists that the nodes return, and decides which one to trust. Each confirmed member
+// has one vote. In this file, "voter" means such a member, and not a Raft voter.
 type poll struct {
-	known   Pins
+	known   Pins    // the client's members when the poll started
 	replies []reply // none is older than the known list
 }
 
-// reply is the list of one node.
+// reply is one node's member list, with its origin.
 type reply struct {
 	list    api.Cluster
 	address string
-	server  string // the fingerprint of the key that the node has shown
-	voter   string // the fingerprint under which the node is a confirmed member; empty if it is none
-	age     time.Duration
+	server  string        // the fingerprint of the key that the node presented
+	voter   string        // the node's fingerprint among the confirmed members, or empty
+	age     time.Duration // the Answer.StateAge of the response
 }
 
 func (r reply) isFresh() bool { return 0 <= r.age && r.age <= maxFreshAge }
 
-// poll asks addresses for the members, until further answers can change nothing. After the first
-// answer of a node with a majority, the others have two seconds. With a key in ssh-agent each further
-// node may cost a touch, so they are asked in turn, and only if the members have changed.
+// poll requests the member list from all addresses in parallel, and stops early once the result is decided. After
+// the first fresh reply, the other nodes have two seconds to respond. With a key in ssh-agent, each further node may
+// prompt the user, so the nodes are queried in turn, and a fresh reply that shows no change ends the poll.
 func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*poll, error) {
 	call, err := newCall(ctx, c.routes[api.ClusterShow], nil)
 	if err != nil {
@@ -50,15 +51,18 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 	r.identify = func(ctx context.Context, address string, shown Fingerprint) string {
 		return c.voterOf(ctx, known.Confirmed(), address, shown)
 	}
-	byOperator := c.file != "" && !c.writesFile // who compares the keys of new members, so that only a removal is worth a touch
+	// An operator verifies the keys of new members personally, so only a removal justifies further prompts.
+	byOperator := c.file != "" && !c.writesFile
+
 	var unusable, refused error
 	tries := make([]error, len(addresses))
 	for o, ok := r.next(pollCtx); ok; o, ok = r.next(pollCtx) {
-		received := reply{address: addresses[o.index], server: o.server.String(), voter: o.voter, age: o.answer.StateAge}
+		received := reply{address: addresses[o.index], server: o.server.String(), voter: o.voter,
+			age: o.answer.StateAge}
 		if o.err == nil {
 			o.err = call.parse(o.body, &received.list)
 		}
-		if errors.As(o.err, new(*SSHAgentError)) { // the next node would ask the same person again
+		if errors.As(o.err, new(*SSHAgentError)) { // the next node would prompt the same person again
 			refused = o.err
 			break
 		}
@@ -81,6 +85,7 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 			defer time.AfterFunc(2*c.probeDelay, cancel).Stop()
 		}
 	}
+
 	switch {
 	case ctx.Err() != nil:
 		return nil, fmt.Errorf("client: %s: %w", call.route.Name, ctx.Err())
@@ -90,7 +95,7 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 	return p, nil
 }
 
-// checkList returns why a list cannot follow the known one.
+// checkList returns an error if list is not a valid replacement for the known list.
 func (c *Client) checkList(list, known api.Cluster) error {
 	switch {
 	case c.cluster != "" && list.ID != c.cluster:
@@ -104,15 +109,16 @@ func (c *Client) checkList(list, known api.Cluster) error {
 	return err
 }
 
-// voterOf returns the fingerprint of the member that has a key, or whose key has signed it. So a node
-// has one vote, however many addresses and keys it has.
+// voterOf returns the fingerprint of the voter that owns the presented key, either directly or through a chain of
+// signed key rotations, or "" if it finds none. A node thus has one vote, however many addresses and keys it has.
 func (c *Client) voterOf(ctx context.Context, voters []api.Endpoint, address string, shown Fingerprint) string {
 	if m, ok := findByKey(voters, shown.String()); ok || len(voters) == 0 {
 		return m.Fingerprint
 	}
 	var rotations api.Successions
 	cluster, _ := hex.DecodeString(c.cluster) // without the ID, no signature is valid
-	_, body, err := c.tryAddress(ctx, address, &call{route: c.routes[api.ClusterSuccessions]}, nil, requestHooks{probeLate: func() {}})
+	_, body, err := c.tryAddress(ctx, address, &call{route: c.routes[api.ClusterSuccessions]}, nil,
+		requestHooks{probeLate: func() {}})
 	if err != nil || parseResponse(body, &rotations) != nil {
 		return ""
 	}
@@ -124,26 +130,29 @@ func (c *Client) voterOf(ctx context.Context, voters []api.Endpoint, address str
 	return ""
 }
 
-// votes returns the replies that fit, one of each confirmed member.
+// votes returns the first matching reply from each confirmed member.
 func (p *poll) votes(matches func(reply) bool) []reply {
 	var votes []reply
 	for _, r := range p.replies {
-		if r.voter != "" && matches(r) && !slices.ContainsFunc(votes, func(o reply) bool { return o.voter == r.voter }) {
+		if r.voter != "" && matches(r) &&
+			!slices.ContainsFunc(votes, func(o reply) bool { return o.voter == r.voter }) {
 			votes = append(votes, r)
 		}
 	}
 	return votes
 }
 
-// sameMembers compares two lists without their addresses: a node may not know that of a member which is down.
+// sameMembers reports whether two lists are equal apart from their addresses, since a node may not know the address
+// of a member that is down.
 func sameMembers(a, b api.Cluster) bool {
-	return a.ID == b.ID && a.Name == b.Name && a.Version() == b.Version() && slices.EqualFunc(a.Members, b.Members, func(m, o api.Endpoint) bool {
-		m.Address = o.Address
-		return m == o
-	})
+	return a.ID == b.ID && a.Name == b.Name && a.Version() == b.Version() &&
+		slices.EqualFunc(a.Members, b.Members, func(m, o api.Endpoint) bool {
+			m.Address = o.Address
+			return m == o
+		})
 }
 
-// decided reports whether most of the confirmed members give the same list, from a current state.
+// decided reports whether a majority of the confirmed members have sent fresh replies with identical lists.
 func (p *poll) decided() bool {
 	return slices.ContainsFunc(p.replies, func(r reply) bool {
 		same := p.votes(func(o reply) bool {
@@ -153,7 +162,7 @@ func (p *poll) decided() bool {
 	})
 }
 
-// unchanged reports whether there is nothing to confirm.
+// unchanged reports whether every reply is fresh and matches the known members, so that there is nothing to confirm.
 func (p *poll) unchanged() bool {
 	known := p.known.all()
 	isNew := func(m api.Endpoint) bool {
@@ -166,8 +175,8 @@ func (p *poll) unchanged() bool {
 	})
 }
 
-// confirmed returns the list that enough confirmed members give. Members that hear from no majority
-// confirm nothing against a newer list: the cluster may have gone on without them.
+// confirmed returns the list that has enough votes, if there is one; see [Client.Refresh]. A stale reply does not
+// count if another reply has a newer list, because the cluster may have continued without the stale member.
 func (p *poll) confirmed() (api.Cluster, bool) {
 	current := func(r reply) bool {
 		return r.isFresh() || !slices.ContainsFunc(p.replies, func(o reply) bool { return r.list.OlderThan(o.list) })
@@ -188,8 +197,9 @@ func (p *poll) confirmed() (api.Cluster, bool) {
 	return api.Cluster{}, false
 }
 
-// addressOf returns the address of member i in lists that have the same members. The member's own word
-// counts most, then the number of nodes that name an address, then the address that the client knows.
+// addressOf chooses the address of member i from replies that list the same members. It prefers the address that the
+// member itself reports, and then the one with the most votes. The address that the client already knows has half
+// a vote, which breaks ties.
 func (p *poll) addressOf(votes []reply, i int) string {
 	known, _ := findByKey(p.known.Cluster.Members, votes[0].list.Members[i].Fingerprint)
 	best, weights := votes[0].list.Members[i].Address, map[string]int{known.Address: 1}
@@ -208,8 +218,8 @@ func (p *poll) addressOf(votes []reply, i int) string {
 	return best
 }
 
-// newest returns the newest list that leaves out no confirmed member which says, with a majority, that
-// it is one.
+// newest returns the newest undisputed list. A list is disputed if it omits a confirmed member that claims to have
+// a quorum, and that appears in its own list.
 func (p *poll) newest() (api.Cluster, error) {
 	undisputed := slices.DeleteFunc(slices.Clone(p.replies), func(r reply) bool {
 		return slices.ContainsFunc(p.replies, func(o reply) bool {
@@ -230,8 +240,9 @@ func (p *poll) newest() (api.Cluster, error) {
 	return best, nil
 }
 
-// keepTunnelAddresses returns a list with the addresses that the client knows, if a member has answered at
-// one of these that the cluster does not name. Then the cluster's addresses may be out of reach.
+// keepTunnelAddresses restores the client's known addresses in list if the client seems to use tunnels: that is, if a
+// member responded at a known address that the cluster does not advertise. The advertised addresses may then be
+// unreachable. It modifies list.Members in place.
 func (p *poll) keepTunnelAddresses(list api.Cluster) api.Cluster {
 	known, advertised := mergeAddresses(nil, p.known.Cluster.Members), mergeAddresses(nil, list.Members)
 	if !slices.ContainsFunc(p.replies, func(r reply) bool {
@@ -242,7 +253,8 @@ func (p *poll) keepTunnelAddresses(list api.Cluster) api.Cluster {
 	}
 	for i, m := range list.Members {
 		for _, o := range p.known.Cluster.Members {
-			rotated := slices.ContainsFunc(p.replies, func(r reply) bool { return r.voter == o.Fingerprint && r.server == m.Fingerprint })
+			rotated := slices.ContainsFunc(p.replies,
+				func(r reply) bool { return r.voter == o.Fingerprint && r.server == m.Fingerprint })
 			if o.Fingerprint == m.Fingerprint || o.ID != "" && o.ID == m.ID || rotated {
 				list.Members[i].Address = o.Address
 			}

@@ -12,33 +12,33 @@ import (
 )
 
 const (
-	// refreshInterval is the time after which a request causes a refresh even if no change is announced. A new
-	// address is not announced, and nodes up to 0.3.0 announce nothing.
+	// refreshInterval is the time after which a response triggers a refresh even if it announces no change.
+	// Address changes are not announced, and nodes up to release 0.3.0 announce nothing.
 	refreshInterval = 10 * time.Minute
-	// refreshRetryDelay follows a refresh that brought nothing new, so that false announcements cost little.
+	// refreshRetryDelay is the delay after a refresh that found nothing new. It limits the cost of false announcements.
 	refreshRetryDelay = time.Second
 	// refreshTimeout bounds an automatic refresh.
 	refreshTimeout = 5 * time.Second
-	// outageCloseTimeout is how long the end of a program waits for a refresh that began at a node without a majority.
+	// outageCloseTimeout is how long Client.Close waits for a refresh that a node without a quorum triggered.
 	outageCloseTimeout = time.Second
 )
 
-// refresher says when a client refreshes its members by itself. Only an answer starts a refresh, so an
-// idle client does nothing.
+// refresher schedules the automatic refreshes of a client's members. Nodes announce the version of their member list
+// in api.HeaderMembers. Only a response triggers a refresh, so an idle client sends nothing.
 type refresher struct {
 	enabled bool
 
-	mu        sync.Mutex
-	due       time.Time
-	notBefore time.Time
-	announced string             // the api.HeaderMembers at the last refresh
-	done      chan struct{}      // of the refresh that runs, or nil
-	cancel    context.CancelFunc // of that refresh
-	inOutage  bool               // that refresh began at a node without a majority
+	mu        sync.Mutex         // guards the fields below
+	due       time.Time          // when the next periodic refresh is due
+	notBefore time.Time          // no refresh starts before this time
+	announced string             // the version that was announced when the last refresh started
+	done      chan struct{}      // closed when the running refresh completes; nil if none is running
+	cancel    context.CancelFunc // cancels the running refresh
+	inOutage  bool               // a node without a quorum triggered the running refresh
 }
 
-// refreshIfDue starts a refresh in the background if an answer announces other members, or the last
-// refresh was long ago.
+// refreshIfDue starts a background refresh if resp announces a new version of the member list, or if refreshInterval
+// has passed. It ignores the routes that a refresh itself uses, and responses that deny access.
 func (c *Client) refreshIfDue(call *call, resp *http.Response, stateAge time.Duration) {
 	r := &c.refresher
 	if !r.enabled || call.route.Name == api.ClusterShow || call.route.Name == api.ClusterSuccessions ||
@@ -46,9 +46,10 @@ func (c *Client) refreshIfDue(call *call, resp *http.Response, stateAge time.Dur
 		return
 	}
 	announced, now := resp.Header.Get(api.HeaderMembers), time.Now()
-	if len(announced) > len("18446744073709551615.18446744073709551615") {
+	if len(announced) > len("18446744073709551615.18446744073709551615") { // a version consists of two uint64 values
 		announced = ""
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.done != nil || now.Before(r.notBefore) || now.Before(r.due) && (announced == "" || announced == r.announced || c.knowsNewerThan(announced)) {
@@ -66,7 +67,7 @@ func (c *Client) refreshIfDue(call *call, resp *http.Response, stateAge time.Dur
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if err != nil {
-			r.announced = previous // the next announcement tries again
+			r.announced = previous // retry at the next announcement
 		}
 		if !before.Cluster.OlderThan(after.Cluster) && len(before.Unconfirmed) == len(after.Unconfirmed) {
 			r.notBefore = time.Now().Add(refreshRetryDelay)
@@ -77,14 +78,15 @@ func (c *Client) refreshIfDue(call *call, resp *http.Response, stateAge time.Dur
 }
 
 // knowsNewerThan reports whether the client's list is newer than an announced one. A node that was restarted
-// without a majority announces the list of its last snapshot.
+// without a quorum announces the version from its last snapshot.
 func (c *Client) knowsNewerThan(announced string) bool {
 	var list api.Cluster
 	_, err := fmt.Sscanf(announced, "%d.%d", &list.Incarnation, &list.Changes)
 	return err == nil && list.OlderThan(c.Pins().Cluster)
 }
 
-// wait returns when the refresh that runs has ended. Without finish, it ends it.
+// wait blocks until the running refresh, if any, has returned. If finish is false, it cancels the refresh first.
+// Otherwise it cancels the refresh only during an outage, after outageCloseTimeout.
 func (r *refresher) wait(finish bool) {
 	r.mu.Lock()
 	done, cancel, inOutage := r.done, r.cancel, r.inOutage

@@ -11,52 +11,52 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// minHedgeDelay is how quickly a node answers a use of a key where nothing is wrong with it or its
-// device. It is longer than a node waits for another node to which it passes a use on.
+// minHedgeDelay is the time within which a healthy node with a healthy device completes a key operation. It is longer
+// than a node waits for another node to which it has forwarded the operation.
 const minHedgeDelay = 150 * time.Millisecond
 
-// maxHedgeDelay is the longest time before the next node is asked too, even where answers take
-// longer.
+// maxHedgeDelay limits the hedge delay that is derived from past latencies. A node's own estimate can exceed it.
 const maxHedgeDelay = 5 * time.Second
 
-// maxTrackedKeys is how many slow keys are remembered. When it is reached, all are forgotten.
+// maxTrackedKeys limits the size of Client.peakLatency and balancer.byKind. A map that is full is cleared.
 const maxTrackedKeys = 10_000
 
-// round is one request on its way from address to address. A request that changes nothing
-// also goes to the next address while a node is quiet, and the first answer of either counts.
-// So a stopped node delays it only for a moment, and a slow one not at all. A change waits
-// until its node has answered or is given up, so that two nodes never make it at the same
-// time.
+// round is one pass of a request over the client's addresses.
+//
+// A read-only request is hedged: if a node is slow, the request is also sent to the next address, and either node
+// may supply the response. A hung node therefore causes only a short delay, and a slow node's work is not discarded.
+// A change moves on only after its node has responded or been given up, so that the client does not have two nodes
+// work on it at once. A request with a streamed response is not hedged either.
 type round struct {
-	only *api.Endpoint // see WithMember
+	only *api.Endpoint // if set, the only member whose response is accepted; see WithMember
 
 	client    *Client
 	call      *call
-	read      func(io.Reader) error // reads an answer of any length, or nil
+	read      func(io.Reader) error // if set, consumes the response as a stream
 	addresses []string
-	balanced  bool         // the addresses are in an order for this call alone
-	started   int          // how many of addresses were asked
-	inFlight  map[int]bool // the addresses that have not ended; true: quiet, so the next one is asked too
-	slow      chan int
+	balanced  bool         // the balancer has ordered the addresses for this call
+	started   int          // the index of the next address to try
+	inFlight  map[int]bool // the running attempts, by index; true if the next attempt need not wait for this one
+	slow      chan int     // receives the index of an attempt that has become slow
 	outcomes  chan outcome
-	// noRetry says that no node is asked twice, even if its connection ends early. A use would count twice
-	// against a limit at the same node, but not at the next one. again marks the round that follows
-	// if no other node does the use.
+	// noRetry prevents a retry at the same node after a lost connection. A key operation would count twice against
+	// a limit at the same node, but not at the next one. again marks the second round, which allows such retries
+	// if no other node has performed the operation.
 	noRetry, again bool
-	// parallel says that no address waits for another one.
+	// parallel starts the attempts at all addresses at once.
 	parallel bool
-	// identify, if set, says which member has answered with a key.
+	// identify, if set, returns the fingerprint of the member that owns the key which a server presented.
 	identify func(ctx context.Context, address string, shown Fingerprint) string
 }
 
-// outcome is the result of one address.
+// outcome is the result of the attempt at one address.
 type outcome struct {
 	index   int // index of the address
 	answer  Answer
 	body    []byte
 	err     error
 	latency time.Duration
-	server  Fingerprint // only with round.identify
+	server  Fingerprint // set only on success, and if round.identify is set
 	voter   string      // the result of round.identify
 }
 
@@ -71,7 +71,7 @@ func (c *Client) newRound(call *call, addresses []string, response any, again bo
 	return r
 }
 
-// next returns the next outcome, or false when all addresses were asked and have ended.
+// next starts attempts as needed and waits for the next outcome. It returns false when no attempts remain.
 func (r *round) next(ctx context.Context) (outcome, bool) {
 	for {
 		r.startNext(ctx)
@@ -93,11 +93,11 @@ func (r *round) next(ctx context.Context) (outcome, bool) {
 	}
 }
 
-// skipRemaining leaves the remaining addresses out.
+// skipRemaining prevents further attempts. Those in flight continue.
 func (r *round) skipRemaining() { r.started = len(r.addresses) }
 
-// startNext sends the request to the next address, if there is one. It waits while a node that is
-// not quiet works on the request.
+// startNext starts an attempt at the next address, if there is one. It does nothing while an attempt that is not
+// yet slow is in flight.
 func (r *round) startNext(ctx context.Context) {
 	for _, slow := range r.inFlight {
 		if !slow {
@@ -109,7 +109,8 @@ func (r *round) startNext(ctx context.Context) {
 	}
 }
 
-// prepare returns a function that asks the next address. If that node is quiet, another goroutine calls whenQuiet.
+// prepare registers an attempt at the next address, and returns a function that runs the attempt and sends its result
+// to r.outcomes. If the node is slow, onSlow is called once, on another goroutine.
 func (r *round) prepare(ctx context.Context, onSlow func()) func() {
 	i := r.started
 	r.started++
@@ -121,7 +122,7 @@ func (r *round) prepare(ctx context.Context, onSlow func()) func() {
 	}
 	return func() {
 		start, hooks := time.Now(), requestHooks{probeLate: markSlow, repeated: i > 0 || r.again, noRetry: r.noRetry}
-		if r.call.usesKey() && r.client.links == nil { // a further node would cost a key in ssh-agent a signature
+		if r.call.usesKey() && r.client.links == nil { // with ssh-agent, hedging would cost another signature
 			hooks.notForwarded = func() { r.client.balancer.enable(r.call.latencyKey) }
 			delay := r.client.hedgeDelay(r.call)
 			hedgeTimer := time.AfterFunc(delay, markSlow)
@@ -144,17 +145,17 @@ func (r *round) prepare(ctx context.Context, onSlow func()) func() {
 	}
 }
 
-// hedgeDelay is how long a call waits for one node before the next one is asked too. It is
-// longer where this key was slow lately, since its type may be slow in every device, and
-// where most keys were, since all nodes may be busy.
+// hedgeDelay returns how long a call waits for one node before it is also sent to the next. The delay is longer if
+// this key has recently been slow, since its type may be slow in every device, or if most keys have been slow, since
+// all nodes may be busy.
 func (c *Client) hedgeDelay(call *call) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return min(max(minHedgeDelay, 2*c.peakLatency[call.latencyKey], 2*c.meanLatency[call.route.Name]), maxHedgeDelay)
 }
 
-// mayTakeLong reports whether a call may take a node so long that the client should know. That is not
-// so if such calls were fast lately.
+// mayTakeLong reports whether it is worth requesting a time estimate from the node. That is the case unless
+// similar calls have recently been fast.
 func (c *Client) mayTakeLong(call *call) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -162,7 +163,8 @@ func (c *Client) mayTakeLong(call *call) bool {
 	return mean == 0 || mean > fastRequestTime || c.peakLatency[call.latencyKey] > 0
 }
 
-// recordLatency records how long an answer took. Later answers gradually replace it.
+// recordLatency updates the statistics that hedgeDelay uses. The mean moves an eighth of the way towards each sample.
+// The peak rises at once, decays like the mean, and is deleted when it is too small to affect the hedge delay.
 func (c *Client) recordLatency(call *call, latency time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -178,15 +180,15 @@ func (c *Client) recordLatency(call *call, latency time.Duration) {
 	}
 }
 
-// shouldSeekQuorum reports whether a look-up goes on after an answer from an old state. It does not if
-// that was in vain a moment ago: while the cluster has no majority, most look-ups take no longer.
+// shouldSeekQuorum reports whether a lookup should try other nodes after a possibly stale response. It returns false
+// if such a search has just failed, so that most lookups are not delayed while the cluster has no quorum.
 func (c *Client) shouldSeekQuorum() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.addresses) > 1 && time.Since(c.noMajorityAt) > 2*c.probeTimeout
 }
 
-// recordNoQuorum records that the answer of this address was the best there was.
+// recordNoQuorum records that a lookup found no node with a quorum, and prefers the address whose response was used.
 func (c *Client) recordNoQuorum(address string) {
 	c.Prefer(address)
 	c.mu.Lock()

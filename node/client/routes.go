@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// This file has the methods of the routes whose answer no struct describes. The others are in routes_gen.go.
+// This file contains the methods for routes whose response is not a struct. The others are in routes_gen.go.
 
 // do is Client.Do for a response of type R.
 func do[R any](ctx context.Context, c *Client, route string, request any) (R, error) {
@@ -30,7 +30,7 @@ func (c *Client) OpenAPI(ctx context.Context) ([]byte, error) {
 	return do[[]byte](ctx, c, api.OpenAPI, nil)
 }
 
-// Metrics returns the answering node's metrics, in the text format of Prometheus.
+// Metrics returns the metrics of the responding node, in the Prometheus text format.
 //
 // Allowed for: operator, auditor, socket.
 func (c *Client) Metrics(ctx context.Context) ([]byte, error) {
@@ -38,8 +38,8 @@ func (c *Client) Metrics(ctx context.Context) ([]byte, error) {
 }
 
 // ClusterBackup streams a backup of the newest state to read. It does not verify the backup, and Config.Timeout does
-// not apply. If read fails, as when a node dies halfway, it is called again with the next node's backup. So it must
-// first discard what an earlier call has stored.
+// not apply. If read fails, for example because the node crashes, it is called again with the next node's backup.
+// Each call of read must therefore first discard whatever a previous call has stored.
 //
 // Allowed for: operator, socket, fetcher.
 func (c *Client) ClusterBackup(ctx context.Context, read func(io.Reader) error) error {
@@ -49,8 +49,9 @@ func (c *Client) ClusterBackup(ctx context.Context, read func(io.Reader) error) 
 
 type willConfirmKey struct{}
 
-// WithBackupConfirmation returns a context for fetching a backup that counts only after the caller has called
-// [Client.ClusterBackupConfirm]. Nodes up to 0.3.0 lack that route, and count a backup when they have sent it.
+// WithBackupConfirmation returns a context for [Client.ClusterBackup] with which the backup is recorded as taken only
+// after a call of [Client.ClusterBackupConfirm]. Nodes up to release 0.3.0 do not have that route, and record a
+// backup as soon as they have sent it.
 func WithBackupConfirmation(ctx context.Context) context.Context {
 	return context.WithValue(ctx, willConfirmKey{}, true)
 }

@@ -11,10 +11,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Enter sends secrets once, over a socket, to a route that takes them. A wrong PIN that is
-// sent twice counts as two wrong PINs. So after any failure but an *[UnreachableError] the
-// caller first asks the node for its state, before it tries again. The caller wipes the
-// secrets.
+// Enter sends secrets, such as a PIN, to the named route. It works only on a Unix socket. The caller is responsible
+// for wiping the secrets.
+//
+// Enter never retries, because a wrong PIN that is sent twice uses up two attempts. After any error other than an
+// *[UnreachableError], check the node's state before you try again.
 func (c *Client) Enter(ctx context.Context, name string, response any, secrets ...[]byte) (Answer, error) {
 	return traced(ctx, name, response, func() (Answer, error) { return c.enterUntraced(ctx, name, response, secrets) })
 }
@@ -25,7 +26,8 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 		return Answer{}, fmt.Errorf("client: %s: no such route for %d secrets", name, len(secrets))
 	}
 	if c.socket == "" {
-		return Answer{}, errors.New("client: secrets are entered on the node's own socket: the address must be unix:/path")
+		return Answer{}, errors.New(
+			"client: secrets are entered on the node's own socket: the address must be unix:/path")
 	}
 	body, err := api.EncodeSecrets(secrets...)
 	if err != nil {
@@ -39,7 +41,8 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	// net/http cannot send this body again, because it does not know the reader's type.
+
+	// net/http cannot resend this body, because it can rewind only the reader types that it knows.
 	req, err := http.NewRequestWithContext(ctx, route.Method, c.url("", call), reader)
 	if err != nil {
 		return Answer{}, err
@@ -61,11 +64,11 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 	return answer, err
 }
 
-// secretBody is a body that can be read once, and is then wiped. net/http may still be reading it
-// then, since it does not wait for the end of the body where an answer comes early.
+// secretBody is a request body that can be read once and then wiped. It needs a mutex because, after an early
+// response, net/http may still be reading the body when it is wiped.
 type secretBody struct {
 	mu        sync.Mutex
-	rest, all []byte
+	rest, all []byte // rest is the unread part of all
 }
 
 func (b *secretBody) Read(p []byte) (int, error) {

@@ -8,34 +8,35 @@ import (
 	"time"
 )
 
-// balanceTTL is how long the uses of a key are spread after a node could not pass one on, or after two
-// were under way at the same time.
+// balanceTTL is how long operations with a key are balanced after a node reported that it could not forward one.
+// The period restarts whenever two of them are in flight at the same node.
 const balanceTTL = 10 * time.Second
 
-// penaltyTTL is how long a node gets no use after it failed or was late.
+// penaltyTTL is how long the balancer avoids a node after an attempt failed there, or was cancelled as too slow.
 const penaltyTTL = 750 * time.Millisecond
 
-// balancer chooses the nodes for uses that nodes do not pass on to each other, because the key names its
-// clients. It knows only what this client does: each use goes to the node that should be done with it
-// first.
+// balancer distributes the key operations that nodes cannot forward to each other, because the key is restricted to
+// specific clients. It picks the node that is expected to finish first, judging only by this client's own requests.
+// The kind of an operation is its call.latencyKey.
 type balancer struct {
 	mu     sync.Mutex
-	byKind map[string]*balanceState // by call.latencyKey; only those that are or were spread
+	byKind map[string]*balanceState // the kinds that are or have been balanced
 }
 
+// balanceState is the balancer's state for one kind of operation.
 type balanceState struct {
-	until time.Time
+	until time.Time            // when balancing expires
 	nodes map[string]*nodeLoad // by address
 }
 
 type nodeLoad struct {
 	inFlight    int
-	serviceTime time.Duration // one use, without the wait for earlier ones of this client
-	penalty     time.Duration // what a use is expected to take after failures; 0: the last one succeeded
-	failedAt    time.Time     // the last failure
+	serviceTime time.Duration // the moving average for one operation, excluding the wait for this client's others
+	penalty     time.Duration // the assumed service time after failures; 0 if the last attempt succeeded
+	failedAt    time.Time     // the time of the last failure
 }
 
-// begin spreads the uses of a kind for some time.
+// enable turns on balancing for a kind of operation, until balanceTTL has passed.
 func (b *balancer) enable(kind string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -50,8 +51,8 @@ func (b *balancer) enable(kind string) {
 	state.until = time.Now().Add(balanceTTL)
 }
 
-// order returns the addresses with the best one for the next use first. It returns false if such uses
-// are not spread.
+// order returns the addresses sorted by expected completion time, with ties in random order. If this kind of
+// operation is not being balanced, it returns them unchanged, and false.
 func (b *balancer) order(kind string, addresses []string) ([]string, bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -62,7 +63,7 @@ func (b *balancer) order(kind string, addresses []string) ([]string, bool) {
 	cost := func(address string) time.Duration {
 		l := state.nodes[address]
 		if l == nil || l.penalty > 0 && l.inFlight == 0 && now.Sub(l.failedAt) >= penaltyTTL {
-			return 0 // not tried yet, or not lately
+			return 0 // try a node that is new, or whose penalty has expired
 		}
 		return time.Duration(l.inFlight+1) * max(l.serviceTime, l.penalty, 1)
 	}
@@ -72,7 +73,7 @@ func (b *balancer) order(kind string, addresses []string) ([]string, bool) {
 	return addresses, true
 }
 
-// ask counts a use that is sent to an address. The caller calls answered when it has ended.
+// trackRequest counts an operation as in flight at address. The caller must call done with its result.
 func (b *balancer) trackRequest(kind, address string) (done func(took time.Duration, err error)) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -95,9 +96,9 @@ func (b *balancer) trackRequest(kind, address string) (done func(took time.Durat
 		defer b.mu.Unlock()
 		l.inFlight--
 		switch {
-		case err != nil: // another node is better for a while
+		case err != nil: // prefer other nodes for a while
 			l.penalty, l.failedAt = min(max(2*l.serviceTime, 2*l.penalty, latency), time.Hour), time.Now()
-		case l.penalty > 0: // this use may have waited for the node's return, so its time says nothing
+		case l.penalty > 0: // discard the sample, which may include the wait for the node to recover
 			l.penalty = 0
 		default:
 			l.serviceTime += (latency/time.Duration(queueLen) - l.serviceTime) / 4

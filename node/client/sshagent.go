@@ -21,55 +21,57 @@ import (
 )
 
 const (
-	// listTimeout is how long ssh-agent may take to list its keys, which needs no person.
+	// listTimeout is how long ssh-agent may take to list its keys, which needs no user interaction.
 	listTimeout = 10 * time.Second
-	// signTimeout is how long ssh-agent may take for a signature. A node waits longer for a handshake.
+	// signTimeout is how long ssh-agent may take to sign. It is shorter than a node's handshake timeout.
 	signTimeout = time.Minute
-	// touchPromptDelay is the time after which a signature probably waits for a person.
+	// touchPromptDelay is the time after which the agent is assumed to be waiting for the user.
 	touchPromptDelay = 500 * time.Millisecond
 )
 
-// SSHAgentConfig names one key in ssh-agent. Without Public and Name, that is the only key of a supported type.
+// SSHAgentConfig selects a key in ssh-agent. If neither Public nor Name is set, the agent must have exactly one key
+// of a supported type.
 type SSHAgentConfig struct {
 	// Socket is the path of the agent's socket, usually the value of SSH_AUTH_SOCK.
 	Socket string
-	// Public is the public half of the key.
+	// Public, if set, selects the key with this public key.
 	Public crypto.PublicKey
-	// Name is the key's comment, or its fingerprint: SHA256:... as ssh-add -l prints it, or a [Fingerprint].
-	// It is not used with Public.
+	// Name selects the key by its comment, by its SSH fingerprint (SHA256:..., as printed by ssh-add -l), or by its
+	// [Fingerprint]. It is ignored if Public is set.
 	Name string
 	// Waiting, if set, is called when a signature has taken half a second, so that the program can
-	// ask its user to touch the key.
+	// prompt its user to touch the key.
 	Waiting func()
-	// Dial connects to the agent instead of Socket.
+	// Dial, if set, opens the connections to the agent, and Socket is ignored.
 	Dial func(ctx context.Context) (net.Conn, error)
 }
 
-// ErrSSHAgentRefused is in an [SSHAgentError] if the agent ended a request without a result. Its protocol gives no reason.
+// ErrSSHAgentRefused is wrapped by an [SSHAgentError] if the agent refused or failed a request. The agent protocol
+// does not report a reason.
 var ErrSSHAgentRefused = errors.New("the request was refused or failed")
 
-// SSHAgentError means that ssh-agent gave no signature, or none in time. No further node is tried after it.
+// SSHAgentError means that ssh-agent failed to provide a key or a signature, or took too long. After this error, a
+// client tries no further node.
 type SSHAgentError struct {
 	Err error
-	// Hint says what the user can do.
+	// Hint describes how the user can fix the problem.
 	Hint string
 }
 
 func (e *SSHAgentError) Error() string { return "ssh-agent: " + e.Err.Error() }
 func (e *SSHAgentError) Unwrap() error { return e.Err }
 
-// SSHAgentKey is a caller's own key, [Config].Key, whose private half is in ssh-agent. It is Ed25519 or
-// ECDSA P-256, and safe for concurrent use.
+// SSHAgentKey is an Ed25519 or ECDSA P-256 key in ssh-agent, for use as [Config].Key. It is safe for concurrent use.
 //
-// Each signature may need a touch or a PIN. So the agent gets one request at a time, and all clients
-// with this key share one connection to each node, which costs one signature and stays open until
-// [SSHAgentKey.Close]. These clients do not send a use to a second node only because the first is slow.
+// Each signature may require a touch or a PIN. The agent therefore receives one request at a time, and all clients
+// with this key share one connection to each node, which costs one signature and is kept open until
+// [SSHAgentKey.Close]. These clients do not send a key operation to a second node merely because the first is slow.
 type SSHAgentKey struct {
 	config SSHAgentConfig
 	sshKey ssh.PublicKey
 	public crypto.PublicKey
 
-	ctx    context.Context // ends at Close
+	ctx    context.Context // cancelled by Close
 	cancel context.CancelFunc
 	signMu sync.Mutex
 	links  linkPool
@@ -77,14 +79,16 @@ type SSHAgentKey struct {
 
 var _ crypto.MessageSigner = (*SSHAgentKey)(nil)
 
-// OpenSSHAgentKey finds a key in ssh-agent. It asks for no signature. The error is an *[SSHAgentError], or that of ctx.
+// OpenSSHAgentKey finds a key in ssh-agent, without requesting a signature. Any error is either an *[SSHAgentError]
+// or the error of ctx.
 func OpenSSHAgentKey(ctx context.Context, config SSHAgentConfig) (*SSHAgentKey, error) {
 	k := &SSHAgentKey{config: config}
 	var all []*agent.Key
-	err := k.callAgent(ctx, listTimeout, "check that ssh-add -l answers; if not, restart the agent", func(a agent.Agent) (err error) {
-		all, err = a.List()
-		return err
-	})
+	err := k.callAgent(ctx, listTimeout, "check that ssh-add -l answers; if not, restart the agent",
+		func(a agent.Agent) (err error) {
+			all, err = a.List()
+			return err
+		})
 	if err != nil {
 		return nil, err
 	}
@@ -97,13 +101,16 @@ func OpenSSHAgentKey(ctx context.Context, config SSHAgentConfig) (*SSHAgentKey, 
 	return k, nil
 }
 
-// callAgent does one request, on a connection of its own: so the key outlasts a restart of the agent.
-func (k *SSHAgentKey) callAgent(ctx context.Context, timeout time.Duration, hint string, request func(agent.Agent) error) error {
+// callAgent runs one request on a new connection, so that the key remains usable after a restart of the agent. If the
+// request fails or times out, the error carries hint.
+func (k *SSHAgentKey) callAgent(ctx context.Context, timeout time.Duration, hint string,
+	request func(agent.Agent) error) error {
 	callCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	conn, err := k.connect(callCtx)
 	if err != nil {
-		return cmp.Or[error](ctx.Err(), &SSHAgentError{err, "start ssh-agent or gpg-agent, and set SSH_AUTH_SOCK to its socket"})
+		return cmp.Or[error](ctx.Err(),
+			&SSHAgentError{err, "start ssh-agent or gpg-agent, and set SSH_AUTH_SOCK to its socket"})
 	}
 	defer conn.Close()
 	defer context.AfterFunc(callCtx, func() { conn.Close() })()
@@ -128,7 +135,8 @@ func (k *SSHAgentKey) connect(ctx context.Context) (net.Conn, error) {
 	}
 	conn, err := (&net.Dialer{}).DialContext(ctx, "unix", k.config.Socket)
 	if err != nil {
-		return nil, fmt.Errorf("it does not run: %v", err) // not %w: callers take fs.ErrNotExist for a missing key file
+		// Do not wrap err, because callers interpret fs.ErrNotExist as a missing key file.
+		return nil, fmt.Errorf("it does not run: %v", err)
 	}
 	return conn, nil
 }
@@ -136,7 +144,7 @@ func (k *SSHAgentKey) connect(ctx context.Context) (net.Conn, error) {
 // Public returns an ed25519.PublicKey or an *ecdsa.PublicKey.
 func (k *SSHAgentKey) Public() crypto.PublicKey { return k.public }
 
-// Sign is SignMessage for an Ed25519 key. It fails for a P-256 key, because ssh-agent signs no digests.
+// Sign is equivalent to SignMessage for an Ed25519 key. It fails for a P-256 key, since ssh-agent cannot sign a digest.
 func (k *SSHAgentKey) Sign(_ io.Reader, message []byte, options crypto.SignerOpts) ([]byte, error) {
 	if _, isECDSA := k.public.(*ecdsa.PublicKey); isECDSA {
 		return nil, errors.New("client: ssh-agent signs messages, not digests: use crypto.SignMessage")
@@ -144,16 +152,18 @@ func (k *SSHAgentKey) Sign(_ io.Reader, message []byte, options crypto.SignerOpt
 	return k.SignMessage(nil, message, options)
 }
 
-// SignMessage implements crypto.MessageSigner. The hash is SHA-256 for P-256, whose signature is in ASN.1
-// DER, and none for Ed25519. It waits for the agent for a minute at most, and verifies its answer.
+// SignMessage implements crypto.MessageSigner. For P-256, options must specify SHA-256, and the signature is in ASN.1
+// DER. For Ed25519, options must specify no hash. SignMessage allows the agent one minute, and verifies its signature.
 func (k *SSHAgentKey) SignMessage(_ io.Reader, message []byte, options crypto.SignerOpts) ([]byte, error) {
 	hash := crypto.Hash(0)
 	if _, isECDSA := k.public.(*ecdsa.PublicKey); isECDSA {
 		hash = crypto.SHA256
 	}
 	if options.HashFunc() != hash {
-		return nil, fmt.Errorf("client: ssh-agent cannot sign with %v and a key of type %s", options.HashFunc(), k.sshKey.Type())
+		return nil, fmt.Errorf("client: ssh-agent cannot sign with %v and a key of type %s",
+			options.HashFunc(), k.sshKey.Type())
 	}
+
 	k.signMu.Lock()
 	defer k.signMu.Unlock()
 	if k.config.Waiting != nil {
@@ -169,17 +179,19 @@ func (k *SSHAgentKey) SignMessage(_ io.Reader, message []byte, options crypto.Si
 		return nil, err
 	}
 	if k.sshKey.Verify(message, signature) != nil {
-		return nil, &SSHAgentError{errors.New("its signature does not verify"), "check that the right card is plugged in, and add the key again"}
+		return nil, &SSHAgentError{errors.New("its signature does not verify"),
+			"check that the right card is plugged in, and add the key again"}
 	}
+
 	if hash == 0 {
 		return signature.Blob, nil
 	}
-	var pair struct{ R, S *big.Int } // RFC 5656, 3.1.2
+	var pair struct{ R, S *big.Int } // the SSH encoding of an ECDSA signature: RFC 5656, 3.1.2
 	if err := ssh.Unmarshal(signature.Blob, &pair); err != nil {
 		return nil, err
 	}
 	return asn1.Marshal(pair)
 }
 
-// Close ends the connections to nodes, and the wait for a signature. The key cannot be used afterwards.
+// Close closes the connections to the nodes and cancels any pending signature. The key cannot be used afterwards.
 func (k *SSHAgentKey) Close() { k.cancel() }

@@ -10,10 +10,10 @@ import (
 	"golang.org/x/crypto/ssh/agent"
 )
 
-// maxKeysInError is how many of the agent's keys an error names.
+// maxKeysInError limits how many of the agent's keys an error message lists.
 const maxKeysInError = 8
 
-// chooseKey returns the one key among those of an agent that config names.
+// chooseKey returns the agent's key that config selects. It fails unless exactly one key of a supported type matches.
 func chooseKey(all []*agent.Key, config SSHAgentConfig) (ssh.PublicKey, error) {
 	const addHint = "add it: ssh-add FILE, or ssh-add -s MODULE for a card; ssh-add -X unlocks the agent"
 	if len(all) == 0 {
@@ -33,13 +33,16 @@ func chooseKey(all []*agent.Key, config SSHAgentConfig) (ssh.PublicKey, error) {
 	case len(matching) == 0:
 		return nil, &SSHAgentError{fmt.Errorf("the key is not there; it has %s", formatKeys(all)), addHint}
 	case len(usable) == 0 && strings.HasPrefix(matching[0].Format, "sk-"):
-		return nil, &SSHAgentError{fmt.Errorf("%s is a FIDO key, whose signatures only ssh accepts", formatKeys(matching[:1])),
+		return nil, &SSHAgentError{
+			fmt.Errorf("%s is a FIDO key, whose signatures only ssh accepts", formatKeys(matching[:1])),
 			"use an Ed25519 or P-256 key: on a YubiKey, one of its PIV or OpenPGP application"}
 	case len(usable) == 0:
-		return nil, &SSHAgentError{fmt.Errorf("%s is of type %.60s, not Ed25519 or ECDSA P-256", formatKeys(matching[:1]), matching[0].Format),
+		return nil, &SSHAgentError{
+			fmt.Errorf("%s is of type %.60s, not Ed25519 or ECDSA P-256", formatKeys(matching[:1]), matching[0].Format),
 			"use another key: ssh-keygen -t ed25519 makes one"}
 	case len(usable) > 1:
-		return nil, &SSHAgentError{fmt.Errorf("%d keys fit: %s", len(usable), formatKeys(usable)), "name one by its fingerprint"}
+		return nil, &SSHAgentError{fmt.Errorf("%d keys fit: %s", len(usable), formatKeys(usable)),
+			"name one by its fingerprint"}
 	}
 	key, err := ssh.ParsePublicKey(usable[0].Blob)
 	if err != nil {
@@ -65,7 +68,7 @@ func (c *SSHAgentConfig) matches(key *agent.Key) bool {
 	return err == nil && strings.EqualFold(c.Name, fingerprint.String())
 }
 
-// formatKeys names keys as ssh-add -l does.
+// formatKeys lists keys by fingerprint and comment, like ssh-add -l.
 func formatKeys(keys []*agent.Key) string {
 	var names []string
 	for _, key := range keys[:min(len(keys), maxKeysInError)] {

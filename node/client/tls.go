@@ -28,7 +28,7 @@ func KeyFingerprint(public crypto.PublicKey) (Fingerprint, error) {
 	return sha256.Sum256(der), nil
 }
 
-// ParseFingerprint reads a fingerprint of 64 hexadecimal digits.
+// ParseFingerprint parses a fingerprint of 64 hexadecimal digits.
 func ParseFingerprint(text string) (Fingerprint, error) {
 	var f Fingerprint
 	raw, err := hex.DecodeString(text)
@@ -51,7 +51,7 @@ func parsePins(members []string) (map[Fingerprint]bool, error) {
 	return pins, nil
 }
 
-// PinError means that a server has a key that is not pinned.
+// PinError means that a server presented a key that is not among the client's trusted (pinned) keys.
 type PinError struct {
 	Address     string
 	Fingerprint Fingerprint
@@ -67,9 +67,9 @@ func (c *Client) pinned(f Fingerprint) bool {
 	return c.pins[f]
 }
 
-// certificateFor makes a certificate for a key. Only the key identifies the caller, and the handshake
-// proves it; TLS needs the rest. No node checks the certificate's signature, so a key in ssh-agent is
-// not asked for it.
+// certificateFor creates a client certificate for key. Only the public key identifies the caller, and the handshake
+// proves possession of it. The other fields exist because TLS requires a certificate. Nodes do not verify the
+// certificate's signature, so for a key in ssh-agent a dummy key signs instead, which saves a prompt.
 func certificateFor(key crypto.Signer) (*tls.Certificate, error) {
 	issuer := key
 	if _, inAgent := key.(*SSHAgentKey); inAgent {

@@ -6,17 +6,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Trace is called before a request, with the name of its route. The function that it returns, unless nil, is called
-// with the result. Each is called once, however many addresses are tried. Requests that run at the same time call
-// them concurrently.
+// Trace is a hook that is called before a request, with the name of the route. If it returns a non-nil done, that
+// function is called with the result. Both are called once for each request, however many addresses are tried, and
+// must be safe for concurrent use if requests run concurrently.
 type Trace func(route string) (done func(Answer, error))
 
 type traceKey struct{}
 
-// WithTrace returns a context under which requests are reported to trace. That is how a caller gets the [Answer] of
-// a typed method. trace replaces any Trace that ctx has; nil turns tracing off. The requests by which the client
-// follows the cluster's members are not traced, nor is one that carries the signatures of several callers
-// of [Key.Sign].
+// WithTrace returns a context whose requests are reported to trace. Use it to obtain the [Answer] of a typed method,
+// such as [Client.KeyRotate]. trace replaces any Trace in ctx, and nil turns tracing off. Requests that refresh the
+// list of members are not traced, nor is a batch that combines several calls of [Key.Sign].
 func WithTrace(ctx context.Context, trace Trace) context.Context {
 	return context.WithValue(ctx, traceKey{}, trace)
 }

@@ -22,10 +22,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// tryAddress sends a call to one address. It returns the body of the answer, unless read takes it.
-// It tells w about the progress. If the connection ends early, try repeats a call that changes
-// nothing, and a change that was not sent yet. If it was dead, try repeats every call.
-func (c *Client) tryAddress(ctx context.Context, address string, call *call, read func(io.Reader) error, hooks requestHooks) (Answer, []byte, error) {
+// tryAddress sends a call to one address, and reports its progress to hooks. It returns the response body or, if read
+// is set, streams the body to read.
+//
+// If the connection is lost, tryAddress retries up to three times, unless read or hooks.noRetry is set. It retries a
+// change only if the change cannot have been applied yet, or if the connection timed out at the TCP level.
+func (c *Client) tryAddress(ctx context.Context, address string, call *call, read func(io.Reader) error,
+	hooks requestHooks) (Answer, []byte, error) {
 	if read == nil {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.timeout)
@@ -35,9 +38,10 @@ func (c *Client) tryAddress(ctx context.Context, address string, call *call, rea
 		answer, body, err := c.tryOnce(ctx, address, call, read, hooks)
 		dead := errors.Is(err, syscall.ETIMEDOUT)
 		if dead {
-			c.closeIdle() // what has forgotten one has forgotten all
+			c.closeIdle() // a firewall that has dropped one connection has probably dropped the others too
 		}
-		if backoff > maxBackoff || read != nil || hooks.noRetry || !isConnectionLost(err) || call.route.Changes && call.outcomeUnknown.Load() && !dead {
+		if backoff > maxBackoff || read != nil || hooks.noRetry || !isConnectionLost(err) ||
+			call.route.Changes && call.outcomeUnknown.Load() && !dead {
 			return answer, body, err
 		}
 		hooks.repeated = true
@@ -49,24 +53,28 @@ func (c *Client) tryAddress(ctx context.Context, address string, call *call, rea
 	}
 }
 
-// The pauses before the same node is asked again are random, and at most this long.
+// The delay before a retry at the same node is random. Its upper bound grows from initialBackoff to maxBackoff.
 const (
 	initialBackoff = 10 * time.Millisecond
 	maxBackoff     = 16 * initialBackoff
 )
 
-// isConnectionLost reports whether a connection ended before there was an answer. A node closes
-// connections that are too many, and may accept a new one a moment later.
+// isConnectionLost reports whether err means that the connection broke before the response was complete. A retry can
+// help, because a node closes connections that exceed its limit, and may accept a new one a moment later.
 func isConnectionLost(err error) bool {
-	for _, target := range []error{io.EOF, io.ErrUnexpectedEOF, syscall.ECONNRESET, syscall.EPIPE, syscall.ETIMEDOUT, net.ErrClosed} {
+	for _, target := range []error{
+		io.EOF, io.ErrUnexpectedEOF, syscall.ECONNRESET, syscall.EPIPE, syscall.ETIMEDOUT, net.ErrClosed,
+	} {
 		if errors.Is(err, target) {
 			return true
 		}
 	}
-	return err != nil && strings.HasSuffix(err.Error(), "server closed idle connection") // net/http exports no error for it
+	// net/http does not export this error.
+	return err != nil && strings.HasSuffix(err.Error(), "server closed idle connection")
 }
 
-func (c *Client) tryOnce(ctx context.Context, address string, call *call, read func(io.Reader) error, hooks requestHooks) (Answer, []byte, error) {
+func (c *Client) tryOnce(ctx context.Context, address string, call *call, read func(io.Reader) error,
+	hooks requestHooks) (Answer, []byte, error) {
 	req, err := http.NewRequestWithContext(ctx, call.route.Method, c.url(address, call), bytes.NewReader(call.body))
 	if err != nil {
 		return Answer{}, nil, err
@@ -91,7 +99,10 @@ func (c *Client) url(address string, call *call) string {
 // userAgent lets nodes distinguish this client from those of release 0.5.0 and earlier, which send Go's default.
 const userAgent = "keycustodian/0.6"
 
-func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error, hooks requestHooks) (Answer, []byte, error) {
+// send adds the call's headers to req and sends it. It sets call.outcomeUnknown if the request fails after it may have
+// reached the node, unless the node responded with an error other than a timeout.
+func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
+	hooks requestHooks) (Answer, []byte, error) {
 	req.Header.Set("User-Agent", userAgent)
 	if call.id != "" {
 		req.Header.Set(api.HeaderRequest, call.id)
@@ -106,6 +117,7 @@ func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	if call.route.Name == api.ClusterBackup && req.Context().Value(willConfirmKey{}) != nil {
 		req.Header.Set(api.HeaderWillConfirm, "1")
 	}
+
 	connected := false
 	hooks.connected = func() { connected = true }
 	answer, body, err := c.exchange(req, call, read, hooks)
@@ -116,6 +128,7 @@ func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	return answer, body, err
 }
 
+// sendByTransport sends req through the client's http.Client rather than on a direct connection.
 func (c *Client) sendByTransport(ctx context.Context, req *http.Request, hooks requestHooks) (*http.Response, error) {
 	resp, err := c.http.Do(req.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GotConn: func(httptrace.GotConnInfo) { hooks.connected() },
@@ -124,7 +137,7 @@ func (c *Client) sendByTransport(ctx context.Context, req *http.Request, hooks r
 			return nil
 		},
 	})))
-	if urlErr, ok := errors.AsType[*url.Error](err); ok { // it repeats the address and the route
+	if urlErr, ok := errors.AsType[*url.Error](err); ok { // unwrap it, since its text repeats the address and route
 		err = urlErr.Err
 	}
 	return resp, err
@@ -138,7 +151,10 @@ func readBody(resp *http.Response) ([]byte, error) {
 	return body, err
 }
 
-func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) error, hooks requestHooks) (Answer, []byte, error) {
+// exchange performs one HTTP request, on a direct connection if possible, and aborts it if the node stops responding to
+// liveness probes. It converts an error status to an *api.Error. The response may trigger a refresh of the members.
+func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) error,
+	hooks requestHooks) (Answer, []byte, error) {
 	ctx, done := c.whileAlive(req, hooks.probeLate)
 	defer done()
 	var resp *http.Response
@@ -157,6 +173,7 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 		return Answer{}, nil, err
 	}
 	defer resp.Body.Close()
+
 	a := Answer{Node: resp.Header.Get(api.HeaderNode), StateAge: -1}
 	if hooks.serverKey != nil && resp.TLS != nil {
 		*hooks.serverKey = sha256.Sum256(resp.TLS.PeerCertificates[0].RawSubjectPublicKeyInfo)
@@ -168,22 +185,23 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 		a.StateAge = time.Duration(seconds * float64(time.Second))
 	}
 	c.refreshIfDue(call, resp, a.StateAge)
+
 	if read != nil && resp.StatusCode/100 == 2 {
 		return a, nil, read(resp.Body)
 	}
-	if body == nil {
+	if body == nil { // a direct connection has already read the body
 		if body, err = readBody(resp); err != nil {
 			return Answer{}, nil, err
 		}
 	}
+	// A node that is not ready responds to the readiness check with status 503 and a regular body.
 	if resp.StatusCode/100 != 2 && !(call.route.Name == api.HealthReady && resp.StatusCode == http.StatusServiceUnavailable) {
 		return a, nil, parseError(resp.StatusCode, body)
 	}
 	return a, body, nil
 }
 
-// parse reads an answer into response. If it cannot be read, the outcome of the call is
-// unknown.
+// parse decodes body into response. If that fails, it marks the outcome of the call as unknown.
 func (c *call) parse(body []byte, response any) error {
 	err := parseResponse(body, response)
 	if err != nil {
@@ -206,12 +224,13 @@ func parseResponse(body []byte, response any) error {
 	return nil
 }
 
-// parseError reads the body of a refusal. An answer without such a body, as a proxy may send
-// it, becomes an error too.
+// parseError decodes the body of an error response. A body in another format, such as a proxy might send, results
+// in api.CodeInternal.
 func parseError(status int, body []byte) error {
 	apiErr := &api.Error{}
 	if json.Unmarshal(body, apiErr) != nil || apiErr.Code == "" {
-		return &api.Error{Code: api.CodeInternal, Message: fmt.Sprintf("answer %d %s without a reason", status, http.StatusText(status))}
+		return &api.Error{Code: api.CodeInternal,
+			Message: fmt.Sprintf("answer %d %s without a reason", status, http.StatusText(status))}
 	}
 	return apiErr
 }

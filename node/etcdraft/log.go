@@ -2,8 +2,9 @@
 // databases and other programs built on that library; for hashicorp/raft, see package node/raftfsm. Its
 // API is stable.
 //
-// The program goes on driving its [raft.Node] itself. It uses a [Log] in place of that Node, and
-// tells it two things: each Ready, and what was applied.
+// The host program continues to run its own Raft loop. It wraps its [raft.Node] in a [Log], and reports each Ready
+// and each applied entry to that Log. To distinguish them from Raft's nodes, this package calls the embedded
+// nodes custodians.
 //
 //	log, err := etcdraft.New(raft.StartNode(config, peers), config, etcdraft.Options{...})
 //	replica.Attach(log)
@@ -13,14 +14,14 @@
 //			log.Tick()
 //		case ready := <-log.Ready():
 //			log.Observe(ready)
-//			// Save, send and apply what is ready. For each committed entry:
-//			//	result := replica.Apply(index, entry), if it is the custodians'
+//			// Persist, send and apply as usual. For each committed entry:
+//			//	result := replica.Apply(index, entry) // only for the custodians' entries
 //			//	log.Applied(index, entry, result)
 //			log.Advance()
 //		}
 //	}
 //
-// The command notary is a whole program. The module works with versions 3.6 and 3.7 of raft.
+// The notary command is a complete example. The module works with versions 3.6 and 3.7 of raft.
 package etcdraft
 
 import (
@@ -37,40 +38,40 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// Options say how the custodians use the log. They mean the same as [node.RaftOptions].
+// Options configures how the custodians use the log. The fields have the same meaning as in [node.RaftOptions].
 type Options struct {
-	// Tag marks an entry as one for the custodians, so that the program's state machine can tell
-	// it from its own. Nil leaves entries as they are.
+	// Tag marks an entry as belonging to the custodians, so that the program's state machine can distinguish it
+	// from its own entries. If Tag is nil, entries are proposed unchanged.
 	Tag func(entry []byte) []byte
-	// Name returns the Config.Name of the custodian that runs with a member; nil: the member's ID
-	// in decimal digits. It must never change: a custodian whose name no member has is removed
-	// from its cluster after Config.RemoveAfter. For a member that it does not know it returns
-	// "", and then no custodian is removed. It is called from several goroutines.
+	// Name maps a Raft member's ID to the [node.Config].Name of its custodian. If Name is nil, the name is the ID in
+	// decimal. The mapping must never change, because a custodian whose name matches no member is removed from its
+	// cluster after Config.RemoveAfter. For an unknown member, Name must return "", which suspends such removals.
+	// Name must be safe for concurrent use.
 	Name func(id uint64) string
 }
 
-// Log is a program's raft.Node, and the [node.HostLog] of its custodians. The program calls all
-// methods of the Node on the Log.
+// Log wraps a program's raft.Node and implements [node.HostLog] for its custodian. The program must call the Node's
+// methods through the Log, which intercepts some of them.
 type Log struct {
 	raft.Node
 	id           uint64
 	options      Options
-	timeoutTicks int // ticks after which a leader that sends nothing is lost
+	timeoutTicks int // two election timeouts, after which a silent leader counts as lost
 
-	mu          sync.Mutex
+	mu          sync.Mutex    // guards the fields below
 	changed     chan struct{} // closed at the next change of the leader or the members
 	state       raft.SoftState
-	silentTicks int         // ticks since this member last answered its leader
-	lead        *leadership // nil unless this member leads
-	transfer    *transfer   // the last one; nil if there is a new leader since
+	silentTicks int         // ticks since this member last responded to its leader
+	lead        *leadership // nil unless this member is the leader
+	transfer    *transfer   // the most recent leadership transfer; reset when a new leader is known
 	lastIndex   uint64      // index of the last entry
-	applied     uint64
+	applied     uint64      // index of the last entry that was reported to Applied
 }
 
 var _ node.HostLog = (*Log)(nil)
 
-// New returns the Log of a Node that was started with this configuration. It must exist before the
-// program handles the first Ready.
+// New wraps n, which must have been started with config. Call New before handling the first Ready. It returns an
+// error unless config.CheckQuorum is set and config.ReadOnlyOption is ReadOnlySafe, the default.
 func New(n raft.Node, config *raft.Config, options Options) (*Log, error) {
 	switch {
 	case !config.CheckQuorum:
@@ -88,11 +89,12 @@ func New(n raft.Node, config *raft.Config, options Options) (*Log, error) {
 	if options.Name == nil {
 		options.Name = func(id uint64) string { return strconv.FormatUint(id, 10) }
 	}
-	return &Log{Node: n, id: config.ID, options: options, timeoutTicks: 2 * config.ElectionTick, lastIndex: last, changed: make(chan struct{})}, nil
+	return &Log{Node: n, id: config.ID, options: options, timeoutTicks: 2 * config.ElectionTick,
+		lastIndex: last, changed: make(chan struct{})}, nil
 }
 
-// Observe takes note of what is ready. Call it with each Ready, before you save or send anything
-// of it.
+// Observe updates the Log's view of the leader, the last index and the confirmed reads. Call it with each Ready,
+// before you persist or send any part of that Ready.
 func (l *Log) Observe(ready raft.Ready) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -105,7 +107,7 @@ func (l *Log) Observe(ready raft.Ready) {
 	}
 	for i := range ready.Messages {
 		switch deref[raftpb.MessageType](ready.Messages[i].Type) {
-		case raftpb.MsgAppResp, raftpb.MsgHeartbeatResp: // only a leader gets these
+		case raftpb.MsgAppResp, raftpb.MsgHeartbeatResp: // this member is responding to a leader
 			l.recordLeaderContactLocked()
 		}
 	}
@@ -118,9 +120,9 @@ func (l *Log) Observe(ready raft.Ready) {
 	}
 }
 
-// Applied takes note of an applied entry. For an entry of the custodians, entry is what
-// [node.Replica].Apply was given, and result what it returned; for others both are nil. Call it for
-// every entry, also those without data and changes of the configuration.
+// Applied reports that the program has applied the entry at index. Call it for every entry, including empty entries
+// and configuration changes. For a custodian's entry, pass the argument and the result of [node.Replica].Apply as
+// entry and result. For any other entry, pass nil for both.
 func (l *Log) Applied(index uint64, entry []byte, result any) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -143,8 +145,8 @@ func (l *Log) ApplyConfChange(change raftpb.ConfChangeI) *raftpb.ConfState {
 	return state
 }
 
-// Tick implements raft.Node. A member that cannot be elected, a learner for example, does not
-// notice by itself that it has lost its leader.
+// Tick implements raft.Node. It also times out leadership transfers and detects a silent leader. Raft itself does not
+// detect that on a member that cannot be elected, such as a learner.
 func (l *Log) Tick() {
 	l.Node.Tick()
 	l.mu.Lock()
@@ -160,7 +162,7 @@ func (l *Log) Tick() {
 	}
 }
 
-// Stop implements raft.Node. Requests of the custodians that are in progress end.
+// Stop implements raft.Node. It also fails the custodian's pending requests.
 func (l *Log) Stop() {
 	l.Node.Stop()
 	l.mu.Lock()
@@ -171,7 +173,8 @@ func (l *Log) Stop() {
 	}
 }
 
-// Leader implements node.HostLog.
+// Leader implements node.HostLog. It returns "" if no leader is known, or the leader has been silent for two
+// election timeouts.
 func (l *Log) Leader() string {
 	l.mu.Lock()
 	leader := l.state.Lead
@@ -191,7 +194,9 @@ func (l *Log) Members() []node.HostMember {
 	config := l.Status().Config
 	voters := config.Voters.IDs()
 	if len(voters) == 0 {
-		return []node.HostMember{{}} // not known yet, or the Node was stopped
+		// The configuration is not known yet, or the Node has stopped. An unnamed member prevents the removal of
+		// custodians; see Options.Name.
+		return []node.HostMember{{}}
 	}
 	var members []node.HostMember
 	for _, id := range slices.Sorted(maps.Keys(voters)) {
@@ -217,8 +222,10 @@ func (l *Log) LastIndex() uint64 {
 	return l.lastIndex
 }
 
-// setStateLocked takes note of who leads. The caller holds mu. Between two times in which this member leads,
-// raft always reports a state in which it does not: its vote for itself has to be saved first.
+// setStateLocked records a change of the leader or of this member's role. The caller must hold l.mu.
+//
+// Two periods of leadership cannot be mistaken for one. Raft always reports a non-leader state between them, because
+// the member must persist its vote for itself before it can win an election.
 func (l *Log) setStateLocked(state raft.SoftState) {
 	if l.lead != nil {
 		l.lead.cancel()
@@ -234,7 +241,7 @@ func (l *Log) setStateLocked(state raft.SoftState) {
 	l.notifyLocked()
 }
 
-// recordLeaderContactLocked takes note of a message from the leader. The caller holds mu.
+// recordLeaderContactLocked records that a message from the leader has arrived. The caller must hold l.mu.
 func (l *Log) recordLeaderContactLocked() {
 	if l.silentTicks >= l.timeoutTicks {
 		l.notifyLocked()
@@ -242,14 +249,14 @@ func (l *Log) recordLeaderContactLocked() {
 	l.silentTicks = 0
 }
 
-// notifyLocked reports a change. The caller holds mu.
+// notifyLocked wakes the goroutines that are waiting on [Log.Changed]. The caller must hold l.mu.
 func (l *Log) notifyLocked() {
 	close(l.changed)
 	l.changed = make(chan struct{})
 }
 
-// deref returns what v is or points to: the fields of messages are values in version 3.6 of raft, and
-// pointers in version 3.7.
+// deref returns the value of v, which is a T or a *T, or zero for a nil pointer. Message fields are values in
+// version 3.6 of raft, and pointers in version 3.7.
 func deref[T any](v any) T {
 	if p, ok := v.(*T); ok && p != nil {
 		return *p

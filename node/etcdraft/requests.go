@@ -12,26 +12,27 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// leadership is a time in which this member leads without interruption, and what the custodians
-// asked of it. The mutex of its Log guards the fields.
+// leadership holds the pending requests of one uninterrupted period in which this member is the leader.
+// Log.mu guards its mutable fields.
 type leadership struct {
-	startIndex uint64 // the last index at its beginning: no entry above it was committed before
-	ctx        context.Context
+	startIndex uint64          // the last index at the start; no previous leader committed a later entry
+	ctx        context.Context // cancelled when the period ends
 	cancel     context.CancelFunc
-	appends    map[string][]*request // by the entry
-	reads      map[string]*request   // by the context of the ReadIndex
-	// readsUnsafe says that the group's only voter is another member. Raft then confirms reads without asking it.
+	appends    map[string][]*request // by the content of the entry
+	reads      map[string]*request   // by the request context that was passed to ReadIndex
+	// readsUnsafe is set if the group's only voter is another member. Raft then confirms reads without contacting it.
 	readsUnsafe bool
 }
 
-// request is an entry that is to be applied, or a read that waits for an index.
+// request is a pending call of Append or Barrier.
 type request struct {
-	done   chan struct{} // closed with the answer
-	index  uint64        // 0: not known yet
+	done   chan struct{} // closed when the request completes
+	index  uint64        // the index of the entry, or the index that a read waits for; 0 until it is known
 	result any
 }
 
-// errNotLeader ends all requests when the member loses the lead: raft says nothing more of them.
+// errNotLeader means that this member is not the leader. Pending requests also fail with it when the member loses
+// leadership, because Raft does not report their outcome.
 var errNotLeader = errors.New("this member does not lead the program's log")
 
 func newLeadership(last uint64) *leadership {
@@ -40,8 +41,8 @@ func newLeadership(last uint64) *leadership {
 	return lead
 }
 
-// completeAppends answers those who have appended this entry. Equal entries are one command that was sent
-// twice, so the first one answers all.
+// completeAppends completes every Append that is waiting for entry. Identical entries are retries of one command,
+// so the first to be applied supplies the result for all of them.
 func (lead *leadership) completeAppends(index uint64, entry []byte, result any) {
 	for _, r := range lead.appends[string(entry)] {
 		r.index, r.result = index, result
@@ -50,8 +51,8 @@ func (lead *leadership) completeAppends(index uint64, entry []byte, result any) 
 	delete(lead.appends, string(entry))
 }
 
-// confirmReads takes note of reads for which a majority has confirmed the leader. A group of one confirms
-// at once, even before the leader knows what its predecessor committed: so none is below began.
+// confirmReads sets the index to wait for in each read that a quorum has confirmed. The index is at least startIndex,
+// because a group with one voter confirms reads at once, even before the leader knows what its predecessor committed.
 func (lead *leadership) confirmReads(reads []raft.ReadState) {
 	for _, read := range reads {
 		if r := lead.reads[string(read.RequestCtx)]; r != nil {
@@ -60,7 +61,7 @@ func (lead *leadership) confirmReads(reads []raft.ReadState) {
 	}
 }
 
-// completeReads answers the reads that wait for no later entry.
+// completeReads completes the confirmed reads whose index has been applied.
 func (lead *leadership) completeReads(applied uint64) {
 	for id, r := range lead.reads {
 		if r.index != 0 && r.index <= applied {
@@ -70,7 +71,8 @@ func (lead *leadership) completeReads(applied uint64) {
 	}
 }
 
-// leadershipContext returns the present leadership, or nil, and a context that also ends with it.
+// leadershipContext returns the current leadership, and a child of ctx that is cancelled with errNotLeader when that
+// leadership ends. If this member is not the leader, it returns nil and ctx itself.
 func (l *Log) leadershipContext(ctx context.Context) (*leadership, context.Context, context.CancelFunc) {
 	l.mu.Lock()
 	lead := l.lead
@@ -83,7 +85,7 @@ func (l *Log) leadershipContext(ctx context.Context) (*leadership, context.Conte
 	return lead, ctx, func() { stop(); cancel(nil) }
 }
 
-// Append implements node.HostLog.
+// Append implements node.HostLog. It proposes entry and waits until the program passes the same bytes to [Log.Applied].
 func (l *Log) Append(ctx context.Context, entry []byte) (uint64, any, error) {
 	lead, ctx, cancel := l.leadershipContext(ctx)
 	defer cancel()
@@ -95,6 +97,7 @@ func (l *Log) Append(ctx context.Context, entry []byte) (uint64, any, error) {
 	lead.appends[string(entry)] = append(lead.appends[string(entry)], r)
 	l.mu.Unlock()
 	defer l.removeAppend(lead, entry, r)
+
 	err := l.Propose(ctx, l.options.Tag(entry))
 	switch {
 	case errors.Is(err, raft.ErrProposalDropped):
@@ -112,7 +115,7 @@ func (l *Log) Append(ctx context.Context, entry []byte) (uint64, any, error) {
 	}
 }
 
-// removeAppend removes a request, unless it was answered.
+// removeAppend removes r from the pending appends, if it is still there.
 func (l *Log) removeAppend(lead *leadership, entry []byte, r *request) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -123,7 +126,8 @@ func (l *Log) removeAppend(lead *leadership, entry []byte, r *request) {
 	}
 }
 
-// checkReadsSafe refuses raft's confirmation of a leader that has not stepped down at its removal.
+// checkReadsSafe returns an error if Raft's confirmation of a read cannot be trusted, because this leader did not
+// step down when another member became the only voter.
 func (l *Log) checkReadsSafe(lead *leadership) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -133,19 +137,20 @@ func (l *Log) checkReadsSafe(lead *leadership) error {
 	return nil
 }
 
-// Barrier implements node.HostLog. It costs a heartbeat, and no entry.
+// Barrier implements node.HostLog. It uses ReadIndex, which costs a round of heartbeats but no log entry.
 func (l *Log) Barrier(ctx context.Context) error {
 	lead, ctx, cancel := l.leadershipContext(ctx)
 	defer cancel()
 	if lead == nil {
 		return errNotLeader
 	}
-	id := make([]byte, 16) // random: other members and the program ask too
+	id := make([]byte, 16) // random, because other members and the program also call ReadIndex
 	rand.Read(id)
 	r := &request{done: make(chan struct{})}
 	l.mu.Lock()
 	lead.reads[string(id)] = r
 	l.mu.Unlock()
+
 	err := l.ReadIndex(ctx, id)
 	if err == nil {
 		select {
@@ -155,11 +160,13 @@ func (l *Log) Barrier(ctx context.Context) error {
 			err = context.Cause(ctx)
 		}
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(lead.reads, string(id))
 	if r.index == 0 {
 		return fmt.Errorf("no majority has confirmed that this member leads: %w", err)
 	}
-	return fmt.Errorf("the program has applied entry %d, and not yet %d (etcdraft.Log.Applied): %w", l.applied, r.index, err)
+	return fmt.Errorf("the program has applied entry %d, and not yet %d (etcdraft.Log.Applied): %w",
+		l.applied, r.index, err)
 }

@@ -10,15 +10,15 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// transferBackoffFactor is the time between two attempts to transfer the lead, as a multiple of
-// Log.timeoutTicks, which is two election timeouts. Raft drops proposals for up to one of them.
+// transferBackoffFactor is the minimum time between attempts to transfer leadership, in units of Log.timeoutTicks (two
+// election timeouts). Attempts are limited because each makes Raft drop proposals for up to one election timeout.
 const transferBackoffFactor = 10
 
-// transfer is a request that another member leads. The mutex of its Log guards ticks.
+// transfer is one attempt to transfer leadership to another member. Log.mu guards ticks.
 type transfer struct {
 	to     uint64
-	ticks  int        // since the request
-	result chan error // has room for the outcome
+	ticks  int        // ticks since the attempt started
+	result chan error // buffered, so that finish need not wait for a receiver
 }
 
 var _ node.HostTransfer = (*Log)(nil)
@@ -26,15 +26,15 @@ var _ node.HostTransfer = (*Log)(nil)
 var errTransferBackoff = errors.New("the lead of the program's log was transferred without success a moment ago: " +
 	"the next attempt has to wait for 20 election timeouts")
 
-// MayTransfer implements node.HostTransfer. After a transfer that failed, it reports false for 20
-// election timeouts, unless this member has lost the lead since.
+// MayTransfer implements node.HostTransfer. It returns false unless this member is the leader. It also returns false
+// for 20 election timeouts after a transfer has started, unless a leader has been elected since.
 func (l *Log) MayTransfer() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.checkTransferLocked() == nil
 }
 
-// checkTransferLocked returns why this member cannot transfer the lead now, or nil. The caller holds mu.
+// checkTransferLocked returns an error if this member cannot transfer leadership now. The caller must hold l.mu.
 func (l *Log) checkTransferLocked() error {
 	switch {
 	case l.lead == nil:
@@ -45,8 +45,8 @@ func (l *Log) checkTransferLocked() error {
 	return nil
 }
 
-// Transfer implements node.HostTransfer. It returns nil when the member with this name leads. Raft
-// itself only takes the request, and drops it without notice after an election timeout.
+// Transfer implements node.HostTransfer. It returns nil once the named voter is the leader. Raft silently abandons
+// a transfer after one election timeout, so Transfer fails if there is no new leader after two.
 func (l *Log) Transfer(ctx context.Context, name string) error {
 	t := &transfer{result: make(chan error, 1)}
 	for id := range l.Status().Config.Voters.IDs() {
@@ -66,6 +66,7 @@ func (l *Log) Transfer(ctx context.Context, name string) error {
 	if err != nil || leader == t.to {
 		return err
 	}
+
 	l.TransferLeadership(ctx, leader, t.to)
 	select {
 	case err := <-t.result:
@@ -75,14 +76,14 @@ func (l *Log) Transfer(ctx context.Context, name string) error {
 	}
 }
 
-// tick ends a transfer that has taken too long.
+// tick counts one tick, and fails the transfer when it reaches timeoutTicks.
 func (t *transfer) tick(timeoutTicks int) {
 	if t.ticks++; t.ticks == timeoutTicks {
 		t.finish(errors.New("the member did not take the lead within two election timeouts: it cannot be reached, or its log is behind"))
 	}
 }
 
-// finishIfElected ends a transfer when there is a new leader. It reports whether there is one.
+// finishIfElected finishes the transfer if a leader has been elected, and reports whether one has.
 func (t *transfer) finishIfElected(leader uint64) bool {
 	switch leader {
 	case raft.None:
@@ -98,6 +99,6 @@ func (t *transfer) finishIfElected(leader uint64) bool {
 func (t *transfer) finish(err error) {
 	select {
 	case t.result <- err:
-	default: // it ended before
+	default: // the transfer already has a result
 	}
 }

@@ -15,10 +15,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxMessageBytes is the longest request, in bytes. Seeds have 32, and annotations at most 32 kB.
+// This file implements the subset of gRPC and protobuf that the KMS v2 API needs: uncompressed unary calls whose
+// messages consist of strings and bytes.
+
+// maxMessageBytes limits the size of a request. A seed has 32 bytes, and annotations have at most 32 kB.
 const maxMessageBytes = 64 << 10
 
-// code is a status code of gRPC.
+// code is a gRPC status code.
 type code int
 
 const (
@@ -34,14 +37,16 @@ const (
 	unavailable        code = 14
 )
 
-// codes has the gRPC status codes for the cluster's error codes. Any other error is internal.
+// codes maps the cluster's error codes to gRPC status codes. A code that is not listed maps to internal.
 var codes = map[api.Code]code{
 	api.CodeBadRequest: invalidArgument, api.CodeDecryption: invalidArgument, api.CodeTooLarge: invalidArgument,
 	api.CodeNotFound: notFound, api.CodeForbidden: permissionDenied, api.CodeUnauthenticated: permissionDenied,
-	api.CodeNotAllowed: failedPrecondition, api.CodeWrongState: failedPrecondition, api.CodeUnapproved: failedPrecondition,
-	api.CodeSealed: unavailable, api.CodeNoQuorum: unavailable, api.CodeStale: unavailable, api.CodeNoDKEK: unavailable,
-	api.CodeDevice: unavailable, api.CodeWrongPIN: unavailable, api.CodePINBlocked: unavailable, api.CodeUnsupported: unavailable,
-	api.CodeUnavailable: unavailable, api.CodeTimeout: deadlineExceeded, api.CodeLimited: resourceExhausted,
+	api.CodeNotAllowed: failedPrecondition, api.CodeWrongState: failedPrecondition,
+	api.CodeUnapproved: failedPrecondition,
+	api.CodeSealed:     unavailable, api.CodeNoQuorum: unavailable, api.CodeStale: unavailable, api.CodeNoDKEK: unavailable,
+	api.CodeDevice: unavailable, api.CodeWrongPIN: unavailable, api.CodePINBlocked: unavailable,
+	api.CodeUnsupported: unavailable, api.CodeUnavailable: unavailable,
+	api.CodeTimeout: deadlineExceeded, api.CodeLimited: resourceExhausted,
 }
 
 // statusError is an error with its gRPC status.
@@ -56,7 +61,7 @@ func statusErrorf(c code, format string, arguments ...any) error {
 	return &statusError{c, fmt.Sprintf(format, arguments...)}
 }
 
-// toStatus turns an error into a refusal that tells an operator of Kubernetes what to do.
+// toStatus converts a non-nil error to a gRPC status, with a message for the Kubernetes administrator.
 func toStatus(err error) *statusError {
 	var statusErr *statusError
 	var apiErr *api.Error
@@ -84,18 +89,19 @@ func toStatus(err error) *statusError {
 	return &statusError{unavailable, api.Plain(err.Error())}
 }
 
-// passes reports whether the problem can end without a change of the key or of rights.
-// A limit ends by itself, and so do a client's closed hours.
+// isTemporary reports whether the error can clear without a change to the key or to permissions. That includes an
+// exhausted limit, and a request outside the client's permitted hours.
 func (e *statusError) isTemporary() bool {
 	return e.code == unavailable || e.code == deadlineExceeded || e.code == resourceExhausted
 }
 
 func isGRPC(r *http.Request) bool {
-	return r.ProtoMajor == 2 && r.Method == http.MethodPost && strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc")
+	return r.ProtoMajor == 2 && r.Method == http.MethodPost &&
+		strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc")
 }
 
-// readMessage reads the only message of a request: 0 for "not compressed", the length (4),
-// and the message.
+// readMessage reads the single message of a request. The message follows a 5-byte header: a compression flag, which
+// must be 0, and a 4-byte big-endian length.
 func readMessage(body io.Reader) ([]byte, error) {
 	framed, err := io.ReadAll(io.LimitReader(body, 5+maxMessageBytes+1))
 	switch {
@@ -111,6 +117,7 @@ func readMessage(body io.Reader) ([]byte, error) {
 	return framed[5:], nil
 }
 
+// writeMessage writes a gRPC response. If err is not nil, the response has an error status and no message.
 func writeMessage(w http.ResponseWriter, message []byte, err error) {
 	w.Header().Set("Content-Type", "application/grpc")
 	w.Header().Set("Trailer", "Grpc-Status, Grpc-Message")
@@ -124,7 +131,7 @@ func writeMessage(w http.ResponseWriter, message []byte, err error) {
 	w.Header().Set("Grpc-Status", "0")
 }
 
-// escape encodes a text as gRPC requires it in a header.
+// escape percent-encodes text for the Grpc-Message header.
 func escape(text string) string {
 	var b strings.Builder
 	for _, c := range []byte(text) {
@@ -137,12 +144,11 @@ func escape(text string) string {
 	return b.String()
 }
 
-// fields has the fields of a protobuf message by their numbers. It has only texts and bytes,
-// which are all that this API needs.
+// fields holds the string and bytes fields of a protobuf message, by field number. The plugin needs no other types.
 type fields map[protowire.Number][]byte
 
-// parseFields returns the last of several fields with the same number, and leaves out other
-// types.
+// parseFields decodes the length-delimited fields of a message, and skips the others. If a field number is repeated,
+// the last value wins.
 func parseFields(message []byte) (fields, error) {
 	all := fields{}
 	for len(message) > 0 {
@@ -161,6 +167,7 @@ func parseFields(message []byte) (fields, error) {
 	return all, nil
 }
 
+// encode encodes the non-empty fields with numbers 1 to 3. No response uses a higher number.
 func (f fields) encode() []byte {
 	var message []byte
 	for number := protowire.Number(1); number <= 3; number++ {

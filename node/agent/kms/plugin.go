@@ -10,24 +10,26 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// statusTimeout leaves time to send an answer: by default kube-apiserver waits 3 s.
+// statusTimeout leaves time to respond within kube-apiserver's default timeout of three seconds.
 const statusTimeout = 2 * time.Second
 
+// plugin implements the KMS v2 service for one key.
 type plugin struct {
 	custodian agent.Custodian
 	config    Config
 	selfTest  selfTestState
 
-	mu     sync.Mutex
-	active version // that the last Status returned
+	mu     sync.Mutex // guards active
+	active version    // the version that Status reports and Encrypt uses; zero if there is none yet
 }
 
-// status returns the version to encrypt with, as keyID. health is "ok" or a problem. While
-// status returns a keyID, kube-apiserver goes on with the seed that it has, whatever health
-// says. After an error it does not.
+// status implements the Status method. keyID identifies the version to encrypt with, and health is either "ok" or the
+// description of a problem. As long as status returns a keyID, kube-apiserver continues to use its current seed,
+// regardless of health, but it does not if status fails. Once there is an active version, a temporary error is
+// therefore reported in health.
 //
-// It is called thousands of times a day, and each use of the key counts against the client's
-// limits and has an audit record. So it only looks the key up, unless a proof is due.
+// Status is called thousands of times a day, and each key operation counts against the client's limits and produces
+// an audit record. For that reason, status only looks up the key, unless a self-test is due.
 func (p *plugin) status(ctx context.Context) (health, keyID string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
@@ -46,13 +48,15 @@ func (p *plugin) status(ctx context.Context) (health, keyID string, err error) {
 	return health, agent.Ref(p.config.Key, active.Number), nil
 }
 
-// refreshVersion changes to the newest usable version, or checks that the present one is still there.
-// advanceErr is the reason why it did not change to a newer version.
+// refreshVersion activates the newest enabled version, or else checks that the active version is still usable. err
+// means that it could not confirm any usable version. advanceErr means that a newer version could not be activated,
+// and that the active version remains in use.
 func (p *plugin) refreshVersion(ctx context.Context) (advanceErr, err error) {
 	key, err := p.custodian.Key(ctx, p.config.Key)
 	active := p.activeVersion()
 	if err != nil && active.Number != 0 && toStatus(err).code == notFound {
-		return nil, statusErrorf(notFound, "%s; %s", toStatus(err).text, restoreHint("make the key again, and rotate it beyond version %d", active.Number))
+		return nil, statusErrorf(notFound, "%s; %s", toStatus(err).text,
+			restoreHint("make the key again, and rotate it beyond version %d", active.Number))
 	}
 	if err != nil {
 		return nil, err
@@ -67,7 +71,8 @@ func (p *plugin) refreshVersion(ctx context.Context) (advanceErr, err error) {
 		return nil, err
 	}
 	if active.Number == 0 {
-		return nil, statusErrorf(failedPrecondition, "%s has no usable version: nodectl key enable, or nodectl key rotate", p.config.Key)
+		return nil, statusErrorf(failedPrecondition,
+			"%s has no usable version: nodectl key enable, or nodectl key rotate", p.config.Key)
 	}
 	if advanceErr != nil || !p.selfTest.needsRetest.Load() {
 		return advanceErr, nil
@@ -75,15 +80,14 @@ func (p *plugin) refreshVersion(ctx context.Context) (advanceErr, err error) {
 	return nil, p.runSelfTest(ctx, active)
 }
 
-// advance changes to a version, after it has checked that the version works and stored its
-// number.
+// advance makes next the active version, after testing it and saving it in the state file.
 func (p *plugin) advance(ctx context.Context, next version) error {
 	if err := p.runSelfTest(ctx, next); err != nil {
 		return err
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if next.Number <= p.active.Number { // another call was faster
+	if next.Number <= p.active.Number { // a concurrent call has already advanced
 		return nil
 	}
 	if err := p.saveState(next); err != nil {
@@ -99,6 +103,7 @@ func (p *plugin) activeVersion() version {
 	return p.active
 }
 
+// newestUsable returns the newest enabled version of key, or the zero version if there is none.
 func newestUsable(key api.Key) (newest version) {
 	for _, v := range key.Versions {
 		if v.State == api.VersionEnabled && v.Number > newest.Number {
@@ -108,8 +113,8 @@ func newestUsable(key api.Key) (newest version) {
 	return newest
 }
 
-// encryptAndVerify encrypts, and checks that the result can be decrypted, because all of etcd may depend
-// on it.
+// encryptAndVerify encrypts plaintext and checks that the result decrypts correctly, because all the data in etcd
+// may depend on it.
 func (p *plugin) encryptAndVerify(ctx context.Context, v version, plaintext []byte) ([]byte, error) {
 	ref := agent.Ref(p.config.Key, v.Number)
 	encrypted, err := p.custodian.Encrypt(ctx, ref, plaintext, nil)
@@ -134,7 +139,8 @@ func (p *plugin) verifyDecryption(ctx context.Context, ref string, ciphertext, p
 	return nil
 }
 
-// encrypt uses the version that the last Status returned, as kube-apiserver requires.
+// encrypt implements the Encrypt method, and wipes plaintext. It uses the version that Status last reported, as
+// kube-apiserver requires.
 func (p *plugin) encrypt(ctx context.Context, plaintext []byte) (ciphertext []byte, keyID string, err error) {
 	defer clear(plaintext)
 	if p.activeVersion().Number == 0 {
@@ -148,12 +154,14 @@ func (p *plugin) encrypt(ctx context.Context, plaintext []byte) (ciphertext []by
 	return ciphertext, agent.Ref(p.config.Key, active.Number), err
 }
 
-// decrypt accepts only this plugin's key. Otherwise a name in etcd could choose any key that
-// the client may use.
+// decrypt implements the Decrypt method. It accepts only versions of the configured key. Otherwise, a key ID stored in
+// etcd could select any key that the plugin's client may use.
 func (p *plugin) decrypt(ctx context.Context, ciphertext []byte, keyID string) ([]byte, error) {
 	name, number, err := agent.ParseRef(keyID)
 	if err != nil || number == 0 || name != p.config.Key {
-		return nil, statusErrorf(invalidArgument, "this was encrypted with %.140q, but the plugin serves %s: configure a provider for each key", keyID, p.config.Key)
+		return nil, statusErrorf(invalidArgument,
+			"this was encrypted with %.140q, but the plugin serves %s: configure a provider for each key",
+			keyID, p.config.Key)
 	}
 	plaintext, err := p.custodian.Decrypt(ctx, keyID, ciphertext, nil)
 	if err != nil {

@@ -2,21 +2,21 @@
 // key of a custodian cluster. This package is for programs that serve this protocol themselves, instead of
 // running nodectl agent. Its API is stable.
 //
-// kube-apiserver asks the plugin to encrypt a seed when it starts, and again for each new
-// version of the key. It derives the keys of its objects from the seed. Every minute it asks
-// which version to use.
+// Start with [New]. kube-apiserver derives the keys for its objects from a seed. It has the plugin encrypt a seed at
+// startup and for each new version of the key, and polls the plugin every minute for the version to use.
 //
-// Guaranteed: the plugin never goes back to an older version, even after a restart if
-// [Config.State] is set. It uses a new version only after that has encrypted and decrypted a
-// test value. It returns an encrypted seed only after it has decrypted the seed again.
+// The plugin makes these guarantees:
 //
-// A health check only looks the key up. It uses the key, twice, for a new version, and after a
-// request has failed in a way that may concern all others.
+//   - It never reverts to encrypting with an older version. If [Config.State] is set, this holds across restarts.
+//   - It activates a new version only after a self-test, in which the version encrypts and decrypts a test value.
+//   - It returns an encrypted seed only after verifying that the seed can be decrypted.
 //
-// While the cluster cannot be reached, or a due use fails because of a device, a limit or missing
-// approvals, kube-apiserver's /healthz and /readyz fail with the reason, but it goes on
-// writing. If the version is disabled, gone, or refused to the plugin's client, kube-apiserver
-// stops writes after three minutes.
+// A health check normally only looks up the key. It runs the self-test, which costs two key operations, for a new
+// version and after a request has failed in a way that may affect other requests.
+//
+// While the cluster is unreachable, or the self-test fails because of a device, a limit or missing approvals,
+// kube-apiserver's /healthz and /readyz fail with the reason, but writes continue. If the version is disabled or
+// missing, or the plugin's client is denied access to it, kube-apiserver stops writing after three minutes.
 package kms
 
 import (
@@ -27,19 +27,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent"
 )
 
-// Config says which key the plugin uses.
+// Config specifies the plugin's key and state file.
 type Config struct {
-	// Key is the name of an AES key. The plugin's client needs the rights to encrypt, decrypt
-	// and list for it.
+	// Key is the name of an AES key. The plugin's client needs the encrypt, decrypt and list permissions for it.
 	Key string
-	// State is a file in which the plugin stores the newest version that it has used. It
-	// contains no secret. Its folder must exist. Without State, a restarted plugin may use an
-	// older version until it learns of the newest.
+	// State is the path of a file in which the plugin records the newest version that it has used. The file contains
+	// no secret, and its directory must exist. If State is empty, a restarted plugin may use an older version until
+	// it discovers the newest.
 	State string
 }
 
-// New makes a server of the plugin, for a unix socket. It speaks HTTP/2 without TLS, and any
-// program that can connect can decrypt.
+// New returns a server for the plugin, to be run on a Unix socket. The server uses HTTP/2 without TLS or
+// authentication, so any program that can connect to it can decrypt.
 func New(custodian agent.Custodian, config Config) (*http.Server, error) {
 	p := &plugin{custodian: custodian, config: config}
 	if err := p.loadState(); err != nil {
@@ -47,14 +46,16 @@ func New(custodian agent.Custodian, config Config) (*http.Server, error) {
 	}
 	protocols := &http.Protocols{}
 	protocols.SetUnencryptedHTTP2(true)
-	return &http.Server{Handler: p, Protocols: protocols, ReadHeaderTimeout: 10 * time.Second, MaxHeaderBytes: 64 << 10}, nil
+	return &http.Server{Handler: p, Protocols: protocols,
+		ReadHeaderTimeout: 10 * time.Second, MaxHeaderBytes: 64 << 10}, nil
 }
 
 const service = "/v2.KeyManagementService/"
 
 func (p *plugin) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if !isGRPC(r) {
-		http.Error(w, "this is a KMS plugin for Kubernetes, which speaks gRPC over HTTP/2", http.StatusUnsupportedMediaType)
+		http.Error(w, "this is a KMS plugin for Kubernetes, which speaks gRPC over HTTP/2",
+			http.StatusUnsupportedMediaType)
 		return
 	}
 	message, err := readMessage(r.Body)
@@ -64,7 +65,7 @@ func (p *plugin) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	writeMessage(w, message, err)
 }
 
-// dispatch answers a method. The methods and the numbers of their fields are those of
+// dispatch runs a gRPC method and returns its encoded response. The methods and field numbers are defined in
 // k8s.io/kms/apis/v2/api.proto.
 func (p *plugin) dispatch(ctx context.Context, method string, request []byte) ([]byte, error) {
 	in, err := parseFields(request)

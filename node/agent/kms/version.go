@@ -13,15 +13,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// version is a version of the key. A cluster that was restored from a backup may use a number
-// again, for a version that cannot decrypt what the former one encrypted. The time of
-// creation tells them apart.
+// version identifies a version of the key. A cluster that was restored from a backup may reuse a number for different
+// key material, which cannot decrypt the existing data. The creation time distinguishes such versions.
 type version struct {
 	Number    uint32    `json:"version"`
 	CreatedAt time.Time `json:"created_at"`
 }
 
-// stateFormat is the number of the state file's format.
+// stateFormat is the format version of the state file.
 const stateFormat = 1
 
 // state is the content of the state file.
@@ -31,7 +30,8 @@ type state struct {
 	version
 }
 
-// checkUsable returns an error if a version that was used before cannot be used any more.
+// checkUsable returns an error if v is missing from key, has been replaced, or is no longer usable. It accepts
+// the zero version.
 func (v version) checkUsable(key api.Key) error {
 	if v.Number == 0 {
 		return nil
@@ -40,30 +40,33 @@ func (v version) checkUsable(key api.Key) error {
 	listed, usable := agent.Version(key, v.Number)
 	switch {
 	case listed.Number == 0:
-		return statusErrorf(failedPrecondition, "%s is not known to the custodian that answers: its state may be old; %s",
+		return statusErrorf(failedPrecondition,
+			"%s is not known to the custodian that answers: its state may be old; %s",
 			ref, restoreHint(rotateHint, v.Number))
 	case !listed.CreatedAt.Equal(v.CreatedAt):
-		return statusErrorf(failedPrecondition, "%s is another key than before; %s", ref, restoreHint(rotateHint, v.Number))
+		return statusErrorf(failedPrecondition, "%s is another key than before; %s",
+			ref, restoreHint(rotateHint, v.Number))
 	case !usable:
 		return statusErrorf(failedPrecondition, "%s is %s: %s", ref, listed.State, disabledHint)
 	}
 	return nil
 }
 
-// These texts have Kubernetes' half of a repair. kube-apiserver keeps seeds in its memory for a day, and
-// encrypts a secret anew only when it is written.
+// These hints and restoreHint cover the Kubernetes side of a repair. kube-apiserver caches seeds in memory for a day,
+// and re-encrypts a secret only when the secret is written.
 const (
 	rotateHint   = "use nodectl key rotate until there is a version beyond %d"
 	disabledHint = "use nodectl key enable, after nodectl key undelete if it is deleted, and do not restart kube-apiserver before that; " +
 		"to give up a version, use nodectl key rotate and write all secrets again first"
 )
 
+// restoreHint returns the advice for a version that a restore has lost. repair is a format with one %d for version.
 func restoreHint(repair string, version uint32) string {
 	return "if the cluster was restored from an older backup, do not restart kube-apiserver, whose memory has the only copy of its seeds: " +
 		fmt.Sprintf(repair, version) + ", and write all secrets again at once"
 }
 
-// withDecryptHint adds to the error of a decryption what an operator of Kubernetes can do.
+// withDecryptHint adds advice for the Kubernetes administrator to a decryption error, if any applies.
 func withDecryptHint(err error) error {
 	var apiErr *api.Error
 	if !errors.As(err, &apiErr) {
@@ -79,7 +82,7 @@ func withDecryptHint(err error) error {
 	return status
 }
 
-// loadState reads the last version from the state file. It ignores a file for another key.
+// loadState reads the active version from the state file. It ignores a file that is missing or is for another key.
 func (p *plugin) loadState() error {
 	if p.config.State == "" {
 		return nil
@@ -104,6 +107,7 @@ func (p *plugin) loadState() error {
 	return nil
 }
 
+// saveState writes v to the state file, if one is configured.
 func (p *plugin) saveState(v version) error {
 	if p.config.State == "" {
 		return nil
@@ -113,7 +117,8 @@ func (p *plugin) saveState(v version) error {
 		err = secret.WriteFile(p.config.State, append(content, '\n'))
 	}
 	if err != nil {
-		return statusErrorf(unavailable, "%s is not used yet, because the plugin cannot store its number: %v", agent.Ref(p.config.Key, v.Number), err)
+		return statusErrorf(unavailable, "%s is not used yet, because the plugin cannot store its number: %v",
+			agent.Ref(p.config.Key, v.Number), err)
 	}
 	return nil
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/etcdraft"
 )
 
-// ServeHTTP takes the messages of the other processes' raft, and texts.
+// ServeHTTP receives the peers' Raft messages at /raft. At any other path, it registers the request body as a text.
 func (n *notary) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, err := io.ReadAll(r.Body)
 	switch {
@@ -37,7 +37,7 @@ func (n *notary) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// peerClient sends messages to the other processes.
+// peerClient sends Raft messages to the other processes.
 type peerClient struct {
 	client *http.Client
 	urls   map[uint64]string
@@ -45,14 +45,15 @@ type peerClient struct {
 
 func newPeerClient(c config) peerClient {
 	dial := func(ctx context.Context, _, address string) (net.Conn, error) { return c.network.Dial(ctx, address) }
-	client := peerClient{&http.Client{Transport: &http.Transport{DialContext: dial}, Timeout: 2 * time.Second}, map[uint64]string{}}
+	client := peerClient{&http.Client{Transport: &http.Transport{DialContext: dial}, Timeout: 2 * time.Second},
+		map[uint64]string{}}
 	for i, p := range c.peers {
 		client.urls[uint64(i+1)] = "http://" + net.JoinHostPort(p.address, raftPort) + "/raft"
 	}
 	return client
 }
 
-// send sends messages, in any order. Raft repeats what is lost.
+// send sends messages in the background, in no particular order. Raft tolerates lost and reordered messages.
 func (c peerClient) send(ctx context.Context, log *etcdraft.Log, messages []raftpb.Message) {
 	for _, m := range messages {
 		go func() {

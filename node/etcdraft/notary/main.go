@@ -1,9 +1,9 @@
-// Command notary enters texts into a register that is replicated with etcd's raft, and signs them under
-// a key that nobody can read and nobody can lose. Custodians keep that key: they run in the program's
-// own processes and use its log. It is an example to copy from, and no more; -h says what it leaves out.
+// Command notary is an example of embedding keycustodian in a program that uses etcd's raft. It records texts in a
+// replicated register, and signs each one. The signing key is protected and replicated by custodians: nodes that
+// run inside the program's processes and share its Raft log. Run notary -h to see what the example omits.
 //
-// Read open, below, first. Then notary.go has the loop around raft and the replicated state, and
-// raft.go what every program on etcd's raft has: a storage, and messages between the processes.
+// Start with the function open in this file. notary.go contains the Raft loop and the replicated state. raft.go and
+// http.go contain the storage and the transport that any program built on etcd's raft needs.
 package main
 
 import (
@@ -47,28 +47,27 @@ members, and a storage that does not write the whole log anew for each entry.
 
 `
 
-// config says who a process is.
+// config is the configuration of one process.
 type config struct {
 	dir     string
-	peers   []peer     // all processes: their raft IDs are 1, 2, ...
-	self    uint64     // the ID of this one
-	seal    hsm.Source // of the custodian's seal secret
-	socket  string     // of the custodian
+	peers   []peer     // all processes, in the order of their Raft IDs, which start at 1
+	self    uint64     // this process's Raft ID
+	seal    hsm.Source // the source of the secret that encrypts the custodian's secrets on disk
+	socket  string     // the path of the custodian's Unix socket
 	network transport.Network
 }
 
 const (
-	raftPort      = "7300" // and of the API
+	raftPort      = "7300" // also serves the notary's API
 	custodianPort = "7400"
 )
 
 type peer struct{ name, address string }
 
-// peerByID returns a member.
 func (c config) peerByID(id uint64) peer { return c.peers[id-1] }
 
 func main() {
-	signal.Ignore(syscall.SIGHUP, syscall.SIGPIPE) // of a terminal that closes, and of a log whose reader has gone
+	signal.Ignore(syscall.SIGHUP, syscall.SIGPIPE) // keep running if the terminal or the reader of stderr goes away
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	c, err := parseFlags(os.Args[1:])
@@ -99,10 +98,11 @@ func run(ctx context.Context, c config) error {
 	return errors.Join(err, n.close())
 }
 
-// open starts a process, which has to end after an error. The replica must exist before the log that
-// is applied to it. The custodian may start after the log.
+// open starts the Raft node and the custodian. It does not clean up after an error, so the process must then exit.
+// The replica must exist before log entries are applied, but the custodian may start later.
 func open(ctx context.Context, c config) (*notary, error) {
-	listener, err := c.network.Listen(net.JoinHostPort(c.peerByID(c.self).address, raftPort)) // a second process under this name ends here
+	// Listen first, so that a second process with the same name fails before it touches the storage.
+	listener, err := c.network.Listen(net.JoinHostPort(c.peerByID(c.self).address, raftPort))
 	if err != nil {
 		return nil, err
 	}
@@ -114,8 +114,10 @@ func open(ctx context.Context, c config) (*notary, error) {
 	if err := n.restore(snapshot); err != nil {
 		return nil, err
 	}
+
 	settings := &raft.Config{
-		ID: c.self, Storage: storage, Applied: snapshot.Metadata.Index, ElectionTick: 10, HeartbeatTick: 1, MaxSizePerMsg: 1 << 20, MaxInflightMsgs: 256,
+		ID: c.self, Storage: storage, Applied: snapshot.Metadata.Index,
+		ElectionTick: 10, HeartbeatTick: 1, MaxSizePerMsg: 1 << 20, MaxInflightMsgs: 256,
 		CheckQuorum: true, PreVote: true, StepDownOnRemoval: true,
 	}
 	n.log, err = etcdraft.New(startRaft(settings, len(c.peers)), settings, etcdraft.Options{
@@ -131,8 +133,8 @@ func open(ctx context.Context, c config) (*notary, error) {
 	return n, err
 }
 
-// openCustodian starts the custodian of this process. Its device is a file here; a SmartCard-HSM or
-// a PKCS#11 token is another URI.
+// openCustodian starts this process's custodian with a software device. To use a SmartCard-HSM or a PKCS #11 token,
+// change the device URI.
 func openCustodian(ctx context.Context, c config, replica *node.Replica) (*node.Node, error) {
 	dir := filepath.Join(c.dir, "custodian")
 	custodian, err := node.Open(ctx, node.Config{
@@ -145,11 +147,11 @@ func openCustodian(ctx context.Context, c config, replica *node.Replica) (*node.
 	if err != nil {
 		return nil, err
 	}
-	// Without its seal secret a custodian waits for it. This process ends instead.
+	// A custodian that has no seal secret would wait for one to be entered. This program exits instead.
 	if err := custodian.Sealed(); err != nil {
 		return custodian, err
 	}
-	// Until its custodian is in the cluster, and while its device cannot be used, another process leads.
+	// Transfer Raft leadership away while this custodian has not joined the cluster, or its device is unusable.
 	go custodian.HandOnLead(ctx)
 	return custodian, nil
 }
@@ -163,8 +165,10 @@ func parseFlags(args []string) (config, error) {
 	}
 	flags.StringVar(&c.dir, "dir", "", "data `FOLDER`")
 	self := flags.String("name", "", "`NAME` of this process, one of peers")
-	peers := flags.String("peers", "", "`NAME=ADDRESS,...` of all processes: the same for each process, and never changed")
-	seal := flags.String("seal-source", "", "where the custodian's seal secret, 32 random bytes, comes from: file:PATH, credential:NAME or fd:N")
+	peers := flags.String("peers", "",
+		"`NAME=ADDRESS,...` of all processes: the same for each process, and never changed")
+	seal := flags.String("seal-source", "",
+		"where the custodian's seal secret, 32 random bytes, comes from: file:PATH, credential:NAME or fd:N")
 	if err := flags.Parse(args); err != nil {
 		return c, err
 	}

@@ -21,7 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/etcdraft"
 )
 
-// notary is one process, with the replicated state: texts, and the state of the custodians.
+// notary is one process of the register. Its replicated state consists of the texts and the custodians' replica.
 type notary struct {
 	log       *etcdraft.Log
 	storage   *storage
@@ -30,18 +30,18 @@ type notary struct {
 	custodian *node.Node
 	stop      context.CancelFunc
 	loop      sync.WaitGroup
-	failed    chan error // gets the error that has ended run
+	failed    chan error // receives the error that stopped run
 
 	replica *node.Replica
-	members *raftpb.ConfState // nil: as in the last snapshot
-	texts   []string          // only run uses it
-	waiting sync.Map          // by the ID of a text, a channel that gets its number
+	members *raftpb.ConfState // nil if unchanged since the snapshot that was last restored
+	texts   []string          // owned by the Raft loop
+	waiting sync.Map          // maps the ID of a proposed text to a channel that receives its number
 }
 
-// The first byte of an entry says whose it is.
+// The first byte of a log entry specifies its type.
 const (
-	custodyEntry = 'c' // an entry of the custodians: public, or encrypted by them
-	textEntry    = 't' // an ID of idSize random bytes, and a text
+	custodyEntry = 'c' // followed by the custodians' data, which is either public or encrypted
+	textEntry    = 't' // followed by a random ID of idSize bytes, and the text
 )
 
 const idSize = 16
@@ -51,7 +51,7 @@ const entriesPerSnapshot = 100
 
 func tag(entry []byte) []byte { return append([]byte{custodyEntry}, entry...) }
 
-// start starts the loop around raft, and the server for texts and for the messages of the others.
+// start starts the Raft loop and the HTTP server.
 func (n *notary) start(listener net.Listener) {
 	ctx, stop := context.WithCancel(context.Background())
 	n.stop = stop
@@ -64,7 +64,7 @@ func (n *notary) start(listener net.Listener) {
 	n.loop.Go(func() { n.server.Serve(listener) })
 }
 
-// close ends the custodian before the log, so that its last requests are answered.
+// close stops the custodian before the Raft loop, so that the custodian's last requests can complete.
 func (n *notary) close() error {
 	err := n.custodian.Close(context.Background())
 	n.stop()
@@ -74,7 +74,7 @@ func (n *notary) close() error {
 	return err
 }
 
-// run is the loop around raft. It ends with the context, or with the error after which it cannot go on.
+// run is the Raft loop. It returns when ctx is cancelled, or after a fatal error.
 func (n *notary) run(ctx context.Context) error {
 	defer n.log.Stop()
 	ticker := time.NewTicker(100 * time.Millisecond)
@@ -104,9 +104,9 @@ func (n *notary) run(ctx context.Context) error {
 	}
 }
 
-// apply applies a committed entry, and tells the log so.
+// apply applies a committed entry, reports it to the Log, and takes a snapshot if one is due.
 func (n *notary) apply(entry raftpb.Entry) error {
-	var replicaEntry []byte // the entry, if it is one of the custodians
+	var replicaEntry []byte // nil unless the entry belongs to the custodians
 	var result any
 	switch {
 	case entry.Type == raftpb.EntryConfChange:
@@ -115,7 +115,7 @@ func (n *notary) apply(entry raftpb.Entry) error {
 			return err
 		}
 		n.members = n.log.ApplyConfChange(change)
-	case len(entry.Data) == 0: // the first entry of a leader
+	case len(entry.Data) == 0: // a new leader appends an empty entry
 	case entry.Data[0] == custodyEntry:
 		replicaEntry = entry.Data[1:]
 		result = n.replica.Apply(entry.Index, replicaEntry)
@@ -133,7 +133,7 @@ func (n *notary) apply(entry raftpb.Entry) error {
 	return nil
 }
 
-// snapshot puts the texts and the custodians' section into a snapshot.
+// snapshot creates a snapshot of the texts followed by the custodians' state, and compacts the log.
 func (n *notary) snapshot(index uint64) error {
 	var content bytes.Buffer
 	if err := gob.NewEncoder(&content).Encode(n.texts); err != nil {
@@ -148,12 +148,12 @@ func (n *notary) snapshot(index uint64) error {
 	return n.storage.Compact(index)
 }
 
-// restore replaces the state by that of a snapshot, if there is one.
+// restore replaces the replicated state with the content of snapshot. It ignores an empty snapshot.
 func (n *notary) restore(snapshot raftpb.Snapshot) error {
 	if raft.IsEmptySnap(snapshot) {
 		return nil
 	}
-	content := bytes.NewReader(snapshot.Data) // gob reads no further than its own part
+	content := bytes.NewReader(snapshot.Data) // gob does not read ahead in an io.ByteReader
 	n.texts, n.members = nil, nil
 	if err := gob.NewDecoder(content).Decode(&n.texts); err != nil {
 		return err
@@ -161,8 +161,8 @@ func (n *notary) restore(snapshot raftpb.Snapshot) error {
 	return n.replica.Restore(content)
 }
 
-// registerText adds a text to the register, in whichever process, and signs its number and its hash. After an
-// error the text may still be entered.
+// registerText adds a text to the register, and signs its number and hash. It works on followers as well as on the
+// leader. After an error, the text may have been registered, or may still be.
 func (n *notary) registerText(ctx context.Context, text []byte) (number int, signature []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
+// startRaft restarts the Raft node from its storage or, if that is empty, bootstraps a group with IDs 1 to members.
 func startRaft(settings *raft.Config, members int) raft.Node {
 	if last, _ := settings.Storage.LastIndex(); last > 0 {
 		return raft.RestartNode(settings)
@@ -23,14 +24,14 @@ func startRaft(settings *raft.Config, members int) raft.Node {
 	return raft.StartNode(settings, all)
 }
 
-// storage is the log in memory, and a copy of it in a file. The file is one message of raft's, and is
-// written anew for each change.
+// storage holds the Raft log in memory, with a copy in a file. For simplicity, the file is a single raftpb.Message,
+// which is rewritten whenever a change must be persisted.
 type storage struct {
 	*raft.MemoryStorage
 	path string
 }
 
-// openStorage also returns the newest snapshot.
+// openStorage loads the file at path, if it exists, and returns the storage and its newest snapshot.
 func openStorage(path string) (*storage, raftpb.Snapshot, error) {
 	s := &storage{raft.NewMemoryStorage(), path}
 	content, err := os.ReadFile(path)
@@ -44,7 +45,8 @@ func openStorage(path string) (*storage, raftpb.Snapshot, error) {
 	if err := m.Unmarshal(content); err != nil {
 		return nil, raftpb.Snapshot{}, fmt.Errorf("%s is damaged: %w", path, err)
 	}
-	return s, *m.Snapshot, s.storeInMemory(raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}, m.Entries, *m.Snapshot)
+	return s, *m.Snapshot,
+		s.storeInMemory(raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}, m.Entries, *m.Snapshot)
 }
 
 func (s *storage) storeInMemory(state raftpb.HardState, entries []raftpb.Entry, snapshot raftpb.Snapshot) error {
@@ -61,7 +63,7 @@ func (s *storage) storeInMemory(state raftpb.HardState, entries []raftpb.Entry, 
 	return s.Append(entries)
 }
 
-// save returns when the disk has what a Ready wants saved.
+// save stores the state, entries and snapshot of ready, and syncs them to disk if Raft requires it.
 func (s *storage) save(ready raft.Ready) error {
 	if err := s.storeInMemory(ready.HardState, ready.Entries, ready.Snapshot); err != nil {
 		return err
@@ -69,6 +71,7 @@ func (s *storage) save(ready raft.Ready) error {
 	if !ready.MustSync && raft.IsEmptySnap(ready.Snapshot) {
 		return nil
 	}
+
 	state, _, err := s.InitialState()
 	if err != nil {
 		return err
@@ -90,7 +93,7 @@ func (s *storage) save(ready raft.Ready) error {
 	return writeFileAtomic(s.path, content)
 }
 
-// writeFileAtomic gives a file new content, whole or not at all.
+// writeFileAtomic replaces the content of a file atomically and durably.
 func writeFileAtomic(path string, content []byte) error {
 	file, err := os.OpenFile(path+".new", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
