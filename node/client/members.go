@@ -101,7 +101,8 @@ func (c *Client) setMembers(p Pins) {
 			c.pins[f] = true
 		}
 	}
-	if addresses := mergeAddresses(nil, p.all()); !c.fixedAddresses && len(addresses) > 0 && !slices.Equal(addresses, c.addresses) {
+	addresses := mergeAddresses(nil, p.all())
+	if !c.fixedAddresses && len(addresses) > 0 && !slices.Equal(addresses, c.addresses) {
 		c.addresses, c.current = addresses, 0
 	}
 }
@@ -128,7 +129,9 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 	c.loadNewerFile()
 	known, addresses := c.Pins(), c.Addresses()
 	p, err := c.poll(ctx, known, addresses)
-	if all := mergeAddresses(addresses, known.all()); err == nil && automatic && len(all) > len(addresses) && !p.decided() && !p.unchanged() {
+	all := mergeAddresses(addresses, known.all())
+	canPollMore := automatic && len(all) > len(addresses)
+	if err == nil && canPollMore && !p.decided() && !p.unchanged() {
 		p, err = c.poll(ctx, known, all)
 	}
 	if err != nil {

@@ -50,7 +50,8 @@ func (c *Client) initMembers(config Config) error {
 	c.setMembers(known)
 	_, inAgent := config.Key.(*SSHAgentKey) // prompt the user for a refresh only if its result will be saved
 	c.refresher.enabled = config.Key != nil && known.Cluster.Incarnation != 0 && (c.writesFile || !inAgent)
-	c.refresher.due, c.refresher.announced = refreshed.Add(refreshInterval), cmp.Or(pending.Announced, known.Cluster.Version())
+	c.refresher.due = refreshed.Add(refreshInterval)
+	c.refresher.announced = cmp.Or(pending.Announced, known.Cluster.Version())
 	return nil
 }
 

@@ -68,7 +68,8 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 		}
 		if o.err != nil {
 			tries[o.index] = withAddress(received.address, o.err)
-			if refusal := (*api.Error)(nil); errors.As(o.err, &refusal) && (refused == nil || !isRetryable(refusal.Code)) {
+			var refusal *api.Error
+			if errors.As(o.err, &refusal) && (refused == nil || !isRetryable(refusal.Code)) {
 				refused = refusal
 			}
 			continue
@@ -78,7 +79,11 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 			continue
 		}
 		p.replies = append(p.replies, received)
-		if p.decided() || !r.parallel && (p.unchanged() || byOperator && received.isFresh() && stillPinnedWarning(known, received.list) == nil) {
+		noneRemoved := func() bool { return received.isFresh() && stillPinnedWarning(known, received.list) == nil }
+		if p.decided() {
+			break
+		}
+		if !r.parallel && (p.unchanged() || (byOperator && noneRemoved())) {
 			break
 		}
 		if r.parallel && received.isFresh() {
@@ -123,7 +128,8 @@ func (c *Client) voterOf(ctx context.Context, voters []api.Endpoint, address str
 		return ""
 	}
 	for _, m := range voters {
-		if from, err := ParseFingerprint(m.Fingerprint); err == nil && hasRotationChain(map[Fingerprint]bool{from: true}, cluster, rotations.Steps, shown) {
+		from, err := ParseFingerprint(m.Fingerprint)
+		if err == nil && hasRotationChain(map[Fingerprint]bool{from: true}, cluster, rotations.Steps, shown) {
 			return m.Fingerprint
 		}
 	}
@@ -167,7 +173,7 @@ func (p *poll) unchanged() bool {
 	known := p.known.all()
 	isNew := func(m api.Endpoint) bool {
 		o, found := findByKey(known, m.Fingerprint)
-		return !found || o.Address != "" && o.Address != m.Address
+		return !found || (o.Address != "" && o.Address != m.Address)
 	}
 	return !slices.ContainsFunc(p.replies, func(r reply) bool {
 		newer := p.known.Cluster.Incarnation != 0 && p.known.Cluster.OlderThan(r.list)
@@ -208,7 +214,8 @@ func (p *poll) addressOf(votes []reply, i int) string {
 		if !isUsable(m) {
 			continue
 		}
-		if weights[m.Address] += 2; r.server == m.Fingerprint {
+		weights[m.Address] += 2
+		if r.server == m.Fingerprint {
 			return m.Address
 		}
 		if weights[m.Address] > weights[best] {
@@ -255,7 +262,7 @@ func (p *poll) keepTunnelAddresses(list api.Cluster) api.Cluster {
 		for _, o := range p.known.Cluster.Members {
 			rotated := slices.ContainsFunc(p.replies,
 				func(r reply) bool { return r.voter == o.Fingerprint && r.server == m.Fingerprint })
-			if o.Fingerprint == m.Fingerprint || o.ID != "" && o.ID == m.ID || rotated {
+			if o.Fingerprint == m.Fingerprint || (o.ID != "" && o.ID == m.ID) || rotated {
 				list.Members[i].Address = o.Address
 			}
 		}

@@ -52,7 +52,10 @@ func (c *Client) refreshIfDue(call *call, resp *http.Response, stateAge time.Dur
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.done != nil || now.Before(r.notBefore) || now.Before(r.due) && (announced == "" || announced == r.announced || c.knowsNewerThan(announced)) {
+	if r.done != nil || now.Before(r.notBefore) {
+		return
+	}
+	if now.Before(r.due) && (announced == "" || announced == r.announced || c.knowsNewerThan(announced)) {
 		return
 	}
 	ctx, cancel := approvalwait.WithTimeout(context.Background(), refreshTimeout)

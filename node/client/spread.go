@@ -62,7 +62,7 @@ func (b *balancer) order(kind string, addresses []string) ([]string, bool) {
 	}
 	cost := func(address string) time.Duration {
 		l := state.nodes[address]
-		if l == nil || l.penalty > 0 && l.inFlight == 0 && now.Sub(l.failedAt) >= penaltyTTL {
+		if l == nil || (l.penalty > 0 && l.inFlight == 0 && now.Sub(l.failedAt) >= penaltyTTL) {
 			return 0 // try a node that is new, or whose penalty has expired
 		}
 		return time.Duration(l.inFlight+1) * max(l.serviceTime, l.penalty, 1)

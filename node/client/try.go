@@ -181,7 +181,8 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 	if resp.Header.Get(api.HeaderNotPassedOn) != "" && hooks.notForwarded != nil {
 		hooks.notForwarded()
 	}
-	if seconds, err := strconv.ParseFloat(resp.Header.Get(api.HeaderStateAge), 64); err == nil && seconds >= 0 && seconds < 1e9 {
+	seconds, parseErr := strconv.ParseFloat(resp.Header.Get(api.HeaderStateAge), 64)
+	if parseErr == nil && seconds >= 0 && seconds < 1e9 { // the upper bound prevents an overflow
 		a.StateAge = time.Duration(seconds * float64(time.Second))
 	}
 	c.refreshIfDue(call, resp, a.StateAge)
@@ -195,7 +196,8 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 		}
 	}
 	// A node that is not ready responds to the readiness check with status 503 and a regular body.
-	if resp.StatusCode/100 != 2 && !(call.route.Name == api.HealthReady && resp.StatusCode == http.StatusServiceUnavailable) {
+	notReady := call.route.Name == api.HealthReady && resp.StatusCode == http.StatusServiceUnavailable
+	if resp.StatusCode/100 != 2 && !notReady {
 		return a, nil, parseError(resp.StatusCode, body)
 	}
 	return a, body, nil

@@ -73,8 +73,10 @@ func (p *plugin) runSelfTest(ctx context.Context, v version) error {
 	}
 
 	var waited atomic.Bool // set if the test had to wait for approvals
-	err := p.tryRoundTrip(approvalwait.WithObserver(ctx, func() func() { waited.Store(true); return func() {} }), agent.Ref(p.config.Key, v.Number), t)
-	switch s.passed = err == nil; {
+	ctx = approvalwait.WithObserver(ctx, func() func() { waited.Store(true); return func() {} })
+	err := p.tryRoundTrip(ctx, agent.Ref(p.config.Key, v.Number), t)
+	s.passed = err == nil
+	switch {
 	case err == nil:
 		s.pending = pendingTest{}
 		s.needsRetest.Store(false)
@@ -84,7 +86,8 @@ func (p *plugin) runSelfTest(ctx context.Context, v version) error {
 	case slices.Contains([]code{unavailable, deadlineExceeded, internal, invalidArgument}, toStatus(err).code):
 		// These failures may have counted against a limit. An operation that was denied does not count.
 		if t.failures++; t.failures >= backoffThreshold {
-			t.err, t.notBefore = err, time.Now().Add(min(initialBackoff<<min(t.failures-backoffThreshold, 10), maxBackoff))
+			doublings := min(t.failures-backoffThreshold, 10) // capped to prevent an overflow
+			t.err, t.notBefore = err, time.Now().Add(min(initialBackoff<<doublings, maxBackoff))
 		}
 	}
 	return err
