@@ -28,7 +28,7 @@ var readsMessages = map[string]string{
 	"cmd/nodectl/internal/applyfile/syntax.go syntaxError": foreignError,
 	"hsm/keyfile/keyfile.go certificateKey":                foreignError,
 	"internal/auditsink/webhook.go withoutAnswer":          foreignError,
-	"node/client/try.go endedEarly":                        foreignError,
+	"node/client/try.go isConnectionLost":                  foreignError,
 	"node/internal/replog/owner.go checkOrRecordOwner":     foreignError,
 
 	"cmd/nodectl/internal/applyfile/read_client.go readHours":     displayOnly,
