@@ -16,42 +16,42 @@ type attribute struct {
 // template is a list of attributes. No type is in it twice.
 type template []attribute
 
-// form is how the value of an attribute is encoded. It depends on the type.
-type form int
+// valueEncoding is how the value of an attribute is encoded. It depends on the type.
+type valueEncoding int
 
 const (
-	formBytes form = iota
-	formTruth
-	formNumber
-	formMechanisms
-	formTemplate
+	encodingBytes valueEncoding = iota
+	encodingBool
+	encodingNumber
+	encodingMechanisms
+	encodingTemplate
 )
 
-// form returns the form that p11-kit uses. For types that p11-kit does not know that is
+// encoding returns the form that p11-kit uses. For types that p11-kit does not know that is
 // bytes.
-func (t attributeType) form() form {
+func (t attributeType) encoding() valueEncoding {
 	switch t {
 	case ckaToken, ckaPrivate, ckaTrusted, ckaSensitive, ckaEncrypt, ckaDecrypt, ckaWrap, ckaUnwrap,
 		ckaSign, ckaSignRecover, ckaVerify, ckaVerifyRecover, ckaDerive, ckaExtractable, ckaLocal,
 		ckaNeverExtractable, ckaAlwaysSensitive, ckaModifiable, ckaCopyable, ckaSecondaryAuth,
 		ckaAlwaysAuthenticate, ckaWrapWithTrusted, ckaResetOnInit, ckaHasReset, ckaColor:
-		return formTruth
+		return encodingBool
 	case ckaClass, ckaCertificateType, ckaCertificateCategory, ckaJavaSecurityDomain, ckaKeyType,
 		ckaModulusBits, ckaPrimeBits, ckaSubprimeBits, ckaValueBits, ckaValueLen, ckaKeyGenMechanism,
 		ckaAuthPINFlags, ckaHWFeatureType, ckaMechanismType:
-		return formNumber
+		return encodingNumber
 	case ckaAllowedMechanisms:
-		return formMechanisms
+		return encodingMechanisms
 	case ckaWrapTemplate, ckaUnwrapTemplate, ckaDeriveTemplate:
-		return formTemplate
+		return encodingTemplate
 	}
 	if t >= ckaPixelX && t <= ckaBitsPerPixel {
-		return formNumber
+		return encodingNumber
 	}
-	return formBytes
+	return encodingBytes
 }
 
-func truth(v bool) []byte {
+func boolean(v bool) []byte {
 	if v {
 		return []byte{1}
 	}
@@ -61,9 +61,9 @@ func truth(v bool) []byte {
 func number[T ~uint64](v T) []byte { return binary.BigEndian.AppendUint64(nil, uint64(v)) }
 
 // template reads the attributes that a caller gives.
-func (d *decoder) template() template { return d.templateWithin(maxTemplates) }
+func (d *decoder) template() template { return d.nestedTemplate(maxTemplates) }
 
-func (d *decoder) templateWithin(depth int) template {
+func (d *decoder) nestedTemplate(depth int) template {
 	count := d.uint32()
 	if depth == 0 || count > maxAttributes {
 		d.fail()
@@ -72,7 +72,7 @@ func (d *decoder) templateWithin(depth int) template {
 	var t template
 	for range count {
 		a := d.attribute(depth)
-		if _, twice := t.value(a.kind); twice {
+		if _, duplicate := t.value(a.kind); duplicate {
 			d.fail()
 		}
 		if d.malformed {
@@ -90,16 +90,16 @@ func (d *decoder) attribute(depth int) attribute {
 		return a
 	}
 	d.uint32() // its length in the caller's memory
-	switch a.kind.form() {
-	case formTruth:
-		a.value = truth(d.byte() != 0)
-	case formNumber:
+	switch a.kind.encoding() {
+	case encodingBool:
+		a.value = boolean(d.byte() != 0)
+	case encodingNumber:
 		a.value = d.take(8)
-	case formMechanisms:
+	case encodingMechanisms:
 		a.value = d.take(uint64(d.uint32()) * 8)
-	case formTemplate:
+	case encodingTemplate:
 		before := d.rest
-		d.templateWithin(depth - 1)
+		d.nestedTemplate(depth - 1)
 		a.value = before[:len(before)-len(d.rest)]
 	default:
 		a.value = d.bytes()
@@ -113,39 +113,39 @@ func (e *encoder) attribute(a attribute) {
 	e.uint32(uint32(a.kind))
 	e.byte(1)
 	e.uint32(uint32(len(a.value)))
-	if a.kind.form() == formBytes {
+	if a.kind.encoding() == encodingBytes {
 		e.uint32(uint32(len(a.value)))
 	}
 	e.body = append(e.body, a.value...)
 }
 
-// noAttribute writes an attribute without a value, because the caller cannot get it.
-func (e *encoder) noAttribute(t attributeType) {
+// unavailableAttribute writes an attribute without a value, because the caller cannot get it.
+func (e *encoder) unavailableAttribute(t attributeType) {
 	e.uint32(uint32(t))
 	e.byte(0)
 }
 
-func (t template) value(of attributeType) ([]byte, bool) {
+func (t template) value(kind attributeType) ([]byte, bool) {
 	for _, a := range t {
-		if a.kind == of {
+		if a.kind == kind {
 			return a.value, true
 		}
 	}
 	return nil, false
 }
 
-// truth returns a truth value, or otherwise where the template does not have it.
-func (t template) truth(of attributeType, otherwise bool) bool {
-	if v, ok := t.value(of); ok {
-		return bytes.Equal(v, truth(true))
+// boolOr returns a truth value, or otherwise where the template does not have it.
+func (t template) boolOr(kind attributeType, fallback bool) bool {
+	if v, ok := t.value(kind); ok {
+		return bytes.Equal(v, boolean(true))
 	}
-	return otherwise
+	return fallback
 }
 
-// number returns a number, or otherwise where the template does not have it.
-func (t template) number(of attributeType, otherwise uint64) uint64 {
-	if v, ok := t.value(of); ok && len(v) == 8 {
+// numberOr returns a number, or otherwise where the template does not have it.
+func (t template) numberOr(kind attributeType, fallback uint64) uint64 {
+	if v, ok := t.value(kind); ok && len(v) == 8 {
 		return binary.BigEndian.Uint64(v)
 	}
-	return otherwise
+	return fallback
 }

@@ -5,15 +5,15 @@ import (
 	"context"
 )
 
-// newestVersion of p11-kit's protocol that the server knows.
-const newestVersion = 2
+// maxProtocolVersion of p11-kit's protocol that the server knows.
+const maxProtocolVersion = 2
 
 // call is a function of PKCS #11 in p11-kit's protocol. The signatures say which values a
 // request and its answer have. Clients compare them.
 type call struct {
-	name            string
-	request, answer string
-	do              func(*application, *exchange) error // nil: not supported
+	name              string
+	request, response string
+	handler           func(*application, *exchange) error // nil: not supported
 }
 
 // run turns a panic into the failure of this call. p11-kit never reconnects, so the end of the process
@@ -24,62 +24,62 @@ func (c call) run(a *application, x *exchange) (err error) {
 			err = refuse(ckrDeviceError, "%s has a bug: %v", c.name, cause)
 		}
 	}()
-	return c.do(a, x)
+	return c.handler(a, x)
 }
 
 // exchange is one call, with its request and its answer.
 type exchange struct {
 	context.Context
-	in      decoder
-	out     encoder
-	uses    bool   // the call uses the cluster, so it is reported even if it succeeds
-	subject string // for the report
+	in          decoder
+	out         encoder
+	usesCluster bool   // the call uses the cluster, so it is reported even if it succeeds
+	subject     string // for the report
 }
 
-// ask marks a call as one that uses the cluster. subject is the key, or empty.
-func (x *exchange) ask(subject string) { x.uses, x.subject = true, subject }
+// markForReport marks a call as one that uses the cluster. subject is the key, or empty.
+func (x *exchange) markForReport(subject string) { x.usesCluster, x.subject = true, subject }
 
-// read ends the reading of a request. It refuses a request that is malformed or has further
+// endRequest ends the reading of a request. It refuses a request that is malformed or has further
 // values.
-func (x *exchange) read() error {
+func (x *exchange) endRequest() error {
 	if x.in.malformed || len(x.in.rest) > 0 {
 		return refuse(ckrArgumentsBad, "the request is malformed")
 	}
 	return nil
 }
 
-// answer does a call and returns the body of the answer. If failed is set, the request could
+// handleRequest does a call and returns the body of the answer. If failed is set, the request could
 // not be read, and the answer is that error.
-func (a *application) answer(ctx context.Context, body []byte, failed error) []byte {
+func (a *application) handleRequest(ctx context.Context, body []byte, readErr error) []byte {
 	x := &exchange{Context: ctx, in: decoder{rest: body}}
 	number := x.in.uint32()
-	asked := calls[number]
+	function := calls[number]
 	signature := string(x.in.bytes())
-	err := failed
+	err := readErr
 	switch {
 	case err != nil:
 		err = &refusal{ckrDataLenRange, err}
-	case asked.do == nil:
+	case function.handler == nil:
 		err = refuse(ckrFunctionNotSupported, "the agent does not have this function")
-	case signature != asked.request:
-		err = refuse(ckrArgumentsBad, "the request has the signature %.40q: want %q", signature, asked.request)
+	case signature != function.request:
+		err = refuse(ckrArgumentsBad, "the request has the signature %.40q: want %q", signature, function.request)
 	default:
 		x.out.uint32(number)
-		x.out.bytes([]byte(asked.answer))
-		err = asked.run(a, x)
+		x.out.bytes([]byte(function.response))
+		err = function.run(a, x)
 	}
-	if _, plain := err.(returnValue); x.uses || err != nil && !plain {
-		a.config.report(cmp.Or(asked.name, "unknown"), x.subject, err)
-		a.lastReported.Store(uint64(valueOf(err)))
+	if _, bare := err.(returnValue); x.usesCluster || err != nil && !bare {
+		a.config.report(cmp.Or(function.name, "unknown"), x.subject, err)
+		a.lastReported.Store(uint64(returnValueOf(err)))
 	}
 	if err == nil {
 		return x.out.body
 	}
-	var refused encoder
-	refused.uint32(0)
-	refused.bytes([]byte("u"))
-	refused.uint64(uint64(valueOf(err)))
-	return refused.body
+	var response encoder
+	response.uint32(0)
+	response.bytes([]byte("u"))
+	response.uint64(uint64(returnValueOf(err)))
+	return response.body
 }
 
 // Numbers of the two calls for C_DeriveKey, whose answers differ.

@@ -14,24 +14,24 @@ import (
 
 // readCertificates reads all files of a folder. It leaves out files that cannot be read, and
 // calls unreadable for them.
-func readCertificates(folder string, unreadable func(file string, err error)) []*x509.Certificate {
-	if folder == "" {
+func readCertificates(dir string, warn func(file string, err error)) []*x509.Certificate {
+	if dir == "" {
 		return nil
 	}
-	entries, err := os.ReadDir(folder)
+	entries, err := os.ReadDir(dir)
 	if err != nil {
-		unreadable(folder, err)
+		warn(dir, err)
 		return nil
 	}
 	var all []*x509.Certificate
 	for _, entry := range entries {
-		path := filepath.Join(folder, entry.Name())
+		path := filepath.Join(dir, entry.Name())
 		if info, err := os.Stat(path); err == nil && info.IsDir() {
 			continue
 		}
 		found, err := readCertificateFile(path)
 		if err != nil {
-			unreadable(path, err)
+			warn(path, err)
 		}
 		all = append(all, found...)
 	}
@@ -68,7 +68,7 @@ func certificateObjects(certificates []*x509.Certificate, keys []*object, warn f
 	slices.SortStableFunc(certificates, func(a, b *x509.Certificate) int { return b.NotAfter.Compare(a.NotAfter) })
 	byPublic := map[string]*object{}
 	for _, key := range keys {
-		if info, ok := key.value(ckaPublicKeyInfo); ok && key.class() == ckoPrivateKey && !key.second {
+		if info, ok := key.value(ckaPublicKeyInfo); ok && key.class() == ckoPrivateKey && !key.duplicate {
 			byPublic[string(info)] = key
 		}
 	}
@@ -85,9 +85,9 @@ func certificateObjects(certificates []*x509.Certificate, keys []*object, warn f
 		var labels *labels
 		if key := byPublic[string(c.RawSubjectPublicKeyInfo)]; key != nil {
 			id, _ = key.value(ckaID)
-			label, labels = []byte(key.labels.shown()), key.labels
+			label, labels = []byte(key.labels.current()), key.labels
 			if aliased[labels.name] == key {
-				label = []byte(labels.first())
+				label = []byte(labels.original())
 			}
 		}
 		serial, err := asn1.Marshal(c.SerialNumber)
@@ -96,8 +96,8 @@ func certificateObjects(certificates []*x509.Certificate, keys []*object, warn f
 		}
 		objects = append(objects, &object{identity: "certificate " + string(fingerprint[:]), labels: labels, certificate: c, template: template{
 			{ckaClass, number(ckoCertificate)}, {ckaCertificateType, number(uint64(0))}, {ckaCertificateCategory, number(uint64(0))},
-			{ckaToken, truth(true)}, {ckaPrivate, truth(false)}, {ckaModifiable, truth(false)}, {ckaCopyable, truth(false)}, {ckaDestroyable, truth(true)},
-			{ckaTrusted, truth(false)}, {ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLabel, label}, {ckaID, id}, {ckaValue, c.Raw},
+			{ckaToken, boolean(true)}, {ckaPrivate, boolean(false)}, {ckaModifiable, boolean(false)}, {ckaCopyable, boolean(false)}, {ckaDestroyable, boolean(true)},
+			{ckaTrusted, boolean(false)}, {ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLabel, label}, {ckaID, id}, {ckaValue, c.Raw},
 			{ckaSubject, c.RawSubject}, {ckaIssuer, c.RawIssuer}, {ckaSerialNumber, serial}, {ckaPublicKeyInfo, c.RawSubjectPublicKeyInfo},
 		}})
 	}
@@ -114,13 +114,13 @@ func newestCertified(certificates []*x509.Certificate, keys []*object, warn func
 	newest := map[string]*object{}
 	for _, key := range keys {
 		info, _ := key.value(ckaPublicKeyInfo)
-		switch former := newest[key.labels.name]; {
-		case key.class() != ckoPrivateKey || key.second:
+		switch older := newest[key.labels.name]; {
+		case key.class() != ckoPrivateKey || key.duplicate:
 		case certified[string(info)]:
 			newest[key.labels.name] = key
-		case key.labels.newest && former != nil:
+		case key.labels.newest && older != nil:
 			warn(key.ref, fmt.Errorf("pkcs11: the label %s alone now finds a version without a certificate: add one, or let programs use the ID %s",
-				key.labels.name, printableID(former)))
+				key.labels.name, printableID(older)))
 		}
 	}
 	return newest

@@ -20,16 +20,16 @@ type manager interface {
 	LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error)
 }
 
-// change changes the key of an object in the cluster.
-func (a *application) change(x *exchange, o *object, do func(manager) (api.Key, error)) error {
+// changeKey changes the key of an object in the cluster.
+func (a *application) changeKey(x *exchange, o *object, change func(manager) (api.Key, error)) error {
 	m, ok := a.config.Custodian.(manager)
 	if !ok {
 		return refuse(ckrActionProhibited, "this token changes and deletes no keys: use nodectl key")
 	}
-	x.ask(o.ref)
+	x.markForReport(o.ref)
 	defer a.token.changed()
-	_, err := do(m)
-	return fromCluster(err, whenChanging)
+	_, err := change(m)
+	return mapClusterError(err, whenChanging)
 }
 
 // deleteKey deletes the version of a private or secret key, with the cluster's usual wait. Programs destroy both
@@ -41,19 +41,19 @@ func (a *application) deleteKey(x *exchange, o *object) error {
 	if a.config.KeepKeys {
 		return refuse(ckrActionProhibited, "this token is set to keep keys: delete %s with nodectl key delete", o.ref)
 	}
-	return a.change(x, o, func(m manager) (api.Key, error) { return m.DeleteKey(x, o.ref) })
+	return a.changeKey(x, o, func(m manager) (api.Key, error) { return m.DeleteKey(x, o.ref) })
 }
 
 // rename gives a key's first version another CKA_ID or CKA_LABEL, in both halves and in its certificate.
 func (a *application) rename(x *exchange, o *object, wanted template) error {
 	labels := map[string]string{}
 	for _, w := range wanted {
-		has, _ := o.value(w.kind)
+		current, _ := o.value(w.kind)
 		switch {
-		case bytes.Equal(has, w.value):
+		case bytes.Equal(current, w.value):
 		case o.ref == "" || w.kind != ckaID && w.kind != ckaLabel:
 			return refuse(ckrAttributeReadOnly, "attribute %#x: programs can change only CKA_ID and CKA_LABEL of a key", uint32(w.kind))
-		case w.kind == ckaID && string(w.value) == o.labels.first() && !a.unnamed(o):
+		case w.kind == ckaID && string(w.value) == o.labels.original() && !a.hasPlaceholderID(o):
 			// Java sets the ID to the alias with each new certificate. Other programs go on using the ID that there is.
 		case !strings.HasSuffix(o.ref, "@1") || len(w.value) == 0:
 			return refuse(ckrAttributeReadOnly, "%s: only version 1 can get another ID or label, and no empty one", o.ref)
@@ -67,15 +67,15 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 		return nil
 	}
 	if labels[labelLabel] == "" {
-		if err := a.withoutCertificate(x, o); err != nil {
+		if err := a.checkNoCertificate(x, o); err != nil {
 			return err
 		}
 	}
 	id, _ := hex.DecodeString(labels[labelID])
-	if err := checkChosen(id, []byte(labels[labelLabel])); err != nil {
+	if err := validateIDAndLabel(id, []byte(labels[labelLabel])); err != nil {
 		return err
 	}
-	return a.change(x, o, func(m manager) (api.Key, error) {
+	return a.changeKey(x, o, func(m manager) (api.Key, error) {
 		key, err := a.config.Custodian.Key(x, o.labels.name)
 		if err != nil {
 			return key, err
@@ -83,24 +83,24 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 		if err := a.token.claim(x, key.Name, labels, false); err != nil {
 			return key, err
 		}
-		all := map[string]string{}
-		maps.Copy(all, key.Labels)
-		maps.Copy(all, labels)
-		if key, err = m.LabelKey(x, key.Name, all); err == nil {
+		merged := map[string]string{}
+		maps.Copy(merged, key.Labels)
+		maps.Copy(merged, labels)
+		if key, err = m.LabelKey(x, key.Name, merged); err == nil {
 			a.token.update(key)
 		}
 		return key, err
 	})
 }
 
-// withoutCertificate refuses another ID alone for a key that has a certificate. keytool -changealias sets it, does not
+// checkNoCertificate refuses another ID alone for a key that has a certificate. keytool -changealias sets it, does not
 // find the certificate under the former ID, and then deletes what has the former label: the key itself.
-func (a *application) withoutCertificate(x *exchange, key *object) error {
+func (a *application) checkNoCertificate(x *exchange, key *object) error {
 	list, err := a.token.listNow(x)
 	id, _ := key.value(ckaID)
 	if err == nil && slices.ContainsFunc(list.objects, func(o *object) bool {
-		has, _ := o.value(ckaID)
-		return o.certificate != nil && bytes.Equal(has, id)
+		otherID, _ := o.value(ckaID)
+		return o.certificate != nil && bytes.Equal(otherID, id)
 	}) {
 		return refuse(ckrAttributeReadOnly, "%s has a certificate, and gets another ID only with another label: to change Java's alias, "+
 			"set the label %s with nodectl key labels", key.ref, labelLabel)
@@ -108,16 +108,16 @@ func (a *application) withoutCertificate(x *exchange, key *object) error {
 	return err
 }
 
-// unnamed reports whether a key was made without an ID and a label, and has no ID yet.
-func (a *application) unnamed(o *object) bool {
+// hasPlaceholderID reports whether a key was made without an ID and a label, and has no ID yet.
+func (a *application) hasPlaceholderID(o *object) bool {
 	id, _ := o.value(ckaID)
-	return isUnnamed(o.labels.name) && string(id) == agent.Ref(o.labels.name, 1)
+	return isRandomName(o.labels.name) && string(id) == agent.Ref(o.labels.name, 1)
 }
 
-// nameAfter gives a key that was made without a label that of its first certificate, which is Java's alias.
-func (a *application) nameAfter(x *exchange, key *object, certificate template) error {
+// adoptCertificateLabel gives a key that was made without a label that of its first certificate, which is Java's alias.
+func (a *application) adoptCertificateLabel(x *exchange, key *object, certificate template) error {
 	label, _ := certificate.value(ckaLabel)
-	if len(label) == 0 || key.labels.chosen != "" || !isUnnamed(key.labels.name) || !strings.HasSuffix(key.ref, "@1") {
+	if len(label) == 0 || key.labels.chosen != "" || !isRandomName(key.labels.name) || !strings.HasSuffix(key.ref, "@1") {
 		return nil
 	}
 	return a.rename(x, key, template{{ckaLabel, label}})

@@ -2,9 +2,9 @@ package pkcs11
 
 // This file has the functions that sign, verify and decrypt.
 
-// begin reads the request that begins an operation. Without a mechanism the request cancels
+// readInitRequest reads the request that begins an operation. Without a mechanism the request cancels
 // the operation, and the key is nil.
-func (a *application) begin(x *exchange, flag uint64, use attributeType) (*session, mechanism, *object, error) {
+func (a *application) readInitRequest(x *exchange, flag uint64, permission attributeType) (*session, mechanism, *object, error) {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
 		return nil, mechanism{}, nil, err
@@ -17,21 +17,21 @@ func (a *application) begin(x *exchange, flag uint64, use attributeType) (*sessi
 		return nil, m, nil, err
 	}
 	handle := x.in.uint64()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return nil, m, nil, err
 	}
 	if m.kind == noMechanism {
 		return s, m, nil, nil
 	}
-	key, err := a.keyFor(handle, m, use)
-	if err == nil && use == ckaSign {
+	key, err := a.keyFor(handle, m, permission)
+	if err == nil && permission == ckaSign {
 		err = a.checkPair(handle, key)
 	}
 	return s, m, key, err
 }
 
 func (a *application) signInit(x *exchange) error {
-	s, m, key, err := a.begin(x, ckfSign, ckaSign)
+	s, m, key, err := a.readInitRequest(x, ckfSign, ckaSign)
 	if err != nil {
 		return err
 	}
@@ -41,7 +41,7 @@ func (a *application) signInit(x *exchange) error {
 }
 
 func (a *application) verifyInit(x *exchange) error {
-	s, m, key, err := a.begin(x, ckfVerify, ckaVerify)
+	s, m, key, err := a.readInitRequest(x, ckfVerify, ckaVerify)
 	if err != nil {
 		return err
 	}
@@ -62,22 +62,22 @@ func beginSigning(operation **signing, m mechanism, key *object) error {
 	return nil
 }
 
-func (a *application) sign(x *exchange) error { return a.signWith(x, true) }
+func (a *application) sign(x *exchange) error { return a.finishSign(x, true) }
 
-func (a *application) signFinal(x *exchange) error { return a.signWith(x, false) }
+func (a *application) signFinal(x *exchange) error { return a.finishSign(x, false) }
 
-// signWith ends an operation, unless the caller only asks for the length of the signature.
-func (a *application) signWith(x *exchange, all bool) error {
+// finishSign ends an operation, unless the caller only asks for the length of the signature.
+func (a *application) finishSign(x *exchange, singlePart bool) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
 		return err
 	}
 	var data []byte
-	if all {
+	if singlePart {
 		data = x.in.data()
 	}
-	to := x.in.capacity()
-	if err := x.read(); err != nil {
+	buffer := x.in.capacity()
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -86,17 +86,17 @@ func (a *application) signWith(x *exchange, all bool) error {
 	if operation == nil {
 		return ckrOperationNotInitialized
 	}
-	if size := signatureSize(operation.key.public); !to.holds(size) {
+	if size := signatureSize(operation.key.public); !buffer.holds(size) {
 		x.out.length(size)
 		return nil
 	}
 	s.signing = nil
-	x.ask(operation.key.ref)
+	x.markForReport(operation.key.ref)
 	if err := operation.update(data); err != nil {
 		return err
 	}
 	signature, err := operation.sign(x, a.config.Custodian)
-	x.out.data(signature, to)
+	x.out.data(signature, buffer)
 	return err
 }
 
@@ -108,18 +108,18 @@ func (a *application) verifyUpdate(x *exchange) error {
 	return a.updateSigning(x, func(s *session) **signing { return &s.verifying })
 }
 
-func (a *application) updateSigning(x *exchange, which func(*session) **signing) error {
+func (a *application) updateSigning(x *exchange, field func(*session) **signing) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
 		return err
 	}
 	data := x.in.data()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	operation := which(s)
+	operation := field(s)
 	if *operation == nil {
 		return ckrOperationNotInitialized
 	}
@@ -130,21 +130,21 @@ func (a *application) updateSigning(x *exchange, which func(*session) **signing)
 	return nil
 }
 
-func (a *application) verify(x *exchange) error { return a.verifyWith(x, true) }
+func (a *application) verify(x *exchange) error { return a.finishVerify(x, true) }
 
-func (a *application) verifyFinal(x *exchange) error { return a.verifyWith(x, false) }
+func (a *application) verifyFinal(x *exchange) error { return a.finishVerify(x, false) }
 
-func (a *application) verifyWith(x *exchange, all bool) error {
+func (a *application) finishVerify(x *exchange, singlePart bool) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
 		return err
 	}
 	var data []byte
-	if all {
+	if singlePart {
 		data = x.in.data()
 	}
 	signature := x.in.data()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -161,7 +161,7 @@ func (a *application) verifyWith(x *exchange, all bool) error {
 }
 
 func (a *application) decryptInit(x *exchange) error {
-	s, m, key, err := a.begin(x, ckfDecrypt, ckaDecrypt)
+	s, m, key, err := a.readInitRequest(x, ckfDecrypt, ckaDecrypt)
 	if err != nil {
 		return err
 	}
@@ -178,23 +178,23 @@ func (a *application) decryptInit(x *exchange) error {
 	return nil
 }
 
-func (a *application) decrypt(x *exchange) error { return a.decryptWith(x, true) }
+func (a *application) decrypt(x *exchange) error { return a.finishDecrypt(x, true) }
 
-func (a *application) decryptFinal(x *exchange) error { return a.decryptWith(x, false) }
+func (a *application) decryptFinal(x *exchange) error { return a.finishDecrypt(x, false) }
 
-// decryptWith ends an operation, unless the caller's buffer is too small for the plaintext.
+// finishDecrypt ends an operation, unless the caller's buffer is too small for the plaintext.
 // Its length is known only after the decryption.
-func (a *application) decryptWith(x *exchange, all bool) error {
+func (a *application) finishDecrypt(x *exchange, singlePart bool) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
 		return err
 	}
 	var data []byte
-	if all {
+	if singlePart {
 		data = x.in.data()
 	}
-	to := x.in.capacity()
-	if err := x.read(); err != nil {
+	buffer := x.in.capacity()
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -207,16 +207,16 @@ func (a *application) decryptWith(x *exchange, all bool) error {
 		s.decrypting = nil
 		return err
 	}
-	if to == noBuffer {
-		x.out.length(operation.most())
+	if buffer == noBuffer {
+		x.out.length(operation.maxPlaintextSize())
 		return nil
 	}
-	x.ask(operation.key.ref)
+	x.markForReport(operation.key.ref)
 	plain, err := operation.decrypt(x, a.config.Custodian)
-	if err != nil || to.holds(len(plain)) {
+	if err != nil || buffer.holds(len(plain)) {
 		s.decrypting = nil
 	}
-	x.out.data(plain, to)
+	x.out.data(plain, buffer)
 	return err
 }
 
@@ -227,8 +227,8 @@ func (a *application) decryptUpdate(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	data, to := x.in.data(), x.in.capacity()
-	if err := x.read(); err != nil {
+	data, buffer := x.in.data(), x.in.capacity()
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -236,7 +236,7 @@ func (a *application) decryptUpdate(x *exchange) error {
 	if s.decrypting == nil {
 		return ckrOperationNotInitialized
 	}
-	if to == noBuffer {
+	if buffer == noBuffer {
 		x.out.length(0)
 		return nil
 	}
@@ -244,7 +244,7 @@ func (a *application) decryptUpdate(x *exchange) error {
 		s.decrypting = nil
 		return err
 	}
-	x.out.data(nil, to)
+	x.out.data(nil, buffer)
 	return nil
 }
 
@@ -256,25 +256,25 @@ func (a *application) cancel(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	which := x.in.uint64()
-	if err := x.read(); err != nil {
+	flags := x.in.uint64()
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if which&ckfSign != 0 {
+	if flags&ckfSign != 0 {
 		s.signing = nil
 	}
-	if which&ckfVerify != 0 {
+	if flags&ckfVerify != 0 {
 		s.verifying = nil
 	}
-	if which&ckfDecrypt != 0 {
+	if flags&ckfDecrypt != 0 {
 		s.decrypting = nil
 	}
-	if which&ckfDigest != 0 {
+	if flags&ckfDigest != 0 {
 		s.digesting = nil
 	}
-	if which&ckfFindObjects != 0 {
+	if flags&ckfFindObjects != 0 {
 		s.searching, s.found = false, nil
 	}
 	return nil

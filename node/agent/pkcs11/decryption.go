@@ -14,7 +14,7 @@ import (
 )
 
 // maxCiphertext is the longest ciphertext that a cluster decrypts in one call, in bytes.
-const maxCiphertext = 256<<10 + gcmTag
+const maxCiphertext = 256<<10 + gcmTagSize
 
 // decryption is an operation of C_Decrypt, in one call or in parts.
 type decryption struct {
@@ -31,26 +31,26 @@ func (d *decryption) update(data []byte) error {
 	return nil
 }
 
-// most returns the greatest length that the plaintext can have.
-func (d *decryption) most() int {
+// maxPlaintextSize returns the greatest length that the plaintext can have.
+func (d *decryption) maxPlaintextSize() int {
 	if public, ok := d.key.public.(*rsa.PublicKey); ok {
 		return public.Size()
 	}
-	return max(0, len(d.data)-gcmTag)
+	return max(0, len(d.data)-gcmTagSize)
 }
 
-var whenDecrypting = map[api.Code]returnValue{
+var decryptReturnValues = map[api.Code]returnValue{
 	api.CodeBadRequest: ckrEncryptedDataInvalid,
 	api.CodeTooLarge:   ckrEncryptedDataLenRange,
 }
 
 func (d *decryption) decrypt(ctx context.Context, custodian agent.Custodian) ([]byte, error) {
 	if d.mechanism.kind == ckmAESGCM {
-		plain, err := custodian.Decrypt(ctx, d.key.ref, slices.Concat(d.mechanism.nonce, d.data), d.mechanism.additional)
-		return plain, fromCluster(err, whenDecrypting)
+		plain, err := custodian.Decrypt(ctx, d.key.ref, slices.Concat(d.mechanism.nonce, d.data), d.mechanism.aad)
+		return plain, mapClusterError(err, decryptReturnValues)
 	}
-	if len(d.data) != d.most() {
-		return nil, refuse(ckrEncryptedDataLenRange, "%d bytes to decrypt with a key of %d", len(d.data), d.most())
+	if len(d.data) != d.maxPlaintextSize() {
+		return nil, refuse(ckrEncryptedDataLenRange, "%d bytes to decrypt with a key of %d", len(d.data), d.maxPlaintextSize())
 	}
 	//lint:ignore SA1019 some programs have such ciphertexts
 	var options crypto.DecrypterOpts = &rsa.PKCS1v15DecryptOptions{}
@@ -58,11 +58,11 @@ func (d *decryption) decrypt(ctx context.Context, custodian agent.Custodian) ([]
 		options = &rsa.OAEPOptions{Hash: d.mechanism.digest, Label: d.mechanism.label}
 	}
 	plain, err := custodian.DecryptRSA(ctx, d.key.ref, d.data, options)
-	return plain, fromCluster(err, whenDecrypting)
+	return plain, mapClusterError(err, decryptReturnValues)
 }
 
-// derive agrees on a secret with a peer by ECDH.
-func derive(ctx context.Context, custodian agent.Custodian, m mechanism, key *object) ([]byte, error) {
+// deriveSharedSecret agrees on a secret with a peer by ECDH.
+func deriveSharedSecret(ctx context.Context, custodian agent.Custodian, m mechanism, key *object) ([]byte, error) {
 	own, ok := key.public.(*ecdsa.PublicKey)
 	if !ok {
 		return nil, ckrKeyTypeInconsistent
@@ -76,5 +76,5 @@ func derive(ctx context.Context, custodian agent.Custodian, m mechanism, key *ob
 		return nil, refuse(ckrMechanismParamInvalid, "the other side's public key: %w", err)
 	}
 	shared, err := custodian.Derive(ctx, key.ref, peer)
-	return shared, fromCluster(err, nil)
+	return shared, mapClusterError(err, nil)
 }

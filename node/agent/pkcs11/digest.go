@@ -13,7 +13,7 @@ func (a *application) digestInit(x *exchange) error {
 		return err
 	}
 	m, err := x.in.mechanism(a.offered, ckfDigest)
-	if err := firstError(err, x.read()); err != nil {
+	if err := firstError(err, x.endRequest()); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -30,8 +30,8 @@ func (a *application) digestInit(x *exchange) error {
 }
 
 func (a *application) digest(x *exchange) error {
-	handle, data, to := x.in.uint64(), x.in.data(), x.in.capacity()
-	return a.continueDigest(x, handle, func(s *session) { s.endDigest(x, data, to) })
+	handle, data, buffer := x.in.uint64(), x.in.data(), x.in.capacity()
+	return a.continueDigest(x, handle, func(s *session) { s.finishDigestLocked(x, data, buffer) })
 }
 
 func (a *application) digestUpdate(x *exchange) error {
@@ -40,14 +40,14 @@ func (a *application) digestUpdate(x *exchange) error {
 }
 
 func (a *application) digestFinal(x *exchange) error {
-	handle, to := x.in.uint64(), x.in.capacity()
-	return a.continueDigest(x, handle, func(s *session) { s.endDigest(x, nil, to) })
+	handle, buffer := x.in.uint64(), x.in.capacity()
+	return a.continueDigest(x, handle, func(s *session) { s.finishDigestLocked(x, nil, buffer) })
 }
 
 // continueDigest runs a step with the session locked, if the session has begun a digest.
 func (a *application) continueDigest(x *exchange, handle uint64, step func(*session)) error {
 	s, err := a.session(handle)
-	if err := firstError(err, x.read()); err != nil {
+	if err := firstError(err, x.endRequest()); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -59,13 +59,13 @@ func (a *application) continueDigest(x *exchange, handle uint64, step func(*sess
 	return nil
 }
 
-// endDigest hashes the last data and ends the operation, unless the caller's buffer is too small for the digest.
-func (s *session) endDigest(x *exchange, data []byte, to capacity) {
-	if size := s.digesting.Size(); !to.holds(size) {
+// finishDigestLocked hashes the last data and ends the operation, unless the caller's buffer is too small for the digest.
+func (s *session) finishDigestLocked(x *exchange, data []byte, buffer capacity) {
+	if size := s.digesting.Size(); !buffer.holds(size) {
 		x.out.length(size)
 		return
 	}
 	s.digesting.Write(data)
-	x.out.data(s.digesting.Sum(nil), to)
+	x.out.data(s.digesting.Sum(nil), buffer)
 	s.digesting = nil
 }

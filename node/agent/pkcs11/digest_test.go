@@ -7,7 +7,7 @@ import (
 
 func TestDigests(t *testing.T) {
 	t.Parallel()
-	for _, offered := range []byte{0, newestVersion} {
+	for _, offered := range []byte{0, maxProtocolVersion} {
 		c, session := connect(t, serverOf(t, Config{Custodian: newFake(t)}), offered)
 		call := func(number uint32, want returnValue, values func(*encoder)) []byte {
 			t.Helper()
@@ -48,7 +48,7 @@ func TestUnsupportedCallsAreReportedByName(t *testing.T) {
 	t.Parallel()
 	var name string
 	report := func(operation, _ string, _ error) { name = operation }
-	c, _ := connect(t, serverOf(t, Config{Custodian: newFake(t), Report: report}), newestVersion)
+	c, _ := connect(t, serverOf(t, Config{Custodian: newFake(t), Report: report}), maxProtocolVersion)
 	for number := uint32(1); number <= callDeriveKey2+1; number++ {
 		name = ""
 		if c.try(number, "?", nil); name == "" || (name == "unknown") != (number > callDeriveKey2) {

@@ -22,8 +22,8 @@ func refuse(value returnValue, format string, args ...any) error {
 	return &refusal{value, fmt.Errorf("pkcs11: "+format, args...)}
 }
 
-// valueOf returns the return value that an application gets for an error.
-func valueOf(err error) returnValue {
+// returnValueOf returns the return value that an application gets for an error.
+func returnValueOf(err error) returnValue {
 	var r *refusal
 	var v returnValue
 	switch {
@@ -37,10 +37,10 @@ func valueOf(err error) returnValue {
 	return ckrDeviceError
 }
 
-// codes has the return values for the cluster's error codes at a use of a key. All other
+// defaultReturnValues has the return values for the cluster's error codes at a use of a key. All other
 // codes become errors of the device, because the same call may work later: the cluster may be
 // sealed, or have no quorum or no DKEK.
-var codes = map[api.Code]returnValue{
+var defaultReturnValues = map[api.Code]returnValue{
 	api.CodeForbidden:       ckrKeyFunctionNotPermitted,
 	api.CodeUnauthenticated: ckrKeyFunctionNotPermitted,
 	api.CodeNotAllowed:      ckrKeyFunctionNotPermitted,
@@ -53,16 +53,16 @@ var codes = map[api.Code]returnValue{
 	api.CodeUnsupported:     ckrMechanismInvalid,
 }
 
-// fromCluster gives an error of a cluster its return value of PKCS #11. instead has the
+// mapClusterError gives an error of a cluster its return value of PKCS #11. instead has the
 // return values that differ for one operation.
-func fromCluster(err error, instead map[api.Code]returnValue) error {
-	var said *api.Error
-	if err == nil || errors.Is(err, context.Canceled) || !errors.As(err, &said) {
+func mapClusterError(err error, overrides map[api.Code]returnValue) error {
+	var apiErr *api.Error
+	if err == nil || errors.Is(err, context.Canceled) || !errors.As(err, &apiErr) {
 		return err
 	}
-	value, ok := instead[said.Code]
+	value, ok := overrides[apiErr.Code]
 	if !ok {
-		value, ok = codes[said.Code]
+		value, ok = defaultReturnValues[apiErr.Code]
 	}
 	if !ok {
 		value = ckrDeviceError

@@ -17,7 +17,7 @@ func (a *application) initialize(x *exchange) error {
 	text := x.in.data()
 	x.in.byte() // whether the text that follows was given to the module
 	x.in.data()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	if string(text) != handshake {
@@ -29,7 +29,7 @@ func (a *application) initialize(x *exchange) error {
 
 func (a *application) finalize(x *exchange) error {
 	a.closeAll()
-	return x.read()
+	return x.endRequest()
 }
 
 func (a *application) info(x *exchange) error {
@@ -38,18 +38,18 @@ func (a *application) info(x *exchange) error {
 	x.out.uint64(0)
 	x.out.text("keys of a cluster", 32)
 	x.out.version(1, 0)
-	return x.read()
+	return x.endRequest()
 }
 
 func (a *application) slots(x *exchange) error {
 	x.in.byte() // whether to list only slots with a token
-	to := x.in.capacity()
-	x.out.numbers([]uint64{onlySlot}, to)
-	return x.read()
+	buffer := x.in.capacity()
+	x.out.numbers([]uint64{onlySlot}, buffer)
+	return x.endRequest()
 }
 
-// slot reads the number of a slot. There is only one slot.
-func (x *exchange) slot() error {
+// readSlot reads the number of a slot. There is only one slot.
+func (x *exchange) readSlot() error {
 	if number := x.in.uint64(); number != onlySlot {
 		return ckrSlotIDInvalid
 	}
@@ -57,7 +57,7 @@ func (x *exchange) slot() error {
 }
 
 func (a *application) slotInfo(x *exchange) error {
-	if err := x.slot(); err != nil {
+	if err := x.readSlot(); err != nil {
 		return err
 	}
 	x.out.text("cluster", 64)
@@ -65,11 +65,11 @@ func (a *application) slotInfo(x *exchange) error {
 	x.out.uint64(ckfTokenPresent | ckfHWSlot)
 	x.out.version(1, 0)
 	x.out.version(1, 0)
-	return x.read()
+	return x.endRequest()
 }
 
 func (a *application) tokenInfo(x *exchange) error {
-	if err := x.slot(); err != nil {
+	if err := x.readSlot(); err != nil {
 		return err
 	}
 	config, err := a.config.identified(x)
@@ -91,19 +91,19 @@ func (a *application) tokenInfo(x *exchange) error {
 	x.out.version(1, 0)
 	x.out.version(1, 0)
 	x.out.text("", 16)
-	return x.read()
+	return x.endRequest()
 }
 
 func (a *application) mechanismList(x *exchange) error {
-	if err := x.slot(); err != nil {
+	if err := x.readSlot(); err != nil {
 		return err
 	}
 	x.out.numbers(mechanismList(), x.in.capacity())
-	return x.read()
+	return x.endRequest()
 }
 
 func (a *application) mechanismInfo(x *exchange) error {
-	if err := x.slot(); err != nil {
+	if err := x.readSlot(); err != nil {
 		return err
 	}
 	kind := x.in.uint64()
@@ -118,15 +118,15 @@ func (a *application) mechanismInfo(x *exchange) error {
 	x.out.uint64(sizes[0])
 	x.out.uint64(sizes[1])
 	x.out.uint64(flags)
-	return x.read()
+	return x.endRequest()
 }
 
 func (a *application) openSession(x *exchange) error {
-	if err := x.slot(); err != nil {
+	if err := x.readSlot(); err != nil {
 		return err
 	}
 	flags := x.in.uint64()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	if flags&ckfSerialSession == 0 {
@@ -142,18 +142,18 @@ func (a *application) openSession(x *exchange) error {
 
 func (a *application) closeSession(x *exchange) error {
 	handle := x.in.uint64()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	return a.close(handle)
 }
 
 func (a *application) closeAllSessions(x *exchange) error {
-	if err := x.slot(); err != nil {
+	if err := x.readSlot(); err != nil {
 		return err
 	}
 	a.closeAll()
-	return x.read()
+	return x.endRequest()
 }
 
 func (a *application) sessionInfo(x *exchange) error {
@@ -165,27 +165,27 @@ func (a *application) sessionInfo(x *exchange) error {
 	x.out.uint64(a.state(s))
 	x.out.uint64(s.flags)
 	x.out.uint64(0)
-	return x.read()
+	return x.endRequest()
 }
 
 // login accepts any PIN, because any program that can connect may use the keys. Some programs
 // insist on a login.
 func (a *application) login(x *exchange) error {
-	return a.loginWith(x, 1)
+	return a.acceptLogin(x, 1)
 }
 
 func (a *application) loginUser(x *exchange) error {
-	return a.loginWith(x, 2)
+	return a.acceptLogin(x, 2)
 }
 
-func (a *application) loginWith(x *exchange, texts int) error {
+func (a *application) acceptLogin(x *exchange, stringArgs int) error {
 	_, err := a.session(x.in.uint64())
 	x.in.uint64() // the kind of user
-	for range texts {
+	for range stringArgs {
 		x.in.data()
 	}
-	if malformed := x.read(); malformed != nil || err != nil {
-		return firstError(malformed, err)
+	if readErr := x.endRequest(); readErr != nil || err != nil {
+		return firstError(readErr, err)
 	}
 	a.setLogin(true)
 	return nil
@@ -196,7 +196,7 @@ func (a *application) logout(x *exchange) error {
 		return err
 	}
 	a.setLogin(false)
-	return x.read()
+	return x.endRequest()
 }
 
 func (a *application) slotEvent(x *exchange) error {
@@ -210,28 +210,28 @@ func (a *application) slotEvent(x *exchange) error {
 func (a *application) seed(*exchange) error { return ckrRandomSeedNotSupported }
 
 func (a *application) random(x *exchange) error {
-	const most, atOnce = 1 << 20, 1 << 16
+	const maxSize, chunkSize = 1 << 20, 1 << 16
 	if _, err := a.session(x.in.uint64()); err != nil {
 		return err
 	}
-	to := x.in.capacity()
-	if err := x.read(); err != nil {
+	size := x.in.capacity()
+	if err := x.endRequest(); err != nil {
 		return err
 	}
-	if to == emptyBuffer {
-		to = 0
+	if size == emptyBuffer {
+		size = 0
 	}
-	if to > most {
-		return refuse(ckrArgumentsBad, "%d random bytes: %d at most", to, most)
+	if size > maxSize {
+		return refuse(ckrArgumentsBad, "%d random bytes: %d at most", size, maxSize)
 	}
-	x.ask("")
+	x.markForReport("")
 	var random []byte
-	for len(random) < int(to) {
-		more, err := a.config.Custodian.Random(x, min(int(to)-len(random), atOnce))
+	for len(random) < int(size) {
+		chunk, err := a.config.Custodian.Random(x, min(int(size)-len(random), chunkSize))
 		if err != nil {
-			return fromCluster(err, nil)
+			return mapClusterError(err, nil)
 		}
-		random = append(random, more...)
+		random = append(random, chunk...)
 	}
 	x.out.byte(1)
 	x.out.bytes(random)

@@ -26,27 +26,27 @@ const (
 	maxLabel   = 256
 )
 
-// request turns the templates of C_GenerateKeyPair into a request to the cluster.
-func (c *Config) request(m mechanism, public, private template) (api.KeyCreateRequest, error) {
+// newCreateRequest turns the templates of C_GenerateKeyPair into a request to the cluster.
+func (c *Config) newCreateRequest(m mechanism, public, private template) (api.KeyCreateRequest, error) {
 	var request api.KeyCreateRequest
 	if err := checkTemplates(public, private); err != nil {
 		return request, err
 	}
-	id, err := chosen(ckaID, public, private)
+	id, err := sharedAttribute(ckaID, public, private)
 	if err != nil {
 		return request, err
 	}
-	label, err := chosen(ckaLabel, public, private)
+	label, err := sharedAttribute(ckaLabel, public, private)
 	if err != nil {
 		return request, err
 	}
-	if request.Type, err = typeOf(m, public); err != nil {
+	if request.Type, err = requestedKeyType(m, public); err != nil {
 		return request, err
 	}
 	if request.Name, err = c.nameFor(id, label); err != nil {
 		return request, err
 	}
-	request.Usage = usage(m.key, private)
+	request.Usage = requestedUsage(m.key, private)
 	request.Labels = map[string]string{}
 	if len(id) > 0 {
 		request.Labels[labelID] = hex.EncodeToString(id)
@@ -61,18 +61,18 @@ func (c *Config) request(m mechanism, public, private template) (api.KeyCreateRe
 // long as its private key, whatever CKA_TOKEN its template has.
 func checkTemplates(public, private template) error {
 	switch {
-	case !private.truth(ckaToken, false):
+	case !private.boolOr(ckaToken, false):
 		return refuse(ckrTemplateInconsistent, "a key for one session only (CKA_TOKEN is not true): the cluster keeps every key that it makes")
-	case private.truth(ckaExtractable, false) || !private.truth(ckaSensitive, true):
+	case private.boolOr(ckaExtractable, false) || !private.boolOr(ckaSensitive, true):
 		return refuse(ckrTemplateInconsistent, "a private key that can be read: none leaves the cluster")
-	case private.truth(ckaAlwaysAuthenticate, false):
+	case private.boolOr(ckaAlwaysAuthenticate, false):
 		return refuse(ckrTemplateInconsistent, "a private key that wants a PIN for each use: there are no PINs")
 	}
 	return nil
 }
 
-// chosen returns an attribute that must be the same in both halves.
-func chosen(kind attributeType, public, private template) ([]byte, error) {
+// sharedAttribute returns an attribute that must be the same in both halves.
+func sharedAttribute(kind attributeType, public, private template) ([]byte, error) {
 	a, inPublic := public.value(kind)
 	b, inPrivate := private.value(kind)
 	switch {
@@ -84,13 +84,13 @@ func chosen(kind attributeType, public, private template) ([]byte, error) {
 	return a, nil
 }
 
-func typeOf(m mechanism, public template) (string, error) {
+func requestedKeyType(m mechanism, public template) (string, error) {
 	if m.key == ckkRSA {
 		exponent, given := public.value(ckaPublicExponent)
 		if given && !bytes.Equal(bytes.TrimLeft(exponent, "\x00"), []byte{1, 0, 1}) {
 			return "", refuse(ckrAttributeValueInvalid, "a public exponent %x: want 65537", exponent)
 		}
-		switch bits := public.number(ckaModulusBits, 0); bits {
+		switch bits := public.numberOr(ckaModulusBits, 0); bits {
 		case 0:
 			return "", refuse(ckrTemplateIncomplete, "no CKA_MODULUS_BITS")
 		case 2048, 3072, 4096:
@@ -110,18 +110,18 @@ func typeOf(m mechanism, public template) (string, error) {
 	return "", refuse(ckrCurveNotSupported, "curve %x: want %s, by name", wanted, keytype.CurveNames(curves, "or"))
 }
 
-// usage returns the operations that the template requests. None stands for the default of the key's type.
+// requestedUsage returns the operations that the template requests. None stands for the default of the key's type.
 //
 // Programs such as XCA use one template for all types, so operations that the type lacks are ignored. But the
 // default includes signing. If the template forbids that and requests nothing possible, the impossible
 // operation is passed on, for the cluster to refuse.
-func usage(kind keyType, private template) []api.Verb {
-	decrypt, derive := private.truth(ckaDecrypt, false), private.truth(ckaDerive, false)
-	if private.truth(ckaSign, true) || (decrypt && derive) {
+func requestedUsage(kind keyType, private template) []api.Verb {
+	decrypt, derive := private.boolOr(ckaDecrypt, false), private.boolOr(ckaDerive, false)
+	if private.boolOr(ckaSign, true) || (decrypt && derive) {
 		decrypt, derive = decrypt && kind == ckkRSA, derive && kind == ckkEC
 	}
 	var verbs []api.Verb
-	if private.truth(ckaSign, false) {
+	if private.boolOr(ckaSign, false) {
 		verbs = append(verbs, api.VerbSign, api.VerbVerify)
 	}
 	if decrypt {
@@ -133,8 +133,8 @@ func usage(kind keyType, private template) []api.Verb {
 	return verbs
 }
 
-// checkChosen checks an ID and a label that a program has chosen.
-func checkChosen(id, label []byte) error {
+// validateIDAndLabel checks an ID and a label that a program has chosen.
+func validateIDAndLabel(id, label []byte) error {
 	if name, version, err := agent.ParseRef(string(id)); err == nil && version != 0 && agent.IsKeyName(name) {
 		return refuse(ckrAttributeValueInvalid, "CKA_ID %q may be that of another key: choose one that is not like NAME@VERSION", id)
 	}
@@ -144,13 +144,13 @@ func checkChosen(id, label []byte) error {
 	return nil
 }
 
-// isUnnamed reports whether nameFor has drawn a name.
-var isUnnamed = regexp.MustCompile(`unnamed-[a-z2-7]{26}$`).MatchString
+// isRandomName reports whether nameFor has drawn a name.
+var isRandomName = regexp.MustCompile(`unnamed-[a-z2-7]{26}$`).MatchString
 
 // nameFor makes the key's name from the ID alone, or without an ID from the label. Without both it draws
 // one: Java names a key when it has made it.
 func (c *Config) nameFor(id, label []byte) (string, error) {
-	if err := checkChosen(id, label); err != nil {
+	if err := validateIDAndLabel(id, label); err != nil {
 		return "", err
 	}
 	name := c.Prefix
@@ -171,7 +171,7 @@ func (c *Config) nameFor(id, label []byte) (string, error) {
 	return name, nil
 }
 
-var whenCreating = map[api.Code]returnValue{
+var createReturnValues = map[api.Code]returnValue{
 	api.CodeForbidden:       ckrTokenWriteProtected,
 	api.CodeUnauthenticated: ckrTokenWriteProtected,
 	api.CodeNotAllowed:      ckrTokenWriteProtected,
@@ -180,42 +180,42 @@ var whenCreating = map[api.Code]returnValue{
 	api.CodeNotFound:        ckrDeviceError,
 }
 
-// create makes the key. If an earlier try ended without a known outcome and has made the key,
+// createKey makes the key. If an earlier try ended without a known outcome and has made the key,
 // create returns that key.
 //
 // The name is chosen before the ID is checked. So of two requests with one ID, at whichever agents, either the
 // later one sees the other's key, or both ask for the same name, of which the cluster makes only one key.
-func (s *Server) create(x *exchange, request api.KeyCreateRequest) (key api.Key, err error) {
+func (s *Server) createKey(x *exchange, request api.KeyCreateRequest) (key api.Key, err error) {
 	base := request.Name
 	if tried, ok := s.unsettled.Load(base); ok {
 		request.Name = tried.(string)
 	} else if request.Name, err = s.token.freeName(x, base); err != nil {
-		return key, fromCluster(err, whenCreating)
+		return key, mapClusterError(err, createReturnValues)
 	}
-	x.ask(request.Name)
+	x.markForReport(request.Name)
 	if err := s.token.claim(x, request.Name, request.Labels, request.Labels[labelID] == ""); err != nil {
-		return key, fromCluster(err, whenCreating)
+		return key, mapClusterError(err, createReturnValues)
 	}
 	key, err = s.config.Custodian.CreateKey(x, request)
-	var said *api.Error
+	var apiErr *api.Error
 	switch {
 	case err == nil:
 		s.unsettled.Delete(base)
-	case !errors.As(err, &said) || said.Code == api.CodeTimeout || said.Code == api.CodeUnavailable:
+	case !errors.As(err, &apiErr) || apiErr.Code == api.CodeTimeout || apiErr.Code == api.CodeUnavailable:
 		s.unsettled.Store(base, request.Name)
-	case said.Code == api.CodeUnsupported && keytype.ByName(request.Type).Generic:
+	case apiErr.Code == api.CodeUnsupported && keytype.ByName(request.Type).Generic:
 		return key, &refusal{ckrCurveNotSupported, err}
-	case said.Code == api.CodeExists:
+	case apiErr.Code == api.CodeExists:
 		if _, ours := s.unsettled.LoadAndDelete(base); ours {
-			if key, err = s.config.Custodian.Key(x, request.Name); err == nil && !made(key, request) {
+			if key, err = s.config.Custodian.Key(x, request.Name); err == nil && !matchesRequest(key, request) {
 				err = refuse(ckrAttributeValueInvalid, "key %s exists already, and is not like the request", request.Name)
 			}
 		}
 	}
-	return key, fromCluster(err, whenCreating)
+	return key, mapClusterError(err, createReturnValues)
 }
 
-// made reports whether a key is what a request asked for.
-func made(key api.Key, request api.KeyCreateRequest) bool {
+// matchesRequest reports whether a key is what a request asked for.
+func matchesRequest(key api.Key, request api.KeyCreateRequest) bool {
 	return key.Type == request.Type && key.Labels[labelID] == request.Labels[labelID] && key.Labels[labelLabel] == request.Labels[labelLabel]
 }

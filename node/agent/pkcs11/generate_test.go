@@ -23,7 +23,7 @@ func p256(t interface{ Fatal(...any) }) attribute {
 }
 
 func TestWhatIsNotMade(t *testing.T) {
-	curve, kept, id := p256(t), attribute{ckaToken, truth(true)}, attribute{ckaID, []byte{1}}
+	curve, kept, id := p256(t), attribute{ckaToken, boolean(true)}, attribute{ckaID, []byte{1}}
 	rsaKeys := mechanism{kind: ckmRSAKeyPairGen, mechanismInfo: mechanisms[ckmRSAKeyPairGen]}
 	for name, try := range map[string]struct {
 		mechanism       mechanism
@@ -31,7 +31,7 @@ func TestWhatIsNotMade(t *testing.T) {
 		want            returnValue
 	}{
 		"a session's key":         {ecKeys, template{curve}, template{id}, ckrTemplateInconsistent},
-		"a key that can be read":  {ecKeys, template{curve}, template{kept, id, {ckaExtractable, truth(true)}}, ckrTemplateInconsistent},
+		"a key that can be read":  {ecKeys, template{curve}, template{kept, id, {ckaExtractable, boolean(true)}}, ckrTemplateInconsistent},
 		"two IDs":                 {ecKeys, template{curve, {ckaID, []byte{2}}}, template{kept, id}, ckrTemplateInconsistent},
 		"the ID of another key":   {ecKeys, template{curve}, template{kept, {ckaID, []byte("www@1")}}, ckrAttributeValueInvalid},
 		"an ID that is too long":  {ecKeys, template{curve}, template{kept, {ckaID, make([]byte, 80)}}, ckrAttributeValueInvalid},
@@ -42,9 +42,9 @@ func TestWhatIsNotMade(t *testing.T) {
 		"a small RSA key":         {rsaKeys, template{{ckaModulusBits, number(uint64(1024))}}, template{kept, id}, ckrAttributeValueInvalid},
 		"an RSA key with e of 3": {rsaKeys, template{{ckaModulusBits, number(uint64(2048))}, {ckaPublicExponent, []byte{3}}},
 			template{kept, id}, ckrAttributeValueInvalid},
-		"a key that wants its PIN": {ecKeys, template{curve}, template{kept, id, {ckaAlwaysAuthenticate, truth(true)}}, ckrTemplateInconsistent},
+		"a key that wants its PIN": {ecKeys, template{curve}, template{kept, id, {ckaAlwaysAuthenticate, boolean(true)}}, ckrTemplateInconsistent},
 	} {
-		if request, err := new(Config).request(try.mechanism, try.public, try.private); valueOf(err) != try.want {
+		if request, err := new(Config).newCreateRequest(try.mechanism, try.public, try.private); returnValueOf(err) != try.want {
 			t.Errorf("%s: %+v, %v, want %v", name, request, err, try.want)
 		}
 	}
@@ -64,7 +64,7 @@ func TestNamesFollowFromIDs(t *testing.T) {
 		labels := rapid.SliceOfN(rapid.OneOf(rapid.StringN(0, 60, 100), rapid.StringMatching(`[a-zA-Z0-9@._/-]{1,40}`)), 2, 2).Draw(t, "labels")
 		var names []string
 		for i := range ids {
-			request, err := config.request(ecKeys, template{curve}, template{{ckaToken, truth(true)}, {ckaID, ids[i]}, {ckaLabel, []byte(labels[i])}})
+			request, err := config.newCreateRequest(ecKeys, template{curve}, template{{ckaToken, boolean(true)}, {ckaID, ids[i]}, {ckaLabel, []byte(labels[i])}})
 			if err != nil {
 				t.Skip(err)
 			}
@@ -105,7 +105,7 @@ func TestGenerateAgain(t *testing.T) {
 			e.uint64(session)
 			c.mechanismOf(e, ckmECKeyPairGen, nil)
 			e.templateOf(curve)
-			e.templateOf(attribute{ckaToken, truth(true)}, attribute{ckaID, []byte{1}})
+			e.templateOf(attribute{ckaToken, boolean(true)}, attribute{ckaID, []byte{1}})
 		})
 		return value
 	}

@@ -31,7 +31,7 @@ func TestEveryKeyTypeIsMadeOrRefused(t *testing.T) {
 			if row.Family == keytype.RSA {
 				m.key = ckkRSA
 			}
-			name, err := typeOf(m, template{{ckaModulusBits, number(uint64(row.Bits))}, {ckaECParams, row.OID}})
+			name, err := requestedKeyType(m, template{{ckaModulusBits, number(uint64(row.Bits))}, {ckaECParams, row.OID}})
 			if sizes := keySizes[m.key]; err == nil && (name != row.Name || uint64(row.Bits) < sizes[0] || uint64(row.Bits) > sizes[1]) {
 				t.Errorf("%s is made as %s, and the mechanism has the sizes %v", row.Name, name, sizes)
 			}
@@ -50,7 +50,7 @@ func TestAPeersPointOnEveryCurveReachesTheCluster(t *testing.T) {
 		spki := keytypetest.PublicDER(t, row)
 		key := versionObjects(api.Key{Name: "k", Type: row.Name}, api.KeyVersion{Number: 1, Public: spki})[0]
 		point, _ := key.template.value(ckaECPoint)
-		got, err := derive(t.Context(), peerEcho{}, mechanism{peer: point}, key)
+		got, err := deriveSharedSecret(t.Context(), peerEcho{}, mechanism{peer: point}, key)
 		if err != nil || string(got) != string(spki) {
 			t.Errorf("%s: got %x, %v", row.Name, got, err)
 		}

@@ -11,11 +11,11 @@ type mechanism struct {
 	kind mechanismType
 	mechanismInfo
 
-	digest     crypto.Hash // of PSS and OAEP, which MGF1 uses too
-	label      []byte      // of OAEP
-	peer       []byte      // the other side's public point
-	nonce      []byte      // of AES-GCM
-	additional []byte      // data that AES-GCM authenticates
+	digest crypto.Hash // of PSS and OAEP, which MGF1 uses too
+	label  []byte      // of OAEP
+	peer   []byte      // the other side's public point
+	nonce  []byte      // of AES-GCM
+	aad    []byte      // data that AES-GCM authenticates
 }
 
 // mechanismInfo describes a mechanism without its parameters.
@@ -23,8 +23,8 @@ type mechanismInfo struct {
 	key   keyType
 	flags uint64
 	hash  crypto.Hash // with which the agent hashes the data; 0: the caller hashes it
-	// parameters reads the parameters; nil where the mechanism has none.
-	parameters func(*mechanism, *decoder) error
+	// params reads the parameters; nil where the mechanism has none.
+	params func(*mechanism, *decoder) error
 }
 
 // Smallest and largest keys of C_GetMechanismInfo, in bits.
@@ -36,18 +36,18 @@ var mechanisms = map[mechanismType]mechanismInfo{
 	ckmSHA256RSAPKCS: {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA256},
 	ckmSHA384RSAPKCS: {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA384},
 	ckmSHA512RSAPKCS: {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA512},
-	ckmRSAPSS:        {key: ckkRSA, flags: ckfSign | ckfVerify, parameters: (*mechanism).pss},
-	ckmSHA256RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA256, parameters: (*mechanism).pss},
-	ckmSHA384RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA384, parameters: (*mechanism).pss},
-	ckmSHA512RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA512, parameters: (*mechanism).pss},
-	ckmRSAOAEP:       {key: ckkRSA, flags: ckfDecrypt, parameters: (*mechanism).oaep},
+	ckmRSAPSS:        {key: ckkRSA, flags: ckfSign | ckfVerify, params: (*mechanism).readPSS},
+	ckmSHA256RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA256, params: (*mechanism).readPSS},
+	ckmSHA384RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA384, params: (*mechanism).readPSS},
+	ckmSHA512RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA512, params: (*mechanism).readPSS},
+	ckmRSAOAEP:       {key: ckkRSA, flags: ckfDecrypt, params: (*mechanism).readOAEP},
 	ckmECKeyPairGen:  {key: ckkEC, flags: ckfGenerateKeyPair | ckfCurves},
 	ckmECDSA:         {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves},
 	ckmECDSASHA256:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, hash: crypto.SHA256},
 	ckmECDSASHA384:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, hash: crypto.SHA384},
 	ckmECDSASHA512:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, hash: crypto.SHA512},
-	ckmECDH1Derive:   {key: ckkEC, flags: ckfDerive | ckfCurves | ckfCompressed, parameters: (*mechanism).ecdh},
-	ckmAESGCM:        {key: ckkAES, flags: ckfDecrypt, parameters: (*mechanism).gcm},
+	ckmECDH1Derive:   {key: ckkEC, flags: ckfDerive | ckfCurves | ckfCompressed, params: (*mechanism).readECDH},
+	ckmAESGCM:        {key: ckkAES, flags: ckfDecrypt, params: (*mechanism).readGCM},
 	ckmSHA1:          {flags: ckfDigest, hash: crypto.SHA1},
 	ckmSHA256:        {flags: ckfDigest, hash: crypto.SHA256},
 	ckmSHA384:        {flags: ckfDigest, hash: crypto.SHA384},
@@ -62,33 +62,33 @@ func mechanismList() []uint64 {
 	return list
 }
 
-// versionOfMechanisms is the first version of the protocol whose clients write no parameters
+// parameterFlagVersion is the first version of the protocol whose clients write no parameters
 // for a mechanism that has none. Before the parameters of other mechanisms they write a byte
 // that says whether there are any. Clients do so whatever version the server answers with.
-const versionOfMechanisms = 2
+const parameterFlagVersion = 2
 
 // mechanism reads a mechanism and checks that it supports the use in the flag. A null
 // pointer, which cancels an operation, gives noMechanism.
-func (d *decoder) mechanism(offered byte, use uint64) (mechanism, error) {
+func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) {
 	m := mechanism{kind: mechanismType(d.uint32())}
 	if m.kind == noMechanism || d.malformed {
 		return m, nil
 	}
 	known, ok := mechanisms[m.kind]
-	if !ok || known.flags&use == 0 {
+	if !ok || known.flags&flag == 0 {
 		return m, refuse(ckrMechanismInvalid, "mechanism %#x is not supported for this use", uint32(m.kind))
 	}
 	m.mechanismInfo = known
-	if known.parameters == nil {
-		if offered < versionOfMechanisms {
+	if known.params == nil {
+		if clientVersion < parameterFlagVersion {
 			d.bytes()
 		}
 		return m, nil
 	}
-	if offered >= versionOfMechanisms && d.byte() == 0 {
+	if clientVersion >= parameterFlagVersion && d.byte() == 0 {
 		return m, refuse(ckrMechanismParamInvalid, "mechanism %#x needs parameters", uint32(m.kind))
 	}
-	return m, known.parameters(&m, d)
+	return m, known.params(&m, d)
 }
 
 // hashes are the hashes that parameters may name, each with its MGF1.
@@ -102,7 +102,7 @@ var hashes = map[mechanismType]struct {
 	ckmSHA512: {crypto.SHA512, ckgMGF1SHA512},
 }
 
-func (m *mechanism) hashAndMGF(d *decoder) error {
+func (m *mechanism) readHashAndMGF(d *decoder) error {
 	kind, mgf := d.uint64(), d.uint64()
 	h, ok := hashes[mechanismType(kind)]
 	if !ok || kind > uint64(noMechanism) || h.mgf != mgf {
@@ -112,8 +112,8 @@ func (m *mechanism) hashAndMGF(d *decoder) error {
 	return nil
 }
 
-func (m *mechanism) pss(d *decoder) error {
-	err := m.hashAndMGF(d)
+func (m *mechanism) readPSS(d *decoder) error {
+	err := m.readHashAndMGF(d)
 	salt := d.uint64()
 	if err != nil {
 		return err
@@ -127,8 +127,8 @@ func (m *mechanism) pss(d *decoder) error {
 	return nil
 }
 
-func (m *mechanism) oaep(d *decoder) error {
-	err := m.hashAndMGF(d)
+func (m *mechanism) readOAEP(d *decoder) error {
+	err := m.readHashAndMGF(d)
 	source, label := d.uint64(), d.bytes()
 	if err == nil && source != ckzDataSpecified && len(label) > 0 {
 		return refuse(ckrMechanismParamInvalid, "no source %#x for the label of OAEP", source)
@@ -137,7 +137,7 @@ func (m *mechanism) oaep(d *decoder) error {
 	return err
 }
 
-func (m *mechanism) ecdh(d *decoder) error {
+func (m *mechanism) readECDH(d *decoder) error {
 	kdf, shared := d.uint64(), d.bytes()
 	m.peer = d.bytes()
 	if kdf != ckdNull || len(shared) > 0 {
@@ -148,15 +148,15 @@ func (m *mechanism) ecdh(d *decoder) error {
 
 // Lengths that a device's AES-GCM supports, in bytes.
 const (
-	gcmNonce = 12
-	gcmTag   = 16
+	gcmNonceSize = 12
+	gcmTagSize   = 16
 )
 
-func (m *mechanism) gcm(d *decoder) error {
+func (m *mechanism) readGCM(d *decoder) error {
 	m.nonce = d.bytes()
 	d.uint64() // the nonce's length in bits, which many callers leave at 0
-	m.additional = d.bytes()
-	if tag := d.uint64(); len(m.nonce) != gcmNonce || tag != gcmTag*8 {
+	m.aad = d.bytes()
+	if tag := d.uint64(); len(m.nonce) != gcmNonceSize || tag != gcmTagSize*8 {
 		return refuse(ckrMechanismParamInvalid, "AES-GCM with a nonce of %d bytes and a tag of %d bits: want 12 and 128", len(m.nonce), tag)
 	}
 	return nil

@@ -35,19 +35,19 @@ type object struct {
 	labels   *labels          // of a key, and of a certificate for one
 	// certificate is set for a certificate.
 	certificate *x509.Certificate
-	// second is set for a second object of a private key, which only a list of all private keys has.
-	second bool
+	// duplicate is set for a second object of a private key, which only a list of all private keys has.
+	duplicate bool
 }
 
-func (o *object) class() objectClass { return objectClass(o.number(ckaClass, 0)) }
+func (o *object) class() objectClass { return objectClass(o.numberOr(ckaClass, 0)) }
 
 // matches reports whether an object has all attributes of a search.
 func (o *object) matches(wanted template) bool {
-	if o.second && (len(wanted) != 1 || wanted[0].kind != ckaClass) {
+	if o.duplicate && (len(wanted) != 1 || wanted[0].kind != ckaClass) {
 		return false
 	}
 	for _, w := range wanted {
-		if w.kind == ckaID && o.labels != nil && string(w.value) == o.labels.ofVersion {
+		if w.kind == ckaID && o.labels != nil && string(w.value) == o.labels.ref {
 			continue // NAME@VERSION also finds a version that has another ID
 		}
 		if w.kind == ckaLabel && o.labels != nil {
@@ -61,10 +61,10 @@ func (o *object) matches(wanted template) bool {
 	return true
 }
 
-// secret reports whether an attribute exists but is never returned.
-func (o *object) secret(t attributeType) bool {
+// isSensitive reports whether an attribute exists but is never returned.
+func (o *object) isSensitive(t attributeType) bool {
 	private := o.class() == ckoPrivateKey && t >= ckaPrivateExponent && t <= ckaCoefficient
-	return t == ckaValue && o.truth(ckaSensitive, false) || private
+	return t == ckaValue && o.boolOr(ckaSensitive, false) || private
 }
 
 // keyObjects returns the objects of all usable versions of a key. There are none for an
@@ -81,11 +81,11 @@ func keyObjects(key api.Key) []*object {
 		if len(own) == 0 || own[0].class() != ckoPrivateKey || !newestUsable {
 			continue
 		}
-		if own[0].labels.shown() != own[0].labels.first() {
-			objects = append(objects, own[0].underFormerLabel())
+		if own[0].labels.current() != own[0].labels.original() {
+			objects = append(objects, own[0].duplicateWithKeyName())
 		}
-		if arrivedWithIdentity(key, v) {
-			objects = append(objects, own[0].underDefaultIdentity())
+		if importedWithIDOrLabel(key, v) {
+			objects = append(objects, own[0].duplicateWithDefaultID())
 		}
 	}
 	return objects
@@ -94,11 +94,11 @@ func keyObjects(key api.Key) []*object {
 // derivedName matches a name that nameFor derives from an ID or a hash, or generates. It captures the ID.
 var derivedName = regexp.MustCompile(`\b(?:id-([0-9a-f]+)|label-[0-9a-f]{32}|unnamed-[a-z2-7]{26})(?:\.\d+)?$`)
 
-// arrivedWithIdentity reports whether a version was imported with an ID or label of its own, while programs may also
+// importedWithIDOrLabel reports whether a version was imported with an ID or label of its own, while programs may also
 // know it by the key's name. A rebuild imports all keys, but no program uses the names that the agent derived.
-func arrivedWithIdentity(key api.Key, v api.KeyVersion) bool {
+func importedWithIDOrLabel(key api.Key, v api.KeyVersion) bool {
 	id, label := key.Labels[labelID], key.Labels[labelLabel]
-	if v.Number != 1 || v.Imported == "" || gaveUpName(key) || (id == "" && (label == "" || label == key.Name)) {
+	if v.Number != 1 || v.Imported == "" || isNameReleased(key) || (id == "" && (label == "" || label == key.Name)) {
 		return false
 	}
 	match := derivedName.FindStringSubmatch(key.Name)
@@ -111,25 +111,25 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 	if chosen, err := hex.DecodeString(key.Labels[labelID]); v.Number == 1 && err == nil && len(chosen) > 0 {
 		id = chosen
 	}
-	may := func(anyOf ...api.Verb) []byte {
-		return truth(slices.ContainsFunc(key.Usage, func(verb api.Verb) bool { return slices.Contains(anyOf, verb) }))
+	allows := func(anyOf ...api.Verb) []byte {
+		return boolean(slices.ContainsFunc(key.Usage, func(verb api.Verb) bool { return slices.Contains(anyOf, verb) }))
 	}
 	common := template{
-		{ckaToken, truth(true)}, {ckaPrivate, truth(false)}, {ckaModifiable, truth(v.Number == 1)}, {ckaCopyable, truth(false)}, {ckaDestroyable, truth(true)},
-		{ckaLabel, []byte(labels.shown())}, {ckaID, id}, {ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLocal, truth(v.Imported == "")},
+		{ckaToken, boolean(true)}, {ckaPrivate, boolean(false)}, {ckaModifiable, boolean(v.Number == 1)}, {ckaCopyable, boolean(false)}, {ckaDestroyable, boolean(true)},
+		{ckaLabel, []byte(labels.current())}, {ckaID, id}, {ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLocal, boolean(v.Imported == "")},
 	}
 	secret := append(template{
-		{ckaSensitive, truth(true)}, {ckaExtractable, truth(false)},
-		{ckaAlwaysSensitive, truth(v.Imported == "")}, {ckaNeverExtractable, truth(v.Imported == "")},
-		{ckaAlwaysAuthenticate, truth(false)}, {ckaWrapWithTrusted, truth(false)}, {ckaUnwrap, truth(false)}, {ckaDecrypt, may(api.VerbDecrypt)},
+		{ckaSensitive, boolean(true)}, {ckaExtractable, boolean(false)},
+		{ckaAlwaysSensitive, boolean(v.Imported == "")}, {ckaNeverExtractable, boolean(v.Imported == "")},
+		{ckaAlwaysAuthenticate, boolean(false)}, {ckaWrapWithTrusted, boolean(false)}, {ckaUnwrap, boolean(false)}, {ckaDecrypt, allows(api.VerbDecrypt)},
 	}, common...)
 	if t := keytype.ByName(key.Type); t.Family == keytype.AES {
 		size := uint64(t.Bits / 8)
 		return []*object{{identity: "secret " + ref, ref: ref, labels: labels, template: append(template{
 			{ckaClass, number(ckoSecretKey)}, {ckaKeyType, number(ckkAES)}, {ckaValueLen, number(size)}, {ckaKeyGenMechanism, number(unavailable)},
-			{ckaEncrypt, truth(false)}, {ckaWrap, truth(false)}, {ckaSign, truth(false)}, {ckaVerify, truth(false)},
-			{ckaDerive, truth(false)}, {ckaTrusted, truth(false)},
-			{ckaSignRecover, truth(false)}, {ckaVerifyRecover, truth(false)},
+			{ckaEncrypt, boolean(false)}, {ckaWrap, boolean(false)}, {ckaSign, boolean(false)}, {ckaVerify, boolean(false)},
+			{ckaDerive, boolean(false)}, {ckaTrusted, boolean(false)},
+			{ckaSignRecover, boolean(false)}, {ckaVerifyRecover, boolean(false)},
 		}, secret...)}}
 	}
 	public, err := keytype.ParsePublic(v.Public)
@@ -138,16 +138,16 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 		return nil
 	}
 	material = append(material, attribute{ckaPublicKeyInfo, v.Public}, attribute{ckaSubject, nil})
-	private := slices.Concat(template{
-		{ckaClass, number(ckoPrivateKey)}, {ckaSign, may(api.VerbSign)}, {ckaSignRecover, truth(false)}, {ckaDerive, may(api.VerbDerive)},
+	privateAttrs := slices.Concat(template{
+		{ckaClass, number(ckoPrivateKey)}, {ckaSign, allows(api.VerbSign)}, {ckaSignRecover, boolean(false)}, {ckaDerive, allows(api.VerbDerive)},
 	}, secret, material)
-	half := slices.Concat(template{
-		{ckaClass, number(ckoPublicKey)}, {ckaVerify, may(api.VerbSign, api.VerbVerify)}, {ckaVerifyRecover, truth(false)},
-		{ckaEncrypt, may(api.VerbDecrypt)}, {ckaWrap, truth(false)}, {ckaDerive, may(api.VerbDerive)}, {ckaTrusted, truth(false)},
+	publicAttrs := slices.Concat(template{
+		{ckaClass, number(ckoPublicKey)}, {ckaVerify, allows(api.VerbSign, api.VerbVerify)}, {ckaVerifyRecover, boolean(false)},
+		{ckaEncrypt, allows(api.VerbDecrypt)}, {ckaWrap, boolean(false)}, {ckaDerive, allows(api.VerbDerive)}, {ckaTrusted, boolean(false)},
 	}, common, material)
 	return []*object{
-		{identity: "private " + ref, ref: ref, public: public, labels: labels, template: private},
-		{identity: "public " + ref, ref: ref, public: public, labels: labels, template: half},
+		{identity: "private " + ref, ref: ref, public: public, labels: labels, template: privateAttrs},
+		{identity: "public " + ref, ref: ref, public: public, labels: labels, template: publicAttrs},
 	}
 }
 
@@ -178,8 +178,8 @@ func publicAttributes(public crypto.PublicKey) template {
 // secretObject makes the object for a derived secret.
 func secretObject(value []byte) *object {
 	return &object{template: template{
-		{ckaClass, number(ckoSecretKey)}, {ckaKeyType, number(ckkGenericSecret)}, {ckaToken, truth(false)}, {ckaPrivate, truth(false)},
-		{ckaSensitive, truth(false)}, {ckaExtractable, truth(true)}, {ckaLocal, truth(false)}, {ckaModifiable, truth(false)}, {ckaDestroyable, truth(true)},
+		{ckaClass, number(ckoSecretKey)}, {ckaKeyType, number(ckkGenericSecret)}, {ckaToken, boolean(false)}, {ckaPrivate, boolean(false)},
+		{ckaSensitive, boolean(false)}, {ckaExtractable, boolean(true)}, {ckaLocal, boolean(false)}, {ckaModifiable, boolean(false)}, {ckaDestroyable, boolean(true)},
 		{ckaKeyGenMechanism, number(unavailable)}, {ckaValueLen, binary.BigEndian.AppendUint64(nil, uint64(len(value)))}, {ckaValue, value},
 	}}
 }

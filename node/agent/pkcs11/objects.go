@@ -8,7 +8,7 @@ func (a *application) findInit(x *exchange) error {
 		return err
 	}
 	wanted := x.in.template()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -29,7 +29,7 @@ func (a *application) findNext(x *exchange) error {
 		return err
 	}
 	to := x.in.capacity()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -57,7 +57,7 @@ func (a *application) findFinal(x *exchange) error {
 		return ckrOperationNotInitialized
 	}
 	s.searching, s.found = false, nil
-	return x.read()
+	return x.endRequest()
 }
 
 func (a *application) attributes(x *exchange) error {
@@ -78,12 +78,12 @@ func (a *application) attributes(x *exchange) error {
 		kind, to := attributeType(x.in.uint32()), x.in.capacity()
 		value, ok := o.value(kind)
 		switch {
-		case o.secret(kind):
+		case o.isSensitive(kind):
 			outcome = ckrAttributeSensitive
-			x.out.noAttribute(kind)
+			x.out.unavailableAttribute(kind)
 		case !ok:
 			outcome = ckrAttributeTypeInvalid
-			x.out.noAttribute(kind)
+			x.out.unavailableAttribute(kind)
 		default:
 			x.out.attribute(attribute{kind, value})
 			if kind == ckaValue {
@@ -95,7 +95,7 @@ func (a *application) attributes(x *exchange) error {
 		}
 	}
 	x.out.uint64(uint64(outcome))
-	return x.read()
+	return x.endRequest()
 }
 
 func (a *application) destroyObject(x *exchange) error {
@@ -104,7 +104,7 @@ func (a *application) destroyObject(x *exchange) error {
 		return err
 	}
 	handle := x.in.uint64()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	o, err := a.object(handle)
@@ -128,10 +128,10 @@ func (a *application) createObject(x *exchange) error {
 		return err
 	}
 	wanted := x.in.template()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return err
 	}
-	if s.flags&ckfRWSession == 0 && wanted.truth(ckaToken, false) {
+	if s.flags&ckfRWSession == 0 && wanted.boolOr(ckaToken, false) {
 		return ckrSessionReadOnly
 	}
 	handle, err := a.storeCertificate(x, wanted)
@@ -145,7 +145,7 @@ func (a *application) setAttributes(x *exchange) error {
 		return err
 	}
 	handle, wanted := x.in.uint64(), x.in.template()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	o, err := a.object(handle)
@@ -172,7 +172,7 @@ func (a *application) generateKeyPair(x *exchange) error {
 		return err
 	}
 	public, private := x.in.template(), x.in.template()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return err
 	}
 	if m.kind == noMechanism {
@@ -185,12 +185,12 @@ func (a *application) generateKeyPair(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	request, err := config.request(m, public, private)
+	request, err := config.newCreateRequest(m, public, private)
 	if err != nil {
 		return err
 	}
-	key, err := a.create(x, request)
-	if m.key == ckkEC && valueOf(err) == ckrMechanismInvalid { // no device supports the key's type
+	key, err := a.createKey(x, request)
+	if m.key == ckkEC && returnValueOf(err) == ckrMechanismInvalid { // no device supports the key's type
 		return &refusal{ckrCurveNotSupported, err}
 	}
 	if err != nil {
@@ -231,7 +231,7 @@ func (a *application) derive(x *exchange) (uint64, error) {
 		return 0, err
 	}
 	handle, wanted := x.in.uint64(), x.in.template()
-	if err := x.read(); err != nil {
+	if err := x.endRequest(); err != nil {
 		return 0, err
 	}
 	if m.kind == noMechanism {
@@ -241,11 +241,11 @@ func (a *application) derive(x *exchange) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	if wanted.truth(ckaToken, false) {
+	if wanted.boolOr(ckaToken, false) {
 		return 0, refuse(ckrTemplateInconsistent, "a derived secret cannot outlive its session (CKA_TOKEN is true)")
 	}
-	x.ask(key.ref)
-	secret, err := derive(x, a.config.Custodian, m, key)
+	x.markForReport(key.ref)
+	secret, err := deriveSharedSecret(x, a.config.Custodian, m, key)
 	if err != nil {
 		return 0, err
 	}
@@ -258,7 +258,7 @@ func (a *application) derive(x *exchange) (uint64, error) {
 // shorten removes the first bytes where the template asks for a shorter secret, as the
 // standard says.
 func shorten(secret []byte, wanted template) ([]byte, error) {
-	size := wanted.number(ckaValueLen, uint64(len(secret)))
+	size := wanted.numberOr(ckaValueLen, uint64(len(secret)))
 	if size == 0 {
 		size = uint64(len(secret))
 	}
@@ -277,7 +277,7 @@ func (a *application) keyFor(handle uint64, m mechanism, use attributeType) (*ob
 	if kind, ok := o.value(ckaKeyType); !ok || string(kind) != string(number(m.key)) {
 		return nil, refuse(ckrKeyTypeInconsistent, "mechanism %#x is not for the type of key %s", uint32(m.kind), o.ref)
 	}
-	if !o.truth(use, false) || o.class() == ckoPublicKey && use != ckaVerify {
+	if !o.boolOr(use, false) || o.class() == ckoPublicKey && use != ckaVerify {
 		return nil, refuse(ckrKeyFunctionNotPermitted, "key %s does not allow this: its usage lacks it, or the other half of the pair is needed", o.ref)
 	}
 	return o, nil

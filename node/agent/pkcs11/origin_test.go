@@ -30,7 +30,7 @@ func TestATokenOfAnotherProcess(t *testing.T) {
 		e.uint64(session)
 		c.mechanismOf(e, ckmECKeyPairGen, nil)
 		e.templateOf(attribute{ckaECParams, []byte("\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07")})
-		e.templateOf(attribute{ckaToken, truth(true)}, attribute{ckaID, []byte{1}})
+		e.templateOf(attribute{ckaToken, boolean(true)}, attribute{ckaID, []byte{1}})
 	})
 	if made != "app/id-01" {
 		t.Errorf("the new key is called %q", made)

@@ -48,5 +48,5 @@ func (a *application) checkPair(handle uint64, key *object) error {
 	}
 	return refuse(ckrKeyFunctionNotPermitted, "the label %q gave the program the certificate of %s and the private "+
 		"key of %s, which do not match: select %[2]s by its ID, or store a certificate for %[3]s with nodectl key "+
-		"certificate set; if it has one, remove that of %[2]s", pairLabelOf(key).label, read.labels.ofVersion, key.ref)
+		"certificate set; if it has one, remove that of %[2]s", pairLabelOf(key).label, read.labels.ref, key.ref)
 }

@@ -104,7 +104,7 @@ func (s *Server) Serve(ctx context.Context, conn io.ReadWriteCloser) error {
 	if _, err := io.ReadFull(conn, offered[:]); err != nil {
 		return ended(ctx, err)
 	}
-	if _, err := conn.Write([]byte{min(offered[0], newestVersion)}); err != nil {
+	if _, err := conn.Write([]byte{min(offered[0], maxProtocolVersion)}); err != nil {
 		return ended(ctx, err)
 	}
 	a := &application{Server: s, offered: offered[0], connected: time.Now(), sessions: map[uint64]*session{}, secrets: map[uint64]derived{}}
@@ -119,7 +119,7 @@ func (s *Server) Serve(ctx context.Context, conn io.ReadWriteCloser) error {
 		capacity <- struct{}{}
 		calls.Go(func() {
 			defer func() { <-capacity }()
-			answer := appendMessage(nil, message{request.number, a.answer(ctx, request.body, err)})
+			answer := appendMessage(nil, message{request.number, a.handleRequest(ctx, request.body, err)})
 			writing.Lock()
 			defer writing.Unlock()
 			if _, err := conn.Write(answer); err != nil {

@@ -187,7 +187,7 @@ func (c *caller) attribute(session, object uint64, kind attributeType) ([]byte, 
 	var value []byte
 	if d.byte() == 1 {
 		size := d.uint32()
-		if kind.form() == formBytes {
+		if kind.encoding() == encodingBytes {
 			d.uint32()
 		}
 		value = d.take(uint64(size))
@@ -273,13 +273,13 @@ func (c *caller) signsAndDecrypts(session uint64, custodian agent.Custodian) {
 		c.Fatal(err)
 	}
 	gcm := func(e *encoder) {
-		e.bytes(encrypted.Ciphertext[:gcmNonce])
+		e.bytes(encrypted.Ciphertext[:gcmNonceSize])
 		e.uint64(96)
 		e.bytes([]byte("row"))
 		e.uint64(128)
 	}
 	aes := c.one(session, attribute{ckaClass, number(ckoSecretKey)}, attribute{ckaLabel, []byte("aes")})
-	if plain := c.decrypts(session, aes, ckmAESGCM, gcm, encrypted.Ciphertext[gcmNonce:]); string(plain) != "secret" {
+	if plain := c.decrypts(session, aes, ckmAESGCM, gcm, encrypted.Ciphertext[gcmNonceSize:]); string(plain) != "secret" {
 		c.Errorf("AES-GCM gives %q", plain)
 	}
 }
@@ -330,7 +330,7 @@ func (c *caller) derives(session uint64) {
 		e.uint64(session)
 		c.mechanismOf(e, ckmECDH1Derive, func(e *encoder) { e.uint64(ckdNull); e.uint32(nullBytes); e.bytes(peerPoint) })
 		e.uint64(private)
-		e.templateOf(attribute{ckaClass, number(ckoSecretKey)}, attribute{ckaToken, truth(false)})
+		e.templateOf(attribute{ckaClass, number(ckoSecretKey)}, attribute{ckaToken, boolean(false)})
 	})
 	if call == callDeriveKey2 {
 		if value, changed := returnValue(d.uint64()), d.byte(); value != ckrOK || changed != 0 {
@@ -361,7 +361,7 @@ func (c *caller) makesKeys(session uint64) {
 		e.uint64(session)
 		c.mechanismOf(e, ckmECKeyPairGen, nil)
 		e.templateOf(attribute{ckaECParams, curve}, attribute{ckaID, id})
-		e.templateOf(attribute{ckaToken, truth(true)}, attribute{ckaID, id}, attribute{ckaLabel, []byte("mine")})
+		e.templateOf(attribute{ckaToken, boolean(true)}, attribute{ckaID, id}, attribute{ckaLabel, []byte("mine")})
 	})
 	public, private := d.uint64(), d.uint64()
 	if found := c.find(session, attribute{ckaID, id}); !slices.Contains(found, public) || !slices.Contains(found, private) || len(found) != 2 {
@@ -587,7 +587,7 @@ func TestDigestInfo(t *testing.T) {
 	}
 	withoutNull := slices.Concat([]byte{0x30, 0x2F, 0x30, 0x0B, 6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, 1, 4, 0x20}, digest[:])
 	for _, other := range [][]byte{digest[:], make([]byte, 36), withoutNull, whole[:50], append(slices.Clone(whole), 0), nil} {
-		if _, _, err := fromDigestInfo(other); valueOf(err) != ckrDataInvalid {
+		if _, _, err := fromDigestInfo(other); returnValueOf(err) != ckrDataInvalid {
 			t.Errorf("%x: %v", other, err)
 		}
 	}

@@ -42,7 +42,7 @@ func TestReleasedAgentAnswersAlike(t *testing.T) {
 			c.new.caller, c.new.session = connect(t, server, version)
 			c.old.handles, c.new.handles = map[string]uint64{}, map[string]uint64{}
 		}
-		for _, version := range []byte{0, newestVersion} { // they encode mechanisms differently
+		for _, version := range []byte{0, maxProtocolVersion} { // they encode mechanisms differently
 			connectBoth(version)
 			for _, key := range keys {
 				c.uses(key)
@@ -55,7 +55,7 @@ func TestReleasedAgentAnswersAlike(t *testing.T) {
 		c.generation()
 		c.mechanismInfos()
 		for _, number := range slices.Sorted(maps.Keys(calls)) {
-			connectBoth(newestVersion) // some functions end the session
+			connectBoth(maxProtocolVersion) // some functions end the session
 			c.function(number)
 		}
 		t.Logf("compared %d calls", c.calls)
@@ -83,7 +83,7 @@ type comparedKey struct {
 }
 
 func newComparedKey(t *testing.T, released *agenttest.Released, keyType keytype.Type) comparedKey {
-	k := comparedKey{Type: keyType, nonce: make([]byte, gcmNonce), ciphertexts: map[mechanismType][]byte{}}
+	k := comparedKey{Type: keyType, nonce: make([]byte, gcmNonceSize), ciphertexts: map[mechanismType][]byte{}}
 	public, _ := keytype.ParsePublic(released.Create(k.Name, keyType).Versions[0].Public) // a symmetric key has none
 	plaintext := []byte("secret")
 	var err error
@@ -98,7 +98,7 @@ func newComparedKey(t *testing.T, released *agenttest.Released, keyType keytype.
 	case keytype.AES:
 		made, err := released.Custodian.Encrypt(t.Context(), k.Name, plaintext, []byte("label"))
 		agenttest.Must(t, err)
-		k.nonce, k.ciphertexts[ckmAESGCM] = made.Ciphertext[:gcmNonce], made.Ciphertext[gcmNonce:]
+		k.nonce, k.ciphertexts[ckmAESGCM] = made.Ciphertext[:gcmNonceSize], made.Ciphertext[gcmNonceSize:]
 	}
 	agenttest.Must(t, err)
 	return k
@@ -116,7 +116,7 @@ func (k comparedKey) parameters(kind mechanismType) func(*encoder) {
 		}
 	}
 	switch {
-	case mechanisms[kind].parameters == nil:
+	case mechanisms[kind].params == nil:
 		return nil
 	case kind == ckmRSAOAEP:
 		return func(e *encoder) { hashAndMGF(e); e.uint64(ckzDataSpecified); e.bytes([]byte("label")) }
@@ -224,7 +224,7 @@ func (c *comparison) uses(key comparedKey) {
 			d, value := a.inSession(callDeriveKey, func(e *encoder) {
 				a.mechanismOf(e, kind, key.parameters(kind))
 				e.uint64(object)
-				e.templateOf(attribute{ckaClass, number(ckoSecretKey)}, attribute{ckaToken, truth(false)})
+				e.templateOf(attribute{ckaClass, number(ckoSecretKey)}, attribute{ckaToken, boolean(false)})
 			})
 			if value != ckrOK {
 				return nil, value
@@ -279,7 +279,7 @@ func (c *comparison) changes() {
 			name = "/secret"
 		}
 		objects := map[*comparedAgent]uint64{c.old: c.old.object("old"+name, class), c.new: c.new.object("new"+name, class)}
-		for _, wanted := range []attribute{{ckaToken, truth(true)}, {ckaToken, truth(false)}, {ckaID, []byte("id")}} {
+		for _, wanted := range []attribute{{ckaToken, boolean(true)}, {ckaToken, boolean(false)}, {ckaID, []byte("id")}} {
 			c.compare("C_SetAttributeValue", fmt.Sprint(details, wanted), func(a *comparedAgent) ([]byte, returnValue) {
 				_, value := a.inSession(25, func(e *encoder) { e.uint64(objects[a]); e.templateOf(wanted) })
 				return nil, value
@@ -298,7 +298,7 @@ func (c *comparison) generation() {
 		c.compare("C_GenerateKeyPair", details, func(a *comparedAgent) (flags []byte, _ returnValue) {
 			private := template{flag, {ckaLabel, fmt.Append(nil, a.name, c.calls)}}
 			if flag.kind != ckaToken {
-				private = append(private, attribute{ckaToken, truth(true)})
+				private = append(private, attribute{ckaToken, boolean(true)})
 			}
 			d, value := a.inSession(59, func(e *encoder) { a.mechanismOf(e, kind, nil); e.templateOf(size); e.templateOf(private...) })
 			if _, made := d.uint64(), d.uint64(); value == ckrOK {
@@ -312,15 +312,15 @@ func (c *comparison) generation() {
 	}
 	for _, t := range keytype.All() {
 		if t.Family == keytype.RSA {
-			generate(t.Name, ckmRSAKeyPairGen, attribute{ckaModulusBits, number(uint64(t.Bits))}, attribute{ckaSign, truth(true)})
+			generate(t.Name, ckmRSAKeyPairGen, attribute{ckaModulusBits, number(uint64(t.Bits))}, attribute{ckaSign, boolean(true)})
 		} else if t.OID != nil {
-			generate(t.Name, ckmECKeyPairGen, attribute{ckaECParams, t.OID}, attribute{ckaSign, truth(true)})
+			generate(t.Name, ckmECKeyPairGen, attribute{ckaECParams, t.OID}, attribute{ckaSign, boolean(true)})
 		}
 	}
 	for _, kind := range allAttributes() {
 		for _, set := range []bool{false, true} {
-			if kind.form() == formTruth {
-				generate(fmt.Sprintf("attribute %#x is %v", kind, set), ckmECKeyPairGen, p256(c.new.T), attribute{kind, truth(set)})
+			if kind.encoding() == encodingBool {
+				generate(fmt.Sprintf("attribute %#x is %v", kind, set), ckmECKeyPairGen, p256(c.new.T), attribute{kind, boolean(set)})
 			}
 		}
 	}

@@ -90,7 +90,7 @@ func holds(key api.Key, wanted attribute, states ...string) bool {
 		if len(objects) == 0 || !slices.Contains(states, v.State) {
 			return false
 		}
-		byName := wanted.kind == ckaLabel && string(wanted.value) == key.Name && !gaveUpName(key)
+		byName := wanted.kind == ckaLabel && string(wanted.value) == key.Name && !isNameReleased(key)
 		return byName || objects[0].matches(template{wanted})
 	})
 }
@@ -107,7 +107,7 @@ func (t *token) release(ctx context.Context, key api.Key, held attribute) error 
 	case held.kind == ckaID:
 		labels[labelID] = ""
 	case string(held.value) == key.Name:
-		labels[labelLabel] = agent.Ref(key.Name, 1) // see gaveUpName
+		labels[labelLabel] = agent.Ref(key.Name, 1) // see isNameReleased
 	default:
 		labels[labelLabel] = ""
 	}

@@ -24,7 +24,7 @@ func (c *caller) pair(session uint64, chosen ...attribute) (uint64, returnValue)
 		e.uint64(session)
 		c.mechanismOf(e, ckmECKeyPairGen, nil)
 		e.templateOf(p256(c.T))
-		e.templateOf(append(chosen, attribute{ckaToken, truth(true)})...)
+		e.templateOf(append(chosen, attribute{ckaToken, boolean(true)})...)
 	})
 	d.uint64()
 	return d.uint64(), value

@@ -80,7 +80,7 @@ func TestRollbackAfterOtherFailures(t *testing.T) {
 			a.recordRemoval("www@1", chain)
 		}
 		failCall := func(ctx context.Context, number uint32, scenario string) {
-			calls[number].do(a, &exchange{Context: ctx}) // fails, because it has no session
+			calls[number].handler(a, &exchange{Context: ctx}) // fails, because it has no session
 			if _, err := custodian.(agent.Certifier).Certificate(t.Context(), "www"); err != nil {
 				t.Errorf("%s: the chain was not restored: %v", scenario, err)
 			}

@@ -147,7 +147,7 @@ func TestUsesOfAPublicKey(t *testing.T) {
 	for _, key.Usage = range [][]api.Verb{{api.VerbSign}, {api.VerbDerive}, {api.VerbDecrypt, api.VerbEncrypt}} {
 		pair := keyObjects(key)
 		for of, as := range map[attributeType]attributeType{ckaVerify: ckaSign, ckaEncrypt: ckaDecrypt, ckaDerive: ckaDerive} {
-			if pair[1].truth(of, false) != pair[0].truth(as, false) {
+			if pair[1].boolOr(of, false) != pair[0].boolOr(as, false) {
 				t.Errorf("with %v, attribute %#x of the public key differs from the private key's", key.Usage, uint32(of))
 			}
 		}

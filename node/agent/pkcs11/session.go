@@ -152,7 +152,7 @@ func (a *application) object(handle uint64) (*object, error) {
 	case o == nil:
 		return nil, ckrObjectHandleInvalid
 	case byLabel:
-		return o.labelled(label), nil
+		return o.withLabel(label), nil
 	default:
 		return o, nil
 	}

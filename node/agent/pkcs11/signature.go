@@ -110,7 +110,7 @@ func (s *signing) sign(ctx context.Context, custodian agent.Custodian) ([]byte, 
 	}
 	signature, err := custodian.Sign(tobesigned.WithMessage(ctx, s.message.Bytes()), s.key.ref, digest, options)
 	if err != nil {
-		return nil, fromCluster(err, nil)
+		return nil, mapClusterError(err, nil)
 	}
 	if public, ok := s.key.public.(*ecdsa.PublicKey); ok {
 		return plainSignature(signature, fieldSize(public))

@@ -26,7 +26,7 @@ func TestECDSAOfAnyLength(t *testing.T) {
 			}
 			digest, options, err := s.digest()
 			if length == 0 || curve == elliptic.P521() && length > 64 {
-				if valueOf(err) != ckrDataLenRange {
+				if returnValueOf(err) != ckrDataLenRange {
 					t.Errorf("%s, %d bytes: %v", curve.Params().Name, length, err)
 				}
 				continue

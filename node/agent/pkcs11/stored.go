@@ -69,7 +69,7 @@ func (a *application) setChain(ctx context.Context, ref string, chain certs.Chai
 	}
 	defer a.token.changed()
 	_, err := certifier.SetCertificate(ctx, ref, chain.DER())
-	return fromCluster(err, whenChanging)
+	return mapClusterError(err, whenChanging)
 }
 
 // storeCertificate makes a certificate that of its key, and the next one of each chain whose last certificate it has
@@ -79,9 +79,9 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 	der, _ := wanted.value(ckaValue)
 	added, err := certs.ParseCertificate(bytes.Clone(der))
 	switch {
-	case objectClass(wanted.number(ckaClass, 0)) != ckoCertificate:
+	case objectClass(wanted.numberOr(ckaClass, 0)) != ckoCertificate:
 		return 0, refuse(ckrFunctionNotSupported, "programs can create only certificates: import keys with nodectl key import")
-	case !wanted.truth(ckaToken, false) || wanted.truth(ckaTrusted, false):
+	case !wanted.boolOr(ckaToken, false) || wanted.boolOr(ckaTrusted, false):
 		return 0, refuse(ckrTemplateInconsistent, "a certificate for one session, or a trusted one: the token keeps only the chains of its keys")
 	case err != nil:
 		return 0, refuse(ckrAttributeValueInvalid, "CKA_VALUE: %v", err)
@@ -101,7 +101,7 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 		"the certificate of %s is for no key of the token, and continues no chain: write the key's own first",
 		certs.QuotedSubject(added))
 	for _, key := range list.objects {
-		if key.class() != ckoPrivateKey || key.second {
+		if key.class() != ckoPrivateKey || key.duplicate {
 			continue
 		}
 		public, _ := key.value(ckaPublicKeyInfo)
@@ -111,7 +111,7 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 		} else if len(has) == 0 || !certs.CanExtend(has, added) {
 			// One chain that cannot be renewed, as for lack of a right, does not stop the others.
 			holds, err := a.renewIssuer(x, key.ref, has, added)
-			if value := valueOf(err); value == ckrActionProhibited || value == ckrAttributeValueInvalid {
+			if value := returnValueOf(err); value == ckrActionProhibited || value == ckrAttributeValueInvalid {
 				a.config.report("certificates", key.ref, err)
 				unused = err
 			} else if err != nil {
@@ -120,13 +120,13 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 			used = used || holds
 			continue
 		}
-		x.ask(key.ref)
+		x.markForReport(key.ref)
 		chain := append(slices.Clip(has), added).Extend(known)
 		if err := a.setChain(x, key.ref, chain); err != nil {
 			return 0, err
 		}
 		if used = true; own {
-			if err := a.nameAfter(x, key, wanted); err != nil {
+			if err := a.adoptCertificateLabel(x, key, wanted); err != nil {
 				return 0, err
 			}
 		}
@@ -148,7 +148,7 @@ func (a *application) renewIssuer(x *exchange, ref string, has certs.Chain, c *x
 	if renewed == nil {
 		return has.Contains(c), nil
 	}
-	x.ask(ref)
+	x.markForReport(ref)
 	err = a.setChain(x, ref, renewed)
 	return err == nil, err
 }
@@ -174,7 +174,7 @@ func (a *application) removeCertificate(x *exchange, o *object) error {
 	}
 	for ref, stored := range list.chains {
 		if len(stored.chain) > 0 && stored.chain[0].Equal(o.certificate) {
-			x.ask(ref)
+			x.markForReport(ref)
 			if err := a.setChain(x, ref, nil); err != nil {
 				return err
 			}

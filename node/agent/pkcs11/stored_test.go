@@ -36,7 +36,7 @@ func certificatesFor(t *testing.T, spki []byte) (own, issuer []byte) {
 func (c *caller) write(session uint64, der []byte, more ...attribute) returnValue {
 	_, value := c.try(20, "uaA", func(e *encoder) {
 		e.uint64(session)
-		e.templateOf(append(more, attribute{ckaClass, number(ckoCertificate)}, attribute{ckaToken, truth(true)}, attribute{ckaValue, der})...)
+		e.templateOf(append(more, attribute{ckaClass, number(ckoCertificate)}, attribute{ckaToken, boolean(true)}, attribute{ckaValue, der})...)
 	})
 	return value
 }
@@ -56,7 +56,7 @@ func TestAProgramKeepsAnEntry(t *testing.T) {
 			e.uint64(session)
 			c.mechanismOf(e, ckmECKeyPairGen, nil)
 			e.templateOf(p256(t))
-			e.templateOf(attribute{ckaToken, truth(true)})
+			e.templateOf(attribute{ckaToken, boolean(true)})
 		})
 		public, private := made.uint64(), made.uint64()
 		name, _ := c.attribute(session, private, ckaLabel)

@@ -80,7 +80,7 @@ func (t *token) find(ctx context.Context, wanted template, connected time.Time) 
 // majority confirms that the key is missing or disabled.
 func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 	label, ok := wanted.value(ckaLabel)
-	if !ok || !strings.HasPrefix(string(label), t.config.Prefix) || objectClass(wanted.number(ckaClass, 0)) == ckoCertificate {
+	if !ok || !strings.HasPrefix(string(label), t.config.Prefix) || objectClass(wanted.numberOr(ckaClass, 0)) == ckoCertificate {
 		return nil
 	}
 	list, err := t.listFor(ctx, wanted, time.Time{}) // which the search has just used
@@ -90,7 +90,7 @@ func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 	if slices.ContainsFunc(list.objects, func(o *object) bool { return o.matches(template{{ckaLabel, label}}) }) {
 		return nil // it differs in another attribute
 	}
-	return fromCluster(unusable.ConfirmWithQuorum(ctx, t.config.Custodian.Key, string(label)), nil)
+	return mapClusterError(unusable.ConfirmWithQuorum(ctx, t.config.Custodian.Key, string(label)), nil)
 }
 
 // object returns the object with this handle. If its key was deleted meanwhile, the cluster
@@ -129,7 +129,7 @@ func (t *token) listFor(ctx context.Context, wanted template, connected time.Tim
 	if names {
 		list, err := t.list(ctx, narrow, connected)
 		noKey := len(list.objects) == 0 && (err == nil || errors.Is(err, &api.Error{Code: api.CodeNoQuorum}))
-		if !noKey || objectClass(wanted.number(ckaClass, uint64(ckoCertificate))) != ckoCertificate {
+		if !noKey || objectClass(wanted.numberOr(ckaClass, uint64(ckoCertificate))) != ckoCertificate {
 			return list, err
 		} // an authority's certificate may have that label or ID
 	}
@@ -203,7 +203,7 @@ func (t *token) fetch(ctx context.Context, of selection) (listed, error) {
 		certificates, err = t.certificates(ctx, now.objects, now.chains, of.kind == 0)
 	}
 	if err != nil {
-		return listed{}, fromCluster(err, whenListing)
+		return listed{}, mapClusterError(err, whenListing)
 	}
 	now.objects = append(now.objects, certificates...)
 	return now, nil

@@ -69,7 +69,7 @@ func checkAnswer(t interface{ Errorf(string, ...any) }, request, answer []byte) 
 		}
 		return value
 	}
-	if d.malformed || call != binary.BigEndian.Uint32(request) || signature != calls[call].answer {
+	if d.malformed || call != binary.BigEndian.Uint32(request) || signature != calls[call].response {
 		t.Errorf("to %x: %x", request, answer)
 	}
 	return ckrOK
@@ -86,7 +86,7 @@ func FuzzAnswer(f *testing.F) {
 	f.Fuzz(func(t *testing.T, offered byte, body []byte) {
 		a := busy(t, offered)
 		for range 2 {
-			checkAnswer(t, body, a.answer(t.Context(), body, nil))
+			checkAnswer(t, body, a.handleRequest(t.Context(), body, nil))
 		}
 	})
 }
@@ -95,7 +95,7 @@ func FuzzAnswer(f *testing.F) {
 func TestRecordedRequests(t *testing.T) {
 	offered, bodies := recorded(t)
 	for i, body := range bodies {
-		if answer := checkAnswer(t, body, busy(t, offered[i]).answer(t.Context(), body, nil)); answer == ckrArgumentsBad {
+		if answer := checkAnswer(t, body, busy(t, offered[i]).handleRequest(t.Context(), body, nil)); answer == ckrArgumentsBad {
 			t.Errorf("%x is refused as malformed", body)
 		}
 	}
@@ -104,7 +104,7 @@ func TestRecordedRequests(t *testing.T) {
 		i := rapid.IntRange(0, len(bodies)-1).Draw(t, "request")
 		end := rapid.IntRange(0, len(bodies[i])-1).Draw(t, "end")
 		for _, changed := range [][]byte{bodies[i][:end], append(slices.Clone(bodies[i]), 0)} {
-			if checkAnswer(t, append(changed, 0, 0, 0, 0), applications[offered[i]].answer(t.Context(), changed, nil)) == ckrOK {
+			if checkAnswer(t, append(changed, 0, 0, 0, 0), applications[offered[i]].handleRequest(t.Context(), changed, nil)) == ckrOK {
 				t.Errorf("%x is answered without an error", changed)
 			}
 		}
@@ -116,12 +116,12 @@ func TestTemplatesTravel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var wanted template
 		for _, kind := range rapid.SliceOfDistinct(rapid.SampledFrom(kinds), rapid.ID).Draw(t, "types") {
-			size := map[form]int{formTruth: 1, formNumber: 8}[kind.form()]
-			if kind.form() == formBytes {
+			size := map[valueEncoding]int{encodingBool: 1, encodingNumber: 8}[kind.encoding()]
+			if kind.encoding() == encodingBytes {
 				size = rapid.IntRange(0, 300).Draw(t, "size")
 			}
 			value := rapid.SliceOfN(rapid.Byte(), size, size).Draw(t, "value")
-			if kind.form() == formTruth {
+			if kind.encoding() == encodingBool {
 				value[0] &= 1
 			}
 			wanted = append(wanted, attribute{kind, value})
@@ -129,7 +129,7 @@ func TestTemplatesTravel(t *testing.T) {
 		var e encoder
 		e.uint32(uint32(len(wanted)))
 		for _, a := range wanted {
-			if e.attribute(a); a.kind.form() == formMechanisms {
+			if e.attribute(a); a.kind.encoding() == encodingMechanisms {
 				e.uint32(0)
 			}
 		}

@@ -52,11 +52,11 @@ func (s *Session) AskToConfirm(ctx context.Context, topic Topic, text string) er
 // Mute hides the events that match, in addition to those that are already hidden, until unmute is called.
 // It hides no question, and changes no check.
 func (s *Session) Mute(matches func(kind EventKind, cause api.Cause) bool) (unmute func()) {
-	before := s.muted
+	previous := s.muted
 	s.muted = func(kind EventKind, cause api.Cause) bool {
-		return matches(kind, cause) || before != nil && before(kind, cause)
+		return matches(kind, cause) || previous != nil && previous(kind, cause)
 	}
-	return func() { s.muted = before }
+	return func() { s.muted = previous }
 }
 
 func (s *Session) notify(kind EventKind, text string) (shown bool) {
@@ -80,17 +80,17 @@ func (s *Session) ShowProgress(text string) { s.notify(EventProgress, text) }
 func (s *Session) ShowIdle()                { s.notify(EventIdle, "") }
 
 // ShowWarnings shows the warnings of a node's answer. sent is WarningCauses of that answer.
-func (s *Session) ShowWarnings(warnings []string, sent map[string]api.Cause) {
+func (s *Session) ShowWarnings(warnings []string, warningCauses map[string]api.Cause) {
 	for _, text := range warnings {
-		if s.muted == nil || !s.muted(EventWarning, causes.FromWarning(sent, "", text)) {
+		if s.muted == nil || !s.muted(EventWarning, causes.FromWarning(warningCauses, "", text)) {
 			s.notify(EventWarning, text)
 		}
 	}
 }
 
 // StartProgress reports work that is worth showing only if it takes long.
-func (s *Session) StartProgress(what string) (done func()) {
-	if !s.notify(EventBusy, what) {
+func (s *Session) StartProgress(activity string) (done func()) {
+	if !s.notify(EventBusy, activity) {
 		return func() {}
 	}
 	return s.ShowIdle
@@ -102,17 +102,17 @@ func (s *Session) WithTrace(ctx context.Context) context.Context {
 		done := s.StartProgress(describe.RouteActivity(route))
 		return func(answer client.Answer, err error) {
 			done()
-			s.noteAnswer(answer, err)
+			s.showNotes(answer, err)
 		}
 	})
 }
 
 // WithPollTrace is Traced without the [EventBusy], for loops that report their own progress.
 func (s *Session) WithPollTrace(ctx context.Context) context.Context {
-	return client.WithTrace(ctx, func(string) func(client.Answer, error) { return s.noteAnswer })
+	return client.WithTrace(ctx, func(string) func(client.Answer, error) { return s.showNotes })
 }
 
-func (s *Session) noteAnswer(answer client.Answer, err error) {
+func (s *Session) showNotes(answer client.Answer, err error) {
 	if err != nil {
 		return
 	}

@@ -47,8 +47,8 @@ func (s *Session) NodeName(id dkek.NodeID) string { return describe.NodeName(s.T
 
 // RefreshMembersIfUnknown refreshes the cluster file if it lacks a node that a ceremony names, so that the node
 // is shown by its name. After a failure it is shown as unknown, and the check of the pins reports the cause.
-func (s *Session) RefreshMembersIfUnknown(ctx context.Context, o *fsm.CeremonyRequest, recipients []*fsm.RecipientStatement) {
-	nodes := append(wire.PlannedHolders(o), o.Opener)
+func (s *Session) RefreshMembersIfUnknown(ctx context.Context, req *fsm.CeremonyRequest, recipients []*fsm.RecipientStatement) {
+	nodes := append(wire.PlannedHolders(req), req.Opener)
 	for _, r := range recipients {
 		nodes = append(nodes, r.Node)
 	}
@@ -62,11 +62,11 @@ func (s *Session) RefreshMembersIfUnknown(ctx context.Context, o *fsm.CeremonyRe
 
 // UnacceptedMembersIn returns the members that a ceremony names, and that the operator has not accepted.
 // The node that only opened it does not count: it gets nothing.
-func (s *Session) UnacceptedMembersIn(o *fsm.CeremonyRequest) []api.Endpoint {
-	named := *o
-	named.Opener.Fingerprint = [32]byte{}
-	recipients, _ := trust.VerifiedRecipients(o) // the callers have checked them
-	keys := wire.CollectFingerprints(reflect.ValueOf([]any{named, recipients}))
+func (s *Session) UnacceptedMembersIn(req *fsm.CeremonyRequest) []api.Endpoint {
+	withoutOpener := *req
+	withoutOpener.Opener.Fingerprint = [32]byte{}
+	recipients, _ := trust.VerifiedRecipients(req) // the callers have checked them
+	keys := wire.CollectFingerprints(reflect.ValueOf([]any{withoutOpener, recipients}))
 	return s.UnacceptedMembersByKey(keys)
 }
 
@@ -78,8 +78,8 @@ func (s *Session) UnacceptedMembersByKey(keys []string) []api.Endpoint {
 }
 
 // ConfirmNewMembers asks before a ceremony is approved that names members which were not accepted.
-func (s *Session) ConfirmNewMembers(ctx context.Context, o *fsm.CeremonyRequest) error {
-	members := s.UnacceptedMembersIn(o)
+func (s *Session) ConfirmNewMembers(ctx context.Context, req *fsm.CeremonyRequest) error {
+	members := s.UnacceptedMembersIn(req)
 	if len(members) == 0 {
 		return nil
 	}

@@ -136,14 +136,14 @@ func (s *Session) sendSignature(
 		send = s.Client.CeremonyApprove
 	}
 	request := api.CeremonySignRequest{ID: c.ID, Operator: fingerprint, Signature: signature, Reason: reason}
-	after, err := send(s.WithTrace(ctx), request)
+	updated, err := send(s.WithTrace(ctx), request)
 	if err != nil {
-		return after, err
+		return updated, err
 	}
-	if after.ID != c.ID || !bytes.Equal(after.Open, c.Open) {
-		return after, trust.ErrCeremonyMismatch
+	if updated.ID != c.ID || !bytes.Equal(updated.Open, c.Open) {
+		return updated, trust.ErrCeremonyMismatch
 	}
-	return after, nil
+	return updated, nil
 }
 
 // SignStatement signs bytes other than a ceremony request, such as the ID of a plan. It sends nothing.
@@ -152,7 +152,7 @@ func (s *Session) SignStatement(ctx context.Context, domain fsm.Domain, statemen
 	if err != nil {
 		return fsm.Approval{}, err
 	}
-	own, _ := client.KeyFingerprint(key.Public()) // Signer has checked the key
+	fingerprint, _ := client.KeyFingerprint(key.Public()) // Signer has checked the key
 	signature, err := trust.SignStatement(ctx, key, domain, statement, s.Infof)
-	return fsm.Approval{Operator: dkek.Fingerprint(own), Signature: signature}, err
+	return fsm.Approval{Operator: dkek.Fingerprint(fingerprint), Signature: signature}, err
 }
