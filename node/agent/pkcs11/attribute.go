@@ -5,18 +5,18 @@ import (
 	"encoding/binary"
 )
 
-// attribute is an attribute of an object or of a template. Its value is encoded as in the
-// protocol: a truth value is one byte, 0 or 1, a number is eight bytes, and any other value
-// is its own bytes.
+// attribute is a PKCS #11 attribute of an object or a template. Its value is encoded as in
+// p11-kit's protocol: a boolean is one byte (0 or 1), a number is eight big-endian bytes, and a
+// byte string is stored as it is.
 type attribute struct {
 	kind  attributeType
 	value []byte
 }
 
-// template is a list of attributes. No type is in it twice.
+// template is a list of attributes in which each type occurs at most once.
 type template []attribute
 
-// valueEncoding is how the value of an attribute is encoded. It depends on the type.
+// valueEncoding is the wire encoding of an attribute's value. The attribute's type determines it.
 type valueEncoding int
 
 const (
@@ -27,8 +27,8 @@ const (
 	encodingTemplate
 )
 
-// encoding returns the form that p11-kit uses. For types that p11-kit does not know that is
-// bytes.
+// encoding returns the encoding that p11-kit uses for values of type t. If p11-kit does not know
+// the type, it sends a byte string.
 func (t attributeType) encoding() valueEncoding {
 	switch t {
 	case ckaToken, ckaPrivate, ckaTrusted, ckaSensitive, ckaEncrypt, ckaDecrypt, ckaWrap, ckaUnwrap,
@@ -51,6 +51,7 @@ func (t attributeType) encoding() valueEncoding {
 	return encodingBytes
 }
 
+// boolean encodes v as an attribute value.
 func boolean(v bool) []byte {
 	if v {
 		return []byte{1}
@@ -58,11 +59,13 @@ func boolean(v bool) []byte {
 	return []byte{0}
 }
 
+// number encodes v as an attribute value.
 func number[T ~uint64](v T) []byte { return binary.BigEndian.AppendUint64(nil, uint64(v)) }
 
-// template reads the attributes that a caller gives.
+// template reads a list of attributes. A repeated attribute type makes the request malformed.
 func (d *decoder) template() template { return d.nestedTemplate(maxTemplates) }
 
+// nestedTemplate reads a template of at most depth levels. The value of an attribute can itself be a template.
 func (d *decoder) nestedTemplate(depth int) template {
 	count := d.uint32()
 	if depth == 0 || count > maxAttributes {
@@ -86,10 +89,10 @@ func (d *decoder) nestedTemplate(depth int) template {
 func (d *decoder) attribute(depth int) attribute {
 	a := attribute{kind: attributeType(d.uint32())}
 	if d.byte() == 0 {
-		d.fail() // a value without a length, which only answers have
+		d.fail() // the value is marked as unavailable, which is valid only in a response
 		return a
 	}
-	d.uint32() // its length in the caller's memory
+	d.uint32() // skip the length of the value in the caller's memory
 	switch a.kind.encoding() {
 	case encodingBool:
 		a.value = boolean(d.byte() != 0)
@@ -98,6 +101,7 @@ func (d *decoder) attribute(depth int) attribute {
 	case encodingMechanisms:
 		a.value = d.take(uint64(d.uint32()) * 8)
 	case encodingTemplate:
+		// Validate the nested template, but store it in encoded form.
 		before := d.rest
 		d.nestedTemplate(depth - 1)
 		a.value = before[:len(before)-len(d.rest)]
@@ -107,19 +111,18 @@ func (d *decoder) attribute(depth int) attribute {
 	return a
 }
 
-// attribute writes an attribute with its value. The first length is that of the value in the
-// caller's memory.
+// attribute writes an attribute with its value.
 func (e *encoder) attribute(a attribute) {
 	e.uint32(uint32(a.kind))
-	e.byte(1)
-	e.uint32(uint32(len(a.value)))
+	e.byte(1)                      // the value is available
+	e.uint32(uint32(len(a.value))) // the length of the value in the caller's memory
 	if a.kind.encoding() == encodingBytes {
 		e.uint32(uint32(len(a.value)))
 	}
 	e.body = append(e.body, a.value...)
 }
 
-// unavailableAttribute writes an attribute without a value, because the caller cannot get it.
+// unavailableAttribute writes an attribute without a value, because the value is missing or sensitive.
 func (e *encoder) unavailableAttribute(t attributeType) {
 	e.uint32(uint32(t))
 	e.byte(0)
@@ -134,7 +137,7 @@ func (t template) value(kind attributeType) ([]byte, bool) {
 	return nil, false
 }
 
-// boolOr returns a truth value, or otherwise where the template does not have it.
+// boolOr returns the value of a boolean attribute, or fallback if the attribute is absent.
 func (t template) boolOr(kind attributeType, fallback bool) bool {
 	if v, ok := t.value(kind); ok {
 		return bytes.Equal(v, boolean(true))
@@ -142,7 +145,7 @@ func (t template) boolOr(kind attributeType, fallback bool) bool {
 	return fallback
 }
 
-// numberOr returns a number, or otherwise where the template does not have it.
+// numberOr returns the value of a numeric attribute, or fallback if it is absent or not eight bytes long.
 func (t template) numberOr(kind attributeType, fallback uint64) uint64 {
 	if v, ok := t.value(kind); ok && len(v) == 8 {
 		return binary.BigEndian.Uint64(v)

@@ -1,23 +1,31 @@
 package pkcs11
 
+// This file dispatches the requests of p11-kit's RPC protocol. A request consists of a function
+// number, a type signature and the arguments. The function's handler decodes the arguments in
+// order, and encodes the results in the same way.
+
 import (
 	"cmp"
 	"context"
 )
 
-// maxProtocolVersion of p11-kit's protocol that the server knows.
+// maxProtocolVersion is the newest version of p11-kit's protocol that the server supports.
 const maxProtocolVersion = 2
 
-// call is a function of PKCS #11 in p11-kit's protocol. The signatures say which values a
-// request and its answer have. Clients compare them.
+// call describes one PKCS #11 function in p11-kit's protocol.
+//
+// The request and response fields are type signatures, which list the values in a message. They
+// must match p11-kit's exactly, because clients compare them. The codes are y (byte), u (unsigned
+// long), s (padded string), v (version), A (attribute), M (mechanism) and P (updated mechanism
+// parameters). The prefix a denotes an array, and f the size of an output buffer.
 type call struct {
 	name              string
 	request, response string
-	handler           func(*application, *exchange) error // nil: not supported
+	handler           func(*application, *exchange) error // nil if the function is not supported
 }
 
-// run turns a panic into the failure of this call. p11-kit never reconnects, so the end of the process
-// would be that of all sessions.
+// run calls the handler and converts a panic into an error. p11-kit never reconnects, so a crash
+// of this process would break the sessions of all applications.
 func (c call) run(a *application, x *exchange) (err error) {
 	defer func() {
 		if cause := recover(); cause != nil {
@@ -27,20 +35,20 @@ func (c call) run(a *application, x *exchange) (err error) {
 	return c.handler(a, x)
 }
 
-// exchange is one call, with its request and its answer.
+// exchange holds the request and the response of a call in progress. It is also the call's context.
 type exchange struct {
 	context.Context
 	in          decoder
 	out         encoder
 	usesCluster bool   // the call uses the cluster, so it is reported even if it succeeds
-	subject     string // for the report
+	subject     string // passed to Config.Report
 }
 
-// markForReport marks a call as one that uses the cluster. subject is the key, or empty.
+// markForReport records that the call uses the cluster. subject names the key, if there is one.
 func (x *exchange) markForReport(subject string) { x.usesCluster, x.subject = true, subject }
 
-// endRequest ends the reading of a request. It refuses a request that is malformed or has further
-// values.
+// endRequest returns an error if the request was malformed or has trailing bytes. A handler calls
+// it after decoding the last argument.
 func (x *exchange) endRequest() error {
 	if x.in.malformed || len(x.in.rest) > 0 {
 		return refuse(ckrArgumentsBad, "the request is malformed")
@@ -48,8 +56,8 @@ func (x *exchange) endRequest() error {
 	return nil
 }
 
-// handleRequest does a call and returns the body of the answer. If failed is set, the request could
-// not be read, and the answer is that error.
+// handleRequest executes a request and returns the body of the response. A non-nil readErr means
+// that the request was too long to read, and the response is then CKR_DATA_LEN_RANGE.
 func (a *application) handleRequest(ctx context.Context, body []byte, readErr error) []byte {
 	x := &exchange{Context: ctx, in: decoder{rest: body}}
 	number := x.in.uint32()
@@ -68,6 +76,8 @@ func (a *application) handleRequest(ctx context.Context, body []byte, readErr er
 		x.out.bytes([]byte(function.response))
 		err = function.run(a, x)
 	}
+
+	// A bare return value has no reason to log beyond what the application receives.
 	if _, bare := err.(returnValue); x.usesCluster || err != nil && !bare {
 		a.config.report(cmp.Or(function.name, "unknown"), x.subject, err)
 		a.lastReported.Store(uint64(returnValueOf(err)))
@@ -75,6 +85,8 @@ func (a *application) handleRequest(ctx context.Context, body []byte, readErr er
 	if err == nil {
 		return x.out.body
 	}
+
+	// An error response has the function number 0, and contains only the return value.
 	var response encoder
 	response.uint32(0)
 	response.bytes([]byte("u"))
@@ -82,15 +94,16 @@ func (a *application) handleRequest(ctx context.Context, body []byte, readErr er
 	return response.body
 }
 
-// Numbers of the two calls for C_DeriveKey, whose answers differ.
+// The protocol has two function numbers for C_DeriveKey, with different responses.
 const (
 	callDeriveKey  = 62
 	callDeriveKey2 = 89
 )
 
+// calls maps p11-kit's function numbers to the functions.
 var calls map[uint32]call
 
-func init() { // the functions refer to the table
+func init() {
 	calls = map[uint32]call{
 		1:  {"C_Initialize", "ayyay", "", (*application).initialize},
 		2:  {"C_Finalize", "", "", (*application).finalize},

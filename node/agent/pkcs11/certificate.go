@@ -12,8 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
-// readCertificates reads all files of a folder. It leaves out files that cannot be read, and
-// calls unreadable for them.
+// readCertificates returns the certificates in the files of dir, ignoring subdirectories. It calls
+// warn if dir or one of its files cannot be read or parsed.
 func readCertificates(dir string, warn func(file string, err error)) []*x509.Certificate {
 	if dir == "" {
 		return nil
@@ -57,14 +57,18 @@ func readCertificateFile(path string) ([]*x509.Certificate, error) {
 	return found, err
 }
 
-// certificateObjects returns the certificates, each once, with the ID and the label of its
-// key. If a key has several, the one that is valid longest comes first, because many programs
-// take the first. A certificate without a key, such as that of an authority, has its
-// subject's common name as label.
+// certificateObjects returns one object for each distinct certificate. It sorts certificates in
+// place with the latest expiry first, because many programs use a key's first certificate.
 //
-// Java uses the label as the alias of an entry. So after a rotation the certificates of the former
-// version keep the key's label until a newer version has one, and warn is called meanwhile.
-func certificateObjects(certificates []*x509.Certificate, keys []*object, warn func(subject string, err error)) []*object {
+// A certificate has the ID and label of its private key in keys. If there is no such key, as for a
+// CA, the certificate's subject key identifier and common name are used instead.
+//
+// Java uses the label as the alias of a key store entry. After a rotation, the certificates of the
+// previous version therefore retain their original label until a newer version has a certificate.
+// Until then, certificateObjects calls warn.
+func certificateObjects(
+	certificates []*x509.Certificate, keys []*object, warn func(subject string, err error),
+) []*object {
 	slices.SortStableFunc(certificates, func(a, b *x509.Certificate) int { return b.NotAfter.Compare(a.NotAfter) })
 	byPublic := map[string]*object{}
 	for _, key := range keys {
@@ -73,6 +77,7 @@ func certificateObjects(certificates []*x509.Certificate, keys []*object, warn f
 		}
 	}
 	aliased := newestCertified(certificates, keys, warn)
+
 	var objects []*object
 	seen := map[[sha256.Size]byte]bool{}
 	for _, c := range certificates {
@@ -94,19 +99,29 @@ func certificateObjects(certificates []*x509.Certificate, keys []*object, warn f
 		if err != nil {
 			continue
 		}
-		objects = append(objects, &object{identity: "certificate " + string(fingerprint[:]), labels: labels, certificate: c, template: template{
-			{ckaClass, number(ckoCertificate)}, {ckaCertificateType, number(uint64(0))}, {ckaCertificateCategory, number(uint64(0))},
-			{ckaToken, boolean(true)}, {ckaPrivate, boolean(false)}, {ckaModifiable, boolean(false)}, {ckaCopyable, boolean(false)}, {ckaDestroyable, boolean(true)},
-			{ckaTrusted, boolean(false)}, {ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLabel, label}, {ckaID, id}, {ckaValue, c.Raw},
-			{ckaSubject, c.RawSubject}, {ckaIssuer, c.RawIssuer}, {ckaSerialNumber, serial}, {ckaPublicKeyInfo, c.RawSubjectPublicKeyInfo},
-		}})
+		objects = append(objects, &object{
+			identity: "certificate " + string(fingerprint[:]), labels: labels, certificate: c,
+			template: template{
+				{ckaClass, number(ckoCertificate)},
+				{ckaCertificateType, number(uint64(0))},     // CKC_X_509
+				{ckaCertificateCategory, number(uint64(0))}, // unspecified
+				{ckaToken, boolean(true)}, {ckaPrivate, boolean(false)}, {ckaModifiable, boolean(false)},
+				{ckaCopyable, boolean(false)}, {ckaDestroyable, boolean(true)}, {ckaTrusted, boolean(false)},
+				{ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLabel, label}, {ckaID, id}, {ckaValue, c.Raw},
+				{ckaSubject, c.RawSubject}, {ckaIssuer, c.RawIssuer}, {ckaSerialNumber, serial},
+				{ckaPublicKeyInfo, c.RawSubjectPublicKeyInfo},
+			},
+		})
 	}
 	return objects
 }
 
-// newestCertified returns, by the key's name, the private key of the newest version that has a certificate.
-// The versions of a key are in keys from the oldest to the newest.
-func newestCertified(certificates []*x509.Certificate, keys []*object, warn func(subject string, err error)) map[string]*object {
+// newestCertified maps each key name to the private key of the newest version that has a
+// certificate. It calls warn if a key's newest version has no certificate but an older version has
+// one. The versions of each key must appear in keys from oldest to newest.
+func newestCertified(
+	certificates []*x509.Certificate, keys []*object, warn func(subject string, err error),
+) map[string]*object {
 	certified := map[string]bool{}
 	for _, c := range certificates {
 		certified[string(c.RawSubjectPublicKeyInfo)] = true
@@ -119,7 +134,8 @@ func newestCertified(certificates []*x509.Certificate, keys []*object, warn func
 		case certified[string(info)]:
 			newest[key.labels.name] = key
 		case key.labels.newest && older != nil:
-			warn(key.ref, fmt.Errorf("pkcs11: the label %s alone now finds a version without a certificate: add one, or let programs use the ID %s",
+			warn(key.ref, fmt.Errorf(
+				"pkcs11: the label %s alone now finds a version without a certificate: add one, or let programs use the ID %s",
 				key.labels.name, printableID(older)))
 		}
 	}

@@ -1,6 +1,6 @@
 package pkcs11
 
-// This file has the changes of keys that exist: another ID or label, and their deletion.
+// This file lets programs delete a key, or change its CKA_ID or CKA_LABEL.
 
 import (
 	"bytes"
@@ -20,7 +20,8 @@ type manager interface {
 	LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error)
 }
 
-// changeKey changes the key of an object in the cluster.
+// changeKey calls change to modify o's key in the cluster, and then invalidates the token's cached
+// object lists, even if change failed. It returns an error if the custodian is not a manager.
 func (a *application) changeKey(x *exchange, o *object, change func(manager) (api.Key, error)) error {
 	m, ok := a.config.Custodian.(manager)
 	if !ok {
@@ -32,8 +33,9 @@ func (a *application) changeKey(x *exchange, o *object, change func(manager) (ap
 	return mapClusterError(err, whenChanging)
 }
 
-// deleteKey deletes the version of a private or secret key, with the cluster's usual wait. Programs destroy both
-// halves of a pair, in any order. So for a public key it does nothing: that is there as long as the private one.
+// deleteKey schedules the deletion of o's key version, with the cluster's default waiting period.
+// For a public key it succeeds without effect: programs destroy both halves of a pair in either
+// order, and the public key exists as long as the private key does.
 func (a *application) deleteKey(x *exchange, o *object) error {
 	if o.class() == ckoPublicKey {
 		return nil
@@ -44,19 +46,23 @@ func (a *application) deleteKey(x *exchange, o *object) error {
 	return a.changeKey(x, o, func(m manager) (api.Key, error) { return m.DeleteKey(x, o.ref) })
 }
 
-// rename gives a key's first version another CKA_ID or CKA_LABEL, in both halves and in its certificate.
+// rename implements C_SetAttributeValue, which can change only the CKA_ID and CKA_LABEL of a key's
+// first version. The change applies to both halves of the pair and to their certificate.
 func (a *application) rename(x *exchange, o *object, wanted template) error {
 	labels := map[string]string{}
 	for _, w := range wanted {
 		current, _ := o.value(w.kind)
 		switch {
-		case bytes.Equal(current, w.value):
+		case bytes.Equal(current, w.value): // unchanged
 		case o.ref == "" || w.kind != ckaID && w.kind != ckaLabel:
-			return refuse(ckrAttributeReadOnly, "attribute %#x: programs can change only CKA_ID and CKA_LABEL of a key", uint32(w.kind))
+			return refuse(ckrAttributeReadOnly,
+				"attribute %#x: programs can change only CKA_ID and CKA_LABEL of a key", uint32(w.kind))
 		case w.kind == ckaID && string(w.value) == o.labels.original() && !a.hasPlaceholderID(o):
-			// Java sets the ID to the alias with each new certificate. Other programs go on using the ID that there is.
+			// Java sets the ID to the alias whenever it stores a certificate. Ignore that change,
+			// because other programs still use the existing ID.
 		case !strings.HasSuffix(o.ref, "@1") || len(w.value) == 0:
-			return refuse(ckrAttributeReadOnly, "%s: only version 1 can get another ID or label, and no empty one", o.ref)
+			return refuse(ckrAttributeReadOnly,
+				"%s: only version 1 can get another ID or label, and no empty one", o.ref)
 		case w.kind == ckaID:
 			labels[labelID] = hex.EncodeToString(w.value)
 		default:
@@ -66,7 +72,8 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 	if len(labels) == 0 {
 		return nil
 	}
-	if labels[labelLabel] == "" {
+
+	if labels[labelLabel] == "" { // only the ID changes
 		if err := a.checkNoCertificate(x, o); err != nil {
 			return err
 		}
@@ -80,6 +87,7 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 		if err != nil {
 			return key, err
 		}
+		// The ID must be unique, but the label may be shared with other keys.
 		if err := a.token.claim(x, key.Name, labels, false); err != nil {
 			return key, err
 		}
@@ -93,8 +101,9 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 	})
 }
 
-// checkNoCertificate refuses another ID alone for a key that has a certificate. keytool -changealias sets it, does not
-// find the certificate under the former ID, and then deletes what has the former label: the key itself.
+// checkNoCertificate returns an error if key has a certificate, in which case its ID must not
+// change unless its label does too. Otherwise keytool -changealias would destroy the key: it sets
+// the ID, fails to find the certificate under the old ID, and deletes whatever has the old label.
 func (a *application) checkNoCertificate(x *exchange, key *object) error {
 	list, err := a.token.listNow(x)
 	id, _ := key.value(ckaID)
@@ -102,22 +111,25 @@ func (a *application) checkNoCertificate(x *exchange, key *object) error {
 		otherID, _ := o.value(ckaID)
 		return o.certificate != nil && bytes.Equal(otherID, id)
 	}) {
-		return refuse(ckrAttributeReadOnly, "%s has a certificate, and gets another ID only with another label: to change Java's alias, "+
-			"set the label %s with nodectl key labels", key.ref, labelLabel)
+		return refuse(ckrAttributeReadOnly,
+			"%s has a certificate, and gets another ID only with another label: to change Java's alias, "+
+				"set the label %s with nodectl key labels", key.ref, labelLabel)
 	}
 	return err
 }
 
-// hasPlaceholderID reports whether a key was made without an ID and a label, and has no ID yet.
+// hasPlaceholderID reports whether a key was generated without an ID or label, and still has the default ID NAME@1.
 func (a *application) hasPlaceholderID(o *object) bool {
 	id, _ := o.value(ckaID)
 	return isRandomName(o.labels.name) && string(id) == agent.Ref(o.labels.name, 1)
 }
 
-// adoptCertificateLabel gives a key that was made without a label that of its first certificate, which is Java's alias.
+// adoptCertificateLabel copies the label of a new certificate, which is Java's alias, to its key.
+// This applies only to version 1 of a key that has a random name and no chosen label yet.
 func (a *application) adoptCertificateLabel(x *exchange, key *object, certificate template) error {
 	label, _ := certificate.value(ckaLabel)
-	if len(label) == 0 || key.labels.chosen != "" || !isRandomName(key.labels.name) || !strings.HasSuffix(key.ref, "@1") {
+	if len(label) == 0 || key.labels.chosen != "" ||
+		!isRandomName(key.labels.name) || !strings.HasSuffix(key.ref, "@1") {
 		return nil
 	}
 	return a.rename(x, key, template{{ckaLabel, label}})

@@ -1,10 +1,15 @@
 package pkcs11
 
-// This file has the functions that sign, verify and decrypt.
+// This file contains the handlers that sign, verify and decrypt. An operation starts with an Init
+// call. The application then either passes all data in one call (single-part, such as C_Sign), or
+// makes any number of Update calls and a Final call (multi-part).
 
-// readInitRequest reads the request that begins an operation. Without a mechanism the request cancels
-// the operation, and the key is nil.
-func (a *application) readInitRequest(x *exchange, flag uint64, permission attributeType) (*session, mechanism, *object, error) {
+// readInitRequest decodes and validates the arguments of an Init call, and returns the session, the
+// mechanism and the key. The mechanism must have flag, and the key's permission attribute must be
+// true. A request with a null mechanism cancels the operation, and yields a nil key.
+func (a *application) readInitRequest(
+	x *exchange, flag uint64, permission attributeType,
+) (*session, mechanism, *object, error) {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
 		return nil, mechanism{}, nil, err
@@ -50,6 +55,8 @@ func (a *application) verifyInit(x *exchange) error {
 	return beginSigning(&s.verifying, m, key)
 }
 
+// beginSigning stores a new signing or verification operation in *operation, or cancels the active
+// one if key is nil. The caller must hold the session's mutex.
 func beginSigning(operation **signing, m mechanism, key *object) error {
 	switch {
 	case key == nil:
@@ -66,7 +73,8 @@ func (a *application) sign(x *exchange) error { return a.finishSign(x, true) }
 
 func (a *application) signFinal(x *exchange) error { return a.finishSign(x, false) }
 
-// finishSign ends an operation, unless the caller only asks for the length of the signature.
+// finishSign implements C_Sign if singlePart is true, and C_SignFinal otherwise. If the caller's
+// buffer is missing or too small, it responds with the required length and leaves the operation active.
 func (a *application) finishSign(x *exchange, singlePart bool) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -80,6 +88,7 @@ func (a *application) finishSign(x *exchange, singlePart bool) error {
 	if err := x.endRequest(); err != nil {
 		return err
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	operation := s.signing
@@ -108,6 +117,7 @@ func (a *application) verifyUpdate(x *exchange) error {
 	return a.updateSigning(x, func(s *session) **signing { return &s.verifying })
 }
 
+// updateSigning implements C_SignUpdate and C_VerifyUpdate. field selects the session's operation.
 func (a *application) updateSigning(x *exchange, field func(*session) **signing) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -134,6 +144,7 @@ func (a *application) verify(x *exchange) error { return a.finishVerify(x, true)
 
 func (a *application) verifyFinal(x *exchange) error { return a.finishVerify(x, false) }
 
+// finishVerify implements C_Verify if singlePart is true, and C_VerifyFinal otherwise.
 func (a *application) finishVerify(x *exchange, singlePart bool) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -147,6 +158,7 @@ func (a *application) finishVerify(x *exchange, singlePart bool) error {
 	if err := x.endRequest(); err != nil {
 		return err
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	operation := s.verifying
@@ -182,8 +194,10 @@ func (a *application) decrypt(x *exchange) error { return a.finishDecrypt(x, tru
 
 func (a *application) decryptFinal(x *exchange) error { return a.finishDecrypt(x, false) }
 
-// finishDecrypt ends an operation, unless the caller's buffer is too small for the plaintext.
-// Its length is known only after the decryption.
+// finishDecrypt implements C_Decrypt if singlePart is true, and C_DecryptFinal otherwise. If the
+// caller's buffer is missing or too small, it responds with a length and leaves the operation
+// active. The exact length is known only after decryption, so a caller without a buffer receives
+// an upper bound.
 func (a *application) finishDecrypt(x *exchange, singlePart bool) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -197,11 +211,13 @@ func (a *application) finishDecrypt(x *exchange, singlePart bool) error {
 	if err := x.endRequest(); err != nil {
 		return err
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.decrypting == nil {
 		return ckrOperationNotInitialized
 	}
+	// Work on a copy, because a caller that retries with a larger buffer sends the data again.
 	operation := *s.decrypting
 	if err := operation.update(data); err != nil {
 		s.decrypting = nil
@@ -220,8 +236,8 @@ func (a *application) finishDecrypt(x *exchange, singlePart bool) error {
 	return err
 }
 
-// decryptUpdate only collects data. It returns no plaintext, because that is authenticated
-// only as a whole.
+// decryptUpdate buffers part of the ciphertext. It returns no plaintext, because the message can
+// be authenticated only as a whole.
 func (a *application) decryptUpdate(x *exchange) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -231,6 +247,7 @@ func (a *application) decryptUpdate(x *exchange) error {
 	if err := x.endRequest(); err != nil {
 		return err
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.decrypting == nil {
@@ -248,9 +265,10 @@ func (a *application) decryptUpdate(x *exchange) error {
 	return nil
 }
 
-// Flags of C_SessionCancel in addition to those of mechanisms.
+// ckfFindObjects makes C_SessionCancel cancel a search. Other operations are selected by their mechanism flags.
 const ckfFindObjects uint64 = 0x40
 
+// cancel implements C_SessionCancel.
 func (a *application) cancel(x *exchange) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {

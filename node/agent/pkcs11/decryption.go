@@ -16,11 +16,11 @@ import (
 // maxCiphertext is the longest ciphertext that a cluster decrypts in one call, in bytes.
 const maxCiphertext = 256<<10 + gcmTagSize
 
-// decryption is an operation of C_Decrypt, in one call or in parts.
+// decryption is the state of a single-part or multi-part decryption.
 type decryption struct {
 	mechanism mechanism
 	key       *object
-	data      []byte
+	data      []byte // the ciphertext received so far
 }
 
 func (d *decryption) update(data []byte) error {
@@ -31,7 +31,8 @@ func (d *decryption) update(data []byte) error {
 	return nil
 }
 
-// maxPlaintextSize returns the greatest length that the plaintext can have.
+// maxPlaintextSize returns an upper bound for the plaintext's length. For RSA, it is the size of
+// the modulus, which is also the required length of the ciphertext.
 func (d *decryption) maxPlaintextSize() int {
 	if public, ok := d.key.public.(*rsa.PublicKey); ok {
 		return public.Size()
@@ -39,18 +40,21 @@ func (d *decryption) maxPlaintextSize() int {
 	return max(0, len(d.data)-gcmTagSize)
 }
 
+// decryptReturnValues overrides defaultReturnValues for decryption.
 var decryptReturnValues = map[api.Code]returnValue{
 	api.CodeBadRequest: ckrEncryptedDataInvalid,
 	api.CodeTooLarge:   ckrEncryptedDataLenRange,
 }
 
+// decrypt has the cluster decrypt the buffered ciphertext with AES-GCM, RSA-OAEP or PKCS #1 v1.5.
 func (d *decryption) decrypt(ctx context.Context, custodian agent.Custodian) ([]byte, error) {
 	if d.mechanism.kind == ckmAESGCM {
 		plain, err := custodian.Decrypt(ctx, d.key.ref, slices.Concat(d.mechanism.nonce, d.data), d.mechanism.aad)
 		return plain, mapClusterError(err, decryptReturnValues)
 	}
 	if len(d.data) != d.maxPlaintextSize() {
-		return nil, refuse(ckrEncryptedDataLenRange, "%d bytes to decrypt with a key of %d", len(d.data), d.maxPlaintextSize())
+		return nil, refuse(ckrEncryptedDataLenRange,
+			"%d bytes to decrypt with a key of %d", len(d.data), d.maxPlaintextSize())
 	}
 	//lint:ignore SA1019 some programs have such ciphertexts
 	var options crypto.DecrypterOpts = &rsa.PKCS1v15DecryptOptions{}
@@ -61,7 +65,7 @@ func (d *decryption) decrypt(ctx context.Context, custodian agent.Custodian) ([]
 	return plain, mapClusterError(err, decryptReturnValues)
 }
 
-// deriveSharedSecret agrees on a secret with a peer by ECDH.
+// deriveSharedSecret has the cluster perform ECDH between key and the peer's public point in m.
 func deriveSharedSecret(ctx context.Context, custodian agent.Custodian, m mechanism, key *object) ([]byte, error) {
 	own, ok := key.public.(*ecdsa.PublicKey)
 	if !ok {

@@ -1,6 +1,6 @@
 package pkcs11
 
-// This file has the functions that hash. They need no key, so they do not use the cluster.
+// This file contains the handlers that compute digests. They need no key, so they do not contact the cluster.
 
 import (
 	_ "crypto/sha1" // for crypto.Hash.New
@@ -44,7 +44,8 @@ func (a *application) digestFinal(x *exchange) error {
 	return a.continueDigest(x, handle, func(s *session) { s.finishDigestLocked(x, nil, buffer) })
 }
 
-// continueDigest runs a step with the session locked, if the session has begun a digest.
+// continueDigest validates the decoded request and calls step with the session locked. It fails if
+// the session has no active digest operation.
 func (a *application) continueDigest(x *exchange, handle uint64, step func(*session)) error {
 	s, err := a.session(handle)
 	if err := firstError(err, x.endRequest()); err != nil {
@@ -59,7 +60,8 @@ func (a *application) continueDigest(x *exchange, handle uint64, step func(*sess
 	return nil
 }
 
-// finishDigestLocked hashes the last data and ends the operation, unless the caller's buffer is too small for the digest.
+// finishDigestLocked hashes data, responds with the digest and ends the operation. If buffer is
+// missing or too small, it only responds with the required length. The caller must hold s.mu.
 func (s *session) finishDigestLocked(x *exchange, data []byte, buffer capacity) {
 	if size := s.digesting.Size(); !buffer.holds(size) {
 		x.out.length(size)

@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// refusal is an error with its return value of PKCS #11. The application gets only the return
-// value.
+// refusal is an error that carries a PKCS #11 return value (a CKR_ constant). The application
+// receives only the return value, while [Config.Report] receives the reason.
 type refusal struct {
 	value  returnValue
 	reason error
@@ -18,11 +18,12 @@ type refusal struct {
 func (r *refusal) Error() string { return r.reason.Error() }
 func (r *refusal) Unwrap() error { return r.reason }
 
+// refuse returns a refusal with a formatted reason.
 func refuse(value returnValue, format string, args ...any) error {
 	return &refusal{value, fmt.Errorf("pkcs11: "+format, args...)}
 }
 
-// returnValueOf returns the return value that an application gets for an error.
+// returnValueOf converts err to the return value that the application receives.
 func returnValueOf(err error) returnValue {
 	var r *refusal
 	var v returnValue
@@ -37,9 +38,9 @@ func returnValueOf(err error) returnValue {
 	return ckrDeviceError
 }
 
-// defaultReturnValues has the return values for the cluster's error codes at a use of a key. All other
-// codes become errors of the device, because the same call may work later: the cluster may be
-// sealed, or have no quorum or no DKEK.
+// defaultReturnValues maps the cluster's error codes for a key operation to return values. Other
+// codes become CKR_DEVICE_ERROR, because a retry may succeed: the cluster may be sealed, or have no
+// quorum or no DKEK (device key encryption key).
 var defaultReturnValues = map[api.Code]returnValue{
 	api.CodeForbidden:       ckrKeyFunctionNotPermitted,
 	api.CodeUnauthenticated: ckrKeyFunctionNotPermitted,
@@ -53,8 +54,8 @@ var defaultReturnValues = map[api.Code]returnValue{
 	api.CodeUnsupported:     ckrMechanismInvalid,
 }
 
-// mapClusterError gives an error of a cluster its return value of PKCS #11. instead has the
-// return values that differ for one operation.
+// mapClusterError attaches a PKCS #11 return value to an [api.Error]. Entries in overrides take
+// precedence over defaultReturnValues. Cancellations and other errors are returned unchanged.
 func mapClusterError(err error, overrides map[api.Code]returnValue) error {
 	var apiErr *api.Error
 	if err == nil || errors.Is(err, context.Canceled) || !errors.As(err, &apiErr) {

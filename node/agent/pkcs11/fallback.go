@@ -11,7 +11,7 @@ import (
 
 // encryptInit always fails. libp11 calls it with the private key after a signature was not permitted.
 func (a *application) encryptInit(x *exchange) error {
-	// The key's handle ends the request, whatever parameters the mechanism has.
+	// The key's handle is the last eight bytes of the request, whatever parameters the mechanism has.
 	if start := len(x.in.rest) - 8; start >= 0 {
 		key, err := a.object(binary.BigEndian.Uint64(x.in.rest[start:]))
 		if err == nil && key.class() == ckoPrivateKey {

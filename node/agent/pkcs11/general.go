@@ -5,17 +5,19 @@ import (
 	"encoding/hex"
 )
 
-// This file has the functions of slots, the token and sessions.
+// This file contains the handlers for initialisation, slot and token information, sessions, login
+// and random numbers. The Info handlers write the fields of a PKCS #11 structure in order.
 
 const (
-	handshake    = "PRIVATE-GNOME-KEYRING-PKCS11-PROTOCOL-V-1"
+	handshake    = "PRIVATE-GNOME-KEYRING-PKCS11-PROTOCOL-V-1" // sent by p11-kit in C_Initialize
 	manufacturer = "keycustodian"
-	onlySlot     = 1
+	onlySlot     = 1 // the ID of the single slot
 )
 
 func (a *application) initialize(x *exchange) error {
 	text := x.in.data()
-	x.in.byte() // whether the text that follows was given to the module
+	// Skip the optional string that the application passed to the module: a presence flag, then the string.
+	x.in.byte()
 	x.in.data()
 	if err := x.endRequest(); err != nil {
 		return err
@@ -33,11 +35,11 @@ func (a *application) finalize(x *exchange) error {
 }
 
 func (a *application) info(x *exchange) error {
-	x.out.version(2, 40)
+	x.out.version(2, 40) // PKCS #11 version
 	x.out.text(manufacturer, 32)
-	x.out.uint64(0)
-	x.out.text("keys of a cluster", 32)
-	x.out.version(1, 0)
+	x.out.uint64(0)                     // flags
+	x.out.text("keys of a cluster", 32) // library description
+	x.out.version(1, 0)                 // library version
 	return x.endRequest()
 }
 
@@ -48,7 +50,7 @@ func (a *application) slots(x *exchange) error {
 	return x.endRequest()
 }
 
-// readSlot reads the number of a slot. There is only one slot.
+// readSlot reads a slot ID, and returns an error unless it is onlySlot.
 func (x *exchange) readSlot() error {
 	if number := x.in.uint64(); number != onlySlot {
 		return ckrSlotIDInvalid
@@ -60,11 +62,11 @@ func (a *application) slotInfo(x *exchange) error {
 	if err := x.readSlot(); err != nil {
 		return err
 	}
-	x.out.text("cluster", 64)
+	x.out.text("cluster", 64) // slot description
 	x.out.text(manufacturer, 32)
 	x.out.uint64(ckfTokenPresent | ckfHWSlot)
-	x.out.version(1, 0)
-	x.out.version(1, 0)
+	x.out.version(1, 0) // hardware version
+	x.out.version(1, 0) // firmware version
 	return x.endRequest()
 }
 
@@ -77,20 +79,21 @@ func (a *application) tokenInfo(x *exchange) error {
 		return err
 	}
 	serial := sha256.Sum256([]byte(config.Cluster + "/" + config.Prefix)) // each prefix has a token of its own
-	x.out.text("keycustodian", 32)
+
+	x.out.text("keycustodian", 32) // label
 	x.out.text(manufacturer, 32)
-	x.out.text("cluster", 16)
+	x.out.text("cluster", 16) // model
 	x.out.text(hex.EncodeToString(serial[:8]), 16)
 	x.out.uint64(ckfRNG | ckfUserPINInitialized | ckfTokenInitialized)
-	for range 6 { // limits and counts of sessions, and lengths of PINs
+	for range 6 { // four session limits and counts, and two PIN length limits
 		x.out.uint64(0)
 	}
-	for range 4 { // memory
+	for range 4 { // total and free memory, public and private
 		x.out.uint64(unavailable)
 	}
-	x.out.version(1, 0)
-	x.out.version(1, 0)
-	x.out.text("", 16)
+	x.out.version(1, 0) // hardware version
+	x.out.version(1, 0) // firmware version
+	x.out.text("", 16)  // current time; the token has no clock
 	return x.endRequest()
 }
 
@@ -108,11 +111,11 @@ func (a *application) mechanismInfo(x *exchange) error {
 	}
 	kind := x.in.uint64()
 	known, ok := mechanisms[mechanismType(kind)]
-	if !ok || kind > uint64(noMechanism) {
+	if !ok || kind > uint64(noMechanism) { // reject values that the conversion truncated
 		return ckrMechanismInvalid
 	}
 	sizes, flags := keySizes[known.key], known.flags|ckfHW
-	if known.flags == ckfDigest { // it has no key, and no device computes it
+	if known.flags == ckfDigest { // a digest has no key, and is not computed in hardware
 		sizes, flags = [2]uint64{}, ckfDigest
 	}
 	x.out.uint64(sizes[0])
@@ -164,7 +167,7 @@ func (a *application) sessionInfo(x *exchange) error {
 	x.out.uint64(onlySlot)
 	x.out.uint64(a.state(s))
 	x.out.uint64(s.flags)
-	x.out.uint64(0)
+	x.out.uint64(0) // device error code
 	return x.endRequest()
 }
 
@@ -178,9 +181,11 @@ func (a *application) loginUser(x *exchange) error {
 	return a.acceptLogin(x, 2)
 }
 
+// acceptLogin logs the application in without checking credentials. stringArgs is the number of
+// strings to skip: the PIN and, for C_LoginUser, the user name.
 func (a *application) acceptLogin(x *exchange, stringArgs int) error {
 	_, err := a.session(x.in.uint64())
-	x.in.uint64() // the kind of user
+	x.in.uint64() // skip the user type
 	for range stringArgs {
 		x.in.data()
 	}
@@ -199,6 +204,7 @@ func (a *application) logout(x *exchange) error {
 	return x.endRequest()
 }
 
+// slotEvent implements the non-blocking form of C_WaitForSlotEvent. The slot never has events.
 func (a *application) slotEvent(x *exchange) error {
 	if flags := x.in.uint64(); flags&ckfDontBlock == 0 {
 		return ckrFunctionNotSupported
@@ -206,9 +212,10 @@ func (a *application) slotEvent(x *exchange) error {
 	return ckrNoEvent
 }
 
-// seed refuses, because devices seed themselves. Programs accept that.
+// seed rejects C_SeedRandom, because devices seed themselves. Programs tolerate this error.
 func (a *application) seed(*exchange) error { return ckrRandomSeedNotSupported }
 
+// random implements C_GenerateRandom. It fetches the bytes from the cluster in chunks.
 func (a *application) random(x *exchange) error {
 	const maxSize, chunkSize = 1 << 20, 1 << 16
 	if _, err := a.session(x.in.uint64()); err != nil {
@@ -224,6 +231,7 @@ func (a *application) random(x *exchange) error {
 	if size > maxSize {
 		return refuse(ckrArgumentsBad, "%d random bytes: %d at most", size, maxSize)
 	}
+
 	x.markForReport("")
 	var random []byte
 	for len(random) < int(size) {
@@ -233,7 +241,7 @@ func (a *application) random(x *exchange) error {
 		}
 		random = append(random, chunk...)
 	}
-	x.out.byte(1)
+	x.out.byte(1) // the data follows, not just its length
 	x.out.bytes(random)
 	return nil
 }

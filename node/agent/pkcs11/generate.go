@@ -1,5 +1,9 @@
 package pkcs11
 
+// This file translates C_GenerateKeyPair into the creation of a key in the cluster. Programs identify
+// a key by CKA_ID and CKA_LABEL, whereas the cluster requires a name. The name is derived from these
+// attributes, whose values are stored as labels of the cluster's key.
+
 import (
 	"bytes"
 	"crypto/elliptic"
@@ -19,8 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxKeyName is the greatest length of a key's name in the cluster, and maxLabel that of a
-// label's value.
+// The cluster limits the length of a key's name and of a label's value, in bytes.
 const (
 	maxKeyName = 128
 	maxLabel   = 256
@@ -62,7 +65,8 @@ func (c *Config) newCreateRequest(m mechanism, public, private template) (api.Ke
 func checkTemplates(public, private template) error {
 	switch {
 	case !private.boolOr(ckaToken, false):
-		return refuse(ckrTemplateInconsistent, "a key for one session only (CKA_TOKEN is not true): the cluster keeps every key that it makes")
+		return refuse(ckrTemplateInconsistent,
+			"a key for one session only (CKA_TOKEN is not true): the cluster keeps every key that it makes")
 	case private.boolOr(ckaExtractable, false) || !private.boolOr(ckaSensitive, true):
 		return refuse(ckrTemplateInconsistent, "a private key that can be read: none leaves the cluster")
 	case private.boolOr(ckaAlwaysAuthenticate, false):
@@ -71,19 +75,22 @@ func checkTemplates(public, private template) error {
 	return nil
 }
 
-// sharedAttribute returns an attribute that must be the same in both halves.
+// sharedAttribute returns the value of an attribute from either template, or nil if neither has it.
+// It fails if the templates have different values.
 func sharedAttribute(kind attributeType, public, private template) ([]byte, error) {
 	a, inPublic := public.value(kind)
 	b, inPrivate := private.value(kind)
 	switch {
 	case inPublic && inPrivate && !bytes.Equal(a, b):
-		return nil, refuse(ckrTemplateInconsistent, "the public and the private key have different values of attribute %#x", uint32(kind))
+		return nil, refuse(ckrTemplateInconsistent,
+			"the public and the private key have different values of attribute %#x", uint32(kind))
 	case inPrivate:
 		return b, nil
 	}
 	return a, nil
 }
 
+// requestedKeyType returns the cluster's name for the requested type of key, such as "rsa-2048".
 func requestedKeyType(m mechanism, public template) (string, error) {
 	if m.key == ckkRSA {
 		exponent, given := public.value(ckaPublicExponent)
@@ -110,11 +117,12 @@ func requestedKeyType(m mechanism, public template) (string, error) {
 	return "", refuse(ckrCurveNotSupported, "curve %x: want %s, by name", wanted, keytype.CurveNames(curves, "or"))
 }
 
-// requestedUsage returns the operations that the template requests. None stands for the default of the key's type.
+// requestedUsage returns the operations that the template requests. An empty result selects the
+// default usage of the key type.
 //
-// Programs such as XCA use one template for all types, so operations that the type lacks are ignored. But the
-// default includes signing. If the template forbids that and requests nothing possible, the impossible
-// operation is passed on, for the cluster to refuse.
+// Programs such as XCA use one template for all key types, so operations that the type does not
+// support are ignored. However, the default usage includes signing. If the template forbids signing
+// and requests only an unsupported operation, that operation is returned so that the cluster rejects it.
 func requestedUsage(kind keyType, private template) []api.Verb {
 	decrypt, derive := private.boolOr(ckaDecrypt, false), private.boolOr(ckaDerive, false)
 	if private.boolOr(ckaSign, true) || (decrypt && derive) {
@@ -133,22 +141,24 @@ func requestedUsage(kind keyType, private template) []api.Verb {
 	return verbs
 }
 
-// validateIDAndLabel checks an ID and a label that a program has chosen.
+// validateIDAndLabel validates the CKA_ID and CKA_LABEL that a program has chosen. Either may be empty.
 func validateIDAndLabel(id, label []byte) error {
 	if name, version, err := agent.ParseRef(string(id)); err == nil && version != 0 && agent.IsKeyName(name) {
-		return refuse(ckrAttributeValueInvalid, "CKA_ID %q may be that of another key: choose one that is not like NAME@VERSION", id)
+		return refuse(ckrAttributeValueInvalid,
+			"CKA_ID %q may be that of another key: choose one that is not like NAME@VERSION", id)
 	}
 	if !utf8.Valid(label) || len(label) > maxLabel || bytes.ContainsFunc(label, unicode.IsControl) {
-		return refuse(ckrAttributeValueInvalid, "CKA_LABEL: want at most %d bytes of UTF-8 without control characters", maxLabel)
+		return refuse(ckrAttributeValueInvalid,
+			"CKA_LABEL: want at most %d bytes of UTF-8 without control characters", maxLabel)
 	}
 	return nil
 }
 
-// isRandomName reports whether nameFor has drawn a name.
+// isRandomName reports whether a name has the form that nameFor generates for a key without an ID or label.
 var isRandomName = regexp.MustCompile(`unnamed-[a-z2-7]{26}$`).MatchString
 
-// nameFor makes the key's name from the ID alone, or without an ID from the label. Without both it draws
-// one: Java names a key when it has made it.
+// nameFor derives a key's name from its ID or, if the ID is empty, from its label. If both are
+// empty, it generates a random name, because Java names a key only after generating it.
 func (c *Config) nameFor(id, label []byte) (string, error) {
 	if err := validateIDAndLabel(id, label); err != nil {
 		return "", err
@@ -166,11 +176,13 @@ func (c *Config) nameFor(id, label []byte) (string, error) {
 		name += "label-" + hex.EncodeToString(sum[:16])
 	}
 	if len(name) > maxKeyName {
-		return "", refuse(ckrAttributeValueInvalid, "CKA_ID and CKA_LABEL are too long for a key's name under %q", c.Prefix)
+		return "", refuse(ckrAttributeValueInvalid,
+			"CKA_ID and CKA_LABEL are too long for a key's name under %q", c.Prefix)
 	}
 	return name, nil
 }
 
+// createReturnValues overrides defaultReturnValues for key generation.
 var createReturnValues = map[api.Code]returnValue{
 	api.CodeForbidden:       ckrTokenWriteProtected,
 	api.CodeUnauthenticated: ckrTokenWriteProtected,
@@ -180,11 +192,13 @@ var createReturnValues = map[api.Code]returnValue{
 	api.CodeNotFound:        ckrDeviceError,
 }
 
-// createKey makes the key. If an earlier try ended without a known outcome and has made the key,
-// create returns that key.
+// createKey creates a key in the cluster, adding a numeric suffix to its name if the name has been
+// used before. If a previous attempt with an unknown outcome did create a matching key, createKey
+// returns that key.
 //
-// The name is chosen before the ID is checked. So of two requests with one ID, at whichever agents, either the
-// later one sees the other's key, or both ask for the same name, of which the cluster makes only one key.
+// To prevent duplicate IDs, the name is chosen before the ID is checked. If two requests have the
+// same ID, even at different agents, then either the later request sees the other's key, or both
+// choose the same name and the cluster accepts only one.
 func (s *Server) createKey(x *exchange, request api.KeyCreateRequest) (key api.Key, err error) {
 	base := request.Name
 	if tried, ok := s.unsettled.Load(base); ok {
@@ -193,6 +207,8 @@ func (s *Server) createKey(x *exchange, request api.KeyCreateRequest) (key api.K
 		return key, mapClusterError(err, createReturnValues)
 	}
 	x.markForReport(request.Name)
+
+	// The label has to be unique only if the key has no ID.
 	if err := s.token.claim(x, request.Name, request.Labels, request.Labels[labelID] == ""); err != nil {
 		return key, mapClusterError(err, createReturnValues)
 	}
@@ -202,20 +218,24 @@ func (s *Server) createKey(x *exchange, request api.KeyCreateRequest) (key api.K
 	case err == nil:
 		s.unsettled.Delete(base)
 	case !errors.As(err, &apiErr) || apiErr.Code == api.CodeTimeout || apiErr.Code == api.CodeUnavailable:
+		// The key may have been created, so a retry must use the same name.
 		s.unsettled.Store(base, request.Name)
 	case apiErr.Code == api.CodeUnsupported && keytype.ByName(request.Type).Generic:
 		return key, &refusal{ckrCurveNotSupported, err}
 	case apiErr.Code == api.CodeExists:
 		if _, ours := s.unsettled.LoadAndDelete(base); ours {
 			if key, err = s.config.Custodian.Key(x, request.Name); err == nil && !matchesRequest(key, request) {
-				err = refuse(ckrAttributeValueInvalid, "key %s exists already, and is not like the request", request.Name)
+				err = refuse(ckrAttributeValueInvalid,
+					"key %s exists already, and is not like the request", request.Name)
 			}
 		}
 	}
 	return key, mapClusterError(err, createReturnValues)
 }
 
-// matchesRequest reports whether a key is what a request asked for.
+// matchesRequest reports whether key has the requested type, CKA_ID and CKA_LABEL.
 func matchesRequest(key api.Key, request api.KeyCreateRequest) bool {
-	return key.Type == request.Type && key.Labels[labelID] == request.Labels[labelID] && key.Labels[labelLabel] == request.Labels[labelLabel]
+	return key.Type == request.Type &&
+		key.Labels[labelID] == request.Labels[labelID] &&
+		key.Labels[labelLabel] == request.Labels[labelLabel]
 }

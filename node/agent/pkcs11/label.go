@@ -9,15 +9,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// labels are the values of CKA_LABEL by which a search finds the objects of a version. A rotation gives
-// the key's label to the new version, and programs search for the old one with the label that they have
-// read, as libp11 does in each forked process. So that label still finds the old version, if the search
-// also says which version it means.
+// labels holds the CKA_LABEL values by which a search finds the objects of one key version.
+//
+// A rotation moves the label NAME to the new version. However, programs still search for the old
+// version by the label that they read earlier, as libp11 does in each forked process. NAME therefore
+// continues to match the old version if the search also identifies that version, for example by its ID.
 type labels struct {
-	name   string // of the key; it means the newest version
-	chosen string // by the program that made the key; only version 1 has it, and keeps it
+	name   string // the key's name; on its own, it selects the newest version
+	chosen string // the label that a program set on version 1, or ref if the name is released; survives rotation
 	ref    string // NAME@VERSION
-	newest bool
+	newest bool   // this is the newest version, and the name is not released
 }
 
 func labelsOf(key api.Key, version uint32) *labels {
@@ -31,10 +32,11 @@ func labelsOf(key api.Key, version uint32) *labels {
 	return l
 }
 
-// isNameReleased reports whether a key's name has become the label of another key. Its versions have NAME@VERSION instead.
+// isNameReleased reports whether a key's name was released, after the key's deletion was scheduled,
+// for use as another key's label. All versions of such a key have the label NAME@VERSION.
 func isNameReleased(key api.Key) bool { return key.Labels[labelLabel] == agent.Ref(key.Name, 1) }
 
-// original returns the CKA_LABEL that the version's keys had when they were new.
+// original returns the CKA_LABEL that the version would have if the key had not been rotated since.
 func (l *labels) original() string { return cmp.Or(l.chosen, l.name) }
 
 // current returns the CKA_LABEL of the version's keys.
@@ -48,10 +50,12 @@ func (l *labels) current() string {
 // versionAttributes are the attributes whose values differ between the versions of a key, or their certificates.
 var versionAttributes = []attributeType{ckaID, ckaModulus, ckaECPoint, ckaPublicKeyInfo, ckaValue, ckaSerialNumber}
 
+// selectsVersion reports whether a search includes an attribute that identifies one version.
 func selectsVersion(wanted template) bool {
 	return slices.ContainsFunc(wanted, func(a attribute) bool { return slices.Contains(versionAttributes, a.kind) })
 }
 
+// match reports whether label, which is the CKA_LABEL in the search wanted, matches this version.
 func (l *labels) match(label string, wanted template) bool {
 	return label == l.ref || label == l.current() || label == l.name && (l.newest || selectsVersion(wanted))
 }
@@ -68,9 +72,11 @@ func (o *object) withLabel(label []byte) *object {
 	return &other
 }
 
-// duplicateWithKeyName returns a second object for the private key of an older version. It is for libp11
-// 0.4.12, which does not search for what a URI says: it lists all private keys, and takes the
-// last whose ID and label fit. So for a label alone it still takes the newest version, which comes later.
+// duplicateWithKeyName returns a duplicate of a private key whose label is the key's name.
+//
+// It lets libp11 0.4.12 find an older version. Instead of searching for the attributes in a URI,
+// libp11 lists all private keys and uses the last one whose ID and label match. A URI with only a
+// label therefore still selects the newest version, which is listed later.
 func (o *object) duplicateWithKeyName() *object {
 	dup := o.withLabel([]byte(o.labels.name))
 	dup.identity, dup.duplicate = "second "+o.identity, true
@@ -86,9 +92,9 @@ func (o *object) duplicateWithDefaultID() *object {
 	return dup
 }
 
-// recordSearch lets the application read the label by which it has last found an object, because programs
-// compare what they have found with what they searched for. It also records for checkPair whether the search
-// selected a version.
+// recordSearch records the label by which the application found each object. The object then shows
+// that label to the application, because programs compare a result with what they searched for.
+// recordSearch also exempts the objects from checkPair if the search selected a version.
 func (a *application) recordSearch(found []uint64, wanted template) {
 	label, byLabel := wanted.value(ckaLabel)
 	a.mu.Lock()

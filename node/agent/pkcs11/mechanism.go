@@ -6,30 +6,31 @@ import (
 	"slices"
 )
 
-// mechanism is a mechanism of PKCS #11, with the parameters that the caller gave.
+// mechanism is a PKCS #11 mechanism (an algorithm), with the parameters that the caller supplied.
 type mechanism struct {
 	kind mechanismType
 	mechanismInfo
 
-	digest crypto.Hash // of PSS and OAEP, which MGF1 uses too
-	label  []byte      // of OAEP
-	peer   []byte      // the other side's public point
-	nonce  []byte      // of AES-GCM
-	aad    []byte      // data that AES-GCM authenticates
+	digest crypto.Hash // the PSS or OAEP hash, also used by the mask generation function MGF1
+	label  []byte      // the OAEP label
+	peer   []byte      // the ECDH peer's public point
+	nonce  []byte      // the AES-GCM nonce
+	aad    []byte      // the AES-GCM additional authenticated data
 }
 
 // mechanismInfo describes a mechanism without its parameters.
 type mechanismInfo struct {
 	key   keyType
 	flags uint64
-	hash  crypto.Hash // with which the agent hashes the data; 0: the caller hashes it
-	// params reads the parameters; nil where the mechanism has none.
+	hash  crypto.Hash // the hash that the agent applies to the data, or 0 if it applies none
+	// params reads and validates the mechanism's parameters. It is nil if the mechanism has none.
 	params func(*mechanism, *decoder) error
 }
 
-// Smallest and largest keys of C_GetMechanismInfo, in bits.
+// keySizes holds the minimum and maximum key sizes for C_GetMechanismInfo, in bits for RSA and EC and in bytes for AES.
 var keySizes = map[keyType][2]uint64{ckkRSA: {2048, 4096}, ckkEC: {224, 521}, ckkAES: {16, 32}}
 
+// mechanisms lists the mechanisms that the token supports.
 var mechanisms = map[mechanismType]mechanismInfo{
 	ckmRSAKeyPairGen: {key: ckkRSA, flags: ckfGenerateKeyPair},
 	ckmRSAPKCS:       {key: ckkRSA, flags: ckfSign | ckfVerify | ckfDecrypt},
@@ -62,13 +63,15 @@ func mechanismList() []uint64 {
 	return list
 }
 
-// parameterFlagVersion is the first version of the protocol whose clients write no parameters
-// for a mechanism that has none. Before the parameters of other mechanisms they write a byte
-// that says whether there are any. Clients do so whatever version the server answers with.
+// parameterFlagVersion is the protocol version that changed the encoding of mechanism parameters.
+// From this version on, clients precede the parameters with a presence flag, and write nothing if
+// the mechanism has no parameters. The encoding depends on the client's own version, not on the
+// negotiated one.
 const parameterFlagVersion = 2
 
-// mechanism reads a mechanism and checks that it supports the use in the flag. A null
-// pointer, which cancels an operation, gives noMechanism.
+// mechanism reads a mechanism and checks that it supports the operation in flag, such as ckfSign.
+// A null pointer, which cancels an operation, yields the kind noMechanism. The caller must still
+// check whether the request was malformed.
 func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) {
 	m := mechanism{kind: mechanismType(d.uint32())}
 	if m.kind == noMechanism || d.malformed {
@@ -81,7 +84,7 @@ func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) 
 	m.mechanismInfo = known
 	if known.params == nil {
 		if clientVersion < parameterFlagVersion {
-			d.bytes()
+			d.bytes() // skip the unused parameter field
 		}
 		return m, nil
 	}
@@ -91,7 +94,7 @@ func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) 
 	return m, known.params(&m, d)
 }
 
-// hashes are the hashes that parameters may name, each with its MGF1.
+// hashes lists the hashes that PSS and OAEP parameters may specify, each with the matching MGF1 identifier.
 var hashes = map[mechanismType]struct {
 	hash crypto.Hash
 	mgf  uint64
@@ -102,11 +105,13 @@ var hashes = map[mechanismType]struct {
 	ckmSHA512: {crypto.SHA512, ckgMGF1SHA512},
 }
 
+// readHashAndMGF reads the first two fields of the PSS or OAEP parameters, and sets m.digest.
 func (m *mechanism) readHashAndMGF(d *decoder) error {
 	kind, mgf := d.uint64(), d.uint64()
 	h, ok := hashes[mechanismType(kind)]
 	if !ok || kind > uint64(noMechanism) || h.mgf != mgf {
-		return refuse(ckrMechanismParamInvalid, "hash %#x with mask function %#x: want SHA-256, SHA-384 or SHA-512, and MGF1 with the same", kind, mgf)
+		return refuse(ckrMechanismParamInvalid,
+			"hash %#x with mask function %#x: want SHA-256, SHA-384 or SHA-512, and MGF1 with the same", kind, mgf)
 	}
 	m.digest = h.hash
 	return nil
@@ -119,10 +124,12 @@ func (m *mechanism) readPSS(d *decoder) error {
 		return err
 	}
 	if m.hash != 0 && m.hash != m.digest {
-		return refuse(ckrMechanismParamInvalid, "the data is hashed with %v, and the parameters of PSS say %v", m.hash, m.digest)
+		return refuse(ckrMechanismParamInvalid,
+			"the data is hashed with %v, and the parameters of PSS say %v", m.hash, m.digest)
 	}
 	if salt != uint64(m.digest.Size()) {
-		return refuse(ckrMechanismParamInvalid, "PSS with a salt of %d bytes: it must be as long as the hash, %d", salt, m.digest.Size())
+		return refuse(ckrMechanismParamInvalid,
+			"PSS with a salt of %d bytes: it must be as long as the hash, %d", salt, m.digest.Size())
 	}
 	return nil
 }
@@ -141,12 +148,13 @@ func (m *mechanism) readECDH(d *decoder) error {
 	kdf, shared := d.uint64(), d.bytes()
 	m.peer = d.bytes()
 	if kdf != ckdNull || len(shared) > 0 {
-		return refuse(ckrMechanismParamInvalid, "key derivation %#x after ECDH is not supported: use CKD_NULL, and derive in the program", kdf)
+		return refuse(ckrMechanismParamInvalid,
+			"key derivation %#x after ECDH is not supported: use CKD_NULL, and derive in the program", kdf)
 	}
 	return nil
 }
 
-// Lengths that a device's AES-GCM supports, in bytes.
+// Devices support AES-GCM with these nonce and tag sizes, in bytes.
 const (
 	gcmNonceSize = 12
 	gcmTagSize   = 16
@@ -157,7 +165,8 @@ func (m *mechanism) readGCM(d *decoder) error {
 	d.uint64() // the nonce's length in bits, which many callers leave at 0
 	m.aad = d.bytes()
 	if tag := d.uint64(); len(m.nonce) != gcmNonceSize || tag != gcmTagSize*8 {
-		return refuse(ckrMechanismParamInvalid, "AES-GCM with a nonce of %d bytes and a tag of %d bits: want 12 and 128", len(m.nonce), tag)
+		return refuse(ckrMechanismParamInvalid,
+			"AES-GCM with a nonce of %d bytes and a tag of %d bits: want 12 and 128", len(m.nonce), tag)
 	}
 	return nil
 }

@@ -19,29 +19,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// These labels of a key in the cluster have the values that an application chose when it made
-// the key.
+// These labels of a key in the cluster store the attribute values that an application has chosen.
 const (
 	labelID    = keylabel.PKCS11ID    // CKA_ID, in hexadecimal
 	labelLabel = keylabel.PKCS11Label // CKA_LABEL
 )
 
-// object is a secret key, half of a key pair, or a certificate. It does not change.
+// object is an immutable PKCS #11 object: a secret key, one half of a key pair, or a certificate.
 type object struct {
 	template
-	identity string           // the same in every list
+	identity string           // determines the handle, and is stable across listings; empty for a derived secret
 	ref      string           // NAME@VERSION of the key in the cluster; empty for other objects
-	public   crypto.PublicKey // of a key pair
-	labels   *labels          // of a key, and of a certificate for one
+	public   crypto.PublicKey // set for both halves of a key pair
+	labels   *labels          // set for the cluster's keys and for their certificates
 	// certificate is set for a certificate.
 	certificate *x509.Certificate
-	// duplicate is set for a second object of a private key, which only a list of all private keys has.
+	// duplicate marks a copy of a private key under another label or ID. Only a search by class
+	// alone finds it. See duplicateWithKeyName.
 	duplicate bool
 }
 
 func (o *object) class() objectClass { return objectClass(o.numberOr(ckaClass, 0)) }
 
-// matches reports whether an object has all attributes of a search.
+// matches reports whether a search for the attributes in wanted finds o.
 func (o *object) matches(wanted template) bool {
 	if o.duplicate && (len(wanted) != 1 || wanted[0].kind != ckaClass) {
 		return false
@@ -61,7 +61,7 @@ func (o *object) matches(wanted template) bool {
 	return true
 }
 
-// isSensitive reports whether an attribute exists but is never returned.
+// isSensitive reports whether attribute t of o is secret key material, which is never returned.
 func (o *object) isSensitive(t attributeType) bool {
 	private := o.class() == ckoPrivateKey && t >= ckaPrivateExponent && t <= ckaCoefficient
 	return t == ckaValue && o.boolOr(ckaSensitive, false) || private
@@ -71,13 +71,15 @@ func (o *object) isSensitive(t attributeType) bool {
 // Ed25519 key, because no released version of p11-kit transmits its signatures.
 func keyObjects(key api.Key) []*object {
 	var objects []*object
-	_, newestUsable := agent.Version(key, 0)
+	_, newestUsable := agent.Version(key, 0) // version 0 means the newest
 	for _, v := range key.Versions {
 		if _, usable := agent.Version(key, v.Number); !usable {
 			continue
 		}
 		own := versionObjects(key, v)
 		objects = append(objects, own...)
+
+		// Add duplicates of the private key for programs that list all keys instead of searching.
 		if len(own) == 0 || own[0].class() != ckoPrivateKey || !newestUsable {
 			continue
 		}
@@ -94,8 +96,9 @@ func keyObjects(key api.Key) []*object {
 // derivedName matches a name that nameFor derives from an ID or a hash, or generates. It captures the ID.
 var derivedName = regexp.MustCompile(`\b(?:id-([0-9a-f]+)|label-[0-9a-f]{32}|unnamed-[a-z2-7]{26})(?:\.\d+)?$`)
 
-// importedWithIDOrLabel reports whether a version was imported with an ID or label of its own, while programs may also
-// know it by the key's name. A rebuild imports all keys, but no program uses the names that the agent derived.
+// importedWithIDOrLabel reports whether a version was imported with its own ID or label, and programs
+// may also refer to it by the key's name. Names that the agent derived are excluded: a rebuild of
+// the cluster imports those keys too, but no program uses their names.
 func importedWithIDOrLabel(key api.Key, v api.KeyVersion) bool {
 	id, label := key.Labels[labelID], key.Labels[labelLabel]
 	if v.Number != 1 || v.Imported == "" || isNameReleased(key) || (id == "" && (label == "" || label == key.Name)) {
@@ -105,6 +108,8 @@ func importedWithIDOrLabel(key api.Key, v api.KeyVersion) bool {
 	return match == nil || (match[1] != "" && match[1] != id)
 }
 
+// versionObjects returns the objects of one key version: either an AES key, or a private key followed
+// by its public key. It returns nil if the type is unsupported or the public key is invalid.
 func versionObjects(key api.Key, v api.KeyVersion) []*object {
 	ref := agent.Ref(key.Name, v.Number)
 	id, labels := []byte(ref), labelsOf(key, v.Number)
@@ -114,24 +119,28 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 	allows := func(anyOf ...api.Verb) []byte {
 		return boolean(slices.ContainsFunc(key.Usage, func(verb api.Verb) bool { return slices.Contains(anyOf, verb) }))
 	}
+
 	common := template{
-		{ckaToken, boolean(true)}, {ckaPrivate, boolean(false)}, {ckaModifiable, boolean(v.Number == 1)}, {ckaCopyable, boolean(false)}, {ckaDestroyable, boolean(true)},
-		{ckaLabel, []byte(labels.current())}, {ckaID, id}, {ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLocal, boolean(v.Imported == "")},
+		{ckaToken, boolean(true)}, {ckaPrivate, boolean(false)}, {ckaModifiable, boolean(v.Number == 1)},
+		{ckaCopyable, boolean(false)}, {ckaDestroyable, boolean(true)}, {ckaLabel, []byte(labels.current())},
+		{ckaID, id}, {ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLocal, boolean(v.Imported == "")},
 	}
 	secret := append(template{
 		{ckaSensitive, boolean(true)}, {ckaExtractable, boolean(false)},
 		{ckaAlwaysSensitive, boolean(v.Imported == "")}, {ckaNeverExtractable, boolean(v.Imported == "")},
-		{ckaAlwaysAuthenticate, boolean(false)}, {ckaWrapWithTrusted, boolean(false)}, {ckaUnwrap, boolean(false)}, {ckaDecrypt, allows(api.VerbDecrypt)},
+		{ckaAlwaysAuthenticate, boolean(false)}, {ckaWrapWithTrusted, boolean(false)},
+		{ckaUnwrap, boolean(false)}, {ckaDecrypt, allows(api.VerbDecrypt)},
 	}, common...)
 	if t := keytype.ByName(key.Type); t.Family == keytype.AES {
 		size := uint64(t.Bits / 8)
 		return []*object{{identity: "secret " + ref, ref: ref, labels: labels, template: append(template{
-			{ckaClass, number(ckoSecretKey)}, {ckaKeyType, number(ckkAES)}, {ckaValueLen, number(size)}, {ckaKeyGenMechanism, number(unavailable)},
-			{ckaEncrypt, boolean(false)}, {ckaWrap, boolean(false)}, {ckaSign, boolean(false)}, {ckaVerify, boolean(false)},
-			{ckaDerive, boolean(false)}, {ckaTrusted, boolean(false)},
-			{ckaSignRecover, boolean(false)}, {ckaVerifyRecover, boolean(false)},
+			{ckaClass, number(ckoSecretKey)}, {ckaKeyType, number(ckkAES)}, {ckaValueLen, number(size)},
+			{ckaKeyGenMechanism, number(unavailable)}, {ckaEncrypt, boolean(false)}, {ckaWrap, boolean(false)},
+			{ckaSign, boolean(false)}, {ckaVerify, boolean(false)}, {ckaDerive, boolean(false)},
+			{ckaTrusted, boolean(false)}, {ckaSignRecover, boolean(false)}, {ckaVerifyRecover, boolean(false)},
 		}, secret...)}}
 	}
+
 	public, err := keytype.ParsePublic(v.Public)
 	material := publicAttributes(public)
 	if err != nil || material == nil {
@@ -139,11 +148,13 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 	}
 	material = append(material, attribute{ckaPublicKeyInfo, v.Public}, attribute{ckaSubject, nil})
 	privateAttrs := slices.Concat(template{
-		{ckaClass, number(ckoPrivateKey)}, {ckaSign, allows(api.VerbSign)}, {ckaSignRecover, boolean(false)}, {ckaDerive, allows(api.VerbDerive)},
+		{ckaClass, number(ckoPrivateKey)}, {ckaSign, allows(api.VerbSign)},
+		{ckaSignRecover, boolean(false)}, {ckaDerive, allows(api.VerbDerive)},
 	}, secret, material)
 	publicAttrs := slices.Concat(template{
-		{ckaClass, number(ckoPublicKey)}, {ckaVerify, allows(api.VerbSign, api.VerbVerify)}, {ckaVerifyRecover, boolean(false)},
-		{ckaEncrypt, allows(api.VerbDecrypt)}, {ckaWrap, boolean(false)}, {ckaDerive, allows(api.VerbDerive)}, {ckaTrusted, boolean(false)},
+		{ckaClass, number(ckoPublicKey)}, {ckaVerify, allows(api.VerbSign, api.VerbVerify)},
+		{ckaVerifyRecover, boolean(false)}, {ckaEncrypt, allows(api.VerbDecrypt)}, {ckaWrap, boolean(false)},
+		{ckaDerive, allows(api.VerbDerive)}, {ckaTrusted, boolean(false)},
 	}, common, material)
 	return []*object{
 		{identity: "private " + ref, ref: ref, public: public, labels: labels, template: privateAttrs},
@@ -157,8 +168,9 @@ func publicAttributes(public crypto.PublicKey) template {
 	switch public := public.(type) {
 	case *rsa.PublicKey:
 		return template{
-			{ckaKeyType, number(ckkRSA)}, {ckaKeyGenMechanism, number(uint64(ckmRSAKeyPairGen))}, {ckaModulus, public.N.Bytes()},
-			{ckaModulusBits, number(uint64(public.N.BitLen()))}, {ckaPublicExponent, big.NewInt(int64(public.E)).Bytes()},
+			{ckaKeyType, number(ckkRSA)}, {ckaKeyGenMechanism, number(uint64(ckmRSAKeyPairGen))},
+			{ckaModulus, public.N.Bytes()}, {ckaModulusBits, number(uint64(public.N.BitLen()))},
+			{ckaPublicExponent, big.NewInt(int64(public.E)).Bytes()},
 		}
 	case *ecdsa.PublicKey:
 		curve := keytype.ByCurve(public.Curve).OID
@@ -166,20 +178,25 @@ func publicAttributes(public crypto.PublicKey) template {
 		if curve == nil || err != nil {
 			return nil
 		}
-		wrapped, err := asn1.Marshal(point)
+		wrapped, err := asn1.Marshal(point) // CKA_EC_POINT is a DER OCTET STRING
 		if err != nil {
 			return nil
 		}
-		return template{{ckaKeyType, number(ckkEC)}, {ckaKeyGenMechanism, number(uint64(ckmECKeyPairGen))}, {ckaECParams, curve}, {ckaECPoint, wrapped}}
+		return template{
+			{ckaKeyType, number(ckkEC)}, {ckaKeyGenMechanism, number(uint64(ckmECKeyPairGen))},
+			{ckaECParams, curve}, {ckaECPoint, wrapped},
+		}
 	}
 	return nil
 }
 
-// secretObject makes the object for a derived secret.
+// secretObject returns a session object for a derived secret. The application may read its value.
 func secretObject(value []byte) *object {
 	return &object{template: template{
-		{ckaClass, number(ckoSecretKey)}, {ckaKeyType, number(ckkGenericSecret)}, {ckaToken, boolean(false)}, {ckaPrivate, boolean(false)},
-		{ckaSensitive, boolean(false)}, {ckaExtractable, boolean(true)}, {ckaLocal, boolean(false)}, {ckaModifiable, boolean(false)}, {ckaDestroyable, boolean(true)},
-		{ckaKeyGenMechanism, number(unavailable)}, {ckaValueLen, binary.BigEndian.AppendUint64(nil, uint64(len(value)))}, {ckaValue, value},
+		{ckaClass, number(ckoSecretKey)}, {ckaKeyType, number(ckkGenericSecret)}, {ckaToken, boolean(false)},
+		{ckaPrivate, boolean(false)}, {ckaSensitive, boolean(false)}, {ckaExtractable, boolean(true)},
+		{ckaLocal, boolean(false)}, {ckaModifiable, boolean(false)}, {ckaDestroyable, boolean(true)},
+		{ckaKeyGenMechanism, number(unavailable)},
+		{ckaValueLen, binary.BigEndian.AppendUint64(nil, uint64(len(value)))}, {ckaValue, value},
 	}}
 }

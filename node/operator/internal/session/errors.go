@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Package operator publishes and explains these.
+// Package operator re-exports and documents these errors.
 var (
 	ErrInvalid      = errors.New("invalid request")
 	ErrNotConfirmed = errors.New("not confirmed")
@@ -20,7 +20,7 @@ var (
 	ErrMemberGone   = trust.ErrMemberGone
 )
 
-// Hint returns what a person can do about an error, or "" if nothing is known.
+// Hint returns advice on how the user can resolve err, or "" if there is none.
 func Hint(err error) string {
 	if hintErr, ok := errors.AsType[*hints.Error](err); ok {
 		return hintErr.Hint
@@ -38,7 +38,7 @@ func (e invalidError) Unwrap() []error { return []error{e.error, ErrInvalid} }
 // Invalidf returns an error that matches [ErrInvalid].
 func Invalidf(format string, args ...any) error { return invalidError{fmt.Errorf(format, args...)} }
 
-// Blocked is the error of a procedure that a guard has stopped. [Hint] returns the remedy.
+// Blocked is the error returned when a safety check stops a procedure. [Hint] returns the remedy.
 type Blocked struct {
 	Guard Guard
 	Err   error
@@ -50,7 +50,7 @@ func (b *Blocked) Unwrap() error { return b.Err }
 // Guard names a check that can stop a procedure. Later releases may add guards.
 type Guard string
 
-// Package operator publishes and explains these.
+// Package operator re-exports and documents these guards.
 const (
 	GuardObstacle   Guard = "obstacle"
 	GuardOrder      Guard = "order"
@@ -65,7 +65,8 @@ func NewBlocked(guard Guard, remedy string, err error) error {
 	return &Blocked{Guard: guard, Err: hints.Wrap(remedy, err)}
 }
 
-// IsQueryFailure reports whether a check failed because it got no answer, and not because it found a difference.
+// IsQueryFailure reports whether a check failed because it could not query the cluster, rather than
+// because it found a mismatch. That is the case if ctx is done, or a node returned an error or was unreachable.
 func IsQueryFailure(ctx context.Context, err error) bool {
 	return err != nil &&
 		(ctx.Err() != nil || errors.As(err, new(*api.Error)) || errors.As(err, new(*client.UnreachableError)))

@@ -10,10 +10,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// EventKind says how an event is shown. Later releases may add kinds.
+// EventKind determines how an event is displayed. Later releases may add kinds.
 type EventKind string
 
-// Package operator publishes and explains these.
+// Package operator re-exports and documents these kinds.
 const (
 	EventInfo     EventKind = "info"
 	EventNote     EventKind = "note"
@@ -23,10 +23,11 @@ const (
 	EventIdle     EventKind = "idle"
 )
 
-// Topic is what a question is about. Later releases may add topics: refuse those that you do not know.
+// Topic identifies the subject of a confirmation prompt. Later releases may add topics, so a
+// program should decline those that it does not recognise.
 type Topic string
 
-// Package operator publishes and explains these.
+// Package operator re-exports and documents these topics.
 const (
 	TopicNewMembers    Topic = "new-members"
 	TopicWipeDevice    Topic = "wipe-device"
@@ -40,7 +41,8 @@ const (
 	TopicRepeatStep    Topic = "repeat-step"
 )
 
-// AskToConfirm puts a question to the person, and returns nil if they agree.
+// AskToConfirm prompts the user, and returns nil if they agree. If there is no [User.Confirm]
+// callback, it returns an error that wraps [ErrNotConfirmed].
 func (s *Session) AskToConfirm(ctx context.Context, topic Topic, text string) error {
 	text = api.OneLine(text)
 	if s.user.Confirm == nil {
@@ -49,8 +51,8 @@ func (s *Session) AskToConfirm(ctx context.Context, topic Topic, text string) er
 	return s.user.Confirm(ctx, topic, text)
 }
 
-// Mute hides the events that match, in addition to those that are already hidden, until unmute is called.
-// It hides no question, and changes no check.
+// Mute suppresses the matching events, in addition to those already suppressed, until unmute is
+// called. Nested calls must be undone in reverse order. Prompts and checks are unaffected.
 func (s *Session) Mute(matches func(kind EventKind, cause api.Cause) bool) (unmute func()) {
 	previous := s.muted
 	s.muted = func(kind EventKind, cause api.Cause) bool {
@@ -67,19 +69,29 @@ func (s *Session) notify(kind EventKind, text string) (shown bool) {
 	return true
 }
 
+// Infof emits an [EventInfo].
 func (s *Session) Infof(format string, args ...any) {
 	s.notify(EventInfo, fmt.Sprintf(format, args...))
 }
+
+// Notef emits an [EventNote].
 func (s *Session) Notef(format string, args ...any) {
 	s.notify(EventNote, fmt.Sprintf(format, args...))
 }
+
+// Warnf emits an [EventWarning].
 func (s *Session) Warnf(format string, args ...any) {
 	s.notify(EventWarning, fmt.Sprintf(format, args...))
 }
-func (s *Session) ShowProgress(text string) { s.notify(EventProgress, text) }
-func (s *Session) ShowIdle()                { s.notify(EventIdle, "") }
 
-// ShowWarnings shows the warnings of a node's answer. sent is WarningCauses of that answer.
+// ShowProgress emits an [EventProgress].
+func (s *Session) ShowProgress(text string) { s.notify(EventProgress, text) }
+
+// ShowIdle emits an [EventIdle].
+func (s *Session) ShowIdle() { s.notify(EventIdle, "") }
+
+// ShowWarnings emits the warnings in a node's response, except those that are muted. warningCauses
+// is the response's WarningCauses field.
 func (s *Session) ShowWarnings(warnings []string, warningCauses map[string]api.Cause) {
 	for _, text := range warnings {
 		if s.muted == nil || !s.muted(EventWarning, causes.FromWarning(warningCauses, "", text)) {
@@ -88,7 +100,8 @@ func (s *Session) ShowWarnings(warnings []string, warningCauses map[string]api.C
 	}
 }
 
-// StartProgress reports work that is worth showing only if it takes long.
+// StartProgress emits an [EventBusy] for an activity that is worth displaying only if it is slow.
+// Call done when the activity has finished.
 func (s *Session) StartProgress(activity string) (done func()) {
 	if !s.notify(EventBusy, activity) {
 		return func() {}
@@ -96,7 +109,8 @@ func (s *Session) StartProgress(activity string) (done func()) {
 	return s.ShowIdle
 }
 
-// WithTrace returns a context whose requests cause an [EventBusy], and notes about their answers.
+// WithTrace returns a context in which each client request emits an [EventBusy], followed by any
+// notes about the response, for example that it may be stale.
 func (s *Session) WithTrace(ctx context.Context) context.Context {
 	return client.WithTrace(ctx, func(route string) func(client.Answer, error) {
 		done := s.StartProgress(describe.RouteActivity(route))
@@ -107,7 +121,7 @@ func (s *Session) WithTrace(ctx context.Context) context.Context {
 	})
 }
 
-// WithPollTrace is Traced without the [EventBusy], for loops that report their own progress.
+// WithPollTrace is like [Session.WithTrace] without the [EventBusy], for loops that report their own progress.
 func (s *Session) WithPollTrace(ctx context.Context) context.Context {
 	return client.WithTrace(ctx, func(string) func(client.Answer, error) { return s.showNotes })
 }

@@ -1,5 +1,8 @@
 package session
 
+// This file looks up the members that are pinned in the cluster file. A member that only a node has
+// vouched for is unaccepted until the operator has verified its fingerprint independently.
+
 import (
 	"context"
 	"reflect"
@@ -14,12 +17,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// FindMember finds a pinned member.
+// FindMember returns the pinned member with the given name or ID, which may be shortened to a unique prefix.
 func (s *Session) FindMember(name string) (api.Endpoint, error) {
 	return trust.FindMember(s.Trust.Members(), name)
 }
 
-// FindMembers finds distinct pinned members, and returns their IDs too.
+// FindMembers returns the named members and their IDs. It fails if two names refer to the same member.
 func (s *Session) FindMembers(names []string) (members []api.Endpoint, ids []string, err error) {
 	for _, name := range names {
 		m, err := s.FindMember(name)
@@ -34,7 +37,8 @@ func (s *Session) FindMembers(names []string) (members []api.Endpoint, ids []str
 	return members, ids, nil
 }
 
-// HolderEndpoint returns the pinned member with this ID and key. If there is none, the result has no name and no address.
+// HolderEndpoint returns the pinned member that has h's ID and key. If there is none, it returns an
+// endpoint with only the ID and the fingerprint.
 func (s *Session) HolderEndpoint(h dkek.Holder) api.Endpoint {
 	if m, err := s.FindMember(h.Node.String()); err == nil && m.ID == h.Node.String() && s.Trust.CheckHolder(h) == nil {
 		return m
@@ -42,12 +46,15 @@ func (s *Session) HolderEndpoint(h dkek.Holder) api.Endpoint {
 	return api.Endpoint{ID: h.Node.String(), Fingerprint: h.Fingerprint.String()}
 }
 
-// NodeName returns a node's name in the cluster file, else its ID.
+// NodeName returns a node's name in the cluster file, falling back to its ID.
 func (s *Session) NodeName(id dkek.NodeID) string { return describe.NodeName(s.Trust.Members(), id) }
 
-// RefreshMembersIfUnknown refreshes the cluster file if it lacks a node that a ceremony names, so that the node
-// is shown by its name. After a failure it is shown as unknown, and the check of the pins reports the cause.
-func (s *Session) RefreshMembersIfUnknown(ctx context.Context, req *fsm.CeremonyRequest, recipients []*fsm.RecipientStatement) {
+// RefreshMembersIfUnknown refreshes the cluster file if a ceremony involves a node that is not
+// pinned, so that the node can be displayed by name. It ignores errors: the node is then displayed
+// as unknown, and the later check against the pinned members reports the cause.
+func (s *Session) RefreshMembersIfUnknown(
+	ctx context.Context, req *fsm.CeremonyRequest, recipients []*fsm.RecipientStatement,
+) {
 	nodes := append(wire.PlannedHolders(req), req.Opener)
 	for _, r := range recipients {
 		nodes = append(nodes, r.Node)
@@ -60,12 +67,12 @@ func (s *Session) RefreshMembersIfUnknown(ctx context.Context, req *fsm.Ceremony
 	}
 }
 
-// UnacceptedMembersIn returns the members that a ceremony names, and that the operator has not accepted.
-// The node that only opened it does not count: it gets nothing.
+// UnacceptedMembersIn returns the members in a ceremony request that the operator has not accepted.
+// A node that merely opened the ceremony is excluded, because it receives no secret.
 func (s *Session) UnacceptedMembersIn(req *fsm.CeremonyRequest) []api.Endpoint {
 	withoutOpener := *req
 	withoutOpener.Opener.Fingerprint = [32]byte{}
-	recipients, _ := trust.VerifiedRecipients(req) // the callers have checked them
+	recipients, _ := trust.VerifiedRecipients(req) // the callers have already verified the recipients
 	keys := wire.CollectFingerprints(reflect.ValueOf([]any{withoutOpener, recipients}))
 	return s.UnacceptedMembersByKey(keys)
 }
@@ -77,7 +84,8 @@ func (s *Session) UnacceptedMembersByKey(keys []string) []api.Endpoint {
 	})
 }
 
-// ConfirmNewMembers asks before a ceremony is approved that names members which were not accepted.
+// ConfirmNewMembers prompts the user if a ceremony request involves unaccepted members. Call it
+// before approving the ceremony.
 func (s *Session) ConfirmNewMembers(ctx context.Context, req *fsm.CeremonyRequest) error {
 	members := s.UnacceptedMembersIn(req)
 	if len(members) == 0 {

@@ -1,5 +1,9 @@
-// Package session has what all parts of package operator share: the client, the pins, the person's key, events,
-// questions and errors.
+// Package session holds what the parts of package operator share: the client, the trust store, the
+// user's signing key, and the events, prompts and errors that the user sees. Start with [Session].
+//
+// A node may be malicious, so a session identifies members and operators by the pinned values,
+// which are those stored locally in the user's cluster file. The signing methods do not review
+// what they sign; their callers must do so.
 package session
 
 import (
@@ -20,36 +24,37 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Session is one person's connection to a cluster. It is not safe for concurrent use.
+// Session is one user's connection to a cluster. It is not safe for concurrent use.
 type Session struct {
 	Client    *client.Client
 	Trust     *trust.Store
-	ClockSkew time.Duration
+	ClockSkew time.Duration // how far the cluster's clocks may differ from the local clock
 
 	user  User
-	muted func(EventKind, api.Cause) bool // may be nil
+	muted func(EventKind, api.Cause) bool // set by Mute; nil if nothing is muted
 }
 
-// User has the person's key, and the ways to reach them. Every field may be nil.
+// User holds the user's signing key and the callbacks for events and prompts. Any field may be nil.
 type User struct {
 	Key     crypto.Signer
-	LoadKey func(context.Context) (crypto.Signer, error) // called when a nil key is first needed
+	LoadKey func(context.Context) (crypto.Signer, error) // called when the key is needed and Key is nil
 	Notify  func(kind EventKind, text string)
 	Confirm func(ctx context.Context, topic Topic, text string) error
 }
 
-// New returns a session with the pins of a cluster file, which is saved at path. It sends no request.
+// New returns a session that trusts the values pinned in file, and saves updates to path. It sends no request.
 func New(c *client.Client, file *client.ClusterFile, path string, skew time.Duration, user User) *Session {
 	s := &Session{Client: c, ClockSkew: skew, user: user}
 	s.Trust = &trust.Store{Client: c, File: file, Path: path, Infof: s.Infof, Notef: s.Notef, Busy: s.StartProgress}
 	if c != nil && file != nil && file.Operators == nil {
 		members := c.Pins().Cluster.Members
-		s.Trust.ClientUpdatesFile = len(members) > 0 && members[0].ID != "" // only a client that keeps the file knows IDs
+		// The client knows the members' IDs only if it maintains the cluster file itself.
+		s.Trust.ClientUpdatesFile = len(members) > 0 && members[0].ID != ""
 	}
 	return s
 }
 
-// PinnedOperators returns the operator set that the cluster file pins.
+// PinnedOperators fetches and verifies any changes to the operator set, and pins and returns the result.
 func (s *Session) PinnedOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	return s.Trust.RefreshOperators(s.WithTrace(ctx))
 }
@@ -62,7 +67,8 @@ func (s *Session) PinOperatorChange(ctx context.Context) {
 	}
 }
 
-// Reconnect replaces the client by one for the pinned members.
+// Reconnect closes the client and replaces it with one for the currently pinned members. On
+// failure, the existing client stays in use.
 func (s *Session) Reconnect() error {
 	next, err := s.Client.For(s.Trust.File.Cluster)
 	if err == nil {
@@ -72,11 +78,12 @@ func (s *Session) Reconnect() error {
 	return err
 }
 
-// ListCeremonies fails if the node has heard from no quorum since its start, as it then knows of no ceremony.
+// ListCeremonies returns up to [api.MaxPage] ceremonies that match q. It fails if the node has had
+// no contact with a quorum since it started, because its list would then be misleadingly empty.
 func (s *Session) ListCeremonies(ctx context.Context, q api.CeremonyListQuery) ([]api.Ceremony, error) {
 	defer s.StartProgress(describe.RouteActivity(api.CeremonyList))()
 	var list api.Ceremonies
-	q.Limit = api.MaxPage // more can be open than a default page has
+	q.Limit = api.MaxPage // the open ceremonies may not fit in a page of the default size
 	answer, err := s.Client.Do(ctx, api.CeremonyList, q, &list)
 	if err == nil && answer.StateAge < 0 {
 		err = hints.Wrap("try again in a moment; if that does not help, bring the other nodes back", &api.Error{
@@ -87,7 +94,7 @@ func (s *Session) ListCeremonies(ctx context.Context, q api.CeremonyListQuery) (
 	return list.Ceremonies, err
 }
 
-// Signer returns the caller's key and its fingerprint.
+// Signer returns the user's key and its fingerprint, loading the key if necessary.
 func (s *Session) Signer(ctx context.Context) (key crypto.Signer, fingerprint string, err error) {
 	if s.user.Key == nil {
 		if s.user.LoadKey == nil {
@@ -102,24 +109,26 @@ func (s *Session) Signer(ctx context.Context) (key crypto.Signer, fingerprint st
 	return s.user.Key, fingerprint, err
 }
 
-// IsKeylessOnSocket reports whether the caller acts on a node's socket without a key.
+// IsKeylessOnSocket reports whether the client uses a node's Unix socket and no key has been set or loaded.
 func (s *Session) IsKeylessOnSocket() bool {
 	isSocket := func(address string) bool { return strings.HasPrefix(address, "unix:") }
 	return s.user.Key == nil && slices.ContainsFunc(s.Client.Addresses(), isSocket)
 }
 
-// SignApproval signs the exact bytes of a ceremony request, and sends that approval. It checks nothing, so only two
-// functions call it: that of the person as approver, and that of the gate.
+// SignApproval signs the exact bytes of a ceremony request and sends the approval. It does not
+// review the request, so it has only two callers: the interactive approver in package verbs, and
+// package gate, which approves the steps of a plan.
 func (s *Session) SignApproval(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
 	return s.sendSignature(ctx, fsm.DomainApproval, c, "")
 }
 
-// SignDenial signs against the exact bytes of a ceremony request, and sends that denial.
+// SignDenial signs a denial of the exact bytes of a ceremony request, and sends it.
 func (s *Session) SignDenial(ctx context.Context, c api.Ceremony, reason string) (api.Ceremony, error) {
 	return s.sendSignature(ctx, fsm.DomainDeny, c, reason)
 }
 
-// sendSignature signs a ceremony request in the domain of approvals or denials. reason is that of a denial.
+// sendSignature signs and sends an approval or a denial, depending on domain, and returns the updated
+// ceremony. It fails if the node responds with a different ceremony. reason explains a denial.
 func (s *Session) sendSignature(
 	ctx context.Context, domain fsm.Domain, c api.Ceremony, reason string,
 ) (api.Ceremony, error) {
@@ -131,6 +140,7 @@ func (s *Session) sendSignature(
 	if err != nil {
 		return api.Ceremony{}, err
 	}
+
 	send := s.Client.CeremonyDeny
 	if domain == fsm.DomainApproval {
 		send = s.Client.CeremonyApprove
