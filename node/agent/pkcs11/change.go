@@ -54,7 +54,7 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 		current, _ := o.value(w.kind)
 		switch {
 		case bytes.Equal(current, w.value): // unchanged
-		case o.ref == "" || w.kind != ckaID && w.kind != ckaLabel:
+		case o.ref == "" || (w.kind != ckaID && w.kind != ckaLabel):
 			return refuse(ckrAttributeReadOnly,
 				"attribute %#x: programs can change only CKA_ID and CKA_LABEL of a key", uint32(w.kind))
 		case w.kind == ckaID && string(w.value) == o.labels.original() && !a.hasPlaceholderID(o):

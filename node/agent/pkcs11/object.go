@@ -64,7 +64,7 @@ func (o *object) matches(wanted template) bool {
 // isSensitive reports whether attribute t of o is secret key material, which is never returned.
 func (o *object) isSensitive(t attributeType) bool {
 	private := o.class() == ckoPrivateKey && t >= ckaPrivateExponent && t <= ckaCoefficient
-	return t == ckaValue && o.boolOr(ckaSensitive, false) || private
+	return (t == ckaValue && o.boolOr(ckaSensitive, false)) || private
 }
 
 // keyObjects returns the objects of all usable versions of a key. There are none for an
@@ -101,7 +101,8 @@ var derivedName = regexp.MustCompile(`\b(?:id-([0-9a-f]+)|label-[0-9a-f]{32}|unn
 // the cluster imports those keys too, but no program uses their names.
 func importedWithIDOrLabel(key api.Key, v api.KeyVersion) bool {
 	id, label := key.Labels[labelID], key.Labels[labelLabel]
-	if v.Number != 1 || v.Imported == "" || isNameReleased(key) || (id == "" && (label == "" || label == key.Name)) {
+	usesDefaults := id == "" && (label == "" || label == key.Name)
+	if v.Number != 1 || v.Imported == "" || isNameReleased(key) || usesDefaults {
 		return false
 	}
 	match := derivedName.FindStringSubmatch(key.Name)

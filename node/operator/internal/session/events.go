@@ -56,13 +56,13 @@ func (s *Session) AskToConfirm(ctx context.Context, topic Topic, text string) er
 func (s *Session) Mute(matches func(kind EventKind, cause api.Cause) bool) (unmute func()) {
 	previous := s.muted
 	s.muted = func(kind EventKind, cause api.Cause) bool {
-		return matches(kind, cause) || previous != nil && previous(kind, cause)
+		return matches(kind, cause) || (previous != nil && previous(kind, cause))
 	}
 	return func() { s.muted = previous }
 }
 
 func (s *Session) notify(kind EventKind, text string) (shown bool) {
-	if s.user.Notify == nil || s.muted != nil && s.muted(kind, "") {
+	if s.user.Notify == nil || (s.muted != nil && s.muted(kind, "")) {
 		return false
 	}
 	s.user.Notify(kind, api.OneLine(text))
