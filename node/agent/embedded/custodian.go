@@ -59,9 +59,9 @@ func call[T any](ctx context.Context, n *node.Node, do func(context.Context) (T,
 
 func (c custodian) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
-		n := agent.NarrowingOf(ctx)
+		filter := agent.NarrowingOf(ctx)
 		keys, err := call(ctx, c.node, func(ctx context.Context) (iter.Seq[api.Key], error) {
-			return c.node.SelectKeys(ctx, api.KeyListQuery{Prefix: prefix, Label: n.Label, After: n.After})
+			return c.node.SelectKeys(ctx, api.KeyListQuery{Prefix: prefix, Label: filter.Label, After: filter.After})
 		})
 		if err != nil {
 			yield(api.Key{}, err)
@@ -76,9 +76,9 @@ func (c custodian) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, e
 }
 
 func (c custodian) Key(ctx context.Context, name string) (api.Key, error) {
-	began := time.Now()
+	start := time.Now()
 	key, err := call(ctx, c.node, func(ctx context.Context) (api.Key, error) { return c.node.ShowKey(ctx, name) })
-	if err == nil && c.node.StateAge() > time.Since(began) {
+	if err == nil && c.node.StateAge() > time.Since(start) {
 		stale.Mark(ctx)
 		err = unusable.CheckStaleVersion(key, name)
 	}
@@ -140,8 +140,8 @@ func (c custodian) Decrypt(ctx context.Context, key string, ciphertext, addition
 
 func (c custodian) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
-		used, err := c.node.UseKey(ctx, c.node.Self(), node.KeyUse{Key: key, Verb: node.Derive, Input: peer})
-		return used.Output, err
+		result, err := c.node.UseKey(ctx, c.node.Self(), node.KeyUse{Key: key, Verb: node.Derive, Input: peer})
+		return result.Output, err
 	})
 }
 
@@ -153,8 +153,8 @@ func (c custodian) HMAC(ctx context.Context, key string, hash crypto.Hash, messa
 		if hash == 0 { // the key's type would decide, and an AES key give its CMAC
 			return nil, &api.Error{Code: api.CodeBadRequest, Message: "name the hash, as crypto.SHA256"}
 		}
-		used, err := c.node.UseKey(ctx, c.node.Self(), node.KeyUse{Key: key, Verb: node.MAC, Input: message, Hash: hash})
-		return used.Output, err
+		result, err := c.node.UseKey(ctx, c.node.Self(), node.KeyUse{Key: key, Verb: node.MAC, Input: message, Hash: hash})
+		return result.Output, err
 	})
 }
 

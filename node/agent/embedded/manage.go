@@ -14,8 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// change makes a change and returns the key after it.
-func (c custodian) change(ctx context.Context, key string, do func(context.Context) error) (api.Key, error) {
+// changeKey makes a change and returns the key after it.
+func (c custodian) changeKey(ctx context.Context, key string, do func(context.Context) error) (api.Key, error) {
 	return call(ctx, c.node, func(ctx context.Context) (api.Key, error) {
 		if err := do(ctx); err != nil {
 			return api.Key{}, err
@@ -25,8 +25,8 @@ func (c custodian) change(ctx context.Context, key string, do func(context.Conte
 }
 
 func (c custodian) CreateKey(ctx context.Context, request api.KeyCreateRequest) (api.Key, error) {
-	return c.generate(ctx, request.Name, func(ctx context.Context) error {
-		spec, err := specOf(request)
+	return c.generateKey(ctx, request.Name, func(ctx context.Context) error {
+		spec, err := toKeySpec(request)
 		if err != nil {
 			return err
 		}
@@ -35,8 +35,8 @@ func (c custodian) CreateKey(ctx context.Context, request api.KeyCreateRequest) 
 	})
 }
 
-// specOf converts a request of the HTTP API.
-func specOf(request api.KeyCreateRequest) (node.KeySpec, error) {
+// toKeySpec converts a request of the HTTP API.
+func toKeySpec(request api.KeyCreateRequest) (node.KeySpec, error) {
 	spec := node.KeySpec{
 		Name: request.Name, Type: hsm.KeyType(request.Type), Labels: request.Labels, Copies: request.Copies, Legacy: request.Legacy,
 		RotateEvery: time.Duration(max(-1, min(request.RotateEverySeconds, math.MaxInt32))) * time.Second, // the cluster refuses less than that
@@ -60,15 +60,15 @@ func specOf(request api.KeyCreateRequest) (node.KeySpec, error) {
 }
 
 func (c custodian) RotateKey(ctx context.Context, name string) (api.Key, error) {
-	return c.generate(ctx, name, func(ctx context.Context) error {
+	return c.generateKey(ctx, name, func(ctx context.Context) error {
 		_, err := c.node.RotateKey(ctx, name, node.RequestID{})
 		return err
 	})
 }
 
-// generate is change with a deadline: without one, a node waits less long for its device.
-func (c custodian) generate(ctx context.Context, name string, do func(context.Context) error) (api.Key, error) {
-	return c.change(ctx, name, func(ctx context.Context) error {
+// generateKey is change with a deadline: without one, a node waits less long for its device.
+func (c custodian) generateKey(ctx context.Context, name string, do func(context.Context) error) (api.Key, error) {
+	return c.changeKey(ctx, name, func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
 		return do(ctx)
@@ -76,36 +76,36 @@ func (c custodian) generate(ctx context.Context, name string, do func(context.Co
 }
 
 func (c custodian) EnableKey(ctx context.Context, key string) (api.Key, error) {
-	return c.change(ctx, key, func(ctx context.Context) error { return c.node.EnableKey(ctx, key) })
+	return c.changeKey(ctx, key, func(ctx context.Context) error { return c.node.EnableKey(ctx, key) })
 }
 
 func (c custodian) DisableKey(ctx context.Context, key string) (api.Key, error) {
-	return c.change(ctx, key, func(ctx context.Context) error { return c.node.DisableKey(ctx, key) })
+	return c.changeKey(ctx, key, func(ctx context.Context) error { return c.node.DisableKey(ctx, key) })
 }
 
 func (c custodian) DisableMarked(ctx context.Context, key, mark string) (api.Key, error) {
-	return c.change(ctx, key, func(ctx context.Context) error { return c.node.DisableMarked(ctx, key, mark) })
+	return c.changeKey(ctx, key, func(ctx context.Context) error { return c.node.DisableMarked(ctx, key, mark) })
 }
 
 func (c custodian) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
-	return c.change(ctx, key, func(ctx context.Context) error { return c.node.EnableMarked(ctx, key, mark) })
+	return c.changeKey(ctx, key, func(ctx context.Context) error { return c.node.EnableMarked(ctx, key, mark) })
 }
 
 func (c custodian) DeleteKey(ctx context.Context, ref string) (api.Key, error) {
 	shown, _ := fsm.CutVersionRanges(ref)
-	return c.change(ctx, shown, func(ctx context.Context) error { return c.node.DeleteKey(ctx, ref, 0) })
+	return c.changeKey(ctx, shown, func(ctx context.Context) error { return c.node.DeleteKey(ctx, ref, 0) })
 }
 
 func (c custodian) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {
-	return c.change(ctx, name, func(ctx context.Context) error { return c.node.LabelKey(ctx, name, labels) })
+	return c.changeKey(ctx, name, func(ctx context.Context) error { return c.node.LabelKey(ctx, name, labels) })
 }
 
 func (c custodian) ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error) {
-	return c.change(ctx, name, func(ctx context.Context) error { return c.node.ScheduleRotation(ctx, name, every) })
+	return c.changeKey(ctx, name, func(ctx context.Context) error { return c.node.ScheduleRotation(ctx, name, every) })
 }
 
 func (c custodian) SetCertificate(ctx context.Context, key string, chain [][]byte) (api.Key, error) {
-	return c.change(ctx, key, func(ctx context.Context) error { return c.node.SetCertificate(ctx, key, chain) })
+	return c.changeKey(ctx, key, func(ctx context.Context) error { return c.node.SetCertificate(ctx, key, chain) })
 }
 
 func (c custodian) Certificate(ctx context.Context, key string) ([][]byte, error) {

@@ -55,7 +55,7 @@ func (stepApprover) CheckMembersAndExpiry(context.Context, *fsm.CeremonyRequest,
 }
 
 func (a stepApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
-	if a.run.postpone(a.step, c) {
+	if a.run.tryPostpone(a.step, c) {
 		return c, nil
 	}
 	return a.run.approve(ctx, c, a.step)

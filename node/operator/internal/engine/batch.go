@@ -17,12 +17,12 @@ import (
 // changes does not alternate between writing and reading: it opens several ceremonies, checks them, and signs them.
 
 const (
-	// maxKeyRequests is how many new keys are created at a time.
-	maxKeyRequests = 8
+	// maxParallelKeyCreates is how many new keys are created at a time.
+	maxParallelKeyCreates = 8
 	// keysPerPage is small, since a page may have only one key of the plan.
 	keysPerPage = 50
-	// quickCreation is how soon a device must have created keys to be asked for several at a time.
-	quickCreation = 500 * time.Millisecond
+	// fastCreationLimit is how soon a device must have created keys to be asked for several at a time.
+	fastCreationLimit = 500 * time.Millisecond
 )
 
 // preferLeader sends the requests of a long plan of changes to the leader, which learns of commits first.
@@ -38,11 +38,11 @@ func (r *Run) preferLeader(ctx context.Context) {
 	}
 }
 
-// postpone reports whether the author's approval of a ceremony is left to signPostponed.
-func (r *Run) postpone(step *plan.Step, c api.Ceremony) bool {
+// tryPostpone reports whether the author's approval of a ceremony is left to signPostponed.
+func (r *Run) tryPostpone(step *plan.Step, c api.Ceremony) bool {
 	// Only a ceremony whose other approvers wait for the author can be postponed: nobody completes it meanwhile.
-	o, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || r.postponed == nil || !step.IsBatchableChange() || !gate.NeedsAuthorApproval(step, c, o) {
+	req, err := fsm.ParseCeremonyRequest(c.Open)
+	if err != nil || r.postponed == nil || !step.IsBatchableChange() || !gate.NeedsAuthorApproval(step, c, req) {
 		return false
 	}
 	r.postponed[step] = c
@@ -50,20 +50,20 @@ func (r *Run) postpone(step *plan.Step, c api.Ceremony) bool {
 }
 
 // signPostponed passes the postponed ceremonies of some steps through the gate. With an error it returns the step.
-func (r *Run) signPostponed(ctx context.Context, open []begunStep) (*plan.Step, error) {
+func (r *Run) signPostponed(ctx context.Context, open []startedStep) (*plan.Step, error) {
 	var steps []*plan.Step
 	var ceremonies []api.Ceremony
-	for _, begun := range open {
-		if c, ok := r.postponed[begun.Step]; ok {
-			steps, ceremonies = append(steps, begun.Step), append(ceremonies, c)
+	for _, started := range open {
+		if c, ok := r.postponed[started.Step]; ok {
+			steps, ceremonies = append(steps, started.Step), append(ceremonies, c)
 		}
 	}
 	r.postponed = nil // so that ApproveOpened signs now, and does not postpone again
-	r.checkAhead(ctx, ceremonies)
+	r.precheck(ctx, ceremonies)
 	defer r.muteVerbs()()
 	for i, step := range steps {
 		ceremonies[i].Warnings = nil // the verb has shown them
-		_, err := r.Poll(ctx, noLimit, func() (bool, error) {
+		_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
 			_, err := r.verbsFor(step).ApproveOpened(ctx, ceremonies[i])
 			return true, err // Poll only repeats this after a transient error
 		})
@@ -74,30 +74,30 @@ func (r *Run) signPostponed(ctx context.Context, open []begunStep) (*plan.Step, 
 	return nil, nil
 }
 
-// checkAhead lets the gate check a batch of ceremonies together.
-func (r *Run) checkAhead(ctx context.Context, ceremonies []api.Ceremony) {
-	if !r.choseNode {
-		r.choseNode = true
+// precheck lets the gate check a batch of ceremonies together.
+func (r *Run) precheck(ctx context.Context, ceremonies []api.Ceremony) {
+	if !r.leaderChecked {
+		r.leaderChecked = true
 		r.preferLeader(ctx)
 	}
 	r.Gate.Precheck(ctx, ceremonies)
 }
 
-type keyAnswer struct {
+type keyResult struct {
 	key api.Key
 	err error
 }
 
-// keyAnswers has the answers to requests that were sent before their steps' turn.
-type keyAnswers map[*plan.Step]keyAnswer
+// keyResults has the answers to requests that were sent before their steps' turn.
+type keyResults map[*plan.Step]keyResult
 
 // showKey returns the key of a step. For steps without a ceremony it reads a page of the list of keys, which also
 // answers for the following steps if they are sorted by name.
-func (v *view) showKey(ctx context.Context, step *plan.Step) (api.Key, error) {
+func (v *memberView) showKey(ctx context.Context, step *plan.Step) (api.Key, error) {
 	name := step.Terms.(*plan.KeyChange).After.Name
 	if step.Ceremony != 0 || name == "" {
 		return v.Client.KeyShow(ctx, api.KeyQuery{Key: name})
-	} else if known, ok := v.knownKeys[step]; ok {
+	} else if known, ok := v.cachedKeys[step]; ok {
 		return known.key, known.err
 	}
 	// The page begins after a text that sorts just before name: "kex~" for "key". No name has "~" or a later character.
@@ -116,39 +116,39 @@ func (v *view) showKey(ctx context.Context, step *plan.Step) (api.Key, error) {
 		if s != step && offPage {
 			break
 		}
-		v.knownKeys[s] = keyAnswer{err: &api.Error{Code: api.CodeNotFound}}
+		v.cachedKeys[s] = keyResult{err: &api.Error{Code: api.CodeNotFound}}
 		if i := slices.IndexFunc(page.Keys, func(k api.Key) bool { return k.Name == c.After.Name }); i >= 0 {
-			v.knownKeys[s] = keyAnswer{key: page.Keys[i]}
+			v.cachedKeys[s] = keyResult{key: page.Keys[i]}
 		}
 	}
-	return v.knownKeys[step].key, v.knownKeys[step].err
+	return v.cachedKeys[step].key, v.cachedKeys[step].err
 }
 
 // createKey creates the key of the first due step, and may create the next keys with it. Their steps get those
 // answers when it is their turn.
 func (r *Run) createKey(ctx context.Context) error {
-	if answer, sent := r.created[r.due[0]]; sent {
+	if result, sent := r.created[r.due[0]]; sent {
 		delete(r.created, r.due[0]) // another try sends the request again
-		return answer.err
+		return result.err
 	}
-	steps, began := r.nextKeys(), time.Now()
-	answers := make([]keyAnswer, len(steps))
+	steps, start := r.nextKeyBatch(), time.Now()
+	results := make([]keyResult, len(steps))
 	var requests sync.WaitGroup
 	for i, s := range steps {
-		requests.Go(func() { _, answers[i].err = r.Client.KeyCreate(ctx, *s.KeyCreateRequest()) })
+		requests.Go(func() { _, results[i].err = r.Client.KeyCreate(ctx, *s.KeyCreateRequest()) })
 	}
 	requests.Wait()
 	for i := 1; i < len(steps); i++ {
-		r.created[steps[i]] = answers[i]
+		r.created[steps[i]] = results[i]
 	}
-	r.createsQuickly = answers[0].err == nil && time.Since(began) < quickCreation
-	return answers[0].err
+	r.createsQuickly = results[0].err == nil && time.Since(start) < fastCreationLimit
+	return results[0].err
 }
 
-// nextKeys returns the due steps whose keys are created together. Requests that queue at a slow device could time
+// nextKeyBatch returns the due steps whose keys are created together. Requests that queue at a slow device could time
 // out, so there are several only if the device was quick, and never for RSA keys.
-func (r *Run) nextKeys() []*plan.Step {
-	steps := r.due[:min(len(r.due), maxKeyRequests)]
+func (r *Run) nextKeyBatch() []*plan.Step {
+	steps := r.due[:min(len(r.due), maxParallelKeyCreates)]
 	endsBatch := func(s *plan.Step) bool {
 		_, sent := r.created[s]
 		return !r.createsQuickly || sent || s.KeyCreateRequest() == nil || strings.HasPrefix(s.KeyCreateRequest().Type, "rsa")

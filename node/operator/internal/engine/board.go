@@ -26,35 +26,37 @@ import (
 )
 
 const (
-	boardTimeout = 3 * time.Second // for the answer of one member
-	PostInterval = time.Second     // while a plan is followed
+	memberTimeout = 3 * time.Second // for the answer of one member
+	PostInterval  = time.Second     // while a plan is followed
 )
 
-// askEach sends a request to all members at once, and returns the answers that arrive in time.
-func askEach[T any](ctx context.Context, members []api.Endpoint, ask func(context.Context) (T, error)) (answers []T) {
+// queryMembers sends a request to all members at once, and returns the answers that arrive in time.
+func queryMembers[T any](ctx context.Context, members []api.Endpoint, query func(context.Context) (T, error)) (responses []T) {
 	var group sync.WaitGroup
 	var mu sync.Mutex
 	for _, m := range members {
 		group.Go(func() {
-			ctx, cancel := approvalwait.WithTimeout(client.WithMember(ctx, m), boardTimeout)
+			ctx, cancel := approvalwait.WithTimeout(client.WithMember(ctx, m), memberTimeout)
 			defer cancel()
-			if answer, err := ask(ctx); err == nil {
+			if response, err := query(ctx); err == nil {
 				mu.Lock()
 				defer mu.Unlock()
-				answers = append(answers, answer)
+				responses = append(responses, response)
 			}
 		})
 	}
 	group.Wait()
-	return answers
+	return responses
 }
 
 // ListPlans reviews the plans that the members carry and those in the caller's journal, newest first.
-func (e *Engine) ListPlans(ctx context.Context) ([]*ReviewedPlan, error) { return e.plansWith(ctx, "") }
+func (e *Engine) ListPlans(ctx context.Context) ([]*ReviewedPlan, error) {
+	return e.plansWithPrefix(ctx, "")
+}
 
 // ReviewPlan fetches a plan by its ID or a prefix of it, explains it, and checks it against the pins.
 func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, error) {
-	switch plans, err := e.plansWith(ctx, strings.ToLower(id)); {
+	switch plans, err := e.plansWithPrefix(ctx, strings.ToLower(id)); {
 	case err != nil:
 		return nil, err
 	case len(plans) > 1:
@@ -69,8 +71,8 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, erro
 			"if all nodes run 0.3.0 or older, upgrade one, or ask the author for the file of --plan-out"}
 }
 
-// plansWith merges the plans in the journal with those of the members, and reviews those whose ID has a prefix.
-func (e *Engine) plansWith(ctx context.Context, prefix string) ([]*ReviewedPlan, error) {
+// plansWithPrefix merges the plans in the journal with those of the members, and reviews those whose ID has a prefix.
+func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*ReviewedPlan, error) {
 	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
 		return nil, err
@@ -79,7 +81,7 @@ func (e *Engine) plansWith(ctx context.Context, prefix string) ([]*ReviewedPlan,
 	if err != nil {
 		return nil, err
 	}
-	boards := askEach(ctx, e.Trust.Members(), func(ctx context.Context) (found []api.PostedPlan, _ error) {
+	perMember := queryMembers(ctx, e.Trust.Members(), func(ctx context.Context) (found []api.PostedPlan, _ error) {
 		list, err := e.Client.PlanList(ctx)
 		for _, posted := range list.Plans {
 			posted.Document = byID[posted.ID].Document
@@ -93,7 +95,7 @@ func (e *Engine) plansWith(ctx context.Context, prefix string) ([]*ReviewedPlan,
 		}
 		return found, err
 	})
-	for _, posted := range slices.Concat(boards...) {
+	for _, posted := range slices.Concat(perMember...) {
 		if api.PlanID(posted.Document) != posted.ID { // a missing or false document must not replace a good one
 			posted.Document = byID[posted.ID].Document
 		}
@@ -133,7 +135,7 @@ func (e *Engine) reviewAll(all map[string]api.PostedPlan, own string) (plans []*
 func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.PlanReport) []api.PlanReport {
 	newest, clients := map[string]api.PlanReport{}, p.ApproverClients()
 	for _, r := range reports {
-		if signer, ok := plandoc.VerifySigner(operators, domainOf(r.PlanProgress), p.ID, r.Fingerprint, r.Signature); ok {
+		if signer, ok := plandoc.VerifySigner(operators, signatureDomain(r.PlanProgress), p.ID, r.Fingerprint, r.Signature); ok {
 			r.Name = signer.Name
 		} else if signer.Name != "" || !slices.Contains(clients, r.Fingerprint) {
 			continue // a forged report of an operator, or one of a stranger
@@ -155,15 +157,15 @@ func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.
 	return slices.SortedFunc(maps.Values(newest), func(a, b api.PlanReport) int { return cmp.Compare(a.Name, b.Name) })
 }
 
-// isDated is false for a report from a file or a journal, which has no age.
-func isDated(r api.PlanReport) bool { return r.AgeSeconds >= 0 }
+// hasAge is false for a report from a file or a journal, which has no age.
+func hasAge(r api.PlanReport) bool { return r.AgeSeconds >= 0 }
 
 func isNewer(a, b api.PlanReport) bool {
-	return isDated(a) && (!isDated(b) || a.AgeSeconds < b.AgeSeconds)
+	return hasAge(a) && (!hasAge(b) || a.AgeSeconds < b.AgeSeconds)
 }
 
-// undated returns a report as it is stored, without what is true only at the moment.
-func undated(r api.PlanReport) api.PlanReport {
+// forStorage returns a report as it is stored, without what is true only at the moment.
+func forStorage(r api.PlanReport) api.PlanReport {
 	r.AgeSeconds, r.Done = -1, 0
 	if r.State != api.PlanCancelled {
 		r.State, r.Detail = api.PlanStopped, ""
@@ -182,7 +184,7 @@ func (p *ReviewedPlan) post(
 	progress.Detail = fmt.Sprintf("%.*s", api.MaxPlanReport/4, api.OneLine(progress.Detail)) // up to 4 bytes per rune
 	clients := p.ApproverClients()
 	clients = clients[:min(len(clients), api.MaxPlanApprovers)] // further ones need the file
-	return slices.Concat(askEach(ctx, members, func(ctx context.Context) ([]api.PlanReport, error) {
+	return slices.Concat(queryMembers(ctx, members, func(ctx context.Context) ([]api.PlanReport, error) {
 		q := api.PlanPostRequest{ID: p.ID, Approvers: clients, PlanProgress: progress}
 		posted, err := c.PlanPost(ctx, q)
 		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) && !retry.IsUnknownRoute(err) { // it lacks the plan
@@ -196,13 +198,13 @@ func (p *ReviewedPlan) post(
 // SyncPlan compares the caller's own plan with the members' reports. It records a cancellation that came while no
 // command ran. If the plan is done and the report of that was lost, it posts it again, since approvers wait for it.
 func (e *Engine) SyncPlan(ctx context.Context, p *ReviewedPlan) error {
-	own, members := p.Doc.Author, e.witnessesOf(p)
+	own, members := p.Doc.Author, e.remainingMembers(p)
 	j := e.journals.Journal(own, p.ID)
 	cancellation, err := journal.Read[api.PlanReport](j, journal.RecordCancel)
 	if err != nil || cancellation.Signature != nil || !p.Mine || !p.Approved {
 		return err
 	}
-	for _, list := range askEach(ctx, members, e.Client.PlanList) {
+	for _, list := range queryMembers(ctx, members, e.Client.PlanList) {
 		posted := wire.FindFirst(list.Plans, func(o api.PostedPlan) bool { return o.ID == p.ID })
 		p.Reports = append(p.Reports, posted.Reports...)
 	}
@@ -212,29 +214,29 @@ func (e *Engine) SyncPlan(ctx context.Context, p *ReviewedPlan) error {
 	switch last := reportOf(p.Reports, own); {
 	case p.State == api.PlanCancelled:
 		e.Notef("plan %.16s is not resumed: %v", p.ID, p.Refusal)
-		return journal.Write(j, journal.RecordCancel, undated(cancellationIn(p.Reports)))
-	case p.State == api.PlanDone && isDated(last) && last.Done < p.Done:
+		return journal.Write(j, journal.RecordCancel, forStorage(findCancellation(p.Reports)))
+	case p.State == api.PlanDone && hasAge(last) && last.Done < p.Done:
 		p.post(ctx, e.Client, members, api.PlanProgress{State: p.State, Done: p.Done, Signature: last.Signature})
 	}
 	return nil
 }
 
-// waitingForAuthor says what an approver waits for.
-func (r *Run) waitingForAuthor(signed time.Time) string {
+// authorWaitMessage says what an approver waits for.
+func (r *Run) authorWaitMessage(lastSigned time.Time) string {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
-	if report.State == api.PlanStopped && isDated(report) {
+	if report.State == api.PlanStopped && hasAge(report) {
 		return fmt.Sprintf("the command of %s has stopped, and must be given again (%s)", report.Name,
 			cmp.Or(report.Detail, "no reason is known"))
 	}
 	// An older report is about an earlier step, or still asks for the caller's last signature.
-	if report.Detail != "" && report.Done >= r.next && time.Since(signed) > 4*PostInterval {
+	if report.Detail != "" && report.Done >= r.next && time.Since(lastSigned) > 4*PostInterval {
 		return report.Detail
 	}
 	return fmt.Sprintf("waiting for %s to carry out %s", r.plan.Author, r.plan.Steps[r.next])
 }
 
-// checkAuthorGoesOn returns an error if the author finished some time ago: nobody will carry out the next step.
-func (r *Run) checkAuthorGoesOn() error {
+// checkAuthorNotFinished returns an error if the author finished some time ago: nobody will carry out the next step.
+func (r *Run) checkAuthorNotFinished() error {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
 	if report.State != api.PlanDone || report.AgeSeconds <= int64(plandoc.ReportTTL/time.Second) {
 		return nil
@@ -248,14 +250,14 @@ func (r *Run) checkAuthorGoesOn() error {
 // Without a report there is nothing to wait for: an author who has finished posts no more.
 func (r *Run) authorHasFinished(last *plan.Step) bool {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
-	if !isDated(report) {
+	if !hasAge(report) {
 		r.Warnf("no node has the author's progress: ask %s whether %s has succeeded", r.plan.Author, last)
 	}
-	return !isDated(report) || report.Done > last.Index
+	return !hasAge(report) || report.Done > last.Index
 }
 
-// awaited returns the people whose approval would bring the ceremony of a step closer to its quorums.
-func awaited(step *plan.Step, c api.Ceremony) (people []fsm.Operator) {
+// missingApprovers returns the people whose approval would bring the ceremony of a step closer to its quorums.
+func missingApprovers(step *plan.Step, c api.Ceremony) (people []fsm.Operator) {
 	var rule fsm.KeyRule
 	switch s := step.Terms.(type) {
 	case *plan.RuleChange:
@@ -263,11 +265,11 @@ func awaited(step *plan.Step, c api.Ceremony) (people []fsm.Operator) {
 	case *plan.KeyChange:
 		rule = describe.RuleFromWire(s.Rule)
 	}
-	add := func(needed int, of []fsm.Operator) {
-		rest := slices.DeleteFunc(slices.Clone(of), func(o fsm.Operator) bool {
+	add := func(needed int, candidates []fsm.Operator) {
+		rest := slices.DeleteFunc(slices.Clone(candidates), func(o fsm.Operator) bool {
 			return wire.IsApprovedBy(c, o.Fingerprint().String())
 		})
-		if len(of)-len(rest) < needed {
+		if len(candidates)-len(rest) < needed {
 			people = append(people, rest...)
 		}
 	}
@@ -280,8 +282,8 @@ func awaited(step *plan.Step, c api.Ceremony) (people []fsm.Operator) {
 	return people
 }
 
-// notApprovedBy names people, with the reason of each who has cancelled.
-func (r *Run) notApprovedBy(people []fsm.Operator) string {
+// notApprovedMessage names people, with the reason of each who has cancelled.
+func (r *Run) notApprovedMessage(people []fsm.Operator) string {
 	var names []string
 	for _, p := range people {
 		if report := reportOf(r.reports(), p.Fingerprint().String()); report.State == api.PlanCancelled {

@@ -32,7 +32,7 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 		return err
 	}
 	decision.Signature, decision.Done = reportOf(p.Reports, own).Signature, p.Done
-	if p.post(ctx, e.Client, e.witnessesOf(p), decision) == nil {
+	if p.post(ctx, e.Client, e.remainingMembers(p), decision) == nil {
 		e.Warnf("no node has taken the cancellation: tell the other approvers yourself")
 	}
 	if e.Trust.File.Cluster.ID == "" {
@@ -53,9 +53,9 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 	if err != nil || wire.HasEnded(c) {
 		return err
 	}
-	if o, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepForReason(o.Reason) != step {
+	if req, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepForReason(req.Reason) != step {
 		return err // nil for a ceremony that only the unsigned list has put under this step
-	} else if c.State == api.CeremonyApproved && o.Permit == nil { // an approved permit can still be denied
+	} else if c.State == api.CeremonyApproved && req.Permit == nil { // an approved permit can still be denied
 		e.Notef("%s is already approved, and goes on: nodectl ceremony show %s", step, c.ID)
 		return nil
 	}
@@ -69,23 +69,23 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 	return err
 }
 
-// cancellationIn returns the cancellation of an operator among verified reports, or zero.
-func cancellationIn(reports []api.PlanReport) api.PlanReport {
+// findCancellation returns the cancellation of an operator among verified reports, or zero.
+func findCancellation(reports []api.PlanReport) api.PlanReport {
 	isCancellation := func(r api.PlanReport) bool { return r.State == api.PlanCancelled && r.Signature != nil }
 	return wire.FindFirst(reports, isCancellation)
 }
 
-func cancelledBy(r api.PlanReport) error {
+func cancellationErr(r api.PlanReport) error {
 	who := strings.TrimSuffix(cmp.Or(r.Name, "you")+": "+r.Detail, ": ")
 	return hints.Wrap("finished steps stay in force; the author's command makes a new plan for what is left",
 		fmt.Errorf("%w by %s", ErrPlanCancelled, who))
 }
 
-// noteInfeasible makes the plan invalid if a majority shows that a step which is left cannot be carried out. Without
+// detectInfeasible makes the plan invalid if a majority shows that a step which is left cannot be carried out. Without
 // their answers it stays valid: the gate refuses such a step anyway.
-func (r *Run) noteInfeasible(ctx context.Context) {
+func (r *Run) detectInfeasible(ctx context.Context) {
 	var infeasibleErr error
-	confirmed, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *view) (bool, error) {
+	confirmed, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *memberView) (bool, error) {
 		ctx, cancel := approvalwait.WithTimeout(ctx, gate.LagTimeout)
 		defer cancel()
 		for _, step := range r.plan.Steps[r.next:] {
@@ -112,21 +112,21 @@ func (r *Run) noteInfeasible(ctx context.Context) {
 	}
 }
 
-// refuseInfeasible is noteInfeasible for plans that are reviewed.
+// refuseInfeasible is detectInfeasible for plans that are reviewed.
 func (e *Engine) refuseInfeasible(ctx context.Context, plans ...*ReviewedPlan) {
 	for _, p := range plans {
 		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" { // a set-up may have no cluster to ask
 			r := &Run{Engine: e, plan: p, next: max(p.Done, 0), failures: map[string]int{}}
-			r.forget()
-			r.noteInfeasible(ctx)
+			r.invalidateViews()
+			r.detectInfeasible(ctx)
 			p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.infeasibleErr)
 		}
 	}
 }
 
-// cancelInfeasible ends the plan that p takes over from, so that nobody and no ceremony waits for it any more.
-func (e *Engine) cancelInfeasible(ctx context.Context, p *ReviewedPlan) {
-	if old := p.earlier; old != nil && old.infeasibleErr != nil {
+// cancelPreviousIfInfeasible ends the plan that p takes over from, so that nobody and no ceremony waits for it any more.
+func (e *Engine) cancelPreviousIfInfeasible(ctx context.Context, p *ReviewedPlan) {
+	if old := p.previous; old != nil && old.infeasibleErr != nil {
 		reason := fmt.Sprintf("%v; plan %.16s takes its place", old.infeasibleErr, p.ID)
 		if err := e.CancelPlan(ctx, old, reason); err != nil {
 			e.Warnf("%v; run nodectl plan cancel %.16s", err, old.ID)

@@ -20,11 +20,11 @@ import (
 // maxOpenSteps is how many ceremonies a plan has open at a time. It leaves room for other work.
 const maxOpenSteps = fsm.MaxOpenCeremonies / 2
 
-// begunStep is a step whose ceremony has not ended.
-type begunStep struct {
+// startedStep is a step whose ceremony has not ended.
+type startedStep struct {
 	*plan.Step
-	id     string // of the ceremony; "" if there is none to wait for
-	permit bool   // the ceremony only permits the step, which must be sent again
+	ceremonyID string // of the ceremony; "" if there is none to wait for
+	isPermit   bool   // the ceremony only permits the step, which must be sent again
 }
 
 // drive carries the steps out, one group after the other.
@@ -35,22 +35,22 @@ func (r *Run) drive(ctx context.Context) error {
 			end++
 		}
 		if _, ok := steps[r.next].Terms.(plan.FeasibilityChecker); ok {
-			r.noteInfeasible(ctx)
+			r.detectInfeasible(ctx)
 		}
 		if step, err := r.driveGroup(ctx, steps[r.next:end]); err != nil {
-			return resumable(fmt.Errorf("%s: %w", step, err))
+			return withResumeHint(fmt.Errorf("%s: %w", step, err))
 		}
 		confirmed, err := r.Poll(ctx, verbs.StallTimeout, func() (bool, error) {
 			err := r.advance(ctx, end)
 			if r.next < end {
-				r.report("waiting for the members to confirm " + steps[r.next].String())
+				r.reportProgress("waiting for the members to confirm " + steps[r.next].String())
 			}
 			return r.next == end, err
 		})
 		if err != nil {
-			return resumable(err)
+			return withResumeHint(err)
 		} else if !confirmed {
-			return resumable(fmt.Errorf("%s was carried out, but after %s no majority of the members shows its result",
+			return withResumeHint(fmt.Errorf("%s was carried out, but after %s no majority of the members shows its result",
 				steps[r.next], words.Duration(verbs.StallTimeout)))
 		}
 	}
@@ -61,10 +61,10 @@ func (r *Run) drive(ctx context.Context) error {
 func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, error) {
 	var due []*plan.Step
 	for _, step := range group {
-		_, err := r.Poll(ctx, noLimit, func() (bool, error) {
+		_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
 			done, err := r.hasState(ctx, step, stepDone)
 			if err != nil {
-				r.forget()
+				r.invalidateViews()
 			} else if !done {
 				due = append(due, step)
 			}
@@ -84,33 +84,33 @@ func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, e
 
 // driveBatch begins due steps until maxOpenSteps of them have a ceremony, and completes those.
 func (r *Run) driveBatch(ctx context.Context) (*plan.Step, error) {
-	var open []begunStep
+	var open []startedStep
 	r.postponed = map[*plan.Step]api.Ceremony{}
 	for ; len(r.due) > 0 && len(open) < maxOpenSteps; r.due = r.due[1:] {
-		begun, err := r.resume(ctx, r.due[0])
-		if err == nil && begun.id == "" {
-			begun, err = r.begin(ctx, r.due[0])
+		started, err := r.resumeStep(ctx, r.due[0])
+		if err == nil && started.ceremonyID == "" {
+			started, err = r.startStep(ctx, r.due[0])
 		}
 		if err != nil {
 			return r.due[0], err
-		} else if begun.id != "" {
-			open = append(open, begun)
+		} else if started.ceremonyID != "" {
+			open = append(open, started)
 		}
 	}
 	if step, err := r.signPostponed(ctx, open); err != nil {
 		return step, err
 	}
-	for _, begun := range open {
-		if err := r.complete(ctx, begun); err != nil {
-			return begun.Step, err
+	for _, started := range open {
+		if err := r.completeStep(ctx, started); err != nil {
+			return started.Step, err
 		}
 	}
 	return nil, nil
 }
 
-// resume returns the ceremony that an earlier call has signed for a step, if the nodes carry it out or have done so.
+// resumeStep returns the ceremony that an earlier call has signed for a step, if the nodes carry it out or have done so.
 // The verb of the step finds all other ceremonies again by itself.
-func (r *Run) resume(ctx context.Context, step *plan.Step) (none begunStep, _ error) {
+func (r *Run) resumeStep(ctx context.Context, step *plan.Step) (none startedStep, _ error) {
 	signed, err := r.signedFor(step)
 	if err != nil || signed.Ceremony == "" || step.Ceremony == fsm.CeremonyPermit { // a permit needs its request
 		return none, err
@@ -125,19 +125,19 @@ func (r *Run) resume(ctx context.Context, step *plan.Step) (none begunStep, _ er
 	if err != nil || c.State == api.CeremonyFailed || unsigned || !recent {
 		return none, err
 	}
-	return begunStep{Step: step, id: c.ID}, nil
+	return startedStep{Step: step, ceremonyID: c.ID}, nil
 }
 
-// begin starts a step, and tries again for as long as its runner returns a plan.WaitingError.
-func (r *Run) begin(ctx context.Context, step *plan.Step) (begun begunStep, err error) {
-	r.report(step.String())
+// startStep starts a step, and tries again for as long as its runner returns a plan.WaitingError.
+func (r *Run) startStep(ctx context.Context, step *plan.Step) (started startedStep, err error) {
+	r.reportProgress(step.String())
 	tried := false
-	_, err = r.Poll(ctx, noLimit, func() (bool, error) {
-		if err := r.attendIfValid(ctx, step); err != nil {
+	_, err = r.Poll(ctx, noTimeout, func() (bool, error) {
+		if err := r.participateIfValid(ctx, step); err != nil {
 			return false, err
 		}
 		if tried { // a request without an answer may have had its effect
-			r.forget()
+			r.invalidateViews()
 			if done, err := r.hasState(ctx, step, stepDone); done || err != nil {
 				return done, err
 			}
@@ -145,26 +145,26 @@ func (r *Run) begin(ctx context.Context, step *plan.Step) (begun begunStep, err 
 		tried = true
 		c, err := r.perform(ctx, step)
 		if waitErr, ok := errors.AsType[plan.WaitingError](err); ok {
-			r.report(fmt.Sprintf("%s: %s", step, waitErr))
+			r.reportProgress(fmt.Sprintf("%s: %s", step, waitErr))
 			return false, nil
 		} else if apiErr, ok := errors.AsType[*api.Error](err); ok && apiErr.Pending != nil {
-			begun = begunStep{Step: step, id: apiErr.Pending.Ceremony, permit: true}
+			started = startedStep{Step: step, ceremonyID: apiErr.Pending.Ceremony, isPermit: true}
 			return true, nil
 		} else if err == nil || errors.Is(err, session.ErrUnchanged) {
-			begun = begunStep{Step: step, id: c.ID}
+			started = startedStep{Step: step, ceremonyID: c.ID}
 			r.performed[step.Index] = true
 			return true, nil
 		}
 		return false, err
 	})
-	return begun, err
+	return started, err
 }
 
-func (r *Run) attendIfValid(ctx context.Context, step *plan.Step) error {
+func (r *Run) participateIfValid(ctx context.Context, step *plan.Step) error {
 	if err := r.CheckPlanStillValid(ctx); err != nil {
 		return err
 	}
-	return r.attend(ctx, step)
+	return r.participate(ctx, step)
 }
 
 func (r *Run) perform(ctx context.Context, step *plan.Step) (api.Ceremony, error) {
@@ -174,26 +174,26 @@ func (r *Run) perform(ctx context.Context, step *plan.Step) (api.Ceremony, error
 	return r.plan.runners[step.Index].do(client.WithApproval(ctx, approval), r, step)
 }
 
-// complete waits for the ceremony of a step, and then makes the change that it permits.
-func (r *Run) complete(ctx context.Context, begun begunStep) error {
-	c, err := r.awaitCeremony(ctx, begun)
+// completeStep waits for the ceremony of a step, and then makes the change that it permits.
+func (r *Run) completeStep(ctx context.Context, started startedStep) error {
+	c, err := r.awaitCeremony(ctx, started)
 	switch {
 	case err != nil:
 		return err
-	case begun.permit && c.State != api.CeremonyFailed:
-		next, err := r.begin(ctx, begun.Step)
-		if err == nil && next.id != "" {
-			err = fmt.Errorf("ceremony %s is approved, but the node asks for the approval of %.32q", c.ID, next.id)
+	case started.isPermit && c.State != api.CeremonyFailed:
+		next, err := r.startStep(ctx, started.Step)
+		if err == nil && next.ceremonyID != "" {
+			err = fmt.Errorf("ceremony %s is approved, but the node asks for the approval of %.32q", c.ID, next.ceremonyID)
 		}
 		return err
 	case c.Outcome == string(fsm.OutcomeUnproven):
-		err = r.awaitProof(ctx, begun.Step)
-	case begun.Group != "": // such steps fill no device, so there are no reports to wait for
-		_, err = r.verbsFor(begun.Step).WaitFor(ctx, c, api.CeremonyDone)
+		err = r.awaitProof(ctx, started.Step)
+	case started.Group != "": // such steps fill no device, so there are no reports to wait for
+		_, err = r.verbsFor(started.Step).WaitFor(ctx, c, api.CeremonyDone)
 	default:
-		_, err = r.verbsFor(begun.Step).Wait(ctx, c)
+		_, err = r.verbsFor(started.Step).Wait(ctx, c)
 	}
-	if plan.StepSource(begun.Step) != nil && c.State == api.CeremonyFailed {
+	if plan.StepSource(started.Step) != nil && c.State == api.CeremonyFailed {
 		return hints.Wrap("give the same command again, and enter the files and --with names that it prints", err)
 	}
 	return err
@@ -201,8 +201,8 @@ func (r *Run) complete(ctx context.Context, begun begunStep) error {
 
 // awaitProof waits until people have proven the shares that a step has dealt.
 func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
-	_, err := r.Poll(ctx, noLimit, func() (bool, error) {
-		r.report(step.String() + ": the new shares wait for their proof: plug a scratch device into each holder in " +
+	_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
+		r.reportProgress(step.String() + ": the new shares wait for their proof: plug a scratch device into each holder in " +
 			"turn, and run nodectl dkek drill --node NODE")
 		if err := r.CheckPlanStillValid(ctx); err != nil {
 			return false, err
@@ -213,22 +213,22 @@ func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
 	return err
 }
 
-func (r *Run) awaitCeremony(ctx context.Context, begun begunStep) (c api.Ceremony, err error) {
-	_, err = r.Poll(ctx, noLimit, func() (bool, error) {
-		next, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: begun.id, After: c.Revision, WaitSeconds: 1})
+func (r *Run) awaitCeremony(ctx context.Context, started startedStep) (c api.Ceremony, err error) {
+	_, err = r.Poll(ctx, noTimeout, func() (bool, error) {
+		next, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: started.ceremonyID, After: c.Revision, WaitSeconds: 1})
 		if err != nil {
 			return false, err
 		}
 		c = next
-		if wire.HasEnded(c) || begun.permit && c.State == api.CeremonyApproved {
+		if wire.HasEnded(c) || started.isPermit && c.State == api.CeremonyApproved {
 			return true, nil
 		}
-		text := fmt.Sprintf("%s: %s", begun.Step, verbs.ProgressText(c))
+		text := fmt.Sprintf("%s: %s", started.Step, verbs.ProgressText(c))
 		if c.State == api.CeremonyOpen {
-			text += fmt.Sprintf("; approvers %s; %s", r.plan.howToApprove(), r.notApprovedBy(awaited(begun.Step, c)))
+			text += fmt.Sprintf("; approvers %s; %s", r.plan.howToApprove(), r.notApprovedMessage(missingApprovers(started.Step, c)))
 		}
-		r.report(text)
-		return false, r.attendIfValid(ctx, begun.Step)
+		r.reportProgress(text)
+		return false, r.participateIfValid(ctx, started.Step)
 	})
 	return c, err
 }

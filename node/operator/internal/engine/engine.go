@@ -49,9 +49,9 @@ type ReviewedPlan struct {
 
 	Backup        *LocalBackup       // of a rebuild; nil if the caller has not given it
 	After         *safety.Projection // the protections after the plan; nil if they are not known
-	effects       []review.Line      // what follows from those
+	forecast      []review.Line      // what follows from those
 	drafted       bool               // this program has made the plan
-	earlier       *ReviewedPlan      // the author's last plan with the same intention, if this one is a draft
+	previous      *ReviewedPlan      // the author's last plan with the same intention, if this one is a draft
 	infeasibleErr error              // what has changed in the cluster so that the plan cannot go on
 	runners       []runner           // one for each step
 
@@ -128,7 +128,7 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*ReviewedPlan, error
 	if err != nil {
 		return nil, err
 	}
-	p.drafted, p.earlier, p.Backup = true, draft.Previous, draft.Backup
+	p.drafted, p.previous, p.Backup = true, draft.Previous, draft.Backup
 	if err := e.reviewPlan(p, own, nil); err != nil {
 		return p, err
 	}

@@ -23,20 +23,20 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 		return // the caller has nothing to decide
 	}
 	defer func() { p.Lines = e.explainPlan(p) }()
-	st, err := e.statusBefore(ctx, p)
-	p.effects = e.forecastSOPINs(ctx, p, st) // also without a status, since it asks each node
-	p.effects = append(p.effects, e.forecastRevivals(ctx, p)...)
+	st, err := e.statusForForecast(ctx, p)
+	p.forecast = e.forecastSOPINs(ctx, p, st) // also without a status, since it asks each node
+	p.forecast = append(p.forecast, e.forecastRevivals(ctx, p)...)
 	if err != nil {
 		text := "the effect on the cluster's protections is not known: " + api.Plain(err.Error())
-		p.effects = append(p.effects, review.Line{Label: "afterwards", Text: text, Unverified: true})
+		p.forecast = append(p.forecast, review.Line{Label: "afterwards", Text: text, Unverified: true})
 		return
 	}
-	p.effects = append(p.effects, forecastHost(p.Plan, st)...)
+	p.forecast = append(p.forecast, forecastHost(p.Plan, st)...)
 	for _, step := range p.Steps {
 		if s, ok := step.Terms.(*plan.Escrow); ok {
 			for _, text := range review.RemovedOperatorWarnings(st.DKEK, s.People) {
 				warning := review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true}
-				p.effects = append(p.effects, warning)
+				p.forecast = append(p.forecast, warning)
 			}
 		}
 	}
@@ -51,12 +51,12 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 		if effect.Bad {
 			line.Label, line.Text = "WARNING", "afterwards "+effect.Text
 		}
-		p.effects = append(p.effects, line)
+		p.forecast = append(p.forecast, line)
 	}
 }
 
-// statusBefore returns a status with the facts of the protections. It is empty if there is no cluster yet.
-func (e *Engine) statusBefore(ctx context.Context, p *ReviewedPlan) (api.Status, error) {
+// statusForForecast returns a status with the facts of the protections. It is empty if there is no cluster yet.
+func (e *Engine) statusForForecast(ctx context.Context, p *ReviewedPlan) (api.Status, error) {
 	if e.Trust.File.Cluster.ID == "" {
 		return api.Status{}, nil
 	}
@@ -65,7 +65,7 @@ func (e *Engine) statusBefore(ctx context.Context, p *ReviewedPlan) (api.Status,
 	if err != nil || usable(st) {
 		return st, err
 	}
-	st = wire.FindFirst(askEach(ctx, e.witnessesOf(p), e.Client.ClusterStatus), usable)
+	st = wire.FindFirst(queryMembers(ctx, e.remainingMembers(p), e.Client.ClusterStatus), usable)
 	if !usable(st) {
 		return st, errors.New("no member of release 0.5.0 or later answers with a quorum")
 	}
@@ -74,12 +74,12 @@ func (e *Engine) statusBefore(ctx context.Context, p *ReviewedPlan) (api.Status,
 
 // project applies some steps to a status.
 func (e *Engine) project(ctx context.Context, st api.Status, steps []*plan.Step) *safety.Projection {
-	return plan.ProjectProtections(st, steps, func(m plandoc.Member) api.SetupState { return e.describeJoining(ctx, m) })
+	return plan.ProjectProtections(st, steps, func(m plandoc.Member) api.SetupState { return e.setupStateOrZero(ctx, m) })
 }
 
-// describeJoining returns what a prepared node says about itself. If it does not answer, its settings are unknown.
-func (e *Engine) describeJoining(ctx context.Context, m plandoc.Member) api.SetupState {
-	ctx, cancel := approvalwait.WithTimeout(ctx, 3*boardTimeout)
+// setupStateOrZero returns what a prepared node says about itself. If it does not answer, its settings are unknown.
+func (e *Engine) setupStateOrZero(ctx context.Context, m plandoc.Member) api.SetupState {
+	ctx, cancel := approvalwait.WithTimeout(ctx, 3*memberTimeout)
 	defer cancel()
 	state, _ := e.QuerySetupState(ctx, m.Endpoint, nil)
 	return state
@@ -96,7 +96,7 @@ func (e *Engine) forecastSOPINs(ctx context.Context, p *ReviewedPlan, st api.Sta
 			text := fmt.Sprintf(format, args...) + ": run nodectl device enter so-pin there"
 			lines = append(lines, review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
 		}
-		state := e.describeJoining(ctx, m).SOState
+		state := e.setupStateOrZero(ctx, m).SOState
 		known := state == api.SOPINEntered || state == api.SOPINMissing
 		switch {
 		case state == api.SOPINUnneeded:

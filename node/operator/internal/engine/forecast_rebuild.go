@@ -22,7 +22,7 @@ func (e *Engine) projectRebuild(ctx context.Context, p *ReviewedPlan, st api.Sta
 	}
 	states, hasTransitPort := map[string]api.SetupState{}, false
 	for _, m := range p.Doc.Members {
-		state := e.describeJoining(ctx, m)
+		state := e.setupStateOrZero(ctx, m)
 		states[m.ID], next[m.Name] = state, (*fsm.MemberSettings)(state.MemberSettings)
 		hasTransitPort = hasTransitPort || (state.Settings != nil && state.Settings.TransitPort)
 	}

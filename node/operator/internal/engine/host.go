@@ -38,11 +38,11 @@ func waitingForHost(task string) error {
 	return plan.WaitingError("waiting for the host's administrator to " + task)
 }
 
-// awaitHost returns a [plan.WaitingError] while the host's servers or its leader keep a member from joining or leaving.
-func (r *Run) awaitHost(ctx context.Context, m plandoc.Member) error {
+// checkHostReady returns a [plan.WaitingError] while the host's servers or its leader keep a member from joining or leaving.
+func (r *Run) checkHostReady(ctx context.Context, m plandoc.Member) error {
 	// A member whose server was removed may never learn of that, so a majority of those that stay is asked.
 	var task string
-	ready, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *view) (bool, error) {
+	ready, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *memberView) (bool, error) {
 		st, err := v.status(ctx)
 		due := hostTask(st.HostLog, r.plan.Plan, m)
 		if h := st.HostLog; due == "" && h != nil && slices.Contains(h.WithoutCustodian, h.Leader) {
@@ -60,9 +60,9 @@ func (r *Run) awaitHost(ctx context.Context, m plandoc.Member) error {
 	return waitingForHost(task) // a member that does not answer is left to the step
 }
 
-// leadAtFirst returns nil if the first node of a new cluster can append to its log. On a host's log only the leader
+// ensureFirstNodeLeads returns nil if the first node of a new cluster can append to its log. On a host's log only the leader
 // can, so the node there is asked to transfer the leadership. The plan thus does not depend on who leads.
-func (r *Run) leadAtFirst(ctx context.Context, first plandoc.Member, request api.SetupEnterRequest) error {
+func (r *Run) ensureFirstNodeLeads(ctx context.Context, first plandoc.Member, request api.SetupEnterRequest) error {
 	state, err := r.QuerySetupState(ctx, first.Endpoint, nil)
 	h := state.HostLog
 	if err != nil || h == nil || h.Leader == first.Name {
@@ -84,7 +84,7 @@ func (r *Run) leadAtFirst(ctx context.Context, first plandoc.Member, request api
 	defer node.Close()
 	request.TransferLead = true
 	if _, err := node.SetupEnter(ctx, request); err != nil {
-		return waitingForHost(fmt.Sprintf("%s (%s)", task, api.Plain(unprepared(leader.Endpoint, err).Error())))
+		return waitingForHost(fmt.Sprintf("%s (%s)", task, api.Plain(explainSetupErr(leader.Endpoint, err).Error())))
 	}
 	return plan.WaitingError("waiting until " + first.Name + " leads the host's Raft group")
 }

@@ -39,7 +39,7 @@ func (r *Run) sendRecords(ctx context.Context, step *plan.Step) error {
 		}
 		if time.Since(reported) > PostInterval {
 			reported = time.Now()
-			r.report(fmt.Sprintf("%s: %d of %d batches of records sent", step, i, len(batches)-1))
+			r.reportProgress(fmt.Sprintf("%s: %d of %d batches of records sent", step, i, len(batches)-1))
 		}
 	}
 	return nil

@@ -68,7 +68,7 @@ func (e *Engine) reviewPlan(p *ReviewedPlan, own string, reports []api.PlanRepor
 	authorReport := reportOf(p.Reports, doc.Author) // it has a signature only if verifyReports has verified that
 	cancel := recordedCancel
 	if recordedCancel.Signature == nil {
-		cancel = cancellationIn(p.Reports)
+		cancel = findCancellation(p.Reports)
 	}
 	// p.Done includes the author's progress, which is not signed. So only confirmedDone can outweigh a cancellation.
 	p.State, p.Done = api.PlanStopped, confirmedDone
@@ -81,7 +81,7 @@ func (e *Engine) reviewPlan(p *ReviewedPlan, own string, reports []api.PlanRepor
 		p.Refusal = hints.Wrap("its author must be an operator, and give the command again",
 			errors.New("the plan does not have the signature of its author"))
 	case cancel.Signature != nil && confirmedDone < len(p.Steps):
-		p.State, p.Refusal = api.PlanCancelled, cancelledBy(cancel)
+		p.State, p.Refusal = api.PlanCancelled, cancellationErr(cancel)
 	case p.Done >= len(p.Steps):
 		p.State = api.PlanDone
 	case authorReport.State == api.PlanRunning:
@@ -104,7 +104,7 @@ func (e *Engine) AddCardWarnings(p *ReviewedPlan, warnings map[string][]string) 
 }
 
 func (e *Engine) explainPlan(p *ReviewedPlan) []review.Line {
-	effects := p.effects
+	effects := p.forecast
 	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
 		effects = append(review.WarningLines(p.Backup.Warnings), effects...)
 	}
@@ -117,7 +117,7 @@ func (e *Engine) explainPlan(p *ReviewedPlan) []review.Line {
 func (p *ReviewedPlan) ToPostedPlan() api.PostedPlan {
 	posted := api.PostedPlan{ID: p.ID, Document: p.Content}
 	for _, report := range p.Reports {
-		posted.Reports = append(posted.Reports, undated(report))
+		posted.Reports = append(posted.Reports, forStorage(report))
 	}
 	return posted
 }
@@ -138,13 +138,13 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *ReviewedPlan) error {
 			return err
 		}
 	}
-	e.cancelInfeasible(ctx, p)
+	e.cancelPreviousIfInfeasible(ctx, p)
 	return e.recordDecision(ctx, p, journal.RecordApproval, api.PlanProgress{State: api.PlanStopped})
 }
 
 // recordDecision signs the caller's approval or cancellation, and writes it to the journal with the plan.
 func (e *Engine) recordDecision(ctx context.Context, p *ReviewedPlan, record string, decision api.PlanProgress) error {
-	signed, err := e.SignStatement(ctx, domainOf(decision), []byte(p.ID))
+	signed, err := e.SignStatement(ctx, signatureDomain(decision), []byte(p.ID))
 	if err != nil {
 		return err
 	}
@@ -154,13 +154,13 @@ func (e *Engine) recordDecision(ctx context.Context, p *ReviewedPlan, record str
 	if err := journal.Write(j, journal.RecordPlan, p.ToPostedPlan()); err != nil {
 		return err
 	}
-	if err := journal.Write(j, record, undated(api.PlanReport{Fingerprint: own, PlanProgress: decision})); err != nil {
+	if err := journal.Write(j, record, forStorage(api.PlanReport{Fingerprint: own, PlanProgress: decision})); err != nil {
 		return err
 	}
 	return e.reviewPlan(p, own, p.Reports)
 }
 
-func domainOf(report api.PlanProgress) fsm.Domain {
+func signatureDomain(report api.PlanProgress) fsm.Domain {
 	if report.State == api.PlanCancelled {
 		return plandoc.DomainCancel
 	}

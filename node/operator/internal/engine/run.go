@@ -41,25 +41,25 @@ type Run struct {
 	own        string // the caller's fingerprint
 	isOperator bool
 
-	next        int              // all steps before this index are done
-	performed   map[int]bool     // the steps that this call has carried out
-	views       map[string]*view // by member ID
-	viewsExpire time.Time
-	askedFor    string         // the last ceremony for which people were told to enter files
-	failures    map[string]int // how often a member has not answered, by ID
+	next             int                    // all steps before this index are done
+	performed        map[int]bool           // the steps that this call has carried out
+	views            map[string]*memberView // by member ID
+	viewsExpire      time.Time
+	promptedCeremony string         // the last ceremony for which people were told to enter files
+	failures         map[string]int // how often a member has not answered, by ID
 
 	due            []*plan.Step                // the steps of the present group that the author has yet to begin
 	postponed      map[*plan.Step]api.Ceremony // opened and not yet signed; nil while approvals are signed at once
-	choseNode      bool                        // preferLeader has run
-	created        keyAnswers                  // of keys that were created before their steps' turn
-	createsQuickly bool                        // the last keys took less than quickCreation
+	leaderChecked  bool                        // preferLeader has run
+	created        keyResults                  // of keys that were created before their steps' turn
+	createsQuickly bool                        // the last keys took less than fastCreationLimit
 
 	mu     sync.Mutex
-	shared shared
+	shared sharedState
 }
 
-// shared is what a run shares with the goroutine that posts its progress.
-type shared struct {
+// sharedState is what a run shares with the goroutine that posts its progress.
+type sharedState struct {
 	client    *client.Client
 	members   []api.Endpoint
 	operators []api.OperatorKey
@@ -84,7 +84,7 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	})
 	defer unmute()
 	defer e.ShowIdle()
-	r.report("")
+	r.reportProgress("")
 	if r.post(ctx) == 0 {
 		e.Notef("no node has taken the plan, as those up to 0.3.0 cannot: " +
 			"upgrade a node, or the other approvers need it as a file, which the author writes with --plan-out FILE")
@@ -93,7 +93,7 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	defer stop()
 	var poster sync.WaitGroup
 	poster.Go(func() {
-		for cancellationIn(r.reports()).Signature == nil && retry.Sleep(running, PostInterval) == nil {
+		for findCancellation(r.reports()).Signature == nil && retry.Sleep(running, PostInterval) == nil {
 			r.post(ctx) // if the end of the run interrupted it, it could arrive after the last report
 		}
 		stop() // a cancellation interrupts the steps
@@ -120,9 +120,9 @@ func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options
 	}
 	r := &Run{
 		Engine: e, plan: p, options: options, journal: e.journals.Journal(own, p.ID), own: own,
-		performed: map[int]bool{}, failures: map[string]int{}, created: keyAnswers{},
+		performed: map[int]bool{}, failures: map[string]int{}, created: keyResults{},
 	}
-	r.forget()
+	r.invalidateViews()
 	isOwn := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == own }
 	r.isOperator = slices.ContainsFunc(e.Trust.File.Operators.Operators, isOwn)
 	r.Gate = &gate.Gate{
@@ -162,7 +162,7 @@ func (r *Run) isAuthor() bool { return r.own == r.plan.Doc.Author }
 
 // finish posts how the run has ended, and returns its error.
 func (r *Run) finish(ctx context.Context, err error) error {
-	r.report("")
+	r.reportProgress("")
 	r.shared.progress.State = api.PlanDone
 	if err != nil {
 		r.shared.progress.State, r.shared.progress.Detail = api.PlanStopped, err.Error()
@@ -177,13 +177,13 @@ func (r *Run) finish(ctx context.Context, err error) error {
 	return cmp.Or(err, reviewErr)
 }
 
-// report tells the caller how far the plan is. The nodes learn it with the next post.
-func (r *Run) report(detail string) {
+// reportProgress tells the caller how far the plan is. The nodes learn it with the next post.
+func (r *Run) reportProgress(detail string) {
 	detail = api.OneLine(detail)
 	r.mu.Lock()
 	s := &r.shared
 	changed := s.progress.State == "" || s.progress.Done != r.next || s.progress.Detail != detail
-	s.client, s.members, s.operators = r.Client, r.witnessesOf(r.plan), r.Trust.File.Operators.Operators
+	s.client, s.members, s.operators = r.Client, r.remainingMembers(r.plan), r.Trust.File.Operators.Operators
 	s.progress.State, s.progress.Done, s.progress.Detail = api.PlanRunning, r.next, detail
 	r.plan.State, r.plan.Done, r.plan.Reports = api.PlanRunning, r.next, slices.Clone(s.reports)
 	r.mu.Unlock()
@@ -203,7 +203,7 @@ func (r *Run) post(ctx context.Context) int {
 	reports := r.plan.post(ctx, s.client, s.members, s.progress)
 	count := len(reports)
 	for _, known := range s.reports {
-		reports = append(reports, undated(known)) // keeps what the nodes have forgotten
+		reports = append(reports, forStorage(known)) // keeps what the nodes have forgotten
 	}
 	reports = r.plan.verifyReports(s.operators, reports)
 	r.mu.Lock()
@@ -235,14 +235,14 @@ func (r *Run) acceptMembers() error {
 
 // approveSteps signs the ceremonies that the author opens, until all steps are done.
 func (r *Run) approveSteps(ctx context.Context) error {
-	handled, signed := map[string]bool{}, time.Now()
+	handled, lastSigned := map[string]bool{}, time.Now()
 	for r.next < len(r.plan.Steps) {
-		_, err := r.Poll(ctx, noLimit, func() (bool, error) {
+		_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
 			if err := r.CheckPlanStillValid(ctx); err != nil {
 				return false, err
 			}
 			if found, err := r.approveOpen(ctx, handled); found || err != nil {
-				signed = time.Now()
+				lastSigned = time.Now()
 				return found, err
 			}
 			before := r.next
@@ -252,9 +252,9 @@ func (r *Run) approveSteps(ctx context.Context) error {
 			if err := r.advance(ctx, len(r.plan.Steps)); err != nil || r.next > before {
 				return true, err
 			}
-			r.report(r.waitingForAuthor(signed))
+			r.reportProgress(r.authorWaitMessage(lastSigned))
 			_, err := r.RefreshPinsAndIdentify(ctx) // notices a restore, and other members or operators
-			return false, cmp.Or(err, r.checkAuthorGoesOn())
+			return false, cmp.Or(err, r.checkAuthorNotFinished())
 		})
 		if err != nil {
 			return err
@@ -291,7 +291,7 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 			handled[listed.ID], found = true, true
 		}
 	}
-	r.checkAhead(ctx, open)
+	r.precheck(ctx, open)
 	for i, c := range open {
 		// No step is expected: the gate finds it in the bytes to sign, and does not trust the list.
 		if _, err := r.approve(ctx, c, nil); errors.As(err, new(plan.WaitingError)) {
@@ -320,15 +320,15 @@ func (r *Run) approve(ctx context.Context, c api.Ceremony, expected *plan.Step) 
 
 func (r *Run) hasSigned(c api.Ceremony) bool { return wire.IsApprovedBy(c, r.own) }
 
-// resumable adds the hint to repeat the command to an error that has no other.
-func resumable(err error) error {
+// withResumeHint adds the hint to repeat the command to an error that has no other.
+func withResumeHint(err error) error {
 	return hints.Wrap(cmp.Or(session.Hint(err), "give the same command again: it goes on with this step"), err)
 }
 
 // announce shows a ceremony that is about to be signed. For the author, the verb does that.
 func (r *Run) announce(step *plan.Step, c api.Ceremony) {
 	if !r.isAuthor() {
-		r.report("signing " + step.String())
+		r.reportProgress("signing " + step.String())
 		r.ShowWarnings(c.Warnings, c.WarningCauses)
 	}
 }

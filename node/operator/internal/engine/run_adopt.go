@@ -17,7 +17,7 @@ import (
 
 type adoptRunner struct{ *plan.Adopt }
 
-func (s *adoptRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+func (s *adoptRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
 	for _, o := range slices.Backward(s.AdoptedObjects()) { // the last one is missing longest
 		if adopted, err := v.isAdopted(ctx, o); !adopted {
 			return false, err
@@ -45,11 +45,11 @@ func (e *Engine) isAdopted(ctx context.Context, o plan.CardObject) (bool, error)
 const adoptionHint = "the card still has all its keys: see docs/tasks/existing-card.md#if-it-fails"
 
 // do goes on after a key that is refused, so that this does not keep the others out.
-func (s *adoptRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, refused error) {
+func (s *adoptRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, rejectionErr error) {
 	for _, o := range s.AdoptedObjects() {
 		adopted, err := r.isAdopted(ctx, o)
 		if err == nil && !adopted {
-			r.report(fmt.Sprintf("%s: %s", step, o.Name))
+			r.reportProgress(fmt.Sprintf("%s: %s", step, o.Name))
 			if err := r.CheckPlanStillValid(ctx); err != nil {
 				return none, err
 			}
@@ -58,8 +58,8 @@ func (s *adoptRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api
 		if retry.IsTransient(err) {
 			return none, err
 		} else if err != nil {
-			refused = hints.Wrap(adoptionHint, errors.Join(refused, fmt.Errorf("%s: %w", o.Name, err)))
+			rejectionErr = hints.Wrap(adoptionHint, errors.Join(rejectionErr, fmt.Errorf("%s: %w", o.Name, err)))
 		}
 	}
-	return none, refused
+	return none, rejectionErr
 }

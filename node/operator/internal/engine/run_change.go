@@ -18,7 +18,7 @@ import (
 
 type policyRunner struct{ *plan.PolicyChange }
 
-func (c *policyRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+func (c *policyRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
 	return c.IsApplied(ctx, v.Client)
 }
 
@@ -38,9 +38,9 @@ func (c *policyRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 
 type clientRunner struct{ *plan.ClientChange }
 
-// present returns the client with the key of the change, or nil.
-func (c *clientRunner) present(ctx context.Context, v *view) (*api.Client, error) {
-	clients, err := cached(ctx, v, &v.knownClients, func(ctx context.Context) (map[string]*api.Client, error) {
+// currentClient returns the client with the key of the change, or nil.
+func (c *clientRunner) currentClient(ctx context.Context, v *memberView) (*api.Client, error) {
+	clients, err := cached(ctx, v, &v.cachedClients, func(ctx context.Context) (map[string]*api.Client, error) {
 		list, err := v.Client.ClientList(ctx)
 		clients := map[string]*api.Client{}
 		for _, client := range list.Clients {
@@ -52,17 +52,17 @@ func (c *clientRunner) present(ctx context.Context, v *view) (*api.Client, error
 }
 
 // done also accepts the result of a later step for the same client, which overwrites that of this one.
-func (c *clientRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
-	client, err := c.present(ctx, v)
+func (c *clientRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
+	client, err := c.currentClient(ctx, v)
 	isResult := func(s plan.Change) bool { return s.(*plan.ClientChange).Matches(client, s.(*plan.ClientChange).After) }
 	return err == nil && (isResult(c.ClientChange) || slices.ContainsFunc(c.LaterSteps(), isResult)), err
 }
 
 func (c *clientRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
 	if time.Now().After(r.viewsExpire) {
-		r.forget()
+		r.invalidateViews()
 	}
-	switch client, err := c.present(ctx, r.viewOf(anyMember)); {
+	switch client, err := c.currentClient(ctx, r.viewOf(anyMember)); {
 	case err != nil || c.Matches(client, c.After): // a match leaves nothing to do
 		return none, err
 	case !c.Matches(client, c.Before):
@@ -72,9 +72,9 @@ func (c *clientRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 }
 
 func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) (err error) {
-	v, who := r.verbsFor(step), c.Fingerprint
+	v, fingerprint := r.verbsFor(step), c.Fingerprint
 	if c.After == nil {
-		_, err = v.Client.ClientRemove(ctx, api.ClientRemoveRequest{Client: who})
+		_, err = v.Client.ClientRemove(ctx, api.ClientRemoveRequest{Client: fingerprint})
 		if err == nil {
 			err = c.recordRemoval(r, step)
 		}
@@ -84,7 +84,7 @@ func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) (err e
 			Limits: c.After.Limits, Auth: c.Auth, Login: c.Login, EndsAt: c.After.EndsAt,
 		}
 		if len(c.Public) == 0 && c.Login == nil {
-			q.Fingerprint = who
+			q.Fingerprint = fingerprint
 		}
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
 		// Revive is set only after a refusal, because nodes of release 0.5.0 reject the field.
@@ -93,16 +93,16 @@ func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) (err e
 			_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
 		}
 	} else if limits := plan.ChangedLimits(c.Before, c.After); len(limits) == 0 || c.NeedsInlineLimits() {
-		q := api.ClientSetRequest{Client: who, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs, Limits: limits}
+		q := api.ClientSetRequest{Client: fingerprint, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs, Limits: limits}
 		q.Login = c.LoginChange()
 		if !c.Before.SameExpiry(c.After) {
 			q.EndsAt, q.Forever = c.After.EndsAt, c.After.EndsAt == nil
 		}
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientSet, q)
 	} else if l := limits[0]; wire.LimitHasEffect(l) { // since it is not combined, this is the only change
-		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientLimit, api.ClientLimitRequest{Client: who, Limit: l})
+		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientLimit, api.ClientLimitRequest{Client: fingerprint, Limit: l})
 	} else {
-		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientUnlimit, api.ClientUnlimitRequest{Client: who, Keys: l.Keys})
+		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientUnlimit, api.ClientUnlimitRequest{Client: fingerprint, Keys: l.Keys})
 	}
 	return err
 }
@@ -110,7 +110,7 @@ func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) (err e
 type keyRunner struct{ *plan.KeyChange }
 
 // done also accepts the result of a later step for the same key, which overwrites that of this one.
-func (c *keyRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+func (c *keyRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	key, err := v.showKey(ctx, step)
 	switch {
 	case v.isHidden(err):
@@ -134,7 +134,7 @@ func (c *keyRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, e
 }
 
 // copiesDone reports whether a key has the copies that the step sets. In a step, 0 stands for the policy's number.
-func (c *keyRunner) copiesDone(ctx context.Context, v *view, key api.Key) (bool, error) {
+func (c *keyRunner) copiesDone(ctx context.Context, v *memberView, key api.Key) (bool, error) {
 	switch {
 	case c.Before == nil || c.Before.Copies == c.After.Copies: // the step does not change them
 		return true, nil
@@ -143,12 +143,12 @@ func (c *keyRunner) copiesDone(ctx context.Context, v *view, key api.Key) (bool,
 	case !v.isOperator: // only operators can read the policy, so any change counts
 		return key.Copies != c.Before.Copies, nil
 	}
-	policy, err := cached(ctx, v, &v.knownPolicy, v.Client.PolicyShow)
+	policy, err := cached(ctx, v, &v.cachedPolicy, v.Client.PolicyShow)
 	return key.Copies == policy.Copies, err // nodes report the policy's copies for a key that sets none
 }
 
 // isHidden reports whether an approver was refused a key because the key's rule does not name them.
-func (v *view) isHidden(err error) bool {
+func (v *memberView) isHidden(err error) bool {
 	apiErr, ok := errors.AsType[*api.Error](err)
 	return ok && !v.isOperator &&
 		slices.Contains([]api.Code{api.CodeForbidden, api.CodeNotAllowed, api.CodeNotFound}, apiErr.Code)
@@ -189,7 +189,7 @@ func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.C
 
 type ruleRunner struct{ *plan.RuleChange }
 
-func (c *ruleRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+func (c *ruleRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	rule, err := v.verbsFor(step).CurrentRule(ctx, c.Key)
 	if err == nil && !v.isOperator && rule.Approvals == 0 { // an approver sees only the rules that name them
 		return true, nil

@@ -15,12 +15,12 @@ import (
 type exportRunner struct{ *plan.Export }
 
 // done looks for the ceremony of the step, which ends when its file is fetched.
-func (s *exportRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+func (s *exportRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	signed, err := v.signedFor(step)
 	if err != nil {
 		return false, err
 	}
-	list, err := cached(ctx, v, &v.knownCeremonies, func(ctx context.Context) (api.Ceremonies, error) {
+	list, err := cached(ctx, v, &v.cachedCeremonies, func(ctx context.Context) (api.Ceremonies, error) {
 		return v.Client.CeremonyList(ctx, api.CeremonyListQuery{Limit: api.MaxPage})
 	})
 	return slices.ContainsFunc(list.Ceremonies, func(c api.Ceremony) bool {
@@ -33,8 +33,8 @@ func (s *exportRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	return r.verbsFor(step).ExportKey(ctx, api.KeyExportRequest{Key: s.Ref(), CeremonyTerms: step.CeremonyTerms()})
 }
 
-// attend writes the author's file, also if an earlier call was interrupted after it had fetched that.
-func (s *exportRunner) attend(ctx context.Context, r *Run, step *plan.Step) error {
+// participate writes the author's file, also if an earlier call was interrupted after it had fetched that.
+func (s *exportRunner) participate(ctx context.Context, r *Run, step *plan.Step) error {
 	path := filepath.Join(r.options.Folder, s.FileName())
 	signed, err := r.signedFor(step)
 	if err != nil || !r.isAuthor() || signed.Ceremony == "" || !localfile.IsAbsent(path) {

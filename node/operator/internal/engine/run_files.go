@@ -23,15 +23,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// ownFileTime is how long the author leaves an escrow file for the approver whose file it is.
-const ownFileTime = 30 * time.Second
+// ownerCollectTimeout is how long the author leaves an escrow file for the approver whose file it is.
+const ownerCollectTimeout = 30 * time.Second
 
 type escrowRunner struct {
 	*plan.Escrow
-	opened   string    // the ceremony that this process has opened
-	attended string    // the ceremony that the next fields are about
-	approved time.Time // when this process first saw it approved
-	stored   []string  // the people whose files need no more work here
+	openedID     string    // the ceremony that this process has opened
+	collectingID string    // the ceremony that the next fields are about
+	approvedAt   time.Time // when this process first saw it approved
+	stored       []string  // the people whose files need no more work here
 }
 
 func (s *escrowRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
@@ -43,22 +43,22 @@ func (s *escrowRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	q := s.Request()
 	q.CeremonyTerms = step.CeremonyTerms()
 	c, err := r.verbsFor(step).Escrow(ctx, q)
-	s.opened = c.ID
+	s.openedID = c.ID
 	return c, err
 }
 
 // done also compares the caller's files with the sharing that the member has recorded: the writer could invent them.
-func (s *escrowRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+func (s *escrowRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	status, err := v.status(ctx)
 	if err != nil || status.DKEK.Escrow == nil {
 		return false, err
 	}
-	c, o, err := s.show(ctx, v.Engine, status.DKEK.Escrow.Ceremony)
-	if o == nil || step.AfterNewDKEK && o.Source.KCV.String() == step.Plan.Doc.KCV { // other terms, or the former DKEK
+	c, req, err := s.fetchCeremony(ctx, v.Engine, status.DKEK.Escrow.Ceremony)
+	if req == nil || step.AfterNewDKEK && req.Source.KCV.String() == step.Plan.Doc.KCV { // other terms, or the former DKEK
 		return false, err
 	}
 	for _, p := range s.People {
-		path, _, file := localfile.FindEscrowFile(v.options.Folder, o, p.Name)
+		path, _, file := localfile.FindEscrowFile(v.options.Folder, req, p.Name)
 		if file != nil && causes.EscrowSharingHash(c) != file.SharingHash().String() {
 			return false, hints.Wrap("do not rely on this escrow: tell the other operators",
 				fmt.Errorf("%s is not of the sharing that the cluster has recorded", path))
@@ -67,56 +67,56 @@ func (s *escrowRunner) done(ctx context.Context, v *view, step *plan.Step) (bool
 	return true, nil
 }
 
-// show fetches a ceremony. The ceremony request is nil unless it is an escrow with the terms of this step.
-func (s *escrowRunner) show(ctx context.Context, e *Engine, id string) (api.Ceremony, *fsm.CeremonyRequest, error) {
+// fetchCeremony fetches a ceremony. The ceremony request is nil unless it is an escrow with the terms of this step.
+func (s *escrowRunner) fetchCeremony(ctx context.Context, e *Engine, id string) (api.Ceremony, *fsm.CeremonyRequest, error) {
 	c, err := e.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: id})
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return c, nil, nil
 	} else if err != nil {
 		return c, nil, err
 	}
-	o, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || o.Ceremony.String() != id || o.Escrow == nil || verify.Escrow(o.Escrow, s.Request()) != nil {
+	req, err := fsm.ParseCeremonyRequest(c.Open)
+	if err != nil || req.Ceremony.String() != id || req.Escrow == nil || verify.Escrow(req.Escrow, s.Request()) != nil {
 		return c, nil, err
 	}
-	return c, o, nil
+	return c, req, nil
 }
 
-// attend collects the caller's own file. The author also collects those that their owners do not.
-func (s *escrowRunner) attend(ctx context.Context, r *Run, step *plan.Step) error {
+// participate collects the caller's own file. The author also collects those that their owners do not.
+func (s *escrowRunner) participate(ctx context.Context, r *Run, step *plan.Step) error {
 	signed, err := r.signedFor(step)
-	id := cmp.Or(s.opened, signed.Ceremony)
+	id := cmp.Or(s.openedID, signed.Ceremony)
 	storesNothing := r.options.Folder == "" && !r.isAuthor()
 	if err != nil || id == "" || storesNothing {
 		return err
 	}
-	c, o, err := s.show(ctx, r.Engine, id)
+	c, req, err := s.fetchCeremony(ctx, r.Engine, id)
 	self := reportOf(r.reports(), r.own).Name
-	if o != nil && c.State == api.CeremonyDone && !slices.Contains(s.stored, self) {
-		return r.checkOwnEscrow(ctx, o, self) // an earlier call may have stopped at this check
+	if req != nil && c.State == api.CeremonyDone && !slices.Contains(s.stored, self) {
+		return r.checkOwnEscrow(ctx, req, self) // an earlier call may have stopped at this check
 	}
 	mayCollect := r.isAuthor() || r.hasSigned(c)
-	if o == nil || c.State != api.CeremonyApproved || !mayCollect {
+	if req == nil || c.State != api.CeremonyApproved || !mayCollect {
 		return err
 	}
-	return s.collectDue(ctx, r, c, o, self)
+	return s.collectDue(ctx, r, c, req, self)
 }
 
 // collectDue collects the files of an approved ceremony that are now up to the caller, whose name is self.
 func (s *escrowRunner) collectDue(
-	ctx context.Context, r *Run, c api.Ceremony, o *fsm.CeremonyRequest, self string,
+	ctx context.Context, r *Run, c api.Ceremony, req *fsm.CeremonyRequest, self string,
 ) error {
-	if id := o.Ceremony.String(); s.attended != id {
-		s.attended, s.approved, s.stored = id, time.Now(), nil
+	if id := req.Ceremony.String(); s.collectingID != id {
+		s.collectingID, s.approvedAt, s.stored = id, time.Now(), nil
 	}
 	for _, p := range s.People {
 		own := p.Name == self
 		approves := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name })
-		leftOver := r.isAuthor() && (!approves || time.Since(s.approved) > ownFileTime)
-		if slices.Contains(s.stored, p.Name) || !own && !leftOver {
+		leftToAuthor := r.isAuthor() && (!approves || time.Since(s.approvedAt) > ownerCollectTimeout)
+		if slices.Contains(s.stored, p.Name) || !own && !leftToAuthor {
 			continue
 		}
-		switch err := s.collect(ctx, r, o, p.Name, own); {
+		switch err := s.collect(ctx, r, req, p.Name, own); {
 		case errors.Is(err, &api.Error{Code: api.CodeWrongState}): // the dealers are not ready, or it has just ended
 			return nil
 		case err != nil && !errors.Is(err, &api.Error{Code: api.CodeExists}): // CodeExists: it is already collected
@@ -128,32 +128,32 @@ func (s *escrowRunner) collectDue(
 }
 
 // collect stores a person's file, checks it if it is the caller's own, and only then lets the cluster record it.
-func (s *escrowRunner) collect(ctx context.Context, r *Run, o *fsm.CeremonyRequest, name string, own bool) error {
+func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyRequest, name string, own bool) error {
 	writer, _ := r.plan.Member(s.Writer)
 	ctx = client.WithMember(ctx, writer.Endpoint)
-	q := api.EscrowCollectRequest{EscrowFileRequest: api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}}
-	path, content, file := localfile.FindEscrowFile(r.options.Folder, o, name)
+	q := api.EscrowCollectRequest{EscrowFileRequest: api.EscrowFileRequest{Ceremony: req.Ceremony.String(), Person: name}}
+	path, content, file := localfile.FindEscrowFile(r.options.Folder, req, name)
 	if file == nil {
-		answer, err := r.Client.EscrowCollect(ctx, q)
+		response, err := r.Client.EscrowCollect(ctx, q)
 		if err != nil {
 			return err
-		} else if err := localfile.SaveEscrowFile(o, name, path, answer.File); err != nil {
+		} else if err := localfile.SaveEscrowFile(req, name, path, response.File); err != nil {
 			return err
 		}
-		content = answer.File
+		content = response.File
 	}
-	next := fmt.Sprintf("%s takes it, and runs nodectl dkek check %s --identity %[1]s.key", name, filepath.Base(path))
+	advice := fmt.Sprintf("%s takes it, and runs nodectl dkek check %s --identity %[1]s.key", name, filepath.Base(path))
 	if own && r.options.EscrowKeys != nil {
-		if err := r.checkOwnEscrow(ctx, o, name); err != nil {
+		if err := r.checkOwnEscrow(ctx, req, name); err != nil {
 			return err
 		}
-		next = "checked with your escrow key"
+		advice = "checked with your escrow key"
 	}
 	hash := sha256.Sum256(content)
 	q.SHA256 = hash[:] // with the hash, the same request confirms that the file is stored
 	_, err := r.Client.EscrowCollect(ctx, q)
 	if err == nil || errors.Is(err, &api.Error{Code: api.CodeExists}) {
-		r.Infof("wrote %s: %s", path, next)
+		r.Infof("wrote %s: %s", path, advice)
 		if usual := name + ".escrow"; filepath.Base(path) != usual {
 			r.Notef("%s is not of this escrow, and was left as it is", usual)
 		}
@@ -174,10 +174,10 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 			if p.Name != self {
 				continue
 			}
-			fits := func(k *age.X25519Identity) bool { return k.Recipient().String() == p.Recipient }
+			matches := func(k *age.X25519Identity) bool { return k.Recipient().String() == p.Recipient }
 			if keys, err := r.options.EscrowKeys(ctx); err != nil {
 				return err
-			} else if !slices.ContainsFunc(keys, fits) {
+			} else if !slices.ContainsFunc(keys, matches) {
 				return hints.Wrap("if you have that key, give it with --identity; otherwise run nodectl plan cancel",
 					fmt.Errorf("the plan encrypts the share of %s to %s, which is not your escrow key",
 						self, p.Recipient))
@@ -188,9 +188,9 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 }
 
 // checkOwnEscrow checks the caller's file, if the caller has it and its key.
-func (r *Run) checkOwnEscrow(ctx context.Context, o *fsm.CeremonyRequest, name string) (err error) {
-	path, content, file := localfile.FindEscrowFile(r.options.Folder, o, name)
-	if _, hasShare := o.Escrow.Person(name); hasShare && file == nil {
+func (r *Run) checkOwnEscrow(ctx context.Context, req *fsm.CeremonyRequest, name string) (err error) {
+	path, content, file := localfile.FindEscrowFile(r.options.Folder, req, name)
+	if _, hasShare := req.Escrow.Person(name); hasShare && file == nil {
 		r.Notef("%s has your escrow file: get it, and check it with nodectl dkek check", r.plan.Author)
 	} else if hasShare && r.options.EscrowKeys != nil {
 		_, err = localfile.EscrowFile{Name: path, Content: content, Identities: r.options.EscrowKeys}.Verify(ctx)
@@ -198,8 +198,8 @@ func (r *Run) checkOwnEscrow(ctx context.Context, o *fsm.CeremonyRequest, name s
 	return err
 }
 
-// askForFiles says once how people enter the files of a step, as soon as the nodes wait for them.
-func (r *Run) askForFiles(ctx context.Context, step *plan.Step) error {
+// promptForFiles says once how people enter the files of a step, as soon as the nodes wait for them.
+func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 	source := plan.StepSource(step)
 	if source == nil {
 		return nil
@@ -209,12 +209,12 @@ func (r *Run) askForFiles(ctx context.Context, step *plan.Step) error {
 	}
 	list, err := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	for _, c := range list.Ceremonies {
-		if c.State == api.CeremonyApproved && r.plan.StepForReason(c.Reason) == step && c.ID != r.askedFor {
+		if c.State == api.CeremonyApproved && r.plan.StepForReason(c.Reason) == step && c.ID != r.promptedCeremony {
 			sent, err := r.sendShareIfRequested(ctx, step, c.ID)
 			if err != nil {
 				return err
 			}
-			r.askedFor = c.ID
+			r.promptedCeremony = c.ID
 			r.Infof("the nodes wait for the files of the DKEK %s; leave this command running", source.KCV)
 			if sent && !slices.ContainsFunc(source.People, isNotOperator) {
 				continue // an operator who sends no share gets the commands from their own run
@@ -247,7 +247,7 @@ func (r *Run) escrowFileNames(sharing string) map[string]string {
 type backupRunner struct{ *plan.Backup }
 
 // done trusts the name, which a backup gets only after it was verified.
-func (*backupRunner) done(_ context.Context, v *view, step *plan.Step) (bool, error) {
+func (*backupRunner) done(_ context.Context, v *memberView, step *plan.Step) (bool, error) {
 	return !localfile.IsAbsent(v.backupPath(step)), nil
 }
 

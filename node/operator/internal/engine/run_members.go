@@ -19,7 +19,7 @@ type removeRunner struct {
 	pinUpdater
 }
 
-func (s *removeRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+func (s *removeRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	m, _ := step.Plan.Member(s.Node)
 	st, err := v.status(ctx)
 	deviceRecorded := !m.Stolen || wire.LastFormerDevice(st, m.ID).Open == 0 // no device waits to be recorded as lost
@@ -40,7 +40,7 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 		}
 	}
 	r.RecordRemovedMember(ctx, m) // first, since a host may remove the member with its server
-	if err := r.awaitHost(ctx, m); err != nil {
+	if err := r.checkHostReady(ctx, m); err != nil {
 		return none, err
 	}
 	_, err = r.verbsFor(step).RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID})
@@ -53,8 +53,8 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 // pinUpdater is part of the runners that change the members.
 type pinUpdater struct{}
 
-// attend updates the pins before the journal has the step as done.
-func (pinUpdater) attend(ctx context.Context, r *Run, _ *plan.Step) error {
+// participate updates the pins before the journal has the step as done.
+func (pinUpdater) participate(ctx context.Context, r *Run, _ *plan.Step) error {
 	if _, err := r.RefreshPinsAndIdentify(ctx); err != nil {
 		return err
 	}
@@ -63,7 +63,7 @@ func (pinUpdater) attend(ctx context.Context, r *Run, _ *plan.Step) error {
 
 type provisionRunner struct{ *plan.Provision }
 
-func (s *provisionRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+func (s *provisionRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	st, err := v.status(ctx)
 	if wire.MemberDevice(st, s.Node).State == api.DeviceFormer { // it is filled, and only a refill may erase it
 		return true, err
@@ -84,7 +84,7 @@ func (s *provisionRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.
 
 type reshareRunner struct{ *plan.Reshare }
 
-func (s *reshareRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+func (s *reshareRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	st, err := v.status(ctx)
 	return st.DKEK.Epoch > step.Plan.Doc.Epoch && s.MatchesSharing(st.DKEK), err
 }

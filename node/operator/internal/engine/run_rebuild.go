@@ -59,15 +59,15 @@ func (p *ReviewedPlan) howToApprove() string {
 // AnyMemberResponds reports whether any pinned member answers the caller, if only with a refusal.
 func (e *Engine) AnyMemberResponds(ctx context.Context) bool {
 	defer e.StartProgress("asking the former members")()
-	return slices.Contains(askEach(ctx, e.Trust.Members(), func(ctx context.Context) (bool, error) {
+	return slices.Contains(queryMembers(ctx, e.Trust.Members(), func(ctx context.Context) (bool, error) {
 		_, err := e.Client.WhoAmI(ctx)
 		return err == nil || errors.As(err, new(*api.Error)), nil
 	}), true)
 }
 
 // rebuildHasEnded reports whether a member uses keys.
-func (v *view) rebuildHasEnded(ctx context.Context) (bool, error) {
-	policy, err := cached(ctx, v, &v.knownPolicy, v.Client.PolicyShow)
+func (v *memberView) rebuildHasEnded(ctx context.Context) (bool, error) {
+	policy, err := cached(ctx, v, &v.cachedPolicy, v.Client.PolicyShow)
 	return err == nil && !describe.IsRebuilding(policy), err
 }
 
@@ -76,7 +76,7 @@ type restoreRunner struct{ runner }
 
 // done is always true after the rebuild, so that a late operator does not bring back what was revoked since. It is
 // also true for a client whose end has passed, which nodes refuse.
-func (s restoreRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+func (s restoreRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	c, isClient := step.Terms.(*plan.ClientChange)
 	if isClient && c.After != nil && c.After.EndsAt != nil && time.Until(*c.After.EndsAt) <= 0 {
 		return true, nil
@@ -88,22 +88,22 @@ func (s restoreRunner) done(ctx context.Context, v *view, step *plan.Step) (bool
 
 type importRunner struct{ *plan.Import }
 
-func (*importRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+func (*importRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
 	return v.rebuildHasEnded(ctx)
 }
 
 func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
-	own := r.plan.Backup
+	backup := r.plan.Backup
 	st, err := r.Client.ClusterStatus(ctx)
 	if err != nil {
 		return none, err
 	}
-	options, reported := own.Options, time.Now()
+	options, reported := backup.Options, time.Now()
 	options.Resume, options.Parallel = true, parallelImports
 	options.Progress = func(versions int) {
 		if time.Since(reported) > PostInterval {
 			reported = time.Now()
-			r.report(fmt.Sprintf("%s: %d done", step, versions))
+			r.reportProgress(fmt.Sprintf("%s: %d done", step, versions))
 		}
 	}
 	for _, m := range st.Members {
@@ -111,15 +111,15 @@ func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 			return none, plan.WaitingError("waiting until the device of " + m.Name + " is ready")
 		}
 	}
-	file, closeFile, err := backupfile.Open(ctx, r.StartProgress, own.Path, func(f io.ReaderAt) (*keybackup.File, error) {
+	file, closeFile, err := backupfile.Open(ctx, r.StartProgress, backup.Path, func(f io.ReaderAt) (*keybackup.File, error) {
 		return keybackup.Open(f, options)
 	})
 	if err != nil {
 		return none, err
 	}
 	defer closeFile()
-	report, err := file.Import(ctx, r.importThrough(st))
-	r.showReport(report)
+	report, err := file.Import(ctx, r.importRouter(st))
+	r.showImportReport(report)
 	if err != nil && !retry.IsTransient(err) && ctx.Err() == nil {
 		err = hints.Wrap("correct that, and give the same command again; "+
 			"to leave a key out, all operators add --without-key NAME or NAME@VERSION", err)
@@ -127,8 +127,8 @@ func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	return none, err
 }
 
-// importThrough sends each import to a member whose device reads that key, and to the leader if that will do.
-func (r *Run) importThrough(st api.Status) keybackup.Call {
+// importRouter sends each import to a member whose device reads that key, and to the leader if that will do.
+func (r *Run) importRouter(st api.Status) keybackup.Call {
 	devices := append([]api.Device{wire.MemberDevice(st, st.Leader)},
 		slices.DeleteFunc(slices.Clone(st.Devices), func(d api.Device) bool { return d.Node == st.Leader })...)
 	if leader, err := r.plan.Member(st.Leader); err == nil {
@@ -149,8 +149,8 @@ func (r *Run) importThrough(st api.Status) keybackup.Call {
 	}
 }
 
-// showReport shows each kind of difference from the backup once, with some of its keys.
-func (r *Run) showReport(report keybackup.Report) {
+// showImportReport shows each kind of difference from the backup once, with some of its keys.
+func (r *Run) showImportReport(report keybackup.Report) {
 	for _, text := range report.Warnings {
 		r.Warnf("%s", text)
 	}
@@ -168,7 +168,7 @@ func (r *Run) showReport(report keybackup.Report) {
 
 type resumeRunner struct{ *plan.Resume }
 
-func (*resumeRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+func (*resumeRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
 	return v.rebuildHasEnded(ctx)
 }
 

@@ -18,7 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-func (v *view) isPast(ctx context.Context, s plan.RekeyTerms, stage string) (bool, error) {
+func (v *memberView) isRekeyStageDone(ctx context.Context, s plan.RekeyTerms, stage string) (bool, error) {
 	st, err := v.status(ctx)
 	return wire.IsRekeyStepDone(st, s.Former, stage), err
 }
@@ -47,8 +47,8 @@ func (r *Run) rekeyFor(ctx context.Context, step *plan.Step, s plan.RekeyTerms) 
 
 type dealRunner struct{ *plan.Deal }
 
-func (s *dealRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
-	return v.isPast(ctx, s.RekeyTerms, api.RekeyDeal)
+func (s *dealRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
+	return v.isRekeyStageDone(ctx, s.RekeyTerms, api.RekeyDeal)
 }
 
 func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
@@ -69,22 +69,22 @@ func (s *dealRunner) checkRefills(st api.Status) error {
 	// Pretend that the deal is done: no device has the new DKEK.
 	st.DKEK.KCV, st.DKEK.Rekey = "", &api.Rekey{FormerKCV: s.Former, FormerThreshold: s.Threshold}
 	refills := verify.ClassifyForReprovision(st)
-	stops := slices.Concat(refills.Unavailable, refills.Failures)
+	blockers := slices.Concat(refills.Unavailable, refills.Failures)
 	if len(refills.Hardware) > 1 {
-		stops = append(stops, refills.DescribeFailing()...)
+		blockers = append(blockers, refills.DescribeFailing()...)
 	}
-	if len(stops) == 0 {
+	if len(blockers) == 0 {
 		return nil
 	}
 	return session.NewBlocked(session.GuardDevices,
 		"do what that says, and give the same command again; nodectl dkek rekey begins regardless",
-		errors.New("the DKEK is not replaced yet, because the rekey would stop half way: "+strings.Join(stops, "; ")))
+		errors.New("the DKEK is not replaced yet, because the rekey would stop half way: "+strings.Join(blockers, "; ")))
 }
 
 type rewrapRunner struct{ *plan.Rewrap }
 
-func (s *rewrapRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
-	return v.isPast(ctx, s.RekeyTerms, api.RekeyRewrap)
+func (s *rewrapRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
+	return v.isRekeyStageDone(ctx, s.RekeyTerms, api.RekeyRewrap)
 }
 
 func (s *rewrapRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
@@ -97,7 +97,7 @@ func (s *rewrapRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 
 type refillRunner struct{ *plan.Refill }
 
-func (s *refillRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+func (s *refillRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
 	st, err := v.status(ctx)
 	return wire.IsRekeyStepDone(st, s.Former, api.RekeyRewrap) && wire.IsProvisioned(st, s.Node), err
 }
@@ -111,8 +111,8 @@ func (s *refillRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 
 type dropRunner struct{ *plan.Drop }
 
-func (s *dropRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
-	return v.isPast(ctx, s.RekeyTerms, api.RekeyDrop)
+func (s *dropRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
+	return v.isRekeyStageDone(ctx, s.RekeyTerms, api.RekeyDrop)
 }
 
 // do only waits: the nodes carry this step out by themselves.
@@ -126,8 +126,8 @@ func (s *dropRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 
 type retireRunner struct{ *plan.Retire }
 
-func (s *retireRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
-	return v.isPast(ctx, s.RekeyTerms, api.RekeyRetire)
+func (s *retireRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
+	return v.isRekeyStageDone(ctx, s.RekeyTerms, api.RekeyRetire)
 }
 
 func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {

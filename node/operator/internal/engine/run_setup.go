@@ -23,14 +23,14 @@ import (
 type initRunner struct{ *plan.Init }
 
 // done also pins the cluster, as soon as that exists.
-func (s *initRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+func (s *initRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	if v.Trust.File.Cluster.ID != "" {
 		return true, nil
 	}
 	state, err := v.Client.SetupCheck(ctx, api.SetupCheckRequest{})
 	if err != nil || !state.Member {
 		m, _ := step.Plan.Member(s.Node)
-		return false, unprepared(m.Endpoint, err)
+		return false, explainSetupErr(m.Endpoint, err)
 	}
 	return true, v.PinNewCluster(ctx)
 }
@@ -41,11 +41,11 @@ func (s *initRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cerem
 		return api.Ceremony{}, err
 	}
 	first, _ := step.Plan.Member(s.Node)
-	if err := r.leadAtFirst(ctx, first, request); err != nil {
+	if err := r.ensureFirstNodeLeads(ctx, first, request); err != nil {
 		return api.Ceremony{}, err
 	}
 	if _, err = r.Client.SetupEnter(ctx, request); err != nil {
-		if leadErr := r.leadAtFirst(ctx, first, request); errors.As(leadErr, new(plan.WaitingError)) {
+		if leadErr := r.ensureFirstNodeLeads(ctx, first, request); errors.As(leadErr, new(plan.WaitingError)) {
 			err = leadErr // the host's leader has just changed
 		}
 	}
@@ -91,22 +91,22 @@ func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) erro
 		}
 		return file.Write(path)
 	}
-	present, err := client.ReadClusterFile(path)
-	if err == nil && present.Cluster.ID == e.ReplacedClusterID {
+	existing, err := client.ReadClusterFile(path)
+	if err == nil && existing.Cluster.ID == e.ReplacedClusterID {
 		former := clusterfile.FormerPath(path, e.ReplacedClusterID)
-		if err := present.Write(former); err != nil {
+		if err := existing.Write(former); err != nil {
 			return err
 		}
 		e.Infof("the file of the former cluster is kept as %s", former)
 		return file.Write(path)
-	} else if err == nil && present.Cluster.ID != file.Cluster.ID {
+	} else if err == nil && existing.Cluster.ID != file.Cluster.ID {
 		return fmt.Errorf("%s belongs to another cluster, and is not overwritten", path)
 	}
 	return err
 }
 
 // enterRequest returns the plan with its approvals, or a [plan.WaitingError] that says what the other operators do.
-func (r *Run) enterRequest(step *plan.Step, others string) (api.SetupEnterRequest, error) {
+func (r *Run) enterRequest(step *plan.Step, howToApprove string) (api.SetupEnterRequest, error) {
 	request := api.SetupEnterRequest{Plan: r.plan.Content}
 	var missing []fsm.Operator
 	for _, o := range step.Operators.Operators {
@@ -119,7 +119,7 @@ func (r *Run) enterRequest(step *plan.Step, others string) (api.SetupEnterReques
 	}
 	if have, needed := len(request.Signatures), r.plan.Doc.Operators.Approvals; have < needed {
 		return request, plan.WaitingError(fmt.Sprintf("%d of %d approvals; other operators %s; %s",
-			have, needed, others, r.notApprovedBy(missing)))
+			have, needed, howToApprove, r.notApprovedMessage(missing)))
 	}
 	return request, nil
 }
@@ -130,7 +130,7 @@ type joinRunner struct {
 	token string // kept for another try in the same process
 }
 
-func (s *joinRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+func (s *joinRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	want, _ := step.Plan.Member(s.Node)
 	// Only pinned members are asked about later steps. A node that hid this one could confirm them alone.
 	if !clusterfile.ContainsMember(v.Trust.Members(), want.Endpoint) {
@@ -148,7 +148,7 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 		return none, err
 	}
 	m, _ := step.Plan.Member(s.Node)
-	if err := r.awaitHost(ctx, m); err != nil {
+	if err := r.checkHostReady(ctx, m); err != nil {
 		return none, err
 	}
 	node, err := r.Client.For(api.Cluster{Members: []api.Endpoint{m.Endpoint}})
@@ -163,7 +163,7 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	case state.Member, retry.IsTransient(err) && errors.As(err, new(*api.Error)): // it has joined, or is busy
 		return none, catchingUpErr
 	case err != nil:
-		return none, unprepared(m.Endpoint, err)
+		return none, explainSetupErr(m.Endpoint, err)
 	}
 	if s.token == "" {
 		s.token, _, err = r.verbsFor(step).CreateJoinToken(ctx, s.TokenRequest(step), r.sponsorFor(ctx, m.ID))
@@ -180,16 +180,16 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 
 // sponsorFor returns the ID of another member that answers and stays in the cluster, or "".
 func (r *Run) sponsorFor(ctx context.Context, joining string) string {
-	for _, m := range r.witnessesOf(r.plan) {
-		if m.ID != joining && len(askEach(ctx, []api.Endpoint{m}, r.Client.WhoAmI)) > 0 {
+	for _, m := range r.remainingMembers(r.plan) {
+		if m.ID != joining && len(queryMembers(ctx, []api.Endpoint{m}, r.Client.WhoAmI)) > 0 {
 			return m.ID
 		}
 	}
 	return ""
 }
 
-// unprepared explains the error, if any, of a request to a node that should be prepared.
-func unprepared(m api.Endpoint, err error) error {
+// explainSetupErr explains the error, if any, of a request to a node that should be prepared.
+func explainSetupErr(m api.Endpoint, err error) error {
 	switch {
 	case err == nil:
 		return nil
@@ -213,12 +213,12 @@ func (e *Engine) QuerySetupState(ctx context.Context, m api.Endpoint, peers []st
 	}
 	defer node.Close()
 	state, err := node.SetupCheck(ctx, api.SetupCheckRequest{Peers: peers})
-	return state, unprepared(m, err)
+	return state, explainSetupErr(m, err)
 }
 
 type createRunner struct{ *plan.Create }
 
-func (s *createRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+func (s *createRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
 	status, err := v.status(ctx)
 	return status.DKEK.Epoch > 0, err
 }

@@ -16,9 +16,9 @@ func TestSetupCountsAJoinOnlyWithItsPin(t *testing.T) {
 	status := api.Status{Members: []api.Member{{ID: b.ID, Fingerprint: b.Fingerprint, Suffrage: "voter"}}}
 	for _, pinned := range [][]api.Endpoint{nil, {b}} {
 		r := &Run{Engine: New(session.New(nil, &client.ClusterFile{Cluster: api.Cluster{Members: pinned}}, "", 0, session.User{}))}
-		r.forget()
+		r.invalidateViews()
 		v := r.viewOf("a")
-		v.knownStatus = &status
+		v.cachedStatus = &status
 		if done, err := newRunner(&plan.Join{Node: b.ID}).done(t.Context(), v, step); err != nil || done != (pinned != nil) {
 			t.Errorf("with the pins %v: %v, %v", pinned, done, err)
 		}

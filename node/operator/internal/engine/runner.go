@@ -11,7 +11,7 @@ import (
 type runner interface {
 	// done reports whether the state shows the result. It must stay true while later steps are carried out. Requests
 	// under ctx go to the one member that v stands for.
-	done(ctx context.Context, v *view, step *plan.Step) (bool, error)
+	done(ctx context.Context, v *memberView, step *plan.Step) (bool, error)
 	// do carries the step out for the author, with the verbs of verbsFor, and does not wait for approvals. It returns
 	// the ceremony to wait for, if any. It is called again after an interruption, after a plan.WaitingError, and after the
 	// ceremony is approved that the Pending of its error names. ctx has the terms for requests under dual control;
@@ -19,10 +19,10 @@ type runner interface {
 	do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error)
 }
 
-// attendedRunner has work for everybody who follows the plan, the author included.
-type attendedRunner interface {
-	// attend is called repeatedly while the step is the first that is not done, and once more when it is done.
-	attend(ctx context.Context, r *Run, step *plan.Step) error
+// participatoryRunner has work for everybody who follows the plan, the author included.
+type participatoryRunner interface {
+	// participate is called repeatedly while the step is the first that is not done, and once more when it is done.
+	participate(ctx context.Context, r *Run, step *plan.Step) error
 }
 
 // newRunner returns the runner for the terms of a step. TestEveryKindOfStepHasItsRunner checks that none is missing.

@@ -17,51 +17,51 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
-// view keeps the answers of one member for a moment, so that many steps share one request.
-type view struct {
+// memberView keeps the answers of one member for a moment, so that many steps share one request.
+type memberView struct {
 	*Run
-	knownStatus  *api.Status
-	knownPolicy  *api.Policy
-	knownClients *map[string]*api.Client // by fingerprint
-	knownKeys    keyAnswers
+	cachedStatus  *api.Status
+	cachedPolicy  *api.Policy
+	cachedClients *map[string]*api.Client // by fingerprint
+	cachedKeys    keyResults
 
-	knownCeremonies *api.Ceremonies
+	cachedCeremonies *api.Ceremonies
 }
 
 // cached returns the result of read, which it calls only if known, a field of the view, is still nil.
-func cached[T any](ctx context.Context, v *view, known **T, read func(context.Context) (T, error)) (T, error) {
-	if *known != nil {
-		return **known, nil
+func cached[T any](ctx context.Context, v *memberView, field **T, read func(context.Context) (T, error)) (T, error) {
+	if *field != nil {
+		return **field, nil
 	}
-	began := time.Now()
-	answer, err := read(ctx)
+	start := time.Now()
+	result, err := read(ctx)
 	if err == nil {
-		*known = &answer
-		v.viewsExpire = v.viewsExpire.Add(10 * time.Since(began)) // long listings take at most a tenth of the time
+		*field = &result
+		v.viewsExpire = v.viewsExpire.Add(10 * time.Since(start)) // long listings take at most a tenth of the time
 	}
-	return answer, err
+	return result, err
 }
 
-func (v *view) status(ctx context.Context) (api.Status, error) {
-	return cached(ctx, v, &v.knownStatus, v.Client.ClusterStatus)
+func (v *memberView) status(ctx context.Context) (api.Status, error) {
+	return cached(ctx, v, &v.cachedStatus, v.Client.ClusterStatus)
 }
 
-// forget discards the answers of all members.
-func (r *Run) forget() {
-	r.views, r.viewsExpire = map[string]*view{}, time.Now().Add(time.Second)
+// invalidateViews discards the answers of all members.
+func (r *Run) invalidateViews() {
+	r.views, r.viewsExpire = map[string]*memberView{}, time.Now().Add(time.Second)
 }
 
 const anyMember = "" // names the view of whichever member the client chooses
 
-func (r *Run) viewOf(member string) *view {
+func (r *Run) viewOf(member string) *memberView {
 	if r.views[member] == nil {
-		r.views[member] = &view{Run: r, knownKeys: keyAnswers{}}
+		r.views[member] = &memberView{Run: r, cachedKeys: keyResults{}}
 	}
 	return r.views[member]
 }
 
-// witnessesOf returns the pinned members that stay in a plan. While there are none, it returns all pinned members.
-func (e *Engine) witnessesOf(p *ReviewedPlan) []api.Endpoint {
+// remainingMembers returns the pinned members that stay in a plan. While there are none, it returns all pinned members.
+func (e *Engine) remainingMembers(p *ReviewedPlan) []api.Endpoint {
 	staying := slices.DeleteFunc(slices.Clone(e.Trust.Members()), func(pinned api.Endpoint) bool {
 		m, err := p.Member(pinned.ID)
 		return err != nil || m.Leaves || m.Fingerprint != pinned.Fingerprint
@@ -75,9 +75,9 @@ func (e *Engine) witnessesOf(p *ReviewedPlan) []api.Endpoint {
 // majorityOfViews reports whether more than half of the members that stay confirm something. It returns an error if
 // that depends on members that gave no answer. Those are asked last from then on.
 func (r *Run) majorityOfViews(
-	ctx context.Context, confirms func(context.Context, *view) (bool, error),
+	ctx context.Context, confirms func(context.Context, *memberView) (bool, error),
 ) (_ bool, firstErr error) {
-	members := r.witnessesOf(r.plan)
+	members := r.remainingMembers(r.plan)
 	slices.SortStableFunc(members, func(a, b api.Endpoint) int { return r.failures[a.ID] - r.failures[b.ID] })
 	yes, no, needed := 0, 0, len(members)/2+1
 	for _, m := range members {
@@ -102,7 +102,7 @@ const stepDone, stepNotDone stepState = true, false
 
 // hasState reports whether a step is confirmed to be in a state. Without a majority for either, it is in neither.
 func (r *Run) hasState(ctx context.Context, step *plan.Step, want stepState) (bool, error) {
-	confirms := func(ctx context.Context, v *view) (bool, error) {
+	confirms := func(ctx context.Context, v *memberView) (bool, error) {
 		done, err := r.plan.runners[step.Index].done(ctx, v, step)
 		return stepState(done) == want, err
 	}
@@ -133,12 +133,12 @@ func (r *Run) assumedState(step *plan.Step) (_ stepState, skipsCheck bool) {
 
 // advance reads the state again, and moves past the steps before end that are done. It records them despite an error.
 func (r *Run) advance(ctx context.Context, end int) (err error) {
-	r.forget()
+	r.invalidateViews()
 	start := r.next
 	for ; r.next < end; r.next++ {
 		step, done := r.plan.Steps[r.next], false
 		if done, err = r.hasState(ctx, step, stepDone); err == nil {
-			err = r.attend(ctx, step)
+			err = r.participate(ctx, step)
 		}
 		if err != nil || !done {
 			break
@@ -147,34 +147,34 @@ func (r *Run) advance(ctx context.Context, end int) (err error) {
 	if r.next == start {
 		return err
 	}
-	r.report("")
+	r.reportProgress("")
 	writeErr := journal.Write(r.journal, journal.RecordDone, r.next)
 	return cmp.Or(writeErr, err)
 }
 
-func (r *Run) attend(ctx context.Context, step *plan.Step) error {
-	if s, ok := r.plan.runners[step.Index].(attendedRunner); ok && r.isOperator {
-		return s.attend(ctx, r, step)
+func (r *Run) participate(ctx context.Context, step *plan.Step) error {
+	if s, ok := r.plan.runners[step.Index].(participatoryRunner); ok && r.isOperator {
+		return s.participate(ctx, r, step)
 	}
-	return r.askForFiles(ctx, step)
+	return r.promptForFiles(ctx, step)
 }
 
-const noLimit time.Duration = 0
+const noTimeout time.Duration = 0
 
-// Poll calls try at growing intervals until it returns true, and returns false after limit, unless that is noLimit.
+// Poll calls try at growing intervals until it returns true, and returns false after limit, unless that is noTimeout.
 // It tolerates transient errors for verbs.FollowTimeout.
-func (r *Run) Poll(ctx context.Context, limit time.Duration, try func() (bool, error)) (bool, error) {
-	began, lastAnswer := time.Now(), time.Now()
+func (r *Run) Poll(ctx context.Context, timeout time.Duration, try func() (bool, error)) (bool, error) {
+	start, lastSuccess := time.Now(), time.Now()
 	for pause := 5 * time.Millisecond; ; pause = min(pause*3/2, time.Second) {
 		switch ok, err := try(); {
-		case err == nil && (ok || limit > 0 && time.Since(began) > limit):
+		case err == nil && (ok || timeout > 0 && time.Since(start) > timeout):
 			return ok, nil
 		case err == nil:
-			lastAnswer = time.Now()
-		case !retry.IsTransient(err) || time.Since(lastAnswer) > verbs.FollowTimeout:
+			lastSuccess = time.Now()
+		case !retry.IsTransient(err) || time.Since(lastSuccess) > verbs.FollowTimeout:
 			return false, err
 		default:
-			r.report("trying again: " + err.Error())
+			r.reportProgress("trying again: " + err.Error())
 		}
 		if err := retry.Sleep(ctx, pause); err != nil {
 			return false, err
@@ -184,7 +184,7 @@ func (r *Run) Poll(ctx context.Context, limit time.Duration, try func() (bool, e
 
 // MajorityConfirms is majorityOfViews without cached answers.
 func (r *Run) MajorityConfirms(ctx context.Context, confirms func(context.Context) (bool, error)) (bool, error) {
-	return r.majorityOfViews(ctx, func(ctx context.Context, _ *view) (bool, error) { return confirms(ctx) })
+	return r.majorityOfViews(ctx, func(ctx context.Context, _ *memberView) (bool, error) { return confirms(ctx) })
 }
 
 // SyncCompletedSteps implements [gate.Environment], as do IsStepPending, RecordSignedStep and RecordNewKCV.
@@ -197,7 +197,7 @@ func (r *Run) SyncCompletedSteps(ctx context.Context, want int) (done int, err e
 
 func (r *Run) IsStepPending(ctx context.Context, step *plan.Step) (bool, error) {
 	if step.Group == "" || time.Now().After(r.viewsExpire) { // the steps of a group share recent answers
-		r.forget()
+		r.invalidateViews()
 	}
 	due, err := r.hasState(ctx, step, stepNotDone)
 	return due && step.Index >= r.next, err
@@ -241,9 +241,9 @@ func (r *Run) CheckPlanStillValid(ctx context.Context) error {
 func (r *Run) checkNotCancelled() error {
 	cancel, err := journal.Read[api.PlanReport](r.journal, journal.RecordCancel)
 	if cancel.Signature != nil {
-		return cancelledBy(cancel)
-	} else if cancel = cancellationIn(r.reports()); cancel.Signature != nil {
-		return errors.Join(cancelledBy(cancel), journal.Write(r.journal, journal.RecordCancel, undated(cancel)))
+		return cancellationErr(cancel)
+	} else if cancel = findCancellation(r.reports()); cancel.Signature != nil {
+		return errors.Join(cancellationErr(cancel), journal.Write(r.journal, journal.RecordCancel, forStorage(cancel)))
 	}
 	return err
 }

@@ -23,8 +23,8 @@ func TestOneMemberIsNoMajority(t *testing.T) {
 		file, doc := &client.ClusterFile{}, &plandoc.Document{}
 		r := &Run{Engine: New(session.New(nil, file, "", 0, session.User{})), failures: map[string]int{}}
 		r.plan = &ReviewedPlan{Plan: &plan.Plan{Doc: doc}}
-		r.forget()
-		says := map[*view]rune{}
+		r.invalidateViews()
+		says := map[*memberView]rune{}
 		for i, kind := range members {
 			m := api.Endpoint{ID: fmt.Sprint(i)}
 			file.Cluster.Members, says[r.viewOf(m.ID)] = append(file.Cluster.Members, m), kind
@@ -32,7 +32,7 @@ func TestOneMemberIsNoMajority(t *testing.T) {
 				doc.Members = append(doc.Members, plandoc.Member{Endpoint: m, Leaves: kind == 'l'})
 			}
 		}
-		confirmed, err := r.majorityOfViews(t.Context(), func(_ context.Context, v *view) (bool, error) {
+		confirmed, err := r.majorityOfViews(t.Context(), func(_ context.Context, v *memberView) (bool, error) {
 			if says[v] == '-' {
 				return true, errors.New("no answer")
 			}
