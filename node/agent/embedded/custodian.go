@@ -2,10 +2,11 @@
 // programs that embed a node and want to serve Vault's Transit API, PKCS #11, ssh-agent or Kubernetes KMS
 // themselves. Its API is stable.
 //
-// The result of [FromNode] has the rights of the program. It can change and delete every key
-// of the cluster, and use each key that is not reserved for other clients. Any program that
-// can connect to what is served has these rights too. To give fewer rights, make a client of
-// the cluster with prefixes and verbs, and use [agent.FromClient].
+// The custodian that [FromNode] returns has the permissions of the embedding program. It can change
+// and delete every key in the cluster, and use any key that is not restricted to other clients. Any
+// program that can connect to a service backed by this custodian has the same permissions. To grant
+// fewer, register a cluster client that is limited to certain key prefixes and verbs, and use
+// [agent.FromClient].
 package embedded
 
 import (
@@ -23,8 +24,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// callTimeout is how long a call may take, even one that makes a long key. The HTTP API has
-// the same limit. A wait for approvals does not count.
+// callTimeout limits the duration of a call, including one that generates a large key. The HTTP API
+// has the same limit. Time spent waiting for approvals does not count.
 const callTimeout = 2 * time.Minute
 
 type custodian struct{ node *node.Node }
@@ -36,13 +37,13 @@ var (
 	_ agent.Scheduler = custodian{}
 )
 
-// FromNode returns a custodian with the rights of the node's program. It calls the node
-// directly, and is also an [agent.Marker], an [agent.Certifier] and an [agent.Scheduler]. Keys are
-// made in the device of this node. The caller must close the node itself.
+// FromNode returns a custodian that calls n directly, with the permissions of the program that embeds
+// n. The custodian also implements [agent.Marker], [agent.Certifier] and [agent.Scheduler]. It
+// generates keys in the device of n. The caller remains responsible for closing n.
 func FromNode(n *node.Node) agent.Custodian { return custodian{n} }
 
-// call calls the node with the time limit. If the node refuses, the error is an *api.Error.
-// If ctx ends first, the error is that of ctx.
+// call runs do with callTimeout, and converts its error to the *api.Error that the HTTP API would
+// return. If do fails and ctx is done, the returned error wraps ctx.Err() instead.
 func call[T any](ctx context.Context, n *node.Node, do func(context.Context) (T, error)) (T, error) {
 	bounded, cancel := approvalwait.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -79,6 +80,7 @@ func (c custodian) Key(ctx context.Context, name string) (api.Key, error) {
 	start := time.Now()
 	key, err := call(ctx, c.node, func(ctx context.Context) (api.Key, error) { return c.node.ShowKey(ctx, name) })
 	if err == nil && c.node.StateAge() > time.Since(start) {
+		// No quorum confirmed the node's state during this call, so the key may be out of date.
 		stale.Mark(ctx)
 		err = unusable.CheckStaleVersion(key, name)
 	}
@@ -98,14 +100,17 @@ func (c custodian) Sign(ctx context.Context, ref string, digest []byte, options 
 	})
 }
 
-func (c custodian) DecryptRSA(ctx context.Context, ref string, ciphertext []byte, options crypto.DecrypterOpts) ([]byte, error) {
+func (c custodian) DecryptRSA(
+	ctx context.Context, ref string, ciphertext []byte, options crypto.DecrypterOpts,
+) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
 		key, err := c.node.Key(ctx, ref)
 		if err != nil {
 			return nil, err
 		}
 		if key.Public() == nil {
-			return nil, &api.Error{Code: api.CodeNotAllowed, Message: fmt.Sprintf("key %s is of type %s, not RSA", key.Name(), key.Type())}
+			return nil, &api.Error{Code: api.CodeNotAllowed,
+				Message: fmt.Sprintf("key %s is of type %s, not RSA", key.Name(), key.Type())}
 		}
 		decrypter, err := key.WithContext(ctx).Decrypter()
 		if err != nil {
@@ -117,7 +122,8 @@ func (c custodian) DecryptRSA(ctx context.Context, ref string, ciphertext []byte
 
 func (c custodian) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	if stale.IsTracked(ctx) {
-		if _, err := c.Key(ctx, key); err != nil { // it brings the node's state up to date
+		// Key brings the node's state up to date, or else marks the result as stale.
+		if _, err := c.Key(ctx, key); err != nil {
 			return api.EncryptResponse{}, err
 		}
 	}
@@ -150,10 +156,11 @@ func (c custodian) HMAC(ctx context.Context, key string, hash crypto.Hash, messa
 		if err := checkSize(message, api.MaxMessage, nil); err != nil {
 			return nil, err
 		}
-		if hash == 0 { // the key's type would decide, and an AES key give its CMAC
+		if hash == 0 { // the key's type would select the algorithm, and an AES key would compute a CMAC
 			return nil, &api.Error{Code: api.CodeBadRequest, Message: "name the hash, as crypto.SHA256"}
 		}
-		result, err := c.node.UseKey(ctx, c.node.Self(), node.KeyUse{Key: key, Verb: node.MAC, Input: message, Hash: hash})
+		result, err := c.node.UseKey(ctx, c.node.Self(),
+			node.KeyUse{Key: key, Verb: node.MAC, Input: message, Hash: hash})
 		return result.Output, err
 	})
 }
@@ -162,12 +169,13 @@ func (c custodian) Random(ctx context.Context, n int) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) { return c.node.Random(ctx, n) })
 }
 
-// checkSize refuses inputs that are too long for one call, with the same code as the HTTP
-// API.
+// checkSize rejects inputs that are too long for one call, with the same error code as the HTTP API.
 func checkSize(input []byte, limit int, additional []byte) error {
 	if len(input) <= limit && len(additional) <= api.MaxMessage {
 		return nil
 	}
-	return &api.Error{Code: api.CodeTooLarge, Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d", limit, api.MaxMessage),
+	return &api.Error{Code: api.CodeTooLarge,
+		Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d",
+			limit, api.MaxMessage),
 		Hint: "sign its digest, or encrypt a random data key with the custodians and the document with that"}
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// changeKey makes a change and returns the key after it.
+// changeKey calls do to change a key, and returns the updated key.
 func (c custodian) changeKey(ctx context.Context, key string, do func(context.Context) error) (api.Key, error) {
 	return call(ctx, c.node, func(ctx context.Context) (api.Key, error) {
 		if err := do(ctx); err != nil {
@@ -35,11 +35,13 @@ func (c custodian) CreateKey(ctx context.Context, request api.KeyCreateRequest) 
 	})
 }
 
-// toKeySpec converts a request of the HTTP API.
+// toKeySpec converts a key creation request of the HTTP API to a [node.KeySpec].
 func toKeySpec(request api.KeyCreateRequest) (node.KeySpec, error) {
 	spec := node.KeySpec{
-		Name: request.Name, Type: hsm.KeyType(request.Type), Labels: request.Labels, Copies: request.Copies, Legacy: request.Legacy,
-		RotateEvery: time.Duration(max(-1, min(request.RotateEverySeconds, math.MaxInt32))) * time.Second, // the cluster refuses less than that
+		Name: request.Name, Type: hsm.KeyType(request.Type), Labels: request.Labels,
+		Copies: request.Copies, Legacy: request.Legacy,
+		// Clamp the seconds to prevent an overflow. Both bounds are outside the range that the cluster accepts.
+		RotateEvery: time.Duration(max(-1, min(request.RotateEverySeconds, math.MaxInt32))) * time.Second,
 	}
 	names := make([]string, len(request.Usage))
 	for i, verb := range request.Usage {
@@ -52,7 +54,8 @@ func toKeySpec(request api.KeyCreateRequest) (node.KeySpec, error) {
 	for _, text := range request.Clients {
 		client, err := transport.ParseFingerprint(text)
 		if err != nil {
-			return spec, &api.Error{Code: api.CodeBadRequest, Message: fmt.Sprintf("%.80q is no fingerprint: want 64 hexadecimal digits", text)}
+			return spec, &api.Error{Code: api.CodeBadRequest,
+				Message: fmt.Sprintf("%.80q is no fingerprint: want 64 hexadecimal digits", text)}
 		}
 		spec.Clients = append(spec.Clients, dkek.Fingerprint(client))
 	}
@@ -66,7 +69,8 @@ func (c custodian) RotateKey(ctx context.Context, name string) (api.Key, error) 
 	})
 }
 
-// generateKey is change with a deadline: without one, a node waits less long for its device.
+// generateKey is like changeKey, but sets a deadline on the context, which the timeout in call does
+// not. Without a deadline, the node would apply a shorter timeout to its device.
 func (c custodian) generateKey(ctx context.Context, name string, do func(context.Context) error) (api.Key, error) {
 	return c.changeKey(ctx, name, func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
@@ -93,6 +97,7 @@ func (c custodian) EnableMarked(ctx context.Context, key, mark string) (api.Key,
 
 func (c custodian) DeleteKey(ctx context.Context, ref string) (api.Key, error) {
 	shown, _ := fsm.CutVersionRanges(ref)
+	// A delay of 0 selects the policy's waiting time before the key is destroyed.
 	return c.changeKey(ctx, shown, func(ctx context.Context) error { return c.node.DeleteKey(ctx, ref, 0) })
 }
 

@@ -16,13 +16,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
-// stepApprover approves what the verbs open for one step of the author's plan: through the gate, and only so.
+// stepApprover is the [verbs.Approver] for one step of the author's plan. It approves the ceremonies that the step's
+// verbs open, and signs only through the gate.
 type stepApprover struct {
 	run  *Run
 	step *plan.Step
 }
 
-// verbsFor returns the verbs whose approver is a step.
+// verbsFor returns verbs that use a [stepApprover] for step.
 func (r *Run) verbsFor(step *plan.Step) *verbs.Verbs {
 	return &verbs.Verbs{Session: r.Session, Approver: stepApprover{r, step}}
 }
@@ -31,10 +32,10 @@ func (a stepApprover) RefreshPins(ctx context.Context) error {
 	return a.run.Gate.RefreshMembersForStep(ctx, a.step)
 }
 
-// WarnIfUnseen shows nothing, since the review of the plan has these warnings.
+// WarnIfUnseen does nothing, because the plan's review already includes these warnings.
 func (stepApprover) WarnIfUnseen(func() []string) {}
 
-// Confirm asks the person, unless the review of the step has answered the question.
+// Confirm prompts the user, unless the step's review has covered the topic.
 func (a stepApprover) Confirm(ctx context.Context, topic session.Topic, text string) error {
 	if slices.Contains(a.step.Answers, topic) {
 		return nil
@@ -46,7 +47,8 @@ func (a stepApprover) MayReuseCeremony(reason string) bool {
 	return reason == a.step.CeremonyTerms().Reason
 }
 
-// AcceptsLifetime accepts any, since the lifetime shrinks towards the plan's deadline. The gate checks the expiry.
+// AcceptsLifetime accepts any lifetime, because the lifetime shrinks as the plan's deadline approaches. The gate checks
+// the expiry.
 func (stepApprover) AcceptsLifetime(_, _ time.Duration) bool { return true }
 
 // CheckMembersAndExpiry leaves the members and the expiry to the gate, which compares both with the plan.
@@ -61,8 +63,9 @@ func (a stepApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony
 	return a.run.approve(ctx, c, a.step)
 }
 
-// SendGuarded does not wait for approvals: it returns the node's refusal, which names the ceremony. The gate compares
-// the permit with the step.
+// SendGuarded calls send, and approves the ceremony that dual control may open for the request. It does not wait for
+// other approvals, but returns the node's error, whose Pending field identifies the ceremony. The last parameter is
+// unused because the gate compares the permit with the step.
 func (a stepApprover) SendGuarded(
 	ctx context.Context, send func(context.Context) error, _ func(*fsm.Permit) bool,
 ) error {
@@ -70,12 +73,14 @@ func (a stepApprover) SendGuarded(
 	sendErr := send(ctx)
 	apiErr, ok := errors.AsType[*api.Error](sendErr)
 	if ok && apiErr.Code == api.CodeNotAllowed && r.wasDenied(ctx, a.step) {
-		// The node advises to give another reason, but the plan has fixed that.
+		// The node's hint suggests retrying with another reason, but the plan determines the reason.
 		const hint = "to ask again, make a new plan: nodectl plan cancel %.16s, and then the same command"
 		return hints.Wrap(fmt.Sprintf(hint, r.plan.ID), sendErr)
 	} else if !ok || apiErr.Pending == nil {
-		return sendErr // it has succeeded or failed without a ceremony
+		return sendErr // the request succeeded or failed without a ceremony
 	}
+
+	// The request requires approvals.
 	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: apiErr.Pending.Ceremony})
 	if err == nil && c.Reason != a.step.CeremonyTerms().Reason {
 		const hint = "run nodectl ceremony approve %.32[1]s or nodectl ceremony deny %.32[1]s, " +
@@ -89,7 +94,8 @@ func (a stepApprover) SendGuarded(
 	return cmp.Or(err, sendErr)
 }
 
-// wasDenied reports whether a ceremony of a step was denied. That only chooses a hint, so an error counts as no.
+// wasDenied reports whether a ceremony of the step was denied. It returns false if the query fails, which is harmless
+// because the result only selects a hint.
 func (r *Run) wasDenied(ctx context.Context, step *plan.Step) bool {
 	list, _ := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Limit: api.MaxPage})
 	return slices.ContainsFunc(list.Ceremonies, func(c api.Ceremony) bool {

@@ -13,15 +13,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// A follower learns of a commit up to 100 ms after the leader, and holds back its answers until then. So a round of
-// changes does not alternate between writing and reading: it opens several ceremonies, checks them, and signs them.
+// This file speeds up plans with many changes. A Raft follower learns of a commit up to 100 ms after the leader, and
+// delays its responses until then, so alternating between writes and reads would be slow. Instead, the author opens
+// several ceremonies, checks all of them, and then signs all of them. Keys are also read and created in batches.
 
 const (
-	// maxParallelKeyCreates is how many new keys are created at a time.
+	// maxParallelKeyCreates limits how many keys are created concurrently.
 	maxParallelKeyCreates = 8
-	// keysPerPage is small, since a page may have only one key of the plan.
+	// keysPerPage is the page size in showKey. It is small because a page may contain only one of the plan's keys.
 	keysPerPage = 50
-	// fastCreationLimit is how soon a device must have created keys to be asked for several at a time.
+	// fastCreationLimit is the time within which a batch of keys must be created for the next batch to be concurrent.
 	fastCreationLimit = 500 * time.Millisecond
 )
 
@@ -30,7 +31,7 @@ func (r *Run) preferLeader(ctx context.Context) {
 	if rest := r.plan.Steps[r.next:]; len(rest) <= maxOpenSteps || !rest[maxOpenSteps].IsBatchableChange() {
 		return
 	}
-	status, _ := r.Client.ClusterStatus(ctx) // without an answer the plan is only slower
+	status, _ := r.Client.ClusterStatus(ctx) // a failure only makes the plan slower
 	for _, m := range r.Trust.Members() {
 		if m.ID == status.Leader {
 			r.Client.Prefer(m.Address)
@@ -38,9 +39,9 @@ func (r *Run) preferLeader(ctx context.Context) {
 	}
 }
 
-// tryPostpone reports whether the author's approval of a ceremony is left to signPostponed.
+// tryPostpone queues the author's approval of c for signPostponed if that is possible, and reports whether it did.
 func (r *Run) tryPostpone(step *plan.Step, c api.Ceremony) bool {
-	// Only a ceremony whose other approvers wait for the author can be postponed: nobody completes it meanwhile.
+	// Postponing is safe only if the other approvers wait for the author, so that they cannot complete c meanwhile.
 	req, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || r.postponed == nil || !step.IsBatchableChange() || !gate.NeedsAuthorApproval(step, c, req) {
 		return false
@@ -49,7 +50,8 @@ func (r *Run) tryPostpone(step *plan.Step, c api.Ceremony) bool {
 	return true
 }
 
-// signPostponed passes the postponed ceremonies of some steps through the gate. With an error it returns the step.
+// signPostponed signs the postponed ceremonies of the open steps through the gate. On error, it also returns the step
+// that failed.
 func (r *Run) signPostponed(ctx context.Context, open []startedStep) (*plan.Step, error) {
 	var steps []*plan.Step
 	var ceremonies []api.Ceremony
@@ -58,14 +60,14 @@ func (r *Run) signPostponed(ctx context.Context, open []startedStep) (*plan.Step
 			steps, ceremonies = append(steps, started.Step), append(ceremonies, c)
 		}
 	}
-	r.postponed = nil // so that ApproveOpened signs now, and does not postpone again
+	r.postponed = nil // makes ApproveOpened sign instead of postponing again
 	r.precheck(ctx, ceremonies)
 	defer r.muteVerbs()()
 	for i, step := range steps {
-		ceremonies[i].Warnings = nil // the verb has shown them
+		ceremonies[i].Warnings = nil // the verb has already shown the warnings
 		_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
 			_, err := r.verbsFor(step).ApproveOpened(ctx, ceremonies[i])
-			return true, err // Poll only repeats this after a transient error
+			return true, err // Poll is used only to retry transient errors
 		})
 		if err != nil {
 			return step, err
@@ -74,7 +76,7 @@ func (r *Run) signPostponed(ctx context.Context, open []startedStep) (*plan.Step
 	return nil, nil
 }
 
-// precheck lets the gate check a batch of ceremonies together.
+// precheck has the gate check a batch of ceremonies together. The first call also runs preferLeader.
 func (r *Run) precheck(ctx context.Context, ceremonies []api.Ceremony) {
 	if !r.leaderChecked {
 		r.leaderChecked = true
@@ -88,11 +90,12 @@ type keyResult struct {
 	err error
 }
 
-// keyResults has the answers to requests that were sent before their steps' turn.
+// keyResults holds the results of key requests, which may have been sent in a batch before their step was reached.
 type keyResults map[*plan.Step]keyResult
 
-// showKey returns the key of a step. For steps without a ceremony it reads a page of the list of keys, which also
-// answers for the following steps if they are sorted by name.
+// showKey returns the key that a [plan.KeyChange] step creates or changes. If the step has no ceremony, showKey reads a
+// page of the key list, and caches the results for the following steps of the group as far as the page covers them.
+// That saves requests when the steps are sorted by key name.
 func (v *memberView) showKey(ctx context.Context, step *plan.Step) (api.Key, error) {
 	name := step.Terms.(*plan.KeyChange).After.Name
 	if step.Ceremony != 0 || name == "" {
@@ -100,7 +103,9 @@ func (v *memberView) showKey(ctx context.Context, step *plan.Step) (api.Key, err
 	} else if known, ok := v.cachedKeys[step]; ok {
 		return known.key, known.err
 	}
-	// The page begins after a text that sorts just before name: "kex~" for "key". No name has "~" or a later character.
+
+	// Start the page after a string that sorts just before name, such as "kex~" for "key". No key name contains "~" or
+	// a character that sorts after it.
 	before := []byte(name + "~")
 	before[len(name)-1]--
 	page, err := v.Client.KeyList(ctx, api.KeyListQuery{After: string(before), Limit: keysPerPage})
@@ -124,11 +129,11 @@ func (v *memberView) showKey(ctx context.Context, step *plan.Step) (api.Key, err
 	return v.cachedKeys[step].key, v.cachedKeys[step].err
 }
 
-// createKey creates the key of the first due step, and may create the next keys with it. Their steps get those
-// answers when it is their turn.
+// createKey creates the key of the step r.due[0]. It may create the keys of the following steps concurrently, and
+// stores those results in r.created until it is called for their steps.
 func (r *Run) createKey(ctx context.Context) error {
 	if result, sent := r.created[r.due[0]]; sent {
-		delete(r.created, r.due[0]) // another try sends the request again
+		delete(r.created, r.due[0]) // a retry must send the request again
 		return result.err
 	}
 	steps, start := r.nextKeyBatch(), time.Now()
@@ -145,16 +150,17 @@ func (r *Run) createKey(ctx context.Context) error {
 	return results[0].err
 }
 
-// nextKeyBatch returns the due steps whose keys are created together. Requests that queue at a slow device could time
-// out, so there are several only if the device was quick, and never for RSA keys.
+// nextKeyBatch returns the due steps whose keys are to be created together. Requests that queue at a slow device could
+// time out, so a batch has several steps only if the previous batch was fast. An RSA key is always created alone.
 func (r *Run) nextKeyBatch() []*plan.Step {
 	steps := r.due[:min(len(r.due), maxParallelKeyCreates)]
 	endsBatch := func(s *plan.Step) bool {
 		_, sent := r.created[s]
-		return !r.createsQuickly || sent || s.KeyCreateRequest() == nil || strings.HasPrefix(s.KeyCreateRequest().Type, "rsa")
+		return !r.createsQuickly || sent || s.KeyCreateRequest() == nil ||
+			strings.HasPrefix(s.KeyCreateRequest().Type, "rsa")
 	}
 	if i := slices.IndexFunc(steps, endsBatch); i >= 0 {
-		return steps[:max(i, 1)] // the first is due in any case
+		return steps[:max(i, 1)] // always include the first step
 	}
 	return steps
 }

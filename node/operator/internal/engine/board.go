@@ -25,13 +25,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// This file exchanges plans and reports between the people who follow a plan. Their programs post both to the members,
+// which hold them only in memory. A report contains a person's signature of their approval or cancellation, and their
+// progress, which is not signed.
+
 const (
-	memberTimeout = 3 * time.Second // for the answer of one member
-	PostInterval  = time.Second     // while a plan is followed
+	memberTimeout = 3 * time.Second // how long queryMembers waits for a member
+	PostInterval  = time.Second     // how often a run posts its progress
 )
 
-// queryMembers sends a request to all members at once, and returns the answers that arrive in time.
-func queryMembers[T any](ctx context.Context, members []api.Endpoint, query func(context.Context) (T, error)) (responses []T) {
+// queryMembers calls query concurrently for each member, with a context that directs requests to that member and times
+// out after memberTimeout. It returns the successful responses, in no particular order.
+func queryMembers[T any](
+	ctx context.Context, members []api.Endpoint, query func(context.Context) (T, error),
+) (responses []T) {
 	var group sync.WaitGroup
 	var mu sync.Mutex
 	for _, m := range members {
@@ -49,12 +56,12 @@ func queryMembers[T any](ctx context.Context, members []api.Endpoint, query func
 	return responses
 }
 
-// ListPlans reviews the plans that the members carry and those in the caller's journal, newest first.
+// ListPlans reviews the plans that the members hold and those in the caller's journal. It returns them newest first.
 func (e *Engine) ListPlans(ctx context.Context) ([]*ReviewedPlan, error) {
 	return e.plansWithPrefix(ctx, "")
 }
 
-// ReviewPlan fetches a plan by its ID or a prefix of it, explains it, and checks it against the pins.
+// ReviewPlan fetches a plan by its ID or a unique prefix, builds its review, and checks it against the cluster file.
 func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, error) {
 	switch plans, err := e.plansWithPrefix(ctx, strings.ToLower(id)); {
 	case err != nil:
@@ -71,7 +78,7 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, erro
 			"if all nodes run 0.3.0 or older, upgrade one, or ask the author for the file of --plan-out"}
 }
 
-// plansWithPrefix merges the plans in the journal with those of the members, and reviews those whose ID has a prefix.
+// plansWithPrefix reviews the plans whose IDs begin with prefix, merging the journal's copies with the members'.
 func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*ReviewedPlan, error) {
 	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
@@ -86,7 +93,7 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 		for _, posted := range list.Plans {
 			posted.Document = byID[posted.ID].Document
 			if posted.Document == nil && strings.HasPrefix(posted.ID, prefix) {
-				shown, _ := e.Client.PlanShow(ctx, api.PlanQuery{ID: posted.ID}) // another member may have it
+				shown, _ := e.Client.PlanShow(ctx, api.PlanQuery{ID: posted.ID}) // on error, rely on another member
 				posted.Document = shown.Document
 			}
 			if strings.HasPrefix(posted.ID, prefix) {
@@ -96,7 +103,7 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 		return found, err
 	})
 	for _, posted := range slices.Concat(perMember...) {
-		if api.PlanID(posted.Document) != posted.ID { // a missing or false document must not replace a good one
+		if api.PlanID(posted.Document) != posted.ID { // a missing or forged document must not replace a valid one
 			posted.Document = byID[posted.ID].Document
 		}
 		posted.Reports = append(posted.Reports, byID[posted.ID].Reports...)
@@ -113,7 +120,8 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 	return plans, cmp.Or(err, ctx.Err())
 }
 
-// reviewAll returns the plans that can be parsed, newest first.
+// reviewAll reviews plans for the caller, whose fingerprint is own, and returns them newest first. It skips invalid
+// plans with a notice.
 func (e *Engine) reviewAll(all map[string]api.PostedPlan, own string) (plans []*ReviewedPlan, _ error) {
 	for id, posted := range all {
 		if p, err := e.reviewPosted(posted, own); errors.Is(err, session.ErrInvalid) {
@@ -130,18 +138,23 @@ func (e *Engine) reviewAll(all map[string]api.PostedPlan, own string) (plans []*
 	return plans, nil
 }
 
-// verifyReports returns one report for each person: their cancellation, or else the newest. A report keeps its
-// signature only if that is verified, which is not possible for approver clients.
+// verifyReports returns one report for each person, sorted by name: their cancellation, or else their newest report.
+// An operator's report must have a valid signature. The report of an approver client (an approver who is not an
+// operator) cannot be verified, so its signature is removed. Any signature in the result is therefore an operator's.
 func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.PlanReport) []api.PlanReport {
 	newest, clients := map[string]api.PlanReport{}, p.ApproverClients()
 	for _, r := range reports {
-		if signer, ok := plandoc.VerifySigner(operators, signatureDomain(r.PlanProgress), p.ID, r.Fingerprint, r.Signature); ok {
+		if signer, ok := plandoc.VerifySigner(
+			operators, signatureDomain(r.PlanProgress), p.ID, r.Fingerprint, r.Signature,
+		); ok {
 			r.Name = signer.Name
 		} else if signer.Name != "" || !slices.Contains(clients, r.Fingerprint) {
-			continue // a forged report of an operator, or one of a stranger
+			continue // the report is forged, or is not from an approver
 		} else {
 			r.Signature = nil
 		}
+
+		// Sanitise the fields that are not signed. A run that has not posted recently counts as stopped.
 		running := r.State == api.PlanRunning && r.AgeSeconds <= int64(plandoc.ReportTTL/time.Second)
 		if r.State != api.PlanDone && r.State != api.PlanCancelled && !running {
 			r.State = api.PlanStopped
@@ -157,14 +170,14 @@ func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.
 	return slices.SortedFunc(maps.Values(newest), func(a, b api.PlanReport) int { return cmp.Compare(a.Name, b.Name) })
 }
 
-// hasAge is false for a report from a file or a journal, which has no age.
+// hasAge reports whether the age of r is known. It is unknown for a stored report, such as one from a file or journal.
 func hasAge(r api.PlanReport) bool { return r.AgeSeconds >= 0 }
 
 func isNewer(a, b api.PlanReport) bool {
 	return hasAge(a) && (!hasAge(b) || a.AgeSeconds < b.AgeSeconds)
 }
 
-// forStorage returns a report as it is stored, without what is true only at the moment.
+// forStorage returns r without its age and progress, which would become stale.
 func forStorage(r api.PlanReport) api.PlanReport {
 	r.AgeSeconds, r.Done = -1, 0
 	if r.State != api.PlanCancelled {
@@ -173,21 +186,23 @@ func forStorage(r api.PlanReport) api.PlanReport {
 	return r
 }
 
+// reportOf returns the report of the person with the given fingerprint, or the zero value.
 func reportOf(reports []api.PlanReport, fingerprint string) api.PlanReport {
 	return wire.FindFirst(reports, func(r api.PlanReport) bool { return r.Fingerprint == fingerprint })
 }
 
-// post gives members the plan and the caller's progress. It returns their reports, unverified.
+// post sends the caller's progress to members, together with the plan's document if a member does not have it. It
+// returns the reports from their responses, unverified.
 func (p *ReviewedPlan) post(
 	ctx context.Context, c *client.Client, members []api.Endpoint, progress api.PlanProgress,
 ) []api.PlanReport {
 	progress.Detail = fmt.Sprintf("%.*s", api.MaxPlanReport/4, api.OneLine(progress.Detail)) // up to 4 bytes per rune
 	clients := p.ApproverClients()
-	clients = clients[:min(len(clients), api.MaxPlanApprovers)] // further ones need the file
+	clients = clients[:min(len(clients), api.MaxPlanApprovers)] // any others must receive the plan as a file
 	return slices.Concat(queryMembers(ctx, members, func(ctx context.Context) ([]api.PlanReport, error) {
 		q := api.PlanPostRequest{ID: p.ID, Approvers: clients, PlanProgress: progress}
 		posted, err := c.PlanPost(ctx, q)
-		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) && !retry.IsUnknownRoute(err) { // it lacks the plan
+		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) && !retry.IsUnknownRoute(err) { // the plan is unknown
 			q.Document = p.Content
 			posted, err = c.PlanPost(ctx, q)
 		}
@@ -195,8 +210,9 @@ func (p *ReviewedPlan) post(
 	})...)
 }
 
-// SyncPlan compares the caller's own plan with the members' reports. It records a cancellation that came while no
-// command ran. If the plan is done and the report of that was lost, it posts it again, since approvers wait for it.
+// SyncPlan reconciles a plan that the caller has authored and approved with the members' reports. It records a
+// cancellation that was posted while the caller's program was not running. If the plan is done but the final report was
+// lost, it posts that report again, because approvers wait for it.
 func (e *Engine) SyncPlan(ctx context.Context, p *ReviewedPlan) error {
 	own, members := p.Doc.Author, e.remainingMembers(p)
 	j := e.journals.Journal(own, p.ID)
@@ -221,21 +237,23 @@ func (e *Engine) SyncPlan(ctx context.Context, p *ReviewedPlan) error {
 	return nil
 }
 
-// authorWaitMessage says what an approver waits for.
+// authorWaitMessage returns the progress message for an approver who is waiting for the author.
 func (r *Run) authorWaitMessage(lastSigned time.Time) string {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
 	if report.State == api.PlanStopped && hasAge(report) {
 		return fmt.Sprintf("the command of %s has stopped, and must be given again (%s)", report.Name,
 			cmp.Or(report.Detail, "no reason is known"))
 	}
-	// An older report is about an earlier step, or still asks for the caller's last signature.
+	// Show the author's own message unless it may be outdated: it could concern an earlier step, or still request the
+	// signature that the caller has just made.
 	if report.Detail != "" && report.Done >= r.next && time.Since(lastSigned) > 4*PostInterval {
 		return report.Detail
 	}
 	return fmt.Sprintf("waiting for %s to carry out %s", r.plan.Author, r.plan.Steps[r.next])
 }
 
-// checkAuthorNotFinished returns an error if the author finished some time ago: nobody will carry out the next step.
+// checkAuthorNotFinished returns an error if the author finished the plan more than [plandoc.ReportTTL] ago. Nobody
+// would then execute the step that the caller is waiting for.
 func (r *Run) checkAuthorNotFinished() error {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
 	if report.State != api.PlanDone || report.AgeSeconds <= int64(plandoc.ReportTTL/time.Second) {
@@ -246,8 +264,8 @@ func (r *Run) checkAuthorNotFinished() error {
 			"it may have been undone since", report.Name, r.plan.Steps[r.next]))
 }
 
-// authorHasFinished reports whether an approver can stop waiting for a last step that only the author can see.
-// Without a report there is nothing to wait for: an author who has finished posts no more.
+// authorHasFinished reports whether an approver can stop waiting for a last step that only the author can verify. If no
+// node has the author's report, it warns and returns true, because an author who has finished does not post again.
 func (r *Run) authorHasFinished(last *plan.Step) bool {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
 	if !hasAge(report) {
@@ -256,7 +274,8 @@ func (r *Run) authorHasFinished(last *plan.Step) bool {
 	return !hasAge(report) || report.Done > last.Index
 }
 
-// missingApprovers returns the people whose approval would bring the ceremony of a step closer to its quorums.
+// missingApprovers returns the people whose approval would bring the step's ceremony c closer to the required number,
+// either of operators or of a key rule's approvers. A person in both groups may be listed twice.
 func missingApprovers(step *plan.Step, c api.Ceremony) (people []fsm.Operator) {
 	var rule fsm.KeyRule
 	switch s := step.Terms.(type) {
@@ -282,7 +301,7 @@ func missingApprovers(step *plan.Step, c api.Ceremony) (people []fsm.Operator) {
 	return people
 }
 
-// notApprovedMessage names people, with the reason of each who has cancelled.
+// notApprovedMessage returns a message that lists people as yet to approve, with the reasons of any who have cancelled.
 func (r *Run) notApprovedMessage(people []fsm.Operator) string {
 	var names []string
 	for _, p := range people {

@@ -20,8 +20,8 @@ import (
 // ErrPlanCancelled means that the caller or an operator has cancelled the plan.
 var ErrPlanCancelled = errors.New("the plan was cancelled")
 
-// CancelPlan ends a plan for the caller, denies its ceremonies that still wait for approvals, and tells the
-// others, whose programs stop if the caller is an operator.
+// CancelPlan records the caller's cancellation of a plan, posts it to the members, and denies the plan's ceremonies
+// that can still be denied. If the caller is an operator, the programs of the other approvers stop as well.
 func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string) error {
 	decision := api.PlanProgress{State: api.PlanCancelled, Detail: api.OneLine(reason)}
 	if err := e.recordDecision(ctx, p, journal.RecordCancel, decision); err != nil {
@@ -54,7 +54,7 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 		return err
 	}
 	if req, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepForReason(req.Reason) != step {
-		return err // nil for a ceremony that only the unsigned list has put under this step
+		return err // nil if the list, which is not signed, attributed the ceremony to the wrong step
 	} else if c.State == api.CeremonyApproved && req.Permit == nil { // an approved permit can still be denied
 		e.Notef("%s is already approved, and goes on: nodectl ceremony show %s", step, c.ID)
 		return nil
@@ -69,7 +69,7 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 	return err
 }
 
-// findCancellation returns the cancellation of an operator among verified reports, or zero.
+// findCancellation returns an operator's cancellation, or the zero value. The reports must come from verifyReports.
 func findCancellation(reports []api.PlanReport) api.PlanReport {
 	isCancellation := func(r api.PlanReport) bool { return r.State == api.PlanCancelled && r.Signature != nil }
 	return wire.FindFirst(reports, isCancellation)
@@ -81,8 +81,8 @@ func cancellationErr(r api.PlanReport) error {
 		fmt.Errorf("%w by %s", ErrPlanCancelled, who))
 }
 
-// detectInfeasible makes the plan invalid if a majority shows that a step which is left cannot be carried out. Without
-// their answers it stays valid: the gate refuses such a step anyway.
+// detectInfeasible sets r.plan.infeasibleErr if a majority of the members shows that a remaining step cannot be
+// executed. If too few members respond, the plan stays valid. That is safe because the gate also refuses such a step.
 func (r *Run) detectInfeasible(ctx context.Context) {
 	var infeasibleErr error
 	confirmed, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *memberView) (bool, error) {
@@ -112,10 +112,10 @@ func (r *Run) detectInfeasible(ctx context.Context) {
 	}
 }
 
-// refuseInfeasible is detectInfeasible for plans that are reviewed.
+// refuseInfeasible sets the Refusal of each unfinished plan that detectInfeasible finds to be infeasible.
 func (e *Engine) refuseInfeasible(ctx context.Context, plans ...*ReviewedPlan) {
 	for _, p := range plans {
-		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" { // a set-up may have no cluster to ask
+		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" { // a set-up may have no cluster yet
 			r := &Run{Engine: e, plan: p, next: max(p.Done, 0), failures: map[string]int{}}
 			r.invalidateViews()
 			r.detectInfeasible(ctx)
@@ -124,7 +124,8 @@ func (e *Engine) refuseInfeasible(ctx context.Context, plans ...*ReviewedPlan) {
 	}
 }
 
-// cancelPreviousIfInfeasible ends the plan that p takes over from, so that nobody and no ceremony waits for it any more.
+// cancelPreviousIfInfeasible cancels the plan that p replaces if that plan is infeasible, so that its approvers stop
+// waiting and its ceremonies do not stay open. A failure only causes a warning.
 func (e *Engine) cancelPreviousIfInfeasible(ctx context.Context, p *ReviewedPlan) {
 	if old := p.previous; old != nil && old.infeasibleErr != nil {
 		reason := fmt.Sprintf("%v; plan %.16s takes its place", old.infeasibleErr, p.ID)

@@ -17,17 +17,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// maxOpenSteps is how many ceremonies a plan has open at a time. It leaves room for other work.
+// This file is the author's side of a run. It starts each step, waits for the step's ceremony, and confirms the result.
+
+// maxOpenSteps limits how many ceremonies a plan has open at a time, which leaves capacity for unrelated ceremonies.
 const maxOpenSteps = fsm.MaxOpenCeremonies / 2
 
-// startedStep is a step whose ceremony has not ended.
+// startedStep is a step that the author has started, with the ceremony that it waits for.
 type startedStep struct {
 	*plan.Step
-	ceremonyID string // of the ceremony; "" if there is none to wait for
-	isPermit   bool   // the ceremony only permits the step, which must be sent again
+	ceremonyID string // empty if there is no ceremony to wait for
+	isPermit   bool   // the ceremony only permits the step's request, which must then be sent again
 }
 
-// drive carries the steps out, one group after the other.
+// drive executes the remaining steps, one group at a time. It confirms a group's results before it starts the next.
 func (r *Run) drive(ctx context.Context) error {
 	for steps := r.plan.Steps; r.next < len(steps); {
 		end := r.next + 1
@@ -50,14 +52,15 @@ func (r *Run) drive(ctx context.Context) error {
 		if err != nil {
 			return withResumeHint(err)
 		} else if !confirmed {
-			return withResumeHint(fmt.Errorf("%s was carried out, but after %s no majority of the members shows its result",
+			return withResumeHint(fmt.Errorf(
+				"%s was carried out, but after %s no majority of the members shows its result",
 				steps[r.next], words.Duration(verbs.StallTimeout)))
 		}
 	}
 	return nil
 }
 
-// driveGroup carries out those of some independent steps that are not done. With an error it returns the step.
+// driveGroup executes the steps of a group that are not done yet. On error, it also returns the step that failed.
 func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, error) {
 	var due []*plan.Step
 	for _, step := range group {
@@ -68,7 +71,7 @@ func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, e
 			} else if !done {
 				due = append(due, step)
 			}
-			return true, err // Poll only repeats this after a transient error
+			return true, err // Poll is used only to retry transient errors
 		})
 		if err != nil {
 			return step, err
@@ -82,7 +85,8 @@ func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, e
 	return nil, nil
 }
 
-// driveBatch begins due steps until maxOpenSteps of them have a ceremony, and completes those.
+// driveBatch starts steps from r.due until maxOpenSteps of them have a ceremony or none is left, and then completes
+// them. On error, it also returns the step that failed.
 func (r *Run) driveBatch(ctx context.Context) (*plan.Step, error) {
 	var open []startedStep
 	r.postponed = map[*plan.Step]api.Ceremony{}
@@ -108,19 +112,22 @@ func (r *Run) driveBatch(ctx context.Context) (*plan.Step, error) {
 	return nil, nil
 }
 
-// resumeStep returns the ceremony that an earlier call has signed for a step, if the nodes carry it out or have done so.
-// The verb of the step finds all other ceremonies again by itself.
+// resumeStep returns the step with the ceremony that an earlier run signed for it, if that ceremony is still in
+// progress, has recently succeeded or awaits a proof. Otherwise it returns the zero value and the step must be started
+// again. The step's verb then finds any other reusable ceremony itself.
 func (r *Run) resumeStep(ctx context.Context, step *plan.Step) (none startedStep, _ error) {
 	signed, err := r.signedFor(step)
-	if err != nil || signed.Ceremony == "" || step.Ceremony == fsm.CeremonyPermit { // a permit needs its request
+	if err != nil || signed.Ceremony == "" || step.Ceremony == fsm.CeremonyPermit { // a permit's request is resent
 		return none, err
 	}
 	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return none, nil
 	}
-	// If the ceremony ended long ago and the step is still not done, its result was lost, or still waits for a proof.
-	recent := c.EndedAt == nil || time.Since(*c.EndedAt) < verbs.StallTimeout || c.Outcome == string(fsm.OutcomeUnproven)
+
+	// If the ceremony ended long ago and the step is still not done, its result was lost, unless it awaits a proof.
+	recent := c.EndedAt == nil || time.Since(*c.EndedAt) < verbs.StallTimeout ||
+		c.Outcome == string(fsm.OutcomeUnproven)
 	unsigned := c.State == api.CeremonyOpen && !r.hasSigned(c)
 	if err != nil || c.State == api.CeremonyFailed || unsigned || !recent {
 		return none, err
@@ -128,7 +135,7 @@ func (r *Run) resumeStep(ctx context.Context, step *plan.Step) (none startedStep
 	return startedStep{Step: step, ceremonyID: c.ID}, nil
 }
 
-// startStep starts a step, and tries again for as long as its runner returns a plan.WaitingError.
+// startStep starts a step. It retries after transient errors, and as long as the runner returns a [plan.WaitingError].
 func (r *Run) startStep(ctx context.Context, step *plan.Step) (started startedStep, err error) {
 	r.reportProgress(step.String())
 	tried := false
@@ -136,7 +143,7 @@ func (r *Run) startStep(ctx context.Context, step *plan.Step) (started startedSt
 		if err := r.participateIfValid(ctx, step); err != nil {
 			return false, err
 		}
-		if tried { // a request without an answer may have had its effect
+		if tried { // the previous attempt may have taken effect even if its response was lost
 			r.invalidateViews()
 			if done, err := r.hasState(ctx, step, stepDone); done || err != nil {
 				return done, err
@@ -167,6 +174,7 @@ func (r *Run) participateIfValid(ctx context.Context, step *plan.Step) error {
 	return r.participate(ctx, step)
 }
 
+// perform calls the do method of the step's runner once, with the step's terms for dual control in the context.
 func (r *Run) perform(ctx context.Context, step *plan.Step) (api.Ceremony, error) {
 	defer r.muteVerbs()()
 	terms := step.CeremonyTerms()
@@ -174,7 +182,8 @@ func (r *Run) perform(ctx context.Context, step *plan.Step) (api.Ceremony, error
 	return r.plan.runners[step.Index].do(client.WithApproval(ctx, approval), r, step)
 }
 
-// completeStep waits for the ceremony of a step, and then makes the change that it permits.
+// completeStep waits for a step's ceremony and its result. If the ceremony is a permit, completeStep sends the step's
+// request again once the permit is approved.
 func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 	c, err := r.awaitCeremony(ctx, started)
 	switch {
@@ -183,12 +192,13 @@ func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 	case started.isPermit && c.State != api.CeremonyFailed:
 		next, err := r.startStep(ctx, started.Step)
 		if err == nil && next.ceremonyID != "" {
-			err = fmt.Errorf("ceremony %s is approved, but the node asks for the approval of %.32q", c.ID, next.ceremonyID)
+			err = fmt.Errorf("ceremony %s is approved, but the node asks for the approval of %.32q",
+				c.ID, next.ceremonyID)
 		}
 		return err
 	case c.Outcome == string(fsm.OutcomeUnproven):
 		err = r.awaitProof(ctx, started.Step)
-	case started.Group != "": // such steps fill no device, so there are no reports to wait for
+	case started.Group != "": // grouped steps provision no device, so there are no device reports to wait for
 		_, err = r.verbsFor(started.Step).WaitFor(ctx, c, api.CeremonyDone)
 	default:
 		_, err = r.verbsFor(started.Step).Wait(ctx, c)
@@ -202,7 +212,8 @@ func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 // awaitProof waits until people have proven the shares that a step has dealt.
 func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
 	_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
-		r.reportProgress(step.String() + ": the new shares wait for their proof: plug a scratch device into each holder in " +
+		r.reportProgress(step.String() +
+			": the new shares wait for their proof: plug a scratch device into each holder in " +
 			"turn, and run nodectl dkek drill --node NODE")
 		if err := r.CheckPlanStillValid(ctx); err != nil {
 			return false, err
@@ -213,9 +224,11 @@ func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
 	return err
 }
 
+// awaitCeremony waits until the step's ceremony has ended or, if it is a permit, has been approved.
 func (r *Run) awaitCeremony(ctx context.Context, started startedStep) (c api.Ceremony, err error) {
 	_, err = r.Poll(ctx, noTimeout, func() (bool, error) {
-		next, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: started.ceremonyID, After: c.Revision, WaitSeconds: 1})
+		next, err := r.Client.CeremonyShow(ctx,
+			api.CeremonyQuery{ID: started.ceremonyID, After: c.Revision, WaitSeconds: 1})
 		if err != nil {
 			return false, err
 		}
@@ -225,7 +238,8 @@ func (r *Run) awaitCeremony(ctx context.Context, started startedStep) (c api.Cer
 		}
 		text := fmt.Sprintf("%s: %s", started.Step, verbs.ProgressText(c))
 		if c.State == api.CeremonyOpen {
-			text += fmt.Sprintf("; approvers %s; %s", r.plan.howToApprove(), r.notApprovedMessage(missingApprovers(started.Step, c)))
+			text += fmt.Sprintf("; approvers %s; %s",
+				r.plan.howToApprove(), r.notApprovedMessage(missingApprovers(started.Step, c)))
 		}
 		r.reportProgress(text)
 		return false, r.participateIfValid(ctx, started.Step)
@@ -233,7 +247,7 @@ func (r *Run) awaitCeremony(ctx context.Context, started startedStep) (c api.Cer
 	return c, err
 }
 
-// muteVerbs hides what verbs say about their own progress, since the plan reports its own.
+// muteVerbs suppresses the informational messages of verbs, because the plan reports its own progress.
 func (r *Run) muteVerbs() (unmute func()) {
 	return r.Mute(func(kind session.EventKind, _ api.Cause) bool { return kind == session.EventInfo })
 }

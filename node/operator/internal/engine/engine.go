@@ -1,5 +1,19 @@
-// Package engine reviews, exchanges and follows plans. For the author it carries out the steps. Every approval of a
-// ceremony goes through package gate.
+// Package engine reviews plans, exchanges them through the cluster's members, and runs them.
+//
+// A plan is a signed list of steps that each approver reviews once. Everyone involved then follows the plan with their
+// own program: the author's program executes the steps, and the other programs sign the ceremonies that those steps
+// open. Consecutive steps that may run in any order form a group.
+//
+// Start with [Engine.NewPlan] or [Engine.ReviewPlan], which lead to [Engine.ApprovePlan] and [Engine.FollowPlan]. Each
+// kind of step has a [runner]. In this package, the caller is the person whose program this is, and the pins are the
+// members and operators in that person's cluster file.
+//
+// The package maintains these invariants:
+//
+//   - Every approval of a ceremony goes through package gate.
+//   - A step counts as done only when a majority of the members shows its result, because a single node may be
+//     malicious. [Run.hasState] has the exceptions.
+//   - The caller's decisions and progress are recorded in a local journal, so that an interrupted run can be resumed.
 package engine
 
 import (
@@ -24,17 +38,18 @@ import (
 // Engine reviews, approves and follows plans for one person.
 type Engine struct {
 	*session.Session
-	ReplacedClusterID string // the ID of a former cluster whose cluster file a set-up may set aside
+	ReplacedClusterID string // the ID of a previous cluster whose cluster file a set-up may back up and replace
 	EscrowDir         string // the directory of the escrow file from which the caller has drafted a plan
 	journals          journal.Store
 }
 
+// New returns an engine that uses the journals that belong to the session's cluster file.
 func New(s *session.Session) *Engine {
 	return &Engine{Session: s, journals: journal.Open(s.Trust.Path)}
 }
 
-// ReviewedPlan is a plan with what the caller knows about it. The type Plan of package operator explains the first
-// group of fields.
+// ReviewedPlan is a plan together with its review and its state, as known to the caller. The fields from Author to
+// Refusal are documented at the type Plan of package operator.
 type ReviewedPlan struct {
 	*plan.Plan
 
@@ -47,19 +62,19 @@ type ReviewedPlan struct {
 	Reports        []api.PlanReport
 	Refusal        error
 
-	Backup        *LocalBackup       // of a rebuild; nil if the caller has not given it
+	Backup        *LocalBackup       // the backup for a rebuild; nil if the caller has not supplied it
 	After         *safety.Projection // the protections after the plan; nil if they are not known
-	forecast      []review.Line      // what follows from those
-	drafted       bool               // this program has made the plan
+	forecast      []review.Line      // the review lines that AddForecast computes
+	drafted       bool               // NewPlan created this plan, so its author may not have signed it yet
 	previous      *ReviewedPlan      // the author's last plan with the same intention, if this one is a draft
-	infeasibleErr error              // what has changed in the cluster so that the plan cannot go on
+	infeasibleErr error              // the change in the cluster that prevents the plan from continuing
 	runners       []runner           // one for each step
 
 	// BeforeApproval, if set, is the drafter's last check before the caller signs the plan.
 	BeforeApproval func(context.Context) error
 }
 
-// parseForReview returns a plan that has yet to be reviewed.
+// parseForReview parses a plan document and creates the runners of its steps. The result has yet to be reviewed.
 func parseForReview(content []byte) (*ReviewedPlan, error) {
 	parsed, err := plan.Parse(content)
 	if err != nil {
@@ -77,11 +92,11 @@ func parseForReview(content []byte) (*ReviewedPlan, error) {
 	return p, nil
 }
 
-// Draft is what a command knows about its new plan.
+// Draft is the input from which [Engine.NewPlan] creates a plan.
 type Draft struct {
 	Intention, Reason string
-	Lifetime          time.Duration    // 0 is a day
-	Members           []plandoc.Member // the other pinned members are added
+	Lifetime          time.Duration    // 0 means 24 hours
+	Members           []plandoc.Member // NewPlan adds any other pinned members
 	Steps             []plan.Terms
 	Previous          *ReviewedPlan // the caller's last plan with the same intention, or nil
 	Backup            *LocalBackup
@@ -136,10 +151,11 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*ReviewedPlan, error
 	return p, nil
 }
 
-// RefreshPinsAndIdentify updates the pins, and returns the caller's fingerprint. A member may be gone: the plan may remove it.
+// RefreshPinsAndIdentify updates the pins and returns the caller's fingerprint. It tolerates a pinned member that has
+// left the cluster, because the plan may have removed that member.
 func (e *Engine) RefreshPinsAndIdentify(ctx context.Context) (own string, err error) {
 	file := e.Trust.File
-	awaitsSetup := file != nil && file.Operators != nil && file.Cluster.ID == "" // there is no cluster to ask yet
+	awaitsSetup := file != nil && file.Operators != nil && file.Cluster.ID == "" // the cluster does not exist yet
 	if !awaitsSetup {
 		if _, err := e.PinnedOperators(ctx); err != nil {
 			return "", err
@@ -165,7 +181,7 @@ func (e *Engine) FindPlan(ctx context.Context, intention string) (*ReviewedPlan,
 	}
 	plans, err := e.reviewAll(stored, own)
 	for _, p := range plans {
-		ofThisCluster := p.Doc.Cluster == "" || p.Doc.Cluster == e.Trust.File.Cluster.ID // a set-up names none
+		ofThisCluster := p.Doc.Cluster == "" || p.Doc.Cluster == e.Trust.File.Cluster.ID // a set-up has no cluster ID
 		if p.Doc.Intention == intention && p.Approved && ofThisCluster {
 			err := e.SyncPlan(ctx, p)
 			e.refuseInfeasible(ctx, p)

@@ -16,15 +16,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// AddForecast adds to the review of a plan which protections get worse. That rests on the nodes' reports, so it is not
-// signed, and waives no check.
+// AddForecast adds the plan's expected effects to its review, such as which of the cluster's protections get weaker.
+// The forecast relies on what the nodes report, so it is not signed and replaces no check.
 func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 	if p.Refusal != nil || p.Approved || p.State == api.PlanDone || len(p.Steps) == 0 {
 		return // the caller has nothing to decide
 	}
 	defer func() { p.Lines = e.explainPlan(p) }()
 	st, err := e.statusForForecast(ctx, p)
-	p.forecast = e.forecastSOPINs(ctx, p, st) // also without a status, since it asks each node
+	p.forecast = e.forecastSOPINs(ctx, p, st) // queries each node, so it works even without a status
 	p.forecast = append(p.forecast, e.forecastRevivals(ctx, p)...)
 	if err != nil {
 		text := "the effect on the cluster's protections is not known: " + api.Plain(err.Error())
@@ -55,7 +55,8 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 	}
 }
 
-// statusForForecast returns a status with the facts of the protections. It is empty if there is no cluster yet.
+// statusForForecast returns the status from a member that has a quorum and reports the cluster's protections. The
+// status is empty if there is no cluster yet.
 func (e *Engine) statusForForecast(ctx context.Context, p *ReviewedPlan) (api.Status, error) {
 	if e.Trust.File.Cluster.ID == "" {
 		return api.Status{}, nil
@@ -72,12 +73,14 @@ func (e *Engine) statusForForecast(ctx context.Context, p *ReviewedPlan) (api.St
 	return st, nil
 }
 
-// project applies some steps to a status.
+// project predicts the cluster's protections after steps, starting from the status st.
 func (e *Engine) project(ctx context.Context, st api.Status, steps []*plan.Step) *safety.Projection {
-	return plan.ProjectProtections(st, steps, func(m plandoc.Member) api.SetupState { return e.setupStateOrZero(ctx, m) })
+	return plan.ProjectProtections(st, steps,
+		func(m plandoc.Member) api.SetupState { return e.setupStateOrZero(ctx, m) })
 }
 
-// setupStateOrZero returns what a prepared node says about itself. If it does not answer, its settings are unknown.
+// setupStateOrZero returns the set-up state that a node reports. If the query fails, it returns the zero value, which
+// means that the node's settings are unknown.
 func (e *Engine) setupStateOrZero(ctx context.Context, m plandoc.Member) api.SetupState {
 	ctx, cancel := approvalwait.WithTimeout(ctx, 3*memberTimeout)
 	defer cancel()
@@ -85,7 +88,8 @@ func (e *Engine) setupStateOrZero(ctx context.Context, m plandoc.Member) api.Set
 	return state
 }
 
-// forecastSOPINs says which SO-PINs the steps of a plan will lack. For a set-up, the draft checks that instead.
+// forecastSOPINs warns of steps that may not have the SO-PIN (security officer's PIN) that they need to initialise a
+// device. For a set-up, package draft checks this instead.
 func (e *Engine) forecastSOPINs(ctx context.Context, p *ReviewedPlan, st api.Status) (lines []review.Line) {
 	for _, m := range p.Doc.Members {
 		steps := p.stepsThatInitialise(st, m.ID)
@@ -106,7 +110,8 @@ func (e *Engine) forecastSOPINs(ctx context.Context, p *ReviewedPlan, st api.Sta
 		case !known:
 			warn("%s does not say whether it has the SO-PIN for step %d, and may lack it", m.Name, steps[0])
 		}
-		// A node forgets an entered SO-PIN after one use, unless it loads a lost DKEK: then a refill must follow.
+		// A node discards an entered SO-PIN after one use. The exception is loading a DKEK that is recorded as lost,
+		// because the device must then be provisioned again with a new DKEK.
 		keepsSOPIN := known && p.beginsWithLostDKEK(st)
 		if len(steps) > 1 && !keepsSOPIN {
 			warn("step %d uses up an SO-PIN that was entered at %s, and step %d needs it again",
@@ -116,7 +121,7 @@ func (e *Engine) forecastSOPINs(ctx context.Context, p *ReviewedPlan, st api.Sta
 	return lines
 }
 
-// stepsThatInitialise returns the numbers of the steps that have yet to initialise the device of a member.
+// stepsThatInitialise returns the numbers, counted from 1, of the steps that have yet to initialise a member's device.
 func (p *ReviewedPlan) stepsThatInitialise(st api.Status, member string) (numbers []int) {
 	for _, step := range p.Steps {
 		due := false
@@ -133,7 +138,8 @@ func (p *ReviewedPlan) stepsThatInitialise(st api.Status, member string) (number
 	return numbers
 }
 
-// beginsWithLostDKEK reports whether the DKEK is or will be recorded as lost.
+// beginsWithLostDKEK reports whether a device with the plan's initial DKEK is recorded as lost, or will be because the
+// plan declares its node stolen.
 func (p *ReviewedPlan) beginsWithLostDKEK(st api.Status) bool {
 	stolen := func(id string) bool { m, _ := p.Member(id); return m.Stolen }
 	return slices.ContainsFunc(st.Devices, func(d api.Device) bool { return d.KCV == p.Doc.KCV && stolen(d.Node) }) ||

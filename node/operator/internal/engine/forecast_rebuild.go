@@ -15,7 +15,9 @@ import (
 // projectRebuild compares the cluster that a rebuild will leave with the caller's own copy of the backup. st is the
 // status of the new cluster, and is empty unless the rebuild is resumed. Besides the projection, it returns the
 // differences that the table of protections does not cover.
-func (e *Engine) projectRebuild(ctx context.Context, p *ReviewedPlan, st api.Status) (*safety.Projection, []safety.Effect) {
+func (e *Engine) projectRebuild(
+	ctx context.Context, p *ReviewedPlan, st api.Status,
+) (*safety.Projection, []safety.Effect) {
 	previous, next := safety.SettingsByNode{}, safety.SettingsByNode{}
 	for m := range p.Backup.Summary.State.Members() {
 		previous[m.Name] = m.ValidSettings()
@@ -28,6 +30,7 @@ func (e *Engine) projectRebuild(ctx context.Context, p *ReviewedPlan, st api.Sta
 	}
 	effects := safety.CompareSettings(previous, next)
 
+	// Compute how many operators can be lost without blocking approvals, and find the clients that need a Transit port.
 	set := p.Steps[0].Operators
 	spare := api.CanLose{Operators: len(set.Operators) - set.Approvals}
 	var transitClients []string
@@ -43,8 +46,8 @@ func (e *Engine) projectRebuild(ctx context.Context, p *ReviewedPlan, st api.Sta
 		}
 	}
 	if transitClients != nil && !hasTransitPort {
-		text := "no node reports a Transit port for the clients with a token or login (" + wire.JoinTruncated(transitClients) +
-			"): to set transit-listen, " + safety.ChangeSettingsAdvice
+		text := "no node reports a Transit port for the clients with a token or login (" +
+			wire.JoinTruncated(transitClients) + "): to set transit-listen, " + safety.ChangeSettingsAdvice
 		effects = append(effects, safety.Effect{Text: text, Bad: true})
 	}
 

@@ -12,7 +12,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// hostTask returns what the program that embeds the nodes must change before a member can join or leave, or "".
+// This file handles embedded nodes that share the Raft log of their host program. The host controls the membership of
+// that Raft group, so a plan may have to wait for the host's administrator.
+
+// hostTask describes the change to the host's Raft group that m needs in order to join or leave. It returns "" if no
+// change is known to be needed.
 func hostTask(h *api.HostLog, p *plan.Plan, m plandoc.Member) string {
 	if h == nil || h.Servers == nil { // the nodes have their own log, or are too old to list the servers
 		return ""
@@ -30,7 +34,7 @@ func hostTask(h *api.HostLog, p *plan.Plan, m plandoc.Member) string {
 	return ""
 }
 
-// waitingForHost returns a [plan.WaitingError] for a task, or nil if that is "".
+// waitingForHost returns a [plan.WaitingError] for an administrator's task, or nil if task is empty.
 func waitingForHost(task string) error {
 	if task == "" {
 		return nil
@@ -38,9 +42,9 @@ func waitingForHost(task string) error {
 	return plan.WaitingError("waiting for the host's administrator to " + task)
 }
 
-// checkHostReady returns a [plan.WaitingError] while the host's servers or its leader keep a member from joining or leaving.
+// checkHostReady returns a [plan.WaitingError] if the host's servers or its leader prevent m from joining or leaving.
 func (r *Run) checkHostReady(ctx context.Context, m plandoc.Member) error {
-	// A member whose server was removed may never learn of that, so a majority of those that stay is asked.
+	// A member whose server was removed may never learn of the removal, so query a majority of the remaining members.
 	var task string
 	ready, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *memberView) (bool, error) {
 		st, err := v.status(ctx)
@@ -57,11 +61,12 @@ func (r *Run) checkHostReady(ctx context.Context, m plandoc.Member) error {
 	if ready {
 		return nil
 	}
-	return waitingForHost(task) // a member that does not answer is left to the step
+	return waitingForHost(task) // nil if no member reported a task: the step itself handles unreachable members
 }
 
-// ensureFirstNodeLeads returns nil if the first node of a new cluster can append to its log. On a host's log only the leader
-// can, so the node there is asked to transfer the leadership. The plan thus does not depend on who leads.
+// ensureFirstNodeLeads returns nil if the first node of a new cluster can append to its log. On a host's log, only the
+// Raft leader can. If another of the plan's nodes leads, ensureFirstNodeLeads requests a leadership transfer from that
+// node and returns a [plan.WaitingError]. The plan therefore does not depend on which node leads.
 func (r *Run) ensureFirstNodeLeads(ctx context.Context, first plandoc.Member, request api.SetupEnterRequest) error {
 	state, err := r.QuerySetupState(ctx, first.Endpoint, nil)
 	h := state.HostLog
@@ -89,7 +94,7 @@ func (r *Run) ensureFirstNodeLeads(ctx context.Context, first plandoc.Member, re
 	return plan.WaitingError("waiting until " + first.Name + " leads the host's Raft group")
 }
 
-// forecastHost tells the reviewer which servers the host will have to change.
+// forecastHost returns a review line for each change that the host's administrator will have to make.
 func forecastHost(p *plan.Plan, st api.Status) (lines []review.Line) {
 	for _, m := range p.Doc.Members {
 		if task := hostTask(st.HostLog, p, m); task != "" {

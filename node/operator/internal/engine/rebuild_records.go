@@ -20,8 +20,9 @@ type InheritedRecords struct {
 	LeftOut map[string]bool       // see gate.Gate.LeftOut
 }
 
-// sendRecords makes the cluster's inherited records those of the plan. It runs before each attempt to end the
-// rebuild. The keys come first, because a device compares each imported symmetric key with every destroyed one.
+// sendRecords uploads the plan's inherited records, unless the cluster already has exactly those. It runs before each
+// attempt to complete the rebuild. The records are sent after the keys are imported, because a device compares each
+// imported symmetric key with every key that is recorded as destroyed.
 func (r *Run) sendRecords(ctx context.Context, step *plan.Step) error {
 	planned := plan.FindTerms[*plan.Import](r.plan.Steps).Records
 	if planned == nil {

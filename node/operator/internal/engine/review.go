@@ -19,7 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// ReadPlan is ReviewPlan for the content of a file.
+// ReadPlan is like [Engine.ReviewPlan], but reads the plan from the content of a plan file.
 func (e *Engine) ReadPlan(ctx context.Context, content []byte) (*ReviewedPlan, error) {
 	var posted api.PostedPlan
 	if len(content) > 2*api.MaxPlan {
@@ -39,6 +39,7 @@ func (e *Engine) ReadPlan(ctx context.Context, content []byte) (*ReviewedPlan, e
 	return p, err
 }
 
+// reviewPosted checks that a posted plan's document matches its ID, and then parses and reviews it.
 func (e *Engine) reviewPosted(posted api.PostedPlan, own string) (*ReviewedPlan, error) {
 	if api.PlanID(posted.Document) != posted.ID {
 		return nil, session.Invalidf("the plan was changed: its content does not match its ID")
@@ -50,7 +51,9 @@ func (e *Engine) reviewPosted(posted api.PostedPlan, own string) (*ReviewedPlan,
 	return p, e.reviewPlan(p, own, posted.Reports)
 }
 
-// reviewPlan sets the exported fields of a plan from its document, the pins, the journal and some reports.
+// reviewPlan sets the fields of p from Author to Refusal, based on its document, the pins, the journal and reports,
+// which may be unverified. own is the caller's fingerprint. A reason to reject the plan is stored in p.Refusal. An
+// error means that the journal could not be read.
 func (e *Engine) reviewPlan(p *ReviewedPlan, own string, reports []api.PlanReport) error {
 	j, doc := e.journals.Journal(own, p.ID), p.Doc
 	approval, approvalErr := journal.Read[api.PlanReport](j, journal.RecordApproval)
@@ -63,14 +66,16 @@ func (e *Engine) reviewPlan(p *ReviewedPlan, own string, reports []api.PlanRepor
 	p.Mine, p.Approved = doc.Author == own, approval.Signature != nil
 	p.Reports = p.verifyReports(operators, append(slices.Clone(reports), approval, recordedCancel))
 	isAuthor := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == doc.Author }
-	author := wire.FindFirst(operators, isAuthor) // zero if the author is no pinned operator
+	author := wire.FindFirst(operators, isAuthor) // zero if the author is not a pinned operator
 	p.Author = cmp.Or(author.Name, "unknown")
-	authorReport := reportOf(p.Reports, doc.Author) // it has a signature only if verifyReports has verified that
+	authorReport := reportOf(p.Reports, doc.Author) // its signature, if any, has been verified
 	cancel := recordedCancel
 	if recordedCancel.Signature == nil {
 		cancel = findCancellation(p.Reports)
 	}
-	// p.Done includes the author's progress, which is not signed. So only confirmedDone can outweigh a cancellation.
+
+	// p.Done may include the author's progress, which is not signed. Only confirmedDone, which comes from the caller's
+	// own journal, can therefore override a cancellation.
 	p.State, p.Done = api.PlanStopped, confirmedDone
 	if !p.Mine {
 		p.Done = max(confirmedDone, authorReport.Done)
@@ -103,6 +108,7 @@ func (e *Engine) AddCardWarnings(p *ReviewedPlan, warnings map[string][]string) 
 	p.Lines = e.explainPlan(p)
 }
 
+// explainPlan returns the lines of the plan's review.
 func (e *Engine) explainPlan(p *ReviewedPlan) []review.Line {
 	effects := p.forecast
 	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
@@ -122,7 +128,8 @@ func (p *ReviewedPlan) ToPostedPlan() api.PostedPlan {
 	return posted
 }
 
-// ApprovePlan signs a plan and records that in the caller's journal, unless it is there already.
+// ApprovePlan checks a plan again, signs it, and records the approval in the caller's journal, unless the journal
+// already has one. It returns p.Refusal if the check fails. If p replaces an infeasible plan, that plan is cancelled.
 func (e *Engine) ApprovePlan(ctx context.Context, p *ReviewedPlan) error {
 	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
@@ -160,6 +167,8 @@ func (e *Engine) recordDecision(ctx context.Context, p *ReviewedPlan, record str
 	return e.reviewPlan(p, own, p.Reports)
 }
 
+// signatureDomain returns the domain in which a report is signed. Separate domains prevent an approval from being
+// presented as a cancellation, and the reverse.
 func signatureDomain(report api.PlanProgress) fsm.Domain {
 	if report.State == api.PlanCancelled {
 		return plandoc.DomainCancel

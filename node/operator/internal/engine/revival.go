@@ -12,6 +12,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
 
+// A revival adds a client's key, token or login again after it was removed. The credential may have been removed
+// because it was stolen, so a revival must be deliberate.
+
+// isRemovedToken reports whether a node refused to add a token because the token was removed earlier.
 func isRemovedToken(err error) bool {
 	refusal, ok := errors.AsType[*api.Error](err)
 	return ok && refusal.Cause == api.CauseTokenRemoved

@@ -31,7 +31,7 @@ type Options struct {
 	SendShare  bool
 }
 
-// Run is one call of FollowPlan.
+// Run holds the state of one call to [Engine.FollowPlan]. It is the [gate.Environment] of its Gate.
 type Run struct {
 	*Engine
 	Gate       *gate.Gate
@@ -42,32 +42,33 @@ type Run struct {
 	isOperator bool
 
 	next             int                    // all steps before this index are done
-	performed        map[int]bool           // the steps that this call has carried out
+	performed        map[int]bool           // the steps whose runner's do method has succeeded in this run, by index
 	views            map[string]*memberView // by member ID
 	viewsExpire      time.Time
-	promptedCeremony string         // the last ceremony for which people were told to enter files
-	failures         map[string]int // how often a member has not answered, by ID
+	promptedCeremony string         // the ID of the last ceremony that promptForFiles handled
+	failures         map[string]int // the number of failed queries, by member ID
 
-	due            []*plan.Step                // the steps of the present group that the author has yet to begin
-	postponed      map[*plan.Step]api.Ceremony // opened and not yet signed; nil while approvals are signed at once
+	due            []*plan.Step                // the steps of the current group that the author has yet to start
+	postponed      map[*plan.Step]api.Ceremony // opened but not yet signed; nil if approvals are signed immediately
 	leaderChecked  bool                        // preferLeader has run
-	created        keyResults                  // of keys that were created before their steps' turn
-	createsQuickly bool                        // the last keys took less than fastCreationLimit
+	created        keyResults                  // the results for keys that were created ahead of their steps
+	createsQuickly bool                        // the last batch of keys took less than fastCreationLimit
 
-	mu     sync.Mutex
+	mu     sync.Mutex // guards shared while the posting goroutine runs
 	shared sharedState
 }
 
-// sharedState is what a run shares with the goroutine that posts its progress.
+// sharedState is the state that a run shares with the goroutine that posts its progress.
 type sharedState struct {
 	client    *client.Client
 	members   []api.Endpoint
 	operators []api.OperatorKey
 	progress  api.PlanProgress
-	reports   []api.PlanReport // verified
+	reports   []api.PlanReport // filtered by verifyReports
 }
 
-// FollowPlan follows a plan that the caller has approved to its end, and keeps p up to date.
+// FollowPlan runs a plan that the caller has approved until it completes, fails or is cancelled. If the caller is the
+// author, it executes the steps, and otherwise it signs their ceremonies. It updates p as the plan progresses.
 func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Options) error {
 	r, err := e.StartPlan(ctx, p, options)
 	if err != nil {
@@ -79,7 +80,8 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 		return err
 	}
 	unmute := e.Mute(func(kind session.EventKind, cause api.Cause) bool {
-		// A plan has its own line of progress, which the end of each busy period would clear.
+		// A plan has its own progress line, which the end of each busy period would clear. A reminder that an escrow
+		// is due is unnecessary if the plan includes that escrow.
 		return kind == session.EventBusy || cause == api.CauseEscrowDue && p.EscrowsNewDKEK()
 	})
 	defer unmute()
@@ -89,12 +91,14 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 		e.Notef("no node has taken the plan, as those up to 0.3.0 cannot: " +
 			"upgrade a node, or the other approvers need it as a file, which the author writes with --plan-out FILE")
 	}
+
+	// Post the progress periodically. The responses contain the other people's reports, including cancellations.
 	running, stop := context.WithCancel(ctx)
 	defer stop()
 	var poster sync.WaitGroup
 	poster.Go(func() {
 		for findCancellation(r.reports()).Signature == nil && retry.Sleep(running, PostInterval) == nil {
-			r.post(ctx) // if the end of the run interrupted it, it could arrive after the last report
+			r.post(ctx) // uses ctx because an interrupted post could arrive after the final report
 		}
 		stop() // a cancellation interrupts the steps
 	})
@@ -112,7 +116,7 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	return r.finish(context.WithoutCancel(ctx), err)
 }
 
-// StartPlan checks a plan again, and returns a run that begins after the steps that the journal has as done.
+// StartPlan checks a plan again, and returns a run that begins after the steps that the journal records as done.
 func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options) (*Run, error) {
 	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
@@ -160,7 +164,8 @@ func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options
 
 func (r *Run) isAuthor() bool { return r.own == r.plan.Doc.Author }
 
-// finish posts how the run has ended, and returns its error.
+// finish posts the final report of a run that ended with err, and returns the error for FollowPlan. If the run failed
+// and the plan was cancelled, the cancellation replaces err. The posting goroutine must have exited.
 func (r *Run) finish(ctx context.Context, err error) error {
 	r.reportProgress("")
 	r.shared.progress.State = api.PlanDone
@@ -177,7 +182,7 @@ func (r *Run) finish(ctx context.Context, err error) error {
 	return cmp.Or(err, reviewErr)
 }
 
-// reportProgress tells the caller how far the plan is. The nodes learn it with the next post.
+// reportProgress updates the run's progress and notifies the caller of a change. The next post sends it to the nodes.
 func (r *Run) reportProgress(detail string) {
 	detail = api.OneLine(detail)
 	r.mu.Lock()
@@ -195,7 +200,8 @@ func (r *Run) reportProgress(detail string) {
 	}
 }
 
-// post sends the progress to the members, and returns the number of reports in their answers.
+// post sends the progress to the members, and merges the reports in their responses into r.shared. It returns the
+// number of reports received.
 func (r *Run) post(ctx context.Context) int {
 	r.mu.Lock()
 	s := r.shared
@@ -203,7 +209,7 @@ func (r *Run) post(ctx context.Context) int {
 	reports := r.plan.post(ctx, s.client, s.members, s.progress)
 	count := len(reports)
 	for _, known := range s.reports {
-		reports = append(reports, forStorage(known)) // keeps what the nodes have forgotten
+		reports = append(reports, forStorage(known)) // retain the reports that the nodes have lost
 	}
 	reports = r.plan.verifyReports(s.operators, reports)
 	r.mu.Lock()
@@ -253,7 +259,7 @@ func (r *Run) approveSteps(ctx context.Context) error {
 				return true, err
 			}
 			r.reportProgress(r.authorWaitMessage(lastSigned))
-			_, err := r.RefreshPinsAndIdentify(ctx) // notices a restore, and other members or operators
+			_, err := r.RefreshPinsAndIdentify(ctx) // detects a restore, and changed members or operators
 			return false, cmp.Or(err, r.checkAuthorNotFinished())
 		})
 		if err != nil {
@@ -264,7 +270,8 @@ func (r *Run) approveSteps(ctx context.Context) error {
 	return err
 }
 
-// approveOpen signs the plan's ceremonies that lack the caller's approval. It reports whether it has handled any.
+// approveOpen signs the plan's open ceremonies that are missing the caller's approval. It skips the IDs in handled,
+// adds those of the ceremonies that need no further attention, and reports whether it has added any.
 func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found bool, _ error) {
 	if r.Trust.File.Cluster.ID == "" {
 		return false, nil
@@ -277,7 +284,7 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 	var open []api.Ceremony
 	for _, listed := range slices.Backward(list.Ceremonies) {
 		step := r.plan.StepForReason(listed.Reason)
-		// Any client can give a reason that names the plan. That must not stop it.
+		// Any client can open a ceremony whose reason refers to the plan. Such a ceremony must not stop the run.
 		notByAuthor := listed.AskedBy != nil && listed.AskedBy.Fingerprint != r.plan.Doc.Author
 		if step == nil || handled[listed.ID] || notByAuthor {
 			continue
@@ -287,13 +294,13 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 			return false, fmt.Errorf("%s: %w", step, err)
 		case c.State == api.CeremonyOpen:
 			steps, open = append(steps, step), append(open, c)
-		default: // it needs no approval any more
+		default: // the ceremony no longer accepts approvals
 			handled[listed.ID], found = true, true
 		}
 	}
 	r.precheck(ctx, open)
 	for i, c := range open {
-		// No step is expected: the gate finds it in the bytes to sign, and does not trust the list.
+		// The expected step is nil because the list is not trusted. The gate finds the step in the bytes to be signed.
 		if _, err := r.approve(ctx, c, nil); errors.As(err, new(plan.WaitingError)) {
 			continue
 		} else if err != nil {
@@ -304,7 +311,8 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 	return found, nil
 }
 
-// approve signs a ceremony if the gate admits it. It is no error if other approvers were faster.
+// approve signs a ceremony if the gate authorises it. If expected is not nil, the ceremony must belong to that step. It
+// is not an error if the signature is no longer needed, for example because other approvers were faster.
 func (r *Run) approve(ctx context.Context, c api.Ceremony, expected *plan.Step) (api.Ceremony, error) {
 	after, err := r.Gate.Approve(ctx, c, expected)
 	if errors.Is(err, gate.ErrApprovalsClosed) || errors.As(err, new(*api.Error)) {
@@ -320,12 +328,12 @@ func (r *Run) approve(ctx context.Context, c api.Ceremony, expected *plan.Step) 
 
 func (r *Run) hasSigned(c api.Ceremony) bool { return wire.IsApprovedBy(c, r.own) }
 
-// withResumeHint adds the hint to repeat the command to an error that has no other.
+// withResumeHint adds a hint to repeat the command, unless err already has a hint.
 func withResumeHint(err error) error {
 	return hints.Wrap(cmp.Or(session.Hint(err), "give the same command again: it goes on with this step"), err)
 }
 
-// announce shows a ceremony that is about to be signed. For the author, the verb does that.
+// announce shows a ceremony that is about to be signed. It does nothing for the author, whose verb shows the ceremony.
 func (r *Run) announce(step *plan.Step, c api.Ceremony) {
 	if !r.isAuthor() {
 		r.reportProgress("signing " + step.String())

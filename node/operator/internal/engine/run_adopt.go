@@ -15,10 +15,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// adoptRunner imports the existing keys on a member's card into the cluster.
 type adoptRunner struct{ *plan.Adopt }
 
 func (s *adoptRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
-	for _, o := range slices.Backward(s.AdoptedObjects()) { // the last one is missing longest
+	for _, o := range slices.Backward(s.AdoptedObjects()) { // backwards, to find a missing object with fewer requests
 		if adopted, err := v.isAdopted(ctx, o); !adopted {
 			return false, err
 		}
@@ -26,7 +27,8 @@ func (s *adoptRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bo
 	return true, nil
 }
 
-// isAdopted reports whether the cluster has an object's key and certificate. Of an AES key it compares only the type.
+// isAdopted reports whether the cluster has a card object's key and certificate. It returns an error if a different key
+// has the name. A symmetric key has no public key to compare, so any imported key of the same type matches.
 func (e *Engine) isAdopted(ctx context.Context, o plan.CardObject) (bool, error) {
 	key, err := e.Client.KeyShow(ctx, api.KeyQuery{Key: o.Name})
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
@@ -44,7 +46,8 @@ func (e *Engine) isAdopted(ctx context.Context, o plan.CardObject) (bool, error)
 
 const adoptionHint = "the card still has all its keys: see docs/tasks/existing-card.md#if-it-fails"
 
-// do goes on after a key that is refused, so that this does not keep the others out.
+// do adopts the objects that are still missing. It continues after a rejected key, so that one key does not block the
+// others, and returns all rejections together.
 func (s *adoptRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, rejectionErr error) {
 	for _, o := range s.AdoptedObjects() {
 		adopted, err := r.isAdopted(ctx, o)

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// policyRunner changes the cluster's policy, or the number of operators who must approve.
 type policyRunner struct{ *plan.PolicyChange }
 
 func (c *policyRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
@@ -36,9 +37,10 @@ func (c *policyRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	})
 }
 
+// clientRunner adds, changes or removes a client.
 type clientRunner struct{ *plan.ClientChange }
 
-// currentClient returns the client with the key of the change, or nil.
+// currentClient returns the client that has the change's fingerprint, or nil if v shows no such client.
 func (c *clientRunner) currentClient(ctx context.Context, v *memberView) (*api.Client, error) {
 	clients, err := cached(ctx, v, &v.cachedClients, func(ctx context.Context) (map[string]*api.Client, error) {
 		list, err := v.Client.ClientList(ctx)
@@ -51,7 +53,7 @@ func (c *clientRunner) currentClient(ctx context.Context, v *memberView) (*api.C
 	return clients[c.Fingerprint], err
 }
 
-// done also accepts the result of a later step for the same client, which overwrites that of this one.
+// done reports whether the client matches the result of this step, or of a later step that overwrites it.
 func (c *clientRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
 	client, err := c.currentClient(ctx, v)
 	isResult := func(s plan.Change) bool { return s.(*plan.ClientChange).Matches(client, s.(*plan.ClientChange).After) }
@@ -71,6 +73,7 @@ func (c *clientRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	return none, c.send(ctx, r, step)
 }
 
+// send sends the request that makes the change. A nil After removes the client, and a nil Before adds it.
 func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) (err error) {
 	v, fingerprint := r.verbsFor(step), c.Fingerprint
 	if c.After == nil {
@@ -99,23 +102,26 @@ func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) (err e
 			q.EndsAt, q.Forever = c.After.EndsAt, c.After.EndsAt == nil
 		}
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientSet, q)
-	} else if l := limits[0]; wire.LimitHasEffect(l) { // since it is not combined, this is the only change
+	} else if l := limits[0]; wire.LimitHasEffect(l) { // without inline limits, this limit is the only change
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientLimit, api.ClientLimitRequest{Client: fingerprint, Limit: l})
 	} else {
-		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientUnlimit, api.ClientUnlimitRequest{Client: fingerprint, Keys: l.Keys})
+		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientUnlimit,
+			api.ClientUnlimitRequest{Client: fingerprint, Keys: l.Keys})
 	}
 	return err
 }
 
+// keyRunner creates a key or changes its settings.
 type keyRunner struct{ *plan.KeyChange }
 
-// done also accepts the result of a later step for the same key, which overwrites that of this one.
+// done reports whether the key matches the result of this step, or of a later step that overwrites it.
 func (c *keyRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	key, err := v.showKey(ctx, step)
 	switch {
 	case v.isHidden(err):
-		// The key's rule does not name this approver. If a later step changes the rule, that step is taken to have
-		// dropped them, so this one is past. Otherwise the rule that names them is yet to come, and so is this step.
+		// The key's rule does not list this approver. If a later step changes the rule, assume that it has removed the
+		// approver, which implies that this step is done. Otherwise, the earlier step that adds the approver to the
+		// rule has not run yet, and so neither has this step.
 		isRuleChange := func(s plan.Change) bool { _, ok := s.(*plan.RuleChange); return ok }
 		return slices.ContainsFunc(c.LaterSteps(), isRuleChange), nil
 	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
@@ -133,10 +139,10 @@ func (c *keyRunner) done(ctx context.Context, v *memberView, step *plan.Step) (b
 	return c.copiesDone(ctx, v, key)
 }
 
-// copiesDone reports whether a key has the copies that the step sets. In a step, 0 stands for the policy's number.
+// copiesDone reports whether a key has the number of copies that the step sets. In a step, 0 means the policy's number.
 func (c *keyRunner) copiesDone(ctx context.Context, v *memberView, key api.Key) (bool, error) {
 	switch {
-	case c.Before == nil || c.Before.Copies == c.After.Copies: // the step does not change them
+	case c.Before == nil || c.Before.Copies == c.After.Copies: // the step does not change the number
 		return true, nil
 	case c.After.Copies != 0:
 		return key.Copies == c.After.Copies, nil
@@ -147,7 +153,8 @@ func (c *keyRunner) copiesDone(ctx context.Context, v *memberView, key api.Key) 
 	return key.Copies == policy.Copies, err // nodes report the policy's copies for a key that sets none
 }
 
-// isHidden reports whether an approver was refused a key because the key's rule does not name them.
+// isHidden reports whether err can mean that the caller, who is not an operator, may not see a key because the key's
+// rule does not list them.
 func (v *memberView) isHidden(err error) bool {
 	apiErr, ok := errors.AsType[*api.Error](err)
 	return ok && !v.isOperator &&
@@ -166,7 +173,8 @@ func keyMatches(key api.Key, a, b *api.KeyCreateRequest) bool {
 
 func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, err error) {
 	remote, next := r.Client, c.After
-	if c.Before == nil { // a new key; if it exists, an earlier try may have made it, so it is compared below
+	if c.Before == nil {
+		// If the new key already exists, an earlier attempt may have created it, so it is compared below.
 		if err = r.createKey(ctx); !errors.Is(err, &api.Error{Code: api.CodeExists}) {
 			return none, err
 		}
@@ -187,6 +195,7 @@ func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.C
 	return r.verbsFor(step).SetKeyPolicy(ctx, c.Request(step))
 }
 
+// ruleRunner sets or removes the approval rule of a key.
 type ruleRunner struct{ *plan.RuleChange }
 
 func (c *ruleRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
@@ -198,7 +207,8 @@ func (c *ruleRunner) done(ctx context.Context, v *memberView, step *plan.Step) (
 }
 
 func (c *ruleRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
-	// The approvers of a rule may end an earlier try at any moment without the author. So that is looked up first.
+	// The rule's approvers can complete the ceremony of an earlier attempt at any moment, without the author. Look for
+	// that ceremony before reading the rule, so that a completion between the two queries is not missed.
 	if signed, err := r.signedFor(step); err == nil && signed.Ceremony != "" {
 		earlier, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})
 		if err == nil && earlier.State == api.CeremonyOpen {

@@ -12,9 +12,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
+// exportRunner writes a wrapped key to the author's directory.
 type exportRunner struct{ *plan.Export }
 
-// done looks for the ceremony of the step, which ends when its file is fetched.
+// done reports whether the step's ceremony has completed, which happens when its file is fetched. For the author, only
+// the ceremony in the journal counts.
 func (s *exportRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	signed, err := v.signedFor(step)
 	if err != nil {
@@ -33,7 +35,8 @@ func (s *exportRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	return r.verbsFor(step).ExportKey(ctx, api.KeyExportRequest{Key: s.Ref(), CeremonyTerms: step.CeremonyTerms()})
 }
 
-// participate writes the author's file, also if an earlier call was interrupted after it had fetched that.
+// participate fetches and writes the author's file if it is missing. It does so for a completed ceremony too, because
+// an earlier run may have been interrupted between fetching and writing.
 func (s *exportRunner) participate(ctx context.Context, r *Run, step *plan.Step) error {
 	path := filepath.Join(r.options.Folder, s.FileName())
 	signed, err := r.signedFor(step)

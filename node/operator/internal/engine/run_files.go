@@ -23,23 +23,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// ownerCollectTimeout is how long the author leaves an escrow file for the approver whose file it is.
+// ownerCollectTimeout is how long the author waits for an approver to collect their own escrow file.
 const ownerCollectTimeout = 30 * time.Second
 
+// escrowRunner deals shares of the DKEK to people as encrypted files. One member, the writer, produces the files, and
+// the operators' programs collect them from it.
 type escrowRunner struct {
 	*plan.Escrow
 	openedID     string    // the ceremony that this process has opened
-	collectingID string    // the ceremony that the next fields are about
-	approvedAt   time.Time // when this process first saw it approved
-	stored       []string  // the people whose files need no more work here
+	collectingID string    // the ceremony to which approvedAt and stored apply
+	approvedAt   time.Time // when this process first saw that ceremony approved
+	stored       []string  // the people whose files are known to be collected
 }
 
 func (s *escrowRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
 	if err := localfile.CheckDir(cmp.Or(r.options.Folder, ".")); err != nil {
 		return api.Ceremony{}, err
 	}
-	// The step's reason already allows the collection. Approvers of release 0.4.0 could not read AllowCollection,
-	// and would stop in the middle of a rekey.
+	// AllowCollection is not set, because the step's reason already allows the collection. Approvers that run release
+	// 0.4.0 cannot parse the field, and would stop in the middle of a rekey.
 	q := s.Request()
 	q.CeremonyTerms = step.CeremonyTerms()
 	c, err := r.verbsFor(step).Escrow(ctx, q)
@@ -47,15 +49,16 @@ func (s *escrowRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	return c, err
 }
 
-// done also compares the caller's files with the sharing that the member has recorded: the writer could invent them.
+// done reports whether the cluster's current escrow has the step's terms. It also compares the caller's files with the
+// sharing that the member has recorded, because a malicious writer could fabricate the files.
 func (s *escrowRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	status, err := v.status(ctx)
 	if err != nil || status.DKEK.Escrow == nil {
 		return false, err
 	}
 	c, req, err := s.fetchCeremony(ctx, v.Engine, status.DKEK.Escrow.Ceremony)
-	if req == nil || step.AfterNewDKEK && req.Source.KCV.String() == step.Plan.Doc.KCV { // other terms, or the former DKEK
-		return false, err
+	if req == nil || step.AfterNewDKEK && req.Source.KCV.String() == step.Plan.Doc.KCV {
+		return false, err // the escrow could not be read, has other terms, or is of the former DKEK
 	}
 	for _, p := range s.People {
 		path, _, file := localfile.FindEscrowFile(v.options.Folder, req, p.Name)
@@ -67,8 +70,11 @@ func (s *escrowRunner) done(ctx context.Context, v *memberView, step *plan.Step)
 	return true, nil
 }
 
-// fetchCeremony fetches a ceremony. The ceremony request is nil unless it is an escrow with the terms of this step.
-func (s *escrowRunner) fetchCeremony(ctx context.Context, e *Engine, id string) (api.Ceremony, *fsm.CeremonyRequest, error) {
+// fetchCeremony returns a ceremony and its parsed request. The request is nil unless the ceremony is an escrow with the
+// terms of this step. An unknown ID is not an error.
+func (s *escrowRunner) fetchCeremony(
+	ctx context.Context, e *Engine, id string,
+) (api.Ceremony, *fsm.CeremonyRequest, error) {
 	c, err := e.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: id})
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return c, nil, nil
@@ -82,7 +88,7 @@ func (s *escrowRunner) fetchCeremony(ctx context.Context, e *Engine, id string) 
 	return c, req, nil
 }
 
-// participate collects the caller's own file. The author also collects those that their owners do not.
+// participate collects the caller's own file. The author also collects the files that their owners do not collect.
 func (s *escrowRunner) participate(ctx context.Context, r *Run, step *plan.Step) error {
 	signed, err := r.signedFor(step)
 	id := cmp.Or(s.openedID, signed.Ceremony)
@@ -93,7 +99,7 @@ func (s *escrowRunner) participate(ctx context.Context, r *Run, step *plan.Step)
 	c, req, err := s.fetchCeremony(ctx, r.Engine, id)
 	self := reportOf(r.reports(), r.own).Name
 	if req != nil && c.State == api.CeremonyDone && !slices.Contains(s.stored, self) {
-		return r.checkOwnEscrow(ctx, req, self) // an earlier call may have stopped at this check
+		return r.checkOwnEscrow(ctx, req, self) // an earlier run may have stopped at this check
 	}
 	mayCollect := r.isAuthor() || r.hasSigned(c)
 	if req == nil || c.State != api.CeremonyApproved || !mayCollect {
@@ -102,7 +108,7 @@ func (s *escrowRunner) participate(ctx context.Context, r *Run, step *plan.Step)
 	return s.collectDue(ctx, r, c, req, self)
 }
 
-// collectDue collects the files of an approved ceremony that are now up to the caller, whose name is self.
+// collectDue collects the files of an approved ceremony for which the caller, whose name is self, is now responsible.
 func (s *escrowRunner) collectDue(
 	ctx context.Context, r *Run, c api.Ceremony, req *fsm.CeremonyRequest, self string,
 ) error {
@@ -117,9 +123,9 @@ func (s *escrowRunner) collectDue(
 			continue
 		}
 		switch err := s.collect(ctx, r, req, p.Name, own); {
-		case errors.Is(err, &api.Error{Code: api.CodeWrongState}): // the dealers are not ready, or it has just ended
-			return nil
-		case err != nil && !errors.Is(err, &api.Error{Code: api.CodeExists}): // CodeExists: it is already collected
+		case errors.Is(err, &api.Error{Code: api.CodeWrongState}):
+			return nil // the dealers are not ready, or the ceremony has just ended
+		case err != nil && !errors.Is(err, &api.Error{Code: api.CodeExists}): // CodeExists means already collected
 			return err
 		}
 		s.stored = append(s.stored, p.Name)
@@ -127,11 +133,14 @@ func (s *escrowRunner) collectDue(
 	return nil
 }
 
-// collect stores a person's file, checks it if it is the caller's own, and only then lets the cluster record it.
+// collect stores a person's file, and only then confirms the collection to the cluster. If the file is the caller's own
+// and their escrow keys are available, it also verifies the file before confirming.
 func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyRequest, name string, own bool) error {
 	writer, _ := r.plan.Member(s.Writer)
 	ctx = client.WithMember(ctx, writer.Endpoint)
-	q := api.EscrowCollectRequest{EscrowFileRequest: api.EscrowFileRequest{Ceremony: req.Ceremony.String(), Person: name}}
+	q := api.EscrowCollectRequest{
+		EscrowFileRequest: api.EscrowFileRequest{Ceremony: req.Ceremony.String(), Person: name},
+	}
 	path, content, file := localfile.FindEscrowFile(r.options.Folder, req, name)
 	if file == nil {
 		response, err := r.Client.EscrowCollect(ctx, q)
@@ -161,8 +170,8 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 	return err
 }
 
-// checkOwnRecipient refuses a plan that encrypts the caller's share to another key. The check of the file would come
-// too late for that: by then the author can have fetched it.
+// checkOwnRecipient rejects a plan that encrypts the caller's share to a key other than their escrow keys, if they have
+// supplied any. Verifying the file would detect this too late, because the author may have fetched the file by then.
 func (r *Run) checkOwnRecipient(ctx context.Context) error {
 	self := reportOf(r.reports(), r.own).Name
 	for _, step := range r.plan.Steps[r.next:] {
@@ -187,7 +196,8 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 	return nil
 }
 
-// checkOwnEscrow checks the caller's file, if the caller has it and its key.
+// checkOwnEscrow verifies the caller's escrow file if both the file and their escrow keys are available. If the file is
+// missing, it advises the caller to get it from the author.
 func (r *Run) checkOwnEscrow(ctx context.Context, req *fsm.CeremonyRequest, name string) (err error) {
 	path, content, file := localfile.FindEscrowFile(r.options.Folder, req, name)
 	if _, hasShare := req.Escrow.Person(name); hasShare && file == nil {
@@ -198,7 +208,8 @@ func (r *Run) checkOwnEscrow(ctx context.Context, req *fsm.CeremonyRequest, name
 	return err
 }
 
-// promptForFiles says once how people enter the files of a step, as soon as the nodes wait for them.
+// promptForFiles prints how to enter the share files or escrow files from which a step obtains the DKEK. It does so
+// once for each ceremony, when the nodes are waiting for the files. It first sends the caller's share, if requested.
 func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 	source := plan.StepSource(step)
 	if source == nil {
@@ -244,9 +255,10 @@ func (r *Run) escrowFileNames(sharing string) map[string]string {
 	return names
 }
 
+// backupRunner writes a verified backup to the author's directory.
 type backupRunner struct{ *plan.Backup }
 
-// done trusts the name, which a backup gets only after it was verified.
+// done reports whether the file exists. That is sufficient because a backup gets its final name only once verified.
 func (*backupRunner) done(_ context.Context, v *memberView, step *plan.Step) (bool, error) {
 	return !localfile.IsAbsent(v.backupPath(step)), nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// removeRunner removes a member from the cluster.
 type removeRunner struct {
 	*plan.Remove
 	pinUpdater
@@ -31,7 +32,7 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	if m.Stolen {
 		return none, r.verbsFor(step).RemoveStolen(ctx, m.Endpoint, step.Plan.Doc.Reason)
 	}
-	if !s.AcceptLoss { // this step has no ceremony, and so no guard
+	if !s.AcceptLoss { // checked here because the step has no ceremony for the gate to check
 		err = r.Gate.AwaitMajorityStatus(ctx, func(st api.Status) error {
 			return verify.NoKeyLost(r.project(ctx, st, step.Plan.Steps[step.Index:]), m.Name)
 		})
@@ -39,7 +40,7 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 			return none, err
 		}
 	}
-	r.RecordRemovedMember(ctx, m) // first, since a host may remove the member with its server
+	r.RecordRemovedMember(ctx, m) // record first, because a host may remove the member together with its server
 	if err := r.checkHostReady(ctx, m); err != nil {
 		return none, err
 	}
@@ -50,10 +51,10 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	return none, err
 }
 
-// pinUpdater is part of the runners that change the members.
+// pinUpdater implements [participatoryRunner] for the runners that add or remove a member.
 type pinUpdater struct{}
 
-// participate updates the pins before the journal has the step as done.
+// participate updates the pins, so that they are current before the journal records the step as done.
 func (pinUpdater) participate(ctx context.Context, r *Run, _ *plan.Step) error {
 	if _, err := r.RefreshPinsAndIdentify(ctx); err != nil {
 		return err
@@ -61,16 +62,18 @@ func (pinUpdater) participate(ctx context.Context, r *Run, _ *plan.Step) error {
 	return r.acceptMembers()
 }
 
+// provisionRunner loads the DKEK, and then the keys, into a member's device.
 type provisionRunner struct{ *plan.Provision }
 
 func (s *provisionRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	st, err := v.status(ctx)
-	if wire.MemberDevice(st, s.Node).State == api.DeviceFormer { // it is filled, and only a refill may erase it
-		return true, err
+	if wire.MemberDevice(st, s.Node).State == api.DeviceFormer {
+		return true, err // the device has the former DKEK, and only a Refill step may erase it
 	}
-	// After a later deal the device no longer has the DKEK in force, but this step must stay done.
+	// After a later Deal step the device no longer has the current DKEK, but this step must stay done.
 	refilledLater := !step.AfterNewDKEK && step.Plan.Steps[len(step.Plan.Steps)-1].AfterNewDKEK
-	return wire.IsProvisioned(st, s.Node) || refilledLater && wire.IsRekeyStepDone(st, step.Plan.Doc.KCV, api.RekeyDeal), err
+	return wire.IsProvisioned(st, s.Node) ||
+		refilledLater && wire.IsRekeyStepDone(st, step.Plan.Doc.KCV, api.RekeyDeal), err
 }
 
 func (s *provisionRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
@@ -82,6 +85,7 @@ func (s *provisionRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.
 	return r.verbsFor(step).ReplaceDevice(ctx, q)
 }
 
+// reshareRunner deals new shares of the current DKEK.
 type reshareRunner struct{ *plan.Reshare }
 
 func (s *reshareRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
@@ -95,8 +99,8 @@ func (s *reshareRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ce
 	return r.verbsFor(step).Reshare(ctx, q)
 }
 
-// RemovedMembersJournal returns the records of members that the caller has removed, by name and by ID. A later plan needs the
-// key of such a member, so that the other operators can drop it from their cluster files.
+// RemovedMembersJournal returns the journal that records, by name and by ID, the members that the caller has removed. A
+// later plan needs the key of such a member, so that the other operators can drop it from their cluster files.
 func (e *Engine) RemovedMembersJournal(ctx context.Context) (journal.Journal, error) {
 	_, own, err := e.Signer(ctx)
 	if err != nil {
@@ -105,11 +109,12 @@ func (e *Engine) RemovedMembersJournal(ctx context.Context) (journal.Journal, er
 	return e.journals.Journal(own, "removed"), nil
 }
 
-// RecordRemovedMember adds to RemovedMembersJournal. It only warns of a failure: a full disk must not delay the removal.
+// RecordRemovedMember writes m to the [Engine.RemovedMembersJournal]. A failure only causes a warning, because a full
+// disk must not delay the removal.
 func (e *Engine) RecordRemovedMember(ctx context.Context, m plandoc.Member) {
 	j, err := e.RemovedMembersJournal(ctx)
 	if nameErr := cmp.Or(fsm.ValidateName(m.Name), fsm.ValidateName(m.ID)); nameErr != nil {
-		err = nameErr // a node must not choose the path
+		err = nameErr // the name and ID come from a node, which must not be able to choose the file's path
 	} else if err == nil {
 		err = j.CreateDir()
 	}

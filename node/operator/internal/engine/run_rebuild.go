@@ -23,23 +23,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// parallelImports is how many keys are imported at a time, if all devices are software.
+// This file runs the steps of a rebuild, which creates a new cluster from a backup and the escrow.
+
+// parallelImports is how many keys are imported concurrently if all devices are software devices.
 const parallelImports = 32
 
 // LocalBackup is the caller's copy of the backup that a plan imports.
 type LocalBackup struct {
 	Path     string
 	Escrow   []byte            // the content of the escrow file with which the caller drafted the plan
-	Options  keybackup.Options // its hash, and the versions that are left out
-	Warnings []string          // for the review: what does not come back as it was
+	Options  keybackup.Options // the backup's hash, and the key versions to leave out
+	Warnings []string          // review warnings about what the rebuild cannot restore unchanged
 	Records  InheritedRecords
 	Summary  *fsm.BackupSummary
-	Status   api.Status     // of the cluster that wrote the backup, which the review compares the new one with
+	Status   api.Status     // the status of the cluster that wrote the backup, for comparison in the review
 	Imported []api.KeyClass // the key versions as the new cluster will store them
 }
 
 // checkOwnBackup refuses a plan that imports a backup, unless the caller has drafted the same plan from their own copy.
-// Otherwise the digest of the keys would be the author's word, and nobody would see what is left out.
+// Otherwise the caller would have to trust the author's digest of the keys, and would not see what is left out.
 func (p *ReviewedPlan) checkOwnBackup() error {
 	if p.Backup != nil || plan.FindTerms[*plan.Import](p.Steps) == nil {
 		return nil
@@ -48,7 +50,7 @@ func (p *ReviewedPlan) checkOwnBackup() error {
 		errors.New("this plan is a rebuild, which each operator must compare with their own copy of the backup"))
 }
 
-// howToApprove says what the other approvers of a plan do.
+// howToApprove returns the instruction for the plan's other approvers, for use in a progress message.
 func (p *ReviewedPlan) howToApprove() string {
 	if p.Backup != nil {
 		return "give the same command"
@@ -56,7 +58,7 @@ func (p *ReviewedPlan) howToApprove() string {
 	return fmt.Sprintf("run nodectl plan approve %.16s", p.ID)
 }
 
-// AnyMemberResponds reports whether any pinned member answers the caller, if only with a refusal.
+// AnyMemberResponds reports whether any pinned member responds to the caller, even with an API error.
 func (e *Engine) AnyMemberResponds(ctx context.Context) bool {
 	defer e.StartProgress("asking the former members")()
 	return slices.Contains(queryMembers(ctx, e.Trust.Members(), func(ctx context.Context) (bool, error) {
@@ -65,17 +67,17 @@ func (e *Engine) AnyMemberResponds(ctx context.Context) bool {
 	}), true)
 }
 
-// rebuildHasEnded reports whether a member uses keys.
+// rebuildHasEnded reports whether the member's policy shows that the rebuild is over, so that keys can be used.
 func (v *memberView) rebuildHasEnded(ctx context.Context) (bool, error) {
 	policy, err := cached(ctx, v, &v.cachedPolicy, v.Client.PolicyShow)
 	return err == nil && !describe.IsRebuilding(policy), err
 }
 
-// restoreRunner runs a step that restores a client or a rule.
+// restoreRunner wraps the runner of a step that restores a client or a rule during a rebuild.
 type restoreRunner struct{ runner }
 
-// done is always true after the rebuild, so that a late operator does not bring back what was revoked since. It is
-// also true for a client whose end has passed, which nodes refuse.
+// done returns true once the rebuild has ended, so that an operator who runs the plan late does not restore what has
+// since been revoked. It also returns true for an expired client, which the nodes would reject.
 func (s restoreRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	c, isClient := step.Terms.(*plan.ClientChange)
 	if isClient && c.After != nil && c.After.EndsAt != nil && time.Until(*c.After.EndsAt) <= 0 {
@@ -86,6 +88,7 @@ func (s restoreRunner) done(ctx context.Context, v *memberView, step *plan.Step)
 	return s.runner.done(ctx, v, step)
 }
 
+// importRunner imports the keys of the author's backup.
 type importRunner struct{ *plan.Import }
 
 func (*importRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
@@ -111,9 +114,8 @@ func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 			return none, plan.WaitingError("waiting until the device of " + m.Name + " is ready")
 		}
 	}
-	file, closeFile, err := backupfile.Open(ctx, r.StartProgress, backup.Path, func(f io.ReaderAt) (*keybackup.File, error) {
-		return keybackup.Open(f, options)
-	})
+	file, closeFile, err := backupfile.Open(ctx, r.StartProgress, backup.Path,
+		func(f io.ReaderAt) (*keybackup.File, error) { return keybackup.Open(f, options) })
 	if err != nil {
 		return none, err
 	}
@@ -127,7 +129,8 @@ func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	return none, err
 }
 
-// importRouter sends each import to a member whose device reads that key, and to the leader if that will do.
+// importRouter returns a function that sends each key import to a member whose device can read the key, preferably the
+// leader. It also makes r.Client prefer the leader for other requests.
 func (r *Run) importRouter(st api.Status) keybackup.Call {
 	devices := append([]api.Device{wire.MemberDevice(st, st.Leader)},
 		slices.DeleteFunc(slices.Clone(st.Devices), func(d api.Device) bool { return d.Node == st.Leader })...)
@@ -149,7 +152,7 @@ func (r *Run) importRouter(st api.Status) keybackup.Call {
 	}
 }
 
-// showImportReport shows each kind of difference from the backup once, with some of its keys.
+// showImportReport shows each kind of difference from the backup once, with some of the affected keys.
 func (r *Run) showImportReport(report keybackup.Report) {
 	for _, text := range report.Warnings {
 		r.Warnf("%s", text)
@@ -166,6 +169,7 @@ func (r *Run) showImportReport(report keybackup.Report) {
 	}
 }
 
+// resumeRunner completes a rebuild: it uploads the inherited records and sets the policy.
 type resumeRunner struct{ *plan.Resume }
 
 func (*resumeRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
@@ -176,7 +180,8 @@ func (s *resumeRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	if err := r.sendRecords(ctx, step); err != nil {
 		return api.Ceremony{}, err
 	}
-	if err := r.Gate.CheckPreconditions(ctx, step, nil); err != nil { // so that a difference leaves no open ceremony
+	// Check before opening the ceremony, so that a difference from the plan does not leave it open.
+	if err := r.Gate.CheckPreconditions(ctx, step, nil); err != nil {
 		return api.Ceremony{}, err
 	}
 	return r.verbsFor(step).Govern(ctx, api.GovernRequest{

@@ -18,12 +18,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// This file runs the steps of a rekey, which replaces the DKEK. The runners appear in the order of their steps.
+
+// isRekeyStageDone reports whether the member shows that the rekey s has completed the given stage.
 func (v *memberView) isRekeyStageDone(ctx context.Context, s plan.RekeyTerms, stage string) (bool, error) {
 	st, err := v.status(ctx)
 	return wire.IsRekeyStepDone(st, s.Former, stage), err
 }
 
-// newestBackup returns the path of the last backup that the rekey has written, or else that of the first.
+// newestBackup returns the path of the rekey's most recent backup. Backups after the first have the suffixes ".2", ".3"
+// and so on. If there is no backup, it returns the path that the first would have.
 func (r *Run) newestBackup(s plan.RekeyTerms) string {
 	first := filepath.Join(r.options.Folder, s.BackupName())
 	newest := first
@@ -33,7 +37,7 @@ func (r *Run) newestBackup(s plan.RekeyTerms) string {
 	return newest
 }
 
-// rekeyFor returns the procedure for a step, and the status. It waives no guard.
+// rekeyFor returns the rekey procedure for a step, with no safety check waived, and the cluster's status.
 func (r *Run) rekeyFor(ctx context.Context, step *plan.Step, s plan.RekeyTerms) (verbs.Rekey, api.Status, error) {
 	p := verbs.Rekey{Before: filepath.Join(r.options.Folder, s.BackupName()), Terms: step.CeremonyTerms()}
 	for _, other := range step.Plan.Steps {
@@ -45,6 +49,7 @@ func (r *Run) rekeyFor(ctx context.Context, step *plan.Step, s plan.RekeyTerms) 
 	return p, st, cmp.Or(err, verify.SharesNotLost(st))
 }
 
+// dealRunner generates the new DKEK and deals its shares.
 type dealRunner struct{ *plan.Deal }
 
 func (s *dealRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
@@ -64,7 +69,8 @@ func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	return r.verbsFor(step).DealDKEK(ctx, rekey, st, step.Plan.EscrowsNewDKEK())
 }
 
-// checkRefills refuses a deal whose refills would stop, since no key could be made from then on.
+// checkRefills returns an error if the later steps could not provision the devices with the new DKEK. The rekey would
+// then stall after the deal, in a state in which no key can be created.
 func (s *dealRunner) checkRefills(st api.Status) error {
 	// Pretend that the deal is done: no device has the new DKEK.
 	st.DKEK.KCV, st.DKEK.Rekey = "", &api.Rekey{FormerKCV: s.Former, FormerThreshold: s.Threshold}
@@ -78,9 +84,11 @@ func (s *dealRunner) checkRefills(st api.Status) error {
 	}
 	return session.NewBlocked(session.GuardDevices,
 		"do what that says, and give the same command again; nodectl dkek rekey begins regardless",
-		errors.New("the DKEK is not replaced yet, because the rekey would stop half way: "+strings.Join(blockers, "; ")))
+		errors.New("the DKEK is not replaced yet, because the rekey would stop half way: "+
+			strings.Join(blockers, "; ")))
 }
 
+// rewrapRunner wraps every key under the new DKEK.
 type rewrapRunner struct{ *plan.Rewrap }
 
 func (s *rewrapRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
@@ -95,6 +103,7 @@ func (s *rewrapRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	return r.verbsFor(step).RewrapKeys(ctx, rekey, st)
 }
 
+// refillRunner provisions one device with the new DKEK.
 type refillRunner struct{ *plan.Refill }
 
 func (s *refillRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
@@ -109,6 +118,7 @@ func (s *refillRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	return (&provisionRunner{&s.Provision}).do(ctx, r, step)
 }
 
+// dropRunner waits until the copies of keys that are wrapped under the former DKEK are deleted.
 type dropRunner struct{ *plan.Drop }
 
 func (s *dropRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
@@ -124,6 +134,7 @@ func (s *dropRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	return none, err
 }
 
+// retireRunner erases the shares of the former DKEK and reshares the current one.
 type retireRunner struct{ *plan.Retire }
 
 func (s *retireRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
@@ -145,7 +156,8 @@ func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 		return none, err
 	}
 	c := state.Ceremonies[0]
-	if c.State == api.CeremonyOpen && step.Plan.StepForReason(c.Reason) != step { // this plan's approvers ignore it
+	// The plan's approvers would never sign a ceremony that was opened outside the plan.
+	if c.State == api.CeremonyOpen && step.Plan.StepForReason(c.Reason) != step {
 		return none, session.NewBlocked(session.GuardOrder,
 			"end it (nodectl ceremony deny "+c.ID+"), and give the same command again",
 			errors.New("another ceremony that retires the former DKEK is open"))

@@ -20,9 +20,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
+// initRunner creates the cluster on its first node.
 type initRunner struct{ *plan.Init }
 
-// done also pins the cluster, as soon as that exists.
+// done reports whether the cluster exists. When it first finds the cluster, it pins it in the caller's cluster file.
 func (s *initRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	if v.Trust.File.Cluster.ID != "" {
 		return true, nil
@@ -52,7 +53,8 @@ func (s *initRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cerem
 	return api.Ceremony{}, err
 }
 
-// PinNewCluster completes the cluster file, and writes it. Its operators and its one member stay as they are.
+// PinNewCluster adds the new cluster's identity to the cluster file, writes the file and reconnects. The file's one
+// member is unchanged. It fails unless the cluster's operators are those in the file, or follow from signed changes.
 func (e *Engine) PinNewCluster(ctx context.Context) error {
 	shown, err := e.Client.ClusterShow(ctx)
 	if err != nil {
@@ -65,8 +67,9 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 	file := *e.Trust.File
 	set := trust.OperatorSetToWire(trust.NewOperatorSet(id, 1, file.Operators.Approvals, file.Operators.Operators))
 	file.Operators, file.Cluster.ID, file.Cluster.Name, file.Cluster.Incarnation = &set, id.String(), shown.Name, 1
-	// The policy may have changed since, as at the end of a rebuild. The first operators must have signed that:
-	// otherwise the file keeps the first set, whose digest differs.
+
+	// The policy may have changed since the cluster was created, as it does at the end of a rebuild. The initial
+	// operators must have signed that change. Otherwise the file retains the initial set, and the digests differ.
 	unsaved := trust.Store{Client: e.Client, File: &file, Infof: e.Infof}
 	if _, err := unsaved.RefreshOperators(ctx); session.IsQueryFailure(ctx, err) {
 		return err
@@ -81,7 +84,9 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 	return e.Reconnect()
 }
 
-// writeNewClusterFile keeps a file that it finds. Another operator who shares the path may have been faster.
+// writeNewClusterFile writes the cluster file of a new cluster. An existing file for the same cluster is left
+// unchanged, because another operator who shares the path may have written it first. The file of e.ReplacedClusterID is
+// backed up and replaced. Any other existing file causes an error.
 func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) error {
 	if path == "" { // the pins are only in memory
 		return nil
@@ -105,7 +110,8 @@ func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) erro
 	return err
 }
 
-// enterRequest returns the plan with its approvals, or a [plan.WaitingError] that says what the other operators do.
+// enterRequest returns the request with which a prepared node creates or joins the cluster. It contains the plan and
+// the operators' signatures. If too few have approved, the error is a [plan.WaitingError] that includes howToApprove.
 func (r *Run) enterRequest(step *plan.Step, howToApprove string) (api.SetupEnterRequest, error) {
 	request := api.SetupEnterRequest{Plan: r.plan.Content}
 	var missing []fsm.Operator
@@ -124,15 +130,17 @@ func (r *Run) enterRequest(step *plan.Step, howToApprove string) (api.SetupEnter
 	return request, nil
 }
 
+// joinRunner creates a join token and delivers it to a prepared node.
 type joinRunner struct {
 	*plan.Join
 	pinUpdater
-	token string // kept for another try in the same process
+	token string // the join token, retained for a retry in the same process
 }
 
 func (s *joinRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	want, _ := step.Plan.Member(s.Node)
-	// Only pinned members are asked about later steps. A node that hid this one could confirm them alone.
+	// The new member must be pinned first, because only pinned members are queried about later steps. A node that hid
+	// the new member from the caller could otherwise confirm those steps alone.
 	if !clusterfile.ContainsMember(v.Trust.Members(), want.Endpoint) {
 		return false, nil
 	}
@@ -160,7 +168,7 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	switch state, err := node.SetupCheck(ctx, api.SetupCheckRequest{}); {
 	case state.Member && state.Cluster != r.Trust.File.Cluster.ID:
 		return none, fmt.Errorf("%s is in another cluster", m.Name)
-	case state.Member, retry.IsTransient(err) && errors.As(err, new(*api.Error)): // it has joined, or is busy
+	case state.Member, retry.IsTransient(err) && errors.As(err, new(*api.Error)): // the node has joined, or is busy
 		return none, catchingUpErr
 	case err != nil:
 		return none, explainSetupErr(m.Endpoint, err)
@@ -173,12 +181,12 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	}
 	request.Token = s.token
 	if _, err = node.SetupEnter(ctx, request); !retry.IsTransient(err) {
-		s.token = "" // it is used up or refused
+		s.token = "" // the token was consumed or rejected
 	}
-	return none, cmp.Or(err, error(catchingUpErr)) // after a success too: the step is done once the node votes
+	return none, cmp.Or(err, error(catchingUpErr)) // even after a success, wait until the node is a voter
 }
 
-// sponsorFor returns the ID of another member that answers and stays in the cluster, or "".
+// sponsorFor returns the ID of a remaining member, other than joining, that responds. It returns "" if there is none.
 func (r *Run) sponsorFor(ctx context.Context, joining string) string {
 	for _, m := range r.remainingMembers(r.plan) {
 		if m.ID != joining && len(queryMembers(ctx, []api.Endpoint{m}, r.Client.WhoAmI)) > 0 {
@@ -188,7 +196,7 @@ func (r *Run) sponsorFor(ctx context.Context, joining string) string {
 	return ""
 }
 
-// explainSetupErr explains the error, if any, of a request to a node that should be prepared.
+// explainSetupErr turns the error of a set-up request to node m into one with advice. It returns nil if err is nil.
 func explainSetupErr(m api.Endpoint, err error) error {
 	switch {
 	case err == nil:
@@ -204,7 +212,7 @@ func explainSetupErr(m api.Endpoint, err error) error {
 		fmt.Errorf("node %s: %w", m.Name, err))
 }
 
-// QuerySetupState returns what a prepared node says about itself, and lets it try to reach the addresses in peers.
+// QuerySetupState returns the set-up state that node m reports. The node also tries to reach the addresses in peers.
 func (e *Engine) QuerySetupState(ctx context.Context, m api.Endpoint, peers []string) (api.SetupState, error) {
 	defer e.StartProgress("checking node " + m.Name)()
 	node, err := e.Client.For(api.Cluster{Members: []api.Endpoint{m}})
@@ -216,6 +224,7 @@ func (e *Engine) QuerySetupState(ctx context.Context, m api.Endpoint, peers []st
 	return state, explainSetupErr(m, err)
 }
 
+// createRunner generates or imports the cluster's first DKEK.
 type createRunner struct{ *plan.Create }
 
 func (s *createRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {

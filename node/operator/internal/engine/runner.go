@@ -7,21 +7,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// runner carries out one step, and recognises its result.
+// A runner executes one step of a plan and recognises its result.
 type runner interface {
-	// done reports whether the state shows the result. It must stay true while later steps are carried out. Requests
-	// under ctx go to the one member that v stands for.
+	// done reports whether the step's result is present. It must keep returning true while later steps are executed.
+	// Requests that use ctx go to the member that v represents.
 	done(ctx context.Context, v *memberView, step *plan.Step) (bool, error)
-	// do carries the step out for the author, with the verbs of verbsFor, and does not wait for approvals. It returns
-	// the ceremony to wait for, if any. It is called again after an interruption, after a plan.WaitingError, and after the
-	// ceremony is approved that the Pending of its error names. ctx has the terms for requests under dual control;
-	// other verbs need the step's CeremonyTerms.
+
+	// do executes the step for the author, using the verbs from [Run.verbsFor]. It does not wait for approvals, but
+	// returns the ceremony to wait for, if any.
+	//
+	// do must be safe to repeat. It is called again after an interruption and after a [plan.WaitingError]. If it
+	// returns an [api.Error] with Pending set, it is called again once that ceremony is approved.
+	//
+	// ctx carries the terms for requests under dual control. Other verbs must be passed the step's CeremonyTerms.
 	do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error)
 }
 
-// participatoryRunner has work for everybody who follows the plan, the author included.
+// A participatoryRunner is a runner with local work for every operator who follows the plan, including the author.
 type participatoryRunner interface {
-	// participate is called repeatedly while the step is the first that is not done, and once more when it is done.
+	// participate is called repeatedly while the run waits for the step, and once more when the step is done.
 	participate(ctx context.Context, r *Run, step *plan.Step) error
 }
 

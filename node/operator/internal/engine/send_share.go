@@ -16,8 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// sendShareIfRequested sends the caller's escrow share for the approved import of a rebuild. A permanent failure is
-// only a warning, because the file can still be entered at the node. sent reports whether the node has a share.
+// sendShareIfRequested sends the caller's escrow share for the approved DKEK import of a rebuild, if Options.SendShare
+// is set. sent reports whether the node has a share. A permanent failure other than [gate.ErrPlanDiffers] only causes a
+// warning, because the file can still be entered at the node.
 func (r *Run) sendShareIfRequested(ctx context.Context, step *plan.Step, ceremony string) (sent bool, _ error) {
 	if !r.options.SendShare || r.plan.Backup == nil {
 		return false, nil
@@ -37,7 +38,7 @@ func (r *Run) sendShareIfRequested(ctx context.Context, step *plan.Step, ceremon
 	return false, nil
 }
 
-// sendShare encrypts the caller's share to the one node at which the plan has it entered, sends it there, and returns
+// sendShare encrypts the caller's share to the one node that the plan designates for it, sends it there, and returns
 // the node's name.
 func (r *Run) sendShare(ctx context.Context, step *plan.Step, ceremony string) (node string, _ error) {
 	file, err := escrow.Parse(r.plan.Backup.Escrow)

@@ -17,7 +17,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
-// memberView keeps the answers of one member for a moment, so that many steps share one request.
+// This file determines from the members' responses which steps are done, and implements [gate.Environment].
+
+// memberView briefly caches the responses of one member, so that the checks of many steps share one request.
 type memberView struct {
 	*Run
 	cachedStatus  *api.Status
@@ -28,7 +30,8 @@ type memberView struct {
 	cachedCeremonies *api.Ceremonies
 }
 
-// cached returns the result of read, which it calls only if known, a field of the view, is still nil.
+// cached returns the value that is cached in field, a field of v. If there is none, it calls read and caches a
+// successful result.
 func cached[T any](ctx context.Context, v *memberView, field **T, read func(context.Context) (T, error)) (T, error) {
 	if *field != nil {
 		return **field, nil
@@ -37,7 +40,8 @@ func cached[T any](ctx context.Context, v *memberView, field **T, read func(cont
 	result, err := read(ctx)
 	if err == nil {
 		*field = &result
-		v.viewsExpire = v.viewsExpire.Add(10 * time.Since(start)) // long listings take at most a tenth of the time
+		// Extend the cache's lifetime so that repeating slow listings takes at most about a tenth of the time.
+		v.viewsExpire = v.viewsExpire.Add(10 * time.Since(start))
 	}
 	return result, err
 }
@@ -46,12 +50,12 @@ func (v *memberView) status(ctx context.Context) (api.Status, error) {
 	return cached(ctx, v, &v.cachedStatus, v.Client.ClusterStatus)
 }
 
-// invalidateViews discards the answers of all members.
+// invalidateViews discards the cached responses of all members.
 func (r *Run) invalidateViews() {
 	r.views, r.viewsExpire = map[string]*memberView{}, time.Now().Add(time.Second)
 }
 
-const anyMember = "" // names the view of whichever member the client chooses
+const anyMember = "" // identifies the view of whichever member the client chooses
 
 func (r *Run) viewOf(member string) *memberView {
 	if r.views[member] == nil {
@@ -60,7 +64,8 @@ func (r *Run) viewOf(member string) *memberView {
 	return r.views[member]
 }
 
-// remainingMembers returns the pinned members that stay in a plan. While there are none, it returns all pinned members.
+// remainingMembers returns the pinned members that the plan lists with the same key and does not remove. If there are
+// none, it returns all pinned members.
 func (e *Engine) remainingMembers(p *ReviewedPlan) []api.Endpoint {
 	staying := slices.DeleteFunc(slices.Clone(e.Trust.Members()), func(pinned api.Endpoint) bool {
 		m, err := p.Member(pinned.ID)
@@ -72,8 +77,9 @@ func (e *Engine) remainingMembers(p *ReviewedPlan) []api.Endpoint {
 	return staying
 }
 
-// majorityOfViews reports whether more than half of the members that stay confirm something. It returns an error if
-// that depends on members that gave no answer. Those are asked last from then on.
+// majorityOfViews reports whether confirms returns true for more than half of the remaining members. It queries them in
+// turn until the result is certain, starting with those that have failed least often. It returns an error if the result
+// depends on calls that failed.
 func (r *Run) majorityOfViews(
 	ctx context.Context, confirms func(context.Context, *memberView) (bool, error),
 ) (_ bool, firstErr error) {
@@ -89,7 +95,7 @@ func (r *Run) majorityOfViews(
 		} else {
 			no++
 		}
-		if yes >= needed || no > len(members)-needed { // the other answers cannot change the result
+		if yes >= needed || no > len(members)-needed { // the other members cannot change the result
 			return yes >= needed, nil
 		}
 	}
@@ -100,7 +106,9 @@ type stepState bool
 
 const stepDone, stepNotDone stepState = true, false
 
-// hasState reports whether a step is confirmed to be in a state. Without a majority for either, it is in neither.
+// hasState reports whether a step is confirmed to be in the state want. That requires a majority of the members, unless
+// the step's Evidence specifies otherwise or assumedState applies. If the members are evenly divided, the step is in
+// neither state.
 func (r *Run) hasState(ctx context.Context, step *plan.Step, want stepState) (bool, error) {
 	confirms := func(ctx context.Context, v *memberView) (bool, error) {
 		done, err := r.plan.runners[step.Index].done(ctx, v, step)
@@ -109,7 +117,7 @@ func (r *Run) hasState(ctx context.Context, step *plan.Step, want stepState) (bo
 	if assumed, ok := r.assumedState(step); ok {
 		return assumed == want, nil
 	}
-	if step.Evidence != plan.ByMajority { // a file of the author, or the start of a cluster
+	if step.Evidence != plan.ByMajority { // the step creates the cluster, or only the author can verify it
 		return confirms(ctx, r.viewOf(anyMember))
 	}
 	return r.majorityOfViews(ctx, confirms)
@@ -119,19 +127,21 @@ func (r *Run) hasState(ctx context.Context, step *plan.Step, want stepState) (bo
 func (r *Run) assumedState(step *plan.Step) (_ stepState, skipsCheck bool) {
 	switch {
 	case step.Evidence != plan.ByAuthor:
-		// An approver who is no operator checks only their own steps. The operators who sign too check the order.
+		// An approver who is not an operator checks only the steps that they approve. The order of the steps is
+		// enforced by the operators who also sign.
 		skipsCheck = !r.isOperator && !slices.Contains(step.Approvers, r.own)
 		return stepDone, skipsCheck
 	case r.isAuthor():
 		skipsCheck = r.performed[step.Index]
 		return stepDone, skipsCheck
-	case step.Index == len(r.plan.Steps)-1: // no ceremony follows, so only the author's report can tell
+	case step.Index == len(r.plan.Steps)-1: // no ceremony follows, so the author's report is the only evidence
 		return stepState(r.authorHasFinished(step)), true
 	}
 	return stepDone, true // the author signs the next ceremony only after this step
 }
 
-// advance reads the state again, and moves past the steps before end that are done. It records them despite an error.
+// advance queries the state again, and moves r.next past the steps that are done, but not beyond end. It records that
+// progress in the journal even if the check of a later step fails.
 func (r *Run) advance(ctx context.Context, end int) (err error) {
 	r.invalidateViews()
 	start := r.next
@@ -152,6 +162,7 @@ func (r *Run) advance(ctx context.Context, end int) (err error) {
 	return cmp.Or(writeErr, err)
 }
 
+// participate does the caller's local work for a step: that of a [participatoryRunner], or prompting for share files.
 func (r *Run) participate(ctx context.Context, step *plan.Step) error {
 	if s, ok := r.plan.runners[step.Index].(participatoryRunner); ok && r.isOperator {
 		return s.participate(ctx, r, step)
@@ -161,8 +172,8 @@ func (r *Run) participate(ctx context.Context, step *plan.Step) error {
 
 const noTimeout time.Duration = 0
 
-// Poll calls try at growing intervals until it returns true, and returns false after limit, unless that is noTimeout.
-// It tolerates transient errors for verbs.FollowTimeout.
+// Poll calls try at growing intervals until try returns true. It returns false if try still returns false after timeout
+// (0 means no limit). It retries consecutive transient errors for [verbs.FollowTimeout], and returns any other error.
 func (r *Run) Poll(ctx context.Context, timeout time.Duration, try func() (bool, error)) (bool, error) {
 	start, lastSuccess := time.Now(), time.Now()
 	for pause := 5 * time.Millisecond; ; pause = min(pause*3/2, time.Second) {
@@ -182,12 +193,12 @@ func (r *Run) Poll(ctx context.Context, timeout time.Duration, try func() (bool,
 	}
 }
 
-// MajorityConfirms is majorityOfViews without cached answers.
+// MajorityConfirms implements [gate.Environment]. It is like majorityOfViews, but does not use cached responses.
 func (r *Run) MajorityConfirms(ctx context.Context, confirms func(context.Context) (bool, error)) (bool, error) {
 	return r.majorityOfViews(ctx, func(ctx context.Context, _ *memberView) (bool, error) { return confirms(ctx) })
 }
 
-// SyncCompletedSteps implements [gate.Environment], as do IsStepPending, RecordSignedStep and RecordNewKCV.
+// SyncCompletedSteps implements [gate.Environment].
 func (r *Run) SyncCompletedSteps(ctx context.Context, want int) (done int, err error) {
 	if r.next < want {
 		err = r.advance(ctx, want)
@@ -195,19 +206,21 @@ func (r *Run) SyncCompletedSteps(ctx context.Context, want int) (done int, err e
 	return r.next, err
 }
 
+// IsStepPending implements [gate.Environment].
 func (r *Run) IsStepPending(ctx context.Context, step *plan.Step) (bool, error) {
-	if step.Group == "" || time.Now().After(r.viewsExpire) { // the steps of a group share recent answers
+	if step.Group == "" || time.Now().After(r.viewsExpire) { // the steps of a group share cached responses
 		r.invalidateViews()
 	}
 	due, err := r.hasState(ctx, step, stepNotDone)
 	return due && step.Index >= r.next, err
 }
 
-// signedFor returns the last ceremony that the caller has signed for a step, or zero.
+// signedFor returns the journal's record of the last ceremony that the caller signed for a step, or the zero value.
 func (r *Run) signedFor(step *plan.Step) (journal.SignedStep, error) {
 	return journal.Read[journal.SignedStep](r.journal, journal.StepRecordName(step.Index))
 }
 
+// RecordSignedStep implements [gate.Environment].
 func (r *Run) RecordSignedStep(step *plan.Step, next journal.SignedStep, accept func(journal.SignedStep) error) error {
 	before, err := r.signedFor(step)
 	if err != nil {
@@ -219,11 +232,12 @@ func (r *Run) RecordSignedStep(step *plan.Step, next journal.SignedStep, accept 
 	return journal.CompareAndSwap(r.journal, journal.StepRecordName(step.Index), before, next)
 }
 
+// RecordNewKCV implements [gate.Environment].
 func (r *Run) RecordNewKCV(kcv string) error {
 	return journal.CompareAndSwap(r.journal, journal.RecordKCV, "", kcv)
 }
 
-// CheckPlanStillValid returns an error if the plan must not go on.
+// CheckPlanStillValid returns an error if the plan was cancelled, ctx is done, or the plan fails [gate.CheckPlan].
 func (r *Run) CheckPlanStillValid(ctx context.Context) error {
 	if err := r.checkNotCancelled(); err != nil {
 		return err
@@ -231,13 +245,15 @@ func (r *Run) CheckPlanStillValid(ctx context.Context) error {
 	if err := cmp.Or(ctx.Err(), gate.CheckPlan(r.Session, r.plan.Plan, r.plan.infeasibleErr)); err != nil {
 		return err
 	}
-	if r.plan.Doc.Cluster == "" { // a set-up names no cluster, so the journal binds it to the first that is pinned
+	if r.plan.Doc.Cluster == "" {
+		// A set-up plan has no cluster ID, so the journal binds it to the first cluster that is pinned.
 		return journal.CompareAndSwap(r.journal, journal.RecordCluster, "", r.Trust.File.Cluster.ID)
 	}
 	return nil
 }
 
-// checkNotCancelled also writes a cancellation to the journal, since the nodes may forget it.
+// checkNotCancelled returns an error if the journal or the reports contain a cancellation. It writes a reported
+// cancellation to the journal, because the nodes lose their reports when they restart.
 func (r *Run) checkNotCancelled() error {
 	cancel, err := journal.Read[api.PlanReport](r.journal, journal.RecordCancel)
 	if cancel.Signature != nil {
