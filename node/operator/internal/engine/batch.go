@@ -117,7 +117,7 @@ func (v *memberView) showKey(ctx context.Context, step *plan.Step) (api.Key, err
 		if !ok || s.GroupStart != step.GroupStart {
 			break
 		}
-		offPage := c.After.Name < name || page.Next != "" && c.After.Name > page.Next
+		offPage := c.After.Name < name || (page.Next != "" && c.After.Name > page.Next)
 		if s != step && offPage {
 			break
 		}

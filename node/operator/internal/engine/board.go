@@ -144,9 +144,8 @@ func (e *Engine) reviewAll(all map[string]api.PostedPlan, own string) (plans []*
 func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.PlanReport) []api.PlanReport {
 	newest, clients := map[string]api.PlanReport{}, p.ApproverClients()
 	for _, r := range reports {
-		if signer, ok := plandoc.VerifySigner(
-			operators, signatureDomain(r.PlanProgress), p.ID, r.Fingerprint, r.Signature,
-		); ok {
+		signer, ok := plandoc.VerifySigner(operators, signatureDomain(r.PlanProgress), p.ID, r.Fingerprint, r.Signature)
+		if ok {
 			r.Name = signer.Name
 		} else if signer.Name != "" || !slices.Contains(clients, r.Fingerprint) {
 			continue // the report is forged, or is not from an approver
@@ -162,7 +161,7 @@ func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.
 		r.Name, r.Detail = api.OneLine(r.Name), api.OneLine(r.Detail)
 		r.Done = min(max(r.Done, 0), len(p.Steps))
 		other, known := newest[r.Fingerprint]
-		supersedes := r.State == api.PlanCancelled || other.State != api.PlanCancelled && isNewer(r, other)
+		supersedes := r.State == api.PlanCancelled || (other.State != api.PlanCancelled && isNewer(r, other))
 		if !known || supersedes {
 			newest[r.Fingerprint] = r
 		}

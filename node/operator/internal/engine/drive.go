@@ -233,7 +233,7 @@ func (r *Run) awaitCeremony(ctx context.Context, started startedStep) (c api.Cer
 			return false, err
 		}
 		c = next
-		if wire.HasEnded(c) || started.isPermit && c.State == api.CeremonyApproved {
+		if wire.HasEnded(c) || (started.isPermit && c.State == api.CeremonyApproved) {
 			return true, nil
 		}
 		text := fmt.Sprintf("%s: %s", started.Step, verbs.ProgressText(c))

@@ -161,7 +161,8 @@ func (e *Engine) recordDecision(ctx context.Context, p *ReviewedPlan, record str
 	if err := journal.Write(j, journal.RecordPlan, p.ToPostedPlan()); err != nil {
 		return err
 	}
-	if err := journal.Write(j, record, forStorage(api.PlanReport{Fingerprint: own, PlanProgress: decision})); err != nil {
+	report := forStorage(api.PlanReport{Fingerprint: own, PlanProgress: decision})
+	if err := journal.Write(j, record, report); err != nil {
 		return err
 	}
 	return e.reviewPlan(p, own, p.Reports)

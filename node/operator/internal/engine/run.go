@@ -82,7 +82,7 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	unmute := e.Mute(func(kind session.EventKind, cause api.Cause) bool {
 		// A plan has its own progress line, which the end of each busy period would clear. A reminder that an escrow
 		// is due is unnecessary if the plan includes that escrow.
-		return kind == session.EventBusy || cause == api.CauseEscrowDue && p.EscrowsNewDKEK()
+		return kind == session.EventBusy || (cause == api.CauseEscrowDue && p.EscrowsNewDKEK())
 	})
 	defer unmute()
 	defer e.ShowIdle()

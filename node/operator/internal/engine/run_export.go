@@ -26,7 +26,7 @@ func (s *exportRunner) done(ctx context.Context, v *memberView, step *plan.Step)
 		return v.Client.CeremonyList(ctx, api.CeremonyListQuery{Limit: api.MaxPage})
 	})
 	return slices.ContainsFunc(list.Ceremonies, func(c api.Ceremony) bool {
-		counts := c.ID == signed.Ceremony || !v.isAuthor() && step.Plan.StepForReason(c.Reason) == step
+		counts := c.ID == signed.Ceremony || (!v.isAuthor() && step.Plan.StepForReason(c.Reason) == step)
 		return counts && c.State == api.CeremonyDone
 	}), err
 }
@@ -44,7 +44,7 @@ func (s *exportRunner) participate(ctx context.Context, r *Run, step *plan.Step)
 		return err
 	}
 	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})
-	if err != nil || c.State != api.CeremonyApproved && c.State != api.CeremonyDone {
+	if err != nil || (c.State != api.CeremonyApproved && c.State != api.CeremonyDone) {
 		return err
 	}
 	file, err := r.verbsFor(step).FetchKey(ctx, c)

@@ -57,7 +57,7 @@ func (s *escrowRunner) done(ctx context.Context, v *memberView, step *plan.Step)
 		return false, err
 	}
 	c, req, err := s.fetchCeremony(ctx, v.Engine, status.DKEK.Escrow.Ceremony)
-	if req == nil || step.AfterNewDKEK && req.Source.KCV.String() == step.Plan.Doc.KCV {
+	if req == nil || (step.AfterNewDKEK && req.Source.KCV.String() == step.Plan.Doc.KCV) {
 		return false, err // the escrow could not be read, has other terms, or is of the former DKEK
 	}
 	for _, p := range s.People {
@@ -119,7 +119,7 @@ func (s *escrowRunner) collectDue(
 		own := p.Name == self
 		approves := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name })
 		leftToAuthor := r.isAuthor() && (!approves || time.Since(s.approvedAt) > ownerCollectTimeout)
-		if slices.Contains(s.stored, p.Name) || !own && !leftToAuthor {
+		if slices.Contains(s.stored, p.Name) || (!own && !leftToAuthor) {
 			continue
 		}
 		switch err := s.collect(ctx, r, req, p.Name, own); {

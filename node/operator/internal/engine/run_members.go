@@ -73,7 +73,7 @@ func (s *provisionRunner) done(ctx context.Context, v *memberView, step *plan.St
 	// After a later Deal step the device no longer has the current DKEK, but this step must stay done.
 	refilledLater := !step.AfterNewDKEK && step.Plan.Steps[len(step.Plan.Steps)-1].AfterNewDKEK
 	return wire.IsProvisioned(st, s.Node) ||
-		refilledLater && wire.IsRekeyStepDone(st, step.Plan.Doc.KCV, api.RekeyDeal), err
+		(refilledLater && wire.IsRekeyStepDone(st, step.Plan.Doc.KCV, api.RekeyDeal)), err
 }
 
 func (s *provisionRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {

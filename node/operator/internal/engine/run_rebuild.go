@@ -80,7 +80,8 @@ type restoreRunner struct{ runner }
 // since been revoked. It also returns true for an expired client, which the nodes would reject.
 func (s restoreRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	c, isClient := step.Terms.(*plan.ClientChange)
-	if isClient && c.After != nil && c.After.EndsAt != nil && time.Until(*c.After.EndsAt) <= 0 {
+	expired := isClient && c.After != nil && c.After.EndsAt != nil && time.Until(*c.After.EndsAt) <= 0
+	if expired {
 		return true, nil
 	} else if ended, err := v.rebuildHasEnded(ctx); ended || err != nil {
 		return ended, err

@@ -178,7 +178,7 @@ func (r *Run) Poll(ctx context.Context, timeout time.Duration, try func() (bool,
 	start, lastSuccess := time.Now(), time.Now()
 	for pause := 5 * time.Millisecond; ; pause = min(pause*3/2, time.Second) {
 		switch ok, err := try(); {
-		case err == nil && (ok || timeout > 0 && time.Since(start) > timeout):
+		case err == nil && (ok || (timeout > 0 && time.Since(start) > timeout)):
 			return ok, nil
 		case err == nil:
 			lastSuccess = time.Now()
