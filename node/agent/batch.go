@@ -25,33 +25,33 @@ func (r *remote) UseBatch(ctx context.Context, op batch.Operation, items []api.I
 func (r *remote) sendItems(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
 	switch op.Verb {
 	case api.VerbEncrypt:
-		answer, err := r.KeyEncrypt(ctx, api.EncryptRequest{Key: op.Key, Items: items})
-		return answer.Version, answer.Results, err
+		response, err := r.KeyEncrypt(ctx, api.EncryptRequest{Key: op.Key, Items: items})
+		return response.Version, response.Results, err
 	case api.VerbDecrypt:
-		answer, err := r.KeyDecrypt(ctx, api.DecryptRequest{Key: op.Key, Items: items})
-		return answer.Version, answer.Results, err
+		response, err := r.KeyDecrypt(ctx, api.DecryptRequest{Key: op.Key, Items: items})
+		return response.Version, response.Results, err
 	case api.VerbMAC:
-		answer, err := r.KeyMAC(ctx, api.MACRequest{Key: op.Key, Items: items, Hash: api.HashName(op.Hash)})
-		return answer.Version, answer.Results, err
+		response, err := r.KeyMAC(ctx, api.MACRequest{Key: op.Key, Items: items, Hash: api.HashName(op.Hash)})
+		return response.Version, response.Results, err
 	}
 	q := api.SignRequest{Key: op.Key, Items: items, Hash: api.HashName(op.Hash)}
 	if op.PSS {
 		q.Scheme = api.SchemePSS
 	}
-	answer, err := r.KeySign(ctx, q)
-	return answer.Version, answer.Results, err
+	response, err := r.KeySign(ctx, q)
+	return response.Version, response.Results, err
 }
 
 // UseBatch implements batch.Custodian. It reports each item as a call, with its part of the time.
 func (r *recorded) UseBatch(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
-	custodian, able := r.of.(batch.Custodian)
-	if !able {
+	custodian, ok := r.next.(batch.Custodian)
+	if !ok {
 		return 0, nil, nil
 	}
 	began := time.Now()
 	version, results, err := custodian.UseBatch(ctx, op, items)
 	if err != nil {
-		r.note(ctx, string(op.Verb), op.Key, began, err)
+		r.reportCall(ctx, string(op.Verb), op.Key, began, err)
 		return 0, nil, err
 	}
 	program, took := ProgramOf(ctx), time.Since(began)
@@ -60,7 +60,7 @@ func (r *recorded) UseBatch(ctx context.Context, op batch.Operation, items []api
 		if result.Error != nil {
 			use.Err = result.Error
 		}
-		r.tell(use)
+		r.report(use)
 	}
 	return version, results, nil
 }

@@ -21,37 +21,37 @@ type Scheduler interface {
 	ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error)
 }
 
-// complete is a custodian with all further methods.
-type complete interface {
+// allExtensions is a custodian with all further methods.
+type allExtensions interface {
 	Marker
 	Certifier
 	Scheduler
 	HMACer
 }
 
-var _ complete = (*remote)(nil)
+var _ allExtensions = (*remote)(nil)
 
 func (r *remote) ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error) {
 	seconds := int64(every / time.Second)
 	if seconds == 0 {
 		seconds = int64(min(1, every)) // less than a second is too short, and does not end a schedule
 	}
-	return r.change(ctx, api.KeySchedule, api.KeyScheduleRequest{Key: name, RotateEverySeconds: seconds})
+	return r.updateKey(ctx, api.KeySchedule, api.KeyScheduleRequest{Key: name, RotateEverySeconds: seconds})
 }
 
-type recordedComplete struct {
+type recordedAll struct {
 	*recordedMarker
-	all complete
+	all allExtensions
 }
 
-func (r *recordedComplete) Certificate(ctx context.Context, key string) ([][]byte, error) {
+func (r *recordedAll) Certificate(ctx context.Context, key string) ([][]byte, error) {
 	return record(r.recorded, ctx, "certificate", key, func() ([][]byte, error) { return r.all.Certificate(ctx, key) })
 }
 
-func (r *recordedComplete) SetCertificate(ctx context.Context, key string, chain [][]byte) (api.Key, error) {
+func (r *recordedAll) SetCertificate(ctx context.Context, key string, chain [][]byte) (api.Key, error) {
 	return record(r.recorded, ctx, "set certificate", key, func() (api.Key, error) { return r.all.SetCertificate(ctx, key, chain) })
 }
 
-func (r *recordedComplete) ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error) {
+func (r *recordedAll) ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error) {
 	return record(r.recorded, ctx, "schedule", name, func() (api.Key, error) { return r.all.ScheduleRotation(ctx, name, every) })
 }

@@ -42,8 +42,8 @@ func (r *remote) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, err
 
 func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	var key api.Key
-	answer, err := r.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key)
-	if err == nil && answer.StateAge != 0 {
+	response, err := r.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key)
+	if err == nil && response.StateAge != 0 {
 		stale.Mark(ctx)
 		err = unusable.CheckStaleVersion(key, name)
 	}
@@ -51,16 +51,16 @@ func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 }
 
 func (r *remote) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
-	var made api.EncryptResponse
+	var result api.EncryptResponse
 	q := api.EncryptRequest{Key: key, Plaintext: plaintext, Additional: additional, Confirm: stale.IsTracked(ctx)}
-	answer, err := r.Do(ctx, api.KeyEncrypt, q, &made)
+	response, err := r.Do(ctx, api.KeyEncrypt, q, &result)
 	if q.Confirm && errors.Is(err, &api.Error{Code: api.CodeBadRequest}) { // the node may be of 0.4.0 or older
 		stale.Mark(ctx)
 		return r.Client.Encrypt(ctx, key, plaintext, additional)
-	} else if answer.StateAge != 0 {
+	} else if response.StateAge != 0 {
 		stale.Mark(ctx)
 	}
-	return made, err
+	return result, err
 }
 
 func (r *remote) RotateKey(ctx context.Context, name string) (api.Key, error) {
@@ -71,10 +71,10 @@ func (r *remote) RotateKey(ctx context.Context, name string) (api.Key, error) {
 // never changes.
 func (r *remote) handle(ctx context.Context, ref string) (*client.Key, error) {
 	r.mu.Lock()
-	known := r.handles[ref]
+	cached := r.handles[ref]
 	r.mu.Unlock()
-	if known != nil {
-		return known.WithContext(ctx), nil
+	if cached != nil {
+		return cached.WithContext(ctx), nil
 	}
 	found, err := r.Client.Key(ctx, ref)
 	if err != nil {
@@ -82,14 +82,14 @@ func (r *remote) handle(ctx context.Context, ref string) (*client.Key, error) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	of := Ref(found.Name(), uint32(found.Version()))
-	if known = r.handles[of]; known != nil { // another caller was faster: use its handle, so that signatures can share requests
-		return known.WithContext(ctx), nil
+	versionRef := Ref(found.Name(), uint32(found.Version()))
+	if cached = r.handles[versionRef]; cached != nil { // another caller was faster: use its handle, so that signatures can share requests
+		return cached.WithContext(ctx), nil
 	}
 	if len(r.handles) >= maxHandles {
 		clear(r.handles)
 	}
-	r.handles[of] = found
+	r.handles[versionRef] = found
 	return found.WithContext(ctx), nil
 }
 

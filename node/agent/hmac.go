@@ -11,6 +11,6 @@ type HMACer interface {
 	HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error)
 }
 
-func (r *recordedComplete) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
+func (r *recordedAll) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
 	return record(r.recorded, ctx, "mac", key, func() ([]byte, error) { return r.all.HMAC(ctx, key, hash, message) })
 }

@@ -35,30 +35,30 @@ type Marker interface {
 var _ Marker = (*remote)(nil)
 
 func (r *remote) DisableMarked(ctx context.Context, key, mark string) (api.Key, error) {
-	return r.change(ctx, api.KeyDisableMarked, api.KeyMarkRequest{Key: key, Mark: mark})
+	return r.updateKey(ctx, api.KeyDisableMarked, api.KeyMarkRequest{Key: key, Mark: mark})
 }
 
 func (r *remote) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
-	return r.change(ctx, api.KeyEnableMarked, api.KeyMarkRequest{Key: key, Mark: mark})
+	return r.updateKey(ctx, api.KeyEnableMarked, api.KeyMarkRequest{Key: key, Mark: mark})
 }
 
 func (r *remote) EnableKey(ctx context.Context, key string) (api.Key, error) {
-	return r.change(ctx, api.KeyEnable, api.KeyRequest{Key: key})
+	return r.updateKey(ctx, api.KeyEnable, api.KeyRequest{Key: key})
 }
 
 func (r *remote) DisableKey(ctx context.Context, key string) (api.Key, error) {
-	return r.change(ctx, api.KeyDisable, api.KeyRequest{Key: key})
+	return r.updateKey(ctx, api.KeyDisable, api.KeyRequest{Key: key})
 }
 
 func (r *remote) DeleteKey(ctx context.Context, name string) (api.Key, error) {
-	return r.change(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: name})
+	return r.updateKey(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: name})
 }
 
 func (r *remote) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {
-	return r.change(ctx, api.KeyLabels, api.KeyLabelsRequest{Key: name, Labels: labels})
+	return r.updateKey(ctx, api.KeyLabels, api.KeyLabelsRequest{Key: name, Labels: labels})
 }
 
-func (r *remote) change(ctx context.Context, route string, request any) (api.Key, error) {
+func (r *remote) updateKey(ctx context.Context, route string, request any) (api.Key, error) {
 	var key api.Key
 	_, err := r.Do(ctx, route, request, &key)
 	return key, err

@@ -40,10 +40,10 @@ type Use struct {
 
 // Recorded returns a custodian that reports every call to tell when the call has ended. It is
 // a [Manager] or a [Marker] if c is one, and also a [Certifier], a [Scheduler] and an [HMACer] if c is all of these.
-func Recorded(c Custodian, tell func(Use)) Custodian {
-	r := &recorded{c, tell}
-	if m, ok := c.(complete); ok {
-		return &recordedComplete{&recordedMarker{&recordedManager{r, m}, m}, m}
+func Recorded(c Custodian, report func(Use)) Custodian {
+	r := &recorded{c, report}
+	if m, ok := c.(allExtensions); ok {
+		return &recordedAll{&recordedMarker{&recordedManager{r, m}, m}, m}
 	}
 	if m, ok := c.(Marker); ok {
 		return &recordedMarker{&recordedManager{r, m}, m}
@@ -55,21 +55,21 @@ func Recorded(c Custodian, tell func(Use)) Custodian {
 }
 
 type recorded struct {
-	of   Custodian
-	tell func(Use)
+	next   Custodian
+	report func(Use)
 }
 
-func (r *recorded) note(ctx context.Context, operation, key string, began time.Time, err error) {
-	r.tell(Use{Program: ProgramOf(ctx), Operation: operation, Key: key, Took: time.Since(began), Err: err})
+func (r *recorded) reportCall(ctx context.Context, operation, key string, began time.Time, err error) {
+	r.report(Use{Program: ProgramOf(ctx), Operation: operation, Key: key, Took: time.Since(began), Err: err})
 }
 
 func (r *recorded) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
 		began := time.Now()
-		var failed error
-		defer func() { r.note(ctx, "list", prefix, began, failed) }()
-		for key, err := range r.of.Keys(ctx, prefix) {
-			if failed = err; !yield(key, err) {
+		var lastErr error
+		defer func() { r.reportCall(ctx, "list", prefix, began, lastErr) }()
+		for key, err := range r.next.Keys(ctx, prefix) {
+			if lastErr = err; !yield(key, err) {
 				return
 			}
 		}
@@ -77,39 +77,39 @@ func (r *recorded) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, e
 }
 
 func (r *recorded) Key(ctx context.Context, name string) (api.Key, error) {
-	return record(r, ctx, "show", name, func() (api.Key, error) { return r.of.Key(ctx, name) })
+	return record(r, ctx, "show", name, func() (api.Key, error) { return r.next.Key(ctx, name) })
 }
 
 func (r *recorded) CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error) {
-	return record(r, ctx, "create", spec.Name, func() (api.Key, error) { return r.of.CreateKey(ctx, spec) })
+	return record(r, ctx, "create", spec.Name, func() (api.Key, error) { return r.next.CreateKey(ctx, spec) })
 }
 
 func (r *recorded) RotateKey(ctx context.Context, name string) (api.Key, error) {
-	return record(r, ctx, "rotate", name, func() (api.Key, error) { return r.of.RotateKey(ctx, name) })
+	return record(r, ctx, "rotate", name, func() (api.Key, error) { return r.next.RotateKey(ctx, name) })
 }
 
 func (r *recorded) Sign(ctx context.Context, key string, digest []byte, options crypto.SignerOpts) ([]byte, error) {
-	return record(r, ctx, "sign", key, func() ([]byte, error) { return r.of.Sign(ctx, key, digest, options) })
+	return record(r, ctx, "sign", key, func() ([]byte, error) { return r.next.Sign(ctx, key, digest, options) })
 }
 
 func (r *recorded) DecryptRSA(ctx context.Context, key string, ciphertext []byte, options crypto.DecrypterOpts) ([]byte, error) {
-	return record(r, ctx, "decrypt", key, func() ([]byte, error) { return r.of.DecryptRSA(ctx, key, ciphertext, options) })
+	return record(r, ctx, "decrypt", key, func() ([]byte, error) { return r.next.DecryptRSA(ctx, key, ciphertext, options) })
 }
 
 func (r *recorded) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
-	return record(r, ctx, "encrypt", key, func() (api.EncryptResponse, error) { return r.of.Encrypt(ctx, key, plaintext, additional) })
+	return record(r, ctx, "encrypt", key, func() (api.EncryptResponse, error) { return r.next.Encrypt(ctx, key, plaintext, additional) })
 }
 
 func (r *recorded) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
-	return record(r, ctx, "decrypt", key, func() ([]byte, error) { return r.of.Decrypt(ctx, key, ciphertext, additional) })
+	return record(r, ctx, "decrypt", key, func() ([]byte, error) { return r.next.Decrypt(ctx, key, ciphertext, additional) })
 }
 
 func (r *recorded) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
-	return record(r, ctx, "derive", key, func() ([]byte, error) { return r.of.Derive(ctx, key, peer) })
+	return record(r, ctx, "derive", key, func() ([]byte, error) { return r.next.Derive(ctx, key, peer) })
 }
 
 func (r *recorded) Random(ctx context.Context, n int) ([]byte, error) {
-	return record(r, ctx, "random", "", func() ([]byte, error) { return r.of.Random(ctx, n) })
+	return record(r, ctx, "random", "", func() ([]byte, error) { return r.next.Random(ctx, n) })
 }
 
 type recordedManager struct {
@@ -146,9 +146,9 @@ func (r *recordedMarker) EnableMarked(ctx context.Context, key, mark string) (ap
 	return record(r.recorded, ctx, "enable", key, func() (api.Key, error) { return r.marker.EnableMarked(ctx, key, mark) })
 }
 
-func record[T any](r *recorded, ctx context.Context, operation, key string, do func() (T, error)) (T, error) {
+func record[T any](r *recorded, ctx context.Context, operation, key string, call func() (T, error)) (T, error) {
 	began := time.Now()
-	result, err := do()
-	r.note(ctx, operation, key, began, err)
+	result, err := call()
+	r.reportCall(ctx, operation, key, began, err)
 	return result, err
 }

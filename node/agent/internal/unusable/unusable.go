@@ -26,12 +26,12 @@ func CheckStaleVersion(key api.Key, ref string) error {
 
 // ConfirmWithQuorum is called before a program is told that NAME or NAME@VERSION cannot be used. It returns an
 // error that says to try again if no majority confirms that. show is Custodian.Key.
-func ConfirmWithQuorum(ctx context.Context, show func(context.Context, string) (api.Key, error), ref string) error {
-	key, err := show(ctx, ref)
+func ConfirmWithQuorum(ctx context.Context, getKey func(context.Context, string) (api.Key, error), ref string) error {
+	key, err := getKey(ctx, ref)
 	if err == nil && !strings.Contains(ref, "@") {
-		_, err = show(ctx, refOf(key, key.Newest))
+		_, err = getKey(ctx, refOf(key, key.Newest))
 	}
-	if said := (*api.Error)(nil); errors.As(err, &said) && said.Code.Exit() == api.ExitRetry {
+	if apiErr := (*api.Error)(nil); errors.As(err, &apiErr) && apiErr.Code.Exit() == api.ExitRetry {
 		return err
 	}
 	return nil

@@ -31,16 +31,16 @@ func (v *Verbs) attach(
 		if listed.Kind != want.kind.String() || wire.HasEnded(listed) || !v.Approver.MayReuseCeremony(listed.Reason) {
 			continue
 		}
-		if err := v.checkUpToDate(ctx); err != nil { // it may have ended
+		if err := v.checkQuorum(ctx); err != nil { // it may have ended
 			return api.Ceremony{}, nil, err
 		}
-		_, own, err := v.Signer(ctx)
+		_, caller, err := v.Signer(ctx)
 		if err != nil {
 			return api.Ceremony{}, nil, err
 		}
 		c, err := v.Client.CeremonyShow(v.WithTrace(ctx), api.CeremonyQuery{ID: listed.ID})
 		if err == nil {
-			err = v.checkRepeat(ctx, set, c, want, own)
+			err = v.checkReusable(ctx, set, c, want, caller)
 		}
 		// Without an answer this may still be the same request, so no second ceremony is opened.
 		if session.IsQueryFailure(ctx, err) && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
@@ -50,43 +50,43 @@ func (v *Verbs) attach(
 			continue
 		}
 		v.Infof("attached to ceremony %s (%s), which you opened before, until %s", c.ID, c.Kind, words.Time(c.ExpiresAt))
-		if err := v.examine(ctx, set, c, want); err != nil {
+		if err := v.verifyAndConfirm(ctx, set, c, want); err != nil {
 			return c, nil, hints.Wrap(stillOpenHint(c), err)
 		}
-		signed := wire.IsApprovedBy(c, own)
+		signed := wire.IsApprovedBy(c, caller)
 		if c.State == api.CeremonyOpen && !signed {
 			c, err = v.ApproveOpened(ctx, c)
 		} else if c.State == api.CeremonyOpen {
-			v.sayMissing(c)
+			v.reportMissingApprovals(c)
 		}
 		return c, nil, err
 	}
 	return api.Ceremony{}, differences, nil
 }
 
-// checkRepeat returns an error unless a ceremony is the one that a node would open for the caller's request now.
-func (v *Verbs) checkRepeat(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent, own string) error {
-	o, err := v.match(ctx, set, c, want)
+// checkReusable returns an error unless a ceremony is the one that a node would open for the caller's request now.
+func (v *Verbs) checkReusable(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent, caller string) error {
+	o, err := v.matchIntent(ctx, set, c, want)
 	if err != nil {
 		return err
 	}
 	expires := time.UnixMilli(o.Expires)
 	switch lifetime := expires.Sub(c.OpenedAt); {
-	case o.Requester(set).String() != own:
+	case o.Requester(set).String() != caller:
 		return errors.New("somebody else asked for it: to agree, run nodectl ceremony approve " + c.ID)
 	case wire.HasEnded(c) || time.Now().After(expires):
 		return errors.New("it has ended or expired")
 	case !v.Approver.AcceptsLifetime(lifetime, want.lifetime()):
 		return fmt.Errorf("it lasts %s, until %s, and %s was asked for", words.Duration(lifetime.Round(time.Minute)),
 			words.Time(expires), words.Duration(want.lifetime()))
-	case want.checkEarlier != nil:
-		return want.checkEarlier(o)
+	case want.checkReuse != nil:
+		return want.checkReuse(o)
 	}
 	return nil
 }
 
-// checkAnsweringNode checks that id is the node that answers, which is the default if a request names no node.
-func (v *Verbs) checkAnsweringNode(ctx context.Context, id dkek.NodeID) error {
+// checkRespondingNode checks that id is the node that answers, which is the default if a request names no node.
+func (v *Verbs) checkRespondingNode(ctx context.Context, id dkek.NodeID) error {
 	status, err := v.Client.ClusterStatus(v.WithTrace(ctx))
 	return cmp.Or(err, verify.Equal("node", v.NodeName(id), status.Node.Name))
 }

@@ -14,39 +14,39 @@ import (
 // minReportedSkew is the smallest difference between clocks that is reported.
 const minReportedSkew = 10 * time.Second
 
-// clocks describes the clocks of this machine and of the cluster, as the answering node sees them.
-func (v *Verbs) clocks(ctx context.Context) string {
-	asked := time.Now()
+// describeClocks describes the clocks of this machine and of the cluster, as the answering node sees them.
+func (v *Verbs) describeClocks(ctx context.Context) string {
+	start := time.Now()
 	st, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
 	if err != nil {
 		return "not known, because no node answered: " + api.Plain(err.Error())
 	}
-	here := asked.Add(time.Since(asked) / 2) // about when the node read its clock
-	said := []string{"here it is " + words.Time(here)}
+	local := start.Add(time.Since(start) / 2) // about when the node read its clock
+	parts := []string{"here it is " + words.Time(local)}
 	if !st.Node.Time.IsZero() {
-		said = append(said, fmt.Sprintf("at %.63s %s", st.Node.Name, againstHere(st.Node.Time, here)))
+		parts = append(parts, fmt.Sprintf("at %.63s %s", st.Node.Name, describeRemoteTime(st.Node.Time, local)))
 	}
 	if !st.LogTime.IsZero() {
-		said = append(said, "by the log's time "+againstHere(st.LogTime, here))
+		parts = append(parts, "by the log's time "+describeRemoteTime(st.LogTime, local))
 	}
 	for _, m := range st.Members {
 		if off := m.ClockAheadSeconds; off != nil && math.Abs(*off) > minReportedSkew.Seconds() &&
 			math.Abs(*off) < math.MaxInt32 { // an absurd report could overflow a Duration
-			said = append(said, fmt.Sprintf("%.63s's clock is %s most members'", m.Name,
-				ahead(time.Duration(*off)*time.Second)))
+			parts = append(parts, fmt.Sprintf("%.63s's clock is %s most members'", m.Name,
+				describeOffset(time.Duration(*off)*time.Second)))
 		}
 	}
-	return strings.Join(said, "; ")
+	return strings.Join(parts, "; ")
 }
 
-func againstHere(t, here time.Time) string {
-	if off := t.Sub(here); off.Abs() > minReportedSkew {
-		return fmt.Sprintf("%s, %s that", words.Time(t), ahead(off))
+func describeRemoteTime(t, local time.Time) string {
+	if off := t.Sub(local); off.Abs() > minReportedSkew {
+		return fmt.Sprintf("%s, %s that", words.Time(t), describeOffset(off))
 	}
 	return "the same"
 }
 
-func ahead(d time.Duration) string {
+func describeOffset(d time.Duration) string {
 	if d < 0 {
 		return words.Duration(-d.Round(time.Second)) + " behind"
 	}

@@ -35,25 +35,25 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 		for _, text := range describe.FormerDevices(v.WithTrace(ctx), v.Client, target) {
 			v.Infof("%s", text)
 		}
-		v.warnOfLowered(ctx, (*safety.Projection).Provision, target.ID)
+		v.warnOfLoweredProtections(ctx, (*safety.Projection).Provision, target.ID)
 		q.Node, q.Replaces = target.ID, replaced.ID
 		check := func(o *fsm.CeremonyRequest) error {
 			return cmp.Or(verify.Recipients(o, target), verify.SuccessorReshare(o, v.Trust.Members(), replaced))
 		}
-		checkEarlier := func(o *fsm.CeremonyRequest) error {
-			now, err := v.Client.DKEKStatus(v.WithTrace(ctx))
+		checkReuse := func(o *fsm.CeremonyRequest) error {
+			status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
 			// Until the keys are rewrapped, a device can load them only with the former DKEK, so a node gives that one.
-			wantKCV, r := now.KCV, now.Rekey
+			wantKCV, r := status.KCV, status.Rekey
 			needsFormer := r != nil && r.Step == api.RekeyRewrap && r.NotRewrapped+r.FormerBlobs > 0
 			if needsFormer && !q.NewDKEK && q.Replaces == "" {
 				wantKCV = r.FormerKCV
 			}
 			return cmp.Or(err, verify.Equal("DKEK", o.Source.KCV.String(), wantKCV))
 		}
-		send := sending(v.Client.DeviceReplace, q)
+		send := bindRequest(v.Client.DeviceReplace, q)
 		return intent{
 			kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, acceptOutage: q.AcceptOutage,
-			send: send, check: check, checkEarlier: checkEarlier,
+			send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 	if replaced.ID == "" { // no member is replaced, so no reshare follows
@@ -87,13 +87,13 @@ func (v *Verbs) resumeReplacement(
 	hasDKEK := slices.ContainsFunc(st.Devices, func(d api.Device) bool {
 		return d.Node == target.ID && !d.Silent && d.State == "ready" && d.KCV == st.DKEK.KCV
 	})
-	holds := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == replaced.ID })
+	stillHolder := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == replaced.ID })
 	// The reshare is under way, or a node can still open it.
 	pending := !wire.HasEnded(successor) && (successor.ID != "" || time.Now().Before(c.ExpiresAt))
 	switch {
 	case err != nil || !hasDKEK:
 		return none, cmp.Or(err, sendErr)
-	case holds && !pending:
+	case stillHolder && !pending:
 		return none, hints.Wrap("reshare among the others: nodectl dkek reshare --holder NODE ...", &api.Error{
 			Code:    api.CodeWrongState,
 			Message: fmt.Sprintf("the device of %s is filled, but %s still holds a share", target.Name, replaced.Name),
@@ -114,7 +114,7 @@ func (v *Verbs) findReplacement(
 	if err != nil {
 		return provision, successor, err
 	}
-	_, own, err := v.Signer(ctx)
+	_, caller, err := v.Signer(ctx)
 	if err != nil {
 		return provision, successor, err
 	}
@@ -129,7 +129,7 @@ func (v *Verbs) findReplacement(
 		}
 		o, err := fsm.ParseCeremonyRequest(c.Open)
 		dropsReplaced := err == nil && o.Successor != nil && o.Successor.Replaced.String() == replaced.ID
-		if dropsReplaced && verify.Recipients(o, target) == nil && o.Requester(set).String() == own {
+		if dropsReplaced && verify.Recipients(o, target) == nil && o.Requester(set).String() == caller {
 			provision = c
 			break
 		}
@@ -155,21 +155,21 @@ func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, er
 			q.Node = target.ID
 			check = func(o *fsm.CeremonyRequest) error { return verify.Recipients(o, target) }
 		}
-		checkEarlier := func(o *fsm.CeremonyRequest) error {
-			now, err := v.Client.DKEKStatus(v.WithTrace(ctx))
-			wantEpoch := now.Epoch
-			if !q.InForce && now.Unproven != 0 { // shares that wait for their proof are drilled first
-				wantEpoch = now.Unproven
+		checkReuse := func(o *fsm.CeremonyRequest) error {
+			status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
+			wantEpoch := status.Epoch
+			if !q.InForce && status.Unproven != 0 { // shares that wait for their proof are drilled first
+				wantEpoch = status.Unproven
 			}
-			if recipients, _ := trust.VerifiedRecipients(o); err == nil && q.Node == "" { // verifyOpen has read them
-				err = v.checkAnsweringNode(ctx, recipients[0].Node.Node)
+			if recipients, _ := trust.VerifiedRecipients(o); err == nil && q.Node == "" { // verifyRequest has read them
+				err = v.checkRespondingNode(ctx, recipients[0].Node.Node)
 			}
 			return cmp.Or(err, verify.Equal("epoch", o.Source.Epoch, wantEpoch),
 				verify.Equal("sample", o.Sample, cmp.Or(q.Sample, defaultSample)))
 		}
-		send := sending(v.Client.DKEKDrill, q)
+		send := bindRequest(v.Client.DKEKDrill, q)
 		return intent{
-			kind: fsm.CeremonyDrill, terms: q.CeremonyTerms, send: send, check: check, checkEarlier: checkEarlier,
+			kind: fsm.CeremonyDrill, terms: q.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
@@ -228,9 +228,9 @@ func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found 
 		numbered := fmt.Sprintf("%s@%d", serial, d.Index)
 		isNodeName := name != "" && (name == d.Name || name+wire.PreviousMemberSuffix == d.Name)
 		named := name == serial || name == numbered || isNodeName
-		indexFits := index == 0 || index == d.Index
+		indexMatches := index == 0 || index == d.Index
 		awaitsRetirement := d.Open != 0
-		if named && awaitsRetirement && indexFits {
+		if named && awaitsRetirement && indexMatches {
 			found, names = d, append(names, numbered)
 		}
 	}

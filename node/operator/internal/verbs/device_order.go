@@ -29,22 +29,22 @@ const orderLifetime = 15 * time.Minute
 
 // WipeDevice erases a member's device with its DKEK, after asking [session.TopicWipeDevice].
 func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetails, ack api.Ack, err error) {
-	if d, err = v.deviceOf(ctx, node); err != nil {
+	if d, err = v.fetchDevice(ctx, node); err != nil {
 		return d, ack, err
 	}
-	what := fmt.Sprintf("device %s %s of node %s is erased, with its DKEK and %s: "+
+	prompt := fmt.Sprintf("device %s %s of node %s is erased, with its DKEK and %s: "+
 		"those that no other device holds cannot be used until device replace has filled it again",
 		d.Kind, d.Serial, d.Name, words.Count(d.Keys, "key version"))
 	if n := len(d.Copies); n > 0 {
-		what += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
+		prompt += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
 			"objects that other programs made are erased too, and do not come back") + ": " + describe.ForeignCopies(d)
 	}
 	if len(d.Aside) > 0 {
-		what += "; the node refuses the wipe while the cluster has no copy of these quarantined objects: " +
+		prompt += "; the node refuses the wipe while the cluster has no copy of these quarantined objects: " +
 			describe.QuarantinedObjects(d) + " (see nodectl device quarantine --node " + d.Name + ")"
 	}
-	v.warnOfLowered(ctx, (*safety.Projection).Wipe, d.Node)
-	if err := v.Approver.Confirm(ctx, session.TopicWipeDevice, what); err != nil {
+	v.warnOfLoweredProtections(ctx, (*safety.Projection).Wipe, d.Node)
+	if err := v.Approver.Confirm(ctx, session.TopicWipeDevice, prompt); err != nil {
 		return d, ack, err
 	}
 	q := api.WipeRequest{Node: d.Node, Serial: d.Serial}
@@ -57,7 +57,7 @@ func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetail
 
 // AdoptObject makes an object that a member's device keeps aside the key NAME or NAME@VERSION.
 func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name string) (api.Ack, error) {
-	d, err := v.deviceOf(ctx, node)
+	d, err := v.fetchDevice(ctx, node)
 	if err != nil {
 		return api.Ack{}, err
 	}
@@ -68,7 +68,7 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 		_, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: key})
 		keyLost = errors.Is(err, &api.Error{Code: api.CodeNotFound})
 	}
-	ack, err := v.orderAside(ctx, d, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: slot, Name: name})
+	ack, err := v.sendQuarantineOrder(ctx, d, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: slot, Name: name})
 	if err != nil {
 		return ack, hints.WrapIfCode(api.CodeNotAllowed,
 			"an operator adopts an object, and a version of a key with a rule only under that key's name", err)
@@ -112,14 +112,14 @@ func (v *Verbs) warnOfLostIdentity(ctx context.Context, name, label string) {
 
 // DeleteObject deletes an object that a member's device keeps aside.
 func (v *Verbs) DeleteObject(ctx context.Context, node string, slot uint32) (api.Ack, error) {
-	d, err := v.deviceOf(ctx, node)
+	d, err := v.fetchDevice(ctx, node)
 	if err != nil {
 		return api.Ack{}, err
 	}
-	return v.orderAside(ctx, d, fsm.DeviceStatement{Act: fsm.ActDelete, Slot: slot})
+	return v.sendQuarantineOrder(ctx, d, fsm.DeviceStatement{Act: fsm.ActDelete, Slot: slot})
 }
 
-func (v *Verbs) orderAside(ctx context.Context, d api.DeviceDetails, s fsm.DeviceStatement) (api.Ack, error) {
+func (v *Verbs) sendQuarantineOrder(ctx context.Context, d api.DeviceDetails, s fsm.DeviceStatement) (api.Ack, error) {
 	order, err := v.signOrder(ctx, d, s)
 	if err != nil {
 		return api.Ack{}, err
@@ -127,9 +127,9 @@ func (v *Verbs) orderAside(ctx context.Context, d api.DeviceDetails, s fsm.Devic
 	return SendGuarded(v.WithTrace(ctx), v, v.Client.DeviceAside, api.AsideRequest{Node: d.Node, OperatorWord: order})
 }
 
-// deviceOf asks a node about its device before the caller signs a change to it. The cluster file
+// fetchDevice asks a node about its device before the caller signs a change to it. The cluster file
 // says which node is meant, not the node that answers, except on a node's own socket.
-func (v *Verbs) deviceOf(ctx context.Context, node string) (api.DeviceDetails, error) {
+func (v *Verbs) fetchDevice(ctx context.Context, node string) (api.DeviceDetails, error) {
 	if v.IsKeylessOnSocket() {
 		return v.Client.DeviceInfo(v.WithTrace(ctx), api.DeviceQuery{Node: node})
 	}

@@ -23,24 +23,24 @@ import (
 // Govern opens the ceremony that changes the operators, the number of approvals or the policy, and approves it.
 func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
-		present, err := retry.FetchConfirmedPolicy(v.WithTrace(ctx), v.Client)
+		current, err := retry.FetchConfirmedPolicy(v.WithTrace(ctx), v.Client)
 		if err != nil {
 			return intent{}, err
 		}
-		if !describe.IsRebuilding(present) {
-			present.Rebuilding = nil // a node's false must not become a request to end a rebuild
+		if !describe.IsRebuilding(current) {
+			current.Rebuilding = nil // a node's false must not become a request to end a rebuild
 		}
-		if !describe.RequiresAudit(present) {
-			present.RequireAudit = nil // likewise, it must not become a request to turn required auditing off
+		if !describe.RequiresAudit(current) {
+			current.RequireAudit = nil // likewise, it must not become a request to turn required auditing off
 		}
-		policy := present
+		policy := current
 		if q.Policy != nil {
 			policy = *q.Policy
-			policy.DualControl = cmp.Or(policy.DualControl, present.DualControl)
-			policy.Rebuilding = cmp.Or(policy.Rebuilding, present.Rebuilding)
-			policy.RequireAudit = cmp.Or(policy.RequireAudit, present.RequireAudit)
+			policy.DualControl = cmp.Or(policy.DualControl, current.DualControl)
+			policy.Rebuilding = cmp.Or(policy.Rebuilding, current.Rebuilding)
+			policy.RequireAudit = cmp.Or(policy.RequireAudit, current.RequireAudit)
 		}
-		next, err := proposed(set, &q) // also completes q
+		next, err := prepareOperatorChange(set, &q) // also completes q
 		if err != nil {
 			return intent{}, err
 		}
@@ -57,7 +57,7 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 		}
 		renumbered := set // a digest covers the number, which always changes
 		renumbered.Number = next.Number
-		unchanged := q.IfChanged && renumbered.Digest() == next.Digest() && wire.SamePolicy(policy, present)
+		unchanged := q.IfChanged && renumbered.Digest() == next.Digest() && wire.SamePolicy(policy, current)
 		if !unchanged {
 			v.announceProposal(ctx, set, next, q.Remove, policy)
 		}
@@ -68,7 +68,7 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 			return nil
 		}
 		q.IfChanged = unchanged // a node may answer "unchanged" only if this program finds so too
-		send := sending(v.Client.OperatorGovern, q)
+		send := bindRequest(v.Client.OperatorGovern, q)
 		return intent{
 			kind: fsm.CeremonyOperatorChange, terms: q.CeremonyTerms, send: send, check: check, unchanged: unchanged,
 			confirm: confirm,
@@ -99,9 +99,9 @@ func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet,
 	v.Infof("policy from then on: %s", describe.Policy(policy))
 }
 
-// proposed returns the set that a request leads to. It also prepares the request for a node: names to remove become
+// prepareOperatorChange returns the set that a request leads to. It also prepares the request for a node: names to remove become
 // fingerprints, Number gets its default, and with IfChanged the operators who are there already are not added.
-func proposed(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet, error) {
+func prepareOperatorChange(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet, error) {
 	next := fsm.OperatorSet{Cluster: set.Cluster, Number: set.Number + 1, Approvals: set.Approvals}
 	if request.Approvals != 0 {
 		next.Approvals = request.Approvals
@@ -123,8 +123,8 @@ func proposed(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet,
 		}
 	}
 	request.Add = slices.DeleteFunc(slices.Clone(request.Add), func(o api.OperatorKey) bool {
-		present, ok := next.Find(fsm.FingerprintOf(o.Public))
-		return request.IfChanged && ok && present.Name == o.Name
+		existing, ok := next.Find(fsm.FingerprintOf(o.Public))
+		return request.IfChanged && ok && existing.Name == o.Name
 	})
 	for _, o := range request.Add {
 		next.Operators = append(next.Operators, fsm.Operator{Name: o.Name, Public: o.Public})

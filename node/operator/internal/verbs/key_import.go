@@ -41,10 +41,10 @@ type plainVersion struct {
 	chain  certs.Chain
 }
 
-// in returns the version as a key in the cluster has it, or the zero value.
-func (v plainVersion) in(key api.Key) api.KeyVersion {
-	return wire.FindFirst(key.Versions, func(here api.KeyVersion) bool {
-		return here.Number == v.number && here.Imported == v.Source.String()
+// findIn returns the version as a key in the cluster has it, or the zero value.
+func (v plainVersion) findIn(key api.Key) api.KeyVersion {
+	return wire.FindFirst(key.Versions, func(stored api.KeyVersion) bool {
+		return stored.Number == v.number && stored.Imported == v.Source.String()
 	})
 }
 
@@ -65,22 +65,22 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 		versions = append(versions, plainVersion{plain, version.Number, version.Chain})
 	}
 	var key api.Key
-	answer, err := v.Client.Do(v.WithTrace(ctx), api.KeyShow, api.KeyQuery{Key: request.Name}, &key)
+	response, err := v.Client.Do(v.WithTrace(ctx), api.KeyShow, api.KeyQuery{Key: request.Name}, &key)
 	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return api.Key{}, nil, err
-	} else if err == nil && answer.StateAge != 0 { // a stale node may show a version that is gone
+	} else if err == nil && response.StateAge != 0 { // a stale node may show a version that is gone
 		return api.Key{}, nil, retry.StaleReadError()
 	}
-	imported := func(version plainVersion) bool { return !version.in(key).Gone() && version.in(key).Number != 0 }
-	left := slices.DeleteFunc(slices.Clone(versions), imported)
-	further := api.PrivateImportRequest{ // for a key that exists: only the first ceremony has its settings
+	imported := func(version plainVersion) bool { return !version.findIn(key).Gone() && version.findIn(key).Number != 0 }
+	missing := slices.DeleteFunc(slices.Clone(versions), imported)
+	followUp := api.PrivateImportRequest{ // for a key that exists: only the first ceremony has its settings
 		Name: request.Name, Type: request.Type, Node: request.Node, CeremonyTerms: request.CeremonyTerms,
 	}
-	if here := len(versions) - len(left); here > 0 {
-		v.Infof("%s imported already, and the key keeps its settings", words.Count(here, "version is", "versions are"))
-		request = further
+	if n := len(versions) - len(missing); n > 0 {
+		v.Infof("%s imported already, and the key keeps its settings", words.Count(n, "version is", "versions are"))
+		request = followUp
 	}
-	for batch := range slices.Chunk(left, fsm.MaxImportKeys) {
+	for batch := range slices.Chunk(missing, fsm.MaxImportKeys) {
 		opened, err := v.sendKeys(ctx, request, batch)
 		if err != nil {
 			return api.Key{}, nil, err
@@ -91,7 +91,7 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 		if _, err := v.WaitFor(ctx, opened, api.CeremonyDone); err != nil {
 			return api.Key{}, nil, err
 		}
-		request = further
+		request = followUp
 	}
 	key, err = v.finishImport(ctx, request.Name, versions)
 	return key, nil, err
@@ -113,11 +113,11 @@ func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch 
 	if err != nil {
 		return opened, err
 	}
-	to, err := trust.VerifiedRecipients(o)
+	recipients, err := trust.VerifiedRecipients(o)
 	if err != nil {
 		return opened, err
 	}
-	sealed, err := plainkey.Seal(to[0].Key, fsm.HashCeremonyRequest(opened.Open), keys)
+	sealed, err := plainkey.Seal(recipients[0].Key, fsm.HashCeremonyRequest(opened.Open), keys)
 	if err == nil {
 		_, err = v.Client.KeyImportSend(v.WithTrace(ctx), api.PrivateKeysRequest{Ceremony: opened.ID, Sealed: sealed})
 	}
@@ -135,20 +135,20 @@ func (v *Verbs) finishImport(ctx context.Context, name string, versions []plainV
 	}
 	for _, version := range versions {
 		ref := fmt.Sprintf("%s@%d", name, version.number)
-		here := version.in(key)
-		if here.Number == 0 || !slices.Equal(here.Public, version.Public) {
+		stored := version.findIn(key)
+		if stored.Number == 0 || !slices.Equal(stored.Public, version.Public) {
 			return key, hints.Wrap("keep the file, and ask another node with --addr",
 				fmt.Errorf("the node does not show %s as this key", ref))
 		}
-		if here.State != api.VersionEnabled && here.State != api.VersionDisabled {
+		if stored.State != api.VersionEnabled && stored.State != api.VersionDisabled {
 			return key, hints.Wrap("keep the file; nodectl key undelete "+ref+" brings the version back",
 				fmt.Errorf("%s is this key, and is deleted", ref))
 		}
-		if len(here.HeldBy) < key.Copies {
+		if len(stored.HeldBy) < key.Copies {
 			v.Warnf("%s is in %s, and %d are wanted: keep the file",
-				ref, words.Count(len(here.HeldBy), "device"), key.Copies)
+				ref, words.Count(len(stored.HeldBy), "device"), key.Copies)
 		}
-		if len(version.chain) == 0 || here.Certificate != nil {
+		if len(version.chain) == 0 || stored.Certificate != nil {
 			continue
 		}
 		request := api.KeyCertificateRequest{Key: ref, Chain: version.chain.DER()}

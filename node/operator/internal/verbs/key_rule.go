@@ -26,7 +26,7 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 		var want fsm.KeyRule // zero removes the rule
 		if setsRule {
 			var err error
-			if want, err = v.wantedRule(ctx, set, q); err != nil {
+			if want, err = v.buildRule(ctx, set, q); err != nil {
 				return intent{}, err
 			}
 		}
@@ -43,11 +43,11 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 		}
 		unchanged := false
 		if q.IfChanged {
-			present, err := v.CurrentRule(ctx, q.Key)
+			current, err := v.CurrentRule(ctx, q.Key)
 			if err != nil {
 				return intent{}, err
 			}
-			unchanged = present.Equal(want)
+			unchanged = current.Equal(want)
 		}
 		if !setsRule && unchanged { // there is no rule to remove, so the name may be mistyped
 			if _, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: q.Key}); err != nil {
@@ -55,7 +55,7 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 			}
 		}
 		if setsRule && !unchanged {
-			if err := v.judgeRule(set, q.Key, want); err != nil {
+			if err := v.reviewRule(set, q.Key, want); err != nil {
 				return intent{}, err
 			}
 		}
@@ -67,12 +67,12 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 		}
 		confirm := func(context.Context, *fsm.CeremonyRequest) error {
 			if setsRule && unchanged { // a node has opened it all the same
-				return v.judgeRule(set, q.Key, want)
+				return v.reviewRule(set, q.Key, want)
 			}
 			return nil
 		}
 		q.IfChanged = unchanged // a node may answer "unchanged" only if this program finds so too
-		send := sending(v.Client.KeyRuleSet, q)
+		send := bindRequest(v.Client.KeyRuleSet, q)
 		return intent{
 			kind: fsm.CeremonyKeyRule, terms: q.CeremonyTerms, send: send, check: check, unchanged: unchanged,
 			confirm: confirm,
@@ -89,14 +89,14 @@ func (v *Verbs) CurrentRule(ctx context.Context, key string) (rule fsm.KeyRule, 
 	return rule, err
 }
 
-// wantedRule returns the rule that a request leads to. Its approvers are NAME or NAME=FINGERPRINT.
-func (v *Verbs) wantedRule(ctx context.Context, set fsm.OperatorSet, request api.KeyRuleRequest) (fsm.KeyRule, error) {
+// buildRule returns the rule that a request leads to. Its approvers are NAME or NAME=FINGERPRINT.
+func (v *Verbs) buildRule(ctx context.Context, set fsm.OperatorSet, request api.KeyRuleRequest) (fsm.KeyRule, error) {
 	rule := fsm.KeyRule{Approvals: request.Approvals, ExcludesAsker: request.ExcludesAsker}
 	if len(request.Approvers) == 0 {
 		rule.Approvers = slices.Clone(set.Operators)
 	}
 	for _, text := range request.Approvers {
-		name, fingerprint, given := strings.Cut(text, "=")
+		name, fingerprint, hasFingerprint := strings.Cut(text, "=")
 		named := func(o fsm.Operator) bool { return o.Name == name }
 		if slices.ContainsFunc(rule.Named(), named) {
 			return rule, session.Invalidf("approver %s is named twice", name)
@@ -106,16 +106,16 @@ func (v *Verbs) wantedRule(ctx context.Context, set fsm.OperatorSet, request api
 		if i := slices.IndexFunc(set.Operators, named); i >= 0 {
 			approver = set.Operators[i]
 			rule.Approvers = append(rule.Approvers, approver)
-		} else if approver, err = v.clientApprover(ctx, name); err != nil {
+		} else if approver, err = v.findClientApprover(ctx, name); err != nil {
 			return rule, err
 		} else {
 			rule.Clients = append(rule.Clients, approver)
-			if !given {
+			if !hasFingerprint {
 				v.Notef("by the node's word, approver %s has the key %s: --approvers %[1]s=FINGERPRINT checks that",
 					name, approver.Fingerprint())
 			}
 		}
-		if given && !strings.EqualFold(fingerprint, approver.Fingerprint().String()) {
+		if hasFingerprint && !strings.EqualFold(fingerprint, approver.Fingerprint().String()) {
 			return rule, hints.Wrap("nothing was opened: ask the approver, and see nodectl client list",
 				fmt.Errorf("approver %s has the key %s, not %.64q", name, approver.Fingerprint(), fingerprint))
 		}
@@ -125,10 +125,10 @@ func (v *Verbs) wantedRule(ctx context.Context, set fsm.OperatorSet, request api
 	return rule, nil
 }
 
-// clientApprover returns the client with the role approver that has a name, as the node tells it.
-func (v *Verbs) clientApprover(ctx context.Context, name string) (fsm.Operator, error) {
+// findClientApprover returns the client with the role approver that has a name, as the node tells it.
+func (v *Verbs) findClientApprover(ctx context.Context, name string) (fsm.Operator, error) {
 	var list api.Clients
-	answer, err := v.Client.Do(v.WithTrace(ctx), api.ClientList, nil, &list)
+	response, err := v.Client.Do(v.WithTrace(ctx), api.ClientList, nil, &list)
 	if err != nil {
 		return fsm.Operator{}, err
 	}
@@ -137,7 +137,7 @@ func (v *Verbs) clientApprover(ctx context.Context, name string) (fsm.Operator, 
 			return fsm.Operator{Name: name, Public: c.Public}, nil
 		}
 	}
-	if answer.StateAge != 0 {
+	if response.StateAge != 0 {
 		return fsm.Operator{}, hints.Wrap("try again, or bring the other nodes back", &api.Error{
 			Code:    api.CodeNoQuorum,
 			Message: fmt.Sprintf("the node knows no approver %.80q, but no majority confirms its state", name),
@@ -148,17 +148,17 @@ func (v *Verbs) clientApprover(ctx context.Context, name string) (fsm.Operator, 
 		fmt.Errorf("%.80q is no operator, and no client with the role approver", name))
 }
 
-// judgeRule refuses a rule that cannot be met. It describes any other, and warns of its risks.
-func (v *Verbs) judgeRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) error {
-	const more = "name more approvers; nodectl client add --role approver adds one"
+// reviewRule refuses a rule that cannot be met. It describes any other, and warns of its risks.
+func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) error {
+	const hint = "name more approvers; nodectl client add --role approver adds one"
 	named := rule.Named()
 	spare := rule.Spare(named, set)
 	switch {
 	case rule.Approvals > len(named):
-		return hints.Wrap(more,
+		return hints.Wrap(hint,
 			fmt.Errorf("%d approvals cannot come from %s", rule.Approvals, words.Count(len(named), "approver")))
 	case spare < 0:
-		return hints.Wrap(more,
+		return hints.Wrap(hint,
 			fmt.Errorf("no operator could get the approval of %s, not even to change the rule", rule))
 	}
 	v.Infof("key %s needs from then on: %s", key, rule)

@@ -22,12 +22,12 @@ import (
 // ExportKey opens the ceremony that lets the caller fetch one wrapped key, and approves it.
 func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		_, own, err := v.Signer(ctx)
+		_, caller, err := v.Signer(ctx)
 		if err != nil {
 			return intent{}, err
 		}
-		check := func(o *fsm.CeremonyRequest) error { return verify.KeyExport(o, q.Key, own) }
-		checkEarlier := func(o *fsm.CeremonyRequest) error {
+		check := func(o *fsm.CeremonyRequest) error { return verify.KeyExport(o, q.Key, caller) }
+		checkReuse := func(o *fsm.CeremonyRequest) error {
 			if err := v.checkNoRekeySince(ctx, o.Ceremony); err != nil {
 				return err
 			}
@@ -37,9 +37,9 @@ func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Cere
 			key, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: q.Key})
 			return cmp.Or(err, verify.Equal("version", o.Export.N, uint64(key.Newest)))
 		}
-		send := sending(v.Client.KeyExport, q)
+		send := bindRequest(v.Client.KeyExport, q)
 		return intent{
-			kind: fsm.CeremonyKeyExport, terms: q.CeremonyTerms, send: send, check: check, checkEarlier: checkEarlier,
+			kind: fsm.CeremonyKeyExport, terms: q.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
@@ -47,15 +47,15 @@ func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Cere
 // checkNoRekeySince returns an error if the DKEK was replaced after an export was opened. Such an export stays open,
 // but names a wrapped key that no node hands out.
 func (v *Verbs) checkNoRekeySince(ctx context.Context, id fsm.CeremonyID) error {
-	now, err := v.Client.DKEKStatus(v.WithTrace(ctx))
+	status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
 	if err != nil {
 		return err
 	}
-	if now.Rekey == nil || now.Rekey.ReplacedAt == nil {
+	if status.Rekey == nil || status.Rekey.ReplacedAt == nil {
 		return nil
 	}
 	c, err := v.Client.CeremonyShow(v.WithTrace(ctx), api.CeremonyQuery{ID: id.String()})
-	if err == nil && !c.OpenedAt.After(*now.Rekey.ReplacedAt) {
+	if err == nil && !c.OpenedAt.After(*status.Rekey.ReplacedAt) {
 		return errors.New("the DKEK was replaced since it was opened")
 	}
 	return err
@@ -67,7 +67,7 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	o, err := v.verifyOpen(ctx, set, c)
+	o, err := v.verifyRequest(ctx, set, c)
 	if err != nil {
 		return nil, err
 	}
@@ -134,7 +134,7 @@ func (v *Verbs) OpenKeyImport(ctx context.Context, q api.PrivateImportRequest) (
 			return nil
 		}
 		check := func(o *fsm.CeremonyRequest) error { return verify.KeyImport(o, q) }
-		send := sending(v.Client.KeyImportOpen, q)
+		send := bindRequest(v.Client.KeyImportOpen, q)
 		return intent{
 			kind: fsm.CeremonyKeyImport, terms: q.CeremonyTerms, send: send, check: check, confirm: confirm,
 		}, nil

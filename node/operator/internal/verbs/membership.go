@@ -27,7 +27,7 @@ func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, v
 	if err != nil {
 		return "", api.Token{}, err
 	}
-	m, peer, err := v.sponsor(ctx, via)
+	m, peer, err := v.chooseSponsor(ctx, via)
 	if err != nil {
 		return "", api.Token{}, err
 	}
@@ -50,19 +50,19 @@ func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, v
 	}
 	q.Fingerprint = registered.String()
 	q.ExpiresSeconds = cmp.Or(q.ExpiresSeconds, 3600)
-	made, err := SendGuarded(v.WithTrace(ctx), v, v.Client.TokenCreate, q)
+	created, err := SendGuarded(v.WithTrace(ctx), v, v.Client.TokenCreate, q)
 	if err != nil {
 		return "", api.Token{}, err
 	}
-	made.Fingerprint = q.Fingerprint
-	return text, made, nil
+	created.Fingerprint = q.Fingerprint
+	return text, created, nil
 }
 
-// sponsor returns the member that the new node asks to join, and the address at which that
+// chooseSponsor returns the member that the new node asks to join, and the address at which that
 // member listens to other nodes. That address may differ from its API's. Without via it is
 // the first member in the cluster file that the answering node reaches, and whose key is the
 // one in the file, or follows from it.
-func (v *Verbs) sponsor(ctx context.Context, via string) (api.Endpoint, string, error) {
+func (v *Verbs) chooseSponsor(ctx context.Context, via string) (api.Endpoint, string, error) {
 	candidates := v.Trust.Members()
 	if via != "" {
 		m, err := v.Trust.ResolveMember(ctx, via)
@@ -108,7 +108,7 @@ func (v *Verbs) RemoveMember(ctx context.Context, q api.MemberRemoveRequest) (ap
 		return api.Ack{}, err
 	}
 	q.Node = m.ID
-	v.warnOfLowered(ctx, (*safety.Projection).Remove, m.ID)
+	v.warnOfLoweredProtections(ctx, (*safety.Projection).Remove, m.ID)
 	ack, err := SendGuarded(v.WithTrace(ctx), v, v.Client.MemberRemove, q)
 	if err != nil {
 		return ack, err
@@ -173,8 +173,8 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 	return err
 }
 
-// electionTime is how long members without a majority are asked again: the replaced member may have been their leader.
-const electionTime = 10 * time.Second
+// electionTimeout is how long members without a majority are asked again: the replaced member may have been their leader.
+const electionTimeout = 10 * time.Second
 
 // StatusFromOtherMember returns the status at a member other than old that has a majority, and that member.
 func (v *Verbs) StatusFromOtherMember(ctx context.Context, old api.Endpoint) (st api.Status, at api.Endpoint, _ error) {
@@ -203,7 +203,7 @@ func (v *Verbs) StatusFromOtherMember(ctx context.Context, old api.Endpoint) (st
 				return st, m, err
 			}
 		}
-		if !answered || time.Since(began) > electionTime {
+		if !answered || time.Since(began) > electionTimeout {
 			break
 		}
 		if err := retry.Sleep(ctx, time.Second); err != nil {

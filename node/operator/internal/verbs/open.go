@@ -32,9 +32,9 @@ type intent struct {
 	check func(*fsm.CeremonyRequest) error
 	// confirm, if set, may still refuse what the node was free to choose.
 	confirm func(context.Context, *fsm.CeremonyRequest) error
-	// checkEarlier, if set, decides whether to attach to an earlier ceremony request that has passed check. It also
+	// checkReuse, if set, decides whether to attach to an earlier ceremony request that has passed check. It also
 	// compares what a node was free to choose, such as defaults, with what it would choose now.
-	checkEarlier func(*fsm.CeremonyRequest) error
+	checkReuse func(*fsm.CeremonyRequest) error
 	// unchanged says that the request has IfChanged, and equals the pins and what a node reports.
 	unchanged bool
 }
@@ -46,17 +46,17 @@ func (i intent) lifetime() time.Duration {
 // checkPermissions returns an error unless a ceremony request permits what was asked for. A field and its marker are
 // equivalent, so a request also attaches to a ceremony from before an upgrade.
 func (i intent) checkPermissions(o *fsm.CeremonyRequest) error {
-	asked := fsm.CeremonyRequest{
+	requested := fsm.CeremonyRequest{
 		Kind: i.kind, Reason: i.terms.Reason, AcceptOutage: i.acceptOutage, AllowCollection: i.allowCollection,
 	}
 	return cmp.Or(
-		verify.Equal("acceptance of an outage", o.AcceptsOutage(), asked.AcceptsOutage()),
-		verify.Equal("permission to collect files", o.AllowsCollection(), asked.AllowsCollection()),
+		verify.Equal("acceptance of an outage", o.AcceptsOutage(), requested.AcceptsOutage()),
+		verify.Equal("permission to collect files", o.AllowsCollection(), requested.AllowsCollection()),
 	)
 }
 
-// sending binds a request to the client's method for its route.
-func sending[R any](
+// bindRequest binds a request to the client's method for its route.
+func bindRequest[R any](
 	method func(context.Context, R) (api.Ceremony, error), request R,
 ) func(context.Context) (api.Ceremony, error) {
 	return func(ctx context.Context) (api.Ceremony, error) { return method(ctx, request) }
@@ -105,7 +105,7 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 	if opened.Needed == 0 && want.kind != fsm.CeremonyKeyImport && want.kind != fsm.CeremonyKeyExport {
 		return opened, nil
 	}
-	if err := v.examine(ctx, set, opened, want); err != nil {
+	if err := v.verifyAndConfirm(ctx, set, opened, want); err != nil {
 		return opened, v.withdraw(ctx, id, opened, err)
 	}
 	if opened.Needed == 0 {
@@ -124,7 +124,7 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 func (v *Verbs) asUnchanged(ctx context.Context, sendErr error) error {
 	if errors.Is(sendErr, &api.Error{Code: api.CodeBadRequest}) {
 		// An older node does not know IfChanged.
-		if err := v.checkUpToDate(ctx); err != nil {
+		if err := v.checkQuorum(ctx); err != nil {
 			return err
 		}
 	} else if !errors.Is(sendErr, &api.Error{Code: api.CodeUnchanged}) {
@@ -133,8 +133,8 @@ func (v *Verbs) asUnchanged(ctx context.Context, sendErr error) error {
 	return session.ErrUnchanged
 }
 
-// checkUpToDate returns an error if no node with a majority answers. The client asks that node first afterwards.
-func (v *Verbs) checkUpToDate(ctx context.Context) error {
+// checkQuorum returns an error if no node with a majority answers. The client asks that node first afterwards.
+func (v *Verbs) checkQuorum(ctx context.Context) error {
 	query := api.CeremonyListQuery{Limit: 1, WaitSeconds: 1} // a node without a majority refuses to wait
 	if _, err := v.Client.CeremonyList(v.WithTrace(ctx), query); retry.IsTransient(err) {
 		return err
@@ -142,11 +142,11 @@ func (v *Verbs) checkUpToDate(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// match returns the request of a ceremony, and an error if that is not what was asked for. It asks no questions.
-func (v *Verbs) match(
+// matchIntent returns the request of a ceremony, and an error if that is not what was asked for. It asks no questions.
+func (v *Verbs) matchIntent(
 	ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent,
 ) (*fsm.CeremonyRequest, error) {
-	o, err := v.verifyOpen(ctx, set, c)
+	o, err := v.verifyRequest(ctx, set, c)
 	if err != nil {
 		return nil, err
 	}
@@ -166,9 +166,9 @@ func (v *Verbs) match(
 	return o, want.check(o)
 }
 
-// examine returns an error if a ceremony is not what was asked for, or if the caller declines a question about it.
-func (v *Verbs) examine(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) error {
-	o, err := v.match(ctx, set, c, want)
+// verifyAndConfirm returns an error if a ceremony is not what was asked for, or if the caller declines a question about it.
+func (v *Verbs) verifyAndConfirm(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) error {
+	o, err := v.matchIntent(ctx, set, c, want)
 	if err != nil {
 		return err
 	}
@@ -184,31 +184,31 @@ func (v *Verbs) examine(ctx context.Context, set fsm.OperatorSet, c api.Ceremony
 // that says why. After the denial nobody can approve it by mistake, and the next try is not
 // blocked by it. withdraw only denies the ID that was drawn here: another ceremony may be
 // another operator's, which the node shows instead.
-func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, examineErr error) error {
-	if session.IsQueryFailure(ctx, examineErr) {
-		return hints.Wrap(stillOpenHint(c), examineErr)
+func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, cause error) error {
+	if session.IsQueryFailure(ctx, cause) {
+		return hints.Wrap(stillOpenHint(c), cause)
 	}
 	hint := "see with nodectl ceremony show " + c.ID +
 		" what was opened, and try again: if that differs too, tell the other operators"
 	var hintErr *hints.Error
 	var expiryErr *verify.ExpiryError
 	switch {
-	case errors.As(examineErr, &expiryErr):
+	case errors.As(cause, &expiryErr):
 		hint = expiryErr.Hint()
-		examineErr = fmt.Errorf("%w. Clocks differ: %s", examineErr, v.clocks(ctx))
-	case errors.As(examineErr, &hintErr):
+		cause = fmt.Errorf("%w. Clocks differ: %s", cause, v.describeClocks(ctx))
+	case errors.As(cause, &hintErr):
 		hint = hintErr.Hint
 	}
 	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || o.Ceremony != id || c.ID != id.String() || len(c.Approvals) > 0 {
-		return hints.Wrap(stillOpenHint(c), examineErr)
+		return hints.Wrap(stillOpenHint(c), cause)
 	}
 	if _, err := v.SignDenial(ctx, c, ""); err != nil {
 		return hints.Wrap("deny it: nodectl ceremony deny "+c.ID+"; then "+hint,
-			fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", examineErr, err))
+			fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", cause, err))
 	}
 	return hints.Wrap(hint,
-		fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", examineErr, c.ID))
+		fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", cause, c.ID))
 }
 
 // stillOpenHint is the hint for a ceremony that stays open.
@@ -230,12 +230,12 @@ func (v *Verbs) ApproveOpened(ctx context.Context, opened api.Ceremony) (api.Cer
 		return opened, err
 	}
 	v.Infof("signed your own approval: %d of %d", len(approved.Approvals), approved.Needed)
-	v.sayMissing(approved)
+	v.reportMissingApprovals(approved)
 	return approved, nil
 }
 
-// sayMissing says who has yet to approve.
-func (v *Verbs) sayMissing(c api.Ceremony) {
+// reportMissingApprovals says who has yet to approve.
+func (v *Verbs) reportMissingApprovals(c api.Ceremony) {
 	if left := c.Needed - len(c.Approvals); left > 0 {
 		who := "other operators"
 		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Rule != nil && o.Rule.Approvals > 0 {
@@ -245,8 +245,8 @@ func (v *Verbs) sayMissing(c api.Ceremony) {
 	}
 }
 
-// verifyOpen returns the request of a ceremony, if that fits the pins once they are up to date.
-func (v *Verbs) verifyOpen(ctx context.Context, set fsm.OperatorSet, c api.Ceremony) (*fsm.CeremonyRequest, error) {
+// verifyRequest returns the request of a ceremony, if that fits the pins once they are up to date.
+func (v *Verbs) verifyRequest(ctx context.Context, set fsm.OperatorSet, c api.Ceremony) (*fsm.CeremonyRequest, error) {
 	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, err

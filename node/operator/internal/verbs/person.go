@@ -16,30 +16,34 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// person approves what they have just asked for or reviewed, and is asked every question.
-type person struct{ *session.Session }
+// interactiveApprover approves what they have just asked for or reviewed, and is asked every question.
+type interactiveApprover struct{ *session.Session }
 
 // NewInteractive returns the verbs whose approver is the person.
-func NewInteractive(s *session.Session) *Verbs { return &Verbs{Session: s, Approver: person{s}} }
+func NewInteractive(s *session.Session) *Verbs {
+	return &Verbs{Session: s, Approver: interactiveApprover{s}}
+}
 
-func (p person) RefreshPins(ctx context.Context) error { return p.Trust.Refresh(ctx) }
+func (p interactiveApprover) RefreshPins(ctx context.Context) error { return p.Trust.Refresh(ctx) }
 
-func (p person) WarnIfUnseen(find func() []string) {
+func (p interactiveApprover) WarnIfUnseen(find func() []string) {
 	for _, text := range find() {
 		p.Warnf("%s", text)
 	}
 }
 
-func (p person) Confirm(ctx context.Context, topic session.Topic, text string) error {
+func (p interactiveApprover) Confirm(ctx context.Context, topic session.Topic, text string) error {
 	return p.AskToConfirm(ctx, topic, text)
 }
 
 // MayReuseCeremony has every ceremony compared, so that an error can say how the one that is in the way differs.
-func (person) MayReuseCeremony(string) bool { return true }
+func (interactiveApprover) MayReuseCeremony(string) bool { return true }
 
-func (person) AcceptsLifetime(got, want time.Duration) bool { return (got - want).Abs() <= time.Minute }
+func (interactiveApprover) AcceptsLifetime(got, want time.Duration) bool {
+	return (got - want).Abs() <= time.Minute
+}
 
-func (p person) CheckMembersAndExpiry(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error {
+func (p interactiveApprover) CheckMembersAndExpiry(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error {
 	p.Trust.ReportUnaccepted(p.UnacceptedMembersIn(o))
 	if err := p.ConfirmNewMembers(ctx, o); err != nil {
 		return err
@@ -47,21 +51,21 @@ func (p person) CheckMembersAndExpiry(ctx context.Context, o *fsm.CeremonyReques
 	return verify.Expiry(o, lifetime, p.ClockSkew) // last: everything else is as asked for
 }
 
-func (p person) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
+func (p interactiveApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
 	return p.SignApproval(ctx, c)
 }
 
 // SendGuarded learns of the ceremony from the progress of a request that waits, or from the error of one that does not.
-func (p person) SendGuarded(
+func (p interactiveApprover) SendGuarded(
 	ctx context.Context, send func(context.Context) error, matches func(*fsm.Permit) bool,
 ) error {
 	approval := p.Client.ApprovalFor(ctx)
-	var tried string // the last ceremony that approve has seen
+	var lastSeen string // the last ceremony that approve has seen
 	approve := func(pending api.Pending) (signed bool) {
-		if pending.Ceremony == tried {
+		if pending.Ceremony == lastSeen {
 			return false
 		}
-		tried = pending.Ceremony
+		lastSeen = pending.Ceremony
 		signed, err := NewInteractive(p.Session).approvePermit(ctx, matches, pending.Ceremony, approval.Expires)
 		if err != nil {
 			p.Warnf("you have not approved: %v", err)
@@ -92,7 +96,7 @@ func (v *Verbs) approvePermit(
 	if v.Trust.File == nil || v.Trust.File.Operators == nil {
 		return false, nil
 	}
-	_, own, err := v.Signer(ctx)
+	_, caller, err := v.Signer(ctx)
 	if err != nil {
 		return false, err
 	}
@@ -102,18 +106,18 @@ func (v *Verbs) approvePermit(
 	} else if err != nil {
 		return false, err
 	}
-	if c.Kind != fsm.CeremonyPermit.String() || wire.IsApprovedBy(c, own) {
+	if c.Kind != fsm.CeremonyPermit.String() || wire.IsApprovedBy(c, caller) {
 		return false, nil
 	}
 	set, err := v.PinnedOperators(ctx)
 	if err != nil {
 		return false, err
 	}
-	o, err := v.verifyOpen(ctx, set, c)
+	o, err := v.verifyRequest(ctx, set, c)
 	if err != nil {
 		return false, err
 	}
-	if o.Permit == nil || o.Permit.By.String() != own || !matches(o.Permit) {
+	if o.Permit == nil || o.Permit.By.String() != caller || !matches(o.Permit) {
 		return false, fmt.Errorf("ceremony %s could not be matched with your request: "+
 			"read it with nodectl ceremony approve %[1]s", c.ID)
 	}
@@ -134,7 +138,7 @@ func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.Ceremon
 	if err != nil {
 		return nil, err
 	}
-	o, err := v.verifyOpen(ctx, set, c)
+	o, err := v.verifyRequest(ctx, set, c)
 	if errors.Is(err, trust.ErrMemberGone) {
 		return nil, hints.Wrap("ask the other operators whether that is right; if so: nodectl cluster refresh, "+
 			"and repeat", err)
@@ -144,7 +148,7 @@ func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.Ceremon
 	}
 	if err := verify.NotExpired(o, v.ClockSkew); err != nil {
 		return nil, hints.Wrap("open another one; if this one should have time left, set the clock that is wrong",
-			fmt.Errorf("%w. Clocks: %s", err, v.clocks(ctx)))
+			fmt.Errorf("%w. Clocks: %s", err, v.describeClocks(ctx)))
 	}
 	return o, nil
 }

@@ -34,12 +34,12 @@ type Rekey struct {
 type rekeyer struct {
 	Rekey
 	*Verbs
-	begun     bool           // step has run before, so it begins no further rekey
-	confirmed api.RekeyHosts // the hosts that the caller has agreed to
-	refilling []string       // the members whose provisions this step has opened
+	hasStepped bool           // step has run before, so it begins no further rekey
+	confirmed  api.RekeyHosts // the hosts that the caller has agreed to
+	refilling  []string       // the members whose provisions this step has opened
 
-	addsBackups bool // if Before lacks keys at the deal, another backup is written beside it
-	lacksEscrow bool // no escrow will follow the deal
+	addsBackups     bool // if Before lacks keys at the deal, another backup is written beside it
+	noEscrowFollows bool // no escrow will follow the deal
 }
 
 func (p Rekey) start(v *Verbs) execution {
@@ -61,7 +61,7 @@ func (v *Verbs) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error)
 	if err != nil {
 		return api.RekeyCheck{}, err
 	}
-	found, err := r.check(ctx, st.DKEK.Rekey)
+	found, err := r.findObstacles(ctx, st.DKEK.Rekey)
 	if lostErr := r.checkLostDevices(st); lostErr != nil {
 		found.Obstacles = append(found.Obstacles, lostErr.Error()+": "+session.Hint(lostErr))
 	}
@@ -72,18 +72,18 @@ func (v *Verbs) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error)
 // own check reports that only as a warning, since it does not receive the reason that can override the refusal.
 func (r *rekeyer) checkLostDevices(st api.Status) error {
 	return verify.NoLostDeviceGetsDKEK(st, r.Terms.Reason, func(id string) bool {
-		switch now := st.DKEK.Rekey; now.Step {
+		switch rekey := st.DKEK.Rekey; rekey.Step {
 		case api.RekeyDone, api.RekeyDeal:
 			return true
 		case api.RekeyRefill:
-			return slices.Contains(now.NotRefilled, wire.MemberDevice(st, id).Name)
+			return slices.Contains(rekey.NotRefilled, wire.MemberDevice(st, id).Name)
 		}
 		return false
 	})
 }
 
-// check asks a node what stands in the way, and sorts that into obstacles and warnings by the caller's options.
-func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (api.RekeyCheck, error) {
+// findObstacles asks a node what stands in the way, and sorts that into obstacles and warnings by the caller's options.
+func (r *rekeyer) findObstacles(ctx context.Context, rekey *api.Rekey) (api.RekeyCheck, error) {
 	found, err := r.Client.DKEKRekeyCheck(r.WithTrace(ctx), r.Hosts)
 	if retry.IsUnknownRoute(err) {
 		return found, hints.Wrap("upgrade every member first: docs/tasks/upgrade.md",
@@ -96,7 +96,7 @@ func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (api.RekeyCheck, er
 	}
 	// The warning of a missing escrow is dropped if the caller waives it, and is an obstacle once the refill is next.
 	at := slices.IndexFunc(found.Warnings, verify.EscrowDueMatcher(found))
-	if at >= 0 && (r.WithoutEscrow || verify.IsRekeyAwaitingEscrow(now)) {
+	if at >= 0 && (r.WithoutEscrow || verify.IsRekeyAwaitingEscrow(rekey)) {
 		if !r.WithoutEscrow {
 			found.Obstacles = append(found.Obstacles, found.Warnings[at])
 		}
@@ -110,17 +110,17 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	if err != nil {
 		return state, err
 	}
-	now := st.DKEK.Rekey
-	newRequest := !r.begun && !r.resumes(ctx, st) // a rekey in the status is then an earlier one
-	state.Step = now.Step
-	r.begun, r.refilling = true, nil
+	rekey := st.DKEK.Rekey
+	newRequest := !r.hasStepped && !r.isResuming(ctx, st) // a rekey in the status is then an earlier one
+	state.Step = rekey.Step
+	r.hasStepped, r.refilling = true, nil
 	if newRequest {
-		if err := r.checkBefore(ctx, now); err != nil {
+		if err := r.checkPreviousRekey(ctx, rekey); err != nil {
 			return state, err
 		}
 	}
-	begins := newRequest && now.Step == api.RekeyDone && r.Before != ""
-	state.Done = now.Step == api.RekeyRetire || (now.Step == api.RekeyDone && !begins) // Retire runs separately
+	startsRekey := newRequest && rekey.Step == api.RekeyDone && r.Before != ""
+	state.Done = rekey.Step == api.RekeyRetire || (rekey.Step == api.RekeyDone && !startsRekey) // Retire runs separately
 	if state.Done {
 		if st.StateAgeSeconds != 0 { // a stale node may have missed a later rekey
 			return State{}, retry.StaleReadError()
@@ -130,27 +130,27 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	if err := verify.SharesNotLost(st); err != nil {
 		return state, err
 	}
-	if begins {
+	if startsRekey {
 		c, err := r.deal(ctx, st)
 		return stateOf(api.RekeyDeal, c), err
 	}
-	r.Infof("step %d of 5: %s", now.Number, now.Step)
+	r.Infof("step %d of 5: %s", rekey.Number, rekey.Step)
 	switch {
-	case len(now.Ceremonies) > 0:
-		state.Ceremonies, err = r.rejoin(ctx, st)
-	case now.Step == api.RekeyDeal:
+	case len(rekey.Ceremonies) > 0:
+		state.Ceremonies, err = r.resumeCeremonies(ctx, st)
+	case rekey.Step == api.RekeyDeal:
 		err = session.NewBlocked(session.GuardObstacle,
 			"run nodectl dkek drill --node NODE for each holder with a scratch device, then this again",
 			fmt.Errorf("the new DKEK of epoch %d waits for its proof", st.DKEK.Unproven))
-	case now.Step == api.RekeyRewrap:
+	case rekey.Step == api.RekeyRewrap:
 		c, err := r.rewrap(ctx, st)
-		return stateOf(now.Step, c), err
-	case now.Step == api.RekeyRefill:
+		return stateOf(rekey.Step, c), err
+	case rekey.Step == api.RekeyRefill:
 		return r.refill(ctx, st)
-	case now.Step == api.RekeyDrop:
-		state.Waiting, err = dropping(st)
+	case rekey.Step == api.RekeyDrop:
+		state.Waiting, err = dropProgress(st)
 	default:
-		err = fmt.Errorf("the rekey is at the unknown step %.40q", now.Step)
+		err = fmt.Errorf("the rekey is at the unknown step %.40q", rekey.Step)
 	}
 	return state, err
 }
@@ -171,27 +171,27 @@ func (r *rekeyer) wait(ctx context.Context, state *State) error {
 		case err != nil && ctx.Err() != nil:
 			return hints.Wrap("the ceremony goes on without you: run nodectl dkek rekey again", ctx.Err())
 		case err != nil && c.State == api.CeremonyFailed:
-			return hints.Wrap(afterFailure(c), err)
+			return hints.Wrap(rekeyFailureHint(c), err)
 		case err != nil:
 			return err
 		}
 	}
 	switch {
 	case state.Step == api.RekeyDrop:
-		const stalled = "the leader drops nothing while a device is being filled, or too few holders answer"
-		return r.poll(ctx, stalled, dropping)
+		const stallHint = "the leader drops nothing while a device is being filled, or too few holders answer"
+		return r.poll(ctx, stallHint, dropProgress)
 	case state.Waiting != "": // a card or token still loads its keys
 		return r.poll(ctx, "no further device is erased until then", verify.KeyLoadingProgress)
 	case r.refilling != nil:
-		return r.poll(ctx, "a node has not reported its device", r.unreported)
+		return r.poll(ctx, "a node has not reported its device", r.refillProgress)
 	}
 	return nil
 }
 
-// dropping says how many former wrapped keys the leader has yet to drop.
-func dropping(st api.Status) (string, error) {
-	if now := st.DKEK.Rekey; now.Step == api.RekeyDrop {
-		return fmt.Sprintf("dropping the former wrapped keys: %d left", now.FormerBlobs), nil
+// dropProgress says how many former wrapped keys the leader has yet to drop.
+func dropProgress(st api.Status) (string, error) {
+	if rekey := st.DKEK.Rekey; rekey.Step == api.RekeyDrop {
+		return fmt.Sprintf("dropping the former wrapped keys: %d left", rekey.FormerBlobs), nil
 	}
 	return "", nil
 }
@@ -200,7 +200,7 @@ func dropping(st api.Status) (string, error) {
 const StallTimeout = 2 * time.Minute
 
 // poll reports the text that progress returns, until that is "". stalled is the hint if the text does not change.
-func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.Status) (string, error)) error {
+func (r *rekeyer) poll(ctx context.Context, stallHint string, progress func(api.Status) (string, error)) error {
 	defer r.ShowIdle()
 	last, changed := "", time.Now()
 	for pause := 50 * time.Millisecond; ; pause = min(2*pause, time.Second) {
@@ -220,7 +220,7 @@ func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.St
 		if text != last {
 			last, changed = text, time.Now()
 		} else if time.Since(changed) > StallTimeout {
-			return hints.Wrap(stalled+": see nodectl cluster status, and run this again",
+			return hints.Wrap(stallHint+": see nodectl cluster status, and run this again",
 				fmt.Errorf("no progress for %s: %s", words.Duration(StallTimeout), text))
 		}
 		if err := retry.Sleep(ctx, pause); err != nil {
@@ -236,8 +236,8 @@ func (v *Verbs) RekeyStatus(ctx context.Context) (api.Status, error) {
 	return st, err
 }
 
-// afterFailure says how a rekey goes on after one of its ceremonies has failed.
-func afterFailure(c api.Ceremony) string {
+// rekeyFailureHint says how a rekey goes on after one of its ceremonies has failed.
+func rekeyFailureHint(c api.Ceremony) string {
 	see := "see nodectl ceremony show " + c.ID
 	if causes.ReplacesDKEK(c) {
 		return see + "; the DKEK was not replaced: nodectl dkek rekey --before FILE, " +
@@ -246,14 +246,14 @@ func afterFailure(c api.Ceremony) string {
 	return see + "; nodectl dkek rekey opens the step again"
 }
 
-// failedDeal returns a warning if the last rekey failed in step 1, or "". The list has the newest ceremony first.
-func failedDeal(list []api.Ceremony) string {
+// failedDealWarning returns a warning if the last rekey failed in step 1, or "". The list has the newest ceremony first.
+func failedDealWarning(list []api.Ceremony) string {
 	last := slices.IndexFunc(list, causes.ReplacesDKEK)
 	if last < 0 || list[last].State != api.CeremonyFailed {
 		return ""
 	}
 	return fmt.Sprintf("the last attempt at a rekey failed (%s): %s", describe.CeremonyState(list[last]),
-		afterFailure(list[last]))
+		rekeyFailureHint(list[last]))
 }
 
 // warnOfFailedDeal keeps an earlier rekey, which the status shows as done, from being taken for the last attempt.
@@ -261,7 +261,7 @@ func (r *rekeyer) warnOfFailedDeal(ctx context.Context) {
 	list, err := r.ListCeremonies(ctx, api.CeremonyListQuery{})
 	if err != nil {
 		r.Warnf("it is not known whether the last attempt at a rekey failed: %s", api.Plain(err.Error()))
-	} else if warning := failedDeal(list); warning != "" {
+	} else if warning := failedDealWarning(list); warning != "" {
 		r.Warnf("%s", warning)
 	}
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// resumes reports whether the caller asks to resume, and Before is a backup from before the latest rekey.
-func (r *rekeyer) resumes(ctx context.Context, st api.Status) bool {
+// isResuming reports whether the caller asks to resume, and Before is a backup from before the latest rekey.
+func (r *rekeyer) isResuming(ctx context.Context, st api.Status) bool {
 	if !r.Resume || st.DKEK.Rekey.FormerKCV == "" {
 		return false
 	}
@@ -22,23 +22,23 @@ func (r *rekeyer) resumes(ctx context.Context, st api.Status) bool {
 	return err == nil && b.Cluster.String() == st.Cluster.ID && backupfile.RequiredKCV(b) == st.DKEK.Rekey.FormerKCV
 }
 
-// checkBefore keeps an earlier rekey from being taken for a new one. With Before it returns an error, unless the
+// checkPreviousRekey keeps an earlier rekey from being taken for a new one. With Before it returns an error, unless the
 // caller can go on with that rekey.
-func (r *rekeyer) checkBefore(ctx context.Context, now *api.Rekey) error {
-	notBegunErr := fmt.Errorf("no rekey was begun: the one before is at step %d of 5, %s", now.Number, now.Step)
+func (r *rekeyer) checkPreviousRekey(ctx context.Context, rekey *api.Rekey) error {
+	notBegunErr := fmt.Errorf("no rekey was begun: the one before is at step %d of 5, %s", rekey.Number, rekey.Step)
 	const retire = "to replace the DKEK again, first retire the former one (nodectl dkek reshare --retire), " +
 		"then give --before a new file"
 	switch {
-	case now.Step == api.RekeyDone && r.Before == "":
+	case rekey.Step == api.RekeyDone && r.Before == "":
 		r.Infof("no rekey is under way; to begin one: nodectl dkek rekey --before FILE")
 		r.warnOfFailedDeal(ctx)
-	case now.Step == api.RekeyDone, now.Step == api.RekeyDeal: // no earlier rekey is in the way
-	case now.Step == api.RekeyRetire && r.Before != "":
+	case rekey.Step == api.RekeyDone, rekey.Step == api.RekeyDeal: // no earlier rekey is in the way
+	case rekey.Step == api.RekeyRetire && r.Before != "":
 		return session.NewBlocked(session.GuardOrder, retire, notBegunErr)
-	case now.Step == api.RekeyRetire:
+	case rekey.Step == api.RekeyRetire:
 		r.Warnf("%v; %s", notBegunErr, retire)
 	case r.Before == "": // the caller only wants to go on
-	case now.Step != api.RekeyRewrap && localfile.IsAbsent(r.Before): // too late to write that backup
+	case rekey.Step != api.RekeyRewrap && localfile.IsAbsent(r.Before): // too late to write that backup
 		return session.NewBlocked(session.GuardOrder,
 			"run nodectl dkek rekey without --before: it says what is left of that one", notBegunErr)
 	default:
@@ -48,8 +48,8 @@ func (r *rekeyer) checkBefore(ctx context.Context, now *api.Rekey) error {
 	return nil
 }
 
-// writeBefore writes the backup from before the rekey. It keeps that of an earlier run if no key was made since.
-func (r *rekeyer) writeBefore(ctx context.Context, st api.Status) error {
+// ensureInitialBackup writes the backup from before the rekey. It keeps that of an earlier run if no key was made since.
+func (r *rekeyer) ensureInitialBackup(ctx context.Context, st api.Status) error {
 	if localfile.IsAbsent(r.Before) || r.addsBackups {
 		return r.addBackup(ctx, st, st.DKEK.KCV)
 	}
@@ -65,9 +65,9 @@ func (r *rekeyer) writeBefore(ctx context.Context, st api.Status) error {
 	return nil
 }
 
-// completeBefore writes a second backup before the rewrap, if keys were made while step 1 waited.
+// backUpNewKeys writes a second backup before the rewrap, if keys were made while step 1 waited.
 // No file is overwritten.
-func (r *rekeyer) completeBefore(ctx context.Context, st api.Status) error {
+func (r *rekeyer) backUpNewKeys(ctx context.Context, st api.Status) error {
 	if r.Before == "" {
 		r.Infof("if keys were made since the backup from before the rekey, " +
 			"make another one before step 3: nodectl cluster backup")
@@ -100,37 +100,39 @@ func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
 
 // hasAllKeys reports whether a file is a backup under a DKEK, with every live key version of the cluster.
 func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kcv string) (bool, error) {
-	held := newBackedUp()
-	b, err := backupfile.Scan(ctx, r.StartProgress, path, held.addKey, held.addVersion)
+	index := newBackupIndex()
+	b, err := backupfile.Scan(ctx, r.StartProgress, path, index.addKey, index.addVersion)
 	if err != nil || b.Cluster.String() != st.Cluster.ID || backupfile.RequiredKCV(b) != kcv {
 		return false, ctx.Err() // an unreadable file is just no such backup, unless the scan was interrupted
 	}
 	defer r.StartProgress(describe.RouteActivity(api.KeyList))()
 	for key, err := range r.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
-		if err != nil || !held.has(key) {
+		if err != nil || !index.hasLiveVersions(key) {
 			return false, err
 		}
 	}
 	return true, nil
 }
 
-// backedUp lists the versions whose wrapped keys a backup has.
-type backedUp struct {
+// backupIndex lists the versions whose wrapped keys a backup has.
+type backupIndex struct {
 	ids     map[string]fsm.KeyID
 	created map[fsm.VersionRef]int64 // after a restore, a number may be that of another version
 }
 
-func newBackedUp() backedUp          { return backedUp{map[string]fsm.KeyID{}, map[fsm.VersionRef]int64{}} }
-func (b backedUp) addKey(k *fsm.Key) { b.ids[k.Name] = k.ID }
+func newBackupIndex() backupIndex {
+	return backupIndex{map[string]fsm.KeyID{}, map[fsm.VersionRef]int64{}}
+}
+func (b backupIndex) addKey(k *fsm.Key) { b.ids[k.Name] = k.ID }
 
-func (b backedUp) addVersion(v *fsm.Version) {
+func (b backupIndex) addVersion(v *fsm.Version) {
 	if v.State.Live() {
 		b.created[v.Ref()] = v.FirstCreated()
 	}
 }
 
-// has reports whether the backup has every live version of a key.
-func (b backedUp) has(k api.Key) bool {
+// hasLiveVersions reports whether the backup has every live version of a key.
+func (b backupIndex) hasLiveVersions(k api.Key) bool {
 	return !slices.ContainsFunc(k.Versions, func(v api.KeyVersion) bool {
 		ref := fsm.VersionRef{Key: b.ids[k.Name], N: uint64(v.Number)}
 		return !v.Gone() && b.created[ref] != v.CreatedAt.UnixMilli()

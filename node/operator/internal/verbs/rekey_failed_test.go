@@ -12,13 +12,13 @@ func TestAFailedDealIsNotTakenForARekey(t *testing.T) {
 	done := api.Ceremony{Action: "replace the DKEK", State: api.CeremonyDone}
 	lost := api.Ceremony{Action: done.Action, State: api.CeremonyFailed, Outcome: "lost"}
 	other := api.Ceremony{Kind: "rewrap", State: api.CeremonyFailed}
-	if got := failedDeal([]api.Ceremony{other, lost, done}); !strings.Contains(got, "not replaced: nodectl dkek rekey --before FILE") {
+	if got := failedDealWarning([]api.Ceremony{other, lost, done}); !strings.Contains(got, "not replaced: nodectl dkek rekey --before FILE") {
 		t.Errorf("after a failure: %q", got)
 	}
-	if got := failedDeal([]api.Ceremony{other, done, lost}); got != "" {
+	if got := failedDealWarning([]api.Ceremony{other, done, lost}); got != "" {
 		t.Errorf("after a success: %q", got)
 	}
-	if got := afterFailure(other); strings.Contains(got, "--before") {
+	if got := rekeyFailureHint(other); strings.Contains(got, "--before") {
 		t.Errorf("for a later step: %q", got)
 	}
 }

@@ -23,7 +23,7 @@ import (
 // DealDKEK opens only the first step of a rekey. If p.Before lacks keys, another backup is written beside it. Unless an
 // escrow follows, it refuses a rekey that would stop for one.
 func (v *Verbs) DealDKEK(ctx context.Context, p Rekey, st api.Status, escrowFollows bool) (api.Ceremony, error) {
-	r := &rekeyer{Rekey: p, Verbs: v, addsBackups: true, lacksEscrow: !escrowFollows}
+	r := &rekeyer{Rekey: p, Verbs: v, addsBackups: true, noEscrowFollows: !escrowFollows}
 	return r.deal(ctx, st)
 }
 
@@ -34,7 +34,7 @@ func (v *Verbs) RewrapKeys(ctx context.Context, p Rekey, st api.Status) (api.Cer
 
 // preflight runs the check, and returns an error if it finds an obstacle.
 func (r *rekeyer) preflight(ctx context.Context, st api.Status) (api.RekeyCheck, error) {
-	found, err := r.check(ctx, st.DKEK.Rekey)
+	found, err := r.findObstacles(ctx, st.DKEK.Rekey)
 	if err == nil && len(found.Obstacles) > 0 {
 		err = session.NewBlocked(session.GuardObstacle, "nothing was changed: do what that says, and run this again",
 			errors.New("the rekey is blocked: "+strings.Join(found.Obstacles, "; ")))
@@ -48,7 +48,7 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 		return none, err
 	}
 	found, err := r.preflight(ctx, st)
-	if err == nil && r.lacksEscrow {
+	if err == nil && r.noEscrowFollows {
 		err = verify.NoEscrowDue(found, "former")
 	}
 	if err != nil {
@@ -60,15 +60,15 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 			r.Warnf("%s", text)
 		}
 	}
-	what := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; "+
+	prompt := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; "+
 		"no key can be made until devices have the new one; %s", st.DKEK.KCV, review.DescribeRewrapExposure(found.RekeyHosts))
-	if err := r.Approver.Confirm(ctx, session.TopicRekey, what); err != nil {
+	if err := r.Approver.Confirm(ctx, session.TopicRekey, prompt); err != nil {
 		return none, err
 	}
 	r.confirmed = found.RekeyHosts
 	if st.DKEK.Rekey.Step == api.RekeyDeal { // an interrupted call has opened it
-		err = r.completeBefore(ctx, st)
-	} else if err = r.writeBefore(ctx, st); err == nil {
+		err = r.backUpNewKeys(ctx, st)
+	} else if err = r.ensureInitialBackup(ctx, st); err == nil {
 		r.Infof("step 1 of 5: %s", api.RekeyDeal)
 	}
 	if err != nil {
@@ -87,7 +87,7 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 		q := api.RekeyRequest{Step: api.RekeyDeal, AcceptOutage: r.outageField(st), CeremonyTerms: r.Terms}
 		return intent{
 			kind: fsm.CeremonyReshare, terms: r.Terms, acceptOutage: q.AcceptOutage, confirm: r.confirmHolders,
-			send:  sending(r.Client.DKEKRekey, q),
+			send:  bindRequest(r.Client.DKEKRekey, q),
 			check: func(o *fsm.CeremonyRequest) error { return verify.DealingPlan(o, r.Trust.Members(), want) },
 		}, nil
 	})
@@ -110,7 +110,7 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 	if err != nil {
 		return none, err
 	}
-	if err := r.completeBefore(ctx, st); err != nil {
+	if err := r.backUpNewKeys(ctx, st); err != nil {
 		return none, err
 	}
 	if found.Writer == "" { // the check names no host once every key is rewrapped
@@ -140,14 +140,14 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 			q.Checker = ids[1]
 		}
 		check := func(o *fsm.CeremonyRequest) error { return verify.Rewrap(o, hosts) }
-		send := sending(r.Client.DKEKRekey, q)
+		send := bindRequest(r.Client.DKEKRekey, q)
 		return intent{kind: fsm.CeremonyRewrap, terms: r.Terms, send: send, check: check}, nil
 	})
 }
 
-// rejoin returns the ceremonies that an earlier call has opened. It signs only those that the caller has opened and
+// resumeCeremonies returns the ceremonies that an earlier call has opened. It signs only those that the caller has opened and
 // not signed; all others need a review.
-func (r *rekeyer) rejoin(ctx context.Context, st api.Status) (all []api.Ceremony, err error) {
+func (r *rekeyer) resumeCeremonies(ctx context.Context, st api.Status) (all []api.Ceremony, err error) {
 	for _, id := range st.DKEK.Rekey.Ceremonies {
 		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: id})
 		if err != nil {
@@ -160,8 +160,8 @@ func (r *rekeyer) rejoin(ctx context.Context, st api.Status) (all []api.Ceremony
 		if err := r.checkHosts(o, st.Cluster.Members); err != nil {
 			return nil, err
 		}
-		if o.Reason == r.Terms.Reason && r.lacksOwnApproval(ctx, c) {
-			if c, err = r.repeat(ctx, st, c); err != nil {
+		if o.Reason == r.Terms.Reason && r.needsOwnApproval(ctx, c) {
+			if c, err = r.repeatStep(ctx, st, c); err != nil {
 				return nil, err
 			}
 			if c.ID == "" { // the step has ended meanwhile
@@ -177,24 +177,24 @@ func (r *rekeyer) rejoin(ctx context.Context, st api.Status) (all []api.Ceremony
 	return all, nil
 }
 
-// lacksOwnApproval reports whether the caller has asked for a ceremony that is open, and has not signed it.
-func (v *Verbs) lacksOwnApproval(ctx context.Context, c api.Ceremony) bool {
+// needsOwnApproval reports whether the caller has asked for a ceremony that is open, and has not signed it.
+func (v *Verbs) needsOwnApproval(ctx context.Context, c api.Ceremony) bool {
 	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || c.State != api.CeremonyOpen {
 		return false
 	}
 	set, err := v.PinnedOperators(ctx)
-	asker := o.Requester(set).String()
-	if err != nil || wire.IsApprovedBy(c, asker) {
+	requester := o.Requester(set).String()
+	if err != nil || wire.IsApprovedBy(c, requester) {
 		return false
 	}
-	_, own, err := v.Signer(ctx)
-	return err == nil && own == asker
+	_, caller, err := v.Signer(ctx)
+	return err == nil && caller == requester
 }
 
-// repeat does the step that opens c again, with all its guards and questions, since only a node says that the caller
+// repeatStep does the step that opens c again, with all its guards and questions, since only a node says that the caller
 // has opened it. The request then attaches to c. If the step would not open c, repeat returns it as it is.
-func (r *rekeyer) repeat(ctx context.Context, st api.Status, c api.Ceremony) (api.Ceremony, error) {
+func (r *rekeyer) repeatStep(ctx context.Context, st api.Status, c api.Ceremony) (api.Ceremony, error) {
 	switch step := st.DKEK.Rekey.Step; {
 	case step == api.RekeyDeal && r.Before != "":
 		return r.deal(ctx, st)
@@ -202,7 +202,7 @@ func (r *rekeyer) repeat(ctx context.Context, st api.Status, c api.Ceremony) (ap
 		return r.rewrap(ctx, st)
 	case step == api.RekeyRefill:
 		due, _, _ := verify.NextToReprovision(st, r.WithoutEscrow) // none if a guard stops them
-		targets, _ := filledBy(c)
+		targets, _ := provisionTargets(c)
 		for _, d := range due {
 			if m, err := r.FindMember(d.Name); err == nil && slices.Contains(targets, m.ID) {
 				return r.provision(ctx, st, d)
@@ -260,8 +260,8 @@ func (r *rekeyer) provision(ctx context.Context, st api.Status, d safety.Device)
 	return r.ReplaceDevice(ctx, q)
 }
 
-// unreported names a member that has yet to report the new DKEK in its refilled device.
-func (r *rekeyer) unreported(st api.Status) (string, error) {
+// refillProgress names a member that has yet to report the new DKEK in its refilled device.
+func (r *rekeyer) refillProgress(st api.Status) (string, error) {
 	for _, name := range r.refilling {
 		if slices.Contains(st.DKEK.Rekey.NotRefilled, name) {
 			return "waiting for the report of " + name, nil

@@ -36,7 +36,7 @@ type Retire struct {
 type retirer struct {
 	Retire
 	*Verbs
-	asksIfDestroyed bool // whether destroyed key versions need a question of their own
+	confirmDestroyed bool // whether destroyed key versions need a question of their own
 }
 
 func (p Retire) start(v *Verbs) execution { return retirer{Retire: p, Verbs: v} }
@@ -44,7 +44,7 @@ func (p Retire) start(v *Verbs) execution { return retirer{Retire: p, Verbs: v} 
 // RetireDKEK does what is due in a retire that the person has agreed to in advance. So it asks about key versions that
 // were destroyed, which that review could not name.
 func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (State, error) {
-	return retirer{Retire: p, Verbs: v, asksIfDestroyed: true}.step(ctx)
+	return retirer{Retire: p, Verbs: v, confirmDestroyed: true}.step(ctx)
 }
 
 func (r retirer) step(ctx context.Context) (none State, err error) {
@@ -60,32 +60,32 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 		}
 	}
 	var d api.DKEK
-	answer, err := r.Client.Do(r.WithTrace(ctx), api.DKEKStatus, nil, &d)
-	switch now := d.Rekey; {
+	response, err := r.Client.Do(r.WithTrace(ctx), api.DKEKStatus, nil, &d)
+	switch rekey := d.Rekey; {
 	case err != nil:
 		return none, err
-	case answer.StateAge != 0 && (now == nil || now.Step == api.RekeyDone): // a stale node may have missed a rekey
+	case response.StateAge != 0 && (rekey == nil || rekey.Step == api.RekeyDone): // a stale node may have missed a rekey
 		return none, retry.StaleReadError()
-	case now == nil:
+	case rekey == nil:
 		return none, session.NewBlocked(session.GuardOrder, "nodectl dkek rekey replaces the DKEK",
 			errors.New("there is no former DKEK to retire"))
-	case now.Step == api.RekeyDone && !r.Again:
+	case rekey.Step == api.RekeyDone && !r.Again:
 		return State{Done: true, Step: api.RekeyDone}, nil
-	case now.Step != api.RekeyRetire && now.Step != api.RekeyDone:
+	case rekey.Step != api.RekeyRetire && rekey.Step != api.RekeyDone:
 		return none, session.NewBlocked(session.GuardOrder, "nodectl dkek rekey goes on with it",
-			fmt.Errorf("the former DKEK is still needed: the rekey is at step %d, %s", now.Number, now.Step))
-	case len(now.Ceremonies) > 0 && !r.Again: // already open: go on below only to add the caller's approval
-		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: now.Ceremonies[0]})
-		if err != nil || !r.lacksOwnApproval(ctx, c) {
+			fmt.Errorf("the former DKEK is still needed: the rekey is at step %d, %s", rekey.Number, rekey.Step))
+	case len(rekey.Ceremonies) > 0 && !r.Again: // already open: go on below only to add the caller's approval
+		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: rekey.Ceremonies[0]})
+		if err != nil || !r.needsOwnApproval(ctx, c) {
 			return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
 		}
 	}
-	if err := r.compare(ctx, d); err != nil {
+	if err := r.compareBackups(ctx, d); err != nil {
 		return none, err
 	}
-	what := fmt.Sprintf("the shares of the former DKEK %s are erased: no backup from before the rewrap can then be "+
+	prompt := fmt.Sprintf("the shares of the former DKEK %s are erased: no backup from before the rewrap can then be "+
 		"restored, nor such a backup of a program that embeds the nodes", d.Rekey.FormerKCV)
-	if err := r.Approver.Confirm(ctx, session.TopicRetire, what); err != nil {
+	if err := r.Approver.Confirm(ctx, session.TopicRetire, prompt); err != nil {
 		return none, err
 	}
 	c, err := r.reshare(ctx, api.ReshareRequest{
@@ -101,10 +101,10 @@ func (r retirer) wait(ctx context.Context, state *State) (err error) {
 	return err
 }
 
-// compare returns an error unless the new backup needs only the new DKEK, and has every version of the old one.
-func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
+// compareBackups returns an error unless the new backup needs only the new DKEK, and has every version of the old one.
+func (r retirer) compareBackups(ctx context.Context, d api.DKEK) (err error) {
 	cluster := cmp.Or(r.Trust.File, &client.ClusterFile{}).Cluster.ID
-	var had backupVersions // stays empty without a comparison, so nothing is missing
+	var oldVersions backupVersions // stays empty without a comparison, so nothing is missing
 	if !r.WithoutComparison {
 		predatesRekey := func(f backupfile.File) bool {
 			return d.Rekey.ReplacedAt != nil && f.Time <= d.Rekey.ReplacedAt.UnixMilli()
@@ -113,7 +113,7 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 		if r.Before, err = backupfile.SelectNewest(ctx, r, r.Before, q); err != nil {
 			return err
 		}
-		before, err := had.read(ctx, r.Verbs, r.Before)
+		before, err := oldVersions.read(ctx, r.Verbs, r.Before)
 		if errors.Is(err, fs.ErrNotExist) {
 			return session.NewBlocked(session.GuardBackup,
 				"name a backup from before the rekey, or give --no-compare if none is left", err)
@@ -140,8 +140,8 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 	} else {
 		r.Infof("%s is there already, and stays: it lacks any keys that were made after it", r.After)
 	}
-	var has backupVersions
-	after, err := has.read(ctx, r.Verbs, r.After)
+	var newVersions backupVersions
+	after, err := newVersions.read(ctx, r.Verbs, r.After)
 	if err != nil {
 		return err
 	}
@@ -150,7 +150,7 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 		return session.NewBlocked(session.GuardBackup, "give --backup the name of a new file",
 			fmt.Errorf("%s is from before the former wrapped keys were dropped", r.After))
 	}
-	missing, destroyed := had.lackingIn(has)
+	missing, destroyed := oldVersions.missingFrom(newVersions)
 	if missing != nil {
 		return session.NewBlocked(session.GuardComparison, "nothing was erased. Find out why, and see docs/tasks/rekey.md; "+
 			"after the restore of an earlier backup that is right: --no-compare",
@@ -163,7 +163,7 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 			words.Count(len(destroyed), "key version of "+r.Before+" was destroyed since",
 				"key versions of "+r.Before+" were destroyed since"),
 			wire.JoinTruncated(destroyed))
-		if !r.asksIfDestroyed {
+		if !r.confirmDestroyed {
 			r.Infof("%s", text)
 		} else if err := r.Approver.Confirm(ctx, session.TopicDestroyedKeys, text); err != nil {
 			return err
@@ -178,19 +178,19 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 
 // backupVersions are the keys of a backup, without their blobs.
 type backupVersions struct {
-	names map[fsm.KeyID]string
-	marks map[fsm.VersionRef]dkek.Hash // of the public key or the check of a live version; zero for a destroyed one
+	names   map[fsm.KeyID]string
+	digests map[fsm.VersionRef]dkek.Hash // of the public key or the check of a live version; zero for a destroyed one
 }
 
 func (versions *backupVersions) read(ctx context.Context, v *Verbs, path string) (*fsm.BackupSummary, error) {
-	versions.names, versions.marks = map[fsm.KeyID]string{}, map[fsm.VersionRef]dkek.Hash{}
+	versions.names, versions.digests = map[fsm.KeyID]string{}, map[fsm.VersionRef]dkek.Hash{}
 	addKey := func(k *fsm.Key) { versions.names[k.ID] = k.Name }
 	b, err := backupfile.Scan(ctx, v.StartProgress, path, addKey, func(version *fsm.Version) {
-		var mark dkek.Hash
+		var digest dkek.Hash
 		if version.State.Live() {
-			mark = sha256.Sum256(slices.Concat(version.Material.Public, version.Material.Check))
+			digest = sha256.Sum256(slices.Concat(version.Material.Public, version.Material.Check))
 		}
-		versions.marks[version.Ref()] = mark
+		versions.digests[version.Ref()] = digest
 	})
 	if err != nil {
 		return nil, err
@@ -201,17 +201,17 @@ func (versions *backupVersions) read(ctx context.Context, v *Verbs, path string)
 	return b, nil
 }
 
-// lackingIn names the live versions that a later backup lacks, and those that it has as destroyed.
-func (versions *backupVersions) lackingIn(later backupVersions) (missing, destroyed []string) {
-	for ref, mark := range versions.marks {
-		now, there := later.marks[ref]
-		wasDestroyed := mark == dkek.Hash{}
-		kept := now == mark && later.names[ref.Key] == versions.names[ref.Key]
+// missingFrom names the live versions that a later backup lacks, and those that it has as destroyed.
+func (versions *backupVersions) missingFrom(later backupVersions) (missing, destroyed []string) {
+	for ref, digest := range versions.digests {
+		laterDigest, found := later.digests[ref]
+		wasDestroyed := digest == dkek.Hash{}
+		kept := laterDigest == digest && later.names[ref.Key] == versions.names[ref.Key]
 		if wasDestroyed || kept {
 			continue
 		}
 		name := fmt.Sprintf("%s@%d", versions.names[ref.Key], ref.N)
-		if there && now == (dkek.Hash{}) {
+		if found && laterDigest == (dkek.Hash{}) {
 			destroyed = append(destroyed, name)
 		} else {
 			missing = append(missing, name)

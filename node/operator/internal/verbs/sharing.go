@@ -22,10 +22,10 @@ func (v *Verbs) CreateDKEK(ctx context.Context, q api.CreateDKEKRequest) (api.Ce
 		check := func(o *fsm.CeremonyRequest) error {
 			return verify.DealingPlan(o, v.Trust.Members(), verify.SharingSpec{MinThreshold: q.Threshold})
 		}
-		checkEarlier := v.sameThreshold(ctx, q.Threshold)
-		send := sending(v.Client.DKEKCreate, q)
+		checkReuse := v.exactThresholdCheck(ctx, q.Threshold)
+		send := bindRequest(v.Client.DKEKCreate, q)
 		return intent{
-			kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, checkEarlier: checkEarlier,
+			kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
@@ -53,10 +53,10 @@ func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ce
 			}
 			return nil
 		}
-		checkEarlier := v.sameThreshold(ctx, q.Threshold)
-		send := sending(v.Client.DKEKImport, q)
+		checkReuse := v.exactThresholdCheck(ctx, q.Threshold)
+		send := bindRequest(v.Client.DKEKImport, q)
 		return intent{
-			kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, checkEarlier: checkEarlier,
+			kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
@@ -84,16 +84,16 @@ func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony
 		want := verify.SharingSpec{Holders: holders, MinThreshold: q.Threshold, ShareFiles: files}
 		want.Change.RetiredKCV = q.Retire
 		check := func(o *fsm.CeremonyRequest) error { return verify.DealingPlan(o, v.Trust.Members(), want) }
-		checkEarlier := v.sameThreshold(ctx, q.Threshold)
-		send := sending(v.Client.DKEKReshare, q)
+		checkReuse := v.exactThresholdCheck(ctx, q.Threshold)
+		send := bindRequest(v.Client.DKEKReshare, q)
 		return intent{
-			kind: fsm.CeremonyReshare, terms: q.CeremonyTerms, send: send, check: check, checkEarlier: checkEarlier,
+			kind: fsm.CeremonyReshare, terms: q.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
 
-// sameThreshold returns a check for exactly this threshold. 0 is the least that the policy allows.
-func (v *Verbs) sameThreshold(ctx context.Context, threshold int) func(*fsm.CeremonyRequest) error {
+// exactThresholdCheck returns a check for exactly this threshold. 0 is the least that the policy allows.
+func (v *Verbs) exactThresholdCheck(ctx context.Context, threshold int) func(*fsm.CeremonyRequest) error {
 	return func(o *fsm.CeremonyRequest) error {
 		policy, err := v.Client.PolicyShow(v.WithTrace(ctx))
 		least := fsm.Policy{Threshold: policy.Threshold}.LeastThreshold(len(o.Plan.Holders))
@@ -141,18 +141,18 @@ func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, 
 			return review.RemovedOperatorWarnings(d, q.People)
 		})
 		check := func(o *fsm.CeremonyRequest) error { return verify.Escrow(o.Escrow, q) }
-		checkEarlier := func(o *fsm.CeremonyRequest) (err error) {
+		checkReuse := func(o *fsm.CeremonyRequest) (err error) {
 			for _, p := range q.People {
 				if got, _ := o.Escrow.Person(p.Name); err == nil && p.Node == "" {
-					err = v.checkAnsweringNode(ctx, got.Writer)
+					err = v.checkRespondingNode(ctx, got.Writer)
 				}
 			}
 			return err
 		}
-		send := sending(v.Client.DKEKEscrow, q)
+		send := bindRequest(v.Client.DKEKEscrow, q)
 		return intent{
 			kind: fsm.CeremonyEscrow, terms: q.CeremonyTerms, allowCollection: q.AllowCollection,
-			send: send, check: check, checkEarlier: checkEarlier,
+			send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
@@ -166,7 +166,7 @@ func (v *Verbs) ExportDKEK(ctx context.Context, q api.ExportDKEKRequest) (api.Ce
 		}
 		q.Holders = ids
 		check := func(o *fsm.CeremonyRequest) error { return verify.ExportHolders(o, holders) }
-		send := sending(v.Client.DKEKExport, q)
+		send := bindRequest(v.Client.DKEKExport, q)
 		return intent{kind: fsm.CeremonyExport, terms: q.CeremonyTerms, send: send, check: check}, nil
 	})
 }

@@ -48,20 +48,20 @@ type Approver interface {
 // SendGuarded sends a request for which dual control may demand approvals.
 func SendGuarded[R verify.GuardedRequest, A any](
 	ctx context.Context, v *Verbs, send func(context.Context, R) (A, error), request R,
-) (answer A, err error) {
+) (response A, err error) {
 	if v.IsKeylessOnSocket() {
 		return send(ctx, request)
 	}
 	sendRequest := func(ctx context.Context) (err error) {
-		answer, err = send(ctx, request)
+		response, err = send(ctx, request)
 		return err
 	}
 	err = v.Approver.SendGuarded(ctx, sendRequest, func(p *fsm.Permit) bool { return verify.PermitMatches(p, request) })
-	return answer, err
+	return response, err
 }
 
-// warnOfLowered warns of what a change of a node does to the cluster's protections.
-func (v *Verbs) warnOfLowered(ctx context.Context, change func(*safety.Projection, string), node string) {
+// warnOfLoweredProtections warns of what a change of a node does to the cluster's protections.
+func (v *Verbs) warnOfLoweredProtections(ctx context.Context, change func(*safety.Projection, string), node string) {
 	v.Approver.WarnIfUnseen(func() []string { return describe.LoweredProtections(v.WithTrace(ctx), v.Client, change, node) })
 }
 

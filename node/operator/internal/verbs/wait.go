@@ -20,8 +20,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// waitSeconds is how long a node may hold back the answer to a request for progress until there is any.
-const waitSeconds = 20
+// longPollSeconds is how long a node may hold back the answer to a request for progress until there is any.
+const longPollSeconds = 20
 
 // FollowTimeout is how long a wait goes on while no node answers.
 const FollowTimeout = time.Minute
@@ -42,13 +42,13 @@ func (v *Verbs) Wait(ctx context.Context, c api.Ceremony) (api.Ceremony, error) 
 // WaitFor follows a ceremony until it has a state, such as [api.CeremonyApproved], or ends.
 func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.Ceremony, error) {
 	defer v.ShowIdle()
-	heard := time.Now()
+	lastResponse := time.Now()
 	for !wire.HasEnded(c) && c.State != state {
 		v.ShowProgress(ProgressText(c))
-		query := api.CeremonyQuery{ID: c.ID, After: c.Revision, WaitSeconds: waitSeconds}
+		query := api.CeremonyQuery{ID: c.ID, After: c.Revision, WaitSeconds: longPollSeconds}
 		next, err := v.Client.CeremonyShow(v.WithPollTrace(ctx), query)
 		if err != nil {
-			if !retry.IsTransient(err) || time.Since(heard) > FollowTimeout {
+			if !retry.IsTransient(err) || time.Since(lastResponse) > FollowTimeout {
 				return c, hints.Wrap("the ceremony goes on without you: nodectl ceremony show "+c.ID, err)
 			}
 			v.ShowProgress("waiting for a node that answers")
@@ -60,7 +60,7 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 		if next.ID != c.ID || c.Open != nil && !bytes.Equal(next.Open, c.Open) {
 			return c, trust.ErrCeremonyMismatch
 		}
-		heard, c = time.Now(), next
+		lastResponse, c = time.Now(), next
 	}
 	v.ShowProgress(c.Kind + ": " + describe.CeremonyState(c))
 	if c.State == api.CeremonyFailed {
@@ -81,8 +81,8 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 // awaitSuccessor follows the reshare that a provision named, if it named one. Only after that is the
 // share of the replaced node worthless.
 func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
-	open, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || open.Successor == nil {
+	request, err := fsm.ParseCeremonyRequest(c.Open)
+	if err != nil || request.Successor == nil {
 		return nil
 	}
 	defer v.ShowIdle()
@@ -107,14 +107,14 @@ func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
 
 // ProgressText says how far a ceremony is, and what its nodes wait for.
 func ProgressText(c api.Ceremony) string {
-	text := progressOf(c)
+	text := stepProgressText(c)
 	for _, w := range c.Waiting {
 		text += fmt.Sprintf("; %s waits: %s", w.Node, w.Why)
 	}
 	return text
 }
 
-func progressOf(c api.Ceremony) string {
+func stepProgressText(c api.Ceremony) string {
 	switch {
 	case c.State == api.CeremonyOpen:
 		return fmt.Sprintf("%s: waiting for approvals, %d of %d", c.Kind, len(c.Approvals), c.Needed)
@@ -126,14 +126,14 @@ func progressOf(c api.Ceremony) string {
 	return c.Kind + ": " + c.Progress.Step
 }
 
-// reportTime is how long Wait waits, after a ceremony has succeeded, for the reports of the nodes concerned.
-const reportTime = 5 * time.Second
+// reportTimeout is how long Wait waits, after a ceremony has succeeded, for the reports of the nodes concerned.
+const reportTimeout = 5 * time.Second
 
 // awaitReports waits until a node's status shows the result of a ceremony. The nodes check their
 // devices and shares, and report them, a moment after its end. Before that, status would advise
 // to do what was just done. If the reports take longer, the wait still succeeds.
 func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
-	targets, kcv := filledBy(c)
+	targets, kcv := provisionTargets(c)
 	done := v.StartProgress("waiting for the nodes' reports")
 	var missing []string
 	for began := time.Now(); ; {
@@ -141,8 +141,8 @@ func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 		if err != nil {
 			break
 		}
-		missing = unreported(st, targets, kcv)
-		if len(missing) == 0 || time.Since(began) > reportTime {
+		missing = missingReports(st, targets, kcv)
+		if len(missing) == 0 || time.Since(began) > reportTimeout {
 			break
 		}
 		if retry.Sleep(ctx, 100*time.Millisecond) != nil {
@@ -155,29 +155,29 @@ func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 	}
 }
 
-// filledBy returns the IDs of the nodes whose own devices a ceremony fills, and for a provision the check value of
+// provisionTargets returns the IDs of the nodes whose own devices a ceremony fills, and for a provision the check value of
 // their DKEK.
-func filledBy(c api.Ceremony) (ids []string, kcv string) {
-	open, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || open.Kind != fsm.CeremonyCreate && open.Kind != fsm.CeremonyProvision {
+func provisionTargets(c api.Ceremony) (ids []string, kcv string) {
+	request, err := fsm.ParseCeremonyRequest(c.Open)
+	if err != nil || request.Kind != fsm.CeremonyCreate && request.Kind != fsm.CeremonyProvision {
 		return nil, ""
 	}
-	recipients, err := trust.VerifiedRecipients(open)
+	recipients, err := trust.VerifiedRecipients(request)
 	if err != nil {
 		return nil, ""
 	}
 	for _, r := range recipients {
 		ids = append(ids, r.Node.Node.String())
 	}
-	if open.Kind == fsm.CeremonyProvision {
-		kcv = open.Source.KCV.String()
+	if request.Kind == fsm.CeremonyProvision {
+		kcv = request.Source.KCV.String()
 	}
 	return ids, kcv
 }
 
-// unreported names what the reachable nodes have yet to report: their shares of the sharing in
+// missingReports names what the reachable nodes have yet to report: their shares of the sharing in
 // force, and the devices that were filled. An empty kcv means the DKEK in force.
-func unreported(st api.Status, targets []string, kcv string) []string {
+func missingReports(st api.Status, targets []string, kcv string) []string {
 	if st.DKEK.State != "proven" {
 		return nil // this node has yet to hear of the sharing, or it is already replaced
 	}
@@ -191,15 +191,15 @@ func unreported(st api.Status, targets []string, kcv string) []string {
 		m := slices.IndexFunc(st.Members, func(m api.Member) bool { return m.ID == id && m.Reachable })
 		d := slices.IndexFunc(st.Devices, func(d api.Device) bool { return d.Node == id })
 		hasDKEK := d >= 0 && st.Devices[d].KCV == cmp.Or(kcv, st.DKEK.KCV)
-		if m >= 0 && (!hasDKEK || !filled(st, st.Members[m], st.Devices[d])) {
+		if m >= 0 && (!hasDKEK || !hasReportedReady(st, st.Members[m], st.Devices[d])) {
 			missing = append(missing, "the device of "+st.Members[m].Name)
 		}
 	}
 	return missing
 }
 
-// filled reports whether a member has reported that its device works, and how many keys it should hold.
-func filled(st api.Status, m api.Member, d api.Device) bool {
+// hasReportedReady reports whether a member has reported that its device works, and how many keys it should hold.
+func hasReportedReady(st api.Status, m api.Member, d api.Device) bool {
 	counted := st.Keys.Versions == 0 || d.Restored != nil && d.Restored.Total > 0
 	return m.State != api.StateUnready && counted
 }

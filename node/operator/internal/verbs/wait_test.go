@@ -40,7 +40,7 @@ func TestSettled(t *testing.T) {
 			[]string{"the device of node-1"}},
 		{"one that does not answer", func(st *api.Status) { st.Members[0].Reachable, st.Devices = false, nil }, nil},
 	} {
-		if got := unreported(status(test.change), []string{id}, ""); !slices.Equal(got, test.want) {
+		if got := missingReports(status(test.change), []string{id}, ""); !slices.Equal(got, test.want) {
 			t.Errorf("%s: waits for %q, not %q", test.name, got, test.want)
 		}
 	}
