@@ -10,11 +10,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/batch"
 )
 
-// UseBatch implements batch.Custodian.
+// UseBatch implements [batch.Custodian].
 func (r *remote) UseBatch(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
 	version, results, err := r.sendItems(ctx, op, items)
 	switch {
-	case errors.Is(err, &api.Error{Code: api.CodeBadRequest}): // the key needs approvals, or the node is of 0.4.0 or older
+	case errors.Is(err, &api.Error{Code: api.CodeBadRequest}):
+		// The key requires approvals, or the node runs release 0.4.0 or older. An empty result makes the caller fall
+		// back to individual requests.
 		return 0, nil, nil
 	case len(results) > len(items):
 		return 0, nil, fmt.Errorf("agent: %s: %d results for %d items", op.Verb, len(results), len(items))
@@ -22,6 +24,7 @@ func (r *remote) UseBatch(ctx context.Context, op batch.Operation, items []api.I
 	return version, results, err
 }
 
+// sendItems sends items in one request, and returns the key version used and the results.
 func (r *remote) sendItems(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
 	switch op.Verb {
 	case api.VerbEncrypt:
@@ -42,7 +45,8 @@ func (r *remote) sendItems(ctx context.Context, op batch.Operation, items []api.
 	return response.Version, response.Results, err
 }
 
-// UseBatch implements batch.Custodian. It reports each item as a call, with its part of the time.
+// UseBatch implements [batch.Custodian]. It reports each result as a separate call with an equal part of the elapsed
+// time. A failure of the whole batch is reported as one call.
 func (r *recorded) UseBatch(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
 	custodian, ok := r.next.(batch.Custodian)
 	if !ok {

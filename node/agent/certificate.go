@@ -7,21 +7,24 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Certifier has further methods of a [Custodian] whose keys have certificates. The result of [FromClient] is one.
+// Certifier is an optional interface for a [Custodian] that stores certificates with its keys. The result of
+// [FromClient] implements it.
 type Certifier interface {
-	// Certificate returns the chain of NAME or NAME@VERSION in DER, the key's own certificate first.
+	// Certificate returns the DER-encoded chain of NAME or NAME@VERSION, starting with the key's own certificate.
 	Certificate(ctx context.Context, key string) ([][]byte, error)
-	// SetCertificate replaces that chain. An empty one removes it. The caller needs the right to manage keys.
+	// SetCertificate replaces a key's chain, or removes it if chain is empty. It requires permission to manage keys.
 	SetCertificate(ctx context.Context, key string, chain [][]byte) (api.Key, error)
 }
 
-// Scheduler has a further method of a [Custodian] whose keys can be rotated on a schedule. The result of [FromClient] is one.
+// Scheduler is an optional interface for a [Custodian] that can rotate keys on a schedule. The result of [FromClient]
+// implements it.
 type Scheduler interface {
-	// ScheduleRotation has a key rotated whenever its newest version is this old. 0 ends that.
+	// ScheduleRotation makes the cluster rotate a key whenever its newest version reaches the given age. A duration of
+	// 0 cancels the schedule.
 	ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error)
 }
 
-// allExtensions is a custodian with all further methods.
+// allExtensions combines the optional interfaces that this package defines for a [Custodian].
 type allExtensions interface {
 	Marker
 	Certifier
@@ -34,11 +37,13 @@ var _ allExtensions = (*remote)(nil)
 func (r *remote) ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error) {
 	seconds := int64(every / time.Second)
 	if seconds == 0 {
-		seconds = int64(min(1, every)) // less than a second is too short, and does not end a schedule
+		// A fraction of a second must be rejected as too short. Truncated to 0, it would cancel the schedule.
+		seconds = int64(min(1, every))
 	}
 	return r.updateKey(ctx, api.KeySchedule, api.KeyScheduleRequest{Key: name, RotateEverySeconds: seconds})
 }
 
+// recordedAll is the result of [Recorded] for a custodian that implements allExtensions.
 type recordedAll struct {
 	*recordedMarker
 	all allExtensions
@@ -49,9 +54,11 @@ func (r *recordedAll) Certificate(ctx context.Context, key string) ([][]byte, er
 }
 
 func (r *recordedAll) SetCertificate(ctx context.Context, key string, chain [][]byte) (api.Key, error) {
-	return record(r.recorded, ctx, "set certificate", key, func() (api.Key, error) { return r.all.SetCertificate(ctx, key, chain) })
+	return record(r.recorded, ctx, "set certificate", key,
+		func() (api.Key, error) { return r.all.SetCertificate(ctx, key, chain) })
 }
 
 func (r *recordedAll) ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error) {
-	return record(r.recorded, ctx, "schedule", name, func() (api.Key, error) { return r.all.ScheduleRotation(ctx, name, every) })
+	return record(r.recorded, ctx, "schedule", name,
+		func() (api.Key, error) { return r.all.ScheduleRotation(ctx, name, every) })
 }

@@ -13,20 +13,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// maxHandles is how many versions of keys a remote custodian remembers. When it is reached,
-// all are forgotten.
+// maxHandles is the number of key handles that a remote custodian caches. When the cache is full, it is cleared.
 const maxHandles = 10_000
 
-// remote is a Custodian that uses a client of the cluster.
+// remote is a [Custodian] that forwards calls to the cluster. The embedded client provides some methods directly.
 type remote struct {
 	*client.Client
 
 	mu      sync.Mutex
-	handles map[string]*client.Key // by NAME@VERSION; only signatures of the same handle can share a request
+	handles map[string]*client.Key // by NAME@VERSION; signatures are batched only if they use the same handle
 }
 
-// FromClient returns a custodian with the rights of a client. The caller must close the
-// client itself.
+// FromClient returns a custodian that sends its requests through c, and so has the permissions of c. The caller remains
+// responsible for closing c.
 func FromClient(c *client.Client) Custodian {
 	return &remote{Client: c, handles: map[string]*client.Key{}}
 }
@@ -35,7 +34,7 @@ func (r *remote) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, err
 	n := NarrowingOf(ctx)
 	query := api.KeyListQuery{Prefix: prefix, Label: n.Label, After: n.After, Limit: api.MaxPage}
 	if n.Limit > 0 {
-		query.Limit = min(n.Limit, api.MaxPage) // the next page is asked for only if the caller goes on
+		query.Limit = min(n.Limit, api.MaxPage) // later pages are fetched only if the caller continues iterating
 	}
 	return r.Client.Keys(ctx, query)
 }
@@ -43,18 +42,20 @@ func (r *remote) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, err
 func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	var key api.Key
 	response, err := r.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key)
-	if err == nil && response.StateAge != 0 {
+	if err == nil && response.StateAge != 0 { // no quorum has confirmed the node's state
 		stale.Mark(ctx)
 		err = unusable.CheckStaleVersion(key, name)
 	}
 	return key, err
 }
 
+// Encrypt implements [Custodian]. Under [stale.WithTracking], the node first tries to confirm the key's newest version
+// with a quorum, and ctx is marked as stale if it could not.
 func (r *remote) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	var result api.EncryptResponse
 	q := api.EncryptRequest{Key: key, Plaintext: plaintext, Additional: additional, Confirm: stale.IsTracked(ctx)}
 	response, err := r.Do(ctx, api.KeyEncrypt, q, &result)
-	if q.Confirm && errors.Is(err, &api.Error{Code: api.CodeBadRequest}) { // the node may be of 0.4.0 or older
+	if q.Confirm && errors.Is(err, &api.Error{Code: api.CodeBadRequest}) { // nodes up to 0.4.0 reject Confirm
 		stale.Mark(ctx)
 		return r.Client.Encrypt(ctx, key, plaintext, additional)
 	} else if response.StateAge != 0 {
@@ -67,8 +68,8 @@ func (r *remote) RotateKey(ctx context.Context, name string) (api.Key, error) {
 	return r.KeyRotate(ctx, api.KeyRequest{Key: name})
 }
 
-// handle returns the handle of a version. It looks up the public half only once, because that
-// never changes.
+// handle returns the handle of a key version, bound to ctx. Handles are cached because a version's public key never
+// changes. A ref without a version is looked up every time, since the key may have been rotated.
 func (r *remote) handle(ctx context.Context, ref string) (*client.Key, error) {
 	r.mu.Lock()
 	cached := r.handles[ref]
@@ -83,7 +84,8 @@ func (r *remote) handle(ctx context.Context, ref string) (*client.Key, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	versionRef := Ref(found.Name(), uint32(found.Version()))
-	if cached = r.handles[versionRef]; cached != nil { // another caller was faster: use its handle, so that signatures can share requests
+	if cached = r.handles[versionRef]; cached != nil {
+		// Prefer the handle that another call has cached, so that their signatures can be batched.
 		return cached.WithContext(ctx), nil
 	}
 	if len(r.handles) >= maxHandles {
@@ -101,7 +103,9 @@ func (r *remote) Sign(ctx context.Context, ref string, digest []byte, options cr
 	return key.Sign(nil, digest, options)
 }
 
-func (r *remote) DecryptRSA(ctx context.Context, ref string, ciphertext []byte, options crypto.DecrypterOpts) ([]byte, error) {
+func (r *remote) DecryptRSA(
+	ctx context.Context, ref string, ciphertext []byte, options crypto.DecrypterOpts,
+) ([]byte, error) {
 	key, err := r.handle(ctx, ref)
 	if err != nil {
 		return nil, err

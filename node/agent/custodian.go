@@ -3,12 +3,12 @@
 // package is for programs that serve these protocols themselves, instead of running nodectl agent. Its API
 // is stable.
 //
-// [Custodian] is all that these packages need. [FromClient] makes one from a client of the
-// cluster, package embedded one from a node in the same process.
+// Start with [Custodian], the interface through which the protocol packages use keys. [FromClient] creates
+// one from a client of the cluster, and package embedded creates one from a node in the same process.
 //
-// There is no other login: any program that can connect to what these packages serve has the
-// rights of the custodian's caller. Serve them only to their own user, or to a group that you
-// name.
+// The cluster does not authenticate the individual programs: any program that can use a served protocol
+// acts with the custodian's permissions. Restrict access to the user that runs the server, or to a
+// specific group.
 package agent
 
 import (
@@ -22,37 +22,42 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Custodian is the keys of a cluster that one caller may see and use. NAME stands for the
-// newest version of a key, NAME@VERSION for one version. If the cluster refuses a call, the
-// error is an *[api.Error]. The methods are called concurrently.
+// Custodian provides access to the keys of a cluster that one caller may see and use. A key is specified as NAME for
+// its newest version, or as NAME@VERSION. If the cluster refuses a call, the error is an *[api.Error].
+// Implementations must be safe for concurrent use.
 type Custodian interface {
-	// Keys yields the keys whose names begin with a prefix, in the order of their names. See [Narrowing].
+	// Keys yields the keys whose names begin with prefix, sorted by name. See also [Narrowing].
 	Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error]
-	// Key returns the key called NAME. With NAME@VERSION that version must exist. If it is not
-	// enabled and no majority confirms that, the error has the code api.CodeNoQuorum.
+	// Key returns a key's metadata. If name is NAME@VERSION, that version must exist. If the version appears not to be
+	// enabled, but no quorum confirms this, the error has the code [api.CodeNoQuorum].
 	Key(ctx context.Context, name string) (api.Key, error)
-	// CreateKey makes a key, and RotateKey makes a new version of a key.
+	// CreateKey generates a new key.
 	CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error)
+	// RotateKey generates a new version of a key.
 	RotateKey(ctx context.Context, name string) (api.Key, error)
 
-	// Sign signs a digest, or with Ed25519 and ML-DSA a message, as [crypto.Signer] does. The salt of
-	// PSS is as long as the hash.
+	// Sign signs a digest as [crypto.Signer] does. For Ed25519 and ML-DSA, digest is the message itself. For RSA-PSS,
+	// the salt is as long as the hash.
 	Sign(ctx context.Context, key string, digest []byte, options crypto.SignerOpts) ([]byte, error)
 	// DecryptRSA decrypts as [crypto.Decrypter] does.
 	DecryptRSA(ctx context.Context, key string, ciphertext []byte, options crypto.DecrypterOpts) ([]byte, error)
-	// Encrypt encrypts with AES-GCM, or with RSA-OAEP and SHA-256, and returns the version of
-	// the key. Decrypt needs that version, as NAME@VERSION.
+	// Encrypt encrypts with AES-GCM, or with RSA-OAEP and SHA-256, depending on the key's type. The response includes
+	// the key version that was used.
 	Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error)
+	// Decrypt reverses Encrypt. key must specify the version that Encrypt used, as NAME@VERSION.
 	Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error)
-	// Derive agrees on a secret by ECDH with a peer's key, given as DER SubjectPublicKeyInfo,
-	// and returns the raw X coordinate.
+	// Derive performs an ECDH key agreement and returns the raw X coordinate. peer is the other party's public key, as
+	// a DER-encoded SubjectPublicKeyInfo.
 	Derive(ctx context.Context, key string, peer []byte) ([]byte, error)
-	// Random returns n bytes from a device's own generator.
+	// Random returns n bytes from a device's random number generator.
 	Random(ctx context.Context, n int) ([]byte, error)
 }
 
-// IsKeyName reports whether a key of any cluster may have this name. It allows no @, because that separates a name from
-// a version. It allows no capitals, which command version 12 does, so names that were derived with it stay the same.
+// IsKeyName reports whether name is a valid key name in every cluster. Such a name has 1 to 128 characters from a-z,
+// 0-9 and "._/-", and starts with a letter or a digit. It cannot contain @, which separates a name from a version.
+//
+// Clusters accept upper-case letters from command version 12 on. IsKeyName rejects them regardless, so that key names
+// which were derived with its help do not change.
 func IsKeyName(name string) bool {
 	for i, c := range name {
 		if (c < 'a' || c > 'z') && (c < '0' || c > '9') && (i == 0 || !strings.ContainsRune("._/-", c)) {
@@ -67,7 +72,7 @@ func Ref(name string, version uint32) string {
 	return name + "@" + strconv.FormatUint(uint64(version), 10)
 }
 
-// ParseRef splits NAME@VERSION. For NAME alone the version is 0, which stands for the newest.
+// ParseRef splits NAME@VERSION into its parts. For NAME alone it returns version 0, which means the newest.
 func ParseRef(ref string) (name string, version uint32, err error) {
 	name, number, found := strings.Cut(ref, "@")
 	if !found {
@@ -80,8 +85,8 @@ func ParseRef(ref string) (name string, version uint32, err error) {
 	return name, uint32(n), nil
 }
 
-// Version returns a version of a key by its number, 0 for the newest, and whether it can be
-// used.
+// Version returns the version of key with the given number, or the newest if number is 0. The boolean reports whether
+// that version exists and is enabled.
 func Version(key api.Key, number uint32) (api.KeyVersion, bool) {
 	if number == 0 {
 		number = key.Newest

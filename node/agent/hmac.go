@@ -5,9 +5,9 @@ import (
 	"crypto"
 )
 
-// HMACer has a further method of a [Custodian] with HMAC keys. The result of [FromClient] is one.
+// HMACer is an optional interface for a [Custodian] that supports HMAC keys. The result of [FromClient] implements it.
 type HMACer interface {
-	// HMAC returns the HMAC of a message with SHA-256, SHA-384 or SHA-512.
+	// HMAC returns the HMAC of message. hash must be SHA-256, SHA-384 or SHA-512.
 	HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error)
 }
 

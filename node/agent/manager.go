@@ -6,29 +6,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Manager has further methods of a [Custodian] that can also change existing keys. The result
-// of [FromClient] is a Manager; its caller needs the right to manage keys.
+// Manager is an optional interface for a [Custodian] that can modify existing keys. The result of [FromClient]
+// implements it. The methods require permission to manage keys.
 type Manager interface {
-	// EnableKey allows the use of NAME@VERSION, or with NAME of all versions. DisableKey
-	// forbids it.
+	// EnableKey enables the version NAME@VERSION, or all versions of NAME.
 	EnableKey(ctx context.Context, key string) (api.Key, error)
+	// DisableKey disables the version NAME@VERSION, or all versions of NAME.
 	DisableKey(ctx context.Context, key string) (api.Key, error)
-	// DeleteKey deletes NAME or NAME@VERSION, which cannot be used from then on. It is destroyed after the
-	// wait that the cluster's policy sets.
+	// DeleteKey deletes NAME or NAME@VERSION. The key or version becomes unusable immediately, and is destroyed after
+	// the waiting period in the cluster's policy.
 	DeleteKey(ctx context.Context, name string) (api.Key, error)
 	// LabelKey replaces all labels of a key.
 	LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error)
 }
 
-// Marker is a [Manager] with which a program can enable only what it has disabled itself. The result
-// of [FromClient] is a Marker. A cluster below command version 8 refuses both methods with
-// [api.CodeWrongState], and a node of an earlier release with [api.CodeNotFound].
+// Marker is a [Manager] that can tag the versions that it disables, so that a program can later enable only those. The
+// result of [FromClient] implements it. A cluster below command version 8 refuses both methods with
+// [api.CodeWrongState], and a node whose release predates them responds with [api.CodeNotFound].
 type Marker interface {
 	Manager
-	// DisableMarked is DisableKey, and gives the mark to the versions that were enabled. Any
-	// other disabling clears it, as do enabling, a deletion, a restore and a recovery.
+	// DisableMarked is like DisableKey, but tags the versions that were enabled with mark, a string of 1 to 64 bytes.
+	// A version loses its mark when it is enabled, deleted or disabled in another way, and in a restore or a recovery.
 	DisableMarked(ctx context.Context, key, mark string) (api.Key, error)
-	// EnableMarked is EnableKey for the versions that have the mark. It is no error if none has.
+	// EnableMarked is like EnableKey, but enables only the versions tagged with mark. It succeeds if there are none.
 	EnableMarked(ctx context.Context, key, mark string) (api.Key, error)
 }
 
@@ -58,6 +58,7 @@ func (r *remote) LabelKey(ctx context.Context, name string, labels map[string]st
 	return r.updateKey(ctx, api.KeyLabels, api.KeyLabelsRequest{Key: name, Labels: labels})
 }
 
+// updateKey sends a request that modifies a key, and returns the updated key.
 func (r *remote) updateKey(ctx context.Context, route string, request any) (api.Key, error) {
 	var key api.Key
 	_, err := r.Do(ctx, route, request, &key)

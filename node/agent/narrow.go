@@ -2,22 +2,22 @@ package agent
 
 import "context"
 
-// Narrowing says which keys of a list its caller needs. A [Custodian] may leave out the others, which saves
-// much time among many keys. It need not, so the caller must still check each key.
+// Narrowing is an optional filter for [Custodian.Keys], which makes listing much faster if there are many keys.
+// A custodian may ignore the filter, so the caller must still check each key.
 type Narrowing struct {
-	Label string // NAME=VALUE: only keys with this label
-	After string // only keys whose names come after this one
-	Limit int    // if above 0, only so many of those, from the first on
+	Label string // if set, selects the keys with this label, in the form NAME=VALUE
+	After string // if set, selects the keys whose names sort after this name
+	Limit int    // if positive, selects only the first Limit matching keys
 }
 
 type narrowingKey struct{}
 
-// WithNarrowing returns a context for a call of [Custodian.Keys].
+// WithNarrowing returns a copy of ctx that passes the filter n to [Custodian.Keys].
 func WithNarrowing(ctx context.Context, n Narrowing) context.Context {
 	return context.WithValue(ctx, narrowingKey{}, n)
 }
 
-// NarrowingOf returns the Narrowing of a context. The zero value means all keys.
+// NarrowingOf returns the filter that [WithNarrowing] stored in ctx, or the zero value, which selects all keys.
 func NarrowingOf(ctx context.Context) Narrowing {
 	n, _ := ctx.Value(narrowingKey{}).(Narrowing)
 	return n

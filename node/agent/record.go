@@ -9,37 +9,40 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Program is the program that uses a custodian.
+// Program identifies the program on whose behalf a custodian is called.
 type Program struct {
-	Protocol string // that it speaks: "pkcs11"
-	PID, UID int    // from the kernel; 0 if the kernel was not asked
-	Name     string // of the process
+	Protocol string // the protocol that the program uses, such as "pkcs11"
+	PID, UID int    // the process and user IDs that the kernel reported, or 0 if it was not queried
+	Name     string // the process name
 }
 
 type programKey struct{}
 
-// WithProgram returns a context for calls that are made for this program.
+// WithProgram returns a copy of ctx that attributes calls to p.
 func WithProgram(ctx context.Context, p Program) context.Context {
 	return context.WithValue(ctx, programKey{}, p)
 }
 
-// ProgramOf returns the program of a context, or the zero value.
+// ProgramOf returns the program that [WithProgram] stored in ctx, or the zero value.
 func ProgramOf(ctx context.Context) Program {
 	p, _ := ctx.Value(programKey{}).(Program)
 	return p
 }
 
-// Use is one call that a program made.
+// Use is the record of one completed call to a custodian. See [Recorded].
 type Use struct {
 	Program
-	Operation string // "sign", "list"
+	Operation string // for example, "sign" or "list"
 	Key       string // NAME, NAME@VERSION, or the prefix of a list
 	Took      time.Duration
-	Err       error // nil if it succeeded
+	Err       error // nil if the call succeeded
 }
 
-// Recorded returns a custodian that reports every call to tell when the call has ended. It is
-// a [Manager] or a [Marker] if c is one, and also a [Certifier], a [Scheduler] and an [HMACer] if c is all of these.
+// Recorded wraps c in a custodian that calls report after each call, for example to log it. report may be called
+// concurrently.
+//
+// The result implements [Manager] or [Marker] if c does. It implements [Certifier], [Scheduler] and [HMACer] only if c
+// implements all three as well as Marker.
 func Recorded(c Custodian, report func(Use)) Custodian {
 	r := &recorded{c, report}
 	if m, ok := c.(allExtensions); ok {
@@ -54,6 +57,8 @@ func Recorded(c Custodian, report func(Use)) Custodian {
 	return r
 }
 
+// recorded forwards calls to next and reports them. The types that embed it add the optional interfaces, so that the
+// result of [Recorded] does not implement one that the wrapped custodian is missing.
 type recorded struct {
 	next   Custodian
 	report func(Use)
@@ -92,16 +97,21 @@ func (r *recorded) Sign(ctx context.Context, key string, digest []byte, options 
 	return record(r, ctx, "sign", key, func() ([]byte, error) { return r.next.Sign(ctx, key, digest, options) })
 }
 
-func (r *recorded) DecryptRSA(ctx context.Context, key string, ciphertext []byte, options crypto.DecrypterOpts) ([]byte, error) {
-	return record(r, ctx, "decrypt", key, func() ([]byte, error) { return r.next.DecryptRSA(ctx, key, ciphertext, options) })
+func (r *recorded) DecryptRSA(
+	ctx context.Context, key string, ciphertext []byte, options crypto.DecrypterOpts,
+) ([]byte, error) {
+	return record(r, ctx, "decrypt", key,
+		func() ([]byte, error) { return r.next.DecryptRSA(ctx, key, ciphertext, options) })
 }
 
 func (r *recorded) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
-	return record(r, ctx, "encrypt", key, func() (api.EncryptResponse, error) { return r.next.Encrypt(ctx, key, plaintext, additional) })
+	return record(r, ctx, "encrypt", key,
+		func() (api.EncryptResponse, error) { return r.next.Encrypt(ctx, key, plaintext, additional) })
 }
 
 func (r *recorded) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
-	return record(r, ctx, "decrypt", key, func() ([]byte, error) { return r.next.Decrypt(ctx, key, ciphertext, additional) })
+	return record(r, ctx, "decrypt", key,
+		func() ([]byte, error) { return r.next.Decrypt(ctx, key, ciphertext, additional) })
 }
 
 func (r *recorded) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
@@ -130,7 +140,8 @@ func (r *recordedManager) DeleteKey(ctx context.Context, name string) (api.Key, 
 }
 
 func (r *recordedManager) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {
-	return record(r.recorded, ctx, "label", name, func() (api.Key, error) { return r.manager.LabelKey(ctx, name, labels) })
+	return record(r.recorded, ctx, "label", name,
+		func() (api.Key, error) { return r.manager.LabelKey(ctx, name, labels) })
 }
 
 type recordedMarker struct {
@@ -139,13 +150,16 @@ type recordedMarker struct {
 }
 
 func (r *recordedMarker) DisableMarked(ctx context.Context, key, mark string) (api.Key, error) {
-	return record(r.recorded, ctx, "disable", key, func() (api.Key, error) { return r.marker.DisableMarked(ctx, key, mark) })
+	return record(r.recorded, ctx, "disable", key,
+		func() (api.Key, error) { return r.marker.DisableMarked(ctx, key, mark) })
 }
 
 func (r *recordedMarker) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
-	return record(r.recorded, ctx, "enable", key, func() (api.Key, error) { return r.marker.EnableMarked(ctx, key, mark) })
+	return record(r.recorded, ctx, "enable", key,
+		func() (api.Key, error) { return r.marker.EnableMarked(ctx, key, mark) })
 }
 
+// record runs call, reports its duration and error through r, and returns its results.
 func record[T any](r *recorded, ctx context.Context, operation, key string, call func() (T, error)) (T, error) {
 	began := time.Now()
 	result, err := call()

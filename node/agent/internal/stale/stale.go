@@ -1,5 +1,5 @@
-// Package stale lets a protocol of the agent find out that no majority has confirmed a custodian's answer. It uses the
-// context, because programs implement and wrap the released interface of a custodian.
+// Package stale lets the agent's protocols detect that a custodian's response was not confirmed by a quorum. The flag
+// travels in the context, because other programs implement and wrap the Custodian interface, which cannot change.
 package stale
 
 import (
@@ -9,8 +9,8 @@ import (
 
 type trackingKey struct{}
 
-// WithTracking returns a context for a custodian's Key or Encrypt, and a function that reports whether such a call was
-// answered from a state that may be old. Under it, Encrypt first asks a majority for the newest version.
+// WithTracking returns a context for a custodian's Key or Encrypt method, and a function that reports whether any such
+// call used possibly stale state. With this context, Encrypt first tries to confirm the newest version with a quorum.
 func WithTracking(ctx context.Context) (_ context.Context, wasStale func() bool) {
 	seen := new(atomic.Bool)
 	return context.WithValue(ctx, trackingKey{}, seen), seen.Load
@@ -19,7 +19,7 @@ func WithTracking(ctx context.Context) (_ context.Context, wasStale func() bool)
 // IsTracked reports whether a context comes from [WithTracking].
 func IsTracked(ctx context.Context) bool { return ctx.Value(trackingKey{}) != nil }
 
-// Mark is called by a custodian that answers from a state that may be old.
+// Mark records that a custodian's response is based on possibly stale state. It does nothing unless ctx is tracked.
 func Mark(ctx context.Context) {
 	if seen, ok := ctx.Value(trackingKey{}).(*atomic.Bool); ok {
 		seen.Store(true)

@@ -1,6 +1,6 @@
-// Package unusable keeps the protocols of the agent from telling a program that a key is missing or
-// disabled, if only a node without a majority says so. They see that in a key or a list that they
-// have looked up, so no node has refused anything.
+// Package unusable prevents the agent's protocols from reporting a key as missing or disabled on the sole evidence of
+// a node without a quorum, whose state may be stale. The protocols infer this from metadata that they have looked up,
+// so no node has checked and refused the operation itself.
 package unusable
 
 import (
@@ -12,8 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// CheckStaleVersion is for a key that a node without a majority has shown. It returns an error that says to
-// try again if ref is NAME@VERSION, and that version is not enabled.
+// CheckStaleVersion checks a key that came from a node without a quorum. It returns a retryable error if ref is
+// NAME@VERSION and key lists that version as not enabled.
 func CheckStaleVersion(key api.Key, ref string) error {
 	for _, v := range key.Versions {
 		if v.State != api.VersionEnabled && ref == refOf(key, v.Number) {
@@ -24,8 +24,9 @@ func CheckStaleVersion(key api.Key, ref string) error {
 	return nil
 }
 
-// ConfirmWithQuorum is called before a program is told that NAME or NAME@VERSION cannot be used. It returns an
-// error that says to try again if no majority confirms that. show is Custodian.Key.
+// ConfirmWithQuorum should be called before reporting that ref, which is NAME or NAME@VERSION, cannot be used. It looks
+// up the version with getKey, which is Custodian.Key. If that fails with a retryable API error, for example because
+// there is no quorum, it returns the error. Otherwise it returns nil.
 func ConfirmWithQuorum(ctx context.Context, getKey func(context.Context, string) (api.Key, error), ref string) error {
 	key, err := getKey(ctx, ref)
 	if err == nil && !strings.Contains(ref, "@") {

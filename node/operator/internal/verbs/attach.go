@@ -17,13 +17,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// attach continues the caller's open ceremony for the same request. If there is none, it returns a zero Ceremony, and
-// for the ID of each open one of this kind, how it differs. It never denies.
+// attach makes a repeated command idempotent. It looks for an unfinished ceremony that the caller opened for the same
+// request, verifies it, and adds the caller's approval if that is still needed. It never denies a ceremony.
+//
+// If none matches, attach returns a zero Ceremony, and differences maps the ID of each compared ceremony to the reason
+// why it was rejected.
 func (v *Verbs) attach(
 	ctx context.Context, set fsm.OperatorSet, want intent,
 ) (_ api.Ceremony, differences map[string]error, _ error) {
 	list, err := v.Client.CeremonyList(v.WithTrace(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
-	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeForbidden}) { // the request itself explains that better
+	// If the caller may not list ceremonies, the request itself will produce a clearer error.
+	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
 		return api.Ceremony{}, nil, err
 	}
 	differences = map[string]error{}
@@ -31,7 +35,7 @@ func (v *Verbs) attach(
 		if listed.Kind != want.kind.String() || wire.HasEnded(listed) || !v.Approver.MayReuseCeremony(listed.Reason) {
 			continue
 		}
-		if err := v.checkQuorum(ctx); err != nil { // it may have ended
+		if err := v.checkQuorum(ctx); err != nil { // a stale node may list a ceremony that has ended
 			return api.Ceremony{}, nil, err
 		}
 		_, caller, err := v.Signer(ctx)
@@ -42,14 +46,16 @@ func (v *Verbs) attach(
 		if err == nil {
 			err = v.checkReusable(ctx, set, c, want, caller)
 		}
-		// Without an answer this may still be the same request, so no second ceremony is opened.
+		// If a query failed, the ceremony may still match. Fail rather than open a duplicate.
 		if session.IsQueryFailure(ctx, err) && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 			return api.Ceremony{}, nil, err
 		} else if err != nil {
 			differences[listed.ID] = err
 			continue
 		}
-		v.Infof("attached to ceremony %s (%s), which you opened before, until %s", c.ID, c.Kind, words.Time(c.ExpiresAt))
+
+		v.Infof("attached to ceremony %s (%s), which you opened before, until %s",
+			c.ID, c.Kind, words.Time(c.ExpiresAt))
 		if err := v.verifyAndConfirm(ctx, set, c, want); err != nil {
 			return c, nil, hints.Wrap(stillOpenHint(c), err)
 		}
@@ -64,8 +70,11 @@ func (v *Verbs) attach(
 	return api.Ceremony{}, differences, nil
 }
 
-// checkReusable returns an error unless a ceremony is the one that a node would open for the caller's request now.
-func (v *Verbs) checkReusable(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent, caller string) error {
+// checkReusable returns an error unless c is unfinished and equivalent to the ceremony that a node would open for want
+// now. caller is the fingerprint of the caller's key.
+func (v *Verbs) checkReusable(
+	ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent, caller string,
+) error {
 	o, err := v.matchIntent(ctx, set, c, want)
 	if err != nil {
 		return err
@@ -85,7 +94,7 @@ func (v *Verbs) checkReusable(ctx context.Context, set fsm.OperatorSet, c api.Ce
 	return nil
 }
 
-// checkRespondingNode checks that id is the node that answers, which is the default if a request names no node.
+// checkRespondingNode returns an error unless id is the responding node, the default for a request that names no node.
 func (v *Verbs) checkRespondingNode(ctx context.Context, id dkek.NodeID) error {
 	status, err := v.Client.ClusterStatus(v.WithTrace(ctx))
 	return cmp.Or(err, verify.Equal("node", v.NodeName(id), status.Node.Name))

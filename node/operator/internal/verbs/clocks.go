@@ -11,17 +11,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// minReportedSkew is the smallest difference between clocks that is reported.
+// minReportedSkew is the difference above which two clocks are reported as disagreeing.
 const minReportedSkew = 10 * time.Second
 
-// describeClocks describes the clocks of this machine and of the cluster, as the answering node sees them.
+// describeClocks compares the local clock with the cluster's clocks, as the responding node sees them. The text is
+// added to errors about a ceremony's expiry.
 func (v *Verbs) describeClocks(ctx context.Context) string {
 	start := time.Now()
 	st, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
 	if err != nil {
 		return "not known, because no node answered: " + api.Plain(err.Error())
 	}
-	local := start.Add(time.Since(start) / 2) // about when the node read its clock
+	local := start.Add(time.Since(start) / 2) // approximately when the node read its clock
 	parts := []string{"here it is " + words.Time(local)}
 	if !st.Node.Time.IsZero() {
 		parts = append(parts, fmt.Sprintf("at %.63s %s", st.Node.Name, describeRemoteTime(st.Node.Time, local)))

@@ -20,7 +20,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// ReplaceDevice opens the ceremony that provisions the blank device of a member with the DKEK, and approves it.
+// ReplaceDevice opens and approves the ceremony that provisions a member's blank device with the DKEK. If q.Replaces
+// names a member, the ceremony has a successor: a reshare that invalidates that member's share.
 func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ceremony, error) {
 	var target, replaced api.Endpoint
 	c, err := v.open(ctx, func(fsm.OperatorSet) (_ intent, err error) {
@@ -42,7 +43,7 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 		}
 		checkReuse := func(o *fsm.CeremonyRequest) error {
 			status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
-			// Until the keys are rewrapped, a device can load them only with the former DKEK, so a node gives that one.
+			// Until the keys are rewrapped, a device needs the former DKEK to load them, so a node chooses that DKEK.
 			wantKCV, r := status.KCV, status.Rekey
 			needsFormer := r != nil && r.Step == api.RekeyRewrap && r.NotRewrapped+r.FormerBlobs > 0
 			if needsFormer && !q.NewDKEK && q.Replaces == "" {
@@ -59,13 +60,14 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 	if replaced.ID == "" { // no member is replaced, so no reshare follows
 		return c, err
 	}
-	// A node also refuses to open it if an earlier call has already filled the device.
+
+	// The node may have refused because an earlier call has already provisioned the device.
 	if c.ID == "" && (errors.Is(err, &api.Error{Code: api.CodeWrongState}) ||
 		errors.Is(err, &api.Error{Code: api.CodeNotFound})) {
 		c, err = v.resumeReplacement(ctx, target, replaced, err)
 	}
 	if err == nil {
-		st, _ := v.Client.ClusterStatus(v.WithTrace(ctx)) // without it, the caution is the general one
+		st, _ := v.Client.ClusterStatus(v.WithTrace(ctx)) // after an error, the advice below is generic
 		old := wire.MemberDevice(st, replaced.ID)
 		v.Infof("the device of %s still has the DKEK, which no reshare changes: %swipe or destroy it",
 			replaced.Name, hints.BeforeWiping(old.Kind, old.OnlyCopies))
@@ -73,8 +75,9 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 	return c, err
 }
 
-// resumeReplacement returns the caller's finished provision, if the device still has the DKEK and the successor has
-// dropped the old share or may yet do so. If there is nothing to resume, it returns the node's refusal.
+// resumeReplacement returns the provision that the caller completed earlier, if target's device still has the DKEK and
+// the successor reshare has completed or still can. If there is nothing to resume, it returns sendErr, the node's
+// refusal to open a new provision, unless it has a more specific error.
 func (v *Verbs) resumeReplacement(
 	ctx context.Context, target, replaced api.Endpoint, sendErr error,
 ) (none api.Ceremony, _ error) {
@@ -98,15 +101,15 @@ func (v *Verbs) resumeReplacement(
 			Code:    api.CodeWrongState,
 			Message: fmt.Sprintf("the device of %s is filled, but %s still holds a share", target.Name, replaced.Name),
 		})
-	case !pending && successor.State != api.CeremonyDone: // another reshare has dropped it
+	case !pending && successor.State != api.CeremonyDone: // a different reshare invalidated the old share
 		return none, sendErr
 	}
 	v.Infof("ceremony %s, which you opened before, has filled the device of %s", c.ID, target.Name)
 	return c, nil
 }
 
-// findReplacement returns the caller's newest finished provision of target in place of replaced, and its successor.
-// Each is zero if there is none.
+// findReplacement returns the caller's most recent completed provision in which target took over from replaced, and
+// its successor reshare. Each result is zero if there is no such ceremony.
 func (v *Verbs) findReplacement(
 	ctx context.Context, target, replaced api.Endpoint,
 ) (provision, successor api.Ceremony, _ error) {
@@ -140,10 +143,10 @@ func (v *Verbs) findReplacement(
 	return provision, successor, err
 }
 
-const defaultSample = 10 // see [api.DrillRequest]
+// defaultSample is the number of keys that a drill tests by default. See [api.DrillRequest].
+const defaultSample = 10
 
-// Drill opens the ceremony that verifies the shares and a sample of the wrapped keys on a scratch device, and
-// approves it.
+// Drill opens and approves the ceremony that tests the shares and a sample of the wrapped keys on a scratch device.
 func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		check := func(*fsm.CeremonyRequest) error { return nil } // any member may be chosen
@@ -158,10 +161,11 @@ func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, er
 		checkReuse := func(o *fsm.CeremonyRequest) error {
 			status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
 			wantEpoch := status.Epoch
-			if !q.InForce && status.Unproven != 0 { // shares that wait for their proof are drilled first
+			if !q.InForce && status.Unproven != 0 { // by default, unproven shares take priority
 				wantEpoch = status.Unproven
 			}
-			if recipients, _ := trust.VerifiedRecipients(o); err == nil && q.Node == "" { // verifyRequest has read them
+			// verifyRequest has already verified the recipients, so the error can be ignored.
+			if recipients, _ := trust.VerifiedRecipients(o); err == nil && q.Node == "" {
 				err = v.checkRespondingNode(ctx, recipients[0].Node.Node)
 			}
 			return cmp.Or(err, verify.Equal("epoch", o.Source.Epoch, wantEpoch),
@@ -174,7 +178,8 @@ func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, er
 	})
 }
 
-// RetireDevice records that a device which left with the DKEK is wiped, lost or kept, after asking the approver.
+// RetireDevice records that a former device, which left the cluster with the DKEK, is wiped, lost or kept. It prompts
+// with [session.TopicRetireDevice] first.
 func (v *Verbs) RetireDevice(ctx context.Context, q api.RetireRequest) (api.FormerDevice, api.Ack, error) {
 	d, err := v.deviceToRetire(ctx, q)
 	if err != nil {
@@ -188,7 +193,8 @@ func (v *Verbs) RetireDevice(ctx context.Context, q api.RetireRequest) (api.Form
 	return d, ack, err
 }
 
-// deviceToRetire returns the entry of a device. With a check value the device needs none.
+// deviceToRetire validates q, and returns the cluster's entry for the former device. If q specifies a key check value
+// (KCV), the device does not need an entry, and the result contains at most a serial number.
 func (v *Verbs) deviceToRetire(ctx context.Context, q api.RetireRequest) (d api.FormerDevice, err error) {
 	if q.Kept { // an older node would only report an unknown field
 		st, err := v.Client.ClusterStatus(v.WithTrace(ctx))
@@ -206,7 +212,8 @@ func (v *Verbs) deviceToRetire(ctx context.Context, q api.RetireRequest) (d api.
 	if q.KCV == "" {
 		return findFormerDevice(status.FormerDevices, q.Serial, q.Index)
 	}
-	// The cluster would take a mistyped value for a DKEK that was replaced long ago, and not warn of the device.
+
+	// The cluster would mistake a mistyped KCV for that of a long-replaced DKEK, and would not warn about the device.
 	isFormer := status.Rekey != nil && strings.EqualFold(q.KCV, status.Rekey.FormerKCV)
 	if !isFormer && !strings.EqualFold(q.KCV, status.KCV) {
 		return d, hints.Wrap("nodectl dkek status shows both; "+
@@ -219,8 +226,8 @@ func (v *Verbs) deviceToRetire(ctx context.Context, q api.RetireRequest) (d api.
 	return d, nil
 }
 
-// findFormerDevice finds a device that is not retired by its serial or its node's name. A member chooses the serials
-// that it reports, so a name that fits two entries selects neither.
+// findFormerDevice finds an unretired device by its serial number, by SERIAL@INDEX or by its node's name. A non-zero
+// index must match too. A member can report any serial number, so an ambiguous name is an error.
 func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found api.FormerDevice, err error) {
 	var names []string
 	for _, d := range all {

@@ -23,11 +23,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// orderLifetime is how long an operator's signed request about a device is valid. It allows for
-// clocks that differ between this machine and the node.
+// This file sends orders. An order is an operator's signed instruction to wipe a device, or to adopt or delete a
+// quarantined object: an unknown object in a device, which the cluster leaves untouched. The API calls those "aside".
+
+// orderLifetime is how long an order is valid. It allows for clock skew between this machine and the node.
 const orderLifetime = 15 * time.Minute
 
-// WipeDevice erases a member's device with its DKEK, after asking [session.TopicWipeDevice].
+// WipeDevice erases a member's device, including its DKEK. It prompts with [session.TopicWipeDevice] first.
 func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetails, ack api.Ack, err error) {
 	if d, err = v.fetchDevice(ctx, node); err != nil {
 		return d, ack, err
@@ -55,16 +57,17 @@ func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetail
 	return d, ack, err
 }
 
-// AdoptObject makes an object that a member's device keeps aside the key NAME or NAME@VERSION.
+// AdoptObject turns a quarantined object in a member's device into a key of the cluster. name is NAME or NAME@VERSION.
+// It warns of the settings, certificates and identifiers that the adoption may not preserve.
 func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name string) (api.Ack, error) {
 	d, err := v.fetchDevice(ctx, node)
 	if err != nil {
 		return api.Ack{}, err
 	}
 	key, _, _ := strings.Cut(name, "@")
-	keyLost := false // the object was a key's version, and the cluster has no key of this name
+	keyLost := false // the object was a key version, but the cluster has no key with this name
 	i := slices.IndexFunc(d.Aside, func(o api.AsideObject) bool { return o.Slot == slot && o.Incarnation > 0 })
-	if i >= 0 { // a custodian made it
+	if i >= 0 { // an object that has an incarnation was created by a node, not by another program
 		_, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: key})
 		keyLost = errors.Is(err, &api.Error{Code: api.CodeNotFound})
 	}
@@ -105,12 +108,13 @@ func (v *Verbs) warnOfLostIdentity(ctx context.Context, name, label string) {
 	if id, ok := key.Labels[keylabel.PKCS11ID]; ok && id == "" {
 		v.Warnf("key %s does not get its PKCS #11 ID: it stays with another key, or is reserved or too long", name)
 	}
-	for _, text := range keyidentity.Warnings(ctx, v.Client.KeyList, key, keylabel.IdentityAttributes(name, nil, label)) {
+	for _, text := range keyidentity.Warnings(ctx, v.Client.KeyList, key,
+		keylabel.IdentityAttributes(name, nil, label)) {
 		v.Warnf("%s", text)
 	}
 }
 
-// DeleteObject deletes an object that a member's device keeps aside.
+// DeleteObject deletes a quarantined object from a member's device.
 func (v *Verbs) DeleteObject(ctx context.Context, node string, slot uint32) (api.Ack, error) {
 	d, err := v.fetchDevice(ctx, node)
 	if err != nil {
@@ -127,8 +131,8 @@ func (v *Verbs) sendQuarantineOrder(ctx context.Context, d api.DeviceDetails, s 
 	return SendGuarded(v.WithTrace(ctx), v, v.Client.DeviceAside, api.AsideRequest{Node: d.Node, OperatorWord: order})
 }
 
-// fetchDevice asks a node about its device before the caller signs a change to it. The cluster file
-// says which node is meant, not the node that answers, except on a node's own socket.
+// fetchDevice returns the details of a member's device, before the caller signs an order for it. The name is resolved
+// through the cluster file rather than by the responding node, except for a caller without a key on a node's socket.
 func (v *Verbs) fetchDevice(ctx context.Context, node string) (api.DeviceDetails, error) {
 	if v.IsKeylessOnSocket() {
 		return v.Client.DeviceInfo(v.WithTrace(ctx), api.DeviceQuery{Node: node})
@@ -147,8 +151,9 @@ func (v *Verbs) fetchDevice(ctx context.Context, node string) (api.DeviceDetails
 	return d, err
 }
 
-// signOrder signs a change to a device with the caller's key. The node whose device it is checks
-// the signature, and need not trust the node that passes the request on. A node's own socket needs no signature.
+// signOrder completes statement for the device d and signs it with the caller's key. The device's node verifies the
+// signature, so it need not trust a node that forwards the request. A node's own socket requires no signature, so a
+// caller without a key gets an empty order there.
 func (v *Verbs) signOrder(
 	ctx context.Context, d api.DeviceDetails, statement fsm.DeviceStatement,
 ) (order api.OperatorWord, err error) {
@@ -173,9 +178,9 @@ func (v *Verbs) signOrder(
 	return order, err
 }
 
-// orderStart returns the time from which the validity of an operator's order about a device is
-// counted. That is this machine's time, or the cluster's time if it is ahead by at most
-// Config.ClockSkew: the node that has the device goes by the later of its clock and the log's time.
+// orderStart returns the time from which an order's lifetime is counted. The device's node checks the expiry against
+// the later of its clock and the log time. orderStart therefore advances the local time to the log time, and then to
+// the responding node's time, in each case only if that time is ahead by at most v.ClockSkew.
 func (v *Verbs) orderStart(ctx context.Context) time.Time {
 	start := time.Now()
 	st, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))

@@ -20,7 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Govern opens the ceremony that changes the operators, the number of approvals or the policy, and approves it.
+// Govern opens and approves the ceremony that changes the operators, the number of approvals or the policy.
 func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
 		current, err := retry.FetchConfirmedPolicy(v.WithTrace(ctx), v.Client)
@@ -28,7 +28,7 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 			return intent{}, err
 		}
 		if !describe.IsRebuilding(current) {
-			current.Rebuilding = nil // a node's false must not become a request to end a rebuild
+			current.Rebuilding = nil // a false value from a node must not become a request to end a rebuild
 		}
 		if !describe.RequiresAudit(current) {
 			current.RequireAudit = nil // likewise, it must not become a request to turn required auditing off
@@ -40,7 +40,7 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 			policy.Rebuilding = cmp.Or(policy.Rebuilding, current.Rebuilding)
 			policy.RequireAudit = cmp.Or(policy.RequireAudit, current.RequireAudit)
 		}
-		next, err := prepareOperatorChange(set, &q) // also completes q
+		next, err := prepareOperatorChange(set, &q) // also modifies q
 		if err != nil {
 			return intent{}, err
 		}
@@ -55,19 +55,19 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 			}
 			return verify.ProposedPolicy(policy, o.Proposal)
 		}
-		renumbered := set // a digest covers the number, which always changes
+		renumbered := set // the digest includes the set's number, which changes even if nothing else does
 		renumbered.Number = next.Number
 		unchanged := q.IfChanged && renumbered.Digest() == next.Digest() && wire.SamePolicy(policy, current)
 		if !unchanged {
 			v.announceProposal(ctx, set, next, q.Remove, policy)
 		}
 		confirm := func(ctx context.Context, _ *fsm.CeremonyRequest) error {
-			if unchanged { // a node has opened it all the same
+			if unchanged { // the node opened a ceremony anyway, so make the announcement that was skipped
 				v.announceProposal(ctx, set, next, q.Remove, policy)
 			}
 			return nil
 		}
-		q.IfChanged = unchanged // a node may answer "unchanged" only if this program finds so too
+		q.IfChanged = unchanged // the node may respond "unchanged" only if the local comparison agrees
 		send := bindRequest(v.Client.OperatorGovern, q)
 		return intent{
 			kind: fsm.CeremonyOperatorChange, terms: q.CeremonyTerms, send: send, check: check, unchanged: unchanged,
@@ -99,8 +99,9 @@ func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet,
 	v.Infof("policy from then on: %s", describe.Policy(policy))
 }
 
-// prepareOperatorChange returns the set that a request leads to. It also prepares the request for a node: names to remove become
-// fingerprints, Number gets its default, and with IfChanged the operators who are there already are not added.
+// prepareOperatorChange returns the operator set that results from applying request to set. It also normalises request
+// for the node: it resolves the names in Remove to fingerprints, fills in the default Number and, with IfChanged, drops
+// from Add the operators who are already in the set.
 func prepareOperatorChange(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet, error) {
 	next := fsm.OperatorSet{Cluster: set.Cluster, Number: set.Number + 1, Approvals: set.Approvals}
 	if request.Approvals != 0 {

@@ -21,7 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// KeyImport is an import of private keys, as the versions of one key. Package operator explains the fields.
+// KeyImport describes private keys to import as the versions of one key. Package operator explains the fields.
 type KeyImport struct {
 	Request  api.PrivateImportRequest
 	Versions []PrivateVersion
@@ -35,20 +35,22 @@ type PrivateVersion struct {
 	Chain  []*x509.Certificate
 }
 
+// plainVersion is a [PrivateVersion] whose plaintext key has been converted to the form that is sealed for a node.
 type plainVersion struct {
 	plainkey.Key
 	number uint32
 	chain  certs.Chain
 }
 
-// findIn returns the version as a key in the cluster has it, or the zero value.
+// findIn returns the version of key that has v's number and was imported from the same source, or the zero value.
 func (v plainVersion) findIn(key api.Key) api.KeyVersion {
 	return wire.FindFirst(key.Versions, func(stored api.KeyVersion) bool {
 		return stored.Number == v.number && stored.Imported == v.Source.String()
 	})
 }
 
-// ImportKey imports the versions that the cluster lacks, in ceremonies of up to [fsm.MaxImportKeys].
+// ImportKey imports the versions that the cluster does not have yet, up to [fsm.MaxImportKeys] per ceremony. With
+// q.NoWait, it returns a pending ceremony instead of the key for as long as a version is missing.
 func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending *api.Ceremony, _ error) {
 	request := q.Request
 	if len(q.Versions) == 0 {
@@ -64,6 +66,8 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 		request.Type = string(plain.Type)
 		versions = append(versions, plainVersion{plain, version.Number, version.Chain})
 	}
+
+	// Skip the versions that an earlier call imported.
 	var key api.Key
 	response, err := v.Client.Do(v.WithTrace(ctx), api.KeyShow, api.KeyQuery{Key: request.Name}, &key)
 	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
@@ -71,9 +75,11 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 	} else if err == nil && response.StateAge != 0 { // a stale node may show a version that is gone
 		return api.Key{}, nil, retry.StaleReadError()
 	}
-	imported := func(version plainVersion) bool { return !version.findIn(key).Gone() && version.findIn(key).Number != 0 }
+	imported := func(version plainVersion) bool {
+		return !version.findIn(key).Gone() && version.findIn(key).Number != 0
+	}
 	missing := slices.DeleteFunc(slices.Clone(versions), imported)
-	followUp := api.PrivateImportRequest{ // for a key that exists: only the first ceremony has its settings
+	followUp := api.PrivateImportRequest{ // only the ceremony that creates the key carries its settings
 		Name: request.Name, Type: request.Type, Node: request.Node, CeremonyTerms: request.CeremonyTerms,
 	}
 	if n := len(versions) - len(missing); n > 0 {
@@ -97,7 +103,8 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 	return key, nil, err
 }
 
-// sendKeys opens a ceremony for some versions, and encrypts them to its recipient, whose node key is pinned.
+// sendKeys opens an import ceremony for batch, and sends the keys encrypted to the ceremony's recipient. OpenKeyImport
+// verifies the recipient's node key against the pins.
 func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch []plainVersion) (api.Ceremony, error) {
 	keys := make([]plainkey.Key, len(batch))
 	q.Keys = make([]api.ImportedKey, len(batch))
@@ -127,7 +134,7 @@ func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch 
 	return opened, err
 }
 
-// finishImport checks that the cluster has each version, and stores the chains that it lacks.
+// finishImport checks that the cluster has each version, and stores any certificate chains that are missing.
 func (v *Verbs) finishImport(ctx context.Context, name string, versions []plainVersion) (api.Key, error) {
 	key, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: name})
 	if err != nil {

@@ -23,7 +23,7 @@ import (
 func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
 		setsRule := q.Approvals > 0
-		var want fsm.KeyRule // zero removes the rule
+		var want fsm.KeyRule // the zero value removes the rule
 		if setsRule {
 			var err error
 			if want, err = v.buildRule(ctx, set, q); err != nil {
@@ -32,7 +32,7 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 		}
 		q.Approvers = slices.Clone(q.Approvers)
 		for i, text := range q.Approvers {
-			q.Approvers[i], _, _ = strings.Cut(text, "=") // a node takes only the names
+			q.Approvers[i], _, _ = strings.Cut(text, "=") // a node accepts names without fingerprints
 		}
 		check := func(o *fsm.CeremonyRequest) error {
 			if got := o.Change.Rule; o.Change.Name != q.Key || !wire.SameRule(got, want) {
@@ -66,12 +66,12 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 			}
 		}
 		confirm := func(context.Context, *fsm.CeremonyRequest) error {
-			if setsRule && unchanged { // a node has opened it all the same
+			if setsRule && unchanged { // the node opened a ceremony anyway, so run the review that was skipped
 				return v.reviewRule(set, q.Key, want)
 			}
 			return nil
 		}
-		q.IfChanged = unchanged // a node may answer "unchanged" only if this program finds so too
+		q.IfChanged = unchanged // the node may respond "unchanged" only if the local comparison agrees
 		send := bindRequest(v.Client.KeyRuleSet, q)
 		return intent{
 			kind: fsm.CeremonyKeyRule, terms: q.CeremonyTerms, send: send, check: check, unchanged: unchanged,
@@ -89,7 +89,8 @@ func (v *Verbs) CurrentRule(ctx context.Context, key string) (rule fsm.KeyRule, 
 	return rule, err
 }
 
-// buildRule returns the rule that a request leads to. Its approvers are NAME or NAME=FINGERPRINT.
+// buildRule returns the rule that request describes. Each approver is an operator or a client, specified as NAME or
+// NAME=FINGERPRINT. If request names no approvers, the rule's approvers are all the operators.
 func (v *Verbs) buildRule(ctx context.Context, set fsm.OperatorSet, request api.KeyRuleRequest) (fsm.KeyRule, error) {
 	rule := fsm.KeyRule{Approvals: request.Approvals, ExcludesAsker: request.ExcludesAsker}
 	if len(request.Approvers) == 0 {
@@ -125,7 +126,8 @@ func (v *Verbs) buildRule(ctx context.Context, set fsm.OperatorSet, request api.
 	return rule, nil
 }
 
-// findClientApprover returns the client with the role approver that has a name, as the node tells it.
+// findClientApprover returns the client that has the given name and the approver role. The result comes from a node,
+// and is not verified.
 func (v *Verbs) findClientApprover(ctx context.Context, name string) (fsm.Operator, error) {
 	var list api.Clients
 	response, err := v.Client.Do(v.WithTrace(ctx), api.ClientList, nil, &list)
@@ -148,11 +150,11 @@ func (v *Verbs) findClientApprover(ctx context.Context, name string) (fsm.Operat
 		fmt.Errorf("%.80q is no operator, and no client with the role approver", name))
 }
 
-// reviewRule refuses a rule that cannot be met. It describes any other, and warns of its risks.
+// reviewRule returns an error if rule cannot be satisfied. Otherwise it describes the rule and warns of its risks.
 func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) error {
 	const hint = "name more approvers; nodectl client add --role approver adds one"
 	named := rule.Named()
-	spare := rule.Spare(named, set)
+	spare := rule.Spare(named, set) // how many approvers can be lost before no operator can obtain approval
 	switch {
 	case rule.Approvals > len(named):
 		return hints.Wrap(hint,
@@ -182,7 +184,7 @@ func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) er
 	return nil
 }
 
-// SetKeyPolicy opens the ceremony that changes the clients or the copies of a key, and approves it.
+// SetKeyPolicy opens and approves the ceremony that changes a key's allowed clients or required number of copies.
 func (v *Verbs) SetKeyPolicy(ctx context.Context, q api.KeySetRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		check := func(o *fsm.CeremonyRequest) error { return verify.KeyPolicyChange(o, q) }

@@ -19,7 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// ExportKey opens the ceremony that lets the caller fetch one wrapped key, and approves it.
+// ExportKey opens and approves the ceremony that allows the caller to fetch one wrapped key with [Verbs.FetchKey].
 func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		_, caller, err := v.Signer(ctx)
@@ -32,8 +32,9 @@ func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Cere
 				return err
 			}
 			if strings.Contains(q.Key, "@") {
-				return nil // check has compared the version; without one, the newest is meant
+				return nil // check has already compared the explicit version
 			}
+			// A name without a version refers to the newest, and the key may have been rotated since.
 			key, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: q.Key})
 			return cmp.Or(err, verify.Equal("version", o.Export.N, uint64(key.Newest)))
 		}
@@ -45,7 +46,7 @@ func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Cere
 }
 
 // checkNoRekeySince returns an error if the DKEK was replaced after an export was opened. Such an export stays open,
-// but names a wrapped key that no node hands out.
+// but refers to a wrapped key that the nodes no longer release.
 func (v *Verbs) checkNoRekeySince(ctx context.Context, id fsm.CeremonyID) error {
 	status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
 	if err != nil {
@@ -61,7 +62,8 @@ func (v *Verbs) checkNoRekeySince(ctx context.Context, id fsm.CeremonyID) error 
 	return err
 }
 
-// FetchKey returns the file of an approved export. It warns of certificates that the file omits.
+// FetchKey returns the wrapped key file of an approved export. It verifies that the pinned operators approved the
+// export of exactly this wrapped key, and warns of certificates that the file omits.
 func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 	set, err := v.PinnedOperators(ctx)
 	if err != nil {
@@ -114,7 +116,8 @@ func (v *Verbs) warnOfOmittedCertificates(ctx context.Context, ref string, fileH
 	}
 }
 
-// OpenKeyImport opens the ceremony that imports private keys, and approves it.
+// OpenKeyImport opens and approves the ceremony that imports private keys. It prompts with [session.TopicDKEKHost] if
+// the import exposes the DKEK to a host that the caller did not choose.
 func (v *Verbs) OpenKeyImport(ctx context.Context, q api.PrivateImportRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		if q.Node != "" {
@@ -125,7 +128,7 @@ func (v *Verbs) OpenKeyImport(ctx context.Context, q api.PrivateImportRequest) (
 			q.Node = host.ID
 		}
 		confirm := func(ctx context.Context, o *fsm.CeremonyRequest) error {
-			recipients, _ := trust.VerifiedRecipients(o) // verify.KeyImport has read them
+			recipients, _ := trust.VerifiedRecipients(o) // verify.KeyImport has already checked the error
 			v.Infof("%s", review.DescribeImportExposure(v.Session, o, recipients[0]))
 			if getsDKEK := o.Source != (fsm.SharingRef{}); getsDKEK && q.Node == "" {
 				return v.Approver.Confirm(ctx, session.TopicDKEKHost,

@@ -21,7 +21,8 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// CreateJoinToken registers a token with which one node can join, and returns its secret text.
+// CreateJoinToken registers a token with which one node can join, and returns its secret text. The cluster receives
+// only the token's fingerprint. via optionally names the member that the new node contacts.
 func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, via string) (string, api.Token, error) {
 	set, err := v.PinnedOperators(ctx)
 	if err != nil {
@@ -58,10 +59,9 @@ func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, v
 	return text, created, nil
 }
 
-// chooseSponsor returns the member that the new node asks to join, and the address at which that
-// member listens to other nodes. That address may differ from its API's. Without via it is
-// the first member in the cluster file that the answering node reaches, and whose key is the
-// one in the file, or follows from it.
+// chooseSponsor returns the member that a new node contacts in order to join, and that member's peer address, which may
+// differ from its API address. If via is empty, it prefers the first pinned member that is reachable, and whose node
+// key is the pinned one or follows from it through signed rotations.
 func (v *Verbs) chooseSponsor(ctx context.Context, via string) (api.Endpoint, string, error) {
 	candidates := v.Trust.Members()
 	if via != "" {
@@ -91,14 +91,14 @@ func (v *Verbs) chooseSponsor(ctx context.Context, via string) (api.Endpoint, st
 			return m, row.Address, nil
 		}
 	}
-	m := candidates[0] // none fits: ask the first
+	m := candidates[0] // no candidate qualifies, so fall back to the first
 	if row := member(m); row != nil {
 		return m, row.Address, nil
 	}
 	return m, "", fmt.Errorf("member %s is not in the list of members", m.Name)
 }
 
-// RemoveMember removes a member for ever, and drops its pin and no other.
+// RemoveMember permanently removes a member, and unpins only that member.
 func (v *Verbs) RemoveMember(ctx context.Context, q api.MemberRemoveRequest) (api.Ack, error) {
 	m, err := v.FindMember(q.Node)
 	if err != nil || m.ID != q.Node { // a pinned ID needs no refresh
@@ -123,7 +123,8 @@ func (v *Verbs) RemoveMember(ctx context.Context, q api.MemberRemoveRequest) (ap
 	return ack, nil
 }
 
-// RemoveStolen removes a member and records its device as lost, unless that is done. It asks only other members.
+// RemoveStolen removes the stolen member m and records its device as lost, skipping whatever is already done. It sends
+// its requests to the other members, since the thief may control m.
 func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string) error {
 	st, other, err := v.StatusFromOtherMember(ctx, m)
 	if err != nil {
@@ -132,7 +133,7 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 	ctx = client.WithMember(ctx, other)
 	if wire.IsMember(st, m.ID) {
 		_, err := v.Client.MemberRemove(v.WithTrace(ctx), api.MemberRemoveRequest{Node: m.ID})
-		if causes.FromError(err) == api.CauseLastCopy { // the removal protects the cluster, so it only warns
+		if causes.FromError(err) == api.CauseLastCopy { // the removal protects the cluster, so warn and force it
 			after := safety.NewProjection(st)
 			after.Remove(m.ID)
 			v.Warnf("%s may have %s", m.Name, cmp.Or(after.DescribeLastCopies(), "the last copy of quarantined keys"))
@@ -148,7 +149,7 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 				"The status will not warn of the keys that the thief has: see docs/repair/stolen.md",
 				m.Name, st.CommandVersion)
 		}
-		if st.HostLog != nil { // a rekey does not wait for that
+		if st.HostLog != nil { // the nodes share a host program's Raft log; a rekey does not wait for its administrator
 			v.Warnf("the host's administrator must shut the stolen server %s out of the host's Raft group: "+
 				"until then it gets the log, and may lead it", m.Name)
 		}
@@ -157,13 +158,15 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 		}
 	}
 	v.Trust.Unpin(ctx, m)
-	if st.HostLog != nil { // if the member led, nothing can be changed until its host has given up the lead
+	if st.HostLog != nil { // if m was the leader, nothing can be committed until its host gives up leadership
 		if _, other, err = v.StatusFromOtherMember(ctx, m); err != nil {
 			return fmt.Errorf("the device of %s could not be recorded as lost: %w", m.Name, err)
 		}
-		ctx = client.WithMember(ctx, other) // the first one may not know the new leader yet
+		ctx = client.WithMember(ctx, other) // the member used so far may not know the new leader yet
 	}
-	st.DKEK, err = v.Client.DKEKStatus(v.WithTrace(ctx))                // the removal has made its device a former one
+
+	// Fetch the status again, because the removal has added m's device to the former devices.
+	st.DKEK, err = v.Client.DKEKStatus(v.WithTrace(ctx))
 	if d := wire.LastFormerDevice(st, m.ID); err == nil && d.Open > 0 { // not retired yet
 		q := api.RetireRequest{Serial: d.Serial, Index: d.Index, Lost: true, Reason: cmp.Or(reason, "machine stolen")}
 		if _, err = v.Client.DeviceRetire(v.WithTrace(ctx), q); err == nil {
@@ -173,10 +176,11 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 	return err
 }
 
-// electionTimeout is how long members without a majority are asked again: the replaced member may have been their leader.
+// electionTimeout is how long StatusFromOtherMember retries members that have no quorum. The excluded member may have
+// been their leader, in which case they need time to elect another.
 const electionTimeout = 10 * time.Second
 
-// StatusFromOtherMember returns the status at a member other than old that has a majority, and that member.
+// StatusFromOtherMember finds a member other than old that has a quorum, and returns its status and its endpoint.
 func (v *Verbs) StatusFromOtherMember(ctx context.Context, old api.Endpoint) (st api.Status, at api.Endpoint, _ error) {
 	const noMajority = "no majority of the members is working"
 	remedy := "no other member answers: if their logs are lost, restore a backup (docs/repair/repair-logs.md), " +

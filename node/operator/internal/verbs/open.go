@@ -20,31 +20,32 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// intent is a ceremony that the caller wants.
+// intent describes the ceremony that the caller wants: how to request it, and how to verify what a node has opened.
 type intent struct {
 	kind  fsm.CeremonyKind
 	terms api.CeremonyTerms
-	// acceptOutage and allowCollection are those fields of the request.
+	// acceptOutage and allowCollection are copies of the request's fields with the same names.
 	acceptOutage, allowCollection bool
-	// send asks a node to open it.
+	// send sends the request that opens the ceremony.
 	send func(context.Context) (api.Ceremony, error)
-	// check returns an error unless a ceremony request of this kind is what was asked for. It has no side effects.
+	// check returns an error if a ceremony of the right kind differs from the caller's request. It has no side effects.
 	check func(*fsm.CeremonyRequest) error
-	// confirm, if set, may still refuse what the node was free to choose.
+	// confirm, if set, runs after check. It may prompt the caller, and may reject a choice that was left to the node.
 	confirm func(context.Context, *fsm.CeremonyRequest) error
-	// checkReuse, if set, decides whether to attach to an earlier ceremony request that has passed check. It also
-	// compares what a node was free to choose, such as defaults, with what it would choose now.
+	// checkReuse, if set, returns an error if an existing ceremony that passed check must not be reused. For example,
+	// the defaults that a node chose for that ceremony may differ from those that it would choose now.
 	checkReuse func(*fsm.CeremonyRequest) error
-	// unchanged says that the request has IfChanged, and equals the pins and what a node reports.
+	// unchanged is true if the request has IfChanged and, judging by the pins and a node's state, changes nothing.
 	unchanged bool
 }
 
+// lifetime returns how long the ceremony should remain valid.
 func (i intent) lifetime() time.Duration {
 	return cmp.Or(time.Duration(i.terms.ExpiresSeconds)*time.Second, time.Hour)
 }
 
-// checkPermissions returns an error unless a ceremony request permits what was asked for. A field and its marker are
-// equivalent, so a request also attaches to a ceremony from before an upgrade.
+// checkPermissions returns an error unless o grants exactly the requested permissions. Each can be granted by a field
+// or by a marker phrase in the reason. The two are equivalent, so a ceremony from before an upgrade matches too.
 func (i intent) checkPermissions(o *fsm.CeremonyRequest) error {
 	requested := fsm.CeremonyRequest{
 		Kind: i.kind, Reason: i.terms.Reason, AcceptOutage: i.acceptOutage, AllowCollection: i.allowCollection,
@@ -55,15 +56,17 @@ func (i intent) checkPermissions(o *fsm.CeremonyRequest) error {
 	)
 }
 
-// bindRequest binds a request to the client's method for its route.
+// bindRequest returns a function that calls a client method with request, for use as intent.send.
 func bindRequest[R any](
 	method func(context.Context, R) (api.Ceremony, error), request R,
 ) func(context.Context) (api.Ceremony, error) {
 	return func(ctx context.Context) (api.Ceremony, error) { return method(ctx, request) }
 }
 
-// open opens a ceremony or attaches to it, verifies it, and signs the caller's own approval. It calls prepare once the
-// pins are up to date.
+// open opens a ceremony, verifies it, and adds the caller's approval if the ceremony needs approvals. If the caller
+// has already opened the same ceremony, open attaches to it instead. It does not wait for other approvals.
+//
+// prepare builds the intent from the pinned operators. It is called after the pins have been refreshed.
 func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent, error)) (api.Ceremony, error) {
 	set, err := v.PinnedOperators(ctx)
 	if err != nil {
@@ -76,6 +79,7 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 	if err != nil {
 		return api.Ceremony{}, err
 	}
+
 	var differences map[string]error
 	if !want.unchanged {
 		var attached api.Ceremony
@@ -86,12 +90,14 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 			return attached, nil
 		}
 	}
-	var id fsm.CeremonyID // of the request and of the ceremony
+
+	var id fsm.CeremonyID // the node uses the request ID as the ceremony ID
 	rand.Read(id[:])
 	opened, err := want.send(client.WithRequestID(v.WithTrace(ctx), id))
 	if err != nil && want.unchanged {
 		return opened, v.asUnchanged(ctx, err)
 	} else if err != nil {
+		// If an existing ceremony blocks the request, explain why it could not be reused.
 		for other, differenceErr := range differences {
 			if causes.MentionsCeremony(err, other) {
 				err = fmt.Errorf("%w. That ceremony differs from your request: %v", err, differenceErr)
@@ -101,7 +107,9 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 			"nothing was opened: do what the error says; nodectl device list and nodectl dkek status show more", err)
 	}
 	v.Infof("opened ceremony %s (%s), until %s", opened.ID, opened.Kind, words.Time(opened.ExpiresAt))
-	// Without approvals nothing is signed. But the caller goes on to send or fetch keys in these two kinds.
+
+	// A ceremony that needs no approvals is not signed, and so needs no verification. Key imports and exports are
+	// verified regardless, because the caller relies on them to send or fetch keys.
 	if opened.Needed == 0 && want.kind != fsm.CeremonyKeyImport && want.kind != fsm.CeremonyKeyExport {
 		return opened, nil
 	}
@@ -112,7 +120,7 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 		return opened, nil
 	}
 	approved, err := v.ApproveOpened(ctx, opened)
-	if errors.Is(err, session.ErrNotConfirmed) && session.Hint(err) != "" { // that hint says how to confirm
+	if errors.Is(err, session.ErrNotConfirmed) && session.Hint(err) != "" { // its hint explains how to confirm
 		return opened, err
 	} else if err != nil {
 		return opened, hints.Wrap(stillOpenHint(opened), err)
@@ -120,10 +128,11 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 	return approved, nil
 }
 
-// asUnchanged returns [session.ErrUnchanged] if a node's refusal confirms that a request changes nothing.
+// asUnchanged returns [session.ErrUnchanged] if sendErr confirms that a request changes nothing. Otherwise it returns
+// sendErr, or the error that prevented the confirmation.
 func (v *Verbs) asUnchanged(ctx context.Context, sendErr error) error {
 	if errors.Is(sendErr, &api.Error{Code: api.CodeBadRequest}) {
-		// An older node does not know IfChanged.
+		// An older node rejects the IfChanged field. Rely on the local comparison, provided that there is a quorum.
 		if err := v.checkQuorum(ctx); err != nil {
 			return err
 		}
@@ -133,16 +142,17 @@ func (v *Verbs) asUnchanged(ctx context.Context, sendErr error) error {
 	return session.ErrUnchanged
 }
 
-// checkQuorum returns an error if no node with a majority answers. The client asks that node first afterwards.
+// checkQuorum returns an error if no node that has a quorum responds. As a side effect, the client tries the node that
+// did respond first in later requests.
 func (v *Verbs) checkQuorum(ctx context.Context) error {
-	query := api.CeremonyListQuery{Limit: 1, WaitSeconds: 1} // a node without a majority refuses to wait
+	query := api.CeremonyListQuery{Limit: 1, WaitSeconds: 1} // a node without a quorum refuses to wait
 	if _, err := v.Client.CeremonyList(v.WithTrace(ctx), query); retry.IsTransient(err) {
 		return err
 	}
 	return ctx.Err()
 }
 
-// matchIntent returns the request of a ceremony, and an error if that is not what was asked for. It asks no questions.
+// matchIntent parses and verifies the request of c, and returns an error if it differs from want. It does not prompt.
 func (v *Verbs) matchIntent(
 	ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent,
 ) (*fsm.CeremonyRequest, error) {
@@ -166,7 +176,8 @@ func (v *Verbs) matchIntent(
 	return o, want.check(o)
 }
 
-// verifyAndConfirm returns an error if a ceremony is not what was asked for, or if the caller declines a question about it.
+// verifyAndConfirm returns an error if c differs from want, or if the approver declines a prompt about it or rejects
+// its members or expiry.
 func (v *Verbs) verifyAndConfirm(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) error {
 	o, err := v.matchIntent(ctx, set, c, want)
 	if err != nil {
@@ -180,10 +191,11 @@ func (v *Verbs) verifyAndConfirm(ctx context.Context, set fsm.OperatorSet, c api
 	return v.Approver.CheckMembersAndExpiry(ctx, o, want.lifetime())
 }
 
-// withdraw denies a ceremony that the caller has opened and does not sign, and returns an error
-// that says why. After the denial nobody can approve it by mistake, and the next try is not
-// blocked by it. withdraw only denies the ID that was drawn here: another ceremony may be
-// another operator's, which the node shows instead.
+// withdraw denies a ceremony that the caller opened but will not approve, so that nobody approves it by mistake and it
+// does not block the next attempt. It returns cause, the error from verifyAndConfirm, wrapped with a hint.
+//
+// The ceremony stays open if cause is merely a failed query, if it already has approvals, or if its ID is not id, which
+// the caller generated. A node could otherwise trick the caller into denying another operator's ceremony.
 func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, cause error) error {
 	if session.IsQueryFailure(ctx, cause) {
 		return hints.Wrap(stillOpenHint(c), cause)
@@ -211,17 +223,17 @@ func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony,
 		fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", cause, c.ID))
 }
 
-// stillOpenHint is the hint for a ceremony that stays open.
+// stillOpenHint returns the hint for an error that leaves c open.
 func stillOpenHint(c api.Ceremony) string {
 	return fmt.Sprintf("look at it with nodectl ceremony show %s, and if it is not what you asked for: "+
 		"nodectl ceremony deny %[1]s", c.ID)
 }
 
-// ApproveOpened lets the approver sign a ceremony that the caller has opened, and says who else must approve.
+// ApproveOpened has the approver sign a ceremony that the caller opened, and reports who else must approve.
 func (v *Verbs) ApproveOpened(ctx context.Context, opened api.Ceremony) (api.Ceremony, error) {
 	v.ShowWarnings(opened.Warnings, opened.WarningCauses)
 	approved, err := v.Approver.Approve(ctx, opened)
-	// An operator may ask to change a rule without being one of its approvers.
+	// An operator may request a change to a rule without being one of its approvers.
 	if opened.Kind == fsm.CeremonyKeyRule.String() && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
 		v.Infof("%v: its approvers run nodectl ceremony approve %s", err, opened.ID)
 		return opened, nil
@@ -234,7 +246,7 @@ func (v *Verbs) ApproveOpened(ctx context.Context, opened api.Ceremony) (api.Cer
 	return approved, nil
 }
 
-// reportMissingApprovals says who has yet to approve.
+// reportMissingApprovals reports how many approvals c still needs, if any, and who can provide them.
 func (v *Verbs) reportMissingApprovals(c api.Ceremony) {
 	if left := c.Needed - len(c.Approvals); left > 0 {
 		who := "other operators"
@@ -245,7 +257,7 @@ func (v *Verbs) reportMissingApprovals(c api.Ceremony) {
 	}
 }
 
-// verifyRequest returns the request of a ceremony, if that fits the pins once they are up to date.
+// verifyRequest parses the ceremony request of c, refreshes the pins, and verifies the request against them.
 func (v *Verbs) verifyRequest(ctx context.Context, set fsm.OperatorSet, c api.Ceremony) (*fsm.CeremonyRequest, error) {
 	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {

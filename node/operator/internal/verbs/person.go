@@ -16,10 +16,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// interactiveApprover approves what they have just asked for or reviewed, and is asked every question.
+// interactiveApprover is the [Approver] for a person who has just made or reviewed a request. It passes every prompt
+// and warning on to that person.
 type interactiveApprover struct{ *session.Session }
 
-// NewInteractive returns the verbs whose approver is the person.
+// NewInteractive returns Verbs that prompt the session's user for each confirmation.
 func NewInteractive(s *session.Session) *Verbs {
 	return &Verbs{Session: s, Approver: interactiveApprover{s}}
 }
@@ -36,31 +37,34 @@ func (p interactiveApprover) Confirm(ctx context.Context, topic session.Topic, t
 	return p.AskToConfirm(ctx, topic, text)
 }
 
-// MayReuseCeremony has every ceremony compared, so that an error can say how the one that is in the way differs.
+// MayReuseCeremony returns true so that every ceremony is compared, and errors can explain how a blocking one differs.
 func (interactiveApprover) MayReuseCeremony(string) bool { return true }
 
 func (interactiveApprover) AcceptsLifetime(got, want time.Duration) bool {
 	return (got - want).Abs() <= time.Minute
 }
 
-func (p interactiveApprover) CheckMembersAndExpiry(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error {
+func (p interactiveApprover) CheckMembersAndExpiry(
+	ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration,
+) error {
 	p.Trust.ReportUnaccepted(p.UnacceptedMembersIn(o))
 	if err := p.ConfirmNewMembers(ctx, o); err != nil {
 		return err
 	}
-	return verify.Expiry(o, lifetime, p.ClockSkew) // last: everything else is as asked for
+	return verify.Expiry(o, lifetime, p.ClockSkew) // checked last, so an expiry error implies that the rest matches
 }
 
 func (p interactiveApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
 	return p.SignApproval(ctx, c)
 }
 
-// SendGuarded learns of the ceremony from the progress of a request that waits, or from the error of one that does not.
+// SendGuarded implements [Approver]. If the request waits for approvals, its progress callback supplies the ceremony's
+// ID. Otherwise the request's error supplies the ID, and the request is sent again once the caller has approved.
 func (p interactiveApprover) SendGuarded(
 	ctx context.Context, send func(context.Context) error, matches func(*fsm.Permit) bool,
 ) error {
 	approval := p.Client.ApprovalFor(ctx)
-	var lastSeen string // the last ceremony that approve has seen
+	var lastSeen string // the ID of the last ceremony passed to approve
 	approve := func(pending api.Pending) (signed bool) {
 		if pending.Ceremony == lastSeen {
 			return false
@@ -83,13 +87,13 @@ func (p interactiveApprover) SendGuarded(
 	}
 	err := send(client.WithApproval(ctx, approval))
 	if apiErr, ok := errors.AsType[*api.Error](err); ok && apiErr.Pending != nil && approve(*apiErr.Pending) {
-		return send(ctx) // that may have been the last one needed
+		return send(ctx) // the caller's approval may have been the last one needed
 	}
 	return err
 }
 
-// approvePermit approves the ceremony that a request waits for, and reports whether it has signed. It does nothing if
-// the caller is no operator or has approved already, or if the ceremony is not one of dual control.
+// approvePermit verifies and approves the dual control ceremony that a request is waiting for, and reports whether it
+// signed. It does nothing if the caller is not an operator or has already approved, or if the ceremony is not a permit.
 func (v *Verbs) approvePermit(
 	ctx context.Context, matches func(*fsm.Permit) bool, id string, lifetime time.Duration,
 ) (bool, error) {
@@ -129,7 +133,7 @@ func (v *Verbs) approvePermit(
 	return err == nil, err
 }
 
-// CheckApproval returns the request of a ceremony, or an error if it must not be approved.
+// CheckApproval returns the verified request of c, or an error if c has ended, has expired or conflicts with the pins.
 func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.CeremonyRequest, error) {
 	if err := verify.CeremonyNotEnded(c); err != nil {
 		return nil, err

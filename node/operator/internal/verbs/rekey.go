@@ -21,7 +21,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Rekey is the [Procedure] that replaces the DKEK: deal, rewrap, refill and drop. Package operator explains the fields.
+// Rekey is the [Procedure] that replaces the DKEK. Package operator explains the fields. The steps are:
+//
+//  1. Deal: generate a new DKEK and distribute its shares.
+//  2. Rewrap: wrap every key under the new DKEK.
+//  3. Refill: erase each device and provision it with the new DKEK.
+//  4. Drop: wait for the leader to discard the keys that are wrapped under the former DKEK.
+//  5. Retire: erase the shares of the former DKEK. This step is the separate procedure [Retire].
 type Rekey struct {
 	Before        string
 	Resume        bool
@@ -31,15 +37,16 @@ type Rekey struct {
 	Terms         api.CeremonyTerms
 }
 
+// rekeyer is the execution of a [Rekey]. It reads the rekey's progress from the cluster before each step.
 type rekeyer struct {
 	Rekey
 	*Verbs
-	hasStepped bool           // step has run before, so it begins no further rekey
-	confirmed  api.RekeyHosts // the hosts that the caller has agreed to
-	refilling  []string       // the members whose provisions this step has opened
+	hasStepped bool           // step has run before, so it must not start another rekey
+	confirmed  api.RekeyHosts // the rewrap hosts that the caller confirmed before the deal
+	refilling  []string       // the names of the members that the current step provisions
 
-	addsBackups     bool // if Before lacks keys at the deal, another backup is written beside it
-	noEscrowFollows bool // no escrow will follow the deal
+	addsBackups     bool // if Before is incomplete at the deal, write another backup instead of failing
+	noEscrowFollows bool // the caller will not create an escrow of the new DKEK
 }
 
 func (p Rekey) start(v *Verbs) execution {
@@ -49,7 +56,8 @@ func (p Rekey) start(v *Verbs) execution {
 	return &rekeyer{Rekey: p, Verbs: v}
 }
 
-// outageField returns AcceptOutage for a request. In an older cluster only the marker in the reason accepts the outage.
+// outageField returns the value for a request's AcceptOutage field. An older cluster does not support the field, and
+// relies on the marker phrase in the reason instead.
 func (r *rekeyer) outageField(st api.Status) bool {
 	return r.AcceptOutage && st.CommandVersion >= fsm.RequestFlagsSince
 }
@@ -82,7 +90,7 @@ func (r *rekeyer) checkLostDevices(st api.Status) error {
 	})
 }
 
-// findObstacles asks a node what stands in the way, and sorts that into obstacles and warnings by the caller's options.
+// findObstacles runs a node's rekey check, and reclassifies its obstacles and warnings according to r's options.
 func (r *rekeyer) findObstacles(ctx context.Context, rekey *api.Rekey) (api.RekeyCheck, error) {
 	found, err := r.Client.DKEKRekeyCheck(r.WithTrace(ctx), r.Hosts)
 	if retry.IsUnknownRoute(err) {
@@ -105,13 +113,14 @@ func (r *rekeyer) findObstacles(ctx context.Context, rekey *api.Rekey) (api.Reke
 	return found, err
 }
 
+// step starts a rekey, or advances the one in progress.
 func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	st, err := r.RekeyStatus(ctx)
 	if err != nil {
 		return state, err
 	}
 	rekey := st.DKEK.Rekey
-	newRequest := !r.hasStepped && !r.isResuming(ctx, st) // a rekey in the status is then an earlier one
+	newRequest := !r.hasStepped && !r.isResuming(ctx, st) // if so, any rekey in st belongs to an earlier request
 	state.Step = rekey.Step
 	r.hasStepped, r.refilling = true, nil
 	if newRequest {
@@ -120,7 +129,8 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 		}
 	}
 	startsRekey := newRequest && rekey.Step == api.RekeyDone && r.Before != ""
-	state.Done = rekey.Step == api.RekeyRetire || (rekey.Step == api.RekeyDone && !startsRekey) // Retire runs separately
+	// The retire step is a separate procedure, so reaching it completes this one.
+	state.Done = rekey.Step == api.RekeyRetire || (rekey.Step == api.RekeyDone && !startsRekey)
 	if state.Done {
 		if st.StateAgeSeconds != 0 { // a stale node may have missed a later rekey
 			return State{}, retry.StaleReadError()
@@ -155,7 +165,7 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	return state, err
 }
 
-// stateOf returns the state of a step that has opened c, or nothing if c is zero.
+// stateOf returns the state of a step that has opened c. If c is zero, the state has no ceremonies.
 func stateOf(step string, c api.Ceremony) State {
 	if c.ID == "" {
 		return State{Step: step}
@@ -163,6 +173,7 @@ func stateOf(step string, c api.Ceremony) State {
 	return State{Step: step, Ceremonies: []api.Ceremony{c}}
 }
 
+// wait waits for the step's ceremonies, and then for the work that the nodes do in the background.
 func (r *rekeyer) wait(ctx context.Context, state *State) error {
 	for i, c := range state.Ceremonies {
 		c, err := r.Wait(ctx, c)
@@ -180,7 +191,7 @@ func (r *rekeyer) wait(ctx context.Context, state *State) error {
 	case state.Step == api.RekeyDrop:
 		const stallHint = "the leader drops nothing while a device is being filled, or too few holders answer"
 		return r.poll(ctx, stallHint, dropProgress)
-	case state.Waiting != "": // a card or token still loads its keys
+	case state.Waiting != "": // a hardware device is still loading its keys
 		return r.poll(ctx, "no further device is erased until then", verify.KeyLoadingProgress)
 	case r.refilling != nil:
 		return r.poll(ctx, "a node has not reported its device", r.refillProgress)
@@ -188,7 +199,7 @@ func (r *rekeyer) wait(ctx context.Context, state *State) error {
 	return nil
 }
 
-// dropProgress says how many former wrapped keys the leader has yet to drop.
+// dropProgress describes how many former wrapped keys the leader has yet to drop. Outside the drop step it returns "".
 func dropProgress(st api.Status) (string, error) {
 	if rekey := st.DKEK.Rekey; rekey.Step == api.RekeyDrop {
 		return fmt.Sprintf("dropping the former wrapped keys: %d left", rekey.FormerBlobs), nil
@@ -196,10 +207,11 @@ func dropProgress(st api.Status) (string, error) {
 	return "", nil
 }
 
-// StallTimeout is how long a rekey waits for work of the nodes that shows no progress.
+// StallTimeout is how long a rekey waits for the nodes' background work while it shows no progress.
 const StallTimeout = 2 * time.Minute
 
-// poll reports the text that progress returns, until that is "". stalled is the hint if the text does not change.
+// poll repeatedly passes the cluster status to progress and displays the resulting text, until that text is empty. If
+// the text does not change for StallTimeout, poll returns an error with stallHint.
 func (r *rekeyer) poll(ctx context.Context, stallHint string, progress func(api.Status) (string, error)) error {
 	defer r.ShowIdle()
 	last, changed := "", time.Now()
@@ -236,7 +248,7 @@ func (v *Verbs) RekeyStatus(ctx context.Context) (api.Status, error) {
 	return st, err
 }
 
-// rekeyFailureHint says how a rekey goes on after one of its ceremonies has failed.
+// rekeyFailureHint explains how to continue a rekey after its ceremony c has failed.
 func rekeyFailureHint(c api.Ceremony) string {
 	see := "see nodectl ceremony show " + c.ID
 	if causes.ReplacesDKEK(c) {
@@ -246,7 +258,7 @@ func rekeyFailureHint(c api.Ceremony) string {
 	return see + "; nodectl dkek rekey opens the step again"
 }
 
-// failedDealWarning returns a warning if the last rekey failed in step 1, or "". The list has the newest ceremony first.
+// failedDealWarning returns a warning if the most recent deal failed, and "" otherwise. list is ordered newest first.
 func failedDealWarning(list []api.Ceremony) string {
 	last := slices.IndexFunc(list, causes.ReplacesDKEK)
 	if last < 0 || list[last].State != api.CeremonyFailed {
@@ -256,7 +268,8 @@ func failedDealWarning(list []api.Ceremony) string {
 		rekeyFailureHint(list[last]))
 }
 
-// warnOfFailedDeal keeps an earlier rekey, which the status shows as done, from being taken for the last attempt.
+// warnOfFailedDeal warns if the most recent deal failed. The status may then show an earlier rekey as done, which the
+// operator could mistake for the latest attempt.
 func (r *rekeyer) warnOfFailedDeal(ctx context.Context) {
 	list, err := r.ListCeremonies(ctx, api.CeremonyListQuery{})
 	if err != nil {

@@ -13,7 +13,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// isResuming reports whether the caller asks to resume, and Before is a backup from before the latest rekey.
+// This file manages Rekey.Before, the backup under the DKEK that is being replaced. Retire later compares it with a new
+// backup, to check that the rekey lost no key.
+
+// isResuming reports whether r.Resume is set and r.Before is this cluster's backup under the former DKEK.
 func (r *rekeyer) isResuming(ctx context.Context, st api.Status) bool {
 	if !r.Resume || st.DKEK.Rekey.FormerKCV == "" {
 		return false
@@ -22,8 +25,9 @@ func (r *rekeyer) isResuming(ctx context.Context, st api.Status) bool {
 	return err == nil && b.Cluster.String() == st.Cluster.ID && backupfile.RequiredKCV(b) == st.DKEK.Rekey.FormerKCV
 }
 
-// checkPreviousRekey keeps an earlier rekey from being taken for a new one. With Before it returns an error, unless the
-// caller can go on with that rekey.
+// checkPreviousRekey prevents the operator from mistaking an earlier rekey for a new one. If r.Before requests a new
+// rekey while an earlier one is past its deal and unfinished, it either warns that the command continues that rekey, or
+// returns an error if the command cannot.
 func (r *rekeyer) checkPreviousRekey(ctx context.Context, rekey *api.Rekey) error {
 	notBegunErr := fmt.Errorf("no rekey was begun: the one before is at step %d of 5, %s", rekey.Number, rekey.Step)
 	const retire = "to replace the DKEK again, first retire the former one (nodectl dkek reshare --retire), " +
@@ -32,12 +36,12 @@ func (r *rekeyer) checkPreviousRekey(ctx context.Context, rekey *api.Rekey) erro
 	case rekey.Step == api.RekeyDone && r.Before == "":
 		r.Infof("no rekey is under way; to begin one: nodectl dkek rekey --before FILE")
 		r.warnOfFailedDeal(ctx)
-	case rekey.Step == api.RekeyDone, rekey.Step == api.RekeyDeal: // no earlier rekey is in the way
+	case rekey.Step == api.RekeyDone, rekey.Step == api.RekeyDeal: // no earlier rekey conflicts with the request
 	case rekey.Step == api.RekeyRetire && r.Before != "":
 		return session.NewBlocked(session.GuardOrder, retire, notBegunErr)
 	case rekey.Step == api.RekeyRetire:
 		r.Warnf("%v; %s", notBegunErr, retire)
-	case r.Before == "": // the caller only wants to go on
+	case r.Before == "": // the caller only wants to continue the rekey
 	case rekey.Step != api.RekeyRewrap && localfile.IsAbsent(r.Before): // too late to write that backup
 		return session.NewBlocked(session.GuardOrder,
 			"run nodectl dkek rekey without --before: it says what is left of that one", notBegunErr)
@@ -48,7 +52,8 @@ func (r *rekeyer) checkPreviousRekey(ctx context.Context, rekey *api.Rekey) erro
 	return nil
 }
 
-// ensureInitialBackup writes the backup from before the rekey. It keeps that of an earlier run if no key was made since.
+// ensureInitialBackup writes the backup r.Before ahead of the deal. An existing file is reused if it has all current
+// keys. If it does not, that is an error unless r.addsBackups is set.
 func (r *rekeyer) ensureInitialBackup(ctx context.Context, st api.Status) error {
 	if localfile.IsAbsent(r.Before) || r.addsBackups {
 		return r.addBackup(ctx, st, st.DKEK.KCV)
@@ -65,8 +70,8 @@ func (r *rekeyer) ensureInitialBackup(ctx context.Context, st api.Status) error 
 	return nil
 }
 
-// backUpNewKeys writes a second backup before the rewrap, if keys were made while step 1 waited.
-// No file is overwritten.
+// backUpNewKeys writes an additional backup ahead of the rewrap, if keys were created while the deal was pending. It
+// never overwrites a file. Without r.Before, it only prints a reminder.
 func (r *rekeyer) backUpNewKeys(ctx context.Context, st api.Status) error {
 	if r.Before == "" {
 		r.Infof("if keys were made since the backup from before the rekey, " +
@@ -76,7 +81,8 @@ func (r *rekeyer) backUpNewKeys(ctx context.Context, st api.Status) error {
 	return r.addBackup(ctx, st, st.DKEK.Rekey.FormerKCV)
 }
 
-// addBackup writes the next of the files Before, Before.2 and so on, unless one has all keys under this DKEK.
+// addBackup writes a backup to the first unused path among Before, Before.2, Before.3 and so on, unless it first finds
+// one that has all keys under the DKEK whose check value is kcv.
 func (r *rekeyer) addBackup(ctx context.Context, st api.Status, kcv string) error {
 	for n, path := 2, r.Before; ; n, path = n+1, fmt.Sprintf("%s.%d", r.Before, n) {
 		if localfile.IsAbsent(path) {
@@ -98,12 +104,13 @@ func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
 	return err
 }
 
-// hasAllKeys reports whether a file is a backup under a DKEK, with every live key version of the cluster.
+// hasAllKeys reports whether the file at path is a backup of this cluster that has every live key version, under the
+// DKEK whose check value is kcv.
 func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kcv string) (bool, error) {
 	index := newBackupIndex()
 	b, err := backupfile.Scan(ctx, r.StartProgress, path, index.addKey, index.addVersion)
 	if err != nil || b.Cluster.String() != st.Cluster.ID || backupfile.RequiredKCV(b) != kcv {
-		return false, ctx.Err() // an unreadable file is just no such backup, unless the scan was interrupted
+		return false, ctx.Err() // an unreadable file is not an error, unless the scan was interrupted
 	}
 	defer r.StartProgress(describe.RouteActivity(api.KeyList))()
 	for key, err := range r.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
@@ -114,15 +121,17 @@ func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kc
 	return true, nil
 }
 
-// backupIndex lists the versions whose wrapped keys a backup has.
+// backupIndex lists the key versions whose wrapped keys are in a backup.
 type backupIndex struct {
-	ids     map[string]fsm.KeyID
-	created map[fsm.VersionRef]int64 // after a restore, a number may be that of another version
+	ids     map[string]fsm.KeyID     // by key name
+	created map[fsm.VersionRef]int64 // creation times distinguish versions whose number was reused after a restore
 }
 
 func newBackupIndex() backupIndex {
 	return backupIndex{map[string]fsm.KeyID{}, map[fsm.VersionRef]int64{}}
 }
+
+// addKey and addVersion are the callbacks for backupfile.Scan.
 func (b backupIndex) addKey(k *fsm.Key) { b.ids[k.Name] = k.ID }
 
 func (b backupIndex) addVersion(v *fsm.Version) {

@@ -20,8 +20,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// DealDKEK opens only the first step of a rekey. If p.Before lacks keys, another backup is written beside it. Unless an
-// escrow follows, it refuses a rekey that would stop for one.
+// DealDKEK opens only the first step of a rekey. If keys are missing from p.Before, it writes another backup beside
+// that file. If escrowFollows is false, it refuses a rekey that would later pause for an escrow of the new DKEK.
 func (v *Verbs) DealDKEK(ctx context.Context, p Rekey, st api.Status, escrowFollows bool) (api.Ceremony, error) {
 	r := &rekeyer{Rekey: p, Verbs: v, addsBackups: true, noEscrowFollows: !escrowFollows}
 	return r.deal(ctx, st)
@@ -32,7 +32,7 @@ func (v *Verbs) RewrapKeys(ctx context.Context, p Rekey, st api.Status) (api.Cer
 	return (&rekeyer{Rekey: p, Verbs: v}).rewrap(ctx, st)
 }
 
-// preflight runs the check, and returns an error if it finds an obstacle.
+// preflight is like findObstacles, but also returns an error if there is an obstacle.
 func (r *rekeyer) preflight(ctx context.Context, st api.Status) (api.RekeyCheck, error) {
 	found, err := r.findObstacles(ctx, st.DKEK.Rekey)
 	if err == nil && len(found.Obstacles) > 0 {
@@ -42,9 +42,10 @@ func (r *rekeyer) preflight(ctx context.Context, st api.Status) (api.RekeyCheck,
 	return found, err
 }
 
-// deal writes the backup, and opens the reshare that generates a new DKEK for the present holders.
+// deal prompts for confirmation, writes the backup, and opens the reshare that generates a new DKEK for the current
+// holders.
 func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, err error) {
-	if err := r.checkLostDevices(st); err != nil { // before the confirmation and the backup
+	if err := r.checkLostDevices(st); err != nil { // fail before prompting or writing the backup
 		return none, err
 	}
 	found, err := r.preflight(ctx, st)
@@ -61,12 +62,14 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 		}
 	}
 	prompt := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; "+
-		"no key can be made until devices have the new one; %s", st.DKEK.KCV, review.DescribeRewrapExposure(found.RekeyHosts))
+		"no key can be made until devices have the new one; %s",
+		st.DKEK.KCV, review.DescribeRewrapExposure(found.RekeyHosts))
 	if err := r.Approver.Confirm(ctx, session.TopicRekey, prompt); err != nil {
 		return none, err
 	}
 	r.confirmed = found.RekeyHosts
-	if st.DKEK.Rekey.Step == api.RekeyDeal { // an interrupted call has opened it
+
+	if st.DKEK.Rekey.Step == api.RekeyDeal { // an interrupted call has already opened the ceremony
 		err = r.backUpNewKeys(ctx, st)
 	} else if err = r.ensureInitialBackup(ctx, st); err == nil {
 		r.Infof("step 1 of 5: %s", api.RekeyDeal)
@@ -74,7 +77,8 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 	if err != nil {
 		return none, err
 	}
-	st, err = r.RekeyStatus(ctx) // a reshare may have ended during the check, the question or the backup
+
+	st, err = r.RekeyStatus(ctx) // a reshare may have completed during the check, the prompt or the backup
 	if err != nil {
 		return none, err
 	}
@@ -93,8 +97,8 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 	})
 }
 
-// confirmHolders asks before a new DKEK is approved that leaves out pinned members. Only a node says who the present
-// holders are, and one that is left out takes no part in the deal, so it cannot refuse.
+// confirmHolders prompts if the holders of the new DKEK omit pinned members. The list of current holders comes from a
+// node and is unverified. An omitted holder takes no part in the deal, so it cannot object itself.
 func (v *Verbs) confirmHolders(ctx context.Context, o *fsm.CeremonyRequest) error {
 	warning := review.FewerHoldersWarning(v.Session, o)
 	if warning == "" {
@@ -104,7 +108,8 @@ func (v *Verbs) confirmHolders(ctx context.Context, o *fsm.CeremonyRequest) erro
 	return v.Approver.Confirm(ctx, session.TopicFewerHolders, warning)
 }
 
-// rewrap opens the ceremony that wraps every key under the new DKEK, unless somebody else has just finished that.
+// rewrap opens the ceremony that wraps every key under the new DKEK. One host, the writer, rewraps the keys, and an
+// optional second host, the checker, verifies them. rewrap returns a zero Ceremony if no key is left to rewrap.
 func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony, err error) {
 	found, err := r.preflight(ctx, st)
 	if err != nil {
@@ -125,7 +130,8 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 	namedByCaller := chosen == r.Hosts
 	confirmedAtDeal := found.RekeyHosts == r.confirmed
 	if !namedByCaller && !confirmedAtDeal {
-		if err := r.Approver.Confirm(ctx, session.TopicDKEKHost, review.DescribeRewrapExposure(found.RekeyHosts)); err != nil {
+		if err := r.Approver.Confirm(ctx, session.TopicDKEKHost,
+			review.DescribeRewrapExposure(found.RekeyHosts)); err != nil {
 			return none, err
 		}
 	}
@@ -145,8 +151,8 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 	})
 }
 
-// resumeCeremonies returns the ceremonies that an earlier call has opened. It signs only those that the caller has opened and
-// not signed; all others need a review.
+// resumeCeremonies returns the ceremonies that are already open for the current step. It approves only those that the
+// caller opened with the same reason and has not signed. The others require a separate review.
 func (r *rekeyer) resumeCeremonies(ctx context.Context, st api.Status) (all []api.Ceremony, err error) {
 	for _, id := range st.DKEK.Rekey.Ceremonies {
 		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: id})
@@ -177,7 +183,8 @@ func (r *rekeyer) resumeCeremonies(ctx context.Context, st api.Status) (all []ap
 	return all, nil
 }
 
-// needsOwnApproval reports whether the caller has asked for a ceremony that is open, and has not signed it.
+// needsOwnApproval reports whether c awaits approvals, and the caller requested it but has not signed it. It returns
+// false if that cannot be determined.
 func (v *Verbs) needsOwnApproval(ctx context.Context, c api.Ceremony) bool {
 	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || c.State != api.CeremonyOpen {
@@ -192,8 +199,8 @@ func (v *Verbs) needsOwnApproval(ctx context.Context, c api.Ceremony) bool {
 	return err == nil && caller == requester
 }
 
-// repeatStep does the step that opens c again, with all its guards and questions, since only a node says that the caller
-// has opened it. The request then attaches to c. If the step would not open c, repeat returns it as it is.
+// repeatStep reruns the step that opened c, so that the request attaches to c and approves it. All checks and prompts
+// run again, because only a node claims that the caller opened c. If the step would not open c, c is returned as is.
 func (r *rekeyer) repeatStep(ctx context.Context, st api.Status, c api.Ceremony) (api.Ceremony, error) {
 	switch step := st.DKEK.Rekey.Step; {
 	case step == api.RekeyDeal && r.Before != "":
@@ -201,7 +208,7 @@ func (r *rekeyer) repeatStep(ctx context.Context, st api.Status, c api.Ceremony)
 	case step == api.RekeyRewrap:
 		return r.rewrap(ctx, st)
 	case step == api.RekeyRefill:
-		due, _, _ := verify.NextToReprovision(st, r.WithoutEscrow) // none if a guard stops them
+		due, _, _ := verify.NextToReprovision(st, r.WithoutEscrow) // empty if a safety check blocks the refill
 		targets, _ := provisionTargets(c)
 		for _, d := range due {
 			if m, err := r.FindMember(d.Name); err == nil && slices.Contains(targets, m.ID) {
@@ -212,7 +219,7 @@ func (r *rekeyer) repeatStep(ctx context.Context, st api.Status, c api.Ceremony)
 	return c, nil
 }
 
-// checkHosts refuses to follow a rewrap at other hosts than the caller has named.
+// checkHosts returns an error if o is a rewrap whose writer or checker differs from the one that the caller specified.
 func (r *rekeyer) checkHosts(o *fsm.CeremonyRequest, members []api.Endpoint) error {
 	if o.Rewrap == nil {
 		return nil
@@ -239,7 +246,7 @@ func (r *rekeyer) checkHosts(o *fsm.CeremonyRequest, members []api.Endpoint) err
 	return nil
 }
 
-// refill opens a provision for each device that is due.
+// refill opens a provision for each device that should receive the new DKEK next.
 func (r *rekeyer) refill(ctx context.Context, st api.Status) (State, error) {
 	due, waiting, err := verify.NextToReprovision(st, r.WithoutEscrow)
 	state := State{Step: api.RekeyRefill, Waiting: waiting}
@@ -260,7 +267,8 @@ func (r *rekeyer) provision(ctx context.Context, st api.Status, d safety.Device)
 	return r.ReplaceDevice(ctx, q)
 }
 
-// refillProgress names a member that has yet to report the new DKEK in its refilled device.
+// refillProgress names a member that has yet to report the new DKEK in its device. It returns "" once all members in
+// r.refilling have reported it.
 func (r *rekeyer) refillProgress(st api.Status) (string, error) {
 	for _, name := range r.refilling {
 		if slices.Contains(st.DKEK.Rekey.NotRefilled, name) {

@@ -21,7 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Retire is the [Procedure] that ends a rekey: a reshare that erases the shares of the former DKEK. Package
+// Retire is the [Procedure] that completes a rekey with a reshare that erases the shares of the former DKEK. Package
 // operator explains the fields.
 type Retire struct {
 	Before            string
@@ -33,25 +33,27 @@ type Retire struct {
 	Terms             api.CeremonyTerms
 }
 
+// retirer is the execution of a [Retire].
 type retirer struct {
 	Retire
 	*Verbs
-	confirmDestroyed bool // whether destroyed key versions need a question of their own
+	confirmDestroyed bool // prompt about destroyed key versions instead of only listing them
 }
 
 func (p Retire) start(v *Verbs) execution { return retirer{Retire: p, Verbs: v} }
 
-// RetireDKEK does what is due in a retire that the person has agreed to in advance. So it asks about key versions that
-// were destroyed, which that review could not name.
+// RetireDKEK is like [Verbs.Step], for a retirement that the person reviewed in advance. It also prompts about key
+// versions that were destroyed since the backup p.Before, because the review could not list them.
 func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (State, error) {
 	return retirer{Retire: p, Verbs: v, confirmDestroyed: true}.step(ctx)
 }
 
+// step compares the backups, prompts for confirmation, and opens the reshare that retires the former DKEK.
 func (r retirer) step(ctx context.Context) (none State, err error) {
 	if r.After == "" || (r.Before == "") != r.WithoutComparison {
 		return none, session.Invalidf("a retire needs After, and either Before or WithoutComparison")
 	}
-	if len(r.Holders) > 0 { // a wrong name fails before a file is written
+	if len(r.Holders) > 0 { // reject an unknown holder before any file is written
 		if err := r.Trust.Refresh(ctx); err != nil {
 			return none, err
 		}
@@ -64,8 +66,8 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 	switch rekey := d.Rekey; {
 	case err != nil:
 		return none, err
-	case response.StateAge != 0 && (rekey == nil || rekey.Step == api.RekeyDone): // a stale node may have missed a rekey
-		return none, retry.StaleReadError()
+	case response.StateAge != 0 && (rekey == nil || rekey.Step == api.RekeyDone):
+		return none, retry.StaleReadError() // a stale node may have missed a rekey
 	case rekey == nil:
 		return none, session.NewBlocked(session.GuardOrder, "nodectl dkek rekey replaces the DKEK",
 			errors.New("there is no former DKEK to retire"))
@@ -74,7 +76,7 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 	case rekey.Step != api.RekeyRetire && rekey.Step != api.RekeyDone:
 		return none, session.NewBlocked(session.GuardOrder, "nodectl dkek rekey goes on with it",
 			fmt.Errorf("the former DKEK is still needed: the rekey is at step %d, %s", rekey.Number, rekey.Step))
-	case len(rekey.Ceremonies) > 0 && !r.Again: // already open: go on below only to add the caller's approval
+	case len(rekey.Ceremonies) > 0 && !r.Again: // already open: continue only to add the caller's approval
 		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: rekey.Ceremonies[0]})
 		if err != nil || !r.needsOwnApproval(ctx, c) {
 			return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
@@ -101,7 +103,9 @@ func (r retirer) wait(ctx context.Context, state *State) (err error) {
 	return err
 }
 
-// compareBackups returns an error unless the new backup needs only the new DKEK, and has every version of the old one.
+// compareBackups returns an error unless the backup r.After requires only the new DKEK, and has every key version of
+// r.Before that was not destroyed since. It writes r.After if that file does not exist. If either path is a directory,
+// it uses the newest suitable backup there.
 func (r retirer) compareBackups(ctx context.Context, d api.DKEK) (err error) {
 	cluster := cmp.Or(r.Trust.File, &client.ClusterFile{}).Cluster.ID
 	var oldVersions backupVersions // stays empty without a comparison, so nothing is missing
@@ -152,8 +156,9 @@ func (r retirer) compareBackups(ctx context.Context, d api.DKEK) (err error) {
 	}
 	missing, destroyed := oldVersions.missingFrom(newVersions)
 	if missing != nil {
-		return session.NewBlocked(session.GuardComparison, "nothing was erased. Find out why, and see docs/tasks/rekey.md; "+
-			"after the restore of an earlier backup that is right: --no-compare",
+		return session.NewBlocked(session.GuardComparison,
+			"nothing was erased. Find out why, and see docs/tasks/rekey.md; "+
+				"after the restore of an earlier backup that is right: --no-compare",
 			fmt.Errorf("%s of %s: %s",
 				words.Count(len(missing), "key version is missing or changed", "key versions are missing or changed"),
 				r.Before, wire.JoinTruncated(missing)))
@@ -176,12 +181,13 @@ func (r retirer) compareBackups(ctx context.Context, d api.DKEK) (err error) {
 	return nil
 }
 
-// backupVersions are the keys of a backup, without their blobs.
+// backupVersions identifies the key versions in a backup, independently of the DKEK under which they are wrapped.
 type backupVersions struct {
 	names   map[fsm.KeyID]string
-	digests map[fsm.VersionRef]dkek.Hash // of the public key or the check of a live version; zero for a destroyed one
+	digests map[fsm.VersionRef]dkek.Hash // hash of a version's public key and check value; zero if it is destroyed
 }
 
+// read fills versions from the backup at path, and checks the backup's origin against the cluster file.
 func (versions *backupVersions) read(ctx context.Context, v *Verbs, path string) (*fsm.BackupSummary, error) {
 	versions.names, versions.digests = map[fsm.KeyID]string{}, map[fsm.VersionRef]dkek.Hash{}
 	addKey := func(k *fsm.Key) { versions.names[k.ID] = k.Name }
@@ -201,7 +207,8 @@ func (versions *backupVersions) read(ctx context.Context, v *Verbs, path string)
 	return b, nil
 }
 
-// missingFrom names the live versions that a later backup lacks, and those that it has as destroyed.
+// missingFrom compares the live versions with a later backup. It returns those that are absent or changed there, and
+// those that are recorded there as destroyed, as sorted lists of NAME@VERSION.
 func (versions *backupVersions) missingFrom(later backupVersions) (missing, destroyed []string) {
 	for ref, digest := range versions.digests {
 		laterDigest, found := later.digests[ref]

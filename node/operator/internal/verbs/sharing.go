@@ -15,8 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// CreateDKEK opens the ceremony that generates the DKEK, shares it among all members and provisions their devices,
-// and approves it.
+// CreateDKEK opens and approves the ceremony that generates the DKEK, shares it among all members and provisions their
+// devices.
 func (v *Verbs) CreateDKEK(ctx context.Context, q api.CreateDKEKRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		check := func(o *fsm.CeremonyRequest) error {
@@ -30,10 +30,10 @@ func (v *Verbs) CreateDKEK(ctx context.Context, q api.CreateDKEKRequest) (api.Ce
 	})
 }
 
-// ImportDKEK opens the ceremony that imports a DKEK from share files, and approves it.
+// ImportDKEK opens and approves the ceremony that imports a DKEK from share files.
 func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		var kcv dkek.KCV // zero: unknown
+		var kcv dkek.KCV // the expected key check value, or zero if it is unknown
 		var err error
 		if q.KCV != "" {
 			if kcv, err = dkek.ParseKCV(q.KCV); err != nil {
@@ -61,7 +61,7 @@ func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ce
 	})
 }
 
-// Reshare opens the ceremony that deals new shares of the same DKEK, and approves it.
+// Reshare opens and approves the ceremony that replaces all shares with new shares of the same DKEK.
 func (v *Verbs) Reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
 	if q.Retire != "" {
 		return api.Ceremony{}, session.Invalidf(
@@ -70,6 +70,7 @@ func (v *Verbs) Reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony
 	return v.reshare(ctx, q)
 }
 
+// reshare is like Reshare, but allows q.Retire.
 func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		holders, ids, err := v.FindMembers(q.Holders)
@@ -92,7 +93,8 @@ func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony
 	})
 }
 
-// exactThresholdCheck returns a check for exactly this threshold. 0 is the least that the policy allows.
+// exactThresholdCheck returns an intent.checkReuse function that requires exactly the given threshold. A threshold of
+// 0 means the lowest that the policy allows.
 func (v *Verbs) exactThresholdCheck(ctx context.Context, threshold int) func(*fsm.CeremonyRequest) error {
 	return func(o *fsm.CeremonyRequest) error {
 		policy, err := v.Client.PolicyShow(v.WithTrace(ctx))
@@ -115,7 +117,7 @@ func (v *Verbs) resolveParts(parts []api.ImportPart) ([]api.ImportPart, error) {
 	return parts, err
 }
 
-// Escrow opens the ceremony that deals shares of the DKEK to people, and approves it.
+// Escrow opens and approves the ceremony that splits the DKEK into shares for people, encrypted to their public keys.
 func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		if n := len(q.People); q.Threshold < 2 || q.Threshold > n {
@@ -124,7 +126,7 @@ func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, 
 		}
 		q.People = slices.Clone(q.People)
 		for i, p := range q.People {
-			// A secret key may stand where the recipient should, and must not reach a node.
+			// Validate locally: a secret key that was supplied as the recipient by mistake must not reach a node.
 			if err := escrow.CheckRecipient(dkek.Person{Name: p.Name, Recipient: p.Recipient}); err != nil {
 				return intent{}, session.Invalidf("person %d: %w", i+1, err)
 			}
@@ -157,7 +159,7 @@ func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, 
 	})
 }
 
-// ExportDKEK opens the ceremony that exports the DKEK as share files, and approves it.
+// ExportDKEK opens and approves the ceremony that exports the DKEK as share files.
 func (v *Verbs) ExportDKEK(ctx context.Context, q api.ExportDKEKRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		holders, ids, err := v.FindMembers(q.Holders)

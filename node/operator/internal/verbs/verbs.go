@@ -1,5 +1,10 @@
-// Package verbs opens ceremonies and sends signed requests, for a person or for a step of a plan: see [Approver].
-// Package operator documents the verbs in full.
+// Package verbs implements the individual commands (verbs) of an operator, such as resharing the DKEK (device key
+// encryption key) or removing a member. Package operator documents each verb in full.
+//
+// Start with [Verbs] and its open method. Most verbs open a ceremony, an operation that the cluster runs once enough
+// operators have signed its ceremony request. A node composes that request, and the node may be malicious. A verb
+// therefore approves a ceremony only after comparing it with the caller's request and with the pins: the operators and
+// members that the caller has verified and stored locally.
 package verbs
 
 import (
@@ -14,38 +19,39 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// Verbs carries out single requests. Each verb compares the ceremony that a node opens with its request, and then
-// leaves the approval to the approver.
+// Verbs executes individual operator requests. It verifies the ceremonies that nodes open for them, and delegates
+// the approval to Approver.
 type Verbs struct {
 	*session.Session
 	Approver Approver
 }
 
-// Approver decides whether the caller's key approves what a verb has opened. It is the person who has made the
+// Approver decides whether to approve a ceremony with the caller's key. It represents either the person who made the
 // request, or a step of a plan that this person has reviewed.
 type Approver interface {
 	// RefreshPins updates the pinned members, before a ceremony is compared with them.
 	RefreshPins(ctx context.Context) error
 	// WarnIfUnseen shows the warnings that find returns, unless the person has already seen them.
 	WarnIfUnseen(find func() []string)
-	// Confirm answers a question: nil agrees.
+	// Confirm presents a confirmation prompt. It returns nil if the approver agrees.
 	Confirm(ctx context.Context, topic session.Topic, text string) error
 
 	// MayReuseCeremony reports whether an open ceremony with this reason may be an earlier attempt at the same request.
 	MayReuseCeremony(reason string) bool
-	// AcceptsLifetime reports whether the lifetime of such an attempt fits the wanted one.
+	// AcceptsLifetime reports whether the lifetime of an earlier attempt is acceptable in place of the requested one.
 	AcceptsLifetime(got, want time.Duration) bool
 
-	// CheckMembersAndExpiry checks the members and the expiry of a ceremony request that matches what was asked for.
+	// CheckMembersAndExpiry checks the members and expiry of a ceremony that otherwise matches the caller's request.
 	CheckMembersAndExpiry(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error
-	// Approve signs the caller's approval, or returns the reason not to.
+	// Approve signs the caller's approval, or returns an error that explains why it did not.
 	Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error)
 	// SendGuarded calls send, and approves the ceremony that dual control may open for that request.
-	// matches reports whether a permit is for the request and nothing more.
+	// matches reports whether that ceremony's permit covers the request and nothing more.
 	SendGuarded(ctx context.Context, send func(context.Context) error, matches func(*fsm.Permit) bool) error
 }
 
-// SendGuarded sends a request for which dual control may demand approvals.
+// SendGuarded sends a request that may require approvals under dual control, the setting under which several operators
+// must agree to a change. A caller without a key, on a node's Unix socket, sends the request without approving it.
 func SendGuarded[R verify.GuardedRequest, A any](
 	ctx context.Context, v *Verbs, send func(context.Context, R) (A, error), request R,
 ) (response A, err error) {
@@ -60,25 +66,27 @@ func SendGuarded[R verify.GuardedRequest, A any](
 	return response, err
 }
 
-// warnOfLoweredProtections warns of what a change of a node does to the cluster's protections.
+// warnOfLoweredProtections warns of the protections that the cluster would lose if change were applied to node.
 func (v *Verbs) warnOfLoweredProtections(ctx context.Context, change func(*safety.Projection, string), node string) {
-	v.Approver.WarnIfUnseen(func() []string { return describe.LoweredProtections(v.WithTrace(ctx), v.Client, change, node) })
+	v.Approver.WarnIfUnseen(func() []string {
+		return describe.LoweredProtections(v.WithTrace(ctx), v.Client, change, node)
+	})
 }
 
-// Procedure is work of several steps: a [Rekey] or a [Retire].
+// Procedure is a task with several steps: a [Rekey] or a [Retire].
 type Procedure interface {
 	start(*Verbs) execution
 }
 
-// execution is one call of Step or Run.
+// execution holds the local state of a procedure during one call of Step or Run.
 type execution interface {
-	// step does what is due.
+	// step starts or resumes the current step of the procedure.
 	step(context.Context) (State, error)
-	// wait waits for what step has begun, and updates the state.
+	// wait waits for the work that step started, and updates the state.
 	wait(context.Context, *State) error
 }
 
-// State says how far a [Procedure] is, as a node reports it. Package operator explains the fields.
+// State is the progress of a [Procedure], as a node reports it. Package operator explains the fields.
 type State struct {
 	Done       bool
 	Step       string
@@ -86,12 +94,12 @@ type State struct {
 	Waiting    string
 }
 
-// Step does what is due in a procedure, and waits neither for approvals nor for the nodes.
+// Step advances a procedure without waiting for approvals or for the nodes.
 func (v *Verbs) Step(ctx context.Context, p Procedure) (State, error) {
 	return p.start(v).step(ctx)
 }
 
-// Run does the steps of a procedure and waits for each, until it is done.
+// Run executes a procedure to completion, waiting for each step. It stops at the first error.
 func (v *Verbs) Run(ctx context.Context, p Procedure) (state State, err error) {
 	for e := p.start(v); err == nil && !state.Done; {
 		if state, err = e.step(ctx); err == nil && !state.Done {

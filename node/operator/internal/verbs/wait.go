@@ -20,13 +20,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// longPollSeconds is how long a node may hold back the answer to a request for progress until there is any.
+// longPollSeconds is how long a node may delay its response while it waits for a ceremony to change.
 const longPollSeconds = 20
 
-// FollowTimeout is how long a wait goes on while no node answers.
+// FollowTimeout limits how long a wait continues while no node responds, or while a successor has yet to be opened.
 const FollowTimeout = time.Minute
 
-// Wait follows a ceremony to its end, and also the reshare that it may name as its successor.
+// Wait waits for a ceremony to end, and then for its successor, the reshare that may follow a provision. Finally it
+// waits briefly for the cluster status to show the result.
 func (v *Verbs) Wait(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
 	c, err := v.WaitFor(ctx, c, api.CeremonyDone)
 	if err != nil {
@@ -39,7 +40,8 @@ func (v *Verbs) Wait(ctx context.Context, c api.Ceremony) (api.Ceremony, error) 
 	return c, nil
 }
 
-// WaitFor follows a ceremony until it has a state, such as [api.CeremonyApproved], or ends.
+// WaitFor polls a ceremony until it ends or reaches the given state, such as [api.CeremonyApproved]. It returns an
+// error if the ceremony fails or leaves its new shares unproven, or if a node substitutes a different ceremony.
 func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.Ceremony, error) {
 	defer v.ShowIdle()
 	lastResponse := time.Now()
@@ -78,8 +80,8 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 	return c, nil
 }
 
-// awaitSuccessor follows the reshare that a provision named, if it named one. Only after that is the
-// share of the replaced node worthless.
+// awaitSuccessor waits for the reshare that follows the provision c, if c specifies one. The share of the replaced
+// node remains usable until that reshare completes.
 func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || request.Successor == nil {
@@ -105,7 +107,7 @@ func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
 	return err
 }
 
-// ProgressText says how far a ceremony is, and what its nodes wait for.
+// ProgressText describes the progress of a ceremony, and what its nodes are waiting for.
 func ProgressText(c api.Ceremony) string {
 	text := stepProgressText(c)
 	for _, w := range c.Waiting {
@@ -126,12 +128,12 @@ func stepProgressText(c api.Ceremony) string {
 	return c.Kind + ": " + c.Progress.Step
 }
 
-// reportTimeout is how long Wait waits, after a ceremony has succeeded, for the reports of the nodes concerned.
+// reportTimeout is how long awaitReports waits for the nodes to report their devices and shares.
 const reportTimeout = 5 * time.Second
 
-// awaitReports waits until a node's status shows the result of a ceremony. The nodes check their
-// devices and shares, and report them, a moment after its end. Before that, status would advise
-// to do what was just done. If the reports take longer, the wait still succeeds.
+// awaitReports waits until the cluster status shows the result of c. The nodes check and report their devices and
+// shares shortly after a ceremony ends. Until then, the status would advise the operator to repeat what was just done.
+// The wait is best effort: after a timeout or an error, it only prints which reports were missing.
 func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 	targets, kcv := provisionTargets(c)
 	done := v.StartProgress("waiting for the nodes' reports")
@@ -155,8 +157,8 @@ func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 	}
 }
 
-// provisionTargets returns the IDs of the nodes whose own devices a ceremony fills, and for a provision the check value of
-// their DKEK.
+// provisionTargets returns the IDs of the nodes whose devices c provisions, and the key check value (KCV) of the DKEK
+// that they receive. kcv is empty if c creates the DKEK.
 func provisionTargets(c api.Ceremony) (ids []string, kcv string) {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || request.Kind != fsm.CeremonyCreate && request.Kind != fsm.CeremonyProvision {
@@ -175,11 +177,11 @@ func provisionTargets(c api.Ceremony) (ids []string, kcv string) {
 	return ids, kcv
 }
 
-// missingReports names what the reachable nodes have yet to report: their shares of the sharing in
-// force, and the devices that were filled. An empty kcv means the DKEK in force.
+// missingReports lists what the reachable nodes have yet to report: their shares of the current sharing and, for the
+// nodes in targets, a ready device with the DKEK that kcv identifies. An empty kcv means the current DKEK.
 func missingReports(st api.Status, targets []string, kcv string) []string {
 	if st.DKEK.State != "proven" {
-		return nil // this node has yet to hear of the sharing, or it is already replaced
+		return nil // the responding node has not seen the sharing yet, or the sharing is already replaced
 	}
 	var missing []string
 	for _, h := range st.DKEK.Holders {
@@ -198,7 +200,8 @@ func missingReports(st api.Status, targets []string, kcv string) []string {
 	return missing
 }
 
-// hasReportedReady reports whether a member has reported that its device works, and how many keys it should hold.
+// hasReportedReady reports whether m has published that its device d works and, if the cluster has any keys, how many
+// the device should hold.
 func hasReportedReady(st api.Status, m api.Member, d api.Device) bool {
 	counted := st.Keys.Versions == 0 || d.Restored != nil && d.Restored.Total > 0
 	return m.State != api.StateUnready && counted
