@@ -74,7 +74,8 @@ func (r *recorded) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, e
 		var lastErr error
 		defer func() { r.reportCall(ctx, "list", prefix, began, lastErr) }()
 		for key, err := range r.next.Keys(ctx, prefix) {
-			if lastErr = err; !yield(key, err) {
+			lastErr = err
+			if !yield(key, err) {
 				return
 			}
 		}

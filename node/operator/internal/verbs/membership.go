@@ -203,7 +203,7 @@ func (v *Verbs) StatusFromOtherMember(ctx context.Context, old api.Endpoint) (st
 				answered, cause = true, noMajority
 				remedy = "bring other members back; if they are lost, recover the quorum at " + m.Name +
 					" with nodectl cluster recover (docs/repair/repair-quorum.md)"
-			case ctx.Err() != nil || errors.As(err, new(*api.Error)) && !retry.IsTransient(err):
+			case ctx.Err() != nil || (errors.As(err, new(*api.Error)) && !retry.IsTransient(err)):
 				return st, m, err
 			}
 		}

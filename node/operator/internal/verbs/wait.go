@@ -59,7 +59,7 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 			}
 			continue
 		}
-		if next.ID != c.ID || c.Open != nil && !bytes.Equal(next.Open, c.Open) {
+		if next.ID != c.ID || (c.Open != nil && !bytes.Equal(next.Open, c.Open)) {
 			return c, trust.ErrCeremonyMismatch
 		}
 		lastResponse, c = time.Now(), next
@@ -161,7 +161,7 @@ func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 // that they receive. kcv is empty if c creates the DKEK.
 func provisionTargets(c api.Ceremony) (ids []string, kcv string) {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || request.Kind != fsm.CeremonyCreate && request.Kind != fsm.CeremonyProvision {
+	if err != nil || (request.Kind != fsm.CeremonyCreate && request.Kind != fsm.CeremonyProvision) {
 		return nil, ""
 	}
 	recipients, err := trust.VerifiedRecipients(request)
@@ -203,6 +203,6 @@ func missingReports(st api.Status, targets []string, kcv string) []string {
 // hasReportedReady reports whether m has published that its device d works and, if the cluster has any keys, how many
 // the device should hold.
 func hasReportedReady(st api.Status, m api.Member, d api.Device) bool {
-	counted := st.Keys.Versions == 0 || d.Restored != nil && d.Restored.Total > 0
+	counted := st.Keys.Versions == 0 || (d.Restored != nil && d.Restored.Total > 0)
 	return m.State != api.StateUnready && counted
 }
