@@ -92,7 +92,7 @@ func (s *server) verifyIssuedToken(r *http.Request, c *caller, path string) erro
 	}
 
 	if c.Uses > 0 {
-		if err := s.tokens.change(r.Context(), func(all tokens) error {
+		if err := s.tokens.update(r.Context(), func(all tokens) error {
 			return s.consumeTokenUse(all, c)
 		}); err != nil {
 			return err
@@ -117,7 +117,7 @@ func (s *server) consumeTokenUse(all tokens, c *caller) error {
 	all[c.hash] = c.token
 	if c.Uses == 0 {
 		c.Uses = lastUse
-		c.EndsAt, _ = all.end(c.hash, time.Now())
+		c.EndsAt, _ = all.expiry(c.hash, time.Now())
 		delete(all, c.hash)
 	}
 	return nil
@@ -126,7 +126,7 @@ func (s *server) consumeTokenUse(all tokens, c *caller) error {
 // acceptsToken reports whether a token is valid and was issued for this agent. Other agents that share the state
 // directory may have the permissions of a different client.
 func (s *server) acceptsToken(all tokens, hash string) bool {
-	_, valid := all.end(hash, time.Now())
+	_, valid := all.expiry(hash, time.Now())
 	t := all[hash]
 	return valid && t.Client == s.client && (s.token == "" || t.Issuer == "" || t.Issuer == s.issuer())
 }
@@ -150,6 +150,6 @@ func (c caller) checkNamespace(mount string) error {
 
 // isLogin reports whether path is auth/METHOD/login, optionally followed by a user name.
 func isLogin(path string) bool {
-	segments := split(path)
+	segments := splitPath(path)
 	return len(segments) >= 3 && segments[0] == "auth" && segments[2] == "login"
 }

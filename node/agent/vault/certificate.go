@@ -23,7 +23,7 @@ func (s *server) requestedKeyPair(ctx context.Context, q *request) (api.Key, api
 	if err != nil {
 		return key, api.KeyVersion{}, nil, err
 	}
-	version, public, err := q.versionOf(ctx, key, uint32(q.fields.number("version")))
+	version, public, err := q.publicKeyOf(ctx, key, uint32(q.fields.number("version")))
 	return key, version, public, err
 }
 

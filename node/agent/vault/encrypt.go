@@ -71,7 +71,7 @@ func dataKey(s *server, ctx context.Context, q *request) (*response, error) {
 		all.each(func(it *item) error { return q.planEncryption(it, plaintext) })
 		q.useKey(ctx, all)
 		all.each(returnCiphertext)
-		if all[0].failed == nil && q.part("{kind}") == "plaintext" {
+		if all[0].failed == nil && q.pathValue("{kind}") == "plaintext" {
 			all[0].result["plaintext"] = base64.StdEncoding.EncodeToString(plaintext)
 		}
 	})

@@ -81,7 +81,7 @@ func messageWithHint(apiErr *api.Error) string {
 // explainDenial returns an error that explains why verb was denied on the named key. Either the key's own restrictions
 // forbid the operation, or the client is missing a permission, in which case the error shows how to grant it.
 func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.Verb, name string) error {
-	if key, err := s.show(ctx, name); err == nil && slices.Contains(usageVerbs, verb) {
+	if key, err := s.fetchKey(ctx, name); err == nil && slices.Contains(usageVerbs, verb) {
 		if !slices.Contains(key.Usage, verb) {
 			return keyError("key type %s does not support this: key %s is for %s, not for %s",
 				typeOf(key), name, joinVerbs(key.Usage), verb)
@@ -99,8 +99,8 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 	if s.host != nil {
 		who, client = "The client", s.identity.Client
 	}
-	if verb == api.VerbList && s.right != "" {
-		verb = s.right // at a node, the operation's own verb authorises the lookup
+	if verb == api.VerbList && s.lookupVerb != "" {
+		verb = s.lookupVerb // at a node, the operation's own verb authorises the lookup
 	}
 	if verb == api.VerbList {
 		also = ` To create a key it needs "create" too, to sign "sign", and to change or delete a key "manage".`

@@ -16,7 +16,7 @@ import (
 
 // export returns the public keys or certificate chains of all enabled versions, or of the version in the path.
 func export(s *server, ctx context.Context, q *request) (*response, error) {
-	what := q.part("{type}")
+	what := q.pathValue("{type}")
 	key, err := s.lookUpKey(ctx, q.key)
 	if isMissing(err) {
 		return nil, errEmptyNotFound
@@ -26,12 +26,12 @@ func export(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 
 	versions := key.Versions
-	if text := q.part("{version}"); text != "" {
+	if text := q.pathValue("{version}"); text != "" {
 		number, _ := strconv.Atoi(strings.TrimPrefix(text, "v"))
 		if number == 0 && text != "latest" {
 			return nil, invalid("invalid version in the path: the first is 1")
 		}
-		version, _, err := q.versionOf(ctx, key, uint32(number))
+		version, _, err := q.publicKeyOf(ctx, key, uint32(number))
 		if err != nil {
 			return nil, err
 		}
@@ -62,7 +62,7 @@ func export(s *server, ctx context.Context, q *request) (*response, error) {
 
 func refuseExport(_ *server, _ context.Context, q *request) (*response, error) {
 	return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported",
-		q.part("{export}"), stays)
+		q.pathValue("{export}"), noExport)
 }
 
 // publicText returns the public key of a version in the format "pem", "der" or "raw". The last two are base64-encoded.

@@ -52,7 +52,7 @@ func TestEveryFieldHasACase(t *testing.T) {
 		}
 		cases += string(content)
 	}
-	for _, e := range ofMount {
+	for _, e := range transitEndpoints {
 		for name := range e.fields {
 			if !strings.Contains(cases, `"`+name+`":`) && !strings.Contains(cases, name+"=") {
 				t.Errorf("no case has %s of %s", name, e.path)

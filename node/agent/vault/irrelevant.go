@@ -28,7 +28,7 @@ func isText(o occurrence) bool { _, ok := o.raw[o.name].(string); return ok }
 
 func besideBatch(o occurrence) bool { return !o.inItem && o.raw["batch_input"] != nil }
 
-func bytesInPath(o occurrence) bool { return o.request.part("{bytes}") != "" }
+func bytesInPath(o occurrence) bool { return o.request.pathValue("{bytes}") != "" }
 
 // forOwner is true if the caller is the agent's owner, who uses the permanent token or the socket.
 func forOwner(o occurrence) bool { return o.request.caller.isOwner() }
@@ -55,7 +55,7 @@ func hashIsRedundant(o occurrence) bool {
 			forKeys(keytype.Ed25519, keytype.MLDSA)(o)
 	}
 	preferred, _ := scalar(o.raw["hash_algorithm"])
-	return o.request.part("{hash}") != "" || preferred != ""
+	return o.request.pathValue("{hash}") != "" || preferred != ""
 }
 
 // withoutPadding is true for keys whose signatures have no padding and no salt.

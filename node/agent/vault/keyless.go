@@ -16,7 +16,7 @@ import (
 
 func randomBytes(s *server, ctx context.Context, q *request) (*response, error) {
 	n := q.fields.number("bytes")
-	if inPath, err := strconv.Atoi(q.part("{bytes}")); err == nil {
+	if inPath, err := strconv.Atoi(q.pathValue("{bytes}")); err == nil {
 		if q.fields.has("bytes") && n != inPath {
 			q.warn("Endpoint ignored bytes, because the path names %d", inPath)
 		}

@@ -44,9 +44,9 @@ func typeOf(key api.Key) string {
 // lookUpKey fetches a key from the custodian. As in Vault, a deleted key is reported as not found, although an operator
 // may still be able to restore it. A quorum must confirm the deletion first.
 func (s *server) lookUpKey(ctx context.Context, name string) (api.Key, error) {
-	key, err := s.show(ctx, name)
+	key, err := s.fetchKey(ctx, name)
 	if err == nil && isDeleted(key) {
-		if err = unusable.ConfirmWithQuorum(ctx, s.show, name); err == nil {
+		if err = unusable.ConfirmWithQuorum(ctx, s.fetchKey, name); err == nil {
 			err = &api.Error{
 				Code: api.CodeNotFound, Message: "key " + name + " is deleted",
 				Hint: "nodectl key undelete " + name + " brings it back until it is destroyed",

@@ -65,7 +65,7 @@ func (m mount) remountHint(path string) string {
 
 // mountPath validates and returns the mount path, including the namespace, of a request below sys/mounts.
 func (q *request) mountPath() (string, error) {
-	path := q.caller.namespace + q.part("{any}")
+	path := q.caller.namespace + q.pathValue("{any}")
 	if first, _, _ := strings.Cut(path, "/"); first == "sys" || first == "auth" {
 		return "", invalid("path %s/ is reserved: choose another", first)
 	}
@@ -112,7 +112,7 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 
 	m := mount{Prefix: cmp.Or(chosen, path), mountSettings: settings}
 	var warnings []string
-	err = s.mounts.change(ctx, func(all mounts) error {
+	err = s.mounts.update(ctx, func(all mounts) error {
 		previous, known := all[path]
 		if known && !previous.Unmounted {
 			return invalid("path is already in use at %s/", path)
@@ -159,7 +159,7 @@ func disableMount(s *server, ctx context.Context, q *request) (*response, error)
 	listDenied := err != nil // a client may use keys that it cannot list
 
 	var warnings []string
-	err = s.mounts.change(ctx, func(all mounts) error {
+	err = s.mounts.update(ctx, func(all mounts) error {
 		m := mount{Prefix: cmp.Or(all[path].Prefix, path), Unmounted: true}
 		if !used && !listDenied {
 			delete(all, path)
@@ -199,7 +199,7 @@ func (s *server) requestedMount(ctx context.Context, q *request) (path string, m
 		return path, m, err
 	}
 	m, found, err := s.findMount(ctx, path)
-	if err == nil && !found && !s.identity.reaches(path) {
+	if err == nil && !found && !s.identity.mayUseMount(path) {
 		err = noMountError(path)
 	}
 	return path, m, err
@@ -214,7 +214,7 @@ func tuneMount(s *server, ctx context.Context, q *request) (*response, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &response{status: http.StatusNoContent}, s.mounts.change(ctx, func(all mounts) error {
+	return &response{status: http.StatusNoContent}, s.mounts.update(ctx, func(all mounts) error {
 		if current, known := all[path]; known {
 			m = current // a concurrent request may have changed the record
 		}

@@ -118,7 +118,7 @@ const maxMountDepth = 8
 
 // mountOfPath describes the longest mount that is a prefix of the requested path.
 func mountOfPath(s *server, ctx context.Context, q *request) (*response, error) {
-	segments := split(q.part("{any}"))
+	segments := splitPath(q.pathValue("{any}"))
 	for n := min(len(segments), maxMountDepth); n > 0; n-- {
 		at := strings.Join(segments[:n], "/")
 		if q.caller.checkNamespace(q.caller.namespace+at) != nil {
@@ -135,5 +135,5 @@ func mountOfPath(s *server, ctx context.Context, q *request) (*response, error) 
 		}
 	}
 	return nil, refuse(http.StatusForbidden, "preflight capability check returned 403: no mount has the path %.140q",
-		q.part("{any}"))
+		q.pathValue("{any}"))
 }

@@ -31,12 +31,12 @@ const (
 
 // tuneFields declares the fields of a tune request, and of the object "config" in a mount request.
 var tuneFields = fieldTable{
-	"description":        supported(asNote),
+	"description":        supported(asShortText),
 	"default_lease_ttl":  supported(asLeaseTTL),
 	"max_lease_ttl":      supported(asLeaseTTL),
 	"force_no_cache":     supported(asFlag),
 	"listing_visibility": supported(asOneOf("hidden", "unauth")),
-	"options":            supported(asNotes),
+	"options":            supported(asMetadata),
 
 	"plugin_name":                  rejected(asText, noPlugins, "transit"),
 	"plugin_version":               rejected(asText, noPlugins, "v"+version),
@@ -125,7 +125,7 @@ func (m *mountSettings) tune(q *request, f fields) error {
 	maps.Copy(options, m.Options)
 	maps.Copy(options, valueOf[map[string]string](f, "options"))
 	maps.DeleteFunc(options, func(_, value string) bool { return value == "" })
-	if err := checkNotes(options); err != nil {
+	if err := checkMetadataSize(options); err != nil {
 		return invalid("options: %v", err)
 	}
 	m.Options = options

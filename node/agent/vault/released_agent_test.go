@@ -62,12 +62,12 @@ func (c *comparison) pathsOfKey(t keytype.Type) {
 	made := jsonObject{}
 	for _, operation := range []string{"encrypt", "sign", "hmac"} {
 		body := jsonObject{"plaintext": message, "input": message}
-		maps.Copy(made, c.old.send(call{method: writes, path: "shared/" + operation + "/" + t.Name, body: body}).result())
+		maps.Copy(made, c.old.send(call{method: opWrite, path: "shared/" + operation + "/" + t.Name, body: body}).result())
 	}
 	delete(made, "key_version")
-	for _, e := range slices.Concat(ofMount, unsupported) {
+	for _, e := range slices.Concat(transitEndpoints, unsupportedEndpoints) {
 		usual := usualCall(e, t.Name, made)
-		switch changesKey := strings.HasPrefix(e.path, "keys/") && e.method != reads && e.path != "keys/{key}/csr"; {
+		switch changesKey := strings.HasPrefix(e.path, "keys/") && e.method != opRead && e.path != "keys/{key}/csr"; {
 		case !strings.Contains(e.path, "{key}"):
 		case !changesKey:
 			usual.path = "shared/" + strings.Replace(usual.path, "{key}", t.Name, 1)
@@ -83,21 +83,21 @@ func (c *comparison) pathsOfKey(t keytype.Type) {
 // An agent before 0.5.0 lists a key with capitals, and refuses to use it. No agent takes another key for it.
 func (c *comparison) keyWithCapitals(t *testing.T) {
 	for _, name := range []string{"x509-CA-A", "plain"} {
-		c.new.send(call{method: writes, path: "spire/keys/" + name})
+		c.new.send(call{method: opWrite, path: "spire/keys/" + name})
 	}
 	usableByOld := []string{"plain"}
 	if c.AcceptsCapitals {
 		usableByOld = append(usableByOld, "x509-CA-A")
 	}
 	for a, usable := range map[comparedAgent][]string{c.old: usableByOld, c.new: {"plain", "x509-CA-A"}} {
-		if got := fmt.Sprint(a.send(call{method: lists, path: "spire/keys"}).result()["keys"]); got != "[plain x509-CA-A]" {
+		if got := fmt.Sprint(a.send(call{method: opList, path: "spire/keys"}).result()["keys"]); got != "[plain x509-CA-A]" {
 			t.Errorf("%s lists %s", a.url, got)
 		}
-		if !a.send(call{method: writes, path: "spire/keys/x509-ca-a"}).refused() {
+		if !a.send(call{method: opWrite, path: "spire/keys/x509-ca-a"}).refused() {
 			t.Errorf("%s creates another spelling", a.url)
 		}
 		for _, name := range []string{"plain", "Plain", "x509-CA-A", "x509-ca-a"} {
-			r := a.send(call{method: writes, path: "spire/encrypt/" + name, body: jsonObject{"plaintext": message}})
+			r := a.send(call{method: opWrite, path: "spire/encrypt/" + name, body: jsonObject{"plaintext": message}})
 			if r.refused() == slices.Contains(usable, name) {
 				t.Errorf("%s encrypts with %s: %v", a.url, name, r)
 			}
@@ -107,11 +107,11 @@ func (c *comparison) keyWithCapitals(t *testing.T) {
 
 func creates(c call) bool {
 	path, _, _ := strings.Cut(c.path, "?")
-	return c.method == writes && path == "keys/{key}"
+	return c.method == opWrite && path == "keys/{key}"
 }
 
 func (c *comparison) pathsWithoutKey() {
-	for _, e := range slices.Concat(ofMount, unsupported) {
+	for _, e := range slices.Concat(transitEndpoints, unsupportedEndpoints) {
 		if usual := usualCall(e, "", nil); !strings.Contains(e.path, "{key}") {
 			usual.path = "shared/" + usual.path
 			c.withFields(e, usual, true)
@@ -119,8 +119,8 @@ func (c *comparison) pathsWithoutKey() {
 	}
 	// Lists come first, while both agents have the same tokens and mounts.
 	for _, first := range []bool{true, false} {
-		for _, e := range ofAgent {
-			if first != (e.method == lists || strings.HasSuffix(e.path, "/mounts")) {
+		for _, e := range agentEndpoints {
+			if first != (e.method == opList || strings.HasSuffix(e.path, "/mounts")) {
 				continue
 			}
 			usual := usualCall(e, "", nil)
@@ -134,13 +134,13 @@ func (c *comparison) pathsWithoutKey() {
 
 func (c *comparison) mountsNamedLikeOperations() {
 	words := map[string]bool{}
-	for _, e := range slices.Concat(ofMount, unsupported) {
-		words[split(e.path)[0]] = true
+	for _, e := range slices.Concat(transitEndpoints, unsupportedEndpoints) {
+		words[splitPath(e.path)[0]] = true
 	}
 	delete(words, "keys") // keys/random would make a key
 	for _, word := range slices.Sorted(maps.Keys(words)) {
 		c.Create("named/"+word+"/k", keytype.ByName("aes-256"))
-		for _, request := range []call{{method: reads, path: "keys/k"}, {method: lists, path: "keys"}, {method: writes, path: "random"}} {
+		for _, request := range []call{{method: opRead, path: "keys/k"}, {method: opList, path: "keys"}, {method: opWrite, path: "random"}} {
 			request.path = "named/" + word + "/" + request.path
 			c.compare("a mount that is named like an operation", request, "")
 		}
@@ -148,14 +148,14 @@ func (c *comparison) mountsNamedLikeOperations() {
 }
 
 func (c *comparison) headersAndQueries() {
-	usual := call{method: reads, path: "shared/keys/aes-256"}
+	usual := call{method: opRead, path: "shared/keys/aes-256"}
 	for _, value := range []string{"", "0", "true", "1h"} {
 		for name := range headers {
 			request := usual
 			request.header = map[string]string{name: value}
 			c.compare("header "+name, request, "")
 		}
-		for name := range ofQuery {
+		for name := range queryFields {
 			c.compare("field "+name, usual.withQuery(name, value), "")
 		}
 	}
@@ -165,7 +165,7 @@ func (c *comparison) headersAndQueries() {
 
 // topicOf names an endpoint by its first two fixed segments, so that the forms of one operation are one topic.
 func topicOf(e endpoint) string {
-	fixed := slices.DeleteFunc(split(e.path), func(segment string) bool { return segment[0] == '{' })
+	fixed := slices.DeleteFunc(splitPath(e.path), func(segment string) bool { return segment[0] == '{' })
 	return "path " + strings.Join(fixed[:min(len(fixed), 2)], "/")
 }
 
@@ -177,7 +177,7 @@ func (c *comparison) withFields(e endpoint, usual call, thorough bool) {
 	}
 	all := fieldTable{}
 	if thorough && usual.keyType != "" {
-		for _, other := range ofMount {
+		for _, other := range transitEndpoints {
 			maps.Copy(all, other.fields)
 		}
 	}
@@ -212,14 +212,14 @@ func (c *comparison) ask(a comparedAgent, request call) reply {
 	case ownKey:
 		if !creates(request) {
 			c.Create(a.name+"/"+own, keytype.ByName(request.keyType))
-			a.send(call{method: writes, path: a.name + "/keys/" + own + "/config", body: jsonObject{"deletion_allowed": true}})
+			a.send(call{method: opWrite, path: a.name + "/keys/" + own + "/config", body: jsonObject{"deletion_allowed": true}})
 		}
 		request.path = a.name + "/" + request.path
 	case strings.Contains(text, "{token}") || strings.Contains(text, "{accessor}"):
-		auth := a.send(call{method: writes, path: "auth/token/create", body: jsonObject{"ttl": "2h"}}).body["auth"].(jsonObject)
+		auth := a.send(call{method: opWrite, path: "auth/token/create", body: jsonObject{"ttl": "2h"}}).body["auth"].(jsonObject)
 		replacements = append(replacements, "{token}", auth["client_token"].(string), "{accessor}", auth["accessor"].(string))
-	case strings.Contains(text, "mounts/{own}") && (request.method != writes || strings.Contains(text, "/tune")):
-		a.send(call{method: writes, path: "sys/mounts/" + own, body: jsonObject{"type": "transit"}})
+	case strings.Contains(text, "mounts/{own}") && (request.method != opWrite || strings.Contains(text, "/tune")):
+		a.send(call{method: opWrite, path: "sys/mounts/" + own, body: jsonObject{"type": "transit"}})
 	}
 	r := a.send(request, replacements...)
 	c.old.open(request, r)

@@ -144,7 +144,7 @@ func (a comparedAgent) open(c call, r reply) {
 				body[field] = sent[field]
 			}
 		}
-		opened := a.send(call{method: writes, path: "shared/" + operation + "/" + c.keyType, body: body}).result()
+		opened := a.send(call{method: opWrite, path: "shared/" + operation + "/" + c.keyType, body: body}).result()
 		if dataKey, ok := r.result()["plaintext"].(string); ok {
 			opened, r.result()["plaintext"] = jsonObject{"same": opened["plaintext"] == dataKey}, len(dataKey)
 		}

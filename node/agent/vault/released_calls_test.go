@@ -78,7 +78,7 @@ func usualCall(e endpoint, keyType string, made jsonObject) call {
 		}
 	}
 	for name, value := range needed {
-		if _, has := e.fields[name]; has && e.method == writes {
+		if _, has := e.fields[name]; has && e.method == opWrite {
 			c.body[name] = value
 		}
 	}
@@ -94,7 +94,7 @@ func merged(a, b jsonObject) jsonObject {
 
 // with returns the call with a field, in the place where its method has fields.
 func (c call) with(name string, value any) call {
-	if c.method != writes {
+	if c.method != opWrite {
 		return c.withQuery(name, value)
 	}
 	c.body = merged(c.body, jsonObject{name: value})
@@ -139,7 +139,7 @@ func (c call) variantsOf(name string, t fieldTable, thorough bool) (calls []call
 			calls = append(calls, c.without(name).asBatch().with(name, value))
 		}
 	}
-	if thorough && c.method == writes {
+	if thorough && c.method == opWrite {
 		calls = append(calls, c.withQuery(name, values[0]))
 	}
 	return calls

@@ -32,9 +32,9 @@ type request struct {
 func newRequest(r *http.Request) *request {
 	q := &request{http: r, method: methodOf(r), caller: caller{presented: presentedToken(r)}}
 	if path, ok := strings.CutPrefix(r.URL.Path, "/v1/"); ok {
-		q.segments = split(path)
+		q.segments = splitPath(path)
 	}
-	if namespace := split(r.Header.Get("X-Vault-Namespace")); len(namespace) > 0 {
+	if namespace := splitPath(r.Header.Get("X-Vault-Namespace")); len(namespace) > 0 {
 		q.caller.namespace = strings.Join(namespace, "/") + "/"
 	}
 	return q
@@ -67,10 +67,10 @@ var headers = fieldTable{
 	"X-Vault-Inconsistent":          noEffect(asText),
 }
 
-// read decodes the headers and the fields of a request. As in Vault, the fields of a write are in
+// readFields decodes the headers and the fields of a request. As in Vault, the fields of a write are in
 // its body, and those of the other methods in the query. Those in the other place are named in a
 // warning, or refused if they ask for something that is not supported.
-func (q *request) read(w http.ResponseWriter, r *http.Request, t fieldTable) error {
+func (q *request) readFields(w http.ResponseWriter, r *http.Request, t fieldTable) error {
 	if err := q.readHeaders(r.Header); err != nil {
 		return err
 	}
@@ -82,41 +82,41 @@ func (q *request) read(w http.ResponseWriter, r *http.Request, t fieldTable) err
 	if err != nil {
 		return err
 	}
-	own, stray, where := query, body, "query"
-	if q.method == writes {
-		own, stray, where = body, query, "body"
+	values, misplaced, where := query, body, "query"
+	if q.method == opWrite {
+		values, misplaced, where = body, query, "body"
 	}
-	if len(stray) > 0 {
-		options := maps.Clone(stray)
+	if len(misplaced) > 0 {
+		options := maps.Clone(misplaced)
 		maps.DeleteFunc(options, func(name string, _ any) bool { return t[name].refusalReason == "" })
 		if _, _, err := q.decode(t, options, false); err != nil {
 			return err
 		}
-		q.warn("Endpoint ignored these parameters, because it reads only those in the %s: %.80s", where, slices.Sorted(maps.Keys(stray)))
+		q.warn("Endpoint ignored these parameters, because it reads only those in the %s: %.80s", where, slices.Sorted(maps.Keys(misplaced)))
 	}
 	var unknown []string
-	if q.fields, unknown, err = q.decode(t, own, false); len(unknown) > 0 {
+	if q.fields, unknown, err = q.decode(t, values, false); len(unknown) > 0 {
 		q.warn("%s", unknownFieldsWarning(unknown))
 	}
-	q.fields.incomplete = q.fields.incomplete || len(stray) > 0
+	q.fields.incomplete = q.fields.incomplete || len(misplaced) > 0
 	return err
 }
 
-// ofQuery has the parameters of a query that choose the kind of operation.
-var ofQuery = fieldTable{
+// queryFields has the parameters of a query that choose the kind of operation.
+var queryFields = fieldTable{
 	"list": supported(asFlag).lenient(anywhere),
 	"scan": rejected(asFlag, "the keys of a mount are not nested; use list"),
 	"help": rejected(asText, "there is no help for paths; see docs/integration/agent-vault.md"),
 }
 
-// readQuery checks the parameters that ofQuery has, and returns the others.
+// readQuery checks the parameters that queryFields has, and returns the others.
 func (q *request) readQuery(text string) (map[string]any, error) {
 	if text == "" {
 		return nil, nil
 	}
-	query, _ := readForm(text) // a malformed parameter is refused by its name, if it is needed
-	_, _, err := q.decode(ofQuery, query, false)
-	maps.DeleteFunc(query, func(name string, _ any) bool { return ofQuery[name].decoder != nil })
+	query, _ := parseForm(text) // a malformed parameter is refused by its name, if it is needed
+	_, _, err := q.decode(queryFields, query, false)
+	maps.DeleteFunc(query, func(name string, _ any) bool { return queryFields[name].decoder != nil })
 	return query, err
 }
 
@@ -152,7 +152,7 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 	body := buffers.Get().(*bytes.Buffer)
 	defer releaseBuffer(body)
 	_, err := body.ReadFrom(http.MaxBytesReader(w, r.Body, limit))
-	if _, long := errors.AsType[*http.MaxBytesError](err); long {
+	if _, tooLong := errors.AsType[*http.MaxBytesError](err); tooLong {
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the request is longer than %d bytes: %s", limit, advice)
 	}
 	if err != nil {
@@ -162,26 +162,26 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 	if len(content) == 0 {
 		return nil, nil
 	}
-	if q.server.host != nil && len(content) > maxValues && separators(content) > maxValues {
+	if q.server.host != nil && len(content) > maxValues && countSeparators(content) > maxValues {
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the request has more than %d values", maxValues)
 	}
 	if content[0] != '{' && content[0] != '[' && bytes.ContainsRune(content, '=') {
 		if media, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type")); media == "application/x-www-form-urlencoded" {
-			return readForm(string(content))
+			return parseForm(string(content))
 		}
 	}
-	found, ok := decodeJSON(content)
+	object, ok := decodeJSON(content)
 	if !ok {
 		return nil, invalid("error parsing JSON: the body is no JSON object")
 	}
-	return found, nil
+	return object, nil
 }
 
 // maxValues is the most values of a body at a node. A decoded value takes many times the memory of its text.
 const maxValues = 32 * maxBatch
 
-// separators counts the characters that may begin a value of JSON or of a form. Base64 has none of them.
-func separators(content []byte) (n int) {
+// countSeparators counts the characters that may begin a value of JSON or of a form. Base64 has none of them.
+func countSeparators(content []byte) (n int) {
 	for _, c := range []byte(",[{&;") {
 		n += bytes.Count(content, []byte{c})
 	}
@@ -191,27 +191,27 @@ func separators(content []byte) (n int) {
 // malformed is the value of a parameter that is not correctly escaped. No kind takes it.
 type malformed struct{}
 
-// readForm reads a query or a form. A name that is repeated has a list as its value. If a parameter is malformed,
-// readForm returns an error, and all parameters too.
-func readForm(text string) (map[string]any, error) {
+// parseForm reads a query or a form. A name that is repeated has a list as its value. If a parameter is malformed,
+// parseForm returns an error, and all parameters too.
+func parseForm(text string) (map[string]any, error) {
 	values, err := url.ParseQuery(text)
-	found := map[string]any{}
+	params := map[string]any{}
 	for name, texts := range values {
 		list := make([]any, len(texts))
 		for i, text := range texts {
 			list[i] = text
 		}
-		if found[name] = list; len(list) == 1 {
-			found[name] = list[0]
+		if params[name] = list; len(list) == 1 {
+			params[name] = list[0]
 		}
 	}
 	if err == nil {
-		return found, nil
+		return params, nil
 	}
 	for pair := range strings.FieldsFuncSeq(text, func(r rune) bool { return r == '&' || r == ';' }) {
 		if name, _, _ := strings.Cut(pair, "="); !values.Has(name) {
-			found[name] = malformed{}
+			params[name] = malformed{}
 		}
 	}
-	return found, invalid("error parsing the query or form: want NAME=VALUE&..., with %% only before two hexadecimal digits")
+	return params, invalid("error parsing the query or form: want NAME=VALUE&..., with %% only before two hexadecimal digits")
 }

@@ -33,7 +33,7 @@ func rewrap(s *server, ctx context.Context, q *request) (*response, error) {
 
 // newestVersion is what one request has found out about the newest version of its key.
 type newestVersion struct {
-	asked     bool
+	checked   bool
 	confirmed uint32 // 0 if no majority has answered
 }
 
@@ -48,7 +48,7 @@ func (n *newestVersion) encrypt(ctx context.Context, q *request, all items) {
 			named = append(named, it)
 		}
 	}
-	for count := 1; !n.asked && len(unnamed) > 0; count = len(unnamed) {
+	for count := 1; !n.checked && len(unnamed) > 0; count = len(unnamed) {
 		n.encryptAndConfirm(ctx, q, unnamed[:count])
 		unnamed = unnamed[count:]
 	}
@@ -62,7 +62,7 @@ func (n *newestVersion) encryptAndConfirm(ctx context.Context, q *request, all i
 	confirming, wasStale := stale.WithTracking(ctx)
 	q.useOneByOne(confirming, all)
 	all.each(func(it *item) error {
-		if n.asked = true; wasStale() {
+		if n.checked = true; wasStale() {
 			q.warn("version %d may not be the newest, because no majority has confirmed it: "+
 				"rewrap again before you raise min_decryption_version", it.use.version)
 		} else {

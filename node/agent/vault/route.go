@@ -10,21 +10,21 @@ import (
 
 // HTTP methods that mean the same to Vault have one name here.
 const (
-	reads   = "GET"
-	lists   = "LIST"
-	writes  = "PUT"
-	deletes = "DELETE"
+	opRead   = "GET"
+	opList   = "LIST"
+	opWrite  = "PUT"
+	opDelete = "DELETE"
 )
 
 func methodOf(r *http.Request) string {
 	switch r.Method {
 	case http.MethodPost:
-		return writes
+		return opWrite
 	case http.MethodGet, http.MethodHead:
 		if list, _ := asFlag(r.URL.Query().Get("list")); list == true {
-			return lists
+			return opList
 		}
-		return reads
+		return opRead
 	}
 	return r.Method
 }
@@ -33,14 +33,14 @@ func methodOf(r *http.Request) string {
 // variables.
 type endpoint struct {
 	method, path string
-	do           operation
+	handler      operation
 	fields       fieldTable
 }
 
-// variables says which texts each variable segment may have. A mount may have the same name
+// segmentPatterns says which texts each variable segment may have. A mount may have the same name
 // as an operation, so a path is taken for an operation only if all its segments match.
 // {key} and {any} may have any text.
-var variables = map[string]*regexp.Regexp{
+var segmentPatterns = map[string]*regexp.Regexp{
 	"{kind}":    regexp.MustCompile(`^(plaintext|wrapped)$`),
 	"{hash}":    regexp.MustCompile(`^(none|sha1|sha[23]-\d{3})$`),
 	"{bytes}":   regexp.MustCompile(`^\d{1,9}$`),
@@ -57,7 +57,7 @@ func (q *request) route(system []endpoint) (*endpoint, error) {
 	}
 	path := q.segments
 	if len(path) > 0 && (path[0] == "sys" || path[0] == "auth") {
-		e, err := q.find(system, joinRest(path))
+		e, err := q.findEndpoint(system, joinMountPath(path))
 		if err == errNoPath {
 			err = refuse(http.StatusNotFound, "no handler for %.80q: auth and sys have only some paths "+
 				"for tokens, logins, mounts, tools and health here", q.path())
@@ -65,25 +65,25 @@ func (q *request) route(system []endpoint) (*endpoint, error) {
 		return e, err
 	}
 	if q.caller.namespace != "" { // to Vault, a namespace means the same in the header and in the path
-		path = append(split(q.caller.namespace), path...)
+		path = append(splitPath(q.caller.namespace), path...)
 	}
-	var nearest error = errNoPath
-	for _, endpoints := range [][]endpoint{ofMount, unsupported} {
+	var bestErr error = errNoPath
+	for _, endpoints := range [][]endpoint{transitEndpoints, unsupportedEndpoints} {
 		for i := 1; i < len(path); i++ {
-			e, err := q.find(endpoints, path[i:])
+			e, err := q.findEndpoint(endpoints, path[i:])
 			if e != nil {
 				return e, q.setMount(strings.Join(path[:i], "/"))
 			}
-			if nearest == errNoPath {
-				nearest = err
+			if bestErr == errNoPath {
+				bestErr = err
 			}
 		}
 	}
-	return nil, nearest
+	return nil, bestErr
 }
 
-// split splits a path into its segments. Some clients send two slashes where they mean one.
-func split(path string) []string {
+// splitPath splits a path into its segments. Some clients send two slashes where they mean one.
+func splitPath(path string) []string {
 	return strings.FieldsFunc(path, func(r rune) bool { return r == '/' })
 }
 
@@ -96,7 +96,7 @@ var (
 // setMount records the mount of a request, and the whole name of its key.
 func (q *request) setMount(mount string) error {
 	q.mount = mount
-	if name := q.part("{key}"); name != "" {
+	if name := q.pathValue("{key}"); name != "" {
 		if q.key = mount + "/" + name; !keyname.Valid(q.key) {
 			return invalid("key name %.140q: %s", q.key, keyname.Rule)
 		}
@@ -104,29 +104,29 @@ func (q *request) setMount(mount string) error {
 	return nil
 }
 
-// find returns the endpoint of a path. If there is none, the error says what came nearest.
-func (q *request) find(endpoints []endpoint, path []string) (*endpoint, error) {
-	var nearest error = errNoPath
+// findEndpoint returns the endpoint of a path. If there is none, the error says what came nearest.
+func (q *request) findEndpoint(endpoints []endpoint, path []string) (*endpoint, error) {
+	var bestErr error = errNoPath
 	for i, e := range endpoints {
-		ok, wrong := fits(e.path, path)
+		ok, invalidVar := matchPattern(e.path, path)
 		if !ok {
 			continue
 		}
 		switch q.pattern, q.matched = e.path, path; {
-		case e.method == q.method && wrong == "":
+		case e.method == q.method && invalidVar == "":
 			return &endpoints[i], nil
 		case e.method == q.method:
-			nearest = invalid("invalid %s in the path: %.40q", strings.Trim(wrong, "{}"), q.part(wrong))
-		case wrong == "":
-			nearest = errNoMethod
+			bestErr = invalid("invalid %s in the path: %.40q", strings.Trim(invalidVar, "{}"), q.pathValue(invalidVar))
+		case invalidVar == "":
+			bestErr = errNoMethod
 		}
 	}
-	return nil, nearest
+	return nil, bestErr
 }
 
-// fits reports whether a path has the fixed segments of a pattern, whose first segment is always fixed. wrong is a
+// matchPattern reports whether a path has the fixed segments of a pattern, whose first segment is always fixed. wrong is a
 // variable that cannot have the text in its place.
-func fits(pattern string, path []string) (ok bool, wrong string) {
+func matchPattern(pattern string, path []string) (ok bool, invalidVar string) {
 	if len(path) == 0 || !strings.HasPrefix(pattern, path[0]) || strings.Count(pattern, "/") != len(path)-1 {
 		return false, ""
 	}
@@ -135,15 +135,15 @@ func fits(pattern string, path []string) (ok bool, wrong string) {
 		if want, pattern, _ = strings.Cut(pattern, "/"); want[0] != '{' && want != segment {
 			return false, ""
 		}
-		if texts := variables[want]; texts != nil && !texts.MatchString(segment) {
-			wrong = want
+		if texts := segmentPatterns[want]; texts != nil && !texts.MatchString(segment) {
+			invalidVar = want
 		}
 	}
-	return true, wrong
+	return true, invalidVar
 }
 
-// part returns the text of a variable segment, such as {hash}. It is empty if the path has none of that name.
-func (q *request) part(name string) string {
+// pathValue returns the text of a variable segment, such as {hash}. It is empty if the path has none of that name.
+func (q *request) pathValue(name string) string {
 	before, _, found := strings.Cut(q.pattern, name)
 	if !found {
 		return ""

@@ -43,18 +43,18 @@ func (q *request) scheme() (scheme, error) {
 		s.padding = q.fields.text("signature_algorithm")
 	}
 	if s.hash = hashes[s.hashName]; s.hash == 0 && s.hashName != "sha1" {
-		return s, s.unknownHash()
+		return s, s.invalidHashError()
 	}
 	return s, nil
 }
 
-func (s *scheme) unknownHash() error {
+func (s *scheme) invalidHashError() error {
 	return keyError("hash_algorithm: invalid hash algorithm %.40q: RSA and ECDSA keys sign with sha2-256, sha2-384 or sha2-512 here", s.hashName)
 }
 
 // hashName returns the hash that the path names, or else the first of these fields that names one.
 func (q *request) hashName(names ...string) string {
-	chosen := q.part("{hash}")
+	chosen := q.pathValue("{hash}")
 	for _, name := range names {
 		if text := q.fields.text(name); q.fields.has(name) && text != "" {
 			if chosen = cmp.Or(chosen, text); chosen != text {
@@ -98,7 +98,7 @@ func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, 
 		return input, 0, nil
 	}
 	if !slices.Contains(signedHashes, s.hash) {
-		return nil, 0, s.unknownHash()
+		return nil, 0, s.invalidHashError()
 	}
 	if !s.prehashed {
 		h := s.hash.New()

@@ -60,14 +60,14 @@ type Health struct{ Sealed, Ready, Quorum bool }
 func NewShared(host Host) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		s := &server{host: host}
-		found, err := s.handleShared(w, r)
+		resp, err := s.handleShared(w, r)
 		if err != nil {
-			found = errorResponse(err)
-			if what, own := refusalOf(err).report(s.identity.Client); own {
-				host.Refused(r, what)
+			resp = errorResponse(err)
+			if summary, own := refusalOf(err).report(s.identity.Client); own {
+				host.Refused(r, summary)
 			}
 		}
-		found.write(w)
+		resp.write(w)
 	})
 }
 
@@ -86,9 +86,9 @@ func SharedRoutes() []Route {
 			routes = append(routes, Route{e.method, start + e.path, open})
 		}
 	}
-	add("/v1/", true, openAtNode)
-	add("/v1/", false, ofNode)
-	add("/v1/{mount}/", false, slices.Concat(ofMount, unsupported))
+	add("/v1/", true, nodeOpenEndpoints)
+	add("/v1/", false, nodeEndpoints)
+	add("/v1/{mount}/", false, slices.Concat(transitEndpoints, unsupportedEndpoints))
 	return routes
 }
 
@@ -99,7 +99,7 @@ var errNoToken = refuse(http.StatusForbidden, "permission denied: missing client
 func (s *server) handleShared(w http.ResponseWriter, r *http.Request) (*response, error) {
 	q := newRequest(r)
 	// The token is not looked at here, because clients log in again with their old one still set.
-	if e, _ := q.find(openAtNode, joinLogin(q.segments)); e != nil {
+	if e, _ := q.findEndpoint(nodeOpenEndpoints, joinLoginMount(q.segments)); e != nil {
 		q.caller.anonymous = true
 		return s.run(w, q, e)
 	}
@@ -107,11 +107,11 @@ func (s *server) handleShared(w http.ResponseWriter, r *http.Request) (*response
 		q.delayRefusedRenewal()
 		return nil, err
 	}
-	e, err := q.route(ofNode)
+	e, err := q.route(nodeEndpoints)
 	if err != nil {
 		return nil, err
 	}
-	s.right = lookUpRights[q.matched[0]]
+	s.lookupVerb = lookupVerbs[q.matched[0]]
 	return s.run(w, q, e)
 }
 
@@ -131,17 +131,17 @@ func (s *server) authenticate(r *http.Request, token string) error {
 	return nil
 }
 
-// lookUpRights has the operations that look a key up without showing it, and the right that is enough for that at a
+// lookupVerbs has the operations that look a key up without showing it, and the right that is enough for that at a
 // node.
-var lookUpRights = map[string]api.Verb{
+var lookupVerbs = map[string]api.Verb{
 	"sign": api.VerbSign, "verify": api.VerbVerify, "hmac": api.VerbMAC,
 	"encrypt": api.VerbEncrypt, "datakey": api.VerbEncrypt, "decrypt": api.VerbDecrypt, "rewrap": api.VerbDecrypt,
 }
 
-// show looks up NAME or NAME@VERSION. At a node, it does so with the right that the request needs anyway.
-func (s *server) show(ctx context.Context, name string) (api.Key, error) {
-	if s.right == "" {
+// fetchKey looks up NAME or NAME@VERSION. At a node, it does so with the right that the request needs anyway.
+func (s *server) fetchKey(ctx context.Context, name string) (api.Key, error) {
+	if s.lookupVerb == "" {
 		return s.custodian.Key(ctx, name)
 	}
-	return s.identity.Custodian.KeyToUse(ctx, name, s.right)
+	return s.identity.Custodian.KeyToUse(ctx, name, s.lookupVerb)
 }

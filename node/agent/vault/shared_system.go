@@ -10,11 +10,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/authmount"
 )
 
-// openAtNode has the paths that a node answers without a token.
-var openAtNode = slices.Concat(ofStatus, []endpoint{
-	{reads, "sys/health", health, healthFields.with(fieldTable{"quorum": supported(asFlag)})},
-	{writes, "auth/{any}/login", loginAtNode, fieldTable{
-		"role": supported(asNote), "jwt": supported(asText), "role_id": supported(asNote), "secret_id": supported(asText),
+// nodeOpenEndpoints has the paths that a node answers without a token.
+var nodeOpenEndpoints = slices.Concat(statusEndpoints, []endpoint{
+	{opRead, "sys/health", health, healthFields.with(fieldTable{"quorum": supported(asFlag)})},
+	{opWrite, "auth/{any}/login", loginAtNode, fieldTable{
+		"role": supported(asShortText), "jwt": supported(asText), "role_id": supported(asShortText), "secret_id": supported(asText),
 	}},
 })
 
@@ -25,23 +25,23 @@ const (
 	noMounts   = "a path is the beginning of the names of its keys, and has no settings; nodectl key disable stops a key"
 )
 
-// ofNode has the further paths of a node that belong to no mount.
-var ofNode = slices.Concat(ofBoth, []endpoint{
-	{writes, "sys/mounts/{any}", acceptMount, mountFields},
-	{reads, "auth/token/lookup-self", lookupIdentity, ownTokenField},
-	{writes, "auth/token/lookup-self", lookupIdentity, ownTokenField},
-	{writes, "auth/token/renew-self", renewIdentity, ownTokenField.with(fieldTable{"increment": noEffect(asLifetime)})},
+// nodeEndpoints has the further paths of a node that belong to no mount.
+var nodeEndpoints = slices.Concat(commonEndpoints, []endpoint{
+	{opWrite, "sys/mounts/{any}", acceptMount, mountFields},
+	{opRead, "auth/token/lookup-self", lookupIdentity, ownTokenField},
+	{opWrite, "auth/token/lookup-self", lookupIdentity, ownTokenField},
+	{opWrite, "auth/token/renew-self", renewIdentity, ownTokenField.with(fieldTable{"increment": noEffect(asLifetime)})},
 
-	{deletes, "sys/mounts/{any}", never("unmounting: " + noMounts), nil},
-	{writes, "sys/mounts/{any}/tune", never("tuning: " + noMounts), nil},
-	{writes, "auth/token/create", never(noChildren), nil},
-	{writes, "auth/token/create-orphan", never(noChildren), nil},
-	{writes, "auth/token/revoke-self", never(noRevoking), nil},
-	{writes, "auth/{any}/role/{any}", never("roles: a role is a client, which nodectl client add makes"), nil},
+	{opDelete, "sys/mounts/{any}", notSupported("unmounting: " + noMounts), nil},
+	{opWrite, "sys/mounts/{any}/tune", notSupported("tuning: " + noMounts), nil},
+	{opWrite, "auth/token/create", notSupported(noChildren), nil},
+	{opWrite, "auth/token/create-orphan", notSupported(noChildren), nil},
+	{opWrite, "auth/token/revoke-self", notSupported(noRevoking), nil},
+	{opWrite, "auth/{any}/role/{any}", notSupported("roles: a role is a client, which nodectl client add makes"), nil},
 })
 
-// joinLogin makes one segment of the mount in the path of a login, which may have slashes.
-func joinLogin(path []string) []string {
+// joinLoginMount makes one segment of the mount in the path of a login, which may have slashes.
+func joinLoginMount(path []string) []string {
 	if last := len(path) - 1; last > 2 && path[0] == "auth" && path[last] == "login" {
 		return []string{"auth", strings.Join(path[1:last], "/"), "login"}
 	}
@@ -84,8 +84,8 @@ func (id Identity) mounts() mounts {
 	return all
 }
 
-// reaches reports whether the client may have keys in a mount.
-func (id Identity) reaches(path string) bool {
+// mayUseMount reports whether the client may have keys in a mount.
+func (id Identity) mayUseMount(path string) bool {
 	_, named := id.mounts()[path]
 	return named || slices.ContainsFunc(id.Prefixes, func(p string) bool { return strings.HasPrefix(path+"/", p) })
 }
@@ -96,7 +96,7 @@ func acceptMount(s *server, _ context.Context, q *request) (*response, error) {
 	if err != nil {
 		return nil, err
 	}
-	if !s.identity.reaches(path) {
+	if !s.identity.mayUseMount(path) {
 		return nil, refuse(http.StatusForbidden, "permission denied: the client has no prefix for %.140q", path+"/")
 	}
 	settings, err := q.newMountSettings()

@@ -71,8 +71,8 @@ func renewIdentity(s *server, _ context.Context, q *request) (*response, error) 
 // has the words "invalid token".
 func tokenRefusal(err error) *refusal {
 	r := translate(err)
-	if said, ok := errors.AsType[*api.Error](err); ok && r.status == http.StatusForbidden {
-		r.text = "permission denied: invalid token: " + messageWithHint(said)
+	if apiErr, ok := errors.AsType[*api.Error](err); ok && r.status == http.StatusForbidden {
+		r.text = "permission denied: invalid token: " + messageWithHint(apiErr)
 	}
 	return r.withReason(reasonToken)
 }

@@ -21,9 +21,9 @@ func (q *request) enabledVersion(ctx context.Context, key api.Key, number uint32
 	if q.versions == nil {
 		q.versions = map[uint32]versionOrError{}
 	}
-	found, asked := q.versions[number]
-	if !asked {
-		found.version, found.err = q.server.askForVersion(ctx, key, number)
+	found, cached := q.versions[number]
+	if !cached {
+		found.version, found.err = q.server.fetchVersion(ctx, key, number)
 		q.versions[number] = found
 	}
 	return found.version, found.err
@@ -34,24 +34,24 @@ type versionOrError struct {
 	err     error
 }
 
-// askForVersion asks the custodian about a version that the key does not show as enabled.
-func (s *server) askForVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
+// fetchVersion asks the custodian about a version that the key does not show as enabled.
+func (s *server) fetchVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
 	version, _ := agent.Version(key, number)
 	ref := agent.Ref(key.Name, max(number, version.Number))
 	var err error
-	if s.right == "" {
-		err = unusable.ConfirmWithQuorum(ctx, s.show, ref)
+	if s.lookupVerb == "" {
+		err = unusable.ConfirmWithQuorum(ctx, s.fetchKey, ref)
 	} else { // the key may have come with only its newest version
-		var asked api.Key
-		asked, err = s.show(ctx, ref)
-		if found, usable := agent.Version(asked, number); err == nil && usable {
+		var fetched api.Key
+		fetched, err = s.fetchKey(ctx, ref)
+		if found, usable := agent.Version(fetched, number); err == nil && usable {
 			return found, nil
 		}
 	}
 	if err != nil {
-		return version, tooOld(s.explain(ctx, err, api.VerbList, key.Name), key, number)
+		return version, explainIfTooOld(s.explain(ctx, err, api.VerbList, key.Name), key, number)
 	}
-	return version, tooOld(invalid("key %s: version %d does not exist or is not enabled", key.Name, max(number, version.Number)), key, number)
+	return version, explainIfTooOld(invalid("key %s: version %d does not exist or is not enabled", key.Name, max(number, version.Number)), key, number)
 }
 
 // signingVersion returns the version of a key that made a signature, or is to make one. 0 is the newest.
@@ -63,8 +63,8 @@ func (q *request) signingVersion(ctx context.Context, key api.Key, number uint32
 	return version, err
 }
 
-// versionOf is signingVersion, and also parses the public key.
-func (q *request) versionOf(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, crypto.PublicKey, error) {
+// publicKeyOf is signingVersion, and also parses the public key.
+func (q *request) publicKeyOf(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, crypto.PublicKey, error) {
 	version, err := q.signingVersion(ctx, key, number)
 	if err != nil {
 		return version, nil, err
@@ -74,7 +74,7 @@ func (q *request) versionOf(ctx context.Context, key api.Key, number uint32) (ap
 }
 
 func sign(s *server, ctx context.Context, q *request) (*response, error) {
-	how, err := q.scheme()
+	params, err := q.scheme()
 	if err != nil {
 		return nil, err
 	}
@@ -84,11 +84,11 @@ func sign(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 	keyType := keytype.ByName(key.Type)
 	return s.processItems(ctx, q, map[string]any{"key_version": 0}, func(all items) {
-		all.each(func(it *item) error { return q.planSignature(ctx, it, &how, keyType) })
+		all.each(func(it *item) error { return q.planSignature(ctx, it, &params, keyType) })
 		q.useKey(ctx, all)
 		all.each(func(it *item) error {
-			signature, err := how.marshal(keyType, it.output)
-			it.result["signature"] = encode(it.use.version, signature, how.encoding())
+			signature, err := params.marshal(keyType, it.output)
+			it.result["signature"] = encode(it.use.version, signature, params.encoding())
 			return err
 		})
 	})
@@ -105,7 +105,7 @@ func (q *request) keyToSign(it *item) (api.Key, uint32, error) {
 }
 
 // planSignature also writes the item's result, except for the signature.
-func (q *request) planSignature(ctx context.Context, it *item, how *scheme, keyType keytype.Type) error {
+func (q *request) planSignature(ctx context.Context, it *item, params *scheme, keyType keytype.Type) error {
 	key, number, err := q.keyToSign(it)
 	if err != nil {
 		return err
@@ -114,12 +114,12 @@ func (q *request) planSignature(ctx context.Context, it *item, how *scheme, keyT
 	if err != nil {
 		return err
 	}
-	digest, hash, err := how.digest(q, it.fields, keyType)
+	digest, hash, err := params.digest(q, it.fields, keyType)
 	if err != nil {
 		return err
 	}
-	pss := keyType.Family == keytype.RSA && how.padding != "pkcs1v15"
-	if pss && how.salt != rsa.PSSSaltLengthAuto && how.salt != rsa.PSSSaltLengthEqualsHash && how.salt != hash.Size() {
+	pss := keyType.Family == keytype.RSA && params.padding != "pkcs1v15"
+	if pss && params.salt != rsa.PSSSaltLengthAuto && params.salt != rsa.PSSSaltLengthEqualsHash && params.salt != hash.Size() {
 		return keyError("salt_length: the devices take a salt that is as long as the hash")
 	}
 	it.use, it.input.Input = keyUse{verb: api.VerbSign, version: version.Number, hash: hash, pss: pss}, digest

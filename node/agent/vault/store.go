@@ -23,17 +23,17 @@ import (
 const (
 	// storeFormat is the number of the format of a store's file.
 	storeFormat = 1
-	// lockTime is how long a change waits for other changes, and lockPause how long it waits
+	// lockTimeout is how long a change waits for other changes, and lockRetryDelay how long it waits
 	// between two attempts.
-	lockTime, lockPause = 10 * time.Second, 5 * time.Millisecond
+	lockTimeout, lockRetryDelay = 10 * time.Second, 5 * time.Millisecond
 )
 
 // store keeps a table in a file that several agents may share, or in memory. Every call reads
 // the file, so it sees all changes that have been answered.
 type store[M ~map[string]T, T any] struct {
-	path   string        // empty for memory
-	repair string        // what to do about a damaged file
-	turn   chan struct{} // holds a value during a change
+	path       string        // empty for memory
+	repairHint string        // what to do about a damaged file
+	semaphore  chan struct{} // holds a value during a change
 
 	mu      sync.Mutex
 	content []byte // the file as it was last read, nil if there is none
@@ -48,10 +48,10 @@ type storeFile struct {
 	Entries json.RawMessage `json:"entries"`
 }
 
-func newStore[M ~map[string]T, T any](folder, name, repair string) *store[M, T] {
-	s := &store[M, T]{repair: repair, turn: make(chan struct{}, 1)}
-	if folder != "" {
-		s.path = filepath.Join(folder, name)
+func newStore[M ~map[string]T, T any](dir, name, repair string) *store[M, T] {
+	s := &store[M, T]{repairHint: repair, semaphore: make(chan struct{}, 1)}
+	if dir != "" {
+		s.path = filepath.Join(dir, name)
 	}
 	return s
 }
@@ -74,26 +74,26 @@ func (s *store[M, T]) read() (M, error) {
 	}
 	entries, err := decodeEntries[M](content)
 	if err != nil {
-		return nil, refuse(http.StatusInternalServerError, "the agent cannot use %s: %v: %s", s.path, err, s.repair)
+		return nil, refuse(http.StatusInternalServerError, "the agent cannot use %s: %v: %s", s.path, err, s.repairHint)
 	}
 	s.content, s.entries = content, entries
 	return entries, nil
 }
 
-// change lets edit add, replace and delete entries in a copy of the table. Unless edit fails,
+// update lets edit add, replace and delete entries in a copy of the table. Unless edit fails,
 // the copy is durable when change returns.
-func (s *store[M, T]) change(ctx context.Context, edit func(entries M) error) error {
+func (s *store[M, T]) update(ctx context.Context, edit func(entries M) error) error {
 	unlock, err := s.lock(ctx)
 	if err != nil {
 		return err
 	}
 	defer unlock()
-	former, err := s.read()
+	old, err := s.read()
 	if err != nil {
 		return err
 	}
-	entries := make(M, len(former)+1)
-	maps.Copy(entries, former)
+	entries := make(M, len(old)+1)
+	maps.Copy(entries, old)
 	if err := edit(entries); err != nil {
 		return err
 	}
@@ -104,7 +104,7 @@ func (s *store[M, T]) change(ctx context.Context, edit func(entries M) error) er
 			err = secret.WriteFile(s.path, content)
 		}
 		if err != nil {
-			return notStored(err)
+			return stateWriteError(err)
 		}
 	}
 	s.mu.Lock()
@@ -113,7 +113,7 @@ func (s *store[M, T]) change(ctx context.Context, edit func(entries M) error) er
 	return nil
 }
 
-func notStored(err error) error {
+func stateWriteError(err error) error {
 	return refuse(http.StatusInternalServerError,
 		"the request was not carried out, because the agent cannot write its state: %v: give it room and the right to write there, and try again", err)
 }
@@ -122,36 +122,36 @@ var errBusy = refuse(http.StatusServiceUnavailable, "the request was not carried
 
 // lock waits until no other call or process changes the table.
 func (s *store[M, T]) lock(ctx context.Context) (unlock func(), err error) {
-	ctx, cancel := context.WithTimeout(ctx, lockTime)
+	ctx, cancel := context.WithTimeout(ctx, lockTimeout)
 	defer cancel()
 	select {
-	case s.turn <- struct{}{}:
+	case s.semaphore <- struct{}{}:
 	case <-ctx.Done():
 		return nil, errBusy
 	}
 	if s.path == "" {
-		return func() { <-s.turn }, nil
+		return func() { <-s.semaphore }, nil
 	}
 	file, err := awaitLock(ctx, s.path+".lock") // the file itself is replaced by renaming
 	if err != nil {
-		<-s.turn
+		<-s.semaphore
 		return nil, err
 	}
-	return func() { file.Close(); <-s.turn }, nil
+	return func() { file.Close(); <-s.semaphore }, nil
 }
 
 func awaitLock(ctx context.Context, path string) (*os.File, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
-		return nil, notStored(err)
+		return nil, stateWriteError(err)
 	}
 	for {
 		if file, err := tryLock(path); err != nil {
-			return nil, notStored(err)
+			return nil, stateWriteError(err)
 		} else if file != nil {
 			return file, nil
 		}
 		select {
-		case <-time.After(lockPause):
+		case <-time.After(lockRetryDelay):
 		case <-ctx.Done():
 			return nil, errBusy
 		}

@@ -30,69 +30,69 @@ var (
 	ownTokenField = fieldTable{"token": noEffect(asText)}
 )
 
-// ofStatus has the paths beside sys/health that need no token.
-var ofStatus = []endpoint{
-	{reads, "sys/seal-status", sealStatus, nil},
-	{reads, "sys/init", always(map[string]any{"initialized": true}), nil},
-	{reads, "sys/leader", always(map[string]any{"ha_enabled": false}), nil},
+// statusEndpoints has the paths beside sys/health that need no token.
+var statusEndpoints = []endpoint{
+	{opRead, "sys/seal-status", sealStatus, nil},
+	{opRead, "sys/init", staticResponse(map[string]any{"initialized": true}), nil},
+	{opRead, "sys/leader", staticResponse(map[string]any{"ha_enabled": false}), nil},
 }
 
-// ofBoth has the paths that belong to no mount, and are the same in an agent and at a node.
-var ofBoth = []endpoint{
-	{writes, "sys/tools/random", randomBytes, randomFields},
-	{writes, "sys/tools/random/{bytes}", randomBytes, randomFields},
-	{writes, "sys/tools/random/{source}", randomBytes, randomFields},
-	{writes, "sys/tools/random/{source}/{bytes}", randomBytes, randomFields},
-	{writes, "sys/tools/hash", hash, hashFields},
-	{writes, "sys/tools/hash/{hash}", hash, hashFields},
+// commonEndpoints has the paths that belong to no mount, and are the same in an agent and at a node.
+var commonEndpoints = []endpoint{
+	{opWrite, "sys/tools/random", randomBytes, randomFields},
+	{opWrite, "sys/tools/random/{bytes}", randomBytes, randomFields},
+	{opWrite, "sys/tools/random/{source}", randomBytes, randomFields},
+	{opWrite, "sys/tools/random/{source}/{bytes}", randomBytes, randomFields},
+	{opWrite, "sys/tools/hash", hash, hashFields},
+	{opWrite, "sys/tools/hash/{hash}", hash, hashFields},
 
-	{reads, "sys/mounts", listMounts, nil},
-	{reads, "sys/mounts/{any}", readMount, nil},
-	{reads, "sys/mounts/{any}/tune", readTuning, nil},
-	{reads, "sys/internal/ui/mounts", listMountsForUI, nil},
-	{reads, "sys/internal/ui/mounts/{any}", mountOfPath, nil},
+	{opRead, "sys/mounts", listMounts, nil},
+	{opRead, "sys/mounts/{any}", readMount, nil},
+	{opRead, "sys/mounts/{any}/tune", readTuning, nil},
+	{opRead, "sys/internal/ui/mounts", listMountsForUI, nil},
+	{opRead, "sys/internal/ui/mounts/{any}", mountOfPath, nil},
 }
 
-// ofAgent has all paths of an agent that belong to no mount.
-var ofAgent = slices.Concat(ofStatus, ofBoth, []endpoint{
-	{reads, "sys/health", health, healthFields},
-	{writes, "sys/mounts/{any}", enableMount, mountFields},
-	{deletes, "sys/mounts/{any}", disableMount, nil},
-	{writes, "sys/mounts/{any}/tune", tuneMount, tuneFields},
+// agentEndpoints has all paths of an agent that belong to no mount.
+var agentEndpoints = slices.Concat(statusEndpoints, commonEndpoints, []endpoint{
+	{opRead, "sys/health", health, healthFields},
+	{opWrite, "sys/mounts/{any}", enableMount, mountFields},
+	{opDelete, "sys/mounts/{any}", disableMount, nil},
+	{opWrite, "sys/mounts/{any}/tune", tuneMount, tuneFields},
 
-	{writes, "auth/token/create", createToken, tokenFields},
-	{writes, "auth/token/create-orphan", createToken, tokenFields},
-	{writes, "auth/{any}/login", login, nil},
-	{writes, "auth/{any}/login/{any}", login, nil},
-	{reads, "auth/token/lookup-self", lookup(self), ownTokenField},
-	{writes, "auth/token/lookup-self", lookup(self), ownTokenField},
-	{reads, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
-	{writes, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
-	{writes, "auth/token/lookup-accessor", lookup(byAccessor), accessorField},
-	{writes, "auth/token/renew-self", renew(self), ownTokenField.with(fieldTable{"increment": incrementField["increment"].lenient(forOwner)})},
-	{writes, "auth/token/renew", renew(byToken), tokenField.with(incrementField)},
-	{writes, "auth/token/renew-accessor", renew(byAccessor), accessorField.with(incrementField)},
-	{writes, "auth/token/revoke-self", logOut, nil},
-	{writes, "auth/token/revoke", revoke(byToken), tokenField},
-	{writes, "auth/token/revoke-accessor", revoke(byAccessor), accessorField},
-	{writes, "auth/token/revoke-orphan", revokeOrphan, tokenField},
-	{lists, "auth/token/accessors", listAccessors, nil},
-	{writes, "auth/token/tidy", tidy, nil},
-	{lists, "auth/token/roles", none, nil},
-	{reads, "auth/token/roles/{any}", none, nil},
+	{opWrite, "auth/token/create", createToken, tokenFields},
+	{opWrite, "auth/token/create-orphan", createToken, tokenFields},
+	{opWrite, "auth/{any}/login", login, nil},
+	{opWrite, "auth/{any}/login/{any}", login, nil},
+	{opRead, "auth/token/lookup-self", lookup(self), ownTokenField},
+	{opWrite, "auth/token/lookup-self", lookup(self), ownTokenField},
+	{opRead, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
+	{opWrite, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
+	{opWrite, "auth/token/lookup-accessor", lookup(byAccessor), accessorField},
+	{opWrite, "auth/token/renew-self", renew(self), ownTokenField.with(fieldTable{"increment": incrementField["increment"].lenient(forOwner)})},
+	{opWrite, "auth/token/renew", renew(byToken), tokenField.with(incrementField)},
+	{opWrite, "auth/token/renew-accessor", renew(byAccessor), accessorField.with(incrementField)},
+	{opWrite, "auth/token/revoke-self", revokeSelf, nil},
+	{opWrite, "auth/token/revoke", revoke(byToken), tokenField},
+	{opWrite, "auth/token/revoke-accessor", revoke(byAccessor), accessorField},
+	{opWrite, "auth/token/revoke-orphan", revokeOrphan, tokenField},
+	{opList, "auth/token/accessors", listAccessors, nil},
+	{opWrite, "auth/token/tidy", tidy, nil},
+	{opList, "auth/token/roles", notFound, nil},
+	{opRead, "auth/token/roles/{any}", notFound, nil},
 
-	{writes, "auth/token/create/{any}", never("roles: " + noRoles), nil},
-	{writes, "auth/token/roles/{any}", never("roles: " + noRoles), nil},
-	{writes, "sys/policy/{any}", never("policies: " + noPolicies), nil},
-	{writes, "sys/policies/acl/{any}", never("policies: " + noPolicies), nil},
-	{writes, "sys/auth/{any}", never("auth methods: the agent admits by its socket and by its tokens"), nil},
-	{writes, "sys/wrapping/{any}", never("wrapping: " + noWrapping), nil},
-	{writes, "sys/remount", never("remount: the path is the beginning of the names of its keys, and a key's name never changes"), nil},
-	{writes, "sys/seal", never("seal: stop the agent, or use nodectl key disable"), nil},
+	{opWrite, "auth/token/create/{any}", notSupported("roles: " + noRoles), nil},
+	{opWrite, "auth/token/roles/{any}", notSupported("roles: " + noRoles), nil},
+	{opWrite, "sys/policy/{any}", notSupported("policies: " + noPolicies), nil},
+	{opWrite, "sys/policies/acl/{any}", notSupported("policies: " + noPolicies), nil},
+	{opWrite, "sys/auth/{any}", notSupported("auth methods: the agent admits by its socket and by its tokens"), nil},
+	{opWrite, "sys/wrapping/{any}", notSupported("wrapping: " + noWrapping), nil},
+	{opWrite, "sys/remount", notSupported("remount: the path is the beginning of the names of its keys, and a key's name never changes"), nil},
+	{opWrite, "sys/seal", notSupported("seal: stop the agent, or use nodectl key disable"), nil},
 })
 
-// joinRest makes one segment of the path of a mount, which may have slashes.
-func joinRest(path []string) []string {
+// joinMountPath makes one segment of the path of a mount, which may have slashes.
+func joinMountPath(path []string) []string {
 	for _, start := range [][]string{{"sys", "mounts"}, {"sys", "internal", "ui", "mounts"}} {
 		n, end := len(start), len(path)
 		if end <= n || !slices.Equal(path[:n], start) {
@@ -106,16 +106,16 @@ func joinRest(path []string) []string {
 	return path
 }
 
-// never refuses an operation that Vault has and custodians do not.
-func never(why string) operation {
+// notSupported refuses an operation that Vault has and custodians do not.
+func notSupported(why string) operation {
 	return func(*server, context.Context, *request) (*response, error) {
 		return nil, invalid("not supported: %s", why)
 	}
 }
 
-// sealed reports whether the custodians cannot answer a question about a key. The key need
+// isSealed reports whether the custodians cannot answer a question about a key. The key need
 // not exist or be visible to the client.
-func (s *server) sealed(ctx context.Context) bool {
+func (s *server) isSealed(ctx context.Context) bool {
 	_, err := s.custodian.Key(ctx, "sys/health")
 	return err != nil && translate(err).status >= http.StatusInternalServerError
 }
@@ -127,23 +127,23 @@ type probe struct {
 	sealed bool
 }
 
-// probeTime is how long such a request to the cluster may take. Its result holds for cacheTTL.
-const probeTime = 5 * time.Second
+// probeTimeout is how long such a request to the cluster may take. Its result holds for cacheTTL.
+const probeTimeout = 5 * time.Second
 
 func (s *server) health(ctx context.Context, q *request) Health {
 	if s.host != nil {
 		return s.host.Health()
 	}
 	if !q.caller.anonymous {
-		sealed := s.sealed(ctx)
+		sealed := s.isSealed(ctx)
 		return Health{Sealed: sealed, Ready: !sealed}
 	}
 	s.probe.mu.Lock()
 	defer s.probe.mu.Unlock()
 	if time.Since(s.probe.at) >= cacheTTL {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeTime) // other callers get the result too
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeTimeout) // other callers get the result too
 		defer cancel()
-		s.probe.sealed, s.probe.at = s.sealed(ctx), time.Now()
+		s.probe.sealed, s.probe.at = s.isSealed(ctx), time.Now()
 	}
 	return Health{Sealed: s.probe.sealed, Ready: !s.probe.sealed}
 }
@@ -193,10 +193,10 @@ func sealStatus(s *server, ctx context.Context, q *request) (*response, error) {
 	return &response{body: s.health(ctx, q).describe()}, nil
 }
 
-// always answers every request with the same body.
-func always(body map[string]any) operation {
+// staticResponse answers every request with the same body.
+func staticResponse(body map[string]any) operation {
 	return func(*server, context.Context, *request) (*response, error) { return &response{body: body}, nil }
 }
 
-// none answers a request to list something of which the agent has none.
-func none(*server, context.Context, *request) (*response, error) { return nil, errEmptyNotFound }
+// notFound answers a request to list something of which the agent has none.
+func notFound(*server, context.Context, *request) (*response, error) { return nil, errEmptyNotFound }

@@ -45,19 +45,19 @@ func seconds(n int64) time.Duration { return time.Duration(n) * time.Second }
 
 func wholeSeconds(d time.Duration) int64 { return int64(d / time.Second) }
 
-// extend lets the token end after the time that is wanted, or after its period if it has one.
+// setExpiry lets the token end after the time that is wanted, or after its period if it has one.
 // It returns a warning if a maximum ends the token earlier.
-func (t *token) extend(now time.Time, wanted time.Duration) (warnings []string) {
-	last := t.CreatedAt.Add(longestTTL)
+func (t *token) setExpiry(now time.Time, ttl time.Duration) (warnings []string) {
+	limit := t.CreatedAt.Add(longestTTL)
 	if t.Period > 0 {
-		wanted, last = seconds(t.Period), now.Add(longestTTL)
+		ttl, limit = seconds(t.Period), now.Add(longestTTL)
 	}
-	if explicit := t.CreatedAt.Add(seconds(t.MaxTTL)); t.MaxTTL > 0 && explicit.Before(last) {
-		last = explicit
+	if explicit := t.CreatedAt.Add(seconds(t.MaxTTL)); t.MaxTTL > 0 && explicit.Before(limit) {
+		limit = explicit
 	}
-	if t.EndsAt = now.Add(wanted); t.EndsAt.After(last) {
-		t.EndsAt = last
-		return []string{fmt.Sprintf("TTL of %s exceeded the effective max_ttl: the token ends after %s", wanted, last.Sub(now).Round(time.Second))}
+	if t.EndsAt = now.Add(ttl); t.EndsAt.After(limit) {
+		t.EndsAt = limit
+		return []string{fmt.Sprintf("TTL of %s exceeded the effective max_ttl: the token ends after %s", ttl, limit.Sub(now).Round(time.Second))}
 	}
 	return nil
 }
@@ -66,9 +66,9 @@ func (t *token) extend(now time.Time, wanted time.Duration) (warnings []string) 
 // one is to revoke all that descend from it.
 type tokens map[string]token
 
-// end returns when a token ends, by its own lifetime or that of an ancestor, and whether it
+// expiry returns when a token ends, by its own lifetime or that of an ancestor, and whether it
 // is valid now. The zero time is never.
-func (all tokens) end(hash string, now time.Time) (end time.Time, valid bool) {
+func (all tokens) expiry(hash string, now time.Time) (end time.Time, valid bool) {
 	for range len(all) { // no line of ancestors is longer
 		t, found := all[hash]
 		if !found {
@@ -84,8 +84,8 @@ func (all tokens) end(hash string, now time.Time) (end time.Time, valid bool) {
 	return time.Time{}, false
 }
 
-// descends reports whether a valid token is the ancestor itself, or descends from it.
-func (all tokens) descends(hash, ancestor string) bool {
+// isInSubtree reports whether a valid token is the ancestor itself, or descends from it.
+func (all tokens) isInSubtree(hash, ancestor string) bool {
 	for hash != "" && hash != ancestor {
 		hash = all[hash].Parent
 	}
@@ -95,21 +95,21 @@ func (all tokens) descends(hash, ancestor string) bool {
 // prune deletes the tokens that have ended.
 func (all tokens) prune(now time.Time) {
 	maps.DeleteFunc(all, func(hash string, _ token) bool {
-		_, valid := all.end(hash, now)
+		_, valid := all.expiry(hash, now)
 		return !valid
 	})
 }
 
-// makeRoom returns an error if no token like t can be added. Programs log in at every start
+// evictIfFull returns an error if no token like t can be added. Programs log in at every start
 // and seldom log out, so the oldest login of the same caller is ended first.
-func (all tokens) makeRoom(t token) error {
+func (all tokens) evictIfFull(t token) error {
 	count, oldest := 0, ""
 	for hash, other := range all {
 		if (other.Parent == "") == (t.Parent == "") {
 			count++
 		}
 		sibling := other.Parent == t.Parent && other.Client == t.Client && other.Issuer == t.Issuer
-		if sibling && isLogin(other.Path) && (oldest == "" || other.lastSeen().Before(all[oldest].lastSeen())) {
+		if sibling && isLogin(other.Path) && (oldest == "" || other.lastRenewal().Before(all[oldest].lastRenewal())) {
 			oldest = hash
 		}
 	}
@@ -122,7 +122,7 @@ func (all tokens) makeRoom(t token) error {
 	return nil
 }
 
-func (t token) lastSeen() time.Time {
+func (t token) lastRenewal() time.Time {
 	if t.RenewedAt.IsZero() {
 		return t.CreatedAt
 	}

@@ -9,7 +9,7 @@ import (
 // an ancestor.
 func (all tokens) effective(hash string) token {
 	t := all[hash]
-	t.EndsAt, _ = all.end(hash, time.Now())
+	t.EndsAt, _ = all.expiry(hash, time.Now())
 	return t
 }
 

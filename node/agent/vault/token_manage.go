@@ -12,7 +12,7 @@ import (
 // target is the token that a request is about.
 type target struct {
 	hash  string // empty for the owner
-	shown string // the token itself, if the request has it
+	value string // the token itself, if the request has it
 }
 
 // selector finds the target of a request. The target need not be valid.
@@ -29,7 +29,7 @@ func byToken(s *server, q *request, _ tokens) (target, error) {
 	case text == "":
 		return target{}, invalid("missing token ID: want the field token")
 	case hashOf(text) == s.issuer(), q.caller.isOwner() && text == q.caller.presented:
-		return target{shown: text}, nil
+		return target{value: text}, nil
 	}
 	return target{hashOf(text), text}, nil
 }
@@ -52,7 +52,7 @@ func byAccessor(s *server, q *request, all tokens) (target, error) {
 		if t.Accessor != accessor || !s.acceptsToken(all, hash) {
 			continue
 		}
-		if !all.descends(hash, q.caller.hash) {
+		if !all.isInSubtree(hash, q.caller.hash) {
 			return target{}, refuse(http.StatusForbidden, "permission denied: by its accessor a token reaches only itself and the tokens that descend from it")
 		}
 		return target{hash: hash}, nil
@@ -69,7 +69,7 @@ func (t target) id() string {
 	if t == (target{}) {
 		return ownerToken
 	}
-	return t.shown
+	return t.value
 }
 
 // owner describes the permanent token, and the use of the socket.
@@ -77,19 +77,19 @@ var owner = token{Name: "keycustodian-agent", Path: "auth/token/root", Orphan: t
 
 func lookup(find selector) operation {
 	return func(s *server, _ context.Context, q *request) (*response, error) {
-		all, unreadable := s.tokens.read()
+		all, readErr := s.tokens.read()
 		found, err := find(s, q, all)
 		switch {
 		case err == nil && found.hash == "":
 			return &response{data: owner.describe(found.id())}, nil
-		case unreadable != nil || err != nil:
-			return nil, cmp.Or(unreadable, err)
+		case readErr != nil || err != nil:
+			return nil, cmp.Or(readErr, err)
 		case found.hash == q.caller.hash && q.caller.Uses == lastUse:
-			return &response{data: q.caller.describe(found.shown)}, nil
+			return &response{data: q.caller.describe(found.value)}, nil
 		case !s.acceptsToken(all, found.hash):
 			return nil, refuse(http.StatusForbidden, "bad token: it is unknown, or has ended")
 		}
-		return &response{data: all.effective(found.hash).describe(found.shown)}, nil
+		return &response{data: all.effective(found.hash).describe(found.value)}, nil
 	}
 }
 
@@ -99,7 +99,7 @@ func renew(find selector) operation {
 			return &response{auth: owner.auth(found.id())}, nil // it never ends, so there is nothing to do
 		}
 		renewed := &response{}
-		return renewed, s.tokens.change(ctx, func(all tokens) error {
+		return renewed, s.tokens.update(ctx, func(all tokens) error {
 			found, err := find(s, q, all)
 			t := all[found.hash]
 			switch {
@@ -111,9 +111,9 @@ func renew(find selector) operation {
 				return invalid("lease is not renewable: the token was made with renewable false, or without a lifetime")
 			}
 			t.RenewedAt = time.Now().UTC()
-			renewed.warnings = t.extend(t.RenewedAt, cmp.Or(q.fields.duration("increment"), seconds(t.TTL)))
+			renewed.warnings = t.setExpiry(t.RenewedAt, cmp.Or(q.fields.duration("increment"), seconds(t.TTL)))
 			all[found.hash] = t
-			renewed.auth = all.effective(found.hash).auth(found.shown)
+			renewed.auth = all.effective(found.hash).auth(found.value)
 			return nil
 		})
 	}
@@ -125,10 +125,10 @@ var errPermanent = invalid("only tokens that the agent made can be revoked. The 
 // revoke ends a token and all that descend from it.
 func revoke(find selector) operation {
 	return func(s *server, ctx context.Context, q *request) (*response, error) {
-		err := s.tokens.change(ctx, func(all tokens) error {
+		err := s.tokens.update(ctx, func(all tokens) error {
 			found, err := find(s, q, all)
 			// A socket does not know the permanent token, so any that the agent did not make may be it.
-			if err == nil && (found.hash == "" || s.token == "" && found.shown != "" && !strings.HasPrefix(found.shown, tokenPrefix)) {
+			if err == nil && (found.hash == "" || s.token == "" && found.value != "" && !strings.HasPrefix(found.value, tokenPrefix)) {
 				return errPermanent
 			}
 			delete(all, found.hash)
@@ -142,8 +142,8 @@ func revoke(find selector) operation {
 	}
 }
 
-// logOut revokes the caller's token. The socket admits without one, so there may be nothing to revoke.
-func logOut(s *server, ctx context.Context, q *request) (*response, error) {
+// revokeSelf revokes the caller's token. The socket admits without one, so there may be nothing to revoke.
+func revokeSelf(s *server, ctx context.Context, q *request) (*response, error) {
 	if s.token == "" && q.caller.isOwner() {
 		return &response{status: http.StatusNoContent}, nil
 	}
@@ -155,7 +155,7 @@ func revokeOrphan(s *server, ctx context.Context, q *request) (*response, error)
 	if !q.caller.isOwner() {
 		return nil, errOrphan
 	}
-	return &response{status: http.StatusNoContent}, s.tokens.change(ctx, func(all tokens) error {
+	return &response{status: http.StatusNoContent}, s.tokens.update(ctx, func(all tokens) error {
 		found, err := byToken(s, q, all)
 		switch {
 		case err != nil:
@@ -183,7 +183,7 @@ func listAccessors(s *server, _ context.Context, q *request) (*response, error) 
 	}
 	var accessors []string
 	for hash, t := range all {
-		if s.acceptsToken(all, hash) && all.descends(hash, q.caller.hash) {
+		if s.acceptsToken(all, hash) && all.isInSubtree(hash, q.caller.hash) {
 			accessors = append(accessors, t.Accessor)
 		}
 	}
@@ -195,7 +195,7 @@ func listAccessors(s *server, _ context.Context, q *request) (*response, error) 
 }
 
 func tidy(s *server, ctx context.Context, _ *request) (*response, error) {
-	return &response{status: http.StatusAccepted}, s.tokens.change(ctx, func(all tokens) error {
+	return &response{status: http.StatusAccepted}, s.tokens.update(ctx, func(all tokens) error {
 		all.prune(time.Now())
 		return nil
 	})

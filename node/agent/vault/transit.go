@@ -4,71 +4,71 @@ import "github.com/keycustodian/keycustodian/internal/keys/keytype"
 
 // Why an operation or a field of Vault's is refused.
 const (
-	notDerived  = "the devices derive no keys and choose the nonce themselves"
-	noContext   = "no key is derived, so every context gives the same result; associated_data binds a ciphertext"
-	stays       = "no key leaves the custodians in the clear"
-	onlyDevices = "every key is in the custodians' own devices"
-	onlyOAEP    = "RSA keys encrypt only with oaep here"
-	noCMAC      = "this API computes no CMAC; use hmac, or nodectl key mac"
-	noPQC       = "there are no hybrid keys, and the type names ML-DSA's parameter set: mldsa-44, mldsa-65 or mldsa-87"
-	noImport    = "an operator imports keys, also those that Vault has exported, with nodectl key import"
-	noSoft      = "restoring would enable a key that an operator may have disabled; use nodectl key disable and nodectl key enable"
+	notDerived   = "the devices derive no keys and choose the nonce themselves"
+	noContext    = "no key is derived, so every context gives the same result; associated_data binds a ciphertext"
+	noExport     = "no key leaves the custodians in the clear"
+	onlyDevices  = "every key is in the custodians' own devices"
+	onlyOAEP     = "RSA keys encrypt only with oaep here"
+	noCMAC       = "this API computes no CMAC; use hmac, or nodectl key mac"
+	noPQC        = "there are no hybrid keys, and the type names ML-DSA's parameter set: mldsa-44, mldsa-65 or mldsa-87"
+	noImport     = "an operator imports keys, also those that Vault has exported, with nodectl key import"
+	noSoftDelete = "restoring would enable a key that an operator may have disabled; use nodectl key disable and nodectl key enable"
 )
 
-// ofMount has the paths below a mount.
-var ofMount = []endpoint{
-	{writes, "encrypt/{key}", encrypt, encryptFields},
-	{writes, "decrypt/{key}", decrypt, decryptFields},
-	{writes, "rewrap/{key}", rewrap, rewrapFields},
-	{writes, "datakey/{kind}/{key}", dataKey, dataKeyFields},
-	{writes, "sign/{key}", sign, signFields},
-	{writes, "sign/{key}/{hash}", sign, signFields},
-	{writes, "verify/{key}", verify, verifyFields},
-	{writes, "verify/{key}/{hash}", verify, verifyFields},
-	{writes, "hmac/{key}", computeHMAC, hmacFields},
-	{writes, "hmac/{key}/{hash}", computeHMAC, hmacFields},
-	{lists, "keys", listKeys, fieldTable{"after": supported(asText), "limit": supported(asNumber)}},
-	{reads, "keys/{key}", readKey, fieldTable{"context": noEffect(asData)}}, // no key is derived
-	{writes, "keys/{key}", createKey, createFields},
-	{deletes, "keys/{key}", deleteKey, nil},
-	{writes, "keys/{key}/rotate", rotateKey, managedFields},
-	{writes, "keys/{key}/config", configureKey, configFields},
-	{writes, "keys/{key}/trim", trimKey, fieldTable{"min_available_version": supported(asCount)}},
-	{writes, "keys/{key}/csr", createCSR, fieldTable{"version": supported(asCount), "csr": supported(asText)}},
-	{writes, "keys/{key}/set-certificate", setCertificate, fieldTable{"version": supported(asCount), "certificate_chain": supported(asText)}},
-	{reads, "export/{type}/{key}", export, exportFields},
-	{reads, "export/{type}/{key}/{version}", export, exportFields},
-	{writes, "random", randomBytes, randomFields},
-	{writes, "random/{bytes}", randomBytes, randomFields},
-	{writes, "random/{source}", randomBytes, randomFields},
-	{writes, "random/{source}/{bytes}", randomBytes, randomFields},
-	{writes, "hash", hash, hashFields},
-	{writes, "hash/{hash}", hash, hashFields},
-	{reads, "config/keys", configureUpsert, nil},
-	{writes, "config/keys", configureUpsert, fieldTable{"disable_upsert": supported(asFlag)}},
-	{reads, "cache-config", configureCache, nil},
-	{writes, "cache-config", configureCache, fieldTable{"size": supported(asCount)}},
+// transitEndpoints has the paths below a mount.
+var transitEndpoints = []endpoint{
+	{opWrite, "encrypt/{key}", encrypt, encryptFields},
+	{opWrite, "decrypt/{key}", decrypt, decryptFields},
+	{opWrite, "rewrap/{key}", rewrap, rewrapFields},
+	{opWrite, "datakey/{kind}/{key}", dataKey, dataKeyFields},
+	{opWrite, "sign/{key}", sign, signFields},
+	{opWrite, "sign/{key}/{hash}", sign, signFields},
+	{opWrite, "verify/{key}", verify, verifyFields},
+	{opWrite, "verify/{key}/{hash}", verify, verifyFields},
+	{opWrite, "hmac/{key}", computeHMAC, hmacFields},
+	{opWrite, "hmac/{key}/{hash}", computeHMAC, hmacFields},
+	{opList, "keys", listKeys, fieldTable{"after": supported(asText), "limit": supported(asNumber)}},
+	{opRead, "keys/{key}", readKey, fieldTable{"context": noEffect(asData)}}, // no key is derived
+	{opWrite, "keys/{key}", createKey, createFields},
+	{opDelete, "keys/{key}", deleteKey, nil},
+	{opWrite, "keys/{key}/rotate", rotateKey, managedFields},
+	{opWrite, "keys/{key}/config", configureKey, configFields},
+	{opWrite, "keys/{key}/trim", trimKey, fieldTable{"min_available_version": supported(asCount)}},
+	{opWrite, "keys/{key}/csr", createCSR, fieldTable{"version": supported(asCount), "csr": supported(asText)}},
+	{opWrite, "keys/{key}/set-certificate", setCertificate, fieldTable{"version": supported(asCount), "certificate_chain": supported(asText)}},
+	{opRead, "export/{type}/{key}", export, exportFields},
+	{opRead, "export/{type}/{key}/{version}", export, exportFields},
+	{opWrite, "random", randomBytes, randomFields},
+	{opWrite, "random/{bytes}", randomBytes, randomFields},
+	{opWrite, "random/{source}", randomBytes, randomFields},
+	{opWrite, "random/{source}/{bytes}", randomBytes, randomFields},
+	{opWrite, "hash", hash, hashFields},
+	{opWrite, "hash/{hash}", hash, hashFields},
+	{opRead, "config/keys", configureUpsert, nil},
+	{opWrite, "config/keys", configureUpsert, fieldTable{"disable_upsert": supported(asFlag)}},
+	{opRead, "cache-config", configureCache, nil},
+	{opWrite, "cache-config", configureCache, fieldTable{"size": supported(asCount)}},
 
 	// These come before the paths of longer mounts: a success would make the client believe that its key is stored.
-	{writes, "restore", never("restore: the custodians bring their keys back by themselves"), nil},
-	{writes, "restore/{key}", never("restore: the custodians bring their keys back by themselves"), nil},
-	{writes, "keys/{key}/import", never("import: " + noImport), nil},
-	{writes, "keys/{key}/import_version", never("import_version: " + noImport), nil},
+	{opWrite, "restore", notSupported("restore: the custodians bring their keys back by themselves"), nil},
+	{opWrite, "restore/{key}", notSupported("restore: the custodians bring their keys back by themselves"), nil},
+	{opWrite, "keys/{key}/import", notSupported("import: " + noImport), nil},
+	{opWrite, "keys/{key}/import_version", notSupported("import_version: " + noImport), nil},
 }
 
-// unsupported has the paths below a mount that only refuse. They are tried last, so that they hide no mount of their name.
-var unsupported = []endpoint{
-	{reads, "export/{export}/{key}", refuseExport, nil},
-	{reads, "export/{export}/{key}/{version}", refuseExport, nil},
-	{writes, "cmac/{key}", never("cmac: " + noCMAC), nil},
-	{writes, "cmac/{key}/{bytes}", never("cmac: " + noCMAC), nil},
-	{reads, "backup/{key}", never("backup: " + stays + "; every key has an encrypted backup already"), nil},
-	{reads, "byok-export/{any}/{key}", never("byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
-	{reads, "byok-export/{any}/{key}/{version}", never("byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
-	{reads, "wrapping_key", never("wrapping_key: " + noImport), nil},
-	{writes, "derive-key/{key}", never("derive-key: the devices do not keep an agreed secret as a key; nodectl key derive returns it"), nil},
-	{deletes, "keys/{key}/soft-delete", never("soft-delete: " + noSoft), nil},
-	{writes, "keys/{key}/soft-delete-restore", never("soft-delete-restore: " + noSoft), nil},
+// unsupportedEndpoints has the paths below a mount that only refuse. They are tried last, so that they hide no mount of their name.
+var unsupportedEndpoints = []endpoint{
+	{opRead, "export/{export}/{key}", refuseExport, nil},
+	{opRead, "export/{export}/{key}/{version}", refuseExport, nil},
+	{opWrite, "cmac/{key}", notSupported("cmac: " + noCMAC), nil},
+	{opWrite, "cmac/{key}/{bytes}", notSupported("cmac: " + noCMAC), nil},
+	{opRead, "backup/{key}", notSupported("backup: " + noExport + "; every key has an encrypted backup already"), nil},
+	{opRead, "byok-export/{any}/{key}", notSupported("byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
+	{opRead, "byok-export/{any}/{key}/{version}", notSupported("byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
+	{opRead, "wrapping_key", notSupported("wrapping_key: " + noImport), nil},
+	{opWrite, "derive-key/{key}", notSupported("derive-key: the devices do not keep an agreed secret as a key; nodectl key derive returns it"), nil},
+	{opDelete, "keys/{key}/soft-delete", notSupported("soft-delete: " + noSoftDelete), nil},
+	{opWrite, "keys/{key}/soft-delete-restore", notSupported("soft-delete-restore: " + noSoftDelete), nil},
 }
 
 // The fields of OpenBao, Vault and Vault Enterprise that several operations share.
@@ -108,8 +108,8 @@ var (
 		"signature_context":    rejected(asText, "the devices sign with pure Ed25519 and ML-DSA, without a context").lenient(forKeys(keytype.EC, keytype.RSA)),
 	})
 	settingFields = contextField.with(derivedFields).with(fieldTable{
-		"exportable":             rejected(asFlag, stays),
-		"allow_plaintext_backup": rejected(asFlag, stays),
+		"exportable":             rejected(asFlag, noExport),
+		"allow_plaintext_backup": rejected(asFlag, noExport),
 		"auto_rotate_period":     supported(orOff(asPeriod)),
 		"parameter_set":          rejected(asText, noPQC),
 		"hybrid_key_type_ec":     rejected(asText, noPQC),

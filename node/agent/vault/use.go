@@ -36,51 +36,51 @@ func (q *request) operation(u keyUse) batch.Operation {
 // useKey gives an output or an error to each item that has a use and has not failed.
 func (q *request) useKey(ctx context.Context, all items) {
 	var groups []items
-	place := map[keyUse]int{}
+	groupIndex := map[keyUse]int{}
 	for _, it := range all {
 		if it.failed != nil || it.use.verb == "" {
 			continue
 		}
-		i, known := place[it.use]
+		i, known := groupIndex[it.use]
 		if !known {
-			i, place[it.use], groups = len(groups), len(groups), append(groups, nil)
+			i, groupIndex[it.use], groups = len(groups), len(groups), append(groups, nil)
 		}
 		groups[i] = append(groups[i], it)
 	}
 	batch.Run(len(groups), batch.Concurrency, func(i int) bool {
-		groups[i] = q.useTogether(ctx, groups[i])
+		groups[i] = q.useInBatches(ctx, groups[i])
 		return true
 	})
 	q.useOneByOne(ctx, slices.Concat(groups...))
 }
 
-// useTogether sends items of the same use in as few requests as their size allows. It returns those that are left.
-func (q *request) useTogether(ctx context.Context, rest items) (left items) {
-	custodian, able := q.server.custodian.(batch.Custodian)
-	for able && len(rest) > 1 {
+// useInBatches sends items of the same use in as few requests as their size allows. It returns those that are left.
+func (q *request) useInBatches(ctx context.Context, rest items) (unprocessed items) {
+	custodian, canBatch := q.server.custodian.(batch.Custodian)
+	for canBatch && len(rest) > 1 {
 		inputs := rest.firstInputs()
 		if len(inputs) < 2 {
-			left, rest = append(left, rest[0]), rest[1:]
+			unprocessed, rest = append(unprocessed, rest[0]), rest[1:]
 			continue
 		}
 		version, results, err := custodian.UseBatch(ctx, q.operation(rest[0].use), inputs)
 		if err != nil {
 			failed := q.explainUse(ctx, rest[0].use, err)
 			rest.each(func(*item) error { return failed })
-			return left
+			return unprocessed
 		}
 		for i, result := range results {
 			if it := rest[i]; result.Error == nil {
 				it.output, it.use.version = result.Output, version
 			} else if r := translate(result.Error); r.unapproved || r.status >= http.StatusInternalServerError {
-				left = append(left, it) // a request of its own waits for approvals, and tries the other nodes
+				unprocessed = append(unprocessed, it) // a request of its own waits for approvals, and tries the other nodes
 			} else {
 				it.failed = q.explainUse(ctx, it.use, result.Error)
 			}
 		}
-		rest, able = rest[len(results):], len(results) == len(inputs)
+		rest, canBatch = rest[len(results):], len(results) == len(inputs)
 	}
-	return append(left, rest...)
+	return append(unprocessed, rest...)
 }
 
 // firstInputs returns the inputs of as many items as are together no longer than one message.
@@ -127,9 +127,9 @@ func (q *request) callCustodian(ctx context.Context, it *item) (err error) {
 	custodian, op, in := q.server.custodian, q.operation(it.use), it.input
 	switch op.Verb {
 	case api.VerbEncrypt:
-		var made api.EncryptResponse
-		made, err = custodian.Encrypt(ctx, op.Key, in.Input, in.Additional)
-		it.output, it.use.version = made.Ciphertext, made.Version
+		var resp api.EncryptResponse
+		resp, err = custodian.Encrypt(ctx, op.Key, in.Input, in.Additional)
+		it.output, it.use.version = resp.Ciphertext, resp.Version
 	case api.VerbDecrypt:
 		it.output, err = custodian.Decrypt(ctx, op.Key, in.Input, in.Additional)
 	case api.VerbMAC:
@@ -151,7 +151,7 @@ func (q *request) explainUse(ctx context.Context, use keyUse, err error) *refusa
 	explained := q.server.explain(ctx, err, use.verb, q.key)
 	if use.verb == api.VerbDecrypt && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
 		if key, err := q.keyFor(use.version); err == nil {
-			explained = tooOld(explained, key, use.version)
+			explained = explainIfTooOld(explained, key, use.version)
 		}
 	}
 	return refusalOf(explained)

@@ -55,9 +55,9 @@ type server struct {
 	custodian agent.Custodian
 
 	// Only at a node:
-	host     Host
-	identity Identity
-	right    api.Verb // the request's entry in lookUpRights
+	host       Host
+	identity   Identity
+	lookupVerb api.Verb // the request's entry in lookupVerbs
 
 	// Only in an agent:
 	token    string
@@ -81,15 +81,15 @@ func New(config Config) http.Handler {
 }
 
 func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	found, err := s.handle(w, r)
+	resp, err := s.handle(w, r)
 	if err != nil {
-		found = errorResponse(err)
+		resp = errorResponse(err)
 		s.failures.add(refusalOf(err))
-		if what, own := refusalOf(err).report(""); own && s.refused != nil {
-			s.refused(r, what)
+		if summary, own := refusalOf(err).report(""); own && s.refused != nil {
+			s.refused(r, summary)
 		}
 	}
-	found.write(w)
+	resp.write(w)
 }
 
 func (s *server) handle(w http.ResponseWriter, r *http.Request) (*response, error) {
@@ -98,7 +98,7 @@ func (s *server) handle(w http.ResponseWriter, r *http.Request) (*response, erro
 		q.delayRefusedRenewal()
 		return nil, err
 	}
-	e, err := q.route(ofAgent)
+	e, err := q.route(agentEndpoints)
 	if err != nil {
 		return nil, err
 	}
@@ -112,19 +112,19 @@ func (s *server) handle(w http.ResponseWriter, r *http.Request) (*response, erro
 func (s *server) run(w http.ResponseWriter, q *request, e *endpoint) (*response, error) {
 	r := q.http
 	q.server = s
-	if err := q.read(w, r, e.fields); err != nil {
+	if err := q.readFields(w, r, e.fields); err != nil {
 		return nil, err
 	}
 	var ignored []string
 	if e.fields != nil { // an operation without fields does not fail for a misspelt one
 		ignored = slices.Clone(q.warnings)
 	}
-	found, err := e.do(s, r.Context(), q)
+	resp, err := e.handler(s, r.Context(), q)
 	if err != nil {
 		return nil, withIgnoredFields(err, ignored)
 	}
-	found.warnings = append(found.warnings, q.warnings...)
-	return found, nil
+	resp.warnings = append(resp.warnings, q.warnings...)
+	return resp, nil
 }
 
 // operation answers one kind of request.

@@ -24,7 +24,7 @@ const maxGenericBatch = 32
 
 // verify checks signatures in the handler itself, with the public key.
 func verify(s *server, ctx context.Context, q *request) (*response, error) {
-	how, err := q.scheme()
+	params, err := q.scheme()
 	if err != nil {
 		return nil, err
 	}
@@ -42,9 +42,9 @@ func verify(s *server, ctx context.Context, q *request) (*response, error) {
 		for i, it := range all {
 			it.do(func(it *item) (err error) {
 				if it.text("hmac") != "" {
-					checks[i], err = q.hmacCheck(ctx, it, key, how.hashName)
+					checks[i], err = q.hmacCheck(ctx, it, key, params.hashName)
 				} else {
-					checks[i], err = q.signatureCheck(ctx, it, key, &how)
+					checks[i], err = q.signatureCheck(ctx, it, key, &params)
 				}
 				return err
 			})
@@ -71,29 +71,29 @@ func (q *request) hmacCheck(ctx context.Context, it *item, key api.Key, hashName
 	return func() bool { return len(given) > 0 && hmac.Equal(it.output, given) }, q.planHMAC(ctx, it, key, number, hashName)
 }
 
-func (q *request) signatureCheck(ctx context.Context, it *item, key api.Key, how *scheme) (isValid func() bool, err error) {
+func (q *request) signatureCheck(ctx context.Context, it *item, key api.Key, params *scheme) (isValid func() bool, err error) {
 	if !it.has("signature") {
 		return nil, invalid("missing signature")
 	}
-	number, signature, err := decode("signature", it.text("signature"), how.encoding())
+	number, signature, err := decode("signature", it.text("signature"), params.encoding())
 	if err != nil {
 		return nil, err
 	}
-	_, public, err := q.versionOf(ctx, key, number)
+	_, public, err := q.publicKeyOf(ctx, key, number)
 	if err != nil {
 		return nil, err
 	}
-	digest, _, err := how.digest(q, it.fields, keytype.FromPublicKey(public))
+	digest, _, err := params.digest(q, it.fields, keytype.FromPublicKey(public))
 	if err != nil {
 		return nil, err
 	}
-	if key, ok := public.(*rsa.PublicKey); ok && how.padding != "pkcs1v15" && how.salt > key.Size()-how.hash.Size()-2 {
-		q.warn("salt_length: a PSS signature of this key has no room for %d bytes", how.salt)
+	if key, ok := public.(*rsa.PublicKey); ok && params.padding != "pkcs1v15" && params.salt > key.Size()-params.hash.Size()-2 {
+		q.warn("salt_length: a PSS signature of this key has no room for %d bytes", params.salt)
 	}
-	return func() bool { return how.valid(public, digest, signature) }, nil
+	return func() bool { return params.verify(public, digest, signature) }, nil
 }
 
-func (s *scheme) valid(public crypto.PublicKey, digest, signature []byte) bool {
+func (s *scheme) verify(public crypto.PublicKey, digest, signature []byte) bool {
 	switch key := public.(type) {
 	case ed25519.PublicKey:
 		return ed25519.Verify(key, digest, signature)

@@ -25,17 +25,17 @@ func oldestAvailable(key api.Key) uint32 {
 // A version that an operator disables does not raise it: a tool that restores its settings would
 // take that for a change to undo.
 func minDecryption(key api.Key) uint32 {
-	set := max(1, labelled(key, labelDecryption))
+	configured := max(1, versionFromLabel(key, labelDecryption))
 	for _, v := range key.Versions {
 		if v.State == api.VersionEnabled {
-			return min(set, v.Number)
+			return min(configured, v.Number)
 		}
 	}
-	return set
+	return configured
 }
 
-// tooOld adds to the refusal of a version that min_decryption_version rules it out, if that is so.
-func tooOld(err error, key api.Key, version uint32) error {
+// explainIfTooOld adds to the refusal of a version that min_decryption_version rules it out, if that is so.
+func explainIfTooOld(err error, key api.Key, version uint32) error {
 	r := *refusalOf(err)
 	if r.status != http.StatusBadRequest || version == 0 || version >= minDecryption(key) {
 		return err
@@ -44,11 +44,11 @@ func tooOld(err error, key api.Key, version uint32) error {
 	return &r
 }
 
-func minEncryption(key api.Key) uint32 { return labelled(key, labelEncryption) }
+func minEncryption(key api.Key) uint32 { return versionFromLabel(key, labelEncryption) }
 
-// labelled returns the version that a label names, or 0. Anybody who manages the key can write
+// versionFromLabel returns the version that a label names, or 0. Anybody who manages the key can write
 // any text there.
-func labelled(key api.Key, label string) uint32 {
+func versionFromLabel(key api.Key, label string) uint32 {
 	number, err := strconv.ParseUint(key.Labels[label], 10, 32)
 	if err != nil {
 		return 0

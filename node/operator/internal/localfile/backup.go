@@ -28,11 +28,11 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	if err := backupfile.CheckAbsent(path); err != nil && !IsAbsent(path) {
 		return nil, err
 	}
-	folder := filepath.Dir(path)
+	dir := filepath.Dir(path)
 	atomicfile.RemoveUnfinished(path)
 	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600})
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, hints.Wrap("make the folder "+folder+", or name a file in another one",
+		return nil, hints.Wrap("make the folder "+dir+", or name a file in another one",
 			fmt.Errorf("%s: its folder is not there", path))
 	}
 	if err != nil {
@@ -62,7 +62,7 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	if err := temp.Commit(); err != nil {
 		return nil, err
 	}
-	if err := atomicfile.SyncDir(folder); err != nil {
+	if err := atomicfile.SyncDir(dir); err != nil {
 		return nil, err
 	}
 	// The client first asks the node that answered last, which sent the backup. Nodes up to 0.3.0 lack the route.

@@ -24,8 +24,8 @@ func plannedSharing(ctx context.Context, s *session.Session, o *fsm.CeremonyRequ
 	if !ok {
 		return ""
 	}
-	board, _ := s.Client.PlanList(ctx)
-	for _, posted := range board.Plans {
+	list, _ := s.Client.PlanList(ctx)
+	for _, posted := range list.Plans {
 		if !strings.HasPrefix(posted.ID, id) {
 			continue
 		}

@@ -78,13 +78,13 @@ func EnterEscrowFiles(
 		if err != nil {
 			return nil, err
 		}
-		return partials(ctx, files, slices.Sorted(slices.Values(with)), o.Plan.KCV)
+		return computePartials(ctx, files, slices.Sorted(slices.Values(with)), o.Plan.KCV)
 	})
 }
 
-// partials returns each file's part of the DKEK with this check value, if exactly the people in with take part. The
+// computePartials returns each file's part of the DKEK with this check value, if exactly the people in with take part. The
 // caller wipes the parts, after an error too.
-func partials(ctx context.Context, files []EscrowFile, with []string, kcv dkek.KCV) (shares []*dkek.Secret, err error) {
+func computePartials(ctx context.Context, files []EscrowFile, with []string, kcv dkek.KCV) (shares []*dkek.Secret, err error) {
 	var first *escrow.File
 	seen := map[string]string{} // the name of each person's file
 	for _, given := range files {

@@ -23,10 +23,10 @@ import (
 )
 
 // WriteEscrowFiles writes the files that the approved escrow assigns to a node, as NAME.escrow in folder.
-func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (
+func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 	_ api.Ceremony, paths []string, _ error,
 ) {
-	c, err := findLocal(ctx, s, fsm.CeremonyEscrow)
+	c, err := findFileCeremony(ctx, s, fsm.CeremonyEscrow)
 	if err != nil {
 		return api.Ceremony{}, nil, err
 	}
@@ -34,33 +34,33 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (
 		return api.Ceremony{}, nil, noEscrowError(ctx, s)
 	}
 	var people []string
-	for _, p := range c.terms.Escrow.People {
+	for _, p := range c.request.Escrow.People {
 		if c.isLocal(p.Writer) {
 			people = append(people, p.Name)
 		}
 	}
 	err = c.checkReady("escrow", people != nil, "this node writes no file in the escrow that is open")
 	if err == nil {
-		err = CheckDir(folder) // before any holder releases a share
+		err = CheckDir(dir) // before any holder releases a share
 	}
 	if err != nil {
 		return c.Ceremony, nil, err
 	}
 	for _, name := range people {
-		content, err := fetchEscrowFile(ctx, s, c.terms, name)
+		content, err := fetchEscrowFile(ctx, s, c.request, name)
 		if errors.Is(err, &api.Error{Code: api.CodeExists}) { // an earlier call has recorded it
 			s.Infof("%s: no file written: %v", name, err)
 			continue
 		}
-		path := filepath.Join(folder, name+".escrow")
+		path := filepath.Join(dir, name+".escrow")
 		if err == nil {
-			err = SaveEscrowFile(c.terms, name, path, content)
+			err = SaveEscrowFile(c.request, name, path, content)
 		}
 		if err != nil {
 			return c.Ceremony, paths, err
 		}
 		hash := sha256.Sum256(content)
-		request := api.WrittenRequest{Ceremony: c.terms.Ceremony.String(), Person: name, SHA256: hash[:]}
+		request := api.WrittenRequest{Ceremony: c.request.Ceremony.String(), Person: name, SHA256: hash[:]}
 		after, err := recordFile(ctx, s, path, request, "delete it and run this again while the escrow is open")
 		if err != nil {
 			return c.Ceremony, paths, err
@@ -77,7 +77,7 @@ func fetchEscrowFile(ctx context.Context, s *session.Session, o *fsm.CeremonyReq
 	for began := time.Now(); ; {
 		request := api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}
 		file, err := s.Client.EscrowFetch(s.WithTrace(ctx), request)
-		if !errors.Is(err, &api.Error{Code: api.CodeWrongState}) || time.Since(began) > fileRetryTime ||
+		if !errors.Is(err, &api.Error{Code: api.CodeWrongState}) || time.Since(began) > fileRetryTimeout ||
 			retry.Sleep(ctx, time.Second) != nil {
 			return file.File, err
 		}
@@ -154,9 +154,9 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 
 // FindEscrowFile returns a person's file of an escrow, or only the path for it if the folder lacks it. That path is
 // NAME.escrow, or NAME-CEREMONY.escrow if another file has that name.
-func FindEscrowFile(folder string, o *fsm.CeremonyRequest, name string) (path string, _ []byte, _ *escrow.File) {
+func FindEscrowFile(dir string, o *fsm.CeremonyRequest, name string) (path string, _ []byte, _ *escrow.File) {
 	for _, base := range []string{fmt.Sprintf("%s-%.8s", name, o.Ceremony.String()), name} {
-		candidate := filepath.Join(folder, base+".escrow")
+		candidate := filepath.Join(dir, base+".escrow")
 		content, _ := os.ReadFile(candidate)
 		if f, err := escrow.Parse(content); err == nil && f.Ceremony == o.Ceremony && f.PersonName == name {
 			return candidate, content, f

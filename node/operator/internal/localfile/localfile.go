@@ -67,14 +67,14 @@ func writeVerified(path string, content []byte, verify func(read []byte) error) 
 	return errors.Join(err, os.Remove(path))
 }
 
-// fileRetryTime is how long fetching or recording a file is retried.
-const fileRetryTime = 20 * time.Second
+// fileRetryTimeout is how long fetching or recording a file is retried.
+const fileRetryTimeout = 20 * time.Second
 
 // localCeremony is an open ceremony, as the node on the socket shows it.
 type localCeremony struct {
 	api.Ceremony
-	terms *fsm.CeremonyRequest
-	node  string // the ID of that node
+	request *fsm.CeremonyRequest
+	node    string // the ID of that node
 }
 
 func (c *localCeremony) isLocal(id dkek.NodeID) bool { return id.String() == c.node }
@@ -92,8 +92,8 @@ func (c *localCeremony) checkReady(what string, takesPart bool, uninvolved strin
 	return nil
 }
 
-// findLocal returns the open ceremony of a kind that writes or takes files, or nil. There is at most one.
-func findLocal(ctx context.Context, s *session.Session, kind fsm.CeremonyKind) (*localCeremony, error) {
+// findFileCeremony returns the open ceremony of a kind that writes or takes files, or nil. There is at most one.
+func findFileCeremony(ctx context.Context, s *session.Session, kind fsm.CeremonyKind) (*localCeremony, error) {
 	list, err := s.ListCeremonies(ctx, api.CeremonyListQuery{Open: true})
 	if err != nil {
 		return nil, err
@@ -102,7 +102,7 @@ func findLocal(ctx context.Context, s *session.Session, kind fsm.CeremonyKind) (
 		if c.Kind != kind.String() || c.Outcome != "" {
 			continue
 		}
-		answer, err := s.Client.Do(ctx, api.CeremonyShow, api.CeremonyQuery{ID: c.ID}, &c)
+		resp, err := s.Client.Do(ctx, api.CeremonyShow, api.CeremonyQuery{ID: c.ID}, &c)
 		if err != nil {
 			return nil, err
 		}
@@ -112,7 +112,7 @@ func findLocal(ctx context.Context, s *session.Session, kind fsm.CeremonyKind) (
 		case o.Kind != kind:
 			return nil, fmt.Errorf("the node shows ceremony %s as of kind %s, and it is a %s", c.ID, kind, o.Kind)
 		case o.Plan == nil || len(o.Files) > 0: // an escrow or export, or a create or reshare from files
-			return &localCeremony{Ceremony: c, terms: o, node: answer.Node}, nil
+			return &localCeremony{Ceremony: c, request: o, node: resp.Node}, nil
 		}
 	}
 	return nil, nil
@@ -146,7 +146,7 @@ func recordFile(ctx context.Context, s *session.Session, path string, q api.Writ
 		}
 		apiErr, ok := errors.AsType[*api.Error](err)
 		refused := ok && apiErr.Code.Exit() != api.ExitRetry
-		if refused || time.Since(began) > fileRetryTime || retry.Sleep(ctx, time.Second) != nil {
+		if refused || time.Since(began) > fileRetryTimeout || retry.Sleep(ctx, time.Second) != nil {
 			hint := fmt.Sprintf("keep the file until the nodes answer: if nodectl audit -o wide then shows "+
 				"file.written with %x, the file counts; if not, %s", q.SHA256, remedy)
 			// %v hides an unknown outcome, whose hint would replace this one.

@@ -33,12 +33,12 @@ func WriteShareFile(
 			"destroy it, unless nodectl audit -o wide shows file.written with its SHA-256",
 			fmt.Errorf("%s exists: files are not overwritten", path))
 	}
-	c, err := findLocal(ctx, s, fsm.CeremonyExport)
+	c, err := findFileCeremony(ctx, s, fsm.CeremonyExport)
 	if c == nil {
 		return api.Ceremony{}, cmp.Or(err,
 			hints.Wrap("an operator opens one first: nodectl dkek export", errors.New("no export is open")))
 	}
-	writes := slices.ContainsFunc(c.terms.Quorum, c.isLocal)
+	writes := slices.ContainsFunc(c.request.Quorum, c.isLocal)
 	if err := c.checkReady("export", writes, "this node writes no file in the export that is open"); err != nil {
 		return c.Ceremony, err
 	}
@@ -47,11 +47,11 @@ func WriteShareFile(
 		return c.Ceremony, err
 	}
 	defer key.Wipe()
-	made, err := enterSecrets(s.WithTrace(ctx), s.Client.SecretShareKey, key)
+	resp, err := enterSecrets(s.WithTrace(ctx), s.Client.SecretShareKey, key)
 	if err != nil {
 		return c.Ceremony, err
 	}
-	err = writeVerified(path, made.File, func(read []byte) error {
+	err = writeVerified(path, resp.File, func(read []byte) error {
 		share, err := keyblob.OpenShareWith(key, read)
 		if err == nil {
 			share.Wipe()
@@ -62,8 +62,8 @@ func WriteShareFile(
 		const hint = "run it again: as long as the export is open, the same share is written again"
 		return c.Ceremony, hints.Wrap(hint, err)
 	}
-	hash := sha256.Sum256(made.File)
-	request := api.WrittenRequest{Ceremony: made.Ceremony, SHA256: hash[:]}
+	hash := sha256.Sum256(resp.File)
+	request := api.WrittenRequest{Ceremony: resp.Ceremony, SHA256: hash[:]}
 	after, err := recordFile(ctx, s, path, request, "destroy it and run this again while the export is open")
 	if err == nil {
 		s.Infof("wrote %s, one of several files that are all needed: %s", path, advice)
@@ -139,22 +139,22 @@ func findAwaitingShares(
 	} else if kind != fsm.CeremonyCreate {
 		return nil, session.Invalidf("a ceremony of kind %s takes no shares", kind)
 	}
-	const early = "with a plan, wait until that asks for the files"
-	c, err := findLocal(ctx, s, kind)
+	const planHint = "with a plan, wait until that asks for the files"
+	c, err := findFileCeremony(ctx, s, kind)
 	if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.NoCluster {
-		return nil, hints.Wrap(refusal.Hint+"; "+early, err)
+		return nil, hints.Wrap(refusal.Hint+"; "+planHint, err)
 	} else if c == nil {
 		return nil, cmp.Or(err, hints.Wrap("an operator opens one first: nodectl dkek "+command+" --at NODE=COUNT; "+
-			"nodectl dkek status shows whether it is already done; "+early, fmt.Errorf("no %s is open", what)))
+			"nodectl dkek status shows whether it is already done; "+planHint, fmt.Errorf("no %s is open", what)))
 	}
-	i := slices.IndexFunc(c.terms.Plan.Dealers, func(d dkek.Holder) bool { return c.isLocal(d.Node) })
+	i := slices.IndexFunc(c.request.Plan.Dealers, func(d dkek.Holder) bool { return c.isLocal(d.Node) })
 	if err := c.checkReady(what, i >= 0, "the "+what+" that is open wants no share files at this node"); err != nil {
 		return nil, err
 	}
-	if approved := c.terms.Files[i]; approved != count {
+	if approved := c.request.Files[i]; approved != count {
 		return nil, hints.Wrap("give all share files of this node at once",
 			fmt.Errorf("got %s, but %s approved for this node",
 				words.Count(count, "share file"), words.Count(approved, "was", "were")))
 	}
-	return c.terms, nil
+	return c.request, nil
 }

@@ -42,10 +42,10 @@ func IsProvisioned(st api.Status, id string) bool {
 }
 
 // IsRekeyStepDone reports whether the replacement of a DKEK has finished a step.
-func IsRekeyStepDone(st api.Status, former, step string) bool {
+func IsRekeyStepDone(st api.Status, formerKCV, step string) bool {
 	order := []string{api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire, api.RekeyDone}
-	now := st.DKEK.Rekey
-	return now != nil && now.FormerKCV == former && slices.Index(order, now.Step) > slices.Index(order, step)
+	rekey := st.DKEK.Rekey
+	return rekey != nil && rekey.FormerKCV == formerKCV && slices.Index(order, rekey.Step) > slices.Index(order, step)
 }
 
 func HasEnded(c api.Ceremony) bool {
@@ -167,11 +167,11 @@ func SameRule(a, b fsm.KeyRule) bool {
 }
 
 // FindFirst returns the first element that fits, or zero.
-func FindFirst[T any](list []T, fits func(T) bool) (none T) {
-	if i := slices.IndexFunc(list, fits); i >= 0 {
+func FindFirst[T any](list []T, match func(T) bool) (zero T) {
+	if i := slices.IndexFunc(list, match); i >= 0 {
 		return list[i]
 	}
-	return none
+	return zero
 }
 
 // JoinFunc joins the texts of some items with semicolons.
@@ -190,9 +190,9 @@ func SameSet[T ~string](have []string, want []T) bool {
 
 // JoinTruncated lists up to 50 names.
 func JoinTruncated(names []string) string {
-	const most = 50
-	if len(names) > most {
-		return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), len(names)-most)
+	const limit = 50
+	if len(names) > limit {
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:limit], ", "), len(names)-limit)
 	}
 	return strings.Join(names, ", ")
 }
