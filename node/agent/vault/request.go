@@ -12,20 +12,20 @@ import (
 	"strings"
 )
 
-// request is a request with its path split into parts, and its fields decoded.
+// request holds a parsed HTTP request and the state that accumulates while it is handled.
 type request struct {
 	http      *http.Request
 	server    *server
 	method    string   // see methodOf
-	segments  []string // of the path below /v1/
-	pattern   string   // the path of the endpoint
-	matched   []string // the segments that fit pattern
-	mount     string   // the beginning of key names, without its last slash
-	key       string   // the key's whole name, with the mount; empty where the path has none
+	segments  []string // the segments of the path below /v1/
+	pattern   string   // the path pattern of the matching endpoint
+	matched   []string // the segments that matched pattern
+	mount     string   // the prefix of key names, without a trailing slash
+	key       string   // the key's full name, including the mount; empty if the path names no key
 	fields    fields
 	caller    caller
 	keyLookup keyLookup
-	versions  map[uint32]versionOrError // those that the custodian was asked about
+	versions  map[uint32]versionOrError // memoises fetchVersion
 	warnings  []string
 }
 
@@ -40,36 +40,38 @@ func newRequest(r *http.Request) *request {
 	return q
 }
 
-// path returns the path below /v1/, without needless slashes.
+// path returns the path below /v1/, without redundant slashes.
 func (q *request) path() string { return strings.Join(q.segments, "/") }
 
-// warn adds a warning to the answer, once.
+// warn adds a warning to the response, unless it is a duplicate.
 func (q *request) warn(format string, args ...any) {
 	if text := fmt.Sprintf(format, args...); !slices.Contains(q.warnings, text) {
 		q.warnings = append(q.warnings, text)
 	}
 }
 
-// headers has Vault's own headers, in the spelling of net/http.
+// headers declares the Vault-specific request headers, under their canonical net/http names.
 var headers = fieldTable{
 	"X-Vault-Token":     supported(asText),
 	"X-Vault-Request":   supported(asText),
 	"X-Vault-Namespace": supported(asText),
 
-	"X-Vault-Wrap-Ttl":         rejected(asDuration, "there is no response wrapping (X-Vault-Wrap-TTL), so the answer would not be wrapped"),
-	"X-Vault-Mfa":              rejected(asText, "no second factor is checked; give the key a rule that demands approvals"),
-	"X-Vault-Inline-Auth-Path": rejected(asText, "the request would have the rights of its token or socket, and not those of that login"),
+	"X-Vault-Wrap-Ttl": rejected(asDuration,
+		"there is no response wrapping (X-Vault-Wrap-TTL), so the answer would not be wrapped"),
+	"X-Vault-Mfa": rejected(asText, "no second factor is checked; give the key a rule that demands approvals"),
+	"X-Vault-Inline-Auth-Path": rejected(asText,
+		"the request would have the rights of its token or socket, and not those of that login"),
 
 	"X-Vault-Wrap-Format":           noEffect(asText), // nothing is wrapped
 	"X-Vault-Policy-Override":       noEffect(asText), // there are no policies that may be overridden
-	"X-Vault-No-Request-Forwarding": noEffect(asText), // the agent is no standby of another
+	"X-Vault-No-Request-Forwarding": noEffect(asText), // the handler is never a Vault standby server
 	"X-Vault-Forward":               noEffect(asText),
 	"X-Vault-Inconsistent":          noEffect(asText),
 }
 
-// readFields decodes the headers and the fields of a request. As in Vault, the fields of a write are in
-// its body, and those of the other methods in the query. Those in the other place are named in a
-// warning, or refused if they ask for something that is not supported.
+// readFields validates the headers and decodes the request's fields into q.fields. As in Vault, a write has its fields
+// in the body, and other methods have them in the query. Misplaced fields are ignored with a warning, or refused if
+// they request an unsupported feature.
 func (q *request) readFields(w http.ResponseWriter, r *http.Request, t fieldTable) error {
 	if err := q.readHeaders(r.Header); err != nil {
 		return err
@@ -82,6 +84,7 @@ func (q *request) readFields(w http.ResponseWriter, r *http.Request, t fieldTabl
 	if err != nil {
 		return err
 	}
+
 	values, misplaced, where := query, body, "query"
 	if q.method == opWrite {
 		values, misplaced, where = body, query, "body"
@@ -92,8 +95,10 @@ func (q *request) readFields(w http.ResponseWriter, r *http.Request, t fieldTabl
 		if _, _, err := q.decode(t, options, false); err != nil {
 			return err
 		}
-		q.warn("Endpoint ignored these parameters, because it reads only those in the %s: %.80s", where, slices.Sorted(maps.Keys(misplaced)))
+		q.warn("Endpoint ignored these parameters, because it reads only those in the %s: %.80s",
+			where, slices.Sorted(maps.Keys(misplaced)))
 	}
+
 	var unknown []string
 	if q.fields, unknown, err = q.decode(t, values, false); len(unknown) > 0 {
 		q.warn("%s", unknownFieldsWarning(unknown))
@@ -102,26 +107,27 @@ func (q *request) readFields(w http.ResponseWriter, r *http.Request, t fieldTabl
 	return err
 }
 
-// queryFields has the parameters of a query that choose the kind of operation.
+// queryFields declares the query parameters that select the kind of operation.
 var queryFields = fieldTable{
 	"list": supported(asFlag).lenient(anywhere),
 	"scan": rejected(asFlag, "the keys of a mount are not nested; use list"),
 	"help": rejected(asText, "there is no help for paths; see docs/integration/agent-vault.md"),
 }
 
-// readQuery checks the parameters that queryFields has, and returns the others.
+// readQuery validates the parameters that are declared in queryFields, and returns the remaining ones.
 func (q *request) readQuery(text string) (map[string]any, error) {
 	if text == "" {
 		return nil, nil
 	}
-	query, _ := parseForm(text) // a malformed parameter is refused by its name, if it is needed
+	query, _ := parseForm(text) // a malformed parameter is refused by name when it is decoded
 	_, _, err := q.decode(queryFields, query, false)
 	maps.DeleteFunc(query, func(name string, _ any) bool { return queryFields[name].decoder != nil })
 	return query, err
 }
 
+// readHeaders refuses X-Vault- headers that request an unsupported feature, and warns about unknown ones.
 func (q *request) readHeaders(all http.Header) error {
-	var names []string // those that are unknown, or may be refused
+	var names []string // the headers that are unknown or may be refused
 	for name := range all {
 		if row, known := headers[name]; strings.HasPrefix(name, "X-Vault-") && (!known || row.refusalReason != "") {
 			names = append(names, name)
@@ -142,8 +148,8 @@ func (q *request) readHeaders(all http.Header) error {
 	return nil
 }
 
-// readBody reads a body as JSON, whatever its Content-Type. Only one that has the type of a form
-// and does not begin like JSON is a form. An empty body has no fields.
+// readBody returns the undecoded fields of the body, which may be empty. The body is parsed as a form if it has a
+// form's Content-Type, contains "=" and does not start like JSON. Otherwise it is parsed as JSON.
 func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]any, error) {
 	limit, advice := int64(MaxBody), "make a key with datakey, and encrypt with that"
 	if q.caller.anonymous {
@@ -158,6 +164,7 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 	if err != nil {
 		return nil, invalid("the request's body ended early")
 	}
+
 	content := bytes.TrimSpace(body.Bytes())
 	if len(content) == 0 {
 		return nil, nil
@@ -177,10 +184,12 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 	return object, nil
 }
 
-// maxValues is the most values of a body at a node. A decoded value takes many times the memory of its text.
+// maxValues limits the number of values in a request body at a node, because a decoded value occupies many times more
+// memory than its text.
 const maxValues = 32 * maxBatch
 
-// countSeparators counts the characters that may begin a value of JSON or of a form. Base64 has none of them.
+// countSeparators estimates the number of values in JSON or in a form, by counting the characters that introduce an
+// element. None of them occurs in base64.
 func countSeparators(content []byte) (n int) {
 	for _, c := range []byte(",[{&;") {
 		n += bytes.Count(content, []byte{c})
@@ -188,11 +197,11 @@ func countSeparators(content []byte) (n int) {
 	return n
 }
 
-// malformed is the value of a parameter that is not correctly escaped. No kind takes it.
+// malformed replaces the value of an incorrectly escaped parameter. No [valueDecoder] accepts it.
 type malformed struct{}
 
-// parseForm reads a query or a form. A name that is repeated has a list as its value. If a parameter is malformed,
-// parseForm returns an error, and all parameters too.
+// parseForm parses a query or a form. The values of a repeated name become a list. If a parameter is malformed,
+// parseForm returns the parameters together with an error.
 func parseForm(text string) (map[string]any, error) {
 	values, err := url.ParseQuery(text)
 	params := map[string]any{}
@@ -213,5 +222,6 @@ func parseForm(text string) (map[string]any, error) {
 			params[name] = malformed{}
 		}
 	}
-	return params, invalid("error parsing the query or form: want NAME=VALUE&..., with %% only before two hexadecimal digits")
+	return params, invalid(
+		"error parsing the query or form: want NAME=VALUE&..., with %% only before two hexadecimal digits")
 }

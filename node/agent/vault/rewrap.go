@@ -8,11 +8,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/batch"
 )
 
-// rewrap encrypts the plaintext of a ciphertext again, with the newest version of the key. The plaintext passes
-// through the agent, and the client needs the rights to encrypt and to decrypt.
+// rewrap decrypts a ciphertext and encrypts it again, by default with the newest key version. The plaintext passes
+// through this process, and the client needs permission both to decrypt and to encrypt.
 //
-// A batch is done in rounds that double in size. In a single round, a client could spend its whole rate limit on
-// decryptions, and so never get a result.
+// A batch is processed in rounds that double in size. With a single round, a client could spend its entire rate limit
+// on decryptions and never get a result.
 func rewrap(s *server, ctx context.Context, q *request) (*response, error) {
 	return s.processItems(ctx, q, nil, func(rest items) {
 		var newest newestVersion
@@ -25,20 +25,22 @@ func rewrap(s *server, ctx context.Context, q *request) (*response, error) {
 			newest.encrypt(ctx, q, round)
 			round.each(returnCiphertext)
 			if !slices.ContainsFunc(round, func(it *item) bool { return it.failed == nil }) {
-				size = len(rest) // each further round would wait for the same outage
+				// The whole round failed. Finish in one round, since each would wait for the same outage.
+				size = len(rest)
 			}
 		}
 	})
 }
 
-// newestVersion is what one request has found out about the newest version of its key.
+// newestVersion records which key version a quorum has confirmed as the newest, for the duration of one request.
 type newestVersion struct {
-	checked   bool
-	confirmed uint32 // 0 if no majority has answered
+	checked   bool   // an encryption that requested confirmation has succeeded
+	confirmed uint32 // 0 if no quorum has responded
 }
 
-// encrypt is useKey, but the first item that names no version has a majority confirm the newest one. The others then
-// name that version, since they may reach other nodes. If the first one fails, each of them asks again.
+// encrypt is like [request.useKey], but uses the first item without an explicit version to have a quorum confirm the
+// newest version. The remaining such items specify that version, because they may reach nodes that lag behind. If the
+// first item fails, each of them requests its own confirmation.
 func (n *newestVersion) encrypt(ctx context.Context, q *request, all items) {
 	var named, unnamed items
 	for _, it := range all {
@@ -58,6 +60,8 @@ func (n *newestVersion) encrypt(ctx context.Context, q *request, all items) {
 	q.useKey(ctx, append(named, unnamed...))
 }
 
+// encryptAndConfirm encrypts the items individually and records the version used. If no quorum has confirmed that
+// version, it adds a warning instead.
 func (n *newestVersion) encryptAndConfirm(ctx context.Context, q *request, all items) {
 	confirming, wasStale := stale.WithTracking(ctx)
 	q.useOneByOne(confirming, all)

@@ -8,7 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
 )
 
-// HTTP methods that mean the same to Vault have one name here.
+// These constants name Vault's kinds of operation. Several HTTP methods can map to the same one.
 const (
 	opRead   = "GET"
 	opList   = "LIST"
@@ -16,6 +16,7 @@ const (
 	opDelete = "DELETE"
 )
 
+// methodOf returns the normalised method of r. POST is a write, and GET and HEAD are reads, or lists with ?list=true.
 func methodOf(r *http.Request) string {
 	switch r.Method {
 	case http.MethodPost:
@@ -29,17 +30,16 @@ func methodOf(r *http.Request) string {
 	return r.Method
 }
 
-// endpoint is a path with the operation that answers it. Segments in braces are variable: see
-// variables.
+// endpoint associates a method and a path pattern with a handler and its request fields. Path segments in braces are
+// variables: see [segmentPatterns].
 type endpoint struct {
 	method, path string
 	handler      operation
 	fields       fieldTable
 }
 
-// segmentPatterns says which texts each variable segment may have. A mount may have the same name
-// as an operation, so a path is taken for an operation only if all its segments match.
-// {key} and {any} may have any text.
+// segmentPatterns restricts the values of path variables. {key} and {any} are unrestricted. A mount may be named like
+// an operation, so a path selects an operation only if all of its segments match.
 var segmentPatterns = map[string]*regexp.Regexp{
 	"{kind}":    regexp.MustCompile(`^(plaintext|wrapped)$`),
 	"{hash}":    regexp.MustCompile(`^(none|sha1|sha[23]-\d{3})$`),
@@ -50,7 +50,8 @@ var segmentPatterns = map[string]*regexp.Regexp{
 	"{source}":  regexp.MustCompile(`^(platform|seal|all)$`),
 }
 
-// route finds the endpoint that answers a request. system has the paths that belong to no mount.
+// route returns the endpoint for the request, and sets q.mount and q.key if the path has them. system lists the
+// endpoints below sys/ and auth/, which belong to no mount.
 func (q *request) route(system []endpoint) (*endpoint, error) {
 	if !strings.HasPrefix(q.http.URL.Path, "/v1/") {
 		return nil, refuse(http.StatusNotFound, "all paths begin with /v1/")
@@ -64,9 +65,11 @@ func (q *request) route(system []endpoint) (*endpoint, error) {
 		}
 		return e, err
 	}
-	if q.caller.namespace != "" { // to Vault, a namespace means the same in the header and in the path
+	if q.caller.namespace != "" { // in Vault, the namespace header is equivalent to a path prefix
 		path = append(splitPath(q.caller.namespace), path...)
 	}
+
+	// A mount path may contain slashes, so try each possible length, starting with the shortest.
 	var bestErr error = errNoPath
 	for _, endpoints := range [][]endpoint{transitEndpoints, unsupportedEndpoints} {
 		for i := 1; i < len(path); i++ {
@@ -82,7 +85,7 @@ func (q *request) route(system []endpoint) (*endpoint, error) {
 	return nil, bestErr
 }
 
-// splitPath splits a path into its segments. Some clients send two slashes where they mean one.
+// splitPath returns the non-empty segments of a path. Some clients send doubled slashes.
 func splitPath(path string) []string {
 	return strings.FieldsFunc(path, func(r rune) bool { return r == '/' })
 }
@@ -93,7 +96,7 @@ var (
 	errNoMethod = refuse(http.StatusMethodNotAllowed, "unsupported operation")
 )
 
-// setMount records the mount of a request, and the whole name of its key.
+// setMount records the request's mount and the full name of its key. It returns an error if that name is invalid.
 func (q *request) setMount(mount string) error {
 	q.mount = mount
 	if name := q.pathValue("{key}"); name != "" {
@@ -104,7 +107,8 @@ func (q *request) setMount(mount string) error {
 	return nil
 }
 
-// findEndpoint returns the endpoint of a path. If there is none, the error says what came nearest.
+// findEndpoint returns the first endpoint that matches the request's method and path, and sets q.pattern and q.matched.
+// If none matches, the error describes a near miss where possible: a wrong method or an invalid variable.
 func (q *request) findEndpoint(endpoints []endpoint, path []string) (*endpoint, error) {
 	var bestErr error = errNoPath
 	for i, e := range endpoints {
@@ -124,8 +128,8 @@ func (q *request) findEndpoint(endpoints []endpoint, path []string) (*endpoint, 
 	return nil, bestErr
 }
 
-// matchPattern reports whether a path has the fixed segments of a pattern, whose first segment is always fixed. wrong is a
-// variable that cannot have the text in its place.
+// matchPattern reports whether path has the length and the literal segments of pattern, which must start with a literal
+// segment. invalidVar names the last variable whose value violates [segmentPatterns], if any.
 func matchPattern(pattern string, path []string) (ok bool, invalidVar string) {
 	if len(path) == 0 || !strings.HasPrefix(pattern, path[0]) || strings.Count(pattern, "/") != len(path)-1 {
 		return false, ""
@@ -142,7 +146,7 @@ func matchPattern(pattern string, path []string) (ok bool, invalidVar string) {
 	return true, invalidVar
 }
 
-// pathValue returns the text of a variable segment, such as {hash}. It is empty if the path has none of that name.
+// pathValue returns the value of a path variable such as "{hash}", or "" if the matched pattern has no such variable.
 func (q *request) pathValue(name string) string {
 	before, _, found := strings.Cut(q.pattern, name)
 	if !found {

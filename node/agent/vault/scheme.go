@@ -14,14 +14,14 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// scheme says how inputs are signed or verified.
+// scheme holds the signature parameters of a sign or verify request.
 type scheme struct {
 	hashName  string
-	hash      crypto.Hash // 0 for sha1 and none
-	prehashed bool
-	padding   string // of RSA: pss, pkcs1v15, or empty where the client names none
-	salt      int    // of PSS: a length, or a constant of crypto/rsa
-	jws       bool   // ECDSA's r and s one after the other, in the base64 of URLs
+	hash      crypto.Hash // 0 if hashName is not in hashes
+	prehashed bool        // the input is already a digest
+	padding   string      // the RSA padding: "pss", "pkcs1v15", or "" if unspecified
+	salt      int         // the PSS salt length in bytes, or a PSSSaltLength constant of crypto/rsa
+	jws       bool        // use the JSON Web Signature format: URL-safe base64, with ECDSA's r and s concatenated
 }
 
 const defaultHash = "sha2-256"
@@ -31,9 +31,11 @@ var hashes = map[string]crypto.Hash{
 	"sha3-224": crypto.SHA3_224, "sha3-256": crypto.SHA3_256, "sha3-384": crypto.SHA3_384, "sha3-512": crypto.SHA3_512,
 }
 
-// signedHashes are those whose digests RSA and ECDSA keys sign.
+// signedHashes lists the hash functions that are supported for RSA and ECDSA signatures.
 var signedHashes = []crypto.Hash{crypto.SHA256, crypto.SHA384, crypto.SHA512}
 
+// scheme returns the request's signature parameters. It accepts "sha1", which is harmless for keys that sign whole
+// messages. For other keys, [scheme.digest] refuses it.
 func (q *request) scheme() (scheme, error) {
 	s := scheme{
 		hashName: q.hashName("hash_algorithm", "algorithm"), prehashed: q.fields.flag("prehashed"),
@@ -49,10 +51,13 @@ func (q *request) scheme() (scheme, error) {
 }
 
 func (s *scheme) invalidHashError() error {
-	return keyError("hash_algorithm: invalid hash algorithm %.40q: RSA and ECDSA keys sign with sha2-256, sha2-384 or sha2-512 here", s.hashName)
+	return keyError(
+		"hash_algorithm: invalid hash algorithm %.40q: RSA and ECDSA keys sign with sha2-256, sha2-384 or sha2-512 here",
+		s.hashName)
 }
 
-// hashName returns the hash that the path names, or else the first of these fields that names one.
+// hashName returns the hash algorithm from the path, or else from the first of the named fields that is set, or else
+// the default. It warns about fields that conflict with the result.
 func (q *request) hashName(names ...string) string {
 	chosen := q.pathValue("{hash}")
 	for _, name := range names {
@@ -65,7 +70,8 @@ func (q *request) hashName(names ...string) string {
 	return cmp.Or(chosen, defaultHash)
 }
 
-// asSalt is the length of a salt, or a constant of crypto/rsa. Vault takes those as numbers too.
+// asSalt decodes a PSS salt length: a number of bytes, "auto" or "hash". Like Vault, it also accepts 0 and -1, the
+// constants of crypto/rsa for those two words.
 func asSalt(raw any) (any, error) {
 	text, ok := scalar(raw)
 	switch text = strings.ToLower(text); {
@@ -81,8 +87,8 @@ func asSalt(raw any) (any, error) {
 	return length, nil
 }
 
-// digest returns what the key signs of an item's input, and the hash that made it. For Ed25519
-// and ML-DSA that is the input itself, and no hash. A missing input is the empty message.
+// digest returns the bytes to sign or verify for an item, and the hash function that produced them. Ed25519 and ML-DSA
+// sign the input itself, so their hash is 0. A missing input is the empty message, unless it may have been misplaced.
 func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, crypto.Hash, error) {
 	if item.mayBeMisplaced("input") {
 		return nil, 0, invalid("missing input")
@@ -105,13 +111,16 @@ func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, 
 		h.Write(input)
 		return h.Sum(nil), s.hash, nil
 	}
-	anyHash := keyType.Family == keytype.EC // its signature does not depend on the name of the hash
+
+	// An ECDSA signature does not identify its hash function, so a digest of any supported length is accepted.
+	anyHash := keyType.Family == keytype.EC
 	for _, h := range signedHashes {
 		if len(input) == h.Size() && (anyHash || h == s.hash) {
 			return input, h, nil
 		}
 	}
-	return nil, 0, invalid("input: prehashed is set, and a digest of %v has %d bytes, not %d", s.hash, s.hash.Size(), len(input))
+	return nil, 0, invalid("input: prehashed is set, and a digest of %v has %d bytes, not %d",
+		s.hash, s.hash.Size(), len(input))
 }
 
 func (s *scheme) encoding() *base64.Encoding {

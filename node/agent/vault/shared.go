@@ -10,53 +10,61 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// MaxOpenBody is the most bytes that the body of a request may have if it needs no token, such as a login.
+// MaxOpenBody is the maximum body size, in bytes, of an unauthenticated request such as a login.
 const MaxOpenBody = 20 << 10
 
-// Host knows the clients of a handler from [NewShared]. Its methods are called concurrently, and must not consume the
-// request's body. Their errors are of type *[api.Error], and the caller is shown their text. The codes unauthenticated,
-// forbidden and not_allowed give status 403.
+// Host authenticates the clients of a handler created by [NewShared]. Its methods are called concurrently, and must not
+// consume the request body.
+//
+// Errors must be of type *[api.Error], and their text is sent to the client. The codes unauthenticated, forbidden and
+// not_allowed result in status 403.
 type Host interface {
-	// Authenticate finds the client of a token that is not empty. It is called for each request that needs a token,
+	// Authenticate returns the identity for a non-empty token. It is called for each request that requires a token,
 	// before the body is read.
 	Authenticate(r *http.Request, token string) (Identity, error)
-	// Login checks a JWT for the client called role, and returns a token. The identity needs no Custodian.
-	// If the request has no role, that is the name of its mount, in lower case and with - for /.
-	// An AppRole login calls Authenticate with the secret ID instead.
+
+	// Login verifies a JSON Web Token (JWT) for the client named role, and returns a token for later requests. The
+	// returned identity needs no Custodian. If the request specifies no role, role is the login's mount path in lower
+	// case, with "/" replaced by "-". An AppRole login calls Authenticate with the secret ID instead of Login.
 	Login(r *http.Request, role, jwt string) (token string, id Identity, err error)
-	// Health is called for requests without a token, so it must be cheap.
+
+	// Health returns the host's state. It must be cheap, because it is called for unauthenticated requests.
 	Health() Health
-	// Refused is told of each refusal that does not come from a custodian.
+
+	// Refused is called when a request is refused, except for errors that come from a custodian.
 	Refused(r *http.Request, what Refusal)
 }
 
-// Identity is the client that a token stands for.
+// Identity describes an authenticated client and its token.
 type Identity struct {
-	Client    string    // its name
-	Subject   string    // of the JWT, if the token comes from a login
-	Issued    time.Time // when the token got its lifetime; zero is unknown
-	Ends      time.Time // of the token; zero is never
-	Prefixes  []string  // of the keys that it may use, from which its mounts follow; the prefix "" is all keys
-	Custodian Custodian // with the rights of this client alone
+	Client    string    // the client's name
+	Subject   string    // the JWT's subject, if the token came from a login
+	Issued    time.Time // the start of the token's lifetime; zero if unknown
+	Ends      time.Time // the token's expiry; zero if it never expires
+	Prefixes  []string  // the permitted key name prefixes, which determine the mounts; "" matches every key
+	Custodian Custodian // provides access to keys, and must have only this client's permissions
 }
 
-// Custodian has the keys of one client of a [Host]. For all of Transit it must also be an [agent.Marker],
-// [agent.Certifier], [agent.Scheduler] and [agent.HMACer].
+// Custodian provides access to keys for one client of a [Host]. To support every Transit operation, it must also
+// implement [agent.Marker], [agent.Certifier], [agent.Scheduler] and [agent.HMACer].
 type Custodian interface {
 	agent.Custodian
-	// KeyToUse is Key, but the client's right to this verb serves in place of the right to list. It is no use of the
-	// key. The handler caches nothing, and calls it for each signature. It reads the key's name, type, usage, labels,
-	// clients and newest version, and the number, state and public key of each version. If the version that is asked
-	// for is enabled, the others may be left out.
+
+	// KeyToUse looks up a key like Key, but is authorised by the client's permission for verb instead of its permission
+	// to list keys. It does not count as a key operation. The handler has no key cache, so it calls KeyToUse for every
+	// signing request.
+	//
+	// The result must include the key's name, type, usage, labels, clients and newest version, and each version's
+	// number, state and public key. If the requested version is enabled, the other versions may be omitted.
 	KeyToUse(ctx context.Context, name string, verb api.Verb) (api.Key, error)
 }
 
-// Health is the state of a [Host]. sys/health answers 200 if it is Ready, and with ?quorum=true only if it also has a
-// Quorum.
+// Health is the state of a [Host]. By default, sys/health responds with status 200 if the host is Ready and not Sealed,
+// and with 503 otherwise. With ?quorum=true, status 200 also requires Quorum.
 type Health struct{ Sealed, Ready, Quorum bool }
 
-// NewShared returns a handler for many clients, each with its own token and rights. It serves only [SharedRoutes],
-// makes no tokens, and keeps nothing from one request to the next.
+// NewShared returns a handler for many clients, each with its own token and permissions. The handler serves the routes
+// listed by [SharedRoutes]. It issues no tokens itself, and retains no state between requests.
 func NewShared(host Host) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		s := &server{host: host}
@@ -71,14 +79,15 @@ func NewShared(host Host) http.Handler {
 	})
 }
 
-// Route is a route that [NewShared] serves.
+// Route describes an endpoint of a handler created by [NewShared].
 type Route struct {
 	Method string // GET, LIST, PUT or DELETE
-	Path   string // with its variable segments in braces: /v1/{mount}/sign/{key}
-	Open   bool   // it needs no token
+	Path   string // the path, with variables in braces, such as /v1/{mount}/sign/{key}
+	Open   bool   // the route requires no token
 }
 
-// SharedRoutes returns all routes that [NewShared] serves, with those that only explain why they are refused.
+// SharedRoutes returns the routes of a handler created by [NewShared], including those that exist only to explain why
+// an operation is not supported.
 func SharedRoutes() []Route {
 	var routes []Route
 	add := func(start string, open bool, endpoints []endpoint) {
@@ -95,10 +104,11 @@ func SharedRoutes() []Route {
 var errNoToken = refuse(http.StatusForbidden, "permission denied: missing client token: send it as X-Vault-Token").
 	withReason(reasonToken)
 
-// handleShared answers the only request of this server.
+// handleShared authenticates, routes and runs a request at a node. It stores the caller's identity in s, so s must not
+// be reused.
 func (s *server) handleShared(w http.ResponseWriter, r *http.Request) (*response, error) {
 	q := newRequest(r)
-	// The token is not looked at here, because clients log in again with their old one still set.
+	// The open endpoints ignore the token, because clients still send their old one when they log in again.
 	if e, _ := q.findEndpoint(nodeOpenEndpoints, joinLoginMount(q.segments)); e != nil {
 		q.caller.anonymous = true
 		return s.run(w, q, e)
@@ -115,7 +125,7 @@ func (s *server) handleShared(w http.ResponseWriter, r *http.Request) (*response
 	return s.run(w, q, e)
 }
 
-// authenticate gives the server the identity and the custodian of a token.
+// authenticate has the host verify token, and sets s.identity and s.custodian.
 func (s *server) authenticate(r *http.Request, token string) error {
 	if token == "" {
 		return errNoToken
@@ -131,14 +141,15 @@ func (s *server) authenticate(r *http.Request, token string) error {
 	return nil
 }
 
-// lookupVerbs has the operations that look a key up without showing it, and the right that is enough for that at a
-// node.
+// lookupVerbs lists the operations that look up a key without returning its description. It maps each to the verb
+// (permission) that authorises the lookup at a node.
 var lookupVerbs = map[string]api.Verb{
 	"sign": api.VerbSign, "verify": api.VerbVerify, "hmac": api.VerbMAC,
 	"encrypt": api.VerbEncrypt, "datakey": api.VerbEncrypt, "decrypt": api.VerbDecrypt, "rewrap": api.VerbDecrypt,
 }
 
-// fetchKey looks up NAME or NAME@VERSION. At a node, it does so with the right that the request needs anyway.
+// fetchKey looks up NAME or NAME@VERSION. For the operations in [lookupVerbs], a node authorises the lookup with the
+// operation's own verb, so that the client needs no permission to list keys.
 func (s *server) fetchKey(ctx context.Context, name string) (api.Key, error) {
 	if s.lookupVerb == "" {
 		return s.custodian.Key(ctx, name)

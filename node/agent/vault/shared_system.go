@@ -10,27 +10,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/authmount"
 )
 
-// nodeOpenEndpoints has the paths that a node answers without a token.
+// nodeOpenEndpoints lists the endpoints that a node serves without a token.
 var nodeOpenEndpoints = slices.Concat(statusEndpoints, []endpoint{
 	{opRead, "sys/health", health, healthFields.with(fieldTable{"quorum": supported(asFlag)})},
 	{opWrite, "auth/{any}/login", loginAtNode, fieldTable{
-		"role": supported(asShortText), "jwt": supported(asText), "role_id": supported(asShortText), "secret_id": supported(asText),
+		"role": supported(asShortText), "jwt": supported(asText),
+		"role_id": supported(asShortText), "secret_id": supported(asText),
 	}},
 })
 
-// Why a node refuses an operation.
+// These are the reasons that a node gives for refusing an unsupported operation.
 const (
 	noChildren = "child tokens: an operator makes tokens with nodectl client add; in Terraform, set skip_child_token"
 	noRevoking = "revoke-self: a token is valid until its end, or until an operator runs nodectl client remove"
 	noMounts   = "a path is the beginning of the names of its keys, and has no settings; nodectl key disable stops a key"
 )
 
-// nodeEndpoints has the further paths of a node that belong to no mount.
+// nodeEndpoints lists a node's endpoints below sys/ and auth/ that require a token.
 var nodeEndpoints = slices.Concat(commonEndpoints, []endpoint{
 	{opWrite, "sys/mounts/{any}", acceptMount, mountFields},
 	{opRead, "auth/token/lookup-self", lookupIdentity, ownTokenField},
 	{opWrite, "auth/token/lookup-self", lookupIdentity, ownTokenField},
-	{opWrite, "auth/token/renew-self", renewIdentity, ownTokenField.with(fieldTable{"increment": noEffect(asLifetime)})},
+	{opWrite, "auth/token/renew-self", renewIdentity,
+		ownTokenField.with(fieldTable{"increment": noEffect(asLifetime)})},
 
 	{opDelete, "sys/mounts/{any}", notSupported("unmounting: " + noMounts), nil},
 	{opWrite, "sys/mounts/{any}/tune", notSupported("tuning: " + noMounts), nil},
@@ -40,7 +42,7 @@ var nodeEndpoints = slices.Concat(commonEndpoints, []endpoint{
 	{opWrite, "auth/{any}/role/{any}", notSupported("roles: a role is a client, which nodectl client add makes"), nil},
 })
 
-// joinLoginMount makes one segment of the mount in the path of a login, which may have slashes.
+// joinLoginMount joins the segments of MOUNT in auth/MOUNT/login, so that a mount with slashes matches one variable.
 func joinLoginMount(path []string) []string {
 	if last := len(path) - 1; last > 2 && path[0] == "auth" && path[last] == "login" {
 		return []string{"auth", strings.Join(path[1:last], "/"), "login"}
@@ -48,7 +50,8 @@ func joinLoginMount(path []string) []string {
 	return path
 }
 
-// loginAtNode serves the methods jwt, kubernetes and approle. The fields say which is meant, whatever the mount.
+// loginAtNode implements Vault's auth methods jwt, kubernetes and approle. The fields select the method, regardless of
+// the mount. For AppRole, the role ID is a client's name and the secret ID is its token.
 func loginAtNode(s *server, _ context.Context, q *request) (*response, error) {
 	role, jwt := q.fields.text("role"), strings.TrimSpace(q.fields.text("jwt")) // files often end with a line break
 	roleID, secretID := q.fields.text("role_id"), strings.TrimSpace(q.fields.text("secret_id"))
@@ -73,7 +76,7 @@ func loginAtNode(s *server, _ context.Context, q *request) (*response, error) {
 	return nil, invalid("missing credentials: want either role and jwt, or role_id and secret_id")
 }
 
-// mounts returns the paths that the client's prefixes name.
+// mounts derives the client's mounts from its permitted prefixes, by cutting each at its last slash.
 func (id Identity) mounts() mounts {
 	all := mounts{}
 	for _, prefix := range id.Prefixes {
@@ -84,13 +87,14 @@ func (id Identity) mounts() mounts {
 	return all
 }
 
-// mayUseMount reports whether the client may have keys in a mount.
+// mayUseMount reports whether path is one of the client's mounts, or lies within one of its permitted prefixes.
 func (id Identity) mayUseMount(path string) bool {
 	_, named := id.mounts()[path]
 	return named || slices.ContainsFunc(id.Prefixes, func(p string) bool { return strings.HasPrefix(path+"/", p) })
 }
 
-// acceptMount changes nothing, because a node serves every path. It is for programs that mount first.
+// acceptMount validates a mount request but stores nothing, because a node serves paths without mounting. It exists for
+// programs that mount a path before they use it.
 func acceptMount(s *server, _ context.Context, q *request) (*response, error) {
 	path, err := q.mountPath()
 	if err != nil {

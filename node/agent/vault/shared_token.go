@@ -11,11 +11,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// What a node says about a token. Clients set their timers by these answers.
+// This file implements a node's responses about tokens, which clients use to schedule renewals and logins. A token is
+// either a client's own token or a session, which a JWT login creates.
 
-// token describes an identity whose token is text. One that ends is renewable, like a token of Vault's at its maximum
-// TTL. Otherwise some clients would never log in again, and others without a pause. NoKeys only shows the policy
-// default in place of root.
+// token returns the record that describes the identity's token, whose value is text. An expiring token is reported as
+// renewable, like a Vault token that has reached its maximum TTL. Otherwise some clients would never log in again, and
+// others would do so in a tight loop. NoKeys restricts nothing here: it reports the policy "default" instead of "root".
 func (id Identity) token(text string) token {
 	t := token{
 		Accessor: hashOf("accessor " + text)[:24], Path: "auth/token/create", Name: id.Client, Meta: id.metadata(),
@@ -30,7 +31,7 @@ func (id Identity) token(text string) token {
 	return t
 }
 
-// metadata has the fields of the methods jwt, approle and kubernetes together.
+// metadata returns the token's metadata, combining the fields of the auth methods jwt, approle and kubernetes.
 func (id Identity) metadata() map[string]string {
 	meta := map[string]string{"role": id.Client, "role_name": id.Client}
 	if id.Subject != "" {
@@ -43,12 +44,12 @@ func (id Identity) metadata() map[string]string {
 	return meta
 }
 
-// maxSessionLease is the longest lease that a login or a renewal shows for a session. Renewal loops keep a session that
-// has ended early, as after the removal of its node, until its lease is over. So this bounds their outage.
+// maxSessionLease caps the lease that a login or renewal reports for a session. A session can become invalid early, for
+// example when its node is removed. Clients continue to use it until the lease expires, so the cap bounds their outage.
 const maxSessionLease = 15 * time.Minute
 
-// lease answers a login or a renewal with the time that is left, and extends nothing. A token without an end gets
-// longestTTL each time, because renewal loops take a lease of 0 for one that is over.
+// lease returns the response to a login or renewal. It reports the remaining lifetime without extending it. A token
+// that never expires is reported with longestTTL, because clients treat a lease of 0 as expired.
 func (id Identity) lease(text string) *response {
 	if id.Ends.IsZero() {
 		id.Ends = time.Now().Add(longestTTL)
@@ -67,8 +68,8 @@ func renewIdentity(s *server, _ context.Context, q *request) (*response, error) 
 	return s.identity.lease(q.caller.presented), nil
 }
 
-// tokenRefusal translates an error of [Host.Authenticate]. Vault's agent and proxy log in again at once only if a 403
-// has the words "invalid token".
+// tokenRefusal translates an error from [Host.Authenticate]. Vault's agent and proxy log in again immediately only if
+// a 403 response contains the words "invalid token".
 func tokenRefusal(err error) *refusal {
 	r := translate(err)
 	if apiErr, ok := errors.AsType[*api.Error](err); ok && r.status == http.StatusForbidden {
@@ -77,11 +78,11 @@ func tokenRefusal(err error) *refusal {
 	return r.withReason(reasonToken)
 }
 
-// renewalDelay is how long the refusal of a renewal takes.
+// renewalDelay is how long the handler waits before it refuses a renewal.
 const renewalDelay = time.Second
 
-// delayRefusedRenewal slows down OpenBao's client, which repeats a failed renewal without a pause until its lease is
-// nearly over.
+// delayRefusedRenewal waits for renewalDelay if the request is a renew-self. This throttles OpenBao's client, which
+// retries a failed renewal in a tight loop until its lease has nearly expired.
 func (q *request) delayRefusedRenewal() {
 	if q.path() != "auth/token/renew-self" {
 		return

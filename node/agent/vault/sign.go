@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// enabledVersion returns a version of a key if it can be used. 0 is the newest.
+// enabledVersion returns a version of key, or an error if that version is not enabled. Number 0 selects the newest.
 func (q *request) enabledVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
 	if version, usable := agent.Version(key, number); usable {
 		return version, nil
@@ -34,14 +34,15 @@ type versionOrError struct {
 	err     error
 }
 
-// fetchVersion asks the custodian about a version that the key does not show as enabled.
+// fetchVersion queries the custodian about a version that key does not list as enabled. At a node, this may find the
+// version. Without a lookupVerb it always fails, with a retryable error if no quorum confirms the version's state.
 func (s *server) fetchVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
 	version, _ := agent.Version(key, number)
 	ref := agent.Ref(key.Name, max(number, version.Number))
 	var err error
 	if s.lookupVerb == "" {
 		err = unusable.ConfirmWithQuorum(ctx, s.fetchKey, ref)
-	} else { // the key may have come with only its newest version
+	} else { // KeyToUse may have returned only the newest version
 		var fetched api.Key
 		fetched, err = s.fetchKey(ctx, ref)
 		if found, usable := agent.Version(fetched, number); err == nil && usable {
@@ -51,10 +52,12 @@ func (s *server) fetchVersion(ctx context.Context, key api.Key, number uint32) (
 	if err != nil {
 		return version, explainIfTooOld(s.explain(ctx, err, api.VerbList, key.Name), key, number)
 	}
-	return version, explainIfTooOld(invalid("key %s: version %d does not exist or is not enabled", key.Name, max(number, version.Number)), key, number)
+	return version, explainIfTooOld(
+		invalid("key %s: version %d does not exist or is not enabled", key.Name, max(number, version.Number)),
+		key, number)
 }
 
-// signingVersion returns the version of a key that made a signature, or is to make one. 0 is the newest.
+// signingVersion is like [request.enabledVersion], but also requires the version to have a public key.
 func (q *request) signingVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
 	version, err := q.enabledVersion(ctx, key, number)
 	if err == nil && len(version.Public) == 0 {
@@ -63,8 +66,10 @@ func (q *request) signingVersion(ctx context.Context, key api.Key, number uint32
 	return version, err
 }
 
-// publicKeyOf is signingVersion, and also parses the public key.
-func (q *request) publicKeyOf(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, crypto.PublicKey, error) {
+// publicKeyOf is like [request.signingVersion], but also returns the parsed public key.
+func (q *request) publicKeyOf(
+	ctx context.Context, key api.Key, number uint32,
+) (api.KeyVersion, crypto.PublicKey, error) {
 	version, err := q.signingVersion(ctx, key, number)
 	if err != nil {
 		return version, nil, err
@@ -94,7 +99,8 @@ func sign(s *server, ctx context.Context, q *request) (*response, error) {
 	})
 }
 
-// keyToSign returns the key and the version that an item names for a signature or an HMAC. 0 is the newest.
+// keyToSign returns the key and the version number that an item selects for a signature or an HMAC, where 0 means the
+// newest. It enforces min_encryption_version.
 func (q *request) keyToSign(it *item) (api.Key, uint32, error) {
 	number := uint32(it.number("key_version"))
 	key, err := q.keyFor(number)
@@ -104,7 +110,8 @@ func (q *request) keyToSign(it *item) (api.Key, uint32, error) {
 	return key, number, checkMinimum(key, number)
 }
 
-// planSignature also writes the item's result, except for the signature.
+// planSignature prepares an item so that [request.useKey] signs its input. It also fills in the item's result, except
+// for the signature itself.
 func (q *request) planSignature(ctx context.Context, it *item, params *scheme, keyType keytype.Type) error {
 	key, number, err := q.keyToSign(it)
 	if err != nil {
@@ -130,8 +137,8 @@ func (q *request) planSignature(ctx context.Context, it *item, params *scheme, k
 	return err
 }
 
-// marshal converts an ECDSA signature to the form of JSON Web Signatures if the client asked
-// for that.
+// marshal converts an ECDSA signature from ASN.1 to the JSON Web Signature format, if the client requested that.
+// It returns other signatures unchanged.
 func (s *scheme) marshal(keyType keytype.Type, signature []byte) ([]byte, error) {
 	if keyType.Family != keytype.EC || !s.jws {
 		return signature, nil

@@ -21,27 +21,26 @@ import (
 )
 
 const (
-	// storeFormat is the number of the format of a store's file.
+	// storeFormat is the version of the file format.
 	storeFormat = 1
-	// lockTimeout is how long a change waits for other changes, and lockRetryDelay how long it waits
-	// between two attempts.
+	// lockTimeout limits how long an update waits for the lock. lockRetryDelay is the time between attempts.
 	lockTimeout, lockRetryDelay = 10 * time.Second, 5 * time.Millisecond
 )
 
-// store keeps a table in a file that several agents may share, or in memory. Every call reads
-// the file, so it sees all changes that have been answered.
+// store holds a map, either in memory or in a file that several agents may share. The file is read on every access, so
+// that completed updates by other processes are visible immediately.
 type store[M ~map[string]T, T any] struct {
-	path       string        // empty for memory
-	repairHint string        // what to do about a damaged file
-	semaphore  chan struct{} // holds a value during a change
+	path       string        // empty for an in-memory store
+	repairHint string        // tells the user what to do about a damaged file
+	semaphore  chan struct{} // serialises updates; a channel, so that waiting can time out
 
-	mu      sync.Mutex
-	content []byte // the file as it was last read, nil if there is none
+	mu      sync.Mutex // guards content and entries
+	content []byte     // the file content that corresponds to entries; avoids decoding an unchanged file
 	entries M
 }
 
-// storeFile is the content of a store's file. A missing limit means no limit, so the checksum
-// keeps a damaged entry from being taken for a valid one.
+// storeFile is the JSON format of a store's file. The checksum of Entries matters for security: a token whose limit was
+// lost through damage would otherwise be accepted as unlimited.
 type storeFile struct {
 	Format  int             `json:"format"`
 	SHA256  string          `json:"sha256"`
@@ -56,7 +55,7 @@ func newStore[M ~map[string]T, T any](dir, name, repair string) *store[M, T] {
 	return s
 }
 
-// read returns the entries. The caller must not change them.
+// read returns the current entries, which the caller must not modify. A missing file counts as empty.
 func (s *store[M, T]) read() (M, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -80,8 +79,8 @@ func (s *store[M, T]) read() (M, error) {
 	return entries, nil
 }
 
-// update lets edit add, replace and delete entries in a copy of the table. Unless edit fails,
-// the copy is durable when change returns.
+// update locks the store and calls edit with a shallow copy of the entries. If edit succeeds, the copy replaces the
+// entries, and is written durably if the store has a file.
 func (s *store[M, T]) update(ctx context.Context, edit func(entries M) error) error {
 	unlock, err := s.lock(ctx)
 	if err != nil {
@@ -97,9 +96,10 @@ func (s *store[M, T]) update(ctx context.Context, edit func(entries M) error) er
 	if err := edit(entries); err != nil {
 		return err
 	}
+
 	var content []byte
 	if s.path != "" {
-		atomicfile.RemoveUnfinished(s.path) // with the lock, nobody else is writing
+		atomicfile.RemoveUnfinished(s.path) // safe, because the lock excludes other writers
 		if content, err = encodeEntries(entries); err == nil {
 			err = secret.WriteFile(s.path, content)
 		}
@@ -107,6 +107,7 @@ func (s *store[M, T]) update(ctx context.Context, edit func(entries M) error) er
 			return stateWriteError(err)
 		}
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.content, s.entries = content, entries
@@ -118,9 +119,10 @@ func stateWriteError(err error) error {
 		"the request was not carried out, because the agent cannot write its state: %v: give it room and the right to write there, and try again", err)
 }
 
-var errBusy = refuse(http.StatusServiceUnavailable, "the request was not carried out, because another one still changes the agent's state: try again")
+var errBusy = refuse(http.StatusServiceUnavailable,
+	"the request was not carried out, because another one still changes the agent's state: try again")
 
-// lock waits until no other call or process changes the table.
+// lock excludes updates by other goroutines and processes. It returns errBusy if lockTimeout passes or ctx is done.
 func (s *store[M, T]) lock(ctx context.Context) (unlock func(), err error) {
 	ctx, cancel := context.WithTimeout(ctx, lockTimeout)
 	defer cancel()
@@ -132,7 +134,9 @@ func (s *store[M, T]) lock(ctx context.Context) (unlock func(), err error) {
 	if s.path == "" {
 		return func() { <-s.semaphore }, nil
 	}
-	file, err := awaitLock(ctx, s.path+".lock") // the file itself is replaced by renaming
+
+	// Lock a separate file, because each update replaces the data file by renaming.
+	file, err := awaitLock(ctx, s.path+".lock")
 	if err != nil {
 		<-s.semaphore
 		return nil, err
@@ -140,6 +144,7 @@ func (s *store[M, T]) lock(ctx context.Context) (unlock func(), err error) {
 	return func() { file.Close(); <-s.semaphore }, nil
 }
 
+// awaitLock polls until it has locked the file at path, or ctx is done. Closing the file releases the lock.
 func awaitLock(ctx context.Context, path string) (*os.File, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, stateWriteError(err)
@@ -180,7 +185,7 @@ func decodeEntries[M any](content []byte) (entries M, err error) {
 	return entries, nil
 }
 
-// hashOf returns SHA-256 in hexadecimal.
+// hashOf returns the SHA-256 digest of text in hexadecimal.
 func hashOf(text string) string {
 	sum := sha256.Sum256([]byte(text))
 	return hex.EncodeToString(sum[:])

@@ -10,11 +10,12 @@ import (
 	"time"
 )
 
-// version is the version of Vault whose API this is. Terraform's provider finds out by it
-// what the server supports.
+// This file declares an agent's endpoints below sys/ and auth/, and implements the health checks.
+
+// version is the Vault version that the handler reports. Terraform's provider uses it to detect supported features.
 const version = "1.15.0+keycustodian"
 
-// Why an operation or a field of Vault's is refused.
+// These are the reasons given for refusing unsupported operations and fields.
 const (
 	noRoles    = "the agent has no token roles; give the limits to auth/token/create"
 	noPolicies = "the agent has no policies but root and default; for fewer rights, run another agent whose client has only those"
@@ -26,18 +27,18 @@ var (
 	tokenField     = fieldTable{"token": supported(asText)}
 	accessorField  = fieldTable{"accessor": supported(asText)}
 	incrementField = fieldTable{"increment": supported(asLifetime)}
-	// ownTokenField is for paths about the caller's token. Vault documents the field as unused there.
+	// ownTokenField is for endpoints that act on the caller's own token. Vault documents the field as unused there.
 	ownTokenField = fieldTable{"token": noEffect(asText)}
 )
 
-// statusEndpoints has the paths beside sys/health that need no token.
+// statusEndpoints lists the status endpoints other than sys/health. They require no token.
 var statusEndpoints = []endpoint{
 	{opRead, "sys/seal-status", sealStatus, nil},
 	{opRead, "sys/init", staticResponse(map[string]any{"initialized": true}), nil},
 	{opRead, "sys/leader", staticResponse(map[string]any{"ha_enabled": false}), nil},
 }
 
-// commonEndpoints has the paths that belong to no mount, and are the same in an agent and at a node.
+// commonEndpoints lists the remaining endpoints below sys/ that agents and nodes share.
 var commonEndpoints = []endpoint{
 	{opWrite, "sys/tools/random", randomBytes, randomFields},
 	{opWrite, "sys/tools/random/{bytes}", randomBytes, randomFields},
@@ -53,7 +54,7 @@ var commonEndpoints = []endpoint{
 	{opRead, "sys/internal/ui/mounts/{any}", mountOfPath, nil},
 }
 
-// agentEndpoints has all paths of an agent that belong to no mount.
+// agentEndpoints lists all of an agent's endpoints below sys/ and auth/.
 var agentEndpoints = slices.Concat(statusEndpoints, commonEndpoints, []endpoint{
 	{opRead, "sys/health", health, healthFields},
 	{opWrite, "sys/mounts/{any}", enableMount, mountFields},
@@ -69,7 +70,8 @@ var agentEndpoints = slices.Concat(statusEndpoints, commonEndpoints, []endpoint{
 	{opRead, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
 	{opWrite, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
 	{opWrite, "auth/token/lookup-accessor", lookup(byAccessor), accessorField},
-	{opWrite, "auth/token/renew-self", renew(self), ownTokenField.with(fieldTable{"increment": incrementField["increment"].lenient(forOwner)})},
+	{opWrite, "auth/token/renew-self", renew(self),
+		ownTokenField.with(fieldTable{"increment": incrementField["increment"].lenient(forOwner)})},
 	{opWrite, "auth/token/renew", renew(byToken), tokenField.with(incrementField)},
 	{opWrite, "auth/token/renew-accessor", renew(byAccessor), accessorField.with(incrementField)},
 	{opWrite, "auth/token/revoke-self", revokeSelf, nil},
@@ -87,11 +89,13 @@ var agentEndpoints = slices.Concat(statusEndpoints, commonEndpoints, []endpoint{
 	{opWrite, "sys/policies/acl/{any}", notSupported("policies: " + noPolicies), nil},
 	{opWrite, "sys/auth/{any}", notSupported("auth methods: the agent admits by its socket and by its tokens"), nil},
 	{opWrite, "sys/wrapping/{any}", notSupported("wrapping: " + noWrapping), nil},
-	{opWrite, "sys/remount", notSupported("remount: the path is the beginning of the names of its keys, and a key's name never changes"), nil},
+	{opWrite, "sys/remount", notSupported(
+		"remount: the path is the beginning of the names of its keys, and a key's name never changes"), nil},
 	{opWrite, "sys/seal", notSupported("seal: stop the agent, or use nodectl key disable"), nil},
 })
 
-// joinMountPath makes one segment of the path of a mount, which may have slashes.
+// joinMountPath joins the segments of MOUNT in sys/mounts/MOUNT, sys/mounts/MOUNT/tune and
+// sys/internal/ui/mounts/MOUNT, so that a mount with slashes matches one variable.
 func joinMountPath(path []string) []string {
 	for _, start := range [][]string{{"sys", "mounts"}, {"sys", "internal", "ui", "mounts"}} {
 		n, end := len(start), len(path)
@@ -106,28 +110,28 @@ func joinMountPath(path []string) []string {
 	return path
 }
 
-// notSupported refuses an operation that Vault has and custodians do not.
+// notSupported returns an operation that refuses every request with the given reason.
 func notSupported(why string) operation {
 	return func(*server, context.Context, *request) (*response, error) {
 		return nil, invalid("not supported: %s", why)
 	}
 }
 
-// isSealed reports whether the custodians cannot answer a question about a key. The key need
-// not exist or be visible to the client.
+// isSealed reports whether the cluster is unable to serve a key lookup, which the agent presents as a sealed Vault.
+// The key's name is arbitrary: "not found" and "permission denied" also show that the cluster is available.
 func (s *server) isSealed(ctx context.Context) bool {
 	_, err := s.custodian.Key(ctx, "sys/health")
 	return err != nil && translate(err).status >= http.StatusInternalServerError
 }
 
-// probe is the last result of sealed for callers without a token, who must not cause a request to the cluster each.
+// probe caches the result of [server.isSealed] for cacheTTL, so that anonymous callers cannot flood the cluster.
 type probe struct {
 	mu     sync.Mutex
 	at     time.Time
 	sealed bool
 }
 
-// probeTimeout is how long such a request to the cluster may take. Its result holds for cacheTTL.
+// probeTimeout limits the duration of the request that refreshes a probe.
 const probeTimeout = 5 * time.Second
 
 func (s *server) health(ctx context.Context, q *request) Health {
@@ -138,34 +142,39 @@ func (s *server) health(ctx context.Context, q *request) Health {
 		sealed := s.isSealed(ctx)
 		return Health{Sealed: sealed, Ready: !sealed}
 	}
+
 	s.probe.mu.Lock()
 	defer s.probe.mu.Unlock()
 	if time.Since(s.probe.at) >= cacheTTL {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeTimeout) // other callers get the result too
+		// Other callers share the result, so this caller's cancellation must not affect it.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeTimeout)
 		defer cancel()
 		s.probe.sealed, s.probe.at = s.isSealed(ctx), time.Now()
 	}
 	return Health{Sealed: s.probe.sealed, Ready: !s.probe.sealed}
 }
 
+// describe returns the combined response fields of sys/health and sys/seal-status.
 func (h Health) describe() map[string]any {
 	return map[string]any{
 		"type": "keycustodian", "initialized": true, "sealed": h.Sealed, "standby": false, "performance_standby": false,
-		"t": 1, "n": 1, "progress": 0, "nonce": "", "version": version, "build_date": "", "migration": false, "recovery_seal": false,
-		"cluster_name": "keycustodian", "cluster_id": "keycustodian", "storage_type": "raft", "server_time_utc": time.Now().Unix(),
-		"commit_date": "", "replication_dr_mode": "disabled", "replication_performance_mode": "disabled",
+		"t": 1, "n": 1, "progress": 0, "nonce": "", "version": version, "build_date": "", "migration": false,
+		"recovery_seal": false, "cluster_name": "keycustodian", "cluster_id": "keycustodian", "storage_type": "raft",
+		"server_time_utc": time.Now().Unix(),
+		"commit_date":     "", "replication_dr_mode": "disabled", "replication_performance_mode": "disabled",
 	}
 }
 
 var healthFields = fieldTable{
 	"activecode": supported(asStatus).withDefault(http.StatusOK).lenient(anywhere),
 	"sealedcode": supported(asStatus).withDefault(http.StatusServiceUnavailable).lenient(anywhere),
-	// The agent is always initialized, and is no standby and no replica.
+	// The handler always reports itself as initialised, and never as a standby or a replica.
 	"uninitcode": noEffect(asStatus), "standbycode": noEffect(asStatus), "standbyok": noEffect(asFlag),
-	"perfstandbyok": noEffect(asFlag), "performancestandbycode": noEffect(asStatus), "drsecondarycode": noEffect(asStatus),
+	"perfstandbyok": noEffect(asFlag), "performancestandbycode": noEffect(asStatus),
+	"drsecondarycode": noEffect(asStatus),
 }
 
-// asStatus is an HTTP status that ends a request.
+// asStatus decodes a final (not 1xx) HTTP status code.
 func asStatus(raw any) (any, error) {
 	value, err := asNumber(raw)
 	if status, _ := value.(int); err != nil || status < 200 || status > 599 {
@@ -180,7 +189,7 @@ func health(s *server, ctx context.Context, q *request) (*response, error) {
 	if s.host != nil {
 		state["ready"], state["quorum"] = h.Ready, h.Quorum
 	}
-	if len(q.warnings) > 0 { // this answer has no envelope
+	if len(q.warnings) > 0 { // this response has no envelope to carry the warnings
 		state["warnings"] = q.warnings
 	}
 	if h.Sealed || !h.Ready || q.fields.flag("quorum") && !h.Quorum {
@@ -193,10 +202,10 @@ func sealStatus(s *server, ctx context.Context, q *request) (*response, error) {
 	return &response{body: s.health(ctx, q).describe()}, nil
 }
 
-// staticResponse answers every request with the same body.
+// staticResponse returns an operation that responds to every request with body.
 func staticResponse(body map[string]any) operation {
 	return func(*server, context.Context, *request) (*response, error) { return &response{body: body}, nil }
 }
 
-// notFound answers a request to list something of which the agent has none.
+// notFound responds to a request to read or list objects that an agent never has, such as token roles.
 func notFound(*server, context.Context, *request) (*response, error) { return nil, errEmptyNotFound }

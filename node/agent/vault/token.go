@@ -6,47 +6,49 @@ import (
 	"time"
 )
 
+// The tokens that an agent issues form a tree. Its root is the agent's owner: whoever presents the permanent token or
+// connects through the Unix socket. Each token is a child of the caller that created it.
+
 const (
-	// tokenPrefix begins every token that the agent makes. A socket knows by it that a token
-	// which is not in the table has ended, and is not one for another server.
+	// tokenPrefix starts every token that the agent issues. On a socket, it distinguishes an expired or revoked token,
+	// which is refused, from a token for some other server, which is ignored.
 	tokenPrefix = "kcv1."
-	// longestTTL is the longest that a token with a lifetime lives, or with a period the
-	// longest period. It is Vault's default.
+	// longestTTL caps the total lifetime of an expiring token, or each period of a periodic one. It is Vault's default.
 	longestTTL = 768 * time.Hour
-	// maxTokens is how many tokens the agent's owner may have at a time. Those tokens may
-	// together make as many again, so they cannot use up the owner's share.
+	// maxTokens limits the number of the owner's direct children. All other tokens count against a separate limit of
+	// the same size, so that they cannot exhaust the owner's quota.
 	maxTokens = 1000
 )
 
-// token is what the agent keeps of a token that it made. node/agent/DESIGN.md describes the fields.
+// token is the stored record of an issued token. It omits the secret value. node/agent/DESIGN.md describes the format.
 type token struct {
-	Accessor string `json:"accessor"`
-	Parent   string `json:"parent,omitempty"`  // hash of the token that made it; empty if the owner did
-	Orphan   bool   `json:"orphan,omitempty"`  // only shown: without Parent no revocation of another token ends it
+	Accessor string `json:"accessor"`          // a non-secret identifier
+	Parent   string `json:"parent,omitempty"`  // the hash of the parent token; empty for a child of the owner
+	Orphan   bool   `json:"orphan,omitempty"`  // for display only; revocation follows Parent
 	Client   string `json:"client,omitempty"`  // Config.Client
-	Issuer   string `json:"issuer,omitempty"`  // hash of the permanent token that it comes from; empty for a socket
-	Path     string `json:"path"`              // of the request that made it
+	Issuer   string `json:"issuer,omitempty"`  // the hash of the originating permanent token; empty for a socket
+	Path     string `json:"path"`              // the path of the request that created the token
 	Name     string `json:"name"`              // display_name
-	NoKeys   bool   `json:"no_keys,omitempty"` // it has only the policy default
-	Within   string `json:"within,omitempty"`  // namespace, with its last slash
-	Uses     int    `json:"uses,omitempty"`    // that are left; 0 is no limit
-	TTL      int64  `json:"ttl,omitempty"`     // at its creation, in seconds
-	MaxTTL   int64  `json:"max_ttl,omitempty"` // explicit_max_ttl
-	Period   int64  `json:"period,omitempty"`  // in seconds
+	NoKeys   bool   `json:"no_keys,omitempty"` // the only policy is "default", which grants no access to keys
+	Within   string `json:"within,omitempty"`  // the token's namespace, with a trailing slash
+	Uses     int    `json:"uses,omitempty"`    // the remaining uses; 0 means unlimited
+	TTL      int64  `json:"ttl,omitempty"`     // the initial lifetime in seconds
+	MaxTTL   int64  `json:"max_ttl,omitempty"` // explicit_max_ttl in seconds
+	Period   int64  `json:"period,omitempty"`  // the lifetime after each renewal, in seconds; 0 if not periodic
 	CanRenew bool   `json:"can_renew,omitempty"`
 
 	Meta      map[string]string `json:"meta,omitempty"`
 	CreatedAt time.Time         `json:"created_at"`
 	RenewedAt time.Time         `json:"renewed_at,omitzero"`
-	EndsAt    time.Time         `json:"ends_at,omitzero"` // zero is never
+	EndsAt    time.Time         `json:"ends_at,omitzero"` // zero if the token has no expiry of its own
 }
 
 func seconds(n int64) time.Duration { return time.Duration(n) * time.Second }
 
 func wholeSeconds(d time.Duration) int64 { return int64(d / time.Second) }
 
-// setExpiry lets the token end after the time that is wanted, or after its period if it has one.
-// It returns a warning if a maximum ends the token earlier.
+// setExpiry makes the token expire ttl after now, or one period after now if it is periodic. It returns a warning if
+// longestTTL or t.MaxTTL forces an earlier expiry.
 func (t *token) setExpiry(now time.Time, ttl time.Duration) (warnings []string) {
 	limit := t.CreatedAt.Add(longestTTL)
 	if t.Period > 0 {
@@ -57,19 +59,20 @@ func (t *token) setExpiry(now time.Time, ttl time.Duration) (warnings []string) 
 	}
 	if t.EndsAt = now.Add(ttl); t.EndsAt.After(limit) {
 		t.EndsAt = limit
-		return []string{fmt.Sprintf("TTL of %s exceeded the effective max_ttl: the token ends after %s", ttl, limit.Sub(now).Round(time.Second))}
+		return []string{fmt.Sprintf("TTL of %s exceeded the effective max_ttl: the token ends after %s",
+			ttl, limit.Sub(now).Round(time.Second))}
 	}
 	return nil
 }
 
-// tokens has tokens by their hashes. A token is valid only while its parent is, so to delete
-// one is to revoke all that descend from it.
+// tokens maps the hash of each token to its record. A token is valid only while its parent is, so deleting a token
+// also revokes its descendants.
 type tokens map[string]token
 
-// expiry returns when a token ends, by its own lifetime or that of an ancestor, and whether it
-// is valid now. The zero time is never.
+// expiry returns the earliest expiry of a token and its ancestors, or the zero time if none of them expires. valid is
+// false if any of them is missing or has expired at now.
 func (all tokens) expiry(hash string, now time.Time) (end time.Time, valid bool) {
-	for range len(all) { // no line of ancestors is longer
+	for range len(all) { // a longer chain of ancestors would be a cycle
 		t, found := all[hash]
 		if !found {
 			break
@@ -84,7 +87,8 @@ func (all tokens) expiry(hash string, now time.Time) (end time.Time, valid bool)
 	return time.Time{}, false
 }
 
-// isInSubtree reports whether a valid token is the ancestor itself, or descends from it.
+// isInSubtree reports whether a valid token is ancestor or one of its descendants. An empty ancestor stands for the
+// owner, whose subtree contains every token.
 func (all tokens) isInSubtree(hash, ancestor string) bool {
 	for hash != "" && hash != ancestor {
 		hash = all[hash].Parent
@@ -92,7 +96,7 @@ func (all tokens) isInSubtree(hash, ancestor string) bool {
 	return hash == ancestor
 }
 
-// prune deletes the tokens that have ended.
+// prune deletes the tokens that are no longer valid.
 func (all tokens) prune(now time.Time) {
 	maps.DeleteFunc(all, func(hash string, _ token) bool {
 		_, valid := all.expiry(hash, now)
@@ -100,12 +104,12 @@ func (all tokens) prune(now time.Time) {
 	})
 }
 
-// evictIfFull returns an error if no token like t can be added. Programs log in at every start
-// and seldom log out, so the oldest login of the same caller is ended first.
+// evictIfFull enforces maxTokens before t is added. At the limit, it deletes the same caller's least recently renewed
+// login token, because programs log in at every start and seldom log out. If there is none, it returns an error.
 func (all tokens) evictIfFull(t token) error {
 	count, oldest := 0, ""
 	for hash, other := range all {
-		if (other.Parent == "") == (t.Parent == "") {
+		if (other.Parent == "") == (t.Parent == "") { // both count against the same limit
 			count++
 		}
 		sibling := other.Parent == t.Parent && other.Client == t.Client && other.Issuer == t.Issuer
@@ -114,7 +118,9 @@ func (all tokens) evictIfFull(t token) error {
 		}
 	}
 	if count >= maxTokens && oldest == "" {
-		return invalid("there are %d tokens already: revoke some, which auth/token/accessors lists, and give new ones a ttl", maxTokens)
+		return invalid(
+			"there are %d tokens already: revoke some, which auth/token/accessors lists, and give new ones a ttl",
+			maxTokens)
 	}
 	if count >= maxTokens {
 		delete(all, oldest)

@@ -12,12 +12,12 @@ import (
 	"time"
 )
 
-// maxMetadataSize is how many bytes a text or a map may have that the agent only keeps and shows.
+// maxMetadataSize limits the size, in bytes, of a descriptive string or map that a client supplies.
 const maxMetadataSize = 1024
 
 var tokenFields = fieldTable{
 	"ttl":               supported(asLifetime),
-	"lease":             supported(asLifetime), // the former name of ttl
+	"lease":             supported(asLifetime), // Vault's older name for ttl
 	"explicit_max_ttl":  supported(asLifetime),
 	"period":            supported(asLifetime),
 	"renewable":         supported(asFlag).withDefault(true),
@@ -37,7 +37,7 @@ var tokenFields = fieldTable{
 	"wrap_ttl":          rejected(asLifetime, noWrapping),
 }
 
-// asLifetime is asDuration, but a fraction of one second is not taken for 0, which is no limit.
+// asLifetime is like asDuration, but rounds a positive duration below one second up, because 0 means unlimited.
 func asLifetime(raw any) (any, error) {
 	text, _ := scalar(raw)
 	if exact, err := time.ParseDuration(text); err == nil && exact > 0 && exact < time.Second {
@@ -46,7 +46,7 @@ func asLifetime(raw any) (any, error) {
 	return asDuration(raw)
 }
 
-// asShortText is a text of limited length.
+// asShortText decodes a string of at most maxMetadataSize bytes.
 func asShortText(raw any) (any, error) {
 	if text, _ := scalar(raw); len(text) > maxMetadataSize {
 		return nil, fmt.Errorf("want at most %d bytes", maxMetadataSize)
@@ -54,7 +54,7 @@ func asShortText(raw any) (any, error) {
 	return asText(raw)
 }
 
-// asMetadata is a map[string]string of limited size: an object, or NAME=VALUE alone or in a list.
+// asMetadata decodes an object, a NAME=VALUE string or a list of such strings to a map[string]string of limited size.
 func asMetadata(raw any) (any, error) {
 	typeErr := errors.New("want an object of strings")
 	object, isObject := raw.(map[string]any)
@@ -73,6 +73,7 @@ func asMetadata(raw any) (any, error) {
 			object[name] = value
 		}
 	}
+
 	meta := map[string]string{}
 	for name, value := range object {
 		text, ok := scalar(value)
@@ -97,15 +98,18 @@ func checkMetadataSize(meta map[string]string) error {
 
 var (
 	invalidNameChar = regexp.MustCompile(`[^a-zA-Z0-9-]`)
-	errOrphan       = invalid("only the permanent token and the socket make an orphan token, because it would outlive the token that asks")
+	errOrphan       = invalid(
+		"only the permanent token and the socket make an orphan token, because it would outlive the token that asks")
 )
 
 func createToken(s *server, ctx context.Context, q *request) (*response, error) {
 	f := q.fields
 	t := token{
-		Path: q.path(), Orphan: f.flag("no_parent") || q.path() == "auth/token/create-orphan", Uses: f.number("num_uses"),
-		Name: strings.TrimSuffix(invalidNameChar.ReplaceAllString("token-"+f.text("display_name"), "-"), "-"), Meta: valueOf[map[string]string](f, "meta"),
-		MaxTTL: wholeSeconds(f.duration("explicit_max_ttl")), Period: wholeSeconds(f.duration("period")), CanRenew: f.flag("renewable"),
+		Path: q.path(), Orphan: f.flag("no_parent") || q.path() == "auth/token/create-orphan",
+		Uses: f.number("num_uses"),
+		Name: strings.TrimSuffix(invalidNameChar.ReplaceAllString("token-"+f.text("display_name"), "-"), "-"),
+		Meta: valueOf[map[string]string](f, "meta"), MaxTTL: wholeSeconds(f.duration("explicit_max_ttl")),
+		Period: wholeSeconds(f.duration("period")), CanRenew: f.flag("renewable"),
 	}
 	if t.Orphan && !q.caller.isOwner() {
 		return nil, errOrphan
@@ -121,8 +125,8 @@ func createToken(s *server, ctx context.Context, q *request) (*response, error) 
 	return s.issueToken(ctx, q, t, ttl)
 }
 
-// hasOnlyDefaultPolicy reports whether a token is to have no policy but default, which in Vault gives no
-// right to a key.
+// hasOnlyDefaultPolicy validates the requested policies and reports whether "default" is the only one. In Vault, that
+// policy grants no access to keys.
 func hasOnlyDefaultPolicy(f fields) (bool, error) {
 	policies := strings.Fields(strings.ToLower(strings.Join(f.list("policies"), " ")))
 	for _, policy := range policies {
@@ -132,25 +136,29 @@ func hasOnlyDefaultPolicy(f fields) (bool, error) {
 	}
 	only := len(policies) > 0 && !slices.Contains(policies, "root")
 	if only && f.flag("no_default_policy") {
-		return false, invalid("no_default_policy is not supported with the policy default alone: the token could do nothing")
+		return false, invalid(
+			"no_default_policy is not supported with the policy default alone: the token could do nothing")
 	}
 	return only, nil
 }
 
-// login makes a token for a program that insists on logging in. It has the right already, by its
-// token or by the socket.
+// login issues a token to a program that insists on logging in. It checks no credentials, because the caller has
+// already been admitted by its token or through the socket.
 func login(s *server, ctx context.Context, q *request) (*response, error) {
-	method := q.segments[1] // what follows login may be a user's name
+	method := q.segments[1] // the path is auth/METHOD/login, optionally followed by a user name
 	if len(method) > maxMetadataSize {
 		return nil, errNoPath
 	}
 	q.warn("the agent has no auth methods: it has not checked the credentials, and the token has all rights of the agent, whatever the role")
-	// Without a period the program would stop at longestTTL: its next login has this token set, and so ends with it.
+
+	// The token is periodic, or else the program would lose access after longestTTL. Logging in again would not help:
+	// the program would present this token, and receive a child that expires with it.
 	t := token{Path: "auth/" + method + "/login", Name: method, CanRenew: true, Period: wholeSeconds(longestTTL)}
 	return s.issueToken(ctx, q, t, longestTTL)
 }
 
-// issueToken makes a token below the caller's. With a ttl of 0 it ends only with its parent.
+// issueToken completes t, stores it as a child of the caller, and returns a response with the new secret value. If ttl
+// is 0, the token has no expiry of its own.
 func (s *server) issueToken(ctx context.Context, q *request, t token, ttl time.Duration) (*response, error) {
 	c := q.caller
 	if c.Uses != 0 {
@@ -162,6 +170,7 @@ func (s *server) issueToken(ctx context.Context, q *request, t token, ttl time.D
 	if err := c.checkNamespace(t.Within); err != nil {
 		return nil, err
 	}
+
 	now, text, resp := time.Now().UTC(), tokenPrefix+rand.Text(), &response{}
 	t.Accessor, t.Parent, t.Client, t.Issuer, t.CreatedAt = rand.Text(), c.hash, s.client, c.Issuer, now
 	if c.isOwner() {
@@ -173,6 +182,7 @@ func (s *server) issueToken(ctx context.Context, q *request, t token, ttl time.D
 	}
 	return resp, s.tokens.update(ctx, func(all tokens) error {
 		all.prune(now)
+		// The parent may have expired or been revoked since the request was admitted.
 		if !c.isOwner() && !s.acceptsToken(all, c.hash) {
 			return errInactiveToken
 		}

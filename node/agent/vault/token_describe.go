@@ -5,15 +5,14 @@ import (
 	"time"
 )
 
-// effective returns a valid token with the time at which it really ends, which may be that of
-// an ancestor.
+// effective returns the record of a valid token, with EndsAt set to its effective expiry, which may be an ancestor's.
 func (all tokens) effective(hash string) token {
 	t := all[hash]
 	t.EndsAt, _ = all.expiry(hash, time.Now())
 	return t
 }
 
-// policies returns Vault's names for the token's rights. root is all that the agent may.
+// policies returns the token's Vault policies. "root" stands for all of the agent's permissions.
 func (t token) policies() []string {
 	if t.NoKeys {
 		return []string{"default"}
@@ -21,7 +20,8 @@ func (t token) policies() []string {
 	return []string{"root"}
 }
 
-// secondsLeft is 0 only for a token that never ends. Some clients read it into 32 bits.
+// secondsLeft returns the remaining lifetime, which is 0 only if the token never expires. The result is capped, because
+// some clients parse it as a 32-bit integer.
 func (t token) secondsLeft() int64 {
 	if t.EndsAt.IsZero() {
 		return 0
@@ -29,22 +29,22 @@ func (t token) secondsLeft() int64 {
 	return min(max(1, wholeSeconds(time.Until(t.EndsAt).Round(time.Second))), math.MaxInt32)
 }
 
-// auth is the answer to a creation, a login or a renewal.
+// auth returns the "auth" object of the response to a token creation, login or renewal. id is the token's value.
 func (t token) auth(id string) map[string]any {
 	return map[string]any{
-		"client_token": id, "accessor": t.Accessor, "policies": t.policies(), "token_policies": t.policies(), "metadata": t.Meta,
-		"lease_duration": t.secondsLeft(), "renewable": t.CanRenew, "entity_id": "", "token_type": "service", "orphan": t.Orphan,
-		"mfa_requirement": nil, "num_uses": t.Uses,
+		"client_token": id, "accessor": t.Accessor, "policies": t.policies(), "token_policies": t.policies(),
+		"metadata": t.Meta, "lease_duration": t.secondsLeft(), "renewable": t.CanRenew, "entity_id": "",
+		"token_type": "service", "orphan": t.Orphan, "mfa_requirement": nil, "num_uses": t.Uses,
 	}
 }
 
-// describe is the answer to a lookup.
+// describe returns the "data" object of the response to a token lookup. id is the token's value, if known.
 func (t token) describe(id string) map[string]any {
 	data := map[string]any{
-		"id": id, "accessor": t.Accessor, "creation_time": 0, "creation_ttl": t.TTL, "ttl": t.secondsLeft(), "explicit_max_ttl": t.MaxTTL,
-		"expire_time": nil, "num_uses": t.Uses, "display_name": t.Name, "entity_id": "", "path": t.Path, "policies": t.policies(),
-		"meta": t.Meta, "orphan": t.Orphan, "renewable": t.CanRenew, "type": "service",
-		"issue_time": time.Unix(0, 0).UTC(),
+		"id": id, "accessor": t.Accessor, "creation_time": 0, "creation_ttl": t.TTL, "ttl": t.secondsLeft(),
+		"explicit_max_ttl": t.MaxTTL, "expire_time": nil, "num_uses": t.Uses, "display_name": t.Name, "entity_id": "",
+		"path": t.Path, "policies": t.policies(), "meta": t.Meta, "orphan": t.Orphan, "renewable": t.CanRenew,
+		"type": "service", "issue_time": time.Unix(0, 0).UTC(),
 	}
 	if !t.CreatedAt.IsZero() {
 		data["creation_time"], data["issue_time"] = t.CreatedAt.Unix(), t.CreatedAt

@@ -9,20 +9,25 @@ import (
 	"time"
 )
 
-// target is the token that a request is about.
+// This file looks up, renews and revokes an agent's tokens. Each operation has variants that act on the caller's own
+// token, on a token given by value, or on a token given by its accessor (a non-secret identifier).
+
+// target identifies the token that a request acts on.
 type target struct {
-	hash  string // empty for the owner
-	value string // the token itself, if the request has it
+	hash  string // empty for the agent's owner, who has no stored token
+	value string // the token's secret value, if the request contains it
 }
 
-// selector finds the target of a request. The target need not be valid.
+// A selector returns the target of a request. The target may be an unknown or expired token.
 type selector func(s *server, q *request, all tokens) (target, error)
 
+// self selects the caller's own token.
 func self(_ *server, q *request, _ tokens) (target, error) {
 	return target{q.caller.hash, q.caller.presented}, nil
 }
 
-// byToken needs no right: whoever has a token could also send the request with it.
+// byToken selects the token in the field "token". It checks no permission, because a caller who knows a token could
+// just as well authenticate with it.
 func byToken(s *server, q *request, _ tokens) (target, error) {
 	text := q.fields.text("token")
 	switch {
@@ -34,7 +39,7 @@ func byToken(s *server, q *request, _ tokens) (target, error) {
 	return target{hashOf(text), text}, nil
 }
 
-// byTokenOrSelf is for a lookup, which without a token is about the caller.
+// byTokenOrSelf is like byToken, but falls back to the caller's own token.
 func byTokenOrSelf(s *server, q *request, all tokens) (target, error) {
 	if q.fields.text("token") == "" {
 		return self(s, q, all)
@@ -42,7 +47,7 @@ func byTokenOrSelf(s *server, q *request, all tokens) (target, error) {
 	return byToken(s, q, all)
 }
 
-// byAccessor finds only tokens that the caller manages. An accessor is no secret.
+// byAccessor selects a token by its accessor. Accessors are not secret, so the token must be in the caller's subtree.
 func byAccessor(s *server, q *request, all tokens) (target, error) {
 	accessor := q.fields.text("accessor")
 	if accessor == "" {
@@ -53,7 +58,8 @@ func byAccessor(s *server, q *request, all tokens) (target, error) {
 			continue
 		}
 		if !all.isInSubtree(hash, q.caller.hash) {
-			return target{}, refuse(http.StatusForbidden, "permission denied: by its accessor a token reaches only itself and the tokens that descend from it")
+			return target{}, refuse(http.StatusForbidden,
+				"permission denied: by its accessor a token reaches only itself and the tokens that descend from it")
 		}
 		return target{hash: hash}, nil
 	}
@@ -62,7 +68,7 @@ func byAccessor(s *server, q *request, all tokens) (target, error) {
 
 var errNoAccessor = invalid("invalid accessor: no token has it, or the token has ended")
 
-// ownerToken is what a socket shows as the token of a request without one.
+// ownerToken is the placeholder that is reported as the token of a socket request that carries none.
 const ownerToken = "keycustodian-agent"
 
 func (t target) id() string {
@@ -72,9 +78,11 @@ func (t target) id() string {
 	return t.value
 }
 
-// owner describes the permanent token, and the use of the socket.
+// owner is the record that is reported for the permanent token and for access through the socket.
 var owner = token{Name: "keycustodian-agent", Path: "auth/token/root", Orphan: true}
 
+// lookup returns an operation that describes the selected token. The owner can be described even if the token store is
+// unreadable.
 func lookup(find selector) operation {
 	return func(s *server, _ context.Context, q *request) (*response, error) {
 		all, readErr := s.tokens.read()
@@ -85,6 +93,7 @@ func lookup(find selector) operation {
 		case readErr != nil || err != nil:
 			return nil, cmp.Or(readErr, err)
 		case found.hash == q.caller.hash && q.caller.Uses == lastUse:
+			// This request consumed the token's last use, so the token is no longer in the store.
 			return &response{data: q.caller.describe(found.value)}, nil
 		case !s.acceptsToken(all, found.hash):
 			return nil, refuse(http.StatusForbidden, "bad token: it is unknown, or has ended")
@@ -93,10 +102,11 @@ func lookup(find selector) operation {
 	}
 }
 
+// renew returns an operation that resets the expiry of the selected token, by default using its initial TTL.
 func renew(find selector) operation {
 	return func(s *server, ctx context.Context, q *request) (*response, error) {
 		if found, err := find(s, q, nil); err == nil && found.hash == "" {
-			return &response{auth: owner.auth(found.id())}, nil // it never ends, so there is nothing to do
+			return &response{auth: owner.auth(found.id())}, nil // the owner's access never expires
 		}
 		renewed := &response{}
 		return renewed, s.tokens.update(ctx, func(all tokens) error {
@@ -122,12 +132,13 @@ func renew(find selector) operation {
 var errPermanent = invalid("only tokens that the agent made can be revoked. The socket needs no token. " +
 	"To replace the permanent token, delete the file vault-token and restart the agent")
 
-// revoke ends a token and all that descend from it.
+// revoke returns an operation that revokes the selected token and its descendants. An unknown token is not an error,
+// unless it could be the permanent token.
 func revoke(find selector) operation {
 	return func(s *server, ctx context.Context, q *request) (*response, error) {
 		err := s.tokens.update(ctx, func(all tokens) error {
 			found, err := find(s, q, all)
-			// A socket does not know the permanent token, so any that the agent did not make may be it.
+			// A socket's handler does not know the permanent token, which could be any value without tokenPrefix.
 			if err == nil && (found.hash == "" || s.token == "" && found.value != "" && !strings.HasPrefix(found.value, tokenPrefix)) {
 				return errPermanent
 			}
@@ -142,7 +153,7 @@ func revoke(find selector) operation {
 	}
 }
 
-// revokeSelf revokes the caller's token. The socket admits without one, so there may be nothing to revoke.
+// revokeSelf revokes the caller's token. The socket requires no token, so there may be nothing to revoke.
 func revokeSelf(s *server, ctx context.Context, q *request) (*response, error) {
 	if s.token == "" && q.caller.isOwner() {
 		return &response{status: http.StatusNoContent}, nil
@@ -150,7 +161,7 @@ func revokeSelf(s *server, ctx context.Context, q *request) (*response, error) {
 	return revoke(self)(s, ctx, q)
 }
 
-// revokeOrphan ends a token, and lets its children live on without a parent.
+// revokeOrphan revokes a token but not its descendants. Its children become orphans.
 func revokeOrphan(s *server, ctx context.Context, q *request) (*response, error) {
 	if !q.caller.isOwner() {
 		return nil, errOrphan
@@ -176,6 +187,7 @@ func revokeOrphan(s *server, ctx context.Context, q *request) (*response, error)
 	})
 }
 
+// listAccessors lists the accessors of the valid tokens in the caller's subtree.
 func listAccessors(s *server, _ context.Context, q *request) (*response, error) {
 	all, err := s.tokens.read()
 	if err != nil {
@@ -194,6 +206,7 @@ func listAccessors(s *server, _ context.Context, q *request) (*response, error) 
 	return &response{data: map[string]any{"keys": accessors}}, nil
 }
 
+// tidy removes the records of tokens that are no longer valid.
 func tidy(s *server, ctx context.Context, _ *request) (*response, error) {
 	return &response{status: http.StatusAccepted}, s.tokens.update(ctx, func(all tokens) error {
 		all.prune(time.Now())

@@ -2,7 +2,9 @@ package vault
 
 import "github.com/keycustodian/keycustodian/internal/keys/keytype"
 
-// Why an operation or a field of Vault's is refused.
+// This file declares the endpoints of the Transit engine and their request fields. See [field] for the notation.
+
+// These are the reasons given for refusing unsupported operations and fields.
 const (
 	notDerived   = "the devices derive no keys and choose the nonce themselves"
 	noContext    = "no key is derived, so every context gives the same result; associated_data binds a ciphertext"
@@ -15,7 +17,7 @@ const (
 	noSoftDelete = "restoring would enable a key that an operator may have disabled; use nodectl key disable and nodectl key enable"
 )
 
-// transitEndpoints has the paths below a mount.
+// transitEndpoints lists the endpoints below a mount.
 var transitEndpoints = []endpoint{
 	{opWrite, "encrypt/{key}", encrypt, encryptFields},
 	{opWrite, "decrypt/{key}", decrypt, decryptFields},
@@ -35,7 +37,8 @@ var transitEndpoints = []endpoint{
 	{opWrite, "keys/{key}/config", configureKey, configFields},
 	{opWrite, "keys/{key}/trim", trimKey, fieldTable{"min_available_version": supported(asCount)}},
 	{opWrite, "keys/{key}/csr", createCSR, fieldTable{"version": supported(asCount), "csr": supported(asText)}},
-	{opWrite, "keys/{key}/set-certificate", setCertificate, fieldTable{"version": supported(asCount), "certificate_chain": supported(asText)}},
+	{opWrite, "keys/{key}/set-certificate", setCertificate,
+		fieldTable{"version": supported(asCount), "certificate_chain": supported(asText)}},
 	{opRead, "export/{type}/{key}", export, exportFields},
 	{opRead, "export/{type}/{key}/{version}", export, exportFields},
 	{opWrite, "random", randomBytes, randomFields},
@@ -49,29 +52,34 @@ var transitEndpoints = []endpoint{
 	{opRead, "cache-config", configureCache, nil},
 	{opWrite, "cache-config", configureCache, fieldTable{"size": supported(asCount)}},
 
-	// These come before the paths of longer mounts: a success would make the client believe that its key is stored.
+	// Unlike unsupportedEndpoints, these take precedence over longer mounts. If such a path were routed to another
+	// operation, its success would make the client assume that its key had been stored.
 	{opWrite, "restore", notSupported("restore: the custodians bring their keys back by themselves"), nil},
 	{opWrite, "restore/{key}", notSupported("restore: the custodians bring their keys back by themselves"), nil},
 	{opWrite, "keys/{key}/import", notSupported("import: " + noImport), nil},
 	{opWrite, "keys/{key}/import_version", notSupported("import_version: " + noImport), nil},
 }
 
-// unsupportedEndpoints has the paths below a mount that only refuse. They are tried last, so that they hide no mount of their name.
+// unsupportedEndpoints lists endpoints below a mount that refuse every request. They are tried last, so that they do
+// not shadow a mount whose path contains a segment such as "backup".
 var unsupportedEndpoints = []endpoint{
 	{opRead, "export/{export}/{key}", refuseExport, nil},
 	{opRead, "export/{export}/{key}/{version}", refuseExport, nil},
 	{opWrite, "cmac/{key}", notSupported("cmac: " + noCMAC), nil},
 	{opWrite, "cmac/{key}/{bytes}", notSupported("cmac: " + noCMAC), nil},
 	{opRead, "backup/{key}", notSupported("backup: " + noExport + "; every key has an encrypted backup already"), nil},
-	{opRead, "byok-export/{any}/{key}", notSupported("byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
-	{opRead, "byok-export/{any}/{key}/{version}", notSupported("byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
+	{opRead, "byok-export/{any}/{key}", notSupported(
+		"byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
+	{opRead, "byok-export/{any}/{key}/{version}", notSupported(
+		"byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
 	{opRead, "wrapping_key", notSupported("wrapping_key: " + noImport), nil},
-	{opWrite, "derive-key/{key}", notSupported("derive-key: the devices do not keep an agreed secret as a key; nodectl key derive returns it"), nil},
+	{opWrite, "derive-key/{key}", notSupported(
+		"derive-key: the devices do not keep an agreed secret as a key; nodectl key derive returns it"), nil},
 	{opDelete, "keys/{key}/soft-delete", notSupported("soft-delete: " + noSoftDelete), nil},
 	{opWrite, "keys/{key}/soft-delete-restore", notSupported("soft-delete-restore: " + noSoftDelete), nil},
 }
 
-// The fields of OpenBao, Vault and Vault Enterprise that several operations share.
+// These fields of OpenBao, Vault and Vault Enterprise are shared by several operations.
 var (
 	managedFields = fieldTable{
 		"managed_key_name": rejected(asText, onlyDevices),
@@ -86,26 +94,30 @@ var (
 	paddingField = rejected(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES))
 	cipherFields = fieldTable{
 		// Vault ignores the context for a key that is not derived, and Ceph always sends one. It must not become
-		// associated data: what Vault has encrypted with an imported key would not decrypt.
+		// associated data, or ciphertexts that Vault created before the key was imported would fail to decrypt.
 		"context":         rejected(asText, noContext).lenient(isText),
 		"nonce":           rejected(asText, notDerived),
 		"associated_data": supported(asData).in(perRequestOrItem),
 		"padding_scheme":  paddingField,
 	}
-	encryptingFields = cipherFields.with(derivedFields).with(fieldTable{"iv": rejected(asText, notDerived), "encrypt_padding_scheme": paddingField})
-	batchFields      = fieldTable{
+	encryptingFields = cipherFields.with(derivedFields).with(fieldTable{
+		"iv": rejected(asText, notDerived), "encrypt_padding_scheme": paddingField,
+	})
+	batchFields = fieldTable{
 		"batch_input": supported(asItems),
 		"reference":   supported(asText).in(perRequestOrItem).lenient(anywhere),
 	}
 	schemeFields = contextField.with(batchFields).with(fieldTable{
-		"input":                payload(asData),
-		"hash_algorithm":       supported(asText).withDefault(defaultHash).lenient(hashIsRedundant),
-		"algorithm":            supported(asText).withDefault(defaultHash).lenient(hashIsRedundant),
-		"prehashed":            supported(asFlag).lenient(inItems(forKeys(keytype.Ed25519))),
-		"signature_algorithm":  supported(asOneOf("pss", "pkcs1v15")).withDefault("pss").lenient(inItems(withoutPadding)),
+		"input":          payload(asData),
+		"hash_algorithm": supported(asText).withDefault(defaultHash).lenient(hashIsRedundant),
+		"algorithm":      supported(asText).withDefault(defaultHash).lenient(hashIsRedundant),
+		"prehashed":      supported(asFlag).lenient(inItems(forKeys(keytype.Ed25519))),
+		"signature_algorithm": supported(asOneOf("pss", "pkcs1v15")).withDefault("pss").
+			lenient(inItems(withoutPadding)),
 		"marshaling_algorithm": supported(asOneOf("asn1", "jws")).withDefault("asn1"),
 		"salt_length":          supported(asSalt).lenient(inItems(withoutPadding)),
-		"signature_context":    rejected(asText, "the devices sign with pure Ed25519 and ML-DSA, without a context").lenient(forKeys(keytype.EC, keytype.RSA)),
+		"signature_context": rejected(asText, "the devices sign with pure Ed25519 and ML-DSA, without a context").
+			lenient(forKeys(keytype.EC, keytype.RSA)),
 	})
 	settingFields = contextField.with(derivedFields).with(fieldTable{
 		"exportable":             rejected(asFlag, noExport),
@@ -117,13 +129,13 @@ var (
 	})
 )
 
-// The fields of each operation.
+// These tables declare the fields of the individual operations.
 var (
 	encryptFields = encryptingFields.with(batchFields).with(fieldTable{
 		"plaintext":                     payload(asData),
 		"key_version":                   supported(asCount).in(perRequestOrItem),
 		"partial_failure_response_code": supported(asNumber).lenient(anywhere),
-		"type":                          noEffect(asText), // of the key to make if there is none, and none is made
+		"type":                          noEffect(asText), // Vault uses it to create a missing key
 	})
 	decryptFields = cipherFields.with(batchFields).with(fieldTable{
 		"decrypt_padding_scheme":        paddingField,
@@ -144,17 +156,20 @@ var (
 		"salt_length": supported(asSalt).lenient(inItems(saltIsDefault)),
 	})
 	verifyFields = schemeFields.with(fieldTable{
-		"signature":  payload(asText),
-		"hmac":       payload(orOff(asText)),
-		"cmac":       rejected(asText, noCMAC),
-		"mac_length": rejected(asNumber, noCMAC).lenient(forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA, keytype.RSA)),
+		"signature": payload(asText),
+		"hmac":      payload(orOff(asText)),
+		"cmac":      rejected(asText, noCMAC),
+		"mac_length": rejected(asNumber, noCMAC).
+			lenient(forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA, keytype.RSA)),
 	})
 	hmacFields = batchFields.with(fieldTable{
 		"input":       payload(asData),
 		"algorithm":   supported(asText).withDefault(defaultHash),
 		"key_version": supported(asCount).in(perRequestOrItem),
 	})
-	createFields = settingFields.with(managedFields).with(fieldTable{"type": supported(asText), "key_size": supported(orOff(asNumber))})
+	createFields = settingFields.with(managedFields).with(fieldTable{
+		"type": supported(asText), "key_size": supported(orOff(asNumber)),
+	})
 	configFields = settingFields.with(fieldTable{
 		"key_size":               rejected(asNumber, "the size of a key does not change"),
 		"deletion_allowed":       supported(asFlag),

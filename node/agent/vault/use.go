@@ -1,6 +1,7 @@
 package vault
 
-// This file has the custodian use the key for the items of a request: together if it can, and otherwise one by one.
+// This file sends the key operations of a request's items to the custodian, in batches where possible and individually
+// otherwise.
 
 import (
 	"context"
@@ -17,10 +18,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/batch"
 )
 
-// keyUse is what the custodian is to do for an item. Items with equal values can share a request.
+// keyUse specifies the key operation for an item. Items with equal values can be sent in one batch.
 type keyUse struct {
-	verb    api.Verb // empty: nothing
-	version uint32   // 0 is the newest, until an encryption has shown its number
+	verb    api.Verb // empty if the item needs no key operation
+	version uint32   // 0 selects the newest; an encryption replaces it with the version used
 	hash    crypto.Hash
 	pss     bool
 }
@@ -33,7 +34,7 @@ func (q *request) operation(u keyUse) batch.Operation {
 	return op
 }
 
-// useKey gives an output or an error to each item that has a use and has not failed.
+// useKey performs the key operation of each item that has one and has not failed, and sets the item's output or error.
 func (q *request) useKey(ctx context.Context, all items) {
 	var groups []items
 	groupIndex := map[keyUse]int{}
@@ -47,6 +48,7 @@ func (q *request) useKey(ctx context.Context, all items) {
 		}
 		groups[i] = append(groups[i], it)
 	}
+
 	batch.Run(len(groups), batch.Concurrency, func(i int) bool {
 		groups[i] = q.useInBatches(ctx, groups[i])
 		return true
@@ -54,7 +56,8 @@ func (q *request) useKey(ctx context.Context, all items) {
 	q.useOneByOne(ctx, slices.Concat(groups...))
 }
 
-// useInBatches sends items of the same use in as few requests as their size allows. It returns those that are left.
+// useInBatches sends items with the same keyUse in as few requests as their size allows. It returns the items that must
+// be sent individually, which is all of them if the custodian does not support batches.
 func (q *request) useInBatches(ctx context.Context, rest items) (unprocessed items) {
 	custodian, canBatch := q.server.custodian.(batch.Custodian)
 	for canBatch && len(rest) > 1 {
@@ -73,17 +76,19 @@ func (q *request) useInBatches(ctx context.Context, rest items) (unprocessed ite
 			if it := rest[i]; result.Error == nil {
 				it.output, it.use.version = result.Output, version
 			} else if r := translate(result.Error); r.unapproved || r.status >= http.StatusInternalServerError {
-				unprocessed = append(unprocessed, it) // a request of its own waits for approvals, and tries the other nodes
+				// An individual request waits for approvals, and fails over to other nodes.
+				unprocessed = append(unprocessed, it)
 			} else {
 				it.failed = q.explainUse(ctx, it.use, result.Error)
 			}
 		}
+		// A short result means that the custodian did not attempt the remaining items. Stop batching in that case.
 		rest, canBatch = rest[len(results):], len(results) == len(inputs)
 	}
 	return append(unprocessed, rest...)
 }
 
-// firstInputs returns the inputs of as many items as are together no longer than one message.
+// firstInputs returns the inputs of as many leading items as fit into [api.MaxMessage] bytes.
 func (all items) firstInputs() []api.Item {
 	inputs, size := make([]api.Item, 0, len(all)), 0
 	for _, it := range all {
@@ -95,11 +100,12 @@ func (all items) firstInputs() []api.Item {
 	return inputs
 }
 
-// useOneByOne makes a call for each item. It stops asking while the custodians are away or the client is over its
-// limit. It decides that for each version, because the devices of one can be away while those of another answer.
+// useOneByOne makes a separate call for each item, several at a time. After [batch.Concurrency] failures with a general
+// cause, such as an outage or a rate limit, and no success between them, further items fail without a call. Failures
+// are counted per key version, because one version's devices can be unavailable while another's still respond.
 func (q *request) useOneByOne(ctx context.Context, all items) {
 	var mu sync.Mutex
-	failures := map[uint32][]*refusal{} // since the last success
+	failures := map[uint32][]*refusal{} // the general failures of each version since its last success
 	batch.Run(len(all), batch.Concurrency, func(i int) bool {
 		it, use := all[i], all[i].use
 		mu.Lock()
@@ -123,6 +129,7 @@ func (q *request) useOneByOne(ctx context.Context, all items) {
 	})
 }
 
+// callCustodian performs the key operation of a single item and stores its output.
 func (q *request) callCustodian(ctx context.Context, it *item) (err error) {
 	custodian, op, in := q.server.custodian, q.operation(it.use), it.input
 	switch op.Verb {
@@ -140,6 +147,7 @@ func (q *request) callCustodian(ctx context.Context, it *item) (err error) {
 			options = &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: op.Hash}
 		}
 		if !q.fields.flag("prehashed") {
+			// Attach the message, so that approvers can read what is being signed.
 			ctx = tobesigned.WithSource(ctx, func() []byte { return it.data("input") })
 		}
 		it.output, err = custodian.Sign(ctx, op.Key, in.Input, options)
@@ -147,6 +155,8 @@ func (q *request) callCustodian(ctx context.Context, it *item) (err error) {
 	return err
 }
 
+// explainUse converts the error of a key operation into a refusal. For a decryption, it mentions
+// min_decryption_version if that setting excludes the version.
 func (q *request) explainUse(ctx context.Context, use keyUse, err error) *refusal {
 	explained := q.server.explain(ctx, err, use.verb, q.key)
 	if use.verb == api.VerbDecrypt && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {

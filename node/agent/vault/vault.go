@@ -2,17 +2,17 @@
 // include SOPS, cosign, the auto-unseal of Vault and OpenBao, hvac, Ansible and Terraform. This package is
 // for programs that serve this protocol themselves, instead of running nodectl agent. Its API is stable.
 //
-// The mount is the beginning of a key's name: /v1/db/encrypt/tables encrypts with the key
-// db/tables. Nothing has to be mounted, and unmounting deletes no key. The only policy is the
-// rights that the cluster gives to the custodian's caller. Tokens can be limited in time and in
-// the number of their uses, and can be revoked.
+// [New] returns a handler for a single client of the cluster, as used by the agent. [NewShared] returns a handler for
+// many clients, as used by a node. Both access keys through an [agent.Custodian], their connection to the cluster.
 //
-// [New] serves one client, as the agent does. [NewShared] serves many, as a node does.
+// Vault's mount path becomes the prefix of the key's name: /v1/db/encrypt/tables encrypts with the key db/tables.
+// A path works without being mounted, and unmounting deletes no keys. Encryption never creates a missing key.
 //
-// Each operation has a table of its fields. A field is read, or accepted only with values that
-// change nothing, or refused by its name. One that is in no table is named in a warning, and so
-// is a wrong value that the request does not need.
-// Encrypting with a key that does not exist never makes one.
+// Custom Vault policies are not supported. Access to keys depends on the permissions that the cluster grants to the
+// client. The tokens issued by a handler from [New] can have a lifetime and a use limit, and can be revoked.
+//
+// A request that would need an unsupported feature is refused with an error that names the field. Unknown fields are
+// ignored with a warning, as are invalid values in certain fields that cannot affect the result.
 package vault
 
 import (
@@ -25,41 +25,48 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// MaxBody is the most bytes that the body of a request may have.
+// MaxBody is the maximum size of a request body in bytes. A larger request is refused with status 413.
 const MaxBody = 4 << 20
 
-// Config says which keys are served, and who may use them.
+// Config configures a handler created by [New].
 type Config struct {
-	// Custodian has the keys.
+	// Custodian provides access to the keys.
 	Custodian agent.Custodian
-	// Token, if not empty, is the permanent token. It, or one that was made by auth/token/create,
-	// must come as X-Vault-Token with every request, except for the health and the status.
-	// Without a token, any program that can connect may use the keys, so serve only a unix
-	// socket that only its owner can open.
+
+	// Token is the permanent token. If it is set, requests must carry either this token or one that the handler has
+	// issued, in X-Vault-Token or as a bearer token. The health and status endpoints are exempt.
+	//
+	// If Token is empty, any program that can connect may use the keys. In that case, listen only on a Unix socket
+	// that nobody but its owner can open.
 	Token string
-	// State is a folder for the tokens that were made, and for the mounts. It is made when it is
-	// first needed. Several handlers and processes may share it. If it is empty, both are kept
-	// in memory.
+
+	// State is the directory that stores issued tokens and mounts. It is created on demand, and may be shared by
+	// several handlers and processes. If State is empty, tokens and mounts are stored in memory.
 	State string
-	// Client names the custodian's caller. Handlers that share State accept each other's tokens
-	// only if it is the same.
+
+	// Client identifies the cluster client as which Custodian acts. Handlers that share State accept each other's
+	// tokens only if they have the same Client.
 	Client string
-	// Log, if not nil, gets the causes of answers with status 500, such as a full or damaged State.
+
+	// Log, if not nil, receives the causes of responses with status 500, such as a full disk or a damaged file in
+	// State. Logging is rate-limited.
 	Log *slog.Logger
-	// Refused, if not nil, is told of each refusal that does not come from the custodian.
+
+	// Refused, if not nil, is called when the handler itself refuses a request, but not for errors from Custodian.
 	Refused func(*http.Request, Refusal)
 }
 
-// server answers with the rights of one client. An agent has one server, and a node a new one for each request.
+// server handles requests with the permissions of one client. An agent has one server for each handler, whereas a node
+// creates one for each request.
 type server struct {
 	custodian agent.Custodian
 
-	// Only at a node:
+	// These fields are used only at a node.
 	host       Host
 	identity   Identity
-	lookupVerb api.Verb // the request's entry in lookupVerbs
+	lookupVerb api.Verb // the request's entry in lookupVerbs, if any
 
-	// Only in an agent:
+	// These fields are used only in an agent.
 	token    string
 	client   string
 	tokens   *store[tokens, token]
@@ -70,13 +77,15 @@ type server struct {
 	failures failureLog
 }
 
-// New returns a handler for all paths below /v1/.
+// New returns a handler that serves Vault's API below /v1/ with the permissions of config.Custodian.
 func New(config Config) http.Handler {
 	return &server{
-		custodian: config.Custodian, token: config.Token, client: config.Client, failures: failureLog{logger: config.Log},
-		keyCache: &keyCache{}, refused: config.Refused,
-		tokens: newStore[tokens](config.State, "vault-tokens.json", "delete it, which revokes all tokens but the permanent one"),
-		mounts: newStore[mounts](config.State, "vault-mounts.json", "delete it, and mount again as docs/integration/agent-vault.md says"),
+		custodian: config.Custodian, token: config.Token, client: config.Client,
+		failures: failureLog{logger: config.Log}, keyCache: &keyCache{}, refused: config.Refused,
+		tokens: newStore[tokens](config.State, "vault-tokens.json",
+			"delete it, which revokes all tokens but the permanent one"),
+		mounts: newStore[mounts](config.State, "vault-mounts.json",
+			"delete it, and mount again as docs/integration/agent-vault.md says"),
 	}
 }
 
@@ -92,6 +101,7 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	resp.write(w)
 }
 
+// handle authenticates, routes and runs a request to an agent. [server.handleShared] does the same at a node.
 func (s *server) handle(w http.ResponseWriter, r *http.Request) (*response, error) {
 	q := newRequest(r)
 	if err := s.admit(q); err != nil {
@@ -108,7 +118,7 @@ func (s *server) handle(w http.ResponseWriter, r *http.Request) (*response, erro
 	return s.run(w, q, e)
 }
 
-// run reads the fields of a request that was admitted, and carries it out.
+// run decodes the fields of an admitted request and calls the endpoint's handler.
 func (s *server) run(w http.ResponseWriter, q *request, e *endpoint) (*response, error) {
 	r := q.http
 	q.server = s
@@ -116,7 +126,7 @@ func (s *server) run(w http.ResponseWriter, q *request, e *endpoint) (*response,
 		return nil, err
 	}
 	var ignored []string
-	if e.fields != nil { // an operation without fields does not fail for a misspelt one
+	if e.fields != nil { // a misspelt field cannot be the cause of an error if the operation has no fields
 		ignored = slices.Clone(q.warnings)
 	}
 	resp, err := e.handler(s, r.Context(), q)
@@ -127,5 +137,5 @@ func (s *server) run(w http.ResponseWriter, q *request, e *endpoint) (*response,
 	return resp, nil
 }
 
-// operation answers one kind of request.
+// An operation handles the requests to one endpoint.
 type operation func(s *server, ctx context.Context, q *request) (*response, error)

@@ -18,11 +18,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/batch"
 )
 
-// maxGenericBatch is the most signatures that one request may verify with a key on a generic curve. Arithmetic on
-// most of these curves is slow, and a client's rate limits do not apply to verification.
+// maxGenericBatch limits the signatures that one request may verify on a generic curve, which is one that the standard
+// library does not implement. Most of these curves are slow, and a client's rate limits do not apply to verification.
 const maxGenericBatch = 32
 
-// verify checks signatures in the handler itself, with the public key.
+// verify checks signatures and HMACs. Signatures are verified locally with the public key, whereas HMACs have to be
+// recomputed by the custodian.
 func verify(s *server, ctx context.Context, q *request) (*response, error) {
 	params, err := q.scheme()
 	if err != nil {
@@ -59,8 +60,11 @@ func verify(s *server, ctx context.Context, q *request) (*response, error) {
 	})
 }
 
-// hmacCheck has a device make the HMAC again, which takes the right to make one. Call isValid after that.
-func (q *request) hmacCheck(ctx context.Context, it *item, key api.Key, hashName string) (isValid func() bool, err error) {
+// hmacCheck prepares an item so that [request.useKey] recomputes its HMAC, which requires the permission to create
+// HMACs. The caller must run useKey before it calls isValid.
+func (q *request) hmacCheck(
+	ctx context.Context, it *item, key api.Key, hashName string,
+) (isValid func() bool, err error) {
 	if it.text("signature") != "" {
 		return nil, invalid("give only one of signature and hmac")
 	}
@@ -71,7 +75,11 @@ func (q *request) hmacCheck(ctx context.Context, it *item, key api.Key, hashName
 	return func() bool { return len(given) > 0 && hmac.Equal(it.output, given) }, q.planHMAC(ctx, it, key, number, hashName)
 }
 
-func (q *request) signatureCheck(ctx context.Context, it *item, key api.Key, params *scheme) (isValid func() bool, err error) {
+// signatureCheck validates an item's fields and returns a function that verifies its signature. The functions of
+// different items can run concurrently.
+func (q *request) signatureCheck(
+	ctx context.Context, it *item, key api.Key, params *scheme,
+) (isValid func() bool, err error) {
 	if !it.has("signature") {
 		return nil, invalid("missing signature")
 	}
@@ -87,12 +95,16 @@ func (q *request) signatureCheck(ctx context.Context, it *item, key api.Key, par
 	if err != nil {
 		return nil, err
 	}
-	if key, ok := public.(*rsa.PublicKey); ok && params.padding != "pkcs1v15" && params.salt > key.Size()-params.hash.Size()-2 {
+
+	// The PSS encoding must hold the salt, the digest and two further bytes.
+	if key, ok := public.(*rsa.PublicKey); ok && params.padding != "pkcs1v15" &&
+		params.salt > key.Size()-params.hash.Size()-2 {
 		q.warn("salt_length: a PSS signature of this key has no room for %d bytes", params.salt)
 	}
 	return func() bool { return params.verify(public, digest, signature) }, nil
 }
 
+// verify reports whether signature is valid. For Ed25519 and ML-DSA, digest is the message itself.
 func (s *scheme) verify(public crypto.PublicKey, digest, signature []byte) bool {
 	switch key := public.(type) {
 	case ed25519.PublicKey:
@@ -104,9 +116,10 @@ func (s *scheme) verify(public crypto.PublicKey, digest, signature []byte) bool 
 			return ecdsa.VerifyASN1(key, digest, signature)
 		}
 		size := (key.Curve.Params().BitSize + 7) / 8
-		return len(signature) == 2*size && ecdsa.Verify(key, digest, new(big.Int).SetBytes(signature[:size]), new(big.Int).SetBytes(signature[size:]))
+		return len(signature) == 2*size &&
+			ecdsa.Verify(key, digest, new(big.Int).SetBytes(signature[:size]), new(big.Int).SetBytes(signature[size:]))
 	case *rsa.PublicKey:
-		// Without a named padding, both are accepted: cosign signs with pkcs1v15 and names no
+		// If the request specifies no padding, both are accepted, because cosign signs with pkcs1v15 but omits the
 		// padding when it verifies.
 		options := &rsa.PSSOptions{SaltLength: min(s.salt, key.Size()), Hash: s.hash}
 		pss := s.padding != "pkcs1v15" && rsa.VerifyPSS(key, s.hash, digest, signature, options) == nil

@@ -8,7 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// oldestAvailable returns the first version that is not deleted, 0 if that is version 1.
+// oldestAvailable returns Vault's min_available_version: the oldest version that is not deleted. It returns 0 if that
+// is version 1, or if every version is deleted.
 func oldestAvailable(key api.Key) uint32 {
 	for _, v := range key.Versions {
 		if isAvailable(v) {
@@ -21,9 +22,9 @@ func oldestAvailable(key api.Key) uint32 {
 	return 0
 }
 
-// minDecryption returns what a client has set, or an older version that has been enabled since.
-// A version that an operator disables does not raise it: a tool that restores its settings would
-// take that for a change to undo.
+// minDecryption returns the key's min_decryption_version: the configured value, or the oldest enabled version if that
+// is lower. It does not rise above the configured value when an operator disables a version, because a tool such as
+// Terraform would treat that as drift and try to undo it.
 func minDecryption(key api.Key) uint32 {
 	configured := max(1, versionFromLabel(key, labelDecryption))
 	for _, v := range key.Versions {
@@ -34,20 +35,22 @@ func minDecryption(key api.Key) uint32 {
 	return configured
 }
 
-// explainIfTooOld adds to the refusal of a version that min_decryption_version rules it out, if that is so.
+// explainIfTooOld adds an explanation to an error with status 400 if version is below min_decryption_version.
+// Otherwise it returns err unchanged.
 func explainIfTooOld(err error, key api.Key, version uint32) error {
 	r := *refusalOf(err)
 	if r.status != http.StatusBadRequest || version == 0 || version >= minDecryption(key) {
 		return err
 	}
-	r.text = fmt.Sprintf("version %d is too old: it is less than the key's min_decryption_version, which is %d: %s", version, minDecryption(key), r.text)
+	r.text = fmt.Sprintf("version %d is too old: it is less than the key's min_decryption_version, which is %d: %s",
+		version, minDecryption(key), r.text)
 	return &r
 }
 
 func minEncryption(key api.Key) uint32 { return versionFromLabel(key, labelEncryption) }
 
-// versionFromLabel returns the version that a label names, or 0. Anybody who manages the key can write
-// any text there.
+// versionFromLabel returns the version number in a label, capped at the newest version, or 0 if the label is missing or
+// invalid. Anyone who manages the key can set the label to arbitrary text.
 func versionFromLabel(key api.Key, label string) uint32 {
 	number, err := strconv.ParseUint(key.Labels[label], 10, 32)
 	if err != nil {
@@ -56,17 +59,17 @@ func versionFromLabel(key api.Key, label string) uint32 {
 	return min(uint32(number), key.Newest)
 }
 
-// checkMinimum refuses to encrypt or sign with a version before min_encryption_version. 0 is the
-// newest.
+// checkMinimum returns an error if version is below min_encryption_version. Version 0, the newest, always passes.
 func checkMinimum(key api.Key, version uint32) error {
 	if version != 0 && version < minEncryption(key) {
-		return invalid("key_version: version %d is less than the key's min_encryption_version, which is %d", version, minEncryption(key))
+		return invalid("key_version: version %d is less than the key's min_encryption_version, which is %d",
+			version, minEncryption(key))
 	}
 	return nil
 }
 
-// checkMinimum checks a version of the request's key. It looks the key up only if a version is named, and an agent's
-// client that may encrypt need not have the right to look.
+// checkMinimum enforces min_encryption_version for the request's key, which it looks up only for an explicit version.
+// An agent's client may be permitted to encrypt but not to read the key. The check is then skipped with a warning.
 func (q *request) checkMinimum(version uint32) error {
 	if version == 0 {
 		return nil

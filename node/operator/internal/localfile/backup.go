@@ -19,12 +19,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// WriteBackup writes a backup of the cluster to a new file, with mode 0600.
+// WriteBackup writes a backup of the cluster to a new file with mode 0600. The file appears at path only after it has
+// been verified. A failure to confirm the backup to the cluster only causes a warning.
 func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.BackupSummary, error) {
 	if path == "" {
 		return nil, errors.New("the backup's file name is empty")
 	}
-	// Only a file that exists is refused here. For a path that cannot be examined, Create has the better error.
+	// Refuse an existing file. If the path cannot be examined, Create returns a more useful error below.
 	if err := backupfile.CheckAbsent(path); err != nil && !IsAbsent(path) {
 		return nil, err
 	}
@@ -39,14 +40,16 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 		return nil, err
 	}
 	defer temp.Discard()
+
 	name := temp.Name()
 	err = download(ctx, s, temp)
-	if pathErr, ok := errors.AsType[*fs.PathError](err); ok && pathErr.Path == name { // this disk failed, not a node
+	if pathErr, ok := errors.AsType[*fs.PathError](err); ok && pathErr.Path == name { // a local disk error
 		return nil, fmt.Errorf("%s cannot be written: %w", path, pathErr.Err)
 	}
 	if err != nil {
 		return nil, err
 	}
+
 	b, err := backupfile.Verify(ctx, s.StartProgress, path, name)
 	if err != nil {
 		return nil, err
@@ -55,17 +58,20 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
-	if checks.Older { // a new backup has the newest operators
+	if checks.Older { // a fresh backup cannot predate the pinned operators
 		return nil, hints.Wrap("the node's state is old, or forged: take the backup at another node",
 			fmt.Errorf("%s: the operator set that the cluster file pins is not in the backup", path))
 	}
+
 	if err := temp.Commit(); err != nil {
 		return nil, err
 	}
 	if err := atomicfile.SyncDir(dir); err != nil {
 		return nil, err
 	}
-	// The client first asks the node that answered last, which sent the backup. Nodes up to 0.3.0 lack the route.
+
+	// The client tries the node that responded last, so the confirmation normally reaches the sender of the backup.
+	// Nodes up to 0.3.0 do not have this route.
 	stored := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
 	if _, err := s.Client.ClusterBackupConfirm(ctx, stored); err != nil && !retry.IsUnknownRoute(err) {
 		s.Warnf("%s is stored and verified, but the status may not show it: the confirmation failed: %v", path, err)

@@ -17,8 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// plannedSharing returns the hash of the escrow that is named by the plan to which a ceremony belongs. It returns ""
-// if the node has no such plan. The plan is not verified: it only helps to choose among the user's own files.
+// plannedSharing returns the sharing hash of the escrow specified by the plan step that opened ceremony o, or "" if
+// that step cannot be found. The plan is not verified, because it only helps to choose among the user's own files.
 func plannedSharing(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest) string {
 	id, step, ok := marker.ParseStep(o.Reason)
 	if !ok {
@@ -39,10 +39,12 @@ func plannedSharing(ctx context.Context, s *session.Session, o *fsm.CeremonyRequ
 	return ""
 }
 
-// resolveEscrowFiles picks a file from each directory among files, for the ceremony o in which the people in with take
-// part. If some of them use other nodes, it does not pick a file of another escrow than the plan's, because combining
-// two escrows would fail the whole ceremony. If the user has named such a file, it only warns: the ceremony succeeds
-// if everybody uses that escrow.
+// resolveEscrowFiles replaces each directory in files with the escrow file in it that best matches ceremony o. The
+// argument with names all participants.
+//
+// One DKEK can have several escrows, and combining their shares would fail the whole ceremony. If some participants use
+// other nodes, it is therefore an error if a selected file belongs to a different escrow of the DKEK than the plan's.
+// An explicitly named file only causes a warning, since the ceremony succeeds if everyone uses that same escrow.
 func resolveEscrowFiles(
 	ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, with []string, files []EscrowFile,
 ) (resolved []EscrowFile, _ error) {

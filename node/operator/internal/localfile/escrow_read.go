@@ -17,9 +17,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// EscrowFile is a person's file of an escrow, with the means to decrypt it.
+// EscrowFile is one person's escrow file, together with a function that returns the age keys to decrypt it.
 type EscrowFile struct {
-	Name       string // for errors, such as its path
+	Name       string // identifies the file in messages; usually its path
 	Content    []byte
 	Identities func(context.Context) ([]*age.X25519Identity, error)
 }
@@ -33,7 +33,7 @@ func (e EscrowFile) Verify(ctx context.Context) (*escrow.File, error) {
 	return f, err
 }
 
-// open decrypts and verifies the share. The caller wipes it.
+// open decrypts and verifies the share. The caller must wipe it.
 func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Share, error) {
 	if e.Identities == nil {
 		return nil, nil, session.Invalidf("an EscrowFile needs Identities")
@@ -61,7 +61,8 @@ func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Share, error)
 	return f.File, share, nil
 }
 
-// EnterEscrowFiles is EnterShares for people's escrow files.
+// EnterEscrowFiles is like [EnterShares], but derives the shares from escrow files. The argument with names everyone
+// who contributes a file at any node.
 func EnterEscrowFiles(
 	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, with []string, files ...EscrowFile,
 ) (api.Ceremony, error) {
@@ -82,11 +83,14 @@ func EnterEscrowFiles(
 	})
 }
 
-// computePartials returns each file's part of the DKEK with this check value, if exactly the people in with take part. The
-// caller wipes the parts, after an error too.
-func computePartials(ctx context.Context, files []EscrowFile, with []string, kcv dkek.KCV) (shares []*dkek.Secret, err error) {
+// computePartials returns each file's partial: its contribution to the DKEK, which is the XOR of the partials of all
+// people named in with. The files must belong to different people and to one escrow of the DKEK whose key check value
+// is kcv. The caller must wipe the results, even after an error.
+func computePartials(
+	ctx context.Context, files []EscrowFile, with []string, kcv dkek.KCV,
+) (shares []*dkek.Secret, err error) {
 	var first *escrow.File
-	seen := map[string]string{} // the name of each person's file
+	seen := map[string]string{} // maps a person to the name of their file
 	for _, given := range files {
 		name := given.Name
 		file, share, err := given.open(ctx)
@@ -94,6 +98,7 @@ func computePartials(ctx context.Context, files []EscrowFile, with []string, kcv
 			return shares, err
 		}
 		defer share.Wipe()
+
 		switch {
 		case first == nil:
 			first = file
@@ -117,6 +122,7 @@ func computePartials(ctx context.Context, files []EscrowFile, with []string, kcv
 				fmt.Errorf("%s is of a DKEK with check value %v, and the open ceremony wants %v",
 					name, file.Sharing.Plan.KCV, wanted))
 		}
+
 		partial, err := file.ComputePartial(share, with)
 		if err != nil {
 			return shares, hints.Wrap("name with --with everybody who gives a share, the same names at each node",

@@ -6,8 +6,9 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// SealPartial encrypts the file's part of the DKEK to a node's recipient key for the ceremony whose request has the
-// given hash. with names all people who take part. The caller must have verified the key and the request.
+// SealPartial computes the file's partial (its contribution to the DKEK) and encrypts it to a node's recipient key,
+// bound to the ceremony request with the given hash. The argument with names all participants. The caller must have
+// verified the key and the request.
 func (e EscrowFile) SealPartial(
 	ctx context.Context, with []string, to dkek.PublicKey, requestHash dkek.Hash,
 ) ([]byte, error) {

@@ -22,7 +22,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// WriteEscrowFiles writes the files that the approved escrow assigns to a node, as NAME.escrow in folder.
+// WriteEscrowFiles writes the files that the approved escrow assigns to the local node, as NAME.escrow in dir. It skips
+// files that the cluster has already recorded, and returns the paths of the newly recorded ones, even after an error.
 func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 	_ api.Ceremony, paths []string, _ error,
 ) {
@@ -41,14 +42,15 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 	}
 	err = c.checkReady("escrow", people != nil, "this node writes no file in the escrow that is open")
 	if err == nil {
-		err = CheckDir(dir) // before any holder releases a share
+		err = CheckDir(dir) // fail before any holder releases a share
 	}
 	if err != nil {
 		return c.Ceremony, nil, err
 	}
+
 	for _, name := range people {
 		content, err := fetchEscrowFile(ctx, s, c.request, name)
-		if errors.Is(err, &api.Error{Code: api.CodeExists}) { // an earlier call has recorded it
+		if errors.Is(err, &api.Error{Code: api.CodeExists}) { // a previous call has recorded this file
 			s.Infof("%s: no file written: %v", name, err)
 			continue
 		}
@@ -59,6 +61,7 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 		if err != nil {
 			return c.Ceremony, paths, err
 		}
+
 		hash := sha256.Sum256(content)
 		request := api.WrittenRequest{Ceremony: c.request.Ceremony.String(), Person: name, SHA256: hash[:]}
 		after, err := recordFile(ctx, s, path, request, "delete it and run this again while the escrow is open")
@@ -72,7 +75,8 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 	return c.Ceremony, paths, nil
 }
 
-// fetchEscrowFile fetches a file from the node. It asks again while the dealers have not dealt yet.
+// fetchEscrowFile fetches the named person's file from the node. It retries for up to fileRetryTimeout while the
+// dealers, the nodes that contribute to the person's share, have not finished.
 func fetchEscrowFile(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, name string) ([]byte, error) {
 	for began := time.Now(); ; {
 		request := api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}
@@ -84,7 +88,7 @@ func fetchEscrowFile(ctx context.Context, s *session.Session, o *fsm.CeremonyReq
 	}
 }
 
-// SaveEscrowFile writes content to path, if it is the file of this person in this escrow.
+// SaveEscrowFile checks that content is the named person's file for escrow ceremony o, and writes it to a new file.
 func SaveEscrowFile(o *fsm.CeremonyRequest, name, path string, content []byte) error {
 	verify := func(read []byte) error {
 		f, err := escrow.Parse(read)
@@ -110,7 +114,7 @@ func SaveEscrowFile(o *fsm.CeremonyRequest, name, path string, content []byte) e
 	return nil
 }
 
-// noEscrowError returns an error that says what became of the last escrow, where none is open.
+// noEscrowError returns the error to report when no escrow is open. It describes how the last one ended, if any.
 func noEscrowError(ctx context.Context, s *session.Session) error {
 	const open = "nodectl dkek escrow --person NAME=RECIPIENT..."
 	list, err := s.ListCeremonies(ctx, api.CeremonyListQuery{})
@@ -137,6 +141,7 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 			fmt.Errorf("no escrow is open: the last one, %s, ended at %s: %s", c.ID, ended,
 				strings.TrimSpace(describe.CeremonyState(c)+" "+c.Detail)))
 	}
+
 	cluster, err := s.Client.ClusterShow(s.WithTrace(ctx))
 	if err != nil {
 		return err
@@ -152,8 +157,9 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 			c.ID, ended, strings.Join(written, "; ")))
 }
 
-// FindEscrowFile returns a person's file of an escrow, or only the path for it if the folder lacks it. That path is
-// NAME.escrow, or NAME-CEREMONY.escrow if another file has that name.
+// FindEscrowFile looks in dir for the named person's file of escrow ceremony o, and returns its path, content and
+// parsed form. If there is none, it returns only the path at which to create it: NAME.escrow, or NAME-CEREMONY.escrow
+// if that name is taken.
 func FindEscrowFile(dir string, o *fsm.CeremonyRequest, name string) (path string, _ []byte, _ *escrow.File) {
 	for _, base := range []string{fmt.Sprintf("%s-%.8s", name, o.Ceremony.String()), name} {
 		candidate := filepath.Join(dir, base+".escrow")

@@ -1,5 +1,12 @@
-// Package localfile writes and reads backups, escrow files and share files on the caller's machine. It signs nothing.
-// Package operator documents the exported functions in full.
+// Package localfile reads and writes backups, escrow files and share files on the caller's machine, on behalf of
+// package operator, which documents the user-visible behaviour. It signs nothing.
+//
+// Escrow files and share files both hold shares of the DKEK (device key encryption key). An escrow file is encrypted to
+// one person, and a threshold of such files recovers the DKEK. A share file (.pbe) is protected by a password, and all
+// files of its export are needed. Both are written and read in a ceremony, an operation that operators must approve.
+//
+// Start with [WriteBackup], [WriteEscrowFiles], [WriteShareFile] and [EnterShares]. The writers refuse to overwrite
+// an existing file. They sync each new file, read it back and verify it before they report it to the cluster.
 package localfile
 
 import (
@@ -24,12 +31,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// IsAbsent reports whether a path does not exist or cannot be examined. An attempt to write the latter says why.
+// IsAbsent reports whether path does not exist or cannot be examined. In the latter case, a subsequent attempt to write
+// the file reports the cause.
 func IsAbsent(path string) bool {
 	_, err := os.Lstat(path)
 	return err != nil
 }
 
+// CheckDir returns an error unless path is an existing directory.
 func CheckDir(path string) error {
 	info, err := os.Stat(path)
 	switch {
@@ -41,7 +50,7 @@ func CheckDir(path string) error {
 	return err
 }
 
-// MkdirAll creates a folder and its parents durably.
+// MkdirAll durably creates a directory and any missing parents. It does nothing if path exists, even as a file.
 func MkdirAll(path string) error {
 	if !IsAbsent(path) {
 		return nil
@@ -51,8 +60,8 @@ func MkdirAll(path string) error {
 	return errors.Join(os.MkdirAll(path, 0o700), atomicfile.SyncDir(filepath.Dir(path)))
 }
 
-// writeVerified durably writes a new file that only its owner can read, reads it back, and verifies it. After an
-// error it removes the file.
+// writeVerified durably writes a new file with mode 0600, reads it back, and checks the result with verify and against
+// content. If reading or checking fails, it removes the file.
 func writeVerified(path string, content []byte, verify func(read []byte) error) error {
 	if err := secret.WriteNewFile(path, content, 0o600); err != nil {
 		return err
@@ -67,20 +76,20 @@ func writeVerified(path string, content []byte, verify func(read []byte) error) 
 	return errors.Join(err, os.Remove(path))
 }
 
-// fileRetryTimeout is how long fetching or recording a file is retried.
+// fileRetryTimeout limits how long a request to fetch or record a file is retried.
 const fileRetryTimeout = 20 * time.Second
 
-// localCeremony is an open ceremony, as the node on the socket shows it.
+// localCeremony is an unfinished ceremony, as reported by the local node: the one whose Unix socket the session uses.
 type localCeremony struct {
 	api.Ceremony
 	request *fsm.CeremonyRequest
-	node    string // the ID of that node
+	node    string // the ID of the local node
 }
 
 func (c *localCeremony) isLocal(id dkek.NodeID) bool { return id.String() == c.node }
 
-// checkReady returns an error unless the node takes part, and operators have approved. what names the ceremony, and
-// uninvolved is the error's text for a node without a part.
+// checkReady returns an error unless the local node takes part and the operators have approved the ceremony. what names
+// the ceremony in messages, and uninvolved is the message to use if takesPart is false.
 func (c *localCeremony) checkReady(what string, takesPart bool, uninvolved string) error {
 	if !takesPart {
 		return hints.Wrap("nodectl ceremony show "+c.ID+" shows which nodes do", errors.New(uninvolved))
@@ -92,7 +101,8 @@ func (c *localCeremony) checkReady(what string, takesPart bool, uninvolved strin
 	return nil
 }
 
-// findFileCeremony returns the open ceremony of a kind that writes or takes files, or nil. There is at most one.
+// findFileCeremony returns the unfinished ceremony of the given kind that writes or reads files. There is at most one.
+// If there is none, it returns nil, nil.
 func findFileCeremony(ctx context.Context, s *session.Session, kind fsm.CeremonyKind) (*localCeremony, error) {
 	list, err := s.ListCeremonies(ctx, api.CeremonyListQuery{Open: true})
 	if err != nil {
@@ -118,7 +128,7 @@ func findFileCeremony(ctx context.Context, s *session.Session, kind fsm.Ceremony
 	return nil, nil
 }
 
-// enterSecrets sends secrets to the node, joined into one, and wipes that copy.
+// enterSecrets calls send with the concatenation of secrets, and then wipes that copy.
 func enterSecrets[T any](
 	ctx context.Context, send func(context.Context, []byte) (T, error), secrets ...*dkek.Secret,
 ) (T, error) {
@@ -126,7 +136,7 @@ func enterSecrets[T any](
 	for _, s := range secrets {
 		size += s.Len()
 	}
-	body := make([]byte, 0, size)
+	body := make([]byte, 0, size) // append must not reallocate, which would leave an unwiped copy
 	defer secret.Wipe(body[:size])
 	for _, s := range secrets {
 		s.With(func(p []byte) { body = append(body, p...) })
@@ -134,8 +144,8 @@ func enterSecrets[T any](
 	return send(ctx, body)
 }
 
-// recordFile tells the cluster that the file at path is written. It retries after an uncertain failure, since the
-// cluster records a file only once. remedy says what to do with a file that was not recorded.
+// recordFile reports to the cluster that the file at path has been written. The request is idempotent, so it is retried
+// even if its outcome is unknown. remedy tells the user what to do with a file that was not recorded.
 func recordFile(ctx context.Context, s *session.Session, path string, q api.WrittenRequest, remedy string) (
 	api.Ceremony, error,
 ) {
@@ -149,7 +159,7 @@ func recordFile(ctx context.Context, s *session.Session, path string, q api.Writ
 		if refused || time.Since(began) > fileRetryTimeout || retry.Sleep(ctx, time.Second) != nil {
 			hint := fmt.Sprintf("keep the file until the nodes answer: if nodectl audit -o wide then shows "+
 				"file.written with %x, the file counts; if not, %s", q.SHA256, remedy)
-			// %v hides an unknown outcome, whose hint would replace this one.
+			// Use %v rather than %w, or the generic hint for an unknown outcome would replace this one.
 			err = fmt.Errorf("%s is written, but the cluster may not have recorded it: %v", path, err)
 			return after, hints.Wrap(hint, err)
 		}

@@ -19,7 +19,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// WriteShareFile writes a holder's share file (.pbe) of the approved export.
+// WriteShareFile writes the local node's share file (.pbe) for the approved export. newKey must return the file's
+// encryption key, which is wiped after use. If path exists, the call succeeds only if the cluster has recorded it.
 func WriteShareFile(
 	ctx context.Context, s *session.Session, path string, newKey func(context.Context) (*dkek.Secret, error),
 ) (api.Ceremony, error) {
@@ -33,6 +34,7 @@ func WriteShareFile(
 			"destroy it, unless nodectl audit -o wide shows file.written with its SHA-256",
 			fmt.Errorf("%s exists: files are not overwritten", path))
 	}
+
 	c, err := findFileCeremony(ctx, s, fsm.CeremonyExport)
 	if c == nil {
 		return api.Ceremony{}, cmp.Or(err,
@@ -42,6 +44,7 @@ func WriteShareFile(
 	if err := c.checkReady("export", writes, "this node writes no file in the export that is open"); err != nil {
 		return c.Ceremony, err
 	}
+
 	key, err := newKey(ctx)
 	if err != nil {
 		return c.Ceremony, err
@@ -62,6 +65,7 @@ func WriteShareFile(
 		const hint = "run it again: as long as the export is open, the same share is written again"
 		return c.Ceremony, hints.Wrap(hint, err)
 	}
+
 	hash := sha256.Sum256(resp.File)
 	request := api.WrittenRequest{Ceremony: resp.Ceremony, SHA256: hash[:]}
 	after, err := recordFile(ctx, s, path, request, "destroy it and run this again while the export is open")
@@ -71,8 +75,8 @@ func WriteShareFile(
 	return after, err
 }
 
-// findRecorded finds the ceremony in which an existing file was recorded. An earlier run may have
-// been interrupted before it could report that.
+// findRecorded searches the audit log for the share file at path, and returns the ceremony that recorded it. A previous
+// run may have been interrupted before it could report its success. Any error is treated as "not found".
 func findRecorded(ctx context.Context, s *session.Session, path string) (api.Ceremony, bool) {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() != keyblob.ShareFile {
 		return api.Ceremony{}, false
@@ -101,8 +105,9 @@ func findRecorded(ctx context.Context, s *session.Session, path string) (api.Cer
 	}
 }
 
-// EnterShares gives a node its count shares for the approved import ([fsm.CeremonyCreate]) or reshare from files
-// ([fsm.CeremonyReshare]).
+// EnterShares sends count shares to the local node, for the approved import ([fsm.CeremonyCreate]) or reshare from
+// files ([fsm.CeremonyReshare]). It calls decrypt to obtain the shares once the node is known to expect them, and wipes
+// them even after an error.
 func EnterShares(
 	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int,
 	decrypt func(*fsm.CeremonyRequest) ([]*dkek.Secret, error),
@@ -129,7 +134,8 @@ func EnterShares(
 	return entered, err
 }
 
-// findAwaitingShares returns the ceremony of this kind in which the node waits for count shares.
+// findAwaitingShares returns the request of the approved ceremony of the given kind. It returns an error unless that
+// ceremony expects exactly count shares at the local node.
 func findAwaitingShares(
 	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int,
 ) (*fsm.CeremonyRequest, error) {

@@ -7,8 +7,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ChooseImportDevice returns the device that should import a wrapped key, and the names of the nodes whose devices can then hold
-// the key. An import wraps it again, in the format that most devices read. Both are zero if no device can import it.
+// ChooseImportDevice returns the device that should import a key wrapped in the format blobKind, and the names of the
+// nodes whose devices could then hold the key. Both results are zero if no device can import it.
+//
+// An import wraps the key again, so the best importer is the one that can produce the most widely supported format.
+// Ties go to a device whose node is responding, and then to a software device, which is faster.
 func ChooseImportDevice(devices []api.Device, keyType, blobKind string) (best api.Device, eligible []string) {
 	supports := func(d api.Device, kind string) bool {
 		return slices.Contains(d.Types, keyType) && slices.Contains(d.BlobKinds, kind)

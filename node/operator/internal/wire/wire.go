@@ -1,4 +1,5 @@
-// Package wire reads and compares the values that nodes send. It sends no request, and verifies nothing.
+// Package wire provides helpers that inspect, compare and format the values in API responses. It sends no requests and
+// verifies no signatures, so its results are only as trustworthy as the node that supplied the values.
 package wire
 
 import (
@@ -16,16 +17,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// IsMember reports whether st lists a member with the given node ID.
 func IsMember(st api.Status, id string) bool {
 	return slices.ContainsFunc(st.Members, func(m api.Member) bool { return m.ID == id })
 }
 
-// MemberDevice returns the device of a member, or zero.
+// MemberDevice returns the device of the member with the given node ID, or the zero value if there is none.
 func MemberDevice(st api.Status, id string) api.Device {
 	return FindFirst(st.Devices, func(d api.Device) bool { return d.Node == id })
 }
 
-// LastFormerDevice returns the last device that left with the DKEK from the member with this ID or name, or zero.
+// LastFormerDevice returns a member's most recent former device, or the zero value. A former device is one that left
+// the cluster while it held the DKEK (device key encryption key). member is a node ID or a name.
 func LastFormerDevice(st api.Status, member string) (last api.FormerDevice) {
 	for _, d := range st.DKEK.FormerDevices {
 		if (d.Node == member || d.Name == member) && d.Index > last.Index {
@@ -35,29 +38,31 @@ func LastFormerDevice(st api.Status, member string) (last api.FormerDevice) {
 	return last
 }
 
-// IsProvisioned reports whether the device of a member is ready, with the DKEK in force.
+// IsProvisioned reports whether a member's device is ready and holds the current DKEK.
 func IsProvisioned(st api.Status, id string) bool {
 	d := MemberDevice(st, id)
 	return d.KCV == st.DKEK.KCV && d.State == string(hsm.Ready)
 }
 
-// IsRekeyStepDone reports whether the replacement of a DKEK has finished a step.
+// IsRekeyStepDone reports whether st shows a rekey that replaces the DKEK with the key check value formerKCV, and that
+// has progressed beyond step.
 func IsRekeyStepDone(st api.Status, formerKCV, step string) bool {
 	order := []string{api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire, api.RekeyDone}
 	rekey := st.DKEK.Rekey
 	return rekey != nil && rekey.FormerKCV == formerKCV && slices.Index(order, rekey.Step) > slices.Index(order, step)
 }
 
+// HasEnded reports whether a ceremony has completed or failed.
 func HasEnded(c api.Ceremony) bool {
 	return c.State == api.CeremonyDone || c.State == api.CeremonyFailed
 }
 
-// IsApprovedBy reports whether a ceremony lists an approval by this key.
+// IsApprovedBy reports whether a ceremony lists an approval by the operator key with the given fingerprint.
 func IsApprovedBy(c api.Ceremony, fingerprint string) bool {
 	return slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == fingerprint })
 }
 
-// PlannedHolders returns all nodes that would hold a share afterwards.
+// PlannedHolders returns the share holders in a request's dealing plan and successor plan. A node may appear twice.
 func PlannedHolders(o *fsm.CeremonyRequest) []dkek.Holder {
 	var holders []dkek.Holder
 	if o.Plan != nil {
@@ -69,7 +74,8 @@ func PlannedHolders(o *fsm.CeremonyRequest) []dkek.Holder {
 	return holders
 }
 
-// CollectFingerprints finds the fingerprints in exported fields and slices by their type, for any kind of ceremony.
+// CollectFingerprints returns the fingerprint of each [fsm.Operator] in v, and each non-zero [dkek.Fingerprint]. It
+// follows pointers, interfaces, slices and exported fields, so that it works for every kind of ceremony request.
 func CollectFingerprints(v reflect.Value) (found []string) {
 	if !v.IsValid() || !v.CanInterface() {
 		return nil
@@ -100,18 +106,21 @@ func CollectFingerprints(v reflect.Value) (found []string) {
 	return found
 }
 
+// VerbSet converts a list of verbs to a bit set, ignoring unknown verbs.
 func VerbSet(verbs []api.Verb) (set fsm.Verbs) {
 	for _, verb := range verbs {
-		one, _ := fsm.ParseVerbs([]string{string(verb)}) // nodes refuse an unknown one
+		one, _ := fsm.ParseVerbs([]string{string(verb)}) // nodes refuse unknown verbs themselves
 		set |= one
 	}
 	return set
 }
 
+// VerbList converts a bit set of verbs to a list, in the order of [api.Verbs].
 func VerbList(set fsm.Verbs) []api.Verb {
 	return slices.DeleteFunc(api.Verbs(), func(verb api.Verb) bool { return VerbSet([]api.Verb{verb})&set == 0 })
 }
 
+// ToAPIClient converts a client's permissions to their API representation. It returns nil if r is nil.
 func ToAPIClient(r *fsm.ClientPermissions) *api.Client {
 	if r == nil {
 		return nil
@@ -122,6 +131,7 @@ func ToAPIClient(r *fsm.ClientPermissions) *api.Client {
 	}))
 }
 
+// FormatLimit describes a limit: the keys to which it applies, followed by its rate and permitted hours.
 func FormatLimit(l api.Limit) string {
 	if terms := FormatLimitTerms(l); terms != "" {
 		return l.Keys + ", " + terms
@@ -129,7 +139,7 @@ func FormatLimit(l api.Limit) string {
 	return l.Keys
 }
 
-// FormatLimitTerms describes the count and the hours of a limit, without its keys.
+// FormatLimitTerms is like [FormatLimit], but omits the keys.
 func FormatLimitTerms(l api.Limit) string {
 	var terms []string
 	if l.Count > 0 {
@@ -141,10 +151,11 @@ func FormatLimitTerms(l api.Limit) string {
 	return strings.Join(terms, ", ")
 }
 
-// LimitHasEffect reports whether a limit has any effect.
+// LimitHasEffect reports whether a limit restricts the rate or the hours of key operations.
 func LimitHasEffect(l api.Limit) bool { return l.Count != 0 || l.Hours != nil }
 
-// SamePolicy compares the policy of a request with one in the form that nodes give.
+// SamePolicy reports whether the requested policy want equals got, which a node has reported. It first normalises want
+// to the form that nodes use, in which the optional settings are nil when they are off.
 func SamePolicy(want, got api.Policy) bool {
 	if !describe.HasDualControl(want) {
 		want.DualControl = nil
@@ -159,14 +170,15 @@ func SamePolicy(want, got api.Policy) bool {
 	return reflect.DeepEqual(got, want)
 }
 
-// SameRule reports whether two rules demand the same of the same people.
+// SameRule reports whether two approval rules have the same requirements, and list the same approvers and clients in
+// the same order.
 func SameRule(a, b fsm.KeyRule) bool {
 	same := func(x, y fsm.Operator) bool { return x.Name == y.Name && x.Fingerprint() == y.Fingerprint() }
 	return a.Approvals == b.Approvals && a.ExcludesAsker == b.ExcludesAsker &&
 		slices.EqualFunc(a.Approvers, b.Approvers, same) && slices.EqualFunc(a.Clients, b.Clients, same)
 }
 
-// FindFirst returns the first element that fits, or zero.
+// FindFirst returns the first element that satisfies match, or the zero value.
 func FindFirst[T any](list []T, match func(T) bool) (zero T) {
 	if i := slices.IndexFunc(list, match); i >= 0 {
 		return list[i]
@@ -174,7 +186,7 @@ func FindFirst[T any](list []T, match func(T) bool) (zero T) {
 	return zero
 }
 
-// JoinFunc joins the texts of some items with semicolons.
+// JoinFunc formats each item with text, and joins the results with semicolons.
 func JoinFunc[T any](items []T, text func(T) string) string {
 	texts := make([]string, len(items))
 	for i, item := range items {
@@ -183,12 +195,13 @@ func JoinFunc[T any](items []T, text func(T) string) string {
 	return strings.Join(texts, "; ")
 }
 
+// SameSet reports whether have and want contain the same strings, ignoring order and duplicates.
 func SameSet[T ~string](have []string, want []T) bool {
 	return !slices.ContainsFunc(have, func(x string) bool { return !slices.Contains(want, T(x)) }) &&
 		!slices.ContainsFunc(want, func(x T) bool { return !slices.Contains(have, string(x)) })
 }
 
-// JoinTruncated lists up to 50 names.
+// JoinTruncated joins up to 50 names with commas, followed by the number of names omitted, if any.
 func JoinTruncated(names []string) string {
 	const limit = 50
 	if len(names) > limit {
