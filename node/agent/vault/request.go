@@ -173,7 +173,8 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the request has more than %d values", maxValues)
 	}
 	if content[0] != '{' && content[0] != '[' && bytes.ContainsRune(content, '=') {
-		if media, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type")); media == "application/x-www-form-urlencoded" {
+		media, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type"))
+		if media == "application/x-www-form-urlencoded" {
 			return parseForm(string(content))
 		}
 	}

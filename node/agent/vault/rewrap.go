@@ -66,7 +66,8 @@ func (n *newestVersion) encryptAndConfirm(ctx context.Context, q *request, all i
 	confirming, wasStale := stale.WithTracking(ctx)
 	q.useOneByOne(confirming, all)
 	all.each(func(it *item) error {
-		if n.checked = true; wasStale() {
+		n.checked = true
+		if wasStale() {
 			q.warn("version %d may not be the newest, because no majority has confirmed it: "+
 				"rewrap again before you raise min_decryption_version", it.use.version)
 		} else {

@@ -116,7 +116,8 @@ func (q *request) findEndpoint(endpoints []endpoint, path []string) (*endpoint, 
 		if !ok {
 			continue
 		}
-		switch q.pattern, q.matched = e.path, path; {
+		q.pattern, q.matched = e.path, path
+		switch {
 		case e.method == q.method && invalidVar == "":
 			return &endpoints[i], nil
 		case e.method == q.method:

@@ -126,7 +126,8 @@ func (q *request) planSignature(ctx context.Context, it *item, params *scheme, k
 		return err
 	}
 	pss := keyType.Family == keytype.RSA && params.padding != "pkcs1v15"
-	if pss && params.salt != rsa.PSSSaltLengthAuto && params.salt != rsa.PSSSaltLengthEqualsHash && params.salt != hash.Size() {
+	explicitSalt := params.salt != rsa.PSSSaltLengthAuto && params.salt != rsa.PSSSaltLengthEqualsHash
+	if pss && explicitSalt && params.salt != hash.Size() {
 		return keyError("salt_length: the devices take a salt that is as long as the hash")
 	}
 	it.use, it.input.Input = keyUse{verb: api.VerbSign, version: version.Number, hash: hash, pss: pss}, digest

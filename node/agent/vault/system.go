@@ -192,7 +192,7 @@ func health(s *server, ctx context.Context, q *request) (*response, error) {
 	if len(q.warnings) > 0 { // this response has no envelope to carry the warnings
 		state["warnings"] = q.warnings
 	}
-	if h.Sealed || !h.Ready || q.fields.flag("quorum") && !h.Quorum {
+	if h.Sealed || !h.Ready || (q.fields.flag("quorum") && !h.Quorum) {
 		return &response{status: q.fields.number("sealedcode"), body: state}, nil
 	}
 	return &response{status: q.fields.number("activecode"), body: state}, nil

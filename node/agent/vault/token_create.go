@@ -176,7 +176,8 @@ func (s *server) issueToken(ctx context.Context, q *request, t token, ttl time.D
 	if c.isOwner() {
 		t.Issuer = s.issuer()
 	}
-	if t.CanRenew = t.CanRenew && ttl > 0; ttl > 0 {
+	t.CanRenew = t.CanRenew && ttl > 0
+	if ttl > 0 {
 		resp.warnings = t.setExpiry(now, ttl)
 		t.TTL = wholeSeconds(t.EndsAt.Sub(now))
 	}

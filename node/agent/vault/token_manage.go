@@ -139,7 +139,8 @@ func revoke(find selector) operation {
 		err := s.tokens.update(ctx, func(all tokens) error {
 			found, err := find(s, q, all)
 			// A socket's handler does not know the permanent token, which could be any value without tokenPrefix.
-			if err == nil && (found.hash == "" || s.token == "" && found.value != "" && !strings.HasPrefix(found.value, tokenPrefix)) {
+			mayBePermanent := s.token == "" && found.value != "" && !strings.HasPrefix(found.value, tokenPrefix)
+			if err == nil && (found.hash == "" || mayBePermanent) {
 				return errPermanent
 			}
 			delete(all, found.hash)

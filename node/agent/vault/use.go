@@ -44,7 +44,9 @@ func (q *request) useKey(ctx context.Context, all items) {
 		}
 		i, known := groupIndex[it.use]
 		if !known {
-			i, groupIndex[it.use], groups = len(groups), len(groups), append(groups, nil)
+			i = len(groups)
+			groupIndex[it.use] = i
+			groups = append(groups, nil)
 		}
 		groups[i] = append(groups[i], it)
 	}

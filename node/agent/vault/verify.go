@@ -72,7 +72,8 @@ func (q *request) hmacCheck(
 	if err != nil {
 		return nil, err
 	}
-	return func() bool { return len(given) > 0 && hmac.Equal(it.output, given) }, q.planHMAC(ctx, it, key, number, hashName)
+	isValid = func() bool { return len(given) > 0 && hmac.Equal(it.output, given) }
+	return isValid, q.planHMAC(ctx, it, key, number, hashName)
 }
 
 // signatureCheck validates an item's fields and returns a function that verifies its signature. The functions of
@@ -123,7 +124,7 @@ func (s *scheme) verify(public crypto.PublicKey, digest, signature []byte) bool 
 		// padding when it verifies.
 		options := &rsa.PSSOptions{SaltLength: min(s.salt, key.Size()), Hash: s.hash}
 		pss := s.padding != "pkcs1v15" && rsa.VerifyPSS(key, s.hash, digest, signature, options) == nil
-		return pss || s.padding != "pss" && rsa.VerifyPKCS1v15(key, s.hash, digest, signature) == nil
+		return pss || (s.padding != "pss" && rsa.VerifyPKCS1v15(key, s.hash, digest, signature) == nil)
 	}
 	return false
 }
