@@ -45,38 +45,38 @@ type App struct {
 	StepRetries                    uint            // how many more repeated steps of a plan are signed without a question
 	NoPrompt                       bool            // nothing may be asked on a terminal
 	RequestID                      string          // --request-id
-	repeatable                     bool            // the command has that flag
+	hasRequestIDFlag               bool            // the command has that flag
 	Approval                       client.Approval // how approvals are asked for
 	ProgressDelay                  time.Duration   // an operation that takes longer prints what it does; 0 is a second
 	SSHAgentErr                    error           // why the caller's key cannot be one in ssh-agent; nil if it can
-	keys                           *ownKeys
-	approvesOwn                    bool // an operator approves their own request under dual control
+	keys                           *keyCache
+	selfApprove                    bool // an operator approves their own request under dual control
 }
 
 // Run runs one command line and returns the exit code.
 func (a *App) Run(ctx context.Context, args []string) int {
-	a.keys = &ownKeys{loaded: map[string]crypto.Signer{}}
+	a.keys = &keyCache{loaded: map[string]crypto.Signer{}}
 	defer a.keys.close()
 	root := a.RootCommand()
 	root.SetArgs(args)
 	root.SetIn(a.In)
 	root.SetErr(a.Err)
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
-		if asksForJSON(args) {
+		if hasJSONOutputFlag(args) {
 			a.Output = "json"
 		}
-		return wrongFlag(c, err)
+		return flagUsageError(c, err)
 	})
 	c, err := root.ExecuteContextC(ctx)
 	if err == nil {
-		a.ReportError(mistypedInHelp(c))
+		a.ReportError(checkHelpTopic(c))
 	}
 	if errors.Is(err, operator.ErrInvalid) {
 		err = &UsageError{Cause: err}
 	}
-	var wrong *UsageError
-	if errors.As(err, &wrong) && wrong.command == "" {
-		wrong.command = c.CommandPath()
+	var usageErr *UsageError
+	if errors.As(err, &usageErr) && usageErr.command == "" {
+		usageErr.command = c.CommandPath()
 	}
 	return a.ReportError(err)
 }
@@ -89,14 +89,14 @@ func (a *App) RootCommand() *cobra.Command {
 		Long:  rootHelp, Example: rootExample,
 		SilenceErrors: true, SilenceUsage: true,
 		PersistentPreRunE: func(c *cobra.Command, _ []string) error {
-			trimLists(c.Flags())
+			trimListFlags(c.Flags())
 			if err := c.ValidateRequiredFlags(); err != nil { // here, since cobra's own check comes too late to be a usage error
 				return &UsageError{Cause: err}
 			}
 			if a.Output != "text" && a.Output != "wide" && a.Output != "json" {
 				return UsageErrorf("output %q is not text, wide or json", a.Output)
 			}
-			a.repeatable = c.Flags().Lookup("request-id") != nil
+			a.hasRequestIDFlag = c.Flags().Lookup("request-id") != nil
 			if _, err := ParseRequestID(a.RequestID); a.RequestID != "" && err != nil {
 				return err
 			}
@@ -116,13 +116,13 @@ func (a *App) RootCommand() *cobra.Command {
 	root.SetUsageFunc(func(c *cobra.Command) error { help.PrintUsage(c.OutOrStderr(), c); return nil })
 	root.SetOut(a.Out) // before the commands for completion, which keep it
 	a.Commands(a, root)
-	prepare(root)
-	completionCommands(root)
+	installUsageErrors(root)
+	addBuiltinCommands(root)
 	return root
 }
 
-// mostExamples is how many of its verbs' examples a noun shows.
-const mostExamples = 3
+// maxExamples is how many of its verbs' examples a noun shows.
+const maxExamples = 3
 
 // GroupCommand groups verbs, the most important ones first. Its examples are theirs. Without a verb the
 // command returns a usage error that lists them.
@@ -131,7 +131,7 @@ func GroupCommand(use, short string, verbs ...*cobra.Command) *cobra.Command {
 	c.AddCommand(verbs...)
 	var examples []string
 	for _, verb := range verbs {
-		if first, _, _ := strings.Cut(verb.Example, "\n"); first != "" && len(examples) < mostExamples {
+		if first, _, _ := strings.Cut(verb.Example, "\n"); first != "" && len(examples) < maxExamples {
 			examples = append(examples, first)
 		}
 	}
@@ -139,13 +139,13 @@ func GroupCommand(use, short string, verbs ...*cobra.Command) *cobra.Command {
 	return c
 }
 
-// prepare makes every command return a usage error for wrong arguments, and so for a noun or
+// installUsageErrors makes every command return a usage error for wrong arguments, and so for a noun or
 // the root without a verb.
-func prepare(c *cobra.Command) {
-	if args := c.Args; args != nil {
+func installUsageErrors(c *cobra.Command) {
+	if validate := c.Args; validate != nil {
 		c.Args = func(c *cobra.Command, given []string) error {
-			if err := args(c, given); err != nil && c.HasSubCommands() && len(given) > 0 {
-				return unknownVerb(c, given[0])
+			if err := validate(c, given); err != nil && c.HasSubCommands() && len(given) > 0 {
+				return unknownVerbError(c, given[0])
 			} else if err != nil {
 				return UsageErrorf("want %s", strings.TrimSuffix(c.UseLine(), " [flags]"))
 			}
@@ -156,13 +156,13 @@ func prepare(c *cobra.Command) {
 		c.Args = cobra.ArbitraryArgs
 		c.RunE = func(c *cobra.Command, given []string) error {
 			if len(given) > 0 {
-				return unknownVerb(c, given[0])
+				return unknownVerbError(c, given[0])
 			}
-			return UsageErrorf("want one of %s", strings.Join(verbsOf(c), ", "))
+			return UsageErrorf("want one of %s", strings.Join(verbNames(c), ", "))
 		}
 	}
 	for _, verb := range c.Commands() {
-		prepare(verb)
+		installUsageErrors(verb)
 	}
 }
 

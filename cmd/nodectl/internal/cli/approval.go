@@ -50,18 +50,18 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 			return UsageErrorf("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
 		}
 		var last api.Pending
-		var seen time.Time
+		var lastAt time.Time
 		a.Approval.Progress = func(p api.Pending) {
-			last, seen = p, time.Now()
+			last, lastAt = p, time.Now()
 			a.LogPending(p)
 		}
 		err := run(c, args)
 		if last.Ceremony != "" && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)) {
-			last.SecondsLeft = max(0, last.SecondsLeft-int64(time.Since(seen)/time.Second))
-			return &stillPending{err, last}
+			last.SecondsLeft = max(0, last.SecondsLeft-int64(time.Since(lastAt)/time.Second))
+			return &approvalPendingError{err, last}
 		}
-		if said := (*api.Error)(nil); errors.As(err, &said) && said.Pending != nil {
-			return WithHint("approvers run nodectl ceremony approve "+said.Pending.Ceremony+"; then repeat this command, or add --wait to it", err)
+		if apiErr := (*api.Error)(nil); errors.As(err, &apiErr) && apiErr.Pending != nil {
+			return WithHint("approvers run nodectl ceremony approve "+apiErr.Pending.Ceremony+"; then repeat this command, or add --wait to it", err)
 		}
 		return err
 	}
@@ -81,13 +81,13 @@ func (a *App) WithExpiresWarning(c *cobra.Command) *cobra.Command {
 	return c
 }
 
-// stillPending is the error of a command that was ended while it waited for approvals.
-type stillPending struct {
+// approvalPendingError is the error of a command that was ended while it waited for approvals.
+type approvalPendingError struct {
 	error
 	pending api.Pending
 }
 
-func (e *stillPending) Unwrap() error { return e.error }
+func (e *approvalPendingError) Unwrap() error { return e.error }
 
 // LogPending says what a command waits for.
 func (a *App) LogPending(p api.Pending) {

@@ -10,9 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// ask sends a request. If it has to wait for approvals, a [App.WithDualControl] command gives the caller's own.
-func (s *Session) ask(ctx context.Context, name string, request, response any) (client.Answer, error) {
-	if s.App.approvesOwn && s.Signer != nil {
+// send sends a request. If it has to wait for approvals, a [App.WithDualControl] command gives the caller's own.
+func (s *Session) send(ctx context.Context, name string, request, response any) (client.Answer, error) {
+	if s.App.selfApprove && s.Signer != nil {
 		switch q := request.(type) {
 		case api.ClientAddRequest:
 			return sendGuarded(ctx, s, name, q, response)
@@ -41,7 +41,7 @@ func sendGuarded[R operator.GuardedRequest](
 func (a *App) WithDualControl(c *cobra.Command) *cobra.Command {
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
-		a.approvesOwn = true
+		a.selfApprove = true
 		return run(c, args)
 	}
 	return a.WithApprovalFlags(c)

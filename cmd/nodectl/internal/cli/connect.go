@@ -19,31 +19,31 @@ import (
 )
 
 // FlagOrEnv returns the flag, else the variable, else the default.
-func (a *App) FlagOrEnv(flag, variable, otherwise string) string {
+func (a *App) FlagOrEnv(flag, variable, fallback string) string {
 	if flag != "" {
 		return flag
 	}
 	if value := a.Getenv(variable); value != "" {
 		return value
 	}
-	return otherwise
+	return fallback
 }
 
-// home returns the path of a file in ~/.config/keycustodian.
-func (a *App) home(name string) string {
-	folder := a.Getenv("XDG_CONFIG_HOME")
-	if folder == "" {
-		folder = filepath.Join(a.Getenv("HOME"), ".config")
+// configPath returns the path of a file in ~/.config/keycustodian.
+func (a *App) configPath(name string) string {
+	dir := a.Getenv("XDG_CONFIG_HOME")
+	if dir == "" {
+		dir = filepath.Join(a.Getenv("HOME"), ".config")
 	}
-	return filepath.Join(folder, "keycustodian", name)
+	return filepath.Join(dir, "keycustodian", name)
 }
 
 // ClusterPath returns the path of the cluster file: from --cluster, else from NODECTL_CLUSTER, else the default.
 func (a *App) ClusterPath() string {
-	return a.FlagOrEnv(a.cluster, "NODECTL_CLUSTER", a.home("cluster.json"))
+	return a.FlagOrEnv(a.cluster, "NODECTL_CLUSTER", a.configPath("cluster.json"))
 }
 
-func (a *App) keyPath() string { return a.FlagOrEnv(a.Key, "NODECTL_KEY", a.home("key.pem")) }
+func (a *App) keyPath() string { return a.FlagOrEnv(a.Key, "NODECTL_KEY", a.configPath("key.pem")) }
 
 // Session is a connection to a cluster, or to one node's socket.
 type Session struct {
@@ -58,19 +58,19 @@ type Session struct {
 // Connect opens a session as the flags and the environment say.
 func (a *App) Connect(ctx context.Context) (*Session, error) {
 	s := &Session{App: a}
-	var follows bool
+	var clientUpdatesFile bool
 	var config client.Config
 	var addresses []string
 	if text := strings.TrimSpace(a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")); text != "" {
 		addresses = strings.Split(text, ",")
 	}
 	file, err := a.ReadClusterFile(ctx)
-	socket := len(addresses) == 1 && strings.HasPrefix(addresses[0], "unix:")
+	isSocket := len(addresses) == 1 && strings.HasPrefix(addresses[0], "unix:")
 	switch {
 	case err == nil:
 		s.File, config = file, file.Config(nil)
-	case socket && errors.Is(err, fs.ErrNotExist):
-	case socket && errors.Is(err, fs.ErrPermission) && a.ClusterPath() == a.home("cluster.json"): // HOME is another user's
+	case isSocket && errors.Is(err, fs.ErrNotExist):
+	case isSocket && errors.Is(err, fs.ErrPermission) && a.ClusterPath() == a.configPath("cluster.json"): // HOME is another user's
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, WithHint("give the cluster file with NODECTL_CLUSTER or --cluster: cluster init writes it, and any operator may pass it on", err)
 	default:
@@ -80,26 +80,26 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 		config.Addresses = addresses
 	}
 	config.Approval = a.Approval
-	if !socket {
+	if !isSocket {
 		if s.Signer, err = a.LoadKey(ctx); err != nil {
 			return nil, err
 		}
 		config.Key = s.Signer
 		if info, err := os.Stat(a.ClusterPath()); err == nil && info.Mode().IsRegular() && !a.NoPrompt { // a completion must not wait
-			config.File, follows = a.ClusterPath(), !file.HasOperator(s.Signer)
+			config.File, clientUpdatesFile = a.ClusterPath(), !file.HasOperator(s.Signer)
 		}
 	}
 	if s.Client, err = client.New(config); err != nil {
 		return nil, WithHint("addresses are host:port,host:port or unix:/path", &UsageError{Cause: err})
 	}
-	s.TrustStore().ClientUpdatesFile = follows
+	s.TrustStore().ClientUpdatesFile = clientUpdatesFile
 	return s, nil
 }
 
 // WithClusterFileHint adds a hint to the error of a cluster file that cannot be used.
 func (a *App) WithClusterFileHint(err error) error {
-	var unread *fs.PathError // the file could not be read, so its content is not at fault
-	if errors.As(err, &unread) {
+	var pathErr *fs.PathError // the file could not be read, so its content is not at fault
+	if errors.As(err, &pathErr) {
 		return err
 	}
 	return WithHint("get another copy of the cluster file, from an operator whom you trust", fmt.Errorf("%s: %s", a.ClusterPath(), api.Plain(err.Error())))
@@ -123,7 +123,7 @@ func (s *Session) Call(ctx context.Context, name string, request, response any) 
 		return s.CallNoProgress(ctx, name, request, response)
 	}
 	done := s.App.StartProgress(describe.RouteActivity(name))
-	answer, err := s.ask(ctx, name, request, response)
+	answer, err := s.send(ctx, name, request, response)
 	done()
 	s.LogResponseWarnings(answer, err)
 	return err
@@ -132,7 +132,7 @@ func (s *Session) Call(ctx context.Context, name string, request, response any) 
 // CallNoProgress is Call without the message that it takes its time, for callers that show progress
 // themselves.
 func (s *Session) CallNoProgress(ctx context.Context, name string, request, response any) error {
-	answer, err := s.ask(ctx, name, request, response)
+	answer, err := s.send(ctx, name, request, response)
 	s.LogResponseWarnings(answer, err)
 	return err
 }

@@ -10,14 +10,14 @@ import (
 // WalkLiveDir calls do with the path and the content of each regular file in a folder while a
 // node writes to it. A node replaces a file by renaming a new one, so a listed file may be gone
 // when it is opened. WalkLiveDir leaves such a file out.
-func WalkLiveDir(folder fs.FS, do func(path string, content []byte) error) error {
-	return fs.WalkDir(folder, ".", func(path string, entry fs.DirEntry, err error) error {
+func WalkLiveDir(dir fs.FS, visit func(path string, content []byte) error) error {
+	return fs.WalkDir(dir, ".", func(path string, entry fs.DirEntry, err error) error {
 		if err == nil && !entry.Type().IsRegular() {
 			return nil
 		}
 		var content []byte
 		if err == nil {
-			content, err = fs.ReadFile(folder, path)
+			content, err = fs.ReadFile(dir, path)
 		}
 		switch {
 		case errors.Is(err, fs.ErrNotExist) && path != ".":
@@ -25,7 +25,7 @@ func WalkLiveDir(folder fs.FS, do func(path string, content []byte) error) error
 		case err != nil:
 			return err
 		}
-		return do(path, content)
+		return visit(path, content)
 	})
 }
 

@@ -13,46 +13,46 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// duration is the value of a flag: time.ParseDuration, and also days and weeks.
-type duration struct {
-	value *time.Duration
-	whole bool
+// durationFlag is the value of a flag: time.ParseDuration, and also days and weeks.
+type durationFlag struct {
+	value        *time.Duration
+	wholeSeconds bool
 }
 
 // DurationVar adds a flag that takes a duration as people write it: 90s, 36h, 30d, 1w, "2 days".
-func DurationVar(flags *pflag.FlagSet, value *time.Duration, name string, otherwise time.Duration, help string) {
-	*value = otherwise
-	flags.Var(duration{value, false}, name, help)
+func DurationVar(flags *pflag.FlagSet, value *time.Duration, name string, defaultValue time.Duration, help string) {
+	*value = defaultValue
+	flags.Var(durationFlag{value, false}, name, help)
 }
 
 // SecondsVar is DurationVar for a setting that counts whole seconds. It refuses parts of a second.
-func SecondsVar(flags *pflag.FlagSet, value *time.Duration, name string, otherwise time.Duration, help string) {
-	*value = otherwise
-	flags.Var(duration{value, true}, name, help)
+func SecondsVar(flags *pflag.FlagSet, value *time.Duration, name string, defaultValue time.Duration, help string) {
+	*value = defaultValue
+	flags.Var(durationFlag{value, true}, name, help)
 }
 
-func (d duration) Type() string { return "duration" }
+func (d durationFlag) Type() string { return "duration" }
 
-func (d duration) String() string {
+func (d durationFlag) String() string {
 	if d.value == nil {
 		return "0s"
 	}
 	return d.value.String()
 }
 
-func (d duration) Set(text string) error {
+func (d durationFlag) Set(text string) error {
 	parsed, err := ParseDuration(text)
 	if err != nil {
 		return err
 	}
-	if d.whole && parsed%time.Second != 0 {
+	if d.wholeSeconds && parsed%time.Second != 0 {
 		return errors.New("it counts whole seconds")
 	}
 	*d.value = parsed
 	return nil
 }
 
-var units = map[string]time.Duration{
+var durationUnits = map[string]time.Duration{
 	"ns": time.Nanosecond, "us": time.Microsecond, "µs": time.Microsecond, "μs": time.Microsecond, "ms": time.Millisecond,
 	"s": time.Second, "sec": time.Second, "second": time.Second,
 	"m": time.Minute, "min": time.Minute, "minute": time.Minute,
@@ -61,8 +61,8 @@ var units = map[string]time.Duration{
 	"w": 7 * 24 * time.Hour, "week": 7 * 24 * time.Hour,
 }
 
-// months matches the unit M, which systemd and others read as months.
-var months = regexp.MustCompile(`[\d\s]M($|\PL)`)
+// monthUnitPattern matches the unit M, which systemd and others read as months.
+var monthUnitPattern = regexp.MustCompile(`[\d\s]M($|\PL)`)
 
 // ParseDuration reads a duration: numbers, each with its unit.
 func ParseDuration(text string) (time.Duration, error) {
@@ -74,7 +74,7 @@ func ParseDuration(text string) (time.Duration, error) {
 	if rest == "" {
 		return 0, errors.New(usage)
 	}
-	if months.MatchString(text) {
+	if monthUnitPattern.MatchString(text) {
 		return 0, errors.New("the unit M may be months or minutes: " + usage)
 	}
 	var sum float64
@@ -89,9 +89,9 @@ func ParseDuration(text string) (time.Duration, error) {
 		if end < 0 {
 			end = len(rest)
 		}
-		unit, known := units[rest[:end]]
+		unit, known := durationUnits[rest[:end]]
 		if !known {
-			unit, known = units[strings.TrimSuffix(rest[:end], "s")]
+			unit, known = durationUnits[strings.TrimSuffix(rest[:end], "s")]
 		}
 		if end == 0 {
 			return 0, errors.New("the unit is missing: " + usage)

@@ -10,7 +10,7 @@ import (
 )
 
 // SendSecretCommand returns a command that gives a node one secret. path has the words after nodectl.
-func (a *App) SendSecretCommand(path, route, what, short string) *cobra.Command {
+func (a *App) SendSecretCommand(path, route, secretName, short string) *cobra.Command {
 	var source string
 	c := &cobra.Command{
 		Use: path[strings.LastIndex(path, " ")+1:], Short: short, Args: cobra.NoArgs,
@@ -19,8 +19,8 @@ func (a *App) SendSecretCommand(path, route, what, short string) *cobra.Command 
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var health api.Health
-			question := SecretInput{Name: what, Source: source, IsSealSecret: route == api.SecretSeal}
-			if err := a.SendSecrets(ctx, route, &health, question); err != nil {
+			input := SecretInput{Name: secretName, Source: source, IsSealSecret: route == api.SecretSeal}
+			if err := a.SendSecrets(ctx, route, &health, input); err != nil {
 				return err
 			}
 			a.Infof("the node is %s", health.State)

@@ -42,21 +42,21 @@ func (a *App) ReportError(err error) int {
 	if err == nil {
 		return api.ExitDone
 	}
-	var ended *ExitError
-	if errors.As(err, &ended) {
-		if ended.Cause != nil {
-			a.report(err, ended.Cause.Error(), "")
+	var exitErr *ExitError
+	if errors.As(err, &exitErr) {
+		if exitErr.Cause != nil {
+			a.printError(err, exitErr.Cause.Error(), "")
 		}
-		return ended.Code
+		return exitErr.Code
 	}
-	a.report(err, api.Plain(err.Error()), a.HintFor(err))
+	a.printError(err, api.Plain(err.Error()), a.HintFor(err))
 	return ExitCode(err)
 }
 
-func (a *App) report(err error, message, hint string) {
+func (a *App) printError(err error, message, hint string) {
 	message, hint = LowerFirst(api.OneLine(secret.Scrub(message))), api.OneLine(secret.Scrub(hint))
 	if a.Output == "json" {
-		a.reportJSON(err, message, hint)
+		a.printJSONError(err, message, hint)
 		return
 	}
 	fmt.Fprintf(a.Err, "nodectl: %s\n", message)
@@ -67,22 +67,22 @@ func (a *App) report(err error, message, hint string) {
 
 // ExitCode returns the code with which nodectl exits after this error.
 func ExitCode(err error) int {
-	var wrong *UsageError
-	var said *api.Error
-	var silent *client.UnreachableError
-	var pin *client.PinError
-	var doubtful *client.OutcomeUnknownError
-	var refused *PermanentError
+	var usageErr *UsageError
+	var apiErr *api.Error
+	var unreachableErr *client.UnreachableError
+	var pinErr *client.PinError
+	var outcomeErr *client.OutcomeUnknownError
+	var permanentErr *PermanentError
 	switch {
-	case errors.As(err, &wrong):
+	case errors.As(err, &usageErr):
 		return api.ExitUsage
-	case errors.As(err, &refused):
+	case errors.As(err, &permanentErr):
 		return api.ExitFinal
-	case errors.As(err, &doubtful): // a script that starts again would make the change twice
+	case errors.As(err, &outcomeErr): // a script that starts again would make the change twice
 		return api.ExitFailed
-	case errors.As(err, &said):
-		return said.Code.Exit()
-	case errors.As(err, &silent) && !errors.As(err, &pin) && !errors.Is(err, fs.ErrPermission):
+	case errors.As(err, &apiErr):
+		return apiErr.Code.Exit()
+	case errors.As(err, &unreachableErr) && !errors.As(err, &pinErr) && !errors.Is(err, fs.ErrPermission):
 		// Waiting does not help if the key is no member's, or the user may not open the socket.
 		return api.ExitRetry
 	}
@@ -91,48 +91,48 @@ func ExitCode(err error) int {
 
 // HintFor returns what the user can do about err, or "" if nothing is known.
 func (a *App) HintFor(err error) string {
-	var known *hints.Error
-	var wrong *UsageError
-	var said *api.Error
-	var silent *client.UnreachableError
-	var pin *client.PinError
-	var doubtful *client.OutcomeUnknownError
-	var unsigned *client.SSHAgentError
-	var blocked *atomicfile.BlockedError
+	var hintErr *hints.Error
+	var usageErr *UsageError
+	var apiErr *api.Error
+	var unreachableErr *client.UnreachableError
+	var pinErr *client.PinError
+	var outcomeErr *client.OutcomeUnknownError
+	var agentErr *client.SSHAgentError
+	var blockedErr *atomicfile.BlockedError
 	switch {
-	case errors.As(err, &doubtful) && a.repeatable:
-		return "repeat the command with --request-id " + doubtful.Request + ": the change is made once, even if this try has succeeded"
-	case errors.As(err, &doubtful):
+	case errors.As(err, &outcomeErr) && a.hasRequestIDFlag:
+		return "repeat the command with --request-id " + outcomeErr.Request + ": the change is made once, even if this try has succeeded"
+	case errors.As(err, &outcomeErr):
 		return "look at what became of it before repeating it"
-	case errors.As(err, &known):
-		return known.Hint
-	case errors.As(err, &blocked):
-		return blocked.Hint
-	case errors.As(err, &unsigned):
-		return unsigned.Hint
-	case errors.As(err, &wrong):
-		command := wrong.command
+	case errors.As(err, &hintErr):
+		return hintErr.Hint
+	case errors.As(err, &blockedErr):
+		return blockedErr.Hint
+	case errors.As(err, &agentErr):
+		return agentErr.Hint
+	case errors.As(err, &usageErr):
+		command := usageErr.command
 		if command == "" {
 			command = "nodectl"
 		}
 		return "see " + command + " --help"
 	case retry.IsUnknownRoute(err):
 		return "the node that answers is too old for this command: upgrade it (docs/tasks/upgrade.md), or name a newer one with --addr"
-	case errors.As(err, &said):
-		if said.Hint == "" && !saysHow(said) {
-			return hints.Default(said.Code)
+	case errors.As(err, &apiErr):
+		if apiErr.Hint == "" && !suggestsCommand(apiErr) {
+			return hints.Default(apiErr.Code)
 		}
-		return said.Hint
-	case errors.As(err, &pin):
+		return apiErr.Hint
+	case errors.As(err, &pinErr):
 		return "the cluster file may be old, or this is another host: compare fingerprints with nodectl cluster members -o wide on a node you trust"
-	case errors.As(err, &silent) && slices.ContainsFunc(silent.Tries, IsPeerPortError):
+	case errors.As(err, &unreachableErr) && slices.ContainsFunc(unreachableErr.Tries, IsPeerPortError):
 		return PeerPortHint
-	case errors.As(err, &silent) && slices.ContainsFunc(silent.Tries, isHungUp):
+	case errors.As(err, &unreachableErr) && slices.ContainsFunc(unreachableErr.Tries, isForeignServerError):
 		return "the program at that address takes no client of the nodes. " +
 			"If they run inside it and share its port, they need one for their API: APIListen in their Config"
-	case errors.As(err, &silent) && errors.Is(err, fs.ErrPermission):
+	case errors.As(err, &unreachableErr) && errors.Is(err, fs.ErrPermission):
 		return SocketHint
-	case errors.As(err, &silent):
+	case errors.As(err, &unreachableErr):
 		return "check NODECTL_ADDR and that the nodes run: if nodectl run is their program, systemctl status keycustodian; " +
 			"if members were replaced, get a current cluster file from an operator"
 	case errors.Is(err, context.DeadlineExceeded):
@@ -167,20 +167,20 @@ const PeerPortHint = "this port is for the other nodes only where api-listen is 
 // IsPeerPortError reports whether err is how a node refuses a client at a port without the API:
 // the TLS alert internal_error.
 func IsPeerPortError(err error) bool {
-	var refused *net.OpError
-	return errors.As(err, &refused) && refused.Op == "remote error" && refused.Err.Error() == tls.AlertError(80).Error()
+	var opErr *net.OpError
+	return errors.As(err, &opErr) && opErr.Op == "remote error" && opErr.Err.Error() == tls.AlertError(80).Error()
 }
 
-// isHungUp reports whether err is how another program answers a TLS handshake: it closes the
+// isForeignServerError reports whether err is how another program answers a TLS handshake: it closes the
 // connection, or sends something else.
-func isHungUp(err error) bool {
+func isForeignServerError(err error) bool {
 	return errors.Is(err, syscall.ECONNRESET) || errors.Is(err, io.EOF) || errors.As(err, new(tls.RecordHeaderError))
 }
 
-// saysHow reports whether a refusal already names a nodectl command. The general hint for its
+// suggestsCommand reports whether a refusal already names a nodectl command. The general hint for its
 // code would then be misleading.
-func saysHow(said *api.Error) bool {
-	return (said.Code == api.CodeBadRequest || said.Code == api.CodeWrongState || said.Code == api.CodeExists) && strings.Contains(said.Message, "nodectl ")
+func suggestsCommand(apiErr *api.Error) bool {
+	return (apiErr.Code == api.CodeBadRequest || apiErr.Code == api.CodeWrongState || apiErr.Code == api.CodeExists) && strings.Contains(apiErr.Message, "nodectl ")
 }
 
 // LowerFirst makes the first letter of a sentence small, unless the first word is a name or an

@@ -23,32 +23,32 @@ type jsonError struct {
 	Request string `json:"request_id,omitempty"` // of a change whose outcome is unknown
 }
 
-// reportJSON prints an error as one line on stderr. Stdout may hold a document already, as after
+// printJSONError prints an error as one line on stderr. Stdout may hold a document already, as after
 // cluster diagnose, and scripts take whatever is there for the result.
-func (a *App) reportJSON(err error, message, hint string) {
-	var shown jsonError
-	var said *api.Error
-	var doubtful *client.OutcomeUnknownError
-	if errors.As(err, &said) {
-		shown.Error = *said
+func (a *App) printJSONError(err error, message, hint string) {
+	var output jsonError
+	var apiErr *api.Error
+	var outcomeErr *client.OutcomeUnknownError
+	if errors.As(err, &apiErr) {
+		output.Error = *apiErr
 	}
 	switch {
 	case errors.As(err, new(*UsageError)):
-		shown.Code = CodeUsage
-	case errors.As(err, &doubtful):
-		shown.Code, shown.Request = CodeOutcomeUnknown, doubtful.Request
-	case said == nil && errors.As(err, new(*client.UnreachableError)):
-		shown.Code = CodeUnreachable
+		output.Code = CodeUsage
+	case errors.As(err, &outcomeErr):
+		output.Code, output.Request = CodeOutcomeUnknown, outcomeErr.Request
+	case apiErr == nil && errors.As(err, new(*client.UnreachableError)):
+		output.Code = CodeUnreachable
 	}
-	shown.Code, shown.Message, shown.Hint = cmp.Or(shown.Code, CodeFailed), message, hint
-	if waits := (*stillPending)(nil); errors.As(err, &waits) && doubtful == nil {
-		shown.Code, shown.Pending = api.CodeUnapproved, &waits.pending
+	output.Code, output.Message, output.Hint = cmp.Or(output.Code, CodeFailed), message, hint
+	if pendingErr := (*approvalPendingError)(nil); errors.As(err, &pendingErr) && outcomeErr == nil {
+		output.Code, output.Pending = api.CodeUnapproved, &pendingErr.pending
 	}
-	writeJSON(a.Err, shown, "") // there is nowhere to report a failure
+	writeJSON(a.Err, output, "") // there is nowhere to report a failure
 }
 
-// asksForJSON reports whether a command line has --output json. Flags after a wrong one are not parsed.
-func asksForJSON(args []string) bool {
+// hasJSONOutputFlag reports whether a command line has --output json. Flags after a wrong one are not parsed.
+func hasJSONOutputFlag(args []string) bool {
 	if end := slices.Index(args, "--"); end >= 0 {
 		args = args[:end]
 	}

@@ -39,27 +39,27 @@ func (a *App) ReadIdentities(ctx context.Context, path string) ([]*age.X25519Ide
 // parseIdentities returns the age keys in a text, one on each line. It leaves out comments, and keys of
 // other kinds if there is one that fits. Its errors name the line, and do not repeat it.
 func parseIdentities(text string) (found []*age.X25519Identity, err error) {
-	other := errors.New("it has no age key (AGE-SECRET-KEY-1...) in it")
-	number := 0
+	noKeyErr := errors.New("it has no age key (AGE-SECRET-KEY-1...) in it")
+	lineNumber := 0
 	for line := range strings.Lines(text) {
-		number++
+		lineNumber++
 		line = strings.ToUpper(strings.TrimSpace(strings.TrimPrefix(line, "\uFEFF"))) // joined files have several marks
 		switch {
 		case strings.HasPrefix(line, "AGE-SECRET-KEY-1"):
 			identity, err := age.ParseX25519Identity(line)
 			if err != nil {
-				return nil, fmt.Errorf("line %d: a letter of the age key is wrong or missing", number)
+				return nil, fmt.Errorf("line %d: a letter of the age key is wrong or missing", lineNumber)
 			}
 			found = append(found, identity)
 		case strings.HasPrefix(line, "AGE-PLUGIN-"), strings.HasPrefix(line, "AGE-SECRET-KEY-PQ-1"):
-			other = fmt.Errorf("line %d: this is an age key of another kind: "+
-				"the key of an escrow begins with AGE-SECRET-KEY-1", number)
+			noKeyErr = fmt.Errorf("line %d: this is an age key of another kind: "+
+				"the key of an escrow begins with AGE-SECRET-KEY-1", lineNumber)
 		case strings.HasPrefix(line, "-----BEGIN"):
-			other = fmt.Errorf("line %d: this is a PEM file, not an age key (AGE-SECRET-KEY-1...)", number)
+			noKeyErr = fmt.Errorf("line %d: this is a PEM file, not an age key (AGE-SECRET-KEY-1...)", lineNumber)
 		}
 	}
 	if len(found) == 0 {
-		return nil, other
+		return nil, noKeyErr
 	}
 	return found, nil
 }

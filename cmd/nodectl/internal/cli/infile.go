@@ -19,11 +19,11 @@ import (
 // SecretFileError is for the error of reading a file with a secret. If the file was not found, the user
 // may have given the secret itself. So the error then has the path as show returns it, and names the
 // input, which is a flag, variable or argument.
-func SecretFileError(input string, err error, show func(path string) string) error {
-	if _, ofFile := err.(*fs.PathError); !ofFile {
+func SecretFileError(input string, err error, redact func(path string) string) error {
+	if _, isPathErr := err.(*fs.PathError); !isPathErr {
 		return err
 	}
-	if err = secret.RedactPathError(err, show); strings.Contains(err.Error(), secret.Redacted) {
+	if err = secret.RedactPathError(err, redact); strings.Contains(err.Error(), secret.Redacted) {
 		return fmt.Errorf("%s takes the path of a file: %w", input, err)
 	}
 	return err
@@ -38,31 +38,31 @@ func ReadInputFunc[T any](ctx context.Context, a *App, path string, read func(io
 }
 
 // ReadFile reads a binary file that has at most this many bytes. way is the hint for a longer file.
-func ReadFile(ctx context.Context, path string, most int64, hint string) ([]byte, error) {
-	return userfile.Read(ctx, path, func(file *os.File) ([]byte, error) { return upTo(file, path, most, hint) })
+func ReadFile(ctx context.Context, path string, limit int64, hint string) ([]byte, error) {
+	return userfile.Read(ctx, path, func(file *os.File) ([]byte, error) { return readLimited(file, path, limit, hint) })
 }
 
 // ReadInput is ReadFile, but - is stdin.
-func (a *App) ReadInput(ctx context.Context, path string, most int64, hint string) ([]byte, error) {
-	return ReadInputFunc(ctx, a, path, func(r io.Reader) ([]byte, error) { return upTo(r, path, most, hint) })
+func (a *App) ReadInput(ctx context.Context, path string, limit int64, hint string) ([]byte, error) {
+	return ReadInputFunc(ctx, a, path, func(r io.Reader) ([]byte, error) { return readLimited(r, path, limit, hint) })
 }
 
 // ReadText is ReadInput for a text that may have been saved by an editor: see [textfile.Plain].
-func (a *App) ReadText(ctx context.Context, path string, most int64, hint string) ([]byte, error) {
-	content, err := a.ReadInput(ctx, path, most, hint)
+func (a *App) ReadText(ctx context.Context, path string, limit int64, hint string) ([]byte, error) {
+	content, err := a.ReadInput(ctx, path, limit, hint)
 	if err != nil {
 		return nil, err
 	}
 	return textfile.Plain(content), nil
 }
 
-func upTo(r io.Reader, path string, most int64, hint string) ([]byte, error) {
-	content, err := io.ReadAll(io.LimitReader(r, most+1))
+func readLimited(r io.Reader, path string, limit int64, hint string) ([]byte, error) {
+	content, err := io.ReadAll(io.LimitReader(r, limit+1))
 	if err != nil {
 		return nil, err
 	}
-	if int64(len(content)) > most {
-		return nil, WithHint(hint, fmt.Errorf("%s is longer than %d bytes", path, most))
+	if int64(len(content)) > limit {
+		return nil, WithHint(hint, fmt.Errorf("%s is longer than %d bytes", path, limit))
 	}
 	return content, nil
 }

@@ -27,8 +27,8 @@ import (
 // MaxKeyFile is the longest key file, in bytes.
 const MaxKeyFile = callerkey.MaxSize
 
-// readPrivate is readKeyFile for a file that must have a private key.
-func readPrivate(ctx context.Context, path string) ([]byte, error) {
+// readPrivateKeyFile is readKeyFile for a file that must have a private key.
+func readPrivateKeyFile(ctx context.Context, path string) ([]byte, error) {
 	content, err := readKeyFile(ctx, path)
 	if err == nil && callerkey.IsPublic(content) {
 		return nil, WithHint("name the file with the private half: mostly it has the same name, without .pub",
@@ -41,13 +41,13 @@ func readPrivate(ctx context.Context, path string) ([]byte, error) {
 // encrypted under a passphrase.
 func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 	return userfile.Read(ctx, path, func(file *os.File) ([]byte, error) {
-		content, err := upTo(file, path, MaxKeyFile, "that is no key file: name another one")
+		content, err := readLimited(file, path, MaxKeyFile, "that is no key file: name another one")
 		if err != nil || callerkey.IsPublic(content) {
 			return content, err
 		}
 		if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsVisiblyEncrypted(content) {
 			secret.Wipe(content)
-			return nil, WithHint("chmod 600 it, or if that changes nothing, "+noModes+"; if others had the time to read it, replace the key",
+			return nil, WithHint("chmod 600 it, or if that changes nothing, "+privateMountHint+"; if others had the time to read it, replace the key",
 				fmt.Errorf("%s is open to every user", path))
 		}
 		return content, nil
@@ -61,31 +61,33 @@ func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, e
 		path = "stdin"
 		content, err = a.ReadInput(ctx, "-", MaxKeyFile, "that is no key")
 	} else {
-		content, err = readPrivate(ctx, path)
+		content, err = readPrivateKeyFile(ctx, path)
 		err = SecretFileError("--identity", err, secret.RedactKeyPath)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return withBusy(a, ctx, path, "", func(ask func() ([]string, error)) ([]byte, error) { return callerkey.DecryptIfNeeded(content, ask) })
+	return unlockKeyFile(a, ctx, path, "", func(passphrases func() ([]string, error)) ([]byte, error) {
+		return callerkey.DecryptIfNeeded(content, passphrases)
+	})
 }
 
-// withBusy reads a key file by calling read, which may ask for passphrases. It says what it does after
+// unlockKeyFile reads a key file by calling read, which may ask for passphrases. It says what it does after
 // the answer, since keys are decrypted slowly on purpose. way is the hint for a file that is no key.
-func withBusy[T any](a *App, ctx context.Context, path, hint string, read func(ask func() ([]string, error)) (T, error)) (T, error) {
+func unlockKeyFile[T any](a *App, ctx context.Context, path, hint string, decode func(ask func() ([]string, error)) (T, error)) (T, error) {
 	done := func() {}
 	defer func() { done() }()
-	key, err := read(func() ([]string, error) {
+	key, err := decode(func() ([]string, error) {
 		source, err := a.PassphraseSource(false)
 		if err != nil {
 			return nil, err
 		}
-		all, err := callerkey.FetchPassphrases(ctx, source)
+		passphrases, err := callerkey.FetchPassphrases(ctx, source)
 		if err != nil {
 			return nil, WithHint("give the passphrase with --passphrase-file, or on a terminal", err)
 		}
 		done = a.StartProgress("unlocking the key file")
-		return all, nil
+		return passphrases, nil
 	})
 	if err == nil {
 		return key, nil
@@ -94,8 +96,8 @@ func withBusy[T any](a *App, ctx context.Context, path, hint string, read func(a
 		hint = "check the passphrase; if it was set from a file, name that file with --passphrase-file"
 	}
 	err = fmt.Errorf("%s: %w", path, err)
-	var known *hints.Error
-	if hint == "" || errors.As(err, &known) {
+	var hintErr *hints.Error
+	if hint == "" || errors.As(err, &hintErr) {
 		return key, err
 	}
 	return key, WithHint(hint, err)
@@ -113,30 +115,30 @@ func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 	if a.NoPrompt {
 		return nil, errors.New("the passphrase would have to be asked for")
 	}
-	ask, err := secret.ParseSource("prompt", "passphrase")
+	prompt, err := secret.ParseSource("prompt", "passphrase")
 	if err != nil || !confirm {
-		return ask, err
+		return prompt, err
 	}
-	again, err := secret.ParseSource("prompt", "passphrase again")
+	promptAgain, err := secret.ParseSource("prompt", "passphrase again")
 	if err != nil {
 		return nil, err
 	}
 	return func(ctx context.Context) (*secret.Bytes, error) {
-		once, err := ask(ctx)
+		first, err := prompt(ctx)
 		if err != nil {
 			return nil, err
 		}
-		twice, err := again(ctx)
+		second, err := promptAgain(ctx)
 		if err != nil {
-			once.Wipe()
+			first.Wipe()
 			return nil, err
 		}
-		defer twice.Wipe()
-		if !once.Equal(twice) {
-			once.Wipe()
+		defer second.Wipe()
+		if !first.Equal(second) {
+			first.Wipe()
 			return nil, errors.New("the two passphrases differ")
 		}
-		return once, nil
+		return first, nil
 	}, nil
 }
 
@@ -173,15 +175,15 @@ func GenerateKey(ctx context.Context, name string, passphrase secret.Source) (pr
 }
 
 func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]byte, error) {
-	all, err := callerkey.FetchPassphrases(ctx, passphrase)
+	passphrases, err := callerkey.FetchPassphrases(ctx, passphrase)
 	if err != nil {
 		return nil, WithHint("give the passphrase with --passphrase-file, or on a terminal", err)
 	}
-	if secret.IsBlank([]byte(all[0])) {
+	if secret.IsBlank([]byte(passphrases[0])) {
 		return nil, WithHint("write one into the file, or leave out --passphrase-file",
 			errors.New("the passphrase is empty, except for blanks or a byte-order mark"))
 	}
-	recipient, err := age.NewScryptRecipient(all[0])
+	recipient, err := age.NewScryptRecipient(passphrases[0])
 	if err != nil {
 		return nil, err
 	}
@@ -230,8 +232,8 @@ func (a *App) ReadPeerKey(ctx context.Context, path, hint string) (spki []byte, 
 // PublicKeyHint is the hint for a file that is not the public key of an operator or client.
 const PublicKeyHint = "give the .pub file that nodectl client new or operator new wrote next to the key"
 
-// noModes is the way out for a file on a disk that has no owners and modes, such as a FAT stick.
-const noModes = "mount the disk for yourself alone, with -o umask=077"
+// privateMountHint is the way out for a file on a disk that has no owners and modes, such as a FAT stick.
+const privateMountHint = "mount the disk for yourself alone, with -o umask=077"
 
 // WritePrivate is WriteNew for a secret. If every user could read it, as on a disk without modes, it
 // removes the file, unless the secret is encrypted under a passphrase.
@@ -241,7 +243,7 @@ func WritePrivate(path string, content []byte) error {
 	}
 	info, err := os.Stat(path)
 	if err == nil && info.Mode().IsRegular() && info.Mode().Perm()&0o007 != 0 {
-		return errors.Join(WithHint(noModes+", and repeat this", fmt.Errorf("every user of this machine can read %s: it was removed", path)), os.Remove(path))
+		return errors.Join(WithHint(privateMountHint+", and repeat this", fmt.Errorf("every user of this machine can read %s: it was removed", path)), os.Remove(path))
 	}
 	return err
 }

@@ -18,11 +18,11 @@ func CheckKeyRef(key string) error {
 	}
 	if versioned {
 		if n, err := strconv.ParseUint(version, 10, 32); err != nil || n == 0 || strconv.FormatUint(n, 10) != version {
-			refusal := UsageErrorf("version %.40q of %s is not a number from 1", version, name)
+			usageErr := UsageErrorf("version %.40q of %s is not a number from 1", version, name)
 			if strings.IndexAny(version, "-,") > 0 {
-				return WithHint("give one version at a time: only key delete and key undelete take several", refusal)
+				return WithHint("give one version at a time: only key delete and key undelete take several", usageErr)
 			}
-			return refusal
+			return usageErr
 		}
 	}
 	return nil

@@ -6,8 +6,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// trimLists removes the blanks after commas in the flags that take a list: "sign, verify".
-func trimLists(flags *pflag.FlagSet) {
+// trimListFlags removes the blanks after commas in the flags that take a list: "sign, verify".
+func trimListFlags(flags *pflag.FlagSet) {
 	flags.Visit(func(f *pflag.Flag) {
 		list, ok := f.Value.(pflag.SliceValue)
 		if !ok || f.Value.Type() != "stringSlice" {

@@ -22,18 +22,18 @@ func LockFile(ctx context.Context, path string, timeout time.Duration) (*os.File
 	if err != nil {
 		return nil, err
 	}
-	for began := time.Now(); ; {
+	for start := time.Now(); ; {
 		err = unix.Flock(int(file.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 		if err == nil {
 			return file, nil
 		}
 		if errors.Is(err, unix.EWOULDBLOCK) {
-			if err = ErrLocked; time.Since(began) < timeout {
-				ended := retry.Sleep(ctx, 20*time.Millisecond)
-				if ended == nil {
+			if err = ErrLocked; time.Since(start) < timeout {
+				ctxErr := retry.Sleep(ctx, 20*time.Millisecond)
+				if ctxErr == nil {
 					continue
 				}
-				err = fmt.Errorf("%w: %w", ErrLocked, ended)
+				err = fmt.Errorf("%w: %w", ErrLocked, ctxErr)
 			}
 		}
 		file.Close()

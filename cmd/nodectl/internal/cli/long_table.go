@@ -26,9 +26,9 @@ func newLongTable() *longTable {
 }
 
 // add takes the rows that text writes with [Header] and [Row].
-func (t *longTable) add(text func(io.Writer)) error {
+func (t *longTable) add(render func(io.Writer)) error {
 	var part strings.Builder
-	text(&part)
+	render(&part)
 	for line := range strings.Lines(part.String()) {
 		for column, cell := range strings.Split(line, "\t") {
 			if column == len(t.widths) {
@@ -60,7 +60,7 @@ func (t *longTable) print(out io.Writer) error {
 		cells := strings.Split(line, "\t")
 		last := len(cells) - 1
 		for column, cell := range cells[:last] {
-			fmt.Fprintf(w, "%-*s", t.widths[column]+gap, cell)
+			fmt.Fprintf(w, "%-*s", t.widths[column]+columnGap, cell)
 		}
 		if _, err := w.WriteString(cells[last]); err != nil {
 			return err

@@ -11,13 +11,13 @@ import (
 
 // NewKeyCommand returns the verb new of the noun operator or client. takenBy names the commands that
 // take the public key.
-func (a *App) NewKeyCommand(noun, short, takenBy, example string) *cobra.Command {
+func (a *App) NewKeyCommand(noun, short, acceptedBy, example string) *cobra.Command {
 	var out, name, prompt string
 	c := &cobra.Command{
 		Use:   "new --out FILE",
 		Short: short,
 		Long: `Makes an Ed25519 key in two files: FILE has the private key (PKCS#8 PEM, mode
-0600, never overwritten), and FILE.pub the public key for ` + takenBy + `.
+0600, never overwritten), and FILE.pub the public key for ` + acceptedBy + `.
 With a passphrase FILE is encrypted in age's armoured scrypt form.
 
 The key never leaves this machine: nodes see signatures only.`,
@@ -30,12 +30,12 @@ The key never leaves this machine: nodes see signatures only.`,
 			if name == "" {
 				name = NameFromPath(out)
 			}
-			refusal := fsm.ValidateName(name)
+			nameErr := fsm.ValidateName(name)
 			if noun == "client" {
-				refusal = fsm.ValidateClientName(fsm.RoleUser, name)
+				nameErr = fsm.ValidateClientName(fsm.RoleUser, name)
 			}
-			if refusal != nil {
-				return &UsageError{Cause: refusal}
+			if nameErr != nil {
+				return &UsageError{Cause: nameErr}
 			}
 			if prompt != "" && prompt != "prompt" {
 				return WithHint("--passphrase prompt asks; --passphrase-file FILE reads", UsageErrorf("a passphrase is never given as a flag"))

@@ -27,7 +27,7 @@ func (s *Session) OperatorConfig() operator.Config {
 	notify := s.App.eventPrinter()
 	confirm := func(ctx context.Context, q operator.Question) error {
 		notify(operator.Event{Kind: operator.EventIdle}) // ends the line of progress
-		return s.App.answer(ctx, q)
+		return s.App.confirmQuestion(ctx, q)
 	}
 	return operator.Config{
 		Client: s.Client, LoadSigner: s.OperatorKey, Cluster: s.File, Path: s.App.ClusterPath(),
@@ -35,7 +35,7 @@ func (s *Session) OperatorConfig() operator.Config {
 	}
 }
 
-func (a *App) answer(ctx context.Context, q operator.Question) error {
+func (a *App) confirmQuestion(ctx context.Context, q operator.Question) error {
 	if q.Topic == operator.TopicNewMembers { // nodectl marks them in reviews and notes, and goes on
 		return nil
 	}
@@ -55,9 +55,9 @@ func (a *App) confirmRetry(ctx context.Context, text string) error {
 		a.Infof("note: %s", text)
 		return nil
 	}
-	asking := *a
-	asking.Yes = false
-	if asking.Confirm(ctx, text) != nil {
+	prompter := *a
+	prompter.Yes = false
+	if prompter.Confirm(ctx, text) != nil {
 		return WithHint("see why the earlier one ended with nodectl ceremony show; "+
 			"then give the same command on a terminal, or with --retries 1",
 			fmt.Errorf("%s: %w", text, operator.ErrNotConfirmed))

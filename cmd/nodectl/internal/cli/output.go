@@ -24,11 +24,11 @@ import (
 )
 
 // PrintResult prints data as JSON with --output json, else as text prints it.
-func (a *App) PrintResult(data any, text func(w io.Writer)) error {
+func (a *App) PrintResult(data any, render func(w io.Writer)) error {
 	if a.Output == "json" {
 		return writeJSON(a.Out, data, "  ")
 	}
-	return a.PrintTable(a.Out, text)
+	return a.PrintTable(a.Out, render)
 }
 
 // PrintResultLine is Show for one of many results that come over time: it is one line, also in JSON.
@@ -49,23 +49,23 @@ func writeJSON(w io.Writer, data any, indent string) error {
 	if err := encoder.Encode(data); err != nil {
 		return err
 	}
-	_, err := w.Write(undrawn(content.Bytes()))
+	_, err := w.Write(escapeNonGraphic(content.Bytes()))
 	return err
 }
 
-// undrawn escapes characters that JSON allows in strings and a terminal obeys.
-func undrawn(content []byte) []byte {
-	var plain []byte
+// escapeNonGraphic escapes characters that JSON allows in strings and a terminal obeys.
+func escapeNonGraphic(content []byte) []byte {
+	var escaped []byte
 	for _, r := range string(content) {
 		if r == '\n' || unicode.IsGraphic(r) {
-			plain = utf8.AppendRune(plain, r)
+			escaped = utf8.AppendRune(escaped, r)
 			continue
 		}
 		for _, unit := range utf16.Encode([]rune{r}) {
-			plain = fmt.Appendf(plain, `\u%04x`, unit)
+			escaped = fmt.Appendf(escaped, `\u%04x`, unit)
 		}
 	}
-	return plain
+	return escaped
 }
 
 // FormatFloat is a measured number with about three digits.
@@ -93,14 +93,14 @@ func YesNo(b bool) string {
 const DataKeyHint = "encrypt a random data key with the custodians and the document with that"
 
 // Confirm asks on the terminal, unless --yes was given.
-func (a *App) Confirm(ctx context.Context, what string) error {
+func (a *App) Confirm(ctx context.Context, action string) error {
 	if a.Yes {
 		return nil
 	}
 	if !a.IsInteractive() {
-		return WithHint("read what that does, then give --yes", UsageErrorf("%s: not done without --yes", what))
+		return WithHint("read what that does, then give --yes", UsageErrorf("%s: not done without --yes", action))
 	}
-	fmt.Fprintf(a.Err, "%s\ntype yes to go on: ", api.OneLine(what))
+	fmt.Fprintf(a.Err, "%s\ntype yes to go on: ", api.OneLine(action))
 	answer, err := secret.Await(ctx, func() (answer string, _ error) {
 		fmt.Fscanln(a.In, &answer)
 		return answer, nil
@@ -139,8 +139,8 @@ func UnknownObjectsMessage(count int) string {
 }
 
 // OnlyCopyWarning warns of the first quarantined object that a custodian made before this incarnation. It is empty if there is none.
-func OnlyCopyWarning(node string, aside []api.AsideObject, incarnation uint64) string {
-	for _, o := range aside {
+func OnlyCopyWarning(node string, quarantined []api.AsideObject, incarnation uint64) string {
+	for _, o := range quarantined {
 		if o.Incarnation > 0 && o.Incarnation < incarnation {
 			return fmt.Sprintf("a quarantined object such as %.64q may be the only copy of a key that was made after the backup, or lost in a recovery: "+
 				"keep it with nodectl device quarantine adopt %d --node %s", o.Label, o.Slot, node)

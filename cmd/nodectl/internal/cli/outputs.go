@@ -13,13 +13,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-const replacesFile = "replaces-file"
+const outputFlagAnnotation = "replaces-file"
 
 // MarkOutputFlags marks flags that name a file which the command writes even if it exists. The command then refuses to run if
 // that is the caller's key, a secret that another flag names, or a file that the command trusts.
 func MarkOutputFlags(c *cobra.Command, flags ...string) {
 	for _, name := range flags {
-		if err := c.Flags().SetAnnotation(name, replacesFile, []string{"true"}); err != nil {
+		if err := c.Flags().SetAnnotation(name, outputFlagAnnotation, []string{"true"}); err != nil {
 			panic(err) // the flag is not defined
 		}
 	}
@@ -34,7 +34,7 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 	}
 	flags.Visit(func(f *pflag.Flag) {
 		path, isSecret := strings.CutPrefix(f.Value.String(), "file:")
-		if f.Annotations[replacesFile] != nil {
+		if f.Annotations[outputFlagAnnotation] != nil {
 			outputs = append(outputs, f)
 		} else if isSecret || f.Name == "root" || f.Name == "config" {
 			inputs[f.Name] = path
@@ -64,10 +64,10 @@ func CheckWritable(name string) error {
 	} else if atomicfile.IsStream(name) {
 		return nil
 	}
-	beside, err := atomicfile.Create(name, atomicfile.Options{Mode: 0o600})
+	probe, err := atomicfile.Create(name, atomicfile.Options{Mode: 0o600})
 	if err == nil {
-		defer beside.Discard()
-		_, err = beside.Write([]byte{0}) // a full disk still accepts an empty file
+		defer probe.Discard()
+		_, err = probe.Write([]byte{0}) // a full disk still accepts an empty file
 	}
 	if err != nil {
 		return fmt.Errorf("%s cannot be written: %w", name, err)

@@ -12,14 +12,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// ownKeys are the caller's keys that a run has loaded, by name. Copies of an App share them, so that
+// keyCache are the caller's keys that a run has loaded, by name. Copies of an App share them, so that
 // a command asks for a passphrase once, and a key in ssh-agent keeps its connections.
-type ownKeys struct {
+type keyCache struct {
 	mu     sync.Mutex
 	loaded map[string]crypto.Signer
 }
 
-func (o *ownKeys) close() {
+func (o *keyCache) close() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for _, key := range o.loaded {
@@ -49,7 +49,7 @@ func (a *App) LoadKey(ctx context.Context) (crypto.Signer, error) {
 
 func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 	if callerkey.IsAgentKeyName(name) {
-		return a.keyInAgent(ctx, name, nil)
+		return a.openAgentKey(ctx, name, nil)
 	}
 	content, err := readKeyFile(ctx, name)
 	err = SecretFileError("--key or NODECTL_KEY", err, secret.RedactKeyPath)
@@ -59,14 +59,14 @@ func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 	case err != nil:
 		return nil, err
 	case callerkey.IsPublic(content):
-		return a.keyInAgent(ctx, name, content)
+		return a.openAgentKey(ctx, name, content)
 	}
-	return withBusy(a, ctx, name, "nodectl client new or operator new makes a key file", func(ask func() ([]string, error)) (crypto.Signer, error) {
-		return callerkey.Parse(content, ask)
+	return unlockKeyFile(a, ctx, name, "nodectl client new or operator new makes a key file", func(passphrases func() ([]string, error)) (crypto.Signer, error) {
+		return callerkey.Parse(content, passphrases)
 	})
 }
 
-func (a *App) keyInAgent(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
+func (a *App) openAgentKey(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
 	if a.NoPrompt {
 		return nil, errors.New("a key in ssh-agent may have to be touched")
 	}

@@ -11,7 +11,7 @@ import (
 type ListPrinter struct {
 	app     *App
 	field   string
-	parts   int
+	pages   int
 	entries int
 	piped   *longTable // nil for JSON, and on a terminal
 }
@@ -29,9 +29,9 @@ func (a *App) NewListPrinter(field string) *ListPrinter {
 // headings. In a pipe all parts are one table, which [List.Finish] prints.
 func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Writer, T)) error {
 	a := l.app
-	if l.parts++; a.Output != "json" {
-		text := func(w io.Writer) {
-			if l.parts == 1 || l.piped == nil {
+	if l.pages++; a.Output != "json" {
+		render := func(w io.Writer) {
+			if l.pages == 1 || l.piped == nil {
 				Header(w, headings...)
 			}
 			for _, entry := range entries {
@@ -39,24 +39,24 @@ func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Wri
 			}
 		}
 		if l.piped != nil {
-			return l.piped.add(text)
+			return l.piped.add(render)
 		}
-		return a.PrintTable(a.Out, text)
+		return a.PrintTable(a.Out, render)
 	}
-	var out, one bytes.Buffer
-	if l.parts == 1 {
+	var out, encoded bytes.Buffer
+	if l.pages == 1 {
 		fmt.Fprintf(&out, "{\n  %q: [", l.field)
 	}
 	for _, entry := range entries {
 		if l.entries++; l.entries > 1 {
 			out.WriteByte(',')
 		}
-		one.Reset()
-		one.WriteByte('\n')
-		if err := writeJSON(&one, entry, "  "); err != nil {
+		encoded.Reset()
+		encoded.WriteByte('\n')
+		if err := writeJSON(&encoded, entry, "  "); err != nil {
 			return err
 		}
-		out.Write(bytes.ReplaceAll(bytes.TrimRight(one.Bytes(), "\n"), []byte("\n"), []byte("\n    ")))
+		out.Write(bytes.ReplaceAll(bytes.TrimRight(encoded.Bytes(), "\n"), []byte("\n"), []byte("\n    ")))
 	}
 	_, err := out.WriteTo(a.Out)
 	return err

@@ -37,7 +37,7 @@ func (p *progressLine) Show(text string) {
 	if p.Terminal {
 		fmt.Fprintf(p.app.Err, "\r\x1b[K%s", text)
 		p.open = text != ""
-		if width, ok := terminalWidth(p.app.Err); ok && widthOf(text) > width {
+		if width, ok := terminalWidth(p.app.Err); ok && displayWidth(text) > width {
 			p.End() // the next text would replace only the last row of this one
 		}
 		return
@@ -55,23 +55,23 @@ func (p *progressLine) End() {
 // StartProgress says on stderr what is being done, once that has taken a second; on a terminal also for
 // how long. The caller must print nothing before it calls done, since both would end up in one
 // line.
-func (a *App) StartProgress(what string) (done func()) {
+func (a *App) StartProgress(activity string) (done func()) {
 	stop, stopped := make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(stopped)
 		line := a.ProgressLine()
 		defer line.End()
-		second := time.NewTicker(cmp.Or(a.ProgressDelay, time.Second))
-		defer second.Stop()
-		for began := time.Now(); ; {
+		ticker := time.NewTicker(cmp.Or(a.ProgressDelay, time.Second))
+		defer ticker.Stop()
+		for start := time.Now(); ; {
 			select {
 			case <-stop:
 				return
-			case <-second.C:
+			case <-ticker.C:
 			}
-			text := what
+			text := activity
 			if line.Terminal {
-				text += ", " + words.Duration(time.Since(began).Round(time.Second))
+				text += ", " + words.Duration(time.Since(start).Round(time.Second))
 			}
 			line.Show(text)
 		}
@@ -81,12 +81,12 @@ func (a *App) StartProgress(what string) (done func()) {
 
 // Percent shows the progress of something slow: on a terminal in percent, elsewhere only that
 // it has begun.
-func (p *progressLine) Percent(what string) keyblob.Progress {
+func (p *progressLine) Percent(activity string) keyblob.Progress {
 	return func(done, total int) {
 		if !p.Terminal {
-			p.Show(what)
+			p.Show(activity)
 			return
 		}
-		p.Show(fmt.Sprintf("%s, %d %%", what, 100*done/total))
+		p.Show(fmt.Sprintf("%s, %d %%", activity, 100*done/total))
 	}
 }

@@ -85,7 +85,7 @@ func (s *Session) RefreshLoop(ctx context.Context, ticks <-chan time.Time, log *
 	var unsaved bool
 	for {
 		pins, due := s.Pins(), time.Since(last) >= RefreshInterval
-		if due || unsaved || isUnsaved(pins.Warning) || pins.Cluster.Version() != version {
+		if due || unsaved || isSaveError(pins.Warning) || pins.Cluster.Version() != version {
 			cluster, err := s.Refresh(ctx)
 			if err == nil && s.File != nil {
 				err = s.TrustStore().Save(ctx, cluster)
@@ -98,7 +98,7 @@ func (s *Session) RefreshLoop(ctx context.Context, ticks <-chan time.Time, log *
 			case err == nil && unsaved:
 				log.Info("the cluster file is up to date again")
 			}
-			version, unsaved = s.Pins().Cluster.Version(), isUnsaved(err) || isUnsaved(s.Pins().Warning)
+			version, unsaved = s.Pins().Cluster.Version(), isSaveError(err) || isSaveError(s.Pins().Warning)
 		}
 		if due {
 			last = time.Now()
@@ -111,7 +111,7 @@ func (s *Session) RefreshLoop(ctx context.Context, ticks <-chan time.Time, log *
 	}
 }
 
-// isUnsaved reports whether a refresh failed at the cluster file, and not at the nodes.
-func isUnsaved(err error) bool {
+// isSaveError reports whether a refresh failed at the cluster file, and not at the nodes.
+func isSaveError(err error) bool {
 	return errors.Is(err, clusterfile.ErrNotSaved) || errors.As(err, new(*fs.PathError))
 }

@@ -24,7 +24,7 @@ import (
 type sharedFile struct {
 	t             *testing.T
 	path          string
-	keys          *ownKeys
+	keys          *keyCache
 	a, b, c, x, y *memberstest.Node
 }
 
@@ -32,7 +32,7 @@ func newSharedFile(t *testing.T) *sharedFile {
 	t.Parallel()
 	operator, public := memberstest.NewKey(t)
 	other, _ := memberstest.NewKey(t)
-	keys := &ownKeys{loaded: map[string]crypto.Signer{"operator": operator, "client": other}}
+	keys := &keyCache{loaded: map[string]crypto.Signer{"operator": operator, "client": other}}
 	node := func(name string) *memberstest.Node { return memberstest.Start(t, name) }
 	f := &sharedFile{t, filepath.Join(t.TempDir(), "cluster.json"), keys, node("a"), node("b"), node("c"), node("x"), node("y")}
 	file := client.ClusterFile{

@@ -27,7 +27,7 @@ type Result struct {
 // object, in which the bytes are base64. If they went to a file, the object has that file's
 // name as "out" instead.
 func (a *App) WriteResult(out string, r Result) error {
-	shown := map[string]any{"key": r.Key, "version": r.Version}
+	fields := map[string]any{"key": r.Key, "version": r.Version}
 	switch {
 	case out != "-":
 		mode := fs.FileMode(0o644)
@@ -37,11 +37,11 @@ func (a *App) WriteResult(out string, r Result) error {
 		if err := a.WriteOutput(out, r.Bytes, mode); err != nil {
 			return err
 		}
-		shown["out"] = out
+		fields["out"] = out
 	case a.Output == "json" && r.Text:
-		shown[r.Field] = string(r.Bytes)
+		fields[r.Field] = string(r.Bytes)
 	case a.Output == "json":
-		shown[r.Field] = r.Bytes
+		fields[r.Field] = r.Bytes
 	default:
 		if file, ok := a.Out.(*os.File); ok && !r.Text && term.IsTerminal(int(file.Fd())) {
 			return UsageErrorf("the result is binary: give --out FILE or -o json, or send stdout elsewhere")
@@ -54,7 +54,7 @@ func (a *App) WriteResult(out string, r Result) error {
 		a.Infof("%s", r.SuccessMessage)
 	}
 	if a.Output == "json" {
-		return a.PrintResult(shown, nil)
+		return a.PrintResult(fields, nil)
 	}
 	return nil
 }
@@ -72,15 +72,15 @@ func (a *App) WriteOutput(path string, content []byte, mode fs.FileMode) error {
 // WarnIfAccessChanged warns if the file at path did not preserve the owner, the mode or the hard links of old, the
 // file that it replaced. old is nil if there was none.
 func (a *App) WarnIfAccessChanged(path string, old fs.FileInfo) {
-	now, err := os.Stat(path)
+	current, err := os.Stat(path)
 	if old == nil || err != nil {
 		return
 	}
-	if was, is := atomicfile.OwnerOf(old), atomicfile.OwnerOf(now); was != is || old.Mode()&^now.Mode() != 0 {
+	if oldOwner, newOwner := atomicfile.OwnerOf(old), atomicfile.OwnerOf(current); oldOwner != newOwner || old.Mode()&^current.Mode() != 0 {
 		a.Infof("warning: %s had owner %d:%d and mode %o, and now has %d:%d and %o: check who must read it",
-			path, was.User, was.Group, old.Mode().Perm(), is.User, is.Group, now.Mode().Perm())
+			path, oldOwner.User, oldOwner.Group, old.Mode().Perm(), newOwner.User, newOwner.Group, current.Mode().Perm())
 	}
-	if !os.SameFile(old, now) && atomicfile.HardLinks(old) > 1 {
+	if !os.SameFile(old, current) && atomicfile.HardLinks(old) > 1 {
 		a.Infof("warning: %s had other hard links, which still have the old content: use symbolic links instead", path)
 	}
 }
@@ -89,9 +89,9 @@ func (a *App) WarnIfAccessChanged(path string, old fs.FileInfo) {
 // be preserved gets this mode, which may be wider than its old one.
 func WriteOutput(path string, content []byte, mode fs.FileMode) error {
 	err := atomicfile.WriteOutput(path, content, mode)
-	var at *fs.PathError // names the temporary file
-	if errors.As(err, &at) {
-		err = fmt.Errorf("write %s: %w", path, at.Err)
+	var pathErr *fs.PathError // names the temporary file
+	if errors.As(err, &pathErr) {
+		err = fmt.Errorf("write %s: %w", path, pathErr.Err)
 		if errors.Is(err, fs.ErrNotExist) {
 			err = WithHint("its folder must be there, and be yours to write to", err)
 		}
@@ -101,7 +101,7 @@ func WriteOutput(path string, content []byte, mode fs.FileMode) error {
 
 // ReportSuccess says that a change was made. There is nothing to print on stdout, except the answer with
 // --output json.
-func (a *App) ReportSuccess(answer any, format string, args ...any) error {
+func (a *App) ReportSuccess(response any, format string, args ...any) error {
 	a.Infof(format, args...)
-	return a.PrintResult(answer, func(io.Writer) {})
+	return a.PrintResult(response, func(io.Writer) {})
 }

@@ -22,46 +22,46 @@ type SecretInput struct {
 // SendSecrets fetches secrets and sends them over the node's socket: once, except that a rejected PIN is sent
 // again as the first release read its file, if that differs ([secret.Alternatives]). The node never sends the
 // last try.
-func (a *App) SendSecrets(ctx context.Context, route string, response any, questions ...SecretInput) error {
+func (a *App) SendSecrets(ctx context.Context, route string, response any, inputs ...SecretInput) error {
 	socket, err := a.SocketClient()
 	if err != nil {
 		return err
 	}
 	defer socket.Close()
-	var bodies, others [][]byte
+	var bodies, fallbacks [][]byte
 	defer func() {
-		for _, b := range append(bodies, others...) {
+		for _, b := range append(bodies, fallbacks...) {
 			secret.Wipe(b)
 		}
 	}()
-	for _, q := range questions {
-		if q.Source == "" { // the node uses its own
+	for _, input := range inputs {
+		if input.Source == "" { // the node uses its own
 			bodies = append(bodies, nil)
 			continue
 		}
-		source, err := secret.ParseSource(q.Source, q.Name)
+		source, err := secret.ParseSource(input.Source, input.Name)
 		if err != nil {
 			return &UsageError{Cause: err}
 		}
 		var s *secret.Bytes
-		if q.IsSealSecret {
-			s, err = secret.ReadKey(ctx, source, q.Name)
+		if input.IsSealSecret {
+			s, err = secret.ReadKey(ctx, source, input.Name)
 		} else {
 			s, err = source(ctx)
 		}
 		if err != nil {
-			return WithSourceHint(q.Source, err)
+			return WithSourceHint(input.Source, err)
 		}
 		s.With(func(p []byte) { bodies = append(bodies, bytes.Clone(p)) })
-		if former := secret.Alternatives(s); len(bodies) == 1 && len(former) > 0 {
-			former[0].With(func(p []byte) { others = append(others, bytes.Clone(p)) })
+		if alternatives := secret.Alternatives(s); len(bodies) == 1 && len(alternatives) > 0 {
+			alternatives[0].With(func(p []byte) { fallbacks = append(fallbacks, bytes.Clone(p)) })
 		}
 		s.Wipe()
 	}
 	defer a.StartProgress(describe.RouteActivity(route))()
 	_, err = socket.Enter(ctx, route, response, bodies...)
-	if len(others) > 0 && errors.Is(err, &api.Error{Code: api.CodeWrongPIN}) {
-		_, err = socket.Enter(ctx, route, response, append(others[:1:1], bodies[1:]...)...)
+	if len(fallbacks) > 0 && errors.Is(err, &api.Error{Code: api.CodeWrongPIN}) {
+		_, err = socket.Enter(ctx, route, response, append(fallbacks[:1:1], bodies[1:]...)...)
 	}
 	return err
 }
@@ -71,9 +71,9 @@ func WithSourceHint(source string, err error) error {
 	if errors.Is(err, context.Canceled) {
 		return err
 	}
-	again := "correct " + secret.RedactSource(source)
+	advice := "correct " + secret.RedactSource(source)
 	if source == "prompt" {
-		again = "type it again"
+		advice = "type it again"
 	}
-	return WithHint(again+", or give the secret from elsewhere: file:PATH, credential:NAME, fd:N or prompt", err)
+	return WithHint(advice+", or give the secret from elsewhere: file:PATH, credential:NAME, fd:N or prompt", err)
 }

@@ -23,8 +23,8 @@ import (
 )
 
 // ParseAtFlag reads --at: it returns how many share files are typed in at each member.
-func ParseAtFlag(where []string) (parts []api.ImportPart, err error) {
-	for _, text := range where {
+func ParseAtFlag(values []string) (parts []api.ImportPart, err error) {
+	for _, text := range values {
 		name, count, found := strings.Cut(text, "=")
 		n, err := strconv.Atoi(cmp.Or(count, "1"))
 		if err != nil || found && count == "" || n < 1 || n > fsm.MaxShareFiles {
@@ -83,8 +83,8 @@ func (a *App) PickEscrow(
 
 // ClusterID returns the ID in the cluster file, or "" if that cannot be read.
 func (a *App) ClusterID(ctx context.Context) string {
-	known, _ := a.ReadClusterFile(ctx)
-	return cmp.Or(known, &client.ClusterFile{}).Cluster.ID
+	file, _ := a.ReadClusterFile(ctx)
+	return cmp.Or(file, &client.ClusterFile{}).Cluster.ID
 }
 
 // SuccessorClusterID returns the ID in the current cluster file if a rebuild has set aside that of the given cluster, or else

@@ -6,16 +6,16 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// shells are those that cobra makes completion scripts for, with an example that installs one.
-var shells = map[string]string{
+// shellExamples are those that cobra makes completion scripts for, with an example that installs one.
+var shellExamples = map[string]string{
 	"bash":       `nodectl completion bash > /etc/bash_completion.d/nodectl`,
 	"zsh":        `nodectl completion zsh > "${fpath[1]}/_nodectl"`,
 	"fish":       `nodectl completion fish > ~/.config/fish/completions/nodectl.fish`,
 	"powershell": `nodectl completion powershell > nodectl.ps1`,
 }
 
-// completionCommands adds cobra's commands that print completion scripts, described as ours are.
-func completionCommands(root *cobra.Command) {
+// addBuiltinCommands adds cobra's commands that print completion scripts, described as ours are.
+func addBuiltinCommands(root *cobra.Command) {
 	root.InitDefaultHelpCmd()
 	root.InitDefaultCompletionCmd()
 	for _, c := range root.Commands() {
@@ -23,11 +23,11 @@ func completionCommands(root *cobra.Command) {
 		case "help":
 			c.Short, c.Long, c.Example = "show the help of a command", "", "  nodectl help key sign"
 		case "completion":
-			c.Short, c.Long, c.Example = "print a script that completes commands in a shell", "", "  "+shells["bash"]
+			c.Short, c.Long, c.Example = "print a script that completes commands in a shell", "", "  "+shellExamples["bash"]
 			c.Args = cobra.ArbitraryArgs
 			c.RunE = func(c *cobra.Command, given []string) error {
 				if len(given) > 0 {
-					return unknownVerb(c, given[0])
+					return unknownVerbError(c, given[0])
 				}
 				return c.Help()
 			}
@@ -35,7 +35,7 @@ func completionCommands(root *cobra.Command) {
 				shell.Short = fmt.Sprintf("print the completion script for %s", shell.Name())
 				shell.Long = fmt.Sprintf("Prints the completion script for %s. Save it where the shell looks for such\nscripts, and open a new shell.",
 					shell.Name())
-				shell.Example = "  " + shells[shell.Name()]
+				shell.Example = "  " + shellExamples[shell.Name()]
 			}
 		}
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// mistyped is how many letters a word may differ from the one that is suggested for it.
-const mistyped = 2
+// maxEditDistance is how many letters a word may differ from the one that is suggested for it.
+const maxEditDistance = 2
 
 // synonyms are the verbs of other programs, and what they are called here.
 var synonyms = map[string][]string{
@@ -20,8 +20,8 @@ var synonyms = map[string][]string{
 	"info": {"show", "status"}, "new": {"create", "add"}, "create": {"new", "add"}, "add": {"create"}, "generate": {"create", "new"},
 }
 
-// otherNames are commands that people guess, and those that do the job.
-var otherNames = map[string]string{
+// guessedCommands are commands that people guess, and those that do the job.
+var guessedCommands = map[string]string{
 	"nodectl unseal":           "nodectl seal enter",
 	"nodectl operator unseal":  "nodectl seal enter",
 	"nodectl node add":         "nodectl cluster change --add",
@@ -29,9 +29,9 @@ var otherNames = map[string]string{
 	"nodectl device provision": "nodectl device replace",
 }
 
-// mistypedInHelp returns the error for a word that is no command in a call for help, or nil. Help for
+// checkHelpTopic returns the error for a word that is no command in a call for help, or nil. Help for
 // the noun before it was shown.
-func mistypedInHelp(c *cobra.Command) error {
+func checkHelpTopic(c *cobra.Command) error {
 	words := c.Flags().Args()
 	if c.Name() == "help" {
 		c, words, _ = c.Root().Find(words)
@@ -41,40 +41,40 @@ func mistypedInHelp(c *cobra.Command) error {
 	if c == nil || !c.HasAvailableSubCommands() || len(words) == 0 {
 		return nil
 	}
-	return unknownVerb(c, words[0])
+	return unknownVerbError(c, words[0])
 }
 
-// unknownVerb is the error for a word after a noun, or after the root, that is no command there.
-func unknownVerb(noun *cobra.Command, word string) error {
-	names, path := verbsOf(noun), noun.CommandPath()
-	var like []string
+// unknownVerbError is the error for a word after a noun, or after the root, that is no command there.
+func unknownVerbError(noun *cobra.Command, word string) error {
+	names, path := verbNames(noun), noun.CommandPath()
+	var suggestions []string
 	for _, name := range names {
 		if slices.Contains(synonyms[word], name) {
-			like = append(like, path+" "+name)
+			suggestions = append(suggestions, path+" "+name)
 		}
 	}
-	if command := otherNames[path+" "+word]; command != "" {
-		like = []string{command}
+	if command := guessedCommands[path+" "+word]; command != "" {
+		suggestions = []string{command}
 	}
-	if len(like) == 0 {
-		for _, name := range near(word, names) {
-			like = append(like, path+" "+name)
+	if len(suggestions) == 0 {
+		for _, name := range similarNames(word, names) {
+			suggestions = append(suggestions, path+" "+name)
 		}
 	}
-	if len(like) == 0 {
-		like = elsewhere(noun.Root(), func(name string) bool { return name == word })
+	if len(suggestions) == 0 {
+		suggestions = findCommands(noun.Root(), func(name string) bool { return name == word })
 	}
-	if len(like) == 0 {
-		like = elsewhere(noun.Root(), func(name string) bool { return len(near(word, []string{name})) > 0 })
+	if len(suggestions) == 0 {
+		suggestions = findCommands(noun.Root(), func(name string) bool { return len(similarNames(word, []string{name})) > 0 })
 	}
 	err := UsageErrorf("unknown command %.40q: one of %s", secret.RedactName(word), strings.Join(names, ", "))
-	if len(like) == 0 {
+	if len(suggestions) == 0 {
 		return err
 	}
-	return WithHint("did you mean "+strings.Join(like, " or ")+"? See "+path+" --help", err)
+	return WithHint("did you mean "+strings.Join(suggestions, " or ")+"? See "+path+" --help", err)
 }
 
-func verbsOf(noun *cobra.Command) []string {
+func verbNames(noun *cobra.Command) []string {
 	var names []string
 	for _, verb := range noun.Commands() {
 		if verb.IsAvailableCommand() {
@@ -84,28 +84,28 @@ func verbsOf(noun *cobra.Command) []string {
 	return names
 }
 
-// elsewhere returns the commands below c with a name that fits.
-func elsewhere(c *cobra.Command, fits func(name string) bool) []string {
+// findCommands returns the commands below c with a name that fits.
+func findCommands(c *cobra.Command, match func(name string) bool) []string {
 	var all []string
 	for _, verb := range c.Commands() {
-		if verb.IsAvailableCommand() && fits(verb.Name()) {
+		if verb.IsAvailableCommand() && match(verb.Name()) {
 			all = append(all, verb.CommandPath())
 		}
-		all = append(all, elsewhere(verb, fits)...)
+		all = append(all, findCommands(verb, match)...)
 	}
 	return all
 }
 
-// wrongFlag is the error for a flag that cannot be parsed. Behind a noun or the root it is often
+// flagUsageError is the error for a flag that cannot be parsed. Behind a noun or the root it is often
 // the flag of a mistyped verb.
-func wrongFlag(c *cobra.Command, err error) error {
+func flagUsageError(c *cobra.Command, err error) error {
 	if words := c.Flags().Args(); c.HasSubCommands() && len(words) > 0 {
-		return unknownVerb(c, words[0])
+		return unknownVerbError(c, words[0])
 	}
-	wrong := &UsageError{Cause: withoutSecret(err), command: c.CommandPath()}
+	usageErr := &UsageError{Cause: redactFlagError(err), command: c.CommandPath()}
 	var unknown *pflag.NotExistError
 	if !errors.As(err, &unknown) {
-		return wrong
+		return usageErr
 	}
 	var names []string
 	add := func(f *pflag.Flag) {
@@ -116,22 +116,22 @@ func wrongFlag(c *cobra.Command, err error) error {
 	c.LocalFlags().VisitAll(add)
 	c.InheritedFlags().VisitAll(add)
 	word := unknown.GetSpecifiedName()
-	like := near(word, names)
+	suggestions := similarNames(word, names)
 	if word == "json" {
-		like = []string{"output json"}
+		suggestions = []string{"output json"}
 	}
-	if len(like) == 0 { // --input for --in
-		like = slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(word, name) })
+	if len(suggestions) == 0 { // --input for --in
+		suggestions = slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(word, name) })
 	}
-	if len(like) == 0 {
-		return wrong
+	if len(suggestions) == 0 {
+		return usageErr
 	}
-	return WithHint("did you mean --"+strings.Join(like, " or --")+"? See "+c.CommandPath()+" --help", wrong)
+	return WithHint("did you mean --"+strings.Join(suggestions, " or --")+"? See "+c.CommandPath()+" --help", usageErr)
 }
 
-// withoutSecret returns an error of the flag parser without an argument that may be a secret: PEM begins
+// redactFlagError returns an error of the flag parser without an argument that may be a secret: PEM begins
 // with dashes, and a passphrase may.
-func withoutSecret(err error) error {
+func redactFlagError(err error) error {
 	var unknown *pflag.NotExistError
 	switch {
 	case errors.As(err, new(*pflag.InvalidSyntaxError)):
@@ -145,13 +145,13 @@ func withoutSecret(err error) error {
 	return err
 }
 
-// near returns the names that somebody may have meant who typed word, as cobra finds commands.
-func near(word string, names []string) []string {
-	all := &cobra.Command{SuggestionsMinimumDistance: min(mistyped, len(word)-1)}
+// similarNames returns the names that somebody may have meant who typed word, as cobra finds commands.
+func similarNames(word string, names []string) []string {
+	parent := &cobra.Command{SuggestionsMinimumDistance: min(maxEditDistance, len(word)-1)}
 	for _, name := range names {
-		all.AddCommand(&cobra.Command{Use: name, Run: func(*cobra.Command, []string) {}})
+		parent.AddCommand(&cobra.Command{Use: name, Run: func(*cobra.Command, []string) {}})
 	}
-	found := all.SuggestionsFor(word)
+	found := parent.SuggestionsFor(word)
 	slices.Sort(found)
 	return slices.Compact(found)
 }

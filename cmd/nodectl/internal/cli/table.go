@@ -54,7 +54,7 @@ func Header(w io.Writer, headings ...any) {
 		columns[i] = column
 	}
 	if s, ok := w.(*screen); ok {
-		s.tables = append(s.tables, &table{columns: columns, headed: true})
+		s.tables = append(s.tables, &table{columns: columns, hasHeader: true})
 		return
 	}
 	Row(w, names...)
@@ -72,7 +72,7 @@ func Row(w io.Writer, cells ...any) {
 		texts[i] = api.OneLine(fmt.Sprint(cell))
 	}
 	if onScreen {
-		s.last().add(texts)
+		s.currentTable().add(texts)
 		return
 	}
 	for i := range texts {
@@ -82,29 +82,29 @@ func Row(w io.Writer, cells ...any) {
 }
 
 // PrintTable aligns the rows that text writes. If out is a terminal, they are fitted to its width.
-func (a *App) PrintTable(out io.Writer, text func(w io.Writer)) error {
+func (a *App) PrintTable(out io.Writer, render func(w io.Writer)) error {
 	if width, ok := terminalWidth(out); ok {
-		return a.printFitted(out, width, text)
+		return a.printFitted(out, width, render)
 	}
-	w := tabwriter.NewWriter(out, 0, 8, gap, ' ', 0)
-	text(w)
+	w := tabwriter.NewWriter(out, 0, 8, columnGap, ' ', 0)
+	render(w)
 	return w.Flush()
 }
 
-func (a *App) printFitted(out io.Writer, width int, text func(w io.Writer)) error {
+func (a *App) printFitted(out io.Writer, width int, render func(w io.Writer)) error {
 	var s screen
-	text(&s)
+	render(&s)
 	var page strings.Builder
-	cut := false
+	shortened := false
 	for _, t := range s.tables {
 		if a.Output == "wide" {
-			t.write(&page, t.all(), unlimited)
+			t.write(&page, t.allColumns(), unlimitedWidth)
 		} else {
-			cut = t.fit(&page, width) || cut
+			shortened = t.writeFitted(&page, width) || shortened
 		}
 	}
 	_, err := io.WriteString(out, page.String())
-	if cut {
+	if shortened {
 		a.Infof("shortened to fit the terminal: -o wide shows everything")
 	}
 	return err
@@ -123,7 +123,7 @@ func terminalWidth(out io.Writer) (int, bool) {
 // screen collects the output for a terminal.
 type screen struct{ tables []*table }
 
-func (s *screen) last() *table {
+func (s *screen) currentTable() *table {
 	if len(s.tables) == 0 {
 		s.tables = append(s.tables, &table{})
 	}
@@ -134,9 +134,9 @@ func (s *screen) last() *table {
 func (s *screen) Write(text []byte) (int, error) {
 	line := string(text)
 	if rest := strings.TrimLeft(line, "\t"); rest != line {
-		line = strings.Repeat(" ", gap) + rest
+		line = strings.Repeat(" ", columnGap) + rest
 	}
-	t := s.last()
+	t := s.currentTable()
 	t.rows = append(t.rows, row{text: line})
 	if line == "\n" {
 		s.tables = append(s.tables, &table{})
@@ -146,9 +146,9 @@ func (s *screen) Write(text []byte) (int, error) {
 
 // table is a table with headings, or a list of labels and values.
 type table struct {
-	columns []Column
-	headed  bool
-	rows    []row
+	columns   []Column
+	hasHeader bool
+	rows      []row
 }
 
 // row has cells, or else a text that is printed as it is.
@@ -171,8 +171,8 @@ func (r row) cell(column int) string {
 	return ""
 }
 
-// all returns the numbers of all columns.
-func (t *table) all() []int {
+// allColumns returns the numbers of all columns.
+func (t *table) allColumns() []int {
 	numbers := make([]int, len(t.columns))
 	for i := range numbers {
 		numbers[i] = i
@@ -180,77 +180,77 @@ func (t *table) all() []int {
 	return numbers
 }
 
-// fit writes the table within a width, and reports whether something was cut or left out. Empty
+// writeFitted writes the table within a width, and reports whether something was cut or left out. Empty
 // columns are never shown. Then, as far as needed: IDs are cut, optional columns are left out, and
 // the last column is broken into lines. If the others are still too wide, each row becomes a list.
-func (t *table) fit(page *strings.Builder, width int) (cut bool) {
-	filled := t.all()
-	if t.headed && len(t.rows) > 0 {
-		filled = slices.DeleteFunc(filled, func(c int) bool { return !slices.ContainsFunc(t.rows, func(r row) bool { return r.cell(c) != "" }) })
+func (t *table) writeFitted(page *strings.Builder, width int) (shortened bool) {
+	nonEmpty := t.allColumns()
+	if t.hasHeader && len(t.rows) > 0 {
+		nonEmpty = slices.DeleteFunc(nonEmpty, func(c int) bool { return !slices.ContainsFunc(t.rows, func(r row) bool { return r.cell(c) != "" }) })
 	}
-	if !t.headed || span(t.widths(), filled) <= width {
-		t.write(page, filled, width)
+	if !t.hasHeader || totalWidth(t.widths(), nonEmpty) <= width {
+		t.write(page, nonEmpty, width)
 		return false
 	}
-	short, cut := t.withShortIDs()
+	short, shortened := t.withShortIDs()
 	widths := short.widths()
-	shown := slices.DeleteFunc(slices.Clone(filled), func(c int) bool { return t.columns[c].Optional > 0 })
-	if len(shown) == 0 || span(widths, shown[:len(shown)-1]) > width {
-		t.writeLists(page, filled, width)
+	shown := slices.DeleteFunc(slices.Clone(nonEmpty), func(c int) bool { return t.columns[c].Optional > 0 })
+	if len(shown) == 0 || totalWidth(widths, shown[:len(shown)-1]) > width {
+		t.writeLists(page, nonEmpty, width)
 		return false
 	}
-	optional := slices.DeleteFunc(slices.Clone(filled), func(c int) bool { return t.columns[c].Optional == 0 })
+	optional := slices.DeleteFunc(slices.Clone(nonEmpty), func(c int) bool { return t.columns[c].Optional == 0 })
 	slices.SortStableFunc(optional, func(a, b int) int { return t.columns[a].Optional - t.columns[b].Optional })
 	for _, c := range optional {
-		more := append(slices.Clone(shown), c)
-		slices.Sort(more)
-		needed := span(widths, more)
-		if last := more[len(more)-1]; t.columns[last].Optional == 0 {
-			needed -= max(0, widths[last]-narrowest)
+		candidate := append(slices.Clone(shown), c)
+		slices.Sort(candidate)
+		needed := totalWidth(widths, candidate)
+		if last := candidate[len(candidate)-1]; t.columns[last].Optional == 0 {
+			needed -= max(0, widths[last]-minWrapWidth)
 		}
 		if needed <= width {
-			shown = more
+			shown = candidate
 		}
 	}
 	short.write(page, shown, width)
-	return cut || len(shown) < len(filled) && len(t.rows) > 0
+	return shortened || len(shown) < len(nonEmpty) && len(t.rows) > 0
 }
 
-// wholeID matches the ID of a node or a ceremony, a fingerprint or a hash.
-var wholeID = regexp.MustCompile(`\b[0-9a-f]{32,}\b`)
+// fullIDPattern matches the ID of a node or a ceremony, a fingerprint or a hash.
+var fullIDPattern = regexp.MustCompile(`\b[0-9a-f]{32,}\b`)
 
 // withShortIDs returns a copy in which IDs are cut, and whether there were any.
-func (t *table) withShortIDs() (short *table, cut bool) {
-	short = &table{columns: t.columns, headed: t.headed}
+func (t *table) withShortIDs() (short *table, shortened bool) {
+	short = &table{columns: t.columns, hasHeader: t.hasHeader}
 	for _, r := range t.rows {
 		r.cells = slices.Clone(r.cells)
 		for c, cell := range r.cells {
-			if t.columns[c].ID && wholeID.MatchString(cell) {
-				r.cells[c], cut = wholeID.ReplaceAllStringFunc(cell, words.ShortID), true
+			if t.columns[c].ID && fullIDPattern.MatchString(cell) {
+				r.cells[c], shortened = fullIDPattern.ReplaceAllStringFunc(cell, words.ShortID), true
 			}
 		}
 		short.rows = append(short.rows, r)
 	}
-	return short, cut
+	return short, shortened
 }
 
 // widths returns the width of each column.
 func (t *table) widths() []int {
 	widths := make([]int, len(t.columns))
 	for c, column := range t.columns {
-		widths[c] = max(1, widthOf(column.Name))
+		widths[c] = max(1, displayWidth(column.Name))
 		for _, r := range t.rows {
-			widths[c] = max(widths[c], widthOf(r.cell(c)))
+			widths[c] = max(widths[c], displayWidth(r.cell(c)))
 		}
 	}
 	return widths
 }
 
-// span returns the width of these columns side by side.
-func span(widths, columns []int) int {
-	sum := -gap
+// totalWidth returns the width of these columns side by side.
+func totalWidth(widths, columns []int) int {
+	sum := -columnGap
 	for _, c := range columns {
-		sum += gap + widths[c]
+		sum += columnGap + widths[c]
 	}
 	return sum
 }
@@ -258,7 +258,7 @@ func span(widths, columns []int) int {
 // write writes these columns, with the last one broken into lines.
 func (t *table) write(page *strings.Builder, columns []int, width int) {
 	widths, rows := t.widths(), t.rows
-	if t.headed {
+	if t.hasHeader {
 		var head row
 		for _, column := range t.columns {
 			head.cells = append(head.cells, column.Name)
@@ -270,12 +270,12 @@ func (t *table) write(page *strings.Builder, columns []int, width int) {
 			page.WriteString(r.text)
 			continue
 		}
-		lead := ""
+		prefix := ""
 		for _, c := range columns[:len(columns)-1] {
 			cell := cmp.Or(r.cell(c), "-")
-			lead += cell + strings.Repeat(" ", widths[c]+gap-widthOf(cell))
+			prefix += cell + strings.Repeat(" ", widths[c]+columnGap-displayWidth(cell))
 		}
-		page.WriteString(wrap(lead, cmp.Or(r.cell(columns[len(columns)-1]), "-"), width))
+		page.WriteString(wrap(prefix, cmp.Or(r.cell(columns[len(columns)-1]), "-"), width))
 	}
 }
 
@@ -293,6 +293,6 @@ func (t *table) writeLists(page *strings.Builder, columns []int, width int) {
 		for _, c := range columns {
 			list.add([]string{t.columns[c].Name, r.cell(c)})
 		}
-		list.write(page, list.all(), width)
+		list.write(page, list.allColumns(), width)
 	}
 }

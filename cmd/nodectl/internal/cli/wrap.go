@@ -7,43 +7,43 @@ import (
 )
 
 const (
-	gap       = 2  // blanks between two columns
-	narrowest = 20 // a text is not broken into lines that are narrower than this
-	unlimited = math.MaxInt32
+	columnGap      = 2  // blanks between two columns
+	minWrapWidth   = 20 // a text is not broken into lines that are narrower than this
+	unlimitedWidth = math.MaxInt32
 )
 
 // wrap returns lead and text as lines of at most width columns. The text is broken between words,
 // and its lines begin below each other. If lead leaves too little room, the text begins in the next
 // line. A word is never broken: it moves to the left, and if it is too long even so, the terminal
 // breaks it, and it can still be copied.
-func wrap(lead, text string, width int) string {
-	indent := widthOf(lead)
-	if lead == "" || indent+widthOf(text) <= width {
-		return lead + text + "\n"
+func wrap(prefix, text string, width int) string {
+	indent := displayWidth(prefix)
+	if prefix == "" || indent+displayWidth(text) <= width {
+		return prefix + text + "\n"
 	}
 	var lines strings.Builder
-	line, blank := lead, ""
-	next := func(indent int) {
+	line, separator := prefix, ""
+	breakLine := func(indent int) {
 		lines.WriteString(strings.TrimRight(line, " ") + "\n")
-		line, blank = strings.Repeat(" ", indent), ""
+		line, separator = strings.Repeat(" ", indent), ""
 	}
-	if width-indent < narrowest {
-		indent = 2 * gap
-		next(max(gap, min(indent, width-widthOf(text))))
+	if width-indent < minWrapWidth {
+		indent = 2 * columnGap
+		breakLine(max(columnGap, min(indent, width-displayWidth(text))))
 	}
-	for _, word := range unbroken(text) {
-		if size := widthOf(word); widthOf(line+blank)+size > width && strings.TrimSpace(line) != "" {
-			next(max(gap, min(indent, width-size)))
+	for _, word := range splitWords(text) {
+		if size := displayWidth(word); displayWidth(line+separator)+size > width && strings.TrimSpace(line) != "" {
+			breakLine(max(columnGap, min(indent, width-size)))
 		}
-		line, blank = line+blank+word, " "
+		line, separator = line+separator+word, " "
 	}
-	next(0)
+	breakLine(0)
 	return lines.String()
 }
 
-// unbroken splits a text into words. A nodectl command, up to the next punctuation, is one word:
+// splitWords splits a text into words. A nodectl command, up to the next punctuation, is one word:
 // a part of it that is pasted alone might do something else.
-func unbroken(text string) (parts []string) {
+func splitWords(text string) (parts []string) {
 	inCommand := false
 	for _, word := range strings.FieldsFunc(text, looksBlank) {
 		if inCommand {
@@ -62,8 +62,8 @@ func looksBlank(r rune) bool {
 	return unicode.IsSpace(r) || strings.ContainsRune("\u115f\u1160\u2800\u3164\uffa0", r)
 }
 
-// widthOf returns how many columns of a terminal a text takes.
-func widthOf(text string) (width int) {
+// displayWidth returns how many columns of a terminal a text takes.
+func displayWidth(text string) (width int) {
 	for _, r := range text {
 		switch {
 		case r < 0x300:

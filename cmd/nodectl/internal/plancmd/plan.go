@@ -22,7 +22,7 @@ import (
 
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("plan", "list, show and cancel plans: several steps with one review",
-		planList(a), planShow(a), planApprove(a), planCancel(a))
+		listCommand(a), showCommand(a), approveCommand(a), cancelCommand(a))
 }
 
 // IsID reports whether an argument is an ID or the beginning of one, and not a file.
@@ -34,7 +34,7 @@ func withPlan(
 ) error {
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		op := s.Operator()
-		p, err := find(ctx, op, name)
+		p, err := loadPlan(ctx, op, name)
 		if err != nil {
 			return err
 		}
@@ -42,7 +42,7 @@ func withPlan(
 	})
 }
 
-func find(ctx context.Context, op *operator.Operator, name string) (*operator.Plan, error) {
+func loadPlan(ctx context.Context, op *operator.Operator, name string) (*operator.Plan, error) {
 	if IsID(name) {
 		return op.ReviewPlan(ctx, name)
 	}
@@ -58,7 +58,7 @@ func find(ctx context.Context, op *operator.Operator, name string) (*operator.Pl
 	return p, err
 }
 
-func planList(a *cli.App) *cobra.Command {
+func listCommand(a *cli.App) *cobra.Command {
 	var all bool
 	c := &cobra.Command{
 		Use: "list", Short: "list the plans that have not ended", Args: cobra.NoArgs,
@@ -72,7 +72,7 @@ description is the author's own: nodectl plan show says what a plan really does.
 				if err != nil {
 					return err
 				}
-				return showList(a, plans, all)
+				return printPlans(a, plans, all)
 			})
 		},
 	}
@@ -80,7 +80,7 @@ description is the author's own: nodectl plan show says what a plan really does.
 	return c
 }
 
-func showList(a *cli.App, plans []*operator.Plan, all bool) error {
+func printPlans(a *cli.App, plans []*operator.Plan, all bool) error {
 	listed := []Review{}
 	for _, p := range plans {
 		if all || p.State != api.PlanDone && p.Refusal == nil {
@@ -100,7 +100,7 @@ func showList(a *cli.App, plans []*operator.Plan, all bool) error {
 	})
 }
 
-func planShow(a *cli.App) *cobra.Command {
+func showCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "show ID|FILE", Short: "show the steps of a plan, and its progress", Args: cobra.ExactArgs(1),
 		Example: "  nodectl plan show 5d1c09be",
@@ -115,7 +115,7 @@ func planShow(a *cli.App) *cobra.Command {
 	}
 }
 
-func planApprove(a *cli.App) *cobra.Command {
+func approveCommand(a *cli.App) *cobra.Command {
 	var f Flags
 	c := &cobra.Command{
 		Use: "approve ID|FILE", Short: "review a plan once, and sign each of its steps", Args: cobra.ExactArgs(1),
@@ -137,14 +137,14 @@ A second ceremony for a step that you have signed needs your answer or --retries
 
 // RegisterApproverFlags adds the flags that [Flags.Approve] reads.
 func (f *Flags) RegisterApproverFlags(a *cli.App, c *cobra.Command) {
-	addAnswerFlags(a, c)
+	addConfirmFlags(a, c)
 	f.RegisterFileFlags(c)
 }
 
 // Approve reviews and follows somebody else's plan, which an ID or a file names.
 func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error {
 	op := s.Operator()
-	p, err := find(ctx, op, name)
+	p, err := loadPlan(ctx, op, name)
 	if err != nil {
 		return err
 	}
@@ -157,8 +157,8 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 		return cli.WithHint("copy it from the review that you have read: nodectl plan show",
 			cli.UsageErrorf("--yes needs the whole ID of the plan"))
 	}
-	late := p.State == api.PlanDone
-	if err := f.Run(ctx, s.App, op, p); err != nil || !late {
+	alreadyDone := p.State == api.PlanDone
+	if err := f.Run(ctx, s.App, op, p); err != nil || !alreadyDone {
 		return err
 	}
 	if err := s.TrustStore().Refresh(ctx); errors.Is(err, operator.ErrMemberGone) { // only following a plan drops its pins
@@ -167,7 +167,7 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 	return nil
 }
 
-func planCancel(a *cli.App) *cobra.Command {
+func cancelCommand(a *cli.App) *cobra.Command {
 	var reason string
 	c := &cobra.Command{
 		Use: "cancel ID|FILE", Short: "end a plan, and deny its open ceremonies", Args: cobra.ExactArgs(1),
@@ -181,10 +181,10 @@ stop. A client with the role approver ends only its own part.`,
 			if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
 				return cli.UsageErrorf("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
 			} else if _, err := os.Stat(a.ClusterPath()); os.IsNotExist(err) {
-				return cli.WithHint("give the cluster file with --cluster; "+abandonSetup, err)
+				return cli.WithHint("give the cluster file with --cluster; "+abandonSetupHint, err)
 			}
 			return withPlan(a, c, args[0], func(ctx context.Context, op *operator.Operator, p *operator.Plan) error {
-				return cancel(ctx, a, op, p, reason)
+				return cancelPlan(ctx, a, op, p, reason)
 			})
 		},
 	}
@@ -193,7 +193,7 @@ stop. A client with the role approver ends only its own part.`,
 	return c
 }
 
-func cancel(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan, reason string) error {
+func cancelPlan(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan, reason string) error {
 	if a.IsInteractive() { // a script needs no --yes, as for ceremony deny
 		question := fmt.Sprintf("cancel plan %.16s of %s after %s", p.ID, p.Author, stepsDone(p))
 		if err := a.Confirm(ctx, question); err != nil {

@@ -32,14 +32,14 @@ func NewReview(p *operator.Plan) Review {
 	for _, l := range p.Lines {
 		r.Summary = append(r.Summary, Line{Label: l.Label, Text: l.Text, Warning: l.Warning})
 	}
-	if err := refusalOf(p); err != nil {
+	if err := refusalUnlessDone(p); err != nil {
 		r.Refused = api.Plain(err.Error())
 	}
 	return r
 }
 
-// refusalOf ignores that a finished plan has expired, or no longer fits the cluster.
-func refusalOf(p *operator.Plan) error {
+// refusalUnlessDone ignores that a finished plan has expired, or no longer fits the cluster.
+func refusalUnlessDone(p *operator.Plan) error {
 	if p.State == api.PlanDone {
 		return nil
 	}
@@ -48,7 +48,7 @@ func refusalOf(p *operator.Plan) error {
 
 // DisplayState returns the state of a plan, or "invalid" if it has not ended and cannot go on.
 func DisplayState(p *operator.Plan) string {
-	if p.State != api.PlanCancelled && refusalOf(p) != nil {
+	if p.State != api.PlanCancelled && refusalUnlessDone(p) != nil {
 		return "invalid"
 	}
 	return string(p.State)
@@ -94,7 +94,7 @@ func writeProgress(w io.Writer, p *operator.Plan) {
 	for _, r := range p.Reports {
 		cli.Row(w, "  "+r.Name, strings.TrimSuffix(string(r.State)+": "+r.Detail, ": "))
 	}
-	if err := refusalOf(p); err != nil {
+	if err := refusalUnlessDone(p); err != nil {
 		cli.Row(w, "cannot go on", api.Plain(err.Error()))
 	}
 }

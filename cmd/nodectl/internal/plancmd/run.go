@@ -37,10 +37,10 @@ func (f *Flags) Register(a *cli.App, c *cobra.Command) {
 	c.Flags().BoolVar(&f.DryRun, "dry-run", false, "show the plan, and change nothing")
 	c.Flags().StringVar(&f.out, "plan-out", "", "also write the signed plan to `FILE`, for nodectl approve")
 	cli.MarkOutputFlags(c, "plan-out")
-	addAnswerFlags(a, c)
+	addConfirmFlags(a, c)
 }
 
-func addAnswerFlags(a *cli.App, c *cobra.Command) {
+func addConfirmFlags(a *cli.App, c *cobra.Command) {
 	c.Flags().BoolVar(&a.Yes, "yes", false, "approve without being asked")
 	c.Flags().UintVar(&a.StepRetries, "retries", 0,
 		"sign up to `N` new ceremonies for steps that you have signed before, without being asked")
@@ -62,7 +62,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 		return cli.UsageErrorf("give --dry-run or --plan-out, not both: a dry run signs no plan")
 	case f.DryRun:
 		err := a.PrintResult(NewReview(p), func(w io.Writer) { writeReview(w, p) })
-		return cmp.Or(err, refusalOf(p))
+		return cmp.Or(err, refusalUnlessDone(p))
 	case len(p.Steps) == 0:
 		a.Infof("there is nothing to do")
 		return nil
@@ -73,13 +73,13 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	if err := f.prepareFiles(a, p); err != nil {
 		return err
 	}
-	if err := approve(ctx, a, op, p); err != nil {
+	if err := reviewAndApprove(ctx, a, op, p); err != nil {
 		return err
 	}
-	if err := f.writeFile(a, p); err != nil {
+	if err := f.writePlanFile(a, p); err != nil {
 		return err
 	}
-	f.sayWhatFollows(a, p)
+	f.printInstructions(a, p)
 	if err := op.FollowPlan(ctx, p, f.Options); err != nil {
 		return explainInterruption(ctx, p, err)
 	}
@@ -90,7 +90,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	return nil
 }
 
-func (f *Flags) sayWhatFollows(a *cli.App, p *operator.Plan) {
+func (f *Flags) printInstructions(a *cli.App, p *operator.Plan) {
 	hasCeremony := func(s operator.PlanStep) bool { return s.Ceremony != "" }
 	if p.Mine && p.Needed > 1 && slices.ContainsFunc(p.Steps, hasCeremony) {
 		a.Infof("%s", cmp.Or(f.ApproverHint, "the other approvers run: nodectl plan approve "+p.ID))
@@ -99,7 +99,7 @@ func (f *Flags) sayWhatFollows(a *cli.App, p *operator.Plan) {
 	}
 }
 
-func approve(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
+func reviewAndApprove(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
 	if p.Approved {
 		if p.Refusal == nil && p.State != api.PlanDone {
 			a.Infof("resuming plan %.16s, which you have approved: %s done", p.ID, stepsDone(p))
@@ -115,7 +115,7 @@ func approve(ctx context.Context, a *cli.App, op *operator.Operator, p *operator
 	return op.ApprovePlan(ctx, p)
 }
 
-func (f *Flags) writeFile(a *cli.App, p *operator.Plan) error {
+func (f *Flags) writePlanFile(a *cli.App, p *operator.Plan) error {
 	if f.out == "" {
 		return nil
 	}
@@ -126,8 +126,8 @@ func (f *Flags) writeFile(a *cli.App, p *operator.Plan) error {
 	return a.WriteOutput(f.out, content, 0o644)
 }
 
-// abandonSetup is the advice for the time without a cluster file, which nodectl plan cancel needs.
-const abandonSetup = "before its first step, cluster setup needs no cancellation: " +
+// abandonSetupHint is the advice for the time without a cluster file, which nodectl plan cancel needs.
+const abandonSetupHint = "before its first step, cluster setup needs no cancellation: " +
 	"each operator stops their command, and may give it again with other arguments"
 
 // explainInterruption replaces the error that follows from a signal or from --timeout.
@@ -141,7 +141,7 @@ func explainInterruption(ctx context.Context, p *operator.Plan, err error) error
 	}
 	hint := fmt.Sprintf("give the same command again to resume, or end the plan: nodectl plan cancel %.16s", p.ID)
 	if p.Done == 0 && p.Steps[0].Kind == plandoc.KindInit {
-		hint = "give the same command again to resume; " + abandonSetup
+		hint = "give the same command again to resume; " + abandonSetupHint
 	}
 	return cli.WithHint(hint, fmt.Errorf("%s after %s of plan %.16s", why, stepsDone(p), p.ID))
 }
