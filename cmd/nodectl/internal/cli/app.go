@@ -1,5 +1,18 @@
-// Package cli has what all commands of nodectl share: their flags, connections to a cluster,
-// errors with hints, and output.
+// Package cli provides what the commands of nodectl share: global flags, connections to a cluster, key files, error
+// reporting and output formatting.
+//
+// Start with [App], which represents one invocation of nodectl. A typical command connects with [App.WithSession],
+// sends requests with [Session.Call], and prints the result with [App.PrintResult]. It returns any error to [App.Run],
+// which prints the error with a hint and chooses the exit code.
+//
+// Commands have the form "nodectl NOUN VERB", so a noun is a command group and a verb is a subcommand. The caller is
+// the operator or client who runs nodectl. The caller's cluster file lists the members' addresses and fingerprints.
+//
+// The package follows these conventions:
+//
+//   - Results go to stdout. Progress, warnings, confirmation prompts and errors go to stderr.
+//   - Messages, table cells and JSON are sanitised, because text from a node may contain terminal control characters.
+//   - Tables are fitted to a terminal, but have all their columns in a pipe, where scripts read them.
 package cli
 
 import (
@@ -19,38 +32,39 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// Streams are where a command reads and writes.
+// Streams are the standard input, output and error streams of a command.
 type Streams struct {
 	In       io.Reader
 	Out, Err io.Writer
 }
 
-// DeviceOpener opens a device by its URI. With enrols it opens the device for all key types
-// that it may support, whatever its enrolment says.
+// DeviceOpener opens a device by its URI. If enrols is true, the device is about to be enrolled, and is opened for all
+// key types that it may support, regardless of any existing enrolment.
 type DeviceOpener func(ctx context.Context, uri string, seal *hsm.Secret, enrols bool) (hsm.Token, error)
 
-// App is one run of nodectl.
+// App holds the streams, environment and shared flags of one invocation of nodectl.
 type App struct {
 	Streams
 	Getenv func(string) string
-	// Devices opens devices for the commands that use one directly. Nil stands for hsm/drivers.
+	// Devices opens a device for the commands that access one directly. If it is nil, package hsm/drivers is used.
 	Devices DeviceOpener
-	// Commands adds all commands and their completion to the root.
+	// Commands adds all commands and their shell completion to root.
 	Commands func(a *App, root *cobra.Command)
 
-	Addr, cluster, Key, Passphrase string // --addr and so on
-	Output                         string // "text", "wide" or "json"
-	timeout                        time.Duration
-	Yes                            bool
-	StepRetries                    uint            // how many more repeated steps of a plan are signed without a question
-	NoPrompt                       bool            // nothing may be asked on a terminal
-	RequestID                      string          // --request-id
-	hasRequestIDFlag               bool            // the command has that flag
-	Approval                       client.Approval // how approvals are asked for
-	ProgressDelay                  time.Duration   // an operation that takes longer prints what it does; 0 is a second
-	SSHAgentErr                    error           // why the caller's key cannot be one in ssh-agent; nil if it can
-	keys                           *keyCache
-	selfApprove                    bool // an operator approves their own request under dual control
+	Addr, cluster, Key, Passphrase string // --addr, --cluster, --key and --passphrase-file
+
+	Output           string          // --output: "text", "wide" or "json"
+	timeout          time.Duration   // --timeout; 0 means no limit
+	Yes              bool            // --yes: skip confirmation prompts
+	StepRetries      uint            // --retries: how many more retried plan steps may be signed without a prompt
+	NoPrompt         bool            // disables passphrase prompts and ssh-agent; set during shell completion
+	RequestID        string          // --request-id
+	hasRequestIDFlag bool            // the running command accepts --request-id
+	Approval         client.Approval // options for requests that need approvals
+	ProgressDelay    time.Duration   // how long an operation runs before progress is shown; 0 means one second
+	SSHAgentErr      error           // if not nil, loading the caller's key from ssh-agent fails with this error
+	keys             *keyCache       // set by Run
+	selfApprove      bool            // an operator approves their own request under dual control
 }
 
 // Run runs one command line and returns the exit code.
@@ -81,7 +95,7 @@ func (a *App) Run(ctx context.Context, args []string) int {
 	return a.ReportError(err)
 }
 
-// RootCommand returns the command nodectl with the flags that all commands share.
+// RootCommand returns the root of the command tree, with the global flags and all subcommands.
 func (a *App) RootCommand() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "nodectl NOUN VERB",
@@ -90,7 +104,8 @@ func (a *App) RootCommand() *cobra.Command {
 		SilenceErrors: true, SilenceUsage: true,
 		PersistentPreRunE: func(c *cobra.Command, _ []string) error {
 			trimListFlags(c.Flags())
-			if err := c.ValidateRequiredFlags(); err != nil { // here, since cobra's own check comes too late to be a usage error
+			// Cobra checks the required flags later, at a point where its error cannot be turned into a UsageError.
+			if err := c.ValidateRequiredFlags(); err != nil {
 				return &UsageError{Cause: err}
 			}
 			if a.Output != "text" && a.Output != "wide" && a.Output != "json" {
@@ -103,29 +118,32 @@ func (a *App) RootCommand() *cobra.Command {
 			return a.checkOutputs(c.Flags())
 		},
 	}
+
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.Addr, "addr", "", "addresses `HOST:PORT,...` or unix:/path (env NODECTL_ADDR)")
 	flags.StringVar(&a.cluster, "cluster", "", "cluster `FILE` (env NODECTL_CLUSTER)")
-	flags.StringVar(&a.Key, "key", "", "key `FILE` of an operator or client; for ssh-agent its public key, or ssh-agent:NAME (env NODECTL_KEY)")
+	flags.StringVar(&a.Key, "key", "",
+		"key `FILE` of an operator or client; for ssh-agent its public key, or ssh-agent:NAME (env NODECTL_KEY)")
 	flags.StringVar(&a.Passphrase, "passphrase-file", "",
 		"`FILE` with the passphrase of an encrypted key file (env NODECTL_PASSPHRASE_FILE); otherwise "+
 			"nodectl prompts for it")
-	flags.StringVarP(&a.Output, "output", "o", "text", "`FORMAT` of data: text, wide (tables are not fitted to the terminal) or json")
+	flags.StringVarP(&a.Output, "output", "o", "text",
+		"`FORMAT` of data: text, wide (tables are not fitted to the terminal) or json")
 	DurationVar(flags, &a.timeout, "timeout", 0, "give up after `DURATION`; 0 is never")
 	root.SetHelpFunc(func(c *cobra.Command, _ []string) { help.Print(c.OutOrStdout(), c) })
 	root.SetUsageFunc(func(c *cobra.Command) error { help.PrintUsage(c.OutOrStderr(), c); return nil })
-	root.SetOut(a.Out) // before the commands for completion, which keep it
+	root.SetOut(a.Out) // must precede addBuiltinCommands, because cobra's completion commands capture the writer
 	a.Commands(a, root)
 	installUsageErrors(root)
 	addBuiltinCommands(root)
 	return root
 }
 
-// maxExamples is how many of its verbs' examples a noun shows.
+// maxExamples is the maximum number of examples in the help of a command group.
 const maxExamples = 3
 
-// GroupCommand groups verbs, the most important ones first. Its examples are theirs. Without a verb the
-// command returns a usage error that lists them.
+// GroupCommand returns a command that groups verbs. Pass the most important verbs first, because the group's help
+// borrows its examples from them. If the group is run without a verb, it returns a usage error that lists the verbs.
 func GroupCommand(use, short string, verbs ...*cobra.Command) *cobra.Command {
 	c := &cobra.Command{Use: use + " VERB", Short: short}
 	c.AddCommand(verbs...)
@@ -139,8 +157,8 @@ func GroupCommand(use, short string, verbs ...*cobra.Command) *cobra.Command {
 	return c
 }
 
-// installUsageErrors makes every command return a usage error for wrong arguments, and so for a noun or
-// the root without a verb.
+// installUsageErrors makes c and its descendants return a [UsageError] if their positional arguments are invalid, or
+// if a group's verb is missing or unknown.
 func installUsageErrors(c *cobra.Command) {
 	if validate := c.Args; validate != nil {
 		c.Args = func(c *cobra.Command, given []string) error {
@@ -166,11 +184,11 @@ func installUsageErrors(c *cobra.Command) {
 	}
 }
 
-// Context returns the command's context, with --timeout and --request-id.
+// Context returns the command's context with --timeout and --request-id applied.
 func (a *App) Context(c *cobra.Command) (context.Context, context.CancelFunc) {
 	ctx := c.Context()
 	if a.RequestID != "" {
-		id, _ := ParseRequestID(a.RequestID) // was checked before the command began
+		id, _ := ParseRequestID(a.RequestID) // validated in PersistentPreRunE
 		ctx = client.WithRequestID(ctx, id)
 	}
 	if a.timeout > 0 {
@@ -179,14 +197,15 @@ func (a *App) Context(c *cobra.Command) (context.Context, context.CancelFunc) {
 	return context.WithCancel(ctx)
 }
 
-// WithRequestIDFlag adds --request-id to a verb that makes one change. A node makes a change once,
-// however often it is asked for under the same ID.
+// WithRequestIDFlag adds --request-id to a command that makes a single change. The ID is an idempotency key: the
+// cluster applies the change once, even if the request is repeated.
 func (a *App) WithRequestIDFlag(c *cobra.Command) *cobra.Command {
-	c.Flags().StringVar(&a.RequestID, "request-id", "", "repeat a change whose outcome was unknown, with the request `ID` from its error: it is made once")
+	c.Flags().StringVar(&a.RequestID, "request-id", "",
+		"repeat a change whose outcome was unknown, with the request `ID` from its error: it is made once")
 	return c
 }
 
-// ParseRequestID reads the value of --request-id: 32 hexadecimal digits that are not all zero.
+// ParseRequestID parses the value of --request-id, which must be 32 hexadecimal digits that are not all zero.
 func ParseRequestID(text string) (id [16]byte, err error) {
 	raw, err := hex.DecodeString(text)
 	if err != nil || len(raw) != len(id) || [16]byte(raw) == id {
@@ -195,7 +214,7 @@ func ParseRequestID(text string) (id [16]byte, err error) {
 	return [16]byte(raw), nil
 }
 
-// RunNested runs another command line in the same process.
+// RunNested runs another command line in the same process and returns its exit code. No flags are inherited from a.
 func (a *App) RunNested(ctx context.Context, args []string, s Streams, getenv func(string) string) int {
 	return (&App{Streams: s, Getenv: getenv, Commands: a.Commands}).Run(ctx, args)
 }

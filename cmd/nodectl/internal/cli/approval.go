@@ -13,7 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// AddWaitFlags adds --wait and --no-wait, which exclude each other. Without either, both variables are false.
+// AddWaitFlags adds the mutually exclusive flags --wait and --no-wait, and replaces c.PreRunE to validate them.
+// --wait=false is equivalent to --no-wait. If neither flag is given, both variables are false.
 func AddWaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
 	c.Flags().BoolVar(wait, "wait", false, usage)
 	c.Flags().BoolVar(noWait, "no-wait", false, "do not wait for approvals, or for the end of a ceremony")
@@ -26,12 +27,13 @@ func AddWaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
 	}
 }
 
-// WithApprovalFlags adds the flags of a verb that the rule of its key, or dual control, may demand approvals for.
+// WithApprovalFlags adds --reason, --wait, --no-wait and --expires to a command that may need approvals, because of a
+// key's approval rule or because of dual control. It also applies [App.WithApprovalProgress].
 func (a *App) WithApprovalFlags(c *cobra.Command) *cobra.Command {
 	f := c.Flags()
 	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the audit log, and for the approvers if any are needed")
 	AddWaitFlags(c, &a.Approval.Wait, new(bool), "wait for the approvals that are needed, with progress")
-	if f.Lookup("expires") == nil { // a join token has its own
+	if f.Lookup("expires") == nil { // the command that creates a join token defines its own --expires
 		SecondsVar(f, &a.Approval.Expires, "expires", 0,
 			"the approvals can be given and used for `DURATION`, 24h at most; by default 1h. It does not "+
 				"limit the result")
@@ -39,7 +41,8 @@ func (a *App) WithApprovalFlags(c *cobra.Command) *cobra.Command {
 	return a.WithApprovalProgress(c)
 }
 
-// WithApprovalProgress is [App.WithApprovalFlags] without the flags, for a command that fills in a.Approval itself.
+// WithApprovalProgress wraps c.RunE so that it validates a.Approval, prints progress while it waits for approvals, and
+// identifies the pending ceremony in its error. Call it directly for a command that fills in a.Approval itself.
 func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
@@ -49,6 +52,7 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 		if len(a.Approval.Reason) > fsm.MaxReasonLen || !utf8.ValidString(a.Approval.Reason) {
 			return UsageErrorf("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
 		}
+
 		var last api.Pending
 		var lastAt time.Time
 		a.Approval.Progress = func(p api.Pending) {
@@ -61,14 +65,16 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 			return &approvalPendingError{err, last}
 		}
 		if apiErr := (*api.Error)(nil); errors.As(err, &apiErr) && apiErr.Pending != nil {
-			return WithHint("approvers run nodectl ceremony approve "+apiErr.Pending.Ceremony+"; then repeat this command, or add --wait to it", err)
+			return WithHint("approvers run nodectl ceremony approve "+apiErr.Pending.Ceremony+
+				"; then repeat this command, or add --wait to it", err)
 		}
 		return err
 	}
 	return c
 }
 
-// WithExpiresWarning marks a command, with those below it, as one whose result could be taken to end with --expires. It warns that it does not.
+// WithExpiresWarning makes c and its subcommands print a warning if they succeed with --expires but without
+// --valid-for. Users may assume that --expires limits the lifetime of the result, but it only limits the approvals.
 func (a *App) WithExpiresWarning(c *cobra.Command) *cobra.Command {
 	c.PersistentPostRun = func(ran *cobra.Command, _ []string) {
 		if ran.Flags().Changed("expires") && !ran.Flags().Changed("valid-for") {
@@ -81,7 +87,7 @@ func (a *App) WithExpiresWarning(c *cobra.Command) *cobra.Command {
 	return c
 }
 
-// approvalPendingError is the error of a command that was ended while it waited for approvals.
+// approvalPendingError reports that a command was interrupted or timed out while it waited for approvals.
 type approvalPendingError struct {
 	error
 	pending api.Pending
@@ -89,7 +95,7 @@ type approvalPendingError struct {
 
 func (e *approvalPendingError) Unwrap() error { return e.error }
 
-// LogPending says what a command waits for.
+// LogPending prints how many approvals a request has, how much time is left, and the command that approves it.
 func (a *App) LogPending(p api.Pending) {
 	a.Infof("waiting for approvals, %d of %d, for %s at most: nodectl ceremony approve %s",
 		p.Approvals, p.Needed, words.Duration(time.Duration(p.SecondsLeft)*time.Second), p.Ceremony)

@@ -10,7 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// send sends a request. If it has to wait for approvals, a [App.WithDualControl] command gives the caller's own.
+// send sends a request. In a command wrapped by [App.WithDualControl], it also signs the caller's own approval if dual
+// control requires approvals for the request and the caller's key is loaded.
 func (s *Session) send(ctx context.Context, name string, request, response any) (client.Answer, error) {
 	if s.App.selfApprove && s.Signer != nil {
 		switch q := request.(type) {
@@ -29,6 +30,7 @@ func (s *Session) send(ctx context.Context, name string, request, response any) 
 	return s.Do(ctx, name, request, response)
 }
 
+// sendGuarded adapts the session's untyped Do method to [operator.SendGuarded].
 func sendGuarded[R operator.GuardedRequest](
 	ctx context.Context, s *Session, name string, request R, response any,
 ) (client.Answer, error) {
@@ -36,8 +38,8 @@ func sendGuarded[R operator.GuardedRequest](
 	return operator.SendGuarded(ctx, s.Operator(), send, request)
 }
 
-// WithDualControl adds the flags of a command that dual control may demand approvals for. An operator who runs the
-// command then signs their own approval.
+// WithDualControl adds the approval flags to a command that is subject to dual control, the setting under which several
+// operators must approve a change. An operator who runs the command signs their own approval automatically.
 func (a *App) WithDualControl(c *cobra.Command) *cobra.Command {
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {

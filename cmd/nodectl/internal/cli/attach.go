@@ -8,13 +8,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// AddAttachFlag adds the flag that says which bytes to be signed the approvers of a key can read.
+// AddAttachFlag adds --attach, which selects the kinds of data that a signing request shows to the key's approvers.
 func (a *App) AddAttachFlag(c *cobra.Command) {
 	a.Approval.Attach = api.AttachKnown
 	c.Flags().Var((*attachFlag)(&a.Approval.Attach), "attach",
 		"`WHICH` bytes approvers see, if the key needs approvals: known (certificates, CRLs, requests, and what SSH signs), all or none")
 }
 
+// attachFlag implements pflag.Value for --attach.
 type attachFlag api.Attach
 
 func (f *attachFlag) String() string { return string(*f) }

@@ -18,7 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// FlagOrEnv returns the flag, else the variable, else the default.
+// FlagOrEnv returns the first non-empty value among flag, the named environment variable, and fallback.
 func (a *App) FlagOrEnv(flag, variable, fallback string) string {
 	if flag != "" {
 		return flag
@@ -29,7 +29,7 @@ func (a *App) FlagOrEnv(flag, variable, fallback string) string {
 	return fallback
 }
 
-// configPath returns the path of a file in ~/.config/keycustodian.
+// configPath returns the path of a file in $XDG_CONFIG_HOME/keycustodian, by default ~/.config/keycustodian.
 func (a *App) configPath(name string) string {
 	dir := a.Getenv("XDG_CONFIG_HOME")
 	if dir == "" {
@@ -38,24 +38,25 @@ func (a *App) configPath(name string) string {
 	return filepath.Join(dir, "keycustodian", name)
 }
 
-// ClusterPath returns the path of the cluster file: from --cluster, else from NODECTL_CLUSTER, else the default.
+// ClusterPath returns the path of the cluster file. --cluster overrides NODECTL_CLUSTER, which overrides the default.
 func (a *App) ClusterPath() string {
 	return a.FlagOrEnv(a.cluster, "NODECTL_CLUSTER", a.configPath("cluster.json"))
 }
 
 func (a *App) keyPath() string { return a.FlagOrEnv(a.Key, "NODECTL_KEY", a.configPath("key.pem")) }
 
-// Session is a connection to a cluster, or to one node's socket.
+// Session is a connection to a cluster, or to the Unix socket of one node.
 type Session struct {
 	*client.Client
 	App    *App
-	File   *client.ClusterFile // nil where there is none, as on a socket
-	Signer crypto.Signer       // the caller's key; nil on a socket until asked for
+	File   *client.ClusterFile // may be nil on a socket, where the cluster file is optional
+	Signer crypto.Signer       // the caller's key; on a socket, nil until OperatorKey loads it
 
-	trust *trust.Store
+	trust *trust.Store // created on demand by TrustStore
 }
 
-// Connect opens a session as the flags and the environment say.
+// Connect opens a session that is configured by the flags and the environment. It requires a cluster file and the
+// caller's key, unless the address is a Unix socket. Close the session with [Session.RefreshAndClose].
 func (a *App) Connect(ctx context.Context) (*Session, error) {
 	s := &Session{App: a}
 	var clientUpdatesFile bool
@@ -64,18 +65,22 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 	if text := strings.TrimSpace(a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")); text != "" {
 		addresses = strings.Split(text, ",")
 	}
+
 	file, err := a.ReadClusterFile(ctx)
 	isSocket := len(addresses) == 1 && strings.HasPrefix(addresses[0], "unix:")
 	switch {
 	case err == nil:
 		s.File, config = file, file.Config(nil)
 	case isSocket && errors.Is(err, fs.ErrNotExist):
-	case isSocket && errors.Is(err, fs.ErrPermission) && a.ClusterPath() == a.configPath("cluster.json"): // HOME is another user's
+	// A socket needs no cluster file.
+	case isSocket && errors.Is(err, fs.ErrPermission) && a.ClusterPath() == a.configPath("cluster.json"):
+		// The default file is unreadable if HOME belongs to another user. Continue without it.
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, WithHint("give the cluster file with NODECTL_CLUSTER or --cluster: cluster init writes it, and any operator may pass it on", err)
 	default:
 		return nil, a.WithClusterFileHint(err)
 	}
+
 	if addresses != nil {
 		config.Addresses = addresses
 	}
@@ -85,7 +90,9 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 			return nil, err
 		}
 		config.Key = s.Signer
-		if info, err := os.Stat(a.ClusterPath()); err == nil && info.Mode().IsRegular() && !a.NoPrompt { // a completion must not wait
+		// The client keeps the cluster file up to date for a caller who is not an operator. Shell completion, which
+		// sets NoPrompt, must not wait for that update.
+		if info, err := os.Stat(a.ClusterPath()); err == nil && info.Mode().IsRegular() && !a.NoPrompt {
 			config.File, clientUpdatesFile = a.ClusterPath(), !file.HasOperator(s.Signer)
 		}
 	}
@@ -96,16 +103,17 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 	return s, nil
 }
 
-// WithClusterFileHint adds a hint to the error of a cluster file that cannot be used.
+// WithClusterFileHint adds the path and a hint to an error about the content of the cluster file.
 func (a *App) WithClusterFileHint(err error) error {
 	var pathErr *fs.PathError // the file could not be read, so its content is not at fault
 	if errors.As(err, &pathErr) {
 		return err
 	}
-	return WithHint("get another copy of the cluster file, from an operator whom you trust", fmt.Errorf("%s: %s", a.ClusterPath(), api.Plain(err.Error())))
+	return WithHint("get another copy of the cluster file, from an operator whom you trust",
+		fmt.Errorf("%s: %s", a.ClusterPath(), api.Plain(err.Error())))
 }
 
-// OperatorKey returns the caller's key. On a socket it reads the key at the first call.
+// OperatorKey returns the caller's key. A session on a socket loads the key on first use.
 func (s *Session) OperatorKey(ctx context.Context) (crypto.Signer, error) {
 	if s.Signer == nil {
 		signer, err := s.App.LoadKey(ctx)
@@ -117,9 +125,10 @@ func (s *Session) OperatorKey(ctx context.Context) (crypto.Signer, error) {
 	return s.Signer, nil
 }
 
-// Call sends a request. If the answer takes its time, Call says so on stderr.
+// Call sends a request to the named route. On stderr, it shows progress if the response is slow, and prints any
+// warnings about the response.
 func (s *Session) Call(ctx context.Context, name string, request, response any) error {
-	if s.App.Approval.Wait { // it shows its own progress
+	if s.App.Approval.Wait { // the wait for approvals prints its own progress
 		return s.CallNoProgress(ctx, name, request, response)
 	}
 	done := s.App.StartProgress(describe.RouteActivity(name))
@@ -129,15 +138,15 @@ func (s *Session) Call(ctx context.Context, name string, request, response any) 
 	return err
 }
 
-// CallNoProgress is Call without the message that it takes its time, for callers that show progress
-// themselves.
+// CallNoProgress is like [Session.Call], but leaves it to the calling code to show progress.
 func (s *Session) CallNoProgress(ctx context.Context, name string, request, response any) error {
 	answer, err := s.send(ctx, name, request, response)
 	s.LogResponseWarnings(answer, err)
 	return err
 }
 
-// LogResponseWarnings says on stderr if an answer may be old, or lacks its audit record.
+// LogResponseWarnings prints a note if a response may be stale, or if its audit record has not reached a required
+// sink. It does nothing if err is not nil.
 func (s *Session) LogResponseWarnings(answer client.Answer, err error) {
 	if err != nil {
 		return
@@ -161,7 +170,7 @@ func (s *Session) Members() []api.Endpoint {
 	return s.File.Cluster.Members
 }
 
-// WithSession opens a session, does work in it, and ends it.
+// WithSession opens a session, calls work, and closes the session.
 func (a *App) WithSession(c *cobra.Command, work func(ctx context.Context, s *Session) error) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
@@ -173,7 +182,7 @@ func (a *App) WithSession(c *cobra.Command, work func(ctx context.Context, s *Se
 	return work(ctx, s)
 }
 
-// Call opens a session, sends one request, and ends the session.
+// Call opens a session, sends one request, and closes the session.
 func (a *App) Call(ctx context.Context, name string, request, response any) error {
 	s, err := a.Connect(ctx)
 	if err != nil {
@@ -183,7 +192,7 @@ func (a *App) Call(ctx context.Context, name string, request, response any) erro
 	return s.Call(ctx, name, request, response)
 }
 
-// SocketClient is a client for the node's own socket, without credentials.
+// SocketClient returns a client without credentials for the Unix socket that --addr or NODECTL_ADDR specifies.
 func (a *App) SocketClient() (*client.Client, error) {
 	c, err := client.New(client.Config{Addresses: []string{a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")}})
 	if err != nil {

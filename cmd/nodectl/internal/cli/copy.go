@@ -7,9 +7,9 @@ import (
 	"path/filepath"
 )
 
-// WalkLiveDir calls do with the path and the content of each regular file in a folder while a
-// node writes to it. A node replaces a file by renaming a new one, so a listed file may be gone
-// when it is opened. WalkLiveDir leaves such a file out.
+// WalkLiveDir calls visit with the path and content of each regular file under a directory that a running node may be
+// modifying. A node replaces a file by renaming a temporary one, so a listed file may have disappeared by the time it
+// is opened. WalkLiveDir skips such files.
 func WalkLiveDir(dir fs.FS, visit func(path string, content []byte) error) error {
 	return fs.WalkDir(dir, ".", func(path string, entry fs.DirEntry, err error) error {
 		if err == nil && !entry.Type().IsRegular() {
@@ -29,7 +29,8 @@ func WalkLiveDir(dir fs.FS, visit func(path string, content []byte) error) error
 	})
 }
 
-// CopyLiveDir copies the files of a folder while a node writes to it, where os.CopyFS may fail.
+// CopyLiveDir copies the regular files under a directory. Unlike [os.CopyFS], it tolerates files that disappear during
+// the copy; see [WalkLiveDir].
 func CopyLiveDir(to string, from fs.FS) error {
 	return WalkLiveDir(from, func(path string, content []byte) error {
 		target := filepath.Join(to, path)

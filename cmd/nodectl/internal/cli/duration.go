@@ -13,19 +13,19 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// durationFlag is the value of a flag: time.ParseDuration, and also days and weeks.
+// durationFlag is a [pflag.Value] that accepts the syntax of [ParseDuration].
 type durationFlag struct {
 	value        *time.Duration
 	wholeSeconds bool
 }
 
-// DurationVar adds a flag that takes a duration as people write it: 90s, 36h, 30d, 1w, "2 days".
+// DurationVar defines a flag that accepts durations such as 90s, 36h, 30d, 1w and "2 days".
 func DurationVar(flags *pflag.FlagSet, value *time.Duration, name string, defaultValue time.Duration, help string) {
 	*value = defaultValue
 	flags.Var(durationFlag{value, false}, name, help)
 }
 
-// SecondsVar is DurationVar for a setting that counts whole seconds. It refuses parts of a second.
+// SecondsVar is like [DurationVar], but the flag rejects a duration that is not a whole number of seconds.
 func SecondsVar(flags *pflag.FlagSet, value *time.Duration, name string, defaultValue time.Duration, help string) {
 	*value = defaultValue
 	flags.Var(durationFlag{value, true}, name, help)
@@ -53,18 +53,20 @@ func (d durationFlag) Set(text string) error {
 }
 
 var durationUnits = map[string]time.Duration{
-	"ns": time.Nanosecond, "us": time.Microsecond, "µs": time.Microsecond, "μs": time.Microsecond, "ms": time.Millisecond,
-	"s": time.Second, "sec": time.Second, "second": time.Second,
+	"ns": time.Nanosecond,
+	"us": time.Microsecond, "µs": time.Microsecond, "μs": time.Microsecond, // the micro sign and the Greek letter mu
+	"ms": time.Millisecond,
+	"s":  time.Second, "sec": time.Second, "second": time.Second,
 	"m": time.Minute, "min": time.Minute, "minute": time.Minute,
 	"h": time.Hour, "hr": time.Hour, "hour": time.Hour,
 	"d": 24 * time.Hour, "day": 24 * time.Hour,
 	"w": 7 * 24 * time.Hour, "week": 7 * 24 * time.Hour,
 }
 
-// monthUnitPattern matches the unit M, which systemd and others read as months.
+// monthUnitPattern matches the unit M. It is ambiguous, because systemd and other programs interpret it as months.
 var monthUnitPattern = regexp.MustCompile(`[\d\s]M($|\PL)`)
 
-// ParseDuration reads a duration: numbers, each with its unit.
+// ParseDuration is like [time.ParseDuration], but also accepts days and weeks, spelt-out units, upper case and spaces.
 func ParseDuration(text string) (time.Duration, error) {
 	if parsed, err := time.ParseDuration(text); err == nil {
 		return parsed, nil
@@ -77,6 +79,8 @@ func ParseDuration(text string) (time.Duration, error) {
 	if monthUnitPattern.MatchString(text) {
 		return 0, errors.New("the unit M may be months or minutes: " + usage)
 	}
+
+	// Each iteration consumes one number and its unit.
 	var sum float64
 	for rest != "" {
 		digits := len(rest) - len(strings.TrimLeft(rest, "0123456789."))
@@ -91,7 +95,7 @@ func ParseDuration(text string) (time.Duration, error) {
 		}
 		unit, known := durationUnits[rest[:end]]
 		if !known {
-			unit, known = durationUnits[strings.TrimSuffix(rest[:end], "s")]
+			unit, known = durationUnits[strings.TrimSuffix(rest[:end], "s")] // the unit may be a plural
 		}
 		if end == 0 {
 			return 0, errors.New("the unit is missing: " + usage)

@@ -9,7 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// SendSecretCommand returns a command that gives a node one secret. path has the words after nodectl.
+// SendSecretCommand returns a command that reads one secret and sends it to route over a node's Unix socket. path is
+// the command's full name without "nodectl", such as "seal enter".
 func (a *App) SendSecretCommand(path, route, secretName, short string) *cobra.Command {
 	var source string
 	c := &cobra.Command{

@@ -20,10 +20,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// UsageError is a wrong command line. Its exit code is 2.
+// UsageError reports an invalid command line. Its exit code is 2.
 type UsageError struct {
 	Cause   error
-	command string // whose help to read; may be empty
+	command string // the command whose help the hint refers to; empty means the root
 }
 
 func (e *UsageError) Error() string { return e.Cause.Error() }
@@ -34,10 +34,10 @@ func UsageErrorf(format string, args ...any) error {
 	return &UsageError{Cause: fmt.Errorf(format, args...)}
 }
 
-// WithHint adds to err a hint, which tells the user what to do.
+// WithHint wraps err with a hint that tells the user what to do.
 func WithHint(hint string, err error) error { return &hints.Error{Cause: err, Hint: hint} }
 
-// ReportError prints an error with its hint and returns the exit code.
+// ReportError prints err and its hint on stderr, and returns the exit code. If err is nil, it prints nothing.
 func (a *App) ReportError(err error) int {
 	if err == nil {
 		return api.ExitDone
@@ -53,6 +53,7 @@ func (a *App) ReportError(err error) int {
 	return ExitCode(err)
 }
 
+// printError prints message and hint as text or JSON, after removing recognisable secrets and control characters.
 func (a *App) printError(err error, message, hint string) {
 	message, hint = LowerFirst(api.OneLine(secret.Scrub(message))), api.OneLine(secret.Scrub(hint))
 	if a.Output == "json" {
@@ -65,7 +66,7 @@ func (a *App) printError(err error, message, hint string) {
 	}
 }
 
-// ExitCode returns the code with which nodectl exits after this error.
+// ExitCode returns the exit code for a non-nil error. It does not recognise an [ExitError]; [App.ReportError] does.
 func ExitCode(err error) int {
 	var usageErr *UsageError
 	var apiErr *api.Error
@@ -78,18 +79,19 @@ func ExitCode(err error) int {
 		return api.ExitUsage
 	case errors.As(err, &permanentErr):
 		return api.ExitFinal
-	case errors.As(err, &outcomeErr): // a script that starts again would make the change twice
+	case errors.As(err, &outcomeErr): // not retryable: a script that retried could make the change twice
 		return api.ExitFailed
 	case errors.As(err, &apiErr):
 		return apiErr.Code.Exit()
 	case errors.As(err, &unreachableErr) && !errors.As(err, &pinErr) && !errors.Is(err, fs.ErrPermission):
-		// Waiting does not help if the key is no member's, or the user may not open the socket.
+		// Retrying does not help if the server's key matches no pinned member, or the user may not open the socket.
 		return api.ExitRetry
 	}
 	return api.ExitFailed
 }
 
-// HintFor returns what the user can do about err, or "" if nothing is known.
+// HintFor returns advice on what the user can do about err. The order of the cases matters, because one error can match
+// several. An unrecognised error gets generic advice. The result can be empty, as when the message has its own advice.
 func (a *App) HintFor(err error) string {
 	var hintErr *hints.Error
 	var usageErr *UsageError
@@ -101,7 +103,8 @@ func (a *App) HintFor(err error) string {
 	var blockedErr *atomicfile.BlockedError
 	switch {
 	case errors.As(err, &outcomeErr) && a.hasRequestIDFlag:
-		return "repeat the command with --request-id " + outcomeErr.Request + ": the change is made once, even if this try has succeeded"
+		return "repeat the command with --request-id " + outcomeErr.Request +
+			": the change is made once, even if this try has succeeded"
 	case errors.As(err, &outcomeErr):
 		return "look at what became of it before repeating it"
 	case errors.As(err, &hintErr):
@@ -160,31 +163,32 @@ func (a *App) HintFor(err error) string {
 // SocketHint is the hint for a user who may not open a node's socket.
 const SocketHint = "only root and the node's own user may open its socket: run the command with sudo"
 
-// PeerPortHint is the hint for a client that connects to a port without the API.
+// PeerPortHint is the hint for a client that connects to a port which serves only other nodes, and not the API.
 const PeerPortHint = "this port is for the other nodes only where api-listen is set: give the address in api-listen with --addr or NODECTL_ADDR, " +
 	"and bring the cluster file up to date: nodectl --addr HOST:PORT cluster refresh"
 
-// IsPeerPortError reports whether err is how a node refuses a client at a port without the API:
-// the TLS alert internal_error.
+// IsPeerPortError reports whether err is the TLS alert internal_error (80), with which a node rejects a client on a
+// port that does not serve the API.
 func IsPeerPortError(err error) bool {
 	var opErr *net.OpError
 	return errors.As(err, &opErr) && opErr.Op == "remote error" && opErr.Err.Error() == tls.AlertError(80).Error()
 }
 
-// isForeignServerError reports whether err is how another program answers a TLS handshake: it closes the
-// connection, or sends something else.
+// isForeignServerError reports whether err suggests that the server is not a node: it closed the connection, or
+// responded to the handshake with something other than TLS.
 func isForeignServerError(err error) bool {
 	return errors.Is(err, syscall.ECONNRESET) || errors.Is(err, io.EOF) || errors.As(err, new(tls.RecordHeaderError))
 }
 
-// suggestsCommand reports whether a refusal already names a nodectl command. The general hint for its
-// code would then be misleading.
+// suggestsCommand reports whether a node rejected a request with a message that already names a nodectl command. The
+// default hint for the error code would then be misleading.
 func suggestsCommand(apiErr *api.Error) bool {
-	return (apiErr.Code == api.CodeBadRequest || apiErr.Code == api.CodeWrongState || apiErr.Code == api.CodeExists) && strings.Contains(apiErr.Message, "nodectl ")
+	return (apiErr.Code == api.CodeBadRequest || apiErr.Code == api.CodeWrongState || apiErr.Code == api.CodeExists) &&
+		strings.Contains(apiErr.Message, "nodectl ")
 }
 
-// LowerFirst makes the first letter of a sentence small, unless the first word is a name or an
-// abbreviation.
+// LowerFirst converts the first letter of text to lower case if the rest of the first word consists of lower-case ASCII
+// letters. It therefore preserves identifiers and abbreviations, such as "PIN".
 func LowerFirst(text string) string {
 	word, _, _ := strings.Cut(text, " ")
 	if word == "" || word[0] < 'A' || word[0] > 'Z' || strings.ContainsFunc(word[1:], func(r rune) bool { return r < 'a' || r > 'z' }) {
@@ -193,8 +197,8 @@ func LowerFirst(text string) string {
 	return strings.ToLower(word) + text[len(word):]
 }
 
-// ExitError carries the exit code of a command that failed and has reported why, or that
-// could not be started.
+// ExitError makes nodectl exit with a specific code. Cause is nil if the failed command has already reported the
+// reason. Otherwise, as when a command could not be started, Cause is printed without a hint.
 type ExitError struct {
 	Code  int
 	Cause error
@@ -207,9 +211,9 @@ func (e *ExitError) Error() string {
 	return fmt.Sprintf("the command ended with exit code %d", e.Code)
 }
 
-// PermanentError is a start that would fail in the same way again. Its exit code is 4, after
-// which systemd does not restart the node. A node that stops for such a reason while it runs
-// exits with 1: systemd starts it once more, and that start ends with 4.
+// PermanentError reports that a node failed to start, and would fail in the same way again. Its exit code is 4, after
+// which systemd does not restart the node. A running node that stops for such a reason exits with 1, so systemd
+// restarts it once, and that attempt exits with 4.
 type PermanentError struct{ Cause error }
 
 func (e *PermanentError) Error() string { return e.Cause.Error() }

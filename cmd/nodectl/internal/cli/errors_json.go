@@ -9,22 +9,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Codes of errors that no node has sent. Like the codes of the API, they are stable.
+// These error codes originate in nodectl rather than in a node. Like the codes of the API, they are stable.
 const (
-	CodeUsage          api.Code = "usage"           // a wrong command line
-	CodeUnreachable    api.Code = "unreachable"     // no node answered
+	CodeUsage          api.Code = "usage"           // the command line is invalid
+	CodeUnreachable    api.Code = "unreachable"     // no node responded
 	CodeOutcomeUnknown api.Code = "outcome_unknown" // the change may have been made
 	CodeFailed         api.Code = "failed"          // anything else
 )
 
-// jsonError is an error with --output json: the API's error, with nodectl's message and hint.
+// jsonError is the format of an error under --output json. It is the API's error with nodectl's message and hint.
 type jsonError struct {
 	api.Error
-	Request string `json:"request_id,omitempty"` // of a change whose outcome is unknown
+	Request string `json:"request_id,omitempty"` // identifies a change whose outcome is unknown
 }
 
-// printJSONError prints an error as one line on stderr. Stdout may hold a document already, as after
-// cluster diagnose, and scripts take whatever is there for the result.
+// printJSONError prints an error as one line of JSON on stderr. It avoids stdout, which scripts treat as the result and
+// which may already contain a document, as it does after "cluster diagnose".
 func (a *App) printJSONError(err error, message, hint string) {
 	var output jsonError
 	var apiErr *api.Error
@@ -47,7 +47,8 @@ func (a *App) printJSONError(err error, message, hint string) {
 	writeJSON(a.Err, output, "") // there is nowhere to report a failure
 }
 
-// hasJSONOutputFlag reports whether a command line has --output json. Flags after a wrong one are not parsed.
+// hasJSONOutputFlag reports whether args contain --output json or an equivalent form. It is needed because the flag
+// parser stops at the first invalid flag, possibly before it reaches --output.
 func hasJSONOutputFlag(args []string) bool {
 	if end := slices.Index(args, "--"); end >= 0 {
 		args = args[:end]

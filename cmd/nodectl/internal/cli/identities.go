@@ -13,7 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// EscrowKeyPath returns the age key that nodectl person new wrote beside the caller's key, or "" if there is none.
+// EscrowKeyPath returns the path of the age key that "nodectl person new" wrote next to the caller's key, or "" if
+// there is none. That age key decrypts the caller's escrow file.
 func (a *App) EscrowKeyPath() string {
 	base, found := strings.CutSuffix(a.keyPath(), personfile.OperatorKeyExtension)
 	if _, err := os.Stat(base + personfile.EscrowKeyExtension); err != nil || !found {
@@ -22,7 +23,7 @@ func (a *App) EscrowKeyPath() string {
 	return base + personfile.EscrowKeyExtension
 }
 
-// ReadIdentities reads the age keys in a file, which may be encrypted under a passphrase.
+// ReadIdentities reads the age identities (private keys) from a file, which may be encrypted with a passphrase.
 func (a *App) ReadIdentities(ctx context.Context, path string) ([]*age.X25519Identity, error) {
 	content, err := a.ReadSecretKey(ctx, path)
 	if err != nil {
@@ -36,14 +37,15 @@ func (a *App) ReadIdentities(ctx context.Context, path string) ([]*age.X25519Ide
 	return found, nil
 }
 
-// parseIdentities returns the age keys in a text, one on each line. It leaves out comments, and keys of
-// other kinds if there is one that fits. Its errors name the line, and do not repeat it.
+// parseIdentities parses X25519 age keys, one per line. It skips other lines, including keys of other types, but fails
+// if it finds no X25519 key or a malformed one. Errors never quote a line, since it may be secret.
 func parseIdentities(text string) (found []*age.X25519Identity, err error) {
 	noKeyErr := errors.New("it has no age key (AGE-SECRET-KEY-1...) in it")
 	lineNumber := 0
 	for line := range strings.Lines(text) {
 		lineNumber++
-		line = strings.ToUpper(strings.TrimSpace(strings.TrimPrefix(line, "\uFEFF"))) // joined files have several marks
+		// In concatenated files, any line can start with a byte-order mark.
+		line = strings.ToUpper(strings.TrimSpace(strings.TrimPrefix(line, "\uFEFF")))
 		switch {
 		case strings.HasPrefix(line, "AGE-SECRET-KEY-1"):
 			identity, err := age.ParseX25519Identity(line)

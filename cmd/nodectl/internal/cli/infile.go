@@ -16,9 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// SecretFileError is for the error of reading a file with a secret. If the file was not found, the user
-// may have given the secret itself. So the error then has the path as show returns it, and names the
-// input, which is a flag, variable or argument.
+// SecretFileError sanitises an error from reading a secret file. If the file was not found, the user may have passed
+// the secret itself instead of a path, so the path is filtered through redact. If that hides the path, the error names
+// input instead, which is the flag, environment variable or argument that supplied it.
 func SecretFileError(input string, err error, redact func(path string) string) error {
 	if _, isPathErr := err.(*fs.PathError); !isPathErr {
 		return err
@@ -29,7 +29,7 @@ func SecretFileError(input string, err error, redact func(path string) string) e
 	return err
 }
 
-// ReadInputFunc is userfile.Read, but - is stdin.
+// ReadInputFunc is like [userfile.Read], but the path "-" means stdin.
 func ReadInputFunc[T any](ctx context.Context, a *App, path string, read func(io.Reader) (T, error)) (T, error) {
 	if path == "-" {
 		return userfile.Await(ctx, "stdin", func() (T, error) { return read(a.In) })
@@ -37,17 +37,17 @@ func ReadInputFunc[T any](ctx context.Context, a *App, path string, read func(io
 	return userfile.Read(ctx, path, func(file *os.File) (T, error) { return read(file) })
 }
 
-// ReadFile reads a binary file that has at most this many bytes. way is the hint for a longer file.
+// ReadFile reads a file of at most limit bytes. If the file is longer, it returns an error with the given hint.
 func ReadFile(ctx context.Context, path string, limit int64, hint string) ([]byte, error) {
 	return userfile.Read(ctx, path, func(file *os.File) ([]byte, error) { return readLimited(file, path, limit, hint) })
 }
 
-// ReadInput is ReadFile, but - is stdin.
+// ReadInput is like [ReadFile], but the path "-" means stdin.
 func (a *App) ReadInput(ctx context.Context, path string, limit int64, hint string) ([]byte, error) {
 	return ReadInputFunc(ctx, a, path, func(r io.Reader) ([]byte, error) { return readLimited(r, path, limit, hint) })
 }
 
-// ReadText is ReadInput for a text that may have been saved by an editor: see [textfile.Plain].
+// ReadText is like [App.ReadInput], but removes a byte-order mark and converts UTF-16, which some editors write.
 func (a *App) ReadText(ctx context.Context, path string, limit int64, hint string) ([]byte, error) {
 	content, err := a.ReadInput(ctx, path, limit, hint)
 	if err != nil {
@@ -73,7 +73,7 @@ func (a *App) ReadClusterFile(ctx context.Context) (*client.ClusterFile, error) 
 	return userfile.Await(ctx, path, func() (*client.ClusterFile, error) { return client.ReadClusterFile(path) })
 }
 
-// CheckName is fsm.ValidateName with a usage error.
+// CheckName is like [fsm.ValidateName], but returns a [UsageError].
 func CheckName(name string) error {
 	if err := fsm.ValidateName(name); err != nil {
 		return &UsageError{Cause: err}
@@ -81,7 +81,7 @@ func CheckName(name string) error {
 	return nil
 }
 
-// NameFromPath makes a node's or person's name from the name of a file: "keys/Alice.pem" gives alice.
+// NameFromPath derives a node's or person's name from a file name. For example, "keys/Alice.pem" yields "alice".
 func NameFromPath(path string) string {
 	base := filepath.Base(path)
 	base, _, _ = strings.Cut(base, ".")

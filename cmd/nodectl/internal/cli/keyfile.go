@@ -24,10 +24,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// MaxKeyFile is the longest key file, in bytes.
+// MaxKeyFile is the maximum size of a key file, in bytes.
 const MaxKeyFile = callerkey.MaxSize
 
-// readPrivateKeyFile is readKeyFile for a file that must have a private key.
+// readPrivateKeyFile is like readKeyFile, but rejects a public key.
 func readPrivateKeyFile(ctx context.Context, path string) ([]byte, error) {
 	content, err := readKeyFile(ctx, path)
 	if err == nil && callerkey.IsPublic(content) {
@@ -37,25 +37,26 @@ func readPrivateKeyFile(ctx context.Context, path string) ([]byte, error) {
 	return content, err
 }
 
-// readKeyFile reads a file with a key. It refuses a private one that all users can access, unless it is
-// encrypted under a passphrase.
+// readKeyFile reads a public or private key file. It rejects a private key that all users can access, unless the key
+// is recognisably encrypted with a passphrase.
 func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 	return userfile.Read(ctx, path, func(file *os.File) ([]byte, error) {
 		content, err := readLimited(file, path, MaxKeyFile, "that is no key file: name another one")
 		if err != nil || callerkey.IsPublic(content) {
 			return content, err
 		}
-		if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsVisiblyEncrypted(content) {
+		if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 &&
+			!callerkey.IsVisiblyEncrypted(content) {
 			secret.Wipe(content)
-			return nil, WithHint("chmod 600 it, or if that changes nothing, "+privateMountHint+"; if others had the time to read it, replace the key",
-				fmt.Errorf("%s is open to every user", path))
+			return nil, WithHint("chmod 600 it, or if that changes nothing, "+privateMountHint+
+				"; if others had the time to read it, replace the key", fmt.Errorf("%s is open to every user", path))
 		}
 		return content, nil
 	})
 }
 
-// ReadSecretKey reads the file of --identity as text; - is stdin. If the file is encrypted under a
-// passphrase (age), it asks for the passphrase. The caller wipes the text.
+// ReadSecretKey returns the text of the file that --identity specifies. The path "-" means stdin. If the file is
+// encrypted with age, ReadSecretKey obtains the passphrase and decrypts it. The result must be wiped after use.
 func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, err error) {
 	if path == "-" {
 		path = "stdin"
@@ -72,9 +73,12 @@ func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, e
 	})
 }
 
-// unlockKeyFile reads a key file by calling read, which may ask for passphrases. It says what it does after
-// the answer, since keys are decrypted slowly on purpose. way is the hint for a file that is no key.
-func unlockKeyFile[T any](a *App, ctx context.Context, path, hint string, decode func(ask func() ([]string, error)) (T, error)) (T, error) {
+// unlockKeyFile calls decode with a function that obtains the passphrase, followed by its [secret.Alternatives]. Once
+// it has the passphrase, it shows progress, because the key derivation is deliberately slow. It prefixes errors with
+// path. hint, which may be empty, is the hint for a file that contains no valid key.
+func unlockKeyFile[T any](
+	a *App, ctx context.Context, path, hint string, decode func(ask func() ([]string, error)) (T, error),
+) (T, error) {
 	done := func() {}
 	defer func() { done() }()
 	key, err := decode(func() ([]string, error) {
@@ -103,12 +107,13 @@ func unlockKeyFile[T any](a *App, ctx context.Context, path, hint string, decode
 	return key, WithHint(hint, err)
 }
 
-// PassphraseSource returns where the passphrase of a key file comes from: the file that the user named, or else a
-// prompt. With confirm, the prompt asks twice.
+// PassphraseSource returns the source of a key file's passphrase: the passphrase file if the user specified one, and
+// otherwise a prompt. If confirm is true, a passphrase that is typed must be typed twice.
 func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 	if path := a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""); path != "" {
-		if secret.RedactPath(path) != path { // the error cannot name the file
-			return secret.ParseSource("file:"+path, "--passphrase-file or NODECTL_PASSPHRASE_FILE takes the path of a file")
+		if secret.RedactPath(path) != path { // errors will hide this path, so name the flag instead
+			return secret.ParseSource("file:"+path,
+				"--passphrase-file or NODECTL_PASSPHRASE_FILE takes the path of a file")
 		}
 		return secret.ParseSource("file:"+path, "passphrase")
 	}
@@ -142,9 +147,11 @@ func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 	}, nil
 }
 
-// GenerateKey makes an Ed25519 key and returns the content of its two files. With a passphrase the
-// private one is encrypted.
-func GenerateKey(ctx context.Context, name string, passphrase secret.Source) (private, public []byte, fingerprint client.Fingerprint, err error) {
+// GenerateKey generates an Ed25519 key and returns the contents of its private and public key files. The public file
+// records name in a comment. If passphrase is not nil, the private file is encrypted.
+func GenerateKey(
+	ctx context.Context, name string, passphrase secret.Source,
+) (private, public []byte, fingerprint client.Fingerprint, err error) {
 	pub, priv, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return nil, nil, fingerprint, err
@@ -174,6 +181,7 @@ func GenerateKey(ctx context.Context, name string, passphrase secret.Source) (pr
 	return private, public, fingerprint, nil
 }
 
+// encryptKey encrypts a key file with a passphrase, in age's armoured scrypt format.
 func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]byte, error) {
 	passphrases, err := callerkey.FetchPassphrases(ctx, passphrase)
 	if err != nil {
@@ -202,8 +210,8 @@ func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]
 	return out.Bytes(), nil
 }
 
-// ReadPublicKey reads the file of one public key; - is stdin. It returns the name in the file, if there is
-// one, and the key as a SubjectPublicKeyInfo.
+// ReadPublicKey reads a file that contains one public key. The path "-" means stdin. It returns the owner's name, if
+// the file records one, and the key as a SubjectPublicKeyInfo. hint is added to errors about the file's content.
 func (a *App) ReadPublicKey(ctx context.Context, path, hint string) (name string, spki []byte, err error) {
 	content, err := a.ReadInput(ctx, path, MaxKeyFile, hint)
 	if err != nil {
@@ -232,11 +240,11 @@ func (a *App) ReadPeerKey(ctx context.Context, path, hint string) (spki []byte, 
 // PublicKeyHint is the hint for a file that is not the public key of an operator or client.
 const PublicKeyHint = "give the .pub file that nodectl client new or operator new wrote next to the key"
 
-// privateMountHint is the way out for a file on a disk that has no owners and modes, such as a FAT stick.
+// privateMountHint is the advice for a file system without owners and permissions, such as FAT on a USB stick.
 const privateMountHint = "mount the disk for yourself alone, with -o umask=077"
 
-// WritePrivate is WriteNew for a secret. If every user could read it, as on a disk without modes, it
-// removes the file, unless the secret is encrypted under a passphrase.
+// WritePrivate is like [WriteNew] with mode 0600. If all users can access the file even so, as on a FAT file system, it
+// removes the file and returns an error, unless the content is encrypted with a passphrase.
 func WritePrivate(path string, content []byte) error {
 	if err := WriteNew(path, content, 0o600); err != nil || callerkey.IsVisiblyEncrypted(content) {
 		return err
@@ -248,16 +256,18 @@ func WritePrivate(path string, content []byte) error {
 	return err
 }
 
-// WriteNew is [secret.WriteNewFile] with a hint for a file that exists.
+// WriteNew is like [secret.WriteNewFile], but adds a hint if the file already exists.
 func WriteNew(path string, content []byte, mode os.FileMode) error {
 	err := secret.WriteNewFile(path, content, mode)
 	if errors.Is(err, fs.ErrExist) {
-		return WithHint("choose another name: a key that is overwritten is gone", fmt.Errorf("%s is there already", path))
+		return WithHint("choose another name: a key that is overwritten is gone",
+			fmt.Errorf("%s is there already", path))
 	}
 	return err
 }
 
-// IsMissingOrEmpty reports whether there is no file at path, or only the empty one that a kill during WriteNew leaves.
+// IsMissingOrEmpty reports whether path does not exist or is an empty regular file. A process that is killed during
+// [WriteNew] can leave such a file behind.
 func IsMissingOrEmpty(path string) bool {
 	info, err := os.Lstat(path)
 	return errors.Is(err, fs.ErrNotExist) || err == nil && info.Mode().IsRegular() && info.Size() == 0
@@ -270,7 +280,7 @@ func RemoveIfEmpty(path string) {
 	}
 }
 
-// ParseSPKI reads a public key from its SubjectPublicKeyInfo in DER.
+// ParseSPKI parses a public key from a DER-encoded SubjectPublicKeyInfo.
 func ParseSPKI(spki []byte) (crypto.PublicKey, error) {
 	public, err := keytype.ParsePublic(spki)
 	if err != nil {

@@ -10,7 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// CheckKeyRef checks NAME or NAME@VERSION.
+// CheckKeyRef returns a usage error unless key has the form NAME or NAME@VERSION.
 func CheckKeyRef(key string) error {
 	name, version, versioned := strings.Cut(key, "@")
 	if err := fsm.ValidateKeyName(name); err != nil {
@@ -28,7 +28,7 @@ func CheckKeyRef(key string) error {
 	return nil
 }
 
-// KeyVersion looks up NAME or NAME@VERSION.
+// KeyVersion fetches the key and version that NAME@VERSION refers to. NAME alone refers to the newest version.
 func (s *Session) KeyVersion(ctx context.Context, name string) (api.Key, api.KeyVersion, error) {
 	var key api.Key
 	if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); err != nil {
@@ -36,7 +36,7 @@ func (s *Session) KeyVersion(ctx context.Context, name string) (api.Key, api.Key
 	}
 	want := key.Newest
 	if _, text, ok := strings.Cut(name, "@"); ok {
-		n, _ := strconv.ParseUint(text, 10, 32) // CheckKeyRef has checked it
+		n, _ := strconv.ParseUint(text, 10, 32) // already validated by CheckKeyRef
 		want = uint32(n)
 	}
 	for _, v := range key.Versions {
@@ -45,6 +45,7 @@ func (s *Session) KeyVersion(ctx context.Context, name string) (api.Key, api.Key
 		}
 	}
 	return key, api.KeyVersion{}, &api.Error{
-		Code: api.CodeNotFound, Message: fmt.Sprintf("key %s has no version %d", key.Name, want), Hint: "see nodectl key show " + key.Name,
+		Code: api.CodeNotFound, Message: fmt.Sprintf("key %s has no version %d", key.Name, want),
+		Hint: "see nodectl key show " + key.Name,
 	}
 }

@@ -6,7 +6,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// trimListFlags removes the blanks after commas in the flags that take a list: "sign, verify".
+// trimListFlags trims white space from the elements of comma-separated flags, so that "sign, verify" is accepted.
 func trimListFlags(flags *pflag.FlagSet) {
 	flags.Visit(func(f *pflag.Flag) {
 		list, ok := f.Value.(pflag.SliceValue)

@@ -12,11 +12,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 )
 
-// ErrLocked is the error of [LockFile] if another process holds the lock.
+// ErrLocked is returned by [LockFile] if another process holds the lock.
 var ErrLocked = errors.New("another nodectl has it")
 
-// LockFile makes and locks a file, until the file is closed or the process ends. If another
-// process has locked it, LockFile waits for at most timeout, and not beyond the end of ctx.
+// LockFile opens or creates a file and locks it exclusively. The lock is held until the file is closed or the process
+// exits. If another process holds the lock, LockFile polls until timeout has elapsed or ctx is done.
 func LockFile(ctx context.Context, path string, timeout time.Duration) (*os.File, error) {
 	file, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {

@@ -11,8 +11,8 @@ import (
 	"unicode/utf8"
 )
 
-// longTable aligns a table as [App.PrintTable] does in a pipe, with much less memory: it keeps the rows compressed
-// until the widths are known. It uses no temporary file, so it also works where nothing can be written.
+// longTable aligns a table as [App.PrintTable] does in a pipe, but uses much less memory, because it compresses the
+// rows until the column widths are known. It needs no temporary file, so it also works on a read-only file system.
 type longTable struct {
 	widths     []int
 	compressed bytes.Buffer
@@ -25,7 +25,7 @@ func newLongTable() *longTable {
 	return t
 }
 
-// add takes the rows that text writes with [Header] and [Row].
+// add appends the rows that render writes with [Header] and [Row].
 func (t *longTable) add(render func(io.Writer)) error {
 	var part strings.Builder
 	render(&part)
@@ -41,6 +41,7 @@ func (t *longTable) add(render func(io.Writer)) error {
 	return err
 }
 
+// print writes the aligned table to out. The table cannot be used afterwards.
 func (t *longTable) print(out io.Writer) error {
 	if err := t.rows.Close(); err != nil {
 		return err

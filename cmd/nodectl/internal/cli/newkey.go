@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// NewKeyCommand returns the verb new of the noun operator or client. takenBy names the commands that
-// take the public key.
+// NewKeyCommand returns the command "operator new" or "client new", depending on noun. acceptedBy names, for the help
+// text, the commands that accept the public key.
 func (a *App) NewKeyCommand(noun, short, acceptedBy, example string) *cobra.Command {
 	var out, name, prompt string
 	c := &cobra.Command{
@@ -38,8 +38,10 @@ The key never leaves this machine: nodes see signatures only.`,
 				return &UsageError{Cause: nameErr}
 			}
 			if prompt != "" && prompt != "prompt" {
-				return WithHint("--passphrase prompt asks; --passphrase-file FILE reads", UsageErrorf("a passphrase is never given as a flag"))
+				return WithHint("--passphrase prompt asks; --passphrase-file FILE reads",
+					UsageErrorf("a passphrase is never given as a flag"))
 			}
+
 			var source secret.Source
 			if prompt != "" || a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", "") != "" {
 				var err error
@@ -59,7 +61,8 @@ The key never leaves this machine: nodes see signatures only.`,
 				return err
 			}
 			a.Infof("wrote %s (keep it) and %s.pub (give it to the cluster)", out, out)
-			return a.PrintResult(map[string]string{"name": name, "fingerprint": fingerprint.String(), "key": out, "public": out + ".pub"},
+			return a.PrintResult(
+				map[string]string{"name": name, "fingerprint": fingerprint.String(), "key": out, "public": out + ".pub"},
 				func(w io.Writer) { Row(w, fingerprint) })
 		},
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// PromptYesNo prompts for an optional choice, and repeats the prompt until the response is yes or no. The end of the input
-// counts as no. Call it only if [App.IsInteractive] reports a terminal.
+// PromptYesNo prompts for an optional choice, and repeats the prompt until the response is yes or no. The end of the
+// input counts as no. Call it only if [App.IsInteractive] reports a terminal.
 func (a *App) PromptYesNo(ctx context.Context, question string) (bool, error) {
 	for {
 		fmt.Fprintf(a.Err, "%s (yes/no): ", question)
@@ -24,7 +24,7 @@ func (a *App) PromptYesNo(ctx context.Context, question string) (bool, error) {
 			return word, nil
 		})
 		if err != nil {
-			fmt.Fprintln(a.Err) // ctrl-C leaves the cursor in the line
+			fmt.Fprintln(a.Err) // Ctrl-C leaves the cursor on the prompt's line
 			return false, err
 		}
 		switch strings.ToLower(response) {

@@ -8,7 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// TrustStore returns the guard of the session's cluster file.
+// TrustStore returns the store that validates and saves updates to the session's cluster file.
 func (s *Session) TrustStore() *trust.Store {
 	if a := s.App; s.trust == nil {
 		s.trust = &trust.Store{
@@ -19,14 +19,14 @@ func (s *Session) TrustStore() *trust.Store {
 	return s.trust
 }
 
-// Operator returns an Operator that acts in this session, and prints its events on stderr.
+// Operator returns an [operator.Operator] that uses this session and prints its events on stderr.
 func (s *Session) Operator() *operator.Operator { return operator.New(s.OperatorConfig()) }
 
-// OperatorConfig is the configuration of [Session.Operator].
+// OperatorConfig returns the configuration that [Session.Operator] uses.
 func (s *Session) OperatorConfig() operator.Config {
 	notify := s.App.eventPrinter()
 	confirm := func(ctx context.Context, q operator.Question) error {
-		notify(operator.Event{Kind: operator.EventIdle}) // ends the line of progress
+		notify(operator.Event{Kind: operator.EventIdle}) // end the progress line before prompting
 		return s.App.confirmQuestion(ctx, q)
 	}
 	return operator.Config{
@@ -35,20 +35,22 @@ func (s *Session) OperatorConfig() operator.Config {
 	}
 }
 
+// confirmQuestion handles a request for confirmation from package operator. It returns nil to proceed.
 func (a *App) confirmQuestion(ctx context.Context, q operator.Question) error {
-	if q.Topic == operator.TopicNewMembers { // nodectl marks them in reviews and notes, and goes on
+	if q.Topic == operator.TopicNewMembers { // nodectl marks new members in reviews and notes instead of prompting
 		return nil
 	}
 	if q.Topic == operator.TopicRepeatStep {
 		return a.confirmRetry(ctx, q.Text)
 	}
-	if q.Topic == operator.TopicRetireDevice { // the text is also the report of success
+	if q.Topic == operator.TopicRetireDevice { // the text doubles as the success message, so it reads as a fact
 		q.Text = "if you confirm, " + q.Text
 	}
 	return a.Confirm(ctx, q.Text)
 }
 
-// confirmRetry ignores --yes, with which a node that reports false failures could collect any number of signatures.
+// confirmRetry confirms that a plan step may be signed again. It consumes one of --retries, or prompts if none is left.
+// It ignores --yes, because a node that reports false failures could otherwise collect any number of signatures.
 func (a *App) confirmRetry(ctx context.Context, text string) error {
 	if a.StepRetries > 0 {
 		a.StepRetries--
@@ -65,6 +67,7 @@ func (a *App) confirmRetry(ctx context.Context, text string) error {
 	return nil
 }
 
+// eventPrinter returns a function that prints an Operator's events on stderr. It is not safe for concurrent use.
 func (a *App) eventPrinter() func(operator.Event) {
 	line := a.ProgressLine()
 	var endBusy func()
@@ -75,7 +78,7 @@ func (a *App) eventPrinter() func(operator.Event) {
 		}
 		switch e.Kind {
 		case operator.EventBusy:
-			if !a.Approval.Wait { // that shows its own progress
+			if !a.Approval.Wait { // the wait for approvals prints its own progress
 				endBusy = a.StartProgress(e.Text)
 			}
 		case operator.EventProgress:

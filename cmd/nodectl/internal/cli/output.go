@@ -23,7 +23,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// PrintResult prints data as JSON with --output json, else as text prints it.
+// PrintResult prints a command's result on stdout. With --output json it encodes data, and otherwise it prints the
+// table that render writes.
 func (a *App) PrintResult(data any, render func(w io.Writer)) error {
 	if a.Output == "json" {
 		return writeJSON(a.Out, data, "  ")
@@ -31,7 +32,7 @@ func (a *App) PrintResult(data any, render func(w io.Writer)) error {
 	return a.PrintTable(a.Out, render)
 }
 
-// PrintResultLine is Show for one of many results that come over time: it is one line, also in JSON.
+// PrintResultLine prints one of a stream of results on a single line: data with --output json, and text otherwise.
 func (a *App) PrintResultLine(data any, text string) error {
 	if a.Output == "json" {
 		return writeJSON(a.Out, data, "")
@@ -40,7 +41,7 @@ func (a *App) PrintResultLine(data any, text string) error {
 	return err
 }
 
-// writeJSON writes one document. Without an indent it is one line.
+// writeJSON writes data as one JSON document. If indent is empty, the document is a single line.
 func writeJSON(w io.Writer, data any, indent string) error {
 	var content bytes.Buffer
 	encoder := json.NewEncoder(&content)
@@ -53,7 +54,8 @@ func writeJSON(w io.Writer, data any, indent string) error {
 	return err
 }
 
-// escapeNonGraphic escapes characters that JSON allows in strings and a terminal obeys.
+// escapeNonGraphic replaces the non-graphic characters in encoded JSON, other than newlines, with \u escapes. JSON
+// allows some characters in strings that a terminal would interpret as control codes.
 func escapeNonGraphic(content []byte) []byte {
 	var escaped []byte
 	for _, r := range string(content) {
@@ -68,7 +70,7 @@ func escapeNonGraphic(content []byte) []byte {
 	return escaped
 }
 
-// FormatFloat is a measured number with about three digits.
+// FormatFloat formats a measurement with enough decimal places for three significant digits, but at most two places.
 func FormatFloat(x float64) string {
 	digits := 0
 	if x > 0 {
@@ -77,11 +79,12 @@ func FormatFloat(x float64) string {
 	return strconv.FormatFloat(x, 'f', min(digits, 2), 64)
 }
 
-// Infof prints a message on stderr.
+// Infof prints a message on stderr, as one line without control characters.
 func (a *App) Infof(format string, args ...any) {
 	fmt.Fprintln(a.Err, api.OneLine(fmt.Sprintf(format, args...)))
 }
 
+// YesNo formats b as "yes" or "no".
 func YesNo(b bool) string {
 	if b {
 		return "yes"
@@ -89,10 +92,11 @@ func YesNo(b bool) string {
 	return "no"
 }
 
-// DataKeyHint is the hint for content that is too long to be encrypted at once.
+// DataKeyHint is the hint for content that is too long to be encrypted in one request.
 const DataKeyHint = "encrypt a random data key with the custodians and the document with that"
 
-// Confirm asks on the terminal, unless --yes was given.
+// Confirm describes an action and returns nil if the user types "yes". With --yes it returns nil without prompting.
+// Otherwise it returns a usage error if stdin is not a terminal.
 func (a *App) Confirm(ctx context.Context, action string) error {
 	if a.Yes {
 		return nil
@@ -105,7 +109,7 @@ func (a *App) Confirm(ctx context.Context, action string) error {
 		fmt.Fscanln(a.In, &answer)
 		return answer, nil
 	})
-	if err != nil { // ctrl-C leaves the cursor in the line
+	if err != nil { // Ctrl-C leaves the cursor on the prompt's line
 		fmt.Fprintln(a.Err)
 	}
 	if answer != "yes" {
@@ -114,14 +118,14 @@ func (a *App) Confirm(ctx context.Context, action string) error {
 	return nil
 }
 
-// IsInteractive reports whether a person at a terminal can answer questions.
+// IsInteractive reports whether stdin is a terminal, so that the user can respond to prompts.
 func (a *App) IsInteractive() bool {
 	file, ok := a.In.(*os.File)
 	return ok && term.IsTerminal(int(file.Fd()))
 }
 
-// FormatNodeState returns a node's state and what it lacks. What it lacks may already begin with the
-// state.
+// FormatNodeState joins a node's state and the description of what the node is missing. It does not repeat the state if
+// the description already starts with it.
 func FormatNodeState(state, missing string) string {
 	switch {
 	case missing == "":
@@ -132,13 +136,15 @@ func FormatNodeState(state, missing string) string {
 	return state + ": " + missing
 }
 
-// UnknownObjectsMessage tells of objects in a device whose node has yet to get the cluster's state.
+// UnknownObjectsMessage describes objects in a device that its node cannot classify until it has the cluster's state.
 func UnknownObjectsMessage(count int) string {
-	return "it is not known yet whether " + words.Count(count, "object in it belongs to a key", "objects in it belong to keys") +
+	return "it is not known yet whether " +
+		words.Count(count, "object in it belongs to a key", "objects in it belong to keys") +
 		": the cluster's state has yet to reach its node"
 }
 
-// OnlyCopyWarning warns of the first quarantined object that a custodian made before this incarnation. It is empty if there is none.
+// OnlyCopyWarning returns a warning about the first quarantined object that a node created in an earlier incarnation,
+// that is, before a recovery or restore. Such an object may be the only copy of a key. It returns "" if there is none.
 func OnlyCopyWarning(node string, quarantined []api.AsideObject, incarnation uint64) string {
 	for _, o := range quarantined {
 		if o.Incarnation > 0 && o.Incarnation < incarnation {
@@ -149,7 +155,7 @@ func OnlyCopyWarning(node string, quarantined []api.AsideObject, incarnation uin
 	return ""
 }
 
-// ParseVerbs reads the names of verbs. The single name "all" stands for every verb.
+// ParseVerbs parses the verbs of a client's permissions, such as "sign". The name "all" on its own means every verb.
 func ParseVerbs(names []string) ([]api.Verb, error) {
 	if len(names) == 1 && names[0] == "all" {
 		return api.Verbs(), nil

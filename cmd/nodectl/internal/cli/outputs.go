@@ -15,8 +15,9 @@ import (
 
 const outputFlagAnnotation = "replaces-file"
 
-// MarkOutputFlags marks flags that name a file which the command writes even if it exists. The command then refuses to run if
-// that is the caller's key, a secret that another flag names, or a file that the command trusts.
+// MarkOutputFlags marks flags that name a file which the command overwrites. The command then refuses to run if that
+// file is the caller's key, cluster or passphrase file, a secret that another flag specifies as file:PATH, or the file
+// of --root or --config.
 func MarkOutputFlags(c *cobra.Command, flags ...string) {
 	for _, name := range flags {
 		if err := c.Flags().SetAnnotation(name, outputFlagAnnotation, []string{"true"}); err != nil {
@@ -25,10 +26,10 @@ func MarkOutputFlags(c *cobra.Command, flags ...string) {
 	}
 }
 
-// checkOutputs carries out [MarkOutputFlags].
+// checkOutputs returns a usage error if a flag marked by [MarkOutputFlags] names one of the protected input files.
 func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 	var outputs []*pflag.Flag
-	inputs := map[string]string{ // paths by their flags
+	inputs := map[string]string{ // maps a flag's name to its path
 		"key": a.keyPath(), "cluster": a.ClusterPath(),
 		"passphrase-file": a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""),
 	}
@@ -50,14 +51,15 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 	return nil
 }
 
-// isSameFile reports whether two paths lead to one regular file.
+// isSameFile reports whether two paths refer to the same regular file.
 func isSameFile(one, other string) bool {
 	a, errA := os.Stat(one)
 	b, errB := os.Stat(other)
 	return errA == nil && errB == nil && a.Mode().IsRegular() && os.SameFile(a, b)
 }
 
-// CheckWritable checks that a file with this name can be written, and leaves nothing behind.
+// CheckWritable checks that the named file can be written, by writing and removing a temporary file next to it. A
+// stream, such as a pipe or a device, is assumed to be writable.
 func CheckWritable(name string) error {
 	if info, err := os.Stat(name); err == nil && info.IsDir() {
 		return &fs.PathError{Op: "write", Path: name, Err: syscall.EISDIR}
@@ -75,7 +77,8 @@ func CheckWritable(name string) error {
 	return nil
 }
 
-// ExistingContent returns what an output to path would replace, if that can be read.
+// ExistingContent returns the content that writing to path would replace. The result is empty for stdout, a stream or
+// a file that cannot be opened.
 func ExistingContent(path string) (content []byte) {
 	if path != "-" && !atomicfile.IsStream(path) {
 		content, _ = os.ReadFile(path)

@@ -12,8 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// keyCache are the caller's keys that a run has loaded, by name. Copies of an App share them, so that
-// a command asks for a passphrase once, and a key in ssh-agent keeps its connections.
+// keyCache holds the caller's loaded keys, indexed by path or ssh-agent name. Copies of an App share the cache, so that
+// a command prompts for a passphrase only once and reuses its connections to ssh-agent.
 type keyCache struct {
 	mu     sync.Mutex
 	loaded map[string]crypto.Signer
@@ -29,10 +29,10 @@ func (o *keyCache) close() {
 	}
 }
 
-// LoadKey returns the caller's key: from its file, which may be encrypted under a passphrase, or in ssh-agent.
+// LoadKey returns the caller's key, which is in ssh-agent or in a file that may be encrypted with a passphrase.
 func (a *App) LoadKey(ctx context.Context) (crypto.Signer, error) {
 	name := a.keyPath()
-	if a.keys == nil { // outside Run
+	if a.keys == nil { // there is no cache outside Run
 		return a.readKey(ctx, name)
 	}
 	a.keys.mu.Lock()
@@ -47,6 +47,7 @@ func (a *App) LoadKey(ctx context.Context) (crypto.Signer, error) {
 	return a.keys.loaded[name], nil
 }
 
+// readKey loads a key without using the cache. A public key file selects the matching private key in ssh-agent.
 func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 	if callerkey.IsAgentKeyName(name) {
 		return a.openAgentKey(ctx, name, nil)
@@ -55,17 +56,20 @@ func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 	err = SecretFileError("--key or NODECTL_KEY", err, secret.RedactKeyPath)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, WithHint("give your key file with NODECTL_KEY or --key; nodectl client new or operator new makes one", err)
+		return nil, WithHint(
+			"give your key file with NODECTL_KEY or --key; nodectl client new or operator new makes one", err)
 	case err != nil:
 		return nil, err
 	case callerkey.IsPublic(content):
 		return a.openAgentKey(ctx, name, content)
 	}
-	return unlockKeyFile(a, ctx, name, "nodectl client new or operator new makes a key file", func(passphrases func() ([]string, error)) (crypto.Signer, error) {
-		return callerkey.Parse(content, passphrases)
-	})
+	return unlockKeyFile(a, ctx, name, "nodectl client new or operator new makes a key file",
+		func(passphrases func() ([]string, error)) (crypto.Signer, error) {
+			return callerkey.Parse(content, passphrases)
+		})
 }
 
+// openAgentKey opens a key in ssh-agent. public is the content of its public key file, or nil for ssh-agent:NAME.
 func (a *App) openAgentKey(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
 	if a.NoPrompt {
 		return nil, errors.New("a key in ssh-agent may have to be touched")

@@ -6,17 +6,17 @@ import (
 	"io"
 )
 
-// ListPrinter prints a result that has a list part by part, so that the list need not fit into memory. In JSON
-// the output is that of [App.PrintResult] for an object with the list and a field "next".
+// ListPrinter prints a list page by page, so that the decoded list need not fit in memory. Its JSON output is the same
+// as that of [App.PrintResult] for an object that contains the list and an optional field "next".
 type ListPrinter struct {
 	app     *App
-	field   string
-	pages   int
-	entries int
-	piped   *longTable // nil for JSON, and on a terminal
+	field   string     // the name of the list in JSON
+	pages   int        // the number of pages added so far
+	entries int        // the number of entries printed as JSON so far
+	piped   *longTable // buffers the rows; nil for JSON and on a terminal
 }
 
-// NewListPrinter begins a result whose list has this name in JSON. It prints nothing yet.
+// NewListPrinter returns a printer for a list with the given JSON field name. It prints nothing yet.
 func (a *App) NewListPrinter(field string) *ListPrinter {
 	l := &ListPrinter{app: a, field: field}
 	if _, terminal := terminalWidth(a.Out); !terminal && a.Output != "json" {
@@ -25,8 +25,8 @@ func (a *App) NewListPrinter(field string) *ListPrinter {
 	return l
 }
 
-// AddPage adds further entries. JSON is printed at once, and so is a table on a terminal, where each part has its own
-// headings. In a pipe all parts are one table, which [List.Finish] prints.
+// AddPage adds a page of entries. JSON is printed immediately, and so is a table on a terminal, where each page has its
+// own headings. In a pipe, all pages form one table, which [ListPrinter.Finish] prints.
 func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Writer, T)) error {
 	a := l.app
 	if l.pages++; a.Output != "json" {
@@ -43,6 +43,8 @@ func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Wri
 		}
 		return a.PrintTable(a.Out, render)
 	}
+
+	// Write the enclosing object by hand, and indent each entry to its depth in that object.
 	var out, encoded bytes.Buffer
 	if l.pages == 1 {
 		fmt.Fprintf(&out, "{\n  %q: [", l.field)
@@ -62,7 +64,8 @@ func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Wri
 	return err
 }
 
-// Finish ends the result, after one part at least. next is where a further list would begin, or empty.
+// Finish completes the output. At least one page must have been added. next is the cursor from which the listing can be
+// continued, or "" if it is complete.
 func (l *ListPrinter) Finish(next string) error {
 	if l.piped != nil {
 		return l.piped.print(l.app.Out)

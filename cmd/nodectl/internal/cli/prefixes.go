@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 )
 
-// PrefixesCell describes the keys that a client may use. The empty prefix stands for all keys.
+// PrefixesCell returns a table cell for the key name prefixes that a client may use. The empty prefix matches all keys.
 func PrefixesCell(prefixes []string) Cell {
 	if slices.Contains(prefixes, "") {
 		return Cell{Pipe: "*", Terminal: describe.Prefixes(prefixes)}

@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// progressLine shows progress on stderr: on a terminal as one line that changes, elsewhere as a
-// new line for each change.
+// progressLine shows progress on stderr. On a terminal it rewrites one line, and elsewhere it prints a new line for
+// each change.
 type progressLine struct {
 	app      *App
 	Terminal bool
@@ -28,6 +28,7 @@ func (a *App) ProgressLine() *progressLine {
 	return &progressLine{app: a, Terminal: ok && term.IsTerminal(int(file.Fd()))}
 }
 
+// Show displays text, unless it is the same as the previous text.
 func (p *progressLine) Show(text string) {
 	text = api.OneLine(text)
 	if text == p.last {
@@ -35,16 +36,17 @@ func (p *progressLine) Show(text string) {
 	}
 	p.last = text
 	if p.Terminal {
-		fmt.Fprintf(p.app.Err, "\r\x1b[K%s", text)
+		fmt.Fprintf(p.app.Err, "\r\x1b[K%s", text) // return to the start of the line and erase it
 		p.open = text != ""
 		if width, ok := terminalWidth(p.app.Err); ok && displayWidth(text) > width {
-			p.End() // the next text would replace only the last row of this one
+			p.End() // the text has wrapped, so the next text would overwrite only its last row
 		}
 		return
 	}
 	fmt.Fprintln(p.app.Err, text)
 }
 
+// End terminates the current line, if any, so that other output can follow.
 func (p *progressLine) End() {
 	if p.open {
 		p.open = false
@@ -52,9 +54,8 @@ func (p *progressLine) End() {
 	}
 }
 
-// StartProgress says on stderr what is being done, once that has taken a second; on a terminal also for
-// how long. The caller must print nothing before it calls done, since both would end up in one
-// line.
+// StartProgress shows activity on stderr once a.ProgressDelay has elapsed. On a terminal it also shows the elapsed
+// time. Call done exactly once, and print nothing before that, since the output would share the progress line.
 func (a *App) StartProgress(activity string) (done func()) {
 	stop, stopped := make(chan struct{}), make(chan struct{})
 	go func() {
@@ -79,8 +80,7 @@ func (a *App) StartProgress(activity string) (done func()) {
 	return func() { close(stop); <-stopped }
 }
 
-// Percent shows the progress of something slow: on a terminal in percent, elsewhere only that
-// it has begun.
+// Percent returns a callback that shows activity, followed on a terminal by the percentage completed.
 func (p *progressLine) Percent(activity string) keyblob.Progress {
 	return func(done, total int) {
 		if !p.Terminal {

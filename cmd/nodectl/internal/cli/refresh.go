@@ -14,16 +14,16 @@ import (
 )
 
 const (
-	// RefreshInterval is how old a cluster file may get before the next command
-	// that reaches the cluster refreshes it.
+	// RefreshInterval is the age at which a cluster file is refreshed by the next command that reaches the cluster.
 	RefreshInterval = 10 * time.Minute
 	refreshTimeout  = 5 * time.Second
 )
 
-// RefreshAndClose refreshes the cluster file if it is old, and closes the session. A failure here does not
-// fail the command, which is done.
+// RefreshAndClose refreshes the cluster file if it is stale, and closes the session. It returns no error, because the
+// command has already done its work.
 func (s *Session) RefreshAndClose(ctx context.Context) {
 	if s.TrustStore().ClientUpdatesFile {
+		// The client refreshes the file itself. Wait for it to finish, and report the outcome.
 		if !s.closeUnlessInterrupted(ctx) {
 			return
 		}
@@ -34,6 +34,7 @@ func (s *Session) RefreshAndClose(ctx context.Context) {
 		}
 		return
 	}
+
 	defer s.closeUnlessInterrupted(ctx)
 	info, err := os.Stat(s.App.ClusterPath())
 	if s.File == nil || err != nil || time.Since(info.ModTime()) < RefreshInterval {
@@ -52,8 +53,8 @@ func (s *Session) RefreshAndClose(ctx context.Context) {
 	}
 }
 
-// closeUnlessInterrupted closes the session, which waits for the client's own refresh. It returns false if a signal or
-// --timeout ends the wait.
+// closeUnlessInterrupted closes the session, which waits for the client's background refresh. It returns false if a
+// signal or --timeout interrupts the wait.
 func (s *Session) closeUnlessInterrupted(ctx context.Context) bool {
 	closed := make(chan struct{})
 	go func() {
@@ -68,7 +69,8 @@ func (s *Session) closeUnlessInterrupted(ctx context.Context) bool {
 	}
 }
 
-// UpdatePinnedOperators follows the signed changes of the operators in the cluster file. A failure does not fail the command.
+// UpdatePinnedOperators applies the signed changes of operators to the list that the cluster file pins. A failure only
+// causes a warning.
 func (s *Session) UpdatePinnedOperators(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
@@ -77,8 +79,9 @@ func (s *Session) UpdatePinnedOperators(ctx context.Context) {
 	}
 }
 
-// RefreshLoop refreshes the members and the cluster file until ctx ends: at once, and every [RefreshInterval]. It also does
-// so at a tick if the client has followed a change, or the file could not be written. Those tries log only the first failure.
+// RefreshLoop keeps the member list and the cluster file up to date until ctx is done. It refreshes them immediately,
+// and then on the first tick after each [RefreshInterval]. It also refreshes on any tick if the client has accepted a
+// change to the cluster or the file could not be saved. Retries of a failed save do not log the failure again.
 func (s *Session) RefreshLoop(ctx context.Context, ticks <-chan time.Time, log *slog.Logger) {
 	var last time.Time
 	var version string
@@ -111,7 +114,7 @@ func (s *Session) RefreshLoop(ctx context.Context, ticks <-chan time.Time, log *
 	}
 }
 
-// isSaveError reports whether a refresh failed at the cluster file, and not at the nodes.
+// isSaveError reports whether a refresh failed while accessing the cluster file, rather than while querying the nodes.
 func isSaveError(err error) bool {
 	return errors.Is(err, clusterfile.ErrNotSaved) || errors.As(err, new(*fs.PathError))
 }

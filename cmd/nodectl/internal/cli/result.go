@@ -12,20 +12,20 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// Result is the output of a verb that uses a key.
+// Result is the output of a key operation, such as a signature or a plaintext.
 type Result struct {
-	Key            string // its name
+	Key            string // the name of the key
 	Version        uint32
-	Field          string // the name of the bytes in JSON
+	Field          string // the JSON field that holds Bytes
 	Bytes          []byte
-	Secret         bool   // others must not read them: the file gets mode 0600
-	Text           bool   // they are ASCII: a terminal may show them, and JSON has them as a string
-	SuccessMessage string // message after they are written; may be empty
+	Secret         bool   // Bytes is confidential, so an output file gets mode 0600
+	Text           bool   // Bytes is ASCII, so it may be printed on a terminal and is not base64-encoded in JSON
+	SuccessMessage string // printed on stderr if not empty
 }
 
-// WriteResult writes a result to a file or to stdout: only the bytes. With --output json it prints an
-// object, in which the bytes are base64. If they went to a file, the object has that file's
-// name as "out" instead.
+// WriteResult writes r.Bytes to the file out, or to stdout if out is "-". It refuses to print binary data on a
+// terminal. With --output json, stdout instead receives an object with the key, its version, and either the bytes or,
+// in the field "out", the name of the file.
 func (a *App) WriteResult(out string, r Result) error {
 	fields := map[string]any{"key": r.Key, "version": r.Version}
 	switch {
@@ -61,7 +61,7 @@ func (a *App) WriteResult(out string, r Result) error {
 
 // WriteOutput calls the function [WriteOutput], and warns if that has changed who can access the file.
 func (a *App) WriteOutput(path string, content []byte, mode fs.FileMode) error {
-	old, _ := os.Stat(path) // nil if there is none
+	old, _ := os.Stat(path) // nil if the file does not exist
 	if err := WriteOutput(path, content, mode); err != nil {
 		return err
 	}
@@ -85,11 +85,11 @@ func (a *App) WarnIfAccessChanged(path string, old fs.FileInfo) {
 	}
 }
 
-// WriteOutput is [atomicfile.WriteOutput] with hints. Unless mode is 0600, use [App.WriteOutput]: a file whose owner cannot
-// be preserved gets this mode, which may be wider than its old one.
+// WriteOutput is like [atomicfile.WriteOutput], but with clearer errors. Unless mode is 0600, use [App.WriteOutput],
+// which warns the user: a file whose owner cannot be preserved gets this mode, which may be wider than its old one.
 func WriteOutput(path string, content []byte, mode fs.FileMode) error {
 	err := atomicfile.WriteOutput(path, content, mode)
-	var pathErr *fs.PathError // names the temporary file
+	var pathErr *fs.PathError // its path is that of the temporary file, which would confuse the user
 	if errors.As(err, &pathErr) {
 		err = fmt.Errorf("write %s: %w", path, pathErr.Err)
 		if errors.Is(err, fs.ErrNotExist) {
@@ -99,8 +99,7 @@ func WriteOutput(path string, content []byte, mode fs.FileMode) error {
 	return err
 }
 
-// ReportSuccess says that a change was made. There is nothing to print on stdout, except the answer with
-// --output json.
+// ReportSuccess prints a success message on stderr. With --output json, it also prints response on stdout.
 func (a *App) ReportSuccess(response any, format string, args ...any) error {
 	a.Infof(format, args...)
 	return a.PrintResult(response, func(io.Writer) {})

@@ -13,15 +13,17 @@ import (
 // SourceHelp is the part of a flag's help that lists the sources of a secret.
 const SourceHelp = "read from `SOURCE`: file:PATH, credential:NAME, fd:N or prompt"
 
-// SecretInput is a secret to fetch: its name and its source.
+// SecretInput describes a secret that [App.SendSecrets] reads.
 type SecretInput struct {
-	Name, Source string // without a source the node uses its own
-	IsSealSecret bool   // a 256-bit seal secret
+	Name, Source string // if Source is empty, the node uses its own source
+	IsSealSecret bool   // the input is parsed as a 256-bit seal secret
 }
 
-// SendSecrets fetches secrets and sends them over the node's socket: once, except that a rejected PIN is sent
-// again as the first release read its file, if that differs ([secret.Alternatives]). The node never sends the
-// last try.
+// SendSecrets reads secrets and sends them to route over the node's Unix socket.
+//
+// It retries in only one case. The first release trimmed secret files differently (see [secret.Alternatives]). If the
+// node reports a wrong PIN, and the first input has such an alternative, the alternative is sent once. This cannot lock
+// the device, because the node never uses the last PIN attempt.
 func (a *App) SendSecrets(ctx context.Context, route string, response any, inputs ...SecretInput) error {
 	socket, err := a.SocketClient()
 	if err != nil {
@@ -35,7 +37,7 @@ func (a *App) SendSecrets(ctx context.Context, route string, response any, input
 		}
 	}()
 	for _, input := range inputs {
-		if input.Source == "" { // the node uses its own
+		if input.Source == "" { // an empty body makes the node use its own source
 			bodies = append(bodies, nil)
 			continue
 		}
@@ -58,6 +60,7 @@ func (a *App) SendSecrets(ctx context.Context, route string, response any, input
 		}
 		s.Wipe()
 	}
+
 	defer a.StartProgress(describe.RouteActivity(route))()
 	_, err = socket.Enter(ctx, route, response, bodies...)
 	if len(fallbacks) > 0 && errors.Is(err, &api.Error{Code: api.CodeWrongPIN}) {
@@ -66,7 +69,7 @@ func (a *App) SendSecrets(ctx context.Context, route string, response any, input
 	return err
 }
 
-// WithSourceHint adds a hint to the error of a source that gave no secret.
+// WithSourceHint adds a hint to an error from reading a secret from source, unless the user cancelled the read.
 func WithSourceHint(source string, err error) error {
 	if errors.Is(err, context.Canceled) {
 		return err

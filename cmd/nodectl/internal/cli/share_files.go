@@ -22,7 +22,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// ParseAtFlag reads --at: it returns how many share files are typed in at each member.
+// This file handles the offline files from which the DKEK (device key encryption key) can be reconstructed. An escrow
+// file contains one person's share of the DKEK, encrypted to that person's age key.
+
+// ParseAtFlag parses the values of --at, which specify how many share files will be entered on each member. A value
+// has the form NODE=COUNT, or NODE for one file.
 func ParseAtFlag(values []string) (parts []api.ImportPart, err error) {
 	for _, text := range values {
 		name, count, found := strings.Cut(text, "=")
@@ -35,8 +39,8 @@ func ParseAtFlag(values []string) (parts []api.ImportPart, err error) {
 	return parts, nil
 }
 
-// ReadEscrow reads a person's escrow file. If name is a directory, the result has no content. The key in the file
-// identity is read once, when it is first needed.
+// ReadEscrow reads a person's escrow file. If name is a directory, the result has no content. identity is the path of
+// the age key file, which is read once, on the first call to file.Identities.
 func (a *App) ReadEscrow(ctx context.Context, name, identity string) (file operator.EscrowFile, err error) {
 	keys := sync.OnceValues(func() ([]*age.X25519Identity, error) { return a.ReadIdentities(ctx, identity) })
 	file.Name, file.Identities = name, func(context.Context) ([]*age.X25519Identity, error) { return keys() }
@@ -52,8 +56,9 @@ func (a *App) ReadEscrow(ctx context.Context, name, identity string) (file opera
 	return file, err
 }
 
-// PickEscrow is ReadEscrow for offline checks. It picks the file of the key's owner from a directory, and warns if
-// the file is outdated. backupDirs are further directories whose backups may show that.
+// PickEscrow is like [App.ReadEscrow], for offline checks. If name is a directory, it selects a file in it, preferring
+// one that is encrypted to identity. It warns if local files, including the backups in backupDirs, show that the escrow
+// file is outdated.
 func (a *App) PickEscrow(
 	ctx context.Context, name, identity string, preferences []escrowfile.Preference, backupDirs ...string,
 ) (operator.EscrowFile, error) {
@@ -61,7 +66,9 @@ func (a *App) PickEscrow(
 	if err != nil {
 		return file, err
 	}
-	keys, err := file.Identities(ctx) // first, because verifying a large backup beside the file may use up the timeout
+
+	// Read the keys first, because verifying a large backup next to the file may use up the timeout.
+	keys, err := file.Identities(ctx)
 	if err != nil {
 		return file, err
 	}
@@ -81,14 +88,14 @@ func (a *App) PickEscrow(
 	return file, nil
 }
 
-// ClusterID returns the ID in the cluster file, or "" if that cannot be read.
+// ClusterID returns the cluster ID from the cluster file, or "" if the file cannot be read.
 func (a *App) ClusterID(ctx context.Context) string {
 	file, _ := a.ReadClusterFile(ctx)
 	return cmp.Or(file, &client.ClusterFile{}).Cluster.ID
 }
 
-// SuccessorClusterID returns the ID in the current cluster file if a rebuild has set aside that of the given cluster, or else
-// "". The user may have named either file with --cluster.
+// SuccessorClusterID returns the ID of the cluster that was rebuilt from the given cluster, or "" if none is known. It
+// detects a rebuild by the old cluster file that is preserved next to the current one. --cluster may name either file.
 func (a *App) SuccessorClusterID(cluster string) string {
 	path := strings.TrimSuffix(a.ClusterPath(), clusterfile.FormerPath("", cluster))
 	if _, err := os.Stat(clusterfile.FormerPath(path, cluster)); err != nil {

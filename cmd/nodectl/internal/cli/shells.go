@@ -6,7 +6,7 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// shellExamples are those that cobra makes completion scripts for, with an example that installs one.
+// shellExamples maps each shell that cobra supports to a command that installs its completion script.
 var shellExamples = map[string]string{
 	"bash":       `nodectl completion bash > /etc/bash_completion.d/nodectl`,
 	"zsh":        `nodectl completion zsh > "${fpath[1]}/_nodectl"`,
@@ -14,7 +14,7 @@ var shellExamples = map[string]string{
 	"powershell": `nodectl completion powershell > nodectl.ps1`,
 }
 
-// addBuiltinCommands adds cobra's commands that print completion scripts, described as ours are.
+// addBuiltinCommands adds cobra's help and completion commands, and rewrites their help in the style of nodectl.
 func addBuiltinCommands(root *cobra.Command) {
 	root.InitDefaultHelpCmd()
 	root.InitDefaultCompletionCmd()
@@ -33,7 +33,8 @@ func addBuiltinCommands(root *cobra.Command) {
 			}
 			for _, shell := range c.Commands() {
 				shell.Short = fmt.Sprintf("print the completion script for %s", shell.Name())
-				shell.Long = fmt.Sprintf("Prints the completion script for %s. Save it where the shell looks for such\nscripts, and open a new shell.",
+				shell.Long = fmt.Sprintf(
+					"Prints the completion script for %s. Save it where the shell looks for such\nscripts, and open a new shell.",
 					shell.Name())
 				shell.Example = "  " + shellExamples[shell.Name()]
 			}

@@ -11,16 +11,17 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// maxEditDistance is how many letters a word may differ from the one that is suggested for it.
+// maxEditDistance is the largest Levenshtein distance at which a word counts as a misspelling of a name.
 const maxEditDistance = 2
 
-// synonyms are the verbs of other programs, and what they are called here.
+// synonyms maps verbs that are common in other programs to their equivalents in nodectl.
 var synonyms = map[string][]string{
 	"ls": {"list"}, "rm": {"delete", "remove"}, "delete": {"remove"}, "remove": {"delete"}, "get": {"show", "info"},
-	"info": {"show", "status"}, "new": {"create", "add"}, "create": {"new", "add"}, "add": {"create"}, "generate": {"create", "new"},
+	"info": {"show", "status"}, "new": {"create", "add"}, "create": {"new", "add"}, "add": {"create"},
+	"generate": {"create", "new"},
 }
 
-// guessedCommands are commands that people guess, and those that do the job.
+// guessedCommands maps commands that users tend to guess to the commands that they need.
 var guessedCommands = map[string]string{
 	"nodectl unseal":           "nodectl seal enter",
 	"nodectl operator unseal":  "nodectl seal enter",
@@ -29,8 +30,8 @@ var guessedCommands = map[string]string{
 	"nodectl device provision": "nodectl device replace",
 }
 
-// checkHelpTopic returns the error for a word that is no command in a call for help, or nil. Help for
-// the noun before it was shown.
+// checkHelpTopic returns an error if the user requested help for an unknown command. In that case cobra shows the help
+// of the parent command, and reports no error itself.
 func checkHelpTopic(c *cobra.Command) error {
 	words := c.Flags().Args()
 	if c.Name() == "help" {
@@ -44,7 +45,9 @@ func checkHelpTopic(c *cobra.Command) error {
 	return unknownVerbError(c, words[0])
 }
 
-// unknownVerbError is the error for a word after a noun, or after the root, that is no command there.
+// unknownVerbError returns the usage error for a word that is not a subcommand of noun, which may be the root. Its hint
+// suggests the first of these that exists: an entry of guessedCommands, synonyms, similar names under noun, the same
+// name anywhere in the command tree, or similar names anywhere.
 func unknownVerbError(noun *cobra.Command, word string) error {
 	names, path := verbNames(noun), noun.CommandPath()
 	var suggestions []string
@@ -84,7 +87,7 @@ func verbNames(noun *cobra.Command) []string {
 	return names
 }
 
-// findCommands returns the commands below c with a name that fits.
+// findCommands returns the full paths of the available commands below c whose names satisfy match.
 func findCommands(c *cobra.Command, match func(name string) bool) []string {
 	var all []string
 	for _, verb := range c.Commands() {
@@ -96,8 +99,8 @@ func findCommands(c *cobra.Command, match func(name string) bool) []string {
 	return all
 }
 
-// flagUsageError is the error for a flag that cannot be parsed. Behind a noun or the root it is often
-// the flag of a mistyped verb.
+// flagUsageError converts an error of the flag parser to a usage error, and suggests alternatives to an unknown flag.
+// If c is a group with a positional argument, it reports that argument instead, as it is probably a mistyped verb.
 func flagUsageError(c *cobra.Command, err error) error {
 	if words := c.Flags().Args(); c.HasSubCommands() && len(words) > 0 {
 		return unknownVerbError(c, words[0])
@@ -107,6 +110,7 @@ func flagUsageError(c *cobra.Command, err error) error {
 	if !errors.As(err, &unknown) {
 		return usageErr
 	}
+
 	var names []string
 	add := func(f *pflag.Flag) {
 		if !f.Hidden {
@@ -120,7 +124,7 @@ func flagUsageError(c *cobra.Command, err error) error {
 	if word == "json" {
 		suggestions = []string{"output json"}
 	}
-	if len(suggestions) == 0 { // --input for --in
+	if len(suggestions) == 0 { // try the flags that are a prefix of word, such as --in for --input
 		suggestions = slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(word, name) })
 	}
 	if len(suggestions) == 0 {
@@ -129,8 +133,8 @@ func flagUsageError(c *cobra.Command, err error) error {
 	return WithHint("did you mean --"+strings.Join(suggestions, " or --")+"? See "+c.CommandPath()+" --help", usageErr)
 }
 
-// redactFlagError returns an error of the flag parser without an argument that may be a secret: PEM begins
-// with dashes, and a passphrase may.
+// redactFlagError removes an argument that may be a secret from an error of the flag parser. The parser can mistake a
+// secret for a flag, because PEM starts with dashes, and so can a passphrase.
 func redactFlagError(err error) error {
 	var unknown *pflag.NotExistError
 	switch {
@@ -145,7 +149,8 @@ func redactFlagError(err error) error {
 	return err
 }
 
-// similarNames returns the names that somebody may have meant who typed word, as cobra finds commands.
+// similarNames returns, in sorted order, the names that resemble word or start with it. It builds temporary commands in
+// order to reuse cobra's suggestion algorithm.
 func similarNames(word string, names []string) []string {
 	parent := &cobra.Command{SuggestionsMinimumDistance: min(maxEditDistance, len(word)-1)}
 	for _, name := range names {

@@ -17,23 +17,27 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Column is a column of a table. Only its Name matters in a pipe, where scripts read it.
+// A command prints a table by passing [App.PrintTable] a function that calls [Header] and [Row]. On a terminal, that
+// function's writer is a *screen, which collects the cells so that they can be fitted to the terminal's width. Any
+// other destination is called a pipe here, and receives all columns in full.
+
+// Column describes a column of a table. In a pipe, only Name is used.
 type Column struct {
 	Name         string // the heading
-	TerminalName string // the heading on a terminal, if it is another
-	// ID allows hexadecimal IDs to be cut to their [words.ShortID] form. It must not be set if a command
-	// takes them only whole.
+	TerminalName string // if not empty, replaces Name on a terminal
+	// ID allows hexadecimal IDs to be shortened with [words.ShortID]. It must not be set if a command accepts
+	// these IDs only in full.
 	ID bool
-	// Optional, above 0, allows the column to be left out. Those with low numbers get room first.
+	// Optional, if positive, allows the column to be omitted. Columns with lower values are given space first.
 	Optional int
 }
 
-// Cell is a value that scripts read in one form, and people in another.
+// Cell is a value that has one form for scripts and another for people at a terminal.
 type Cell struct{ Pipe, Terminal string }
 
 func (c Cell) String() string { return c.Pipe }
 
-// For returns the form for the reader of a table.
+// For returns the form that suits w, the writer that [App.PrintTable] passed to its render function.
 func (c Cell) For(w io.Writer) string {
 	if _, onScreen := w.(*screen); onScreen {
 		return c.Terminal
@@ -41,7 +45,7 @@ func (c Cell) For(w io.Writer) string {
 	return c.Pipe
 }
 
-// Header begins a table, which ends at an empty line. A heading is a [Column], or only its name.
+// Header starts a table, which ends at an empty line. Each heading is either a [Column] or a column's name.
 func Header(w io.Writer, headings ...any) {
 	columns, names := make([]Column, len(headings)), make([]any, len(headings))
 	for i, heading := range headings {
@@ -81,7 +85,8 @@ func Row(w io.Writer, cells ...any) {
 	fmt.Fprintln(w, strings.Join(texts, "\t"))
 }
 
-// PrintTable aligns the rows that text writes. If out is a terminal, they are fitted to its width.
+// PrintTable prints the rows that render writes, in aligned columns. If out is a terminal, the rows are fitted to its
+// width, except with --output wide.
 func (a *App) PrintTable(out io.Writer, render func(w io.Writer)) error {
 	if width, ok := terminalWidth(out); ok {
 		return a.printFitted(out, width, render)
@@ -110,7 +115,7 @@ func (a *App) printFitted(out io.Writer, width int, render func(w io.Writer)) er
 	return err
 }
 
-// terminalWidth returns the number of columns of out, and false if it is no terminal.
+// terminalWidth returns the width of out in columns, and whether out is a terminal.
 func terminalWidth(out io.Writer) (int, bool) {
 	file, ok := out.(*os.File)
 	if !ok {
@@ -123,6 +128,7 @@ func terminalWidth(out io.Writer) (int, bool) {
 // screen collects the output for a terminal.
 type screen struct{ tables []*table }
 
+// currentTable returns the table that receives new rows, and creates it if there is none.
 func (s *screen) currentTable() *table {
 	if len(s.tables) == 0 {
 		s.tables = append(s.tables, &table{})
@@ -130,7 +136,8 @@ func (s *screen) currentTable() *table {
 	return s.tables[len(s.tables)-1]
 }
 
-// Write takes text that is no row. Its lines are not broken, so that a command in them can be copied.
+// Write adds free text between rows. The text is not wrapped, so that a command in it can be copied. Leading tabs
+// become an indent, and a lone newline ends the current table.
 func (s *screen) Write(text []byte) (int, error) {
 	line := string(text)
 	if rest := strings.TrimLeft(line, "\t"); rest != line {
@@ -151,7 +158,7 @@ type table struct {
 	rows      []row
 }
 
-// row has cells, or else a text that is printed as it is.
+// row holds either cells or, if cells is nil, free text that is printed verbatim.
 type row struct {
 	cells []string
 	text  string
@@ -171,7 +178,7 @@ func (r row) cell(column int) string {
 	return ""
 }
 
-// allColumns returns the numbers of all columns.
+// allColumns returns the indexes of all columns.
 func (t *table) allColumns() []int {
 	numbers := make([]int, len(t.columns))
 	for i := range numbers {
@@ -180,18 +187,24 @@ func (t *table) allColumns() []int {
 	return numbers
 }
 
-// writeFitted writes the table within a width, and reports whether something was cut or left out. Empty
-// columns are never shown. Then, as far as needed: IDs are cut, optional columns are left out, and
-// the last column is broken into lines. If the others are still too wide, each row becomes a list.
+// writeFitted writes the table within width, and reports whether any information was omitted.
+//
+// A table without a header only has its last column wrapped. In other tables, a column that is empty in every row is
+// hidden. If the rest is too wide, IDs are shortened, optional columns are omitted as needed, and the last column is
+// wrapped. If the required columns before the last still do not fit, each row is written in full as a list.
 func (t *table) writeFitted(page *strings.Builder, width int) (shortened bool) {
 	nonEmpty := t.allColumns()
 	if t.hasHeader && len(t.rows) > 0 {
-		nonEmpty = slices.DeleteFunc(nonEmpty, func(c int) bool { return !slices.ContainsFunc(t.rows, func(r row) bool { return r.cell(c) != "" }) })
+		nonEmpty = slices.DeleteFunc(nonEmpty, func(c int) bool {
+			return !slices.ContainsFunc(t.rows, func(r row) bool { return r.cell(c) != "" })
+		})
 	}
 	if !t.hasHeader || totalWidth(t.widths(), nonEmpty) <= width {
 		t.write(page, nonEmpty, width)
 		return false
 	}
+
+	// Start with short IDs and only the required columns.
 	short, shortened := t.withShortIDs()
 	widths := short.widths()
 	shown := slices.DeleteFunc(slices.Clone(nonEmpty), func(c int) bool { return t.columns[c].Optional > 0 })
@@ -199,6 +212,8 @@ func (t *table) writeFitted(page *strings.Builder, width int) (shortened bool) {
 		t.writeLists(page, nonEmpty, width)
 		return false
 	}
+
+	// Add each optional column that fits, in order of priority.
 	optional := slices.DeleteFunc(slices.Clone(nonEmpty), func(c int) bool { return t.columns[c].Optional == 0 })
 	slices.SortStableFunc(optional, func(a, b int) int { return t.columns[a].Optional - t.columns[b].Optional })
 	for _, c := range optional {
@@ -206,7 +221,7 @@ func (t *table) writeFitted(page *strings.Builder, width int) (shortened bool) {
 		slices.Sort(candidate)
 		needed := totalWidth(widths, candidate)
 		if last := candidate[len(candidate)-1]; t.columns[last].Optional == 0 {
-			needed -= max(0, widths[last]-minWrapWidth)
+			needed -= max(0, widths[last]-minWrapWidth) // a required last column may be wrapped to make space
 		}
 		if needed <= width {
 			shown = candidate
@@ -216,10 +231,10 @@ func (t *table) writeFitted(page *strings.Builder, width int) (shortened bool) {
 	return shortened || len(shown) < len(nonEmpty) && len(t.rows) > 0
 }
 
-// fullIDPattern matches the ID of a node or a ceremony, a fingerprint or a hash.
+// fullIDPattern matches a node ID, a ceremony ID, a fingerprint or a hash.
 var fullIDPattern = regexp.MustCompile(`\b[0-9a-f]{32,}\b`)
 
-// withShortIDs returns a copy in which IDs are cut, and whether there were any.
+// withShortIDs returns a copy of t in which the IDs in ID columns are shortened, and reports whether there were any.
 func (t *table) withShortIDs() (short *table, shortened bool) {
 	short = &table{columns: t.columns, hasHeader: t.hasHeader}
 	for _, r := range t.rows {
@@ -246,7 +261,7 @@ func (t *table) widths() []int {
 	return widths
 }
 
-// totalWidth returns the width of these columns side by side.
+// totalWidth returns the combined width of the given columns, including the gaps between them.
 func totalWidth(widths, columns []int) int {
 	sum := -columnGap
 	for _, c := range columns {
@@ -255,7 +270,7 @@ func totalWidth(widths, columns []int) int {
 	return sum
 }
 
-// write writes these columns, with the last one broken into lines.
+// write writes the given columns, and wraps the last one to fit within width. An empty cell is shown as "-".
 func (t *table) write(page *strings.Builder, columns []int, width int) {
 	widths, rows := t.widths(), t.rows
 	if t.hasHeader {

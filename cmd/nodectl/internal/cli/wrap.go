@@ -7,15 +7,17 @@ import (
 )
 
 const (
-	columnGap      = 2  // blanks between two columns
-	minWrapWidth   = 20 // a text is not broken into lines that are narrower than this
+	columnGap      = 2  // the number of spaces between two columns
+	minWrapWidth   = 20 // the narrowest column in which text is wrapped
 	unlimitedWidth = math.MaxInt32
 )
 
-// wrap returns lead and text as lines of at most width columns. The text is broken between words,
-// and its lines begin below each other. If lead leaves too little room, the text begins in the next
-// line. A word is never broken: it moves to the left, and if it is too long even so, the terminal
-// breaks it, and it can still be copied.
+// wrap returns prefix followed by text, which is wrapped between words to width columns. Continuation lines are aligned
+// with the start of text. If prefix leaves too little space, text starts on the next line. If prefix is empty, text is
+// not wrapped.
+//
+// A word is never split, so that it can be copied. A long word is indented less, and if it still does not fit, the
+// terminal wraps it.
 func wrap(prefix, text string, width int) string {
 	indent := displayWidth(prefix)
 	if prefix == "" || indent+displayWidth(text) <= width {
@@ -41,8 +43,8 @@ func wrap(prefix, text string, width int) string {
 	return lines.String()
 }
 
-// splitWords splits a text into words. A nodectl command, up to the next punctuation, is one word:
-// a part of it that is pasted alone might do something else.
+// splitWords splits text into the units that wrap keeps on one line. A nodectl command, up to the next punctuation
+// mark, is one unit, because a fragment that is pasted on its own might do something different.
 func splitWords(text string) (parts []string) {
 	inCommand := false
 	for _, word := range strings.FieldsFunc(text, looksBlank) {
@@ -56,20 +58,23 @@ func splitWords(text string) (parts []string) {
 	return parts
 }
 
-// looksBlank also has the characters that are drawn as blanks without being any. A word that is padded with
-// them moves to the left, where it could imitate a label and its value.
+// looksBlank reports whether r is white space, or is displayed like it: a Hangul filler or the blank Braille pattern.
+// If such characters could pad a word, wrap would move that word left, where it could imitate a label and its value.
 func looksBlank(r rune) bool {
 	return unicode.IsSpace(r) || strings.ContainsRune("\u115f\u1160\u2800\u3164\uffa0", r)
 }
 
-// displayWidth returns how many columns of a terminal a text takes.
+// displayWidth estimates how many terminal columns text occupies.
 func displayWidth(text string) (width int) {
 	for _, r := range text {
 		switch {
-		case r < 0x300:
+		case r < 0x300: // there are no combining or wide characters below U+0300
 			width++
-		case unicode.In(r, unicode.Mn, unicode.Me):
-		case r >= 0x1f300, r >= 0x3000 && r <= 0x30ff, r >= 0xff01 && r <= 0xff60, unicode.In(r, unicode.Han, unicode.Hangul): // emoji and East Asian scripts
+		case unicode.In(r, unicode.Mn, unicode.Me): // combining marks have no width
+		case r >= 0x1f300, // emoji
+			r >= 0x3000 && r <= 0x30ff, // CJK punctuation and kana
+			r >= 0xff01 && r <= 0xff60, // full-width forms
+			unicode.In(r, unicode.Han, unicode.Hangul):
 			width += 2
 		default:
 			width++

@@ -19,7 +19,8 @@ func (f *Flags) RegisterFileFlags(c *cobra.Command) {
 		"`KEYFILE` with your age key, to check your escrow file; by default NAME.key beside your NAME.pem")
 }
 
-// EscrowKeyLoader returns a function that reads the caller's age keys once, or nil if no such file is known.
+// EscrowKeyLoader returns a function that reads and caches the caller's age keys, which decrypt their escrow file. It
+// also stores the function in f.Options. It returns nil if --identity is not set and there is no default key file.
 func (f *Flags) EscrowKeyLoader(a *cli.App) func(context.Context) ([]*age.X25519Identity, error) {
 	if f.identity == "" {
 		f.identity = a.EscrowKeyPath()
@@ -36,7 +37,8 @@ func (f *Flags) EscrowKeyLoader(a *cli.App) func(context.Context) ([]*age.X25519
 	return f.Options.EscrowKeys
 }
 
-// prepareFiles makes sure, before the review, that the caller can store the files of a plan.
+// prepareFiles sets up the escrow key loader, and checks that --dir is writable if the caller will store files there.
+// That applies to every approver of an escrow step, and to the author of a backup step. It runs before the review.
 func (f *Flags) prepareFiles(a *cli.App, p *operator.Plan) error {
 	f.EscrowKeyLoader(a)
 	for _, s := range p.Steps {

@@ -1,4 +1,10 @@
-// Package plancmd is nodectl plan. It also has the flags, the review and the output of all commands that make a plan.
+// Package plancmd implements "nodectl plan", and the flags, review and output of all commands that create a plan.
+//
+// A plan is a signed list of steps that each approver reviews once. Its author and approvers then follow the plan:
+// the author's command starts each step, and the approvers' commands sign the ceremonies that match the reviewed steps.
+//
+// Start with [Flags]. A command that creates a plan calls [Flags.Register] and [Flags.Run], and a command that approves
+// one calls [Flags.Approve]. Package operator verifies and executes the plan.
 package plancmd
 
 import (
@@ -20,15 +26,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// Command returns the "plan" command group.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("plan", "list, show and cancel plans: several steps with one review",
 		listCommand(a), showCommand(a), approveCommand(a), cancelCommand(a))
 }
 
-// IsID reports whether an argument is an ID or the beginning of one, and not a file.
+// IsID reports whether an argument looks like a hexadecimal ID or ID prefix, rather than a file name.
 var IsID = regexp.MustCompile(`^[0-9a-fA-F]{1,64}$`).MatchString
 
-// withPlan calls work with the plan that an argument names. Anything but hexadecimal digits is a file.
+// withPlan opens a session, loads the named plan with loadPlan, and calls work.
 func withPlan(
 	a *cli.App, c *cobra.Command, name string, work func(context.Context, *operator.Operator, *operator.Plan) error,
 ) error {
@@ -42,12 +49,13 @@ func withPlan(
 	})
 }
 
+// loadPlan returns the plan that name identifies, which is an ID if it satisfies [IsID] and a path otherwise.
 func loadPlan(ctx context.Context, op *operator.Operator, name string) (*operator.Plan, error) {
 	if IsID(name) {
 		return op.ReviewPlan(ctx, name)
 	}
 	const hint = "give an ID from nodectl plan list, or a file that --plan-out has written"
-	content, err := cli.ReadFile(ctx, name, 2*api.MaxPlan, hint)
+	content, err := cli.ReadFile(ctx, name, 2*api.MaxPlan, hint) // allow for the overhead of the file's encoding
 	if err != nil {
 		return nil, cli.WithHint(hint, err)
 	}
@@ -80,6 +88,7 @@ description is the author's own: nodectl plan show says what a plan really does.
 	return c
 }
 
+// printPlans prints a list of plans. Unless all is true, it omits those that are done or cannot continue.
 func printPlans(a *cli.App, plans []*operator.Plan, all bool) error {
 	listed := []Review{}
 	for _, p := range plans {
@@ -128,7 +137,9 @@ A second ceremony for a step that you have signed needs your answer or --retries
 --yes does not cover it. With --yes, give the whole ID or a file.`,
 		Example: "  nodectl plan approve 5d1c09be\n  nodectl plan approve replace.plan",
 		RunE: func(c *cobra.Command, args []string) error {
-			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return f.Approve(ctx, s, args[0]) })
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				return f.Approve(ctx, s, args[0])
+			})
 		},
 	}
 	f.RegisterApproverFlags(a, c)
@@ -141,7 +152,7 @@ func (f *Flags) RegisterApproverFlags(a *cli.App, c *cobra.Command) {
 	f.RegisterFileFlags(c)
 }
 
-// Approve reviews and follows somebody else's plan, which an ID or a file names.
+// Approve reviews, approves and follows another author's plan. name is the plan's ID or the path of its file.
 func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error {
 	op := s.Operator()
 	p, err := loadPlan(ctx, op, name)
@@ -152,7 +163,7 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 		return cli.WithHint("to resume it, give the command that made it again",
 			cli.UsageErrorf("you are the author of plan %.16s", p.ID))
 	}
-	// An author can make two plans whose IDs begin alike, and exchange them after one was read.
+	// A malicious author can create two plans with the same ID prefix, and swap them after the approver has read one.
 	if s.App.Yes && !p.Approved && IsID(name) && len(name) < len(p.ID) {
 		return cli.WithHint("copy it from the review that you have read: nodectl plan show",
 			cli.UsageErrorf("--yes needs the whole ID of the plan"))
@@ -161,8 +172,11 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 	if err := f.Run(ctx, s.App, op, p); err != nil || !alreadyDone {
 		return err
 	}
-	if err := s.TrustStore().Refresh(ctx); errors.Is(err, operator.ErrMemberGone) { // only following a plan drops its pins
-		s.App.Infof("warning: %s, but your cluster file still trusts it: if that is right, run nodectl cluster refresh", api.Plain(err.Error()))
+
+	// A removed member is unpinned while the plan is followed, so an approver who arrives later may still trust it.
+	if err := s.TrustStore().Refresh(ctx); errors.Is(err, operator.ErrMemberGone) {
+		s.App.Infof("warning: %s, but your cluster file still trusts it: if that is right, run nodectl cluster refresh",
+			api.Plain(err.Error()))
 	}
 	return nil
 }
@@ -194,13 +208,14 @@ stop. A client with the role approver ends only its own part.`,
 }
 
 func cancelPlan(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan, reason string) error {
-	if a.IsInteractive() { // a script needs no --yes, as for ceremony deny
+	if a.IsInteractive() { // as with "ceremony deny", a script does not need --yes
 		question := fmt.Sprintf("cancel plan %.16s of %s after %s", p.ID, p.Author, stepsDone(p))
 		if err := a.Confirm(ctx, question); err != nil {
 			return err
 		}
 	}
-	if err := op.CancelPlan(ctx, p, reason); err != nil { // also if it is done, which may be only its author's word
+	// Cancel even a plan that appears to be done, because that may only be its author's unverified claim.
+	if err := op.CancelPlan(ctx, p, reason); err != nil {
 		return err
 	}
 	if p.Done >= len(p.Steps) {

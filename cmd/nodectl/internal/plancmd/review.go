@@ -11,15 +11,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// Review is a plan as JSON, for -o json and for the console.
+// Review is the JSON representation of a plan, which --output json and the console use.
 type Review struct {
 	*operator.Plan
 	Summary []Line `json:"summary"`
-	// Refused says why the plan cannot be approved or resumed.
+	// Refused is the reason why the plan cannot be approved or resumed, if any.
 	Refused string `json:"refused,omitempty"`
 }
 
-// Line is a fact about a plan.
+// Line is one labelled line of a plan's summary.
 type Line struct {
 	Label   string `json:"label"`
 	Text    string `json:"text"`
@@ -38,7 +38,8 @@ func NewReview(p *operator.Plan) Review {
 	return r
 }
 
-// refusalUnlessDone ignores that a finished plan has expired, or no longer fits the cluster.
+// refusalUnlessDone returns the reason why p cannot be approved or resumed. It returns nil for a completed plan, where
+// it does not matter that the plan has expired or no longer matches the cluster.
 func refusalUnlessDone(p *operator.Plan) error {
 	if p.State == api.PlanDone {
 		return nil
@@ -46,7 +47,7 @@ func refusalUnlessDone(p *operator.Plan) error {
 	return p.Refusal
 }
 
-// DisplayState returns the state of a plan, or "invalid" if it has not ended and cannot go on.
+// DisplayState returns the state of a plan, or "invalid" if the plan is neither done nor cancelled but cannot continue.
 func DisplayState(p *operator.Plan) string {
 	if p.State != api.PlanCancelled && refusalUnlessDone(p) != nil {
 		return "invalid"
@@ -58,8 +59,9 @@ func stepsDone(p *operator.Plan) string {
 	return fmt.Sprintf("%d of %s", p.Done, words.Count(len(p.Steps), "step"))
 }
 
-// writeReview puts the summary last, so that it is on the screen with the question however long the plan is.
-// It marks no step as done: that is the author's word, and the approval covers every step.
+// writeReview writes the text that an approver reviews. The summary comes last, so that it is visible above the prompt
+// however long the plan is. No step is marked as done, because progress is only the author's claim, and the approval
+// covers every step.
 func writeReview(w io.Writer, p *operator.Plan) {
 	if p.Headline != "" {
 		cli.Row(w, "WARNING", p.Headline)
@@ -71,6 +73,7 @@ func writeReview(w io.Writer, p *operator.Plan) {
 	}
 }
 
+// writeSteps writes the steps of p and their effects, starting at the zero-based index from.
 func writeSteps(w io.Writer, p *operator.Plan, from int) {
 	for i, s := range p.Steps[from:] {
 		cli.Row(w, fmt.Sprintf("step %d", from+i+1), s.Text)
@@ -89,6 +92,7 @@ func writeSteps(w io.Writer, p *operator.Plan, from int) {
 	}
 }
 
+// writeProgress writes the reported state of the plan and of its participants.
 func writeProgress(w io.Writer, p *operator.Plan) {
 	cli.Row(w, "state (unverified)", DisplayState(p)+", "+stepsDone(p)+" done")
 	for _, r := range p.Reports {

@@ -17,20 +17,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// Flags are the flags of all commands that make a plan.
+// Flags holds the flags of the commands that create or approve a plan.
 type Flags struct {
 	Reason  string
 	Expires time.Duration
 	DryRun  bool
 	// Options are set by the command's own flags.
 	Options operator.PlanOptions
-	// Others, if set, says what the other approvers do instead of nodectl plan approve.
+	// ApproverHint, if set, replaces the message that tells the other approvers to run "nodectl plan approve".
 	ApproverHint string
 
-	out, identity string
+	out, identity string // --plan-out and --identity
 }
 
-// Register adds the flags to a command.
+// Register adds the flags of a command that creates a plan.
 func (f *Flags) Register(a *cli.App, c *cobra.Command) {
 	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the approvers and for the audit log")
 	cli.SecondsVar(c.Flags(), &f.Expires, "expires", 24*time.Hour, "no step of the plan is signed after `DURATION`")
@@ -46,7 +46,7 @@ func addConfirmFlags(a *cli.App, c *cobra.Command) {
 		"sign up to `N` new ceremonies for steps that you have signed before, without being asked")
 }
 
-// Run is [Flags.Follow], and then prints the result.
+// Run calls [Flags.Follow]. With --output json, it then prints the completed plan.
 func (f *Flags) Run(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
 	if err := f.Follow(ctx, a, op, p); err != nil || f.DryRun {
 		return err
@@ -54,8 +54,10 @@ func (f *Flags) Run(ctx context.Context, a *cli.App, op *operator.Operator, p *o
 	return a.PrintResult(NewReview(p), func(io.Writer) {})
 }
 
-// Follow shows a plan, asks for the caller's approval unless the journal has it, and follows the plan to its end. It
-// serves authors and approvers alike. It prints nothing on stdout, except that with DryRun it only prints the plan.
+// Follow shows a plan and prompts for approval, unless the caller's local journal already records one. It then takes
+// part in the plan, as its author or as an approver, until the plan ends. It prints nothing on stdout.
+//
+// If f.DryRun is set, Follow instead prints the plan on stdout and changes nothing.
 func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
 	switch {
 	case f.DryRun && f.out != "":
@@ -70,6 +72,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 		a.Infof("plan %.16s is already done; nothing was changed", p.ID)
 		return nil
 	}
+
 	if err := f.prepareFiles(a, p); err != nil {
 		return err
 	}
@@ -79,6 +82,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	if err := f.writePlanFile(a, p); err != nil {
 		return err
 	}
+
 	f.printInstructions(a, p)
 	if err := op.FollowPlan(ctx, p, f.Options); err != nil {
 		return explainInterruption(ctx, p, err)
@@ -90,6 +94,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	return nil
 }
 
+// printInstructions tells an author what the other approvers must run, or an approver to leave the command running.
 func (f *Flags) printInstructions(a *cli.App, p *operator.Plan) {
 	hasCeremony := func(s operator.PlanStep) bool { return s.Ceremony != "" }
 	if p.Mine && p.Needed > 1 && slices.ContainsFunc(p.Steps, hasCeremony) {
@@ -99,6 +104,8 @@ func (f *Flags) printInstructions(a *cli.App, p *operator.Plan) {
 	}
 }
 
+// reviewAndApprove prints the review on stderr, obtains confirmation, and approves the plan. It skips these steps if
+// the caller has already approved the plan. In either case it fails if the plan cannot continue.
 func reviewAndApprove(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
 	if p.Approved {
 		if p.Refusal == nil && p.State != api.PlanDone {
@@ -115,6 +122,7 @@ func reviewAndApprove(ctx context.Context, a *cli.App, op *operator.Operator, p 
 	return op.ApprovePlan(ctx, p)
 }
 
+// writePlanFile writes the signed plan to the file that --plan-out specifies, if any.
 func (f *Flags) writePlanFile(a *cli.App, p *operator.Plan) error {
 	if f.out == "" {
 		return nil
@@ -126,11 +134,12 @@ func (f *Flags) writePlanFile(a *cli.App, p *operator.Plan) error {
 	return a.WriteOutput(f.out, content, 0o644)
 }
 
-// abandonSetupHint is the advice for the time without a cluster file, which nodectl plan cancel needs.
+// abandonSetupHint explains how to abandon a cluster setup before there is a cluster file, which "plan cancel" needs.
 const abandonSetupHint = "before its first step, cluster setup needs no cancellation: " +
 	"each operator stops their command, and may give it again with other arguments"
 
-// explainInterruption replaces the error that follows from a signal or from --timeout.
+// explainInterruption replaces an error caused by a signal or by --timeout with one that reports the plan's progress
+// and how to resume. It returns other errors unchanged.
 func explainInterruption(ctx context.Context, p *operator.Plan, err error) error {
 	if ctx.Err() == nil || errors.Is(err, operator.ErrPlanDiffers) || errors.Is(err, operator.ErrPlanCancelled) {
 		return err

@@ -14,7 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// SourceFlags name the files from which a plan takes the DKEK.
+// SourceFlags holds the flags that specify the escrow or share files from which a plan reconstructs the DKEK (device
+// key encryption key).
 type SourceFlags struct {
 	escrow, kcv string
 	with, at    []string
@@ -22,7 +23,8 @@ type SourceFlags struct {
 
 // Register adds the flags to a command.
 func (f *SourceFlags) Register(c *cobra.Command) {
-	c.Flags().StringVar(&f.escrow, "escrow", "", "take the DKEK from the escrow that your `FILE` belongs to, or pick one from a directory")
+	c.Flags().StringVar(&f.escrow, "escrow", "",
+		"take the DKEK from the escrow that your `FILE` belongs to, or pick one from a directory")
 	c.Flags().StringSliceVar(&f.with, "with", nil,
 		"`NAMES` of the people who will enter their escrow files; by default operators first")
 	c.Flags().StringArrayVar(&f.at, "at", nil,
@@ -30,8 +32,9 @@ func (f *SourceFlags) Register(c *cobra.Command) {
 	c.Flags().StringVar(&f.kcv, "kcv", "", "the key check value that share files must give, 16 `HEX` digits")
 }
 
-// Read returns the source, or nil if no flag was given. It checks the escrow file, and its share if the caller has
-// the key for that. A directory is passed on, because the right file depends on the backup or the cluster.
+// Read returns the DKEK source that the flags describe, or nil if none of them is set. It validates the escrow file,
+// and also the share in it if the caller has the matching age key. If --escrow names a directory, Read returns the path
+// without selecting a file, because the right file depends on the backup or the cluster.
 func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *operator.DKEKSource, err error) {
 	if f.escrow+f.kcv == "" && len(f.with)+len(f.at) == 0 {
 		return nil, nil
@@ -47,6 +50,7 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 	if source.At, err = cli.ParseAtFlag(f.at); err != nil || f.escrow == "" || userfile.IsDir(f.escrow) {
 		return source, err
 	}
+
 	file, err := a.ReadEscrow(ctx, f.escrow, "")
 	if err != nil {
 		return nil, err
