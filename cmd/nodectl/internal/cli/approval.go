@@ -22,7 +22,7 @@ func AddWaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
 		if *wait && *noWait {
 			return UsageErrorf("give --wait or --no-wait, not both")
 		}
-		*noWait = *noWait || c.Flags().Changed("wait") && !*wait
+		*noWait = *noWait || (c.Flags().Changed("wait") && !*wait)
 		return nil
 	}
 }

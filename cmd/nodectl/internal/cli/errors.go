@@ -191,7 +191,8 @@ func suggestsCommand(apiErr *api.Error) bool {
 // letters. It therefore preserves identifiers and abbreviations, such as "PIN".
 func LowerFirst(text string) string {
 	word, _, _ := strings.Cut(text, " ")
-	if word == "" || word[0] < 'A' || word[0] > 'Z' || strings.ContainsFunc(word[1:], func(r rune) bool { return r < 'a' || r > 'z' }) {
+	startsUpper := word != "" && word[0] >= 'A' && word[0] <= 'Z'
+	if !startsUpper || strings.ContainsFunc(word[1:], func(r rune) bool { return r < 'a' || r > 'z' }) {
 		return text
 	}
 	return strings.ToLower(word) + text[len(word):]

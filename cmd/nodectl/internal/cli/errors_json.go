@@ -54,7 +54,9 @@ func hasJSONOutputFlag(args []string) bool {
 		args = args[:end]
 	}
 	for i, arg := range args {
-		if arg == "-ojson" || arg == "-o=json" || arg == "--output=json" || arg == "json" && i > 0 && (args[i-1] == "-o" || args[i-1] == "--output") {
+		joined := arg == "-ojson" || arg == "-o=json" || arg == "--output=json"
+		separate := arg == "json" && i > 0 && (args[i-1] == "-o" || args[i-1] == "--output")
+		if joined || separate {
 			return true
 		}
 	}

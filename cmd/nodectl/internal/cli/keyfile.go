@@ -251,7 +251,9 @@ func WritePrivate(path string, content []byte) error {
 	}
 	info, err := os.Stat(path)
 	if err == nil && info.Mode().IsRegular() && info.Mode().Perm()&0o007 != 0 {
-		return errors.Join(WithHint(privateMountHint+", and repeat this", fmt.Errorf("every user of this machine can read %s: it was removed", path)), os.Remove(path))
+		exposedErr := fmt.Errorf("every user of this machine can read %s: it was removed", path)
+		removeErr := os.Remove(path)
+		return errors.Join(WithHint(privateMountHint+", and repeat this", exposedErr), removeErr)
 	}
 	return err
 }
@@ -270,7 +272,7 @@ func WriteNew(path string, content []byte, mode os.FileMode) error {
 // [WriteNew] can leave such a file behind.
 func IsMissingOrEmpty(path string) bool {
 	info, err := os.Lstat(path)
-	return errors.Is(err, fs.ErrNotExist) || err == nil && info.Mode().IsRegular() && info.Size() == 0
+	return errors.Is(err, fs.ErrNotExist) || (err == nil && info.Mode().IsRegular() && info.Size() == 0)
 }
 
 // RemoveIfEmpty removes the file at path if it is empty.

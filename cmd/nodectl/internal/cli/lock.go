@@ -28,7 +28,8 @@ func LockFile(ctx context.Context, path string, timeout time.Duration) (*os.File
 			return file, nil
 		}
 		if errors.Is(err, unix.EWOULDBLOCK) {
-			if err = ErrLocked; time.Since(start) < timeout {
+			err = ErrLocked
+			if time.Since(start) < timeout {
 				ctxErr := retry.Sleep(ctx, 20*time.Millisecond)
 				if ctxErr == nil {
 					continue

@@ -9,6 +9,7 @@ import (
 	"io"
 	"math"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"unicode"
@@ -162,11 +163,7 @@ func ParseVerbs(names []string) ([]api.Verb, error) {
 	}
 	var verbs []api.Verb
 	for _, name := range names {
-		known := false
-		for _, v := range api.Verbs() {
-			known = known || name == string(v)
-		}
-		if !known {
+		if !slices.Contains(api.Verbs(), api.Verb(name)) {
 			return nil, UsageErrorf("unknown verb %.40q: one of %s", name, describe.JoinVerbs(api.Verbs()))
 		}
 		verbs = append(verbs, api.Verb(name))

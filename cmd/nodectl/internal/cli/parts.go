@@ -29,7 +29,8 @@ func (a *App) NewListPrinter(field string) *ListPrinter {
 // own headings. In a pipe, all pages form one table, which [ListPrinter.Finish] prints.
 func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Writer, T)) error {
 	a := l.app
-	if l.pages++; a.Output != "json" {
+	l.pages++
+	if a.Output != "json" {
 		render := func(w io.Writer) {
 			if l.pages == 1 || l.piped == nil {
 				Header(w, headings...)
@@ -50,7 +51,8 @@ func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Wri
 		fmt.Fprintf(&out, "{\n  %q: [", l.field)
 	}
 	for _, entry := range entries {
-		if l.entries++; l.entries > 1 {
+		l.entries++
+		if l.entries > 1 {
 			out.WriteByte(',')
 		}
 		encoded.Reset()

@@ -76,9 +76,10 @@ func (a *App) WarnIfAccessChanged(path string, old fs.FileInfo) {
 	if old == nil || err != nil {
 		return
 	}
-	if oldOwner, newOwner := atomicfile.OwnerOf(old), atomicfile.OwnerOf(current); oldOwner != newOwner || old.Mode()&^current.Mode() != 0 {
-		a.Infof("warning: %s had owner %d:%d and mode %o, and now has %d:%d and %o: check who must read it",
-			path, oldOwner.User, oldOwner.Group, old.Mode().Perm(), newOwner.User, newOwner.Group, current.Mode().Perm())
+	oldOwner, newOwner := atomicfile.OwnerOf(old), atomicfile.OwnerOf(current)
+	if oldOwner != newOwner || old.Mode()&^current.Mode() != 0 {
+		a.Infof("warning: %s had owner %d:%d and mode %o, and now has %d:%d and %o: check who must read it", path,
+			oldOwner.User, oldOwner.Group, old.Mode().Perm(), newOwner.User, newOwner.Group, current.Mode().Perm())
 	}
 	if !os.SameFile(old, current) && atomicfile.HardLinks(old) > 1 {
 		a.Infof("warning: %s had other hard links, which still have the old content: use symbolic links instead", path)

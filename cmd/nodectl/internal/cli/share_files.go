@@ -31,7 +31,7 @@ func ParseAtFlag(values []string) (parts []api.ImportPart, err error) {
 	for _, text := range values {
 		name, count, found := strings.Cut(text, "=")
 		n, err := strconv.Atoi(cmp.Or(count, "1"))
-		if err != nil || found && count == "" || n < 1 || n > fsm.MaxShareFiles {
+		if err != nil || (found && count == "") || n < 1 || n > fsm.MaxShareFiles {
 			return nil, UsageErrorf("--at %.80q: want NODE=COUNT, of 1 to %d files", text, fsm.MaxShareFiles)
 		}
 		parts = append(parts, api.ImportPart{Node: name, Files: n})
@@ -75,7 +75,8 @@ func (a *App) PickEscrow(
 	parsed, _ := escrowfile.Parse(name, file.Content) // fails only for a directory
 	if file.Content == nil {
 		current := a.ClusterID(ctx)
-		preferences = append(slices.Insert(preferences, 0, escrowfile.PreferEncryptedTo(keys)), escrowfile.PreferCluster(current))
+		preferences = slices.Insert(preferences, 0, escrowfile.PreferEncryptedTo(keys))
+		preferences = append(preferences, escrowfile.PreferCluster(current))
 		if parsed, err = escrowfile.Select(a.Infof, name, preferences...); err != nil {
 			return file, err
 		}

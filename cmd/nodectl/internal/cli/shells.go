@@ -23,7 +23,8 @@ func addBuiltinCommands(root *cobra.Command) {
 		case "help":
 			c.Short, c.Long, c.Example = "show the help of a command", "", "  nodectl help key sign"
 		case "completion":
-			c.Short, c.Long, c.Example = "print a script that completes commands in a shell", "", "  "+shellExamples["bash"]
+			c.Short, c.Long = "print a script that completes commands in a shell", ""
+			c.Example = "  " + shellExamples["bash"]
 			c.Args = cobra.ArbitraryArgs
 			c.RunE = func(c *cobra.Command, given []string) error {
 				if len(given) > 0 {

@@ -68,7 +68,8 @@ func unknownVerbError(noun *cobra.Command, word string) error {
 		suggestions = findCommands(noun.Root(), func(name string) bool { return name == word })
 	}
 	if len(suggestions) == 0 {
-		suggestions = findCommands(noun.Root(), func(name string) bool { return len(similarNames(word, []string{name})) > 0 })
+		isSimilar := func(name string) bool { return len(similarNames(word, []string{name})) > 0 }
+		suggestions = findCommands(noun.Root(), isSimilar)
 	}
 	err := UsageErrorf("unknown command %.40q: one of %s", secret.RedactName(word), strings.Join(names, ", "))
 	if len(suggestions) == 0 {

@@ -228,7 +228,7 @@ func (t *table) writeFitted(page *strings.Builder, width int) (shortened bool) {
 		}
 	}
 	short.write(page, shown, width)
-	return shortened || len(shown) < len(nonEmpty) && len(t.rows) > 0
+	return shortened || (len(shown) < len(nonEmpty) && len(t.rows) > 0)
 }
 
 // fullIDPattern matches a node ID, a ceremony ID, a fingerprint or a hash.

@@ -92,7 +92,7 @@ description is the author's own: nodectl plan show says what a plan really does.
 func printPlans(a *cli.App, plans []*operator.Plan, all bool) error {
 	listed := []Review{}
 	for _, p := range plans {
-		if all || p.State != api.PlanDone && p.Refusal == nil {
+		if all || (p.State != api.PlanDone && p.Refusal == nil) {
 			listed = append(listed, NewReview(p))
 		}
 	}
