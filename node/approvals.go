@@ -43,7 +43,7 @@ func (n *Node) OpenKeyRule(ctx context.Context, name string, approvals int, appr
 	if err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyRule, ceremony.Options(options), terms))
+	return toCeremonyInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyRule, ceremony.Options(options), terms))
 }
 
 // KeyPolicyEdit describes a change to a key's policy: the clients to which the key is restricted, and the number
@@ -59,7 +59,7 @@ func (n *Node) OpenKeyPolicy(ctx context.Context, name string, edit KeyPolicyEdi
 	if err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyPolicy, ceremony.Options(options), terms))
+	return toCeremonyInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyPolicy, ceremony.Options(options), terms))
 }
 
 // openKeyUse opens a ceremony that requests approvals for a key operation. It is the node's [keys.CeremonyOpener].

@@ -63,10 +63,10 @@ func (n *Node) isHostLeader() bool {
 // maybeTransferLeadership transfers the leadership of the host's log if this server is the leader and the node of
 // another voter has a higher [serviceLevel]. A failed transfer is logged.
 func (n *Node) maybeTransferLeadership(ctx context.Context) {
-	if n.handingOn.Acquire(ctx) != nil {
+	if n.transferLock.Acquire(ctx) != nil {
 		return
 	}
-	defer n.handingOn.Release()
+	defer n.transferLock.Release()
 	if !n.isHostLeader() {
 		return
 	}

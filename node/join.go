@@ -69,7 +69,7 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 	if err := n.saveClusterID(cluster); err != nil {
 		return err
 	}
-	return n.enter(ctx, cluster)
+	return n.enterCluster(ctx, cluster)
 }
 
 // sendJoinRequest signs a join request and sends it to the member that the token names.
@@ -271,7 +271,7 @@ func (n *Node) initCluster(ctx context.Context, hostChecked bool, options InitOp
 		if err := n.saveClusterID(command.Cluster); err != nil {
 			return dkek.ClusterID{}, err
 		}
-		if err := n.enter(ctx, command.Cluster); err != nil {
+		if err := n.enterCluster(ctx, command.Cluster); err != nil {
 			return dkek.ClusterID{}, err
 		}
 	}

@@ -43,14 +43,14 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 	if n.config.Replica != nil {
 		return n.openHostLog(ctx, m)
 	}
-	if err := replog.RecoverInterruptedReplace(n.logFolder()); err != nil {
+	if err := replog.RecoverInterruptedReplace(n.logDir()); err != nil {
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
 	streams := members.RaftStreamLayer{RaftLayer: n.local.Server().Raft(), Directory: n.members.Directory}
 	raftTransport := replog.NewTransport(streams, n.local.ScaleTimeout(10*time.Second), n.local.Logger())
 	peers := members.PeerLogClient{Node: n.local, Directory: n.members.Directory}
 	config := replog.RaftConfig{
-		ID: n.local.ID().String(), ClusterID: m.ID.String(), Dir: n.logFolder(), Machine: m.State,
+		ID: n.local.ID().String(), ClusterID: m.ID.String(), Dir: n.logDir(), Machine: m.State,
 		Peers: peers, FetchLogEnd: peers.LogEnd, Logger: n.local.Logger(),
 		Transport: raftTransport, ExitDetector: streams,
 		Stamp: func(command []byte, now time.Time) ([]byte, error) { return n.stampAndValidate(m, command) },

@@ -48,16 +48,16 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 	case next.Equal(present):
 		return local.Malformed("the new seal secret is the same as the present one")
 	}
-	copied := n.sealCopied.Load()
+	verifiedAt := n.sealCopyVerifiedAt.Load()
 	former, err := n.beginReseal(present, next)
 	if err != nil || former == nil {
 		return err
 	}
 	defer former.Wipe()
 	n.local.Logger().Info("reseal: the seal secret changes")
-	err = n.reseal(ctx, n.resealing(former, next))
+	err = n.reseal(ctx, n.newResealer(former, next))
 	if errors.Is(err, hsm.ErrOwnSeal) { // this is the first step, so nothing was changed
-		return fmt.Errorf("node: reseal: nothing was changed: %w", errors.Join(err, n.local.Files().Remove(resealFile), n.noteSealCopied(copied)))
+		return fmt.Errorf("node: reseal: nothing was changed: %w", errors.Join(err, n.local.Files().Remove(resealFile), n.saveSealCopyTime(verifiedAt)))
 	}
 	if err != nil {
 		return operr.Wrap(err, "reseal: half done; repeat it, or start the node with the new seal secret")
@@ -69,7 +69,7 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 // beginReseal writes a file from which the former secret can be read with next, and
 // returns the former secret. It returns nil if next already is the node's secret.
 func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
-	former, err := formerSeal(n.local.Files(), next)
+	former, err := readFormerSeal(n.local.Files(), next)
 	if errors.Is(err, local.ErrSealed) {
 		return nil, &fsm.Error{Code: fsm.Conflict, Message: "a change to another seal secret was begun and is not finished: repeat that one first"}
 	}
@@ -89,15 +89,15 @@ func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
 	}
 	content := []byte(resealMagic)
 	present.With(func(p []byte) { content = append(content, box.Seal(p, []byte(resealMagic))...) })
-	if err := errors.Join(n.forgetSealCopied(), n.local.Files().Write(resealFile, content)); err != nil {
+	if err := errors.Join(n.clearSealCopyTime(), n.local.Files().Write(resealFile, content)); err != nil {
 		return nil, operr.Wrap(err, "reseal: nothing was changed")
 	}
 	return present.Clone(), nil
 }
 
-// formerSeal returns the former secret of an unfinished change to this secret, or nil if
+// readFormerSeal returns the former secret of an unfinished change to this secret, or nil if
 // no change is unfinished.
-func formerSeal(f datadir.Files, seal *secret.Bytes) (*secret.Bytes, error) {
+func readFormerSeal(f datadir.Files, seal *secret.Bytes) (*secret.Bytes, error) {
 	content, err := f.Read(resealFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -126,8 +126,8 @@ func (n *Node) reseal(ctx context.Context, r *local.Resealer) error {
 	if err := n.resealDevice(ctx, r); err != nil {
 		return err
 	}
-	for _, part := range []func(*local.Resealer) error{n.pins.Reseal, n.shares.Journal.Reseal, n.shares.Reseal, n.device.RejectedPINs().Reseal} {
-		if err := part(r); err != nil {
+	for _, step := range []func(*local.Resealer) error{n.pins.Reseal, n.shares.Journal.Reseal, n.shares.Reseal, n.device.RejectedPINs().Reseal} {
+		if err := step(r); err != nil {
 			return err
 		}
 	}
@@ -147,51 +147,51 @@ func (n *Node) resealDevice(ctx context.Context, r *local.Resealer) error {
 	return nil
 }
 
-// openBetween opens a node whose change of the secret was interrupted, and finishes the change.
-func (n *Node) openBetween(ctx context.Context, former, seal *secret.Bytes) (local.Identity, error) {
-	who, err := identityBetween(n.local.Files(), former, seal)
+// resumeReseal opens a node whose change of the secret was interrupted, and finishes the change.
+func (n *Node) resumeReseal(ctx context.Context, former, seal *secret.Bytes) (local.Identity, error) {
+	identity, err := readIdentityDuringReseal(n.local.Files(), former, seal)
 	if err != nil {
 		return local.Identity{}, err
 	}
 	if err := n.openDevice(ctx, seal); err != nil {
-		if again := n.openDevice(ctx, former); again != nil {
-			return local.Identity{}, fmt.Errorf("%w; nor under the former seal secret: %v", err, again)
+		if formerErr := n.openDevice(ctx, former); formerErr != nil {
+			return local.Identity{}, fmt.Errorf("%w; nor under the former seal secret: %v", err, formerErr)
 		}
 	}
-	r := n.resealing(former, seal)
-	r.NodeID = who.Node
+	r := n.newResealer(former, seal)
+	r.NodeID = identity.Node
 	if err := n.resealDevice(ctx, r); err != nil {
-		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.dropDevice())
+		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.closeOpenedDevice())
 	}
 	for _, step := range []func(*local.Resealer) error{
 		approval.ResealOperatorsFile, share.ResealReleases, share.ResealShares, device.ResealRejectedPINs, (*local.Resealer).ResealIdentity,
 	} {
 		if err := step(r); err != nil {
-			return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.dropDevice())
+			return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.closeOpenedDevice())
 		}
 	}
 	if err := n.local.Files().Remove(resealFile); err != nil {
-		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.dropDevice())
+		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.closeOpenedDevice())
 	}
 	n.local.Logger().Info("reseal: a change of the seal secret that was interrupted is finished")
-	return who, nil
+	return identity, nil
 }
 
-func identityBetween(f datadir.Files, former, seal *secret.Bytes) (local.Identity, error) {
-	var who local.Identity
+func readIdentityDuringReseal(f datadir.Files, former, seal *secret.Bytes) (local.Identity, error) {
+	var identity local.Identity
 	var err error
 	for _, s := range []*secret.Bytes{seal, former} {
 		box, boxErr := secret.NewBox(s, local.NodeKeyPurpose)
 		if boxErr != nil {
 			return local.Identity{}, boxErr
 		}
-		if who, err = local.ReadIdentity(f, box); err == nil || !errors.Is(err, local.ErrSealed) {
+		if identity, err = local.ReadIdentity(f, box); err == nil || !errors.Is(err, local.ErrSealed) {
 			break
 		}
 	}
-	return who, err
+	return identity, err
 }
 
-func (n *Node) resealing(former, next *secret.Bytes) *local.Resealer {
+func (n *Node) newResealer(former, next *secret.Bytes) *local.Resealer {
 	return &local.Resealer{Files: n.local.Files(), Logger: n.local.Logger(), NodeID: n.local.ID(), OldSecret: former, NewSecret: next}
 }

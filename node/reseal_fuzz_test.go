@@ -22,7 +22,7 @@ func FuzzResealNote(f *testing.F) {
 	f.Add([]byte(resealMagic))
 	f.Fuzz(func(t *testing.T, content []byte) {
 		n.local.Files().Write(resealFile, content)
-		if former, err := formerSeal(n.local.Files(), next); err == nil && !former.Equal(present) {
+		if former, err := readFormerSeal(n.local.Files(), next); err == nil && !former.Equal(present) {
 			t.Error("a secret that nobody sealed")
 		}
 	})

@@ -38,7 +38,7 @@ func (n *Node) CheckSeal(copied *hsm.Secret) error {
 			Hint: "repeat nodectl device reseal with the same two secrets, and then this with a copy of the new one"}
 	}
 	now := n.local.Now().UTC()
-	if err := n.noteSealCopied(&now); err != nil {
+	if err := n.saveSealCopyTime(&now); err != nil {
 		return operr.Wrap(err, "this is the node's seal secret, but the date of the check could not be stored")
 	}
 	n.local.Logger().Info("a copy of the seal secret was checked")
@@ -46,20 +46,20 @@ func (n *Node) CheckSeal(copied *hsm.Secret) error {
 	return nil
 }
 
-// noteSealCopied stores when a copy was last checked; nil: never.
-func (n *Node) noteSealCopied(at *time.Time) error {
+// saveSealCopyTime stores when a copy was last checked; nil: never.
+func (n *Node) saveSealCopyTime(at *time.Time) error {
 	if at == nil {
 		return nil
 	}
 	if err := n.local.Files().Write(sealCopyFile, at.AppendFormat(nil, time.RFC3339)); err != nil {
 		return err
 	}
-	n.sealCopied.Store(at)
+	n.sealCopyVerifiedAt.Store(at)
 	return nil
 }
 
-// readSealCopied reads when a copy was last checked. If the date cannot be read, no copy was.
-func (n *Node) readSealCopied() error {
+// loadSealCopyTime reads when a copy was last checked. If the date cannot be read, no copy was.
+func (n *Node) loadSealCopyTime() error {
 	content, err := n.local.Files().Read(sealCopyFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -68,30 +68,30 @@ func (n *Node) readSealCopied() error {
 		return fmt.Errorf("node: %s: %w", sealCopyFile, err)
 	}
 	if at, err := time.Parse(time.RFC3339, string(content)); err == nil {
-		n.sealCopied.Store(&at)
+		n.sealCopyVerifiedAt.Store(&at)
 	}
 	return nil
 }
 
-// forgetSealCopied removes the date. Call it before the secret changes.
-func (n *Node) forgetSealCopied() error {
-	n.sealCopied.Store(nil)
+// clearSealCopyTime removes the date. Call it before the secret changes.
+func (n *Node) clearSealCopyTime() error {
+	n.sealCopyVerifiedAt.Store(nil)
 	return n.local.Files().Remove(sealCopyFile)
 }
 
-// sealKept returns why the seal secret is not kept safely, for the other members; "" if it is.
-func (n *Node) sealKept() string {
+// sealWeaknesses returns why the seal secret is not kept safely, for the other members; "" if it is.
+func (n *Node) sealWeaknesses() string {
 	var parts []string
-	if n.config.SealCopyWanted && n.sealCopied.Load() == nil {
-		way := ""
+	if n.config.SealCopyWanted && n.sealCopyVerifiedAt.Load() == nil {
+		hint := ""
 		if n.config.Socket != "" {
-			way = ": nodectl --addr unix:" + n.config.Socket + " seal check COPY"
+			hint = ": nodectl --addr unix:" + n.config.Socket + " seal check COPY"
 		}
-		parts = append(parts, "no copy of it was ever checked"+way)
+		parts = append(parts, "no copy of it was ever checked"+hint)
 	}
 	if n.config.SealWeakness != "" {
 		parts = append(parts, n.config.SealWeakness)
 	}
-	kept := strings.Join(parts, local.SealWeaknessSeparator)
-	return strings.ToValidUTF8(kept[:min(len(kept), fsm.MaxShortTextLen)], "") // a longer text is refused
+	joined := strings.Join(parts, local.SealWeaknessSeparator)
+	return strings.ToValidUTF8(joined[:min(len(joined), fsm.MaxShortTextLen)], "") // a longer text is refused
 }

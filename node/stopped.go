@@ -18,8 +18,8 @@ import (
 // from a lost quorum, or to restore it from a backup. Nothing on which the node would act is
 // changed before the operators have signed a plan. Close it before the node is started.
 type Stopped struct {
-	inside  recovery.StoppedNode
-	release func() // releases the data folder
+	inner     recovery.StoppedNode
+	unlockDir func() // releases the data folder
 }
 
 // OpenStopped opens the data folder of a node that is in a cluster and does not run. It
@@ -32,13 +32,13 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Stopped{recovery.StoppedNode{Node: n.local, Members: n.members, LogDir: n.logFolder(), Network: config.Network, ListenAddress: config.Listen},
-		n.release}
+	s := &Stopped{recovery.StoppedNode{Node: n.local, Members: n.members, LogDir: n.logDir(), Network: config.Network, ListenAddress: config.Listen},
+		n.unlockDir}
 	if config.Memory != nil {
-		s.inside.MemoryStores = &config.Memory.log
+		s.inner.MemoryStores = &config.Memory.log
 	} else {
-		s.release = func() {
-			defer n.release()
+		s.unlockDir = func() {
+			defer n.unlockDir()
 			if err := datadir.RestoreOwner(config.Dir); err != nil {
 				n.local.Logger().Error("files in the data folder still belong to root", "reason", err)
 			}
@@ -49,10 +49,10 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 			s.Close()
 		}
 	}()
-	if s.inside.PinnedOperators, err = n.openIdentity(ctx); err != nil {
+	if s.inner.PinnedOperators, err = n.openIdentity(ctx); err != nil {
 		return nil, err
 	}
-	return s, replog.RecoverInterruptedReplace(n.logFolder())
+	return s, replog.RecoverInterruptedReplace(n.logDir())
 }
 
 var errResealInterrupted = errors.New("node: a reseal was interrupted: start the node, which finishes it, and stop it again")
@@ -64,7 +64,7 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.PinnedOperators, err
 		return nil, fmt.Errorf("%w: %w", local.ErrSealed, err)
 	}
 	n.local.SetSealSecret(seal)
-	former, err := formerSeal(n.local.Files(), seal)
+	former, err := readFormerSeal(n.local.Files(), seal)
 	if err != nil {
 		return nil, err
 	}
@@ -76,14 +76,14 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.PinnedOperators, err
 	if err != nil {
 		return nil, err
 	}
-	who, err := local.ReadIdentity(n.local.Files(), box)
+	identity, err := local.ReadIdentity(n.local.Files(), box)
 	if err != nil {
 		return nil, err
 	}
-	if who.Cluster == (dkek.ClusterID{}) {
+	if identity.Cluster == (dkek.ClusterID{}) {
 		return nil, local.ErrNoCluster
 	}
-	n.local.InitIdentity(who)
+	n.local.InitIdentity(identity)
 	pins, err := approval.LoadPinnedOperators(n.local, approval.Hooks{})
 	if err != nil {
 		return nil, err
@@ -96,7 +96,7 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.PinnedOperators, err
 
 // Close releases the data folder.
 func (s *Stopped) Close() error {
-	err := s.inside.Close()
-	s.release()
+	err := s.inner.Close()
+	s.unlockDir()
 	return err
 }

@@ -24,11 +24,11 @@ func (n *Node) Explain(err error) error {
 	return n.api.TranslateAndLogError(err)
 }
 
-// wholeNode has the methods that the HTTP API needs from the node as a whole.
-type wholeNode struct{ *Node }
+// apiBackend has the methods that the HTTP API needs from the node as a whole.
+type apiBackend struct{ *Node }
 
 // InitCluster is Init.
-func (n wholeNode) InitCluster(ctx context.Context, first fsm.Init, hostChecked bool) error {
+func (n apiBackend) InitCluster(ctx context.Context, first fsm.Init, hostChecked bool) error {
 	_, err := n.initCluster(ctx, hostChecked, InitOptions{
 		Name: first.Name, Operators: first.Operators, Approvals: first.Approvals, Policy: first.Policy,
 		RebuiltFrom: first.RebuiltFrom,
@@ -37,11 +37,11 @@ func (n wholeNode) InitCluster(ctx context.Context, first fsm.Init, hostChecked 
 }
 
 // SealCopyVerifiedAt returns when a copy of the seal secret was last shown; nil: never.
-func (n wholeNode) SealCopyVerifiedAt() *time.Time { return n.sealCopied.Load() }
+func (n apiBackend) SealCopyVerifiedAt() *time.Time { return n.sealCopyVerifiedAt.Load() }
 
 // CertificateWarning returns what status says about the ordinary certificate; "" if there
 // is nothing to say.
-func (n wholeNode) CertificateWarning() string {
+func (n apiBackend) CertificateWarning() string {
 	if n.certificate == nil {
 		return ""
 	}
@@ -49,7 +49,7 @@ func (n wholeNode) CertificateWarning() string {
 }
 
 // SpaceErr returns which large file cannot be written and why, although the node works, or nil.
-func (n wholeNode) SpaceErr() error {
+func (n apiBackend) SpaceErr() error {
 	if err := n.stateCopy.writeErr.Load(); err != nil {
 		return *err
 	}

@@ -83,25 +83,25 @@ type ImportPart struct {
 	Files int // 1 to fsm.MaxShareFiles
 }
 
-// publicInfo returns the public form of a ceremony.
-func publicInfo(inside *ceremony.Info, err error) (*CeremonyInfo, error) {
-	if inside == nil || err != nil {
+// toCeremonyInfo returns the public form of a ceremony.
+func toCeremonyInfo(internal *ceremony.Info, err error) (*CeremonyInfo, error) {
+	if internal == nil || err != nil {
 		return nil, err
 	}
-	info := &CeremonyInfo{Ceremony: inside.Ceremony, Terms: inside.Terms, Needed: inside.Needed, Doing: inside.Doing, Trouble: inside.Trouble,
-		Successor: inside.Successor, Index: inside.Index, Warnings: inside.Warnings}
-	for _, step := range inside.Steps {
+	info := &CeremonyInfo{Ceremony: internal.Ceremony, Terms: internal.Terms, Needed: internal.Needed, Doing: internal.Doing, Trouble: internal.Trouble,
+		Successor: internal.Successor, Index: internal.Index, Warnings: internal.Warnings}
+	for _, step := range internal.Steps {
 		info.Steps = append(info.Steps, CeremonyStep(step))
 	}
 	return info, nil
 }
 
-func insideParts(parts []ImportPart) []ceremony.ImportPart {
-	inside := make([]ceremony.ImportPart, len(parts))
+func toInternalParts(parts []ImportPart) []ceremony.ImportPart {
+	internal := make([]ceremony.ImportPart, len(parts))
 	for i, part := range parts {
-		inside[i] = ceremony.ImportPart(part)
+		internal[i] = ceremony.ImportPart(part)
 	}
-	return inside
+	return internal
 }
 
 // OpenEscrow opens the ceremony in which t holders deal shares of the DKEK to people. Any
@@ -112,7 +112,7 @@ func (n *Node) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, option
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenEscrow(ctx, people, ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenEscrow(ctx, people, ceremony.Options(options)))
 }
 
 // EscrowFile returns a person's file in the open escrow, for this node to write. The file
@@ -143,7 +143,7 @@ func (n *Node) OpenExport(ctx context.Context, options CeremonyOptions) (*Ceremo
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenDKEKExport(ctx, ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenDKEKExport(ctx, ceremony.Options(options)))
 }
 
 // ExportShare encrypts this node's partial of the open export under a share key
@@ -176,7 +176,7 @@ func (n *Node) OpenImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV,
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenDKEKImport(ctx, insideParts(parts), kcv, ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenDKEKImport(ctx, toInternalParts(parts), kcv, ceremony.Options(options)))
 }
 
 // OpenReshareFrom opens the reshare of a cluster that has too few shares left. It does not
@@ -188,7 +188,7 @@ func (n *Node) OpenReshareFrom(ctx context.Context, parts []ImportPart, options 
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenReshareFromFiles(ctx, insideParts(parts), ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenReshareFromFiles(ctx, toInternalParts(parts), ceremony.Options(options)))
 }
 
 // EnterShares deals the shares from this node's share files, for the open import or
@@ -211,7 +211,7 @@ func (n *Node) Ceremony(ctx context.Context, id fsm.CeremonyID) (*CeremonyInfo, 
 		}
 		return nil, local.CeremonyNotFound(id)
 	}
-	return publicInfo(n.ceremonies.Get(ctx, id))
+	return toCeremonyInfo(n.ceremonies.Get(ctx, id))
 }
 
 // Ceremonies returns all ceremonies in the state, the newest first.
@@ -220,8 +220,8 @@ func (n *Node) Ceremonies() []*CeremonyInfo {
 		return nil
 	}
 	var list []*CeremonyInfo
-	for _, inside := range n.ceremonies.List() {
-		info, _ := publicInfo(inside, nil)
+	for _, internal := range n.ceremonies.List() {
+		info, _ := toCeremonyInfo(internal, nil)
 		list = append(list, info)
 	}
 	return list
@@ -251,7 +251,7 @@ func (n *Node) OpenCreate(ctx context.Context, options CeremonyOptions) (*Ceremo
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenCreate(ctx, ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenCreate(ctx, ceremony.Options(options)))
 }
 
 // OpenReshare opens the ceremony that deals the shares again: after a member was added or
@@ -260,7 +260,7 @@ func (n *Node) OpenReshare(ctx context.Context, options CeremonyOptions) (*Cerem
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenReshare(ctx, ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenReshare(ctx, ceremony.Options(options)))
 }
 
 // OpenProvision opens the ceremony that puts the DKEK into the blank device of one node.
@@ -269,7 +269,7 @@ func (n *Node) OpenProvision(ctx context.Context, options CeremonyOptions) (*Cer
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenProvision(ctx, ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenProvision(ctx, ceremony.Options(options)))
 }
 
 // OpenDrill opens the ceremony that proves shares and a sample of keys in a scratch
@@ -278,7 +278,7 @@ func (n *Node) OpenDrill(ctx context.Context, options CeremonyOptions) (*Ceremon
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenDrill(ctx, ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenDrill(ctx, ceremony.Options(options)))
 }
 
 // OpenGovern opens the ceremony that changes the operators, the number of approvals, or
@@ -287,5 +287,5 @@ func (n *Node) OpenGovern(ctx context.Context, proposal fsm.Proposal, options Ce
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenOperatorChange(ctx, proposal, ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenOperatorChange(ctx, proposal, ceremony.Options(options)))
 }

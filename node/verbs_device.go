@@ -78,7 +78,7 @@ func (n *Node) Device(ctx context.Context) (DeviceStatus, error) {
 	}
 	s, err := n.device.ProbeStatus(ctx)
 	return DeviceStatus{Info: s.Info, State: s.State, KCV: s.KCV, Tries: s.Tries, Combines: s.Combines, Types: s.Types, BlobKinds: s.BlobKinds,
-		Weakness: s.Weakness, Err: s.Err, Looked: s.ProbedAt, Objects: publicObjects(s.Objects)}, err
+		Weakness: s.Weakness, Err: s.Err, Looked: s.ProbedAt, Objects: toDeviceObjects(s.Objects)}, err
 }
 
 // RestoreProgress returns the result of the last check.
@@ -135,12 +135,12 @@ type RestoreProgress struct {
 	At     time.Time
 }
 
-func publicObjects(inside device.ObjectSummary) DeviceObjects {
-	o := DeviceObjects{Slots: inside.Slots, Resident: inside.Loaded, Found: inside.Unproven, Orphans: inside.Orphans, Unknown: inside.Undetermined}
-	for _, aside := range inside.Quarantined {
+func toDeviceObjects(summary device.ObjectSummary) DeviceObjects {
+	o := DeviceObjects{Slots: summary.Slots, Resident: summary.Loaded, Found: summary.Unproven, Orphans: summary.Orphans, Unknown: summary.Undetermined}
+	for _, aside := range summary.Quarantined {
 		o.Aside = append(o.Aside, AsideObject(aside))
 	}
-	for _, other := range inside.ForeignCopies {
+	for _, other := range summary.ForeignCopies {
 		o.Copies = append(o.Copies, AsideObject(other))
 	}
 	return o

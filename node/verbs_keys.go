@@ -75,14 +75,14 @@ func (n *Node) ScheduleRotation(ctx context.Context, name string, every time.Dur
 // There may be other copies of the file, and of the key. If the cluster has the key, or
 // had it and destroyed it, the error is an [ErrExists].
 func (n *Node) ImportKey(ctx context.Context, spec ImportSpec) (*Key, error) {
-	version, err := n.keys.ImportKey(ctx, n.local.SelfCaller(), spec.inside())
+	version, err := n.keys.ImportKey(ctx, n.local.SelfCaller(), spec.toInternal())
 	if err != nil {
 		return nil, err
 	}
 	return n.Key(ctx, fmt.Sprintf("%s@%d", spec.Name, version))
 }
 
-func (s *ImportSpec) inside() keys.ImportSpec {
+func (s *ImportSpec) toInternal() keys.ImportSpec {
 	return keys.ImportSpec{Spec: keys.Spec(s.KeySpec), File: s.File, Version: s.Version, Disabled: s.Disabled, KeepNumber: s.KeepNumber, Reserved: s.Reserved}
 }
 
@@ -94,7 +94,7 @@ func (n *Node) OpenKeyExport(ctx context.Context, ref string, options CeremonyOp
 	if err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyExport, ceremony.Options(options), terms))
+	return toCeremonyInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyExport, ceremony.Options(options), terms))
 }
 
 // ExportKey returns the file of an approved export, in the format of sc-hsm-tool

@@ -21,7 +21,7 @@ type RecoverOptions struct {
 // few to continue by themselves. If a survivor has newer entries than this node, the plan
 // is refused: recover at that survivor.
 func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*RecoveryPlan, error) {
-	plan, err := s.inside.PlanRecovery(ctx, recovery.RecoverOptions(options))
+	plan, err := s.inner.PlanRecovery(ctx, recovery.RecoverOptions(options))
 	return (*RecoveryPlan)(plan), err
 }
 
@@ -30,7 +30,7 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Re
 // node's state, without the lost members. Then start the node. The former log is kept in
 // its own folder. To repeat a finished recovery is not an error.
 func (s *Stopped) Recover(ctx context.Context, plan *RecoveryPlan, approvals []fsm.Approval) error {
-	return s.inside.Recover(ctx, (*recovery.Plan)(plan), approvals)
+	return s.inner.Recover(ctx, (*recovery.Plan)(plan), approvals)
 }
 
 // RestoreOptions say which members a restored cluster has to do without.
@@ -61,7 +61,7 @@ type RestoreOptions struct {
 // AcceptLoss. Members may know of different entries. A member that knows of more refuses
 // the plan, and names the value of Known for another plan.
 func (s *Stopped) PlanRestore(ctx context.Context, b *fsm.Backup, options RestoreOptions) (*RecoveryPlan, error) {
-	plan, err := s.inside.PlanRestore(ctx, b, recovery.RestoreOptions(options))
+	plan, err := s.inner.PlanRestore(ctx, b, recovery.RestoreOptions(options))
 	return (*RecoveryPlan)(plan), err
 }
 
@@ -70,7 +70,7 @@ func (s *Stopped) PlanRestore(ctx context.Context, b *fsm.Backup, options Restor
 // lost devices and removed clients the plan lacks. It adds nothing to a plan that does not fit:
 // Restore returns the reason.
 func (s *Stopped) NotesOn(plan *RecoveryPlan, b *fsm.Backup) []string {
-	return s.inside.AdditionalRestoreNotes((*recovery.Plan)(plan), b)
+	return s.inner.AdditionalRestoreNotes((*recovery.Plan)(plan), b)
 }
 
 // Restore carries out a plan that enough operators have signed: the backup becomes the
@@ -79,7 +79,7 @@ func (s *Stopped) NotesOn(plan *RecoveryPlan, b *fsm.Backup) []string {
 // own folder. To repeat a finished restore is not an error. Restore uses up the backup:
 // do not use b afterwards.
 func (s *Stopped) Restore(ctx context.Context, plan *RecoveryPlan, approvals []fsm.Approval, b *fsm.Backup) error {
-	return s.inside.Restore(ctx, (*recovery.Plan)(plan), approvals, b)
+	return s.inner.Restore(ctx, (*recovery.Plan)(plan), approvals, b)
 }
 
 // PlanNewIncarnation makes a plan for continuing after the host's log was put back to an

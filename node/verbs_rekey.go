@@ -36,7 +36,7 @@ func (n *Node) OpenRekey(ctx context.Context, options CeremonyOptions) (*Ceremon
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenRekey(ctx, ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenRekey(ctx, ceremony.Options(options)))
 }
 
 // OpenRewrap opens the ceremony in which the writer wraps every key under the new DKEK, and the checker computes that again.
@@ -45,7 +45,7 @@ func (n *Node) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, opti
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenRewrap(ctx, writer, checker, ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenRewrap(ctx, writer, checker, ceremony.Options(options)))
 }
 
 // OpenRetire opens the reshare that erases the shares of the former DKEK, which has this check value. After it, no backup
@@ -54,5 +54,5 @@ func (n *Node) OpenRetire(ctx context.Context, former dkek.KCV, options Ceremony
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenRetire(ctx, former, ceremony.Options(options)))
+	return toCeremonyInfo(n.ceremonies.OpenRetire(ctx, former, ceremony.Options(options)))
 }

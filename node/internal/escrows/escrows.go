@@ -41,13 +41,13 @@ func (r *Record) after(other *Record) bool {
 	return r != nil && (other == nil || slices.Compare([]uint64{r.Incarnation, r.Index}, []uint64{other.Incarnation, other.Index}) > 0)
 }
 
-// has reports whether r, which may be nil, is about the DKEK with this check value. A reshare does not change that.
-func (r *Record) has(kcv dkek.KCV) bool { return r != nil && r.KCV == kcv }
+// hasKCV reports whether r, which may be nil, is about the DKEK with this check value. A reshare does not change that.
+func (r *Record) hasKCV(kcv dkek.KCV) bool { return r != nil && r.KCV == kcv }
 
-// of reports whether r, which may be nil, is about the DKEK of a state, or the one that it has replaced.
-func (r *Record) of(view *fsm.View) bool {
+// isRelevant reports whether r, which may be nil, is about the DKEK of a state, or the one that it has replaced.
+func (r *Record) isRelevant(view *fsm.View) bool {
 	proven, ok := view.ProvenSharing()
-	return ok && (r.has(proven.KCV) || proven.Plan.Former != nil && r.has(proven.Plan.Former.KCV))
+	return ok && (r.hasKCV(proven.KCV) || proven.Plan.Former != nil && r.hasKCV(proven.Plan.Former.KCV))
 }
 
 // History has the newest record of each kind.
@@ -56,8 +56,8 @@ type History struct {
 	Export *Record `cbor:"2,keyasint,omitempty"`
 }
 
-// add keeps the later record of each kind, and reports whether other had one.
-func (h *History) add(other History) (changed bool) {
+// merge keeps the later record of each kind, and reports whether other had one.
+func (h *History) merge(other History) (changed bool) {
 	if other.Escrow.after(h.Escrow) {
 		h.Escrow, changed = other.Escrow, true
 	}
@@ -90,12 +90,12 @@ func (e *Tracker) Start(m *local.Membership) {
 	e.started.Store(true)
 	n.StartChangeLoop(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) {
 		caughtUp, view := n.ConfirmedSinceStart(), n.View()
-		news := e.readList(view)
+		update := e.readList(view)
 		if !caughtUp { // this node may never see the states between this one and the newest
-			news.Complete = nil
+			update.Complete = nil
 		}
-		e.noteList(view, news)
-		e.note(e.read(view))
+		e.updateList(view, update)
+		e.updateHistory(e.readHistory(view))
 	})
 	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { e.Refresh(ctx, n.View()) })
 }
@@ -105,17 +105,17 @@ func (e *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 	if !e.node.IsMember() || !e.started.Load() || !exchange.RetainedCeremonies(view).MayBeIncomplete() {
 		return
 	}
-	var asking sync.WaitGroup
-	defer asking.Wait()
-	asking.Go(func() { e.refreshList(ctx, view) })
-	e.history.QueryMembers(ctx, view, func(_ dkek.NodeID, said History, _ error) {
-		e.note(History{e.believed(view, said.Escrow), e.believed(view, said.Export)})
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { e.refreshList(ctx, view) })
+	e.history.QueryMembers(ctx, view, func(_ dkek.NodeID, theirs History, _ error) {
+		e.updateHistory(History{e.sanitisePeerRecord(view, theirs.Escrow), e.sanitisePeerRecord(view, theirs.Export)})
 	})
 }
 
-// believed returns a member's record, or nil if the state contradicts it.
-func (e *Tracker) believed(view *fsm.View, r *Record) *Record {
-	if !r.of(view) || !exchange.RetainedCeremonies(view).MayOmit(r.Incarnation, r.Index) || exchange.IsInFuture(e.node, r.Time) {
+// sanitisePeerRecord returns a member's record, or nil if the state contradicts it.
+func (e *Tracker) sanitisePeerRecord(view *fsm.View, r *Record) *Record {
+	if !r.isRelevant(view) || !exchange.RetainedCeremonies(view).MayOmit(r.Incarnation, r.Index) || exchange.IsInFuture(e.node, r.Time) {
 		return nil
 	}
 	r.People = r.People[:min(len(r.People), dkek.MaxHolders)]
@@ -125,12 +125,12 @@ func (e *Tracker) believed(view *fsm.View, r *Record) *Record {
 	return r
 }
 
-func (e *Tracker) note(news History) {
-	e.history.Update(func(h *History) bool { return h.add(news) })
+func (e *Tracker) updateHistory(update History) {
+	e.history.Update(func(h *History) bool { return h.merge(update) })
 }
 
-// read returns the newest escrow and export that a state has.
-func (e *Tracker) read(view *fsm.View) History {
+// readHistory returns the newest escrow and export that a state has.
+func (e *Tracker) readHistory(view *fsm.View) History {
 	newest := map[fsm.CeremonyKind]*fsm.Ceremony{}
 	for c := range view.CeremoniesExceptKeyUses() {
 		if c.Outcome == fsm.OutcomeSuccess && (newest[c.Kind] == nil || c.Closed > newest[c.Kind].Closed) {
@@ -145,17 +145,17 @@ func (e *Tracker) recordOf(c *fsm.Ceremony) *Record {
 	if c == nil {
 		return nil
 	}
-	open, err := fsm.ParseCeremonyRequest(c.Open)
+	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil // the state accepts no such ceremony request
 	}
 	r := &Record{
-		Ceremony: c.ID, Incarnation: open.Incarnation, Index: cmp.Or(c.Closed, c.Opened), KCV: open.Source.KCV,
+		Ceremony: c.ID, Incarnation: request.Incarnation, Index: cmp.Or(c.Closed, c.Opened), KCV: request.Source.KCV,
 		Time: min(cmp.Or(c.ClosedAt, c.Time), e.node.Now().UnixMilli()), // the log's time may be far ahead
 	}
-	if open.Escrow != nil {
-		r.Threshold = open.Escrow.Plan.Threshold
-		for _, p := range open.Escrow.People {
+	if request.Escrow != nil {
+		r.Threshold = request.Escrow.Plan.Threshold
+		for _, p := range request.Escrow.People {
 			r.People = append(r.People, p.Name)
 		}
 		slices.Sort(r.People)
@@ -166,9 +166,9 @@ func (e *Tracker) recordOf(c *fsm.Ceremony) *Record {
 // Newest returns the newest escrow of a state's DKEK, or nil.
 func (e *Tracker) Newest(view *fsm.View) *api.Escrow {
 	h := e.history.Value()
-	h.add(e.read(view))
+	h.merge(e.readHistory(view))
 	r := h.Escrow
-	if proven, ok := view.ProvenSharing(); !ok || !r.has(proven.KCV) {
+	if proven, ok := view.ProvenSharing(); !ok || !r.hasKCV(proven.KCV) {
 		return nil
 	}
 	return &api.Escrow{Ceremony: r.Ceremony.String(), At: local.FromLogTime(r.Time), Threshold: r.Threshold, People: slices.Clone(r.People)}
@@ -179,11 +179,11 @@ func (e *Tracker) HasFiles(view *fsm.View, kcv dkek.KCV) bool {
 	if kcv == (dkek.KCV{}) {
 		return false
 	}
-	if h := e.history.Value(); h.Escrow.has(kcv) || h.Export.has(kcv) {
+	if h := e.history.Value(); h.Escrow.hasKCV(kcv) || h.Export.hasKCV(kcv) {
 		return true
 	}
 	for c := range view.CeremoniesExceptKeyUses() {
-		if (c.Kind == fsm.CeremonyEscrow || c.Kind == fsm.CeremonyExport) && c.Outcome == fsm.OutcomeSuccess && e.recordOf(c).has(kcv) {
+		if (c.Kind == fsm.CeremonyEscrow || c.Kind == fsm.CeremonyExport) && c.Outcome == fsm.OutcomeSuccess && e.recordOf(c).hasKCV(kcv) {
 			return true
 		}
 	}

@@ -39,8 +39,8 @@ type Entry struct {
 	Recipients map[string]string `cbor:"4,keyasint,omitempty"`
 }
 
-// add reports whether other had anything new. It does not write to the slices that l had.
-func (l *List) add(other List) (changed bool) {
+// merge reports whether other had anything new. It does not write to the slices that l had.
+func (l *List) merge(other List) (changed bool) {
 	l.Entries = slices.Clone(l.Entries)
 	for _, entry := range other.Entries {
 		i := slices.IndexFunc(l.Entries, func(e Entry) bool { return e.Record.Ceremony == entry.Record.Ceremony })
@@ -67,36 +67,36 @@ func (l *List) add(other List) (changed bool) {
 	return changed
 }
 
-// noteList stores new entries. A list that is full first forgets earlier DKEKs, and then takes no more.
-func (e *Tracker) noteList(view *fsm.View, news List) {
+// updateList stores new entries. A list that is full first forgets earlier DKEKs, and then takes no more.
+func (e *Tracker) updateList(view *fsm.View, update List) {
 	e.list.Update(func(l *List) (changed bool) {
-		for _, entry := range news.Entries {
-			if !entry.Record.of(view) {
+		for _, entry := range update.Entries {
+			if !entry.Record.isRelevant(view) {
 				continue
 			} else if len(l.Entries) >= maxListed {
-				l.Entries = slices.DeleteFunc(slices.Clone(l.Entries), func(e Entry) bool { return !e.Record.of(view) })
+				l.Entries = slices.DeleteFunc(slices.Clone(l.Entries), func(e Entry) bool { return !e.Record.isRelevant(view) })
 			}
-			changed = len(l.Entries) < maxListed && l.add(List{Entries: []Entry{entry}}) || changed
+			changed = len(l.Entries) < maxListed && l.merge(List{Entries: []Entry{entry}}) || changed
 		}
-		return l.add(List{Complete: news.Complete}) || changed
+		return l.merge(List{Complete: update.Complete}) || changed
 	})
 }
 
 // refreshList takes from the members what the state can lack.
 func (e *Tracker) refreshList(ctx context.Context, view *fsm.View) {
 	e.list.QueryMembers(ctx, view, func(_ dkek.NodeID, theirs List, _ error) {
-		var news List
+		var update List
 		for _, entry := range theirs.Entries[:min(len(theirs.Entries), maxListed)] {
-			if e.believed(view, &entry.Record) != nil {
+			if e.sanitisePeerRecord(view, &entry.Record) != nil {
 				maps.DeleteFunc(entry.Recipients, func(name, recipient string) bool {
 					return !slices.Contains(entry.Record.People, name) ||
 						dkek.Person{Name: name, Recipient: recipient}.Validate() != nil
 				})
-				news.Entries = append(news.Entries, entry)
+				update.Entries = append(update.Entries, entry)
 			}
 		}
-		news.Complete = slices.DeleteFunc(theirs.Complete, func(kcv dkek.KCV) bool { return !(&Record{KCV: kcv}).of(view) })
-		e.noteList(view, news)
+		update.Complete = slices.DeleteFunc(theirs.Complete, func(kcv dkek.KCV) bool { return !(&Record{KCV: kcv}).isRelevant(view) })
+		e.updateList(view, update)
 	})
 }
 
@@ -106,9 +106,9 @@ func (e *Tracker) readList(view *fsm.View) (l List) {
 		if c.Kind != fsm.CeremonyEscrow && c.Kind != fsm.CeremonyExport || len(c.Dealings)+len(c.Releases)+len(c.Files) == 0 {
 			continue
 		}
-		if open, err := fsm.ParseCeremonyRequest(c.Open); err == nil {
-			entry := Entry{*e.recordOf(c), open.Govern.Number, c.Outcome != fsm.OutcomeSuccess, map[string]string{}}
-			for _, p := range cmp.Or(open.Escrow, &fsm.Escrow{}).People {
+		if request, err := fsm.ParseCeremonyRequest(c.Open); err == nil {
+			entry := Entry{*e.recordOf(c), request.Govern.Number, c.Outcome != fsm.OutcomeSuccess, map[string]string{}}
+			for _, p := range cmp.Or(request.Escrow, &fsm.Escrow{}).People {
 				entry.Recipients[p.Name] = p.Recipient
 			}
 			l.Entries = append(l.Entries, entry)
@@ -136,8 +136,8 @@ func (e *Tracker) readList(view *fsm.View) (l List) {
 // Files returns the escrows and exports of some DKEKs, oldest first, and whether some or their age keys are unknown.
 func (e *Tracker) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, incomplete bool) {
 	var l List
-	l.add(e.readList(view)) // first, so that no member's word replaces what the state has
-	l.add(e.list.Value())
+	l.merge(e.readList(view)) // first, so that no member's word replaces what the state has
+	l.merge(e.list.Value())
 	for _, files := range view.InheritedFiles() {
 		if cluster, _ := view.Cluster(); slices.Contains(dkeks, files.KCV) {
 			all = append(all, apiform.DKEKFiles(files, cluster.Operators))
@@ -154,8 +154,8 @@ func (e *Tracker) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, 
 			})
 		}
 	}
-	lacks := func(kcv dkek.KCV) bool { return !slices.Contains(l.Complete, kcv) }
-	return all, incomplete || len(l.Entries) >= maxListed || slices.ContainsFunc(dkeks, lacks)
+	mayMissEntries := func(kcv dkek.KCV) bool { return !slices.Contains(l.Complete, kcv) }
+	return all, incomplete || len(l.Entries) >= maxListed || slices.ContainsFunc(dkeks, mayMissEntries)
 }
 
 // formerOperators returns the sorted names of the keys that an operator set from this number on had, and the present

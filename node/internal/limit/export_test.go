@@ -1,4 +1,4 @@
 package limit
 
 // Counters lets tests know which member counts for a client.
-var Counters = counters
+var Counters = rankMembers

@@ -14,19 +14,19 @@ import (
 const (
 	// countsFile has the counts, for a start at which no member knows them: the time of writing in
 	// Unix milliseconds, and then each Count, as a sequence of CBOR items.
-	countsFile = "uses"
-	saveEvery  = 5 * time.Second
+	countsFile   = "uses"
+	saveInterval = 5 * time.Second
 )
 
-// saving is what is known of the last attempt to write the file.
-type saving struct {
+// saveState is what is known of the last attempt to write the file.
+type saveState struct {
 	at      time.Time
 	version uint64 // of the ledger in the file
 	failed  bool
 }
 
 // save writes the counts if they have changed.
-func (l *Limiter) save(last *saving) {
+func (l *Limiter) save(last *saveState) {
 	last.at = time.Now()
 	if l.ledger.sweep(last.at) == last.version {
 		return
@@ -58,12 +58,12 @@ func (l *Limiter) load() error {
 	if err == nil {
 		rest, err = local.WireDecoder.UnmarshalFirst(rest, &written)
 	}
-	passed := uint64(max(0, l.node.Now().Sub(time.UnixMilli(written)).Milliseconds())) // the clock may have been put back
+	elapsed := uint64(max(0, l.node.Now().Sub(time.UnixMilli(written)).Milliseconds())) // the clock may have been put back
 	var counts []Count
 	for err == nil && len(rest) > 0 {
 		var c Count
-		if rest, err = local.WireDecoder.UnmarshalFirst(rest, &c); err == nil && c.Left > passed {
-			c.Left -= passed
+		if rest, err = local.WireDecoder.UnmarshalFirst(rest, &c); err == nil && c.Left > elapsed {
+			c.Left -= elapsed
 			counts = append(counts, c)
 		}
 	}

@@ -22,37 +22,37 @@ const (
 	minutesPerDay = 24 * 60
 )
 
-// zoneAge is how long a zone's rules are used before they are read again: the machine's may have been updated.
-const zoneAge = time.Hour
+// zoneTTL is how long a zone's rules are used before they are read again: the machine's may have been updated.
+const zoneTTL = time.Hour
 
-// zones has the knownZone of each name that was found.
-var zones sync.Map
+// zoneCache has the cachedZone of each name that was found.
+var zoneCache sync.Map
 
-type knownZone struct {
+type cachedZone struct {
 	*time.Location
-	read time.Time
+	loadedAt time.Time
 }
 
-// usualName returns a zone's name in the IANA database. Some machines have the same zone under further paths.
-func usualName(name string) string {
+// canonicalZoneName returns a zone's name in the IANA database. Some machines have the same zone under further paths.
+func canonicalZoneName(name string) string {
 	return strings.TrimPrefix(strings.TrimPrefix(path.Clean(name), "posix/"), "right/")
 }
 
-// zoneNamed returns a time zone that means the same on every machine.
-func zoneNamed(name string) (*time.Location, error) {
-	name = usualName(name)
-	stored, _ := zones.Load(name)
-	known, _ := stored.(knownZone)
-	if time.Since(known.read).Abs() < zoneAge {
-		return known.Location, nil
+// loadZone returns a time zone that means the same on every machine.
+func loadZone(name string) (*time.Location, error) {
+	name = canonicalZoneName(name)
+	stored, _ := zoneCache.Load(name)
+	cached, _ := stored.(cachedZone)
+	if time.Since(cached.loadedAt).Abs() < zoneTTL {
+		return cached.Location, nil
 	}
 	if zone, err := time.LoadLocation(name); err == nil && name != "Local" && name != "localtime" {
-		known.Location = zone
-	} else if known.Location == nil {
+		cached.Location = zone
+	} else if cached.Location == nil {
 		return nil, fmt.Errorf("unknown time zone %.70q", name)
 	}
-	zones.Store(name, knownZone{known.Location, time.Now()})
-	return known.Location, nil
+	zoneCache.Store(name, cachedZone{cached.Location, time.Now()})
+	return cached.Location, nil
 }
 
 // isOpen reports whether the clock on the wall shows a time within the hours.
@@ -75,8 +75,8 @@ func isOpen(h *fsm.UseHours, t time.Time) bool {
 func nextOpen(h *fsm.UseHours, t time.Time) time.Time {
 	for !isOpen(h, t) {
 		hour, minute, second := t.Clock()
-		shown := time.Duration(hour*3600+minute*60+second)*time.Second + time.Duration(t.Nanosecond())
-		step := time.Duration(h.From)*time.Minute - shown
+		timeOfDay := time.Duration(hour*3600+minute*60+second)*time.Second + time.Duration(t.Nanosecond())
+		step := time.Duration(h.From)*time.Minute - timeOfDay
 		if step <= 0 {
 			step += 24 * time.Hour
 		}
@@ -96,9 +96,9 @@ func HoursFromWire(wire *api.Hours) (*fsm.UseHours, error) {
 	if wire == nil {
 		return nil, nil
 	}
-	h := &fsm.UseHours{Zone: usualName(wire.Zone)}
+	h := &fsm.UseHours{Zone: canonicalZoneName(wire.Zone)}
 	// posixrules is a file of some machines. A limit that was stored with it still works there.
-	if _, err := zoneNamed(wire.Zone); err != nil || h.Zone == "posixrules" {
+	if _, err := loadZone(wire.Zone); err != nil || h.Zone == "posixrules" {
 		return nil, local.Malformed("unknown time zone %.70q: want a name of the IANA database, such as Europe/Berlin or UTC", wire.Zone)
 	}
 	for _, name := range wire.Days {
@@ -112,10 +112,10 @@ func HoursFromWire(wire *api.Hours) (*fsm.UseHours, error) {
 		h.Days = everyDay
 	}
 	var err error
-	if h.From, err = minuteOf(wire.From); err != nil {
+	if h.From, err = parseTimeOfDay(wire.From); err != nil {
 		return nil, err
 	}
-	if h.Until, err = minuteOf(wire.Until); err != nil {
+	if h.Until, err = parseTimeOfDay(wire.Until); err != nil {
 		return nil, err
 	}
 	if h.Until == 0 && h.From > 0 {
@@ -124,7 +124,7 @@ func HoursFromWire(wire *api.Hours) (*fsm.UseHours, error) {
 	return h, nil
 }
 
-func minuteOf(text string) (uint16, error) {
+func parseTimeOfDay(text string) (uint16, error) {
 	if text == "24:00" {
 		return minutesPerDay, nil
 	}

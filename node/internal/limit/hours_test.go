@@ -15,7 +15,7 @@ func TestZonesThatOnlySomeMachinesHave(t *testing.T) {
 		if h, err := HoursFromWire(&api.Hours{From: "08:00", Until: "18:00", Zone: name}); err != nil || h.Zone != "Europe/Berlin" {
 			t.Errorf("%s is stored as %+v: %v", name, h, err)
 		}
-		if zone, err := zoneNamed(name); err != nil || zone.String() != "Europe/Berlin" { // as an earlier release has stored it
+		if zone, err := loadZone(name); err != nil || zone.String() != "Europe/Berlin" { // as an earlier release has stored it
 			t.Errorf("%s is read as %v: %v", name, zone, err)
 		}
 	}
@@ -30,12 +30,12 @@ func TestZonesThatOnlySomeMachinesHave(t *testing.T) {
 func TestAZoneIsReadAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const name = "Pacific/Nauru"
-		first, err := zoneNamed(name)
-		if again, _ := zoneNamed(name); err != nil || again != first {
+		first, err := loadZone(name)
+		if again, _ := loadZone(name); err != nil || again != first {
 			t.Fatalf("it is read for each use: %v", err)
 		}
 		virtualtime.Sleep(time.Hour)
-		if later, err := zoneNamed(name); err != nil || later == first {
+		if later, err := loadZone(name); err != nil || later == first {
 			t.Errorf("it is not read again after an hour: %v", err)
 		}
 	})

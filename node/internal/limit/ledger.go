@@ -13,25 +13,25 @@ import (
 )
 
 const (
-	// slots is into how many parts the period of a limit is divided. Uses of one part expire together,
+	// slotsPerPeriod is into how many parts the period of a limit is divided. Uses of one part expire together,
 	// so a use counts for up to one part longer than the period.
-	slots = 60
+	slotsPerPeriod = 60
 	// maxEntries bounds the memory that other members can make a node use. All limits that the state
 	// allows fit.
 	maxEntries = 1 << 20
-	// repeatWithin is how long a request is remembered, in case the client repeats it at another node.
+	// retryWindow is how long a request is remembered, in case the client repeats it at another node.
 	// It is remembered for less if there are more than maxRecent in that time.
-	repeatWithin = 30 * time.Second
-	maxRecent    = 1 << 14
+	retryWindow = 30 * time.Second
+	maxRecent   = 1 << 14
 )
 
-// milliseconds converts a time that another node or a file has given. It is bounded by the longest time
+// clampedDuration converts a time that another node or a file has given. It is bounded by the longest time
 // for which a use counts.
-func milliseconds(n uint64) time.Duration {
-	return time.Duration(min(n, uint64((fsm.MaxUsePeriod+fsm.MaxUsePeriod/slots)/time.Millisecond))) * time.Millisecond
+func clampedDuration(n uint64) time.Duration {
+	return time.Duration(min(n, uint64((fsm.MaxUsePeriod+fsm.MaxUsePeriod/slotsPerPeriod)/time.Millisecond))) * time.Millisecond
 }
 
-func roundedUp(d time.Duration) uint64 { return uint64((d + time.Millisecond - 1) / time.Millisecond) }
+func ceilMillis(d time.Duration) uint64 { return uint64((d + time.Millisecond - 1) / time.Millisecond) }
 
 type quotaID [16]byte
 
@@ -82,12 +82,12 @@ type CountsResponse struct {
 // entry is a Count in memory.
 type entry struct {
 	run, slot, uses uint64
-	ends            time.Time
-	changed         uint64 // the ledger's version
+	expiry          time.Time
+	version         uint64 // the ledger's version
 }
 
-// recent is a request that was counted lately.
-type recent struct {
+// recentRequest is a request that was counted lately.
+type recentRequest struct {
 	at       time.Time
 	via      []dkek.NodeID // the nodes that it was sent to
 	repeated bool
@@ -102,17 +102,17 @@ type ledger struct {
 	entries int
 	version uint64 // grows with each change
 	// recent has two generations of requests; the older is dropped as a whole.
-	recent [2]map[[sha256.Size]byte]*recent
-	turned time.Time
+	recent    [2]map[[sha256.Size]byte]*recentRequest
+	rotatedAt time.Time
 }
 
 func newLedger() *ledger { return &ledger{run: rand.Uint64(), quotas: map[quotaID][]entry{}} }
 
-// live drops the expired entries of a quota, and returns the others.
-func (l *ledger) live(id quotaID, now time.Time) []entry {
+// pruneLocked drops the expired entries of a quota, and returns the others.
+func (l *ledger) pruneLocked(id quotaID, now time.Time) []entry {
 	entries := l.quotas[id]
 	expired := 0
-	for expired < len(entries) && !entries[expired].ends.After(now) {
+	for expired < len(entries) && !entries[expired].expiry.After(now) {
 		expired++
 	}
 	if expired == 0 {
@@ -127,13 +127,13 @@ func (l *ledger) live(id quotaID, now time.Time) []entry {
 	return entries
 }
 
-func (l *ledger) insert(id quotaID, e entry) {
-	at, _ := slices.BinarySearchFunc(l.quotas[id], e.ends, func(other entry, ends time.Time) int { return other.ends.Compare(ends) })
+func (l *ledger) insertLocked(id quotaID, e entry) {
+	at, _ := slices.BinarySearchFunc(l.quotas[id], e.expiry, func(other entry, expiry time.Time) int { return other.expiry.Compare(expiry) })
 	l.quotas[id] = slices.Insert(l.quotas[id], at, e)
 	l.entries++
 }
 
-func sum(entries []entry) (uses uint64) {
+func totalUses(entries []entry) (uses uint64) {
 	for _, e := range entries {
 		uses += e.uses
 	}
@@ -143,77 +143,77 @@ func sum(entries []entry) (uses uint64) {
 func (l *ledger) used(id quotaID, now time.Time) uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return sum(l.live(id, now))
+	return totalUses(l.pruneLocked(id, now))
 }
 
-func (l *ledger) full() bool {
+func (l *ledger) isFull() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.entries >= maxEntries
 }
 
-// take counts the uses of a request that the node via has got, if all quotas have room for them.
-func (l *ledger) take(q ConsumeRequest, via dkek.NodeID, now time.Time) (taken ConsumeResponse) {
+// consume counts the uses of a request that the node via has got, if all quotas have room for them.
+func (l *ledger) consume(q ConsumeRequest, via dkek.NodeID, now time.Time) (resp ConsumeResponse) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.repeats(q, via, now) {
-		return taken
+	if l.claimDuplicateLocked(q, via, now) {
+		return resp
 	}
 	for i, quota := range q.Quotas {
-		entries := l.live(quota.ID, now)
-		for used := sum(entries); used+q.Uses > quota.Count && len(entries) > 0; entries = entries[1:] {
+		entries := l.pruneLocked(quota.ID, now)
+		for used := totalUses(entries); used+q.Uses > quota.Count && len(entries) > 0; entries = entries[1:] {
 			used -= entries[0].uses
-			if wait := roundedUp(entries[0].ends.Sub(now)); wait > taken.Wait {
-				taken = ConsumeResponse{wait, uint64(i)}
+			if wait := ceilMillis(entries[0].expiry.Sub(now)); wait > resp.Wait {
+				resp = ConsumeResponse{wait, uint64(i)}
 			}
 		}
 	}
-	if taken.Wait > 0 {
-		return taken
+	if resp.Wait > 0 {
+		return resp
 	}
 	for _, quota := range q.Quotas {
-		l.add(quota, q.Uses, now)
+		l.addLocked(quota, q.Uses, now)
 	}
-	l.remember(q, via, now)
-	return taken
+	l.recordRequestLocked(q, via, now)
+	return resp
 }
 
-func (l *ledger) add(quota Quota, uses uint64, now time.Time) {
+func (l *ledger) addLocked(quota Quota, uses uint64, now time.Time) {
 	l.version++
 	period := time.Duration(quota.Seconds) * time.Second
 	entries := l.quotas[quota.ID]
-	for i := len(entries) - 1; i >= 0 && !entries[i].ends.Before(now.Add(period)); i-- {
+	for i := len(entries) - 1; i >= 0 && !entries[i].expiry.Before(now.Add(period)); i-- {
 		if e := &entries[i]; e.run == l.run {
-			e.uses, e.changed = e.uses+uses, l.version
+			e.uses, e.version = e.uses+uses, l.version
 			return
 		}
 	}
-	l.insert(quota.ID, entry{run: l.run, slot: l.version, uses: uses, ends: now.Add(period + period/slots), changed: l.version})
+	l.insertLocked(quota.ID, entry{run: l.run, slot: l.version, uses: uses, expiry: now.Add(period + period/slotsPerPeriod), version: l.version})
 }
 
-// repeats reports whether the request was counted already, when the client sent it to another node.
+// claimDuplicateLocked reports whether the request was counted already, when the client sent it to another node.
 // Either of the two may arrive first. Each node can do a counted request once.
-func (l *ledger) repeats(q ConsumeRequest, via dkek.NodeID, now time.Time) bool {
+func (l *ledger) claimDuplicateLocked(q ConsumeRequest, via dkek.NodeID, now time.Time) bool {
 	if len(q.Digest) != sha256.Size {
 		return false
 	}
 	digest := [sha256.Size]byte(q.Digest)
 	r := cmp.Or(l.recent[0][digest], l.recent[1][digest])
-	if r == nil || now.Sub(r.at) > repeatWithin || !q.Repeated && !r.repeated || slices.Contains(r.via, via) {
+	if r == nil || now.Sub(r.at) > retryWindow || !q.Repeated && !r.repeated || slices.Contains(r.via, via) {
 		return false
 	}
 	r.via, r.repeated = append(r.via, via), r.repeated && q.Repeated
 	return true
 }
 
-func (l *ledger) remember(q ConsumeRequest, via dkek.NodeID, now time.Time) {
+func (l *ledger) recordRequestLocked(q ConsumeRequest, via dkek.NodeID, now time.Time) {
 	if len(q.Digest) != sha256.Size {
 		return
 	}
-	if len(l.recent[0]) >= maxRecent || now.Sub(l.turned) > repeatWithin {
-		l.recent[0], l.recent[1], l.turned = map[[sha256.Size]byte]*recent{}, l.recent[0], now
+	if len(l.recent[0]) >= maxRecent || now.Sub(l.rotatedAt) > retryWindow {
+		l.recent[0], l.recent[1], l.rotatedAt = map[[sha256.Size]byte]*recentRequest{}, l.recent[0], now
 	}
-	l.recent[0][[sha256.Size]byte(q.Digest)] = &recent{now, []dkek.NodeID{via}, q.Repeated}
+	l.recent[0][[sha256.Size]byte(q.Digest)] = &recentRequest{now, []dkek.NodeID{via}, q.Repeated}
 }
 
 // merge adds what another node knows, or what this one knew before its start.
@@ -224,29 +224,29 @@ func (l *ledger) merge(counts []Count, now time.Time) {
 		if c.Run == l.run || c.Left == 0 {
 			continue
 		}
-		entries, uses := l.live(c.Quota, now), min(c.Uses, fsm.MaxUseCount)
+		entries, uses := l.pruneLocked(c.Quota, now), min(c.Uses, fsm.MaxUseCount)
 		switch i := slices.IndexFunc(entries, func(e entry) bool { return e.run == c.Run && e.slot == c.Slot }); {
 		case i >= 0 && entries[i].uses < uses:
 			l.version++
-			entries[i].uses, entries[i].changed = uses, l.version
+			entries[i].uses, entries[i].version = uses, l.version
 		case i < 0 && l.entries < maxEntries:
 			l.version++
-			l.insert(c.Quota, entry{c.Run, c.Slot, uses, now.Add(milliseconds(c.Left)), l.version})
+			l.insertLocked(c.Quota, entry{c.Run, c.Slot, uses, now.Add(clampedDuration(c.Left)), l.version})
 		}
 	}
 }
 
 // changes returns up to most counts that have changed since an earlier answer. If that was of another
 // process, all have.
-func (l *ledger) changes(q CountsRequest, most int, now time.Time) CountsResponse {
+func (l *ledger) changes(q CountsRequest, pageSize int, now time.Time) CountsResponse {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	answer := CountsResponse{Next: CountsRequest{l.run, l.version}}
+	resp := CountsResponse{Next: CountsRequest{l.run, l.version}}
 	if q.Run != l.run {
 		q.After = 0
 	}
 	if q.After == l.version {
-		return answer
+		return resp
 	}
 	type change struct {
 		quota quotaID
@@ -254,20 +254,20 @@ func (l *ledger) changes(q CountsRequest, most int, now time.Time) CountsRespons
 	}
 	var all []change
 	for id := range l.quotas {
-		for _, e := range l.live(id, now) {
-			if e.changed > q.After {
+		for _, e := range l.pruneLocked(id, now) {
+			if e.version > q.After {
 				all = append(all, change{id, e})
 			}
 		}
 	}
-	if len(all) > most {
-		slices.SortFunc(all, func(a, b change) int { return cmp.Compare(a.changed, b.changed) })
-		all, answer.More, answer.Next.After = all[:most], true, all[most-1].changed
+	if len(all) > pageSize {
+		slices.SortFunc(all, func(a, b change) int { return cmp.Compare(a.version, b.version) })
+		all, resp.More, resp.Next.After = all[:pageSize], true, all[pageSize-1].version
 	}
 	for _, c := range all {
-		answer.Counts = append(answer.Counts, Count{c.quota, c.run, c.slot, c.uses, roundedUp(c.ends.Sub(now))})
+		resp.Counts = append(resp.Counts, Count{c.quota, c.run, c.slot, c.uses, ceilMillis(c.expiry.Sub(now))})
 	}
-	return answer
+	return resp
 }
 
 // sweep drops all that has expired, and returns the version.
@@ -275,9 +275,9 @@ func (l *ledger) sweep(now time.Time) uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for id := range l.quotas {
-		l.live(id, now)
+		l.pruneLocked(id, now)
 	}
-	if now.Sub(l.turned) > 2*repeatWithin {
+	if now.Sub(l.rotatedAt) > 2*retryWindow {
 		clear(l.recent[:])
 	}
 	return l.version

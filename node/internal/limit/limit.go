@@ -44,12 +44,12 @@ func Open(n *local.Node) *Limiter {
 
 // Start answers the members, copies their counts and saves them, until the node ends.
 func (l *Limiter) Start(m *local.Membership) {
-	local.Handle(l.node, MethodConsume, l.answerTake)
+	local.Handle(l.node, MethodConsume, l.handleConsume)
 	local.Handle(l.node, MethodCounts, func(_ context.Context, _ *fsm.Member, q CountsRequest) (CountsResponse, error) {
 		return l.ledger.changes(q, maxPage, time.Now()), nil
 	})
 	changed := m.State.Watch(fsm.TableClients)
-	l.node.Go(func(ctx context.Context) { l.keep(ctx, changed) })
+	l.node.Go(func(ctx context.Context) { l.syncLoop(ctx, changed) })
 }
 
 // Operation is a use of a key that its caller has the right to.
@@ -85,8 +85,8 @@ func ItemContext(ctx context.Context) context.Context {
 	return ctx
 }
 
-// limitsOf returns the client's row if the caller has limits.
-func limitsOf(view *fsm.View, caller local.Caller) *fsm.Client {
+// limitedClient returns the client's row if the caller has limits.
+func limitedClient(view *fsm.View, caller local.Caller) *fsm.Client {
 	if caller.Kind != local.CallerClient {
 		return nil
 	}
@@ -97,12 +97,12 @@ func limitsOf(view *fsm.View, caller local.Caller) *fsm.Client {
 }
 
 // AppliesTo reports whether the caller has any limit.
-func AppliesTo(view *fsm.View, caller local.Caller) bool { return limitsOf(view, caller) != nil }
+func AppliesTo(view *fsm.View, caller local.Caller) bool { return limitedClient(view, caller) != nil }
 
 // CheckHours refuses a use outside the hours of the caller's limits, by this node's clock. It counts
 // nothing.
 func (l *Limiter) CheckHours(view *fsm.View, caller local.Caller, key string) error {
-	client := limitsOf(view, caller)
+	client := limitedClient(view, caller)
 	if client == nil {
 		return nil
 	}
@@ -114,7 +114,7 @@ func (l *Limiter) CheckHours(view *fsm.View, caller local.Caller, key string) er
 		if limit.Hours == nil || !limit.Covers(key) {
 			continue
 		}
-		zone, err := zoneNamed(limit.Hours.Zone)
+		zone, err := loadZone(limit.Hours.Zone)
 		if err != nil {
 			return &api.Error{Code: api.CodeUnavailable, Message: fmt.Sprintf("the hours of client %s cannot be checked: %v", client.Name, err),
 				Hint: "update the time zones of this node's machine (tzdata), or ask another node"}
@@ -126,13 +126,13 @@ func (l *Limiter) CheckHours(view *fsm.View, caller local.Caller, key string) er
 	if closed == nil {
 		return nil
 	}
-	return refusal(now, opens.Sub(now), "client %s may use %s only at these hours: %s", client.Name, closed.Keys, apiform.Hours(closed.Hours))
+	return limitedError(now, opens.Sub(now), "client %s may use %s only at these hours: %s", client.Name, closed.Keys, apiform.Hours(closed.Hours))
 }
 
 // Admit checks a use against the caller's limits, and counts it. Only the node that got the request
 // calls it, whichever device does the use.
 func (l *Limiter) Admit(ctx context.Context, view *fsm.View, caller local.Caller, use Operation) error {
-	client := limitsOf(view, caller)
+	client := limitedClient(view, caller)
 	if client == nil {
 		return nil
 	}
@@ -154,20 +154,20 @@ func (l *Limiter) Admit(ctx context.Context, view *fsm.View, caller local.Caller
 			continue
 		}
 		if q.Uses > limit.Count {
-			return &api.Error{Code: api.CodeTooLarge, Message: fmt.Sprintf("the request has %d inputs, and %s", q.Uses, describe(client, limit)),
+			return &api.Error{Code: api.CodeTooLarge, Message: fmt.Sprintf("the request has %d inputs, and %s", q.Uses, describeLimit(client, limit)),
 				Hint: fmt.Sprintf("send at most %d at once", limit.Count)}
 		}
 		limits, q.Quotas = append(limits, limit), append(q.Quotas, quotaOf(client, limit))
 	}
 	if len(limits) > 0 {
 		q.Digest = use.digest(client, request.Inputs)
-		taken, err := l.take(ctx, view, client.Fingerprint, q)
+		resp, err := l.consume(ctx, view, client.Fingerprint, q)
 		if err != nil {
 			return err
 		}
-		if taken.Wait > 0 {
-			full := limits[min(taken.Quota, uint64(len(limits)-1))]
-			return refusal(l.node.Now(), milliseconds(taken.Wait), "%s, and has reached this limit", describe(client, full))
+		if resp.Wait > 0 {
+			exhausted := limits[min(resp.Quota, uint64(len(limits)-1))]
+			return limitedError(l.node.Now(), clampedDuration(resp.Wait), "%s, and has reached this limit", describeLimit(client, exhausted))
 		}
 	}
 	request.counted.Store(true)
@@ -179,12 +179,12 @@ func (l *Limiter) Usage(client *fsm.Client, limit *fsm.UseLimit) uint64 {
 	return l.ledger.used(quotaOf(client, limit).ID, time.Now())
 }
 
-func describe(client *fsm.Client, limit *fsm.UseLimit) string {
+func describeLimit(client *fsm.Client, limit *fsm.UseLimit) string {
 	return fmt.Sprintf("client %s may use %s %s in %s", client.Name, limit.Keys, words.Count(limit.Count, "time"),
 		words.Duration(time.Duration(limit.Seconds)*time.Second))
 }
 
-func refusal(now time.Time, wait time.Duration, format string, args ...any) error {
+func limitedError(now time.Time, wait time.Duration, format string, args ...any) error {
 	seconds := math.Ceil(float64(wait)/float64(time.Millisecond)) / 1000
 	rounded := (wait + time.Second - 1).Truncate(time.Second)
 	at := now.Add(wait + time.Second - 1).UTC().Format(time.RFC3339)

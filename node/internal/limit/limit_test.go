@@ -40,12 +40,12 @@ func TestWindowSlides(t *testing.T) {
 		now = now.Add(time.Duration(random.IntN(3000)) * time.Millisecond)
 		q := one(count, 60)
 		q.Uses += random.Uint64N(4)
-		if taken := l.take(q, dkek.NodeID{}, now); taken.Wait > 0 {
-			if refusals++; within(period+period/slots)+q.Uses <= count {
-				t.Fatalf("%d uses are refused after %d", q.Uses, within(period+period/slots))
+		if taken := l.consume(q, dkek.NodeID{}, now); taken.Wait > 0 {
+			if refusals++; within(period+period/slotsPerPeriod)+q.Uses <= count {
+				t.Fatalf("%d uses are refused after %d", q.Uses, within(period+period/slotsPerPeriod))
 			}
-			now = now.Add(milliseconds(taken.Wait))
-			if l.take(q, dkek.NodeID{}, now.Add(-time.Millisecond)).Wait == 0 || l.take(q, dkek.NodeID{}, now).Wait > 0 {
+			now = now.Add(clampedDuration(taken.Wait))
+			if l.consume(q, dkek.NodeID{}, now.Add(-time.Millisecond)).Wait == 0 || l.consume(q, dkek.NodeID{}, now).Wait > 0 {
 				t.Fatalf("there is not room after exactly %d ms", taken.Wait)
 			}
 		}
@@ -64,8 +64,8 @@ func TestWindowSlides(t *testing.T) {
 func TestAllQuotasOrNone(t *testing.T) {
 	l, wide, narrow := newLedger(), Quota{quotaID{1}, 10, 60}, Quota{quotaID{2}, 1, 600}
 	q := ConsumeRequest{Quotas: []Quota{wide, narrow}, Uses: 1}
-	l.take(q, dkek.NodeID{}, began)
-	if taken := l.take(q, dkek.NodeID{}, began); taken != (ConsumeResponse{610_000, 1}) || l.used(wide.ID, began) != 1 {
+	l.consume(q, dkek.NodeID{}, began)
+	if taken := l.consume(q, dkek.NodeID{}, began); taken != (ConsumeResponse{610_000, 1}) || l.used(wide.ID, began) != 1 {
 		t.Errorf("%+v, and %d uses of the other quota", taken, l.used(wide.ID, began))
 	}
 }
@@ -85,13 +85,13 @@ func TestRepeatsCountOnce(t *testing.T) {
 		"twice at one node":            {[]sent{{1, 1, false, 0}, {2, 1, true, 0}, {2, 1, true, 0}}, 2},
 		"two requests that are alike":  {[]sent{{1, 1, false, 0}, {2, 1, false, 0}}, 2},
 		"with another content":         {[]sent{{1, 1, false, 0}, {2, 2, true, 0}}, 2},
-		"too late":                     {[]sent{{1, 1, false, 0}, {2, 1, true, repeatWithin + 1}}, 2},
+		"too late":                     {[]sent{{1, 1, false, 0}, {2, 1, true, retryWindow + 1}}, 2},
 	} {
 		l := newLedger()
 		for _, s := range c.requests {
 			q, digest := one(10, 3600), sha256.Sum256([]byte{s.content})
 			q.Digest, q.Repeated = digest[:], s.repeated
-			l.take(q, dkek.NodeID{s.via}, began.Add(s.after))
+			l.consume(q, dkek.NodeID{s.via}, began.Add(s.after))
 		}
 		if got := l.used(quotaID{}, began); got != c.want {
 			t.Errorf("%s: %d uses, want %d", name, got, c.want)
@@ -133,7 +133,7 @@ func TestCopiesAddUp(t *testing.T) {
 	}
 	for i := range 30 {
 		now = now.Add(20 * time.Second)
-		ledgers[i%3].take(one(100, 3600), dkek.NodeID{}, now)
+		ledgers[i%3].consume(one(100, 3600), dkek.NodeID{}, now)
 		if i%10 == 9 {
 			for _, pair := range [][2]int{{1, 0}, {1, 2}, {0, 1}, {2, 1}} {
 				copyFrom(pair[0], pair[1])
@@ -152,14 +152,14 @@ func TestTimeBetweenStopAndStartCounts(t *testing.T) {
 		years := 0
 		n := localtest.With(t, local.Config{Clock: func() time.Time { return time.Now().AddDate(years, 0, 0) }})
 		l := Open(n)
-		l.ledger.take(one(1, 3600), n.ID(), time.Now())
-		l.save(&saving{})
+		l.ledger.consume(one(1, 3600), n.ID(), time.Now())
+		l.save(&saveState{})
 		virtualtime.Sleep(time.Hour)
-		if taken := Open(n).ledger.take(one(1, 3600), n.ID(), time.Now()); taken.Wait != 60_000 {
+		if taken := Open(n).ledger.consume(one(1, 3600), n.ID(), time.Now()); taken.Wait != 60_000 {
 			t.Errorf("an hour later: %+v", taken)
 		}
 		years = -1
-		if taken := Open(n).ledger.take(one(1, 3600), n.ID(), time.Now()); taken.Wait != 61*60_000 {
+		if taken := Open(n).ledger.consume(one(1, 3600), n.ID(), time.Now()); taken.Wait != 61*60_000 {
 			t.Errorf("with a clock that was put back: %+v", taken)
 		}
 	})
@@ -191,7 +191,7 @@ func TestHours(t *testing.T) {
 			t.Fatalf("%v: %+v, %v", c.hours, h, err)
 		}
 		const layout = "2006-01-02 15:04"
-		zone, _ := zoneNamed(h.Zone)
+		zone, _ := loadZone(h.Zone)
 		now, _ := time.Parse(layout, c.now)
 		if got := nextOpen(h, now.In(zone)).UTC().Format(layout); got != c.opens {
 			t.Errorf("%v at %s: open at %s, want %s", c.hours, c.now, got, c.opens)
@@ -217,7 +217,7 @@ func FuzzHours(f *testing.F) {
 		if err != nil || h.From == h.Until || h.From == minutesPerDay { // the state refuses these
 			return
 		}
-		zone, _ := zoneNamed(name)
+		zone, _ := loadZone(name)
 		now := time.Unix(int64(second), 0).In(zone)
 		opens := nextOpen(h, now)
 		if !isOpen(h, opens) || opens.Sub(now) > 15*24*time.Hour || opens.After(now) && isOpen(h, opens.Add(-time.Second)) {
@@ -229,8 +229,8 @@ func FuzzHours(f *testing.F) {
 func FuzzFile(f *testing.F) {
 	n := localtest.New(f)
 	l := Open(n)
-	l.ledger.take(one(1, 3600), n.ID(), time.Now())
-	l.save(&saving{})
+	l.ledger.consume(one(1, 3600), n.ID(), time.Now())
+	l.save(&saveState{})
 	seed, err := n.Files().Read(countsFile)
 	if err != nil {
 		f.Fatal(err)

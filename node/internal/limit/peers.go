@@ -22,33 +22,33 @@ const (
 	// MethodCounts asks a member for the counts that it knows.
 	MethodCounts = "limit.counts"
 
-	copyEvery   = time.Second // how often a node copies the counts of each member
-	copyTimeout = time.Second
-	takeTimeout = 2 * copyTimeout // the member may have to copy counts first
-	maxPage     = 2000            // counts in one answer
+	syncInterval   = time.Second // how often a node copies the counts of each member
+	syncTimeout    = time.Second
+	consumeTimeout = 2 * syncTimeout // the member may have to copy counts first
+	maxPage        = 2000            // counts in one answer
 )
 
 // peer is what this node knows of another member.
 type peer struct {
-	copying wait.Lock
-	next    CountsRequest // under copying
-	asked   atomic.Bool   // for its counts, since this node's start
-	silent  atomic.Bool   // it did not answer the last call
-	sought  atomic.Bool   // count has asked it in vain since it fell silent
+	syncLock      wait.Lock
+	next          CountsRequest // under copying
+	syncAttempted atomic.Bool   // for its counts, since this node's start
+	unreachable   atomic.Bool   // it did not answer the last call
+	resyncFailed  atomic.Bool   // count has asked it in vain since it fell silent
 }
 
 func (l *Limiter) peer(id dkek.NodeID) *peer {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.peers[id] == nil {
-		l.peers[id] = &peer{copying: wait.NewLock()}
+		l.peers[id] = &peer{syncLock: wait.NewLock()}
 	}
 	return l.peers[id]
 }
 
-// counters returns the members in the order in which they count for a client. All nodes find the same
+// rankMembers returns the members in the order in which they count for a client. All nodes find the same
 // order, and it is another one for each client.
-func counters(view *fsm.View, client dkek.Fingerprint) []dkek.NodeID {
+func rankMembers(view *fsm.View, client dkek.Fingerprint) []dkek.NodeID {
 	type ranked struct {
 		id   dkek.NodeID
 		rank [sha256.Size]byte
@@ -65,97 +65,99 @@ func counters(view *fsm.View, client dkek.Fingerprint) []dkek.NodeID {
 	return ids
 }
 
-// take has uses counted by the first of the client's counters that answers. That is this node at the
+// consume has uses counted by the first of the client's counters that answers. That is this node at the
 // latest.
-func (l *Limiter) take(ctx context.Context, view *fsm.View, client dkek.Fingerprint, q ConsumeRequest) (taken ConsumeResponse, err error) {
-	for _, id := range counters(view, client) {
+func (l *Limiter) consume(ctx context.Context, view *fsm.View, client dkek.Fingerprint, q ConsumeRequest) (resp ConsumeResponse, err error) {
+	for _, id := range rankMembers(view, client) {
 		if id == l.node.ID() {
 			break
 		}
 		p := l.peer(id)
-		if p.silent.Load() {
+		if p.unreachable.Load() {
 			continue
 		}
-		asking, cancel := context.WithTimeout(ctx, l.node.ScaleTimeout(takeTimeout))
-		err = l.node.CallMember(asking, id, MethodConsume, q, &taken)
+		callCtx, cancel := context.WithTimeout(ctx, l.node.ScaleTimeout(consumeTimeout))
+		err = l.node.CallMember(callCtx, id, MethodConsume, q, &resp)
 		cancel()
 		if err == nil || ctx.Err() != nil {
-			return taken, err
+			return resp, err
 		}
-		p.silent.Store(true)
+		p.unreachable.Store(true)
 	}
-	return l.count(ctx, l.node.ID(), q)
+	return l.consumeLocally(ctx, l.node.ID(), q)
 }
 
-func (l *Limiter) answerTake(ctx context.Context, from *fsm.Member, q ConsumeRequest) (ConsumeResponse, error) {
+func (l *Limiter) handleConsume(ctx context.Context, from *fsm.Member, q ConsumeRequest) (ConsumeResponse, error) {
 	valid := func(quota Quota) bool {
 		return q.Uses <= quota.Count && quota.Count <= fsm.MaxUseCount && quota.Seconds > 0 && quota.Seconds <= uint64(fsm.MaxUsePeriod/time.Second)
 	}
 	if q.Uses == 0 || len(q.Quotas) > fsm.MaxUseLimits || slices.ContainsFunc(q.Quotas, func(quota Quota) bool { return !valid(quota) }) {
 		return ConsumeResponse{}, local.BadRequest("no limit allows such uses")
 	}
-	if l.ledger.full() {
+	if l.ledger.isFull() {
 		return ConsumeResponse{}, &fsm.Error{Code: fsm.TooMany, Message: "this node has no room for further counts"}
 	}
-	return l.count(ctx, from.ID, q)
+	return l.consumeLocally(ctx, from.ID, q)
 }
 
-// count counts uses here. Others may have counted while this node was down or cut off. So it first
+// consumeLocally counts uses here. Others may have counted while this node was down or cut off. So it first
 // copies the counts of the members that it has not asked yet, and of the asking one if that was silent.
-func (l *Limiter) count(ctx context.Context, via dkek.NodeID, q ConsumeRequest) (ConsumeResponse, error) {
-	var copying sync.WaitGroup
+func (l *Limiter) consumeLocally(ctx context.Context, via dkek.NodeID, q ConsumeRequest) (ConsumeResponse, error) {
+	var wg sync.WaitGroup
 	for m := range l.node.View().Members() {
 		if m.ID == l.node.ID() {
 			continue
 		}
 		p := l.peer(m.ID)
-		if lags := func() bool { return !p.asked.Load() || m.ID == via && p.silent.Load() && !p.sought.Load() }; lags() {
-			copying.Go(func() {
-				if p.copying.Acquire(ctx) == nil {
-					defer p.copying.Release()
-					if lags() {
-						l.copyFrom(ctx, m.ID, p)
-						p.sought.Store(m.ID == via && p.silent.Load()) // if calls pass one way only, no further use waits
+		if needsSync := func() bool {
+			return !p.syncAttempted.Load() || m.ID == via && p.unreachable.Load() && !p.resyncFailed.Load()
+		}; needsSync() {
+			wg.Go(func() {
+				if p.syncLock.Acquire(ctx) == nil {
+					defer p.syncLock.Release()
+					if needsSync() {
+						l.syncFrom(ctx, m.ID, p)
+						p.resyncFailed.Store(m.ID == via && p.unreachable.Load()) // if calls pass one way only, no further use waits
 					}
 				}
 			})
 		}
 	}
-	copying.Wait()
+	wg.Wait()
 	if err := ctx.Err(); err != nil {
 		return ConsumeResponse{}, fmt.Errorf("node: counting the use: %w", err)
 	}
-	return l.ledger.take(q, via, time.Now()), nil
+	return l.ledger.consume(q, via, time.Now()), nil
 }
 
-// copyFrom fetches the counts that have changed at a member. The caller holds p.copying.
-func (l *Limiter) copyFrom(ctx context.Context, id dkek.NodeID, p *peer) {
+// syncFrom fetches the counts that have changed at a member. The caller holds p.copying.
+func (l *Limiter) syncFrom(ctx context.Context, id dkek.NodeID, p *peer) {
 	var err error
 	for pages, more := 0, true; more && err == nil && pages <= maxEntries/maxPage; pages++ {
-		var answer CountsResponse
-		asking, cancel := context.WithTimeout(ctx, l.node.ScaleTimeout(copyTimeout))
-		if err = l.node.CallMember(asking, id, MethodCounts, p.next, &answer); err == nil {
-			l.ledger.merge(answer.Counts[:min(len(answer.Counts), maxPage)], time.Now())
-			p.next, more = answer.Next, answer.More
+		var resp CountsResponse
+		callCtx, cancel := context.WithTimeout(ctx, l.node.ScaleTimeout(syncTimeout))
+		if err = l.node.CallMember(callCtx, id, MethodCounts, p.next, &resp); err == nil {
+			l.ledger.merge(resp.Counts[:min(len(resp.Counts), maxPage)], time.Now())
+			p.next, more = resp.Next, resp.More
 		}
 		cancel()
 	}
 	if ctx.Err() == nil {
-		p.silent.Store(err != nil)
-		p.asked.Store(true)
+		p.unreachable.Store(err != nil)
+		p.syncAttempted.Store(true)
 		if err == nil {
-			p.sought.Store(false)
+			p.resyncFailed.Store(false)
 		}
 	}
 }
 
-// keep copies the members' counts and saves them, as long as any client has a limit with a count.
-func (l *Limiter) keep(ctx context.Context, changed <-chan struct{}) {
-	var saved saving
+// syncLoop copies the members' counts and saves them, as long as any client has a limit with a count.
+func (l *Limiter) syncLoop(ctx context.Context, changed <-chan struct{}) {
+	var saved saveState
 	defer l.save(&saved)
-	ticker := time.NewTicker(copyEvery)
+	ticker := time.NewTicker(syncInterval)
 	defer ticker.Stop()
-	for counting := anyCount(l.node.View()); ; {
+	for counting := hasRateLimit(l.node.View()); ; {
 		var tick <-chan time.Time
 		if counting {
 			tick = ticker.C
@@ -164,17 +166,17 @@ func (l *Limiter) keep(ctx context.Context, changed <-chan struct{}) {
 		case <-ctx.Done():
 			return
 		case <-changed:
-			counting = anyCount(l.node.View())
+			counting = hasRateLimit(l.node.View())
 		case <-tick:
-			l.copyAll(ctx)
-			if time.Since(saved.at) >= saveEvery {
+			l.startSyncs(ctx)
+			if time.Since(saved.at) >= saveInterval {
 				l.save(&saved)
 			}
 		}
 	}
 }
 
-func anyCount(view *fsm.View) bool {
+func hasRateLimit(view *fsm.View) bool {
 	for client := range view.Clients() {
 		if slices.ContainsFunc(client.Limits, func(limit fsm.UseLimit) bool { return limit.Count > 0 }) {
 			return true
@@ -183,18 +185,18 @@ func anyCount(view *fsm.View) bool {
 	return false
 }
 
-// copyAll begins to copy from each member. One that is slow delays no other.
-func (l *Limiter) copyAll(ctx context.Context) {
+// startSyncs begins to copy from each member. One that is slow delays no other.
+func (l *Limiter) startSyncs(ctx context.Context) {
 	for m := range l.node.View().Members() {
 		if m.ID == l.node.ID() {
 			continue
 		}
 		p := l.peer(m.ID)
 		select {
-		case p.copying <- struct{}{}:
+		case p.syncLock <- struct{}{}:
 			l.node.Go(func(context.Context) {
-				defer p.copying.Release()
-				l.copyFrom(ctx, m.ID, p)
+				defer p.syncLock.Release()
+				l.syncFrom(ctx, m.ID, p)
 			})
 		default:
 		}
