@@ -6,32 +6,33 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 )
 
-// Replica is the custodians' part of a host's own state machine. A program that runs a Raft group
-// needs no second one for its custodians. At each start it makes a Replica before its Raft, makes
-// it a part of its state machine, and opens the node with it ([Config].Replica).
+// Replica is the cluster's replicated state, as a component of the host program's own state machine. It lets a
+// program that already runs a Raft group embed nodes without running a second group. At each start, the host
+// creates a Replica before it starts Raft, adds it to its state machine, and passes it to [Open] in
+// [Config].Replica:
 //
 //	replica := node.NewReplica()
-//	// The host's FSM passes on: Apply of its entries that came from HostLog.Append, a
-//	// section of its snapshots, and that section of what it restores.
+//	// The host's FSM passes the entries from HostLog.Append to replica.Apply, writes
+//	// replica.Snapshot as a section of its snapshots, and passes that section to replica.Restore.
 //	guarded := node.GuardHeartbeats(transport)
 //	r, err := raft.NewRaft(config, &fsm{custody: replica}, ..., guarded)
 //	guarded.Attach(r)
 //	replica.Attach(node.OnRaft(r, node.RaftOptions{...}))
 //	n, err := node.Open(ctx, node.Config{Replica: replica, ...})
 //
-// The node may be opened earlier, to read a key that the host's log needs: see [Node.KeepState].
-// If the node fails to open, is sealed or closes, the host goes on, and so does the replica.
-// Nothing in the replica waits for a device, a disk or the network.
+// The node may be opened before Raft if the host needs a key to read its log: see [Node.KeepState]. The host
+// and the replica keep running if the node fails to open, is sealed or is closed. The replica never blocks on
+// a device, a disk or the network.
 //
-// The host decides which member leads. While one leads that has no custodian in the cluster, or whose
-// custodian does not answer, no key can be made anywhere. So a process whose [Node.Ready] is not nil
-// must hand on the lead: run [Node.HandOnLead].
+// The host decides which server is the leader. If the leader has no node in the cluster, or its node does not
+// respond, no key can be created anywhere. A process whose [Node.Ready] returns an error must therefore
+// transfer leadership away. Run [Node.HandOnLead] to do that.
 //
-// Some hosts also read their log or snapshots without their Raft, for example to recover after a
-// majority was lost. Such code must pass on the custodians' entries and section too. Otherwise they
-// are missing in the snapshot that it writes.
+// Some hosts also read their log or snapshots outside Raft, for example to recover from the loss of a majority.
+// Such code must also pass the cluster's entries and snapshot section to a Replica. Otherwise they will be
+// missing from the snapshot that it writes.
 //
-// Apply, Snapshot and Restore are for one caller at a time, as Raft calls them.
+// Apply, Snapshot and Restore must not be called concurrently. Raft calls them one at a time.
 type Replica struct{ host *hostlog.Replica }
 
 // NewReplica returns a Replica with an empty state, as at the beginning of a log.
@@ -40,32 +41,35 @@ func NewReplica() *Replica { return &Replica{hostlog.NewReplica()} }
 // Attach sets the log from which the replica gets its entries. It panics if it is called twice.
 func (r *Replica) Attach(log HostLog) { r.host.Attach(log) }
 
-// Apply applies a committed entry: the bytes that [HostLog].Append was given, and the entry's
-// index in the host's log. The result is only for the answer of that Append. If this build does
-// not know what the entry means, or if the index is not above the last one, the node stops and
-// says why. The host goes on, and its snapshots keep this entry and all later ones for a build
+// Apply applies a committed entry. entry holds the bytes that were passed to [HostLog].Append, and index is its
+// position in the host's log. The result is opaque, and the host returns it from that call to Append.
+//
+// If this build cannot interpret the entry, or if index is not greater than the previous index, the node stops
+// with an error. The host keeps running, and its snapshots retain this entry and all later ones for a build
 // that can apply them.
 func (r *Replica) Apply(index uint64, entry []byte) any { return r.host.Apply(index, entry) }
 
-// Snapshot returns the current state without delay, as a section of the host's own snapshot. It
-// can be written while later entries are applied, as often as needed.
+// Snapshot captures the current state, for the host to write as a section of its own snapshot. It returns
+// immediately. The result can be written any number of times, even while later entries are being applied.
 func (r *Replica) Snapshot() io.WriterTo { return r.host.Snapshot() }
 
-// Restore replaces the state by a section that Snapshot wrote on this member or another one. It
-// reads no byte after the section. After an error the state is unchanged, and the host must not go
-// on from this snapshot. Call it with the section of every snapshot that the host restores.
+// Restore replaces the state with a section that [Replica.Snapshot] produced on any member. Call it for every
+// snapshot that the host restores. It does not read past the end of the section. After an error the state is
+// unchanged, and the host must not continue from this snapshot.
 //
-// Snapshots that the host wrote before it had custodians have no section. If such a snapshot ends
-// where the section would begin, give Restore what is left, which is nothing: that stands for an
-// empty state. If it continues with other data of the host, Restore has read up to 8 bytes of it
-// and returns [ErrNoSection]. If the host then knows that the snapshot is that old, it calls
-// Restore again with an empty reader, and reads its own data from where they begin.
+// Snapshots that the host wrote before it embedded nodes have no section. If such a snapshot ends where the
+// section would begin, pass the exhausted reader: empty input represents an empty state. If other data of the
+// host follows instead, Restore consumes up to 8 bytes of it and returns [ErrNoSection]. A host that knows the
+// snapshot to be that old should then call Restore again with an empty reader, and reread its own data from
+// the start of that data.
 //
 // A section of another cluster stops the open node with a [ForeignLogError], and Restore returns nil.
 //
-// If the state goes back in time, because the host was restored from a backup, the node notices
-// that when the log gives its next barrier: see [HostRestoredError]. So it does if a state is
-// replaced by an empty one. If the host seals values with node/envelope, it calls Sealer.Restored
-// after this and before it answers writes: otherwise a value sealed in the next second is lost if the
-// process ends before its data key is put back, which may never be possible: see package envelope.
+// If the state is rolled back because the host was restored from a backup, or is replaced with an empty state,
+// the node detects this at the log's next read barrier: see [HostRestoredError].
+//
+// A host that encrypts values with node/envelope must call Sealer.Restored after Restore and before it
+// acknowledges writes. Otherwise a value that is sealed within the next second can use a data key that the
+// restored state does not contain. That value is lost if the process exits before the data key has been stored
+// again, which may never be possible: see package envelope.
 func (r *Replica) Restore(from io.Reader) error { return r.host.Restore(from) }

@@ -18,23 +18,24 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/share"
 )
 
-// The file "reseal" exists from before the first change until nothing is sealed under the
-// former secret. It contains magic, and the former secret (32 bytes) in a box of the new
-// secret with purpose "reseal" and context magic.
+// The reseal file makes a change of the seal secret safe against crashes: with it, the new secret alone is
+// enough to finish the change. It is written before anything is re-encrypted, and removed afterwards.
+//
+// It contains resealMagic, followed by the former secret (32 bytes) encrypted under the new one. The
+// [secret.Box] has the purpose resealPurpose, and authenticates resealMagic as its context.
 const (
 	resealFile    = "reseal"
 	resealMagic   = "KCRESEAL1\n"
 	resealPurpose = "reseal"
 )
 
-// Reseal changes the seal secret, which has 32 bytes. Everything that this node has sealed
-// is then sealed under the new secret, including the device if it uses the same secret.
-// Node key, share and device stay the same. After Reseal returned nil, present opens nothing
-// of this node, except old copies of its files. The caller wipes both secrets.
+// Reseal changes the seal secret from present to next, which must be 32 bytes long. It re-encrypts everything
+// that this node has sealed, including the device if that uses the same secret. The node key, the share and the
+// keys in the device stay the same. After Reseal has returned nil, present can decrypt only old copies of the
+// node's files. The caller must wipe both secrets.
 //
-// From then on the node must get next at its starts. If Reseal was killed or failed half
-// way, start the node with next, or repeat the call: both finish the change. A start with
-// present is refused.
+// From then on, the node must be started with next. If Reseal is interrupted or fails partway, either repeat
+// the call or start the node with next, which also finishes the change. The node no longer unseals with present.
 func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -48,7 +49,8 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 	case next.Equal(present):
 		return local.Malformed("the new seal secret is the same as the present one")
 	}
-	verifiedAt := n.sealCopyVerifiedAt.Load()
+
+	verifiedAt := n.sealCopyVerifiedAt.Load() // beginReseal clears it
 	former, err := n.beginReseal(present, next)
 	if err != nil || former == nil {
 		return err
@@ -56,8 +58,10 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 	defer former.Wipe()
 	n.local.Logger().Info("reseal: the seal secret changes")
 	err = n.reseal(ctx, n.newResealer(former, next))
-	if errors.Is(err, hsm.ErrOwnSeal) { // this is the first step, so nothing was changed
-		return fmt.Errorf("node: reseal: nothing was changed: %w", errors.Join(err, n.local.Files().Remove(resealFile), n.saveSealCopyTime(verifiedAt)))
+	if errors.Is(err, hsm.ErrOwnSeal) {
+		// The device, which is the first step, refused. Nothing has been re-encrypted, so undo beginReseal.
+		return fmt.Errorf("node: reseal: nothing was changed: %w",
+			errors.Join(err, n.local.Files().Remove(resealFile), n.saveSealCopyTime(verifiedAt)))
 	}
 	if err != nil {
 		return operr.Wrap(err, "reseal: half done; repeat it, or start the node with the new seal secret")
@@ -66,22 +70,26 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 	return nil
 }
 
-// beginReseal writes a file from which the former secret can be read with next, and
-// returns the former secret. It returns nil if next already is the node's secret.
+// beginReseal verifies present and writes the reseal file, unless an earlier attempt has written it. It returns
+// a copy of the former secret, which the caller must wipe. If the change to next is already complete, it
+// returns nil without verifying present.
 func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
 	former, err := readFormerSeal(n.local.Files(), next)
 	if errors.Is(err, local.ErrSealed) {
-		return nil, &fsm.Error{Code: fsm.Conflict, Message: "a change to another seal secret was begun and is not finished: repeat that one first"}
+		return nil, &fsm.Error{Code: fsm.Conflict,
+			Message: "a change to another seal secret was begun and is not finished: repeat that one first"}
 	}
 	if err != nil {
 		return nil, err
 	}
 	switch {
-	case former != nil && !former.Equal(present), former == nil && !n.local.SealSecretEquals(next) && !n.local.SealSecretEquals(present):
+	case former != nil && !former.Equal(present),
+		former == nil && !n.local.SealSecretEquals(next) && !n.local.SealSecretEquals(present):
 		former.Wipe()
-		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the present seal secret is another one: nothing was changed"}
+		return nil, &fsm.Error{Code: fsm.NotAllowed,
+			Message: "the present seal secret is another one: nothing was changed"}
 	case former != nil || n.local.SealSecretEquals(next):
-		return former, nil
+		return former, nil // a retry of an unfinished or completed change
 	}
 	box, err := secret.NewBox(next, resealPurpose)
 	if err != nil {
@@ -95,8 +103,8 @@ func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
 	return present.Clone(), nil
 }
 
-// readFormerSeal returns the former secret of an unfinished change to this secret, or nil if
-// no change is unfinished.
+// readFormerSeal decrypts the reseal file with seal and returns the former secret. It returns nil if no reseal
+// is in progress. The error wraps [local.ErrSealed] if seal is not the new secret or the file is damaged.
 func readFormerSeal(f datadir.Files, seal *secret.Bytes) (*secret.Bytes, error) {
 	content, err := f.Read(resealFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -114,19 +122,22 @@ func readFormerSeal(f datadir.Files, seal *secret.Bytes) (*secret.Bytes, error) 
 		former, err = box.Open(content[len(resealMagic):], []byte(resealMagic))
 	}
 	if err != nil || len(former) != secret.KeySize {
-		return nil, fmt.Errorf("%w: a change of the seal secret was begun and is not finished, and this is not the new one: "+
-			"give the secret with which the change was begun, and let the node read that at its starts", local.ErrSealed)
+		return nil, fmt.Errorf(
+			"%w: a change of the seal secret was begun and is not finished, and this is not the new one: "+
+				"give the secret with which the change was begun, and let the node read that at its starts", local.ErrSealed)
 	}
 	return secret.Take(former), nil
 }
 
-// reseal reseals a running node. Each part replaces its file and its box together, so
-// every part still works after a failure in between.
+// reseal re-encrypts the device and the files of a running node. Each component replaces its file and its
+// in-memory encryption key together, so all components keep working if a later step fails.
 func (n *Node) reseal(ctx context.Context, r *local.Resealer) error {
 	if err := n.resealDevice(ctx, r); err != nil {
 		return err
 	}
-	for _, step := range []func(*local.Resealer) error{n.pins.Reseal, n.shares.Journal.Reseal, n.shares.Reseal, n.device.RejectedPINs().Reseal} {
+	for _, step := range []func(*local.Resealer) error{
+		n.pins.Reseal, n.shares.Journal.Reseal, n.shares.Reseal, n.device.RejectedPINs().Reseal,
+	} {
 		if err := step(r); err != nil {
 			return err
 		}
@@ -147,12 +158,14 @@ func (n *Node) resealDevice(ctx context.Context, r *local.Resealer) error {
 	return nil
 }
 
-// resumeReseal opens a node whose change of the secret was interrupted, and finishes the change.
+// resumeReseal opens the identity and the device of a node whose reseal was interrupted, and finishes the
+// reseal. The components do not exist yet, so it works directly on their files.
 func (n *Node) resumeReseal(ctx context.Context, former, seal *secret.Bytes) (local.Identity, error) {
 	identity, err := readIdentityDuringReseal(n.local.Files(), former, seal)
 	if err != nil {
 		return local.Identity{}, err
 	}
+	// The device may be sealed under either secret.
 	if err := n.openDevice(ctx, seal); err != nil {
 		if formerErr := n.openDevice(ctx, former); formerErr != nil {
 			return local.Identity{}, fmt.Errorf("%w; nor under the former seal secret: %v", err, formerErr)
@@ -164,7 +177,8 @@ func (n *Node) resumeReseal(ctx context.Context, former, seal *secret.Bytes) (lo
 		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.closeOpenedDevice())
 	}
 	for _, step := range []func(*local.Resealer) error{
-		approval.ResealOperatorsFile, share.ResealReleases, share.ResealShares, device.ResealRejectedPINs, (*local.Resealer).ResealIdentity,
+		approval.ResealOperatorsFile, share.ResealReleases, share.ResealShares, device.ResealRejectedPINs,
+		(*local.Resealer).ResealIdentity,
 	} {
 		if err := step(r); err != nil {
 			return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.closeOpenedDevice())
@@ -177,6 +191,7 @@ func (n *Node) resumeReseal(ctx context.Context, former, seal *secret.Bytes) (lo
 	return identity, nil
 }
 
+// readIdentityDuringReseal decrypts the identity file with the new secret, and falls back to the former one.
 func readIdentityDuringReseal(f datadir.Files, former, seal *secret.Bytes) (local.Identity, error) {
 	var identity local.Identity
 	var err error
@@ -193,5 +208,6 @@ func readIdentityDuringReseal(f datadir.Files, former, seal *secret.Bytes) (loca
 }
 
 func (n *Node) newResealer(former, next *secret.Bytes) *local.Resealer {
-	return &local.Resealer{Files: n.local.Files(), Logger: n.local.Logger(), NodeID: n.local.ID(), OldSecret: former, NewSecret: next}
+	return &local.Resealer{Files: n.local.Files(), Logger: n.local.Logger(), NodeID: n.local.ID(),
+		OldSecret: former, NewSecret: next}
 }

@@ -15,12 +15,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// sealCopyFile has the time when somebody last showed this node a copy of its seal
-// secret. It is removed before the secret changes.
+// sealCopyFile records when [Node.CheckSeal] last verified a copy of the seal secret. The file is removed
+// before the secret changes.
 const sealCopyFile = "seal-copy"
 
-// CheckSeal compares a copy of the seal secret with the node's own, in constant time, and
-// notes that a copy exists: see [Config.SealCopyWanted].
+// CheckSeal verifies a backup copy of the seal secret. It compares the copy with the node's secret in constant
+// time and, if they match, records the time of the check: see [Config.SealCopyWanted]. It fails if the node is
+// sealed or a reseal is unfinished.
 func (n *Node) CheckSeal(copied *hsm.Secret) error {
 	n.mu.Lock() // the secret must not change meanwhile
 	defer n.mu.Unlock()
@@ -30,23 +31,27 @@ func (n *Node) CheckSeal(copied *hsm.Secret) error {
 	case n.Sealed() != nil:
 		return n.Sealed()
 	case !n.local.SealSecretEquals(copied):
-		return &api.Error{Code: api.CodeWrongState, Message: "the node is not sealed, and runs under another seal secret than this one: nothing was changed",
-			Hint: "to seal it under a new one: nodectl device reseal"}
+		return &api.Error{Code: api.CodeWrongState,
+			Message: "the node is not sealed, and runs under another seal secret than this one: nothing was changed",
+			Hint:    "to seal it under a new one: nodectl device reseal"}
 	}
-	if _, err := n.local.Files().Read(resealFile); !errors.Is(err, fs.ErrNotExist) { // the copy may be of the former secret
-		return &api.Error{Code: api.CodeConflict, Message: "a change of the seal secret was begun and is not finished: the date of this copy was not noted",
-			Hint: "repeat nodectl device reseal with the same two secrets, and then this with a copy of the new one"}
+
+	// During an unfinished reseal, a matching copy may be of the secret that is being replaced.
+	if _, err := n.local.Files().Read(resealFile); !errors.Is(err, fs.ErrNotExist) {
+		return &api.Error{Code: api.CodeConflict,
+			Message: "a change of the seal secret was begun and is not finished: the date of this copy was not noted",
+			Hint:    "repeat nodectl device reseal with the same two secrets, and then this with a copy of the new one"}
 	}
 	now := n.local.Now().UTC()
 	if err := n.saveSealCopyTime(&now); err != nil {
 		return operr.Wrap(err, "this is the node's seal secret, but the date of the check could not be stored")
 	}
 	n.local.Logger().Info("a copy of the seal secret was checked")
-	n.device.RequestProbe() // this reports how the secret is kept
+	n.device.RequestProbe() // the device report that follows the probe publishes sealWeaknesses
 	return nil
 }
 
-// saveSealCopyTime stores when a copy was last checked; nil: never.
+// saveSealCopyTime persists the time at which a copy was last verified. It does nothing if at is nil.
 func (n *Node) saveSealCopyTime(at *time.Time) error {
 	if at == nil {
 		return nil
@@ -58,7 +63,7 @@ func (n *Node) saveSealCopyTime(at *time.Time) error {
 	return nil
 }
 
-// loadSealCopyTime reads when a copy was last checked. If the date cannot be read, no copy was.
+// loadSealCopyTime reads sealCopyFile. If the file is missing or malformed, no copy counts as verified.
 func (n *Node) loadSealCopyTime() error {
 	content, err := n.local.Files().Read(sealCopyFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -73,13 +78,14 @@ func (n *Node) loadSealCopyTime() error {
 	return nil
 }
 
-// clearSealCopyTime removes the date. Call it before the secret changes.
+// clearSealCopyTime discards the record of the verified copy. It must be called before the secret changes.
 func (n *Node) clearSealCopyTime() error {
 	n.sealCopyVerifiedAt.Store(nil)
 	return n.local.Files().Remove(sealCopyFile)
 }
 
-// sealWeaknesses returns why the seal secret is not kept safely, for the other members; "" if it is.
+// sealWeaknesses describes what is unsafe about the way the seal secret is stored, or returns "" if nothing
+// is known to be. The text is published to the other members.
 func (n *Node) sealWeaknesses() string {
 	var parts []string
 	if n.config.SealCopyWanted && n.sealCopyVerifiedAt.Load() == nil {
@@ -93,5 +99,5 @@ func (n *Node) sealWeaknesses() string {
 		parts = append(parts, n.config.SealWeakness)
 	}
 	joined := strings.Join(parts, local.SealWeaknessSeparator)
-	return strings.ToValidUTF8(joined[:min(len(joined), fsm.MaxShortTextLen)], "") // a longer text is refused
+	return strings.ToValidUTF8(joined[:min(len(joined), fsm.MaxShortTextLen)], "") // the state rejects a longer text
 }

@@ -14,16 +14,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// Stopped is the data folder of a node that does not run. It is open to recover the cluster
-// from a lost quorum, or to restore it from a backup. Nothing on which the node would act is
-// changed before the operators have signed a plan. Close it before the node is started.
+// Stopped provides offline access to the data directory of a node that is not running. Use it to recover a
+// cluster that has lost its quorum, or to restore a cluster from a backup. No data on which the node acts is
+// changed until the operators have signed a recovery plan. Close it before starting the node.
 type Stopped struct {
 	inner     recovery.StoppedNode
-	unlockDir func() // releases the data folder
+	unlockDir func() // releases the lock on the data directory
 }
 
-// OpenStopped opens the data folder of a node that is in a cluster and does not run. It
-// needs the seal secret. It does not use the device.
+// OpenStopped opens and locks the data directory of a cluster member that is not running. It requires the seal
+// secret, but does not use the device.
 func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	if err := config.validate(); err != nil {
 		return nil, err
@@ -32,11 +32,12 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Stopped{recovery.StoppedNode{Node: n.local, Members: n.members, LogDir: n.logDir(), Network: config.Network, ListenAddress: config.Listen},
-		n.unlockDir}
+	s := &Stopped{recovery.StoppedNode{Node: n.local, Members: n.members, LogDir: n.logDir(),
+		Network: config.Network, ListenAddress: config.Listen}, n.unlockDir}
 	if config.Memory != nil {
 		s.inner.MemoryStores = &config.Memory.log
 	} else {
+		// If the recovery runs as root, the node's own user could not read the files that it creates.
 		s.unlockDir = func() {
 			defer n.unlockDir()
 			if err := datadir.RestoreOwner(config.Dir); err != nil {
@@ -55,9 +56,11 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	return s, replog.RecoverInterruptedReplace(n.logDir())
 }
 
-var errResealInterrupted = errors.New("node: a reseal was interrupted: start the node, which finishes it, and stop it again")
+var errResealInterrupted = errors.New(
+	"node: a reseal was interrupted: start the node, which finishes it, and stop it again")
 
-// openIdentity opens those files that a stopped node needs.
+// openIdentity loads what offline recovery needs: the seal secret, the node's identity, the member list and the
+// pinned operators, which it returns.
 func (n *Node) openIdentity(ctx context.Context) (*approval.PinnedOperators, error) {
 	seal, err := secret.ReadKey(ctx, n.config.Seal, "seal secret")
 	if err != nil {
@@ -94,7 +97,7 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.PinnedOperators, err
 	return pins, n.members.Directory.Load()
 }
 
-// Close releases the data folder.
+// Close releases the lock on the data directory.
 func (s *Stopped) Close() error {
 	err := s.inner.Close()
 	s.unlockDir()

@@ -7,16 +7,16 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// Ready returns what prevents this node from using keys, or nil. A program can use it for
-// its own readiness. Possible reasons include [ErrSealed], [ErrNoCluster], [ErrNoDKEK]
-// and [ErrStale]. It asks no other node and returns at once.
+// Ready returns nil if this node can use keys, and otherwise the reason why it cannot, such as [ErrSealed],
+// [ErrNoCluster], [ErrNoDKEK] or [ErrStale]. It contacts no other node and returns immediately, so a program
+// can call it from its own readiness check.
 //
-// A program whose own log the node uses should not lead that log while Ready is not nil: run
-// [Node.HandOnLead].
+// If the node uses the host program's Raft log, the program should not be the leader while Ready returns an
+// error. Run [Node.HandOnLead] to transfer leadership in that case.
 func (n *Node) Ready() error { return n.api.ReadinessErr(n.local.View()) }
 
-// Explain returns the error that the HTTP API would send for an error of this package: an
-// *[api.Error], or nil for nil. It is for programs that answer requests themselves.
+// Explain converts an error of this package to the *[api.Error] that the HTTP API would send for it. It returns
+// nil if err is nil. It is for programs that serve requests themselves.
 func (n *Node) Explain(err error) error {
 	if err == nil {
 		return nil
@@ -24,10 +24,10 @@ func (n *Node) Explain(err error) error {
 	return n.api.TranslateAndLogError(err)
 }
 
-// apiBackend has the methods that the HTTP API needs from the node as a whole.
+// apiBackend extends Node with the methods that package httpapi needs, without adding them to the public API.
 type apiBackend struct{ *Node }
 
-// InitCluster is Init.
+// InitCluster creates a cluster as [Node.Init] does, with the settings in first.
 func (n apiBackend) InitCluster(ctx context.Context, first fsm.Init, hostChecked bool) error {
 	_, err := n.initCluster(ctx, hostChecked, InitOptions{
 		Name: first.Name, Operators: first.Operators, Approvals: first.Approvals, Policy: first.Policy,
@@ -36,11 +36,10 @@ func (n apiBackend) InitCluster(ctx context.Context, first fsm.Init, hostChecked
 	return err
 }
 
-// SealCopyVerifiedAt returns when a copy of the seal secret was last shown; nil: never.
+// SealCopyVerifiedAt returns when a copy of the seal secret was last verified, or nil if none has been.
 func (n apiBackend) SealCopyVerifiedAt() *time.Time { return n.sealCopyVerifiedAt.Load() }
 
-// CertificateWarning returns what status says about the ordinary certificate; "" if there
-// is nothing to say.
+// CertificateWarning returns the status warning about the API's certificate files, or "" if there is none.
 func (n apiBackend) CertificateWarning() string {
 	if n.certificate == nil {
 		return ""
@@ -48,7 +47,8 @@ func (n apiBackend) CertificateWarning() string {
 	return n.certificate.Warning(n.local.Now())
 }
 
-// SpaceErr returns which large file cannot be written and why, although the node works, or nil.
+// SpaceErr returns the error from writing the local copy of the state or a Raft snapshot, or nil. These files
+// are large, so writing them can fail while the node otherwise still works.
 func (n apiBackend) SpaceErr() error {
 	if err := n.stateCopy.writeErr.Load(); err != nil {
 		return *err

@@ -11,85 +11,89 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// CeremonyOptions are the terms of a ceremony. Every field has a default.
+// CeremonyOptions are the parameters of a ceremony. Every field has a default.
+//
+// A ceremony is a sensitive operation, such as moving shares of the DKEK, that needs signed approvals. A method
+// such as [Node.OpenCreate] commits the request and returns. The nodes perform the ceremony once enough
+// approvals have been submitted with [Node.Approve], and [Node.Ceremony] reports its progress.
 type CeremonyOptions struct {
-	// ID makes a repetition harmless: if a ceremony was already opened with this ID, it
-	// is returned unchanged. Zero draws a new one.
+	// ID makes the call idempotent: if a ceremony with this ID has already been opened, it is returned
+	// unchanged. If ID is zero, a new one is generated.
 	ID      fsm.CeremonyID
 	Purpose string // up to 256 bytes, signed by the operators
 	Reason  string // up to 1024 bytes, signed by the operators
-	// Expires is how long the ceremony may take, at most 24 hours; 0 is one hour.
+	// Expires is how long the ceremony may take. The default is one hour, and the maximum is 24 hours.
 	Expires time.Duration
-	// Holders are the nodes that will hold shares: at create and reshare, and at
-	// provision for the successor. If it is empty, all members will, and at a successor
-	// all except Replaces.
+	// Holders are the nodes that will hold shares after a create, a reshare, or the successor of a provision.
+	// The default is all members, except Replaces in the case of a successor.
 	Holders []dkek.NodeID
-	// Threshold is how many holders it takes to put the DKEK together; 0 is the lowest
-	// number that the policy allows, a majority.
+	// Threshold is the number of holders needed to reconstruct the DKEK. The default is the lowest number that
+	// the policy allows, a majority.
 	Threshold int
-	// Node is the node whose device is provisioned or drilled; zero is this node.
+	// Node is the node whose device is provisioned or drilled. The default is this node.
 	Node dkek.NodeID
-	// Successor, at provision, adds a reshare to Holders, which the same approvals cover.
+	// Successor makes a reshare to Holders follow a provision. The same approvals cover both ceremonies.
 	Successor bool
-	// Replaces, at provision, is the lost holder that the successor leaves out. It
-	// implies Successor.
+	// Replaces is the lost holder that the successor of a provision leaves out. It implies Successor.
 	Replaces dkek.NodeID
-	// Sharing, at drill, is the staged sharing to prove; zero is the one in force.
+	// Sharing is the staged (not yet proven) sharing that a drill proves. The default is the current sharing.
 	Sharing fsm.SharingRef
-	// Sample, at drill, is the number of keys that are restored and proven; 0 is 10.
+	// Sample is the number of keys that a drill restores and proves. The default is 10.
 	Sample int
-	// NewDKEK, at provision, gives the device the DKEK in force while keys are wrapped only under the former
-	// one. It then makes keys, and loads those only after their rewrap.
+	// NewDKEK makes a provision load the current DKEK even though some keys are wrapped only under the former
+	// DKEK. The device can then create keys, but cannot load those older keys until they have been rewrapped.
 	NewDKEK bool
-	// IfChanged, at govern and key rule, opens nothing and returns [ErrUnchanged] if what is asked for is
-	// already in force. Without it such a ceremony voids open requests, as any change does.
+	// IfChanged applies to a change of operators, policy or a key's approval rule. If the requested settings
+	// are already in effect, no ceremony is opened and the error is [ErrUnchanged]. Without IfChanged, such a
+	// ceremony invalidates open requests like any other change.
 	IfChanged bool
-	// AcceptOutage, at provision and at the deal of a rekey, permits erasing the last device that serves a key.
-	// It needs command version 12, and other ceremonies refuse it.
+	// AcceptOutage allows a provision, or the dealing step of a rekey, to erase the last device that serves a
+	// key. It requires command version 12, and other ceremonies reject it.
 	AcceptOutage bool
-	// AllowCollection, at escrow, lets the operators who open or approve it fetch its files over the port.
-	// It needs command version 12, and other ceremonies refuse it.
+	// AllowCollection lets the operators who open or approve an escrow download its files over the network.
+	// It requires command version 12, and other ceremonies reject it.
 	AllowCollection bool
 }
 
-// CeremonyInfo is a ceremony from the point of view of this node. Open, in the embedded
-// row, has the exact bytes that operators sign.
+// CeremonyInfo describes a ceremony as this node sees it. The Open field of the embedded [fsm.Ceremony] is the
+// ceremony request: the exact bytes that operators sign.
 type CeremonyInfo struct {
 	fsm.Ceremony
-	Terms  *fsm.CeremonyRequest // Open, parsed
-	Needed int                  // the number of approvals that are necessary; 0 for a reshare that cites others
+	Terms  *fsm.CeremonyRequest // the parsed form of Open
+	Needed int                  // approvals required; 0 for a reshare that another ceremony's approvals cover
 	Steps  []CeremonyStep
-	// Doing is what this node is doing, and Trouble why its last try failed.
+	// Doing describes this node's current step, and Trouble is the reason why its last attempt failed.
 	Doing   string
 	Trouble string
 	// Successor is the reshare that followed a provision; zero if there is none yet.
 	Successor fsm.CeremonyID
 	Index     uint64 // the applied index at which this was read
-	// Warnings say what is unwise about it, while it waits for approvals. Show them to each approver.
+	// Warnings describe the risks of a ceremony that is awaiting approvals. Show them to each approver.
 	Warnings []string
 }
 
 // CeremonyStep is one task of one node in a ceremony.
 type CeremonyStep struct {
 	Node dkek.NodeID
-	Name string // of the node
+	Name string // the node's name
 	What string // "deal", "hold", "prove", "import", "rewrap", "check", "write", or for a person "write NAME"
 	Done bool
 }
 
-// ImportPart says at which node share files (.pbe) of an existing DKEK are entered, and how many.
+// ImportPart specifies a node at which share files (.pbe) of an existing DKEK will be entered, and their number.
 type ImportPart struct {
 	Node  dkek.NodeID
 	Files int // 1 to fsm.MaxShareFiles
 }
 
-// toCeremonyInfo returns the public form of a ceremony.
+// toCeremonyInfo converts the results of a ceremony.Manager method to the public type.
 func toCeremonyInfo(internal *ceremony.Info, err error) (*CeremonyInfo, error) {
 	if internal == nil || err != nil {
 		return nil, err
 	}
-	info := &CeremonyInfo{Ceremony: internal.Ceremony, Terms: internal.Terms, Needed: internal.Needed, Doing: internal.Doing, Trouble: internal.Trouble,
-		Successor: internal.Successor, Index: internal.Index, Warnings: internal.Warnings}
+	info := &CeremonyInfo{Ceremony: internal.Ceremony, Terms: internal.Terms, Needed: internal.Needed,
+		Doing: internal.Doing, Trouble: internal.Trouble, Successor: internal.Successor, Index: internal.Index,
+		Warnings: internal.Warnings}
 	for _, step := range internal.Steps {
 		info.Steps = append(info.Steps, CeremonyStep(step))
 	}
@@ -104,20 +108,22 @@ func toInternalParts(parts []ImportPart) []ceremony.ImportPart {
 	return internal
 }
 
-// OpenEscrow opens the ceremony in which t holders deal shares of the DKEK to people. Any
-// Options.Threshold of these people can then put the DKEK together: at least 2. Each
-// person names a holder as Writer, and that node writes the person's file. Zero is this
-// node, or if it holds no share, the first node that deals.
-func (n *Node) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, options CeremonyOptions) (*CeremonyInfo, error) {
+// OpenEscrow opens an escrow, the ceremony in which a threshold of holders deal shares of the DKEK to people.
+// Any options.Threshold of those people can then reconstruct the DKEK. That number must be at least 2.
+//
+// Each person's Writer is the holder that writes the person's file. If Writer is zero, it defaults to this
+// node, or to the first dealer if this node holds no share.
+func (n *Node) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson,
+	options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
 	return toCeremonyInfo(n.ceremonies.OpenEscrow(ctx, people, ceremony.Options(options)))
 }
 
-// EscrowFile returns a person's file in the open escrow, for this node to write. The file
-// has what each dealer encrypted for the person; no node can open it. Another call
-// returns another file with the same share, until one is recorded ([Node.EscrowWritten]).
+// EscrowFile returns the content of a person's file in the open escrow, for the caller to write on this node's
+// machine. The file contains each dealer's sub-share, encrypted for the person, so no node can decrypt it. Until
+// [Node.EscrowWritten] has recorded a file, each call returns a different file with the same share.
 func (n *Node) EscrowFile(ctx context.Context, id fsm.CeremonyID, name string) ([]byte, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
@@ -125,9 +131,9 @@ func (n *Node) EscrowFile(ctx context.Context, id fsm.CeremonyID, name string) (
 	return n.ceremonies.BuildEscrowFile(ctx, n.local.SelfCaller(), id, name)
 }
 
-// EscrowWritten records that a person's file is on this node's machine: written, synced
-// and read back. file is the SHA-256 of its content. A repetition is not an error, even
-// if the first call ended the escrow. A different file is fsm.Exists.
+// EscrowWritten records that a person's file has been written, synced and read back on this node's machine.
+// file is the SHA-256 hash of its content. The call is idempotent, even if the first call completed the escrow.
+// If a different file is already recorded, the error has the code [fsm.Exists].
 func (n *Node) EscrowWritten(ctx context.Context, id fsm.CeremonyID, name string, file dkek.Hash) error {
 	if _, err := n.local.Membership(); err != nil {
 		return err
@@ -135,10 +141,11 @@ func (n *Node) EscrowWritten(ctx context.Context, id fsm.CeremonyID, name string
 	return n.ceremonies.RecordFileWritten(ctx, id, name, file)
 }
 
-// OpenExport opens the ceremony in which each of t holders writes its partial of one quorum
-// into a share file (.pbe), at its own node ([Node.ExportShare]). For any SmartCard-HSM,
-// those t files are a DKEK of t shares. No node writes more than one of them.
-// Options.Holders are the t holders; if it is empty, the first t that can give their share.
+// OpenExport opens the ceremony that exports the DKEK as t share files (.pbe), where t is the threshold. Each of
+// t holders writes its partial to one file at its own node ([Node.ExportShare]), and no node writes more than
+// one. The XOR of the partials is the DKEK, so any SmartCard-HSM can import the files as a DKEK of t shares.
+//
+// options.Holders selects the t holders. The default is the first t whose shares are available.
 func (n *Node) OpenExport(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
@@ -146,10 +153,9 @@ func (n *Node) OpenExport(ctx context.Context, options CeremonyOptions) (*Ceremo
 	return toCeremonyInfo(n.ceremonies.OpenDKEKExport(ctx, ceremony.Options(options)))
 }
 
-// ExportShare encrypts this node's partial of the open export under a share key
-// (keyblob.NewShareKey), and returns the share file. It first records the release, only
-// once for any number of calls. The caller wipes the key, writes the file, and reports
-// that with [Node.ShareWritten].
+// ExportShare encrypts this node's partial for the open export under key (see keyblob.NewShareKey), and returns
+// the ceremony's ID and the share file. It first records the release of the share, unless an earlier call has
+// done so. The caller must wipe key, write the file, and then call [Node.ShareWritten].
 func (n *Node) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.CeremonyID, []byte, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return fsm.CeremonyID{}, nil, err
@@ -157,9 +163,9 @@ func (n *Node) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.CeremonyID
 	return n.ceremonies.ExportShare(ctx, n.local.SelfCaller(), key)
 }
 
-// ShareWritten records that the file which this node released in a ceremony is on its
-// machine: written, synced and read back. file is the SHA-256 of its content. A repetition
-// is not an error, even if the first call ended the export. A different file is fsm.Exists.
+// ShareWritten records that the file from [Node.ExportShare] has been written, synced and read back on this
+// node's machine. file is the SHA-256 hash of its content. The call is idempotent, even if the first call
+// completed the export. If a different file is already recorded, the error has the code [fsm.Exists].
 func (n *Node) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Hash) error {
 	if _, err := n.local.Membership(); err != nil {
 		return err
@@ -167,35 +173,40 @@ func (n *Node) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Ha
 	return n.ceremonies.RecordFileWritten(ctx, id, "", file)
 }
 
-// OpenImport opens the create ceremony of a cluster whose DKEK exists already. After
-// operators have approved it, the node of each part waits for its shares
-// ([Node.EnterShares]) and deals them. They leave the node only as sub-shares. kcv is the
-// check value that all parts together must give. It is zero if nobody knows it; then a
-// missing part is not noticed.
-func (n *Node) OpenImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV, options CeremonyOptions) (*CeremonyInfo, error) {
+// OpenImport is like [Node.OpenCreate], but imports an existing DKEK from share files. After the operators have
+// approved the ceremony, each node in parts waits for [Node.EnterShares] and deals the entered shares, which
+// leave the node only as sub-shares.
+//
+// kcv is the expected key check value of the DKEK. Pass zero if it is unknown, in which case a missing part
+// goes undetected.
+func (n *Node) OpenImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV,
+	options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
 	return toCeremonyInfo(n.ceremonies.OpenDKEKImport(ctx, toInternalParts(parts), kcv, ceremony.Options(options)))
 }
 
-// OpenReshareFrom opens the reshare of a cluster that has too few shares left. It does not
-// use the shares of the sharing in force, which may be lost, but shares that people enter at
-// the node of each part ([Node.EnterShares]). Together they must be the DKEK in force, which
-// is proven by its check value and by restoring a key. Otherwise the ceremony fails, and
-// nothing has changed. From then on the origin of the DKEK is imported.
-func (n *Node) OpenReshareFrom(ctx context.Context, parts []ImportPart, options CeremonyOptions) (*CeremonyInfo, error) {
+// OpenReshareFrom opens a reshare from share files, for a cluster that has too few shares left. Instead of the
+// holders' current shares, it uses shares that people enter at each node in parts ([Node.EnterShares]).
+//
+// The entered shares must combine to the current DKEK, which is verified by its check value and by restoring a
+// key. Otherwise the ceremony fails and changes nothing. If it succeeds, the DKEK's origin becomes "imported".
+func (n *Node) OpenReshareFrom(ctx context.Context, parts []ImportPart,
+	options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
 	return toCeremonyInfo(n.ceremonies.OpenReshareFromFiles(ctx, toInternalParts(parts), ceremony.Options(options)))
 }
 
-// EnterShares deals the shares from this node's share files, for the open import or
-// reshare from files. It takes as many shares as were approved for this node, dkek.Size
-// bytes each. A share is the content of a .pbe file, or any other part whose XOR with the
-// others is the DKEK. The caller wipes the shares. EnterShares returns the ceremony. If
-// the process ends before the dealing is recorded, the shares must be entered again.
+// EnterShares supplies the shares that this node deals in the open import or reshare from files, and returns
+// that ceremony's ID. The number of shares must be the one approved for this node, and each must be [dkek.Size]
+// bytes long. A share is the decrypted content of a .pbe file, or any other value whose XOR with the other
+// shares is the DKEK.
+//
+// The caller must wipe the shares. If the process exits before the dealing is recorded, they must be entered
+// again.
 func (n *Node) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.CeremonyID, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return fsm.CeremonyID{}, err
@@ -235,9 +246,9 @@ func (n *Node) Approve(ctx context.Context, id fsm.CeremonyID, approval fsm.Appr
 	return n.ceremonies.Approve(ctx, n.local.SelfCaller(), fsm.RequestID{}, id, approval)
 }
 
-// Deny ends a ceremony for an operator. The operator signs the exact bytes of its request,
-// in the domain fsm.DomainDeny. The reason is not signed. A ceremony that removes an operator
-// or an approver may stay open: see [fsm.CeremonyDeny].
+// Deny submits an operator's rejection of a ceremony, which normally closes it. denial is a signature over the
+// exact bytes of the ceremony request, in the domain [fsm.DomainDeny]. The reason is not signed. A ceremony that
+// removes an operator or an approver may stay open: see [fsm.CeremonyDeny].
 func (n *Node) Deny(ctx context.Context, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
 	if _, err := n.local.Membership(); err != nil {
 		return err
@@ -245,8 +256,8 @@ func (n *Node) Deny(ctx context.Context, id fsm.CeremonyID, denial fsm.Approval,
 	return n.ceremonies.Deny(ctx, n.local.SelfCaller(), fsm.RequestID{}, id, denial, reason)
 }
 
-// OpenCreate opens the ceremony that deals the DKEK and provisions the device of every
-// holder. It waits for the approvals of operators.
+// OpenCreate opens the ceremony that generates the DKEK, deals its shares and provisions the device of every
+// holder. The ceremony runs once the operators have approved it with [Node.Approve].
 func (n *Node) OpenCreate(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
@@ -254,8 +265,8 @@ func (n *Node) OpenCreate(ctx context.Context, options CeremonyOptions) (*Ceremo
 	return toCeremonyInfo(n.ceremonies.OpenCreate(ctx, ceremony.Options(options)))
 }
 
-// OpenReshare opens the ceremony that deals the shares again: after a member was added or
-// removed, for another threshold, or if a holder is suspected.
+// OpenReshare opens the ceremony that replaces all shares with new shares of the same DKEK. Use it after adding
+// or removing a member, to change the threshold, or if a holder may be compromised.
 func (n *Node) OpenReshare(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
@@ -263,8 +274,8 @@ func (n *Node) OpenReshare(ctx context.Context, options CeremonyOptions) (*Cerem
 	return toCeremonyInfo(n.ceremonies.OpenReshare(ctx, ceremony.Options(options)))
 }
 
-// OpenProvision opens the ceremony that puts the DKEK into the blank device of one node.
-// It is refused if too few holders can give their share.
+// OpenProvision opens the ceremony that loads the DKEK into the blank device of one node. It fails if too few
+// holders' shares are available.
 func (n *Node) OpenProvision(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
@@ -272,8 +283,8 @@ func (n *Node) OpenProvision(ctx context.Context, options CeremonyOptions) (*Cer
 	return toCeremonyInfo(n.ceremonies.OpenProvision(ctx, ceremony.Options(options)))
 }
 
-// OpenDrill opens the ceremony that proves shares and a sample of keys in a scratch
-// device. It can also prove a staged sharing.
+// OpenDrill opens a drill, the ceremony that tests the shares and a sample of keys by restoring them into a
+// scratch device. A drill can also prove a staged sharing.
 func (n *Node) OpenDrill(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
@@ -281,9 +292,10 @@ func (n *Node) OpenDrill(ctx context.Context, options CeremonyOptions) (*Ceremon
 	return toCeremonyInfo(n.ceremonies.OpenDrill(ctx, ceremony.Options(options)))
 }
 
-// OpenGovern opens the ceremony that changes the operators, the number of approvals, or
-// the policy. The previous operators approve it.
-func (n *Node) OpenGovern(ctx context.Context, proposal fsm.Proposal, options CeremonyOptions) (*CeremonyInfo, error) {
+// OpenGovern opens the ceremony that changes the operators, the number of required approvals, or the policy.
+// It must be approved by the operators from before the change.
+func (n *Node) OpenGovern(ctx context.Context, proposal fsm.Proposal,
+	options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}

@@ -9,20 +9,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/device"
 )
 
-// DeleteAside deletes an object that was quarantined, or another program's object of an adopted
-// key, for an operator or for the administrator of this machine. The object may be the last copy
-// of a key.
+// DeleteAside deletes a quarantined object from the device, or another program's copy of an adopted key. The
+// caller must be an operator or the administrator of this machine. The object may be the last copy of a key.
 func (n *Node) DeleteAside(ctx context.Context, caller Caller, slot hsm.Slot) error {
 	return n.keys.DeleteQuarantined(ctx, caller.toLocal(), slot)
 }
 
-// AdoptAside makes a key with this name from an object that was quarantined. The key is checked,
-// proven and committed like an imported one. It gets an object of its own. The object of another
-// program stays, as its owner finds it by its label and ID; DeleteAside deletes it.
+// AdoptAside turns the quarantined object in slot into a key of the cluster with the given name. The key is
+// validated, proven and committed like an imported key, and gets its own object in the device. An object that
+// another program created is left in place, because that program looks it up by label and ID. Use
+// [Node.DeleteAside] to delete it.
 //
-// An object that was NAME@VERSION before a restore or a recovery, as its label says, becomes that
-// version again if name is empty, NAME or NAME@VERSION. A key that has a rule gets no other name. If the
-// state lacks the whole key, it gets every usage of its type, and no labels or clients.
+// If the object's label shows that it was NAME@VERSION before a restore or a recovery, it becomes that version
+// again, provided that name is empty, NAME or NAME@VERSION. A key that has an approval rule cannot be adopted
+// under another name. If the whole key is missing from the replicated state, it is recreated with every usage
+// that its type supports, and without labels or clients.
 func (n *Node) AdoptAside(ctx context.Context, caller Caller, slot hsm.Slot, name string) (KeyInfo, error) {
 	key, err := n.keys.Adopt(ctx, caller.toLocal(), slot, name)
 	if err != nil {
@@ -31,9 +32,12 @@ func (n *Node) AdoptAside(ctx context.Context, caller Caller, slot hsm.Slot, nam
 	return n.keyInfo(n.local.View(), key), nil
 }
 
-// EnterSOPIN keeps the SO-PIN only until the next initialise or provision of this node's
-// device. It refuses a value that this device cannot have as its SO-PIN. If a plan provisions the
-// device with a DKEK that is recorded as lost, the SO-PIN is kept for the refill, for a day at most.
+// EnterSOPIN supplies the SO-PIN (security officer's PIN) of this node's device. It rejects a value that is not
+// a valid SO-PIN for the device, but does not test it against the device.
+//
+// The node retains the SO-PIN only until the device is next initialised or provisioned. As an exception, if a
+// plan provisions the device with a DKEK that is recorded as lost, the SO-PIN is retained for up to a day so
+// that the device can be provisioned again.
 func (n *Node) EnterSOPIN(soPIN *hsm.Secret) error {
 	if n.Sealed() != nil {
 		return n.Sealed()
@@ -41,8 +45,8 @@ func (n *Node) EnterSOPIN(soPIN *hsm.Secret) error {
 	return n.device.EnterSOPIN(soPIN)
 }
 
-// EnterPIN gives the node the device's PIN, which the node keeps in locked memory until
-// it ends. A wrong PIN is a *hsm.PINError and costs one try.
+// EnterPIN supplies the device's user PIN, which the node holds in locked memory until it stops. A wrong PIN
+// results in a *[hsm.PINError], and consumes one of the device's remaining tries.
 func (n *Node) EnterPIN(ctx context.Context, pin *hsm.Secret) error {
 	if n.device == nil {
 		return n.Sealed()
@@ -50,9 +54,9 @@ func (n *Node) EnterPIN(ctx context.Context, pin *hsm.Secret) error {
 	return n.device.EnterPIN(ctx, pin)
 }
 
-// ChangePIN replaces the device's user PIN. If the PIN comes from a file, write the new
-// one there as well: the old one is never sent again. If the PIN is derived, the error is
-// [ErrPINDerived], and nothing is sent.
+// ChangePIN replaces the device's user PIN. If the node reads the PIN from a file, update that file too, because
+// the node will not send the old PIN again. If the PIN is derived from the seal secret, ChangePIN returns
+// [ErrPINDerived] without contacting the device.
 func (n *Node) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	if n.device == nil {
 		return n.Sealed()
@@ -60,10 +64,12 @@ func (n *Node) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	return n.device.ChangePIN(ctx, old, new)
 }
 
-// UnblockPIN uses the SO-PIN to set a new user PIN with full tries. A nil soPIN is the
-// one that was entered, or that the source in the device's URI has. A nil new is the PIN
-// that the next login will use, so that both are the same again. If that PIN is derived
-// and another one is given, which the node would lose, the error is [ErrPINDerived].
+// UnblockPIN uses the SO-PIN to set a new user PIN and reset its retry counter.
+//
+// If soPIN is nil, the node uses the SO-PIN from [Node.EnterSOPIN] or from the source in the device's URI. If
+// new is nil, it sets the PIN that its next login will use, so that node and device agree again. If that PIN is
+// derived from the seal secret and new differs from it, the error is [ErrPINDerived], because the node would
+// lose the new PIN.
 func (n *Node) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 	if n.device == nil {
 		return n.Sealed()
@@ -71,17 +77,19 @@ func (n *Node) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 	return n.device.UnblockPIN(ctx, soPIN, new)
 }
 
-// Device checks the node's device and returns its state.
+// Device probes the node's device and returns its status.
 func (n *Node) Device(ctx context.Context) (DeviceStatus, error) {
 	if n.Sealed() != nil {
 		return DeviceStatus{}, n.Sealed()
 	}
 	s, err := n.device.ProbeStatus(ctx)
-	return DeviceStatus{Info: s.Info, State: s.State, KCV: s.KCV, Tries: s.Tries, Combines: s.Combines, Types: s.Types, BlobKinds: s.BlobKinds,
-		Weakness: s.Weakness, Err: s.Err, Looked: s.ProbedAt, Objects: toDeviceObjects(s.Objects)}, err
+	return DeviceStatus{Info: s.Info, State: s.State, KCV: s.KCV, Tries: s.Tries, Combines: s.Combines,
+		Types: s.Types, BlobKinds: s.BlobKinds, Weakness: s.Weakness, Err: s.Err, Looked: s.ProbedAt,
+		Objects: toDeviceObjects(s.Objects)}, err
 }
 
-// RestoreProgress returns the result of the last check.
+// RestoreProgress reports how many of the cluster's key versions are loaded into this node's device. It returns
+// the most recently computed figures, which are zero while the node is sealed.
 func (n *Node) RestoreProgress() RestoreProgress {
 	if n.Sealed() != nil {
 		return RestoreProgress{}
@@ -91,52 +99,53 @@ func (n *Node) RestoreProgress() RestoreProgress {
 
 // DeviceStatus is the state of a node's own device.
 type DeviceStatus struct {
-	Info     hsm.Info
-	State    string // a hsm.State, or "gone", "locked", "foreign DKEK"
-	KCV      dkek.KCV
-	Tries    hsm.PINTries // -1 if the device does not count
-	Combines bool
-	Types    []hsm.KeyType
-	// BlobKinds are the kinds of blob that the device reads and writes.
-	BlobKinds []string
-	Weakness  string
-	Err       error // why the device cannot be used for keys, or nil
-	Looked    time.Time
+	Info      hsm.Info
+	State     string        // an hsm.State, or one of "gone", "locked" and "foreign DKEK"
+	KCV       dkek.KCV      // check value of the device's DKEK; zero if it is unknown
+	Tries     hsm.PINTries  // remaining PIN tries; a count is -1 if it is unknown
+	Combines  bool          // whether the device combines the DKEK's shares itself
+	Types     []hsm.KeyType // key types that the device supports
+	BlobKinds []string      // formats of wrapped keys that the device reads and writes
+	Weakness  string        // a known weakness in the device's protection, or ""
+	Err       error         // why the device cannot be used for keys, or nil
+	Looked    time.Time     // when the device was probed
 	Objects   DeviceObjects
 }
 
 // DeviceObjects counts the objects in a device.
 type DeviceObjects struct {
-	Slots    int // 0: not listed yet
-	Resident int // proven keys
-	Found    int // keys that are not proven yet
-	Orphans  int // made for a request that has no key or a different one; will be deleted
-	Aside    []AsideObject
-	Copies   []AsideObject // made by other programs; their keys are keys of the cluster too
-	Unknown  int           // may belong to no key: only the cluster's state, which is not complete yet, shows that
+	Slots    int           // the device's capacity; 0 if its objects have not been listed yet
+	Resident int           // keys that are proven to work
+	Found    int           // keys that are not proven yet, and spare copies of keys
+	Orphans  int           // objects that this node created but that are not, or not yet, a committed key
+	Aside    []AsideObject // quarantined objects
+	Copies   []AsideObject // other programs' copies of the cluster's keys
+	Unknown  int           // objects that cannot be classified until the node has caught up with the log
 }
 
-// AsideObject is an object that is left unchanged until an operator decides about it.
+// AsideObject describes a quarantined object, which the node leaves untouched until an operator adopts or
+// deletes it.
 type AsideObject struct {
 	Slot        hsm.Slot
 	Type        hsm.KeyType
 	Label       string
-	Incarnation uint64 // in which it was made; 0: not made by this cluster
-	Why         string
+	Incarnation uint64 // the cluster's incarnation when it created the object; 0 if it did not create it
+	Why         string // the reason for the quarantine
 }
 
-// RestoreProgress says how many of the keys that a node's device should hold are in it.
+// RestoreProgress describes how many of the cluster's key versions a node has loaded into its device.
 type RestoreProgress struct {
-	Total  int // all versions that exist
-	Done   int // in the device, and proven since the node started
-	Failed int // could not be loaded or proven; will be tried again
-	Unable int // of a type or wrapping that this device does not support: other devices are used for them
-	Room   bool
-	At     time.Time
+	Total  int       // versions that are not destroyed, except those that this node is still creating
+	Done   int       // versions that are loaded, and have been proven since the node started
+	Failed int       // versions that could not be loaded or proven, and will be retried
+	Unable int       // versions that other devices serve, because this one cannot use their type or wrapping
+	Room   bool      // false if a version did not fit, or conflicts with another key in the device
+	At     time.Time // when the figures were computed; zero if they have not been yet
 }
 
 func toDeviceObjects(summary device.ObjectSummary) DeviceObjects {
-	o := DeviceObjects{Slots: summary.Slots, Resident: summary.Loaded, Found: summary.Unproven, Orphans: summary.Orphans, Unknown: summary.Undetermined}
+	o := DeviceObjects{Slots: summary.Slots, Resident: summary.Loaded, Found: summary.Unproven,
+		Orphans: summary.Orphans, Unknown: summary.Undetermined}
 	for _, aside := range summary.Quarantined {
 		o.Aside = append(o.Aside, AsideObject(aside))
 	}

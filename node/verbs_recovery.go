@@ -7,137 +7,135 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 )
 
-// RecoverOptions say which members to give up.
+// RecoverOptions are the parameters of [Stopped.PlanRecovery].
 type RecoverOptions struct {
-	Lost   []string // members, by name or ID, that never come back
+	Lost   []string // names or IDs of the members that are permanently lost
 	Reason string   // for the audit record
-	// AcceptLoss continues even if this node remembers that a lost member had entries
-	// which no survivor has.
+	// AcceptLoss allows the recovery even if this node knows that a lost member had log entries which no
+	// survivor has.
 	AcceptLoss bool
 }
 
-// PlanRecovery makes a plan for continuing without lost members, which operators then
-// sign. Every other member must answer, and no lost member may. The survivors must be too
-// few to continue by themselves. If a survivor has newer entries than this node, the plan
-// is refused: recover at that survivor.
+// PlanRecovery prepares a plan for continuing without the lost members. The operators sign the plan, and
+// [Stopped.Recover] executes it.
+//
+// Every surviving member must respond, no lost member may respond, and the survivors must be too few for a
+// quorum. PlanRecovery also fails if a survivor has newer log entries than this node. In that case, run the
+// recovery on that survivor.
 func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*RecoveryPlan, error) {
 	plan, err := s.inner.PlanRecovery(ctx, recovery.RecoverOptions(options))
 	return (*RecoveryPlan)(plan), err
 }
 
-// Recover carries out a plan that enough operators have signed, according to the
-// operators that this node has pinned. The cluster begins a new incarnation with this
-// node's state, without the lost members. Then start the node. The former log is kept in
-// its own folder. To repeat a finished recovery is not an error.
+// Recover executes a recovery plan, after verifying approvals against the operators that this node has pinned.
+// The cluster begins a new incarnation from this node's state, without the lost members. The old log is retained
+// in a separate directory. Repeating a completed recovery is not an error. Afterwards, close s and start the node.
 func (s *Stopped) Recover(ctx context.Context, plan *RecoveryPlan, approvals []fsm.Approval) error {
 	return s.inner.Recover(ctx, (*recovery.Plan)(plan), approvals)
 }
 
-// RestoreOptions say which members a restored cluster has to do without.
+// RestoreOptions are the parameters of [Stopped.PlanRestore].
 type RestoreOptions struct {
-	Lost []string // members of the backup, by name or ID, that never come back
-	// Back are members of the backup, by name or ID, that were removed after the backup
-	// was made, and that the restore is to reinstate.
+	Lost []string // names or IDs of the backup's members that are permanently lost
+	// Back lists the names or IDs of members that were removed after the backup was made, and that the restore
+	// should reinstate.
 	Back   []string
 	Reason string // for the audit record
-	// AcceptLoss continues even if this node knows of log entries that the backup does not have.
+	// AcceptLoss allows the restore even if this node knows of log entries that are not in the backup.
 	AcceptLoss bool
-	// Known is a log entry that another member knows. That member names it when it
-	// refuses a plan that accepts a smaller loss.
+	// Known is the index of a log entry that another member knows of. That member reports the value when it
+	// rejects a plan that accepts a smaller loss.
 	Known uint64
-	// ClientsBack names clients of the backup whose later removal or narrowing is undone. Of the others, none gets
-	// permissions or issuer keys back that this node knows to be revoked, and those that it knows to be
-	// removed stay removed.
+	// ClientsBack names the clients to reinstate as they are in the backup, although they were later removed or
+	// restricted. For all other clients, the restore preserves the removals, and the revocations of permissions
+	// and issuer keys, that this node knows of.
 	ClientsBack []string
 }
 
-// PlanRestore makes a plan for making a backup the cluster's state, which operators then
-// sign. The backup must belong to this cluster, and this node must be a member in it. Operators,
-// policy and members' keys that were changed after the backup stay as they are now. The node's share must belong to
-// a sharing that stays in force. No member may answer, because a running cluster needs no
-// restore. PlanRestore changes nothing.
+// PlanRestore prepares a plan for replacing the cluster's state with a backup. It changes nothing. The operators
+// sign the plan, and [Stopped.Restore] executes it. Changes to the operators, the policy and the members' keys
+// that were made after the backup are preserved.
 //
-// If this node knows of log entries that the backup lacks, the plan is refused without
-// AcceptLoss. Members may know of different entries. A member that knows of more refuses
-// the plan, and names the value of Known for another plan.
+// The backup must belong to this cluster and list this node as a member. The node's share must belong to a
+// sharing that remains current. No member may respond, because a running cluster needs no restore.
+//
+// If this node knows of log entries that are not in the backup, options.AcceptLoss is required. A member that
+// knows of still later entries rejects the plan, and reports the value of options.Known to use in a new plan.
 func (s *Stopped) PlanRestore(ctx context.Context, b *fsm.Backup, options RestoreOptions) (*RecoveryPlan, error) {
 	plan, err := s.inner.PlanRestore(ctx, b, recovery.RestoreOptions(options))
 	return (*RecoveryPlan)(plan), err
 }
 
-// NotesOn returns what this node adds to the notes of a restore plan before it carries
-// the plan out: for which later shares it cannot know whether they came into force, and which
-// lost devices and removed clients the plan lacks. It adds nothing to a plan that does not fit:
-// Restore returns the reason.
+// NotesOn returns this node's additions to the notes of a restore plan, to be shown before it executes the plan.
+// They list the later shares that may or may not have become current, and the lost devices and removed clients
+// that the plan omits. If the notes cannot be computed because the plan is invalid, the result is nil, and
+// [Stopped.Restore] reports the reason.
 func (s *Stopped) NotesOn(plan *RecoveryPlan, b *fsm.Backup) []string {
 	return s.inner.AdditionalRestoreNotes((*recovery.Plan)(plan), b)
 }
 
-// Restore carries out a plan that enough operators have signed: the backup becomes the
-// beginning of this node's log. Call it at every remaining member with the same plan, and
-// then start them. The cluster needs a majority of them. The former log is kept in its
-// own folder. To repeat a finished restore is not an error. Restore uses up the backup:
-// do not use b afterwards.
+// Restore executes a restore plan that enough operators have signed, making the backup the start of this node's
+// log. Call it with the same plan on every remaining member, and then start them. The cluster needs a majority
+// of them to run. The old log is retained in a separate directory. Repeating a completed restore is not an error.
+//
+// Restore consumes b, which must not be used afterwards.
 func (s *Stopped) Restore(ctx context.Context, plan *RecoveryPlan, approvals []fsm.Approval, b *fsm.Backup) error {
 	return s.inner.Restore(ctx, (*recovery.Plan)(plan), approvals, b)
 }
 
-// PlanNewIncarnation makes a plan for continuing after the host's log was put back to an
-// earlier state ([HostRestoredError]), which operators then sign. Call it at a member
-// that took part until then. The plan is valid only for the current state.
-// PlanNewIncarnation changes nothing.
+// PlanNewIncarnation prepares a plan for resuming after the host's log was rolled back to an earlier state (see
+// [HostRestoredError]). It changes nothing. Call it on a member that was active until the rollback. The operators
+// sign the plan, which is valid only for the current state, and [Node.BeginIncarnation] executes it.
 //
-// A cluster with its own Raft group is restored while its nodes are stopped:
-// [Stopped.PlanRestore].
+// A cluster with its own Raft group is instead restored while its nodes are stopped: see [Stopped.PlanRestore].
 func (n *Node) PlanNewIncarnation(ctx context.Context, reason string) (*RecoveryPlan, error) {
 	plan, err := recovery.PlanNewIncarnation(ctx, n.local, n.pins, reason)
 	return (*RecoveryPlan)(plan), err
 }
 
-// BeginIncarnation carries out a plan of [Node.PlanNewIncarnation], on the node that made
-// it, after enough operators have signed the statement (domain fsm.DomainRecover). From
-// then on all members accept changes again.
+// BeginIncarnation executes a plan from [Node.PlanNewIncarnation], on the node that prepared it. Enough operators
+// must have signed the plan's statement in the domain [fsm.DomainRecover]. Afterwards, all members accept
+// changes again.
 func (n *Node) BeginIncarnation(ctx context.Context, plan *RecoveryPlan, approvals []fsm.Approval) error {
 	return recovery.BeginIncarnation(ctx, n.local, n.pins, (*recovery.Plan)(plan), approvals)
 }
 
-// RecoveryPlan is the plan of a recovery or restore, for operators to sign. They sign
-// only the statement; the other fields are for people to read.
+// RecoveryPlan describes a recovery or restore for the operators to approve. They sign only Statement. The
+// fields from Sharing onwards occur only in restore plans, and are covered by hashes in the statement.
 type RecoveryPlan struct {
-	Format    int      `json:"format"`    // 1
+	Format    int      `json:"format"`    // version of the file format, currently 1
 	Kind      string   `json:"kind"`      // PlanRecover, PlanRestore or PlanLogKey
-	Statement []byte   `json:"statement"` // an fsm.RecoverStatement in the bytes that are signed
-	Notes     []string `json:"notes"`     // what was found
-	// Sharing, in a plan to restore, is the sharing that stays in force, if it is not
-	// that of the backup, as encoded by fsm.EncodeSharings. The statement has its hash.
+	Statement []byte   `json:"statement"` // the encoded fsm.RecoverStatement that operators sign
+	Notes     []string `json:"notes"`     // findings for the operators to read; not signed
+	// Sharing is the sharing that remains current, if that differs from the backup's. It is encoded by
+	// fsm.EncodeSharings, and the statement contains its hash.
 	Sharing []byte `json:"sharing,omitempty"`
-	// Later, in a plan to restore, has the signed changes of operators, policy and members' keys
-	// that were made after the backup, as encoded by fsm.SignedChanges.Encode. They stay in force. The
-	// statement has the digest of the state with these changes.
+	// Later holds the signed changes to operators, policy and members' keys that were made after the backup and
+	// remain in effect. It is encoded by fsm.SignedChanges.Encode. The state digest in the statement reflects
+	// this field and the following ones.
 	Later []byte `json:"later,omitempty"`
-	// Devices, in a plan to restore, has the devices that got the DKEK or were lost after the backup, as encoded by
-	// fsm.KnownDevices.Encode. The statement has the digest of the state with these devices.
+	// Devices lists the devices that received the DKEK or were lost after the backup. It is encoded by
+	// fsm.KnownDevices.Encode.
 	Devices []byte `json:"devices,omitempty"`
-	// RemovedClients, in a plan to restore, has the fingerprints of the clients that were removed after the backup, and
-	// stay removed. The statement has the digest of the state without them.
+	// RemovedClients lists the fingerprints of the clients that were removed after the backup, and stay removed.
 	RemovedClients []string `json:"removed_clients,omitempty"`
-	// NarrowedClients, in a plan to restore, has the last known rows of the clients that lost permissions or got other
-	// issuer keys after the backup, each from fsm.Client.Encode. The statement has the digest of the narrowed state.
+	// NarrowedClients holds the last known rows of the clients that lost permissions, or whose issuer keys
+	// changed, after the backup. Each is encoded by fsm.Client.Encode.
 	NarrowedClients [][]byte `json:"narrowed_clients,omitempty"`
 }
 
-// Kinds of plans.
+// These are the values of [RecoveryPlan.Kind].
 const (
 	PlanRecover = recovery.PlanRecover // continue without lost members
 	PlanRestore = recovery.PlanRestore // start again from a backup
 	PlanLogKey  = recovery.PlanLogKey  // see [Node.PlanLogKey]
 )
 
-// ParseRecoveryPlan reads a plan file, and the statement in it.
+// ParseRecoveryPlan decodes a plan file and the statement that it contains.
 func ParseRecoveryPlan(content []byte) (*RecoveryPlan, *fsm.RecoverStatement, error) {
 	plan, statement, err := recovery.ParsePlan(content)
 	return (*RecoveryPlan)(plan), statement, err
 }
 
-// Encode returns the plan's file.
+// Encode returns the content of the plan file, which [ParseRecoveryPlan] reads.
 func (p *RecoveryPlan) Encode() ([]byte, error) { return (*recovery.Plan)(p).Encode() }

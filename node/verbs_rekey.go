@@ -9,19 +9,21 @@ import (
 
 // RekeyCheck is the result of [Node.CheckRekey].
 type RekeyCheck struct {
-	Obstacles []string // what would keep a rekey from reaching its end, and what to do
-	// Writer and Checker would rewrap the keys. They are zero if no rewrap is to come, or if no member could.
+	Obstacles []string // problems that would prevent the rekey from completing, with their remedies
+	// Writer and Checker are the members that would rewrap the keys. They are zero if no rewrap remains to be
+	// done, or if no member could do it.
 	Writer, Checker dkek.NodeID
-	// Outages are those of the obstacles that [CeremonyOptions.AcceptOutage] or api.OutageAccepted overcomes.
+	// Outages is the subset of Obstacles that [CeremonyOptions.AcceptOutage] or api.OutageAccepted overrides.
 	Outages []string
-	// MissingShares are those of the obstacles that name a holder without a readable share.
+	// MissingShares is the subset of Obstacles that concerns holders without a readable share.
 	MissingShares []string
-	// Warnings say what does not block the next step, but will stop a later one or is unwise.
+	// Warnings describe risks, and problems that will block a later step but not the next one.
 	Warnings []string
 }
 
-// CheckRekey says what would block the replacement of the DKEK, or its next step if it has begun. It changes nothing
-// but scratch devices. writer and checker are those of [Node.OpenRewrap]. docs/tasks/rekey.md describes all steps.
+// CheckRekey reports what would block a rekey (the replacement of the DKEK), or the next step of a rekey that is
+// in progress. It may erase scratch devices, but changes nothing else. writer and checker have the same meaning
+// as in [Node.OpenRewrap]. docs/tasks/rekey.md describes all the steps.
 func (n *Node) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (RekeyCheck, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return RekeyCheck{}, err
@@ -30,8 +32,9 @@ func (n *Node) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (Rek
 	return RekeyCheck(check), err
 }
 
-// OpenRekey opens the reshare in which the holders deal a new DKEK. Its success cannot be taken back. From then on, no key
-// can be made until [Node.OpenRewrap] has succeeded and a device has the new DKEK ([Node.OpenProvision]). Uses go on.
+// OpenRekey opens the first step of a rekey: a reshare in which the holders deal a new DKEK. Once the ceremony
+// has succeeded, it cannot be undone. Existing keys remain usable, but no key can be created until the rewrap has
+// succeeded ([Node.OpenRewrap]) and a device has the new DKEK ([Node.OpenProvision]).
 func (n *Node) OpenRekey(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
@@ -39,17 +42,20 @@ func (n *Node) OpenRekey(ctx context.Context, options CeremonyOptions) (*Ceremon
 	return toCeremonyInfo(n.ceremonies.OpenRekey(ctx, ceremony.Options(options)))
 }
 
-// OpenRewrap opens the ceremony in which the writer wraps every key under the new DKEK, and the checker computes that again.
-// The hosts of both see both DKEKs and every key. Zero is a member with a software device. A cluster of one member has no checker.
-func (n *Node) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, options CeremonyOptions) (*CeremonyInfo, error) {
+// OpenRewrap opens the ceremony in which writer wraps every key under the new DKEK, and checker verifies the
+// results by recomputing them. The hosts of both nodes see both DKEKs and every key. If either ID is zero, a
+// reachable member with a software device is chosen. A cluster of one member has no checker.
+func (n *Node) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID,
+	options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
 	return toCeremonyInfo(n.ceremonies.OpenRewrap(ctx, writer, checker, ceremony.Options(options)))
 }
 
-// OpenRetire opens the reshare that erases the shares of the former DKEK, which has this check value. After it, no backup
-// from before the end of the rewrap can be restored, nor such a backup of the program around the node.
+// OpenRetire opens the last step of a rekey: a reshare after which the holders erase their shares of the former
+// DKEK. former must be that DKEK's check value. Afterwards, backups from before the end of the rewrap can no
+// longer be restored. This includes the host program's own backups.
 func (n *Node) OpenRetire(ctx context.Context, former dkek.KCV, options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err

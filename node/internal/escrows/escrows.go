@@ -1,6 +1,9 @@
-// Package escrows remembers the escrows and exports of the DKEK, also when the state
-// has forgotten their ceremonies or was restored from an earlier backup. It moves no share, and does
-// not know whether the files still exist.
+// Package escrows tracks the ceremonies that put the DKEK (device key encryption key) into files: escrows, which
+// deal shares to people, and exports, which write share files for a SmartCard-HSM. Start with [Tracker].
+//
+// The replicated state evicts old ceremonies, and loses recent ones when it is restored from a backup. Each node
+// therefore stores its own records and exchanges them with the other members. The package does not handle
+// shares, and does not know whether the files still exist.
 package escrows
 
 import (
@@ -19,44 +22,47 @@ import (
 )
 
 const (
-	// historyFile has this node's History.
+	// historyFile stores this node's History.
 	historyFile = "escrows"
-	// Method asks a member for its History.
+	// Method is the peer call that fetches a member's History.
 	Method = "escrow.history"
 )
 
-// Record describes an escrow or an export that succeeded, so that all its files were recorded as written.
+// Record describes an escrow or an export. In a [History], the ceremony has succeeded, which means that all its
+// files were recorded as written. In an [Entry], it may be unfinished.
 type Record struct {
 	Ceremony    fsm.CeremonyID `cbor:"1,keyasint"`
 	Incarnation uint64         `cbor:"2,keyasint"`
-	Index       uint64         `cbor:"3,keyasint"` // of its end in the log
-	Time        int64          `cbor:"4,keyasint"` // of its end, Unix milliseconds
-	KCV         dkek.KCV       `cbor:"5,keyasint"`
-	Threshold   int            `cbor:"6,keyasint,omitempty"` // of an escrow
-	People      []string       `cbor:"7,keyasint,omitempty"` // of an escrow, sorted
+	Index       uint64         `cbor:"3,keyasint"`           // log index at which the ceremony closed
+	Time        int64          `cbor:"4,keyasint"`           // when the ceremony closed, in Unix milliseconds
+	KCV         dkek.KCV       `cbor:"5,keyasint"`           // key check value that identifies the DKEK
+	Threshold   int            `cbor:"6,keyasint,omitempty"` // number of people needed; zero for an export
+	People      []string       `cbor:"7,keyasint,omitempty"` // sorted names; empty for an export
 }
 
-// after reports whether r ended later than other. Both may be nil.
+// after reports whether r closed later than other. A nil record is older than any other.
 func (r *Record) after(other *Record) bool {
-	return r != nil && (other == nil || slices.Compare([]uint64{r.Incarnation, r.Index}, []uint64{other.Incarnation, other.Index}) > 0)
+	return r != nil && (other == nil ||
+		slices.Compare([]uint64{r.Incarnation, r.Index}, []uint64{other.Incarnation, other.Index}) > 0)
 }
 
-// hasKCV reports whether r, which may be nil, is about the DKEK with this check value. A reshare does not change that.
+// hasKCV reports whether r, which may be nil, concerns the DKEK with this check value. A reshare does not change
+// the check value.
 func (r *Record) hasKCV(kcv dkek.KCV) bool { return r != nil && r.KCV == kcv }
 
-// isRelevant reports whether r, which may be nil, is about the DKEK of a state, or the one that it has replaced.
+// isRelevant reports whether r, which may be nil, concerns the current DKEK or the former one that it replaced.
 func (r *Record) isRelevant(view *fsm.View) bool {
 	proven, ok := view.ProvenSharing()
 	return ok && (r.hasKCV(proven.KCV) || proven.Plan.Former != nil && r.hasKCV(proven.Plan.Former.KCV))
 }
 
-// History has the newest record of each kind.
+// History holds the newest successful escrow and the newest successful export. Either may be nil.
 type History struct {
 	Escrow *Record `cbor:"1,keyasint,omitempty"`
 	Export *Record `cbor:"2,keyasint,omitempty"`
 }
 
-// merge keeps the later record of each kind, and reports whether other had one.
+// merge replaces each record of h with that of other if it is newer, and reports whether h changed.
 func (h *History) merge(other History) (changed bool) {
 	if other.Escrow.after(h.Escrow) {
 		h.Escrow, changed = other.Escrow, true
@@ -67,22 +73,24 @@ func (h *History) merge(other History) (changed bool) {
 	return changed
 }
 
-// Tracker knows the newest escrow and export, which bring the DKEK back, and the list of all, which expose it.
+// Tracker maintains a node's [History], which shows how the DKEK could be recovered, and its [List], which shows
+// who could obtain the DKEK.
 type Tracker struct {
 	node    *local.Node
 	history *exchange.Record[History, History]
 	list    *exchange.Record[List, List]
-	started atomic.Bool // the file was read; an earlier record would overwrite it
+	started atomic.Bool // set once the files are loaded; an earlier update would overwrite them
 }
 
-// New returns the escrows of a node. It reads no file and starts nothing.
+// New returns a node's Tracker. It reads no files and starts no goroutines.
 func New(n *local.Node) *Tracker {
 	names := exchange.Names{File: historyFile, Method: Method, Subject: "escrow: the record of the newest escrow"}
 	list := exchange.Names{File: listFile, Method: ListMethod, Subject: "escrow: the list of all escrows"}
 	return &Tracker{node: n, history: exchange.New[History, History](n, names), list: exchange.New[List, List](n, list)}
 }
 
-// Start records escrows and exports, and exchanges the records with the members, until the node ends.
+// Start loads the files, and starts the goroutines that record escrows and exports and fetch the other members'
+// records until the node stops.
 func (e *Tracker) Start(m *local.Membership) {
 	n := e.node
 	e.history.Start(func(h History) History { return h })
@@ -91,7 +99,7 @@ func (e *Tracker) Start(m *local.Membership) {
 	n.StartChangeLoop(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) {
 		caughtUp, view := n.ConfirmedSinceStart(), n.View()
 		update := e.readList(view)
-		if !caughtUp { // this node may never see the states between this one and the newest
+		if !caughtUp { // a node that is catching up may skip states, and miss the ceremonies in them
 			update.Complete = nil
 		}
 		e.updateList(view, update)
@@ -100,7 +108,8 @@ func (e *Tracker) Start(m *local.Membership) {
 	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { e.Refresh(ctx, n.View()) })
 }
 
-// Refresh asks the other members for their records, if a state can lack an escrow.
+// Refresh fetches and merges the other members' records, if ceremonies may be missing from view. It does nothing
+// before [Tracker.Start].
 func (e *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 	if !e.node.IsMember() || !e.started.Load() || !exchange.RetainedCeremonies(view).MayBeIncomplete() {
 		return
@@ -113,9 +122,12 @@ func (e *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 	})
 }
 
-// sanitisePeerRecord returns a member's record, or nil if the state contradicts it.
+// sanitisePeerRecord validates a record from another member, cleans and truncates its names in place, and
+// returns it. It returns nil if the record concerns an unrelated DKEK, cannot be missing from view, or is dated
+// in the future.
 func (e *Tracker) sanitisePeerRecord(view *fsm.View, r *Record) *Record {
-	if !r.isRelevant(view) || !exchange.RetainedCeremonies(view).MayOmit(r.Incarnation, r.Index) || exchange.IsInFuture(e.node, r.Time) {
+	if !r.isRelevant(view) || !exchange.RetainedCeremonies(view).MayOmit(r.Incarnation, r.Index) ||
+		exchange.IsInFuture(e.node, r.Time) {
 		return nil
 	}
 	r.People = r.People[:min(len(r.People), dkek.MaxHolders)]
@@ -129,7 +141,7 @@ func (e *Tracker) updateHistory(update History) {
 	e.history.Update(func(h *History) bool { return h.merge(update) })
 }
 
-// readHistory returns the newest escrow and export that a state has.
+// readHistory returns the newest successful escrow and export in view.
 func (e *Tracker) readHistory(view *fsm.View) History {
 	newest := map[fsm.CeremonyKind]*fsm.Ceremony{}
 	for c := range view.CeremoniesExceptKeyUses() {
@@ -140,14 +152,15 @@ func (e *Tracker) readHistory(view *fsm.View) History {
 	return History{e.recordOf(newest[fsm.CeremonyEscrow]), e.recordOf(newest[fsm.CeremonyExport])}
 }
 
-// recordOf describes a ceremony; nil for nil.
+// recordOf returns the Record for c, or nil if c is nil. If c is still open, the record has the index and time at
+// which it was opened.
 func (e *Tracker) recordOf(c *fsm.Ceremony) *Record {
 	if c == nil {
 		return nil
 	}
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
-		return nil // the state accepts no such ceremony request
+		return nil // cannot happen: the state machine rejects malformed requests
 	}
 	r := &Record{
 		Ceremony: c.ID, Incarnation: request.Incarnation, Index: cmp.Or(c.Closed, c.Opened), KCV: request.Source.KCV,
@@ -163,7 +176,7 @@ func (e *Tracker) recordOf(c *fsm.Ceremony) *Record {
 	return r
 }
 
-// Newest returns the newest escrow of a state's DKEK, or nil.
+// Newest returns the newest successful escrow, or nil if there is none or it is not of the current DKEK.
 func (e *Tracker) Newest(view *fsm.View) *api.Escrow {
 	h := e.history.Value()
 	h.merge(e.readHistory(view))
@@ -171,10 +184,12 @@ func (e *Tracker) Newest(view *fsm.View) *api.Escrow {
 	if proven, ok := view.ProvenSharing(); !ok || !r.hasKCV(proven.KCV) {
 		return nil
 	}
-	return &api.Escrow{Ceremony: r.Ceremony.String(), At: local.FromLogTime(r.Time), Threshold: r.Threshold, People: slices.Clone(r.People)}
+	return &api.Escrow{Ceremony: r.Ceremony.String(), At: local.FromLogTime(r.Time), Threshold: r.Threshold,
+		People: slices.Clone(r.People)}
 }
 
-// HasFiles reports whether people are known to have files of a DKEK: of an escrow, of an export, or those from which it was imported.
+// HasFiles reports whether people are known to have received files from which the given DKEK can be recovered:
+// those of a successful escrow or export, or those from which the DKEK was imported.
 func (e *Tracker) HasFiles(view *fsm.View, kcv dkek.KCV) bool {
 	if kcv == (dkek.KCV{}) {
 		return false

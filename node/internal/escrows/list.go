@@ -15,31 +15,35 @@ import (
 )
 
 const (
-	// listFile has this node's List. It is apart from historyFile, in which earlier releases accept no further field.
+	// listFile stores this node's List. It is separate from historyFile, because earlier releases reject unknown
+	// fields in that file.
 	listFile = "escrow-list"
-	// ListMethod asks a member for its List.
+	// ListMethod is the peer call that fetches a member's List.
 	ListMethod = "escrow.list"
 	// maxListed bounds the entries of a List.
 	maxListed = 200
 )
 
-// List has every escrow and export from which a file can exist, oldest first.
+// List holds the escrows and exports that may have produced a file, including unfinished ones, oldest first.
 type List struct {
 	Entries []Entry `cbor:"1,keyasint,omitempty"`
-	// Complete are the DKEKs whose list was begun before the state had forgotten any of their ceremonies.
+	// Complete identifies the DKEKs for which tracking began before the replicated state had lost any of their
+	// ceremonies.
 	Complete []dkek.KCV `cbor:"2,keyasint,omitempty"`
 }
 
-// Entry is one escrow or export. If it was first seen open, its Record has the index and the time of its opening.
+// Entry describes one escrow or export. If the ceremony was still open when it was first recorded, Record has the
+// index and time at which it was opened.
 type Entry struct {
 	Record     Record `cbor:"1,keyasint"`
-	Operators  uint64 `cbor:"2,keyasint"` // the number of the operator set that approved it; 0 if not known
-	Unfinished bool   `cbor:"3,keyasint,omitempty"`
-	// Recipients has the age recipient of each person, by name. An entry that was made from the History has none.
+	Operators  uint64 `cbor:"2,keyasint"`           // number of the operator set that approved it; 0 if unknown
+	Unfinished bool   `cbor:"3,keyasint,omitempty"` // the ceremony is not known to have succeeded
+	// Recipients maps each person's name to their age public key. It is empty in an entry derived from a History.
 	Recipients map[string]string `cbor:"4,keyasint,omitempty"`
 }
 
-// merge reports whether other had anything new. It does not write to the slices that l had.
+// merge adds the information in other to l, and reports whether l changed. It copies l's slices before modifying
+// them, because they may be shared.
 func (l *List) merge(other List) (changed bool) {
 	l.Entries = slices.Clone(l.Entries)
 	for _, entry := range other.Entries {
@@ -57,7 +61,8 @@ func (l *List) merge(other List) (changed bool) {
 		}
 	}
 	slices.SortStableFunc(l.Entries, func(a, b Entry) int {
-		return cmp.Or(cmp.Compare(a.Record.Incarnation, b.Record.Incarnation), cmp.Compare(a.Record.Index, b.Record.Index))
+		return cmp.Or(cmp.Compare(a.Record.Incarnation, b.Record.Incarnation),
+			cmp.Compare(a.Record.Index, b.Record.Index))
 	})
 	for _, kcv := range other.Complete {
 		if !slices.Contains(l.Complete, kcv) {
@@ -67,14 +72,16 @@ func (l *List) merge(other List) (changed bool) {
 	return changed
 }
 
-// updateList stores new entries. A list that is full first forgets earlier DKEKs, and then takes no more.
+// updateList merges update into the stored list, ignoring entries for DKEKs that are neither current nor former.
+// A full list first evicts its own entries for such DKEKs. If it is still full, it accepts no more entries.
 func (e *Tracker) updateList(view *fsm.View, update List) {
 	e.list.Update(func(l *List) (changed bool) {
 		for _, entry := range update.Entries {
 			if !entry.Record.isRelevant(view) {
 				continue
 			} else if len(l.Entries) >= maxListed {
-				l.Entries = slices.DeleteFunc(slices.Clone(l.Entries), func(e Entry) bool { return !e.Record.isRelevant(view) })
+				l.Entries = slices.DeleteFunc(slices.Clone(l.Entries),
+					func(e Entry) bool { return !e.Record.isRelevant(view) })
 			}
 			changed = len(l.Entries) < maxListed && l.merge(List{Entries: []Entry{entry}}) || changed
 		}
@@ -82,7 +89,7 @@ func (e *Tracker) updateList(view *fsm.View, update List) {
 	})
 }
 
-// refreshList takes from the members what the state can lack.
+// refreshList fetches the other members' lists, and merges the valid entries that may be missing from view.
 func (e *Tracker) refreshList(ctx context.Context, view *fsm.View) {
 	e.list.QueryMembers(ctx, view, func(_ dkek.NodeID, theirs List, _ error) {
 		var update List
@@ -95,12 +102,14 @@ func (e *Tracker) refreshList(ctx context.Context, view *fsm.View) {
 				update.Entries = append(update.Entries, entry)
 			}
 		}
-		update.Complete = slices.DeleteFunc(theirs.Complete, func(kcv dkek.KCV) bool { return !(&Record{KCV: kcv}).isRelevant(view) })
+		update.Complete = slices.DeleteFunc(theirs.Complete,
+			func(kcv dkek.KCV) bool { return !(&Record{KCV: kcv}).isRelevant(view) })
 		e.updateList(view, update)
 	})
 }
 
-// readList returns what a state and the History know.
+// readList builds a List from the ceremonies in view and the stored History. The result is unsorted and may
+// contain duplicates, both of which [List.merge] corrects.
 func (e *Tracker) readList(view *fsm.View) (l List) {
 	for c := range view.CeremoniesExceptKeyUses() {
 		if c.Kind != fsm.CeremonyEscrow && c.Kind != fsm.CeremonyExport || len(c.Dealings)+len(c.Releases)+len(c.Files) == 0 {
@@ -120,6 +129,8 @@ func (e *Tracker) readList(view *fsm.View) (l List) {
 			l.Entries = append(l.Entries, Entry{Record: *r})
 		}
 	}
+
+	// Determine the DKEKs for which no ceremony can have been missed.
 	proven, ok := view.ProvenSharing()
 	if !ok {
 		return l
@@ -127,16 +138,17 @@ func (e *Tracker) readList(view *fsm.View) (l List) {
 	former, hasAll := proven.Plan.Former, !exchange.RetainedCeremonies(view).MayBeIncomplete()
 	if former != nil && (hasAll || slices.Contains(e.list.Value().Complete, former.KCV)) {
 		l.Complete = []dkek.KCV{former.KCV, proven.KCV}
-	} else if hasAll || view.RewrapDue() { // until the rewrap the DKEK is new
+	} else if hasAll || view.RewrapDue() { // a DKEK whose rewrap is still due counts as new
 		l.Complete = []dkek.KCV{proven.KCV}
 	}
 	return l
 }
 
-// Files returns the escrows and exports of some DKEKs, oldest first, and whether some or their age keys are unknown.
+// Files returns the escrows and exports of the given DKEKs, oldest first, including those inherited from a cluster
+// that this one was rebuilt from. incomplete reports whether any of them, or any person's age key, may be missing.
 func (e *Tracker) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, incomplete bool) {
 	var l List
-	l.merge(e.readList(view)) // first, so that no member's word replaces what the state has
+	l.merge(e.readList(view)) // merged first, so that the replicated state takes precedence over members' reports
 	l.merge(e.list.Value())
 	for _, files := range view.InheritedFiles() {
 		if cluster, _ := view.Cluster(); slices.Contains(dkeks, files.KCV) {
@@ -158,8 +170,8 @@ func (e *Tracker) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, 
 	return all, incomplete || len(l.Entries) >= maxListed || slices.ContainsFunc(dkeks, mayMissEntries)
 }
 
-// formerOperators returns the sorted names of the keys that an operator set from this number on had, and the present
-// one lacks. The name may be in use again, with another key.
+// formerOperators returns the sorted names of the operators whose key was in the operator set numbered from, or a
+// later set, but is not in the current set. Such a name may be in use again with a different key.
 func formerOperators(view *fsm.View, from uint64) (names []string) {
 	sets := slices.Collect(view.OperatorChanges(from))
 	for _, g := range sets {

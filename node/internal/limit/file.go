@@ -12,20 +12,21 @@ import (
 )
 
 const (
-	// countsFile has the counts, for a start at which no member knows them: the time of writing in
-	// Unix milliseconds, and then each Count, as a sequence of CBOR items.
+	// countsFile persists the counts, so that they survive a restart of all members. It is a sequence of CBOR
+	// items: the time of writing in Unix milliseconds, followed by each Count.
 	countsFile   = "uses"
 	saveInterval = 5 * time.Second
 )
 
-// saveState is what is known of the last attempt to write the file.
+// saveState describes the most recent call to save.
 type saveState struct {
 	at      time.Time
-	version uint64 // of the ledger in the file
+	version uint64 // the ledger version that was last written successfully
 	failed  bool
 }
 
-// save writes the counts if they have changed.
+// save prunes the ledger, writes it to countsFile if its version has changed, and updates last. It logs only the
+// first of consecutive failures.
 func (l *Limiter) save(last *saveState) {
 	last.at = time.Now()
 	if l.ledger.sweep(last.at) == last.version {
@@ -44,11 +45,14 @@ func (l *Limiter) save(last *saveState) {
 	if err == nil {
 		last.version = all.Next.After
 	} else if !last.failed {
-		l.node.Logger().Warn("limits: the counts of uses cannot be written: they are lost if all nodes stop", "reason", err)
+		l.node.Logger().Warn("limits: the counts of uses cannot be written: they are lost if all nodes stop",
+			"reason", err)
 	}
 	last.failed = err != nil
 }
 
+// load merges the unexpired counts from countsFile into the ledger. If the file is damaged, it merges the counts
+// that precede the damage and returns an error.
 func (l *Limiter) load() error {
 	rest, err := l.node.Files().Read(countsFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -58,7 +62,9 @@ func (l *Limiter) load() error {
 	if err == nil {
 		rest, err = local.WireDecoder.UnmarshalFirst(rest, &written)
 	}
-	elapsed := uint64(max(0, l.node.Now().Sub(time.UnixMilli(written)).Milliseconds())) // the clock may have been put back
+
+	// The difference is negative if the clock has been set back.
+	elapsed := uint64(max(0, l.node.Now().Sub(time.UnixMilli(written)).Milliseconds()))
 	var counts []Count
 	for err == nil && len(rest) > 0 {
 		var c Count

@@ -18,14 +18,14 @@ import (
 var dayNames = []string{"sun", "mon", "tue", "wed", "thu", "fri", "sat"}
 
 const (
-	everyDay      = 1<<7 - 1
+	everyDay      = 1<<7 - 1 // fsm.UseHours.Days with the bits of all seven weekdays set
 	minutesPerDay = 24 * 60
 )
 
-// zoneTTL is how long a zone's rules are used before they are read again: the machine's may have been updated.
+// zoneTTL is how long a time zone is cached. It is then reloaded, in case the machine's tzdata was updated.
 const zoneTTL = time.Hour
 
-// zoneCache has the cachedZone of each name that was found.
+// zoneCache maps canonical zone names to cachedZone values.
 var zoneCache sync.Map
 
 type cachedZone struct {
@@ -33,12 +33,14 @@ type cachedZone struct {
 	loadedAt time.Time
 }
 
-// canonicalZoneName returns a zone's name in the IANA database. Some machines have the same zone under further paths.
+// canonicalZoneName returns a zone's name in the IANA database. It strips the prefixes under which some machines
+// install further copies of the zones.
 func canonicalZoneName(name string) string {
 	return strings.TrimPrefix(strings.TrimPrefix(path.Clean(name), "posix/"), "right/")
 }
 
-// loadZone returns a time zone that means the same on every machine.
+// loadZone returns the named time zone. It rejects names for the local zone, which differs between machines. If
+// reloading a cached zone fails, it continues to use the cached rules.
 func loadZone(name string) (*time.Location, error) {
 	name = canonicalZoneName(name)
 	stored, _ := zoneCache.Load(name)
@@ -55,7 +57,8 @@ func loadZone(name string) (*time.Location, error) {
 	return cached.Location, nil
 }
 
-// isOpen reports whether the clock on the wall shows a time within the hours.
+// isOpen reports whether the wall-clock time of t, which must be in h's zone, is within the permitted hours. If
+// h.From is after h.Until, the span crosses midnight and belongs to the day on which it starts.
 func isOpen(h *fsm.UseHours, t time.Time) bool {
 	hour, minute, _ := t.Clock()
 	now, day := uint16(hour*60+minute), t.Weekday()
@@ -70,8 +73,8 @@ func isOpen(h *fsm.UseHours, t time.Time) bool {
 	return h.Days&(1<<day) != 0
 }
 
-// nextOpen returns the first time from t on that is within the hours. They can begin only when the
-// clock shows From, or when it is set for summer or winter.
+// nextOpen returns the earliest time at or after t that is within the permitted hours. The hours can begin only
+// when the clock reaches h.From or jumps at a daylight saving transition, so it steps between those instants.
 func nextOpen(h *fsm.UseHours, t time.Time) time.Time {
 	for !isOpen(h, t) {
 		hour, minute, second := t.Clock()
@@ -91,15 +94,18 @@ func nextOpen(h *fsm.UseHours, t time.Time) time.Time {
 	return t
 }
 
-// HoursFromWire reads the hours of a request. The state checks their range.
+// HoursFromWire converts permitted hours from their API form, in which an empty list of days means every day.
+// It returns nil if wire is nil. Validating the range is left to the state machine.
 func HoursFromWire(wire *api.Hours) (*fsm.UseHours, error) {
 	if wire == nil {
 		return nil, nil
 	}
 	h := &fsm.UseHours{Zone: canonicalZoneName(wire.Zone)}
-	// posixrules is a file of some machines. A limit that was stored with it still works there.
+	// Only some machines have the zone file posixrules. It is rejected here rather than in loadZone, so that an
+	// existing limit that names it keeps working on those machines.
 	if _, err := loadZone(wire.Zone); err != nil || h.Zone == "posixrules" {
-		return nil, local.Malformed("unknown time zone %.70q: want a name of the IANA database, such as Europe/Berlin or UTC", wire.Zone)
+		return nil, local.Malformed(
+			"unknown time zone %.70q: want a name of the IANA database, such as Europe/Berlin or UTC", wire.Zone)
 	}
 	for _, name := range wire.Days {
 		day := slices.Index(dayNames, name)
@@ -119,11 +125,12 @@ func HoursFromWire(wire *api.Hours) (*fsm.UseHours, error) {
 		return nil, err
 	}
 	if h.Until == 0 && h.From > 0 {
-		h.Until = minutesPerDay // 22:00-00:00
+		h.Until = minutesPerDay // in a span such as 22:00-00:00, 00:00 means the end of the day
 	}
 	return h, nil
 }
 
+// parseTimeOfDay converts HH:MM, from 00:00 to 24:00, to minutes since midnight.
 func parseTimeOfDay(text string) (uint16, error) {
 	if text == "24:00" {
 		return minutesPerDay, nil

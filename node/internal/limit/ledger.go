@@ -13,102 +13,105 @@ import (
 )
 
 const (
-	// slotsPerPeriod is into how many parts the period of a limit is divided. Uses of one part expire together,
-	// so a use counts for up to one part longer than the period.
+	// slotsPerPeriod is the number of time slots in a limit's sliding window. The operations in one slot expire
+	// together, so an operation can count for up to one slot longer than the period.
 	slotsPerPeriod = 60
-	// maxEntries bounds the memory that other members can make a node use. All limits that the state
-	// allows fit.
+	// maxEntries bounds the memory that other members can make a node use. It is large enough for all the limits
+	// that the replicated state can hold.
 	maxEntries = 1 << 20
-	// retryWindow is how long a request is remembered, in case the client repeats it at another node.
-	// It is remembered for less if there are more than maxRecent in that time.
+	// retryWindow is how long a counted request is remembered, in case the client retries it at another node.
+	// Requests can be evicted sooner if more than maxRecent arrive in that time.
 	retryWindow = 30 * time.Second
 	maxRecent   = 1 << 14
 )
 
-// clampedDuration converts a time that another node or a file has given. It is bounded by the longest time
-// for which a use counts.
+// clampedDuration converts n milliseconds, an untrusted value from another node or a file, to a duration. It caps
+// the result at the longest time for which an operation can count.
 func clampedDuration(n uint64) time.Duration {
 	return time.Duration(min(n, uint64((fsm.MaxUsePeriod+fsm.MaxUsePeriod/slotsPerPeriod)/time.Millisecond))) * time.Millisecond
 }
 
 func ceilMillis(d time.Duration) uint64 { return uint64((d + time.Millisecond - 1) / time.Millisecond) }
 
+// quotaID identifies one rate limit of one client. See quotaOf.
 type quotaID [16]byte
 
-// Quota is the number of uses that one limit allows.
+// Quota is a rate limit: at most Count operations within any period of Seconds.
 type Quota struct {
 	ID      quotaID `cbor:"1,keyasint"`
 	Count   uint64  `cbor:"2,keyasint"`
 	Seconds uint64  `cbor:"3,keyasint"`
 }
 
-// ConsumeRequest asks to count the uses of one request against all its quotas, or against none.
+// ConsumeRequest is the request of [MethodConsume]. It charges Uses operations to all of Quotas, or to none.
 type ConsumeRequest struct {
 	Quotas   []Quota `cbor:"1,keyasint"`
 	Uses     uint64  `cbor:"2,keyasint"`
 	Digest   []byte  `cbor:"3,keyasint,omitempty"` // see Operation.digest
-	Repeated bool    `cbor:"4,keyasint,omitempty"` // see Request
+	Repeated bool    `cbor:"4,keyasint,omitempty"` // see Request.IsRetry
 }
 
-// ConsumeResponse is the answer to a Take.
+// ConsumeResponse is the response to a [ConsumeRequest].
 type ConsumeResponse struct {
-	Wait  uint64 `cbor:"1,keyasint,omitempty"` // milliseconds until there is room; 0: the uses were counted
-	Quota uint64 `cbor:"2,keyasint,omitempty"` // the index of the quota that has room last
+	Wait  uint64 `cbor:"1,keyasint,omitempty"` // milliseconds until all quotas have capacity; 0 if admitted
+	Quota uint64 `cbor:"2,keyasint,omitempty"` // index of the quota that requires the longest wait
 }
 
-// Count is the number of uses that one process has counted against a quota in one slot of time. Only
-// that process raises it, so of two copies the larger is the newer.
+// Count is the number of operations that one process has charged to a quota in one time slot. Only that process
+// increments it, so the larger of two copies is the newer one.
 type Count struct {
 	Quota quotaID `cbor:"1,keyasint"`
-	Run   uint64  `cbor:"2,keyasint"` // the process
-	Slot  uint64  `cbor:"3,keyasint"`
+	Run   uint64  `cbor:"2,keyasint"` // random ID of the process
+	Slot  uint64  `cbor:"3,keyasint"` // ID of the time slot, unique within Run
 	Uses  uint64  `cbor:"4,keyasint"`
-	Left  uint64  `cbor:"5,keyasint"` // milliseconds for which they still count; so clocks need not agree
+	Left  uint64  `cbor:"5,keyasint"` // milliseconds until expiry; relative, so that clocks need not agree
 }
 
-// CountsRequest asks for the counts that have changed since an earlier answer.
+// CountsRequest is the request of [MethodCounts]. It is a cursor that selects the counts which changed after
+// version After of the ledger of process Run. The zero value selects all counts.
 type CountsRequest struct {
 	Run   uint64 `cbor:"1,keyasint,omitempty"`
 	After uint64 `cbor:"2,keyasint,omitempty"`
 }
 
-// CountsResponse is the answer to a CountsRequest.
+// CountsResponse is the response to a [CountsRequest].
 type CountsResponse struct {
 	Counts []Count       `cbor:"1,keyasint,omitempty"`
-	Next   CountsRequest `cbor:"2,keyasint"`
-	More   bool          `cbor:"3,keyasint,omitempty"`
+	Next   CountsRequest `cbor:"2,keyasint"`           // the cursor for the next request
+	More   bool          `cbor:"3,keyasint,omitempty"` // whether another page is available
 }
 
 // entry is a Count in memory.
 type entry struct {
 	run, slot, uses uint64
 	expiry          time.Time
-	version         uint64 // the ledger's version
+	version         uint64 // the ledger's version when the entry last changed
 }
 
-// recentRequest is a request that was counted lately.
+// recentRequest records a counted request, so that a retry of it is not counted again.
 type recentRequest struct {
 	at       time.Time
-	via      []dkek.NodeID // the nodes that it was sent to
-	repeated bool
+	via      []dkek.NodeID // the nodes at which the request has been admitted
+	repeated bool          // whether only retries have arrived so far, and not the original
 }
 
-// ledger has the uses that this node and others have counted.
+// ledger holds the operations that this node and the other members have counted. It is safe for concurrent use.
+// The methods whose names end in Locked require mu to be held.
 type ledger struct {
-	run uint64 // random for each start
+	run uint64 // random ID of this process, different after each start
 
 	mu      sync.Mutex
-	quotas  map[quotaID][]entry // ascending by ends
-	entries int
-	version uint64 // grows with each change
-	// recent has two generations of requests; the older is dropped as a whole.
+	quotas  map[quotaID][]entry // each slice is sorted by expiry
+	entries int                 // total number of entries in quotas
+	version uint64              // incremented whenever an entry is added or increased
+	// recent holds two generations of requests by digest, the newer one first. The older one is evicted as a whole.
 	recent    [2]map[[sha256.Size]byte]*recentRequest
-	rotatedAt time.Time
+	rotatedAt time.Time // when recent[0] was created
 }
 
 func newLedger() *ledger { return &ledger{run: rand.Uint64(), quotas: map[quotaID][]entry{}} }
 
-// pruneLocked drops the expired entries of a quota, and returns the others.
+// pruneLocked removes the expired entries of a quota, and returns the remaining ones.
 func (l *ledger) pruneLocked(id quotaID, now time.Time) []entry {
 	entries := l.quotas[id]
 	expired := 0
@@ -128,7 +131,8 @@ func (l *ledger) pruneLocked(id quotaID, now time.Time) []entry {
 }
 
 func (l *ledger) insertLocked(id quotaID, e entry) {
-	at, _ := slices.BinarySearchFunc(l.quotas[id], e.expiry, func(other entry, expiry time.Time) int { return other.expiry.Compare(expiry) })
+	at, _ := slices.BinarySearchFunc(l.quotas[id], e.expiry,
+		func(other entry, expiry time.Time) int { return other.expiry.Compare(expiry) })
 	l.quotas[id] = slices.Insert(l.quotas[id], at, e)
 	l.entries++
 }
@@ -152,13 +156,16 @@ func (l *ledger) isFull() bool {
 	return l.entries >= maxEntries
 }
 
-// consume counts the uses of a request that the node via has got, if all quotas have room for them.
+// consume charges a request to all its quotas if they all have capacity, and otherwise returns how long to wait.
+// via is the node that received the client's request. A duplicate is admitted without being charged.
 func (l *ledger) consume(q ConsumeRequest, via dkek.NodeID, now time.Time) (resp ConsumeResponse) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.claimDuplicateLocked(q, via, now) {
 		return resp
 	}
+
+	// For each quota, find how many of the oldest entries must expire before the request fits.
 	for i, quota := range q.Quotas {
 		entries := l.pruneLocked(quota.ID, now)
 		for used := totalUses(entries); used+q.Uses > quota.Count && len(entries) > 0; entries = entries[1:] {
@@ -178,6 +185,8 @@ func (l *ledger) consume(q ConsumeRequest, via dkek.NodeID, now time.Time) (resp
 	return resp
 }
 
+// addLocked adds uses to this process's current time slot, or starts a new slot. A slot is current as long as a
+// full period remains before it expires.
 func (l *ledger) addLocked(quota Quota, uses uint64, now time.Time) {
 	l.version++
 	period := time.Duration(quota.Seconds) * time.Second
@@ -188,11 +197,13 @@ func (l *ledger) addLocked(quota Quota, uses uint64, now time.Time) {
 			return
 		}
 	}
-	l.insertLocked(quota.ID, entry{run: l.run, slot: l.version, uses: uses, expiry: now.Add(period + period/slotsPerPeriod), version: l.version})
+	l.insertLocked(quota.ID, entry{run: l.run, slot: l.version, uses: uses,
+		expiry: now.Add(period + period/slotsPerPeriod), version: l.version})
 }
 
-// claimDuplicateLocked reports whether the request was counted already, when the client sent it to another node.
-// Either of the two may arrive first. Each node can do a counted request once.
+// claimDuplicateLocked reports whether q was already counted when the client sent it to another node. If so, it
+// records via, so that each node can perform a counted request only once. The original and the retry may arrive
+// in either order, but two originals with the same digest are separate requests.
 func (l *ledger) claimDuplicateLocked(q ConsumeRequest, via dkek.NodeID, now time.Time) bool {
 	if len(q.Digest) != sha256.Size {
 		return false
@@ -206,6 +217,7 @@ func (l *ledger) claimDuplicateLocked(q ConsumeRequest, via dkek.NodeID, now tim
 	return true
 }
 
+// recordRequestLocked remembers a counted request for claimDuplicateLocked, unless it has no digest.
 func (l *ledger) recordRequestLocked(q ConsumeRequest, via dkek.NodeID, now time.Time) {
 	if len(q.Digest) != sha256.Size {
 		return
@@ -216,7 +228,8 @@ func (l *ledger) recordRequestLocked(q ConsumeRequest, via dkek.NodeID, now time
 	l.recent[0][[sha256.Size]byte(q.Digest)] = &recentRequest{now, []dkek.NodeID{via}, q.Repeated}
 }
 
-// merge adds what another node knows, or what this one knew before its start.
+// merge adds counts from another node or from countsFile. It ignores this process's own counts, for which the
+// ledger is authoritative, and drops new entries once the ledger is full.
 func (l *ledger) merge(counts []Count, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -236,8 +249,8 @@ func (l *ledger) merge(counts []Count, now time.Time) {
 	}
 }
 
-// changes returns up to most counts that have changed since an earlier answer. If that was of another
-// process, all have.
+// changes returns up to pageSize counts that have changed since the cursor q. If the cursor was issued by another
+// process, as happens after this node restarts, it starts from the beginning.
 func (l *ledger) changes(q CountsRequest, pageSize int, now time.Time) CountsResponse {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -270,7 +283,7 @@ func (l *ledger) changes(q CountsRequest, pageSize int, now time.Time) CountsRes
 	return resp
 }
 
-// sweep drops all that has expired, and returns the version.
+// sweep removes expired entries and request records, and returns the ledger's version.
 func (l *ledger) sweep(now time.Time) uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -1,8 +1,9 @@
-// Package limit enforces the limits of clients: how often and at which hours they use keys.
+// Package limit enforces clients' rate limits and permitted hours for key operations. Start with [Limiter.Admit].
 //
-// For each client, one member counts the uses, and the node that gets a request asks it. All members
-// copy each other's counts, so that the next one can take over. Nothing goes into the log.
-// docs/tasks/clients.md#rate-limits-and-hours says how exact that is.
+// A rate limit applies to the whole cluster, but nothing is written to the Raft log. Instead, one member counts
+// the operations of each client, and the node that receives a request calls that member. All members
+// periodically copy each other's counts, so that the next member can take over if the first is unreachable.
+// docs/tasks/clients.md#rate-limits-and-hours describes how accurate the limits are.
 package limit
 
 import (
@@ -24,7 +25,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Limiter checks uses against the limits in the state, and keeps their counts.
+// Limiter checks key operations against the limits in the replicated state, and maintains their counts.
 type Limiter struct {
 	node   *local.Node
 	ledger *ledger
@@ -33,16 +34,17 @@ type Limiter struct {
 	peers map[dkek.NodeID]*peer
 }
 
-// Open returns the limits of a node, with the counts from before its start. It starts nothing.
+// Open returns a node's Limiter, with the counts that the node saved earlier. It starts no goroutines.
 func Open(n *local.Node) *Limiter {
 	l := &Limiter{node: n, ledger: newLedger(), peers: map[dkek.NodeID]*peer{}}
 	if err := l.load(); err != nil {
-		n.Logger().Warn("limits: the counts of uses cannot be read, and are fetched from the other members", "reason", err)
+		n.Logger().Warn("limits: the counts of uses cannot be read, and are fetched from the other members",
+			"reason", err)
 	}
 	return l
 }
 
-// Start answers the members, copies their counts and saves them, until the node ends.
+// Start registers the peer calls, and starts a goroutine that fetches and saves counts until the node stops.
 func (l *Limiter) Start(m *local.Membership) {
 	local.Handle(l.node, MethodConsume, l.handleConsume)
 	local.Handle(l.node, MethodCounts, func(_ context.Context, _ *fsm.Member, q CountsRequest) (CountsResponse, error) {
@@ -52,32 +54,32 @@ func (l *Limiter) Start(m *local.Membership) {
 	l.node.Go(func(ctx context.Context) { l.syncLoop(ctx, changed) })
 }
 
-// Operation is a use of a key that its caller has the right to.
+// Operation describes a key operation that has already been authorised.
 type Operation struct {
 	Key               *fsm.Key
 	Version           uint64
 	Verb              fsm.Verbs
 	Input, Additional []byte
-	Parameters        [2]string // whatever else decides the result
+	Parameters        [2]string // any other parameters that affect the result
 }
 
-// Request is what is known of the request that a use belongs to.
+// Request describes the client request to which one or more operations belong.
 type Request struct {
-	// IsRetry says that the client has sent the same request to another node before.
+	// IsRetry reports whether the client has already sent the same request to another node.
 	IsRetry bool
-	// Inputs are those of all uses of the request, if it has several. The first use counts them all.
+	// Inputs holds the inputs of all operations in a batch. Admitting the first operation counts them all.
 	Inputs  [][]byte
 	counted atomic.Bool
 }
 
 type requestKey struct{}
 
-// WithRequest returns a context for the uses of one request.
+// WithRequest returns a context that associates the operations performed under it with r.
 func WithRequest(ctx context.Context, r *Request) context.Context {
 	return context.WithValue(ctx, requestKey{}, r)
 }
 
-// ItemContext returns a context for one use of a request whose uses are admitted one by one.
+// ItemContext returns a context for one item of a batch whose items are admitted and counted individually.
 func ItemContext(ctx context.Context) context.Context {
 	if r, ok := ctx.Value(requestKey{}).(*Request); ok {
 		return WithRequest(ctx, &Request{IsRetry: r.IsRetry})
@@ -85,7 +87,7 @@ func ItemContext(ctx context.Context) context.Context {
 	return ctx
 }
 
-// limitedClient returns the client's row if the caller has limits.
+// limitedClient returns the caller's row if the caller is a client with limits, and nil otherwise.
 func limitedClient(view *fsm.View, caller local.Caller) *fsm.Client {
 	if caller.Kind != local.CallerClient {
 		return nil
@@ -99,13 +101,15 @@ func limitedClient(view *fsm.View, caller local.Caller) *fsm.Client {
 // AppliesTo reports whether the caller has any limit.
 func AppliesTo(view *fsm.View, caller local.Caller) bool { return limitedClient(view, caller) != nil }
 
-// CheckHours refuses a use outside the hours of the caller's limits, by this node's clock. It counts
-// nothing.
+// CheckHours returns an error if, by this node's clock, the caller may not use the key at this time. It does
+// not count an operation.
 func (l *Limiter) CheckHours(view *fsm.View, caller local.Caller, key string) error {
 	client := limitedClient(view, caller)
 	if client == nil {
 		return nil
 	}
+
+	// Among the limits that are closed now, find the one that opens last.
 	now := l.node.Now()
 	var closed *fsm.UseLimit
 	opens := now
@@ -116,8 +120,9 @@ func (l *Limiter) CheckHours(view *fsm.View, caller local.Caller, key string) er
 		}
 		zone, err := loadZone(limit.Hours.Zone)
 		if err != nil {
-			return &api.Error{Code: api.CodeUnavailable, Message: fmt.Sprintf("the hours of client %s cannot be checked: %v", client.Name, err),
-				Hint: "update the time zones of this node's machine (tzdata), or ask another node"}
+			return &api.Error{Code: api.CodeUnavailable,
+				Message: fmt.Sprintf("the hours of client %s cannot be checked: %v", client.Name, err),
+				Hint:    "update the time zones of this node's machine (tzdata), or ask another node"}
 		}
 		if next := nextOpen(limit.Hours, now.In(zone)); next.After(opens) {
 			closed, opens = limit, next
@@ -126,11 +131,12 @@ func (l *Limiter) CheckHours(view *fsm.View, caller local.Caller, key string) er
 	if closed == nil {
 		return nil
 	}
-	return limitedError(now, opens.Sub(now), "client %s may use %s only at these hours: %s", client.Name, closed.Keys, apiform.Hours(closed.Hours))
+	return limitedError(now, opens.Sub(now), "client %s may use %s only at these hours: %s",
+		client.Name, closed.Keys, apiform.Hours(closed.Hours))
 }
 
-// Admit checks a use against the caller's limits, and counts it. Only the node that got the request
-// calls it, whichever device does the use.
+// Admit checks an operation against the caller's hours and rate limits, and counts it if it is allowed. Only the
+// node that received the request calls Admit, even if another node's device performs the operation.
 func (l *Limiter) Admit(ctx context.Context, view *fsm.View, caller local.Caller, use Operation) error {
 	client := limitedClient(view, caller)
 	if client == nil {
@@ -141,11 +147,13 @@ func (l *Limiter) Admit(ctx context.Context, view *fsm.View, caller local.Caller
 		request = &Request{}
 	}
 	if request.counted.Load() {
-		return nil
+		return nil // an earlier operation admitted the whole request
 	}
 	if err := l.CheckHours(view, caller, use.Key.Name); err != nil {
 		return err
 	}
+
+	// Collect the rate limits that cover the key. limits[i] corresponds to q.Quotas[i].
 	q := ConsumeRequest{Uses: uint64(max(1, len(request.Inputs))), Repeated: request.IsRetry}
 	var limits []*fsm.UseLimit
 	for i := range client.Limits {
@@ -154,8 +162,9 @@ func (l *Limiter) Admit(ctx context.Context, view *fsm.View, caller local.Caller
 			continue
 		}
 		if q.Uses > limit.Count {
-			return &api.Error{Code: api.CodeTooLarge, Message: fmt.Sprintf("the request has %d inputs, and %s", q.Uses, describeLimit(client, limit)),
-				Hint: fmt.Sprintf("send at most %d at once", limit.Count)}
+			return &api.Error{Code: api.CodeTooLarge,
+				Message: fmt.Sprintf("the request has %d inputs, and %s", q.Uses, describeLimit(client, limit)),
+				Hint:    fmt.Sprintf("send at most %d at once", limit.Count)}
 		}
 		limits, q.Quotas = append(limits, limit), append(q.Quotas, quotaOf(client, limit))
 	}
@@ -166,15 +175,16 @@ func (l *Limiter) Admit(ctx context.Context, view *fsm.View, caller local.Caller
 			return err
 		}
 		if resp.Wait > 0 {
-			exhausted := limits[min(resp.Quota, uint64(len(limits)-1))]
-			return limitedError(l.node.Now(), clampedDuration(resp.Wait), "%s, and has reached this limit", describeLimit(client, exhausted))
+			exhausted := limits[min(resp.Quota, uint64(len(limits)-1))] // another member's index may be out of range
+			return limitedError(l.node.Now(), clampedDuration(resp.Wait), "%s, and has reached this limit",
+				describeLimit(client, exhausted))
 		}
 	}
 	request.counted.Store(true)
 	return nil
 }
 
-// Usage returns how many uses count against a limit, as far as this node has heard.
+// Usage returns how many operations currently count against a limit, according to this node's ledger.
 func (l *Limiter) Usage(client *fsm.Client, limit *fsm.UseLimit) uint64 {
 	return l.ledger.used(quotaOf(client, limit).ID, time.Now())
 }
@@ -184,6 +194,8 @@ func describeLimit(client *fsm.Client, limit *fsm.UseLimit) string {
 		words.Duration(time.Duration(limit.Seconds)*time.Second))
 }
 
+// limitedError returns an [api.CodeLimited] error that tells the client to retry after wait. The times are
+// rounded up, so that the client does not retry too early.
 func limitedError(now time.Time, wait time.Duration, format string, args ...any) error {
 	seconds := math.Ceil(float64(wait)/float64(time.Millisecond)) / 1000
 	rounded := (wait + time.Second - 1).Truncate(time.Second)
@@ -195,14 +207,16 @@ func limitedError(now time.Time, wait time.Duration, format string, args ...any)
 	}
 }
 
-// quotaOf names the count of a limit. It stays the same when only the limit's number or hours change.
+// quotaOf returns the quota for a limit. Its ID depends only on the client, the period and the key pattern, so
+// the counts carry over if the limit's maximum or hours are changed.
 func quotaOf(client *fsm.Client, limit *fsm.UseLimit) Quota {
 	sum := sha256.Sum256(append(binary.BigEndian.AppendUint64(client.Fingerprint[:], limit.Seconds), limit.Keys...))
 	return Quota{ID: quotaID(sum[:16]), Count: limit.Count, Seconds: limit.Seconds}
 }
 
-// digest identifies the content of a request, so that its repetition at another node is not counted
-// again. It is nil if the input may be a secret that other members must not be able to guess.
+// digest returns a hash of a request's content, so that a retry at another node is not counted again. It returns
+// nil for an encryption or MAC with a key that is restricted to specific clients: the input may be a secret, and
+// the hash would let other members test guesses of it.
 func (u *Operation) digest(client *fsm.Client, inputs [][]byte) []byte {
 	if u.Verb&(fsm.Encrypt|fsm.MAC) != 0 && len(u.Key.Policy.Clients) > 0 {
 		return nil

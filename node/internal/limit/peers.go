@@ -17,24 +17,24 @@ import (
 )
 
 const (
-	// MethodConsume asks the member that counts for a client to count uses.
+	// MethodConsume is the peer call that charges operations to a client's quotas.
 	MethodConsume = "limit.take"
-	// MethodCounts asks a member for the counts that it knows.
+	// MethodCounts is the peer call that fetches the counts in a member's ledger.
 	MethodCounts = "limit.counts"
 
 	syncInterval   = time.Second // how often a node copies the counts of each member
 	syncTimeout    = time.Second
 	consumeTimeout = 2 * syncTimeout // the member may have to copy counts first
-	maxPage        = 2000            // counts in one answer
+	maxPage        = 2000            // maximum number of counts in one response
 )
 
-// peer is what this node knows of another member.
+// peer is the state of this node's synchronisation with another member.
 type peer struct {
-	syncLock      wait.Lock
-	next          CountsRequest // under copying
-	syncAttempted atomic.Bool   // for its counts, since this node's start
-	unreachable   atomic.Bool   // it did not answer the last call
-	resyncFailed  atomic.Bool   // count has asked it in vain since it fell silent
+	syncLock      wait.Lock     // held while the member's counts are being fetched
+	next          CountsRequest // the cursor for the next fetch; guarded by syncLock
+	syncAttempted atomic.Bool   // a fetch has succeeded or failed since this node started
+	unreachable   atomic.Bool   // a call to the member failed, and no fetch has succeeded since
+	resyncFailed  atomic.Bool   // consumeLocally has already tried in vain to fetch from the unreachable member
 }
 
 func (l *Limiter) peer(id dkek.NodeID) *peer {
@@ -46,8 +46,8 @@ func (l *Limiter) peer(id dkek.NodeID) *peer {
 	return l.peers[id]
 }
 
-// rankMembers returns the members in the order in which they count for a client. All nodes find the same
-// order, and it is another one for each client.
+// rankMembers returns the members in order of preference for counting a client's operations. It uses rendezvous
+// hashing, so that all nodes compute the same order and the clients are spread across the members.
 func rankMembers(view *fsm.View, client dkek.Fingerprint) []dkek.NodeID {
 	type ranked struct {
 		id   dkek.NodeID
@@ -65,9 +65,10 @@ func rankMembers(view *fsm.View, client dkek.Fingerprint) []dkek.NodeID {
 	return ids
 }
 
-// consume has uses counted by the first of the client's counters that answers. That is this node at the
-// latest.
-func (l *Limiter) consume(ctx context.Context, view *fsm.View, client dkek.Fingerprint, q ConsumeRequest) (resp ConsumeResponse, err error) {
+// consume sends q to the highest-ranked member that responds. It counts locally if every member that ranks above
+// this node is unreachable or fails.
+func (l *Limiter) consume(ctx context.Context, view *fsm.View, client dkek.Fingerprint,
+	q ConsumeRequest) (resp ConsumeResponse, err error) {
 	for _, id := range rankMembers(view, client) {
 		if id == l.node.ID() {
 			break
@@ -87,11 +88,14 @@ func (l *Limiter) consume(ctx context.Context, view *fsm.View, client dkek.Finge
 	return l.consumeLocally(ctx, l.node.ID(), q)
 }
 
+// handleConsume serves [MethodConsume].
 func (l *Limiter) handleConsume(ctx context.Context, from *fsm.Member, q ConsumeRequest) (ConsumeResponse, error) {
 	valid := func(quota Quota) bool {
-		return q.Uses <= quota.Count && quota.Count <= fsm.MaxUseCount && quota.Seconds > 0 && quota.Seconds <= uint64(fsm.MaxUsePeriod/time.Second)
+		return q.Uses <= quota.Count && quota.Count <= fsm.MaxUseCount &&
+			quota.Seconds > 0 && quota.Seconds <= uint64(fsm.MaxUsePeriod/time.Second)
 	}
-	if q.Uses == 0 || len(q.Quotas) > fsm.MaxUseLimits || slices.ContainsFunc(q.Quotas, func(quota Quota) bool { return !valid(quota) }) {
+	if q.Uses == 0 || len(q.Quotas) > fsm.MaxUseLimits ||
+		slices.ContainsFunc(q.Quotas, func(quota Quota) bool { return !valid(quota) }) {
 		return ConsumeResponse{}, local.BadRequest("no limit allows such uses")
 	}
 	if l.ledger.isFull() {
@@ -100,8 +104,10 @@ func (l *Limiter) handleConsume(ctx context.Context, from *fsm.Member, q Consume
 	return l.consumeLocally(ctx, from.ID, q)
 }
 
-// consumeLocally counts uses here. Others may have counted while this node was down or cut off. So it first
-// copies the counts of the members that it has not asked yet, and of the asking one if that was silent.
+// consumeLocally charges q to this node's ledger. via is the node that received the client's request.
+//
+// Other members may have counted operations while this node was down or partitioned. It therefore first fetches
+// the counts of the members that it has not tried since it started, and those of via if via was unreachable.
 func (l *Limiter) consumeLocally(ctx context.Context, via dkek.NodeID, q ConsumeRequest) (ConsumeResponse, error) {
 	var wg sync.WaitGroup
 	for m := range l.node.View().Members() {
@@ -115,9 +121,10 @@ func (l *Limiter) consumeLocally(ctx context.Context, via dkek.NodeID, q Consume
 			wg.Go(func() {
 				if p.syncLock.Acquire(ctx) == nil {
 					defer p.syncLock.Release()
-					if needsSync() {
+					if needsSync() { // another goroutine may have fetched the counts in the meantime
 						l.syncFrom(ctx, m.ID, p)
-						p.resyncFailed.Store(m.ID == via && p.unreachable.Load()) // if calls pass one way only, no further use waits
+						// If calls succeed in only one direction, later operations must not wait for another fetch.
+						p.resyncFailed.Store(m.ID == via && p.unreachable.Load())
 					}
 				}
 			})
@@ -130,7 +137,8 @@ func (l *Limiter) consumeLocally(ctx context.Context, via dkek.NodeID, q Consume
 	return l.ledger.consume(q, via, time.Now()), nil
 }
 
-// syncFrom fetches the counts that have changed at a member. The caller holds p.copying.
+// syncFrom fetches and merges the counts that have changed at a member. Unless ctx is done, it records in p
+// whether the member was reachable. The caller must hold p.syncLock.
 func (l *Limiter) syncFrom(ctx context.Context, id dkek.NodeID, p *peer) {
 	var err error
 	for pages, more := 0, true; more && err == nil && pages <= maxEntries/maxPage; pages++ {
@@ -151,7 +159,8 @@ func (l *Limiter) syncFrom(ctx context.Context, id dkek.NodeID, p *peer) {
 	}
 }
 
-// syncLoop copies the members' counts and saves them, as long as any client has a limit with a count.
+// syncLoop periodically fetches the members' counts and saves the ledger. It is idle while no client has a rate
+// limit, and saves once more when ctx is done.
 func (l *Limiter) syncLoop(ctx context.Context, changed <-chan struct{}) {
 	var saved saveState
 	defer l.save(&saved)
@@ -185,7 +194,8 @@ func hasRateLimit(view *fsm.View) bool {
 	return false
 }
 
-// startSyncs begins to copy from each member. One that is slow delays no other.
+// startSyncs fetches each member's counts in a separate goroutine, so that a slow member does not delay the
+// others. It skips members for which a fetch is still running.
 func (l *Limiter) startSyncs(ctx context.Context) {
 	for m := range l.node.View().Members() {
 		if m.ID == l.node.ID() {
