@@ -60,8 +60,9 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 	err = n.reseal(ctx, n.newResealer(former, next))
 	if errors.Is(err, hsm.ErrOwnSeal) {
 		// The device, which is the first step, refused. Nothing has been re-encrypted, so undo beginReseal.
-		return fmt.Errorf("node: reseal: nothing was changed: %w",
-			errors.Join(err, n.local.Files().Remove(resealFile), n.saveSealCopyTime(verifiedAt)))
+		removeErr := n.local.Files().Remove(resealFile)
+		saveErr := n.saveSealCopyTime(verifiedAt)
+		return fmt.Errorf("node: reseal: nothing was changed: %w", errors.Join(err, removeErr, saveErr))
 	}
 	if err != nil {
 		return operr.Wrap(err, "reseal: half done; repeat it, or start the node with the new seal secret")
@@ -124,7 +125,8 @@ func readFormerSeal(f datadir.Files, seal *secret.Bytes) (*secret.Bytes, error) 
 	if err != nil || len(former) != secret.KeySize {
 		return nil, fmt.Errorf(
 			"%w: a change of the seal secret was begun and is not finished, and this is not the new one: "+
-				"give the secret with which the change was begun, and let the node read that at its starts", local.ErrSealed)
+				"give the secret with which the change was begun, and let the node read that at its starts",
+			local.ErrSealed)
 	}
 	return secret.Take(former), nil
 }

@@ -53,7 +53,7 @@ func (r *Record) hasKCV(kcv dkek.KCV) bool { return r != nil && r.KCV == kcv }
 // isRelevant reports whether r, which may be nil, concerns the current DKEK or the former one that it replaced.
 func (r *Record) isRelevant(view *fsm.View) bool {
 	proven, ok := view.ProvenSharing()
-	return ok && (r.hasKCV(proven.KCV) || proven.Plan.Former != nil && r.hasKCV(proven.Plan.Former.KCV))
+	return ok && (r.hasKCV(proven.KCV) || (proven.Plan.Former != nil && r.hasKCV(proven.Plan.Former.KCV)))
 }
 
 // History holds the newest successful escrow and the newest successful export. Either may be nil.
@@ -152,6 +152,10 @@ func (e *Tracker) readHistory(view *fsm.View) History {
 	return History{e.recordOf(newest[fsm.CeremonyEscrow]), e.recordOf(newest[fsm.CeremonyExport])}
 }
 
+func isEscrowOrExport(c *fsm.Ceremony) bool {
+	return c.Kind == fsm.CeremonyEscrow || c.Kind == fsm.CeremonyExport
+}
+
 // recordOf returns the Record for c, or nil if c is nil. If c is still open, the record has the index and time at
 // which it was opened.
 func (e *Tracker) recordOf(c *fsm.Ceremony) *Record {
@@ -198,12 +202,13 @@ func (e *Tracker) HasFiles(view *fsm.View, kcv dkek.KCV) bool {
 		return true
 	}
 	for c := range view.CeremoniesExceptKeyUses() {
-		if (c.Kind == fsm.CeremonyEscrow || c.Kind == fsm.CeremonyExport) && c.Outcome == fsm.OutcomeSuccess && e.recordOf(c).hasKCV(kcv) {
+		if isEscrowOrExport(c) && c.Outcome == fsm.OutcomeSuccess && e.recordOf(c).hasKCV(kcv) {
 			return true
 		}
 	}
 	for s := range view.Sharings() {
-		if (s.Status == fsm.SharingProven || s.Status == fsm.SharingFormer) && s.KCV == kcv && s.Plan.Origin == dkek.Imported {
+		currentOrFormer := s.Status == fsm.SharingProven || s.Status == fsm.SharingFormer
+		if currentOrFormer && s.KCV == kcv && s.Plan.Origin == dkek.Imported {
 			return true
 		}
 	}

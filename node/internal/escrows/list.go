@@ -83,7 +83,10 @@ func (e *Tracker) updateList(view *fsm.View, update List) {
 				l.Entries = slices.DeleteFunc(slices.Clone(l.Entries),
 					func(e Entry) bool { return !e.Record.isRelevant(view) })
 			}
-			changed = len(l.Entries) < maxListed && l.merge(List{Entries: []Entry{entry}}) || changed
+			if len(l.Entries) < maxListed {
+				merged := l.merge(List{Entries: []Entry{entry}})
+				changed = changed || merged
+			}
 		}
 		return l.merge(List{Complete: update.Complete}) || changed
 	})
@@ -112,7 +115,8 @@ func (e *Tracker) refreshList(ctx context.Context, view *fsm.View) {
 // contain duplicates, both of which [List.merge] corrects.
 func (e *Tracker) readList(view *fsm.View) (l List) {
 	for c := range view.CeremoniesExceptKeyUses() {
-		if c.Kind != fsm.CeremonyEscrow && c.Kind != fsm.CeremonyExport || len(c.Dealings)+len(c.Releases)+len(c.Files) == 0 {
+		mayHaveFiles := len(c.Dealings)+len(c.Releases)+len(c.Files) > 0
+		if !isEscrowOrExport(c) || !mayHaveFiles {
 			continue
 		}
 		if request, err := fsm.ParseCeremonyRequest(c.Open); err == nil {
@@ -160,8 +164,9 @@ func (e *Tracker) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, 
 			incomplete = incomplete || len(entry.Recipients) < len(r.People)
 			hasNoShare := func(name string) bool { return !slices.Contains(r.People, name) }
 			all = append(all, api.DKEKFiles{
-				Ceremony: r.Ceremony.String(), At: local.FromLogTime(r.Time), KCV: r.KCV.String(), Threshold: r.Threshold,
-				People: slices.Clone(r.People), Recipients: maps.Clone(entry.Recipients), Unfinished: entry.Unfinished,
+				Ceremony: r.Ceremony.String(), At: local.FromLogTime(r.Time), KCV: r.KCV.String(),
+				Threshold: r.Threshold, People: slices.Clone(r.People), Recipients: maps.Clone(entry.Recipients),
+				Unfinished:      entry.Unfinished,
 				FormerOperators: slices.DeleteFunc(formerOperators(view, entry.Operators), hasNoShare),
 			})
 		}

@@ -28,7 +28,8 @@ const (
 // clampedDuration converts n milliseconds, an untrusted value from another node or a file, to a duration. It caps
 // the result at the longest time for which an operation can count.
 func clampedDuration(n uint64) time.Duration {
-	return time.Duration(min(n, uint64((fsm.MaxUsePeriod+fsm.MaxUsePeriod/slotsPerPeriod)/time.Millisecond))) * time.Millisecond
+	const longest = fsm.MaxUsePeriod + fsm.MaxUsePeriod/slotsPerPeriod
+	return time.Duration(min(n, uint64(longest/time.Millisecond))) * time.Millisecond
 }
 
 func ceilMillis(d time.Duration) uint64 { return uint64((d + time.Millisecond - 1) / time.Millisecond) }
@@ -210,7 +211,7 @@ func (l *ledger) claimDuplicateLocked(q ConsumeRequest, via dkek.NodeID, now tim
 	}
 	digest := [sha256.Size]byte(q.Digest)
 	r := cmp.Or(l.recent[0][digest], l.recent[1][digest])
-	if r == nil || now.Sub(r.at) > retryWindow || !q.Repeated && !r.repeated || slices.Contains(r.via, via) {
+	if r == nil || now.Sub(r.at) > retryWindow || (!q.Repeated && !r.repeated) || slices.Contains(r.via, via) {
 		return false
 	}
 	r.via, r.repeated = append(r.via, via), r.repeated && q.Repeated

@@ -115,9 +115,10 @@ func (l *Limiter) consumeLocally(ctx context.Context, via dkek.NodeID, q Consume
 			continue
 		}
 		p := l.peer(m.ID)
-		if needsSync := func() bool {
-			return !p.syncAttempted.Load() || m.ID == via && p.unreachable.Load() && !p.resyncFailed.Load()
-		}; needsSync() {
+		needsSync := func() bool {
+			return !p.syncAttempted.Load() || (m.ID == via && p.unreachable.Load() && !p.resyncFailed.Load())
+		}
+		if needsSync() {
 			wg.Go(func() {
 				if p.syncLock.Acquire(ctx) == nil {
 					defer p.syncLock.Release()
