@@ -63,7 +63,7 @@ func boolean(v bool) []byte {
 func number[T ~uint64](v T) []byte { return binary.BigEndian.AppendUint64(nil, uint64(v)) }
 
 // template reads a list of attributes. A repeated attribute type makes the request malformed.
-func (d *decoder) template() template { return d.nestedTemplate(maxTemplates) }
+func (d *decoder) template() template { return d.nestedTemplate(maxTemplateDepth) }
 
 // nestedTemplate reads a template of at most depth levels. The value of an attribute can itself be a template.
 func (d *decoder) nestedTemplate(depth int) template {

@@ -125,7 +125,7 @@ var calls = map[uint32]call{
 	21: {name: "C_CopyObject"},
 	22: {"C_DestroyObject", "uu", "", withRollback((*application).destroyObject)},
 	23: {name: "C_GetObjectSize"},
-	24: {"C_GetAttributeValue", "uufA", "aAu", (*application).attributes},
+	24: {"C_GetAttributeValue", "uufA", "aAu", (*application).getAttributes},
 	25: {"C_SetAttributeValue", "uuaA", "", withRollback((*application).setAttributes)},
 	26: {"C_FindObjectsInit", "uaA", "", (*application).findInit},
 	27: {"C_FindObjects", "ufu", "au", (*application).findNext},

@@ -28,9 +28,9 @@ func (a *application) changeKey(x *exchange, o *object, change func(manager) (ap
 		return refuse(ckrActionProhibited, "this token changes and deletes no keys: use nodectl key")
 	}
 	x.markForReport(o.ref)
-	defer a.token.changed()
+	defer a.token.invalidateCache()
 	_, err := change(m)
-	return mapClusterError(err, whenChanging)
+	return mapClusterError(err, changeReturnValues)
 }
 
 // deleteKey schedules the deletion of o's key version, with the cluster's default waiting period.
@@ -88,14 +88,14 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 			return key, err
 		}
 		// The ID must be unique, but the label may be shared with other keys.
-		if err := a.token.claim(x, key.Name, labels, false); err != nil {
+		if err := a.token.claimIDAndLabel(x, key.Name, labels, false); err != nil {
 			return key, err
 		}
 		merged := map[string]string{}
 		maps.Copy(merged, key.Labels)
 		maps.Copy(merged, labels)
 		if key, err = m.LabelKey(x, key.Name, merged); err == nil {
-			a.token.update(key)
+			a.token.registerKey(key)
 		}
 		return key, err
 	})
@@ -105,7 +105,7 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 // change unless its label does too. Otherwise keytool -changealias would destroy the key: it sets
 // the ID, fails to find the certificate under the old ID, and deletes whatever has the old label.
 func (a *application) checkNoCertificate(x *exchange, key *object) error {
-	list, err := a.token.listNow(x)
+	list, err := a.token.listUncached(x)
 	id, _ := key.value(ckaID)
 	if err == nil && slices.ContainsFunc(list.objects, func(o *object) bool {
 		otherID, _ := o.value(ckaID)

@@ -14,7 +14,7 @@ func (a *application) readInitRequest(
 	if err != nil {
 		return nil, mechanism{}, nil, err
 	}
-	m, err := x.in.mechanism(a.offered, flag)
+	m, err := x.in.mechanism(a.clientVersion, flag)
 	if err != nil && m.kind == ckmRSAX509 {
 		err = a.refuseRawRSA(err)
 	}

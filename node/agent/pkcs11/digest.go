@@ -12,7 +12,7 @@ func (a *application) digestInit(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	m, err := x.in.mechanism(a.offered, ckfDigest)
+	m, err := x.in.mechanism(a.clientVersion, ckfDigest)
 	if err := firstError(err, x.endRequest()); err != nil {
 		return err
 	}

@@ -25,12 +25,12 @@ func (a *application) initialize(x *exchange) error {
 	if string(text) != handshake {
 		return refuse(ckrArgumentsBad, "the client does not speak p11-kit's protocol")
 	}
-	a.closeAll()
+	a.removeAllSessions()
 	return nil
 }
 
 func (a *application) finalize(x *exchange) error {
-	a.closeAll()
+	a.removeAllSessions()
 	return x.endRequest()
 }
 
@@ -74,7 +74,7 @@ func (a *application) tokenInfo(x *exchange) error {
 	if err := x.readSlot(); err != nil {
 		return err
 	}
-	config, err := a.config.identified(x)
+	config, err := a.config.withOriginIdentity(x)
 	if err != nil {
 		return err
 	}
@@ -135,7 +135,7 @@ func (a *application) openSession(x *exchange) error {
 	if flags&ckfSerialSession == 0 {
 		return ckrSessionParallelNotSupported
 	}
-	s, err := a.open(flags)
+	s, err := a.addSession(flags)
 	if err != nil {
 		return err
 	}
@@ -148,14 +148,14 @@ func (a *application) closeSession(x *exchange) error {
 	if err := x.endRequest(); err != nil {
 		return err
 	}
-	return a.close(handle)
+	return a.removeSession(handle)
 }
 
 func (a *application) closeAllSessions(x *exchange) error {
 	if err := x.readSlot(); err != nil {
 		return err
 	}
-	a.closeAll()
+	a.removeAllSessions()
 	return x.endRequest()
 }
 
@@ -165,7 +165,7 @@ func (a *application) sessionInfo(x *exchange) error {
 		return err
 	}
 	x.out.uint64(onlySlot)
-	x.out.uint64(a.state(s))
+	x.out.uint64(a.sessionState(s))
 	x.out.uint64(s.flags)
 	x.out.uint64(0) // device error code
 	return x.endRequest()

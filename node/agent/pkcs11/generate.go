@@ -201,29 +201,29 @@ var createReturnValues = map[api.Code]returnValue{
 // choose the same name and the cluster accepts only one.
 func (s *Server) createKey(x *exchange, request api.KeyCreateRequest) (key api.Key, err error) {
 	base := request.Name
-	if tried, ok := s.unsettled.Load(base); ok {
+	if tried, ok := s.uncertainCreates.Load(base); ok {
 		request.Name = tried.(string)
-	} else if request.Name, err = s.token.freeName(x, base); err != nil {
+	} else if request.Name, err = s.token.findUnusedName(x, base); err != nil {
 		return key, mapClusterError(err, createReturnValues)
 	}
 	x.markForReport(request.Name)
 
 	// The label has to be unique only if the key has no ID.
-	if err := s.token.claim(x, request.Name, request.Labels, request.Labels[labelID] == ""); err != nil {
+	if err := s.token.claimIDAndLabel(x, request.Name, request.Labels, request.Labels[labelID] == ""); err != nil {
 		return key, mapClusterError(err, createReturnValues)
 	}
 	key, err = s.config.Custodian.CreateKey(x, request)
 	var apiErr *api.Error
 	switch {
 	case err == nil:
-		s.unsettled.Delete(base)
+		s.uncertainCreates.Delete(base)
 	case !errors.As(err, &apiErr) || apiErr.Code == api.CodeTimeout || apiErr.Code == api.CodeUnavailable:
 		// The key may have been created, so a retry must use the same name.
-		s.unsettled.Store(base, request.Name)
+		s.uncertainCreates.Store(base, request.Name)
 	case apiErr.Code == api.CodeUnsupported && keytype.ByName(request.Type).Generic:
 		return key, &refusal{ckrCurveNotSupported, err}
 	case apiErr.Code == api.CodeExists:
-		if _, ours := s.unsettled.LoadAndDelete(base); ours {
+		if _, ours := s.uncertainCreates.LoadAndDelete(base); ours {
 			if key, err = s.config.Custodian.Key(x, request.Name); err == nil && !matchesRequest(key, request) {
 				err = refuse(ckrAttributeValueInvalid,
 					"key %s exists already, and is not like the request", request.Name)

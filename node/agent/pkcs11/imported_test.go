@@ -10,7 +10,7 @@ import (
 func TestAnImportedKeyIsFoundByItsIdentityAndItsName(t *testing.T) {
 	t.Parallel()
 	private := attribute{ckaClass, number(ckoPrivateKey)}
-	for _, count := range []int{1, 2 * fewKeys} {
+	for _, count := range []int{1, 2 * smallTokenLimit} {
 		custodian := newCrowded(t)
 		custodian.keys = custodian.keys[:count]
 		custodian.keys[0].Labels = map[string]string{labelID: "00ab", labelLabel: "Schlüssel Müller"}

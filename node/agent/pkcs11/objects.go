@@ -60,7 +60,7 @@ func (a *application) findFinal(x *exchange) error {
 	return x.endRequest()
 }
 
-func (a *application) attributes(x *exchange) error {
+func (a *application) getAttributes(x *exchange) error {
 	if _, err := a.session(x.in.uint64()); err != nil {
 		return err
 	}
@@ -112,7 +112,7 @@ func (a *application) destroyObject(x *exchange) error {
 	case err != nil:
 		return err
 	case o.identity == "":
-		a.dropSecret(handle)
+		a.removeSecret(handle)
 		return nil
 	case s.flags&ckfRWSession == 0:
 		return ckrSessionReadOnly
@@ -167,7 +167,7 @@ func (a *application) generateKeyPair(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	m, err := x.in.mechanism(a.offered, ckfGenerateKeyPair)
+	m, err := x.in.mechanism(a.clientVersion, ckfGenerateKeyPair)
 	if err != nil {
 		return err
 	}
@@ -181,7 +181,7 @@ func (a *application) generateKeyPair(x *exchange) error {
 	if s.flags&ckfRWSession == 0 {
 		return ckrSessionReadOnly
 	}
-	config, err := a.config.identified(x)
+	config, err := a.config.withOriginIdentity(x)
 	if err != nil {
 		return err
 	}
@@ -196,7 +196,7 @@ func (a *application) generateKeyPair(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	publicHandle, privateHandle := a.token.update(key)
+	publicHandle, privateHandle := a.token.registerKey(key)
 	if publicHandle == 0 || privateHandle == 0 {
 		return refuse(ckrDeviceError, "the cluster has made key %s, but it cannot be used", key.Name)
 	}
@@ -226,7 +226,7 @@ func (a *application) derive(x *exchange) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	m, err := x.in.mechanism(a.offered, ckfDerive)
+	m, err := x.in.mechanism(a.clientVersion, ckfDerive)
 	if err != nil {
 		return 0, err
 	}
@@ -249,15 +249,15 @@ func (a *application) derive(x *exchange) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	if secret, err = shorten(secret, wanted); err != nil {
+	if secret, err = truncateSecret(secret, wanted); err != nil {
 		return 0, err
 	}
-	return a.keep(secretObject(secret), s)
+	return a.addSecret(secretObject(secret), s)
 }
 
-// shorten removes the first bytes where the template asks for a shorter secret, as the
+// truncateSecret removes the first bytes where the template asks for a shorter secret, as the
 // standard says.
-func shorten(secret []byte, wanted template) ([]byte, error) {
+func truncateSecret(secret []byte, wanted template) ([]byte, error) {
 	size := wanted.numberOr(ckaValueLen, uint64(len(secret)))
 	if size == 0 {
 		size = uint64(len(secret))

@@ -21,8 +21,8 @@ type Origin interface {
 	Certificates(ctx context.Context) ([][]byte, error)
 }
 
-// identified returns the configuration with the cluster and the prefix of its origin, if it has one.
-func (c Config) identified(ctx context.Context) (_ *Config, err error) {
+// withOriginIdentity returns the configuration with the cluster and the prefix of its origin, if it has one.
+func (c Config) withOriginIdentity(ctx context.Context) (_ *Config, err error) {
 	if c.Origin != nil {
 		c.Cluster, c.Prefix, err = c.Origin.Identity(ctx)
 	}
@@ -32,22 +32,22 @@ func (c Config) identified(ctx context.Context) (_ *Config, err error) {
 // Certificates returns the certificates in the folder [Config.Certificates], as DER, for an [Origin].
 func (s *Server) Certificates() [][]byte {
 	var all [][]byte
-	for _, c := range s.token.inFolder() {
+	for _, c := range s.token.readCertificateDir() {
 		all = append(all, c.Raw)
 	}
 	return all
 }
 
-// inFolder reads the folder. During a lack of file descriptors it returns what it has last read, because
+// readCertificateDir reads the folder. During a lack of file descriptors it returns what it has last read, because
 // programs keep the objects that they find.
-func (t *token) inFolder() (found []*x509.Certificate) {
-	t.unreadable.during(&t.config, func(warn func(string, error)) {
-		lacking := false
+func (t *token) readCertificateDir() (found []*x509.Certificate) {
+	t.fileWarnings.rescan(&t.config, func(warn func(string, error)) {
+		outOfDescriptors := false
 		found = readCertificates(t.config.Certificates, func(file string, err error) {
-			lacking = lacking || errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
+			outOfDescriptors = outOfDescriptors || errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
 			warn(file, err)
 		})
-		if !lacking {
+		if !outOfDescriptors {
 			t.lastRead = found
 		}
 		found = slices.Clone(t.lastRead)
@@ -55,54 +55,54 @@ func (t *token) inFolder() (found []*x509.Certificate) {
 	return found
 }
 
-// certificates returns the certificates of the folder, of the cluster and of the origin as objects. Unless keys
+// fetchCertificates returns the certificates of the folder, of the cluster and of the origin as objects. Unless keys
 // are all that the token has, it returns only the certificates of those.
-func (t *token) certificates(ctx context.Context, keys []*object, chains map[string]storedChain, all bool) (objects []*object, err error) {
-	found := t.inFolder()
+func (t *token) fetchCertificates(ctx context.Context, keys []*object, chains map[string]storedChain, allKeys bool) (objects []*object, err error) {
+	found := t.readCertificateDir()
 	for _, ref := range slices.Sorted(maps.Keys(chains)) {
 		found = append(found, chains[ref].chain...)
 	}
 	if t.config.Origin != nil {
-		others, err := t.config.Origin.Certificates(ctx)
+		fromOrigin, err := t.config.Origin.Certificates(ctx)
 		if err != nil {
 			return nil, err
 		}
-		for _, der := range others {
+		for _, der := range fromOrigin {
 			if c, err := certs.ParseCertificate(der); err == nil { // a newer origin may read more
 				found = append(found, c)
 			}
 		}
 	}
-	if !all {
-		objects = certificateObjects(found, keys, func(subject string, err error) { t.uncertified.once(&t.config, subject, err) })
+	if !allKeys {
+		objects = certificateObjects(found, keys, func(subject string, err error) { t.versionWarnings.reportOnce(&t.config, subject, err) })
 		return slices.DeleteFunc(objects, func(o *object) bool { return o.labels == nil }), nil
 	}
-	t.uncertified.during(&t.config, func(warn func(string, error)) { objects = certificateObjects(found, keys, warn) })
+	t.versionWarnings.rescan(&t.config, func(warn func(string, error)) { objects = certificateObjects(found, keys, warn) })
 	return objects, nil
 }
 
-// warnings reports a problem with certificates once, and again only if the reason changes.
-type warnings struct {
+// warningSet reports a problem with certificates once, and again only if the reason changes.
+type warningSet struct {
 	mu      sync.Mutex
 	reasons map[string]string // by subject
 }
 
-// during calls look, which must name all problems that there are now.
-func (w *warnings) during(c *Config, look func(warn func(subject string, err error))) {
+// rescan calls look, which must name all problems that there are now.
+func (w *warningSet) rescan(c *Config, scan func(warn func(subject string, err error))) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	now := map[string]string{}
-	look(func(subject string, err error) {
-		now[subject] = err.Error()
+	current := map[string]string{}
+	scan(func(subject string, err error) {
+		current[subject] = err.Error()
 		if w.reasons[subject] != err.Error() {
 			c.report("certificates", subject, err)
 		}
 	})
-	w.reasons = now
+	w.reasons = current
 }
 
-// once reports one problem, unless it is known.
-func (w *warnings) once(c *Config, subject string, err error) {
+// reportOnce reports one problem, unless it is known.
+func (w *warningSet) reportOnce(c *Config, subject string, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.reasons[subject] == err.Error() {

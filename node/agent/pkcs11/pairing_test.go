@@ -46,6 +46,6 @@ func TestAMatchingPairKeepsSigning(t *testing.T) {
 	readAndSign("before")
 	custodian.rotate(t)
 	certifyInto(t, dir, "second", custodian.versions[0].key)
-	server.token.changed()
+	server.token.invalidateCache()
 	readAndSign("after")
 }

@@ -68,9 +68,9 @@ func (c *Config) report(operation, subject string, err error) {
 
 // Server serves one token to any number of applications.
 type Server struct {
-	config    Config
-	token     *token
-	unsettled *sync.Map // by the result of nameFor: the name of a key that a failed request may have made
+	config           Config
+	token            *token
+	uncertainCreates *sync.Map // by the result of nameFor: the name of a key that a failed request may have made
 }
 
 // New returns a server. It does not call the cluster yet.
@@ -78,7 +78,7 @@ func New(config Config) (*Server, error) {
 	if config.Custodian == nil {
 		return nil, errors.New("pkcs11: a custodian is needed")
 	}
-	return &Server{config: config, token: newToken(config), unsettled: new(sync.Map)}, nil
+	return &Server{config: config, token: newToken(config), uncertainCreates: new(sync.Map)}, nil
 }
 
 // WithReport returns a server of the same token that reports the calls of its applications to report
@@ -96,42 +96,42 @@ func (s *Server) Serve(ctx context.Context, conn io.ReadWriteCloser) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
 	defer conn.Close()
-	var calls sync.WaitGroup
-	defer calls.Wait()
+	var handlers sync.WaitGroup
+	defer handlers.Wait()
 	defer cancel() // ends the calls that are still running
 
 	var offered [1]byte
 	if _, err := io.ReadFull(conn, offered[:]); err != nil {
-		return ended(ctx, err)
+		return ignoreClosed(ctx, err)
 	}
 	if _, err := conn.Write([]byte{min(offered[0], maxProtocolVersion)}); err != nil {
-		return ended(ctx, err)
+		return ignoreClosed(ctx, err)
 	}
-	a := &application{Server: s, offered: offered[0], connected: time.Now(), sessions: map[uint64]*session{}, secrets: map[uint64]derived{}}
+	a := &application{Server: s, clientVersion: offered[0], connected: time.Now(), sessions: map[uint64]*session{}, secrets: map[uint64]derivedSecret{}}
 	a.pairExempt, a.certificatesRead = map[uint64]bool{}, map[pairLabel]*object{}
-	var writing sync.Mutex
-	capacity := make(chan struct{}, maxRequests)
+	var writeMu sync.Mutex
+	inFlight := make(chan struct{}, maxRequests)
 	for {
 		request, err := readMessage(conn)
 		if err != nil && !errors.Is(err, errTooLong) {
-			return ended(ctx, err)
+			return ignoreClosed(ctx, err)
 		}
-		capacity <- struct{}{}
-		calls.Go(func() {
-			defer func() { <-capacity }()
-			answer := appendMessage(nil, message{request.number, a.handleRequest(ctx, request.body, err)})
-			writing.Lock()
-			defer writing.Unlock()
-			if _, err := conn.Write(answer); err != nil {
+		inFlight <- struct{}{}
+		handlers.Go(func() {
+			defer func() { <-inFlight }()
+			response := appendMessage(nil, message{request.number, a.handleRequest(ctx, request.body, err)})
+			writeMu.Lock()
+			defer writeMu.Unlock()
+			if _, err := conn.Write(response); err != nil {
 				cancel()
 			}
 		})
 	}
 }
 
-// ended returns nil for a connection that either side closed, and the error for one that
+// ignoreClosed returns nil for a connection that either side closed, and the error for one that
 // broke.
-func ended(ctx context.Context, err error) error {
+func ignoreClosed(ctx context.Context, err error) error {
 	if errors.Is(err, io.EOF) || ctx.Err() != nil {
 		return nil
 	}

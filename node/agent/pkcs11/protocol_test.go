@@ -582,12 +582,12 @@ func TestSignInParts(t *testing.T) {
 func TestDigestInfo(t *testing.T) {
 	digest := sha256.Sum256([]byte("text"))
 	whole := slices.Concat([]byte{0x30, 0x31, 0x30, 0x0D, 6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, 1, 5, 0, 4, 0x20}, digest[:])
-	if got, by, err := fromDigestInfo(whole); err != nil || by != crypto.SHA256 || !bytes.Equal(got, digest[:]) {
+	if got, by, err := parseDigestInfo(whole); err != nil || by != crypto.SHA256 || !bytes.Equal(got, digest[:]) {
 		t.Errorf("%x, %v, %v", got, by, err)
 	}
 	withoutNull := slices.Concat([]byte{0x30, 0x2F, 0x30, 0x0B, 6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, 1, 4, 0x20}, digest[:])
 	for _, other := range [][]byte{digest[:], make([]byte, 36), withoutNull, whole[:50], append(slices.Clone(whole), 0), nil} {
-		if _, _, err := fromDigestInfo(other); returnValueOf(err) != ckrDataInvalid {
+		if _, _, err := parseDigestInfo(other); returnValueOf(err) != ckrDataInvalid {
 			t.Errorf("%x: %v", other, err)
 		}
 	}

@@ -14,21 +14,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// unlessForbidden drops the refusal for a right that the client lacks. To make a key it needs only the verb create.
-func unlessForbidden(err error) error {
+// ignoreForbidden drops the refusal for a right that the client lacks. To make a key it needs only the verb create.
+func ignoreForbidden(err error) error {
 	if errors.Is(err, &api.Error{Code: api.CodeForbidden}) || errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
 		return nil
 	}
 	return err
 }
 
-// freeName returns the first of NAME, NAME.2, NAME.3 and so on that no key has ever had.
-func (t *token) freeName(ctx context.Context, name string) (string, error) {
-	keys, err := t.collect(ctx, name, agent.Narrowing{Limit: 1})
+// findUnusedName returns the first of NAME, NAME.2, NAME.3 and so on that no key has ever had.
+func (t *token) findUnusedName(ctx context.Context, name string) (string, error) {
+	keys, err := t.fetchKeys(ctx, name, agent.Narrowing{Limit: 1})
 	if len(keys) == 0 || keys[0].Name != name {
-		return name, unlessForbidden(err)
+		return name, ignoreForbidden(err)
 	}
-	if keys, err = t.collect(ctx, name+".", agent.Narrowing{}); err != nil {
+	if keys, err = t.fetchKeys(ctx, name+".", agent.Narrowing{}); err != nil {
 		return "", err
 	}
 	used := map[string]bool{}
@@ -42,28 +42,28 @@ func (t *token) freeName(ctx context.Context, name string) (string, error) {
 	}
 }
 
-// claim is called before the key with this name gets the ID and the label in labels. It refuses an ID that another
+// claimIDAndLabel is called before the key with this name gets the ID and the label in labels. It refuses an ID that another
 // key has, and with uniqueLabel such a label too. Keys that are pending deletion lose them first, so that no
 // program finds an undeleted key in place of its successor.
-func (t *token) claim(ctx context.Context, name string, labels map[string]string, uniqueLabel bool) error {
+func (t *token) claimIDAndLabel(ctx context.Context, name string, labels map[string]string, uniqueLabel bool) error {
 	id, _ := hex.DecodeString(labels[labelID])
-	if err := t.claimValue(ctx, name, attribute{ckaID, id}, true); err != nil {
+	if err := t.claimAttribute(ctx, name, attribute{ckaID, id}, true); err != nil {
 		return err
 	}
-	return t.claimValue(ctx, name, attribute{ckaLabel, []byte(labels[labelLabel])}, uniqueLabel)
+	return t.claimAttribute(ctx, name, attribute{ckaLabel, []byte(labels[labelLabel])}, uniqueLabel)
 }
 
-func (t *token) claimValue(ctx context.Context, name string, wanted attribute, unique bool) error {
+func (t *token) claimAttribute(ctx context.Context, name string, wanted attribute, unique bool) error {
 	if len(wanted.value) == 0 {
 		return nil
 	}
-	keys, err := t.lookUp(ctx, selection{kind: wanted.kind, value: string(wanted.value)})
+	keys, err := t.lookUpKeys(ctx, selection{kind: wanted.kind, value: string(wanted.value)})
 	if err != nil {
-		return unlessForbidden(err)
+		return ignoreForbidden(err)
 	}
 	keys = slices.DeleteFunc(keys, func(key api.Key) bool { return key.Name == name })
 	for _, key := range keys {
-		if !holds(key, wanted, api.VersionEnabled, api.VersionDisabled) {
+		if !anyVersionHas(key, wanted, api.VersionEnabled, api.VersionDisabled) {
 			continue
 		}
 		if !unique {
@@ -72,19 +72,19 @@ func (t *token) claimValue(ctx context.Context, name string, wanted attribute, u
 		return refuse(ckrAttributeValueInvalid, "key %s has this ID or label already: choose another", key.Name)
 	}
 	for _, key := range keys {
-		if !holds(key, wanted, api.VersionPending) {
+		if !anyVersionHas(key, wanted, api.VersionPending) {
 			continue
 		}
-		if err := t.release(ctx, key, wanted); err != nil && (unique || unlessForbidden(err) != nil) {
+		if err := t.releaseAttribute(ctx, key, wanted); err != nil && (unique || ignoreForbidden(err) != nil) {
 			return fmt.Errorf("pkcs11: take the ID or label from %s, which can still be undeleted: %w", key.Name, err)
 		}
 	}
 	return nil
 }
 
-// holds reports whether a version in one of these states has an ID or a label. All versions have the key's name as
+// anyVersionHas reports whether a version in one of these states has an ID or a label. All versions have the key's name as
 // a label, since a search that adds their ID finds them by it.
-func holds(key api.Key, wanted attribute, states ...string) bool {
+func anyVersionHas(key api.Key, wanted attribute, states ...string) bool {
 	return slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool {
 		objects := versionObjects(key, v)
 		if len(objects) == 0 || !slices.Contains(states, v.State) {
@@ -95,8 +95,8 @@ func holds(key api.Key, wanted attribute, states ...string) bool {
 	})
 }
 
-// release takes an ID or a label from a key. The key's label becomes empty, because a relay cannot remove one.
-func (t *token) release(ctx context.Context, key api.Key, held attribute) error {
+// releaseAttribute takes an ID or a label from a key. The key's label becomes empty, because a relay cannot remove one.
+func (t *token) releaseAttribute(ctx context.Context, key api.Key, held attribute) error {
 	m, ok := t.config.Custodian.(manager)
 	if !ok {
 		return &api.Error{Code: api.CodeForbidden, Message: "this token changes no keys"}

@@ -152,7 +152,7 @@ func TestUsesOfAPublicKey(t *testing.T) {
 			}
 		}
 		a := &application{Server: serverOf(t, Config{Custodian: newFake(t)})}
-		if _, err := a.keyFor(a.token.remember(pair[1]), mechanism{mechanismInfo: mechanisms[ckmECDH1Derive]}, ckaDerive); err == nil {
+		if _, err := a.keyFor(a.token.registerLocked(pair[1]), mechanism{mechanismInfo: mechanisms[ckmECDH1Derive]}, ckaDerive); err == nil {
 			t.Errorf("with %v, the public key derives", key.Usage)
 		}
 	}

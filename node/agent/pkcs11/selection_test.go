@@ -24,7 +24,7 @@ type crowded struct {
 
 func newCrowded(t *testing.T) *crowded {
 	c := &crowded{fake: newFake(t)}
-	for i := range 3 * fewKeys {
+	for i := range 3 * smallTokenLimit {
 		c.keys = append(c.keys, c.shown(fmt.Sprintf("k%03d", i)))
 	}
 	c.keys[200].Labels = map[string]string{labelID: "beef", labelLabel: "My Key"}
@@ -97,7 +97,7 @@ func TestCertificatesOfALargeToken(t *testing.T) {
 	if found := c.find(session, attribute{ckaLabel, []byte("k001")}); len(found) != 2 {
 		t.Errorf("a key without a certificate has the objects %v", found)
 	}
-	if id := c.read(session, handle, ckaID); string(id.value) != "k202@1" || custodian.delivered.Load() > fewKeys+5 {
+	if id := c.read(session, handle, ckaID); string(id.value) != "k202@1" || custodian.delivered.Load() > smallTokenLimit+5 {
 		t.Errorf("the certificate has the ID %q after %d keys", id.value, custodian.delivered.Load())
 	}
 	c.one(session, certificate, attribute{ckaLabel, nil}) // the foreign one, whose subject has no name

@@ -10,34 +10,34 @@ import (
 
 // Limits of one application.
 const (
-	maxSessions = 4096
-	maxSecrets  = 1024 // derived secrets of all its sessions
-	firstSecret = 1 << 40
+	maxSessions      = 4096
+	maxSecrets       = 1024 // derived secrets of all its sessions
+	secretHandleBase = 1 << 40
 )
 
 // application is the state of one connection: its sessions, and the objects that only it can
 // see.
 type application struct {
 	*Server
-	offered   byte // version of the protocol that the client knows
-	connected time.Time
+	clientVersion byte // version of the protocol that the client knows
+	connected     time.Time
 
 	lastReported atomic.Uint64 // return value of the last call that was reported
 
-	mu       sync.Mutex
-	loggedIn bool
-	sessions map[uint64]*session
-	secrets  map[uint64]derived
-	foundAs  map[uint64][]byte // labels by handle
-	last     uint64            // the last handle of a session or a secret
+	mu         sync.Mutex
+	loggedIn   bool
+	sessions   map[uint64]*session
+	secrets    map[uint64]derivedSecret
+	foundAs    map[uint64][]byte // labels by handle
+	lastHandle uint64            // the last handle of a session or a secret
 
 	pairExempt       map[uint64]bool       // handles that were selected by version, or matched in checkPair
 	certificatesRead map[pairLabel]*object // see recordCertificateRead
 	removed          []*removedChain       // see withRollback
 }
 
-// derived is a derived secret. It exists until its session ends.
-type derived struct {
+// derivedSecret is a derived secret. It exists until its session ends.
+type derivedSecret struct {
 	*object
 	session uint64
 }
@@ -56,19 +56,19 @@ type session struct {
 	digesting  hash.Hash
 }
 
-func (a *application) open(flags uint64) (*session, error) {
+func (a *application) addSession(flags uint64) (*session, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if len(a.sessions) >= maxSessions {
 		return nil, refuse(ckrSessionCount, "the application has %d sessions open", len(a.sessions))
 	}
-	a.last++
-	s := &session{handle: a.last, flags: flags}
+	a.lastHandle++
+	s := &session{handle: a.lastHandle, flags: flags}
 	a.sessions[s.handle] = s
 	return s, nil
 }
 
-func (a *application) close(handle uint64) error {
+func (a *application) removeSession(handle uint64) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.sessions[handle] == nil {
@@ -86,7 +86,7 @@ func (a *application) close(handle uint64) error {
 	return nil
 }
 
-func (a *application) closeAll() {
+func (a *application) removeAllSessions() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	clear(a.sessions)
@@ -103,8 +103,8 @@ func (a *application) session(handle uint64) (*session, error) {
 	return nil, ckrSessionHandleInvalid
 }
 
-// state returns a session's state for C_GetSessionInfo.
-func (a *application) state(s *session) uint64 {
+// sessionState returns a session's state for C_GetSessionInfo.
+func (a *application) sessionState(s *session) uint64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	write := s.flags&ckfRWSession != 0
@@ -119,25 +119,25 @@ func (a *application) state(s *session) uint64 {
 	return cksROPublicSession
 }
 
-func (a *application) setLogin(to bool) {
+func (a *application) setLogin(loggedIn bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.loggedIn = to
+	a.loggedIn = loggedIn
 }
 
-// keep stores a derived secret until its session ends.
-func (a *application) keep(secret *object, by *session) (uint64, error) {
+// addSecret stores a derived secret until its session ends.
+func (a *application) addSecret(secret *object, owner *session) (uint64, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if len(a.secrets) >= maxSecrets {
 		return 0, refuse(ckrSessionCount, "the application has %d derived secrets: it should destroy those that it has read", len(a.secrets))
 	}
-	if a.sessions[by.handle] != by {
+	if a.sessions[owner.handle] != owner {
 		return 0, ckrSessionHandleInvalid
 	}
-	a.last++
-	a.secrets[firstSecret+a.last] = derived{secret, by.handle}
-	return firstSecret + a.last, nil
+	a.lastHandle++
+	a.secrets[secretHandleBase+a.lastHandle] = derivedSecret{secret, owner.handle}
+	return secretHandleBase + a.lastHandle, nil
 }
 
 func (a *application) object(handle uint64) (*object, error) {
@@ -158,7 +158,7 @@ func (a *application) object(handle uint64) (*object, error) {
 	}
 }
 
-func (a *application) dropSecret(handle uint64) {
+func (a *application) removeSecret(handle uint64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	delete(a.secrets, handle)
@@ -171,14 +171,14 @@ func (a *application) find(ctx context.Context, wanted template) ([]uint64, erro
 		return nil, err
 	}
 	a.recordSearch(found, wanted)
-	if found = a.withSecrets(found, wanted); len(found) == 0 {
+	if found = a.appendMatchingSecrets(found, wanted); len(found) == 0 {
 		return nil, a.token.confirmMissing(ctx, wanted)
 	}
 	return found, nil
 }
 
-// withSecrets adds the secrets of the application that match a search.
-func (a *application) withSecrets(found []uint64, wanted template) []uint64 {
+// appendMatchingSecrets adds the secrets of the application that match a search.
+func (a *application) appendMatchingSecrets(found []uint64, wanted template) []uint64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for handle, secret := range a.secrets {

@@ -54,7 +54,7 @@ func (s *signing) update(data []byte) error {
 
 // digest returns the digest to sign, and the options for a crypto.Signer.
 func (s *signing) digest() ([]byte, crypto.SignerOpts, error) {
-	digest, by := s.data, s.mechanism.hash
+	digest, hashFunc := s.data, s.mechanism.hash
 	if s.hash != nil {
 		digest = s.hash.Sum(nil)
 	}
@@ -64,10 +64,10 @@ func (s *signing) digest() ([]byte, crypto.SignerOpts, error) {
 			return nil, nil, refuse(ckrDataLenRange, "%d bytes are no digest of %v", len(digest), s.mechanism.digest)
 		}
 		return digest, &rsa.PSSOptions{Hash: s.mechanism.digest, SaltLength: rsa.PSSSaltLengthEqualsHash}, nil
-	case by != 0:
-		return digest, by, nil
+	case hashFunc != 0:
+		return digest, hashFunc, nil
 	case s.mechanism.kind == ckmRSAPKCS:
-		return fromDigestInfo(digest)
+		return parseDigestInfo(digest)
 	}
 	return ecdsaDigest(digest, signatureSize(s.key.public)/2)
 }
@@ -80,11 +80,11 @@ func ecdsaDigest(data []byte, size int) ([]byte, crypto.SignerOpts, error) {
 	if len(data) > crypto.SHA512.Size() {
 		data = data[:min(len(data), size)]
 	}
-	for _, by := range []crypto.Hash{crypto.SHA1, crypto.SHA256, crypto.SHA384, crypto.SHA512} {
-		if len(data) > 0 && len(data) <= by.Size() {
-			digest := make([]byte, by.Size())
+	for _, hashFunc := range []crypto.Hash{crypto.SHA1, crypto.SHA256, crypto.SHA384, crypto.SHA512} {
+		if len(data) > 0 && len(data) <= hashFunc.Size() {
+			digest := make([]byte, hashFunc.Size())
 			copy(digest[max(0, min(size, len(digest))-len(data)):], data)
-			return digest, by, nil
+			return digest, hashFunc, nil
 		}
 	}
 	return nil, nil, refuse(ckrDataLenRange, "CKM_ECDSA signs at least one byte, and with P-521 at most 64: hash the data first")
@@ -113,25 +113,25 @@ func (s *signing) sign(ctx context.Context, custodian agent.Custodian) ([]byte, 
 		return nil, mapClusterError(err, nil)
 	}
 	if public, ok := s.key.public.(*ecdsa.PublicKey); ok {
-		return plainSignature(signature, fieldSize(public))
+		return rawSignature(signature, fieldSize(public))
 	}
 	return signature, nil
 }
 
-// pair is an ECDSA signature in ASN.1.
-type pair struct{ R, S *big.Int }
+// ecdsaSignature is an ECDSA signature in ASN.1.
+type ecdsaSignature struct{ R, S *big.Int }
 
-// plainSignature converts a signature to r and s one after the other, each as long as the
+// rawSignature converts a signature to r and s one after the other, each as long as the
 // curve's field.
-func plainSignature(der []byte, size int) ([]byte, error) {
-	var p pair
+func rawSignature(der []byte, size int) ([]byte, error) {
+	var p ecdsaSignature
 	if rest, err := asn1.Unmarshal(der, &p); err != nil || len(rest) > 0 || p.R.Sign() < 0 || p.S.Sign() < 0 || p.R.BitLen() > 8*size || p.S.BitLen() > 8*size {
 		return nil, errors.New("pkcs11: the cluster's answer is no ECDSA signature")
 	}
-	plain := make([]byte, 2*size)
-	p.R.FillBytes(plain[:size])
-	p.S.FillBytes(plain[size:])
-	return plain, nil
+	raw := make([]byte, 2*size)
+	p.R.FillBytes(raw[:size])
+	p.S.FillBytes(raw[size:])
+	return raw, nil
 }
 
 // verify checks a signature in the agent itself, which has the public key.
@@ -147,7 +147,7 @@ func (s *signing) verify(signature []byte) error {
 	switch public := s.key.public.(type) {
 	case *ecdsa.PublicKey:
 		half := len(signature) / 2
-		der, err := asn1.Marshal(pair{new(big.Int).SetBytes(signature[:half]), new(big.Int).SetBytes(signature[half:])})
+		der, err := asn1.Marshal(ecdsaSignature{new(big.Int).SetBytes(signature[:half]), new(big.Int).SetBytes(signature[half:])})
 		valid = err == nil && ecdsa.VerifyASN1(public, digest, der)
 	case *rsa.PublicKey:
 		if pss, ok := options.(*rsa.PSSOptions); ok {
@@ -162,31 +162,31 @@ func (s *signing) verify(signature []byte) error {
 	return nil
 }
 
-// digestInfos has the bytes before the digest in the DigestInfo of PKCS #1 v1.5.
-var digestInfos = map[crypto.Hash][]byte{
-	crypto.SHA1:   digestInfo(crypto.SHA1, 1, 3, 14, 3, 2, 26),
-	crypto.SHA256: digestInfo(crypto.SHA256, 2, 16, 840, 1, 101, 3, 4, 2, 1),
-	crypto.SHA384: digestInfo(crypto.SHA384, 2, 16, 840, 1, 101, 3, 4, 2, 2),
-	crypto.SHA512: digestInfo(crypto.SHA512, 2, 16, 840, 1, 101, 3, 4, 2, 3),
+// digestInfoPrefixes has the bytes before the digest in the DigestInfo of PKCS #1 v1.5.
+var digestInfoPrefixes = map[crypto.Hash][]byte{
+	crypto.SHA1:   digestInfoPrefix(crypto.SHA1, 1, 3, 14, 3, 2, 26),
+	crypto.SHA256: digestInfoPrefix(crypto.SHA256, 2, 16, 840, 1, 101, 3, 4, 2, 1),
+	crypto.SHA384: digestInfoPrefix(crypto.SHA384, 2, 16, 840, 1, 101, 3, 4, 2, 2),
+	crypto.SHA512: digestInfoPrefix(crypto.SHA512, 2, 16, 840, 1, 101, 3, 4, 2, 3),
 }
 
-func digestInfo(of crypto.Hash, algorithm ...int) []byte {
+func digestInfoPrefix(h crypto.Hash, algorithm ...int) []byte {
 	der, err := asn1.Marshal(struct {
 		Algorithm pkix.AlgorithmIdentifier
 		Digest    []byte
-	}{pkix.AlgorithmIdentifier{Algorithm: algorithm, Parameters: asn1.NullRawValue}, make([]byte, of.Size())})
+	}{pkix.AlgorithmIdentifier{Algorithm: algorithm, Parameters: asn1.NullRawValue}, make([]byte, h.Size())})
 	if err != nil {
 		panic(err)
 	}
-	return der[:len(der)-of.Size()]
+	return der[:len(der)-h.Size()]
 }
 
-// fromDigestInfo returns the digest in a DigestInfo, because a cluster signs digests. The
+// parseDigestInfo returns the digest in a DigestInfo, because a cluster signs digests. The
 // cluster encodes it into the same bytes again, so no other encoding is accepted.
-func fromDigestInfo(data []byte) ([]byte, crypto.SignerOpts, error) {
-	for by, before := range digestInfos {
-		if digest, ok := bytes.CutPrefix(data, before); ok && len(digest) == by.Size() {
-			return digest, by, nil
+func parseDigestInfo(data []byte) ([]byte, crypto.SignerOpts, error) {
+	for hashFunc, prefix := range digestInfoPrefixes {
+		if digest, ok := bytes.CutPrefix(data, prefix); ok && len(digest) == hashFunc.Size() {
+			return digest, hashFunc, nil
 		}
 	}
 	return nil, nil, refuse(ckrDataInvalid, "CKM_RSA_PKCS signs a DigestInfo of SHA-256, SHA-384 or SHA-512, and these %d bytes are not one", len(data))

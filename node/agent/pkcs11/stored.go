@@ -21,7 +21,7 @@ type storedChain struct {
 }
 
 // fetchChains adds the chains of a key's usable versions to now.
-func (t *token) fetchChains(ctx context.Context, key api.Key, now map[string]storedChain) error {
+func (t *token) fetchChains(ctx context.Context, key api.Key, chains map[string]storedChain) error {
 	certifier, ok := t.config.Custodian.(agent.Certifier)
 	for _, v := range key.Versions {
 		if !ok || v.Certificate == nil || v.State != api.VersionEnabled {
@@ -29,10 +29,10 @@ func (t *token) fetchChains(ctx context.Context, key api.Key, now map[string]sto
 		}
 		ref := agent.Ref(key.Name, v.Number)
 		t.mu.Lock()
-		known := t.chains[ref]
+		cached := t.chains[ref]
 		t.mu.Unlock()
-		if known.digest == v.Certificate.Digest {
-			now[ref] = known
+		if cached.digest == v.Certificate.Digest {
+			chains[ref] = cached
 			continue
 		}
 		der, err := certifier.Certificate(ctx, ref)
@@ -46,12 +46,12 @@ func (t *token) fetchChains(ctx context.Context, key api.Key, now map[string]sto
 		if err != nil {
 			t.config.report("certificates", ref, err)
 		}
-		now[ref] = storedChain{v.Certificate.Digest, chain}
+		chains[ref] = storedChain{v.Certificate.Digest, chain}
 	}
 	return nil
 }
 
-var whenChanging = map[api.Code]returnValue{
+var changeReturnValues = map[api.Code]returnValue{
 	api.CodeForbidden:       ckrActionProhibited,
 	api.CodeUnauthenticated: ckrActionProhibited,
 	api.CodeNotAllowed:      ckrActionProhibited,
@@ -67,9 +67,9 @@ func (a *application) setChain(ctx context.Context, ref string, chain certs.Chai
 	if !ok {
 		return refuse(ckrActionProhibited, "this token stores no certificates: put them into the agent's folder")
 	}
-	defer a.token.changed()
+	defer a.token.invalidateCache()
 	_, err := certifier.SetCertificate(ctx, ref, chain.DER())
-	return mapClusterError(err, whenChanging)
+	return mapClusterError(err, changeReturnValues)
 }
 
 // storeCertificate makes a certificate that of its key, and the next one of each chain whose last certificate it has
@@ -86,7 +86,7 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 	case err != nil:
 		return 0, refuse(ckrAttributeValueInvalid, "CKA_VALUE: %v", err)
 	}
-	list, err := a.token.listNow(x)
+	list, err := a.token.listUncached(x)
 	if err != nil {
 		return 0, err
 	}
@@ -97,7 +97,7 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 		}
 	}
 	used := false
-	unused := refuse(ckrAttributeValueInvalid,
+	unusedErr := refuse(ckrAttributeValueInvalid,
 		"the certificate of %s is for no key of the token, and continues no chain: write the key's own first",
 		certs.QuotedSubject(added))
 	for _, key := range list.objects {
@@ -105,48 +105,48 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 			continue
 		}
 		public, _ := key.value(ckaPublicKeyInfo)
-		has, own := list.chains[key.ref].chain, bytes.Equal(public, added.RawSubjectPublicKeyInfo)
-		if own {
-			has = nil
-		} else if len(has) == 0 || !certs.CanExtend(has, added) {
+		current, isLeaf := list.chains[key.ref].chain, bytes.Equal(public, added.RawSubjectPublicKeyInfo)
+		if isLeaf {
+			current = nil
+		} else if len(current) == 0 || !certs.CanExtend(current, added) {
 			// One chain that cannot be renewed, as for lack of a right, does not stop the others.
-			holds, err := a.renewIssuer(x, key.ref, has, added)
+			inChain, err := a.renewIssuer(x, key.ref, current, added)
 			if value := returnValueOf(err); value == ckrActionProhibited || value == ckrAttributeValueInvalid {
 				a.config.report("certificates", key.ref, err)
-				unused = err
+				unusedErr = err
 			} else if err != nil {
 				return 0, err
 			}
-			used = used || holds
+			used = used || inChain
 			continue
 		}
 		x.markForReport(key.ref)
-		chain := append(slices.Clip(has), added).Extend(known)
+		chain := append(slices.Clip(current), added).Extend(known)
 		if err := a.setChain(x, key.ref, chain); err != nil {
 			return 0, err
 		}
-		if used = true; own {
+		if used = true; isLeaf {
 			if err := a.adoptCertificateLabel(x, key, wanted); err != nil {
 				return 0, err
 			}
 		}
 	}
 	if !used {
-		return 0, unused
+		return 0, unusedErr
 	}
 	return a.token.handleOf(x, added)
 }
 
 // renewIssuer replaces an issuer's older certificate in a chain, and reports whether the chain now has c.
-func (a *application) renewIssuer(x *exchange, ref string, has certs.Chain, c *x509.Certificate) (bool, error) {
-	renewed, err := has.ReplaceIssuer(c)
+func (a *application) renewIssuer(x *exchange, ref string, chain certs.Chain, c *x509.Certificate) (bool, error) {
+	renewed, err := chain.ReplaceIssuer(c)
 	if err != nil {
 		return false, refuse(ckrAttributeValueInvalid,
 			"the certificate of %s does not renew the chain of %s: %v; nodectl key certificate set replaces a chain",
 			certs.Describe(c), ref, err)
 	}
 	if renewed == nil {
-		return has.Contains(c), nil
+		return chain.Contains(c), nil
 	}
 	x.markForReport(ref)
 	err = a.setChain(x, ref, renewed)
@@ -155,7 +155,7 @@ func (a *application) renewIssuer(x *exchange, ref string, has certs.Chain, c *x
 
 // handleOf returns the handle of a certificate that has just been stored.
 func (t *token) handleOf(ctx context.Context, c *x509.Certificate) (uint64, error) {
-	found, err := t.find(ctx, template{{ckaValue, c.Raw}}, t.changed())
+	found, err := t.find(ctx, template{{ckaValue, c.Raw}}, t.invalidateCache())
 	if err == nil && len(found) == 0 {
 		err = refuse(ckrDeviceError, "the certificate of %s was stored, and is not there now", certs.QuotedSubject(c))
 	}
@@ -168,7 +168,7 @@ func (t *token) handleOf(ctx context.Context, c *x509.Certificate) (uint64, erro
 // removeCertificate removes the chain that a certificate begins. An issuer goes with the last chain that has it.
 // Destroying an issuer succeeds without effect, because keytool does so in the middle of a renewal.
 func (a *application) removeCertificate(x *exchange, o *object) error {
-	list, err := a.token.listNow(x)
+	list, err := a.token.listUncached(x)
 	if err != nil {
 		return err
 	}
@@ -186,7 +186,7 @@ func (a *application) removeCertificate(x *exchange, o *object) error {
 	if o.labels == nil || slices.ContainsFunc(a.recentRemovals(), wasIssuer) {
 		return nil
 	}
-	if slices.ContainsFunc(list.objects, func(now *object) bool { return now.identity == o.identity }) {
+	if slices.ContainsFunc(list.objects, func(other *object) bool { return other.identity == o.identity }) {
 		return refuse(ckrActionProhibited, "programs cannot destroy a key's certificate that is not stored with the key")
 	}
 	return nil

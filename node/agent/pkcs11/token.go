@@ -14,47 +14,47 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// freshFor is how long a program gets the same list of keys, because programs search many
+// listTTL is how long a program gets the same list of keys, because programs search many
 // times in a row. A program always sees the keys that existed when it connected.
-const freshFor = time.Second
+const listTTL = time.Second
 
-// maxLists is how many lists a token keeps. When it is reached, all are forgotten.
-const maxLists = 1000
+// maxCachedLists is how many lists a token keeps. When it is reached, all are forgotten.
+const maxCachedLists = 1000
 
 // token has the keys and certificates that all applications see. Their handles never change.
 type token struct {
 	config Config
 
 	mu        sync.Mutex
-	lists     map[selection]*keptList
+	lists     map[selection]*cachedList
 	chains    map[string]storedChain // by NAME@VERSION: of the last whole list, and of the lists since
-	large     bool                   // it had more than fewKeys when it was last listed
+	large     bool                   // it had more than smallTokenLimit when it was last listed
 	changedAt time.Time              // when an application changed something
 	handles   map[string]uint64      // by identity
-	known     map[uint64]*object
+	objects   map[uint64]*object
 
-	unreadable  warnings // about files of certificates
-	uncertified warnings // about versions without one
+	fileWarnings    warningSet // about files of certificates
+	versionWarnings warningSet // about versions without one
 
 	lastRead []*x509.Certificate // from the folder; unreadable's lock guards it
 }
 
-// listed is what a token has at one time. It does not change.
-type listed struct {
+// listing is what a token has at one time. It does not change.
+type listing struct {
 	objects []*object
 	chains  map[string]storedChain // by NAME@VERSION
 }
 
-// keptList is the last list of a selection.
-type keptList struct {
-	turn chan struct{} // holds one value while no caller lists; who has taken it may use the rest
-	listed
-	asked, answered time.Time
+// cachedList is the last list of a selection.
+type cachedList struct {
+	lock chan struct{} // holds one value while no caller lists; who has taken it may use the rest
+	listing
+	requestedAt, receivedAt time.Time
 }
 
 func newToken(config Config) *token {
 	return &token{
-		config: config, lists: map[selection]*keptList{}, chains: map[string]storedChain{}, handles: map[string]uint64{}, known: map[uint64]*object{},
+		config: config, lists: map[selection]*cachedList{}, chains: map[string]storedChain{}, handles: map[string]uint64{}, objects: map[uint64]*object{},
 	}
 }
 
@@ -98,35 +98,37 @@ func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 func (t *token) object(handle uint64) *object {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.known[handle]
+	return t.objects[handle]
 }
 
-var whenListing = map[api.Code]returnValue{api.CodeForbidden: ckrFunctionFailed, api.CodeUnauthenticated: ckrFunctionFailed}
+var listReturnValues = map[api.Code]returnValue{api.CodeForbidden: ckrFunctionFailed, api.CodeUnauthenticated: ckrFunctionFailed}
 
-// changed makes the next search ask the cluster. It returns the present time.
-func (t *token) changed() time.Time {
+// invalidateCache makes the next search ask the cluster. It returns the present time.
+func (t *token) invalidateCache() time.Time {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.changedAt = time.Now()
 	return t.changedAt
 }
 
-// listNow returns all objects for a change, which must not rest on what was there a moment ago.
-func (t *token) listNow(ctx context.Context) (listed, error) { return t.listFor(ctx, nil, time.Now()) }
+// listUncached returns all objects for a change, which must not rest on what was there a moment ago.
+func (t *token) listUncached(ctx context.Context) (listing, error) {
+	return t.listFor(ctx, nil, time.Now())
+}
 
 // listFor returns the objects that may match a search. Those of a large token are listed whole only if the search
 // names no key by its label or ID.
-func (t *token) listFor(ctx context.Context, wanted template, connected time.Time) (listed, error) {
-	narrow, names := selectionOf(wanted)
+func (t *token) listFor(ctx context.Context, wanted template, connected time.Time) (listing, error) {
+	narrow, hasIDOrLabel := selectionOf(wanted)
 	t.mu.Lock()
 	large := t.large
 	t.mu.Unlock()
 	if !large {
-		if list, err := t.list(ctx, selection{few: true}, connected); !errors.Is(err, errLarge) {
+		if list, err := t.list(ctx, selection{onlyIfSmall: true}, connected); !errors.Is(err, errLargeToken) {
 			return list, err
 		}
 	}
-	if names {
+	if hasIDOrLabel {
 		list, err := t.list(ctx, narrow, connected)
 		noKey := len(list.objects) == 0 && (err == nil || errors.Is(err, &api.Error{Code: api.CodeNoQuorum}))
 		if !noKey || objectClass(wanted.numberOr(ckaClass, uint64(ckoCertificate))) != ckoCertificate {
@@ -138,96 +140,96 @@ func (t *token) listFor(ctx context.Context, wanted template, connected time.Tim
 
 // list returns the objects of a selection. Only one caller at a time asks the cluster for them, and the others use
 // its answer.
-func (t *token) list(ctx context.Context, of selection, connected time.Time) (listed, error) {
-	kept := t.kept(of)
+func (t *token) list(ctx context.Context, sel selection, connected time.Time) (listing, error) {
+	entry := t.cacheEntry(sel)
 	select {
-	case <-kept.turn:
-		defer func() { kept.turn <- struct{}{} }()
+	case <-entry.lock:
+		defer func() { entry.lock <- struct{}{} }()
 	case <-ctx.Done():
-		return listed{}, ctx.Err()
+		return listing{}, ctx.Err()
 	}
 	t.mu.Lock()
-	fresh := time.Since(kept.answered) < freshFor && kept.asked.After(t.changedAt) && kept.asked.After(connected)
+	fresh := time.Since(entry.receivedAt) < listTTL && entry.requestedAt.After(t.changedAt) && entry.requestedAt.After(connected)
 	t.mu.Unlock()
 	if fresh {
-		return kept.listed, nil
+		return entry.listing, nil
 	}
-	asked := time.Now()
-	now, err := t.fetch(ctx, of)
+	requestedAt := time.Now()
+	list, err := t.fetch(ctx, sel)
 	if err != nil {
-		return listed{}, err
+		return listing{}, err
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, o := range now.objects {
-		t.remember(o)
+	for _, o := range list.objects {
+		t.registerLocked(o)
 	}
-	if of.kind == 0 {
+	if sel.kind == 0 {
 		clear(t.chains)
 	}
-	maps.Copy(t.chains, now.chains)
-	kept.listed, kept.asked, kept.answered = now, asked, time.Now()
-	return now, nil
+	maps.Copy(t.chains, list.chains)
+	entry.listing, entry.requestedAt, entry.receivedAt = list, requestedAt, time.Now()
+	return list, nil
 }
 
-// kept returns the place of a selection's list.
-func (t *token) kept(of selection) *keptList {
+// cacheEntry returns the place of a selection's list.
+func (t *token) cacheEntry(sel selection) *cachedList {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	kept := t.lists[of]
-	if kept == nil {
-		if len(t.lists) >= maxLists {
+	entry := t.lists[sel]
+	if entry == nil {
+		if len(t.lists) >= maxCachedLists {
 			clear(t.lists)
 		}
-		kept = &keptList{turn: make(chan struct{}, 1)}
-		kept.turn <- struct{}{}
-		t.lists[of] = kept
+		entry = &cachedList{lock: make(chan struct{}, 1)}
+		entry.lock <- struct{}{}
+		t.lists[sel] = entry
 	}
-	return kept
+	return entry
 }
 
 // fetch asks the cluster for the objects of a selection.
-func (t *token) fetch(ctx context.Context, of selection) (listed, error) {
-	now := listed{chains: map[string]storedChain{}}
-	keys, err := t.keysOf(ctx, of)
-	if errors.Is(err, errLarge) {
-		return listed{}, err
+func (t *token) fetch(ctx context.Context, sel selection) (listing, error) {
+	list := listing{chains: map[string]storedChain{}}
+	keys, err := t.fetchSelectedKeys(ctx, sel)
+	if errors.Is(err, errLargeToken) {
+		return listing{}, err
 	}
 	for i := 0; err == nil && i < len(keys); i++ {
 		if objects := keyObjects(keys[i]); len(objects) > 0 {
-			now.objects, err = append(now.objects, objects...), t.fetchChains(ctx, keys[i], now.chains)
+			list.objects, err = append(list.objects, objects...), t.fetchChains(ctx, keys[i], list.chains)
 		}
 	}
 	var certificates []*object
 	if err == nil {
-		certificates, err = t.certificates(ctx, now.objects, now.chains, of.kind == 0)
+		certificates, err = t.fetchCertificates(ctx, list.objects, list.chains, sel.kind == 0)
 	}
 	if err != nil {
-		return listed{}, mapClusterError(err, whenListing)
+		return listing{}, mapClusterError(err, listReturnValues)
 	}
-	now.objects = append(now.objects, certificates...)
-	return now, nil
+	list.objects = append(list.objects, certificates...)
+	return list, nil
 }
 
-// remember gives an object its handle, with t.mu held.
-func (t *token) remember(o *object) uint64 {
+// registerLocked gives an object its handle, with t.mu held.
+func (t *token) registerLocked(o *object) uint64 {
 	handle, ok := t.handles[o.identity]
 	if !ok {
 		handle = uint64(len(t.handles) + 1)
 		t.handles[o.identity] = handle
 	}
-	t.known[handle] = o
+	t.objects[handle] = o
 	return handle
 }
 
-// update gives the objects of a key that has just been made or changed their handles, and returns those of its halves.
-func (t *token) update(key api.Key) (public, private uint64) {
+// registerKey gives the objects of a key that has just been made or changed their handles, and returns those of its halves.
+func (t *token) registerKey(key api.Key) (public, private uint64) {
 	objects := keyObjects(key)
-	t.changed()
+	t.invalidateCache()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, o := range objects {
-		switch handle := t.remember(o); o.class() {
+		switch handle := t.registerLocked(o); o.class() {
 		case ckoPublicKey:
 			public = handle
 		case ckoPrivateKey:

@@ -11,9 +11,9 @@ import (
 
 // Limits of what a client may send.
 const (
-	maxMessage    = 4 << 20 // bytes of a message: longer data goes through C_SignUpdate
-	maxAttributes = 256     // of one template
-	maxTemplates  = 4       // nested
+	maxMessage       = 4 << 20 // bytes of a message: longer data goes through C_SignUpdate
+	maxAttributes    = 256     // of one template
+	maxTemplateDepth = 4       // nested
 )
 
 // nullBytes stands for a null pointer in place of the length of bytes.
@@ -38,11 +38,11 @@ func readMessage(from io.Reader) (message, error) {
 	m := message{number: binary.BigEndian.Uint32(header[:4])}
 	options, body := binary.BigEndian.Uint32(header[4:8]), binary.BigEndian.Uint32(header[8:])
 	if _, err := io.CopyN(io.Discard, from, int64(options)); err != nil { // the module's name
-		return m, cutShort(err)
+		return m, unexpectedEOF(err)
 	}
 	if body > maxMessage {
 		if _, err := io.CopyN(io.Discard, from, int64(body)); err != nil {
-			return m, cutShort(err)
+			return m, unexpectedEOF(err)
 		}
 		return m, errTooLong
 	}
@@ -53,7 +53,7 @@ func readMessage(from io.Reader) (message, error) {
 	return m, err
 }
 
-func cutShort(err error) error {
+func unexpectedEOF(err error) error {
 	if errors.Is(err, io.EOF) {
 		return io.ErrUnexpectedEOF
 	}

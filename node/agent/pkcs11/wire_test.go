@@ -37,8 +37,8 @@ func recorded(t testing.TB) (offered []byte, bodies [][]byte) {
 // busy returns an application whose session 1 is searching, hashing, signing and verifying.
 func busy(t testing.TB, offered byte) *application {
 	t.Helper()
-	a := &application{Server: serverOf(t, Config{Custodian: newFake(t)}), offered: offered, sessions: map[uint64]*session{}, secrets: map[uint64]derived{}}
-	s, err := a.open(ckfSerialSession | ckfRWSession)
+	a := &application{Server: serverOf(t, Config{Custodian: newFake(t)}), clientVersion: offered, sessions: map[uint64]*session{}, secrets: map[uint64]derivedSecret{}}
+	s, err := a.addSession(ckfSerialSession | ckfRWSession)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -146,7 +146,7 @@ func TestTemplatesAreBounded(t *testing.T) {
 	nested := []byte{0, 0, 0, 0}
 	for depth := 1; depth < 10; depth++ {
 		d := decoder{rest: nested}
-		if d.template(); d.malformed != (depth > maxTemplates) {
+		if d.template(); d.malformed != (depth > maxTemplateDepth) {
 			t.Errorf("%d nested templates: malformed is %t", depth, d.malformed)
 		}
 		var e encoder

@@ -102,7 +102,7 @@ func (k *keyring) Sign(key ssh.PublicKey, data []byte) (*ssh.Signature, error) {
 // key of an older version can use it even if it is not listed.
 func (k *keyring) SignWithFlags(key ssh.PublicKey, data []byte, flags sshagent.SignatureFlags) (*ssh.Signature, error) {
 	algorithm := ""
-	if plain(key).Type() == ssh.KeyAlgoRSA {
+	if underlyingKey(key).Type() == ssh.KeyAlgoRSA {
 		switch {
 		case flags&sshagent.SignatureFlagRsaSha256 != 0:
 			algorithm = ssh.KeyAlgoRSASHA256
@@ -163,8 +163,8 @@ func (k *keyring) RemoveAll() error            { return errReadOnly }
 func (k *keyring) Lock([]byte) error           { return errReadOnly }
 func (k *keyring) Unlock([]byte) error         { return errReadOnly }
 
-// plain returns the key of a certificate, and any other key as it is.
-func plain(key ssh.PublicKey) ssh.PublicKey {
+// underlyingKey returns the key of a certificate, and any other key as it is.
+func underlyingKey(key ssh.PublicKey) ssh.PublicKey {
 	if parsed, err := ssh.ParsePublicKey(key.Marshal()); err == nil { // from a client of the agent, key is only bytes with a type
 		key = parsed
 	}
@@ -174,4 +174,4 @@ func plain(key ssh.PublicKey) ssh.PublicKey {
 	return key
 }
 
-func same(a, b ssh.PublicKey) bool { return bytes.Equal(a.Marshal(), b.Marshal()) }
+func keysEqual(a, b ssh.PublicKey) bool { return bytes.Equal(a.Marshal(), b.Marshal()) }

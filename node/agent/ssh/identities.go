@@ -20,8 +20,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxFile is the most bytes that are read of a file in Config.Folder.
-const maxFile = 64 << 10
+// maxFileSize is the most bytes that are read of a file in Config.Folder.
+const maxFileSize = 64 << 10
 
 // identity is one version of a key, or a certificate for it.
 type identity struct {
@@ -39,22 +39,22 @@ func (k *keyring) list() ([]identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	files := k.files()
+	files := k.readKeyDir()
 	var listed []identity
 	for _, id := range usable {
-		named := id.newest
+		include := id.newest
 		for _, file := range files {
-			if !same(plain(file), id.public) {
+			if !keysEqual(underlyingKey(file), id.public) {
 				continue
 			}
 			if _, ok := file.(*ssh.Certificate); ok {
-				with := id
-				with.public = file
-				listed = append(listed, with)
+				certified := id
+				certified.public = file
+				listed = append(listed, certified)
 			}
-			named = true
+			include = true
 		}
-		if named {
+		if include {
 			listed = append(listed, id)
 		}
 	}
@@ -72,7 +72,7 @@ func (k *keyring) load(ctx context.Context) ([]identity, error) {
 		if err != nil {
 			return nil, err
 		}
-		for _, id := range identities(key) {
+		for _, id := range usableIdentities(key) {
 			usable = append(usable, id)
 			known[string(id.public.Marshal())] = id
 		}
@@ -83,9 +83,9 @@ func (k *keyring) load(ctx context.Context) ([]identity, error) {
 	return usable, nil
 }
 
-// identities returns a key's usable versions, the newest first. It leaves out key types that
+// usableIdentities returns a key's usable versions, the newest first. It leaves out key types that
 // SSH does not have.
-func identities(key api.Key) []identity {
+func usableIdentities(key api.Key) []identity {
 	if !slices.Contains(key.Usage, api.VerbSign) {
 		return nil
 	}
@@ -114,7 +114,7 @@ func identities(key api.Key) []identity {
 // find returns the version with this public key, or with the key of this certificate. It asks the
 // cluster even if that was away: sshd signs without a list.
 func (k *keyring) find(key ssh.PublicKey) (identity, error) {
-	blob := plain(key).Marshal()
+	blob := underlyingKey(key).Marshal()
 	k.mu.Lock()
 	id, ok := k.known[string(blob)]
 	k.mu.Unlock()
@@ -127,14 +127,14 @@ func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if id, ok = k.known[string(blob)]; !ok {
-		return identity{}, fmt.Errorf("agent/ssh: no usable key under %s has the public key %s", k.config.Prefix, ssh.FingerprintSHA256(plain(key)))
+		return identity{}, fmt.Errorf("agent/ssh: no usable key under %s has the public key %s", k.config.Prefix, ssh.FingerprintSHA256(underlyingKey(key)))
 	}
 	return id, nil
 }
 
-// files reads the folder's certificates and public keys. It logs files that cannot be read,
+// readKeyDir reads the folder's certificates and public keys. It logs files that cannot be read,
 // and leaves them out.
-func (k *keyring) files() []ssh.PublicKey {
+func (k *keyring) readKeyDir() []ssh.PublicKey {
 	if k.config.Folder == "" {
 		return nil
 	}
@@ -148,7 +148,7 @@ func (k *keyring) files() []ssh.PublicKey {
 			continue
 		}
 		path := filepath.Join(k.config.Folder, entry.Name())
-		key, err := readPublic(path)
+		key, err := readPublicKeyFile(path)
 		if err != nil {
 			k.config.Log.Warn("ssh-agent: file left out", "file", path, "error", err)
 			continue
@@ -158,7 +158,7 @@ func (k *keyring) files() []ssh.PublicKey {
 	return keys
 }
 
-func readPublic(path string) (ssh.PublicKey, error) {
+func readPublicKeyFile(path string) (ssh.PublicKey, error) {
 	if info, err := os.Stat(path); err != nil {
 		return nil, err
 	} else if !info.Mode().IsRegular() { // reading a pipe might never end
@@ -169,7 +169,7 @@ func readPublic(path string) (ssh.PublicKey, error) {
 		return nil, err
 	}
 	defer file.Close()
-	content, err := io.ReadAll(io.LimitReader(file, maxFile))
+	content, err := io.ReadAll(io.LimitReader(file, maxFileSize))
 	if err != nil {
 		return nil, err
 	}

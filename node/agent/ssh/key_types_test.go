@@ -16,6 +16,6 @@ func TestEveryKeyTypeIsSupportedOrRefused(t *testing.T) {
 			" ecdsa-brainpoolp256r1 ecdsa-brainpoolp384r1 ecdsa-brainpoolp512r1 ecdsa-secp256k1",
 		func(row keytype.Type) bool {
 			version := api.KeyVersion{Number: 1, State: api.VersionEnabled, Public: keytypetest.PublicDER(t, row)}
-			return len(identities(api.Key{Name: "k", Type: row.Name, Usage: []api.Verb{api.VerbSign}, Versions: []api.KeyVersion{version}})) > 0
+			return len(usableIdentities(api.Key{Name: "k", Type: row.Name, Usage: []api.Verb{api.VerbSign}, Versions: []api.KeyVersion{version}})) > 0
 		})
 }

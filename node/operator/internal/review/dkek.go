@@ -37,7 +37,7 @@ func resharePurpose(o *fsm.CeremonyRequest) string {
 
 // explainReshare shows what follows from a reshare that takes share files, or is a step of a rekey.
 func (x *explainer) explainReshare(context.Context) {
-	o := x.open
+	o := x.request
 	if len(o.Files) > 0 {
 		x.row("what is dealt", "not what the holders have, but what people type in at the nodes below")
 		x.row("the normal way", "nodectl dkek reshare without files, while enough holders have their shares")
@@ -57,13 +57,13 @@ func (x *explainer) explainReshare(context.Context) {
 }
 
 func (x *explainer) explainProvision(ctx context.Context) {
-	if isRefill(ctx, x.session, x.open, x.recipients[0].Node.Node) {
+	if isRekeyProvision(ctx, x.session, x.request, x.recipients[0].Node.Node) {
 		x.unverified("part of (unverified)", "step 3 of a rekey: the device has the former DKEK, and gets the new one")
 	}
 }
 
 func (x *explainer) explainRewrap(context.Context) {
-	o := x.open
+	o := x.request
 	x.warn("the hosts that get shares see both DKEKs and every key, also keys with a rule")
 	x.row("writer", x.session.NodeName(o.Rewrap.Writer))
 	for _, r := range x.recipients {
@@ -74,8 +74,8 @@ func (x *explainer) explainRewrap(context.Context) {
 	x.row("former DKEK", fmt.Sprintf("epoch %d (KCV %s)", o.Rewrap.Former.Epoch, o.Rewrap.Former.KCV))
 }
 
-// isRefill reports whether the node that answers takes a provision for a step of a rekey.
-func isRefill(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, node dkek.NodeID) bool {
+// isRekeyProvision reports whether the node that answers takes a provision for a step of a rekey.
+func isRekeyProvision(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, node dkek.NodeID) bool {
 	d, err := s.Client.DKEKStatus(s.WithTrace(ctx))
 	if err != nil || d.Rekey == nil || d.KCV != o.Source.KCV.String() {
 		return false
@@ -95,7 +95,7 @@ func (x *explainer) warnOfLostDevices(reason string) {
 
 // explainEscrow shows who would get a share.
 func (x *explainer) explainEscrow(ctx context.Context) {
-	e := x.open.Escrow
+	e := x.request.Escrow
 	x.row("who has the DKEK then", fmt.Sprintf("any %d of these %d people, for ever", e.Plan.Threshold, len(e.People)))
 	var people []api.EscrowPerson
 	for _, p := range e.People {
@@ -112,14 +112,14 @@ func (x *explainer) explainEscrow(ctx context.Context) {
 	}
 }
 
-func (x *explainer) explainQuorum(context.Context) {
-	for _, id := range x.open.Quorum {
+func (x *explainer) explainShareFiles(context.Context) {
+	for _, id := range x.request.Quorum {
 		x.row("a share file at", x.session.NodeName(id))
 	}
 }
 
 func (x *explainer) explainDrill(context.Context) {
-	x.row("blobs to prove", strconv.Itoa(x.open.Sample))
+	x.row("blobs to prove", strconv.Itoa(x.request.Sample))
 }
 
 // FewerHoldersWarning returns a warning if pinned members get no share of a new DKEK, or "".

@@ -20,19 +20,19 @@ import (
 // explainUse shows what an approval permits, and to whom.
 func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 	code := ""
-	if x.open.Use != nil { // the summary and the input repeat these lines
+	if x.request.Use != nil { // the summary and the input repeat these lines
 		code = LineRoutine
 	}
 	if u.N == 0 && u.Ranges == "" {
-		x.coded(code, "key", fmt.Sprintf("%s, all versions up to %d", u.Name, u.Newest))
+		x.rowWithCode(code, "key", fmt.Sprintf("%s, all versions up to %d", u.Name, u.Newest))
 	} else {
-		x.coded(code, "key", u.Ref())
+		x.rowWithCode(code, "key", u.Ref())
 	}
 	if u.Action.Verb() != fsm.Manage {
-		x.coded(code, "its fingerprint", u.Material.String())
+		x.rowWithCode(code, "its fingerprint", u.Material.String())
 	}
-	x.coded(code, "asked for by", by.String())
-	x.mark(LineUnknownKey, by.Role == "")
+	x.rowWithCode(code, "asked for by", by.String())
+	x.markLastIf(LineUnknownKey, by.Role == "")
 	if !u.Workload.IsZero() {
 		x.row("only for workload", workloadText(u.Workload))
 	}
@@ -40,18 +40,18 @@ func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 	case u.Action == fsm.ActionEnable:
 		x.row("permits", "to enable it")
 	case u.Ranges != "": // only a deletion has ranges
-		x.row("permits", "to destroy ALL THESE VERSIONS for ever, "+afterWait(u.After))
+		x.row("permits", "to destroy ALL THESE VERSIONS for ever, "+deletionDelayText(u.After))
 	case u.Action == fsm.ActionDelete:
-		x.row("permits", "to destroy it for ever, "+afterWait(u.After))
+		x.row("permits", "to destroy it for ever, "+deletionDelayText(u.After))
 	case u.Input == nil:
 		x.row("permits", fmt.Sprintf("to %s %s THAT THE CALLER CHOOSES, until it expires", u.Action,
 			words.Count(u.Count, "input")))
 	default:
-		x.coded(code, "permits", fmt.Sprintf("to %s this input, until it expires", u.Action))
+		x.rowWithCode(code, "permits", fmt.Sprintf("to %s this input, until it expires", u.Action))
 		what, _ := DescribeInput(u)
-		x.coded(code, what, fmt.Sprintf("%x", u.Input.Digest))
+		x.rowWithCode(code, what, fmt.Sprintf("%x", u.Input.Digest))
 		if u.Input.Scheme != "" {
-			x.coded(code, "scheme", u.Input.Scheme+" "+u.Input.Hash)
+			x.rowWithCode(code, "scheme", u.Input.Scheme+" "+u.Input.Hash)
 		}
 		if len(u.Input.Additional) > 0 {
 			x.row("sha256 of the additional data", fmt.Sprintf("%x", u.Input.Additional))
@@ -73,7 +73,7 @@ func workloadText(w fsm.Workload) string {
 	return fmt.Sprintf("%v, whose JWT subject may be TRUNCATED OR ALTERED here: %+q", w.ID, w.Subject)
 }
 
-func afterWait(milliseconds int64) string {
+func deletionDelayText(milliseconds int64) string {
 	wait := time.Duration(milliseconds) * time.Millisecond
 	switch {
 	case wait == 0:
@@ -84,7 +84,7 @@ func afterWait(milliseconds int64) string {
 	return "after " + words.Duration(wait)
 }
 
-func actionOf(u *fsm.KeyUse) string {
+func actionText(u *fsm.KeyUse) string {
 	key := u.Ref()
 	if u.N == 0 && u.Ranges == "" {
 		key = "all versions of " + u.Name
@@ -108,24 +108,24 @@ func verbOf(action fsm.KeyAction) string {
 
 // explainRule shows how the rule of a key would change.
 func (x *explainer) explainRule(context.Context) {
-	o := x.open
+	o := x.request
 	x.row("key", o.Change.Name)
-	now := 0
+	current := 0
 	if o.Rule != nil {
-		now = o.Rule.Approvals
+		current = o.Rule.Approvals
 	}
 	if o.Change.Rule.Approvals == 0 {
-		x.row("approvals needed", fmt.Sprintf("NONE from then on, now %d", now))
+		x.row("approvals needed", fmt.Sprintf("NONE from then on, now %d", current))
 		return
 	}
-	x.row("approvals needed", fmt.Sprintf("%d from then on, now %d", o.Change.Rule.Approvals, now))
+	x.row("approvals needed", fmt.Sprintf("%d from then on, now %d", o.Change.Rule.Approvals, current))
 	for _, approver := range o.Change.Rule.Approvers {
 		note := ""
-		if pinned, ok := x.set.Find(approver.Fingerprint()); !ok || pinned.Name != approver.Name {
+		if pinned, ok := x.operators.Find(approver.Fingerprint()); !ok || pinned.Name != approver.Name {
 			note = "  NOT AS IN YOUR CLUSTER FILE"
 		}
 		x.detail("approver", approver.Name+" "+approver.Fingerprint().String()+note)
-		x.mark(LineUnknownKey, note != "")
+		x.markLastIf(LineUnknownKey, note != "")
 	}
 	for _, c := range o.Change.Rule.Clients {
 		x.detail("approver", c.Name+" "+c.Fingerprint().String()+"  no operator: "+
@@ -136,7 +136,7 @@ func (x *explainer) explainRule(context.Context) {
 
 // explainKeyPolicy shows how the clients and the copies of a key would change.
 func (x *explainer) explainKeyPolicy(ctx context.Context) {
-	change := x.open.KeyPolicy
+	change := x.request.KeyPolicy
 	before, after := change.Before, change.After
 	x.row("key", change.Name)
 	if before.Copies != after.Copies {
@@ -161,13 +161,13 @@ func (x *explainer) explainKeyPolicy(ctx context.Context) {
 		} else {
 			x.detail("ADDED", who.String()+"  compare the fingerprint with its owner")
 		}
-		x.mark(LineUnknownKey, who.Role == "")
+		x.markLastIf(LineUnknownKey, who.Role == "")
 	}
 	for _, client := range before.Clients {
 		if !slices.Contains(after.Clients, client) {
 			who := x.session.Trust.LookupCaller(ctx, client.String())
 			x.detail("removed", who.String())
-			x.mark(LineUnknownKey, who.Role == "")
+			x.markLastIf(LineUnknownKey, who.Role == "")
 		}
 	}
 }
@@ -181,7 +181,7 @@ func copiesText(p fsm.KeyPolicy) string {
 
 // explainExport shows which key leaves the cluster, and who gets it.
 func (x *explainer) explainExport(ctx context.Context) {
-	e := x.open.Export
+	e := x.request.Export
 	x.row("key", fmt.Sprintf("%s@%d, %s", e.Name, e.N, e.Type))
 	x.unverified("its state (unverified)", stateOfVersion(ctx, x.session, e))
 	if !e.Type.Symmetric() {
@@ -189,8 +189,8 @@ func (x *explainer) explainExport(ctx context.Context) {
 			"to be deleted or not for signing")
 	}
 	x.row("what leaves", "its wrapped key: anybody who also has the DKEK then has the key")
-	who, code := whoFetches(ctx, x.session, e)
-	x.coded(code, "who fetches it", who)
+	who, code := describeFetcher(ctx, x.session, e)
+	x.rowWithCode(code, "who fetches it", who)
 }
 
 func stateOfVersion(ctx context.Context, s *session.Session, e *fsm.KeyExport) string {
@@ -206,9 +206,9 @@ func stateOfVersion(ctx context.Context, s *session.Session, e *fsm.KeyExport) s
 	return "not known: the node shows no such version"
 }
 
-// whoFetches names the one key that may fetch the file: an operator's, by the pinned set, or a
+// describeFetcher names the one key that may fetch the file: an operator's, by the pinned set, or a
 // node's, for the program that the node runs in.
-func whoFetches(ctx context.Context, s *session.Session, e *fsm.KeyExport) (who, code string) {
+func describeFetcher(ctx context.Context, s *session.Session, e *fsm.KeyExport) (who, code string) {
 	to := e.To.String()
 	set, err := s.PinnedOperators(ctx)
 	if err != nil {
@@ -227,7 +227,7 @@ func whoFetches(ctx context.Context, s *session.Session, e *fsm.KeyExport) (who,
 
 // explainImport shows which keys come in, and who sees them.
 func (x *explainer) explainImport(ctx context.Context) {
-	o, to := x.open, x.recipients[0]
+	o, to := x.request, x.recipients[0]
 	i := o.Import
 	label, identity := "who sees them", "SHA-256 of its public key"
 	hostGetsDKEK := o.Source != fsm.SharingRef{}

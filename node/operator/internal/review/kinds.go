@@ -20,8 +20,8 @@ type kind struct {
 	variant func(*fsm.CeremonyRequest) string
 	// summary replaces the sentence that is made of the purpose.
 	summary func(o *fsm.CeremonyRequest, requester string) string
-	// listed replaces the purpose in a list, which lacks the ceremony request.
-	listed func(api.Ceremony) string
+	// listPurpose replaces the purpose in a list, which lacks the ceremony request.
+	listPurpose func(api.Ceremony) string
 	// effects adds lines before those that all kinds have, and terms after them.
 	effects, terms func(*explainer, context.Context)
 	// needsOperators is set if those lines compare with the pinned operators.
@@ -61,13 +61,13 @@ var kinds = map[fsm.CeremonyKind]kind{
 	},
 	fsm.CeremonyExport: {
 		purpose: "write the DKEK into share files, all of which are needed",
-		terms:   (*explainer).explainQuorum,
+		terms:   (*explainer).explainShareFiles,
 	},
 	fsm.CeremonyKeyImport: {
-		purpose:   "import private keys from outside",
-		terms:     (*explainer).explainImport,
-		requester: func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Import.By },
-		listed:    func(c api.Ceremony) string { return "import " + c.Key },
+		purpose:     "import private keys from outside",
+		terms:       (*explainer).explainImport,
+		requester:   func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Import.By },
+		listPurpose: func(c api.Ceremony) string { return "import " + c.Key },
 		summary: func(o *fsm.CeremonyRequest, _ string) string {
 			if o.Source != (fsm.SharingRef{}) {
 				return "An operator asks to import " + o.Import.Name + ", for which one host gets the DKEK"
@@ -80,30 +80,30 @@ var kinds = map[fsm.CeremonyKind]kind{
 		},
 	},
 	fsm.CeremonyKeyExport: {
-		purpose:   "hand out one wrapped key",
-		terms:     (*explainer).explainExport,
-		requester: func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Export.To },
-		listed:    func(c api.Ceremony) string { return "export " + c.Key },
+		purpose:     "hand out one wrapped key",
+		terms:       (*explainer).explainExport,
+		requester:   func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Export.To },
+		listPurpose: func(c api.Ceremony) string { return "export " + c.Key },
 	},
 	fsm.CeremonyKeyUse: {
 		purpose:   "let one caller do something with a key that needs approvals",
-		terms:     func(x *explainer, _ context.Context) { x.explainUse(x.open.Use, x.requester) },
+		terms:     func(x *explainer, _ context.Context) { x.explainUse(x.request.Use, x.requester) },
 		requester: func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Use.By },
-		listed: func(c api.Ceremony) string {
+		listPurpose: func(c api.Ceremony) string {
 			action := fsm.KeyAction(c.Action)
 			if action.Verb() == fsm.Manage {
 				return verbOf(action) + " " + c.Key
 			}
 			return verbOf(action) + " with " + c.Key
 		},
-		summary:      func(o *fsm.CeremonyRequest, who string) string { return who + " asks to " + actionOf(o.Use) },
+		summary:      func(o *fsm.CeremonyRequest, who string) string { return who + " asks to " + actionText(o.Use) },
 		dropUnpinned: func(o *fsm.CeremonyRequest) { o.Use = nil },
 	},
 	fsm.CeremonyKeyRule: {
 		purpose:        "change who must approve what is done with a key",
 		terms:          (*explainer).explainRule,
 		needsOperators: true,
-		listed:         func(c api.Ceremony) string { return "change the rule of " + c.Key },
+		listPurpose:    func(c api.Ceremony) string { return "change the rule of " + c.Key },
 		summary: func(o *fsm.CeremonyRequest, _ string) string {
 			if o.Change.Rule.Approvals == 0 {
 				return "An operator asks to remove the rule of " + o.Change.Name
@@ -116,9 +116,9 @@ var kinds = map[fsm.CeremonyKind]kind{
 		},
 	},
 	fsm.CeremonyKeyPolicy: {
-		purpose: "change who may use a key, or its copies",
-		terms:   (*explainer).explainKeyPolicy,
-		listed:  func(c api.Ceremony) string { return "change the clients or copies of " + c.Key },
+		purpose:     "change who may use a key, or its copies",
+		terms:       (*explainer).explainKeyPolicy,
+		listPurpose: func(c api.Ceremony) string { return "change the clients or copies of " + c.Key },
 		summary: func(o *fsm.CeremonyRequest, _ string) string {
 			return "An operator asks to change the clients or copies of " + o.KeyPolicy.Name
 		},
@@ -164,8 +164,8 @@ func Purpose(c api.Ceremony) string {
 			row = k
 		}
 	}
-	if row.listed != nil {
-		return "to " + row.listed(c)
+	if row.listPurpose != nil {
+		return "to " + row.listPurpose(c)
 	}
 	if purpose := cmp.Or(c.Action, row.purpose); purpose != "" {
 		return "to " + purpose

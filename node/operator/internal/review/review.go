@@ -50,9 +50,9 @@ func ExplainCeremony(
 	recipients []*fsm.RecipientStatement,
 ) (_ Explanation, err error) {
 	kind := kinds[o.Kind]
-	x := &explainer{session: s, open: o, recipients: recipients}
+	x := &explainer{session: s, request: o, recipients: recipients}
 	if kind.needsOperators {
-		if x.set, err = s.PinnedOperators(ctx); err != nil {
+		if x.operators, err = s.PinnedOperators(ctx); err != nil {
 			return Explanation{}, err
 		}
 	}
@@ -69,10 +69,10 @@ func ExplainCeremony(
 // explainer collects the lines of a review.
 type explainer struct {
 	session    *session.Session
-	open       *fsm.CeremonyRequest
+	request    *fsm.CeremonyRequest
 	recipients []*fsm.RecipientStatement
 	requester  trust.Caller
-	set        fsm.OperatorSet // only if the kind needs it
+	operators  fsm.OperatorSet // only if the kind needs it
 	lines      []Line
 }
 
@@ -81,14 +81,14 @@ func (x *explainer) add(l Line) {
 	x.lines = append(x.lines, l)
 }
 
-// mark gives the last line a code, if the condition holds.
-func (x *explainer) mark(code string, when bool) {
+// markLastIf gives the last line a code, if the condition holds.
+func (x *explainer) markLastIf(code string, when bool) {
 	if when {
 		x.lines[len(x.lines)-1].Code = code
 	}
 }
 
-func (x *explainer) coded(code, label, text string) {
+func (x *explainer) rowWithCode(code, label, text string) {
 	x.add(Line{Label: label, Text: text, Code: code})
 }
 
@@ -110,13 +110,13 @@ func (x *explainer) warnUnverified(text string) {
 // explain describes what would be signed, as read from the ceremony request itself. What only the node says is
 // marked as unverified.
 func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
-	o := x.open
+	o := x.request
 	if o.Use != nil {
-		x.coded(LineQuote, "request", kind.summaryOf(o, x.requester.Name))
+		x.rowWithCode(LineQuote, "request", kind.summaryOf(o, x.requester.Name))
 	}
-	x.coded(LineRoutine, "ceremony", o.Ceremony.String())
+	x.rowWithCode(LineRoutine, "ceremony", o.Ceremony.String())
 	x.row("kind", o.Kind.String()+": "+kind.purposeOf(o))
-	x.mark(LineRoutine, len(o.Files) == 0) // only this line says that the shares come from outside
+	x.markLastIf(LineRoutine, len(o.Files) == 0) // only this line says that the shares come from outside
 	if o.AcceptsOutage() {
 		x.warn("this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
 	}
@@ -133,12 +133,12 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	if o.Purpose != "" {
 		x.row("purpose", o.Purpose)
 	}
-	x.coded(LineQuote, "reason", o.Reason)
+	x.rowWithCode(LineQuote, "reason", o.Reason)
 	for _, stuck := range c.Waiting {
 		x.unverified("waits for", stuck.Node+": "+stuck.Why)
 	}
-	x.coded(LineRoutine, "opened by", x.session.NodeName(o.Opener.Node))
-	x.coded(LineRoutine, "expires", words.Time(time.UnixMilli(o.Expires)))
+	x.rowWithCode(LineRoutine, "opened by", x.session.NodeName(o.Opener.Node))
+	x.rowWithCode(LineRoutine, "expires", words.Time(time.UnixMilli(o.Expires)))
 	if o.Source.Epoch > 0 {
 		what := "shares of epoch"
 		if len(o.Files) > 0 {
@@ -174,19 +174,19 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 // explainProgress shows the state, the approvals and the denials, as the node reports them.
 func (x *explainer) explainProgress(c api.Ceremony) {
 	x.unverified("state (unverified)", describe.CeremonyState(c)+" "+c.Detail)
-	x.mark(LineRoutine, true)
+	x.markLastIf(LineRoutine, true)
 	if c.EndedAt != nil {
 		x.unverified("ended (unverified)", words.Time(*c.EndedAt))
 	}
 	x.unverified("approvals (unverified)", fmt.Sprintf("%d of %d", len(c.Approvals), c.Needed))
-	x.mark(LineRoutine, true)
+	x.markLastIf(LineRoutine, true)
 	for _, a := range c.Approvals {
 		text := a.Name + " " + words.ShortID(a.Operator) + " " + words.Time(a.At)
 		x.add(Line{Text: text, Detail: true, Unverified: true})
 	}
 	for _, d := range c.Denials {
 		x.unverified("denied by (unverified)", strings.TrimSuffix(d.Name+": "+d.Reason, ": "))
-		x.mark(LineRoutine, true)
+		x.markLastIf(LineRoutine, true)
 	}
 }
 
@@ -220,13 +220,13 @@ func (x *explainer) explainHolders(o *fsm.CeremonyRequest) {
 			note = "  NOT AS IN YOUR CLUSTER FILE"
 		}
 		x.detail("holder", x.session.NodeName(h.Node)+" "+words.ShortID(h.Fingerprint.String())+note)
-		x.mark(LineUnknownKey, note != "")
+		x.markLastIf(LineUnknownKey, note != "")
 	}
 }
 
 // unknownKeys returns the fingerprints in the ceremony request that the cluster file should vouch for, and does not.
 func (x *explainer) unknownKeys(kind kind) []string {
-	o := *x.open
+	o := *x.request
 	if kind.dropUnpinned != nil {
 		kind.dropUnpinned(&o)
 	}
@@ -235,12 +235,12 @@ func (x *explainer) unknownKeys(kind kind) []string {
 		keys = append(keys, x.requester.Fingerprint)
 	}
 	slices.Sort(keys)
-	return unknownOf(slices.Compact(keys), x.session.Trust.File, x.session.UnacceptedMembersIn(x.open))
+	return filterUnknownKeys(slices.Compact(keys), x.session.Trust.File, x.session.UnacceptedMembersIn(x.request))
 }
 
-// unknownOf returns the fingerprints that are neither a pinned operator's nor an accepted member's. A
+// filterUnknownKeys returns the fingerprints that are neither a pinned operator's nor an accepted member's. A
 // cluster file takes new members as a node lists them, so it is not enough that the file has one.
-func unknownOf(keys []string, file *client.ClusterFile, unaccepted []api.Endpoint) []string {
+func filterUnknownKeys(keys []string, file *client.ClusterFile, unaccepted []api.Endpoint) []string {
 	if file == nil {
 		return keys
 	}

@@ -13,8 +13,8 @@ import (
 func TestAnApproverSeesKindBindingAndEnd(t *testing.T) {
 	login := &fsm.LoginBinding{Issuer: "i", Audience: "a", Claims: map[string]string{"sub": "s"}, JWKSURL: "https://i"}
 	var x explainer
-	x.explainRights(&fsm.ClientPermissions{Auth: fsm.AuthLogin, Login: login, ValidFor: 90 * 86400_000}, nil)
-	x.explainRights(&fsm.ClientPermissions{Auth: fsm.AuthToken}, &fsm.ClientPermissions{Auth: fsm.AuthToken, Ends: 1000})
+	x.explainPermissions(&fsm.ClientPermissions{Auth: fsm.AuthLogin, Login: login, ValidFor: 90 * 86400_000}, nil)
+	x.explainPermissions(&fsm.ClientPermissions{Auth: fsm.AuthToken}, &fsm.ClientPermissions{Auth: fsm.AuthToken, Ends: 1000})
 	shown := ""
 	for _, l := range x.lines {
 		shown += l.Label + ": " + l.Text + "\n"
@@ -54,10 +54,10 @@ func TestNewMembersStayUnknown(t *testing.T) {
 	file := &client.ClusterFile{}
 	file.Cluster.Members = []api.Endpoint{{Fingerprint: "accepted"}, {Fingerprint: "new"}}
 	keys := []string{"accepted", "new", "stranger"}
-	if got := unknownOf(keys, file, file.Cluster.Members[1:]); !slices.Equal(got, keys[1:]) {
+	if got := filterUnknownKeys(keys, file, file.Cluster.Members[1:]); !slices.Equal(got, keys[1:]) {
 		t.Error(got)
 	}
-	if got := unknownOf(keys, file, nil); !slices.Equal(got, keys[2:]) {
+	if got := filterUnknownKeys(keys, file, nil); !slices.Equal(got, keys[2:]) {
 		t.Errorf("when all members are accepted, %q are unknown", got)
 	}
 }

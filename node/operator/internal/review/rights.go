@@ -35,7 +35,7 @@ const FetcherAccessText = "every backup: all wrapped keys with their names, and 
 
 // explainProposal shows how the operators and the policy would change.
 func (x *explainer) explainProposal(ctx context.Context) {
-	set, p := x.set, x.open.Proposal
+	set, p := x.operators, x.request.Proposal
 	x.row("approvals needed", fmt.Sprintf("%d, now %d", p.Approvals, set.Approvals))
 	next := fsm.OperatorSet{Operators: p.Operators}
 	for _, operator := range p.Operators {
@@ -67,7 +67,7 @@ func (x *explainer) explainProposal(ctx context.Context) {
 	for _, warning := range describe.OperatorChangeWarnings(ctx, x.session.Client, set, p.Operators) {
 		x.warnUnverified(warning)
 	}
-	for _, row := range describe.OperatorRemovalEffects(ctx, x.session.Client, describe.RemovedOperators(set, x.open)) {
+	for _, row := range describe.OperatorRemovalEffects(ctx, x.session.Client, describe.RemovedOperators(set, x.request)) {
 		x.unverified(row[0], row[1]+" (the node's word)")
 	}
 }
@@ -85,17 +85,17 @@ func ReturningOperatorWarnings(ctx context.Context, s *session.Session, set, nex
 
 // explainPermit shows the change that an approval permits under dual control, and to whom.
 func (x *explainer) explainPermit(ctx context.Context) {
-	p := x.open.Permit
+	p := x.request.Permit
 	if p.Delete != nil {
 		x.explainUse(p.Delete, x.session.Trust.LookupCaller(ctx, p.Delete.By.String()))
 		return
 	}
 	x.row("asked for by", x.requester.String())
-	x.mark(LineUnknownKey, x.requester.Role == "")
+	x.markLastIf(LineUnknownKey, x.requester.Role == "")
 	x.row("permits", "to "+p.String()+", once")
 	switch {
 	case p.Client != nil:
-		x.explainRights(p.Client, p.Before)
+		x.explainPermissions(p.Client, p.Before)
 		if p.Before == nil && describe.FetchRemovedClients(ctx, x.session.Client)[p.Client.Fingerprint.String()] {
 			x.warnUnverified(ReaddedClientWarning(p.Client.Name, api.ClientAuth(p.Client.Auth)))
 		}
@@ -121,7 +121,7 @@ func (x *explainer) explainPermit(ctx context.Context) {
 // explainErasedObjects names the objects that a permitted deletion or wipe erases. The permit contains only a slot,
 // so the names come from the device's node.
 func (x *explainer) explainErasedObjects(ctx context.Context) {
-	p := x.open.Permit.Device
+	p := x.request.Permit.Device
 	d, err := x.session.Client.DeviceInfo(ctx, api.DeviceQuery{Node: p.Node.String()})
 	switch {
 	case err != nil || d.Serial != p.Serial:
@@ -145,8 +145,8 @@ func ReaddedClientWarning(name string, auth api.ClientAuth) string {
 		name, strings.ToUpper(string(cmp.Or(auth, "key"))), cmp.Or(auth, "key"))
 }
 
-// explainRights shows a client's rights, each with what it was if it changes. before is nil for a new client.
-func (x *explainer) explainRights(after, before *fsm.ClientPermissions) {
+// explainPermissions shows a client's rights, each with what it was if it changes. before is nil for a new client.
+func (x *explainer) explainPermissions(after, before *fsm.ClientPermissions) {
 	for _, row := range []struct {
 		name string
 		text func(*fsm.ClientPermissions) string
@@ -170,12 +170,12 @@ func (x *explainer) explainRights(after, before *fsm.ClientPermissions) {
 	if after.Role == fsm.RoleFetcher {
 		x.row("can read", FetcherAccessText)
 	}
-	endChanges := (before != nil && before.Ends != after.Ends) || after.ValidFor != 0
-	if endChanges || after.Ends != 0 || after.Auth != fsm.AuthKey {
-		x.row("ends", permittedEnd(after))
+	expiryChanges := (before != nil && before.Ends != after.Ends) || after.ValidFor != 0
+	if expiryChanges || after.Ends != 0 || after.Auth != fsm.AuthKey {
+		x.row("ends", expiryText(after))
 	}
-	if endChanges && before != nil {
-		x.detail("until now", permittedEnd(before))
+	if expiryChanges && before != nil {
+		x.detail("until now", expiryText(before))
 	}
 	x.explainAuth(after)
 	if before != nil {
@@ -185,7 +185,7 @@ func (x *explainer) explainRights(after, before *fsm.ClientPermissions) {
 	}
 }
 
-func permittedEnd(r *fsm.ClientPermissions) string {
+func expiryText(r *fsm.ClientPermissions) string {
 	switch {
 	case r.ValidFor != 0:
 		return words.Duration(time.Duration(r.ValidFor)*time.Millisecond) + " after the change is made"
