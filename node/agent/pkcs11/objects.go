@@ -1,7 +1,8 @@
 package pkcs11
 
-// This file has the functions that find, read, make and destroy objects.
+// This file contains the handlers of the PKCS #11 functions that find, read, create, change and destroy objects.
 
+// findInit handles C_FindObjectsInit. It runs the whole search, and stores the result in the session for findNext.
 func (a *application) findInit(x *exchange) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -23,6 +24,7 @@ func (a *application) findInit(x *exchange) error {
 	return nil
 }
 
+// findNext handles C_FindObjects. It returns as many of the remaining handles as fit in the caller's buffer.
 func (a *application) findNext(x *exchange) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -41,7 +43,7 @@ func (a *application) findNext(x *exchange) error {
 	if to != emptyBuffer {
 		n = min(int(to), len(s.found))
 	}
-	x.out.numbers(s.found[:n], max(to, 1))
+	x.out.numbers(s.found[:n], max(to, 1)) // max makes the response an array, not a length, even without a buffer
 	s.found = s.found[n:]
 	return nil
 }
@@ -60,6 +62,8 @@ func (a *application) findFinal(x *exchange) error {
 	return x.endRequest()
 }
 
+// getAttributes handles C_GetAttributeValue. A problem with one attribute must not prevent the caller from
+// receiving the others, so the return value is encoded after the attributes instead of as an error.
 func (a *application) getAttributes(x *exchange) error {
 	if _, err := a.session(x.in.uint64()); err != nil {
 		return err
@@ -98,6 +102,7 @@ func (a *application) getAttributes(x *exchange) error {
 	return x.endRequest()
 }
 
+// destroyObject handles C_DestroyObject for derived secrets, certificates and keys.
 func (a *application) destroyObject(x *exchange) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -111,7 +116,7 @@ func (a *application) destroyObject(x *exchange) error {
 	switch {
 	case err != nil:
 		return err
-	case o.identity == "":
+	case o.identity == "": // a derived secret
 		a.removeSecret(handle)
 		return nil
 	case s.flags&ckfRWSession == 0:
@@ -122,6 +127,7 @@ func (a *application) destroyObject(x *exchange) error {
 	return a.deleteKey(x, o)
 }
 
+// createObject handles C_CreateObject, which supports only certificates.
 func (a *application) createObject(x *exchange) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -139,6 +145,7 @@ func (a *application) createObject(x *exchange) error {
 	return err
 }
 
+// setAttributes handles C_SetAttributeValue, with which a program changes a key's ID or label.
 func (a *application) setAttributes(x *exchange) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -162,6 +169,7 @@ func (a *application) generateKey(*exchange) error {
 	return refuse(ckrFunctionNotSupported, "programs cannot make secret keys: make AES keys with nodectl key create")
 }
 
+// generateKeyPair handles C_GenerateKeyPair by creating a key in the cluster.
 func (a *application) generateKeyPair(x *exchange) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -181,6 +189,7 @@ func (a *application) generateKeyPair(x *exchange) error {
 	if s.flags&ckfRWSession == 0 {
 		return ckrSessionReadOnly
 	}
+
 	config, err := a.config.withOriginIdentity(x)
 	if err != nil {
 		return err
@@ -211,8 +220,8 @@ func (a *application) deriveKey(x *exchange) error {
 	return err
 }
 
-// deriveKey2 answers with two more values before the handle: that the call succeeded, and
-// that no parameter has changed.
+// deriveKey2 is like deriveKey, but its response has two more values before the handle: the return value, and
+// a zero byte which indicates that the mechanism's parameters are unchanged.
 func (a *application) deriveKey2(x *exchange) error {
 	handle, err := a.derive(x)
 	x.out.uint64(uint64(ckrOK))
@@ -221,6 +230,8 @@ func (a *application) deriveKey2(x *exchange) error {
 	return err
 }
 
+// derive decodes a C_DeriveKey request, has the cluster compute the ECDH shared secret, and returns the
+// handle of a session object that holds the secret.
 func (a *application) derive(x *exchange) (uint64, error) {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -255,20 +266,22 @@ func (a *application) derive(x *exchange) (uint64, error) {
 	return a.addSecret(secretObject(secret), s)
 }
 
-// truncateSecret removes the first bytes where the template asks for a shorter secret, as the
-// standard says.
+// truncateSecret shortens secret to the template's CKA_VALUE_LEN, unless that is absent or zero. As
+// PKCS #11 specifies, it removes the leading bytes.
 func truncateSecret(secret []byte, wanted template) ([]byte, error) {
 	size := wanted.numberOr(ckaValueLen, uint64(len(secret)))
 	if size == 0 {
 		size = uint64(len(secret))
 	}
 	if size > uint64(len(secret)) {
-		return nil, refuse(ckrTemplateInconsistent, "a derived secret of %d bytes: there are only %d", size, len(secret))
+		return nil, refuse(ckrTemplateInconsistent,
+			"a derived secret of %d bytes: there are only %d", size, len(secret))
 	}
 	return secret[uint64(len(secret))-size:], nil
 }
 
-// keyFor returns the key for an operation, if it may be used for that.
+// keyFor returns the key with the given handle if its type matches m and its usage attribute use, such as
+// CKA_SIGN, is true. A public key can be used only to verify.
 func (a *application) keyFor(handle uint64, m mechanism, use attributeType) (*object, error) {
 	o, err := a.object(handle)
 	if err != nil || o.ref == "" {
@@ -278,7 +291,8 @@ func (a *application) keyFor(handle uint64, m mechanism, use attributeType) (*ob
 		return nil, refuse(ckrKeyTypeInconsistent, "mechanism %#x is not for the type of key %s", uint32(m.kind), o.ref)
 	}
 	if !o.boolOr(use, false) || o.class() == ckoPublicKey && use != ckaVerify {
-		return nil, refuse(ckrKeyFunctionNotPermitted, "key %s does not allow this: its usage lacks it, or the other half of the pair is needed", o.ref)
+		return nil, refuse(ckrKeyFunctionNotPermitted,
+			"key %s does not allow this: its usage lacks it, or the other half of the pair is needed", o.ref)
 	}
 	return o, nil
 }

@@ -12,16 +12,16 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
-// Origin has the settings and the certificates of a token that another process defines. It is asked
-// whenever they are needed, so a server can start while that process is away.
+// Origin supplies the settings and certificates of a token that is configured in another process. A server
+// queries it each time it needs them, and can therefore start while that process is unavailable.
 type Origin interface {
-	// Identity returns what [Config.Cluster] and [Config.Prefix] say otherwise.
+	// Identity returns the values to use instead of [Config.Cluster] and [Config.Prefix].
 	Identity(ctx context.Context) (cluster, prefix string, err error)
 	// Certificates returns the result of [Server.Certificates] in that process.
 	Certificates(ctx context.Context) ([][]byte, error)
 }
 
-// withOriginIdentity returns the configuration with the cluster and the prefix of its origin, if it has one.
+// withOriginIdentity returns a copy of c in which Cluster and Prefix come from c.Origin, if that is set.
 func (c Config) withOriginIdentity(ctx context.Context) (_ *Config, err error) {
 	if c.Origin != nil {
 		c.Cluster, c.Prefix, err = c.Origin.Identity(ctx)
@@ -29,7 +29,8 @@ func (c Config) withOriginIdentity(ctx context.Context) (_ *Config, err error) {
 	return &c, err
 }
 
-// Certificates returns the certificates in the folder [Config.Certificates], as DER, for an [Origin].
+// Certificates returns the DER encoding of each certificate in the directory [Config.Certificates].
+// Use it to implement an [Origin].
 func (s *Server) Certificates() [][]byte {
 	var all [][]byte
 	for _, c := range s.token.readCertificateDir() {
@@ -38,8 +39,8 @@ func (s *Server) Certificates() [][]byte {
 	return all
 }
 
-// readCertificateDir reads the folder. During a lack of file descriptors it returns what it has last read, because
-// programs keep the objects that they find.
+// readCertificateDir reads the directory Config.Certificates. If no file descriptors are available, it returns
+// the previous result instead of an incomplete one, because programs cache the objects that they find.
 func (t *token) readCertificateDir() (found []*x509.Certificate) {
 	t.fileWarnings.rescan(&t.config, func(warn func(string, error)) {
 		outOfDescriptors := false
@@ -55,9 +56,12 @@ func (t *token) readCertificateDir() (found []*x509.Certificate) {
 	return found
 }
 
-// fetchCertificates returns the certificates of the folder, of the cluster and of the origin as objects. Unless keys
-// are all that the token has, it returns only the certificates of those.
-func (t *token) fetchCertificates(ctx context.Context, keys []*object, chains map[string]storedChain, allKeys bool) (objects []*object, err error) {
+// fetchCertificates returns objects for the certificates in the directory, in chains and at the origin.
+// allKeys indicates that keys is the token's complete list. If it is false, the result is limited to the
+// certificates of keys.
+func (t *token) fetchCertificates(
+	ctx context.Context, keys []*object, chains map[string]storedChain, allKeys bool,
+) (objects []*object, err error) {
 	found := t.readCertificateDir()
 	for _, ref := range slices.Sorted(maps.Keys(chains)) {
 		found = append(found, chains[ref].chain...)
@@ -68,26 +72,29 @@ func (t *token) fetchCertificates(ctx context.Context, keys []*object, chains ma
 			return nil, err
 		}
 		for _, der := range fromOrigin {
-			if c, err := certs.ParseCertificate(der); err == nil { // a newer origin may read more
+			if c, err := certs.ParseCertificate(der); err == nil { // a newer origin may accept more certificates
 				found = append(found, c)
 			}
 		}
 	}
 	if !allKeys {
-		objects = certificateObjects(found, keys, func(subject string, err error) { t.versionWarnings.reportOnce(&t.config, subject, err) })
+		objects = certificateObjects(found, keys,
+			func(subject string, err error) { t.versionWarnings.reportOnce(&t.config, subject, err) })
 		return slices.DeleteFunc(objects, func(o *object) bool { return o.labels == nil }), nil
 	}
-	t.versionWarnings.rescan(&t.config, func(warn func(string, error)) { objects = certificateObjects(found, keys, warn) })
+	t.versionWarnings.rescan(&t.config,
+		func(warn func(string, error)) { objects = certificateObjects(found, keys, warn) })
 	return objects, nil
 }
 
-// warningSet reports a problem with certificates once, and again only if the reason changes.
+// warningSet deduplicates warnings about certificates. A lasting problem is reported again only if its reason changes.
 type warningSet struct {
 	mu      sync.Mutex
-	reasons map[string]string // by subject
+	reasons map[string]string // the most recent error text for each subject
 }
 
-// rescan calls look, which must name all problems that there are now.
+// rescan calls scan with w.mu held. scan must call warn for every current problem. New and changed problems
+// are reported, and those that no longer occur are removed from the set.
 func (w *warningSet) rescan(c *Config, scan func(warn func(subject string, err error))) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -101,7 +108,7 @@ func (w *warningSet) rescan(c *Config, scan func(warn func(subject string, err e
 	w.reasons = current
 }
 
-// reportOnce reports one problem, unless it is known.
+// reportOnce adds one problem to the set and reports it, unless the set already contains it.
 func (w *warningSet) reportOnce(c *Config, subject string, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -7,7 +7,7 @@ package pkcs11
 
 import "bytes"
 
-// pairLabel is a CKA_LABEL among the objects of one key.
+// pairLabel combines a key's name with the CKA_LABEL of one of its objects.
 type pairLabel struct{ key, label string }
 
 func pairLabelOf(o *object) pairLabel {
@@ -23,7 +23,7 @@ func (a *application) recordCertificateRead(o *object) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	// If the chosen label of version 1 equals the key's name, the certificates of two versions can have it
-	// at the same time. Programs then take the one that expires last, which is also listed first.
+	// at the same time. Programs then use the one that expires last, which is also listed first.
 	previous := a.certificatesRead[pairLabelOf(o)]
 	sharesLabel := previous != nil && previous.labels.chosen != o.labels.chosen
 	if !sharesLabel || o.certificate.NotAfter.After(previous.certificate.NotAfter) {

@@ -7,18 +7,19 @@
 //	export P11_KIT_SERVER_ADDRESS=unix:path=/run/app/pkcs11
 //	p11tool --provider /usr/lib/x86_64-linux-gnu/pkcs11/p11-kit-client.so --list-all
 //
-// There is one token. It has each usable version of a key, as a private and a public key with
-// the CKA_ID NAME@VERSION. The CKA_LABEL of the newest version is NAME, that of an older one
-// NAME@VERSION. A search with NAME alone finds the newest version, and with NAME and an ID
-// the version that has this ID. So a program that has a certificate should refer to its key by
-// ID, which never changes. If a program makes a key, version 1 keeps the ID and the label
-// that the program chose.
+// Create a [Server] with [New]. It presents a single token, in which each usable version of a key pair
+// appears as a private and a public key with the CKA_ID NAME@VERSION. The CKA_LABEL is NAME for the newest
+// version, and NAME@VERSION for older ones. A search for the label NAME alone finds the newest version, and
+// a search for NAME and an ID finds the version with that ID. A program that has a certificate should
+// therefore refer to its key by ID, which a rotation does not change. If a program generates a key,
+// version 1 retains the ID and the label that the program chose.
 //
-// A search for all private keys, by their class alone, has each older version a second time
-// under its former label, for programs that compare a URI with the list themselves.
+// Some programs list all private keys and compare them with a URI themselves. For these, a search by class
+// alone returns each older version a second time, under the label that it had before the rotation.
 //
-// The token also has the certificates of its keys. If the custodian is an [agent.Certifier] and an
-// [agent.Manager], programs can store and remove them, rename a key, and delete one with the usual wait.
+// The token also contains the certificates of its keys. If the custodian implements [agent.Certifier] and
+// [agent.Manager], programs can store and remove certificates, change a key's ID and label, and delete a
+// key, subject to the usual waiting period.
 //
 // There is no PIN. Any program that can connect may use the keys.
 package pkcs11
@@ -33,30 +34,33 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent"
 )
 
-// maxRequests is how many requests of one connection are processed at the same time. The next
-// one is read when one of these is answered.
+// maxRequests limits the concurrent requests of one connection. Further requests wait until one completes.
 const maxRequests = 64
 
-// Config says which keys the token has.
+// Config configures a [Server] and selects the keys of its token.
 type Config struct {
+	// Custodian lists the keys and performs the operations with them. It is required.
 	Custodian agent.Custodian
 	// Cluster is the cluster's ID, or any text that distinguishes the tokens of several
 	// clusters. The token's serial number is derived from Cluster and Prefix. Programs store that
 	// number, so pass the same text after a rebuild.
 	Cluster string
-	// Prefix of the names of the keys that the token has, and of those that programs make.
+	// Prefix restricts the token to the keys whose names begin with it. The names of keys that programs
+	// generate also begin with it.
 	Prefix string
-	// Certificates is a folder with files of certificates, PEM or DER, which the token has in
-	// addition to their keys; empty for none. A new file is seen within seconds.
+	// Certificates, if not empty, is a directory of PEM or DER files whose certificates are added to the
+	// token. A new file takes effect within seconds.
 	Certificates string
-	// Origin, if set, replaces Cluster and Prefix, and has further certificates. Custodian must then
-	// have only the keys of that prefix, unless Prefix is set to it too.
+	// Origin, if set, supplies the values of Cluster and Prefix, and additional certificates. Custodian
+	// must then list only the keys under the origin's prefix, unless Prefix is set to the same value.
 	Origin Origin
-	// Report, if set, is called for each use of a key, and for each refusal with its reason.
-	// operation is a function of PKCS #11, such as "C_Sign", or "certificates". subject is
-	// NAME@VERSION, a file, or empty. Report is called concurrently.
+	// Report, if set, is called for each key operation in the cluster, and for each refusal that has a
+	// reason beyond its return value. operation is a PKCS #11 function such as "C_Sign", or "certificates"
+	// for a problem with certificates. subject names a key version (NAME@VERSION) or a file, or is empty.
+	// Report must be safe for concurrent use.
 	Report func(operation, subject string, err error)
-	// KeepKeys makes C_DestroyObject refuse the cluster's private and secret keys, even if the custodian may delete them.
+	// KeepKeys protects the cluster's private and secret keys from C_DestroyObject, even if the custodian
+	// has permission to delete them.
 	KeepKeys bool
 }
 
@@ -68,12 +72,14 @@ func (c *Config) report(operation, subject string, err error) {
 
 // Server serves one token to any number of applications.
 type Server struct {
-	config           Config
-	token            *token
-	uncertainCreates *sync.Map // by the result of nameFor: the name of a key that a failed request may have made
+	config Config
+	token  *token
+	// uncertainCreates records key generations whose outcome is unknown. It maps a result of nameFor to
+	// the name of the key that the failed request may have created.
+	uncertainCreates *sync.Map
 }
 
-// New returns a server. It does not call the cluster yet.
+// New returns a server for config. It does not contact the cluster.
 func New(config Config) (*Server, error) {
 	if config.Custodian == nil {
 		return nil, errors.New("pkcs11: a custodian is needed")
@@ -81,25 +87,28 @@ func New(config Config) (*Server, error) {
 	return &Server{config: config, token: newToken(config), uncertainCreates: new(sync.Map)}, nil
 }
 
-// WithReport returns a server of the same token that reports the calls of its applications to report
-// instead of [Config.Report]. With one for each connection, a log can name the application.
+// WithReport returns a server that shares the token of s, but reports its applications' calls to report
+// instead of [Config.Report]. Call it for each connection to identify the application in a log.
 func (s *Server) WithReport(report func(operation, subject string, err error)) *Server {
 	other := *s
 	other.config.Report = report
 	return &other
 }
 
-// Serve answers one application until it disconnects or ctx ends, and closes the connection.
-// That is a net.Conn, or the two pipes of a process that p11-kit has started. Serve may be
-// called for any number of applications at the same time.
+// Serve handles the requests of one application until it disconnects or ctx is done, and then closes conn.
+// It returns nil in both cases, and an error if the connection breaks while it is reading or negotiating.
+//
+// conn is typically a net.Conn, or the standard input and output of a process that p11-kit has started.
+// Serve may be called concurrently for any number of applications.
 func (s *Server) Serve(ctx context.Context, conn io.ReadWriteCloser) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
 	defer conn.Close()
 	var handlers sync.WaitGroup
 	defer handlers.Wait()
-	defer cancel() // ends the calls that are still running
+	defer cancel() // cancels the running handlers before Wait blocks on them
 
+	// The client offers its newest protocol version, and the server replies with the version to use.
 	var offered [1]byte
 	if _, err := io.ReadFull(conn, offered[:]); err != nil {
 		return ignoreClosed(ctx, err)
@@ -107,7 +116,9 @@ func (s *Server) Serve(ctx context.Context, conn io.ReadWriteCloser) error {
 	if _, err := conn.Write([]byte{min(offered[0], maxProtocolVersion)}); err != nil {
 		return ignoreClosed(ctx, err)
 	}
-	a := &application{Server: s, clientVersion: offered[0], connected: time.Now(), sessions: map[uint64]*session{}, secrets: map[uint64]derivedSecret{}}
+
+	a := &application{Server: s, clientVersion: offered[0], connected: time.Now(),
+		sessions: map[uint64]*session{}, secrets: map[uint64]derivedSecret{}}
 	a.pairExempt, a.certificatesRead = map[uint64]bool{}, map[pairLabel]*object{}
 	var writeMu sync.Mutex
 	inFlight := make(chan struct{}, maxRequests)
@@ -129,8 +140,7 @@ func (s *Server) Serve(ctx context.Context, conn io.ReadWriteCloser) error {
 	}
 }
 
-// ignoreClosed returns nil for a connection that either side closed, and the error for one that
-// broke.
+// ignoreClosed returns nil if the client closed the connection or ctx is done, and err otherwise.
 func ignoreClosed(ctx context.Context, err error) error {
 	if errors.Is(err, io.EOF) || ctx.Err() != nil {
 		return nil

@@ -14,7 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ignoreForbidden drops the refusal for a right that the client lacks. To make a key it needs only the verb create.
+// ignoreForbidden returns nil if err is a permission error, and err otherwise. Generating a key requires only
+// the verb create, so the client may be unable to list or change other keys.
 func ignoreForbidden(err error) error {
 	if errors.Is(err, &api.Error{Code: api.CodeForbidden}) || errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
 		return nil
@@ -22,7 +23,8 @@ func ignoreForbidden(err error) error {
 	return err
 }
 
-// findUnusedName returns the first of NAME, NAME.2, NAME.3 and so on that no key has ever had.
+// findUnusedName returns the first of NAME, NAME.2, NAME.3 and so on that no key has ever had. It returns
+// NAME if the client is not permitted to list that key.
 func (t *token) findUnusedName(ctx context.Context, name string) (string, error) {
 	keys, err := t.fetchKeys(ctx, name, agent.Narrowing{Limit: 1})
 	if len(keys) == 0 || keys[0].Name != name {
@@ -42,9 +44,9 @@ func (t *token) findUnusedName(ctx context.Context, name string) (string, error)
 	}
 }
 
-// claimIDAndLabel is called before the key with this name gets the ID and the label in labels. It refuses an ID that another
-// key has, and with uniqueLabel such a label too. Keys that are pending deletion lose them first, so that no
-// program finds an undeleted key in place of its successor.
+// claimIDAndLabel prepares to assign the CKA_ID and CKA_LABEL in labels to the named key. It refuses an ID that
+// another key has and, if uniqueLabel is set, such a label too. A key that is pending deletion loses the value
+// instead, so that programs do not find it in place of its successor if it is undeleted.
 func (t *token) claimIDAndLabel(ctx context.Context, name string, labels map[string]string, uniqueLabel bool) error {
 	id, _ := hex.DecodeString(labels[labelID])
 	if err := t.claimAttribute(ctx, name, attribute{ckaID, id}, true); err != nil {
@@ -53,6 +55,8 @@ func (t *token) claimIDAndLabel(ctx context.Context, name string, labels map[str
 	return t.claimAttribute(ctx, name, attribute{ckaLabel, []byte(labels[labelLabel])}, uniqueLabel)
 }
 
+// claimAttribute implements claimIDAndLabel for one attribute. Unless unique is set, the value may remain shared
+// with a key that is not being deleted, or with one that the client is not permitted to change.
 func (t *token) claimAttribute(ctx context.Context, name string, wanted attribute, unique bool) error {
 	if len(wanted.value) == 0 {
 		return nil
@@ -82,8 +86,8 @@ func (t *token) claimAttribute(ctx context.Context, name string, wanted attribut
 	return nil
 }
 
-// anyVersionHas reports whether a version in one of these states has an ID or a label. All versions have the key's name as
-// a label, since a search that adds their ID finds them by it.
+// anyVersionHas reports whether a version of key in one of the given states has the ID or label wanted. Until the
+// key's name is released, it counts as a label of every version, because it matches together with the version's ID.
 func anyVersionHas(key api.Key, wanted attribute, states ...string) bool {
 	return slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool {
 		objects := versionObjects(key, v)
@@ -95,7 +99,8 @@ func anyVersionHas(key api.Key, wanted attribute, states ...string) bool {
 	})
 }
 
-// releaseAttribute takes an ID or a label from a key. The key's label becomes empty, because a relay cannot remove one.
+// releaseAttribute removes a CKA_ID or CKA_LABEL from key. It overwrites the cluster label that stores the value
+// instead of deleting it, because a relay (a process that forwards calls to the agent) cannot delete labels.
 func (t *token) releaseAttribute(ctx context.Context, key api.Key, held attribute) error {
 	m, ok := t.config.Custodian.(manager)
 	if !ok {

@@ -41,7 +41,7 @@ func (a *application) recentRemovals() []*removedChain {
 	return slices.Clone(a.removed)
 }
 
-// withRollback wraps a function that changes objects, so that its failure restores the recently removed chains.
+// withRollback wraps a handler that changes objects, so that its failure restores the recently removed chains.
 func withRollback(change func(*application, *exchange) error) func(*application, *exchange) error {
 	return func(a *application, x *exchange) error {
 		removed := a.recentRemovals() // before the change, which may wait for approvals

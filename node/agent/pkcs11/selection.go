@@ -1,5 +1,8 @@
 package pkcs11
 
+// This file fetches the keys that a search needs. A small token serves all searches from one list of its
+// keys. That list is slow to fetch for a large token, which looks keys up by ID or label where it can.
+
 import (
 	"context"
 	"encoding/hex"
@@ -13,20 +16,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// smallTokenLimit is up to how many keys one list of all serves every search.
+// smallTokenLimit is the maximum number of keys in a small token.
 const smallTokenLimit = 100
 
-// errLargeToken ends the list of a token that has more than smallTokenLimit.
+// errLargeToken means that a selection with onlyIfSmall found more than smallTokenLimit keys.
 var errLargeToken = errors.New("pkcs11: the token has many keys")
 
-// selection says which keys a list has. The zero value is all.
+// selection specifies which keys to list. The zero value selects all keys.
 type selection struct {
-	onlyIfSmall bool          // all, unless there are more than smallTokenLimit
-	kind        attributeType // ckaID or ckaLabel: those with an object that may have this value
+	onlyIfSmall bool          // select all keys, but fail with errLargeToken if the token is large
+	kind        attributeType // if ckaID or ckaLabel, select the keys for which this attribute may equal value
 	value       string
 }
 
-// selectionOf returns the selection by the ID or the label in a search, if it has one.
+// selectionOf returns a selection for the ID in a search or, failing that, for its label. It returns false if
+// the search has neither.
 func selectionOf(wanted template) (selection, bool) {
 	for _, kind := range []attributeType{ckaID, ckaLabel} {
 		if value, ok := wanted.value(kind); ok {
@@ -36,7 +40,8 @@ func selectionOf(wanted template) (selection, bool) {
 	return selection{}, false
 }
 
-// fetchSelectedKeys returns the keys of a selection, by name.
+// fetchSelectedKeys returns the keys that sel selects, sorted by name. Unless sel has an ID or a label, it
+// also updates t.large.
 func (t *token) fetchSelectedKeys(ctx context.Context, sel selection) ([]api.Key, error) {
 	if sel.kind != 0 {
 		return t.lookUpKeys(ctx, sel)
@@ -57,7 +62,8 @@ func (t *token) fetchSelectedKeys(ctx context.Context, sel selection) ([]api.Key
 	return keys, nil
 }
 
-// lookUpKeys returns the key that an ID or a label names, and those for which a program has chosen it.
+// lookUpKeys returns the keys that may have the ID or label in sel, sorted by name. These are the key to which the
+// value refers as NAME or NAME@VERSION, and the keys to which a program has assigned the value.
 func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error) {
 	config, err := t.config.withOriginIdentity(ctx)
 	if err != nil {
@@ -66,9 +72,11 @@ func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error
 	var named, chosen []api.Key
 	var namedErr, chosenErr error
 	if name, _, err := agent.ParseRef(sel.value); err == nil && keyname.Valid(name) && strings.HasPrefix(name, config.Prefix) {
-		named, namedErr = t.fetchKeys(ctx, name, agent.Narrowing{Limit: 1}) // a name is the first of those that begin with it
+		// A name sorts before all other names that have it as a prefix, so one result is enough.
+		named, namedErr = t.fetchKeys(ctx, name, agent.Narrowing{Limit: 1})
 		named = slices.DeleteFunc(named, func(key api.Key) bool { return key.Name != name })
 	}
+
 	label, value := labelLabel, sel.value
 	if sel.kind == ckaID {
 		label, value = labelID, hex.EncodeToString([]byte(sel.value))
@@ -76,12 +84,14 @@ func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error
 	if value != "" && len(value) <= maxLabel && utf8.ValidString(value) {
 		chosen, chosenErr = t.fetchKeysWithLabel(ctx, label, value)
 		if upper := strings.ToUpper(value); sel.kind == ckaID && upper != value && len(named)+len(chosen) == 0 && chosenErr == nil {
-			chosen, chosenErr = t.fetchKeysWithLabel(ctx, label, upper) // as a person may have written it
+			chosen, chosenErr = t.fetchKeysWithLabel(ctx, label, upper) // a person may have entered upper-case hex
 		}
 	}
+
 	keys := slices.Concat(named, chosen)
 	for _, err := range []error{namedErr, chosenErr} {
-		// A node without a majority refuses to say that there are no such keys.
+		// A node without a quorum returns an error instead of an empty list. Ignore that error if the
+		// other query found a key.
 		if err != nil && (len(keys) == 0 || !errors.Is(err, &api.Error{Code: api.CodeNoQuorum})) {
 			return nil, err
 		}
@@ -90,12 +100,14 @@ func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error
 	return slices.CompactFunc(keys, func(a, b api.Key) bool { return a.Name == b.Name }), nil
 }
 
+// fetchKeysWithLabel returns the token's keys that have the cluster label label=value. It filters the result
+// because a custodian may ignore the narrowing.
 func (t *token) fetchKeysWithLabel(ctx context.Context, label, value string) ([]api.Key, error) {
 	keys, err := t.fetchKeys(ctx, t.config.Prefix, agent.Narrowing{Label: label + "=" + value})
 	return slices.DeleteFunc(keys, func(key api.Key) bool { return key.Labels[label] != value }), err
 }
 
-// fetchKeys returns the keys with a prefix, up to the narrowing's limit.
+// fetchKeys returns the keys whose names begin with prefix. It stops after narrowing.Limit keys, if that is set.
 func (t *token) fetchKeys(ctx context.Context, prefix string, narrowing agent.Narrowing) (keys []api.Key, err error) {
 	for key, err := range t.config.Custodian.Keys(agent.WithNarrowing(ctx, narrowing), prefix) {
 		if err != nil {

@@ -8,48 +8,48 @@ import (
 	"time"
 )
 
-// Limits of one application.
 const (
-	maxSessions      = 4096
-	maxSecrets       = 1024 // derived secrets of all its sessions
-	secretHandleBase = 1 << 40
+	maxSessions      = 4096    // open sessions per application
+	maxSecrets       = 1024    // derived secrets per application
+	secretHandleBase = 1 << 40 // separates the handles of derived secrets from those of the token's objects
 )
 
 // application is the state of one connection: its sessions, and the objects that only it can
 // see.
 type application struct {
 	*Server
-	clientVersion byte // version of the protocol that the client knows
+	clientVersion byte // the newest protocol version that the client supports
 	connected     time.Time
 
 	lastReported atomic.Uint64 // return value of the last call that was reported
 
-	mu         sync.Mutex
+	mu         sync.Mutex // guards the fields below
 	loggedIn   bool
 	sessions   map[uint64]*session
 	secrets    map[uint64]derivedSecret
-	foundAs    map[uint64][]byte // labels by handle
-	lastHandle uint64            // the last handle of a session or a secret
+	foundAs    map[uint64][]byte // for each handle, the label by which a search found it; see recordSearch
+	lastHandle uint64            // the counter for the handles of sessions and secrets
 
 	pairExempt       map[uint64]bool       // handles that were selected by version, or matched in checkPair
 	certificatesRead map[pairLabel]*object // see recordCertificateRead
 	removed          []*removedChain       // see withRollback
 }
 
-// derivedSecret is a derived secret. It exists until its session ends.
+// derivedSecret is a result of C_DeriveKey. It exists until it is destroyed or its session is closed.
 type derivedSecret struct {
 	*object
 	session uint64
 }
 
-// session has at most one operation of each kind. Its calls are answered one after the other.
+// session is a PKCS #11 session. It has at most one active operation of each kind, and mu serialises the
+// calls that belong to those operations.
 type session struct {
 	handle uint64
 	flags  uint64
 
 	mu         sync.Mutex
 	searching  bool
-	found      []uint64
+	found      []uint64 // the search results that have not been returned yet
 	signing    *signing
 	verifying  *signing
 	decrypting *decryption
@@ -68,6 +68,7 @@ func (a *application) addSession(flags uint64) (*session, error) {
 	return s, nil
 }
 
+// removeSession closes a session and discards its derived secrets. Closing the last session logs the application out.
 func (a *application) removeSession(handle uint64) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -125,12 +126,13 @@ func (a *application) setLogin(loggedIn bool) {
 	a.loggedIn = loggedIn
 }
 
-// addSecret stores a derived secret until its session ends.
+// addSecret stores a derived secret and returns its handle. It fails if owner was closed during the derivation.
 func (a *application) addSecret(secret *object, owner *session) (uint64, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if len(a.secrets) >= maxSecrets {
-		return 0, refuse(ckrSessionCount, "the application has %d derived secrets: it should destroy those that it has read", len(a.secrets))
+		return 0, refuse(ckrSessionCount,
+			"the application has %d derived secrets: it should destroy those that it has read", len(a.secrets))
 	}
 	if a.sessions[owner.handle] != owner {
 		return 0, ckrSessionHandleInvalid
@@ -140,6 +142,8 @@ func (a *application) addSecret(secret *object, owner *session) (uint64, error) 
 	return secretHandleBase + a.lastHandle, nil
 }
 
+// object returns the derived secret or token object with the given handle. If the application last found the
+// object by a label, the result has that label.
 func (a *application) object(handle uint64) (*object, error) {
 	a.mu.Lock()
 	secret, ok := a.secrets[handle]
@@ -164,7 +168,7 @@ func (a *application) removeSecret(handle uint64) {
 	delete(a.secrets, handle)
 }
 
-// find searches the token, and then the secrets of the application.
+// find returns the handles of the token's objects and the application's derived secrets that match wanted.
 func (a *application) find(ctx context.Context, wanted template) ([]uint64, error) {
 	found, err := a.token.find(ctx, wanted, a.connected)
 	if err != nil {
@@ -177,7 +181,7 @@ func (a *application) find(ctx context.Context, wanted template) ([]uint64, erro
 	return found, nil
 }
 
-// appendMatchingSecrets adds the secrets of the application that match a search.
+// appendMatchingSecrets appends the handles of the derived secrets that match wanted to found.
 func (a *application) appendMatchingSecrets(found []uint64, wanted template) []uint64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()

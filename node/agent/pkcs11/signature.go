@@ -16,16 +16,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent"
 )
 
-// maxDigest is longer than any digest that a caller can give, even within a DigestInfo.
+// maxDigest limits the input of a mechanism that does not hash. It exceeds the size in bytes of every supported
+// digest, even within a DigestInfo (the ASN.1 structure that PKCS #1 v1.5 signs).
 const maxDigest = 128
 
-// signing is an operation of C_Sign or C_Verify, in one call or in parts.
+// signing is the state of a single-part or multi-part operation that signs or verifies.
 type signing struct {
 	mechanism mechanism
 	key       *object
-	hash      hash.Hash           // nil: the caller gives a digest
-	data      []byte              // that digest
-	message   tobesigned.Recorder // what was hashed, for the key's approvers
+	hash      hash.Hash           // nil if the caller supplies the digest
+	data      []byte              // the caller's digest, if hash is nil
+	message   tobesigned.Recorder // the hashed message, which the key's approvers can inspect
 }
 
 func newSigning(m mechanism, key *object) *signing {
@@ -46,7 +47,8 @@ func (s *signing) update(data []byte) error {
 		data = data[:min(len(data), maxDigest-len(s.data))] // ECDSA ignores the rest
 	}
 	if len(s.data)+len(data) > maxDigest {
-		return refuse(ckrDataLenRange, "%d bytes are no digest: hash them first, or use a mechanism that does", len(s.data)+len(data))
+		return refuse(ckrDataLenRange,
+			"%d bytes are no digest: hash them first, or use a mechanism that does", len(s.data)+len(data))
 	}
 	s.data = append(s.data, data...)
 	return nil
@@ -72,10 +74,12 @@ func (s *signing) digest() ([]byte, crypto.SignerOpts, error) {
 	return ecdsaDigest(digest, signatureSize(s.key.public)/2)
 }
 
-// ecdsaDigest turns data of any length into a digest of a hash that a cluster knows, with the same
-// signature. ECDSA reads as many of the first bytes as the curve has, size, as a number. So zeros can
-// be put before shorter data, and behind those bytes. Data of up to 20 bytes counts as SHA-1, which
-// only legacy keys sign.
+// ecdsaDigest converts the input of CKM_ECDSA, which may have any length, to an equivalent digest with the
+// length of a hash that the cluster supports. size is the curve's size in bytes.
+//
+// ECDSA interprets the first size bytes as a number. The signature therefore remains valid if shorter data is
+// padded with leading zeros, or if zeros follow those bytes. Data of up to 20 bytes is treated as a SHA-1
+// digest, which only legacy keys sign.
 func ecdsaDigest(data []byte, size int) ([]byte, crypto.SignerOpts, error) {
 	if len(data) > crypto.SHA512.Size() {
 		data = data[:min(len(data), size)]
@@ -87,7 +91,8 @@ func ecdsaDigest(data []byte, size int) ([]byte, crypto.SignerOpts, error) {
 			return digest, hashFunc, nil
 		}
 	}
-	return nil, nil, refuse(ckrDataLenRange, "CKM_ECDSA signs at least one byte, and with P-521 at most 64: hash the data first")
+	return nil, nil, refuse(ckrDataLenRange,
+		"CKM_ECDSA signs at least one byte, and with P-521 at most 64: hash the data first")
 }
 
 // signatureSize returns the length of a key's signatures, in bytes.
@@ -103,6 +108,7 @@ func signatureSize(public crypto.PublicKey) int {
 
 func fieldSize(public *ecdsa.PublicKey) int { return (public.Curve.Params().BitSize + 7) / 8 }
 
+// sign requests the signature from the cluster, and returns it in the format of PKCS #11.
 func (s *signing) sign(ctx context.Context, custodian agent.Custodian) ([]byte, error) {
 	digest, options, err := s.digest()
 	if err != nil {
@@ -118,11 +124,11 @@ func (s *signing) sign(ctx context.Context, custodian agent.Custodian) ([]byte, 
 	return signature, nil
 }
 
-// ecdsaSignature is an ECDSA signature in ASN.1.
+// ecdsaSignature is the ASN.1 structure of an ECDSA signature.
 type ecdsaSignature struct{ R, S *big.Int }
 
-// rawSignature converts a signature to r and s one after the other, each as long as the
-// curve's field.
+// rawSignature converts a DER-encoded ECDSA signature to the format of PKCS #11: r followed by s, each padded
+// to size bytes.
 func rawSignature(der []byte, size int) ([]byte, error) {
 	var p ecdsaSignature
 	if rest, err := asn1.Unmarshal(der, &p); err != nil || len(rest) > 0 || p.R.Sign() < 0 || p.S.Sign() < 0 || p.R.BitLen() > 8*size || p.S.BitLen() > 8*size {
@@ -134,14 +140,15 @@ func rawSignature(der []byte, size int) ([]byte, error) {
 	return raw, nil
 }
 
-// verify checks a signature in the agent itself, which has the public key.
+// verify checks a signature locally with the public key, without contacting the cluster.
 func (s *signing) verify(signature []byte) error {
 	digest, options, err := s.digest()
 	if err != nil {
 		return err
 	}
 	if len(signature) != signatureSize(s.key.public) {
-		return refuse(ckrSignatureLenRange, "a signature of %d bytes: want %d", len(signature), signatureSize(s.key.public))
+		return refuse(ckrSignatureLenRange,
+			"a signature of %d bytes: want %d", len(signature), signatureSize(s.key.public))
 	}
 	valid := false
 	switch public := s.key.public.(type) {
@@ -162,7 +169,7 @@ func (s *signing) verify(signature []byte) error {
 	return nil
 }
 
-// digestInfoPrefixes has the bytes before the digest in the DigestInfo of PKCS #1 v1.5.
+// digestInfoPrefixes maps each supported hash to the bytes that precede the digest in its DigestInfo.
 var digestInfoPrefixes = map[crypto.Hash][]byte{
 	crypto.SHA1:   digestInfoPrefix(crypto.SHA1, 1, 3, 14, 3, 2, 26),
 	crypto.SHA256: digestInfoPrefix(crypto.SHA256, 2, 16, 840, 1, 101, 3, 4, 2, 1),
@@ -170,6 +177,7 @@ var digestInfoPrefixes = map[crypto.Hash][]byte{
 	crypto.SHA512: digestInfoPrefix(crypto.SHA512, 2, 16, 840, 1, 101, 3, 4, 2, 3),
 }
 
+// digestInfoPrefix computes the prefix for h, whose object identifier is algorithm.
 func digestInfoPrefix(h crypto.Hash, algorithm ...int) []byte {
 	der, err := asn1.Marshal(struct {
 		Algorithm pkix.AlgorithmIdentifier
@@ -181,13 +189,14 @@ func digestInfoPrefix(h crypto.Hash, algorithm ...int) []byte {
 	return der[:len(der)-h.Size()]
 }
 
-// parseDigestInfo returns the digest in a DigestInfo, because a cluster signs digests. The
-// cluster encodes it into the same bytes again, so no other encoding is accepted.
+// parseDigestInfo extracts the digest and its hash from a DigestInfo, because the cluster signs bare digests.
+// The cluster must reproduce the same bytes when it encodes the digest, so no other encoding is accepted.
 func parseDigestInfo(data []byte) ([]byte, crypto.SignerOpts, error) {
 	for hashFunc, prefix := range digestInfoPrefixes {
 		if digest, ok := bytes.CutPrefix(data, prefix); ok && len(digest) == hashFunc.Size() {
 			return digest, hashFunc, nil
 		}
 	}
-	return nil, nil, refuse(ckrDataInvalid, "CKM_RSA_PKCS signs a DigestInfo of SHA-256, SHA-384 or SHA-512, and these %d bytes are not one", len(data))
+	return nil, nil, refuse(ckrDataInvalid,
+		"CKM_RSA_PKCS signs a DigestInfo of SHA-256, SHA-384 or SHA-512, and these %d bytes are not one", len(data))
 }

@@ -2,9 +2,9 @@ package pkcs11
 
 import "fmt"
 
-// The numbers of PKCS #11 (v2.40, v3.0), under the standard's own names.
+// This file defines constants of PKCS #11 (v2.40 and v3.0). The names follow the standard: ckrOK is CKR_OK.
 
-// returnValue is a CK_RV.
+// returnValue is a CK_RV, the result of a PKCS #11 function. It implements error so that handlers can return it.
 type returnValue uint64
 
 const (
@@ -139,42 +139,45 @@ const (
 type mechanismType uint32
 
 const (
-	ckmRSAKeyPairGen   mechanismType = 0x0
-	ckmRSAPKCS         mechanismType = 0x1
-	ckmRSAX509         mechanismType = 0x3
-	ckmRSAOAEP         mechanismType = 0x9
-	ckmRSAPSS          mechanismType = 0xD
-	ckmSHA256RSAPKCS   mechanismType = 0x40
-	ckmSHA384RSAPKCS   mechanismType = 0x41
-	ckmSHA512RSAPKCS   mechanismType = 0x42
-	ckmSHA256RSAPSS    mechanismType = 0x43
-	ckmSHA384RSAPSS    mechanismType = 0x44
-	ckmSHA512RSAPSS    mechanismType = 0x45
-	ckmSHA1            mechanismType = 0x220
-	ckmSHA256          mechanismType = 0x250
-	ckmSHA384          mechanismType = 0x260
-	ckmSHA512          mechanismType = 0x270
-	ckmECKeyPairGen    mechanismType = 0x1040
-	ckmECDSA           mechanismType = 0x1041
-	ckmECDSASHA256     mechanismType = 0x1044
-	ckmECDSASHA384     mechanismType = 0x1045
-	ckmECDSASHA512     mechanismType = 0x1046
-	ckmECDH1Derive     mechanismType = 0x1050
-	ckmAESGCM          mechanismType = 0x1087
-	noMechanism        mechanismType = 0xFFFFFFFF // a null pointer, which cancels the operation
-	unavailable        uint64        = ^uint64(0) // CK_UNAVAILABLE_INFORMATION
-	ckfHW              uint64        = 0x1
-	ckfDecrypt         uint64        = 0x200
-	ckfDigest          uint64        = 0x400
-	ckfSign            uint64        = 0x800
-	ckfVerify          uint64        = 0x2000
-	ckfGenerateKeyPair uint64        = 0x10000
-	ckfDerive          uint64        = 0x80000
-	ckfCurves          uint64        = 0x1900000 // over a prime field, by their names, points not compressed
-	ckfCompressed      uint64        = 0x2000000 // and also compressed ones
+	ckmRSAKeyPairGen mechanismType = 0x0
+	ckmRSAPKCS       mechanismType = 0x1
+	ckmRSAX509       mechanismType = 0x3
+	ckmRSAOAEP       mechanismType = 0x9
+	ckmRSAPSS        mechanismType = 0xD
+	ckmSHA256RSAPKCS mechanismType = 0x40
+	ckmSHA384RSAPKCS mechanismType = 0x41
+	ckmSHA512RSAPKCS mechanismType = 0x42
+	ckmSHA256RSAPSS  mechanismType = 0x43
+	ckmSHA384RSAPSS  mechanismType = 0x44
+	ckmSHA512RSAPSS  mechanismType = 0x45
+	ckmSHA1          mechanismType = 0x220
+	ckmSHA256        mechanismType = 0x250
+	ckmSHA384        mechanismType = 0x260
+	ckmSHA512        mechanismType = 0x270
+	ckmECKeyPairGen  mechanismType = 0x1040
+	ckmECDSA         mechanismType = 0x1041
+	ckmECDSASHA256   mechanismType = 0x1044
+	ckmECDSASHA384   mechanismType = 0x1045
+	ckmECDSASHA512   mechanismType = 0x1046
+	ckmECDH1Derive   mechanismType = 0x1050
+	ckmAESGCM        mechanismType = 0x1087
+	noMechanism      mechanismType = 0xFFFFFFFF // a null pointer, which cancels the operation
+
+	unavailable uint64 = ^uint64(0) // CK_UNAVAILABLE_INFORMATION
+
+	// These flags describe a mechanism in CK_MECHANISM_INFO.
+	ckfHW              uint64 = 0x1
+	ckfDecrypt         uint64 = 0x200
+	ckfDigest          uint64 = 0x400
+	ckfSign            uint64 = 0x800
+	ckfVerify          uint64 = 0x2000
+	ckfGenerateKeyPair uint64 = 0x10000
+	ckfDerive          uint64 = 0x80000
+	ckfCurves          uint64 = 0x1900000 // CKF_EC_F_P | CKF_EC_NAMEDCURVE | CKF_EC_UNCOMPRESS
+	ckfCompressed      uint64 = 0x2000000 // CKF_EC_COMPRESS
 )
 
-// CK_RSA_PKCS_MGF_TYPE, CK_EC_KDF_TYPE and CK_RSA_PKCS_OAEP_SOURCE_TYPE.
+// These are values of CK_RSA_PKCS_MGF_TYPE, CK_EC_KDF_TYPE and CK_RSA_PKCS_OAEP_SOURCE_TYPE.
 const (
 	ckgMGF1SHA1      uint64 = 1
 	ckgMGF1SHA256    uint64 = 2
@@ -184,7 +187,7 @@ const (
 	ckzDataSpecified uint64 = 1
 )
 
-// Flags of slots, tokens and sessions, and states of sessions.
+// These are the flags of slots, tokens and sessions, and the states of sessions.
 const (
 	ckfTokenPresent       uint64 = 0x1
 	ckfHWSlot             uint64 = 0x4

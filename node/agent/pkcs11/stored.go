@@ -1,6 +1,7 @@
 package pkcs11
 
-// This file has the certificates that are stored in the cluster, and how programs change them.
+// This file reads and changes the certificate chains that the cluster stores with key versions. A chain begins
+// with the version's own certificate (the leaf), which is followed by its issuers.
 
 import (
 	"bytes"
@@ -14,13 +15,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// storedChain is the chain of one version. It is asked for again only when its digest has changed.
+// storedChain is the cached chain of one key version. It is valid while the version shows the same digest.
 type storedChain struct {
 	digest string
 	chain  certs.Chain
 }
 
-// fetchChains adds the chains of a key's usable versions to now.
+// fetchChains adds the chains of key's enabled versions to chains, from the cache where possible. A chain that
+// cannot be parsed is reported, but does not cause an error.
 func (t *token) fetchChains(ctx context.Context, key api.Key, chains map[string]storedChain) error {
 	certifier, ok := t.config.Custodian.(agent.Certifier)
 	for _, v := range key.Versions {
@@ -36,7 +38,7 @@ func (t *token) fetchChains(ctx context.Context, key api.Key, chains map[string]
 			continue
 		}
 		der, err := certifier.Certificate(ctx, ref)
-		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // it was removed since the list was made
+		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // the chain was removed after the key was listed
 			continue
 		}
 		if err != nil {
@@ -51,6 +53,7 @@ func (t *token) fetchChains(ctx context.Context, key api.Key, chains map[string]
 	return nil
 }
 
+// changeReturnValues overrides defaultReturnValues for requests that change a key or its chain.
 var changeReturnValues = map[api.Code]returnValue{
 	api.CodeForbidden:       ckrActionProhibited,
 	api.CodeUnauthenticated: ckrActionProhibited,
@@ -62,6 +65,7 @@ var changeReturnValues = map[api.Code]returnValue{
 	api.CodeNotFound:        ckrObjectHandleInvalid,
 }
 
+// setChain replaces the chain of the version ref, or removes it if chain is nil, and invalidates the cached lists.
 func (a *application) setChain(ctx context.Context, ref string, chain certs.Chain) error {
 	certifier, ok := a.config.Custodian.(agent.Certifier)
 	if !ok {
@@ -72,30 +76,40 @@ func (a *application) setChain(ctx context.Context, ref string, chain certs.Chai
 	return mapClusterError(err, changeReturnValues)
 }
 
-// storeCertificate makes a certificate that of its key, and the next one of each chain whose last certificate it has
-// issued. So programs can write a chain one by one, from the key's own on. An issuer's renewed certificate replaces
-// the older one in each chain. It returns the certificate's handle.
+// storeCertificate stores the certificate in wanted and returns its handle. The effect on each key version is:
+//
+//   - If the certificate is for the version's public key, it becomes the leaf of a new chain.
+//   - If it is the issuer of the last certificate in the version's chain, it is appended.
+//   - If it renews an issuer in the chain, it replaces the older certificate.
+//
+// Programs can therefore write a chain one certificate at a time, starting with the leaf. A certificate that
+// belongs in no chain is refused.
 func (a *application) storeCertificate(x *exchange, wanted template) (uint64, error) {
 	der, _ := wanted.value(ckaValue)
 	added, err := certs.ParseCertificate(bytes.Clone(der))
 	switch {
 	case objectClass(wanted.numberOr(ckaClass, 0)) != ckoCertificate:
-		return 0, refuse(ckrFunctionNotSupported, "programs can create only certificates: import keys with nodectl key import")
+		return 0, refuse(ckrFunctionNotSupported,
+			"programs can create only certificates: import keys with nodectl key import")
 	case !wanted.boolOr(ckaToken, false) || wanted.boolOr(ckaTrusted, false):
-		return 0, refuse(ckrTemplateInconsistent, "a certificate for one session, or a trusted one: the token keeps only the chains of its keys")
+		return 0, refuse(ckrTemplateInconsistent,
+			"a certificate for one session, or a trusted one: the token keeps only the chains of its keys")
 	case err != nil:
 		return 0, refuse(ckrAttributeValueInvalid, "CKA_VALUE: %v", err)
 	}
+
 	list, err := a.token.listUncached(x)
 	if err != nil {
 		return 0, err
 	}
-	var known []*x509.Certificate // programs do not write the issuers that the token has
+	// Programs do not write issuers that the token already contains, so new chains are completed from those.
+	var known []*x509.Certificate
 	for _, o := range list.objects {
 		if o.certificate != nil {
 			known = append(known, o.certificate)
 		}
 	}
+
 	used := false
 	unusedErr := refuse(ckrAttributeValueInvalid,
 		"the certificate of %s is for no key of the token, and continues no chain: write the key's own first",
@@ -109,7 +123,7 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 		if isLeaf {
 			current = nil
 		} else if len(current) == 0 || !certs.CanExtend(current, added) {
-			// One chain that cannot be renewed, as for lack of a right, does not stop the others.
+			// If one chain's renewal is refused, for example for lack of permission, continue with the others.
 			inChain, err := a.renewIssuer(x, key.ref, current, added)
 			if value := returnValueOf(err); value == ckrActionProhibited || value == ckrAttributeValueInvalid {
 				a.config.report("certificates", key.ref, err)
@@ -137,7 +151,8 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 	return a.token.handleOf(x, added)
 }
 
-// renewIssuer replaces an issuer's older certificate in a chain, and reports whether the chain now has c.
+// renewIssuer stores chain with c in place of the same issuer's older certificate, if there is one. It reports
+// whether the stored chain now contains c.
 func (a *application) renewIssuer(x *exchange, ref string, chain certs.Chain, c *x509.Certificate) (bool, error) {
 	renewed, err := chain.ReplaceIssuer(c)
 	if err != nil {
@@ -165,8 +180,10 @@ func (t *token) handleOf(ctx context.Context, c *x509.Certificate) (uint64, erro
 	return found[0], nil
 }
 
-// removeCertificate removes the chain that a certificate begins. An issuer goes with the last chain that has it.
-// Destroying an issuer succeeds without effect, because keytool does so in the middle of a renewal.
+// removeCertificate removes the chain whose leaf is o, and records the removal for withRollback.
+//
+// Destroying an issuer succeeds without effect, because keytool does so in the middle of a renewal. An issuer
+// disappears with the last chain or file that contains it.
 func (a *application) removeCertificate(x *exchange, o *object) error {
 	list, err := a.token.listUncached(x)
 	if err != nil {
@@ -187,7 +204,8 @@ func (a *application) removeCertificate(x *exchange, o *object) error {
 		return nil
 	}
 	if slices.ContainsFunc(list.objects, func(other *object) bool { return other.identity == o.identity }) {
-		return refuse(ckrActionProhibited, "programs cannot destroy a key's certificate that is not stored with the key")
+		return refuse(ckrActionProhibited,
+			"programs cannot destroy a key's certificate that is not stored with the key")
 	}
 	return nil
 }

@@ -14,47 +14,48 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// listTTL is how long a program gets the same list of keys, because programs search many
-// times in a row. A program always sees the keys that existed when it connected.
+// listTTL is how long a list of objects is cached, because programs search many times in a row. A list that was
+// requested before a program connected is not served to that program, which must see all keys that existed then.
 const listTTL = time.Second
 
-// maxCachedLists is how many lists a token keeps. When it is reached, all are forgotten.
+// maxCachedLists limits the number of cached lists. When the cache is full, all entries are evicted.
 const maxCachedLists = 1000
 
-// token has the keys and certificates that all applications see. Their handles never change.
+// token holds the keys and certificates that all applications share. An object's handle never changes.
 type token struct {
 	config Config
 
 	mu        sync.Mutex
 	lists     map[selection]*cachedList
-	chains    map[string]storedChain // by NAME@VERSION: of the last whole list, and of the lists since
-	large     bool                   // it had more than smallTokenLimit when it was last listed
-	changedAt time.Time              // when an application changed something
-	handles   map[string]uint64      // by identity
-	objects   map[uint64]*object
+	chains    map[string]storedChain // by NAME@VERSION; reset whenever all keys are listed
+	large     bool                   // the last attempt to list all keys found more than smallTokenLimit
+	changedAt time.Time              // lists that were requested before this time are stale
+	handles   map[string]uint64      // by object.identity
+	objects   map[uint64]*object     // by handle; entries are never evicted
 
-	fileWarnings    warningSet // about files of certificates
-	versionWarnings warningSet // about versions without one
+	fileWarnings    warningSet // certificate files that cannot be read
+	versionWarnings warningSet // rotated keys whose new version has no certificate
 
-	lastRead []*x509.Certificate // from the folder; unreadable's lock guards it
+	lastRead []*x509.Certificate // the last result of readCertificateDir; guarded by fileWarnings.mu
 }
 
-// listing is what a token has at one time. It does not change.
+// listing is an immutable snapshot of the objects of a selection.
 type listing struct {
 	objects []*object
 	chains  map[string]storedChain // by NAME@VERSION
 }
 
-// cachedList is the last list of a selection.
+// cachedList holds the most recent listing of a selection.
 type cachedList struct {
-	lock chan struct{} // holds one value while no caller lists; who has taken it may use the rest
+	lock chan struct{} // a cancellable mutex for the other fields: receive to lock, send to unlock
 	listing
 	requestedAt, receivedAt time.Time
 }
 
 func newToken(config Config) *token {
 	return &token{
-		config: config, lists: map[selection]*cachedList{}, chains: map[string]storedChain{}, handles: map[string]uint64{}, objects: map[uint64]*object{},
+		config: config, lists: map[selection]*cachedList{}, chains: map[string]storedChain{},
+		handles: map[string]uint64{}, objects: map[uint64]*object{},
 	}
 }
 
@@ -76,34 +77,38 @@ func (t *token) find(ctx context.Context, wanted template, connected time.Time) 
 	return found, nil
 }
 
-// confirmMissing returns an error if a search that found nothing names a key by its label, and no
-// majority confirms that the key is missing or disabled.
+// confirmMissing is called after a search has found nothing, which may be due to a node with stale state. If the
+// search names a key by its label, it returns an error unless a quorum confirms that the key is missing or disabled.
 func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 	label, ok := wanted.value(ckaLabel)
 	if !ok || !strings.HasPrefix(string(label), t.config.Prefix) || objectClass(wanted.numberOr(ckaClass, 0)) == ckoCertificate {
 		return nil
 	}
-	list, err := t.listFor(ctx, wanted, time.Time{}) // which the search has just used
+	list, err := t.listFor(ctx, wanted, time.Time{}) // the zero time accepts the list that the search has cached
 	if err != nil {
 		return err
 	}
 	if slices.ContainsFunc(list.objects, func(o *object) bool { return o.matches(template{{ckaLabel, label}}) }) {
-		return nil // it differs in another attribute
+		return nil // the key exists, but another attribute did not match
 	}
 	return mapClusterError(unusable.ConfirmWithQuorum(ctx, t.config.Custodian.Key, string(label)), nil)
 }
 
-// object returns the object with this handle. If its key was deleted meanwhile, the cluster
-// refuses to use it.
+// object returns the object with the given handle, or nil. The object's key may have been deleted since it was
+// listed, in which case the cluster refuses operations with it.
 func (t *token) object(handle uint64) *object {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.objects[handle]
 }
 
-var listReturnValues = map[api.Code]returnValue{api.CodeForbidden: ckrFunctionFailed, api.CodeUnauthenticated: ckrFunctionFailed}
+// listReturnValues overrides defaultReturnValues for requests that list objects.
+var listReturnValues = map[api.Code]returnValue{
+	api.CodeForbidden:       ckrFunctionFailed,
+	api.CodeUnauthenticated: ckrFunctionFailed,
+}
 
-// invalidateCache makes the next search ask the cluster. It returns the present time.
+// invalidateCache marks all cached lists as stale, and returns the time at which it did so.
 func (t *token) invalidateCache() time.Time {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -111,13 +116,13 @@ func (t *token) invalidateCache() time.Time {
 	return t.changedAt
 }
 
-// listUncached returns all objects for a change, which must not rest on what was there a moment ago.
+// listUncached returns an up-to-date list of all objects, for a change that must not be based on stale data.
 func (t *token) listUncached(ctx context.Context) (listing, error) {
 	return t.listFor(ctx, nil, time.Now())
 }
 
-// listFor returns the objects that may match a search. Those of a large token are listed whole only if the search
-// names no key by its label or ID.
+// listFor returns the objects that may match a search. It lists all objects of a large token only if the search
+// has no label or ID, or if it finds no key and could match a certificate.
 func (t *token) listFor(ctx context.Context, wanted template, connected time.Time) (listing, error) {
 	narrow, hasIDOrLabel := selectionOf(wanted)
 	t.mu.Lock()
@@ -133,13 +138,14 @@ func (t *token) listFor(ctx context.Context, wanted template, connected time.Tim
 		noKey := len(list.objects) == 0 && (err == nil || errors.Is(err, &api.Error{Code: api.CodeNoQuorum}))
 		if !noKey || objectClass(wanted.numberOr(ckaClass, uint64(ckoCertificate))) != ckoCertificate {
 			return list, err
-		} // an authority's certificate may have that label or ID
+		}
+		// A CA's certificate may have that label or ID, and appears only in the complete list.
 	}
 	return t.list(ctx, selection{}, connected)
 }
 
-// list returns the objects of a selection. Only one caller at a time asks the cluster for them, and the others use
-// its answer.
+// list returns the objects of a selection, from the cache if possible, and assigns handles to new objects.
+// Concurrent callers with the same selection wait for each other, so that they can share one response.
 func (t *token) list(ctx context.Context, sel selection, connected time.Time) (listing, error) {
 	entry := t.cacheEntry(sel)
 	select {
@@ -149,11 +155,13 @@ func (t *token) list(ctx context.Context, sel selection, connected time.Time) (l
 		return listing{}, ctx.Err()
 	}
 	t.mu.Lock()
-	fresh := time.Since(entry.receivedAt) < listTTL && entry.requestedAt.After(t.changedAt) && entry.requestedAt.After(connected)
+	fresh := time.Since(entry.receivedAt) < listTTL &&
+		entry.requestedAt.After(t.changedAt) && entry.requestedAt.After(connected)
 	t.mu.Unlock()
 	if fresh {
 		return entry.listing, nil
 	}
+
 	requestedAt := time.Now()
 	list, err := t.fetch(ctx, sel)
 	if err != nil {
@@ -164,7 +172,7 @@ func (t *token) list(ctx context.Context, sel selection, connected time.Time) (l
 	for _, o := range list.objects {
 		t.registerLocked(o)
 	}
-	if sel.kind == 0 {
+	if sel.kind == 0 { // the list is complete, so any other cached chain is obsolete
 		clear(t.chains)
 	}
 	maps.Copy(t.chains, list.chains)
@@ -172,7 +180,7 @@ func (t *token) list(ctx context.Context, sel selection, connected time.Time) (l
 	return list, nil
 }
 
-// cacheEntry returns the place of a selection's list.
+// cacheEntry returns the cache entry for sel, creating it if necessary.
 func (t *token) cacheEntry(sel selection) *cachedList {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -188,7 +196,7 @@ func (t *token) cacheEntry(sel selection) *cachedList {
 	return entry
 }
 
-// fetch asks the cluster for the objects of a selection.
+// fetch retrieves the keys and certificates of a selection, and converts them to objects.
 func (t *token) fetch(ctx context.Context, sel selection) (listing, error) {
 	list := listing{chains: map[string]storedChain{}}
 	keys, err := t.fetchSelectedKeys(ctx, sel)
@@ -211,7 +219,7 @@ func (t *token) fetch(ctx context.Context, sel selection) (listing, error) {
 	return list, nil
 }
 
-// registerLocked gives an object its handle, with t.mu held.
+// registerLocked stores o and returns its handle, allocating one if o's identity is new. The caller must hold t.mu.
 func (t *token) registerLocked(o *object) uint64 {
 	handle, ok := t.handles[o.identity]
 	if !ok {
@@ -222,7 +230,8 @@ func (t *token) registerLocked(o *object) uint64 {
 	return handle
 }
 
-// registerKey gives the objects of a key that has just been made or changed their handles, and returns those of its halves.
+// registerKey registers the objects of a key that has just been created or changed, and invalidates the cached
+// lists. It returns the handles of the last public and the last private key among them, or 0 if there is none.
 func (t *token) registerKey(key api.Key) (public, private uint64) {
 	objects := keyObjects(key)
 	t.invalidateCache()

@@ -1,5 +1,9 @@
 package pkcs11
 
+// This file implements the encoding of p11-kit's RPC protocol. A message has a header of three big-endian
+// 32-bit integers (the message number, the length of the options and the length of the body), which is
+// followed by the options and the body.
+
 import (
 	"bytes"
 	"encoding/binary"
@@ -9,27 +13,26 @@ import (
 	"strings"
 )
 
-// Limits of what a client may send.
+// These constants limit what a client may send.
 const (
-	maxMessage       = 4 << 20 // bytes of a message: longer data goes through C_SignUpdate
-	maxAttributes    = 256     // of one template
-	maxTemplateDepth = 4       // nested
+	maxMessage       = 4 << 20 // bytes in a body; longer data must be sent in parts, as with C_SignUpdate
+	maxAttributes    = 256     // attributes in one template
+	maxTemplateDepth = 4       // levels of nested templates
 )
 
-// nullBytes stands for a null pointer in place of the length of bytes.
+// nullBytes is sent in place of a byte array's length to represent a null pointer.
 const nullBytes = 0xFFFFFFFF
 
-// message is a request or an answer: its number, and a body without the options.
+// message is a request or a response, without its options. A response has the number of its request.
 type message struct {
 	number uint32
 	body   []byte
 }
 
-// errTooLong means that readMessage has skipped a message.
+// errTooLong means that readMessage has skipped a body longer than maxMessage. The connection remains usable.
 var errTooLong = fmt.Errorf("pkcs11: the request is longer than %d bytes", maxMessage)
 
-// readMessage reads a request. It uses memory only for bytes that arrive, whatever length the
-// header says.
+// readMessage reads a request. It allocates memory as the bytes arrive, instead of trusting the length in the header.
 func readMessage(from io.Reader) (message, error) {
 	var header [12]byte
 	if _, err := io.ReadFull(from, header[:]); err != nil {
@@ -37,7 +40,7 @@ func readMessage(from io.Reader) (message, error) {
 	}
 	m := message{number: binary.BigEndian.Uint32(header[:4])}
 	options, body := binary.BigEndian.Uint32(header[4:8]), binary.BigEndian.Uint32(header[8:])
-	if _, err := io.CopyN(io.Discard, from, int64(options)); err != nil { // the module's name
+	if _, err := io.CopyN(io.Discard, from, int64(options)); err != nil { // the options name the module
 		return m, unexpectedEOF(err)
 	}
 	if body > maxMessage {
@@ -53,6 +56,7 @@ func readMessage(from io.Reader) (message, error) {
 	return m, err
 }
 
+// unexpectedEOF converts io.EOF to io.ErrUnexpectedEOF, for a read in the middle of a message.
 func unexpectedEOF(err error) error {
 	if errors.Is(err, io.EOF) {
 		return io.ErrUnexpectedEOF
@@ -60,7 +64,7 @@ func unexpectedEOF(err error) error {
 	return err
 }
 
-// appendMessage appends an answer, which has no options.
+// appendMessage appends the encoding of a response, which has no options.
 func appendMessage(to []byte, m message) []byte {
 	to = binary.BigEndian.AppendUint32(to, m.number)
 	to = binary.BigEndian.AppendUint32(to, 0)
@@ -68,8 +72,8 @@ func appendMessage(to []byte, m message) []byte {
 	return append(to, m.body...)
 }
 
-// decoder reads values from a request's body, one after the other. Once a value is cut short
-// or beyond a limit, malformed is true, and this value and all later ones are zero.
+// decoder reads consecutive values from a request's body. If a value is truncated or exceeds a limit, the decoder
+// sets malformed, and returns zero for that value and all later ones.
 type decoder struct {
 	rest      []byte
 	malformed bool
@@ -118,7 +122,7 @@ func (d *decoder) bytes() []byte {
 	return d.take(uint64(n))
 }
 
-// data reads an array that the caller may have left out.
+// data reads an optional byte array. A leading zero byte means that only a length follows, and the result is nil.
 func (d *decoder) data() []byte {
 	if d.byte() == 0 {
 		d.uint32()
@@ -127,14 +131,15 @@ func (d *decoder) data() []byte {
 	return d.bytes()
 }
 
-// capacity is the size of the caller's buffer for an answer.
+// capacity is the size of the caller's output buffer.
 type capacity uint32
 
 const (
-	noBuffer    capacity = 0 // the caller asks only for the length
-	emptyBuffer capacity = 0xFFFFFFFF
+	noBuffer    capacity = 0          // a null pointer, with which the caller queries the length
+	emptyBuffer capacity = 0xFFFFFFFF // a buffer of size zero
 )
 
+// holds reports whether the caller supplied a buffer with space for n elements.
 func (r capacity) holds(n int) bool {
 	switch r {
 	case noBuffer:
@@ -147,7 +152,7 @@ func (r capacity) holds(n int) bool {
 
 func (d *decoder) capacity() capacity { return capacity(d.uint32()) }
 
-// encoder writes the values of an answer's body.
+// encoder writes the values of a response's body.
 type encoder struct{ body []byte }
 
 func (e *encoder) byte(v byte)     { e.body = append(e.body, v) }
@@ -159,8 +164,7 @@ func (e *encoder) bytes(v []byte) {
 	e.body = append(e.body, v...)
 }
 
-// text writes a text of a fixed size. It pads a shorter text with spaces and cuts a longer
-// one.
+// text writes a string of exactly size bytes. It truncates v at a character boundary and pads it with spaces.
 func (e *encoder) text(v string, size int) {
 	padded := bytes.Repeat([]byte{' '}, size)
 	copy(padded, strings.ToValidUTF8(v[:min(len(v), size)], ""))

@@ -2,19 +2,18 @@
 // signs certificates, and sshd for its host keys can use it. This package is for programs that serve this
 // protocol themselves, instead of running nodectl agent. Its API is stable.
 //
-// [New] makes the agent, and ServeAgent of golang.org/x/crypto/ssh/agent serves it on a
-// connection.
+// Create an agent with [New], and serve it on a connection with ServeAgent from
+// golang.org/x/crypto/ssh/agent.
 //
-// The agent lists the newest usable version of each key under a prefix. Programs use only
-// keys that are listed, but servers end a login after six keys that do not fit. So an older
-// version is listed only if a file in [Config.Folder] has its public key, or a certificate
-// for it.
+// The agent lists the newest usable version of each key under a prefix. Programs try only the
+// listed keys, but servers abort a login after six rejected keys. An older version is therefore
+// listed only if a file in [Config.Folder] contains its public key or a certificate for it.
 //
-// While the cluster is away the agent answers at once with the last list, so that logins with
-// other keys do not wait. A signature always asks the cluster.
+// While the cluster is unavailable, the agent responds promptly with a cached list, so that logins
+// with other keys are not delayed. Signing always requires the cluster.
 //
 // RSA keys sign with SHA-256 and SHA-512, never with SHA-1. Requests that would change keys
-// are refused. The protocol cannot transmit reasons, so ServeAgent writes them to the
+// are refused. The protocol cannot transmit error messages, so ServeAgent writes them to the
 // standard logger of package log.
 package ssh
 
@@ -34,41 +33,41 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent"
 )
 
-// DefaultPrefix is the prefix of the names of listed keys where Config sets none.
+// DefaultPrefix is used if [Config.Prefix] is empty.
 const DefaultPrefix = "ssh/"
 
-// callTimeout is how long a list or a signature may take, apart from a wait for approvals.
+// callTimeout limits a request to list keys or to sign, excluding any time spent waiting for approvals.
 // sshd allows two minutes for a login.
 const callTimeout = time.Minute
 
-// Config says what an agent lists.
+// Config specifies which keys and certificates an agent offers.
 type Config struct {
-	// Prefix of the names of the keys; empty is DefaultPrefix.
+	// Prefix restricts the agent to the keys whose names begin with it. If it is empty, DefaultPrefix is used.
 	Prefix string
-	// Folder has files *.pub in the format of ssh-keygen: certificates for keys, and public
-	// keys of older versions that should be listed too. It is read for each list. Empty is
-	// none.
+	// Folder, if not empty, is a directory of *.pub files in the format of ssh-keygen. Each file contains
+	// a certificate for a key, or the public key of an older version that should also be listed. The
+	// directory is read each time the keys are listed.
 	Folder string
-	// Log gets warnings about files in Folder that cannot be read. Nil discards them.
+	// Log receives warnings about files in Folder that cannot be read. If it is nil, they are discarded.
 	Log *slog.Logger
-	// Memory is for a server that makes an agent for each connection: give them all the same.
-	// With nil the agent has its own.
+	// Memory caches the list of keys. A server that creates an agent for each connection should pass the
+	// same Memory to all of them. If it is nil, the agent uses a cache of its own.
 	Memory *Memory
 }
 
-// keyring is an agent. It can remember public keys, because that of a version never changes.
+// keyring implements the agent. It can cache versions by their public keys, because those never change.
 type keyring struct {
 	ctx       context.Context
 	custodian agent.Custodian
 	config    Config
 
 	mu    sync.Mutex
-	known map[string]identity // by public key
+	known map[string]identity // the result of the last successful load, by public key in SSH wire format
 }
 
-// New makes an agent with the keys that a custodian's caller may see. It is safe for
-// concurrent use. When ctx ends, all pending calls of the agent end too. Only a request for the
-// list goes on, for a minute at most, to bring the Memory up to date.
+// New returns an agent that offers the keys which are visible through custodian. The agent is safe for
+// concurrent use. When ctx is done, its pending calls are cancelled, except that a request for the list
+// of keys continues in the background for up to a minute, to update the [Memory].
 func New(ctx context.Context, custodian agent.Custodian, config Config) sshagent.ExtendedAgent {
 	if config.Prefix == "" {
 		config.Prefix = DefaultPrefix
@@ -109,7 +108,8 @@ func (k *keyring) SignWithFlags(key ssh.PublicKey, data []byte, flags sshagent.S
 		case flags&sshagent.SignatureFlagRsaSha512 != 0:
 			algorithm = ssh.KeyAlgoRSASHA512
 		default:
-			return nil, errors.New("agent/ssh: RSA with SHA-1 is not supported: the program is too old, or set to use ssh-rsa")
+			return nil, errors.New(
+				"agent/ssh: RSA with SHA-1 is not supported: the program is too old, or set to use ssh-rsa")
 		}
 	}
 	id, err := k.find(key)
@@ -149,8 +149,7 @@ func (k *keyring) Signers() ([]ssh.Signer, error) {
 	return signers, nil
 }
 
-// Extension supports no extensions. Programs work without them: ssh does without
-// session-bind@openssh.com.
+// Extension rejects all extensions. They are optional: ssh works without session-bind@openssh.com.
 func (k *keyring) Extension(string, []byte) ([]byte, error) {
 	return nil, sshagent.ErrExtensionUnsupported
 }
@@ -163,9 +162,10 @@ func (k *keyring) RemoveAll() error            { return errReadOnly }
 func (k *keyring) Lock([]byte) error           { return errReadOnly }
 func (k *keyring) Unlock([]byte) error         { return errReadOnly }
 
-// underlyingKey returns the key of a certificate, and any other key as it is.
+// underlyingKey returns the certified key if key is a certificate, and otherwise the key itself.
 func underlyingKey(key ssh.PublicKey) ssh.PublicKey {
-	if parsed, err := ssh.ParsePublicKey(key.Marshal()); err == nil { // from a client of the agent, key is only bytes with a type
+	// A key from a client of the agent is an opaque blob, which must be parsed to recognise a certificate.
+	if parsed, err := ssh.ParsePublicKey(key.Marshal()); err == nil {
 		key = parsed
 	}
 	if certificate, ok := key.(*ssh.Certificate); ok {

@@ -20,7 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxFileSize is the most bytes that are read of a file in Config.Folder.
+// maxFileSize limits how many bytes are read from a file in Config.Folder.
 const maxFileSize = 64 << 10
 
 // identity is one version of a key, or a certificate for it.
@@ -29,11 +29,11 @@ type identity struct {
 	comment string
 	public  ssh.PublicKey // the key, or a certificate for it
 	raw     crypto.PublicKey
-	newest  bool // of the usable versions
+	newest  bool // this is the key's newest usable version
 }
 
-// list returns what the agent lists, by name. The certificates of a version come before the
-// version itself, because programs try them in this order.
+// list returns the identities that the agent offers, sorted by key name. A version's certificates precede the
+// version itself, because programs try identities in the order listed.
 func (k *keyring) list() ([]identity, error) {
 	usable, err := k.config.Memory.list(k.ctx, k.load)
 	if err != nil {
@@ -61,8 +61,8 @@ func (k *keyring) list() ([]identity, error) {
 	return listed, nil
 }
 
-// load asks the custodian for all usable versions of the keys that sign, by name, the newest
-// first.
+// load fetches all usable versions of the signing keys, and replaces k.known with them. The result is sorted by
+// key name, with each key's newest version first.
 func (k *keyring) load(ctx context.Context) ([]identity, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -83,8 +83,8 @@ func (k *keyring) load(ctx context.Context) ([]identity, error) {
 	return usable, nil
 }
 
-// usableIdentities returns a key's usable versions, the newest first. It leaves out key types that
-// SSH does not have.
+// usableIdentities returns the enabled versions of key, newest first. It returns none if the key may not sign or
+// SSH does not support its type.
 func usableIdentities(key api.Key) []identity {
 	if !slices.Contains(key.Usage, api.VerbSign) {
 		return nil
@@ -102,7 +102,8 @@ func usableIdentities(key api.Key) []identity {
 		if err != nil {
 			continue
 		}
-		id := identity{ref: agent.Ref(key.Name, version.Number), comment: key.Name, public: public, raw: raw, newest: len(usable) == 0}
+		id := identity{ref: agent.Ref(key.Name, version.Number), comment: key.Name,
+			public: public, raw: raw, newest: len(usable) == 0}
 		if !id.newest {
 			id.comment = id.ref
 		}
@@ -111,8 +112,8 @@ func usableIdentities(key api.Key) []identity {
 	return usable
 }
 
-// find returns the version with this public key, or with the key of this certificate. It asks the
-// cluster even if that was away: sshd signs without a list.
+// find returns the version to which a public key or certificate belongs. If the version is not in k.known, find
+// queries the cluster even during a known outage, because sshd signs without listing the keys first.
 func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	blob := underlyingKey(key).Marshal()
 	k.mu.Lock()
@@ -127,13 +128,13 @@ func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if id, ok = k.known[string(blob)]; !ok {
-		return identity{}, fmt.Errorf("agent/ssh: no usable key under %s has the public key %s", k.config.Prefix, ssh.FingerprintSHA256(underlyingKey(key)))
+		return identity{}, fmt.Errorf("agent/ssh: no usable key under %s has the public key %s",
+			k.config.Prefix, ssh.FingerprintSHA256(underlyingKey(key)))
 	}
 	return id, nil
 }
 
-// readKeyDir reads the folder's certificates and public keys. It logs files that cannot be read,
-// and leaves them out.
+// readKeyDir returns the certificates and public keys in Config.Folder. It logs and skips unreadable files.
 func (k *keyring) readKeyDir() []ssh.PublicKey {
 	if k.config.Folder == "" {
 		return nil
@@ -161,7 +162,7 @@ func (k *keyring) readKeyDir() []ssh.PublicKey {
 func readPublicKeyFile(path string) (ssh.PublicKey, error) {
 	if info, err := os.Stat(path); err != nil {
 		return nil, err
-	} else if !info.Mode().IsRegular() { // reading a pipe might never end
+	} else if !info.Mode().IsRegular() { // reading a pipe could block for ever
 		return nil, errors.New("not a file")
 	}
 	file, err := os.Open(path)
@@ -177,11 +178,11 @@ func readPublicKeyFile(path string) (ssh.PublicKey, error) {
 	return key, err
 }
 
-// deviceSigner is a version of a key as a crypto.Signer.
+// deviceSigner is a crypto.Signer that signs with one key version in the cluster.
 type deviceSigner struct {
 	k       *keyring
 	id      identity
-	message []byte // whose digest is signed, for the key's approvers
+	message []byte // the data whose digest is signed, which the key's approvers can inspect
 }
 
 func (s deviceSigner) Public() crypto.PublicKey { return s.id.raw }
@@ -192,6 +193,7 @@ func (s deviceSigner) Sign(_ io.Reader, digest []byte, options crypto.SignerOpts
 	return s.k.custodian.Sign(tobesigned.WithMessage(ctx, s.message), s.id.ref, digest, options)
 }
 
+// signer returns an SSH signer for id. For an RSA key, it excludes the SHA-1 algorithm ssh-rsa.
 func (k *keyring) signer(id identity) (ssh.MultiAlgorithmSigner, error) {
 	s, err := ssh.NewSignerFromSigner(deviceSigner{k: k, id: id})
 	if err != nil {
@@ -204,7 +206,8 @@ func (k *keyring) signer(id identity) (ssh.MultiAlgorithmSigner, error) {
 	return ssh.NewSignerWithAlgorithms(messageSigner{deviceSigner{k: k, id: id}, s.PublicKey()}, algorithms)
 }
 
-// messageSigner keeps the data, of which package ssh gives a crypto.Signer only the digest.
+// messageSigner is an ssh.AlgorithmSigner that passes the whole message to its deviceSigner. It is needed because
+// golang.org/x/crypto/ssh passes only the digest to a crypto.Signer.
 type messageSigner struct {
 	device deviceSigner
 	public ssh.PublicKey

@@ -10,24 +10,24 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ssh asks for the list before every login, also for one with a key file. These are the times after
-// which it gets the last list instead of a new one.
+// ssh lists the agent's keys before every login, even one that uses a key file. After these timeouts, the agent
+// stops waiting for the cluster and falls back to the cached list.
 const (
-	listTimeout       = 4 * time.Second        // enough for a client to pass over a node that hangs
-	outageListTimeout = 100 * time.Millisecond // while the cluster is known to be away
+	listTimeout       = 4 * time.Second        // long enough for the client to fail over from a hung node
+	outageListTimeout = 100 * time.Millisecond // applies while the cluster is known to be unavailable
 )
 
-// Memory has the last list of keys, and whether the cluster is away. Agents with the same custodian and
-// prefix can share one. The zero value is ready for use.
+// Memory is a cache of the most recent list of keys, which an agent uses while the cluster is unavailable.
+// Agents with the same custodian and prefix can share one. The zero value is ready for use.
 type Memory struct {
 	mu        sync.Mutex
 	usable    []identity
-	hasList   bool         // usable is a list that the cluster has given
-	outageErr error        // nil if the cluster answered last time
-	last      *listRequest // the newest one
+	hasList   bool         // usable holds a response from the cluster, which may be empty
+	outageErr error        // why the cluster is considered unavailable; nil if it responded last time
+	last      *listRequest // the most recently started request
 }
 
-// listRequest is one request for the keys. The other fields are set when done is closed.
+// listRequest is a background request for the keys. Its other fields are valid once done is closed.
 type listRequest struct {
 	done   chan struct{}
 	usable []identity
@@ -36,7 +36,7 @@ type listRequest struct {
 
 var errListTimeout = errors.New("agent/ssh: the cluster does not answer in time")
 
-// isOutage reports whether an error says that the cluster cannot answer now, and not that it refuses.
+// isOutage reports whether err means that the cluster is temporarily unavailable, as opposed to refusing the request.
 func isOutage(err error) bool {
 	var apiErr *api.Error
 	if !errors.As(err, &apiErr) {
@@ -45,8 +45,8 @@ func isOutage(err error) bool {
 	return apiErr.Code.Exit() == api.ExitRetry || apiErr.Code == api.CodeUnavailable || apiErr.Code == api.CodeTimeout
 }
 
-// list returns what load returns, or the last list if the cluster is away. load goes on after list has
-// returned, and so finds out when the cluster is back.
+// list returns the result of load. If load is too slow or reports an outage, list returns the cached list, or an
+// error if there is none. load continues after list has returned, and so detects when the cluster recovers.
 func (m *Memory) list(ctx context.Context, load func(context.Context) ([]identity, error)) ([]identity, error) {
 	req, timeout := m.startLoad(context.WithoutCancel(ctx), load)
 	select {
@@ -58,6 +58,7 @@ func (m *Memory) list(ctx context.Context, load func(context.Context) ([]identit
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.outageErr == nil && !req.isDone() {
@@ -69,9 +70,12 @@ func (m *Memory) list(ctx context.Context, load func(context.Context) ([]identit
 	return m.usable, nil
 }
 
-// startLoad starts a request, but during an outage only one at a time. impatient is nil if there is nothing
-// else to answer with.
-func (m *Memory) startLoad(ctx context.Context, load func(context.Context) ([]identity, error)) (_ *listRequest, timeout <-chan time.Time) {
+// startLoad runs load in the background. During an outage, it returns the last request instead if that is still
+// pending. timeout fires when the caller should stop waiting. It is nil if there is neither a cached list nor a
+// known outage to respond with.
+func (m *Memory) startLoad(
+	ctx context.Context, load func(context.Context) ([]identity, error),
+) (_ *listRequest, timeout <-chan time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
@@ -83,6 +87,7 @@ func (m *Memory) startLoad(ctx context.Context, load func(context.Context) ([]id
 	if m.outageErr != nil && !m.last.isDone() {
 		return m.last, timeout
 	}
+
 	req := &listRequest{done: make(chan struct{})}
 	m.last = req
 	go func() {
@@ -94,6 +99,7 @@ func (m *Memory) startLoad(ctx context.Context, load func(context.Context) ([]id
 		if isOutage(err) {
 			m.outageErr = err
 		} else {
+			// A refusal discards the cached list.
 			m.usable, m.hasList, m.outageErr = usable, err == nil, nil
 		}
 	}()

@@ -1,5 +1,8 @@
 package review
 
+// This file explains the ceremonies that handle the DKEK (device key encryption key) and its shares. A rekey
+// replaces the DKEK: it deals a new one, rewraps the keys, provisions the devices and retires the former DKEK.
+
 import (
 	"context"
 	"fmt"
@@ -35,7 +38,7 @@ func resharePurpose(o *fsm.CeremonyRequest) string {
 	return ""
 }
 
-// explainReshare shows what follows from a reshare that takes share files, or is a step of a rekey.
+// explainReshare shows the consequences of a reshare that reads share files or is a step of a rekey.
 func (x *explainer) explainReshare(context.Context) {
 	o := x.request
 	if len(o.Files) > 0 {
@@ -62,6 +65,7 @@ func (x *explainer) explainProvision(ctx context.Context) {
 	}
 }
 
+// explainRewrap shows which hosts would see both DKEKs in order to wrap the keys under the new one.
 func (x *explainer) explainRewrap(context.Context) {
 	o := x.request
 	x.warn("the hosts that get shares see both DKEKs and every key, also keys with a rule")
@@ -74,7 +78,8 @@ func (x *explainer) explainRewrap(context.Context) {
 	x.row("former DKEK", fmt.Sprintf("epoch %d (KCV %s)", o.Rewrap.Former.Epoch, o.Rewrap.Former.KCV))
 }
 
-// isRekeyProvision reports whether the node that answers takes a provision for a step of a rekey.
+// isRekeyProvision reports whether provisioning the device of node is a step of a rekey in progress. It relies on
+// the unverified DKEK status, and returns false if that is unavailable.
 func isRekeyProvision(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, node dkek.NodeID) bool {
 	d, err := s.Client.DKEKStatus(s.WithTrace(ctx))
 	if err != nil || d.Rekey == nil || d.KCV != o.Source.KCV.String() {
@@ -85,7 +90,8 @@ func isRekeyProvision(ctx context.Context, s *session.Session, o *fsm.CeremonyRe
 	})
 }
 
-// warnOfLostDevices warns of each record of a loss that a signed reason declares false.
+// warnOfLostDevices adds a warning for each "[device SERIAL is not lost]" marker in reason. Once signed, the marker
+// overrides the cluster's record that the device is lost.
 func (x *explainer) warnOfLostDevices(reason string) {
 	for _, serial := range marker.NotLostSerials(reason) {
 		x.warn("this lets device " + serial + " get the DKEK even if it is recorded as lost: " +
@@ -93,7 +99,7 @@ func (x *explainer) warnOfLostDevices(reason string) {
 	}
 }
 
-// explainEscrow shows who would get a share.
+// explainEscrow shows which people would receive a share, and which nodes would deal the shares.
 func (x *explainer) explainEscrow(ctx context.Context) {
 	e := x.request.Escrow
 	x.row("who has the DKEK then", fmt.Sprintf("any %d of these %d people, for ever", e.Plan.Threshold, len(e.People)))
@@ -112,6 +118,7 @@ func (x *explainer) explainEscrow(ctx context.Context) {
 	}
 }
 
+// explainShareFiles shows the nodes at which an export of the DKEK would write share files.
 func (x *explainer) explainShareFiles(context.Context) {
 	for _, id := range x.request.Quorum {
 		x.row("a share file at", x.session.NodeName(id))
@@ -122,7 +129,7 @@ func (x *explainer) explainDrill(context.Context) {
 	x.row("blobs to prove", strconv.Itoa(x.request.Sample))
 }
 
-// FewerHoldersWarning returns a warning if pinned members get no share of a new DKEK, or "".
+// FewerHoldersWarning returns a warning if a pinned member would receive no share of the new DKEK, and "" otherwise.
 func FewerHoldersWarning(s *session.Session, o *fsm.CeremonyRequest) string {
 	var holders []api.Endpoint
 	for _, h := range o.Plan.Holders {
@@ -137,12 +144,12 @@ func FewerHoldersWarning(s *session.Session, o *fsm.CeremonyRequest) string {
 		o.Plan.Threshold, describe.MemberNames(holders), describe.MemberNames(others))
 }
 
-// DescribeRewrapExposure says what the hosts of a rewrap see.
+// DescribeRewrapExposure describes the secrets that a rewrap exposes to the hosts h.
 func DescribeRewrapExposure(h api.RekeyHosts) string {
 	return describe.RekeyHosts(h) + " will see both DKEKs and every key"
 }
 
-// RemovedOperatorWarnings warns of the people whose operator key was removed, as a node reports it.
+// RemovedOperatorWarnings returns a warning for each escrow recipient whom d lists as a removed operator.
 func RemovedOperatorWarnings(d api.DKEK, people []api.EscrowPerson) (warnings []string) {
 	for _, p := range people {
 		if slices.Contains(d.FormerOperators, p.Name) {

@@ -17,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// explainUse shows what an approval permits, and to whom.
+// explainUse shows which key operation an approval would permit, and for which caller.
 func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 	code := ""
 	if x.request.Use != nil { // the summary and the input repeat these lines
@@ -84,6 +84,7 @@ func deletionDelayText(milliseconds int64) string {
 	return "after " + words.Duration(wait)
 }
 
+// actionText describes a key operation as a verb phrase, such as "sign with release@1".
 func actionText(u *fsm.KeyUse) string {
 	key := u.Ref()
 	if u.N == 0 && u.Ranges == "" {
@@ -106,7 +107,7 @@ func verbOf(action fsm.KeyAction) string {
 	return string(action)
 }
 
-// explainRule shows how the rule of a key would change.
+// explainRule shows how a key's approval rule would change, and flags operators that differ from the pinned ones.
 func (x *explainer) explainRule(context.Context) {
 	o := x.request
 	x.row("key", o.Change.Name)
@@ -134,7 +135,7 @@ func (x *explainer) explainRule(context.Context) {
 	x.row("own requests", describe.SelfApproval(o.Change.Rule.ExcludesAsker))
 }
 
-// explainKeyPolicy shows how the clients and the copies of a key would change.
+// explainKeyPolicy shows how a key's permitted clients and its required number of copies would change.
 func (x *explainer) explainKeyPolicy(ctx context.Context) {
 	change := x.request.KeyPolicy
 	before, after := change.Before, change.After
@@ -179,7 +180,7 @@ func copiesText(p fsm.KeyPolicy) string {
 	return strconv.Itoa(p.Copies)
 }
 
-// explainExport shows which key leaves the cluster, and who gets it.
+// explainExport shows which wrapped key would leave the cluster, and who may fetch it.
 func (x *explainer) explainExport(ctx context.Context) {
 	e := x.request.Export
 	x.row("key", fmt.Sprintf("%s@%d, %s", e.Name, e.N, e.Type))
@@ -193,6 +194,7 @@ func (x *explainer) explainExport(ctx context.Context) {
 	x.rowWithCode(code, "who fetches it", who)
 }
 
+// stateOfVersion queries a node for the state of the version to export. A failure is described in the result.
 func stateOfVersion(ctx context.Context, s *session.Session, e *fsm.KeyExport) string {
 	key, err := s.Client.KeyShow(s.WithTrace(ctx), api.KeyQuery{Key: e.Name})
 	if err != nil {
@@ -206,13 +208,13 @@ func stateOfVersion(ctx context.Context, s *session.Session, e *fsm.KeyExport) s
 	return "not known: the node shows no such version"
 }
 
-// describeFetcher names the one key that may fetch the file: an operator's, by the pinned set, or a
-// node's, for the program that the node runs in.
+// describeFetcher identifies the only caller that may fetch the exported file: a pinned operator, or the program
+// that embeds a member node. code is LineUnknownKey if the cluster file shows that the caller is neither.
 func describeFetcher(ctx context.Context, s *session.Session, e *fsm.KeyExport) (who, code string) {
 	to := e.To.String()
 	set, err := s.PinnedOperators(ctx)
 	if err != nil {
-		return "the key " + to + " alone", "" // no operators are pinned here, so it has no name
+		return "the key " + to + " alone", "" // without pinned operators, the key's owner cannot be named
 	}
 	if operator, ok := set.Find(e.To); ok {
 		return "operator " + operator.Name + " alone, " + to, ""
@@ -225,7 +227,7 @@ func describeFetcher(ctx context.Context, s *session.Session, e *fsm.KeyExport) 
 	return "NOBODY IN YOUR CLUSTER FILE, " + to, LineUnknownKey
 }
 
-// explainImport shows which keys come in, and who sees them.
+// explainImport shows which keys would be imported, and who sees them unencrypted.
 func (x *explainer) explainImport(ctx context.Context) {
 	o, to := x.request, x.recipients[0]
 	i := o.Import
@@ -268,7 +270,8 @@ func (x *explainer) explainImport(ctx context.Context) {
 		by.Name+" "+words.ShortID(by.Fingerprint)+", and whoever else has their files: no rule binds them")
 }
 
-// DescribeInput says what the digest of a use is, and by which hash it is made of a file.
+// DescribeInput returns a label for the digest in u.Input, and the name of the hash that computes this digest
+// from an input file.
 func DescribeInput(u *fsm.KeyUse) (what, hash string) {
 	switch {
 	case u.Action == fsm.ActionSign && u.Input.Hash != "":
@@ -281,7 +284,8 @@ func DescribeInput(u *fsm.KeyUse) (what, hash string) {
 	return "sha256 of the message", api.SHA256
 }
 
-// DescribeImportExposure says which host gets the keys of an import in the clear, and whether it gets the DKEK for that.
+// DescribeImportExposure describes which host receives the imported keys unencrypted, and whether that host also
+// reconstructs the DKEK to wrap them.
 func DescribeImportExposure(s *session.Session, o *fsm.CeremonyRequest, to *fsm.RecipientStatement) string {
 	name := s.NodeName(to.Node.Node)
 	if o.Source == (fsm.SharingRef{}) {

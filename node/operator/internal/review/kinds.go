@@ -11,24 +11,26 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// kind says how one kind of ceremony is reviewed. Only purpose is required. The functions may rely on the fields of
-// their kind, since fsm.ParseCeremonyRequest has checked the form.
+// kind defines the review of one kind of ceremony. Only purpose is required. The functions may assume that the
+// request's fields for their kind are set, because fsm.ParseCeremonyRequest has validated the request.
 type kind struct {
-	// purpose completes "Operators are asked to".
+	// purpose completes the sentence "Operators are asked to ...".
 	purpose string
-	// variant returns a more exact purpose, or "".
+	// variant returns a more specific purpose for a request, or "" to use purpose.
 	variant func(*fsm.CeremonyRequest) string
-	// summary replaces the sentence that is made of the purpose.
+	// summary returns a sentence to use instead of the one built from purpose.
 	summary func(o *fsm.CeremonyRequest, requester string) string
-	// listPurpose replaces the purpose in a list, which lacks the ceremony request.
+	// listPurpose returns the purpose to show in a list of ceremonies, where the request is not available.
 	listPurpose func(api.Ceremony) string
-	// effects adds lines before those that all kinds have, and terms after them.
+	// effects and terms add the lines that are specific to the kind. effects runs near the start of the
+	// review, and terms at the end, just before the ceremony's progress.
 	effects, terms func(*explainer, context.Context)
-	// needsOperators is set if those lines compare with the pinned operators.
+	// needsOperators is set if effects or terms reads explainer.operators.
 	needsOperators bool
-	// requester returns the key that the ceremony permits something.
+	// requester returns the fingerprint of the caller that the ceremony would authorise.
 	requester func(*fsm.CeremonyRequest) dkek.Fingerprint
-	// dropUnpinned removes from a shallow copy the fingerprints that no cluster file has: those of clients and keys.
+	// dropUnpinned removes the fingerprints of clients and keys, which cluster files do not pin, so that
+	// unknownKeys ignores them. Its argument is a shallow copy, so it must copy any nested value that it changes.
 	dropUnpinned func(*fsm.CeremonyRequest)
 }
 
@@ -144,7 +146,7 @@ func (k kind) purposeOf(o *fsm.CeremonyRequest) string {
 	return cmp.Or(k.variant(o), k.purpose)
 }
 
-// summaryOf says in one sentence what a ceremony request asks for. The reason comes last, since it is anybody's text.
+// summaryOf summarises a ceremony request in one sentence. The reason comes last because it is untrusted text.
 func (k kind) summaryOf(o *fsm.CeremonyRequest, requester string) string {
 	sentence := "Operators are asked to " + k.purposeOf(o)
 	if k.summary != nil {
@@ -156,7 +158,7 @@ func (k kind) summaryOf(o *fsm.CeremonyRequest, requester string) string {
 	return strings.Join(strings.Fields(api.OneLine(sentence)), " ")
 }
 
-// Purpose says what a ceremony in a list asks for: "to sign with release".
+// Purpose describes what c requests, for a list of ceremonies. An example is "to sign with release".
 func Purpose(c api.Ceremony) string {
 	var row kind
 	for id, k := range kinds {

@@ -25,7 +25,8 @@ type Step struct {
 	Warnings []string
 }
 
-// AddField adds a value to the details, with the former one if that differs.
+// AddField appends "name: after" to s.Details, or "name: before -> after" if the values differ. It does nothing
+// if both are empty.
 func (s *Step) AddField(name, before, after string) {
 	if before != after {
 		after = cmp.Or(before, "none") + " -> " + cmp.Or(after, "none")
@@ -35,17 +36,17 @@ func (s *Step) AddField(name, before, after string) {
 	}
 }
 
-// PlanSummary has what the review of a whole plan is made of.
+// PlanSummary is the input of [ExplainPlan].
 type PlanSummary struct {
 	ID       string
 	Doc      *plandoc.Document
-	Author   string // the name
-	Approved bool   // by the caller
+	Author   string // the author's name
+	Approved bool   // the caller has already approved the plan
 	Steps    []Step
-	Effects  []Line // on the protections
+	Effects  []Line // how the plan changes the cluster's protections
 }
 
-// ExplainPlan describes a plan as a whole. An approver must see its steps too.
+// ExplainPlan returns an overview of a plan. The caller must also show the individual steps to the approver.
 func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 	x := &explainer{session: s}
 	x.row("plan", p.ID)
@@ -59,6 +60,8 @@ func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 		x.warn("the plan says that it creates a cluster, but its steps apply to your existing cluster " + pinned.Name)
 	}
 	x.explainPlanMembers(p.Doc.Members)
+
+	// Combine the risks of all steps, grouped by label and without duplicates.
 	var hosts []string
 	var risks []Line
 	ceremonies, seen := 0, map[Line]bool{}
@@ -88,6 +91,7 @@ func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 	return x.lines
 }
 
+// explainPlanMembers shows the members that are stolen, leaving or new, and those for which the plan names a device.
 func (x *explainer) explainPlanMembers(members []plandoc.Member) {
 	unaccepted := x.session.Trust.UnacceptedMembers()
 	for _, m := range members {
@@ -108,7 +112,7 @@ func (x *explainer) explainPlanMembers(members []plandoc.Member) {
 	}
 }
 
-// WarningLines returns a line for each text.
+// WarningLines converts each text to a warning line.
 func WarningLines(texts []string) (lines []Line) {
 	for _, text := range texts {
 		lines = append(lines, Line{Label: "WARNING", Text: api.OneLine(text), Warning: true})

@@ -10,7 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// DescribeRecovery describes what a signature would approve.
+// DescribeRecovery describes what signing statement would authorise: a recovery after the loss of the quorum, a
+// restore, or temporary access to the key that a host program's log needs. nameOf returns a node's display name.
 func DescribeRecovery(statement *fsm.RecoverStatement, nameOf func(dkek.NodeID) string) string {
 	if statement.LogKey != "" {
 		return fmt.Sprintf("until %s, the programs around the nodes of cluster %s may encrypt, decrypt, "+
@@ -39,12 +40,12 @@ func DescribeRecovery(statement *fsm.RecoverStatement, nameOf func(dkek.NodeID) 
 		statement.Incarnation, words.ShortID(statement.State.String()), members)
 }
 
-// describeRestore describes what a signature would approve, for a restore or a new incarnation.
+// describeRestore describes a statement that restores a backup, or continues from a host program's restored log.
 func describeRestore(statement *fsm.RecoverStatement, nameOf func(dkek.NodeID) string) string {
 	terms := statement.Restore
 	// The state's digest is of no use to a signer: it includes the changes that were signed after the backup.
 	from := "the backup with the hash " + terms.Backup.String()
-	if terms.Backup == (dkek.Hash{}) { // node.PlanNewIncarnation
+	if terms.Backup == (dkek.Hash{}) { // the statement comes from node.PlanNewIncarnation
 		from = "the restored log of the program that it is in, with the state " + statement.State.String()
 	}
 	text := fmt.Sprintf("cluster %s begins incarnation %d from %s, and gives up %s of its log",

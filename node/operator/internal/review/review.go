@@ -1,4 +1,11 @@
-// Package review puts a ceremony or a plan into words for the person who approves it. It signs nothing.
+// Package review describes a ceremony or a plan to the person who is asked to approve it. It signs nothing.
+//
+// A ceremony is an operation that requires signed approvals, and a plan is a list of steps that is reviewed once.
+// Start with [ExplainCeremony] and [ExplainPlan].
+//
+// A malicious node could misrepresent what an approval permits. A description is therefore derived from the
+// request that will be signed, and from the keys that are pinned in the approver's own cluster file. Status
+// that only a node reports is marked as unverified.
 package review
 
 import (
@@ -23,28 +30,29 @@ import (
 // Line is one line of an explanation.
 type Line struct {
 	Label, Text string
-	Detail      bool // it belongs to the line before
-	Warning     bool // it names a risk or an unusual power
-	Unverified  bool // a node reports it, and it is not signed
-	Code        string
+	Detail      bool   // the line elaborates on a preceding line
+	Warning     bool   // the line describes a risk or an unusual privilege
+	Unverified  bool   // the text is reported by a node, and is not signed
+	Code        string // one of the codes below, or empty
 }
 
-// The codes of lines: see operator.LineCode.
+// These codes classify lines for programs. They are documented at operator.LineCode.
 const (
 	LineUnknownKey = "unknown_key"
 	LineRoutine    = "routine"
 	LineQuote      = "quote"
 )
 
-// Explanation is a ceremony in words.
+// Explanation is the human-readable description of a ceremony.
 type Explanation struct {
 	Summary     string // one sentence
 	Lines       []Line
-	Requester   trust.Caller // zero for kinds that name nobody
-	UnknownKeys []string     // the fingerprints that should be pinned, and are not
+	Requester   trust.Caller // zero if this kind of ceremony has no requester
+	UnknownKeys []string     // fingerprints that should be pinned in the cluster file, but are not
 }
 
-// ExplainCeremony describes the request o of the ceremony c, with the recipients that o names.
+// ExplainCeremony describes the ceremony request o. c is the ceremony's state as a node reports it, and
+// recipients are the statements of the nodes that o names as recipients of shares or keys.
 func ExplainCeremony(
 	ctx context.Context, s *session.Session, c api.Ceremony, o *fsm.CeremonyRequest,
 	recipients []*fsm.RecipientStatement,
@@ -72,16 +80,17 @@ type explainer struct {
 	request    *fsm.CeremonyRequest
 	recipients []*fsm.RecipientStatement
 	requester  trust.Caller
-	operators  fsm.OperatorSet // only if the kind needs it
+	operators  fsm.OperatorSet // the pinned operators; set only if kind.needsOperators is true
 	lines      []Line
 }
 
+// add appends l, reducing its text to one line so that untrusted text cannot imitate further lines.
 func (x *explainer) add(l Line) {
 	l.Text = api.OneLine(l.Text)
 	x.lines = append(x.lines, l)
 }
 
-// markLastIf gives the last line a code, if the condition holds.
+// markLastIf sets the code of the most recently added line if when is true.
 func (x *explainer) markLastIf(code string, when bool) {
 	if when {
 		x.lines[len(x.lines)-1].Code = code
@@ -107,8 +116,8 @@ func (x *explainer) warnUnverified(text string) {
 	x.add(Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
 }
 
-// explain describes what would be signed, as read from the ceremony request itself. What only the node says is
-// marked as unverified.
+// explain adds all lines of a ceremony's review. The terms to be signed come from the ceremony request itself,
+// and the lines that come from c are marked as unverified.
 func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	o := x.request
 	if o.Use != nil {
@@ -116,7 +125,7 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	}
 	x.rowWithCode(LineRoutine, "ceremony", o.Ceremony.String())
 	x.row("kind", o.Kind.String()+": "+kind.purposeOf(o))
-	x.markLastIf(LineRoutine, len(o.Files) == 0) // only this line says that the shares come from outside
+	x.markLastIf(LineRoutine, len(o.Files) == 0) // with share files, only this line reveals their outside origin
 	if o.AcceptsOutage() {
 		x.warn("this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
 	}
@@ -130,6 +139,7 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	for _, warning := range c.Warnings {
 		x.warnUnverified(warning + " (the node's word)")
 	}
+
 	if o.Purpose != "" {
 		x.row("purpose", o.Purpose)
 	}
@@ -139,6 +149,7 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	}
 	x.rowWithCode(LineRoutine, "opened by", x.session.NodeName(o.Opener.Node))
 	x.rowWithCode(LineRoutine, "expires", words.Time(time.UnixMilli(o.Expires)))
+
 	if o.Source.Epoch > 0 {
 		what := "shares of epoch"
 		if len(o.Files) > 0 {
@@ -165,6 +176,7 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	for _, m := range x.session.UnacceptedMembersIn(o) {
 		x.row("new member", describe.Member(m)+", not accepted yet")
 	}
+
 	if kind.terms != nil {
 		kind.terms(x, ctx)
 	}
@@ -190,6 +202,8 @@ func (x *explainer) explainProgress(c api.Ceremony) {
 	}
 }
 
+// explainHolders shows the sharing that the ceremony or its follow-up reshare would create, and flags each holder
+// that does not match the cluster file.
 func (x *explainer) explainHolders(o *fsm.CeremonyRequest) {
 	if o.Plan != nil {
 		x.row("new epoch", fmt.Sprintf("%d, any %d of %s", o.Plan.Epoch, o.Plan.Threshold,
@@ -231,15 +245,16 @@ func (x *explainer) unknownKeys(kind kind) []string {
 		kind.dropUnpinned(&o)
 	}
 	keys := wire.CollectFingerprints(reflect.ValueOf([]any{o, x.recipients}))
-	if kind.requester != nil && x.requester.Source == "" { // one with a Source is a client, which no file pins
+	// A requester with a Source is a client that a node has named. Cluster files do not pin clients.
+	if kind.requester != nil && x.requester.Source == "" {
 		keys = append(keys, x.requester.Fingerprint)
 	}
 	slices.Sort(keys)
 	return filterUnknownKeys(slices.Compact(keys), x.session.Trust.File, x.session.UnacceptedMembersIn(x.request))
 }
 
-// filterUnknownKeys returns the fingerprints that are neither a pinned operator's nor an accepted member's. A
-// cluster file takes new members as a node lists them, so it is not enough that the file has one.
+// filterUnknownKeys returns the fingerprints that belong to neither a pinned operator nor an accepted member.
+// New members are added to a cluster file as a node lists them, so a member's presence in the file is not enough.
 func filterUnknownKeys(keys []string, file *client.ClusterFile, unaccepted []api.Endpoint) []string {
 	if file == nil {
 		return keys

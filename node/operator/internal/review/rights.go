@@ -1,5 +1,8 @@
 package review
 
+// This file explains changes of the operators and the policy, and permits. A permit is the operators' approval of
+// one change under dual control, the setting that prevents a single operator from granting access.
+
 import (
 	"cmp"
 	"context"
@@ -17,7 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Warnings about a new policy.
+// These warnings describe risky changes of the operators or the policy.
 const (
 	AllMustApproveWarning = "all operators must approve from then on: if one of them loses their key, " +
 		"no ceremony and no restore can ever be approved again"
@@ -72,7 +75,8 @@ func (x *explainer) explainProposal(ctx context.Context) {
 	}
 }
 
-// ReturningOperatorWarnings warns of each key that next adds under the name of a removed operator, as a node reports it.
+// ReturningOperatorWarnings returns a warning for each key that is in next but not in set, and has the name of a
+// removed operator. Those names come from a node and are unverified. If the query fails, there are no warnings.
 func ReturningOperatorWarnings(ctx context.Context, s *session.Session, set, next fsm.OperatorSet) (warnings []string) {
 	d, _ := s.Client.DKEKStatus(s.WithTrace(ctx)) // a warning must not make the review fail
 	for _, o := range next.Operators {
@@ -145,7 +149,8 @@ func ReaddedClientWarning(name string, auth api.ClientAuth) string {
 		name, strings.ToUpper(string(cmp.Or(auth, "key"))), cmp.Or(auth, "key"))
 }
 
-// explainPermissions shows a client's rights, each with what it was if it changes. before is nil for a new client.
+// explainPermissions shows a client's new permissions, and the previous value of each one that changes. before is
+// nil for a new client.
 func (x *explainer) explainPermissions(after, before *fsm.ClientPermissions) {
 	for _, row := range []struct {
 		name string
@@ -185,6 +190,7 @@ func (x *explainer) explainPermissions(after, before *fsm.ClientPermissions) {
 	}
 }
 
+// expiryText describes when a client's permissions expire.
 func expiryText(r *fsm.ClientPermissions) string {
 	switch {
 	case r.ValidFor != 0:
@@ -195,7 +201,7 @@ func expiryText(r *fsm.ClientPermissions) string {
 	return "NEVER"
 }
 
-// explainAuth shows who can act as a client that has no key.
+// explainAuth shows who can act as a client that authenticates with a token or a login instead of a key.
 func (x *explainer) explainAuth(r *fsm.ClientPermissions) {
 	switch r.Auth {
 	case fsm.AuthToken:
