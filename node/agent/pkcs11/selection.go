@@ -56,7 +56,8 @@ func (t *token) fetchSelectedKeys(ctx context.Context, sel selection) ([]api.Key
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.large = len(keys) > smallTokenLimit; t.large && sel.onlyIfSmall {
+	t.large = len(keys) > smallTokenLimit
+	if t.large && sel.onlyIfSmall {
 		return nil, errLargeToken
 	}
 	return keys, nil
@@ -71,7 +72,8 @@ func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error
 	}
 	var named, chosen []api.Key
 	var namedErr, chosenErr error
-	if name, _, err := agent.ParseRef(sel.value); err == nil && keyname.Valid(name) && strings.HasPrefix(name, config.Prefix) {
+	name, _, err := agent.ParseRef(sel.value)
+	if err == nil && keyname.Valid(name) && strings.HasPrefix(name, config.Prefix) {
 		// A name sorts before all other names that have it as a prefix, so one result is enough.
 		named, namedErr = t.fetchKeys(ctx, name, agent.Narrowing{Limit: 1})
 		named = slices.DeleteFunc(named, func(key api.Key) bool { return key.Name != name })
@@ -83,7 +85,8 @@ func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error
 	}
 	if value != "" && len(value) <= maxLabel && utf8.ValidString(value) {
 		chosen, chosenErr = t.fetchKeysWithLabel(ctx, label, value)
-		if upper := strings.ToUpper(value); sel.kind == ckaID && upper != value && len(named)+len(chosen) == 0 && chosenErr == nil {
+		notFound := len(named)+len(chosen) == 0 && chosenErr == nil
+		if upper := strings.ToUpper(value); sel.kind == ckaID && upper != value && notFound {
 			chosen, chosenErr = t.fetchKeysWithLabel(ctx, label, upper) // a person may have entered upper-case hex
 		}
 	}

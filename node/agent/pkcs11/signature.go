@@ -131,7 +131,8 @@ type ecdsaSignature struct{ R, S *big.Int }
 // to size bytes.
 func rawSignature(der []byte, size int) ([]byte, error) {
 	var p ecdsaSignature
-	if rest, err := asn1.Unmarshal(der, &p); err != nil || len(rest) > 0 || p.R.Sign() < 0 || p.S.Sign() < 0 || p.R.BitLen() > 8*size || p.S.BitLen() > 8*size {
+	inRange := func(n *big.Int) bool { return n.Sign() >= 0 && n.BitLen() <= 8*size }
+	if rest, err := asn1.Unmarshal(der, &p); err != nil || len(rest) > 0 || !inRange(p.R) || !inRange(p.S) {
 		return nil, errors.New("pkcs11: the cluster's answer is no ECDSA signature")
 	}
 	raw := make([]byte, 2*size)
@@ -154,7 +155,8 @@ func (s *signing) verify(signature []byte) error {
 	switch public := s.key.public.(type) {
 	case *ecdsa.PublicKey:
 		half := len(signature) / 2
-		der, err := asn1.Marshal(ecdsaSignature{new(big.Int).SetBytes(signature[:half]), new(big.Int).SetBytes(signature[half:])})
+		parsed := ecdsaSignature{new(big.Int).SetBytes(signature[:half]), new(big.Int).SetBytes(signature[half:])}
+		der, err := asn1.Marshal(parsed)
 		valid = err == nil && ecdsa.VerifyASN1(public, digest, der)
 	case *rsa.PublicKey:
 		if pss, ok := options.(*rsa.PSSOptions); ok {

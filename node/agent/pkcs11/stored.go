@@ -139,7 +139,8 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 		if err := a.setChain(x, key.ref, chain); err != nil {
 			return 0, err
 		}
-		if used = true; isLeaf {
+		used = true
+		if isLeaf {
 			if err := a.adoptCertificateLabel(x, key, wanted); err != nil {
 				return 0, err
 			}

@@ -81,7 +81,8 @@ func (t *token) find(ctx context.Context, wanted template, connected time.Time) 
 // search names a key by its label, it returns an error unless a quorum confirms that the key is missing or disabled.
 func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 	label, ok := wanted.value(ckaLabel)
-	if !ok || !strings.HasPrefix(string(label), t.config.Prefix) || objectClass(wanted.numberOr(ckaClass, 0)) == ckoCertificate {
+	hasKeyLabel := ok && strings.HasPrefix(string(label), t.config.Prefix)
+	if !hasKeyLabel || objectClass(wanted.numberOr(ckaClass, 0)) == ckoCertificate {
 		return nil
 	}
 	list, err := t.listFor(ctx, wanted, time.Time{}) // the zero time accepts the list that the search has cached
@@ -205,7 +206,8 @@ func (t *token) fetch(ctx context.Context, sel selection) (listing, error) {
 	}
 	for i := 0; err == nil && i < len(keys); i++ {
 		if objects := keyObjects(keys[i]); len(objects) > 0 {
-			list.objects, err = append(list.objects, objects...), t.fetchChains(ctx, keys[i], list.chains)
+			list.objects = append(list.objects, objects...)
+			err = t.fetchChains(ctx, keys[i], list.chains)
 		}
 	}
 	var certificates []*object

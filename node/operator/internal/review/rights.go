@@ -70,7 +70,8 @@ func (x *explainer) explainProposal(ctx context.Context) {
 	for _, warning := range describe.OperatorChangeWarnings(ctx, x.session.Client, set, p.Operators) {
 		x.warnUnverified(warning)
 	}
-	for _, row := range describe.OperatorRemovalEffects(ctx, x.session.Client, describe.RemovedOperators(set, x.request)) {
+	removed := describe.RemovedOperators(set, x.request)
+	for _, row := range describe.OperatorRemovalEffects(ctx, x.session.Client, removed) {
 		x.unverified(row[0], row[1]+" (the node's word)")
 	}
 }
