@@ -53,16 +53,16 @@ func Open(dir string) (Dir, func(), error) {
 		}
 		return "", nil, fmt.Errorf("node: data folder %s: lock: %w", dir, err)
 	}
-	clearUnfinished(dir)
+	removeTempFiles(dir)
 	return Dir(dir), func() {
 		unix.Flock(int(lock.Fd()), unix.LOCK_UN) // a child process that is just starting has a copy of the file
 		lock.Close()
 	}, nil
 }
 
-// clearUnfinished removes the copies of writes that a crash interrupted. A copy that cannot be
+// removeTempFiles removes the copies of writes that a crash interrupted. A copy that cannot be
 // removed does no harm.
-func clearUnfinished(dir string) {
+func removeTempFiles(dir string) {
 	for _, pattern := range []string{".*.new", "*/.*.new"} {
 		names, _ := filepath.Glob(filepath.Join(dir, pattern)) // fails only for bad patterns
 		for _, name := range names {
@@ -76,14 +76,14 @@ func (d Dir) path(name string) string { return filepath.Join(string(d), filepath
 func (d Dir) Read(name string) ([]byte, error) { return os.ReadFile(d.path(name)) }
 
 func (d Dir) Write(name string, content []byte) error {
-	if err := d.makeFolder(name); err != nil {
+	if err := d.ensureSubdir(name); err != nil {
 		return err
 	}
 	return secret.WriteFile(d.path(name), content)
 }
 
 func (d Dir) Append(name string, content []byte) error {
-	if err := d.makeFolder(name); err != nil {
+	if err := d.ensureSubdir(name); err != nil {
 		return err
 	}
 	return atomicfile.Append(d.path(name), content)
@@ -100,8 +100,8 @@ func (d Dir) Remove(name string) error {
 	return atomicfile.SyncDir(filepath.Dir(d.path(name)))
 }
 
-func (d Dir) List(folder string) ([]string, error) {
-	entries, err := os.ReadDir(d.path(folder))
+func (d Dir) List(subdir string) ([]string, error) {
+	entries, err := os.ReadDir(d.path(subdir))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -112,19 +112,19 @@ func (d Dir) List(folder string) ([]string, error) {
 	for _, entry := range entries {
 		// What starts with a dot is the unfinished copy of an interrupted write.
 		if entry.Type().IsRegular() && !strings.HasPrefix(entry.Name(), ".") {
-			names = append(names, folder+"/"+entry.Name())
+			names = append(names, subdir+"/"+entry.Name())
 		}
 	}
 	return names, nil
 }
 
-// makeFolder creates and syncs the folder of a name like "shares/3-1".
-func (d Dir) makeFolder(name string) error {
-	folder, _, nested := strings.Cut(name, "/")
+// ensureSubdir creates and syncs the folder of a name like "shares/3-1".
+func (d Dir) ensureSubdir(name string) error {
+	subdir, _, nested := strings.Cut(name, "/")
 	if !nested {
 		return nil
 	}
-	err := os.Mkdir(d.path(folder), 0o700)
+	err := os.Mkdir(d.path(subdir), 0o700)
 	if errors.Is(err, fs.ErrExist) {
 		return nil
 	}

@@ -10,29 +10,29 @@ import (
 
 // Memory holds files that outlive a node but not the process.
 type Memory struct {
-	mu      sync.Mutex
-	content map[string][]byte
-	refuse  func(name string, before []byte) error
-	onRead  func(name string) error
-	taken   bool
+	mu       sync.Mutex
+	content  map[string][]byte
+	onChange func(name string, before []byte) error
+	onRead   func(name string) error
+	inUse    bool
 }
 
 // Open locks the files for one node. The returned function releases them.
 func (m *Memory) Open() (func(), error) {
-	if m.setTaken(true) {
+	if m.swapInUse(true) {
 		return func() {}, ErrInUse
 	}
 	if err := m.change("lock", func() {}); err != nil { // on a disk, the lock is a file
-		m.setTaken(false)
+		m.swapInUse(false)
 		return func() {}, err
 	}
-	return func() { m.setTaken(false) }, nil
+	return func() { m.swapInUse(false) }, nil
 }
 
-func (m *Memory) setTaken(taken bool) (before bool) {
+func (m *Memory) swapInUse(inUse bool) (before bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	before, m.taken = m.taken, taken
+	before, m.inUse = m.inUse, inUse
 	return before
 }
 
@@ -41,7 +41,7 @@ func (m *Memory) setTaken(taken bool) (before bool) {
 func (m *Memory) OnChange(f func(name string, before []byte) error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.refuse = f
+	m.onChange = f
 }
 
 // OnRead sets a function that is called before every read of a file, and may refuse it.
@@ -73,18 +73,18 @@ func (m *Memory) Names(prefix string) []string {
 }
 
 // change makes one change, unless the function of OnChange refuses it.
-func (m *Memory) change(name string, do func()) error {
+func (m *Memory) change(name string, apply func()) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.refuse != nil {
-		if err := m.refuse(name, m.content[name]); err != nil {
+	if m.onChange != nil {
+		if err := m.onChange(name, m.content[name]); err != nil {
 			return err
 		}
 	}
 	if m.content == nil {
 		m.content = make(map[string][]byte)
 	}
-	do()
+	apply()
 	return nil
 }
 
@@ -115,6 +115,6 @@ func (m *Memory) Remove(name string) error {
 	return m.change(name, func() { delete(m.content, name) })
 }
 
-func (m *Memory) List(folder string) ([]string, error) {
-	return m.Names(folder + "/"), nil
+func (m *Memory) List(subdir string) ([]string, error) {
+	return m.Names(subdir + "/"), nil
 }

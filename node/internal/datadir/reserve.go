@@ -19,9 +19,9 @@ func reserveOf(disk *api.Disk, size int64) int64 { return min(disk.Size/16, MaxR
 // spaceError says that there is no space for a large file. The file was not written, or not to its
 // end, and the part that was written is removed.
 type spaceError struct {
-	what  string
-	free  int64 // bytes
-	wants int64 // bytes that must be free for the file
+	what     string
+	free     int64 // bytes
+	required int64 // bytes that must be free for the file
 }
 
 // NoSpacePrefix is the beginning of a spaceError's text, by which members recognise it.
@@ -41,14 +41,14 @@ func WrapWriteError(what string, err error) error {
 
 func (e *spaceError) Error() string {
 	return fmt.Sprintf(NoSpacePrefix+"%s: %s are free on the disk of the data folder, and %s are needed: make room there, and it goes on by itself",
-		e.what, mebibytes(e.free), mebibytes(e.wants+1<<20-1))
+		e.what, formatMiB(e.free), formatMiB(e.required+1<<20-1))
 }
 
 // Is makes a spaceError match the error of a full disk.
 func (e *spaceError) Is(target error) bool { return target == syscall.ENOSPC }
 
-// mebibytes rounds down.
-func mebibytes(bytes int64) string { return fmt.Sprintf("%d MiB", bytes>>20) }
+// formatMiB rounds down.
+func formatMiB(bytes int64) string { return fmt.Sprintf("%d MiB", bytes>>20) }
 
 // CheckSpace refuses a file of this size if the disk would have less than its reserve left
 // afterwards. If the disk's space is not known, every file is allowed.

@@ -35,8 +35,8 @@ func sendDeviceOrder(ctx context.Context, r *request, id dkek.NodeID, order api.
 	}
 	q := orders.Request{Statement: order.Statement,
 		By: fsm.Approval{Operator: operator, Signature: order.Signature}}
-	if err := r.server.acts.AwaitPermit(ctx, q); err != nil {
+	if err := r.server.orders.AwaitPermit(ctx, q); err != nil {
 		return api.Ack{}, err
 	}
-	return callOnMember(ctx, r, id, orders.Method, q, r.server.acts.Execute)
+	return callOnMember(ctx, r, id, orders.Method, q, r.server.orders.Execute)
 }

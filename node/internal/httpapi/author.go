@@ -84,7 +84,7 @@ func listOperatorChanges(ctx context.Context, r *request, q *api.MadeQuery) (api
 		return matches(act)
 	}
 
-	at := newTimes(r.view)
+	at := newLogTimes(r.view)
 	for c := range r.view.Clients() {
 		if countAndMatch(c.Acts.Added) || matches(c.Acts.Granted) {
 			made.Clients = append(made.Clients, r.clientToWire(c, at))

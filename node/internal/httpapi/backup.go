@@ -36,7 +36,7 @@ func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	}
 	defer endFetch()
 
-	r.server.heads(w, 0)
+	r.server.setNodeHeaders(w, 0)
 	w.Header().Set("Content-Type", api.TypeBackup)
 	out := &deadlineWriter{w: w, control: http.NewResponseController(w), headOnly: r.http.Method == http.MethodHead}
 	switch err = r.server.parts.Backups.Send(out, view, r.http.Header.Get(api.HeaderWillConfirm) != ""); {

@@ -78,7 +78,7 @@ func (r *request) authorise(ctx context.Context) error {
 	switch {
 	case refusal == nil || r.caller.Fingerprint == dkek.Fingerprint{}:
 		return refusal
-	case r.asksAsPrepared(): // an operator whom the local administrator has named for the set-up
+	case r.admitSetupOperator(): // an operator whom the local administrator has named for the set-up
 		return nil
 	case !r.node.IsMember():
 		return r.node.NotJoinedError()

@@ -50,14 +50,14 @@ func showDKEK(ctx context.Context, r *request) (api.DKEK, error) {
 		return api.DKEK{}, err
 	}
 	r.server.parts.Survey.Refresh(ctx, r.view)
-	return r.server.dkek(r.view, newTimes(r.view)), nil
+	return r.server.dkekStatus(r.view, newLogTimes(r.view)), nil
 }
 
 // openCeremonies returns the ceremonies that have not ended, for the status. It omits their encoded
 // requests.
 func (s *Server) openCeremonies(view *fsm.View) []api.Ceremony {
 	var open []api.Ceremony
-	at := newTimes(view)
+	at := newLogTimes(view)
 	for c := range view.OpenCeremonies() {
 		wire := s.ceremonyToWire(view, c, at)
 		wire.Open = []byte{}
@@ -116,7 +116,7 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 		}
 		break
 	}
-	return r.server.ceremonyToWire(r.view, row, newTimes(r.view)), nil
+	return r.server.ceremonyToWire(r.view, row, newLogTimes(r.view)), nil
 }
 
 // findCeremony looks up a ceremony by its ID or a unique prefix of it, among those that the caller may
@@ -146,7 +146,7 @@ func (r *request) findCeremony(text string) (*fsm.Ceremony, error) {
 }
 
 // ceremonyToWire converts c to its API form, including its approvals, warnings and progress.
-func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.Ceremony {
+func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *logTimes) api.Ceremony {
 	wire := api.Ceremony{
 		ID: c.ID.String(), Kind: c.Kind.String(), State: ceremonyState(c), Outcome: string(c.Outcome), Detail: c.Detail,
 		OpenedBy: local.MemberName(view, c.Opener), OpenedAt: local.FromLogTime(c.Time),
@@ -243,9 +243,9 @@ func operatorSetByNumber(view *fsm.View, number uint64) fsm.OperatorSet {
 
 // approvedAt returns the time at which the named operator approved c, according to the audit records. It
 // returns the zero time if the record is not found.
-func approvedAt(at *times, c *fsm.Ceremony, operator string) time.Time {
+func approvedAt(at *logTimes, c *fsm.Ceremony, operator string) time.Time {
 	id := c.ID.String()
-	for r := range at.view.Audit(at.after(c.Opened)) {
+	for r := range at.view.Audit(at.firstSeqAfter(c.Opened)) {
 		if r.Action == "ceremony approve" && r.Target == id && subject.Text(r.Detail) == operator {
 			return local.FromLogTime(r.Time)
 		}

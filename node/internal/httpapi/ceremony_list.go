@@ -37,7 +37,7 @@ func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (
 	}
 
 	rows := r.selectCeremonies(q, 0)
-	list, at := api.Ceremonies{Ceremonies: []api.Ceremony{}}, newTimes(r.view)
+	list, at := api.Ceremonies{Ceremonies: []api.Ceremony{}}, newLogTimes(r.view)
 	var size pageSize
 	for _, row := range rows[:min(limit, len(rows))] {
 		wire := r.server.ceremonyToWire(r.view, row, at)

@@ -69,7 +69,7 @@ func uncertifiedWarning(w *warnings, view *fsm.View) {
 	var found examples
 	for key := range view.UncertifiedKeys() {
 		found.add(func() string { return keys.FormatVersionRef(key.Name, uint32(key.Newest)) })
-		if found.count > examplesNamed {
+		if found.count > maxExamples {
 			break
 		}
 	}

@@ -41,10 +41,10 @@ func clientsNearExpiry(view *fsm.View, clock time.Time) (expiring, expired []*fs
 // the rest.
 func clientExpiryWarnings(w *warnings, view *fsm.View, clock time.Time) {
 	warn := func(clients []*fsm.Client, verb string) {
-		for i, c := range clients[:min(len(clients), examplesNamed)] {
+		for i, c := range clients[:min(len(clients), maxExamples)] {
 			others := ""
-			if i == examplesNamed-1 && len(clients) > examplesNamed {
-				others = fmt.Sprintf(", and %d more after it (nodectl client list)", len(clients)-examplesNamed)
+			if i == maxExamples-1 && len(clients) > maxExamples {
+				others = fmt.Sprintf(", and %d more after it (nodectl client list)", len(clients)-maxExamples)
 			}
 			w.add(api.TopicClientEnd, true, "client %s %s at %s%s. If it is still needed: "+
 				"nodectl client set %[1]s --valid-for DURATION. If not: nodectl client remove %[1]s",

@@ -50,7 +50,7 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	if !ok {
 		return api.ClientChange{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
 	}
-	at := newTimes(r.view)
+	at := newLogTimes(r.view)
 	return api.ClientChange{Before: r.clientToWire(before, at), After: r.clientToWire(after, at),
 		AuditPending: r.auditPending}, nil
 }

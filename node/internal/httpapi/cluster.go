@@ -59,7 +59,7 @@ func showCluster(ctx context.Context, r *request) (api.Cluster, error) {
 		return api.Cluster{}, err
 	}
 	r.node.RefreshReports(ctx, r.view)
-	return r.server.cluster(r.view), nil
+	return r.server.clusterInfo(r.view), nil
 }
 
 // showStatus returns the status even if the node is sealed, belongs to no cluster or has no quorum. With
@@ -98,7 +98,7 @@ func (r *request) createCluster(ctx context.Context, q *api.InitRequest, command
 		return api.InitResponse{}, err
 	}
 	r.view = r.node.View()
-	return api.InitResponse{Cluster: r.server.cluster(r.view), Operators: r.server.pinnedOperators(),
+	return api.InitResponse{Cluster: r.server.clusterInfo(r.view), Operators: r.server.pinnedOperators(),
 		Before: isRetry}, nil
 }
 
@@ -149,7 +149,7 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 	}
 
 	r.awaitMembership(ctx)
-	response := api.JoinResponse{Cluster: r.server.cluster(r.view), Node: r.node.ID().String(), Before: isRetry}
+	response := api.JoinResponse{Cluster: r.server.clusterInfo(r.view), Node: r.node.ID().String(), Before: isRetry}
 	response.Cluster.ID = r.node.ClusterID().String()
 	return response, nil
 }
@@ -187,7 +187,7 @@ func showMembers(ctx context.Context, r *request) (api.Members, error) {
 		return api.Members{}, err
 	}
 	r.node.RefreshReports(ctx, r.view)
-	return api.Members{Members: r.server.memberRows(r.view, newTimes(r.view))}, nil
+	return api.Members{Members: r.server.memberRows(r.view, newLogTimes(r.view))}, nil
 }
 
 func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (api.Ack, error) {

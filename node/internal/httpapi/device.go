@@ -103,7 +103,7 @@ func listDevices(ctx context.Context, r *request) (api.Devices, error) {
 	r.node.RefreshReports(ctx, r.view)
 	queries.Wait()
 
-	devices := r.server.devices(r.view, newTimes(r.view))
+	devices := r.server.deviceRows(r.view, newLogTimes(r.view))
 	for i, d := range devices {
 		load, answered := loads[d.Node]
 		devices[i].Load, devices[i].Silent = load, !answered
@@ -240,7 +240,7 @@ func wipeDevice(ctx context.Context, r *request, q *api.WipeRequest) (api.Ack, e
 		return api.Ack{}, err
 	}
 	if r.caller.Role == api.Socket {
-		return api.Ack{}, r.server.acts.WipeForSocket(ctx, m.ID, q.Serial)
+		return api.Ack{}, r.server.orders.WipeForSocket(ctx, m.ID, q.Serial)
 	}
 	return sendDeviceOrder(ctx, r, m.ID, q.OperatorWord)
 }

@@ -48,7 +48,7 @@ func (d *Direct) Call(ctx context.Context, route string, query, response any) (a
 	callCtx := newRequestContext(local.WithOrigin(ctx, &d.Origin), started.Add(requestTimeout))
 	defer callCtx.close()
 
-	e := s.named[route]
+	e := s.routesByName[route]
 	r := &request{server: s, node: s.node, route: e.route, http: &emptyHTTPRequest, identify: d.identifyCaller,
 		view: s.node.View()}
 	r.caller = d.identifyCaller(nil, r.view)
@@ -57,7 +57,7 @@ func (d *Direct) Call(ctx context.Context, route string, query, response any) (a
 	}
 
 	if err = r.authorise(callCtx); err != nil {
-		r.noteRefusal(callCtx, err)
+		r.recordRefusal(callCtx, err)
 	} else {
 		err = r.wrapIfUnconfirmed(e.call(callCtx, r, query, response))
 	}
@@ -68,7 +68,7 @@ func (d *Direct) Call(ctx context.Context, route string, query, response any) (a
 		return 0, apiErr
 	}
 	s.Metrics.observeRequest(route, "", time.Since(started))
-	return r.ageOf(), nil
+	return r.stateAge(), nil
 }
 
 // SeemsFree reports whether the client could create a key with the given name now: the name is unused,

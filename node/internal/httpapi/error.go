@@ -213,7 +213,7 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	var hostLeaderErr *hostlog.HostLeaderError
 	switch isStale := apiErr.Code == api.CodeStale; {
 	case (isStale || apiErr.Code == api.CodeNoQuorum) && errors.As(err, &hostLeaderErr):
-		apiErr.Hint = leadElsewhere(hostLeaderErr)
+		apiErr.Hint = hostLeaderHint(hostLeaderErr)
 	case (isStale || apiErr.Code == api.CodeWrongState) && errors.Is(err, replog.ErrHostRestored) &&
 		s.node.IsHostBackupTooOld():
 		apiErr.Hint = "the backup is from before the custodians had a cluster: " + hints.RestoreLaterBackup
@@ -245,7 +245,7 @@ func (s *Server) writeError(w http.ResponseWriter, err error) api.Code {
 	if err != nil {
 		content = []byte(`{"code":"internal","message":"the error cannot be written"}`)
 	}
-	s.heads(w, s.stateAge(false /* fresh */))
+	s.setNodeHeaders(w, s.stateAge(false /* fresh */))
 	w.Header().Set("Content-Type", api.TypeJSON)
 	if apiErr.RetryAfterSeconds > 0 {
 		w.Header().Set("Retry-After", strconv.FormatFloat(math.Ceil(apiErr.RetryAfterSeconds), 'f', 0, 64))

@@ -63,7 +63,7 @@ func absentClientWarnings(w *warnings, view *fsm.View) {
 		if locked.count+shared.count > 0 {
 			warned++
 		}
-		if warned == examplesNamed {
+		if warned == maxExamples {
 			return
 		}
 	}

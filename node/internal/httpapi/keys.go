@@ -37,7 +37,7 @@ func keyEndpoints() map[string]endpoint {
 		api.KeyLabels:        withBody(labelKey),
 		api.KeyDestroyExcept: withBody(destroyExcept),
 
-		api.KeySchedule:        withBody(scheduleKey),
+		api.KeySchedule:        withBody(setKeySchedule),
 		api.KeySet:             withBody(openKeyPolicy),
 		api.KeyCertificateShow: withBody(showCertificate),
 		api.KeyCertificateSet:  withBody(setCertificate),
@@ -209,7 +209,7 @@ func publicKey(ctx context.Context, r *request, q *api.KeyQuery) (api.PublicKey,
 func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Key, error) {
 	spec := keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy,
 		RequestID: r.id}
-	spec.RotateEvery = periodOf(q.RotateEverySeconds)
+	spec.RotateEvery = rotationPeriod(q.RotateEverySeconds)
 	if err := parseRestrictions(&spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
 	}

@@ -59,7 +59,7 @@ func clientDeletionWarning(w *warnings, view *fsm.View) {
 		}
 	}
 	for v := range view.PendingVersions() {
-		if len(deleted.names) == min(deleted.count, examplesNamed) {
+		if len(deleted.names) == min(deleted.count, maxExamples) {
 			break
 		}
 		if v.Deleted.ByClient() {

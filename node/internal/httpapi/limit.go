@@ -73,7 +73,7 @@ func (r *request) setLimit(ctx context.Context, name string, newLimit fsm.UseLim
 	if !ok {
 		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
 	}
-	wire := r.clientToWire(client, newTimes(r.view))
+	wire := r.clientToWire(client, newLogTimes(r.view))
 	wire.AuditPending = r.auditPending
 	return wire, nil
 }

@@ -25,7 +25,7 @@ func (s *Server) registerPeerHandlers() {
 			return s.statusReport(), nil
 		})
 	handleForwarded(s, MethodDevice, s.detailsForMember)
-	handleForwarded(s, orders.Method, s.acts.Execute)
+	handleForwarded(s, orders.Method, s.orders.Execute)
 	local.Handle(s.node, MethodLoad, s.handleLoad)
 }
 

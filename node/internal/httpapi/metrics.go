@@ -379,7 +379,7 @@ func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 	s, n := g.server, g.server.node
 	in := &gaugeInput{view: n.View(), health: s.Health(), stateAge: s.stateAge(false /* fresh */),
 		disk: datadir.DiskUsage(s.settings.Dir), gossip: n.GossipScore()}
-	in.status, in.maxRoundTrip = s.statusAsHeard(in.view, false /* fresh */), s.farthest()
+	in.status, in.maxRoundTrip = s.cachedStatus(in.view, false /* fresh */), s.longestRoundTrip()
 	in.clocks, in.backupAge = n.ClockComparison(in.view), -1
 	if newest := in.status.Backup; newest != nil && !slices.Contains(newest.Before, backup.BeforeDKEK) {
 		in.backupAge = max(0, n.Now().Sub(newest.At).Seconds())

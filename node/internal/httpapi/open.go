@@ -48,7 +48,7 @@ func (r *request) ceremonyResponse(id fsm.CeremonyID) (api.Ceremony, error) {
 	if !ok {
 		return api.Ceremony{}, local.CeremonyNotFound(id)
 	}
-	return r.server.ceremonyToWire(r.view, row, newTimes(r.view)), nil
+	return r.server.ceremonyToWire(r.view, row, newLogTimes(r.view)), nil
 }
 
 func openDKEKCreate(ctx context.Context, r *request, q *api.CreateDKEKRequest) (api.Ceremony, error) {

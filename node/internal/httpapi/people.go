@@ -48,7 +48,7 @@ func showPolicy(ctx context.Context, r *request) (api.Policy, error) {
 
 // ClusterAndPinnedOperators returns the members in this node's state, and the operators that it has pinned.
 func (s *Server) ClusterAndPinnedOperators() (api.Cluster, api.OperatorSet) {
-	return s.cluster(s.node.View()), s.pinnedOperators()
+	return s.clusterInfo(s.node.View()), s.pinnedOperators()
 }
 
 // pinnedOperators returns the operator set that this node has verified and stored locally, which may differ
@@ -98,7 +98,7 @@ func listClients(ctx context.Context, r *request) (api.Clients, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Clients{}, err
 	}
-	clients, at := []api.Client{}, newTimes(r.view)
+	clients, at := []api.Client{}, newLogTimes(r.view)
 	for c := range r.view.Clients() {
 		clients = append(clients, r.clientToWire(c, at))
 	}
@@ -106,11 +106,11 @@ func listClients(ctx context.Context, r *request) (api.Clients, error) {
 	return api.Clients{Clients: clients}, r.rejectUnconfirmedEmpty(len(clients), "clients")
 }
 
-func (r *request) clientToWire(c *fsm.Client, at *times) api.Client {
+func (r *request) clientToWire(c *fsm.Client, at *logTimes) api.Client {
 	wire := apiform.Client(c)
 	wire.Fingerprint = r.listedFingerprint(c).String()
 	wire.Added, wire.Granted = attributionToWire(r.view, c.Acts.Added), attributionToWire(r.view, c.Acts.Granted)
-	wire.AddedAt, wire.Ended = at.of(c.Index), c.Expired(r.view.Now(r.node.Now()))
+	wire.AddedAt, wire.Ended = at.at(c.Index), c.Expired(r.view.Now(r.node.Now()))
 	for i := range c.Limits {
 		wire.Limits[i].Used = int64(r.server.keys.Limits.Usage(c, &c.Limits[i]))
 	}
@@ -178,7 +178,7 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	if !ok {
 		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
 	}
-	return r.clientToWire(client, newTimes(r.view)), nil
+	return r.clientToWire(client, newLogTimes(r.view)), nil
 }
 
 func removeClient(ctx context.Context, r *request, q *api.ClientRemoveRequest) (api.Ack, error) {

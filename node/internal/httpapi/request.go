@@ -275,7 +275,7 @@ func (s *Server) writeResponse(w http.ResponseWriter, r *request, reply any) {
 		s.writeError(w, err)
 		return
 	}
-	s.heads(w, r.ageOf())
+	s.setNodeHeaders(w, r.stateAge())
 	w.Header().Set("Content-Type", api.TypeJSON)
 	w.Header().Set("Content-Length", strconv.Itoa(body.Len()))
 	if health, ok := reply.(api.Health); ok && r.route.Name == api.HealthReady && !health.Ready {

@@ -15,40 +15,40 @@ import (
 )
 
 func ruleEndpoints() map[string]endpoint {
-	return map[string]endpoint{api.KeyRuleList: withBody(listRules), api.KeyRuleSet: withBody(openRule), api.KeyUses: withBody(openUses)}
+	return map[string]endpoint{api.KeyRuleList: withBody(listRules), api.KeyRuleSet: withBody(openRuleCeremony), api.KeyUses: withBody(openKeyUseCeremony)}
 }
 
-// asking returns the context of a request, with what its headers say about approvals.
-func (r *request) asking(ctx context.Context) (context.Context, error) {
+// withApprovalOptions returns the context of a request, with what its headers say about approvals.
+func (r *request) withApprovalOptions(ctx context.Context) (context.Context, error) {
 	h := r.http.Header
 	if h[api.HeaderReason] == nil && h[api.HeaderExpires] == nil && h[api.HeaderWait] == nil {
 		return ctx, nil
 	}
-	var asking keys.ApprovalOptions
+	var options keys.ApprovalOptions
 	var err error
-	if asking.Reason, err = url.PathUnescape(h.Get(api.HeaderReason)); err != nil || !utf8.ValidString(asking.Reason) {
+	if options.Reason, err = url.PathUnescape(h.Get(api.HeaderReason)); err != nil || !utf8.ValidString(options.Reason) {
 		return nil, local.Malformed("%s: want percent-encoded UTF-8, with %%25 for a percent sign", api.HeaderReason)
 	}
-	if asking.Expires, err = r.seconds(api.HeaderExpires, time.Minute, fsm.MaxCeremonyTTL); err != nil {
+	if options.Expires, err = r.parseSecondsHeader(api.HeaderExpires, time.Minute, fsm.MaxCeremonyTTL); err != nil {
 		return nil, err
 	}
-	if asking.Wait, err = r.seconds(api.HeaderWait, 0, api.MaxApprovalWait); err != nil {
+	if options.Wait, err = r.parseSecondsHeader(api.HeaderWait, 0, api.MaxApprovalWait); err != nil {
 		return nil, err
 	}
-	return keys.WithApprovalSharedWait(ctx, asking), nil
+	return keys.WithApprovalSharedWait(ctx, options), nil
 }
 
-// seconds reads a header with whole seconds; 0 if there is none.
-func (r *request) seconds(header string, least, most time.Duration) (time.Duration, error) {
+// parseSecondsHeader reads a header with whole seconds; 0 if there is none.
+func (r *request) parseSecondsHeader(header string, minimum, maximum time.Duration) (time.Duration, error) {
 	text := r.http.Header.Get(header)
 	if text == "" {
 		return 0, nil
 	}
 	n, err := strconv.ParseUint(text, 10, 32)
-	if d := time.Duration(n) * time.Second; err == nil && least <= d && d <= most {
+	if d := time.Duration(n) * time.Second; err == nil && minimum <= d && d <= maximum {
 		return d, nil
 	}
-	return 0, local.Malformed("%s: want %d to %d seconds", header, least/time.Second, most/time.Second)
+	return 0, local.Malformed("%s: want %d to %d seconds", header, minimum/time.Second, maximum/time.Second)
 }
 
 // ruleToWire returns a rule that demands approvals, and nil for any other.
@@ -104,7 +104,7 @@ func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRul
 	return list, r.rejectUnconfirmedEmpty(len(list.Rules), "rules for this key")
 }
 
-func openRule(ctx context.Context, r *request, q *api.KeyRuleRequest) (api.Ceremony, error) {
+func openRuleCeremony(ctx context.Context, r *request, q *api.KeyRuleRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
@@ -117,7 +117,7 @@ func openRule(ctx context.Context, r *request, q *api.KeyRuleRequest) (api.Cerem
 	return r.openedResponse(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyRule, options, terms))
 }
 
-func openUses(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Ceremony, error) {
+func openKeyUseCeremony(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
@@ -129,9 +129,9 @@ func openUses(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Cerem
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	asking := keys.ApprovalOptions{Reason: options.Reason, Expires: options.Expires}
-	uses := keys.OperationsRequest{Ceremony: options.ID, Key: q.Key, Verb: verb, Count: q.Count, Options: asking}
-	id, err := r.server.keys.RequestOperationApproval(ctx, r.view, r.asCaller(), uses,
+	approvalOptions := keys.ApprovalOptions{Reason: options.Reason, Expires: options.Expires}
+	operations := keys.OperationsRequest{Ceremony: options.ID, Key: q.Key, Verb: verb, Count: q.Count, Options: approvalOptions}
+	id, err := r.server.keys.RequestOperationApproval(ctx, r.view, r.asCaller(), operations,
 		func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error) {
 			info, err := r.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, fill)
 			if err != nil {

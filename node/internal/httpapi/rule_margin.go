@@ -8,14 +8,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// tightNamed is how many keys a warning names whose rules need all their approvers.
-const tightNamed = 5
+// maxListedRules is how many keys a warning names whose rules need all their approvers.
+const maxListedRules = 5
 
 // ruleWarnings warns of rules that cannot be met, of those that need all their approvers, and of those
 // that fewer operators can go around.
 func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now int64) {
 	var strictest *fsm.RuleRecord
-	var tight []string
+	var noSpareApprover []string
 	for rule := range view.NewestRules() {
 		present := view.ApproversAt(rule.Rule, operators, now)
 		switch left := len(present); {
@@ -33,16 +33,16 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 			w.add(api.TopicRule, true, "no operator can use key %s or change its rule: it needs %s, and each operator is one of the %d who are left. "+
 				"Add an operator who then asks: nodectl operator add", rule.Name, rule.Rule, left)
 		case rule.RequiresApproval() && left == rule.Rule.Approvals:
-			tight = append(tight, rule.Name)
+			noSpareApprover = append(noSpareApprover, rule.Name)
 		}
 		if strictest == nil || rule.Rule.Approvals > strictest.Rule.Approvals {
 			strictest = rule
 		}
 	}
-	if len(tight) > 0 {
-		names := strings.Join(tight[:min(len(tight), tightNamed)], ", ")
-		if len(tight) > tightNamed {
-			names += fmt.Sprintf(" and %d more (nodectl key rule list)", len(tight)-tightNamed)
+	if len(noSpareApprover) > 0 {
+		names := strings.Join(noSpareApprover[:min(len(noSpareApprover), maxListedRules)], ", ")
+		if len(noSpareApprover) > maxListedRules {
+			names += fmt.Sprintf(" and %d more (nodectl key rule list)", len(noSpareApprover)-maxListedRules)
 		}
 		w.add(api.TopicWeakness, true, "one lost approver's key locks key %s for ever: "+
 			"all approvers who are left must sign, also to change the rule. Name more approvers: nodectl key rule set", names)

@@ -12,17 +12,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-func scheduleKey(ctx context.Context, r *request, q *api.KeyScheduleRequest) (api.Key, error) {
-	return r.keyResponse(q.Key, r.server.keys.SetRotationSchedule(ctx, r.asCaller(), r.id, q.Key, periodOf(q.RotateEverySeconds)))
+func setKeySchedule(ctx context.Context, r *request, q *api.KeyScheduleRequest) (api.Key, error) {
+	return r.keyResponse(q.Key, r.server.keys.SetRotationSchedule(ctx, r.asCaller(), r.id, q.Key, rotationPeriod(q.RotateEverySeconds)))
 }
 
-// periodOf does not overflow. The state refuses far less than that takes.
-func periodOf(seconds int64) time.Duration {
+// rotationPeriod does not overflow. The state refuses far less than that takes.
+func rotationPeriod(seconds int64) time.Duration {
 	return time.Duration(max(-1, min(seconds, math.MaxInt64/int64(time.Second)))) * time.Second
 }
 
-// lateByLogTime returns the keys whose next rotation is more than their period away, because the log's time is ahead.
-func lateByLogTime(view *fsm.View, now time.Time) (late examples) {
+// keysDelayedByLogTime returns the keys whose next rotation is more than their period away, because the log's time is ahead.
+func keysDelayedByLogTime(view *fsm.View, now time.Time) (late examples) {
 	tolerated := now.Add(keys.RotationGracePeriod).UnixMilli()
 	if view.Time() <= tolerated {
 		return late
@@ -44,7 +44,7 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 	for key := range view.DueRotations(now.Add(-keys.RotationGracePeriod).UnixMilli()) {
 		overdue.add(func() string { return key.Name })
 	}
-	late := lateByLogTime(view, now)
+	late := keysDelayedByLogTime(view, now)
 	counts.Overdue = overdue.count + late.count
 	w.add(api.TopicRotation, late.count > 0, "the scheduled rotation of %s has stopped until %s, because a clock was ahead: %s. "+
 		"Rotate by hand (nodectl key rotate NAME), or set the log's time back: see docs/repair/repair-start.md#correct-a-clock",

@@ -41,11 +41,11 @@ const (
 	idleTimeout       = 2 * time.Minute
 	// requestTimeout limits one request, even one that makes a long key.
 	requestTimeout = 2 * time.Minute
-	maxHeader      = 16 << 10
+	maxHeaderBytes = 16 << 10
 	// writeTimeout leaves time to send the answer after requestTimeout.
 	writeTimeout = requestTimeout + readTimeout
-	// lastAnswers is how long requests under way may take when the node stops.
-	lastAnswers = 3 * time.Second
+	// shutdownTimeout is how long requests under way may take when the node stops.
+	shutdownTimeout = 3 * time.Second
 )
 
 // Server answers the HTTP API, on the node's port and on its unix socket. It identifies callers
@@ -63,19 +63,19 @@ type Server struct {
 	keys       *keys.Keys
 	ceremonies *ceremony.Manager
 	audit      *audit.FileStore
-	acts       *orders.Executor
+	orders     *orders.Executor
 
-	routes  map[string]endpoint // by pattern
-	named   map[string]endpoint // by name
-	plans   board.Board
-	Metrics *metrics
-	closing chan struct{} // closed when the node stops, so that no request waits any longer
-	socket  *http.Server  // set by StartSocket, even without a path
-	port    *http.Server  // nil: sealed
+	routes       map[string]endpoint // by pattern
+	routesByName map[string]endpoint // by name
+	plans        board.Board
+	Metrics      *metrics
+	closing      chan struct{} // closed when the node stops, so that no request waits any longer
+	socket       *http.Server  // set by StartSocket, even without a path
+	port         *http.Server  // nil: sealed
 
-	prepared     atomic.Pointer[preparation] // nil until the local administrator names operators
-	transferring sync.Mutex                  // held by transferLead
-	fetchLimits  sync.Map                    // a *fetchLimit for each fetcher's fingerprint
+	prepared    atomic.Pointer[preparation] // nil until the local administrator names operators
+	transferMu  sync.Mutex                  // held by transferLeadership
+	fetchLimits sync.Map                    // a *fetchLimit for each fetcher's fingerprint
 }
 
 // Components are the parts that a node has even while it is sealed.
@@ -118,11 +118,11 @@ func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Components
 	s := &Server{node: n, lifecycle: lifecycle, settings: settings, parts: parts, routes: map[string]endpoint{}, closing: make(chan struct{})}
 	s.Metrics = newMetrics(s)
 	n.SetStatusReporter(local.StatusReporter{Report: s.statusReport, RefusedVersions: s.refusedVersions})
-	s.named = Endpoints()
+	s.routesByName = Endpoints()
 	for _, route := range api.Routes() {
-		if e, ok := s.named[route.Name]; ok {
+		if e, ok := s.routesByName[route.Name]; ok {
 			e.route = route
-			s.routes[route.Pattern()], s.named[route.Name] = e, e
+			s.routes[route.Pattern()], s.routesByName[route.Name] = e, e
 		}
 	}
 	return s
@@ -131,19 +131,19 @@ func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Components
 // Serve answers on a listener whose connections have done their TLS handshake.
 func (s *Server) Serve(listener net.Listener) {
 	s.registerPeerHandlers()
-	s.port = s.server(s.identifyTLSCaller)
+	s.port = s.newHTTPServer(s.identifyTLSCaller)
 	s.port.ConnState = s.node.Server().ConnState
 	s.node.Go(func(context.Context) { s.run(s.port, listener) })
 }
 
-func (s *Server) server(who func(*http.Request, *fsm.View) Caller) *http.Server {
+func (s *Server) newHTTPServer(identify func(*http.Request, *fsm.View) Caller) *http.Server {
 	protocols := &http.Protocols{}
 	protocols.SetHTTP1(true)
 	protocols.SetHTTP2(true)
 	return &http.Server{
-		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.HandleRequest(w, r, who) }),
+		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.HandleRequest(w, r, identify) }),
 		ReadHeaderTimeout: readHeaderTimeout, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
-		MaxHeaderBytes: maxHeader, Protocols: protocols,
+		MaxHeaderBytes: maxHeaderBytes, Protocols: protocols,
 		ErrorLog:    slog.NewLogLogger(s.node.Logger().Handler(), slog.LevelDebug),
 		BaseContext: func(net.Listener) context.Context { return s.node.Context() },
 	}
@@ -155,10 +155,10 @@ func (s *Server) run(server *http.Server, listener net.Listener) {
 	}
 }
 
-// Close stops the API. Requests under way have lastAnswers to finish.
+// Close stops the API. Requests under way have shutdownTimeout to finish.
 func (s *Server) Close() {
 	close(s.closing)
-	ctx, cancel := context.WithTimeout(context.Background(), lastAnswers)
+	ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
 	defer cancel()
 	for _, server := range []*http.Server{s.socket, s.port} {
 		if server == nil {
@@ -172,29 +172,29 @@ func (s *Server) Close() {
 
 // HandleRequest handles every request: it finds the route, identifies the caller, calls the endpoint,
 // and writes the answer.
-func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, who func(*http.Request, *fsm.View) Caller) {
+func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, identify func(*http.Request, *fsm.View) Caller) {
 	started := time.Now()
 	ctx := newRequestContext(req.Context(), started.Add(requestTimeout))
 	defer ctx.close()
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	w.Header().Set("Cache-Control", "no-store")
-	e, err := s.find(req)
+	e, err := s.findEndpoint(req)
 	if err != nil {
 		s.writeError(w, err)
 		return
 	}
-	r := &request{server: s, node: s.node, route: e.route, http: req, writer: w, identify: who, view: s.node.View()}
-	r.caller = who(req, r.view)
+	r := &request{server: s, node: s.node, route: e.route, http: req, writer: w, identify: identify, view: s.node.View()}
+	r.caller = identify(req, r.view)
 	if row, ok := r.view.Cluster(); ok && r.caller.Role != api.Anyone {
 		w.Header().Set(api.HeaderMembers, api.Cluster{Incarnation: row.Incarnation, Changes: row.Changes}.Version())
 	}
 	var reply any
 	if err = r.authorise(ctx); err != nil {
-		r.noteRefusal(ctx, err)
+		r.recordRefusal(ctx, err)
 	} else if err = r.parseRequestID(); err == nil {
-		var asking context.Context
-		if asking, err = r.asking(ctx); err == nil {
-			reply, err = e.serve(asking, w, r)
+		var approvalCtx context.Context
+		if approvalCtx, err = r.withApprovalOptions(ctx); err == nil {
+			reply, err = e.serve(approvalCtx, w, r)
 			err = r.wrapIfUnconfirmed(err)
 		}
 	}
@@ -207,8 +207,8 @@ func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, who fun
 	s.Metrics.observeRequest(e.route.Name, code, time.Since(started))
 }
 
-// find answers HEAD with the route for GET. Package http leaves out the body.
-func (s *Server) find(r *http.Request) (endpoint, error) {
+// findEndpoint answers HEAD with the route for GET. Package http leaves out the body.
+func (s *Server) findEndpoint(r *http.Request) (endpoint, error) {
 	method := r.Method
 	if method == http.MethodHead {
 		method = http.MethodGet
@@ -225,8 +225,8 @@ func (s *Server) find(r *http.Request) (endpoint, error) {
 		Message: "there is no such route", Hint: "GET /openapi.json says which there are"}
 }
 
-// heads sets what every answer says about its node and its freshness.
-func (s *Server) heads(w http.ResponseWriter, age float64) {
+// setNodeHeaders sets what every answer says about its node and its freshness.
+func (s *Server) setNodeHeaders(w http.ResponseWriter, age float64) {
 	if s.node.SealedErr() == nil && s.node.ID() != [16]byte{} {
 		w.Header().Set(api.HeaderNode, s.node.ID().String())
 	}
@@ -249,5 +249,5 @@ func (s *Server) stateAge(fresh bool) float64 {
 // SetUnsealedComponents gives the API the parts that a node has once it is unsealed.
 func (s *Server) SetUnsealedComponents(pins *approval.PinnedOperators, device *device.Device, keys *keys.Keys, ceremonies *ceremony.Manager, audit *audit.FileStore) {
 	s.pins, s.device, s.keys, s.ceremonies, s.audit = pins, device, keys, ceremonies, audit
-	s.acts = &orders.Executor{Node: s.node, Pins: pins, Device: device, Keys: keys, Ceremonies: ceremonies}
+	s.orders = &orders.Executor{Node: s.node, Pins: pins, Device: device, Keys: keys, Ceremonies: ceremonies}
 }

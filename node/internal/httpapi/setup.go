@@ -38,7 +38,7 @@ type preparation struct {
 }
 
 func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (api.Ack, error) {
-	if r.server.hasEntered() {
+	if r.server.hasCluster() {
 		return api.Ack{}, local.ErrHasCluster
 	}
 	if q.Cluster != "" && !local.DecodeID(new(dkek.ClusterID)[:], q.Cluster) {
@@ -66,8 +66,8 @@ func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (a
 	return api.Ack{}, nil
 }
 
-// hasEntered reports whether the node has begun a cluster or was admitted to one. An interrupted init is neither.
-func (s *Server) hasEntered() bool {
+// hasCluster reports whether the node has begun a cluster or was admitted to one. An interrupted init is neither.
+func (s *Server) hasCluster() bool {
 	admitted := s.node.IsMember() && s.parts.Members.Directory.SeedNodes.Load() != nil
 	_, known := s.node.View().Cluster()
 	return admitted || known
@@ -75,14 +75,14 @@ func (s *Server) hasEntered() bool {
 
 // preparation returns nil if the node was not prepared, or has entered a cluster since.
 func (s *Server) preparation() *preparation {
-	if s.hasEntered() {
+	if s.hasCluster() {
 		return nil
 	}
 	return s.prepared.Load()
 }
 
-// asksAsPrepared admits the operators that the local administrator has named to the routes of the set-up.
-func (r *request) asksAsPrepared() bool {
+// admitSetupOperator admits the operators that the local administrator has named to the routes of the set-up.
+func (r *request) admitSetupOperator() bool {
 	p := r.server.preparation()
 	routes := []string{api.SetupCheck, api.SetupEnter, api.PlanList, api.PlanShow, api.PlanPost}
 	if p == nil || !slices.Contains(routes, r.route.Name) {
@@ -100,12 +100,12 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	card, err := r.server.device.ReadInventory()
 	if err != nil {
 		return api.SetupState{}, err
-	} else if p == nil && !r.server.hasEntered() {
+	} else if p == nil && !r.server.hasCluster() {
 		return api.SetupState{}, r.node.NotJoinedError()
 	} else if p == nil {
 		set, state := r.server.pinnedOperators(), api.SetupState{Member: true, Time: r.node.Now(), Card: card}
 		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.ClusterID().String()
-		r.server.describeEquipment(&state)
+		r.server.addCapabilities(&state)
 		state.SOState, state.APIAddress = r.server.device.SOPINState(ctx), r.node.APIAddress()
 		return state, nil
 	}
@@ -130,7 +130,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		SOState: r.server.device.SOPINState(ctx), Card: card,
 		APIAddress: r.node.APIAddress(), HostLog: r.server.describeHost(),
 	}
-	r.server.describeEquipment(&state)
+	r.server.addCapabilities(&state)
 	for _, sink := range r.server.parts.Sinks.States() { // only this process sees its sandbox
 		path, isFile := strings.CutPrefix(sink.Name, "file:")
 		if sink.Required && isFile && isReadOnly(path) {
@@ -145,8 +145,8 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	return state, nil
 }
 
-// describeEquipment adds the node's settings, and what its device can hold.
-func (s *Server) describeEquipment(state *api.SetupState) {
+// addCapabilities adds the node's settings, and what its device can hold.
+func (s *Server) addCapabilities(state *api.SetupState) {
 	capabilities := s.device.Capabilities()
 	state.ReadsTo = s.node.MaxCommandVersion()
 	state.MemberSettings = new(api.MemberSettings(s.node.Settings()))

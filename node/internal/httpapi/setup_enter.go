@@ -22,22 +22,22 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 	if p == nil {
 		return api.Ack{}, notAllowed("this node is in a cluster already")
 	}
-	doc, err := p.approvedPlan(r, q)
+	doc, err := p.verifyPlan(r, q)
 	if err != nil {
 		return api.Ack{}, err
 	} else if q.TransferLead {
-		return api.Ack{}, r.server.transferLead(ctx, doc)
+		return api.Ack{}, r.server.transferLeadership(ctx, doc)
 	}
 	if first, ok := doc.InitTerms(); ok && first.Node == r.node.ID().String() {
-		err = p.begin(ctx, r, first, r.server.coversHost(doc))
+		err = p.initCluster(ctx, r, first, r.server.planCoversHostServers(doc))
 	} else if err = p.checkToken(doc, q.Token); err == nil {
 		_, err = joinCluster(ctx, r, &api.JoinRequest{Token: q.Token})
 	}
 	return api.Ack{}, err
 }
 
-// begin begins the cluster with the terms of a plan's first step.
-func (p *preparation) begin(ctx context.Context, r *request, terms plandoc.Init, hostChecked bool) (err error) {
+// initCluster begins the cluster with the terms of a plan's first step.
+func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc.Init, hostChecked bool) (err error) {
 	var first fsm.Init
 	if terms.Policy != nil {
 		if first.Policy, err = policyFromWire(*terms.Policy); err != nil {
@@ -57,8 +57,8 @@ func (p *preparation) begin(ctx context.Context, r *request, terms plandoc.Init,
 	return err
 }
 
-// approvedPlan returns the plan of a request, if enough of the named operators have signed it for this node.
-func (p *preparation) approvedPlan(r *request, q *api.SetupEnterRequest) (*plandoc.Document, error) {
+// verifyPlan returns the plan of a request, if enough of the named operators have signed it for this node.
+func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc.Document, error) {
 	id, signers := []byte(api.PlanID(q.Plan)), 0
 	for _, o := range p.set.Operators {
 		if slices.ContainsFunc(q.Signatures[:min(len(q.Signatures), len(p.Operators))], func(signature []byte) bool {
@@ -70,13 +70,13 @@ func (p *preparation) approvedPlan(r *request, q *api.SetupEnterRequest) (*pland
 	if signers < p.Approvals {
 		return nil, notAllowed("the plan has %d of the %d approvals that this node needs", signers, p.Approvals)
 	}
-	isOwn := func(m plandoc.Member) bool {
+	addsThisNode := func(m plandoc.Member) bool {
 		return m.Joins && m.ID == r.node.ID().String() && m.Fingerprint == r.node.Fingerprint().String()
 	}
 	switch doc, err := plandoc.Parse(q.Plan); {
 	case err != nil:
 		return nil, local.Malformed("%v", err)
-	case !slices.ContainsFunc(doc.Members, isOwn):
+	case !slices.ContainsFunc(doc.Members, addsThisNode):
 		return nil, notAllowed("the plan does not add a node with this node's key")
 	case doc.Author != r.caller.Fingerprint.String():
 		return nil, notAllowed("only the author of the plan can carry it out")

@@ -28,27 +28,27 @@ func (s *Server) describeHost() *api.HostLog {
 	return h
 }
 
-// coversHost reports whether a plan has a node for each server of the host. The operators have then checked all builds.
-func (s *Server) coversHost(doc *plandoc.Document) bool {
+// planCoversHostServers reports whether a plan has a node for each server of the host. The operators have then checked all builds.
+func (s *Server) planCoversHostServers(doc *plandoc.Document) bool {
 	h := s.describeHost()
 	return h != nil && len(h.Servers) > 0 && !slices.ContainsFunc(h.Servers, func(server api.HostServer) bool {
 		return !slices.ContainsFunc(doc.Members, func(m plandoc.Member) bool { return m.Name == server.Name })
 	})
 }
 
-// transferLead lets the node that begins the cluster of a plan lead the host's log, if this one does.
-func (s *Server) transferLead(ctx context.Context, doc *plandoc.Document) error {
-	first, begins := doc.InitTerms()
-	i := slices.IndexFunc(doc.Members, func(m plandoc.Member) bool { return begins && m.ID == first.Node })
+// transferLeadership lets the node that begins the cluster of a plan lead the host's log, if this one does.
+func (s *Server) transferLeadership(ctx context.Context, doc *plandoc.Document) error {
+	first, createsCluster := doc.InitTerms()
+	i := slices.IndexFunc(doc.Members, func(m plandoc.Member) bool { return createsCluster && m.ID == first.Node })
 	if h := s.describeHost(); i < 0 || h == nil || h.Cluster != "" {
 		return notAllowed("the leadership is transferred only to begin a cluster on a host's log")
 	} else if h.Leader != s.node.Name() {
 		return nil
 	}
-	if !s.transferring.TryLock() {
+	if !s.transferMu.TryLock() {
 		return nil
 	}
-	defer s.transferring.Unlock()
+	defer s.transferMu.Unlock()
 	log, ok := hostlog.AttachedLog(s.parts.Replica).(hostlog.HostTransfer)
 	if !ok || !log.MayTransfer() {
 		return &api.Error{Code: api.CodeUnsupported, Message: "its host offers no transfer now"}

@@ -10,22 +10,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 )
 
-// signWith signs the inputs of one request, all with one version of the key, even if the key is
+// handleSign signs the inputs of one request, all with one version of the key, even if the key is
 // rotated meanwhile: the first signature decides which.
-func signWith(ctx context.Context, r *request, q *api.SignRequest) (api.SignResponse, error) {
-	hash, err := hashNamed(q.Hash)
+func handleSign(ctx context.Context, r *request, q *api.SignRequest) (api.SignResponse, error) {
+	hash, err := parseHash(q.Hash)
 	if err != nil {
 		return api.SignResponse{}, err
 	}
 	name, _, _ := strings.Cut(q.Key, "@")
-	answer := api.SignResponse{Key: name, Signatures: make([][]byte, len(q.Inputs))}
-	use := keys.Operation{Key: q.Key, Verb: fsm.Sign, Hash: hash, Scheme: hsm.Scheme(q.Scheme), Here: q.Here}
+	response := api.SignResponse{Key: name, Signatures: make([][]byte, len(q.Inputs))}
+	op := keys.Operation{Key: q.Key, Verb: fsm.Sign, Hash: hash, Scheme: hsm.Scheme(q.Scheme), Here: q.Here}
 	if q.Items != nil {
 		if len(q.Inputs)+len(q.Message) > 0 {
 			return api.SignResponse{}, errInputBesideItems
 		}
-		answer.Version, answer.Results, err = r.useKeyForItems(ctx, use, q.Items)
-		return answer, err
+		response.Version, response.Results, err = r.performItems(ctx, op, q.Items)
+		return response, err
 	}
 	if ctx, err = withAttachment(ctx, q, hash); err != nil {
 		return api.SignResponse{}, err
@@ -35,12 +35,12 @@ func signWith(ctx context.Context, r *request, q *api.SignRequest) (api.SignResp
 		items[i].Input = input
 	}
 	ctx = r.withLimitRequest(ctx, q.Inputs)
-	results, err := r.useBatch(ctx, keys.Batch{Operation: use, Items: items})
+	results, err := r.performBatch(ctx, keys.Batch{Operation: op, Items: items})
 	for i, result := range results {
 		if result.Err != nil {
 			return api.SignResponse{}, result.Err
 		}
-		answer.Version, answer.Signatures[i] = uint32(result.Version), result.Output
+		response.Version, response.Signatures[i] = uint32(result.Version), result.Output
 	}
-	return answer, err
+	return response, err
 }

@@ -14,7 +14,7 @@ import (
 // process's own user and root get an answer. The data folder is locked by now, so a socket that
 // is there already was left behind by a crash.
 func (s *Server) StartSocket() error {
-	s.socket = s.server(identifySocketCaller)
+	s.socket = s.newHTTPServer(identifySocketCaller)
 	path := s.settings.Socket
 	if path == "" {
 		return nil
@@ -23,42 +23,42 @@ func (s *Server) StartSocket() error {
 	if err != nil {
 		return &SocketError{path, err}
 	}
-	own := &ownUsers{UnixListener: listener, refused: func(why error) { s.node.Logger().Warn("socket: a caller was refused", "reason", why) }}
-	s.node.Go(func(context.Context) { s.run(s.socket, accept.WithRetry(own, s.node.Logger())) })
+	restricted := &ownerListener{UnixListener: listener, onReject: func(why error) { s.node.Logger().Warn("socket: a caller was refused", "reason", why) }}
+	s.node.Go(func(context.Context) { s.run(s.socket, accept.WithRetry(restricted, s.node.Logger())) })
 	return nil
 }
 
 // DialSocket returns a connection in memory that is served like one to the socket.
 func (s *Server) DialSocket() (net.Conn, error) {
-	near, far := net.Pipe()
-	listener := &singleConn{conn: far}
+	clientConn, serverConn := net.Pipe()
+	listener := &singleConnListener{conn: serverConn}
 	if err := s.socket.Serve(listener); listener.conn != nil { // Serve returns at once; the connection lives on
 		return nil, &net.OpError{Op: "dial", Net: "unix", Err: err}
 	}
-	return near, nil
+	return clientConn, nil
 }
 
-// singleConn is a listener that accepts one connection, and then fails.
-type singleConn struct{ conn net.Conn }
+// singleConnListener is a listener that accepts one connection, and then fails.
+type singleConnListener struct{ conn net.Conn }
 
-func (l *singleConn) Close() error   { return nil }
-func (l *singleConn) Addr() net.Addr { return &net.UnixAddr{Net: "unix"} }
+func (l *singleConnListener) Close() error   { return nil }
+func (l *singleConnListener) Addr() net.Addr { return &net.UnixAddr{Net: "unix"} }
 
-func (l *singleConn) Accept() (conn net.Conn, err error) {
+func (l *singleConnListener) Accept() (conn net.Conn, err error) {
 	if conn, l.conn = l.conn, nil; conn == nil {
 		err = net.ErrClosed
 	}
 	return conn, err
 }
 
-// ownUsers accepts only connections of this process's user and of root. The mode of the socket
+// ownerListener accepts only connections of this process's user and of root. The mode of the socket
 // should be enough, but a mode can be changed by mistake.
-type ownUsers struct {
+type ownerListener struct {
 	*net.UnixListener
-	refused func(error)
+	onReject func(error)
 }
 
-func (l *ownUsers) Accept() (net.Conn, error) {
+func (l *ownerListener) Accept() (net.Conn, error) {
 	for {
 		conn, err := l.AcceptUnix()
 		if err != nil {
@@ -71,7 +71,7 @@ func (l *ownUsers) Accept() (net.Conn, error) {
 		if err == nil {
 			err = fmt.Errorf("its user is %d", peer.UID)
 		}
-		l.refused(err)
+		l.onReject(err)
 		conn.Close()
 	}
 }

@@ -18,21 +18,21 @@ import (
 // not, and of what members answer within a moment. So there is one even if the node is sealed
 // or without a quorum.
 func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
-	var asking sync.WaitGroup
-	asking.Go(func() { s.parts.Drills.Refresh(ctx, view) })
-	asking.Go(func() { s.refreshDeletedInUse(ctx, view) })
-	asking.Go(func() { s.parts.Peers.Refresh(ctx, view) })
+	var refreshes sync.WaitGroup
+	refreshes.Go(func() { s.parts.Drills.Refresh(ctx, view) })
+	refreshes.Go(func() { s.refreshDeletedInUse(ctx, view) })
+	refreshes.Go(func() { s.parts.Peers.Refresh(ctx, view) })
 	s.parts.Survey.Refresh(ctx, view)
-	asking.Wait()
-	return s.statusAsHeard(view, fresh)
+	refreshes.Wait()
+	return s.cachedStatus(view, fresh)
 }
 
-// statusAsHeard is Status with the members' last reports, and asks none of them.
-func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
+// cachedStatus is Status with the members' last reports, and asks none of them.
+func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	n := s.node
 	health := s.Health()
 	status := api.Status{
-		Cluster: s.cluster(view), Quorum: health.Quorum && s.node.MajorityCanWrite(view), StateAgeSeconds: s.stateAge(fresh),
+		Cluster: s.clusterInfo(view), Quorum: health.Quorum && s.node.MajorityCanWrite(view), StateAgeSeconds: s.stateAge(fresh),
 		Node: api.NodeStatus{
 			Name: n.Name(), Address: n.AdvertiseAddress(), State: health.State, Missing: health.Missing,
 			Cause: health.Cause, Version: health.Version,
@@ -52,10 +52,10 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	status.HostLog, status.Node.BackupTooOld = s.hostLog(view), n.IsHostBackupTooOld()
 	status.Quorum = status.Quorum && s.hostLeaderErr(view, status.HostLog) == nil
 	status.Node.Silent, _ = s.parts.Members.UnreachableMembers()
-	at := newTimes(view)
-	status.Members = s.memberRows(view, at)
-	status.DKEK = s.dkek(view, at)
-	status.Devices = s.devices(view, at)
+	times := newLogTimes(view)
+	status.Members = s.memberRows(view, times)
+	status.DKEK = s.dkekStatus(view, times)
+	status.Devices = s.deviceRows(view, times)
 	status.Keys = s.countKeys(view)
 	status.Ceremonies = s.openCeremonies(view)
 	if cluster, ok := view.Cluster(); ok {
@@ -66,22 +66,22 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 			status.RebuiltFrom = append(status.RebuiltFrom, id.String())
 		}
 	}
-	status.CanLose = s.canLose(view)
-	status.Restore = s.restore(view, status.Quorum)
+	status.CanLose = s.failureTolerance(view)
+	status.Restore = s.provisionStatus(view, status.Quorum)
 	status.Backup = s.parts.Backups.Newest(view)
-	drills, due := s.parts.Drills.Status(view)
+	drills, drillDue := s.parts.Drills.Status(view)
 	status.Drills = &drills
 	s.addProtections(view, &status)
 	if s.parts.Logins != nil {
 		status.RefusedLogins = s.parts.Logins.RecentRefusals()
 	}
-	w := s.warnings(view, &status, due)
+	w := s.warnings(view, &status, drillDue)
 	status.Warnings, status.Topics, status.WarningCauses = w.texts, w.topics, w.causes
 	return status
 }
 
-// cluster is what clients keep in their cluster file.
-func (s *Server) cluster(view *fsm.View) api.Cluster {
+// clusterInfo is what clients keep in their cluster file.
+func (s *Server) clusterInfo(view *fsm.View) api.Cluster {
 	c := api.Cluster{Members: []api.Endpoint{}}
 	if row, ok := view.Cluster(); ok {
 		c.ID, c.Name, c.Incarnation, c.Changes = row.ID.String(), row.Name, row.Incarnation, row.Changes
@@ -91,24 +91,24 @@ func (s *Server) cluster(view *fsm.View) api.Cluster {
 		c.ID = entering.String()
 	}
 	for _, m := range local.SortedMembers(view) {
-		c.Members = append(c.Members, api.Endpoint{ID: m.ID.String(), Name: m.Name, Address: s.addressOf(m), Fingerprint: m.Fingerprint.String()})
+		c.Members = append(c.Members, api.Endpoint{ID: m.ID.String(), Name: m.Name, Address: s.apiAddressOf(m), Fingerprint: m.Fingerprint.String()})
 	}
 	return c
 }
 
-// addressOf is where a member's API answers. If the member has not said so, it is the member's
+// apiAddressOf is where a member's API answers. If the member has not said so, it is the member's
 // own address: most have one port for both.
-func (s *Server) addressOf(m *fsm.Member) string {
+func (s *Server) apiAddressOf(m *fsm.Member) string {
 	if m.ID == s.node.ID() {
 		return s.node.APIAddress()
 	}
-	if said := s.node.CachedReport(m.ID).Report.APIAddress; said != "" {
-		return said
+	if reported := s.node.CachedReport(m.ID).Report.APIAddress; reported != "" {
+		return reported
 	}
 	return local.NormaliseAddress(m.Addr)
 }
 
-func (s *Server) memberRows(view *fsm.View, at *times) []api.Member {
+func (s *Server) memberRows(view *fsm.View, times *logTimes) []api.Member {
 	members := []api.Member{}
 	leader := ""
 	if peer, ok := s.node.Leader(); ok {
@@ -116,12 +116,12 @@ func (s *Server) memberRows(view *fsm.View, at *times) []api.Member {
 	}
 	clocks := s.node.ClockComparison(view)
 	for _, m := range local.SortedMembers(view) {
-		said := s.node.MemberStatus(m.ID)
+		report := s.node.MemberStatus(m.ID)
 		wire := api.Member{
-			ID: m.ID.String(), Name: m.Name, Address: local.NormaliseAddress(m.Addr), APIAddress: s.addressOf(m), Fingerprint: m.Fingerprint.String(),
-			Suffrage: "nonvoter", Leader: m.ID.String() == leader, Reachable: s.node.IsReachable(m.ID), State: said.State, Version: said.BuildVersion,
+			ID: m.ID.String(), Name: m.Name, Address: local.NormaliseAddress(m.Addr), APIAddress: s.apiAddressOf(m), Fingerprint: m.Fingerprint.String(),
+			Suffrage: "nonvoter", Leader: m.ID.String() == leader, Reachable: s.node.IsReachable(m.ID), State: report.State, Version: report.BuildVersion,
 			ReadsTo: m.ReadsTo, ClockAheadSeconds: clocks.SkewSeconds(m.Name),
-			Share: shareToWire(m.Share, at), JoinedAt: at.of(m.Added), Removal: s.removalStatus(view, m),
+			Share: shareToWire(m.Share, times), JoinedAt: times.at(m.Added), Removal: s.removalStatus(view, m),
 		}
 		if !wire.Reachable {
 			wire.SilentSeconds = s.node.CachedReport(m.ID).SecondsSinceResponse()
@@ -135,29 +135,29 @@ func (s *Server) memberRows(view *fsm.View, at *times) []api.Member {
 	return members
 }
 
-func shareToWire(share *fsm.ShareHealth, at *times) *api.ShareHealth {
+func shareToWire(share *fsm.ShareHealth, times *logTimes) *api.ShareHealth {
 	if share == nil {
 		return nil
 	}
-	return &api.ShareHealth{Epoch: share.Epoch, OK: share.OK, Text: share.Text, CheckedAt: at.of(share.Index)}
+	return &api.ShareHealth{Epoch: share.Epoch, OK: share.OK, Text: share.Text, CheckedAt: times.at(share.Index)}
 }
 
-func (s *Server) devices(view *fsm.View, at *times) []api.Device {
+func (s *Server) deviceRows(view *fsm.View, times *logTimes) []api.Device {
 	devices := []api.Device{}
 	covered := view.VersionsPerNode()
 	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil {
 			wire := apiform.Device(m, covered[m.ID])
 			wire.Restored = (*api.Restored)(s.node.MemberStatus(m.ID).RestoreProgress)
-			wire.ReportedAt, wire.Silent = s.deviceReported(m.ID), !s.node.IsReachable(m.ID)
+			wire.ReportedAt, wire.Silent = s.deviceReportedAt(m.ID), !s.node.IsReachable(m.ID)
 			devices = append(devices, wire)
 		}
 	}
 	return devices
 }
 
-// deviceReported is when a member last said how its device is.
-func (s *Server) deviceReported(id dkek.NodeID) time.Time {
+// deviceReportedAt is when a member last said how its device is.
+func (s *Server) deviceReportedAt(id dkek.NodeID) time.Time {
 	if id != s.node.ID() {
 		return s.node.CachedReport(id).RespondedAt().UTC()
 	}
@@ -169,21 +169,21 @@ func (s *Server) deviceReported(id dkek.NodeID) time.Time {
 	return time.Time{}
 }
 
-// times finds when a log index was, by the audit records, which carry both.
-type times struct{ view *fsm.View }
+// logTimes finds when a log index was, by the audit records, which carry both.
+type logTimes struct{ view *fsm.View }
 
-func newTimes(view *fsm.View) *times { return &times{view} }
+func newLogTimes(view *fsm.View) *logTimes { return &logTimes{view} }
 
 // record returns the audit record with this number, or the next one.
-func (t *times) record(seq uint64) *fsm.AuditRecord {
+func (t *logTimes) record(seq uint64) *fsm.AuditRecord {
 	for r := range t.view.Audit(seq) {
 		return r
 	}
 	return nil
 }
 
-// after returns the number of the first audit record after a log index. There may be none with it yet.
-func (t *times) after(index uint64) uint64 {
+// firstSeqAfter returns the number of the first audit record after a log index. There may be none with it yet.
+func (t *logTimes) firstSeqAfter(index uint64) uint64 {
 	head, _ := t.view.AuditHead()
 	count := t.view.Count(fsm.TableAudit)
 	first := head + 1 - uint64(count)
@@ -193,9 +193,9 @@ func (t *times) after(index uint64) uint64 {
 	}))
 }
 
-// of is the log's time at an index; zero if the audit records do not go back that far.
-func (t *times) of(index uint64) time.Time {
-	if r := t.record(t.after(index) - 1); r != nil && r.Index <= index {
+// at is the log's time at an index; zero if the audit records do not go back that far.
+func (t *logTimes) at(index uint64) time.Time {
+	if r := t.record(t.firstSeqAfter(index) - 1); r != nil && r.Index <= index {
 		return local.FromLogTime(r.Time)
 	}
 	return time.Time{}

@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// farthest is the longest round trip to a member; 0 if none was measured.
-func (s *Server) farthest() (trip time.Duration) {
+// longestRoundTrip is the longest round trip to a member; 0 if none was measured.
+func (s *Server) longestRoundTrip() (trip time.Duration) {
 	for _, d := range s.parts.Members.RoundTrips() {
 		trip = max(trip, d.RoundTrip)
 	}
@@ -40,7 +40,7 @@ func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 		setting = "Config.Timing.RoundTrip"
 	}
 	const step = 100 * time.Millisecond
-	farthest := s.farthest()
+	farthest := s.longestRoundTrip()
 	hint := fmt.Sprintf("Set %s to %v at every member, and restart them one by one", setting, min((farthest*5/4+step-1).Truncate(step), transport.MaxRoundTrip))
 	if farthest > transport.MaxRoundTrip {
 		hint = fmt.Sprintf("%s cannot be more than %v: move the members closer together", setting, words.Duration(transport.MaxRoundTrip))

@@ -16,16 +16,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// dkek is the public state of the DKEK and of its shares.
-func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
+// dkekStatus is the public state of the DKEK and of its shares.
+func (s *Server) dkekStatus(view *fsm.View, times *logTimes) api.DKEK {
 	d := api.DKEK{State: "none", Holders: []api.ShareHolder{}, FormerDevices: apiform.FormerDevices(view)}
 	facts := s.parts.Survey.Facts(view)
 	if cluster, ok := view.Cluster(); ok {
-		d.ReshareDue = reshareDue(view, facts, cluster)
+		d.ReshareDue = reshareReasons(view, facts, cluster)
 	}
 	proven, ok := view.ProvenSharing()
 	if !ok {
-		if s.blind() != "" {
+		if s.unknownStateReason() != "" {
 			d.State = "unknown"
 		}
 		for sharing := range view.Sharings() {
@@ -64,7 +64,7 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	for _, h := range proven.Plan.Holders {
 		holder := api.ShareHolder{Node: h.Node.String(), Name: local.MemberName(view, h.Node)}
 		if m, ok := view.Member(h.Node); ok {
-			holder.Reachable, holder.Share = s.node.IsReachable(h.Node), shareToWire(m.Share, at)
+			holder.Reachable, holder.Share = s.node.IsReachable(h.Node), shareToWire(m.Share, times)
 		}
 		d.Holders = append(d.Holders, holder)
 	}
@@ -106,19 +106,19 @@ func stagedAfter(view *fsm.View, proven *fsm.SharingRow) (*fsm.SharingRow, bool)
 	return nil, false
 }
 
-// reshareDue says why a reshare is due: what the state recorded, members without a share,
+// reshareReasons says why a reshare is due: what the state recorded, members without a share,
 // holders that are gone, holders whose present key can no longer be traced to the one in the
 // sharing, and shares that cannot be read.
-func reshareDue(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) string {
+func reshareReasons(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) string {
 	proven, ok := view.ProvenSharing()
 	if !ok {
 		return ""
 	}
-	var why []string
+	var reasons []string
 	if cluster.ReshareDue != "" {
-		why = append(why, cluster.ReshareDue)
+		reasons = append(reasons, cluster.ReshareDue)
 	}
-	var without, gone, lost, broken []string
+	var without, removed, untraceable, unreadable []string
 	for _, m := range local.SortedMembers(view) {
 		if m.Voter && proven.Plan.HolderIndex(m.ID) < 0 && local.ReplacementName(view, m.ID) == "" {
 			without = append(without, m.Name)
@@ -128,35 +128,35 @@ func reshareDue(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) string
 		m, ok := view.Member(h.Node)
 		switch {
 		case !ok:
-			gone = append(gone, local.MemberName(view, h.Node))
+			removed = append(removed, local.MemberName(view, h.Node))
 		case !approval.HasRotationChain(view, h.Node, h.Fingerprint, m.Fingerprint):
 			// no node accepts a share from it: see requestAndVerifyShare in package ceremony
-			lost = append(lost, m.Name)
+			untraceable = append(untraceable, m.Name)
 		case m.LostShareOf(&proven.Plan):
-			broken = append(broken, m.Name)
+			unreadable = append(unreadable, m.Name)
 		}
 	}
 	for _, part := range []struct {
 		names []string
 		text  string
 	}{
-		{without, "without a share: "}, {gone, "holders that are no members any more: "},
-		{lost, "holders whose rotations are no longer remembered: "}, {broken, "shares that cannot be read: "},
-		{keepFormerShares(view, proven), "members that cannot erase their former shares, as a ceremony of the present ones is no longer remembered: "},
+		{without, "without a share: "}, {removed, "holders that are no members any more: "},
+		{untraceable, "holders whose rotations are no longer remembered: "}, {unreadable, "shares that cannot be read: "},
+		{membersUnableToErase(view, proven), "members that cannot erase their former shares, as a ceremony of the present ones is no longer remembered: "},
 	} {
 		if len(part.names) > 0 {
-			why = append(why, part.text+strings.Join(part.names, ", "))
+			reasons = append(reasons, part.text+strings.Join(part.names, ", "))
 		}
 	}
-	if why != nil && facts.DescribeShareLoss() != "" {
-		why = append(why, "fewer holders than it takes have their share: "+facts.RecoveryAdvice())
+	if reasons != nil && facts.DescribeShareLoss() != "" {
+		reasons = append(reasons, "fewer holders than it takes have their share: "+facts.RecoveryAdvice())
 	}
-	return strings.Join(why, "; ")
+	return strings.Join(reasons, "; ")
 }
 
-// keepFormerShares names the members that have not erased a former share and cannot check the
+// membersUnableToErase names the members that have not erased a former share and cannot check the
 // approvals of the sharing in force any more. Command versions before 7 forgot such ceremonies.
-func keepFormerShares(view *fsm.View, proven *fsm.SharingRow) (names []string) {
+func membersUnableToErase(view *fsm.View, proven *fsm.SharingRow) (names []string) {
 	for _, m := range local.SortedMembers(view) {
 		for s := range view.Sharings() {
 			if s.Status == fsm.SharingSuperseded && s.Plan.HolderIndex(m.ID) >= 0 && !slices.Contains(s.Erased, m.ID) {
@@ -168,58 +168,58 @@ func keepFormerShares(view *fsm.View, proven *fsm.SharingRow) (names []string) {
 	if names == nil || proven.Ceremony == (fsm.CeremonyID{}) { // a restore put it in force
 		return nil
 	}
-	forgotten := func(id fsm.CeremonyID) bool { _, ok := view.Ceremony(id); return !ok }
+	isPruned := func(id fsm.CeremonyID) bool { _, ok := view.Ceremony(id); return !ok }
 	dealt, ok := view.Ceremony(proven.Ceremony)
 	if !ok {
 		return names
 	}
-	if o, err := fsm.ParseCeremonyRequest(dealt.Open); err == nil && o.Cites != nil && forgotten(o.Cites.Ceremony) {
+	if o, err := fsm.ParseCeremonyRequest(dealt.Open); err == nil && o.Cites != nil && isPruned(o.Cites.Ceremony) {
 		return names
 	}
 	for _, signed := range proven.Reports {
 		var report fsm.ReportStatement
-		if signed.DecodeUnverified(&report) == nil && forgotten(report.Ceremony) {
+		if signed.DecodeUnverified(&report) == nil && isPruned(report.Ceremony) {
 			return names
 		}
 	}
 	return nil
 }
 
-// canLose counts what can still be lost. A member that does not answer, or cannot write, counts
+// failureTolerance counts what can still be lost. A member that does not answer, or cannot write, counts
 // as lost already.
-func (s *Server) canLose(view *fsm.View) api.CanLose {
+func (s *Server) failureTolerance(view *fsm.View) api.CanLose {
 	if _, ok := view.Cluster(); !ok {
 		return api.CanLose{}
 	}
-	lose := safety.SpareSigners(view, view.Now(s.node.Now()))
-	voters, able := 0, 0
+	spare := safety.SpareSigners(view, view.Now(s.node.Now()))
+	voters, available := 0, 0
 	for _, m := range local.SortedMembers(view) {
 		if s.node.CountsForQuorum(m) {
 			voters++
 			if s.node.CanParticipate(m.ID) {
-				able++
+				available++
 			}
 		}
 	}
 	voters += s.votersWithoutCustodian(view)
-	lose.Voters = max(0, able-(voters/2+1))
-	lose.Shares = survey.ReportedFacts(s.node, view).SpareShares()
-	lose.Nodes = min(lose.Voters, lose.Shares)
-	return lose
+	spare.Voters = max(0, available-(voters/2+1))
+	spare.Shares = survey.ReportedFacts(s.node, view).SpareShares()
+	spare.Nodes = min(spare.Voters, spare.Shares)
+	return spare
 }
 
-// restore says whether a blank device could be filled now, and by whom.
-func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
+// provisionStatus says whether a blank device could be filled now, and by whom.
+func (s *Server) provisionStatus(view *fsm.View, quorum bool) api.Restore {
 	r := api.Restore{Holders: []string{}}
 	cluster, ok := view.Cluster()
 	if !ok {
-		r.Why = cmp.Or(s.blind(), "this node is in no cluster")
+		r.Why = cmp.Or(s.unknownStateReason(), "this node is in no cluster")
 		return r
 	}
 	r.Approvals = cluster.Operators.Approvals
 	proven, ok := view.ProvenSharing()
 	if !ok {
-		r.Why = cmp.Or(s.blind(), "the cluster has no DKEK yet")
+		r.Why = cmp.Or(s.unknownStateReason(), "the cluster has no DKEK yet")
 		return r
 	}
 	facts := survey.ReportedFacts(s.node, view)
@@ -230,7 +230,7 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 		r.Possible, r.Why = false, "there is no quorum to record a release"
 	case s.node.HostRestoredErr() != nil:
 		r.Possible, r.Why = false, "the program around the nodes was restored, and changes are refused"
-	case !s.anyRecords(view):
+	case !s.anyMemberCanAudit(view):
 		r.Possible, r.Why = false, "a required audit sink fails at every member that answers, so none opens a ceremony"
 		if view.RequiresAudit() {
 			r.Why = "the policy requires auditing, but no member that responds has a working required audit sink"
@@ -239,12 +239,12 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 	return r
 }
 
-// anyRecords reports whether a member answers whose required audit sinks work.
-func (s *Server) anyRecords(view *fsm.View) bool {
+// anyMemberCanAudit reports whether a member answers whose required audit sinks work.
+func (s *Server) anyMemberCanAudit(view *fsm.View) bool {
 	for m := range view.Members() {
-		said := s.node.MemberStatus(m.ID)
+		report := s.node.MemberStatus(m.ID)
 		// Below command version 7 only Missing tells it, unless the member lacks something else too.
-		fails := said.AuditSinkFailing || causes.IsSinkFailure(said.Problem)
+		fails := report.AuditSinkFailing || causes.IsSinkFailure(report.Problem)
 		if s.node.CanParticipate(m.ID) && !fails {
 			return true
 		}
@@ -252,9 +252,9 @@ func (s *Server) anyRecords(view *fsm.View) bool {
 	return false
 }
 
-// blind says why this node cannot tell whether something exists that its state lacks; empty if
+// unknownStateReason says why this node cannot tell whether something exists that its state lacks; empty if
 // it can tell.
-func (s *Server) blind() string {
+func (s *Server) unknownStateReason() string {
 	switch {
 	case s.node.SealedErr() != nil:
 		return "this node is sealed and cannot tell"

@@ -53,13 +53,13 @@ func (s *Server) hostLeaderErr(view *fsm.View, h *api.HostLog) *hostlog.HostLead
 	case !ok:
 		return &hostlog.HostLeaderError{Leader: h.Leader}
 	case !s.node.IsReachable(leader.ID):
-		return &hostlog.HostLeaderError{Leader: h.Leader, Cause: errSilent}
+		return &hostlog.HostLeaderError{Leader: h.Leader, Cause: errUnreachable}
 	}
 	return nil
 }
 
-// errSilent: a member did not answer when it was last asked.
-var errSilent = errors.New("it is down, or sealed")
+// errUnreachable: a member did not answer when it was last asked.
+var errUnreachable = errors.New("it is down, or sealed")
 
 // hostWarnings says what an operator should know of the host's log.
 func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
@@ -67,7 +67,7 @@ func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 		s.restoredWarning(w, view)
 	}
 	if leaderErr := s.hostLeaderErr(view, h); leaderErr != nil {
-		w.add(api.TopicLeader, true, "%v. Until another member leads, nothing can be changed, and no key can be made: %s", leaderErr, leadElsewhere(leaderErr))
+		w.add(api.TopicLeader, true, "%v. Until another member leads, nothing can be changed, and no key can be made: %s", leaderErr, hostLeaderHint(leaderErr))
 	}
 	if h != nil && len(h.WithoutCustodian) > 0 {
 		w.add(api.TopicHost, true, "members of the host's log have no custodian in this cluster: %s. If one of them leads, nothing can be changed. "+
@@ -92,8 +92,8 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 		err, words.Duration(cluster.Policy.StaleTime()))
 }
 
-// leadElsewhere says what to do about a member that leads a host's log and can change nothing.
-func leadElsewhere(leaderErr *hostlog.HostLeaderError) string {
+// hostLeaderHint says what to do about a member that leads a host's log and can change nothing.
+func hostLeaderHint(leaderErr *hostlog.HostLeaderError) string {
 	const lead = "make another member lead, by the means of the program around the nodes"
 	if leaderErr.Cause == nil {
 		return fmt.Sprintf("%s; then nodectl cluster token, and with that token, on %.63s, nodectl cluster join", lead, leaderErr.Leader)

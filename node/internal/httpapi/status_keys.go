@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/device"
 )
 
-// examplesNamed is how many keys a warning names.
-const examplesNamed = 5
+// maxExamples is how many keys a warning names.
+const maxExamples = 5
 
 // examples counts keys, and names the first few.
 type examples struct {
@@ -21,7 +21,7 @@ type examples struct {
 }
 
 func (e *examples) add(name func() string) {
-	if e.count++; len(e.names) < examplesNamed {
+	if e.count++; len(e.names) < maxExamples {
 		e.names = append(e.names, name())
 	}
 }
@@ -33,11 +33,11 @@ func (e examples) String() string {
 	return strings.Join(e.names, ", ")
 }
 
-// weakNames names some of the weak versions, of which there are count.
-func weakNames(view *fsm.View, count int) examples {
+// weakVersionExamples names some of the weak versions, of which there are count.
+func weakVersionExamples(view *fsm.View, count int) examples {
 	weak := examples{count: count}
 	for v := range view.WeakVersions() {
-		if weak.names = append(weak.names, nameOfVersion(view, v)); len(weak.names) == examplesNamed {
+		if weak.names = append(weak.names, nameOfVersion(view, v)); len(weak.names) == maxExamples {
 			break
 		}
 	}
@@ -52,26 +52,26 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 	if !ok {
 		return counts
 	}
-	full, refused := s.devicesSay(view)
+	full, refused := s.deviceReports(view)
 	for class, count := range view.Census() {
 		if class.State < fsm.Destroyed {
 			counts.Versions += count
 		}
 		if class.State == fsm.Pending {
 			counts.Pending += count
-			if _, still := view.Operator(class.Deleter); !still && class.Deleter != (dkek.Fingerprint{}) {
+			if _, isOperator := view.Operator(class.Deleter); !isOperator && class.Deleter != (dkek.Fingerprint{}) {
 				counts.PendingByFormer += count
 			}
 		}
 		if !class.State.Live() {
 			continue
 		}
-		held, loadable := copiesOf(slices.Collect(class.Holders()), full, func(d *fsm.Device) bool {
+		held, loadable := countCopies(slices.Collect(class.Holders()), full, func(d *fsm.Device) bool {
 			return d.CanHold(class.Type, class.BlobKind) && class.Under(d.KCV)
 		})
-		switch wanted := cmp.Or(class.Copies, cluster.Policy.CopiesOrDefault()); {
-		case held >= wanted:
-		case held+loadable >= wanted:
+		switch required := cmp.Or(class.Copies, cluster.Policy.CopiesOrDefault()); {
+		case held >= required:
+		case held+loadable >= required:
 			counts.OnDemand += count
 		default:
 			counts.Short += count
@@ -80,16 +80,16 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 			counts.OneHome += count
 		}
 	}
-	for ref, by := range refused {
+	for ref, refusedBy := range refused {
 		version, ok := view.Version(ref.Key, ref.N)
 		key, hasKey := view.KeyByID(ref.Key)
 		if !ok || !hasKey || !version.State.Live() {
 			continue
 		}
-		if homes := device.CountEligibleDevices(view, key.Type, version.Material.BlobKind); homes > 1 && homes-len(by) <= 1 {
+		if eligible := device.CountEligibleDevices(view, key.Type, version.Material.BlobKind); eligible > 1 && eligible-len(refusedBy) <= 1 {
 			counts.OneHome++
 		}
-		if isShortByRefusals(view, key, version, full, by) {
+		if isShortByRefusals(view, key, version, full, refusedBy) {
 			counts.OnDemand--
 			counts.Short++
 		}
@@ -100,17 +100,17 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 	return counts
 }
 
-// devicesSay returns the members whose devices are full and work, and those whose devices have refused each version.
-func (s *Server) devicesSay(view *fsm.View) (full []*fsm.Member, refused map[fsm.VersionRef][]dkek.NodeID) {
+// deviceReports returns the members whose devices are full and work, and those whose devices have refused each version.
+func (s *Server) deviceReports(view *fsm.View) (full []*fsm.Member, refused map[fsm.VersionRef][]dkek.NodeID) {
 	refused = make(map[fsm.VersionRef][]dkek.NodeID)
 	for m := range view.Members() {
-		said := s.node.MemberStatus(m.ID)
-		for _, ref := range said.RefusedVersions {
+		report := s.node.MemberStatus(m.ID)
+		for _, ref := range report.RefusedVersions {
 			if !slices.Contains(refused[ref], m.ID) {
 				refused[ref] = append(refused[ref], m.ID)
 			}
 		}
-		if said.RestoreProgress != nil && said.RestoreProgress.Full && said.State == api.StateOpen && s.node.IsReachable(m.ID) {
+		if report.RestoreProgress != nil && report.RestoreProgress.Full && report.State == api.StateOpen && s.node.IsReachable(m.ID) {
 			full = append(full, m)
 		}
 	}
@@ -119,18 +119,18 @@ func (s *Server) devicesSay(view *fsm.View) (full []*fsm.Member, refused map[fsm
 
 // isShortByRefusals reports whether a version would be loaded on demand by enough devices, if none had refused it.
 func isShortByRefusals(view *fsm.View, key *fsm.Key, version *fsm.Version, full []*fsm.Member, refusing []dkek.NodeID) bool {
-	holders, wanted := view.Coverage(version.Key, version.N), device.RequiredCopies(view, key)
-	loads := func(d *fsm.Device) bool { return d.CanLoad(key.Type, version) }
-	held, all := copiesOf(holders, full, loads)
+	holders, required := view.Coverage(version.Key, version.N), device.RequiredCopies(view, key)
+	canLoad := func(d *fsm.Device) bool { return d.CanLoad(key.Type, version) }
+	held, all := countCopies(holders, full, canLoad)
 	willing := slices.DeleteFunc(slices.Clone(full), func(m *fsm.Member) bool { return slices.Contains(refusing, m.ID) })
-	_, loadable := copiesOf(holders, willing, loads)
-	return held+all >= wanted && held+loadable < wanted
+	_, loadable := countCopies(holders, willing, canLoad)
+	return held+all >= required && held+loadable < required
 }
 
-// copiesOf counts the devices that hold a version, and those of the full ones that would load it for a use.
-func copiesOf(holders []dkek.NodeID, full []*fsm.Member, loads func(*fsm.Device) bool) (held, loadable int) {
+// countCopies counts the devices that hold a version, and those of the full ones that would load it for a use.
+func countCopies(holders []dkek.NodeID, full []*fsm.Member, canLoad func(*fsm.Device) bool) (held, loadable int) {
 	for _, m := range full {
-		if loads(m.Device) && !slices.Contains(holders, m.ID) {
+		if canLoad(m.Device) && !slices.Contains(holders, m.ID) {
 			loadable++
 		}
 	}

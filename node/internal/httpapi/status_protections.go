@@ -29,9 +29,9 @@ func backupGap(view *fsm.View, newest *api.Backup, live int) *api.BackupGap {
 		return nil
 	}
 	var gap api.BackupGap
-	at, first := newTimes(view), uint64(0)
+	times, first := newLogTimes(view), uint64(0)
 	if newest != nil {
-		first = at.after(newest.Index)
+		first = times.firstSeqAfter(newest.Index)
 	}
 	for r := range view.Audit(first) {
 		if !backup.AddsKeyVersion(r) {
@@ -48,12 +48,12 @@ func backupGap(view *fsm.View, newest *api.Backup, live int) *api.BackupGap {
 	case newest == nil:
 		gap.Versions = live
 		for v := range view.AllVersions(fsm.VersionRef{}) { // any one, since it can be older than all audit records
-			if made := local.FromLogTime(v.Created); gap.Since.IsZero() || made.Before(gap.Since) {
-				gap.Since = made
+			if created := local.FromLogTime(v.Created); gap.Since.IsZero() || created.Before(gap.Since) {
+				gap.Since = created
 			}
 			break
 		}
-	case at.of(newest.Index).IsZero():
+	case times.at(newest.Index).IsZero():
 		gap.AtLeast, gap.Since = true, newest.At
 	case gap.Versions == 0:
 		return nil

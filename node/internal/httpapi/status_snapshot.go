@@ -35,10 +35,10 @@ func (s *Server) snapshotWarnings(w *warnings, view *fsm.View) {
 		if m.ID == s.node.ID() {
 			continue
 		}
-		said, text := s.node.MemberStatus(m.ID), s.snapshotProgress(m.ID)
-		if s.node.IsReachable(m.ID) && causes.IsReceivingSnapshot(said.Problem) {
-			text = said.Problem
+		report, text := s.node.MemberStatus(m.ID), s.snapshotProgress(m.ID)
+		if s.node.IsReachable(m.ID) && causes.IsReceivingSnapshot(report.Problem) {
+			text = report.Problem
 		}
-		w.add(api.TopicSnapshot, text != "" && !said.LogUnwritable, "%s is %.300s", m.Name, text)
+		w.add(api.TopicSnapshot, text != "" && !report.LogUnwritable, "%s is %.300s", m.Name, text)
 	}
 }

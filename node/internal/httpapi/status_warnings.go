@@ -64,10 +64,10 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	}
 	s.distanceWarning(&w, view)
 	s.snapshotWarnings(&w, view)
-	_, silent := s.parts.Members.UnreachableMembers()
-	w.add(api.TopicAddress, len(silent) > 0, "no quorum, and no member answers at %s: start those that are down. "+
+	_, unreachable := s.parts.Members.UnreachableMembers()
+	w.add(api.TopicAddress, len(unreachable) > 0, "no quorum, and no member answers at %s: start those that are down. "+
 		"Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
-		strings.Join(silent, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
+		strings.Join(unreachable, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
 	certificate := s.lifecycle.CertificateWarning()
 	w.add(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
 	w.add(api.TopicRestored, status.Node.BackupTooOld, "changes are refused: %v. Keep the custodians' data folders and devices", local.ErrBackupTooOld)
@@ -85,15 +85,15 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.add(api.TopicLost, lost != "", "%s: %s", lost, facts.RecoveryAdvice())
 	w.add(api.TopicRestore, hasDKEK && lost == "" && !status.Restore.Possible, "a lost device could not be replaced now: %s", status.Restore.Why)
 	protectionWarnings(&w, status.Protections)
-	voters := view.Count(fsm.TableMembers)
+	memberCount := view.Count(fsm.TableMembers)
 	missing := "bring back or replace those that are missing"
 	if slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.ReplacedBy != "" }) {
 		missing = "remove those that were replaced, and " + missing
 	}
 	enough := hasDKEK && status.Quorum && facts.DescribeShareShortage() == "" // otherwise too many are lost already
-	w.add(api.TopicMargin, voters >= 3 && enough && status.CanLose.Nodes == 0, "no further node may be lost: %s", missing)
+	w.add(api.TopicMargin, memberCount >= 3 && enough && status.CanLose.Nodes == 0, "no further node may be lost: %s", missing)
 	w.addAll(api.TopicShared, device.SharedDeviceWarnings(view)...)
-	s.membersWarnings(&w, view, *status)
+	s.memberWarnings(&w, view, *status)
 	clocks := s.node.ClockComparison(view)
 	w.addAll(api.TopicClock, clocks.Warnings()...)
 	for _, c := range status.Ceremonies {
@@ -103,7 +103,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	}
 	if status.DKEK.Unproven != 0 {
 		staged, _ := stagedAfter(view, proven)
-		w.addAll(api.TopicDrill, s.unproven(view, staged))
+		w.addAll(api.TopicDrill, s.unprovenWarning(view, staged))
 	}
 	if lost == "" { // otherwise it would repeat that warning
 		rekeyWarning(&w, status.DKEK.Rekey)
@@ -116,7 +116,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
 	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
 		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
-		words.Count(status.Keys.Weak, "key version"), weakNames(view, status.Keys.Weak))
+		words.Count(status.Keys.Weak, "key version"), weakVersionExamples(view, status.Keys.Weak))
 	s.deletedInUseWarning(&w, view)
 	clientDeletionWarning(&w, view)
 	certificateWarnings(&w, view, s.node.Now(), &status.Keys)
@@ -126,7 +126,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.add(api.TopicCopies, status.Keys.Short > 0, "%s on fewer devices than the policy wants. If too few devices are left, such keys cannot be rotated: "+
 		"add a node, or ask for fewer copies with nodectl key set NAME --copies or nodectl operator policy --copies",
 		words.Count(status.Keys.Short, "key version is", "key versions are"))
-	w.add(api.TopicCopies, status.Keys.OneHome > 0 && voters > 1,
+	w.add(api.TopicCopies, status.Keys.OneHome > 0 && memberCount > 1,
 		"%s no second home: if the only device that can hold a version dies, nobody uses it until another of its kind is provisioned. "+
 			"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each",
 		words.Count(status.Keys.OneHome, "key version has", "key versions have"))
@@ -146,7 +146,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 			w.add(api.TopicWeakness, weakness != "", "%s: the seal secret: %s", m.Name, weakness)
 		}
 	}
-	w.add(api.TopicWeakness, voters < 3, "%d of at least 3 nodes: fewer are for development, since one loss ends them", voters)
+	w.add(api.TopicWeakness, memberCount < 3, "%d of at least 3 nodes: fewer are for development, since one loss ends them", memberCount)
 	w.add(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.add(api.TopicWeakness, approvals == 1, "one operator can take every key: one approval is enough for a ceremony")
@@ -158,50 +158,50 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	return w
 }
 
-// unproven says what brings a staged sharing into force. A drill of it needs all holders.
-func (s *Server) unproven(view *fsm.View, staged *fsm.SharingRow) string {
-	var silent []string
+// unprovenWarning says what brings a staged sharing into force. A drill of it needs all holders.
+func (s *Server) unprovenWarning(view *fsm.View, staged *fsm.SharingRow) string {
+	var unreachable []string
 	for _, h := range staged.Plan.Holders {
 		if !s.node.IsReachable(h.Node) {
-			silent = append(silent, local.MemberName(view, h.Node))
+			unreachable = append(unreachable, local.MemberName(view, h.Node))
 		}
 	}
-	if len(silent) > 0 {
+	if len(unreachable) > 0 {
 		return fmt.Sprintf("unproven: not all holders have proven epoch %d, a drill needs all of them, and these do not answer: "+
 			"%s: bring them back, or reshare among others (nodectl dkek reshare)",
-			staged.Plan.Epoch, strings.Join(silent, ", "))
+			staged.Plan.Epoch, strings.Join(unreachable, ", "))
 	}
 	return fmt.Sprintf("unproven: run a drill at each holder (nodectl dkek drill --node NODE): not all have proven epoch %d yet", staged.Plan.Epoch)
 }
 
-func (s *Server) membersWarnings(w *warnings, view *fsm.View, status api.Status) {
-	var silent []string
+func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) {
+	var unreachable []string
 	for _, m := range status.Members {
 		if m.ReplacedBy != "" {
 			w.addAll(api.TopicReplaced, replacedWarning(m))
 		} else if !m.Reachable {
-			silent = append(silent, m.Name)
+			unreachable = append(unreachable, m.Name)
 		}
 	}
-	w.add(api.TopicReach, len(silent) > 0, "not reached: %s", strings.Join(silent, ", "))
+	w.add(api.TopicReach, len(unreachable) > 0, "not reached: %s", strings.Join(unreachable, ", "))
 	for _, m := range status.Members {
 		if m.Removal != nil {
 			w.addAll(api.TopicRemoval, removalWarning(m))
 		}
 	}
-	proven, ok := view.ProvenSharing()
+	proven, hasDKEK := view.ProvenSharing()
 	for _, m := range local.SortedMembers(view) {
-		said := s.node.MemberStatus(m.ID)
-		w.add(api.TopicSealed, said.State == api.StateSealed && s.node.IsReachable(m.ID),
-			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Problem)
-		unwritten := causes.IsWriteFailure(said.Problem)
-		w.add(api.TopicDisk, said.State == api.StateOpen && s.node.IsReachable(m.ID) && unwritten, "%s has %.300s", m.Name, said.Problem)
-		serves := m.Device != nil && view.IsFormer(m.Device.KCV)
-		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || ok && m.Device.KCV != proven.KCV && !serves) { // without a DKEK, dkek create fills the others
+		report := s.node.MemberStatus(m.ID)
+		w.add(api.TopicSealed, report.State == api.StateSealed && s.node.IsReachable(m.ID),
+			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, report.Problem)
+		writeFailed := causes.IsWriteFailure(report.Problem)
+		w.add(api.TopicDisk, report.State == api.StateOpen && s.node.IsReachable(m.ID) && writeFailed, "%s has %.300s", m.Name, report.Problem)
+		hasFormerDKEK := m.Device != nil && view.IsFormer(m.Device.KCV)
+		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || hasDKEK && m.Device.KCV != proven.KCV && !hasFormerDKEK) { // without a DKEK, dkek create fills the others
 			w.addAll(api.TopicDevice, deviceWarning(m.Name, m.Device))
-		} else if ok && s.node.IsReachable(m.ID) {
-			w.add(api.TopicUnready, said.State == api.StateUnready, "%s is unready: %.300s", m.Name, said.Problem)
-			w.add(api.TopicUnready, said.State == api.StateOpen && s.node.IsLagging(m.ID), "%s has not caught up", m.Name)
+		} else if hasDKEK && s.node.IsReachable(m.ID) {
+			w.add(api.TopicUnready, report.State == api.StateUnready, "%s is unready: %.300s", m.Name, report.Problem)
+			w.add(api.TopicUnready, report.State == api.StateOpen && s.node.IsLagging(m.ID), "%s has not caught up", m.Name)
 		}
 	}
 }

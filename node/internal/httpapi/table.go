@@ -25,13 +25,13 @@ func healthEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.HealthAlive: health, api.HealthReady: health, api.HealthState: health,
 		api.OpenAPI: withRawResponse(func(_ context.Context, w http.ResponseWriter, r *request) error {
-			r.server.heads(w, r.ageOf())
+			r.server.setNodeHeaders(w, r.stateAge())
 			w.Header().Set("Content-Type", api.TypeJSON)
 			w.Write(api.Document())
 			return nil
 		}),
 		api.Metrics: withRawResponse(func(_ context.Context, w http.ResponseWriter, r *request) error {
-			r.server.heads(w, r.ageOf())
+			r.server.setNodeHeaders(w, r.stateAge())
 			r.server.Metrics.handler.ServeHTTP(w, r.http)
 			return nil
 		}),

@@ -15,31 +15,31 @@ import (
 
 func useEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.KeySign:    withBody(signWith),
-		api.KeyVerify:  withBody(verifyWith),
-		api.KeyEncrypt: withBody(encryptWith),
-		api.KeyDecrypt: withBody(decryptWith),
-		api.KeyDerive:  withBody(deriveWith),
-		api.KeyMAC:     withBody(macWith),
-		api.Random:     withBody(random),
+		api.KeySign:    withBody(handleSign),
+		api.KeyVerify:  withBody(handleVerify),
+		api.KeyEncrypt: withBody(handleEncrypt),
+		api.KeyDecrypt: withBody(handleDecrypt),
+		api.KeyDerive:  withBody(handleDerive),
+		api.KeyMAC:     withBody(handleMAC),
+		api.Random:     withBody(handleRandom),
 	}
 }
 
-// useKey does the one operation of a request.
-func (r *request) useKey(ctx context.Context, use keys.Operation) (keys.OperationResult, error) {
-	items := []api.Item{{Input: use.Input, Additional: use.Additional}}
-	results, err := r.useBatch(r.withLimitRequest(ctx, nil), keys.Batch{Operation: use, Items: items})
+// performOne does the one operation of a request.
+func (r *request) performOne(ctx context.Context, op keys.Operation) (keys.OperationResult, error) {
+	items := []api.Item{{Input: op.Input, Additional: op.Additional}}
+	results, err := r.performBatch(r.withLimitRequest(ctx, nil), keys.Batch{Operation: op, Items: items})
 	if err != nil {
 		return keys.OperationResult{}, err
 	}
 	return results[0].OperationResult, results[0].Err
 }
 
-// noteRefusal logs that a caller may not use keys at all. The body, with the key's name, was
+// recordRefusal logs that a caller may not use keys at all. The body, with the key's name, was
 // not read.
-func (r *request) noteRefusal(ctx context.Context, err error) {
-	verbs, unknown := fsm.ParseVerbs([]string{string(r.route.Verb)})
-	if unknown != nil || verbs&(fsm.KeyVerbs|fsm.Random) == 0 || r.node.SealedErr() != nil || r.server.keys.CheckReady() != nil {
+func (r *request) recordRefusal(ctx context.Context, err error) {
+	verbs, parseErr := fsm.ParseVerbs([]string{string(r.route.Verb)})
+	if parseErr != nil || verbs&(fsm.KeyVerbs|fsm.Random) == 0 || r.node.SealedErr() != nil || r.server.keys.CheckReady() != nil {
 		return
 	}
 	caller := r.asCaller()
@@ -49,8 +49,8 @@ func (r *request) noteRefusal(ctx context.Context, err error) {
 	r.server.keys.RecordRefusal(ctx, caller, verbs, err)
 }
 
-// hashNamed is a hash by its name in requests; none for the empty name.
-func hashNamed(name string) (crypto.Hash, error) {
+// parseHash is a hash by its name in requests; none for the empty name.
+func parseHash(name string) (crypto.Hash, error) {
 	hash, err := api.HashNamed(name)
 	if err != nil {
 		return 0, local.Malformed("%v", err)
@@ -58,73 +58,73 @@ func hashNamed(name string) (crypto.Hash, error) {
 	return hash, nil
 }
 
-func verifyWith(ctx context.Context, r *request, q *api.VerifyRequest) (api.VerifyResponse, error) {
-	hash, err := hashNamed(q.Hash)
+func handleVerify(ctx context.Context, r *request, q *api.VerifyRequest) (api.VerifyResponse, error) {
+	hash, err := parseHash(q.Hash)
 	if err != nil {
 		return api.VerifyResponse{}, err
 	}
-	used, err := r.useKey(ctx, keys.Operation{Key: q.Key, Verb: fsm.Verify, Input: q.Input, Signature: q.Signature, Hash: hash, Scheme: hsm.Scheme(q.Scheme)})
-	return api.VerifyResponse{Valid: used.Valid, Version: uint32(used.Version)}, err
+	result, err := r.performOne(ctx, keys.Operation{Key: q.Key, Verb: fsm.Verify, Input: q.Input, Signature: q.Signature, Hash: hash, Scheme: hsm.Scheme(q.Scheme)})
+	return api.VerifyResponse{Valid: result.Valid, Version: uint32(result.Version)}, err
 }
 
-func encryptWith(ctx context.Context, r *request, q *api.EncryptRequest) (api.EncryptResponse, error) {
-	hash, err := hashNamed(q.Hash)
+func handleEncrypt(ctx context.Context, r *request, q *api.EncryptRequest) (api.EncryptResponse, error) {
+	hash, err := parseHash(q.Hash)
 	if err != nil {
 		return api.EncryptResponse{}, err
 	}
 	if q.Confirm {
-		_, unconfirmed := r.node.BestEffortViewNoWait(ctx)
-		r.fresh = unconfirmed == nil
+		_, confirmErr := r.node.BestEffortViewNoWait(ctx)
+		r.fresh = confirmErr == nil
 	}
 	if r.fresh {
 		defer func() { r.remoteStateAge = 0 }() // this node chooses the version, even if another one uses it
 	}
-	use := keys.Operation{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash}
+	op := keys.Operation{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash}
 	if q.Items != nil {
-		version, results, err := r.useKeyForItems(ctx, use, q.Items)
+		version, results, err := r.performItems(ctx, op, q.Items)
 		return api.EncryptResponse{Version: version, Ciphertext: []byte{}, Results: results}, err
 	}
-	used, err := r.useKey(ctx, use)
-	return api.EncryptResponse{Version: uint32(used.Version), Ciphertext: used.Output}, err
+	result, err := r.performOne(ctx, op)
+	return api.EncryptResponse{Version: uint32(result.Version), Ciphertext: result.Output}, err
 }
 
-func decryptWith(ctx context.Context, r *request, q *api.DecryptRequest) (api.DecryptResponse, error) {
-	hash, err := hashNamed(q.Hash)
+func handleDecrypt(ctx context.Context, r *request, q *api.DecryptRequest) (api.DecryptResponse, error) {
+	hash, err := parseHash(q.Hash)
 	if err != nil {
 		return api.DecryptResponse{}, err
 	}
-	use := keys.Operation{Key: q.Key, Verb: fsm.Decrypt, Input: q.Ciphertext, Additional: q.Additional, Hash: hash, Scheme: hsm.Scheme(q.Scheme)}
+	op := keys.Operation{Key: q.Key, Verb: fsm.Decrypt, Input: q.Ciphertext, Additional: q.Additional, Hash: hash, Scheme: hsm.Scheme(q.Scheme)}
 	if q.Items != nil {
-		version, results, err := r.useKeyForItems(ctx, use, q.Items)
+		version, results, err := r.performItems(ctx, op, q.Items)
 		return api.DecryptResponse{Version: version, Plaintext: []byte{}, Results: results}, err
 	}
-	used, err := r.useKey(ctx, use)
-	if used.Output == nil {
-		used.Output = []byte{} // an empty plaintext is not null
+	result, err := r.performOne(ctx, op)
+	if result.Output == nil {
+		result.Output = []byte{} // an empty plaintext is not null
 	}
-	return api.DecryptResponse{Version: uint32(used.Version), Plaintext: used.Output}, err
+	return api.DecryptResponse{Version: uint32(result.Version), Plaintext: result.Output}, err
 }
 
-func deriveWith(ctx context.Context, r *request, q *api.DeriveRequest) (api.DeriveResponse, error) {
-	used, err := r.useKey(ctx, keys.Operation{Key: q.Key, Verb: fsm.Derive, Input: q.Peer})
-	return api.DeriveResponse{Version: uint32(used.Version), Shared: used.Output}, err
+func handleDerive(ctx context.Context, r *request, q *api.DeriveRequest) (api.DeriveResponse, error) {
+	result, err := r.performOne(ctx, keys.Operation{Key: q.Key, Verb: fsm.Derive, Input: q.Peer})
+	return api.DeriveResponse{Version: uint32(result.Version), Shared: result.Output}, err
 }
 
-func macWith(ctx context.Context, r *request, q *api.MACRequest) (api.MACResponse, error) {
-	hash, err := hashNamed(q.Hash)
+func handleMAC(ctx context.Context, r *request, q *api.MACRequest) (api.MACResponse, error) {
+	hash, err := parseHash(q.Hash)
 	if err != nil {
 		return api.MACResponse{}, err
 	}
-	use := keys.Operation{Key: q.Key, Verb: fsm.MAC, Input: q.Message, Hash: hash}
+	op := keys.Operation{Key: q.Key, Verb: fsm.MAC, Input: q.Message, Hash: hash}
 	if q.Items != nil {
-		version, results, err := r.useKeyForItems(ctx, use, q.Items)
+		version, results, err := r.performItems(ctx, op, q.Items)
 		return api.MACResponse{Version: version, MAC: []byte{}, Results: results}, err
 	}
-	used, err := r.useKey(ctx, use)
-	return api.MACResponse{Version: uint32(used.Version), MAC: used.Output}, err
+	result, err := r.performOne(ctx, op)
+	return api.MACResponse{Version: uint32(result.Version), MAC: result.Output}, err
 }
 
-func random(ctx context.Context, r *request, q *api.RandomQuery) (api.RandomResponse, error) {
+func handleRandom(ctx context.Context, r *request, q *api.RandomQuery) (api.RandomResponse, error) {
 	out, err := r.server.keys.Random(ctx, r.asCaller(), q.Bytes)
 	return api.RandomResponse{Random: out}, err
 }
@@ -138,8 +138,8 @@ func parseClientKey(spki []byte) (crypto.PublicKey, error) {
 	return public, nil
 }
 
-// ageOf is the age of the state for this answer's header.
-func (r *request) ageOf() float64 {
+// stateAge is the age of the state for this answer's header.
+func (r *request) stateAge() float64 {
 	age := r.server.stateAge(r.fresh)
 	if r.remoteStateAge > 0 && age >= 0 {
 		age = max(age, float64(r.remoteStateAge.Round(time.Millisecond).Milliseconds())/1000)

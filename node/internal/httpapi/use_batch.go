@@ -10,12 +10,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// useKeyForItems answers a request with items. use has the fields beside them.
-func (r *request) useKeyForItems(ctx context.Context, use keys.Operation, items []api.Item) (uint32, []api.Result, error) {
-	if len(use.Input)+len(use.Additional) > 0 {
+// performItems answers a request with items. use has the fields beside them.
+func (r *request) performItems(ctx context.Context, op keys.Operation, items []api.Item) (uint32, []api.Result, error) {
+	if len(op.Input)+len(op.Additional) > 0 {
 		return 0, nil, errInputBesideItems
 	}
-	results, err := r.useBatch(r.withLimitRequest(ctx, nil), keys.Batch{Operation: use, Items: items, Partial: true})
+	results, err := r.performBatch(r.withLimitRequest(ctx, nil), keys.Batch{Operation: op, Items: items, Partial: true})
 	if err != nil {
 		return 0, nil, err
 	}
@@ -32,8 +32,8 @@ func (r *request) useKeyForItems(ctx context.Context, use keys.Operation, items 
 
 var errInputBesideItems = local.Malformed("a request with items has no input, message or additional data beside them")
 
-// useBatch checks the sizes, has the key used, and notes what the headers of the answer say about that.
-func (r *request) useBatch(ctx context.Context, b keys.Batch) ([]keys.ItemResult, error) {
+// performBatch checks the sizes, has the key used, and notes what the headers of the answer say about that.
+func (r *request) performBatch(ctx context.Context, b keys.Batch) ([]keys.ItemResult, error) {
 	if len(b.Items) == 0 || len(b.Items) > api.MaxInputs {
 		return nil, local.Malformed("%d inputs: want 1 to %d", len(b.Items), api.MaxInputs)
 	}

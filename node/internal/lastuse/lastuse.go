@@ -20,17 +20,17 @@ import (
 
 const (
 	fileName = "last-uses"
-	// saveEvery is the least time between two writes of the file. A large file is written less often, so that
-	// the writes average at most saveRate bytes a second.
-	saveEvery = 10 * time.Second
-	saveRate  = 64 << 10
+	// minSaveInterval is the least time between two writes of the file. A large file is written less often, so that
+	// the writes average at most maxSaveRate bytes a second.
+	minSaveInterval = 10 * time.Second
+	maxSaveRate     = 64 << 10
 )
 
 // Tracker notes the uses at this node, and asks the other members for theirs.
 type Tracker struct {
-	node   *local.Node
-	record *record
-	heard  atomic.Pointer[[]Event] // the answers of the last Refresh
+	node      *local.Node
+	record    *record
+	refreshed atomic.Pointer[[]Event] // the answers of the last Refresh
 }
 
 // Open reads the node's file. Without a readable one, uses are known from now on.
@@ -51,19 +51,19 @@ func Open(n *local.Node) *Tracker {
 
 // Start registers the calls that other members make, and keeps the file up to date until the node closes.
 func (t *Tracker) Start() {
-	local.Handle(t.node, MethodQueryKey, t.answerOfKey)
-	local.Handle(t.node, methodWanted, t.answerWanted)
-	t.node.Go(t.keepSaved)
+	local.Handle(t.node, MethodQueryKey, t.handleQueryKey)
+	local.Handle(t.node, methodQueryPending, t.handleQueryPending)
+	t.node.Go(t.saveLoop)
 }
 
 // RecordOperation notes a use that has succeeded.
 func (t *Tracker) RecordOperation(caller local.Caller, verb fsm.Verbs, key string, version uint64) {
-	t.record.add(t.event(caller, verb, key, version))
+	t.record.add(t.newEvent(caller, verb, key, version))
 }
 
 // RecordRefusal notes that a caller who has the right has asked for a version that is not enabled.
 func (t *Tracker) RecordRefusal(caller local.Caller, verb fsm.Verbs, key string, version *fsm.Version) {
-	e := t.event(caller, verb, key, version.N)
+	e := t.newEvent(caller, verb, key, version.N)
 	e.Refused = true
 	if version.State == fsm.Pending {
 		e.DeleteAfter = version.DeleteAfter
@@ -79,15 +79,15 @@ func (t *Tracker) RecordLookup(caller local.Caller, key string, version *fsm.Ver
 	}
 }
 
-func (t *Tracker) event(caller local.Caller, verb fsm.Verbs, key string, version uint64) Event {
+func (t *Tracker) newEvent(caller local.Caller, verb fsm.Verbs, key string, version uint64) Event {
 	if caller.Kind == local.CallerSelf { // other nodes show this too
 		caller.Kind, caller.Name = local.CallerMember, t.node.Name()
 	}
 	return Event{Key: key, Version: version, At: t.node.Now().UnixMilli(), Caller: caller.Name, Kind: caller.Kind, Verb: verb}
 }
 
-func (t *Tracker) keepSaved(ctx context.Context) {
-	pause, failing := saveEvery, false
+func (t *Tracker) saveLoop(ctx context.Context) {
+	pause, failing := minSaveInterval, false
 	for running := true; running; {
 		running = wait.Sleep(ctx, pause)
 		if t.record.saved.Swap(true) {
@@ -100,14 +100,14 @@ func (t *Tracker) keepSaved(ctx context.Context) {
 				t.node.Logger().Warn("the last uses of keys cannot be written: a restart of this node loses them", "file", fileName, "reason", err)
 			}
 		}
-		pause, failing = max(saveEvery, time.Duration(size/saveRate)*time.Second), err != nil
+		pause, failing = max(minSaveInterval, time.Duration(size/maxSaveRate)*time.Second), err != nil
 	}
 }
 
 func (t *Tracker) save() (size int, err error) {
 	content, err := t.record.encode()
-	if folder, onDisk := t.node.Files().(datadir.Dir); err == nil && onDisk {
-		err = datadir.CheckSpace(datadir.DiskUsage(string(folder)), fileName, int64(len(content)))
+	if dir, onDisk := t.node.Files().(datadir.Dir); err == nil && onDisk {
+		err = datadir.CheckSpace(datadir.DiskUsage(string(dir)), fileName, int64(len(content)))
 	}
 	if err == nil {
 		err = t.node.Files().Write(fileName, content)

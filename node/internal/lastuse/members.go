@@ -15,67 +15,67 @@ import (
 const (
 	// MethodQueryKey asks a member for the last events of some versions of a key.
 	MethodQueryKey = "key.last-uses"
-	// methodWanted asks a member which versions were asked for while their deletion is pending.
-	methodWanted = "key.wanted"
+	// methodQueryPending asks a member which versions were asked for while their deletion is pending.
+	methodQueryPending = "key.wanted"
 
-	askTimeout = time.Second
-	// downTimeout replaces it for a member that did not answer when it was last asked for its report.
-	downTimeout = 200 * time.Millisecond
-	// maxWanted is the most events in an answer to methodWanted.
-	maxWanted = 100
-	// maxAsked is the most versions in a question. A key may be shown with a few more than fsm.MaxVersionsPerKey.
-	maxAsked = 2 * fsm.MaxVersionsPerKey
-	// lastTime is the end of the year 9999 in Unix milliseconds. JSON has no later time.
-	lastTime = 253402300799999
+	queryTimeout = time.Second
+	// unreachableTimeout replaces it for a member that did not answer when it was last asked for its report.
+	unreachableTimeout = 200 * time.Millisecond
+	// maxPendingEvents is the most events in an answer to methodQueryPending.
+	maxPendingEvents = 100
+	// maxQueryVersions is the most versions in a question. A key may be shown with a few more than fsm.MaxVersionsPerKey.
+	maxQueryVersions = 2 * fsm.MaxVersionsPerKey
+	// maxUnixMilli is the end of the year 9999 in Unix milliseconds. JSON has no later time.
+	maxUnixMilli = 253402300799999
 )
 
-type question struct {
+type keyQuery struct {
 	Key      string   `cbor:"1,keyasint"`
 	Versions []uint64 `cbor:"2,keyasint"`
 }
 
-type answer struct {
+type keyResponse struct {
 	Since  int64   `cbor:"1,keyasint"`
 	Events []Event `cbor:"2,keyasint,omitempty"`
 }
 
-func (t *Tracker) answerOfKey(_ context.Context, _ *fsm.Member, q question) (a answer, err error) {
-	if len(q.Versions) > maxAsked {
-		return a, local.BadRequest("want at most %d versions", maxAsked)
+func (t *Tracker) handleQueryKey(_ context.Context, _ *fsm.Member, q keyQuery) (response keyResponse, err error) {
+	if len(q.Versions) > maxQueryVersions {
+		return response, local.BadRequest("want at most %d versions", maxQueryVersions)
 	}
 	for _, number := range q.Versions {
 		for _, table := range []*table{t.record.used, t.record.refused} {
 			if e, ok := table.get(versionName{q.Key, number}); ok {
-				a.Events = append(a.Events, e)
+				response.Events = append(response.Events, e)
 			}
 		}
 	}
-	a.Since = t.record.since()
-	return a, nil
+	response.Since = t.record.since()
+	return response, nil
 }
 
 // QueryKey asks all members for the last use and the last refusal of these versions of a key.
 func (t *Tracker) QueryKey(ctx context.Context, view *fsm.View, key string, versions []uint64) api.LastUses {
 	type result struct {
-		answer
+		keyResponse
 		err error
 	}
-	q := question{key, versions}
-	results := local.QueryMembers(ctx, t.node, view, askTimeout, func(ctx context.Context, m *fsm.Member) (r result) {
+	q := keyQuery{key, versions}
+	results := local.QueryMembers(ctx, t.node, view, queryTimeout, func(ctx context.Context, m *fsm.Member) (r result) {
 		if !t.node.IsReachable(m.ID) {
 			var cancel context.CancelFunc
-			ctx, cancel = context.WithTimeout(ctx, t.node.ScaleTimeout(downTimeout))
+			ctx, cancel = context.WithTimeout(ctx, t.node.ScaleTimeout(unreachableTimeout))
 			defer cancel()
 		}
 		if m.ID == t.node.ID() {
-			r.answer, r.err = t.answerOfKey(ctx, m, q)
+			r.keyResponse, r.err = t.handleQueryKey(ctx, m, q)
 		} else {
-			r.err = t.node.CallMember(ctx, m.ID, MethodQueryKey, q, &r.answer)
+			r.err = t.node.CallMember(ctx, m.ID, MethodQueryKey, q, &r.keyResponse)
 		}
 		return r
 	})
 	uses := api.LastUses{Key: key}
-	used, refused, since := newest{}, newest{}, int64(0)
+	used, refused, since := latestUses{}, latestUses{}, int64(0)
 	for _, r := range results {
 		switch name := r.Member.Name; {
 		case local.IsUnknownMethod(r.Result.err):
@@ -93,21 +93,21 @@ func (t *Tracker) QueryKey(ctx context.Context, view *fsm.View, key string, vers
 			}
 		}
 	}
-	uses.Since, uses.Used, uses.Refused = timeOf(since), used.of(versions), refused.of(versions)
+	uses.Since, uses.Used, uses.Refused = clampTime(since), used.forVersions(versions), refused.forVersions(versions)
 	return uses
 }
 
-// newest has the newest event of each version of one key.
-type newest map[uint64]api.LastUse
+// latestUses has the newest event of each version of one key.
+type latestUses map[uint64]api.LastUse
 
-func (n newest) add(e Event, member string) {
-	if at := timeOf(e.At); at.After(n[e.Version].At) {
+func (n latestUses) add(e Event, member string) {
+	if at := clampTime(e.At); at.After(n[e.Version].At) {
 		n[e.Version] = api.LastUse{Version: uint32(e.Version), At: at, Caller: e.Caller, Role: e.Kind.String(), Verb: api.Verb(e.Verb.String()), Node: member}
 	}
 }
 
-// of returns the events of these versions, the newest first.
-func (n newest) of(versions []uint64) []api.LastUse {
+// forVersions returns the events of these versions, the newest first.
+func (n latestUses) forVersions(versions []uint64) []api.LastUse {
 	uses := []api.LastUse{}
 	for _, number := range versions {
 		if use, ok := n[number]; ok {
@@ -118,12 +118,12 @@ func (n newest) of(versions []uint64) []api.LastUse {
 	return uses
 }
 
-// timeOf converts a time that a member has sent, which may be any number.
-func timeOf(milliseconds int64) time.Time {
-	return time.UnixMilli(min(max(milliseconds, 0), lastTime)).UTC()
+// clampTime converts a time that a member has sent, which may be any number.
+func clampTime(milliseconds int64) time.Time {
+	return time.UnixMilli(min(max(milliseconds, 0), maxUnixMilli)).UTC()
 }
 
-func (t *Tracker) answerWanted(context.Context, *fsm.Member, local.Empty) ([]Event, error) {
+func (t *Tracker) handleQueryPending(context.Context, *fsm.Member, local.Empty) ([]Event, error) {
 	return stillPending(t.node.View(), slices.Collect(t.record.refused.all)), nil
 }
 
@@ -132,17 +132,17 @@ func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 	if !hasPending(view) {
 		return
 	}
-	answers := local.QueryMembers(ctx, t.node, view, askTimeout, func(ctx context.Context, m *fsm.Member) (events []Event) {
-		if m.ID == t.node.ID() || t.node.CallMember(ctx, m.ID, methodWanted, local.Empty{}, &events) != nil {
+	responses := local.QueryMembers(ctx, t.node, view, queryTimeout, func(ctx context.Context, m *fsm.Member) (events []Event) {
+		if m.ID == t.node.ID() || t.node.CallMember(ctx, m.ID, methodQueryPending, local.Empty{}, &events) != nil {
 			return nil // the status names members that are silent or older
 		}
 		return events
 	})
 	all := t.PendingDeletionEvents(view) // keeps what a member said before it fell silent
-	for _, a := range answers {
+	for _, a := range responses {
 		all = append(all, a.Result...)
 	}
-	t.heard.Store(new(stillPending(view, all)))
+	t.refreshed.Store(new(stillPending(view, all)))
 }
 
 func hasPending(view *fsm.View) bool {
@@ -156,13 +156,13 @@ func hasPending(view *fsm.View) bool {
 // that [Tracker.Refresh] has heard of.
 func (t *Tracker) PendingDeletionEvents(view *fsm.View) []Event {
 	all := slices.Collect(t.record.refused.all)
-	if heard := t.heard.Load(); heard != nil {
+	if heard := t.refreshed.Load(); heard != nil {
 		all = append(all, *heard...)
 	}
 	return stillPending(view, all)
 }
 
-// stillPending returns up to maxWanted events that came during a deletion which is still pending: one for each version, the newest first.
+// stillPending returns up to maxPendingEvents events that came during a deletion which is still pending: one for each version, the newest first.
 func stillPending(view *fsm.View, events []Event) []Event {
 	last := map[versionName]Event{}
 	for _, e := range events {
@@ -178,5 +178,5 @@ func stillPending(view *fsm.View, events []Event) []Event {
 	sorted := slices.SortedFunc(maps.Values(last), func(a, b Event) int {
 		return cmp.Or(cmp.Compare(b.At, a.At), cmp.Compare(a.Key, b.Key), cmp.Compare(a.Version, b.Version))
 	})
-	return sorted[:min(len(sorted), maxWanted)]
+	return sorted[:min(len(sorted), maxPendingEvents)]
 }

@@ -17,13 +17,13 @@ const (
 
 // record is what one node remembers. Refusals have their own table, so that they displace no use.
 type record struct {
-	began         int64 // Unix milliseconds
+	started       int64 // Unix milliseconds
 	used, refused *table
 	saved         atomic.Bool // the file has all events
 }
 
-func newRecord(began int64) *record {
-	return &record{began: began, used: newTable(maxUsed), refused: newTable(maxRefused)}
+func newRecord(started int64) *record {
+	return &record{started: started, used: newTable(maxUsed), refused: newTable(maxRefused)}
 }
 
 func (r *record) add(e Event) {
@@ -38,7 +38,7 @@ func (r *record) add(e Event) {
 }
 
 // since returns the time after which no use was forgotten. Call it after reading the events that it is to describe.
-func (r *record) since() int64 { return max(r.began, r.used.forgotten()) }
+func (r *record) since() int64 { return max(r.started, r.used.newestEvicted()) }
 
 const fileFormat = 1
 

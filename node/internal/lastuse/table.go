@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// shards is how many parts a table has, each with its own lock. A use waits at most for the work on one part.
-const shards = 64
+// shardCount is how many parts a table has, each with its own lock. A use waits at most for the work on one part.
+const shardCount = 64
 
 // Event is a caller's request for one version of a key.
 type Event struct {
@@ -35,8 +35,8 @@ type versionName struct {
 // nameHash stands for a versionName. It has 128 bits under random seeds, so that collisions can be ignored.
 type nameHash [2]uint64
 
-// note is an Event without pointers, so that the garbage collector need not read it.
-type note struct {
+// entry is an Event without pointers, so that the garbage collector need not read it.
+type entry struct {
 	version          uint64
 	at, deleteAfter  int64
 	key, caller, end uint32 // where the names begin and end in shard.names
@@ -49,27 +49,27 @@ type note struct {
 type table struct {
 	perShard int
 	seeds    [2]maphash.Seed
-	shards   [shards]shard
+	shards   [shardCount]shard
 }
 
 type shard struct {
-	mu        sync.Mutex
-	events    map[nameHash]note
-	names     []byte // of the events' keys and callers
-	forgotten int64  // the time of the newest event that was dropped
+	mu            sync.Mutex
+	events        map[nameHash]entry
+	names         []byte // of the events' keys and callers
+	newestEvicted int64  // the time of the newest event that was dropped
 }
 
 func newTable(capacity int) *table {
-	t := &table{perShard: capacity / shards, seeds: [2]maphash.Seed{maphash.MakeSeed(), maphash.MakeSeed()}}
+	t := &table{perShard: capacity / shardCount, seeds: [2]maphash.Seed{maphash.MakeSeed(), maphash.MakeSeed()}}
 	for i := range t.shards {
-		t.shards[i].events = map[nameHash]note{}
+		t.shards[i].events = map[nameHash]entry{}
 	}
 	return t
 }
 
 func (t *table) shardOf(name versionName) (*shard, nameHash) {
 	hash := nameHash{maphash.String(t.seeds[0], name.key) + name.number, maphash.String(t.seeds[1], name.key)}
-	return &t.shards[hash[0]%shards], hash
+	return &t.shards[hash[0]%shardCount], hash
 }
 
 // put replaces the event of a version.
@@ -77,26 +77,26 @@ func (t *table) put(e Event) {
 	s, hash := t.shardOf(versionName{e.Key, e.Version})
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	n, kept := s.events[hash]
-	if !kept && len(s.events) >= t.perShard {
-		s.forgetOldest()
+	n, exists := s.events[hash]
+	if !exists && len(s.events) >= t.perShard {
+		s.evictOldest()
 	}
-	if !kept || string(s.names[n.caller:n.end]) != e.Caller {
-		s.makeRoom(len(e.Key) + len(e.Caller))
+	if !exists || string(s.names[n.caller:n.end]) != e.Caller {
+		s.growNames(len(e.Key) + len(e.Caller))
 		n.key = uint32(len(s.names))
 		s.names = append(append(s.names, e.Key...), e.Caller...)
 		n.caller, n.end = n.key+uint32(len(e.Key)), uint32(len(s.names))
 	}
-	s.events[hash] = note{e.Version, e.At, e.DeleteAfter, n.key, n.caller, n.end, e.Verb, e.Kind, e.Refused}
+	s.events[hash] = entry{e.Version, e.At, e.DeleteAfter, n.key, n.caller, n.end, e.Verb, e.Kind, e.Refused}
 }
 
-func (s *shard) event(n note) Event {
+func (s *shard) event(n entry) Event {
 	key, caller := string(s.names[n.key:n.caller]), string(s.names[n.caller:n.end])
 	return Event{key, n.version, n.at, caller, n.kind, n.verb, n.refused, n.deleteAfter}
 }
 
-// makeRoom makes room for size more bytes of names. If it has to copy them, it drops those that no event has any more.
-func (s *shard) makeRoom(size int) {
+// growNames makes room for size more bytes of names. If it has to copy them, it drops those that no event has any more.
+func (s *shard) growNames(size int) {
 	if len(s.names)+size <= cap(s.names) {
 		return
 	}
@@ -113,16 +113,16 @@ func (s *shard) makeRoom(size int) {
 	s.names = names
 }
 
-// forgetOldest drops an eighth of the events at once, so that few uses pay for the sorting.
-func (s *shard) forgetOldest() {
+// evictOldest drops an eighth of the events at once, so that few uses pay for the sorting.
+func (s *shard) evictOldest() {
 	times := make([]int64, 0, len(s.events))
 	for _, e := range s.events {
 		times = append(times, e.at)
 	}
 	slices.Sort(times)
 	limit := times[len(times)/8]
-	maps.DeleteFunc(s.events, func(_ nameHash, e note) bool { return e.at <= limit })
-	s.forgotten = max(s.forgotten, limit)
+	maps.DeleteFunc(s.events, func(_ nameHash, e entry) bool { return e.at <= limit })
+	s.newestEvicted = max(s.newestEvicted, limit)
 }
 
 func (t *table) get(name versionName) (Event, bool) {
@@ -152,12 +152,12 @@ func (t *table) all(yield func(Event) bool) {
 	}
 }
 
-// forgotten returns the time of the newest event that was dropped, or 0.
-func (t *table) forgotten() (newest int64) {
+// newestEvicted returns the time of the newest event that was dropped, or 0.
+func (t *table) newestEvicted() (newest int64) {
 	for i := range t.shards {
 		s := &t.shards[i]
 		s.mu.Lock()
-		newest = max(newest, s.forgotten)
+		newest = max(newest, s.newestEvicted)
 		s.mu.Unlock()
 	}
 	return newest

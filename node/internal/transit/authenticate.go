@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/login"
 )
 
-var errToken = &api.Error{
+var errUnknownToken = &api.Error{
 	Code: api.CodeForbidden, Message: "no client has it",
 	Hint: "an operator makes one with nodectl client add --token",
 }
@@ -26,9 +26,9 @@ var errRebuilding = &api.Error{Code: api.CodeUnavailable, Message: "the cluster 
 func (p *Port) Authenticate(r *http.Request, token string) (id vault.Identity, err error) {
 	isSession := strings.HasPrefix(token, api.SessionPrefix)
 	if !isSession && !strings.HasPrefix(token, api.ClientTokenPrefix) { // no state can make it valid
-		return id, errToken
+		return id, errUnknownToken
 	}
-	view, err := p.usableState(r)
+	view, err := p.usableView(r)
 	if err != nil {
 		return id, err
 	}
@@ -37,7 +37,7 @@ func (p *Port) Authenticate(r *http.Request, token string) (id vault.Identity, e
 		if isSession {
 			s, err = p.Logins.VerifySession(view, token)
 		} else {
-			s.Client, err = p.clientOf(view, token)
+			s.Client, err = p.lookupClient(view, token)
 		}
 		return err
 	}); err != nil {
@@ -61,9 +61,9 @@ func (p *Port) identity(r *http.Request, s login.Session) vault.Identity {
 	return id
 }
 
-// usableState returns a state that is recent enough for the use of keys. Each error gives status 503, after which
+// usableView returns a state that is recent enough for the use of keys. Each error gives status 503, after which
 // balancers and clients try another node. It has no details, because the caller may be anybody.
-func (p *Port) usableState(r *http.Request) (*fsm.View, error) {
+func (p *Port) usableView(r *http.Request) (*fsm.View, error) {
 	if p.Node.SealedErr() != nil {
 		return nil, &api.Error{Code: api.CodeSealed, Message: "this node is sealed or starting", Hint: errBusy.Hint}
 	}
@@ -83,11 +83,11 @@ func (p *Port) usableState(r *http.Request) (*fsm.View, error) {
 		Message: "this node is starting, is in no cluster, or has been without a majority for too long"}
 }
 
-// clientOf looks only among the clients: operators and members have no tokens.
+// lookupClient looks only among the clients: operators and members have no tokens.
 //
 // The state cannot see that two hashes, with the IDs of two clusters, are of one token. Such a token is refused, so
 // that a token which works has one client, whose removal revokes it.
-func (p *Port) clientOf(view *fsm.View, token string) (*fsm.Client, error) {
+func (p *Port) lookupClient(view *fsm.View, token string) (*fsm.Client, error) {
 	client, ok := view.Client(fsm.TokenFingerprint(p.Node.ClusterID(), token))
 	cluster, _ := view.Cluster()
 	for _, id := range cluster.RebuiltFrom {
@@ -99,7 +99,7 @@ func (p *Port) clientOf(view *fsm.View, token string) (*fsm.Client, error) {
 		}
 	}
 	if !ok || client.Auth != fsm.AuthToken || client.Role != fsm.RoleUser {
-		return nil, errToken
+		return nil, errUnknownToken
 	}
 	if err := client.CheckEnd(view.Now(p.Node.Now())); err != nil {
 		return nil, err
@@ -109,7 +109,7 @@ func (p *Port) clientOf(view *fsm.View, token string) (*fsm.Client, error) {
 
 // Login implements [vault.Host].
 func (p *Port) Login(r *http.Request, role, jwt string) (string, vault.Identity, error) {
-	view, err := p.usableState(r)
+	view, err := p.usableView(r)
 	if err != nil {
 		return "", vault.Identity{}, err
 	}

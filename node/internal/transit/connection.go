@@ -17,11 +17,11 @@ import (
 )
 
 const (
-	// maxInFlight is the most bytes of all bodies above vault.MaxOpenBody that are handled at a time. The smaller ones
+	// maxInFlightBytes is the most bytes of all bodies above vault.MaxOpenBody that are handled at a time. The smaller ones
 	// are limited by the number of connections, and never wait for the large ones. One client may have half.
-	maxInFlight = 64 << 20
-	// bodyWait is how long a large body waits for others to end.
-	bodyWait = 5 * time.Second
+	maxInFlightBytes = 64 << 20
+	// reserveTimeout is how long a large body waits for others to end.
+	reserveTimeout = 5 * time.Second
 )
 
 var errBusy = &api.Error{
@@ -31,18 +31,18 @@ var errBusy = &api.Error{
 // connection is used by one request at a time.
 type connection struct {
 	*transport.TokenConn
-	reserved int64 // bytes of Port.bodies, and of share
-	share    *semaphore.Weighted
+	reserved    int64 // bytes of Port.bodyQuota, and of share
+	clientQuota *semaphore.Weighted
 }
 
 type connectionKey struct{}
 
-func belowTLS(conn net.Conn) *transport.TokenConn {
+func tokenConnOf(conn net.Conn) *transport.TokenConn {
 	return conn.(*tls.Conn).NetConn().(*transport.TokenConn)
 }
 
 func withConnection(ctx context.Context, conn net.Conn) context.Context {
-	return context.WithValue(ctx, connectionKey{}, &connection{TokenConn: belowTLS(conn)})
+	return context.WithValue(ctx, connectionKey{}, &connection{TokenConn: tokenConnOf(conn)})
 }
 
 func connectionOf(r *http.Request) *connection {
@@ -56,7 +56,7 @@ func (p *Port) reserve(r *http.Request, client string) error {
 		return errBusy
 	}
 	if size < 0 {
-		size = sizeIfSmall(r)
+		size = peekBodySize(r)
 	}
 	if size < 0 || size > vault.MaxBody { // unknown, or more than the handler reads
 		size = vault.MaxBody
@@ -64,22 +64,22 @@ func (p *Port) reserve(r *http.Request, client string) error {
 	if size <= vault.MaxOpenBody {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), bodyWait)
+	ctx, cancel := context.WithTimeout(r.Context(), reserveTimeout)
 	defer cancel()
-	share, _ := p.shares.LoadOrStore(client, semaphore.NewWeighted(maxInFlight/2))
-	if c.share = share.(*semaphore.Weighted); c.share.Acquire(ctx, size) != nil {
+	quota, _ := p.clientQuotas.LoadOrStore(client, semaphore.NewWeighted(maxInFlightBytes/2))
+	if c.clientQuota = quota.(*semaphore.Weighted); c.clientQuota.Acquire(ctx, size) != nil {
 		return errBusy
 	}
-	if p.bodies.Acquire(ctx, size) != nil {
-		c.share.Release(size)
+	if p.bodyQuota.Acquire(ctx, size) != nil {
+		c.clientQuota.Release(size)
 		return errBusy
 	}
 	c.reserved = size
 	return nil
 }
 
-// sizeIfSmall returns the size of a chunked body, or -1 if it is large. The handler can still read all of it.
-func sizeIfSmall(r *http.Request) int64 {
+// peekBodySize returns the size of a chunked body, or -1 if it is large. The handler can still read all of it.
+func peekBodySize(r *http.Request) int64 {
 	start, err := io.ReadAll(io.LimitReader(r.Body, vault.MaxOpenBody+1))
 	r.Body = struct {
 		io.Reader
@@ -93,8 +93,8 @@ func sizeIfSmall(r *http.Request) int64 {
 
 func (p *Port) releaseBody(r *http.Request) {
 	if c := connectionOf(r); c.reserved > 0 {
-		p.bodies.Release(c.reserved)
-		c.share.Release(c.reserved)
+		p.bodyQuota.Release(c.reserved)
+		c.clientQuota.Release(c.reserved)
 		c.reserved = 0
 	}
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 )
 
-// ofClient has the methods of the result of [agent.FromClient].
-type ofClient interface {
+// clientCustodian has the methods of the result of [agent.FromClient].
+type clientCustodian interface {
 	agent.Custodian
 	agent.Marker
 	agent.Certifier
@@ -25,16 +25,16 @@ type ofClient interface {
 
 // custodian has the keys of one client, for one request.
 type custodian struct {
-	ofClient
+	clientCustodian
 	*httpapi.Direct
 }
 
 func newCustodian(direct *httpapi.Direct) custodian {
-	inProcess := client.InProcess(func(ctx context.Context, route string, query, answer any) (client.Answer, error) {
-		age, err := direct.Call(ctx, route, query, answer)
+	inProcess := client.InProcess(func(ctx context.Context, route string, query, response any) (client.Answer, error) {
+		age, err := direct.Call(ctx, route, query, response)
 		return client.Answer{StateAge: time.Duration(age * float64(time.Second))}, err
 	})
-	return custodian{agent.FromClient(inProcess).(ofClient), direct}
+	return custodian{agent.FromClient(inProcess).(clientCustodian), direct}
 }
 
 // Sign differs from a client's in that it does not fetch the public key, which needs the right to list and a read
@@ -44,9 +44,9 @@ func (c custodian) Sign(ctx context.Context, key string, digest []byte, options 
 	if _, ok := options.(*rsa.PSSOptions); ok {
 		query.Scheme = api.SchemePSS
 	}
-	var answer api.SignResponse
-	if _, err := c.Call(ctx, api.KeySign, query, &answer); err != nil {
+	var response api.SignResponse
+	if _, err := c.Call(ctx, api.KeySign, query, &response); err != nil {
 		return nil, err
 	}
-	return answer.Signatures[0], nil
+	return response.Signatures[0], nil
 }

@@ -27,17 +27,17 @@ import (
 )
 
 const (
-	maxHeader     = 16 << 10
-	headerTimeout = 10 * time.Second // for the TLS handshake, and again for the header
-	readTimeout   = 30 * time.Second
-	writeTimeout  = 150 * time.Second // as at the API: it may take two minutes to make a key
-	idleTimeout   = 2 * time.Minute   // longer than nginx's default, so that the balancer closes first
-	// drainTime is how long open connections may bring one more request when the node stops. Requests then have
+	maxHeaderBytes = 16 << 10
+	headerTimeout  = 10 * time.Second // for the TLS handshake, and again for the header
+	readTimeout    = 30 * time.Second
+	writeTimeout   = 150 * time.Second // as at the API: it may take two minutes to make a key
+	idleTimeout    = 2 * time.Minute   // longer than nginx's default, so that the balancer closes first
+	// drainTimeout is how long open connections may bring one more request when the node stops. Requests then have
 	// stopTimeout to finish.
-	drainTime   = time.Second
-	stopTimeout = 5 * time.Second
-	// logEvery is the least time between two lines about refusals with the same status and reason.
-	logEvery = time.Minute
+	drainTimeout = time.Second
+	stopTimeout  = 5 * time.Second
+	// refusalLogInterval is the least time between two lines about refusals with the same status and reason.
+	refusalLogInterval = time.Minute
 )
 
 // Config has what the port needs of its node.
@@ -51,22 +51,22 @@ type Config struct {
 // Port serves Transit. It implements [vault.Host].
 type Port struct {
 	Config
-	listener    net.Listener
-	server      *http.Server
-	handler     http.Handler
-	bodies      *semaphore.Weighted // bytes of the large bodies in flight
-	shares      sync.Map            // the same for each client that has sent one: *semaphore.Weighted by name
-	refusals    throttle.Log
-	connections atomic.Int64
-	stopping    atomic.Bool
+	listener     net.Listener
+	server       *http.Server
+	handler      http.Handler
+	bodyQuota    *semaphore.Weighted // bytes of the large bodies in flight
+	clientQuotas sync.Map            // the same for each client that has sent one: *semaphore.Weighted by name
+	refusals     throttle.Log
+	connections  atomic.Int64
+	stopping     atomic.Bool
 }
 
 // Serve answers on a listener until Close. The node may be sealed.
 func Serve(listener net.Listener, config Config) *Port {
-	p := &Port{Config: config, listener: listener, bodies: semaphore.NewWeighted(maxInFlight)}
-	p.handler, p.refusals.Interval = vault.NewShared(p), logEvery
+	p := &Port{Config: config, listener: listener, bodyQuota: semaphore.NewWeighted(maxInFlightBytes)}
+	p.handler, p.refusals.Interval = vault.NewShared(p), refusalLogInterval
 	p.server = &http.Server{
-		Handler: p, MaxHeaderBytes: maxHeader, ReadHeaderTimeout: headerTimeout,
+		Handler: p, MaxHeaderBytes: maxHeaderBytes, ReadHeaderTimeout: headerTimeout,
 		ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
 		ErrorLog:    slog.NewLogLogger(p.Node.Logger().Handler(), slog.LevelDebug),
 		BaseContext: func(net.Listener) context.Context { return p.Node.Context() },
@@ -95,7 +95,7 @@ func (p *Port) connState(conn net.Conn, state http.ConnState) {
 	case http.StateNew:
 		p.connections.Add(1)
 	case http.StateIdle:
-		belowTLS(conn).MarkIdle()
+		tokenConnOf(conn).MarkIdle()
 	case http.StateClosed:
 		p.connections.Add(-1)
 	}
@@ -114,8 +114,8 @@ func (p *Port) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (p *Port) Close() {
 	p.stopping.Store(true)
 	p.listener.Close()
-	for began := time.Now(); p.connections.Load() > 0 && time.Since(began) < drainTime; {
-		time.Sleep(drainTime / 100)
+	for start := time.Now(); p.connections.Load() > 0 && time.Since(start) < drainTimeout; {
+		time.Sleep(drainTimeout / 100)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
@@ -135,11 +135,11 @@ func (p *Port) Health() vault.Health {
 }
 
 // Refused implements [vault.Host]. Nothing goes to the audit sinks, which callers without a token must not fill.
-func (p *Port) Refused(r *http.Request, what vault.Refusal) {
-	status := strconv.Itoa(what.Status)
-	p.API.Metrics.TransitRefusals.WithLabelValues(status, what.Reason).Inc()
-	if due, omitted := p.refusals.Allow(status + what.Reason); due {
-		p.Node.Logger().Warn("the Transit port refused a request", "status", what.Status, "reason", what.Reason,
-			"field", what.Field, "client", what.Client, "source", connectionOf(r).RemoteHost(), "omitted", omitted)
+func (p *Port) Refused(r *http.Request, refusal vault.Refusal) {
+	status := strconv.Itoa(refusal.Status)
+	p.API.Metrics.TransitRefusals.WithLabelValues(status, refusal.Reason).Inc()
+	if due, omitted := p.refusals.Allow(status + refusal.Reason); due {
+		p.Node.Logger().Warn("the Transit port refused a request", "status", refusal.Status, "reason", refusal.Reason,
+			"field", refusal.Field, "client", refusal.Client, "source", connectionOf(r).RemoteHost(), "omitted", omitted)
 	}
 }
