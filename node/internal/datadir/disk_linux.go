@@ -6,8 +6,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// DiskUsage returns the size and free space of the disk with this folder, or nil if there is no such
-// folder or its disk does not say.
+// DiskUsage returns the size and free space of the file system that contains dir, or nil if they cannot be determined.
 func DiskUsage(dir string) *api.Disk {
 	var s unix.Statfs_t
 	if dir == "" || unix.Statfs(dir, &s) != nil {
@@ -16,11 +15,11 @@ func DiskUsage(dir string) *api.Disk {
 	return spaceOf(&s)
 }
 
-// spaceOf returns nil if a file system does not know its size, as with some that programs provide.
+// spaceOf converts s to bytes. It returns nil if the file system reports no size, as some FUSE file systems do.
 func spaceOf(s *unix.Statfs_t) *api.Disk {
 	if s.Blocks == 0 {
 		return nil
 	}
-	unit := int64(s.Frsize) // not Bsize, which may be larger
+	unit := int64(s.Frsize) // blocks are counted in units of Frsize; Bsize may be larger
 	return &api.Disk{Size: int64(s.Blocks) * unit, Free: int64(s.Bavail) * unit}
 }

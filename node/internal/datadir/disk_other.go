@@ -4,5 +4,5 @@ package datadir
 
 import "github.com/keycustodian/keycustodian/node/api"
 
-// DiskUsage returns nil: the size of a disk is not known on this system.
+// DiskUsage returns nil, because it is implemented only for Linux.
 func DiskUsage(string) *api.Disk { return nil }

@@ -1,6 +1,7 @@
-// Package datadir keeps a node's own small files, in memory or in a data folder that only one
-// process uses at a time. Each change is durable when the call returns. Large files leave space on
-// the disk for the small ones.
+// Package datadir stores a node's small local files. Start with the [Files] interface, which [Dir] implements on
+// disk and [Memory] in memory. [Open] locks a data directory, so that only one process uses it at a time.
+//
+// Writers of large files, such as snapshots, call [CheckSpace] so that disk space remains for the small files.
 package datadir
 
 import (
@@ -17,27 +18,27 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// Files are a node's own small files, under names like "pins" or "shares/3-1". Every change is
-// durable when the call returns: the file and its folder are synced.
+// Files stores a node's small files under names such as "pins" or "shares/3-1", with at most one level of
+// subdirectories. On disk, a change is durable when the call succeeds: the file and its directory have been synced.
 type Files interface {
-	// Read returns the whole file, or an error that is fs.ErrNotExist.
+	// Read returns the whole file. If the file is missing, the error matches fs.ErrNotExist.
 	Read(name string) ([]byte, error)
-	// Write replaces the file atomically.
+	// Write creates or replaces the file atomically.
 	Write(name string, content []byte) error
-	// Append adds to the end of the file, and creates a missing one. After an error or a crash,
+	// Append appends content to the file, creating it if necessary. After an error or a crash,
 	// part of content may be in the file.
 	Append(name string, content []byte) error
-	// Remove deletes the file; a missing one is no error.
+	// Remove deletes the file. It returns nil if the file does not exist.
 	Remove(name string) error
-	// List returns the names of the files in one folder, sorted.
+	// List returns the sorted names of the files in a subdirectory, in the form that Read accepts.
 	List(folder string) ([]string, error)
 }
 
-// Dir is the path of a data folder.
+// Dir is the path of a data directory. It implements [Files].
 type Dir string
 
-// Open locks the data folder for this process, and creates it if it is missing. The returned
-// function releases the lock.
+// Open creates the data directory if necessary, locks it, and removes leftover temporary files. The returned
+// function releases the lock. If the directory is already locked, the error wraps [ErrInUse].
 func Open(dir string) (Dir, func(), error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", nil, fmt.Errorf("node: data folder: %w", err)
@@ -55,13 +56,14 @@ func Open(dir string) (Dir, func(), error) {
 	}
 	removeTempFiles(dir)
 	return Dir(dir), func() {
-		unix.Flock(int(lock.Fd()), unix.LOCK_UN) // a child process that is just starting has a copy of the file
+		// Unlock explicitly, because a child process between fork and exec holds a copy of the descriptor.
+		unix.Flock(int(lock.Fd()), unix.LOCK_UN)
 		lock.Close()
 	}, nil
 }
 
-// removeTempFiles removes the copies of writes that a crash interrupted. A copy that cannot be
-// removed does no harm.
+// removeTempFiles removes the temporary files of writes that a crash interrupted. It ignores errors, because a
+// leftover file is harmless.
 func removeTempFiles(dir string) {
 	for _, pattern := range []string{".*.new", "*/.*.new"} {
 		names, _ := filepath.Glob(filepath.Join(dir, pattern)) // fails only for bad patterns
@@ -110,7 +112,7 @@ func (d Dir) List(subdir string) ([]string, error) {
 	}
 	var names []string
 	for _, entry := range entries {
-		// What starts with a dot is the unfinished copy of an interrupted write.
+		// A name that starts with a dot belongs to the temporary file of an unfinished write.
 		if entry.Type().IsRegular() && !strings.HasPrefix(entry.Name(), ".") {
 			names = append(names, subdir+"/"+entry.Name())
 		}
@@ -118,7 +120,7 @@ func (d Dir) List(subdir string) ([]string, error) {
 	return names, nil
 }
 
-// ensureSubdir creates and syncs the folder of a name like "shares/3-1".
+// ensureSubdir durably creates the subdirectory for a name such as "shares/3-1", unless it exists.
 func (d Dir) ensureSubdir(name string) error {
 	subdir, _, nested := strings.Cut(name, "/")
 	if !nested {
@@ -134,5 +136,5 @@ func (d Dir) ensureSubdir(name string) error {
 	return atomicfile.SyncDir(string(d))
 }
 
-// ErrInUse: another process has the data folder open.
+// ErrInUse means that another process or node has locked the data directory.
 var ErrInUse = errors.New("the data folder is in use by another process: stop it first")

@@ -8,7 +8,8 @@ import (
 	"sync"
 )
 
-// Memory holds files that outlive a node but not the process.
+// Memory implements [Files] in memory. The files survive the restart of a node within one process.
+// The zero value is ready to use.
 type Memory struct {
 	mu       sync.Mutex
 	content  map[string][]byte
@@ -17,12 +18,12 @@ type Memory struct {
 	inUse    bool
 }
 
-// Open locks the files for one node. The returned function releases them.
+// Open locks the files for one node, or returns [ErrInUse]. The returned function releases the lock.
 func (m *Memory) Open() (func(), error) {
 	if m.swapInUse(true) {
 		return func() {}, ErrInUse
 	}
-	if err := m.change("lock", func() {}); err != nil { // on a disk, the lock is a file
+	if err := m.change("lock", func() {}); err != nil { // imitate the creation of the lock file on disk
 		m.swapInUse(false)
 		return func() {}, err
 	}
@@ -36,22 +37,24 @@ func (m *Memory) swapInUse(inUse bool) (before bool) {
 	return before
 }
 
-// OnChange sets a function that is called before every change to a file, and may refuse it. It
-// gets the file's content before the change, or nil if there is no file. A start changes "lock".
+// OnChange sets a hook that runs before every change to a file, and can fail the change by returning an error.
+// The hook receives the current content, or nil if the file is missing. Open counts as a change to the file "lock".
+// The hook must not call methods of m.
 func (m *Memory) OnChange(f func(name string, before []byte) error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.onChange = f
 }
 
-// OnRead sets a function that is called before every read of a file, and may refuse it.
+// OnRead sets a hook that runs before every Read, and can fail it by returning an error.
+// The hook must not call methods of m.
 func (m *Memory) OnRead(f func(name string) error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.onRead = f
 }
 
-// CopyTo replaces the files of other by copies of these.
+// CopyTo replaces the files of other with copies of m's files. other must not be in concurrent use.
 func (m *Memory) CopyTo(other *Memory) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -72,7 +75,7 @@ func (m *Memory) Names(prefix string) []string {
 	return names
 }
 
-// change makes one change, unless the function of OnChange refuses it.
+// change calls apply with m.mu held, unless the OnChange hook returns an error.
 func (m *Memory) change(name string, apply func()) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()

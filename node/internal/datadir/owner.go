@@ -9,8 +9,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// RestoreOwner gives what root has made in a stopped node's folder to the owner of the node's identity file.
-// Otherwise the node could not start. It changes nothing outside the folder, whatever links are in it.
+// RestoreOwner transfers the root-owned files in a stopped node's data directory to the owner of the identity file.
+// Without it, the node could not start after root has run a command on the directory. It does nothing unless the
+// process runs as root and the identity file belongs to another user.
+//
+// It skips symbolic links and files with several hard links, so that it changes nothing outside the directory.
 func RestoreOwner(dir string) error {
 	identity, err := os.Lstat(filepath.Join(dir, "identity"))
 	if err != nil || os.Geteuid() != 0 || atomicfile.OwnerOf(identity).User == 0 {

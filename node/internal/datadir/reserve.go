@@ -8,30 +8,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// MaxReserve is the largest reserve of free space, in bytes. It is for what a node must still be
-// able to write: its log, the mark, the device's file, shares.
+// MaxReserve is the maximum free space, in bytes, that a large file must leave on the disk. The reserve is for
+// essential writes, such as those of the Raft log, the device's file and the shares.
 const MaxReserve = 64 << 20
 
-// reserveOf returns how much free space a file of this size must leave on a disk. A small file may
-// be written even if little space is left: without snapshots, the log would take that space too.
+// reserveOf returns how much free space a file of the given size must leave on disk. The reserve shrinks with the
+// file, because refusing a small snapshot saves nothing: the uncompacted log would consume the space instead.
 func reserveOf(disk *api.Disk, size int64) int64 { return min(disk.Size/16, MaxReserve, 4*size) }
 
-// spaceError says that there is no space for a large file. The file was not written, or not to its
-// end, and the part that was written is removed.
+// spaceError reports that there is not enough space for a large file. The writer removes any partial file.
 type spaceError struct {
-	what     string
-	free     int64 // bytes
-	required int64 // bytes that must be free for the file
+	what     string // a description of the file
+	free     int64  // bytes available
+	required int64  // bytes that must be free for the file
 }
 
-// NoSpacePrefix is the beginning of a spaceError's text, by which members recognise it.
+// NoSpacePrefix starts the text of a spaceError. Other members match it, so it must not change.
 const NoSpacePrefix = "no room for "
 
-// WriteErrorPrefix is the beginning of what members say about a large file that cannot be written for
-// another reason.
+// WriteErrorPrefix starts the text with which a member reports any other failure to write a large file.
 const WriteErrorPrefix = "trouble writing "
 
-// WrapWriteError adds the file's name to an error, unless that is a spaceError, which names it already.
+// WrapWriteError adds WriteErrorPrefix and the file's description, what, to err. It returns a spaceError unchanged,
+// because that already describes the file.
 func WrapWriteError(what string, err error) error {
 	if noSpace := (*spaceError)(nil); errors.As(err, &noSpace) {
 		return err
@@ -41,17 +40,17 @@ func WrapWriteError(what string, err error) error {
 
 func (e *spaceError) Error() string {
 	return fmt.Sprintf(NoSpacePrefix+"%s: %s are free on the disk of the data folder, and %s are needed: make room there, and it goes on by itself",
-		e.what, formatMiB(e.free), formatMiB(e.required+1<<20-1))
+		e.what, formatMiB(e.free), formatMiB(e.required+1<<20-1)) // round the requirement up
 }
 
-// Is makes a spaceError match the error of a full disk.
+// Is makes a spaceError match syscall.ENOSPC.
 func (e *spaceError) Is(target error) bool { return target == syscall.ENOSPC }
 
-// formatMiB rounds down.
+// formatMiB formats a size in whole mebibytes, rounding down.
 func formatMiB(bytes int64) string { return fmt.Sprintf("%d MiB", bytes>>20) }
 
-// CheckSpace refuses a file of this size if the disk would have less than its reserve left
-// afterwards. If the disk's space is not known, every file is allowed.
+// CheckSpace returns an error if a file of the given size would leave less than the reserve free. what describes
+// the file in the error. If disk is nil, the free space is unknown and any size is allowed.
 func CheckSpace(disk *api.Disk, what string, size int64) error {
 	if disk == nil || disk.Free >= size+reserveOf(disk, size) {
 		return nil
@@ -59,8 +58,8 @@ func CheckSpace(disk *api.Disk, what string, size int64) error {
 	return &spaceError{what, disk.Free, size + reserveOf(disk, size)}
 }
 
-// DiskFullError returns the error for a write that found the disk full. It says how much space there
-// was, and how much a file of this size needs. An err that says so already is returned unchanged.
+// DiskFullError replaces err, from a write to a full disk, with an error that states the free and the required
+// space. It returns err unchanged if it already is such an error. disk must not be nil.
 func DiskFullError(err error, disk *api.Disk, what string, free, size int64) error {
 	if errors.As(err, new(*spaceError)) {
 		return err
@@ -68,7 +67,7 @@ func DiskFullError(err error, disk *api.Disk, what string, free, size int64) err
 	return &spaceError{what, free, size + reserveOf(disk, size)}
 }
 
-// IsDiskFull reports whether a write failed because there is no space.
+// IsDiskFull reports whether err means that the disk is full or a disk quota is exceeded.
 func IsDiskFull(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }

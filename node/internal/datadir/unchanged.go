@@ -1,7 +1,7 @@
 package datadir
 
-// DryRun is a data folder that is only read, without its lock: changes are dropped. So the code of a
-// start can check the files without repairing them.
+// DryRun implements [Files] by reading a data directory, without locking it, and discarding all changes. It lets
+// the startup code check the files without repairing them.
 type DryRun struct{ Dir }
 
 func (DryRun) Write(string, []byte) error  { return nil }

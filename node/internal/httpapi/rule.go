@@ -14,11 +14,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// ruleEndpoints returns the endpoints for approval rules. A key's rule specifies which approvers, and how many of
+// them, must approve operations with that key.
 func ruleEndpoints() map[string]endpoint {
-	return map[string]endpoint{api.KeyRuleList: withBody(listRules), api.KeyRuleSet: withBody(openRuleCeremony), api.KeyUses: withBody(openKeyUseCeremony)}
+	return map[string]endpoint{
+		api.KeyRuleList: withBody(listRules),
+		api.KeyRuleSet:  withBody(openRuleCeremony),
+		api.KeyUses:     withBody(openKeyUseCeremony),
+	}
 }
 
-// withApprovalOptions returns the context of a request, with what its headers say about approvals.
+// withApprovalOptions returns ctx with the approval options from the request's headers, if it has any.
 func (r *request) withApprovalOptions(ctx context.Context) (context.Context, error) {
 	h := r.http.Header
 	if h[api.HeaderReason] == nil && h[api.HeaderExpires] == nil && h[api.HeaderWait] == nil {
@@ -38,7 +44,8 @@ func (r *request) withApprovalOptions(ctx context.Context) (context.Context, err
 	return keys.WithApprovalSharedWait(ctx, options), nil
 }
 
-// parseSecondsHeader reads a header with whole seconds; 0 if there is none.
+// parseSecondsHeader parses a header whose value is a whole number of seconds between minimum and maximum.
+// It returns 0 if the header is missing or empty.
 func (r *request) parseSecondsHeader(header string, minimum, maximum time.Duration) (time.Duration, error) {
 	text := r.http.Header.Get(header)
 	if text == "" {
@@ -51,20 +58,23 @@ func (r *request) parseSecondsHeader(header string, minimum, maximum time.Durati
 	return 0, local.Malformed("%s: want %d to %d seconds", header, minimum/time.Second, maximum/time.Second)
 }
 
-// ruleToWire returns a rule that demands approvals, and nil for any other.
+// ruleToWire converts a rule to its API form. It returns nil if the rule is nil or requires no approval.
 func (r *request) ruleToWire(rule *fsm.RuleRecord) *api.KeyRule {
 	if !rule.RequiresApproval() {
 		return nil
 	}
-	wire := &api.KeyRule{Key: rule.Name, Number: rule.Number, Approvals: rule.Rule.Approvals, ExcludesAsker: rule.Rule.ExcludesAsker}
-	cluster, _ := r.view.Cluster() // a state with a rule has one
+	wire := &api.KeyRule{
+		Key: rule.Name, Number: rule.Number, Approvals: rule.Rule.Approvals, ExcludesAsker: rule.Rule.ExcludesAsker,
+	}
+	cluster, _ := r.view.Cluster() // a rule cannot exist without a cluster
 	now := r.view.Now(r.node.Now())
 	present := fsm.OperatorSet{Operators: r.view.ApproversAt(rule.Rule, cluster.Operators, now)}
 	for _, o := range rule.Rule.Clients {
 		wire.Clients = append(wire.Clients, o.Name)
 	}
 	for _, o := range rule.Rule.Named() {
-		wire.Approvers = append(wire.Approvers, api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})
+		wire.Approvers = append(wire.Approvers,
+			api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})
 		if _, ok := present.Find(o.Fingerprint()); !ok {
 			wire.Former = append(wire.Former, o.Name)
 			if c, ok := r.view.Client(o.Fingerprint()); ok && c.Role == fsm.RoleApprover && c.Expired(now) {
@@ -78,6 +88,8 @@ func (r *request) ruleToWire(rule *fsm.RuleRecord) *api.KeyRule {
 	return wire
 }
 
+// listRules returns a page of the rules that the caller may see. If the query names a key, it returns only that
+// key's rule, and also queries the members to report which of them have pinned it.
 func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRules, error) {
 	list := api.KeyRules{Rules: []api.KeyRule{}}
 	if err := r.refreshView(ctx); err != nil {
@@ -104,12 +116,15 @@ func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRul
 	return list, r.rejectUnconfirmedEmpty(len(list.Rules), "rules for this key")
 }
 
+// openRuleCeremony opens a ceremony that sets a key's approval rule.
 func openRuleCeremony(ctx context.Context, r *request, q *api.KeyRuleRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	terms, err := r.server.keys.RuleTerms(ctx, keys.RuleRequest{Key: q.Key, Approvals: q.Approvals, Approvers: q.Approvers, ExcludesRequester: q.ExcludesAsker})
+	terms, err := r.server.keys.RuleTerms(ctx, keys.RuleRequest{
+		Key: q.Key, Approvals: q.Approvals, Approvers: q.Approvers, ExcludesRequester: q.ExcludesAsker,
+	})
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -117,6 +132,8 @@ func openRuleCeremony(ctx context.Context, r *request, q *api.KeyRuleRequest) (a
 	return r.openedResponse(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyRule, options, terms))
 }
 
+// openKeyUseCeremony opens a ceremony that approves a number of operations with a key in advance. If the same
+// operations already have an open ceremony, it may return that ceremony instead.
 func openKeyUseCeremony(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
@@ -130,7 +147,9 @@ func openKeyUseCeremony(ctx context.Context, r *request, q *api.KeyUsesRequest) 
 		return api.Ceremony{}, err
 	}
 	approvalOptions := keys.ApprovalOptions{Reason: options.Reason, Expires: options.Expires}
-	operations := keys.OperationsRequest{Ceremony: options.ID, Key: q.Key, Verb: verb, Count: q.Count, Options: approvalOptions}
+	operations := keys.OperationsRequest{
+		Ceremony: options.ID, Key: q.Key, Verb: verb, Count: q.Count, Options: approvalOptions,
+	}
 	id, err := r.server.keys.RequestOperationApproval(ctx, r.view, r.asCaller(), operations,
 		func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error) {
 			info, err := r.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, fill)

@@ -8,11 +8,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxListedRules is how many keys a warning names whose rules need all their approvers.
+// maxListedRules is the maximum number of keys named in the warning about rules without a spare approver.
 const maxListedRules = 5
 
-// ruleWarnings warns of rules that cannot be met, of those that need all their approvers, and of those
-// that fewer operators can go around.
+// ruleWarnings warns about approval rules that cannot be satisfied or that need every remaining approver. It also
+// warns if the strictest rule requires more approvals than the operators need to obtain the DKEK, which would
+// bypass the rule. now is the log time in Unix milliseconds.
 func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now int64) {
 	var strictest *fsm.RuleRecord
 	var noSpareApprover []string
@@ -20,18 +21,21 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 		present := view.ApproversAt(rule.Rule, operators, now)
 		switch left := len(present); {
 		case left < rule.Rule.Approvals && left < len(view.ApproversAt(rule.Rule, operators, 0)):
+			// No approver has expired at time 0, so expiry explains at least part of the shortage.
 			w.add(api.TopicRule, true, "key %s cannot be used: it needs %s, and approvers have ended. "+
 				"Move their end: nodectl client set NAME --valid-for DURATION", rule.Name, rule.Rule)
 		case left < rule.Rule.Approvals && len(rule.Rule.Clients) > 0:
 			w.add(api.TopicRule, true, "key %s cannot be used: it needs %s, and %d of them are left. "+
-				"Add the others again, with their keys: nodectl client add --role approver, or nodectl operator add", rule.Name, rule.Rule, left)
+				"Add the others again, with their keys: nodectl client add --role approver, or nodectl operator add",
+				rule.Name, rule.Rule, left)
 		case left < rule.Rule.Approvals:
 			w.add(api.TopicRule, true,
 				"key %s cannot be used: it needs %s, and %d of them are still operators. Add the others again, with their keys: nodectl operator add",
 				rule.Name, rule.Rule, left)
 		case rule.Rule.Spare(present, operators) < 0:
-			w.add(api.TopicRule, true, "no operator can use key %s or change its rule: it needs %s, and each operator is one of the %d who are left. "+
-				"Add an operator who then asks: nodectl operator add", rule.Name, rule.Rule, left)
+			w.add(api.TopicRule, true,
+				"no operator can use key %s or change its rule: it needs %s, and each operator is one of the %d who are left. "+
+					"Add an operator who then asks: nodectl operator add", rule.Name, rule.Rule, left)
 		case rule.RequiresApproval() && left == rule.Rule.Approvals:
 			noSpareApprover = append(noSpareApprover, rule.Name)
 		}
@@ -45,10 +49,12 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 			names += fmt.Sprintf(" and %d more (nodectl key rule list)", len(noSpareApprover)-maxListedRules)
 		}
 		w.add(api.TopicWeakness, true, "one lost approver's key locks key %s for ever: "+
-			"all approvers who are left must sign, also to change the rule. Name more approvers: nodectl key rule set", names)
+			"all approvers who are left must sign, also to change the rule. Name more approvers: nodectl key rule set",
+			names)
 	}
 	if strictest != nil && strictest.Rule.Approvals > operators.Approvals {
-		w.add(api.TopicWeakness, true, "key %s needs %d approvals, but %d can take the DKEK, and with it every key: nodectl operator policy --approvals %[2]d",
+		w.add(api.TopicWeakness, true,
+			"key %s needs %d approvals, but %d can take the DKEK, and with it every key: nodectl operator policy --approvals %[2]d",
 			strictest.Name, strictest.Rule.Approvals, operators.Approvals)
 	}
 }

@@ -16,12 +16,14 @@ func setKeySchedule(ctx context.Context, r *request, q *api.KeyScheduleRequest) 
 	return r.keyResponse(q.Key, r.server.keys.SetRotationSchedule(ctx, r.asCaller(), r.id, q.Key, rotationPeriod(q.RotateEverySeconds)))
 }
 
-// rotationPeriod does not overflow. The state refuses far less than that takes.
+// rotationPeriod converts seconds to a duration, clamping the value to avoid overflow. A clamped value is still
+// invalid, because the state machine accepts a much smaller range.
 func rotationPeriod(seconds int64) time.Duration {
 	return time.Duration(max(-1, min(seconds, math.MaxInt64/int64(time.Second)))) * time.Second
 }
 
-// keysDelayedByLogTime returns the keys whose next rotation is more than their period away, because the log's time is ahead.
+// keysDelayedByLogTime returns the keys whose next rotation is more than one period away because the log time is
+// ahead of now. The log time follows the leader's clock, but does not go back when that clock is corrected.
 func keysDelayedByLogTime(view *fsm.View, now time.Time) (late examples) {
 	tolerated := now.Add(keys.RotationGracePeriod).UnixMilli()
 	if view.Time() <= tolerated {
@@ -35,9 +37,9 @@ func keysDelayedByLogTime(view *fsm.View, now time.Time) (late examples) {
 	return late
 }
 
-// scheduleWarnings counts and names the keys that should have been rotated.
+// scheduleWarnings warns about scheduled rotations that are overdue, delayed or stalled. It sets counts.Overdue.
 func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.KeyCounts) {
-	if view.Rebuilding() { // schedules wait for its end
+	if view.Rebuilding() { // scheduled rotation is suspended during a rebuild
 		return
 	}
 	var overdue examples
@@ -46,15 +48,18 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 	}
 	late := keysDelayedByLogTime(view, now)
 	counts.Overdue = overdue.count + late.count
-	w.add(api.TopicRotation, late.count > 0, "the scheduled rotation of %s has stopped until %s, because a clock was ahead: %s. "+
-		"Rotate by hand (nodectl key rotate NAME), or set the log's time back: see docs/repair/repair-start.md#correct-a-clock",
+	w.add(api.TopicRotation, late.count > 0,
+		"the scheduled rotation of %s has stopped until %s, because a clock was ahead: %s. "+
+			"Rotate by hand (nodectl key rotate NAME), or set the log's time back: see docs/repair/repair-start.md#correct-a-clock",
 		words.Count(late.count, "key"), local.FromLogTime(view.Time()).Format(time.RFC3339), late)
-	w.add(api.TopicRotation, overdue.count > 0, "the scheduled rotation of %s is overdue: %s. nodectl key rotate NAME says what stands in its way",
+	w.add(api.TopicRotation, overdue.count > 0,
+		"the scheduled rotation of %s is overdue: %s. nodectl key rotate NAME says what stands in its way",
 		words.Count(overdue.count, "key"), overdue)
 	var stalled examples
 	for _, key := range view.StalledSchedules(now.UnixMilli()) {
 		stalled.add(func() string { return key.Name })
 	}
-	w.add(api.TopicRotation, stalled.count > 0, "the schedule of %s waits, because the newest version is deleted: %s. It goes on after nodectl key rotate NAME",
+	w.add(api.TopicRotation, stalled.count > 0,
+		"the schedule of %s waits, because the newest version is deleted: %s. It goes on after nodectl key rotate NAME",
 		words.Count(stalled.count, "key"), stalled)
 }

@@ -1,5 +1,13 @@
-// Package httpapi answers the HTTP API. It identifies the caller, reads the request, calls the
-// package that carries it out, and writes the answer. It decides nothing else.
+// Package httpapi serves a node's HTTP API, whose routes and JSON types are defined in package api. It identifies
+// the caller, decodes the request, calls the package that implements the operation, and encodes the response.
+// It also assembles the node's status, warnings and metrics.
+//
+// Start with [Server.HandleRequest], through which every HTTP request passes, and [Endpoints], which maps routes to
+// handlers. [Direct] calls the same handlers without HTTP.
+//
+// A request is authorised for its route before its body is read. The unix socket is served even while the node is
+// sealed, that is, before it has the seal secret that decrypts its files. A handler that can run in that state must
+// check [local.Node.SealedErr] before it uses a component from [Server.SetUnsealedComponents].
 package httpapi
 
 import (
@@ -34,30 +42,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// Maximums of the API server.
+// Timeouts and limits of the HTTP servers.
 const (
 	readHeaderTimeout = 10 * time.Second
 	readTimeout       = 30 * time.Second
 	idleTimeout       = 2 * time.Minute
-	// requestTimeout limits one request, even one that makes a long key.
+	// requestTimeout limits the handling of a request. It allows for generating a large key.
 	requestTimeout = 2 * time.Minute
 	maxHeaderBytes = 16 << 10
-	// writeTimeout leaves time to send the answer after requestTimeout.
+	// writeTimeout leaves time to send the response after requestTimeout.
 	writeTimeout = requestTimeout + readTimeout
-	// shutdownTimeout is how long requests under way may take when the node stops.
+	// shutdownTimeout is how long in-flight requests may continue when the node stops.
 	shutdownTimeout = 3 * time.Second
 )
 
-// Server answers the HTTP API, on the node's port and on its unix socket. It identifies callers
-// and translates; other packages carry the requests out.
+// Server serves the HTTP API on the node's port and on its unix socket.
 type Server struct {
 	node      *local.Node
 	lifecycle Lifecycle
 	settings  Settings
 	parts     Components
 
-	// Set by Open, before the node is unsealed. The API answers before these parts can be built, so code that
-	// runs for a sealed node must ask Sealed before it reads one of these fields.
+	// SetUnsealedComponents sets these fields while the node is being unsealed. The API is already serving by then,
+	// so code that can run on a sealed node must check node.SealedErr before it reads them.
 	pins       *approval.PinnedOperators
 	device     *device.Device
 	keys       *keys.Keys
@@ -65,17 +72,17 @@ type Server struct {
 	audit      *audit.FileStore
 	orders     *orders.Executor
 
-	routes       map[string]endpoint // by pattern
-	routesByName map[string]endpoint // by name
+	routes       map[string]endpoint // keyed by "METHOD /path"
+	routesByName map[string]endpoint
 	plans        board.Board
 	Metrics      *metrics
-	closing      chan struct{} // closed when the node stops, so that no request waits any longer
-	socket       *http.Server  // set by StartSocket, even without a path
-	port         *http.Server  // nil: sealed
+	closing      chan struct{} // closed by Close, to wake up requests that are waiting
+	socket       *http.Server  // set by StartSocket, even if no socket path is configured
+	port         *http.Server  // set by Serve; nil while the node is sealed
 
-	prepared    atomic.Pointer[preparation] // nil until the local administrator names operators
-	transferMu  sync.Mutex                  // held by transferLeadership
-	fetchLimits sync.Map                    // a *fetchLimit for each fetcher's fingerprint
+	prepared    atomic.Pointer[preparation] // nil until prepareNode succeeds
+	transferMu  sync.Mutex                  // held during a leadership transfer
+	fetchLimits sync.Map                    // maps a backup fetcher's fingerprint to its *fetchLimit
 }
 
 // Components are the parts that a node has even while it is sealed.
@@ -87,35 +94,46 @@ type Components struct {
 	Survey  *survey.Collector
 	Peers   *survey.Peers
 	Fencer  *recovery.Fencer
-	Sinks   *audit.Sinks     // nil: none
-	Logins  *login.Manager   // nil: none
-	Replica *hostlog.Replica // nil: the node has its own log
+	Sinks   *audit.Sinks     // nil if the node has no audit sinks
+	Logins  *login.Manager   // nil if the node does not accept logins
+	Replica *hostlog.Replica // nil unless the node uses a host program's log
 }
 
-// Lifecycle is what only the node as a whole can do.
+// Lifecycle provides the operations that involve the whole node. Package node implements it.
 type Lifecycle interface {
-	// InitCluster fills in Cluster, Member and Hosted. hostChecked says that all servers of a host can read the command.
+	// InitCluster creates a cluster, after filling in the Cluster, Member and Hosted fields of first. hostChecked
+	// is true if all servers of the host program are known to be able to decode the command.
 	InitCluster(ctx context.Context, first fsm.Init, hostChecked bool) error
 	Join(ctx context.Context, token *api.JoinToken) error
 	Unseal(ctx context.Context, seal *hsm.Secret) error
 	Reseal(ctx context.Context, present, next *hsm.Secret) error
+	// CheckSeal verifies a copy of the seal secret and records that the copy exists.
 	CheckSeal(copied *hsm.Secret) error
-	SealCopyVerifiedAt() *time.Time // when somebody last showed a copy of the seal secret; nil: never
-	Distrust() []error              // what is damaged in its records
+	// SealCopyVerifiedAt returns when a copy of the seal secret was last verified, or nil if none has been.
+	SealCopyVerifiedAt() *time.Time
+	// Distrust returns errors for the node's own records that are damaged or contradict the log.
+	Distrust() []error
+	// CertificateWarning describes a problem with the API's certificate, or returns "".
 	CertificateWarning() string
-	SpaceErr() error // which large file is not written, and why
+	// SpaceErr returns an error if a large file, such as a snapshot, cannot be written.
+	SpaceErr() error
 }
 
-// Settings are what the API shows of the node's configuration.
+// Settings holds the parts of the node's configuration that the API uses or reports.
 type Settings struct {
-	Dir    string // the data folder; empty in memory
-	Socket string // the path of the socket for local administration; empty for none
+	Dir    string // the data directory; empty for an in-memory node
+	Socket string // the path of the socket for local administration, if any
 
 	Digests map[string]string // see [api.NodeStatus.SettingDigests]
 }
 
+// New returns a server for n and registers it as the source of n's status reports. The server accepts no requests
+// until [Server.StartSocket] or [Server.Serve] is called.
 func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Components) *Server {
-	s := &Server{node: n, lifecycle: lifecycle, settings: settings, parts: parts, routes: map[string]endpoint{}, closing: make(chan struct{})}
+	s := &Server{
+		node: n, lifecycle: lifecycle, settings: settings, parts: parts,
+		routes: map[string]endpoint{}, closing: make(chan struct{}),
+	}
 	s.Metrics = newMetrics(s)
 	n.SetStatusReporter(local.StatusReporter{Report: s.statusReport, RefusedVersions: s.refusedVersions})
 	s.routesByName = Endpoints()
@@ -128,7 +146,8 @@ func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Components
 	return s
 }
 
-// Serve answers on a listener whose connections have done their TLS handshake.
+// Serve registers the handlers for calls from other members, and serves the API on listener in the background.
+// The listener's connections must have completed their TLS handshake.
 func (s *Server) Serve(listener net.Listener) {
 	s.registerPeerHandlers()
 	s.port = s.newHTTPServer(s.identifyTLSCaller)
@@ -141,21 +160,25 @@ func (s *Server) newHTTPServer(identify func(*http.Request, *fsm.View) Caller) *
 	protocols.SetHTTP1(true)
 	protocols.SetHTTP2(true)
 	return &http.Server{
-		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.HandleRequest(w, r, identify) }),
-		ReadHeaderTimeout: readHeaderTimeout, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			s.HandleRequest(w, r, identify)
+		}),
+		ReadHeaderTimeout: readHeaderTimeout, ReadTimeout: readTimeout,
+		WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
 		MaxHeaderBytes: maxHeaderBytes, Protocols: protocols,
 		ErrorLog:    slog.NewLogLogger(s.node.Logger().Handler(), slog.LevelDebug),
 		BaseContext: func(net.Listener) context.Context { return s.node.Context() },
 	}
 }
 
+// run serves listener until the server stops, and logs the error if the stop was unexpected.
 func (s *Server) run(server *http.Server, listener net.Listener) {
 	if err := server.Serve(listener); err != nil && !errors.Is(err, http.ErrServerClosed) && s.node.Context().Err() == nil {
 		s.node.Logger().Error("the API has stopped answering", "address", listener.Addr().String(), "reason", err)
 	}
 }
 
-// Close stops the API. Requests under way have shutdownTimeout to finish.
+// Close stops the API. In-flight requests have shutdownTimeout to finish.
 func (s *Server) Close() {
 	close(s.closing)
 	ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
@@ -170,9 +193,11 @@ func (s *Server) Close() {
 	}
 }
 
-// HandleRequest handles every request: it finds the route, identifies the caller, calls the endpoint,
-// and writes the answer.
-func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, identify func(*http.Request, *fsm.View) Caller) {
+// HandleRequest serves one HTTP request. It finds the route, identifies and authorises the caller, calls the
+// endpoint, and writes the response.
+func (s *Server) HandleRequest(
+	w http.ResponseWriter, req *http.Request, identify func(*http.Request, *fsm.View) Caller,
+) {
 	started := time.Now()
 	ctx := newRequestContext(req.Context(), started.Add(requestTimeout))
 	defer ctx.close()
@@ -183,11 +208,14 @@ func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, identif
 		s.writeError(w, err)
 		return
 	}
-	r := &request{server: s, node: s.node, route: e.route, http: req, writer: w, identify: identify, view: s.node.View()}
+	r := &request{
+		server: s, node: s.node, route: e.route, http: req, writer: w, identify: identify, view: s.node.View(),
+	}
 	r.caller = identify(req, r.view)
 	if row, ok := r.view.Cluster(); ok && r.caller.Role != api.Anyone {
 		w.Header().Set(api.HeaderMembers, api.Cluster{Incarnation: row.Incarnation, Changes: row.Changes}.Version())
 	}
+
 	var reply any
 	if err = r.authorise(ctx); err != nil {
 		r.recordRefusal(ctx, err)
@@ -198,6 +226,7 @@ func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, identif
 			err = r.wrapIfUnconfirmed(err)
 		}
 	}
+
 	code := ""
 	if err != nil {
 		code = string(s.writeError(w, err))
@@ -207,7 +236,8 @@ func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, identif
 	s.Metrics.observeRequest(e.route.Name, code, time.Since(started))
 }
 
-// findEndpoint answers HEAD with the route for GET. Package http leaves out the body.
+// findEndpoint returns the endpoint for r's method and path. HEAD uses the endpoint for GET, and package http
+// omits the body.
 func (s *Server) findEndpoint(r *http.Request) (endpoint, error) {
 	method := r.Method
 	if method == http.MethodHead {
@@ -218,14 +248,15 @@ func (s *Server) findEndpoint(r *http.Request) (endpoint, error) {
 	}
 	for _, route := range api.Routes() {
 		if route.Path == r.URL.Path {
-			return endpoint{}, &api.Error{Code: api.CodeBadRequest, Message: r.URL.Path + " does not answer " + r.Method, Hint: "ask for " + route.Pattern()}
+			return endpoint{}, &api.Error{Code: api.CodeBadRequest, Message: r.URL.Path + " does not answer " + r.Method,
+				Hint: "ask for " + route.Pattern()}
 		}
 	}
 	return endpoint{}, &api.Error{Code: api.CodeNotFound, Cause: api.CauseUnknownRoute,
 		Message: "there is no such route", Hint: "GET /openapi.json says which there are"}
 }
 
-// setNodeHeaders sets what every answer says about its node and its freshness.
+// setNodeHeaders sets the response headers for the node's ID, if it is known, and the state's age in seconds.
 func (s *Server) setNodeHeaders(w http.ResponseWriter, age float64) {
 	if s.node.SealedErr() == nil && s.node.ID() != [16]byte{} {
 		w.Header().Set(api.HeaderNode, s.node.ID().String())
@@ -233,8 +264,8 @@ func (s *Server) setNodeHeaders(w http.ResponseWriter, age float64) {
 	w.Header().Set(api.HeaderStateAge, strconv.FormatFloat(age, 'f', -1, 64))
 }
 
-// stateAge is the age for the header: 0 for a linearizable answer and for no other, -1 if there
-// never was a state.
+// stateAge returns the age of the node's state in seconds, for [api.HeaderStateAge]. The result is 0 only if fresh
+// is true, which means that the response is linearizable. It is -1 if the node has never had a state.
 func (s *Server) stateAge(fresh bool) float64 {
 	if fresh {
 		return 0
@@ -246,8 +277,12 @@ func (s *Server) stateAge(fresh bool) float64 {
 	return float64(max(age.Milliseconds(), 1)) / 1000
 }
 
-// SetUnsealedComponents gives the API the parts that a node has once it is unsealed.
-func (s *Server) SetUnsealedComponents(pins *approval.PinnedOperators, device *device.Device, keys *keys.Keys, ceremonies *ceremony.Manager, audit *audit.FileStore) {
+// SetUnsealedComponents supplies the components that exist only on an unsealed node. It must be called before the
+// node reports itself as unsealed.
+func (s *Server) SetUnsealedComponents(
+	pins *approval.PinnedOperators, device *device.Device, keys *keys.Keys,
+	ceremonies *ceremony.Manager, audit *audit.FileStore,
+) {
 	s.pins, s.device, s.keys, s.ceremonies, s.audit = pins, device, keys, ceremonies, audit
 	s.orders = &orders.Executor{Node: s.node, Pins: pins, Device: device, Keys: keys, Ceremonies: ceremonies}
 }

@@ -18,7 +18,11 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// maxSetupPeers bounds the connections that one check makes.
+// Set-up brings a new node into a cluster in three steps. The local administrator prepares the node by naming the
+// operators whom it should trust (prepareNode). An operator then checks it over the network (checkPrepared), and
+// sends it a signed plan that makes it create or join a cluster (enterByPlan).
+
+// maxSetupPeers limits the number of connections that one call of checkPrepared opens.
 const maxSetupPeers = 32
 
 func setupEndpoints() map[string]endpoint {
@@ -31,12 +35,14 @@ func setupEndpoints() map[string]endpoint {
 	}
 }
 
-// preparation is what the local administrator has said about the cluster that this node may enter.
+// preparation holds the local administrator's description of the cluster that this node may create or join.
 type preparation struct {
 	api.SetupPrepareRequest
-	set fsm.OperatorSet // without a cluster
+	set fsm.OperatorSet // the operators of the request; set.Cluster is zero
 }
 
+// prepareNode stores a preparation in memory, replacing any previous one. If the new cluster is to adopt the keys
+// on the node's card, it also takes an inventory of the card.
 func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (api.Ack, error) {
 	if r.server.hasCluster() {
 		return api.Ack{}, local.ErrHasCluster
@@ -66,14 +72,15 @@ func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (a
 	return api.Ack{}, nil
 }
 
-// hasCluster reports whether the node has begun a cluster or was admitted to one. An interrupted init is neither.
+// hasCluster reports whether the node has created a cluster or been admitted to one. An interrupted initialisation
+// does not count.
 func (s *Server) hasCluster() bool {
 	admitted := s.node.IsMember() && s.parts.Members.Directory.SeedNodes.Load() != nil
 	_, known := s.node.View().Cluster()
 	return admitted || known
 }
 
-// preparation returns nil if the node was not prepared, or has entered a cluster since.
+// preparation returns the node's preparation, or nil if it has none or already belongs to a cluster.
 func (s *Server) preparation() *preparation {
 	if s.hasCluster() {
 		return nil
@@ -81,7 +88,8 @@ func (s *Server) preparation() *preparation {
 	return s.prepared.Load()
 }
 
-// admitSetupOperator admits the operators that the local administrator has named to the routes of the set-up.
+// admitSetupOperator reports whether the request is for a set-up route and comes from an operator named in the
+// node's preparation. If so, it sets the role and name in r.caller.
 func (r *request) admitSetupOperator() bool {
 	p := r.server.preparation()
 	routes := []string{api.SetupCheck, api.SetupEnter, api.PlanList, api.PlanShow, api.PlanPost}
@@ -95,6 +103,8 @@ func (r *request) admitSetupOperator() bool {
 	return named
 }
 
+// checkPrepared returns the node's set-up state. A prepared node also checks its device, its audit sinks and its
+// connectivity to q.Peers, and lists the problems. A node that already has a cluster only describes itself.
 func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (api.SetupState, error) {
 	p := r.server.preparation()
 	card, err := r.server.device.ReadInventory()
@@ -112,6 +122,8 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	if len(q.Peers) > maxSetupPeers {
 		return api.SetupState{}, local.Malformed("peers: %d at most", maxSetupPeers)
 	}
+
+	// problems[0] is for this node, and problems[i+1] for peer i. A peer that is not a member yet counts as reachable.
 	problems := make([]error, len(q.Peers)+1)
 	var dialling sync.WaitGroup
 	for i, peer := range q.Peers {
@@ -131,10 +143,11 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		APIAddress: r.node.APIAddress(), HostLog: r.server.describeHost(),
 	}
 	r.server.addCapabilities(&state)
-	for _, sink := range r.server.parts.Sinks.States() { // only this process sees its sandbox
+	for _, sink := range r.server.parts.Sinks.States() { // checked here, because only this process sees its sandbox
 		path, isFile := strings.CutPrefix(sink.Name, "file:")
 		if sink.Required && isFile && isReadOnly(path) {
-			problems = append(problems, fmt.Errorf("its audit sink %s is read-only: see ReadWritePaths of its unit", path))
+			problems = append(problems,
+				fmt.Errorf("its audit sink %s is read-only: see ReadWritePaths of its unit", path))
 		}
 	}
 	for _, err := range problems {
@@ -145,7 +158,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	return state, nil
 }
 
-// addCapabilities adds the node's settings, and what its device can hold.
+// addCapabilities adds the node's highest command version, its settings and its device's capabilities to state.
 func (s *Server) addCapabilities(state *api.SetupState) {
 	capabilities := s.device.Capabilities()
 	state.ReadsTo = s.node.MaxCommandVersion()

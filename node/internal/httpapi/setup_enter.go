@@ -17,6 +17,8 @@ func notAllowed(format string, args ...any) error {
 	return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf(format, args...)}
 }
 
+// enterByPlan makes a prepared node create or join a cluster, as an approved plan specifies. If q.TransferLead is
+// set, it only transfers the leadership of the host program's log.
 func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api.Ack, error) {
 	p := r.server.preparation()
 	if p == nil {
@@ -36,7 +38,7 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 	return api.Ack{}, err
 }
 
-// initCluster begins the cluster with the terms of a plan's first step.
+// initCluster creates the cluster with the terms of a plan's first step. For hostChecked, see [Lifecycle].
 func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc.Init, hostChecked bool) (err error) {
 	var first fsm.Init
 	if terms.Policy != nil {
@@ -52,15 +54,20 @@ func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc
 		}
 		first.RebuiltFrom = append(first.RebuiltFrom, dkek.ClusterID(id))
 	}
-	q := api.InitRequest{Name: terms.Name, Operators: p.Operators, Approvals: p.Approvals, DualControl: terms.DualControl}
+	q := api.InitRequest{
+		Name: terms.Name, Operators: p.Operators, Approvals: p.Approvals, DualControl: terms.DualControl,
+	}
 	_, err = r.createCluster(ctx, &q, first, hostChecked)
 	return err
 }
 
-// verifyPlan returns the plan of a request, if enough of the named operators have signed it for this node.
+// verifyPlan parses and returns the plan in q. Enough of the preparation's operators must have signed the plan, and
+// the caller must be its author. The plan must add this node, be unexpired, and match the preparation's cluster ID
+// if there is one.
 func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc.Document, error) {
 	id, signers := []byte(api.PlanID(q.Plan)), 0
 	for _, o := range p.set.Operators {
+		// Ignore surplus signatures, to bound the cost of verification.
 		if slices.ContainsFunc(q.Signatures[:min(len(q.Signatures), len(p.Operators))], func(signature []byte) bool {
 			return fsm.VerifyMessage(o.Public, plandoc.DomainApproval, id, signature) == nil
 		}) {
@@ -89,7 +96,8 @@ func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc
 	}
 }
 
-// checkToken refuses a token that would lead the node to another cluster than the plan's, or to other operators.
+// checkToken returns an error unless the join token in text has the preparation's operators and leads to a member
+// of the plan's cluster that is not marked as stolen.
 func (p *preparation) checkToken(doc *plandoc.Document, text string) error {
 	token, err := api.ParseJoinToken(text)
 	if err != nil {

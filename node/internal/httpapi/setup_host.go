@@ -10,7 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// describeHost returns what even a node in no cluster knows about the host's log; nil if it has its own log.
+// describeHost describes the Raft log of the host program, which is the program that embeds this node. It works
+// even before the node has a cluster. It returns nil if the node has its own log.
 func (s *Server) describeHost() *api.HostLog {
 	if s.parts.Replica == nil {
 		return nil
@@ -28,7 +29,8 @@ func (s *Server) describeHost() *api.HostLog {
 	return h
 }
 
-// planCoversHostServers reports whether a plan has a node for each server of the host. The operators have then checked all builds.
+// planCoversHostServers reports whether a plan has a member for each server of the host program. If so, the
+// operators have checked the builds of all servers.
 func (s *Server) planCoversHostServers(doc *plandoc.Document) bool {
 	h := s.describeHost()
 	return h != nil && len(h.Servers) > 0 && !slices.ContainsFunc(h.Servers, func(server api.HostServer) bool {
@@ -36,7 +38,8 @@ func (s *Server) planCoversHostServers(doc *plandoc.Document) bool {
 	})
 }
 
-// transferLeadership lets the node that begins the cluster of a plan lead the host's log, if this one does.
+// transferLeadership transfers the leadership of the host program's log to the node that creates the plan's
+// cluster. It does nothing if this node is not the leader or a transfer is already in progress.
 func (s *Server) transferLeadership(ctx context.Context, doc *plandoc.Document) error {
 	first, createsCluster := doc.InitTerms()
 	i := slices.IndexFunc(doc.Members, func(m plandoc.Member) bool { return createsCluster && m.ID == first.Node })
@@ -53,7 +56,7 @@ func (s *Server) transferLeadership(ctx context.Context, doc *plandoc.Document) 
 	if !ok || !log.MayTransfer() {
 		return &api.Error{Code: api.CodeUnsupported, Message: "its host offers no transfer now"}
 	}
-	// A host may allow only one attempt, so an operator who interrupts the command must not end it.
+	// A host program may allow only one attempt, so an operator who interrupts the command must not cancel it.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), local.ProposeTimeout)
 	defer cancel()
 	return log.Transfer(ctx, doc.Members[i].Name)

@@ -8,7 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
-// DescribeKey returns a key from the newest state that is available.
+// DescribeKey describes a key for an in-process caller, using the newest state that is available.
 func (s *Server) DescribeKey(ctx context.Context, ref string) (api.Key, error) {
 	r := &request{server: s, node: s.node}
 	if err := r.refreshView(ctx); err != nil {
@@ -21,7 +21,8 @@ func (s *Server) DescribeKey(ctx context.Context, ref string) (api.Key, error) {
 	return r.keyToWire(key, version.N), nil
 }
 
-// ListKeys yields the keys of a query, whatever its limit, from the newest state that is available.
+// ListKeys returns an iterator over the keys that match q, using the newest state that is available.
+// It ignores q.Limit.
 func (s *Server) ListKeys(ctx context.Context, q api.KeyListQuery) (iter.Seq[api.Key], error) {
 	r := &request{server: s, node: s.node}
 	if err := r.refreshView(ctx); err != nil {
@@ -33,6 +34,7 @@ func (s *Server) ListKeys(ctx context.Context, q api.KeyListQuery) (iter.Seq[api
 		return nil, err
 	}
 	caller := s.node.SelfCaller()
+	// List is called only for its error: it rejects an empty result from a state that may be stale.
 	if _, _, err := s.keys.List(r.view, r.refreshErr, caller, filter); err != nil {
 		return nil, err
 	}

@@ -10,8 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 )
 
-// handleSign signs the inputs of one request, all with one version of the key, even if the key is
-// rotated meanwhile: the first signature decides which.
+// handleSign signs all inputs of a request with the same key version, even if the key is rotated meanwhile. The
+// first signature determines the version. If one of q.Inputs fails, the whole request fails, whereas each of
+// q.Items has its own result.
 func handleSign(ctx context.Context, r *request, q *api.SignRequest) (api.SignResponse, error) {
 	hash, err := parseHash(q.Hash)
 	if err != nil {

@@ -10,9 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
 )
 
-// StartSocket opens the unix socket for local administration. It has mode 0600, and only this
-// process's own user and root get an answer. The data folder is locked by now, so a socket that
-// is there already was left behind by a crash.
+// StartSocket serves the API on the unix socket for local administration, if a path is configured. The socket has
+// mode 0600, and accepts only root and this process's user. The data directory must already be locked, so that an
+// existing socket can be assumed to be left over from a crash.
 func (s *Server) StartSocket() error {
 	s.socket = s.newHTTPServer(identifySocketCaller)
 	path := s.settings.Socket
@@ -23,22 +23,27 @@ func (s *Server) StartSocket() error {
 	if err != nil {
 		return &SocketError{path, err}
 	}
-	restricted := &ownerListener{UnixListener: listener, onReject: func(why error) { s.node.Logger().Warn("socket: a caller was refused", "reason", why) }}
+	restricted := &ownerListener{UnixListener: listener, onReject: func(why error) {
+		s.node.Logger().Warn("socket: a caller was refused", "reason", why)
+	}}
 	s.node.Go(func(context.Context) { s.run(s.socket, accept.WithRetry(restricted, s.node.Logger())) })
 	return nil
 }
 
-// DialSocket returns a connection in memory that is served like one to the socket.
+// DialSocket returns an in-memory connection that is served like a connection to the unix socket.
+// [Server.StartSocket] must have been called.
 func (s *Server) DialSocket() (net.Conn, error) {
 	clientConn, serverConn := net.Pipe()
 	listener := &singleConnListener{conn: serverConn}
-	if err := s.socket.Serve(listener); listener.conn != nil { // Serve returns at once; the connection lives on
+	// Serve returns as soon as the second Accept fails, but the first connection continues to be served.
+	// If Serve did not accept it, the server is closed.
+	if err := s.socket.Serve(listener); listener.conn != nil {
 		return nil, &net.OpError{Op: "dial", Net: "unix", Err: err}
 	}
 	return clientConn, nil
 }
 
-// singleConnListener is a listener that accepts one connection, and then fails.
+// singleConnListener is a listener that accepts one connection and then fails.
 type singleConnListener struct{ conn net.Conn }
 
 func (l *singleConnListener) Close() error   { return nil }
@@ -51,8 +56,8 @@ func (l *singleConnListener) Accept() (conn net.Conn, err error) {
 	return conn, err
 }
 
-// ownerListener accepts only connections of this process's user and of root. The mode of the socket
-// should be enough, but a mode can be changed by mistake.
+// ownerListener accepts connections only from root and this process's user. The socket's file mode should already
+// ensure that, but it can be changed by mistake.
 type ownerListener struct {
 	*net.UnixListener
 	onReject func(error)
@@ -76,7 +81,7 @@ func (l *ownerListener) Accept() (net.Conn, error) {
 	}
 }
 
-// SocketError is a unix socket that cannot be opened where it was configured.
+// SocketError reports that the unix socket could not be opened at the configured path.
 type SocketError struct {
 	Path string
 	Err  error

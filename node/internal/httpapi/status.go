@@ -14,9 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Status is what this node knows of the cluster and itself. It is made of a state, fresh or
-// not, and of what members answer within a moment. So there is one even if the node is sealed
-// or without a quorum.
+// Status returns the status of the cluster and of this node. It combines view with the reports of the members that
+// respond within a short timeout, so it works even if the node is sealed or has no quorum. fresh is true if view
+// comes from a linearizable read.
 func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
 	var refreshes sync.WaitGroup
 	refreshes.Go(func() { s.parts.Drills.Refresh(ctx, view) })
@@ -27,16 +27,18 @@ func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Sta
 	return s.cachedStatus(view, fresh)
 }
 
-// cachedStatus is Status with the members' last reports, and asks none of them.
+// cachedStatus is like Status, but uses the members' cached reports instead of querying them.
 func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	n := s.node
 	health := s.Health()
 	status := api.Status{
-		Cluster: s.clusterInfo(view), Quorum: health.Quorum && s.node.MajorityCanWrite(view), StateAgeSeconds: s.stateAge(fresh),
+		Cluster: s.clusterInfo(view), Quorum: health.Quorum && s.node.MajorityCanWrite(view),
+		StateAgeSeconds: s.stateAge(fresh),
 		Node: api.NodeStatus{
 			Name: n.Name(), Address: n.AdvertiseAddress(), State: health.State, Missing: health.Missing,
 			Cause: health.Cause, Version: health.Version,
-			Embedded: local.IsEmbedded(), Time: n.Now().UTC(), Disk: datadir.DiskUsage(s.settings.Dir), SealCopyChecked: s.lifecycle.SealCopyVerifiedAt(),
+			Embedded: local.IsEmbedded(), Time: n.Now().UTC(), Disk: datadir.DiskUsage(s.settings.Dir),
+			SealCopyChecked: s.lifecycle.SealCopyVerifiedAt(),
 		},
 		LogTime: local.FromLogTime(view.Time()),
 	}
@@ -52,6 +54,7 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	status.HostLog, status.Node.BackupTooOld = s.hostLog(view), n.IsHostBackupTooOld()
 	status.Quorum = status.Quorum && s.hostLeaderErr(view, status.HostLog) == nil
 	status.Node.Silent, _ = s.parts.Members.UnreachableMembers()
+
 	times := newLogTimes(view)
 	status.Members = s.memberRows(view, times)
 	status.DKEK = s.dkekStatus(view, times)
@@ -80,7 +83,7 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	return status
 }
 
-// clusterInfo is what clients keep in their cluster file.
+// clusterInfo returns the cluster's identity and members, which clients store in their cluster file.
 func (s *Server) clusterInfo(view *fsm.View) api.Cluster {
 	c := api.Cluster{Members: []api.Endpoint{}}
 	if row, ok := view.Cluster(); ok {
@@ -91,13 +94,15 @@ func (s *Server) clusterInfo(view *fsm.View) api.Cluster {
 		c.ID = entering.String()
 	}
 	for _, m := range local.SortedMembers(view) {
-		c.Members = append(c.Members, api.Endpoint{ID: m.ID.String(), Name: m.Name, Address: s.apiAddressOf(m), Fingerprint: m.Fingerprint.String()})
+		c.Members = append(c.Members, api.Endpoint{
+			ID: m.ID.String(), Name: m.Name, Address: s.apiAddressOf(m), Fingerprint: m.Fingerprint.String(),
+		})
 	}
 	return c
 }
 
-// apiAddressOf is where a member's API answers. If the member has not said so, it is the member's
-// own address: most have one port for both.
+// apiAddressOf returns the address of a member's API. If the member has not reported one, it falls back to the
+// member's peer address, since most nodes use one port for both.
 func (s *Server) apiAddressOf(m *fsm.Member) string {
 	if m.ID == s.node.ID() {
 		return s.node.APIAddress()
@@ -118,8 +123,10 @@ func (s *Server) memberRows(view *fsm.View, times *logTimes) []api.Member {
 	for _, m := range local.SortedMembers(view) {
 		report := s.node.MemberStatus(m.ID)
 		wire := api.Member{
-			ID: m.ID.String(), Name: m.Name, Address: local.NormaliseAddress(m.Addr), APIAddress: s.apiAddressOf(m), Fingerprint: m.Fingerprint.String(),
-			Suffrage: "nonvoter", Leader: m.ID.String() == leader, Reachable: s.node.IsReachable(m.ID), State: report.State, Version: report.BuildVersion,
+			ID: m.ID.String(), Name: m.Name, Address: local.NormaliseAddress(m.Addr), APIAddress: s.apiAddressOf(m),
+			Fingerprint: m.Fingerprint.String(),
+			Suffrage:    "nonvoter", Leader: m.ID.String() == leader, Reachable: s.node.IsReachable(m.ID),
+			State: report.State, Version: report.BuildVersion,
 			ReadsTo: m.ReadsTo, ClockAheadSeconds: clocks.SkewSeconds(m.Name),
 			Share: shareToWire(m.Share, times), JoinedAt: times.at(m.Added), Removal: s.removalStatus(view, m),
 		}
@@ -156,7 +163,7 @@ func (s *Server) deviceRows(view *fsm.View, times *logTimes) []api.Device {
 	return devices
 }
 
-// deviceReportedAt is when a member last said how its device is.
+// deviceReportedAt returns when the state of a member's device was last reported, or the zero time if that is unknown.
 func (s *Server) deviceReportedAt(id dkek.NodeID) time.Time {
 	if id != s.node.ID() {
 		return s.node.CachedReport(id).RespondedAt().UTC()
@@ -169,12 +176,12 @@ func (s *Server) deviceReportedAt(id dkek.NodeID) time.Time {
 	return time.Time{}
 }
 
-// logTimes finds when a log index was, by the audit records, which carry both.
+// logTimes maps log indexes to times by searching the audit records, which contain both.
 type logTimes struct{ view *fsm.View }
 
 func newLogTimes(view *fsm.View) *logTimes { return &logTimes{view} }
 
-// record returns the audit record with this number, or the next one.
+// record returns the first audit record whose sequence number is at least seq, or nil if there is none.
 func (t *logTimes) record(seq uint64) *fsm.AuditRecord {
 	for r := range t.view.Audit(seq) {
 		return r
@@ -182,7 +189,8 @@ func (t *logTimes) record(seq uint64) *fsm.AuditRecord {
 	return nil
 }
 
-// firstSeqAfter returns the number of the first audit record after a log index. There may be none with it yet.
+// firstSeqAfter returns the sequence number of the first audit record after a log index. That record may not
+// exist yet.
 func (t *logTimes) firstSeqAfter(index uint64) uint64 {
 	head, _ := t.view.AuditHead()
 	count := t.view.Count(fsm.TableAudit)
@@ -193,7 +201,8 @@ func (t *logTimes) firstSeqAfter(index uint64) uint64 {
 	}))
 }
 
-// at is the log's time at an index; zero if the audit records do not go back that far.
+// at returns the time of the last audit record at or before a log index. It returns the zero time if the retained
+// records do not go back that far.
 func (t *logTimes) at(index uint64) time.Time {
 	if r := t.record(t.firstSeqAfter(index) - 1); r != nil && r.Index <= index {
 		return local.FromLogTime(r.Time)

@@ -9,7 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 )
 
-// sinkWarnings warns of this node's audit sinks.
+// sinkWarnings warns if one of this node's audit sinks is failing or is missing records, or if the policy requires
+// a sink that the node does not have.
 func (s *Server) sinkWarnings(w *warnings) {
 	if s.node.CheckRequiredSink() != nil {
 		w.addCause(api.TopicAudit, api.CauseSinkMissing, "on this node: key operations and changes are refused, "+
@@ -35,7 +36,7 @@ func (s *Server) sinkWarnings(w *warnings) {
 	}
 }
 
-// sinkMetrics are the figures of each audit sink.
+// sinkMetrics is a Prometheus collector that exports the metrics in sinkTable for each audit sink.
 type sinkMetrics struct{ server *Server }
 
 type sinkMetric struct {
@@ -49,11 +50,13 @@ func sinkTable() []sinkMetric {
 		return prometheus.NewDesc(name, help, []string{"sink", "mode"}, nil)
 	}
 	return []sinkMetric{
-		{desc("keycustodian_audit_sink_up", "1 where an audit sink took the last records that it was sent."), prometheus.GaugeValue,
+		{desc("keycustodian_audit_sink_up", "1 where an audit sink took the last records that it was sent."),
+			prometheus.GaugeValue,
 			func(s audit.SinkState) float64 { return boolToFloat(s.LastError == "") }},
 		{desc("keycustodian_audit_sink_behind", "Records that an audit sink has yet to get."), prometheus.GaugeValue,
 			func(s audit.SinkState) float64 { return float64(s.Backlog) }},
-		{desc("keycustodian_audit_sink_lost_total", "Records that an audit sink will never get."), prometheus.CounterValue,
+		{desc("keycustodian_audit_sink_lost_total", "Records that an audit sink will never get."),
+			prometheus.CounterValue,
 			func(s audit.SinkState) float64 { return float64(s.Lost) }},
 	}
 }
@@ -78,7 +81,8 @@ func (c sinkMetrics) Collect(out chan<- prometheus.Metric) {
 	}
 }
 
-// withAuditPending marks the answer to a revocation whose record a required sink lacks.
+// withAuditPending returns reply with AuditPending set, if its type has that field. The flag tells the caller that
+// a revocation has taken effect, but that its record has not reached a required audit sink.
 func withAuditPending(reply any) any {
 	switch r := reply.(type) {
 	case api.Ack:

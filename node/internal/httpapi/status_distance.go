@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// longestRoundTrip is the longest round trip to a member; 0 if none was measured.
+// longestRoundTrip returns the longest measured round-trip time to a member, or 0 if none was measured.
 func (s *Server) longestRoundTrip() (trip time.Duration) {
 	for _, d := range s.parts.Members.RoundTrips() {
 		trip = max(trip, d.RoundTrip)
@@ -21,7 +21,7 @@ func (s *Server) longestRoundTrip() (trip time.Duration) {
 	return trip
 }
 
-// distanceWarning warns of members that are farther away than this node's timeouts allow.
+// distanceWarning warns about members whose round-trip time is too long for this node's timeouts.
 func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	var far []string
 	for _, d := range s.parts.Members.RoundTrips() {
@@ -39,11 +39,15 @@ func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	if local.IsEmbedded() {
 		setting = "Config.Timing.RoundTrip"
 	}
+
+	// Suggest the longest round-trip time plus 25%, rounded up to a multiple of step.
 	const step = 100 * time.Millisecond
 	farthest := s.longestRoundTrip()
-	hint := fmt.Sprintf("Set %s to %v at every member, and restart them one by one", setting, min((farthest*5/4+step-1).Truncate(step), transport.MaxRoundTrip))
+	hint := fmt.Sprintf("Set %s to %v at every member, and restart them one by one",
+		setting, min((farthest*5/4+step-1).Truncate(step), transport.MaxRoundTrip))
 	if farthest > transport.MaxRoundTrip {
-		hint = fmt.Sprintf("%s cannot be more than %v: move the members closer together", setting, words.Duration(transport.MaxRoundTrip))
+		hint = fmt.Sprintf("%s cannot be more than %v: move the members closer together",
+			setting, words.Duration(transport.MaxRoundTrip))
 	}
 	w.add(api.TopicDistance, far != nil,
 		"on this node: the round trip to %s is longer than the %v for which its timeouts are set: leaders may not last, and changes may fail. %s",

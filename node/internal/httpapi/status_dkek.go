@@ -16,7 +16,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// dkekStatus is the public state of the DKEK and of its shares.
+// dkekStatus returns the public state of the DKEK (device key encryption key) and its shares.
+//
+// A sharing is one division of the DKEK into shares. It is staged once the holders have their shares, and proven
+// once the shares have been shown to work in a device. A key check value (KCV) identifies a DKEK.
 func (s *Server) dkekStatus(view *fsm.View, times *logTimes) api.DKEK {
 	d := api.DKEK{State: "none", Holders: []api.ShareHolder{}, FormerDevices: apiform.FormerDevices(view)}
 	facts := s.parts.Survey.Facts(view)
@@ -44,10 +47,12 @@ func (s *Server) dkekStatus(view *fsm.View, times *logTimes) api.DKEK {
 		d.FormerOperators = append(d.FormerOperators, o.Name)
 	}
 	d.FormerOperators = slices.Compact(slices.Sorted(slices.Values(d.FormerOperators)))
+
+	// d.Files lists the known share files outside the cluster. In these cases there may be others.
 	if former, ok := view.FormerSharing(); ok && len(wrapping) > 1 && mayBeImported(view, former) {
-		d.FilesIncomplete = true // the files from which it was imported still open keys
+		d.FilesIncomplete = true // the files from which the former DKEK was imported can still unwrap keys
 	} else if proven.Plan.Origin == dkek.Single && mayBeImported(view, proven) {
-		d.FilesIncomplete = true // Origin does not tell
+		d.FilesIncomplete = true // d.Origin does not reveal a possible import
 	} else if len(wrapping) > 2 {
 		d.FilesIncomplete = true // members exchange only the records of the last two DKEKs
 	}
@@ -72,8 +77,9 @@ func (s *Server) dkekStatus(view *fsm.View, times *logTimes) api.DKEK {
 	return d
 }
 
-// mayBeImported reports whether the DKEK of a sharing may have come from files. The origin "single" replaces both
-// others, so then the first sharing or its ceremony must show that it was generated. A rekey always generates it.
+// mayBeImported reports whether the DKEK of a sharing may have been imported from share files. The origin "single"
+// overwrites "dealt" and "imported". In that case an import is assumed unless the DKEK's first sharing, or that
+// sharing's ceremony, shows otherwise. A rekey, which sets Plan.Former, always generates its DKEK.
 func mayBeImported(view *fsm.View, s *fsm.SharingRow) bool {
 	if s.Plan.Origin != dkek.Single || s.Plan.Former != nil {
 		return s.Plan.Origin == dkek.Imported
@@ -91,12 +97,13 @@ func mayBeImported(view *fsm.View, s *fsm.SharingRow) bool {
 	return true
 }
 
-// stagedAfter returns a sharing that all holders have, but not all have proven yet. There is
-// none if an open ceremony may still prove it, or if a holder is no member: all holders are
-// needed for that.
+// stagedAfter returns a staged sharing that is newer than proven and needs a drill to prove it. It skips a sharing
+// whose ceremony is open and may still prove it. It also skips one with a holder that is no longer a member,
+// because the proof needs all holders.
 func stagedAfter(view *fsm.View, proven *fsm.SharingRow) (*fsm.SharingRow, bool) {
 	for s := range view.Sharings() {
-		if s.Status != fsm.SharingStaged || s.Plan.Epoch <= proven.Plan.Epoch || !local.AllHoldersAreMembers(view, s.Plan.Holders) {
+		if s.Status != fsm.SharingStaged || s.Plan.Epoch <= proven.Plan.Epoch ||
+			!local.AllHoldersAreMembers(view, s.Plan.Holders) {
 			continue
 		}
 		if c, ok := view.Ceremony(s.Ceremony); !ok || c.Outcome != fsm.OutcomeOpen {
@@ -106,9 +113,8 @@ func stagedAfter(view *fsm.View, proven *fsm.SharingRow) (*fsm.SharingRow, bool)
 	return nil, false
 }
 
-// reshareReasons says why a reshare is due: what the state recorded, members without a share,
-// holders that are gone, holders whose present key can no longer be traced to the one in the
-// sharing, and shares that cannot be read.
+// reshareReasons returns the reasons why the shares should be replaced, separated by semicolons, or "" if there
+// are none.
 func reshareReasons(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) string {
 	proven, ok := view.ProvenSharing()
 	if !ok {
@@ -130,7 +136,8 @@ func reshareReasons(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) st
 		case !ok:
 			removed = append(removed, local.MemberName(view, h.Node))
 		case !approval.HasRotationChain(view, h.Node, h.Fingerprint, m.Fingerprint):
-			// no node accepts a share from it: see requestAndVerifyShare in package ceremony
+			// The holder's current node key cannot be traced back to its key in the sharing, so no node accepts
+			// its share. See requestAndVerifyShare in package ceremony.
 			untraceable = append(untraceable, m.Name)
 		case m.LostShareOf(&proven.Plan):
 			unreadable = append(unreadable, m.Name)
@@ -141,8 +148,10 @@ func reshareReasons(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) st
 		text  string
 	}{
 		{without, "without a share: "}, {removed, "holders that are no members any more: "},
-		{untraceable, "holders whose rotations are no longer remembered: "}, {unreadable, "shares that cannot be read: "},
-		{membersUnableToErase(view, proven), "members that cannot erase their former shares, as a ceremony of the present ones is no longer remembered: "},
+		{untraceable, "holders whose rotations are no longer remembered: "},
+		{unreadable, "shares that cannot be read: "},
+		{membersUnableToErase(view, proven),
+			"members that cannot erase their former shares, as a ceremony of the present ones is no longer remembered: "},
 	} {
 		if len(part.names) > 0 {
 			reasons = append(reasons, part.text+strings.Join(part.names, ", "))
@@ -154,8 +163,9 @@ func reshareReasons(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) st
 	return strings.Join(reasons, "; ")
 }
 
-// membersUnableToErase names the members that have not erased a former share and cannot check the
-// approvals of the sharing in force any more. Command versions before 7 forgot such ceremonies.
+// membersUnableToErase returns the names of the members that have a superseded share and cannot erase it. They
+// would first have to verify the approvals of the current sharing, but a ceremony with those approvals has been
+// pruned from the state. Command versions before 7 prune such ceremonies.
 func membersUnableToErase(view *fsm.View, proven *fsm.SharingRow) (names []string) {
 	for _, m := range local.SortedMembers(view) {
 		for s := range view.Sharings() {
@@ -165,9 +175,12 @@ func membersUnableToErase(view *fsm.View, proven *fsm.SharingRow) (names []strin
 			}
 		}
 	}
-	if names == nil || proven.Ceremony == (fsm.CeremonyID{}) { // a restore put it in force
+	if names == nil || proven.Ceremony == (fsm.CeremonyID{}) { // a sharing installed by a restore has no ceremony
 		return nil
 	}
+
+	// Verification needs the ceremony that dealt the sharing, the one whose approvals it inherited, and those in
+	// which the shares were proven.
 	isPruned := func(id fsm.CeremonyID) bool { _, ok := view.Ceremony(id); return !ok }
 	dealt, ok := view.Ceremony(proven.Ceremony)
 	if !ok {
@@ -185,8 +198,8 @@ func membersUnableToErase(view *fsm.View, proven *fsm.SharingRow) (names []strin
 	return nil
 }
 
-// failureTolerance counts what can still be lost. A member that does not answer, or cannot write, counts
-// as lost already.
+// failureTolerance returns how many more nodes, shares, operator keys and approver keys the cluster can lose.
+// A member that is unreachable, lagging or unable to write counts as already lost.
 func (s *Server) failureTolerance(view *fsm.View) api.CanLose {
 	if _, ok := view.Cluster(); !ok {
 		return api.CanLose{}
@@ -208,7 +221,8 @@ func (s *Server) failureTolerance(view *fsm.View) api.CanLose {
 	return spare
 }
 
-// provisionStatus says whether a blank device could be filled now, and by whom.
+// provisionStatus reports whether the DKEK could be loaded into a blank device now, and which holders could supply
+// the shares. quorum is true if the cluster can commit changes.
 func (s *Server) provisionStatus(view *fsm.View, quorum bool) api.Restore {
 	r := api.Restore{Holders: []string{}}
 	cluster, ok := view.Cluster()
@@ -225,7 +239,7 @@ func (s *Server) provisionStatus(view *fsm.View, quorum bool) api.Restore {
 	facts := survey.ReportedFacts(s.node, view)
 	r.Needed, r.Holders, r.Why = proven.Plan.Threshold, append(r.Holders, facts.Current.Holders(safety.ShareAvailable)...), facts.DescribeShareShortage()
 	switch r.Possible = r.Why == ""; {
-	case !r.Possible:
+	case !r.Possible: // r.Why already describes the shortage of shares
 	case !quorum:
 		r.Possible, r.Why = false, "there is no quorum to record a release"
 	case s.node.HostRestoredErr() != nil:
@@ -239,11 +253,11 @@ func (s *Server) provisionStatus(view *fsm.View, quorum bool) api.Restore {
 	return r
 }
 
-// anyMemberCanAudit reports whether a member answers whose required audit sinks work.
+// anyMemberCanAudit reports whether some member can take part in the log and has no failing required audit sink.
 func (s *Server) anyMemberCanAudit(view *fsm.View) bool {
 	for m := range view.Members() {
 		report := s.node.MemberStatus(m.ID)
-		// Below command version 7 only Missing tells it, unless the member lacks something else too.
+		// Before command version 7, a sink failure appears only in Problem, where another problem can hide it.
 		fails := report.AuditSinkFailing || causes.IsSinkFailure(report.Problem)
 		if s.node.CanParticipate(m.ID) && !fails {
 			return true
@@ -252,8 +266,8 @@ func (s *Server) anyMemberCanAudit(view *fsm.View) bool {
 	return false
 }
 
-// unknownStateReason says why this node cannot tell whether something exists that its state lacks; empty if
-// it can tell.
+// unknownStateReason explains why something that is missing from this node's state may nevertheless exist.
+// It returns "" if the node is unsealed and has received the cluster's state.
 func (s *Server) unknownStateReason() string {
 	switch {
 	case s.node.SealedErr() != nil:

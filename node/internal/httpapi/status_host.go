@@ -14,15 +14,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// hostLog describes the log of the programs around the nodes. It is nil if the nodes have a log of
-// their own, or if this node does not know the members yet.
+// An embedded node can replicate through the Raft log of its host program. Each server of that program should
+// then have a custodian, that is, a node that is a member of the cluster.
+
+// hostLog describes the host program's log, including the servers that have no custodian. It returns nil if the
+// node has its own log or view does not list it as a member.
 func (s *Server) hostLog(view *fsm.View) *api.HostLog {
 	h := s.describeHost()
 	if _, known := view.Member(s.node.ID()); h == nil || !known {
 		return nil
 	}
 	for _, m := range h.Servers {
-		if _, ok := local.MemberByName(view, m.Name); !ok && m.Name != "" { // "": the program does not know its custodian's name
+		// The name is empty if the host program does not know the name of the server's custodian.
+		if _, ok := local.MemberByName(view, m.Name); !ok && m.Name != "" {
 			h.WithoutCustodian = append(h.WithoutCustodian, m.Name)
 		}
 	}
@@ -30,8 +34,8 @@ func (s *Server) hostLog(view *fsm.View) *api.HostLog {
 	return h
 }
 
-// votersWithoutCustodian counts the voters of the host's log that have no custodian. They count for
-// its majority, and no node can tell whether they run.
+// votersWithoutCustodian counts the voters of the host program's log that have no custodian. They count towards
+// the size of the majority, but no node can tell whether they are running.
 func (s *Server) votersWithoutCustodian(view *fsm.View) (count int) {
 	if log, hosted := s.node.HostLog(); hosted {
 		for _, m := range log.Members() {
@@ -43,7 +47,8 @@ func (s *Server) votersWithoutCustodian(view *fsm.View) (count int) {
 	return count
 }
 
-// hostLeaderErr says why the member that leads the host's log can change nothing here, or nil.
+// hostLeaderErr returns an error if the leader of the host program's log has no custodian or an unreachable one,
+// which blocks changes to the cluster. It returns nil if h is nil or the leader is unknown.
 func (s *Server) hostLeaderErr(view *fsm.View, h *api.HostLog) *hostlog.HostLeaderError {
 	if h == nil || h.Leader == "" {
 		return nil
@@ -58,28 +63,32 @@ func (s *Server) hostLeaderErr(view *fsm.View, h *api.HostLog) *hostlog.HostLead
 	return nil
 }
 
-// errUnreachable: a member did not answer when it was last asked.
+// errUnreachable means that a member did not respond to the most recent query.
 var errUnreachable = errors.New("it is down, or sealed")
 
-// hostWarnings says what an operator should know of the host's log.
+// hostWarnings adds the warnings about the host program's log. It adds none if h is nil.
 func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 	if h != nil && !slices.Contains(w.topics, api.TopicRestored) {
 		s.restoredWarning(w, view)
 	}
 	if leaderErr := s.hostLeaderErr(view, h); leaderErr != nil {
-		w.add(api.TopicLeader, true, "%v. Until another member leads, nothing can be changed, and no key can be made: %s", leaderErr, hostLeaderHint(leaderErr))
+		w.add(api.TopicLeader, true,
+			"%v. Until another member leads, nothing can be changed, and no key can be made: %s",
+			leaderErr, hostLeaderHint(leaderErr))
 	}
 	if h != nil && len(h.WithoutCustodian) > 0 {
-		w.add(api.TopicHost, true, "members of the host's log have no custodian in this cluster: %s. If one of them leads, nothing can be changed. "+
-			"For each of them: nodectl cluster token, and with that token, on its node, nodectl cluster join",
+		w.add(api.TopicHost, true,
+			"members of the host's log have no custodian in this cluster: %s. If one of them leads, nothing can be changed. "+
+				"For each of them: nodectl cluster token, and with that token, on its node, nodectl cluster join",
 			strings.Join(h.WithoutCustodian, ", "))
 	}
 }
 
-// restoredWarning warns if the program around this node was restored, and its custodians have not gone on.
+// restoredWarning warns if the host program was restored from a backup and the cluster has not been resumed.
 func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 	err := s.node.HostRestoredErr()
-	if err == nil && s.node.StateMayBeIncomplete() { // after a restart without a leader, only the node's own file tells it
+	if err == nil && s.node.StateMayBeIncomplete() {
+		// After a restart without a leader, only the node's own file shows that there was a restore.
 		err = s.node.NotCaughtUpError()
 	}
 	if !errors.Is(err, replog.ErrHostRestored) {
@@ -92,11 +101,13 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 		err, words.Duration(cluster.Policy.StaleTime()))
 }
 
-// hostLeaderHint says what to do about a member that leads a host's log and can change nothing.
+// hostLeaderHint returns advice on how to resolve leaderErr.
 func hostLeaderHint(leaderErr *hostlog.HostLeaderError) string {
 	const lead = "make another member lead, by the means of the program around the nodes"
 	if leaderErr.Cause == nil {
-		return fmt.Sprintf("%s; then nodectl cluster token, and with that token, on %.63s, nodectl cluster join", lead, leaderErr.Leader)
+		return fmt.Sprintf("%s; then nodectl cluster token, and with that token, on %.63s, nodectl cluster join",
+			lead, leaderErr.Leader)
 	}
-	return fmt.Sprintf("%s; or start the custodian of %.63s. If it waits for its seal secret: on that node, nodectl device enter seal", lead, leaderErr.Leader)
+	return fmt.Sprintf("%s; or start the custodian of %.63s. If it waits for its seal secret: on that node, nodectl device enter seal",
+		lead, leaderErr.Leader)
 }

@@ -11,15 +11,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/device"
 )
 
-// maxExamples is how many keys a warning names.
+// maxExamples is the maximum number of names that examples retains.
 const maxExamples = 5
 
-// examples counts keys, and names the first few.
+// examples counts the keys that a warning applies to, and retains the names of the first few.
 type examples struct {
 	count int
 	names []string
 }
 
+// add counts one key. It calls name only if the name will be retained.
 func (e *examples) add(name func() string) {
 	if e.count++; len(e.names) < maxExamples {
 		e.names = append(e.names, name())
@@ -33,7 +34,7 @@ func (e examples) String() string {
 	return strings.Join(e.names, ", ")
 }
 
-// weakVersionExamples names some of the weak versions, of which there are count.
+// weakVersionExamples returns the names of some key versions that can be guessed. count is their total number.
 func weakVersionExamples(view *fsm.View, count int) examples {
 	weak := examples{count: count}
 	for v := range view.WeakVersions() {
@@ -45,7 +46,8 @@ func weakVersionExamples(view *fsm.View, count int) examples {
 	return weak
 }
 
-// countKeys does not go through the keys: there may be a million.
+// countKeys returns the key statistics for the status. There may be a million keys, so it uses the counts that the
+// state maintains for each class of similar versions, instead of scanning the keys.
 func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 	counts := api.KeyCounts{Keys: view.Count(fsm.TableKeys), Older: view.RekeyCounts().Older}
 	cluster, ok := view.Cluster()
@@ -80,6 +82,8 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 			counts.OneHome += count
 		}
 	}
+
+	// The loop above assumed that every eligible device accepts a version. Correct the counts for refused versions.
 	for ref, refusedBy := range refused {
 		version, ok := view.Version(ref.Key, ref.N)
 		key, hasKey := view.KeyByID(ref.Key)
@@ -100,7 +104,8 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 	return counts
 }
 
-// deviceReports returns the members whose devices are full and work, and those whose devices have refused each version.
+// deviceReports summarises the members' reports on their devices. full lists the reachable members whose devices
+// work but are full. refused maps a key version to the members whose devices have refused to load it.
 func (s *Server) deviceReports(view *fsm.View) (full []*fsm.Member, refused map[fsm.VersionRef][]dkek.NodeID) {
 	refused = make(map[fsm.VersionRef][]dkek.NodeID)
 	for m := range view.Members() {
@@ -117,17 +122,23 @@ func (s *Server) deviceReports(view *fsm.View) (full []*fsm.Member, refused map[
 	return full, refused
 }
 
-// isShortByRefusals reports whether a version would be loaded on demand by enough devices, if none had refused it.
-func isShortByRefusals(view *fsm.View, key *fsm.Key, version *fsm.Version, full []*fsm.Member, refusing []dkek.NodeID) bool {
+// isShortByRefusals reports whether a version has too few copies only because of the refusing devices. A full
+// device that would load the version on demand counts as a copy.
+func isShortByRefusals(
+	view *fsm.View, key *fsm.Key, version *fsm.Version, full []*fsm.Member, refusing []dkek.NodeID,
+) bool {
 	holders, required := view.Coverage(version.Key, version.N), device.RequiredCopies(view, key)
 	canLoad := func(d *fsm.Device) bool { return d.CanLoad(key.Type, version) }
 	held, all := countCopies(holders, full, canLoad)
-	willing := slices.DeleteFunc(slices.Clone(full), func(m *fsm.Member) bool { return slices.Contains(refusing, m.ID) })
+	willing := slices.DeleteFunc(slices.Clone(full), func(m *fsm.Member) bool {
+		return slices.Contains(refusing, m.ID)
+	})
 	_, loadable := countCopies(holders, willing, canLoad)
 	return held+all >= required && held+loadable < required
 }
 
-// countCopies counts the devices that hold a version, and those of the full ones that would load it for a use.
+// countCopies returns the number of devices that hold a version, and the number of other devices that are full but
+// would load it on demand.
 func countCopies(holders []dkek.NodeID, full []*fsm.Member, canLoad func(*fsm.Device) bool) (held, loadable int) {
 	for _, m := range full {
 		if canLoad(m.Device) && !slices.Contains(holders, m.ID) {

@@ -11,10 +11,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// limitWarnings warns of each limit of the state that is nearly reached.
+// limitWarnings warns about each limit of the replicated state that is nearly reached. Among the keys that are near
+// the version limit, it names those with the most versions.
 func limitWarnings(w *warnings, view *fsm.View) {
 	for _, q := range view.Quotas() {
-		w.add(api.TopicLimit, fsm.NearLimit(q.Count, q.Limit), "%d of at most %d %s: %s", q.Count, q.Limit, q.What, q.Remedy)
+		w.add(api.TopicLimit, fsm.NearLimit(q.Count, q.Limit),
+			"%d of at most %d %s: %s", q.Count, q.Limit, q.What, q.Remedy)
 	}
 	versions := maps.Collect(view.ManyVersions())
 	var keys examples

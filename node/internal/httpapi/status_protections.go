@@ -10,7 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// addProtections completes a status with the table of protections, and with the facts that only this table needs.
+// addProtections adds the table of protections to status, along with the fields that only this table needs.
+// The table is derived from the other fields of status, so the caller must fill those in first.
 func (s *Server) addProtections(view *fsm.View, status *api.Status) {
 	facts := s.parts.Survey.Facts(view)
 	status.KeyClasses, status.Quarantine = facts.KeyClasses(), facts.Quarantined()
@@ -22,8 +23,9 @@ func (s *Server) addProtections(view *fsm.View, status *api.Status) {
 	status.Protections = safety.Protections(status)
 }
 
-// backupGap returns nil if no key version is later than a backup, which may be nil. It reads the audit records and not
-// the versions, of which there may be a million.
+// backupGap describes the key versions created since the newest backup, or returns nil if there are none. newest is
+// nil if there is no backup, and live is the number of versions that are not destroyed. It scans the audit records
+// instead of the versions, of which there may be a million.
 func backupGap(view *fsm.View, newest *api.Backup, live int) *api.BackupGap {
 	if live == 0 {
 		return nil
@@ -47,13 +49,14 @@ func backupGap(view *fsm.View, newest *api.Backup, live int) *api.BackupGap {
 	switch {
 	case newest == nil:
 		gap.Versions = live
-		for v := range view.AllVersions(fsm.VersionRef{}) { // any one, since it can be older than all audit records
+		// The versions may predate all retained audit records, so sample one to improve the estimate.
+		for v := range view.AllVersions(fsm.VersionRef{}) {
 			if created := local.FromLogTime(v.Created); gap.Since.IsZero() || created.Before(gap.Since) {
 				gap.Since = created
 			}
 			break
 		}
-	case times.at(newest.Index).IsZero():
+	case times.at(newest.Index).IsZero(): // the audit records do not go back to the backup
 		gap.AtLeast, gap.Since = true, newest.At
 	case gap.Versions == 0:
 		return nil
@@ -62,7 +65,8 @@ func backupGap(view *fsm.View, newest *api.Backup, live int) *api.BackupGap {
 	return &gap
 }
 
-// protectionWarnings warns of the rows that are bad. The tolerated failures have warnings of their own, with the causes.
+// protectionWarnings warns about each protection whose state is bad. It skips the row for failure tolerance, which
+// has separate warnings that include the causes.
 func protectionWarnings(w *warnings, rows []api.Protection) {
 	for _, row := range rows {
 		w.add(api.TopicProtection, row.State == api.ProtectionBad && row.Name != api.ProtectionFailures,
@@ -72,7 +76,8 @@ func protectionWarnings(w *warnings, rows []api.Protection) {
 
 func protectionDesc() *prometheus.Desc {
 	return prometheus.NewDesc("keycustodian_protection",
-		"Each row of the table of protections: 1 if it is good, 0 if it is bad, -1 if that is unknown.", []string{"name"}, nil)
+		"Each row of the table of protections: 1 if it is good, 0 if it is bad, -1 if that is unknown.",
+		[]string{"name"}, nil)
 }
 
 func collectProtections(out chan<- prometheus.Metric, rows []api.Protection) {

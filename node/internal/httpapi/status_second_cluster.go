@@ -6,7 +6,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// secondClusterWarnings warns if this node is fenced, and of each member that was declared lost but still runs.
+// secondClusterWarnings warns if this node is fenced, and about each member that a recovery declared lost but that
+// is still running. Such members may act as a second cluster until they are fenced, that is, until they learn of
+// the recovery and refuse all work.
 func (s *Server) secondClusterWarnings(w *warnings) {
 	const topic = api.TopicSecondCluster
 	if s.node.FencedErr() != nil {

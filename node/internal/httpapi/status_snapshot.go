@@ -10,24 +10,28 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// receivingSnapshot begins Missing in the report of a member that is getting a snapshot. Nodes of
-// older versions would refuse a report with a field for it.
+// receivingSnapshot is the prefix of Problem in the report of a member that is receiving a Raft snapshot. The
+// report has no field for this condition, because older nodes would reject an unknown field.
 const receivingSnapshot = "receiving a snapshot from the leader"
 
-// snapshotProgress describes the snapshot that a member is getting; empty if this node takes no part in one.
+// snapshotProgress describes the transfer of a snapshot to a member. It returns "" unless this node is sending or
+// receiving that snapshot.
 func (s *Server) snapshotProgress(id dkek.NodeID) string {
 	p, ok := s.node.SnapshotProgress(id)
 	if !ok {
 		return ""
 	}
-	text := fmt.Sprintf("%s: %.1f of %.1f MiB", receivingSnapshot, float64(p.Transferred)/(1<<20), float64(p.Size)/(1<<20))
+	text := fmt.Sprintf("%s: %.1f of %.1f MiB",
+		receivingSnapshot, float64(p.Transferred)/(1<<20), float64(p.Size)/(1<<20))
 	if p.Attempt > 1 {
-		return fmt.Sprintf("%s, attempt %d. If the attempts go on, see docs/tasks/members.md#run-members-far-apart", text, p.Attempt)
+		return fmt.Sprintf("%s, attempt %d. If the attempts go on, see docs/tasks/members.md#run-members-far-apart",
+			text, p.Attempt)
 	}
 	return text + ". It catches up by itself"
 }
 
-// snapshotWarnings names the members that are getting a snapshot. This node may be one, and have no state yet.
+// snapshotWarnings warns about members that are receiving a snapshot. It handles this node separately, because
+// view may be empty until the snapshot arrives.
 func (s *Server) snapshotWarnings(w *warnings, view *fsm.View) {
 	own := s.snapshotProgress(s.node.ID())
 	w.add(api.TopicSnapshot, own != "" && s.node.DiskErr() == nil, "%s is %s", s.node.Name(), own)

@@ -18,19 +18,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// warnings are what an operator should know.
+// warnings collects the warnings of a status in the order in which they are added.
 type warnings struct {
 	texts  []string
-	topics []api.Topic // of each text
-	causes map[string]api.Cause
+	topics []api.Topic          // topics[i] is the topic of texts[i]
+	causes map[string]api.Cause // keyed by text; not every warning has a cause
 }
 
+// add appends a warning if the condition when is true.
 func (w *warnings) add(topic api.Topic, when bool, format string, args ...any) {
 	if when {
 		w.addAll(topic, fmt.Sprintf(format, args...))
 	}
 }
 
+// addCause appends a warning with a machine-readable cause, which may be empty.
 func (w *warnings) addCause(topic api.Topic, cause api.Cause, format string, args ...any) {
 	text := fmt.Sprintf(format, args...)
 	w.addAll(topic, text)
@@ -45,7 +47,8 @@ func (w *warnings) addAll(topic api.Topic, texts ...string) {
 	}
 }
 
-// warnings returns the warnings for a status, the most urgent first. It adds the counts of keys that depend on the time.
+// warnings returns the warnings for status, the most urgent first. It also sets the counts in status.Keys that
+// depend on the current time. drillDue is the warning that a drill is due, or "".
 func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) warnings {
 	w := warnings{causes: map[string]api.Cause{}}
 	if err := s.node.Err(); err != nil {
@@ -70,32 +73,42 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		strings.Join(unreachable, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
 	certificate := s.lifecycle.CertificateWarning()
 	w.add(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
-	w.add(api.TopicRestored, status.Node.BackupTooOld, "changes are refused: %v. Keep the custodians' data folders and devices", local.ErrBackupTooOld)
+	w.add(api.TopicRestored, status.Node.BackupTooOld,
+		"changes are refused: %v. Keep the custodians' data folders and devices", local.ErrBackupTooOld)
+
+	// The remaining warnings need the cluster's state. They start with its availability.
 	cluster, ok := view.Cluster()
 	if !ok {
 		return w
 	}
 	s.hostWarnings(&w, view, status.HostLog)
-	w.add(api.TopicQuorum, !status.Quorum, "no quorum: changes are refused, keys are used under the policy last seen for %v at most",
+	w.add(api.TopicQuorum, !status.Quorum,
+		"no quorum: changes are refused, keys are used under the policy last seen for %v at most",
 		words.Duration(cluster.Policy.StaleTime()))
-	w.add(api.TopicRebuild, view.Rebuilding(), "the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
+	w.add(api.TopicRebuild, view.Rebuilding(),
+		"the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
 	proven, hasDKEK := view.ProvenSharing()
 	facts := s.parts.Survey.Facts(view)
 	lost := facts.DescribeShareLoss()
 	w.add(api.TopicLost, lost != "", "%s: %s", lost, facts.RecoveryAdvice())
-	w.add(api.TopicRestore, hasDKEK && lost == "" && !status.Restore.Possible, "a lost device could not be replaced now: %s", status.Restore.Why)
+	w.add(api.TopicRestore, hasDKEK && lost == "" && !status.Restore.Possible,
+		"a lost device could not be replaced now: %s", status.Restore.Why)
 	protectionWarnings(&w, status.Protections)
 	memberCount := view.Count(fsm.TableMembers)
 	missing := "bring back or replace those that are missing"
 	if slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.ReplacedBy != "" }) {
 		missing = "remove those that were replaced, and " + missing
 	}
-	enough := hasDKEK && status.Quorum && facts.DescribeShareShortage() == "" // otherwise too many are lost already
-	w.add(api.TopicMargin, memberCount >= 3 && enough && status.CanLose.Nodes == 0, "no further node may be lost: %s", missing)
+	// If enough is false, there is no DKEK, or an earlier warning has reported that too many nodes are lost.
+	enough := hasDKEK && status.Quorum && facts.DescribeShareShortage() == ""
+	w.add(api.TopicMargin, memberCount >= 3 && enough && status.CanLose.Nodes == 0,
+		"no further node may be lost: %s", missing)
 	w.addAll(api.TopicShared, device.SharedDeviceWarnings(view)...)
 	s.memberWarnings(&w, view, *status)
 	clocks := s.node.ClockComparison(view)
 	w.addAll(api.TopicClock, clocks.Warnings()...)
+
+	// Warn about ceremonies that are unfinished or due.
 	for _, c := range status.Ceremonies {
 		for _, stuck := range c.Waiting {
 			w.add(api.TopicCeremony, true, "the %s ceremony %s waits for %s: %s", c.Kind, c.ID, stuck.Node, stuck.Why)
@@ -105,15 +118,18 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		staged, _ := stagedAfter(view, proven)
 		w.addAll(api.TopicDrill, s.unprovenWarning(view, staged))
 	}
-	if lost == "" { // otherwise it would repeat that warning
+	if lost == "" { // otherwise this would repeat the warning about lost shares
 		rekeyWarning(&w, status.DKEK.Rekey)
 	}
 	reshare := "nodectl dkek reshare"
 	if len(status.StoppedPlans) > 0 {
 		reshare = "first finish or cancel the stopped plan, which may include it"
 	}
-	w.add(api.TopicReshare, status.DKEK.ReshareDue != "" && lost == "", "a reshare is due (%s): %s", reshare, status.DKEK.ReshareDue)
+	w.add(api.TopicReshare, status.DKEK.ReshareDue != "" && lost == "",
+		"a reshare is due (%s): %s", reshare, status.DKEK.ReshareDue)
 	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
+
+	// Warn about keys, backups and access.
 	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
 		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
 		words.Count(status.Keys.Weak, "key version"), weakVersionExamples(view, status.Keys.Weak))
@@ -123,8 +139,9 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	uncertifiedWarning(&w, view)
 	scheduleWarnings(&w, view, s.node.Now(), &status.Keys)
 	limitWarnings(&w, view)
-	w.add(api.TopicCopies, status.Keys.Short > 0, "%s on fewer devices than the policy wants. If too few devices are left, such keys cannot be rotated: "+
-		"add a node, or ask for fewer copies with nodectl key set NAME --copies or nodectl operator policy --copies",
+	w.add(api.TopicCopies, status.Keys.Short > 0,
+		"%s on fewer devices than the policy wants. If too few devices are left, such keys cannot be rotated: "+
+			"add a node, or ask for fewer copies with nodectl key set NAME --copies or nodectl operator policy --copies",
 		words.Count(status.Keys.Short, "key version is", "key versions are"))
 	w.add(api.TopicCopies, status.Keys.OneHome > 0 && memberCount > 1,
 		"%s no second home: if the only device that can hold a version dies, nobody uses it until another of its kind is provisioned. "+
@@ -138,6 +155,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	clientExpiryWarnings(&w, view, s.node.Now())
 	absentClientWarnings(&w, view)
 	formerOperatorWarnings(&w, view, status.Keys)
+
+	// Warn about weaknesses of the configuration.
 	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil && m.Device.Weakness != "" {
 			w.add(api.TopicWeakness, true, "%s: %s", m.Name, m.Device.Weakness)
@@ -146,7 +165,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 			w.add(api.TopicWeakness, weakness != "", "%s: the seal secret: %s", m.Name, weakness)
 		}
 	}
-	w.add(api.TopicWeakness, memberCount < 3, "%d of at least 3 nodes: fewer are for development, since one loss ends them", memberCount)
+	w.add(api.TopicWeakness, memberCount < 3,
+		"%d of at least 3 nodes: fewer are for development, since one loss ends them", memberCount)
 	w.add(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.add(api.TopicWeakness, approvals == 1, "one operator can take every key: one approval is enough for a ceremony")
@@ -154,11 +174,12 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		"dual control is off: one operator can add clients and nodes, and destroy a key at once: nodectl operator policy --dual-control")
 	w.add(api.TopicWeakness, approvals == 1 && cluster.Policy.DualControl,
 		"dual control does not restrain an operator while one approval is enough: nodectl operator policy --approvals 2")
-	w.add(api.TopicWeakness, approvals == operators, "one lost operator key ends all ceremonies: all %d must approve", operators)
+	w.add(api.TopicWeakness, approvals == operators,
+		"one lost operator key ends all ceremonies: all %d must approve", operators)
 	return w
 }
 
-// unprovenWarning says what brings a staged sharing into force. A drill of it needs all holders.
+// unprovenWarning explains how to make a staged sharing current. The drill that proves it needs all its holders.
 func (s *Server) unprovenWarning(view *fsm.View, staged *fsm.SharingRow) string {
 	var unreachable []string
 	for _, h := range staged.Plan.Holders {
@@ -171,9 +192,11 @@ func (s *Server) unprovenWarning(view *fsm.View, staged *fsm.SharingRow) string 
 			"%s: bring them back, or reshare among others (nodectl dkek reshare)",
 			staged.Plan.Epoch, strings.Join(unreachable, ", "))
 	}
-	return fmt.Sprintf("unproven: run a drill at each holder (nodectl dkek drill --node NODE): not all have proven epoch %d yet", staged.Plan.Epoch)
+	return fmt.Sprintf("unproven: run a drill at each holder (nodectl dkek drill --node NODE): not all have proven epoch %d yet",
+		staged.Plan.Epoch)
 }
 
+// memberWarnings adds the warnings about individual members and their devices.
 func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) {
 	var unreachable []string
 	for _, m := range status.Members {
@@ -195,18 +218,21 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 		w.add(api.TopicSealed, report.State == api.StateSealed && s.node.IsReachable(m.ID),
 			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, report.Problem)
 		writeFailed := causes.IsWriteFailure(report.Problem)
-		w.add(api.TopicDisk, report.State == api.StateOpen && s.node.IsReachable(m.ID) && writeFailed, "%s has %.300s", m.Name, report.Problem)
+		w.add(api.TopicDisk, report.State == api.StateOpen && s.node.IsReachable(m.ID) && writeFailed,
+			"%s has %.300s", m.Name, report.Problem)
 		hasFormerDKEK := m.Device != nil && view.IsFormer(m.Device.KCV)
-		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || hasDKEK && m.Device.KCV != proven.KCV && !hasFormerDKEK) { // without a DKEK, dkek create fills the others
+		// The check value (KCV) is irrelevant until the cluster has a DKEK: "dkek create" provisions the devices.
+		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || hasDKEK && m.Device.KCV != proven.KCV && !hasFormerDKEK) {
 			w.addAll(api.TopicDevice, deviceWarning(m.Name, m.Device))
 		} else if hasDKEK && s.node.IsReachable(m.ID) {
 			w.add(api.TopicUnready, report.State == api.StateUnready, "%s is unready: %.300s", m.Name, report.Problem)
-			w.add(api.TopicUnready, report.State == api.StateOpen && s.node.IsLagging(m.ID), "%s has not caught up", m.Name)
+			w.add(api.TopicUnready, report.State == api.StateOpen && s.node.IsLagging(m.ID),
+				"%s has not caught up", m.Name)
 		}
 	}
 }
 
-// replacedWarning says what to do about a member whose place another node has taken.
+// replacedWarning returns the warning for a member that another node has replaced.
 func replacedWarning(m api.Member) string {
 	text := fmt.Sprintf("%s was replaced by %s: nodectl cluster remove %[1]s", m.Name, m.ReplacedBy)
 	if m.Reachable {
@@ -215,8 +241,8 @@ func replacedWarning(m api.Member) string {
 	return text
 }
 
-// deviceWarning says what to do about a device that is not known to hold the DKEK. A device
-// that could not be asked may still hold it, so replacing it is not the first advice.
+// deviceWarning returns the warning for a device that is not known to hold the DKEK. A locked or unresponsive
+// device may still hold it, so the warning does not advise replacing such a device.
 func deviceWarning(name string, reported *fsm.Device) string {
 	switch state := reported.State; {
 	case len(reported.BlobKinds) == 0:
@@ -226,5 +252,6 @@ func deviceWarning(name string, reported *fsm.Device) string {
 	case state == device.StateGone:
 		return fmt.Sprintf("%s: its device does not answer: see nodectl device info --node %s", name, name)
 	}
-	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: nodectl device replace --node %s --reason TEXT", name, reported.State, name)
+	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: nodectl device replace --node %s --reason TEXT",
+		name, reported.State, name)
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// showSuccessions answers everybody: a client that knows only former keys has to check the answer
-// before it can trust this node, and before it shows its own key.
+// showSuccessions returns the signed node key rotations of the current members. It requires no authentication:
+// a client that knows only old node keys must verify the rotations before it trusts this node or presents its own key.
 func showSuccessions(_ context.Context, r *request) (api.Successions, error) {
 	view, steps := r.node.View(), []api.Succession{}
 	public := map[dkek.NodeID][]byte{}
@@ -18,7 +18,8 @@ func showSuccessions(_ context.Context, r *request) (api.Successions, error) {
 			continue
 		}
 		if old := public[c.Node]; c.Action == fsm.MemberChangeRotate && c.Signed != nil && old != nil {
-			steps = append(steps, api.Succession{Node: c.Node.String(), Old: old, New: c.Public, Signature: c.Signed.Signature})
+			steps = append(steps,
+				api.Succession{Node: c.Node.String(), Old: old, New: c.Public, Signature: c.Signed.Signature})
 		}
 		public[c.Node] = c.Public
 	}

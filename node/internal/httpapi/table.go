@@ -8,11 +8,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Endpoints returns the endpoint of each route, by the route's name.
+// Endpoints returns the endpoints of all routes, keyed by route name.
 func Endpoints() map[string]endpoint {
 	all := map[string]endpoint{}
 	for _, part := range []map[string]endpoint{
-		healthEndpoints(), clusterEndpoints(), accessEndpoints(), deviceEndpoints(), ceremonyEndpoints(), keyEndpoints(), useEndpoints(), ruleEndpoints(),
+		healthEndpoints(), clusterEndpoints(), accessEndpoints(), deviceEndpoints(), ceremonyEndpoints(),
+		keyEndpoints(), useEndpoints(), ruleEndpoints(),
 		planEndpoints(), setupEndpoints(),
 	} {
 		maps.Copy(all, part)
@@ -37,7 +38,7 @@ func healthEndpoints() map[string]endpoint {
 		}),
 		api.NodeProfile: withBody(takeProfile),
 		api.WhoAmI: withoutBody(func(ctx context.Context, r *request) (api.Identity, error) {
-			_ = r.refreshAnyView(ctx) // the socket is answered outside a cluster too
+			_ = r.refreshAnyView(ctx) // the route must also work on the socket of a node without a cluster
 			return whoAmI(r), nil
 		}),
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// useEndpoints returns the endpoints for cryptographic operations.
 func useEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.KeySign:    withBody(handleSign),
@@ -25,7 +26,7 @@ func useEndpoints() map[string]endpoint {
 	}
 }
 
-// performOne does the one operation of a request.
+// performOne performs a single key operation as a batch of one item.
 func (r *request) performOne(ctx context.Context, op keys.Operation) (keys.OperationResult, error) {
 	items := []api.Item{{Input: op.Input, Additional: op.Additional}}
 	results, err := r.performBatch(r.withLimitRequest(ctx, nil), keys.Batch{Operation: op, Items: items})
@@ -35,8 +36,8 @@ func (r *request) performOne(ctx context.Context, op keys.Operation) (keys.Opera
 	return results[0].OperationResult, results[0].Err
 }
 
-// recordRefusal logs that a caller may not use keys at all. The body, with the key's name, was
-// not read.
+// recordRefusal audits a request for a cryptographic operation that failed authorisation for its route. The record
+// names no key, because the body has not been read. It does nothing for other routes, or if the node is not ready.
 func (r *request) recordRefusal(ctx context.Context, err error) {
 	verbs, parseErr := fsm.ParseVerbs([]string{string(r.route.Verb)})
 	if parseErr != nil || verbs&(fsm.KeyVerbs|fsm.Random) == 0 || r.node.SealedErr() != nil || r.server.keys.CheckReady() != nil {
@@ -44,12 +45,12 @@ func (r *request) recordRefusal(ctx context.Context, err error) {
 	}
 	caller := r.asCaller()
 	if r.caller.Role == api.Anyone {
-		caller.Kind = 0 // a caller that is unknown here
+		caller.Kind = 0 // the caller is not known to this node
 	}
 	r.server.keys.RecordRefusal(ctx, caller, verbs, err)
 }
 
-// parseHash is a hash by its name in requests; none for the empty name.
+// parseHash returns the hash function with the given API name, or 0 if name is empty.
 func parseHash(name string) (crypto.Hash, error) {
 	hash, err := api.HashNamed(name)
 	if err != nil {
@@ -63,7 +64,9 @@ func handleVerify(ctx context.Context, r *request, q *api.VerifyRequest) (api.Ve
 	if err != nil {
 		return api.VerifyResponse{}, err
 	}
-	result, err := r.performOne(ctx, keys.Operation{Key: q.Key, Verb: fsm.Verify, Input: q.Input, Signature: q.Signature, Hash: hash, Scheme: hsm.Scheme(q.Scheme)})
+	result, err := r.performOne(ctx, keys.Operation{
+		Key: q.Key, Verb: fsm.Verify, Input: q.Input, Signature: q.Signature, Hash: hash, Scheme: hsm.Scheme(q.Scheme),
+	})
 	return api.VerifyResponse{Valid: result.Valid, Version: uint32(result.Version)}, err
 }
 
@@ -73,11 +76,13 @@ func handleEncrypt(ctx context.Context, r *request, q *api.EncryptRequest) (api.
 		return api.EncryptResponse{}, err
 	}
 	if q.Confirm {
+		// Try to catch up, so that the newest key version is used. The encryption proceeds even if that fails.
 		_, confirmErr := r.node.BestEffortViewNoWait(ctx)
 		r.fresh = confirmErr == nil
 	}
 	if r.fresh {
-		defer func() { r.remoteStateAge = 0 }() // this node chooses the version, even if another one uses it
+		// This node chooses the version even if it forwards the operation, so the other node's state age is irrelevant.
+		defer func() { r.remoteStateAge = 0 }()
 	}
 	op := keys.Operation{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash}
 	if q.Items != nil {
@@ -93,14 +98,16 @@ func handleDecrypt(ctx context.Context, r *request, q *api.DecryptRequest) (api.
 	if err != nil {
 		return api.DecryptResponse{}, err
 	}
-	op := keys.Operation{Key: q.Key, Verb: fsm.Decrypt, Input: q.Ciphertext, Additional: q.Additional, Hash: hash, Scheme: hsm.Scheme(q.Scheme)}
+	op := keys.Operation{
+		Key: q.Key, Verb: fsm.Decrypt, Input: q.Ciphertext, Additional: q.Additional, Hash: hash, Scheme: hsm.Scheme(q.Scheme),
+	}
 	if q.Items != nil {
 		version, results, err := r.performItems(ctx, op, q.Items)
 		return api.DecryptResponse{Version: version, Plaintext: []byte{}, Results: results}, err
 	}
 	result, err := r.performOne(ctx, op)
 	if result.Output == nil {
-		result.Output = []byte{} // an empty plaintext is not null
+		result.Output = []byte{} // encode an empty plaintext as "" rather than null
 	}
 	return api.DecryptResponse{Version: uint32(result.Version), Plaintext: result.Output}, err
 }
@@ -129,7 +136,7 @@ func handleRandom(ctx context.Context, r *request, q *api.RandomQuery) (api.Rand
 	return api.RandomResponse{Random: out}, err
 }
 
-// parseClientKey refuses what is no public key: no TLS client could prove it.
+// parseClientKey parses a DER SubjectPublicKeyInfo. It rejects other data, with which no TLS client could authenticate.
 func parseClientKey(spki []byte) (crypto.PublicKey, error) {
 	public, err := x509.ParsePKIXPublicKey(spki)
 	if err != nil {
@@ -138,7 +145,8 @@ func parseClientKey(spki []byte) (crypto.PublicKey, error) {
 	return public, nil
 }
 
-// stateAge is the age of the state for this answer's header.
+// stateAge returns the value of the response's [api.HeaderStateAge], in seconds. If another node performed the
+// operation, the older of the two nodes' states counts.
 func (r *request) stateAge() float64 {
 	age := r.server.stateAge(r.fresh)
 	if r.remoteStateAge > 0 && age >= 0 {

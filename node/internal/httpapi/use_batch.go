@@ -10,7 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// performItems answers a request with items. use has the fields beside them.
+// performItems performs op on each item, and returns the key version and a result for each item. Items can fail
+// individually. op holds the parameters that they share, and must have no input of its own.
 func (r *request) performItems(ctx context.Context, op keys.Operation, items []api.Item) (uint32, []api.Result, error) {
 	if len(op.Input)+len(op.Additional) > 0 {
 		return 0, nil, errInputBesideItems
@@ -24,7 +25,7 @@ func (r *request) performItems(ctx context.Context, op keys.Operation, items []a
 		if result.Err != nil {
 			wire[i].Error = r.server.TranslateAndLogError(result.Err)
 		} else if wire[i].Output = result.Output; result.Output == nil {
-			wire[i].Output = []byte{} // an empty plaintext is not left out
+			wire[i].Output = []byte{} // nil would omit an empty plaintext from the JSON
 		}
 	}
 	return uint32(results[0].Version), wire, nil
@@ -32,7 +33,8 @@ func (r *request) performItems(ctx context.Context, op keys.Operation, items []a
 
 var errInputBesideItems = local.Malformed("a request with items has no input, message or additional data beside them")
 
-// performBatch checks the sizes, has the key used, and notes what the headers of the answer say about that.
+// performBatch validates the items of b and performs the operations. For the response headers, it records whether
+// forwarding was impossible and how old the state of any other node involved was.
 func (r *request) performBatch(ctx context.Context, b keys.Batch) ([]keys.ItemResult, error) {
 	if len(b.Items) == 0 || len(b.Items) > api.MaxInputs {
 		return nil, local.Malformed("%d inputs: want 1 to %d", len(b.Items), api.MaxInputs)
@@ -40,8 +42,9 @@ func (r *request) performBatch(ctx context.Context, b keys.Batch) ([]keys.ItemRe
 	for _, item := range b.Items {
 		if limit := keys.MaxInputLen(b.Verb); len(item.Input) > limit || len(item.Additional) > api.MaxMessage {
 			return nil, &api.Error{Code: api.CodeTooLarge,
-				Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d", limit, api.MaxMessage),
-				Hint:    "sign its digest, or encrypt a random data key with the custodians and the document with that"}
+				Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d",
+					limit, api.MaxMessage),
+				Hint: "sign its digest, or encrypt a random data key with the custodians and the document with that"}
 		}
 		if len(item.Additional) > 0 && b.Verb&(fsm.Encrypt|fsm.Decrypt) == 0 {
 			return nil, local.Malformed("only encrypt and decrypt take additional data")

@@ -1,8 +1,9 @@
-// Package lastuse remembers who last used each version of a key, so that people see it before they delete the key.
+// Package lastuse tracks who last used each key version, so that operators can check before they delete a key.
 //
-// Uses are too many for the replicated log. The node that a caller asks notes the use in memory, and writes its notes
-// to a file in the background. To report on a key, a node asks all members. The result is only advice: no guard
-// depends on it, and no use fails because of it.
+// Key operations are too frequent to record in the replicated log. Instead, the [Tracker] of the node that receives
+// a request records it in memory, and saves its records to a file in the background. To report on a key, a node
+// queries all members. The result is only advisory: no safety check depends on it, and tracking never causes an
+// operation to fail.
 package lastuse
 
 import (
@@ -20,20 +21,22 @@ import (
 
 const (
 	fileName = "last-uses"
-	// minSaveInterval is the least time between two writes of the file. A large file is written less often, so that
-	// the writes average at most maxSaveRate bytes a second.
+	// minSaveInterval is the minimum time between periodic writes of the file. A large file is written less often,
+	// so that the writes average at most about maxSaveRate bytes per second.
 	minSaveInterval = 10 * time.Second
 	maxSaveRate     = 64 << 10
 )
 
-// Tracker notes the uses at this node, and asks the other members for theirs.
+// Tracker records the key operations requested at this node, and queries the other members for their records.
+// It is safe for concurrent use.
 type Tracker struct {
 	node      *local.Node
 	record    *record
-	refreshed atomic.Pointer[[]Event] // the answers of the last Refresh
+	refreshed atomic.Pointer[[]Event] // the events collected by the most recent Refresh
 }
 
-// Open reads the node's file. Without a readable one, uses are known from now on.
+// Open returns a tracker with the events in the node's file. If the file is missing or unreadable, the tracker's
+// history starts at the current time.
 func Open(n *local.Node) *Tracker {
 	t := &Tracker{node: n}
 	content, err := n.Files().Read(fileName)
@@ -43,25 +46,26 @@ func Open(n *local.Node) *Tracker {
 	if err != nil {
 		t.record = newRecord(n.Now().UnixMilli())
 		if !errors.Is(err, fs.ErrNotExist) {
-			n.Logger().Warn("the last uses of keys cannot be read: this node knows only those from now on", "file", fileName, "reason", err)
+			n.Logger().Warn("the last uses of keys cannot be read: this node knows only those from now on",
+				"file", fileName, "reason", err)
 		}
 	}
 	return t
 }
 
-// Start registers the calls that other members make, and keeps the file up to date until the node closes.
+// Start registers the handlers for other members' queries, and saves the file periodically until the node closes.
 func (t *Tracker) Start() {
 	local.Handle(t.node, MethodQueryKey, t.handleQueryKey)
 	local.Handle(t.node, methodQueryPending, t.handleQueryPending)
 	t.node.Go(t.saveLoop)
 }
 
-// RecordOperation notes a use that has succeeded.
+// RecordOperation records a successful key operation.
 func (t *Tracker) RecordOperation(caller local.Caller, verb fsm.Verbs, key string, version uint64) {
 	t.record.add(t.newEvent(caller, verb, key, version))
 }
 
-// RecordRefusal notes that a caller who has the right has asked for a version that is not enabled.
+// RecordRefusal records that an authorised caller requested a key version that is not enabled.
 func (t *Tracker) RecordRefusal(caller local.Caller, verb fsm.Verbs, key string, version *fsm.Version) {
 	e := t.newEvent(caller, verb, key, version.N)
 	e.Refused = true
@@ -71,8 +75,9 @@ func (t *Tracker) RecordRefusal(caller local.Caller, verb fsm.Verbs, key string,
 	t.record.add(e)
 }
 
-// RecordLookup notes a client's lookup of a version whose deletion is pending. An agent looks a key up before it signs, and
-// then refuses by itself, so this is all that a node sees. The client that deleted the version only checks its work.
+// RecordLookup records a client's lookup as a refusal if the version is pending deletion. An agent looks up a key
+// before it signs and then refuses locally, so the lookup is all that the node sees of the attempt. A lookup by the
+// client that deleted the version is ignored, since that client is only checking the result.
 func (t *Tracker) RecordLookup(caller local.Caller, key string, version *fsm.Version) {
 	if version.State == fsm.Pending && (version.Deleted == nil || version.Deleted.By.Fingerprint != caller.Fingerprint) {
 		t.RecordRefusal(caller, fsm.List, key, version)
@@ -80,16 +85,21 @@ func (t *Tracker) RecordLookup(caller local.Caller, key string, version *fsm.Ver
 }
 
 func (t *Tracker) newEvent(caller local.Caller, verb fsm.Verbs, key string, version uint64) Event {
-	if caller.Kind == local.CallerSelf { // other nodes show this too
+	if caller.Kind == local.CallerSelf { // other nodes display the event too, so name this node
 		caller.Kind, caller.Name = local.CallerMember, t.node.Name()
 	}
-	return Event{Key: key, Version: version, At: t.node.Now().UnixMilli(), Caller: caller.Name, Kind: caller.Kind, Verb: verb}
+	return Event{
+		Key: key, Version: version, At: t.node.Now().UnixMilli(), Caller: caller.Name, Kind: caller.Kind, Verb: verb,
+	}
 }
 
+// saveLoop saves the record periodically if it has changed, and a last time when ctx is cancelled. It logs only the
+// first of consecutive failures.
 func (t *Tracker) saveLoop(ctx context.Context) {
 	pause, failing := minSaveInterval, false
 	for running := true; running; {
 		running = wait.Sleep(ctx, pause)
+		// Set the flag before encoding, so that an event that arrives during the save clears it again.
 		if t.record.saved.Swap(true) {
 			continue
 		}
@@ -97,13 +107,15 @@ func (t *Tracker) saveLoop(ctx context.Context) {
 		if err != nil {
 			t.record.saved.Store(false)
 			if !failing {
-				t.node.Logger().Warn("the last uses of keys cannot be written: a restart of this node loses them", "file", fileName, "reason", err)
+				t.node.Logger().Warn("the last uses of keys cannot be written: a restart of this node loses them",
+					"file", fileName, "reason", err)
 			}
 		}
 		pause, failing = max(minSaveInterval, time.Duration(size/maxSaveRate)*time.Second), err != nil
 	}
 }
 
+// save writes the record to the file, unless disk space is low. It returns the encoded size even if the write fails.
 func (t *Tracker) save() (size int, err error) {
 	content, err := t.record.encode()
 	if dir, onDisk := t.node.Files().(datadir.Dir); err == nil && onDisk {

@@ -13,29 +13,32 @@ import (
 )
 
 const (
-	// MethodQueryKey asks a member for the last events of some versions of a key.
+	// MethodQueryKey is the peer RPC that returns a member's latest events for the given versions of a key.
 	MethodQueryKey = "key.last-uses"
-	// methodQueryPending asks a member which versions were asked for while their deletion is pending.
+	// methodQueryPending is the peer RPC that returns a member's events for versions that are pending deletion.
 	methodQueryPending = "key.wanted"
 
 	queryTimeout = time.Second
-	// unreachableTimeout replaces it for a member that did not answer when it was last asked for its report.
+	// unreachableTimeout replaces queryTimeout in QueryKey for a member that did not respond to the last status poll.
 	unreachableTimeout = 200 * time.Millisecond
-	// maxPendingEvents is the most events in an answer to methodQueryPending.
+	// maxPendingEvents is the maximum number of events in a response to methodQueryPending.
 	maxPendingEvents = 100
-	// maxQueryVersions is the most versions in a question. A key may be shown with a few more than fsm.MaxVersionsPerKey.
+	// maxQueryVersions is the maximum number of versions in a keyQuery. The description of a key can list a few
+	// more than fsm.MaxVersionsPerKey.
 	maxQueryVersions = 2 * fsm.MaxVersionsPerKey
-	// maxUnixMilli is the end of the year 9999 in Unix milliseconds. JSON has no later time.
+	// maxUnixMilli is the end of the year 9999. A later time.Time cannot be encoded as JSON.
 	maxUnixMilli = 253402300799999
 )
 
+// keyQuery is the request of MethodQueryKey.
 type keyQuery struct {
 	Key      string   `cbor:"1,keyasint"`
 	Versions []uint64 `cbor:"2,keyasint"`
 }
 
+// keyResponse is the response of MethodQueryKey.
 type keyResponse struct {
-	Since  int64   `cbor:"1,keyasint"`
+	Since  int64   `cbor:"1,keyasint"` // see record.since
 	Events []Event `cbor:"2,keyasint,omitempty"`
 }
 
@@ -54,7 +57,8 @@ func (t *Tracker) handleQueryKey(_ context.Context, _ *fsm.Member, q keyQuery) (
 	return response, nil
 }
 
-// QueryKey asks all members for the last use and the last refusal of these versions of a key.
+// QueryKey queries all members for the last use and the last refusal of the given versions of a key. The result
+// names the members that did not respond or are too old to support the query.
 func (t *Tracker) QueryKey(ctx context.Context, view *fsm.View, key string, versions []uint64) api.LastUses {
 	type result struct {
 		keyResponse
@@ -74,6 +78,7 @@ func (t *Tracker) QueryKey(ctx context.Context, view *fsm.View, key string, vers
 		}
 		return r
 	})
+
 	uses := api.LastUses{Key: key}
 	used, refused, since := latestUses{}, latestUses{}, int64(0)
 	for _, r := range results {
@@ -97,16 +102,19 @@ func (t *Tracker) QueryKey(ctx context.Context, view *fsm.View, key string, vers
 	return uses
 }
 
-// latestUses has the newest event of each version of one key.
+// latestUses maps the version numbers of one key to their most recent events.
 type latestUses map[uint64]api.LastUse
 
 func (n latestUses) add(e Event, member string) {
 	if at := clampTime(e.At); at.After(n[e.Version].At) {
-		n[e.Version] = api.LastUse{Version: uint32(e.Version), At: at, Caller: e.Caller, Role: e.Kind.String(), Verb: api.Verb(e.Verb.String()), Node: member}
+		n[e.Version] = api.LastUse{
+			Version: uint32(e.Version), At: at, Caller: e.Caller,
+			Role: e.Kind.String(), Verb: api.Verb(e.Verb.String()), Node: member,
+		}
 	}
 }
 
-// forVersions returns the events of these versions, the newest first.
+// forVersions returns the events of the given versions, newest first.
 func (n latestUses) forVersions(versions []uint64) []api.LastUse {
 	uses := []api.LastUse{}
 	for _, number := range versions {
@@ -118,7 +126,7 @@ func (n latestUses) forVersions(versions []uint64) []api.LastUse {
 	return uses
 }
 
-// clampTime converts a time that a member has sent, which may be any number.
+// clampTime converts an untrusted number of Unix milliseconds from a member to a time that can be encoded as JSON.
 func clampTime(milliseconds int64) time.Time {
 	return time.UnixMilli(min(max(milliseconds, 0), maxUnixMilli)).UTC()
 }
@@ -127,18 +135,20 @@ func (t *Tracker) handleQueryPending(context.Context, *fsm.Member, local.Empty) 
 	return stillPending(t.node.View(), slices.Collect(t.record.refused.all)), nil
 }
 
-// Refresh asks the other members for their part of [Tracker.PendingDeletionEvents]. It asks nobody if no deletion is pending.
+// Refresh queries the other members and caches their events for [Tracker.PendingDeletionEvents]. It does nothing if
+// no deletion is pending.
 func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 	if !hasPending(view) {
 		return
 	}
-	responses := local.QueryMembers(ctx, t.node, view, queryTimeout, func(ctx context.Context, m *fsm.Member) (events []Event) {
-		if m.ID == t.node.ID() || t.node.CallMember(ctx, m.ID, methodQueryPending, local.Empty{}, &events) != nil {
-			return nil // the status names members that are silent or older
-		}
-		return events
-	})
-	all := t.PendingDeletionEvents(view) // keeps what a member said before it fell silent
+	responses := local.QueryMembers(ctx, t.node, view, queryTimeout,
+		func(ctx context.Context, m *fsm.Member) (events []Event) {
+			if m.ID == t.node.ID() || t.node.CallMember(ctx, m.ID, methodQueryPending, local.Empty{}, &events) != nil {
+				return nil // the status already shows which members are unreachable or run an older version
+			}
+			return events
+		})
+	all := t.PendingDeletionEvents(view) // retain the events of members that have become unreachable
 	for _, a := range responses {
 		all = append(all, a.Result...)
 	}
@@ -152,8 +162,8 @@ func hasPending(view *fsm.View) bool {
 	return false
 }
 
-// PendingDeletionEvents returns the last requests for versions whose deletion is pending, the newest first: those at this node, and those
-// that [Tracker.Refresh] has heard of.
+// PendingDeletionEvents returns the latest requests for versions that are pending deletion, newest first.
+// It combines this node's events with those cached by [Tracker.Refresh].
 func (t *Tracker) PendingDeletionEvents(view *fsm.View) []Event {
 	all := slices.Collect(t.record.refused.all)
 	if heard := t.refreshed.Load(); heard != nil {
@@ -162,7 +172,8 @@ func (t *Tracker) PendingDeletionEvents(view *fsm.View) []Event {
 	return stillPending(view, all)
 }
 
-// stillPending returns up to maxPendingEvents events that came during a deletion which is still pending: one for each version, the newest first.
+// stillPending selects the events that occurred during a deletion that is still pending. It returns the latest one
+// for each version, newest first, up to maxPendingEvents.
 func stillPending(view *fsm.View, events []Event) []Event {
 	last := map[versionName]Event{}
 	for _, e := range events {

@@ -9,17 +9,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// The most versions whose last use, and whose last refusal, a node remembers.
+// These are the maximum numbers of versions for which a node retains the last use and the last refusal.
 const (
 	maxUsed    = 1 << 17
 	maxRefused = 1 << 12
 )
 
-// record is what one node remembers. Refusals have their own table, so that they displace no use.
+// record holds the events of one node. Refusals have their own table, so that they cannot evict successful uses.
 type record struct {
-	started       int64 // Unix milliseconds
+	started       int64 // the start of the history, in Unix milliseconds
 	used, refused *table
-	saved         atomic.Bool // the file has all events
+	saved         atomic.Bool // false if an event was added since the last save started, or that save failed
 }
 
 func newRecord(started int64) *record {
@@ -32,12 +32,13 @@ func (r *record) add(e Event) {
 	} else {
 		r.used.put(e)
 	}
-	if r.saved.Load() { // most uses only read, so that processors do not contend for the flag
+	if r.saved.Load() { // avoid a write on most calls, so that CPUs do not contend for the cache line
 		r.saved.Store(false)
 	}
 }
 
-// since returns the time after which no use was forgotten. Call it after reading the events that it is to describe.
+// since returns the time, in Unix milliseconds, after which no use has been evicted. Call it after reading the
+// events, so that it accounts for concurrent evictions.
 func (r *record) since() int64 { return max(r.started, r.used.newestEvicted()) }
 
 const fileFormat = 1
@@ -45,8 +46,8 @@ const fileFormat = 1
 // header is the first CBOR item of the file. The events follow it.
 type header struct {
 	Format int   `cbor:"1,keyasint"`
-	Since  int64 `cbor:"2,keyasint"`
-	Events int   `cbor:"3,keyasint"`
+	Since  int64 `cbor:"2,keyasint"` // see record.since
+	Events int   `cbor:"3,keyasint"` // the number of events that follow
 }
 
 func (r *record) encode() ([]byte, error) {

@@ -10,20 +10,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// shardCount is how many parts a table has, each with its own lock. A use waits at most for the work on one part.
+// shardCount is the number of shards in a table. Each has its own lock, so a key operation waits for at most one shard.
 const shardCount = 64
 
 // Event is a caller's request for one version of a key.
 type Event struct {
 	Key     string           `cbor:"1,keyasint"`
 	Version uint64           `cbor:"2,keyasint"`
-	At      int64            `cbor:"3,keyasint"` // Unix milliseconds, by the clock of the node that was asked
+	At      int64            `cbor:"3,keyasint"` // Unix milliseconds, by the clock of the receiving node
 	Caller  string           `cbor:"4,keyasint"`
 	Kind    local.CallerKind `cbor:"5,keyasint"`
 	Verb    fsm.Verbs        `cbor:"6,keyasint"`
 	// Refused is set if the version was not enabled.
 	Refused bool `cbor:"7,keyasint,omitempty"`
-	// DeleteAfter is the version's time of destruction, if its deletion was pending. It tells one deletion from the next.
+	// DeleteAfter is the time at which the version was to be destroyed, if its deletion was pending. It distinguishes
+	// a cancelled deletion from a later one.
 	DeleteAfter int64 `cbor:"8,keyasint,omitempty"`
 }
 
@@ -32,31 +33,32 @@ type versionName struct {
 	number uint64
 }
 
-// nameHash stands for a versionName. It has 128 bits under random seeds, so that collisions can be ignored.
+// nameHash replaces a versionName as a map key. It has 128 bits and random seeds, so collisions can be ignored.
 type nameHash [2]uint64
 
-// entry is an Event without pointers, so that the garbage collector need not read it.
+// entry is the stored form of an Event. It has no pointers, so the garbage collector need not scan it.
 type entry struct {
 	version          uint64
 	at, deleteAfter  int64
-	key, caller, end uint32 // where the names begin and end in shard.names
+	key, caller, end uint32 // the key's name is shard.names[key:caller], the caller's is [caller:end]
 	verb             fsm.Verbs
 	kind             local.CallerKind
 	refused          bool
 }
 
-// table has the last event of a bounded number of versions. When it is full, it forgets the oldest events.
+// table holds the latest event for a bounded number of key versions. A full shard evicts its oldest events.
 type table struct {
 	perShard int
 	seeds    [2]maphash.Seed
 	shards   [shardCount]shard
 }
 
+// shard is one part of a table. Callers of its methods must hold mu.
 type shard struct {
 	mu            sync.Mutex
 	events        map[nameHash]entry
-	names         []byte // of the events' keys and callers
-	newestEvicted int64  // the time of the newest event that was dropped
+	names         []byte // the concatenated key and caller names that the entries refer to
+	newestEvicted int64  // the time of the newest event that was evicted
 }
 
 func newTable(capacity int) *table {
@@ -72,7 +74,7 @@ func (t *table) shardOf(name versionName) (*shard, nameHash) {
 	return &t.shards[hash[0]%shardCount], hash
 }
 
-// put replaces the event of a version.
+// put stores e, replacing any previous event for the same version.
 func (t *table) put(e Event) {
 	s, hash := t.shardOf(versionName{e.Key, e.Version})
 	s.mu.Lock()
@@ -95,7 +97,8 @@ func (s *shard) event(n entry) Event {
 	return Event{key, n.version, n.at, caller, n.kind, n.verb, n.refused, n.deleteAfter}
 }
 
-// growNames makes room for size more bytes of names. If it has to copy them, it drops those that no event has any more.
+// growNames ensures that s.names has capacity for size more bytes. If it must reallocate, it drops the names that
+// are no longer referenced and updates the entries' offsets.
 func (s *shard) growNames(size int) {
 	if len(s.names)+size <= cap(s.names) {
 		return
@@ -113,7 +116,7 @@ func (s *shard) growNames(size int) {
 	s.names = names
 }
 
-// evictOldest drops an eighth of the events at once, so that few uses pay for the sorting.
+// evictOldest evicts at least the oldest eighth of the events, to amortise the cost of sorting.
 func (s *shard) evictOldest() {
 	times := make([]int64, 0, len(s.events))
 	for _, e := range s.events {
@@ -133,7 +136,7 @@ func (t *table) get(name versionName) (Event, bool) {
 	return s.event(n), ok
 }
 
-// all yields the events in no order. It holds no lock while it yields.
+// all yields the events in no particular order. It holds no lock while it yields.
 func (t *table) all(yield func(Event) bool) {
 	var part []Event
 	for i := range t.shards {
@@ -152,7 +155,7 @@ func (t *table) all(yield func(Event) bool) {
 	}
 }
 
-// newestEvicted returns the time of the newest event that was dropped, or 0.
+// newestEvicted returns the time of the newest event that was evicted, or 0 if there is none.
 func (t *table) newestEvicted() (newest int64) {
 	for i := range t.shards {
 		s := &t.shards[i]

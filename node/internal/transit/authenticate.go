@@ -19,20 +19,25 @@ var errUnknownToken = &api.Error{
 	Hint: "an operator makes one with nodectl client add --token",
 }
 
-var errRebuilding = &api.Error{Code: api.CodeUnavailable, Message: "the cluster is being rebuilt", Hint: hints.FinishRebuild}
+var errRebuilding = &api.Error{
+	Code: api.CodeUnavailable, Message: "the cluster is being rebuilt", Hint: hints.FinishRebuild,
+}
 
-// Authenticate implements [vault.Host]. A valid token needs no read barrier. The barriers that confirm refusals are
-// shared: see local.Node.BatchedLatestView.
+// Authenticate implements [vault.Host]. It accepts a client token or a login session, and reserves the resources
+// for the request.
+//
+// A valid token needs no Raft read barrier. A refusal that a stale state could have caused is confirmed with a
+// barrier, which concurrent requests share (see [local.Node.BatchedLatestView]).
 func (p *Port) Authenticate(r *http.Request, token string) (id vault.Identity, err error) {
 	isSession := strings.HasPrefix(token, api.SessionPrefix)
-	if !isSession && !strings.HasPrefix(token, api.ClientTokenPrefix) { // no state can make it valid
+	if !isSession && !strings.HasPrefix(token, api.ClientTokenPrefix) { // invalid regardless of the state
 		return id, errUnknownToken
 	}
 	view, err := p.usableView(r)
 	if err != nil {
 		return id, err
 	}
-	var s login.Session // a token has only the client
+	var s login.Session // for a client token, only s.Client is set
 	if err := p.Node.DecideWithRecheck(r.Context(), view, func(view *fsm.View) (err error) {
 		if isSession {
 			s, err = p.Logins.VerifySession(view, token)
@@ -49,6 +54,8 @@ func (p *Port) Authenticate(r *http.Request, token string) (id vault.Identity, e
 	return p.identity(r, s), nil
 }
 
+// identity returns the identity of an authenticated caller, with a custodian that has the client's permissions.
+// Its expiry is that of the session or, for a client token, that of the client.
 func (p *Port) identity(r *http.Request, s login.Session) vault.Identity {
 	client := s.Client
 	id := vault.Identity{Client: client.Name, Subject: s.Subject, Prefixes: client.Prefixes}
@@ -61,8 +68,8 @@ func (p *Port) identity(r *http.Request, s login.Session) vault.Identity {
 	return id
 }
 
-// usableView returns a state that is recent enough for the use of keys. Each error gives status 503, after which
-// balancers and clients try another node. It has no details, because the caller may be anybody.
+// usableView returns a state that is recent enough for key operations. Its errors result in status 503, which makes
+// load balancers and clients try another node. They contain few details, because the caller is unauthenticated.
 func (p *Port) usableView(r *http.Request) (*fsm.View, error) {
 	if p.Node.SealedErr() != nil {
 		return nil, &api.Error{Code: api.CodeSealed, Message: "this node is sealed or starting", Hint: errBusy.Hint}
@@ -74,7 +81,7 @@ func (p *Port) usableView(r *http.Request) (*fsm.View, error) {
 	if p.Node.IsMember() && p.Node.Err() == nil {
 		if view, _, err := p.Node.RecentView(r.Context()); err == nil {
 			if view.Rebuilding() && p.Node.DecideWithRecheck(r.Context(), view, local.CheckNotRebuilding) != nil {
-				return nil, errRebuilding // also for a client that is yet to be added
+				return nil, errRebuilding // checked before the token, whose client may not have been added again yet
 			}
 			return view, nil
 		}
@@ -83,16 +90,18 @@ func (p *Port) usableView(r *http.Request) (*fsm.View, error) {
 		Message: "this node is starting, is in no cluster, or has been without a majority for too long"}
 }
 
-// lookupClient looks only among the clients: operators and members have no tokens.
+// lookupClient returns the unexpired client to which a token belongs. Operators and members have no tokens.
 //
-// The state cannot see that two hashes, with the IDs of two clusters, are of one token. Such a token is refused, so
-// that a token which works has one client, whose removal revokes it.
+// A token is stored as a hash that includes the cluster ID, and a rebuilt cluster also accepts hashes with its
+// predecessors' IDs. The state machine cannot detect that two such hashes belong to the same token. lookupClient
+// rejects that token, so that a working token has exactly one client, whose removal revokes it.
 func (p *Port) lookupClient(view *fsm.View, token string) (*fsm.Client, error) {
 	client, ok := view.Client(fsm.TokenFingerprint(p.Node.ClusterID(), token))
 	cluster, _ := view.Cluster()
 	for _, id := range cluster.RebuiltFrom {
 		if former, found := view.Client(fsm.TokenFingerprint(id, token)); found && ok {
-			return nil, &api.Error{Code: api.CodeForbidden, Hint: "an operator removes one, or both to revoke the token",
+			return nil, &api.Error{Code: api.CodeForbidden,
+				Hint:    "an operator removes one, or both to revoke the token",
 				Message: "the clients " + client.Name + " and " + former.Name + " have the same token"}
 		} else if found {
 			client, ok = former, true
@@ -107,7 +116,7 @@ func (p *Port) lookupClient(view *fsm.View, token string) (*fsm.Client, error) {
 	return client, nil
 }
 
-// Login implements [vault.Host].
+// Login implements [vault.Host]. It exchanges a JWT for a session token.
 func (p *Port) Login(r *http.Request, role, jwt string) (string, vault.Identity, error) {
 	view, err := p.usableView(r)
 	if err != nil {

@@ -17,10 +17,11 @@ import (
 )
 
 const (
-	// maxInFlightBytes is the most bytes of all bodies above vault.MaxOpenBody that are handled at a time. The smaller ones
-	// are limited by the number of connections, and never wait for the large ones. One client may have half.
+	// maxInFlightBytes limits the total size of the large request bodies, those above vault.MaxOpenBody, that are
+	// handled concurrently. One client may use half of it. Smaller bodies are bounded by the connection limit,
+	// and never wait for large ones.
 	maxInFlightBytes = 64 << 20
-	// reserveTimeout is how long a large body waits for others to end.
+	// reserveTimeout is how long a request with a large body waits for quota.
 	reserveTimeout = 5 * time.Second
 )
 
@@ -28,10 +29,10 @@ var errBusy = &api.Error{
 	Code: api.CodeUnavailable, Message: "this node has too many requests", Hint: "try again, or ask another node",
 }
 
-// connection is used by one request at a time.
+// connection holds the state of one HTTP/1 connection. It needs no lock, since it serves one request at a time.
 type connection struct {
 	*transport.TokenConn
-	reserved    int64 // bytes of Port.bodyQuota, and of share
+	reserved    int64 // the bytes that the current request holds in both Port.bodyQuota and clientQuota
 	clientQuota *semaphore.Weighted
 }
 
@@ -49,7 +50,8 @@ func connectionOf(r *http.Request) *connection {
 	return r.Context().Value(connectionKey{}).(*connection)
 }
 
-// reserve gives an authenticated request a place among the connections of clients, and memory for its body.
+// reserve acquires a connection slot for an authenticated client and, if the request's body is large, memory quota
+// for the body. It returns errBusy if either is unavailable. releaseBody releases the quota.
 func (p *Port) reserve(r *http.Request, client string) error {
 	c, size := connectionOf(r), r.ContentLength
 	if c.MarkAuthenticated(client) != nil {
@@ -78,7 +80,8 @@ func (p *Port) reserve(r *http.Request, client string) error {
 	return nil
 }
 
-// peekBodySize returns the size of a chunked body, or -1 if it is large. The handler can still read all of it.
+// peekBodySize returns the size of a chunked body, or -1 if it exceeds vault.MaxOpenBody or cannot be read.
+// It replaces r.Body so that the handler can still read the whole body.
 func peekBodySize(r *http.Request) int64 {
 	start, err := io.ReadAll(io.LimitReader(r.Body, vault.MaxOpenBody+1))
 	r.Body = struct {
@@ -91,6 +94,7 @@ func peekBodySize(r *http.Request) int64 {
 	return int64(len(start))
 }
 
+// releaseBody releases any quota that reserve acquired for r.
 func (p *Port) releaseBody(r *http.Request) {
 	if c := connectionOf(r); c.reserved > 0 {
 		p.bodyQuota.Release(c.reserved)

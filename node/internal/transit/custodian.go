@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 )
 
-// clientCustodian has the methods of the result of [agent.FromClient].
+// clientCustodian combines the interfaces that the result of [agent.FromClient] implements.
 type clientCustodian interface {
 	agent.Custodian
 	agent.Marker
@@ -23,7 +23,7 @@ type clientCustodian interface {
 	batch.Custodian
 }
 
-// custodian has the keys of one client, for one request.
+// custodian performs key operations with one client's permissions, for the duration of one request.
 type custodian struct {
 	clientCustodian
 	*httpapi.Direct
@@ -37,8 +37,8 @@ func newCustodian(direct *httpapi.Direct) custodian {
 	return custodian{agent.FromClient(inProcess).(clientCustodian), direct}
 }
 
-// Sign differs from a client's in that it does not fetch the public key, which needs the right to list and a read
-// barrier. The handler has chosen the options for the key's type.
+// Sign overrides the Sign method of clientCustodian to avoid fetching the public key, which would need the list
+// permission and a read barrier. The handler has already chosen options that match the key's type.
 func (c custodian) Sign(ctx context.Context, key string, digest []byte, options crypto.SignerOpts) ([]byte, error) {
 	query := api.SignRequest{Key: key, Inputs: [][]byte{digest}, Hash: api.HashName(options.HashFunc())}
 	if _, ok := options.(*rsa.PSSOptions); ok {

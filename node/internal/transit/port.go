@@ -1,6 +1,8 @@
-// Package transit is a node's port for Vault's Transit API. It limits connections and memory, finds the client of a
-// token, and gives the handler of node/agent/vault a custodian with the rights of that client. Rights, limits, rules
-// and audit are those of the node's own API, whose endpoints that custodian calls.
+// Package transit serves the API of Vault's Transit secrets engine on a separate port of a node. Start with [Serve].
+//
+// Package node/agent/vault implements the protocol. This package limits connections and memory, resolves each token
+// to a client, and supplies the protocol handler with a custodian that acts as that client. The custodian calls the
+// endpoints of the node's own API, so the same permissions, limits, approval rules and auditing apply.
 package transit
 
 import (
@@ -28,40 +30,40 @@ import (
 
 const (
 	maxHeaderBytes = 16 << 10
-	headerTimeout  = 10 * time.Second // for the TLS handshake, and again for the header
+	headerTimeout  = 10 * time.Second // applies separately to the TLS handshake and the request header
 	readTimeout    = 30 * time.Second
-	writeTimeout   = 150 * time.Second // as at the API: it may take two minutes to make a key
-	idleTimeout    = 2 * time.Minute   // longer than nginx's default, so that the balancer closes first
-	// drainTimeout is how long open connections may bring one more request when the node stops. Requests then have
+	writeTimeout   = 150 * time.Second // as in package httpapi: generating a key may take two minutes
+	idleTimeout    = 2 * time.Minute   // longer than nginx's default, so that the load balancer closes first
+	// drainTimeout is how long Close waits for a last request on the open connections. In-flight requests then have
 	// stopTimeout to finish.
 	drainTimeout = time.Second
 	stopTimeout  = 5 * time.Second
-	// refusalLogInterval is the least time between two lines about refusals with the same status and reason.
+	// refusalLogInterval is the minimum time between log lines about refusals with the same status and reason.
 	refusalLogInterval = time.Minute
 )
 
-// Config has what the port needs of its node.
+// Config holds the components of the node that the port uses.
 type Config struct {
 	Node        *local.Node
 	API         *httpapi.Server
 	Logins      *login.Manager
-	Certificate func() *tls.Certificate // returns nil while there is no usable one
+	Certificate func() *tls.Certificate // returns nil while there is no usable certificate
 }
 
-// Port serves Transit. It implements [vault.Host].
+// Port serves the Transit API. It implements [vault.Host].
 type Port struct {
 	Config
 	listener     net.Listener
 	server       *http.Server
 	handler      http.Handler
-	bodyQuota    *semaphore.Weighted // bytes of the large bodies in flight
-	clientQuotas sync.Map            // the same for each client that has sent one: *semaphore.Weighted by name
+	bodyQuota    *semaphore.Weighted // limits the bytes of large request bodies in flight
+	clientQuotas sync.Map            // maps a client's name to a *semaphore.Weighted for its part of bodyQuota
 	refusals     throttle.Log
 	connections  atomic.Int64
 	stopping     atomic.Bool
 }
 
-// Serve answers on a listener until Close. The node may be sealed.
+// Serve serves the Transit API over TLS on listener, in the background, until [Port.Close]. The node may be sealed.
 func Serve(listener net.Listener, config Config) *Port {
 	p := &Port{Config: config, listener: listener, bodyQuota: semaphore.NewWeighted(maxInFlightBytes)}
 	p.handler, p.refusals.Interval = vault.NewShared(p), refusalLogInterval
@@ -73,8 +75,10 @@ func Serve(listener net.Listener, config Config) *Port {
 		ConnContext: withConnection, ConnState: p.connState,
 	}
 	limited := transport.NewTokenListener(accept.WithRetry(listener, p.Node.Logger()))
-	// Without HTTP/2, the limit on connections is also one on requests.
-	settings := &tls.Config{MinVersion: tls.VersionTLS12, NextProtos: []string{"http/1.1"}, GetCertificate: p.certificate}
+	// HTTP/2 is disabled so that the connection limit also limits concurrent requests.
+	settings := &tls.Config{
+		MinVersion: tls.VersionTLS12, NextProtos: []string{"http/1.1"}, GetCertificate: p.certificate,
+	}
 	p.Node.Go(func(context.Context) {
 		if err := p.server.Serve(tls.NewListener(limited, settings)); !p.stopping.Load() {
 			p.Node.Logger().Error("the Transit port has stopped answering", "reason", err)
@@ -101,6 +105,7 @@ func (p *Port) connState(conn net.Conn, state http.ConnState) {
 	}
 }
 
+// ServeHTTP implements [http.Handler].
 func (p *Port) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if p.stopping.Load() {
 		w.Header().Set("Connection", "close")
@@ -109,8 +114,8 @@ func (p *Port) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	p.handler.ServeHTTP(w, r)
 }
 
-// Close refuses new connections, and ends each open one with its next answer. Closing those at once would lose the
-// requests that a balancer is just sending on them.
+// Close stops accepting connections, and closes each open connection after its next response or a timeout. Closing
+// idle connections immediately would lose the requests that a load balancer is just sending on them.
 func (p *Port) Close() {
 	p.stopping.Store(true)
 	p.listener.Close()
@@ -124,7 +129,7 @@ func (p *Port) Close() {
 	}
 }
 
-// Health implements [vault.Host]. It asks no other node.
+// Health implements [vault.Host]. It does not contact other nodes.
 func (p *Port) Health() vault.Health {
 	view := p.Node.View()
 	err := p.API.ReadinessErr(view)
@@ -134,12 +139,14 @@ func (p *Port) Health() vault.Health {
 	}
 }
 
-// Refused implements [vault.Host]. Nothing goes to the audit sinks, which callers without a token must not fill.
+// Refused implements [vault.Host]. It counts the refusal and logs it at a limited rate. It writes no audit record,
+// because unauthenticated callers must not be able to fill the audit sinks.
 func (p *Port) Refused(r *http.Request, refusal vault.Refusal) {
 	status := strconv.Itoa(refusal.Status)
 	p.API.Metrics.TransitRefusals.WithLabelValues(status, refusal.Reason).Inc()
 	if due, omitted := p.refusals.Allow(status + refusal.Reason); due {
 		p.Node.Logger().Warn("the Transit port refused a request", "status", refusal.Status, "reason", refusal.Reason,
-			"field", refusal.Field, "client", refusal.Client, "source", connectionOf(r).RemoteHost(), "omitted", omitted)
+			"field", refusal.Field, "client", refusal.Client,
+			"source", connectionOf(r).RemoteHost(), "omitted", omitted)
 	}
 }
