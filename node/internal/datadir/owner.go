@@ -26,7 +26,7 @@ func RestoreOwner(dir string) error {
 	defer root.Close()
 	owner := atomicfile.OwnerOf(identity)
 	return fs.WalkDir(root.FS(), ".", func(name string, entry fs.DirEntry, err error) error {
-		if err != nil || name == "." || !entry.IsDir() && !entry.Type().IsRegular() {
+		if err != nil || name == "." || (!entry.IsDir() && !entry.Type().IsRegular()) {
 			return err
 		}
 		file, err := root.Open(name)

@@ -32,7 +32,8 @@ func (r *request) withApprovalOptions(ctx context.Context) (context.Context, err
 	}
 	var options keys.ApprovalOptions
 	var err error
-	if options.Reason, err = url.PathUnescape(h.Get(api.HeaderReason)); err != nil || !utf8.ValidString(options.Reason) {
+	options.Reason, err = url.PathUnescape(h.Get(api.HeaderReason))
+	if err != nil || !utf8.ValidString(options.Reason) {
 		return nil, local.Malformed("%s: want percent-encoded UTF-8, with %%25 for a percent sign", api.HeaderReason)
 	}
 	if options.Expires, err = r.parseSecondsHeader(api.HeaderExpires, time.Minute, fsm.MaxCeremonyTTL); err != nil {

@@ -13,7 +13,8 @@ import (
 )
 
 func setKeySchedule(ctx context.Context, r *request, q *api.KeyScheduleRequest) (api.Key, error) {
-	return r.keyResponse(q.Key, r.server.keys.SetRotationSchedule(ctx, r.asCaller(), r.id, q.Key, rotationPeriod(q.RotateEverySeconds)))
+	err := r.server.keys.SetRotationSchedule(ctx, r.asCaller(), r.id, q.Key, rotationPeriod(q.RotateEverySeconds))
+	return r.keyResponse(q.Key, err)
 }
 
 // rotationPeriod converts seconds to a duration, clamping the value to avoid overflow. A clamped value is still

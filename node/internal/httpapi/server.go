@@ -173,7 +173,8 @@ func (s *Server) newHTTPServer(identify func(*http.Request, *fsm.View) Caller) *
 
 // run serves listener until the server stops, and logs the error if the stop was unexpected.
 func (s *Server) run(server *http.Server, listener net.Listener) {
-	if err := server.Serve(listener); err != nil && !errors.Is(err, http.ErrServerClosed) && s.node.Context().Err() == nil {
+	err := server.Serve(listener)
+	if err != nil && !errors.Is(err, http.ErrServerClosed) && s.node.Context().Err() == nil {
 		s.node.Logger().Error("the API has stopped answering", "address", listener.Addr().String(), "reason", err)
 	}
 }

@@ -128,7 +128,8 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	var dialling sync.WaitGroup
 	for i, peer := range q.Peers {
 		dialling.Go(func() {
-			if _, err := r.node.Server().ProbeMemberKey(ctx, peer); err != nil && !errors.Is(err, transport.ErrNotMember) {
+			_, err := r.node.Server().ProbeMemberKey(ctx, peer)
+			if err != nil && !errors.Is(err, transport.ErrNotMember) {
 				problems[i+1] = fmt.Errorf("it reaches no node at %.255s: check the address and the firewalls", peer)
 			}
 		})
@@ -173,7 +174,7 @@ func (s *Server) addCapabilities(state *api.SetupState) {
 func isReadOnly(path string) bool {
 	const writable = 2 // W_OK
 	err := syscall.Access(path, writable)
-	return errors.Is(err, syscall.EROFS) || errors.Is(err, syscall.ENOENT) && isReadOnly(filepath.Dir(path))
+	return errors.Is(err, syscall.EROFS) || (errors.Is(err, syscall.ENOENT) && isReadOnly(filepath.Dir(path)))
 }
 
 func receiveEscrowShare(ctx context.Context, r *request, q *api.EscrowSendRequest) (api.Ack, error) {

@@ -237,8 +237,11 @@ func (s *Server) provisionStatus(view *fsm.View, quorum bool) api.Restore {
 		return r
 	}
 	facts := survey.ReportedFacts(s.node, view)
-	r.Needed, r.Holders, r.Why = proven.Plan.Threshold, append(r.Holders, facts.Current.Holders(safety.ShareAvailable)...), facts.DescribeShareShortage()
-	switch r.Possible = r.Why == ""; {
+	r.Needed = proven.Plan.Threshold
+	r.Holders = append(r.Holders, facts.Current.Holders(safety.ShareAvailable)...)
+	r.Why = facts.DescribeShareShortage()
+	r.Possible = r.Why == ""
+	switch {
 	case !r.Possible: // r.Why already describes the shortage of shares
 	case !quorum:
 		r.Possible, r.Why = false, "there is no quorum to record a release"

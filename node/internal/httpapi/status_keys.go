@@ -38,7 +38,8 @@ func (e examples) String() string {
 func weakVersionExamples(view *fsm.View, count int) examples {
 	weak := examples{count: count}
 	for v := range view.WeakVersions() {
-		if weak.names = append(weak.names, nameOfVersion(view, v)); len(weak.names) == maxExamples {
+		weak.names = append(weak.names, nameOfVersion(view, v))
+		if len(weak.names) == maxExamples {
 			break
 		}
 	}
@@ -90,7 +91,8 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 		if !ok || !hasKey || !version.State.Live() {
 			continue
 		}
-		if eligible := device.CountEligibleDevices(view, key.Type, version.Material.BlobKind); eligible > 1 && eligible-len(refusedBy) <= 1 {
+		eligible := device.CountEligibleDevices(view, key.Type, version.Material.BlobKind)
+		if eligible > 1 && eligible-len(refusedBy) <= 1 {
 			counts.OneHome++
 		}
 		if isShortByRefusals(view, key, version, full, refusedBy) {
@@ -115,7 +117,8 @@ func (s *Server) deviceReports(view *fsm.View) (full []*fsm.Member, refused map[
 				refused[ref] = append(refused[ref], m.ID)
 			}
 		}
-		if report.RestoreProgress != nil && report.RestoreProgress.Full && report.State == api.StateOpen && s.node.IsReachable(m.ID) {
+		isFull := report.RestoreProgress != nil && report.RestoreProgress.Full
+		if isFull && report.State == api.StateOpen && s.node.IsReachable(m.ID) {
 			full = append(full, m)
 		}
 	}

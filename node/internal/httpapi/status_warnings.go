@@ -222,7 +222,9 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 			"%s has %.300s", m.Name, report.Problem)
 		hasFormerDKEK := m.Device != nil && view.IsFormer(m.Device.KCV)
 		// The check value (KCV) is irrelevant until the cluster has a DKEK: "dkek create" provisions the devices.
-		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || hasDKEK && m.Device.KCV != proven.KCV && !hasFormerDKEK) {
+		wrongDKEK := m.Device != nil && hasDKEK && m.Device.KCV != proven.KCV && !hasFormerDKEK
+		cannotWrap := m.Device != nil && len(m.Device.BlobKinds) == 0
+		if cannotWrap || wrongDKEK {
 			w.addAll(api.TopicDevice, deviceWarning(m.Name, m.Device))
 		} else if hasDKEK && s.node.IsReachable(m.ID) {
 			w.add(api.TopicUnready, report.State == api.StateUnready, "%s is unready: %.300s", m.Name, report.Problem)

@@ -40,7 +40,8 @@ func (r *request) performOne(ctx context.Context, op keys.Operation) (keys.Opera
 // names no key, because the body has not been read. It does nothing for other routes, or if the node is not ready.
 func (r *request) recordRefusal(ctx context.Context, err error) {
 	verbs, parseErr := fsm.ParseVerbs([]string{string(r.route.Verb)})
-	if parseErr != nil || verbs&(fsm.KeyVerbs|fsm.Random) == 0 || r.node.SealedErr() != nil || r.server.keys.CheckReady() != nil {
+	isOperation := parseErr == nil && verbs&(fsm.KeyVerbs|fsm.Random) != 0
+	if !isOperation || r.node.SealedErr() != nil || r.server.keys.CheckReady() != nil {
 		return
 	}
 	caller := r.asCaller()

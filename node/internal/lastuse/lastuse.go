@@ -79,7 +79,8 @@ func (t *Tracker) RecordRefusal(caller local.Caller, verb fsm.Verbs, key string,
 // before it signs and then refuses locally, so the lookup is all that the node sees of the attempt. A lookup by the
 // client that deleted the version is ignored, since that client is only checking the result.
 func (t *Tracker) RecordLookup(caller local.Caller, key string, version *fsm.Version) {
-	if version.State == fsm.Pending && (version.Deleted == nil || version.Deleted.By.Fingerprint != caller.Fingerprint) {
+	deletedByCaller := version.Deleted != nil && version.Deleted.By.Fingerprint == caller.Fingerprint
+	if version.State == fsm.Pending && !deletedByCaller {
 		t.RecordRefusal(caller, fsm.List, key, version)
 	}
 }

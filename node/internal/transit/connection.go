@@ -69,7 +69,8 @@ func (p *Port) reserve(r *http.Request, client string) error {
 	ctx, cancel := context.WithTimeout(r.Context(), reserveTimeout)
 	defer cancel()
 	quota, _ := p.clientQuotas.LoadOrStore(client, semaphore.NewWeighted(maxInFlightBytes/2))
-	if c.clientQuota = quota.(*semaphore.Weighted); c.clientQuota.Acquire(ctx, size) != nil {
+	c.clientQuota = quota.(*semaphore.Weighted)
+	if c.clientQuota.Acquire(ctx, size) != nil {
 		return errBusy
 	}
 	if p.bodyQuota.Acquire(ctx, size) != nil {
