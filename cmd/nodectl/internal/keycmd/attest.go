@@ -102,5 +102,5 @@ func (f attestFlags) attest(ctx context.Context, a *cli.App, args []string) erro
 	if err := a.PrintResult(result, result.print); err != nil {
 		return err
 	}
-	return result.failure()
+	return result.exitError()
 }

@@ -18,8 +18,8 @@ import (
 
 const (
 	bundleFormat = "keycustodian-attestation/1"
-	// maxAttestFile is the longest root certificate or bundle, in bytes.
-	maxAttestFile = 256 << 10
+	// maxAttestFileSize is the longest root certificate or bundle, in bytes.
+	maxAttestFileSize = 256 << 10
 
 	rootHint   = "give the vendor's root certificate, such as DESRCACC100001: docs/tasks/attestation.md says where to get it"
 	bundleHint = "give the file that nodectl key attest --out wrote"
@@ -41,11 +41,11 @@ func writeBundle(a *cli.App, path string, claim api.Attestation) error {
 }
 
 func readBundle(ctx context.Context, a *cli.App, path string) (api.Attestation, error) {
-	return readParsed(ctx, a, path, maxAttestFile, bundleHint, parseBundle)
+	return readParsed(ctx, a, path, maxAttestFileSize, bundleHint, parseBundle)
 }
 
 func readRoot(ctx context.Context, a *cli.App, path string) (*cvc.Root, error) {
-	return readParsed(ctx, a, path, maxAttestFile, rootHint, parseRoot)
+	return readParsed(ctx, a, path, maxAttestFileSize, rootHint, parseRoot)
 }
 
 func readExpectedKey(ctx context.Context, a *cli.App, path string) ([]byte, error) {
@@ -53,14 +53,14 @@ func readExpectedKey(ctx context.Context, a *cli.App, path string) ([]byte, erro
 }
 
 func readParsed[T api.Attestation | *cvc.Root | []byte](
-	ctx context.Context, a *cli.App, path string, most int64, hint string, parse func([]byte) (T, error),
+	ctx context.Context, a *cli.App, path string, maxSize int64, hint string, parse func([]byte) (T, error),
 ) (parsed T, err error) {
-	content, err := a.ReadInput(ctx, path, most, hint)
+	content, err := a.ReadInput(ctx, path, maxSize, hint)
 	if err != nil {
 		return parsed, err
 	}
 	if parsed, err = parse(content); err != nil {
-		err = cli.WithHint(hint, fmt.Errorf("%s: %s", path, withoutPackage(err)))
+		err = cli.WithHint(hint, fmt.Errorf("%s: %s", path, trimPackagePrefix(err)))
 	}
 	return parsed, err
 }

@@ -68,9 +68,9 @@ func (c attestCheck) run() (attestResult, error) {
 	for _, stored := range c.claim.Statements {
 		statement, err := c.verify(stored)
 		if err == nil {
-			return c.verified(r, statement), nil
+			return c.verifiedResult(r, statement), nil
 		}
-		if reasons = append(reasons, withoutPackage(err)); !errors.Is(err, cvc.ErrUnsupported) {
+		if reasons = append(reasons, trimPackagePrefix(err)); !errors.Is(err, cvc.ErrUnsupported) {
 			r.Result = resultInvalid
 		}
 	}
@@ -101,8 +101,8 @@ func (c attestCheck) verify(stored api.AttestationStatement) (cvc.Statement, err
 	return statement, err
 }
 
-// verified adds to r what the statement says.
-func (c attestCheck) verified(r attestResult, s cvc.Statement) attestResult {
+// verifiedResult adds to r what the statement says.
+func (c attestCheck) verifiedResult(r attestResult, s cvc.Statement) attestResult {
 	r.Result, r.Type, r.Serial = resultVerified, keytype.FromPublicKey(s.Public).Name, s.Serial
 	r.PublicSHA256, r.PublicMatches = fmt.Sprintf("%x", sha256.Sum256(c.claim.Public)), c.expected != nil
 	r.Chain, r.NotProven = append([]string{s.Device}, s.Issuers...), notProven
@@ -136,8 +136,8 @@ func (r attestResult) print(w io.Writer) {
 	}
 }
 
-// failure returns the reason and the exit code, or nil if the statement is verified.
-func (r attestResult) failure() error {
+// exitError returns the reason and the exit code, or nil if the statement is verified.
+func (r attestResult) exitError() error {
 	code, format := api.ExitInvalid, "the attestation of %s@%d is invalid: %s"
 	switch r.Result {
 	case resultVerified:
@@ -148,4 +148,4 @@ func (r attestResult) failure() error {
 	return &cli.ExitError{Code: code, Cause: fmt.Errorf(format, r.Key, r.Version, r.Reason)}
 }
 
-func withoutPackage(err error) string { return strings.TrimPrefix(err.Error(), "cvc: ") }
+func trimPackagePrefix(err error) string { return strings.TrimPrefix(err.Error(), "cvc: ") }

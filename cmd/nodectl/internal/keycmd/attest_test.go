@@ -128,7 +128,7 @@ func FuzzBundle(f *testing.F) {
 			return
 		}
 		r, err := attestCheck{claim: claim, root: root}.run()
-		if err == nil && r.failure() == nil && (r.Serial != genuine.Serial || !bytes.Equal(claim.Public, genuine.Public)) {
+		if err == nil && r.exitError() == nil && (r.Serial != genuine.Serial || !bytes.Equal(claim.Public, genuine.Public)) {
 			t.Errorf("verified: %+v", r)
 		}
 	})

@@ -57,14 +57,14 @@ cluster. This command needs an operator's key.`,
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			progress := &importProgress{line: a.ProgressLine(), shown: time.Now(), every: cmp.Or(a.ProgressDelay, time.Second)}
+			progress := &importProgress{line: a.ProgressLine(), lastShown: time.Now(), interval: cmp.Or(a.ProgressDelay, time.Second)}
 			if !a.ProgressLine().Terminal {
-				progress.every *= 10
+				progress.interval *= 10
 			}
 			options.Names, options.Parallel, options.Progress = args[1:], 32, progress.show
 			open := func(file io.ReaderAt) (*keybackup.File, error) { return keybackup.Open(file, options) }
-			own := sync.OnceValue(func() string { return a.ClusterID(ctx) })
-			isForeign := func(f backupfile.File) bool { return f.Cluster.String() != own() }
+			clusterID := sync.OnceValue(func() string { return a.ClusterID(ctx) })
+			isForeign := func(f backupfile.File) bool { return f.Cluster.String() != clusterID() }
 			path, err := backupfile.SelectNewest(ctx, a, args[0], backupfile.Query{Match: isForeign, SkipUnfinished: true})
 			if err != nil {
 				return err
@@ -95,15 +95,15 @@ type importProgress struct {
 		Show(text string)
 		End()
 	}
-	shown time.Time
-	every time.Duration
+	lastShown time.Time
+	interval  time.Duration
 }
 
 func (p *importProgress) show(versions int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if time.Since(p.shown) >= p.every {
-		p.shown = time.Now()
+	if time.Since(p.lastShown) >= p.interval {
+		p.lastShown = time.Now()
 		p.line.Show("importing the keys: " + words.Count(versions, "version") + " done")
 	}
 }
@@ -112,19 +112,19 @@ func (p *importProgress) call(ctx context.Context, s *cli.Session, route string,
 	if route == api.DKEKStatus { // the first request, which may wait for a node
 		return s.Call(ctx, route, request, response)
 	}
-	answer, err := s.Do(ctx, route, request, response)
+	meta, err := s.Do(ctx, route, request, response)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	s.LogResponseWarnings(answer, err)
+	s.LogResponseWarnings(meta, err)
 	return err
 }
 
 func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File, progress *importProgress) error {
 	call := func(ctx context.Context, route string, request, response any) error {
-		ctx, unconfirmed := retry.TrackStaleReads(ctx)
+		ctx, staleReadErr := retry.TrackStaleReads(ctx)
 		err := progress.call(ctx, s, route, request, response)
 		if err == nil && route == api.KeyShow { // it decides which versions are here already
-			return unconfirmed()
+			return staleReadErr()
 		}
 		if q, ok := request.(api.KeyImportRequest); ok && err != nil {
 			return withImportHint(q, err)

@@ -15,45 +15,45 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// seeClients is the hint for a --client that nobody is.
-const seeClients = "nodectl client list shows the clients with their names and fingerprints"
+// clientListHint is the hint for a --client that nobody is.
+const clientListHint = "nodectl client list shows the clients with their names and fingerprints"
 
-// findClients returns the fingerprints of the clients that --client names. A fingerprint may also be of
+// resolveFingerprints returns the fingerprints of the clients that --client names. A fingerprint may also be of
 // an operator, of a node, or of a client that is added later: then a person at a terminal is asked.
 // Each that is found must pass the checks.
-func findClients(ctx context.Context, s *cli.Session, named []string, checks ...clientCheck) ([]string, error) {
-	if len(named) == 0 {
+func resolveFingerprints(ctx context.Context, s *cli.Session, refs []string, checks ...clientCheck) ([]string, error) {
+	if len(refs) == 0 {
 		return nil, nil
 	}
-	if count := len(slices.Compact(slices.Sorted(slices.Values(named)))); count > fsm.MaxKeyClients {
+	if count := len(slices.Compact(slices.Sorted(slices.Values(refs)))); count > fsm.MaxKeyClients {
 		return nil, cli.WithHint("leave out --client: then all clients with the key's prefix may use it",
 			fmt.Errorf("%d clients: a key has %d at most", count, fsm.MaxKeyClients))
 	}
-	byName, known, err := whoIsKnown(ctx, s)
-	secret := errors.Is(err, &api.Error{Code: api.CodeForbidden}) // a user may create keys, but not list clients
-	if err != nil && !secret {
+	byName, known, err := fetchIdentities(ctx, s)
+	listForbidden := errors.Is(err, &api.Error{Code: api.CodeForbidden}) // a user may create keys, but not list clients
+	if err != nil && !listForbidden {
 		return nil, err
 	}
 	var found []string
-	for _, text := range named {
+	for _, text := range refs {
 		fingerprint, err := client.ParseFingerprint(text)
 		switch {
 		case err != nil && byName[text] != "":
 			text = byName[text]
-		case err != nil && secret:
+		case err != nil && listForbidden:
 			return nil, cli.WithHint("give its fingerprint: only operators and auditors may list the clients' names",
 				cli.UsageErrorf("--client %.80q is not a fingerprint", text))
 		case err != nil:
-			return nil, cli.WithHint(seeClients, cli.UsageErrorf("no client is called %.80q", text))
+			return nil, cli.WithHint(clientListHint, cli.UsageErrorf("no client is called %.80q", text))
 		case fingerprint == client.Fingerprint{}:
-			return nil, cli.WithHint(seeClients, cli.UsageErrorf("no client can have the fingerprint %s", text))
-		case !secret && known[strings.ToLower(text)] == nil:
+			return nil, cli.WithHint(clientListHint, cli.UsageErrorf("no client can have the fingerprint %s", text))
+		case !listForbidden && known[strings.ToLower(text)] == nil:
 			const unknown = "no client has the fingerprint "
 			const until = ": it cannot use the key until nodectl client add adds it"
 			if !s.App.IsInteractive() {
 				s.App.Infof("warning: %s%s%s", unknown, text, until)
 			} else if err := s.App.Confirm(ctx, unknown+text+until); err != nil {
-				return nil, cli.WithHint(seeClients, err)
+				return nil, cli.WithHint(clientListHint, err)
 			}
 		}
 		for _, check := range checks {
@@ -70,7 +70,7 @@ func findClients(ctx context.Context, s *cli.Session, named []string, checks ...
 
 type clientCheck func(*cli.App, api.Client) error
 
-func refuseLogin(_ *cli.App, c api.Client) error {
+func rejectLoginClient(_ *cli.App, c api.Client) error {
 	if c.Auth == api.AuthLogin {
 		return cli.WithHint("name a client that has a key, or restrict the key by prefixes alone",
 			fmt.Errorf("client %s %s", c.Name, describe.LoginClientRefusal))
@@ -78,23 +78,23 @@ func refuseLogin(_ *cli.App, c api.Client) error {
 	return nil
 }
 
-func warnOfToken(a *cli.App, c api.Client) error {
+func warnIfTokenClient(a *cli.App, c api.Client) error {
 	if c.Auth == api.AuthToken {
 		a.Infof("warning: client %s %s", c.Name, describe.TokenClientWarning)
 	}
 	return nil
 }
 
-// whoIsKnown returns the clients' fingerprints by their names, and all who may use keys by their
+// fetchIdentities returns the clients' fingerprints by their names, and all who may use keys by their
 // fingerprints. The entries of operators and members are empty.
-func whoIsKnown(
+func fetchIdentities(
 	ctx context.Context, s *cli.Session,
 ) (byName map[string]string, known map[string]*api.Client, err error) {
 	var clients api.Clients
 	var operators api.OperatorSet
 	var cluster api.Cluster
-	for route, answer := range map[string]any{api.ClientList: &clients, api.OperatorList: &operators, api.ClusterShow: &cluster} {
-		if _, err := s.Do(ctx, route, nil, answer); err != nil {
+	for route, response := range map[string]any{api.ClientList: &clients, api.OperatorList: &operators, api.ClusterShow: &cluster} {
+		if _, err := s.Do(ctx, route, nil, response); err != nil {
 			return nil, nil, err
 		}
 	}

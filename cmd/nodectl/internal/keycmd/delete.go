@@ -66,30 +66,30 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 				}
 				// A script need not confirm what can be called off. The request names the wait,
 				// so that it stays the same if the policy changes meanwhile.
-				atOnce := seconds < 60
+				immediate := seconds < 60
 				var uses *api.LastUses
-				warnsFirst := a.IsInteractive() && !a.Yes || a.Approval.Wait // otherwise a slow member must not use up the command's time
-				if warnsFirst {
-					uses = warnOfUses(ctx, s, ref)
+				warnFirst := a.IsInteractive() && !a.Yes || a.Approval.Wait // otherwise a slow member must not use up the command's time
+				if warnFirst {
+					uses = reportLastUses(ctx, s, ref)
 				}
-				if a.IsInteractive() || atOnce {
-					if err := a.Confirm(ctx, DeletionWarning(ref, atOnce)); err != nil {
+				if a.IsInteractive() || immediate {
+					if err := a.Confirm(ctx, DeletionWarning(ref, immediate)); err != nil {
 						return err
 					}
 				}
 				var key api.Key
 				err = s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: ref, AfterSeconds: &seconds}, &key)
 				awaitsApprovals := errors.Is(err, &api.Error{Code: api.CodeUnapproved}) && a.Output != "json" // there stderr has only the error
-				if !warnsFirst && (err == nil || awaitsApprovals) {
-					uses = warnOfUses(ctx, s, ref)
+				if !warnFirst && (err == nil || awaitsApprovals) {
+					uses = reportLastUses(ctx, s, ref)
 				}
 				if err != nil {
 					return withRangesHint(ref, err)
 				}
-				if !atOnce {
+				if !immediate {
 					defer a.Infof("nodectl key undelete %s calls it off", ref) // after a long list of versions
 				}
-				return showUsedKey(a, key, uses)
+				return showKeyWithUses(a, key, uses)
 			})
 		},
 	}
@@ -99,14 +99,14 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 }
 
 // DeletionWarning says what is lost by a deletion.
-func DeletionWarning(ref string, atOnce bool) string {
+func DeletionWarning(ref string, immediate bool) string {
 	what, when := "every version of key "+ref, "after the wait"
 	if _, ranges := fsm.CutVersionRanges(ref); ranges != "" {
 		what = "each of the key versions " + ref
 	} else if strings.Contains(ref, "@") {
 		what = "key version " + ref
 	}
-	if atOnce {
+	if immediate {
 		when = "at once, and cannot be called off"
 	}
 	return fmt.Sprintf("%s is destroyed for ever %s: what only it can decrypt or sign is lost", what, when)
@@ -132,21 +132,21 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 		return ref, nil
 	}
 	var key api.Key
-	ctx, unconfirmed := retry.TrackStaleReads(ctx)
-	if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); mayNotKnow(err) {
+	ctx, staleReadErr := retry.TrackStaleReads(ctx)
+	if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); isPermissionDenied(err) {
 		return ref, nil
 	} else if err != nil {
 		return "", err
 	}
-	if err := unconfirmed(); err != nil {
+	if err := staleReadErr(); err != nil {
 		return "", err
 	}
 	if err := ranges.CheckBelow(uint64(key.Newest)); err != nil {
 		return "", &api.Error{Code: api.CodeWrongState, Message: err.Message, Hint: "see nodectl key show " + name}
 	}
-	kept := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return !describe.IsLiveVersion(v) })
+	live := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return !describe.IsLiveVersion(v) })
 	var numbers []uint64
-	for _, v := range kept {
+	for _, v := range live {
 		if ranges.Has(uint64(v.Number)) {
 			numbers = append(numbers, uint64(v.Number))
 		}
@@ -155,7 +155,7 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 		s.App.Infof("no version of %s is left to delete; to change the wait of a pending one, undelete it first", ref)
 		return "", showKey(s.App, key)
 	}
-	if len(numbers) > 1 && len(numbers) == len(kept) { // DescribeDeletionEffect warns of a single one
+	if len(numbers) > 1 && len(numbers) == len(live) { // DescribeDeletionEffect warns of a single one
 		s.App.Infof("warning: these are the last versions: without them %s cannot be used or rotated", name)
 	}
 	ref = name + "@" + string(fsm.FormatVersionRanges(numbers))

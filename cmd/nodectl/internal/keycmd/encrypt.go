@@ -22,31 +22,31 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// nameIn returns the name in NAME@VERSION.
-func nameIn(ref string) string {
+// keyName returns the name in NAME@VERSION.
+func keyName(ref string) string {
 	name, _, _ := strings.Cut(ref, "@")
 	return name
 }
 
-func sorted(parts []string) string {
+func sortAndJoin(parts []string) string {
 	slices.Sort(parts)
 	return strings.Join(parts, ",")
 }
 
-// files are the flags of a verb that reads one file and writes another.
-type files struct{ in, out, aad string }
+// fileFlags are the flags of a verb that reads one file and writes another.
+type fileFlags struct{ in, out, aad string }
 
-func (f *files) add(c *cobra.Command, aad bool) {
+func (f *fileFlags) register(c *cobra.Command, withAAD bool) {
 	c.Flags().StringVar(&f.in, "in", "-", "`FILE` to read; - is stdin")
 	c.Flags().StringVar(&f.out, "out", "-", "`FILE` to write; - is stdout")
 	cli.MarkOutputFlags(c, "out")
-	if aad {
+	if withAAD {
 		c.Flags().StringVar(&f.aad, "aad", "", "`TEXT` that is authenticated with it (AES-GCM), or the label of OAEP")
 	}
 }
 
 func keyEncrypt(a *cli.App) *cobra.Command {
-	var f files
+	var f fileFlags
 	c := &cobra.Command{
 		Use: "encrypt NAME --in FILE --out FILE", Short: "encrypt a file",
 		Long: `AES keys encrypt in the device: nonce(12) || ciphertext || tag(16), up to 256 KiB.
@@ -80,13 +80,13 @@ with NAME@2.`,
 				if err != nil {
 					return err
 				}
-				name := nameIn(args[0])
+				name := keyName(args[0])
 				return a.WriteResult(f.out, cli.Result{Key: name, Version: response.Version, Field: "ciphertext", Bytes: response.Ciphertext,
 					SuccessMessage: fmt.Sprintf("encrypted with %s@%d", name, response.Version)})
 			})
 		},
 	}
-	f.add(c, true)
+	f.register(c, true)
 	return c
 }
 
@@ -103,15 +103,15 @@ func encryptOAEP(key api.Key, version api.KeyVersion, plaintext []byte, label st
 	if !ok {
 		return nil, fmt.Errorf("the public key of %s is a %T", key.Name, public)
 	}
-	if most := rsaKey.Size() - 2*sha256.Size - 2; len(plaintext) > most {
+	if maxLen := rsaKey.Size() - 2*sha256.Size - 2; len(plaintext) > maxLen {
 		return nil, cli.WithHint("encrypt a random data key with it and the file with that",
-			fmt.Errorf("%s encrypts up to %d bytes, not %d", key.Name, most, len(plaintext)))
+			fmt.Errorf("%s encrypts up to %d bytes, not %d", key.Name, maxLen, len(plaintext)))
 	}
 	return rsa.EncryptOAEP(sha256.New(), rand.Reader, rsaKey, plaintext, []byte(label))
 }
 
 func keyDecrypt(a *cli.App) *cobra.Command {
-	var f files
+	var f fileFlags
 	var request api.DecryptRequest
 	c := &cobra.Command{
 		Use: "decrypt NAME --in FILE --out FILE", Short: "decrypt a file", Args: cobra.ExactArgs(1),
@@ -138,10 +138,10 @@ rule. --scheme or --hash names the one to use.`,
 				return err
 			}
 			defer secret.Wipe(response.Plaintext)
-			return a.WriteResult(f.out, cli.Result{Key: nameIn(args[0]), Version: response.Version, Field: "plaintext", Bytes: response.Plaintext, Secret: true})
+			return a.WriteResult(f.out, cli.Result{Key: keyName(args[0]), Version: response.Version, Field: "plaintext", Bytes: response.Plaintext, Secret: true})
 		},
 	}
-	f.add(c, true)
+	f.register(c, true)
 	c.Flags().StringVar(&request.Scheme, "scheme", "", "`SCHEME` of RSA: oaep or pkcs1v15")
 	c.Flags().StringVar(&request.Hash, "hash", "", "`HASH` of OAEP: sha256, sha384 or sha512; sha1 for legacy keys")
 	return c
@@ -157,18 +157,18 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 	if decoded := textfile.DecodeCandidates(request.Ciphertext, "ciphertext"); len(decoded) > 0 { // chance makes no such bytes
 		request.Ciphertext = decoded[0]
 	}
-	failed := s.Call(ctx, api.KeyDecrypt, request, &response)
-	if !errors.Is(failed, &api.Error{Code: api.CodeDecryption}) || request.Scheme+request.Hash != "" {
-		return response, failed
+	firstErr := s.Call(ctx, api.KeyDecrypt, request, &response)
+	if !errors.Is(firstErr, &api.Error{Code: api.CodeDecryption}) || request.Scheme+request.Hash != "" {
+		return response, firstErr
 	}
 	request.Hash = api.SHA1 // only RSA keys take a hash or a scheme
-	legacy := s.Call(ctx, api.KeyDecrypt, request, &response)
-	if legacy == nil {
+	sha1Err := s.Call(ctx, api.KeyDecrypt, request, &response)
+	if sha1Err == nil {
 		a.Infof("note: it was encrypted with OAEP and SHA-1")
 		return response, nil
 	}
-	if isUnapproved(legacy) {
-		return response, fmt.Errorf("it is not OAEP with SHA-256, and the try with --hash sha1 needs its own approval: %w", legacy)
+	if isUnapproved(sha1Err) {
+		return response, fmt.Errorf("it is not OAEP with SHA-256, and the try with --hash sha1 needs its own approval: %w", sha1Err)
 	}
 	request.Hash, request.Scheme = "", api.SchemePKCS1v15
 	if len(request.Additional) == 0 {
@@ -181,11 +181,11 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 			return response, fmt.Errorf("it is not OAEP, and the try with --scheme pkcs1v15 needs its own approval: %w", err)
 		}
 	}
-	if errors.Is(legacy, &api.Error{Code: api.CodeNotAllowed}) {
-		failed = cli.WithHint("it was changed, or belongs to another key, version (NAME@2) or --aad; "+
-			"if openssl made it with OAEP, make it again with -pkeyopt rsa_oaep_md:sha256, since SHA-1 needs a key with the legacy permission", failed)
+	if errors.Is(sha1Err, &api.Error{Code: api.CodeNotAllowed}) {
+		firstErr = cli.WithHint("it was changed, or belongs to another key, version (NAME@2) or --aad; "+
+			"if openssl made it with OAEP, make it again with -pkeyopt rsa_oaep_md:sha256, since SHA-1 needs a key with the legacy permission", firstErr)
 	}
-	return response, failed
+	return response, firstErr
 }
 
 // isUnapproved reports whether a try waits for approvals: each scheme needs its own.
@@ -216,7 +216,7 @@ Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
 				return err
 			}
 			defer secret.Wipe(response.Shared)
-			return a.WriteResult(out, cli.Result{Key: nameIn(args[0]), Version: response.Version, Field: "shared", Bytes: response.Shared, Secret: true})
+			return a.WriteResult(out, cli.Result{Key: keyName(args[0]), Version: response.Version, Field: "shared", Bytes: response.Shared, Secret: true})
 		},
 	}
 	c.Flags().StringVar(&peer, "peer", "", "`FILE` with the peer's public key, PEM")

@@ -56,7 +56,7 @@ nobody else can: the approvals name your key. The audit records show each time.`
 							return err
 						}
 					}
-					return fetchKey(ctx, s, opened, out)
+					return saveExportedKey(ctx, s, opened, out)
 				})
 			}
 			if err := cli.CheckKeyRef(args[0]); err != nil {
@@ -93,14 +93,14 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 	if opened, err = op.WaitFor(ctx, opened, api.CeremonyApproved); err != nil {
 		return err
 	}
-	return fetchKey(ctx, s, opened, out)
+	return saveExportedKey(ctx, s, opened, out)
 }
 
-// fetchKey writes the file of an approved export.
-func fetchKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string) error {
+// saveExportedKey writes the file of an approved export.
+func saveExportedKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string) error {
 	file, err := s.Operator().FetchKey(ctx, c)
-	o, malformed := fsm.ParseCeremonyRequest(c.Open)
-	if malformed != nil || o.Export == nil { // FetchKey has refused it
+	o, parseErr := fsm.ParseCeremonyRequest(c.Open)
+	if parseErr != nil || o.Export == nil { // FetchKey has refused it
 		return err
 	}
 	if err != nil {
@@ -116,12 +116,12 @@ func fetchKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string) e
 	}
 	s.App.Infof("wrote %s: %s@%d, wrapped under the DKEK with check value %X: keep it like a backup, and delete it once it is imported",
 		out, o.Export.Name, o.Export.N, key.KCV[:])
-	warnOfExposure(ctx, s, o.Export.Name, o.Export.N)
+	warnIfWeakOrOlder(ctx, s, o.Export.Name, o.Export.N)
 	return s.App.PrintResult(c, func(w io.Writer) { cli.Row(w, c.ID) })
 }
 
-// warnOfExposure says what the cluster knows against an exported version, since the file has no place for that.
-func warnOfExposure(ctx context.Context, s *cli.Session, name string, n uint64) {
+// warnIfWeakOrOlder says what the cluster knows against an exported version, since the file has no place for that.
+func warnIfWeakOrOlder(ctx context.Context, s *cli.Session, name string, n uint64) {
 	var key api.Key
 	if _, err := s.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); err != nil {
 		s.App.Infof("warning: the node does not say whether the key is weak or older than the DKEK: see nodectl key show %s", name)

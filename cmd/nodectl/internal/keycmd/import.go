@@ -25,8 +25,8 @@ import (
 func keyImport(a *cli.App) *cobra.Command {
 	request := api.KeyImportRequest{}
 	var private privateImport
-	var terms keyTerms
-	var trust bool
+	var settings keySettings
+	var trustType bool
 	c := &cobra.Command{
 		Use: "import NAME FILE...", Short: "import a key that was made elsewhere",
 		Long: `Imports a key, and ends when it is verified and committed like a new one. It needs an
@@ -65,17 +65,17 @@ the import delete the file, and the key in the system that it came from.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			defer private.wipe()
-			request.Name, request.Copies, request.Legacy = args[0], terms.copies, terms.legacy
-			if err := checkImport(a, request, len(args)-1, terms, trust); err != nil {
+			request.Name, request.Copies, request.Legacy = args[0], settings.copies, settings.legacy
+			if err := validateImport(a, request, len(args)-1, settings, trustType); err != nil {
 				return err
 			}
-			if request.Labels, request.Usage, err = terms.parse(); err != nil {
+			if request.Labels, request.Usage, err = settings.parse(); err != nil {
 				return err
 			}
 			if err := private.ceremony.Validate(); err != nil {
 				return err
 			}
-			wrapped, err := readKeys(ctx, a, args[1:], request, trust, &private)
+			wrapped, err := readKeys(ctx, a, args[1:], request, trustType, &private)
 			if err != nil {
 				return err
 			}
@@ -83,38 +83,38 @@ the import delete the file, and the key in the system that it came from.`,
 				return cli.UsageErrorf("--older is only for a key that is wrapped under the DKEK")
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
-				if request.Clients, err = findClients(ctx, s, terms.clients, refuseLogin, warnOfToken); err != nil {
+				if request.Clients, err = resolveFingerprints(ctx, s, settings.clients, rejectLoginClient, warnIfTokenClient); err != nil {
 					return err
 				}
-				warnOfOneClient(a, request.Name, request.Clients)
+				warnIfSingleClient(a, request.Name, request.Clients)
 				if wrapped == nil {
 					return private.run(ctx, s, request, showKey)
 				}
-				return importKeys(ctx, s, request, args[1:], wrapped)
+				return importWrappedKeys(ctx, s, request, args[1:], wrapped)
 			})
 		},
 	}
 	c.Flags().StringVar(&request.Type, "type", "", "`TYPE` of the key, where the file does not tell")
-	c.Flags().BoolVar(&trust, "trust-type", false, "believe --type, even if another node's device could check it")
+	c.Flags().BoolVar(&trustType, "trust-type", false, "believe --type, even if another node's device could check it")
 	c.Flags().BoolVar(&request.Older, "older", false, "the wrapped key was older than the DKEK where it comes from: key list --older shows it here too")
 	c.Flags().Uint32Var(&request.Version, "version", 1, "the `NUMBER` of the first file's version")
-	private.addFlags(c, a)
-	terms.add(c)
+	private.register(c, a)
+	settings.register(c)
 	return c
 }
 
-func checkImport(a *cli.App, request api.KeyImportRequest, files int, terms keyTerms, trust bool) error {
+func validateImport(a *cli.App, request api.KeyImportRequest, numFiles int, settings keySettings, trustType bool) error {
 	if err := CheckKeyName(request.Name); err != nil {
 		return err
 	}
 	switch {
-	case request.Version == 0 || int(request.Version)+files >= math.MaxInt32:
+	case request.Version == 0 || int(request.Version)+numFiles >= math.MaxInt32:
 		return cli.UsageErrorf("--version is a number from 1")
-	case request.Version > 1 && terms.given():
+	case request.Version > 1 && settings.anySet():
 		return cli.UsageErrorf("a further version has the usage, labels and policy of its key: leave them out")
-	case a.RequestID != "" && files > 1:
+	case a.RequestID != "" && numFiles > 1:
 		return cli.UsageErrorf("--request-id is for one file: give only the file whose outcome was unknown")
-	case trust && request.Type == "":
+	case trustType && request.Type == "":
 		return cli.UsageErrorf("--trust-type needs --type")
 	case request.Type == "":
 		return nil
@@ -132,22 +132,22 @@ const unsupportedHint = "use this key where it is, or make one of a type that no
 
 // readKeys reads all files before the first is sent, and says what is in each. It returns them if
 // they are wrapped, and otherwise adds their keys to private.
-func readKeys(ctx context.Context, a *cli.App, paths []string, request api.KeyImportRequest, trust bool, private *privateImport) (wrapped [][]byte, err error) {
+func readKeys(ctx context.Context, a *cli.App, paths []string, request api.KeyImportRequest, trustType bool, private *privateImport) (wrapped [][]byte, err error) {
 	for i, path := range paths {
 		content, err := a.ReadInput(ctx, path, keyread.MaxFile, "that is no key: nodectl key import --help lists the formats")
 		if err != nil {
 			return nil, cli.SecretFileError(fmt.Sprintf("FILE %d", i+1), err, secret.RedactKeyPath)
 		}
 		if _, err := keyfile.Read(content); err == nil {
-			if content, err = readWrapped(a, path, content, request.Type, trust); err != nil {
+			if content, err = inspectWrapped(a, path, content, request.Type, trustType); err != nil {
 				return nil, err
 			}
 			wrapped = append(wrapped, content)
 			continue
 		}
-		numbered, err := private.add(ctx, a, path, content, request.Type, request.Version+uint32(i))
+		numbered, err := private.addFile(ctx, a, path, content, request.Type, request.Version+uint32(i))
 		if err != nil && looksWrapped(content) {
-			_, err = readWrapped(a, path, content, request.Type, trust)
+			_, err = inspectWrapped(a, path, content, request.Type, trustType)
 		}
 		if ctx.Err() == nil { // otherwise it may still be read
 			secret.Wipe(content)
@@ -170,8 +170,8 @@ func readKeys(ctx context.Context, a *cli.App, paths []string, request api.KeyIm
 	return wrapped, nil
 }
 
-// readWrapped says what is in a wrapped file, and returns it. With trust it adds the given type if the file does not say its own.
-func readWrapped(a *cli.App, path string, content []byte, given string, trust bool) ([]byte, error) {
+// inspectWrapped says what is in a wrapped file, and returns it. With trust it adds the given type if the file does not say its own.
+func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, trustType bool) ([]byte, error) {
 	if path == "-" {
 		return nil, cli.UsageErrorf("a wrapped key is read from a file, not from stdin")
 	}
@@ -182,32 +182,32 @@ func readWrapped(a *cli.App, path string, content []byte, given string, trust bo
 	if err != nil {
 		return nil, cli.WithHint("give what sc-hsm-tool --wrap-key has written", fmt.Errorf("%s: %w", path, err))
 	}
-	what := string(key.Type)
+	desc := string(key.Type)
 	switch {
-	case what == "" && given == "":
+	case desc == "" && typeFlag == "":
 		return nil, cli.WithHint("give it with --type", cli.UsageErrorf("%s does not say which type of key of %s it holds", path, key.Family))
-	case what == "" || key.MayHold(hsm.KeyType(given)):
-		what = given
-	case given == "" && key.CurveAssumed:
-		a.Infof("warning: %s does not name its curve, so %s is assumed: specify any other with --type", path, what)
-	case given != "" && given != what:
-		return nil, cli.UsageErrorf("%s holds a key of type %s, not %s", path, what, given)
+	case desc == "" || key.MayHold(hsm.KeyType(typeFlag)):
+		desc = typeFlag
+	case typeFlag == "" && key.CurveAssumed:
+		a.Infof("warning: %s does not name its curve, so %s is assumed: specify any other with --type", path, desc)
+	case typeFlag != "" && typeFlag != desc:
+		return nil, cli.UsageErrorf("%s holds a key of type %s, not %s", path, desc, typeFlag)
 	}
 	if key.Label != "" {
-		what += fmt.Sprintf(", label %q", key.Label)
+		desc += fmt.Sprintf(", label %q", key.Label)
 	}
-	a.Infof("%s: a key of type %s, wrapped under a DKEK with check value %X", path, what, key.KCV[:])
-	if trust {
-		if content, err = sayType(content, hsm.KeyType(given)); err != nil {
+	a.Infof("%s: a key of type %s, wrapped under a DKEK with check value %X", path, desc, key.KCV[:])
+	if trustType {
+		if content, err = embedKeyType(content, hsm.KeyType(typeFlag)); err != nil {
 			return nil, fmt.Errorf("%s: %w", path, err)
 		}
 	}
 	return content, nil
 }
 
-// importKeys imports one file after the other, the first as the version that the
+// importWrappedKeys imports one file after the other, the first as the version that the
 // request names.
-func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportRequest, paths []string, files [][]byte) error {
+func importWrappedKeys(ctx context.Context, s *cli.Session, request api.KeyImportRequest, paths []string, files [][]byte) error {
 	var key api.Key
 	for i, path := range paths {
 		request.File = files[i]
@@ -222,15 +222,15 @@ func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportReques
 			}
 			return err
 		}
-		warnOfDropped(ctx, s, path, request, key)
+		warnIfMetadataDropped(ctx, s, path, request, key)
 		request = api.KeyImportRequest{Name: request.Name, Version: request.Version + 1, Type: request.Type, Older: request.Older}
 	}
 	return showKey(s.App, key)
 }
 
-// warnOfDropped says what an imported file has and the cluster lacks.
-func warnOfDropped(ctx context.Context, s *cli.Session, path string, request api.KeyImportRequest, key api.Key) {
-	file, _ := keyfile.Read(request.File) // readWrapped has read it
+// warnIfMetadataDropped says what an imported file has and the cluster lacks.
+func warnIfMetadataDropped(ctx context.Context, s *cli.Session, path string, request api.KeyImportRequest, key api.Key) {
+	file, _ := keyfile.Read(request.File) // inspectWrapped has read it
 	a, identity := s.App, keylabel.IdentityAttributes(key.Name, file.ID, file.Label)
 	if identity != nil && request.Version > 1 {
 		a.Infof("warning: the PKCS #11 ID and label in %s are not stored: only version 1 of a key retains them", path)
@@ -248,28 +248,28 @@ func warnOfDropped(ctx context.Context, s *cli.Session, path string, request api
 	}
 }
 
-// sayType turns the bare blob of an AES key into a file that says its type. A node believes
+// embedKeyType turns the bare blob of an AES key into a file that says its type. A node believes
 // that.
-func sayType(file []byte, given hsm.KeyType) ([]byte, error) {
+func embedKeyType(file []byte, keyType hsm.KeyType) ([]byte, error) {
 	key, err := keyfile.Read(file)
-	if err != nil || key.Type != "" || given.Family() != hsm.FamilyAES {
+	if err != nil || key.Type != "" || keyType.Family() != hsm.FamilyAES {
 		return file, err
 	}
-	return keyfile.Write(keyfile.Key{Blob: key.Blob, Type: given}, nil)
+	return keyfile.Write(keyfile.Key{Blob: key.Blob, Type: keyType}, nil)
 }
 
 // withImportHint adds a hint to a refusal that has none.
 func withImportHint(request api.KeyImportRequest, err error) error {
-	var said *api.Error
-	if errors.As(err, &said) && causes.FromError(said) == api.CauseDKEKNotCreated { // a new DKEK would not unwrap the key
-		return &api.Error{Code: said.Code, Message: "the cluster has no DKEK yet", Hint: "give it the DKEK under which the key is wrapped: nodectl dkek import"}
+	var apiErr *api.Error
+	if errors.As(err, &apiErr) && causes.FromError(apiErr) == api.CauseDKEKNotCreated { // a new DKEK would not unwrap the key
+		return &api.Error{Code: apiErr.Code, Message: "the cluster has no DKEK yet", Hint: "give it the DKEK under which the key is wrapped: nodectl dkek import"}
 	}
 	file, readErr := keyfile.Read(request.File)
 	if readErr == nil && file.Type.Legacy() {
 		err = hints.WrapIfCode(api.CodeNotAllowed, legacyHint(string(file.Type), ", in addition to an operator's key"), err)
 	}
-	var known *hints.Error
-	if errors.As(err, &known) {
+	var hinted *hints.Error
+	if errors.As(err, &hinted) {
 		return err
 	}
 	err = hints.WrapIfCode(api.CodeNotAllowed, "use an operator's key: --key FILE", err)
@@ -280,7 +280,7 @@ func withImportHint(request api.KeyImportRequest, err error) error {
 
 // looksWrapped reports whether a file that cannot be read is meant to be a wrapped key.
 func looksWrapped(content []byte) bool {
-	_, notFile := keyblob.ParseFile(content)
-	_, noBlob := keyblob.ParseHeader(content)
-	return notFile == nil || noBlob == nil || len(content) > 32 && (keyblob.IsTokenBlob(content) || keyblob.IsYubiHSMBlob(content))
+	_, fileErr := keyblob.ParseFile(content)
+	_, headerErr := keyblob.ParseHeader(content)
+	return fileErr == nil || headerErr == nil || len(content) > 32 && (keyblob.IsTokenBlob(content) || keyblob.IsYubiHSMBlob(content))
 }

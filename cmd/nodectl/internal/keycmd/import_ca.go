@@ -20,7 +20,7 @@ import (
 // caImport has the flags of nodectl key import-ca.
 type caImport struct {
 	private                   privateImport
-	terms                     keyTerms
+	settings                  keySettings
 	certificates, revocations []string
 	noRevocations             bool
 	validFor                  time.Duration
@@ -55,14 +55,14 @@ the CRL. After an interruption, or with --no-wait, the same command does what is
 	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` until the next CRL, such as 180d")
 	flags.StringVar(&f.out, "out", "", "`FILE` for the new CRL")
 	cli.MarkOutputFlags(c, "out")
-	f.private.addFlags(c, a)
-	f.terms.add(c)
+	f.private.register(c, a)
+	f.settings.register(c)
 	return a.WithApprovalProgress(c)
 }
 
 func (f *caImport) validate(name string) (request api.KeyImportRequest, err error) {
-	request = api.KeyImportRequest{Name: name, Version: 1, Copies: f.terms.copies, Legacy: f.terms.legacy}
-	switch request.Labels, request.Usage, err = f.terms.parse(); {
+	request = api.KeyImportRequest{Name: name, Version: 1, Copies: f.settings.copies, Legacy: f.settings.legacy}
+	switch request.Labels, request.Usage, err = f.settings.parse(); {
 	case err != nil:
 	case f.noRevocations == (len(f.revocations) > 0) || slices.Contains(f.revocations, ""):
 		err = cli.UsageErrorf("want either --revocations with the CA's last CRL or its index.txt, or --no-revocations")
@@ -126,7 +126,7 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 	}
 	ref := fmt.Sprintf("%s@%d", name, f.private.versions[0].number)
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
-		if request.Clients, err = findClients(ctx, s, f.terms.clients, refuseLogin, warnOfToken); err != nil {
+		if request.Clients, err = resolveFingerprints(ctx, s, f.settings.clients, rejectLoginClient, warnIfTokenClient); err != nil {
 			return err
 		}
 		return f.private.run(ctx, s, request, func(_ *cli.App, key api.Key) error {
@@ -142,14 +142,14 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 				f.out, words.Count(revocations.Count(), "revocation"))
 			a.Infof("destroy the key file and its copies only when you have a backup from after this import " +
 				"(nodectl cluster backup) and an escrow of the DKEK (nodectl dkek escrow)")
-			warnOfNoBackup(ctx, s, key.Versions[len(key.Versions)-1].CreatedAt)
+			warnIfNoBackupOrEscrow(ctx, s, key.Versions[len(key.Versions)-1].CreatedAt)
 			return nil
 		})
 	})
 }
 
-// warnOfNoBackup says what a rebuild would lack, if the status tells. The nodes cannot know that files still exist.
-func warnOfNoBackup(ctx context.Context, s *cli.Session, imported time.Time) {
+// warnIfNoBackupOrEscrow says what a rebuild would lack, if the status tells. The nodes cannot know that files still exist.
+func warnIfNoBackupOrEscrow(ctx context.Context, s *cli.Session, imported time.Time) {
 	var status api.Status
 	if s.Call(ctx, api.ClusterStatus, nil, &status) != nil {
 		return

@@ -38,7 +38,7 @@ type privateVersion struct {
 	chain  certs.Chain
 }
 
-func (p *privateImport) addFlags(c *cobra.Command, a *cli.App) {
+func (p *privateImport) register(c *cobra.Command, a *cli.App) {
 	f := c.Flags()
 	f.BoolVar(&a.Yes, "yes", false, "do not ask before a host that --node does not name gets the DKEK")
 	f.StringVar(&p.passphrase, "import-passphrase", "prompt", "the passphrase of an encrypted file, "+cli.SourceHelp)
@@ -55,8 +55,8 @@ func (p *privateImport) wipe() {
 	p.versions = nil
 }
 
-// add reads a file, and says what is in it. Its key gets the number next, unless the file has numbers.
-func (p *privateImport) add(ctx context.Context, a *cli.App, path string, content []byte, keyType string, next uint32) (numbered bool, err error) {
+// addFile reads a file, and says what is in it. Its key gets the number next, unless the file has numbers.
+func (p *privateImport) addFile(ctx context.Context, a *cli.App, path string, content []byte, keyType string, next uint32) (numbered bool, err error) {
 	options := keyread.Options{Type: hsm.KeyType(keyType), Passphrases: func() ([]string, error) {
 		source, err := secret.ParseSource(p.passphrase, "passphrase of "+path)
 		if err != nil {
@@ -89,7 +89,7 @@ func (p *privateImport) add(ctx context.Context, a *cli.App, path string, conten
 	for _, warning := range f.Warnings {
 		a.Infof("warning: %s: %s", path, warning)
 	}
-	last.chain = chainIn(a, path, last.Public, append(f.Certificates, p.certificates...))
+	last.chain = extractChain(a, path, last.Public, append(f.Certificates, p.certificates...))
 	return f.Versions != nil, nil
 }
 
@@ -105,8 +105,8 @@ func withReadHint(err error) error {
 	return cli.WithHint("nothing was sent; nodectl key import --help lists the formats", err)
 }
 
-// chainIn returns the chain of a key among the certificates of its file, and names the others.
-func chainIn(a *cli.App, path string, public []byte, all []*x509.Certificate) certs.Chain {
+// extractChain returns the chain of a key among the certificates of its file, and names the others.
+func extractChain(a *cli.App, path string, public []byte, all []*x509.Certificate) certs.Chain {
 	chain, others, err := certs.BuildChain(public, all)
 	if err != nil {
 		others = all
@@ -123,12 +123,12 @@ func chainIn(a *cli.App, path string, public []byte, all []*x509.Certificate) ce
 
 // run imports the versions that the cluster lacks, and stores their chains. It calls then unless approvals are pending.
 func (p *privateImport) run(
-	ctx context.Context, s *cli.Session, wanted api.KeyImportRequest, then func(*cli.App, api.Key) error,
+	ctx context.Context, s *cli.Session, request api.KeyImportRequest, onImported func(*cli.App, api.Key) error,
 ) error {
 	keyType := p.versions[0].Type
 	q := operator.KeyImport{NoWait: !p.ceremony.ShouldWait(), Request: api.PrivateImportRequest{
-		Name: wanted.Name, Usage: wanted.Usage, Labels: wanted.Labels, Copies: wanted.Copies,
-		Clients: wanted.Clients, Legacy: wanted.Legacy, Node: p.node, CeremonyTerms: p.ceremony.Terms(),
+		Name: request.Name, Usage: request.Usage, Labels: request.Labels, Copies: request.Copies,
+		Clients: request.Clients, Legacy: request.Legacy, Node: p.node, CeremonyTerms: p.ceremony.Terms(),
 	}}
 	for _, v := range p.versions {
 		q.Versions = append(q.Versions, operator.PrivateVersion{Number: v.number, Key: v.Private, Chain: v.chain})
@@ -149,5 +149,5 @@ func (p *privateImport) run(
 		return s.App.PrintResult(pending, func(w io.Writer) { cli.Row(w, pending.ID) })
 	}
 	s.App.Infof("the key is imported; whoever has a copy of its file has the key too")
-	return then(s.App, key)
+	return onImported(s.App, key)
 }

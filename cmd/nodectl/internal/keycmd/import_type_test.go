@@ -14,14 +14,14 @@ import (
 // key whose blob shows it, stay unchanged.
 func TestABareBlobThatSaysItsType(t *testing.T) {
 	long := append(wrappedAES(), make([]byte, 16)...)
-	file, err := sayType(long, hsm.AES192)
+	file, err := embedKeyType(long, hsm.AES192)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if read, err := keyfile.Read(file); err != nil || read.Type != hsm.AES192 {
 		t.Errorf("%+v, %v", read, err)
 	}
-	if again, err := sayType(file, hsm.AES256); err != nil || !bytes.Equal(again, file) {
+	if again, err := embedKeyType(file, hsm.AES256); err != nil || !bytes.Equal(again, file) {
 		t.Errorf("a file that says its type is changed: %v", err)
 	}
 }

@@ -51,8 +51,8 @@ func CheckKeyName(name string) error {
 
 func keyCreate(a *cli.App) *cobra.Command {
 	request := api.KeyCreateRequest{}
-	var every time.Duration
-	var terms keyTerms
+	var interval time.Duration
+	var settings keySettings
 	c := &cobra.Command{
 		Use: "create NAME --type TYPE", Short: "make a key",
 		Long: `Makes a key in a device. The command ends when the wrapped key is verified and
@@ -80,15 +80,15 @@ Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 				return &cli.UsageError{Cause: err}
 			}
 			var err error
-			if request.Labels, request.Usage, err = terms.parse(); err != nil {
+			if request.Labels, request.Usage, err = settings.parse(); err != nil {
 				return err
 			}
-			if request.RotateEverySeconds, err = rotationSeconds(every); err != nil {
+			if request.RotateEverySeconds, err = rotationSeconds(interval); err != nil {
 				return err
 			}
-			request.Copies, request.Legacy = terms.copies, terms.legacy
+			request.Copies, request.Legacy = settings.copies, settings.legacy
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
-				if request.Clients, err = findClients(ctx, s, terms.clients, refuseLogin); err != nil {
+				if request.Clients, err = resolveFingerprints(ctx, s, settings.clients, rejectLoginClient); err != nil {
 					return err
 				}
 				var key api.Key
@@ -102,26 +102,26 @@ Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 				for _, token := range key.TokenClients { // from the answer, since a user may not list the clients
 					a.Infof("warning: client %s %s", token, describe.TokenClientWarning)
 				}
-				warnOfOneClient(a, key.Name, key.Clients)
+				warnIfSingleClient(a, key.Name, key.Clients)
 				return showKey(a, key)
 			})
 		},
 	}
 	c.Flags().StringVar(&request.Type, "type", "", "`TYPE` of the key")
-	terms.add(c)
-	addRotateEvery(c, &every)
+	settings.register(c)
+	addRotateEveryFlag(c, &interval)
 	c.MarkFlagRequired("type")
 	return c
 }
 
-// keyTerms are the settings of a new or imported key.
-type keyTerms struct {
+// keySettings are the settings of a new or imported key.
+type keySettings struct {
 	labels, usages, clients []string
 	copies                  int
 	legacy                  bool
 }
 
-func (k *keyTerms) add(c *cobra.Command) {
+func (k *keySettings) register(c *cobra.Command) {
 	f := c.Flags()
 	f.IntVar(&k.copies, "copies", 0, "how `MANY` devices must hold it before it is acknowledged; 0 is the cluster's policy")
 	f.StringArrayVar(&k.labels, "label", nil, "`NAME=VALUE`; repeatable")
@@ -133,25 +133,25 @@ func (k *keyTerms) add(c *cobra.Command) {
 	f.BoolVar(&k.legacy, "legacy", false, "permit SHA-1, MD5 and the weak types of the cluster's policy")
 }
 
-func (k *keyTerms) parse() (labels map[string]string, usage []api.Verb, err error) {
+func (k *keySettings) parse() (labels map[string]string, usage []api.Verb, err error) {
 	if labels, err = ParseLabels(k.labels); err == nil {
 		usage, err = cli.ParseVerbs(k.usages)
 	}
 	return labels, usage, err
 }
 
-// given reports whether any of these flags was given.
-func (k *keyTerms) given() bool {
+// anySet reports whether any of these flags was given.
+func (k *keySettings) anySet() bool {
 	return len(k.labels)+len(k.usages)+len(k.clients)+k.copies > 0 || k.legacy
 }
 
 // legacyHint is the hint for a refused weak type. It ends with what else the caller needs.
-func legacyHint(keyType, also string) string {
+func legacyHint(keyType, suffix string) string {
 	if keytype.ByName(keyType).Generic {
 		return "no cluster accepts " + keyType + " keys without a card or token that holds them, --legacy, " +
-			"and a policy that allows the type (docs/tasks/keys.md)" + also
+			"and a policy that allows the type (docs/tasks/keys.md)" + suffix
 	}
-	return "a weak type needs --legacy and the cluster's policy, nodectl operator policy --legacy " + keyType + also
+	return "a weak type needs --legacy and the cluster's policy, nodectl operator policy --legacy " + keyType + suffix
 }
 
 // withUpgradeHint adds a hint to a refusal if the cluster's command version is too low for a curve. A node of an older
@@ -188,11 +188,11 @@ func ParseLabels(texts []string) (map[string]string, error) {
 		if !ok || name == "" {
 			return nil, cli.UsageErrorf("label %.80q is not NAME=VALUE", text)
 		}
-		if _, given := labels[name]; given {
+		if _, duplicate := labels[name]; duplicate {
 			return nil, cli.UsageErrorf("label %.80q is given twice", name)
 		}
-		if fault := InvalidLabelReason(name, value); fault != "" {
-			return nil, cli.WithHint("correct the label; nothing was sent", fmt.Errorf("label %.80q: %s", name, fault))
+		if reason := InvalidLabelReason(name, value); reason != "" {
+			return nil, cli.WithHint("correct the label; nothing was sent", fmt.Errorf("label %.80q: %s", name, reason))
 		}
 		if labels == nil {
 			labels = map[string]string{}
@@ -219,22 +219,22 @@ func InvalidLabelReason(name, value string) string {
 
 // keyChange makes a verb whose only argument is a key.
 func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
-	which, check := "NAME is all versions, NAME@2 is one.", cli.CheckKeyRef
+	details, check := "NAME is all versions, NAME@2 is one.", cli.CheckKeyRef
 	switch verb {
 	case "rotate":
-		which = "The versions before it stay as they are: NAME@1 goes on working.\nThe new version is enabled, even if all others are disabled."
+		details = "The versions before it stay as they are: NAME@1 goes on working.\nThe new version is enabled, even if all others are disabled."
 	case "disable":
-		which += "\nPrograms that use it fail at once. A warning says who used it last."
-		which += "\nA later key rotate makes a version that can be used: stop timers that rotate the key.\nIts own schedule leaves it alone."
+		details += "\nPrograms that use it fail at once. A warning says who used it last."
+		details += "\nA later key rotate makes a version that can be used: stop timers that rotate the key.\nIts own schedule leaves it alone."
 	case "undelete":
-		which += " NAME@1-40 and NAME@1-3,7 are several."
+		details += " NAME@1-40 and NAME@1-3,7 are several."
 		check = checkKeyOrRanges
 	case "enable":
-		which += "\nNAME also enables the versions below min_decryption_version of Vault's Transit API."
+		details += "\nNAME also enables the versions below min_decryption_version of Vault's Transit API."
 	}
 	return &cobra.Command{
 		Use: verb + " NAME", Short: short, Args: cobra.ExactArgs(1),
-		Long:    cli.LowerFirst(short) + ".\n\n" + which,
+		Long:    cli.LowerFirst(short) + ".\n\n" + details,
 		Example: "  nodectl key " + verb + " tables-2026",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := check(args[0]); err != nil {
@@ -251,20 +251,20 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 				var uses *api.LastUses
 				switch verb {
 				case "rotate":
-					noteRotated(a, key)
+					printRotateNotes(a, key)
 				case "enable":
-					noteEnabled(a, key)
+					printEnableNotes(a, key)
 				case "disable": // afterwards, so that a slow member does not delay it
-					uses = warnOfUses(ctx, s, args[0])
+					uses = reportLastUses(ctx, s, args[0])
 				}
-				return showUsedKey(a, key, uses)
+				return showKeyWithUses(a, key, uses)
 			})
 		},
 	}
 }
 
 func keyLabels(a *cli.App) *cobra.Command {
-	var more []string
+	var flagLabels []string
 	c := &cobra.Command{
 		Use: "labels NAME [LABEL=VALUE...]", Short: "replace all labels of a key", Args: cobra.MinimumNArgs(1),
 		Example: `  nodectl key labels db/backup owner=storage tier=gold
@@ -275,7 +275,7 @@ func keyLabels(a *cli.App) *cobra.Command {
 			if err := CheckKeyName(args[0]); err != nil {
 				return err
 			}
-			labels, err := ParseLabels(slices.Concat(args[1:], more))
+			labels, err := ParseLabels(slices.Concat(args[1:], flagLabels))
 			if err != nil {
 				return err
 			}
@@ -289,7 +289,7 @@ func keyLabels(a *cli.App) *cobra.Command {
 			return showKey(a, key)
 		},
 	}
-	c.Flags().StringArrayVar(&more, "label", nil, "`NAME=VALUE`, as key create has it; repeatable")
+	c.Flags().StringArrayVar(&flagLabels, "label", nil, "`NAME=VALUE`, as key create has it; repeatable")
 	return c
 }
 

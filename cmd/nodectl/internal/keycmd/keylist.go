@@ -16,23 +16,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// shownKey is a key in JSON.
-type shownKey struct {
+// keyOutput is a key in JSON.
+type keyOutput struct {
 	api.Key
 	LastUses *api.LastUses `json:"last_uses,omitempty"`
 }
 
-func showKey(a *cli.App, key api.Key) error { return showUsedKey(a, key, nil) }
+func showKey(a *cli.App, key api.Key) error { return showKeyWithUses(a, key, nil) }
 
-// showUsedKey shows a key. Only JSON has its uses: in text they go to stderr, which the caller does.
-func showUsedKey(a *cli.App, key api.Key, uses *api.LastUses) error {
-	warnOfOneHome(a, key)
-	warnIfLocked(a, key)
-	return a.PrintResult(shownKey{key, uses}, func(w io.Writer) {
+// showKeyWithUses shows a key. Only JSON has its uses: in text they go to stderr, which the caller does.
+func showKeyWithUses(a *cli.App, key api.Key, uses *api.LastUses) error {
+	warnIfSingleEligibleDevice(a, key)
+	warnIfUnusable(a, key)
+	return a.PrintResult(keyOutput{key, uses}, func(w io.Writer) {
 		cli.Row(w, "name", key.Name)
 		cli.Row(w, "type", key.Type)
 		cli.Row(w, "usage", describe.JoinVerbs(key.Usage))
-		cli.Row(w, "labels", labelText(key.Labels))
+		cli.Row(w, "labels", formatLabels(key.Labels))
 		if len(key.Clients) > 0 {
 			cli.Row(w, "clients", "only "+strings.Join(key.Clients, ", "))
 		}
@@ -41,7 +41,7 @@ func showUsedKey(a *cli.App, key api.Key, uses *api.LastUses) error {
 		}
 		cli.Row(w, "copies", cli.Cell{Pipe: fmt.Sprint(key.Copies),
 			Terminal: "at least " + words.Count(key.Copies, "device") + " must hold a new version"})
-		if text := scheduleText(key); text != "" {
+		if text := formatSchedule(key); text != "" {
 			cli.Row(w, "rotated", text)
 		}
 		cli.Row(w, "created", words.Time(key.CreatedAt))
@@ -55,9 +55,9 @@ func showUsedKey(a *cli.App, key api.Key, uses *api.LastUses) error {
 	})
 }
 
-// warnOfOneHome warns if only one device can hold the newest version. The cluster's backup of
+// warnIfSingleEligibleDevice warns if only one device can hold the newest version. The cluster's backup of
 // it is then of no use without another device of that kind.
-func warnOfOneHome(a *cli.App, key api.Key) {
+func warnIfSingleEligibleDevice(a *cli.App, key api.Key) {
 	if len(key.Versions) == 0 {
 		return
 	}
@@ -74,12 +74,12 @@ func warnOfOneHome(a *cli.App, key api.Key) {
 	}
 }
 
-func labelText(labels map[string]string) string {
+func formatLabels(labels map[string]string) string {
 	var parts []string
 	for name, value := range labels {
 		parts = append(parts, name+"="+value)
 	}
-	return sorted(parts)
+	return sortAndJoin(parts)
 }
 
 func keyList(a *cli.App) *cobra.Command {
@@ -103,7 +103,7 @@ previous list.`,
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
 				if query.Client != "" {
-					if query.Client, err = findNamedClient(ctx, s, query.Client); err != nil {
+					if query.Client, err = resolveListedClient(ctx, s, query.Client); err != nil {
 						return err
 					}
 				}
@@ -137,7 +137,7 @@ func FormatVersionStates(k api.Key) string {
 			older++
 		}
 	}
-	text := countStates(k)
+	text := formatStateCounts(k)
 	if weak > 0 {
 		text += fmt.Sprintf(", %d weak", weak)
 	}
@@ -147,8 +147,8 @@ func FormatVersionStates(k api.Key) string {
 	return text
 }
 
-// deletersOf names who asked for the pending deletions of a key, as an addition to its states.
-func deletersOf(k api.Key) string {
+// formatDeleters names who asked for the pending deletions of a key, as an addition to its states.
+func formatDeleters(k api.Key) string {
 	var names []string
 	for _, v := range k.Versions {
 		if name := v.Deleted.String(); v.DeleteAt != nil && !slices.Contains(names, name) {
@@ -161,7 +161,7 @@ func deletersOf(k api.Key) string {
 	return " (deleted by: " + strings.Join(names, "; ") + ")"
 }
 
-func countStates(k api.Key) string {
+func formatStateCounts(k api.Key) string {
 	var parts []string
 	for _, state := range api.VersionStates() {
 		n := 0
@@ -199,10 +199,10 @@ to stderr, or with -o json into the field last_uses.`,
 				if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: args[0]}, &key); err != nil {
 					return err
 				}
-				report := askUses(ctx, s, args[0])
-				err := showUsedKey(a, key, report.Uses)
+				report := fetchLastUses(ctx, s, args[0])
+				err := showKeyWithUses(a, key, report.Uses)
 				if a.Output != "json" {
-					report.say(a, "note")
+					report.print(a, "note")
 				}
 				return err
 			})

@@ -16,10 +16,10 @@ import (
 )
 
 const (
-	// usesTimeout limits how long a command waits for the last uses, which are only advice.
-	usesTimeout = 5 * time.Second
-	// usesNamed is how many versions the text names, with their uses and with their refusals.
-	usesNamed = 5
+	// lastUsesTimeout limits how long a command waits for the last uses, which are only advice.
+	lastUsesTimeout = 5 * time.Second
+	// maxListedVersions is how many versions the text names, with their uses and with their refusals.
+	maxListedVersions = 5
 )
 
 // LastUseReport says who last used a key. It is empty for a caller who may not know.
@@ -30,27 +30,27 @@ type LastUseReport struct {
 	Warns bool `json:"warns"`
 }
 
-// askUses reports the last uses of a key or its versions. It does not fail: the report says what is not known.
-func askUses(ctx context.Context, s *cli.Session, ref string) LastUseReport {
-	ctx, cancel := context.WithTimeout(ctx, usesTimeout)
+// fetchLastUses reports the last uses of a key or its versions. It does not fail: the report says what is not known.
+func fetchLastUses(ctx context.Context, s *cli.Session, ref string) LastUseReport {
+	ctx, cancel := context.WithTimeout(ctx, lastUsesTimeout)
 	defer cancel()
 	var uses api.LastUses
-	asked, ranges := fsm.CutVersionRanges(ref)
-	_, err := s.Do(ctx, api.KeyLastUses, api.KeyQuery{Key: asked}, &uses)
+	queryRef, ranges := fsm.CutVersionRanges(ref)
+	_, err := s.Do(ctx, api.KeyLastUses, api.KeyQuery{Key: queryRef}, &uses)
 	outside := func(u api.LastUse) bool { return ranges != "" && !ranges.Has(uint64(u.Version)) }
 	uses.Used, uses.Refused = slices.DeleteFunc(uses.Used, outside), slices.DeleteFunc(uses.Refused, outside)
 	return NewLastUseReport(ref, uses, err)
 }
 
-// mayNotKnow reports whether a question was refused because the caller lacks the right.
-func mayNotKnow(err error) bool {
+// isPermissionDenied reports whether a question was refused because the caller lacks the right.
+func isPermissionDenied(err error) bool {
 	return errors.Is(err, &api.Error{Code: api.CodeForbidden}) || errors.Is(err, &api.Error{Code: api.CodeNotAllowed})
 }
 
 // NewLastUseReport puts a node's answer, or the error of the request, into words.
 func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 	switch {
-	case mayNotKnow(err):
+	case isPermissionDenied(err):
 		return LastUseReport{}
 	case retry.IsUnknownRoute(err):
 		return LastUseReport{Warns: true, Lines: []string{"the uses of " + ref + " are not known: this node's release does not record them"}}
@@ -61,35 +61,35 @@ func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 	r.addUses(uses.Used, "was last used")
 	r.addUses(uses.Refused, "was not enabled when it was asked for")
 	if len(uses.Used) == 0 {
-		r.add("no use of %s is recorded since %s", ref, words.Time(uses.Since))
+		r.addLine("no use of %s is recorded since %s", ref, words.Time(uses.Since))
 	} else {
-		r.add("uses before %s may be missing", words.Time(uses.Since))
+		r.addLine("uses before %s may be missing", words.Time(uses.Since))
 	}
 	if len(uses.Silent) > 0 {
-		r.add("uses at %s are not known: there was no answer", strings.Join(uses.Silent, ", "))
+		r.addLine("uses at %s are not known: there was no answer", strings.Join(uses.Silent, ", "))
 	}
 	if len(uses.Older) > 0 {
-		r.add("uses at %s are not known: releases up to 0.3.0 do not record them", strings.Join(uses.Older, ", "))
+		r.addLine("uses at %s are not known: releases up to 0.3.0 do not record them", strings.Join(uses.Older, ", "))
 	}
 	return r
 }
 
-func (r *LastUseReport) add(format string, args ...any) {
+func (r *LastUseReport) addLine(format string, args ...any) {
 	r.Lines = append(r.Lines, api.OneLine(fmt.Sprintf(format, args...)))
 }
 
 func (r *LastUseReport) addUses(uses []api.LastUse, what string) {
-	for _, u := range uses[:min(len(uses), usesNamed)] {
-		r.add("%s@%d %s at %s by %s %s (%s, at %s)", r.Uses.Key, u.Version, what, words.Time(u.At), u.Role, u.Caller,
+	for _, u := range uses[:min(len(uses), maxListedVersions)] {
+		r.addLine("%s@%d %s at %s by %s %s (%s, at %s)", r.Uses.Key, u.Version, what, words.Time(u.At), u.Role, u.Caller,
 			u.Verb, u.Node)
 	}
-	if more := len(uses) - usesNamed; more > 0 {
-		r.add("and %s before that: see nodectl key show %s -o json", words.Count(more, "other version"), r.Uses.Key)
+	if more := len(uses) - maxListedVersions; more > 0 {
+		r.addLine("and %s before that: see nodectl key show %s -o json", words.Count(more, "other version"), r.Uses.Key)
 	}
 }
 
-// say prints the report on stderr, after this label if it warns. Otherwise it is printed only for a person at a terminal.
-func (r LastUseReport) say(a *cli.App, label string) {
+// print prints the report on stderr, after this label if it warns. Otherwise it is printed only for a person at a terminal.
+func (r LastUseReport) print(a *cli.App, label string) {
 	for _, line := range r.Lines {
 		if r.Warns {
 			a.Infof("%s: %s", label, line)
@@ -99,9 +99,9 @@ func (r LastUseReport) say(a *cli.App, label string) {
 	}
 }
 
-// warnOfUses says who last used a key that is being stopped, and returns the node's answer or nil.
-func warnOfUses(ctx context.Context, s *cli.Session, ref string) *api.LastUses {
-	report := askUses(ctx, s, ref)
-	report.say(s.App, "warning")
+// reportLastUses says who last used a key that is being stopped, and returns the node's answer or nil.
+func reportLastUses(ctx context.Context, s *cli.Session, ref string) *api.LastUses {
+	report := fetchLastUses(ctx, s, ref)
+	report.print(s.App, "warning")
 	return report.Uses
 }

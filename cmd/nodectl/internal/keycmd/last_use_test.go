@@ -15,7 +15,7 @@ func TestUseReportSaysWhatIsNotKnown(t *testing.T) {
 		"uses at c are not known: releases up to 0.3.0":   NewLastUseReport("k", api.LastUses{Older: []string{"c"}}, nil),
 		"this node's release does not record them":        NewLastUseReport("k", api.LastUses{}, noRoute),
 		"the uses of k are not known":                     NewLastUseReport("k", api.LastUses{}, context.DeadlineExceeded),
-		"and 2 other versions":                            NewLastUseReport("k", api.LastUses{Used: make([]api.LastUse, usesNamed+2)}, nil),
+		"and 2 other versions":                            NewLastUseReport("k", api.LastUses{Used: make([]api.LastUse, maxListedVersions+2)}, nil),
 	} {
 		if !r.Warns || !strings.Contains(strings.Join(r.Lines, "\n"), want) {
 			t.Errorf("%+v, want a warning with %q", r, want)

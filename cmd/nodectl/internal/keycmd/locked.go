@@ -13,16 +13,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// warnOfOneClient warns that a new key depends on one client's key.
-func warnOfOneClient(a *cli.App, name string, clients []string) {
+// warnIfSingleClient warns that a new key depends on one client's key.
+func warnIfSingleClient(a *cli.App, name string, clients []string) {
 	if len(clients) == 1 {
 		a.Infof("warning: only one client can use %s. If that client's key is lost or replaced, %[1]s is locked "+
 			"until operators approve another one: nodectl key set %[1]s --client CLIENT", name)
 	}
 }
 
-// warnIfLocked warns of a key that is not deleted, but that nobody can use, or not by its name.
-func warnIfLocked(a *cli.App, key api.Key) {
+// warnIfUnusable warns of a key that is not deleted, but that nobody can use, or not by its name.
+func warnIfUnusable(a *cli.App, key api.Key) {
 	if !slices.ContainsFunc(key.Versions, describe.IsLiveVersion) {
 		return
 	}
@@ -36,11 +36,11 @@ func warnIfLocked(a *cli.App, key api.Key) {
 
 // DescribeDeletionEffect says what the deletion of NAME@VERSION does to the rest of its key. It returns "" if nothing,
 // or if the caller may not see the key.
-func DescribeDeletionEffect(ctx context.Context, ask func(ctx context.Context, route string, request, answer any) error, ref string) string {
+func DescribeDeletionEffect(ctx context.Context, call func(ctx context.Context, route string, request, answer any) error, ref string) string {
 	_, text, _ := strings.Cut(ref, "@")
 	number, err := strconv.ParseUint(text, 10, 32)
 	var key api.Key
-	if err != nil || ask(ctx, api.KeyShow, api.KeyQuery{Key: ref}, &key) != nil {
+	if err != nil || call(ctx, api.KeyShow, api.KeyQuery{Key: ref}, &key) != nil {
 		return ""
 	}
 	if !slices.ContainsFunc(key.Versions,
@@ -53,7 +53,7 @@ func DescribeDeletionEffect(ctx context.Context, ask func(ctx context.Context, r
 	effect := fmt.Sprintf("%s is the newest version: uses of %s that name no version will fail, and no schedule will rotate it. "+
 		"To avoid that, rotate first: nodectl key rotate %[2]s", ref, key.Name)
 	var status api.Status
-	if ask(ctx, api.ClusterStatus, nil, &status) != nil || status.CommandVersion < fsm.RotateAfterDeleteSince {
+	if call(ctx, api.ClusterStatus, nil, &status) != nil || status.CommandVersion < fsm.RotateAfterDeleteSince {
 		effect += fmt.Sprintf(". Below command version %d (nodectl cluster upgrade) it cannot be rotated afterwards, and loses its schedule",
 			fsm.RotateAfterDeleteSince)
 	}

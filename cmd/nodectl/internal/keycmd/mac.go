@@ -15,9 +15,9 @@ import (
 )
 
 func keyMAC(a *cli.App) *cobra.Command {
-	var f files
+	var f fileFlags
 	var request api.MACRequest
-	var given string
+	var expectedHex string
 	c := &cobra.Command{
 		Use: "mac NAME --in FILE", Short: "print or verify the HMAC or AES-CMAC of a file", Args: cobra.ExactArgs(1),
 		Long: `Prints the MAC in hex, or in base64 with -o json. An AES key gives its CMAC. An HMAC key
@@ -30,13 +30,13 @@ needs the same permission as making one.`,
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			_, unknown := ParseHash(request.Hash)
-			if err := errors.Join(cli.CheckKeyRef(args[0]), unknown); err != nil {
+			_, hashErr := ParseHash(request.Hash)
+			if err := errors.Join(cli.CheckKeyRef(args[0]), hashErr); err != nil {
 				return err
 			}
-			verifies := c.Flags().Changed("verify")
-			expected, err := hex.DecodeString(given)
-			if verifies && (err != nil || len(expected) == 0) {
+			verify := c.Flags().Changed("verify")
+			expected, err := hex.DecodeString(expectedHex)
+			if verify && (err != nil || len(expected) == 0) {
 				return cli.UsageErrorf("--verify takes a MAC in hexadecimal digits")
 			}
 			request.Key = args[0]
@@ -48,34 +48,34 @@ needs the same permission as making one.`,
 			switch err := a.Call(ctx, api.KeyMAC, request, &response); {
 			case err != nil:
 				return err
-			case verifies:
-				return compareMAC(a, nameIn(args[0]), response, expected)
+			case verify:
+				return compareMAC(a, keyName(args[0]), response, expected)
 			case f.out == "-" && a.Output != "json":
 				cli.Row(a.Out, hex.EncodeToString(response.MAC))
 				return nil
 			}
-			return a.WriteResult(f.out, cli.Result{Key: nameIn(args[0]), Version: response.Version, Field: "mac", Bytes: response.MAC})
+			return a.WriteResult(f.out, cli.Result{Key: keyName(args[0]), Version: response.Version, Field: "mac", Bytes: response.MAC})
 		},
 	}
-	f.add(c, false)
+	f.register(c, false)
 	c.Flags().StringVar(&request.Hash, "hash", "", "`HASH` of an HMAC: sha256, sha384 or sha512")
-	c.Flags().StringVar(&given, "verify", "", "`HEX` MAC to compare with")
+	c.Flags().StringVar(&expectedHex, "verify", "", "`HEX` MAC to compare with")
 	c.MarkFlagsMutuallyExclusive("verify", "out")
 	return c
 }
 
 // compareMAC answers as key verify does.
-func compareMAC(a *cli.App, name string, made api.MACResponse, expected []byte) error {
-	valid := hmac.Equal(made.MAC, expected)
+func compareMAC(a *cli.App, name string, computed api.MACResponse, expected []byte) error {
+	valid := hmac.Equal(computed.MAC, expected)
 	if valid || a.Output == "json" {
-		shown := map[string]any{"valid": valid, "key": name, "version": made.Version}
-		if err := a.PrintResult(shown, func(w io.Writer) { cli.Row(w, "valid") }); err != nil || valid {
+		result := map[string]any{"valid": valid, "key": name, "version": computed.Version}
+		if err := a.PrintResult(result, func(w io.Writer) { cli.Row(w, "valid") }); err != nil || valid {
 			return err
 		}
 	}
 	hint := "it may be by another version (NAME@1), or of another file"
-	if len(expected) != len(made.MAC) {
-		hint = fmt.Sprintf("it has %d bytes and not %d: it is cut off, or was made with another --hash", len(expected), len(made.MAC))
+	if len(expected) != len(computed.MAC) {
+		hint = fmt.Sprintf("it has %d bytes and not %d: it is cut off, or was made with another --hash", len(expected), len(computed.MAC))
 	}
-	return cli.WithHint(hint, fmt.Errorf("the MAC does not verify under %s@%d", name, made.Version))
+	return cli.WithHint(hint, fmt.Errorf("the MAC does not verify under %s@%d", name, computed.Version))
 }

@@ -9,26 +9,26 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// noteRotated says if a rotation has made a disabled key usable.
-func noteRotated(a *cli.App, key api.Key) {
-	older := map[string]bool{}
+// printRotateNotes says if a rotation has made a disabled key usable.
+func printRotateNotes(a *cli.App, key api.Key) {
+	olderStates := map[string]bool{}
 	for _, v := range key.Versions {
-		older[v.State] = older[v.State] || v.Number < key.Newest
+		olderStates[v.State] = olderStates[v.State] || v.Number < key.Newest
 	}
-	if older[api.VersionDisabled] && !older[api.VersionEnabled] {
+	if olderStates[api.VersionDisabled] && !olderStates[api.VersionEnabled] {
 		a.Infof("note: %s had no enabled version, and can now be used with version %d; to stop that: nodectl key disable %[1]s", key.Name, key.Newest)
 	}
-	warnOfMissingCertificate(a, key)
+	warnIfCertificateMissing(a, key)
 }
 
-func warnOfMissingCertificate(a *cli.App, key api.Key) {
+func warnIfCertificateMissing(a *cli.App, key api.Key) {
 	if warning := describe.MissingCertificateWarning(key); warning != "" {
 		a.Infof("warning: %s", warning)
 	}
 }
 
-// noteEnabled names the enabled versions that a client of Transit has ruled out.
-func noteEnabled(a *cli.App, key api.Key) {
+// printEnableNotes names the enabled versions that a client of Transit has ruled out.
+func printEnableNotes(a *cli.App, key api.Key) {
 	minimum, err := strconv.ParseUint(key.Labels[keylabel.VaultDecryption], 10, 32)
 	if err != nil {
 		return

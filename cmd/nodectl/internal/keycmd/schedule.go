@@ -14,7 +14,7 @@ import (
 )
 
 func keySchedule(a *cli.App) *cobra.Command {
-	var every time.Duration
+	var interval time.Duration
 	c := &cobra.Command{
 		Use: "schedule NAME --rotate-every DURATION", Short: "rotate a key on a schedule", Args: cobra.ExactArgs(1),
 		Long: `Gives a key a new version whenever its newest one is this old: an hour or more. A
@@ -28,7 +28,7 @@ schedule.`,
 			if err := CheckKeyName(args[0]); err != nil {
 				return err
 			}
-			seconds, err := rotationSeconds(every)
+			seconds, err := rotationSeconds(interval)
 			if err != nil {
 				return err
 			}
@@ -40,28 +40,28 @@ schedule.`,
 				a.Infof("note: %s has a certificate, and its new versions will have none", key.Name)
 				a.Infof("warning: after each rotation, programs that select %s by name need a new certificate", key.Name)
 			}
-			warnOfMissingCertificate(a, key)
+			warnIfCertificateMissing(a, key)
 			return showKey(a, key)
 		},
 	}
-	addRotateEvery(c, &every)
+	addRotateEveryFlag(c, &interval)
 	c.MarkFlagRequired("rotate-every")
 	return c
 }
 
-func addRotateEvery(c *cobra.Command, every *time.Duration) {
-	cli.SecondsVar(c.Flags(), every, "rotate-every", 0, "add a version whenever the newest is `DURATION` old, such as 90d")
+func addRotateEveryFlag(c *cobra.Command, interval *time.Duration) {
+	cli.SecondsVar(c.Flags(), interval, "rotate-every", 0, "add a version whenever the newest is `DURATION` old, such as 90d")
 }
 
-func rotationSeconds(every time.Duration) (int64, error) {
-	if err := fsm.ValidateRotationInterval(every.Milliseconds()); err != nil {
+func rotationSeconds(interval time.Duration) (int64, error) {
+	if err := fsm.ValidateRotationInterval(interval.Milliseconds()); err != nil {
 		return 0, cli.UsageErrorf("--rotate-every: %s", err.Message)
 	}
-	return int64(every / time.Second), nil
+	return int64(interval / time.Second), nil
 }
 
-// scheduleText says when a key is rotated, or returns "".
-func scheduleText(key api.Key) string {
+// formatSchedule says when a key is rotated, or returns "".
+func formatSchedule(key api.Key) string {
 	if key.RotateAt == nil {
 		return ""
 	}

@@ -46,7 +46,7 @@ command asks you to confirm its fingerprint, or needs --yes.`,
 				return cli.UsageErrorf("key set wants --client, --add-client, --remove-client, --any-client or --copies")
 			}
 			request.Key, request.CeremonyTerms = args[0], f.Terms()
-			if err := a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return resolveClients(ctx, s, &request) }); err != nil {
+			if err := a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return resolveRequestClients(ctx, s, &request) }); err != nil {
 				return err
 			}
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).SetKeyPolicy, request)
@@ -66,14 +66,14 @@ command asks you to confirm its fingerprint, or needs --yes.`,
 	return c
 }
 
-// resolveClients replaces the names of clients in a request by their fingerprints.
-func resolveClients(ctx context.Context, s *cli.Session, request *api.KeySetRequest) (err error) {
-	for _, gaining := range []*[]string{&request.Clients, &request.AddClients} {
-		given := *gaining
-		if *gaining, err = findClients(ctx, s, given, refuseLogin, warnOfToken); err != nil {
+// resolveRequestClients replaces the names of clients in a request by their fingerprints.
+func resolveRequestClients(ctx context.Context, s *cli.Session, request *api.KeySetRequest) (err error) {
+	for _, granted := range []*[]string{&request.Clients, &request.AddClients} {
+		given := *granted
+		if *granted, err = resolveFingerprints(ctx, s, given, rejectLoginClient, warnIfTokenClient); err != nil {
 			return err
 		}
-		for _, found := range *gaining {
+		for _, found := range *granted {
 			if slices.Contains(given, found) {
 				continue
 			}
@@ -84,20 +84,20 @@ func resolveClients(ctx context.Context, s *cli.Session, request *api.KeySetRequ
 		}
 	}
 	for i, text := range request.RemoveClients {
-		if request.RemoveClients[i], err = findNamedClient(ctx, s, text); err != nil {
+		if request.RemoveClients[i], err = resolveListedClient(ctx, s, text); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// findNamedClient returns the fingerprint of a client that keys name. Unlike findClients, it does not warn of
+// resolveListedClient returns the fingerprint of a client that keys name. Unlike resolveFingerprints, it does not warn of
 // a fingerprint that nobody has.
-func findNamedClient(ctx context.Context, s *cli.Session, text string) (string, error) {
+func resolveListedClient(ctx context.Context, s *cli.Session, text string) (string, error) {
 	if _, err := client.ParseFingerprint(text); err == nil {
 		return text, nil
 	}
-	found, err := findClients(ctx, s, []string{text})
+	found, err := resolveFingerprints(ctx, s, []string{text})
 	if errors.As(err, new(*cli.UsageError)) {
 		return "", cli.WithHint("give its fingerprint: nodectl key show lists those that a key names, also of removed clients", err)
 	}

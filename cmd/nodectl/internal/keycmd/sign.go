@@ -22,21 +22,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// input is what is signed or verified, and how.
-type input struct {
+// signInput is what is signed or verified, and how.
+type signInput struct {
 	in, digest, hash string
 	pss              bool
 	content          tobesigned.Recorder // of the file, once it is hashed
 }
 
-func (i *input) add(c *cobra.Command) {
+func (i *signInput) register(c *cobra.Command) {
 	c.Flags().StringVar(&i.in, "in", "", "`FILE` that is signed; - is stdin")
 	c.Flags().StringVar(&i.digest, "digest", "", "`HEX` digest that is signed, in place of a file")
 	c.Flags().StringVar(&i.hash, "hash", "", "`HASH`: sha256 (the default), sha384 or sha512; sha1 and md5 for legacy keys")
 	c.Flags().BoolVar(&i.pss, "pss", false, "RSA-PSS, salt as long as the hash; by default PKCS#1 v1.5")
 }
 
-func (i *input) validate() error {
+func (i *signInput) validate() error {
 	if (i.in == "") == (i.digest == "") {
 		return cli.UsageErrorf("want one of --in FILE and --digest HEX")
 	}
@@ -56,16 +56,16 @@ func ParseHash(name string) (crypto.Hash, error) {
 }
 
 // scheme returns the scheme's name in the API.
-func (i *input) scheme() string {
+func (i *signInput) scheme() string {
 	if i.pss {
 		return api.SchemePSS
 	}
 	return ""
 }
 
-// readInput returns what is sent to the device: a digest and the name of its hash, or for
+// readSignInput returns what is sent to the device: a digest and the name of its hash, or for
 // Ed25519 and ML-DSA the whole file.
-func readInput(ctx context.Context, a *cli.App, i *input, keyType hsm.KeyType) (data []byte, hash string, err error) {
+func readSignInput(ctx context.Context, a *cli.App, i *signInput, keyType hsm.KeyType) (data []byte, hash string, err error) {
 	switch family := keyType.Family(); {
 	case keyType.Symmetric():
 		return nil, "", cli.WithHint("use key mac", cli.UsageErrorf("an %s key does not sign", strings.ToUpper(string(family))))
@@ -120,7 +120,7 @@ func parseDigest(text, hash string) ([]byte, string, error) {
 }
 
 func keySign(a *cli.App) *cobra.Command {
-	var i input
+	var i signInput
 	var out string
 	c := &cobra.Command{
 		Use: "sign NAME (--in FILE | --digest HEX) --out SIG", Short: "sign a file or a digest",
@@ -151,7 +151,7 @@ lists who may approve.`,
 					return err
 				}
 				request := api.SignRequest{Key: args[0], Scheme: i.scheme(), Inputs: make([][]byte, 1)}
-				if request.Inputs[0], request.Hash, err = readInput(ctx, a, &i, keyType); err != nil {
+				if request.Inputs[0], request.Hash, err = readSignInput(ctx, a, &i, keyType); err != nil {
 					return err
 				}
 				if err == nil && version.Number != 0 {
@@ -169,7 +169,7 @@ lists who may approve.`,
 			})
 		},
 	}
-	i.add(c)
+	i.register(c)
 	a.AddAttachFlag(c)
 	c.Flags().StringVar(&out, "out", "-", "`FILE` for the signature; - is stdout")
 	cli.MarkOutputFlags(c, "out")
@@ -177,8 +177,8 @@ lists who may approve.`,
 }
 
 func keyVerify(a *cli.App) *cobra.Command {
-	var i input
-	var sig string
+	var i signInput
+	var sigPath string
 	c := &cobra.Command{
 		Use:   "verify NAME (--in FILE | --digest HEX) --sig SIG",
 		Short: "verify a signature locally, with the public key",
@@ -193,10 +193,10 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 			if err := errors.Join(cli.CheckKeyRef(args[0]), i.validate()); err != nil {
 				return err
 			}
-			if sig == "" {
+			if sigPath == "" {
 				return cli.UsageErrorf("key verify wants --sig FILE")
 			}
-			written, err := a.ReadInput(ctx, sig, maxSignature, "that is no signature: give the file that key sign wrote")
+			sigData, err := a.ReadInput(ctx, sigPath, maxSignatureFileSize, "that is no signature: give the file that key sign wrote")
 			if err != nil {
 				return err
 			}
@@ -204,7 +204,7 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 			if err := a.Call(ctx, api.KeyPublic, api.KeyQuery{Key: args[0]}, &found); err != nil {
 				return err
 			}
-			data, hash, err := readInput(ctx, a, &i, hsm.KeyType(found.Type))
+			data, hash, err := readSignInput(ctx, a, &i, hsm.KeyType(found.Type))
 			if err != nil {
 				return err
 			}
@@ -216,58 +216,58 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 			if err != nil {
 				return err
 			}
-			valid := signature.Verify(public, data, written, h, i.pss)
-			shown := map[string]any{"valid": valid, "key": found.Key, "version": found.Version}
+			valid := signature.Verify(public, data, sigData, h, i.pss)
+			result := map[string]any{"valid": valid, "key": found.Key, "version": found.Version}
 			if !valid {
 				if a.Output == "json" {
-					if err := a.PrintResult(shown, nil); err != nil {
+					if err := a.PrintResult(result, nil); err != nil {
 						return err
 					}
 				}
-				if _, err := signature.Parse(public, written); err != nil {
-					return cli.WithHint("give the file that key sign wrote", fmt.Errorf("%s: %w", sig, err))
+				if _, err := signature.Parse(public, sigData); err != nil {
+					return cli.WithHint("give the file that key sign wrote", fmt.Errorf("%s: %w", sigPath, err))
 				}
 				hint := "it may be by another version (NAME@1), hash or file"
 				if hash == "" {
 					hint = "it may be by another version (NAME@1), or of another file"
 				}
-				if found := flagsThatVerify(ctx, i, public, written); found != "" {
+				if found := suggestVerifyFlags(ctx, i, public, sigData); found != "" {
 					hint = "it is good with " + found
 				}
 				return cli.WithHint(hint, fmt.Errorf("the signature does not verify under %s@%d", found.Key, found.Version))
 			}
 			a.Infof("good signature by %s@%d", found.Key, found.Version)
-			return a.PrintResult(shown, func(w io.Writer) { cli.Row(w, "valid") })
+			return a.PrintResult(result, func(w io.Writer) { cli.Row(w, "valid") })
 		},
 	}
-	i.add(c)
-	c.Flags().StringVar(&sig, "sig", "", "`FILE` with the signature")
+	i.register(c)
+	c.Flags().StringVar(&sigPath, "sig", "", "`FILE` with the signature")
 	return c
 }
 
-// maxSignature is the longest file with a signature, in bytes: one of ML-DSA-87 in UTF-16 digits fits.
-const maxSignature = 32 << 10
+// maxSignatureFileSize is the longest file with a signature, in bytes: one of ML-DSA-87 in UTF-16 digits fits.
+const maxSignatureFileSize = 32 << 10
 
-// flagsThatVerify returns the flags with which a signature would be good, if only the hash or the scheme was
+// suggestVerifyFlags returns the flags with which a signature would be good, if only the hash or the scheme was
 // another one. It reads the file again, so it returns "" if that was a pipe.
-func flagsThatVerify(ctx context.Context, i input, public crypto.PublicKey, written []byte) string {
+func suggestVerifyFlags(ctx context.Context, i signInput, public crypto.PublicKey, sigData []byte) string {
 	info, err := os.Stat(i.in)
 	if i.digest == "" && (err != nil || !info.Mode().IsRegular()) || keytype.FromPublicKey(public).SignsMessages() {
 		return ""
 	}
 	for _, hash := range []string{api.SHA256, api.SHA384, api.SHA512, api.SHA1, api.MD5} {
-		other := input{in: i.in, digest: i.digest, hash: hash}
-		data, _, err := readInput(ctx, nil, &other, hsm.RSA2048)
+		candidate := signInput{in: i.in, digest: i.digest, hash: hash}
+		data, _, err := readSignInput(ctx, nil, &candidate, hsm.RSA2048)
 		if err != nil {
 			continue
 		}
 		h, _ := ParseHash(hash)
-		for _, other.pss = range []bool{false, true} {
-			if _, isRSA := public.(*rsa.PublicKey); other.pss && !isRSA || !signature.Verify(public, data, written, h, other.pss) {
+		for _, candidate.pss = range []bool{false, true} {
+			if _, isRSA := public.(*rsa.PublicKey); candidate.pss && !isRSA || !signature.Verify(public, data, sigData, h, candidate.pss) {
 				continue
 			}
 			flags := "--hash " + hash
-			if other.pss {
+			if candidate.pss {
 				flags += " --pss"
 			} else if i.pss {
 				flags += ", without --pss"

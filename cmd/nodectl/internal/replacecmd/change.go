@@ -51,7 +51,7 @@ func ChangeCommand(a *cli.App) *cobra.Command {
   nodectl cluster change --rekey alice.person bob.person dave.person
   nodectl cluster change --retire`,
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := o.read(c.Context(), a, args); err != nil {
+			if err := o.parseArgs(c.Context(), a, args); err != nil {
 				return err
 			}
 			return a.WithSession(c, o.run)
@@ -66,16 +66,16 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 		"remove a member even if it has the last working device or the last copy of a key")
 	f.BoolVar(&o.Rekey, "rekey", false, "replace the DKEK, with a new escrow for the named people")
 	f.BoolVar(&o.Retire, "retire", false, "erase the shares of the former DKEK")
-	o.rekey.add(c)
+	o.rekey.register(c)
 	o.source.Register(c)
 	o.plan.Register(a, c)
 	o.plan.RegisterFileFlags(c)
 	return c
 }
 
-func (o *changeOptions) read(ctx context.Context, a *cli.App, args []string) (err error) {
+func (o *changeOptions) parseArgs(ctx context.Context, a *cli.App, args []string) (err error) {
 	o.Reason, o.Expires, o.Hosts, o.EscrowThreshold = o.plan.Reason, o.plan.Expires, o.rekey.hosts, o.rekey.threshold
-	if err := checkCodes("--add", o.Add...); err != nil {
+	if err := validateNodeCodes("--add", o.Add...); err != nil {
 		return err
 	} else if len(args) > 0 && !o.Rekey {
 		return cli.UsageErrorf("only --rekey takes arguments: repeat --add or --remove for each node")
@@ -107,12 +107,12 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 		return cli.WithHint(repeatHint, err)
 	}
 	secondCluster := describe.IsSecondClusterRunning(ctx, s.Client)
-	r := changeResult{Review: plancmd.NewReview(p), KCV: d.KCV, Next: o.advice(d, secondCluster)}
+	r := changeResult{Review: plancmd.NewReview(p), KCV: d.KCV, Next: o.nextSteps(d, secondCluster)}
 	if st, _ := s.ClusterStatus(ctx); len(st.RebuiltFrom) > 0 && len(d.FormerDevices) > 0 {
 		r.Next = append([]string{hints.BeforeWipingInherited}, r.Next...)
 	}
 	if o.Rekey {
-		r.Sharing = escrowSharing(ctx, s, d)
+		r.Sharing = fetchEscrowHash(ctx, s, d)
 	}
 	return s.App.PrintResult(r, func(w io.Writer) {
 		cli.Row(w, "KCV", r.KCV)
@@ -125,7 +125,7 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	})
 }
 
-func (o *changeOptions) advice(d api.DKEK, secondCluster bool) (next []string) {
+func (o *changeOptions) nextSteps(d api.DKEK, secondCluster bool) (next []string) {
 	for _, f := range d.FormerDevices {
 		if f.Open == 0 || f.Name == "" || f.Kept != "" {
 			continue
@@ -148,16 +148,16 @@ func (o *changeOptions) advice(d api.DKEK, secondCluster bool) (next []string) {
 	if o.Retire {
 		next = append(next, escrowfile.RetirementAdvice(o.plan.Options.Folder, d)...)
 	} else if d.Rekey != nil && o.Rekey && d.Rekey.Step == api.RekeyRetire {
-		next = append(next, adviceToRetire("nodectl cluster change --retire")...)
+		next = append(next, retirementSteps("nodectl cluster change --retire")...)
 	}
 	return next
 }
 
-// escrowSharing returns the hash that people compare with their files of the newest escrow, or "".
-func escrowSharing(ctx context.Context, s *cli.Session, d api.DKEK) string {
+// fetchEscrowHash returns the hash that people compare with their files of the newest escrow, or "".
+func fetchEscrowHash(ctx context.Context, s *cli.Session, d api.DKEK) string {
 	if d.Escrow == nil {
 		return ""
 	}
-	ended, _ := s.CeremonyShow(ctx, api.CeremonyQuery{ID: d.Escrow.Ceremony}) // old ceremonies are forgotten
-	return causes.EscrowSharingHash(ended)
+	ceremony, _ := s.CeremonyShow(ctx, api.CeremonyQuery{ID: d.Escrow.Ceremony}) // old ceremonies are forgotten
+	return causes.EscrowSharingHash(ceremony)
 }

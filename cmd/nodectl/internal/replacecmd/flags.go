@@ -21,7 +21,7 @@ type rekeyFlags struct {
 	threshold int
 }
 
-func (o *rekeyFlags) add(c *cobra.Command) {
+func (o *rekeyFlags) register(c *cobra.Command) {
 	f := c.Flags()
 	f.StringVar(&o.hosts.Writer, "writer", "",
 		"`NODE` whose host rewraps the keys; by default one with a software device")
@@ -54,8 +54,8 @@ func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string)
 	return people, nil
 }
 
-// checkCodes refuses a damaged node code. Any other text may be the name of a member.
-func checkCodes(flag string, nodes ...string) error {
+// validateNodeCodes refuses a damaged node code. Any other text may be the name of a member.
+func validateNodeCodes(flag string, nodes ...string) error {
 	for _, text := range nodes {
 		if _, err := nodecode.Parse(text); err != nil && nodecode.HasPrefix(text) {
 			return cli.WithHint(nodecode.LineWrapHint, cli.UsageErrorf("%s: %v", flag, err))

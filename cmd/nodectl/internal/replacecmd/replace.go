@@ -16,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-const help = `Replaces a member in one plan, which each approver reviews once. The old member is
+const replaceHelp = `Replaces a member in one plan, which each approver reviews once. The old member is
 removed, the new machine joins, its device is provisioned, the shares are replaced, and a
 backup is written. A member that still answers stays until the shares are replaced.
 NODE is its whole name or ID.
@@ -38,7 +38,7 @@ any more. It erases the shares of the former DKEK.
 To add or remove nodes, or to replace several, use nodectl cluster change.
 See docs/repair/repair-node.md and docs/repair/stolen.md.`
 
-type options struct {
+type replaceOptions struct {
 	operator.Replacement
 	plan  plancmd.Flags
 	rekey rekeyFlags
@@ -46,15 +46,15 @@ type options struct {
 
 // Command returns nodectl node replace.
 func Command(a *cli.App) *cobra.Command {
-	var o options
+	var o replaceOptions
 	c := &cobra.Command{
-		Use: "replace NODE [FILE.person...]", Short: "replace a dead or stolen member", Long: help,
+		Use: "replace NODE [FILE.person...]", Short: "replace a dead or stolen member", Long: replaceHelp,
 		Args: cobra.MinimumNArgs(1),
 		Example: `  nodectl node replace b --with CODE --reason "host destroyed"
   nodectl node replace b --stolen --with CODE alice.person bob.person carol.person
   nodectl node replace b --stolen --retire`,
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := o.read(c.Context(), a, args); err != nil {
+			if err := o.parseArgs(c.Context(), a, args); err != nil {
 				return err
 			}
 			return a.WithSession(c, o.run)
@@ -66,17 +66,17 @@ func Command(a *cli.App) *cobra.Command {
 	f.BoolVar(&o.AcceptLoss, "accept-loss", false,
 		"go on even if the member has the last working device or the last copy of a key")
 	f.BoolVar(&o.Retire, "retire", false, "with --stolen, erase the shares of the former DKEK")
-	o.rekey.add(c)
+	o.rekey.register(c)
 	o.plan.Register(a, c)
 	o.plan.RegisterFileFlags(c)
 	return c
 }
 
-// read checks the command line, and reads the files that it names.
-func (o *options) read(ctx context.Context, a *cli.App, args []string) (err error) {
+// parseArgs checks the command line, and reads the files that it names.
+func (o *replaceOptions) parseArgs(ctx context.Context, a *cli.App, args []string) (err error) {
 	o.Node, o.Reason, o.Expires = args[0], o.plan.Reason, o.plan.Expires
 	o.Hosts, o.EscrowThreshold = o.rekey.hosts, o.rekey.threshold
-	if err := checkCodes("--with", o.With); err != nil {
+	if err := validateNodeCodes("--with", o.With); err != nil {
 		return err
 	}
 	switch people := len(args[1:]) + len(o.rekey.people); {
@@ -89,7 +89,7 @@ func (o *options) read(ctx context.Context, a *cli.App, args []string) (err erro
 	return err
 }
 
-func (o *options) run(ctx context.Context, s *cli.Session) error {
+func (o *replaceOptions) run(ctx context.Context, s *cli.Session) error {
 	op := s.Operator()
 	if o.Stolen && !o.Retire && !o.plan.DryRun {
 		if err := op.RemoveStolen(ctx, o.Replacement); err != nil {
@@ -103,8 +103,8 @@ func (o *options) run(ctx context.Context, s *cli.Session) error {
 	if err := o.plan.Follow(ctx, s.App, op, p); err != nil || o.plan.DryRun {
 		return err
 	}
-	r := result{Review: plancmd.NewReview(p)}
-	if err := o.findWhatIsLeft(ctx, s, &r); err != nil {
+	r := replaceResult{Review: plancmd.NewReview(p)}
+	if err := o.collectNextSteps(ctx, s, &r); err != nil {
 		return cli.WithHint(repeatHint, err)
 	}
 	return s.App.PrintResult(r, r.write)
@@ -112,10 +112,10 @@ func (o *options) run(ctx context.Context, s *cli.Session) error {
 
 const repeatHint = "the plan is done; give the same command again to see what is left for you"
 
-// mostExposed is how many exposed keys the result names.
-const mostExposed = 100
+// maxListedNames is how many exposed keys the result names.
+const maxListedNames = 100
 
-type result struct {
+type replaceResult struct {
 	plancmd.Review
 	// Exposed are the first keys with a version that the thief has, and ExposedVersions counts all such versions.
 	Exposed         []string `json:"exposed_keys,omitempty"`
@@ -125,7 +125,7 @@ type result struct {
 	Next []string `json:"next,omitempty"`
 }
 
-func (o *options) findWhatIsLeft(ctx context.Context, s *cli.Session, r *result) error {
+func (o *replaceOptions) collectNextSteps(ctx context.Context, s *cli.Session, r *replaceResult) error {
 	st, err := s.ClusterStatus(ctx)
 	if err != nil {
 		return err
@@ -142,26 +142,26 @@ func (o *options) findWhatIsLeft(ctx context.Context, s *cli.Session, r *result)
 		return err
 	}
 	t := theft{node: o.Node, dkek: st.DKEK, clients: clients.Clients}
-	for key, err := range s.Keys(ctx, api.KeyListQuery{Older: true, Limit: mostExposed}) {
+	for key, err := range s.Keys(ctx, api.KeyListQuery{Older: true, Limit: maxListedNames}) {
 		if err != nil {
 			return err
-		} else if t.keys, r.Exposed = append(t.keys, key), append(r.Exposed, key.Name); len(t.keys) == mostExposed {
+		} else if t.keys, r.Exposed = append(t.keys, key), append(r.Exposed, key.Name); len(t.keys) == maxListedNames {
 			break
 		}
 	}
-	r.ExposedVersions, r.Next = st.Keys.Older, t.advice()
+	r.ExposedVersions, r.Next = st.Keys.Older, t.nextSteps()
 	if o.Retire {
 		r.Next = append(r.Next, escrowfile.RetirementAdvice(o.plan.Options.Folder, st.DKEK)...)
 	}
-	if r.Sharing = escrowSharing(ctx, s, st.DKEK); r.Sharing != "" {
+	if r.Sharing = fetchEscrowHash(ctx, s, st.DKEK); r.Sharing != "" {
 		s.App.Infof("nodectl dkek check must show the sharing %s for every new escrow file", r.Sharing)
 	}
 	return nil
 }
 
-func (r result) write(w io.Writer) {
+func (r replaceResult) write(w io.Writer) {
 	if r.Exposed != nil {
-		cli.Row(w, "the thief still has", words.Count(r.ExposedVersions, "key version")+": "+listed(r.Exposed))
+		cli.Row(w, "the thief still has", words.Count(r.ExposedVersions, "key version")+": "+joinNames(r.Exposed))
 	}
 	for _, text := range r.Next {
 		cli.Row(w, "next", text)

@@ -15,19 +15,19 @@ type theft struct {
 	node    string // its name or ID
 	dkek    api.DKEK
 	clients []api.Client
-	keys    []api.Key // the first mostExposed with a version that is older than the DKEK
+	keys    []api.Key // the first maxListedNames with a version that is older than the DKEK
 }
 
-// advice returns what is left to do. Credentials come first, since they would let the thief use the new key versions.
-func (t theft) advice() (next []string) {
+// nextSteps returns what is left to do. Credentials come first, since they would let the thief use the new key versions.
+func (t theft) nextSteps() (next []string) {
 	add := func(text string, names []string) {
 		if len(names) > 0 {
-			next = append(next, text+": "+listed(names))
+			next = append(next, text+": "+joinNames(names))
 		}
 	}
 	next = append(next, "unless that is done, replace the node's other secrets, such as api-cert-key and the "+
 		"credentials of audit sinks (docs/repair/stolen.md)")
-	add("remove these tokens and logins, which the node may have seen, and add new ones", t.seenClients())
+	add("remove these tokens and logins, which the node may have seen, and add new ones", t.exposedClients())
 	var newest, undeleted []string
 	for _, key := range t.keys {
 		exposed := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool {
@@ -42,42 +42,42 @@ func (t theft) advice() (next []string) {
 	}
 	add("rotate these keys, whose newest version the thief has", newest)
 	add("encrypt stored data again, replace certificates and public keys, and only then delete the old versions of", undeleted)
-	if len(t.keys) == mostExposed {
+	if len(t.keys) == maxListedNames {
 		next = append(next, "treat the further keys of nodectl key list --older as docs/repair/stolen.md says")
 	}
 	next = append(next, "give the new cluster file to every client with a key file, and have every operator run nodectl cluster refresh")
 	next = append(next, "read what the node did: nodectl audit")
-	if now := t.dkek.Rekey; now != nil && now.Step == api.RekeyRetire {
-		next = append(next, adviceToRetire("nodectl node replace "+t.node+" --stolen --retire")...)
+	if rekey := t.dkek.Rekey; rekey != nil && rekey.Step == api.RekeyRetire {
+		next = append(next, retirementSteps("nodectl node replace "+t.node+" --stolen --retire")...)
 	}
 	return next
 }
 
-func adviceToRetire(command string) []string {
+func retirementSteps(command string) []string {
 	return []string{escrowfile.OffsiteAdvice,
 		"keep the former escrow files, which older backups need: a new file may have the same name, so do not copy it over them",
 		"when all escrow files are checked, and no older backup is needed any more: " + command}
 }
 
-// seenClients names the tokens and logins that are not known to be newer than the node's removal.
-func (t theft) seenClients() (names []string) {
-	var left time.Time
+// exposedClients names the tokens and logins that are not known to be newer than the node's removal.
+func (t theft) exposedClients() (names []string) {
+	var removedAt time.Time
 	for _, d := range t.dkek.FormerDevices {
-		if (d.Name == t.node || d.Node == t.node) && d.Left.After(left) {
-			left = d.Left
+		if (d.Name == t.node || d.Node == t.node) && d.Left.After(removedAt) {
+			removedAt = d.Left
 		}
 	}
 	for _, c := range t.clients {
-		if c.Auth != "" && (left.IsZero() || !c.AddedAt.After(left)) {
+		if c.Auth != "" && (removedAt.IsZero() || !c.AddedAt.After(removedAt)) {
 			names = append(names, c.Name)
 		}
 	}
 	return names
 }
 
-func listed(names []string) string {
-	if len(names) >= mostExposed {
-		return strings.Join(names[:mostExposed], ", ") + ", ..."
+func joinNames(names []string) string {
+	if len(names) >= maxListedNames {
+		return strings.Join(names[:maxListedNames], ", ") + ", ..."
 	}
 	return strings.Join(names, ", ")
 }

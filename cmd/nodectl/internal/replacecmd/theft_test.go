@@ -28,9 +28,9 @@ func TestTheAdviceAfterATheftFitsWhatIsLeft(t *testing.T) {
 
 		``:                             {"c", removed, clients[3:], finished},
 		`remove .*: ci, shop, later\n`: {"unrecorded", removed, clients, nil},
-		`.*further keys.*\n`:           {"c", removed, nil, slices.Repeat(finished, mostExposed/2)},
+		`.*further keys.*\n`:           {"c", removed, nil, slices.Repeat(finished, maxListedNames/2)},
 	} {
-		got := strings.Join(given.advice(), "\n")
+		got := strings.Join(given.nextSteps(), "\n")
 		if !regexp.MustCompile(`^.*api-cert-key.*\n` + want + `.*cluster refresh\n.*nodectl audit$`).MatchString(got) {
 			t.Errorf("want %s:\n%s", want, got)
 		}
