@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// attestFlags are the files that key attest reads and writes.
+// attestFlags holds the paths of the files that "nodectl key attest" reads and writes.
 type attestFlags struct{ root, bundle, public, out string }
 
 func keyAttest(a *cli.App) *cobra.Command {
@@ -40,7 +40,8 @@ See docs/tasks/attestation.md.`,
 			if err := f.validate(args); err != nil {
 				return err
 			}
-			if c.Flags().Changed("public") && f.public == "" { // an unset variable must not skip the comparison
+			// An unset shell variable, as in --public "$FILE", must not silently skip the comparison.
+			if c.Flags().Changed("public") && f.public == "" {
 				return cli.UsageErrorf("--public needs the name of a file")
 			}
 			ctx, cancel := a.Context(c)
@@ -70,6 +71,8 @@ func (f attestFlags) validate(args []string) error {
 	return nil
 }
 
+// attest verifies the attestation in the bundle file, or fetches and verifies that of the key args[0], and prints
+// the result. It writes the --out file only if verification succeeds.
 func (f attestFlags) attest(ctx context.Context, a *cli.App, args []string) error {
 	root, err := readRoot(ctx, a, f.root)
 	if err != nil {
@@ -89,6 +92,7 @@ func (f attestFlags) attest(ctx context.Context, a *cli.App, args []string) erro
 	if err != nil {
 		return err
 	}
+
 	result, err := check.run()
 	if err != nil {
 		return err

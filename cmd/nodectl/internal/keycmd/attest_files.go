@@ -18,7 +18,7 @@ import (
 
 const (
 	bundleFormat = "keycustodian-attestation/1"
-	// maxAttestFileSize is the longest root certificate or bundle, in bytes.
+	// maxAttestFileSize is the size limit, in bytes, of a root certificate or bundle file.
 	maxAttestFileSize = 256 << 10
 
 	rootHint   = "give the vendor's root certificate, such as DESRCACC100001: docs/tasks/attestation.md says where to get it"
@@ -26,7 +26,7 @@ const (
 	publicHint = "give a public key, a certificate or a certificate request, in PEM or DER"
 )
 
-// bundle is the file for auditors.
+// A bundle is the JSON file with which an auditor can verify an attestation without access to the cluster.
 type bundle struct {
 	Format string `json:"format"`
 	api.Attestation
@@ -52,6 +52,8 @@ func readExpectedKey(ctx context.Context, a *cli.App, path string) ([]byte, erro
 	return readParsed(ctx, a, path, certs.MaxFile, publicHint, parseExpectedKey)
 }
 
+// readParsed reads and parses a file of at most maxSize bytes. The error includes hint if the file is too large or
+// cannot be parsed.
 func readParsed[T api.Attestation | *cvc.Root | []byte](
 	ctx context.Context, a *cli.App, path string, maxSize int64, hint string, parse func([]byte) (T, error),
 ) (parsed T, err error) {
@@ -67,7 +69,7 @@ func readParsed[T api.Attestation | *cvc.Root | []byte](
 
 func parseBundle(content []byte) (api.Attestation, error) {
 	var b bundle
-	if err := textfile.JSON(content, &b, false); err != nil {
+	if err := textfile.JSON(content, &b, false /* strict */); err != nil {
 		return api.Attestation{}, err
 	}
 	if b.Format != bundleFormat || len(b.Statements) == 0 {
@@ -79,7 +81,7 @@ func parseBundle(content []byte) (api.Attestation, error) {
 	return b.Attestation, nil
 }
 
-// parseRoot reads a root certificate in binary, hexadecimal, base64 or PEM.
+// parseRoot parses a root certificate in binary, hexadecimal, base64 or PEM.
 func parseRoot(content []byte) (*cvc.Root, error) {
 	if decoded := textfile.DecodeCandidates(content, "root"); len(decoded) > 0 {
 		content = decoded[0]

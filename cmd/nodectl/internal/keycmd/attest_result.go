@@ -15,26 +15,31 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// An attestation consists of statements in which a SmartCard-HSM confirms that it generated a key pair. A chain of
+// card verifiable certificates (CVC) links each statement to the vendor's root certificate.
+
 const (
 	resultVerified = "verified"
 	resultInvalid  = "invalid"
 	resultAbsent   = "absent"
 )
 
+// notProven lists what even a verified attestation does not prove.
 var notProven = []string{
 	"that the key stayed in hardware: the DKEK decrypts its blob, and software devices and the hosts of a rekey see it",
 	"the key's name, version or cluster, which the card does not sign: compare the public key",
 	"when the key was generated, or that the card's certificate was valid then",
 }
 
-// attestCheck compares what a node or a bundle claims with what the user trusts.
+// An attestCheck verifies an untrusted attestation, from a node or a bundle, against the root certificate and the
+// optional public key that the user trusts.
 type attestCheck struct {
 	claim    api.Attestation
 	root     *cvc.Root
 	expected []byte // the SubjectPublicKeyInfo from --public, or nil
 }
 
-// attestResult is the output of key attest.
+// attestResult is the output of "nodectl key attest".
 type attestResult struct {
 	Result        string   `json:"result"`
 	Key           string   `json:"key"`
@@ -54,7 +59,8 @@ type attestResult struct {
 	Out           string   `json:"out,omitempty"`
 }
 
-// run looks for one statement that verifies. It returns an error if this build can check none of them.
+// run verifies the attestation, for which one valid statement is enough. An absent or invalid attestation is
+// reported in the result. run returns an error if there are statements, but this build supports none of them.
 func (c attestCheck) run() (attestResult, error) {
 	r := attestResult{
 		Key: c.claim.Key, Version: c.claim.Version,
@@ -64,6 +70,7 @@ func (c attestCheck) run() (attestResult, error) {
 		r.Result, r.Absent, r.Reason = resultAbsent, c.claim.Absent, c.claim.Reason
 		return r, nil
 	}
+
 	var reasons []string
 	for _, stored := range c.claim.Statements {
 		statement, err := c.verify(stored)
@@ -80,6 +87,8 @@ func (c attestCheck) run() (attestResult, error) {
 	return r, nil
 }
 
+// verify checks a statement against the root certificate. The statement must also match the claimed public key
+// and, where they are set, the expected public key and the claimed serial number.
 func (c attestCheck) verify(stored api.AttestationStatement) (cvc.Statement, error) {
 	if stored.Format != hsm.AttestationCVC {
 		return cvc.Statement{}, fmt.Errorf("%w: the format %.40q", cvc.ErrUnsupported, stored.Format)
@@ -101,7 +110,7 @@ func (c attestCheck) verify(stored api.AttestationStatement) (cvc.Statement, err
 	return statement, err
 }
 
-// verifiedResult adds to r what the statement says.
+// verifiedResult returns r completed with the details of the verified statement s.
 func (c attestCheck) verifiedResult(r attestResult, s cvc.Statement) attestResult {
 	r.Result, r.Type, r.Serial = resultVerified, keytype.FromPublicKey(s.Public).Name, s.Serial
 	r.PublicSHA256, r.PublicMatches = fmt.Sprintf("%x", sha256.Sum256(c.claim.Public)), c.expected != nil
@@ -136,7 +145,7 @@ func (r attestResult) print(w io.Writer) {
 	}
 }
 
-// exitError returns the reason and the exit code, or nil if the statement is verified.
+// exitError returns an error with the exit code for an invalid or absent attestation, or nil for a verified one.
 func (r attestResult) exitError() error {
 	code, format := api.ExitInvalid, "the attestation of %s@%d is invalid: %s"
 	switch r.Result {

@@ -57,15 +57,21 @@ cluster. This command needs an operator's key.`,
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			progress := &importProgress{line: a.ProgressLine(), lastShown: time.Now(), interval: cmp.Or(a.ProgressDelay, time.Second)}
+
+			progress := &importProgress{line: a.ProgressLine(), lastShown: time.Now(),
+				interval: cmp.Or(a.ProgressDelay, time.Second)}
 			if !a.ProgressLine().Terminal {
-				progress.interval *= 10
+				progress.interval *= 10 // each update adds a line to a log, so print fewer
 			}
 			options.Names, options.Parallel, options.Progress = args[1:], 32, progress.show
+
 			open := func(file io.ReaderAt) (*keybackup.File, error) { return keybackup.Open(file, options) }
 			clusterID := sync.OnceValue(func() string { return a.ClusterID(ctx) })
+			// In a directory, prefer another cluster's backups: the keys to import come from the cluster that was
+			// lost.
 			isForeign := func(f backupfile.File) bool { return f.Cluster.String() != clusterID() }
-			path, err := backupfile.SelectNewest(ctx, a, args[0], backupfile.Query{Match: isForeign, SkipUnfinished: true})
+			path, err := backupfile.SelectNewest(ctx, a, args[0],
+				backupfile.Query{Match: isForeign, SkipUnfinished: true})
 			if err != nil {
 				return err
 			}
@@ -76,6 +82,7 @@ cluster. This command needs an operator's key.`,
 				return err
 			}
 			defer closeFile()
+
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				return importBackup(ctx, s, b, progress)
 			})
@@ -88,15 +95,16 @@ cluster. This command needs an operator's key.`,
 	return c
 }
 
-// importProgress shows how far an import is, and the notes on the answers to its concurrent requests.
+// importProgress prints the progress of an import, and the warnings about the responses to its concurrent
+// requests.
 type importProgress struct {
-	mu   sync.Mutex // for stderr
+	mu   sync.Mutex // guards lastShown and serialises writes to stderr
 	line interface {
 		Show(text string)
 		End()
 	}
 	lastShown time.Time
-	interval  time.Duration
+	interval  time.Duration // minimum time between updates of line
 }
 
 func (p *importProgress) show(versions int) {
@@ -108,8 +116,11 @@ func (p *importProgress) show(versions int) {
 	}
 }
 
+// call sends one request of the import, and prints any warnings about the response.
 func (p *importProgress) call(ctx context.Context, s *cli.Session, route string, request, response any) error {
-	if route == api.DKEKStatus { // the first request, which may wait for a node
+	// This is the first request, so nothing else is printing yet. It may have to wait for a node, and s.Call shows
+	// progress while it does.
+	if route == api.DKEKStatus {
 		return s.Call(ctx, route, request, response)
 	}
 	meta, err := s.Do(ctx, route, request, response)
@@ -119,11 +130,13 @@ func (p *importProgress) call(ctx context.Context, s *cli.Session, route string,
 	return err
 }
 
+// importBackup imports the keys of b. It reports what was imported and skipped even if the import fails.
 func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File, progress *importProgress) error {
 	call := func(ctx context.Context, route string, request, response any) error {
 		ctx, staleReadErr := retry.TrackStaleReads(ctx)
 		err := progress.call(ctx, s, route, request, response)
-		if err == nil && route == api.KeyShow { // it decides which versions are here already
+		// This response determines which versions are skipped as already imported, so it must not be stale.
+		if err == nil && route == api.KeyShow {
 			return staleReadErr()
 		}
 		if q, ok := request.(api.KeyImportRequest); ok && err != nil {
@@ -133,6 +146,7 @@ func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File, progre
 	}
 	report, err := b.Import(ctx, call)
 	progress.line.End()
+
 	for _, item := range report.Notes {
 		s.App.Infof("note: %s", item)
 	}
@@ -145,13 +159,15 @@ func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File, progre
 	for _, warning := range report.Warnings {
 		s.App.Infof("warning: %s", warning)
 	}
-	s.App.Infof("imported %s; %s here already", words.Count(report.Imported, "version"), words.Count(report.Here, "was", "were"))
+	s.App.Infof("imported %s; %s here already",
+		words.Count(report.Imported, "version"), words.Count(report.Here, "was", "were"))
+
 	switch {
 	case errors.Is(err, keybackup.ErrNeedsRule):
 		return cli.WithHint("give each a rule with nodectl key rule set, and run the same command again; --without-rules imports them with none", err)
 	case errors.Is(err, keybackup.ErrForged):
 		return cli.WithHint("do not use it, and delete it: the backup is forged, see nodectl cluster backup inspect", err)
-	case errors.Is(err, &api.Error{Code: api.CodeNoDKEK}): // it has its hint
+	case errors.Is(err, &api.Error{Code: api.CodeNoDKEK}): // this error already has a hint
 		return err
 	case err != nil:
 		return cli.WithHint("what was imported stays: fix this and run the same command again", err)

@@ -15,12 +15,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// clientListHint is the hint for a --client that nobody is.
+// clientListHint is the hint for a --client value that matches no client.
 const clientListHint = "nodectl client list shows the clients with their names and fingerprints"
 
-// resolveFingerprints returns the fingerprints of the clients that --client names. A fingerprint may also be of
-// an operator, of a node, or of a client that is added later: then a person at a terminal is asked.
-// Each that is found must pass the checks.
+// resolveFingerprints converts --client values, which are names or fingerprints, to fingerprints, and drops
+// repeated ones. Each client must pass all checks.
+//
+// A fingerprint may also belong to an operator, a node, or a client that will be added later. An unknown
+// fingerprint therefore causes only a confirmation prompt, or a warning if nodectl is not interactive. A caller
+// who may not list the clients has to specify fingerprints, and gets neither the prompt nor the warning.
 func resolveFingerprints(ctx context.Context, s *cli.Session, refs []string, checks ...clientCheck) ([]string, error) {
 	if len(refs) == 0 {
 		return nil, nil
@@ -29,11 +32,14 @@ func resolveFingerprints(ctx context.Context, s *cli.Session, refs []string, che
 		return nil, cli.WithHint("leave out --client: then all clients with the key's prefix may use it",
 			fmt.Errorf("%d clients: a key has %d at most", count, fsm.MaxKeyClients))
 	}
+
 	byName, known, err := fetchIdentities(ctx, s)
-	listForbidden := errors.Is(err, &api.Error{Code: api.CodeForbidden}) // a user may create keys, but not list clients
+	// A caller may have permission to create keys, but not to list clients.
+	listForbidden := errors.Is(err, &api.Error{Code: api.CodeForbidden})
 	if err != nil && !listForbidden {
 		return nil, err
 	}
+
 	var found []string
 	for _, text := range refs {
 		fingerprint, err := client.ParseFingerprint(text)
@@ -56,6 +62,7 @@ func resolveFingerprints(ctx context.Context, s *cli.Session, refs []string, che
 				return nil, cli.WithHint(clientListHint, err)
 			}
 		}
+
 		for _, check := range checks {
 			if err := check(s.App, *cmp.Or(known[strings.ToLower(text)], &api.Client{})); err != nil {
 				return nil, err
@@ -68,6 +75,8 @@ func resolveFingerprints(ctx context.Context, s *cli.Session, refs []string, che
 	return found, nil
 }
 
+// A clientCheck validates a client that is about to be granted access to a key. It receives a zero Client if the
+// fingerprint is not that of a known client.
 type clientCheck func(*cli.App, api.Client) error
 
 func rejectLoginClient(_ *cli.App, c api.Client) error {
@@ -85,19 +94,22 @@ func warnIfTokenClient(a *cli.App, c api.Client) error {
 	return nil
 }
 
-// fetchIdentities returns the clients' fingerprints by their names, and all who may use keys by their
-// fingerprints. The entries of operators and members are empty.
+// fetchIdentities fetches the clients, operators and members of the cluster. byName maps client names to
+// fingerprints. known maps fingerprints to clients, and has a zero Client for each operator and member.
 func fetchIdentities(
 	ctx context.Context, s *cli.Session,
 ) (byName map[string]string, known map[string]*api.Client, err error) {
 	var clients api.Clients
 	var operators api.OperatorSet
 	var cluster api.Cluster
-	for route, response := range map[string]any{api.ClientList: &clients, api.OperatorList: &operators, api.ClusterShow: &cluster} {
+	for route, response := range map[string]any{
+		api.ClientList: &clients, api.OperatorList: &operators, api.ClusterShow: &cluster,
+	} {
 		if _, err := s.Do(ctx, route, nil, response); err != nil {
 			return nil, nil, err
 		}
 	}
+
 	byName, known = map[string]string{}, map[string]*api.Client{}
 	for _, c := range clients.Clients {
 		byName[c.Name], known[c.Fingerprint] = c.Fingerprint, &c

@@ -48,6 +48,7 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 			if after < 0 || after > fsm.MaxDeleteWait {
 				return cli.UsageErrorf("--after is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
 			}
+
 			seconds := int64(after / time.Second)
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				ref, err := narrowRanges(ctx, s, args[0])
@@ -64,22 +65,28 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 				if effect := DescribeDeletionEffect(ctx, s.Call, ref); effect != "" {
 					a.Infof("warning: %s", effect)
 				}
-				// A script need not confirm what can be called off. The request names the wait,
-				// so that it stays the same if the policy changes meanwhile.
+
+				// A waiting period of less than a minute leaves no time to cancel the deletion.
 				immediate := seconds < 60
 				var uses *api.LastUses
-				warnFirst := a.IsInteractive() && !a.Yes || a.Approval.Wait // otherwise a slow member must not use up the command's time
+				// Report who last used the key before prompting or waiting for approvals. Otherwise report it
+				// after the deletion request, so that a slow member cannot use up the command's timeout.
+				warnFirst := a.IsInteractive() && !a.Yes || a.Approval.Wait
 				if warnFirst {
 					uses = reportLastUses(ctx, s, ref)
 				}
+				// A script does not have to confirm a deletion that can still be cancelled.
 				if a.IsInteractive() || immediate {
 					if err := a.Confirm(ctx, DeletionWarning(ref, immediate)); err != nil {
 						return err
 					}
 				}
+
+				// The request specifies the waiting period, so that a concurrent policy change cannot alter it.
 				var key api.Key
 				err = s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: ref, AfterSeconds: &seconds}, &key)
-				awaitsApprovals := errors.Is(err, &api.Error{Code: api.CodeUnapproved}) && a.Output != "json" // there stderr has only the error
+				// With -o json, a failed command must print nothing but the error on stderr.
+				awaitsApprovals := errors.Is(err, &api.Error{Code: api.CodeUnapproved}) && a.Output != "json"
 				if !warnFirst && (err == nil || awaitsApprovals) {
 					uses = reportLastUses(ctx, s, ref)
 				}
@@ -87,7 +94,8 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 					return withRangesHint(ref, err)
 				}
 				if !immediate {
-					defer a.Infof("nodectl key undelete %s calls it off", ref) // after a long list of versions
+					// Defer this note so that it follows the list of versions, which can be long.
+					defer a.Infof("nodectl key undelete %s calls it off", ref)
 				}
 				return showKeyWithUses(a, key, uses)
 			})
@@ -98,7 +106,8 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 	return c
 }
 
-// DeletionWarning says what is lost by a deletion.
+// DeletionWarning returns the text that a user confirms before the key or versions in ref are deleted. immediate
+// means that there is no waiting period in which to cancel the deletion.
 func DeletionWarning(ref string, immediate bool) string {
 	what, when := "every version of key "+ref, "after the wait"
 	if _, ranges := fsm.CutVersionRanges(ref); ranges != "" {
@@ -112,7 +121,7 @@ func DeletionWarning(ref string, immediate bool) string {
 	return fmt.Sprintf("%s is destroyed for ever %s: what only it can decrypt or sign is lost", what, when)
 }
 
-// checkKeyOrRanges checks NAME, NAME@VERSION or NAME@RANGES.
+// checkKeyOrRanges validates a reference of the form NAME, NAME@VERSION or NAME@RANGES, such as db@1-3,7.
 func checkKeyOrRanges(ref string) error {
 	ref, ranges := fsm.CutVersionRanges(ref)
 	if err := cli.CheckKeyRef(ref); err != nil || ranges == "" {
@@ -124,13 +133,16 @@ func checkKeyOrRanges(ref string) error {
 	return nil
 }
 
-// narrowRanges reduces NAME@RANGES to the versions that are enabled or disabled now, so that the question, the
-// approvals and the undo name exactly what is deleted. If there are none, it shows the key and returns "".
+// narrowRanges reduces NAME@RANGES to the versions that are currently enabled or disabled, so that the prompt, the
+// approvals and the suggested undelete command name exactly what is deleted. If there are no such versions, it
+// prints the key and returns "". It returns ref unchanged if ref has no ranges or the caller may not look up the
+// key.
 func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, error) {
 	name, ranges := fsm.CutVersionRanges(ref)
 	if ranges == "" {
 		return ref, nil
 	}
+
 	var key api.Key
 	ctx, staleReadErr := retry.TrackStaleReads(ctx)
 	if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); isPermissionDenied(err) {
@@ -144,7 +156,9 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 	if err := ranges.CheckBelow(uint64(key.Newest)); err != nil {
 		return "", &api.Error{Code: api.CodeWrongState, Message: err.Message, Hint: "see nodectl key show " + name}
 	}
-	live := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return !describe.IsLiveVersion(v) })
+
+	live := slices.DeleteFunc(slices.Clone(key.Versions),
+		func(v api.KeyVersion) bool { return !describe.IsLiveVersion(v) })
 	var numbers []uint64
 	for _, v := range live {
 		if ranges.Has(uint64(v.Number)) {
@@ -155,14 +169,15 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 		s.App.Infof("no version of %s is left to delete; to change the wait of a pending one, undelete it first", ref)
 		return "", showKey(s.App, key)
 	}
-	if len(numbers) > 1 && len(numbers) == len(live) { // DescribeDeletionEffect warns of a single one
+	if len(numbers) > 1 && len(numbers) == len(live) { // DescribeDeletionEffect covers a single last version
 		s.App.Infof("warning: these are the last versions: without them %s cannot be used or rotated", name)
 	}
 	ref = name + "@" + string(fsm.FormatVersionRanges(numbers))
 	return ref, checkKeyOrRanges(ref)
 }
 
-// withRangesHint explains why a node up to 0.3.0 refuses well-formed ranges.
+// withRangesHint adds an upgrade hint to a bad-request error if ref has version ranges. Nodes up to release 0.3.0
+// reject even well-formed ranges.
 func withRangesHint(ref string, err error) error {
 	if _, ranges := fsm.CutVersionRanges(ref); ranges == "" {
 		return err

@@ -22,7 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// keyName returns the name in NAME@VERSION.
+// keyName returns the NAME part of NAME or NAME@VERSION.
 func keyName(ref string) string {
 	name, _, _ := strings.Cut(ref, "@")
 	return name
@@ -33,9 +33,10 @@ func sortAndJoin(parts []string) string {
 	return strings.Join(parts, ",")
 }
 
-// fileFlags are the flags of a verb that reads one file and writes another.
+// fileFlags holds the flags of a command that reads one file and writes another.
 type fileFlags struct{ in, out, aad string }
 
+// register adds --in and --out to c and, if withAAD is set, --aad for additional authenticated data.
 func (f *fileFlags) register(c *cobra.Command, withAAD bool) {
 	c.Flags().StringVar(&f.in, "in", "-", "`FILE` to read; - is stdin")
 	c.Flags().StringVar(&f.out, "out", "-", "`FILE` to write; - is stdout")
@@ -66,7 +67,10 @@ with NAME@2.`,
 				return cli.SecretFileError("--in", err, secret.RedactPath)
 			}
 			defer secret.Wipe(plaintext)
+
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				// A caller may have permission to encrypt but not to look up the key. The request then goes to the
+				// node, whatever the key's type.
 				key, version, err := s.KeyVersion(ctx, args[0])
 				if err != nil && !errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
 					return err
@@ -75,25 +79,29 @@ with NAME@2.`,
 				if err == nil && hsm.KeyType(key.Type).Family() == hsm.FamilyRSA {
 					response.Ciphertext, err = encryptOAEP(key, version, plaintext, f.aad)
 				} else {
-					err = s.Call(ctx, api.KeyEncrypt, api.EncryptRequest{Key: args[0], Plaintext: plaintext, Additional: []byte(f.aad)}, &response)
+					err = s.Call(ctx, api.KeyEncrypt,
+						api.EncryptRequest{Key: args[0], Plaintext: plaintext, Additional: []byte(f.aad)}, &response)
 				}
 				if err != nil {
 					return err
 				}
+
 				name := keyName(args[0])
-				return a.WriteResult(f.out, cli.Result{Key: name, Version: response.Version, Field: "ciphertext", Bytes: response.Ciphertext,
+				return a.WriteResult(f.out, cli.Result{Key: name, Version: response.Version,
+					Field: "ciphertext", Bytes: response.Ciphertext,
 					SuccessMessage: fmt.Sprintf("encrypted with %s@%d", name, response.Version)})
 			})
 		},
 	}
-	f.register(c, true)
+	f.register(c, true /* withAAD */)
 	return c
 }
 
-// encryptOAEP encrypts in this process, since that needs no secret.
+// encryptOAEP encrypts plaintext with RSA-OAEP and SHA-256. It runs locally, since it needs only the public key.
 func encryptOAEP(key api.Key, version api.KeyVersion, plaintext []byte, label string) ([]byte, error) {
 	if version.State != api.VersionEnabled {
-		return nil, &api.Error{Code: api.CodeWrongState, Message: fmt.Sprintf("%s@%d is %s", key.Name, version.Number, version.State)}
+		return nil, &api.Error{Code: api.CodeWrongState,
+			Message: fmt.Sprintf("%s@%d is %s", key.Name, version.Number, version.State)}
 	}
 	public, err := cli.ParseSPKI(version.Public)
 	if err != nil {
@@ -103,6 +111,7 @@ func encryptOAEP(key api.Key, version api.KeyVersion, plaintext []byte, label st
 	if !ok {
 		return nil, fmt.Errorf("the public key of %s is a %T", key.Name, public)
 	}
+	// OAEP padding occupies two hashes and two more bytes.
 	if maxLen := rsaKey.Size() - 2*sha256.Size - 2; len(plaintext) > maxLen {
 		return nil, cli.WithHint("encrypt a random data key with it and the file with that",
 			fmt.Errorf("%s encrypts up to %d bytes, not %d", key.Name, maxLen, len(plaintext)))
@@ -128,7 +137,8 @@ rule. --scheme or --hash names the one to use.`,
 			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
-			ciphertext, err := a.ReadInput(ctx, f.in, api.MaxCiphertext, "that is longer than anything that key encrypt writes: give a file that it wrote")
+			ciphertext, err := a.ReadInput(ctx, f.in, api.MaxCiphertext,
+				"that is longer than anything that key encrypt writes: give a file that it wrote")
 			if err != nil {
 				return err
 			}
@@ -138,49 +148,60 @@ rule. --scheme or --hash names the one to use.`,
 				return err
 			}
 			defer secret.Wipe(response.Plaintext)
-			return a.WriteResult(f.out, cli.Result{Key: keyName(args[0]), Version: response.Version, Field: "plaintext", Bytes: response.Plaintext, Secret: true})
+			return a.WriteResult(f.out, cli.Result{Key: keyName(args[0]), Version: response.Version,
+				Field: "plaintext", Bytes: response.Plaintext, Secret: true})
 		},
 	}
-	f.register(c, true)
+	f.register(c, true /* withAAD */)
 	c.Flags().StringVar(&request.Scheme, "scheme", "", "`SCHEME` of RSA: oaep or pkcs1v15")
 	c.Flags().StringVar(&request.Hash, "hash", "", "`HASH` of OAEP: sha256, sha384 or sha512; sha1 for legacy keys")
 	return c
 }
 
-// decrypt also reads a ciphertext in text, and those that openssl makes with an RSA key.
+// decrypt has the cluster decrypt a ciphertext, which may be binary or encoded as text. If decryption fails and
+// the request specifies neither a scheme nor a hash, it falls back to the RSA schemes that openssl uses: OAEP with
+// SHA-1, and then PKCS #1 v1.5.
 func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (response api.DecryptResponse, err error) {
 	s, err := a.Connect(ctx)
 	if err != nil {
 		return response, err
 	}
 	defer s.RefreshAndClose(ctx)
-	if decoded := textfile.DecodeCandidates(request.Ciphertext, "ciphertext"); len(decoded) > 0 { // chance makes no such bytes
+
+	// A binary ciphertext is very unlikely to be valid hexadecimal or base64 by chance.
+	if decoded := textfile.DecodeCandidates(request.Ciphertext, "ciphertext"); len(decoded) > 0 {
 		request.Ciphertext = decoded[0]
 	}
 	firstErr := s.Call(ctx, api.KeyDecrypt, request, &response)
 	if !errors.Is(firstErr, &api.Error{Code: api.CodeDecryption}) || request.Scheme+request.Hash != "" {
 		return response, firstErr
 	}
-	request.Hash = api.SHA1 // only RSA keys take a hash or a scheme
+
+	// Only RSA keys accept a hash or a scheme, so both fallbacks fail for other keys.
+	request.Hash = api.SHA1
 	sha1Err := s.Call(ctx, api.KeyDecrypt, request, &response)
 	if sha1Err == nil {
 		a.Infof("note: it was encrypted with OAEP and SHA-1")
 		return response, nil
 	}
 	if isUnapproved(sha1Err) {
-		return response, fmt.Errorf("it is not OAEP with SHA-256, and the try with --hash sha1 needs its own approval: %w", sha1Err)
+		return response, fmt.Errorf(
+			"it is not OAEP with SHA-256, and the try with --hash sha1 needs its own approval: %w", sha1Err)
 	}
+
 	request.Hash, request.Scheme = "", api.SchemePKCS1v15
-	if len(request.Additional) == 0 {
+	if len(request.Additional) == 0 { // PKCS #1 v1.5 cannot authenticate additional data
 		err := s.Call(ctx, api.KeyDecrypt, request, &response)
 		if err == nil {
 			a.Infof("note: it was encrypted with PKCS #1 v1.5, which does not show whether it was changed")
 			return response, nil
 		}
 		if isUnapproved(err) {
-			return response, fmt.Errorf("it is not OAEP, and the try with --scheme pkcs1v15 needs its own approval: %w", err)
+			return response, fmt.Errorf(
+				"it is not OAEP, and the try with --scheme pkcs1v15 needs its own approval: %w", err)
 		}
 	}
+
 	if errors.Is(sha1Err, &api.Error{Code: api.CodeNotAllowed}) {
 		firstErr = cli.WithHint("it was changed, or belongs to another key, version (NAME@2) or --aad; "+
 			"if openssl made it with OAEP, make it again with -pkeyopt rsa_oaep_md:sha256, since SHA-1 needs a key with the legacy permission", firstErr)
@@ -188,13 +209,14 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 	return response, firstErr
 }
 
-// isUnapproved reports whether a try waits for approvals: each scheme needs its own.
+// isUnapproved reports whether err means that the operation is awaiting approvals.
 func isUnapproved(err error) bool { return errors.Is(err, &api.Error{Code: api.CodeUnapproved}) }
 
 func keyDerive(a *cli.App) *cobra.Command {
 	var peer, out string
 	c := &cobra.Command{
-		Use: "derive NAME --peer FILE.pub --out FILE", Short: "agree on a secret with a peer's public key (ECDH)", Args: cobra.ExactArgs(1),
+		Use: "derive NAME --peer FILE.pub --out FILE", Short: "agree on a secret with a peer's public key (ECDH)",
+		Args: cobra.ExactArgs(1),
 		Long: `Writes the raw X coordinate of the shared point, as long as the curve's field.
 Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
 		Example: `  nodectl key derive exchange --peer bob.pub --out shared`,
@@ -216,7 +238,8 @@ Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
 				return err
 			}
 			defer secret.Wipe(response.Shared)
-			return a.WriteResult(out, cli.Result{Key: keyName(args[0]), Version: response.Version, Field: "shared", Bytes: response.Shared, Secret: true})
+			return a.WriteResult(out, cli.Result{Key: keyName(args[0]), Version: response.Version,
+				Field: "shared", Bytes: response.Shared, Secret: true})
 		},
 	}
 	c.Flags().StringVar(&peer, "peer", "", "`FILE` with the peer's public key, PEM")
@@ -225,9 +248,11 @@ Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
 	return c
 }
 
+// RandomCommand returns the "nodectl random" command.
 func RandomCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "random N", Short: "print N random bytes from a device, in hex (base64 with -o json)", Args: cobra.ExactArgs(1),
+		Use: "random N", Short: "print N random bytes from a device, in hex (base64 with -o json)",
+		Args:    cobra.ExactArgs(1),
 		Example: "  nodectl random 32",
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)

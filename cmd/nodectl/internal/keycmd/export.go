@@ -42,6 +42,7 @@ nobody else can: the approvals name your key. The audit records show each time.`
 			if _, err := os.Lstat(out); err == nil {
 				return cli.WithHint("name another file, or move that one away", fmt.Errorf("%s is there already", out))
 			}
+
 			if ceremony != "" {
 				return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 					opened, err := ceremonycmd.FindCeremony(ctx, s, ceremony)
@@ -59,13 +60,16 @@ nobody else can: the approvals name your key. The audit records show each time.`
 					return saveExportedKey(ctx, s, opened, out)
 				})
 			}
+
 			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
 			if err := f.Validate(); err != nil {
 				return err
 			}
-			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return exportKey(ctx, s, args[0], out, f) })
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				return exportKey(ctx, s, args[0], out, f)
+			})
 		},
 	}
 	c.Flags().StringVar(&out, "out", "", "`FILE` to write, which must not exist yet")
@@ -75,6 +79,8 @@ nobody else can: the approvals name your key. The audit records show each time.`
 	return c
 }
 
+// exportKey opens an export ceremony, waits for its approval and writes the wrapped key to out. With --no-wait, it
+// prints the command that fetches the key instead.
 func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonycmd.CeremonyFlags) error {
 	request := api.KeyExportRequest{Key: ref, CeremonyTerms: f.Terms()}
 	op := f.Operator(s)
@@ -84,7 +90,9 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 	}
 	if !f.ShouldWait() {
 		state := "when it is approved"
-		if opened.State == api.CeremonyApproved { // a script's next command would refuse an existing file
+		// Write no file even if the ceremony is already approved. A script runs "key export --ceremony" next,
+		// which fails if the file exists.
+		if opened.State == api.CeremonyApproved {
 			state = "no file with --no-wait, but it is approved"
 		}
 		s.App.Infof("%s: nodectl key export --ceremony %s --out %s", state, opened.ID, out)
@@ -96,23 +104,26 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 	return saveExportedKey(ctx, s, opened, out)
 }
 
-// saveExportedKey writes the file of an approved export.
+// saveExportedKey fetches the wrapped key of the approved export ceremony c, and writes it to the new file out.
 func saveExportedKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string) error {
 	file, err := s.Operator().FetchKey(ctx, c)
 	o, parseErr := fsm.ParseCeremonyRequest(c.Open)
-	if parseErr != nil || o.Export == nil { // FetchKey has refused it
+	if parseErr != nil || o.Export == nil { // FetchKey rejects such a ceremony, so err is not nil
 		return err
 	}
 	if err != nil {
 		return hints.WrapIfCode(api.CodeNotAllowed,
-			fmt.Sprintf("open an export of your own: nodectl key export %s@%d --out %s", o.Export.Name, o.Export.N, out), err)
+			fmt.Sprintf("open an export of your own: nodectl key export %s@%d --out %s",
+				o.Export.Name, o.Export.N, out), err)
 	}
+
 	key, err := keyfile.Read(file)
 	if err != nil {
 		return err
 	}
 	if err := cli.WriteNew(out, file, 0o600); err != nil {
-		return cli.WithHint("fetch it again, into a file that can be written: nodectl key export --ceremony "+c.ID+" --out FILE", err)
+		return cli.WithHint(
+			"fetch it again, into a file that can be written: nodectl key export --ceremony "+c.ID+" --out FILE", err)
 	}
 	s.App.Infof("wrote %s: %s@%d, wrapped under the DKEK with check value %X: keep it like a backup, and delete it once it is imported",
 		out, o.Export.Name, o.Export.N, key.KCV[:])
@@ -120,7 +131,8 @@ func saveExportedKey(ctx context.Context, s *cli.Session, c api.Ceremony, out st
 	return s.App.PrintResult(c, func(w io.Writer) { cli.Row(w, c.ID) })
 }
 
-// warnIfWeakOrOlder says what the cluster knows against an exported version, since the file has no place for that.
+// warnIfWeakOrOlder warns if version n of a key is weak, or is older than the DKEK, so that a former DKEK can
+// decrypt it from an old backup. The exported file cannot record either fact.
 func warnIfWeakOrOlder(ctx context.Context, s *cli.Session, name string, n uint64) {
 	var key api.Key
 	if _, err := s.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); err != nil {

@@ -26,7 +26,7 @@ Warnings name all others that are left out. After an interruption, run it again.
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				op := s.Operator()
 				p, err := op.PlanExport(ctx, prefix, args[0], flags.Reason, flags.Expires)
-				if errors.Is(err, operator.ErrUnchanged) {
+				if errors.Is(err, operator.ErrUnchanged) { // nothing is left to export
 					p, err = &operator.Plan{}, nil
 				} else if err == nil && !flags.DryRun {
 					err = os.MkdirAll(args[0], 0o700)

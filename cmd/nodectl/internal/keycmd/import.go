@@ -22,6 +22,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// "nodectl key import" accepts two kinds of file. A wrapped key is already encrypted under the cluster's DKEK
+// (device key encryption key), and is sent to a node directly. An unwrapped key requires a ceremony: see
+// privateImport. A bare blob is a wrapped key without the description that sc-hsm-tool stores with it.
+
 func keyImport(a *cli.App) *cobra.Command {
 	request := api.KeyImportRequest{}
 	var private privateImport
@@ -75,6 +79,7 @@ the import delete the file, and the key in the system that it came from.`,
 			if err := private.ceremony.Validate(); err != nil {
 				return err
 			}
+
 			wrapped, err := readKeys(ctx, a, args[1:], request, trustType, &private)
 			if err != nil {
 				return err
@@ -82,8 +87,10 @@ the import delete the file, and the key in the system that it came from.`,
 			if request.Older && wrapped == nil {
 				return cli.UsageErrorf("--older is only for a key that is wrapped under the DKEK")
 			}
+
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
-				if request.Clients, err = resolveFingerprints(ctx, s, settings.clients, rejectLoginClient, warnIfTokenClient); err != nil {
+				if request.Clients, err = resolveFingerprints(ctx, s, settings.clients,
+					rejectLoginClient, warnIfTokenClient); err != nil {
 					return err
 				}
 				warnIfSingleClient(a, request.Name, request.Clients)
@@ -96,14 +103,17 @@ the import delete the file, and the key in the system that it came from.`,
 	}
 	c.Flags().StringVar(&request.Type, "type", "", "`TYPE` of the key, where the file does not tell")
 	c.Flags().BoolVar(&trustType, "trust-type", false, "believe --type, even if another node's device could check it")
-	c.Flags().BoolVar(&request.Older, "older", false, "the wrapped key was older than the DKEK where it comes from: key list --older shows it here too")
+	c.Flags().BoolVar(&request.Older, "older", false,
+		"the wrapped key was older than the DKEK where it comes from: key list --older shows it here too")
 	c.Flags().Uint32Var(&request.Version, "version", 1, "the `NUMBER` of the first file's version")
 	private.register(c, a)
 	settings.register(c)
 	return c
 }
 
-func validateImport(a *cli.App, request api.KeyImportRequest, numFiles int, settings keySettings, trustType bool) error {
+func validateImport(
+	a *cli.App, request api.KeyImportRequest, numFiles int, settings keySettings, trustType bool,
+) error {
 	if err := CheckKeyName(request.Name); err != nil {
 		return err
 	}
@@ -130,11 +140,14 @@ const existsHint = "see it with nodectl key show; a further version of a key tak
 // unsupportedHint is the hint for a key whose type, size or curve is not supported.
 const unsupportedHint = "use this key where it is, or make one of a type that nodectl key create --help lists"
 
-// readKeys reads all files before the first is sent, and says what is in each. It returns them if
-// they are wrapped, and otherwise adds their keys to private.
-func readKeys(ctx context.Context, a *cli.App, paths []string, request api.KeyImportRequest, trustType bool, private *privateImport) (wrapped [][]byte, err error) {
+// readKeys reads and describes all files, so that a bad one is detected before anything is sent. It returns the
+// contents of wrapped key files, and adds unwrapped keys to private. Mixing the two kinds is an error.
+func readKeys(
+	ctx context.Context, a *cli.App, paths []string, request api.KeyImportRequest, trustType bool, private *privateImport,
+) (wrapped [][]byte, err error) {
 	for i, path := range paths {
-		content, err := a.ReadInput(ctx, path, keyread.MaxFile, "that is no key: nodectl key import --help lists the formats")
+		content, err := a.ReadInput(ctx, path, keyread.MaxFile,
+			"that is no key: nodectl key import --help lists the formats")
 		if err != nil {
 			return nil, cli.SecretFileError(fmt.Sprintf("FILE %d", i+1), err, secret.RedactKeyPath)
 		}
@@ -145,32 +158,39 @@ func readKeys(ctx context.Context, a *cli.App, paths []string, request api.KeyIm
 			wrapped = append(wrapped, content)
 			continue
 		}
+
 		numbered, err := private.addFile(ctx, a, path, content, request.Type, request.Version+uint32(i))
 		if err != nil && looksWrapped(content) {
+			// Report why the file is not a valid wrapped key, which is the more useful error.
 			_, err = inspectWrapped(a, path, content, request.Type, trustType)
 		}
-		if ctx.Err() == nil { // otherwise it may still be read
+		if ctx.Err() == nil { // after a cancellation, the parser may still be reading content
 			secret.Wipe(content)
 		}
 		if err != nil {
 			return nil, err
 		}
 		if numbered && (len(paths) > 1 || request.Version != 1) {
-			return nil, cli.UsageErrorf("the versions in %s have their numbers: give that file alone, and no --version", path)
+			return nil, cli.UsageErrorf(
+				"the versions in %s have their numbers: give that file alone, and no --version", path)
 		}
 	}
+
 	switch {
 	case wrapped != nil && private.versions != nil:
-		return nil, cli.UsageErrorf("some files are wrapped and some are not: import them one after the other, with --version")
+		return nil, cli.UsageErrorf(
+			"some files are wrapped and some are not: import them one after the other, with --version")
 	case wrapped != nil && (private.node != "" || private.ceremony.NoWait):
 		return nil, cli.UsageErrorf("a wrapped key needs no ceremony: leave out --node and --no-wait; --addr names the node that unwraps it")
 	case wrapped == nil && a.RequestID != "":
-		return nil, cli.UsageErrorf("--request-id is for wrapped keys: repeat the command without it, and it imports what is left")
+		return nil, cli.UsageErrorf(
+			"--request-id is for wrapped keys: repeat the command without it, and it imports what is left")
 	}
 	return wrapped, nil
 }
 
-// inspectWrapped says what is in a wrapped file, and returns it. With trust it adds the given type if the file does not say its own.
+// inspectWrapped validates a wrapped key file against typeFlag, the value of --type, and prints a description of
+// it. It returns the content to send, which has passed through [embedKeyType] if trustType is set.
 func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, trustType bool) ([]byte, error) {
 	if path == "-" {
 		return nil, cli.UsageErrorf("a wrapped key is read from a file, not from stdin")
@@ -182,10 +202,12 @@ func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, tr
 	if err != nil {
 		return nil, cli.WithHint("give what sc-hsm-tool --wrap-key has written", fmt.Errorf("%s: %w", path, err))
 	}
+
 	desc := string(key.Type)
 	switch {
 	case desc == "" && typeFlag == "":
-		return nil, cli.WithHint("give it with --type", cli.UsageErrorf("%s does not say which type of key of %s it holds", path, key.Family))
+		return nil, cli.WithHint("give it with --type",
+			cli.UsageErrorf("%s does not say which type of key of %s it holds", path, key.Family))
 	case desc == "" || key.MayHold(hsm.KeyType(typeFlag)):
 		desc = typeFlag
 	case typeFlag == "" && key.CurveAssumed:
@@ -193,6 +215,7 @@ func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, tr
 	case typeFlag != "" && typeFlag != desc:
 		return nil, cli.UsageErrorf("%s holds a key of type %s, not %s", path, desc, typeFlag)
 	}
+
 	if key.Label != "" {
 		desc += fmt.Sprintf(", label %q", key.Label)
 	}
@@ -205,9 +228,11 @@ func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, tr
 	return content, nil
 }
 
-// importWrappedKeys imports one file after the other, the first as the version that the
-// request names.
-func importWrappedKeys(ctx context.Context, s *cli.Session, request api.KeyImportRequest, paths []string, files [][]byte) error {
+// importWrappedKeys imports files as consecutive versions of a key, starting at request.Version. It stops at the
+// first failure.
+func importWrappedKeys(
+	ctx context.Context, s *cli.Session, request api.KeyImportRequest, paths []string, files [][]byte,
+) error {
 	var key api.Key
 	for i, path := range paths {
 		request.File = files[i]
@@ -223,14 +248,19 @@ func importWrappedKeys(ctx context.Context, s *cli.Session, request api.KeyImpor
 			return err
 		}
 		warnIfMetadataDropped(ctx, s, path, request, key)
-		request = api.KeyImportRequest{Name: request.Name, Version: request.Version + 1, Type: request.Type, Older: request.Older}
+		// Later versions inherit the key's settings, so their requests omit them.
+		request = api.KeyImportRequest{Name: request.Name, Version: request.Version + 1,
+			Type: request.Type, Older: request.Older}
 	}
 	return showKey(s.App, key)
 }
 
-// warnIfMetadataDropped says what an imported file has and the cluster lacks.
-func warnIfMetadataDropped(ctx context.Context, s *cli.Session, path string, request api.KeyImportRequest, key api.Key) {
-	file, _ := keyfile.Read(request.File) // inspectWrapped has read it
+// warnIfMetadataDropped warns about metadata in an imported file that the cluster did not store: the PKCS #11 ID
+// and label, the certificate, and the attestation or card verifiable (CV) certificate.
+func warnIfMetadataDropped(
+	ctx context.Context, s *cli.Session, path string, request api.KeyImportRequest, key api.Key,
+) {
+	file, _ := keyfile.Read(request.File) // inspectWrapped has already validated the file
 	a, identity := s.App, keylabel.IdentityAttributes(key.Name, file.ID, file.Label)
 	if identity != nil && request.Version > 1 {
 		a.Infof("warning: the PKCS #11 ID and label in %s are not stored: only version 1 of a key retains them", path)
@@ -239,17 +269,19 @@ func warnIfMetadataDropped(ctx context.Context, s *cli.Session, path string, req
 			a.Infof("warning: %s", text)
 		}
 	}
+
 	for _, v := range key.Versions {
 		if v.Number == request.Version && file.Certificate != nil && v.Certificate == nil {
 			a.Infof("warning: the certificate in %s is not stored: see nodectl key certificate set", path)
 		} else if v.Number == request.Version && file.HasCV && !v.HasAttestation {
-			a.Infof("warning: the attestation or CV certificate in %s is not stored: keep the file if you need it", path)
+			a.Infof("warning: the attestation or CV certificate in %s is not stored: keep the file if you need it",
+				path)
 		}
 	}
 }
 
-// embedKeyType turns the bare blob of an AES key into a file that says its type. A node believes
-// that.
+// embedKeyType converts the bare blob of an AES key to a key file that declares keyType, because a node trusts a
+// type that the file declares. It returns any other file unchanged.
 func embedKeyType(file []byte, keyType hsm.KeyType) ([]byte, error) {
 	key, err := keyfile.Read(file)
 	if err != nil || key.Type != "" || keyType.Family() != hsm.FamilyAES {
@@ -258,15 +290,19 @@ func embedKeyType(file []byte, keyType hsm.KeyType) ([]byte, error) {
 	return keyfile.Write(keyfile.Key{Blob: key.Blob, Type: keyType}, nil)
 }
 
-// withImportHint adds a hint to a refusal that has none.
+// withImportHint adds a hint to the error from the import of a wrapped key.
 func withImportHint(request api.KeyImportRequest, err error) error {
 	var apiErr *api.Error
-	if errors.As(err, &apiErr) && causes.FromError(apiErr) == api.CauseDKEKNotCreated { // a new DKEK would not unwrap the key
-		return &api.Error{Code: apiErr.Code, Message: "the cluster has no DKEK yet", Hint: "give it the DKEK under which the key is wrapped: nodectl dkek import"}
+	// Replace the usual advice to create a DKEK: a new DKEK could not unwrap the key.
+	if errors.As(err, &apiErr) && causes.FromError(apiErr) == api.CauseDKEKNotCreated {
+		return &api.Error{Code: apiErr.Code, Message: "the cluster has no DKEK yet",
+			Hint: "give it the DKEK under which the key is wrapped: nodectl dkek import"}
 	}
+
 	file, readErr := keyfile.Read(request.File)
 	if readErr == nil && file.Type.Legacy() {
-		err = hints.WrapIfCode(api.CodeNotAllowed, legacyHint(string(file.Type), ", in addition to an operator's key"), err)
+		err = hints.WrapIfCode(api.CodeNotAllowed,
+			legacyHint(string(file.Type), ", in addition to an operator's key"), err)
 	}
 	var hinted *hints.Error
 	if errors.As(err, &hinted) {
@@ -278,9 +314,10 @@ func withImportHint(request api.KeyImportRequest, err error) error {
 	return hints.WrapIfCode(api.CodeExists, existsHint, err)
 }
 
-// looksWrapped reports whether a file that cannot be read is meant to be a wrapped key.
+// looksWrapped reports whether content, which could not be parsed as a key, resembles a wrapped key.
 func looksWrapped(content []byte) bool {
 	_, fileErr := keyblob.ParseFile(content)
 	_, headerErr := keyblob.ParseHeader(content)
-	return fileErr == nil || headerErr == nil || len(content) > 32 && (keyblob.IsTokenBlob(content) || keyblob.IsYubiHSMBlob(content))
+	return fileErr == nil || headerErr == nil ||
+		len(content) > 32 && (keyblob.IsTokenBlob(content) || keyblob.IsYubiHSMBlob(content))
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// caImport has the flags of nodectl key import-ca.
+// caImport holds the flags of "nodectl key import-ca", which imports a certificate authority (CA).
 type caImport struct {
 	private                   privateImport
 	settings                  keySettings
@@ -60,6 +60,7 @@ the CRL. After an interruption, or with --no-wait, the same command does what is
 	return a.WithApprovalProgress(c)
 }
 
+// validate checks the flags and the key's name, and returns the import request that they describe.
 func (f *caImport) validate(name string) (request api.KeyImportRequest, err error) {
 	request = api.KeyImportRequest{Name: name, Version: 1, Copies: f.settings.copies, Legacy: f.settings.legacy}
 	switch request.Labels, request.Usage, err = f.settings.parse(); {
@@ -78,14 +79,14 @@ func (f *caImport) validate(name string) (request api.KeyImportRequest, err erro
 	return request, err
 }
 
-// readKey reads the key and its chain, and checks that they are those of a CA.
+// readKey reads the private key into f.private and returns its certificate chain, which must be that of a CA.
 func (f *caImport) readKey(
 	ctx context.Context, a *cli.App, request api.KeyImportRequest, path string,
 ) (_ certs.Chain, err error) {
 	if f.private.certificates, err = certcmd.ReadCertificates(ctx, a, f.certificates...); err != nil {
 		return nil, err
 	}
-	if _, err := readKeys(ctx, a, []string{path}, request, false, &f.private); err != nil {
+	if _, err := readKeys(ctx, a, []string{path}, request, false /* trustType */, &f.private); err != nil {
 		return nil, err
 	}
 	switch versions := f.private.versions; {
@@ -104,14 +105,18 @@ func (f *caImport) readKey(
 	return nil, cli.WithHint("nothing was sent; nodectl key import takes such a key", fmt.Errorf("%s: %w", path, err))
 }
 
+// run validates all input files, imports the key, and uses it to sign a new certificate revocation list (CRL).
 func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 	request, err := f.validate(name)
 	if err != nil {
 		return err
 	}
-	terms := f.private.ceremony.Terms() // also for the approval of the CRL
+
+	// The ceremony flags also apply to the approval of the CRL's signature.
+	terms := f.private.ceremony.Terms()
 	a.Approval.Reason, a.Approval.Expires = terms.Reason, time.Duration(terms.ExpiresSeconds)*time.Second
 	a.Approval.Wait = f.private.ceremony.ShouldWait()
+
 	ctx, cancel := a.Context(c)
 	defer cancel()
 	defer f.private.wipe()
@@ -124,13 +129,15 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 		return cli.WithHint("nothing was sent; --revocations takes this CA's last CRL or its index.txt, "+
 			"and --out a new file or one of these CRLs", err)
 	}
+
 	ref := fmt.Sprintf("%s@%d", name, f.private.versions[0].number)
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
-		if request.Clients, err = resolveFingerprints(ctx, s, f.settings.clients, rejectLoginClient, warnIfTokenClient); err != nil {
+		if request.Clients, err = resolveFingerprints(ctx, s, f.settings.clients,
+			rejectLoginClient, warnIfTokenClient); err != nil {
 			return err
 		}
 		return f.private.run(ctx, s, request, func(_ *cli.App, key api.Key) error {
-			f.private.wipe() // the approvals for the CRL can take hours
+			f.private.wipe() // wipe the key now, since the approvals for the CRL can take hours
 			if err := revocations.SignAndWrite(ctx, s, ref, f.validFor); err != nil {
 				a.Infof("keep the key file: the CRL is not written yet")
 				return err
@@ -148,7 +155,9 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 	})
 }
 
-// warnIfNoBackupOrEscrow says what a rebuild would lack, if the status tells. The nodes cannot know that files still exist.
+// warnIfNoBackupOrEscrow warns if the cluster has no record of a confirmed backup since the import, or of an
+// escrow of the DKEK. A rebuild needs both. The absence of a warning proves nothing: the status may be
+// unavailable, and the nodes cannot know whether the files still exist.
 func warnIfNoBackupOrEscrow(ctx context.Context, s *cli.Session, imported time.Time) {
 	var status api.Status
 	if s.Call(ctx, api.ClusterStatus, nil, &status) != nil {

@@ -24,12 +24,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// privateImport is an import of keys that are not wrapped.
+// A privateImport holds the flags and the key material for an import of unwrapped keys. The caller must call wipe
+// when the keys are no longer needed.
 type privateImport struct {
-	node, passphrase string
+	node, passphrase string // passphrase is a source such as "prompt", not the secret itself
 	ceremony         ceremonycmd.CeremonyFlags
-	versions         []privateVersion    // ascending
-	certificates     []*x509.Certificate // from other files than the key's
+	versions         []privateVersion    // in ascending order of version number
+	certificates     []*x509.Certificate // certificates supplied separately from the key file
 }
 
 type privateVersion struct {
@@ -55,8 +56,12 @@ func (p *privateImport) wipe() {
 	p.versions = nil
 }
 
-// addFile reads a file, and says what is in it. Its key gets the number next, unless the file has numbers.
-func (p *privateImport) addFile(ctx context.Context, a *cli.App, path string, content []byte, keyType string, next uint32) (numbered bool, err error) {
+// addFile parses the content of a key file, appends its keys to p.versions and prints a description of them. The
+// key becomes version next, unless the file has its own version numbers, as an export from Vault does. numbered
+// reports whether it has.
+func (p *privateImport) addFile(
+	ctx context.Context, a *cli.App, path string, content []byte, keyType string, next uint32,
+) (numbered bool, err error) {
 	options := keyread.Options{Type: hsm.KeyType(keyType), Passphrases: func() ([]string, error) {
 		source, err := secret.ParseSource(p.passphrase, "passphrase of "+path)
 		if err != nil {
@@ -72,6 +77,7 @@ func (p *privateImport) addFile(ctx context.Context, a *cli.App, path string, co
 	if err != nil {
 		return false, withReadHint(fmt.Errorf("%s: %w", path, err))
 	}
+
 	for i, key := range f.Keys {
 		if f.Versions != nil {
 			next = f.Versions[i]
@@ -80,8 +86,10 @@ func (p *privateImport) addFile(ctx context.Context, a *cli.App, path string, co
 	}
 	last, what := &p.versions[len(p.versions)-1], "a key"
 	if last.Type != p.versions[0].Type {
-		return false, cli.UsageErrorf("%s holds a key of type %s, and the first file one of type %s", path, last.Type, p.versions[0].Type)
+		return false, cli.UsageErrorf("%s holds a key of type %s, and the first file one of type %s",
+			path, last.Type, p.versions[0].Type)
 	}
+
 	if f.Versions != nil {
 		what = words.Count(len(f.Keys), "version")
 	}
@@ -105,7 +113,8 @@ func withReadHint(err error) error {
 	return cli.WithHint("nothing was sent; nodectl key import --help lists the formats", err)
 }
 
-// extractChain returns the chain of a key among the certificates of its file, and names the others.
+// extractChain selects the certificate chain of a public key from all, and prints a note for each certificate that
+// it omits.
 func extractChain(a *cli.App, path string, public []byte, all []*x509.Certificate) certs.Chain {
 	chain, others, err := certs.BuildChain(public, all)
 	if err != nil {
@@ -121,7 +130,9 @@ func extractChain(a *cli.App, path string, public []byte, all []*x509.Certificat
 	return chain
 }
 
-// run imports the versions that the cluster lacks, and stores their chains. It calls then unless approvals are pending.
+// run imports the versions that the cluster does not have yet, stores their certificate chains, and calls
+// onImported. If the ceremony is still awaiting approvals, run prints its ID and returns without calling
+// onImported.
 func (p *privateImport) run(
 	ctx context.Context, s *cli.Session, request api.KeyImportRequest, onImported func(*cli.App, api.Key) error,
 ) error {
@@ -133,6 +144,7 @@ func (p *privateImport) run(
 	for _, v := range p.versions {
 		q.Versions = append(q.Versions, operator.PrivateVersion{Number: v.number, Key: v.Private, Chain: v.chain})
 	}
+
 	key, pending, err := p.ceremony.Operator(s).ImportKey(ctx, q)
 	err = withUpgradeHint(ctx, s, keyType, err)
 	switch {

@@ -1,4 +1,12 @@
-// Package keycmd is nodectl key.
+// Package keycmd implements "nodectl key", whose subcommands create, import, use and destroy keys, and "nodectl
+// random".
+//
+// Start with [Command], which lists the subcommands. Most are built by a function of the same name, such as
+// keyCreate for "nodectl key create". The exported helpers let other commands and the console validate and
+// describe keys in the same way.
+//
+// A key reference (ref) is NAME or NAME@VERSION. The delete and undelete commands also accept ranges, such as
+// NAME@1-3,7. Results go to stdout, and notes and warnings to stderr.
 package keycmd
 
 import (
@@ -23,22 +31,27 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// Command returns the "nodectl key" command with its subcommands.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("key", "create, use, rotate and destroy keys",
-		a.WithRequestIDFlag(keyCreate(a)), a.WithExpiresWarning(a.WithRequestIDFlag(keyImport(a))), keyImportBackup(a), keyExport(a), keyExportAll(a),
+		a.WithRequestIDFlag(keyCreate(a)), a.WithExpiresWarning(a.WithRequestIDFlag(keyImport(a))),
+		keyImportBackup(a), keyExport(a), keyExportAll(a),
 		keyList(a), keyShow(a), keyPublic(a),
-		a.WithApprovalFlags(keySign(a)), keyVerify(a), keyEncrypt(a), a.WithApprovalFlags(keyDecrypt(a)), a.WithApprovalFlags(keyDerive(a)), a.WithApprovalFlags(keyMAC(a)),
+		a.WithApprovalFlags(keySign(a)), keyVerify(a), keyEncrypt(a),
+		a.WithApprovalFlags(keyDecrypt(a)), a.WithApprovalFlags(keyDerive(a)), a.WithApprovalFlags(keyMAC(a)),
 		keyImportCA(a), keyAttest(a),
-		certcmd.CSRCommand(a), certcmd.Command(a), a.WithExpiresWarning(keyRule(a)), a.WithExpiresWarning(keySet(a)), a.WithApprovalFlags(keyRequest(a)), a.WithRequestIDFlag(keySchedule(a)),
+		certcmd.CSRCommand(a), certcmd.Command(a), a.WithExpiresWarning(keyRule(a)), a.WithExpiresWarning(keySet(a)),
+		a.WithApprovalFlags(keyRequest(a)), a.WithRequestIDFlag(keySchedule(a)),
 		a.WithRequestIDFlag(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
 		a.WithRequestIDFlag(keyChange(a, "disable", "disable a key, or one version", api.KeyDisable)),
-		a.WithExpiresWarning(a.WithApprovalFlags(a.WithRequestIDFlag(keyChange(a, "enable", "enable a disabled key or version", api.KeyEnable)))),
+		a.WithExpiresWarning(a.WithApprovalFlags(a.WithRequestIDFlag(
+			keyChange(a, "enable", "enable a disabled key or version", api.KeyEnable)))),
 		a.WithExpiresWarning(a.WithDualControl(a.WithRequestIDFlag(keyDelete(a)))),
 		a.WithRequestIDFlag(keyChange(a, "undelete", "cancel a pending deletion", api.KeyUndelete)),
 		a.WithRequestIDFlag(keyLabels(a)), a.WithRequestIDFlag(keyDestroyExcept(a)))
 }
 
-// CheckKeyName is fsm.ValidateKeyName with a usage error.
+// CheckKeyName returns a usage error if name is not a valid key name. It rejects NAME@VERSION.
 func CheckKeyName(name string) error {
 	if whole, _, versioned := strings.Cut(name, "@"); versioned && cli.CheckKeyRef(name) == nil {
 		return cli.UsageErrorf("this is for a whole key: give its name without a version, %s", whole)
@@ -87,6 +100,7 @@ Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 				return err
 			}
 			request.Copies, request.Legacy = settings.copies, settings.legacy
+
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
 				if request.Clients, err = resolveFingerprints(ctx, s, settings.clients, rejectLoginClient); err != nil {
 					return err
@@ -99,7 +113,8 @@ Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 					}
 					return withUpgradeHint(ctx, s, hsm.KeyType(request.Type), err)
 				}
-				for _, token := range key.TokenClients { // from the answer, since a user may not list the clients
+				// Take the token clients from the response, since the caller may lack permission to list clients.
+				for _, token := range key.TokenClients {
 					a.Infof("warning: client %s %s", token, describe.TokenClientWarning)
 				}
 				warnIfSingleClient(a, key.Name, key.Clients)
@@ -114,7 +129,7 @@ Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 	return c
 }
 
-// keySettings are the settings of a new or imported key.
+// keySettings holds the flags that configure a new or imported key.
 type keySettings struct {
 	labels, usages, clients []string
 	copies                  int
@@ -123,7 +138,8 @@ type keySettings struct {
 
 func (k *keySettings) register(c *cobra.Command) {
 	f := c.Flags()
-	f.IntVar(&k.copies, "copies", 0, "how `MANY` devices must hold it before it is acknowledged; 0 is the cluster's policy")
+	f.IntVar(&k.copies, "copies", 0,
+		"how `MANY` devices must hold it before it is acknowledged; 0 is the cluster's policy")
 	f.StringArrayVar(&k.labels, "label", nil, "`NAME=VALUE`; repeatable")
 	f.StringSliceVar(&k.usages, "usage", nil,
 		"operations (`VERBS`) that the key allows; by default all that its type can do, but a signing key "+
@@ -140,22 +156,24 @@ func (k *keySettings) parse() (labels map[string]string, usage []api.Verb, err e
 	return labels, usage, err
 }
 
-// anySet reports whether any of these flags was given.
+// anySet reports whether the flags specify any setting other than the defaults.
 func (k *keySettings) anySet() bool {
 	return len(k.labels)+len(k.usages)+len(k.clients)+k.copies > 0 || k.legacy
 }
 
-// legacyHint is the hint for a refused weak type. It ends with what else the caller needs.
+// legacyHint returns the hint for a legacy key type that the cluster has rejected. suffix is appended to it, and
+// names any other permission that the caller needs.
 func legacyHint(keyType, suffix string) string {
-	if keytype.ByName(keyType).Generic {
+	if keytype.ByName(keyType).Generic { // a curve without a constant-time software implementation
 		return "no cluster accepts " + keyType + " keys without a card or token that holds them, --legacy, " +
 			"and a policy that allows the type (docs/tasks/keys.md)" + suffix
 	}
 	return "a weak type needs --legacy and the cluster's policy, nodectl operator policy --legacy " + keyType + suffix
 }
 
-// withUpgradeHint adds a hint to a refusal if the cluster's command version is too low for a curve. A node of an older
-// release does not know that an upgrade would help.
+// withUpgradeHint adds a hint to a node's error if keyType uses a generic curve (one that the standard library
+// does not implement) for which the cluster's command version is too low. A node of an older release cannot supply
+// this hint, because it does not know that an upgrade would help.
 func withUpgradeHint(ctx context.Context, s *cli.Session, keyType hsm.KeyType, err error) error {
 	if !keytype.ByName(keyType).Generic || !errors.As(err, new(*api.Error)) {
 		return err
@@ -170,6 +188,7 @@ func withUpgradeHint(ctx context.Context, s *cli.Session, keyType hsm.KeyType, e
 	return hints.Wrap("for keys of type "+string(keyType)+", upgrade every node and run nodectl cluster upgrade", err)
 }
 
+// TypeNames returns the names of the key types, as --type accepts them.
 func TypeNames() []string {
 	var names []string
 	for _, t := range hsm.KeyTypes() {
@@ -180,7 +199,7 @@ func TypeNames() []string {
 
 func typeList() string { return strings.Join(TypeNames(), " ") }
 
-// ParseLabels reads labels that are written as NAME=VALUE.
+// ParseLabels parses and validates labels of the form NAME=VALUE. It returns a nil map if texts is empty.
 func ParseLabels(texts []string) (map[string]string, error) {
 	var labels map[string]string
 	for _, text := range texts {
@@ -202,7 +221,8 @@ func ParseLabels(texts []string) (map[string]string, error) {
 	return labels, nil
 }
 
-// InvalidLabelReason says why a node would refuse a label. The node does not say which one it refuses.
+// InvalidLabelReason returns why a node would reject the length or the characters of a label, or "" if they are
+// valid. Labels are checked locally because the node's error does not identify the invalid one.
 func InvalidLabelReason(name, value string) string {
 	switch {
 	case len(name) > fsm.MaxLabelKeyLen:
@@ -217,7 +237,8 @@ func InvalidLabelReason(name, value string) string {
 	return ""
 }
 
-// keyChange makes a verb whose only argument is a key.
+// keyChange returns the rotate, disable, enable or undelete command, as selected by verb. The command sends its
+// only argument, a key reference, to route.
 func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 	details, check := "NAME is all versions, NAME@2 is one.", cli.CheckKeyRef
 	switch verb {
@@ -232,6 +253,7 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 	case "enable":
 		details += "\nNAME also enables the versions below min_decryption_version of Vault's Transit API."
 	}
+
 	return &cobra.Command{
 		Use: verb + " NAME", Short: short, Args: cobra.ExactArgs(1),
 		Long:    cli.LowerFirst(short) + ".\n\n" + details,
@@ -254,7 +276,7 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 					printRotateNotes(a, key)
 				case "enable":
 					printEnableNotes(a, key)
-				case "disable": // afterwards, so that a slow member does not delay it
+				case "disable": // query the last uses only now, so that a slow member cannot delay the change
 					uses = reportLastUses(ctx, s, args[0])
 				}
 				return showKeyWithUses(a, key, uses)
@@ -296,7 +318,8 @@ func keyLabels(a *cli.App) *cobra.Command {
 func keyDestroyExcept(a *cli.App) *cobra.Command {
 	var nodes []string
 	c := &cobra.Command{
-		Use: "destroy-except NAME@VERSION --node NODE", Short: "treat a version as destroyed although a device has not confirmed it", Args: cobra.ExactArgs(1),
+		Use:   "destroy-except NAME@VERSION --node NODE",
+		Short: "treat a version as destroyed although a device has not confirmed it", Args: cobra.ExactArgs(1),
 		Long: `A destroyed version stays "destroying" until the device of every node has
 confirmed that it does not hold the version; key show names the missing ones. If a
 device never will, because it is lost or broken, an operator waives its
@@ -318,11 +341,13 @@ name, or at least 4 characters of its ID.`,
 					}
 					names, ids = append(names, m.Name), append(ids, m.ID)
 				}
-				if err := a.Confirm(ctx, fmt.Sprintf("%s may live on in the devices of %s", args[0], strings.Join(names, ", "))); err != nil {
+				if err := a.Confirm(ctx,
+					fmt.Sprintf("%s may live on in the devices of %s", args[0], strings.Join(names, ", "))); err != nil {
 					return err
 				}
 				var key api.Key
-				if err := s.Call(ctx, api.KeyDestroyExcept, api.DestroyExceptRequest{Key: args[0], Nodes: ids}, &key); err != nil {
+				if err := s.Call(ctx, api.KeyDestroyExcept,
+					api.DestroyExceptRequest{Key: args[0], Nodes: ids}, &key); err != nil {
 					return err
 				}
 				return showKey(a, key)

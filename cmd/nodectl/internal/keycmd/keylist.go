@@ -16,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// keyOutput is a key in JSON.
+// keyOutput is the JSON output for a key.
 type keyOutput struct {
 	api.Key
 	LastUses *api.LastUses `json:"last_uses,omitempty"`
@@ -24,7 +24,8 @@ type keyOutput struct {
 
 func showKey(a *cli.App, key api.Key) error { return showKeyWithUses(a, key, nil) }
 
-// showKeyWithUses shows a key. Only JSON has its uses: in text they go to stderr, which the caller does.
+// showKeyWithUses prints a key and any warnings about it. uses may be nil, and appears only in JSON output. For
+// text output, the caller prints the last uses on stderr.
 func showKeyWithUses(a *cli.App, key api.Key, uses *api.LastUses) error {
 	warnIfSingleEligibleDevice(a, key)
 	warnIfUnusable(a, key)
@@ -55,8 +56,9 @@ func showKeyWithUses(a *cli.App, key api.Key, uses *api.LastUses) error {
 	})
 }
 
-// warnIfSingleEligibleDevice warns if only one device can hold the newest version. The cluster's backup of
-// it is then of no use without another device of that kind.
+// warnIfSingleEligibleDevice warns if only one device can hold the newest version of key. If that device fails,
+// the cluster's wrapped copy is useless without another device of the same kind. The API calls the eligible
+// devices "homes".
 func warnIfSingleEligibleDevice(a *cli.App, key api.Key) {
 	if len(key.Versions) == 0 {
 		return
@@ -125,8 +127,8 @@ previous list.`,
 	return c
 }
 
-// FormatVersionStates counts a key's versions by their states: "enabled", or "2 enabled, 1
-// destroyed, 1 weak".
+// FormatVersionStates summarises the states of a key's versions, as in "enabled" or "2 enabled, 1 destroyed, 1
+// weak".
 func FormatVersionStates(k api.Key) string {
 	weak, older := 0, 0
 	for _, v := range k.Versions {
@@ -147,7 +149,8 @@ func FormatVersionStates(k api.Key) string {
 	return text
 }
 
-// formatDeleters names who asked for the pending deletions of a key, as an addition to its states.
+// formatDeleters returns a suffix for the STATES column that names who requested the key's pending deletions, or
+// "" if none is pending.
 func formatDeleters(k api.Key) string {
 	var names []string
 	for _, v := range k.Versions {
@@ -161,12 +164,14 @@ func formatDeleters(k api.Key) string {
 	return " (deleted by: " + strings.Join(names, "; ") + ")"
 }
 
+// formatStateCounts lists the number of versions in each state. If all have the same state, it returns just that
+// state.
 func formatStateCounts(k api.Key) string {
 	var parts []string
 	for _, state := range api.VersionStates() {
 		n := 0
 		if state == api.VersionDestroyed {
-			n = k.Omitted
+			n = k.Omitted // old destroyed versions that k.Versions leaves out
 		}
 		for _, v := range k.Versions {
 			if v.State == state {

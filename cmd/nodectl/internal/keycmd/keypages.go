@@ -12,10 +12,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// versionsPerBatch is of how many versions a long list has the keys in memory.
+// versionsPerBatch is roughly how many key versions printKeys holds in memory at a time.
 const versionsPerBatch = 10_000
 
-// ListKeys reads pages until there are no more keys, or it has limit keys. A limit of 0 is none.
+// ListKeys fetches up to limit keys that match query, across as many pages as necessary. A limit of 0 means no
+// limit.
 func ListKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit int) (api.Keys, error) {
 	pager := keyPager{session: s, query: query, remaining: limit}
 	list, err := pager.nextBatch(ctx, math.MaxInt)
@@ -23,17 +24,17 @@ func ListKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit
 	return list, err
 }
 
-// keyPager reads a list of keys part by part.
+// A keyPager fetches a list of keys in batches, each of which consists of one or more pages of the API.
 type keyPager struct {
 	session   *cli.Session
 	query     api.KeyListQuery
-	remaining int           // how many more keys are wanted; 0: all
-	stalest   client.Answer // the answer with the oldest state
+	remaining int           // number of keys still to fetch; 0 means no limit
+	stalest   client.Answer // metadata of the response with the stalest state so far
 	done      bool
 }
 
-// nextBatch returns the keys of the next pages, until they have this many versions. The last part has a Next if
-// the limit has cut the list.
+// nextBatch fetches pages until they contain at least the given number of key versions, or the list ends. The last
+// batch has Next set if the limit truncated the list.
 func (p *keyPager) nextBatch(ctx context.Context, versions int) (batch api.Keys, err error) {
 	defer p.session.App.StartProgress(describe.RouteActivity(api.KeyList))()
 	batch.Keys = []api.Key{}
@@ -43,10 +44,14 @@ func (p *keyPager) nextBatch(ctx context.Context, versions int) (batch api.Keys,
 		if err != nil {
 			return batch, err
 		}
+
+		// A negative StateAge is the stalest of all: the node has had no contact with a quorum.
 		if p.stalest.Node == "" || meta.StateAge < 0 || p.stalest.StateAge >= 0 && meta.StateAge > p.stalest.StateAge {
 			p.stalest = meta
 		}
-		p.done = page.Next <= p.query.After // no page twice, whatever a server says
+
+		// Stop unless the cursor advances, so that a faulty server cannot make the pager fetch a page twice.
+		p.done = page.Next <= p.query.After
 		if p.remaining > 0 && len(page.Keys) >= p.remaining {
 			if !p.done || len(page.Keys) > p.remaining {
 				batch.Next = page.Keys[p.remaining-1].Name
@@ -62,7 +67,7 @@ func (p *keyPager) nextBatch(ctx context.Context, versions int) (batch api.Keys,
 	return batch, nil
 }
 
-// printKeys prints a list of keys. It reads a long one in parts.
+// printKeys prints up to limit keys that match query, one batch at a time. A limit of 0 means no limit.
 func printKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit int) error {
 	a, pager := s.App, keyPager{session: s, query: query, remaining: limit}
 	out := a.NewListPrinter("keys")
@@ -71,17 +76,22 @@ func printKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limi
 		if err != nil {
 			return err
 		}
-		showRules := !first || !pager.done || slices.ContainsFunc(batch.Keys, func(k api.Key) bool { return k.Rule != nil })
+
+		// All batches need the same columns, so omit APPROVALS only if the whole list is one batch without rules.
+		showRules := !first || !pager.done ||
+			slices.ContainsFunc(batch.Keys, func(k api.Key) bool { return k.Rule != nil })
 		headings := []any{"NAME", "TYPE", "VERSIONS", "STATES", "LABELS"}
 		if showRules {
 			headings = append(headings, "APPROVALS")
 		}
-		if err := cli.AddPage(out, batch.Keys, headings, func(w io.Writer, k api.Key) { cli.Row(w, keyCells(k)[:len(headings)]...) }); err != nil {
+		if err := cli.AddPage(out, batch.Keys, headings,
+			func(w io.Writer, k api.Key) { cli.Row(w, keyCells(k)[:len(headings)]...) }); err != nil {
 			return err
 		}
 		if !pager.done {
 			continue
 		}
+
 		s.LogResponseWarnings(pager.stalest, nil)
 		if batch.Next != "" {
 			defer a.Infof("there may be more: --after %s", batch.Next)
@@ -95,5 +105,6 @@ func keyCells(k api.Key) []any {
 	if k.Rule != nil {
 		rule = FormatRule(k.Rule)
 	}
-	return []any{k.Name, k.Type, len(k.Versions) + k.Omitted, FormatVersionStates(k) + formatDeleters(k), formatLabels(k.Labels), rule}
+	return []any{k.Name, k.Type, len(k.Versions) + k.Omitted,
+		FormatVersionStates(k) + formatDeleters(k), formatLabels(k.Labels), rule}
 }

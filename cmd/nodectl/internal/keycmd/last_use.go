@@ -16,25 +16,29 @@ import (
 )
 
 const (
-	// lastUsesTimeout limits how long a command waits for the last uses, which are only advice.
+	// lastUsesTimeout limits how long a command waits for the last uses of a key, which are only advisory.
 	lastUsesTimeout = 5 * time.Second
-	// maxListedVersions is how many versions the text names, with their uses and with their refusals.
+	// maxListedVersions limits the versions that a report lists. It applies separately to successful and rejected
+	// operations.
 	maxListedVersions = 5
 )
 
-// LastUseReport says who last used a key. It is empty for a caller who may not know.
+// A LastUseReport describes who last used a key. It is empty if the caller lacks permission to see that.
 type LastUseReport struct {
-	Uses  *api.LastUses `json:"-"`     // nil without an answer
-	Lines []string      `json:"lines"` // for people
-	// Warns is set if the key was asked for, or if that is not known of every member.
+	Uses  *api.LastUses `json:"-"`     // nil if the query failed
+	Lines []string      `json:"lines"` // human-readable text
+	// Warns is true if the key may still be needed: an operation was performed or attempted, or the records of
+	// some members are unavailable.
 	Warns bool `json:"warns"`
 }
 
-// fetchLastUses reports the last uses of a key or its versions. It does not fail: the report says what is not known.
+// fetchLastUses queries the last uses of the key or versions in ref. If the query fails, the result is as
+// described at [NewLastUseReport].
 func fetchLastUses(ctx context.Context, s *cli.Session, ref string) LastUseReport {
 	ctx, cancel := context.WithTimeout(ctx, lastUsesTimeout)
 	defer cancel()
 	var uses api.LastUses
+	// For ranges, query the whole key and filter the response.
 	queryRef, ranges := fsm.CutVersionRanges(ref)
 	_, err := s.Do(ctx, api.KeyLastUses, api.KeyQuery{Key: queryRef}, &uses)
 	outside := func(u api.LastUse) bool { return ranges != "" && !ranges.Has(uint64(u.Version)) }
@@ -42,21 +46,25 @@ func fetchLastUses(ctx context.Context, s *cli.Session, ref string) LastUseRepor
 	return NewLastUseReport(ref, uses, err)
 }
 
-// isPermissionDenied reports whether a question was refused because the caller lacks the right.
+// isPermissionDenied reports whether a request was rejected because the caller lacks permission.
 func isPermissionDenied(err error) bool {
 	return errors.Is(err, &api.Error{Code: api.CodeForbidden}) || errors.Is(err, &api.Error{Code: api.CodeNotAllowed})
 }
 
-// NewLastUseReport puts a node's answer, or the error of the request, into words.
+// NewLastUseReport builds a report from the response to an [api.KeyLastUses] request, or from its error. A
+// permission error yields an empty report, and any other error a warning.
 func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 	switch {
 	case isPermissionDenied(err):
 		return LastUseReport{}
 	case retry.IsUnknownRoute(err):
-		return LastUseReport{Warns: true, Lines: []string{"the uses of " + ref + " are not known: this node's release does not record them"}}
+		return LastUseReport{Warns: true,
+			Lines: []string{"the uses of " + ref + " are not known: this node's release does not record them"}}
 	case err != nil:
-		return LastUseReport{Warns: true, Lines: []string{fmt.Sprintf("the uses of %s are not known: %s", ref, api.Plain(err.Error()))}}
+		return LastUseReport{Warns: true,
+			Lines: []string{fmt.Sprintf("the uses of %s are not known: %s", ref, api.Plain(err.Error()))}}
 	}
+
 	r := LastUseReport{Uses: &uses, Warns: len(uses.Used)+len(uses.Refused)+len(uses.Silent)+len(uses.Older) > 0}
 	r.addUses(uses.Used, "was last used")
 	r.addUses(uses.Refused, "was not enabled when it was asked for")
@@ -80,15 +88,16 @@ func (r *LastUseReport) addLine(format string, args ...any) {
 
 func (r *LastUseReport) addUses(uses []api.LastUse, what string) {
 	for _, u := range uses[:min(len(uses), maxListedVersions)] {
-		r.addLine("%s@%d %s at %s by %s %s (%s, at %s)", r.Uses.Key, u.Version, what, words.Time(u.At), u.Role, u.Caller,
-			u.Verb, u.Node)
+		r.addLine("%s@%d %s at %s by %s %s (%s, at %s)",
+			r.Uses.Key, u.Version, what, words.Time(u.At), u.Role, u.Caller, u.Verb, u.Node)
 	}
 	if more := len(uses) - maxListedVersions; more > 0 {
 		r.addLine("and %s before that: see nodectl key show %s -o json", words.Count(more, "other version"), r.Uses.Key)
 	}
 }
 
-// print prints the report on stderr, after this label if it warns. Otherwise it is printed only for a person at a terminal.
+// print writes the report to stderr. If r.Warns is set, each line is prefixed with label. Otherwise the report is
+// printed only in an interactive session or with -o wide.
 func (r LastUseReport) print(a *cli.App, label string) {
 	for _, line := range r.Lines {
 		if r.Warns {
@@ -99,7 +108,8 @@ func (r LastUseReport) print(a *cli.App, label string) {
 	}
 }
 
-// reportLastUses says who last used a key that is being stopped, and returns the node's answer or nil.
+// reportLastUses prints who last used a key that is being disabled or deleted. It returns the node's response, or
+// nil if the query failed.
 func reportLastUses(ctx context.Context, s *cli.Session, ref string) *api.LastUses {
 	report := fetchLastUses(ctx, s, ref)
 	report.print(s.App, "warning")

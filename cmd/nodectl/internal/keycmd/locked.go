@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// warnIfSingleClient warns that a new key depends on one client's key.
+// warnIfSingleClient warns if a new key is restricted to one client, and so depends on that client's own key.
 func warnIfSingleClient(a *cli.App, name string, clients []string) {
 	if len(clients) == 1 {
 		a.Infof("warning: only one client can use %s. If that client's key is lost or replaced, %[1]s is locked "+
@@ -21,7 +21,8 @@ func warnIfSingleClient(a *cli.App, name string, clients []string) {
 	}
 }
 
-// warnIfUnusable warns of a key that is not deleted, but that nobody can use, or not by its name.
+// warnIfUnusable warns if none of the clients to which a key is restricted exists, or if the newest version is
+// deleted, so that operations must specify a version. It prints nothing if all versions are deleted.
 func warnIfUnusable(a *cli.App, key api.Key) {
 	if !slices.ContainsFunc(key.Versions, describe.IsLiveVersion) {
 		return
@@ -34,22 +35,29 @@ func warnIfUnusable(a *cli.App, key api.Key) {
 	}
 }
 
-// DescribeDeletionEffect says what the deletion of NAME@VERSION does to the rest of its key. It returns "" if nothing,
-// or if the caller may not see the key.
-func DescribeDeletionEffect(ctx context.Context, call func(ctx context.Context, route string, request, answer any) error, ref string) string {
+// DescribeDeletionEffect returns a warning if deleting ref, of the form NAME@VERSION, would remove the key's
+// newest or last remaining version. It returns "" otherwise, and also if ref has another form or the key cannot be
+// fetched. It sends its requests through call.
+func DescribeDeletionEffect(
+	ctx context.Context, call func(ctx context.Context, route string, request, answer any) error, ref string,
+) string {
 	_, text, _ := strings.Cut(ref, "@")
 	number, err := strconv.ParseUint(text, 10, 32)
 	var key api.Key
 	if err != nil || call(ctx, api.KeyShow, api.KeyQuery{Key: ref}, &key) != nil {
 		return ""
 	}
+
 	if !slices.ContainsFunc(key.Versions,
 		func(v api.KeyVersion) bool { return v.Number != uint32(number) && describe.IsLiveVersion(v) }) {
-		return fmt.Sprintf("%s is the last version: without it %s cannot be rotated, and its name cannot be used for another key", ref, key.Name)
+		return fmt.Sprintf(
+			"%s is the last version: without it %s cannot be rotated, and its name cannot be used for another key",
+			ref, key.Name)
 	}
 	if uint32(number) != key.Newest {
 		return ""
 	}
+
 	effect := fmt.Sprintf("%s is the newest version: uses of %s that name no version will fail, and no schedule will rotate it. "+
 		"To avoid that, rotate first: nodectl key rotate %[2]s", ref, key.Name)
 	var status api.Status

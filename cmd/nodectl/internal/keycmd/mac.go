@@ -39,8 +39,10 @@ needs the same permission as making one.`,
 			if verify && (err != nil || len(expected) == 0) {
 				return cli.UsageErrorf("--verify takes a MAC in hexadecimal digits")
 			}
+
 			request.Key = args[0]
-			request.Message, err = a.ReadInput(ctx, f.in, api.MaxMessage, "hash it first, and take the MAC of the hash: openssl dgst -sha256 -binary")
+			request.Message, err = a.ReadInput(ctx, f.in, api.MaxMessage,
+				"hash it first, and take the MAC of the hash: openssl dgst -sha256 -binary")
 			if err != nil {
 				return cli.SecretFileError("--in", err, secret.RedactPath)
 			}
@@ -54,17 +56,19 @@ needs the same permission as making one.`,
 				cli.Row(a.Out, hex.EncodeToString(response.MAC))
 				return nil
 			}
-			return a.WriteResult(f.out, cli.Result{Key: keyName(args[0]), Version: response.Version, Field: "mac", Bytes: response.MAC})
+			return a.WriteResult(f.out,
+				cli.Result{Key: keyName(args[0]), Version: response.Version, Field: "mac", Bytes: response.MAC})
 		},
 	}
-	f.register(c, false)
+	f.register(c, false /* withAAD */)
 	c.Flags().StringVar(&request.Hash, "hash", "", "`HASH` of an HMAC: sha256, sha384 or sha512")
 	c.Flags().StringVar(&expectedHex, "verify", "", "`HEX` MAC to compare with")
 	c.MarkFlagsMutuallyExclusive("verify", "out")
 	return c
 }
 
-// compareMAC answers as key verify does.
+// compareMAC compares two MACs in constant time, and reports the result as "nodectl key verify" does. A mismatch
+// is an error, but with -o json the result is printed as well.
 func compareMAC(a *cli.App, name string, computed api.MACResponse, expected []byte) error {
 	valid := hmac.Equal(computed.MAC, expected)
 	if valid || a.Output == "json" {
@@ -73,9 +77,11 @@ func compareMAC(a *cli.App, name string, computed api.MACResponse, expected []by
 			return err
 		}
 	}
+
 	hint := "it may be by another version (NAME@1), or of another file"
 	if len(expected) != len(computed.MAC) {
-		hint = fmt.Sprintf("it has %d bytes and not %d: it is cut off, or was made with another --hash", len(expected), len(computed.MAC))
+		hint = fmt.Sprintf("it has %d bytes and not %d: it is cut off, or was made with another --hash",
+			len(expected), len(computed.MAC))
 	}
 	return cli.WithHint(hint, fmt.Errorf("the MAC does not verify under %s@%d", name, computed.Version))
 }

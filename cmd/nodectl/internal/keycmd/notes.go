@@ -9,14 +9,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// printRotateNotes says if a rotation has made a disabled key usable.
+// printRotateNotes tells the user if a rotation has made a disabled key usable again, or has left the key's newest
+// version without a certificate.
 func printRotateNotes(a *cli.App, key api.Key) {
 	olderStates := map[string]bool{}
 	for _, v := range key.Versions {
 		olderStates[v.State] = olderStates[v.State] || v.Number < key.Newest
 	}
 	if olderStates[api.VersionDisabled] && !olderStates[api.VersionEnabled] {
-		a.Infof("note: %s had no enabled version, and can now be used with version %d; to stop that: nodectl key disable %[1]s", key.Name, key.Newest)
+		a.Infof("note: %s had no enabled version, and can now be used with version %d; to stop that: nodectl key disable %[1]s",
+			key.Name, key.Newest)
 	}
 	warnIfCertificateMissing(a, key)
 }
@@ -27,7 +29,8 @@ func warnIfCertificateMissing(a *cli.App, key api.Key) {
 	}
 }
 
-// printEnableNotes names the enabled versions that a client of Transit has ruled out.
+// printEnableNotes lists the versions that are enabled although a client of Vault's Transit API has excluded them
+// with min_decryption_version.
 func printEnableNotes(a *cli.App, key api.Key) {
 	minimum, err := strconv.ParseUint(key.Labels[keylabel.VaultDecryption], 10, 32)
 	if err != nil {

@@ -21,8 +21,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// keyRule returns the "nodectl key rule" commands. A rule requires M of N approvers to approve operations with a
+// key.
 func keyRule(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("rule", "approval rules (M of N) of keys", ruleSet(a), ruleShow(a), ruleList(a), ruleRemove(a))
+	return cli.GroupCommand("rule", "approval rules (M of N) of keys",
+		ruleSet(a), ruleShow(a), ruleList(a), ruleRemove(a))
 }
 
 func ruleSet(a *cli.App) *cobra.Command {
@@ -51,7 +54,8 @@ its rule any more. So name more approvers than must approve.`,
   nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if request.Approvals < 1 {
-				return cli.WithHint("nodectl key rule remove takes a rule away", cli.UsageErrorf("--approvals is 1 or more"))
+				return cli.WithHint("nodectl key rule remove takes a rule away",
+					cli.UsageErrorf("--approvals is 1 or more"))
 			}
 			request.Key = args[0]
 			return changeRule(a, c, request, f)
@@ -60,7 +64,8 @@ its rule any more. So name more approvers than must approve.`,
 	c.Flags().IntVar(&request.Approvals, "approvals", 0, "`NUMBER` of approvers who must sign")
 	c.Flags().StringSliceVar(&request.Approvers, "approvers", nil,
 		"`NAMES` of the operators and approvers who may approve; by default all present operators")
-	c.Flags().BoolVar(&request.ExcludesAsker, "exclude-asker", false, "do not count an approver's approval of their own request")
+	c.Flags().BoolVar(&request.ExcludesAsker, "exclude-asker", false,
+		"do not count an approver's approval of their own request")
 	c.MarkFlagRequired("approvals")
 	f.Register(c)
 	f.RegisterIfChanged(c)
@@ -81,7 +86,8 @@ func ruleRemove(a *cli.App) *cobra.Command {
 	return c
 }
 
-// changeRule opens the ceremony, and signs it if it has the rule that was asked for.
+// changeRule opens the ceremony that sets or removes a rule, and signs it if it matches the request. A request for
+// zero approvals removes the rule.
 func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f ceremonycmd.CeremonyFlags) error {
 	if err := CheckKeyName(request.Key); err != nil {
 		return err
@@ -96,12 +102,12 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 	return ceremonycmd.RunCeremony(a, c, f, open, request)
 }
 
-// FormatRule is "2 of alice, bob, carol".
+// FormatRule formats a rule as in "2 of alice, bob, carol", and marks the approvers who can no longer approve.
 func FormatRule(rule *api.KeyRule) string {
 	var names []string
 	for _, o := range rule.Approvers {
 		switch {
-		case !slices.Contains(rule.Former, o.Name):
+		case !slices.Contains(rule.Former, o.Name): // a current approver needs no mark
 		case !slices.Contains(rule.Clients, o.Name):
 			o.Name += " (no longer an operator)"
 		case slices.Contains(rule.Ended, o.Name):
@@ -164,7 +170,8 @@ or a node has joined.`,
 				return err
 			}
 			if len(list.Rules) == 0 {
-				return cli.WithHint("nodectl key rule list shows those that have one", fmt.Errorf("key %s has no rule", args[0]))
+				return cli.WithHint("nodectl key rule list shows those that have one",
+					fmt.Errorf("key %s has no rule", args[0]))
 			}
 			rule := &list.Rules[0]
 			return a.PrintResult(rule, func(w io.Writer) {
@@ -175,7 +182,8 @@ or a node has joined.`,
 				}
 				cli.Row(w, "own requests", describe.SelfApproval(rule.ExcludesAsker))
 				if len(rule.Clients) > 0 {
-					cli.Row(w, "operators", "must approve too: to enable, delete or export the key, and to change the rule")
+					cli.Row(w, "operators",
+						"must approve too: to enable, delete or export the key, and to change the rule")
 				}
 				cli.Row(w, "pinned at", strings.Join(rule.Pinned, ", "))
 				if len(rule.NotPinned) > 0 {
@@ -203,7 +211,9 @@ refused if that request has been used, or has another reason or less time.`,
 				return err
 			}
 			request.Key, request.Reason, request.ExpiresSeconds = args[0], a.Approval.Reason, int64(a.Approval.Expires/time.Second)
-			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return requestUses(ctx, s, request, a.Approval.Wait) })
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				return requestUses(ctx, s, request, a.Approval.Wait)
+			})
 		},
 	}
 	c.Flags().IntVar(&request.Count, "count", 0, "`NUMBER` of different inputs, up to 1000")
@@ -212,8 +222,9 @@ refused if that request has been used, or has another reason or less time.`,
 	return c
 }
 
-// requestUses opens the ceremony. A client may not read ceremonies, so it follows its own by
-// repeating the request under the ceremony's ID.
+// requestUses opens a ceremony that approves several operations with a key and, if wait is set, polls until it is
+// no longer open. A client has no permission to read ceremonies, so it polls by repeating the request with the
+// ceremony's ID as the request ID.
 func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest, wait bool) error {
 	var c api.Ceremony
 	if err := s.Call(ctx, api.KeyUses, request, &c); err != nil {
@@ -226,6 +237,7 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 	ctx = client.WithRequestID(ctx, id)
 	s.App.Infof("ceremony %s is %s, until %s: approvers run nodectl ceremony approve %[1]s", c.ID, c.State,
 		words.Time(c.ExpiresAt))
+
 	line := s.App.ProgressLine()
 	for wait && c.State == api.CeremonyOpen {
 		line.Show(fmt.Sprintf("waiting for approvals, %d of %d", len(c.Approvals), c.Needed))
@@ -239,6 +251,7 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 		}
 	}
 	line.End()
+
 	if c.State == api.CeremonyFailed {
 		return fmt.Errorf("ceremony %s ended: %s %s", c.ID, c.Outcome, c.Detail)
 	}

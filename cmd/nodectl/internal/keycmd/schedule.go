@@ -33,12 +33,15 @@ schedule.`,
 				return err
 			}
 			var key api.Key
-			if err := a.Call(ctx, api.KeySchedule, api.KeyScheduleRequest{Key: args[0], RotateEverySeconds: seconds}, &key); err != nil {
+			if err := a.Call(ctx, api.KeySchedule,
+				api.KeyScheduleRequest{Key: args[0], RotateEverySeconds: seconds}, &key); err != nil {
 				return err
 			}
-			if seconds != 0 && slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Certificate != nil }) {
+			if seconds != 0 &&
+				slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Certificate != nil }) {
 				a.Infof("note: %s has a certificate, and its new versions will have none", key.Name)
-				a.Infof("warning: after each rotation, programs that select %s by name need a new certificate", key.Name)
+				a.Infof("warning: after each rotation, programs that select %s by name need a new certificate",
+					key.Name)
 			}
 			warnIfCertificateMissing(a, key)
 			return showKey(a, key)
@@ -50,9 +53,11 @@ schedule.`,
 }
 
 func addRotateEveryFlag(c *cobra.Command, interval *time.Duration) {
-	cli.SecondsVar(c.Flags(), interval, "rotate-every", 0, "add a version whenever the newest is `DURATION` old, such as 90d")
+	cli.SecondsVar(c.Flags(), interval, "rotate-every", 0,
+		"add a version whenever the newest is `DURATION` old, such as 90d")
 }
 
+// rotationSeconds validates the value of --rotate-every and converts it to seconds.
 func rotationSeconds(interval time.Duration) (int64, error) {
 	if err := fsm.ValidateRotationInterval(interval.Milliseconds()); err != nil {
 		return 0, cli.UsageErrorf("--rotate-every: %s", err.Message)
@@ -60,7 +65,7 @@ func rotationSeconds(interval time.Duration) (int64, error) {
 	return int64(interval / time.Second), nil
 }
 
-// formatSchedule says when a key is rotated, or returns "".
+// formatSchedule describes a key's rotation schedule. It returns "" if no rotation is scheduled.
 func formatSchedule(key api.Key) string {
 	if key.RotateAt == nil {
 		return ""

@@ -38,15 +38,20 @@ command asks you to confirm its fingerprint, or needs --yes.`,
 			}
 			replaces, amends := len(request.Clients) > 0, len(request.AddClients)+len(request.RemoveClients) > 0
 			if replaces && amends || request.AnyClient && (replaces || amends) {
-				return cli.UsageErrorf("--client and --any-client replace the whole list, and go with no other flag about clients")
+				return cli.UsageErrorf(
+					"--client and --any-client replace the whole list, and go with no other flag about clients")
 			}
 			if c.Flags().Changed("copies") {
 				request.Copies = &copies
 			} else if !request.AnyClient && !replaces && !amends {
-				return cli.UsageErrorf("key set wants --client, --add-client, --remove-client, --any-client or --copies")
+				return cli.UsageErrorf(
+					"key set wants --client, --add-client, --remove-client, --any-client or --copies")
 			}
+
 			request.Key, request.CeremonyTerms = args[0], f.Terms()
-			if err := a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return resolveRequestClients(ctx, s, &request) }); err != nil {
+			if err := a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				return resolveRequestClients(ctx, s, &request)
+			}); err != nil {
 				return err
 			}
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).SetKeyPolicy, request)
@@ -66,7 +71,8 @@ command asks you to confirm its fingerprint, or needs --yes.`,
 	return c
 }
 
-// resolveRequestClients replaces the names of clients in a request by their fingerprints.
+// resolveRequestClients replaces the client names in request with fingerprints. A compromised node could return
+// the wrong fingerprint for a name, so the user must confirm each client that is granted access by name.
 func resolveRequestClients(ctx context.Context, s *cli.Session, request *api.KeySetRequest) (err error) {
 	for _, granted := range []*[]string{&request.Clients, &request.AddClients} {
 		given := *granted
@@ -77,12 +83,13 @@ func resolveRequestClients(ctx context.Context, s *cli.Session, request *api.Key
 			if slices.Contains(given, found) {
 				continue
 			}
-			if err := s.App.Confirm(ctx,
-				fmt.Sprintf("key %s can then be used by %s", request.Key, s.TrustStore().LookupCaller(ctx, found))); err != nil {
+			if err := s.App.Confirm(ctx, fmt.Sprintf("key %s can then be used by %s",
+				request.Key, s.TrustStore().LookupCaller(ctx, found))); err != nil {
 				return err
 			}
 		}
 	}
+
 	for i, text := range request.RemoveClients {
 		if request.RemoveClients[i], err = resolveListedClient(ctx, s, text); err != nil {
 			return err
@@ -91,15 +98,17 @@ func resolveRequestClients(ctx context.Context, s *cli.Session, request *api.Key
 	return nil
 }
 
-// resolveListedClient returns the fingerprint of a client that keys name. Unlike resolveFingerprints, it does not warn of
-// a fingerprint that nobody has.
+// resolveListedClient returns the fingerprint for a name or fingerprint that is to be looked up in a key's list of
+// clients. Unlike resolveFingerprints, it silently accepts an unknown fingerprint, which may be that of a removed
+// client.
 func resolveListedClient(ctx context.Context, s *cli.Session, text string) (string, error) {
 	if _, err := client.ParseFingerprint(text); err == nil {
 		return text, nil
 	}
 	found, err := resolveFingerprints(ctx, s, []string{text})
 	if errors.As(err, new(*cli.UsageError)) {
-		return "", cli.WithHint("give its fingerprint: nodectl key show lists those that a key names, also of removed clients", err)
+		return "", cli.WithHint(
+			"give its fingerprint: nodectl key show lists those that a key names, also of removed clients", err)
 	}
 	if err != nil {
 		return "", err

@@ -22,11 +22,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// signInput is what is signed or verified, and how.
+// signInput holds the flags that specify the data to sign or verify, and the signature scheme.
 type signInput struct {
 	in, digest, hash string
 	pss              bool
-	content          tobesigned.Recorder // of the file, once it is hashed
+	content          tobesigned.Recorder // copy of the file for approvers, recorded while it is hashed
 }
 
 func (i *signInput) register(c *cobra.Command) {
@@ -46,7 +46,7 @@ func (i *signInput) validate() error {
 	return nil
 }
 
-// ParseHash is api.HashNamed with a usage error.
+// ParseHash is like [api.HashNamed], but returns a usage error.
 func ParseHash(name string) (crypto.Hash, error) {
 	hash, err := api.HashNamed(name)
 	if err != nil {
@@ -55,7 +55,7 @@ func ParseHash(name string) (crypto.Hash, error) {
 	return hash, nil
 }
 
-// scheme returns the scheme's name in the API.
+// scheme returns the API's name for the signature scheme, or "" for the key's default.
 func (i *signInput) scheme() string {
 	if i.pss {
 		return api.SchemePSS
@@ -63,14 +63,18 @@ func (i *signInput) scheme() string {
 	return ""
 }
 
-// readSignInput returns what is sent to the device: a digest and the name of its hash, or for
-// Ed25519 and ML-DSA the whole file.
-func readSignInput(ctx context.Context, a *cli.App, i *signInput, keyType hsm.KeyType) (data []byte, hash string, err error) {
+// readSignInput returns the data to sign or verify: a digest and the name of its hash or, for Ed25519 and ML-DSA,
+// the whole file and no hash. An empty keyType is treated as one that signs digests.
+func readSignInput(
+	ctx context.Context, a *cli.App, i *signInput, keyType hsm.KeyType,
+) (data []byte, hash string, err error) {
 	switch family := keyType.Family(); {
 	case keyType.Symmetric():
-		return nil, "", cli.WithHint("use key mac", cli.UsageErrorf("an %s key does not sign", strings.ToUpper(string(family))))
+		return nil, "", cli.WithHint("use key mac",
+			cli.UsageErrorf("an %s key does not sign", strings.ToUpper(string(family))))
 	case keyType.SignsMessages() && (i.hash != "" || i.digest != "" || i.pss):
-		return nil, "", cli.UsageErrorf("a key of type %s signs the file itself: give --in, and no --hash, --digest or --pss", keyType)
+		return nil, "", cli.UsageErrorf(
+			"a key of type %s signs the file itself: give --in, and no --hash, --digest or --pss", keyType)
 	case keyType.SignsMessages():
 		data, err = a.ReadInput(ctx, i.in, api.MaxMessage,
 			"hash it first, and sign the hash: openssl dgst -sha256 -binary; RSA and ECDSA keys sign files of any length")
@@ -80,6 +84,7 @@ func readSignInput(ctx context.Context, a *cli.App, i *signInput, keyType hsm.Ke
 	case i.digest != "":
 		return parseDigest(i.digest, i.hash)
 	}
+
 	if hash = i.hash; hash == "" {
 		hash = api.SHA256
 	}
@@ -95,7 +100,8 @@ func readSignInput(ctx context.Context, a *cli.App, i *signInput, keyType hsm.Ke
 	return data, hash, err
 }
 
-// parseDigest reads a digest. Without a hash it takes the one with digests of this length.
+// parseDigest decodes a hexadecimal digest and returns it with the name of its hash. If hash is empty, it selects
+// the SHA-2 hash by the length of the digest.
 func parseDigest(text, hash string) ([]byte, string, error) {
 	digest, err := hex.DecodeString(text)
 	if err != nil {
@@ -142,14 +148,17 @@ lists who may approve.`,
 				return err
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				// A caller may have permission to sign but not to look up the key. keyType then stays empty, and
+				// the node, which knows the type, validates the request.
 				var keyType hsm.KeyType
 				key, version, err := s.KeyVersion(ctx, args[0])
 				switch {
 				case err == nil:
 					keyType = hsm.KeyType(key.Type)
-				case !errors.Is(err, &api.Error{Code: api.CodeForbidden}): // the caller may sign but not look up keys: the node knows the type
+				case !errors.Is(err, &api.Error{Code: api.CodeForbidden}):
 					return err
 				}
+
 				request := api.SignRequest{Key: args[0], Scheme: i.scheme(), Inputs: make([][]byte, 1)}
 				if request.Inputs[0], request.Hash, err = readSignInput(ctx, a, &i, keyType); err != nil {
 					return err
@@ -157,14 +166,17 @@ lists who may approve.`,
 				if err == nil && version.Number != 0 {
 					request.Key = fmt.Sprintf("%s@%d", key.Name, version.Number)
 				}
+
 				var response api.SignResponse
-				if err := s.Call(tobesigned.WithMessage(ctx, i.content.Bytes()), api.KeySign, request, &response); err != nil {
+				if err := s.Call(tobesigned.WithMessage(ctx, i.content.Bytes()),
+					api.KeySign, request, &response); err != nil {
 					return err
 				}
 				if len(response.Signatures) != 1 {
 					return fmt.Errorf("the node answered with %d signatures", len(response.Signatures))
 				}
-				return a.WriteResult(out, cli.Result{Key: response.Key, Version: response.Version, Field: "signature", Bytes: response.Signatures[0],
+				return a.WriteResult(out, cli.Result{Key: response.Key, Version: response.Version,
+					Field: "signature", Bytes: response.Signatures[0],
 					SuccessMessage: fmt.Sprintf("signed by %s@%d", response.Key, response.Version)})
 			})
 		},
@@ -196,10 +208,12 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 			if sigPath == "" {
 				return cli.UsageErrorf("key verify wants --sig FILE")
 			}
-			sigData, err := a.ReadInput(ctx, sigPath, maxSignatureFileSize, "that is no signature: give the file that key sign wrote")
+			sigData, err := a.ReadInput(ctx, sigPath, maxSignatureFileSize,
+				"that is no signature: give the file that key sign wrote")
 			if err != nil {
 				return err
 			}
+
 			var found api.PublicKey
 			if err := a.Call(ctx, api.KeyPublic, api.KeyQuery{Key: args[0]}, &found); err != nil {
 				return err
@@ -212,10 +226,11 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 			if err != nil {
 				return err
 			}
-			h, err := ParseHash(cmp.Or(hash, api.SHA256)) // a key that signs messages needs none
+			h, err := ParseHash(cmp.Or(hash, api.SHA256)) // hash is empty for Ed25519 and ML-DSA, which need none
 			if err != nil {
 				return err
 			}
+
 			valid := signature.Verify(public, data, sigData, h, i.pss)
 			result := map[string]any{"valid": valid, "key": found.Key, "version": found.Version}
 			if !valid {
@@ -234,7 +249,8 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 				if found := suggestVerifyFlags(ctx, i, public, sigData); found != "" {
 					hint = "it is good with " + found
 				}
-				return cli.WithHint(hint, fmt.Errorf("the signature does not verify under %s@%d", found.Key, found.Version))
+				return cli.WithHint(hint,
+					fmt.Errorf("the signature does not verify under %s@%d", found.Key, found.Version))
 			}
 			a.Infof("good signature by %s@%d", found.Key, found.Version)
 			return a.PrintResult(result, func(w io.Writer) { cli.Row(w, "valid") })
@@ -245,18 +261,21 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 	return c
 }
 
-// maxSignatureFileSize is the longest file with a signature, in bytes: one of ML-DSA-87 in UTF-16 digits fits.
+// maxSignatureFileSize is the size limit of a signature file, in bytes. It is enough for an ML-DSA-87 signature
+// written as hexadecimal digits in UTF-16.
 const maxSignatureFileSize = 32 << 10
 
-// suggestVerifyFlags returns the flags with which a signature would be good, if only the hash or the scheme was
-// another one. It reads the file again, so it returns "" if that was a pipe.
+// suggestVerifyFlags tries each hash and scheme, and returns the flags with which the signature verifies, or "" if
+// there are none. It has to read the input again, so it also returns "" if --in is not a regular file.
 func suggestVerifyFlags(ctx context.Context, i signInput, public crypto.PublicKey, sigData []byte) string {
 	info, err := os.Stat(i.in)
 	if i.digest == "" && (err != nil || !info.Mode().IsRegular()) || keytype.FromPublicKey(public).SignsMessages() {
 		return ""
 	}
+
 	for _, hash := range []string{api.SHA256, api.SHA384, api.SHA512, api.SHA1, api.MD5} {
 		candidate := signInput{in: i.in, digest: i.digest, hash: hash}
+		// Any key type that signs digests would do here, and the App is needed only for stdin.
 		data, _, err := readSignInput(ctx, nil, &candidate, hsm.RSA2048)
 		if err != nil {
 			continue

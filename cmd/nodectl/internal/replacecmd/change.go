@@ -73,6 +73,7 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 	return c
 }
 
+// parseArgs validates the command line, reads the files that it names, and completes o.ClusterChange.
 func (o *changeOptions) parseArgs(ctx context.Context, a *cli.App, args []string) (err error) {
 	o.Reason, o.Expires, o.Hosts, o.EscrowThreshold = o.plan.Reason, o.plan.Expires, o.rekey.hosts, o.rekey.threshold
 	if err := validateNodeCodes("--add", o.Add...); err != nil {
@@ -86,14 +87,17 @@ func (o *changeOptions) parseArgs(ctx context.Context, a *cli.App, args []string
 	return err
 }
 
+// changeResult is the output of "nodectl cluster change".
 type changeResult struct {
 	plancmd.Review
-	KCV     string `json:"kcv"`
-	Sharing string `json:"escrow_sharing,omitempty"`
-	// Next is what people still have to do.
+	KCV     string `json:"kcv"`                      // key check value of the DKEK
+	Sharing string `json:"escrow_sharing,omitempty"` // see fetchEscrowHash
+	// Next lists the remaining manual steps.
 	Next []string `json:"next,omitempty"`
 }
 
+// run drafts the plan, follows it to completion, and prints the remaining manual steps. A dry run only prints the
+// plan.
 func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	op := s.Operator()
 	p, err := op.PlanClusterChange(ctx, o.ClusterChange)
@@ -102,6 +106,7 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	} else if err := o.plan.Follow(ctx, s.App, op, p); err != nil || o.plan.DryRun {
 		return err
 	}
+
 	d, err := s.DKEKStatus(ctx)
 	if err != nil {
 		return cli.WithHint(repeatHint, err)
@@ -114,6 +119,7 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	if o.Rekey {
 		r.Sharing = fetchEscrowHash(ctx, s, d)
 	}
+
 	return s.App.PrintResult(r, func(w io.Writer) {
 		cli.Row(w, "KCV", r.KCV)
 		if r.Sharing != "" {
@@ -125,8 +131,12 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	})
 }
 
+// nextSteps returns the manual steps that remain after the change. secondCluster means that members which a
+// recovery declared lost are still running. Their devices may hold the only copy of a key, and must not be wiped
+// yet.
 func (o *changeOptions) nextSteps(d api.DKEK, secondCluster bool) (next []string) {
 	for _, f := range d.FormerDevices {
+		// Skip devices that are already retired, have no member name, or were deliberately kept by their owner.
 		if f.Open == 0 || f.Name == "" || f.Kept != "" {
 			continue
 		}
@@ -142,6 +152,7 @@ func (o *changeOptions) nextSteps(d api.DKEK, secondCluster bool) (next []string
 		next = append(next, "wipe or destroy the former device of "+f.Name+", which still has the keys, and "+
 			"record that: nodectl device retire "+f.Serial+" --wiped --reason TEXT")
 	}
+
 	if len(o.Remove) > 0 {
 		next = append(next, "operators and approvers who took no part run nodectl cluster refresh")
 	}
@@ -153,11 +164,13 @@ func (o *changeOptions) nextSteps(d api.DKEK, secondCluster bool) (next []string
 	return next
 }
 
-// fetchEscrowHash returns the hash that people compare with their files of the newest escrow, or "".
+// fetchEscrowHash returns the hash that identifies the sharing of the newest escrow, against which people check
+// their escrow files. It returns "" if there is no escrow or its ceremony cannot be fetched.
 func fetchEscrowHash(ctx context.Context, s *cli.Session, d api.DKEK) string {
 	if d.Escrow == nil {
 		return ""
 	}
-	ceremony, _ := s.CeremonyShow(ctx, api.CeremonyQuery{ID: d.Escrow.Ceremony}) // old ceremonies are forgotten
+	// Ignore the error, because the cluster prunes old ceremonies.
+	ceremony, _ := s.CeremonyShow(ctx, api.CeremonyQuery{ID: d.Escrow.Ceremony})
 	return causes.EscrowSharingHash(ceremony)
 }

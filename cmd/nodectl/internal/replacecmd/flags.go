@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// rekeyFlags are the flags of a plan that replaces the DKEK.
+// rekeyFlags holds the flags for a plan that replaces the DKEK.
 type rekeyFlags struct {
 	hosts     api.RekeyHosts
 	people    []string
@@ -32,11 +32,12 @@ func (o *rekeyFlags) register(c *cobra.Command) {
 		"any `N` of the people can recover the new DKEK; by default as many as before")
 }
 
-// readPeople returns the people of the new escrow, from person files and from --person.
+// readPeople returns the people who will hold the new escrow, from the .person files in paths and from --person.
 func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string) (people []api.EscrowPerson, _ error) {
 	if n := len(paths) + len(o.people); n == 1 || o.threshold != 0 && (o.threshold < 2 || o.threshold > n) {
 		return nil, cli.UsageErrorf("an escrow needs at least 2 people, and --escrow-threshold from 2 to their number")
 	}
+
 	for _, path := range paths {
 		p, err := personcmd.Read(ctx, a, path)
 		if err != nil {
@@ -44,17 +45,21 @@ func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string)
 		}
 		people = append(people, api.EscrowPerson{Name: p.Name, Recipient: p.Recipient})
 	}
-	for i, text := range o.people { // errors do not repeat it: a secret key may stand where the recipient should
+
+	// The error must not quote the value, in case the user pasted a secret key in place of the public one.
+	for i, text := range o.people {
 		name, recipient, found := strings.Cut(text, "=")
 		if !found || escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}) != nil {
-			return nil, cli.UsageErrorf("--person, number %d: want a name and a public age key, as in carol=age1...", i+1)
+			return nil, cli.UsageErrorf(
+				"--person, number %d: want a name and a public age key, as in carol=age1...", i+1)
 		}
 		people = append(people, api.EscrowPerson{Name: name, Recipient: recipient})
 	}
 	return people, nil
 }
 
-// validateNodeCodes refuses a damaged node code. Any other text may be the name of a member.
+// validateNodeCodes rejects malformed node codes. A node code is the text that "nodectl node setup" prints on a
+// new machine. A value without the prefix of a code is accepted, since it may be a member's name.
 func validateNodeCodes(flag string, nodes ...string) error {
 	for _, text := range nodes {
 		if _, err := nodecode.Parse(text); err != nil && nodecode.HasPrefix(text) {

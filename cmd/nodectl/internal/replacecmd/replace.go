@@ -1,4 +1,9 @@
-// Package replacecmd is nodectl node replace and nodectl cluster change.
+// Package replacecmd implements "nodectl node replace" ([Command]) and "nodectl cluster change" ([ChangeCommand]).
+// They change a cluster's members, its DKEK (device key encryption key), or the shares of the DKEK.
+//
+// Both commands have package operator draft a plan, which is a signed list of steps that each approver reviews
+// once. They follow the plan to completion, and then print the steps that people must carry out by hand. An
+// interrupted command resumes when it is run again.
 package replacecmd
 
 import (
@@ -72,7 +77,7 @@ func Command(a *cli.App) *cobra.Command {
 	return c
 }
 
-// parseArgs checks the command line, and reads the files that it names.
+// parseArgs validates the command line, reads the files that it names, and completes o.Replacement.
 func (o *replaceOptions) parseArgs(ctx context.Context, a *cli.App, args []string) (err error) {
 	o.Node, o.Reason, o.Expires = args[0], o.plan.Reason, o.plan.Expires
 	o.Hosts, o.EscrowThreshold = o.rekey.hosts, o.rekey.threshold
@@ -89,13 +94,17 @@ func (o *replaceOptions) parseArgs(ctx context.Context, a *cli.App, args []strin
 	return err
 }
 
+// run drafts the plan, follows it to completion, and prints the remaining manual steps. A dry run only prints the
+// plan.
 func (o *replaceOptions) run(ctx context.Context, s *cli.Session) error {
 	op := s.Operator()
+	// Remove a stolen member first, so that the thief is locked out while the plan awaits approvals.
 	if o.Stolen && !o.Retire && !o.plan.DryRun {
 		if err := op.RemoveStolen(ctx, o.Replacement); err != nil {
 			return err
 		}
 	}
+
 	p, err := op.PlanReplacement(ctx, o.Replacement)
 	if err != nil {
 		return err
@@ -103,6 +112,7 @@ func (o *replaceOptions) run(ctx context.Context, s *cli.Session) error {
 	if err := o.plan.Follow(ctx, s.App, op, p); err != nil || o.plan.DryRun {
 		return err
 	}
+
 	r := replaceResult{Review: plancmd.NewReview(p)}
 	if err := o.collectNextSteps(ctx, s, &r); err != nil {
 		return cli.WithHint(repeatHint, err)
@@ -112,19 +122,23 @@ func (o *replaceOptions) run(ctx context.Context, s *cli.Session) error {
 
 const repeatHint = "the plan is done; give the same command again to see what is left for you"
 
-// maxListedNames is how many exposed keys the result names.
+// maxListedNames limits how many exposed keys or clients the result names in one list.
 const maxListedNames = 100
 
+// replaceResult is the output of "nodectl node replace".
 type replaceResult struct {
 	plancmd.Review
-	// Exposed are the first keys with a version that the thief has, and ExposedVersions counts all such versions.
+	// Exposed names up to maxListedNames keys of which the thief has a version. ExposedVersions counts the exposed
+	// versions of all keys.
 	Exposed         []string `json:"exposed_keys,omitempty"`
 	ExposedVersions int      `json:"exposed_versions"`
 	Sharing         string   `json:"escrow_sharing,omitempty"`
-	// Next is what people still have to do.
+	// Next lists the remaining manual steps.
 	Next []string `json:"next,omitempty"`
 }
 
+// collectNextSteps adds the remaining manual steps to r. After a theft, it also adds the exposed keys and the hash
+// of the newest escrow.
 func (o *replaceOptions) collectNextSteps(ctx context.Context, s *cli.Session, r *replaceResult) error {
 	st, err := s.ClusterStatus(ctx)
 	if err != nil {
@@ -137,6 +151,7 @@ func (o *replaceOptions) collectNextSteps(ctx context.Context, s *cli.Session, r
 		}
 		return nil
 	}
+
 	clients, err := s.ClientList(ctx)
 	if err != nil {
 		return err
@@ -149,6 +164,7 @@ func (o *replaceOptions) collectNextSteps(ctx context.Context, s *cli.Session, r
 			break
 		}
 	}
+
 	r.ExposedVersions, r.Next = st.Keys.Older, t.nextSteps()
 	if o.Retire {
 		r.Next = append(r.Next, escrowfile.RetirementAdvice(o.plan.Options.Folder, st.DKEK)...)

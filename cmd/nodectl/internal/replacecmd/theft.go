@@ -10,15 +10,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// theft is what the cluster shows of the things that a stolen node has exposed.
+// A theft holds the cluster state from which to determine what a stolen node has exposed. The thief is assumed to
+// have every key version that is older than the current DKEK.
 type theft struct {
-	node    string // its name or ID
+	node    string // name or ID of the stolen node
 	dkek    api.DKEK
 	clients []api.Client
-	keys    []api.Key // the first maxListedNames with a version that is older than the DKEK
+	keys    []api.Key // up to maxListedNames keys that have a version older than the DKEK
 }
 
-// nextSteps returns what is left to do. Credentials come first, since they would let the thief use the new key versions.
+// nextSteps returns the manual steps that remain after a theft. Replacing credentials comes first, since the old
+// ones would let the thief use the new key versions.
 func (t theft) nextSteps() (next []string) {
 	add := func(text string, names []string) {
 		if len(names) > 0 {
@@ -28,6 +30,7 @@ func (t theft) nextSteps() (next []string) {
 	next = append(next, "unless that is done, replace the node's other secrets, such as api-cert-key and the "+
 		"credentials of audit sinks (docs/repair/stolen.md)")
 	add("remove these tokens and logins, which the node may have seen, and add new ones", t.exposedClients())
+
 	var newest, undeleted []string
 	for _, key := range t.keys {
 		exposed := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool {
@@ -41,11 +44,14 @@ func (t theft) nextSteps() (next []string) {
 		}
 	}
 	add("rotate these keys, whose newest version the thief has", newest)
-	add("encrypt stored data again, replace certificates and public keys, and only then delete the old versions of", undeleted)
+	add("encrypt stored data again, replace certificates and public keys, and only then delete the old versions of",
+		undeleted)
 	if len(t.keys) == maxListedNames {
 		next = append(next, "treat the further keys of nodectl key list --older as docs/repair/stolen.md says")
 	}
-	next = append(next, "give the new cluster file to every client with a key file, and have every operator run nodectl cluster refresh")
+
+	next = append(next,
+		"give the new cluster file to every client with a key file, and have every operator run nodectl cluster refresh")
 	next = append(next, "read what the node did: nodectl audit")
 	if rekey := t.dkek.Rekey; rekey != nil && rekey.Step == api.RekeyRetire {
 		next = append(next, retirementSteps("nodectl node replace "+t.node+" --stolen --retire")...)
@@ -53,13 +59,16 @@ func (t theft) nextSteps() (next []string) {
 	return next
 }
 
+// retirementSteps returns the steps that end a rekey. The last one is to run command, which erases the shares of
+// the former DKEK.
 func retirementSteps(command string) []string {
 	return []string{escrowfile.OffsiteAdvice,
 		"keep the former escrow files, which older backups need: a new file may have the same name, so do not copy it over them",
 		"when all escrow files are checked, and no older backup is needed any more: " + command}
 }
 
-// exposedClients names the tokens and logins that are not known to be newer than the node's removal.
+// exposedClients returns the names of the token and login clients whose credentials the stolen node may have seen:
+// those that are not known to have been added after its removal.
 func (t theft) exposedClients() (names []string) {
 	var removedAt time.Time
 	for _, d := range t.dkek.FormerDevices {
@@ -68,7 +77,7 @@ func (t theft) exposedClients() (names []string) {
 		}
 	}
 	for _, c := range t.clients {
-		if c.Auth != "" && (removedAt.IsZero() || !c.AddedAt.After(removedAt)) {
+		if c.Auth != "" && (removedAt.IsZero() || !c.AddedAt.After(removedAt)) { // Auth is empty for a client with a key
 			names = append(names, c.Name)
 		}
 	}
