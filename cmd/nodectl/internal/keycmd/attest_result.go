@@ -77,11 +77,13 @@ func (c attestCheck) run() (attestResult, error) {
 		if err == nil {
 			return c.verifiedResult(r, statement), nil
 		}
-		if reasons = append(reasons, trimPackagePrefix(err)); !errors.Is(err, cvc.ErrUnsupported) {
+		reasons = append(reasons, trimPackagePrefix(err))
+		if !errors.Is(err, cvc.ErrUnsupported) {
 			r.Result = resultInvalid
 		}
 	}
-	if r.Reason = strings.Join(reasons, "; "); r.Result != resultInvalid {
+	r.Reason = strings.Join(reasons, "; ")
+	if r.Result != resultInvalid {
 		return r, cli.WithHint("try a newer nodectl", fmt.Errorf("the statement cannot be checked: %s", r.Reason))
 	}
 	return r, nil

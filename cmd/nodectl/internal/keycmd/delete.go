@@ -71,7 +71,7 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 				var uses *api.LastUses
 				// Report who last used the key before prompting or waiting for approvals. Otherwise report it
 				// after the deletion request, so that a slow member cannot use up the command's timeout.
-				warnFirst := a.IsInteractive() && !a.Yes || a.Approval.Wait
+				warnFirst := (a.IsInteractive() && !a.Yes) || a.Approval.Wait
 				if warnFirst {
 					uses = reportLastUses(ctx, s, ref)
 				}

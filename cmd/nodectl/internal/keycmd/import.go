@@ -143,7 +143,8 @@ const unsupportedHint = "use this key where it is, or make one of a type that no
 // readKeys reads and describes all files, so that a bad one is detected before anything is sent. It returns the
 // contents of wrapped key files, and adds unwrapped keys to private. Mixing the two kinds is an error.
 func readKeys(
-	ctx context.Context, a *cli.App, paths []string, request api.KeyImportRequest, trustType bool, private *privateImport,
+	ctx context.Context, a *cli.App, paths []string, request api.KeyImportRequest, trustType bool,
+	private *privateImport,
 ) (wrapped [][]byte, err error) {
 	for i, path := range paths {
 		content, err := a.ReadInput(ctx, path, keyread.MaxFile,
@@ -319,5 +320,5 @@ func looksWrapped(content []byte) bool {
 	_, fileErr := keyblob.ParseFile(content)
 	_, headerErr := keyblob.ParseHeader(content)
 	return fileErr == nil || headerErr == nil ||
-		len(content) > 32 && (keyblob.IsTokenBlob(content) || keyblob.IsYubiHSMBlob(content))
+		(len(content) > 32 && (keyblob.IsTokenBlob(content) || keyblob.IsYubiHSMBlob(content)))
 }

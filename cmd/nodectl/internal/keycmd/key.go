@@ -341,8 +341,8 @@ name, or at least 4 characters of its ID.`,
 					}
 					names, ids = append(names, m.Name), append(ids, m.ID)
 				}
-				if err := a.Confirm(ctx,
-					fmt.Sprintf("%s may live on in the devices of %s", args[0], strings.Join(names, ", "))); err != nil {
+				if err := a.Confirm(ctx, fmt.Sprintf("%s may live on in the devices of %s",
+					args[0], strings.Join(names, ", "))); err != nil {
 					return err
 				}
 				var key api.Key

@@ -46,7 +46,8 @@ func (p *keyPager) nextBatch(ctx context.Context, versions int) (batch api.Keys,
 		}
 
 		// A negative StateAge is the stalest of all: the node has had no contact with a quorum.
-		if p.stalest.Node == "" || meta.StateAge < 0 || p.stalest.StateAge >= 0 && meta.StateAge > p.stalest.StateAge {
+		staler := meta.StateAge < 0 || (p.stalest.StateAge >= 0 && meta.StateAge > p.stalest.StateAge)
+		if p.stalest.Node == "" || staler {
 			p.stalest = meta
 		}
 

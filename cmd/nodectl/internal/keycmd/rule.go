@@ -210,7 +210,8 @@ refused if that request has been used, or has another reason or less time.`,
 			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
-			request.Key, request.Reason, request.ExpiresSeconds = args[0], a.Approval.Reason, int64(a.Approval.Expires/time.Second)
+			request.Key, request.Reason = args[0], a.Approval.Reason
+			request.ExpiresSeconds = int64(a.Approval.Expires / time.Second)
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				return requestUses(ctx, s, request, a.Approval.Wait)
 			})

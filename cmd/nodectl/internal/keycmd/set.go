@@ -37,7 +37,7 @@ command asks you to confirm its fingerprint, or needs --yes.`,
 				return err
 			}
 			replaces, amends := len(request.Clients) > 0, len(request.AddClients)+len(request.RemoveClients) > 0
-			if replaces && amends || request.AnyClient && (replaces || amends) {
+			if (replaces && amends) || (request.AnyClient && (replaces || amends)) {
 				return cli.UsageErrorf(
 					"--client and --any-client replace the whole list, and go with no other flag about clients")
 			}

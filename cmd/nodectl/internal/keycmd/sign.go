@@ -269,7 +269,8 @@ const maxSignatureFileSize = 32 << 10
 // there are none. It has to read the input again, so it also returns "" if --in is not a regular file.
 func suggestVerifyFlags(ctx context.Context, i signInput, public crypto.PublicKey, sigData []byte) string {
 	info, err := os.Stat(i.in)
-	if i.digest == "" && (err != nil || !info.Mode().IsRegular()) || keytype.FromPublicKey(public).SignsMessages() {
+	canReread := i.digest != "" || (err == nil && info.Mode().IsRegular())
+	if !canReread || keytype.FromPublicKey(public).SignsMessages() {
 		return ""
 	}
 
@@ -282,7 +283,8 @@ func suggestVerifyFlags(ctx context.Context, i signInput, public crypto.PublicKe
 		}
 		h, _ := ParseHash(hash)
 		for _, candidate.pss = range []bool{false, true} {
-			if _, isRSA := public.(*rsa.PublicKey); candidate.pss && !isRSA || !signature.Verify(public, data, sigData, h, candidate.pss) {
+			_, isRSA := public.(*rsa.PublicKey)
+			if (candidate.pss && !isRSA) || !signature.Verify(public, data, sigData, h, candidate.pss) {
 				continue
 			}
 			flags := "--hash " + hash

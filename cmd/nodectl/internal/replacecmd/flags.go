@@ -34,7 +34,9 @@ func (o *rekeyFlags) register(c *cobra.Command) {
 
 // readPeople returns the people who will hold the new escrow, from the .person files in paths and from --person.
 func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string) (people []api.EscrowPerson, _ error) {
-	if n := len(paths) + len(o.people); n == 1 || o.threshold != 0 && (o.threshold < 2 || o.threshold > n) {
+	n := len(paths) + len(o.people)
+	badThreshold := o.threshold != 0 && (o.threshold < 2 || o.threshold > n)
+	if n == 1 || badThreshold {
 		return nil, cli.UsageErrorf("an escrow needs at least 2 people, and --escrow-threshold from 2 to their number")
 	}
 

@@ -160,7 +160,9 @@ func (o *replaceOptions) collectNextSteps(ctx context.Context, s *cli.Session, r
 	for key, err := range s.Keys(ctx, api.KeyListQuery{Older: true, Limit: maxListedNames}) {
 		if err != nil {
 			return err
-		} else if t.keys, r.Exposed = append(t.keys, key), append(r.Exposed, key.Name); len(t.keys) == maxListedNames {
+		}
+		t.keys, r.Exposed = append(t.keys, key), append(r.Exposed, key.Name)
+		if len(t.keys) == maxListedNames {
 			break
 		}
 	}

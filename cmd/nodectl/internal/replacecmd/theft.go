@@ -34,7 +34,7 @@ func (t theft) nextSteps() (next []string) {
 	var newest, undeleted []string
 	for _, key := range t.keys {
 		exposed := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool {
-			return !v.Older || v.State != fsm.Enabled.String() && v.State != fsm.Disabled.String()
+			return !v.Older || (v.State != fsm.Enabled.String() && v.State != fsm.Disabled.String())
 		})
 		if len(exposed) > 0 {
 			undeleted = append(undeleted, key.Name)
@@ -77,7 +77,8 @@ func (t theft) exposedClients() (names []string) {
 		}
 	}
 	for _, c := range t.clients {
-		if c.Auth != "" && (removedAt.IsZero() || !c.AddedAt.After(removedAt)) { // Auth is empty for a client with a key
+		// Auth is empty for a client that authenticates with a key.
+		if c.Auth != "" && (removedAt.IsZero() || !c.AddedAt.After(removedAt)) {
 			names = append(names, c.Name)
 		}
 	}
