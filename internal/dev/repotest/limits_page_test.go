@@ -47,7 +47,7 @@ var limits = []limit{
 	{"fsm.MaxChainBytes", size, "those certificates together", tooLarge},
 	{"fsm.MaxAttestationBytes", size, "statement of an attestation, and its chain", "it stays in its node's data folder"},
 	{"hsm/cvc.maxChain", count, "certificates in that chain", "the attestation is invalid"},
-	{"cmd/nodectl/internal/keycmd.maxAttestFile", size, "root or bundle for `key attest`", "the file is refused"},
+	{"cmd/nodectl/internal/keycmd.maxAttestFileSize", size, "root or bundle for `key attest`", "the file is refused"},
 	{"fsm.MaxAttestations", count, "attestations of one key version, not counting its maker's", tooMany},
 	{"fsm.MaxAttestationsPerMember", count, "attestations of an imported version through one member", tooMany},
 	{"internal/pki/certs.MaxFile", size, "file of certificates or of a request", "the file is refused"},
