@@ -11,7 +11,7 @@ const (
 func Routes() []Route {
 	var all []Route
 	for _, part := range [][]Route{
-		healthRoutes(), clusterRoutes(), peopleRoutes(), deviceRoutes(), ceremonyRoutes(), keyRoutes(), ruleRoutes(), useRoutes(),
+		healthRoutes(), clusterRoutes(), peopleRoutes(), deviceRoutes(), ceremonyRoutes(), keyRoutes(), ruleRoutes(), keyOperationRoutes(),
 		planRoutes(), setupRoutes(),
 	} {
 		all = append(all, part...)
@@ -20,12 +20,12 @@ func Routes() []Route {
 }
 
 // These are the callers that several routes share.
-func known() []Who     { return []Who{Operator, User, Auditor, Socket} }
-func readers() []Who   { return []Who{Operator, Auditor, Socket} }
-func operators() []Who { return []Who{Operator} }
-func users() []Who     { return []Who{Operator, User} }
-func listers() []Who   { return []Who{Operator, User, Auditor, Approver} }
-func local() []Who     { return []Who{Socket} }
+func usersAndReaders() []Who { return []Who{Operator, User, Auditor, Socket} }
+func readers() []Who         { return []Who{Operator, Auditor, Socket} }
+func operators() []Who       { return []Who{Operator} }
+func users() []Who           { return []Who{Operator, User} }
+func listers() []Who         { return []Who{Operator, User, Auditor, Approver} }
+func socketOnly() []Who      { return []Who{Socket} }
 
 // The names of the routes for health, metrics, profiles and the caller.
 const (
@@ -51,11 +51,11 @@ func healthRoutes() []Route {
 			Doc: "This document."},
 		{Name: Metrics, Method: get, Path: "/metrics", Who: readers(),
 			Doc: "Metrics in the text format of Prometheus."},
-		{Name: NodeProfile, Method: post, Path: "/v1/node/profile", Who: local(),
+		{Name: NodeProfile, Method: post, Path: "/v1/node/profile", Who: socketOnly(),
 			Request: ProfileRequest{}, Response: Profile{},
 			Doing: "taking the profile",
 			Doc:   "Takes a CPU or goroutine profile of the node's process, also while the node is sealed."},
-		{Name: WhoAmI, Method: get, Path: "/v1/whoami", Who: append(known(), Approver, Fetcher), Response: Identity{},
+		{Name: WhoAmI, Method: get, Path: "/v1/whoami", Who: append(usersAndReaders(), Approver, Fetcher), Response: Identity{},
 			Doing: "asking who you are",
 			Doc:   "What the cluster knows about the caller."},
 	}

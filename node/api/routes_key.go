@@ -145,31 +145,31 @@ const (
 	Random     = "random"
 )
 
-func useRoutes() []Route {
+func keyOperationRoutes() []Route {
 	return []Route{
 		{Name: KeySign, Method: post, Path: "/v1/key/sign", Who: users(), Verb: VerbSign, Request: SignRequest{}, Response: SignResponse{},
 			Doing: "signing",
-			Doc:   "Signs digests, or whole messages for Ed25519." + withItems},
+			Doc:   "Signs digests, or whole messages for Ed25519." + itemsDoc},
 		{Name: KeyVerify, Method: post, Path: "/v1/key/verify", Who: users(), Verb: VerbVerify, Request: VerifyRequest{}, Response: VerifyResponse{},
 			Doing: "verifying",
 			Doc:   "Checks a signature under the replicated public key."},
 		{Name: KeyEncrypt, Method: post, Path: "/v1/key/encrypt", Who: users(), Verb: VerbEncrypt, Request: EncryptRequest{}, Response: EncryptResponse{},
 			Doing: "encrypting",
-			Doc:   "Encrypts: AES-GCM in the device, RSA-OAEP under the public key." + withItems},
+			Doc:   "Encrypts: AES-GCM in the device, RSA-OAEP under the public key." + itemsDoc},
 		{Name: KeyDecrypt, Method: post, Path: "/v1/key/decrypt", Who: users(), Verb: VerbDecrypt, Request: DecryptRequest{}, Response: DecryptResponse{},
 			Doing: "decrypting",
-			Doc:   "Decrypts." + withItems},
+			Doc:   "Decrypts." + itemsDoc},
 		{Name: KeyDerive, Method: post, Path: "/v1/key/derive", Who: users(), Verb: VerbDerive, Request: DeriveRequest{}, Response: DeriveResponse{},
 			Doing: "agreeing on the secret",
 			Doc:   "Agrees with a peer's public key by ECDH."},
 		{Name: KeyMAC, Method: post, Path: "/v1/key/mac", Who: users(), Verb: VerbMAC, Request: MACRequest{}, Response: MACResponse{},
 			Doing: "making the MAC",
-			Doc:   "Computes an AES-CMAC or an HMAC." + withItems},
+			Doc:   "Computes an AES-CMAC or an HMAC." + itemsDoc},
 		{Name: Random, Method: get, Path: "/v1/random", Who: users(), Verb: VerbRandom, Query: RandomQuery{}, Response: RandomResponse{},
 			Doing: "fetching random bytes",
 			Doc:   "Random bytes from the device's own generator."},
 	}
 }
 
-const withItems = " Takes many inputs as items, unless the key needs approvals. Check each result's error, " +
+const itemsDoc = " Takes many inputs as items, unless the key needs approvals. Check each result's error, " +
 	"and send those items again that have no result."

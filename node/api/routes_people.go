@@ -35,7 +35,7 @@ func peopleRoutes() []Route {
 		{Name: OperatorAccept, Method: post, Path: "/v1/operators/accept", Who: operators(), Request: AcceptRequest{}, Response: Ack{}, Changes: true,
 			Doing: "accepting it",
 			Doc:   "Lets a former operator's client or pending deletion stand, in the caller's name. The status no longer warns of it."},
-		{Name: PolicyShow, Method: get, Path: "/v1/policy", Who: known(), Response: Policy{},
+		{Name: PolicyShow, Method: get, Path: "/v1/policy", Who: usersAndReaders(), Response: Policy{},
 			Doing: "asking for the policy",
 			Doc:   "The policy for all keys and sharings."},
 		{Name: ClientList, Method: get, Path: "/v1/clients", Who: readers(), Response: Clients{},

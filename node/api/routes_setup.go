@@ -11,7 +11,7 @@ const (
 
 func setupRoutes() []Route {
 	return []Route{
-		{Name: SetupPrepare, Method: post, Path: "/v1/setup/prepare", Who: local(),
+		{Name: SetupPrepare, Method: post, Path: "/v1/setup/prepare", Who: socketOnly(),
 			Request: SetupPrepareRequest{}, Response: Ack{}, Doing: "naming the operators",
 			Doc: "Names the operators who may bring this node into a cluster. The node forgets them when it stops."},
 		{Name: SetupCheck, Method: post, Path: "/v1/setup/check", Who: []Who{Operator, Socket},

@@ -14,153 +14,153 @@ import (
 // cache has the data keys that are unwrapped or being unwrapped. Callers that need a data key
 // which is being unwrapped wait for it, so that the custodian is asked only once.
 type cache struct {
-	size              int
-	age               time.Duration
+	capacity          int
+	maxAge            time.Duration
 	maxUses, maxBytes uint64
 	now               func() time.Time
 
-	check func(context.Context, *dataKey) error // see Sealer.check
+	checkRow func(context.Context, *dataKey) error // see Sealer.checkRow
 
-	mu      sync.Mutex
-	held    map[[16]byte]*dataKey
-	made    map[*dataKey]struct{} // those that this sealer made and has not wiped
-	recent  list.List             // the unwrapped ones, the last used first
-	sealing *dataKey              // the one for new values; nil where the next value needs a new one
-	closed  bool
+	mu        sync.Mutex
+	byID      map[[16]byte]*dataKey
+	generated map[*dataKey]struct{} // those that this sealer made and has not wiped
+	lru       list.List             // the unwrapped ones, the last used first
+	sealing   *dataKey              // the one for new values; nil where the next value needs a new one
+	closed    bool
 }
 
 func newCache(config Config) *cache {
 	return &cache{
-		size: cmp.Or(config.CacheKeys, 1000), age: cmp.Or(config.KeyAge, time.Hour),
+		capacity: cmp.Or(config.CacheKeys, 1000), maxAge: cmp.Or(config.KeyAge, time.Hour),
 		maxUses: cmp.Or(config.KeyUses, MaxUses), maxBytes: cmp.Or(config.KeyBytes, MaxBytes),
-		now: time.Now, held: map[[16]byte]*dataKey{}, made: map[*dataKey]struct{}{},
+		now: time.Now, byID: map[[16]byte]*dataKey{}, generated: map[*dataKey]struct{}{},
 	}
 }
 
-// task is what the caller of forSealing has to do before it seals.
-type task int
+// sealAction is what the caller of acquireForSeal has to do before it seals.
+type sealAction int
 
 const (
-	nothing task = iota
-	fill         // the data key is new: call fill
-	check        // the last check of its row is too old: call Sealer.check
+	actionNone  sealAction = iota
+	actionStore            // the data key is new: call fill
+	actionCheck            // the last check of its row is too old: call Sealer.checkRow
 )
 
-// forSealing returns the data key for new values and counts a value of n bytes on it.
-func (c *cache) forSealing(n uint64) (d *dataKey, before task, err error) {
+// acquireForSeal returns the data key for new values and counts a value of n bytes on it.
+func (c *cache) acquireForSeal(n uint64) (d *dataKey, action sealAction, err error) {
 	if n > c.maxBytes {
-		return nil, nothing, fmt.Errorf("envelope: a value of %d bytes is longer than %d: use NewWriter", n, c.maxBytes)
+		return nil, actionNone, fmt.Errorf("envelope: a value of %d bytes is longer than %d: use NewWriter", n, c.maxBytes)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := c.now()
-	if d = c.sealing; d != nil && (n > c.maxBytes-d.bytes || c.left(d, now) <= 0) {
-		c.drop(d)
+	if d = c.sealing; d != nil && (n > c.maxBytes-d.bytes || c.timeLeft(d, now) <= 0) {
+		c.evictLocked(d)
 	}
 	switch {
 	case c.sealing == nil:
-		before = fill
+		action = actionStore
 		key := secret.Random(keySize)
-		id, err := idOf(key)
+		id, err := deriveID(key)
 		if err != nil {
-			return nil, nothing, err
+			return nil, actionNone, err
 		}
-		if d, err = c.add(id); err != nil {
-			return nil, nothing, err
+		if d, err = c.addLocked(id); err != nil {
+			return nil, actionNone, err
 		}
 		d.key, c.sealing = key, d
-		c.made[d] = struct{}{}
-	case d.isDue(now):
-		before = check
+		c.generated[d] = struct{}{}
+	case d.isCheckDue(now):
+		action = actionCheck
 	}
 	d.bytes += n
-	c.use(d)
-	return d, before, nil
+	c.acquireLocked(d)
+	return d, action, nil
 }
 
-// forOpening returns the data key with this ID and counts a value on it. Where missing is
+// acquireForOpen returns the data key with this ID and counts a value on it. Where missing is
 // true, it was not in the cache and the caller must call fill.
-func (c *cache) forOpening(id [16]byte) (d *dataKey, missing bool, err error) {
+func (c *cache) acquireForOpen(id [16]byte) (d *dataKey, missing bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	d, there := c.held[id]
-	if there && c.left(d, c.now()) <= 0 {
-		c.drop(d)
-		there = false
+	d, cached := c.byID[id]
+	if cached && c.timeLeft(d, c.now()) <= 0 {
+		c.evictLocked(d)
+		cached = false
 	}
-	if !there {
-		if d, err = c.add(id); err != nil {
+	if !cached {
+		if d, err = c.addLocked(id); err != nil {
 			return nil, false, err
 		}
 	}
-	c.use(d)
-	return d, !there, nil
+	c.acquireLocked(d)
+	return d, !cached, nil
 }
 
-// add puts a data key that is not fetched yet into the cache. Its first user is the caller of
+// addLocked puts a data key that is not fetched yet into the cache. Its first user is the caller of
 // fill.
-func (c *cache) add(id [16]byte) (*dataKey, error) {
+func (c *cache) addLocked(id [16]byte) (*dataKey, error) {
 	if c.closed {
 		return nil, errClosed
 	}
-	d := &dataKey{id: id, ready: make(chan struct{}), users: 1, made: c.now()}
-	d.age = time.AfterFunc(min(c.age, ageCheckInterval), func() { c.expire(d) })
-	c.held[id] = d
+	d := &dataKey{id: id, ready: make(chan struct{}), refs: 1, cachedAt: c.now()}
+	d.expiryTimer = time.AfterFunc(min(c.maxAge, ageCheckInterval), func() { c.evictIfExpired(d) })
+	c.byID[id] = d
 	return d, nil
 }
 
-// arrived makes room for a data key that has just been unwrapped. Doing so earlier would let
+// addToLRU makes room for a data key that has just been unwrapped. Doing so earlier would let
 // forged IDs push out data keys that are in use.
-func (c *cache) arrived(d *dataKey) {
+func (c *cache) addToLRU(d *dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if d.gone {
+	if d.evicted {
 		return
 	}
-	d.place = c.recent.PushFront(d)
-	for e := c.recent.Back(); c.recent.Len() > c.size && e != d.place; {
+	d.lruElement = c.lru.PushFront(d)
+	for e := c.lru.Back(); c.lru.Len() > c.capacity && e != d.lruElement; {
 		oldest := e.Value.(*dataKey)
 		e = e.Prev()
 		if oldest != c.sealing {
-			c.drop(oldest)
+			c.evictLocked(oldest)
 		}
 	}
 }
 
-func (c *cache) use(d *dataKey) {
-	if d.place != nil {
-		c.recent.MoveToFront(d.place)
+func (c *cache) acquireLocked(d *dataKey) {
+	if d.lruElement != nil {
+		c.lru.MoveToFront(d.lruElement)
 	}
-	d.users++
+	d.refs++
 	if d.uses++; d.uses >= c.maxUses {
-		c.drop(d) // it is wiped only after this use
+		c.evictLocked(d) // it is wiped only after this use
 	}
 }
 
-// drop removes a data key from the cache.
-func (c *cache) drop(d *dataKey) {
-	if d.gone {
+// evictLocked removes a data key from the cache.
+func (c *cache) evictLocked(d *dataKey) {
+	if d.evicted {
 		return
 	}
-	d.gone = true
-	d.age.Stop()
-	delete(c.held, d.id)
-	if d.place != nil {
-		c.recent.Remove(d.place)
+	d.evicted = true
+	d.expiryTimer.Stop()
+	delete(c.byID, d.id)
+	if d.lruElement != nil {
+		c.lru.Remove(d.lruElement)
 	}
 	if c.sealing == d {
 		c.sealing = nil
 	}
-	c.watch(d, 0)
-	c.wipe(d)
+	c.scheduleCheckLocked(d, 0)
+	c.wipeIfUnusedLocked(d)
 }
 
-// wipe wipes a data key that is neither in the cache nor in use.
-func (c *cache) wipe(d *dataKey) {
-	if d.gone && d.users == 0 {
+// wipeIfUnusedLocked wipes a data key that is neither in the cache nor in use.
+func (c *cache) wipeIfUnusedLocked(d *dataKey) {
+	if d.evicted && d.refs == 0 {
 		d.key.Wipe()
-		d.values = nil
-		delete(c.made, d)
+		d.valueAEAD = nil
+		delete(c.generated, d)
 	}
 }
 
@@ -168,41 +168,43 @@ func (c *cache) wipe(d *dataKey) {
 // would not count the time for which the machine sleeps.
 const ageCheckInterval = time.Minute
 
-// left is how long a data key may stay in the cache.
-func (c *cache) left(d *dataKey, now time.Time) time.Duration { return c.age - elapsed(d.made, now) }
+// timeLeft is how long a data key may stay in the cache.
+func (c *cache) timeLeft(d *dataKey, now time.Time) time.Duration {
+	return c.maxAge - elapsed(d.cachedAt, now)
+}
 
 // elapsed also uses the wall clock, because the monotonic clock stops while the machine sleeps.
 func elapsed(since, now time.Time) time.Duration {
 	return max(now.Sub(since), now.Round(0).Sub(since.Round(0)))
 }
 
-// expire drops a data key that is too old, or sets the time of the next check.
-func (c *cache) expire(d *dataKey) {
+// evictIfExpired drops a data key that is too old, or sets the time of the next check.
+func (c *cache) evictIfExpired(d *dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if left := c.left(d, c.now()); left <= 0 {
-		c.drop(d)
-	} else if !d.gone {
-		d.age.Reset(min(left, ageCheckInterval))
+	if left := c.timeLeft(d, c.now()); left <= 0 {
+		c.evictLocked(d)
+	} else if !d.evicted {
+		d.expiryTimer.Reset(min(left, ageCheckInterval))
 	}
 }
 
-func (c *cache) forget(d *dataKey) {
+func (c *cache) evict(d *dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.drop(d)
+	c.evictLocked(d)
 }
 
 func (c *cache) release(d *dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	d.users--
-	c.wipe(d)
+	d.refs--
+	c.wipeIfUnusedLocked(d)
 }
 
-// fill fetches a data key for all callers that wait for it, or gives them the error. Their
+// load fetches a data key for all callers that wait for it, or gives them the error. Their
 // contexts do not cancel it: each ends only the wait of its own caller.
-func (c *cache) fill(ctx context.Context, d *dataKey, fetch func(context.Context) (*secret.Bytes, error)) {
+func (c *cache) load(ctx context.Context, d *dataKey, fetch func(context.Context) (*secret.Bytes, error)) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyTimeout)
 	defer cancel()
 	defer close(d.ready)
@@ -210,14 +212,14 @@ func (c *cache) fill(ctx context.Context, d *dataKey, fetch func(context.Context
 	key, err := fetch(ctx)
 	if err == nil {
 		d.key = key
-		d.values, err = valueCipher(key)
+		d.valueAEAD, err = valueCipher(key)
 	}
 	if err != nil {
 		d.err = err
-		c.forget(d) // before the waiting callers get the error and try again
+		c.evict(d) // before the waiting callers get the error and try again
 		return
 	}
-	c.arrived(d)
+	c.addToLRU(d)
 }
 
 // await waits until a data key is fetched. After an error it has released the data key.

@@ -20,22 +20,22 @@ type dataKey struct {
 	ready chan struct{} // closed when the rest of this block is set
 	err   error
 	key   *secret.Bytes
-	// values seals and opens values. It is made once, because each cipher leaves a set of
+	// valueAEAD seals and opens values. It is made once, because each cipher leaves a set of
 	// round keys on the heap.
-	values cipher.AEAD
+	valueAEAD cipher.AEAD
 
 	// The lock of the cache protects the fields below.
-	users       int // callers that wait for it or use it, and the one that fetches it
+	refs        int // callers that wait for it or use it, and the one that fetches it
 	uses, bytes uint64
-	gone        bool // removed from the cache: the last user wipes it
-	made        time.Time
-	age         *time.Timer
-	place       *list.Element // nil until it is unwrapped
+	evicted     bool // removed from the cache: the last user wipes it
+	cachedAt    time.Time
+	expiryTimer *time.Timer
+	lruElement  *list.Element // nil until it is unwrapped
 
 	// These are only for data keys that this sealer made: see rows.go.
-	row   row
-	check *pendingCheck // the running check of its row, or nil
-	watch *time.Timer   // starts the next check after a value was sealed, or nil
+	row        row
+	check      *pendingCheck // the running check of its row, or nil
+	checkTimer *time.Timer   // starts the next check after a value was sealed, or nil
 }
 
 // No data key encrypts anything itself. Each purpose has its own key, derived from the data
@@ -61,7 +61,7 @@ func derive(key *secret.Bytes, purpose string, n int) (derived []byte, err error
 	return derived, err
 }
 
-func idOf(key *secret.Bytes) (id [16]byte, err error) {
+func deriveID(key *secret.Bytes) (id [16]byte, err error) {
 	derived, err := derive(key, purposeID, len(id))
 	copy(id[:], derived)
 	return id, err

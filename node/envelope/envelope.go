@@ -151,7 +151,7 @@ func New(config Config) (*Sealer, error) {
 		return nil, err
 	}
 	s := &Sealer{custodian: config.Custodian, key: config.Key, store: config.Store, cache: newCache(config)}
-	s.cache.check = s.check
+	s.cache.checkRow = s.checkRow
 	return s, nil
 }
 
@@ -159,13 +159,13 @@ func New(config Config) (*Sealer, error) {
 // belongs, such as its table and row, in bytes that no other place has. It is not stored, and
 // Open needs the same bytes.
 func (s *Sealer) Seal(ctx context.Context, value, additional []byte) ([]byte, error) {
-	d, err := s.newest(ctx, uint64(len(value)))
+	d, err := s.acquireSealingKey(ctx, uint64(len(value)))
 	if err != nil {
 		return nil, err
 	}
-	defer s.cache.sealed(d)
+	defer s.cache.releaseAfterSeal(d)
 	sealed := make([]byte, 0, Overhead+len(value))
-	return d.values.Seal(appendHeader(sealed, formatValue, d.id), nil, value, additional), nil
+	return d.valueAEAD.Seal(appendHeader(sealed, formatValue, d.id), nil, value, additional), nil
 }
 
 // Open returns the value that Seal was given, or [ErrOpen]. Other errors come from the store
@@ -175,12 +175,12 @@ func (s *Sealer) Open(ctx context.Context, sealed, additional []byte) ([]byte, e
 	if err != nil {
 		return nil, err
 	}
-	d, err := s.stored(ctx, id)
+	d, err := s.acquireKeyByID(ctx, id)
 	if err != nil {
 		return nil, err
 	}
 	defer s.cache.release(d)
-	value, err := d.values.Open(nil, nil, rest, additional)
+	value, err := d.valueAEAD.Open(nil, nil, rest, additional)
 	if err != nil {
 		return nil, ErrOpen
 	}

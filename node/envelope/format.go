@@ -24,9 +24,9 @@ func cutHeader(sealed []byte, format byte) (id [16]byte, rest []byte, err error)
 	return [16]byte(sealed[1:headerSize]), sealed[headerSize:], nil
 }
 
-// cutWrapped takes a wrapped data key apart: format (1), version of the custodian's key (4,
+// decodeWrapped takes a wrapped data key apart: format (1), version of the custodian's key (4,
 // big-endian), and the data key as the custodian encrypted it.
-func cutWrapped(wrapped []byte) (version uint32, ciphertext []byte, err error) {
+func decodeWrapped(wrapped []byte) (version uint32, ciphertext []byte, err error) {
 	if len(wrapped) < 5 || wrapped[0] != formatWrapped {
 		return 0, nil, ErrOpen
 	}
@@ -36,6 +36,6 @@ func cutWrapped(wrapped []byte) (version uint32, ciphertext []byte, err error) {
 	return version, wrapped[5:], nil
 }
 
-func appendWrapped(version uint32, ciphertext []byte) []byte {
+func encodeWrapped(version uint32, ciphertext []byte) []byte {
 	return append(binary.BigEndian.AppendUint32([]byte{formatWrapped}, version), ciphertext...)
 }

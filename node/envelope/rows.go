@@ -26,8 +26,8 @@ const (
 	// checkDelay is the time from sealing a value to the next check. All values that are sealed
 	// in this time share that check.
 	checkDelay = checkInterval / 2
-	// maxCheckPause is the longest pause before a failed check is repeated.
-	maxCheckPause = time.Minute
+	// maxCheckDelay is the longest pause before a failed check is repeated.
+	maxCheckDelay = time.Minute
 	// storeTimeout is how long the store may take to return one row.
 	storeTimeout = 5 * time.Second
 	// closeTimeout is how long Close waits for the last checks.
@@ -36,9 +36,9 @@ const (
 
 // row is what a sealer knows about the stored row of a data key that it made.
 type row struct {
-	version uint32    // the version of the custodian's key that wraps the stored data key
-	read    bool      // Store.Get has returned the row at least once, so this program may read the store
-	checked time.Time // the start of the last successful check; zero until the data key is stored
+	version   uint32    // the version of the custodian's key that wraps the stored data key
+	readable  bool      // Store.Get has returned the row at least once, so this program may read the store
+	checkedAt time.Time // the start of the last successful check; zero until the data key is stored
 }
 
 // pendingCheck is a running check. Concurrent callers wait for its result.
@@ -47,17 +47,17 @@ type pendingCheck struct {
 	err  error
 }
 
-// isDue reports whether the row must be checked before another value is sealed under d. It is false
+// isCheckDue reports whether the row must be checked before another value is sealed under d. It is false
 // for a data key that is not stored yet.
-func (d *dataKey) isDue(now time.Time) bool {
-	return !d.row.checked.IsZero() && elapsed(d.row.checked, now) > checkInterval
+func (d *dataKey) isCheckDue(now time.Time) bool {
+	return !d.row.checkedAt.IsZero() && elapsed(d.row.checkedAt, now) > checkInterval
 }
 
-// begin stores a new data key in the background. Callers wait for that before they seal, because a
+// storeInBackground stores a new data key in the background. Callers wait for that before they seal, because a
 // value is lost if its data key is not stored.
-func (s *Sealer) begin(ctx context.Context, d *dataKey) {
-	go s.cache.fill(ctx, d, func(ctx context.Context) (*secret.Bytes, error) {
-		version, err := s.put(ctx, d)
+func (s *Sealer) storeInBackground(ctx context.Context, d *dataKey) {
+	go s.cache.load(ctx, d, func(ctx context.Context) (*secret.Bytes, error) {
+		version, err := s.writeRow(ctx, d)
 		if err != nil {
 			return nil, err
 		}
@@ -66,9 +66,9 @@ func (s *Sealer) begin(ctx context.Context, d *dataKey) {
 	})
 }
 
-// put wraps a data key under the newest version of the custodian's key, and writes its row. It returns
+// writeRow wraps a data key under the newest version of the custodian's key, and writes its row. It returns
 // that version.
-func (s *Sealer) put(ctx context.Context, d *dataKey) (version uint32, err error) {
+func (s *Sealer) writeRow(ctx context.Context, d *dataKey) (version uint32, err error) {
 	wrapped, err := s.wrap(ctx, d.key)
 	if err != nil {
 		return 0, err
@@ -99,44 +99,44 @@ func (s *Sealer) ensureStored(ctx context.Context, d *dataKey) error {
 	known := s.cache.rowOf(d)
 	switch {
 	case err == nil && version >= known.version:
-		known.version, known.read = version, true
-	case err != nil && !known.read && !errors.Is(err, ErrNoDataKey):
+		known.version, known.readable = version, true
+	case err != nil && !known.readable && !errors.Is(err, ErrNoDataKey):
 		// No read of this row has ever succeeded, not even right after it was written. A program that
 		// only seals may have no right to read the store, so the error does not mean that the row is missing.
 	default:
-		if known.version, err = s.put(ctx, d); err != nil {
+		if known.version, err = s.writeRow(ctx, d); err != nil {
 			return err
 		}
 	}
-	known.checked = began
+	known.checkedAt = began
 	s.cache.setRow(d, known)
 	return nil
 }
 
-// check runs ensureStored, or waits for the run that another caller has started. The end of ctx ends
+// checkRow runs ensureStored, or waits for the run that another caller has started. The end of ctx ends
 // only the wait: the check goes on for the other callers.
-func (s *Sealer) check(ctx context.Context, d *dataKey) error {
+func (s *Sealer) checkRow(ctx context.Context, d *dataKey) error {
 	s.cache.mu.Lock()
-	l := d.check
-	if l == nil {
-		l = &pendingCheck{done: make(chan struct{})}
-		d.check = l
-		d.users++
+	pending := d.check
+	if pending == nil {
+		pending = &pendingCheck{done: make(chan struct{})}
+		d.check = pending
+		d.refs++
 		go func() {
 			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyTimeout)
 			defer cancel()
-			l.err = s.ensureStored(ctx, d)
+			pending.err = s.ensureStored(ctx, d)
 			s.cache.mu.Lock()
 			d.check = nil
 			s.cache.mu.Unlock()
 			s.cache.release(d)
-			close(l.done)
+			close(pending.done)
 		}()
 	}
 	s.cache.mu.Unlock()
 	select {
-	case <-l.done:
-		return l.err
+	case <-pending.done:
+		return pending.err
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
@@ -147,12 +147,12 @@ func (s *Sealer) check(ctx context.Context, d *dataKey) error {
 // the store nor the custodian.
 func (s *Sealer) checkIfDue(d *dataKey) error {
 	s.cache.mu.Lock()
-	due := !s.cache.closed && d.isDue(s.cache.now())
+	due := !s.cache.closed && d.isCheckDue(s.cache.now())
 	s.cache.mu.Unlock()
 	if !due {
 		return nil
 	}
-	return s.check(context.Background(), d)
+	return s.checkRow(context.Background(), d)
 }
 
 // Restored tells the sealer that the data of its [Store] was replaced, for example from a backup.
@@ -169,7 +169,7 @@ func (s *Sealer) checkIfDue(d *dataKey) error {
 // but the values that were sealed since the restore may be lost if the program ends.
 func (s *Sealer) Restored(ctx context.Context) error {
 	var errs []error
-	for _, d := range s.cache.holdMade() {
+	for _, d := range s.cache.acquireGenerated() {
 		if _, err := s.cache.await(ctx, d); err != nil {
 			if ctx.Err() != nil {
 				errs = append(errs, err)
@@ -177,18 +177,18 @@ func (s *Sealer) Restored(ctx context.Context) error {
 			continue // the data key was never stored, so nothing was sealed under it
 		}
 		began := s.cache.now()
-		version, err := s.put(ctx, d)
+		version, err := s.writeRow(ctx, d)
 		if err != nil { // some stores refuse to overwrite a row, which is fine if the row is there
-			if has, missing := s.storedVersion(ctx, d.id); missing == nil {
-				version, err = has, nil
+			if existing, readErr := s.storedVersion(ctx, d.id); readErr == nil {
+				version, err = existing, nil
 			}
 		}
 		if err != nil {
 			errs = append(errs, err)
-			s.cache.replace(d)
+			s.cache.releaseAndStopSealing(d)
 			continue
 		}
-		s.cache.setRow(d, row{version: version, read: s.cache.rowOf(d).read, checked: began})
+		s.cache.setRow(d, row{version: version, readable: s.cache.rowOf(d).readable, checkedAt: began})
 		s.cache.release(d)
 	}
 	return errors.Join(errs...)
@@ -200,55 +200,55 @@ func (s *Sealer) Restored(ctx context.Context) error {
 func (s *Sealer) Close() {
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, d := range s.cache.close() {
-		all.Go(func() {
-			s.check(ctx, d)
+		wg.Go(func() {
+			s.checkRow(ctx, d)
 			s.cache.release(d)
 		})
 	}
-	all.Wait()
+	wg.Wait()
 }
 
-// watch schedules a check of the row after pause, and repeats it with growing pauses until it succeeds.
+// scheduleCheckLocked schedules a check of the row after pause, and repeats it with growing pauses until it succeeds.
 // It counts as a user of the data key until then, so the key is not wiped. The caller holds c.mu.
-func (c *cache) watch(d *dataKey, pause time.Duration) {
-	if d.watch != nil || d.row.checked.IsZero() || c.closed {
+func (c *cache) scheduleCheckLocked(d *dataKey, delay time.Duration) {
+	if d.checkTimer != nil || d.row.checkedAt.IsZero() || c.closed {
 		return
 	}
-	d.users++
-	d.watch = time.AfterFunc(pause, func() {
+	d.refs++
+	d.checkTimer = time.AfterFunc(delay, func() {
 		c.mu.Lock()
-		d.watch = nil
+		d.checkTimer = nil
 		c.mu.Unlock()
-		err := c.check(context.Background(), d)
+		err := c.checkRow(context.Background(), d)
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if err != nil {
-			c.watch(d, min(checkDelay+2*pause, maxCheckPause))
+			c.scheduleCheckLocked(d, min(checkDelay+2*delay, maxCheckDelay))
 		}
-		d.users--
-		c.wipe(d)
+		d.refs--
+		c.wipeIfUnusedLocked(d)
 	})
 }
 
-// sealed releases a data key after a value was sealed under it, and schedules the next check.
-func (c *cache) sealed(d *dataKey) {
+// releaseAfterSeal releases a data key after a value was sealed under it, and schedules the next check.
+func (c *cache) releaseAfterSeal(d *dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.watch(d, checkDelay)
-	d.users--
-	c.wipe(d)
+	c.scheduleCheckLocked(d, checkDelay)
+	d.refs--
+	c.wipeIfUnusedLocked(d)
 }
 
-// replace releases a data key whose row could not be written. New values get a new data key.
-func (c *cache) replace(d *dataKey) {
+// releaseAndStopSealing releases a data key whose row could not be written. New values get a new data key.
+func (c *cache) releaseAndStopSealing(d *dataKey) {
 	c.mu.Lock()
 	if c.sealing == d {
 		c.sealing = nil
 	}
 	c.mu.Unlock()
-	c.sealed(d)
+	c.releaseAfterSeal(d)
 }
 
 func (c *cache) rowOf(d *dataKey) row {
@@ -263,39 +263,39 @@ func (c *cache) setRow(d *dataKey, r row) {
 	d.row = r
 }
 
-// holdMade returns the data keys that this sealer made and has not wiped. The caller must release each.
-func (c *cache) holdMade() (made []*dataKey) {
+// acquireGenerated returns the data keys that this sealer made and has not wiped. The caller must release each.
+func (c *cache) acquireGenerated() (keys []*dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for d := range c.made {
-		d.users++
-		made = append(made, d)
+	for d := range c.generated {
+		d.refs++
+		keys = append(keys, d)
 	}
-	return made
+	return keys
 }
 
 // close empties the cache and cancels the scheduled checks. It returns the stored data keys that this
 // sealer made, for a last check. The caller must release each.
-func (c *cache) close() (last []*dataKey) {
+func (c *cache) close() (toCheck []*dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closed {
 		return nil
 	}
 	c.closed = true
-	for d := range c.made {
-		if d.row.checked.IsZero() {
+	for d := range c.generated {
+		if d.row.checkedAt.IsZero() {
 			continue
 		}
-		d.users++
-		last = append(last, d)
-		if d.watch != nil && d.watch.Stop() {
-			d.watch = nil
-			d.users--
+		d.refs++
+		toCheck = append(toCheck, d)
+		if d.checkTimer != nil && d.checkTimer.Stop() {
+			d.checkTimer = nil
+			d.refs--
 		}
 	}
-	for _, d := range c.held {
-		c.drop(d)
+	for _, d := range c.byID {
+		c.evictLocked(d)
 	}
-	return last
+	return toCheck
 }

@@ -34,7 +34,7 @@ const (
 // close w. After an error of w all later calls fail. Close can also fail because the store may
 // have lost the data key: then call it again later. The writer is for one goroutine.
 func (s *Sealer) NewWriter(ctx context.Context, w io.Writer, additional []byte) (io.WriteCloser, error) {
-	d, err := s.newest(ctx, 0)
+	d, err := s.acquireSealingKey(ctx, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -44,7 +44,7 @@ func (s *Sealer) NewWriter(ctx context.Context, w io.Writer, additional []byte) 
 		return nil, err
 	}
 	sealing := &writer{stream: stream, sealer: s, dataKey: d}
-	sealing.forgotten = runtime.AddCleanup(sealing, s.cache.release, d)
+	sealing.cleanup = runtime.AddCleanup(sealing, s.cache.release, d)
 	return sealing, nil
 }
 
@@ -61,7 +61,7 @@ func beginStream(w io.Writer, d *dataKey, additional []byte) (*noncebased.Writer
 		return nil, err
 	}
 	return noncebased.NewWriter(noncebased.WriterParams{
-		W: w, SegmentEncrypter: &segments{aead: aead}, NonceSize: nonceSize, NoncePrefix: header[1+saltSize:],
+		W: w, SegmentEncrypter: &segmentCipher{aead: aead}, NonceSize: nonceSize, NoncePrefix: header[1+saltSize:],
 		PlaintextSegmentSize: segmentSize - tagSize, FirstCiphertextSegmentOffset: streamHeaderSize,
 	})
 }
@@ -70,34 +70,34 @@ func beginStream(w io.Writer, d *dataKey, additional []byte) (*noncebased.Writer
 // after the last segment. Until then a read may still find that the value was cut off, and
 // return [ErrOpen]. The reader is for one goroutine.
 func (s *Sealer) NewReader(ctx context.Context, r io.Reader, additional []byte) (io.Reader, error) {
-	r = source{r}
-	start := make([]byte, headerSize+streamHeaderSize)
-	if _, err := io.ReadFull(r, start); err == io.EOF || err == io.ErrUnexpectedEOF {
+	r = sourceReader{r}
+	headers := make([]byte, headerSize+streamHeaderSize)
+	if _, err := io.ReadFull(r, headers); err == io.EOF || err == io.ErrUnexpectedEOF {
 		return nil, ErrOpen
 	} else if err != nil {
 		return nil, err
 	}
-	aead, err := s.openStream(ctx, start, additional)
+	aead, err := s.openStream(ctx, headers, additional)
 	if err != nil {
 		return nil, err
 	}
 	stream, err := noncebased.NewReader(noncebased.ReaderParams{
-		R: r, SegmentDecrypter: &segments{aead: aead}, NonceSize: nonceSize, NoncePrefix: start[len(start)-noncePrefixSize:],
+		R: r, SegmentDecrypter: &segmentCipher{aead: aead}, NonceSize: nonceSize, NoncePrefix: headers[len(headers)-noncePrefixSize:],
 		CiphertextSegmentSize: segmentSize, FirstCiphertextSegmentOffset: streamHeaderSize,
 	})
 	return &reader{stream: stream}, err
 }
 
 // openStream makes the cipher of a stream from its headers.
-func (s *Sealer) openStream(ctx context.Context, start, additional []byte) (cipher.AEAD, error) {
-	id, header, err := cutHeader(start, formatStream)
+func (s *Sealer) openStream(ctx context.Context, headers, additional []byte) (cipher.AEAD, error) {
+	id, header, err := cutHeader(headers, formatStream)
 	if err != nil {
 		return nil, err
 	}
 	if header[0] != streamHeaderSize {
 		return nil, ErrOpen
 	}
-	d, err := s.stored(ctx, id)
+	d, err := s.acquireKeyByID(ctx, id)
 	if err != nil {
 		return nil, err
 	}
@@ -109,35 +109,35 @@ func (s *Sealer) openStream(ctx context.Context, start, additional []byte) (ciph
 // its segments are nonces that were never used before with that key.
 func streamCipher(key *secret.Bytes, header, additional []byte) (aead cipher.AEAD, err error) {
 	secret.Do(func() {
-		var all, own []byte
-		if all, err = derive(key, purposeStream, 32); err != nil {
+		var baseKey, streamKey []byte
+		if baseKey, err = derive(key, purposeStream, 32); err != nil {
 			return
 		}
-		defer secret.Wipe(all)
-		if own, err = hkdf.Key(sha256.New, all, header[1:1+saltSize], string(additional), 32); err != nil {
+		defer secret.Wipe(baseKey)
+		if streamKey, err = hkdf.Key(sha256.New, baseKey, header[1:1+saltSize], string(additional), 32); err != nil {
 			return
 		}
-		defer secret.Wipe(own)
+		defer secret.Wipe(streamKey)
 		var block cipher.Block
-		if block, err = aes.NewCipher(own); err == nil {
+		if block, err = aes.NewCipher(streamKey); err == nil {
 			aead, err = cipher.NewGCM(block)
 		}
 	})
 	return aead, err
 }
 
-// segments encrypts or decrypts segments one by one into the same buffer.
-type segments struct {
+// segmentCipher encrypts or decrypts segments one by one into the same buffer.
+type segmentCipher struct {
 	aead   cipher.AEAD
 	buffer []byte
 }
 
-func (s *segments) EncryptSegment(segment, nonce []byte) ([]byte, error) {
+func (s *segmentCipher) EncryptSegment(segment, nonce []byte) ([]byte, error) {
 	s.buffer = s.aead.Seal(s.buffer[:0], nonce, segment, nil)
 	return s.buffer, nil
 }
 
-func (s *segments) DecryptSegment(segment, nonce []byte) ([]byte, error) {
+func (s *segmentCipher) DecryptSegment(segment, nonce []byte) ([]byte, error) {
 	plain, err := s.aead.Open(s.buffer[:0], nonce, segment, nil)
 	if err != nil {
 		return nil, ErrOpen
@@ -154,9 +154,9 @@ type writer struct {
 
 	// The data key stays in memory until the stream has ended, so that the sealer can put it
 	// back into the store.
-	sealer    *Sealer
-	dataKey   *dataKey        // nil after Close
-	forgotten runtime.Cleanup // releases it where the caller never calls Close
+	sealer  *Sealer
+	dataKey *dataKey        // nil after Close
+	cleanup runtime.Cleanup // releases it where the caller never calls Close
 }
 
 func (w *writer) Write(p []byte) (n int, err error) {
@@ -173,8 +173,8 @@ func (w *writer) Close() error {
 				return err // the stream goes on, and can be closed later
 			}
 		}
-		defer w.sealer.cache.sealed(w.dataKey)
-		w.forgotten.Stop()
+		defer w.sealer.cache.releaseAfterSeal(w.dataKey)
+		w.cleanup.Stop()
 		w.dataKey = nil
 	}
 	if w.err == nil {
@@ -197,11 +197,11 @@ func (r *reader) Read(p []byte) (n int, err error) {
 	return n, r.err
 }
 
-// source makes a broken connection different from the end of a stream. Both can be
+// sourceReader makes a broken connection different from the end of a stream. Both can be
 // io.ErrUnexpectedEOF, so source wraps that error where it comes from the underlying reader.
-type source struct{ io.Reader }
+type sourceReader struct{ io.Reader }
 
-func (s source) Read(p []byte) (int, error) {
+func (s sourceReader) Read(p []byte) (int, error) {
 	n, err := s.Reader.Read(p)
 	if err == io.ErrUnexpectedEOF {
 		err = fmt.Errorf("envelope: read: %w", err)

@@ -14,43 +14,43 @@ import (
 // is read. A read decrypts all segments of 64 KiB that it touches, except the one that was
 // decrypted last. ReadAt may be called concurrently.
 func (s *Sealer) NewReaderAt(ctx context.Context, r io.ReaderAt, size int64, additional []byte) (*io.SectionReader, error) {
-	start := make([]byte, headerSize+streamHeaderSize)
+	headers := make([]byte, headerSize+streamHeaderSize)
 	size -= headerSize
 	if size < streamHeaderSize+tagSize || size > math.MaxUint32*segmentSize { // in longer streams the numbers of segments would repeat
 		return nil, ErrOpen
 	}
 	count := (size + segmentSize - 1) / segmentSize
-	if err := readFull(r, start, 0); err != nil {
+	if err := readFull(r, headers, 0); err != nil {
 		return nil, err
 	}
-	aead, err := s.openStream(ctx, start, additional)
+	aead, err := s.openStream(ctx, headers, additional)
 	if err != nil {
 		return nil, err
 	}
-	a := &segmentsAt{r: r, aead: aead, prefix: start[len(start)-noncePrefixSize:], size: size, count: count}
-	if _, err := a.segment(count - 1); err != nil {
+	a := &readerAt{r: r, aead: aead, noncePrefix: headers[len(headers)-noncePrefixSize:], size: size, count: count}
+	if _, err := a.readSegment(count - 1); err != nil {
 		return nil, err
 	}
 	return io.NewSectionReader(a, 0, size-streamHeaderSize-count*tagSize), nil
 }
 
-// segmentsAt is the plaintext of a stream.
-type segmentsAt struct {
-	r      io.ReaderAt
-	aead   cipher.AEAD
-	prefix []byte
-	size   int64 // of all segments and Tink's header
-	count  int64
-	last   atomic.Pointer[openSegment] // small reads often need the same segment again
+// readerAt is the plaintext of a stream.
+type readerAt struct {
+	r           io.ReaderAt
+	aead        cipher.AEAD
+	noncePrefix []byte
+	size        int64 // of all segments and Tink's header
+	count       int64
+	last        atomic.Pointer[decryptedSegment] // small reads often need the same segment again
 }
 
-type openSegment struct {
+type decryptedSegment struct {
 	number int64
 	plain  []byte
 }
 
-// segment reads and decrypts one segment. Callers must not change it.
-func (a *segmentsAt) segment(i int64) ([]byte, error) {
+// readSegment reads and decrypts one segment. Callers must not change it.
+func (a *readerAt) readSegment(i int64) ([]byte, error) {
 	if last := a.last.Load(); last != nil && last.number == i {
 		return last.plain, nil
 	}
@@ -62,7 +62,7 @@ func (a *segmentsAt) segment(i int64) ([]byte, error) {
 	if err := readFull(a.r, sealed, headerSize+from); err != nil {
 		return nil, err
 	}
-	nonce := binary.BigEndian.AppendUint32(append(make([]byte, 0, nonceSize), a.prefix...), uint32(i))
+	nonce := binary.BigEndian.AppendUint32(append(make([]byte, 0, nonceSize), a.noncePrefix...), uint32(i))
 	if i == a.count-1 {
 		nonce = append(nonce, 1)
 	} else {
@@ -72,21 +72,21 @@ func (a *segmentsAt) segment(i int64) ([]byte, error) {
 	if err != nil {
 		return nil, ErrOpen
 	}
-	a.last.Store(&openSegment{i, plain})
+	a.last.Store(&decryptedSegment{i, plain})
 	return plain, nil
 }
 
 // ReadAt implements io.ReaderAt for the plaintext. The SectionReader keeps reads within its
 // length.
-func (a *segmentsAt) ReadAt(p []byte, offset int64) (n int, err error) {
+func (a *readerAt) ReadAt(p []byte, offset int64) (n int, err error) {
 	for n < len(p) {
 		// Tink's header takes the place of the first bytes of the first segment.
-		place := streamHeaderSize + offset + int64(n)
-		i, within := place/(segmentSize-tagSize), place%(segmentSize-tagSize)
+		position := streamHeaderSize + offset + int64(n)
+		i, within := position/(segmentSize-tagSize), position%(segmentSize-tagSize)
 		if i == 0 {
 			within -= streamHeaderSize
 		}
-		plain, err := a.segment(i)
+		plain, err := a.readSegment(i)
 		if err != nil {
 			return n, err
 		}

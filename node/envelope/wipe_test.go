@@ -60,27 +60,27 @@ func TestADataKeyIsWipedOnItsWayOut(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		sealing, err := s.newest(t.Context(), 0)
+		sealing, err := s.acquireSealingKey(t.Context(), 0)
 		if err != nil {
 			t.Fatal(err)
 		}
 		s.cache.release(sealing)
-		s.cache.forget(sealing)
+		s.cache.evict(sealing)
 		virtualtime.Sleep(time.Nanosecond) // for the last look at the store
-		if synctest.Wait(); sealing.key.Len() != 0 || sealing.values != nil {
+		if synctest.Wait(); sealing.key.Len() != 0 || sealing.valueAEAD != nil {
 			t.Error("a data key left the cache and was not wiped")
 		}
-		opening, err := s.stored(t.Context(), sealing.id)
+		opening, err := s.acquireKeyByID(t.Context(), sealing.id)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if !bytes.Equal(p.given, make([]byte, keySize)) {
 			t.Error("the slice that the custodian returned was not wiped")
 		}
-		if s.Close(); opening.key.Len() != keySize || opening.values == nil {
+		if s.Close(); opening.key.Len() != keySize || opening.valueAEAD == nil {
 			t.Error("a data key was wiped in use")
 		}
-		if s.cache.release(opening); opening.key.Len() != 0 || opening.values != nil {
+		if s.cache.release(opening); opening.key.Len() != 0 || opening.valueAEAD != nil {
 			t.Error("a data key was not wiped after its last use")
 		}
 	})
@@ -96,13 +96,13 @@ func TestCloseWipesWhatTheStoreRefuses(t *testing.T) {
 		}
 		var all [2]*dataKey
 		for i := range all {
-			if all[i], err = s.newest(t.Context(), 0); err != nil {
+			if all[i], err = s.acquireSealingKey(t.Context(), 0); err != nil {
 				t.Fatal(err)
 			}
-			s.cache.sealed(all[i])
+			s.cache.releaseAfterSeal(all[i])
 			if i == 0 {
 				p.fail(errors.New("no connection"))
-				s.cache.forget(all[0])
+				s.cache.evict(all[0])
 				virtualtime.Sleep(10 * time.Minute)
 				if synctest.Wait(); all[0].key.Len() != keySize {
 					t.Error("a data key that the store may lack was wiped")
@@ -113,12 +113,12 @@ func TestCloseWipesWhatTheStoreRefuses(t *testing.T) {
 		p.fail(errors.New("no connection"))
 		s.Close()
 		for _, d := range all {
-			if d.key.Len() != 0 || d.values != nil {
+			if d.key.Len() != 0 || d.valueAEAD != nil {
 				t.Error("a data key was not wiped")
 			}
 		}
-		if len(s.cache.made) != 0 {
-			t.Errorf("%d data keys are kept", len(s.cache.made))
+		if len(s.cache.generated) != 0 {
+			t.Errorf("%d data keys are kept", len(s.cache.generated))
 		}
 	})
 }
@@ -137,7 +137,7 @@ func TestAForgottenStreamKeepsNoDataKey(t *testing.T) {
 	for range 1000 {
 		runtime.GC()
 		s.cache.mu.Lock()
-		kept := len(s.cache.made)
+		kept := len(s.cache.generated)
 		s.cache.mu.Unlock()
 		if kept == 0 {
 			return
@@ -158,7 +158,7 @@ func TestTimeAsleepCountsForADataKey(t *testing.T) {
 		defer s.Close()
 		var slept atomic.Int64 // timers read it too
 		s.cache.now = func() time.Time { return time.Now().Add(time.Duration(slept.Load())) }
-		first, err := s.newest(t.Context(), 0)
+		first, err := s.acquireSealingKey(t.Context(), 0)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -168,7 +168,7 @@ func TestTimeAsleepCountsForADataKey(t *testing.T) {
 			t.Error("a data key is gone after ten minutes of an hour")
 		}
 		slept.Store(int64(2 * time.Hour))
-		second, err := s.newest(t.Context(), 0)
+		second, err := s.acquireSealingKey(t.Context(), 0)
 		if err != nil {
 			t.Fatal(err)
 		}

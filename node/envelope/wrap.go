@@ -12,9 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// wrapping is the additional data of wrapped data keys. It keeps anything else that the
+// wrapAdditionalData is the additional data of wrapped data keys. It keeps anything else that the
 // custodian's key encrypted from being accepted as a data key.
-const wrapping = "keycustodian envelope v1 data key"
+const wrapAdditionalData = "keycustodian envelope v1 data key"
 
 // keyTimeout is how long the custodian and the store may take for one data key. The context of
 // the first caller does not limit it, because other callers wait for the same answer. A wait
@@ -28,7 +28,7 @@ const keyTimeout = 30 * time.Second
 // by default an hour, and one minute more. In that time a custodian that was cut off may
 // still wrap data keys under the version, and a store may still be writing them.
 func KeyVersion(wrapped []byte) (uint32, error) {
-	version, _, err := cutWrapped(wrapped)
+	version, _, err := decodeWrapped(wrapped)
 	return version, err
 }
 
@@ -45,12 +45,12 @@ func (s *Sealer) Rewrap(ctx context.Context, wrapped []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	again, found, err := s.unwrap(ctx, rewrapped)
+	unwrapped, unwrappedID, err := s.unwrap(ctx, rewrapped)
 	if err != nil {
 		return nil, fmt.Errorf("envelope: rewrap: the new wrapped key cannot be unwrapped, keep the old one: %w", err)
 	}
-	again.Wipe()
-	if found != id {
+	unwrapped.Wipe()
+	if unwrappedID != id {
 		return nil, errors.New("envelope: rewrap: the new wrapped key contains another data key, keep the old one")
 	}
 	return rewrapped, nil
@@ -60,23 +60,23 @@ func (s *Sealer) wrap(ctx context.Context, key *secret.Bytes) ([]byte, error) {
 	plain := make([]byte, keySize) // a copy, because With's slice is valid only while the secret is
 	defer secret.Wipe(plain)
 	key.With(func(p []byte) { copy(plain, p) })
-	made, err := s.custodian.Encrypt(ctx, s.key, plain, []byte(wrapping))
+	response, err := s.custodian.Encrypt(ctx, s.key, plain, []byte(wrapAdditionalData))
 	if err != nil {
 		return nil, fmt.Errorf("envelope: wrap a data key under %s: %w", s.key, err)
 	}
-	if made.Version == 0 {
+	if response.Version == 0 {
 		return nil, fmt.Errorf("envelope: wrap a data key under %s: the custodian's answer has no version", s.key)
 	}
-	return appendWrapped(made.Version, made.Ciphertext), nil
+	return encodeWrapped(response.Version, response.Ciphertext), nil
 }
 
 func (s *Sealer) unwrap(ctx context.Context, wrapped []byte) (key *secret.Bytes, id [16]byte, err error) {
-	version, ciphertext, err := cutWrapped(wrapped)
+	version, ciphertext, err := decodeWrapped(wrapped)
 	if err != nil {
 		return nil, id, err
 	}
 	name := fmt.Sprintf("%s@%d", s.key, version)
-	plain, err := s.custodian.Decrypt(ctx, name, ciphertext, []byte(wrapping))
+	plain, err := s.custodian.Decrypt(ctx, name, ciphertext, []byte(wrapAdditionalData))
 	if errors.Is(err, hsm.ErrDecryption) || errors.Is(err, &api.Error{Code: api.CodeDecryption}) {
 		return nil, id, ErrOpen
 	}
@@ -84,54 +84,54 @@ func (s *Sealer) unwrap(ctx context.Context, wrapped []byte) (key *secret.Bytes,
 		return nil, id, fmt.Errorf("envelope: unwrap a data key with %s: %w", name, err)
 	}
 	key = secret.Take(plain)
-	if id, err = idOf(key); err != nil {
+	if id, err = deriveID(key); err != nil {
 		key.Wipe()
 		return nil, id, err
 	}
 	return key, id, nil
 }
 
-// newest returns the data key for new values, and makes a new one where a limit is reached or
-// the store does not keep the old one. The caller calls cache.sealed with it.
-func (s *Sealer) newest(ctx context.Context, bytes uint64) (*dataKey, error) {
+// acquireSealingKey returns the data key for new values, and makes a new one where a limit is reached or
+// the store does not keep the old one. The caller calls cache.releaseAfterSeal with it.
+func (s *Sealer) acquireSealingKey(ctx context.Context, bytes uint64) (*dataKey, error) {
 	for {
-		d, before, err := s.cache.forSealing(bytes)
+		d, action, err := s.cache.acquireForSeal(bytes)
 		if err != nil {
 			return nil, err
 		}
-		if before == fill {
-			s.begin(ctx, d)
+		if action == actionStore {
+			s.storeInBackground(ctx, d)
 		}
-		if d, err = s.cache.await(ctx, d); err != nil || before != check {
+		if d, err = s.cache.await(ctx, d); err != nil || action != actionCheck {
 			return d, err
 		}
-		if err = s.check(ctx, d); err == nil {
+		if err = s.checkRow(ctx, d); err == nil {
 			return d, nil
 		}
 		if ctx.Err() != nil {
 			s.cache.release(d)
 			return nil, err
 		}
-		s.cache.replace(d)
+		s.cache.releaseAndStopSealing(d)
 	}
 }
 
-// errWaits ends a fetch for several callers that would wait for approvals.
-var errWaits = errors.New("envelope: the data key needs approvals")
+// errNeedsApprovals ends a fetch for several callers that would wait for approvals.
+var errNeedsApprovals = errors.New("envelope: the data key needs approvals")
 
-// stored returns the data key with this ID. The caller releases it.
+// acquireKeyByID returns the data key with this ID. The caller releases it.
 //
 // Callers share one fetch, but no wait for approvals: each has its own reason and its own deadline.
 // So each asks for them by itself, and the first to get the data key puts it into the cache.
-func (s *Sealer) stored(ctx context.Context, id [16]byte) (*dataKey, error) {
+func (s *Sealer) acquireKeyByID(ctx context.Context, id [16]byte) (*dataKey, error) {
 	var approved *secret.Bytes
 	for {
-		d, missing, err := s.cache.forOpening(id)
+		d, missing, err := s.cache.acquireForOpen(id)
 		switch own := approved; {
 		case err == nil && missing && own != nil:
-			s.cache.fill(ctx, d, func(context.Context) (*secret.Bytes, error) { return own, nil })
+			s.cache.load(ctx, d, func(context.Context) (*secret.Bytes, error) { return own, nil })
 		case err == nil && missing:
-			go s.cache.fill(ctx, d, func(ctx context.Context) (*secret.Bytes, error) { return s.fetchAtOnce(ctx, id) })
+			go s.cache.load(ctx, d, func(ctx context.Context) (*secret.Bytes, error) { return s.fetchWithoutWaiting(ctx, id) })
 		case own != nil:
 			own.Wipe()
 		}
@@ -139,27 +139,27 @@ func (s *Sealer) stored(ctx context.Context, id [16]byte) (*dataKey, error) {
 			return nil, err
 		}
 		d, err = s.cache.await(ctx, d)
-		if !errors.Is(err, errWaits) && (missing || !errors.Is(err, &api.Error{Code: api.CodeUnapproved})) {
+		if !errors.Is(err, errNeedsApprovals) && (missing || !errors.Is(err, &api.Error{Code: api.CodeUnapproved})) {
 			return d, err
 		}
-		alone, cancel := approvalwait.WithTimeout(ctx, keyTimeout)
-		approved, err = s.fetch(alone, id)
+		fetchCtx, cancel := approvalwait.WithTimeout(ctx, keyTimeout)
+		approved, err = s.fetch(fetchCtx, id)
 		if cancel(); err != nil {
 			return nil, err
 		}
 	}
 }
 
-// fetchAtOnce is fetch, but returns errWaits instead of waiting for approvals.
-func (s *Sealer) fetchAtOnce(ctx context.Context, id [16]byte) (*secret.Bytes, error) {
+// fetchWithoutWaiting is fetch, but returns errNeedsApprovals instead of waiting for approvals.
+func (s *Sealer) fetchWithoutWaiting(ctx context.Context, id [16]byte) (*secret.Bytes, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	key, err := s.fetch(approvalwait.WithObserver(ctx, func() func() {
-		cancel(errWaits)
+		cancel(errNeedsApprovals)
 		return func() {}
 	}), id)
-	if err != nil && context.Cause(ctx) == errWaits {
-		return nil, errWaits
+	if err != nil && context.Cause(ctx) == errNeedsApprovals {
+		return nil, errNeedsApprovals
 	}
 	return key, err
 }
@@ -170,11 +170,11 @@ func (s *Sealer) fetch(ctx context.Context, id [16]byte) (*secret.Bytes, error) 
 	if err != nil {
 		return nil, fmt.Errorf("envelope: look up a data key: %w", err)
 	}
-	key, found, err := s.unwrap(ctx, wrapped)
+	key, unwrappedID, err := s.unwrap(ctx, wrapped)
 	if err != nil {
 		return nil, err
 	}
-	if found != id {
+	if unwrappedID != id {
 		key.Wipe()
 		return nil, ErrOpen
 	}
