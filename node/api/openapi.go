@@ -5,6 +5,6 @@ import _ "embed"
 //go:embed openapi.json
 var document []byte
 
-// Document is the OpenAPI 3.1 description of all routes, as JSON. It is made from [Routes]
-// and the types' own comments, and a test fails where they differ.
+// Document returns the OpenAPI 3.1 description of all routes, as JSON. It is generated from [Routes] and
+// the doc comments of this package's types, and a test fails if it is out of date.
 func Document() []byte { return append([]byte(nil), document...) }

@@ -2,99 +2,99 @@ package api
 
 import "time"
 
-// OperatorKey is an operator: a public key with a name.
+// OperatorKey is the name and public key of an operator or approver.
 type OperatorKey struct {
-	// Name for people, [a-z0-9][a-z0-9-]{0,62}.
+	// Name is a human-readable name that matches [a-z0-9][a-z0-9-]{0,62}.
 	Name string `json:"name"`
 	// Public is the key's DER SubjectPublicKeyInfo: Ed25519 or ECDSA P-256.
 	Public []byte `json:"public"`
-	// Fingerprint of the key; ignored in requests.
+	// Fingerprint is the key's fingerprint. It is ignored in requests.
 	Fingerprint string `json:"fingerprint,omitempty"`
 }
 
-// OperatorSet has the operators who may approve ceremonies.
+// OperatorSet lists the operators who may approve ceremonies.
 type OperatorSet struct {
-	// Number of the set: 1 at init, and one higher after each govern ceremony.
+	// Number is the set's sequence number. It starts at 1, and each govern ceremony increments it.
 	Number uint64 `json:"number"`
-	// Digest of the set, 64 hexadecimal digits.
+	// Digest is the digest of the set, as 64 hexadecimal digits.
 	Digest string `json:"digest"`
-	// Approvals is how many must approve a ceremony.
+	// Approvals is the number of operators who must approve a ceremony.
 	Approvals int           `json:"approvals"`
 	Operators []OperatorKey `json:"operators"`
 }
 
-// GovernChain has the changes that led from one operator set to another.
+// GovernChain is the sequence of signed changes that led from one operator set to another.
 type GovernChain struct {
 	Records []GovernRecord `json:"records"`
 }
 
 // GovernRecord is one change of the operator set, with its proof.
 type GovernRecord struct {
-	// Number of the set that resulted.
+	// Number is the number of the resulting set.
 	Number uint64 `json:"number"`
-	// Open is the exact bytes that operators of the previous set signed.
+	// Open is the ceremony request: the exact bytes that operators of the previous set signed.
 	Open []byte `json:"open"`
-	// Approvals are their signatures.
+	// Approvals are the signatures of those operators.
 	Approvals []Approval `json:"approvals"`
 }
 
-// ChainQuery asks for the records after a known set.
+// ChainQuery requests the changes that followed a known operator set.
 type ChainQuery struct {
 	// After is the number of the set that the caller has pinned.
 	After uint64 `query:"after"`
 }
 
-// GovernRequest opens a govern ceremony: a change of the operator set, of the
-// approvals needed or of the policy.
+// GovernRequest opens a govern ceremony, which changes the operators, the number of required approvals or
+// the policy.
 type GovernRequest struct {
-	// Number of the set that the change applies to. The request is refused with conflict
-	// where another set is in force.
+	// Number is the number of the set to change. If that set is not current, the request fails with the code
+	// "conflict".
 	Number uint64 `json:"number"`
-	// Add are operators to add.
+	// Add lists the operators to add.
 	Add []OperatorKey `json:"add,omitempty"`
-	// Remove are fingerprints of operators to remove.
+	// Remove lists the fingerprints of the operators to remove.
 	Remove []string `json:"remove,omitempty"`
-	// Approvals is how many operators must approve from then on; 0 keeps the number.
+	// Approvals is the new number of operators who must approve a ceremony. Zero leaves it unchanged.
 	Approvals int `json:"approvals,omitempty"`
-	// Policy replaces the whole policy; none keeps it.
+	// Policy replaces the whole policy. If it is omitted, the policy is unchanged.
 	Policy *Policy `json:"policy,omitempty"`
-	// IfChanged opens nothing, and answers with the code "unchanged", if all this is already in force.
-	// Without it such a ceremony voids all open ones, as any change does.
+	// IfChanged makes a request that would change nothing fail with the code "unchanged", without opening a
+	// ceremony. Otherwise such a ceremony invalidates all open ceremonies, as a real change does.
 	IfChanged bool `json:"if_changed,omitempty"`
 	CeremonyTerms
 }
 
-// Client is a user, an auditor or an approver.
+// Client is a registered caller other than an operator: a user, an auditor, an approver or a backup fetcher.
 type Client struct {
-	// Name for people, unique among clients.
+	// Name is a human-readable name that is unique among clients.
 	Name string `json:"name"`
-	// Fingerprint of its key or token, or of the login that it was added with.
+	// Fingerprint identifies the client's key or token, or the login with which the client was added.
 	Fingerprint string `json:"fingerprint"`
 	// Role is "user", "auditor", "approver" or "fetcher".
 	Role Who `json:"role"`
 	// Public is the key of an approver: its DER SubjectPublicKeyInfo.
 	Public []byte `json:"public,omitempty"`
-	// Prefixes of the names of the keys that a user may use; "" is every key.
+	// Prefixes limits a user to the keys whose names start with one of these strings. "" matches every key.
 	Prefixes []string `json:"prefixes,omitempty"`
-	// Verbs are what a user may do under its prefixes.
+	// Verbs are the actions that a user may perform on those keys.
 	Verbs []Verb `json:"verbs,omitempty"`
 	// Limits restrict how often and when a user uses keys.
 	Limits []Limit `json:"limits,omitempty"`
-	// Auth is "token" or "login"; absent for a client with a key.
+	// Auth is "token" or "login". It is omitted for a client that authenticates with a key.
 	Auth ClientAuth `json:"auth,omitempty"`
-	// Login says which JWTs log in as this client.
+	// Login specifies which JWTs authenticate as this client.
 	Login *LoginBinding `json:"login,omitempty"`
-	// EndsAt is the time from which the client has no rights; absent if it has no end.
+	// EndsAt is when the client expires and loses its permissions. It is omitted if the client never expires.
 	EndsAt *time.Time `json:"ends_at,omitempty"`
-	// Ended is set if that time has come.
+	// Ended is true if the client has expired.
 	Ended bool `json:"ended,omitempty"`
-	// AddedAt is when it was added.
+	// AddedAt is when the client was added.
 	AddedAt time.Time `json:"added_at"`
-	// Added says who added it; null if that is not known.
+	// Added records who added the client. It is omitted if that is unknown.
 	Added *Act `json:"added,omitempty"`
-	// Granted says who last gave it rights; null if that is not known.
+	// Granted records who last granted permissions to the client. It is omitted if that is unknown.
 	Granted *Act `json:"granted,omitempty"`
-	// AuditPending is set in the answer to a limit that was set although a required audit sink fails.
+	// AuditPending is true in the response to a request that set a limit although a required audit sink is failing.
 	AuditPending bool `json:"audit_pending,omitempty"`
 }
 
@@ -113,42 +113,44 @@ type RemovedClients struct {
 type RemovedClient struct {
 	// Name is the name that the client had. It is absent if a restore has lost it.
 	Name string `json:"name,omitempty"`
-	// Fingerprint of its key, token or login.
+	// Fingerprint identifies the client's key, token or login.
 	Fingerprint string `json:"fingerprint"`
 }
 
-// ClientAddRequest adds a client. A token, a login and an end need command version 11.
+// ClientAddRequest adds a client. Tokens, logins and expiry times require command version 11.
 type ClientAddRequest struct {
-	// Name for people, [a-z0-9][a-z0-9._-]{0,62}, unique among clients. That of an approver has no . or _.
+	// Name is a human-readable name that matches [a-z0-9][a-z0-9._-]{0,62} and is unique among clients. An
+	// approver's name must not contain "." or "_".
 	Name string `json:"name"`
 	// Public is the key's DER SubjectPublicKeyInfo. It is empty for a token or a login.
 	Public []byte `json:"public"`
 	// Role is "user", "auditor", "approver" or "fetcher".
 	Role Who `json:"role"`
-	// Prefixes of the names of the keys that a user may use; "" is every key.
+	// Prefixes limits a user to the keys whose names start with one of these strings. "" matches every key.
 	Prefixes []string `json:"prefixes,omitempty"`
-	// Verbs are what a user may do under its prefixes.
+	// Verbs are the actions that a user may perform on those keys.
 	Verbs []Verb `json:"verbs,omitempty"`
-	// Limits hold for a user from the start. They need command version 11.
+	// Limits are a user's initial limits. They require command version 11.
 	Limits []Limit `json:"limits,omitempty"`
-	// Auth is "token" or "login"; absent for a client with a key.
+	// Auth is "token" or "login". It is omitted for a client that authenticates with a key.
 	Auth ClientAuth `json:"auth,omitempty"`
-	// Fingerprint of a token, in hexadecimal: SHA-256 of "keycustodian v1 client token", a zero byte, the 16 bytes of
-	// the cluster's ID, and the token. The caller draws the token, with 256 random bits after "kct1.".
-	// For a user or auditor with a key, it can take the place of Public: SHA-256 of that.
+	// Fingerprint identifies a client token. It is the hexadecimal SHA-256 of the concatenation of
+	// "keycustodian v1 client token", a zero byte, the 16-byte cluster ID and the token. The caller generates
+	// the token, which has 256 random bits after the prefix "kct1.". For a user or auditor with a key,
+	// Fingerprint can be sent instead of Public, and is then the SHA-256 of Public.
 	Fingerprint string `json:"fingerprint,omitempty"`
-	// Login says which JWTs log in as this client.
+	// Login specifies which JWTs authenticate as this client.
 	Login *LoginBinding `json:"login,omitempty"`
-	// EndsAt is the time from which the client has no rights; absent if it has no end.
+	// EndsAt is when the client expires and loses its permissions. By default, a client never expires.
 	EndsAt *time.Time `json:"ends_at,omitempty"`
-	// ValidForSeconds, in place of EndsAt, counts from when the change is made, which is after any approvals.
+	// ValidForSeconds is an alternative to EndsAt. The period starts when the client is added, after any approvals.
 	ValidForSeconds int64 `json:"valid_for_seconds,omitempty"`
-	// Revive allows a token that was removed. Without it, such a token is refused under any name, with the cause
-	// "token_removed".
+	// Revive permits a previously removed token to be added again. Otherwise such a token is rejected under any
+	// name, with the cause "token_removed".
 	Revive bool `json:"revive,omitempty"`
 }
 
-// ClientRemoveRequest removes a client and cuts its connections.
+// ClientRemoveRequest removes a client and closes its connections.
 type ClientRemoveRequest struct {
 	// Client is a name or a fingerprint.
 	Client string `json:"client"`

@@ -1,25 +1,25 @@
 package api
 
-// Policy has the rules for all keys and sharings that do not set their own. A govern ceremony
-// changes it.
+// Policy holds the cluster-wide settings, including the defaults for keys and sharings. It is changed by a
+// govern ceremony.
 type Policy struct {
-	// Copies is how many devices hold a key before it is acknowledged, at least 1.
+	// Copies is the number of devices that must hold a key before it is acknowledged. It must be at least 1.
 	Copies int `json:"copies"`
-	// StaleForSeconds is how long a node without a quorum still uses keys, by the last state
-	// that it saw; 0 is not at all.
+	// StaleForSeconds is how long a node that has lost the quorum continues to serve key operations from its
+	// last known state. Zero means not at all.
 	StaleForSeconds int64 `json:"stale_for_seconds"`
-	// DeleteAfterSeconds is the wait before a deletion that does not set its own, at least 1.
+	// DeleteAfterSeconds is the default delay before a deleted key version is destroyed. It must be at least 1.
 	DeleteAfterSeconds int64 `json:"delete_after_seconds"`
-	// Threshold is the lowest threshold that later sharings may have; 0 is the majority.
+	// Threshold is the minimum threshold of future sharings. Zero means a majority.
 	Threshold int `json:"threshold"`
-	// Legacy are the legacy key types that may be made: rsa-1024, ecdsa-p192.
+	// Legacy lists the legacy key types that may be created. The possible entries are "rsa-1024" and "ecdsa-p192".
 	Legacy []string `json:"legacy"`
-	// DualControl makes as many operators as a ceremony needs approve what gives rights or destroys. An answer
-	// leaves it out if it is off. A request that leaves it out keeps it as it is.
+	// DualControl requires changes that grant access or are destructive to be approved by as many operators as
+	// a ceremony. A response omits it if it is off. A request that omits it leaves it unchanged.
 	DualControl *bool `json:"dual_control,omitempty"`
-	// Rebuilding is true until the operators have finished the rebuild with which the cluster began. No key is used
-	// or generated until then. An answer leaves it out if it is off. A request that leaves it out keeps it as it is,
-	// and false ends the rebuild. It cannot be turned on.
+	// Rebuilding is true in a cluster that was created by a rebuild, until the operators finish the rebuild. No
+	// key is used or generated until then. A response omits it if it is off. A request that omits it leaves it
+	// unchanged, and false finishes the rebuild. It cannot be turned on.
 	Rebuilding *bool `json:"rebuilding,omitempty"`
 	// RequireAudit makes a node without a required audit sink refuse key operations and audited changes. A response
 	// omits it if it is off. A request that omits it leaves it unchanged. It requires command version 13, and can be

@@ -1,35 +1,36 @@
 package api
 
-// PrivateImportRequest opens the ceremony that imports private keys which are not wrapped under the
-// DKEK. It has no secret. This takes command version 9.
+// PrivateImportRequest opens a ceremony to import private keys that are not wrapped under the DKEK. It
+// contains no secret: the keys follow in a PrivateKeysRequest. It requires command version 9.
 type PrivateImportRequest struct {
-	// Name of the key. If there is none, it is made. Otherwise its oldest version must have been
-	// imported, and the request has no usage, labels, copies, clients or legacy.
+	// Name is the name of the key, which is created if it does not exist. If it exists, its oldest version must
+	// have been imported, and the request must omit Usage, Labels, Copies, Clients and Legacy.
 	Name string `json:"name"`
-	// Type of all the keys.
+	// Type is the key type of all imported versions.
 	Type string `json:"type"`
-	// Keys are up to 100 versions, ascending.
+	// Keys lists up to 100 versions to import, in ascending order.
 	Keys []ImportedKey `json:"keys"`
-	// Node gets the keys: its name or ID. Empty chooses one, with a software device if there is one.
+	// Node is the name or ID of the node that receives the keys. If it is empty, a node is chosen
+	// automatically, preferably one with a software device.
 	Node string `json:"node,omitempty"`
-	// Usage restricts the key; empty is the default for a new key of its type.
+	// Usage is what the key may be used for. Empty means the default for a new key of this type.
 	Usage []Verb `json:"usage,omitempty"`
-	// Labels for people and filters.
+	// Labels are user-defined metadata, by which keys can be filtered.
 	Labels map[string]string `json:"labels,omitempty"`
-	// Copies is how many devices must hold the key before it is acknowledged; 0 is the
-	// cluster's policy.
+	// Copies is the number of devices that must hold the key before it is acknowledged. Zero means the number
+	// in the cluster's policy.
 	Copies int `json:"copies,omitempty"`
-	// Clients are the fingerprints that alone may use it; empty is every client whose role
-	// allows it.
+	// Clients restricts the key to the callers with these fingerprints. Empty means every client whose
+	// permissions cover the key.
 	Clients []string `json:"clients,omitempty"`
 	// Legacy permits weak types, SHA-1 and MD5.
 	Legacy bool `json:"legacy,omitempty"`
 	CeremonyTerms
 }
 
-// ImportedKey names one key of an import.
+// ImportedKey identifies one of the private keys to import.
 type ImportedKey struct {
-	// Version is the number that it gets, which must be free.
+	// Version is the version number to assign to the key. The number must be unused.
 	Version uint32 `json:"version"`
 	// Source identifies the key, in hexadecimal: see "Private keys of an import" in docs/format.md.
 	Source string `json:"source"`
@@ -37,8 +38,8 @@ type ImportedKey struct {
 
 // PrivateKeysRequest sends the keys of an import to the node that imports them.
 type PrivateKeysRequest struct {
-	// Ceremony is the import's ID, in full.
+	// Ceremony is the full ID of the import ceremony.
 	Ceremony string `json:"ceremony"`
-	// Sealed has the keys, encrypted to the recipient that the ceremony names.
+	// Sealed contains the private keys, encrypted to the recipient key that the ceremony specifies.
 	Sealed []byte `json:"sealed"`
 }

@@ -1,23 +1,26 @@
 package api
 
-// ProfileKind says which call stacks a profile counts.
+// ProfileKind selects the call stacks that a profile records.
 type ProfileKind string
 
 const (
-	ProfileCPU       ProfileKind = "cpu"       // those that run, sampled over some seconds
-	ProfileGoroutine ProfileKind = "goroutine" // those of all goroutines, at one moment
+	ProfileCPU       ProfileKind = "cpu"       // stacks of running code, sampled over a period
+	ProfileGoroutine ProfileKind = "goroutine" // stacks of all goroutines at one moment
 )
 
-// MaxProfileSeconds is the duration of the longest CPU profile.
+// MaxProfileSeconds is the maximum duration of a CPU profile.
 const MaxProfileSeconds = 60
 
-// ProfileRequest asks for a profile of the node's process.
+// ProfileRequest requests a runtime profile of the node's process.
 type ProfileRequest struct {
-	Kind    ProfileKind `json:"kind"`              // cpu or goroutine
-	Seconds int         `json:"seconds,omitempty"` // only for cpu: 1 to 60
+	// Kind is "cpu" or "goroutine".
+	Kind ProfileKind `json:"kind"`
+	// Seconds is the duration of a CPU profile, from 1 to 60. It applies only to that kind.
+	Seconds int `json:"seconds,omitempty"`
 }
 
-// Profile has call stacks and their counts, and no memory contents.
+// Profile is a runtime profile. It contains call stacks and their counts, but no memory contents.
 type Profile struct {
-	Pprof []byte `json:"pprof"` // the file that go tool pprof reads
+	// Pprof is the profile in the format that "go tool pprof" reads.
+	Pprof []byte `json:"pprof"`
 }

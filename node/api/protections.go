@@ -2,34 +2,38 @@ package api
 
 import "time"
 
-// Protection is one row of the table of what the cluster protects. See docs/tasks/monitoring.md.
+// Protection assesses one of the cluster's safeguards, such as its backups. It is one row of the
+// protections table in the status. See docs/tasks/monitoring.md.
 type Protection struct {
 	Name  ProtectionName  `json:"name"`
 	State ProtectionState `json:"state"`
-	// Count and Names depend on the row. See the constants of ProtectionName, or docs/tasks/monitoring.md.
+	// Count and Names have a different meaning in each row. See the ProtectionName constants or
+	// docs/tasks/monitoring.md.
 	Count int      `json:"count"`
 	Names []string `json:"names,omitempty"`
-	// Text says what was found.
+	// Text describes the finding.
 	Text string `json:"text"`
-	// Remedy says what to do about a row that is bad.
+	// Remedy describes how to fix a row whose state is "bad".
 	Remedy string `json:"remedy,omitempty"`
 	// Recommendation describes how a row that is good could be strengthened.
 	Recommendation string `json:"recommendation,omitempty"`
 }
 
-// ProtectionName names a row. Later releases may add rows.
+// ProtectionName identifies a row of the protections table. Later releases may add rows.
 type ProtectionName string
 
-// The rows, with the meaning of their Count and Names.
+// These are the rows of the protections table. Each comment describes what the row's Count and Names refer
+// to. Members without a required audit sink or a Transit port are reported only if another member has one
+// or, in the case of the sink, if the policy requires it.
 const (
-	ProtectionPlans          ProtectionName = "plans"           // the plans that stopped half way, by ID
-	ProtectionKeyDevices     ProtectionName = "key_devices"     // the key versions without a working device
+	ProtectionPlans          ProtectionName = "plans"           // plans that stopped partway, by ID
+	ProtectionKeyDevices     ProtectionName = "key_devices"     // key versions without a working device
 	ProtectionFailures       ProtectionName = "failures"        // how many more nodes can be lost
-	ProtectionRequiredSinks  ProtectionName = "required_sinks"  // the members without a required sink, if others have one or the policy requires it
-	ProtectionTransitPort    ProtectionName = "transit_port"    // the members without a Transit port, if others have one
-	ProtectionScratchDevices ProtectionName = "scratch_devices" // the holders with hardware and no scratch device
+	ProtectionRequiredSinks  ProtectionName = "required_sinks"  // members without a required audit sink
+	ProtectionTransitPort    ProtectionName = "transit_port"    // members without a Transit port
+	ProtectionScratchDevices ProtectionName = "scratch_devices" // holders with hardware but no scratch device
 	ProtectionDKEKAccess     ProtectionName = "dkek_access"     // all people with an escrow share
-	ProtectionBackups        ProtectionName = "backups"         // the key versions made after the newest backup
+	ProtectionBackups        ProtectionName = "backups"         // key versions created after the newest backup
 )
 
 // ProtectionState is "good", "bad" or "unknown".
@@ -39,82 +43,87 @@ type ProtectionState string
 const (
 	ProtectionGood    ProtectionState = "good"
 	ProtectionBad     ProtectionState = "bad"
-	ProtectionUnknown ProtectionState = "unknown" // nothing bad is known, but some facts are missing
+	ProtectionUnknown ProtectionState = "unknown" // no problem is known, but some information is missing
 )
 
 // NodeSettings are the settings of one node on which the whole cluster relies.
 type NodeSettings struct {
-	// RequiredSink is true if it has a required audit sink.
+	// RequiredSink is true if the node has a required audit sink.
 	RequiredSink bool `json:"required_sink"`
-	// TransitPort is true if it serves Vault's Transit API.
+	// TransitPort is true if the node serves Vault's Transit API.
 	TransitPort bool `json:"transit_port"`
 	// Scratch is true if a scratch device is configured. That device need not be plugged in.
 	Scratch bool `json:"scratch"`
-	// BackupEverySeconds is the interval of its scheduled backups; 0 if it writes none.
+	// BackupEverySeconds is the interval of the node's scheduled backups, or 0 if it has none.
 	BackupEverySeconds int64 `json:"backup_every_seconds"`
 }
 
-// KeyClass counts the key versions that the same devices can use, without destroyed ones.
+// KeyClass is a group of key versions that the same devices can use. Destroyed versions are excluded.
 type KeyClass struct {
-	// Type is the type of their keys.
+	// Type is the key type of the versions.
 	Type string `json:"type"`
-	// BlobKind is the format in which they are wrapped.
+	// BlobKind is the format of their wrapped keys.
 	BlobKind string `json:"blob_kind"`
-	// Versions is their number.
+	// Versions is the number of versions in the group.
 	Versions int `json:"versions"`
-	// Nodes are the IDs of the members whose devices work, and hold them or can load them.
+	// Nodes are the IDs of the members with a working device that holds the versions or can load them.
 	Nodes []string `json:"nodes,omitempty"`
 }
 
-// QuarantinedKeys are key versions that the cluster's state does not have, and that the devices of the same members
-// hold in quarantine. A restore leaves the versions that were created after its backup there.
+// QuarantinedKeys is a group of key versions that are missing from the cluster's state, and are quarantined
+// in the devices of the same members. After a restore, this applies to the versions created since the
+// backup.
 type QuarantinedKeys struct {
-	// Labels are the labels of up to ten of them, such as "payroll@1".
+	// Labels are the labels of up to ten of the versions, such as "payroll@1".
 	Labels []string `json:"labels,omitempty"`
-	// More is true if there are further ones.
+	// More is true if the group has more versions than Labels lists.
 	More bool `json:"more,omitempty"`
 	// Nodes are the IDs of the members whose devices hold them, as each member last reported.
 	Nodes []string `json:"nodes"`
 }
 
-// DKEKFiles are the files of one escrow or export. Only a rekey makes them useless for new keys and backups.
+// DKEKFiles describes the share files from one escrow or export of the DKEK. Until the next rekey, these
+// files also give access to new keys and backups.
 type DKEKFiles struct {
-	// Ceremony is the ID of the ceremony that made them.
+	// Ceremony is the ID of the ceremony that created the files.
 	Ceremony string `json:"ceremony"`
-	// At is when that was.
+	// At is the time of that ceremony.
 	At time.Time `json:"at"`
-	// KCV is the check value of their DKEK.
+	// KCV is the key check value of the DKEK that the files reconstruct.
 	KCV string `json:"kcv"`
-	// Threshold is how many of People can assemble the DKEK. An export has neither.
+	// Threshold is how many of People are needed to reconstruct the DKEK. Both fields are omitted for an export.
 	Threshold int      `json:"threshold,omitempty"`
 	People    []string `json:"people,omitempty"`
-	// Recipients has the age recipient of each of People. It is left out if a release before 0.5.0 has forgotten them.
+	// Recipients maps each of People to their age recipient (public key). It is omitted if a release before
+	// 0.5.0 has discarded this information.
 	Recipients map[string]string `json:"recipients,omitempty"`
-	// FormerOperators are those of People whose operator key has been removed since then, even if they have a new one.
+	// FormerOperators are the entries of People whose operator key has since been removed, even if they have a
+	// new one.
 	FormerOperators []string `json:"former_operators,omitempty"`
-	// Unfinished says that the ceremony has not succeeded, so that some files may not exist.
+	// Unfinished is true if the ceremony has not succeeded, so some files may not exist.
 	Unfinished bool `json:"unfinished,omitempty"`
 }
 
-// BackupGap describes the key versions that were made after the newest known backup.
+// BackupGap describes the key versions that were created after the newest known backup.
 type BackupGap struct {
-	// Versions is their number.
+	// Versions is the number of such versions.
 	Versions int `json:"versions"`
-	// AtLeast says that there may be more, because the state's audit records do not reach back to the backup.
+	// AtLeast is true if Versions is a lower bound, because the audit records in the replicated state do not go
+	// back as far as the backup.
 	AtLeast bool `json:"at_least,omitempty"`
-	// Since is when the first one was made. With AtLeast it is the time of the backup.
+	// Since is when the first of the versions was created. If AtLeast is true, it is the time of the backup.
 	Since time.Time `json:"since"`
 }
 
-// StoppedPlan is a plan with finished and unfinished steps, whose author's program does not run.
+// StoppedPlan is a partly completed plan whose author's program is not running.
 type StoppedPlan struct {
-	// ID is the SHA-256 of its document.
+	// ID is the SHA-256 of the plan document.
 	ID string `json:"id"`
-	// Author is the name of the operator who made it.
+	// Author is the name of the operator who created the plan.
 	Author string `json:"author"`
-	// Intention is the author's own description.
+	// Intention is the author's description of the plan.
 	Intention string `json:"intention"`
-	// Done is how many of its Steps are finished.
+	// Done is the number of completed steps, out of a total of Steps.
 	Done  int `json:"done"`
 	Steps int `json:"steps"`
 }

@@ -8,8 +8,8 @@ import (
 	"unicode/utf8"
 )
 
-// EncodeQuery turns a struct with `query` tags into URL values; zero fields are
-// left out.
+// EncodeQuery converts a struct with `query` tags, or a pointer to one, into URL values. It omits fields
+// that have the zero value.
 func EncodeQuery(query any) url.Values {
 	values := url.Values{}
 	v := reflect.Indirect(reflect.ValueOf(query))
@@ -24,8 +24,8 @@ func EncodeQuery(query any) url.Values {
 	return values
 }
 
-// DecodeQuery fills the struct that query points to. It refuses an unknown name, a name that
-// is given twice and a value of the wrong type.
+// DecodeQuery parses URL values into the struct that query points to. It returns an error for an unknown or
+// repeated parameter, and for a value that is not UTF-8 or does not match its field's type.
 func DecodeQuery(values url.Values, query any) error {
 	v := reflect.ValueOf(query).Elem()
 	fields := map[string]reflect.Value{}

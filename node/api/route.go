@@ -2,20 +2,20 @@ package api
 
 import "slices"
 
-// Who is a kind of caller.
+// Who is the role of a caller.
 type Who string
 
 const (
-	Anyone   Who = "anyone"   // needs no client certificate
-	Operator Who = "operator" // a key of the operator set; may do what a user may
-	User     Who = "user"     // a client with prefixes and verbs
-	Auditor  Who = "auditor"  // a client that reads
-	Approver Who = "approver" // a client that approves for the keys whose rules name it
+	Anyone   Who = "anyone"   // any caller, even without a client certificate
+	Operator Who = "operator" // a member of the operator set, who may also do whatever a user may
+	User     Who = "user"     // a client that uses keys, within its prefixes and verbs
+	Auditor  Who = "auditor"  // a client with read-only access
+	Approver Who = "approver" // a client that approves operations on the keys whose rules list it
 	Fetcher  Who = "fetcher"  // a client that only fetches backups
-	Socket   Who = "socket"   // the node's own unix socket
+	Socket   Who = "socket"   // a caller on the node's Unix socket
 )
 
-// Verb is what a user may do with keys under its prefixes.
+// Verb is an action that a user can be permitted to perform on the keys that match its prefixes.
 type Verb string
 
 const (
@@ -27,8 +27,8 @@ const (
 	VerbDerive  Verb = "derive"
 	VerbMAC     Verb = "mac"
 	VerbRotate  Verb = "rotate"
-	VerbManage  Verb = "manage" // enable, disable, delete, undelete, labels, certificates
-	VerbList    Verb = "list"   // list, show, public
+	VerbManage  Verb = "manage" // enable, disable, delete and undelete keys, and set labels and certificates
+	VerbList    Verb = "list"   // list and show keys, and read public keys
 	VerbRandom  Verb = "random"
 )
 
@@ -38,40 +38,39 @@ func Verbs() []Verb {
 		VerbRotate, VerbManage, VerbList, VerbRandom}
 }
 
-// Route is one request that the API answers.
+// Route describes one endpoint of the API.
 type Route struct {
 	// Name identifies the route in code, and in the OpenAPI document as operationId.
 	Name string
 	// Method and Path are matched exactly; no path has a variable part.
 	Method, Path string
-	// Who lists the callers that may use the route. Any other caller gets [CodeForbidden],
-	// one without an identity [CodeUnauthenticated].
+	// Who lists the roles that may use the route. Any other caller receives [CodeForbidden], or
+	// [CodeUnauthenticated] if it has no identity.
 	Who []Who
-	// Verb is the right that a user needs for the key.
+	// Verb is the permission that a user must have for the key.
 	Verb Verb
-	// Query is a zero struct with `query` tags, or nil.
+	// Query is the zero value of the struct whose `query` tags define the URL parameters, or nil.
 	Query any
-	// Request is a zero struct for the JSON body, or nil.
+	// Request is the zero value of the struct for the JSON request body, or nil.
 	Request any
-	// Secrets names the secrets of a body of [TypeSecrets], in their order.
+	// Secrets names, in order, the secrets in a request body of type [TypeSecrets].
 	Secrets []string
-	// Response is a zero struct for the JSON answer; nil where no struct describes the
-	// answer.
+	// Response is the zero value of the struct for the JSON response, or nil if no struct describes the response.
 	Response any
-	// Changes is set where the request alters replicated state or a device. Such a request
-	// carries a request ID.
+	// Changes marks a request that modifies the replicated state or a device, and must carry a request ID in
+	// [HeaderRequest].
 	Changes bool
-	// Doing says in a few words what a caller waits for, such as "adding the client". It is empty
-	// for health, metrics and the OpenAPI document, which people do not wait for.
+	// Doing is a short progress message, such as "adding the client". It is empty for the health, metrics and
+	// OpenAPI routes, which are not used interactively.
 	Doing string
-	// Doc says in a sentence or two what the route does.
+	// Doc summarises the route for the OpenAPI document and the reference page.
 	Doc string
 }
 
-// Pattern is the route in the form of net/http: "POST /v1/key/sign".
+// Pattern returns the route's pattern in the syntax of net/http, such as "POST /v1/key/sign".
 func (r Route) Pattern() string { return r.Method + " " + r.Path }
 
-// May reports whether this kind of caller may use the route at all.
+// May reports whether callers with the given role may use the route. It does not check verbs or prefixes.
 func (r Route) May(who Who) bool {
 	return slices.Contains(r.Who, who) || slices.Contains(r.Who, Anyone)
 }

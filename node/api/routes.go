@@ -7,19 +7,20 @@ const (
 	post = http.MethodPost
 )
 
-// Routes is the table of all routes.
+// Routes returns the table of all routes.
 func Routes() []Route {
 	var all []Route
 	for _, part := range [][]Route{
-		healthRoutes(), clusterRoutes(), peopleRoutes(), deviceRoutes(), ceremonyRoutes(), keyRoutes(), ruleRoutes(), keyOperationRoutes(),
-		planRoutes(), setupRoutes(),
+		healthRoutes(), clusterRoutes(), peopleRoutes(), deviceRoutes(), ceremonyRoutes(),
+		keyRoutes(), ruleRoutes(), keyOperationRoutes(), planRoutes(), setupRoutes(),
 	} {
 		all = append(all, part...)
 	}
 	return all
 }
 
-// These are the callers that several routes share.
+// These functions return the sets of roles that several routes share. Each returns a new slice, so a route
+// can append to it.
 func usersAndReaders() []Who { return []Who{Operator, User, Auditor, Socket} }
 func readers() []Who         { return []Who{Operator, Auditor, Socket} }
 func operators() []Who       { return []Who{Operator} }
@@ -27,7 +28,7 @@ func users() []Who           { return []Who{Operator, User} }
 func listers() []Who         { return []Who{Operator, User, Auditor, Approver} }
 func socketOnly() []Who      { return []Who{Socket} }
 
-// The names of the routes for health, metrics, profiles and the caller.
+// The names of the routes for health, the OpenAPI document, metrics, profiles and the caller's identity.
 const (
 	HealthAlive = "health.alive"
 	HealthReady = "health.ready"
@@ -55,8 +56,8 @@ func healthRoutes() []Route {
 			Request: ProfileRequest{}, Response: Profile{},
 			Doing: "taking the profile",
 			Doc:   "Takes a CPU or goroutine profile of the node's process, also while the node is sealed."},
-		{Name: WhoAmI, Method: get, Path: "/v1/whoami", Who: append(usersAndReaders(), Approver, Fetcher), Response: Identity{},
-			Doing: "asking who you are",
-			Doc:   "What the cluster knows about the caller."},
+		{Name: WhoAmI, Method: get, Path: "/v1/whoami", Who: append(usersAndReaders(), Approver, Fetcher),
+			Response: Identity{}, Doing: "asking who you are",
+			Doc: "What the cluster knows about the caller."},
 	}
 }

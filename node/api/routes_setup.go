@@ -1,6 +1,6 @@
 package api
 
-// The names of the routes by which a plan reaches new nodes and escrow files.
+// The names of the routes that a plan uses to set up new nodes, collect escrow files and deliver escrow shares.
 const (
 	SetupPrepare  = "setup.prepare"
 	SetupCheck    = "setup.check"

@@ -10,9 +10,9 @@ import (
 // ErrSecrets means that a body of [TypeSecrets] is malformed.
 var ErrSecrets = errors.New("body of secrets is malformed")
 
-// EncodeSecrets makes a body of [TypeSecrets]: each secret as two bytes of length,
-// big-endian, and its bytes. Secrets never travel as JSON, because its strings cannot be
-// wiped, and only over the unix socket. The caller wipes the result.
+// EncodeSecrets returns a body of type [TypeSecrets], in which each secret is preceded by its length as two
+// big-endian bytes. Such bodies are sent only over the Unix socket. They are not JSON, because strings
+// cannot be wiped from memory. The caller must wipe the result.
 func EncodeSecrets(secrets ...[]byte) ([]byte, error) {
 	size := 0
 	for _, s := range secrets {
@@ -21,7 +21,7 @@ func EncodeSecrets(secrets ...[]byte) ([]byte, error) {
 		}
 		size += 2 + len(s)
 	}
-	body := make([]byte, 0, size) // never grows: no copies are left behind
+	body := make([]byte, 0, size) // exact capacity, because a reallocation would leave an unwiped copy
 	for _, s := range secrets {
 		body = binary.BigEndian.AppendUint16(body, uint16(len(s)))
 		body = append(body, s...)
@@ -29,7 +29,8 @@ func EncodeSecrets(secrets ...[]byte) ([]byte, error) {
 	return body, nil
 }
 
-// ReadSecrets reads exactly count secrets. The caller wipes them, even after an error.
+// ReadSecrets decodes a body of type [TypeSecrets], which must contain exactly count secrets. The caller
+// must wipe the returned secrets, even if there is an error.
 func ReadSecrets(r io.Reader, count int) ([][]byte, error) {
 	secrets := make([][]byte, 0, count)
 	for range count {
@@ -42,7 +43,7 @@ func ReadSecrets(r io.Reader, count int) ([][]byte, error) {
 			return secrets, fmt.Errorf("%w: a secret is longer than %d bytes", ErrSecrets, MaxSecret)
 		}
 		s := make([]byte, n)
-		secrets = append(secrets, s)
+		secrets = append(secrets, s) // append before reading, so that the caller also wipes a partial secret
 		if _, err := io.ReadFull(r, s); err != nil {
 			return secrets, fmt.Errorf("%w: it ends early", ErrSecrets)
 		}

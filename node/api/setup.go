@@ -2,7 +2,8 @@ package api
 
 import "time"
 
-// SetupPrepareRequest names the operators of a node that is in no cluster yet.
+// SetupPrepareRequest prepares a node that is not yet in a cluster, by specifying the operators who may
+// make it create or join one.
 type SetupPrepareRequest struct {
 	// Operators are all operators of the cluster.
 	Operators []OperatorKey `json:"operators"`
@@ -10,44 +11,47 @@ type SetupPrepareRequest struct {
 	Approvals int `json:"approvals"`
 	// Cluster is the ID of the cluster to join; empty for a new cluster.
 	Cluster string `json:"cluster,omitempty"`
-	// Adopt lets the node's card keep its DKEK and keys, for a new cluster that imports that DKEK.
+	// Adopt preserves the DKEK and keys on the node's card, for a new cluster that will import that DKEK.
 	Adopt bool `json:"adopt,omitempty"`
 }
 
-// SetupCheckRequest asks a prepared node to check itself.
+// SetupCheckRequest makes a prepared node check whether it is ready to enter a cluster.
 type SetupCheckRequest struct {
-	// Peers are the host:port of up to 32 other nodes, which it tries to reach.
+	// Peers are the addresses (host:port) of up to 32 other nodes that the node tries to reach.
 	Peers []string `json:"peers,omitempty"`
 }
 
-// SetupState is what a prepared node says about itself. A member checks nothing, and names its cluster and operators.
+// SetupState is the result of a prepared node's checks. A node that is already a member skips the checks,
+// and reports its cluster and operators.
 type SetupState struct {
 	SetupPrepareRequest
 	// Member is true if the node is in a cluster.
 	Member bool `json:"member"`
-	// Time is the node's clock.
+	// Time is the current time on the node's clock.
 	Time time.Time `json:"time"`
-	// DeviceSerial is the serial of its device.
+	// DeviceSerial is the serial number of the node's device.
 	DeviceSerial string `json:"device_serial,omitempty"`
-	// Problems say which peers it cannot reach, and why its device cannot be provisioned.
+	// Problems describes any unreachable peers, and any reason why the node's device cannot be provisioned.
 	Problems []string `json:"problems,omitempty"`
-	// Settings are those on which the cluster relies; null from nodes before release 0.5.0.
+	// Settings are the node's settings on which the cluster relies. Releases before 0.5.0 omit them.
 	Settings *NodeSettings `json:"settings,omitempty"`
 	// MemberSettings are the settings that backups will record. Release 0.5.0 and older ones omit them.
 	MemberSettings *MemberSettings `json:"member_settings,omitempty"`
 	// ReadsTo is the highest command version that the node supports. Release 0.5.0 and older ones omit it.
 	ReadsTo uint64 `json:"reads_to,omitempty"`
-	// Types are the types of key that its device can hold.
+	// Types are the key types that the node's device can hold.
 	Types []string `json:"types,omitempty"`
-	// BlobKinds are the formats of wrapped keys that its device reads.
+	// BlobKinds are the formats of wrapped keys that the node's device can read.
 	BlobKinds []string `json:"blob_kinds,omitempty"`
-	// SOState says whether the SO-PIN is "entered", "missing" or "unneeded"; empty from nodes before release 0.5.0.
+	// SOState is the state of the SO-PIN: "entered", "missing" or "unneeded". Releases before 0.5.0 omit it.
 	SOState SOPINState `json:"so_state,omitempty"`
-	// APIAddress is where its API listens; empty from nodes before release 0.5.0.
+	// APIAddress is the address on which the node's API listens. Releases before 0.5.0 omit it.
 	APIAddress string `json:"api_address,omitempty"`
-	// HostLog is the log of the program that embeds it; null if it has its own, is a member, or is older than 0.5.0.
+	// HostLog describes the log of the host program that embeds the node. It is omitted if the node has its own
+	// log, is already a member, or runs a release before 0.5.0.
 	HostLog *HostLog `json:"host_log,omitempty"`
-	// Card is what its card held when it was prepared with Adopt. A member still names that.
+	// Card is the content of the node's card when the node was prepared with Adopt. The node continues to
+	// report it after becoming a member.
 	Card *CardInventory `json:"card,omitempty"`
 }
 
@@ -79,11 +83,11 @@ type MemberSettings struct {
 
 // CardInventory is the content of a card that another program has set up.
 type CardInventory struct {
-	// Serial of the card.
+	// Serial is the card's serial number.
 	Serial string `json:"serial"`
-	// KCV of its DKEK.
+	// KCV is the key check value of the card's DKEK.
 	KCV string `json:"kcv"`
-	// Objects are its keys, and the certificates and data that belong to none, by slot.
+	// Objects lists the card's keys, and the certificates and data that belong to no key, sorted by slot.
 	Objects []CardObject `json:"objects"`
 	// IDs are the PKCS #11 IDs of the objects, in the same order; absent from nodes of release 0.5.0.
 	IDs [][]byte `json:"ids,omitempty"`
@@ -91,11 +95,11 @@ type CardInventory struct {
 
 // CardObject is an object of a CardInventory.
 type CardObject struct {
-	// Slot in the card. For a key it is the key reference of sc-hsm-tool.
+	// Slot is the object's position on the card. For a key, it is the key reference that sc-hsm-tool uses.
 	Slot uint32 `json:"slot"`
-	// Label that the card stores.
+	// Label is the object's label on the card.
 	Label string `json:"label,omitempty"`
-	// Type of the object; empty if it is not known.
+	// Type is the object's type, or empty if it is unknown.
 	Type string `json:"type,omitempty"`
 	// Fingerprint is the SHA-256 of the public key, or of an AES key's check value.
 	Fingerprint string `json:"fingerprint,omitempty"`
@@ -103,42 +107,44 @@ type CardObject struct {
 	Certificate bool `json:"certificate,omitempty"`
 	// Derives is true if the card allows ECDH with the key.
 	Derives bool `json:"derives,omitempty"`
-	// Obstacle says why it cannot be adopted; empty if it can.
+	// Obstacle is the reason why the object cannot be adopted, or empty if it can.
 	Obstacle string `json:"obstacle,omitempty"`
 }
 
-// SOPINState says whether a person must enter the SO-PIN before a node can initialise its device.
+// SOPINState indicates whether a person must enter the SO-PIN (security officer's PIN) before a node can
+// initialise its device.
 type SOPINState string
 
 // The states of an SO-PIN.
 const (
 	SOPINEntered  SOPINState = "entered"
 	SOPINMissing  SOPINState = "missing"
-	SOPINUnneeded SOPINState = "unneeded" // the node can read it from a source, or the device takes none
+	SOPINUnneeded SOPINState = "unneeded" // the node has a source for the SO-PIN, or the device requires none
 )
 
-// SetupEnterRequest brings a prepared node into a cluster.
+// SetupEnterRequest makes a prepared node create or join a cluster.
 type SetupEnterRequest struct {
-	// Plan is the document of a plan in which this node begins or joins the cluster.
+	// Plan is the document of a plan in which this node creates or joins the cluster.
 	Plan []byte `json:"plan"`
 	// Signatures are the operators' approvals of the plan.
 	Signatures [][]byte `json:"signatures"`
-	// Token is the join token; empty for the node that begins the cluster.
+	// Token is the join token. It is empty for the node that creates the cluster.
 	Token string `json:"token,omitempty"`
-	// TransferLead makes the node enter no cluster. If it leads a host's log, it transfers the leadership to the node
-	// that begins the plan's cluster. Since release 0.5.0.
+	// TransferLead requests a leadership transfer instead of entering the cluster. If the node leads the host
+	// program's log, it transfers leadership to the node that creates the plan's cluster. It requires release
+	// 0.5.0 or later.
 	TransferLead bool `json:"transfer_lead,omitempty"`
 }
 
-// EscrowCollectRequest asks for a person's escrow file, or says that it is stored.
+// EscrowCollectRequest fetches a person's escrow file, or confirms that the file has been stored.
 type EscrowCollectRequest struct {
 	EscrowFileRequest
-	// SHA256 of the stored file. With it the file is recorded, and cannot be fetched again.
+	// SHA256 is the hash of the stored file. If it is set, the file is recorded as stored and cannot be fetched again.
 	SHA256 []byte `json:"sha256,omitempty"`
 }
 
-// EscrowSendRequest carries one person's part of the DKEK to a node of a rebuild.
+// EscrowSendRequest delivers one person's part of the DKEK to a node during a rebuild.
 type EscrowSendRequest struct {
-	// Sealed is that part, encrypted with HPKE to the node's recipient key for the import ceremony.
+	// Sealed is that part, encrypted with HPKE (RFC 9180) to the node's recipient key for the import ceremony.
 	Sealed []byte `json:"sealed"`
 }

@@ -1,9 +1,9 @@
 package api
 
-// Successions are the steps from members' former keys to their present ones. Each is signed by the
-// key before it, so a client can check them from a key that it has pinned.
+// Successions is the rotation history of the members' node keys. Each rotation is signed by the key that it
+// replaces, so a client can verify the chain starting from a key that it has pinned.
 type Successions struct {
-	// Steps of all present members, the oldest first.
+	// Steps lists the rotations of all current members, oldest first.
 	Steps []Succession `json:"steps"`
 }
 
@@ -11,10 +11,10 @@ type Successions struct {
 type Succession struct {
 	// Node is the ID of the member.
 	Node string `json:"node"`
-	// Old is the former key, DER SubjectPublicKeyInfo.
+	// Old is the DER SubjectPublicKeyInfo of the previous key.
 	Old []byte `json:"old"`
-	// New is the key that replaced it, DER SubjectPublicKeyInfo.
+	// New is the DER SubjectPublicKeyInfo of the key that replaced it.
 	New []byte `json:"new"`
-	// Signature of the former key over the RotateStatement of the two.
+	// Signature is the previous key's signature over the RotateStatement for the two keys.
 	Signature []byte `json:"signature"`
 }

@@ -5,11 +5,11 @@ import (
 	"fmt"
 )
 
-// Names of schemes and hashes in requests.
+// These are the names of RSA padding schemes and hash functions in requests.
 const (
 	SchemePSS      = "pss"      // salt as long as the hash, MGF1 with the same hash
-	SchemePKCS1v15 = "pkcs1v15" // the default of RSA signatures
-	SchemeOAEP     = "oaep"     // the default of RSA decryption
+	SchemePKCS1v15 = "pkcs1v15" // the default for RSA signatures
+	SchemeOAEP     = "oaep"     // the default for RSA decryption
 
 	SHA256 = "sha256"
 	SHA384 = "sha384"
@@ -18,13 +18,13 @@ const (
 	MD5    = "md5"  // legacy keys only
 )
 
-// hashes are the digests that a request may name.
+// hashes lists the hash functions that a request may specify.
 var hashes = []struct {
 	name string
 	hash crypto.Hash
 }{{SHA256, crypto.SHA256}, {SHA384, crypto.SHA384}, {SHA512, crypto.SHA512}, {SHA1, crypto.SHA1}, {MD5, crypto.MD5}}
 
-// HashNamed returns the hash that requests call name; 0 for the empty name.
+// HashNamed returns the hash function with the given API name. It returns 0 if name is empty.
 func HashNamed(name string) (crypto.Hash, error) {
 	if name == "" {
 		return 0, nil
@@ -37,8 +37,7 @@ func HashNamed(name string) (crypto.Hash, error) {
 	return 0, fmt.Errorf("api: unknown hash %.40q: one of sha256, sha384, sha512, and for legacy keys sha1, md5", name)
 }
 
-// HashName returns a hash's name in requests; empty for 0 and for a hash that requests cannot
-// name.
+// HashName returns the API name of a hash function. It returns "" for 0 and for an unsupported hash function.
 func HashName(hash crypto.Hash) string {
 	for _, h := range hashes {
 		if h.hash == hash {
@@ -48,18 +47,20 @@ func HashName(hash crypto.Hash) string {
 	return ""
 }
 
-// Item is one of 1 to 1000 inputs of a request to sign, encrypt, decrypt or make a MAC. All get the same version of the
-// key. Limits and audit records count each item. A key that needs approvals for the operation refuses items with
-// bad_request, and so do nodes up to 0.4.0: send one request for each then.
+// Item is one input of a batch request to sign, encrypt, decrypt or compute a MAC. A batch has 1 to 1000
+// items, which all use the same key version. Limits and audit records count each item. A batch fails with
+// the code "bad_request" if the operation requires approvals, or if the node runs release 0.4.0 or older.
+// In that case, send a separate request for each input.
 type Item struct {
 	// Input is the digest, message, plaintext or ciphertext.
 	Input []byte `json:"input"`
-	// Additional as in a request to encrypt or decrypt.
+	// Additional is the additional data, as in an encrypt or decrypt request.
 	Additional []byte `json:"additional,omitempty"`
 }
 
-// Result is the outcome of the item at the same place. There may be fewer results than items, but at least one: the node
-// begins no further item after a second, or after an error that is not about an input. Send the others again.
+// Result is the outcome of the batch item with the same index. A response has at least one result, but may
+// have fewer results than items: the node starts no further item after one second, or after an error that
+// is not specific to an input. Resend the items that have no result.
 type Result struct {
 	// Output is the signature, MAC, ciphertext or plaintext.
 	Output []byte `json:"output,omitzero"`
@@ -67,60 +68,58 @@ type Result struct {
 	Error *Error `json:"error,omitempty"`
 }
 
-// SignRequest signs one or several inputs with one version.
+// SignRequest signs one or more inputs with the same key version.
 type SignRequest struct {
 	// Key is NAME or NAME@VERSION.
 	Key string `json:"key"`
-	// Inputs are digests of Hash, or whole messages for Ed25519; 1 to 1000.
+	// Inputs are 1 to 1000 digests computed with Hash, or whole messages for Ed25519.
 	Inputs [][]byte `json:"inputs"`
-	// Hash that made the digests: "sha256", "sha384", "sha512"; empty for
-	// Ed25519.
+	// Hash is the hash function that produced the digests: "sha256", "sha384" or "sha512". It is empty for Ed25519.
 	Hash string `json:"hash,omitempty"`
-	// Scheme of RSA: "pkcs1v15" (the default) or "pss".
+	// Scheme is the RSA signature scheme: "pkcs1v15" (the default) or "pss".
 	Scheme string `json:"scheme,omitempty"`
-	// Here lets only the device of the node that is asked sign. Otherwise
-	// another node's device signs if that is expected to be done sooner, or
-	// if this one fails.
+	// Here requires the receiving node to sign with its own device. Otherwise the node forwards the request if
+	// another node's device is expected to finish sooner, or if its own device fails.
 	Here bool `json:"here,omitempty"`
-	// Message is the bytes whose digest the one input is; for Ed25519 the input once more. If approvals
-	// are missing, the approvers can read it, unless it has more than 262144 bytes. Send it only after an
-	// answer with "wants_message": nodes of earlier versions refuse the field.
+	// Message is the message whose digest is the request's single input. For Ed25519, it repeats the input.
+	// While approvals are pending, the approvers can read it, unless it exceeds 262144 bytes. Send it only
+	// after a response with "wants_message", because older releases reject the field.
 	Message []byte `json:"message,omitempty"`
-	// Items take the place of Inputs, which must then be empty. Each gets its own result or error.
+	// Items is a batch in which each input has its own result or error. If it is set, Inputs must be empty.
 	Items []Item `json:"items,omitempty"`
 }
 
-// SignResponse has the signatures in the order of the inputs. An RSA signature is as long as
-// the modulus, an ECDSA one is ASN.1 DER, an Ed25519 one has 64 bytes.
+// SignResponse contains the signatures, in the order of the inputs. An RSA signature is as long as the
+// modulus, an ECDSA signature is encoded in ASN.1 DER, and an Ed25519 signature is 64 bytes long.
 type SignResponse struct {
-	// Key is the name.
+	// Key is the key's name.
 	Key string `json:"key"`
-	// Version that signed.
+	// Version is the key version that was used.
 	Version    uint32   `json:"version"`
 	Signatures [][]byte `json:"signatures"`
-	// Results answer a request with items.
+	// Results contains the outcomes of the request's Items.
 	Results []Result `json:"results,omitempty"`
 }
 
-// VerifyRequest checks a signature under the replicated public key.
+// VerifyRequest verifies a signature with the public key from the replicated state.
 type VerifyRequest struct {
 	// Key is NAME or NAME@VERSION.
 	Key string `json:"key"`
 	// Input is the digest, or the whole message for Ed25519.
 	Input []byte `json:"input"`
-	// Signature from a sign response.
+	// Signature is the signature, encoded as in a sign response.
 	Signature []byte `json:"signature"`
-	// Hash that made the digest; empty for Ed25519.
+	// Hash is the hash function that produced the digest. It is empty for Ed25519.
 	Hash string `json:"hash,omitempty"`
-	// Scheme of RSA: "pkcs1v15" (the default) or "pss".
+	// Scheme is the RSA signature scheme: "pkcs1v15" (the default) or "pss".
 	Scheme string `json:"scheme,omitempty"`
 }
 
-// VerifyResponse says whether the signature is valid.
+// VerifyResponse is the result of a VerifyRequest.
 type VerifyResponse struct {
-	// Valid is true where the signature is good.
+	// Valid is true if the signature is valid.
 	Valid bool `json:"valid"`
-	// Version under whose public key it was checked.
+	// Version is the key version that was used.
 	Version uint32 `json:"version"`
 }
 
@@ -129,27 +128,29 @@ type VerifyResponse struct {
 type EncryptRequest struct {
 	// Key is NAME or NAME@VERSION.
 	Key string `json:"key"`
-	// Plaintext, up to 262144 bytes for AES; for RSA as long as OAEP allows.
+	// Plaintext is the data to encrypt. The limit is 262144 bytes for AES, and the OAEP limit for RSA.
 	Plaintext []byte `json:"plaintext"`
-	// Additional is authenticated by AES-GCM and is the label of OAEP.
+	// Additional is the additional authenticated data for AES-GCM, or the label for OAEP.
 	Additional []byte `json:"additional,omitempty"`
-	// Hash of OAEP; empty is "sha256".
+	// Hash is the hash function for OAEP. The default is "sha256".
 	Hash string `json:"hash,omitempty"`
-	// Confirm makes the node first ask a majority for the newest version, for about a second. It encrypts in any case,
-	// and the answer's state age is 0 if a majority has answered. Nodes up to 0.4.0 refuse it with bad_request.
+	// Confirm makes the node first try, for about a second, to confirm the newest key version with a quorum.
+	// The node encrypts even if that fails. If it succeeds, the response's state age is 0. Releases up to 0.4.0
+	// reject the field with the code "bad_request".
 	Confirm bool `json:"confirm,omitempty"`
-	// Items take the place of Plaintext and Additional, which must then be empty. Each gets its own result or error.
+	// Items is a batch in which each input has its own result or error. If it is set, Plaintext and Additional
+	// must be empty.
 	Items []Item `json:"items,omitempty"`
 }
 
-// EncryptResponse is the ciphertext.
+// EncryptResponse contains the ciphertext.
 type EncryptResponse struct {
-	// Version that encrypted; keep it with the ciphertext.
+	// Version is the key version that was used. Store it with the ciphertext.
 	Version uint32 `json:"version"`
-	// Ciphertext is nonce (12) || ciphertext || tag (16) for AES, and as long
-	// as the modulus for RSA.
+	// Ciphertext consists of a 12-byte nonce, the encrypted data and a 16-byte tag for AES. For RSA, it is as
+	// long as the modulus.
 	Ciphertext []byte `json:"ciphertext"`
-	// Results answer a request with items.
+	// Results contains the outcomes of the request's Items.
 	Results []Result `json:"results,omitempty"`
 }
 
@@ -157,28 +158,29 @@ type EncryptResponse struct {
 type DecryptRequest struct {
 	// Key is NAME or NAME@VERSION.
 	Key string `json:"key"`
-	// Ciphertext from an encrypt response, up to 262172 bytes.
+	// Ciphertext is the ciphertext from an encrypt response, of at most 262172 bytes.
 	Ciphertext []byte `json:"ciphertext"`
-	// Additional as in the encrypt request.
+	// Additional must match the additional data of the encrypt request.
 	Additional []byte `json:"additional,omitempty"`
-	// Scheme of RSA: "oaep" (the default) or "pkcs1v15".
+	// Scheme is the RSA encryption scheme: "oaep" (the default) or "pkcs1v15".
 	Scheme string `json:"scheme,omitempty"`
-	// Hash of OAEP; empty is "sha256".
+	// Hash is the hash function for OAEP. The default is "sha256".
 	Hash string `json:"hash,omitempty"`
-	// Items take the place of Ciphertext and Additional, which must then be empty. Each gets its own result or error.
+	// Items is a batch in which each input has its own result or error. If it is set, Ciphertext and Additional
+	// must be empty.
 	Items []Item `json:"items,omitempty"`
 }
 
-// DecryptResponse is the plaintext.
+// DecryptResponse contains the plaintext.
 type DecryptResponse struct {
-	// Version that decrypted.
+	// Version is the key version that was used.
 	Version   uint32 `json:"version"`
 	Plaintext []byte `json:"plaintext"`
-	// Results answer a request with items.
+	// Results contains the outcomes of the request's Items.
 	Results []Result `json:"results,omitempty"`
 }
 
-// DeriveRequest agrees on a shared secret with a peer by ECDH.
+// DeriveRequest computes a shared secret by ECDH key agreement with a peer's public key.
 type DeriveRequest struct {
 	// Key is NAME or NAME@VERSION of an ECDSA key.
 	Key string `json:"key"`
@@ -186,9 +188,9 @@ type DeriveRequest struct {
 	Peer []byte `json:"peer"`
 }
 
-// DeriveResponse is the raw shared secret: pass it through a KDF before use.
+// DeriveResponse contains the raw shared secret. Pass it through a key derivation function before use.
 type DeriveResponse struct {
-	// Version that agreed.
+	// Version is the key version that was used.
 	Version uint32 `json:"version"`
 	// Shared is the X coordinate of the shared point, as long as the curve's
 	// field.
@@ -199,31 +201,32 @@ type DeriveResponse struct {
 type MACRequest struct {
 	// Key is NAME or NAME@VERSION of an AES key or an HMAC key.
 	Key string `json:"key"`
-	// Message, up to 262144 bytes.
+	// Message is the data to authenticate, of at most 262144 bytes.
 	Message []byte `json:"message"`
-	// Hash of an HMAC: "sha256", "sha384" or "sha512". The default is the one that is as long as the key.
+	// Hash is the hash function for an HMAC: "sha256", "sha384" or "sha512". The default is the function whose
+	// output is as long as the key.
 	Hash string `json:"hash,omitempty"`
-	// Items take the place of Message, which must then be empty. Each gets its own result or error.
+	// Items is a batch in which each input has its own result or error. If it is set, Message must be empty.
 	Items []Item `json:"items,omitempty"`
 }
 
-// MACResponse is the AES-CMAC or the HMAC.
+// MACResponse contains the AES-CMAC or the HMAC.
 type MACResponse struct {
-	// Version that computed it.
+	// Version is the key version that was used.
 	Version uint32 `json:"version"`
-	// MAC: 16 bytes of AES-CMAC, or an HMAC that is as long as its hash.
+	// MAC is a 16-byte AES-CMAC, or an HMAC that is as long as the output of its hash function.
 	MAC []byte `json:"mac"`
-	// Results answer a request with items.
+	// Results contains the outcomes of the request's Items.
 	Results []Result `json:"results,omitempty"`
 }
 
-// RandomQuery asks for random bytes of the node's device.
+// RandomQuery requests random bytes from the node's device.
 type RandomQuery struct {
-	// Bytes is how many, 1 to 65536.
+	// Bytes is the number of bytes to generate, from 1 to 65536.
 	Bytes int `query:"bytes"`
 }
 
-// RandomResponse has the random bytes.
+// RandomResponse contains the random bytes.
 type RandomResponse struct {
 	Random []byte `json:"random"`
 }

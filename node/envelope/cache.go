@@ -11,8 +11,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// cache has the data keys that are unwrapped or being unwrapped. Callers that need a data key
-// which is being unwrapped wait for it, so that the custodian is asked only once.
+// cache holds the data keys that are unwrapped or being loaded. Concurrent callers that need the same data
+// key wait for a single load, so that the custodian receives only one request.
+//
+// Data keys are reference-counted. A caller acquires a key, calls await, uses the key and releases it. A
+// key is wiped once it has been evicted and has no references. Methods whose names end in Locked require
+// the caller to hold mu.
 type cache struct {
 	capacity          int
 	maxAge            time.Duration
@@ -23,9 +27,9 @@ type cache struct {
 
 	mu        sync.Mutex
 	byID      map[[16]byte]*dataKey
-	generated map[*dataKey]struct{} // those that this sealer made and has not wiped
-	lru       list.List             // the unwrapped ones, the last used first
-	sealing   *dataKey              // the one for new values; nil where the next value needs a new one
+	generated map[*dataKey]struct{} // keys that this sealer generated and has not wiped, even if evicted
+	lru       list.List             // loaded keys, most recently used first
+	sealing   *dataKey              // key for new values; nil if the next value needs a new key
 	closed    bool
 }
 
@@ -42,14 +46,16 @@ type sealAction int
 
 const (
 	actionNone  sealAction = iota
-	actionStore            // the data key is new: call fill
+	actionStore            // the data key is new: call Sealer.storeInBackground
 	actionCheck            // the last check of its row is too old: call Sealer.checkRow
 )
 
-// acquireForSeal returns the data key for new values and counts a value of n bytes on it.
+// acquireForSeal acquires the data key for new values, and counts a value of n bytes against its limits. It
+// generates a new data key if there is none, or if the current one has expired or would exceed maxBytes.
 func (c *cache) acquireForSeal(n uint64) (d *dataKey, action sealAction, err error) {
 	if n > c.maxBytes {
-		return nil, actionNone, fmt.Errorf("envelope: a value of %d bytes is longer than %d: use NewWriter", n, c.maxBytes)
+		return nil, actionNone, fmt.Errorf("envelope: a value of %d bytes is longer than %d: use NewWriter",
+			n, c.maxBytes)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -78,8 +84,8 @@ func (c *cache) acquireForSeal(n uint64) (d *dataKey, action sealAction, err err
 	return d, action, nil
 }
 
-// acquireForOpen returns the data key with this ID and counts a value on it. Where missing is
-// true, it was not in the cache and the caller must call fill.
+// acquireForOpen acquires the data key with the given ID. If missing is true, the key was not cached or had
+// expired, and the caller must call load.
 func (c *cache) acquireForOpen(id [16]byte) (d *dataKey, missing bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -97,8 +103,8 @@ func (c *cache) acquireForOpen(id [16]byte) (d *dataKey, missing bool, err error
 	return d, !cached, nil
 }
 
-// addLocked puts a data key that is not fetched yet into the cache. Its first user is the caller of
-// fill.
+// addLocked adds an entry for a data key that has yet to be loaded. The entry starts with one reference,
+// which load releases.
 func (c *cache) addLocked(id [16]byte) (*dataKey, error) {
 	if c.closed {
 		return nil, errClosed
@@ -109,8 +115,8 @@ func (c *cache) addLocked(id [16]byte) (*dataKey, error) {
 	return d, nil
 }
 
-// addToLRU makes room for a data key that has just been unwrapped. Doing so earlier would let
-// forged IDs push out data keys that are in use.
+// addToLRU adds a newly loaded data key to the LRU list, and evicts the least recently used keys if the
+// cache is over capacity. If eviction happened before the load, forged IDs could displace genuine keys.
 func (c *cache) addToLRU(d *dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -127,17 +133,19 @@ func (c *cache) addToLRU(d *dataKey) {
 	}
 }
 
+// acquireLocked adds a reference to d and counts one operation against maxUses.
 func (c *cache) acquireLocked(d *dataKey) {
 	if d.lruElement != nil {
 		c.lru.MoveToFront(d.lruElement)
 	}
 	d.refs++
 	if d.uses++; d.uses >= c.maxUses {
-		c.evictLocked(d) // it is wiped only after this use
+		c.evictLocked(d) // the new reference delays the wipe until this operation has finished
 	}
 }
 
-// evictLocked removes a data key from the cache.
+// evictLocked removes a data key from the cache. If this sealer stored the key and is still open, the key's
+// row is checked once more before the key is wiped.
 func (c *cache) evictLocked(d *dataKey) {
 	if d.evicted {
 		return
@@ -168,17 +176,19 @@ func (c *cache) wipeIfUnusedLocked(d *dataKey) {
 // would not count the time for which the machine sleeps.
 const ageCheckInterval = time.Minute
 
-// timeLeft is how long a data key may stay in the cache.
+// timeLeft returns the time until a data key expires.
 func (c *cache) timeLeft(d *dataKey, now time.Time) time.Duration {
 	return c.maxAge - elapsed(d.cachedAt, now)
 }
 
-// elapsed also uses the wall clock, because the monotonic clock stops while the machine sleeps.
+// elapsed returns the time between since and now by the monotonic clock or the wall clock, whichever is
+// longer, because the monotonic clock stops while the machine sleeps. Round(0) strips the monotonic
+// reading.
 func elapsed(since, now time.Time) time.Duration {
 	return max(now.Sub(since), now.Round(0).Sub(since.Round(0)))
 }
 
-// evictIfExpired drops a data key that is too old, or sets the time of the next check.
+// evictIfExpired evicts a data key that has expired. Otherwise it restarts the key's expiry timer.
 func (c *cache) evictIfExpired(d *dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -195,6 +205,7 @@ func (c *cache) evict(d *dataKey) {
 	c.evictLocked(d)
 }
 
+// release drops a reference to d. Dropping the last reference to an evicted key wipes it.
 func (c *cache) release(d *dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -202,8 +213,8 @@ func (c *cache) release(d *dataKey) {
 	c.wipeIfUnusedLocked(d)
 }
 
-// load fetches a data key for all callers that wait for it, or gives them the error. Their
-// contexts do not cancel it: each ends only the wait of its own caller.
+// load calls fetch and publishes the data key, or the error, to all callers that await d. It ignores the
+// cancellation of ctx, because one caller that gives up must not make the others fail.
 func (c *cache) load(ctx context.Context, d *dataKey, fetch func(context.Context) (*secret.Bytes, error)) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyTimeout)
 	defer cancel()
@@ -216,13 +227,13 @@ func (c *cache) load(ctx context.Context, d *dataKey, fetch func(context.Context
 	}
 	if err != nil {
 		d.err = err
-		c.evict(d) // before the waiting callers get the error and try again
+		c.evict(d) // evict before the waiting callers wake up, so that a retry starts a new load
 		return
 	}
 	c.addToLRU(d)
 }
 
-// await waits until a data key is fetched. After an error it has released the data key.
+// await waits until an acquired data key is loaded. On error, it releases the caller's reference.
 func (c *cache) await(ctx context.Context, d *dataKey) (*dataKey, error) {
 	select {
 	case <-d.ready:

@@ -14,33 +14,33 @@ import (
 // keySize is the length of a data key in bytes.
 const keySize = 32
 
-// dataKey is a data key in memory, or one that is being fetched.
+// dataKey is a cache entry: an unwrapped data key, or one that is being loaded.
 type dataKey struct {
 	id    [16]byte
-	ready chan struct{} // closed when the rest of this block is set
+	ready chan struct{} // closed when loading has finished; err, key and valueAEAD may then be read
 	err   error
 	key   *secret.Bytes
-	// valueAEAD seals and opens values. It is made once, because each cipher leaves a set of
-	// round keys on the heap.
+	// valueAEAD seals and opens values. It is created only once, because each cipher leaves a set of round keys
+	// on the heap.
 	valueAEAD cipher.AEAD
 
-	// The lock of the cache protects the fields below.
-	refs        int // callers that wait for it or use it, and the one that fetches it
-	uses, bytes uint64
-	evicted     bool // removed from the cache: the last user wipes it
+	// The fields below are guarded by cache.mu.
+	refs        int    // references held by callers, the load, and running or scheduled row checks
+	uses, bytes uint64 // usage that counts against cache.maxUses and cache.maxBytes
+	evicted     bool   // if true, releasing the last reference wipes the key
 	cachedAt    time.Time
 	expiryTimer *time.Timer
-	lruElement  *list.Element // nil until it is unwrapped
+	lruElement  *list.Element // nil until the key is loaded
 
-	// These are only for data keys that this sealer made: see rows.go.
+	// These fields are used only for data keys that this sealer generated. See rows.go.
 	row        row
-	check      *pendingCheck // the running check of its row, or nil
-	checkTimer *time.Timer   // starts the next check after a value was sealed, or nil
+	check      *pendingCheck // the row check in progress, or nil
+	checkTimer *time.Timer   // starts the next scheduled row check, or nil
 }
 
-// No data key encrypts anything itself. Each purpose has its own key, derived from the data
-// key, so that a value is never taken for a part of a stream. The ID is derived too. It binds
-// a value to its data key, which AES-GCM does not do, and shows when a store returns the
+// These are the purposes for derive. A data key never encrypts anything directly. Values and streams use
+// separate derived keys, so that a value cannot be mistaken for part of a stream. The ID is also derived.
+// It binds a value to its data key, which AES-GCM alone does not, and reveals when a store returns the
 // wrong wrapped key.
 const (
 	purposeID     = "id"
@@ -48,11 +48,11 @@ const (
 	purposeStream = "stream"
 )
 
-// derive returns n bytes of HKDF-SHA256 of a data key, without a salt. The caller wipes the
-// result.
+// derive derives n bytes from a data key with HKDF-SHA256 and no salt. The caller must wipe a result that
+// is secret.
 func derive(key *secret.Bytes, purpose string, n int) (derived []byte, err error) {
 	key.With(func(p []byte) {
-		if len(p) != keySize { // it is wiped, or the unwrapped bytes are no data key
+		if len(p) != keySize { // the key has been wiped, or the unwrapped bytes are not a data key
 			err = ErrOpen
 			return
 		}
@@ -67,8 +67,7 @@ func deriveID(key *secret.Bytes) (id [16]byte, err error) {
 	return id, err
 }
 
-// valueCipher is AES-256-GCM that puts its nonce of 12 random bytes in front of each
-// ciphertext.
+// valueCipher returns the AES-256-GCM cipher for values. It prepends a random 12-byte nonce to each ciphertext.
 func valueCipher(key *secret.Bytes) (aead cipher.AEAD, err error) {
 	secret.Do(func() {
 		var derived []byte

@@ -1,41 +1,47 @@
-// Package envelope encrypts many values with one operation of a custodian's device. It seals each value in
-// this process under a data key, and only the data key under a key of the cluster. It is for databases and
-// other programs that store many values. Its API is stable.
+// Package envelope implements envelope encryption, so that one operation of a custodian's device protects
+// many values. Each value is sealed (encrypted and authenticated) in this process under a data key, and
+// only the data key is wrapped (encrypted) under a key of the cluster. It is for databases and other
+// programs that store many values. Its API is stable.
 //
-// Start with [New] and a [Store] for the wrapped data keys, then [Sealer.Seal] and
-// [Sealer.Open]. For values that do not fit into memory use [Sealer.NewWriter] and
-// [Sealer.NewReader], or [Sealer.NewReaderAt] to read a part of them.
+// Start with [New], which requires a [Store] for the wrapped data keys, and then call [Sealer.Seal] and
+// [Sealer.Open]. For values that do not fit in memory, use [Sealer.NewWriter] and [Sealer.NewReader], or
+// [Sealer.NewReaderAt] for random access.
 //
 //	s, err := envelope.New(envelope.Config{Custodian: n, Key: "tables", Store: store})
 //	sealed, err := s.Seal(ctx, row, []byte("users/42"))
 //	row, err := s.Open(ctx, sealed, []byte("users/42"))
 //
-// After a rotation of the custodian's key, [Sealer.Rewrap] wraps the data keys again. The
-// values do not change.
+// After the custodian's key has been rotated, use [Sealer.Rewrap] to wrap each data key under the new
+// version. The sealed values do not change.
 //
-// A backup of the store lacks the data keys that were made after it. If the store is restored
-// while a sealer runs, or if a dump is read into it, the sealer puts its data keys back. It checks
-// for them when the last check is more than a second old and a value is sealed, and again half a
-// second after a value was sealed. So a value can be lost only if it was sealed in the first
-// second after the restore, and the process ended before the next check that succeeded. No check
-// succeeds while the custodian has no version of its key that may wrap the data key, as after the
-// restore of a backup that is older than the key.
-// [Sealer.Restored] leaves no such time. Only sealers that still run can do this. So if values are
-// kept elsewhere than the data keys, restore no backup of the data keys that is older than the
-// values.
+// # Restoring the store
 //
-// Guaranteed: a value that opens was sealed under that data key with that additional data,
-// and is whole and in order. A data key seals at most [MaxUses] values and [MaxBytes] bytes.
+// A backup of the store does not contain the data keys that were generated after it. If the store is
+// restored from a backup or a dump, a running sealer writes back the data keys that it generated and still
+// has in memory. It checks that a data key is in the store before it seals a value, if the last check is
+// more than a second old, and again half a second afterwards. A value that is sealed after the restore can
+// therefore be lost only if it is sealed within the first second, and the process exits before the next
+// successful check. Call [Sealer.Restored] to prevent this loss.
 //
-// Not guaranteed:
-//   - that a value is the newest one of its place
-//   - that nobody else sealed it, where the custodian's key is an RSA key: the public half is
-//     enough to seal
-//   - that the length of a value is hidden
-//   - that a data key which left the cache is gone from memory. Its own bytes are locked in
-//     memory, and wiped. The round keys that crypto/aes makes from it stay on the heap until
-//     the garbage collector reuses that memory, or wipes it in a program that was built with
-//     GOEXPERIMENT=runtimesecret.
+// A data key cannot be written back while no version of the custodian's key is able to wrap it, for example
+// after the custodian was restored from a backup that is older than its key. Nor can it be written back
+// once its sealer has stopped. If the values are stored separately from the data keys, never restore a
+// backup of the data keys that is older than the values.
+//
+// # Security properties
+//
+// A value that opens successfully was sealed under the same data key with the same additional data, and has
+// not been modified, truncated or reordered. A data key seals at most [MaxUses] values and [MaxBytes]
+// bytes. A stream counts as one value, and its bytes do not count because it has its own derived key.
+//
+// The package has these limitations:
+//   - It does not detect that a value was replaced by an older one with the same additional data.
+//   - If the custodian's key is an RSA key, anyone who has the public key can seal values.
+//   - It does not hide the length of a value.
+//   - A data key can leave traces in memory after its eviction from the cache. The key's own bytes
+//     are locked in memory and wiped. However, the round keys that crypto/aes computes stay on the
+//     heap until the garbage collector reuses that memory, or wipes it in a program that was built
+//     with GOEXPERIMENT=runtimesecret.
 package envelope
 
 import (
@@ -49,75 +55,76 @@ import (
 )
 
 const (
-	// MaxUses is the most values that one data key seals: the limit of NIST SP 800-38D,
-	// section 8.3, for AES-GCM with random nonces.
+	// MaxUses is the maximum number of values that one data key seals. This is the limit for AES-GCM with
+	// random nonces in NIST SP 800-38D, section 8.3.
 	MaxUses = 1 << 32
-	// MaxBytes is the most bytes of values that one data key seals, and so the longest value:
-	// 64 GiB less 32, which section 5.2.1.1 allows for a single message.
+	// MaxBytes is the maximum total size of the values that one data key seals, and thus also of a single
+	// value. It is 64 GiB minus 32 bytes, the limit for one message in section 5.2.1.1 of the same standard.
 	MaxBytes = 1<<36 - 32
-	// Overhead is by how many bytes a sealed value is longer than the value.
+	// Overhead is the number of bytes that [Sealer.Seal] adds to a value: a header, a 12-byte nonce and a
+	// 16-byte authentication tag.
 	Overhead = headerSize + 12 + 16
 )
 
-// ErrOpen means that sealed data does not open. It was changed or cut off, or belongs to
-// another key, another cluster or other additional data. The error does not say which.
+// ErrOpen is returned when sealed data cannot be authenticated. The data was modified or truncated, or was
+// sealed with a different key, cluster or additional data. The error does not distinguish these cases.
 var ErrOpen = errors.New("envelope: does not open: it was changed, or belongs to another key or place")
 
-// ErrNoDataKey is what [Store].Get returns where it has no such data key.
+// ErrNoDataKey is returned by the Get method of a [Store] that has no data key with the requested ID.
 var ErrNoDataKey = errors.New("envelope: the store has no such data key")
 
 var errClosed = errors.New("envelope: closed")
 
-// Custodian encrypts with keys that it keeps: a *node.Node or a *client.Client. It must not
-// keep the slices that it gets.
+// A Custodian holds the key that wraps the data keys. Both *node.Node and *client.Client implement it. An
+// implementation must not retain the slices that are passed to it.
 type Custodian interface {
-	// Encrypt encrypts under the newest version of a key, and returns the number of that
-	// version.
+	// Encrypt encrypts plaintext under the newest version of a key. The response includes the version number.
 	Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error)
-	// Decrypt takes NAME@VERSION as the key. For a ciphertext that does not decrypt, its
-	// error is hsm.ErrDecryption or an api.Error with api.CodeDecryption.
+	// Decrypt decrypts ciphertext with the given key, which has the form NAME@VERSION. If the ciphertext is
+	// invalid, the error must match hsm.ErrDecryption or an api.Error with api.CodeDecryption.
 	Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error)
 }
 
-// Store keeps wrapped data keys: a table with two columns. They are not secret, but if one is
-// lost, every value that was sealed under it is lost. sealed[1:17] of a value is the ID of
-// its data key. The methods are called concurrently, and also after Seal has returned.
+// A Store persists wrapped data keys, typically in a table with two columns: the ID and the wrapped key.
+// Wrapped data keys are not secret, but losing one loses every value that was sealed under it. Bytes [1:17]
+// of a sealed value are the ID of its data key. The methods are called concurrently, and also in the
+// background after Seal has returned.
 //
-// After a restore of the table call [Sealer.Restored]. Without the call, values that were sealed
-// in the first second can be lost: see the package comment. A sealer also puts back the row of a
-// data key that somebody deletes. To delete one for good, first close the sealer that made it, or
-// wait until the data key is older than KeyAge.
+// After restoring the table, call [Sealer.Restored]. Otherwise, values that are sealed within the first
+// second can be lost, as the package comment explains. A sealer also writes back a row that was deleted on
+// purpose. To delete a data key permanently, first close the sealer that generated it, or wait until the
+// sealer has wiped it (see [Config.KeyAge]).
 type Store interface {
-	// Put adds a wrapped data key, or replaces the one with this ID, and returns when it is
-	// durable. It must not use a transaction of the caller of Seal: if that is rolled back,
-	// values of other callers are lost.
+	// Put adds a wrapped data key, or replaces the one with the same ID, and returns once the write is durable.
+	// Put must not take part in a transaction of the caller of Seal, because a rollback would lose the values
+	// that other callers have sealed under the same data key.
 	Put(ctx context.Context, id [16]byte, wrapped []byte) error
-	// Get returns the wrapped data key, or what Rewrap made of it, and ErrNoDataKey where
-	// there is none. The sealer takes any other error for a failure, but also puts the data
-	// key back then, to be sure.
+	// Get returns the wrapped data key that was passed to Put, or its replacement from Rewrap. It returns
+	// ErrNoDataKey if the ID is unknown. The sealer treats any other error as a failure of the store. If it was
+	// checking a row that it has been able to read before, it writes the row again as a precaution.
 	Get(ctx context.Context, id [16]byte) ([]byte, error)
 }
 
-// Config says where keys are, and how long a data key stays in memory. It is wiped when one
-// of the limits is reached. The next value is then sealed under a new data key, and to open
-// an old value its data key is unwrapped again.
+// Config specifies a sealer's custodian and store, and limits how long a data key stays in memory. A data
+// key that reaches one of the limits is evicted and wiped. The next value is then sealed under a new data
+// key, and opening an older value unwraps its data key again.
 type Config struct {
 	Custodian Custodian
-	// Key is the name of an AES or RSA key, without a version.
+	// Key is the name, without a version, of the custodian's AES or RSA key that wraps the data keys.
 	Key   string
 	Store Store
 
-	// CacheKeys is how many data keys are unwrapped at the same time, each in 4 KiB of locked
-	// memory; 0 is 1,000. The data key for new values is not removed to make room for others.
+	// CacheKeys is the number of unwrapped data keys to cache. Each occupies 4 KiB of locked memory. Zero means
+	// 1,000. The data key that seals new values is never evicted to make space for others.
 	CacheKeys int
-	// KeyAge is how long a data key stays unwrapped; 0 is an hour. After an operator disables
-	// the custodian's key, or takes away the right to it, sealers may go on for that time. A
-	// data key stays in memory for longer, and seals nothing more, until the store has it and
-	// the streams under it have ended.
+	// KeyAge is how long an unwrapped data key is cached. Zero means one hour. A sealer can continue to work
+	// for this long after an operator has disabled the custodian's key or revoked access to it. An expired data
+	// key seals no new values, but stays in memory until it is known to be in the store and the stream writers
+	// that use it have been closed.
 	KeyAge time.Duration
-	// KeyUses is how many values are sealed and opened with one data key; 0 is MaxUses.
+	// KeyUses is the total number of seal and open operations after which a data key is evicted. Zero means MaxUses.
 	KeyUses uint64
-	// KeyBytes is how many bytes of values are sealed under one data key; 0 is MaxBytes.
+	// KeyBytes is the maximum total size of the values sealed under one data key. Zero means MaxBytes.
 	KeyBytes uint64
 }
 
@@ -130,14 +137,14 @@ func (c *Config) validate() error {
 		return fmt.Errorf("envelope: key %.140q: want a name without a version", c.Key)
 	}
 	if c.CacheKeys < 0 || c.KeyAge < 0 || c.KeyUses > MaxUses || c.KeyBytes > MaxBytes {
-		return fmt.Errorf("envelope: want no limit below 0, and at most %d uses and %d bytes", uint64(MaxUses), uint64(MaxBytes))
+		return fmt.Errorf("envelope: want no limit below 0, and at most %d uses and %d bytes",
+			uint64(MaxUses), uint64(MaxBytes))
 	}
 	return nil
 }
 
-// Sealer seals and opens values. It is safe for concurrent use. Several sealers, in one
-// process or in many, may share a store, because each seals only under data keys that it made
-// itself.
+// A Sealer seals and opens values. It is safe for concurrent use. Several sealers, in one process or in
+// many, may share a store, because each seals only under data keys that it generated itself.
 type Sealer struct {
 	custodian Custodian
 	key       string
@@ -145,7 +152,7 @@ type Sealer struct {
 	cache     *cache
 }
 
-// New makes a sealer. It calls the custodian only when the first value is sealed or opened.
+// New returns a sealer with the given configuration. It does not contact the custodian or the store.
 func New(config Config) (*Sealer, error) {
 	if err := config.validate(); err != nil {
 		return nil, err
@@ -155,9 +162,10 @@ func New(config Config) (*Sealer, error) {
 	return s, nil
 }
 
-// Seal encrypts a value, which becomes longer by [Overhead]. additional says where the value
-// belongs, such as its table and row, in bytes that no other place has. It is not stored, and
-// Open needs the same bytes.
+// Seal encrypts and authenticates a value. The result is [Overhead] bytes longer than the value.
+//
+// The additional data should uniquely identify where the value is stored, such as its table and row. It is
+// authenticated but not included in the result, so the same bytes must be passed to [Sealer.Open].
 func (s *Sealer) Seal(ctx context.Context, value, additional []byte) ([]byte, error) {
 	d, err := s.acquireSealingKey(ctx, uint64(len(value)))
 	if err != nil {
@@ -168,8 +176,9 @@ func (s *Sealer) Seal(ctx context.Context, value, additional []byte) ([]byte, er
 	return d.valueAEAD.Seal(appendHeader(sealed, formatValue, d.id), nil, value, additional), nil
 }
 
-// Open returns the value that Seal was given, or [ErrOpen]. Other errors come from the store
-// or the custodian, for example where the version of the custodian's key was destroyed.
+// Open decrypts a result of [Sealer.Seal], and returns [ErrOpen] if it is not authentic. Open also returns
+// errors from the store and the custodian, for example if the key version that wraps the data key was
+// destroyed.
 func (s *Sealer) Open(ctx context.Context, sealed, additional []byte) ([]byte, error) {
 	id, rest, err := cutHeader(sealed, formatValue)
 	if err != nil {

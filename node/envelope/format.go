@@ -2,7 +2,7 @@ package envelope
 
 import "encoding/binary"
 
-// The first byte of all stored data says what it is: see docs/format.md.
+// The first byte of a wrapped data key, sealed value or stream identifies its format. See docs/format.md.
 const (
 	formatWrapped = 1
 	formatValue   = 2
@@ -24,8 +24,8 @@ func cutHeader(sealed []byte, format byte) (id [16]byte, rest []byte, err error)
 	return [16]byte(sealed[1:headerSize]), sealed[headerSize:], nil
 }
 
-// decodeWrapped takes a wrapped data key apart: format (1), version of the custodian's key (4,
-// big-endian), and the data key as the custodian encrypted it.
+// decodeWrapped parses a wrapped data key. It consists of the format byte, the version of the custodian's
+// key (4 bytes, big-endian), and the custodian's ciphertext of the data key.
 func decodeWrapped(wrapped []byte) (version uint32, ciphertext []byte, err error) {
 	if len(wrapped) < 5 || wrapped[0] != formatWrapped {
 		return 0, nil, ErrOpen

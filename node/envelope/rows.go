@@ -13,12 +13,14 @@ import (
 // This file protects data keys against a restore of the store. The store has one row for each data
 // key: its ID and the wrapped key. If the store is restored from a backup, it loses the rows that were
 // written since, and the values that were sealed under those keys can no longer be opened. Only the
-// sealer that made a data key can write its row again, and only while it has the key in memory.
+// sealer that generated a data key writes its row again, and only while it has the key in memory.
 //
-// So a sealer checks the rows of the data keys that it made. A check reads the row, and writes it again
-// if it is missing. It runs:
+// A sealer therefore checks the rows of the data keys that it generated. A check reads the row, and writes
+// it again if it is missing. It runs:
+//   - immediately after a new data key is stored;
 //   - before a value is sealed, if the last check is older than checkInterval;
-//   - checkDelay after a value was sealed; the data key is not wiped until that check has succeeded;
+//   - checkDelay after a value was sealed; an open sealer retains the data key until that check succeeds;
+//   - when the data key is evicted;
 //   - when the sealer is closed.
 const (
 	// checkInterval is how old the last successful check may be when a value is sealed.
@@ -26,7 +28,7 @@ const (
 	// checkDelay is the time from sealing a value to the next check. All values that are sealed
 	// in this time share that check.
 	checkDelay = checkInterval / 2
-	// maxCheckDelay is the longest pause before a failed check is repeated.
+	// maxCheckDelay is the maximum delay before a failed check is retried.
 	maxCheckDelay = time.Minute
 	// storeTimeout is how long the store may take to return one row.
 	storeTimeout = 5 * time.Second
@@ -34,7 +36,7 @@ const (
 	closeTimeout = 5 * time.Second
 )
 
-// row is what a sealer knows about the stored row of a data key that it made.
+// row is what a sealer knows about the stored row of a data key that it generated.
 type row struct {
 	version   uint32    // the version of the custodian's key that wraps the stored data key
 	readable  bool      // Store.Get has returned the row at least once, so this program may read the store
@@ -53,8 +55,8 @@ func (d *dataKey) isCheckDue(now time.Time) bool {
 	return !d.row.checkedAt.IsZero() && elapsed(d.row.checkedAt, now) > checkInterval
 }
 
-// storeInBackground stores a new data key in the background. Callers wait for that before they seal, because a
-// value is lost if its data key is not stored.
+// storeInBackground starts to wrap and store a new data key. Callers must await d before they seal, because
+// a value is lost if its data key is not stored.
 func (s *Sealer) storeInBackground(ctx context.Context, d *dataKey) {
 	go s.cache.load(ctx, d, func(ctx context.Context) (*secret.Bytes, error) {
 		version, err := s.writeRow(ctx, d)
@@ -90,7 +92,7 @@ func (s *Sealer) storedVersion(ctx context.Context, id [16]byte) (uint32, error)
 	return KeyVersion(wrapped)
 }
 
-// ensureStored checks the row of a data key, and writes it again if it is missing or cannot be read.
+// ensureStored checks the row of a data key, and writes it again if it is missing or has become unreadable.
 // It also replaces a row that is wrapped under an older version of the custodian's key than at the last
 // check: such a row comes from a backup, and the older version may have been destroyed since.
 func (s *Sealer) ensureStored(ctx context.Context, d *dataKey) error {
@@ -102,7 +104,7 @@ func (s *Sealer) ensureStored(ctx context.Context, d *dataKey) error {
 		known.version, known.readable = version, true
 	case err != nil && !known.readable && !errors.Is(err, ErrNoDataKey):
 		// No read of this row has ever succeeded, not even right after it was written. A program that
-		// only seals may have no right to read the store, so the error does not mean that the row is missing.
+		// only seals may not be permitted to read the store, so the error does not mean that the row is missing.
 	default:
 		if known.version, err = s.writeRow(ctx, d); err != nil {
 			return err
@@ -113,8 +115,8 @@ func (s *Sealer) ensureStored(ctx context.Context, d *dataKey) error {
 	return nil
 }
 
-// checkRow runs ensureStored, or waits for the run that another caller has started. The end of ctx ends
-// only the wait: the check goes on for the other callers.
+// checkRow runs ensureStored, or waits for the run that another caller has started. Cancelling ctx stops
+// only the wait, and the check continues for the other callers.
 func (s *Sealer) checkRow(ctx context.Context, d *dataKey) error {
 	s.cache.mu.Lock()
 	pending := d.check
@@ -142,9 +144,9 @@ func (s *Sealer) checkRow(ctx context.Context, d *dataKey) error {
 	}
 }
 
-// checkIfDue checks the row if the last check is too old. A stream calls it before it writes its end,
-// as newest does before a value is sealed. It does nothing in a closed sealer, which must call neither
-// the store nor the custodian.
+// checkIfDue checks the row if the last check is too old. A stream writer calls it before writing the final
+// segment, just as acquireSealingKey checks before a value is sealed. It does nothing in a closed sealer,
+// which must call neither the store nor the custodian.
 func (s *Sealer) checkIfDue(d *dataKey) error {
 	s.cache.mu.Lock()
 	due := !s.cache.closed && d.isCheckDue(s.cache.now())
@@ -155,18 +157,17 @@ func (s *Sealer) checkIfDue(d *dataKey) error {
 	return s.checkRow(context.Background(), d)
 }
 
-// Restored tells the sealer that the data of its [Store] was replaced, for example from a backup.
-// The sealer then writes all data keys again that it made and still has in memory, wrapped under the
-// newest version of the custodian's key.
+// Restored notifies the sealer that the contents of its [Store] were replaced, for example from a backup.
+// The sealer writes back all data keys that it generated and still has in memory, wrapped under the newest
+// version of the custodian's key.
 //
-// Call it after the restore and before the program accepts writes again: then no value is lost.
-// Without the call, the values that are sealed in the first second after the restore can be lost, as
-// the package comment explains. Call it also if only the custodians were restored. If the store's Put
-// waits for a log that is being restored, as in the Restore method of a Raft state machine, call it
-// after that restore has ended.
+// Call Restored after the restore and before the program accepts writes again. Otherwise, values that are
+// sealed within the first second after the restore can be lost, as the package comment explains. Call it
+// even if only the custodians were restored. If the store's Put blocks while a log is being restored, as it
+// can in the Restore method of a Raft state machine, call Restored after that restore has finished.
 //
-// If it returns an error, call it again. Until it succeeds, new values are sealed under new data keys,
-// but the values that were sealed since the restore may be lost if the program ends.
+// If Restored returns an error, retry it. A data key that could not be written seals no further values, but
+// the values that were sealed since the restore may be lost if the program exits before a retry succeeds.
 func (s *Sealer) Restored(ctx context.Context) error {
 	var errs []error
 	for _, d := range s.cache.acquireGenerated() {
@@ -174,7 +175,7 @@ func (s *Sealer) Restored(ctx context.Context) error {
 			if ctx.Err() != nil {
 				errs = append(errs, err)
 			}
-			continue // the data key was never stored, so nothing was sealed under it
+			continue // unless ctx is done, storing the data key failed, so nothing was sealed under it
 		}
 		began := s.cache.now()
 		version, err := s.writeRow(ctx, d)
@@ -194,9 +195,9 @@ func (s *Sealer) Restored(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// Close checks once more that the store has the data keys that this sealer made, for at most five
-// seconds, and wipes all data keys. Those in use are wiped after their last use. Readers and
-// writers that were made before still work. Close the store and the custodian after it.
+// Close wipes all data keys, after spending at most five seconds on a final check that the store has those
+// that this sealer generated. A data key that is in use is wiped when its last operation finishes. Existing
+// readers and writers continue to work. Close the sealer before closing its store and custodian.
 func (s *Sealer) Close() {
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
@@ -210,8 +211,10 @@ func (s *Sealer) Close() {
 	wg.Wait()
 }
 
-// scheduleCheckLocked schedules a check of the row after pause, and repeats it with growing pauses until it succeeds.
-// It counts as a user of the data key until then, so the key is not wiped. The caller holds c.mu.
+// scheduleCheckLocked schedules a check of d's row after delay, and retries with exponential backoff until
+// the check succeeds. It holds a reference in the meantime, so that the key is not wiped. It does nothing
+// if a check is already scheduled, this sealer has not stored d, or the cache is closed. The caller must
+// hold c.mu.
 func (c *cache) scheduleCheckLocked(d *dataKey, delay time.Duration) {
 	if d.checkTimer != nil || d.row.checkedAt.IsZero() || c.closed {
 		return
@@ -263,7 +266,8 @@ func (c *cache) setRow(d *dataKey, r row) {
 	d.row = r
 }
 
-// acquireGenerated returns the data keys that this sealer made and has not wiped. The caller must release each.
+// acquireGenerated acquires the data keys that this sealer generated and has not wiped. The caller must
+// release each.
 func (c *cache) acquireGenerated() (keys []*dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -275,7 +279,7 @@ func (c *cache) acquireGenerated() (keys []*dataKey) {
 }
 
 // close empties the cache and cancels the scheduled checks. It returns the stored data keys that this
-// sealer made, for a last check. The caller must release each.
+// sealer generated, for a final check. The caller must release each.
 func (c *cache) close() (toCheck []*dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -291,7 +295,7 @@ func (c *cache) close() (toCheck []*dataKey) {
 		toCheck = append(toCheck, d)
 		if d.checkTimer != nil && d.checkTimer.Stop() {
 			d.checkTimer = nil
-			d.refs--
+			d.refs-- // the cancelled check held a reference
 		}
 	}
 	for _, d := range c.byID {

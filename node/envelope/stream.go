@@ -16,12 +16,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// After our header, a stream is what Tink calls AES-GCM-HKDF-Streaming: the STREAM
-// construction of Hoang, Reyhanitabar, Rogaway and Vizár (2015). Tink's header has its own
-// length (1), a salt (32) and the prefix of the nonces (7). A nonce ends with the number of
-// the segment (4, big-endian) and a byte that is 1 for the last segment, else 0.
+// A stream consists of this package's header, followed by data in the AES-GCM-HKDF-Streaming format of the
+// Tink library, which is the STREAM construction of Hoang, Reyhanitabar, Rogaway and Vizár (2015). Tink's
+// header contains its own length (1 byte), a salt and a nonce prefix. A segment's nonce consists of that
+// prefix, the segment number (4 bytes, big-endian), and a byte that is 1 for the final segment and 0
+// otherwise.
 const (
-	segmentSize      = 64 << 10 // encrypted; the first one includes Tink's header
+	segmentSize      = 64 << 10 // size of an encrypted segment; the first segment includes Tink's header
 	tagSize          = 16
 	saltSize         = 32
 	noncePrefixSize  = 7
@@ -29,10 +30,13 @@ const (
 	streamHeaderSize = 1 + saltSize + noncePrefixSize
 )
 
-// NewWriter encrypts a value of any length, up to 256 TiB, and writes it to w in segments of
-// 64 KiB. Close writes the last segment, without which the stream does not open. It does not
-// close w. After an error of w all later calls fail. Close can also fail because the store may
-// have lost the data key: then call it again later. The writer is for one goroutine.
+// NewWriter returns a writer that encrypts a stream of up to 256 TiB and writes it to w in segments of 64
+// KiB. The additional data has the same purpose as in [Sealer.Seal]. The writer is not safe for concurrent
+// use.
+//
+// The caller must call Close to write the final segment, without which the stream cannot be opened. Close
+// does not close w. Once w has returned an error, all later calls fail. Close can also fail because the
+// store may have lost the data key. In that case, call Close again later.
 func (s *Sealer) NewWriter(ctx context.Context, w io.Writer, additional []byte) (io.WriteCloser, error) {
 	d, err := s.acquireSealingKey(ctx, 0)
 	if err != nil {
@@ -48,7 +52,7 @@ func (s *Sealer) NewWriter(ctx context.Context, w io.Writer, additional []byte) 
 	return sealing, nil
 }
 
-// beginStream writes the headers of a stream.
+// beginStream writes both headers of a stream to w, and returns the writer for its segments.
 func beginStream(w io.Writer, d *dataKey, additional []byte) (*noncebased.Writer, error) {
 	header := make([]byte, streamHeaderSize)
 	header[0] = streamHeaderSize
@@ -66,9 +70,9 @@ func beginStream(w io.Writer, d *dataKey, additional []byte) (*noncebased.Writer
 	})
 }
 
-// NewReader decrypts what NewWriter wrote. It returns only authentic data, and io.EOF only
-// after the last segment. Until then a read may still find that the value was cut off, and
-// return [ErrOpen]. The reader is for one goroutine.
+// NewReader returns a reader that decrypts a stream written by [Sealer.NewWriter]. The reader returns only
+// authenticated data, and returns io.EOF only after the final segment. Until then, any read may detect that
+// the stream was modified or truncated, and return [ErrOpen]. The reader is not safe for concurrent use.
 func (s *Sealer) NewReader(ctx context.Context, r io.Reader, additional []byte) (io.Reader, error) {
 	r = sourceReader{r}
 	headers := make([]byte, headerSize+streamHeaderSize)
@@ -82,13 +86,14 @@ func (s *Sealer) NewReader(ctx context.Context, r io.Reader, additional []byte) 
 		return nil, err
 	}
 	stream, err := noncebased.NewReader(noncebased.ReaderParams{
-		R: r, SegmentDecrypter: &segmentCipher{aead: aead}, NonceSize: nonceSize, NoncePrefix: headers[len(headers)-noncePrefixSize:],
+		R: r, SegmentDecrypter: &segmentCipher{aead: aead},
+		NonceSize: nonceSize, NoncePrefix: headers[len(headers)-noncePrefixSize:],
 		CiphertextSegmentSize: segmentSize, FirstCiphertextSegmentOffset: streamHeaderSize,
 	})
 	return &reader{stream: stream}, err
 }
 
-// openStream makes the cipher of a stream from its headers.
+// openStream parses the headers of a stream, obtains its data key, and returns the cipher for its segments.
 func (s *Sealer) openStream(ctx context.Context, headers, additional []byte) (cipher.AEAD, error) {
 	id, header, err := cutHeader(headers, formatStream)
 	if err != nil {
@@ -105,8 +110,9 @@ func (s *Sealer) openStream(ctx context.Context, headers, additional []byte) (ci
 	return streamCipher(d.key, header, additional)
 }
 
-// streamCipher makes the cipher of one stream. Each stream has its own key, so the numbers of
-// its segments are nonces that were never used before with that key.
+// streamCipher returns the cipher of one stream. Its key is derived from the data key, the random salt in
+// Tink's header, and the additional data. Because each stream has its own key, segment numbers are safe as
+// nonces.
 func streamCipher(key *secret.Bytes, header, additional []byte) (aead cipher.AEAD, err error) {
 	secret.Do(func() {
 		var baseKey, streamKey []byte
@@ -126,7 +132,7 @@ func streamCipher(key *secret.Bytes, header, additional []byte) (aead cipher.AEA
 	return aead, err
 }
 
-// segmentCipher encrypts or decrypts segments one by one into the same buffer.
+// segmentCipher encrypts or decrypts segments for Tink. Each call overwrites the result of the previous one.
 type segmentCipher struct {
 	aead   cipher.AEAD
 	buffer []byte
@@ -146,17 +152,17 @@ func (s *segmentCipher) DecryptSegment(segment, nonce []byte) ([]byte, error) {
 	return plain, nil
 }
 
-// writer stops at the first error. Tink's writer would go on, and encrypt data that is
-// written after a failed Close under a nonce that was used before.
+// writer wraps Tink's writer so that its first error is permanent. Tink's writer would continue after a
+// failed Close, and encrypt further data under a nonce that it has already used.
 type writer struct {
 	stream *noncebased.Writer
 	err    error
 
-	// The data key stays in memory until the stream has ended, so that the sealer can put it
-	// back into the store.
+	// The writer holds a reference to the data key until Close, so that the sealer can write the key back if
+	// the store loses it.
 	sealer  *Sealer
 	dataKey *dataKey        // nil after Close
-	cleanup runtime.Cleanup // releases it where the caller never calls Close
+	cleanup runtime.Cleanup // releases dataKey if the writer is garbage-collected without Close
 }
 
 func (w *writer) Write(p []byte) (n int, err error) {
@@ -170,7 +176,7 @@ func (w *writer) Close() error {
 	if w.dataKey != nil {
 		if w.err == nil {
 			if err := w.sealer.checkIfDue(w.dataKey); err != nil {
-				return err // the stream goes on, and can be closed later
+				return err // the stream stays open, so Close can be retried
 			}
 		}
 		defer w.sealer.cache.releaseAfterSeal(w.dataKey)
@@ -183,8 +189,8 @@ func (w *writer) Close() error {
 	return w.err
 }
 
-// reader stops at the first error. Tink's reader would return io.EOF at the next call after a
-// last segment that is not authentic.
+// reader wraps Tink's reader so that its first error is permanent. After rejecting a forged final segment,
+// Tink's reader would return io.EOF on the next call, as if the stream were complete.
 type reader struct {
 	stream *noncebased.Reader
 	err    error
@@ -197,8 +203,8 @@ func (r *reader) Read(p []byte) (n int, err error) {
 	return n, r.err
 }
 
-// sourceReader makes a broken connection different from the end of a stream. Both can be
-// io.ErrUnexpectedEOF, so source wraps that error where it comes from the underlying reader.
+// sourceReader distinguishes a broken connection from the end of a stream. io.ReadFull can report either as
+// io.ErrUnexpectedEOF, so sourceReader wraps that error when it comes from the underlying reader.
 type sourceReader struct{ io.Reader }
 
 func (s sourceReader) Read(p []byte) (int, error) {

@@ -9,14 +9,18 @@ import (
 	"sync/atomic"
 )
 
-// NewReaderAt reads at any offset in what NewWriter wrote, which has size bytes in r. It
-// checks the last segment at once, and so the length. Each other segment is checked when it
-// is read. A read decrypts all segments of 64 KiB that it touches, except the one that was
-// decrypted last. ReadAt may be called concurrently.
-func (s *Sealer) NewReaderAt(ctx context.Context, r io.ReaderAt, size int64, additional []byte) (*io.SectionReader, error) {
+// NewReaderAt provides random access to the plaintext of a stream written by [Sealer.NewWriter]. The
+// encrypted stream occupies the first size bytes of r.
+//
+// NewReaderAt authenticates the final segment, and thus the length, before it returns. The other segments
+// are authenticated when they are read. A read decrypts every 64 KiB segment that it overlaps, except that
+// the most recently decrypted segment is cached. ReadAt may be called concurrently.
+func (s *Sealer) NewReaderAt(ctx context.Context, r io.ReaderAt, size int64,
+	additional []byte) (*io.SectionReader, error) {
 	headers := make([]byte, headerSize+streamHeaderSize)
 	size -= headerSize
-	if size < streamHeaderSize+tagSize || size > math.MaxUint32*segmentSize { // in longer streams the numbers of segments would repeat
+	// Even an empty stream has a header and a tag. Above the upper limit, the 32-bit segment numbers would repeat.
+	if size < streamHeaderSize+tagSize || size > math.MaxUint32*segmentSize {
 		return nil, ErrOpen
 	}
 	count := (size + segmentSize - 1) / segmentSize
@@ -34,14 +38,14 @@ func (s *Sealer) NewReaderAt(ctx context.Context, r io.ReaderAt, size int64, add
 	return io.NewSectionReader(a, 0, size-streamHeaderSize-count*tagSize), nil
 }
 
-// readerAt is the plaintext of a stream.
+// readerAt decrypts the segments of a stream on demand.
 type readerAt struct {
 	r           io.ReaderAt
 	aead        cipher.AEAD
 	noncePrefix []byte
-	size        int64 // of all segments and Tink's header
-	count       int64
-	last        atomic.Pointer[decryptedSegment] // small reads often need the same segment again
+	size        int64                            // total size of Tink's header and the encrypted segments
+	count       int64                            // number of segments
+	last        atomic.Pointer[decryptedSegment] // cached, because small reads often need the same segment again
 }
 
 type decryptedSegment struct {
@@ -49,7 +53,7 @@ type decryptedSegment struct {
 	plain  []byte
 }
 
-// readSegment reads and decrypts one segment. Callers must not change it.
+// readSegment returns the plaintext of segment i. The result is cached, so callers must not modify it.
 func (a *readerAt) readSegment(i int64) ([]byte, error) {
 	if last := a.last.Load(); last != nil && last.number == i {
 		return last.plain, nil
@@ -64,7 +68,7 @@ func (a *readerAt) readSegment(i int64) ([]byte, error) {
 	}
 	nonce := binary.BigEndian.AppendUint32(append(make([]byte, 0, nonceSize), a.noncePrefix...), uint32(i))
 	if i == a.count-1 {
-		nonce = append(nonce, 1)
+		nonce = append(nonce, 1) // marks the final segment
 	} else {
 		nonce = append(nonce, 0)
 	}
@@ -80,7 +84,7 @@ func (a *readerAt) readSegment(i int64) ([]byte, error) {
 // length.
 func (a *readerAt) ReadAt(p []byte, offset int64) (n int, err error) {
 	for n < len(p) {
-		// Tink's header takes the place of the first bytes of the first segment.
+		// Tink's header occupies the start of the first segment, which therefore holds less plaintext.
 		position := streamHeaderSize + offset + int64(n)
 		i, within := position/(segmentSize-tagSize), position%(segmentSize-tagSize)
 		if i == 0 {
@@ -95,8 +99,7 @@ func (a *readerAt) ReadAt(p []byte, offset int64) (n int, err error) {
 	return n, nil
 }
 
-// readFull reads len(p) bytes. It returns ErrOpen where there are fewer, because the stream
-// was cut off.
+// readFull reads exactly len(p) bytes at offset. It returns ErrOpen if the stream is truncated.
 func readFull(r io.ReaderAt, p []byte, offset int64) error {
 	n, err := r.ReadAt(p, offset)
 	if n == len(p) {

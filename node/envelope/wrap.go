@@ -12,29 +12,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// wrapAdditionalData is the additional data of wrapped data keys. It keeps anything else that the
-// custodian's key encrypted from being accepted as a data key.
+// wrapAdditionalData is the additional data with which data keys are wrapped. It prevents other ciphertexts
+// of the custodian's key from being accepted as data keys.
 const wrapAdditionalData = "keycustodian envelope v1 data key"
 
-// keyTimeout is how long the custodian and the store may take for one data key. The context of
-// the first caller does not limit it, because other callers wait for the same answer. A wait
-// for approvals does not count.
+// keyTimeout limits the calls to the custodian and the store for one data key. A shared load or check uses
+// it instead of the first caller's deadline, because other callers wait for the same result. Time spent
+// waiting for approvals does not count.
 const keyTimeout = 30 * time.Second
 
 // KeyVersion returns the version of the custodian's key under which a data key is wrapped.
 //
-// To retire a version: Rewrap every data key that names it, disable the version, wait, check
-// again that no data key names it, and only then delete it. Wait for the policy's stale-for,
-// by default an hour, and one minute more. In that time a custodian that was cut off may
-// still wrap data keys under the version, and a store may still be writing them.
+// To retire a version, call [Sealer.Rewrap] on every data key that is wrapped under it, and disable the
+// version. Then wait for the policy's stale-for period (one hour by default) plus one minute. During that
+// time, a node that is partitioned from the cluster may still wrap data keys under the version, and a store
+// may still be writing them. Delete the version only after checking again that no data key uses it.
 func KeyVersion(wrapped []byte) (uint32, error) {
 	version, _, err := decodeWrapped(wrapped)
 	return version, err
 }
 
-// Rewrap wraps a data key again, under the newest version of the custodian's key. Replace the
-// old wrapped key in the store with the result. Rewrap has unwrapped it and checked that it
-// is the same data key.
+// Rewrap wraps a data key again, under the newest version of the custodian's key. It verifies that the
+// result unwraps to the same data key. The caller must replace the old wrapped key in the store with the
+// result.
 func (s *Sealer) Rewrap(ctx context.Context, wrapped []byte) ([]byte, error) {
 	key, id, err := s.unwrap(ctx, wrapped)
 	if err != nil {
@@ -56,8 +56,9 @@ func (s *Sealer) Rewrap(ctx context.Context, wrapped []byte) ([]byte, error) {
 	return rewrapped, nil
 }
 
+// wrap has the custodian encrypt a data key, and returns the result in the stored format.
 func (s *Sealer) wrap(ctx context.Context, key *secret.Bytes) ([]byte, error) {
-	plain := make([]byte, keySize) // a copy, because With's slice is valid only while the secret is
+	plain := make([]byte, keySize) // a copy, because With's slice is valid only until the key is wiped
 	defer secret.Wipe(plain)
 	key.With(func(p []byte) { copy(plain, p) })
 	response, err := s.custodian.Encrypt(ctx, s.key, plain, []byte(wrapAdditionalData))
@@ -70,6 +71,7 @@ func (s *Sealer) wrap(ctx context.Context, key *secret.Bytes) ([]byte, error) {
 	return encodeWrapped(response.Version, response.Ciphertext), nil
 }
 
+// unwrap has the custodian decrypt a wrapped data key, and derives the key's ID. The caller must wipe the key.
 func (s *Sealer) unwrap(ctx context.Context, wrapped []byte) (key *secret.Bytes, id [16]byte, err error) {
 	version, ciphertext, err := decodeWrapped(wrapped)
 	if err != nil {
@@ -91,8 +93,9 @@ func (s *Sealer) unwrap(ctx context.Context, wrapped []byte) (key *secret.Bytes,
 	return key, id, nil
 }
 
-// acquireSealingKey returns the data key for new values, and makes a new one where a limit is reached or
-// the store does not keep the old one. The caller calls cache.releaseAfterSeal with it.
+// acquireSealingKey returns the data key under which to seal a value of the given size. It switches to a
+// new data key if the current one has reached a limit or its row check fails. The caller must release the
+// key, using cache.releaseAfterSeal if it has sealed anything.
 func (s *Sealer) acquireSealingKey(ctx context.Context, bytes uint64) (*dataKey, error) {
 	for {
 		d, action, err := s.cache.acquireForSeal(bytes)
@@ -116,24 +119,27 @@ func (s *Sealer) acquireSealingKey(ctx context.Context, bytes uint64) (*dataKey,
 	}
 }
 
-// errNeedsApprovals ends a fetch for several callers that would wait for approvals.
+// errNeedsApprovals aborts a shared fetch that would otherwise wait for approvals.
 var errNeedsApprovals = errors.New("envelope: the data key needs approvals")
 
-// acquireKeyByID returns the data key with this ID. The caller releases it.
+// acquireKeyByID returns the data key with the given ID, fetching it if necessary. The caller must release it.
 //
-// Callers share one fetch, but no wait for approvals: each has its own reason and its own deadline.
-// So each asks for them by itself, and the first to get the data key puts it into the cache.
+// Concurrent callers share one fetch. If the custodian's key requires approvals, however, each caller
+// requests them separately, because each has its own reason and deadline. The first caller to obtain the
+// data key adds it to the cache.
 func (s *Sealer) acquireKeyByID(ctx context.Context, id [16]byte) (*dataKey, error) {
-	var approved *secret.Bytes
+	var approved *secret.Bytes // result of this caller's own fetch in the previous iteration
 	for {
 		d, missing, err := s.cache.acquireForOpen(id)
 		switch own := approved; {
 		case err == nil && missing && own != nil:
 			s.cache.load(ctx, d, func(context.Context) (*secret.Bytes, error) { return own, nil })
 		case err == nil && missing:
-			go s.cache.load(ctx, d, func(ctx context.Context) (*secret.Bytes, error) { return s.fetchWithoutWaiting(ctx, id) })
+			go s.cache.load(ctx, d, func(ctx context.Context) (*secret.Bytes, error) {
+				return s.fetchWithoutWaiting(ctx, id)
+			})
 		case own != nil:
-			own.Wipe()
+			own.Wipe() // another caller has added the key, or the cache is closed
 		}
 		if err != nil {
 			return nil, err
@@ -142,6 +148,9 @@ func (s *Sealer) acquireKeyByID(ctx context.Context, id [16]byte) (*dataKey, err
 		if !errors.Is(err, errNeedsApprovals) && (missing || !errors.Is(err, &api.Error{Code: api.CodeUnapproved})) {
 			return d, err
 		}
+
+		// The shared fetch would have waited for approvals, or another caller started it and did not obtain them.
+		// Fetch the key again with this caller's context.
 		fetchCtx, cancel := approvalwait.WithTimeout(ctx, keyTimeout)
 		approved, err = s.fetch(fetchCtx, id)
 		if cancel(); err != nil {
@@ -150,7 +159,7 @@ func (s *Sealer) acquireKeyByID(ctx context.Context, id [16]byte) (*dataKey, err
 	}
 }
 
-// fetchWithoutWaiting is fetch, but returns errNeedsApprovals instead of waiting for approvals.
+// fetchWithoutWaiting is like fetch, but returns errNeedsApprovals instead of waiting for approvals.
 func (s *Sealer) fetchWithoutWaiting(ctx context.Context, id [16]byte) (*secret.Bytes, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -164,7 +173,7 @@ func (s *Sealer) fetchWithoutWaiting(ctx context.Context, id [16]byte) (*secret.
 	return key, err
 }
 
-// fetch reads a data key from the store, and unwraps it.
+// fetch reads a data key from the store and unwraps it. It returns ErrOpen if the key does not match id.
 func (s *Sealer) fetch(ctx context.Context, id [16]byte) (*secret.Bytes, error) {
 	wrapped, err := s.store.Get(ctx, id)
 	if err != nil {
