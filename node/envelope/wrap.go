@@ -153,7 +153,8 @@ func (s *Sealer) acquireKeyByID(ctx context.Context, id [16]byte) (*dataKey, err
 		// Fetch the key again with this caller's context.
 		fetchCtx, cancel := approvalwait.WithTimeout(ctx, keyTimeout)
 		approved, err = s.fetch(fetchCtx, id)
-		if cancel(); err != nil {
+		cancel()
+		if err != nil {
 			return nil, err
 		}
 	}
