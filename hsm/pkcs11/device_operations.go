@@ -14,7 +14,7 @@ import (
 )
 
 // This file contains the methods of Device that query the token and operate on keys. They run in the parent
-// process, and serve.go handles their requests in the helper.
+// process, and service.go handles their requests in the helper.
 
 // errBadResponse reports a malformed response. It should not occur, since the helper is the same executable.
 var errBadResponse = errors.New("pkcs11: the helper's answer is malformed")

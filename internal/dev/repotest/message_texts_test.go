@@ -28,7 +28,7 @@ var readsMessages = map[string]string{
 	"cmd/nodectl/internal/applyfile/syntax.go syntaxError": foreignError,
 	"hsm/keyfile/keyfile.go certificateKey":                foreignError,
 	"internal/auditsink/webhook.go withoutAnswer":          foreignError,
-	"node/client/try.go isConnectionLost":                  foreignError,
+	"node/client/attempt.go isConnectionLost":              foreignError,
 	"node/internal/replog/owner.go checkOrRecordOwner":     foreignError,
 
 	"cmd/nodectl/internal/applyfile/read_client.go readHours":     displayOnly,
@@ -41,13 +41,13 @@ var readsMessages = map[string]string{
 	"node/operator/internal/verbs/rekey.go poll":                  displayOnly,
 	"node/agent/pkcs11/origin.go":                                 displayOnly,
 	"node/internal/ceremony/rekey_check.go checkRekeyReprovision": displayOnly,
-	"node/internal/httpapi/members.go handleForwarded":            displayOnly,
+	"node/internal/httpapi/peer_handlers.go handleForwarded":      displayOnly,
 
-	"internal/cluster/safety/steps.go WarningCauses":   ownConstant,
-	"node/internal/device/erase_check.go":              ownConstant,
-	"node/internal/device/report.go ProbeStatus":       ownConstant,
-	"node/internal/httpapi/error.go applyErrorMapping": ownConstant,
-	"node/internal/httpapi/metrics.go Collect":         ownConstant,
+	"internal/cluster/safety/warnings.go WarningCauses": ownConstant,
+	"node/internal/device/erase_check.go":               ownConstant,
+	"node/internal/device/report.go ProbeStatus":        ownConstant,
+	"node/internal/httpapi/error.go applyErrorMapping":  ownConstant,
+	"node/internal/httpapi/metrics.go Collect":          ownConstant,
 
 	"cmd/nodectl/internal/console/review.go markLines":      noWords,
 	"node/internal/ceremony/faults.go":                      noWords,

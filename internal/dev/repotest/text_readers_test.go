@@ -49,7 +49,7 @@ var (
 		"node/agent/pkcs11/wire.go":                          "a message",
 		"node/agent/ssh/identities.go":                       "textfile.Plain reads the text",
 		"node/agent/vault/store.go":                          "a file that it has written",
-		"node/client/try.go":                                 "an answer",
+		"node/client/attempt.go":                             "an answer",
 		"node/client/clusterfile.go":                         "textfile.JSON reads the text",
 	}
 )
