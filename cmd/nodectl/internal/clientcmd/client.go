@@ -58,28 +58,28 @@ func clientList(a *cli.App) *cobra.Command {
 			if err := a.Call(ctx, api.ClientList, nil, &list); err != nil {
 				return err
 			}
-			return a.PrintResult(list, func(w io.Writer) { showClients(w, list.Clients) })
+			return a.PrintResult(list, func(w io.Writer) { printClients(w, list.Clients) })
 		},
 	}
 }
 
-func showClients(w io.Writer, clients []api.Client) {
+func printClients(w io.Writer, clients []api.Client) {
 	cli.Header(w, "NAME", "ROLE", "PREFIXES", "VERBS", cli.Column{Name: "FINGERPRINT", Optional: 3},
 		cli.Column{Name: "ADDED-BY", TerminalName: "ADDED BY", Optional: 1},
 		cli.Column{Name: "RIGHTS-FROM", TerminalName: "RIGHTS FROM", Optional: 2})
 	for _, c := range clients {
-		cli.Row(w, c.Name, c.Role, cli.PrefixesCell(c.Prefixes), verbsOf(c), c.Fingerprint, c.Added, c.Granted)
+		cli.Row(w, c.Name, c.Role, cli.PrefixesCell(c.Prefixes), verbsCell(c), c.Fingerprint, c.Added, c.Granted)
 	}
 	if slices.ContainsFunc(clients, hasLimits) {
 		fmt.Fprintln(w)
 	}
-	showLimits(w, clients...)
-	showAuth(w, clients)
+	printLimits(w, clients...)
+	printAuth(w, clients)
 }
 
-// showAuth lists the tokens, the logins and the clients that end. They have their own table, since scripts read
+// printAuth lists the tokens, the logins and the clients that end. They have their own table, since scripts read
 // the first one.
-func showAuth(w io.Writer, clients []api.Client) {
+func printAuth(w io.Writer, clients []api.Client) {
 	isPlain := func(c api.Client) bool { return c.Auth == api.AuthKey && c.EndsAt == nil }
 	for i, c := range slices.DeleteFunc(slices.Clone(clients), isPlain) {
 		if i == 0 {
@@ -90,18 +90,18 @@ func showAuth(w io.Writer, clients []api.Client) {
 		for _, row := range describe.Login(c.Login) {
 			terms = append(terms, row[0]+" "+row[1])
 		}
-		cli.Row(w, c.Name, cmp.Or(c.Auth, "key"), endOf(c), cli.YesNo(c.Ended), strings.Join(terms, ", "))
+		cli.Row(w, c.Name, cmp.Or(c.Auth, "key"), formatExpiry(c), cli.YesNo(c.Ended), strings.Join(terms, ", "))
 	}
 }
 
-func endOf(c api.Client) string {
+func formatExpiry(c api.Client) string {
 	if c.EndsAt != nil {
 		c.EndsAt = new(c.EndsAt.Truncate(time.Second))
 	}
 	return describe.ClientExpiry(c.EndsAt)
 }
 
-func verbsOf(c api.Client) cli.Cell {
+func verbsCell(c api.Client) cli.Cell {
 	joined := describe.JoinVerbs(c.Verbs)
 	if !slices.ContainsFunc(api.Verbs(), func(v api.Verb) bool { return !slices.Contains(c.Verbs, v) }) {
 		return cli.Cell{Pipe: joined, Terminal: "all"}
@@ -128,14 +128,14 @@ func Remove(ctx context.Context, s *cli.Session, client string) error {
 		return err
 	}
 	for _, l := range removed.Limits {
-		s.App.Infof("dropped its limit on %s: %s", l.Keys, limitText(l))
+		s.App.Infof("dropped its limit on %s: %s", l.Keys, formatLimit(l))
 	}
 	if len(removed.Limits) > 0 {
 		s.App.Infof("a client that is added again has no limits; " +
 			"nodectl client set changes rights and keeps them")
 	}
-	named := describe.RestrictedKeyWarnings(ctx, s.Client, removed.Name, removed.Fingerprint)
-	for _, warning := range append(describe.ApproverRemovalWarnings(ctx, s.Client, client), named...) {
+	keyWarnings := describe.RestrictedKeyWarnings(ctx, s.Client, removed.Name, removed.Fingerprint)
+	for _, warning := range append(describe.ApproverRemovalWarnings(ctx, s.Client, client), keyWarnings...) {
 		s.App.Infof("warning: %s", warning)
 	}
 	consequence := "the next apply adds it again"

@@ -55,7 +55,7 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 				}
 				x.keyPath = args[0]
 			}
-			if err := x.check(c.Flags().Changed); err != nil {
+			if err := x.parseFlags(c.Flags().Changed); err != nil {
 				return err
 			}
 			ctx, cancel := a.Context(c)
@@ -69,7 +69,7 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 	f.StringVar((*string)(&x.request.Role), "role", "user", "`ROLE`: user, auditor, approver or fetcher")
 	f.StringArrayVar(&x.request.Prefixes, "prefix", nil, "`PREFIX` of key names; repeatable")
 	f.StringSliceVar(&x.verbs, "verbs", nil, "permissions (`VERBS`), comma separated, or all")
-	validForFlag(c, &x.request.ValidForSeconds)
+	addValidForFlag(c, &x.request.ValidForSeconds)
 	f.BoolVar(&x.token, "token", false, "make a token for the Transit port; needs --valid-for")
 	f.StringVar(&x.out, "out", "-", "new `FILE` for the token, with mode 0600; - is stdout")
 	f.StringVar(&x.login.Issuer, "issuer", "", "`ISSUER` of the JWTs that log in: their claim iss")
@@ -82,8 +82,8 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 	return c
 }
 
-// validForFlag adds --valid-for. The word forever is 0 seconds.
-func validForFlag(c *cobra.Command, seconds *int64) {
+// addValidForFlag adds --valid-for. The word forever is 0 seconds.
+func addValidForFlag(c *cobra.Command, seconds *int64) {
 	c.Flags().Func("valid-for", "the client expires after `DURATION`, such as 90d; or forever",
 		func(text string) error {
 			if *seconds = 0; text == "forever" {
@@ -100,8 +100,8 @@ func validForFlag(c *cobra.Command, seconds *int64) {
 		})
 }
 
-// check refuses flags that do not go together, and sets the request's kind and verbs.
-func (x *addCommand) check(given func(flag string) bool) (err error) {
+// parseFlags refuses flags that do not go together, and sets the request's kind and verbs.
+func (x *addCommand) parseFlags(given func(flag string) bool) (err error) {
 	q := &x.request
 	if q.Name == "" {
 		return cli.UsageErrorf("client add wants --name NAME")
@@ -109,10 +109,10 @@ func (x *addCommand) check(given func(flag string) bool) (err error) {
 	if err := fsm.ValidateClientName(fsm.Role(q.Role), q.Name); err != nil {
 		return &cli.UsageError{Cause: err}
 	}
-	ofLogin := []string{
+	loginFlagNames := []string{
 		"issuer", "audience", "claim", "claim-pattern", "issuer-keys", "jwks-url", "discovery-url", "session-length",
 	}
-	if slices.ContainsFunc(ofLogin, given) {
+	if slices.ContainsFunc(loginFlagNames, given) {
 		q.Auth, q.Login = api.AuthLogin, &x.login
 	} else if x.token {
 		q.Auth = api.AuthToken
@@ -147,7 +147,7 @@ func (x *addCommand) check(given func(flag string) bool) (err error) {
 
 func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	l := &x.login
-	if l.Issuer == "" || l.Audience == "" || len(x.claims)+len(x.patterns) == 0 || x.sources() != 1 {
+	if l.Issuer == "" || l.Audience == "" || len(x.claims)+len(x.patterns) == 0 || x.countKeySources() != 1 {
 		return cli.WithHint("--claim-pattern can replace --claim, and --discovery-url can replace --jwks-url",
 			cli.UsageErrorf("a login wants --issuer, --audience, --claim, and either --issuer-keys or --jwks-url"))
 	}
@@ -203,15 +203,15 @@ func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 	if x.token {
 		return addToken(ctx, s, x.request, x.out)
 	}
-	added, err := add(ctx, s, x.request)
+	added, err := addClient(ctx, s, x.request)
 	if err != nil {
 		return err
 	}
-	x.sayHost(a)
+	x.printJWKSHostNote(a)
 	return a.PrintResult(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
 }
 
-func add(ctx context.Context, s *cli.Session, request api.ClientAddRequest) (added api.Client, _ error) {
+func addClient(ctx context.Context, s *cli.Session, request api.ClientAddRequest) (added api.Client, _ error) {
 	if err := s.Call(ctx, api.ClientAdd, request, &added); err != nil {
 		if request.Role == api.Fetcher { // nodes up to release 0.5.0 only report an unknown role
 			err = hints.WrapIfCode(api.CodeBadRequest,
@@ -222,7 +222,7 @@ func add(ctx context.Context, s *cli.Session, request api.ClientAddRequest) (add
 				"or free them with nodectl client remove", err)
 	}
 	if s.App.Infof("added %s %s", added.Role, added.Name); added.EndsAt != nil {
-		s.App.Infof("it ends at %s; nodectl client set --valid-for moves the end", endOf(added))
+		s.App.Infof("it ends at %s; nodectl client set --valid-for moves the end", formatExpiry(added))
 	}
 	return added, nil
 }

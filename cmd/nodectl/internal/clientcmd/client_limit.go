@@ -74,13 +74,13 @@ func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit)
 	}
 	for _, l := range before {
 		if l.Keys == limit.Keys {
-			s.App.Infof("this replaces its limit on %s, which was: %s", l.Keys, limitText(l))
+			s.App.Infof("this replaces its limit on %s, which was: %s", l.Keys, formatLimit(l))
 		} else if strings.EqualFold(l.Keys, limit.Keys) {
-			s.App.Infof("warning: its limit on %s covers the same keys, and still applies: %s", l.Keys, limitText(l))
+			s.App.Infof("warning: its limit on %s covers the same keys, and still applies: %s", l.Keys, formatLimit(l))
 		}
 	}
-	warnOfNoEffect(ctx, s, limit)
-	return s.App.PrintResult(client, func(w io.Writer) { showLimits(w, client) })
+	warnIfIneffective(ctx, s, limit)
+	return s.App.PrintResult(client, func(w io.Writer) { printLimits(w, client) })
 }
 
 // findClient finds a client by its name or fingerprint. It returns an empty one if the list fails,
@@ -98,7 +98,7 @@ func findClient(ctx context.Context, s *cli.Session, client string) api.Client {
 	return api.Client{}
 }
 
-func limitText(l api.Limit) string {
+func formatLimit(l api.Limit) string {
 	var parts []string
 	if l.Count > 0 {
 		parts = append(parts, FormatRate(l))
@@ -135,7 +135,7 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 				return hints.WrapIfCode(api.CodeNotFound, "nodectl client list shows the limits", err)
 			}
 			a.Infof("removed the limit of %s on %s", client.Name, keys)
-			return a.PrintResult(client, func(w io.Writer) { showLimits(w, client) })
+			return a.PrintResult(client, func(w io.Writer) { printLimits(w, client) })
 		},
 	}
 	c.Flags().StringVar(&prefix, "prefix", "", "`PREFIX` of key names, instead of KEY; \"\" is every key")
@@ -154,8 +154,8 @@ func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error)
 	return strings.TrimSuffix(prefix, "*") + "*", nil
 }
 
-// warnOfNoEffect tells of a limit on a name that may be mistyped, and of a rate that counts nothing.
-func warnOfNoEffect(ctx context.Context, s *cli.Session, limit api.Limit) {
+// warnIfIneffective tells of a limit on a name that may be mistyped, and of a rate that counts nothing.
+func warnIfIneffective(ctx context.Context, s *cli.Session, limit api.Limit) {
 	a, keys := s.App, limit.Keys
 	if strings.HasSuffix(keys, "*") {
 		return
@@ -247,8 +247,8 @@ func parseDays(text string) (names []string, err error) {
 	return names, nil
 }
 
-// showLimits prints a table of the clients' limits, if there are any.
-func showLimits(w io.Writer, clients ...api.Client) {
+// printLimits prints a table of the clients' limits, if there are any.
+func printLimits(w io.Writer, clients ...api.Client) {
 	if !slices.ContainsFunc(clients, hasLimits) {
 		return
 	}

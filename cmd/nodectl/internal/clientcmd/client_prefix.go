@@ -16,17 +16,17 @@ var transitPath = regexp.MustCompile(
 // checkPrefixes refuses a prefix with a wildcard, as a node would, and warns of one that looks like a Transit path.
 func checkPrefixes(a *cli.App, prefixes []string) error {
 	for _, prefix := range prefixes {
-		meant, _, hasWildcard := strings.Cut(transitPath.ReplaceAllString(prefix, "$1"), "*")
+		intended, _, hasWildcard := strings.Cut(transitPath.ReplaceAllString(prefix, "$1"), "*")
 		if hasWildcard {
 			return &api.Error{
 				Code:    api.CodeBadRequest,
 				Message: fmt.Sprintf("prefix %.40q: want the beginning of a key's name", prefix),
-				Hint:    fmt.Sprintf("a prefix has no wildcard: %.128q covers every key whose name begins so", meant),
+				Hint:    fmt.Sprintf("a prefix has no wildcard: %.128q covers every key whose name begins so", intended),
 			}
 		}
-		if meant != prefix {
+		if intended != prefix {
 			a.Infof("warning: a prefix begins a key's name, which has no operation in it: "+
-				"if %.128q is a Transit path, the prefix is %.128q", prefix, meant)
+				"if %.128q is a Transit path, the prefix is %.128q", prefix, intended)
 		}
 	}
 	return nil

@@ -41,12 +41,12 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			request.Client = args[0]
 			changes := slices.Concat(request.Prefixes, request.AddPrefixes, request.RemovePrefixes, verbs, add, remove)
-			movesEnd := c.Flags().Changed("valid-for")
-			request.Forever = movesEnd && request.ValidForSeconds == 0
-			changesLogin := login.sources() > 0 || c.Flags().Changed("session-length")
-			if login.sources() > 1 {
+			setsExpiry := c.Flags().Changed("valid-for")
+			request.Forever = setsExpiry && request.ValidForSeconds == 0
+			changesLogin := login.countKeySources() > 0 || c.Flags().Changed("session-length")
+			if login.countKeySources() > 1 {
 				return cli.UsageErrorf("a login has only one of --issuer-keys, --jwks-url and --discovery-url")
-			} else if len(changes) == 0 && !movesEnd && !changesLogin {
+			} else if len(changes) == 0 && !setsExpiry && !changesLogin {
 				return cli.UsageErrorf("client set wants --prefix, --verbs, or one of the flags that add or remove them, " +
 					"or --valid-for, or a login's keys or --session-length")
 			}
@@ -64,7 +64,7 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				if changesLogin {
-					if request.Login, err = login.change(ctx, a, c.Flags().Changed("session-length")); err != nil {
+					if request.Login, err = login.buildChange(ctx, a, c.Flags().Changed("session-length")); err != nil {
 						return err
 					}
 				}
@@ -73,12 +73,12 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 					return hints.WrapIfCode(api.CodeNotFound,
 						"nodectl client list shows the clients and their prefixes", err)
 				}
-				for _, line := range changesOf(change.Before, change.After) {
+				for _, line := range describeChanges(change.Before, change.After) {
 					a.Infof("%s", line)
 				}
 				warnAboutLogin(a, change.After.Login)
-				login.sayHost(a)
-				return a.PrintResult(change, func(w io.Writer) { showClients(w, []api.Client{change.After}) })
+				login.printJWKSHostNote(a)
+				return a.PrintResult(change, func(w io.Writer) { printClients(w, []api.Client{change.After}) })
 			})
 		},
 	}
@@ -90,13 +90,13 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 		"permissions (`VERBS`) that replace the current ones, comma separated, or all")
 	c.Flags().StringSliceVar(&add, "add-verbs", nil, "permissions (`VERBS`) to add, comma separated")
 	c.Flags().StringSliceVar(&remove, "remove-verbs", nil, "permissions (`VERBS`) to remove, comma separated")
-	validForFlag(c, &request.ValidForSeconds)
+	addValidForFlag(c, &request.ValidForSeconds)
 	login.addFlags(c)
 	return c
 }
 
-// changesOf says what a client has gained and lost, and where that may not be what was meant.
-func changesOf(before, after api.Client) (lines []string) {
+// describeChanges says what a client has gained and lost, and where that may not be what was meant.
+func describeChanges(before, after api.Client) (lines []string) {
 	gained, lost := without(after.Prefixes, before.Prefixes), without(before.Prefixes, after.Prefixes)
 	add := func(what, list string) {
 		if list != "" {
@@ -107,8 +107,8 @@ func changesOf(before, after api.Client) (lines []string) {
 	add("loses the prefixes", cli.PrefixesCell(lost).Terminal)
 	add("gets the verbs", describe.JoinVerbs(without(after.Verbs, before.Verbs)))
 	add("loses the verbs", describe.JoinVerbs(without(before.Verbs, after.Verbs)))
-	if endOf(before) != endOf(after) {
-		add("now ends", endOf(after))
+	if formatExpiry(before) != formatExpiry(after) {
+		add("now ends", formatExpiry(after))
 	}
 	for _, row := range describe.LoginChange(before.Login, after.Login) {
 		lines = append(lines, row[0]+": "+row[1])

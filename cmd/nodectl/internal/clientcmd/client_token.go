@@ -24,9 +24,9 @@ import (
 // other may have been removed because it was stolen.
 const pendingSuffix = ".pending"
 
-var tokenForm = regexp.MustCompile(`^` + regexp.QuoteMeta(api.ClientTokenPrefix) + `[0-9a-f]{64}$`)
+var tokenPattern = regexp.MustCompile(`^` + regexp.QuoteMeta(api.ClientTokenPrefix) + `[0-9a-f]{64}$`)
 
-func drawToken() string {
+func generateToken() string {
 	var random [32]byte
 	rand.Read(random[:])
 	return fmt.Sprintf("%s%x", api.ClientTokenPrefix, random)
@@ -43,7 +43,7 @@ func newToken(ctx context.Context, a *cli.App, out string) error {
 	if err != nil {
 		return cli.WithHint("a token is for one cluster: give its file with NODECTL_CLUSTER or --cluster", err)
 	}
-	token := drawToken()
+	token := generateToken()
 	fingerprint, err := tokenFingerprint(file.Cluster.ID, token)
 	if err != nil {
 		return err
@@ -62,12 +62,12 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 	if err != nil {
 		return err
 	}
-	drawn := drawToken()
-	token := drawn
+	generated := generateToken()
+	token := generated
 	if out == "-" {
-		err = refuseRepetition(ctx, s)
+		err = checkNoRerunNeeded(ctx, s)
 	} else {
-		token, err = keepToken(ctx, out, drawn)
+		token, err = loadOrStoreToken(ctx, out, generated)
 	}
 	if err != nil {
 		return err
@@ -75,7 +75,7 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 	if request.Fingerprint, err = tokenFingerprint(cluster.ID, token); err != nil {
 		return err
 	}
-	if token != drawn { // its client may have come from a former cluster
+	if token != generated { // its client may have come from a former cluster
 		status, err := s.ClusterStatus(ctx)
 		if err != nil {
 			return err
@@ -87,9 +87,9 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 		}
 	}
 	if out != "-" {
-		return addKeptToken(ctx, s, request, out, token == drawn)
+		return addStoredToken(ctx, s, request, out, token == generated)
 	}
-	added, err := add(ctx, s, request)
+	added, err := addClient(ctx, s, request)
 	if err != nil {
 		return err
 	}
@@ -104,8 +104,8 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 	return nil
 }
 
-// refuseRepetition refuses a command without --out that is a repetition, or may need one.
-func refuseRepetition(ctx context.Context, s *cli.Session) error {
+// checkNoRerunNeeded refuses a command without --out that is a repetition, or may need one.
+func checkNoRerunNeeded(ctx context.Context, s *cli.Session) error {
 	if s.App.RequestID != "" {
 		return cli.WithHint("if nodectl client list shows the client, remove it; then add it without --request-id",
 			cli.UsageErrorf("--request-id needs the first command's token, which only --out FILE keeps"))
@@ -117,14 +117,14 @@ func refuseRepetition(ctx context.Context, s *cli.Session) error {
 	return err
 }
 
-// keepToken returns the token in a file. It writes the drawn one if there is none yet.
-func keepToken(ctx context.Context, path, drawn string) (string, error) {
+// loadOrStoreToken returns the token in a file. It writes the drawn one if there is none yet.
+func loadOrStoreToken(ctx context.Context, path, generated string) (string, error) {
 	if cli.IsMissingOrEmpty(path) {
 		cli.RemoveIfEmpty(path)
 		if err := cli.WriteOutput(path+pendingSuffix, nil, 0o600); err != nil {
 			return "", err
 		}
-		return drawn, cli.WritePrivate(path, []byte(drawn))
+		return generated, cli.WritePrivate(path, []byte(generated))
 	}
 	const hint = "give --out the name of a new file"
 	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Mode().Perm()&0o007 != 0) {
@@ -132,27 +132,27 @@ func keepToken(ctx context.Context, path, drawn string) (string, error) {
 	}
 	content, err := cli.ReadFile(ctx, path, cli.MaxKeyFile, hint)
 	token := strings.TrimSpace(string(content))
-	if err == nil && !tokenForm.MatchString(token) {
+	if err == nil && !tokenPattern.MatchString(token) {
 		return "", cli.WithHint(hint, fmt.Errorf("%s exists, and has no token", path))
 	}
 	return token, err
 }
 
-// addKeptToken adds the token in a file. Unless it is new, an earlier command may have sent it or got approvals for it.
-func addKeptToken(
+// addStoredToken adds the token in a file. Unless it is new, an earlier command may have sent it or got approvals for it.
+func addStoredToken(
 	ctx context.Context, s *cli.Session, request api.ClientAddRequest, path string, isNew bool,
 ) (err error) {
-	reading, unconfirmed := retry.TrackStaleReads(ctx)
-	added := findClient(reading, s, request.Fingerprint)
-	if isResultOf(added, request) {
-		if err := unconfirmed(); err != nil {
+	readCtx, checkFresh := retry.TrackStaleReads(ctx)
+	added := findClient(readCtx, s, request.Fingerprint)
+	if matchesRequest(added, request) {
+		if err := checkFresh(); err != nil {
 			return err
 		}
-		s.App.Infof("%s has this token and these rights already; it ends: %s", added.Name, endOf(added))
+		s.App.Infof("%s has this token and these rights already; it ends: %s", added.Name, formatExpiry(added))
 	} else if _, err = os.Stat(path + pendingSuffix); err != nil {
 		return cli.WithHint("for a new token, delete that file or name another; nodectl client set changes a client",
 			fmt.Errorf("%s has an earlier token, which is not added again", path))
-	} else if added, err = add(ctx, s, request); err != nil {
+	} else if added, err = addClient(ctx, s, request); err != nil {
 		if isNew && isRefusal(err) {
 			return errors.Join(err, os.Remove(path), os.Remove(path+pendingSuffix))
 		}
@@ -169,13 +169,13 @@ func addKeptToken(
 // isRefusal reports whether a request has certainly added no client, and waits for no approvals.
 func isRefusal(err error) bool {
 	final := []api.Code{api.CodeExists, api.CodeBadRequest, api.CodeForbidden, api.CodeNotAllowed}
-	said, ok := errors.AsType[*api.Error](err)
-	return ok && slices.Contains(final, said.Code) && !errors.As(err, new(*client.OutcomeUnknownError))
+	apiErr, ok := errors.AsType[*api.Error](err)
+	return ok && slices.Contains(final, apiErr.Code) && !errors.As(err, new(*client.OutcomeUnknownError))
 }
 
-// isResultOf reports whether a client is valid and has the terms of a request. Of its end, it compares only whether
+// matchesRequest reports whether a client is valid and has the terms of a request. Of its end, it compares only whether
 // there is one.
-func isResultOf(c api.Client, q api.ClientAddRequest) bool {
+func matchesRequest(c api.Client, q api.ClientAddRequest) bool {
 	return c.Name == q.Name && !c.Ended && (c.EndsAt == nil) == (q.ValidForSeconds == 0) &&
 		len(without(c.Prefixes, q.Prefixes))+len(without(q.Prefixes, c.Prefixes)) == 0 &&
 		len(without(c.Verbs, q.Verbs))+len(without(q.Verbs, c.Verbs)) == 0

@@ -46,8 +46,8 @@ func (x *loginFlags) addFlags(c *cobra.Command) {
 	cli.SecondsVar(f, &x.session, "session-length", 0, "`DURATION` of a login's sessions, 1m to 32d; 0 is 15m")
 }
 
-// sources returns how many sources of the issuer's keys are given.
-func (x *loginFlags) sources() int {
+// countKeySources returns how many sources of the issuer's keys are given.
+func (x *loginFlags) countKeySources() int {
 	return len(without([]string{x.issuerKeys, x.login.JWKSURL, x.login.DiscoveryURL}, []string{""}))
 }
 
@@ -75,7 +75,7 @@ func (x *loginFlags) read(ctx context.Context, a *cli.App) error {
 	return nil
 }
 
-func (x *loginFlags) change(ctx context.Context, a *cli.App, withLength bool) (*api.LoginChange, error) {
+func (x *loginFlags) buildChange(ctx context.Context, a *cli.App, withLength bool) (*api.LoginChange, error) {
 	err := x.read(ctx, a)
 	c := &api.LoginChange{Keys: x.login.Keys, JWKSURL: x.login.JWKSURL, DiscoveryURL: x.login.DiscoveryURL}
 	if withLength {
@@ -91,8 +91,8 @@ func warnAboutLogin(a *cli.App, login *api.LoginBinding) {
 	}
 }
 
-// sayHost names the host that nodes must be allowed to fetch from, if any.
-func (x *loginFlags) sayHost(a *cli.App) {
+// printJWKSHostNote names the host that nodes must be allowed to fetch from, if any.
+func (x *loginFlags) printJWKSHostNote(a *cli.App) {
 	if keys, err := url.Parse(cmp.Or(x.login.JWKSURL, x.login.DiscoveryURL)); err == nil && keys.Host != "" {
 		a.Infof("each node with a Transit port needs %s in its setting jwks-hosts; "+
 			"nodectl cluster diagnose names those that cannot fetch the keys", keys.Host)

@@ -16,6 +16,6 @@ func TestTablesOnATerminalAndInAPipe(t *testing.T) {
 	}}
 	released := "NAME ROLE PREFIXES VERBS FINGERPRINT ADDED-BY RIGHTS-FROM" +
 		" app user * sign,list " + key + " not known not known"
-	show := func(w io.Writer) { showClients(w, rows) }
+	show := func(w io.Writer) { printClients(w, rows) }
 	proctest.CheckTable(t, show, released, []string{"(all keys)"}, nil)
 }

@@ -35,7 +35,7 @@ type Finding struct {
 	Fix     string  `json:"mend,omitempty"`
 }
 
-func DoctorCommand(a *cli.App, here HostEnv) *cobra.Command {
+func DoctorCommand(a *cli.App, host HostEnv) *cobra.Command {
 	var l *Local
 	var tryDefault bool
 	var module string
@@ -59,18 +59,18 @@ costs a try for the life of the device.`,
 			defer cancel()
 			device := []Finding{{"device", VerdictUnchecked, "none was named", "nodectl device doctor --device URI"}}
 			if l.IsSpecified() {
-				device = l.examine(ctx, tryDefault)
+				device = l.diagnose(ctx, tryDefault)
 			}
 			if module == "" { // the module of the configuration, which is read by now
 				module = drivers.ModuleOf(l.cfg.Device)
 			}
 			switch {
 			case devicekind.OfURI(l.cfg.Device).Software: // needs nothing of the machine
-				return diagnosis(a, device)
+				return reportFindings(a, device)
 			case module != "":
-				return diagnosis(a, append(here.examineModule(ctx, module), device...))
+				return reportFindings(a, append(host.diagnoseModule(ctx, module), device...))
 			}
-			return diagnosis(a, append(here.examine(ctx), device...))
+			return reportFindings(a, append(host.diagnose(ctx), device...))
 		},
 	}
 	l = AddFlags(a, c)
@@ -80,8 +80,8 @@ costs a try for the life of the device.`,
 	return c
 }
 
-// diagnosis shows the findings. It returns an error if something is broken.
-func diagnosis(a *cli.App, findings []Finding) error {
+// reportFindings shows the findings. It returns an error if something is broken.
+func reportFindings(a *cli.App, findings []Finding) error {
 	err := a.PrintResult(findings, func(w io.Writer) {
 		cli.Header(w, "VERDICT", "CHECK", "FOUND")
 		for _, f := range findings {
@@ -115,11 +115,11 @@ func ErrorIfBroken(verdicts []Verdict) error {
 	return cli.WithHint("fix them from the top, and run it again", fmt.Errorf("%d of %d findings are broken", count, len(verdicts)))
 }
 
-// examine checks the device.
-func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
+// diagnose checks the device.
+func (l *Local) diagnose(ctx context.Context, tryDefault bool) []Finding {
 	token, err := l.Open(ctx)
 	if errors.Is(err, errAbsent) {
-		return []Finding{l.findAbsent(ctx, err)}
+		return []Finding{l.diagnoseAbsent(ctx, err)}
 	}
 	if err != nil {
 		f := Finding{"device", VerdictBroken, err.Error(), l.App.HintFor(err)}
@@ -137,25 +137,25 @@ func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
 		return []Finding{f}
 	}
 	defer token.Close()
-	seen, err := Inspect(ctx, token)
+	summary, err := Inspect(ctx, token)
 	if err != nil {
 		return []Finding{{"device", VerdictBroken, err.Error(), l.App.HintFor(l.WithHint(err))}}
 	}
-	findings := []Finding{{"device", VerdictOK, fmt.Sprintf("%s %s, firmware %s", seen.Kind, seen.Serial, seen.Firmware), ""}}
-	if seen.Member != cannotBeMember { // otherwise it gets no DKEK
-		findings = append(findings, seen.findDKEK())
+	findings := []Finding{{"device", VerdictOK, fmt.Sprintf("%s %s, firmware %s", summary.Kind, summary.Serial, summary.Firmware), ""}}
+	if summary.Member != cannotBeMember { // otherwise it gets no DKEK
+		findings = append(findings, summary.checkDKEK())
 	}
 	switch {
-	case devicekind.Named(seen.Kind).Module: // the findings of the module cover its PINs
-		return append(findings, seen.findMember(token.Capabilities().Types), findProtection())
-	case seen.State != string(hsm.Blank):
-		findings = append(findings, seen.CheckPINTries(), seen.CheckSOPINTries(), l.findDefaultPIN(ctx, token, seen.Serial, tryDefault), seen.findDefaultSOPIN())
+	case devicekind.Named(summary.Kind).Module: // the findings of the module cover its PINs
+		return append(findings, summary.checkEligibility(token.Capabilities().Types), protectionFinding())
+	case summary.State != string(hsm.Blank):
+		findings = append(findings, summary.CheckPINTries(), summary.CheckSOPINTries(), l.checkDefaultPIN(ctx, token, summary.Serial, tryDefault), summary.defaultSOPINFinding())
 	}
-	return append(findings, seen.findMemory(), findEnrolment(token))
+	return append(findings, summary.checkMemory(), checkEnrolment(token))
 }
 
-func (s DeviceSummary) findDKEK() Finding {
-	f := Finding{Check: "DKEK", Verdict: VerdictOK, What: s.dkek()}
+func (s DeviceSummary) checkDKEK() Finding {
+	f := Finding{Check: "DKEK", Verdict: VerdictOK, What: s.describeDKEK()}
 	switch hsm.State(s.State) {
 	case hsm.Blank:
 		f.Verdict, f.What, f.Fix = VerdictWarning, "the device is blank", "nodectl device init --device URI, then nodectl dkek create, dkek import or device replace"
@@ -166,7 +166,7 @@ func (s DeviceSummary) findDKEK() Finding {
 		if devicekind.Named(s.Kind).SharedWithOthers { // another program has initialised it
 			f.Verdict, f.Fix = VerdictWarning, f.Fix+"; to keep those of other programs, add initialised=yes to the URI"
 		}
-	case unseen:
+	case stateHidden:
 		f.Verdict, f.Fix = VerdictUnchecked, "nodectl device info --device URI --pin-source SOURCE"
 	}
 	return f
@@ -200,9 +200,9 @@ func (s DeviceSummary) CheckSOPINTries() Finding {
 	return f
 }
 
-// findDefaultPIN tries the PIN of the manuals, if that was asked for and is safe. It never
+// checkDefaultPIN tries the PIN of the manuals, if that was asked for and is safe. It never
 // sends a PIN that the device rejected before.
-func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial string, try bool) Finding {
+func (l *Local) checkDefaultPIN(ctx context.Context, token hsm.Token, serial string, try bool) Finding {
 	f := Finding{
 		Check: "default PIN", Verdict: VerdictUnchecked, What: "the check costs a try if the PIN is another one",
 		Fix: "nodectl device doctor --device URI --try-default-pins",
@@ -215,9 +215,9 @@ func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial stri
 	}
 	pin := hsm.NewSecret([]byte(hsm.DefaultPIN))
 	defer pin.Wipe()
-	err := l.guard(ctx, serial, userPIN, pin, func() error {
-		is, err := hsm.HasDefaultPIN(ctx, token.Device)
-		if err == nil && !is {
+	err := l.sendGuardedStrict(ctx, serial, userPIN, pin, func() error {
+		isDefault, err := hsm.HasDefaultPIN(ctx, token.Device)
+		if err == nil && !isDefault {
 			err = &hsm.PINError{Left: -1}
 		}
 		return err
@@ -236,12 +236,12 @@ func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial stri
 	return f
 }
 
-func (s DeviceSummary) findDefaultSOPIN() Finding {
+func (s DeviceSummary) defaultSOPINFinding() Finding {
 	return Finding{"default SO-PIN", VerdictUnchecked, "a wrong guess would cost a try for the life of the device",
 		"if it may be the one of the manuals: nodectl device pin change --so --device URI"}
 }
 
-func (s DeviceSummary) findMemory() Finding {
+func (s DeviceSummary) checkMemory() Finding {
 	f := Finding{Check: "memory", Verdict: VerdictOK, What: fmt.Sprintf("%s of %d slots free, %s bytes", FormatCount(s.FreeSlots), s.Slots, FormatCount(s.FreeBytes))}
 	const rsa4096 = 4 << 10 // space for a key of the largest type and its files
 	switch {
@@ -255,7 +255,7 @@ func (s DeviceSummary) findMemory() Finding {
 	return f
 }
 
-func findEnrolment(token hsm.Token) Finding {
+func checkEnrolment(token hsm.Token) Finding {
 	if n := len(token.Capabilities().Types); n > 0 {
 		return Finding{"enrolment", VerdictOK, fmt.Sprintf("keys of %s can be restored from their backup", words.Count(n, "type")), ""}
 	}

@@ -40,25 +40,25 @@ type Reader struct {
 // Path returns a path below Root.
 func (s HostEnv) Path(p string) string { return filepath.Join(s.Root, p) }
 
-// examine checks the machine.
-func (s HostEnv) examine(ctx context.Context) []Finding {
-	findings := []Finding{s.findDriver(), s.findUSB(), s.findCCID(), s.findService(), s.findPolkit()}
-	findings = append(findings, s.findReaders(ctx)...)
-	return append(findings, s.findOpenSC()...)
+// diagnose checks the machine.
+func (s HostEnv) diagnose(ctx context.Context) []Finding {
+	findings := []Finding{s.checkDriver(), s.checkUSB(), s.checkCCID(), s.checkPCSCD(), s.checkPolkit()}
+	findings = append(findings, s.checkReaders(ctx)...)
+	return append(findings, s.checkOpenSC()...)
 }
 
-func (s HostEnv) findDriver() Finding {
+func (s HostEnv) checkDriver() Finding {
 	if s.Hardware {
 		return Finding{"driver", VerdictOK, "built with the hardware drivers (tag pkcs11): smartcard-hsm:, pkcs11: and soft:", ""}
 	}
-	return Finding{"driver", VerdictWarning, "built without the tag pkcs11: soft: devices only", hardwareBuild}
+	return Finding{"driver", VerdictWarning, "built without the tag pkcs11: soft: devices only", hardwareBuildHint}
 }
 
-// tokens are the USB devices with a SmartCard-HSM and its reader in one, by vendor and product.
-var tokens = map[string]string{"20a0:4230": "Nitrokey HSM", "04e6:5816": "SmartCard-HSM USB token", "04e6:5817": "SmartCard-HSM USB token"}
+// knownUSBTokens are the USB devices with a SmartCard-HSM and its reader in one, by vendor and product.
+var knownUSBTokens = map[string]string{"20a0:4230": "Nitrokey HSM", "04e6:5816": "SmartCard-HSM USB token", "04e6:5817": "SmartCard-HSM USB token"}
 
-// findUSB looks for such tokens on the USB bus. A card may also be in an ordinary reader.
-func (s HostEnv) findUSB() Finding {
+// checkUSB looks for such tokens on the USB bus. A card may also be in an ordinary reader.
+func (s HostEnv) checkUSB() Finding {
 	entries, _ := filepath.Glob(s.Path("/sys/bus/usb/devices/*/idVendor"))
 	var found []string
 	for _, entry := range entries {
@@ -67,7 +67,7 @@ func (s HostEnv) findUSB() Finding {
 		if err1 != nil || err2 != nil {
 			continue
 		}
-		if name := tokens[strings.TrimSpace(string(vendor))+":"+strings.TrimSpace(string(product))]; name != "" {
+		if name := knownUSBTokens[strings.TrimSpace(string(vendor))+":"+strings.TrimSpace(string(product))]; name != "" {
 			found = append(found, name)
 		}
 	}
@@ -77,8 +77,8 @@ func (s HostEnv) findUSB() Finding {
 	return Finding{"USB", VerdictOK, strings.Join(found, ", "), ""}
 }
 
-// findCCID looks for pcscd's driver for USB readers.
-func (s HostEnv) findCCID() Finding {
+// checkCCID looks for pcscd's driver for USB readers.
+func (s HostEnv) checkCCID() Finding {
 	bundles, _ := filepath.Glob(s.Path("/usr/lib*/pcsc/drivers/ifd-ccid.bundle"))
 	if more, _ := filepath.Glob(s.Path("/usr/lib*/*/pcsc/drivers/ifd-ccid.bundle")); len(bundles)+len(more) == 0 {
 		return Finding{"reader driver", VerdictWarning, "pcscd has no driver for USB readers (CCID)", "apt-get install libccid"}
@@ -86,8 +86,8 @@ func (s HostEnv) findCCID() Finding {
 	return Finding{"reader driver", VerdictOK, "CCID", ""}
 }
 
-// findService checks that pcscd listens.
-func (s HostEnv) findService() Finding {
+// checkPCSCD checks that pcscd listens.
+func (s HostEnv) checkPCSCD() Finding {
 	const check = "pcscd"
 	socket := s.Getenv("PCSCLITE_CSOCK_NAME")
 	if socket == "" {
@@ -114,35 +114,35 @@ func (s HostEnv) findService() Finding {
 	return Finding{check, VerdictBroken, err.Error(), "systemctl restart pcscd.socket"}
 }
 
-// findPolkit looks for a polkit rule that lets this user use pcscd, if polkit is installed.
-func (s HostEnv) findPolkit() Finding {
+// checkPolkit looks for a polkit rule that lets this user use pcscd, if polkit is installed.
+func (s HostEnv) checkPolkit() Finding {
 	const check, action = "polkit", "org.debian.pcsc-lite."
 	if s.Uid == 0 {
 		return Finding{check, VerdictOK, "root is not refused; the node's own user may be", ""}
 	}
-	if !s.exists("/usr/lib/polkit-1/polkitd", "/usr/libexec/polkitd", "/usr/lib/policykit-1/polkitd") {
+	if !s.anyExists("/usr/lib/polkit-1/polkitd", "/usr/libexec/polkitd", "/usr/lib/policykit-1/polkitd") {
 		return Finding{check, VerdictOK, "is not installed, so it refuses nobody", ""}
 	}
-	unread := false
-	for _, folder := range []string{"/etc/polkit-1/rules.d", "/usr/local/share/polkit-1/rules.d", "/usr/share/polkit-1/rules.d"} {
-		rules, err := os.ReadDir(s.Path(folder))
-		unread = unread || errors.Is(err, fs.ErrPermission)
+	unreadable := false
+	for _, dir := range []string{"/etc/polkit-1/rules.d", "/usr/local/share/polkit-1/rules.d", "/usr/share/polkit-1/rules.d"} {
+		rules, err := os.ReadDir(s.Path(dir))
+		unreadable = unreadable || errors.Is(err, fs.ErrPermission)
 		for _, rule := range rules {
-			content, err := os.ReadFile(filepath.Join(s.Path(folder), rule.Name()))
-			unread = unread || errors.Is(err, fs.ErrPermission)
+			content, err := os.ReadFile(filepath.Join(s.Path(dir), rule.Name()))
+			unreadable = unreadable || errors.Is(err, fs.ErrPermission)
 			if strings.Contains(string(content), action) {
 				return Finding{check, VerdictOK, "has a rule about pcscd: " + rule.Name(), ""}
 			}
 		}
 	}
 	const install = "install -m 644 docs/examples/keycustodian-pcsc.rules /etc/polkit-1/rules.d/60-keycustodian.rules"
-	if unread {
+	if unreadable {
 		return Finding{check, VerdictUnchecked, "its rules cannot be read by this user", "run it as root; where no rule is about pcscd: " + install}
 	}
 	return Finding{check, VerdictWarning, fmt.Sprintf("is installed, and no rule lets user %d use pcscd outside a desktop session", s.Uid), install}
 }
 
-func (s HostEnv) exists(paths ...string) bool {
+func (s HostEnv) anyExists(paths ...string) bool {
 	for _, p := range paths {
 		if _, err := os.Stat(s.Path(p)); err == nil {
 			return true
@@ -151,11 +151,11 @@ func (s HostEnv) exists(paths ...string) bool {
 	return false
 }
 
-// findReaders asks pcscd for the readers.
-func (s HostEnv) findReaders(ctx context.Context) []Finding {
+// checkReaders asks pcscd for the readers.
+func (s HostEnv) checkReaders(ctx context.Context) []Finding {
 	const check = "reader"
 	if !s.Hardware {
-		return []Finding{{check, VerdictUnchecked, "this build cannot ask pcscd", hardwareBuild}}
+		return []Finding{{check, VerdictUnchecked, "this build cannot ask pcscd", hardwareBuildHint}}
 	}
 	readers, err := s.Readers(ctx)
 	if err != nil {
@@ -196,9 +196,9 @@ func (r Reader) finding() Finding {
 // SmartCardHSM is how the output names a card of this kind.
 const SmartCardHSM = "smartcard-hsm"
 
-// findOpenSC checks OpenSC's configuration, for people who use its PKCS#11 module or tools in
+// checkOpenSC checks OpenSC's configuration, for people who use its PKCS#11 module or tools in
 // addition to the node. The node does not use OpenSC.
-func (s HostEnv) findOpenSC() []Finding {
+func (s HostEnv) checkOpenSC() []Finding {
 	const check = "OpenSC"
 	path := s.Getenv("OPENSC_CONF")
 	named := path != ""

@@ -16,27 +16,27 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-// examineModule checks a PKCS#11 module and what it needs of this machine.
-func (s HostEnv) examineModule(ctx context.Context, module string) []Finding {
-	findings := []Finding{s.findDriver(), s.findModule(module)}
+// diagnoseModule checks a PKCS#11 module and what it needs of this machine.
+func (s HostEnv) diagnoseModule(ctx context.Context, module string) []Finding {
+	findings := []Finding{s.checkDriver(), s.checkModuleFile(module)}
 	if findings[1].Verdict == VerdictBroken {
 		return findings
 	}
 	if pkcs11.IsSoftHSM(module) {
-		f := s.findSoftHSM()
+		f := s.checkSoftHSM()
 		if findings = append(findings, f); f.Verdict == VerdictBroken {
 			return findings
 		}
 	}
-	return append(findings, s.findTokens(ctx, module)...)
+	return append(findings, s.checkTokens(ctx, module)...)
 }
 
 // ELFMachines are the processors for which modules are built, by their Go names.
 var ELFMachines = map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64, "386": elf.EM_386, "arm": elf.EM_ARM}
 
-// findModule checks the module's file, since the dynamic linker does not say why it refuses
+// checkModuleFile checks the module's file, since the dynamic linker does not say why it refuses
 // one.
-func (s HostEnv) findModule(module string) Finding {
+func (s HostEnv) checkModuleFile(module string) Finding {
 	const check = "module"
 	install := "find / -name '*pkcs11*.so', and give the path as module-path; else install its maker's package"
 	if pkcs11.IsSoftHSM(module) {
@@ -61,48 +61,48 @@ func (s HostEnv) findModule(module string) Finding {
 	return Finding{check, VerdictOK, module, ""}
 }
 
-// softHSM returns the configuration file that SoftHSM2 reads, and the reason.
-func (s HostEnv) softHSM() (path, why string) {
-	return pkcs11.SoftHSMConfiguration(s.Getenv, func(path string) bool { return s.exists(path) })
+// softHSMConfig returns the configuration file that SoftHSM2 reads, and the reason.
+func (s HostEnv) softHSMConfig() (path, why string) {
+	return pkcs11.SoftHSMConfiguration(s.Getenv, func(path string) bool { return s.anyExists(path) })
 }
 
-// findSoftHSM checks that this user can use the configuration and the folder of tokens.
-func (s HostEnv) findSoftHSM() Finding {
+// checkSoftHSM checks that this user can use the configuration and the folder of tokens.
+func (s HostEnv) checkSoftHSM() Finding {
 	const check = "SoftHSM2"
-	const own = "or name a configuration of your own, whose folder of tokens is yours: export SOFTHSM2_CONF=FILE"
-	conf, why := s.softHSM()
-	if hint, err := s.barred(conf, 4); err != nil {
-		return Finding{check, VerdictBroken, "its configuration: " + err.Error(), hint + "; " + own}
+	const ownConfigHint = "or name a configuration of your own, whose folder of tokens is yours: export SOFTHSM2_CONF=FILE"
+	conf, why := s.softHSMConfig()
+	if hint, err := s.checkAccess(conf, 4); err != nil {
+		return Finding{check, VerdictBroken, "its configuration: " + err.Error(), hint + "; " + ownConfigHint}
 	}
 	content, err := os.ReadFile(s.Path(conf))
 	if err != nil {
-		return Finding{check, VerdictBroken, "its configuration: " + err.Error(), own}
+		return Finding{check, VerdictBroken, "its configuration: " + err.Error(), ownConfigHint}
 	}
-	folder := pkcs11.SoftHSMFolder(content)
-	if hint, err := s.barred(folder, 7); err != nil {
-		return Finding{check, VerdictBroken, fmt.Sprintf("the folder of tokens that %s names: %v", conf, err), hint + "; " + own}
+	dir := pkcs11.SoftHSMFolder(content)
+	if hint, err := s.checkAccess(dir, 7); err != nil {
+		return Finding{check, VerdictBroken, fmt.Sprintf("the folder of tokens that %s names: %v", conf, err), hint + "; " + ownConfigHint}
 	}
 	const write = 2 // W_OK
-	if errors.Is(syscall.Access(s.Path(folder), write), syscall.EROFS) {
-		return Finding{check, VerdictBroken, folder + " is on a read-only file system, and SoftHSM2 writes there at each login",
-			"findmnt --target " + folder + ", then mount it with the option rw"}
+	if errors.Is(syscall.Access(s.Path(dir), write), syscall.EROFS) {
+		return Finding{check, VerdictBroken, dir + " is on a read-only file system, and SoftHSM2 writes there at each login",
+			"findmnt --target " + dir + ", then mount it with the option rw"}
 	}
-	if info, err := os.Stat(s.Path(folder)); err == nil && info.Mode().Perm()&0o007 != 0 {
-		return Finding{check, VerdictWarning, folder + " is open to all users, and only its PINs keep them from the keys", "chmod o= " + folder}
+	if info, err := os.Stat(s.Path(dir)); err == nil && info.Mode().Perm()&0o007 != 0 {
+		return Finding{check, VerdictWarning, dir + " is open to all users, and only its PINs keep them from the keys", "chmod o= " + dir}
 	}
-	return Finding{check, VerdictOK, fmt.Sprintf("tokens in %s, by %s, %s", folder, conf, why), ""}
+	return Finding{check, VerdictOK, fmt.Sprintf("tokens in %s, by %s, %s", dir, conf, why), ""}
 }
 
 // missingPathFixes are the commands that make a missing path, by what it is needed for: a folder on
 // the way (1), a configuration (4), a folder of tokens (7).
 var missingPathFixes = map[fs.FileMode]string{1: "mkdir -p ", 4: "install -m 644 docs/examples/softhsm2.conf ", 7: "mkdir -m 700 "}
 
-// barred returns why this user may not access a file with these permission bits, and the
+// checkAccess returns why this user may not access a file with these permission bits, and the
 // command that allows it. It checks the folders above first. It returns nil if the user may, or
 // if the system has no owners of files.
-func (s HostEnv) barred(path string, bits fs.FileMode) (hint string, err error) {
+func (s HostEnv) checkAccess(path string, bits fs.FileMode) (hint string, err error) {
 	if dir := filepath.Dir(path); dir != path {
-		if hint, err := s.barred(dir, 1); err != nil {
+		if hint, err := s.checkAccess(dir, 1); err != nil {
 			return hint, err
 		}
 	}
@@ -118,14 +118,14 @@ func (s HostEnv) barred(path string, bits fs.FileMode) (hint string, err error) 
 		return "", nil
 	}
 	mode := info.Mode().Perm()
-	of := mode
+	granted := mode
 	switch {
 	case int(owner.Uid) == s.Uid:
-		of >>= 6
+		granted >>= 6
 	case slices.Contains(s.Gids, int(owner.Gid)):
-		of >>= 3
+		granted >>= 3
 	}
-	if of&bits == bits {
+	if granted&bits == bits {
 		return "", nil
 	}
 	err = fmt.Errorf("user %d may not use %s (mode %04o, group %d)", s.Uid, path, mode, owner.Gid)
@@ -135,23 +135,23 @@ func (s HostEnv) barred(path string, bits fs.FileMode) (hint string, err error) 
 	return "ls -ld " + path, err
 }
 
-// findTokens asks the module for its tokens.
-func (s HostEnv) findTokens(ctx context.Context, module string) []Finding {
+// checkTokens asks the module for its tokens.
+func (s HostEnv) checkTokens(ctx context.Context, module string) []Finding {
 	const check = "token"
 	if !s.Hardware {
-		return []Finding{{check, VerdictUnchecked, "this build cannot ask a module", hardwareBuild}}
+		return []Finding{{check, VerdictUnchecked, "this build cannot ask a module", hardwareBuildHint}}
 	}
 	tokens, err := s.Tokens(ctx, module)
 	if err != nil {
 		return []Finding{{"module", VerdictBroken, err.Error(), "see whether another program works with it: pkcs11-tool --module " + module + " --list-slots"}}
 	}
-	if what, hint := s.noToken(module, tokens); what != "" {
+	if what, hint := s.explainNoToken(module, tokens); what != "" {
 		return []Finding{{check, VerdictBroken, what, hint}}
 	}
 	var findings []Finding
 	for _, t := range tokens {
 		if isToken(t) {
-			findings = append(findings, findToken(t))
+			findings = append(findings, checkToken(t))
 		}
 	}
 	return findings
@@ -160,24 +160,24 @@ func (s HostEnv) findTokens(ctx context.Context, module string) []Finding {
 // isToken reports whether an entry is a token, and not an empty slot.
 func isToken(t pkcs11.Found) bool { return t.Serial != "" || t.Why != "" }
 
-// noToken says why a module shows no token, and what to do. It returns "" if there is a token.
-func (s HostEnv) noToken(module string, found []pkcs11.Found) (what, hint string) {
+// explainNoToken says why a module shows no token, and what to do. It returns "" if there is a token.
+func (s HostEnv) explainNoToken(module string, found []pkcs11.Found) (what, hint string) {
 	switch {
 	case slices.ContainsFunc(found, isToken):
 		return "", ""
 	case len(found) == 0:
 		return "the module shows none", noTokenHint
 	case pkcs11.IsSoftHSM(module):
-		conf, why := s.softHSM()
+		conf, why := s.softHSMConfig()
 		return fmt.Sprintf("none was ever initialised in the folder of %s, %s", conf, why),
-			"if there is one in another folder, " + otherFolderHint + "; else " + DeviceHint(pkcs11.ErrNoSerial)
+			"if there is one in another folder, " + otherTokenDirHint + "; else " + DeviceHint(pkcs11.ErrNoSerial)
 	}
 	return "none was ever initialised", DeviceHint(pkcs11.ErrNoSerial)
 }
 
 const noTokenHint = "plug it in; if its module uses card readers: nodectl device doctor"
 
-func findToken(t pkcs11.Found) Finding {
+func checkToken(t pkcs11.Found) Finding {
 	f := Finding{"token", VerdictOK, fmt.Sprintf("%q, serial %s, PIN %s, SO-PIN %s", t.Token, t.Serial, t.PIN, t.SOPIN), ""}
 	switch {
 	case t.Why != "":

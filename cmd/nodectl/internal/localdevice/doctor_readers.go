@@ -20,12 +20,12 @@ func HostEnvOrDefault(a *cli.App, given *HostEnv) HostEnv {
 	groups, _ := os.Getgroups() // without groups, no group lets this user access anything
 	return HostEnv{
 		Root: "/", Hardware: drivers.HasHardware, Uid: os.Geteuid(), Gids: append(groups, os.Getegid()), Getenv: a.Getenv,
-		Readers: readersHere, Tokens: drivers.Tokens,
+		Readers: listLocalReaders, Tokens: drivers.Tokens,
 	}
 }
 
-// readersHere lists the readers of this machine.
-func readersHere(ctx context.Context) ([]Reader, error) {
+// listLocalReaders lists the readers of this machine.
+func listLocalReaders(ctx context.Context) ([]Reader, error) {
 	found, err := drivers.Readers(ctx)
 	if err != nil {
 		return nil, err
@@ -40,28 +40,28 @@ func readersHere(ctx context.Context) ([]Reader, error) {
 // DescribeReader converts a reader for display. If another program uses the card, its type is known
 // from its answer to reset.
 func DescribeReader(r pcsc.Reader) Reader {
-	shown := Reader{Name: r.Name, Serial: r.Serial}
+	reader := Reader{Name: r.Name, Serial: r.Serial}
 	switch {
 	case r.SmartCardHSM:
-		shown.Card = SmartCardHSM
+		reader.Card = SmartCardHSM
 	case !r.Occupied:
-		return shown
+		return reader
 	case errors.Is(r.Err, hsm.ErrUnsupported):
-		shown.Card = "other"
-		return shown
+		reader.Card = "other"
+		return reader
 	case r.LooksRight():
-		shown.Card = SmartCardHSM
+		reader.Card = SmartCardHSM
 	default:
-		shown.Card = "other"
+		reader.Card = "other"
 	}
 	if r.Err != nil {
-		shown.Why, shown.Fix = r.Err.Error(), DeviceHint(r.Err)
+		reader.Why, reader.Fix = r.Err.Error(), DeviceHint(r.Err)
 	}
-	var failed *pcsc.Error
-	if errors.As(r.Err, &failed) && failed.Remedy() != "" {
-		shown.Why, shown.Fix = strings.TrimSuffix(shown.Why, ": "+failed.Remedy()), failed.Remedy()
+	var pcscErr *pcsc.Error
+	if errors.As(r.Err, &pcscErr) && pcscErr.Remedy() != "" {
+		reader.Why, reader.Fix = strings.TrimSuffix(reader.Why, ": "+pcscErr.Remedy()), pcscErr.Remedy()
 	}
-	return shown
+	return reader
 }
 
 // readerHint is the hint for readers that cannot be listed.

@@ -20,13 +20,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 )
 
-// redial is how long an emulated card waits before it connects to its reader again.
-const redial = 500 * time.Millisecond
+// redialDelay is how long an emulated card waits before it connects to its reader again.
+const redialDelay = 500 * time.Millisecond
 
 func EmulateCommand(a *cli.App) *cobra.Command {
 	var dir, host string
 	var port uint16
-	var takes time.Duration
+	var latency time.Duration
 	c := &cobra.Command{
 		Use: "emulate", Short: "plug an emulated SmartCard-HSM into a virtual reader, for tests", Args: cobra.NoArgs,
 		Long: `Runs a SmartCard-HSM in software and plugs it into a virtual reader. pcscd, OpenSC
@@ -48,7 +48,7 @@ nodectl key attest. Its private key is public, so it proves nothing.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			service.IgnoreHUPAndPIPE()
-			card, err := emulated(dir, takes)
+			card, err := openEmulatedCard(dir, latency)
 			if err != nil {
 				return err
 			}
@@ -58,23 +58,23 @@ nodectl key attest. Its private key is public, so it proves nothing.`,
 			if err := a.PrintResult(shown, func(w io.Writer) { cli.Row(w, card.Serial()) }); err != nil {
 				return err
 			}
-			return plug(ctx, a, card, net.JoinHostPort(host, strconv.Itoa(int(port))))
+			return serveCard(ctx, a, card, net.JoinHostPort(host, strconv.Itoa(int(port))))
 		},
 	}
 	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` that keeps the card; without it the card ends with this process")
-	cli.DurationVar(c.Flags(), &takes, "takes", 0,
+	cli.DurationVar(c.Flags(), &latency, "takes", 0,
 		"`TIME` that a key operation takes; real cards need 20ms to 40ms for a signature")
 	c.Flags().StringVar(&host, "host", "127.0.0.1", "`HOST` of the virtual reader")
 	c.Flags().Uint16Var(&port, "port", 35963, "`PORT` of the virtual reader")
 	return c
 }
 
-// emulated opens the card in a folder, or makes one in memory. A use of a key takes this long.
-func emulated(dir string, takes time.Duration) (*applet.Card, error) {
-	if takes < 0 || takes > time.Minute {
-		return nil, cli.UsageErrorf("--takes %v: want 0s to 1m", takes)
+// openEmulatedCard opens the card in a folder, or makes one in memory. A use of a key takes this long.
+func openEmulatedCard(dir string, latency time.Duration) (*applet.Card, error) {
+	if latency < 0 || latency > time.Minute {
+		return nil, cli.UsageErrorf("--takes %v: want 0s to 1m", latency)
 	}
-	options := applet.Options{Dir: dir, UseTime: takes}
+	options := applet.Options{Dir: dir, UseTime: latency}
 	if dir == "" {
 		return applet.New(options)
 	}
@@ -91,9 +91,9 @@ func emulated(dir string, takes time.Duration) (*applet.Card, error) {
 	return card, err
 }
 
-// plug keeps a card in its reader until ctx ends. It connects again when the reader comes back,
+// serveCard keeps a card in its reader until ctx ends. It connects again when the reader comes back,
 // as after a restart of pcscd.
-func plug(ctx context.Context, a *cli.App, card *applet.Card, reader string) error {
+func serveCard(ctx context.Context, a *cli.App, card *applet.Card, reader string) error {
 	line := a.ProgressLine()
 	defer line.End()
 	for {
@@ -112,7 +112,7 @@ func plug(ctx context.Context, a *cli.App, card *applet.Card, reader string) err
 		default:
 			line.Show("the reader at " + reader + " closed the connection: connecting again")
 		}
-		if retry.Sleep(ctx, redial) != nil {
+		if retry.Sleep(ctx, redialDelay) != nil {
 			continue // shows how the connection ended
 		}
 	}

@@ -20,19 +20,19 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// enrolling holds the flags of device enroll.
-type enrolling struct {
-	initialising // for a blank device, with --scratch
-	out          string
-	types        []string
-	scratch      bool
-	dkek         *secret.Bytes // the XOR of the throw-away shares that this run imported; nil if it imported none
-	reportFile   string
-	report       enrol.Report
+// enrollCmd holds the flags of device enroll.
+type enrollCmd struct {
+	initCmd    // for a blank device, with --scratch
+	out        string
+	types      []string
+	scratch    bool
+	dkek       *secret.Bytes // the XOR of the throw-away shares that this run imported; nil if it imported none
+	reportFile string
+	report     enrol.Report
 }
 
 func EnrollCommand(a *cli.App) *cobra.Command {
-	var e enrolling
+	var e enrollCmd
 	c := &cobra.Command{
 		Use: "enroll --device URI --out FILE", Short: "find out which types of key a device can restore", Args: cobra.NoArgs,
 		Long: `Tests each type of key in a free slot: makes a key, uses it, wraps and deletes it,
@@ -69,13 +69,13 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 		},
 	}
 	e.Local = AddFlags(a, c).WithPINFlags(c)
-	e.enrols = true
+	e.forEnrolment = true
 	e.options = hsm.InitOptions{Shares: 1}
 	c.Flags().StringVar(&e.out, "out", "", "`FILE` that is written")
 	c.Flags().StringSliceVar(&e.types, "types", nil,
 		"`TYPES` to try, with commas; by default all that the device may have")
 	c.Flags().BoolVar(&e.scratch, "scratch", false, "give a device without a DKEK a throw-away one")
-	c.Flags().StringVar(&e.so, "so-pin-source", "",
+	c.Flags().StringVar(&e.soPINSource, "so-pin-source", "",
 		"the SO-PIN of a device that --scratch initialises, "+cli.SourceHelp+"; by default that of the URI, "+
 			"else prompt")
 	c.Flags().StringVar(&e.reportFile, "report", "",
@@ -85,8 +85,8 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 	return c
 }
 
-func (e *enrolling) run(ctx context.Context) error {
-	wanted, err := e.wanted()
+func (e *enrollCmd) run(ctx context.Context) error {
+	wanted, err := e.parseTypes()
 	if err != nil {
 		return err
 	}
@@ -99,7 +99,7 @@ func (e *enrolling) run(ctx context.Context) error {
 	return e.enrol(ctx, wanted)
 }
 
-func (e *enrolling) enrol(ctx context.Context, wanted []hsm.KeyType) error {
+func (e *enrollCmd) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 	defer func() { e.dkek.Wipe() }()
 	e.report.Stage = "opening the device"
 	token, err := e.Open(ctx)
@@ -124,19 +124,19 @@ func (e *enrolling) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 		if len(e.types) > 0 {
 			hint = "leave --types out, which tests all types that the device may support"
 		}
-		return cli.WithHint(hint, e.failed(record))
+		return cli.WithHint(hint, e.noneRestoredError(record))
 	}
-	if err := e.ask(ctx, token); err != nil {
+	if err := e.runReportTests(ctx, token); err != nil {
 		return e.WithHint(err)
 	}
-	if err := e.tryExport(ctx, token, &record); err != nil {
+	if err := e.testPINExport(ctx, token, &record); err != nil {
 		return err
 	}
 	return e.save(record)
 }
 
 // save writes the record and shows it.
-func (e *enrolling) save(record enrol.Record) error {
+func (e *enrollCmd) save(record enrol.Record) error {
 	e.report.Stage = "writing the enrolment"
 	old, _ := os.Stat(e.out) // nil if there is none
 	if err := record.Write(e.out); err != nil {
@@ -156,8 +156,8 @@ func (e *enrolling) save(record enrol.Record) error {
 	})
 }
 
-// failed returns the error of a device that restores no key.
-func (e *enrolling) failed(record enrol.Record) error {
+// noneRestoredError returns the error of a device that restores no key.
+func (e *enrollCmd) noneRestoredError(record enrol.Record) error {
 	text := fmt.Sprintf("%s %s: %v", record.Kind, record.Serial, enrol.ErrNoneRestored)
 	for _, r := range record.Results {
 		text += fmt.Sprintf("; %s: %s: %s", r.Type, r.Step, r.Why)
@@ -165,8 +165,8 @@ func (e *enrolling) failed(record enrol.Record) error {
 	return errors.New(text)
 }
 
-// wanted returns the types that --types names, or nil without the flag.
-func (e *enrolling) wanted() ([]hsm.KeyType, error) {
+// parseTypes returns the types that --types names, or nil without the flag.
+func (e *enrollCmd) parseTypes() ([]hsm.KeyType, error) {
 	var types []hsm.KeyType
 	for _, name := range e.types {
 		t, err := hsm.ParseKeyType(strings.TrimSpace(name))
@@ -179,68 +179,68 @@ func (e *enrolling) wanted() ([]hsm.KeyType, error) {
 }
 
 // prepare logs in to the device and gives it a DKEK if it has none, or says what is missing.
-func (e *enrolling) prepare(ctx context.Context, token hsm.Token) error {
+func (e *enrollCmd) prepare(ctx context.Context, token hsm.Token) error {
 	info, err := token.Info(ctx)
 	if err != nil {
 		return e.WithHint(err)
 	}
 	e.report.Info = info
-	options, in := e.options, false
+	options, loggedIn := e.options, false
 	if !hsm.NeedsSOPIN(token.Device) || info.State == hsm.NoBackup && devicekind.Named(info.Kind).SharedWithOthers { // only its user sees what it can do
-		if options.PIN, err = e.enter(ctx, token, e.PIN, token.PIN, "PIN"); err != nil {
+		if options.PIN, err = e.readPINAndLogin(ctx, token, e.PIN, token.PIN, "PIN"); err != nil {
 			return err
 		}
 		defer options.PIN.Wipe()
 		if info, err = token.Info(ctx); err != nil {
 			return e.WithHint(err)
 		}
-		in = true
+		loggedIn = true
 	}
 	if e.report.Info.StateHidden {
 		e.report.Info = info
 	}
-	if err := e.mayReport(ctx, token); err != nil {
+	if err := e.checkReportAllowed(ctx, token); err != nil {
 		return err
 	}
-	if err := e.mayBegin(ctx, token, info); err != nil {
+	if err := e.checkCanEnrol(ctx, token, info); err != nil {
 		return err
 	}
 	// Another process may have initialised the device for a DKEK. A card can then take its
 	// shares, and so can a token that its owner keeps. Any other token has to be initialised again.
 	blank := info.State == hsm.Blank
 	switch {
-	case in && !blank:
-		return e.fill(ctx, token)
+	case loggedIn && !blank:
+		return e.ensureDKEK(ctx, token)
 	case !blank && (info.State != hsm.SharesMissing || !devicekind.Named(info.Kind).HostKeepsShares):
 		if err := e.Login(ctx, token); err != nil {
 			return err
 		}
-		return e.fill(ctx, token)
-	case !in:
-		options, err = e.secrets(ctx, token, info.Serial, blank)
+		return e.ensureDKEK(ctx, token)
+	case !loggedIn:
+		options, err = e.preparePINs(ctx, token, info.Serial, blank)
 		defer options.PIN.Wipe()
 		defer options.SOPIN.Wipe()
 		if err != nil {
 			return err
 		}
-		if err := e.mayEmpty(ctx, token, info, options.PIN); err != nil {
+		if err := e.checkEmpty(ctx, token, info, options.PIN); err != nil {
 			return err
 		}
 	}
 	if err := e.initialise(ctx, token, info.Kind, info.Serial, blank, options); err != nil {
-		return e.refused(err)
+		return e.withInitHint(err)
 	}
 	if err := token.Login(ctx, options.PIN); err != nil {
 		return e.WithHint(err)
 	}
-	return e.fill(ctx, token)
+	return e.ensureDKEK(ctx, token)
 }
 
-// mayEmpty returns an error if the device holds something that would be lost by an initialisation. A
+// checkEmpty returns an error if the device holds something that would be lost by an initialisation. A
 // device that is not blank shows that only to its user.
-func (e *enrolling) mayEmpty(ctx context.Context, token hsm.Token, info hsm.Info, pin *hsm.Secret) error {
+func (e *enrollCmd) checkEmpty(ctx context.Context, token hsm.Token, info hsm.Info, pin *hsm.Secret) error {
 	if info.State != hsm.Blank {
-		if err := e.spend(ctx, token, userPIN, pin, false, func() error { return token.Login(ctx, pin) }); err != nil {
+		if err := e.attemptPIN(ctx, token, userPIN, pin, false, func() error { return token.Login(ctx, pin) }); err != nil {
 			return err
 		}
 	}
@@ -259,9 +259,9 @@ func (e *enrolling) mayEmpty(ctx context.Context, token hsm.Token, info hsm.Info
 			info.Kind, info.Serial, objects[0].Slot, objects[0].Type, objects[0].Label))
 }
 
-// mayBegin returns an error for a device that cannot be enrolled as it is.
-func (e *enrolling) mayBegin(ctx context.Context, token hsm.Token, info hsm.Info) error {
-	if err := unfit(ctx, token); err != nil {
+// checkCanEnrol returns an error for a device that cannot be enrolled as it is.
+func (e *enrollCmd) checkCanEnrol(ctx context.Context, token hsm.Token, info hsm.Info) error {
+	if err := checkCanWrap(ctx, token); err != nil {
 		return e.WithHint(err)
 	}
 	if (info.State == hsm.Blank || info.State == hsm.SharesMissing) && !e.scratch {
@@ -277,9 +277,9 @@ func (e *enrolling) mayBegin(ctx context.Context, token hsm.Token, info hsm.Info
 	return nil
 }
 
-// fill gives the device a DKEK that nobody keeps, if it has none.
-func (e *enrolling) fill(ctx context.Context, token hsm.Token) error {
-	if err := e.mayReport(ctx, token); err != nil { // a card lists its objects only after the login
+// ensureDKEK gives the device a DKEK that nobody keeps, if it has none.
+func (e *enrollCmd) ensureDKEK(ctx context.Context, token hsm.Token) error {
+	if err := e.checkReportAllowed(ctx, token); err != nil { // a card lists its objects only after the login
 		return err
 	}
 	status, err := token.DKEK(ctx)
@@ -306,7 +306,7 @@ func (e *enrolling) fill(ctx context.Context, token hsm.Token) error {
 	return nil
 }
 
-func (e *enrolling) probe(ctx context.Context, token hsm.Token, types []hsm.KeyType) (enrol.Record, error) {
+func (e *enrollCmd) probe(ctx context.Context, token hsm.Token, types []hsm.KeyType) (enrol.Record, error) {
 	before, err := token.Info(ctx)
 	if err != nil {
 		return enrol.Record{}, err
@@ -335,9 +335,9 @@ func (e *enrolling) probe(ctx context.Context, token hsm.Token, types []hsm.KeyT
 	return enrol.NewRecord(info, time.Now(), results), err
 }
 
-// tryExport finds out whether the PIN alone takes keys out of a card. That destroys the DKEK, so it is
+// testPINExport finds out whether the PIN alone takes keys out of a card. That destroys the DKEK, so it is
 // tried only on one that this run has made. Otherwise the result of an earlier enrolment stays.
-func (e *enrolling) tryExport(ctx context.Context, token hsm.Token, record *enrol.Record) error {
+func (e *enrollCmd) testPINExport(ctx context.Context, token hsm.Token, record *enrol.Record) error {
 	if !devicekind.Named(record.Kind).MayClearDKEK {
 		return nil
 	}
@@ -352,9 +352,9 @@ func (e *enrolling) tryExport(ctx context.Context, token hsm.Token, record *enro
 		}
 	}
 	e.report.Record.PINExport = record.PINExport
-	same := hsm.Info{Kind: record.Kind, Serial: record.Serial, Firmware: record.Firmware}
-	if earlier, err := enrol.Load(e.out); record.PINExport == enrol.ExportNotTried && err == nil && earlier.Check(same) == nil {
-		record.PINExport = earlier.PINExport
+	device := hsm.Info{Kind: record.Kind, Serial: record.Serial, Firmware: record.Firmware}
+	if previous, err := enrol.Load(e.out); record.PINExport == enrol.ExportNotTried && err == nil && previous.Check(device) == nil {
+		record.PINExport = previous.PINExport
 	}
 	switch record.PINExport {
 	case enrol.ExportPossible:

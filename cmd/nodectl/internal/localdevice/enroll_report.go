@@ -12,7 +12,7 @@ import (
 )
 
 // enrolWithReport enrols the device, and writes the report even if that fails.
-func (e *enrolling) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) error {
+func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) error {
 	if !e.scratch || !e.IsSpecified() {
 		return cli.UsageErrorf("--report needs --device URI and --scratch: it tests an empty device under a throw-away DKEK")
 	}
@@ -23,21 +23,21 @@ func (e *enrolling) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) e
 	if err := cli.CheckWritable(e.reportFile); err != nil {
 		return err
 	}
-	failure := e.enrol(e.report.Observe(ctx), wanted)
-	if errors.Is(failure, enrol.ErrNotScratch) { // an earlier report of the device stays
+	enrolErr := e.enrol(e.report.Observe(ctx), wanted)
+	if errors.Is(enrolErr, enrol.ErrNotScratch) { // an earlier report of the device stays
 		return cli.WithHint("use a spare device; if nothing on this one is needed, as after an earlier enrolment, "+
-			"empty it first with nodectl device init --device URI, or with its vendor's tool", failure)
+			"empty it first with nodectl device init --device URI, or with its vendor's tool", enrolErr)
 	}
-	e.report.Failure = failure
+	e.report.Failure = enrolErr
 	if err := e.App.WriteOutput(e.reportFile, e.report.Text(), 0o644); err != nil {
-		return errors.Join(failure, err)
+		return errors.Join(enrolErr, err)
 	}
 	e.App.Infof("the report is in %s: unlike this output, it has no serial number, label or path", e.reportFile)
-	return failure
+	return enrolErr
 }
 
-// mayReport refuses --report for a device that has a DKEK, which may be a member's, or that shows any object.
-func (e *enrolling) mayReport(ctx context.Context, token hsm.Token) error {
+// checkReportAllowed refuses --report for a device that has a DKEK, which may be a member's, or that shows any object.
+func (e *enrollCmd) checkReportAllowed(ctx context.Context, token hsm.Token) error {
 	if e.reportFile == "" {
 		return nil
 	}
@@ -53,8 +53,8 @@ func (e *enrolling) mayReport(ctx context.Context, token hsm.Token) error {
 	return nil
 }
 
-// ask tries the questions of the report, if one is wanted.
-func (e *enrolling) ask(ctx context.Context, token hsm.Token) error {
+// runReportTests tries the questions of the report, if one is wanted.
+func (e *enrollCmd) runReportTests(ctx context.Context, token hsm.Token) error {
 	if e.reportFile == "" {
 		return nil
 	}

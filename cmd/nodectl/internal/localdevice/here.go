@@ -13,9 +13,9 @@ import (
 )
 
 // PrintReaders runs device list --local.
-func PrintReaders(ctx context.Context, a *cli.App, here HostEnv) error {
+func PrintReaders(ctx context.Context, a *cli.App, host HostEnv) error {
 	done := a.StartProgress("asking the readers")
-	readers, err := here.Readers(ctx)
+	readers, err := host.Readers(ctx)
 	done()
 	if err != nil {
 		return cli.WithHint(readerHint(err), err)
@@ -36,9 +36,9 @@ type LocalToken struct {
 }
 
 // PrintTokens runs device list --local --module.
-func PrintTokens(ctx context.Context, a *cli.App, here HostEnv, module string) error {
+func PrintTokens(ctx context.Context, a *cli.App, host HostEnv, module string) error {
 	done := a.StartProgress("asking the module")
-	found, err := here.Tokens(ctx, module)
+	found, err := host.Tokens(ctx, module)
 	done()
 	if err != nil {
 		return cli.WithHint(DeviceHint(err), err)
@@ -49,7 +49,7 @@ func PrintTokens(ctx context.Context, a *cli.App, here HostEnv, module string) e
 			list[i].URI = drivers.TokenURI(f.Serial, module, "", "")
 		}
 	}
-	if what, hint := here.noToken(module, found); what != "" {
+	if what, hint := host.explainNoToken(module, found); what != "" {
 		a.Infof("no token: %s: %s", what, hint)
 	}
 	for _, t := range list {

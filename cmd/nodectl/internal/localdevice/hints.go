@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-// hardwareBuild says how to get the drivers. A bare go build would give a program that does not wipe secrets.
-const hardwareBuild = "install the package keycustodian-hardware, or make build-hardware"
+// hardwareBuildHint says how to get the drivers. A bare go build would give a program that does not wipe secrets.
+const hardwareBuildHint = "install the package keycustodian-hardware, or make build-hardware"
 
 // deviceHints are the hints for errors of a device that a command opens itself. The first match
 // counts. docs/repair/repair-device.md#errors has the same list.
@@ -18,7 +18,7 @@ var deviceHints = []struct {
 	is   error
 	hint string
 }{
-	{drivers.ErrNoHardware, "use the build with the hardware drivers: " + hardwareBuild},
+	{drivers.ErrNoHardware, "use the build with the hardware drivers: " + hardwareBuildHint},
 	{pcsc.ErrNoService, "start it: systemctl enable --now pcscd.socket; where it is not installed: apt-get install pcscd libccid"},
 	{pcsc.ErrRefused, "let this user use it: install -m 644 docs/examples/keycustodian-pcsc.rules /etc/polkit-1/rules.d/60-keycustodian.rules"},
 	{pcsc.ErrNoReader, noReaderHint},
@@ -26,7 +26,7 @@ var deviceHints = []struct {
 	{pkcs11.ErrModule, "see what is wrong with it: nodectl device doctor --module PATH"},
 	{pkcs11.ErrAmbiguous, "name one by its serial: nodectl device list --local --module PATH"},
 	{pkcs11.ErrNotInFolder,
-		"compare the URI with the tokens that are there: nodectl device list --local --module PATH; if yours is in another folder, " + otherFolderHint},
+		"compare the URI with the tokens that are there: nodectl device list --local --module PATH; if yours is in another folder, " + otherTokenDirHint},
 	{pkcs11.ErrNoSerial, "initialise it once with its maker's tool: softhsm2-util --init-token --free --label NAME"},
 	{pkcs11.ErrSilent, "see whether it is there: nodectl device doctor --module PATH; nodectl device info shows what it did meanwhile"},
 	{hsm.ErrWrapsNothing, "name it by smartcard-hsm:serial=SERIAL, as nodectl device list --local shows it; if it is no SmartCard-HSM, take another token"},
@@ -53,8 +53,8 @@ var deviceHints = []struct {
 	{hsm.ErrGone, "plug it in, and see nodectl device doctor"},
 }
 
-// otherFolderHint is what to do about a token of SoftHSM2 that is in another folder.
-const otherFolderHint = "name the configuration file for that folder, also in the node's service: export SOFTHSM2_CONF=FILE"
+// otherTokenDirHint is what to do about a token of SoftHSM2 that is in another folder.
+const otherTokenDirHint = "name the configuration file for that folder, also in the node's service: export SOFTHSM2_CONF=FILE"
 
 // DeviceHint returns the hint for a device's error, or "".
 func DeviceHint(err error) string {

@@ -15,19 +15,19 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// initialising holds the flags of device init.
-type initialising struct {
+// initCmd holds the flags of device init.
+type initCmd struct {
 	*Local
-	so, newSO string // sources of SO-PINs
-	present   string // source of the present PIN
-	yes       string // the serial that may be wiped
-	options   hsm.InitOptions
+	soPINSource, newSOPINSource string // sources of SO-PINs
+	currentPINSource            string // source of the present PIN
+	confirmedSerial             string // the serial that may be wiped
+	options                     hsm.InitOptions
 
-	keepsLabel, setsTries bool // whether --label is missing, and --tries is given
+	keepLabel, triesGiven bool // whether --label is missing, and --tries is given
 }
 
 func InitCommand(a *cli.App) *cobra.Command {
-	var i initialising
+	var i initCmd
 	c := &cobra.Command{
 		Use: "init --device URI", Short: "wipe a device and give it PINs of your own", Args: cobra.NoArgs,
 		Long: `Initialises a device for a DKEK of --shares shares, with a new PIN. This deletes
@@ -63,30 +63,30 @@ initialise it again, with the PINs that its node has.`,
 				return err
 			}
 			defer token.Close()
-			i.keepsLabel, i.setsTries = !c.Flags().Changed("label"), c.Flags().Changed("tries")
+			i.keepLabel, i.triesGiven = !c.Flags().Changed("label"), c.Flags().Changed("tries")
 			return i.run(ctx, token)
 		},
 	}
-	i.Local = AddFlags(a, c).spendsTries(c)
-	i.makes = true
+	i.Local = AddFlags(a, c).withRetryFlags(c)
+	i.createIfAbsent = true
 	c.Flags().StringVar(&i.PIN, "pin-source", "",
 		"the new PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
-	c.Flags().StringVar(&i.so, "so-pin-source", "",
+	c.Flags().StringVar(&i.soPINSource, "so-pin-source", "",
 		"the SO-PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
-	c.Flags().StringVar(&i.newSO, "new-so-pin-source", "", "another SO-PIN for a device that has one, "+cli.SourceHelp)
-	c.Flags().StringVar(&i.present, "present-pin-source", "",
+	c.Flags().StringVar(&i.newSOPINSource, "new-so-pin-source", "", "another SO-PIN for a device that has one, "+cli.SourceHelp)
+	c.Flags().StringVar(&i.currentPINSource, "present-pin-source", "",
 		"the present PIN of a PKCS#11 token, to see what is on it, "+cli.SourceHelp+"; by default prompt, "+
 			"if the token needs it")
 	c.Flags().StringVar(&i.options.Label, "label", "",
 		"`LABEL` of the device, up to 32 bytes; otherwise it keeps the one that it has")
 	c.Flags().IntVar(&i.options.Shares, "shares", 1, "`NUMBER` of shares that make the DKEK, 1 to 255")
 	c.Flags().IntVar(&i.options.Tries, "tries", 3, "`NUMBER` of wrong PINs until it is blocked, 1 to 10; a PKCS#11 token decides that itself")
-	c.Flags().StringVar(&i.yes, "yes", "", "do not ask, if the device's serial is `SERIAL`")
+	c.Flags().StringVar(&i.confirmedSerial, "yes", "", "do not ask, if the device's serial is `SERIAL`")
 	return c
 }
 
 // checkOptions refuses what no device takes, before the command asks for PINs.
-func (i *initialising) checkOptions() error {
+func (i *initCmd) checkOptions() error {
 	switch o := i.options; {
 	case len(o.Label) > 32:
 		return cli.UsageErrorf("--label has %d bytes: at most 32 fit", len(o.Label))
@@ -98,153 +98,153 @@ func (i *initialising) checkOptions() error {
 	return nil
 }
 
-func (i *initialising) run(ctx context.Context, token hsm.Token) error {
+func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 	if !hsm.NeedsSOPIN(token.Device) {
-		return i.runKept(ctx, token)
+		return i.runPreinitialised(ctx, token)
 	}
-	if err := unfit(ctx, token); err != nil { // before anybody confirms the loss of its keys
-		return i.refused(err)
+	if err := checkCanWrap(ctx, token); err != nil { // before anybody confirms the loss of its keys
+		return i.withInitHint(err)
 	}
-	seen, err := i.look(ctx, token)
+	summary, err := i.inspect(ctx, token)
 	if err != nil {
 		return err
 	}
-	i.App.PrintTable(i.App.Err, seen.PrintRows)
-	if seen.Objects == nil {
+	i.App.PrintTable(i.App.Err, summary.PrintRows)
+	if summary.Objects == nil {
 		i.App.Infof("give --present-pin-source to see what is on it")
 	}
-	if seen.Objects == nil && seen.Member != "" {
+	if summary.Objects == nil && summary.Member != "" {
 		i.App.Infof("warning: without its present PIN, the token could not be tested fully before it is erased; " +
 			"it is tested again afterwards")
 	}
-	if i.setsTries && devicekind.Named(seen.Kind).FixedTries {
+	if i.triesGiven && devicekind.Named(summary.Kind).FixedTries {
 		i.App.Infof("--tries has no effect: a PKCS#11 token decides itself how many wrong PINs block it")
 	}
-	if i.keepsLabel {
-		i.options.Label = seen.Label
+	if i.keepLabel {
+		i.options.Label = summary.Label
 	}
-	blank := seen.State == string(hsm.Blank)
-	if !blank || len(seen.Objects) > 0 {
-		if err := i.confirm(ctx, seen, "is wiped"); err != nil {
+	blank := summary.State == string(hsm.Blank)
+	if !blank || len(summary.Objects) > 0 {
+		if err := i.confirm(ctx, summary, "is wiped"); err != nil {
 			return err
 		}
 	}
 	if !blank {
-		if _, err := i.mayTry(ctx, token, soPIN); err != nil {
+		if _, err := i.checkCanTryPIN(ctx, token, soPIN); err != nil {
 			return err
 		}
-	} else if i.newSO != "" {
+	} else if i.newSOPINSource != "" {
 		return cli.UsageErrorf("--new-so-pin-source is for a device that has an SO-PIN: this one is blank and takes that of --so-pin-source")
 	}
-	options, err := i.secrets(ctx, token, seen.Serial, blank)
+	options, err := i.preparePINs(ctx, token, summary.Serial, blank)
 	defer options.PIN.Wipe()
 	defer options.SOPIN.Wipe()
 	if err != nil {
 		return err
 	}
-	begin := func() error { return i.initialise(ctx, token, seen.Kind, seen.Serial, blank, options) }
-	err = begin()
+	tryInit := func() error { return i.initialise(ctx, token, summary.Kind, summary.Serial, blank, options) }
+	err = tryInit()
 	if errors.Is(err, hsm.ErrNotLoggedIn) { // only its user can find out whether it can hold a DKEK
-		if err := i.loginAtPresent(ctx, token); err != nil {
+		if err := i.loginWithCurrentPIN(ctx, token); err != nil {
 			return err
 		}
-		err = begin()
+		err = tryInit()
 	}
 	if err != nil {
-		return i.refused(err)
+		return i.withInitHint(err)
 	}
-	noted := i.setAnew(ctx, seen.Serial, userPIN, nil, nil)
-	if seen.Member != "" { // a token, which only its user can test fully
+	recordErr := i.recordPINChange(ctx, summary.Serial, userPIN, nil, nil)
+	if summary.Member != "" { // a token, which only its user can test fully
 		if err := token.Login(ctx, options.PIN); err != nil {
-			return errors.Join(fmt.Errorf("the token is initialised, but not tested: %w", i.WithHint(err)), noted)
+			return errors.Join(fmt.Errorf("the token is initialised, but not tested: %w", i.WithHint(err)), recordErr)
 		}
 	}
-	return errors.Join(i.done(ctx, token), noted)
+	return errors.Join(i.reportResult(ctx, token), recordErr)
 }
 
-// look is Look, with the present PIN if the device shows its content only to its user.
-func (i *initialising) look(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
-	seen, err := Inspect(ctx, token)
-	if err == nil && seen.Objects == nil && i.present != "" {
-		if err := i.loginAtPresent(ctx, token); err != nil {
-			return seen, err
+// inspect is Look, with the present PIN if the device shows its content only to its user.
+func (i *initCmd) inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
+	summary, err := Inspect(ctx, token)
+	if err == nil && summary.Objects == nil && i.currentPINSource != "" {
+		if err := i.loginWithCurrentPIN(ctx, token); err != nil {
+			return summary, err
 		}
-		seen, err = Inspect(ctx, token)
+		summary, err = Inspect(ctx, token)
 	}
 	if err != nil {
-		return seen, i.WithHint(err)
+		return summary, i.WithHint(err)
 	}
-	return seen, nil
+	return summary, nil
 }
 
-// loginAtPresent logs in with the PIN that the device has before its initialisation.
-func (i *initialising) loginAtPresent(ctx context.Context, token hsm.Token) error {
-	pin, err := i.enter(ctx, token, i.present, nil, "present PIN")
+// loginWithCurrentPIN logs in with the PIN that the device has before its initialisation.
+func (i *initCmd) loginWithCurrentPIN(ctx context.Context, token hsm.Token) error {
+	pin, err := i.readPINAndLogin(ctx, token, i.currentPINSource, nil, "present PIN")
 	pin.Wipe()
 	return err
 }
 
 // initialise sends the SO-PIN. A blank card does not compare it, but a blank token may.
-func (i *initialising) initialise(ctx context.Context, token hsm.Token, kind, serial string, blank bool, options hsm.InitOptions) error {
+func (i *initCmd) initialise(ctx context.Context, token hsm.Token, kind, serial string, blank bool, options hsm.InitOptions) error {
 	defer i.App.StartProgress("initialising")()
 	send := func() error { return token.Initialise(ctx, options) }
 	if blank && !devicekind.Named(kind).ChecksSOPINWhenBlank || token.PINDerived || !hsm.NeedsSOPIN(token.Device) {
 		return send()
 	}
-	return i.guardOnce(ctx, serial, soPIN, triesOf(ctx, token, soPIN), options.SOPIN, send)
+	return i.sendGuarded(ctx, serial, soPIN, readRetryCounter(ctx, token, soPIN), options.SOPIN, send)
 }
 
-// done shows the device after its initialisation.
-func (i *initialising) done(ctx context.Context, token hsm.Token) error {
-	seen, err := Inspect(ctx, token)
+// reportResult shows the device after its initialisation.
+func (i *initCmd) reportResult(ctx context.Context, token hsm.Token) error {
+	summary, err := Inspect(ctx, token)
 	if err != nil {
 		return i.WithHint(err)
 	}
-	if seen.Member == cannotBeMember {
+	if summary.Member == cannotBeMember {
 		return cli.WithHint("take another token",
-			fmt.Errorf("%s %s was erased, and cannot be a member's device: %s", seen.Kind, seen.Serial, seen.MemberWhy))
+			fmt.Errorf("%s %s was erased, and cannot be a member's device: %s", summary.Kind, summary.Serial, summary.MemberWhy))
 	}
-	i.App.Infof("%s %s is initialised for a DKEK of %s", seen.Kind, seen.Serial, words.Count(i.options.Shares, "share"))
-	return i.App.PrintResult(seen, func(w io.Writer) { seen.PrintRows(w) })
+	i.App.Infof("%s %s is initialised for a DKEK of %s", summary.Kind, summary.Serial, words.Count(i.options.Shares, "share"))
+	return i.App.PrintResult(summary, func(w io.Writer) { summary.PrintRows(w) })
 }
 
 // confirm asks before keys are deleted. happens says what happens to the device.
-func (i *initialising) confirm(ctx context.Context, seen DeviceSummary, happens string) error {
+func (i *initCmd) confirm(ctx context.Context, summary DeviceSummary, effect string) error {
 	switch {
-	case i.yes == seen.Serial:
+	case i.confirmedSerial == summary.Serial:
 		return nil
-	case i.yes != "":
-		return cli.UsageErrorf("--yes names device %.40s, and this is %s: nothing was changed", i.yes, seen.Serial)
+	case i.confirmedSerial != "":
+		return cli.UsageErrorf("--yes names device %.40s, and this is %s: nothing was changed", i.confirmedSerial, summary.Serial)
 	}
-	what := fmt.Sprintf("%s %s %s, and %s", seen.Kind, seen.Serial, happens, seen.loss())
+	what := fmt.Sprintf("%s %s %s, and %s", summary.Kind, summary.Serial, effect, summary.describeLoss())
 	if !i.App.IsInteractive() {
-		return cli.WithHint("read what will be lost, then give --yes "+seen.Serial, cli.UsageErrorf("%s: not done without --yes %s", what, seen.Serial))
+		return cli.WithHint("read what will be lost, then give --yes "+summary.Serial, cli.UsageErrorf("%s: not done without --yes %s", what, summary.Serial))
 	}
 	return i.App.Confirm(ctx, what)
 }
 
-// secrets fetches the PINs. If there is a new SO-PIN, it replaces the old one first, so that
+// preparePINs fetches the PINs. If there is a new SO-PIN, it replaces the old one first, so that
 // the device is never initialised under an SO-PIN that everybody knows.
-func (i *initialising) secrets(ctx context.Context, token hsm.Token, serial string, blank bool) (hsm.InitOptions, error) {
+func (i *initCmd) preparePINs(ctx context.Context, token hsm.Token, serial string, blank bool) (hsm.InitOptions, error) {
 	options := i.options
 	var err error
-	if options.PIN, err = i.fetchNew(ctx, i.PIN, token.PIN, "new PIN"); err != nil {
+	if options.PIN, err = i.readNewPIN(ctx, i.PIN, token.PIN, "new PIN"); err != nil {
 		return options, err
 	}
-	fetch := i.fetch
+	fetch := i.readPIN
 	if blank {
-		fetch = i.fetchNew
+		fetch = i.readNewPIN
 	}
-	if options.SOPIN, err = fetch(ctx, i.so, token.SOPIN, "SO-PIN"); err != nil || i.newSO == "" {
+	if options.SOPIN, err = fetch(ctx, i.soPINSource, token.SOPIN, "SO-PIN"); err != nil || i.newSOPINSource == "" {
 		return options, err
 	}
-	next, err := i.fetchNew(ctx, i.newSO, nil, "new SO-PIN")
+	next, err := i.readNewPIN(ctx, i.newSOPINSource, nil, "new SO-PIN")
 	if err != nil {
 		return options, err
 	}
-	err = i.guard(ctx, serial, soPIN, options.SOPIN, func() error { return ChangeSOPIN(ctx, token, options.SOPIN, next) })
+	err = i.sendGuardedStrict(ctx, serial, soPIN, options.SOPIN, func() error { return ChangeSOPIN(ctx, token, options.SOPIN, next) })
 	if err == nil {
-		err = i.setAnew(ctx, serial, soPIN, options.SOPIN, next)
+		err = i.recordPINChange(ctx, serial, soPIN, options.SOPIN, next)
 	}
 	if err != nil {
 		next.Wipe()
@@ -256,8 +256,8 @@ func (i *initialising) secrets(ctx context.Context, token hsm.Token, serial stri
 	return options, nil
 }
 
-// refused adds a hint to the error of an initialisation.
-func (i *initialising) refused(err error) error {
+// withInitHint adds a hint to the error of an initialisation.
+func (i *initCmd) withInitHint(err error) error {
 	if errors.Is(err, hsm.ErrWrapsNothing) {
 		return cli.WithHint("nothing on it was changed; "+DeviceHint(err), err)
 	}

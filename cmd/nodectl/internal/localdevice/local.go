@@ -20,8 +20,8 @@ import (
 )
 
 // OpenDevice opens the device that a URI names. With enrols, it opens it for an enrolment.
-func OpenDevice(ctx context.Context, uri string, seal *hsm.Secret, enrols bool) (hsm.Token, error) {
-	if enrols {
+func OpenDevice(ctx context.Context, uri string, seal *hsm.Secret, forEnrolment bool) (hsm.Token, error) {
+	if forEnrolment {
 		return drivers.OpenToEnrol(ctx, uri, seal)
 	}
 	return drivers.OpenWith(ctx, uri, seal)
@@ -29,14 +29,14 @@ func OpenDevice(ctx context.Context, uri string, seal *hsm.Secret, enrols bool) 
 
 // Local is a device that a command opens itself, while no node has it open.
 type Local struct {
-	App     *cli.App
-	cfg     settings.Config // its Device is --device, or what --config says
-	path    string          // --config
-	PIN     string          // --pin-source
-	lastTry bool
-	again   bool
-	enrols  bool
-	makes   bool // makes a software device that does not exist
+	App            *cli.App
+	cfg            settings.Config // its Device is --device, or what --config says
+	configPath     string          // --config
+	PIN            string          // --pin-source
+	allowLastTry   bool
+	resendRejected bool
+	forEnrolment   bool
+	createIfAbsent bool // makes a software device that does not exist
 }
 
 // AddFlags gives a command the flags that name a device.
@@ -44,7 +44,7 @@ func AddFlags(a *cli.App, c *cobra.Command) *Local {
 	l := &Local{App: a}
 	c.Flags().StringVar(&l.cfg.Device, "device", "",
 		"open the device of this `URI` here, while no node has it: smartcard-hsm:serial=..., pkcs11:serial=... or soft:/path")
-	c.Flags().StringVar(&l.path, "config", "", "open the device of the node that this YAML `FILE` configures")
+	c.Flags().StringVar(&l.configPath, "config", "", "open the device of the node that this YAML `FILE` configures")
 	return l
 }
 
@@ -52,32 +52,32 @@ func AddFlags(a *cli.App, c *cobra.Command) *Local {
 func (l *Local) WithPINFlags(c *cobra.Command) *Local {
 	c.Flags().StringVar(&l.PIN, "pin-source", "",
 		"the device's PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
-	return l.spendsTries(c)
+	return l.withRetryFlags(c)
 }
 
-func (l *Local) spendsTries(c *cobra.Command) *Local {
-	c.Flags().BoolVar(&l.lastTry, "last-try", false, "send the PIN even if a wrong one would block it")
-	c.Flags().BoolVar(&l.again, "again", false, "send the PIN even if the device rejected it before")
+func (l *Local) withRetryFlags(c *cobra.Command) *Local {
+	c.Flags().BoolVar(&l.allowLastTry, "last-try", false, "send the PIN even if a wrong one would block it")
+	c.Flags().BoolVar(&l.resendRejected, "again", false, "send the PIN even if the device rejected it before")
 	return l
 }
 
 // IsSpecified reports whether the command line names a device to open here.
-func (l *Local) IsSpecified() bool { return l.cfg.Device != "" || l.path != "" }
+func (l *Local) IsSpecified() bool { return l.cfg.Device != "" || l.configPath != "" }
 
 // Open opens the device. The caller closes it.
 func (l *Local) Open(ctx context.Context) (hsm.Token, error) {
 	if !l.IsSpecified() {
 		return hsm.Token{}, cli.UsageErrorf("which device? Give --device URI, or the --config FILE of its node")
 	}
-	if err := l.load(ctx); err != nil {
+	if err := l.loadConfig(ctx); err != nil {
 		return hsm.Token{}, err
 	}
-	if !l.makes {
+	if !l.createIfAbsent {
 		if err := l.checkExists(); err != nil {
 			return hsm.Token{}, err
 		}
 	}
-	seal, err := l.seal(ctx)
+	seal, err := l.readSealSecret(ctx)
 	if err != nil {
 		return hsm.Token{}, err
 	}
@@ -86,17 +86,17 @@ func (l *Local) Open(ctx context.Context) (hsm.Token, error) {
 	if open == nil {
 		open = OpenDevice
 	}
-	token, err := open(ctx, l.cfg.Device, seal, l.enrols)
+	token, err := open(ctx, l.cfg.Device, seal, l.forEnrolment)
 	if err != nil {
 		return hsm.Token{}, l.WithHint(err)
 	}
 	return token, nil
 }
 
-// load reads the configuration. It knows only the flag --device: other flags of the command may
+// loadConfig reads the configuration. It knows only the flag --device: other flags of the command may
 // have the name of a setting.
-func (l *Local) load(ctx context.Context) error {
-	if l.path == "" {
+func (l *Local) loadConfig(ctx context.Context) error {
+	if l.configPath == "" {
 		return nil
 	}
 	settings := &cobra.Command{}
@@ -107,12 +107,12 @@ func (l *Local) load(ctx context.Context) error {
 			return err
 		}
 	}
-	return l.cfg.Load(ctx, settings, l.App.Getenv, l.path)
+	return l.cfg.Load(ctx, settings, l.App.Getenv, l.configPath)
 }
 
-// seal returns the seal secret of the configured node, if the node's device is sealed under it.
-func (l *Local) seal(ctx context.Context) (*secret.Bytes, error) {
-	if l.path == "" || !devicekind.OfURI(l.cfg.Device).Software || strings.Contains(l.cfg.Device, "seal-source=") {
+// readSealSecret returns the seal secret of the configured node, if the node's device is sealed under it.
+func (l *Local) readSealSecret(ctx context.Context) (*secret.Bytes, error) {
+	if l.configPath == "" || !devicekind.OfURI(l.cfg.Device).Software || strings.Contains(l.cfg.Device, "seal-source=") {
 		return nil, nil
 	}
 	const what = "seal secret"
@@ -122,23 +122,23 @@ func (l *Local) seal(ctx context.Context) (*secret.Bytes, error) {
 	}
 	seal, err := secret.ReadKey(ctx, source, what)
 	if err != nil {
-		return nil, cli.WithHint("correct seal-source in "+l.path, err)
+		return nil, cli.WithHint("correct seal-source in "+l.configPath, err)
 	}
 	return seal, nil
 }
 
 // WithHint adds the device's name and a hint to an error.
 func (l *Local) WithHint(err error) error {
-	var known *hints.Error
-	var device *hsm.Error
-	if errors.As(err, &known) {
+	var hinted *hints.Error
+	var deviceErr *hsm.Error
+	if errors.As(err, &hinted) {
 		return err
 	}
 	hint := DeviceHint(err)
 	if hint == "" {
 		return WithDeviceHint(&l.cfg, err)
 	}
-	if uri := drivers.Redact(l.cfg.Device); !errors.As(err, &device) && !strings.Contains(err.Error(), uri) { // the error does not name it yet
+	if uri := drivers.Redact(l.cfg.Device); !errors.As(err, &deviceErr) && !strings.Contains(err.Error(), uri) { // the error does not name it yet
 		err = fmt.Errorf("device %s: %w", uri, err)
 	}
 	return cli.WithHint(hint, err)
@@ -146,30 +146,30 @@ func (l *Local) WithHint(err error) error {
 
 // Login logs in to a device that was opened here.
 func (l *Local) Login(ctx context.Context, token hsm.Token) error {
-	pin, err := l.enter(ctx, token, l.PIN, token.PIN, "PIN")
+	pin, err := l.readPINAndLogin(ctx, token, l.PIN, token.PIN, "PIN")
 	pin.Wipe()
 	return err
 }
 
-// enter logs in with the PIN from this source, else from the other one, else from the terminal. The
+// readPINAndLogin logs in with the PIN from this source, else from the other one, else from the terminal. The
 // caller wipes the PIN.
-func (l *Local) enter(ctx context.Context, token hsm.Token, from string, otherwise hsm.Source, what string) (*secret.Bytes, error) {
-	pin, err := l.fetch(ctx, from, otherwise, what)
+func (l *Local) readPINAndLogin(ctx context.Context, token hsm.Token, spec string, fallback hsm.Source, what string) (*secret.Bytes, error) {
+	pin, err := l.readPIN(ctx, spec, fallback, what)
 	if err != nil {
 		return nil, err
 	}
-	if err := l.spend(ctx, token, userPIN, pin, false, func() error { return token.Login(ctx, pin) }); err != nil {
+	if err := l.attemptPIN(ctx, token, userPIN, pin, false, func() error { return token.Login(ctx, pin) }); err != nil {
 		pin.Wipe()
 		return nil, err
 	}
 	return pin, nil
 }
 
-// spend sends a PIN, of which a wrong one costs a try. It does not use the last try, and sends
+// attemptPIN sends a PIN, of which a wrong one costs a try. It does not use the last try, and sends
 // no PIN that was rejected before. replaces says that the PIN is replaced by another one: if the
 // answer never comes, it may be wrong from then on.
-func (l *Local) spend(ctx context.Context, token hsm.Token, kind pinKind, pin *secret.Bytes, replaces bool, send func() error) error {
-	info, err := l.mayTry(ctx, token, kind)
+func (l *Local) attemptPIN(ctx context.Context, token hsm.Token, kind pinKind, pin *secret.Bytes, replaces bool, send func() error) error {
+	info, err := l.checkCanTryPIN(ctx, token, kind)
 	if err != nil {
 		return err
 	}
@@ -177,9 +177,9 @@ func (l *Local) spend(ctx context.Context, token hsm.Token, kind pinKind, pin *s
 	case token.PINDerived:
 		err = send()
 	case replaces:
-		err = l.guard(ctx, info.Serial, kind, pin, send)
+		err = l.sendGuardedStrict(ctx, info.Serial, kind, pin, send)
 	default:
-		err = l.guardOnce(ctx, info.Serial, kind, triesOf(ctx, token, kind), pin, send)
+		err = l.sendGuarded(ctx, info.Serial, kind, readRetryCounter(ctx, token, kind), pin, send)
 	}
 	if err != nil {
 		return l.WithHint(err)
@@ -187,8 +187,8 @@ func (l *Local) spend(ctx context.Context, token hsm.Token, kind pinKind, pin *s
 	return nil
 }
 
-// mayTry returns an error if the device has no PINs, or has only one try left.
-func (l *Local) mayTry(ctx context.Context, token hsm.Token, kind pinKind) (hsm.Info, error) {
+// checkCanTryPIN returns an error if the device has no PINs, or has only one try left.
+func (l *Local) checkCanTryPIN(ctx context.Context, token hsm.Token, kind pinKind) (hsm.Info, error) {
 	info, err := token.Info(ctx)
 	if err == nil && info.State == hsm.Blank && hsm.NeedsSOPIN(token.Device) {
 		why := hsm.ErrNotInitialised
@@ -208,23 +208,23 @@ func (l *Local) mayTry(ctx context.Context, token hsm.Token, kind pinKind) (hsm.
 	if kind == soPIN {
 		left, what = tries.SO, "SO-PIN"
 	}
-	if left == 1 && !l.lastTry {
+	if left == 1 && !l.allowLastTry {
 		return info, cli.WithHint("make sure that it is right, then give --last-try; otherwise set a new PIN: nodectl device pin unblock",
 			fmt.Errorf("%s %s: one try of the %s is left, so none was sent", info.Kind, info.Serial, what))
 	}
 	return info, nil
 }
 
-// fetch gets a secret from the source on the command line, else from the one in the URI, else
+// readPIN gets a secret from the source on the command line, else from the one in the URI, else
 // from the terminal.
-func (l *Local) fetch(ctx context.Context, from string, otherwise hsm.Source, what string) (*secret.Bytes, error) {
-	source := otherwise
-	if from != "" || source == nil {
-		if from == "" {
-			from = "prompt"
+func (l *Local) readPIN(ctx context.Context, spec string, fallback hsm.Source, what string) (*secret.Bytes, error) {
+	source := fallback
+	if spec != "" || source == nil {
+		if spec == "" {
+			spec = "prompt"
 		}
 		var err error
-		if source, err = secret.ParseSource(from, what); err != nil {
+		if source, err = secret.ParseSource(spec, what); err != nil {
 			return nil, &cli.UsageError{Cause: err}
 		}
 	}
@@ -235,14 +235,14 @@ func (l *Local) fetch(ctx context.Context, from string, otherwise hsm.Source, wh
 	return fetched, nil
 }
 
-// fetchNew fetches a secret that will be set. It asks twice for a secret that is typed: typing
+// readNewPIN fetches a secret that will be set. It asks twice for a secret that is typed: typing
 // shows nothing, and a mistake in an SO-PIN lasts for the life of the device.
-func (l *Local) fetchNew(ctx context.Context, from string, otherwise hsm.Source, what string) (*secret.Bytes, error) {
-	first, err := l.fetch(ctx, from, otherwise, what)
-	if err != nil || from != "prompt" && (from != "" || otherwise != nil) {
+func (l *Local) readNewPIN(ctx context.Context, spec string, fallback hsm.Source, what string) (*secret.Bytes, error) {
+	first, err := l.readPIN(ctx, spec, fallback, what)
+	if err != nil || spec != "prompt" && (spec != "" || fallback != nil) {
 		return first, err
 	}
-	again, err := l.fetch(ctx, "prompt", nil, what+" again")
+	again, err := l.readPIN(ctx, "prompt", nil, what+" again")
 	if err != nil {
 		first.Wipe()
 		return nil, err

@@ -13,9 +13,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 )
 
-// machineHints are the hints for errors of the operating system. The data of the node and its
+// osErrorHints are the hints for errors of the operating system. The data of the node and its
 // device is not damaged then: nothing has to be deleted or replaced.
-var machineHints = []struct {
+var osErrorHints = []struct {
 	is   error
 	hint string
 }{
@@ -40,7 +40,7 @@ func OSErrorHint(err error) string {
 	if listen := new(net.OpError); errors.As(err, &listen) && listen.Op == "listen" && listen.Net == "tcp" && errors.Is(err, fs.ErrPermission) {
 		return "a port below 1024 needs root, or AmbientCapabilities=CAP_NET_BIND_SERVICE in the unit: or choose a higher port"
 	}
-	for _, m := range machineHints {
+	for _, m := range osErrorHints {
 		if errors.Is(err, m.is) {
 			return m.hint
 		}
@@ -57,7 +57,7 @@ func WithDeviceHint(cfg *settings.Config, err error) error {
 	case hint != "":
 		return cli.WithHint(hint, err)
 	case errors.Is(err, fs.ErrNotExist):
-		return cli.WithHint(noFolderHint, err)
+		return cli.WithHint(missingDirHint, err)
 	case errors.Is(err, hsm.ErrStorage):
 		return cli.WithHint("the device's file is damaged or was sealed under another secret: "+
 			"put the right one back, or delete the file and run "+

@@ -21,9 +21,9 @@ const (
 	mayBeMember    = "unknown"
 )
 
-// unfit returns why a device cannot hold a DKEK. It returns nil if the device can, or if only its
+// checkCanWrap returns why a device cannot hold a DKEK. It returns nil if the device can, or if only its
 // user can find out.
-func unfit(ctx context.Context, token hsm.Token) error {
+func checkCanWrap(ctx context.Context, token hsm.Token) error {
 	if trier, ok := token.Device.(hsm.Trier); ok {
 		if err := trier.TryDKEK(ctx); errors.Is(err, hsm.ErrWrapsNothing) {
 			return err
@@ -32,24 +32,24 @@ func unfit(ctx context.Context, token hsm.Token) error {
 	return nil
 }
 
-// tryAsMember finds out whether a token can be a member's device.
-func (s *DeviceSummary) tryAsMember(ctx context.Context, token hsm.Token) {
+// probeEligibility finds out whether a token can be a member's device.
+func (s *DeviceSummary) probeEligibility(ctx context.Context, token hsm.Token) {
 	trier, ok := token.Device.(hsm.Trier)
 	if !ok || !devicekind.Named(s.Kind).MayLackWrapping { // for a card, its enrolment says it
 		return
 	}
 	err := trier.TryDKEK(ctx)
-	var known *hsm.Error
+	var deviceErr *hsm.Error
 	switch {
 	case err == nil:
 		s.Member = canBeMember
 	case errors.Is(err, hsm.ErrWrapsNothing):
 		s.Member, s.MemberWhy = cannotBeMember, hsm.ErrWrapsNothing.Error()
-		if errors.As(err, &known) && known.Detail != "" {
-			s.MemberWhy = known.Detail + "; the keys on it can be used, but it can make none for a cluster"
+		if errors.As(err, &deviceErr) && deviceErr.Detail != "" {
+			s.MemberWhy = deviceErr.Detail + "; the keys on it can be used, but it can make none for a cluster"
 		}
-	case errors.Is(err, hsm.ErrUnsupported) && errors.As(err, &known):
-		s.Member, s.MemberWhy = partlyMember, known.Detail
+	case errors.Is(err, hsm.ErrUnsupported) && errors.As(err, &deviceErr):
+		s.Member, s.MemberWhy = partlyMember, deviceErr.Detail
 	case errors.Is(err, hsm.ErrNotLoggedIn):
 		s.Member, s.MemberWhy = mayBeMember, "only its user can find out"
 	default:
@@ -57,16 +57,16 @@ func (s *DeviceSummary) tryAsMember(ctx context.Context, token hsm.Token) {
 	}
 }
 
-// asMember says in one line whether the token can be a member's device.
-func (s DeviceSummary) asMember() string {
+// describeEligibility says in one line whether the token can be a member's device.
+func (s DeviceSummary) describeEligibility() string {
 	if s.MemberWhy == "" {
 		return s.Member
 	}
 	return s.Member + ": " + s.MemberWhy
 }
 
-// findMember is asMember for the doctor. types are the key types that the token generates and wraps.
-func (s DeviceSummary) findMember(types []hsm.KeyType) Finding {
+// checkEligibility is describeEligibility for the doctor. types are the key types that the token generates and wraps.
+func (s DeviceSummary) checkEligibility(types []hsm.KeyType) Finding {
 	common := len(slices.DeleteFunc(slices.Clone(types), func(t hsm.KeyType) bool { return keytype.ByName(t).Generic }))
 	f := Finding{Check: "member", Verdict: VerdictOK, What: "it can be a member's device, and makes and wraps keys of "}
 	f.What += words.Count(common, "type")
@@ -88,7 +88,7 @@ func (s DeviceSummary) findMember(types []hsm.KeyType) Finding {
 
 // CheckUsable returns why the device cannot become a member's, as far as the summary shows.
 func (s DeviceSummary) CheckUsable() error {
-	for _, f := range []Finding{s.findMember(hsm.KeyTypes()), s.CheckPINTries(), s.CheckSOPINTries()} {
+	for _, f := range []Finding{s.checkEligibility(hsm.KeyTypes()), s.CheckPINTries(), s.CheckSOPINTries()} {
 		if f.Verdict == VerdictBroken {
 			return cli.WithHint(f.Fix, fmt.Errorf("%s %s: %s", s.Kind, s.Serial, f.What))
 		}
@@ -96,8 +96,8 @@ func (s DeviceSummary) CheckUsable() error {
 	return nil
 }
 
-// findProtection says what the doctor, which sends no PIN, cannot find out about a token.
-func findProtection() Finding {
+// protectionFinding says what the doctor, which sends no PIN, cannot find out about a token.
+func protectionFinding() Finding {
 	return Finding{"protection", VerdictUnchecked, "only its user can check that the token protects the keys on it",
 		"nodectl device info --device URI --pin-source SOURCE"}
 }

@@ -34,17 +34,17 @@ accepted as present ones, and not as new ones.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			switch {
 			case l.IsSpecified() && so:
-				return pinHere(a, c, l, pinChange{from: from, next: next, proves: soPIN, sets: soPIN, send: ChangeSOPIN})
+				return setLocalPIN(a, c, l, pinChange{authSource: from, newSource: next, authKind: soPIN, newKind: soPIN, send: ChangeSOPIN})
 			case l.IsSpecified():
-				return pinHere(a, c, l, pinChange{from: from, next: next, proves: userPIN, sets: userPIN,
+				return setLocalPIN(a, c, l, pinChange{authSource: from, newSource: next, authKind: userPIN, newKind: userPIN,
 					send: func(ctx context.Context, t hsm.Token, old, new *hsm.Secret) error { return t.ChangePIN(ctx, old, new) }})
 			case so:
 				return cli.UsageErrorf("--so needs the device itself: stop its node, and give --device URI or --config FILE")
 			}
-			return setPIN(a, c, api.DevicePINChange, cli.SecretInput{Name: "present PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
+			return setNodePIN(a, c, api.DevicePINChange, cli.SecretInput{Name: "present PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
 		},
 	}
-	l = AddFlags(a, c).spendsTries(c)
+	l = AddFlags(a, c).withRetryFlags(c)
 	c.Flags().StringVar(&from, "source", "prompt", "the present PIN, "+cli.SourceHelp)
 	c.Flags().StringVar(&next, "new-source", "prompt", "the new PIN, "+cli.SourceHelp)
 	c.Flags().BoolVar(&so, "so", false, "change the SO-PIN")
@@ -67,13 +67,13 @@ have open. Without a source it then uses the sources of the URI, else it asks.`,
   nodectl device pin unblock --device smartcard-hsm:serial=DENK0100000`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if l.IsSpecified() {
-				return pinHere(a, c, l, pinChange{from: from, next: next, proves: soPIN, sets: userPIN,
+				return setLocalPIN(a, c, l, pinChange{authSource: from, newSource: next, authKind: soPIN, newKind: userPIN,
 					send: func(ctx context.Context, t hsm.Token, so, new *hsm.Secret) error { return t.UnblockPIN(ctx, so, new) }})
 			}
-			return setPIN(a, c, api.DevicePINUnblock, cli.SecretInput{Name: "SO-PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
+			return setNodePIN(a, c, api.DevicePINUnblock, cli.SecretInput{Name: "SO-PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
 		},
 	}
-	l = AddFlags(a, c).spendsTries(c)
+	l = AddFlags(a, c).withRetryFlags(c)
 	c.Flags().StringVar(&from, "so-pin-source", "", "the SO-PIN, "+cli.SourceHelp+"; by default the node's own")
 	c.Flags().StringVar(&from, "source", "", "`SOURCE`, the same as --so-pin-source")
 	c.Flags().StringVar(&next, "new-source", "",
@@ -81,7 +81,7 @@ have open. Without a source it then uses the sources of the URI, else it asks.`,
 	return c
 }
 
-func setPIN(a *cli.App, c *cobra.Command, route string, present, next cli.SecretInput) error {
+func setNodePIN(a *cli.App, c *cobra.Command, route string, present, next cli.SecretInput) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
 	var ack api.Ack
@@ -96,12 +96,12 @@ func setPIN(a *cli.App, c *cobra.Command, route string, present, next cli.Secret
 
 // pinChange is a new PIN for a device that the command opens itself.
 type pinChange struct {
-	from, next   string // sources of the PIN that authorises the change, and of the new PIN
-	proves, sets pinKind
-	send         func(ctx context.Context, token hsm.Token, old, new *hsm.Secret) error
+	authSource, newSource string // sources of the PIN that authorises the change, and of the new PIN
+	authKind, newKind     pinKind
+	send                  func(ctx context.Context, token hsm.Token, old, new *hsm.Secret) error
 }
 
-func (p pinChange) unblocks() bool { return p.proves != p.sets }
+func (p pinChange) unblocks() bool { return p.authKind != p.newKind }
 
 func (k pinKind) String() string {
 	if k == soPIN {
@@ -110,7 +110,7 @@ func (k pinKind) String() string {
 	return "PIN"
 }
 
-func pinHere(a *cli.App, c *cobra.Command, l *Local, p pinChange) error {
+func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, p pinChange) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
 	token, err := l.Open(ctx)
@@ -118,37 +118,37 @@ func pinHere(a *cli.App, c *cobra.Command, l *Local, p pinChange) error {
 		return err
 	}
 	defer token.Close()
-	if token.PINDerived && (!p.unblocks() || p.next != "") {
+	if token.PINDerived && (!p.unblocks() || p.newSource != "") {
 		return cli.WithHint("device pin unblock without --new-source gives the device the PIN that follows from the seal secret",
 			errors.New("the device's PIN follows from its seal secret, so no other PIN was set: the node would not know it at its next start"))
 	}
-	info, err := l.mayTry(ctx, token, p.proves) // before the command asks for a PIN
+	info, err := l.checkCanTryPIN(ctx, token, p.authKind) // before the command asks for a PIN
 	if err != nil {
 		return err
 	}
-	var proves, sets hsm.Source
+	var authFallback, newFallback hsm.Source
 	if p.unblocks() {
-		proves, sets = token.SOPIN, token.PIN
+		authFallback, newFallback = token.SOPIN, token.PIN
 	}
-	old, err := l.fetch(ctx, p.from, proves, "present "+p.proves.String())
+	old, err := l.readPIN(ctx, p.authSource, authFallback, "present "+p.authKind.String())
 	if err != nil {
 		return err
 	}
 	defer old.Wipe()
-	next, err := l.fetchNew(ctx, p.next, sets, "new "+p.sets.String())
+	next, err := l.readNewPIN(ctx, p.newSource, newFallback, "new "+p.newKind.String())
 	if err != nil {
 		return err
 	}
 	defer next.Wipe()
-	if err := l.spend(ctx, token, p.proves, old, !p.unblocks(), func() error { return p.send(ctx, token, old, next) }); err != nil {
+	if err := l.attemptPIN(ctx, token, p.authKind, old, !p.unblocks(), func() error { return p.send(ctx, token, old, next) }); err != nil {
 		return err
 	}
-	was := old
+	replaced := old
 	if p.unblocks() {
-		was = nil // the former PIN is unknown
+		replaced = nil // the former PIN is unknown
 	}
-	if err := l.setAnew(ctx, info.Serial, p.sets, was, next); err != nil {
+	if err := l.recordPINChange(ctx, info.Serial, p.newKind, replaced, next); err != nil {
 		return err
 	}
-	return a.ReportSuccess(api.Ack{}, "the %s is changed: change it where the node reads it too", p.sets)
+	return a.ReportSuccess(api.Ack{}, "the %s is changed: change it where the node reads it too", p.newKind)
 }

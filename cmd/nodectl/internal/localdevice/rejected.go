@@ -20,23 +20,23 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// rejectedRounds makes guessing from the file slow: a rejected PIN is often the right one
+// pinHashRounds makes guessing from the file slow: a rejected PIN is often the right one
 // except for one digit.
-const rejectedRounds = 1 << 18
+const pinHashRounds = 1 << 18
 
-// maxRejectedHere is how many PINs the file holds. The oldest are dropped first.
-const maxRejectedHere = 64
+// maxRejectedPINs is how many PINs the file holds. The oldest are dropped first.
+const maxRejectedPINs = 64
 
-// answerTime is how long a command waits for another one that sends a PIN to the same device. A
+// lockTimeout is how long a command waits for another one that sends a PIN to the same device. A
 // card may take some seconds to answer.
-const answerTime = 30 * time.Second
+const lockTimeout = 30 * time.Second
 
-// rejectedHere are the PINs that a device rejected when this user sent them from the command
+// rejectedPINs are the PINs that a device rejected when this user sent them from the command
 // line, so that no PIN costs a second try. They are stored, hashed, in one file for each
 // device, in the folder keycustodian of $XDG_STATE_HOME (~/.local/state). The file is locked
 // from read to close. Otherwise two commands at once would overwrite each other's entries, and
 // later send a rejected PIN again.
-type rejectedHere struct {
+type rejectedPINs struct {
 	path string
 	lock *os.File // another file than path, which is replaced by renaming
 
@@ -66,25 +66,25 @@ const (
 	soPIN   pinKind = "so"
 )
 
-func rejectedOf(ctx context.Context, a *cli.App, serial string) (*rejectedHere, error) {
-	folder := a.Getenv("XDG_STATE_HOME")
-	if folder == "" {
+func openRejectedPINs(ctx context.Context, a *cli.App, serial string) (*rejectedPINs, error) {
+	dir := a.Getenv("XDG_STATE_HOME")
+	if dir == "" {
 		home := a.Getenv("HOME")
 		if home == "" {
 			return nil, errors.New("neither XDG_STATE_HOME nor HOME is set")
 		}
-		folder = filepath.Join(home, ".local", "state")
+		dir = filepath.Join(home, ".local", "state")
 	}
-	folder = filepath.Join(folder, "keycustodian")
-	if err := os.MkdirAll(folder, 0o700); err != nil {
+	dir = filepath.Join(dir, "keycustodian")
+	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
-	name := filepath.Join(folder, "rejected-"+hex.EncodeToString([]byte(serial)))
-	lock, err := cli.LockFile(ctx, name+".lock", answerTime)
+	name := filepath.Join(dir, "rejected-"+hex.EncodeToString([]byte(serial)))
+	lock, err := cli.LockFile(ctx, name+".lock", lockTimeout)
 	if err != nil {
 		return nil, err
 	}
-	r := &rejectedHere{path: name + ".json", lock: lock}
+	r := &rejectedPINs{path: name + ".json", lock: lock}
 	if err := r.read(); err != nil {
 		r.close()
 		return nil, err
@@ -92,25 +92,25 @@ func rejectedOf(ctx context.Context, a *cli.App, serial string) (*rejectedHere, 
 	return r, nil
 }
 
-func (r *rejectedHere) close() { r.lock.Close() }
+func (r *rejectedPINs) close() { r.lock.Close() }
 
-func (r *rejectedHere) read() error {
+func (r *rejectedPINs) read() error {
 	content, err := os.ReadFile(r.path)
 	if errors.Is(err, fs.ErrNotExist) {
-		r.Format, r.Rounds, r.Salt = 1, rejectedRounds, make([]byte, 16)
+		r.Format, r.Rounds, r.Salt = 1, pinHashRounds, make([]byte, 16)
 		rand.Read(r.Salt)
 		return nil
 	}
 	if err != nil {
 		return err
 	}
-	if err := json.Unmarshal(content, r); err != nil || r.Format != 1 || r.Rounds < 1 || r.Rounds > 100*rejectedRounds {
+	if err := json.Unmarshal(content, r); err != nil || r.Format != 1 || r.Rounds < 1 || r.Rounds > 100*pinHashRounds {
 		return fmt.Errorf("%s cannot be read: delete it, if no PIN was rejected lately", r.path)
 	}
 	return nil
 }
 
-func (r *rejectedHere) hash(kind pinKind, pin *secret.Bytes) pinHash {
+func (r *rejectedPINs) hash(kind pinKind, pin *secret.Bytes) pinHash {
 	mac := hmac.New(sha256.New, r.Salt)
 	pin.With(func(p []byte) { mac.Write(p) })
 	sum := [sha256.Size]byte(mac.Sum(nil))
@@ -120,9 +120,9 @@ func (r *rejectedHere) hash(kind pinKind, pin *secret.Bytes) pinHash {
 	return pinHash{Kind: kind, Hash: hex.EncodeToString(sum[:])}
 }
 
-func (r *rejectedHere) write() error {
-	if len(r.Hashes) > maxRejectedHere {
-		r.Hashes = r.Hashes[len(r.Hashes)-maxRejectedHere:]
+func (r *rejectedPINs) write() error {
+	if len(r.Hashes) > maxRejectedPINs {
+		r.Hashes = r.Hashes[len(r.Hashes)-maxRejectedPINs:]
 	}
 	content, err := json.Marshal(r)
 	if err != nil {
@@ -133,45 +133,45 @@ func (r *rejectedHere) write() error {
 
 var errSentBefore = errors.New("this PIN was rejected or replaced before, or its answer never came, so it was not sent again")
 
-// tries is what a device says about one of its PINs: how many are left, -1 if it does not tell, and
+// retryCounter is what a device says about one of its PINs: how many are left, -1 if it does not tell, and
 // whether no wrong PIN followed the last right one.
-type tries struct {
+type retryCounter struct {
 	left      int
 	noneWrong bool
 }
 
-func triesOf(ctx context.Context, device hsm.Device, kind pinKind) tries {
+func readRetryCounter(ctx context.Context, device hsm.Device, kind pinKind) retryCounter {
 	all, err := device.Tries(ctx)
 	switch {
 	case err != nil:
-		return tries{left: -1}
+		return retryCounter{left: -1}
 	case kind == soPIN:
-		return tries{all.SO, all.SORight}
+		return retryCounter{all.SO, all.SORight}
 	}
-	return tries{all.User, all.UserRight}
+	return retryCounter{all.User, all.UserRight}
 }
 
-// costNone reports whether a PIN whose answer never came was no wrong one.
-func (t tries) costNone(m pinHash) bool {
+// showsNoTryLost reports whether a PIN whose answer never came was no wrong one.
+func (t retryCounter) showsNoTryLost(m pinHash) bool {
 	return m.Left != 0 && (t.noneWrong || m.Left > 0 && t.left >= m.Left)
 }
 
-// guard is guardOnce for a PIN that is not sent again, whatever the device shows.
-func (l *Local) guard(ctx context.Context, serial string, kind pinKind, pin *secret.Bytes, send func() error) error {
-	return l.guardOnce(ctx, serial, kind, tries{}, pin, send)
+// sendGuardedStrict is sendGuarded for a PIN that is not sent again, whatever the device shows.
+func (l *Local) sendGuardedStrict(ctx context.Context, serial string, kind pinKind, pin *secret.Bytes, send func() error) error {
+	return l.sendGuarded(ctx, serial, kind, retryCounter{}, pin, send)
 }
 
-// guardOnce sends a PIN unless the device rejected it before. It records the PIN on disk first, so
+// sendGuarded sends a PIN unless the device rejected it before. It records the PIN on disk first, so
 // that a crash never leads to a second try with the same wrong PIN. If the answer to a PIN never
 // came, it sends that PIN again only if the device shows that it cost no try.
-func (l *Local) guardOnce(ctx context.Context, serial string, kind pinKind, now tries, pin *secret.Bytes, send func() error) error {
-	r, err := rejectedOf(ctx, l.App, serial)
+func (l *Local) sendGuarded(ctx context.Context, serial string, kind pinKind, current retryCounter, pin *secret.Bytes, send func() error) error {
+	r, err := openRejectedPINs(ctx, l.App, serial)
 	if err != nil {
-		return unrecorded(err)
+		return notRecordedError(err)
 	}
 	defer r.close()
 	hash := r.hash(kind, pin)
-	if i := slices.IndexFunc(r.Hashes, hash.same); i >= 0 && !l.again && !now.costNone(r.Hashes[i]) {
+	if i := slices.IndexFunc(r.Hashes, hash.same); i >= 0 && !l.resendRejected && !current.showsNoTryLost(r.Hashes[i]) {
 		return cli.WithHint("give the right one; if another program has set this one since, add --again",
 			fmt.Errorf("%s: %s: %w", serial, kind, errSentBefore))
 	}
@@ -181,18 +181,18 @@ func (l *Local) guardOnce(ctx context.Context, serial string, kind pinKind, now 
 			r.Hashes[i].Left = 0
 		}
 	}
-	hash.Left = now.left
+	hash.Left = current.left
 	r.Hashes = append(r.Hashes, hash)
 	if err := r.write(); err != nil {
-		return unrecorded(err)
+		return notRecordedError(err)
 	}
 	err = send()
 	var wrong *hsm.PINError
-	var known *hsm.Error
+	var deviceErr *hsm.Error
 	switch {
 	case errors.As(err, &wrong):
 		r.Hashes[len(r.Hashes)-1].Left = 0
-	case err == nil || errors.As(err, &known):
+	case err == nil || errors.As(err, &deviceErr):
 		r.Hashes = slices.DeleteFunc(r.Hashes, hash.same)
 	default: // the answer never came
 		return err
@@ -200,25 +200,25 @@ func (l *Local) guardOnce(ctx context.Context, serial string, kind pinKind, now 
 	return errors.Join(err, r.write())
 }
 
-func unrecorded(err error) error {
+func notRecordedError(err error) error {
 	if errors.Is(err, cli.ErrLocked) {
 		return cli.WithHint("try again when it has ended", fmt.Errorf("the PIN was not sent, because another nodectl is sending one to this device: %w", err))
 	}
 	return cli.WithHint("name a folder that can be written with XDG_STATE_HOME", fmt.Errorf("the PIN was not sent, because that could not be recorded: %w", err))
 }
 
-// setAnew forgets the rejected PINs of a kind, after a new PIN was set. It records the former
+// recordPINChange forgets the rejected PINs of a kind, after a new PIN was set. It records the former
 // PIN as rejected, if it is known: a file that still holds it then costs no try.
-func (l *Local) setAnew(ctx context.Context, serial string, kind pinKind, was, is *secret.Bytes) error {
-	r, err := rejectedOf(ctx, l.App, serial)
+func (l *Local) recordPINChange(ctx context.Context, serial string, kind pinKind, oldPIN, newPIN *secret.Bytes) error {
+	r, err := openRejectedPINs(ctx, l.App, serial)
 	if err != nil {
 		return err
 	}
 	defer r.close()
 	before := len(r.Hashes)
 	r.Hashes = slices.DeleteFunc(r.Hashes, func(m pinHash) bool { return m.Kind == kind })
-	if was != nil && !was.Equal(is) {
-		r.Hashes = append(r.Hashes, r.hash(kind, was))
+	if oldPIN != nil && !oldPIN.Equal(newPIN) {
+		r.Hashes = append(r.Hashes, r.hash(kind, oldPIN))
 	}
 	if before+len(r.Hashes) == 0 { // without entries, write no file
 		return nil

@@ -19,26 +19,26 @@ import (
 
 // DeviceSummary is what a command can see of a device that it opened itself.
 type DeviceSummary struct {
-	Kind      string    `json:"kind"`
-	Serial    string    `json:"serial"`
-	Label     string    `json:"label"`
-	Model     string    `json:"model"`
-	Firmware  string    `json:"firmware"`
-	State     string    `json:"state"`
-	KCV       string    `json:"kcv"` // empty without a login
-	Slots     int       `json:"slots"`
-	FreeSlots int       `json:"free_slots"` // -1 where it cannot tell
-	FreeBytes int       `json:"free_bytes"` // -1 where it cannot tell
-	UserTries int       `json:"user_tries"` // -1 where it has no PIN, or cannot tell
-	SOTries   int       `json:"so_tries"`
-	Weakness  string    `json:"weakness"`
-	Member    string    `json:"member,omitempty"` // whether a token can be a member's device: yes, partly, no or unknown
-	MemberWhy string    `json:"member_why,omitempty"`
-	Objects   []seenKey `json:"objects"` // nil where it shows none without a login
+	Kind      string       `json:"kind"`
+	Serial    string       `json:"serial"`
+	Label     string       `json:"label"`
+	Model     string       `json:"model"`
+	Firmware  string       `json:"firmware"`
+	State     string       `json:"state"`
+	KCV       string       `json:"kcv"` // empty without a login
+	Slots     int          `json:"slots"`
+	FreeSlots int          `json:"free_slots"` // -1 where it cannot tell
+	FreeBytes int          `json:"free_bytes"` // -1 where it cannot tell
+	UserTries int          `json:"user_tries"` // -1 where it has no PIN, or cannot tell
+	SOTries   int          `json:"so_tries"`
+	Weakness  string       `json:"weakness"`
+	Member    string       `json:"member,omitempty"` // whether a token can be a member's device: yes, partly, no or unknown
+	MemberWhy string       `json:"member_why,omitempty"`
+	Objects   []keySummary `json:"objects"` // nil where it shows none without a login
 }
 
-// seenKey is a key as a device describes it.
-type seenKey struct {
+// keySummary is a key as a device describes it.
+type keySummary struct {
 	Slot        uint32 `json:"slot"`
 	Type        string `json:"type"`
 	Label       string `json:"label"`
@@ -48,8 +48,8 @@ type seenKey struct {
 	Certificate bool `json:"certificate,omitempty"`
 }
 
-// unseen is the state of a device that shows it only to its user.
-const unseen = "not shown without a login"
+// stateHidden is the state of a device that shows it only to its user.
+const stateHidden = "not shown without a login"
 
 // Inspect reads what a device shows. Some show more after a login.
 func Inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
@@ -63,9 +63,9 @@ func Inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 		Weakness: token.CurrentWeakness(ctx),
 	}
 	if info.StateHidden {
-		s.State = unseen
+		s.State = stateHidden
 	}
-	s.tryAsMember(ctx, token)
+	s.probeEligibility(ctx, token)
 	if info.State == hsm.Blank {
 		objects, err := token.List(ctx) // another program may have put some there
 		if errors.Is(err, hsm.ErrNotInitialised) {
@@ -98,10 +98,10 @@ func peek(ctx context.Context, token hsm.Token) ([]hsm.Object, error) {
 }
 
 // DescribeObjects converts the objects of a device to the form in which commands show them.
-func DescribeObjects(objects []hsm.Object) []seenKey {
-	keys := make([]seenKey, 0, len(objects))
+func DescribeObjects(objects []hsm.Object) []keySummary {
+	keys := make([]keySummary, 0, len(objects))
 	for _, o := range objects {
-		keys = append(keys, seenKey{
+		keys = append(keys, keySummary{
 			Slot: uint32(o.Slot), Type: string(o.Type), Label: o.Label, Fingerprint: publicFingerprint(o.Public), Tag: hex.EncodeToString(o.Tag),
 			Certificate: o.Certificate != nil,
 		})
@@ -129,7 +129,7 @@ func (s DeviceSummary) PrintRows(w io.Writer) {
 	cli.Row(w, "label", s.Label)
 	cli.Row(w, "model", strings.TrimSpace(s.Model+" "+s.Firmware))
 	cli.Row(w, "state", s.State)
-	cli.Row(w, "DKEK", s.dkek())
+	cli.Row(w, "DKEK", s.describeDKEK())
 	if s.KCV != "" {
 		cli.Row(w, "KCV", s.KCV)
 	}
@@ -139,10 +139,10 @@ func (s DeviceSummary) PrintRows(w io.Writer) {
 		cli.Row(w, "weakness", s.Weakness)
 	}
 	if s.Member != "" {
-		cli.Row(w, "can be a member", s.asMember())
+		cli.Row(w, "can be a member", s.describeEligibility())
 	}
 	if s.Objects == nil {
-		cli.Row(w, "keys", unseen)
+		cli.Row(w, "keys", stateHidden)
 		return
 	}
 	cli.Row(w, "keys", len(s.Objects))
@@ -154,19 +154,19 @@ func (s DeviceSummary) PrintRows(w io.Writer) {
 	}
 }
 
-// loss says which keys are lost with the device.
-func (s DeviceSummary) loss() string {
+// describeLoss says which keys are lost with the device.
+func (s DeviceSummary) describeLoss() string {
 	if s.Objects == nil {
 		return "all keys on it that are not proven in another device are lost"
 	}
 	return words.Count(len(s.Objects), "key on it is lost unless it is", "keys on it are lost unless they are") + " proven in another device"
 }
 
-// dkek says whether the device has a complete DKEK.
-func (s DeviceSummary) dkek() string {
+// describeDKEK says whether the device has a complete DKEK.
+func (s DeviceSummary) describeDKEK() string {
 	switch hsm.State(s.State) {
-	case unseen:
-		return unseen
+	case stateHidden:
+		return stateHidden
 	case hsm.Blank:
 		return "none"
 	case hsm.SharesMissing:
