@@ -1,4 +1,9 @@
-// Package clientcmd is nodectl client.
+// Package clientcmd implements "nodectl client", which registers the cluster's clients and manages their
+// permissions, expiry and limits. Start with [Command].
+//
+// A client authenticates with a key, a token or a login. A token is a secret for the Vault-compatible
+// Transit port; nodectl generates it and registers only its hash. A login presents a JSON Web Token (JWT)
+// from an issuer. A client's permissions are verbs, such as sign, on the keys under its name prefixes.
 package clientcmd
 
 import (
@@ -17,8 +22,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Command returns nodectl client.
+// Command returns the command group "nodectl client".
 func Command(a *cli.App) *cobra.Command {
+	// These subcommands can grant access, so under dual control they may need the operators' approval.
 	guarded := func(c *cobra.Command) *cobra.Command {
 		return a.WithExpiresWarning(a.WithDualControl(a.WithRequestIDFlag(c)))
 	}
@@ -77,8 +83,8 @@ func printClients(w io.Writer, clients []api.Client) {
 	printAuth(w, clients)
 }
 
-// printAuth lists the tokens, the logins and the clients that end. They have their own table, since scripts read
-// the first one.
+// printAuth lists the clients that have a token, a login or an expiry. This is a separate table because
+// scripts depend on the columns of the main one.
 func printAuth(w io.Writer, clients []api.Client) {
 	isPlain := func(c api.Client) bool { return c.Auth == api.AuthKey && c.EndsAt == nil }
 	for i, c := range slices.DeleteFunc(slices.Clone(clients), isPlain) {
@@ -101,6 +107,7 @@ func formatExpiry(c api.Client) string {
 	return describe.ClientExpiry(c.EndsAt)
 }
 
+// verbsCell formats a client's verbs. On a terminal, the complete set is abbreviated to "all".
 func verbsCell(c api.Client) cli.Cell {
 	joined := describe.JoinVerbs(c.Verbs)
 	if !slices.ContainsFunc(api.Verbs(), func(v api.Verb) bool { return !slices.Contains(c.Verbs, v) }) {
@@ -120,13 +127,15 @@ func clientRemove(a *cli.App) *cobra.Command {
 	}
 }
 
-// Remove removes a client by its name or fingerprint, and says what depended on it.
+// Remove removes the client with the given name or fingerprint. It reports the limits that were dropped,
+// and warns about the keys and approval rules that name the client.
 func Remove(ctx context.Context, s *cli.Session, client string) error {
 	removed := findClient(ctx, s, client)
 	var ack api.Ack
 	if err := s.Call(ctx, api.ClientRemove, api.ClientRemoveRequest{Client: client}, &ack); err != nil {
 		return err
 	}
+
 	for _, l := range removed.Limits {
 		s.App.Infof("dropped its limit on %s: %s", l.Keys, formatLimit(l))
 	}

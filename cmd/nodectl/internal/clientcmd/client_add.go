@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// addCommand holds the flags of "nodectl client add".
 type addCommand struct {
 	request api.ClientAddRequest
 	loginFlags
@@ -49,7 +50,7 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
   nodectl client add --name web --token --valid-for 90d --out web.token --prefix transit/ --verbs all`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			if len(args) == 1 { // as operator add takes it
+			if len(args) == 1 { // like "operator add", accept the key file as an argument
 				if x.keyPath != "" {
 					return cli.UsageErrorf("want one file with a public key, and the client's name in --name")
 				}
@@ -82,7 +83,8 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 	return c
 }
 
-// addValidForFlag adds --valid-for. The word forever is 0 seconds.
+// addValidForFlag adds --valid-for, which stores its duration in *seconds. The value "forever" is stored
+// as 0.
 func addValidForFlag(c *cobra.Command, seconds *int64) {
 	c.Flags().Func("valid-for", "the client expires after `DURATION`, such as 90d; or forever",
 		func(text string) error {
@@ -100,7 +102,8 @@ func addValidForFlag(c *cobra.Command, seconds *int64) {
 		})
 }
 
-// parseFlags refuses flags that do not go together, and sets the request's kind and verbs.
+// parseFlags validates the combination of flags, and sets the request's authentication method and verbs.
+// given reports whether a flag was on the command line.
 func (x *addCommand) parseFlags(given func(flag string) bool) (err error) {
 	q := &x.request
 	if q.Name == "" {
@@ -109,6 +112,7 @@ func (x *addCommand) parseFlags(given func(flag string) bool) (err error) {
 	if err := fsm.ValidateClientName(fsm.Role(q.Role), q.Name); err != nil {
 		return &cli.UsageError{Cause: err}
 	}
+
 	loginFlagNames := []string{
 		"issuer", "audience", "claim", "claim-pattern", "issuer-keys", "jwks-url", "discovery-url", "session-length",
 	}
@@ -117,6 +121,7 @@ func (x *addCommand) parseFlags(given func(flag string) bool) (err error) {
 	} else if x.token {
 		q.Auth = api.AuthToken
 	}
+
 	switch hasRights := len(x.verbs) > 0 || len(q.Prefixes) > 0; {
 	case q.Auth == api.AuthKey && x.keyPath == "":
 		return cli.UsageErrorf("client add wants --public FILE.pub, --token or --issuer")
@@ -145,6 +150,7 @@ func (x *addCommand) parseFlags(given func(flag string) bool) (err error) {
 	return err
 }
 
+// readLogin validates the login flags and completes x.login from them.
 func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	l := &x.login
 	if l.Issuer == "" || l.Audience == "" || len(x.claims)+len(x.patterns) == 0 || x.countKeySources() != 1 {
@@ -166,7 +172,8 @@ func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	return x.read(ctx, a)
 }
 
-// readPatterns also says whom they admit, since there is no review without dual control.
+// readPatterns parses --claim-pattern into x.login. It also prints what the patterns match, because
+// without dual control there is no review that would show it.
 func (x *addCommand) readPatterns(a *cli.App) error {
 	x.login.ClaimPatterns = map[string][]string{}
 	for _, given := range slices.Compact(slices.Sorted(slices.Values(x.patterns))) {
@@ -195,6 +202,7 @@ func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 	if err != nil {
 		return err
 	}
+
 	s, err := a.Connect(ctx)
 	if err != nil {
 		return err
@@ -211,6 +219,7 @@ func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 	return a.PrintResult(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
 }
 
+// addClient sends the request and prints a confirmation. It adds hints to the common errors.
 func addClient(ctx context.Context, s *cli.Session, request api.ClientAddRequest) (added api.Client, _ error) {
 	if err := s.Call(ctx, api.ClientAdd, request, &added); err != nil {
 		if request.Role == api.Fetcher { // nodes up to release 0.5.0 only report an unknown role

@@ -66,6 +66,7 @@ docs/tasks/clients.md#rate-limits-and-hours.`,
 	return c
 }
 
+// setLimit sets a client's limit, and reports any existing limit on the same keys.
 func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit) error {
 	before := findClient(ctx, s, name).Limits
 	var client api.Client
@@ -83,8 +84,8 @@ func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit)
 	return s.App.PrintResult(client, func(w io.Writer) { printLimits(w, client) })
 }
 
-// findClient finds a client by its name or fingerprint. It returns an empty one if the list fails,
-// which must not prevent a removal.
+// findClient returns the client with the given name or fingerprint, or the zero Client if there is none.
+// It also returns the zero Client if the query fails, because that failure must not prevent a removal.
 func findClient(ctx context.Context, s *cli.Session, client string) api.Client {
 	var list api.Clients
 	if _, err := s.Do(ctx, api.ClientList, nil, &list); err != nil {
@@ -109,7 +110,7 @@ func formatLimit(l api.Limit) string {
 	return strings.Join(parts, " and ")
 }
 
-// FormatRate reverses ParseRate.
+// FormatRate formats the limit's rate in the syntax that [ParseRate] accepts.
 func FormatRate(l api.Limit) string {
 	return fmt.Sprintf("%d/%s", l.Count, api.FormatSeconds(l.PerSeconds))
 }
@@ -142,7 +143,8 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 	return c
 }
 
-// limitedKeys returns the Keys of a limit, from the argument after the client or from --prefix.
+// limitedKeys returns the value for Limit.Keys: either the KEY argument, or --prefix followed by "*".
+// Exactly one of the two must be given.
 func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error) {
 	switch named := len(args) == 2; {
 	case named == c.Flags().Changed("prefix"):
@@ -154,7 +156,8 @@ func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error)
 	return strings.TrimSuffix(prefix, "*") + "*", nil
 }
 
-// warnIfIneffective tells of a limit on a name that may be mistyped, and of a rate that counts nothing.
+// warnIfIneffective warns if a limit names a key that does not exist, which may be a typo, or sets a rate
+// on a key with an approval rule, because rates do not count approved operations.
 func warnIfIneffective(ctx context.Context, s *cli.Session, limit api.Limit) {
 	a, keys := s.App, limit.Keys
 	if strings.HasSuffix(keys, "*") {
@@ -171,7 +174,8 @@ func warnIfIneffective(ctx context.Context, s *cli.Session, limit api.Limit) {
 	}
 }
 
-// ParseRate reads COUNT/TIME. The time may be a unit alone. The empty text is no rate.
+// ParseRate parses a rate of the form COUNT/TIME, such as "5/10m" or "100/h". For an empty string, which
+// means no rate limit, it returns zeros.
 func ParseRate(text string) (count, seconds int64, err error) {
 	if text == "" {
 		return 0, 0, nil
@@ -181,7 +185,7 @@ func ParseRate(text string) (count, seconds int64, err error) {
 	if per = strings.TrimSpace(per); err != nil || count < 1 || per == "" {
 		return 0, 0, cli.UsageErrorf("--rate %.40q: want a number of uses above 0 and a time, as 100/h or 5/10m", text)
 	}
-	if per[0] > '9' {
+	if per[0] > '9' { // a bare unit: "h" means "1h"
 		per = "1" + per
 	}
 	period, err := cli.ParseDuration(per)
@@ -194,7 +198,8 @@ func ParseRate(text string) (count, seconds int64, err error) {
 	return count, int64(period / time.Second), nil
 }
 
-// ParseHours reads --hours, --days and --zone. The node checks the times and the zone.
+// ParseHours parses the values of --hours, --days and --zone. It returns nil if all are empty. Validating
+// the times and the zone is left to the node.
 func ParseHours(span, days, zone string) (*api.Hours, error) {
 	switch {
 	case span == "" && days == "" && zone == "":
@@ -220,7 +225,8 @@ func ParseHours(span, days, zone string) (*api.Hours, error) {
 	return &api.Hours{Days: names, From: clock(from), Until: clock(until), Zone: zone}, err
 }
 
-// parseDays reads days and ranges of days with commas between them. A range may pass Sunday.
+// parseDays expands a comma-separated list of days and ranges into three-letter day names. A range may
+// wrap around the end of the week, as in "fri-mon".
 func parseDays(text string) (names []string, err error) {
 	if text == "" {
 		return nil, nil
@@ -237,8 +243,8 @@ func parseDays(text string) (names []string, err error) {
 		}
 		first, last := index(from), index(until)
 		if first < 0 || last < 0 {
-			return nil,
-				cli.UsageErrorf("--days %.40q: want mon, tue, wed, thu, fri, sat or sun, as in mon-fri or sat,sun", text)
+			return nil, cli.UsageErrorf(
+				"--days %.40q: want mon, tue, wed, thu, fri, sat or sun, as in mon-fri or sat,sun", text)
 		}
 		for i := range (last-first+7)%7 + 1 {
 			names = append(names, week[(first+i)%7][:3])

@@ -9,7 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// transitPath matches a mount and an operation, with which a path in a policy of Vault begins.
+// transitPath matches the mount and operation at the start of a Vault policy path, such as
+// "transit/sign/".
 var transitPath = regexp.MustCompile(
 	`^(.+?/)(keys|sign|verify|encrypt|decrypt|rewrap|hmac|datakey/(plaintext|wrapped))/`)
 
@@ -21,7 +22,8 @@ func checkPrefixes(a *cli.App, prefixes []string) error {
 			return &api.Error{
 				Code:    api.CodeBadRequest,
 				Message: fmt.Sprintf("prefix %.40q: want the beginning of a key's name", prefix),
-				Hint:    fmt.Sprintf("a prefix has no wildcard: %.128q covers every key whose name begins so", intended),
+				Hint: fmt.Sprintf("a prefix has no wildcard: %.128q covers every key whose name begins so",
+					intended),
 			}
 		}
 		if intended != prefix {

@@ -47,9 +47,11 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 			if login.countKeySources() > 1 {
 				return cli.UsageErrorf("a login has only one of --issuer-keys, --jwks-url and --discovery-url")
 			} else if len(changes) == 0 && !setsExpiry && !changesLogin {
-				return cli.UsageErrorf("client set wants --prefix, --verbs, or one of the flags that add or remove them, " +
-					"or --valid-for, or a login's keys or --session-length")
+				return cli.UsageErrorf(
+					"client set wants --prefix, --verbs, or one of the flags that add or remove them, " +
+						"or --valid-for, or a login's keys or --session-length")
 			}
+
 			if request.Verbs, err = cli.ParseVerbs(verbs); err != nil {
 				return err
 			}
@@ -62,6 +64,7 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 			if err := checkPrefixes(a, slices.Concat(request.Prefixes, request.AddPrefixes)); err != nil {
 				return err
 			}
+
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				if changesLogin {
 					if request.Login, err = login.buildChange(ctx, a, c.Flags().Changed("session-length")); err != nil {
@@ -95,7 +98,9 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 	return c
 }
 
-// describeChanges says what a client has gained and lost, and where that may not be what was meant.
+// describeChanges returns lines that describe how a client has changed. It also points out two results
+// that may be unintended: a removed prefix that a shorter one still covers, and a new prefix that escapes
+// the client's limits.
 func describeChanges(before, after api.Client) (lines []string) {
 	gained, lost := without(after.Prefixes, before.Prefixes), without(before.Prefixes, after.Prefixes)
 	add := func(what, list string) {
@@ -116,6 +121,7 @@ func describeChanges(before, after api.Client) (lines []string) {
 	if len(lines) == 0 {
 		return []string{after.Name + " has these rights already"}
 	}
+
 	for _, prefix := range lost {
 		if slices.ContainsFunc(after.Prefixes, func(left string) bool { return strings.HasPrefix(prefix, left) }) {
 			lines = append(lines, fmt.Sprintf("note: it still has the keys under %s, by a shorter prefix", prefix))
@@ -132,6 +138,7 @@ func describeChanges(before, after api.Client) (lines []string) {
 	return lines
 }
 
+// without returns the elements of all that are not in some.
 func without[T comparable](all, some []T) []T {
 	return slices.DeleteFunc(slices.Clone(all), func(x T) bool { return slices.Contains(some, x) })
 }

@@ -20,8 +20,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// pendingSuffix names the empty file beside a token that has yet to be added. Only such a token is sent again: any
-// other may have been removed because it was stolen.
+// pendingSuffix is appended to the name of a token file to name an empty marker file, which exists until
+// the token is known to be registered. Only a token with this marker is submitted again: any other may
+// have been revoked because it was stolen.
 const pendingSuffix = ".pending"
 
 var tokenPattern = regexp.MustCompile(`^` + regexp.QuoteMeta(api.ClientTokenPrefix) + `[0-9a-f]{64}$`)
@@ -37,7 +38,7 @@ func tokenFingerprint(cluster, token string) (string, error) {
 	return fsm.TokenFingerprint(id, token).String(), err
 }
 
-// newToken is client new --token.
+// newToken implements "client new --token". It writes a new token to out without registering it.
 func newToken(ctx context.Context, a *cli.App, out string) error {
 	file, err := a.ReadClusterFile(ctx)
 	if err != nil {
@@ -51,12 +52,14 @@ func newToken(ctx context.Context, a *cli.App, out string) error {
 	if err := cli.WritePrivate(out, []byte(token)); err != nil {
 		return err
 	}
-	a.Infof("wrote %s (keep it secret); for nodectl apply, give the client auth: token, ends, and this fingerprint", out)
+	a.Infof("wrote %s (keep it secret); for nodectl apply, give the client auth: token, ends, and this fingerprint",
+		out)
 	return a.PrintResult(map[string]string{"fingerprint": fingerprint, "out": out},
 		func(w io.Writer) { cli.Row(w, fingerprint) })
 }
 
-// addToken is client add --token. It prints the token if out is "-".
+// addToken implements "client add --token". If out is "-", it registers and prints a new token. Otherwise
+// the token is stored in the file out first, so that the command can be repeated with the same token.
 func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest, out string) error {
 	cluster, err := s.ClusterShow(ctx)
 	if err != nil {
@@ -75,7 +78,10 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 	if request.Fingerprint, err = tokenFingerprint(cluster.ID, token); err != nil {
 		return err
 	}
-	if token != generated { // its client may have come from a former cluster
+
+	// A fingerprint depends on the cluster ID. An existing token may have been registered before a rebuild,
+	// in which case its client still has the fingerprint from the previous cluster.
+	if token != generated {
 		status, err := s.ClusterStatus(ctx)
 		if err != nil {
 			return err
@@ -89,6 +95,7 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 	if out != "-" {
 		return addStoredToken(ctx, s, request, out, token == generated)
 	}
+
 	added, err := addClient(ctx, s, request)
 	if err != nil {
 		return err
@@ -104,7 +111,8 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 	return nil
 }
 
-// checkNoRerunNeeded refuses a command without --out that is a repetition, or may need one.
+// checkNoRerunNeeded returns an error if the command has --request-id, which marks a retry, or may have to
+// be repeated after approval under dual control. Both need the same token again, which requires --out.
 func checkNoRerunNeeded(ctx context.Context, s *cli.Session) error {
 	if s.App.RequestID != "" {
 		return cli.WithHint("if nodectl client list shows the client, remove it; then add it without --request-id",
@@ -117,7 +125,8 @@ func checkNoRerunNeeded(ctx context.Context, s *cli.Session) error {
 	return err
 }
 
-// loadOrStoreToken returns the token in a file. It writes the drawn one if there is none yet.
+// loadOrStoreToken returns the token in the file at path. If the file is missing or empty, it creates the
+// pending marker, and then stores and returns the generated token.
 func loadOrStoreToken(ctx context.Context, path, generated string) (string, error) {
 	if cli.IsMissingOrEmpty(path) {
 		cli.RemoveIfEmpty(path)
@@ -126,6 +135,7 @@ func loadOrStoreToken(ctx context.Context, path, generated string) (string, erro
 		}
 		return generated, cli.WritePrivate(path, []byte(generated))
 	}
+
 	const hint = "give --out the name of a new file"
 	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Mode().Perm()&0o007 != 0) {
 		return "", cli.WithHint(hint, fmt.Errorf("%s exists, and is not a private file", path))
@@ -138,14 +148,18 @@ func loadOrStoreToken(ctx context.Context, path, generated string) (string, erro
 	return token, err
 }
 
-// addStoredToken adds the token in a file. Unless it is new, an earlier command may have sent it or got approvals for it.
+// addStoredToken registers the token stored at path, unless a matching client already exists, and removes
+// the pending marker.
+//
+// isNew means that this command generated the token. Only then does a refusal delete the file, because
+// otherwise a previous command may have submitted the token or collected approvals for it.
 func addStoredToken(
 	ctx context.Context, s *cli.Session, request api.ClientAddRequest, path string, isNew bool,
 ) (err error) {
 	readCtx, checkFresh := retry.TrackStaleReads(ctx)
 	added := findClient(readCtx, s, request.Fingerprint)
 	if matchesRequest(added, request) {
-		if err := checkFresh(); err != nil {
+		if err := checkFresh(); err != nil { // a stale read could show a client that has been removed
 			return err
 		}
 		s.App.Infof("%s has this token and these rights already; it ends: %s", added.Name, formatExpiry(added))
@@ -159,6 +173,7 @@ func addStoredToken(
 		s.App.Infof("kept %s and %s: a repeated command uses that token", path, path+pendingSuffix)
 		return err
 	}
+
 	if err := os.Remove(path + pendingSuffix); err != nil && !os.IsNotExist(err) {
 		return err
 	}
@@ -166,15 +181,15 @@ func addStoredToken(
 	return s.App.PrintResult(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
 }
 
-// isRefusal reports whether a request has certainly added no client, and waits for no approvals.
+// isRefusal reports whether err proves that the request added no client and is not waiting for approval.
 func isRefusal(err error) bool {
 	final := []api.Code{api.CodeExists, api.CodeBadRequest, api.CodeForbidden, api.CodeNotAllowed}
 	apiErr, ok := errors.AsType[*api.Error](err)
 	return ok && slices.Contains(final, apiErr.Code) && !errors.As(err, new(*client.OutcomeUnknownError))
 }
 
-// matchesRequest reports whether a client is valid and has the terms of a request. Of its end, it compares only whether
-// there is one.
+// matchesRequest reports whether c is unexpired and has the name, prefixes and verbs that q requests. The
+// requested expiry is relative, so only the presence of an expiry is compared.
 func matchesRequest(c api.Client, q api.ClientAddRequest) bool {
 	return c.Name == q.Name && !c.Ended && (c.EndsAt == nil) == (q.ValidForSeconds == 0) &&
 		len(without(c.Prefixes, q.Prefixes))+len(without(q.Prefixes, c.Prefixes)) == 0 &&

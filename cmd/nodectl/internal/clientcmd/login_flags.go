@@ -16,12 +16,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// loginFlags are the flags for those terms of a login that can be changed.
+// loginFlags holds the flags that "client add" and "client set" share: the source of the issuer's keys,
+// and the session length. These are the settings of a login that can be changed later.
 type loginFlags struct {
 	login      api.LoginBinding
 	session    time.Duration
 	issuerKeys string
-	keysFlag   countedFlag
+	keysFlag   countedFlag // detects a repeated --issuer-keys
 }
 
 // countedFlag counts how often a flag is given.
@@ -51,7 +52,7 @@ func (x *loginFlags) countKeySources() int {
 	return len(without([]string{x.issuerKeys, x.login.JWKSURL, x.login.DiscoveryURL}, []string{""}))
 }
 
-// read sets the login's session length and keys.
+// read sets the session length in x.login, and loads the --issuer-keys file into it if one was given.
 func (x *loginFlags) read(ctx context.Context, a *cli.App) error {
 	x.login.SessionSeconds = int64(x.session / time.Second)
 	if x.issuerKeys == "" {
@@ -75,6 +76,8 @@ func (x *loginFlags) read(ctx context.Context, a *cli.App) error {
 	return nil
 }
 
+// buildChange converts the flags to a change for "client set". The change includes the session length only
+// if withLength is set.
 func (x *loginFlags) buildChange(ctx context.Context, a *cli.App, withLength bool) (*api.LoginChange, error) {
 	err := x.read(ctx, a)
 	c := &api.LoginChange{Keys: x.login.Keys, JWKSURL: x.login.JWKSURL, DiscoveryURL: x.login.DiscoveryURL}
@@ -91,7 +94,8 @@ func warnAboutLogin(a *cli.App, login *api.LoginBinding) {
 	}
 }
 
-// printJWKSHostNote names the host that nodes must be allowed to fetch from, if any.
+// printJWKSHostNote prints a reminder that the nodes must be allowed to fetch the issuer's JSON Web Key
+// Set (JWKS) from its host. It prints nothing if no URL was given.
 func (x *loginFlags) printJWKSHostNote(a *cli.App) {
 	if keys, err := url.Parse(cmp.Or(x.login.JWKSURL, x.login.DiscoveryURL)); err == nil && keys.Host != "" {
 		a.Infof("each node with a Transit port needs %s in its setting jwks-hosts; "+

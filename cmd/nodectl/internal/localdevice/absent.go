@@ -12,13 +12,13 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 )
 
-// errAbsent means that no file is where the URI of a software device says. Opening the device
-// would make one.
+// errAbsent means that the file named by a software device's URI does not exist. Opening the device would
+// create a blank one.
 var errAbsent = errors.New("there is no such device")
 
 const missingDirHint = "make the folder that the device's URI names, or mount it, or correct the URI"
 
-// checkExists returns an errAbsent if opening the device would make it.
+// checkExists returns an error that wraps errAbsent if opening the device would create it.
 func (l *Local) checkExists() error {
 	path := drivers.Absent(l.cfg.Device)
 	if path == "" {
@@ -36,10 +36,11 @@ func (l *Local) checkExists() error {
 	return cli.WithHint(hint, fmt.Errorf("device %s: %w", drivers.Redact(l.cfg.Device), errAbsent))
 }
 
-// nodeHasRun reports whether the node of --config has started before.
+// nodeHasRun reports whether the node configured by --config has been started before.
 func (l *Local) nodeHasRun() bool { return exists(filepath.Join(l.cfg.Dir, "identity")) }
 
-// nodeCreatesDir reports whether the node of --config makes the folder of its device itself.
+// nodeCreatesDir reports whether path is directly in the data directory of the configured node, which the
+// node creates itself.
 func (l *Local) nodeCreatesDir(path string) bool {
 	return l.configPath != "" && filepath.Dir(path) == l.cfg.Dir
 }
@@ -49,14 +50,15 @@ func exists(path string) bool {
 	return !errors.Is(err, fs.ErrNotExist)
 }
 
-// diagnoseAbsent is the finding of the doctor for a device that is absent. A node that has never run
-// makes its device when it starts, if it has its seal secret and the folder.
+// diagnoseAbsent returns the finding for a software device that does not exist. That is not a fault if its
+// node has never run: the node creates the device at startup, provided that the seal secret and the
+// directory are available.
 func (l *Local) diagnoseAbsent(ctx context.Context, err error) Finding {
 	path := drivers.Absent(l.cfg.Device)
 	if l.configPath == "" || l.nodeHasRun() || !exists(filepath.Dir(path)) && !l.nodeCreatesDir(path) {
 		return Finding{"device", VerdictBroken, err.Error(), l.App.HintFor(err)}
 	}
-	if l.cfg.SealSource != "prompt" { // the node asks for that one when it starts
+	if l.cfg.SealSource != "prompt" { // do not prompt here; the node prompts when it starts
 		seal, err := l.readSealSecret(ctx)
 		if err != nil {
 			return Finding{"device", VerdictBroken, err.Error(), l.App.HintFor(err)}

@@ -17,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Verdict is the result of one check.
+// Verdict classifies the result of one check.
 type Verdict string
 
 const (
@@ -35,6 +35,7 @@ type Finding struct {
 	Fix     string  `json:"mend,omitempty"`
 }
 
+// DoctorCommand returns the command "nodectl device doctor".
 func DoctorCommand(a *cli.App, host HostEnv) *cobra.Command {
 	var l *Local
 	var tryDefault bool
@@ -61,11 +62,11 @@ costs a try for the life of the device.`,
 			if l.IsSpecified() {
 				device = l.diagnose(ctx, tryDefault)
 			}
-			if module == "" { // the module of the configuration, which is read by now
+			if module == "" { // diagnose has loaded the configuration by now
 				module = drivers.ModuleOf(l.cfg.Device)
 			}
 			switch {
-			case devicekind.OfURI(l.cfg.Device).Software: // needs nothing of the machine
+			case devicekind.OfURI(l.cfg.Device).Software: // a software device needs no reader or module
 				return reportFindings(a, device)
 			case module != "":
 				return reportFindings(a, append(host.diagnoseModule(ctx, module), device...))
@@ -80,7 +81,7 @@ costs a try for the life of the device.`,
 	return c
 }
 
-// reportFindings shows the findings. It returns an error if something is broken.
+// reportFindings prints the findings. It returns an error if any of them is broken.
 func reportFindings(a *cli.App, findings []Finding) error {
 	err := a.PrintResult(findings, func(w io.Writer) {
 		cli.Header(w, "VERDICT", "CHECK", "FOUND")
@@ -101,7 +102,7 @@ func reportFindings(a *cli.App, findings []Finding) error {
 	return ErrorIfBroken(verdicts)
 }
 
-// ErrorIfBroken returns an error if something is broken.
+// ErrorIfBroken returns an error that counts the broken verdicts, or nil if there are none.
 func ErrorIfBroken(verdicts []Verdict) error {
 	count := 0
 	for _, v := range verdicts {
@@ -112,10 +113,11 @@ func ErrorIfBroken(verdicts []Verdict) error {
 	if count == 0 {
 		return nil
 	}
-	return cli.WithHint("fix them from the top, and run it again", fmt.Errorf("%d of %d findings are broken", count, len(verdicts)))
+	return cli.WithHint("fix them from the top, and run it again",
+		fmt.Errorf("%d of %d findings are broken", count, len(verdicts)))
 }
 
-// diagnose checks the device.
+// diagnose opens and checks the device. tryDefault allows a login with the default PIN.
 func (l *Local) diagnose(ctx context.Context, tryDefault bool) []Finding {
 	token, err := l.Open(ctx)
 	if errors.Is(err, errAbsent) {
@@ -128,28 +130,31 @@ func (l *Local) diagnose(ctx context.Context, tryDefault bool) []Finding {
 			f.Verdict = VerdictUnchecked
 		case errors.Is(err, pkcs11.ErrModule):
 			f.Verdict, f.Fix = VerdictUnchecked, "fix the module first, as described above"
-		case errors.Is(err, pkcs11.ErrNotInFolder): // its error has its own hint
+		case errors.Is(err, pkcs11.ErrNotInFolder): // this error already has a specific hint
 		case errors.Is(err, hsm.ErrGone) && devicekind.OfURI(l.cfg.Device).Module:
 			f.Fix = noTokenHint
-		case errors.Is(err, hsm.ErrGone): // its usual hint is to run the doctor
+		case errors.Is(err, hsm.ErrGone): // the usual hint would suggest running this same command
 			f.Fix = noCardHint
 		}
 		return []Finding{f}
 	}
 	defer token.Close()
+
 	summary, err := Inspect(ctx, token)
 	if err != nil {
 		return []Finding{{"device", VerdictBroken, err.Error(), l.App.HintFor(l.WithHint(err))}}
 	}
-	findings := []Finding{{"device", VerdictOK, fmt.Sprintf("%s %s, firmware %s", summary.Kind, summary.Serial, summary.Firmware), ""}}
-	if summary.Member != cannotBeMember { // otherwise it gets no DKEK
+	findings := []Finding{{"device", VerdictOK,
+		fmt.Sprintf("%s %s, firmware %s", summary.Kind, summary.Serial, summary.Firmware), ""}}
+	if summary.Member != cannotBeMember { // a token that no member can use will not get a DKEK
 		findings = append(findings, summary.checkDKEK())
 	}
 	switch {
-	case devicekind.Named(summary.Kind).Module: // the findings of the module cover its PINs
+	case devicekind.Named(summary.Kind).Module: // diagnoseModule reports on the token's PINs
 		return append(findings, summary.checkEligibility(token.Capabilities().Types), protectionFinding())
 	case summary.State != string(hsm.Blank):
-		findings = append(findings, summary.CheckPINTries(), summary.CheckSOPINTries(), l.checkDefaultPIN(ctx, token, summary.Serial, tryDefault), summary.defaultSOPINFinding())
+		findings = append(findings, summary.CheckPINTries(), summary.CheckSOPINTries(),
+			l.checkDefaultPIN(ctx, token, summary.Serial, tryDefault), summary.defaultSOPINFinding())
 	}
 	return append(findings, summary.checkMemory(), checkEnrolment(token))
 }
@@ -158,12 +163,14 @@ func (s DeviceSummary) checkDKEK() Finding {
 	f := Finding{Check: "DKEK", Verdict: VerdictOK, What: s.describeDKEK()}
 	switch hsm.State(s.State) {
 	case hsm.Blank:
-		f.Verdict, f.What, f.Fix = VerdictWarning, "the device is blank", "nodectl device init --device URI, then nodectl dkek create, dkek import or device replace"
+		f.Verdict, f.What, f.Fix = VerdictWarning, "the device is blank",
+			"nodectl device init --device URI, then nodectl dkek create, dkek import or device replace"
 	case hsm.SharesMissing:
-		f.Verdict, f.Fix = VerdictWarning, "nodectl dkek create or dkek import, or nodectl device replace --node NODE --reason TEXT"
+		f.Verdict, f.Fix = VerdictWarning,
+			"nodectl dkek create or dkek import, or nodectl device replace --node NODE --reason TEXT"
 	case hsm.NoBackup:
 		f.Verdict, f.Fix = VerdictBroken, "nodectl device init --device URI, which deletes its keys"
-		if devicekind.Named(s.Kind).SharedWithOthers { // another program has initialised it
+		if devicekind.Named(s.Kind).SharedWithOthers { // another program has initialised the token
 			f.Verdict, f.Fix = VerdictWarning, f.Fix+"; to keep those of other programs, add initialised=yes to the URI"
 		}
 	case stateHidden:
@@ -188,20 +195,22 @@ func (s DeviceSummary) CheckPINTries() Finding {
 
 // CheckSOPINTries examines how many tries the SO-PIN has left.
 func (s DeviceSummary) CheckSOPINTries() Finding {
-	f := Finding{Check: "SO-PIN tries", Verdict: VerdictOK, What: FormatCount(s.SOTries) + " left for the life of the device"}
+	f := Finding{Check: "SO-PIN tries", Verdict: VerdictOK,
+		What: FormatCount(s.SOTries) + " left for the life of the device"}
 	switch {
 	case s.SOTries < 0:
 		f.Verdict, f.What = VerdictUnchecked, "the device does not tell"
 	case s.SOTries == 0:
-		f.Verdict, f.What, f.Fix = VerdictBroken, "the SO-PIN is blocked for good", "put in a blank device, then nodectl device replace --node NODE --reason TEXT"
+		f.Verdict, f.What, f.Fix = VerdictBroken, "the SO-PIN is blocked for good",
+			"put in a blank device, then nodectl device replace --node NODE --reason TEXT"
 	case s.SOTries <= 5:
 		f.Verdict, f.Fix = VerdictWarning, "find the right SO-PIN before it is sent again, or plan for another device"
 	}
 	return f
 }
 
-// checkDefaultPIN tries the PIN of the manuals, if that was asked for and is safe. It never
-// sends a PIN that the device rejected before.
+// checkDefaultPIN checks whether the device still has the well-known default PIN. It sends that PIN only
+// if try is set, enough tries are left, and the PIN is not on record as rejected.
 func (l *Local) checkDefaultPIN(ctx context.Context, token hsm.Token, serial string, try bool) Finding {
 	f := Finding{
 		Check: "default PIN", Verdict: VerdictUnchecked, What: "the check costs a try if the PIN is another one",
@@ -213,23 +222,27 @@ func (l *Local) checkDefaultPIN(ctx context.Context, token hsm.Token, serial str
 	if !try {
 		return f
 	}
+
 	pin := hsm.NewSecret([]byte(hsm.DefaultPIN))
 	defer pin.Wipe()
 	err := l.sendGuardedStrict(ctx, serial, userPIN, pin, func() error {
 		isDefault, err := hsm.HasDefaultPIN(ctx, token.Device)
 		if err == nil && !isDefault {
-			err = &hsm.PINError{Left: -1}
+			err = &hsm.PINError{Left: -1} // makes sendGuardedStrict record the PIN as rejected
 		}
 		return err
 	})
 	var wrong *hsm.PINError
 	switch {
 	case err == nil:
-		f.Verdict, f.What, f.Fix = VerdictBroken, "the PIN is that of the manuals", "nodectl device pin change --device URI"
+		f.Verdict, f.What, f.Fix = VerdictBroken, "the PIN is that of the manuals",
+			"nodectl device pin change --device URI"
 	case errors.As(err, &wrong):
-		f.Verdict, f.What, f.Fix = VerdictOK, "the PIN is another one; the next login with the right PIN restores the try", ""
+		f.Verdict, f.What, f.Fix = VerdictOK,
+			"the PIN is another one; the next login with the right PIN restores the try", ""
 	case errors.Is(err, errSentBefore):
-		f.What, f.Fix = err.Error(), "log in with the PIN that you know: nodectl device info --device URI --pin-source SOURCE"
+		f.What, f.Fix = err.Error(),
+			"log in with the PIN that you know: nodectl device info --device URI --pin-source SOURCE"
 	default:
 		f.What, f.Fix = err.Error(), l.App.HintFor(l.WithHint(err))
 	}
@@ -242,7 +255,8 @@ func (s DeviceSummary) defaultSOPINFinding() Finding {
 }
 
 func (s DeviceSummary) checkMemory() Finding {
-	f := Finding{Check: "memory", Verdict: VerdictOK, What: fmt.Sprintf("%s of %d slots free, %s bytes", FormatCount(s.FreeSlots), s.Slots, FormatCount(s.FreeBytes))}
+	f := Finding{Check: "memory", Verdict: VerdictOK,
+		What: fmt.Sprintf("%s of %d slots free, %s bytes", FormatCount(s.FreeSlots), s.Slots, FormatCount(s.FreeBytes))}
 	const rsa4096 = 4 << 10 // space for a key of the largest type and its files
 	switch {
 	case s.FreeSlots == 0 || s.FreeBytes == 0:
@@ -257,7 +271,8 @@ func (s DeviceSummary) checkMemory() Finding {
 
 func checkEnrolment(token hsm.Token) Finding {
 	if n := len(token.Capabilities().Types); n > 0 {
-		return Finding{"enrolment", VerdictOK, fmt.Sprintf("keys of %s can be restored from their backup", words.Count(n, "type")), ""}
+		return Finding{"enrolment", VerdictOK,
+			fmt.Sprintf("keys of %s can be restored from their backup", words.Count(n, "type")), ""}
 	}
 	return Finding{"enrolment", VerdictWarning, "the device's URI names no enrolment, so no key is made there",
 		"nodectl device enroll --device URI --out FILE, then enrolment=FILE in the URI"}

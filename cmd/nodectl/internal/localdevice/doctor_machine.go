@@ -17,30 +17,30 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-// HostEnv describe the machine: what a device needs, and where to look for it.
+// HostEnv is the host environment that the diagnostic commands inspect. Tests substitute their own.
 type HostEnv struct {
-	Root     string // root folder of the file system: "/"
-	Hardware bool   // this binary has the hardware drivers
+	Root     string // root of the file system, normally "/"
+	Hardware bool   // whether this binary includes the hardware drivers
 	Uid      int
 	Getenv   func(string) string
-	Gids     []int // groups of the user
+	Gids     []int // the user's group IDs
 	Readers  func(context.Context) ([]Reader, error)
 	Tokens   func(ctx context.Context, module string) ([]pkcs11.Found, error)
 }
 
-// Reader is a card reader and what is in it.
+// Reader describes a card reader and the card in it.
 type Reader struct {
 	Name   string `json:"name"`
 	Card   string `json:"card"`   // "", "smartcard-hsm" or "other"
-	Serial string `json:"serial"` // of a smartcard-hsm
-	Why    string `json:"why"`    // why the card could not be asked
-	Fix    string `json:"mend"`   // and what fixes that
+	Serial string `json:"serial"` // serial number, if the card is a SmartCard-HSM
+	Why    string `json:"why"`    // why the card could not be queried
+	Fix    string `json:"mend"`   // how to fix the problem in Why
 }
 
-// Path returns a path below Root.
+// Path resolves p relative to s.Root.
 func (s HostEnv) Path(p string) string { return filepath.Join(s.Root, p) }
 
-// diagnose checks the machine.
+// diagnose checks what the host needs in order to reach a card through pcscd, the PC/SC smart card daemon.
 func (s HostEnv) diagnose(ctx context.Context) []Finding {
 	findings := []Finding{s.checkDriver(), s.checkUSB(), s.checkCCID(), s.checkPCSCD(), s.checkPolkit()}
 	findings = append(findings, s.checkReaders(ctx)...)
@@ -49,15 +49,20 @@ func (s HostEnv) diagnose(ctx context.Context) []Finding {
 
 func (s HostEnv) checkDriver() Finding {
 	if s.Hardware {
-		return Finding{"driver", VerdictOK, "built with the hardware drivers (tag pkcs11): smartcard-hsm:, pkcs11: and soft:", ""}
+		return Finding{"driver", VerdictOK,
+			"built with the hardware drivers (tag pkcs11): smartcard-hsm:, pkcs11: and soft:", ""}
 	}
 	return Finding{"driver", VerdictWarning, "built without the tag pkcs11: soft: devices only", hardwareBuildHint}
 }
 
-// knownUSBTokens are the USB devices with a SmartCard-HSM and its reader in one, by vendor and product.
-var knownUSBTokens = map[string]string{"20a0:4230": "Nitrokey HSM", "04e6:5816": "SmartCard-HSM USB token", "04e6:5817": "SmartCard-HSM USB token"}
+// knownUSBTokens names the USB devices that combine a SmartCard-HSM and a reader, by vendor and product
+// ID.
+var knownUSBTokens = map[string]string{
+	"20a0:4230": "Nitrokey HSM", "04e6:5816": "SmartCard-HSM USB token", "04e6:5817": "SmartCard-HSM USB token",
+}
 
-// checkUSB looks for such tokens on the USB bus. A card may also be in an ordinary reader.
+// checkUSB looks for knownUSBTokens on the USB bus. Finding none is not a fault, because a card may be in
+// an ordinary reader.
 func (s HostEnv) checkUSB() Finding {
 	entries, _ := filepath.Glob(s.Path("/sys/bus/usb/devices/*/idVendor"))
 	var found []string
@@ -72,21 +77,23 @@ func (s HostEnv) checkUSB() Finding {
 		}
 	}
 	if len(found) == 0 {
-		return Finding{"USB", VerdictUnchecked, "no Nitrokey HSM or SmartCard-HSM token is on the bus: a card may be in another reader", "lsusb"}
+		return Finding{"USB", VerdictUnchecked,
+			"no Nitrokey HSM or SmartCard-HSM token is on the bus: a card may be in another reader", "lsusb"}
 	}
 	return Finding{"USB", VerdictOK, strings.Join(found, ", "), ""}
 }
 
-// checkCCID looks for pcscd's driver for USB readers.
+// checkCCID checks that pcscd has a driver for CCID, the protocol of USB card readers.
 func (s HostEnv) checkCCID() Finding {
 	bundles, _ := filepath.Glob(s.Path("/usr/lib*/pcsc/drivers/ifd-ccid.bundle"))
 	if more, _ := filepath.Glob(s.Path("/usr/lib*/*/pcsc/drivers/ifd-ccid.bundle")); len(bundles)+len(more) == 0 {
-		return Finding{"reader driver", VerdictWarning, "pcscd has no driver for USB readers (CCID)", "apt-get install libccid"}
+		return Finding{"reader driver", VerdictWarning, "pcscd has no driver for USB readers (CCID)",
+			"apt-get install libccid"}
 	}
 	return Finding{"reader driver", VerdictOK, "CCID", ""}
 }
 
-// checkPCSCD checks that pcscd listens.
+// checkPCSCD checks that pcscd accepts connections on its socket.
 func (s HostEnv) checkPCSCD() Finding {
 	const check = "pcscd"
 	socket := s.Getenv("PCSCLITE_CSOCK_NAME")
@@ -101,7 +108,8 @@ func (s HostEnv) checkPCSCD() Finding {
 	case errors.Is(err, fs.ErrNotExist):
 		for _, program := range []string{"/usr/sbin/pcscd", "/usr/local/sbin/pcscd", "/usr/bin/pcscd"} {
 			if _, err := os.Stat(s.Path(program)); err == nil {
-				return Finding{check, VerdictBroken, "is not running: there is no " + socket, "systemctl enable --now pcscd.socket"}
+				return Finding{check, VerdictBroken, "is not running: there is no " + socket,
+					"systemctl enable --now pcscd.socket"}
 			}
 		}
 		return Finding{check, VerdictBroken, "is not installed", "apt-get install pcscd"}
@@ -109,12 +117,14 @@ func (s HostEnv) checkPCSCD() Finding {
 		return Finding{check, VerdictBroken, fmt.Sprintf("user %d may not use %s", s.Uid, socket),
 			"ls -l " + socket + "; it needs mode 0666, since polkit decides who may do what"}
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return Finding{check, VerdictBroken, "does not run, and left its socket behind", "systemctl restart pcscd.socket"}
+		return Finding{check, VerdictBroken, "does not run, and left its socket behind",
+			"systemctl restart pcscd.socket"}
 	}
 	return Finding{check, VerdictBroken, err.Error(), "systemctl restart pcscd.socket"}
 }
 
-// checkPolkit looks for a polkit rule that lets this user use pcscd, if polkit is installed.
+// checkPolkit looks for a polkit rule that mentions pcscd, if polkit is installed. It does not evaluate
+// whether the rule admits this user.
 func (s HostEnv) checkPolkit() Finding {
 	const check, action = "polkit", "org.debian.pcsc-lite."
 	if s.Uid == 0 {
@@ -123,8 +133,11 @@ func (s HostEnv) checkPolkit() Finding {
 	if !s.anyExists("/usr/lib/polkit-1/polkitd", "/usr/libexec/polkitd", "/usr/lib/policykit-1/polkitd") {
 		return Finding{check, VerdictOK, "is not installed, so it refuses nobody", ""}
 	}
+
 	unreadable := false
-	for _, dir := range []string{"/etc/polkit-1/rules.d", "/usr/local/share/polkit-1/rules.d", "/usr/share/polkit-1/rules.d"} {
+	for _, dir := range []string{
+		"/etc/polkit-1/rules.d", "/usr/local/share/polkit-1/rules.d", "/usr/share/polkit-1/rules.d",
+	} {
 		rules, err := os.ReadDir(s.Path(dir))
 		unreadable = unreadable || errors.Is(err, fs.ErrPermission)
 		for _, rule := range rules {
@@ -135,11 +148,14 @@ func (s HostEnv) checkPolkit() Finding {
 			}
 		}
 	}
+
 	const install = "install -m 644 docs/examples/keycustodian-pcsc.rules /etc/polkit-1/rules.d/60-keycustodian.rules"
 	if unreadable {
-		return Finding{check, VerdictUnchecked, "its rules cannot be read by this user", "run it as root; where no rule is about pcscd: " + install}
+		return Finding{check, VerdictUnchecked, "its rules cannot be read by this user",
+			"run it as root; where no rule is about pcscd: " + install}
 	}
-	return Finding{check, VerdictWarning, fmt.Sprintf("is installed, and no rule lets user %d use pcscd outside a desktop session", s.Uid), install}
+	return Finding{check, VerdictWarning,
+		fmt.Sprintf("is installed, and no rule lets user %d use pcscd outside a desktop session", s.Uid), install}
 }
 
 func (s HostEnv) anyExists(paths ...string) bool {
@@ -151,7 +167,8 @@ func (s HostEnv) anyExists(paths ...string) bool {
 	return false
 }
 
-// checkReaders asks pcscd for the readers.
+// checkReaders returns a finding for each reader that pcscd lists, or one that explains why none is
+// listed.
 func (s HostEnv) checkReaders(ctx context.Context) []Finding {
 	const check = "reader"
 	if !s.Hardware {
@@ -193,7 +210,7 @@ func (r Reader) finding() Finding {
 	return f
 }
 
-// SmartCardHSM is how the output names a card of this kind.
+// SmartCardHSM is the value of Reader.Card for a SmartCard-HSM.
 const SmartCardHSM = "smartcard-hsm"
 
 // checkOpenSC checks OpenSC's configuration, for people who use its PKCS#11 module or tools in
@@ -208,12 +225,14 @@ func (s HostEnv) checkOpenSC() []Finding {
 	content, err := os.ReadFile(s.Path(path))
 	switch {
 	case err != nil && named:
-		return []Finding{{check, VerdictBroken, "OPENSC_CONF names " + path + ", which cannot be read", "unset OPENSC_CONF, or name a file that is there"}}
+		return []Finding{{check, VerdictBroken, "OPENSC_CONF names " + path + ", which cannot be read",
+			"unset OPENSC_CONF, or name a file that is there"}}
 	case errors.Is(err, fs.ErrNotExist):
 		return []Finding{{check, VerdictOK, "is not installed; the node does not need it", ""}}
 	case err != nil:
 		return []Finding{{check, VerdictUnchecked, err.Error(), ""}}
 	}
+
 	var wrong []string
 	for _, w := range []struct {
 		name string
@@ -232,7 +251,8 @@ func (s HostEnv) checkOpenSC() []Finding {
 	if len(wrong) == 0 {
 		return []Finding{{check, VerdictOK, path + " is right for one card in each slot", ""}}
 	}
-	return []Finding{{check, VerdictWarning, fmt.Sprintf("%s lacks %s; it matters to pkcs11-tool and its like, not to a node", path, strings.Join(wrong, ", ")),
+	return []Finding{{check, VerdictWarning, fmt.Sprintf("%s lacks %s; it matters to pkcs11-tool and its like, not to a node",
+		path, strings.Join(wrong, ", ")),
 		"install -m 644 docs/examples/opensc.conf /etc/keycustodian/opensc.conf, and OPENSC_CONF=/etc/keycustodian/opensc.conf"}}
 }
 
@@ -241,7 +261,8 @@ func openSCSetting(content, name string) string {
 	value := ""
 	for line := range strings.Lines(content) {
 		line, _, _ = strings.Cut(line, "#")
-		for _, m := range regexp.MustCompile(`(?:^|[\s{;])`+name+`\s*=\s*"?([A-Za-z0-9]+)"?\s*;`).FindAllStringSubmatch(line, -1) {
+		for _, m := range regexp.MustCompile(`(?:^|[\s{;])`+name+`\s*=\s*"?([A-Za-z0-9]+)"?\s*;`).
+			FindAllStringSubmatch(line, -1) {
 			value = m[1]
 		}
 	}

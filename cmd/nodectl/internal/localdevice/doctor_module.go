@@ -16,7 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-// diagnoseModule checks a PKCS#11 module and what it needs of this machine.
+// diagnoseModule checks a PKCS #11 module's file, its configuration if it is SoftHSM2, and its tokens. It
+// stops after the first of these steps that is broken.
 func (s HostEnv) diagnoseModule(ctx context.Context, module string) []Finding {
 	findings := []Finding{s.checkDriver(), s.checkModuleFile(module)}
 	if findings[1].Verdict == VerdictBroken {
@@ -31,11 +32,13 @@ func (s HostEnv) diagnoseModule(ctx context.Context, module string) []Finding {
 	return append(findings, s.checkTokens(ctx, module)...)
 }
 
-// ELFMachines are the processors for which modules are built, by their Go names.
-var ELFMachines = map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64, "386": elf.EM_386, "arm": elf.EM_ARM}
+// ELFMachines maps a GOARCH value to the ELF machine type that a module must have.
+var ELFMachines = map[string]elf.Machine{
+	"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64, "386": elf.EM_386, "arm": elf.EM_ARM,
+}
 
-// checkModuleFile checks the module's file, since the dynamic linker does not say why it refuses
-// one.
+// checkModuleFile checks that the module is a readable ELF file for this architecture, because the dynamic
+// linker does not report why it rejects a file.
 func (s HostEnv) checkModuleFile(module string) Finding {
 	const check = "module"
 	install := "find / -name '*pkcs11*.so', and give the path as module-path; else install its maker's package"
@@ -55,18 +58,19 @@ func (s HostEnv) checkModuleFile(module string) Finding {
 		return Finding{check, VerdictBroken, module + " is no shared library", install}
 	}
 	if want, known := ELFMachines[runtime.GOARCH]; known && library.Machine != want {
-		return Finding{check, VerdictBroken, fmt.Sprintf("%s is for another processor (%v) than this nodectl (%s)", module, library.Machine, runtime.GOARCH),
+		return Finding{check, VerdictBroken,
+			fmt.Sprintf("%s is for another processor (%v) than this nodectl (%s)", module, library.Machine, runtime.GOARCH),
 			"install its maker's package for " + runtime.GOARCH}
 	}
 	return Finding{check, VerdictOK, module, ""}
 }
 
-// softHSMConfig returns the configuration file that SoftHSM2 reads, and the reason.
+// softHSMConfig returns the configuration file that SoftHSM2 reads, and a phrase that explains the choice.
 func (s HostEnv) softHSMConfig() (path, why string) {
 	return pkcs11.SoftHSMConfiguration(s.Getenv, func(path string) bool { return s.anyExists(path) })
 }
 
-// checkSoftHSM checks that this user can use the configuration and the folder of tokens.
+// checkSoftHSM checks that this user can read SoftHSM2's configuration and write to its token directory.
 func (s HostEnv) checkSoftHSM() Finding {
 	const check = "SoftHSM2"
 	const ownConfigHint = "or name a configuration of your own, whose folder of tokens is yours: export SOFTHSM2_CONF=FILE"
@@ -78,28 +82,34 @@ func (s HostEnv) checkSoftHSM() Finding {
 	if err != nil {
 		return Finding{check, VerdictBroken, "its configuration: " + err.Error(), ownConfigHint}
 	}
+
 	dir := pkcs11.SoftHSMFolder(content)
 	if hint, err := s.checkAccess(dir, 7); err != nil {
-		return Finding{check, VerdictBroken, fmt.Sprintf("the folder of tokens that %s names: %v", conf, err), hint + "; " + ownConfigHint}
+		return Finding{check, VerdictBroken, fmt.Sprintf("the folder of tokens that %s names: %v", conf, err),
+			hint + "; " + ownConfigHint}
 	}
 	const write = 2 // W_OK
 	if errors.Is(syscall.Access(s.Path(dir), write), syscall.EROFS) {
-		return Finding{check, VerdictBroken, dir + " is on a read-only file system, and SoftHSM2 writes there at each login",
+		return Finding{check, VerdictBroken,
+			dir + " is on a read-only file system, and SoftHSM2 writes there at each login",
 			"findmnt --target " + dir + ", then mount it with the option rw"}
 	}
 	if info, err := os.Stat(s.Path(dir)); err == nil && info.Mode().Perm()&0o007 != 0 {
-		return Finding{check, VerdictWarning, dir + " is open to all users, and only its PINs keep them from the keys", "chmod o= " + dir}
+		return Finding{check, VerdictWarning, dir + " is open to all users, and only its PINs keep them from the keys",
+			"chmod o= " + dir}
 	}
 	return Finding{check, VerdictOK, fmt.Sprintf("tokens in %s, by %s, %s", dir, conf, why), ""}
 }
 
-// missingPathFixes are the commands that make a missing path, by what it is needed for: a folder on
-// the way (1), a configuration (4), a folder of tokens (7).
-var missingPathFixes = map[fs.FileMode]string{1: "mkdir -p ", 4: "install -m 644 docs/examples/softhsm2.conf ", 7: "mkdir -m 700 "}
+// missingPathFixes holds the commands that create a missing path. The required permission bits identify
+// the kind of path: a parent directory (1), a configuration file (4) or a token directory (7).
+var missingPathFixes = map[fs.FileMode]string{
+	1: "mkdir -p ", 4: "install -m 644 docs/examples/softhsm2.conf ", 7: "mkdir -m 700 ",
+}
 
-// checkAccess returns why this user may not access a file with these permission bits, and the
-// command that allows it. It checks the folders above first. It returns nil if the user may, or
-// if the system has no owners of files.
+// checkAccess checks that this user can search each parent directory of path and has the given permissions
+// on path itself (4 read, 2 write, 1 search). Otherwise it returns an error, and a command that fixes or
+// shows the problem. For root, and on systems without file owners, the path only has to exist.
 func (s HostEnv) checkAccess(path string, bits fs.FileMode) (hint string, err error) {
 	if dir := filepath.Dir(path); dir != path {
 		if hint, err := s.checkAccess(dir, 1); err != nil {
@@ -117,13 +127,14 @@ func (s HostEnv) checkAccess(path string, bits fs.FileMode) (hint string, err er
 	if !ok || s.Uid == 0 {
 		return "", nil
 	}
+
 	mode := info.Mode().Perm()
 	granted := mode
 	switch {
 	case int(owner.Uid) == s.Uid:
-		granted >>= 6
+		granted >>= 6 // the owner's bits
 	case slices.Contains(s.Gids, int(owner.Gid)):
-		granted >>= 3
+		granted >>= 3 // the group's bits
 	}
 	if granted&bits == bits {
 		return "", nil
@@ -135,7 +146,8 @@ func (s HostEnv) checkAccess(path string, bits fs.FileMode) (hint string, err er
 	return "ls -ld " + path, err
 }
 
-// checkTokens asks the module for its tokens.
+// checkTokens returns a finding for each token that the module lists, or one that explains why none is
+// listed.
 func (s HostEnv) checkTokens(ctx context.Context, module string) []Finding {
 	const check = "token"
 	if !s.Hardware {
@@ -143,7 +155,8 @@ func (s HostEnv) checkTokens(ctx context.Context, module string) []Finding {
 	}
 	tokens, err := s.Tokens(ctx, module)
 	if err != nil {
-		return []Finding{{"module", VerdictBroken, err.Error(), "see whether another program works with it: pkcs11-tool --module " + module + " --list-slots"}}
+		return []Finding{{"module", VerdictBroken, err.Error(),
+			"see whether another program works with it: pkcs11-tool --module " + module + " --list-slots"}}
 	}
 	if what, hint := s.explainNoToken(module, tokens); what != "" {
 		return []Finding{{check, VerdictBroken, what, hint}}
@@ -160,7 +173,8 @@ func (s HostEnv) checkTokens(ctx context.Context, module string) []Finding {
 // isToken reports whether an entry is a token, and not an empty slot.
 func isToken(t pkcs11.Found) bool { return t.Serial != "" || t.Why != "" }
 
-// explainNoToken says why a module shows no token, and what to do. It returns "" if there is a token.
+// explainNoToken explains why a module lists no token, and what to do about it. Both results are empty if
+// found contains a token.
 func (s HostEnv) explainNoToken(module string, found []pkcs11.Found) (what, hint string) {
 	switch {
 	case slices.ContainsFunc(found, isToken):
@@ -178,12 +192,15 @@ func (s HostEnv) explainNoToken(module string, found []pkcs11.Found) (what, hint
 const noTokenHint = "plug it in; if its module uses card readers: nodectl device doctor"
 
 func checkToken(t pkcs11.Found) Finding {
-	f := Finding{"token", VerdictOK, fmt.Sprintf("%q, serial %s, PIN %s, SO-PIN %s", t.Token, t.Serial, t.PIN, t.SOPIN), ""}
+	f := Finding{"token", VerdictOK,
+		fmt.Sprintf("%q, serial %s, PIN %s, SO-PIN %s", t.Token, t.Serial, t.PIN, t.SOPIN), ""}
 	switch {
 	case t.Why != "":
-		f.Verdict, f.What, f.Fix = VerdictWarning, fmt.Sprintf("that in slot %d does not answer: %s", t.Slot, t.Why), "pull it, and put it back"
+		f.Verdict, f.What, f.Fix = VerdictWarning, fmt.Sprintf("that in slot %d does not answer: %s", t.Slot, t.Why),
+			"pull it, and put it back"
 	case t.WrapsNothing:
-		f.Verdict, f.What, f.Fix = VerdictWarning, fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing), DeviceHint(hsm.ErrWrapsNothing)
+		f.Verdict, f.What, f.Fix = VerdictWarning, fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing),
+			DeviceHint(hsm.ErrWrapsNothing)
 	case t.SOPIN == pkcs11.PINLocked:
 		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrSOPINBlocked)
 	case t.PIN == pkcs11.PINLocked:

@@ -12,15 +12,15 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 )
 
-// HostEnvOrDefault returns the given surroundings, or those of this machine.
+// HostEnvOrDefault returns *given, or the real environment of this host if given is nil.
 func HostEnvOrDefault(a *cli.App, given *HostEnv) HostEnv {
 	if given != nil {
 		return *given
 	}
-	groups, _ := os.Getgroups() // without groups, no group lets this user access anything
+	groups, _ := os.Getgroups() // on failure, assume no supplementary groups
 	return HostEnv{
-		Root: "/", Hardware: drivers.HasHardware, Uid: os.Geteuid(), Gids: append(groups, os.Getegid()), Getenv: a.Getenv,
-		Readers: listLocalReaders, Tokens: drivers.Tokens,
+		Root: "/", Hardware: drivers.HasHardware, Uid: os.Geteuid(), Gids: append(groups, os.Getegid()),
+		Getenv: a.Getenv, Readers: listLocalReaders, Tokens: drivers.Tokens,
 	}
 }
 
@@ -37,8 +37,8 @@ func listLocalReaders(ctx context.Context) ([]Reader, error) {
 	return list, nil
 }
 
-// DescribeReader converts a reader for display. If another program uses the card, its type is known
-// from its answer to reset.
+// DescribeReader converts a reader for display. If the card cannot be queried, as when another program is
+// using it, its type is inferred from its answer to reset (ATR).
 func DescribeReader(r pcsc.Reader) Reader {
 	reader := Reader{Name: r.Name, Serial: r.Serial}
 	switch {
@@ -54,6 +54,7 @@ func DescribeReader(r pcsc.Reader) Reader {
 	default:
 		reader.Card = "other"
 	}
+
 	if r.Err != nil {
 		reader.Why, reader.Fix = r.Err.Error(), DeviceHint(r.Err)
 	}
@@ -64,7 +65,7 @@ func DescribeReader(r pcsc.Reader) Reader {
 	return reader
 }
 
-// readerHint is the hint for readers that cannot be listed.
+// readerHint returns the hint for a failure to list the readers.
 func readerHint(err error) string {
 	if hint := DeviceHint(err); hint != "" {
 		return hint

@@ -23,6 +23,7 @@ import (
 // redialDelay is how long an emulated card waits before it connects to its reader again.
 const redialDelay = 500 * time.Millisecond
 
+// EmulateCommand returns the command "nodectl device emulate".
 func EmulateCommand(a *cli.App) *cobra.Command {
 	var dir, host string
 	var port uint16
@@ -69,7 +70,8 @@ nodectl key attest. Its private key is public, so it proves nothing.`,
 	return c
 }
 
-// openEmulatedCard opens the card in a folder, or makes one in memory. A use of a key takes this long.
+// openEmulatedCard opens or creates the card in dir, or creates one in memory if dir is empty. latency is
+// the simulated duration of a key operation.
 func openEmulatedCard(dir string, latency time.Duration) (*applet.Card, error) {
 	if latency < 0 || latency > time.Minute {
 		return nil, cli.UsageErrorf("--takes %v: want 0s to 1m", latency)
@@ -82,17 +84,22 @@ func openEmulatedCard(dir string, latency time.Duration) (*applet.Card, error) {
 	var file *os.PathError
 	switch {
 	case errors.Is(err, hsm.ErrStorage) && errors.As(err, &file) && filepath.Base(file.Path) == "quirks.json":
-		return nil, cli.WithHint("correct that file, or delete it; docs/tasks/smartcard-hsm.md#emulate-a-card shows its fields", file)
+		return nil, cli.WithHint(
+			"correct that file, or delete it; docs/tasks/smartcard-hsm.md#emulate-a-card shows its fields", file)
 	case errors.Is(err, hsm.ErrInUse):
-		return nil, cli.WithHint("a card is in one reader at a time: end the other nodectl device emulate, or name another folder", fmt.Errorf("%s: %w", dir, err))
+		return nil, cli.WithHint(
+			"a card is in one reader at a time: end the other nodectl device emulate, or name another folder",
+			fmt.Errorf("%s: %w", dir, err))
 	case errors.Is(err, hsm.ErrStorage):
-		return nil, cli.WithHint("name a folder that nodectl device emulate made, or one that does not exist yet", fmt.Errorf("%s: %w", dir, err))
+		return nil, cli.WithHint("name a folder that nodectl device emulate made, or one that does not exist yet",
+			fmt.Errorf("%s: %w", dir, err))
 	}
 	return card, err
 }
 
-// serveCard keeps a card in its reader until ctx ends. It connects again when the reader comes back,
-// as after a restart of pcscd.
+// serveCard connects the card to the virtual reader at the given address and serves it until ctx is done.
+// It reconnects whenever the connection is lost, for example when pcscd restarts. Cancellation is the
+// normal way to stop, so only an expired deadline is an error.
 func serveCard(ctx context.Context, a *cli.App, card *applet.Card, reader string) error {
 	line := a.ProgressLine()
 	defer line.End()
@@ -113,7 +120,7 @@ func serveCard(ctx context.Context, a *cli.App, card *applet.Card, reader string
 			line.Show("the reader at " + reader + " closed the connection: connecting again")
 		}
 		if retry.Sleep(ctx, redialDelay) != nil {
-			continue // shows how the connection ended
+			continue // ctx is done; the next iteration chooses the result
 		}
 	}
 }

@@ -20,9 +20,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// enrollCmd holds the flags of device enroll.
+// enrollCmd holds the flags and state of "nodectl device enroll".
+//
+// Enrolment tests which key types a device can wrap and then restore, and writes the result to a record
+// that the device's URI can name. The test needs a DKEK. With --scratch, a device that has none gets a
+// random, throw-away one.
 type enrollCmd struct {
-	initCmd    // for a blank device, with --scratch
+	initCmd    // initialises the device if --scratch requires that
 	out        string
 	types      []string
 	scratch    bool
@@ -31,10 +35,12 @@ type enrollCmd struct {
 	report     enrol.Report
 }
 
+// EnrollCommand returns the command "nodectl device enroll".
 func EnrollCommand(a *cli.App) *cobra.Command {
 	var e enrollCmd
 	c := &cobra.Command{
-		Use: "enroll --device URI --out FILE", Short: "find out which types of key a device can restore", Args: cobra.NoArgs,
+		Use:   "enroll --device URI --out FILE",
+		Short: "find out which types of key a device can restore", Args: cobra.NoArgs,
 		Long: `Tests each type of key in a free slot: makes a key, uses it, wraps and deletes it,
 unwraps it, uses it again under its old public key, and deletes it. Some devices
 have reported RSA keys as imported that were not there. Writes to FILE which types
@@ -99,6 +105,8 @@ func (e *enrollCmd) run(ctx context.Context) error {
 	return e.enrol(ctx, wanted)
 }
 
+// enrol tests the wanted key types, or all that the device may support if wanted is nil, and saves the
+// record. It updates e.report.Stage at each step, so that a report can show where a failure occurred.
 func (e *enrollCmd) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 	defer func() { e.dkek.Wipe() }()
 	e.report.Stage = "opening the device"
@@ -107,10 +115,12 @@ func (e *enrollCmd) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 		return err
 	}
 	defer token.Close()
+
 	e.report.Stage, e.report.Capabilities = "logging in and loading a DKEK", token.Capabilities()
 	if err := e.prepare(ctx, token); err != nil {
 		return err
 	}
+
 	if wanted == nil {
 		wanted = token.Capabilities().Types
 	}
@@ -126,6 +136,7 @@ func (e *enrollCmd) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 		}
 		return cli.WithHint(hint, e.noneRestoredError(record))
 	}
+
 	if err := e.runReportTests(ctx, token); err != nil {
 		return e.WithHint(err)
 	}
@@ -135,19 +146,20 @@ func (e *enrollCmd) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 	return e.save(record)
 }
 
-// save writes the record and shows it.
+// save writes the record to the --out file and prints it.
 func (e *enrollCmd) save(record enrol.Record) error {
 	e.report.Stage = "writing the enrolment"
-	old, _ := os.Stat(e.out) // nil if there is none
+	old, _ := os.Stat(e.out) // nil if the file does not exist
 	if err := record.Write(e.out); err != nil {
 		return err
 	}
 	e.App.WarnIfAccessChanged(e.out, old)
-	path, err := filepath.Abs(e.out) // a node runs in another folder
+	path, err := filepath.Abs(e.out) // the node has a different working directory
 	if err != nil {
 		path = e.out
 	}
-	e.App.Infof("%d of %d types can be restored: name the file in the device's URI, enrolment=%s", len(record.Types()), len(record.Results), path)
+	e.App.Infof("%d of %d types can be restored: name the file in the device's URI, enrolment=%s",
+		len(record.Types()), len(record.Results), path)
 	return e.App.PrintResult(record, func(w io.Writer) {
 		cli.Header(w, "TYPE", cli.Column{Name: "COMES BACK", TerminalName: "RESTORABLE"}, "FAILED AT", "WHY")
 		for _, r := range record.Results {
@@ -156,7 +168,7 @@ func (e *enrollCmd) save(record enrol.Record) error {
 	})
 }
 
-// noneRestoredError returns the error of a device that restores no key.
+// noneRestoredError returns the error for a device on which every tested key type failed.
 func (e *enrollCmd) noneRestoredError(record enrol.Record) error {
 	text := fmt.Sprintf("%s %s: %v", record.Kind, record.Serial, enrol.ErrNoneRestored)
 	for _, r := range record.Results {
@@ -178,15 +190,19 @@ func (e *enrollCmd) parseTypes() ([]hsm.KeyType, error) {
 	return types, nil
 }
 
-// prepare logs in to the device and gives it a DKEK if it has none, or says what is missing.
+// prepare logs in to the device and ensures that it has a DKEK, initialising the device first if
+// necessary. It returns an error if the device cannot be enrolled with the given flags.
 func (e *enrollCmd) prepare(ctx context.Context, token hsm.Token) error {
 	info, err := token.Info(ctx)
 	if err != nil {
 		return e.WithHint(err)
 	}
 	e.report.Info = info
+
+	// A token that its owner or another program has initialised reveals its capabilities only after a login.
 	options, loggedIn := e.options, false
-	if !hsm.NeedsSOPIN(token.Device) || info.State == hsm.NoBackup && devicekind.Named(info.Kind).SharedWithOthers { // only its user sees what it can do
+	if !hsm.NeedsSOPIN(token.Device) ||
+		info.State == hsm.NoBackup && devicekind.Named(info.Kind).SharedWithOthers {
 		if options.PIN, err = e.readPINAndLogin(ctx, token, e.PIN, token.PIN, "PIN"); err != nil {
 			return err
 		}
@@ -205,8 +221,9 @@ func (e *enrollCmd) prepare(ctx context.Context, token hsm.Token) error {
 	if err := e.checkCanEnrol(ctx, token, info); err != nil {
 		return err
 	}
-	// Another process may have initialised the device for a DKEK. A card can then take its
-	// shares, and so can a token that its owner keeps. Any other token has to be initialised again.
+
+	// Another process may have initialised the device without importing the DKEK shares. A card can still
+	// import them, and so can a token with initialised=yes. Any other token must be initialised again.
 	blank := info.State == hsm.Blank
 	switch {
 	case loggedIn && !blank:
@@ -236,11 +253,12 @@ func (e *enrollCmd) prepare(ctx context.Context, token hsm.Token) error {
 	return e.ensureDKEK(ctx, token)
 }
 
-// checkEmpty returns an error if the device holds something that would be lost by an initialisation. A
-// device that is not blank shows that only to its user.
+// checkEmpty returns an error if the device holds an object that initialisation would destroy. Unless the
+// device is blank, checkEmpty logs in with pin in order to list the objects.
 func (e *enrollCmd) checkEmpty(ctx context.Context, token hsm.Token, info hsm.Info, pin *hsm.Secret) error {
 	if info.State != hsm.Blank {
-		if err := e.attemptPIN(ctx, token, userPIN, pin, false, func() error { return token.Login(ctx, pin) }); err != nil {
+		if err := e.attemptPIN(ctx, token, userPIN, pin, false,
+			func() error { return token.Login(ctx, pin) }); err != nil {
 			return err
 		}
 	}
@@ -254,12 +272,13 @@ func (e *enrollCmd) checkEmpty(ctx context.Context, token hsm.Token, info hsm.In
 	if len(objects) == 0 {
 		return nil
 	}
-	return cli.WithHint("delete it with its program; or delete everything there first: nodectl device init --device URI",
+	return cli.WithHint(
+		"delete it with its program; or delete everything there first: nodectl device init --device URI",
 		fmt.Errorf("%s %s is not initialised for the test: it holds in slot %d an object of another program (%s %q)",
 			info.Kind, info.Serial, objects[0].Slot, objects[0].Type, objects[0].Label))
 }
 
-// checkCanEnrol returns an error for a device that cannot be enrolled as it is.
+// checkCanEnrol returns an error if the device cannot be enrolled in its current state.
 func (e *enrollCmd) checkCanEnrol(ctx context.Context, token hsm.Token, info hsm.Info) error {
 	if err := checkCanWrap(ctx, token); err != nil {
 		return e.WithHint(err)
@@ -271,13 +290,14 @@ func (e *enrollCmd) checkCanEnrol(ctx context.Context, token hsm.Token, info hsm
 	if info.State == hsm.NoBackup {
 		return e.WithHint(&hsm.Error{Op: "enrol", Device: info.Kind + " " + info.Serial, Err: hsm.ErrNoBackup})
 	}
-	if info.State == hsm.Ready && e.scratch { // perhaps from an interrupted run
+	if info.State == hsm.Ready && e.scratch { // the DKEK may be left over from an interrupted run
 		e.App.Infof("%s %s has a DKEK and keeps it: it is enrolled with that one", info.Kind, info.Serial)
 	}
 	return nil
 }
 
-// ensureDKEK gives the device a DKEK that nobody keeps, if it has none.
+// ensureDKEK completes the device's DKEK with random shares, if any are missing, and stores their XOR in
+// e.dkek.
 func (e *enrollCmd) ensureDKEK(ctx context.Context, token hsm.Token) error {
 	if err := e.checkReportAllowed(ctx, token); err != nil { // a card lists its objects only after the login
 		return err
@@ -292,6 +312,7 @@ func (e *enrollCmd) ensureDKEK(ctx context.Context, token hsm.Token) error {
 	if e.reportFile != "" && status.Missing < status.Shares {
 		return fmt.Errorf("the device has some shares of a DKEK: %w", enrol.ErrNotScratch)
 	}
+
 	e.dkek = secret.New(hsm.ShareSize)
 	for range status.Missing {
 		share := secret.Random(hsm.ShareSize)
@@ -306,6 +327,7 @@ func (e *enrollCmd) ensureDKEK(ctx context.Context, token hsm.Token) error {
 	return nil
 }
 
+// probe tests each key type on the device, showing its progress, and returns the enrolment record.
 func (e *enrollCmd) probe(ctx context.Context, token hsm.Token, types []hsm.KeyType) (enrol.Record, error) {
 	before, err := token.Info(ctx)
 	if err != nil {
@@ -314,6 +336,7 @@ func (e *enrollCmd) probe(ctx context.Context, token hsm.Token, types []hsm.KeyT
 	if err := enrol.KnowsFirmware(before); err != nil {
 		return enrol.Record{}, cli.WithHint("use a device of which nodectl device info shows a firmware", err)
 	}
+
 	line := e.App.ProgressLine()
 	defer line.End()
 	tried := 0
@@ -335,8 +358,9 @@ func (e *enrollCmd) probe(ctx context.Context, token hsm.Token, types []hsm.KeyT
 	return enrol.NewRecord(info, time.Now(), results), err
 }
 
-// testPINExport finds out whether the PIN alone takes keys out of a card. That destroys the DKEK, so it is
-// tried only on one that this run has made. Otherwise the result of an earlier enrolment stays.
+// testPINExport tests whether the PIN alone is enough to extract keys from a card, and sets
+// record.PINExport. The test destroys the DKEK, so it runs only if this command created that DKEK. Without
+// a new result, the one in the card's previous record is retained.
 func (e *enrollCmd) testPINExport(ctx context.Context, token hsm.Token, record *enrol.Record) error {
 	if !devicekind.Named(record.Kind).MayClearDKEK {
 		return nil
@@ -353,7 +377,8 @@ func (e *enrollCmd) testPINExport(ctx context.Context, token hsm.Token, record *
 	}
 	e.report.Record.PINExport = record.PINExport
 	device := hsm.Info{Kind: record.Kind, Serial: record.Serial, Firmware: record.Firmware}
-	if previous, err := enrol.Load(e.out); record.PINExport == enrol.ExportNotTried && err == nil && previous.Check(device) == nil {
+	if previous, err := enrol.Load(e.out); record.PINExport == enrol.ExportNotTried &&
+		err == nil && previous.Check(device) == nil {
 		record.PINExport = previous.PINExport
 	}
 	switch record.PINExport {

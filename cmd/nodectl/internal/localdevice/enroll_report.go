@@ -11,7 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 )
 
-// enrolWithReport enrols the device, and writes the report even if that fails.
+// enrolWithReport enrols the device and writes the --report file. It writes the report even if enrolment
+// fails, unless the device was refused because it is not empty.
 func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) error {
 	if !e.scratch || !e.IsSpecified() {
 		return cli.UsageErrorf("--report needs --device URI and --scratch: it tests an empty device under a throw-away DKEK")
@@ -23,8 +24,9 @@ func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) e
 	if err := cli.CheckWritable(e.reportFile); err != nil {
 		return err
 	}
+
 	enrolErr := e.enrol(e.report.Observe(ctx), wanted)
-	if errors.Is(enrolErr, enrol.ErrNotScratch) { // an earlier report of the device stays
+	if errors.Is(enrolErr, enrol.ErrNotScratch) { // do not overwrite a previous report
 		return cli.WithHint("use a spare device; if nothing on this one is needed, as after an earlier enrolment, "+
 			"empty it first with nodectl device init --device URI, or with its vendor's tool", enrolErr)
 	}
@@ -36,7 +38,8 @@ func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) e
 	return enrolErr
 }
 
-// checkReportAllowed refuses --report for a device that has a DKEK, which may be a member's, or that shows any object.
+// checkReportAllowed refuses --report for a device that holds any object or has a DKEK, because the device
+// may belong to a member. The objects are checked only after a login.
 func (e *enrollCmd) checkReportAllowed(ctx context.Context, token hsm.Token) error {
 	if e.reportFile == "" {
 		return nil
@@ -53,7 +56,7 @@ func (e *enrollCmd) checkReportAllowed(ctx context.Context, token hsm.Token) err
 	return nil
 }
 
-// runReportTests tries the questions of the report, if one is wanted.
+// runReportTests runs the additional hardware tests for --report. Without that flag, it does nothing.
 func (e *enrollCmd) runReportTests(ctx context.Context, token hsm.Token) error {
 	if e.reportFile == "" {
 		return nil

@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// PrintReaders runs device list --local.
+// PrintReaders prints the host's card readers, for "nodectl device list --local".
 func PrintReaders(ctx context.Context, a *cli.App, host HostEnv) error {
 	done := a.StartProgress("asking the readers")
 	readers, err := host.Readers(ctx)
@@ -20,7 +20,7 @@ func PrintReaders(ctx context.Context, a *cli.App, host HostEnv) error {
 	if err != nil {
 		return cli.WithHint(readerHint(err), err)
 	}
-	list := append([]Reader{}, readers...) // in JSON an empty list, not null
+	list := append([]Reader{}, readers...) // non-nil, so that an empty list is not encoded as null
 	return a.PrintResult(list, func(w io.Writer) {
 		cli.Header(w, "READER", "CARD", "SERIAL", "WHY NOT")
 		for _, r := range list {
@@ -29,13 +29,13 @@ func PrintReaders(ctx context.Context, a *cli.App, host HostEnv) error {
 	})
 }
 
-// LocalToken is a token of a module, with its URI.
+// LocalToken is a token that a PKCS #11 module lists, with its device URI.
 type LocalToken struct {
 	pkcs11.Found
-	URI string `json:"uri"` // empty if it has no serial yet
+	URI string `json:"uri"` // empty if the token has no serial number yet
 }
 
-// PrintTokens runs device list --local --module.
+// PrintTokens prints the tokens of a PKCS #11 module, for "nodectl device list --local --module".
 func PrintTokens(ctx context.Context, a *cli.App, host HostEnv, module string) error {
 	done := a.StartProgress("asking the module")
 	found, err := host.Tokens(ctx, module)
@@ -64,7 +64,7 @@ func PrintTokens(ctx context.Context, a *cli.App, host HostEnv, module string) e
 			if uri == "" {
 				uri = "none: " + cmp.Or(t.Why, "it was never initialised")
 			}
-			member := "possible" // its mechanisms do not say more
+			member := "possible" // the token's list of mechanisms cannot prove more than that
 			if t.WrapsNothing {
 				member = "no"
 			}

@@ -9,11 +9,12 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-// hardwareBuildHint says how to get the drivers. A bare go build would give a program that does not wipe secrets.
+// hardwareBuildHint explains how to get the hardware drivers. It does not suggest a plain "go build",
+// which produces a binary that does not wipe secrets.
 const hardwareBuildHint = "install the package keycustodian-hardware, or make build-hardware"
 
-// deviceHints are the hints for errors of a device that a command opens itself. The first match
-// counts. docs/repair/repair-device.md#errors has the same list.
+// deviceHints holds the hints for errors from a device that a command has opened directly. The first match
+// wins. docs/repair/repair-device.md#errors has the same list.
 var deviceHints = []struct {
 	is   error
 	hint string
@@ -53,7 +54,7 @@ var deviceHints = []struct {
 	{hsm.ErrGone, "plug it in, and see nodectl device doctor"},
 }
 
-// otherTokenDirHint is what to do about a token of SoftHSM2 that is in another folder.
+// otherTokenDirHint is the hint for a SoftHSM2 token that is in a different token directory.
 const otherTokenDirHint = "name the configuration file for that folder, also in the node's service: export SOFTHSM2_CONF=FILE"
 
 // DeviceHint returns the hint for a device's error, or "".

@@ -15,17 +15,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// initCmd holds the flags of device init.
+// initCmd holds the flags of "nodectl device init".
 type initCmd struct {
 	*Local
-	soPINSource, newSOPINSource string // sources of SO-PINs
-	currentPINSource            string // source of the present PIN
-	confirmedSerial             string // the serial that may be wiped
+	soPINSource, newSOPINSource string // --so-pin-source and --new-so-pin-source
+	currentPINSource            string // --present-pin-source
+	confirmedSerial             string // --yes: the serial number of the device that may be wiped
 	options                     hsm.InitOptions
 
-	keepLabel, triesGiven bool // whether --label is missing, and --tries is given
+	keepLabel, triesGiven bool // whether --label was omitted, and whether --tries was given
 }
 
+// InitCommand returns the command "nodectl device init".
 func InitCommand(a *cli.App) *cobra.Command {
 	var i initCmd
 	c := &cobra.Command{
@@ -73,38 +74,43 @@ initialise it again, with the PINs that its node has.`,
 		"the new PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
 	c.Flags().StringVar(&i.soPINSource, "so-pin-source", "",
 		"the SO-PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
-	c.Flags().StringVar(&i.newSOPINSource, "new-so-pin-source", "", "another SO-PIN for a device that has one, "+cli.SourceHelp)
+	c.Flags().StringVar(&i.newSOPINSource, "new-so-pin-source", "",
+		"another SO-PIN for a device that has one, "+cli.SourceHelp)
 	c.Flags().StringVar(&i.currentPINSource, "present-pin-source", "",
 		"the present PIN of a PKCS#11 token, to see what is on it, "+cli.SourceHelp+"; by default prompt, "+
 			"if the token needs it")
 	c.Flags().StringVar(&i.options.Label, "label", "",
 		"`LABEL` of the device, up to 32 bytes; otherwise it keeps the one that it has")
 	c.Flags().IntVar(&i.options.Shares, "shares", 1, "`NUMBER` of shares that make the DKEK, 1 to 255")
-	c.Flags().IntVar(&i.options.Tries, "tries", 3, "`NUMBER` of wrong PINs until it is blocked, 1 to 10; a PKCS#11 token decides that itself")
+	c.Flags().IntVar(&i.options.Tries, "tries", 3,
+		"`NUMBER` of wrong PINs until it is blocked, 1 to 10; a PKCS#11 token decides that itself")
 	c.Flags().StringVar(&i.confirmedSerial, "yes", "", "do not ask, if the device's serial is `SERIAL`")
 	return c
 }
 
-// checkOptions refuses what no device takes, before the command asks for PINs.
+// checkOptions rejects values that no device accepts, before the command prompts for PINs.
 func (i *initCmd) checkOptions() error {
 	switch o := i.options; {
 	case len(o.Label) > 32:
 		return cli.UsageErrorf("--label has %d bytes: at most 32 fit", len(o.Label))
 	case o.Shares < 1 || o.Shares > 255:
 		return cli.UsageErrorf("--shares %d: a DKEK has 1 to 255 shares", o.Shares)
-	case o.Tries < 0 || o.Tries > 10: // 0 is the default
+	case o.Tries < 0 || o.Tries > 10: // 0 selects the default
 		return cli.UsageErrorf("--tries %d: a PIN has 1 to 10 tries", o.Tries)
 	}
 	return nil
 }
 
+// run prints the device's contents, obtains confirmation unless the device is blank and empty, and
+// initialises it.
 func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 	if !hsm.NeedsSOPIN(token.Device) {
 		return i.runPreinitialised(ctx, token)
 	}
-	if err := checkCanWrap(ctx, token); err != nil { // before anybody confirms the loss of its keys
+	if err := checkCanWrap(ctx, token); err != nil { // fail before the user agrees to lose the keys
 		return i.withInitHint(err)
 	}
+
 	summary, err := i.inspect(ctx, token)
 	if err != nil {
 		return err
@@ -123,6 +129,7 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 	if i.keepLabel {
 		i.options.Label = summary.Label
 	}
+
 	blank := summary.State == string(hsm.Blank)
 	if !blank || len(summary.Objects) > 0 {
 		if err := i.confirm(ctx, summary, "is wiped"); err != nil {
@@ -136,6 +143,7 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 	} else if i.newSOPINSource != "" {
 		return cli.UsageErrorf("--new-so-pin-source is for a device that has an SO-PIN: this one is blank and takes that of --so-pin-source")
 	}
+
 	options, err := i.preparePINs(ctx, token, summary.Serial, blank)
 	defer options.PIN.Wipe()
 	defer options.SOPIN.Wipe()
@@ -144,7 +152,7 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 	}
 	tryInit := func() error { return i.initialise(ctx, token, summary.Kind, summary.Serial, blank, options) }
 	err = tryInit()
-	if errors.Is(err, hsm.ErrNotLoggedIn) { // only its user can find out whether it can hold a DKEK
+	if errors.Is(err, hsm.ErrNotLoggedIn) { // the token needs a login to test whether it can hold a DKEK
 		if err := i.loginWithCurrentPIN(ctx, token); err != nil {
 			return err
 		}
@@ -153,8 +161,9 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 	if err != nil {
 		return i.withInitHint(err)
 	}
+
 	recordErr := i.recordPINChange(ctx, summary.Serial, userPIN, nil, nil)
-	if summary.Member != "" { // a token, which only its user can test fully
+	if summary.Member != "" { // a PKCS #11 token can be tested fully only after a login
 		if err := token.Login(ctx, options.PIN); err != nil {
 			return errors.Join(fmt.Errorf("the token is initialised, but not tested: %w", i.WithHint(err)), recordErr)
 		}
@@ -162,7 +171,8 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 	return errors.Join(i.reportResult(ctx, token), recordErr)
 }
 
-// inspect is Look, with the present PIN if the device shows its content only to its user.
+// inspect calls [Inspect]. If the device hides its objects and --present-pin-source was given, inspect
+// logs in and tries again.
 func (i *initCmd) inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	summary, err := Inspect(ctx, token)
 	if err == nil && summary.Objects == nil && i.currentPINSource != "" {
@@ -184,8 +194,11 @@ func (i *initCmd) loginWithCurrentPIN(ctx context.Context, token hsm.Token) erro
 	return err
 }
 
-// initialise sends the SO-PIN. A blank card does not compare it, but a blank token may.
-func (i *initCmd) initialise(ctx context.Context, token hsm.Token, kind, serial string, blank bool, options hsm.InitOptions) error {
+// initialise wipes and initialises the device. If a wrong SO-PIN could cost a try, the call goes through
+// sendGuarded. A blank card does not verify the SO-PIN, but a blank PKCS #11 token may.
+func (i *initCmd) initialise(
+	ctx context.Context, token hsm.Token, kind, serial string, blank bool, options hsm.InitOptions,
+) error {
 	defer i.App.StartProgress("initialising")()
 	send := func() error { return token.Initialise(ctx, options) }
 	if blank && !devicekind.Named(kind).ChecksSOPINWhenBlank || token.PINDerived || !hsm.NeedsSOPIN(token.Device) {
@@ -194,7 +207,8 @@ func (i *initCmd) initialise(ctx context.Context, token hsm.Token, kind, serial 
 	return i.sendGuarded(ctx, serial, soPIN, readRetryCounter(ctx, token, soPIN), options.SOPIN, send)
 }
 
-// reportResult shows the device after its initialisation.
+// reportResult prints a summary of the initialised device. It returns an error instead if the device turns
+// out to be unusable for a member.
 func (i *initCmd) reportResult(ctx context.Context, token hsm.Token) error {
 	summary, err := Inspect(ctx, token)
 	if err != nil {
@@ -202,30 +216,40 @@ func (i *initCmd) reportResult(ctx context.Context, token hsm.Token) error {
 	}
 	if summary.Member == cannotBeMember {
 		return cli.WithHint("take another token",
-			fmt.Errorf("%s %s was erased, and cannot be a member's device: %s", summary.Kind, summary.Serial, summary.MemberWhy))
+			fmt.Errorf("%s %s was erased, and cannot be a member's device: %s",
+				summary.Kind, summary.Serial, summary.MemberWhy))
 	}
-	i.App.Infof("%s %s is initialised for a DKEK of %s", summary.Kind, summary.Serial, words.Count(i.options.Shares, "share"))
+	i.App.Infof("%s %s is initialised for a DKEK of %s",
+		summary.Kind, summary.Serial, words.Count(i.options.Shares, "share"))
 	return i.App.PrintResult(summary, func(w io.Writer) { summary.PrintRows(w) })
 }
 
-// confirm asks before keys are deleted. happens says what happens to the device.
+// confirm obtains consent to delete the device's keys, from --yes or at a prompt. effect describes what
+// happens to the device, such as "is wiped".
 func (i *initCmd) confirm(ctx context.Context, summary DeviceSummary, effect string) error {
 	switch {
 	case i.confirmedSerial == summary.Serial:
 		return nil
 	case i.confirmedSerial != "":
-		return cli.UsageErrorf("--yes names device %.40s, and this is %s: nothing was changed", i.confirmedSerial, summary.Serial)
+		return cli.UsageErrorf("--yes names device %.40s, and this is %s: nothing was changed",
+			i.confirmedSerial, summary.Serial)
 	}
 	what := fmt.Sprintf("%s %s %s, and %s", summary.Kind, summary.Serial, effect, summary.describeLoss())
 	if !i.App.IsInteractive() {
-		return cli.WithHint("read what will be lost, then give --yes "+summary.Serial, cli.UsageErrorf("%s: not done without --yes %s", what, summary.Serial))
+		return cli.WithHint("read what will be lost, then give --yes "+summary.Serial,
+			cli.UsageErrorf("%s: not done without --yes %s", what, summary.Serial))
 	}
 	return i.App.Confirm(ctx, what)
 }
 
-// preparePINs fetches the PINs. If there is a new SO-PIN, it replaces the old one first, so that
-// the device is never initialised under an SO-PIN that everybody knows.
-func (i *initCmd) preparePINs(ctx context.Context, token hsm.Token, serial string, blank bool) (hsm.InitOptions, error) {
+// preparePINs reads the new PIN and the SO-PIN, and returns them in a copy of i.options. The caller must
+// wipe both, even after an error.
+//
+// With --new-so-pin-source, preparePINs also changes the SO-PIN on the device. Doing so first ensures that
+// the device is not initialised under a well-known SO-PIN.
+func (i *initCmd) preparePINs(
+	ctx context.Context, token hsm.Token, serial string, blank bool,
+) (hsm.InitOptions, error) {
 	options := i.options
 	var err error
 	if options.PIN, err = i.readNewPIN(ctx, i.PIN, token.PIN, "new PIN"); err != nil {
@@ -238,11 +262,13 @@ func (i *initCmd) preparePINs(ctx context.Context, token hsm.Token, serial strin
 	if options.SOPIN, err = fetch(ctx, i.soPINSource, token.SOPIN, "SO-PIN"); err != nil || i.newSOPINSource == "" {
 		return options, err
 	}
+
 	next, err := i.readNewPIN(ctx, i.newSOPINSource, nil, "new SO-PIN")
 	if err != nil {
 		return options, err
 	}
-	err = i.sendGuardedStrict(ctx, serial, soPIN, options.SOPIN, func() error { return ChangeSOPIN(ctx, token, options.SOPIN, next) })
+	err = i.sendGuardedStrict(ctx, serial, soPIN, options.SOPIN,
+		func() error { return ChangeSOPIN(ctx, token, options.SOPIN, next) })
 	if err == nil {
 		err = i.recordPINChange(ctx, serial, soPIN, options.SOPIN, next)
 	}
@@ -256,13 +282,14 @@ func (i *initCmd) preparePINs(ctx context.Context, token hsm.Token, serial strin
 	return options, nil
 }
 
-// withInitHint adds a hint to the error of an initialisation.
+// withInitHint adds a hint to an initialisation error.
 func (i *initCmd) withInitHint(err error) error {
 	if errors.Is(err, hsm.ErrWrapsNothing) {
 		return cli.WithHint("nothing on it was changed; "+DeviceHint(err), err)
 	}
 	if errors.Is(err, hsm.ErrDefaultPIN) {
-		return cli.WithHint("give another with --pin-source; an SO-PIN that the device has is replaced by --new-so-pin-source", err)
+		return cli.WithHint(
+			"give another with --pin-source; an SO-PIN that the device has is replaced by --new-so-pin-source", err)
 	}
 	if errors.Is(err, hsm.ErrBadInput) {
 		return cli.WithHint("correct what the error names: --label, --shares, --tries or the PIN", err)

@@ -7,11 +7,11 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// This file has what is different for a token that its owner keeps, with initialised=yes in its
-// URI. It has a PIN before its first initialisation, and keeps that PIN.
+// This file handles a PKCS #11 token that its owner has already initialised, which initialised=yes in the
+// URI indicates. Such a token has a PIN before keycustodian first uses it, and retains that PIN.
 
-// runPreinitialised initialises a token that its owner keeps. Only its user sees what is on it, so the
-// command logs in first.
+// runPreinitialised runs "nodectl device init" on a token with initialised=yes. It logs in first, because
+// the token hides its contents until then.
 func (i *initCmd) runPreinitialised(ctx context.Context, token hsm.Token) error {
 	if i.newSOPINSource != "" {
 		return cli.UsageErrorf("--new-so-pin-source is not for a token with initialised=yes: its owner keeps its SO-PIN")
@@ -24,6 +24,7 @@ func (i *initCmd) runPreinitialised(ctx context.Context, token hsm.Token) error 
 	if err := checkCanWrap(ctx, token); err != nil {
 		return i.withInitHint(err)
 	}
+
 	summary, err := Inspect(ctx, token)
 	if err != nil {
 		return i.WithHint(err)
@@ -34,11 +35,12 @@ func (i *initCmd) runPreinitialised(ctx context.Context, token hsm.Token) error 
 			return err
 		}
 	}
+
 	options := i.options
 	options.PIN = pin
 	err = i.initialise(ctx, token, summary.Kind, summary.Serial, false, options)
 	if err == nil {
-		err = token.Login(ctx, pin) // only its user sees its new state
+		err = token.Login(ctx, pin) // the new state is visible only after a login
 	}
 	if err != nil {
 		return i.withInitHint(err)

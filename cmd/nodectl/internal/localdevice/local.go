@@ -1,5 +1,13 @@
-// Package localdevice has the commands that open a device of this machine directly, without a
-// node.
+// Package localdevice implements the nodectl commands that open a device on this host directly, without a
+// node: device init, enroll, doctor and pin. It also implements device emulate.
+//
+// Start with [Local]. A command registers its flags with [AddFlags] and then calls [Local.Open]. A "card"
+// is a SmartCard-HSM and a "token" is a PKCS #11 token, but the type [hsm.Token] is an open device of any
+// kind. The DKEK is the device key encryption key, under which a device wraps its keys.
+//
+// A device blocks its PIN or its SO-PIN (security officer's PIN) after a few wrong tries. The package
+// therefore records rejected PINs on disk, and requires --again to send one a second time. A login that
+// would use the last try requires --last-try.
 package localdevice
 
 import (
@@ -19,7 +27,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// OpenDevice opens the device that a URI names. With enrols, it opens it for an enrolment.
+// OpenDevice opens the device that a URI names. If forEnrolment is set, it ignores the enrolment record
+// and enables every key type that the device might support.
 func OpenDevice(ctx context.Context, uri string, seal *hsm.Secret, forEnrolment bool) (hsm.Token, error) {
 	if forEnrolment {
 		return drivers.OpenToEnrol(ctx, uri, seal)
@@ -27,19 +36,20 @@ func OpenDevice(ctx context.Context, uri string, seal *hsm.Secret, forEnrolment 
 	return drivers.OpenWith(ctx, uri, seal)
 }
 
-// Local is a device that a command opens itself, while no node has it open.
+// Local holds the flags that select a device for a command to open directly. No node may have the device
+// open at the same time.
 type Local struct {
 	App            *cli.App
-	cfg            settings.Config // its Device is --device, or what --config says
+	cfg            settings.Config // cfg.Device comes from --device, or else from the configuration
 	configPath     string          // --config
 	PIN            string          // --pin-source
-	allowLastTry   bool
-	resendRejected bool
-	forEnrolment   bool
-	createIfAbsent bool // makes a software device that does not exist
+	allowLastTry   bool            // --last-try
+	resendRejected bool            // --again
+	forEnrolment   bool            // passed to OpenDevice
+	createIfAbsent bool            // whether Open may create a missing software device
 }
 
-// AddFlags gives a command the flags that name a device.
+// AddFlags adds --device and --config to c, and returns the Local that receives their values.
 func AddFlags(a *cli.App, c *cobra.Command) *Local {
 	l := &Local{App: a}
 	c.Flags().StringVar(&l.cfg.Device, "device", "",
@@ -55,13 +65,14 @@ func (l *Local) WithPINFlags(c *cobra.Command) *Local {
 	return l.withRetryFlags(c)
 }
 
+// withRetryFlags adds the flags that override the safeguards against blocking a PIN.
 func (l *Local) withRetryFlags(c *cobra.Command) *Local {
 	c.Flags().BoolVar(&l.allowLastTry, "last-try", false, "send the PIN even if a wrong one would block it")
 	c.Flags().BoolVar(&l.resendRejected, "again", false, "send the PIN even if the device rejected it before")
 	return l
 }
 
-// IsSpecified reports whether the command line names a device to open here.
+// IsSpecified reports whether --device or --config was given.
 func (l *Local) IsSpecified() bool { return l.cfg.Device != "" || l.configPath != "" }
 
 // Open opens the device. The caller closes it.
@@ -77,6 +88,7 @@ func (l *Local) Open(ctx context.Context) (hsm.Token, error) {
 			return hsm.Token{}, err
 		}
 	}
+
 	seal, err := l.readSealSecret(ctx)
 	if err != nil {
 		return hsm.Token{}, err
@@ -93,8 +105,8 @@ func (l *Local) Open(ctx context.Context) (hsm.Token, error) {
 	return token, nil
 }
 
-// loadConfig reads the configuration. It knows only the flag --device: other flags of the command may
-// have the name of a setting.
+// loadConfig reads the --config file, if there is one. It passes Load a stand-in command that has only
+// --device, because other flags of the real command may share a name with an unrelated setting.
 func (l *Local) loadConfig(ctx context.Context) error {
 	if l.configPath == "" {
 		return nil
@@ -110,9 +122,11 @@ func (l *Local) loadConfig(ctx context.Context) error {
 	return l.cfg.Load(ctx, settings, l.App.Getenv, l.configPath)
 }
 
-// readSealSecret returns the seal secret of the configured node, if the node's device is sealed under it.
+// readSealSecret returns the configured node's seal secret if its software device is sealed under that
+// secret, and nil otherwise.
 func (l *Local) readSealSecret(ctx context.Context) (*secret.Bytes, error) {
-	if l.configPath == "" || !devicekind.OfURI(l.cfg.Device).Software || strings.Contains(l.cfg.Device, "seal-source=") {
+	if l.configPath == "" || !devicekind.OfURI(l.cfg.Device).Software ||
+		strings.Contains(l.cfg.Device, "seal-source=") {
 		return nil, nil
 	}
 	const what = "seal secret"
@@ -127,7 +141,8 @@ func (l *Local) readSealSecret(ctx context.Context) (*secret.Bytes, error) {
 	return seal, nil
 }
 
-// WithHint adds the device's name and a hint to an error.
+// WithHint adds a hint and the device's name to err. An error that already has a hint is returned
+// unchanged.
 func (l *Local) WithHint(err error) error {
 	var hinted *hints.Error
 	var deviceErr *hsm.Error
@@ -138,22 +153,24 @@ func (l *Local) WithHint(err error) error {
 	if hint == "" {
 		return WithDeviceHint(&l.cfg, err)
 	}
-	if uri := drivers.Redact(l.cfg.Device); !errors.As(err, &deviceErr) && !strings.Contains(err.Error(), uri) { // the error does not name it yet
+	// Add the URI unless the error already identifies the device.
+	if uri := drivers.Redact(l.cfg.Device); !errors.As(err, &deviceErr) && !strings.Contains(err.Error(), uri) {
 		err = fmt.Errorf("device %s: %w", uri, err)
 	}
 	return cli.WithHint(hint, err)
 }
 
-// Login logs in to a device that was opened here.
+// Login logs in with the PIN from --pin-source, the device's URI or a prompt, in that order of preference.
 func (l *Local) Login(ctx context.Context, token hsm.Token) error {
 	pin, err := l.readPINAndLogin(ctx, token, l.PIN, token.PIN, "PIN")
 	pin.Wipe()
 	return err
 }
 
-// readPINAndLogin logs in with the PIN from this source, else from the other one, else from the terminal. The
-// caller wipes the PIN.
-func (l *Local) readPINAndLogin(ctx context.Context, token hsm.Token, spec string, fallback hsm.Source, what string) (*secret.Bytes, error) {
+// readPINAndLogin reads a PIN with readPIN and logs in with it. The caller must wipe the returned PIN.
+func (l *Local) readPINAndLogin(
+	ctx context.Context, token hsm.Token, spec string, fallback hsm.Source, what string,
+) (*secret.Bytes, error) {
 	pin, err := l.readPIN(ctx, spec, fallback, what)
 	if err != nil {
 		return nil, err
@@ -165,10 +182,14 @@ func (l *Local) readPINAndLogin(ctx context.Context, token hsm.Token, spec strin
 	return pin, nil
 }
 
-// attemptPIN sends a PIN, of which a wrong one costs a try. It does not use the last try, and sends
-// no PIN that was rejected before. replaces says that the PIN is replaced by another one: if the
-// answer never comes, it may be wrong from then on.
-func (l *Local) attemptPIN(ctx context.Context, token hsm.Token, kind pinKind, pin *secret.Bytes, replaces bool, send func() error) error {
+// attemptPIN calls send, which presents pin to the device, under the safeguards of checkCanTryPIN and
+// sendGuarded. It skips sendGuarded if the device's PINs are derived from the seal secret.
+//
+// replaces means that send changes this PIN. If the response is lost, pin may then have become wrong
+// without costing a try, so sendGuardedStrict is used.
+func (l *Local) attemptPIN(
+	ctx context.Context, token hsm.Token, kind pinKind, pin *secret.Bytes, replaces bool, send func() error,
+) error {
 	info, err := l.checkCanTryPIN(ctx, token, kind)
 	if err != nil {
 		return err
@@ -187,7 +208,8 @@ func (l *Local) attemptPIN(ctx context.Context, token hsm.Token, kind pinKind, p
 	return nil
 }
 
-// checkCanTryPIN returns an error if the device has no PINs, or has only one try left.
+// checkCanTryPIN returns the device's Info. It fails if the device has no PINs yet, or if the given kind
+// of PIN has exactly one try left and --last-try was not given.
 func (l *Local) checkCanTryPIN(ctx context.Context, token hsm.Token, kind pinKind) (hsm.Info, error) {
 	info, err := token.Info(ctx)
 	if err == nil && info.State == hsm.Blank && hsm.NeedsSOPIN(token.Device) {
@@ -200,6 +222,7 @@ func (l *Local) checkCanTryPIN(ctx context.Context, token hsm.Token, kind pinKin
 	if err != nil {
 		return info, l.WithHint(err)
 	}
+
 	tries, err := token.Tries(ctx)
 	if err != nil {
 		return info, l.WithHint(err)
@@ -209,14 +232,15 @@ func (l *Local) checkCanTryPIN(ctx context.Context, token hsm.Token, kind pinKin
 		left, what = tries.SO, "SO-PIN"
 	}
 	if left == 1 && !l.allowLastTry {
-		return info, cli.WithHint("make sure that it is right, then give --last-try; otherwise set a new PIN: nodectl device pin unblock",
+		return info, cli.WithHint(
+			"make sure that it is right, then give --last-try; otherwise set a new PIN: nodectl device pin unblock",
 			fmt.Errorf("%s %s: one try of the %s is left, so none was sent", info.Kind, info.Serial, what))
 	}
 	return info, nil
 }
 
-// readPIN gets a secret from the source on the command line, else from the one in the URI, else
-// from the terminal.
+// readPIN reads a PIN from the source that the flag value spec names. If spec is empty, it uses fallback,
+// the source in the device's URI, or prompts if that is nil. what names the PIN in prompts and errors.
 func (l *Local) readPIN(ctx context.Context, spec string, fallback hsm.Source, what string) (*secret.Bytes, error) {
 	source := fallback
 	if spec != "" || source == nil {
@@ -230,18 +254,20 @@ func (l *Local) readPIN(ctx context.Context, spec string, fallback hsm.Source, w
 	}
 	fetched, err := source(ctx)
 	if err != nil {
-		return nil, cli.WithHint("correct the source of the "+what+", or give another: file:PATH, credential:NAME, fd:N or prompt", err)
+		return nil, cli.WithHint(
+			"correct the source of the "+what+", or give another: file:PATH, credential:NAME, fd:N or prompt", err)
 	}
 	return fetched, nil
 }
 
-// readNewPIN fetches a secret that will be set. It asks twice for a secret that is typed: typing
-// shows nothing, and a mistake in an SO-PIN lasts for the life of the device.
+// readNewPIN is like readPIN, for a PIN that is about to be set. If readPIN chooses to prompt, the PIN
+// must be typed twice: input is not echoed, and a mistyped SO-PIN lasts for the life of the device.
 func (l *Local) readNewPIN(ctx context.Context, spec string, fallback hsm.Source, what string) (*secret.Bytes, error) {
 	first, err := l.readPIN(ctx, spec, fallback, what)
 	if err != nil || spec != "prompt" && (spec != "" || fallback != nil) {
 		return first, err
 	}
+
 	again, err := l.readPIN(ctx, "prompt", nil, what+" again")
 	if err != nil {
 		first.Wipe()

@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 )
 
-// osErrorHints are the hints for errors of the operating system. The data of the node and its
-// device is not damaged then: nothing has to be deleted or replaced.
+// osErrorHints holds the hints for operating system errors. These errors do not mean that the data of the
+// node or its device is corrupt, so no hint suggests deleting or replacing it.
 var osErrorHints = []struct {
 	is   error
 	hint string
@@ -35,9 +35,10 @@ var osErrorHints = []struct {
 	{syscall.EISDIR, "a folder has the name of a file: put the file back, or name another"},
 }
 
-// OSErrorHint returns the hint for an error of the operating system, else "".
+// OSErrorHint returns the hint for an operating system error, or "" if there is none.
 func OSErrorHint(err error) string {
-	if listen := new(net.OpError); errors.As(err, &listen) && listen.Op == "listen" && listen.Net == "tcp" && errors.Is(err, fs.ErrPermission) {
+	if listen := new(net.OpError); errors.As(err, &listen) &&
+		listen.Op == "listen" && listen.Net == "tcp" && errors.Is(err, fs.ErrPermission) {
 		return "a port below 1024 needs root, or AmbientCapabilities=CAP_NET_BIND_SERVICE in the unit: or choose a higher port"
 	}
 	for _, m := range osErrorHints {
@@ -48,7 +49,7 @@ func OSErrorHint(err error) string {
 	return ""
 }
 
-// WithDeviceHint adds a hint to the error of a device that cannot be opened.
+// WithDeviceHint adds the redacted device URI and a hint to an error from opening the device.
 func WithDeviceHint(cfg *settings.Config, err error) error {
 	err = fmt.Errorf("device %s: %w", drivers.Redact(cfg.Device), err)
 	switch hint := OSErrorHint(err); {

@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Whether a PKCS#11 token can be a member's device, in DeviceSummary.Member.
+// The values of DeviceSummary.Member report whether a PKCS #11 token can be a cluster member's device.
 const (
 	canBeMember    = "yes"
 	partlyMember   = "partly" // only for some families of keys
@@ -21,8 +21,8 @@ const (
 	mayBeMember    = "unknown"
 )
 
-// checkCanWrap returns why a device cannot hold a DKEK. It returns nil if the device can, or if only its
-// user can find out.
+// checkCanWrap returns an error if the device is known to be unable to wrap keys under a DKEK. It returns
+// nil if the test is inconclusive, for example because it needs a login.
 func checkCanWrap(ctx context.Context, token hsm.Token) error {
 	if trier, ok := token.Device.(hsm.Trier); ok {
 		if err := trier.TryDKEK(ctx); errors.Is(err, hsm.ErrWrapsNothing) {
@@ -32,10 +32,10 @@ func checkCanWrap(ctx context.Context, token hsm.Token) error {
 	return nil
 }
 
-// probeEligibility finds out whether a token can be a member's device.
+// probeEligibility tests whether a token can be a member's device, and sets s.Member and s.MemberWhy.
 func (s *DeviceSummary) probeEligibility(ctx context.Context, token hsm.Token) {
 	trier, ok := token.Device.(hsm.Trier)
-	if !ok || !devicekind.Named(s.Kind).MayLackWrapping { // for a card, its enrolment says it
+	if !ok || !devicekind.Named(s.Kind).MayLackWrapping { // for a card, enrolment decides this
 		return
 	}
 	err := trier.TryDKEK(ctx)
@@ -57,7 +57,7 @@ func (s *DeviceSummary) probeEligibility(ctx context.Context, token hsm.Token) {
 	}
 }
 
-// describeEligibility says in one line whether the token can be a member's device.
+// describeEligibility formats s.Member and s.MemberWhy as one line.
 func (s DeviceSummary) describeEligibility() string {
 	if s.MemberWhy == "" {
 		return s.Member
@@ -65,8 +65,11 @@ func (s DeviceSummary) describeEligibility() string {
 	return s.Member + ": " + s.MemberWhy
 }
 
-// checkEligibility is describeEligibility for the doctor. types are the key types that the token generates and wraps.
+// checkEligibility converts s.Member to a finding. types lists the key types that the token can generate
+// and wrap.
 func (s DeviceSummary) checkEligibility(types []hsm.KeyType) Finding {
+	// Generic types are counted separately. A software device refuses them, as their arithmetic is not
+	// constant-time.
 	common := len(slices.DeleteFunc(slices.Clone(types), func(t hsm.KeyType) bool { return keytype.ByName(t).Generic }))
 	f := Finding{Check: "member", Verdict: VerdictOK, What: "it can be a member's device, and makes and wraps keys of "}
 	f.What += words.Count(common, "type")
@@ -75,18 +78,20 @@ func (s DeviceSummary) checkEligibility(types []hsm.KeyType) Finding {
 	}
 	switch {
 	case s.Member == cannotBeMember:
-		f.Verdict, f.What, f.Fix = VerdictBroken, "it cannot be a member's device: "+s.MemberWhy, DeviceHint(hsm.ErrWrapsNothing)
+		f.Verdict, f.What, f.Fix = VerdictBroken, "it cannot be a member's device: "+s.MemberWhy,
+			DeviceHint(hsm.ErrWrapsNothing)
 	case s.Member != canBeMember:
 		f.Verdict = VerdictUnchecked
 		f.What = "it is unknown whether it can be a member's device: " + s.MemberWhy
 		f.Fix = "nodectl device info --device URI --pin-source SOURCE"
-	case len(types) == 0: // its enrolment names none
+	case len(types) == 0: // the enrolment record lists no restorable type
 		f.Verdict, f.What, f.Fix = VerdictBroken, "it makes no keys that could be restored", "take another token"
 	}
 	return f
 }
 
-// CheckUsable returns why the device cannot become a member's, as far as the summary shows.
+// CheckUsable returns an error if the summary shows that a member cannot use the device, because it cannot
+// wrap keys or one of its PINs is blocked.
 func (s DeviceSummary) CheckUsable() error {
 	for _, f := range []Finding{s.checkEligibility(hsm.KeyTypes()), s.CheckPINTries(), s.CheckSOPINTries()} {
 		if f.Verdict == VerdictBroken {
@@ -96,7 +101,8 @@ func (s DeviceSummary) CheckUsable() error {
 	return nil
 }
 
-// protectionFinding says what the doctor, which sends no PIN, cannot find out about a token.
+// protectionFinding reports that a token's protection of its keys was not checked. That check needs a
+// login, and "nodectl device doctor" sends no PIN to a token.
 func protectionFinding() Finding {
 	return Finding{"protection", VerdictUnchecked, "only its user can check that the token protects the keys on it",
 		"nodectl device info --device URI --pin-source SOURCE"}

@@ -11,8 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// PINCommand returns the command group "nodectl device pin".
 func PINCommand(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("pin", "change or unblock the PIN of a node's device, or of a device on this machine", devicePINChange(a), devicePINUnblock(a))
+	return cli.GroupCommand("pin", "change or unblock the PIN of a node's device, or of a device on this machine",
+		devicePINChange(a), devicePINUnblock(a))
 }
 
 func devicePINChange(a *cli.App) *cobra.Command {
@@ -34,14 +36,20 @@ accepted as present ones, and not as new ones.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			switch {
 			case l.IsSpecified() && so:
-				return setLocalPIN(a, c, l, pinChange{authSource: from, newSource: next, authKind: soPIN, newKind: soPIN, send: ChangeSOPIN})
+				return setLocalPIN(a, c, l,
+					pinChange{authSource: from, newSource: next, authKind: soPIN, newKind: soPIN, send: ChangeSOPIN})
 			case l.IsSpecified():
-				return setLocalPIN(a, c, l, pinChange{authSource: from, newSource: next, authKind: userPIN, newKind: userPIN,
-					send: func(ctx context.Context, t hsm.Token, old, new *hsm.Secret) error { return t.ChangePIN(ctx, old, new) }})
+				return setLocalPIN(a, c, l, pinChange{
+					authSource: from, newSource: next, authKind: userPIN, newKind: userPIN,
+					send: func(ctx context.Context, t hsm.Token, old, new *hsm.Secret) error {
+						return t.ChangePIN(ctx, old, new)
+					},
+				})
 			case so:
 				return cli.UsageErrorf("--so needs the device itself: stop its node, and give --device URI or --config FILE")
 			}
-			return setNodePIN(a, c, api.DevicePINChange, cli.SecretInput{Name: "present PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
+			return setNodePIN(a, c, api.DevicePINChange,
+				cli.SecretInput{Name: "present PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
 		},
 	}
 	l = AddFlags(a, c).withRetryFlags(c)
@@ -67,10 +75,15 @@ have open. Without a source it then uses the sources of the URI, else it asks.`,
   nodectl device pin unblock --device smartcard-hsm:serial=DENK0100000`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if l.IsSpecified() {
-				return setLocalPIN(a, c, l, pinChange{authSource: from, newSource: next, authKind: soPIN, newKind: userPIN,
-					send: func(ctx context.Context, t hsm.Token, so, new *hsm.Secret) error { return t.UnblockPIN(ctx, so, new) }})
+				return setLocalPIN(a, c, l, pinChange{
+					authSource: from, newSource: next, authKind: soPIN, newKind: userPIN,
+					send: func(ctx context.Context, t hsm.Token, so, new *hsm.Secret) error {
+						return t.UnblockPIN(ctx, so, new)
+					},
+				})
 			}
-			return setNodePIN(a, c, api.DevicePINUnblock, cli.SecretInput{Name: "SO-PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
+			return setNodePIN(a, c, api.DevicePINUnblock,
+				cli.SecretInput{Name: "SO-PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
 		},
 	}
 	l = AddFlags(a, c).withRetryFlags(c)
@@ -81,6 +94,7 @@ have open. Without a source it then uses the sources of the URI, else it asks.`,
 	return c
 }
 
+// setNodePIN requests that a running node change or unblock its device's PIN, depending on route.
 func setNodePIN(a *cli.App, c *cobra.Command, route string, present, next cli.SecretInput) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
@@ -94,13 +108,14 @@ func setNodePIN(a *cli.App, c *cobra.Command, route string, present, next cli.Se
 	return a.ReportSuccess(ack, "the PIN is changed: change it where the node reads it too")
 }
 
-// pinChange is a new PIN for a device that the command opens itself.
+// pinChange describes how to set a PIN on a device that the command opens directly.
 type pinChange struct {
 	authSource, newSource string // sources of the PIN that authorises the change, and of the new PIN
 	authKind, newKind     pinKind
 	send                  func(ctx context.Context, token hsm.Token, old, new *hsm.Secret) error
 }
 
+// unblocks reports whether the SO-PIN authorises a new user PIN, as opposed to a PIN replacing itself.
 func (p pinChange) unblocks() bool { return p.authKind != p.newKind }
 
 func (k pinKind) String() string {
@@ -110,6 +125,7 @@ func (k pinKind) String() string {
 	return "PIN"
 }
 
+// setLocalPIN opens the device, applies p, and updates the record of rejected PINs.
 func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, p pinChange) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
@@ -119,13 +135,15 @@ func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, p pinChange) error {
 	}
 	defer token.Close()
 	if token.PINDerived && (!p.unblocks() || p.newSource != "") {
-		return cli.WithHint("device pin unblock without --new-source gives the device the PIN that follows from the seal secret",
+		return cli.WithHint(
+			"device pin unblock without --new-source gives the device the PIN that follows from the seal secret",
 			errors.New("the device's PIN follows from its seal secret, so no other PIN was set: the node would not know it at its next start"))
 	}
-	info, err := l.checkCanTryPIN(ctx, token, p.authKind) // before the command asks for a PIN
+	info, err := l.checkCanTryPIN(ctx, token, p.authKind) // fail before prompting for a PIN
 	if err != nil {
 		return err
 	}
+
 	var authFallback, newFallback hsm.Source
 	if p.unblocks() {
 		authFallback, newFallback = token.SOPIN, token.PIN
@@ -140,12 +158,14 @@ func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, p pinChange) error {
 		return err
 	}
 	defer next.Wipe()
-	if err := l.attemptPIN(ctx, token, p.authKind, old, !p.unblocks(), func() error { return p.send(ctx, token, old, next) }); err != nil {
+	if err := l.attemptPIN(ctx, token, p.authKind, old, !p.unblocks(),
+		func() error { return p.send(ctx, token, old, next) }); err != nil {
 		return err
 	}
+
 	replaced := old
 	if p.unblocks() {
-		replaced = nil // the former PIN is unknown
+		replaced = nil // old is the SO-PIN; the replaced PIN is unknown
 	}
 	if err := l.recordPINChange(ctx, info.Serial, p.newKind, replaced, next); err != nil {
 		return err

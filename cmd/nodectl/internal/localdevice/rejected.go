@@ -20,25 +20,26 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// pinHashRounds makes guessing from the file slow: a rejected PIN is often the right one
-// except for one digit.
+// pinHashRounds slows down a brute-force search of the stored hashes. A rejected PIN is sensitive, because
+// it often differs from the correct one by a single digit.
 const pinHashRounds = 1 << 18
 
 // maxRejectedPINs is how many PINs the file holds. The oldest are dropped first.
 const maxRejectedPINs = 64
 
-// lockTimeout is how long a command waits for another one that sends a PIN to the same device. A
-// card may take some seconds to answer.
+// lockTimeout is how long a command waits for another command that is sending a PIN to the same device. A
+// card may take several seconds to respond.
 const lockTimeout = 30 * time.Second
 
-// rejectedPINs are the PINs that a device rejected when this user sent them from the command
-// line, so that no PIN costs a second try. They are stored, hashed, in one file for each
-// device, in the folder keycustodian of $XDG_STATE_HOME (~/.local/state). The file is locked
-// from read to close. Otherwise two commands at once would overwrite each other's entries, and
-// later send a rejected PIN again.
+// rejectedPINs records the PINs from this user's commands that a device has rejected, so that the same
+// wrong PIN does not cost a second try. It also holds replaced PINs, and those whose outcome is unknown.
+//
+// The PINs are stored as hashes, in one file per device under $XDG_STATE_HOME/keycustodian (by default
+// ~/.local/state/keycustodian). A lock is held from openRejectedPINs until close. Without it, concurrent
+// commands could overwrite each other's entries and later resend a rejected PIN.
 type rejectedPINs struct {
 	path string
-	lock *os.File // another file than path, which is replaced by renaming
+	lock *os.File // a separate file, because each write replaces path by renaming
 
 	Format int       `json:"format"` // 1
 	Salt   []byte    `json:"salt"`   // 16 bytes
@@ -46,13 +47,13 @@ type rejectedPINs struct {
 	Hashes []pinHash `json:"marks"`
 }
 
-// pinHash stands for one PIN. Its Hash is HMAC-SHA256 of the PIN with the salt as key, then
-// hashed with SHA-256 for Rounds rounds, in hexadecimal digits.
+// pinHash identifies one PIN. Hash is the HMAC-SHA256 of the PIN, keyed with the salt, then hashed Rounds
+// times with SHA-256 and encoded in hexadecimal.
 type pinHash struct {
 	Kind pinKind `json:"kind"`
 	Hash string  `json:"hash"`
-	// Left is set while the device has not answered: the tries that were left before the PIN was
-	// sent, or -1 if the device does not tell. 0: the device rejected the PIN.
+	// Left is 0 if the PIN counts as rejected. Otherwise the outcome is unknown, and Left is the number of
+	// tries that remained before the PIN was sent, or -1 if the device did not report it.
 	Left int `json:"left,omitempty"`
 }
 
@@ -66,6 +67,8 @@ const (
 	soPIN   pinKind = "so"
 )
 
+// openRejectedPINs locks and reads the record for the device with the given serial number. The caller must
+// close it.
 func openRejectedPINs(ctx context.Context, a *cli.App, serial string) (*rejectedPINs, error) {
 	dir := a.Getenv("XDG_STATE_HOME")
 	if dir == "" {
@@ -79,6 +82,7 @@ func openRejectedPINs(ctx context.Context, a *cli.App, serial string) (*rejected
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
+
 	name := filepath.Join(dir, "rejected-"+hex.EncodeToString([]byte(serial)))
 	lock, err := cli.LockFile(ctx, name+".lock", lockTimeout)
 	if err != nil {
@@ -133,11 +137,10 @@ func (r *rejectedPINs) write() error {
 
 var errSentBefore = errors.New("this PIN was rejected or replaced before, or its answer never came, so it was not sent again")
 
-// retryCounter is what a device says about one of its PINs: how many are left, -1 if it does not tell, and
-// whether no wrong PIN followed the last right one.
+// retryCounter is the state that a device reports for one of its PINs.
 type retryCounter struct {
-	left      int
-	noneWrong bool
+	left      int  // remaining tries, or -1 if unknown
+	noneWrong bool // the device reports no wrong PIN since the last correct one
 }
 
 func readRetryCounter(ctx context.Context, device hsm.Device, kind pinKind) retryCounter {
@@ -151,20 +154,28 @@ func readRetryCounter(ctx context.Context, device hsm.Device, kind pinKind) retr
 	return retryCounter{all.User, all.UserRight}
 }
 
-// showsNoTryLost reports whether a PIN whose answer never came was no wrong one.
+// showsNoTryLost reports whether m is an attempt with an unknown outcome that, according to the counter,
+// did not cost a try. Such a PIN may be sent again.
 func (t retryCounter) showsNoTryLost(m pinHash) bool {
 	return m.Left != 0 && (t.noneWrong || m.Left > 0 && t.left >= m.Left)
 }
 
-// sendGuardedStrict is sendGuarded for a PIN that is not sent again, whatever the device shows.
-func (l *Local) sendGuardedStrict(ctx context.Context, serial string, kind pinKind, pin *secret.Bytes, send func() error) error {
+// sendGuardedStrict is like sendGuarded, but treats a PIN whose response was lost as rejected, regardless
+// of the device's retry counter.
+func (l *Local) sendGuardedStrict(
+	ctx context.Context, serial string, kind pinKind, pin *secret.Bytes, send func() error,
+) error {
 	return l.sendGuarded(ctx, serial, kind, retryCounter{}, pin, send)
 }
 
-// sendGuarded sends a PIN unless the device rejected it before. It records the PIN on disk first, so
-// that a crash never leads to a second try with the same wrong PIN. If the answer to a PIN never
-// came, it sends that PIN again only if the device shows that it cost no try.
-func (l *Local) sendGuarded(ctx context.Context, serial string, kind pinKind, current retryCounter, pin *secret.Bytes, send func() error) error {
+// sendGuarded calls send, which presents pin to the device, unless the PIN is on record as rejected and
+// --again was not given. current is the device's retry counter before the call.
+//
+// The PIN is recorded on disk before it is sent, so that a crash cannot lead to a second try with the same
+// wrong PIN. A PIN whose response was lost counts as rejected unless current shows that it cost no try.
+func (l *Local) sendGuarded(
+	ctx context.Context, serial string, kind pinKind, current retryCounter, pin *secret.Bytes, send func() error,
+) error {
 	r, err := openRejectedPINs(ctx, l.App, serial)
 	if err != nil {
 		return notRecordedError(err)
@@ -175,8 +186,11 @@ func (l *Local) sendGuarded(ctx context.Context, serial string, kind pinKind, cu
 		return cli.WithHint("give the right one; if another program has set this one since, add --again",
 			fmt.Errorf("%s: %s: %w", serial, kind, errSentBefore))
 	}
+
 	r.Hashes = slices.DeleteFunc(r.Hashes, hash.same)
-	for i := range r.Hashes { // this PIN may restore the tries, which then tell nothing about the others
+	// A correct PIN resets the retry counter, which then proves nothing about previous attempts with an
+	// unknown outcome. Mark those as rejected.
+	for i := range r.Hashes {
 		if r.Hashes[i].Kind == kind {
 			r.Hashes[i].Left = 0
 		}
@@ -186,6 +200,7 @@ func (l *Local) sendGuarded(ctx context.Context, serial string, kind pinKind, cu
 	if err := r.write(); err != nil {
 		return notRecordedError(err)
 	}
+
 	err = send()
 	var wrong *hsm.PINError
 	var deviceErr *hsm.Error
@@ -194,21 +209,25 @@ func (l *Local) sendGuarded(ctx context.Context, serial string, kind pinKind, cu
 		r.Hashes[len(r.Hashes)-1].Left = 0
 	case err == nil || errors.As(err, &deviceErr):
 		r.Hashes = slices.DeleteFunc(r.Hashes, hash.same)
-	default: // the answer never came
+	default: // the outcome is unknown, so the entry remains
 		return err
 	}
 	return errors.Join(err, r.write())
 }
 
+// notRecordedError returns the error for a PIN that was not sent because the attempt could not be
+// recorded.
 func notRecordedError(err error) error {
 	if errors.Is(err, cli.ErrLocked) {
-		return cli.WithHint("try again when it has ended", fmt.Errorf("the PIN was not sent, because another nodectl is sending one to this device: %w", err))
+		return cli.WithHint("try again when it has ended",
+			fmt.Errorf("the PIN was not sent, because another nodectl is sending one to this device: %w", err))
 	}
-	return cli.WithHint("name a folder that can be written with XDG_STATE_HOME", fmt.Errorf("the PIN was not sent, because that could not be recorded: %w", err))
+	return cli.WithHint("name a folder that can be written with XDG_STATE_HOME",
+		fmt.Errorf("the PIN was not sent, because that could not be recorded: %w", err))
 }
 
-// recordPINChange forgets the rejected PINs of a kind, after a new PIN was set. It records the former
-// PIN as rejected, if it is known: a file that still holds it then costs no try.
+// recordPINChange clears the rejected PINs of the given kind after a new PIN has been set. It records
+// oldPIN as rejected, unless that is nil or equal to newPIN, so that a stale PIN file does not cost a try.
 func (l *Local) recordPINChange(ctx context.Context, serial string, kind pinKind, oldPIN, newPIN *secret.Bytes) error {
 	r, err := openRejectedPINs(ctx, l.App, serial)
 	if err != nil {
@@ -220,7 +239,7 @@ func (l *Local) recordPINChange(ctx context.Context, serial string, kind pinKind
 	if oldPIN != nil && !oldPIN.Equal(newPIN) {
 		r.Hashes = append(r.Hashes, r.hash(kind, oldPIN))
 	}
-	if before+len(r.Hashes) == 0 { // without entries, write no file
+	if before+len(r.Hashes) == 0 { // do not create a file without entries
 		return nil
 	}
 	return r.write()

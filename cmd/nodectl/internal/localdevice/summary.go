@@ -17,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// DeviceSummary is what a command can see of a device that it opened itself.
+// DeviceSummary describes a device that a command has opened directly.
 type DeviceSummary struct {
 	Kind      string       `json:"kind"`
 	Serial    string       `json:"serial"`
@@ -25,19 +25,19 @@ type DeviceSummary struct {
 	Model     string       `json:"model"`
 	Firmware  string       `json:"firmware"`
 	State     string       `json:"state"`
-	KCV       string       `json:"kcv"` // empty without a login
+	KCV       string       `json:"kcv"` // key check value of the DKEK; empty without a login
 	Slots     int          `json:"slots"`
-	FreeSlots int          `json:"free_slots"` // -1 where it cannot tell
-	FreeBytes int          `json:"free_bytes"` // -1 where it cannot tell
-	UserTries int          `json:"user_tries"` // -1 where it has no PIN, or cannot tell
+	FreeSlots int          `json:"free_slots"` // -1 if unknown
+	FreeBytes int          `json:"free_bytes"` // -1 if unknown
+	UserTries int          `json:"user_tries"` // -1 if unknown, or if the device has no PIN
 	SOTries   int          `json:"so_tries"`
 	Weakness  string       `json:"weakness"`
-	Member    string       `json:"member,omitempty"` // whether a token can be a member's device: yes, partly, no or unknown
+	Member    string       `json:"member,omitempty"` // whether a member can use the token: yes, partly, no or unknown
 	MemberWhy string       `json:"member_why,omitempty"`
-	Objects   []keySummary `json:"objects"` // nil where it shows none without a login
+	Objects   []keySummary `json:"objects"` // nil if listing them requires a login
 }
 
-// keySummary is a key as a device describes it.
+// keySummary describes a key on a device.
 type keySummary struct {
 	Slot        uint32 `json:"slot"`
 	Type        string `json:"type"`
@@ -48,17 +48,19 @@ type keySummary struct {
 	Certificate bool `json:"certificate,omitempty"`
 }
 
-// stateHidden is the state of a device that shows it only to its user.
+// stateHidden is displayed in place of information that the device reveals only after a login.
 const stateHidden = "not shown without a login"
 
-// Inspect reads what a device shows. Some show more after a login.
+// Inspect returns a summary of the device, without its KCV. It does not log in, but some devices reveal
+// more if the caller has done so.
 func Inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	info, err := token.Info(ctx)
 	if err != nil {
 		return DeviceSummary{}, err
 	}
 	s := DeviceSummary{
-		Kind: info.Kind, Serial: info.Serial, Label: info.Label, Model: info.Model, Firmware: info.Firmware, State: string(info.State),
+		Kind: info.Kind, Serial: info.Serial, Label: info.Label, Model: info.Model, Firmware: info.Firmware,
+		State: string(info.State),
 		Slots: info.Slots, FreeSlots: info.FreeSlots, FreeBytes: info.FreeBytes, UserTries: -1, SOTries: -1,
 		Weakness: token.CurrentWeakness(ctx),
 	}
@@ -67,13 +69,14 @@ func Inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	}
 	s.probeEligibility(ctx, token)
 	if info.State == hsm.Blank {
-		objects, err := token.List(ctx) // another program may have put some there
+		objects, err := token.List(ctx) // another program may have stored objects on a blank token
 		if errors.Is(err, hsm.ErrNotInitialised) {
 			err = nil
 		}
 		s.Objects = DescribeObjects(objects)
 		return s, err
 	}
+
 	tries, err := token.Tries(ctx)
 	if err != nil {
 		return DeviceSummary{}, err
@@ -90,6 +93,7 @@ func Inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	return s, err
 }
 
+// peek lists the device's objects without a login, or returns [hsm.ErrUnsupported].
 func peek(ctx context.Context, token hsm.Token) ([]hsm.Object, error) {
 	if peeker, ok := token.Device.(hsm.Peeker); ok {
 		return peeker.Peek(ctx)
@@ -102,8 +106,8 @@ func DescribeObjects(objects []hsm.Object) []keySummary {
 	keys := make([]keySummary, 0, len(objects))
 	for _, o := range objects {
 		keys = append(keys, keySummary{
-			Slot: uint32(o.Slot), Type: string(o.Type), Label: o.Label, Fingerprint: publicFingerprint(o.Public), Tag: hex.EncodeToString(o.Tag),
-			Certificate: o.Certificate != nil,
+			Slot: uint32(o.Slot), Type: string(o.Type), Label: o.Label, Fingerprint: publicFingerprint(o.Public),
+			Tag: hex.EncodeToString(o.Tag), Certificate: o.Certificate != nil,
 		})
 	}
 	return keys
@@ -134,7 +138,8 @@ func (s DeviceSummary) PrintRows(w io.Writer) {
 		cli.Row(w, "KCV", s.KCV)
 	}
 	cli.Row(w, "tries left", fmt.Sprintf("PIN %s, SO-PIN %s", FormatCount(s.UserTries), FormatCount(s.SOTries)))
-	cli.Row(w, "free", fmt.Sprintf("%s of %d slots, %s bytes", FormatCount(s.FreeSlots), s.Slots, FormatCount(s.FreeBytes)))
+	cli.Row(w, "free",
+		fmt.Sprintf("%s of %d slots, %s bytes", FormatCount(s.FreeSlots), s.Slots, FormatCount(s.FreeBytes)))
 	if s.Weakness != "" {
 		cli.Row(w, "weakness", s.Weakness)
 	}
@@ -154,15 +159,16 @@ func (s DeviceSummary) PrintRows(w io.Writer) {
 	}
 }
 
-// describeLoss says which keys are lost with the device.
+// describeLoss describes the keys that wiping the device would destroy, for the confirmation prompt.
 func (s DeviceSummary) describeLoss() string {
 	if s.Objects == nil {
 		return "all keys on it that are not proven in another device are lost"
 	}
-	return words.Count(len(s.Objects), "key on it is lost unless it is", "keys on it are lost unless they are") + " proven in another device"
+	return words.Count(len(s.Objects), "key on it is lost unless it is", "keys on it are lost unless they are") +
+		" proven in another device"
 }
 
-// describeDKEK says whether the device has a complete DKEK.
+// describeDKEK describes the state of the device's DKEK.
 func (s DeviceSummary) describeDKEK() string {
 	switch hsm.State(s.State) {
 	case stateHidden:
@@ -180,7 +186,7 @@ func (s DeviceSummary) describeDKEK() string {
 	return "complete"
 }
 
-// FormatCount formats a number. A negative one is unknown.
+// FormatCount formats n in decimal, or returns "unknown" if n is negative.
 func FormatCount(n int) string {
 	if n < 0 {
 		return "unknown"
