@@ -88,14 +88,16 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 func addValidForFlag(c *cobra.Command, seconds *int64) {
 	c.Flags().Func("valid-for", "the client expires after `DURATION`, such as 90d; or forever",
 		func(text string) error {
-			if *seconds = 0; text == "forever" {
+			*seconds = 0
+			if text == "forever" {
 				return nil
 			}
 			d, err := cli.ParseDuration(text)
 			if err == nil && (d < time.Second || d > fsm.MaxClientTTL || d%time.Second != 0) {
 				err = errors.New("want whole seconds, from 1 second to " + words.Duration(fsm.MaxClientTTL))
 			}
-			if *seconds = int64(d / time.Second); err != nil {
+			*seconds = int64(d / time.Second)
+			if err != nil {
 				return fmt.Errorf("%w; or forever", err)
 			}
 			return nil
@@ -230,7 +232,8 @@ func addClient(ctx context.Context, s *cli.Session, request api.ClientAddRequest
 			"nodectl client set changes the rights of a client; for a new one choose another name and key, "+
 				"or free them with nodectl client remove", err)
 	}
-	if s.App.Infof("added %s %s", added.Role, added.Name); added.EndsAt != nil {
+	s.App.Infof("added %s %s", added.Role, added.Name)
+	if added.EndsAt != nil {
 		s.App.Infof("it ends at %s; nodectl client set --valid-for moves the end", formatExpiry(added))
 	}
 	return added, nil

@@ -55,7 +55,7 @@ func exists(path string) bool {
 // directory are available.
 func (l *Local) diagnoseAbsent(ctx context.Context, err error) Finding {
 	path := drivers.Absent(l.cfg.Device)
-	if l.configPath == "" || l.nodeHasRun() || !exists(filepath.Dir(path)) && !l.nodeCreatesDir(path) {
+	if l.configPath == "" || l.nodeHasRun() || (!exists(filepath.Dir(path)) && !l.nodeCreatesDir(path)) {
 		return Finding{"device", VerdictBroken, err.Error(), l.App.HintFor(err)}
 	}
 	if l.cfg.SealSource != "prompt" { // do not prompt here; the node prompts when it starts

@@ -25,7 +25,8 @@ func (s HostEnv) diagnoseModule(ctx context.Context, module string) []Finding {
 	}
 	if pkcs11.IsSoftHSM(module) {
 		f := s.checkSoftHSM()
-		if findings = append(findings, f); f.Verdict == VerdictBroken {
+		findings = append(findings, f)
+		if f.Verdict == VerdictBroken {
 			return findings
 		}
 	}

@@ -202,7 +202,7 @@ func (e *enrollCmd) prepare(ctx context.Context, token hsm.Token) error {
 	// A token that its owner or another program has initialised reveals its capabilities only after a login.
 	options, loggedIn := e.options, false
 	if !hsm.NeedsSOPIN(token.Device) ||
-		info.State == hsm.NoBackup && devicekind.Named(info.Kind).SharedWithOthers {
+		(info.State == hsm.NoBackup && devicekind.Named(info.Kind).SharedWithOthers) {
 		if options.PIN, err = e.readPINAndLogin(ctx, token, e.PIN, token.PIN, "PIN"); err != nil {
 			return err
 		}

@@ -45,7 +45,8 @@ func PrintTokens(ctx context.Context, a *cli.App, host HostEnv, module string) e
 	}
 	list := make([]LocalToken, len(found))
 	for i, f := range found {
-		if list[i].Found = f; f.Serial != "" {
+		list[i].Found = f
+		if f.Serial != "" {
 			list[i].URI = drivers.TokenURI(f.Serial, module, "", "")
 		}
 	}

@@ -201,7 +201,8 @@ func (i *initCmd) initialise(
 ) error {
 	defer i.App.StartProgress("initialising")()
 	send := func() error { return token.Initialise(ctx, options) }
-	if blank && !devicekind.Named(kind).ChecksSOPINWhenBlank || token.PINDerived || !hsm.NeedsSOPIN(token.Device) {
+	acceptsAnySOPIN := blank && !devicekind.Named(kind).ChecksSOPINWhenBlank
+	if acceptsAnySOPIN || token.PINDerived || !hsm.NeedsSOPIN(token.Device) {
 		return send()
 	}
 	return i.sendGuarded(ctx, serial, soPIN, readRetryCounter(ctx, token, soPIN), options.SOPIN, send)

@@ -264,7 +264,8 @@ func (l *Local) readPIN(ctx context.Context, spec string, fallback hsm.Source, w
 // must be typed twice: input is not echoed, and a mistyped SO-PIN lasts for the life of the device.
 func (l *Local) readNewPIN(ctx context.Context, spec string, fallback hsm.Source, what string) (*secret.Bytes, error) {
 	first, err := l.readPIN(ctx, spec, fallback, what)
-	if err != nil || spec != "prompt" && (spec != "" || fallback != nil) {
+	prompted := spec == "prompt" || (spec == "" && fallback == nil)
+	if err != nil || !prompted {
 		return first, err
 	}
 

@@ -157,7 +157,7 @@ func readRetryCounter(ctx context.Context, device hsm.Device, kind pinKind) retr
 // showsNoTryLost reports whether m is an attempt with an unknown outcome that, according to the counter,
 // did not cost a try. Such a PIN may be sent again.
 func (t retryCounter) showsNoTryLost(m pinHash) bool {
-	return m.Left != 0 && (t.noneWrong || m.Left > 0 && t.left >= m.Left)
+	return m.Left != 0 && (t.noneWrong || (m.Left > 0 && t.left >= m.Left))
 }
 
 // sendGuardedStrict is like sendGuarded, but treats a PIN whose response was lost as rejected, regardless
