@@ -46,13 +46,13 @@ func (b *build) fileName() string {
 
 // goCommand returns the go command with the settings of the build. Without the drivers of hardware it uses no C.
 func (b *build) goCommand(args ...string) *exec.Cmd {
-	c := "0"
+	cgo := "0"
 	if b.hardware {
-		c = "1"
+		cgo = "1"
 	}
 	cmd := exec.Command("go", args...)
 	cmd.Dir = root
-	cmd.Env = append(os.Environ(), "GOFLAGS=", "GOWORK=off", "GOEXPERIMENT=runtimesecret", "GOOS="+b.system, "GOARCH="+b.arch, "CGO_ENABLED="+c)
+	cmd.Env = append(os.Environ(), "GOFLAGS=", "GOWORK=off", "GOEXPERIMENT=runtimesecret", "GOOS="+b.system, "GOARCH="+b.arch, "CGO_ENABLED="+cgo)
 	return cmd
 }
 
@@ -109,8 +109,8 @@ func packageVersion(release string, committed time.Time, commit string, modified
 	return version
 }
 
-// glibc returns the oldest version of the C library with which a program runs, or "".
-func glibc(program string) (string, error) {
+// minGlibcVersion returns the oldest version of the C library with which a program runs, or "".
+func minGlibcVersion(program string) (string, error) {
 	f, err := elf.Open(program)
 	if err != nil {
 		return "", err
@@ -130,16 +130,16 @@ func glibc(program string) (string, error) {
 }
 
 // writeGenerated lets the programs write their man pages and completion scripts.
-func (b *build) writeGenerated(folder string) error {
+func (b *build) writeGenerated(dir string) error {
 	nodectl := b.program("nodectl")
-	if out, err := exec.Command(nodectl, "manual", filepath.Join(folder, "man1")).CombinedOutput(); err != nil {
+	if out, err := exec.Command(nodectl, "manual", filepath.Join(dir, "man1")).CombinedOutput(); err != nil {
 		return fmt.Errorf("nodectl manual: %w\n%s", err, out)
 	}
 	help, err := exec.Command(b.program(agePlugin), "-h").CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("%s -h: %w\n%s", agePlugin, err, help)
 	}
-	if err := os.WriteFile(filepath.Join(folder, "man1", agePlugin+".1"), b.pluginPage(string(help)), 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, "man1", agePlugin+".1"), b.pluginPage(string(help)), 0o644); err != nil {
 		return err
 	}
 	for _, shell := range []string{"bash", "zsh", "fish"} {
@@ -147,7 +147,7 @@ func (b *build) writeGenerated(folder string) error {
 		if err != nil {
 			return fmt.Errorf("nodectl completion %s: %w", shell, err)
 		}
-		if err := os.WriteFile(filepath.Join(folder, shell), script, 0o644); err != nil {
+		if err := os.WriteFile(filepath.Join(dir, shell), script, 0o644); err != nil {
 			return err
 		}
 	}

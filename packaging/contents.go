@@ -26,11 +26,11 @@ func (b *build) doc(name string) string { return "share/doc/" + b.name + "/" + n
 // of writeGenerated, or "". format is deb, rpm or tar.
 func (b *build) contents(generated, format string) ([]file, error) {
 	all := []file{{b.doc(noticesFile), notices(b.parts, nil), 0o644}}
-	var failed error
+	var readErr error
 	add := func(path, source string, mode os.FileMode) {
 		content, err := os.ReadFile(source)
-		if err != nil && failed == nil {
-			failed = err
+		if err != nil && readErr == nil {
+			readErr = err
 		}
 		all = append(all, file{path, content, mode})
 	}
@@ -82,14 +82,14 @@ func (b *build) contents(generated, format string) ([]file, error) {
 	}
 	if generated != "" {
 		more, err := generatedFiles(generated, format)
-		all, failed = append(all, more...), errors.Join(failed, err)
+		all, readErr = append(all, more...), errors.Join(readErr, err)
 	}
 	if format == "deb" {
 		more, err := b.debianFiles()
-		all, failed = append(all, more...), errors.Join(failed, err)
+		all, readErr = append(all, more...), errors.Join(readErr, err)
 	}
 	slices.SortFunc(all, func(a, b file) int { return strings.Compare(a.path, b.path) })
-	return all, failed
+	return all, readErr
 }
 
 // generatedFiles returns the completion scripts and the man pages, where shells and man look for them.

@@ -43,7 +43,7 @@ func TestLintian(t *testing.T) {
 				t.Fatalf("gcc: %v\n%s", err, said)
 			}
 		}
-		if err := b.write(out, "deb", generated); err != nil {
+		if err := b.writePackage(out, "deb", generated); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -85,7 +85,7 @@ func (b *build) writeImage(out string) error {
 		return err
 	}
 
-	all := folders("blobs", "blobs/sha256")
+	all := directories("blobs", "blobs/sha256")
 	addBlob := func(mediaType string, content []byte) descriptor {
 		d := descriptor{MediaType: mediaType, Digest: digest(content), Size: len(content)}
 		all = append(all, file{d.path(), content, 0o644})
@@ -135,10 +135,10 @@ func (b *build) imageConfig(layerDigest string) imageConfig {
 
 // imageContents returns the root file system: nodectl, the licences, and the folders for volumes.
 func (b *build) imageContents() ([]file, error) {
-	all := folders("etc", "usr", "usr/bin", "usr/share", "usr/share/doc", "usr/share/doc/"+b.name,
+	all := directories("etc", "usr", "usr/bin", "usr/share", "usr/share/doc", "usr/share/doc/"+b.name,
 		"var", "var/backups", "var/lib", "var/log")
 	for _, parent := range []string{"var/backups/", "var/lib/", "var/log/"} {
-		all = append(all, file{parent + "keycustodian", nil, nodeFolder})
+		all = append(all, file{parent + "keycustodian", nil, nodeDirMode})
 	}
 	all = append(all,
 		file{"etc/group", fmt.Appendf(nil, "keycustodian:x:%d:\n", imageUser), 0o644},
@@ -152,10 +152,10 @@ func (b *build) imageContents() ([]file, error) {
 	return all, err
 }
 
-// nodeFolder is the mode of the folders that belong to imageUser. Everything else belongs to root.
-const nodeFolder = os.ModeDir | 0o700
+// nodeDirMode is the mode of the folders that belong to imageUser. Everything else belongs to root.
+const nodeDirMode = os.ModeDir | 0o700
 
-func folders(paths ...string) (all []file) {
+func directories(paths ...string) (all []file) {
 	for _, path := range paths {
 		all = append(all, file{path, nil, os.ModeDir | 0o755})
 	}

@@ -15,31 +15,31 @@ import (
 const (
 	ownLicence = "Apache-2.0"
 	mozilla    = "MPL-2.0"
-	// boring has a licence file only for builds with GOEXPERIMENT=boringcrypto, which ours are not.
-	boring = "src/crypto/internal/boring"
+	// boringDir has a licence file only for builds with GOEXPERIMENT=boringcrypto, which ours are not.
+	boringDir = "src/crypto/internal/boring"
 )
 
-// allowed has the licences whose conditions the packages meet: they ask for their text with the program, and
+// allowedLicences has the licences whose conditions the packages meet: they ask for their text with the program, and
 // MPL-2.0 for a word on where the source is. Read a licence before you add it.
-var allowed = []string{ownLicence, "BSD-1-Clause", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", mozilla}
+var allowedLicences = []string{ownLicence, "BSD-1-Clause", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", mozilla}
 
-// explained has the SHA-256 of licence files with sentences of their own, which were read and add no condition.
-var explained = []string{
+// reviewedHashes has the SHA-256 of licence files with sentences of their own, which were read and add no condition.
+var reviewedHashes = []string{
 	"a9acefe76ede3dc382f2b449f968571f796a3bedc8eb0ef53dd4ef41083f3fd3", // sean-/seed: it has code of Go
 	"d18f6323b71b0b768bb5e9616e36da390fbd39369a81807cca352de4e4e6aa0b", // yaml: which files have which licence
 }
 
 var (
-	licenceFile = regexp.MustCompile(`(?i)^((un)?licen[cs]e|copying)([-_.].*)?$`)
-	noticeFile  = regexp.MustCompile(`(?i)^(notice|copyright|patents)(\.(txt|md))?$`)
-	titleOnly   = regexp.MustCompile(`^\s*(The )?((MIT|ISC|BSD \d-Clause) License( \(MIT\))?)?\s*$`)
-	comment     = regexp.MustCompile(`(?m)(?:^[ \t]*//.*\n)+|(?s:/\*.*?\*/)`)
-	licenceTag  = regexp.MustCompile(`SPDX-License-Identifier:[ \t]*([\w.+() -]*[\w+)])`)
-	claim       = regexp.MustCompile(`(?i)copyright\s+(\(c\)|©|\d{4})|@license|SPDX-License-Identifier`)
+	licenceFile    = regexp.MustCompile(`(?i)^((un)?licen[cs]e|copying)([-_.].*)?$`)
+	noticeFile     = regexp.MustCompile(`(?i)^(notice|copyright|patents)(\.(txt|md))?$`)
+	titleOnly      = regexp.MustCompile(`^\s*(The )?((MIT|ISC|BSD \d-Clause) License( \(MIT\))?)?\s*$`)
+	comment        = regexp.MustCompile(`(?m)(?:^[ \t]*//.*\n)+|(?s:/\*.*?\*/)`)
+	licenceTag     = regexp.MustCompile(`SPDX-License-Identifier:[ \t]*([\w.+() -]*[\w+)])`)
+	copyrightClaim = regexp.MustCompile(`(?i)copyright\s+(\(c\)|©|\d{4})|@license|SPDX-License-Identifier`)
 )
 
-// grants are words by which a comment is found that has a licence of its own, as code that was copied has.
-var grants = []string{
+// grantPhrases are words by which a comment is found that has a licence of its own, as code that was copied has.
+var grantPhrases = []string{
 	"Permission is hereby granted", "Redistribution and use", "Permission to use, copy", "General Public License", "OASIS IPR Policy",
 }
 
@@ -50,15 +50,15 @@ type text struct{ file, content string }
 // missing, unknown or not allowed.
 func (p *part) readLicences() error {
 	var licensed []string
-	for _, folder := range slices.Compact(slices.Sorted(slices.Values(p.folders))) {
-		nearest, err := p.readFrom(folder)
+	for _, dir := range slices.Compact(slices.Sorted(slices.Values(p.dirs))) {
+		nearest, err := p.readUpwards(dir)
 		if err != nil {
 			return err
 		}
 		licensed = append(licensed, nearest)
 	}
 	if !p.own && !slices.Contains(licensed, ".") {
-		p.only = slices.Compact(slices.Sorted(slices.Values(licensed)))
+		p.licensedDirs = slices.Compact(slices.Sorted(slices.Values(licensed)))
 	}
 	for _, file := range slices.Concat(p.sources, p.embedded) {
 		if err := p.readComments(file); err != nil {
@@ -71,51 +71,51 @@ func (p *part) readLicences() error {
 	return nil
 }
 
-// readFrom reads the notices of a folder and of all above it, and the licence of the nearest folder that has one.
+// readUpwards reads the notices of a folder and of all above it, and the licence of the nearest folder that has one.
 // It returns that folder.
-func (p *part) readFrom(start string) (nearest string, err error) {
-	for folder := start; ; folder = filepath.Dir(folder) {
-		if p.own && folder == "." { // the packages have its LICENSE and NOTICE as they are
+func (p *part) readUpwards(start string) (nearest string, err error) {
+	for dir := start; ; dir = filepath.Dir(dir) {
+		if p.own && dir == "." { // the packages have its LICENSE and NOTICE as they are
 			return nearest, p.checkEmbedded(start, nearest)
 		}
-		entries, err := os.ReadDir(filepath.Join(p.dir, folder))
+		entries, err := os.ReadDir(filepath.Join(p.dir, dir))
 		if err != nil {
 			return "", err
 		}
 		for _, entry := range entries {
 			name := entry.Name()
-			switch file := filepath.Join(folder, name); {
-			case entry.IsDir() || filepath.Ext(name) == ".go" || p.path == standardLibrary && folder == boring:
-			case licenceFile.MatchString(name) && (nearest == "" || nearest == folder):
-				nearest, err = folder, p.readFile(file, p.recognise)
+			switch file := filepath.Join(dir, name); {
+			case entry.IsDir() || filepath.Ext(name) == ".go" || p.path == standardLibrary && dir == boringDir:
+			case licenceFile.MatchString(name) && (nearest == "" || nearest == dir):
+				nearest, err = dir, p.readFile(file, p.addLicenceFile)
 			case noticeFile.MatchString(name):
-				err = p.readFile(file, p.keep)
-			case name == "README" && folder != ".":
-				err = p.readFile(file, p.keepGrant)
+				err = p.readFile(file, p.addText)
+			case name == "README" && dir != ".":
+				err = p.readFile(file, p.addIfGrant)
 			}
 			if err != nil {
 				return "", err
 			}
 		}
-		if folder == "." && nearest == "" {
+		if dir == "." && nearest == "" {
 			return "", fmt.Errorf("no licence file covers the folder %q: the module cannot be used", start)
-		} else if folder == "." {
+		} else if dir == "." {
 			return nearest, nil
 		}
 	}
 }
 
 // checkEmbedded refuses a file of others, such as a script or a font of the console, that is embedded without its licence.
-func (p *part) checkEmbedded(folder, licensed string) error {
+func (p *part) checkEmbedded(dir, licensed string) error {
 	for _, file := range p.embedded {
-		if licensed != "" || filepath.Dir(file) != folder {
+		if licensed != "" || filepath.Dir(file) != dir {
 			continue
 		}
 		content, err := os.ReadFile(filepath.Join(p.dir, file))
 		if err != nil {
 			return err
 		}
-		if claim.Match(content) {
+		if copyrightClaim.Match(content) {
 			return fmt.Errorf("%s is embedded, and names a copyright or a licence: put it in a folder of its own, with its LICENSE", file)
 		}
 	}
@@ -138,7 +138,7 @@ func (p *part) readFile(file string, use func(text) error) error {
 func (p *part) readComments(file string) error {
 	return p.readFile(file, func(t text) error {
 		for _, tag := range licenceTag.FindAllStringSubmatch(t.content, -1) {
-			if err := p.allow(file, tag[1]); err != nil {
+			if err := p.addLicenceID(file, tag[1]); err != nil {
 				return err
 			}
 		}
@@ -146,7 +146,7 @@ func (p *part) readComments(file string) error {
 			return nil
 		}
 		for _, c := range comment.FindAllString(t.content, -1) {
-			if err := p.keepGrant(text{file, c}); err != nil {
+			if err := p.addIfGrant(text{file, c}); err != nil {
 				return err
 			}
 		}
@@ -155,52 +155,52 @@ func (p *part) readComments(file string) error {
 }
 
 func hasGrant(content string) bool {
-	return slices.ContainsFunc(grants, func(words string) bool { return strings.Contains(content, words) })
+	return slices.ContainsFunc(grantPhrases, func(words string) bool { return strings.Contains(content, words) })
 }
 
-// keepGrant keeps a text if it has a licence. Some short permissions have no identifier, and are only kept.
-func (p *part) keepGrant(t text) error {
+// addIfGrant keeps a text if it has a licence. Some short permissions have no identifier, and are only kept.
+func (p *part) addIfGrant(t text) error {
 	if !hasGrant(t.content) {
 		return nil
 	}
-	return p.keepLicence(t, licensecheck.Scan([]byte(t.content)))
+	return p.addLicenceText(t, licensecheck.Scan([]byte(t.content)))
 }
 
-// recognise keeps a licence file. Any text beside known licences and a title could be a further condition.
-func (p *part) recognise(t text) error {
+// addLicenceFile keeps a licence file. Any text beside known licences and a title could be a further condition.
+func (p *part) addLicenceFile(t text) error {
 	found := licensecheck.Scan([]byte(t.content))
 	if len(found.Match) == 0 {
 		return fmt.Errorf("%s is an unknown licence: the module cannot be used", t.file)
 	}
-	if err := p.keepLicence(t, found); err != nil {
+	if err := p.addLicenceText(t, found); err != nil {
 		return err
 	}
 	rest := t.content
 	for _, match := range slices.Backward(found.Match) {
 		rest = rest[:match.Start] + rest[match.End:]
 	}
-	if sum := fmt.Sprintf("%x", sha256.Sum256([]byte(t.content))); !titleOnly.MatchString(rest) && !slices.Contains(explained, sum) {
+	if sum := fmt.Sprintf("%x", sha256.Sum256([]byte(t.content))); !titleOnly.MatchString(rest) && !slices.Contains(reviewedHashes, sum) {
 		return fmt.Errorf("%s has unknown text, %.200q: if that adds no condition, list %s in packaging/licences.go", t.file, strings.TrimSpace(rest), sum)
 	}
 	return nil
 }
 
-func (p *part) keepLicence(t text, found licensecheck.Coverage) error {
+func (p *part) addLicenceText(t text, found licensecheck.Coverage) error {
 	for _, match := range found.Match {
-		if err := p.allow(t.file, match.ID); err != nil {
+		if err := p.addLicenceID(t.file, match.ID); err != nil {
 			return err
 		}
 	}
-	return p.keep(t)
+	return p.addText(t)
 }
 
-func (p *part) keep(t text) error {
+func (p *part) addText(t text) error {
 	p.texts = append(p.texts, t)
 	return nil
 }
 
-func (p *part) allow(file, licence string) error {
-	if !slices.Contains(allowed, licence) {
+func (p *part) addLicenceID(file, licence string) error {
+	if !slices.Contains(allowedLicences, licence) {
 		return fmt.Errorf("%s has the licence %s, which is not allowed: packaging/licences.go lists those that are", file, licence)
 	}
 	p.licences = append(p.licences, licence)

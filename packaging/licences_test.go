@@ -78,7 +78,7 @@ func TestSBOMHasLicences(t *testing.T) {
 	if err := os.WriteFile(b.program("nodectl"), goProgram(t), 0o755); err != nil {
 		t.Fatal(err)
 	}
-	if err := b.writeModules(b.dir); err != nil {
+	if err := b.writeSBOM(b.dir); err != nil {
 		t.Fatal(err)
 	}
 	content, err := os.ReadFile(b.program(b.fileName() + ".cdx.json"))

@@ -24,7 +24,7 @@ func main() {
 	flag.Parse()
 	var err error
 	if *program != "" {
-		err = packGiven(*out, *program, *version, *image)
+		err = packPrebuilt(*out, *program, *version, *image)
 	} else {
 		err = packAll(*out)
 	}
@@ -83,8 +83,8 @@ func packAll(out string) error {
 	return writeSums(out)
 }
 
-// packGiven makes packages for tests of installations. They have no licences of others: the program may be of any commit.
-func packGiven(out, program, version string, image bool) error {
+// packPrebuilt makes packages for tests of installations. They have no licences of others: the program may be of any commit.
+func packPrebuilt(out, program, version string, image bool) error {
 	work, err := os.MkdirTemp("", "packaging")
 	if err != nil {
 		return err
@@ -106,7 +106,7 @@ func packGiven(out, program, version string, image bool) error {
 	}
 	hardware := b // only by its name and its relations
 	hardware.name, hardware.hardware = "keycustodian-hardware", true
-	return errors.Join(b.write(out, "deb", ""), hardware.write(out, "deb", ""), b.writeArchive(out, ""))
+	return errors.Join(b.writePackage(out, "deb", ""), hardware.writePackage(out, "deb", ""), b.writeArchive(out, ""))
 }
 
 // writeSums writes the checksums of all files, as sha256sum reads them.

@@ -11,8 +11,8 @@ import (
 	cdx "github.com/CycloneDX/cyclonedx-go"
 )
 
-// writeModules writes the parts of a build with their versions and licences as CycloneDX (an SBOM).
-func (b *build) writeModules(out string) error {
+// writeSBOM writes the parts of a build with their versions and licences as CycloneDX (an SBOM).
+func (b *build) writeSBOM(out string) error {
 	info, err := buildinfo.ReadFile(b.program("nodectl"))
 	if err != nil {
 		return err
@@ -37,12 +37,12 @@ func (b *build) writeModules(out string) error {
 
 func component(p *part) cdx.Component {
 	url := "pkg:golang/" + p.path + "@" + strings.ReplaceAll(p.version, "+", "%2B")
-	if len(p.only) == 1 { // a package URL has room for one subpath
-		url += "#" + p.only[0]
+	if len(p.licensedDirs) == 1 { // a package URL has room for one subpath
+		url += "#" + p.licensedDirs[0]
 	}
 	return cdx.Component{
 		BOMRef: url, Type: cdx.ComponentTypeLibrary, Name: p.path, Version: p.version, PackageURL: url,
-		Description: p.extent(), Licenses: licenceChoices(p.licences),
+		Description: p.scopeNote(), Licenses: licenceChoices(p.licences),
 	}
 }
 

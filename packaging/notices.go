@@ -19,10 +19,10 @@ func notices(parts []*part, shorten func(content string) string) []byte {
 	for _, p := range parts {
 		out = fmt.Appendf(out, "  %s: %s\n", p.title(), strings.Join(p.licences, ", "))
 	}
-	given := map[string]string{}
+	firstSeen := map[string]string{}
 	for _, p := range parts {
 		out = fmt.Appendf(out, "\n%s\n%s\n", strings.Repeat("=", 78), p.title())
-		for _, remark := range []string{p.extent(), p.source()} {
+		for _, remark := range []string{p.scopeNote(), p.sourceNote()} {
 			if remark != "" {
 				out = fmt.Appendf(out, "\n%s\n", remark)
 			}
@@ -32,10 +32,10 @@ func notices(parts []*part, shorten func(content string) string) []byte {
 			if shorten != nil {
 				content = shorten(content)
 			}
-			if first := given[content]; first != "" {
+			if first := firstSeen[content]; first != "" {
 				content = "The same text as " + first + ", above."
 			} else {
-				given[content] = t.file + " of " + p.title()
+				firstSeen[content] = t.file + " of " + p.title()
 			}
 			out = fmt.Appendf(out, "\n---- %s\n\n%s\n", t.file, content)
 		}
@@ -50,16 +50,16 @@ func (p *part) title() string {
 	return strings.TrimSpace(p.path + " " + p.version)
 }
 
-// extent says what is used of a module, if the licence at its root applies to none of that.
-func (p *part) extent() string {
-	if len(p.only) == 0 {
+// scopeNote says what is used of a module, if the licence at its root applies to none of that.
+func (p *part) scopeNote() string {
+	if len(p.licensedDirs) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("Of this module only %s (%s) is used, which has a licence of its own.", strings.Join(p.only, ", "), strings.Join(p.licences, ", "))
+	return fmt.Sprintf("Of this module only %s (%s) is used, which has a licence of its own.", strings.Join(p.licensedDirs, ", "), strings.Join(p.licences, ", "))
 }
 
-// source says where the source of a part is, if its licence asks for that (MPL-2.0, section 3.2).
-func (p *part) source() string {
+// sourceNote says where the source of a part is, if its licence asks for that (MPL-2.0, section 3.2).
+func (p *part) sourceNote() string {
 	if !slices.Contains(p.licences, mozilla) || p.own {
 		return ""
 	}

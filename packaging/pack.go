@@ -20,9 +20,9 @@ const homepage = "https://github.com/keycustodian/keycustodian"
 
 // pack writes all that is made of a build.
 func (b *build) pack(out, generated string) error {
-	err := b.writeModules(out)
+	err := b.writeSBOM(out)
 	if b.system == "linux" {
-		err = errors.Join(err, b.write(out, "deb", generated), b.write(out, "rpm", generated))
+		err = errors.Join(err, b.writePackage(out, "deb", generated), b.writePackage(out, "rpm", generated))
 	}
 	if !b.hardware {
 		err = errors.Join(err, b.writeArchive(out, generated))
@@ -33,8 +33,8 @@ func (b *build) pack(out, generated string) error {
 	return err
 }
 
-// write writes a package for a package manager.
-func (b *build) write(out, format, generated string) error {
+// writePackage writes a package for a package manager.
+func (b *build) writePackage(out, format, generated string) error {
 	info := nfpm.WithDefaults(&nfpm.Info{
 		Name: b.name, Arch: b.arch, Platform: "linux", Version: b.version, VersionSchema: "none", Release: revision, MTime: b.time,
 		Section: "admin", Priority: "optional", License: licenceOf(b.parts),
@@ -46,7 +46,7 @@ func (b *build) write(out, format, generated string) error {
 	}
 	info.RPM.BuildHost = "localhost" // else the name of this machine
 	info.RPM.Summary = "replicated cluster that keeps private keys in HSMs"
-	if err := b.relations(info, format); err != nil {
+	if err := b.setRelations(info, format); err != nil {
 		return err
 	}
 	stage, err := os.MkdirTemp("", "package")
@@ -85,15 +85,15 @@ func (b *build) write(out, format, generated string) error {
 	return create(filepath.Join(out, packager.ConventionalFileName(info)), func(w io.Writer) error { return packager.Package(info, w) })
 }
 
-// relations names the packages that are needed, and the one that this one takes the place of.
-func (b *build) relations(info *nfpm.Info, format string) error {
+// setRelations names the packages that are needed, and the one that this one takes the place of.
+func (b *build) setRelations(info *nfpm.Info, format string) error {
 	other := "keycustodian-hardware"
 	if b.hardware {
 		other = "keycustodian"
 		info.Provides = []string{"keycustodian"}
 	}
 	info.Conflicts, info.Replaces = []string{other}, []string{other}
-	library, err := glibc(b.program("nodectl"))
+	library, err := minGlibcVersion(b.program("nodectl"))
 	if err != nil {
 		return err
 	}
@@ -153,7 +153,7 @@ func (b *build) writeTar(w io.Writer, prefix string, all []file) error {
 		if f.mode.IsDir() {
 			header.Typeflag, header.Name = tar.TypeDir, header.Name+"/"
 		}
-		if f.mode == nodeFolder {
+		if f.mode == nodeDirMode {
 			header.Uid, header.Gid, header.Uname, header.Gname = imageUser, imageUser, "", ""
 		}
 		if err := archive.WriteHeader(header); err != nil {

@@ -22,14 +22,14 @@ type part struct {
 	path, version string
 	dir           string
 	own           bool     // it is the module of the programs
-	folders       []string // those with files that are in the programs, relative to dir
+	dirs          []string // those with files that are in the programs, relative to dir
 	sources       []string // the files that are compiled, relative to dir
 	embedded      []string // the files that are embedded, relative to dir
 
 	// readLicences sets these.
-	licences []string // SPDX identifiers, in order
-	texts    []text
-	only     []string // the folders with a licence of their own, if nothing else of the module is used
+	licences     []string // SPDX identifiers, in order
+	texts        []text
+	licensedDirs []string // the folders with a licence of their own, if nothing else of the module is used
 }
 
 // listedPackage is what `go list` says of a package.
@@ -83,31 +83,31 @@ func linkedParts(goCommand func(args ...string) *exec.Cmd, flagsAndPrograms ...s
 		}
 	}
 	var parts []*part
-	var failed error
+	var licenceErr error
 	for _, path := range slices.Sorted(maps.Keys(byPath)) {
 		p := byPath[path]
 		if err := p.readLicences(); err != nil {
-			failed = errors.Join(failed, fmt.Errorf("%s: %w", path, err))
+			licenceErr = errors.Join(licenceErr, fmt.Errorf("%s: %w", path, err))
 		} else if !p.own || len(p.texts) > 0 {
 			parts = append(parts, p)
 		}
 	}
-	return parts, failed
+	return parts, licenceErr
 }
 
 // add records the files of a package.
 func (p *part) add(listed *listedPackage) error {
-	folder, err := filepath.Rel(p.dir, listed.Dir)
+	dir, err := filepath.Rel(p.dir, listed.Dir)
 	if err != nil {
 		return err
 	}
-	p.folders = append(p.folders, folder)
+	p.dirs = append(p.dirs, dir)
 	for _, name := range slices.Concat(listed.GoFiles, listed.CgoFiles, listed.CFiles, listed.HFiles, listed.SFiles) {
-		p.sources = append(p.sources, filepath.Join(folder, name))
+		p.sources = append(p.sources, filepath.Join(dir, name))
 	}
 	for _, name := range listed.EmbedFiles {
-		p.embedded = append(p.embedded, filepath.Join(folder, name))
-		p.folders = append(p.folders, filepath.Dir(filepath.Join(folder, name)))
+		p.embedded = append(p.embedded, filepath.Join(dir, name))
+		p.dirs = append(p.dirs, filepath.Dir(filepath.Join(dir, name)))
 	}
 	return nil
 }

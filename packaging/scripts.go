@@ -9,7 +9,7 @@ import (
 
 // addScripts gives a package the scripts of its format, and writes them into a folder. Each begins with the functions of all
 // packages and those of its format: a script may run while no file of its package is there.
-func addScripts(info *nfpm.Info, format, folder string) error {
+func addScripts(info *nfpm.Info, format, dir string) error {
 	scripts := map[string]*string{"postinst": &info.Scripts.PostInstall, "prerm": &info.Scripts.PreRemove, "postrm": &info.Scripts.PostRemove}
 	if format == "rpm" {
 		scripts = map[string]*string{
@@ -25,7 +25,7 @@ func addScripts(info *nfpm.Info, format, folder string) error {
 			}
 			script = append(append(script, content...), '\n')
 		}
-		*path = filepath.Join(folder, name)
+		*path = filepath.Join(dir, name)
 		if err := os.WriteFile(*path, script, 0o600); err != nil {
 			return err
 		}

@@ -16,14 +16,14 @@ func localSigner() *signer {
 }
 
 // issued makes a certificate for the signer's own key.
-func issued(t *testing.T, f issuing, issuer *x509.Certificate, request x509.CertificateRequest, validFor time.Duration) (*x509.Certificate, error) {
+func issued(t *testing.T, f issueFlags, issuer *x509.Certificate, request x509.CertificateRequest, validFor time.Duration) (*x509.Certificate, error) {
 	key := localSigner()
 	request.PublicKey = key.public
-	build, err := f.maker(issuer, &request, validFor)
+	build, err := f.builder(issuer, &request, validFor)
 	if err != nil {
 		return nil, err
 	}
-	d, _, err := draftFor(t.Context(), "-", key, build)
+	d, _, err := loadOrCreateDraft(t.Context(), "-", key, build)
 	if err != nil {
 		return nil, err
 	}
@@ -35,19 +35,19 @@ func issued(t *testing.T, f issuing, issuer *x509.Certificate, request x509.Cert
 }
 
 func TestARequestGetsNoMoreThanTheFlagsGive(t *testing.T) {
-	root, err := issued(t, issuing{names: names{subject: "root"}, ca: true, pathLength: 1}, nil, x509.CertificateRequest{}, 10*time.Hour)
+	root, err := issued(t, issueFlags{nameFlags: nameFlags{subject: "root"}, ca: true, pathLength: 1}, nil, x509.CertificateRequest{}, 10*time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
 	greedy := x509.CertificateRequest{RawSubject: root.RawSubject, Extensions: append(sketch("dns:a").ExtraExtensions, root.Extensions...)}
-	if c, err := issued(t, issuing{}, root, greedy, time.Hour); err != nil || c.IsCA || c.KeyUsage != x509.KeyUsageDigitalSignature || c.DNSNames[0] != "a" {
+	if c, err := issued(t, issueFlags{}, root, greedy, time.Hour); err != nil || c.IsCA || c.KeyUsage != x509.KeyUsageDigitalSignature || c.DNSNames[0] != "a" {
 		t.Errorf("%+v, %v", c, err)
 	}
-	if _, err := issued(t, issuing{}, root, greedy, 11*time.Hour); err == nil {
+	if _, err := issued(t, issueFlags{}, root, greedy, 11*time.Hour); err == nil {
 		t.Error("it outlasts its issuer")
 	}
 	for length, allowed := range map[int]bool{-1: false, 0: true, 1: false} {
-		if _, err := issued(t, issuing{ca: true, pathLength: length}, root, greedy, time.Hour); (err == nil) != allowed {
+		if _, err := issued(t, issueFlags{ca: true, pathLength: length}, root, greedy, time.Hour); (err == nil) != allowed {
 			t.Errorf("path length %d: %v", length, err)
 		}
 	}
@@ -57,13 +57,13 @@ func TestADraftIsOnlyForTheSameBytes(t *testing.T) {
 	key, out := localSigner(), filepath.Join(t.TempDir(), "out.crt")
 	next := func(subject string) (draft, error) {
 		t.Helper()
-		build, err := (&issuing{names: names{subject: subject}}).maker(nil, &x509.CertificateRequest{PublicKey: key.public}, time.Hour)
+		build, err := (&issueFlags{nameFlags: nameFlags{subject: subject}}).builder(nil, &x509.CertificateRequest{PublicKey: key.public}, time.Hour)
 		if err != nil {
 			t.Fatal(err)
 		}
-		d, _, err := draftFor(t.Context(), out, key, build)
+		d, _, err := loadOrCreateDraft(t.Context(), out, key, build)
 		if err == nil {
-			err = d.keep(out)
+			err = d.save(out)
 		}
 		return d, err
 	}

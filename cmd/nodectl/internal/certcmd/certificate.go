@@ -23,10 +23,10 @@ import (
 // Command returns nodectl key certificate.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("certificate", "a key's certificates: store, show, sign",
-		a.WithRequestIDFlag(set(a)), show(a), a.WithApprovalFlags(sign(a)), a.WithApprovalFlags(rollover(a)), a.WithRequestIDFlag(remove(a)))
+		a.WithRequestIDFlag(setCommand(a)), showCommand(a), a.WithApprovalFlags(signCommand(a)), a.WithApprovalFlags(rolloverCommand(a)), a.WithRequestIDFlag(removeCommand(a)))
 }
 
-func set(a *cli.App) *cobra.Command {
+func setCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "set NAME FILE...", Short: "store the certificate chain of a key", Args: cobra.MinimumNArgs(2),
 		Long: `Stores a certificate and its issuers with the version of the key that it is for,
@@ -60,7 +60,7 @@ that still have its former certificate.`,
 					a.Infof("warning: a certificate of the chain has expired")
 				}
 				PrintChainWarnings(a, chain)
-				warnOfFormerChains(ctx, s, chain[0])
+				warnOfStaleChains(ctx, s, chain[0])
 				return a.ReportSuccess(key, "%s has the certificate of %s and %s, until %s",
 					ref, certs.QuotedSubject(chain[0]), words.Count(len(chain)-1, "issuer"), words.Time(expires))
 			})
@@ -70,19 +70,19 @@ that still have its former certificate.`,
 
 // PrintChainWarnings says why verifiers may refuse a chain that is stored.
 func PrintChainWarnings(a *cli.App, chain certs.Chain) {
-	for _, fault := range faultsOf(chain) {
-		a.Infof("warning: the chain may not verify: %v", fault)
+	for _, problem := range chainProblems(chain) {
+		a.Infof("warning: the chain may not verify: %v", problem)
 	}
 }
 
-func faultsOf(chain certs.Chain) []error {
-	faults := chain.Problems(time.Now())
+func chainProblems(chain certs.Chain) []error {
+	problems := chain.Problems(time.Now())
 	for i := 1; i < len(chain); i++ {
-		if _, err := limitNames(chain[i], chain[:i]); err != nil {
-			faults = append(faults, fmt.Errorf("the certificate of %s %w", certs.Describe(chain[i]), err))
+		if _, err := checkNameConstraints(chain[i], chain[:i]); err != nil {
+			problems = append(problems, fmt.Errorf("the certificate of %s %w", certs.Describe(chain[i]), err))
 		}
 	}
-	return faults
+	return problems
 }
 
 // ReadCertificates reads all certificates of some files.
@@ -116,7 +116,7 @@ func chainFor(ctx context.Context, s *cli.Session, ref string, all []*x509.Certi
 		return "", nil, err
 	}
 	if named.Public == nil {
-		return "", nil, errNoPair(key)
+		return "", nil, errNotKeyPair(key)
 	}
 	if strings.Contains(ref, "@") {
 		key.Versions = []api.KeyVersion{named}
@@ -135,12 +135,12 @@ func chainFor(ctx context.Context, s *cli.Session, ref string, all []*x509.Certi
 	return "", nil, cli.WithHint("compare nodectl key public "+ref+" with openssl x509 -pubkey -noout", fmt.Errorf("%s: %w", ref, err))
 }
 
-func errNoPair(key api.Key) error {
+func errNotKeyPair(key api.Key) error {
 	return cli.WithHint("name an RSA, ECDSA or Ed25519 key", fmt.Errorf("key %s is of type %s: only a key pair has a certificate", key.Name, key.Type))
 }
 
-func show(a *cli.App) *cobra.Command {
-	var inWords bool
+func showCommand(a *cli.App) *cobra.Command {
+	var asText bool
 	c := &cobra.Command{
 		Use: "show NAME", Short: "print the certificate chain of a key as PEM", Args: cobra.ExactArgs(1),
 		Example: "  nodectl key certificate show web/www > fullchain.pem\n  nodectl key certificate show ca/root@1 --text",
@@ -149,11 +149,11 @@ func show(a *cli.App) *cobra.Command {
 				return err
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				found, chain, err := storedChain(ctx, s, args[0])
+				found, chain, err := fetchChain(ctx, s, args[0])
 				if err != nil {
 					return err
 				}
-				if !inWords && a.Output != "json" {
+				if !asText && a.Output != "json" {
 					_, err := a.Out.Write(certs.EncodePEM(found.Chain))
 					return err
 				}
@@ -165,12 +165,12 @@ func show(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	c.Flags().BoolVar(&inWords, "text", false, "say in words what each certificate has")
+	c.Flags().BoolVar(&asText, "text", false, "say in words what each certificate has")
 	return c
 }
 
-// storedChain fetches the chain of a version, and checks that it is for that version's public key.
-func storedChain(ctx context.Context, s *cli.Session, ref string) (found api.Certificate, _ certs.Chain, err error) {
+// fetchChain fetches the chain of a version, and checks that it is for that version's public key.
+func fetchChain(ctx context.Context, s *cli.Session, ref string) (found api.Certificate, _ certs.Chain, err error) {
 	if err := s.Call(ctx, api.KeyCertificateShow, api.KeyQuery{Key: ref}, &found); err != nil {
 		return found, nil, err
 	}
@@ -197,7 +197,7 @@ func describe(w io.Writer, label string, signed []byte) {
 	}
 }
 
-func remove(a *cli.App) *cobra.Command {
+func removeCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "remove NAME", Short: "remove the certificate chain of a key's newest version, or of NAME@2", Args: cobra.ExactArgs(1),
 		Example: "  nodectl key certificate remove web/www@1",

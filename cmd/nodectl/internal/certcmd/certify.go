@@ -19,31 +19,31 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// holds reports whether a certificate is for this key.
-func (k *signer) holds(c *x509.Certificate) bool {
+// isKeyOf reports whether a certificate is for this key.
+func (k *signer) isKeyOf(c *x509.Certificate) bool {
 	return bytes.Equal(c.RawSubjectPublicKeyInfo, k.version.Public)
 }
 
 // certify checks a certificate against the key's chain and the file out, signs it, and has write store it in out.
 func (k *signer) certify(
-	ctx context.Context, a *cli.App, out string, chain certs.Chain, build maker, write func(der []byte) error,
+	ctx context.Context, a *cli.App, out string, chain certs.Chain, build buildFunc, write func(der []byte) error,
 ) (*x509.Certificate, error) {
 	var next *x509.Certificate
 	der, err := k.signDraft(ctx, a, out, build, func(signed []byte) error {
-		warnings, err := checkLimits(signed, chain)
+		warnings, err := checkConstraints(signed, chain)
 		if err != nil {
 			return err
 		}
 		if next, err = parseUnsigned(signed); err != nil {
 			return err
 		}
-		losses, _, err := checkReplaced(ctx, out, next, chain)
-		(&holder{warnings: append(warnings, losses...)}).warn(a)
+		losses, _, err := checkOverwrite(ctx, out, next, chain)
+		(&identity{warnings: append(warnings, losses...)}).printWarnings(a)
 		return err
 	})
 	var keys []byte
 	if err == nil { // approvals may have taken hours
-		_, keys, err = checkReplaced(ctx, out, next, chain)
+		_, keys, err = checkOverwrite(ctx, out, next, chain)
 	}
 	if err == nil && keys != nil {
 		err = saveKeys(a, out, keys)
@@ -73,13 +73,13 @@ func saveKeys(a *cli.App, out string, keys []byte) error {
 	return nil
 }
 
-// checkReplaced lets next replace a file with one certificate, which may have those of the issuer's chain beside it.
+// checkOverwrite lets next replace a file with one certificate, which may have those of the issuer's chain beside it.
 // If next renews that certificate, the file may also have its former issuers, and private keys, which must be saved.
-func checkReplaced(
+func checkOverwrite(
 	ctx context.Context, out string, next *x509.Certificate, chain certs.Chain,
 ) (warnings []string, keys []byte, _ error) {
 	renewed := func(c *x509.Certificate) bool { return bytes.Equal(c.RawSubject, next.RawSubject) }
-	all, keys, err := replaceable(ctx, out, "certificate", certs.ParseCertificate, renewed)
+	all, keys, err := readReplaceable(ctx, out, "certificate", certs.ParseCertificate, renewed)
 	if len(all) == 0 {
 		return nil, nil, err
 	}
@@ -105,13 +105,13 @@ func checkReplaced(
 	return warnings, keys, nil
 }
 
-// replaceable returns the certificates or requests in an output file, or none if the file is missing or empty.
+// readReplaceable returns the certificates or requests in an output file, or none if the file is missing or empty.
 // If renewed is set and accepts the first, it also returns the private keys and their parameters, as PEM. It refuses
 // any other content, such as a CRL.
-func replaceable[T x509.Certificate | x509.CertificateRequest](
+func readReplaceable[T x509.Certificate | x509.CertificateRequest](
 	ctx context.Context, out, kind string, parse func(der []byte) (*T, error), renewed func(*T) bool,
 ) (all []*T, keys []byte, _ error) {
-	if !takesDraft(out) {
+	if !isFileOutput(out) {
 		return nil, nil, nil
 	}
 	content, err := cli.ReadFile(ctx, out, certs.MaxFile, "give another --out")
@@ -123,7 +123,7 @@ func replaceable[T x509.Certificate | x509.CertificateRequest](
 	if found, err := parse(content); err == nil {
 		return []*T{found}, nil, nil
 	}
-	begun := bytes.Count(content, []byte("-----BEGIN")) // this counts damaged blocks too
+	beginLines := bytes.Count(content, []byte("-----BEGIN")) // this counts damaged blocks too
 	file, err := textfile.Blocks(content)
 	known := 0
 	for _, block := range file.Blocks {
@@ -136,7 +136,7 @@ func replaceable[T x509.Certificate | x509.CertificateRequest](
 	if renewed == nil || len(all) == 0 || !renewed(all[0]) {
 		known = len(all)
 	}
-	if err != nil || known < max(1, begun, len(file.Blocks)) {
+	if err != nil || known < max(1, beginLines, len(file.Blocks)) {
 		return nil, nil, cli.WithHint("give another --out",
 			fmt.Errorf("%s is not replaced: it has something other than a %s (%s)",
 				out, kind, cmp.Or(file.DescribeTypes(), "no PEM")))

@@ -20,31 +20,31 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// revoking has the flags that say what is in a CRL.
-type revoking struct {
+// crlFlags has the flags that say what is in a CRL.
+type crlFlags struct {
 	from, reason    string
 	merged, revoked []string
-	everyFrom       recorded
-	imports         bool // import-ca has its own flag for a first CRL
+	allFrom         recordingFlag
+	forImport       bool // import-ca has its own flag for a first CRL
 }
 
-// recorded is a flag that keeps every value that it was given.
-type recorded struct {
+// recordingFlag is a flag that keeps every value that it was given.
+type recordingFlag struct {
 	pflag.Value
 	values []string
 }
 
-func (r *recorded) Set(value string) error {
+func (r *recordingFlag) Set(value string) error {
 	r.values = append(r.values, value)
 	return r.Value.Set(value)
 }
 
-func (f *revoking) add(c *cobra.Command) {
+func (f *crlFlags) register(c *cobra.Command) {
 	flags := c.Flags()
 	flags.StringVar(&f.from, "from", "",
 		"with --crl: `FILE` with the former CRL or openssl's index.txt, whose entries stay")
 	from := flags.Lookup("from")
-	f.everyFrom.Value, from.Value = from.Value, &f.everyFrom
+	f.allFrom.Value, from.Value = from.Value, &f.allFrom
 	flags.StringArrayVar(&f.merged, "merge", nil,
 		"with --crl: `FILE` with another CRL or index.txt of this CA, whose entries are added; repeatable")
 	flags.StringArrayVar(&f.revoked, "revoke", nil,
@@ -56,21 +56,21 @@ func (f *revoking) add(c *cobra.Command) {
 // Revocations is the checked content of the next CRL of a CA.
 type Revocations struct {
 	*crl.Builder
-	issuer   *x509.Certificate
-	versions []api.KeyVersion // of the CA's key
-	given    []*crl.List
-	out      string
-	replaced []byte // what was in out
+	issuer    *x509.Certificate
+	versions  []api.KeyVersion // of the CA's key
+	inputs    []*crl.List
+	out       string
+	oldOutput []byte // what was in out
 }
 
 // ReadRevocations reads CRLs and index.txt files, and checks that the file out may be replaced. It asks no node.
 func ReadRevocations(
 	ctx context.Context, a *cli.App, issuer *x509.Certificate, files []string, out string,
 ) (*Revocations, error) {
-	return (&revoking{merged: files, imports: true}).read(ctx, a, certs.Chain{issuer}, nil, out)
+	return (&crlFlags{merged: files, forImport: true}).read(ctx, a, certs.Chain{issuer}, nil, out)
 }
 
-func (f *revoking) read(
+func (f *crlFlags) read(
 	ctx context.Context, a *cli.App, chain certs.Chain, versions []api.KeyVersion, out string,
 ) (*Revocations, error) {
 	reason, err := crl.ParseReason(f.reason)
@@ -78,31 +78,31 @@ func (f *revoking) read(
 		return nil, cli.UsageErrorf("--revoke-reason: %v", err)
 	}
 	r := &Revocations{issuer: chain[0], versions: versions, out: out}
-	for _, path := range f.everyFrom.values {
+	for _, path := range f.allFrom.values {
 		if path != "" && path != f.from && !slices.Contains(f.merged, path) {
 			a.Infof("warning: only the last --from is read: give --merge %s to keep its revocations", path)
 		}
 	}
 	for _, path := range append([]string{f.from}, f.merged...) {
-		found, err := r.readFormer(ctx, a, path)
+		found, err := r.readLists(ctx, a, path)
 		if err != nil {
 			return nil, err
 		}
-		r.given = append(r.given, found...)
+		r.inputs = append(r.inputs, found...)
 	}
 	var revoked []*x509.Certificate
-	for _, which := range f.revoked {
-		found, err := toRevoke(ctx, a, which, chain)
+	for _, arg := range f.revoked {
+		found, err := resolveRevokeArg(ctx, a, arg, chain)
 		if err != nil {
 			return nil, err
 		}
 		revoked = append(revoked, found...)
 	}
-	lists, err := r.withReplaced(ctx, a, slices.Clone(r.given), revoked)
+	lists, err := r.addOutputCRL(ctx, a, slices.Clone(r.inputs), revoked)
 	if err != nil {
 		return nil, err
 	}
-	if len(lists) == 0 && !f.imports {
+	if len(lists) == 0 && !f.forImport {
 		a.Infof("warning: no former CRL is given: unless this is the CA's first, --from keeps its revocations")
 	}
 	if r.Builder, err = crl.Merge(r.issuer, lists); err != nil {
@@ -129,8 +129,8 @@ func (f *revoking) read(
 	return r, nil
 }
 
-// readFormer returns the CA's lists in a file.
-func (r *Revocations) readFormer(ctx context.Context, a *cli.App, path string) (own []*crl.List, _ error) {
+// readLists returns the CA's lists in a file.
+func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (own []*crl.List, _ error) {
 	const hint = "give the last CRL of this key, in PEM or DER, or openssl's index.txt"
 	if path == "" { // a script's variable before the first CRL
 		return nil, nil
@@ -144,7 +144,7 @@ func (r *Revocations) readFormer(ctx context.Context, a *cli.App, path string) (
 		return nil, cli.WithHint(hint, fmt.Errorf("%s: %w", path, err))
 	}
 	for i, l := range lists {
-		if !hasIssuersName(r.issuer) && l.HasIndexEntry(r.issuer) {
+		if !isSelfIssued(r.issuer) && l.HasIndexEntry(r.issuer) {
 			return nil, cli.WithHint(hint, fmt.Errorf("%s is the index of the CA above: it lists this CA", path))
 		} else if l.Raw == nil {
 			a.Infof("note: %s is an index.txt, which has no signature and no CRL number: it is taken as this CA's", path)
@@ -166,7 +166,7 @@ func (r *Revocations) readFormer(ctx context.Context, a *cli.App, path string) (
 // checkSigner accepts a CRL of the CA's key, and one of another version of the key under the same name.
 func (r *Revocations) checkSigner(l *crl.List) error {
 	err := certs.CheckSignature(l.Raw, r.issuer.PublicKey)
-	l.OtherKey = err != nil && r.hasName(l) && r.versionOf(l) != 0
+	l.OtherKey = err != nil && r.hasIssuerName(l) && r.versionOf(l) != 0
 	if err != nil && !l.OtherKey {
 		return fmt.Errorf("this key has not signed it: %w; its issuer has the %s",
 			err, certnames.Name{Kind: certnames.Directory, Value: string(l.Issuer)})
@@ -184,7 +184,7 @@ func (r *Revocations) versionOf(l *crl.List) uint32 {
 	return 0
 }
 
-func (r *Revocations) hasName(l *crl.List) bool {
+func (r *Revocations) hasIssuerName(l *crl.List) bool {
 	return certnames.EqualDN(l.Issuer, r.issuer.RawSubject)
 }
 
@@ -192,19 +192,19 @@ func (r *Revocations) hasName(l *crl.List) bool {
 func (r *Revocations) warnOfOtherVersions(ctx context.Context, s *cli.Session, key *signer) {
 	for _, v := range key.otherCertified() {
 		ref := fmt.Sprintf("%s@%d", key.key.Name, v.Number)
-		_, chain, err := storedChain(ctx, s, ref)
+		_, chain, err := fetchChain(ctx, s, ref)
 		signed := func(l *crl.List) bool { return certs.CheckSignature(l.Raw, chain[0].PublicKey) == nil }
 		if err == nil && certnames.EqualDN(chain[0].RawSubject, r.issuer.RawSubject) &&
-			time.Now().Before(chain[0].NotAfter) && !slices.ContainsFunc(r.given, signed) {
+			time.Now().Before(chain[0].NotAfter) && !slices.ContainsFunc(r.inputs, signed) {
 			s.App.Infof("warning: %s has the same CA name, and certtool keeps only the newest CRL of a name: "+
 				"give that version's CRL as --merge, or certtool accepts what it revokes", ref)
 		}
 	}
 }
 
-// readOut returns nothing if no file would be replaced.
-func (r *Revocations) readOut(ctx context.Context) ([]byte, error) {
-	if !takesDraft(r.out) {
+// readOutput returns nothing if no file would be replaced.
+func (r *Revocations) readOutput(ctx context.Context) ([]byte, error) {
+	if !isFileOutput(r.out) {
 		return nil, nil
 	}
 	content, err := cli.ReadFile(ctx, r.out, crl.MaxFile, "give another --out")
@@ -214,19 +214,19 @@ func (r *Revocations) readOut(ctx context.Context) ([]byte, error) {
 	return content, err
 }
 
-// withReplaced adds the CRL in the output file to lists, so that its number, times and extensions count too.
+// addOutputCRL adds the CRL in the output file to lists, so that its number, times and extensions count too.
 // It refuses a file with anything else, or with a serial number that is in neither lists nor revoked.
-func (r *Revocations) withReplaced(
+func (r *Revocations) addOutputCRL(
 	ctx context.Context, a *cli.App, lists []*crl.List, revoked []*x509.Certificate,
 ) (_ []*crl.List, err error) {
-	if r.replaced, err = r.readOut(ctx); err != nil || len(bytes.TrimSpace(r.replaced)) == 0 {
+	if r.oldOutput, err = r.readOutput(ctx); err != nil || len(bytes.TrimSpace(r.oldOutput)) == 0 {
 		return lists, err
 	}
-	found, err := crl.Read(r.replaced)
+	found, err := crl.Read(r.oldOutput)
 	if err == nil && (found[0].Raw == nil || found[0].Bundled) {
 		err = errors.New("it is not a single CRL")
 	} else if err == nil {
-		if err = r.checkSigner(found[0]); err != nil && r.hasName(found[0]) && len(found[0].Entries) == 0 {
+		if err = r.checkSigner(found[0]); err != nil && r.hasIssuerName(found[0]) && len(found[0].Entries) == 0 {
 			a.Infof("warning: %s is replaced: it is an empty CRL of this name, but %v", r.out, err)
 			return lists, nil
 		} else if found[0].OtherKey {
@@ -250,9 +250,9 @@ func (r *Revocations) withReplaced(
 		return nil, cli.WithHint("give --from "+r.out+" to keep them, or another --out",
 			fmt.Errorf("%s has revocations that the new list would lack", r.out))
 	}
-	if !r.hasName(old) {
+	if !r.hasIssuerName(old) {
 		a.Infof("warning: %s is from another CA name, whose certificates still need their own CRL", r.out)
 	}
-	forgetFinished(ctx, r.out, old.Raw)
+	removeCompletedDraft(ctx, r.out, old.Raw)
 	return append(slices.DeleteFunc(lists, func(l *crl.List) bool { return bytes.Equal(l.Raw, old.Raw) }), old), nil
 }

@@ -17,33 +17,33 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
-var serialNumber = regexp.MustCompile(`^(serial=-?|-?0x)?([0-9A-Fa-f]{1,40}|[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){1,20})$`)
+var serialPattern = regexp.MustCompile(`^(serial=-?|-?0x)?([0-9A-Fa-f]{1,40}|[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){1,20})$`)
 
-// toRevoke returns the certificates that a value of --revoke names. For a serial number, only that field is set.
-func toRevoke(ctx context.Context, a *cli.App, which string, chain certs.Chain) ([]*x509.Certificate, error) {
-	parts := serialNumber.FindStringSubmatch(which)
-	if _, err := os.Lstat(which); err == nil || parts == nil {
-		return issuedIn(ctx, a, which, chain)
+// resolveRevokeArg returns the certificates that a value of --revoke names. For a serial number, only that field is set.
+func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.Chain) ([]*x509.Certificate, error) {
+	parts := serialPattern.FindStringSubmatch(arg)
+	if _, err := os.Lstat(arg); err == nil || parts == nil {
+		return readIssued(ctx, a, arg, chain)
 	}
 	serial, _ := new(big.Int).SetString(strings.ReplaceAll(parts[2], ":", ""), 16)
 	if strings.Contains(parts[1], "-") {
 		serial.Neg(serial)
 	}
-	if parts[1] == "" && !strings.Contains(which, ":") && len(which) < 8 {
-		similar, _ := filepath.Glob(which + ".*")
+	if parts[1] == "" && !strings.Contains(arg, ":") && len(arg) < 8 {
+		similar, _ := filepath.Glob(arg + ".*")
 		for _, path := range similar { // db01 beside db01.crt is a mistyped file name
 			found, err := ReadCertificates(ctx, a, path)
-			if err == nil && which[0] >= 'a' && found[0].SerialNumber.Cmp(serial) != 0 {
-				return nil, cli.WithHint("give "+path+", or write 0x"+which, fmt.Errorf("there is no file %s", which))
+			if err == nil && arg[0] >= 'a' && found[0].SerialNumber.Cmp(serial) != 0 {
+				return nil, cli.WithHint("give "+path+", or write 0x"+arg, fmt.Errorf("there is no file %s", arg))
 			}
 		}
-		a.Infof("warning: there is no file %s, so it is read as the hexadecimal serial number %#x", which, serial)
+		a.Infof("warning: there is no file %s, so it is read as the hexadecimal serial number %#x", arg, serial)
 	}
 	return []*x509.Certificate{{SerialNumber: serial}}, nil
 }
 
-// issuedIn returns the certificates of a file without the CA's own chain. The CA must have signed all of them.
-func issuedIn(ctx context.Context, a *cli.App, path string, chain certs.Chain) (issued []*x509.Certificate, _ error) {
+// readIssued returns the certificates of a file without the CA's own chain. The CA must have signed all of them.
+func readIssued(ctx context.Context, a *cli.App, path string, chain certs.Chain) (issued []*x509.Certificate, _ error) {
 	found, err := ReadCertificates(ctx, a, path)
 	if err != nil {
 		return nil, err

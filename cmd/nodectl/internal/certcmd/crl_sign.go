@@ -30,7 +30,7 @@ func (r *Revocations) SignAndWrite(ctx context.Context, s *cli.Session, ref stri
 func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFor time.Duration) error {
 	algorithm := certs.AlgorithmFor(key.public)
 	build := func(d draft, key crypto.Signer) ([]byte, error) {
-		signed, err := r.MarshalTBS(r.issuer, algorithm.DER, d.Time.Unix(), d.Time.Add(-earlier), d.Time.Add(validFor))
+		signed, err := r.MarshalTBS(r.issuer, algorithm.DER, d.Time.Unix(), d.Time.Add(-clockSkew), d.Time.Add(validFor))
 		if algorithm.Hash == 0 && len(signed) > api.MaxMessage {
 			err = fmt.Errorf("the CRL has %d bytes, and an Ed25519 key signs at most %d", len(signed), api.MaxMessage)
 		}
@@ -43,19 +43,19 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 		if key.key.Rule == nil || len(signed) <= api.MaxAttached {
 			return nil
 		}
-		return r.offer(a, crl.MarshalUnsigned(signed, algorithm.DER))
+		return r.writeForApprovers(a, crl.MarshalUnsigned(signed, algorithm.DER))
 	})
 	if err != nil {
 		return err
 	}
-	if now, err := r.readOut(ctx); err != nil {
+	if current, err := r.readOutput(ctx); err != nil {
 		return err
-	} else if !bytes.Equal(now, r.replaced) {
+	} else if !bytes.Equal(current, r.oldOutput) {
 		removeCRLDraft(r.out)
 		return cli.WithHint("run the command again, with --from "+r.out,
 			fmt.Errorf("%s has changed since it was read, and is not replaced", r.out))
 	}
-	if err := key.give(a, r.out, "crl", "X509 CRL", der); err != nil {
+	if err := key.writeResult(a, r.out, "crl", "X509 CRL", der); err != nil {
 		return err
 	}
 	removeCRLDraft(r.out)
@@ -64,9 +64,9 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 
 func unsignedPath(out string) string { return draftPath(out) + ".unsigned" }
 
-// offer writes a CRL that a ceremony cannot carry into a file for the approvers.
-func (r *Revocations) offer(a *cli.App, der []byte) error {
-	if !takesDraft(r.out) {
+// writeForApprovers writes a CRL that a ceremony cannot carry into a file for the approvers.
+func (r *Revocations) writeForApprovers(a *cli.App, der []byte) error {
+	if !isFileOutput(r.out) {
 		a.Infof("warning: the CRL is too long for a ceremony, so approvers see only its digest; " +
 			"with --out FILE they get a file to compare")
 		return nil
@@ -79,11 +79,11 @@ func (r *Revocations) offer(a *cli.App, der []byte) error {
 	return nil
 }
 
-// forgetFinished removes the draft of a run that was killed after it had written its CRL.
-func forgetFinished(ctx context.Context, out string, written []byte) {
+// removeCompletedDraft removes the draft of a run that was killed after it had written its CRL.
+func removeCompletedDraft(ctx context.Context, out string, written []byte) {
 	signed, _ := tobesigned.SignedPart(written)
 	sum := sha256.Sum256(signed)
-	if kept, ok := keptDraft(ctx, out); ok && bytes.Equal(kept.Digest, sum[:]) {
+	if saved, ok := loadDraft(ctx, out); ok && bytes.Equal(saved.Digest, sum[:]) {
 		removeCRLDraft(out)
 	}
 }

@@ -13,7 +13,7 @@ import (
 
 // CSRCommand returns nodectl key csr.
 func CSRCommand(a *cli.App) *cobra.Command {
-	var n names
+	var n nameFlags
 	var out string
 	var asDER bool
 	c := &cobra.Command{
@@ -40,9 +40,9 @@ succeeds once it is approved.`,
 			if request.ExtraExtensions, err = h.extensions(); err != nil {
 				return err
 			}
-			h.warn(a)
+			h.printWarnings(a)
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				if _, _, err := replaceable(ctx, out, "certificate request", publickey.ParseRequest, nil); err != nil {
+				if _, _, err := readReplaceable(ctx, out, "certificate request", publickey.ParseRequest, nil); err != nil {
 					return err
 				}
 				key, err := findSigner(ctx, s, args[0])
@@ -54,11 +54,11 @@ succeeds once it is approved.`,
 					return err
 				}
 				key.asDER = asDER
-				return key.give(a, out, "csr", "CERTIFICATE REQUEST", der)
+				return key.writeResult(a, out, "csr", "CERTIFICATE REQUEST", der)
 			})
 		},
 	}
-	n.add(c)
+	n.register(c)
 	c.Flags().StringVar(&out, "out", "-", "`FILE` for the request; - is stdout")
 	c.Flags().BoolVar(&asDER, "der", false, "write DER instead of PEM")
 	cli.MarkOutputFlags(c, "out")

@@ -29,26 +29,26 @@ type draft struct {
 	Serial []byte    `json:"serial"`
 	Digest []byte    `json:"sha256"` // of the bytes to be signed
 
-	// released has the names for a draft of 0.3.0, which left their order and the authority key ID to package x509.
-	released *x509.Certificate
+	// legacyNames has the names for a draft of 0.3.0, which left their order and the authority key ID to package x509.
+	legacyNames *x509.Certificate
 }
 
-// maker makes a certificate or a CRL.
-type maker func(d draft, key crypto.Signer) ([]byte, error)
+// buildFunc makes a certificate or a CRL.
+type buildFunc func(d draft, key crypto.Signer) ([]byte, error)
 
 func (d draft) serial() *big.Int { return new(big.Int).SetBytes(d.Serial) }
 
 func draftPath(out string) string { return out + ".pending" }
 
-// takesDraft reports whether the output is a file, beside which a draft can be kept.
-func takesDraft(out string) bool { return out != "-" && !atomicfile.IsStream(out) }
+// isFileOutput reports whether the output is a file, beside which a draft can be kept.
+func isFileOutput(out string) bool { return out != "-" && !atomicfile.IsStream(out) }
 
 // signDraft shows what build makes, keeps the draft beside out if the key has a rule, and returns the signed result.
 // prepare gets the bytes to be signed before anybody is asked.
 func (k *signer) signDraft(
-	ctx context.Context, a *cli.App, out string, build maker, prepare func(signed []byte) error,
+	ctx context.Context, a *cli.App, out string, build buildFunc, prepare func(signed []byte) error,
 ) ([]byte, error) {
-	d, signed, err := draftFor(ctx, out, k, build)
+	d, signed, err := loadOrCreateDraft(ctx, out, k, build)
 	if err == nil {
 		err = prepare(signed)
 	}
@@ -58,33 +58,33 @@ func (k *signer) signDraft(
 	if err := a.PrintTable(a.Err, func(w io.Writer) { describe(w, "signing", signed) }); err != nil {
 		return nil, err
 	}
-	if k.key.Rule != nil && takesDraft(out) {
-		if err := d.keep(out); err != nil {
+	if k.key.Rule != nil && isFileOutput(out) {
+		if err := d.save(out); err != nil {
 			return nil, err
 		}
 	}
 	return build(d, k)
 }
 
-// keptDraft returns the draft of an earlier run, unless it is older than a ceremony can be.
-func keptDraft(ctx context.Context, out string) (kept draft, ok bool) {
+// loadDraft returns the draft of an earlier run, unless it is older than a ceremony can be.
+func loadDraft(ctx context.Context, out string) (saved draft, ok bool) {
 	content, err := cli.ReadFile(ctx, draftPath(out), 1<<10, "")
-	ok = takesDraft(out) && err == nil && json.Unmarshal(content, &kept) == nil
-	return kept, ok && time.Since(kept.Time).Abs() < fsm.MaxCeremonyTTL
+	ok = isFileOutput(out) && err == nil && json.Unmarshal(content, &saved) == nil
+	return saved, ok && time.Since(saved.Time).Abs() < fsm.MaxCeremonyTTL
 }
 
-// draftFor returns the draft that an earlier run has kept, if it gives the same bytes now, and without one a new
+// loadOrCreateDraft returns the draft that an earlier run has kept, if it gives the same bytes now, and without one a new
 // one. So a serial number is never in two certificates. It also returns the bytes to be signed.
-func draftFor(ctx context.Context, out string, key *signer, build maker) (draft, []byte, error) {
-	if kept, ok := keptDraft(ctx, out); ok {
+func loadOrCreateDraft(ctx context.Context, out string, key *signer, build buildFunc) (draft, []byte, error) {
+	if saved, ok := loadDraft(ctx, out); ok {
 		for range 2 {
-			signed, err := unsigned(kept, key, build)
-			if sum := sha256.Sum256(signed); err != nil || bytes.Equal(sum[:], kept.Digest) {
-				return kept, signed, err
+			signed, err := captureTBS(saved, key, build)
+			if sum := sha256.Sum256(signed); err != nil || bytes.Equal(sum[:], saved.Digest) {
+				return saved, signed, err
 			}
-			kept.released, _ = parseUnsigned(signed) // nil for a CRL
+			saved.legacyNames, _ = parseUnsigned(signed) // nil for a CRL
 		}
-		return kept, nil, cli.WithHint("repeat the earlier command exactly, or delete that file to ask for new approvals; "+
+		return saved, nil, cli.WithHint("repeat the earlier command exactly, or delete that file to ask for new approvals; "+
 			"that drops what it would issue or revoke, which nodectl ceremony list and ceremony show tell",
 			fmt.Errorf("%s is from a command with other flags or files, or from another release", draftPath(out)))
 	}
@@ -92,14 +92,14 @@ func draftFor(ctx context.Context, out string, key *signer, build maker) (draft,
 	rand.Read(serial[:])
 	serial[0] = serial[0]&0x7f | 0x40 // positive, and always of this length
 	d := draft{Format: 1, Time: time.Now().UTC().Truncate(time.Second), Serial: serial[:]}
-	signed, err := unsigned(d, key, build)
+	signed, err := captureTBS(d, key, build)
 	sum := sha256.Sum256(signed)
 	d.Digest = sum[:]
 	return d, signed, err
 }
 
-// unsigned returns the bytes that build would have signed.
-func unsigned(d draft, key *signer, build maker) (signed []byte, err error) {
+// captureTBS returns the bytes that build would have signed.
+func captureTBS(d draft, key *signer, build buildFunc) (signed []byte, err error) {
 	trial := *key
 	trial.sign = func(message []byte, _ crypto.Hash) ([]byte, error) {
 		signed = message
@@ -111,12 +111,12 @@ func unsigned(d draft, key *signer, build maker) (signed []byte, err error) {
 	return nil, err
 }
 
-func (d draft) keep(out string) error {
+func (d draft) save(out string) error {
 	content, err := json.Marshal(d)
 	if err == nil {
 		err = atomicfile.Write(draftPath(out), content, 0o644)
 	}
-	if at := (*fs.PathError)(nil); errors.As(err, &at) {
+	if pathErr := (*fs.PathError)(nil); errors.As(err, &pathErr) {
 		return cli.WithHint("the folder of --out must be there, and be yours to write to", err)
 	}
 	return err

@@ -14,15 +14,15 @@ import (
 )
 
 // Nodes have no index of issuers, so the search reads at most this many pages of keys, and chains.
-const searchedPages, searchedChains = 20, 500
+const maxSearchedPages, maxSearchedChains = 20, 500
 
-// warnOfFormerChains names the versions whose stored chains have another certificate of a CA's name and key.
+// warnOfStaleChains names the versions whose stored chains have another certificate of a CA's name and key.
 // The command has done its work by then, so a failure is only a warning.
-func warnOfFormerChains(ctx context.Context, s *cli.Session, renewed *x509.Certificate) {
+func warnOfStaleChains(ctx context.Context, s *cli.Session, renewed *x509.Certificate) {
 	if !isCA(renewed) {
 		return
 	}
-	refs, err := formerChains(renewed,
+	refs, err := findStaleChains(renewed,
 		func(after string) (page api.Keys, err error) {
 			err = s.Call(ctx, api.KeyList, api.KeyListQuery{After: after, Limit: 1000}, &page)
 			return page, err
@@ -41,17 +41,17 @@ func warnOfFormerChains(ctx context.Context, s *cli.Session, renewed *x509.Certi
 	}
 }
 
-// formerChains returns what it has found even if it fails.
-func formerChains(renewed *x509.Certificate, list func(after string) (api.Keys, error),
+// findStaleChains returns what it has found even if it fails.
+func findStaleChains(renewed *x509.Certificate, list func(after string) (api.Keys, error),
 	fetch func(ref string) (api.Certificate, error)) (refs []string, err error) {
-	isFormer := func(der []byte) bool { // a root and its link certificate do not replace each other
+	isStale := func(der []byte) bool { // a root and its link certificate do not replace each other
 		c, err := certs.ParseCertificate(der)
 		return err == nil && certs.SameSubjectAndKey(c, renewed) && !c.Equal(renewed) &&
 			certs.IsIssuerOf(c, c) == certs.IsIssuerOf(renewed, renewed)
 	}
 	var page api.Keys
 	fetched := 0
-	for range searchedPages {
+	for range maxSearchedPages {
 		if page, err = list(page.Next); err != nil {
 			return refs, err
 		}
@@ -61,14 +61,14 @@ func formerChains(renewed *x509.Certificate, list func(after string) (api.Keys, 
 					continue
 				}
 				ref := fmt.Sprintf("%s@%d", key.Name, v.Number)
-				if fetched++; fetched > searchedChains {
-					return refs, fmt.Errorf("the search stopped before %s, at its limit of %d chains", ref, searchedChains)
+				if fetched++; fetched > maxSearchedChains {
+					return refs, fmt.Errorf("the search stopped before %s, at its limit of %d chains", ref, maxSearchedChains)
 				}
 				found, err := fetch(ref)
 				if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 					return refs, err
 				}
-				if len(found.Chain) > 1 && slices.ContainsFunc(found.Chain[1:], isFormer) {
+				if len(found.Chain) > 1 && slices.ContainsFunc(found.Chain[1:], isStale) {
 					refs = append(refs, ref)
 				}
 			}

@@ -33,7 +33,7 @@ func TestChainsWithAFormerCertificateAreNamed(t *testing.T) {
 		return api.Certificate{Chain: [][]byte{nil, issuers[ref]}}, nil
 	}
 	names := []string{"", "link", "namesake", "old", "renewed", ""}
-	refs, err := formerChains(renewed, func(after string) (api.Keys, error) {
+	refs, err := findStaleChains(renewed, func(after string) (api.Keys, error) {
 		name := names[slices.Index(names, after)+1]
 		return api.Keys{Keys: []api.Key{{Name: name, Versions: []api.KeyVersion{version}}}, Next: name}, nil
 	}, fetch)
@@ -42,11 +42,11 @@ func TestChainsWithAFormerCertificateAreNamed(t *testing.T) {
 	}
 	for _, v := range []api.KeyVersion{version, {}} { // endless keys, with chains and without
 		calls = 0
-		_, err := formerChains(renewed, func(string) (api.Keys, error) {
+		_, err := findStaleChains(renewed, func(string) (api.Keys, error) {
 			calls++
 			return api.Keys{Keys: slices.Repeat([]api.Key{{Versions: []api.KeyVersion{v}}}, 1000), Next: "more"}, nil
 		}, fetch)
-		if err == nil || calls > searchedPages+searchedChains {
+		if err == nil || calls > maxSearchedPages+maxSearchedChains {
 			t.Error(calls, err)
 		}
 	}

@@ -25,7 +25,7 @@ func CheckCA(c *x509.Certificate) error {
 // PrintIssuerStatus says whether the stored chain of a version lets it issue. That is not the given chain if the
 // version had one before.
 func PrintIssuerStatus(ctx context.Context, s *cli.Session, ref string, given certs.Chain) error {
-	_, chain, err := storedChain(ctx, s, ref)
+	_, chain, err := fetchChain(ctx, s, ref)
 	if err != nil {
 		return err
 	}
@@ -38,7 +38,7 @@ func PrintIssuerStatus(ctx context.Context, s *cli.Session, ref string, given ce
 	if last := chain[len(chain)-1]; !certs.IsIssuerOf(last, last) {
 		s.App.Infof("warning: the chain lacks the issuer of %s, whose limits cannot be checked", certs.QuotedSubject(last))
 	}
-	if err := errors.Join(append(faultsOf(chain), CheckCA(chain[0]))...); err != nil {
+	if err := errors.Join(append(chainProblems(chain), CheckCA(chain[0]))...); err != nil {
 		return cli.WithHint("keep the key file; renew the certificate with nodectl key certificate sign --renew, "+
 			"or store a valid chain with nodectl key certificate set",
 			fmt.Errorf("%s is imported and its CRL is written, but what it signs may not verify: %w", ref, err))

@@ -20,8 +20,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// earlier is how long before it is made a certificate or CRL begins, for clocks that are behind.
-const earlier = time.Minute
+// clockSkew is how long before it is made a certificate or CRL begins, for clocks that are behind.
+const clockSkew = time.Minute
 
 var (
 	emptySubject = []byte{0x30, 0}
@@ -30,20 +30,20 @@ var (
 		"server": x509.ExtKeyUsageServerAuth, "client": x509.ExtKeyUsageClientAuth, "code": x509.ExtKeyUsageCodeSigning,
 		"email": x509.ExtKeyUsageEmailProtection,
 	}
-	issuingFlags = []string{"subject", "dns", "ip", "email", "uri", "ca", "path-length", "permit-dns", "for", "crl-url", "all-names"}
+	issueFlagNames = []string{"subject", "dns", "ip", "email", "uri", "ca", "path-length", "permit-dns", "for", "crl-url", "all-names"}
 )
 
-// issuing has the flags that say what is in a certificate.
-type issuing struct {
-	names
+// issueFlags has the flags that say what is in a certificate.
+type issueFlags struct {
+	nameFlags
 	ca, allNames                 bool
 	pathLength                   int
 	permitted, purposes, crlURLs []string
 	predecessor                  *x509.Certificate // a CA certificate of the same name and key, or nil
 }
 
-func (f *issuing) add(c *cobra.Command) {
-	f.names.add(c)
+func (f *issueFlags) register(c *cobra.Command) {
+	f.nameFlags.register(c)
 	flags := c.Flags()
 	flags.BoolVar(&f.allNames, "all-names", false, "with --csr: also take names such as a UPN or a directory name")
 	flags.BoolVar(&f.ca, "ca", false, "the certificate may sign certificates and CRLs")
@@ -55,7 +55,7 @@ func (f *issuing) add(c *cobra.Command) {
 
 func purposeNames() string { return strings.Join(slices.Sorted(maps.Keys(purposes)), ", ") }
 
-func (f *issuing) validate(c *cobra.Command, self bool) error {
+func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 	switch {
 	case !f.ca && !c.Flags().Changed("cross") && (c.Flags().Changed("path-length") || len(f.permitted) > 0):
 		return cli.UsageErrorf("--path-length and --permit-dns go with --ca or --cross")
@@ -72,7 +72,7 @@ func (f *issuing) validate(c *cobra.Command, self bool) error {
 		}
 	}
 	for _, domain := range f.permitted {
-		if !hostName.MatchString(strings.TrimPrefix(domain, ".")) || strings.Contains(domain, "*") {
+		if !hostNamePattern.MatchString(strings.TrimPrefix(domain, ".")) || strings.Contains(domain, "*") {
 			return cli.UsageErrorf("--permit-dns %.80q is no domain: example.org includes all names below it", domain)
 		}
 	}
@@ -85,8 +85,8 @@ func (f *issuing) validate(c *cobra.Command, self bool) error {
 	return err
 }
 
-// maker returns how the certificate for a request is made. Without an issuer it is self-signed.
-func (f *issuing) maker(issuer *x509.Certificate, request *x509.CertificateRequest, validFor time.Duration) (maker, error) {
+// builder returns how the certificate for a request is made. Without an issuer it is self-signed.
+func (f *issueFlags) builder(issuer *x509.Certificate, request *x509.CertificateRequest, validFor time.Duration) (buildFunc, error) {
 	template, err := f.template(request)
 	if err != nil {
 		return nil, err
@@ -100,11 +100,11 @@ func (f *issuing) maker(issuer *x509.Certificate, request *x509.CertificateReque
 	}
 	return func(d draft, key crypto.Signer) ([]byte, error) {
 		c, parent := *template, issuer
-		c.SerialNumber, c.NotBefore, c.NotAfter = d.serial(), d.Time.Add(-earlier), d.Time.Add(validFor)
+		c.SerialNumber, c.NotBefore, c.NotAfter = d.serial(), d.Time.Add(-clockSkew), d.Time.Add(validFor)
 		if parent == nil {
 			parent = &c
 		} else if !bytes.Equal(request.RawSubjectPublicKeyInfo, parent.RawSubjectPublicKeyInfo) &&
-			(d.released == nil || bytes.Equal(c.RawSubject, parent.RawSubject)) {
+			(d.legacyNames == nil || bytes.Equal(c.RawSubject, parent.RawSubject)) {
 			c.AuthorityKeyId = keyID(parent) // package x509 sets none if the names are equal, or the issuer has none
 		}
 		if c.NotAfter.After(parent.NotAfter) {
@@ -112,7 +112,7 @@ func (f *issuing) maker(issuer *x509.Certificate, request *x509.CertificateReque
 				fmt.Errorf("the certificate would end at %s, and its issuer's ends at %s", words.Time(c.NotAfter),
 					words.Time(parent.NotAfter)))
 		}
-		if n := d.released; n != nil && !f.allNames {
+		if n := d.legacyNames; n != nil && !f.allNames {
 			c.DNSNames, c.EmailAddresses, c.IPAddresses, c.URIs = n.DNSNames, n.EmailAddresses, n.IPAddresses, n.URIs
 			c.ExtraExtensions = nil
 		}
@@ -121,7 +121,7 @@ func (f *issuing) maker(issuer *x509.Certificate, request *x509.CertificateReque
 }
 
 // template takes the names of a request that no flag replaces, and nothing else of it.
-func (f *issuing) template(request *x509.CertificateRequest) (*x509.Certificate, error) {
+func (f *issueFlags) template(request *x509.CertificateRequest) (*x509.Certificate, error) {
 	h, err := f.chooseNames(request)
 	if err != nil {
 		return nil, err

@@ -19,23 +19,23 @@ import (
 
 // A limit compares a CA's certificate with those below it, of which the first is the new one. Its warning and its error
 // continue a sentence that begins with the CA's certificate.
-type limit func(ca *x509.Certificate, below certs.Chain) (warning string, err error)
+type constraintCheck func(ca *x509.Certificate, below certs.Chain) (warning string, err error)
 
-var limits = []struct {
-	check limit
+var constraintChecks = []struct {
+	check constraintCheck
 	hint  string
 }{
-	{limitCA, "a CA's certificate is made with --ca"},
-	{limitValidity, "renew that certificate, and store the new chain with nodectl key certificate set"},
-	{limitPathLength, "make no CA, or sign with a CA that is nearer to the root"},
-	{limitNames, "give other names with --dns, --ip, --email, --uri or --subject; a CN counts if there is no DNS name"},
-	{limitPurposes, "give other purposes with --for, or sign with another CA"},
-	{check: limitUnknown},
+	{checkIsCA, "a CA's certificate is made with --ca"},
+	{checkValidity, "renew that certificate, and store the new chain with nodectl key certificate set"},
+	{checkPathLength, "make no CA, or sign with a CA that is nearer to the root"},
+	{checkNameConstraints, "give other names with --dns, --ip, --email, --uri or --subject; a CN counts if there is no DNS name"},
+	{checkPurposes, "give other purposes with --for, or sign with another CA"},
+	{check: checkUnsupported},
 }
 
-// checkLimits compares the to-be-signed part of a certificate with the limits of each certificate in its issuer's
+// checkConstraints compares the to-be-signed part of a certificate with the limits of each certificate in its issuer's
 // chain. It refuses what cannot verify under that chain. A self-signed certificate has no limits.
-func checkLimits(tbs []byte, chain certs.Chain) (warnings []string, err error) {
+func checkConstraints(tbs []byte, chain certs.Chain) (warnings []string, err error) {
 	if len(chain) == 0 {
 		return nil, nil
 	}
@@ -43,7 +43,7 @@ func checkLimits(tbs []byte, chain certs.Chain) (warnings []string, err error) {
 	if err != nil {
 		return nil, cli.WithHint("give other names", fmt.Errorf("the certificate would be unreadable: %w", err))
 	}
-	if hasIssuersName(c) && bytes.Equal(c.RawSubjectPublicKeyInfo, chain[0].RawSubjectPublicKeyInfo) {
+	if isSelfIssued(c) && bytes.Equal(c.RawSubjectPublicKeyInfo, chain[0].RawSubjectPublicKeyInfo) {
 		return nil, nil
 	}
 	below := certs.Chain{c}
@@ -52,7 +52,7 @@ func checkLimits(tbs []byte, chain certs.Chain) (warnings []string, err error) {
 		if i > 0 {
 			whose = "in the issuer's chain, the certificate of " + certs.QuotedSubject(ca)
 		}
-		for _, l := range limits {
+		for _, l := range constraintChecks {
 			if warning, err := l.check(ca, below); err != nil {
 				if i > 0 {
 					l.hint += "; if verifiers trust a CA below that one, give its chain as --issuer FILE"
@@ -84,10 +84,10 @@ func parseUnsigned(tbs []byte) (*x509.Certificate, error) {
 	return certs.ParseCertificate(der)
 }
 
-// hasIssuersName reports whether a certificate is self-issued, as roots and the links of a rollover are.
-func hasIssuersName(c *x509.Certificate) bool { return certnames.EqualDN(c.RawSubject, c.RawIssuer) }
+// isSelfIssued reports whether a certificate is self-issued, as roots and the links of a rollover are.
+func isSelfIssued(c *x509.Certificate) bool { return certnames.EqualDN(c.RawSubject, c.RawIssuer) }
 
-func limitCA(ca *x509.Certificate, _ certs.Chain) (string, error) {
+func checkIsCA(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	if !isCA(ca) {
 		return "", errors.New("does not let its key sign certificates")
 	} else if !ca.IsCA && ca.Version >= 3 {
@@ -96,8 +96,8 @@ func limitCA(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	return "", nil
 }
 
-// limitValidity refuses only for the issuer itself. Above it, verifiers may have a renewed certificate or another root.
-func limitValidity(ca *x509.Certificate, below certs.Chain) (string, error) {
+// checkValidity refuses only for the issuer itself. Above it, verifiers may have a renewed certificate or another root.
+func checkValidity(ca *x509.Certificate, below certs.Chain) (string, error) {
 	from, until := words.Time(ca.NotBefore), words.Time(ca.NotAfter)
 	switch c := below[0]; {
 	case ca.NotAfter.Before(c.NotBefore) || ca.NotBefore.After(c.NotAfter):
@@ -114,14 +114,14 @@ func limitValidity(ca *x509.Certificate, below certs.Chain) (string, error) {
 	return "", nil
 }
 
-// limitPathLength counts a new CA too, since nothing that it issues would verify.
-func limitPathLength(ca *x509.Certificate, below certs.Chain) (string, error) {
+// checkPathLength counts a new CA too, since nothing that it issues would verify.
+func checkPathLength(ca *x509.Certificate, below certs.Chain) (string, error) {
 	if ca.MaxPathLen <= 0 && !ca.MaxPathLenZero {
 		return "", nil
 	}
 	left := ca.MaxPathLen
 	for _, c := range below {
-		if c.IsCA && !hasIssuersName(c) {
+		if c.IsCA && !isSelfIssued(c) {
 			left--
 		}
 	}
@@ -134,14 +134,14 @@ func limitPathLength(ca *x509.Certificate, below certs.Chain) (string, error) {
 	return "", nil
 }
 
-func limitNames(ca *x509.Certificate, below certs.Chain) (string, error) {
+func checkNameConstraints(ca *x509.Certificate, below certs.Chain) (string, error) {
 	at := slices.IndexFunc(ca.Extensions, func(e pkix.Extension) bool { return e.Id.Equal(certnames.OIDNameConstraints) })
 	if at < 0 {
 		return "", nil
 	}
 	var all []certnames.Name
 	for _, c := range below {
-		if c.IsCA && hasIssuersName(c) {
+		if c.IsCA && isSelfIssued(c) {
 			continue
 		}
 		own, err := certnames.ConstrainedNames(c)
@@ -153,20 +153,20 @@ func limitNames(ca *x509.Certificate, below certs.Chain) (string, error) {
 	return certnames.CheckConstraints(all, ca.Extensions[at].Value)
 }
 
-// limitPurposes takes a CA's extended key usage as a limit for all below it, as openssl and Go do.
-func limitPurposes(ca *x509.Certificate, below certs.Chain) (string, error) {
+// checkPurposes takes a CA's extended key usage as a limit for all below it, as openssl and Go do.
+func checkPurposes(ca *x509.Certificate, below certs.Chain) (string, error) {
 	const anyPurpose, ocspSigning = "2.5.29.37.0", "1.3.6.1.5.5.7.3.9" // a CA needs no purpose for its OCSP responder
 	wanted := purposesOf(below[0])
-	lackedBy := func(c *x509.Certificate) func(string) bool {
+	missingFrom := func(c *x509.Certificate) func(string) bool {
 		has := purposesOf(c)
 		return func(p string) bool { return len(has) > 0 && !slices.Contains(has, p) && p != ocspSigning }
 	}
-	if !slices.ContainsFunc(wanted, lackedBy(ca)) {
+	if !slices.ContainsFunc(wanted, missingFrom(ca)) {
 		return "", nil
 	}
 	for _, c := range slices.Concat(below[1:], certs.Chain{ca}) {
 		if !slices.Contains(wanted, anyPurpose) && !slices.Contains(purposesOf(c), anyPurpose) {
-			wanted = slices.DeleteFunc(wanted, lackedBy(c))
+			wanted = slices.DeleteFunc(wanted, missingFrom(c))
 		}
 	}
 	if len(wanted) == 0 {
@@ -185,7 +185,7 @@ func purposesOf(c *x509.Certificate) (oids []string) {
 	return oids
 }
 
-func limitUnknown(ca *x509.Certificate, _ certs.Chain) (string, error) {
+func checkUnsupported(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	var unknown []string
 	for _, oid := range ca.UnhandledCriticalExtensions {
 		if !oid.Equal(certnames.OIDNameConstraints) && !oid.Equal(certnames.OIDSubjectAltName) {

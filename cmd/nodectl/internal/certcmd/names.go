@@ -14,13 +14,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 )
 
-// names are the flags that say whom a certificate or a request is for.
-type names struct {
+// nameFlags are the flags that say whom a certificate or a request is for.
+type nameFlags struct {
 	subject                string
 	dns, ips, emails, uris []string
 }
 
-func (n *names) add(c *cobra.Command) {
+func (n *nameFlags) register(c *cobra.Command) {
 	f := c.Flags()
 	f.StringVar(&n.subject, "subject", "", "`NAME` such as \"CN=Root CA,O=Example,C=DE\" or /C=DE/O=Example/CN=Root")
 	f.StringSliceVar(&n.dns, "dns", nil, "host `NAMES`")
@@ -29,19 +29,21 @@ func (n *names) add(c *cobra.Command) {
 	f.StringArrayVar(&n.uris, "uri", nil, "`URI` such as spiffe://example.org/web; repeatable")
 }
 
-func (n *names) hasAlternatives() bool { return len(n.dns)+len(n.ips)+len(n.emails)+len(n.uris) > 0 }
+func (n *nameFlags) hasAlternatives() bool {
+	return len(n.dns)+len(n.ips)+len(n.emails)+len(n.uris) > 0
+}
 
-var hostName = regexp.MustCompile(`^(\*\.)?[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*$`)
+var hostNamePattern = regexp.MustCompile(`^(\*\.)?[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*$`)
 
-// holder has the names for a certificate or a request, and what the user should know about them.
-type holder struct {
+// identity has the names for a certificate or a request, and what the user should know about them.
+type identity struct {
 	subject      []byte
 	alternatives []certnames.Name
 	warnings     []string
 }
 
 // extensions returns the extension with the alternative names, if there are any.
-func (h *holder) extensions() ([]pkix.Extension, error) {
+func (h *identity) extensions() ([]pkix.Extension, error) {
 	if len(h.alternatives) == 0 {
 		return nil, nil
 	}
@@ -52,15 +54,15 @@ func (h *holder) extensions() ([]pkix.Extension, error) {
 	return []pkix.Extension{e}, nil
 }
 
-func (h *holder) warn(a *cli.App) {
+func (h *identity) printWarnings(a *cli.App) {
 	for _, warning := range h.warnings {
 		a.Infof("warning: %s", warning)
 	}
 }
 
 // parse returns the names that the flags give.
-func (n *names) parse() (*holder, error) {
-	h := new(holder)
+func (n *nameFlags) parse() (*identity, error) {
+	h := new(identity)
 	if n.subject != "" {
 		subject, warning, err := certnames.ParseSubject(n.subject)
 		if err != nil {
@@ -71,7 +73,7 @@ func (n *names) parse() (*holder, error) {
 		}
 	}
 	for _, name := range n.dns {
-		if !hostName.MatchString(name) || net.ParseIP(name) != nil {
+		if !hostNamePattern.MatchString(name) || net.ParseIP(name) != nil {
 			return nil, cli.UsageErrorf("--dns %.80q is no host name in ASCII: an address goes with --ip, and other letters as xn--", name)
 		}
 		h.alternatives = append(h.alternatives, certnames.Name{Kind: certnames.DNS, Value: name})

@@ -43,13 +43,13 @@ type extension struct {
 
 // Extensions that are true only of one certificate, one issuer or one key.
 var (
-	ofCertificate = map[string]string{"1.3.6.1.4.1.11129.2.4.2": "certificate transparency timestamps"}
-	ofIssuer      = map[string]string{
+	certificateExtensions = map[string]string{"1.3.6.1.4.1.11129.2.4.2": "certificate transparency timestamps"}
+	issuerExtensions      = map[string]string{
 		"2.5.29.18": "issuer alternative name", "2.5.29.31": "CRL distribution points", "2.5.29.46": "freshest CRL",
 		"1.3.6.1.5.5.7.1.1": "authority information access", "2.16.840.1.113730.1.3": "Netscape revocation URL",
 		"2.16.840.1.113730.1.4": "Netscape CA revocation URL",
 	}
-	ofKey = map[string]string{
+	keyExtensions = map[string]string{
 		"2.5.29.16": "private key usage period", "1.3.6.1.4.1.311.21.1": "Microsoft CA version",
 		"1.3.6.1.4.1.311.21.2": "Microsoft previous certificate hash",
 	}
@@ -58,99 +58,99 @@ var (
 // reissue makes a certificate from a former one: a renewal, a cross-certificate, or the root of a new key.
 // It keeps the former bytes, except for the validity and what its remarks name.
 type reissue struct {
-	former     *x509.Certificate
-	tbs        tbsCertificate
-	keepSerial bool
-	latestEnd  time.Time // zero for a root
-	remarks    []string
+	original    *x509.Certificate
+	tbs         tbsCertificate
+	keepSerial  bool
+	maxNotAfter time.Time // zero for a root
+	remarks     []string
 }
 
 // newReissue starts a certificate with the subject, key and key ID of holder. For a root, issuer is holder too.
-func newReissue(former, holder, issuer *x509.Certificate, keepSerial bool) (*reissue, error) {
-	r := &reissue{former: former}
-	if _, err := asn1.Unmarshal(former.RawTBSCertificate, &r.tbs); err != nil {
+func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*reissue, error) {
+	r := &reissue{original: original}
+	if _, err := asn1.Unmarshal(original.RawTBSCertificate, &r.tbs); err != nil {
 		return nil, cli.WithHint("make a new one with --csr or --self", fmt.Errorf("the former certificate: %w", err))
 	}
-	self, sameName := holder == issuer, certnames.EqualDN(former.RawIssuer, issuer.RawSubject)
-	renewal := self && holder == former || sameName && certs.CheckSignature(former.Raw, issuer.PublicKey) == nil
-	r.tbs.Subject.FullBytes, r.tbs.Key.FullBytes = holder.RawSubject, holder.RawSubjectPublicKeyInfo
+	self, sameName := subject == issuer, certnames.EqualDN(original.RawIssuer, issuer.RawSubject)
+	renewal := self && subject == original || sameName && certs.CheckSignature(original.Raw, issuer.PublicKey) == nil
+	r.tbs.Subject.FullBytes, r.tbs.Key.FullBytes = subject.RawSubject, subject.RawSubjectPublicKeyInfo
 	r.tbs.Issuer.FullBytes, r.keepSerial = issuer.RawSubject, keepSerial && sameName
 	if !self {
-		r.latestEnd = issuer.NotAfter
+		r.maxNotAfter = issuer.NotAfter
 	}
-	if !renewal || !bytes.Equal(former.RawIssuer, issuer.RawSubject) {
-		r.say("note: the issuer's key or name differs: it was %+.200q", former.Issuer)
+	if !renewal || !bytes.Equal(original.RawIssuer, issuer.RawSubject) {
+		r.addRemark("note: the issuer's key or name differs: it was %+.200q", original.Issuer)
 	}
-	r.leaveOut(ofCertificate, "certificate")
+	r.dropExtensions(certificateExtensions, "certificate")
 	if !renewal {
-		r.leaveOut(ofIssuer, "issuer")
+		r.dropExtensions(issuerExtensions, "issuer")
 		if r.tbs.IssuerID.FullBytes != nil {
 			r.tbs.IssuerID = asn1.RawValue{}
-			r.say("note: the former issuer's unique ID is left out")
+			r.addRemark("note: the former issuer's unique ID is left out")
 		}
-		if isCA(former) && !former.IsCA {
+		if isCA(original) && !original.IsCA {
 			r.setCA(-1)
 		}
-		if isCA(former) && former.KeyUsage == 0 { // digitalSignature, keyCertSign, cRLSign
-			r.set(15, "key usage", true, encode(tags.BIT_STRING, []byte{1, 0x86}))
+		if isCA(original) && original.KeyUsage == 0 { // digitalSignature, keyCertSign, cRLSign
+			r.setExtension(15, "key usage", true, encode(tags.BIT_STRING, []byte{1, 0x86}))
 		}
 	}
-	if holder != former {
-		r.say("note: the key is new")
-		r.leaveOut(ofKey, "key")
-		r.set(14, "subject key ID", false, encode(tags.OCTET_STRING, keyID(holder)))
+	if subject != original {
+		r.addRemark("note: the key is new")
+		r.dropExtensions(keyExtensions, "key")
+		r.setExtension(14, "subject key ID", false, encode(tags.OCTET_STRING, keyID(subject)))
 	}
-	serial := certs.AuthoritySerial(former)
+	serial := certs.AuthoritySerial(original)
 	staleSerial := renewal && serial != nil && (serial.Cmp(issuer.SerialNumber) != 0 || self && !r.keepSerial)
-	if !renewal || staleSerial || !self && !bytes.Equal(former.AuthorityKeyId, keyID(issuer)) {
-		r.set(35, "authority key ID", false, encode(tags.SEQUENCE, encode(0x80, keyID(issuer))))
+	if !renewal || staleSerial || !self && !bytes.Equal(original.AuthorityKeyId, keyID(issuer)) {
+		r.setExtension(35, "authority key ID", false, encode(tags.SEQUENCE, encode(0x80, keyID(issuer))))
 	}
 	const dependents = "certificates that name their issuer by serial number, as easy-rsa's do,"
 	switch {
 	case r.keepSerial:
-		r.say("note: the serial number is kept, so that %s still verify. A CRL entry revokes both certificates, "+
+		r.addRemark("note: the serial number is kept, so that %s still verify. A CRL entry revokes both certificates, "+
 			"and NSS does not import both", dependents)
-	case holder != former || !isCA(former) || !renewal && !namedBySerial(former):
-		r.say("note: the serial number is new")
+	case subject != original || !isCA(original) || !renewal && !namedBySerial(original):
+		r.addRemark("note: the serial number is new")
 	case renewal:
-		r.say("note: the serial number is new; %s need --keep-serial", dependents)
+		r.addRemark("note: the serial number is new; %s need --keep-serial", dependents)
 	default:
-		r.say("warning: the serial number is new, so %s do not verify through this one in OpenSSL", dependents)
+		r.addRemark("warning: the serial number is new, so %s do not verify through this one in OpenSSL", dependents)
 	}
 	if algorithm := certs.AlgorithmFor(issuer.PublicKey).DER; !bytes.Equal(algorithm, r.tbs.Algorithm.FullBytes) {
 		r.tbs.Algorithm.FullBytes = algorithm
-		r.say("note: the signature algorithm differs")
+		r.addRemark("note: the signature algorithm differs")
 	}
 	return r, nil
 }
 
-func (r *reissue) say(format string, args ...any) {
+func (r *reissue) addRemark(format string, args ...any) {
 	r.remarks = append(r.remarks, fmt.Sprintf(format, args...))
 }
 
-func (r *reissue) leaveOut(names map[string]string, owner string) {
+func (r *reissue) dropExtensions(names map[string]string, owner string) {
 	r.tbs.Extensions = slices.DeleteFunc(r.tbs.Extensions, func(e extension) bool {
 		name, found := names[e.ID.String()]
 		if found {
-			r.say("note: the extension %q is left out: it describes the former %s", name, owner)
+			r.addRemark("note: the extension %q is left out: it describes the former %s", name, owner)
 		}
 		return found
 	})
 }
 
-// set adds or replaces the extension 2.5.29.number.
-func (r *reissue) set(number int, name string, critical bool, value []byte) {
+// setExtension adds or replaces the extension 2.5.29.number.
+func (r *reissue) setExtension(number int, name string, critical bool, value []byte) {
 	e := extension{ID: asn1.ObjectIdentifier{2, 5, 29, number}, Critical: critical, Value: value}
 	if r.tbs.Version != 2 {
-		r.say("note: version %d becomes version 3", r.tbs.Version+1)
+		r.addRemark("note: version %d becomes version 3", r.tbs.Version+1)
 		r.tbs.Version = 2
 	}
 	if at := slices.IndexFunc(r.tbs.Extensions, func(has extension) bool { return has.ID.Equal(e.ID) }); at < 0 {
 		r.tbs.Extensions = append(r.tbs.Extensions, e)
-		r.say("note: the extension %q is added", name)
+		r.addRemark("note: the extension %q is added", name)
 	} else if !bytes.Equal(r.tbs.Extensions[at].Value, value) {
 		r.tbs.Extensions[at] = e
-		r.say("note: the extension %q is replaced", name)
+		r.addRemark("note: the extension %q is replaced", name)
 	}
 }
 
@@ -160,24 +160,24 @@ func (r *reissue) setCA(pathLength int) {
 	if pathLength >= 0 {
 		b.AddASN1Int64(int64(pathLength))
 	}
-	r.set(19, "basic constraints", true, encode(tags.SEQUENCE, b.BytesOrPanic()))
+	r.setExtension(19, "basic constraints", true, encode(tags.SEQUENCE, b.BytesOrPanic()))
 }
 
-// maker says what differs, and returns how the certificate is made.
-func (r *reissue) maker(a *cli.App, validFor time.Duration) maker {
-	a.Infof("note: made from the certificate of %s, with a new validity", certs.Describe(r.former))
+// builder says what differs, and returns how the certificate is made.
+func (r *reissue) builder(a *cli.App, validFor time.Duration) buildFunc {
+	a.Infof("note: made from the certificate of %s, with a new validity", certs.Describe(r.original))
 	for _, remark := range r.remarks {
 		a.Infof("%s", remark)
 	}
-	if !r.latestEnd.IsZero() && time.Until(r.latestEnd) < validFor {
-		a.Infof("note: it ends with the CA's certificate at %s, sooner than --valid-for", words.Time(r.latestEnd))
+	if !r.maxNotAfter.IsZero() && time.Until(r.maxNotAfter) < validFor {
+		a.Infof("note: it ends with the CA's certificate at %s, sooner than --valid-for", words.Time(r.maxNotAfter))
 	}
 	return func(d draft, key crypto.Signer) ([]byte, error) {
 		c, end := r.tbs, d.Time.Add(validFor)
 		if !r.keepSerial {
 			c.Serial = d.serial()
 		}
-		c.Validity.From, c.Validity.Until = d.Time.Add(-earlier), sooner(end, cmp.Or(r.latestEnd, end))
+		c.Validity.From, c.Validity.Until = d.Time.Add(-clockSkew), minTime(end, cmp.Or(r.maxNotAfter, end))
 		signed, err := asn1.Marshal(c)
 		if err != nil {
 			return nil, err
@@ -186,7 +186,7 @@ func (r *reissue) maker(a *cli.App, validFor time.Duration) maker {
 	}
 }
 
-func sooner(a, b time.Time) time.Time {
+func minTime(a, b time.Time) time.Time {
 	return slices.MinFunc([]time.Time{a, b}, time.Time.Compare).UTC()
 }
 

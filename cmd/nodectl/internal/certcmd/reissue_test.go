@@ -41,7 +41,7 @@ func formerRoot(t testing.TB, seed byte, c x509.Certificate) *x509.Certificate {
 }
 
 // reissued has localSigner sign a certificate again for two hours, and returns what the user is told.
-func reissued(t *testing.T, former, issuer *x509.Certificate, keep bool, f issuing) (*x509.Certificate, string) {
+func reissued(t *testing.T, former, issuer *x509.Certificate, keep bool, f issueFlags) (*x509.Certificate, string) {
 	t.Helper()
 	r, err := newReissue(former, former, issuer, keep)
 	if err == nil {
@@ -51,7 +51,7 @@ func reissued(t *testing.T, former, issuer *x509.Certificate, keep bool, f issui
 		return nil, err.Error()
 	}
 	var said strings.Builder
-	build := r.maker(&cli.App{Streams: cli.Streams{Err: &said}}, 2*time.Hour)
+	build := r.builder(&cli.App{Streams: cli.Streams{Err: &said}}, 2*time.Hour)
 	der, err := build(draft{Time: time.Now().UTC(), Serial: []byte{8}}, localSigner())
 	if err != nil {
 		return nil, err.Error()
@@ -73,7 +73,7 @@ func TestARenewalKeepsEveryExtension(t *testing.T) {
 			})
 		}
 		root := formerRoot(t, 0, template)
-		c, said := reissued(t, root, root, false, issuing{pathLength: -1})
+		c, said := reissued(t, root, root, false, issueFlags{pathLength: -1})
 		if !reflect.DeepEqual(c.Extensions, root.Extensions) || !c.NotAfter.After(root.NotAfter) {
 			t.Fatalf("%v became %v\n%s", root.Extensions, c.Extensions, said)
 		}
@@ -85,7 +85,7 @@ func FuzzRenewal(f *testing.F) {
 	f.Add(issuer.Raw)
 	f.Fuzz(func(t *testing.T, der []byte) {
 		if former, err := certs.ParseCertificate(der); err == nil {
-			c, _ := reissued(t, former, issuer, true, issuing{permitted: []string{"example.org"}})
+			c, _ := reissued(t, former, issuer, true, issueFlags{permitted: []string{"example.org"}})
 			if c != nil && !certs.SameSubjectAndKey(c, former) {
 				t.Error("the name or the key differs")
 			}
@@ -97,11 +97,11 @@ func TestARenewedRootNamesNoOtherSerialNumber(t *testing.T) {
 	root := formerRoot(t, 0, x509.Certificate{ExtraExtensions: []pkix.Extension{{
 		Id: asn1.ObjectIdentifier{2, 5, 29, 35}, Value: encode(tags.SEQUENCE, []byte{0x80, 1, 0, 0x82, 1, 7}),
 	}}})
-	c, said := reissued(t, root, root, namedBySerial(root), issuing{pathLength: -1})
+	c, said := reissued(t, root, root, namedBySerial(root), issueFlags{pathLength: -1})
 	if c.SerialNumber.Int64() != 7 || !reflect.DeepEqual(c.Extensions, root.Extensions) {
 		t.Error(said)
 	}
-	if c, said = reissued(t, root, root, false, issuing{pathLength: -1}); certs.AuthoritySerial(c) != nil {
+	if c, said = reissued(t, root, root, false, issueFlags{pathLength: -1}); certs.AuthoritySerial(c) != nil {
 		t.Error(said)
 	}
 }
@@ -111,7 +111,7 @@ func TestACrossCertificateOnlyNarrows(t *testing.T) {
 		MaxPathLen: 1, PermittedDNSDomains: []string{"example.org"}, ExcludedDNSDomains: []string{"x.a.example.org"},
 		PermittedEmailAddresses: []string{"example.org"}, OCSPServer: []string{"http://example.org"},
 	})
-	f := issuing{permitted: []string{"a.example.org"}, crlURLs: []string{"http://example.org/crl"}}
+	f := issueFlags{permitted: []string{"a.example.org"}, crlURLs: []string{"http://example.org/crl"}}
 	c, said := reissued(t, theirs, ours, false, f)
 	if !c.MaxPathLenZero || !slices.Equal(c.PermittedDNSDomains, f.permitted) || len(c.ExcludedDNSDomains) != 1 ||
 		len(c.PermittedEmailAddresses) != 1 || !slices.Equal(c.CRLDistributionPoints, f.crlURLs) ||
@@ -119,7 +119,7 @@ func TestACrossCertificateOnlyNarrows(t *testing.T) {
 		!bytes.Equal(c.AuthorityKeyId, ours.SubjectKeyId) || !c.NotAfter.Equal(ours.NotAfter) {
 		t.Errorf("%+v\n%s", c, said)
 	}
-	for _, wider := range []issuing{{pathLength: 2}, {permitted: []string{"anexample.org"}}} {
+	for _, wider := range []issueFlags{{pathLength: 2}, {permitted: []string{"anexample.org"}}} {
 		if _, said := reissued(t, theirs, ours, false, wider); !strings.Contains(said, "only narrow") {
 			t.Errorf("%+v: %s", wider, said)
 		}
@@ -130,21 +130,21 @@ func TestACrossCertificateOnlyNarrows(t *testing.T) {
 func TestAReleasedDraftGoesOn(t *testing.T) {
 	key, out, root := localSigner(), filepath.Join(t.TempDir(), "out.crt"), formerRoot(t, 0, x509.Certificate{})
 	root.SubjectKeyId = nil
-	f := issuing{names: names{subject: "CN=a"}, crlURLs: []string{"http://a.test"}}
-	d, want, err := draftFor(t.Context(), out, key, func(d draft, key crypto.Signer) ([]byte, error) {
+	f := issueFlags{nameFlags: nameFlags{subject: "CN=a"}, crlURLs: []string{"http://a.test"}}
+	d, want, err := loadOrCreateDraft(t.Context(), out, key, func(d draft, key crypto.Signer) ([]byte, error) {
 		return x509.CreateCertificate(nil, &x509.Certificate{
 			RawSubject: subjectDER("CN=a"), BasicConstraintsValid: true, KeyUsage: x509.KeyUsageDigitalSignature,
 			DNSNames: []string{"a"}, EmailAddresses: []string{"x@a"}, CRLDistributionPoints: f.crlURLs,
-			SerialNumber: d.serial(), NotBefore: d.Time.Add(-earlier), NotAfter: d.Time.Add(time.Minute),
+			SerialNumber: d.serial(), NotBefore: d.Time.Add(-clockSkew), NotAfter: d.Time.Add(time.Minute),
 		}, root, key.Public(), key)
 	})
-	if err != nil || d.keep(out) != nil {
+	if err != nil || d.save(out) != nil {
 		t.Fatal("no such draft: ", err)
 	}
 	request := &x509.CertificateRequest{PublicKey: key.public}
 	request.Extensions = sketch("mail:x@a upn:u dns:a").ExtraExtensions
 	for _, f.allNames = range []bool{false, true} {
-		_, got, err := draftFor(t.Context(), out, key, orPanic(f.maker(root, request, time.Minute)))
+		_, got, err := loadOrCreateDraft(t.Context(), out, key, orPanic(f.builder(root, request, time.Minute)))
 		if bytes.Equal(got, want) == f.allNames {
 			t.Errorf("--all-names=%v: %v", f.allNames, err)
 		}
@@ -161,7 +161,7 @@ func TestOnlyCertificatesAreReplaced(t *testing.T) {
 		if err := os.WriteFile(out, []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if _, _, err := replaceable(t.Context(), out, "certificate", certs.ParseCertificate, nil); (err == nil) != want {
+		if _, _, err := readReplaceable(t.Context(), out, "certificate", certs.ParseCertificate, nil); (err == nil) != want {
 			t.Errorf("%q: %v", content, err)
 		}
 	}

@@ -19,35 +19,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// signAgain carries out --renew and --cross.
-func (f *signing) signAgain(ctx context.Context, s *cli.Session, key *signer) error {
-	former, err := f.readFormer(ctx, s, key)
+// renewOrCrossSign carries out --renew and --cross.
+func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *signer) error {
+	original, err := f.readOriginal(ctx, s, key)
 	if err != nil {
 		return err
 	}
 	var chain certs.Chain
-	issuer := former
-	if !key.holds(former) || !hasIssuersName(former) {
-		if chain, err = f.issuerOf(ctx, s, key); err != nil {
+	issuer := original
+	if !key.isKeyOf(original) || !isSelfIssued(original) {
+		if chain, err = f.issuerChain(ctx, s, key); err != nil {
 			return err
 		}
 		issuer = chain[0]
 	}
-	r, err := newReissue(former, former, issuer, f.keepSerial || f.chooseSerial && namedBySerial(former))
+	r, err := newReissue(original, original, issuer, f.keepSerial || f.autoKeepSerial && namedBySerial(original))
 	if err != nil {
 		return err
 	}
 	if err := f.amend(r); err != nil {
 		return err
 	}
-	c, err := f.certify(ctx, s.App, key, chain, r.maker(s.App, f.validFor))
+	c, err := f.certify(ctx, s.App, key, chain, r.builder(s.App, f.validFor))
 	if err != nil || f.cross != "" {
 		return err
 	}
-	defer warnOfFormerChains(ctx, s, c)
+	defer warnOfStaleChains(ctx, s, c)
 	ref, stored := findStored(ctx, s, key, c.RawSubjectPublicKeyInfo)
-	if issuer == former {
-		return storeOwn(ctx, s, key, c.Raw, stored != nil && certs.SameSubjectAndKey(stored, c) && certs.IsIssuerOf(c, stored))
+	if issuer == original {
+		return storeSelfSigned(ctx, s, key, c.Raw, stored != nil && certs.SameSubjectAndKey(stored, c) && certs.IsIssuerOf(c, stored))
 	}
 	if stored != nil && certs.SameSubjectAndKey(stored, c) && certs.IsIssuerOf(issuer, stored) {
 		s.App.Infof("note: %s still has a former certificate; store the new one with "+
@@ -56,15 +56,15 @@ func (f *signing) signAgain(ctx context.Context, s *cli.Session, key *signer) er
 	return nil
 }
 
-// readFormer returns the only certificate in the file of --renew or --cross that the key may sign again.
-func (f *signing) readFormer(ctx context.Context, s *cli.Session, key *signer) (*x509.Certificate, error) {
+// readOriginal returns the only certificate in the file of --renew or --cross that the key may sign again.
+func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signer) (*x509.Certificate, error) {
 	path := cmp.Or(f.renew, f.cross)
 	all, err := ReadCertificates(ctx, s.App, path)
 	if err != nil {
 		return nil, err
 	}
 	which, hint := "that "+key.ref()+" has signed", "name the key version that issued it; --cross signs another CA's"
-	fits := func(c *x509.Certificate) bool {
+	eligible := func(c *x509.Certificate) bool {
 		if err := certs.CheckSignature(c.Raw, key.public); !errors.Is(err, certs.ErrUnsupportedAlgorithm) {
 			return err == nil
 		}
@@ -75,11 +75,11 @@ func (f *signing) readFormer(ctx context.Context, s *cli.Session, key *signer) (
 	}
 	if f.cross != "" {
 		which, hint = "of a CA with another key", "--renew signs the key's own root again, and --csr signs a request"
-		fits = func(c *x509.Certificate) bool { return isCA(c) && !key.holds(c) }
+		eligible = func(c *x509.Certificate) bool { return isCA(c) && !key.isKeyOf(c) }
 	}
 	var found certs.Chain
 	for _, c := range all {
-		if fits(c) && !found.Contains(c) {
+		if eligible(c) && !found.Contains(c) {
 			found = append(found, c)
 		} else if len(all) > 1 {
 			s.App.Infof("note: the certificate of %s is left out", certs.Describe(c))
@@ -94,15 +94,15 @@ func (f *signing) readFormer(ctx context.Context, s *cli.Session, key *signer) (
 }
 
 // amend applies --crl-url, --path-length and --permit-dns. The last two can only narrow the former limits.
-func (f *issuing) amend(r *reissue) error {
+func (f *issueFlags) amend(r *reissue) error {
 	var points, permitted [][]byte
 	for _, url := range f.crlURLs {
 		points = append(points, encode(tags.SEQUENCE, encode(0xa0, encode(0xa0, encode(0x86, []byte(url))))))
 	}
 	if points != nil {
-		r.set(31, "CRL distribution points", false, encode(tags.SEQUENCE, points...))
+		r.setExtension(31, "CRL distribution points", false, encode(tags.SEQUENCE, points...))
 	}
-	if c := r.former; c.IsCA && c.MaxPathLen >= 0 && f.pathLength > c.MaxPathLen {
+	if c := r.original; c.IsCA && c.MaxPathLen >= 0 && f.pathLength > c.MaxPathLen {
 		return cli.UsageErrorf("--path-length can only narrow the certificate's own, which is %d", c.MaxPathLen)
 	} else if f.pathLength >= 0 {
 		r.setCA(f.pathLength)
@@ -112,7 +112,7 @@ func (f *issuing) amend(r *reissue) error {
 			return has == "" || strings.EqualFold(has, domain) ||
 				strings.HasSuffix(strings.ToLower(domain), "."+strings.ToLower(strings.TrimPrefix(has, ".")))
 		}
-		if has := r.former.PermittedDNSDomains; len(has) > 0 && !slices.ContainsFunc(has, covers) {
+		if has := r.original.PermittedDNSDomains; len(has) > 0 && !slices.ContainsFunc(has, covers) {
 			return cli.UsageErrorf("--permit-dns can only narrow the certificate's own domains, which are %q", has)
 		}
 		permitted = append(permitted, encode(tags.SEQUENCE, encode(0x82, []byte(domain))))
@@ -120,23 +120,23 @@ func (f *issuing) amend(r *reissue) error {
 	if permitted == nil {
 		return nil
 	}
-	var former struct {
+	var original struct {
 		Permitted []asn1.RawValue `asn1:"optional,tag:0"`
 		Excluded  asn1.RawValue   `asn1:"optional,tag:1"`
 	}
-	for _, e := range r.former.Extensions {
+	for _, e := range r.original.Extensions {
 		if e.Id.Equal(certnames.OIDNameConstraints) {
-			if _, err := asn1.Unmarshal(e.Value, &former); err != nil {
+			if _, err := asn1.Unmarshal(e.Value, &original); err != nil {
 				return cli.UsageErrorf("--permit-dns: the certificate's name constraints cannot be read: %v", err)
 			}
 		}
 	}
-	for _, subtree := range former.Permitted {
+	for _, subtree := range original.Permitted {
 		if !bytes.HasPrefix(subtree.Bytes, []byte{0x82}) { // no dNSName
 			permitted = append(permitted, subtree.FullBytes)
 		}
 	}
-	r.set(30, "name constraints", true, encode(tags.SEQUENCE, encode(0xa0, permitted...), former.Excluded.FullBytes))
+	r.setExtension(30, "name constraints", true, encode(tags.SEQUENCE, encode(0xa0, permitted...), original.Excluded.FullBytes))
 	return nil
 }
 
@@ -144,13 +144,13 @@ func (f *issuing) amend(r *reissue) error {
 // keys, so it looks at the signer's key, one page of the keys beside it, and one page of all that the caller may list.
 func findStored(ctx context.Context, s *cli.Session, key *signer, public []byte) (string, *x509.Certificate) {
 	page := api.Keys{Keys: []api.Key{key.key}}
-	folder := key.key.Name[:strings.Index(key.key.Name, "/")+1]
-	for prefixes := slices.Compact([]string{folder, ""}); ; prefixes = prefixes[1:] {
+	keyPrefix := key.key.Name[:strings.Index(key.key.Name, "/")+1]
+	for prefixes := slices.Compact([]string{keyPrefix, ""}); ; prefixes = prefixes[1:] {
 		for _, k := range page.Keys {
 			for _, v := range k.Versions {
 				if v.Certificate != nil && bytes.Equal(v.Public, public) {
 					ref := fmt.Sprintf("%s@%d", k.Name, v.Number)
-					if _, chain, err := storedChain(ctx, s, ref); err == nil {
+					if _, chain, err := fetchChain(ctx, s, ref); err == nil {
 						return ref, chain[0]
 					}
 				}

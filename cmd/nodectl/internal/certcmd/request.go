@@ -10,20 +10,20 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 )
 
-// sayLeftOut names what the certificate will not have of a request. Errors are left to template.
-func (f *issuing) sayLeftOut(a *cli.App, r *x509.CertificateRequest) {
+// printOmissions names what the certificate will not have of a request. Errors are left to template.
+func (f *issueFlags) printOmissions(a *cli.App, r *x509.CertificateRequest) {
 	_, present := certnames.RequestedExtensions(r)
 	if slices.ContainsFunc(present, func(e pkix.Extension) bool { return !e.Id.Equal(certnames.OIDSubjectAltName) }) {
 		a.Infof("note: the request asks for extensions; only its names are taken, and --ca and --for decide the rest")
 	}
 	if h, err := f.chooseNames(r); err == nil {
-		h.warn(a)
+		h.printWarnings(a)
 	}
 }
 
 // chooseNames returns the subject and the alternative names of the certificate for a request, and a warning for each
 // name of the request that is left out.
-func (f *issuing) chooseNames(r *x509.CertificateRequest) (*holder, error) {
+func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) {
 	h, err := f.parse()
 	if err != nil {
 		return nil, err
@@ -34,38 +34,38 @@ func (f *issuing) chooseNames(r *x509.CertificateRequest) (*holder, error) {
 		h.warnings = append(h.warnings, fmt.Sprintf("--subject replaces the request's subject %+.200q", r.Subject))
 	}
 	extensions, present := certnames.RequestedExtensions(r)
-	asked, err := certnames.ParseSANs(extensions)
+	requested, err := certnames.ParseSANs(extensions)
 	if err != nil {
 		return nil, cli.WithHint("make the request again", err)
 	}
-	settled := map[certnames.Name]bool{}
+	seen := map[certnames.Name]bool{}
 	for _, n := range h.alternatives {
-		settled[n] = true
+		seen[n] = true
 	}
-	leaveOut := func(n certnames.Name, why string) {
-		if !settled[n] {
+	warnOmitted := func(n certnames.Name, why string) {
+		if !seen[n] {
 			h.warnings = append(h.warnings, fmt.Sprintf("the request's %s is left out: %s", n, why))
 		}
 	}
-	for _, n := range asked {
+	for _, n := range requested {
 		usual := n.Kind == certnames.DNS || n.Kind == certnames.IP ||
 			n.Kind == certnames.Email || n.Kind == certnames.URI
 		switch {
 		case usual && f.hasAlternatives():
-			leaveOut(n, "any of --dns, --ip, --email and --uri replaces the names of all four kinds")
+			warnOmitted(n, "any of --dns, --ip, --email and --uri replaces the names of all four kinds")
 		case !usual && !f.allNames:
-			leaveOut(n, "this kind of name needs --all-names")
+			warnOmitted(n, "this kind of name needs --all-names")
 		default:
 			h.alternatives = append(h.alternatives, n)
 		}
-		settled[n] = true
+		seen[n] = true
 	}
 	further, err := certnames.ParseSANs(present)
 	if err != nil {
 		h.warnings = append(h.warnings, "the request's second list of names is damaged, and is left out")
 	}
 	for _, n := range further {
-		leaveOut(n, "it is in a second list of extensions")
+		warnOmitted(n, "it is in a second list of extensions")
 	}
 	hasHost := certnames.HasKind(h.alternatives, certnames.DNS) || certnames.HasKind(h.alternatives, certnames.IP)
 	if slices.Contains(f.purposes, "server") && !f.ca && !hasHost {

@@ -33,21 +33,21 @@ const (
 )
 
 func TestNamesOfARequestAreKeptOrNamed(t *testing.T) {
-	ip := names{ips: []string{"10.0.0.1"}}
+	ip := nameFlags{ips: []string{"10.0.0.1"}}
 	for _, row := range []struct {
-		flags                     issuing
+		flags                     issueFlags
 		standard, microsoft, want string
 		warnings                  []string
 	}{
-		{issuing{}, usualNames + "unknown", "", usualNames, nil},
-		{issuing{}, "", usualNames, usualNames, nil},
-		{issuing{}, "dns:a", "dns:a dns:b", "dns:a", []string{`"b" is left out`}},
-		{issuing{}, otherNames + usualNames, "", usualNames, []string{`UPN "x@a"`, `"CN=d"`, "ID 1.2.97"}},
-		{issuing{allNames: true}, otherNames + usualNames, "", otherNames + usualNames, nil},
-		{issuing{names: ip}, "dns:a ip:0a000001", "", "ip:0a000001", []string{`"a" is left out`}},
-		{issuing{names: ip, allNames: true}, otherNames, "", "ip:0a000001 " + otherNames, nil},
-		{issuing{names: names{subject: "other"}}, "", "", "", []string{`replaces the request's subject "CN=r"`}},
-		{issuing{purposes: []string{"server"}}, "", "", "", []string{"no DNS name"}},
+		{issueFlags{}, usualNames + "unknown", "", usualNames, nil},
+		{issueFlags{}, "", usualNames, usualNames, nil},
+		{issueFlags{}, "dns:a", "dns:a dns:b", "dns:a", []string{`"b" is left out`}},
+		{issueFlags{}, otherNames + usualNames, "", usualNames, []string{`UPN "x@a"`, `"CN=d"`, "ID 1.2.97"}},
+		{issueFlags{allNames: true}, otherNames + usualNames, "", otherNames + usualNames, nil},
+		{issueFlags{nameFlags: ip}, "dns:a ip:0a000001", "", "ip:0a000001", []string{`"a" is left out`}},
+		{issueFlags{nameFlags: ip, allNames: true}, otherNames, "", "ip:0a000001 " + otherNames, nil},
+		{issueFlags{nameFlags: nameFlags{subject: "other"}}, "", "", "", []string{`replaces the request's subject "CN=r"`}},
+		{issueFlags{purposes: []string{"server"}}, "", "", "", []string{"no DNS name"}},
 	} {
 		request := orPanic(x509.ParseCertificateRequest(requestWith(subjectDER("r"), row.standard, row.microsoft)))
 		want := sketch(row.want).ExtraExtensions
@@ -67,7 +67,7 @@ func TestNamesOfARequestAreKeptOrNamed(t *testing.T) {
 func TestMalformedNamesAreRefused(t *testing.T) {
 	for _, name := range []string{"dns:ü", "ip:01", "rid:", "none:x"} {
 		request := orPanic(x509.ParseCertificateRequest(requestWith(subjectDER("r"), "", name)))
-		if _, err := (&issuing{allNames: true}).template(request); !strings.Contains(fmt.Sprint(err), "malformed") {
+		if _, err := (&issueFlags{allNames: true}).template(request); !strings.Contains(fmt.Sprint(err), "malformed") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -82,7 +82,7 @@ func FuzzRequestedNames(f *testing.F) {
 		if err != nil {
 			return
 		}
-		c, err := (&issuing{allNames: true}).template(request)
+		c, err := (&issueFlags{allNames: true}).template(request)
 		if err == nil && (c.IsCA || slices.ContainsFunc(c.ExtraExtensions, func(e pkix.Extension) bool {
 			return e.Id.String() != "2.5.29.17" || e.Critical != slices.Equal(c.RawSubject, emptySubject)
 		})) {

@@ -21,15 +21,15 @@ import (
 
 const newRoot, newWithOld, oldWithNew = "new.crt", "new-with-old.crt", "old-with-new.crt"
 
-// rolling has the flags of nodectl key certificate rollover.
-type rolling struct {
-	names
+// rolloverFlags has the flags of nodectl key certificate rollover.
+type rolloverFlags struct {
+	nameFlags
 	to, dir  string
 	validFor time.Duration
 }
 
-func rollover(a *cli.App) *cobra.Command {
-	var f rolling
+func rolloverCommand(a *cli.App) *cobra.Command {
+	var f rolloverFlags
 	c := &cobra.Command{
 		Use: "rollover NAME@VERSION --valid-for DURATION --dir FOLDER", Args: cobra.ExactArgs(1),
 		Short: "move a root CA to a new key, with link certificates",
@@ -52,7 +52,7 @@ where it stopped: it keeps the files that are there, and a stored new root.`,
 			if err != nil {
 				return err
 			}
-			h.warn(a)
+			h.printWarnings(a)
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				return f.run(ctx, s, args[0], h.subject)
 			})
@@ -65,7 +65,7 @@ where it stopped: it keeps the files that are there, and a stored new root.`,
 	return c
 }
 
-func (f *rolling) run(ctx context.Context, s *cli.Session, ref string, subject []byte) error {
+func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, subject []byte) error {
 	oldKey, old, err := findRoot(ctx, s, ref)
 	if err != nil {
 		return err
@@ -85,7 +85,7 @@ func (f *rolling) run(ctx context.Context, s *cli.Session, ref string, subject [
 		subject = cmp.Or(root, old).RawSubject
 	}
 	switch sameName := certnames.EqualDN(subject, old.RawSubject); {
-	case newKey != nil && newKey.holds(old):
+	case newKey != nil && newKey.isKeyOf(old):
 		return cli.UsageErrorf("%s is the old key: nodectl key certificate sign --renew keeps the key", newKey.ref())
 	case root != nil && !certnames.EqualDN(subject, root.RawSubject):
 		return cli.UsageErrorf("%s already has a root with another name than --subject", newKey.ref())
@@ -107,16 +107,16 @@ func (f *rolling) run(ctx context.Context, s *cli.Session, ref string, subject [
 		root = &x509.Certificate{RawSubject: subject, RawSubjectPublicKeyInfo: newKey.version.Public}
 		root.PublicKey = newKey.public
 	}
-	if root, err = f.ensure(ctx, s.App, newRoot, newKey, old, root, root); err == nil && stored == nil {
-		err = storeOwn(ctx, s, newKey, root.Raw, false)
+	if root, err = f.loadOrCreate(ctx, s.App, newRoot, newKey, old, root, root); err == nil && stored == nil {
+		err = storeSelfSigned(ctx, s, newKey, root.Raw, false)
 	}
 	if err != nil {
 		return err
 	}
-	if _, err := f.ensure(ctx, s.App, newWithOld, oldKey, root, root, old); err != nil {
+	if _, err := f.loadOrCreate(ctx, s.App, newWithOld, oldKey, root, root, old); err != nil {
 		return err
 	}
-	if _, err := f.ensure(ctx, s.App, oldWithNew, newKey, old, old, root); err != nil {
+	if _, err := f.loadOrCreate(ctx, s.App, oldWithNew, newKey, old, old, root); err != nil {
 		return err
 	}
 	if certnames.EqualDN(subject, old.RawSubject) {
@@ -141,7 +141,7 @@ func findRoot(ctx context.Context, s *cli.Session, ref string) (*signer, *x509.C
 	if err != nil || key.version.Certificate == nil {
 		return key, nil, err
 	}
-	_, chain, err := storedChain(ctx, s, key.ref())
+	_, chain, err := fetchChain(ctx, s, key.ref())
 	switch {
 	case err != nil:
 		return nil, nil, err
@@ -155,7 +155,7 @@ func findRoot(ctx context.Context, s *cli.Session, ref string) (*signer, *x509.C
 	return key, chain[0], err
 }
 
-func (f *rolling) rotate(ctx context.Context, s *cli.Session, name string) (*signer, error) {
+func (f *rolloverFlags) rotate(ctx context.Context, s *cli.Session, name string) (*signer, error) {
 	for _, file := range []string{newRoot, newWithOld, oldWithNew} {
 		if _, err := os.Stat(filepath.Join(f.dir, file)); err == nil {
 			return nil, errOtherRollover(filepath.Join(f.dir, file))
@@ -173,36 +173,36 @@ func errOtherRollover(path string) error {
 	return cli.WithHint("give another --dir", fmt.Errorf("%s is not from this rollover, and is not replaced", path))
 }
 
-// ensure returns the certificate in a file of the rollover. If there is none, it makes one as [newReissue] does.
-func (f *rolling) ensure(
-	ctx context.Context, a *cli.App, file string, key *signer, former, holder, issuer *x509.Certificate,
+// loadOrCreate returns the certificate in a file of the rollover. If there is none, it makes one as [newReissue] does.
+func (f *rolloverFlags) loadOrCreate(
+	ctx context.Context, a *cli.App, file string, key *signer, original, subject, issuer *x509.Certificate,
 ) (*x509.Certificate, error) {
 	path := filepath.Join(f.dir, file)
 	if _, err := os.Stat(path); err == nil {
 		found, err := ReadCertificates(ctx, a, path)
 		if err != nil || len(found) != 1 || certs.CheckSignature(found[0].Raw, key.public) != nil ||
-			!bytes.Equal(found[0].RawSubjectPublicKeyInfo, holder.RawSubjectPublicKeyInfo) ||
-			!certnames.EqualDN(found[0].RawSubject, holder.RawSubject) {
+			!bytes.Equal(found[0].RawSubjectPublicKeyInfo, subject.RawSubjectPublicKeyInfo) ||
+			!certnames.EqualDN(found[0].RawSubject, subject.RawSubject) {
 			return nil, errOtherRollover(path)
 		}
 		a.Infof("%s is kept: %s", path, certs.Describe(found[0]))
 		removeDraft(path)
 		return found[0], nil
 	}
-	if holder == issuer && holder.Raw != nil {
-		a.Infof("note: %s keeps the root that it has: %s", key.ref(), certs.Describe(holder))
-		return holder, a.WriteOutput(path, certs.EncodePEM([][]byte{holder.Raw}), 0o644)
+	if subject == issuer && subject.Raw != nil {
+		a.Infof("note: %s keeps the root that it has: %s", key.ref(), certs.Describe(subject))
+		return subject, a.WriteOutput(path, certs.EncodePEM([][]byte{subject.Raw}), 0o644)
 	}
-	r, err := newReissue(former, holder, issuer, holder == former && namedBySerial(former))
+	r, err := newReissue(original, subject, issuer, subject == original && namedBySerial(original))
 	if err != nil {
 		return nil, err
 	}
 	var chain certs.Chain
-	if holder != issuer {
-		chain, r.latestEnd = certs.Chain{issuer}, sooner(holder.NotAfter, issuer.NotAfter)
+	if subject != issuer {
+		chain, r.maxNotAfter = certs.Chain{issuer}, minTime(subject.NotAfter, issuer.NotAfter)
 	}
 	a.Infof("making %s with %s", path, key.ref())
-	return key.certify(ctx, a, path, chain, r.maker(a, f.validFor), func(der []byte) error {
+	return key.certify(ctx, a, path, chain, r.builder(a, f.validFor), func(der []byte) error {
 		return a.WriteOutput(path, certs.EncodePEM([][]byte{der}), 0o644)
 	})
 }

@@ -16,20 +16,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// signing has the flags of nodectl key certificate sign.
-type signing struct {
+// signFlags has the flags of nodectl key certificate sign.
+type signFlags struct {
 	self, crl, der       bool
 	request, issuer, out string
 	renew, cross         string
 	keepSerial           bool
-	chooseSerial         bool // --keep-serial is not given
+	autoKeepSerial       bool // --keep-serial is not given
 	validFor             time.Duration
-	issuing
-	revoking
+	issueFlags
+	crlFlags
 }
 
-func sign(a *cli.App) *cobra.Command {
-	var f signing
+func signCommand(a *cli.App) *cobra.Command {
+	var f signFlags
 	c := &cobra.Command{
 		Use:   "sign NAME (--self | --csr FILE | --renew FILE | --cross FILE | --crl) --valid-for DURATION",
 		Short: "make, renew or cross-sign a certificate, or sign a CRL",
@@ -63,10 +63,10 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
 			if err := f.validate(c); err != nil {
 				return err
 			}
-			if noWait, _ := c.Flags().GetBool("no-wait"); noWait && c.Flags().Changed("no-wait") && !takesDraft(f.out) {
+			if noWait, _ := c.Flags().GetBool("no-wait"); noWait && c.Flags().Changed("no-wait") && !isFileOutput(f.out) {
 				return cli.UsageErrorf("--no-wait needs --out FILE: the draft for the next run is kept beside that file")
 			}
-			a.Approval.Wait = a.Approval.Wait || !takesDraft(f.out)
+			a.Approval.Wait = a.Approval.Wait || !isFileOutput(f.out)
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return f.run(ctx, s, args[0]) })
 		},
 	}
@@ -83,13 +83,13 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
 	flags.StringVar(&f.out, "out", "-", "`FILE` for the result; - is stdout")
 	flags.BoolVar(&f.der, "der", false, "write DER instead of PEM")
 	cli.MarkOutputFlags(c, "out")
-	f.issuing.add(c)
-	f.revoking.add(c)
+	f.issueFlags.register(c)
+	f.crlFlags.register(c)
 	return c
 }
 
-func (f *signing) validate(c *cobra.Command) error {
-	f.chooseSerial = !c.Flags().Changed("keep-serial")
+func (f *signFlags) validate(c *cobra.Command) error {
+	f.autoKeepSerial = !c.Flags().Changed("keep-serial")
 	modes := []bool{f.self, f.request != "", f.renew != "", f.cross != "", f.crl}
 	if len(slices.DeleteFunc(modes, func(given bool) bool { return !given })) != 1 {
 		return cli.UsageErrorf("want one of --self, --csr FILE and --crl, or --renew FILE or --cross FILE")
@@ -100,23 +100,23 @@ func (f *signing) validate(c *cobra.Command) error {
 	if f.out != "-" && slices.Contains(append([]string{f.request, f.issuer, f.cross}, f.revoked...), f.out) {
 		return cli.UsageErrorf("--out would overwrite %s", f.out)
 	}
-	foreign := map[string]bool{
+	disallowed := map[string]bool{
 		"issuer": f.self, "revoke": !f.crl, "from": !f.crl, "merge": !f.crl, "revoke-reason": f.revoked == nil,
 	}
-	for _, name := range issuingFlags {
+	for _, name := range issueFlagNames {
 		narrows := name == "path-length" || name == "permit-dns"
-		foreign[name] = f.crl || name != "crl-url" && (f.renew != "" || f.cross != "" && !narrows)
+		disallowed[name] = f.crl || name != "crl-url" && (f.renew != "" || f.cross != "" && !narrows)
 	}
-	foreign["keep-serial"] = f.renew == ""
-	for name, wrong := range foreign {
+	disallowed["keep-serial"] = f.renew == ""
+	for name, wrong := range disallowed {
 		if wrong && c.Flags().Changed(name) {
 			return cli.UsageErrorf("--%s does not go with this kind of signature: see --help", name)
 		}
 	}
-	return f.issuing.validate(c, f.self)
+	return f.issueFlags.validate(c, f.self)
 }
 
-func (f *signing) run(ctx context.Context, s *cli.Session, ref string) error {
+func (f *signFlags) run(ctx context.Context, s *cli.Session, ref string) error {
 	a := s.App
 	key, err := findSigner(ctx, s, ref)
 	if err != nil {
@@ -124,23 +124,23 @@ func (f *signing) run(ctx context.Context, s *cli.Session, ref string) error {
 	}
 	key.asDER = f.der
 	if f.renew != "" || f.cross != "" {
-		return f.signAgain(ctx, s, key)
+		return f.renewOrCrossSign(ctx, s, key)
 	}
 	var chain certs.Chain
 	if !f.self {
-		if chain, err = f.issuerOf(ctx, s, key); err != nil {
+		if chain, err = f.issuerChain(ctx, s, key); err != nil {
 			return err
 		}
 	}
 	if f.crl {
-		list, err := f.revoking.read(ctx, a, chain, key.key.Versions, f.out)
+		list, err := f.crlFlags.read(ctx, a, chain, key.key.Versions, f.out)
 		if err != nil {
 			return err
 		}
 		list.warnOfOtherVersions(ctx, s, key)
 		return list.sign(ctx, a, key, f.validFor)
 	}
-	build, err := f.maker(ctx, s, key, chain)
+	build, err := f.builder(ctx, s, key, chain)
 	if err != nil {
 		return err
 	}
@@ -148,19 +148,19 @@ func (f *signing) run(ctx context.Context, s *cli.Session, ref string) error {
 	if err != nil || !f.self {
 		return err
 	}
-	return storeOwn(ctx, s, key, c.Raw, false)
+	return storeSelfSigned(ctx, s, key, c.Raw, false)
 }
 
-func (f *signing) certify(
-	ctx context.Context, a *cli.App, key *signer, chain certs.Chain, build maker,
+func (f *signFlags) certify(
+	ctx context.Context, a *cli.App, key *signer, chain certs.Chain, build buildFunc,
 ) (*x509.Certificate, error) {
 	return key.certify(ctx, a, f.out, chain, build, func(der []byte) error {
-		return key.give(a, f.out, "certificate", "CERTIFICATE", der)
+		return key.writeResult(a, f.out, "certificate", "CERTIFICATE", der)
 	})
 }
 
-// maker reads the request, and returns how the certificate is made.
-func (f *signing) maker(ctx context.Context, s *cli.Session, key *signer, chain certs.Chain) (_ maker, err error) {
+// builder reads the request, and returns how the certificate is made.
+func (f *signFlags) builder(ctx context.Context, s *cli.Session, key *signer, chain certs.Chain) (_ buildFunc, err error) {
 	var issuer *x509.Certificate
 	request := &x509.CertificateRequest{PublicKey: key.public, RawSubjectPublicKeyInfo: key.version.Public}
 	if !f.self {
@@ -170,7 +170,7 @@ func (f *signing) maker(ctx context.Context, s *cli.Session, key *signer, chain 
 			return nil, err
 		}
 	}
-	f.sayLeftOut(s.App, request)
+	f.printOmissions(s.App, request)
 	if h, err := f.chooseNames(request); err == nil && f.ca {
 		switch ref, stored := findStored(ctx, s, key, request.RawSubjectPublicKeyInfo); {
 		case stored != nil && isCA(stored) && certnames.EqualDN(stored.RawSubject, h.subject):
@@ -181,11 +181,11 @@ func (f *signing) maker(ctx context.Context, s *cli.Session, key *signer, chain 
 			s.App.Infof("note: this makes a new CA; one that has already issued certificates needs --renew or --cross")
 		}
 	}
-	return f.issuing.maker(issuer, request, f.validFor)
+	return f.issueFlags.builder(issuer, request, f.validFor)
 }
 
-// issuerOf returns the key's chain, if its certificate is a CA's.
-func (f *signing) issuerOf(ctx context.Context, s *cli.Session, key *signer) (certs.Chain, error) {
+// issuerChain returns the key's chain, if its certificate is a CA's.
+func (f *signFlags) issuerChain(ctx context.Context, s *cli.Session, key *signer) (certs.Chain, error) {
 	var chain certs.Chain
 	var all []*x509.Certificate
 	var err error
@@ -202,7 +202,7 @@ func (f *signing) issuerOf(ctx context.Context, s *cli.Session, key *signer) (ce
 		}
 		err = cli.WithHint(hint, errors.New(key.ref()+" has no certificate"))
 	default:
-		_, chain, err = storedChain(ctx, s, key.ref())
+		_, chain, err = fetchChain(ctx, s, key.ref())
 	}
 	if err != nil {
 		return nil, err
@@ -217,8 +217,8 @@ func (f *signing) issuerOf(ctx context.Context, s *cli.Session, key *signer) (ce
 	return chain, nil
 }
 
-// storeOwn stores a self-signed certificate with a key that has none, or in place of the one that it renews.
-func storeOwn(ctx context.Context, s *cli.Session, key *signer, der []byte, renews bool) error {
+// storeSelfSigned stores a self-signed certificate with a key that has none, or in place of the one that it renews.
+func storeSelfSigned(ctx context.Context, s *cli.Session, key *signer, der []byte, renews bool) error {
 	if key.version.Certificate != nil && !renews {
 		s.App.Infof("note: %s keeps the certificate that it has; nodectl key certificate set replaces it", key.ref())
 		return nil

@@ -33,7 +33,7 @@ func findSigner(ctx context.Context, s *cli.Session, ref string) (*signer, error
 		return nil, err
 	}
 	if version.Public == nil {
-		return nil, errNoPair(key)
+		return nil, errNotKeyPair(key)
 	}
 	if hsm.KeyType(key.Type).Family() == hsm.FamilyMLDSA {
 		return nil, cli.WithHint("use a key of RSA, ECDSA or Ed25519; key certificate set stores a certificate that another CA has issued for this one",
@@ -76,11 +76,11 @@ func (k *signer) otherCertified() (found []api.KeyVersion) {
 	return found
 }
 
-// give writes what was signed to a file or to stdout.
-func (k *signer) give(a *cli.App, out, field, kind string, der []byte) error {
+// writeResult writes what was signed to a file or to stdout.
+func (k *signer) writeResult(a *cli.App, out, field, pemType string, der []byte) error {
 	r := cli.Result{Key: k.key.Name, Version: k.version.Number, Field: field, Bytes: der, SuccessMessage: "signed by " + k.ref()}
 	if !k.asDER {
-		r.Bytes, r.Text = pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), true
+		r.Bytes, r.Text = pem.EncodeToMemory(&pem.Block{Type: pemType, Bytes: der}), true
 		if _, err := asn1.Unmarshal(cli.ExistingContent(out), new([]asn1.RawValue)); err == nil {
 			a.Infof("warning: %s was DER, and is replaced with PEM: key certificate sign and key csr take --der", out)
 		}
