@@ -15,10 +15,10 @@ import (
 	"golang.org/x/mod/semver"
 )
 
-// root is the folder of the checkout, from that of this module.
+// root is the root of the checkout, relative to this module's directory, in which the command must run.
 const root = ".."
 
-// releaseFile has the name of the release, which nodectl version prints.
+// releaseFile contains the name of the release, which nodectl version prints.
 const releaseFile = "cmd/nodectl/release.txt"
 
 const agePlugin = "age-plugin-keycustodian"
@@ -26,13 +26,13 @@ const agePlugin = "age-plugin-keycustodian"
 // programs are the commands in every package.
 var programs = []string{"./cmd/nodectl", "./cmd/" + agePlugin}
 
-// build is the programs of one package.
+// A build is one variant of the programs, compiled for one operating system and architecture.
 type build struct {
 	name, system, arch string
-	hardware           bool
+	hardware           bool   // includes the hardware drivers, which require cgo
 	uncompressed       bool   // for tests, where compression would take most of the time
-	dir                string // has the programs
-	version            string // as deb and rpm compare it
+	dir                string // the directory of the compiled programs
+	version            string // the version, in the form that dpkg and rpm compare
 	time               time.Time
 	parts              []*part
 }
@@ -44,7 +44,7 @@ func (b *build) fileName() string {
 	return fmt.Sprintf("%s-%s-%s-%s", b.name, strings.ReplaceAll(b.version, "~", "-"), b.system, b.arch)
 }
 
-// goCommand returns the go command with the settings of the build. Without the drivers of hardware it uses no C.
+// goCommand returns a go command with the environment of the build. It enables cgo only for the hardware drivers.
 func (b *build) goCommand(args ...string) *exec.Cmd {
 	cgo := "0"
 	if b.hardware {
@@ -52,11 +52,12 @@ func (b *build) goCommand(args ...string) *exec.Cmd {
 	}
 	cmd := exec.Command("go", args...)
 	cmd.Dir = root
-	cmd.Env = append(os.Environ(), "GOFLAGS=", "GOWORK=off", "GOEXPERIMENT=runtimesecret", "GOOS="+b.system, "GOARCH="+b.arch, "CGO_ENABLED="+cgo)
+	cmd.Env = append(os.Environ(), "GOFLAGS=", "GOWORK=off", "GOEXPERIMENT=runtimesecret",
+		"GOOS="+b.system, "GOARCH="+b.arch, "CGO_ENABLED="+cgo)
 	return cmd
 }
 
-// flags returns the flags that go build and go list share, so that the list is that of the programs.
+// flags returns the flags that go build and go list share, so that go list reports the packages that are compiled.
 func (b *build) flags() []string {
 	flags := []string{"-modfile=internal/dev/newest/newest.mod", "-trimpath"}
 	if b.hardware {
@@ -65,13 +66,13 @@ func (b *build) flags() []string {
 	return append(flags, "-ldflags=-s")
 }
 
-// findParts finds what is linked into the programs, and its licences.
+// findParts sets b.parts to the modules that are linked into the programs, with their licences.
 func (b *build) findParts() (err error) {
 	b.parts, err = linkedParts(b.goCommand, slices.Concat(b.flags(), []string{"-buildvcs=false"}, programs)...)
 	return err
 }
 
-// compile builds the programs.
+// compile builds the programs into b.dir, and sets b.time and b.version from the commit and the release file.
 func (b *build) compile() error {
 	if err := os.MkdirAll(b.dir, 0o755); err != nil {
 		return err
@@ -83,6 +84,7 @@ func (b *build) compile() error {
 	if _, err := output(b.goCommand(slices.Concat([]string{"build", "-buildvcs=true", "-o", dir + "/"}, b.flags(), programs)...)); err != nil {
 		return err
 	}
+
 	info, err := buildinfo.ReadFile(b.program("nodectl"))
 	if err != nil {
 		return err
@@ -95,21 +97,23 @@ func (b *build) compile() error {
 		return errors.New("the build has recorded no commit: build from a git checkout")
 	}
 	release, err := os.ReadFile(filepath.Join(root, releaseFile))
-	b.version = packageVersion(strings.TrimSpace(string(release)), b.time, vcs["vcs.revision"], vcs["vcs.modified"] == "true")
+	b.version = packageVersion(strings.TrimSpace(string(release)), b.time,
+		vcs["vcs.revision"], vcs["vcs.modified"] == "true")
 	return err
 }
 
-// packageVersion returns a version that dpkg and rpm sort by the release, and then by the time of the
-// commit. 0.3.0-dev is older than 0.3.0.
+// packageVersion returns a version that dpkg and rpm sort by release and then by commit time. It replaces "-" with
+// "~", so that 0.3.0-dev sorts before 0.3.0.
 func packageVersion(release string, committed time.Time, commit string, modified bool) string {
-	version := fmt.Sprintf("%s+%s.%.12s", strings.ReplaceAll(release, "-", "~"), committed.UTC().Format("20060102150405"), commit)
+	version := fmt.Sprintf("%s+%s.%.12s",
+		strings.ReplaceAll(release, "-", "~"), committed.UTC().Format("20060102150405"), commit)
 	if modified {
 		version += "+dirty"
 	}
 	return version
 }
 
-// minGlibcVersion returns the oldest version of the C library with which a program runs, or "".
+// minGlibcVersion returns the oldest version of glibc that can run program, or "" if program does not need glibc.
 func minGlibcVersion(program string) (string, error) {
 	f, err := elf.Open(program)
 	if err != nil {
@@ -118,7 +122,7 @@ func minGlibcVersion(program string) (string, error) {
 	defer f.Close()
 	symbols, err := f.ImportedSymbols()
 	if err != nil {
-		return "", nil // it is linked statically
+		return "", nil // The program is linked statically.
 	}
 	newest := ""
 	for _, s := range symbols {
@@ -129,12 +133,13 @@ func minGlibcVersion(program string) (string, error) {
 	return newest, nil
 }
 
-// writeGenerated lets the programs write their man pages and completion scripts.
+// writeGenerated runs the programs to generate their man pages and shell completion scripts in dir.
 func (b *build) writeGenerated(dir string) error {
 	nodectl := b.program("nodectl")
 	if out, err := exec.Command(nodectl, "manual", filepath.Join(dir, "man1")).CombinedOutput(); err != nil {
 		return fmt.Errorf("nodectl manual: %w\n%s", err, out)
 	}
+
 	help, err := exec.Command(b.program(agePlugin), "-h").CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("%s -h: %w\n%s", agePlugin, err, help)
@@ -142,6 +147,7 @@ func (b *build) writeGenerated(dir string) error {
 	if err := os.WriteFile(filepath.Join(dir, "man1", agePlugin+".1"), b.pluginPage(string(help)), 0o644); err != nil {
 		return err
 	}
+
 	for _, shell := range []string{"bash", "zsh", "fish"} {
 		script, err := exec.Command(nodectl, "completion", shell).Output()
 		if err != nil {
@@ -154,10 +160,11 @@ func (b *build) writeGenerated(dir string) error {
 	return nil
 }
 
-// pluginPage makes the man page of the age plugin from its help, whose indented lines are examples.
+// pluginPage converts the age plugin's help text into a man page. Indented lines are examples, and keep their breaks.
 func (b *build) pluginPage(help string) []byte {
 	escape := strings.NewReplacer(`\`, `\e`, "-", `\-`).Replace
-	page := fmt.Appendf(nil, ".TH %s 1 %s keycustodian\n.SH NAME\n%s \\- decrypt files of age with a key in a cluster\n.SH DESCRIPTION\n.ad l\n",
+	page := fmt.Appendf(nil,
+		".TH %s 1 %s keycustodian\n.SH NAME\n%s \\- decrypt files of age with a key in a cluster\n.SH DESCRIPTION\n.ad l\n",
 		escape(strings.ToUpper(agePlugin)), b.time.UTC().Format(time.DateOnly), escape(agePlugin))
 	for line := range strings.Lines(escape(help)) {
 		page = append(page, `\&`+line...)

@@ -12,18 +12,19 @@ import (
 	"strings"
 )
 
-// file is one file of a package. Its path begins below /usr, or below /usr/local for an archive.
+// A file is a file or directory to be packed. Its path is relative to /usr in a deb or rpm, to /usr/local in a tar.gz
+// archive, and to the root in a container image.
 type file struct {
 	path    string
 	content []byte
 	mode    os.FileMode
 }
 
-// doc returns the path of a file in the package's folder of documents.
+// doc returns the path of a file in the package's documentation directory.
 func (b *build) doc(name string) string { return "share/doc/" + b.name + "/" + name }
 
-// contents returns the files of a package in the order of their paths. generated is the folder
-// of writeGenerated, or "". format is deb, rpm or tar.
+// contents returns the files of a package, sorted by path. generated is the output directory of writeGenerated, or ""
+// to omit those files. format is "deb", "rpm" or "tar".
 func (b *build) contents(generated, format string) ([]file, error) {
 	all := []file{{b.doc(noticesFile), notices(b.parts, nil), 0o644}}
 	var readErr error
@@ -34,6 +35,7 @@ func (b *build) contents(generated, format string) ([]file, error) {
 		}
 		all = append(all, file{path, content, mode})
 	}
+
 	built, err := os.ReadDir(b.dir)
 	if err != nil {
 		return nil, err
@@ -44,7 +46,7 @@ func (b *build) contents(generated, format string) ([]file, error) {
 	for _, name := range []string{"LICENSE", "NOTICE", "README.md", "CHANGELOG.md", "SECURITY.md"} {
 		add(b.doc(name), filepath.Join(root, name), 0o644)
 	}
-	// The manual lies beside these as in the checkout, so that relative links work.
+	// The manual has the same position relative to these files as in the checkout, so that relative links work.
 	err = fs.WalkDir(os.DirFS(root), "docs", func(path string, entry fs.DirEntry, err error) error {
 		if err == nil && !entry.IsDir() && !strings.HasPrefix(entry.Name(), ".") {
 			add(b.doc(path), filepath.Join(root, path), 0o644)
@@ -54,6 +56,7 @@ func (b *build) contents(generated, format string) ([]file, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	examples, err := filepath.Glob(filepath.Join(root, "docs/examples/*"))
 	if err != nil || len(examples) == 0 {
 		return nil, fmt.Errorf("no examples in docs: %w", err)
@@ -80,6 +83,7 @@ func (b *build) contents(generated, format string) ([]file, error) {
 			}
 		}
 	}
+
 	if generated != "" {
 		more, err := generatedFiles(generated, format)
 		all, readErr = append(all, more...), errors.Join(readErr, err)
@@ -92,7 +96,7 @@ func (b *build) contents(generated, format string) ([]file, error) {
 	return all, readErr
 }
 
-// generatedFiles returns the completion scripts and the man pages, where shells and man look for them.
+// generatedFiles returns the completion scripts and man pages, at the paths that the shells and man search.
 func generatedFiles(generated, format string) ([]file, error) {
 	paths := map[string]string{
 		"bash": "share/bash-completion/completions/nodectl",
@@ -131,8 +135,9 @@ func compressed(content []byte) []byte {
 	return packed.Bytes()
 }
 
-// installedUnit makes a unit of an example in docs. The first line of an example says where to
-// put it. Its program is in /usr/local/bin, and that of a package in /usr/bin.
+// installedUnit converts an example from docs into an installable systemd unit. It removes the first line, which
+// tells the reader where to put the file. The examples run programs in /usr/local/bin, which it changes to /usr/bin
+// unless the unit is for an archive.
 func installedUnit(example []byte, archive bool) ([]byte, error) {
 	first, unit, _ := bytes.Cut(example, []byte("\n"))
 	if !bytes.HasPrefix(first, []byte("# /etc/systemd/system/")) {

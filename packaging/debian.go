@@ -8,14 +8,14 @@ import (
 	"time"
 )
 
-// maintainer has an address because Debian demands one. The project has none, so it is in a domain that
-// cannot exist (RFC 2606).
+// maintainer includes an email address because Debian requires one. The project has none, so the address is in the
+// reserved domain .invalid (RFC 2606).
 const maintainer = "The keycustodian authors <keycustodian@keycustodian.invalid>"
 
-// revision is the package's own part of its version.
+// revision is the Debian revision and the RPM release: the suffix that follows the upstream version.
 const revision = "1"
 
-// debianFiles returns the files that Debian's policy asks of a package, and the overrides for lintian.
+// debianFiles returns the files that Debian policy requires, and the overrides for lintian, Debian's package checker.
 func (b *build) debianFiles() ([]file, error) {
 	notice, err := os.ReadFile(filepath.Join(root, "NOTICE"))
 	if err != nil {
@@ -25,10 +25,13 @@ func (b *build) debianFiles() ([]file, error) {
 	if err != nil {
 		return nil, err
 	}
-	// Small systems keep only this file of /usr/share/doc, so it has the licences of others too.
-	copyright := fmt.Appendf(notice, "\nSource: %s\n\n%s\n\n%s", homepage, commonApache, notices(b.parts, withoutApache))
-	entry := fmt.Appendf(nil, "%s (%s-%s) unstable; urgency=medium\n\n  * Built from one commit. changelog.gz lists the changes of each release.\n\n"+
-		" -- %s  %s\n", b.name, b.version, revision, maintainer, b.time.UTC().Format(time.RFC1123Z))
+
+	// Minimal systems delete everything else in /usr/share/doc, so this file includes the third-party licences.
+	copyright := fmt.Appendf(notice, "\nSource: %s\n\n%s\n\n%s",
+		homepage, commonApache, notices(b.parts, withoutApache))
+	entry := fmt.Appendf(nil,
+		"%s (%s-%s) unstable; urgency=medium\n\n  * Built from one commit. changelog.gz lists the changes of each release.\n\n"+
+			" -- %s  %s\n", b.name, b.version, revision, maintainer, b.time.UTC().Format(time.RFC1123Z))
 	return []file{
 		{b.doc("copyright"), copyright, 0o644},
 		{b.doc("changelog.gz"), compressed(changes), 0o644},
@@ -39,7 +42,7 @@ func (b *build) debianFiles() ([]file, error) {
 
 const commonApache = "The Apache License, Version 2.0, is in /usr/share/common-licenses/Apache-2.0."
 
-// withoutApache replaces the terms of the Apache License by their place on a Debian system (policy 12.5).
+// withoutApache replaces the terms of the Apache License with a reference to Debian's copy (Debian policy, 12.5).
 func withoutApache(content string) string {
 	before, terms, found := strings.Cut(content, "TERMS AND CONDITIONS FOR USE, REPRODUCTION, AND DISTRIBUTION")
 	_, after, ends := strings.Cut(terms, "such warranty or additional liability.")
@@ -49,7 +52,7 @@ func withoutApache(content string) string {
 	return before + commonApache + after
 }
 
-// overrides returns the findings of lintian that are inherent in the package, each with its reason.
+// overrides returns the file that suppresses the unavoidable lintian findings, each with its reason.
 func (b *build) overrides() []byte {
 	var out []byte
 	override := func(tag, reason string) { out = fmt.Appendf(out, "# %s\n%s: %s\n", reason, b.name, tag) }

@@ -14,11 +14,14 @@ import (
 	"time"
 )
 
+// This file writes a container image in the Open Container Initiative (OCI) format, without a container engine.
+
 const (
-	// imageName has a host, so that no engine looks for a missing image in a public registry.
+	// imageName includes a host, so that a container engine does not pull a missing image from a public registry.
 	imageName = "localhost/keycustodian"
-	imageUser = 7400
-	// imageVolume has the data folder below it, since the root of a volume often has another owner or mode.
+	imageUser = 7400 // the user and group ID
+	// imageVolume is the parent of the data directory, because the root of a volume often has the wrong owner or
+	// mode.
 	imageVolume = "/var/lib/keycustodian"
 	ociType     = "application/vnd.oci.image."
 )
@@ -53,7 +56,7 @@ func (d descriptor) path() string { return "blobs/" + strings.Replace(d.Digest, 
 
 func digest(content []byte) string { return fmt.Sprintf("sha256:%x", sha256.Sum256(content)) }
 
-// manifest is an OCI manifest, or with Manifests an index.
+// manifest is an OCI image manifest or, if Manifests is set, an OCI image index.
 type manifest struct {
 	SchemaVersion int          `json:"schemaVersion"`
 	MediaType     string       `json:"mediaType"`
@@ -62,14 +65,14 @@ type manifest struct {
 	Manifests     []descriptor `json:"manifests,omitempty"`
 }
 
-// dockerManifest is what docker load reads if it does not know OCI layouts.
+// dockerManifest is the manifest for versions of docker load that do not support OCI layouts.
 type dockerManifest struct {
 	Config           string
 	RepoTags, Layers []string
 }
 
 func encode[T imageConfig | manifest | []dockerManifest](document T) []byte {
-	content, _ := json.Marshal(document) // it cannot fail for these types
+	content, _ := json.Marshal(document) // Marshal cannot fail for these types.
 	return content
 }
 
@@ -96,6 +99,7 @@ func (b *build) writeImage(out string) error {
 		Config: addBlob(ociType+"config.v1+json", encode(b.imageConfig(digest(layer.Bytes())))),
 		Layers: []descriptor{addBlob(ociType+"layer.v1.tar+gzip", packed.Bytes())},
 	}
+
 	tag := strings.NewReplacer("~", "-", "+", "_").Replace(b.version)
 	name := imageName + ":" + tag
 	tagged := addBlob(image.MediaType, encode(image))
@@ -111,6 +115,7 @@ func (b *build) writeImage(out string) error {
 	})
 }
 
+// imageConfig returns the image's configuration. layerDigest is the digest of the uncompressed layer.
 func (b *build) imageConfig(layerDigest string) imageConfig {
 	c := imageConfig{Created: b.time.UTC(), Architecture: b.arch, OS: b.system}
 	c.Root.Type, c.Root.DiffIDs = "layers", []string{layerDigest}
@@ -128,12 +133,12 @@ func (b *build) imageConfig(layerDigest string) imageConfig {
 		"org.opencontainers.image.version":  b.version,
 		"org.opencontainers.image.licenses": licenceOf(b.parts),
 	}
-	// A sealed node passes, since some orchestrators restart an unhealthy container.
+	// A sealed node passes this check on purpose, because some orchestrators restart an unhealthy container.
 	c.Run.Healthcheck.Test = []string{"CMD", "nodectl", "cluster", "status"}
 	return c
 }
 
-// imageContents returns the root file system: nodectl, the licences, and the folders for volumes.
+// imageContents returns the root file system: nodectl, its user account, the licences and the mount points.
 func (b *build) imageContents() ([]file, error) {
 	all := directories("etc", "usr", "usr/bin", "usr/share", "usr/share/doc", "usr/share/doc/"+b.name,
 		"var", "var/backups", "var/lib", "var/log")
@@ -152,7 +157,8 @@ func (b *build) imageContents() ([]file, error) {
 	return all, err
 }
 
-// nodeDirMode is the mode of the folders that belong to imageUser. Everything else belongs to root.
+// nodeDirMode is the mode of the node's directories. writeTar assigns entries with this mode to imageUser, and all
+// others to root.
 const nodeDirMode = os.ModeDir | 0o700
 
 func directories(paths ...string) (all []file) {

@@ -15,17 +15,18 @@ import (
 const (
 	ownLicence = "Apache-2.0"
 	mozilla    = "MPL-2.0"
-	// boringDir has a licence file only for builds with GOEXPERIMENT=boringcrypto, which ours are not.
+	// boringDir has a licence file that applies only with GOEXPERIMENT=boringcrypto, which these builds do not use.
 	boringDir = "src/crypto/internal/boring"
 )
 
-// allowedLicences has the licences whose conditions the packages meet: they ask for their text with the program, and
-// MPL-2.0 for a word on where the source is. Read a licence before you add it.
+// allowedLicences lists the SPDX identifiers of the licences whose conditions the packages meet. These licences
+// require their text to be shipped with the program, and MPL-2.0 also requires a pointer to the source code. Read a
+// licence before you add it.
 var allowedLicences = []string{ownLicence, "BSD-1-Clause", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", mozilla}
 
-// reviewedHashes has the SHA-256 of licence files with sentences of their own, which were read and add no condition.
+// reviewedHashes lists the SHA-256 hashes of licence files whose additional text was read and adds no condition.
 var reviewedHashes = []string{
-	"a9acefe76ede3dc382f2b449f968571f796a3bedc8eb0ef53dd4ef41083f3fd3", // sean-/seed: it has code of Go
+	"a9acefe76ede3dc382f2b449f968571f796a3bedc8eb0ef53dd4ef41083f3fd3", // sean-/seed: includes code from Go
 	"d18f6323b71b0b768bb5e9616e36da390fbd39369a81807cca352de4e4e6aa0b", // yaml: which files have which licence
 }
 
@@ -38,16 +39,17 @@ var (
 	copyrightClaim = regexp.MustCompile(`(?i)copyright\s+(\(c\)|©|\d{4})|@license|SPDX-License-Identifier`)
 )
 
-// grantPhrases are words by which a comment is found that has a licence of its own, as code that was copied has.
+// grantPhrases identify a comment or README that contains a licence of its own, as is common in copied code.
 var grantPhrases = []string{
-	"Permission is hereby granted", "Redistribution and use", "Permission to use, copy", "General Public License", "OASIS IPR Policy",
+	"Permission is hereby granted", "Redistribution and use", "Permission to use, copy", "General Public License",
+	"OASIS IPR Policy",
 }
 
-// text is a licence or a notice, and the file that has it, relative to the folder of its part.
+// A text is a licence or a notice. file is its source, relative to the directory of its part.
 type text struct{ file, content string }
 
-// readLicences finds the licences and notices of what is used of a part. It fails for a licence that is
-// missing, unknown or not allowed.
+// readLicences collects the licences and notices that apply to the used files of p. It fails if a licence is missing,
+// unknown or not allowed.
 func (p *part) readLicences() error {
 	var licensed []string
 	for _, dir := range slices.Compact(slices.Sorted(slices.Values(p.dirs))) {
@@ -60,22 +62,27 @@ func (p *part) readLicences() error {
 	if !p.own && !slices.Contains(licensed, ".") {
 		p.licensedDirs = slices.Compact(slices.Sorted(slices.Values(licensed)))
 	}
+
 	for _, file := range slices.Concat(p.sources, p.embedded) {
 		if err := p.readComments(file); err != nil {
 			return err
 		}
 	}
+
 	slices.Sort(p.licences)
 	p.licences = slices.Compact(p.licences)
-	slices.SortStableFunc(p.texts, func(a, b text) int { return strings.Count(a.file, "/") - strings.Count(b.file, "/") })
+	slices.SortStableFunc(p.texts, func(a, b text) int {
+		return strings.Count(a.file, "/") - strings.Count(b.file, "/")
+	})
 	return nil
 }
 
-// readUpwards reads the notices of a folder and of all above it, and the licence of the nearest folder that has one.
-// It returns that folder.
+// readUpwards walks from the directory start up to the root of the part. It collects all notices on the way, and the
+// licence files of the nearest directory that has any, and returns that directory. The root of the main module is
+// skipped, so the result can be "" for that module.
 func (p *part) readUpwards(start string) (nearest string, err error) {
 	for dir := start; ; dir = filepath.Dir(dir) {
-		if p.own && dir == "." { // the packages have its LICENSE and NOTICE as they are
+		if p.own && dir == "." { // The packages already include the project's LICENSE and NOTICE.
 			return nearest, p.checkEmbedded(start, nearest)
 		}
 		entries, err := os.ReadDir(filepath.Join(p.dir, dir))
@@ -105,7 +112,8 @@ func (p *part) readUpwards(start string) (nearest string, err error) {
 	}
 }
 
-// checkEmbedded refuses a file of others, such as a script or a font of the console, that is embedded without its licence.
+// checkEmbedded rejects a third-party file in dir, such as a script or font of the console, that is embedded without
+// its licence. licensed is the directory whose licence file covers dir, or "" if there is none.
 func (p *part) checkEmbedded(dir, licensed string) error {
 	for _, file := range p.embedded {
 		if licensed != "" || filepath.Dir(file) != dir {
@@ -116,13 +124,15 @@ func (p *part) checkEmbedded(dir, licensed string) error {
 			return err
 		}
 		if copyrightClaim.Match(content) {
-			return fmt.Errorf("%s is embedded, and names a copyright or a licence: put it in a folder of its own, with its LICENSE", file)
+			return fmt.Errorf(
+				"%s is embedded, and names a copyright or a licence: put it in a folder of its own, with its LICENSE",
+				file)
 		}
 	}
 	return nil
 }
 
-// readFile passes a file to use, unless it is among the texts already.
+// readFile reads a file and passes it to use, unless p.texts already has a text from that file.
 func (p *part) readFile(file string, use func(text) error) error {
 	if slices.ContainsFunc(p.texts, func(t text) bool { return t.file == file }) {
 		return nil
@@ -134,7 +144,7 @@ func (p *part) readFile(file string, use func(text) error) error {
 	return use(text{file, string(content)})
 }
 
-// readComments checks the SPDX tags of a file, and keeps its comments that have a licence.
+// readComments checks the SPDX tags of a source file, and records the comments that contain a licence.
 func (p *part) readComments(file string) error {
 	return p.readFile(file, func(t text) error {
 		for _, tag := range licenceTag.FindAllStringSubmatch(t.content, -1) {
@@ -158,7 +168,8 @@ func hasGrant(content string) bool {
 	return slices.ContainsFunc(grantPhrases, func(words string) bool { return strings.Contains(content, words) })
 }
 
-// addIfGrant keeps a text if it has a licence. Some short permissions have no identifier, and are only kept.
+// addIfGrant records t if it contains one of grantPhrases. Some short grants have no SPDX identifier, and are
+// recorded without a check against allowedLicences.
 func (p *part) addIfGrant(t text) error {
 	if !hasGrant(t.content) {
 		return nil
@@ -166,7 +177,8 @@ func (p *part) addIfGrant(t text) error {
 	return p.addLicenceText(t, licensecheck.Scan([]byte(t.content)))
 }
 
-// addLicenceFile keeps a licence file. Any text beside known licences and a title could be a further condition.
+// addLicenceFile records a licence file. Any text other than known licences and a title could be an additional
+// condition, so it is an error unless the file is in reviewedHashes.
 func (p *part) addLicenceFile(t text) error {
 	found := licensecheck.Scan([]byte(t.content))
 	if len(found.Match) == 0 {
@@ -175,12 +187,14 @@ func (p *part) addLicenceFile(t text) error {
 	if err := p.addLicenceText(t, found); err != nil {
 		return err
 	}
+
 	rest := t.content
 	for _, match := range slices.Backward(found.Match) {
 		rest = rest[:match.Start] + rest[match.End:]
 	}
 	if sum := fmt.Sprintf("%x", sha256.Sum256([]byte(t.content))); !titleOnly.MatchString(rest) && !slices.Contains(reviewedHashes, sum) {
-		return fmt.Errorf("%s has unknown text, %.200q: if that adds no condition, list %s in packaging/licences.go", t.file, strings.TrimSpace(rest), sum)
+		return fmt.Errorf("%s has unknown text, %.200q: if that adds no condition, list %s in packaging/licences.go",
+			t.file, strings.TrimSpace(rest), sum)
 	}
 	return nil
 }
@@ -201,7 +215,8 @@ func (p *part) addText(t text) error {
 
 func (p *part) addLicenceID(file, licence string) error {
 	if !slices.Contains(allowedLicences, licence) {
-		return fmt.Errorf("%s has the licence %s, which is not allowed: packaging/licences.go lists those that are", file, licence)
+		return fmt.Errorf("%s has the licence %s, which is not allowed: packaging/licences.go lists those that are",
+			file, licence)
 	}
 	p.licences = append(p.licences, licence)
 	return nil

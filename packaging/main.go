@@ -1,6 +1,7 @@
-// Command packaging builds the packages of a commit: deb, rpm, tar.gz and container images, with their checksums,
-// and the list and the licences of the modules in them. It is a module of its own, so that programs that use
-// keycustodian as a library do not depend on what it needs.
+// Command packaging builds the release artefacts of a commit: deb and rpm packages, tar.gz archives and container
+// images, with checksums, third-party licences and a software bill of materials (SBOM). Start with packAll.
+//
+// It is a separate module, so that programs that use keycustodian as a library do not inherit its dependencies.
 package main
 
 import (
@@ -18,10 +19,12 @@ import (
 
 func main() {
 	out := flag.String("out", "../bin/packages", "`FOLDER` for the packages")
-	program := flag.String("program", "", "for tests: make only the debs and the archive for this machine, with this `FILE` as nodectl")
+	program := flag.String("program", "",
+		"for tests: make only the debs and the archive for this machine, with this `FILE` as nodectl")
 	version := flag.String("version", "", "`VERSION` of those packages")
 	image := flag.Bool("image", false, "make only the container image of that program, which must be linked statically")
 	flag.Parse()
+
 	var err error
 	if *program != "" {
 		err = packPrebuilt(*out, *program, *version, *image)
@@ -34,11 +37,12 @@ func main() {
 	}
 }
 
-// builds returns all that are packed. The first one runs on this machine.
+// builds returns the builds of a release. The first is native to this machine, so packAll can run its programs.
 func builds() []*build {
 	all := []*build{
 		{name: "keycustodian", system: "linux", arch: runtime.GOARCH},
-		{name: "keycustodian-hardware", system: "linux", arch: runtime.GOARCH, hardware: true}, // C is compiled for this machine
+		// The C code of the drivers is not cross-compiled.
+		{name: "keycustodian-hardware", system: "linux", arch: runtime.GOARCH, hardware: true},
 	}
 	for _, system := range []string{"linux", "darwin"} {
 		for _, arch := range []string{"amd64", "arm64"} {
@@ -50,7 +54,7 @@ func builds() []*build {
 	return all
 }
 
-// packAll builds this checkout's programs and everything that is made of them.
+// packAll compiles this checkout and writes all artefacts to the directory out, which it empties first.
 func packAll(out string) error {
 	if err := os.RemoveAll(out); err != nil {
 		return err
@@ -63,6 +67,7 @@ func packAll(out string) error {
 		return err
 	}
 	defer os.RemoveAll(work)
+
 	manual := filepath.Join(work, "manual")
 	for i, b := range builds() {
 		b.dir = filepath.Join(work, fmt.Sprint(i))
@@ -83,14 +88,18 @@ func packAll(out string) error {
 	return writeSums(out)
 }
 
-// packPrebuilt makes packages for tests of installations. They have no licences of others: the program may be of any commit.
+// packPrebuilt packages an existing nodectl binary for installation tests: as a container image if image is true, and
+// otherwise as two debs and an archive. It omits the third-party licences, because the binary may be from any commit.
 func packPrebuilt(out, program, version string, image bool) error {
 	work, err := os.MkdirTemp("", "packaging")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(work)
-	b := build{name: "keycustodian", system: "linux", arch: runtime.GOARCH, dir: work, version: cmp.Or(version, "0"), time: time.Now(), uncompressed: true}
+	b := build{
+		name: "keycustodian", system: "linux", arch: runtime.GOARCH, dir: work,
+		version: cmp.Or(version, "0"), time: time.Now(), uncompressed: true,
+	}
 	content, err := os.ReadFile(program)
 	if err == nil {
 		err = os.WriteFile(b.program("nodectl"), content, 0o755)
@@ -101,17 +110,18 @@ func packPrebuilt(out, program, version string, image bool) error {
 	if err != nil {
 		return err
 	}
+
 	if image {
 		return b.writeImage(out)
 	}
-	hardware := b // only by its name and its relations
+	hardware := b // This variant has the same binary, under another name and with other package relations.
 	hardware.name, hardware.hardware = "keycustodian-hardware", true
 	return errors.Join(b.writePackage(out, "deb", ""), hardware.writePackage(out, "deb", ""), b.writeArchive(out, ""))
 }
 
-// writeSums writes the checksums of all files, as sha256sum reads them.
+// writeSums writes the checksums of all files in out to SHA256SUMS, in the format of sha256sum.
 func writeSums(out string) error {
-	files, err := os.ReadDir(out) // in the order of their names
+	files, err := os.ReadDir(out) // sorted by name
 	if err != nil {
 		return err
 	}

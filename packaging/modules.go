@@ -11,12 +11,13 @@ import (
 	cdx "github.com/CycloneDX/cyclonedx-go"
 )
 
-// writeSBOM writes the parts of a build with their versions and licences as CycloneDX (an SBOM).
+// writeSBOM writes a software bill of materials in CycloneDX format: the build's parts, their versions and licences.
 func (b *build) writeSBOM(out string) error {
 	info, err := buildinfo.ReadFile(b.program("nodectl"))
 	if err != nil {
 		return err
 	}
+
 	bom := cdx.NewBOM()
 	main := component(&part{path: info.Main.Path, version: info.Main.Version, licences: []string{ownLicence}})
 	main.Type = cdx.ComponentTypeApplication
@@ -28,6 +29,7 @@ func (b *build) writeSBOM(out string) error {
 			components = append(components, component(p))
 		}
 	}
+
 	bom.Metadata = &cdx.Metadata{Timestamp: b.time.UTC().Format(time.RFC3339), Component: &main}
 	bom.Components = &components
 	return create(filepath.Join(out, b.fileName()+".cdx.json"), func(w io.Writer) error {
@@ -37,7 +39,7 @@ func (b *build) writeSBOM(out string) error {
 
 func component(p *part) cdx.Component {
 	url := "pkg:golang/" + p.path + "@" + strings.ReplaceAll(p.version, "+", "%2B")
-	if len(p.licensedDirs) == 1 { // a package URL has room for one subpath
+	if len(p.licensedDirs) == 1 { // A package URL can have only one subpath.
 		url += "#" + p.licensedDirs[0]
 	}
 	return cdx.Component{

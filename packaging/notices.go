@@ -8,17 +8,18 @@ import (
 	"golang.org/x/mod/module"
 )
 
-// noticesFile is the name of the file with the licences of others. NOTICE points to it.
+// noticesFile is the name of the file with the third-party licences. NOTICE refers to it.
 const noticesFile = "THIRD-PARTY-NOTICES"
 
-// notices returns the licences and notices of all parts. A text that was given before is referred to.
-// If shorten is set, it may return something to stand for a text.
+// notices returns the content of noticesFile. A repeated text is replaced with a reference to its first occurrence.
+// If shorten is non-nil, each text is passed through it first.
 func notices(parts []*part, shorten func(content string) string) []byte {
 	out := []byte("The programs of this package contain code of others. This file is generated from the\n" +
 		"modules that are linked in. It lists them, and then gives their licences and notices.\n\n")
 	for _, p := range parts {
 		out = fmt.Appendf(out, "  %s: %s\n", p.title(), strings.Join(p.licences, ", "))
 	}
+
 	firstSeen := map[string]string{}
 	for _, p := range parts {
 		out = fmt.Appendf(out, "\n%s\n%s\n", strings.Repeat("=", 78), p.title())
@@ -50,25 +51,29 @@ func (p *part) title() string {
 	return strings.TrimSpace(p.path + " " + p.version)
 }
 
-// scopeNote says what is used of a module, if the licence at its root applies to none of that.
+// scopeNote returns a sentence that lists the used directories of a module if its root licence covers none of them,
+// and "" otherwise.
 func (p *part) scopeNote() string {
 	if len(p.licensedDirs) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("Of this module only %s (%s) is used, which has a licence of its own.", strings.Join(p.licensedDirs, ", "), strings.Join(p.licences, ", "))
+	return fmt.Sprintf("Of this module only %s (%s) is used, which has a licence of its own.",
+		strings.Join(p.licensedDirs, ", "), strings.Join(p.licences, ", "))
 }
 
-// sourceNote says where the source of a part is, if its licence asks for that (MPL-2.0, section 3.2).
+// sourceNote returns directions to the source code of a third-party module under MPL-2.0, whose section 3.2 requires
+// them. It returns "" for other parts.
 func (p *part) sourceNote() string {
 	if !slices.Contains(p.licences, mozilla) || p.own {
 		return ""
 	}
 	repository, _, _ := module.SplitPathVersion(p.path)
-	return fmt.Sprintf("It is used without changes. Its source code is available under the MPL-2.0\nat https://%s, and by\n\n    go mod download %s@%s",
+	return fmt.Sprintf(
+		"It is used without changes. Its source code is available under the MPL-2.0\nat https://%s, and by\n\n    go mod download %s@%s",
 		repository, p.path, p.version)
 }
 
-// licenceOf returns the SPDX expression for programs with these parts.
+// licenceOf returns the SPDX licence expression for programs that consist of the given parts.
 func licenceOf(parts []*part) string {
 	all := []string{ownLicence}
 	for _, p := range parts {

@@ -18,7 +18,7 @@ import (
 
 const homepage = "https://github.com/keycustodian/keycustodian"
 
-// pack writes all that is made of a build.
+// pack writes the artefacts of a build to the directory out. generated is the output directory of writeGenerated.
 func (b *build) pack(out, generated string) error {
 	err := b.writeSBOM(out)
 	if b.system == "linux" {
@@ -33,10 +33,11 @@ func (b *build) pack(out, generated string) error {
 	return err
 }
 
-// writePackage writes a package for a package manager.
+// writePackage writes a package in the given format, "deb" or "rpm", to the directory out.
 func (b *build) writePackage(out, format, generated string) error {
 	info := nfpm.WithDefaults(&nfpm.Info{
-		Name: b.name, Arch: b.arch, Platform: "linux", Version: b.version, VersionSchema: "none", Release: revision, MTime: b.time,
+		Name: b.name, Arch: b.arch, Platform: "linux",
+		Version: b.version, VersionSchema: "none", Release: revision, MTime: b.time,
 		Section: "admin", Priority: "optional", License: licenceOf(b.parts),
 		Maintainer: maintainer, Homepage: homepage, DisableGlobbing: true,
 		Description: "replicated cluster that keeps private keys in HSMs\nnodectl runs a node, and is the tool of its operators and clients.",
@@ -44,11 +45,13 @@ func (b *build) writePackage(out, format, generated string) error {
 	if b.uncompressed {
 		info.Deb.Compression = "none"
 	}
-	info.RPM.BuildHost = "localhost" // else the name of this machine
+	info.RPM.BuildHost = "localhost" // The default is this machine's host name.
 	info.RPM.Summary = "replicated cluster that keeps private keys in HSMs"
 	if err := b.setRelations(info, format); err != nil {
 		return err
 	}
+
+	// nfpm reads the contents from disk, so they are staged in a temporary directory.
 	stage, err := os.MkdirTemp("", "package")
 	if err != nil {
 		return err
@@ -75,6 +78,7 @@ func (b *build) writePackage(out, format, generated string) error {
 	if err := addScripts(info, format, stage); err != nil {
 		return err
 	}
+
 	if err := nfpm.PrepareForPackager(info, format); err != nil {
 		return err
 	}
@@ -82,10 +86,12 @@ func (b *build) writePackage(out, format, generated string) error {
 	if err != nil {
 		return err
 	}
-	return create(filepath.Join(out, packager.ConventionalFileName(info)), func(w io.Writer) error { return packager.Package(info, w) })
+	return create(filepath.Join(out, packager.ConventionalFileName(info)), func(w io.Writer) error {
+		return packager.Package(info, w)
+	})
 }
 
-// setRelations names the packages that are needed, and the one that this one takes the place of.
+// setRelations sets the package's dependencies, and its conflict with the other variant.
 func (b *build) setRelations(info *nfpm.Info, format string) error {
 	other := "keycustodian-hardware"
 	if b.hardware {
@@ -93,12 +99,13 @@ func (b *build) setRelations(info *nfpm.Info, format string) error {
 		info.Provides = []string{"keycustodian"}
 	}
 	info.Conflicts, info.Replaces = []string{other}, []string{other}
+
 	library, err := minGlibcVersion(b.program("nodectl"))
 	if err != nil {
 		return err
 	}
 	if format == "rpm" {
-		info.Replaces = nil // there it would mean that every upgrade brings this package
+		info.Replaces = nil // In RPM this means Obsoletes, so every upgrade would switch to this variant.
 		info.Depends = []string{"shadow-utils"}
 		if b.hardware {
 			info.Depends = append(info.Depends, "pcsc-lite-libs")
@@ -109,6 +116,7 @@ func (b *build) setRelations(info *nfpm.Info, format string) error {
 		info.Recommends = []string{"tpm2-tss"}
 		return nil
 	}
+
 	info.Depends, info.Recommends = []string{"passwd"}, []string{"tpm2-tools"}
 	if b.hardware {
 		info.Depends = append(info.Depends, "libpcsclite1")
@@ -120,7 +128,7 @@ func (b *build) setRelations(info *nfpm.Info, format string) error {
 	return nil
 }
 
-// writeArchive writes an archive whose folder has the layout of /usr/local.
+// writeArchive writes a tar.gz archive whose top directory has the layout of /usr/local.
 func (b *build) writeArchive(out, generated string) error {
 	all, err := b.contents(generated, "tar")
 	if err != nil {
@@ -138,11 +146,11 @@ func (b *build) compressor(w io.Writer) io.WriteCloser {
 	if b.uncompressed {
 		level = gzip.NoCompression
 	}
-	packed, _ := gzip.NewWriterLevel(w, level) // it refuses only unknown levels
+	packed, _ := gzip.NewWriterLevel(w, level) // Only an invalid level is an error.
 	return packed
 }
 
-// writeTar writes files and folders, with a prefix before each path.
+// writeTar writes files and directories as a tar stream, prepending prefix to each path.
 func (b *build) writeTar(w io.Writer, prefix string, all []file) error {
 	archive := tar.NewWriter(w)
 	for _, f := range all {

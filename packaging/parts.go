@@ -14,25 +14,25 @@ import (
 	"strings"
 )
 
-// standardLibrary is the name of the part that is Go's runtime and standard library.
+// standardLibrary is the path of the part that represents Go's runtime and standard library.
 const standardLibrary = "std"
 
-// part is a module of which something is in the programs, or Go itself.
+// A part is a module that contributes files to the programs, or Go's standard library.
 type part struct {
 	path, version string
 	dir           string
-	own           bool     // it is the module of the programs
-	dirs          []string // those with files that are in the programs, relative to dir
+	own           bool     // whether this is the main module
+	dirs          []string // the directories of the used files, relative to dir
 	sources       []string // the files that are compiled, relative to dir
 	embedded      []string // the files that are embedded, relative to dir
 
-	// readLicences sets these.
-	licences     []string // SPDX identifiers, in order
+	// readLicences sets the following fields.
+	licences     []string // SPDX identifiers, sorted
 	texts        []text
-	licensedDirs []string // the folders with a licence of their own, if nothing else of the module is used
+	licensedDirs []string // the separately licensed directories, if nothing else in the module is used
 }
 
-// listedPackage is what `go list` says of a package.
+// listedPackage is a package in the output of go list -json.
 type listedPackage struct {
 	Dir, Root                                             string
 	Standard                                              bool
@@ -46,9 +46,9 @@ type listedModule struct {
 	Replace            *listedModule
 }
 
-// linkedParts returns the parts of programs with their licences, in the order of their paths. The programs'
-// own module is among them only if it has files under another licence. goCommand returns the go command
-// in the folder and with the settings of the build.
+// linkedParts returns the parts of the given programs with their licences, sorted by path. The main module is
+// included only if it contains third-party licences or notices. goCommand must return a go command with the working
+// directory and environment of the build.
 func linkedParts(goCommand func(args ...string) *exec.Cmd, flagsAndPrograms ...string) ([]*part, error) {
 	version, err := output(goCommand("env", "GOVERSION"))
 	if err != nil {
@@ -60,6 +60,7 @@ func linkedParts(goCommand func(args ...string) *exec.Cmd, flagsAndPrograms ...s
 	if err != nil {
 		return nil, err
 	}
+
 	byPath := map[string]*part{}
 	for in := json.NewDecoder(bytes.NewReader(list)); ; {
 		var listed listedPackage
@@ -72,7 +73,7 @@ func linkedParts(goCommand func(args ...string) *exec.Cmd, flagsAndPrograms ...s
 		if !listed.Standard {
 			m = listed.Module
 		}
-		if m.Replace != nil && m.Replace.Version != "" { // a folder in its place has no name
+		if m.Replace != nil && m.Replace.Version != "" { // A replacement by a local directory has no module path.
 			m = m.Replace
 		}
 		if byPath[m.Path] == nil {
@@ -82,6 +83,7 @@ func linkedParts(goCommand func(args ...string) *exec.Cmd, flagsAndPrograms ...s
 			return nil, err
 		}
 	}
+
 	var parts []*part
 	var licenceErr error
 	for _, path := range slices.Sorted(maps.Keys(byPath)) {

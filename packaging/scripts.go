@@ -7,13 +7,17 @@ import (
 	"github.com/goreleaser/nfpm/v2"
 )
 
-// addScripts gives a package the scripts of its format, and writes them into a folder. Each begins with the functions of all
-// packages and those of its format: a script may run while no file of its package is there.
+// addScripts writes the installation and removal scripts for format to dir, and adds them to info. Each script starts
+// with a copy of the common shell functions and those of its format, because it may run while none of the package's
+// files is installed.
 func addScripts(info *nfpm.Info, format, dir string) error {
-	scripts := map[string]*string{"postinst": &info.Scripts.PostInstall, "prerm": &info.Scripts.PreRemove, "postrm": &info.Scripts.PostRemove}
+	scripts := map[string]*string{
+		"postinst": &info.Scripts.PostInstall, "prerm": &info.Scripts.PreRemove, "postrm": &info.Scripts.PostRemove,
+	}
 	if format == "rpm" {
 		scripts = map[string]*string{
-			"post": &info.Scripts.PostInstall, "preun": &info.Scripts.PreRemove, "postun": &info.Scripts.PostRemove, "posttrans": &info.RPM.Scripts.PostTrans,
+			"post": &info.Scripts.PostInstall, "preun": &info.Scripts.PreRemove, "postun": &info.Scripts.PostRemove,
+			"posttrans": &info.RPM.Scripts.PostTrans,
 		}
 	}
 	for name, path := range scripts {

@@ -1,4 +1,12 @@
-// Package certcmd is nodectl key certificate and nodectl key csr.
+// Package certcmd implements nodectl key certificate and nodectl key csr. These commands store certificate chains
+// with keys, and sign certificates, certificate signing requests (CSRs) and certificate revocation lists (CRLs).
+//
+// Start with [Command], and with signFlags.run, which dispatches the kinds of signature. nodectl builds the
+// to-be-signed (TBS) bytes locally, and the cluster signs them. If the key requires approvals, a draft file lets a
+// later run of the command reproduce the approved bytes. An existing output file is checked before it is overwritten,
+// so that a wrong --out does not destroy a private key or a revocation.
+//
+// A ref is a key reference: NAME for the newest version of a key, or NAME@2 for a specific version.
 package certcmd
 
 import (
@@ -20,10 +28,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Command returns nodectl key certificate.
+// Command returns the command group nodectl key certificate.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("certificate", "a key's certificates: store, show, sign",
-		a.WithRequestIDFlag(setCommand(a)), showCommand(a), a.WithApprovalFlags(signCommand(a)), a.WithApprovalFlags(rolloverCommand(a)), a.WithRequestIDFlag(removeCommand(a)))
+		a.WithRequestIDFlag(setCommand(a)), showCommand(a), a.WithApprovalFlags(signCommand(a)),
+		a.WithApprovalFlags(rolloverCommand(a)), a.WithRequestIDFlag(removeCommand(a)))
 }
 
 func setCommand(a *cli.App) *cobra.Command {
@@ -52,9 +61,11 @@ that still have its former certificate.`,
 					return err
 				}
 				var key api.Key
-				if err := s.Call(ctx, api.KeyCertificateSet, api.KeyCertificateRequest{Key: ref, Chain: chain.DER()}, &key); err != nil {
+				if err := s.Call(ctx, api.KeyCertificateSet,
+					api.KeyCertificateRequest{Key: ref, Chain: chain.DER()}, &key); err != nil {
 					return err
 				}
+
 				expires, _ := chain.Expiry()
 				if expires.Before(time.Now()) {
 					a.Infof("warning: a certificate of the chain has expired")
@@ -68,13 +79,14 @@ that still have its former certificate.`,
 	}
 }
 
-// PrintChainWarnings says why verifiers may refuse a chain that is stored.
+// PrintChainWarnings prints a warning for each reason why verifiers may reject chain.
 func PrintChainWarnings(a *cli.App, chain certs.Chain) {
 	for _, problem := range chainProblems(chain) {
 		a.Infof("warning: the chain may not verify: %v", problem)
 	}
 }
 
+// chainProblems returns the problems that [certs.Chain.Problems] finds, and any violations of name constraints.
 func chainProblems(chain certs.Chain) []error {
 	problems := chain.Problems(time.Now())
 	for i := 1; i < len(chain); i++ {
@@ -85,7 +97,7 @@ func chainProblems(chain certs.Chain) []error {
 	return problems
 }
 
-// ReadCertificates reads all certificates of some files.
+// ReadCertificates returns all certificates in the given PEM or DER files. The path "-" means stdin.
 func ReadCertificates(ctx context.Context, a *cli.App, paths ...string) (all []*x509.Certificate, err error) {
 	for _, path := range paths {
 		found, err := readFile(ctx, a, path, "give a file with certificates in PEM or DER", certs.Decode)
@@ -97,8 +109,10 @@ func ReadCertificates(ctx context.Context, a *cli.App, paths ...string) (all []*
 	return all, nil
 }
 
-// readFile reads a file, or stdin for -, and names it in an error.
-func readFile[T any](ctx context.Context, a *cli.App, path, hint string, parse func([]byte) (T, error)) (found T, err error) {
+// readFile reads and parses a file, or stdin if path is "-". It adds path and hint to a parse error.
+func readFile[T any](
+	ctx context.Context, a *cli.App, path, hint string, parse func([]byte) (T, error),
+) (found T, err error) {
 	content, err := a.ReadInput(ctx, path, certs.MaxFile, hint)
 	if err != nil {
 		return found, err
@@ -109,7 +123,9 @@ func readFile[T any](ctx context.Context, a *cli.App, path, hint string, parse f
 	return found, err
 }
 
-// chainFor finds the newest version that some certificates are for, unless ref names a version, and orders them.
+// chainFor finds the newest version of a key that has a certificate in all, and returns the version's ref and its
+// ordered chain. If ref specifies a version, only that version is considered. It prints a note for each certificate
+// that is not part of the chain.
 func chainFor(ctx context.Context, s *cli.Session, ref string, all []*x509.Certificate) (string, certs.Chain, error) {
 	key, named, err := s.KeyVersion(ctx, ref)
 	if err != nil {
@@ -118,6 +134,7 @@ func chainFor(ctx context.Context, s *cli.Session, ref string, all []*x509.Certi
 	if named.Public == nil {
 		return "", nil, errNotKeyPair(key)
 	}
+
 	if strings.Contains(ref, "@") {
 		key.Versions = []api.KeyVersion{named}
 	}
@@ -132,11 +149,13 @@ func chainFor(ctx context.Context, s *cli.Session, ref string, all []*x509.Certi
 			return fmt.Sprintf("%s@%d", key.Name, v.Number), chain, nil
 		}
 	}
-	return "", nil, cli.WithHint("compare nodectl key public "+ref+" with openssl x509 -pubkey -noout", fmt.Errorf("%s: %w", ref, err))
+	return "", nil, cli.WithHint("compare nodectl key public "+ref+" with openssl x509 -pubkey -noout",
+		fmt.Errorf("%s: %w", ref, err))
 }
 
 func errNotKeyPair(key api.Key) error {
-	return cli.WithHint("name an RSA, ECDSA or Ed25519 key", fmt.Errorf("key %s is of type %s: only a key pair has a certificate", key.Name, key.Type))
+	return cli.WithHint("name an RSA, ECDSA or Ed25519 key",
+		fmt.Errorf("key %s is of type %s: only a key pair has a certificate", key.Name, key.Type))
 }
 
 func showCommand(a *cli.App) *cobra.Command {
@@ -169,13 +188,15 @@ func showCommand(a *cli.App) *cobra.Command {
 	return c
 }
 
-// fetchChain fetches the chain of a version, and checks that it is for that version's public key.
+// fetchChain fetches the stored chain of a key version, and checks that the chain is not empty and certifies that
+// version's public key.
 func fetchChain(ctx context.Context, s *cli.Session, ref string) (found api.Certificate, _ certs.Chain, err error) {
 	if err := s.Call(ctx, api.KeyCertificateShow, api.KeyQuery{Key: ref}, &found); err != nil {
 		return found, nil, err
 	}
 	var public api.PublicKey
-	if err := s.Call(ctx, api.KeyPublic, api.KeyQuery{Key: fmt.Sprintf("%s@%d", found.Key, found.Version)}, &public); err != nil {
+	if err := s.Call(ctx, api.KeyPublic,
+		api.KeyQuery{Key: fmt.Sprintf("%s@%d", found.Key, found.Version)}, &public); err != nil {
 		return found, nil, err
 	}
 	chain, err := certs.ParseChain(public.Public, found.Chain)
@@ -183,12 +204,13 @@ func fetchChain(ctx context.Context, s *cli.Session, ref string) (found api.Cert
 		err = errors.New("it is empty")
 	}
 	if err != nil {
-		return found, nil, cli.WithHint("store the right one with nodectl key certificate set", fmt.Errorf("the chain of %s: %w", ref, err))
+		return found, nil, cli.WithHint("store the right one with nodectl key certificate set",
+			fmt.Errorf("the chain of %s: %w", ref, err))
 	}
 	return found, chain, nil
 }
 
-// describe shows signed bytes as approvers see them.
+// describe prints to-be-signed bytes in the decoded form that approvers see.
 func describe(w io.Writer, label string, signed []byte) {
 	d := tobesigned.Describe(signed)
 	cli.Row(w, label, d.Title)
@@ -199,7 +221,8 @@ func describe(w io.Writer, label string, signed []byte) {
 
 func removeCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "remove NAME", Short: "remove the certificate chain of a key's newest version, or of NAME@2", Args: cobra.ExactArgs(1),
+		Use: "remove NAME", Short: "remove the certificate chain of a key's newest version, or of NAME@2",
+		Args:    cobra.ExactArgs(1),
 		Example: "  nodectl key certificate remove web/www@1",
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -208,7 +231,8 @@ func removeCommand(a *cli.App) *cobra.Command {
 				return err
 			}
 			var key api.Key
-			if err := a.Call(ctx, api.KeyCertificateSet, api.KeyCertificateRequest{Key: args[0], Chain: [][]byte{}}, &key); err != nil {
+			if err := a.Call(ctx, api.KeyCertificateSet,
+				api.KeyCertificateRequest{Key: args[0], Chain: [][]byte{}}, &key); err != nil {
 				return err
 			}
 			return a.ReportSuccess(key, "%s has no certificate; that revokes nothing", args[0])

@@ -19,12 +19,14 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// isKeyOf reports whether a certificate is for this key.
+// isKeyOf reports whether c certifies the signer's public key.
 func (k *signer) isKeyOf(c *x509.Certificate) bool {
 	return bytes.Equal(c.RawSubjectPublicKeyInfo, k.version.Public)
 }
 
-// certify checks a certificate against the key's chain and the file out, signs it, and has write store it in out.
+// certify signs the certificate that build creates, and calls write to store it in the file out. Before signing, it
+// checks that the certificate satisfies the constraints of chain and that out may be overwritten. chain is the
+// issuer's chain, and is empty for a self-signed certificate.
 func (k *signer) certify(
 	ctx context.Context, a *cli.App, out string, chain certs.Chain, build buildFunc, write func(der []byte) error,
 ) (*x509.Certificate, error) {
@@ -41,8 +43,9 @@ func (k *signer) certify(
 		(&identity{warnings: append(warnings, losses...)}).printWarnings(a)
 		return err
 	})
+
 	var keys []byte
-	if err == nil { // approvals may have taken hours
+	if err == nil { // Check again, because the file may have changed during hours of waiting for approvals.
 		_, keys, err = checkOverwrite(ctx, out, next, chain)
 	}
 	if err == nil && keys != nil {
@@ -58,8 +61,9 @@ func (k *signer) certify(
 	return certs.ParseCertificate(der)
 }
 
-// saveKeys keeps the private keys of a file that is about to be replaced, in the same folder. They do not go into the
-// new file, which a script may publish. The name follows from the content, so each renewal writes the same copy.
+// saveKeys writes the private keys found in out, which is about to be overwritten, to a separate file in the same
+// directory. They are not copied into the new output, because a script may publish it. The file name includes a hash
+// of the keys, so that saving the same keys again creates no further copy.
 func saveKeys(a *cli.App, out string, keys []byte) error {
 	path, err := atomicfile.Resolve(out)
 	if err == nil {
@@ -73,8 +77,11 @@ func saveKeys(a *cli.App, out string, keys []byte) error {
 	return nil
 }
 
-// checkOverwrite lets next replace a file with one certificate, which may have those of the issuer's chain beside it.
-// If next renews that certificate, the file may also have its former issuers, and private keys, which must be saved.
+// checkOverwrite returns an error unless the certificate next may overwrite the file out. A file that is not empty
+// must contain exactly one certificate, apart from those of the issuer's chain. If next renews that certificate (has
+// the same subject), the file may also contain its previous issuers and private keys.
+//
+// It returns warnings about what will be lost, and the private keys as PEM, which the caller must save.
 func checkOverwrite(
 	ctx context.Context, out string, next *x509.Certificate, chain certs.Chain,
 ) (warnings []string, keys []byte, _ error) {
@@ -83,6 +90,8 @@ func checkOverwrite(
 	if len(all) == 0 {
 		return nil, nil, err
 	}
+
+	// Disregard the issuer's chain, and then the previous issuers that follow a renewed certificate.
 	own := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
 		issuer := func(ca *x509.Certificate) bool { return certs.SameSubjectAndKey(c, ca) || certs.IsIssuerOf(c, ca) }
 		return !certs.SameSubjectAndKey(c, next) && slices.ContainsFunc(chain, issuer)
@@ -94,6 +103,7 @@ func checkOverwrite(
 		return nil, nil, cli.WithHint("give another --out, or remove the file",
 			fmt.Errorf("%s is not replaced: it has only the issuer's chain, or several other certificates", out))
 	}
+
 	if len(all) > 1 {
 		warnings = append(warnings, out+" is replaced without the issuers' certificates that it had")
 	}
@@ -105,9 +115,9 @@ func checkOverwrite(
 	return warnings, keys, nil
 }
 
-// readReplaceable returns the certificates or requests in an output file, or none if the file is missing or empty.
-// If renewed is set and accepts the first, it also returns the private keys and their parameters, as PEM. It refuses
-// any other content, such as a CRL.
+// readReplaceable returns the certificates or requests in the output file out, or none if out is missing, empty or a
+// stream. If renewed is non-nil and returns true for the first of them, the file may also contain private keys and
+// their parameters, which are returned as PEM. Any other content, such as a CRL, is an error.
 func readReplaceable[T x509.Certificate | x509.CertificateRequest](
 	ctx context.Context, out, kind string, parse func(der []byte) (*T, error), renewed func(*T) bool,
 ) (all []*T, keys []byte, _ error) {
@@ -123,6 +133,8 @@ func readReplaceable[T x509.Certificate | x509.CertificateRequest](
 	if found, err := parse(content); err == nil {
 		return []*T{found}, nil, nil
 	}
+
+	// The file is not DER, so it must be PEM in which every block is recognised.
 	beginLines := bytes.Count(content, []byte("-----BEGIN")) // this counts damaged blocks too
 	file, err := textfile.Blocks(content)
 	known := 0
@@ -134,7 +146,7 @@ func readReplaceable[T x509.Certificate | x509.CertificateRequest](
 		}
 	}
 	if renewed == nil || len(all) == 0 || !renewed(all[0]) {
-		known = len(all)
+		known = len(all) // Private keys are tolerated only in a renewal.
 	}
 	if err != nil || known < max(1, beginLines, len(file.Blocks)) {
 		return nil, nil, cli.WithHint("give another --out",

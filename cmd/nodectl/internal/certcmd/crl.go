@@ -20,15 +20,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// crlFlags has the flags that say what is in a CRL.
+// The cluster stores no revocations. Each certificate revocation list (CRL) is built from previous CRLs or OpenSSL's
+// index.txt database, plus the --revoke arguments. This file collects and checks those inputs.
+
+// crlFlags holds the flags that determine the content of a CRL.
 type crlFlags struct {
 	from, reason    string
 	merged, revoked []string
 	allFrom         recordingFlag
-	forImport       bool // import-ca has its own flag for a first CRL
+	forImport       bool // suppresses the warning about a first CRL, for which import-ca has its own flag
 }
 
-// recordingFlag is a flag that keeps every value that it was given.
+// A recordingFlag wraps a single-valued flag and records every value to which it is set.
 type recordingFlag struct {
 	pflag.Value
 	values []string
@@ -53,23 +56,25 @@ func (f *crlFlags) register(c *cobra.Command) {
 		"with --revoke: `REASON`, such as keyCompromise or superseded; removeFromCRL ends a certificateHold")
 }
 
-// Revocations is the checked content of the next CRL of a CA.
+// Revocations holds the validated content of a CA's next CRL.
 type Revocations struct {
 	*crl.Builder
 	issuer    *x509.Certificate
-	versions  []api.KeyVersion // of the CA's key
-	inputs    []*crl.List
+	versions  []api.KeyVersion // the versions of the CA's key
+	inputs    []*crl.List      // the lists read from --from and --merge
 	out       string
-	oldOutput []byte // what was in out
+	oldOutput []byte // the content of the file out before signing
 }
 
-// ReadRevocations reads CRLs and index.txt files, and checks that the file out may be replaced. It asks no node.
+// ReadRevocations reads and merges CRLs and index.txt files, and checks that the file out may be overwritten. It does
+// not contact a node.
 func ReadRevocations(
 	ctx context.Context, a *cli.App, issuer *x509.Certificate, files []string, out string,
 ) (*Revocations, error) {
 	return (&crlFlags{merged: files, forImport: true}).read(ctx, a, certs.Chain{issuer}, nil, out)
 }
 
+// read merges the input lists, the CRL already in out and the --revoke arguments into the next CRL of chain[0].
 func (f *crlFlags) read(
 	ctx context.Context, a *cli.App, chain certs.Chain, versions []api.KeyVersion, out string,
 ) (*Revocations, error) {
@@ -77,6 +82,7 @@ func (f *crlFlags) read(
 	if err != nil {
 		return nil, cli.UsageErrorf("--revoke-reason: %v", err)
 	}
+
 	r := &Revocations{issuer: chain[0], versions: versions, out: out}
 	for _, path := range f.allFrom.values {
 		if path != "" && path != f.from && !slices.Contains(f.merged, path) {
@@ -98,6 +104,7 @@ func (f *crlFlags) read(
 		}
 		revoked = append(revoked, found...)
 	}
+
 	lists, err := r.addOutputCRL(ctx, a, slices.Clone(r.inputs), revoked)
 	if err != nil {
 		return nil, err
@@ -111,7 +118,8 @@ func (f *crlFlags) read(
 	for _, c := range revoked {
 		if c.Raw != nil && !r.Covers(c) {
 			return nil, cli.WithHint(fmt.Sprintf("use its own CRL; --revoke=%#x lists it anyway", c.SerialNumber),
-				fmt.Errorf("the issuing distribution point of this CRL excludes the certificate of %s", certs.QuotedSubject(c)))
+				fmt.Errorf("the issuing distribution point of this CRL excludes the certificate of %s",
+					certs.QuotedSubject(c)))
 		}
 		if err := r.Revoke(c.SerialNumber, reason); err != nil {
 			return nil, cli.WithHint("issue a new certificate", err)
@@ -120,6 +128,7 @@ func (f *crlFlags) read(
 			a.Infof("serial number %#x is the certificate of %s", c.SerialNumber, certs.QuotedSubject(c))
 		}
 	}
+
 	if r.RevokesRoot(r.issuer) {
 		a.Infof("warning: the CRL lists its own root, %s: the CA revokes itself", certs.Describe(r.issuer))
 	}
@@ -129,10 +138,12 @@ func (f *crlFlags) read(
 	return r, nil
 }
 
-// readLists returns the CA's lists in a file.
+// readLists returns the lists in a file that belong to this CA. It skips the CRLs of other signers, and fails if no
+// list remains. An index.txt (a list whose Raw is nil) is unsigned, so it is accepted unless it appears to belong to
+// the parent CA.
 func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (own []*crl.List, _ error) {
 	const hint = "give the last CRL of this key, in PEM or DER, or openssl's index.txt"
-	if path == "" { // a script's variable before the first CRL
+	if path == "" { // A script may pass an empty variable for the first CRL.
 		return nil, nil
 	}
 	content, err := a.ReadInput(ctx, path, crl.MaxFile, hint)
@@ -143,11 +154,13 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 	if err != nil {
 		return nil, cli.WithHint(hint, fmt.Errorf("%s: %w", path, err))
 	}
+
 	for i, l := range lists {
 		if !isSelfIssued(r.issuer) && l.HasIndexEntry(r.issuer) {
 			return nil, cli.WithHint(hint, fmt.Errorf("%s is the index of the CA above: it lists this CA", path))
 		} else if l.Raw == nil {
-			a.Infof("note: %s is an index.txt, which has no signature and no CRL number: it is taken as this CA's", path)
+			a.Infof("note: %s is an index.txt, which has no signature and no CRL number: it is taken as this CA's",
+				path)
 			a.Infof("note: its last revoked subjects are %+.100q", l.Subjects[max(0, len(l.Subjects)-5):])
 		} else if err = r.checkSigner(l); err != nil {
 			if len(lists) > 1 {
@@ -163,7 +176,8 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 	return own, nil
 }
 
-// checkSigner accepts a CRL of the CA's key, and one of another version of the key under the same name.
+// checkSigner returns an error unless l was signed by the CA's key, or by another version of that key under the same
+// CA name. In the second case it sets l.OtherKey.
 func (r *Revocations) checkSigner(l *crl.List) error {
 	err := certs.CheckSignature(l.Raw, r.issuer.PublicKey)
 	l.OtherKey = err != nil && r.hasIssuerName(l) && r.versionOf(l) != 0
@@ -174,7 +188,7 @@ func (r *Revocations) checkSigner(l *crl.List) error {
 	return nil
 }
 
-// versionOf returns the version of the CA's key that has signed a CRL, or 0.
+// versionOf returns the version of the CA's key that signed l, or 0 if none did.
 func (r *Revocations) versionOf(l *crl.List) uint32 {
 	for _, v := range r.versions {
 		if public, err := cli.ParseSPKI(v.Public); err == nil && certs.CheckSignature(l.Raw, public) == nil {
@@ -188,7 +202,8 @@ func (r *Revocations) hasIssuerName(l *crl.List) bool {
 	return certnames.EqualDN(l.Issuer, r.issuer.RawSubject)
 }
 
-// warnOfOtherVersions names the key's other CAs of the same name whose CRLs were not given.
+// warnOfOtherVersions warns about other versions of the key that have an unexpired certificate with the same CA name,
+// but whose CRLs are not among the inputs.
 func (r *Revocations) warnOfOtherVersions(ctx context.Context, s *cli.Session, key *signer) {
 	for _, v := range key.otherCertified() {
 		ref := fmt.Sprintf("%s@%d", key.key.Name, v.Number)
@@ -202,7 +217,7 @@ func (r *Revocations) warnOfOtherVersions(ctx context.Context, s *cli.Session, k
 	}
 }
 
-// readOutput returns nothing if no file would be replaced.
+// readOutput returns the current content of the output file, or nil if the output is a stream or does not exist.
 func (r *Revocations) readOutput(ctx context.Context) ([]byte, error) {
 	if !isFileOutput(r.out) {
 		return nil, nil
@@ -214,8 +229,12 @@ func (r *Revocations) readOutput(ctx context.Context) ([]byte, error) {
 	return content, err
 }
 
-// addOutputCRL adds the CRL in the output file to lists, so that its number, times and extensions count too.
-// It refuses a file with anything else, or with a serial number that is in neither lists nor revoked.
+// addOutputCRL appends the CRL in the output file, if any, to lists, so that its number, times and extensions are
+// merged too. It records the file's content in r.oldOutput, and removes a leftover draft of that CRL.
+//
+// It fails if the CRL has a serial number that is in neither lists nor revoked, or if the file is not a single CRL
+// signed by this key version. As an exception, an empty CRL with the same CA name from an unrelated key is ignored
+// with a warning.
 func (r *Revocations) addOutputCRL(
 	ctx context.Context, a *cli.App, lists []*crl.List, revoked []*x509.Certificate,
 ) (_ []*crl.List, err error) {
@@ -237,6 +256,7 @@ func (r *Revocations) addOutputCRL(
 	if err != nil {
 		return nil, cli.WithHint("give another --out", fmt.Errorf("%s is not replaced: %w", r.out, err))
 	}
+
 	old, listed := found[0], map[string]bool{}
 	for _, c := range revoked {
 		listed[c.SerialNumber.Text(16)] = true
@@ -250,6 +270,7 @@ func (r *Revocations) addOutputCRL(
 		return nil, cli.WithHint("give --from "+r.out+" to keep them, or another --out",
 			fmt.Errorf("%s has revocations that the new list would lack", r.out))
 	}
+
 	if !r.hasIssuerName(old) {
 		a.Infof("warning: %s is from another CA name, whose certificates still need their own CRL", r.out)
 	}

@@ -17,9 +17,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
+// serialPattern matches a hexadecimal serial number such as 1f2e, 0x1f2e, 1F:2E or OpenSSL's serial=1F2E. The first
+// group is the prefix, including any sign, and the second is the digits.
 var serialPattern = regexp.MustCompile(`^(serial=-?|-?0x)?([0-9A-Fa-f]{1,40}|[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){1,20})$`)
 
-// resolveRevokeArg returns the certificates that a value of --revoke names. For a serial number, only that field is set.
+// resolveRevokeArg returns the certificates that an argument of --revoke identifies. The argument is a file or a
+// serial number, and an existing file takes precedence. For a serial number, the result has only SerialNumber set.
 func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.Chain) ([]*x509.Certificate, error) {
 	parts := serialPattern.FindStringSubmatch(arg)
 	if _, err := os.Lstat(arg); err == nil || parts == nil {
@@ -29,9 +32,11 @@ func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.C
 	if strings.Contains(parts[1], "-") {
 		serial.Neg(serial)
 	}
+
+	// A short bare number may be a mistyped file name, such as db01 for db01.crt.
 	if parts[1] == "" && !strings.Contains(arg, ":") && len(arg) < 8 {
 		similar, _ := filepath.Glob(arg + ".*")
-		for _, path := range similar { // db01 beside db01.crt is a mistyped file name
+		for _, path := range similar {
 			found, err := ReadCertificates(ctx, a, path)
 			if err == nil && arg[0] >= 'a' && found[0].SerialNumber.Cmp(serial) != 0 {
 				return nil, cli.WithHint("give "+path+", or write 0x"+arg, fmt.Errorf("there is no file %s", arg))
@@ -42,12 +47,15 @@ func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.C
 	return []*x509.Certificate{{SerialNumber: serial}}, nil
 }
 
-// readIssued returns the certificates of a file without the CA's own chain. The CA must have signed all of them.
+// readIssued returns the certificates in a file, omitting those of the CA's own chain if there are several. The CA
+// must have issued each of them. If a signature algorithm is unsupported, only the issuer name is checked.
 func readIssued(ctx context.Context, a *cli.App, path string, chain certs.Chain) (issued []*x509.Certificate, _ error) {
 	found, err := ReadCertificates(ctx, a, path)
 	if err != nil {
 		return nil, err
 	}
+
+	// Extend the CA's chain with the renewals and further issuers that the file contains.
 	issuer, own := chain[0], slices.Clone(chain)
 	for i := 0; i < len(own); i++ {
 		for _, c := range found {
@@ -56,10 +64,12 @@ func readIssued(ctx context.Context, a *cli.App, path string, chain certs.Chain)
 			}
 		}
 	}
+
 	for _, c := range found {
 		// A link certificate or a certificate of the CA itself is revoked only if it is alone in its file.
 		if own.Contains(c) && len(found) > 1 {
-			a.Infof("warning: %s: the certificate of %s is in the CA's own chain: not revoked", path, certs.QuotedSubject(c))
+			a.Infof("warning: %s: the certificate of %s is in the CA's own chain: not revoked",
+				path, certs.QuotedSubject(c))
 			continue
 		}
 		if !certnames.EqualDN(c.RawIssuer, issuer.RawSubject) {
@@ -67,11 +77,13 @@ func readIssued(ctx context.Context, a *cli.App, path string, chain certs.Chain)
 				fmt.Errorf("%s: the certificate of %s is from another issuer", path, certs.QuotedSubject(c)))
 		}
 		if err := certs.CheckSignature(c.Raw, issuer.PublicKey); errors.Is(err, certs.ErrUnsupportedAlgorithm) {
-			a.Infof("warning: %s: the certificate of %s matches this CA only by name: %v", path, certs.QuotedSubject(c), err)
+			a.Infof("warning: %s: the certificate of %s matches this CA only by name: %v",
+				path, certs.QuotedSubject(c), err)
 		} else if err != nil {
 			return nil, cli.WithHint(fmt.Sprintf("use the key that issued it, such as NAME@1 after a rollover; "+
 				"--revoke=%#x lists its number without this check", c.SerialNumber),
-				fmt.Errorf("%s: the certificate of %s does not verify with this key: %w", path, certs.QuotedSubject(c), err))
+				fmt.Errorf("%s: the certificate of %s does not verify with this key: %w",
+					path, certs.QuotedSubject(c), err))
 		}
 		issued = append(issued, c)
 	}

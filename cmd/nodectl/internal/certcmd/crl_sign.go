@@ -17,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// SignAndWrite signs the CRL with a version of a key, and writes it.
+// SignAndWrite signs the CRL with the key version ref, and writes it to the output passed to [ReadRevocations].
 func (r *Revocations) SignAndWrite(ctx context.Context, s *cli.Session, ref string, validFor time.Duration) error {
 	key, err := findSigner(ctx, s, ref)
 	if err != nil {
@@ -26,11 +26,13 @@ func (r *Revocations) SignAndWrite(ctx context.Context, s *cli.Session, ref stri
 	return r.sign(ctx, s.App, key, validFor)
 }
 
-// sign gives the CRL its time in seconds as its number, unless a former list has that or a higher one.
+// sign signs and writes the CRL. The CRL number is the draft's Unix time, unless a previous list has already reached
+// that number.
 func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFor time.Duration) error {
 	algorithm := certs.AlgorithmFor(key.public)
 	build := func(d draft, key crypto.Signer) ([]byte, error) {
-		signed, err := r.MarshalTBS(r.issuer, algorithm.DER, d.Time.Unix(), d.Time.Add(-clockSkew), d.Time.Add(validFor))
+		signed, err := r.MarshalTBS(r.issuer, algorithm.DER,
+			d.Time.Unix(), d.Time.Add(-clockSkew), d.Time.Add(validFor))
 		if algorithm.Hash == 0 && len(signed) > api.MaxMessage {
 			err = fmt.Errorf("the CRL has %d bytes, and an Ed25519 key signs at most %d", len(signed), api.MaxMessage)
 		}
@@ -48,6 +50,8 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 	if err != nil {
 		return err
 	}
+
+	// Another run may have added revocations to the file while this one waited for approvals.
 	if current, err := r.readOutput(ctx); err != nil {
 		return err
 	} else if !bytes.Equal(current, r.oldOutput) {
@@ -64,7 +68,8 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 
 func unsignedPath(out string) string { return draftPath(out) + ".unsigned" }
 
-// writeForApprovers writes a CRL that a ceremony cannot carry into a file for the approvers.
+// writeForApprovers writes an unsigned CRL that is too large to attach to a ceremony into a file, so that the
+// approvers can review it. If the output is a stream, it only prints a warning.
 func (r *Revocations) writeForApprovers(a *cli.App, der []byte) error {
 	if !isFileOutput(r.out) {
 		a.Infof("warning: the CRL is too long for a ceremony, so approvers see only its digest; " +
@@ -75,11 +80,13 @@ func (r *Revocations) writeForApprovers(a *cli.App, der []byte) error {
 	if err := a.WriteOutput(path, pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: der}), 0o644); err != nil {
 		return err
 	}
-	a.Infof("note: the CRL is too long for a ceremony: send the approvers %s, for ceremony approve ID --file FILE", path)
+	a.Infof("note: the CRL is too long for a ceremony: send the approvers %s, for ceremony approve ID --file FILE",
+		path)
 	return nil
 }
 
-// removeCompletedDraft removes the draft of a run that was killed after it had written its CRL.
+// removeCompletedDraft removes the draft for out if it is the draft of the CRL written. Such a draft remains when a
+// run is killed just after writing its CRL.
 func removeCompletedDraft(ctx context.Context, out string, written []byte) {
 	signed, _ := tobesigned.SignedPart(written)
 	sum := sha256.Sum256(signed)
@@ -89,6 +96,6 @@ func removeCompletedDraft(ctx context.Context, out string, written []byte) {
 }
 
 func removeCRLDraft(out string) {
-	_ = os.Remove(unsignedPath(out)) // only a long CRL has one
+	_ = os.Remove(unsignedPath(out)) // The file exists only for a large CRL.
 	removeDraft(out)
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
-// CSRCommand returns nodectl key csr.
+// CSRCommand returns the command nodectl key csr, which writes a certificate signing request.
 func CSRCommand(a *cli.App) *cobra.Command {
 	var n nameFlags
 	var out string
@@ -32,6 +32,7 @@ succeeds once it is approved.`,
 			if n.subject == "" && !n.hasAlternatives() {
 				return cli.UsageErrorf("want --subject, or a name such as --dns")
 			}
+
 			h, err := n.parse()
 			if err != nil {
 				return err
@@ -41,8 +42,10 @@ succeeds once it is approved.`,
 				return err
 			}
 			h.printWarnings(a)
+
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				if _, _, err := readReplaceable(ctx, out, "certificate request", publickey.ParseRequest, nil); err != nil {
+				if _, _, err := readReplaceable(ctx, out,
+					"certificate request", publickey.ParseRequest, nil); err != nil {
 					return err
 				}
 				key, err := findSigner(ctx, s, args[0])

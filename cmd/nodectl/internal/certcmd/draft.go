@@ -21,30 +21,34 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// draft has all that makes the bytes of a certificate or CRL differ between two runs of one command. An
-// approval is for exact bytes. So while one is missing, the draft is kept beside the output file.
+// A draft holds the values that would otherwise make a certificate or CRL differ between two runs of the same
+// command. An approval covers exact bytes, so while approvals are pending, the draft is stored next to the output
+// file for the next run to reuse.
 type draft struct {
-	Format int       `json:"format"` // 1
+	Format int       `json:"format"` // currently 1
 	Time   time.Time `json:"time"`
 	Serial []byte    `json:"serial"`
-	Digest []byte    `json:"sha256"` // of the bytes to be signed
+	Digest []byte    `json:"sha256"` // the hash of the to-be-signed bytes
 
-	// legacyNames has the names for a draft of 0.3.0, which left their order and the authority key ID to package x509.
+	// legacyNames, if non-nil, selects the encoding of release 0.3.0 and supplies the alternative names for it. That
+	// release let package x509 choose the order of the names and the authority key ID.
 	legacyNames *x509.Certificate
 }
 
-// buildFunc makes a certificate or a CRL.
+// A buildFunc creates a certificate or CRL from a draft, signs it with key, and returns it as DER. It is called
+// several times, and must sign the same bytes for the same draft.
 type buildFunc func(d draft, key crypto.Signer) ([]byte, error)
 
 func (d draft) serial() *big.Int { return new(big.Int).SetBytes(d.Serial) }
 
 func draftPath(out string) string { return out + ".pending" }
 
-// isFileOutput reports whether the output is a file, beside which a draft can be kept.
+// isFileOutput reports whether out is a file rather than a stream, so that a draft can be stored next to it.
 func isFileOutput(out string) bool { return out != "-" && !atomicfile.IsStream(out) }
 
-// signDraft shows what build makes, keeps the draft beside out if the key has a rule, and returns the signed result.
-// prepare gets the bytes to be signed before anybody is asked.
+// signDraft prints the certificate or CRL that build creates, signs it, and returns it as DER. If the key has an
+// approval rule and out is a file, it saves the draft first. prepare receives the to-be-signed bytes before any
+// signature or approval is requested, and can reject them.
 func (k *signer) signDraft(
 	ctx context.Context, a *cli.App, out string, build buildFunc, prepare func(signed []byte) error,
 ) ([]byte, error) {
@@ -66,31 +70,34 @@ func (k *signer) signDraft(
 	return build(d, k)
 }
 
-// loadDraft returns the draft of an earlier run, unless it is older than a ceremony can be.
+// loadDraft returns the draft that a previous run saved for out. ok is false if there is no readable draft, or if its
+// time differs from now by the maximum lifetime of a ceremony or more.
 func loadDraft(ctx context.Context, out string) (saved draft, ok bool) {
 	content, err := cli.ReadFile(ctx, draftPath(out), 1<<10, "")
 	ok = isFileOutput(out) && err == nil && json.Unmarshal(content, &saved) == nil
 	return saved, ok && time.Since(saved.Time).Abs() < fsm.MaxCeremonyTTL
 }
 
-// loadOrCreateDraft returns the draft that an earlier run has kept, if it gives the same bytes now, and without one a new
-// one. So a serial number is never in two certificates. It also returns the bytes to be signed.
+// loadOrCreateDraft returns the saved draft for out, or a new one if there is none, and the to-be-signed bytes. It
+// fails if the saved draft now yields different bytes, because two certificates must not share its serial number.
 func loadOrCreateDraft(ctx context.Context, out string, key *signer, build buildFunc) (draft, []byte, error) {
 	if saved, ok := loadDraft(ctx, out); ok {
-		for range 2 {
+		for range 2 { // The second attempt uses the encoding of release 0.3.0.
 			signed, err := captureTBS(saved, key, build)
 			if sum := sha256.Sum256(signed); err != nil || bytes.Equal(sum[:], saved.Digest) {
 				return saved, signed, err
 			}
 			saved.legacyNames, _ = parseUnsigned(signed) // nil for a CRL
 		}
-		return saved, nil, cli.WithHint("repeat the earlier command exactly, or delete that file to ask for new approvals; "+
-			"that drops what it would issue or revoke, which nodectl ceremony list and ceremony show tell",
+		return saved, nil, cli.WithHint(
+			"repeat the earlier command exactly, or delete that file to ask for new approvals; "+
+				"that drops what it would issue or revoke, which nodectl ceremony list and ceremony show tell",
 			fmt.Errorf("%s is from a command with other flags or files, or from another release", draftPath(out)))
 	}
+
 	var serial [16]byte
 	rand.Read(serial[:])
-	serial[0] = serial[0]&0x7f | 0x40 // positive, and always of this length
+	serial[0] = serial[0]&0x7f | 0x40 // Make the number positive and exactly 16 bytes long.
 	d := draft{Format: 1, Time: time.Now().UTC().Truncate(time.Second), Serial: serial[:]}
 	signed, err := captureTBS(d, key, build)
 	sum := sha256.Sum256(signed)
@@ -98,7 +105,8 @@ func loadOrCreateDraft(ctx context.Context, out string, key *signer, build build
 	return d, signed, err
 }
 
-// captureTBS returns the bytes that build would have signed.
+// captureTBS returns the to-be-signed bytes of a draft without contacting the cluster. It runs build with a signer
+// that records its input and then fails.
 func captureTBS(d draft, key *signer, build buildFunc) (signed []byte, err error) {
 	trial := *key
 	trial.sign = func(message []byte, _ crypto.Hash) ([]byte, error) {
@@ -122,4 +130,5 @@ func (d draft) save(out string) error {
 	return err
 }
 
-func removeDraft(out string) { _ = os.Remove(draftPath(out)) } // one that stays gives the same certificate again
+// removeDraft ignores errors, because a leftover draft can only produce the same certificate again.
+func removeDraft(out string) { _ = os.Remove(draftPath(out)) }

@@ -13,11 +13,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Nodes have no index of issuers, so the search reads at most this many pages of keys, and chains.
+// Nodes have no index of issuers, so findStaleChains scans the keys. These constants bound the scan.
 const maxSearchedPages, maxSearchedChains = 20, 500
 
-// warnOfStaleChains names the versions whose stored chains have another certificate of a CA's name and key.
-// The command has done its work by then, so a failure is only a warning.
+// warnOfStaleChains warns about key versions whose stored chains still contain a previous certificate of a renewed
+// CA. The command has already done its work, so a failed search causes only a warning.
 func warnOfStaleChains(ctx context.Context, s *cli.Session, renewed *x509.Certificate) {
 	if !isCA(renewed) {
 		return
@@ -37,18 +37,21 @@ func warnOfStaleChains(ctx context.Context, s *cli.Session, renewed *x509.Certif
 			certs.QuotedSubject(renewed), strings.Join(refs, ", "))
 	}
 	if err != nil {
-		s.App.Infof("warning: not all chains were searched for a former certificate of %s: %v", certs.QuotedSubject(renewed), err)
+		s.App.Infof("warning: not all chains were searched for a former certificate of %s: %v",
+			certs.QuotedSubject(renewed), err)
 	}
 }
 
-// findStaleChains returns what it has found even if it fails.
+// findStaleChains returns the refs of the versions whose issuers include a different certificate with the subject and
+// key of renewed. On an error, it also returns the refs found so far.
 func findStaleChains(renewed *x509.Certificate, list func(after string) (api.Keys, error),
 	fetch func(ref string) (api.Certificate, error)) (refs []string, err error) {
-	isStale := func(der []byte) bool { // a root and its link certificate do not replace each other
+	isStale := func(der []byte) bool { // A root and its link certificate do not replace each other.
 		c, err := certs.ParseCertificate(der)
 		return err == nil && certs.SameSubjectAndKey(c, renewed) && !c.Equal(renewed) &&
 			certs.IsIssuerOf(c, c) == certs.IsIssuerOf(renewed, renewed)
 	}
+
 	var page api.Keys
 	fetched := 0
 	for range maxSearchedPages {
@@ -62,7 +65,8 @@ func findStaleChains(renewed *x509.Certificate, list func(after string) (api.Key
 				}
 				ref := fmt.Sprintf("%s@%d", key.Name, v.Number)
 				if fetched++; fetched > maxSearchedChains {
-					return refs, fmt.Errorf("the search stopped before %s, at its limit of %d chains", ref, maxSearchedChains)
+					return refs, fmt.Errorf("the search stopped before %s, at its limit of %d chains",
+						ref, maxSearchedChains)
 				}
 				found, err := fetch(ref)
 				if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {

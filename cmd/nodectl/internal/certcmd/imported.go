@@ -11,19 +11,21 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// CheckCA returns why a certificate's key cannot both issue and revoke.
+// CheckCA returns an error unless c allows its key to sign both certificates and CRLs.
 func CheckCA(c *x509.Certificate) error {
 	switch {
 	case !isCA(c):
 		return fmt.Errorf("issuing would not work: the certificate of %s is not that of a CA", certs.QuotedSubject(c))
 	case !certs.IsCAWithUsage(c, x509.KeyUsageCRLSign):
-		return fmt.Errorf("revoking would not work: the certificate of %s lacks the key usage cRLSign", certs.QuotedSubject(c))
+		return fmt.Errorf("revoking would not work: the certificate of %s lacks the key usage cRLSign",
+			certs.QuotedSubject(c))
 	}
 	return nil
 }
 
-// PrintIssuerStatus says whether the stored chain of a version lets it issue. That is not the given chain if the
-// version had one before.
+// PrintIssuerStatus prints that the imported key version ref can issue certificates, or returns an error that
+// explains why they may not verify. It checks the stored chain, which can differ from the given chain if the version
+// had one before the import.
 func PrintIssuerStatus(ctx context.Context, s *cli.Session, ref string, given certs.Chain) error {
 	_, chain, err := fetchChain(ctx, s, ref)
 	if err != nil {
@@ -36,7 +38,8 @@ func PrintIssuerStatus(ctx context.Context, s *cli.Session, ref string, given ce
 		}
 	}
 	if last := chain[len(chain)-1]; !certs.IsIssuerOf(last, last) {
-		s.App.Infof("warning: the chain lacks the issuer of %s, whose limits cannot be checked", certs.QuotedSubject(last))
+		s.App.Infof("warning: the chain lacks the issuer of %s, whose limits cannot be checked",
+			certs.QuotedSubject(last))
 	}
 	if err := errors.Join(append(chainProblems(chain), CheckCA(chain[0]))...); err != nil {
 		return cli.WithHint("keep the key file; renew the certificate with nodectl key certificate sign --renew, "+
@@ -44,6 +47,7 @@ func PrintIssuerStatus(ctx context.Context, s *cli.Session, ref string, given ce
 			fmt.Errorf("%s is imported and its CRL is written, but what it signs may not verify: %w", ref, err))
 	}
 	expires, _ := chain.Expiry()
-	s.App.Infof("issuing works: %s signs as the CA %s, until %s", ref, certs.QuotedSubject(chain[0]), words.Time(expires))
+	s.App.Infof("issuing works: %s signs as the CA %s, until %s",
+		ref, certs.QuotedSubject(chain[0]), words.Time(expires))
 	return nil
 }

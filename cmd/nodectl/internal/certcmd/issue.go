@@ -20,20 +20,22 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// clockSkew is how long before it is made a certificate or CRL begins, for clocks that are behind.
+// clockSkew is how far certificates and CRLs are backdated, so that verifiers with slow clocks accept them.
 const clockSkew = time.Minute
 
 var (
-	emptySubject = []byte{0x30, 0}
+	emptySubject = []byte{0x30, 0} // an empty DER SEQUENCE
 
 	purposes = map[string]x509.ExtKeyUsage{
 		"server": x509.ExtKeyUsageServerAuth, "client": x509.ExtKeyUsageClientAuth, "code": x509.ExtKeyUsageCodeSigning,
 		"email": x509.ExtKeyUsageEmailProtection,
 	}
-	issueFlagNames = []string{"subject", "dns", "ip", "email", "uri", "ca", "path-length", "permit-dns", "for", "crl-url", "all-names"}
+	issueFlagNames = []string{
+		"subject", "dns", "ip", "email", "uri", "ca", "path-length", "permit-dns", "for", "crl-url", "all-names",
+	}
 )
 
-// issueFlags has the flags that say what is in a certificate.
+// issueFlags holds the flags that determine the content of a certificate.
 type issueFlags struct {
 	nameFlags
 	ca, allNames                 bool
@@ -47,7 +49,8 @@ func (f *issueFlags) register(c *cobra.Command) {
 	flags := c.Flags()
 	flags.BoolVar(&f.allNames, "all-names", false, "with --csr: also take names such as a UPN or a directory name")
 	flags.BoolVar(&f.ca, "ca", false, "the certificate may sign certificates and CRLs")
-	flags.IntVar(&f.pathLength, "path-length", -1, "with --ca or --cross: how `MANY` CAs may be below it; -1 is any number")
+	flags.IntVar(&f.pathLength, "path-length", -1,
+		"with --ca or --cross: how `MANY` CAs may be below it; -1 is any number")
 	flags.StringSliceVar(&f.permitted, "permit-dns", nil, "with --ca or --cross: `DOMAINS` to which it is confined")
 	flags.StringSliceVar(&f.purposes, "for", nil, "`PURPOSES` to which the certificate is confined: "+purposeNames())
 	flags.StringArrayVar(&f.crlURLs, "crl-url", nil, "`URL` of the issuer's CRL; repeatable")
@@ -85,8 +88,11 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 	return err
 }
 
-// builder returns how the certificate for a request is made. Without an issuer it is self-signed.
-func (f *issueFlags) builder(issuer *x509.Certificate, request *x509.CertificateRequest, validFor time.Duration) (buildFunc, error) {
+// builder returns the function that builds the certificate for request. If issuer is nil, the certificate is
+// self-signed.
+func (f *issueFlags) builder(
+	issuer *x509.Certificate, request *x509.CertificateRequest, validFor time.Duration,
+) (buildFunc, error) {
 	template, err := f.template(request)
 	if err != nil {
 		return nil, err
@@ -96,8 +102,10 @@ func (f *issueFlags) builder(issuer *x509.Certificate, request *x509.Certificate
 			fmt.Errorf("the issuer's certificate allows only %d CAs below it", issuer.MaxPathLen))
 	}
 	if f.predecessor != nil {
+		// Certificates that the CA has already issued refer to this subject and key ID.
 		template.RawSubject, template.SubjectKeyId = f.predecessor.RawSubject, keyID(f.predecessor)
 	}
+
 	return func(d draft, key crypto.Signer) ([]byte, error) {
 		c, parent := *template, issuer
 		c.SerialNumber, c.NotBefore, c.NotAfter = d.serial(), d.Time.Add(-clockSkew), d.Time.Add(validFor)
@@ -105,7 +113,8 @@ func (f *issueFlags) builder(issuer *x509.Certificate, request *x509.Certificate
 			parent = &c
 		} else if !bytes.Equal(request.RawSubjectPublicKeyInfo, parent.RawSubjectPublicKeyInfo) &&
 			(d.legacyNames == nil || bytes.Equal(c.RawSubject, parent.RawSubject)) {
-			c.AuthorityKeyId = keyID(parent) // package x509 sets none if the names are equal, or the issuer has none
+			// Package x509 sets no authority key ID if the names are equal or the issuer has no key ID.
+			c.AuthorityKeyId = keyID(parent)
 		}
 		if c.NotAfter.After(parent.NotAfter) {
 			return nil, cli.WithHint("give a shorter --valid-for, or renew the issuer's certificate with --renew",
@@ -120,7 +129,8 @@ func (f *issueFlags) builder(issuer *x509.Certificate, request *x509.Certificate
 	}, nil
 }
 
-// template takes the names of a request that no flag replaces, and nothing else of it.
+// template returns the certificate template for request. Only the names are copied from the request, unless flags
+// override them. Other requested extensions are ignored.
 func (f *issueFlags) template(request *x509.CertificateRequest) (*x509.Certificate, error) {
 	h, err := f.chooseNames(request)
 	if err != nil {
@@ -137,6 +147,7 @@ func (f *issueFlags) template(request *x509.CertificateRequest) (*x509.Certifica
 		return nil, cli.WithHint("give --subject, or --all-names if it has only names such as a UPN",
 			errors.New("the request has no subject"))
 	}
+
 	for _, name := range f.purposes {
 		c.ExtKeyUsage = append(c.ExtKeyUsage, purposes[name])
 	}

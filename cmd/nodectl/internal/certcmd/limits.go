@@ -17,8 +17,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// A limit compares a CA's certificate with those below it, of which the first is the new one. Its warning and its error
-// continue a sentence that begins with the CA's certificate.
+// A constraintCheck checks one constraint of a CA's certificate against the certificates below it, where below[0] is
+// the new certificate. The warning and the error have no grammatical subject: the caller prefixes them with a
+// description of ca.
 type constraintCheck func(ca *x509.Certificate, below certs.Chain) (warning string, err error)
 
 var constraintChecks = []struct {
@@ -28,13 +29,15 @@ var constraintChecks = []struct {
 	{checkIsCA, "a CA's certificate is made with --ca"},
 	{checkValidity, "renew that certificate, and store the new chain with nodectl key certificate set"},
 	{checkPathLength, "make no CA, or sign with a CA that is nearer to the root"},
-	{checkNameConstraints, "give other names with --dns, --ip, --email, --uri or --subject; a CN counts if there is no DNS name"},
+	{checkNameConstraints,
+		"give other names with --dns, --ip, --email, --uri or --subject; a CN counts if there is no DNS name"},
 	{checkPurposes, "give other purposes with --for, or sign with another CA"},
 	{check: checkUnsupported},
 }
 
-// checkConstraints compares the to-be-signed part of a certificate with the limits of each certificate in its issuer's
-// chain. It refuses what cannot verify under that chain. A self-signed certificate has no limits.
+// checkConstraints checks the to-be-signed part of a certificate against the constraints of each certificate in its
+// issuer's chain. It returns an error if the certificate cannot verify under that chain. A self-signed certificate is
+// not constrained.
 func checkConstraints(tbs []byte, chain certs.Chain) (warnings []string, err error) {
 	if len(chain) == 0 {
 		return nil, nil
@@ -46,6 +49,7 @@ func checkConstraints(tbs []byte, chain certs.Chain) (warnings []string, err err
 	if isSelfIssued(c) && bytes.Equal(c.RawSubjectPublicKeyInfo, chain[0].RawSubjectPublicKeyInfo) {
 		return nil, nil
 	}
+
 	below := certs.Chain{c}
 	for i, ca := range chain {
 		whose := "the issuer's certificate"
@@ -67,7 +71,7 @@ func checkConstraints(tbs []byte, chain certs.Chain) (warnings []string, err err
 	return warnings, nil
 }
 
-// parseUnsigned reads a TBSCertificate as a certificate with an empty signature.
+// parseUnsigned parses a TBSCertificate by wrapping it in a certificate with an empty signature.
 func parseUnsigned(tbs []byte) (*x509.Certificate, error) {
 	var start struct {
 		Version           int `asn1:"optional,explicit,tag:0"`
@@ -84,7 +88,8 @@ func parseUnsigned(tbs []byte) (*x509.Certificate, error) {
 	return certs.ParseCertificate(der)
 }
 
-// isSelfIssued reports whether a certificate is self-issued, as roots and the links of a rollover are.
+// isSelfIssued reports whether the subject of c equals its issuer. That is true of roots, and of the link
+// certificates of a rollover that keeps the name.
 func isSelfIssued(c *x509.Certificate) bool { return certnames.EqualDN(c.RawSubject, c.RawIssuer) }
 
 func checkIsCA(ca *x509.Certificate, _ certs.Chain) (string, error) {
@@ -96,7 +101,8 @@ func checkIsCA(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	return "", nil
 }
 
-// checkValidity refuses only for the issuer itself. Above it, verifiers may have a renewed certificate or another root.
+// checkValidity compares the validity periods. Disjoint periods are an error only for the direct issuer: higher in
+// the chain, verifiers may have a renewed certificate or trust another root.
 func checkValidity(ca *x509.Certificate, below certs.Chain) (string, error) {
 	from, until := words.Time(ca.NotBefore), words.Time(ca.NotAfter)
 	switch c := below[0]; {
@@ -114,7 +120,8 @@ func checkValidity(ca *x509.Certificate, below certs.Chain) (string, error) {
 	return "", nil
 }
 
-// checkPathLength counts a new CA too, since nothing that it issues would verify.
+// checkPathLength enforces the path length constraint of ca. The new certificate counts too if it is a CA, because
+// nothing that it issues would verify beyond the limit. Self-issued certificates do not count.
 func checkPathLength(ca *x509.Certificate, below certs.Chain) (string, error) {
 	if ca.MaxPathLen <= 0 && !ca.MaxPathLenZero {
 		return "", nil
@@ -135,7 +142,9 @@ func checkPathLength(ca *x509.Certificate, below certs.Chain) (string, error) {
 }
 
 func checkNameConstraints(ca *x509.Certificate, below certs.Chain) (string, error) {
-	at := slices.IndexFunc(ca.Extensions, func(e pkix.Extension) bool { return e.Id.Equal(certnames.OIDNameConstraints) })
+	at := slices.IndexFunc(ca.Extensions, func(e pkix.Extension) bool {
+		return e.Id.Equal(certnames.OIDNameConstraints)
+	})
 	if at < 0 {
 		return "", nil
 	}
@@ -153,9 +162,11 @@ func checkNameConstraints(ca *x509.Certificate, below certs.Chain) (string, erro
 	return certnames.CheckConstraints(all, ca.Extensions[at].Value)
 }
 
-// checkPurposes takes a CA's extended key usage as a limit for all below it, as openssl and Go do.
+// checkPurposes treats a CA's extended key usage as a constraint on all certificates below it, as OpenSSL and Go do.
+// It returns an error if none of the new certificate's purposes remains, and a warning if ca merely omits some.
 func checkPurposes(ca *x509.Certificate, below certs.Chain) (string, error) {
-	const anyPurpose, ocspSigning = "2.5.29.37.0", "1.3.6.1.5.5.7.3.9" // a CA needs no purpose for its OCSP responder
+	// A CA can certify its OCSP responder without having the OCSP signing purpose itself.
+	const anyPurpose, ocspSigning = "2.5.29.37.0", "1.3.6.1.5.5.7.3.9"
 	wanted := purposesOf(below[0])
 	missingFrom := func(c *x509.Certificate) func(string) bool {
 		has := purposesOf(c)
@@ -164,6 +175,7 @@ func checkPurposes(ca *x509.Certificate, below certs.Chain) (string, error) {
 	if !slices.ContainsFunc(wanted, missingFrom(ca)) {
 		return "", nil
 	}
+
 	for _, c := range slices.Concat(below[1:], certs.Chain{ca}) {
 		if !slices.Contains(wanted, anyPurpose) && !slices.Contains(purposesOf(c), anyPurpose) {
 			wanted = slices.DeleteFunc(wanted, missingFrom(c))
@@ -185,6 +197,7 @@ func purposesOf(c *x509.Certificate) (oids []string) {
 	return oids
 }
 
+// checkUnsupported warns about critical extensions and policy constraints that this package does not evaluate.
 func checkUnsupported(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	var unknown []string
 	for _, oid := range ca.UnhandledCriticalExtensions {

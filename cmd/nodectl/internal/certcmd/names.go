@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 )
 
-// nameFlags are the flags that say whom a certificate or a request is for.
+// nameFlags holds the flags that specify the subject and the alternative names of a certificate or request.
 type nameFlags struct {
 	subject                string
 	dns, ips, emails, uris []string
@@ -35,14 +35,15 @@ func (n *nameFlags) hasAlternatives() bool {
 
 var hostNamePattern = regexp.MustCompile(`^(\*\.)?[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*$`)
 
-// identity has the names for a certificate or a request, and what the user should know about them.
+// An identity holds the DER subject and the alternative names for a certificate or request, and warnings about them.
 type identity struct {
 	subject      []byte
 	alternatives []certnames.Name
 	warnings     []string
 }
 
-// extensions returns the extension with the alternative names, if there are any.
+// extensions returns the subject alternative name (SAN) extension, or nil if there are no alternative names. The
+// extension is critical if the subject is empty, as RFC 5280 requires.
 func (h *identity) extensions() ([]pkix.Extension, error) {
 	if len(h.alternatives) == 0 {
 		return nil, nil
@@ -60,7 +61,7 @@ func (h *identity) printWarnings(a *cli.App) {
 	}
 }
 
-// parse returns the names that the flags give.
+// parse validates the flags and returns the names that they specify. The subject is nil without --subject.
 func (n *nameFlags) parse() (*identity, error) {
 	h := new(identity)
 	if n.subject != "" {
@@ -72,9 +73,11 @@ func (n *nameFlags) parse() (*identity, error) {
 			h.warnings = []string{"--subject: " + warning}
 		}
 	}
+
 	for _, name := range n.dns {
 		if !hostNamePattern.MatchString(name) || net.ParseIP(name) != nil {
-			return nil, cli.UsageErrorf("--dns %.80q is no host name in ASCII: an address goes with --ip, and other letters as xn--", name)
+			return nil, cli.UsageErrorf(
+				"--dns %.80q is no host name in ASCII: an address goes with --ip, and other letters as xn--", name)
 		}
 		h.alternatives = append(h.alternatives, certnames.Name{Kind: certnames.DNS, Value: name})
 	}

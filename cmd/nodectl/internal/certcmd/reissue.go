@@ -35,13 +35,14 @@ type tbsCertificate struct {
 }
 
 type extension struct {
-	Raw      asn1.RawContent // if it is set, it is written in place of the fields
+	Raw      asn1.RawContent // if set, is marshalled instead of the other fields
 	ID       asn1.ObjectIdentifier
 	Critical bool `asn1:"optional"`
 	Value    []byte
 }
 
-// Extensions that are true only of one certificate, one issuer or one key.
+// These extensions, keyed by OID, describe one particular certificate, issuer or key. They are dropped when the thing
+// that they describe changes.
 var (
 	certificateExtensions = map[string]string{"1.3.6.1.4.1.11129.2.4.2": "certificate transparency timestamps"}
 	issuerExtensions      = map[string]string{
@@ -55,8 +56,8 @@ var (
 	}
 )
 
-// reissue makes a certificate from a former one: a renewal, a cross-certificate, or the root of a new key.
-// It keeps the former bytes, except for the validity and what its remarks name.
+// A reissue derives a certificate from an existing one: a renewal, a cross-certificate, or the root for a new key. It
+// preserves the original encoding, except for the validity period and the changes that remarks reports to the user.
 type reissue struct {
 	original    *x509.Certificate
 	tbs         tbsCertificate
@@ -65,12 +66,16 @@ type reissue struct {
 	remarks     []string
 }
 
-// newReissue starts a certificate with the subject, key and key ID of holder. For a root, issuer is holder too.
+// newReissue prepares a copy of original that has the name, public key and key ID of subject, and is issued by
+// issuer. The arguments are compared as pointers: pass original as subject to keep the key, and subject as issuer for
+// a self-signed root. keepSerial takes effect only if the issuer's name is unchanged.
 func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*reissue, error) {
 	r := &reissue{original: original}
 	if _, err := asn1.Unmarshal(original.RawTBSCertificate, &r.tbs); err != nil {
 		return nil, cli.WithHint("make a new one with --csr or --self", fmt.Errorf("the former certificate: %w", err))
 	}
+
+	// In a renewal, the issuer has the same name and key as the issuer of the original.
 	self, sameName := subject == issuer, certnames.EqualDN(original.RawIssuer, issuer.RawSubject)
 	renewal := self && subject == original || sameName && certs.CheckSignature(original.Raw, issuer.PublicKey) == nil
 	r.tbs.Subject.FullBytes, r.tbs.Key.FullBytes = subject.RawSubject, subject.RawSubjectPublicKeyInfo
@@ -81,6 +86,7 @@ func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*
 	if !renewal || !bytes.Equal(original.RawIssuer, issuer.RawSubject) {
 		r.addRemark("note: the issuer's key or name differs: it was %+.200q", original.Issuer)
 	}
+
 	r.dropExtensions(certificateExtensions, "certificate")
 	if !renewal {
 		r.dropExtensions(issuerExtensions, "issuer")
@@ -100,11 +106,14 @@ func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*
 		r.dropExtensions(keyExtensions, "key")
 		r.setExtension(14, "subject key ID", false, encode(tags.OCTET_STRING, keyID(subject)))
 	}
+
+	// An authority key ID may include the issuer's serial number, which a renewal of the issuer can change.
 	serial := certs.AuthoritySerial(original)
 	staleSerial := renewal && serial != nil && (serial.Cmp(issuer.SerialNumber) != 0 || self && !r.keepSerial)
 	if !renewal || staleSerial || !self && !bytes.Equal(original.AuthorityKeyId, keyID(issuer)) {
 		r.setExtension(35, "authority key ID", false, encode(tags.SEQUENCE, encode(0x80, keyID(issuer))))
 	}
+
 	const dependents = "certificates that name their issuer by serial number, as easy-rsa's do,"
 	switch {
 	case r.keepSerial:
@@ -128,6 +137,7 @@ func (r *reissue) addRemark(format string, args ...any) {
 	r.remarks = append(r.remarks, fmt.Sprintf(format, args...))
 }
 
+// dropExtensions removes the extensions whose OIDs are in names. owner is what they describe, for the remark.
 func (r *reissue) dropExtensions(names map[string]string, owner string) {
 	r.tbs.Extensions = slices.DeleteFunc(r.tbs.Extensions, func(e extension) bool {
 		name, found := names[e.ID.String()]
@@ -138,7 +148,8 @@ func (r *reissue) dropExtensions(names map[string]string, owner string) {
 	})
 }
 
-// setExtension adds or replaces the extension 2.5.29.number.
+// setExtension adds the extension with the OID 2.5.29.number, or replaces it if its value differs. Extensions require
+// X.509 version 3, which is encoded as 2.
 func (r *reissue) setExtension(number int, name string, critical bool, value []byte) {
 	e := extension{ID: asn1.ObjectIdentifier{2, 5, 29, number}, Critical: critical, Value: value}
 	if r.tbs.Version != 2 {
@@ -154,6 +165,7 @@ func (r *reissue) setExtension(number int, name string, critical bool, value []b
 	}
 }
 
+// setCA sets the basic constraints of a CA. A negative pathLength means no limit.
 func (r *reissue) setCA(pathLength int) {
 	var b cryptobyte.Builder
 	b.AddASN1Boolean(true)
@@ -163,7 +175,7 @@ func (r *reissue) setCA(pathLength int) {
 	r.setExtension(19, "basic constraints", true, encode(tags.SEQUENCE, b.BytesOrPanic()))
 }
 
-// builder says what differs, and returns how the certificate is made.
+// builder prints how the certificate differs from the original, and returns the function that builds it.
 func (r *reissue) builder(a *cli.App, validFor time.Duration) buildFunc {
 	a.Infof("note: made from the certificate of %s, with a new validity", certs.Describe(r.original))
 	for _, remark := range r.remarks {
@@ -192,7 +204,7 @@ func minTime(a, b time.Time) time.Time {
 
 var encode = crl.EncodeDER
 
-// keyID returns a certificate's subject key ID, or else the one that openssl would give it (RFC 5280, 4.2.1.2).
+// keyID returns the subject key ID of c. If c has none, it derives one as OpenSSL does (RFC 5280, section 4.2.1.2).
 func keyID(c *x509.Certificate) []byte {
 	var info struct {
 		Algorithm asn1.RawValue
@@ -207,8 +219,9 @@ func keyID(c *x509.Certificate) []byte {
 
 func isCA(c *x509.Certificate) bool { return certs.IsCAWithUsage(c, x509.KeyUsageCertSign) }
 
-// namedBySerial reports whether what a CA has issued probably names the CA's serial number. easy-rsa writes it
-// into all certificates, the CA's own included, and openssl falls back to it if the CA has no key ID.
+// namedBySerial reports whether the certificates that ca has issued probably refer to it by serial number. easy-rsa
+// writes that number into the authority key ID of all certificates, including the CA's own, and OpenSSL falls back to
+// it if the CA has no key ID.
 func namedBySerial(ca *x509.Certificate) bool {
 	return isCA(ca) && (certs.AuthoritySerial(ca) != nil || len(ca.SubjectKeyId) == 0)
 }

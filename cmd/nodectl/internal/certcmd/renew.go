@@ -19,7 +19,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// renewOrCrossSign carries out --renew and --cross.
+// renewOrCrossSign implements --renew and --cross. A renewal of the key's own root is also stored, unless the key has
+// an unrelated certificate.
 func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *signer) error {
 	original, err := f.readOriginal(ctx, s, key)
 	if err != nil {
@@ -33,6 +34,7 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 		}
 		issuer = chain[0]
 	}
+
 	r, err := newReissue(original, original, issuer, f.keepSerial || f.autoKeepSerial && namedBySerial(original))
 	if err != nil {
 		return err
@@ -44,6 +46,7 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 	if err != nil || f.cross != "" {
 		return err
 	}
+
 	defer warnOfStaleChains(ctx, s, c)
 	ref, stored := findStored(ctx, s, key, c.RawSubjectPublicKeyInfo)
 	if issuer == original {
@@ -56,7 +59,8 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 	return nil
 }
 
-// readOriginal returns the only certificate in the file of --renew or --cross that the key may sign again.
+// readOriginal returns the certificate to reissue from the file of --renew or --cross. Exactly one must be eligible:
+// for --renew, a certificate that key has signed, and for --cross, the certificate of a CA with a different key.
 func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signer) (*x509.Certificate, error) {
 	path := cmp.Or(f.renew, f.cross)
 	all, err := ReadCertificates(ctx, s.App, path)
@@ -68,6 +72,7 @@ func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signe
 		if err := certs.CheckSignature(c.Raw, key.public); !errors.Is(err, certs.ErrUnsupportedAlgorithm) {
 			return err == nil
 		}
+		// The signature cannot be verified, so accept only the root that is stored with the key.
 		which = "whose signature by " + key.ref() + " can be checked"
 		hint = "with an algorithm such as MD5 only the stored root is renewed: see nodectl key certificate show"
 		_, stored := findStored(ctx, s, key, key.version.Public)
@@ -77,6 +82,7 @@ func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signe
 		which, hint = "of a CA with another key", "--renew signs the key's own root again, and --csr signs a request"
 		eligible = func(c *x509.Certificate) bool { return isCA(c) && !key.isKeyOf(c) }
 	}
+
 	var found certs.Chain
 	for _, c := range all {
 		if eligible(c) && !found.Contains(c) {
@@ -88,25 +94,30 @@ func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signe
 	if len(found) == 0 {
 		return nil, cli.WithHint(hint, fmt.Errorf("%s has no certificate %s", path, which))
 	} else if len(found) > 1 {
-		return nil, cli.WithHint("give a file with only one", fmt.Errorf("%s has %d certificates %s", path, len(found), which))
+		return nil, cli.WithHint("give a file with only one",
+			fmt.Errorf("%s has %d certificates %s", path, len(found), which))
 	}
 	return found[0], nil
 }
 
-// amend applies --crl-url, --path-length and --permit-dns. The last two can only narrow the former limits.
+// amend applies --crl-url, --path-length and --permit-dns to r. The last two can only narrow the original
+// constraints.
 func (f *issueFlags) amend(r *reissue) error {
 	var points, permitted [][]byte
 	for _, url := range f.crlURLs {
+		// The tags are distributionPoint [0], fullName [0] and uniformResourceIdentifier [6].
 		points = append(points, encode(tags.SEQUENCE, encode(0xa0, encode(0xa0, encode(0x86, []byte(url))))))
 	}
 	if points != nil {
 		r.setExtension(31, "CRL distribution points", false, encode(tags.SEQUENCE, points...))
 	}
+
 	if c := r.original; c.IsCA && c.MaxPathLen >= 0 && f.pathLength > c.MaxPathLen {
 		return cli.UsageErrorf("--path-length can only narrow the certificate's own, which is %d", c.MaxPathLen)
 	} else if f.pathLength >= 0 {
 		r.setCA(f.pathLength)
 	}
+
 	for _, domain := range f.permitted {
 		covers := func(has string) bool {
 			return has == "" || strings.EqualFold(has, domain) ||
@@ -115,11 +126,13 @@ func (f *issueFlags) amend(r *reissue) error {
 		if has := r.original.PermittedDNSDomains; len(has) > 0 && !slices.ContainsFunc(has, covers) {
 			return cli.UsageErrorf("--permit-dns can only narrow the certificate's own domains, which are %q", has)
 		}
-		permitted = append(permitted, encode(tags.SEQUENCE, encode(0x82, []byte(domain))))
+		permitted = append(permitted, encode(tags.SEQUENCE, encode(0x82, []byte(domain)))) // 0x82 is dNSName [2]
 	}
 	if permitted == nil {
 		return nil
 	}
+
+	// Preserve the excluded subtrees, and the permitted subtrees for other kinds of name.
 	var original struct {
 		Permitted []asn1.RawValue `asn1:"optional,tag:0"`
 		Excluded  asn1.RawValue   `asn1:"optional,tag:1"`
@@ -132,16 +145,19 @@ func (f *issueFlags) amend(r *reissue) error {
 		}
 	}
 	for _, subtree := range original.Permitted {
-		if !bytes.HasPrefix(subtree.Bytes, []byte{0x82}) { // no dNSName
+		if !bytes.HasPrefix(subtree.Bytes, []byte{0x82}) { // not a dNSName
 			permitted = append(permitted, subtree.FullBytes)
 		}
 	}
-	r.setExtension(30, "name constraints", true, encode(tags.SEQUENCE, encode(0xa0, permitted...), original.Excluded.FullBytes))
+	r.setExtension(30, "name constraints", true,
+		encode(tags.SEQUENCE, encode(0xa0, permitted...), original.Excluded.FullBytes))
 	return nil
 }
 
-// findStored returns a version with a public key and its stored certificate, or nil. Nodes have no index of public
-// keys, so it looks at the signer's key, one page of the keys beside it, and one page of all that the caller may list.
+// findStored searches for a key version that has the given public key and a stored certificate. It returns the
+// version's ref and certificate, or "" and nil. Nodes have no index of public keys, so the search is best effort. It
+// covers the signer's key and then, unless public is the signer's own, one page of the keys with the same first path
+// element and one page of all keys that the caller may list.
 func findStored(ctx context.Context, s *cli.Session, key *signer, public []byte) (string, *x509.Certificate) {
 	page := api.Keys{Keys: []api.Key{key.key}}
 	keyPrefix := key.key.Name[:strings.Index(key.key.Name, "/")+1]

@@ -10,7 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 )
 
-// printOmissions names what the certificate will not have of a request. Errors are left to template.
+// printOmissions prints which parts of the request r will not be copied into the certificate. It ignores errors,
+// which template reports later.
 func (f *issueFlags) printOmissions(a *cli.App, r *x509.CertificateRequest) {
 	_, present := certnames.RequestedExtensions(r)
 	if slices.ContainsFunc(present, func(e pkix.Extension) bool { return !e.Id.Equal(certnames.OIDSubjectAltName) }) {
@@ -21,8 +22,8 @@ func (f *issueFlags) printOmissions(a *cli.App, r *x509.CertificateRequest) {
 	}
 }
 
-// chooseNames returns the subject and the alternative names of the certificate for a request, and a warning for each
-// name of the request that is left out.
+// chooseNames combines the flags and the request r into the subject and the alternative names of the certificate. The
+// result includes a warning for each requested name that is omitted.
 func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) {
 	h, err := f.parse()
 	if err != nil {
@@ -33,6 +34,7 @@ func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) 
 	} else if len(r.RawSubject) > len(emptySubject) && !certnames.EqualDN(h.subject, r.RawSubject) {
 		h.warnings = append(h.warnings, fmt.Sprintf("--subject replaces the request's subject %+.200q", r.Subject))
 	}
+
 	extensions, present := certnames.RequestedExtensions(r)
 	requested, err := certnames.ParseSANs(extensions)
 	if err != nil {
@@ -60,6 +62,8 @@ func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) 
 		}
 		seen[n] = true
 	}
+
+	// A request can contain more than one list of extensions. Names in the additional lists are only reported.
 	further, err := certnames.ParseSANs(present)
 	if err != nil {
 		h.warnings = append(h.warnings, "the request's second list of names is damaged, and is left out")
@@ -67,6 +71,7 @@ func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) 
 	for _, n := range further {
 		warnOmitted(n, "it is in a second list of extensions")
 	}
+
 	hasHost := certnames.HasKind(h.alternatives, certnames.DNS) || certnames.HasKind(h.alternatives, certnames.IP)
 	if slices.Contains(f.purposes, "server") && !f.ca && !hasHost {
 		h.warnings = append(h.warnings, "the certificate has no DNS name or IP address, "+

@@ -19,9 +19,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// A rollover moves a root CA to a new key, and writes these three files: the new root and two link certificates. In a
+// link certificate, one root certifies the other's key, so that verifiers need to trust only one of the roots.
 const newRoot, newWithOld, oldWithNew = "new.crt", "new-with-old.crt", "old-with-new.crt"
 
-// rolloverFlags has the flags of nodectl key certificate rollover.
+// rolloverFlags holds the flags of nodectl key certificate rollover.
 type rolloverFlags struct {
 	nameFlags
 	to, dir  string
@@ -46,7 +48,8 @@ where it stopped: it keeps the files that are there, and a stored new root.`,
 				return err
 			}
 			if !strings.Contains(args[0], "@") || f.dir == "" || f.validFor < time.Minute {
-				return cli.UsageErrorf("want the old version, such as ca/root@1, --dir, and --valid-for of a minute or more")
+				return cli.UsageErrorf(
+					"want the old version, such as ca/root@1, --dir, and --valid-for of a minute or more")
 			}
 			h, err := f.parse()
 			if err != nil {
@@ -65,6 +68,8 @@ where it stopped: it keeps the files that are there, and a stored new root.`,
 	return c
 }
 
+// run performs or resumes the rollover from the key version ref. subject is the DER name of the new root, or nil to
+// keep the existing name.
 func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, subject []byte) error {
 	oldKey, old, err := findRoot(ctx, s, ref)
 	if err != nil {
@@ -72,6 +77,7 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	} else if old == nil {
 		return cli.WithHint("store its root with nodectl key certificate set", fmt.Errorf("%s has no certificate", ref))
 	}
+
 	var newKey *signer
 	var root *x509.Certificate
 	if newest := oldKey.key.Newest; f.to == "" && newest > oldKey.version.Number+1 {
@@ -81,6 +87,7 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 			return err
 		}
 	}
+
 	if subject == nil {
 		subject = cmp.Or(root, old).RawSubject
 	}
@@ -90,10 +97,12 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	case root != nil && !certnames.EqualDN(subject, root.RawSubject):
 		return cli.UsageErrorf("%s already has a root with another name than --subject", newKey.ref())
 	case sameName && (len(old.SubjectKeyId) == 0 || root != nil && len(root.SubjectKeyId) == 0):
-		return cli.UsageErrorf("a root has no key ID, so OpenSSL could not tell the two apart: give a new name with --subject")
+		return cli.UsageErrorf(
+			"a root has no key ID, so OpenSSL could not tell the two apart: give a new name with --subject")
 	case !sameName && (old.MaxPathLenZero || root != nil && root.MaxPathLenZero):
 		return cli.UsageErrorf("a root has path length 0, so a link to another name could not verify")
 	}
+
 	if err := os.MkdirAll(f.dir, 0o755); err != nil {
 		return cli.WithHint("give another --dir", err)
 	}
@@ -104,6 +113,7 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	}
 	stored := root
 	if stored == nil {
+		// Until the new root is signed, a placeholder supplies its name and key.
 		root = &x509.Certificate{RawSubject: subject, RawSubjectPublicKeyInfo: newKey.version.Public}
 		root.PublicKey = newKey.public
 	}
@@ -119,6 +129,7 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	if _, err := f.loadOrCreate(ctx, s.App, oldWithNew, newKey, old, old, root); err != nil {
 		return err
 	}
+
 	if certnames.EqualDN(subject, old.RawSubject) {
 		advice := "give the other key's CRL as --merge for each new one"
 		if newKey.key.Name != oldKey.key.Name {
@@ -127,16 +138,19 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 		s.App.Infof("warning: both roots have the same name, and certtool keeps only the newest CRL of a name: "+
 			"%s, or it accepts revoked certificates", advice)
 	}
-	return s.App.ReportSuccess(api.Certificate{Key: newKey.key.Name, Version: newKey.version.Number, Chain: [][]byte{root.Raw}},
+	return s.App.ReportSuccess(
+		api.Certificate{Key: newKey.key.Name, Version: newKey.version.Number, Chain: [][]byte{root.Raw}},
 		"%s is the new root, and %s has its certificate and both links. Go on signing CRLs with %s too, for all "+
 			"that it has issued", newKey.ref(), f.dir, ref)
 }
 
-// findRoot returns a version and its root certificate, which is nil if the version has no certificate.
+// findRoot returns the signer for ref and its root certificate, which is nil if the version has no certificate. It
+// fails if the version is not enabled, or if the certificate has expired or is not that of a root CA.
 func findRoot(ctx context.Context, s *cli.Session, ref string) (*signer, *x509.Certificate, error) {
 	key, err := findSigner(ctx, s, ref)
 	if err == nil && key.version.State != api.VersionEnabled {
-		err = cli.WithHint("both keys must sign; see nodectl key show", fmt.Errorf("%s is %s", key.ref(), key.version.State))
+		err = cli.WithHint("both keys must sign; see nodectl key show",
+			fmt.Errorf("%s is %s", key.ref(), key.version.State))
 	}
 	if err != nil || key.version.Certificate == nil {
 		return key, nil, err
@@ -155,6 +169,8 @@ func findRoot(ctx context.Context, s *cli.Session, ref string) (*signer, *x509.C
 	return key, chain[0], err
 }
 
+// rotate creates the next version of the key. It fails if one of the output files exists: since the new version does
+// not exist yet, that file must belong to another rollover.
 func (f *rolloverFlags) rotate(ctx context.Context, s *cli.Session, name string) (*signer, error) {
 	for _, file := range []string{newRoot, newWithOld, oldWithNew} {
 		if _, err := os.Stat(filepath.Join(f.dir, file)); err == nil {
@@ -173,7 +189,9 @@ func errOtherRollover(path string) error {
 	return cli.WithHint("give another --dir", fmt.Errorf("%s is not from this rollover, and is not replaced", path))
 }
 
-// loadOrCreate returns the certificate in a file of the rollover. If there is none, it makes one as [newReissue] does.
+// loadOrCreate returns the certificate in one file of the rollover. An existing file must match subject and be signed
+// by key. A missing file is created, from the stored root if that is the certificate required, and otherwise by
+// signing a new certificate. See [newReissue] for original, subject and issuer.
 func (f *rolloverFlags) loadOrCreate(
 	ctx context.Context, a *cli.App, file string, key *signer, original, subject, issuer *x509.Certificate,
 ) (*x509.Certificate, error) {
@@ -189,10 +207,12 @@ func (f *rolloverFlags) loadOrCreate(
 		removeDraft(path)
 		return found[0], nil
 	}
+
 	if subject == issuer && subject.Raw != nil {
 		a.Infof("note: %s keeps the root that it has: %s", key.ref(), certs.Describe(subject))
 		return subject, a.WriteOutput(path, certs.EncodePEM([][]byte{subject.Raw}), 0o644)
 	}
+
 	r, err := newReissue(original, subject, issuer, subject == original && namedBySerial(original))
 	if err != nil {
 		return nil, err

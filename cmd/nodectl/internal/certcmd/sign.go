@@ -16,13 +16,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// signFlags has the flags of nodectl key certificate sign.
+// signFlags holds the flags of nodectl key certificate sign.
 type signFlags struct {
 	self, crl, der       bool
 	request, issuer, out string
 	renew, cross         string
 	keepSerial           bool
-	autoKeepSerial       bool // --keep-serial is not given
+	autoKeepSerial       bool // --keep-serial is absent, so namedBySerial decides
 	validFor             time.Duration
 	issueFlags
 	crlFlags
@@ -63,9 +63,12 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
 			if err := f.validate(c); err != nil {
 				return err
 			}
-			if noWait, _ := c.Flags().GetBool("no-wait"); noWait && c.Flags().Changed("no-wait") && !isFileOutput(f.out) {
-				return cli.UsageErrorf("--no-wait needs --out FILE: the draft for the next run is kept beside that file")
+			if noWait, _ := c.Flags().GetBool("no-wait"); noWait && c.Flags().Changed("no-wait") &&
+				!isFileOutput(f.out) {
+				return cli.UsageErrorf(
+					"--no-wait needs --out FILE: the draft for the next run is kept beside that file")
 			}
+			// Without a draft file, a later run cannot resume, so this run must wait for the approvals.
 			a.Approval.Wait = a.Approval.Wait || !isFileOutput(f.out)
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return f.run(ctx, s, args[0]) })
 		},
@@ -78,7 +81,8 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
 	flags.BoolVar(&f.keepSerial, "keep-serial", false,
 		"with --renew: keep the serial number; the default for a CA from easy-rsa or without a key ID")
 	flags.BoolVar(&f.crl, "crl", false, "sign a list of revoked certificates")
-	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` of the certificate, or until the next CRL, such as 365d")
+	cli.SecondsVar(flags, &f.validFor, "valid-for", 0,
+		"`DURATION` of the certificate, or until the next CRL, such as 365d")
 	flags.StringVar(&f.issuer, "issuer", "", "`FILE` with the key's certificate, in place of the stored one")
 	flags.StringVar(&f.out, "out", "-", "`FILE` for the result; - is stdout")
 	flags.BoolVar(&f.der, "der", false, "write DER instead of PEM")
@@ -88,6 +92,7 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
 	return c
 }
 
+// validate checks that the flags select exactly one mode and apply to that mode. It also sets f.autoKeepSerial.
 func (f *signFlags) validate(c *cobra.Command) error {
 	f.autoKeepSerial = !c.Flags().Changed("keep-serial")
 	modes := []bool{f.self, f.request != "", f.renew != "", f.cross != "", f.crl}
@@ -100,6 +105,7 @@ func (f *signFlags) validate(c *cobra.Command) error {
 	if f.out != "-" && slices.Contains(append([]string{f.request, f.issuer, f.cross}, f.revoked...), f.out) {
 		return cli.UsageErrorf("--out would overwrite %s", f.out)
 	}
+
 	disallowed := map[string]bool{
 		"issuer": f.self, "revoke": !f.crl, "from": !f.crl, "merge": !f.crl, "revoke-reason": f.revoked == nil,
 	}
@@ -126,6 +132,7 @@ func (f *signFlags) run(ctx context.Context, s *cli.Session, ref string) error {
 	if f.renew != "" || f.cross != "" {
 		return f.renewOrCrossSign(ctx, s, key)
 	}
+
 	var chain certs.Chain
 	if !f.self {
 		if chain, err = f.issuerChain(ctx, s, key); err != nil {
@@ -140,6 +147,7 @@ func (f *signFlags) run(ctx context.Context, s *cli.Session, ref string) error {
 		list.warnOfOtherVersions(ctx, s, key)
 		return list.sign(ctx, a, key, f.validFor)
 	}
+
 	build, err := f.builder(ctx, s, key, chain)
 	if err != nil {
 		return err
@@ -159,8 +167,11 @@ func (f *signFlags) certify(
 	})
 }
 
-// builder reads the request, and returns how the certificate is made.
-func (f *signFlags) builder(ctx context.Context, s *cli.Session, key *signer, chain certs.Chain) (_ buildFunc, err error) {
+// builder reads the request, unless --self is set, and returns the function that builds the certificate. If it finds
+// a stored certificate of a CA that is being certified again, it sets f.predecessor.
+func (f *signFlags) builder(
+	ctx context.Context, s *cli.Session, key *signer, chain certs.Chain,
+) (_ buildFunc, err error) {
 	var issuer *x509.Certificate
 	request := &x509.CertificateRequest{PublicKey: key.public, RawSubjectPublicKeyInfo: key.version.Public}
 	if !f.self {
@@ -184,7 +195,8 @@ func (f *signFlags) builder(ctx context.Context, s *cli.Session, key *signer, ch
 	return f.issueFlags.builder(issuer, request, f.validFor)
 }
 
-// issuerChain returns the key's chain, if its certificate is a CA's.
+// issuerChain returns the signing key's chain, from --issuer or else from the cluster. It fails unless the key's
+// certificate allows it to sign certificates or, with --crl, CRLs.
 func (f *signFlags) issuerChain(ctx context.Context, s *cli.Session, key *signer) (certs.Chain, error) {
 	var chain certs.Chain
 	var all []*x509.Certificate
@@ -207,23 +219,27 @@ func (f *signFlags) issuerChain(ctx context.Context, s *cli.Session, key *signer
 	if err != nil {
 		return nil, err
 	}
+
 	usage, what := x509.KeyUsageCertSign, "certificates"
 	if f.crl {
 		usage, what = x509.KeyUsageCRLSign, "CRLs"
 	}
 	if !certs.IsCAWithUsage(chain[0], usage) {
-		return nil, cli.WithHint("a CA's certificate is made with --ca", fmt.Errorf("the certificate of %s does not let it sign %s", key.ref(), what))
+		return nil, cli.WithHint("a CA's certificate is made with --ca",
+			fmt.Errorf("the certificate of %s does not let it sign %s", key.ref(), what))
 	}
 	return chain, nil
 }
 
-// storeSelfSigned stores a self-signed certificate with a key that has none, or in place of the one that it renews.
+// storeSelfSigned stores a self-signed certificate with the key version. If the version already has a certificate,
+// that certificate is replaced only if renews is true.
 func storeSelfSigned(ctx context.Context, s *cli.Session, key *signer, der []byte, renews bool) error {
 	if key.version.Certificate != nil && !renews {
 		s.App.Infof("note: %s keeps the certificate that it has; nodectl key certificate set replaces it", key.ref())
 		return nil
 	}
-	if err := s.Call(ctx, api.KeyCertificateSet, api.KeyCertificateRequest{Key: key.ref(), Chain: [][]byte{der}}, new(api.Key)); err != nil {
+	if err := s.Call(ctx, api.KeyCertificateSet,
+		api.KeyCertificateRequest{Key: key.ref(), Chain: [][]byte{der}}, new(api.Key)); err != nil {
 		return cli.WithHint("the certificate is written; store it with nodectl key certificate set", err)
 	}
 	s.App.Infof("stored with %s", key.ref())

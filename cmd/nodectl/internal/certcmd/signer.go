@@ -17,16 +17,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// signer is one version of a key for package certs, which also verifies each signature.
+// A signer is a [crypto.MessageSigner] backed by one version of a key in the cluster. It is passed to package certs,
+// which verifies each signature.
 type signer struct {
 	key     api.Key
 	version api.KeyVersion
 	public  crypto.PublicKey
 	sign    func(message []byte, hash crypto.Hash) ([]byte, error)
-	asDER   bool // for give
+	asDER   bool // makes writeResult write DER instead of PEM
 }
 
-// findSigner looks a version up. Approvers get the messages that it signs.
+// findSigner returns a signer for the key version ref. The signer passes each whole message along with its request,
+// so that approvers can review what is signed.
 func findSigner(ctx context.Context, s *cli.Session, ref string) (*signer, error) {
 	key, version, err := s.KeyVersion(ctx, ref)
 	if err != nil {
@@ -36,12 +38,16 @@ func findSigner(ctx context.Context, s *cli.Session, ref string) (*signer, error
 		return nil, errNotKeyPair(key)
 	}
 	if hsm.KeyType(key.Type).Family() == hsm.FamilyMLDSA {
-		return nil, cli.WithHint("use a key of RSA, ECDSA or Ed25519; key certificate set stores a certificate that another CA has issued for this one",
+		return nil, cli.WithHint(
+			"use a key of RSA, ECDSA or Ed25519; key certificate set stores a certificate that another CA has issued for this one",
 			fmt.Errorf("key %s is of type %s: %w", key.Name, key.Type, certs.ErrMLDSA))
 	}
+
 	k := &signer{key: key, version: version}
 	k.sign = func(message []byte, hash crypto.Hash) ([]byte, error) {
-		request := api.SignRequest{Key: k.ref(), Hash: api.HashName(hash), Inputs: [][]byte{tobesigned.SignerInput(hash, message)}}
+		request := api.SignRequest{
+			Key: k.ref(), Hash: api.HashName(hash), Inputs: [][]byte{tobesigned.SignerInput(hash, message)},
+		}
 		var response api.SignResponse
 		if err := s.Call(tobesigned.WithMessage(ctx, message), api.KeySign, request, &response); err != nil {
 			return nil, err
@@ -62,6 +68,7 @@ func (k *signer) SignMessage(_ io.Reader, message []byte, options crypto.SignerO
 	return k.sign(message, options.HashFunc())
 }
 
+// Sign always fails, because approvers cannot review a bare digest.
 func (k *signer) Sign(io.Reader, []byte, crypto.SignerOpts) ([]byte, error) {
 	return nil, errors.New("only whole messages are signed here")
 }
@@ -76,9 +83,11 @@ func (k *signer) otherCertified() (found []api.KeyVersion) {
 	return found
 }
 
-// writeResult writes what was signed to a file or to stdout.
+// writeResult writes a signed object to the file out or to stdout. field is its name in JSON output.
 func (k *signer) writeResult(a *cli.App, out, field, pemType string, der []byte) error {
-	r := cli.Result{Key: k.key.Name, Version: k.version.Number, Field: field, Bytes: der, SuccessMessage: "signed by " + k.ref()}
+	r := cli.Result{
+		Key: k.key.Name, Version: k.version.Number, Field: field, Bytes: der, SuccessMessage: "signed by " + k.ref(),
+	}
 	if !k.asDER {
 		r.Bytes, r.Text = pem.EncodeToMemory(&pem.Block{Type: pemType, Bytes: der}), true
 		if _, err := asn1.Unmarshal(cli.ExistingContent(out), new([]asn1.RawValue)); err == nil {
