@@ -81,7 +81,8 @@ func (b *build) compile() error {
 	if err != nil {
 		return err
 	}
-	if _, err := output(b.goCommand(slices.Concat([]string{"build", "-buildvcs=true", "-o", dir + "/"}, b.flags(), programs)...)); err != nil {
+	args := slices.Concat([]string{"build", "-buildvcs=true", "-o", dir + "/"}, b.flags(), programs)
+	if _, err := output(b.goCommand(args...)); err != nil {
 		return err
 	}
 

@@ -92,7 +92,7 @@ func (p *part) readUpwards(start string) (nearest string, err error) {
 		for _, entry := range entries {
 			name := entry.Name()
 			switch file := filepath.Join(dir, name); {
-			case entry.IsDir() || filepath.Ext(name) == ".go" || p.path == standardLibrary && dir == boringDir:
+			case entry.IsDir() || filepath.Ext(name) == ".go" || (p.path == standardLibrary && dir == boringDir):
 			case licenceFile.MatchString(name) && (nearest == "" || nearest == dir):
 				nearest, err = dir, p.readFile(file, p.addLicenceFile)
 			case noticeFile.MatchString(name):
@@ -192,7 +192,8 @@ func (p *part) addLicenceFile(t text) error {
 	for _, match := range slices.Backward(found.Match) {
 		rest = rest[:match.Start] + rest[match.End:]
 	}
-	if sum := fmt.Sprintf("%x", sha256.Sum256([]byte(t.content))); !titleOnly.MatchString(rest) && !slices.Contains(reviewedHashes, sum) {
+	sum := fmt.Sprintf("%x", sha256.Sum256([]byte(t.content)))
+	if !titleOnly.MatchString(rest) && !slices.Contains(reviewedHashes, sum) {
 		return fmt.Errorf("%s has unknown text, %.200q: if that adds no condition, list %s in packaging/licences.go",
 			t.file, strings.TrimSpace(rest), sum)
 	}

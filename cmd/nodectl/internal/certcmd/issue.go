@@ -97,7 +97,8 @@ func (f *issueFlags) builder(
 	if err != nil {
 		return nil, err
 	}
-	if issuer != nil && f.ca && (issuer.MaxPathLen > 0 || issuer.MaxPathLenZero) && (f.pathLength < 0 || f.pathLength >= issuer.MaxPathLen) {
+	hasPathLimit := issuer != nil && (issuer.MaxPathLen > 0 || issuer.MaxPathLenZero)
+	if f.ca && hasPathLimit && (f.pathLength < 0 || f.pathLength >= issuer.MaxPathLen) {
 		return nil, cli.WithHint("give a smaller --path-length, or make no CA",
 			fmt.Errorf("the issuer's certificate allows only %d CAs below it", issuer.MaxPathLen))
 	}

@@ -77,7 +77,8 @@ func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*
 
 	// In a renewal, the issuer has the same name and key as the issuer of the original.
 	self, sameName := subject == issuer, certnames.EqualDN(original.RawIssuer, issuer.RawSubject)
-	renewal := self && subject == original || sameName && certs.CheckSignature(original.Raw, issuer.PublicKey) == nil
+	renewal := (self && subject == original) ||
+		(sameName && certs.CheckSignature(original.Raw, issuer.PublicKey) == nil)
 	r.tbs.Subject.FullBytes, r.tbs.Key.FullBytes = subject.RawSubject, subject.RawSubjectPublicKeyInfo
 	r.tbs.Issuer.FullBytes, r.keepSerial = issuer.RawSubject, keepSerial && sameName
 	if !self {
@@ -109,8 +110,8 @@ func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*
 
 	// An authority key ID may include the issuer's serial number, which a renewal of the issuer can change.
 	serial := certs.AuthoritySerial(original)
-	staleSerial := renewal && serial != nil && (serial.Cmp(issuer.SerialNumber) != 0 || self && !r.keepSerial)
-	if !renewal || staleSerial || !self && !bytes.Equal(original.AuthorityKeyId, keyID(issuer)) {
+	staleSerial := renewal && serial != nil && (serial.Cmp(issuer.SerialNumber) != 0 || (self && !r.keepSerial))
+	if !renewal || staleSerial || (!self && !bytes.Equal(original.AuthorityKeyId, keyID(issuer))) {
 		r.setExtension(35, "authority key ID", false, encode(tags.SEQUENCE, encode(0x80, keyID(issuer))))
 	}
 
@@ -119,7 +120,7 @@ func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*
 	case r.keepSerial:
 		r.addRemark("note: the serial number is kept, so that %s still verify. A CRL entry revokes both certificates, "+
 			"and NSS does not import both", dependents)
-	case subject != original || !isCA(original) || !renewal && !namedBySerial(original):
+	case subject != original || !isCA(original) || (!renewal && !namedBySerial(original)):
 		r.addRemark("note: the serial number is new")
 	case renewal:
 		r.addRemark("note: the serial number is new; %s need --keep-serial", dependents)

@@ -35,7 +35,7 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 		issuer = chain[0]
 	}
 
-	r, err := newReissue(original, original, issuer, f.keepSerial || f.autoKeepSerial && namedBySerial(original))
+	r, err := newReissue(original, original, issuer, f.keepSerial || (f.autoKeepSerial && namedBySerial(original)))
 	if err != nil {
 		return err
 	}
@@ -50,7 +50,8 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 	defer warnOfStaleChains(ctx, s, c)
 	ref, stored := findStored(ctx, s, key, c.RawSubjectPublicKeyInfo)
 	if issuer == original {
-		return storeSelfSigned(ctx, s, key, c.Raw, stored != nil && certs.SameSubjectAndKey(stored, c) && certs.IsIssuerOf(c, stored))
+		renewsStored := stored != nil && certs.SameSubjectAndKey(stored, c) && certs.IsIssuerOf(c, stored)
+		return storeSelfSigned(ctx, s, key, c.Raw, renewsStored)
 	}
 	if stored != nil && certs.SameSubjectAndKey(stored, c) && certs.IsIssuerOf(issuer, stored) {
 		s.App.Infof("note: %s still has a former certificate; store the new one with "+

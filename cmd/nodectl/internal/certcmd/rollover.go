@@ -96,10 +96,10 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 		return cli.UsageErrorf("%s is the old key: nodectl key certificate sign --renew keeps the key", newKey.ref())
 	case root != nil && !certnames.EqualDN(subject, root.RawSubject):
 		return cli.UsageErrorf("%s already has a root with another name than --subject", newKey.ref())
-	case sameName && (len(old.SubjectKeyId) == 0 || root != nil && len(root.SubjectKeyId) == 0):
+	case sameName && (len(old.SubjectKeyId) == 0 || (root != nil && len(root.SubjectKeyId) == 0)):
 		return cli.UsageErrorf(
 			"a root has no key ID, so OpenSSL could not tell the two apart: give a new name with --subject")
-	case !sameName && (old.MaxPathLenZero || root != nil && root.MaxPathLenZero):
+	case !sameName && (old.MaxPathLenZero || (root != nil && root.MaxPathLenZero)):
 		return cli.UsageErrorf("a root has path length 0, so a link to another name could not verify")
 	}
 

@@ -111,7 +111,8 @@ func (f *signFlags) validate(c *cobra.Command) error {
 	}
 	for _, name := range issueFlagNames {
 		narrows := name == "path-length" || name == "permit-dns"
-		disallowed[name] = f.crl || name != "crl-url" && (f.renew != "" || f.cross != "" && !narrows)
+		copiedFromOriginal := f.renew != "" || (f.cross != "" && !narrows)
+		disallowed[name] = f.crl || (name != "crl-url" && copiedFromOriginal)
 	}
 	disallowed["keep-serial"] = f.renew == ""
 	for name, wrong := range disallowed {
