@@ -99,31 +99,31 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	for _, change := range d.changes {
 		result.Changes = append(result.Changes, change.Explain())
 	}
-	noteUnlisted(a, "clients stay unless you give --prune", d.unlistedClients)
-	noteUnlisted(a, "keys stay", d.unlistedKeys)
-	result.Warnings = slices.Concat(x.file.warnings(d.cluster), x.file.skipped, x.file.loginWarnings())
+	printUnlisted(a, "clients stay unless you give --prune", d.unlistedClients)
+	printUnlisted(a, "keys stay", d.unlistedKeys)
+	result.Warnings = slices.Concat(x.file.unmatchedWarnings(d.cluster), x.file.skipped, x.file.loginWarnings())
 	if len(d.toImport) > 0 && x.skipNewKeys {
-		result.Warnings = append(result.Warnings, "these keys are not created: "+firstNames(d.toImport))
+		result.Warnings = append(result.Warnings, "these keys are not created: "+summariseNames(d.toImport))
 	} else if len(d.toImport) > 0 {
 		result.Warnings = append(result.Warnings, "the DKEK was imported, as in a rebuild, so these keys are not "+
-			"created: "+firstNames(d.toImport))
+			"created: "+summariseNames(d.toImport))
 	}
 	if len(d.foreignTokens) > 0 {
 		result.Warnings = append(result.Warnings, foreignTokensText(d.foreignTokens))
 	}
-	if len(d.doubtfulTokens) > 0 {
+	if len(d.maybeForeignTokens) > 0 {
 		result.Warnings = append(result.Warnings, "these clients' tokens may be for another cluster, and then do "+
-			"not work here: "+firstNames(d.doubtfulTokens))
+			"not work here: "+summariseNames(d.maybeForeignTokens))
 	}
 	if len(revived) > 0 {
 		result.Warnings = append(result.Warnings, "the keys, tokens or logins of these clients were removed earlier, "+
-			"and this file makes them work again: "+firstNames(revived))
+			"and this file makes them work again: "+summariseNames(revived))
 	}
 	if names := d.inheritedTokens(); len(names) > 0 {
 		result.Warnings = append(result.Warnings, "the rebuild did not restore the tokens of these clients, and this "+
-			"file makes them work again; check that they were not revoked in the previous cluster: "+firstNames(names))
+			"file makes them work again; check that they were not revoked in the previous cluster: "+summariseNames(names))
 	}
-	if d.mayTakeNames {
+	if d.mayBlockImport {
 		result.Warnings = append(result.Warnings, "the DKEK was imported, and the cluster has generated no key yet. "+
 			"No key can be imported under the name of one that is created now: if a backup has these keys, "+
 			"add --skip-new-keys and finish the import first")
@@ -137,7 +137,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		a.Infof("warning: %s: %s", x.path, warning)
 	}
 	if x.onlyDiff {
-		return result.showDiff(a)
+		return result.printDiff(a)
 	}
 	content, err := json.Marshal(x.file)
 	if err != nil {
@@ -155,7 +155,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	}
 	p, err := op.PlanChanges(ctx, intention, x.plan.Reason, x.plan.Expires, d.changes)
 	if errors.Is(err, operator.ErrUnchanged) {
-		return result.showDiff(a)
+		return result.printDiff(a)
 	} else if errors.Is(err, operator.ErrInvalid) {
 		return cli.WithHint("nothing was changed; if the plan is too large, divide the file and apply each part", err)
 	} else if err != nil {
@@ -182,16 +182,16 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		}
 	}
 	result.Plan = new(plancmd.NewReview(p))
-	if err := a.PrintResult(result, func(io.Writer) {}); err != nil || result.leftOut() == 0 {
+	if err := a.PrintResult(result, func(io.Writer) {}); err != nil || result.skippedCount() == 0 {
 		return err
 	}
-	return result.stillDiffers(a)
+	return result.reportDrift(a)
 }
 
-func (r applyResult) leftOut() int { return len(r.ToImport) + len(r.ForeignTokens) }
+func (r applyResult) skippedCount() int { return len(r.ToImport) + len(r.ForeignTokens) }
 
-// stillDiffers ends a command after which the cluster differs from the file.
-func (r applyResult) stillDiffers(a *cli.App) error {
+// reportDrift ends a command after which the cluster differs from the file.
+func (r applyResult) reportDrift(a *cli.App) error {
 	if r.rebuilding {
 		a.Infof(hints.FinishRebuild)
 	} else if len(r.ToImport) > 0 {
@@ -201,21 +201,21 @@ func (r applyResult) stillDiffers(a *cli.App) error {
 	return &cli.ExitError{Code: api.ExitDrift}
 }
 
-func firstNames(names []string) string {
+func summariseNames(names []string) string {
 	if len(names) > 10 {
 		names = append(names[:10:10], "and more")
 	}
 	return strings.Join(names, ", ")
 }
 
-func noteUnlisted(a *cli.App, what string, names []string) {
+func printUnlisted(a *cli.App, what string, names []string) {
 	if len(names) > 0 {
-		a.Infof("note: the file lacks %s; such %s", firstNames(names), what)
+		a.Infof("note: the file lacks %s; such %s", summariseNames(names), what)
 	}
 }
 
-func (r applyResult) showDiff(a *cli.App) error {
-	if len(r.Changes)+r.leftOut() == 0 {
+func (r applyResult) printDiff(a *cli.App) error {
+	if len(r.Changes)+r.skippedCount() == 0 {
 		return a.ReportSuccess(r, "no changes: the cluster matches the file")
 	}
 	err := a.PrintResult(r, func(w io.Writer) {
@@ -236,16 +236,16 @@ func (r applyResult) showDiff(a *cli.App) error {
 	if err != nil {
 		return err
 	}
-	a.Infof("%s; nothing was changed", words.Count(len(r.Changes)+r.leftOut(), "difference"))
-	return r.stillDiffers(a)
+	a.Infof("%s; nothing was changed", words.Count(len(r.Changes)+r.skippedCount(), "difference"))
+	return r.reportDrift(a)
 }
 
 // compare reads the cluster, and returns how it differs from the file.
 func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, error) {
-	ctx, unconfirmed := retry.TrackStaleReads(ctx)
-	cluster, complete, err := fetch(ctx, s, "", len(x.file.Keys)+maxUnlistedKeys)
+	ctx, staleReadErr := retry.TrackStaleReads(ctx)
+	cluster, complete, err := fetchCluster(ctx, s, "", len(x.file.Keys)+maxUnlistedKeys)
 	if err == nil && !complete {
-		err = x.fetchOtherKeys(ctx, s, cluster)
+		err = x.fetchAffectedKeys(ctx, s, cluster)
 	}
 	if err != nil {
 		return nil, err
@@ -259,7 +259,7 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 			return nil, err
 		}
 	}
-	if err = x.file.checkSpelling(cluster); err == nil {
+	if err = x.file.checkCaseConflicts(cluster); err == nil {
 		err = d.compute()
 	}
 	if err != nil {
@@ -269,25 +269,25 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 		return nil, cli.WithHint("nothing was changed; see docs/tasks/apply.md", fmt.Errorf("%s: %w", x.path, err))
 	}
 	if describe.IsRebuilding(d.policy) || x.skipNewKeys {
-		d.leaveOutNewKeys(func(api.KeyCreateRequest) bool { return true })
+		d.skipNewKeys(func(api.KeyCreateRequest) bool { return true })
 	} else if !x.createKeys && slices.ContainsFunc(d.changes, createsKey) {
 		if imported, err := hasImportedDKEK(ctx, s.Client, dkek.Origin(d.status.DKEK.Origin)); err != nil {
 			return nil, err
 		} else if imported {
-			d.leaveToImport()
+			d.skipKeysAwaitingImport()
 		}
 	}
 	if len(d.changes) > 0 && (x.onlyDiff || x.plan.DryRun) { // fetch has said if they may be outdated
 		return d, nil
 	}
-	return d, unconfirmed()
+	return d, staleReadErr()
 }
 
 // maxUnlistedKeys is how many keys apply reads beyond those of the file, before it asks for single ones.
 const maxUnlistedKeys = 500
 
-// fetchOtherKeys completes the beginning of a long list of keys with those that the file can affect.
-func (x *applyCommand) fetchOtherKeys(ctx context.Context, s *cli.Session, cluster *Cluster) error {
+// fetchAffectedKeys completes the beginning of a long list of keys with those that the file can affect.
+func (x *applyCommand) fetchAffectedKeys(ctx context.Context, s *cli.Session, cluster *Cluster) error {
 	last := cluster.Keys[len(cluster.Keys)-1].Name
 	for _, want := range x.file.Keys {
 		if want.Name <= last {
@@ -299,17 +299,17 @@ func (x *applyCommand) fetchOtherKeys(ctx context.Context, s *cli.Session, clust
 			return err
 		}
 	}
-	for keys := range x.file.unmatched(cluster) {
+	for keys := range x.file.unmatchedPatterns(cluster) {
 		first, err := s.KeyList(ctx, api.KeyListQuery{Prefix: strings.TrimSuffix(keys, "*"), Limit: 1})
 		if err != nil {
 			return err
 		}
 		cluster.Keys = append(cluster.Keys, first.Keys...)
 	}
-	for _, gone := range x.file.removedOf(cluster.Clients, x.prune) {
-		for key, err := range s.Keys(ctx, api.KeyListQuery{After: last, Client: gone.Fingerprint}) {
+	for _, removed := range x.file.clientsToRemove(cluster.Clients, x.prune) {
+		for key, err := range s.Keys(ctx, api.KeyListQuery{After: last, Client: removed.Fingerprint}) {
 			if err != nil {
-				return fmt.Errorf("cannot find the keys that name client %s: %w", gone.Name, err)
+				return fmt.Errorf("cannot find the keys that name client %s: %w", removed.Name, err)
 			}
 			cluster.Keys = append(cluster.Keys, key)
 		}

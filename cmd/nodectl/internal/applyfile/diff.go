@@ -29,9 +29,9 @@ type diff struct {
 	changes                       []operator.Change
 	unlistedClients, unlistedKeys []string
 	toImport                      []string // the keys that the cluster lacks, and that are not created
-	mayTakeNames                  bool     // keys are created in a cluster with an imported DKEK that has generated none
+	mayBlockImport                bool     // keys are created in a cluster with an imported DKEK that has generated none
 	foreignTokens                 []string // the clients that are left out, because their tokens cannot work here
-	doubtfulTokens                []string // those that are added, although their tokens may not work
+	maybeForeignTokens            []string // those that are added, although their tokens may not work
 
 	policy     api.Policy            // afterwards
 	clients    map[string]api.Client // afterwards, by name
@@ -44,8 +44,8 @@ type diff struct {
 }
 
 func (d *diff) compute() error {
-	d.oldKeys = index(d.cluster.Keys, func(k api.Key) string { return k.Name })
-	d.oldRules = index(d.cluster.Rules, func(r api.KeyRule) string { return r.Key })
+	d.oldKeys = indexBy(d.cluster.Keys, func(k api.Key) string { return k.Name })
+	d.oldRules = indexBy(d.cluster.Rules, func(r api.KeyRule) string { return r.Key })
 	for _, part := range []func() error{d.comparePolicy, d.compareClients, d.compareRules, d.compareKeys} {
 		if err := part(); err != nil {
 			return err
@@ -54,7 +54,7 @@ func (d *diff) compute() error {
 	return nil
 }
 
-func index[T any](list []T, name func(T) string) map[string]T {
+func indexBy[T any](list []T, name func(T) string) map[string]T {
 	byName := make(map[string]T, len(list))
 	for _, item := range list {
 		byName[name(item)] = item
@@ -62,31 +62,31 @@ func index[T any](list []T, name func(T) string) map[string]T {
 	return byName
 }
 
-// given returns the file's value, or else the present one.
-func given[T any](value *T, present T) T { return *cmp.Or(value, &present) }
+// valueOr returns the file's value, or else the present one.
+func valueOr[T any](value *T, fallback T) T { return *cmp.Or(value, &fallback) }
 
 func (d *diff) comparePolicy() error {
-	want, old, set := d.file.Policy, d.cluster.Policy, d.cluster.Operators
+	want, old, operators := d.file.Policy, d.cluster.Policy, d.cluster.Operators
 	d.policy = api.Policy{
-		Copies: given(want.Copies, old.Copies), Threshold: given(want.Threshold, old.Threshold), Legacy: old.Legacy,
-		StaleForSeconds:    given(want.StaleForSeconds, old.StaleForSeconds),
-		DeleteAfterSeconds: given(want.DeleteAfterSeconds, old.DeleteAfterSeconds),
+		Copies: valueOr(want.Copies, old.Copies), Threshold: valueOr(want.Threshold, old.Threshold), Legacy: old.Legacy,
+		StaleForSeconds:    valueOr(want.StaleForSeconds, old.StaleForSeconds),
+		DeleteAfterSeconds: valueOr(want.DeleteAfterSeconds, old.DeleteAfterSeconds),
 	}
 	if want.Legacy != nil && !slices.Equal(want.Legacy, old.Legacy) {
 		d.policy.Legacy = want.Legacy
 	}
-	if given(want.DualControl, describe.HasDualControl(old)) {
+	if valueOr(want.DualControl, describe.HasDualControl(old)) {
 		d.policy.DualControl = new(true)
 	}
-	if on := given(want.RequireAudit, describe.RequiresAudit(old)); on || describe.RequiresAudit(old) {
+	if on := valueOr(want.RequireAudit, describe.RequiresAudit(old)); on || describe.RequiresAudit(old) {
 		d.policy.RequireAudit = &on
 	}
 	if describe.IsRebuilding(old) {
 		d.policy.Rebuilding = new(true)
 	}
-	switch approvals := given(want.Approvals, d.cluster.Approvals); {
-	case approvals > len(set):
-		return want.Field("approvals").Errorf("want at most %d, the number of operators", len(set))
+	switch approvals := valueOr(want.Approvals, d.cluster.Approvals); {
+	case approvals > len(operators):
+		return want.Field("approvals").Errorf("want at most %d, the number of operators", len(operators))
 	case approvals != d.cluster.Approvals || !reflect.DeepEqual(old, d.policy):
 		d.changes = append(d.changes, &operator.PolicyChange{
 			Before: old, After: d.policy, ApprovalsBefore: d.cluster.Approvals, ApprovalsAfter: approvals,
@@ -110,8 +110,8 @@ func (d *diff) compareRules() error {
 		}
 	}
 	for _, old := range d.cluster.Rules {
-		_, changes := d.newRules[old.Key]
-		if !changes && d.canBeMet(old, d.wasApprover) && !d.canBeMet(old, d.isApprover) {
+		_, changed := d.newRules[old.Key]
+		if !changed && d.isSatisfiable(old, d.wasApprover) && !d.isSatisfiable(old, d.isApprover) {
 			return fmt.Errorf("clients: without the approvers that the file removes, the rule of key %s "+
 				"cannot be met: it needs %s", old.Key, describe.RuleFromWire(old))
 		}
@@ -122,9 +122,9 @@ func (d *diff) compareRules() error {
 func (d *diff) compareRule(want Rule) error {
 	old, next := d.oldRules[want.Key], api.KeyRule{Approvals: want.Approvals, ExcludesAsker: want.ExcludesAsker}
 	sameApprover := func(a Approver) bool {
-		present, _ := d.approver(a.Name)
+		resolved, _ := d.resolveApprover(a.Name)
 		return slices.ContainsFunc(old.Approvers, func(o api.OperatorKey) bool {
-			fingerprint := cmp.Or(a.Fingerprint, present.Fingerprint)
+			fingerprint := cmp.Or(a.Fingerprint, resolved.Fingerprint)
 			return o.Fingerprint == fingerprint || fingerprint == "" && o.Name == a.Name
 		})
 	}
@@ -134,7 +134,7 @@ func (d *diff) compareRule(want Rule) error {
 		return nil
 	}
 	for _, a := range want.Approvers {
-		key, isClient := d.approver(a.Name)
+		key, isClient := d.resolveApprover(a.Name)
 		if key.Name == "" {
 			return want.Field("approvers").Errorf("%s is no operator, and no client with the role approver", a.Name)
 		} else if cmp.Or(a.Fingerprint, key.Fingerprint) != key.Fingerprint {
@@ -147,7 +147,7 @@ func (d *diff) compareRule(want Rule) error {
 		}
 	}
 	slices.SortFunc(next.Approvers, func(a, b api.OperatorKey) int { return cmp.Compare(a.Fingerprint, b.Fingerprint) })
-	if !d.canBeMet(next, d.isApprover) {
+	if !d.isSatisfiable(next, d.isApprover) {
 		return want.Field("approvals").Errorf("no operator could get the approval of %s, not even to change the rule",
 			describe.RuleFromWire(next))
 	}
@@ -156,8 +156,8 @@ func (d *diff) compareRule(want Rule) error {
 	return d.checkApprovable(want.Place, old)
 }
 
-// approver returns who has a name afterwards. A name that an operator and a client share is the operator's.
-func (d *diff) approver(name string) (_ api.OperatorKey, isClient bool) {
+// resolveApprover returns who has a name afterwards. A name that an operator and a client share is the operator's.
+func (d *diff) resolveApprover(name string) (_ api.OperatorKey, isClient bool) {
 	if i := slices.IndexFunc(d.cluster.Operators, func(o api.OperatorKey) bool { return o.Name == name }); i >= 0 {
 		return d.cluster.Operators[i], false
 	} else if c := d.clients[name]; c.Role == api.Approver {
@@ -176,16 +176,16 @@ func (d *diff) wasApprover(fingerprint string) bool {
 	return d.roles[fingerprint] == api.Operator || old.Role == api.Approver && !old.Ended
 }
 
-// canBeMet reports whether some operator can get the approvals of a rule from those approvers that count.
-func (d *diff) canBeMet(wire api.KeyRule, counts func(fingerprint string) bool) bool {
+// isSatisfiable reports whether some operator can get the approvals of a rule from those approvers that count.
+func (d *diff) isSatisfiable(wire api.KeyRule, canApprove func(fingerprint string) bool) bool {
 	rule := describe.RuleFromWire(wire)
-	present := slices.DeleteFunc(rule.Named(), func(o fsm.Operator) bool { return !counts(o.Fingerprint().String()) })
-	return rule.Spare(present, trust.NewOperatorSet(dkek.ClusterID{}, 1, 1, d.cluster.Operators)) >= 0
+	available := slices.DeleteFunc(rule.Named(), func(o fsm.Operator) bool { return !canApprove(o.Fingerprint().String()) })
+	return rule.Spare(available, trust.NewOperatorSet(dkek.ClusterID{}, 1, 1, d.cluster.Operators)) >= 0
 }
 
 // checkApprovable refuses a change for which the caller cannot get the approvals that a key's rule demands.
 func (d *diff) checkApprovable(at Place, rule api.KeyRule) error {
-	if d.canBeMet(rule, func(f string) bool {
+	if d.isSatisfiable(rule, func(f string) bool {
 		removedLast := d.wasApprover(f) && d.roles[f] == "" && d.clients[d.oldClients[f].Name].Name == ""
 		return (d.isApprover(f) || removedLast) && !(rule.ExcludesAsker && f == d.caller)
 	}) {
@@ -204,7 +204,7 @@ func (d *diff) compareKeys() error {
 	}
 	for _, name := range slices.Sorted(maps.Keys(d.oldKeys)) {
 		if key := d.oldKeys[name]; !isDeleted(key) {
-			if d.unlistedKeys = append(d.unlistedKeys, name); d.locks(key, key.Clients) {
+			if d.unlistedKeys = append(d.unlistedKeys, name); d.makesUnusable(key, key.Clients) {
 				return fmt.Errorf("clients: without those that the file removes, nobody could use key %s: "+
 					"give it other clients under keys", name)
 			}
@@ -213,8 +213,8 @@ func (d *diff) compareKeys() error {
 	return nil
 }
 
-// locks reports whether the file leaves a key with named clients of which none exists.
-func (d *diff) locks(old api.Key, clients []string) bool {
+// makesUnusable reports whether the file leaves a key with named clients of which none exists.
+func (d *diff) makesUnusable(old api.Key, clients []string) bool {
 	if slices.Equal(clients, old.Clients) && len(old.AbsentClients) == len(clients) {
 		return false // it names none, or was locked before
 	}
@@ -233,16 +233,16 @@ func (d *diff) compareKey(want Key) error {
 		Clients: old.Clients, Legacy: old.Legacy, RotateEverySeconds: old.RotateEverySeconds,
 	}
 	if old.Copies == d.cluster.Policy.Copies { // nodes do not say whether the key or the policy sets that number
-		if before.Copies = 0; d.policy.Copies == old.Copies && given(want.Copies, 0) == old.Copies {
+		if before.Copies = 0; d.policy.Copies == old.Copies && valueOr(want.Copies, 0) == old.Copies {
 			want.Copies = nil
 		}
 	}
-	tokens, err := d.namedTokens(want, old.Clients)
+	tokens, err := d.addedTokenNames(want, old.Clients)
 	if err != nil {
 		return err
 	}
 	c := &operator.KeyChange{After: want.appliedTo(before), Tokens: tokens}
-	if d.locks(old, c.After.Clients) {
+	if d.makesUnusable(old, c.After.Clients) {
 		return want.Field("clients").Errorf("nobody could use the key: it names no user, operator or member")
 	}
 	if n := len(c.After.Labels); n > fsm.MaxLabels {
@@ -253,7 +253,7 @@ func (d *diff) compareKey(want Key) error {
 		d.changes = append(d.changes, c)
 		return d.checkNewKey(want.Place, c.After)
 	}
-	if err := checkSameKey(want.Place, old, c.After); err != nil || reflect.DeepEqual(before, c.After) {
+	if err := checkImmutableFields(want.Place, old, c.After); err != nil || reflect.DeepEqual(before, c.After) {
 		return err
 	}
 	c.Before, c.Rule, c.Rotated = &before, d.oldRules[want.Name], old.Versions[len(old.Versions)-1].CreatedAt
@@ -269,8 +269,8 @@ func (d *diff) compareKey(want Key) error {
 
 // appliedTo returns the settings of a key with those that the file gives.
 func (k Key) appliedTo(q api.KeyCreateRequest) api.KeyCreateRequest {
-	q.Copies, q.Legacy = given(k.Copies, q.Copies), given(k.Legacy, q.Legacy)
-	q.RotateEverySeconds = given(k.RotateEverySeconds, q.RotateEverySeconds)
+	q.Copies, q.Legacy = valueOr(k.Copies, q.Copies), valueOr(k.Legacy, q.Legacy)
+	q.RotateEverySeconds = valueOr(k.RotateEverySeconds, q.RotateEverySeconds)
 	if k.Usage != nil {
 		q.Usage = k.Usage
 	}
@@ -295,8 +295,8 @@ func (d *diff) checkNewKey(at Place, q api.KeyCreateRequest) error {
 	return d.checkCopies(at, 0, q.Copies)
 }
 
-// checkSameKey refuses what could only be reached by replacing a key.
-func checkSameKey(at Place, old api.Key, q api.KeyCreateRequest) error {
+// checkImmutableFields refuses what could only be reached by replacing a key.
+func checkImmutableFields(at Place, old api.Key, q api.KeyCreateRequest) error {
 	const fixed = "the key has %v, and that cannot be changed: a new key needs a new name"
 	switch {
 	case isDeleted(old):

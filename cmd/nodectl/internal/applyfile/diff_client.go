@@ -15,16 +15,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// removedOf returns the clients that are pruned, or replaced by one with another key or role.
-func (f *File) removedOf(clients []api.Client, prune bool) []api.Client {
-	wanted := index(f.Clients, func(c Client) string { return c.Name })
+// clientsToRemove returns the clients that are pruned, or replaced by one with another key or role.
+func (f *File) clientsToRemove(clients []api.Client, prune bool) []api.Client {
+	wanted := indexBy(f.Clients, func(c Client) string { return c.Name })
 	return slices.DeleteFunc(slices.Clone(clients), func(c api.Client) bool {
 		want, listed := wanted[c.Name]
 		return !listed && !prune || want.Fingerprint == c.Fingerprint && want.Role == c.Role
 	})
 }
 
-func rightsOf(c api.Client) *operator.Rights {
+func permissionsOf(c api.Client) *operator.Rights {
 	r := &operator.Rights{Prefixes: c.Prefixes, Verbs: c.Verbs, EndsAt: c.EndsAt}
 	for _, l := range c.Limits {
 		l.Used = 0
@@ -34,19 +34,19 @@ func rightsOf(c api.Client) *operator.Rights {
 }
 
 func (d *diff) compareClients() error {
-	d.clients, d.roles = index(d.cluster.Clients, func(c api.Client) string { return c.Name }), map[string]api.Who{}
-	d.oldClients = index(d.cluster.Clients, func(c api.Client) string { return c.Fingerprint })
+	d.clients, d.roles = indexBy(d.cluster.Clients, func(c api.Client) string { return c.Name }), map[string]api.Who{}
+	d.oldClients = indexBy(d.cluster.Clients, func(c api.Client) string { return c.Fingerprint })
 	maps.Copy(d.oldClients, d.clients)
-	maps.Copy(d.oldClients, index(d.cluster.Clients, fileFingerprint))
-	d.file = d.withKeptLogins()
+	maps.Copy(d.oldClients, indexBy(d.cluster.Clients, fileFingerprint))
+	d.file = d.withExistingLoginFingerprints()
 	d.findForeignTokens()
-	for _, c := range d.file.removedOf(d.cluster.Clients, d.prune) {
+	for _, c := range d.file.clientsToRemove(d.cluster.Clients, d.prune) {
 		if slices.Contains(d.foreignTokens, c.Name) { // a client that works is not replaced with one that cannot
 			continue
 		}
 		delete(d.clients, c.Name)
 		d.changes = append(d.changes, &operator.ClientChange{
-			Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Auth: c.Auth, Login: c.Login, Before: rightsOf(c),
+			Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Auth: c.Auth, Login: c.Login, Before: permissionsOf(c),
 		})
 	}
 	for _, c := range d.clients {
@@ -83,7 +83,7 @@ func (d *diff) compareClient(want Client) error {
 	c.Auth, c.Login = want.Auth, want.Login
 	c.After = &operator.Rights{Prefixes: want.Prefixes, Verbs: want.Verbs}
 	if old, stays := d.clients[want.Name]; stays {
-		c.Before, c.After.Limits = rightsOf(old), rightsOf(old).Limits
+		c.Before, c.After.Limits = permissionsOf(old), permissionsOf(old).Limits
 		if c.Login = old.Login; !(*fsm.LoginBinding)(old.Login).Equal((*fsm.LoginBinding)(want.Login)) {
 			c.After.Login = want.Login
 		}
@@ -95,7 +95,7 @@ func (d *diff) compareClient(want Client) error {
 			Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Public: c.Public, Auth: c.Auth,
 		}
 	}
-	if err := d.compareAuth(want, c); err != nil {
+	if err := d.checkAuthAndSetExpiry(want, c); err != nil {
 		return err
 	}
 	if old := d.clients[want.Name]; old.Ended && !reflect.DeepEqual(old.EndsAt, c.After.EndsAt) {
@@ -124,7 +124,7 @@ func (d *diff) checkNewClient(want Client) error {
 	if want.Auth != api.AuthKey {
 		at = want.Place
 	}
-	alone := fsm.OperatorSet{Approvals: 1, Operators: []fsm.Operator{{Name: want.Name, Public: want.Public}}}
+	singletonSet := fsm.OperatorSet{Approvals: 1, Operators: []fsm.Operator{{Name: want.Name, Public: want.Public}}}
 	isOlder := func(m api.Member) bool { return max(m.ReadsTo, d.status.CommandVersion) < byFingerprintSince }
 	switch role := d.roles[want.Fingerprint]; {
 	case role == api.Operator:
@@ -137,8 +137,8 @@ func (d *diff) checkNewClient(want Client) error {
 	case want.Public == nil && want.Auth == api.AuthKey && slices.ContainsFunc(d.status.Members, isOlder):
 		return at.Errorf("the client has to be added, and that needs its public key, or auth: token, " +
 			"until all members run release 0.5.0")
-	case want.Role == api.Approver && alone.Validate() != nil:
-		return at.Errorf("an approver cannot sign with this key: %w", alone.Validate())
+	case want.Role == api.Approver && singletonSet.Validate() != nil:
+		return at.Errorf("an approver cannot sign with this key: %w", singletonSet.Validate())
 	case len(d.clients) >= fsm.MaxClients:
 		return want.Errorf("a cluster has at most %d clients", fsm.MaxClients)
 	}
@@ -163,32 +163,32 @@ func setLimit(r *operator.Rights, l Limit) error {
 		return nil
 	case old.Keys == "" && !r.Reaches(l.Limit):
 		return l.Errorf("the client may use no such key, so the limit would restrict nothing")
-	case l.Hours != nil && !reflect.DeepEqual(old, l.Limit) && !isZone(l.Hours.Zone):
+	case l.Hours != nil && !reflect.DeepEqual(old, l.Limit) && !isIANAZone(l.Hours.Zone):
 		return l.Field("zone").Errorf("unknown time zone %.70q: want a name such as Europe/Berlin or UTC", l.Hours.Zone)
 	}
 	r.Limits = append(r.Limits, l.Limit)
 	return nil
 }
 
-// isZone reports whether a name is in the IANA database. The further names of some machines begin in lower case.
-func isZone(name string) bool {
+// isIANAZone reports whether a name is in the IANA database. The further names of some machines begin in lower case.
+func isIANAZone(name string) bool {
 	_, err := time.LoadLocation(name)
 	return err == nil && name == path.Clean(name) && name != "Local" && name[0] < 'a'
 }
 
-// compareAuth checks a client's kind, and sets the end of its change.
-func (d *diff) compareAuth(want Client, c *operator.ClientChange) error {
+// checkAuthAndSetExpiry checks a client's kind, and sets the end of its change.
+func (d *diff) checkAuthAndSetExpiry(want Client, c *operator.ClientChange) error {
 	at, same := want.Field("ends"), d.oldClients[want.Fingerprint]
-	former, isNew := cmp.Or(same.EndsAt, d.oldClients[want.Name].EndsAt), c.Before == nil
+	oldExpiry, isNew := cmp.Or(same.EndsAt, d.oldClients[want.Name].EndsAt), c.Before == nil
 	switch {
 	case same.Name != "" && same.Auth != want.Auth:
 		return want.Field("auth").Errorf("the fingerprint is that of a %s", cmp.Or(same.Auth, "key"))
 	case want.Ends == nil && isNew && want.Auth == api.AuthToken:
 		return at.Errorf("a new token needs its end: a day, a time or never")
-	case want.Ends == nil && isNew && former != nil:
-		return at.Errorf("it replaces a client that ends at %s: give an end, or never", describe.ClientExpiry(former))
-	case want.Ends == nil, !isNew && former != nil && former.Equal(*want.Ends):
-		c.After.EndsAt = former
+	case want.Ends == nil && isNew && oldExpiry != nil:
+		return at.Errorf("it replaces a client that ends at %s: give an end, or never", describe.ClientExpiry(oldExpiry))
+	case want.Ends == nil, !isNew && oldExpiry != nil && oldExpiry.Equal(*want.Ends):
+		c.After.EndsAt = oldExpiry
 	case want.Ends.After(time.Now()):
 		c.After.EndsAt = want.Ends
 	case !want.Ends.IsZero():
@@ -197,8 +197,8 @@ func (d *diff) compareAuth(want Client, c *operator.ClientChange) error {
 	return nil
 }
 
-// namedTokens returns the names of the tokens that a key does not name yet, and refuses such logins.
-func (d *diff) namedTokens(want Key, before []string) (names []string, _ error) {
+// addedTokenNames returns the names of the tokens that a key does not name yet, and refuses such logins.
+func (d *diff) addedTokenNames(want Key, before []string) (names []string, _ error) {
 	for _, f := range want.Clients {
 		switch c := d.keyless[f]; {
 		case slices.Contains(before, f):
@@ -226,7 +226,7 @@ func (d *diff) findForeignTokens() {
 		case len(others) == len(c.Clusters):
 			d.foreignTokens = append(d.foreignTokens, c.Name)
 		default:
-			d.doubtfulTokens = append(d.doubtfulTokens, c.Name)
+			d.maybeForeignTokens = append(d.maybeForeignTokens, c.Name)
 		}
 	}
 }

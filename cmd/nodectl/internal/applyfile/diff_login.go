@@ -16,18 +16,18 @@ func fileFingerprint(c api.Client) string {
 	return (*fsm.LoginBinding)(c.Login).Fingerprint().String()
 }
 
-// withKeptLogins returns the file with the cluster's fingerprint for each login that stays, or is changed in place.
+// withExistingLoginFingerprints returns the file with the cluster's fingerprint for each login that stays, or is changed in place.
 // A login whose terms pass to or from another client is removed and added instead.
-func (d *diff) withKeptLogins() *File {
+func (d *diff) withExistingLoginFingerprints() *File {
 	f := *d.file
 	f.Clients = slices.Clone(f.Clients)
-	wanted := index(f.Clients, func(c Client) string { return c.Fingerprint })
+	wanted := indexBy(f.Clients, func(c Client) string { return c.Fingerprint })
 	for i, want := range f.Clients {
 		old := d.clients[want.Name]
 		isOther := func(name string) bool { return name != "" && name != want.Name }
-		passes := isOther(d.oldClients[want.Fingerprint].Name) ||
+		transferred := isOther(d.oldClients[want.Fingerprint].Name) ||
 			isOther(wanted[old.Fingerprint].Name) || isOther(wanted[fileFingerprint(old)].Name)
-		if d.status.CommandVersion >= fsm.LoginOptionsSince && !passes &&
+		if d.status.CommandVersion >= fsm.LoginOptionsSince && !transferred &&
 			(*fsm.LoginBinding)(old.Login).ChangeTo((*fsm.LoginBinding)(want.Login)) != nil {
 			f.Clients[i].Fingerprint = old.Fingerprint
 		}

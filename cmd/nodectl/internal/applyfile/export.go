@@ -28,7 +28,7 @@ var errTooLong = cli.WithHint("export the keys in parts, with --prefix",
 // ExportCommand returns nodectl export.
 func ExportCommand(a *cli.App) *cobra.Command {
 	var out, prefix string
-	var wantsSchema bool
+	var printSchema bool
 	c := &cobra.Command{
 		Use: "export", Short: "write the policy, clients, keys and rules as a file", Args: cobra.NoArgs,
 		Long: `Writes the cluster's policy, its clients with their limits, the settings of its keys,
@@ -52,11 +52,11 @@ are left out. docs/tasks/apply.md describes the fields.`,
 		return err
 	}
 	c.RunE = func(c *cobra.Command, _ []string) error {
-		if wantsSchema {
+		if printSchema {
 			return write(schema)
 		}
 		return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-			cluster, complete, err := fetch(ctx, s, prefix, maxExportKeys)
+			cluster, complete, err := fetchCluster(ctx, s, prefix, maxExportKeys)
 			if err != nil || !complete {
 				return cmp.Or(err, errTooLong)
 			}
@@ -74,7 +74,7 @@ are left out. docs/tasks/apply.md describes the fields.`,
 	}
 	c.Flags().StringVar(&out, "out", "-", "`FILE` to write, in JSON if its name ends with .json; - is stdout")
 	c.Flags().StringVar(&prefix, "prefix", "", "only the keys and rules whose names begin with `PREFIX`")
-	c.Flags().BoolVar(&wantsSchema, "schema", false, "write the file's JSON Schema for editors; needs no cluster")
+	c.Flags().BoolVar(&printSchema, "schema", false, "write the file's JSON Schema for editors; needs no cluster")
 	cli.MarkOutputFlags(c, "out")
 	return c
 }
@@ -90,9 +90,9 @@ type Cluster struct {
 	IDs       []string // for an export: see tokenClusters
 }
 
-// fetch reads a cluster, with the rules and the first keys under a prefix. It takes several requests, so it may see
+// fetchCluster reads a cluster, with the rules and the first keys under a prefix. It takes several requests, so it may see
 // only a part of the changes that are made meanwhile.
-func fetch(ctx context.Context, s *cli.Session, prefix string, mostKeys int) (_ *Cluster, complete bool, _ error) {
+func fetchCluster(ctx context.Context, s *cli.Session, prefix string, maxKeys int) (_ *Cluster, complete bool, _ error) {
 	var clients api.Clients
 	if err := s.Call(ctx, api.ClientList, nil, &clients); err != nil { // warns if the node's state may be old
 		return nil, false, err
@@ -111,7 +111,7 @@ func fetch(ctx context.Context, s *cli.Session, prefix string, mostKeys int) (_ 
 			return nil, false, err
 		}
 		if !isDeleted(key) {
-			if mostKeys--; mostKeys < 0 {
+			if maxKeys--; maxKeys < 0 {
 				break
 			}
 		}
@@ -119,5 +119,5 @@ func fetch(ctx context.Context, s *cli.Session, prefix string, mostKeys int) (_ 
 	}
 	rules, err := describe.FetchAllRules(ctx, s.KeyRuleList)
 	c.Rules = slices.DeleteFunc(rules.Rules, func(r api.KeyRule) bool { return !strings.HasPrefix(r.Key, prefix) })
-	return c, mostKeys >= 0, err
+	return c, maxKeys >= 0, err
 }

@@ -58,40 +58,40 @@ type reader struct {
 func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, error) {
 	tree, err := parseTree(content)
 	if err != nil {
-		return nil, explainSpaces(content, err)
+		return nil, explainNoBreakSpaces(content, err)
 	}
 	root := value{Place: Place{Line: tree.Line}, node: tree, err: &err}
-	checkEnd(root)
+	checkNotTruncated(root)
 	var f File
 	r := reader{readFile, map[string]Client{}, map[string]string{}, map[string]string{}, nil}
 	var clients, keys value // read last: clients refer to roles, and keys to clients
-	root.object(readers{
+	root.readObject(fieldReaders{
 		"$schema": func(v value) { v.text() },
 		"policy":  func(v value) { f.Policy = readPolicy(v) },
-		"roles":   func(v value) { each(v, fsm.MaxClients, r.role) },
+		"roles":   func(v value) { readEntries(v, fsm.MaxClients, r.readRole) },
 		"clients": func(v value) { clients = v },
 		"keys":    func(v value) { keys = v },
-		"rules":   func(v value) { f.Rules = each(v, fsm.MaxRuleChanges, readRule) },
+		"rules":   func(v value) { f.Rules = readEntries(v, fsm.MaxRuleChanges, readRule) },
 		"version": func(v value) { v.require(v.is("1"), "this nodectl reads only version 1") },
 	}, "version")
 	if clients.node != nil {
-		f.Clients = each(clients, fsm.MaxClients, r.client)
+		f.Clients = readEntries(clients, fsm.MaxClients, r.readClient)
 	}
 	if keys.node != nil {
-		f.Keys = each(keys, fsm.MaxKeys, r.key)
+		f.Keys = readEntries(keys, fsm.MaxKeys, r.readKey)
 	}
 	if err != nil {
-		return nil, explainSpaces(content, err)
+		return nil, explainNoBreakSpaces(content, err)
 	}
 	f.skipped = r.skipped
 	return &f, nil
 }
 
-// checkEnd refuses a file that may be cut off. The beginning of a YAML file is often valid too, and could have a
+// checkNotTruncated refuses a file that may be cut off. The beginning of a YAML file is often valid too, and could have a
 // shorter prefix or lack a limit. So a file ends with its version, or with the closing brace of JSON. That field
 // also stays last if a program sorts the fields.
-func checkEnd(root value) {
-	if !root.hasKind(yaml.MappingNode, "sections such as clients and keys") || root.node.Style&yaml.FlowStyle != 0 {
+func checkNotTruncated(root value) {
+	if !root.requireKind(yaml.MappingNode, "sections such as clients and keys") || root.node.Style&yaml.FlowStyle != 0 {
 		return
 	}
 	for n := root.node; len(n.Content) > 0; root.Line = max(root.Line, n.Line) {
@@ -106,7 +106,7 @@ func readPolicy(v value) (p Policy) {
 		v.require(hsm.KeyType(v.text()).Legacy(), "%.40q is no legacy key type", v.text())
 		return v.text()
 	}
-	v.object(readers{
+	v.readObject(fieldReaders{
 		"approvals":     func(v value) { p.Approvals = new(v.number(1, fsm.MaxOperators)) },
 		"copies":        func(v value) { p.Copies = new(v.number(1, fsm.MaxVoters)) },
 		"threshold":     func(v value) { p.Threshold = new(v.number(0, dkek.MaxHolders)) },
@@ -120,15 +120,15 @@ func readPolicy(v value) (p Policy) {
 	return p
 }
 
-func (r *reader) key(v value) (k Key) {
-	v.checkState(fsm.ValidateKeyName(v.name))
-	v.object(readers{
+func (r *reader) readKey(v value) (k Key) {
+	v.checkFSMError(fsm.ValidateKeyName(v.name))
+	v.readObject(fieldReaders{
 		"type":         func(v value) { k.Type = v.text() },
 		"usage":        func(v value) { k.Usage = readVerbs(v) },
 		"legacy":       func(v value) { k.Legacy = new(v.boolean()) },
 		"labels":       func(v value) { k.Labels = readLabels(v) },
 		"copies":       func(v value) { k.Copies = new(v.number(0, fsm.MaxVoters)) },
-		"clients":      func(v value) { k.Clients = r.keyClients(v) },
+		"clients":      func(v value) { k.Clients = r.readKeyClients(v) },
 		"rotate-every": func(v value) { k.RotateEverySeconds = new(readSchedule(v)) },
 	}, "type")
 	keyType, err := hsm.ParseKeyType(k.Type)
@@ -161,16 +161,16 @@ func readLabels(v value) map[string]string {
 	labels := map[string]string{}
 	for _, label := range v.entries() {
 		labels[label.name] = label.text()
-		fault := keycmd.InvalidLabelReason(label.name, label.text())
-		label.require(fault == "", "%s", fault)
+		reason := keycmd.InvalidLabelReason(label.name, label.text())
+		label.require(reason == "", "%s", reason)
 		label.require(label.name != "", "a label needs a name")
 	}
 	v.require(len(labels) <= fsm.MaxLabels, "want at most %d labels", fsm.MaxLabels)
 	return labels
 }
 
-// keyClients looks names up only in the file, because a node could give a wrong fingerprint for a name.
-func (r *reader) keyClients(v value) []string {
+// readKeyClients looks names up only in the file, because a node could give a wrong fingerprint for a name.
+func (r *reader) readKeyClients(v value) []string {
 	if v.is(anyClient) {
 		return []string{}
 	}
@@ -194,9 +194,9 @@ func readFingerprint(v value, text string) string {
 }
 
 func readRule(v value) (rule Rule) {
-	v.checkState(fsm.ValidateKeyName(v.name))
+	v.checkFSMError(fsm.ValidateKeyName(v.name))
 	if !v.is(none) {
-		v.object(readers{
+		v.readObject(fieldReaders{
 			"approvals":     func(v value) { rule.Approvals = v.number(1, fsm.MaxOperators) },
 			"approvers":     func(v value) { rule.Approvers = readApprovers(v) },
 			"exclude-asker": func(v value) { rule.ExcludesAsker = v.boolean() },
@@ -212,7 +212,7 @@ func readApprovers(v value) (approvers []Approver) {
 	fingerprints := map[string]string{}
 	names := v.list(1, fsm.MaxOperators, func(v value) string {
 		name, fingerprint, given := strings.Cut(v.text(), "=")
-		v.checkState(fsm.ValidateName(name))
+		v.checkFSMError(fsm.ValidateName(name))
 		if given {
 			fingerprints[name] = readFingerprint(v, fingerprint)
 		}

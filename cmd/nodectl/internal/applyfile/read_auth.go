@@ -26,8 +26,8 @@ func readClusterID(v value) string {
 	return id.String()
 }
 
-// readEnd returns the zero time for never.
-func readEnd(v value) time.Time {
+// readExpiry returns the zero time for never.
+func readExpiry(v value) time.Time {
 	if v.is("never") {
 		return time.Time{}
 	}
@@ -40,15 +40,15 @@ func readEnd(v value) time.Time {
 	return at.UTC().Truncate(time.Millisecond)
 }
 
-// login reads a binding. fingerprint is the one that the file gives for the client, if any.
-func (r *reader) login(v value, fingerprint string) *api.LoginBinding {
+// readLogin reads a binding. fingerprint is the one that the file gives for the client, if any.
+func (r *reader) readLogin(v value, fingerprint string) *api.LoginBinding {
 	l := &fsm.LoginBinding{Claims: map[string]string{}}
 	var keys []byte
-	v.object(readers{
+	v.readObject(fieldReaders{
 		"issuer":      func(v value) { l.Issuer = v.nonEmpty() },
 		"audience":    func(v value) { l.Audience = v.nonEmpty() },
 		"jwks-url":    func(v value) { l.JWKSURL = v.nonEmpty() },
-		"issuer-keys": func(v value) { keys = r.keyText(v) },
+		"issuer-keys": func(v value) { keys = r.readKeyText(v) },
 		"claims": func(v value) {
 			for _, claim := range v.entries() {
 				l.Claims[claim.name] = claim.nonEmpty()
@@ -67,10 +67,10 @@ func (r *reader) login(v value, fingerprint string) *api.LoginBinding {
 		l.Keys = append(l.Keys, block.Bytes)
 	}
 	if keys != nil && l.Fingerprint().String() != fingerprint {
-		l.Keys = r.issuerKeys(v.at("issuer-keys"), keys)
+		l.Keys = r.parseIssuerKeys(v.at("issuer-keys"), keys)
 	}
 	refusal, _ := errors.AsType[*fsm.Error](l.Validate())
-	v.checkState(refusal)
+	v.checkFSMError(refusal)
 	return (*api.LoginBinding)(l)
 }
 
@@ -84,7 +84,7 @@ func (f *File) loginWarnings() (texts []string) {
 	return texts
 }
 
-func (r *reader) issuerKeys(v value, content []byte) [][]byte {
+func (r *reader) parseIssuerKeys(v value, content []byte) [][]byte {
 	keys, skipped, err := issuerkeys.Parse(content)
 	v.check(err)
 	for _, line := range skipped {
@@ -101,8 +101,8 @@ func readPatterns(v value) map[string][]string {
 	return patterns
 }
 
-// identify checks that a client has one of a key, a token and a login, and sets its fingerprint.
-func (c *Client) identify(v value) {
+// resolveFingerprint checks that a client has one of a key, a token and a login, and sets its fingerprint.
+func (c *Client) resolveFingerprint(v value) {
 	if c.Login != nil && v.fields["auth"] == 0 {
 		c.Auth = api.AuthLogin
 	}

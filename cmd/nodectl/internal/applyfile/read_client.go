@@ -17,46 +17,46 @@ import (
 // written for release 0.5.0 may define a role of that name. Such a definition takes precedence.
 var builtInRoles = []api.Who{api.User, api.Auditor, api.Approver}
 
-// rights returns the fields that a client and a role have in common.
-func rights(c *Client) readers {
-	return readers{
+// permissionReaders returns the fields that a client and a role have in common.
+func permissionReaders(c *Client) fieldReaders {
+	return fieldReaders{
 		"verbs":    func(v value) { c.Verbs = readVerbs(v) },
 		"prefixes": func(v value) { c.Prefixes = v.list(1, fsm.MaxClientPrefixes, readPrefix) },
 		// A file can remove all limits of a client, and set as many others.
-		"limits": func(v value) { c.Limits = each(v, 2*fsm.MaxUseLimits, readLimit) },
+		"limits": func(v value) { c.Limits = readEntries(v, 2*fsm.MaxUseLimits, readLimit) },
 	}
 }
 
-func (r *reader) role(v value) (role Client) {
-	v.checkState(fsm.ValidateName(v.name))
+func (r *reader) readRole(v value) (role Client) {
+	v.checkFSMError(fsm.ValidateName(v.name))
 	v.require(!slices.Contains(builtInRoles, api.Who(v.name)), "this role is built in: choose another name")
-	v.object(rights(&role))
+	v.readObject(permissionReaders(&role))
 	r.roles[v.name] = role
 	return role
 }
 
-func (r *reader) client(v value) Client {
-	v.checkState(fsm.ValidateClientName(fsm.RoleUser, v.name))
+func (r *reader) readClient(v value) Client {
+	v.checkFSMError(fsm.ValidateClientName(fsm.RoleUser, v.name))
 	c := Client{Name: v.name, Role: api.User}
-	fields := rights(&c)
+	fields := permissionReaders(&c)
 	fields["role"] = func(v value) {
 		c.Role = api.Who(v.text())
-		v.checkState(fsm.ValidateClientName(fsm.Role(c.Role), c.Name))
+		v.checkFSMError(fsm.ValidateClientName(fsm.Role(c.Role), c.Name))
 	}
-	fields["public"] = func(v value) { c.Public = r.public(v) }
+	fields["public"] = func(v value) { c.Public = r.readPublicKey(v) }
 	fields["fingerprint"] = func(v value) { c.Fingerprint = readFingerprint(v, v.text()) }
 	fields["auth"] = func(v value) { c.Auth = readAuth(v) }
-	fields["ends"] = func(v value) { c.Ends = new(readEnd(v)) }
+	fields["ends"] = func(v value) { c.Ends = new(readExpiry(v)) }
 	fields["clusters"] = func(v value) { c.Clusters = v.list(1, 1+fsm.MaxRebuiltFrom, readClusterID) }
 	var login value
 	fields["login"] = func(v value) { login = v }
-	v.object(fields)
+	v.readObject(fields)
 	c.Place = v.Place
 
 	if login.node != nil {
-		c.Login = r.login(login, c.Fingerprint)
+		c.Login = r.readLogin(login, c.Fingerprint)
 	}
-	c.identify(v)
+	c.resolveFingerprint(v)
 	v.require(r.names[c.Fingerprint] == "", "it has the same %s as client %s",
 		cmp.Or(c.Auth, "key"), r.names[c.Fingerprint])
 	r.names[c.Fingerprint], r.fingerprints[c.Name] = c.Name, c.Fingerprint
@@ -94,8 +94,8 @@ func (c *Client) inherit(role Client) {
 // inlineKey tells a key in PEM or in the format of ssh-keygen from the path of a file.
 var inlineKey = regexp.MustCompile(`-----BEGIN |\sAAAA`)
 
-// keyText returns a value that is a key, or else the content of the file that it names.
-func (r *reader) keyText(v value) []byte {
+// readKeyText returns a value that is a key, or else the content of the file that it names.
+func (r *reader) readKeyText(v value) []byte {
 	content := []byte(v.nonEmpty())
 	var err error
 	if *v.err == nil && !inlineKey.Match(content) {
@@ -105,8 +105,8 @@ func (r *reader) keyText(v value) []byte {
 	return content
 }
 
-func (r *reader) public(v value) []byte {
-	_, public, err := callerkey.ParsePublic(r.keyText(v))
+func (r *reader) readPublicKey(v value) []byte {
+	_, public, err := callerkey.ParsePublic(r.readKeyText(v))
 	v.check(err)
 	return public
 }
@@ -124,7 +124,7 @@ func readLimit(v value) (l Limit) {
 		"want a key's name, or a prefix and *")
 	if !v.is(none) {
 		var span, days, zone string
-		v.object(readers{
+		v.readObject(fieldReaders{
 			"rate":  func(v value) { l.Count, l.PerSeconds = readRate(v) },
 			"hours": func(v value) { span = v.nonEmpty() },
 			"days":  func(v value) { days = v.nonEmpty() },

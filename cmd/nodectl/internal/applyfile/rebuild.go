@@ -36,14 +36,14 @@ func createsKey(change operator.Change) bool {
 	return ok && c.Before == nil
 }
 
-// isExported reports whether an entry has all the fields that export always writes.
-func (k Key) isExported() bool {
+// looksExported reports whether an entry has all the fields that export always writes.
+func (k Key) looksExported() bool {
 	return k.Usage != nil && k.Clients != nil && k.RotateEverySeconds != nil && k.Labels != nil
 }
 
-// leaveToImport takes those new keys out of the changes that a cluster with an imported DKEK probably has yet to import.
-func (d *diff) leaveToImport() {
-	entries, generated := index(d.file.Keys, func(k Key) string { return k.Name }), false
+// skipKeysAwaitingImport takes those new keys out of the changes that a cluster with an imported DKEK probably has yet to import.
+func (d *diff) skipKeysAwaitingImport() {
+	entries, generated := indexBy(d.file.Keys, func(k Key) string { return k.Name }), false
 	for _, key := range d.cluster.Keys {
 		if !slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Imported != "" }) {
 			if _, listed := entries[key.Name]; listed {
@@ -55,23 +55,23 @@ func (d *diff) leaveToImport() {
 	// Entries that export wrote show that the keys have existed in another cluster. Without any, the cluster may just
 	// as well be new.
 	awaitsImport := slices.ContainsFunc(d.changes, func(change operator.Change) bool {
-		return createsKey(change) && entries[change.(*operator.KeyChange).After.Name].isExported()
+		return createsKey(change) && entries[change.(*operator.KeyChange).After.Name].looksExported()
 	})
 	if awaitsImport {
-		rules := index(d.file.Rules, func(r Rule) string { return r.Key })
-		d.leaveOutNewKeys(func(key api.KeyCreateRequest) bool {
+		rules := indexBy(d.file.Rules, func(r Rule) string { return r.Key })
+		d.skipNewKeys(func(key api.KeyCreateRequest) bool {
 			importRefuses := rules[key.Name].Approvals > 0 || key.Legacy // until the file is applied
 			// If an empty cluster got the other keys, the next run would conclude that the file describes it.
-			return len(d.cluster.Keys) == 0 || entries[key.Name].isExported() || (!generated && importRefuses)
+			return len(d.cluster.Keys) == 0 || entries[key.Name].looksExported() || (!generated && importRefuses)
 		})
 	}
-	d.mayTakeNames = !generated && slices.ContainsFunc(d.changes, createsKey)
+	d.mayBlockImport = !generated && slices.ContainsFunc(d.changes, createsKey)
 }
 
-// leaveOutNewKeys moves the new keys that satisfy a condition from the changes to toImport.
-func (d *diff) leaveOutNewKeys(leavesOut func(api.KeyCreateRequest) bool) {
+// skipNewKeys moves the new keys that satisfy a condition from the changes to toImport.
+func (d *diff) skipNewKeys(skip func(api.KeyCreateRequest) bool) {
 	d.changes = slices.DeleteFunc(d.changes, func(change operator.Change) bool {
-		if !createsKey(change) || !leavesOut(change.(*operator.KeyChange).After) {
+		if !createsKey(change) || !skip(change.(*operator.KeyChange).After) {
 			return false
 		}
 		d.toImport = append(d.toImport, change.(*operator.KeyChange).After.Name)

@@ -44,9 +44,9 @@ version: 1`)
 		if err := d.compute(); err != nil {
 			t.Fatal(err)
 		}
-		d.leaveToImport()
-		if !slices.Equal(d.toImport, strings.Fields(row.want)) || len(d.changes) != row.changes || d.mayTakeNames != row.warns {
-			t.Errorf("%+v: %q, %d changes, warning %t", row, d.toImport, len(d.changes), d.mayTakeNames)
+		d.skipKeysAwaitingImport()
+		if !slices.Equal(d.toImport, strings.Fields(row.want)) || len(d.changes) != row.changes || d.mayBlockImport != row.warns {
+			t.Errorf("%+v: %q, %d changes, warning %t", row, d.toImport, len(d.changes), d.mayBlockImport)
 		}
 	}
 }
@@ -65,10 +65,10 @@ version: 1`)
 		if err := d.compute(); err != nil {
 			t.Fatal(err)
 		}
-		d.leaveToImport()
-		if len(d.toImport) != 0 || len(d.changes) != 3 || !d.mayTakeNames {
+		d.skipKeysAwaitingImport()
+		if len(d.toImport) != 0 || len(d.changes) != 3 || !d.mayBlockImport {
 			t.Errorf("with %d keys: left out %q, %d changes, warning %t",
-				len(present), d.toImport, len(d.changes), d.mayTakeNames)
+				len(present), d.toImport, len(d.changes), d.mayBlockImport)
 		}
 	}
 }
@@ -98,7 +98,7 @@ func TestARebuildGoesOnAfterApply(t *testing.T) {
 	if d.cluster.Policy.Rebuilding = new(true); err != nil || d.compute() != nil {
 		t.Fatal("the file is refused", err)
 	}
-	d.leaveOutNewKeys(func(api.KeyCreateRequest) bool { return true })
+	d.skipNewKeys(func(api.KeyCreateRequest) bool { return true })
 	if len(d.changes) != 1 || len(d.toImport) != 1 || !describe.IsRebuilding(d.policy) {
 		t.Errorf("%+v", d)
 	}
@@ -121,7 +121,7 @@ func TestTokensOfOtherClustersAreNamed(t *testing.T) {
 		if err == nil {
 			err = d.compute()
 		}
-		if got := fmt.Sprint(len(d.changes), d.foreignTokens, d.doubtfulTokens, d.inheritedTokens()); got != want || err != nil {
+		if got := fmt.Sprint(len(d.changes), d.foreignTokens, d.maybeForeignTokens, d.inheritedTokens()); got != want || err != nil {
 			t.Errorf("got %s, want %s: %v", got, want, err)
 		}
 	}

@@ -2,9 +2,9 @@ package applyfile
 
 import "strings"
 
-// checkSpelling refuses a key or rule whose name differs only in case from another of the file, or from a key that
+// checkCaseConflicts refuses a key or rule whose name differs only in case from another of the file, or from a key that
 // was read from the cluster. The cluster refuses those too, but in the middle of a plan.
-func (f *File) checkSpelling(cluster *Cluster) (err error) {
+func (f *File) checkCaseConflicts(cluster *Cluster) (err error) {
 	spellings := map[string]string{}
 	for _, key := range cluster.Keys {
 		spellings[strings.ToLower(key.Name)] = key.Name

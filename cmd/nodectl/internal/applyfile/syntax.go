@@ -40,8 +40,8 @@ func parseTree(content []byte) (root *yaml.Node, err error) {
 	if err != nil {
 		return nil, err
 	}
-	room := MaxBytes
-	return root, expand(root, 1, &room)
+	remaining := MaxBytes
+	return root, expandAliases(root, 1, &remaining)
 }
 
 func isControl(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) }
@@ -93,7 +93,7 @@ func syntaxError(text []byte, err error) error {
 
 // lineOfError returns how many lines of a text are enough for the parser's error. The parser itself often names the
 // line at which the enclosing mapping begins.
-func lineOfError(text []byte, whole error) int {
+func lineOfError(text []byte, parseErr error) int {
 	ends := []int{0}
 	for line := range bytes.Lines(text) {
 		ends = append(ends, ends[len(ends)-1]+len(line))
@@ -101,15 +101,15 @@ func lineOfError(text []byte, whole error) int {
 	return sort.Search(len(ends)-1, func(lines int) bool {
 		for decoder := yaml.NewDecoder(bytes.NewReader(text[:ends[lines]])); ; {
 			if err := decoder.Decode(new(yaml.Node)); err != nil {
-				return err.Error() == whole.Error()
+				return err.Error() == parseErr.Error()
 			}
 		}
 	})
 }
 
-// explainSpaces replaces the error of a file that has a no-break space where YAML needs an ordinary one. The parser
+// explainNoBreakSpaces replaces the error of a file that has a no-break space where YAML needs an ordinary one. The parser
 // takes it for part of a name, so any error can follow.
-func explainSpaces(content []byte, err error) error {
+func explainNoBreakSpaces(content []byte, err error) error {
 	text := textfile.Plain(bytes.Clone(content))
 	if found := noBreakSpace.FindIndex(text); found != nil {
 		return placeOf(text, found[0]).Errorf("replace the no-break spaces with ordinary ones")
@@ -125,25 +125,25 @@ func placeOf(text []byte, offset int) Place {
 func parseJSON(text []byte) (*yaml.Node, error) {
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.UseNumber()
-	open := []*yaml.Node{{}}
+	stack := []*yaml.Node{{}}
 	for line := 1; ; {
 		from := decoder.InputOffset()
 		token, err := decoder.Token()
 		if err == io.EOF {
-			return open[0].Content[0], nil
+			return stack[0].Content[0], nil
 		} else if err != nil {
 			return nil, err
 		}
 		line += bytes.Count(text[from:decoder.InputOffset()], []byte("\n"))
-		parent, n := open[len(open)-1], &yaml.Node{Kind: yaml.ScalarNode, Line: line}
+		parent, n := stack[len(stack)-1], &yaml.Node{Kind: yaml.ScalarNode, Line: line}
 		switch token {
 		case json.Delim('}'), json.Delim(']'):
-			open = open[:len(open)-1]
+			stack = stack[:len(stack)-1]
 			continue
 		case json.Delim('{'):
-			n.Kind, n.Style, open = yaml.MappingNode, yaml.FlowStyle, append(open, n)
+			n.Kind, n.Style, stack = yaml.MappingNode, yaml.FlowStyle, append(stack, n)
 		case json.Delim('['):
-			n.Kind, n.Style, open = yaml.SequenceNode, yaml.FlowStyle, append(open, n)
+			n.Kind, n.Style, stack = yaml.SequenceNode, yaml.FlowStyle, append(stack, n)
 		case nil:
 		default:
 			n.Value = fmt.Sprint(token)
@@ -155,15 +155,15 @@ func parseJSON(text []byte) (*yaml.Node, error) {
 	}
 }
 
-// expand replaces aliases by their values, and checks the limits. room is the number of bytes that are left.
-func expand(n *yaml.Node, depth int, room *int) error {
+// expandAliases replaces aliases by their values, and checks the limits. room is the number of bytes that are left.
+func expandAliases(n *yaml.Node, depth int, remaining *int) error {
 	place := Place{Line: n.Line}
 	if n.Kind == yaml.AliasNode {
 		*n = *n.Alias
 		n.Line = place.Line
 	}
-	switch *room -= len(n.Value) + 1; {
-	case *room < 0:
+	switch *remaining -= len(n.Value) + 1; {
+	case *remaining < 0:
 		return place.Errorf("with its aliases written out, the file is longer than %d MiB", MaxBytes>>20)
 	case depth > MaxDepth:
 		return place.Errorf("it is nested more than %d levels deep", MaxDepth)
@@ -171,7 +171,7 @@ func expand(n *yaml.Node, depth int, room *int) error {
 		return place.Errorf("YAML tags are not supported: put text that begins with ! in quotes")
 	}
 	for _, child := range n.Content {
-		if err := expand(child, depth+1, room); err != nil {
+		if err := expandAliases(child, depth+1, remaining); err != nil {
 			return err
 		}
 	}

@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// restricted returns the keys and patterns on which the file sets a rule or limit, each with one of its places.
-func (f *File) restricted() map[string]Place {
+// restrictedPatterns returns the keys and patterns on which the file sets a rule or limit, each with one of its places.
+func (f *File) restrictedPatterns() map[string]Place {
 	places := map[string]Place{}
 	for _, c := range f.Clients {
 		for _, l := range c.Limits {
@@ -26,8 +26,8 @@ func (f *File) restricted() map[string]Place {
 	return places
 }
 
-// unmatched returns those of restricted that match no key of the file or the cluster.
-func (f *File) unmatched(cluster *Cluster) map[string]Place {
+// unmatchedPatterns returns those of restricted that match no key of the file or the cluster.
+func (f *File) unmatchedPatterns(cluster *Cluster) map[string]Place {
 	var names []string
 	for _, key := range f.Keys {
 		names = append(names, strings.ToLower(key.Name))
@@ -36,7 +36,7 @@ func (f *File) unmatched(cluster *Cluster) map[string]Place {
 		names = append(names, strings.ToLower(key.Name))
 	}
 	slices.Sort(names)
-	places := f.restricted()
+	places := f.restrictedPatterns()
 	maps.DeleteFunc(places, func(keys string, _ Place) bool {
 		i, _ := slices.BinarySearch(names, strings.ToLower(strings.TrimSuffix(keys, "*")))
 		return i < len(names) && (&fsm.UseLimit{Keys: keys}).Covers(names[i])
@@ -44,9 +44,9 @@ func (f *File) unmatched(cluster *Cluster) map[string]Place {
 	return places
 }
 
-// warnings names the rules and limits that match no key. They are no errors, since the key may be created later.
-func (f *File) warnings(cluster *Cluster) (texts []string) {
-	places := f.unmatched(cluster)
+// unmatchedWarnings names the rules and limits that match no key. They are no errors, since the key may be created later.
+func (f *File) unmatchedWarnings(cluster *Cluster) (texts []string) {
+	places := f.unmatchedPatterns(cluster)
 	for _, keys := range slices.Sorted(maps.Keys(places)) {
 		text := places[keys].Errorf("matches no key of the cluster or the file, so it restricts nothing yet").Error()
 		if !strings.HasSuffix(keys, "*") && !strings.HasPrefix(places[keys].Path, "rules.") {

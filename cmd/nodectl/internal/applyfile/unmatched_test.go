@@ -22,7 +22,7 @@ version: 1`), func(name string) ([]byte, error) { return keyOfPerson(name).Publi
 		"line 6: rules.db/mian" + text,
 		"line 4: clients.app.limits.web/*" + text,
 	}
-	if got := f.warnings(clusterToCompare()); !slices.Equal(got, want) {
+	if got := f.unmatchedWarnings(clusterToCompare()); !slices.Equal(got, want) {
 		t.Errorf("%q", got)
 	}
 }

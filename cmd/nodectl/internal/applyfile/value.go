@@ -33,7 +33,7 @@ func (v value) require(ok bool, format string, args ...any) {
 
 func (v value) check(err error) { v.require(err == nil, "%v", err) }
 
-func (v value) checkState(err *fsm.Error) {
+func (v value) checkFSMError(err *fsm.Error) {
 	if err != nil {
 		v.require(false, "%s", err.Message)
 	}
@@ -41,8 +41,8 @@ func (v value) checkState(err *fsm.Error) {
 
 func (v value) is(word string) bool { return v.node.Kind == yaml.ScalarNode && v.node.Value == word }
 
-// hasKind reports whether the value can be read as that kind.
-func (v value) hasKind(kind yaml.Kind, want string) bool {
+// requireKind reports whether the value can be read as that kind.
+func (v value) requireKind(kind yaml.Kind, want string) bool {
 	const quoted = yaml.SingleQuotedStyle | yaml.DoubleQuotedStyle
 	v.require(!v.is("") || v.node.Style&quoted != 0, "the value is missing: want %s", want)
 	v.require(v.node.Kind == kind, "want %s", want)
@@ -50,7 +50,7 @@ func (v value) hasKind(kind yaml.Kind, want string) bool {
 }
 
 func (v value) text() string {
-	v.hasKind(yaml.ScalarNode, "a single value")
+	v.requireKind(yaml.ScalarNode, "a single value")
 	return v.node.Value
 }
 
@@ -81,7 +81,7 @@ func (v value) seconds(least, most time.Duration) int64 {
 
 // list returns the sorted results of read for each item. They must be distinct.
 func (v value) list(least, most int, read func(value) string) []string {
-	if !v.hasKind(yaml.SequenceNode, "a list, such as [a, b]") {
+	if !v.requireKind(yaml.SequenceNode, "a list, such as [a, b]") {
 		return nil
 	}
 	count := len(v.node.Content)
@@ -99,7 +99,7 @@ func (v value) list(least, most int, read func(value) string) []string {
 
 // entries returns the entries of a mapping, sorted by name. They include those that << merges into it.
 func (v value) entries() []value {
-	if !v.hasKind(yaml.MappingNode, "entries of the form NAME: VALUE") {
+	if !v.requireKind(yaml.MappingNode, "entries of the form NAME: VALUE") {
 		return nil
 	}
 	found := map[string]value{}
@@ -130,11 +130,11 @@ func (v value) entries() []value {
 	return slices.SortedFunc(maps.Values(found), func(a, b value) int { return strings.Compare(a.name, b.name) })
 }
 
-// readers has the function that reads each field of an object.
-type readers map[string]func(value)
+// fieldReaders has the function that reads each field of an object.
+type fieldReaders map[string]func(value)
 
-// object reads a mapping with fixed fields, and notes their lines in its place.
-func (v *value) object(known readers, required ...string) {
+// readObject reads a mapping with fixed fields, and notes their lines in its place.
+func (v *value) readObject(known fieldReaders, required ...string) {
 	v.fields = map[string]int{}
 	for _, entry := range v.entries() {
 		read, ok := known[entry.name]
@@ -157,10 +157,10 @@ func (v value) at(field string) value {
 	return v
 }
 
-// each reads all entries of a mapping.
-func each[T Client | Limit | Key | Rule](v value, most int, read func(value) T) []T {
+// readEntries reads all entries of a mapping.
+func readEntries[T Client | Limit | Key | Rule](v value, maxEntries int, read func(value) T) []T {
 	entries := v.entries()
-	v.require(len(entries) <= most, "want at most %d entries, not %d", most, len(entries))
+	v.require(len(entries) <= maxEntries, "want at most %d entries, not %d", maxEntries, len(entries))
 	all := []T{}
 	for _, entry := range entries {
 		if *v.err == nil {

@@ -223,12 +223,12 @@ func writeMapping(out *bytes.Buffer, mapping *yaml.Node, indent string) {
 		if indent == "" && pair[0].Value == "version" {
 			out.WriteString("# Keep the next line last. It shows that the file is complete.\n")
 		}
-		out.WriteString(indent + scalar(pair[0]) + ":")
+		out.WriteString(indent + formatScalar(pair[0]) + ":")
 		switch n := pair[1]; {
 		case n.Kind == yaml.ScalarNode:
-			out.WriteString(" " + scalar(n) + "\n")
+			out.WriteString(" " + formatScalar(n) + "\n")
 		case n.Kind == yaml.SequenceNode:
-			out.WriteString(sequence(n, indent) + "\n")
+			out.WriteString(formatSequence(n, indent) + "\n")
 		case len(n.Content) == 0:
 			out.WriteString(" {}\n")
 		default:
@@ -238,14 +238,14 @@ func writeMapping(out *bytes.Buffer, mapping *yaml.Node, indent string) {
 	}
 }
 
-// sequence returns a short list on one line, and a long one with a line for each item.
-func sequence(n *yaml.Node, indent string) string {
-	const widest = 100
+// formatSequence returns a short list on one line, and a long one with a line for each item.
+func formatSequence(n *yaml.Node, indent string) string {
+	const maxWidth = 100
 	var items []string
 	for _, item := range n.Content {
-		items = append(items, scalar(item))
+		items = append(items, formatScalar(item))
 	}
-	if line := strings.Join(items, ", "); len(line) <= widest {
+	if line := strings.Join(items, ", "); len(line) <= maxWidth {
 		return " [" + line + "]"
 	}
 	dash := "\n" + indent + "  - "
@@ -258,7 +258,7 @@ var (
 	keyword = regexp.MustCompile(`^(?i:y|n|yes|no|on|off|true|false|null)$`)
 )
 
-func scalar(n *yaml.Node) string {
+func formatScalar(n *yaml.Node) string {
 	if n.Style != yaml.DoubleQuotedStyle || plain.MatchString(n.Value) && !keyword.MatchString(n.Value) {
 		return n.Value
 	}

@@ -10,9 +10,9 @@ import (
 
 // Command returns nodectl device.
 func Command(a *cli.App, machine *localdevice.HostEnv) *cobra.Command {
-	here := localdevice.HostEnvOrDefault(a, machine)
+	host := localdevice.HostEnvOrDefault(a, machine)
 	return cli.GroupCommand("device", "inspect, provision and wipe the nodes' HSMs",
-		deviceList(a, here),
+		deviceList(a, host),
 		deviceInfo(a),
 		deviceSpeed(a),
 		deviceReplace(a),
@@ -21,12 +21,12 @@ func Command(a *cli.App, machine *localdevice.HostEnv) *cobra.Command {
 		deviceReseal(a),
 		localdevice.PINCommand(a),
 		deviceEnter(a),
-		deviceAside(a),
+		deviceQuarantine(a),
 		localdevice.InitCommand(a),
 		deviceMechanisms(a),
 		deviceObjects(a),
 		localdevice.EnrollCommand(a),
-		localdevice.DoctorCommand(a, here),
+		localdevice.DoctorCommand(a, host),
 		localdevice.EmulateCommand(a),
 	)
 }

@@ -16,7 +16,7 @@ func deviceEnter(a *cli.App) *cobra.Command {
 }
 
 func deviceReseal(a *cli.App) *cobra.Command {
-	var present, next string
+	var currentSource, newSource string
 	c := &cobra.Command{
 		Use: "reseal", Short: "seal a node's key and share under a new seal secret, over its socket",
 		Args: cobra.NoArgs,
@@ -31,8 +31,8 @@ the node reads it at its next start: without its seal secret the node is lost.`,
 			defer cancel()
 			var ack api.Ack
 			err := a.SendSecrets(ctx, api.DeviceReseal, &ack,
-				cli.SecretInput{Name: "present seal secret", Source: present, IsSealSecret: true},
-				cli.SecretInput{Name: "new seal secret", Source: next, IsSealSecret: true})
+				cli.SecretInput{Name: "present seal secret", Source: currentSource, IsSealSecret: true},
+				cli.SecretInput{Name: "new seal secret", Source: newSource, IsSealSecret: true})
 			if err != nil {
 				return hints.WrapIfCode(api.CodeNotAllowed,
 					"give the seal secret that the node runs under with --present", err)
@@ -40,7 +40,7 @@ the node reads it at its next start: without its seal secret the node is lost.`,
 			return a.ReportSuccess(ack, "sealed under the new secret: the old seal secret opens nothing any more")
 		},
 	}
-	c.Flags().StringVar(&present, "present", "prompt", "the present seal secret, "+cli.SourceHelp)
-	c.Flags().StringVar(&next, "new", "prompt", "the new seal secret, "+cli.SourceHelp)
+	c.Flags().StringVar(&currentSource, "present", "prompt", "the present seal secret, "+cli.SourceHelp)
+	c.Flags().StringVar(&newSource, "new", "prompt", "the new seal secret, "+cli.SourceHelp)
 	return c
 }

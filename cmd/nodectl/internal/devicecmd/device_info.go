@@ -32,13 +32,13 @@ token it says whether it can be a member's device; some tell that only with the 
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if l.IsSpecified() {
-				return showLocalInfo(ctx, a, l)
+				return printLocalInfo(ctx, a, l)
 			}
 			var d api.DeviceDetails
 			if err := a.Call(ctx, api.DeviceInfo, query, &d); err != nil {
 				return err
 			}
-			return a.PrintResult(d, func(w io.Writer) { showDetails(w, d) })
+			return a.PrintResult(d, func(w io.Writer) { printDetails(w, d) })
 		},
 	}
 	l = localdevice.AddFlags(a, c).WithPINFlags(c)
@@ -48,7 +48,7 @@ token it says whether it can be a member's device; some tell that only with the 
 	return c
 }
 
-func showDetails(w io.Writer, d api.DeviceDetails) {
+func printDetails(w io.Writer, d api.DeviceDetails) {
 	cli.Row(w, "node", d.Name)
 	cli.Row(w, "device", d.Kind+" "+d.Serial)
 	cli.Row(w, "model", d.Model+" "+d.Firmware)
@@ -59,12 +59,12 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 	cli.Row(w, "state", cli.FormatNodeState(state, d.Why))
 	cli.Row(w, "logged in", cli.YesNo(d.LoggedIn))
 	cli.Row(w, "KCV", d.KCV)
-	cli.Row(w, "DKEK", whereDKEK(d.Device))
+	cli.Row(w, "DKEK", dkekExposure(d.Device))
 	free := fmt.Sprintf("%d free", d.FreeSlots)
 	if d.FreeSlots < 0 {
 		free = "it cannot tell how many are free"
 	}
-	cli.Row(w, "keys", fmt.Sprintf("%s, in %s, %s", keysOf(d.Device), words.Count(d.Slots, "slot"), free))
+	cli.Row(w, "keys", fmt.Sprintf("%s, in %s, %s", formatKeyCount(d.Device), words.Count(d.Slots, "slot"), free))
 	if d.Restored != nil {
 		cli.Row(w, "restored",
 			fmt.Sprintf("%d proven since the start, %d failed so far", d.Restored.Done, d.Restored.Failed))
@@ -95,8 +95,8 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 	}
 }
 
-// showLocalInfo shows what device info shows of a device that this command opens itself.
-func showLocalInfo(ctx context.Context, a *cli.App, l *localdevice.Local) error {
+// printLocalInfo shows what device info shows of a device that this command opens itself.
+func printLocalInfo(ctx context.Context, a *cli.App, l *localdevice.Local) error {
 	token, err := l.Open(ctx)
 	if err != nil {
 		return err
@@ -107,16 +107,16 @@ func showLocalInfo(ctx context.Context, a *cli.App, l *localdevice.Local) error 
 			return err
 		}
 	}
-	seen, err := localdevice.Inspect(ctx, token)
+	info, err := localdevice.Inspect(ctx, token)
 	if err != nil {
 		return l.WithHint(err)
 	}
-	if l.PIN != "" && seen.State == string(hsm.Ready) {
+	if l.PIN != "" && info.State == string(hsm.Ready) {
 		status, err := token.DKEK(ctx)
 		if err != nil {
 			return l.WithHint(err)
 		}
-		seen.KCV = dkek.KCV(status.KCV).String()
+		info.KCV = dkek.KCV(status.KCV).String()
 	}
-	return a.PrintResult(seen, func(w io.Writer) { seen.PrintRows(w) })
+	return a.PrintResult(info, func(w io.Writer) { info.PrintRows(w) })
 }

@@ -12,7 +12,7 @@ import (
 func TestDetailsOfADeviceThatWrapsNothing(t *testing.T) {
 	for wraps, kinds := range map[bool][]string{false: nil, true: {hsm.BlobPKCS11}} {
 		var text strings.Builder
-		showDetails(&text, api.DeviceDetails{Device: api.Device{BlobKinds: kinds}})
+		printDetails(&text, api.DeviceDetails{Device: api.Device{BlobKinds: kinds}})
 		if strings.Contains(text.String(), "smartcard-hsm:") == wraps {
 			t.Errorf("blobs %q:\n%s", kinds, text.String())
 		}
@@ -22,7 +22,7 @@ func TestDetailsOfADeviceThatWrapsNothing(t *testing.T) {
 // A token does not tell how many tries are left, and then status does not show -1.
 func TestDetailsOfADeviceThatDoesNotCount(t *testing.T) {
 	var text strings.Builder
-	showDetails(&text, api.DeviceDetails{UserTries: -1, SOTries: 15})
+	printDetails(&text, api.DeviceDetails{UserTries: -1, SOTries: 15})
 	if want := "tries left\tPIN unknown, SO-PIN 15\n"; !strings.Contains(text.String(), want) {
 		t.Errorf("lacks %q:\n%s", want, text.String())
 	}
@@ -32,7 +32,7 @@ func TestDetailsOfADeviceThatDoesNotCount(t *testing.T) {
 func TestADeviceInUseIsNotGone(t *testing.T) {
 	for why, want := range map[string]string{hsm.ErrInUse.Error(): "in use: ", hsm.ErrGone.Error(): "gone: "} {
 		var text strings.Builder
-		showDetails(&text, api.DeviceDetails{Device: api.Device{State: "gone"}, Why: why})
+		printDetails(&text, api.DeviceDetails{Device: api.Device{State: "gone"}, Why: why})
 		if !strings.Contains(text.String(), want+why) {
 			t.Errorf("%s: no %q in\n%s", why, want, text.String())
 		}
@@ -43,7 +43,7 @@ func TestADeviceInUseIsNotGone(t *testing.T) {
 func TestAnUnseenDKEKIsUnknown(t *testing.T) {
 	for state, want := range map[string]string{"gone": "unknown", "locked": "unknown", "blank": "none"} {
 		var text strings.Builder
-		showDetails(&text, api.DeviceDetails{Device: api.Device{State: state}})
+		printDetails(&text, api.DeviceDetails{Device: api.Device{State: state}})
 		if !strings.Contains(text.String(), "DKEK\t"+want+"\n") {
 			t.Errorf("%s: the DKEK is not %s in\n%s", state, want, text.String())
 		}

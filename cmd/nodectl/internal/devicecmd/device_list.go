@@ -15,7 +15,7 @@ import (
 )
 
 func deviceList(a *cli.App, machine localdevice.HostEnv) *cobra.Command {
-	var here bool
+	var local bool
 	var module string
 	c := &cobra.Command{
 		Use: "list", Short: "list the devices as their nodes last reported", Args: cobra.NoArgs,
@@ -39,9 +39,9 @@ that cannot be a member's device; device info tests the others.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			switch {
-			case here && module != "":
+			case local && module != "":
 				return localdevice.PrintTokens(ctx, a, machine, module)
-			case here:
+			case local:
 				return localdevice.PrintReaders(ctx, a, machine)
 			case module != "":
 				return cli.UsageErrorf("--module is for --local: the tokens of this machine")
@@ -53,7 +53,7 @@ that cannot be a member's device; device info tests the others.`,
 			return a.PrintResult(list, func(w io.Writer) { PrintDevices(w, list.Devices) })
 		},
 	}
-	c.Flags().BoolVar(&here, "local", false, "list the card readers of this machine")
+	c.Flags().BoolVar(&local, "local", false, "list the card readers of this machine")
 	c.Flags().StringVar(&module, "module", "", "with --local, the PKCS#11 module at `PATH` and its tokens")
 	return c
 }
@@ -80,13 +80,13 @@ func PrintDevices(w io.Writer, devices []api.Device) {
 		if d.Silent {
 			state = "no answer"
 		}
-		row := []any{d.Name, d.Kind, d.Serial, state, d.KCV, keysOf(d), failed, d.Slots, whereDKEK(d)}
-		cli.Row(w, append(append(row, loadOf(d.Load)...), d.Weakness)...)
+		row := []any{d.Name, d.Kind, d.Serial, state, d.KCV, formatKeyCount(d), failed, d.Slots, dkekExposure(d)}
+		cli.Row(w, append(append(row, loadCells(d.Load)...), d.Weakness)...)
 	}
 }
 
-// loadOf returns the columns about how much a device has to do.
-func loadOf(l *api.DeviceLoad) []any {
+// loadCells returns the columns about how much a device has to do.
+func loadCells(l *api.DeviceLoad) []any {
 	if l == nil {
 		return []any{"", "", "", "", ""}
 	}
@@ -97,8 +97,8 @@ func loadOf(l *api.DeviceLoad) []any {
 	return []any{cli.FormatFloat(l.Rate), l.Waiting, l.UnderWay, l.AtOnce, capacity}
 }
 
-// keysOf says how many key versions a device holds, and of how many that it should hold.
-func keysOf(d api.Device) string {
+// formatKeyCount says how many key versions a device holds, and of how many that it should hold.
+func formatKeyCount(d api.Device) string {
 	if d.Restored == nil {
 		return strconv.Itoa(d.Keys)
 	}
@@ -106,8 +106,8 @@ func keysOf(d api.Device) string {
 	return fmt.Sprintf("%d of %d", d.Keys, max(d.Keys, d.Restored.Total-d.Restored.Unable))
 }
 
-// whereDKEK says who has had the whole DKEK.
-func whereDKEK(d api.Device) string {
+// dkekExposure says who has had the whole DKEK.
+func dkekExposure(d api.Device) string {
 	switch {
 	case d.KCV == "" && (d.State == "gone" || d.State == "locked"):
 		return "unknown"

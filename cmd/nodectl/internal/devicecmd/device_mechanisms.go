@@ -12,8 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// ability is what a device can do with keys of one type.
-type ability struct {
+// keyMechanisms is what a device can do with keys of one type.
+type keyMechanisms struct {
 	Type    string   `json:"type"`
 	Legacy  bool     `json:"legacy"` // needs the legacy permission
 	Sign    []string `json:"sign"`
@@ -23,10 +23,10 @@ type ability struct {
 	MAC     int      `json:"mac"`  // most bytes for CMAC or HMAC; 0: cannot
 }
 
-func abilities(can hsm.Capabilities) []ability {
-	list := []ability{}
-	for _, t := range can.Types {
-		x := ability{Type: string(t), Legacy: t.Legacy(), Sign: []string{}, Decrypt: []string{}, Derive: []string{}}
+func listMechanisms(caps hsm.Capabilities) []keyMechanisms {
+	list := []keyMechanisms{}
+	for _, t := range caps.Types {
+		x := keyMechanisms{Type: string(t), Legacy: t.Legacy(), Sign: []string{}, Decrypt: []string{}, Derive: []string{}}
 		switch t.Family() {
 		case hsm.FamilyRSA:
 			x.Sign = []string{string(hsm.PKCS1v15), string(hsm.PSS)}
@@ -38,16 +38,16 @@ func abilities(can hsm.Capabilities) []ability {
 		case hsm.FamilyMLDSA:
 			x.Sign = []string{string(hsm.MLDSA)}
 		case hsm.FamilyHMAC:
-			x.MAC = can.MaxCMAC
+			x.MAC = caps.MaxCMAC
 		case hsm.FamilyAES:
-			x.Seal, x.MAC = can.MaxSeal, can.MaxCMAC
+			x.Seal, x.MAC = caps.MaxSeal, caps.MaxCMAC
 		}
 		list = append(list, x)
 	}
 	return list
 }
 
-func (x ability) row(w io.Writer) {
+func (x keyMechanisms) printRow(w io.Writer) {
 	name := x.Type
 	if x.Legacy {
 		name += " (legacy)"
@@ -77,7 +77,7 @@ device enroll found.`,
 				return err
 			}
 			defer token.Close()
-			list := abilities(token.Capabilities())
+			list := listMechanisms(token.Capabilities())
 			switch {
 			case !token.Capabilities().Wraps():
 				a.Infof("%v", hsm.ErrWrapsNothing)
@@ -87,7 +87,7 @@ device enroll found.`,
 			return a.PrintResult(list, func(w io.Writer) {
 				cli.Header(w, "TYPE", "SIGN", "DECRYPT", "DERIVE", "SYMMETRIC")
 				for _, x := range list {
-					x.row(w)
+					x.printRow(w)
 				}
 			})
 		},

@@ -18,10 +18,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func deviceAside(a *cli.App) *cobra.Command {
+func deviceQuarantine(a *cli.App) *cobra.Command {
 	var node, name string
-	var deletes bool
-	decide := func(act fsm.DeviceAct, short, long, example string) *cobra.Command {
+	var deleteAfter bool
+	newSubcommand := func(act fsm.DeviceAct, short, long, example string) *cobra.Command {
 		c := &cobra.Command{
 			Use: string(act) + " SLOT --node NODE", Short: short, Long: long, Args: cobra.ExactArgs(1),
 			Example: "  nodectl device quarantine " + string(act) + " 7 --node node-2" + example,
@@ -37,7 +37,7 @@ func deviceAside(a *cli.App) *cobra.Command {
 						}
 					}
 					return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-						return adopt(ctx, s, node, uint32(slot), name, deletes)
+						return adoptObject(ctx, s, node, uint32(slot), name, deleteAfter)
 					})
 				}
 				return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -50,16 +50,16 @@ func deviceAside(a *cli.App) *cobra.Command {
 		if act == fsm.ActAdopt {
 			c.Flags().StringVar(&name, "name", "",
 				"`NAME` or NAME@VERSION that it becomes; by default the version that it was before a restore")
-			c.Flags().BoolVar(&deletes, "delete-object", false,
+			c.Flags().BoolVar(&deleteAfter, "delete-object", false,
 				"delete the object afterwards: the program that made it no longer finds its key")
 		} else {
 			c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 		}
 		return a.WithDualControl(c)
 	}
-	c := deviceAsideList(a)
+	c := deviceQuarantineList(a)
 	c.AddCommand(
-		decide(fsm.ActAdopt, "adopt a quarantined object as a key",
+		newSubcommand(fsm.ActAdopt, "adopt a quarantined object as a key",
 			`Makes the object's key a key of the cluster, with the checks of nodectl key import: a
 key that was destroyed stays destroyed. The cluster wraps it and loads it into its
 devices. The object itself stays in its slot, with its label and ID, by which the
@@ -71,7 +71,7 @@ version in its label again, under the key's rule. A key with a rule gets no othe
 name. If the whole key was lost, it gets every usage of its type, and no labels or
 clients. Adopting the same version at another node deletes the copy there. The version
 returns without its certificate: store that again with nodectl key certificate set.`, " --name found"),
-		decide(fsm.ActDelete, "delete an object", "", ""))
+		newSubcommand(fsm.ActDelete, "delete an object", "", ""))
 	return c
 }
 
@@ -92,10 +92,10 @@ func deleteObject(ctx context.Context, s *cli.Session, node string, slot uint32)
 	return s.App.ReportSuccess(ack, "deleted %s: %s", object, name)
 }
 
-// adopt makes an object a key, and says what became of both. name may be empty.
-func adopt(ctx context.Context, s *cli.Session, node string, slot uint32, name string, deletes bool) error {
+// adoptObject makes an object a key, and says what became of both. name may be empty.
+func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, name string, deleteAfter bool) error {
 	a := s.App
-	object, ours, err := custodiansObject(ctx, s, node, slot)
+	object, ours, err := findCustodianObject(ctx, s, node, slot)
 	if err != nil {
 		return err
 	}
@@ -114,7 +114,7 @@ func adopt(ctx context.Context, s *cli.Session, node string, slot uint32, name s
 		return err
 	}
 	adopted := fmt.Sprintf("the object in slot %d of node %s is key %s now", slot, node, name)
-	if deletes {
+	if deleteAfter {
 		deleted, err := s.Operator().DeleteObject(ctx, node, slot)
 		if err == nil {
 			ack = deleted
@@ -128,14 +128,14 @@ func adopt(ctx context.Context, s *cli.Session, node string, slot uint32, name s
 			"nodectl device aside delete %d --node %s deletes it",
 			adopted, slot, node)
 	}
-	if _, stays, err := custodiansObject(ctx, s, node, slot); stays || err != nil { // the node's deletion may fail
+	if _, stays, err := findCustodianObject(ctx, s, node, slot); stays || err != nil { // the node's deletion may fail
 		return a.ReportSuccess(ack, "%s; nodectl device quarantine --node %s shows whether it is still quarantined", adopted, node)
 	}
 	return a.ReportSuccess(ack, "%s, and is no longer kept aside", adopted)
 }
 
-// custodiansObject returns the object that is quarantined in a slot, if a custodian made it.
-func custodiansObject(ctx context.Context, s *cli.Session, node string, slot uint32) (api.AsideObject, bool, error) {
+// findCustodianObject returns the object that is quarantined in a slot, if a custodian made it.
+func findCustodianObject(ctx context.Context, s *cli.Session, node string, slot uint32) (api.AsideObject, bool, error) {
 	var d api.DeviceDetails
 	if err := s.Call(ctx, api.DeviceInfo, api.DeviceQuery{Node: node}, &d); err != nil {
 		return api.AsideObject{}, false, err
@@ -148,7 +148,7 @@ func custodiansObject(ctx context.Context, s *cli.Session, node string, slot uin
 	return api.AsideObject{}, false, nil
 }
 
-func deviceAsideList(a *cli.App) *cobra.Command {
+func deviceQuarantineList(a *cli.App) *cobra.Command {
 	var query api.DeviceQuery
 	c := &cobra.Command{
 		Use: "quarantine", Aliases: []string{"aside"}, Short: "list a device's quarantined objects (or adopt, delete one)",

@@ -19,14 +19,14 @@ import (
 const (
 	// maxSpeedCallers is how many connections a client opens to a node.
 	maxSpeedCallers = 128
-	// A measurement lasts from minSpeedTime to maxSpeedTime.
-	minSpeedTime = 50 * time.Millisecond
-	maxSpeedTime = 10 * time.Minute
+	// A measurement lasts from minSpeedDuration to maxSpeedDuration.
+	minSpeedDuration = 50 * time.Millisecond
+	maxSpeedDuration = 10 * time.Minute
 )
 
 func deviceSpeed(a *cli.App) *cobra.Command {
 	var keyType string
-	var lasts time.Duration
+	var duration time.Duration
 	var callers int
 	c := &cobra.Command{
 		Use: "speed", Short: "measure how fast the devices of a running cluster sign", Args: cobra.NoArgs,
@@ -55,17 +55,17 @@ the command says so.`,
 				return &cli.UsageError{Cause: err}
 			case t.Symmetric():
 				return cli.UsageErrorf("a key of type %s does not sign: name another --type", t)
-			case lasts < minSpeedTime || lasts > maxSpeedTime:
+			case duration < minSpeedDuration || duration > maxSpeedDuration:
 				return cli.UsageErrorf("--for is between 50ms and 10m: the time of each of many measurements")
 			case callers < 1 || callers > maxSpeedCallers:
 				return cli.UsageErrorf("--callers is between 1 and %d", maxSpeedCallers)
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				m := &speedRun{app: a, keyType: t, lasts: lasts, callers: callerSteps(callers)}
+				m := &speedRun{app: a, keyType: t, duration: duration, callers: callerSteps(callers)}
 				result, err := m.run(ctx, s)
 				if result != nil {
-					if failed := a.PrintResult(result, result.show); failed != nil {
-						return failed
+					if printErr := a.PrintResult(result, result.printTable); printErr != nil {
+						return printErr
 					}
 				}
 				if errors.Is(err, context.Canceled) {
@@ -76,7 +76,7 @@ the command says so.`,
 		},
 	}
 	c.Flags().StringVar(&keyType, "type", string(hsm.ECDSAP256), "`TYPE` of the key that signs")
-	cli.DurationVar(c.Flags(), &lasts, "for", 3*time.Second,
+	cli.DurationVar(c.Flags(), &duration, "for", 3*time.Second,
 		"`TIME` of each measurement, from 50ms to 10m; a slow device needs more")
 	c.Flags().IntVar(&callers, "callers", 16, "highest `NUMBER` of callers at the same time")
 	return c
@@ -114,8 +114,8 @@ type speedRow struct {
 	Share   float64 `json:"share,omitempty"` // of Sum; only for the cluster
 }
 
-// finish computes the sum and the shares.
-func (r *speedResult) finish() {
+// computeTotals computes the sum and the shares.
+func (r *speedResult) computeTotals() {
 	for _, d := range r.Devices {
 		highest := 0.0
 		for _, row := range d.Alone {
@@ -130,7 +130,7 @@ func (r *speedResult) finish() {
 	}
 }
 
-func (r *speedResult) show(w io.Writer) {
+func (r *speedResult) printTable(w io.Writer) {
 	measured := slices.DeleteFunc(slices.Clone(r.Devices), func(d speedDevice) bool { return d.Why != "" })
 	head := []any{"CALLERS", "CLUSTER", "SHARE"}
 	for _, d := range measured {

@@ -24,29 +24,29 @@ const (
 	probeTimeout = 10 * time.Second
 	// cleanupTimeout is how long the deletion of the key may take after the command was interrupted.
 	cleanupTimeout = time.Minute
-	// fewSignatures is from how many signatures on a measurement is exact enough.
-	fewSignatures = 20
+	// minSignatures is from how many signatures on a measurement is exact enough.
+	minSignatures = 20
 )
 
 // speedRun measures devices with a temporary key.
 type speedRun struct {
-	app     *cli.App
-	keyType hsm.KeyType
-	lasts   time.Duration
-	callers []int
+	app      *cli.App
+	keyType  hsm.KeyType
+	duration time.Duration
+	callers  []int
 
-	key     string
-	nodes   []*speedNode
-	request api.SignRequest
-	few     bool // a measurement had only a few signatures
+	key       string
+	nodes     []*speedNode
+	request   api.SignRequest
+	imprecise bool // a measurement had only a few signatures
 }
 
 // speedNode is a node whose device is measured.
 type speedNode struct {
-	alone  *client.Client // asks this node only
-	first  *client.Client // asks this node first
-	device speedDevice
-	takes  time.Duration // for one signature
+	direct   *client.Client // asks this node only
+	failover *client.Client // asks this node first
+	device   speedDevice
+	latency  time.Duration // for one signature
 }
 
 // run returns what was measured also if it was interrupted, with the error.
@@ -56,24 +56,24 @@ func (m *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 	}
 	defer func() {
 		for _, n := range m.nodes {
-			n.alone.Close()
-			n.first.Close()
+			n.direct.Close()
+			n.failover.Close()
 		}
 	}()
-	if err := m.chooseKeyName(ctx); err != nil {
+	if err := m.prepareRequest(ctx); err != nil {
 		return nil, err
 	}
-	if err := m.each(ctx, probeTimeout, m.probe); err != nil {
+	if err := m.checkNodes(ctx, probeTimeout, m.probe); err != nil {
 		return nil, err
 	}
-	result, err := m.withKey(ctx, s)
+	result, err := m.measureWithTempKey(ctx, s)
 	if result == nil {
 		return nil, err
 	}
-	if m.few {
-		m.app.Infof("note: some measurements had fewer than %d signatures: give more time with --for", fewSignatures)
+	if m.imprecise {
+		m.app.Infof("note: some measurements had fewer than %d signatures: give more time with --for", minSignatures)
 	}
-	result.finish()
+	result.computeTotals()
 	return result, err
 }
 
@@ -94,25 +94,25 @@ func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
 	for i, member := range s.Members() {
 		config := s.File.Config(signer)
 		config.Addresses = slices.Concat(addresses[i:], addresses[:i])
-		first, err := client.New(config)
+		failover, err := client.New(config)
 		if err != nil {
 			return err
 		}
 		config.Addresses = addresses[i : i+1]
-		alone, err := client.New(config)
+		direct, err := client.New(config)
 		if err != nil {
 			return err
 		}
-		m.nodes = append(m.nodes, &speedNode{alone: alone, first: first, device: speedDevice{Node: member.Name}})
+		m.nodes = append(m.nodes, &speedNode{direct: direct, failover: failover, device: speedDevice{Node: member.Name}})
 	}
 	return nil
 }
 
-// chooseKeyName chooses the name of the key. It first checks all rights that are needed, so that no key is left
+// prepareRequest chooses the name of the key. It first checks all rights that are needed, so that no key is left
 // behind that the caller may not delete.
-func (m *speedRun) chooseKeyName(ctx context.Context) error {
+func (m *speedRun) prepareRequest(ctx context.Context) error {
 	var who api.Identity
-	if _, err := m.nodes[0].first.Do(ctx, api.WhoAmI, nil, &who); err != nil {
+	if _, err := m.nodes[0].failover.Do(ctx, api.WhoAmI, nil, &who); err != nil {
 		return err
 	}
 	prefix := ""
@@ -141,22 +141,22 @@ func (m *speedRun) remaining() []*speedNode {
 	return slices.DeleteFunc(slices.Clone(m.nodes), func(n *speedNode) bool { return n.device.Why != "" })
 }
 
-// each tries something with all nodes that are left, at the same time, and leaves out those that fail.
-func (m *speedRun) each(ctx context.Context, limit time.Duration, try func(context.Context, *speedNode) error) error {
-	limited, cancel := context.WithTimeout(ctx, limit)
+// checkNodes tries something with all nodes that are left, at the same time, and leaves out those that fail.
+func (m *speedRun) checkNodes(ctx context.Context, timeout time.Duration, check func(context.Context, *speedNode) error) error {
+	checkCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	nodes := m.remaining()
-	failed := make([]error, len(nodes))
-	var trying sync.WaitGroup
+	errs := make([]error, len(nodes))
+	var wg sync.WaitGroup
 	for i, n := range nodes {
-		trying.Go(func() { failed[i] = try(limited, n) })
+		wg.Go(func() { errs[i] = check(checkCtx, n) })
 	}
-	trying.Wait()
+	wg.Wait()
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	for i, err := range failed {
-		if errors.Is(err, errEarlier) {
+	for i, err := range errs {
+		if errors.Is(err, errNodeTooOld) {
 			return cli.WithHint("upgrade that node first", fmt.Errorf("node %s %w", nodes[i].device.Node, err))
 		}
 		if err != nil {
@@ -170,40 +170,40 @@ func (m *speedRun) each(ctx context.Context, limit time.Duration, try func(conte
 }
 
 var (
-	errEarlier  = errors.New("runs an earlier version, which cannot be asked for a signature in its own device only")
-	errNoDevice = errors.New("no device is left to measure")
+	errNodeTooOld = errors.New("runs an earlier version, which cannot be asked for a signature in its own device only")
+	errNoDevice   = errors.New("no device is left to measure")
 )
 
-func (m *speedRun) exclude(n *speedNode, why error) {
-	var silent *client.UnreachableError
-	if errors.As(why, &silent) && len(silent.Tries) > 0 {
-		why = fmt.Errorf("its node does not answer: %w", silent.Tries[0])
+func (m *speedRun) exclude(n *speedNode, cause error) {
+	var unreachable *client.UnreachableError
+	if errors.As(cause, &unreachable) && len(unreachable.Tries) > 0 {
+		cause = fmt.Errorf("its node does not answer: %w", unreachable.Tries[0])
 	}
-	n.device.Why = api.Plain(why.Error())
+	n.device.Why = api.Plain(cause.Error())
 	m.app.Infof("note: the device of %s is not measured: %s", n.device.Node, n.device.Why)
 }
 
 // probe asks a node for a signature with the key that does not exist yet.
 func (m *speedRun) probe(ctx context.Context, n *speedNode) error {
-	_, err := n.alone.Do(ctx, api.KeySign, m.request, nil)
+	_, err := n.direct.Do(ctx, api.KeySign, m.request, nil)
 	switch {
 	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
 		return nil
 	case errors.Is(err, &api.Error{Code: api.CodeBadRequest}): // it does not know the field Here
-		return errEarlier
+		return errNodeTooOld
 	}
 	return err
 }
 
-// withKey makes the key, measures, and deletes the key.
-func (m *speedRun) withKey(ctx context.Context, s *cli.Session) (*speedResult, error) {
+// measureWithTempKey makes the key, measures, and deletes the key.
+func (m *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*speedResult, error) {
 	// Ctrl-C does not interrupt the creation: otherwise the key could appear after its deletion.
-	uncut := context.WithoutCancel(ctx)
+	detachedCtx := context.WithoutCancel(ctx)
 	request := api.KeyCreateRequest{
 		Name: m.key, Type: string(m.keyType), Usage: []api.Verb{api.VerbSign}, Legacy: m.keyType.Legacy(),
 	}
 	var key api.Key
-	err := s.Call(uncut, api.KeyCreate, request, &key)
+	err := s.Call(detachedCtx, api.KeyCreate, request, &key)
 	if err != nil && !errors.As(err, new(*client.OutcomeUnknownError)) {
 		return nil, err
 	}
@@ -211,18 +211,18 @@ func (m *speedRun) withKey(ctx context.Context, s *cli.Session) (*speedResult, e
 	if err == nil {
 		result, err = m.measure(ctx, key)
 	}
-	if kept := m.delete(uncut, s); kept != nil {
+	if deleteErr := m.deleteKey(detachedCtx, s); deleteErr != nil {
 		if err != nil {
 			m.app.Infof("nodectl: %v", err)
 		}
 		return nil, cli.WithHint("if it is there, delete it: nodectl key delete "+m.key+" --after 0s --yes",
-			fmt.Errorf("the temporary key %s was not deleted: %w", m.key, kept))
+			fmt.Errorf("the temporary key %s was not deleted: %w", m.key, deleteErr))
 	}
 	return result, err
 }
 
-// delete deletes the key at once.
-func (m *speedRun) delete(ctx context.Context, s *cli.Session) error {
+// deleteKey deletes the key at once.
+func (m *speedRun) deleteKey(ctx context.Context, s *cli.Session) error {
 	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
 	defer cancel()
 	return s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: m.key, AfterSeconds: new(int64)}, nil)
@@ -231,11 +231,11 @@ func (m *speedRun) delete(ctx context.Context, s *cli.Session) error {
 // loadKey lets a node load the key and sign twice, and notes how long the second signature takes.
 func (m *speedRun) loadKey(ctx context.Context, n *speedNode) error {
 	for range 2 {
-		began := time.Now()
-		if _, err := n.alone.Do(ctx, api.KeySign, m.request, nil); err != nil {
+		start := time.Now()
+		if _, err := n.direct.Do(ctx, api.KeySign, m.request, nil); err != nil {
 			return err
 		}
-		n.takes = time.Since(began)
+		n.latency = time.Since(start)
 	}
 	return nil
 }
@@ -248,19 +248,19 @@ func (m *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, erro
 			m.exclude(n, errors.New("it cannot hold this key, because of its type or the way in which it is wrapped"))
 		}
 	}
-	if err := m.each(ctx, cleanupTimeout, m.loadKey); err != nil {
+	if err := m.checkNodes(ctx, cleanupTimeout, m.loadKey); err != nil {
 		return nil, err
 	}
 	nodes := m.remaining()
-	count, takes := len(m.callers)*(len(nodes)+1), time.Duration(0)
+	count, estimate := len(m.callers)*(len(nodes)+1), time.Duration(0)
 	for _, callers := range m.callers {
-		takes += time.Duration(len(nodes)+1) * (m.lasts + min(m.lasts, speedWarmUp))
+		estimate += time.Duration(len(nodes)+1) * (m.duration + min(m.duration, speedWarmUp))
 		for _, n := range nodes { // until the last ones have their answers
-			takes += time.Duration(callers) * n.takes
+			estimate += time.Duration(callers) * n.latency
 		}
 	}
 	m.app.Infof("%d measurements take about %s; the key %s is deleted afterwards", count,
-		words.Duration(takes.Round(time.Second)), m.key)
+		words.Duration(estimate.Round(time.Second)), m.key)
 	line := m.app.ProgressLine()
 	defer line.End()
 	result, done := &speedResult{Type: string(m.keyType)}, 0
@@ -272,7 +272,7 @@ measuring:
 	for _, callers := range m.callers {
 		for _, n := range m.remaining() {
 			show("device of "+n.device.Node, callers)
-			rate, err := m.rate(ctx, callers, m.request, func(int) *client.Client { return n.alone })
+			rate, err := m.measureRate(ctx, callers, m.request, func(int) *client.Client { return n.direct })
 			switch {
 			case ctx.Err() != nil:
 				break measuring
@@ -289,8 +289,8 @@ measuring:
 		show("cluster", callers)
 		anywhere := m.request
 		anywhere.Here = false
-		rate, err := m.rate(ctx, callers, anywhere, func(caller int) *client.Client {
-			return nodes[caller%len(nodes)].first
+		rate, err := m.measureRate(ctx, callers, anywhere, func(caller int) *client.Client {
+			return nodes[caller%len(nodes)].failover
 		})
 		if ctx.Err() != nil {
 			break
@@ -307,21 +307,21 @@ measuring:
 	return result, ctx.Err()
 }
 
-// rate lets callers sign without a pause, and returns how many signatures a second they get together
+// measureRate lets callers sign without a pause, and returns how many signatures a second they get together
 // after the warm-up.
-func (m *speedRun) rate(
-	ctx context.Context, callers int, request api.SignRequest, by func(caller int) *client.Client,
+func (m *speedRun) measureRate(
+	ctx context.Context, callers int, request api.SignRequest, clientFor func(caller int) *client.Client,
 ) (float64, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	begin := time.Now().Add(min(m.lasts, speedWarmUp))
-	end := begin.Add(m.lasts)
+	begin := time.Now().Add(min(m.duration, speedWarmUp))
+	end := begin.Add(m.duration)
 	counts := make([]int, callers)
-	var signing sync.WaitGroup
+	var wg sync.WaitGroup
 	for i := range callers {
-		signing.Go(func() {
+		wg.Go(func() {
 			for now := time.Now(); now.Before(end); {
-				if _, err := by(i).Do(ctx, api.KeySign, request, nil); err != nil {
+				if _, err := clientFor(i).Do(ctx, api.KeySign, request, nil); err != nil {
 					cancel(err)
 					return
 				}
@@ -331,12 +331,12 @@ func (m *speedRun) rate(
 			}
 		})
 	}
-	signing.Wait()
-	all := 0
+	wg.Wait()
+	total := 0
 	for _, count := range counts {
-		all += count
+		total += count
 	}
 	err := context.Cause(ctx)
-	m.few = m.few || err == nil && all < fewSignatures
-	return float64(all) / m.lasts.Seconds(), err
+	m.imprecise = m.imprecise || err == nil && total < minSignatures
+	return float64(total) / m.duration.Seconds(), err
 }

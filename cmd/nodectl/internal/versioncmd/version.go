@@ -18,8 +18,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// build is what a program knows about how it was built.
-type build struct {
+// buildInfo is what a program knows about how it was built.
+type buildInfo struct {
 	Commit   string            `json:"commit"`   // 12 hexadecimal digits or more; empty if it was not recorded
 	Date     string            `json:"date"`     // of the commit; empty if it was not recorded
 	Hardware bool              `json:"hardware"` // it has the drivers of hardware
@@ -33,16 +33,16 @@ type build struct {
 // pseudoVersion matches the end of a module version that Go makes from a commit's time and hash.
 var pseudoVersion = regexp.MustCompile(`(\d{4})(\d\d)(\d\d)\d{6}-([0-9a-f]{12})$`)
 
-func thisBuild(release string) build {
+func currentBuild(release string) buildInfo {
 	info, ok := debug.ReadBuildInfo()
 	if !ok {
 		info = &debug.BuildInfo{}
 	}
-	return buildOf(release, info)
+	return newBuildInfo(release, info)
 }
 
-func buildOf(release string, info *debug.BuildInfo) build {
-	b := build{
+func newBuildInfo(release string, info *debug.BuildInfo) buildInfo {
+	b := buildInfo{
 		Release: strings.TrimSpace(release), Version: cmp.Or(info.Main.Version, "(devel)"),
 		Hardware: drivers.HasHardware, Wipes: secret.WipesTemporaries(), Modules: map[string]string{},
 	}
@@ -69,7 +69,7 @@ func buildOf(release string, info *debug.BuildInfo) build {
 }
 
 // String returns the release and the commit: "0.3.0 (commit 0123456789ab of 2027-01-31)".
-func (b build) String() string {
+func (b buildInfo) String() string {
 	switch {
 	case b.Commit == "":
 		return b.Release + " (commit not recorded)"
@@ -79,7 +79,7 @@ func (b build) String() string {
 	return fmt.Sprintf("%s (commit %.12s of %s)", b.Release, b.Commit, b.Date)
 }
 
-func (b build) write(w io.Writer) {
+func (b buildInfo) write(w io.Writer) {
 	hardware, wipes := "yes: SmartCard-HSM and PKCS#11", "yes"
 	if !b.Hardware {
 		hardware = "no, only software devices: make build-hardware has them"
@@ -111,7 +111,7 @@ versions of Raft and memberlist.`,
 		Example: `  nodectl version
   nodectl version -o json`,
 		RunE: func(*cobra.Command, []string) error {
-			b := thisBuild(release)
+			b := currentBuild(release)
 			err := a.PrintResult(b, b.write)
 			if !b.Wipes {
 				a.Infof("copies of secrets may stay in this program's memory: for a node, use make build, " +
@@ -123,7 +123,7 @@ versions of Raft and memberlist.`,
 }
 
 // Version returns the release and the commit of this program.
-func Version(release string) string { return thisBuild(release).String() }
+func Version(release string) string { return currentBuild(release).String() }
 
 // ManualCommand returns nodectl manual.
 func ManualCommand(release string) *cobra.Command {
@@ -137,7 +137,7 @@ pages already.`,
 			if err := os.MkdirAll(args[0], 0o755); err != nil {
 				return err
 			}
-			b := thisBuild(release)
+			b := currentBuild(release)
 			return help.WriteManual(args[0], c.Root(), help.ManFooter{Version: b.Release, Date: b.Date})
 		},
 	}

@@ -24,7 +24,7 @@ func TestVersionNamesReleaseAndCommit(t *testing.T) {
 		{"v0.0.0-20270131100000-0123456789ab", nil, "(commit 0123456789ab of 2027-01-31)"}, // go install MODULE@VERSION
 		{"(devel)", nil, "(commit not recorded)"},
 	} {
-		b := buildOf("0.3.0\n", &debug.BuildInfo{Main: debug.Module{Version: c.module}, Settings: c.settings})
+		b := newBuildInfo("0.3.0\n", &debug.BuildInfo{Main: debug.Module{Version: c.module}, Settings: c.settings})
 		if want := "0.3.0 " + c.want; b.String() != want || b.Version != c.module {
 			t.Errorf("%s: %q with the version %s, want %q", c.module, b, b.Version, want)
 		}
@@ -34,7 +34,7 @@ func TestVersionNamesReleaseAndCommit(t *testing.T) {
 func TestVersionSaysWhatABuildLacks(t *testing.T) {
 	for _, has := range []bool{false, true} {
 		var text strings.Builder
-		build{Hardware: has, Wipes: has}.write(&text)
+		buildInfo{Hardware: has, Wipes: has}.write(&text)
 		for _, lack := range []string{"make build-hardware", "go install"} {
 			if strings.Contains(text.String(), lack) == has {
 				t.Errorf("%q in:\n%s", lack, &text)
