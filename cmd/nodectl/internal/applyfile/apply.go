@@ -24,12 +24,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// applyCommand holds the flags and the input file of nodectl apply.
 type applyCommand struct {
 	plan            plancmd.Flags
 	onlyDiff, prune bool
 	createKeys      bool
 	skipNewKeys     bool
-	reviveTokens    []string // names of clients
+	reviveTokens    []string // the clients named with --revive-token
 	path            string
 	file            *File
 }
@@ -45,7 +46,7 @@ type applyResult struct {
 	rebuilding    bool
 }
 
-// ApplyCommand returns nodectl apply.
+// ApplyCommand returns the command "nodectl apply".
 func ApplyCommand(a *cli.App) *cobra.Command {
 	var x applyCommand
 	c := &cobra.Command{
@@ -88,6 +89,8 @@ was removed is refused, unless --revive-token names its client.`,
 	return c
 }
 
+// run compares the cluster with the file and prints the warnings. It then either prints the differences (--diff) or
+// turns them into a plan, a list of steps that each approver reviews once, and executes that plan.
 func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	d, err := x.compare(ctx, s)
 	if err != nil {
@@ -101,6 +104,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	}
 	printUnlisted(a, "clients stay unless you give --prune", d.unlistedClients)
 	printUnlisted(a, "keys stay", d.unlistedKeys)
+
 	result.Warnings = slices.Concat(x.file.unmatchedWarnings(d.cluster), x.file.skipped, x.file.loginWarnings())
 	if len(d.toImport) > 0 && x.skipNewKeys {
 		result.Warnings = append(result.Warnings, "these keys are not created: "+summariseNames(d.toImport))
@@ -121,7 +125,8 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	}
 	if names := d.inheritedTokens(); len(names) > 0 {
 		result.Warnings = append(result.Warnings, "the rebuild did not restore the tokens of these clients, and this "+
-			"file makes them work again; check that they were not revoked in the previous cluster: "+summariseNames(names))
+			"file makes them work again; check that they were not revoked in the previous cluster: "+
+			summariseNames(names))
 	}
 	if d.mayBlockImport {
 		result.Warnings = append(result.Warnings, "the DKEK was imported, and the cluster has generated no key yet. "+
@@ -139,18 +144,20 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	if x.onlyDiff {
 		return result.printDiff(a)
 	}
+
 	content, err := json.Marshal(x.file)
 	if err != nil {
 		return err
 	}
+	// The intention identifies the plan, so that repeating the command resumes the plan after an interruption.
 	op, intention := s.Operator(), fmt.Sprintf("apply %.16x", sha256.Sum256(content))
 	if x.prune {
 		intention += " --prune"
 	}
-	if len(d.toImport) > 0 { // an unfinished plan that creates them must not be resumed
+	if len(d.toImport) > 0 { // an unfinished plan that creates these keys must not be resumed
 		intention += " before an import"
 	}
-	if len(x.reviveTokens) > 0 { // an unfinished plan that was made without the flag cannot add these tokens
+	if len(x.reviveTokens) > 0 { // an unfinished plan that was created without the flag cannot add these tokens
 		intention += " --revive-token"
 	}
 	p, err := op.PlanChanges(ctx, intention, x.plan.Reason, x.plan.Expires, d.changes)
@@ -161,6 +168,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	} else if err != nil {
 		return err
 	}
+
 	resumed := p.Approved
 	if !resumed { // an interrupted plan may itself have removed a token, to add it under a new name
 		if err := x.checkRevivals(d); err != nil {
@@ -173,7 +181,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	if slices.ContainsFunc(d.changes, createsKey) {
 		a.Infof("warning: the new keys may be in no backup file yet: run nodectl cluster backup --out FILE")
 	}
-	if resumed { // the cluster may have changed since that plan was made
+	if resumed { // the cluster may have changed since the plan was created
 		if d, err = x.compare(ctx, s); err != nil {
 			return err
 		} else if len(d.changes) > 0 {
@@ -181,6 +189,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 				errors.New("the plan is done, but other changes since its start make the cluster differ from the file"))
 		}
 	}
+
 	result.Plan = new(plancmd.NewReview(p))
 	if err := a.PrintResult(result, func(io.Writer) {}); err != nil || result.skippedCount() == 0 {
 		return err
@@ -188,9 +197,11 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	return result.reportDrift(a)
 }
 
+// skippedCount returns the number of keys and clients in the file that apply deliberately does not create.
 func (r applyResult) skippedCount() int { return len(r.ToImport) + len(r.ForeignTokens) }
 
-// reportDrift ends a command after which the cluster differs from the file.
+// reportDrift returns the error whose exit code means that the cluster differs from the file. If a rebuild or a key
+// import is pending, it first prints how to continue.
 func (r applyResult) reportDrift(a *cli.App) error {
 	if r.rebuilding {
 		a.Infof(hints.FinishRebuild)
@@ -201,6 +212,7 @@ func (r applyResult) reportDrift(a *cli.App) error {
 	return &cli.ExitError{Code: api.ExitDrift}
 }
 
+// summariseNames joins up to ten names for use in a message.
 func summariseNames(names []string) string {
 	if len(names) > 10 {
 		names = append(names[:10:10], "and more")
@@ -208,12 +220,14 @@ func summariseNames(names []string) string {
 	return strings.Join(names, ", ")
 }
 
+// printUnlisted prints a note about clients or keys that exist in the cluster but are not listed in the file.
 func printUnlisted(a *cli.App, what string, names []string) {
 	if len(names) > 0 {
 		a.Infof("note: the file lacks %s; such %s", summariseNames(names), what)
 	}
 }
 
+// printDiff prints the changes without applying them. It returns an error if the cluster differs from the file.
 func (r applyResult) printDiff(a *cli.App) error {
 	if len(r.Changes)+r.skippedCount() == 0 {
 		return a.ReportSuccess(r, "no changes: the cluster matches the file")
@@ -240,7 +254,8 @@ func (r applyResult) printDiff(a *cli.App) error {
 	return r.reportDrift(a)
 }
 
-// compare reads the cluster, and returns how it differs from the file.
+// compare reads the cluster's configuration and returns how it differs from the file. It fails if a read was stale,
+// unless there are changes and they are only going to be displayed.
 func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, error) {
 	ctx, staleReadErr := retry.TrackStaleReads(ctx)
 	cluster, complete, err := fetchCluster(ctx, s, "", len(x.file.Keys)+maxUnlistedKeys)
@@ -250,6 +265,7 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 	if err != nil {
 		return nil, err
 	}
+
 	d := &diff{file: x.file, cluster: cluster, prune: x.prune}
 	if d.status, err = s.ClusterStatus(ctx); err != nil {
 		return nil, err
@@ -259,15 +275,17 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 			return nil, err
 		}
 	}
+
 	if err = x.file.checkCaseConflicts(cluster); err == nil {
 		err = d.compute()
 	}
 	if err != nil {
-		if len(d.foreignTokens) > 0 { // a key may name only these
+		if len(d.foreignTokens) > 0 { // the error may be that a key is restricted to these skipped clients
 			s.App.Infof("warning: %s: %s", x.path, foreignTokensText(d.foreignTokens))
 		}
 		return nil, cli.WithHint("nothing was changed; see docs/tasks/apply.md", fmt.Errorf("%s: %w", x.path, err))
 	}
+
 	if describe.IsRebuilding(d.policy) || x.skipNewKeys {
 		d.skipNewKeys(func(api.KeyCreateRequest) bool { return true })
 	} else if !x.createKeys && slices.ContainsFunc(d.changes, createsKey) {
@@ -277,16 +295,18 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 			d.skipKeysAwaitingImport()
 		}
 	}
-	if len(d.changes) > 0 && (x.onlyDiff || x.plan.DryRun) { // fetch has said if they may be outdated
+	if len(d.changes) > 0 && (x.onlyDiff || x.plan.DryRun) { // fetchCluster has already warned about stale state
 		return d, nil
 	}
 	return d, staleReadErr()
 }
 
-// maxUnlistedKeys is how many keys apply reads beyond those of the file, before it asks for single ones.
+// maxUnlistedKeys is the number of keys that apply lists in addition to the number in the file. If the cluster has
+// more, apply looks up the relevant keys individually.
 const maxUnlistedKeys = 500
 
-// fetchAffectedKeys completes the beginning of a long list of keys with those that the file can affect.
+// fetchAffectedKeys adds the keys that the file can affect to cluster.Keys, which must hold a non-empty initial part
+// of the cluster's sorted key list.
 func (x *applyCommand) fetchAffectedKeys(ctx context.Context, s *cli.Session, cluster *Cluster) error {
 	last := cluster.Keys[len(cluster.Keys)-1].Name
 	for _, want := range x.file.Keys {
@@ -299,6 +319,8 @@ func (x *applyCommand) fetchAffectedKeys(ctx context.Context, s *cli.Session, cl
 			return err
 		}
 	}
+
+	// One matching key is enough to prevent the warning that a rule or limit matches nothing.
 	for keys := range x.file.unmatchedPatterns(cluster) {
 		first, err := s.KeyList(ctx, api.KeyListQuery{Prefix: strings.TrimSuffix(keys, "*"), Limit: 1})
 		if err != nil {
@@ -306,6 +328,8 @@ func (x *applyCommand) fetchAffectedKeys(ctx context.Context, s *cli.Session, cl
 		}
 		cluster.Keys = append(cluster.Keys, first.Keys...)
 	}
+
+	// Removing a client can make the keys that are restricted to it unusable.
 	for _, removed := range x.file.clientsToRemove(cluster.Clients, x.prune) {
 		for key, err := range s.Keys(ctx, api.KeyListQuery{After: last, Client: removed.Fingerprint}) {
 			if err != nil {

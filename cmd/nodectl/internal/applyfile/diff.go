@@ -17,32 +17,37 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// diff finds the changes that make a cluster match a file. It checks only entries that differ, so an export is
-// always accepted.
+// diff computes the changes that make a cluster match a file. It validates only the entries that differ, so an export
+// of the cluster's current state is always accepted.
 type diff struct {
 	file    *File
 	cluster *Cluster
 	status  api.Status
-	caller  string // a fingerprint
+	caller  string // the fingerprint of the caller's key, if the session has one
 	prune   bool
 
+	// These fields hold the results.
 	changes                       []operator.Change
-	unlistedClients, unlistedKeys []string
-	toImport                      []string // the keys that the cluster lacks, and that are not created
-	mayBlockImport                bool     // keys are created in a cluster with an imported DKEK that has generated none
-	foreignTokens                 []string // the clients that are left out, because their tokens cannot work here
-	maybeForeignTokens            []string // those that are added, although their tokens may not work
+	unlistedClients, unlistedKeys []string // names that stay in the cluster although the file omits them
+	toImport                      []string // new keys that are skipped so that they can still be imported
+	mayBlockImport                bool     // creates keys, although the DKEK is imported and no key was generated
+	foreignTokens                 []string // clients that are skipped because their tokens cannot work here
+	maybeForeignTokens            []string // clients that are added although their tokens may not work here
 
-	policy     api.Policy            // afterwards
-	clients    map[string]api.Client // afterwards, by name
-	roles      map[string]api.Who    // afterwards, by fingerprint; members count as operators
-	keyless    map[string]api.Client // the tokens and logins afterwards, by fingerprint
-	oldClients map[string]api.Client // by name and by fingerprint
-	oldKeys    map[string]api.Key
-	oldRules   map[string]api.KeyRule
-	newRules   map[string]api.KeyRule // those that change
+	// These fields describe the cluster as it will be after the changes.
+	policy  api.Policy
+	clients map[string]api.Client // indexed by name
+	roles   map[string]api.Who    // indexed by fingerprint; members count as operators
+	keyless map[string]api.Client // token and login clients, indexed by fingerprint
+
+	oldClients map[string]api.Client  // the current clients, indexed both by name and by fingerprint
+	oldKeys    map[string]api.Key     // the current keys; compareKeys removes those that the file lists
+	oldRules   map[string]api.KeyRule // the current rules, indexed by key name
+	newRules   map[string]api.KeyRule // the new values of the rules that change
 }
 
+// compute fills in d.changes, or returns an error for the first entry that cannot be applied. The order of its steps
+// matters: rules are validated against the new clients, and keys against the new policy, clients and rules.
 func (d *diff) compute() error {
 	d.oldKeys = indexBy(d.cluster.Keys, func(k api.Key) string { return k.Name })
 	d.oldRules = indexBy(d.cluster.Rules, func(r api.KeyRule) string { return r.Key })
@@ -62,7 +67,7 @@ func indexBy[T any](list []T, name func(T) string) map[string]T {
 	return byName
 }
 
-// valueOr returns the file's value, or else the present one.
+// valueOr returns *value, or fallback if value is nil, as it is for a field that the file omits.
 func valueOr[T any](value *T, fallback T) T { return *cmp.Or(value, &fallback) }
 
 func (d *diff) comparePolicy() error {
@@ -84,6 +89,7 @@ func (d *diff) comparePolicy() error {
 	if describe.IsRebuilding(old) {
 		d.policy.Rebuilding = new(true)
 	}
+
 	switch approvals := valueOr(want.Approvals, d.cluster.Approvals); {
 	case approvals > len(operators):
 		return want.Field("approvals").Errorf("want at most %d, the number of operators", len(operators))
@@ -95,6 +101,7 @@ func (d *diff) comparePolicy() error {
 	return d.checkCopies(want.Place, old.Copies, d.policy.Copies)
 }
 
+// checkCopies returns an error if a number of copies is increased beyond the number of members.
 func (d *diff) checkCopies(at Place, before, after int) error {
 	if after > before && after > len(d.status.Members) {
 		return at.Field("copies").Errorf("want at most %d, the number of members", len(d.status.Members))
@@ -102,6 +109,8 @@ func (d *diff) checkCopies(at Place, before, after int) error {
 	return nil
 }
 
+// compareRules adds the changes to approval rules. It also checks that the changes to clients do not make an
+// unchanged rule impossible to satisfy.
 func (d *diff) compareRules() error {
 	d.newRules = map[string]api.KeyRule{}
 	for _, want := range d.file.Rules {
@@ -109,6 +118,7 @@ func (d *diff) compareRules() error {
 			return err
 		}
 	}
+
 	for _, old := range d.cluster.Rules {
 		_, changed := d.newRules[old.Key]
 		if !changed && d.isSatisfiable(old, d.wasApprover) && !d.isSatisfiable(old, d.isApprover) {
@@ -119,6 +129,7 @@ func (d *diff) compareRules() error {
 	return nil
 }
 
+// compareRule adds and validates a change if want differs from the key's current rule.
 func (d *diff) compareRule(want Rule) error {
 	old, next := d.oldRules[want.Key], api.KeyRule{Approvals: want.Approvals, ExcludesAsker: want.ExcludesAsker}
 	sameApprover := func(a Approver) bool {
@@ -133,6 +144,7 @@ func (d *diff) compareRule(want Rule) error {
 		len(slices.DeleteFunc(slices.Clone(want.Approvers), sameApprover)) == 0 {
 		return nil
 	}
+
 	for _, a := range want.Approvers {
 		key, isClient := d.resolveApprover(a.Name)
 		if key.Name == "" {
@@ -151,12 +163,14 @@ func (d *diff) compareRule(want Rule) error {
 		return want.Field("approvals").Errorf("no operator could get the approval of %s, not even to change the rule",
 			describe.RuleFromWire(next))
 	}
+
 	d.newRules[want.Key] = next
 	d.changes = append(d.changes, &operator.RuleChange{Key: want.Key, Before: old, After: next})
 	return d.checkApprovable(want.Place, old)
 }
 
-// resolveApprover returns who has a name afterwards. A name that an operator and a client share is the operator's.
+// resolveApprover returns the operator or approver client that has the given name after the changes, or the zero
+// value if there is none. An operator takes precedence over a client with the same name.
 func (d *diff) resolveApprover(name string) (_ api.OperatorKey, isClient bool) {
 	if i := slices.IndexFunc(d.cluster.Operators, func(o api.OperatorKey) bool { return o.Name == name }); i >= 0 {
 		return d.cluster.Operators[i], false
@@ -166,26 +180,32 @@ func (d *diff) resolveApprover(name string) (_ api.OperatorKey, isClient bool) {
 	return api.OperatorKey{}, false
 }
 
+// isApprover reports whether a fingerprint has the role of an operator or an unexpired approver after the changes.
 func (d *diff) isApprover(fingerprint string) bool {
 	ended := d.clients[d.oldClients[fingerprint].Name].Ended
 	return d.roles[fingerprint] == api.Operator || d.roles[fingerprint] == api.Approver && !ended
 }
 
+// wasApprover is like isApprover, but for the state before the changes.
 func (d *diff) wasApprover(fingerprint string) bool {
 	old := d.oldClients[fingerprint]
 	return d.roles[fingerprint] == api.Operator || old.Role == api.Approver && !old.Ended
 }
 
-// isSatisfiable reports whether some operator can get the approvals of a rule from those approvers that count.
+// isSatisfiable reports whether at least one operator can obtain the approvals that a rule requires, counting only the
+// approvers for which canApprove returns true.
 func (d *diff) isSatisfiable(wire api.KeyRule, canApprove func(fingerprint string) bool) bool {
 	rule := describe.RuleFromWire(wire)
-	available := slices.DeleteFunc(rule.Named(), func(o fsm.Operator) bool { return !canApprove(o.Fingerprint().String()) })
+	available := slices.DeleteFunc(rule.Named(),
+		func(o fsm.Operator) bool { return !canApprove(o.Fingerprint().String()) })
+	// Spare uses only the operators of the set, so the other arguments of NewOperatorSet are placeholders.
 	return rule.Spare(available, trust.NewOperatorSet(dkek.ClusterID{}, 1, 1, d.cluster.Operators)) >= 0
 }
 
-// checkApprovable refuses a change for which the caller cannot get the approvals that a key's rule demands.
+// checkApprovable returns an error if the caller cannot obtain the approvals that rule requires for a change.
 func (d *diff) checkApprovable(at Place, rule api.KeyRule) error {
 	if d.isSatisfiable(rule, func(f string) bool {
+		// A removed approver whose key and name are not reused is removed last, and can approve until then.
 		removedLast := d.wasApprover(f) && d.roles[f] == "" && d.clients[d.oldClients[f].Name].Name == ""
 		return (d.isApprover(f) || removedLast) && !(rule.ExcludesAsker && f == d.caller)
 	}) {
@@ -195,6 +215,8 @@ func (d *diff) checkApprovable(at Place, rule api.KeyRule) error {
 		describe.RuleFromWire(rule))
 }
 
+// compareKeys adds the changes to keys. It also checks that the changes to clients do not make an unlisted key
+// unusable.
 func (d *diff) compareKeys() error {
 	for _, want := range d.file.Keys {
 		if err := d.compareKey(want); err != nil {
@@ -213,12 +235,14 @@ func (d *diff) compareKeys() error {
 	return nil
 }
 
-// makesUnusable reports whether the file leaves a key with named clients of which none exists.
+// makesUnusable reports whether the changes leave a key restricted to clients of which none can use it. old is the
+// current key, or the zero value for a new key, and clients holds the key's fingerprints after the changes.
 func (d *diff) makesUnusable(old api.Key, clients []string) bool {
 	if slices.Equal(clients, old.Clients) && len(old.AbsentClients) == len(clients) {
-		return false // it names none, or was locked before
+		return false // the key is unrestricted, or was already unusable
 	}
 	return len(clients) > 0 && !slices.ContainsFunc(clients, func(f string) bool {
+		// A fingerprint that the cluster recognises, but that is not a client's, may be a member's previous node key.
 		formerMemberKey := slices.Contains(old.Clients, f) && !slices.Contains(old.AbsentClients, f) &&
 			d.oldClients[f].Name == ""
 		isUser := d.roles[f] == api.User && d.keyless[f].Auth != api.AuthLogin
@@ -226,17 +250,22 @@ func (d *diff) makesUnusable(old api.Key, clients []string) bool {
 	})
 }
 
+// compareKey adds and validates a change if the key does not exist or its settings differ from want.
 func (d *diff) compareKey(want Key) error {
 	old, exists := d.oldKeys[want.Name]
 	before := api.KeyCreateRequest{
 		Name: want.Name, Type: want.Type, Usage: old.Usage, Labels: old.Labels, Copies: old.Copies,
 		Clients: old.Clients, Legacy: old.Legacy, RotateEverySeconds: old.RotateEverySeconds,
 	}
-	if old.Copies == d.cluster.Policy.Copies { // nodes do not say whether the key or the policy sets that number
+	// Nodes do not report whether the number of copies is the key's own setting or the policy's. If it equals the
+	// policy's, assume that the key follows the policy, and do not treat the same number in the file as a change
+	// unless the policy's number changes.
+	if old.Copies == d.cluster.Policy.Copies {
 		if before.Copies = 0; d.policy.Copies == old.Copies && valueOr(want.Copies, 0) == old.Copies {
 			want.Copies = nil
 		}
 	}
+
 	tokens, err := d.addedTokenNames(want, old.Clients)
 	if err != nil {
 		return err
@@ -249,6 +278,7 @@ func (d *diff) compareKey(want Key) error {
 		return want.Field("labels").Errorf("with those of Transit and PKCS #11 the key would have %d labels, "+
 			"and %d are possible", n, fsm.MaxLabels)
 	}
+
 	if !exists {
 		d.changes = append(d.changes, c)
 		return d.checkNewKey(want.Place, c.After)
@@ -263,18 +293,20 @@ func (d *diff) compareKey(want Key) error {
 	} else if d.status.CommandVersion < fsm.KeyPolicyChangeSince {
 		return want.Errorf("to change the clients or copies of a key, first run nodectl cluster upgrade")
 	}
+	// A change of clients or copies must be approvable under both the current rule and the new one.
 	return cmp.Or(d.checkCopies(want.Place, old.Copies, c.After.Copies),
 		d.checkApprovable(want.Place, c.Rule), d.checkApprovable(want.Place, d.newRules[want.Name]))
 }
 
-// appliedTo returns the settings of a key with those that the file gives.
+// appliedTo returns q, with each setting that the file specifies for k replaced by the file's value.
 func (k Key) appliedTo(q api.KeyCreateRequest) api.KeyCreateRequest {
 	q.Copies, q.Legacy = valueOr(k.Copies, q.Copies), valueOr(k.Legacy, q.Legacy)
 	q.RotateEverySeconds = valueOr(k.RotateEverySeconds, q.RotateEverySeconds)
 	if k.Usage != nil {
 		q.Usage = k.Usage
 	}
-	labels := maps.Collect(maps.All(q.Labels)) // those that the product keeps stay, unless the file names them
+	// The labels that the product itself maintains are retained, unless the file overrides them.
+	labels := maps.Collect(maps.All(q.Labels))
 	maps.DeleteFunc(labels, func(name, _ string) bool { return !slices.Contains(keylabel.All(), name) })
 	if maps.Copy(labels, k.Labels); k.Labels != nil && !maps.Equal(labels, q.Labels) {
 		q.Labels = labels
@@ -285,6 +317,7 @@ func (k Key) appliedTo(q api.KeyCreateRequest) api.KeyCreateRequest {
 	return q
 }
 
+// checkNewKey checks that the policy, the command version and the number of members allow a key to be created.
 func (d *diff) checkNewKey(at Place, q api.KeyCreateRequest) error {
 	switch keyType := hsm.KeyType(q.Type); {
 	case keyType.Legacy() && (!q.Legacy || !slices.Contains(d.policy.Legacy, q.Type)):
@@ -295,7 +328,8 @@ func (d *diff) checkNewKey(at Place, q api.KeyCreateRequest) error {
 	return d.checkCopies(at, 0, q.Copies)
 }
 
-// checkImmutableFields refuses what could only be reached by replacing a key.
+// checkImmutableFields returns an error if old is deleted, or if q differs from it in a setting that could only be
+// changed by replacing the key.
 func checkImmutableFields(at Place, old api.Key, q api.KeyCreateRequest) error {
 	const fixed = "the key has %v, and that cannot be changed: a new key needs a new name"
 	switch {

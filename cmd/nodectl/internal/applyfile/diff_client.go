@@ -15,7 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// clientsToRemove returns the clients that are pruned, or replaced by one with another key or role.
+// clientsToRemove returns the existing clients that the file lists with a different fingerprint or role, which must
+// be replaced. If prune is set, it also returns the clients that the file omits.
 func (f *File) clientsToRemove(clients []api.Client, prune bool) []api.Client {
 	wanted := indexBy(f.Clients, func(c Client) string { return c.Name })
 	return slices.DeleteFunc(slices.Clone(clients), func(c api.Client) bool {
@@ -24,6 +25,7 @@ func (f *File) clientsToRemove(clients []api.Client, prune bool) []api.Client {
 	})
 }
 
+// permissionsOf returns a client's permissions without the usage counters, so that they can be compared with a file's.
 func permissionsOf(c api.Client) *operator.Rights {
 	r := &operator.Rights{Prefixes: c.Prefixes, Verbs: c.Verbs, EndsAt: c.EndsAt}
 	for _, l := range c.Limits {
@@ -33,6 +35,7 @@ func permissionsOf(c api.Client) *operator.Rights {
 	return r
 }
 
+// compareClients adds the changes that remove, add and update clients, and builds d's indexes of clients and roles.
 func (d *diff) compareClients() error {
 	d.clients, d.roles = indexBy(d.cluster.Clients, func(c api.Client) string { return c.Name }), map[string]api.Who{}
 	d.oldClients = indexBy(d.cluster.Clients, func(c api.Client) string { return c.Fingerprint })
@@ -40,15 +43,18 @@ func (d *diff) compareClients() error {
 	maps.Copy(d.oldClients, indexBy(d.cluster.Clients, fileFingerprint))
 	d.file = d.withExistingLoginFingerprints()
 	d.findForeignTokens()
+
 	for _, c := range d.file.clientsToRemove(d.cluster.Clients, d.prune) {
 		if slices.Contains(d.foreignTokens, c.Name) { // a client that works is not replaced with one that cannot
 			continue
 		}
 		delete(d.clients, c.Name)
 		d.changes = append(d.changes, &operator.ClientChange{
-			Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Auth: c.Auth, Login: c.Login, Before: permissionsOf(c),
+			Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Auth: c.Auth, Login: c.Login,
+			Before: permissionsOf(c),
 		})
 	}
+
 	for _, c := range d.clients {
 		d.roles[c.Fingerprint], d.roles[fileFingerprint(c)] = c.Role, c.Role
 	}
@@ -58,6 +64,7 @@ func (d *diff) compareClients() error {
 	for _, m := range d.status.Members {
 		d.roles[m.Fingerprint] = api.Operator
 	}
+
 	unlisted := maps.Clone(d.clients)
 	for _, want := range d.file.Clients {
 		delete(unlisted, want.Name)
@@ -68,6 +75,7 @@ func (d *diff) compareClients() error {
 			return err
 		}
 	}
+
 	d.keyless = map[string]api.Client{}
 	for _, c := range d.clients {
 		if c.Auth != api.AuthKey {
@@ -78,6 +86,8 @@ func (d *diff) compareClients() error {
 	return nil
 }
 
+// compareClient adds a change if the client is new or differs from want, and updates d.clients and d.roles. An
+// existing client retains the limits that the file does not mention.
 func (d *diff) compareClient(want Client) error {
 	c := &operator.ClientChange{Name: want.Name, Fingerprint: want.Fingerprint, Role: want.Role}
 	c.Auth, c.Login = want.Auth, want.Login
@@ -95,13 +105,15 @@ func (d *diff) compareClient(want Client) error {
 			Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Public: c.Public, Auth: c.Auth,
 		}
 	}
+
 	if err := d.checkAuthAndSetExpiry(want, c); err != nil {
 		return err
 	}
 	if old := d.clients[want.Name]; old.Ended && !reflect.DeepEqual(old.EndsAt, c.After.EndsAt) {
-		old.Ended = false // a new end is in the future
+		old.Ended = false // checkAuthAndSetExpiry rejects a new expiry that is in the past
 		d.clients[want.Name] = old
 	}
+
 	for _, l := range want.Limits {
 		if err := setLimit(c.After, l); err != nil {
 			return err
@@ -116,14 +128,17 @@ func (d *diff) compareClient(want Client) error {
 	return nil
 }
 
-// byFingerprintSince is the command version that nodes read since they add a key's client by its fingerprint.
+// byFingerprintSince identifies the nodes that can add a client from its key's fingerprint alone, without the public
+// key: they are the nodes that can read this command version.
 const byFingerprintSince = 12
 
+// checkNewClient returns an error if the client cannot be added.
 func (d *diff) checkNewClient(want Client) error {
 	at, sameKey := want.Field("public"), d.oldClients[want.Fingerprint]
 	if want.Auth != api.AuthKey {
 		at = want.Place
 	}
+	// An approver's key must meet the same requirements as an operator's, so it is validated as a set of one.
 	singletonSet := fsm.OperatorSet{Approvals: 1, Operators: []fsm.Operator{{Name: want.Name, Public: want.Public}}}
 	isOlder := func(m api.Member) bool { return max(m.ReadsTo, d.status.CommandVersion) < byFingerprintSince }
 	switch role := d.roles[want.Fingerprint]; {
@@ -142,6 +157,8 @@ func (d *diff) checkNewClient(want Client) error {
 	case len(d.clients) >= fsm.MaxClients:
 		return want.Errorf("a cluster has at most %d clients", fsm.MaxClients)
 	}
+
+	// Replacing or renaming a user must not silently drop its limits.
 	for _, old := range slices.Concat(sameKey.Limits, d.oldClients[want.Name].Limits) {
 		repeated := slices.ContainsFunc(want.Limits, func(l Limit) bool { return l.Keys == old.Keys })
 		if want.Role == api.User && !repeated {
@@ -152,6 +169,7 @@ func (d *diff) checkNewClient(want Client) error {
 	return nil
 }
 
+// setLimit adds or replaces the limit on l.Keys in r. If l has neither a count nor hours, it removes the limit.
 func setLimit(r *operator.Rights, l Limit) error {
 	var old api.Limit
 	if i := slices.IndexFunc(r.Limits, func(old api.Limit) bool { return old.Keys == l.Keys }); i >= 0 {
@@ -170,13 +188,15 @@ func setLimit(r *operator.Rights, l Limit) error {
 	return nil
 }
 
-// isIANAZone reports whether a name is in the IANA database. The further names of some machines begin in lower case.
+// isIANAZone reports whether name is in the IANA time zone database. It rejects the additional names that only some
+// machines can load, such as "localtime", which begin with a lower-case letter.
 func isIANAZone(name string) bool {
 	_, err := time.LoadLocation(name)
 	return err == nil && name == path.Clean(name) && name != "Local" && name[0] < 'a'
 }
 
-// checkAuthAndSetExpiry checks a client's kind, and sets the end of its change.
+// checkAuthAndSetExpiry checks that an existing fingerprint keeps its authentication method, and sets c.After.EndsAt.
+// The file must specify the expiry of a new token, and of a client that replaces one with an expiry.
 func (d *diff) checkAuthAndSetExpiry(want Client, c *operator.ClientChange) error {
 	at, same := want.Field("ends"), d.oldClients[want.Fingerprint]
 	oldExpiry, isNew := cmp.Or(same.EndsAt, d.oldClients[want.Name].EndsAt), c.Before == nil
@@ -186,7 +206,8 @@ func (d *diff) checkAuthAndSetExpiry(want Client, c *operator.ClientChange) erro
 	case want.Ends == nil && isNew && want.Auth == api.AuthToken:
 		return at.Errorf("a new token needs its end: a day, a time or never")
 	case want.Ends == nil && isNew && oldExpiry != nil:
-		return at.Errorf("it replaces a client that ends at %s: give an end, or never", describe.ClientExpiry(oldExpiry))
+		return at.Errorf("it replaces a client that ends at %s: give an end, or never",
+			describe.ClientExpiry(oldExpiry))
 	case want.Ends == nil, !isNew && oldExpiry != nil && oldExpiry.Equal(*want.Ends):
 		c.After.EndsAt = oldExpiry
 	case want.Ends.After(time.Now()):
@@ -197,7 +218,8 @@ func (d *diff) checkAuthAndSetExpiry(want Client, c *operator.ClientChange) erro
 	return nil
 }
 
-// addedTokenNames returns the names of the tokens that a key does not name yet, and refuses such logins.
+// addedTokenNames returns the names of the token clients that want adds to a key's client list, whose current
+// fingerprints are in before. It returns an error if want adds a login client.
 func (d *diff) addedTokenNames(want Key, before []string) (names []string, _ error) {
 	for _, f := range want.Clients {
 		switch c := d.keyless[f]; {
@@ -216,7 +238,7 @@ func tokenClusters(status api.Status) []string {
 	return append([]string{status.Cluster.ID}, status.RebuiltFrom...)
 }
 
-// findForeignTokens notes the new tokens that were, or may have been, made for another cluster.
+// findForeignTokens records the new clients whose tokens were, or may have been, created for another cluster.
 func (d *diff) findForeignTokens() {
 	ids := tokenClusters(d.status)
 	for _, c := range d.file.Clients {

@@ -7,8 +7,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// fileFingerprint returns a client's fingerprint in a file. For a login that is the hash of its present terms, while
-// the cluster keeps that of its first ones.
+// A login is a client that authenticates with a JWT. Its binding specifies which JWTs are accepted.
+
+// fileFingerprint returns the fingerprint that a client has in a file. For a login, this is the hash of its current
+// binding, whereas the cluster continues to identify the login by the hash of its original binding.
 func fileFingerprint(c api.Client) string {
 	if c.Login == nil {
 		return c.Fingerprint
@@ -16,8 +18,9 @@ func fileFingerprint(c api.Client) string {
 	return (*fsm.LoginBinding)(c.Login).Fingerprint().String()
 }
 
-// withExistingLoginFingerprints returns the file with the cluster's fingerprint for each login that stays, or is changed in place.
-// A login whose terms pass to or from another client is removed and added instead.
+// withExistingLoginFingerprints returns a copy of d.file that has the cluster's fingerprint for each login that is
+// unchanged or can be updated in place. A login whose binding is transferred to or from another client keeps the
+// file's fingerprint, so that it is removed and added instead.
 func (d *diff) withExistingLoginFingerprints() *File {
 	f := *d.file
 	f.Clients = slices.Clone(f.Clients)

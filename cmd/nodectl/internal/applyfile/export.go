@@ -19,13 +19,13 @@ import (
 //go:embed schema.json
 var schema []byte
 
-// maxExportKeys is more keys than fit into a file. Export stops reading there.
+// maxExportKeys is an upper bound on the number of keys that fit in a file. An export stops reading at this number.
 const maxExportKeys = MaxBytes / 100
 
 var errTooLong = cli.WithHint("export the keys in parts, with --prefix",
 	fmt.Errorf("the file would be longer than the %d MiB that nodectl apply reads", MaxBytes>>20))
 
-// ExportCommand returns nodectl export.
+// ExportCommand returns the command "nodectl export".
 func ExportCommand(a *cli.App) *cobra.Command {
 	var out, prefix string
 	var printSchema bool
@@ -79,24 +79,27 @@ are left out. docs/tasks/apply.md describes the fields.`,
 	return c
 }
 
-// Cluster is what nodes report of the things that a file describes. Keys includes deleted ones.
+// Cluster is the part of a cluster's current state that a file describes, as reported by the nodes.
 type Cluster struct {
 	Approvals int
 	Operators []api.OperatorKey
 	Policy    api.Policy
 	Clients   []api.Client
-	Keys      []api.Key
+	Keys      []api.Key // includes deleted keys
 	Rules     []api.KeyRule
-	IDs       []string // for an export: see tokenClusters
+	IDs       []string // the result of tokenClusters; set only for an export
 }
 
-// fetchCluster reads a cluster, with the rules and the first keys under a prefix. It takes several requests, so it may see
-// only a part of the changes that are made meanwhile.
-func fetchCluster(ctx context.Context, s *cli.Session, prefix string, maxKeys int) (_ *Cluster, complete bool, _ error) {
+// fetchCluster reads the cluster's operators, policy and clients, and the keys and rules whose names begin with prefix.
+// It reads at most maxKeys keys, not counting deleted ones, and complete reports whether that covered all of them.
+// It sends several requests, so the result is not an atomic snapshot.
+func fetchCluster(ctx context.Context, s *cli.Session, prefix string,
+	maxKeys int) (_ *Cluster, complete bool, _ error) {
 	var clients api.Clients
-	if err := s.Call(ctx, api.ClientList, nil, &clients); err != nil { // warns if the node's state may be old
+	if err := s.Call(ctx, api.ClientList, nil, &clients); err != nil { // Call warns if the node's state may be stale
 		return nil, false, err
 	}
+
 	defer s.App.StartProgress("reading the keys and rules")()
 	operators, err := s.OperatorList(ctx)
 	if err != nil {
@@ -106,6 +109,7 @@ func fetchCluster(ctx context.Context, s *cli.Session, prefix string, maxKeys in
 	if c.Policy, err = s.PolicyShow(ctx); err != nil {
 		return nil, false, err
 	}
+
 	for key, err := range s.Keys(ctx, api.KeyListQuery{Prefix: prefix, Limit: 1000}) {
 		if err != nil {
 			return nil, false, err

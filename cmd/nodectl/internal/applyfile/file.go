@@ -1,8 +1,11 @@
-// Package applyfile reads and writes the file of nodectl export and nodectl apply: a cluster's policy,
-// clients, keys and rules, in YAML or JSON.
+// Package applyfile implements nodectl export and nodectl apply, and the YAML or JSON file in which they describe a
+// cluster's policy, clients, keys and approval rules.
 //
-// Guaranteed: a file that is cut off is refused, unless nothing of its content is missing. Values have the
-// form in which nodes report them, so they can be compared. Not guaranteed: that a cluster accepts them.
+// Start with [File], the desired state, which [Parse] reads. [Cluster] is the current state, which [Cluster.Export]
+// writes. [ApplyCommand] compares the two and applies the differences as a single plan.
+//
+// Parse rejects a truncated file, unless none of its content was lost. It normalises values to the form in which nodes
+// report them, so that they can be compared directly. It does not guarantee that a cluster will accept them.
 package applyfile
 
 import (
@@ -12,18 +15,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// File is what a cluster should have. Its lists are sorted by name. In all its types, a pointer, slice or
-// map is nil if the file leaves that field out. The cluster's value then stays as it is.
+// File is the desired configuration of a cluster. Its lists are sorted by name. In File and the types that it contains,
+// a pointer, slice or map is nil if the file omits the field. The cluster's value is then left unchanged.
 type File struct {
 	Policy  Policy
 	Clients []Client
 	Keys    []Key
 	Rules   []Rule
 
-	skipped []string // a warning for each key of an issuer that is left out
+	skipped []string // a warning for each JWT issuer key that was skipped
 }
 
-// Policy has the settings of nodectl operator policy.
+// Policy holds the cluster-wide settings, which nodectl operator policy also sets.
 type Policy struct {
 	Place
 	Approvals, Copies, Threshold        *int
@@ -32,7 +35,8 @@ type Policy struct {
 	DualControl, RequireAudit           *bool
 }
 
-// Client is a user, auditor or approver. A role that the file defines is replaced by its rights.
+// Client is a user, auditor, approver or fetcher. A client whose role is defined in the file becomes a user with that
+// role's permissions.
 type Client struct {
 	Place
 	Name        string
@@ -44,41 +48,41 @@ type Client struct {
 	Limits      []Limit    // sorted by Keys
 	Auth        api.ClientAuth
 	Login       *api.LoginBinding
-	Ends        *time.Time // the zero time is never
-	Clusters    []string   `json:",omitempty"` // a token was made for one of those with these IDs
+	Ends        *time.Time // the expiry; the zero time means never
+	Clusters    []string   `json:",omitempty"` // cluster IDs; the token was created for one of them
 }
 
-// Limit is a limit of a client. Without a count and hours, it is to be removed.
+// Limit restricts how often or when a client may use some keys. With neither a count nor hours, it removes the limit.
 type Limit struct {
 	Place
 	api.Limit
 }
 
-// Key is a key without its versions.
+// Key holds the settings of a key, without its versions.
 type Key struct {
 	Place
 	Name, Type         string
 	Usage              []api.Verb // in the order of api.Verbs
 	Legacy             *bool
 	Labels             map[string]string
-	Copies             *int     // 0 is the cluster's policy
-	Clients            []string // sorted fingerprints; empty is any client
-	RotateEverySeconds *int64   // 0 is no schedule
+	Copies             *int     // 0 means that the cluster's policy applies
+	Clients            []string // sorted fingerprints; an empty list allows any client
+	RotateEverySeconds *int64   // 0 disables scheduled rotation
 }
 
-// Rule is the approval rule of a key. With 0 approvals, it is to be removed.
+// Rule is the approval rule of a key. If Approvals is 0, the key's rule is removed.
 type Rule struct {
 	Place
 	Key           string
 	Approvals     int
 	Approvers     []Approver // sorted by name
-	ExcludesAsker bool
+	ExcludesAsker bool       // the requester's own approval does not count
 }
 
 // Approver is an operator, or a client with the role approver.
 type Approver struct {
 	Name        string
-	Fingerprint string // empty if the rule gives only the name
+	Fingerprint string // empty if the rule specifies only the name
 }
 
 // Place is the position of an entry or a field in a file.
@@ -88,7 +92,7 @@ type Place struct {
 	fields map[string]int // the line of each field
 }
 
-// Field returns the place of a field of this entry. A field that is left out has the entry's line.
+// Field returns the position of one of the entry's fields. For an omitted field, it uses the entry's line.
 func (p Place) Field(name string) Place {
 	field := Place{Line: p.Line, Path: name}
 	if line, ok := p.fields[name]; ok {

@@ -20,13 +20,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Words that stand in place of a value.
+// These keywords can be written in place of a value.
 const (
 	none      = "none"
 	anyClient = "any"
 )
 
-// Load reads a file, or stdin for "-". The paths of public keys in it are relative to its folder.
+// Load reads and parses the file at path, or stdin if path is "-". Relative paths of public keys are resolved against
+// the file's directory.
 func Load(ctx context.Context, a *cli.App, path string) (*File, error) {
 	content, err := a.ReadInput(ctx, path, MaxBytes, "divide it into several files, and apply each")
 	if err != nil {
@@ -45,16 +46,16 @@ func Load(ctx context.Context, a *cli.App, path string) (*File, error) {
 	return f, nil
 }
 
-// reader has what the entries of a file refer to.
+// reader holds the state of Parse, mainly the roles and clients that later entries can refer to.
 type reader struct {
 	readFile     func(path string) ([]byte, error)
 	roles        map[string]Client
-	fingerprints map[string]string // of the clients, by name
-	names        map[string]string // of the clients, by fingerprint
-	skipped      []string          // for File
+	fingerprints map[string]string // maps a client's name to its fingerprint
+	names        map[string]string // maps a client's fingerprint to its name
+	skipped      []string          // becomes File.skipped
 }
 
-// Parse reads the content of a file. It calls readFile for each public key that is given by its path.
+// Parse parses and validates the content of a file. It calls readFile for each public key that is specified by path.
 func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, error) {
 	tree, err := parseTree(content)
 	if err != nil {
@@ -62,6 +63,7 @@ func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, e
 	}
 	root := value{Place: Place{Line: tree.Line}, node: tree, err: &err}
 	checkNotTruncated(root)
+
 	var f File
 	r := reader{readFile, map[string]Client{}, map[string]string{}, map[string]string{}, nil}
 	var clients, keys value // read last: clients refer to roles, and keys to clients
@@ -87,13 +89,14 @@ func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, e
 	return &f, nil
 }
 
-// checkNotTruncated refuses a file that may be cut off. The beginning of a YAML file is often valid too, and could have a
-// shorter prefix or lack a limit. So a file ends with its version, or with the closing brace of JSON. That field
-// also stays last if a program sorts the fields.
+// checkNotTruncated records an error if the file may be truncated. A truncated YAML file is often still valid, but
+// could grant more access through a shortened key prefix or a missing limit. A file must therefore end with a closing
+// brace, as JSON does, or with the field "version", which remains last even if a program sorts the fields.
 func checkNotTruncated(root value) {
 	if !root.requireKind(yaml.MappingNode, "sections such as clients and keys") || root.node.Style&yaml.FlowStyle != 0 {
 		return
 	}
+	// Report the error at the line of the file's last value.
 	for n := root.node; len(n.Content) > 0; root.Line = max(root.Line, n.Line) {
 		n = n.Content[len(n.Content)-1]
 	}
@@ -131,6 +134,7 @@ func (r *reader) readKey(v value) (k Key) {
 		"clients":      func(v value) { k.Clients = r.readKeyClients(v) },
 		"rotate-every": func(v value) { k.RotateEverySeconds = new(readSchedule(v)) },
 	}, "type")
+
 	keyType, err := hsm.ParseKeyType(k.Type)
 	v.at("type").check(err)
 	usable := fsm.SupportedVerbs(keyType)
@@ -141,6 +145,7 @@ func (r *reader) readKey(v value) (k Key) {
 	return k
 }
 
+// readSchedule returns a key's rotation interval in seconds, or 0 for "none".
 func readSchedule(v value) int64 {
 	if v.is(none) {
 		return 0
@@ -148,6 +153,7 @@ func readSchedule(v value) int64 {
 	return v.seconds(fsm.MinRotationInterval, fsm.MaxRotationInterval)
 }
 
+// readVerbs reads a list of verbs, or "all", and returns the verbs in the order of [api.Verbs].
 func readVerbs(v value) []api.Verb {
 	if v.is("all") {
 		return api.Verbs()
@@ -169,7 +175,8 @@ func readLabels(v value) map[string]string {
 	return labels
 }
 
-// readKeyClients looks names up only in the file, because a node could give a wrong fingerprint for a name.
+// readKeyClients returns the fingerprints of the clients that a key is restricted to. It resolves names only within
+// the file, because a node could return the wrong fingerprint for a name.
 func (r *reader) readKeyClients(v value) []string {
 	if v.is(anyClient) {
 		return []string{}
@@ -208,6 +215,7 @@ func readRule(v value) (rule Rule) {
 	return rule
 }
 
+// readApprovers reads a list whose items have the form NAME or NAME=FINGERPRINT.
 func readApprovers(v value) (approvers []Approver) {
 	fingerprints := map[string]string{}
 	names := v.list(1, fsm.MaxOperators, func(v value) string {

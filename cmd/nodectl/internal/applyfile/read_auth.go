@@ -17,7 +17,7 @@ import (
 
 func readAuth(v value) api.ClientAuth {
 	v.require(v.is("key") || v.is("token") || v.is("login"), "want key, token or login")
-	return api.ClientAuth(strings.TrimPrefix(v.text(), "key"))
+	return api.ClientAuth(strings.TrimPrefix(v.text(), "key")) // api.AuthKey is the empty string
 }
 
 func readClusterID(v value) string {
@@ -26,7 +26,7 @@ func readClusterID(v value) string {
 	return id.String()
 }
 
-// readExpiry returns the zero time for never.
+// readExpiry reads a date or an RFC 3339 time. It returns the zero time for "never".
 func readExpiry(v value) time.Time {
 	if v.is("never") {
 		return time.Time{}
@@ -40,7 +40,8 @@ func readExpiry(v value) time.Time {
 	return at.UTC().Truncate(time.Millisecond)
 }
 
-// readLogin reads a binding. fingerprint is the one that the file gives for the client, if any.
+// readLogin reads a login binding, which specifies the JWTs that a client may log in with. fingerprint is the client's
+// fingerprint as written in the file, or empty.
 func (r *reader) readLogin(v value, fingerprint string) *api.LoginBinding {
 	l := &fsm.LoginBinding{Claims: map[string]string{}}
 	var keys []byte
@@ -61,8 +62,10 @@ func (r *reader) readLogin(v value, fingerprint string) *api.LoginBinding {
 		},
 	}, "issuer", "audience")
 	v.require(len(l.Claims)+len(l.ClaimPatterns) > 0, "the field claims is missing or empty, and so is claim-patterns")
-	// An export has the keys as they are stored. A program may have added them in another order than Parse gives.
-	exported, _ := textfile.Blocks(bytes.Clone(keys)) // Parse reports the error
+
+	// An export lists the issuer's keys as they are stored, and a program may have stored them in a different order
+	// than issuerkeys.Parse returns. Use the keys as written if they yield the expected fingerprint.
+	exported, _ := textfile.Blocks(bytes.Clone(keys)) // issuerkeys.Parse reports the error
 	for _, block := range exported.Blocks {
 		l.Keys = append(l.Keys, block.Bytes)
 	}
@@ -74,7 +77,7 @@ func (r *reader) readLogin(v value, fingerprint string) *api.LoginBinding {
 	return (*api.LoginBinding)(l)
 }
 
-// loginWarnings returns the warnings about all logins of the file, including those that the cluster has already.
+// loginWarnings returns the warnings about the file's logins, including logins that already exist in the cluster.
 func (f *File) loginWarnings() (texts []string) {
 	for _, c := range f.Clients {
 		for _, warning := range describe.LoginWarnings(c.Login) {
@@ -84,6 +87,7 @@ func (f *File) loginWarnings() (texts []string) {
 	return texts
 }
 
+// parseIssuerKeys parses the public keys of a JWT issuer, and records a warning for each key that is skipped.
 func (r *reader) parseIssuerKeys(v value, content []byte) [][]byte {
 	keys, skipped, err := issuerkeys.Parse(content)
 	v.check(err)
@@ -101,7 +105,8 @@ func readPatterns(v value) map[string][]string {
 	return patterns
 }
 
-// resolveFingerprint checks that a client has one of a key, a token and a login, and sets its fingerprint.
+// resolveFingerprint checks that the client has exactly one authentication method: a key, a token or a login. If there
+// is a public key or a login binding, it derives c.Fingerprint from it. A fingerprint in the file must then match.
 func (c *Client) resolveFingerprint(v value) {
 	if c.Login != nil && v.fields["auth"] == 0 {
 		c.Auth = api.AuthLogin
@@ -109,6 +114,7 @@ func (c *Client) resolveFingerprint(v value) {
 	v.require((c.Auth == api.AuthLogin) == (c.Login != nil), "auth: login and the field login go together")
 	v.at("public").require(c.Public == nil || c.Auth == api.AuthKey, "a %s has no public key", c.Auth)
 	v.at("clusters").require(c.Clusters == nil || c.Auth == api.AuthToken, "only a token belongs to a cluster")
+
 	actual, what := c.Fingerprint, "public key"
 	if c.Public != nil {
 		actual = fsm.FingerprintOf(c.Public).String()
@@ -121,7 +127,8 @@ func (c *Client) resolveFingerprint(v value) {
 		caveat = ". If nodectl 0.4.0 has exported the file, export it again instead: that release omits claim patterns"
 	}
 	v.at("fingerprint").require(c.Fingerprint == actual,
-		"the %s has another fingerprint, %s: if you have changed the %s, delete this line%s", what, actual, what, caveat)
+		"the %s has another fingerprint, %s: if you have changed the %s, delete this line%s",
+		what, actual, what, caveat)
 	v.require(actual != "" || c.Auth != api.AuthToken, "a token needs the fingerprint from nodectl client new --token")
 	v.require(actual != "", "the field public or fingerprint is missing")
 }

@@ -17,16 +17,17 @@ import (
 // written for release 0.5.0 may define a role of that name. Such a definition takes precedence.
 var builtInRoles = []api.Who{api.User, api.Auditor, api.Approver}
 
-// permissionReaders returns the fields that a client and a role have in common.
+// permissionReaders returns the readers for the fields that clients and roles have in common. They write to c.
 func permissionReaders(c *Client) fieldReaders {
 	return fieldReaders{
 		"verbs":    func(v value) { c.Verbs = readVerbs(v) },
 		"prefixes": func(v value) { c.Prefixes = v.list(1, fsm.MaxClientPrefixes, readPrefix) },
-		// A file can remove all limits of a client, and set as many others.
+		// A file may remove the maximum number of limits from a client and add the same number of new ones.
 		"limits": func(v value) { c.Limits = readEntries(v, 2*fsm.MaxUseLimits, readLimit) },
 	}
 }
 
+// readRole reads a role, which is a named set of permissions, and adds it to r.roles.
 func (r *reader) readRole(v value) (role Client) {
 	v.checkFSMError(fsm.ValidateName(v.name))
 	v.require(!slices.Contains(builtInRoles, api.Who(v.name)), "this role is built in: choose another name")
@@ -35,6 +36,7 @@ func (r *reader) readRole(v value) (role Client) {
 	return role
 }
 
+// readClient reads a client and records its name and fingerprint in r. The roles must already have been read.
 func (r *reader) readClient(v value) Client {
 	v.checkFSMError(fsm.ValidateClientName(fsm.RoleUser, v.name))
 	c := Client{Name: v.name, Role: api.User}
@@ -77,7 +79,7 @@ func (r *reader) readClient(v value) Client {
 	return c
 }
 
-// inherit takes from a role what the client does not set itself.
+// inherit makes c a user, and copies from role the verbs, prefixes and limits that c does not set itself.
 func (c *Client) inherit(role Client) {
 	c.Role = api.User
 	if c.Verbs == nil {
@@ -86,15 +88,16 @@ func (c *Client) inherit(role Client) {
 	if c.Prefixes == nil {
 		c.Prefixes = slices.Clone(role.Prefixes)
 	}
+	// The sort is stable, so the client's own limit takes precedence over the role's limit on the same keys.
 	c.Limits = append(c.Limits, role.Limits...)
 	slices.SortStableFunc(c.Limits, func(a, b Limit) int { return strings.Compare(a.Keys, b.Keys) })
 	c.Limits = slices.CompactFunc(c.Limits, func(a, b Limit) bool { return a.Keys == b.Keys })
 }
 
-// inlineKey tells a key in PEM or in the format of ssh-keygen from the path of a file.
+// inlineKey distinguishes a key in PEM or OpenSSH format from a file path.
 var inlineKey = regexp.MustCompile(`-----BEGIN |\sAAAA`)
 
-// readKeyText returns a value that is a key, or else the content of the file that it names.
+// readKeyText returns the text of v if it is an inline key, and otherwise the content of the file that v names.
 func (r *reader) readKeyText(v value) []byte {
 	content := []byte(v.nonEmpty())
 	var err error
@@ -111,7 +114,7 @@ func (r *reader) readPublicKey(v value) []byte {
 	return public
 }
 
-// readPrefix takes db/* too, as a limit spells it.
+// readPrefix reads a key name prefix such as "db/". It also accepts "db/*", the form that limits use.
 func readPrefix(v value) string {
 	prefix := strings.TrimSuffix(v.text(), "*")
 	v.require(v.text() == "" || fsm.ValidateKeyName(prefix) == nil,
@@ -145,10 +148,10 @@ func readRate(v value) (count, seconds int64) {
 	return count, seconds
 }
 
-// readHours returns hours in the form in which a node reports them.
+// readHours parses the time window of a limit, if it has one, and normalises it to the form that nodes report.
 func readHours(limit value, span, days, zone string) *api.Hours {
 	h, err := clientcmd.ParseHours(span, days, zone)
-	if err != nil { // it begins with a flag, which has the name of the field
+	if err != nil { // the message begins with a command-line flag, which has the same name as the field
 		message := strings.ReplaceAll(err.Error(), "--", "")
 		field, _, _ := strings.Cut(message, " ")
 		limit.Line = limit.Field(field).Line
@@ -157,6 +160,7 @@ func readHours(limit value, span, days, zone string) *api.Hours {
 	if h == nil {
 		return nil
 	}
+
 	const clock, midnight = "15:04", "24:00"
 	from, fromErr := time.Parse(clock, h.From)
 	until, untilErr := time.Parse(clock, strings.Replace(h.Until, midnight, "00:00", 1))

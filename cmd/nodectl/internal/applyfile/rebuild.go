@@ -11,13 +11,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// A name is never used again, so a key that apply creates in a rebuild prevents the import of the real one. A cluster
-// that is rebuilt by hand does not know that. The signs are an imported DKEK, no generated keys, and a file that
-// export wrote.
+// A rebuild creates a new cluster with the DKEK (device key encryption key) of a lost one, and imports the keys from a
+// backup. Key names are never reused, so a key that apply creates during a rebuild blocks the import of the real key.
+// A cluster that is rebuilt manually has no record of the rebuild, so apply infers it from three signs: the DKEK was
+// imported, the cluster has generated no keys, and the file was written by nodectl export.
 
 // hasImportedDKEK reports whether the DKEK came from an escrow or from share files.
 func hasImportedDKEK(ctx context.Context, remote *client.Client, origin dkek.Origin) (imported bool, _ error) {
-	if origin != dkek.Single { // with a threshold of 1, only the audit log tells
+	if origin != dkek.Single { // with a threshold of 1, only the audit log records an import
 		return origin == dkek.Imported, nil
 	}
 	first, err := remote.AuditList(ctx, api.AuditQuery{Limit: api.MaxPage})
@@ -36,39 +37,41 @@ func createsKey(change operator.Change) bool {
 	return ok && c.Before == nil
 }
 
-// looksExported reports whether an entry has all the fields that export always writes.
+// looksExported reports whether the entry has all the optional fields that nodectl export always writes.
 func (k Key) looksExported() bool {
 	return k.Usage != nil && k.Clients != nil && k.RotateEverySeconds != nil && k.Labels != nil
 }
 
-// skipKeysAwaitingImport takes those new keys out of the changes that a cluster with an imported DKEK probably has yet to import.
+// skipKeysAwaitingImport skips the creation of the keys that probably still have to be imported, and sets
+// d.mayBlockImport. It is called only if the DKEK was imported.
 func (d *diff) skipKeysAwaitingImport() {
 	entries, generated := indexBy(d.file.Keys, func(k Key) string { return k.Name }), false
 	for _, key := range d.cluster.Keys {
 		if !slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Imported != "" }) {
 			if _, listed := entries[key.Name]; listed {
-				return // the file describes this cluster
+				return // the file lists a key that was generated here, so it describes this cluster
 			}
 			generated = true
 		}
 	}
-	// Entries that export wrote show that the keys have existed in another cluster. Without any, the cluster may just
-	// as well be new.
+
+	// An exported entry shows that its key existed in another cluster. Without one, this cluster may simply be new.
 	awaitsImport := slices.ContainsFunc(d.changes, func(change operator.Change) bool {
 		return createsKey(change) && entries[change.(*operator.KeyChange).After.Name].looksExported()
 	})
 	if awaitsImport {
 		rules := indexBy(d.file.Rules, func(r Rule) string { return r.Key })
 		d.skipNewKeys(func(key api.KeyCreateRequest) bool {
-			importRefuses := rules[key.Name].Approvals > 0 || key.Legacy // until the file is applied
-			// If an empty cluster got the other keys, the next run would conclude that the file describes it.
+			// A key with a rule or the legacy flag cannot be imported until the file has been applied.
+			importRefuses := rules[key.Name].Approvals > 0 || key.Legacy
+			// Create no key in an empty cluster, or the next run would conclude that the file describes this cluster.
 			return len(d.cluster.Keys) == 0 || entries[key.Name].looksExported() || (!generated && importRefuses)
 		})
 	}
 	d.mayBlockImport = !generated && slices.ContainsFunc(d.changes, createsKey)
 }
 
-// skipNewKeys moves the new keys that satisfy a condition from the changes to toImport.
+// skipNewKeys removes from d.changes the key creations for which skip returns true, and lists the keys in d.toImport.
 func (d *diff) skipNewKeys(skip func(api.KeyCreateRequest) bool) {
 	d.changes = slices.DeleteFunc(d.changes, func(change operator.Change) bool {
 		if !createsKey(change) || !skip(change.(*operator.KeyChange).After) {

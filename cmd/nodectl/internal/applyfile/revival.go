@@ -12,8 +12,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// removedFingerprints returns the set of the keys, tokens and logins that were removed at some time. It also searches
-// the audit records, because nodes of release 0.5.0 have no list, and the list may begin later than a node's records.
+// An outdated file can revive a client: it adds a credential that was removed, possibly because it had been stolen.
+// nodectl apply warns about this, and requires --revive-token if the credential is a token.
+
+// removedFingerprints returns the fingerprints of the client keys, tokens and logins that are known to have been
+// removed. Besides the cluster's list of removed clients, it searches the newest removals in the audit log, because
+// nodes of release 0.5.0 have no such list, and the log may reach further back. Failed queries are ignored.
 func removedFingerprints(ctx context.Context, s *cli.Session) map[string]bool {
 	removed := describe.FetchRemovedClients(ctx, s.Client)
 	page, _ := s.AuditList(ctx, api.AuditQuery{Kind: "client.remove", Newest: true, Limit: api.MaxPage})
@@ -55,7 +59,7 @@ func (d *diff) inheritedTokens() (names []string) {
 	return names
 }
 
-// checkRevivals refuses the changes if they revive a token whose client --revive-token does not name.
+// checkRevivals returns an error if the changes revive the token of a client that is not named with --revive-token.
 func (x *applyCommand) checkRevivals(d *diff) error {
 	var names []string
 	for _, change := range d.changes {

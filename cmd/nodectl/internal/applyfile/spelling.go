@@ -2,8 +2,8 @@ package applyfile
 
 import "strings"
 
-// checkCaseConflicts refuses a key or rule whose name differs only in case from another of the file, or from a key that
-// was read from the cluster. The cluster refuses those too, but in the middle of a plan.
+// checkCaseConflicts returns an error if the name of a key or rule differs only in case from another name in the file
+// or in cluster.Keys. The cluster would also reject the name, but only after part of the plan had been executed.
 func (f *File) checkCaseConflicts(cluster *Cluster) (err error) {
 	spellings := map[string]string{}
 	for _, key := range cluster.Keys {

@@ -16,13 +16,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// Limits of a file. They also apply after each alias is replaced by the value that it stands for.
+// MaxBytes and MaxDepth limit the size and nesting depth of a file. They also apply after YAML aliases are expanded.
 const (
 	MaxBytes = 16 << 20
 	MaxDepth = 16
 )
 
-// parseTree reads YAML or JSON. The tree has no aliases.
+// parseTree parses YAML or JSON into a syntax tree in which all aliases are expanded.
 func parseTree(content []byte) (root *yaml.Node, err error) {
 	text := textfile.Plain(bytes.Clone(content))
 	number := 0
@@ -32,7 +32,8 @@ func parseTree(content []byte) (root *yaml.Node, err error) {
 			return nil, Place{Line: number}.Errorf("it is not UTF-8, or has a control character")
 		}
 	}
-	if json.Valid(text) { // the YAML parser refuses some JSON, such as surrogate pairs
+
+	if json.Valid(text) { // the YAML parser rejects some valid JSON, such as surrogate pairs
 		root, err = parseJSON(text)
 	} else {
 		root, err = parseYAML(text)
@@ -70,7 +71,7 @@ var (
 	parserPrefix  = regexp.MustCompile(`^yaml: (line \d+: )?`)
 )
 
-// syntaxError explains the usual mistakes, for which the parser names no line or no remedy.
+// syntaxError rewrites an error of the YAML parser, which reports common mistakes without a line number or a remedy.
 func syntaxError(text []byte, err error) error {
 	if name := unknownAnchor.FindStringSubmatch(err.Error()); name != nil {
 		return placeOf(text, bytes.Index(text, []byte("*"+name[1]))).
@@ -91,8 +92,8 @@ func syntaxError(text []byte, err error) error {
 		"and their indentation", parserPrefix.ReplaceAllString(err.Error(), ""))
 }
 
-// lineOfError returns how many lines of a text are enough for the parser's error. The parser itself often names the
-// line at which the enclosing mapping begins.
+// lineOfError locates parseErr by searching for the fewest leading lines of text that reproduce it. The parser's own
+// line number is often that of the start of the enclosing mapping.
 func lineOfError(text []byte, parseErr error) int {
 	ends := []int{0}
 	for line := range bytes.Lines(text) {
@@ -107,8 +108,8 @@ func lineOfError(text []byte, parseErr error) int {
 	})
 }
 
-// explainNoBreakSpaces replaces the error of a file that has a no-break space where YAML needs an ordinary one. The parser
-// takes it for part of a name, so any error can follow.
+// explainNoBreakSpaces replaces err if the file has a no-break space where YAML requires an ordinary space. The parser
+// treats that character as part of a name, which can cause almost any error.
 func explainNoBreakSpaces(content []byte, err error) error {
 	text := textfile.Plain(bytes.Clone(content))
 	if found := noBreakSpace.FindIndex(text); found != nil {
@@ -121,11 +122,11 @@ func placeOf(text []byte, offset int) Place {
 	return Place{Line: 1 + bytes.Count(text[:max(offset, 0)], []byte("\n"))}
 }
 
-// parseJSON makes a tree of valid JSON.
+// parseJSON converts text, which must be valid JSON, into a YAML syntax tree with line numbers.
 func parseJSON(text []byte) (*yaml.Node, error) {
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.UseNumber()
-	stack := []*yaml.Node{{}}
+	stack := []*yaml.Node{{}} // a placeholder root, followed by the objects and arrays that are still open
 	for line := 1; ; {
 		from := decoder.InputOffset()
 		token, err := decoder.Token()
@@ -144,7 +145,7 @@ func parseJSON(text []byte) (*yaml.Node, error) {
 			n.Kind, n.Style, stack = yaml.MappingNode, yaml.FlowStyle, append(stack, n)
 		case json.Delim('['):
 			n.Kind, n.Style, stack = yaml.SequenceNode, yaml.FlowStyle, append(stack, n)
-		case nil:
+		case nil: // null becomes an empty value
 		default:
 			n.Value = fmt.Sprint(token)
 			if _, isText := token.(string); isText {
@@ -155,7 +156,8 @@ func parseJSON(text []byte) (*yaml.Node, error) {
 	}
 }
 
-// expandAliases replaces aliases by their values, and checks the limits. room is the number of bytes that are left.
+// expandAliases replaces the aliases in the tree n with their values, enforces MaxBytes and MaxDepth, and rejects
+// unsupported tags. *remaining is the unused part of MaxBytes.
 func expandAliases(n *yaml.Node, depth int, remaining *int) error {
 	place := Place{Line: n.Line}
 	if n.Kind == yaml.AliasNode {

@@ -8,7 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// restrictedPatterns returns the keys and patterns on which the file sets a rule or limit, each with one of its places.
+// restrictedPatterns returns the key names and patterns on which the file sets a rule or a limit, each with the
+// position of one occurrence.
 func (f *File) restrictedPatterns() map[string]Place {
 	places := map[string]Place{}
 	for _, c := range f.Clients {
@@ -26,7 +27,7 @@ func (f *File) restrictedPatterns() map[string]Place {
 	return places
 }
 
-// unmatchedPatterns returns those of restricted that match no key of the file or the cluster.
+// unmatchedPatterns returns the entries of restrictedPatterns that match no key in the file or in cluster.Keys.
 func (f *File) unmatchedPatterns(cluster *Cluster) map[string]Place {
 	var names []string
 	for _, key := range f.Keys {
@@ -44,7 +45,8 @@ func (f *File) unmatchedPatterns(cluster *Cluster) map[string]Place {
 	return places
 }
 
-// unmatchedWarnings names the rules and limits that match no key. They are no errors, since the key may be created later.
+// unmatchedWarnings returns warnings about the rules and limits that match no key. These are not errors, because the
+// key may be created later.
 func (f *File) unmatchedWarnings(cluster *Cluster) (texts []string) {
 	places := f.unmatchedPatterns(cluster)
 	for _, keys := range slices.Sorted(maps.Keys(places)) {

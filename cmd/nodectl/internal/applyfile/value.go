@@ -15,11 +15,14 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// value is a part of a file. The field decides its type, not YAML, so that no, 1e3 and 007 can be names.
-// All values of a file share its first error. After that, their results are meaningless.
+// value is a node of a file's syntax tree, together with its position. Its type is determined by the field that it
+// belongs to, not by YAML's rules, so that no, 1e3 and 007 can be names.
+//
+// The methods of value do not return errors. They record the first error in *err, which all values of a file share.
+// Once that error is set, their results are meaningless.
 type value struct {
 	Place
-	name string
+	name string // the key, if the value is an entry of a mapping
 	node *yaml.Node
 	err  *error
 }
@@ -41,7 +44,8 @@ func (v value) checkFSMError(err *fsm.Error) {
 
 func (v value) is(word string) bool { return v.node.Kind == yaml.ScalarNode && v.node.Value == word }
 
-// requireKind reports whether the value can be read as that kind.
+// requireKind records an error if v is missing or not of the given kind, which want describes for the message. It
+// reports whether the file is still free of errors.
 func (v value) requireKind(kind yaml.Kind, want string) bool {
 	const quoted = yaml.SingleQuotedStyle | yaml.DoubleQuotedStyle
 	v.require(!v.is("") || v.node.Style&quoted != 0, "the value is missing: want %s", want)
@@ -79,7 +83,8 @@ func (v value) seconds(least, most time.Duration) int64 {
 	return int64(d / time.Second)
 }
 
-// list returns the sorted results of read for each item. They must be distinct.
+// list reads a sequence of least to most items. It calls read for each item and returns the results, sorted.
+// A duplicate result is an error.
 func (v value) list(least, most int, read func(value) string) []string {
 	if !v.requireKind(yaml.SequenceNode, "a list, such as [a, b]") {
 		return nil
@@ -97,7 +102,7 @@ func (v value) list(least, most int, read func(value) string) []string {
 	return texts
 }
 
-// entries returns the entries of a mapping, sorted by name. They include those that << merges into it.
+// entries returns the entries of a mapping, sorted by name, including those added by YAML's merge key "<<".
 func (v value) entries() []value {
 	if !v.requireKind(yaml.MappingNode, "entries of the form NAME: VALUE") {
 		return nil
@@ -120,6 +125,7 @@ func (v value) entries() []value {
 		entry.require(!twice, "it is given twice, first on line %d", first.Line)
 		found[name] = entry
 	}
+
 	for _, n := range merged {
 		for _, entry := range (value{Place: v.Place, node: n, err: v.err}).entries() {
 			if _, overridden := found[entry.name]; !overridden {
@@ -130,16 +136,18 @@ func (v value) entries() []value {
 	return slices.SortedFunc(maps.Values(found), func(a, b value) int { return strings.Compare(a.name, b.name) })
 }
 
-// fieldReaders has the function that reads each field of an object.
+// fieldReaders maps each field name of an object to the function that reads the field.
 type fieldReaders map[string]func(value)
 
-// readObject reads a mapping with fixed fields, and notes their lines in its place.
+// readObject reads a mapping with a fixed set of fields, and records their line numbers in v.Place. An unknown field
+// or a missing required field is an error.
 func (v *value) readObject(known fieldReaders, required ...string) {
 	v.fields = map[string]int{}
 	for _, entry := range v.entries() {
 		read, ok := known[entry.name]
 		if !ok {
-			entry.Path = v.Field(secret.RedactName(entry.name)).Path // the wrong file may have been given
+			// Redact the name, in case the user passed a file that contains secrets by mistake.
+			entry.Path = v.Field(secret.RedactName(entry.name)).Path
 			entry.require(false, "unknown field: want %s", strings.Join(slices.Sorted(maps.Keys(known)), ", "))
 			return
 		}
@@ -151,13 +159,13 @@ func (v *value) readObject(known fieldReaders, required ...string) {
 	}
 }
 
-// at is for an error about a field of an object that has been read.
+// at returns a copy of v that reports errors at the given field. readObject must have been called to find its line.
 func (v value) at(field string) value {
 	v.Place = v.Field(field)
 	return v
 }
 
-// readEntries reads all entries of a mapping.
+// readEntries calls read for each entry of a mapping, in name order, until an error is recorded.
 func readEntries[T Client | Limit | Key | Rule](v value, maxEntries int, read func(value) T) []T {
 	entries := v.entries()
 	v.require(len(entries) <= maxEntries, "want at most %d entries, not %d", maxEntries, len(entries))

@@ -17,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// document is a file as export writes it.
+// document is the layout of an exported file. Version must be the last field; see checkNotTruncated.
 type document struct {
 	Policy  policyEntry            `json:"policy"`
 	Clients map[string]clientEntry `json:"clients"`
@@ -69,7 +69,8 @@ type limitEntry struct {
 	Zone  string `json:"zone,omitempty"`
 }
 
-// keyEntry also says that a key has no labels, clients or schedule, so that apply notices if it gets any.
+// keyEntry is the entry of a key. Its labels, clients and rotation schedule are written even if there are none, so
+// that apply detects when the key acquires any.
 type keyEntry struct {
 	Type        string            `json:"type"`
 	Usage       []api.Verb        `json:"usage"`
@@ -80,6 +81,7 @@ type keyEntry struct {
 	Labels      map[string]string `json:"labels"`
 }
 
+// clientList lists the clients that a key is restricted to. An empty list is written as "any".
 type clientList []string
 
 func (l clientList) MarshalJSON() ([]byte, error) {
@@ -108,7 +110,7 @@ func (c *Cluster) document() document {
 	}
 	for _, rule := range c.Rules {
 		var approvers []string
-		for _, approver := range rule.Approvers { // a name alone may be somebody else's by now
+		for _, approver := range rule.Approvers { // add the fingerprint, because the name may have been reassigned
 			approvers = append(approvers, approver.Name+"="+approver.Fingerprint)
 		}
 		slices.Sort(approvers)
@@ -117,6 +119,7 @@ func (c *Cluster) document() document {
 	return d
 }
 
+// isDeleted reports whether every version of the key is gone or pending deletion.
 func isDeleted(key api.Key) bool {
 	remains := func(v api.KeyVersion) bool { return !v.Gone() && v.State != api.VersionPending }
 	return !slices.ContainsFunc(key.Versions, remains)
@@ -178,6 +181,7 @@ func newClientEntry(c api.Client, clusters []string) clientEntry {
 	return e
 }
 
+// keyEntry returns the entry for a key. clientNames maps client fingerprints to names.
 func (c *Cluster) keyEntry(key api.Key, clientNames map[string]string) keyEntry {
 	e := keyEntry{Type: key.Type, Usage: key.Usage, Legacy: key.Legacy, RotateEvery: none, Labels: key.Labels}
 	if e.Labels == nil {
@@ -238,7 +242,7 @@ func writeMapping(out *bytes.Buffer, mapping *yaml.Node, indent string) {
 	}
 }
 
-// formatSequence returns a short list on one line, and a long one with a line for each item.
+// formatSequence formats a list on one line if it is short, and otherwise with one line for each item.
 func formatSequence(n *yaml.Node, indent string) string {
 	const maxWidth = 100
 	var items []string
@@ -252,15 +256,16 @@ func formatSequence(n *yaml.Node, indent string) string {
 	return dash + strings.Join(items, dash)
 }
 
-// Text needs no quotes if it is plain and no keyword: every version of YAML then takes it for text.
+// A string needs no quotes if it matches plain but not keyword, because every YAML version then parses it as a string.
 var (
 	plain   = regexp.MustCompile(`^([A-Za-z][\w./=*-]*|(\d+/)?\d+[dhms])$`)
 	keyword = regexp.MustCompile(`^(?i:y|n|yes|no|on|off|true|false|null)$`)
 )
 
+// formatScalar formats a scalar from parseJSON, which marks strings with DoubleQuotedStyle.
 func formatScalar(n *yaml.Node) string {
 	if n.Style != yaml.DoubleQuotedStyle || plain.MatchString(n.Value) && !keyword.MatchString(n.Value) {
 		return n.Value
 	}
-	return strconv.Quote(n.Value) // YAML has all of Go's escapes
+	return strconv.Quote(n.Value) // YAML supports all the escape sequences that Quote produces
 }

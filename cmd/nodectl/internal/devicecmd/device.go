@@ -1,4 +1,8 @@
-// Package devicecmd is nodectl device.
+// Package devicecmd implements nodectl device, whose subcommands inspect, benchmark, provision and wipe devices.
+// A device is a node's HSM: a card, a PKCS #11 token or a software device.
+//
+// Start with [Command], which lists the subcommands. Some send requests to a node. Others use package localdevice to
+// open a device on this machine directly.
 package devicecmd
 
 import (
@@ -8,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 )
 
-// Command returns nodectl device.
+// Command returns the command "nodectl device". If machine is nil, the subcommands inspect the real host.
 func Command(a *cli.App, machine *localdevice.HostEnv) *cobra.Command {
 	host := localdevice.HostEnvOrDefault(a, machine)
 	return cli.GroupCommand("device", "inspect, provision and wipe the nodes' HSMs",

@@ -10,9 +10,12 @@ import (
 
 func deviceEnter(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("enter", "give a node a secret that it waits for, over its socket",
-		a.SendSecretCommand("device enter seal", api.SecretSeal, "seal secret", "give a sealed node its seal secret, as nodectl seal enter does"),
-		a.SendSecretCommand("device enter pin", api.SecretPIN, "PIN", "give the node its device's PIN; a wrong one costs one try"),
-		a.SendSecretCommand("device enter so-pin", api.SecretSOPIN, "SO-PIN", "give the node the SO-PIN for one device wipe or device replace"))
+		a.SendSecretCommand("device enter seal", api.SecretSeal, "seal secret",
+			"give a sealed node its seal secret, as nodectl seal enter does"),
+		a.SendSecretCommand("device enter pin", api.SecretPIN, "PIN",
+			"give the node its device's PIN; a wrong one costs one try"),
+		a.SendSecretCommand("device enter so-pin", api.SecretSOPIN, "SO-PIN",
+			"give the node the SO-PIN for one device wipe or device replace"))
 }
 
 func deviceReseal(a *cli.App) *cobra.Command {

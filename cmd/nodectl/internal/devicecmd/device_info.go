@@ -48,18 +48,20 @@ token it says whether it can be a member's device; some tell that only with the 
 	return c
 }
 
+// printDetails prints a node's report on its device.
 func printDetails(w io.Writer, d api.DeviceDetails) {
 	cli.Row(w, "node", d.Name)
 	cli.Row(w, "device", d.Kind+" "+d.Serial)
 	cli.Row(w, "model", d.Model+" "+d.Firmware)
 	state := d.State
 	if state == "gone" && causes.FromDevice(d) == api.CauseDeviceInUse {
-		state = "in use" // the node cannot open it, but it is there
+		state = "in use" // the device is present, although the node cannot open it
 	}
 	cli.Row(w, "state", cli.FormatNodeState(state, d.Why))
 	cli.Row(w, "logged in", cli.YesNo(d.LoggedIn))
 	cli.Row(w, "KCV", d.KCV)
 	cli.Row(w, "DKEK", dkekExposure(d.Device))
+
 	free := fmt.Sprintf("%d free", d.FreeSlots)
 	if d.FreeSlots < 0 {
 		free = "it cannot tell how many are free"
@@ -76,6 +78,7 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 	if d.Restored != nil && d.Restored.Full {
 		cli.Row(w, "full", "to load another key when it is used, the node removes the one that is used least")
 	}
+
 	cli.Row(w, "tries left",
 		fmt.Sprintf("PIN %s, SO-PIN %s", localdevice.FormatCount(d.UserTries), localdevice.FormatCount(d.SOTries)))
 	cli.Row(w, "types", strings.Join(d.Types, " "))
@@ -88,14 +91,16 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 		cli.Row(w, "weakness", d.Weakness)
 	}
 	for _, o := range d.Aside {
-		cli.Row(w, cli.Cell{Pipe: "kept aside", Terminal: "quarantined"}, fmt.Sprintf("slot %d %s %q: %s", o.Slot, o.Type, o.Label, o.Why))
+		cli.Row(w, cli.Cell{Pipe: "kept aside", Terminal: "quarantined"},
+			fmt.Sprintf("slot %d %s %q: %s", o.Slot, o.Type, o.Label, o.Why))
 	}
 	if d.UnknownObjects > 0 {
 		cli.Row(w, "objects", cli.UnknownObjectsMessage(d.UnknownObjects))
 	}
 }
 
-// printLocalInfo shows what device info shows of a device that this command opens itself.
+// printLocalInfo opens a device on this machine and prints its details. If a PIN source was specified and the device
+// is ready, they include the key check value (KCV) of its DKEK.
 func printLocalInfo(ctx context.Context, a *cli.App, l *localdevice.Local) error {
 	token, err := l.Open(ctx)
 	if err != nil {
@@ -107,6 +112,7 @@ func printLocalInfo(ctx context.Context, a *cli.App, l *localdevice.Local) error
 			return err
 		}
 	}
+
 	info, err := localdevice.Inspect(ctx, token)
 	if err != nil {
 		return l.WithHint(err)

@@ -58,11 +58,12 @@ that cannot be a member's device; device info tests the others.`,
 	return c
 }
 
-// PrintDevices prints the table of device list.
+// PrintDevices prints the table of nodectl device list.
 func PrintDevices(w io.Writer, devices []api.Device) {
+	// On a narrow terminal, the optional columns with the lowest rank get space first.
 	failedRank := 11
 	if slices.ContainsFunc(devices, func(d api.Device) bool { return d.Restored != nil && d.Restored.Failed > 0 }) {
-		failedRank = 0 // a failure is never left out
+		failedRank = 0 // rank 0 makes the column mandatory, so that failures are never hidden
 	}
 	cli.Header(w, "NODE", cli.Column{Name: "KIND", Optional: 1}, cli.Column{Name: "SERIAL", Optional: 2}, "STATE",
 		cli.Column{Name: "KCV", Optional: 3}, "KEYS", cli.Column{Name: "FAILED", Optional: failedRank},
@@ -71,6 +72,7 @@ func PrintDevices(w io.Writer, devices []api.Device) {
 		cli.Column{Name: "UNDER-WAY", TerminalName: "RUNNING", Optional: 9},
 		cli.Column{Name: "AT-ONCE", TerminalName: "PARALLEL", Optional: 10},
 		cli.Column{Name: "CAPACITY", Optional: 8}, "WEAKNESS")
+
 	for _, d := range devices {
 		failed := ""
 		if d.Restored != nil {
@@ -85,7 +87,7 @@ func PrintDevices(w io.Writer, devices []api.Device) {
 	}
 }
 
-// loadCells returns the columns about how much a device has to do.
+// loadCells returns the five table cells that describe a device's load. They are empty if l is nil.
 func loadCells(l *api.DeviceLoad) []any {
 	if l == nil {
 		return []any{"", "", "", "", ""}
@@ -97,7 +99,7 @@ func loadCells(l *api.DeviceLoad) []any {
 	return []any{cli.FormatFloat(l.Rate), l.Waiting, l.UnderWay, l.AtOnce, capacity}
 }
 
-// formatKeyCount says how many key versions a device holds, and of how many that it should hold.
+// formatKeyCount formats the number of key versions that a device holds and, if known, the number that it should hold.
 func formatKeyCount(d api.Device) string {
 	if d.Restored == nil {
 		return strconv.Itoa(d.Keys)
@@ -106,7 +108,7 @@ func formatKeyCount(d api.Device) string {
 	return fmt.Sprintf("%d of %d", d.Keys, max(d.Keys, d.Restored.Total-d.Restored.Unable))
 }
 
-// dkekExposure says who has had the whole DKEK.
+// dkekExposure describes where the complete DKEK (device key encryption key) has been in memory.
 func dkekExposure(d api.Device) string {
 	switch {
 	case d.KCV == "" && (d.State == "gone" || d.State == "locked"):

@@ -12,21 +12,22 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// keyMechanisms is what a device can do with keys of one type.
+// keyMechanisms lists the operations that a device supports for one key type.
 type keyMechanisms struct {
 	Type    string   `json:"type"`
-	Legacy  bool     `json:"legacy"` // needs the legacy permission
+	Legacy  bool     `json:"legacy"` // whether the type requires the legacy permission
 	Sign    []string `json:"sign"`
 	Decrypt []string `json:"decrypt"`
 	Derive  []string `json:"derive"`
-	Seal    int      `json:"seal"` // most bytes for AES-GCM; 0: cannot
-	MAC     int      `json:"mac"`  // most bytes for CMAC or HMAC; 0: cannot
+	Seal    int      `json:"seal"` // the maximum input for AES-GCM in bytes, or 0 if unsupported
+	MAC     int      `json:"mac"`  // the maximum input for CMAC or HMAC in bytes, or 0 if unsupported
 }
 
 func listMechanisms(caps hsm.Capabilities) []keyMechanisms {
 	list := []keyMechanisms{}
 	for _, t := range caps.Types {
-		x := keyMechanisms{Type: string(t), Legacy: t.Legacy(), Sign: []string{}, Decrypt: []string{}, Derive: []string{}}
+		x := keyMechanisms{Type: string(t), Legacy: t.Legacy(),
+			Sign: []string{}, Decrypt: []string{}, Derive: []string{}}
 		switch t.Family() {
 		case hsm.FamilyRSA:
 			x.Sign = []string{string(hsm.PKCS1v15), string(hsm.PSS)}

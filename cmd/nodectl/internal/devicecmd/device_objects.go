@@ -28,14 +28,16 @@ The keys of a member belong to its cluster: nodectl key list shows their names.`
 			if err := l.Login(ctx, token); err != nil {
 				return err
 			}
+
 			done := a.StartProgress("reading the keys")
 			objects, err := token.List(ctx)
 			done()
 			if err != nil {
 				return l.WithHint(err)
 			}
+
 			for _, o := range objects {
-				if o.Certificate != nil { // not a row, because scripts count those
+				if o.Certificate != nil { // print a note instead of a row, because scripts count the rows
 					a.Infof("slot %d also has a certificate %q, stored with that key", o.Slot, o.Label)
 				}
 			}

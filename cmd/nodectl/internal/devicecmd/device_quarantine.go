@@ -18,6 +18,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// deviceQuarantine returns the command "nodectl device quarantine". A quarantined object is an object in a device that
+// is not one of the cluster's keys. The cluster leaves it untouched until it is adopted or deleted. The API calls such
+// objects "aside".
 func deviceQuarantine(a *cli.App) *cobra.Command {
 	var node, name string
 	var deleteAfter bool
@@ -57,6 +60,7 @@ func deviceQuarantine(a *cli.App) *cobra.Command {
 		}
 		return a.WithDualControl(c)
 	}
+
 	c := deviceQuarantineList(a)
 	c.AddCommand(
 		newSubcommand(fsm.ActAdopt, "adopt a quarantined object as a key",
@@ -75,7 +79,7 @@ returns without its certificate: store that again with nodectl key certificate s
 	return c
 }
 
-// deleteObject deletes an object after a confirmation that names it.
+// deleteObject describes the object in a slot to the user, and deletes it after confirmation.
 func deleteObject(ctx context.Context, s *cli.Session, node string, slot uint32) error {
 	d, err := s.DeviceInfo(ctx, api.DeviceQuery{Node: node})
 	if err != nil {
@@ -92,7 +96,8 @@ func deleteObject(ctx context.Context, s *cli.Session, node string, slot uint32)
 	return s.App.ReportSuccess(ack, "deleted %s: %s", object, name)
 }
 
-// adoptObject makes an object a key, and says what became of both. name may be empty.
+// adoptObject imports a quarantined object as a key of the cluster, and reports whether the object remains in its slot.
+// If name is empty, the object's label is used. If deleteAfter is set, even another program's object is then deleted.
 func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, name string, deleteAfter bool) error {
 	a := s.App
 	object, ours, err := findCustodianObject(ctx, s, node, slot)
@@ -100,6 +105,7 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 		return err
 	}
 	if name == "" {
+		// keycustodian labels its objects NAME@VERSION, but a label of the maximum length may have been truncated.
 		if !ours || len(object.Label) >= hsm.MaxLabel || !strings.Contains(object.Label, "@") {
 			return cli.UsageErrorf("slot %d of node %s holds no object whose label says which key it was: give --name",
 				slot, node)
@@ -109,6 +115,7 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 			return err
 		}
 	}
+
 	ack, err := s.Operator().AdoptObject(ctx, node, slot, name)
 	if err != nil {
 		return err
@@ -118,7 +125,7 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 		deleted, err := s.Operator().DeleteObject(ctx, node, slot)
 		if err == nil {
 			ack = deleted
-		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // a custodian's object is gone already
+		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // the node itself deletes our own objects
 			return fmt.Errorf("%s, but was not deleted: %w", adopted, err)
 		}
 		return a.ReportSuccess(ack, "%s, and was deleted there", adopted)
@@ -129,12 +136,14 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 			adopted, slot, node)
 	}
 	if _, stays, err := findCustodianObject(ctx, s, node, slot); stays || err != nil { // the node's deletion may fail
-		return a.ReportSuccess(ack, "%s; nodectl device quarantine --node %s shows whether it is still quarantined", adopted, node)
+		return a.ReportSuccess(ack, "%s; nodectl device quarantine --node %s shows whether it is still quarantined",
+			adopted, node)
 	}
 	return a.ReportSuccess(ack, "%s, and is no longer kept aside", adopted)
 }
 
-// findCustodianObject returns the object that is quarantined in a slot, if a custodian made it.
+// findCustodianObject returns the quarantined object in a slot. The boolean is false if there is none, or if it was
+// created by a program other than keycustodian, in which case it has no incarnation number.
 func findCustodianObject(ctx context.Context, s *cli.Session, node string, slot uint32) (api.AsideObject, bool, error) {
 	var d api.DeviceDetails
 	if err := s.Call(ctx, api.DeviceInfo, api.DeviceQuery{Node: node}, &d); err != nil {
@@ -151,8 +160,9 @@ func findCustodianObject(ctx context.Context, s *cli.Session, node string, slot 
 func deviceQuarantineList(a *cli.App) *cobra.Command {
 	var query api.DeviceQuery
 	c := &cobra.Command{
-		Use: "quarantine", Aliases: []string{"aside"}, Short: "list a device's quarantined objects (or adopt, delete one)",
-		Args: cobra.NoArgs,
+		Use: "quarantine", Aliases: []string{"aside"},
+		Short: "list a device's quarantined objects (or adopt, delete one)",
+		Args:  cobra.NoArgs,
 		Long: `Lists the quarantined objects in a node's device. They are not keys of the cluster:
 another program made them, or they are from before a restore. As no backup of them is
 known, the device is neither wiped nor provisioned again while it holds any. Adopt or
@@ -175,7 +185,7 @@ delete them; that works even if the device cannot be used.`,
 			for _, o := range d.Copies {
 				a.Infof("not listed: slot %d, %q: %s, and stays for the program that made it", o.Slot, o.Label, o.Why)
 			}
-			aside := append([]api.AsideObject{}, d.Aside...) // in JSON an empty list, not null
+			aside := append([]api.AsideObject{}, d.Aside...) // encode an empty list as [], not null
 			return a.PrintResult(aside, func(w io.Writer) {
 				cli.Header(w, "SLOT", "TYPE", "LABEL", "INCARNATION", "WHY")
 				for _, o := range aside {

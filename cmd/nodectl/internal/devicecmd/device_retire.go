@@ -50,6 +50,7 @@ is then its serial.`,
 			if request.KCV != "" && len(args) > 1 { // a stray word would be recorded as a lost device, permanently
 				return cli.UsageErrorf("--kcv requires exactly one device")
 			}
+
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var last api.Ack
 				for _, device := range args {

@@ -17,9 +17,9 @@ import (
 )
 
 const (
-	// maxSpeedCallers is how many connections a client opens to a node.
+	// maxSpeedCallers is the maximum for --callers. A client opens at most this many connections to a node.
 	maxSpeedCallers = 128
-	// A measurement lasts from minSpeedDuration to maxSpeedDuration.
+	// minSpeedDuration and maxSpeedDuration bound the duration of one measurement.
 	minSpeedDuration = 50 * time.Millisecond
 	maxSpeedDuration = 10 * time.Minute
 )
@@ -60,6 +60,7 @@ the command says so.`,
 			case callers < 1 || callers > maxSpeedCallers:
 				return cli.UsageErrorf("--callers is between 1 and %d", maxSpeedCallers)
 			}
+
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				m := &speedRun{app: a, keyType: t, duration: duration, callers: callerSteps(callers)}
 				result, err := m.run(ctx, s)
@@ -82,7 +83,7 @@ the command says so.`,
 	return c
 }
 
-// callerSteps returns 1, 2, 4 and so on, and the highest number of callers.
+// callerSteps returns the concurrency levels to measure: the powers of two below highest, followed by highest.
 func callerSteps(highest int) (steps []int) {
 	for n := 1; n < highest; n *= 2 {
 		steps = append(steps, n)
@@ -90,20 +91,20 @@ func callerSteps(highest int) (steps []int) {
 	return append(steps, highest)
 }
 
-// speedResult is what device speed has measured. Rates are in signatures a second.
+// speedResult is the output of nodectl device speed. Rates are in signatures per second.
 type speedResult struct {
 	Type    string        `json:"type"`
 	Devices []speedDevice `json:"devices"`
-	Sum     float64       `json:"sum"` // of the highest rates of the devices
+	Sum     float64       `json:"sum"` // the sum of each device's highest rate
 	Cluster []speedRow    `json:"cluster"`
 	// Interrupted is true if measurements are missing.
 	Interrupted bool `json:"interrupted,omitempty"`
 }
 
-// speedDevice is one device alone.
+// speedDevice holds the measurements of a single device.
 type speedDevice struct {
 	Node  string     `json:"node"`
-	Why   string     `json:"why,omitempty"` // it was not measured
+	Why   string     `json:"why,omitempty"` // the reason why the device was excluded, if it was
 	Alone []speedRow `json:"alone"`
 }
 
@@ -111,10 +112,10 @@ type speedDevice struct {
 type speedRow struct {
 	Callers int     `json:"callers"`
 	Rate    float64 `json:"rate"`
-	Share   float64 `json:"share,omitempty"` // of Sum; only for the cluster
+	Share   float64 `json:"share,omitempty"` // Rate divided by speedResult.Sum; set only for the cluster
 }
 
-// computeTotals computes the sum and the shares.
+// computeTotals sets r.Sum, and the Share of each row of r.Cluster.
 func (r *speedResult) computeTotals() {
 	for _, d := range r.Devices {
 		highest := 0.0

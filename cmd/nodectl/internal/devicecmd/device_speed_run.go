@@ -18,38 +18,39 @@ import (
 )
 
 const (
-	// speedWarmUp is how long callers sign before a measurement begins, unless that is shorter.
+	// speedWarmUp is how long callers sign before counting starts. It is capped at the duration of a measurement.
 	speedWarmUp = time.Second
-	// probeTimeout is how long a node may take to say whether it can be measured.
+	// probeTimeout bounds the request that checks whether a node can be measured.
 	probeTimeout = 10 * time.Second
-	// cleanupTimeout is how long the deletion of the key may take after the command was interrupted.
+	// cleanupTimeout bounds the deletion of the temporary key, which cannot be interrupted. It also bounds loadKey.
 	cleanupTimeout = time.Minute
-	// minSignatures is from how many signatures on a measurement is exact enough.
+	// minSignatures is the number of signatures below which a measurement is considered imprecise.
 	minSignatures = 20
 )
 
-// speedRun measures devices with a temporary key.
+// speedRun is one run of nodectl device speed. It uses a temporary key to measure the signing rate of each device and
+// of the whole cluster.
 type speedRun struct {
 	app      *cli.App
 	keyType  hsm.KeyType
-	duration time.Duration
-	callers  []int
+	duration time.Duration // the length of each measurement
+	callers  []int         // the concurrency levels to measure
 
-	key       string
+	key       string // the name of the temporary key
 	nodes     []*speedNode
 	request   api.SignRequest
-	imprecise bool // a measurement had only a few signatures
+	imprecise bool // some measurement counted fewer than minSignatures
 }
 
 // speedNode is a node whose device is measured.
 type speedNode struct {
-	direct   *client.Client // asks this node only
-	failover *client.Client // asks this node first
+	direct   *client.Client // sends requests only to this node
+	failover *client.Client // tries this node first, and then the others
 	device   speedDevice
-	latency  time.Duration // for one signature
+	latency  time.Duration // the time that one signature takes
 }
 
-// run returns what was measured also if it was interrupted, with the error.
+// run runs the benchmark. If it is interrupted, it may return a partial result together with the error.
 func (m *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error) {
 	if err := m.connect(ctx, s); err != nil {
 		return nil, err
@@ -60,6 +61,7 @@ func (m *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 			n.failover.Close()
 		}
 	}()
+
 	if err := m.prepareRequest(ctx); err != nil {
 		return nil, err
 	}
@@ -77,7 +79,7 @@ func (m *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 	return result, err
 }
 
-// connect makes clients for each member.
+// connect adds each member to m.nodes and creates its two clients.
 func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
 	if s.File == nil {
 		return cli.WithHint("give the cluster file with NODECTL_CLUSTER or --cluster",
@@ -90,6 +92,7 @@ func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
 	if err := s.TrustStore().Refresh(ctx); err != nil {
 		return err
 	}
+
 	addresses := s.File.Addresses()
 	for i, member := range s.Members() {
 		config := s.File.Config(signer)
@@ -103,13 +106,14 @@ func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
 		if err != nil {
 			return err
 		}
-		m.nodes = append(m.nodes, &speedNode{direct: direct, failover: failover, device: speedDevice{Node: member.Name}})
+		m.nodes = append(m.nodes,
+			&speedNode{direct: direct, failover: failover, device: speedDevice{Node: member.Name}})
 	}
 	return nil
 }
 
-// prepareRequest chooses the name of the key. It first checks all rights that are needed, so that no key is left
-// behind that the caller may not delete.
+// prepareRequest chooses a name for the temporary key and builds m.request. It first checks that the caller has all
+// the required permissions, so that the run does not create a key that it cannot delete.
 func (m *speedRun) prepareRequest(ctx context.Context) error {
 	var who api.Identity
 	if _, err := m.nodes[0].failover.Do(ctx, api.WhoAmI, nil, &who); err != nil {
@@ -128,7 +132,9 @@ func (m *speedRun) prepareRequest(ctx context.Context) error {
 		}
 		prefix = who.Prefixes[0]
 	}
+
 	m.key = prefix + "device-speed-" + strings.ToLower(rand.Text()[:10])
+	// The input has the size of a SHA-256 digest. The field Here makes a node sign with its own device.
 	m.request = api.SignRequest{Key: m.key, Inputs: [][]byte{make([]byte, 32)}, Here: true}
 	if !m.keyType.SignsMessages() {
 		m.request.Hash = api.SHA256
@@ -136,13 +142,15 @@ func (m *speedRun) prepareRequest(ctx context.Context) error {
 	return nil
 }
 
-// remaining returns the nodes whose devices can be measured, as far as is known.
+// remaining returns the nodes that have not been excluded.
 func (m *speedRun) remaining() []*speedNode {
 	return slices.DeleteFunc(slices.Clone(m.nodes), func(n *speedNode) bool { return n.device.Why != "" })
 }
 
-// checkNodes tries something with all nodes that are left, at the same time, and leaves out those that fail.
-func (m *speedRun) checkNodes(ctx context.Context, timeout time.Duration, check func(context.Context, *speedNode) error) error {
+// checkNodes calls check concurrently for the remaining nodes, and excludes those for which it fails. It returns an
+// error if ctx is done, if a node is too old to be measured, or if no node remains.
+func (m *speedRun) checkNodes(ctx context.Context, timeout time.Duration,
+	check func(context.Context, *speedNode) error) error {
 	checkCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	nodes := m.remaining()
@@ -155,6 +163,7 @@ func (m *speedRun) checkNodes(ctx context.Context, timeout time.Duration, check 
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
+
 	for i, err := range errs {
 		if errors.Is(err, errNodeTooOld) {
 			return cli.WithHint("upgrade that node first", fmt.Errorf("node %s %w", nodes[i].device.Node, err))
@@ -174,6 +183,7 @@ var (
 	errNoDevice   = errors.New("no device is left to measure")
 )
 
+// exclude removes a node from further measurements and prints the reason.
 func (m *speedRun) exclude(n *speedNode, cause error) {
 	var unreachable *client.UnreachableError
 	if errors.As(cause, &unreachable) && len(unreachable.Tries) > 0 {
@@ -183,19 +193,21 @@ func (m *speedRun) exclude(n *speedNode, cause error) {
 	m.app.Infof("note: the device of %s is not measured: %s", n.device.Node, n.device.Why)
 }
 
-// probe asks a node for a signature with the key that does not exist yet.
+// probe checks that a node is reachable and understands m.request. The key does not exist yet, so the expected
+// response is "not found".
 func (m *speedRun) probe(ctx context.Context, n *speedNode) error {
 	_, err := n.direct.Do(ctx, api.KeySign, m.request, nil)
 	switch {
 	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
 		return nil
-	case errors.Is(err, &api.Error{Code: api.CodeBadRequest}): // it does not know the field Here
+	case errors.Is(err, &api.Error{Code: api.CodeBadRequest}): // the node does not support the field Here
 		return errNodeTooOld
 	}
 	return err
 }
 
-// measureWithTempKey makes the key, measures, and deletes the key.
+// measureWithTempKey creates the temporary key, runs the measurements and deletes the key. It also attempts the
+// deletion if the outcome of the creation is unknown.
 func (m *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*speedResult, error) {
 	// Ctrl-C does not interrupt the creation: otherwise the key could appear after its deletion.
 	detachedCtx := context.WithoutCancel(ctx)
@@ -207,6 +219,7 @@ func (m *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*spe
 	if err != nil && !errors.As(err, new(*client.OutcomeUnknownError)) {
 		return nil, err
 	}
+
 	var result *speedResult
 	if err == nil {
 		result, err = m.measure(ctx, key)
@@ -221,14 +234,14 @@ func (m *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*spe
 	return result, err
 }
 
-// deleteKey deletes the key at once.
+// deleteKey deletes the temporary key without a waiting period.
 func (m *speedRun) deleteKey(ctx context.Context, s *cli.Session) error {
 	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
 	defer cancel()
 	return s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: m.key, AfterSeconds: new(int64)}, nil)
 }
 
-// loadKey lets a node load the key and sign twice, and notes how long the second signature takes.
+// loadKey signs twice on a node. The first request loads the key into the device, and the second determines n.latency.
 func (m *speedRun) loadKey(ctx context.Context, n *speedNode) error {
 	for range 2 {
 		start := time.Now()
@@ -240,8 +253,8 @@ func (m *speedRun) loadKey(ctx context.Context, n *speedNode) error {
 	return nil
 }
 
-// measure measures all devices that can hold the key. If it is interrupted, it returns what it has
-// measured, with the error.
+// measure benchmarks, at each concurrency level, every device that can hold the key and then the whole cluster. If it
+// is interrupted after the key has been loaded, it returns the partial result together with the error.
 func (m *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, error) {
 	for _, n := range m.remaining() {
 		if !slices.Contains(key.Versions[0].Homes, n.device.Node) {
@@ -251,16 +264,19 @@ func (m *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, erro
 	if err := m.checkNodes(ctx, cleanupTimeout, m.loadKey); err != nil {
 		return nil, err
 	}
+
+	// Estimate how long the measurements will take.
 	nodes := m.remaining()
 	count, estimate := len(m.callers)*(len(nodes)+1), time.Duration(0)
 	for _, callers := range m.callers {
 		estimate += time.Duration(len(nodes)+1) * (m.duration + min(m.duration, speedWarmUp))
-		for _, n := range nodes { // until the last ones have their answers
+		for _, n := range nodes { // each measurement also waits for the requests that are still in flight
 			estimate += time.Duration(callers) * n.latency
 		}
 	}
 	m.app.Infof("%d measurements take about %s; the key %s is deleted afterwards", count,
 		words.Duration(estimate.Round(time.Second)), m.key)
+
 	line := m.app.ProgressLine()
 	defer line.End()
 	result, done := &speedResult{Type: string(m.keyType)}, 0
@@ -286,6 +302,7 @@ measuring:
 		if nodes = m.remaining(); len(nodes) == 0 {
 			return nil, errNoDevice
 		}
+
 		show("cluster", callers)
 		anywhere := m.request
 		anywhere.Here = false
@@ -300,6 +317,7 @@ measuring:
 		}
 		result.Cluster = append(result.Cluster, speedRow{Callers: callers, Rate: rate})
 	}
+
 	for _, n := range m.nodes {
 		result.Devices = append(result.Devices, n.device)
 	}
@@ -307,8 +325,8 @@ measuring:
 	return result, ctx.Err()
 }
 
-// measureRate lets callers sign without a pause, and returns how many signatures a second they get together
-// after the warm-up.
+// measureRate runs the given number of concurrent callers, each of which sends requests back to back, and returns
+// their combined signatures per second after the warm-up. The first error stops all callers.
 func (m *speedRun) measureRate(
 	ctx context.Context, callers int, request api.SignRequest, clientFor func(caller int) *client.Client,
 ) (float64, error) {
@@ -332,6 +350,7 @@ func (m *speedRun) measureRate(
 		})
 	}
 	wg.Wait()
+
 	total := 0
 	for _, count := range counts {
 		total += count

@@ -33,8 +33,8 @@ again before device replace.`,
 				if err != nil {
 					return err
 				}
-				return a.ReportSuccess(ack, "erased; nodectl device replace --node %s fills it again, with --reason TEXT",
-					d.Name)
+				return a.ReportSuccess(ack,
+					"erased; nodectl device replace --node %s fills it again, with --reason TEXT", d.Name)
 			})
 		},
 	}

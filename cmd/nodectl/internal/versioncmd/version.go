@@ -1,4 +1,5 @@
-// Package versioncmd is nodectl version and nodectl manual.
+// Package versioncmd implements nodectl version, which reports how the program was built, and nodectl manual, which
+// writes the man pages.
 package versioncmd
 
 import (
@@ -18,19 +19,19 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// buildInfo is what a program knows about how it was built.
+// buildInfo describes how the program was built. It is the JSON output of nodectl version.
 type buildInfo struct {
 	Commit   string            `json:"commit"`   // 12 hexadecimal digits or more; empty if it was not recorded
-	Date     string            `json:"date"`     // of the commit; empty if it was not recorded
-	Hardware bool              `json:"hardware"` // it has the drivers of hardware
-	Modified bool              `json:"modified"` // the checkout had changes
-	Modules  map[string]string `json:"modules"`  // those in which make build and go install differ most
+	Date     string            `json:"date"`     // the commit date; empty if it was not recorded
+	Hardware bool              `json:"hardware"` // whether the hardware drivers are included
+	Modified bool              `json:"modified"` // whether the checkout had uncommitted changes
+	Modules  map[string]string `json:"modules"`  // the dependencies that differ most between make build and go install
 	Release  string            `json:"release"`
-	Wipes    bool              `json:"runtimesecret"`
-	Version  string            `json:"version"` // of the Go module, as nodes report it
+	Wipes    bool              `json:"runtimesecret"` // whether copies of secrets on the stack and heap are erased
+	Version  string            `json:"version"`       // the Go module version, as nodes report it
 }
 
-// pseudoVersion matches the end of a module version that Go makes from a commit's time and hash.
+// pseudoVersion matches the end of a Go pseudo-version. It captures the commit's year, month, day and hash.
 var pseudoVersion = regexp.MustCompile(`(\d{4})(\d\d)(\d\d)\d{6}-([0-9a-f]{12})$`)
 
 func currentBuild(release string) buildInfo {
@@ -46,7 +47,7 @@ func newBuildInfo(release string, info *debug.BuildInfo) buildInfo {
 		Release: strings.TrimSpace(release), Version: cmp.Or(info.Main.Version, "(devel)"),
 		Hardware: drivers.HasHardware, Wipes: secret.WipesTemporaries(), Modules: map[string]string{},
 	}
-	// go install MODULE@VERSION records nothing else.
+	// "go install MODULE@VERSION" records no VCS settings, so only the version can identify the commit.
 	if parts := pseudoVersion.FindStringSubmatch(b.Version); parts != nil {
 		b.Date, b.Commit = strings.Join(parts[1:4], "-"), parts[4]
 	}
@@ -92,7 +93,7 @@ func (b buildInfo) write(w io.Writer) {
 	cli.Row(w, "wipes stack and heap", wipes)
 }
 
-// Command returns nodectl version.
+// Command returns the command "nodectl version".
 func Command(a *cli.App, release string) *cobra.Command {
 	return &cobra.Command{
 		Use: "version", Short: "print the release, the commit, and how the program was built", Args: cobra.NoArgs,
@@ -125,7 +126,7 @@ versions of Raft and memberlist.`,
 // Version returns the release and the commit of this program.
 func Version(release string) string { return currentBuild(release).String() }
 
-// ManualCommand returns nodectl manual.
+// ManualCommand returns the command "nodectl manual".
 func ManualCommand(release string) *cobra.Command {
 	return &cobra.Command{
 		Use: "manual FOLDER", Short: "write the man pages of all commands to a folder",
