@@ -136,12 +136,13 @@ func (d *diff) compareRule(want Rule) error {
 		resolved, _ := d.resolveApprover(a.Name)
 		return slices.ContainsFunc(old.Approvers, func(o api.OperatorKey) bool {
 			fingerprint := cmp.Or(a.Fingerprint, resolved.Fingerprint)
-			return o.Fingerprint == fingerprint || fingerprint == "" && o.Name == a.Name
+			return o.Fingerprint == fingerprint || (fingerprint == "" && o.Name == a.Name)
 		})
 	}
-	if old.Approvals == next.Approvals && old.ExcludesAsker == next.ExcludesAsker &&
+	unchanged := old.Approvals == next.Approvals && old.ExcludesAsker == next.ExcludesAsker &&
 		len(old.Approvers) == len(want.Approvers) &&
-		len(slices.DeleteFunc(slices.Clone(want.Approvers), sameApprover)) == 0 {
+		len(slices.DeleteFunc(slices.Clone(want.Approvers), sameApprover)) == 0
+	if unchanged {
 		return nil
 	}
 
@@ -154,7 +155,8 @@ func (d *diff) compareRule(want Rule) error {
 		} else if !d.isApprover(key.Fingerprint) {
 			return want.Field("approvers").Errorf("%s has ended: give that client a later end", a.Name)
 		}
-		if next.Approvers = append(next.Approvers, key); isClient {
+		next.Approvers = append(next.Approvers, key)
+		if isClient {
 			next.Clients = append(next.Clients, a.Name)
 		}
 	}
@@ -183,13 +185,13 @@ func (d *diff) resolveApprover(name string) (_ api.OperatorKey, isClient bool) {
 // isApprover reports whether a fingerprint has the role of an operator or an unexpired approver after the changes.
 func (d *diff) isApprover(fingerprint string) bool {
 	ended := d.clients[d.oldClients[fingerprint].Name].Ended
-	return d.roles[fingerprint] == api.Operator || d.roles[fingerprint] == api.Approver && !ended
+	return d.roles[fingerprint] == api.Operator || (d.roles[fingerprint] == api.Approver && !ended)
 }
 
 // wasApprover is like isApprover, but for the state before the changes.
 func (d *diff) wasApprover(fingerprint string) bool {
 	old := d.oldClients[fingerprint]
-	return d.roles[fingerprint] == api.Operator || old.Role == api.Approver && !old.Ended
+	return d.roles[fingerprint] == api.Operator || (old.Role == api.Approver && !old.Ended)
 }
 
 // isSatisfiable reports whether at least one operator can obtain the approvals that a rule requires, counting only the
@@ -261,7 +263,8 @@ func (d *diff) compareKey(want Key) error {
 	// policy's, assume that the key follows the policy, and do not treat the same number in the file as a change
 	// unless the policy's number changes.
 	if old.Copies == d.cluster.Policy.Copies {
-		if before.Copies = 0; d.policy.Copies == old.Copies && valueOr(want.Copies, 0) == old.Copies {
+		before.Copies = 0
+		if d.policy.Copies == old.Copies && valueOr(want.Copies, 0) == old.Copies {
 			want.Copies = nil
 		}
 	}
@@ -308,7 +311,8 @@ func (k Key) appliedTo(q api.KeyCreateRequest) api.KeyCreateRequest {
 	// The labels that the product itself maintains are retained, unless the file overrides them.
 	labels := maps.Collect(maps.All(q.Labels))
 	maps.DeleteFunc(labels, func(name, _ string) bool { return !slices.Contains(keylabel.All(), name) })
-	if maps.Copy(labels, k.Labels); k.Labels != nil && !maps.Equal(labels, q.Labels) {
+	maps.Copy(labels, k.Labels)
+	if k.Labels != nil && !maps.Equal(labels, q.Labels) {
 		q.Labels = labels
 	}
 	if k.Clients != nil && !slices.Equal(k.Clients, q.Clients) {

@@ -94,7 +94,8 @@ func (d *diff) compareClient(want Client) error {
 	c.After = &operator.Rights{Prefixes: want.Prefixes, Verbs: want.Verbs}
 	if old, stays := d.clients[want.Name]; stays {
 		c.Before, c.After.Limits = permissionsOf(old), permissionsOf(old).Limits
-		if c.Login = old.Login; !(*fsm.LoginBinding)(old.Login).Equal((*fsm.LoginBinding)(want.Login)) {
+		c.Login = old.Login
+		if !(*fsm.LoginBinding)(old.Login).Equal((*fsm.LoginBinding)(want.Login)) {
 			c.After.Login = want.Login
 		}
 	} else if err := d.checkNewClient(want); err != nil {

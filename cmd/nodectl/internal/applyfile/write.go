@@ -153,7 +153,8 @@ func newClientEntry(c api.Client, clusters []string) clientEntry {
 	if len(c.Public) > 0 {
 		e.Public = publicPEM(c.Public)
 	}
-	if e.Auth = c.Auth; c.EndsAt != nil || c.Auth == api.AuthToken {
+	e.Auth = c.Auth
+	if c.EndsAt != nil || c.Auth == api.AuthToken {
 		e.Ends = describe.ClientExpiry(c.EndsAt)
 	}
 	if c.Auth == api.AuthToken {
@@ -264,7 +265,7 @@ var (
 
 // formatScalar formats a scalar from parseJSON, which marks strings with DoubleQuotedStyle.
 func formatScalar(n *yaml.Node) string {
-	if n.Style != yaml.DoubleQuotedStyle || plain.MatchString(n.Value) && !keyword.MatchString(n.Value) {
+	if n.Style != yaml.DoubleQuotedStyle || (plain.MatchString(n.Value) && !keyword.MatchString(n.Value)) {
 		return n.Value
 	}
 	return strconv.Quote(n.Value) // YAML supports all the escape sequences that Quote produces

@@ -356,6 +356,6 @@ func (m *speedRun) measureRate(
 		total += count
 	}
 	err := context.Cause(ctx)
-	m.imprecise = m.imprecise || err == nil && total < minSignatures
+	m.imprecise = m.imprecise || (err == nil && total < minSignatures)
 	return float64(total) / m.duration.Seconds(), err
 }
