@@ -6,13 +6,13 @@ import (
 	"syscall"
 )
 
-// closedAt returns the file at path, or a folder above it, that other users may not run or enter, even if
+// findInaccessible returns the file at path, or a folder above it, that other users may not run or enter, even if
 // they are in the group; or "". It reads only modes, so an ACL or a further group may still let them in.
-func closedAt(path string, group int) string {
+func findInaccessible(path string, group int) string {
 	resolved, _ := filepath.EvalSymlinks(path)
-	for _, at := range []string{path, resolved} {
-		for ; at != filepath.Dir(at); at = filepath.Dir(at) {
-			info, err := os.Stat(at)
+	for _, current := range []string{path, resolved} {
+		for ; current != filepath.Dir(current); current = filepath.Dir(current) {
+			info, err := os.Stat(current)
 			if err != nil {
 				continue
 			}
@@ -21,7 +21,7 @@ func closedAt(path string, group int) string {
 				needed = 0o010
 			}
 			if info.Mode()&needed == 0 {
-				return at
+				return current
 			}
 		}
 	}
@@ -30,10 +30,10 @@ func closedAt(path string, group int) string {
 
 func groupOf(info os.FileInfo) int { return int(info.Sys().(*syscall.Stat_t).Gid) }
 
-// socketGroup returns the group that may open a socket, or nobodyElse.
+// socketGroup returns the group that may open a socket, or noGroup.
 func socketGroup(path string) int {
 	if info, err := os.Stat(path); err == nil && info.Mode()&0o020 != 0 {
 		return groupOf(info)
 	}
-	return nobodyElse
+	return noGroup
 }

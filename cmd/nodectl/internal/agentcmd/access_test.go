@@ -22,12 +22,12 @@ func TestClosedFolderIsFound(t *testing.T) {
 		mode  os.FileMode
 		group int
 		want  string
-	}{{0o700, os.Getgid(), "home"}, {0o750, os.Getgid(), ""}, {0o750, nobodyElse, "home"}, {0o711, nobodyElse, ""}} {
+	}{{0o700, os.Getgid(), "home"}, {0o750, os.Getgid(), ""}, {0o750, noGroup, "home"}, {0o711, noGroup, ""}} {
 		if err := os.Chmod("home", c.mode); err != nil {
 			t.Fatal(err)
 		}
 		for _, path := range []string{"home/bin", "link"} {
-			if got := closedAt(path, c.group); got != c.want {
+			if got := findInaccessible(path, c.group); got != c.want {
 				t.Errorf("%s with %+v: %q", path, c, got)
 			}
 		}

@@ -75,11 +75,11 @@ docs/integration/agent.md leads to a recipe for each program.`,
 			}
 			switch {
 			case o.env:
-				return showVariables(c.Context(), a, o)
+				return printVariables(c.Context(), a, o)
 			case o.relay:
 				return runRelay(c.Context(), a, o)
 			case o.stdio:
-				return agentOnPipes(c.Context(), a, o)
+				return runStdioAgent(c.Context(), a, o)
 			}
 			if tune != nil {
 				go tune()
@@ -126,14 +126,14 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	} else {
 		service.IgnoreHUPAndPIPE() // with a command, only once there is one to pass SIGHUP on to
 	}
-	uses := newUseLog(a.Err, level)
-	defer uses.flush()
-	s, served, err := agentClient(ctx, a, o, uses)
+	requests := newRequestLog(a.Err, level)
+	defer requests.flush()
+	session, server, err := connectAgent(ctx, a, o, requests)
 	if err != nil {
 		return err
 	}
-	defer s.Close()
-	if err := served.check(ctx); err != nil {
+	defer session.Close()
+	if err := server.checkOptions(ctx); err != nil {
 		return err
 	}
 	sockets, err := openSockets(a, o, len(command) > 0)
@@ -149,7 +149,7 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	failed := make(chan error, len(sockets.list)+1)
 	var serving sync.WaitGroup
 	for _, socket := range sockets.list {
-		serving.Go(func() { failed <- served.serve(ctx, socket) })
+		serving.Go(func() { failed <- server.serve(ctx, socket) })
 	}
 	if o.metrics != "" {
 		listener, err := net.Listen("tcp", o.metrics)
@@ -158,71 +158,71 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 		}
 		a.Infof("for Prometheus: http://%s/metrics", listener.Addr())
 		go func() {
-			failed <- served.http(ctx, agentSocket{Listener: listener}, &http.Server{Handler: uses.metrics()})
+			failed <- server.serveHTTP(ctx, agentSocket{Listener: listener}, &http.Server{Handler: requests.metricsHandler()})
 		}()
 	}
-	go uses.run(ctx)
-	go s.RefreshLoop(ctx, time.Tick(fileCheckEvery), uses.logger)
-	variables := variablesOf(a, o, sockets.list)
+	go requests.flushLoop(ctx)
+	go session.RefreshLoop(ctx, time.Tick(fileCheckInterval), requests.logger)
+	variables := socketVariables(a, o, sockets.list)
 	if len(command) > 0 {
-		return runWith(a, append(variables, withBao(a.Getenv, sockets.variablesOfTCP())...), command)
+		return runCommand(a, append(variables, withOpenBao(a.Getenv, sockets.tcpVariables())...), command)
 	}
-	if sockets.tcp != "" {
-		a.Infof("for Vault's clients that cannot use a socket: VAULT_ADDR=http://%s, with the token in %s", sockets.tcp, sockets.tokenFile)
+	if sockets.tcpAddr != "" {
+		a.Infof("for Vault's clients that cannot use a socket: VAULT_ADDR=http://%s, with the token in %s", sockets.tcpAddr, sockets.tokenFile)
 	}
 	if err := a.PrintResult(variables, exports(variables)); err != nil && !errors.Is(err, syscall.EPIPE) {
 		return err
 	}
-	daemon.NotifyOrWarn(a.Getenv, uses.logger, "READY=1")
+	daemon.NotifyOrWarn(a.Getenv, requests.logger, "READY=1")
 	select {
 	case <-ctx.Done():
 	case err = <-failed:
 	}
-	daemon.NotifyOrWarn(a.Getenv, uses.logger, "STOPPING=1")
+	daemon.NotifyOrWarn(a.Getenv, requests.logger, "STOPPING=1")
 	cancel()
 	serving.Wait()
 	return err
 }
 
-// agentClient connects as the client whose rights the programs get.
-func agentClient(ctx context.Context, a *cli.App, o agentOptions, uses *useLog) (*cli.Session, *served, error) {
+// connectAgent connects as the client whose rights the programs get.
+func connectAgent(ctx context.Context, a *cli.App, o agentOptions, requests *requestLog) (*cli.Session, *agentServer, error) {
 	if err := service.SetNonDumpable(); err != nil {
 		return nil, nil, err
 	}
 	a.Approval.Progress = func(p api.Pending) {
-		uses.logger.Warn("a call waits for approvals: nodectl ceremony approve "+p.Ceremony, "approvals", p.Approvals, "needed", p.Needed)
+		requests.logger.Warn("a call waits for approvals: nodectl ceremony approve "+p.Ceremony, "approvals", p.Approvals, "needed", p.Needed)
 	}
-	a.SSHAgentErr = checkNotItself(a, o)
-	s, err := a.Connect(ctx)
+	a.SSHAgentErr = checkSSHAgentLoop(a, o)
+	session, err := a.Connect(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	if s.Signer == nil {
-		s.Close()
+	if session.Signer == nil {
+		session.Close()
 		return nil, nil, cli.WithHint("leave out --addr and NODECTL_ADDR, or name the nodes' ports",
 			cli.UsageErrorf("a node's own socket does not act on keys: the agent needs a client's key"))
 	}
-	var state string
+	var stateDir string
 	if o.kmsKey != "" {
-		if state, err = agentState(a, o.state); err != nil {
-			s.Close()
+		if stateDir, err = ensureStateDir(a, o.state); err != nil {
+			session.Close()
 			return nil, nil, err
 		}
 	}
-	slog.SetDefault(uses.logger) // golang.org/x/crypto/ssh/agent logs there
-	custodian := agent.Recorded(agent.FromClient(s.Client), uses.add)
-	all := &served{custodian: custodian, options: o, state: state, uses: uses}
-	if all.vault, err = vaultConfig(a, o, custodian, s.Signer.Public()); err != nil {
-		s.Close()
+	slog.SetDefault(requests.logger) // golang.org/x/crypto/ssh/agent logs there
+	custodian := agent.Recorded(agent.FromClient(session.Client), requests.add)
+	server := &agentServer{custodian: custodian, options: o, stateDir: stateDir, requests: requests}
+	if server.vault, err = vaultConfig(a, o, custodian, session.Signer.Public()); err != nil {
+		session.Close()
 		return nil, nil, err
 	}
-	all.vault.Log = uses.logger
-	all.origin.prefix = o.prefix
-	if s.File != nil {
-		all.origin.id, all.origin.whoAmI = s.File.Cluster.ID, s.Client.WhoAmI
+	server.vault.Log = requests.logger
+	server.origin.prefix = o.prefix
+	if session.File != nil {
+		server.origin.id, server.origin.whoAmI = session.File.Cluster.ID, session.Client.WhoAmI
 	}
-	return s, all, nil
+	return session, server, nil
 }
 
-// fileCheckEvery is how soon the agent notices that its cluster file was not written, and tries again.
-const fileCheckEvery = 5 * time.Second
+// fileCheckInterval is how soon the agent notices that its cluster file was not written, and tries again.
+const fileCheckInterval = 5 * time.Second

@@ -37,73 +37,73 @@ func exports(variables []variable) func(io.Writer) {
 // ShellQuote quotes a word for a shell.
 func ShellQuote(word string) string { return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'" }
 
-// agentStartTime is how long an agent may take to open its sockets.
-const agentStartTime = 5 * time.Second
+// agentStartTimeout is how long an agent may take to open its sockets.
+const agentStartTimeout = 5 * time.Second
 
-// showVariables shows the variables of the agent that runs in a folder. It waits for an agent
+// printVariables shows the variables of the agent that runs in a folder. It waits for an agent
 // that is just starting.
-func showVariables(ctx context.Context, a *cli.App, o agentOptions) error {
-	folder, err := agentFolder(a, o.dir)
+func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
+	dir, err := resolveSocketDir(a, o.dir)
 	if err != nil {
 		return err
 	}
 	if o.relay {
 		o.protocols = []string{"pkcs11"}
 	}
-	ctx, cancel := context.WithTimeout(ctx, agentStartTime)
+	ctx, cancel := context.WithTimeout(ctx, agentStartTimeout)
 	defer cancel()
 	for {
-		open, err := allSocketsIn(ctx, folder, o)
+		open, err := probeSocketsWhenReady(ctx, dir, o)
 		if err != nil {
 			return cli.WithHint("ask its user to start it with a --group that you are in", err)
 		}
-		missing := o.missingIn(open)
+		missing := o.missingProtocol(open)
 		if open != nil && missing == "" {
 			if o.relay {
-				return showRelayAddress(a, folder, o.patience)
+				return printRelayAddress(a, dir, o.patience)
 			}
-			all := variablesOf(a, o, open)
-			return a.PrintResult(all, exports(all))
+			variables := socketVariables(a, o, open)
+			return a.PrintResult(variables, exports(variables))
 		}
 		select {
 		case <-ctx.Done():
 			if missing != "" {
-				return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(folder)+" --protocols "+strings.Join(o.protocols, ","),
-					fmt.Errorf("no agent answers for %s in %s", missing, folder))
+				return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(dir)+" --protocols "+strings.Join(o.protocols, ","),
+					fmt.Errorf("no agent answers for %s in %s", missing, dir))
 			}
-			return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(folder), fmt.Errorf("no agent answers in %s", folder))
-		case <-time.After(agentStartTime / 50):
+			return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(dir), fmt.Errorf("no agent answers in %s", dir))
+		case <-time.After(agentStartTimeout / 50):
 		}
 	}
 }
 
-// allSocketsIn is socketsIn for an agent that may still be opening its sockets. It has opened all when it
+// probeSocketsWhenReady is probeSockets for an agent that may still be opening its sockets. It has opened all when it
 // accepts a connection, which shows in that it closes one that has no request.
-func allSocketsIn(ctx context.Context, folder string, o agentOptions) ([]agentSocket, error) {
-	some, err := socketsIn(folder, o)
-	if some == nil {
+func probeSocketsWhenReady(ctx context.Context, dir string, o agentOptions) ([]agentSocket, error) {
+	found, err := probeSockets(dir, o)
+	if found == nil {
 		return nil, err
 	}
-	if conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: some[0].path}); err == nil {
+	if conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: found[0].path}); err == nil {
 		defer conn.Close()
 		defer context.AfterFunc(ctx, func() { conn.Close() })()
 		if conn.CloseWrite() == nil {
 			_, _ = conn.Read(make([]byte, 1))
 		}
 	}
-	return socketsIn(folder, o)
+	return probeSockets(dir, o)
 }
 
-// socketsIn returns the wanted sockets in a folder at which an agent answers, without listeners. It
+// probeSockets returns the wanted sockets in a folder at which an agent answers, without listeners. It
 // fails if this user may not open them.
-func socketsIn(folder string, o agentOptions) (open []agentSocket, err error) {
+func probeSockets(dir string, o agentOptions) (open []agentSocket, err error) {
 	for _, p := range protocols {
 		if !o.allows(p.name) {
 			continue
 		}
-		path := filepath.Join(folder, p.name)
-		if err := listens(path); errors.Is(err, fs.ErrPermission) {
-			return nil, fmt.Errorf("the sockets in %s are for others: %w", folder, fs.ErrPermission)
+		path := filepath.Join(dir, p.name)
+		if err := checkListening(path); errors.Is(err, fs.ErrPermission) {
+			return nil, fmt.Errorf("the sockets in %s are for others: %w", dir, fs.ErrPermission)
 		} else if err == nil {
 			open = append(open, agentSocket{protocol: p, path: path})
 		}
@@ -111,9 +111,9 @@ func socketsIn(folder string, o agentOptions) (open []agentSocket, err error) {
 	return open, nil
 }
 
-// runWith runs a command with additional variables and waits until it ends. Signals do not end
+// runCommand runs a command with additional variables and waits until it ends. Signals do not end
 // the wait. They are passed on to the command, except those that a terminal also sends to it.
-func runWith(a *cli.App, variables []variable, command []string) error {
+func runCommand(a *cli.App, variables []variable, command []string) error {
 	c := exec.Command(command[0], command[1:]...)
 	c.Stdin, c.Stdout, c.Stderr = a.In, a.Out, a.Err
 	c.Env = os.Environ()
@@ -125,31 +125,31 @@ func runWith(a *cli.App, variables []variable, command []string) error {
 	signal.Notify(signals, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGUSR1, syscall.SIGUSR2)
 	defer signal.Stop(signals)
 	if err := c.Start(); err != nil {
-		return &cli.ExitError{Code: notStarted(err), Cause: err}
+		return &cli.ExitError{Code: startFailureCode(err), Cause: err}
 	}
-	ended := make(chan error, 1)
-	go func() { ended <- c.Wait() }()
+	exited := make(chan error, 1)
+	go func() { exited <- c.Wait() }()
 	for {
 		select {
 		case s := <-signals:
 			if s != syscall.SIGINT && s != syscall.SIGQUIT {
 				_ = c.Process.Signal(s) // it may have ended
 			}
-		case err := <-ended:
-			return howEnded(err)
+		case err := <-exited:
+			return toExitError(err)
 		}
 	}
 }
 
-// notStarted returns the exit code that shells use for a command that does not start.
-func notStarted(err error) int {
+// startFailureCode returns the exit code that shells use for a command that does not start.
+func startFailureCode(err error) int {
 	if errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist) {
 		return 127
 	}
 	return 126
 }
 
-func howEnded(err error) error {
+func toExitError(err error) error {
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) {
 		return err

@@ -29,7 +29,7 @@ func TestEnvWaitsForAllSocketsOfAStartingAgent(t *testing.T) {
 			conn.Close()
 		}
 	})
-	if open, err := allSocketsIn(t.Context(), ".", agentOptions{}); err != nil || len(open) != 2 {
+	if open, err := probeSocketsWhenReady(t.Context(), ".", agentOptions{}); err != nil || len(open) != 2 {
 		t.Errorf("%v, %v", open, err)
 	}
 }

@@ -39,8 +39,8 @@ func TestVariablesInUseStay(t *testing.T) {
 		{env: both, options: agentOptions{listen: "127.0.0.1:0"}, set: "vault", said: true},
 		{env: env{"SSH_AUTH_SOCK": "stale", "VAULT_ADDR": "unix://gone", "VAULT_TOKEN": "old"}, set: "vault ssh"},
 		{env: env{"SSH_AUTH_SOCK": "link", "VAULT_ADDR": "unix://vault"}, set: "vault ssh"},
-		{env: env{"SSH_AUTH_SOCK": "live", ownSSH: "live", "VAULT_ADDR": "http://127.0.0.1:1", ownVault: "http://127.0.0.1:1"}, set: "vault ssh"},
-		{env: env{"SSH_AUTH_SOCK": "live", ownSSH: "stale"}, set: "vault", said: true},
+		{env: env{"SSH_AUTH_SOCK": "live", sshMarkerVar: "live", "VAULT_ADDR": "http://127.0.0.1:1", vaultMarkerVar: "http://127.0.0.1:1"}, set: "vault ssh"},
+		{env: env{"SSH_AUTH_SOCK": "live", sshMarkerVar: "stale"}, set: "vault", said: true},
 		{env: env{"VAULT_ADDR": "unix://vault", "BAO_ADDR": "unix://live"}, set: "ssh", said: true},
 		{env: env{"VAULT_AGENT_ADDR": "http://127.0.0.1:1"}, set: "ssh", said: true},
 		{env: env{"VAULT_TOKEN": "theirs"}, set: "ssh", said: true},
@@ -48,12 +48,12 @@ func TestVariablesInUseStay(t *testing.T) {
 	} {
 		var said strings.Builder
 		a := &cli.App{Streams: cli.Streams{Err: &said}, Getenv: func(name string) string { return test.env[name] }}
-		sockets, err := socketsIn(".", test.options)
+		sockets, err := probeSockets(".", test.options)
 		if err != nil {
 			t.Fatal(err)
 		}
 		var set []string
-		for _, v := range variablesOf(a, test.options, sockets) {
+		for _, v := range socketVariables(a, test.options, sockets) {
 			if name, found := (env{"VAULT_TOKEN": "vault", "SSH_AUTH_SOCK": "ssh"})[v.Name]; found {
 				set = append(set, name)
 			}
@@ -69,11 +69,11 @@ func TestVariablesOfOpenBaoAreReplaced(t *testing.T) {
 	t.Parallel()
 	env := map[string]string{"BAO_TOKEN": "theirs", "BAO_AGENT_ADDR": "http://127.0.0.1:1"}
 	getenv := func(name string) string { return env[name] }
-	if got := otherVault(getenv, "vault"); got != "BAO_AGENT_ADDR" {
+	if got := vaultConflict(getenv, "vault"); got != "BAO_AGENT_ADDR" {
 		t.Errorf("in use: %q", got)
 	}
-	vault, _ := protocolCalled("vault")
-	all := variablesOf(&cli.App{Getenv: getenv}, agentOptions{protocols: []string{"vault"}}, []agentSocket{{protocol: vault, path: "/v"}})
+	vault, _ := lookupProtocol("vault")
+	all := socketVariables(&cli.App{Getenv: getenv}, agentOptions{protocols: []string{"vault"}}, []agentSocket{{protocol: vault, path: "/v"}})
 	if !slices.Contains(all, variable{"BAO_TOKEN", noToken}) || !slices.Contains(all, variable{"BAO_AGENT_ADDR", "unix:///v"}) {
 		t.Errorf("sets %v", all)
 	}

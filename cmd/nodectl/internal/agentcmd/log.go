@@ -23,47 +23,47 @@ import (
 )
 
 const (
-	// tellUses is how often uses of keys are written to the log, with one line for each kind.
-	tellUses = 10 * time.Second
-	// maxUses is how many kinds of uses are counted in that time.
-	maxUses = 1000
+	// flushInterval is how often uses of keys are written to the log, with one line for each kind.
+	flushInterval = 10 * time.Second
+	// maxRequestKinds is how many kinds of uses are counted in that time.
+	maxRequestKinds = 1000
 )
 
-// notThere is the outcome if a key does not exist. Many programs look for a key before they
+// outcomeNotFound is the outcome if a key does not exist. Many programs look for a key before they
 // make it.
-const notThere = "not there"
+const outcomeNotFound = "not there"
 
-// useLog counts what programs ask the agent for, for its log and for Prometheus.
-type useLog struct {
+// requestLog counts what programs ask the agent for, for its log and for Prometheus.
+type requestLog struct {
 	logger  *slog.Logger
 	total   *prometheus.CounterVec
-	took    *prometheus.HistogramVec
+	latency *prometheus.HistogramVec
 	refused *prometheus.CounterVec
 
 	mu     sync.Mutex
-	counts map[useKind]useCount
+	counts map[requestKind]requestStats
 }
 
-// useKind is what one line of the log counts.
-type useKind struct {
+// requestKind is what one line of the log counts.
+type requestKind struct {
 	agent.Program
 	operation, key, outcome string
 }
 
-type useCount struct {
+type requestStats struct {
 	times   int
 	slowest time.Duration
 }
 
-func newUseLog(w io.Writer, level slog.Level) *useLog {
+func newRequestLog(w io.Writer, level slog.Level) *requestLog {
 	labels := []string{"protocol", "operation", "outcome"}
-	return &useLog{
+	return &requestLog{
 		logger: slog.New(slog.NewTextHandler(service.NewLog(w), &slog.HandlerOptions{Level: level})),
-		counts: map[useKind]useCount{},
+		counts: map[requestKind]requestStats{},
 		total: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "keycustodian_agent_uses_total", Help: "What programs asked the agent for, by protocol, operation and outcome.",
 		}, labels),
-		took: prometheus.NewHistogramVec(prometheus.HistogramOpts{
+		latency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "keycustodian_agent_use_seconds", Help: "How long the cluster took for it.", Buckets: prometheus.ExponentialBuckets(0.001, 2, 14),
 		}, labels[:2]),
 		refused: prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -73,10 +73,10 @@ func newUseLog(w io.Writer, level slog.Level) *useLog {
 	}
 }
 
-// metrics returns the handler for Prometheus.
-func (l *useLog) metrics() http.Handler {
+// metricsHandler returns the handler for Prometheus.
+func (l *requestLog) metricsHandler() http.Handler {
 	registry := prometheus.NewRegistry()
-	registry.MustRegister(l.total, l.took, l.refused)
+	registry.MustRegister(l.total, l.latency, l.refused)
 	registry.MustRegister(collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), collectors.NewGoCollector())
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
@@ -84,42 +84,42 @@ func (l *useLog) metrics() http.Handler {
 }
 
 // add counts a use. The next flush writes it to the log.
-func (l *useLog) add(u agent.Use) {
-	outcome, counted := "done", "done"
+func (l *requestLog) add(u agent.Use) {
+	outcome, label := "done", "done"
 	if u.Err != nil {
-		outcome, counted = api.OneLine(api.Plain(u.Err.Error())), "failed"
+		outcome, label = api.OneLine(api.Plain(u.Err.Error())), "failed"
 		if u.Operation == "show" && errors.Is(u.Err, &api.Error{Code: api.CodeNotFound}) {
-			outcome = notThere
+			outcome = outcomeNotFound
 		}
 	}
-	l.total.WithLabelValues(u.Protocol, u.Operation, counted).Inc()
-	l.took.WithLabelValues(u.Protocol, u.Operation).Observe(u.Took.Seconds())
-	l.count(useKind{u.Program, u.Operation, u.Key, outcome}, u.Took)
+	l.total.WithLabelValues(u.Protocol, u.Operation, label).Inc()
+	l.latency.WithLabelValues(u.Protocol, u.Operation).Observe(u.Took.Seconds())
+	l.count(requestKind{u.Program, u.Operation, u.Key, outcome}, u.Took)
 }
 
 // addRefusal counts a Transit request that the agent itself has refused.
-func (l *useLog) addRefusal(r *http.Request, what vault.Refusal) {
-	status := strconv.Itoa(what.Status)
-	l.refused.WithLabelValues(status, what.Reason).Inc()
-	outcome := strings.TrimSpace("refused with status " + status + ", reason: " + what.Reason + " " + what.Field)
-	l.count(useKind{Program: agent.ProgramOf(r.Context()), operation: "request", outcome: outcome}, 0)
+func (l *requestLog) addRefusal(r *http.Request, refusal vault.Refusal) {
+	status := strconv.Itoa(refusal.Status)
+	l.refused.WithLabelValues(status, refusal.Reason).Inc()
+	outcome := strings.TrimSpace("refused with status " + status + ", reason: " + refusal.Reason + " " + refusal.Field)
+	l.count(requestKind{Program: agent.ProgramOf(r.Context()), operation: "request", outcome: outcome}, 0)
 }
 
-func (l *useLog) count(kind useKind, took time.Duration) {
+func (l *requestLog) count(kind requestKind, latency time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	count, known := l.counts[kind]
-	if !known && len(l.counts) >= maxUses {
-		kind = useKind{operation: "others", outcome: "more kinds of uses than are counted"}
+	if !known && len(l.counts) >= maxRequestKinds {
+		kind = requestKind{operation: "others", outcome: "more kinds of uses than are counted"}
 		count = l.counts[kind]
 	}
 	count.times++
-	count.slowest = max(count.slowest, took)
+	count.slowest = max(count.slowest, latency)
 	l.counts[kind] = count
 }
 
-func (l *useLog) run(ctx context.Context) {
-	ticker := time.NewTicker(tellUses)
+func (l *requestLog) flushLoop(ctx context.Context) {
+	ticker := time.NewTicker(flushInterval)
 	defer ticker.Stop()
 	for {
 		select {
@@ -132,24 +132,24 @@ func (l *useLog) run(ctx context.Context) {
 }
 
 // flush writes the counts since the last flush.
-func (l *useLog) flush() {
+func (l *requestLog) flush() {
 	l.mu.Lock()
 	counts := l.counts
-	l.counts = map[useKind]useCount{}
+	l.counts = map[requestKind]requestStats{}
 	l.mu.Unlock()
 	for kind, count := range counts {
 		level := slog.LevelInfo
-		if kind.outcome != "done" && kind.outcome != notThere {
+		if kind.outcome != "done" && kind.outcome != outcomeNotFound {
 			level = slog.LevelWarn
 		}
-		l.logger.With(described(kind.Program)...).Log(context.Background(), level, "requests", "protocol", kind.Protocol,
+		l.logger.With(programAttrs(kind.Program)...).Log(context.Background(), level, "requests", "protocol", kind.Protocol,
 			"operation", kind.operation, "key", kind.key, "outcome", kind.outcome, "times", count.times, "slowest", count.slowest.Round(time.Microsecond))
 	}
 }
 
-// described returns the attributes of a program. The kernel tells nothing about one that came by TCP,
+// programAttrs returns the attributes of a program. The kernel tells nothing about one that came by TCP,
 // and only the user of one in another PID namespace.
-func described(p agent.Program) []any {
+func programAttrs(p agent.Program) []any {
 	const unknown = "unknown"
 	var pid, uid any = p.PID, p.UID
 	if p.PID == 0 {

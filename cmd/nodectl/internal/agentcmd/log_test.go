@@ -27,14 +27,14 @@ func TestAFailureOfPKCS11IsLoggedOnce(t *testing.T) {
 		{errors.New("the mechanism is not known"), false},
 	} {
 		var log strings.Builder
-		s := &served{uses: newUseLog(&log, slog.LevelInfo)}
+		s := &agentServer{requests: newRequestLog(&log, slog.LevelInfo)}
 		if test.asked {
-			if _, err := agent.Recorded(failingCustodian{err: test.err}, s.uses.add).Key(t.Context(), "www"); err == nil {
+			if _, err := agent.Recorded(failingCustodian{err: test.err}, s.requests.add).Key(t.Context(), "www"); err == nil {
 				t.Fatal("no error")
 			}
 		}
-		s.reportPKCS11(agent.Program{})("C_Sign", "www", test.err)
-		s.uses.flush()
+		s.pkcs11Reporter(agent.Program{})("C_Sign", "www", test.err)
+		s.requests.flush()
 		if lines := strings.Count(log.String(), "\n"); lines != 1 {
 			t.Errorf("%v: %d lines:\n%s", test.err, lines, log.String())
 		}
@@ -48,9 +48,9 @@ func TestTheLogDoesNotTakeUnknownForRoot(t *testing.T) {
 		"program=unknown pid=unknown uid=unknown ": {},
 	} {
 		var log strings.Builder
-		s := &served{uses: newUseLog(&log, slog.LevelInfo)}
-		s.reportPKCS11(program)("C_SignInit", "www", errors.New("the mechanism is not known"))
-		if s.uses.flush(); !strings.Contains(log.String(), want) {
+		s := &agentServer{requests: newRequestLog(&log, slog.LevelInfo)}
+		s.pkcs11Reporter(program)("C_SignInit", "www", errors.New("the mechanism is not known"))
+		if s.requests.flush(); !strings.Contains(log.String(), want) {
 			t.Errorf("%q is missing in %s", want, &log)
 		}
 	}
@@ -58,7 +58,7 @@ func TestTheLogDoesNotTakeUnknownForRoot(t *testing.T) {
 
 func TestRefusalsOfTransitAreCounted(t *testing.T) {
 	var log strings.Builder
-	uses := newUseLog(&log, slog.LevelInfo)
+	uses := newRequestLog(&log, slog.LevelInfo)
 	custodian := failingCustodian{err: &api.Error{Code: api.CodeForbidden}} // its refusals are counted as uses
 	handler := vault.New(vault.Config{Custodian: custodian, Token: "secret", Refused: uses.addRefusal})
 	for i := range 3 {
@@ -81,7 +81,7 @@ func TestRefusalsOfTransitAreCounted(t *testing.T) {
 		t.Errorf("want three lines without text from a request: %s", &log)
 	}
 	w := httptest.NewRecorder()
-	uses.metrics().ServeHTTP(w, httptest.NewRequest("GET", "/metrics", nil))
+	uses.metricsHandler().ServeHTTP(w, httptest.NewRequest("GET", "/metrics", nil))
 	if want := `refusals_total{reason="token",status="403"} 3`; !strings.Contains(w.Body.String(), want) {
 		t.Errorf("the metrics lack %s", want)
 	}

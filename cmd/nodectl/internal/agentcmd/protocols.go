@@ -12,16 +12,16 @@ type protocol struct {
 	name string
 	// variables tell programs where the socket is.
 	variables func(path string) []variable
-	// inUse returns a variable that names a server other than the socket at path, and other than
-	// an agent of nodectl; or "". If inUse is nil, the variables are always set.
-	inUse func(getenv func(string) string, path string) string
+	// conflict returns a variable that names a server other than the socket at path, and other than
+	// an agent of nodectl; or "". If conflict is nil, the variables are always set.
+	conflict func(getenv func(string) string, path string) string
 }
 
 var protocols = []protocol{
 	{name: "pkcs11", variables: func(path string) []variable { return []variable{{p11KitAddress, "unix:path=" + path}} }},
 	// Some clients want a token that is not empty, although the socket needs none.
-	{name: "vault", variables: func(path string) []variable { return vaultVariables("unix://"+path, noToken) }, inUse: otherVault},
-	{name: "ssh", variables: func(path string) []variable { return []variable{{"SSH_AUTH_SOCK", path}, {ownSSH, path}} }, inUse: otherSSHAgent},
+	{name: "vault", variables: func(path string) []variable { return vaultVariables("unix://"+path, noToken) }, conflict: vaultConflict},
+	{name: "ssh", variables: func(path string) []variable { return []variable{{"SSH_AUTH_SOCK", path}, {sshMarkerVar, path}} }, conflict: sshConflict},
 	{name: "kms", variables: func(string) []variable { return nil }}, // kube-apiserver has the socket in its configuration
 }
 
@@ -32,20 +32,20 @@ const (
 
 func vaultVariables(address, token string) []variable {
 	// SOPS prefers the address of an agent to the one in a file.
-	return []variable{{"VAULT_ADDR", address}, {"VAULT_AGENT_ADDR", address}, {"BAO_ADDR", address}, {"VAULT_TOKEN", token}, {ownVault, address}}
+	return []variable{{"VAULT_ADDR", address}, {"VAULT_AGENT_ADDR", address}, {"BAO_ADDR", address}, {"VAULT_TOKEN", token}, {vaultMarkerVar, address}}
 }
 
-// protocolCalled finds a protocol by its name.
-func protocolCalled(name string) (protocol, bool) {
-	at := slices.IndexFunc(protocols, func(p protocol) bool { return p.name == name })
-	if at < 0 {
+// lookupProtocol finds a protocol by its name.
+func lookupProtocol(name string) (protocol, bool) {
+	i := slices.IndexFunc(protocols, func(p protocol) bool { return p.name == name })
+	if i < 0 {
 		return protocol{}, false
 	}
-	return protocols[at], true
+	return protocols[i], true
 }
 
-// named reports whether the user has asked for a protocol. --listen asks for vault.
-func (o agentOptions) named(protocol string) bool {
+// requests reports whether the user has asked for a protocol. --listen asks for vault.
+func (o agentOptions) requests(protocol string) bool {
 	return slices.Contains(o.protocols, protocol) || protocol == "vault" && o.listen != ""
 }
 
@@ -54,8 +54,8 @@ func (o agentOptions) allows(protocol string) bool {
 	return o.protocols == nil || slices.Contains(o.protocols, protocol)
 }
 
-// missingIn returns a protocol of --protocols that has none of these sockets, or "".
-func (o agentOptions) missingIn(sockets []agentSocket) string {
+// missingProtocol returns a protocol of --protocols that has none of these sockets, or "".
+func (o agentOptions) missingProtocol(sockets []agentSocket) string {
 	for _, name := range o.protocols {
 		if !slices.ContainsFunc(sockets, func(s agentSocket) bool { return s.name == name }) {
 			return name
@@ -66,7 +66,7 @@ func (o agentOptions) missingIn(sockets []agentSocket) string {
 
 // checkProtocols refuses a --protocols that is wrong, or that contradicts another flag.
 func (o agentOptions) checkProtocols() error {
-	unknown := func(name string) bool { _, known := protocolCalled(name); return !known }
+	unknown := func(name string) bool { _, known := lookupProtocol(name); return !known }
 	switch {
 	case o.protocols == nil:
 	case len(o.protocols) == 0 || slices.ContainsFunc(o.protocols, unknown):
@@ -77,7 +77,7 @@ func (o agentOptions) checkProtocols() error {
 		return cli.UsageErrorf("--kms-key is for the protocol kms: add it to --protocols")
 	case o.stdio && slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
 		return cli.UsageErrorf("--stdio speaks only pkcs11: leave out --protocols")
-	case o.kmsKey == "" && o.named("kms") && !o.env:
+	case o.kmsKey == "" && o.requests("kms") && !o.env:
 		return cli.UsageErrorf("the protocol kms needs a key: name it with --kms-key")
 	}
 	return nil

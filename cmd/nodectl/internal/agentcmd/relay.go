@@ -31,9 +31,9 @@ const (
 	// relayName is the name of a relay's process. Nothing replaces a relay, so it must not end with
 	// the processes called nodectl.
 	relayName = "pkcs11-relay"
-	// relayProgram is the variable by which a detached relay learns whom it serves: PID:NAME. Its
+	// relayProgramVar is the variable by which a detached relay learns whom it serves: PID:NAME. Its
 	// parent may be of another release.
-	relayProgram = "NODECTL_RELAY_PROGRAM"
+	relayProgramVar = "NODECTL_RELAY_PROGRAM"
 )
 
 // checkRelay refuses what a relay would ignore: its agent has all other settings.
@@ -58,22 +58,22 @@ func (o agentOptions) checkRelay(c *cobra.Command, command []string) (err error)
 	return err
 }
 
-func relayArguments(folder string, patience time.Duration) []string {
-	arguments := []string{"agent", "--relay", "--dir", folder}
-	if patience != relay.DefaultReconnectTimeout {
-		arguments = append(arguments, "--patience", patience.String())
+func relayArguments(dir string, reconnectTimeout time.Duration) []string {
+	arguments := []string{"agent", "--relay", "--dir", dir}
+	if reconnectTimeout != relay.DefaultReconnectTimeout {
+		arguments = append(arguments, "--patience", reconnectTimeout.String())
 	}
 	return arguments
 }
 
-// showRelayAddress shows the variable with which p11-kit starts a relay. p11-kit splits the command into words
+// printRelayAddress shows the variable with which p11-kit starts a relay. p11-kit splits the command into words
 // itself, and has no way to write every backslash.
-func showRelayAddress(a *cli.App, folder string, patience time.Duration) error {
-	if closed := closedAt(ownPath(), socketGroup(filepath.Join(folder, "pkcs11"))); closed != "" {
+func printRelayAddress(a *cli.App, dir string, reconnectTimeout time.Duration) error {
+	if blocked := findInaccessible(executablePath(), socketGroup(filepath.Join(dir, "pkcs11"))); blocked != "" {
 		a.Infof("warning: by the mode of %s other users, such as a server's workers, cannot run the nodectl in this address: "+
-			"for them, install it in /usr/local/bin and print the address with that one", closed)
+			"for them, install it in /usr/local/bin and print the address with that one", blocked)
 	}
-	words := append([]string{ownPath()}, relayArguments(folder, patience)...)
+	words := append([]string{executablePath()}, relayArguments(dir, reconnectTimeout)...)
 	for i, word := range words {
 		if strings.Contains(word, `\`) {
 			return cli.UsageErrorf("%s: the address of a relay cannot have a backslash", word)
@@ -82,13 +82,13 @@ func showRelayAddress(a *cli.App, folder string, patience time.Duration) error {
 			words[i] = `"` + strings.ReplaceAll(word, `"`, `\"`) + `"`
 		}
 	}
-	all := []variable{{p11KitAddress, "|" + strings.Join(words, " ")}}
-	return a.PrintResult(all, exports(all))
+	variables := []variable{{p11KitAddress, "|" + strings.Join(words, " ")}}
+	return a.PrintResult(variables, exports(variables))
 }
 
-// ownPath returns the path by which nodectl was started. A link is not resolved, because an upgrade may
+// executablePath returns the path by which nodectl was started. A link is not resolved, because an upgrade may
 // remove its present target.
-func ownPath() string {
+func executablePath() string {
 	resolved, _ := os.Executable()
 	started, _ := exec.LookPath(os.Args[0])
 	started, _ = filepath.Abs(started)
@@ -101,19 +101,19 @@ func ownPath() string {
 
 // runRelay serves the program that started this process with the keys of an agent, until its input ends.
 func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
-	folder, err := agentFolder(a, o.dir)
+	dir, err := resolveSocketDir(a, o.dir)
 	if err != nil {
 		return err
 	}
-	number, name, detached := strings.Cut(a.Getenv(relayProgram), ":")
+	pidText, name, detached := strings.Cut(a.Getenv(relayProgramVar), ":")
 	if !detached {
-		return detach(a, relayArguments(folder, o.patience))
+		return startDetachedRelay(a, relayArguments(dir, o.patience))
 	}
-	pid, _ := strconv.Atoi(number)
+	pid, _ := strconv.Atoi(pidText)
 	service.IgnoreHUPAndPIPE()
 	_ = os.WriteFile("/proc/self/comm", []byte(relayName), 0) // only Linux has it
 	go releaseStderr(ctx, pid)
-	socket := filepath.Join(folder, "pkcs11")
+	socket := filepath.Join(dir, "pkcs11")
 	log := slog.New(slog.NewTextHandler(a.Err, nil)).With("process", relayName, "socket", socket)
 	client := relay.New(relay.Config{
 		Dial:             func(ctx context.Context) (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "unix", socket) },
@@ -133,17 +133,17 @@ func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 	return serveStdio(ctx, token)
 }
 
-// detach starts the relay as a process that is no child of the program. At its exit a program waits for
+// startDetachedRelay starts the relay as a process that is no child of the program. At its exit a program waits for
 // the child that p11-kit has started. The relay would not end then, if a daemon has inherited the connection.
-func detach(a *cli.App, arguments []string) error {
+func startDetachedRelay(a *cli.App, arguments []string) error {
 	in, _ := a.In.(*os.File)
 	if info, err := in.Stat(); err != nil || info.Mode()&(fs.ModeSocket|fs.ModeNamedPipe) == 0 {
 		return cli.UsageErrorf("p11-kit starts a relay: add --env to print the address for that")
 	}
-	parent := programOf("pkcs11", os.Getppid(), os.Getuid())
+	parent := lookupProgram("pkcs11", os.Getppid(), os.Getuid())
 	c := &exec.Cmd{
-		Path: ownPath(), Args: append([]string{relayName}, arguments...), Dir: "/",
-		Env:   []string{fmt.Sprintf("%s=%d:%s", relayProgram, parent.PID, parent.Name), "GOMAXPROCS=1"}, // a server has many relays
+		Path: executablePath(), Args: append([]string{relayName}, arguments...), Dir: "/",
+		Env:   []string{fmt.Sprintf("%s=%d:%s", relayProgramVar, parent.PID, parent.Name), "GOMAXPROCS=1"}, // a server has many relays
 		Stdin: in, Stdout: os.Stdout, Stderr: os.Stderr, SysProcAttr: &syscall.SysProcAttr{Setsid: true},
 	}
 	return c.Start()

@@ -33,132 +33,132 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// served has what all sockets of an agent share.
-type served struct {
+// agentServer has what all sockets of an agent share.
+type agentServer struct {
 	custodian agent.Custodian
 	options   agentOptions
 	origin    tokenOrigin
-	state     string // a folder; empty without --kms-key
+	stateDir  string // a folder; empty without --kms-key
 	vault     vault.Config
-	uses      *useLog
+	requests  *requestLog
 }
 
-// kmsCheckTime is how long the check of --kms-key waits for the cluster.
-const kmsCheckTime = 5 * time.Second
+// kmsCheckTimeout is how long the check of --kms-key waits for the cluster.
+const kmsCheckTimeout = 5 * time.Second
 
-// check returns an error for settings that cannot work. If the cluster does not answer yet, the
+// checkOptions returns an error for settings that cannot work. If the cluster does not answer yet, the
 // agent starts anyway.
-func (s *served) check(ctx context.Context) error {
-	if folder := s.options.certificates; folder != "" {
-		if info, err := os.Stat(folder); err != nil {
+func (s *agentServer) checkOptions(ctx context.Context) error {
+	if dir := s.options.certificates; dir != "" {
+		if info, err := os.Stat(dir); err != nil {
 			return fmt.Errorf("--certificates: %w", err)
 		} else if !info.IsDir() {
-			return cli.UsageErrorf("--certificates %s: want a folder", folder)
+			return cli.UsageErrorf("--certificates %s: want a folder", dir)
 		}
 	}
 	if s.options.kmsKey == "" {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(agent.WithProgram(ctx, programOf("kms", os.Getpid(), os.Getuid())), kmsCheckTime)
+	ctx, cancel := context.WithTimeout(agent.WithProgram(ctx, lookupProgram("kms", os.Getpid(), os.Getuid())), kmsCheckTimeout)
 	defer cancel()
 	key, err := s.custodian.Key(ctx, s.options.kmsKey)
-	var said *api.Error
+	var apiErr *api.Error
 	switch {
 	case err == nil && !strings.HasPrefix(key.Type, "aes-"):
 		return cli.UsageErrorf("--kms-key %s: want an AES key, not one of type %s", key.Name, key.Type)
-	case errors.As(err, &said) && said.Code.Exit() != api.ExitRetry:
+	case errors.As(err, &apiErr) && apiErr.Code.Exit() != api.ExitRetry:
 		return fmt.Errorf("--kms-key: %w", err)
 	}
 	return nil
 }
 
 // serve answers on one socket until ctx ends.
-func (s *served) serve(ctx context.Context, socket agentSocket) error {
+func (s *agentServer) serve(ctx context.Context, socket agentSocket) error {
 	if !s.options.allows(socket.name) {
 		// systemd keeps its socket open, so a program would wait for ever if nobody accepted.
-		return s.each(ctx, socket, func(context.Context, net.Conn) error { return nil })
+		return s.acceptLoop(ctx, socket, func(context.Context, net.Conn) error { return nil })
 	}
 	switch socket.name {
 	case "pkcs11":
-		token, err := s.pkcs11()
+		token, err := s.newPKCS11Server()
 		if err != nil {
 			return err
 		}
-		return s.each(ctx, socket, s.programOrRelay(token))
+		return s.acceptLoop(ctx, socket, s.pkcs11Handler(token))
 	case "ssh":
-		return s.ssh(ctx, socket)
+		return s.serveSSH(ctx, socket)
 	case "kms":
-		server, err := kms.New(s.custodian, kms.Config{Key: s.options.kmsKey, State: filepath.Join(s.state, "kms.json")})
+		server, err := kms.New(s.custodian, kms.Config{Key: s.options.kmsKey, State: filepath.Join(s.stateDir, "kms.json")})
 		if err != nil {
 			return err
 		}
-		return s.http(ctx, socket, server)
+		return s.serveHTTP(ctx, socket, server)
 	}
 	config := s.vault
-	config.Token, config.Refused = socket.token, s.uses.addRefusal
-	return s.http(ctx, socket, &http.Server{Handler: vault.New(config)})
+	config.Token, config.Refused = socket.token, s.requests.addRefusal
+	return s.serveHTTP(ctx, socket, &http.Server{Handler: vault.New(config)})
 }
 
-// ssh serves until ctx ends, and then answers the requests that it has.
-func (s *served) ssh(ctx context.Context, socket agentSocket) error {
-	config := ssh.Config{Prefix: s.options.sshPrefix, Folder: s.options.certificates, Log: s.uses.logger, Memory: &ssh.Memory{}}
-	requests, cancel := service.WithGracePeriod(ctx)
+// serveSSH serves until ctx ends, and then answers the requests that it has.
+func (s *agentServer) serveSSH(ctx context.Context, socket agentSocket) error {
+	config := ssh.Config{Prefix: s.options.sshPrefix, Folder: s.options.certificates, Log: s.requests.logger, Memory: &ssh.Memory{}}
+	graceCtx, cancel := service.WithGracePeriod(ctx)
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { socket.Close() })()
-	return unlessEnded(ctx, s.each(requests, socket, func(request context.Context, conn net.Conn) error {
+	return ignoreIfDone(ctx, s.acceptLoop(graceCtx, socket, func(connCtx context.Context, conn net.Conn) error {
 		if local, ok := conn.(*net.UnixConn); ok {
 			defer context.AfterFunc(ctx, func() { local.CloseRead() })()
 		}
-		request, watched, stop := untilGone(request, conn)
+		connCtx, watched, stop := watchDisconnect(connCtx, conn)
 		defer stop()
-		return sshagent.ServeAgent(ssh.New(request, s.custodian, config), watched)
+		return sshagent.ServeAgent(ssh.New(connCtx, s.custodian, config), watched)
 	}))
 }
 
-// untilGone returns a context that ends if a call waits for approvals and the program has closed its
+// watchDisconnect returns a context that ends if a call waits for approvals and the program has closed its
 // connection. It is for a server that does not read during a call, which then uses watched instead of
 // conn. Other calls go on: a program may close only its half, and still read the answer.
-func untilGone(ctx context.Context, conn net.Conn) (_ context.Context, watched io.ReadWriter, stop func()) {
+func watchDisconnect(ctx context.Context, conn net.Conn) (_ context.Context, watched io.ReadWriter, stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
-	gone, leave := context.WithCancel(context.Background())
-	requests, read := io.Pipe()
+	disconnected, markDisconnected := context.WithCancel(context.Background())
+	reader, writer := io.Pipe()
 	go func() {
-		defer leave()
-		_, err := io.Copy(read, conn)
-		read.CloseWithError(err)
+		defer markDisconnected()
+		_, err := io.Copy(writer, conn)
+		writer.CloseWithError(err)
 	}()
 	ctx = approvalwait.WithObserver(ctx, func() func() {
-		forget := context.AfterFunc(gone, cancel)
-		return func() { forget() }
+		unregister := context.AfterFunc(disconnected, cancel)
+		return func() { unregister() }
 	})
 	watched = struct {
 		io.Reader
 		io.Writer
-	}{requests, conn}
+	}{reader, conn}
 	return ctx, watched, func() {
 		cancel()
-		requests.Close()
+		reader.Close()
 	}
 }
 
-func (s *served) pkcs11() (*pkcs11.Server, error) {
+func (s *agentServer) newPKCS11Server() (*pkcs11.Server, error) {
 	return pkcs11.New(pkcs11.Config{
 		Custodian: s.custodian, Origin: &s.origin, Prefix: s.options.prefix, Certificates: s.options.certificates,
-		Report: s.reportPKCS11(agent.Program{Protocol: "pkcs11"}), KeepKeys: s.options.keepKeys,
+		Report: s.pkcs11Reporter(agent.Program{Protocol: "pkcs11"}), KeepKeys: s.options.keepKeys,
 	})
 }
 
-// programOrRelay returns what answers a connection to the socket pkcs11.
-func (s *served) programOrRelay(token *pkcs11.Server) func(context.Context, net.Conn) error {
+// pkcs11Handler returns what answers a connection to the socket pkcs11.
+func (s *agentServer) pkcs11Handler(token *pkcs11.Server) func(context.Context, net.Conn) error {
 	relays := &relay.Server{
 		Custodian: s.custodian, Cluster: s.origin.clusterID, Prefix: s.options.prefix,
 		Certificates: token.Certificates, DenyDelete: s.options.keepKeys,
 		Report: func(p agent.Program, key, text string) {
-			s.uses.add(agent.Use{Program: p, Operation: "relay", Key: key, Err: errors.New(text)})
+			s.requests.add(agent.Use{Program: p, Operation: "relay", Key: key, Err: errors.New(text)})
 		},
 	}
 	return func(ctx context.Context, conn net.Conn) error {
-		peer := programAt(conn, "pkcs11")
+		peer := peerProgram(conn, "pkcs11")
 		conn, isRelay, err := relay.Detect(conn)
 		switch {
 		case err != nil:
@@ -166,45 +166,45 @@ func (s *served) programOrRelay(token *pkcs11.Server) func(context.Context, net.
 		case isRelay:
 			return relays.Serve(ctx, conn, peer)
 		}
-		return token.WithReport(s.reportPKCS11(peer)).Serve(ctx, conn)
+		return token.WithReport(s.pkcs11Reporter(peer)).Serve(ctx, conn)
 	}
 }
 
-// reportPKCS11 returns a function that counts a program's calls that failed before a node was asked.
+// pkcs11Reporter returns a function that counts a program's calls that failed before a node was asked.
 // All others are counted as uses of the custodian.
-func (s *served) reportPKCS11(program agent.Program) func(function, subject string, err error) {
+func (s *agentServer) pkcs11Reporter(program agent.Program) func(function, subject string, err error) {
 	return func(function, subject string, err error) {
 		if err != nil && !errors.As(err, new(*api.Error)) && !errors.As(err, new(*client.UnreachableError)) {
-			s.uses.add(agent.Use{Program: program, Operation: function, Key: subject, Err: err})
+			s.requests.add(agent.Use{Program: program, Operation: function, Key: subject, Err: err})
 		}
 	}
 }
 
-// agentOnPipes serves the program that started this process, over stdin and stdout.
-func agentOnPipes(ctx context.Context, a *cli.App, o agentOptions) error {
+// runStdioAgent serves the program that started this process, over stdin and stdout.
+func runStdioAgent(ctx context.Context, a *cli.App, o agentOptions) error {
 	service.IgnoreHUPAndPIPE()
-	uses := newUseLog(a.Err, slog.LevelWarn)
-	defer uses.flush()
-	s, served, err := agentClient(ctx, a, o, uses)
+	requests := newRequestLog(a.Err, slog.LevelWarn)
+	defer requests.flush()
+	session, server, err := connectAgent(ctx, a, o, requests)
 	if err != nil {
 		return err
 	}
-	defer s.Close()
-	token, err := served.pkcs11()
+	defer session.Close()
+	token, err := server.newPKCS11Server()
 	if err != nil {
 		return err
 	}
-	parent := programOf("pkcs11", os.Getppid(), os.Getuid())
-	return serveStdio(agent.WithProgram(ctx, parent), token.WithReport(served.reportPKCS11(parent)))
+	parent := lookupProgram("pkcs11", os.Getppid(), os.Getuid())
+	return serveStdio(agent.WithProgram(ctx, parent), token.WithReport(server.pkcs11Reporter(parent)))
 }
 
 // serveStdio serves until the input or ctx ends. It does not wait for Serve then, because closing
 // stdin does not interrupt a read.
 func serveStdio(ctx context.Context, token *pkcs11.Server) error {
-	ended := make(chan error, 1)
-	go func() { ended <- token.Serve(ctx, pipes{os.Stdin, os.Stdout}) }()
+	done := make(chan error, 1)
+	go func() { done <- token.Serve(ctx, pipes{os.Stdin, os.Stdout}) }()
 	select {
-	case err := <-ended:
+	case err := <-done:
 		return err
 	case <-ctx.Done():
 		return nil
@@ -218,63 +218,63 @@ func (p pipes) Read(b []byte) (int, error)  { return p.in.Read(b) }
 func (p pipes) Write(b []byte) (int, error) { return p.out.Write(b) }
 func (p pipes) Close() error                { return errors.Join(p.in.Close(), p.out.Close()) }
 
-// each answers every connection in a goroutine of its own. Once the socket is closed, it returns when these have ended.
-func (s *served) each(ctx context.Context, socket agentSocket, answer func(context.Context, net.Conn) error) error {
+// acceptLoop answers every connection in a goroutine of its own. Once the socket is closed, it returns when these have ended.
+func (s *agentServer) acceptLoop(ctx context.Context, socket agentSocket, handle func(context.Context, net.Conn) error) error {
 	defer context.AfterFunc(ctx, func() { socket.Close() })()
-	listener := accept.WithRetry(socket, s.uses.logger)
-	var open sync.WaitGroup
+	listener := accept.WithRetry(socket, s.requests.logger)
+	var handlers sync.WaitGroup
 	for {
 		conn, err := listener.Accept()
 		if errors.Is(err, net.ErrClosed) {
-			open.Wait()
+			handlers.Wait()
 		}
 		if err != nil {
-			return unlessEnded(ctx, err)
+			return ignoreIfDone(ctx, err)
 		}
-		open.Go(func() {
+		handlers.Go(func() {
 			defer conn.Close()
-			defer s.outlivePanic(socket.name)
+			defer s.recoverPanic(socket.name)
 			defer context.AfterFunc(ctx, func() { conn.Close() })()
-			err := answer(agent.WithProgram(ctx, programAt(conn, socket.name)), conn)
+			err := handle(agent.WithProgram(ctx, peerProgram(conn, socket.name)), conn)
 			if err != nil && !errors.Is(err, io.EOF) && ctx.Err() == nil {
-				s.uses.logger.Warn("a program's connection failed", "protocol", socket.name, "error", err)
+				s.requests.logger.Warn("a program's connection failed", "protocol", socket.name, "error", err)
 			}
 		})
 	}
 }
 
-// outlivePanic lets a panic end only its connection, as net/http does. It must be deferred.
-func (s *served) outlivePanic(protocol string) {
+// recoverPanic lets a panic end only its connection, as net/http does. It must be deferred.
+func (s *agentServer) recoverPanic(protocol string) {
 	if cause := recover(); cause != nil {
-		s.uses.logger.Error("a panic ended a program's connection", "protocol", protocol, "panic", cause, "stack", string(debug.Stack()))
+		s.requests.logger.Error("a panic ended a program's connection", "protocol", protocol, "panic", cause, "stack", string(debug.Stack()))
 	}
 }
 
-func unlessEnded(ctx context.Context, err error) error {
+func ignoreIfDone(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return nil
 	}
 	return err
 }
 
-func (s *served) http(ctx context.Context, socket agentSocket, server *http.Server) error {
+func (s *agentServer) serveHTTP(ctx context.Context, socket agentSocket, server *http.Server) error {
 	server.ConnContext = func(ctx context.Context, conn net.Conn) context.Context {
-		return agent.WithProgram(ctx, programAt(conn, socket.name))
+		return agent.WithProgram(ctx, peerProgram(conn, socket.name))
 	}
-	return service.ServeHTTP(ctx, server, socket, s.uses.logger)
+	return service.ServeHTTP(ctx, server, socket, s.requests.logger)
 }
 
-// programAt returns the program at the other end of a connection, as far as the kernel tells.
-func programAt(conn net.Conn, protocol string) agent.Program {
+// peerProgram returns the program at the other end of a connection, as far as the kernel tells.
+func peerProgram(conn net.Conn, protocol string) agent.Program {
 	if local, ok := conn.(*net.UnixConn); ok {
 		if peer, err := unixsocket.PeerCredentials(local); err == nil {
-			return programOf(protocol, peer.PID, peer.UID)
+			return lookupProgram(protocol, peer.PID, peer.UID)
 		}
 	}
 	return agent.Program{Protocol: protocol}
 }
 
-func programOf(protocol string, pid, uid int) agent.Program {
+func lookupProgram(protocol string, pid, uid int) agent.Program {
 	name, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/comm") // empty without /proc
 	return agent.Program{Protocol: protocol, PID: pid, UID: uid, Name: strings.TrimSpace(string(name))}
 }

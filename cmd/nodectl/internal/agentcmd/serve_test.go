@@ -21,7 +21,7 @@ import (
 func TestOnlyAWaitForApprovalsEndsWithItsProgram(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		program, conn := net.Pipe()
-		ctx, _, stop := untilGone(t.Context(), conn)
+		ctx, _, stop := watchDisconnect(t.Context(), conn)
 		defer stop()
 		approvalwait.Begin(ctx)()
 		program.Close()
@@ -68,8 +68,8 @@ func TestAnSSHRequestUnderWayIsAnsweredAtAStop(t *testing.T) {
 	}()
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
-	s := &served{custodian: listing{before: stop}, uses: newUseLog(io.Discard, slog.LevelInfo)}
-	if err := errors.Join(s.ssh(ctx, agentSocket{Listener: listener}), <-listed); err != nil {
+	s := &agentServer{custodian: listing{before: stop}, requests: newRequestLog(io.Discard, slog.LevelInfo)}
+	if err := errors.Join(s.serveSSH(ctx, agentSocket{Listener: listener}), <-listed); err != nil {
 		t.Error(err)
 	}
 }
@@ -77,7 +77,7 @@ func TestAnSSHRequestUnderWayIsAnsweredAtAStop(t *testing.T) {
 func TestAPanicEndsOnlyItsConnection(t *testing.T) {
 	var log strings.Builder
 	ctx, stop := context.WithCancel(t.Context())
-	s := &served{uses: newUseLog(&log, slog.LevelInfo)}
+	s := &agentServer{requests: newRequestLog(&log, slog.LevelInfo)}
 	t.Chdir(t.TempDir())
 	listener, err := net.Listen("unix", "socket")
 	if err != nil {
@@ -92,7 +92,7 @@ func TestAPanicEndsOnlyItsConnection(t *testing.T) {
 			}
 		}
 	}()
-	err = s.each(ctx, agentSocket{Listener: listener}, func(context.Context, net.Conn) error { panic("a bug") })
+	err = s.acceptLoop(ctx, agentSocket{Listener: listener}, func(context.Context, net.Conn) error { panic("a bug") })
 	if err != nil || strings.Count(log.String(), `panic="a bug"`) != 2 {
 		t.Errorf("%v\n%s", err, &log)
 	}

@@ -22,9 +22,9 @@ import (
 // it.
 type agentSockets struct {
 	list      []agentSocket
-	tcp       string // address for Vault's clients that cannot use a socket, or empty
+	tcpAddr   string // address for Vault's clients that cannot use a socket, or empty
 	tokenFile string
-	temporary string // folder that close removes, or empty
+	tempDir   string // folder that close removes, or empty
 }
 
 type agentSocket struct {
@@ -38,17 +38,17 @@ func (s *agentSockets) close() {
 	for _, socket := range s.list {
 		socket.Close()
 	}
-	if s.temporary != "" {
-		os.RemoveAll(s.temporary)
+	if s.tempDir != "" {
+		os.RemoveAll(s.tempDir)
 	}
 }
 
-// variablesOfTCP returns variables for a command whose Vault client may not support sockets.
+// tcpVariables returns variables for a command whose Vault client may not support sockets.
 // They contain the token, and are never shown.
-func (s *agentSockets) variablesOfTCP() []variable {
+func (s *agentSockets) tcpVariables() []variable {
 	for _, socket := range s.list {
 		if socket.path == "" {
-			return vaultVariables("http://"+s.tcp, socket.token)
+			return vaultVariables("http://"+s.tcpAddr, socket.token)
 		}
 	}
 	return nil
@@ -63,7 +63,7 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 			s.close()
 		}
 	}()
-	if s.list, err = givenSockets(a); err != nil {
+	if s.list, err = systemdSockets(a); err != nil {
 		return s, err
 	}
 	if o.kmsKey == "" && o.allows("kms") && slices.ContainsFunc(s.list, func(socket agentSocket) bool { return socket.name == "kms" }) {
@@ -75,48 +75,48 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 		}
 	}
 	if len(s.list) > 0 && s.list[0].path != "" { // given by systemd
-		if name := o.missingIn(s.list); name != "" {
+		if name := o.missingProtocol(s.list); name != "" {
 			return s, cli.WithHint("add a line ListenStream= for it to the socket unit", cli.UsageErrorf("--protocols names %s, but systemd gave no such socket", name))
 		}
 		return s, nil
 	}
-	folder := o.dir
-	if forCommand && folder == "" {
-		folder, err = os.MkdirTemp("", "keycustodian-")
-		s.temporary = folder
+	dir := o.dir
+	if forCommand && dir == "" {
+		dir, err = os.MkdirTemp("", "keycustodian-")
+		s.tempDir = dir
 	} else {
-		folder, err = agentFolder(a, folder)
+		dir, err = resolveSocketDir(a, dir)
 	}
 	if err != nil {
 		return s, err
 	}
-	return s, s.open(a, folder, o)
+	return s, s.open(a, dir, o)
 }
 
-func (s *agentSockets) open(a *cli.App, folder string, o agentOptions) error {
+func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 	group, err := groupID(o.group)
 	if err != nil {
 		return err
 	}
-	if folder == s.temporary {
-		err = letIn(folder, group)
+	if dir == s.tempDir {
+		err = grantGroupAccess(dir, group)
 	} else {
-		err = socketFolder(folder, group)
+		err = ensureSocketDir(dir, group)
 	}
 	if err != nil {
 		return err
 	}
-	if closed := closedAt(folder, group); group != nobodyElse && closed != "" {
-		a.Infof("warning: by its mode the group %s cannot enter %s, and so cannot reach the sockets: name another folder with --dir", o.group, closed)
+	if blocked := findInaccessible(dir, group); group != noGroup && blocked != "" {
+		a.Infof("warning: by its mode the group %s cannot enter %s, and so cannot reach the sockets: name another folder with --dir", o.group, blocked)
 	}
 	for _, p := range protocols {
 		if !o.allows(p.name) || p.name == "kms" && o.kmsKey == "" {
 			continue
 		}
-		path := filepath.Join(folder, p.name)
-		listener, err := listenFor(path, group)
+		path := filepath.Join(dir, p.name)
+		listener, err := listenUnix(path, group)
 		if err != nil {
-			return cli.WithHint("use the agent that runs there: nodectl agent --env --dir "+ShellQuote(folder)+"; or name another folder with --dir",
+			return cli.WithHint("use the agent that runs there: nodectl agent --env --dir "+ShellQuote(dir)+"; or name another folder with --dir",
 				fmt.Errorf("socket %s: %w", path, err))
 		}
 		s.list = append(s.list, agentSocket{protocol: p, Listener: listener, path: path})
@@ -131,11 +131,11 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	if ip := net.ParseIP(host); err != nil || host != "localhost" && (ip == nil || !ip.IsLoopback()) {
 		return cli.UsageErrorf("--listen %.200q: want a port on loopback, as 127.0.0.1:8200: requests are not encrypted", o.listen)
 	}
-	folder, err := agentState(a, o.state)
+	dir, err := ensureStateDir(a, o.state)
 	if err != nil {
 		return err
 	}
-	s.tokenFile = filepath.Join(folder, "vault-token")
+	s.tokenFile = filepath.Join(dir, "vault-token")
 	token, err := os.ReadFile(s.tokenFile)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && len(strings.TrimSpace(string(token))) == 0 {
 		token = []byte(rand.Text())
@@ -148,54 +148,54 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	if err != nil {
 		return cli.WithHint("choose another port", err)
 	}
-	vault, _ := protocolCalled("vault")
-	s.tcp = listener.Addr().String()
+	vault, _ := lookupProtocol("vault")
+	s.tcpAddr = listener.Addr().String()
 	s.list = append(s.list, agentSocket{protocol: vault, Listener: listener, token: strings.TrimSpace(string(token))})
 	return nil
 }
 
-// agentFolder returns the folder for the sockets.
-func agentFolder(a *cli.App, dir string) (string, error) {
-	return folderOf(a, dir, "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR", "", "--dir")
+// resolveSocketDir returns the folder for the sockets.
+func resolveSocketDir(a *cli.App, dir string) (string, error) {
+	return resolveDir(a, dir, "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR", "", "--dir")
 }
 
-// agentState returns the folder for files that outlive the agent, and makes it if necessary.
-func agentState(a *cli.App, dir string) (string, error) {
-	folder, err := stateFolder(a, dir)
+// ensureStateDir returns the folder for files that outlive the agent, and makes it if necessary.
+func ensureStateDir(a *cli.App, dir string) (string, error) {
+	path, err := resolveStateDir(a, dir)
 	if err != nil {
 		return "", err
 	}
-	return folder, os.MkdirAll(folder, 0o700)
+	return path, os.MkdirAll(path, 0o700)
 }
 
-func stateFolder(a *cli.App, dir string) (string, error) {
-	return folderOf(a, dir, "STATE_DIRECTORY", "XDG_STATE_HOME", ".local/state", "--state")
+func resolveStateDir(a *cli.App, dir string) (string, error) {
+	return resolveDir(a, dir, "STATE_DIRECTORY", "XDG_STATE_HOME", ".local/state", "--state")
 }
 
-// folderOf returns the folder that a flag names, else the one that systemd gives to a service,
+// resolveDir returns the folder that a flag names, else the one that systemd gives to a service,
 // else the usual one of a user.
-func folderOf(a *cli.App, given, ofService, ofUser, inHome, flag string) (string, error) {
-	if given != "" {
-		return filepath.Abs(given)
+func resolveDir(a *cli.App, flagValue, systemdVar, xdgVar, homeSubdir, flag string) (string, error) {
+	if flagValue != "" {
+		return filepath.Abs(flagValue)
 	}
-	if folders := a.Getenv(ofService); folders != "" {
-		first, _, _ := strings.Cut(folders, ":")
+	if dirs := a.Getenv(systemdVar); dirs != "" {
+		first, _, _ := strings.Cut(dirs, ":")
 		return first, nil
 	}
-	if folder := a.Getenv(ofUser); folder != "" {
-		return filepath.Join(folder, "keycustodian"), nil
+	if dir := a.Getenv(xdgVar); dir != "" {
+		return filepath.Join(dir, "keycustodian"), nil
 	}
-	if home := a.Getenv("HOME"); home != "" && inHome != "" {
-		return filepath.Join(home, inHome, "keycustodian"), nil
+	if home := a.Getenv("HOME"); home != "" && homeSubdir != "" {
+		return filepath.Join(home, homeSubdir, "keycustodian"), nil
 	}
-	return "", cli.UsageErrorf("there is no usual folder here ($%s is not set): name one with %s", ofUser, flag)
+	return "", cli.UsageErrorf("there is no usual folder here ($%s is not set): name one with %s", xdgVar, flag)
 }
 
-const nobodyElse = -1 // stands for no group
+const noGroup = -1 // stands for no group
 
 func groupID(name string) (int, error) {
 	if name == "" {
-		return nobodyElse, nil
+		return noGroup, nil
 	}
 	group, err := user.LookupGroup(name)
 	if err != nil {
@@ -204,11 +204,11 @@ func groupID(name string) (int, error) {
 	return strconv.Atoi(group.Gid)
 }
 
-// socketFolder makes the folder. An existing folder must be writable only for its owner.
-func socketFolder(path string, group int) error {
+// ensureSocketDir makes the folder. An existing folder must be writable only for its owner.
+func ensureSocketDir(path string, group int) error {
 	err := os.Mkdir(path, 0o700)
 	if err == nil {
-		return letIn(path, group)
+		return grantGroupAccess(path, group)
 	}
 	if !errors.Is(err, fs.ErrExist) {
 		return err
@@ -222,27 +222,27 @@ func socketFolder(path string, group int) error {
 	case info.Mode().Perm()&0o022 != 0:
 		return cli.WithHint("chmod go-w "+ShellQuote(path)+", or name another folder with --dir",
 			fmt.Errorf("%s: want a folder that only its owner can write to", path))
-	case group != nobodyElse && info.Mode().Perm()&0o011 == 0:
+	case group != noGroup && info.Mode().Perm()&0o011 == 0:
 		return cli.WithHint("give the folder to the group and chmod g+x "+ShellQuote(path)+", or name another folder with --dir",
 			fmt.Errorf("%s: the group of --group cannot enter this folder", path))
 	}
 	return nil
 }
 
-// letIn lets a group enter a folder that was made for this user only.
-func letIn(path string, group int) error {
-	if group == nobodyElse {
+// grantGroupAccess lets a group enter a folder that was made for this user only.
+func grantGroupAccess(path string, group int) error {
+	if group == noGroup {
 		return nil
 	}
 	return errors.Join(os.Chown(path, -1, group), os.Chmod(path, 0o750))
 }
 
-func listenFor(path string, group int) (net.Listener, error) {
+func listenUnix(path string, group int) (net.Listener, error) {
 	listener, err := unixsocket.Listen(path, 0o600)
 	if err != nil {
 		return nil, err
 	}
-	if group != nobodyElse {
+	if group != noGroup {
 		if err := errors.Join(os.Chown(path, -1, group), os.Chmod(path, 0o660)); err != nil {
 			return nil, errors.Join(err, listener.Close())
 		}
@@ -250,12 +250,12 @@ func listenFor(path string, group int) (net.Listener, error) {
 	return listener, nil
 }
 
-// firstGiven is the first file descriptor that systemd passes on.
-const firstGiven = 3
+// firstSystemdFD is the first file descriptor that systemd passes on.
+const firstSystemdFD = 3
 
-// givenSockets returns the sockets that systemd opened. Their files must have the names of
+// systemdSockets returns the sockets that systemd opened. Their files must have the names of
 // protocols.
-func givenSockets(a *cli.App) (list []agentSocket, err error) {
+func systemdSockets(a *cli.App) (list []agentSocket, err error) {
 	if a.Getenv("LISTEN_PID") != strconv.Itoa(os.Getpid()) {
 		return nil, nil
 	}
@@ -264,14 +264,14 @@ func givenSockets(a *cli.App) (list []agentSocket, err error) {
 		return nil, fmt.Errorf("LISTEN_FDS: %w", err)
 	}
 	for i := range count {
-		file := os.NewFile(uintptr(firstGiven+i), "socket of systemd")
+		file := os.NewFile(uintptr(firstSystemdFD+i), "socket of systemd")
 		listener, err := net.FileListener(file)
 		file.Close()
 		if err != nil {
 			return list, fmt.Errorf("socket %d of systemd: %w", i+1, err)
 		}
 		path := listener.Addr().String()
-		p, known := protocolCalled(filepath.Base(path))
+		p, known := lookupProtocol(filepath.Base(path))
 		if !known {
 			listener.Close()
 			return list, cli.WithHint("name the files in ListenStream= pkcs11, vault, ssh or kms",

@@ -20,18 +20,18 @@ import (
 func vaultConfig(a *cli.App, o agentOptions, custodian agent.Custodian, key crypto.PublicKey) (vault.Config, error) {
 	fingerprint, err := client.KeyFingerprint(key)
 	config := vault.Config{Custodian: custodian, Client: fingerprint.String()}
-	if folder, none := stateFolder(a, o.state); none == nil && (o.state != "" || canBeMade(folder)) {
-		config.State = folder
+	if dir, dirErr := resolveStateDir(a, o.state); dirErr == nil && (o.state != "" || existsOrCanCreate(dir)) {
+		config.State = dir
 	}
 	return config, err
 }
 
-// canBeMade reports whether a folder exists, or this user may make it.
-func canBeMade(folder string) bool {
+// existsOrCanCreate reports whether a folder exists, or this user may make it.
+func existsOrCanCreate(dir string) bool {
 	const writeAndEnter = 0o3
-	for at := folder; ; at = filepath.Dir(at) {
-		if _, err := os.Stat(at); !errors.Is(err, fs.ErrNotExist) || at == filepath.Dir(at) {
-			return err == nil && (at == folder || syscall.Access(at, writeAndEnter) == nil)
+	for path := dir; ; path = filepath.Dir(path) {
+		if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) || path == filepath.Dir(path) {
+			return err == nil && (path == dir || syscall.Access(path, writeAndEnter) == nil)
 		}
 	}
 }

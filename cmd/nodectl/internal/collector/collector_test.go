@@ -20,7 +20,7 @@ func TestOnlyBusyProcessesKeepGarbage(t *testing.T) {
 		{100, busyCycles, 500 * mib, 100},
 	} {
 		got := collector{percent: c.percent}
-		if got.after(c.cycles, 0, c.live); got.percent != c.want {
+		if got.update(c.cycles, 0, c.live); got.percent != c.want {
 			t.Errorf("%+v: %d", c, got.percent)
 		}
 	}
@@ -34,15 +34,15 @@ func TestOnlyACalmProcessWithManyKeysSavesMemory(t *testing.T) {
 		want            int
 	}{
 		{busySeconds - 1, 0, busyGarbage / 4, 400},
-		{1, 0, busyGarbage / 4, usualPercent},
-		{calmSeconds, 0, largeHeap - 1, usualPercent},
-		{1, calmBytes - 1, largeHeap, calmPercent},
-		{1, calmBytes, largeHeap, usualPercent},
-		{calmSeconds - 1, 0, largeHeap, usualPercent},
-		{1, 0, largeHeap, calmPercent},
+		{1, 0, busyGarbage / 4, defaultPercent},
+		{idleSeconds, 0, largeHeap - 1, defaultPercent},
+		{1, idleBytes - 1, largeHeap, idlePercent},
+		{1, idleBytes, largeHeap, defaultPercent},
+		{idleSeconds - 1, 0, largeHeap, defaultPercent},
+		{1, 0, largeHeap, idlePercent},
 	} {
 		for range step.seconds {
-			c.after(0, step.allocated, step.live)
+			c.update(0, step.allocated, step.live)
 		}
 		if c.percent != step.want {
 			t.Errorf("%+v: %d", step, c.percent)

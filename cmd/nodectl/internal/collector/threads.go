@@ -14,18 +14,18 @@ const fullLoad, lightLoad, lightSeconds = 0.8, 0.7, 10
 // measured only with few callers.
 const manyGoroutines = 32
 
-// threads chooses between one thread and Go's default.
-type threads struct {
+// threadLimiter chooses between one thread and Go's default.
+type threadLimiter struct {
 	remaining int // seconds of light load until one thread is enough
 }
 
-func (t *threads) many() bool { return t.remaining > 0 }
+func (t *threadLimiter) needsAllCores() bool { return t.remaining > 0 }
 
-// after is told how many cores the process has used in the last second, and how many goroutines it has.
-func (t *threads) after(load float64, goroutines int) {
-	if goroutines >= manyGoroutines || load >= fullLoad || t.many() && load >= lightLoad {
+// update is told how many cores the process has used in the last second, and how many goroutines it has.
+func (t *threadLimiter) update(load float64, goroutines int) {
+	if goroutines >= manyGoroutines || load >= fullLoad || t.needsAllCores() && load >= lightLoad {
 		t.remaining = lightSeconds
-	} else if t.many() {
+	} else if t.needsAllCores() {
 		t.remaining--
 	}
 }
@@ -34,21 +34,21 @@ func (t *threads) after(load float64, goroutines int) {
 // wakes another thread, which mostly finds no work. It is not for a node, whose threads wait for the disk and whose
 // limits follow GOMAXPROCS. It never returns.
 func LimitThreads() {
-	var t threads
+	var t threadLimiter
 	runtime.GOMAXPROCS(1)
 	for {
-		many, used, began := t.many(), processorTime(), time.Now()
+		hadAllCores, startCPU, start := t.needsAllCores(), cpuTime(), time.Now()
 		time.Sleep(time.Second)
-		t.after(float64(processorTime()-used)/float64(time.Since(began)), runtime.NumGoroutine())
-		if t.many() && !many {
+		t.update(float64(cpuTime()-startCPU)/float64(time.Since(start)), runtime.NumGoroutine())
+		if t.needsAllCores() && !hadAllCores {
 			runtime.SetDefaultGOMAXPROCS()
-		} else if many && !t.many() {
+		} else if hadAllCores && !t.needsAllCores() {
 			runtime.GOMAXPROCS(1)
 		}
 	}
 }
 
-func processorTime() time.Duration {
+func cpuTime() time.Duration {
 	var usage syscall.Rusage
 	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &usage) // it fails only for invalid arguments
 	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())

@@ -3,7 +3,7 @@ package collector
 import "testing"
 
 func TestThreadsFollowTheLoad(t *testing.T) {
-	var chosen threads
+	var chosen threadLimiter
 	for _, step := range []struct {
 		name       string
 		load       float64
@@ -22,8 +22,8 @@ func TestThreadsFollowTheLoad(t *testing.T) {
 		{"many callers on a busy machine", 0.1, 50, 30, true},
 	} {
 		for second := range step.seconds {
-			if chosen.after(step.load, step.goroutines); chosen.many() != step.many {
-				t.Fatalf("%s, second %d: many threads is %v", step.name, second, chosen.many())
+			if chosen.update(step.load, step.goroutines); chosen.needsAllCores() != step.many {
+				t.Fatalf("%s, second %d: many threads is %v", step.name, second, chosen.needsAllCores())
 			}
 		}
 	}

@@ -49,11 +49,11 @@ fullchain.pem and privkey.pem in the current directory. You can append other fla
 }
 
 func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, addresses []string) error {
-	known, err := a.ReadClusterFile(ctx)
+	clusterFile, err := a.ReadClusterFile(ctx)
 	if err != nil {
 		return err
 	}
-	path, err = backupfile.SelectNewest(ctx, a, path, backupfile.Query{Cluster: known.Cluster.ID, SkipUnfinished: true})
+	path, err = backupfile.SelectNewest(ctx, a, path, backupfile.Query{Cluster: clusterFile.Cluster.ID, SkipUnfinished: true})
 	if err != nil {
 		return err
 	}
@@ -61,7 +61,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	if err != nil {
 		return err
 	}
-	operators, err := backupfile.ConfirmedOperators(backup, known)
+	operators, err := backupfile.ConfirmedOperators(backup, clusterFile)
 	if err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
@@ -96,31 +96,31 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUs
 		_, port, _ = net.SplitHostPort(m.Addr)
 	}
 	command := "nodectl node setup"
-	add := func(wanted bool, flag string, value any) {
-		if wanted {
+	addFlagIf := func(condition bool, flag string, value any) {
+		if condition {
 			command += " --" + flag + " " + words.ShellQuote(api.OneLine(fmt.Sprint(value)))
 		}
 	}
-	at := func(port any) string { return net.JoinHostPort(host, fmt.Sprint(port)) }
+	hostPort := func(port any) string { return net.JoinHostPort(host, fmt.Sprint(port)) }
 	s := cmp.Or(m.ValidSettings(), &fsm.MemberSettings{})
-	add(true, "name", m.Name)
-	add(true, "listen", at(port))
-	add(true, "seal-copy", "/media/usb")
-	add(m.Device != nil && !devicekind.Named(m.Device.Kind).Software, "device", placeholder+"-URI")
-	add(s.Scratch, "scratch", placeholder+"-URI")
-	add(s.APIPort != 0, "api-listen", at(s.APIPort))
-	add(s.TransitPort != 0, "transit-listen", at(s.TransitPort))
-	add(s.HealthPort != 0, "health-listen", at(s.HealthPort))
-	add(s.JWKS, "jwks-hosts", placeholder+"-HOSTS")
-	add(len(s.RequiredSinks) > 0, "audit-required", sinkURLs(s.RequiredSinks, "audit.jsonl"))
-	add(len(s.BestEffortSinks) > 0, "audit-best-effort", sinkURLs(s.BestEffortSinks, "audit-best-effort.jsonl"))
-	add(s.AuditKeepSeconds > 0, "audit-keep", time.Duration(s.AuditKeepSeconds)*time.Second)
-	add(s.BackupEverySeconds > 0, "backup-every", time.Duration(s.BackupEverySeconds)*time.Second)
-	add(s.BackupKeep > 0, "backup-keep", s.BackupKeep)
-	add(s.DrillEverySeconds > 0, "drill-every", time.Duration(s.DrillEverySeconds)*time.Second)
-	add(true, "approvals", operators.Approvals)
+	addFlagIf(true, "name", m.Name)
+	addFlagIf(true, "listen", hostPort(port))
+	addFlagIf(true, "seal-copy", "/media/usb")
+	addFlagIf(m.Device != nil && !devicekind.Named(m.Device.Kind).Software, "device", placeholder+"-URI")
+	addFlagIf(s.Scratch, "scratch", placeholder+"-URI")
+	addFlagIf(s.APIPort != 0, "api-listen", hostPort(s.APIPort))
+	addFlagIf(s.TransitPort != 0, "transit-listen", hostPort(s.TransitPort))
+	addFlagIf(s.HealthPort != 0, "health-listen", hostPort(s.HealthPort))
+	addFlagIf(s.JWKS, "jwks-hosts", placeholder+"-HOSTS")
+	addFlagIf(len(s.RequiredSinks) > 0, "audit-required", sinkURLs(s.RequiredSinks, "audit.jsonl"))
+	addFlagIf(len(s.BestEffortSinks) > 0, "audit-best-effort", sinkURLs(s.BestEffortSinks, "audit-best-effort.jsonl"))
+	addFlagIf(s.AuditKeepSeconds > 0, "audit-keep", time.Duration(s.AuditKeepSeconds)*time.Second)
+	addFlagIf(s.BackupEverySeconds > 0, "backup-every", time.Duration(s.BackupEverySeconds)*time.Second)
+	addFlagIf(s.BackupKeep > 0, "backup-keep", s.BackupKeep)
+	addFlagIf(s.DrillEverySeconds > 0, "drill-every", time.Duration(s.DrillEverySeconds)*time.Second)
+	addFlagIf(true, "approvals", operators.Approvals)
 	for _, o := range operators.Operators {
-		add(true, "operator-key", formatOperatorKey(o))
+		addFlagIf(true, "operator-key", formatOperatorKey(o))
 	}
 	if sshUser != "" { // the remote shell parses the command a second time
 		command = "ssh -- " + words.ShellQuote(sshUser+"@"+host) + " " + words.ShellQuote(command)

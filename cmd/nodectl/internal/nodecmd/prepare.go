@@ -29,7 +29,7 @@ it restarts before that. Then run this command again.`,
 				return err
 			}
 			a.Addr = a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")
-			return s.run(ctx, s.unsealed)
+			return s.run(ctx, s.requireUnsealed)
 		},
 	}
 	s.addPrepareFlags(c)
@@ -46,9 +46,9 @@ func (s *setup) addPrepareFlags(c *cobra.Command) {
 	f.StringVar(&s.soPINSource, "so-pin-source", "prompt", "the SO-PIN of a card or token, "+cli.SourceHelp)
 }
 
-// unsealed returns the status of a node that has started and has its secrets.
-func (s *setup) unsealed(ctx context.Context) (api.Status, error) {
-	status, err := s.settled(ctx)
+// requireUnsealed returns the status of a node that has started and has its secrets.
+func (s *setup) requireUnsealed(ctx context.Context) (api.Status, error) {
+	status, err := s.waitForStartup(ctx)
 	if err == nil && status.Node.State == api.StateSealed {
 		err = cli.WithHint("give it what it lacks with nodectl --addr "+s.app.Addr+" device enter, and run this again",
 			&api.Error{Code: api.CodeSealed, Message: status.Node.Missing})

@@ -30,9 +30,9 @@ const (
 
 // service says how, and as which user, the node runs on this machine.
 type service struct {
-	systemd bool
-	user    *syscall.Credential // nil for the user of this process
-	made    []string            // the folders that this process has made
+	systemd     bool
+	user        *syscall.Credential // nil for the user of this process
+	createdDirs []string            // the folders that this process has made
 }
 
 func findService(configPath, startCommand string) (s service, err error) {
@@ -61,7 +61,7 @@ func findService(configPath, startCommand string) (s service, err error) {
 	return s, nil
 }
 
-func (s *service) check(ctx context.Context) error {
+func (s *service) checkInstalled(ctx context.Context) error {
 	if s.systemd && (s.user == nil || systemctl(ctx, "cat", serviceName) != nil) {
 		return cli.WithHint("install the package (docs/getting-started/install.md), and run this as root",
 			errors.New("the service needs root, and the unit and the user "+serviceName))
@@ -69,20 +69,20 @@ func (s *service) check(ctx context.Context) error {
 	return nil
 }
 
-// makeFolder makes a folder and its parents, and leaves those alone that exist.
-func (s *service) makeFolder(dir string, forNode bool) error {
+// createDir makes a folder and its parents, and leaves those alone that exist.
+func (s *service) createDir(dir string, ownedByNode bool) error {
 	dir = filepath.Clean(dir)
 	if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
-	if err := s.makeFolder(filepath.Dir(dir), false); err != nil {
+	if err := s.createDir(filepath.Dir(dir), false); err != nil {
 		return err
 	}
 	// It gets its name last, so that a kill leaves no folder with the wrong owner or mode.
 	unfinished := dir + ".unfinished"
 	err := os.MkdirAll(unfinished, 0o700)
-	if err == nil && forNode {
-		err = s.give(unfinished)
+	if err == nil && ownedByNode {
+		err = s.chownToNode(unfinished)
 	} else if err == nil {
 		err = os.Chmod(unfinished, 0o755)
 	}
@@ -90,19 +90,19 @@ func (s *service) makeFolder(dir string, forNode bool) error {
 		return cli.WithHint("run this as root, or name folders of your own with --config and --dir",
 			fmt.Errorf("make %s: %w", dir, errors.Unwrap(err)))
 	}
-	s.made = append(s.made, dir)
+	s.createdDirs = append(s.createdDirs, dir)
 	return errors.Join(os.Rename(unfinished, dir), atomicfile.SyncDir(filepath.Dir(dir)))
 }
 
-// removeFolders removes those that makeFolder has made, if they are still empty.
-func (s *service) removeFolders() {
-	for _, dir := range slices.Backward(s.made) {
+// removeCreatedDirs removes those that createDir has made, if they are still empty.
+func (s *service) removeCreatedDirs() {
+	for _, dir := range slices.Backward(s.createdDirs) {
 		os.Remove(dir)
 	}
 }
 
-// give makes the node's user the owner of a file.
-func (s *service) give(path string) error {
+// chownToNode makes the node's user the owner of a file.
+func (s *service) chownToNode(path string) error {
 	if s.user == nil {
 		return nil
 	}
@@ -120,18 +120,18 @@ func (s *service) command(ctx context.Context, program string, args ...string) *
 	return c
 }
 
-func (s *service) nodectl(ctx context.Context, args ...string) (*exec.Cmd, error) {
+func (s *service) nodectlCommand(ctx context.Context, args ...string) (*exec.Cmd, error) {
 	self, err := os.Executable()
 	return s.command(ctx, self, args...), err
 }
 
 func systemctl(ctx context.Context, args ...string) error {
-	_, err := output(exec.CommandContext(ctx, "systemctl", args...))
+	_, err := commandOutput(exec.CommandContext(ctx, "systemctl", args...))
 	return err
 }
 
-// output runs a command. Its error has what the command has printed on stderr.
-func output(c *exec.Cmd) ([]byte, error) {
+// commandOutput runs a command. Its error has what the command has printed on stderr.
+func commandOutput(c *exec.Cmd) ([]byte, error) {
 	out, err := c.Output()
 	var exit *exec.ExitError
 	if errors.As(err, &exit) {

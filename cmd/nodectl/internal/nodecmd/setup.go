@@ -145,7 +145,7 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 }
 
 // run prepares the node, once open has returned its status, and prints its code.
-func (s *setup) run(ctx context.Context, open func(context.Context) (api.Status, error)) (err error) {
+func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.Status, error)) (err error) {
 	if err := secret.SetNonDumpable(); err != nil {
 		return err
 	}
@@ -153,12 +153,12 @@ func (s *setup) run(ctx context.Context, open func(context.Context) (api.Status,
 		return err
 	}
 	defer s.socket.Close()
-	if !s.embedded && !s.listens() {
+	if !s.embedded && !s.isListening() {
 		if err := s.install(ctx); err != nil {
 			return err
 		}
 	}
-	status, err := open(ctx)
+	status, err := waitReady(ctx)
 	if err != nil {
 		return err
 	}
@@ -168,9 +168,9 @@ func (s *setup) run(ctx context.Context, open func(context.Context) (api.Status,
 		return err
 	}
 	s.app.Infof("%s has the key %s and device %s %s", s.cfg.Name, status.Node.Fingerprint, device.Kind, device.Serial)
-	member := status.Cluster.ID != ""
+	isMember := status.Cluster.ID != ""
 	switch {
-	case !member:
+	case !isMember:
 		err = s.prepare(ctx, device)
 	case s.request.Cluster != "" && s.request.Cluster != status.Cluster.ID:
 		err = cli.WithHint("use another machine", errors.New("this node is a member of another cluster"))
@@ -182,7 +182,7 @@ func (s *setup) run(ctx context.Context, open func(context.Context) (api.Status,
 	if err != nil {
 		return err
 	}
-	code, err := s.code(ctx, status.Node, device)
+	code, err := s.nodeCode(ctx, status.Node, device)
 	if err != nil {
 		return err
 	}
@@ -190,12 +190,12 @@ func (s *setup) run(ctx context.Context, open func(context.Context) (api.Status,
 		Code    string `json:"code"`
 		Member  bool   `json:"member"`
 		Changed bool   `json:"changed"`
-	}{code.String(), member, s.changed}, func(io.Writer) { fmt.Fprintln(s.app.Out, code) }) // never wrapped
+	}{code.String(), isMember, s.changed}, func(io.Writer) { fmt.Fprintln(s.app.Out, code) }) // never wrapped
 }
 
 // install checks the machine, writes the files that are missing, and starts the node.
 func (s *setup) install(ctx context.Context) error {
-	if s.newConfig && s.hasData() {
+	if s.newConfig && s.hasSealedData() {
 		return cli.WithHint("name that node's configuration with --config, or choose another --dir and --device",
 			fmt.Errorf("%s or the device belongs to a node already, and %s does not exist", s.cfg.Dir, s.configPath))
 	}
@@ -205,11 +205,11 @@ func (s *setup) install(ctx context.Context) error {
 		return err
 	}
 	// The rights of the node's user can be checked only with its folders.
-	if err = s.makeFolders(); err == nil {
+	if err = s.createDirs(); err == nil {
 		err = s.writeTLSFilesAndCheck(ctx, seal)
 	}
 	if err != nil {
-		s.service.removeFolders()
+		s.service.removeCreatedDirs()
 		return err
 	}
 	s.changed = true
@@ -222,15 +222,15 @@ func (s *setup) install(ctx context.Context) error {
 	return s.start(ctx)
 }
 
-func (s *setup) makeFolders() error {
-	own := []string{s.cfg.Dir, s.cfg.Backups.Dir, filepath.Dir(s.cfg.Socket)}
+func (s *setup) createDirs() error {
+	nodeDirs := []string{s.cfg.Dir, s.cfg.Backups.Dir, filepath.Dir(s.cfg.Socket)}
 	if s.service.systemd {
-		own = append(own, serviceLogs)
+		nodeDirs = append(nodeDirs, serviceLogs)
 	}
-	for _, dir := range slices.DeleteFunc(own, func(dir string) bool { return dir == "" }) {
-		if err := s.service.makeFolder(dir, true); err != nil {
+	for _, dir := range slices.DeleteFunc(nodeDirs, func(dir string) bool { return dir == "" }) {
+		if err := s.service.createDir(dir, true); err != nil {
 			return err
 		}
 	}
-	return s.service.makeFolder(filepath.Dir(s.configPath), false)
+	return s.service.createDir(filepath.Dir(s.configPath), false)
 }

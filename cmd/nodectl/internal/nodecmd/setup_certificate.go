@@ -64,7 +64,7 @@ func (s *setup) writeTLSFilesAndCheck(ctx context.Context, seal sealPlan) (err e
 		if !cli.IsMissingOrEmpty(path) {
 			continue
 		}
-		if err := s.write(path, content, 0o600, true); err != nil {
+		if err := s.createFile(path, content, 0o600, true); err != nil {
 			return err
 		}
 		defer func() {
@@ -73,5 +73,5 @@ func (s *setup) writeTLSFilesAndCheck(ctx context.Context, seal sealPlan) (err e
 			}
 		}()
 	}
-	return s.check(ctx, seal)
+	return s.checkMachine(ctx, seal)
 }

@@ -22,50 +22,50 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// check returns the first reason why the node would not work. It leaves nothing behind.
-func (s *setup) check(ctx context.Context, seal sealPlan) error {
-	if err := s.service.check(ctx); err != nil {
+// checkMachine returns the first reason why the node would not work. It leaves nothing behind.
+func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
+	if err := s.service.checkInstalled(ctx); err != nil {
 		return err
 	}
 	if s.service.systemd {
-		unit, err := output(exec.CommandContext(ctx, "systemctl", "show", serviceName,
+		unit, err := commandOutput(exec.CommandContext(ctx, "systemctl", "show", serviceName,
 			"--property=PrivateTmp,ProtectHome,BindPaths,BindReadOnlyPaths"))
 		if err == nil {
 			err = s.checkSandbox(string(unit))
 		}
-		if err != nil && !s.hasData() {
+		if err != nil && !s.hasSealedData() {
 			return err
 		} else if err != nil { // a member must still start
 			s.app.Infof("warning: %v", err)
 		}
 	}
-	if seal.copy {
-		if err := s.checkPrivateFolder(s.sealCopyDir, false); err != nil {
+	if seal.writeCopy {
+		if err := s.checkPrivateDir(s.sealCopyDir, false); err != nil {
 			return err
 		}
 	}
 	args := []string{"run", "--check"}
-	if seal.file {
-		if err := s.checkPrivateFolder(filepath.Dir(s.sealPath()), true); err != nil {
+	if seal.writeFile {
+		if err := s.checkPrivateDir(filepath.Dir(s.sealPath()), true); err != nil {
 			return err
 		}
 		args = append(args, "--seal-source", "prompt")
 	}
-	if _, err := s.askAsNode(ctx, args...); err != nil {
+	if _, err := s.runAsNode(ctx, args...); err != nil {
 		return err
 	}
 	if clockUnsynchronised() {
 		s.app.Infof("warning: this machine's clock is not synchronised: turn on NTP, since approvals expire by the clock")
 	}
-	if s.hasData() || devicekind.OfURI(s.cfg.Device).Software {
+	if s.hasSealedData() || devicekind.OfURI(s.cfg.Device).Software {
 		return nil
 	}
 	return s.checkHardware(ctx)
 }
 
-// askAsNode runs a command of nodectl with the node's user and settings, and returns its result in JSON.
-func (s *setup) askAsNode(ctx context.Context, args ...string) ([]byte, error) {
-	c, err := s.service.nodectl(ctx, append(args, "--output", "json")...)
+// runAsNode runs a command of nodectl with the node's user and settings, and returns its result in JSON.
+func (s *setup) runAsNode(ctx context.Context, args ...string) ([]byte, error) {
+	c, err := s.service.nodectlCommand(ctx, append(args, "--output", "json")...)
 	if err != nil {
 		return nil, err
 	}
@@ -88,34 +88,34 @@ func (s *setup) askAsNode(ctx context.Context, args ...string) ([]byte, error) {
 	return out, err
 }
 
-// examine looks at a card or token. It sends no PIN, since a wrong one would cost a try.
-func (s *setup) examine(ctx context.Context, uri string) (seen localdevice.DeviceSummary, err error) {
-	out, err := s.askAsNode(ctx, "device", "info", "--device", uri)
+// inspectDevice looks at a card or token. It sends no PIN, since a wrong one would cost a try.
+func (s *setup) inspectDevice(ctx context.Context, uri string) (info localdevice.DeviceSummary, err error) {
+	out, err := s.runAsNode(ctx, "device", "info", "--device", uri)
 	if err == nil {
-		err = json.Unmarshal(out, &seen)
+		err = json.Unmarshal(out, &info)
 	}
-	return seen, err
+	return info, err
 }
 
 func (s *setup) checkHardware(ctx context.Context) error {
-	seen, err := s.examine(ctx, s.cfg.Device)
+	info, err := s.inspectDevice(ctx, s.cfg.Device)
 	if err != nil {
 		return err
 	}
-	if err := s.checkUnused(seen.Serial, seen.State == string(hsm.Ready), len(seen.Objects)); err != nil {
+	if err := s.checkUnused(info.Serial, info.State == string(hsm.Ready), len(info.Objects)); err != nil {
 		return err
 	}
-	if err := seen.CheckUsable(); err != nil {
+	if err := info.CheckUsable(); err != nil {
 		return err
 	}
-	if !strings.Contains(s.cfg.Device, "serial=") && devicekind.Named(seen.Kind).Module {
-		return cli.UsageErrorf("name the token with serial=%s, since its label changes when it gets the DKEK", seen.Serial)
+	if !strings.Contains(s.cfg.Device, "serial=") && devicekind.Named(info.Kind).Module {
+		return cli.UsageErrorf("name the token with serial=%s, since its label changes when it gets the DKEK", info.Serial)
 	}
-	if !devicekind.Named(seen.Kind).Module && s.deviceParameter("enrolment") == "" {
+	if !devicekind.Named(info.Kind).Module && s.deviceParameter("enrolment") == "" {
 		return cli.WithHint("run nodectl device enroll, and add enrolment=FILE to the URI: docs/tasks/smartcard-hsm.md",
 			errors.New("the card has no enrolment, so it would make no keys"))
 	}
-	if err := s.checkScratch(ctx, seen.Serial); err != nil {
+	if err := s.checkScratch(ctx, info.Serial); err != nil {
 		return cli.WithHint(daemon.ScratchHint, fmt.Errorf("scratch: %w", err))
 	}
 	return s.checkSOPIN(ctx)
@@ -128,13 +128,13 @@ func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 			"can finish: %s", daemon.ScratchHint)
 		return nil
 	}
-	switch seen, err := s.examine(ctx, s.cfg.Scratch); {
+	switch info, err := s.inspectDevice(ctx, s.cfg.Scratch); {
 	case err != nil:
 		s.app.Infof("warning: the scratch device is not checked: %v", err)
-	case seen.Serial == ownSerial:
+	case info.Serial == ownSerial:
 		return errors.New("it is the node's own device")
-	case seen.State != string(hsm.Blank) && seen.Label != node.ScratchLabel:
-		return fmt.Errorf("%s is not blank, and lacks the label %q", seen.Serial, node.ScratchLabel)
+	case info.State != string(hsm.Blank) && info.Label != node.ScratchLabel:
+		return fmt.Errorf("%s is not blank, and lacks the label %q", info.Serial, node.ScratchLabel)
 	}
 	return nil
 }

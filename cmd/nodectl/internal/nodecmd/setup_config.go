@@ -52,20 +52,20 @@ func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 // loadExistingConfig reads the configuration file. It returns an error if the file contradicts a flag, or is missing
 // a required setting that is among other, the settings of --settings-from.
 func (s *setup) loadExistingConfig(ctx context.Context, c *cobra.Command, other map[string]string) error {
-	var present settings.Config
-	if err := present.Load(ctx, &cobra.Command{}, s.app.Getenv, s.configPath); err != nil {
+	var existing settings.Config
+	if err := existing.Load(ctx, &cobra.Command{}, s.app.Getenv, s.configPath); err != nil {
 		return err
 	}
-	for _, setting := range present.Settings() {
+	for _, setting := range existing.Settings() {
 		if flag := c.Flags().Lookup(setting.Name); flag.Changed && flag.Value.String() != setting.Value() {
 			return cli.WithHint("edit "+flag.Name+" in the file, and restart the node: the file is never overwritten",
-				fmt.Errorf("%s exists with another %s: %q", s.configPath, flag.Name, present.Redacted()[flag.Name]))
+				fmt.Errorf("%s exists with another %s: %q", s.configPath, flag.Name, existing.Redacted()[flag.Name]))
 		} else if setting.Scope == settings.Required && other[setting.Name] != "" && setting.Value() == "" {
 			return cli.WithHint("edit the file, and restart the node if it runs: the file is never overwritten",
 				fmt.Errorf("%s exists without %s, which --settings-from has", s.configPath, setting.Name))
 		}
 	}
-	s.cfg = present
+	s.cfg = existing
 	return nil
 }
 
@@ -91,21 +91,21 @@ func (s *setup) writeConfig() error {
 		if err != nil {
 			return err
 		}
-		return s.write(s.configPath, content, 0o640, false) // the URL of an audit sink may be secret
+		return s.createFile(s.configPath, content, 0o640, false) // the URL of an audit sink may be secret
 	}
 	return nil
 }
 
-// write makes a file that must not exist yet. Owner and mode are set before the content, so that a kill leaves either
+// createFile makes a file that must not exist yet. Owner and mode are set before the content, so that a kill leaves either
 // a finished file or an empty one.
-func (s *setup) write(path string, content []byte, mode os.FileMode, forNode bool) error {
+func (s *setup) createFile(path string, content []byte, mode os.FileMode, ownedByNode bool) error {
 	cli.RemoveIfEmpty(path)
 	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
 	if err != nil {
 		return err
 	}
-	if forNode {
-		err = s.service.give(path)
+	if ownedByNode {
+		err = s.service.chownToNode(path)
 	} else if err = file.Chmod(mode); err == nil && s.service.user != nil {
 		err = file.Chown(-1, int(s.service.user.Gid))
 	}
@@ -119,8 +119,8 @@ func (s *setup) write(path string, content []byte, mode os.FileMode, forNode boo
 	return nil
 }
 
-// hasData reports whether the machine has something that is encrypted with the node's seal secret.
-func (s *setup) hasData() bool {
+// hasSealedData reports whether the machine has something that is encrypted with the node's seal secret.
+func (s *setup) hasSealedData() bool {
 	device, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Device))
 	return !cli.IsMissingOrEmpty(filepath.Join(s.cfg.Dir, "identity")) ||
 		device != "" && s.deviceParameter("seal-source") == "" && !cli.IsMissingOrEmpty(device)

@@ -23,7 +23,7 @@ func (s *setup) dropIn() string {
 		return setting + "=" + strconv.Quote(strings.ReplaceAll(path, "%", "%%")) + "\n"
 	}
 	unit, service := "[Unit]\n"+line("RequiresMountsFor", s.cfg.Dir), "[Service]\n"+line("ReadWritePaths", s.cfg.Dir)
-	for _, dir := range s.writtenFolders() { // with "-", the node starts even if the folder is gone
+	for _, dir := range s.extraWritableDirs() { // with "-", the node starts even if the folder is gone
 		service += line("ReadWritePaths", "-"+dir)
 	}
 	if path := s.app.Getenv("SOFTHSM2_CONF"); path != "" { // the device was checked with it
@@ -36,8 +36,8 @@ func (s *setup) dropIn() string {
 	return "# Written by nodectl node setup. For your own settings, use systemctl edit.\n" + unit + service
 }
 
-// writtenFolders returns those in which the node writes, apart from the data folder and those that the unit makes.
-func (s *setup) writtenFolders() []string {
+// extraWritableDirs returns those in which the node writes, apart from the data folder and those that the unit makes.
+func (s *setup) extraWritableDirs() []string {
 	device, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Device))
 	scratch, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Scratch))
 	paths := []string{s.cfg.Backups.Dir, s.cfg.Socket, s.cfg.PIDFile, device, scratch}

@@ -22,13 +22,13 @@ const sealInTPM = "credential:seal"
 // sealPlan says what must still be written of the seal secret.
 type sealPlan struct {
 	secret     *secret.Bytes
-	copy       bool
-	file       bool   // that of seal-source
+	writeCopy  bool
+	writeFile  bool   // that of seal-source
 	credential []byte // encrypted by the TPM
 }
 
-// sealCopy returns the path of the copy, or "" without --seal-copy.
-func (s *setup) sealCopy() string {
+// sealCopyPath returns the path of the copy, or "" without --seal-copy.
+func (s *setup) sealCopyPath() string {
 	if s.sealCopyDir == "" {
 		return ""
 	}
@@ -48,30 +48,30 @@ func (s *setup) sealPath() string {
 
 // planSeal chooses the seal secret: the machine's, else that of the copy, else a new one. It changes nothing.
 func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
-	if s.hasData() {
+	if s.hasSealedData() {
 		return p, nil
 	}
-	if err := s.checkSealPlaces(); err != nil {
+	if err := s.checkSealPaths(); err != nil {
 		return p, err
 	}
-	p.copy = cli.IsMissingOrEmpty(s.sealCopy())
-	if !p.copy {
-		if p.secret, err = readSeal(ctx, s.sealCopy()); err != nil {
+	p.writeCopy = cli.IsMissingOrEmpty(s.sealCopyPath())
+	if !p.writeCopy {
+		if p.secret, err = readSeal(ctx, s.sealCopyPath()); err != nil {
 			return p, err
 		}
 	}
 	if !cli.IsMissingOrEmpty(s.sealPath()) {
 		copied := p.secret
 		defer copied.Wipe()
-		if p.secret, err = s.machineSeal(ctx); err == nil && !p.copy && !p.secret.Equal(copied) {
+		if p.secret, err = s.readMachineSeal(ctx); err == nil && !p.writeCopy && !p.secret.Equal(copied) {
 			err = cli.WithHint("use another folder for the copy",
-				fmt.Errorf("%s and %s have different seal secrets", s.sealCopy(), s.sealPath()))
+				fmt.Errorf("%s and %s have different seal secrets", s.sealCopyPath(), s.sealPath()))
 		} else if err == nil && s.checkOwnCopy(p.secret) != nil {
 			s.app.Infof("warning: the node gets the existing seal secret in %s: no other node may have had it", s.sealPath())
 		}
 		return p, err
 	}
-	if p.copy {
+	if p.writeCopy {
 		p.secret = secret.Random(secret.KeySize)
 	} else if err := s.checkOwnCopy(p.secret); err != nil {
 		return p, err
@@ -79,13 +79,13 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 	if s.cfg.SealSource == sealInTPM {
 		p.credential, err = encryptInTPM(ctx, p.secret)
 	} else {
-		p.file = s.sealPath() != ""
+		p.writeFile = s.sealPath() != ""
 	}
 	return p, err
 }
 
-// sealRecord is the file with the hash of a secret that this machine has copied, until the node has that secret.
-func (s *setup) sealRecord() string { return filepath.Join(s.cfg.Dir, "setup-seal") }
+// sealRecordPath is the file with the hash of a secret that this machine has copied, until the node has that secret.
+func (s *setup) sealRecordPath() string { return filepath.Join(s.cfg.Dir, "setup-seal") }
 
 func sealHash(seal *secret.Bytes) []byte {
 	hash := sha256.New()
@@ -96,14 +96,14 @@ func sealHash(seal *secret.Bytes) []byte {
 
 // checkOwnCopy refuses a copy for a new node, unless an interrupted run on this machine has written it.
 func (s *setup) checkOwnCopy(copied *secret.Bytes) error {
-	if recorded, _ := os.ReadFile(s.sealRecord()); !bytes.Equal(recorded, sealHash(copied)) {
+	if recorded, _ := os.ReadFile(s.sealRecordPath()); !bytes.Equal(recorded, sealHash(copied)) {
 		return cli.WithHint("no two nodes may share a secret: stop this node if it runs, and give another --seal-copy",
-			fmt.Errorf("%s may be the seal secret of another node: node setup did not write it here", s.sealCopy()))
+			fmt.Errorf("%s may be the seal secret of another node: node setup did not write it here", s.sealCopyPath()))
 	}
 	return nil
 }
 
-func (s *setup) checkSealPlaces() error {
+func (s *setup) checkSealPaths() error {
 	source := s.cfg.SealSource
 	switch {
 	case s.sealCopyDir == "":
@@ -113,12 +113,12 @@ func (s *setup) checkSealPlaces() error {
 	case source != "prompt" && !filepath.IsAbs(s.sealPath()):
 		return cli.UsageErrorf("seal-source must be %s, prompt, or file: with an absolute path", sealInTPM)
 	}
-	copyPath, err := filepath.Abs(s.sealCopy())
+	copyPath, err := filepath.Abs(s.sealCopyPath())
 	if err != nil {
 		return err
 	}
 	for _, place := range []string{s.cfg.Dir, s.cfg.Backups.Dir, s.sealPath()} {
-		if below, err := filepath.Rel(place, copyPath); err == nil && filepath.IsLocal(below) {
+		if rel, err := filepath.Rel(place, copyPath); err == nil && filepath.IsLocal(rel) {
 			return cli.UsageErrorf("the copy of the seal secret must be apart from %s", place)
 		}
 	}
@@ -133,7 +133,7 @@ func readSeal(ctx context.Context, path string) (*secret.Bytes, error) {
 	return secret.ReadKey(ctx, source, "seal secret")
 }
 
-func (s *setup) machineSeal(ctx context.Context) (*secret.Bytes, error) {
+func (s *setup) readMachineSeal(ctx context.Context) (*secret.Bytes, error) {
 	if s.cfg.SealSource != sealInTPM {
 		return readSeal(ctx, s.sealPath())
 	}
@@ -155,8 +155,8 @@ func encryptInTPM(ctx context.Context, seal *secret.Bytes) (credential []byte, e
 	if err != nil {
 		return nil, err
 	}
-	again, err := decryptInTPM(ctx, credential)
-	again.Wipe()
+	decrypted, err := decryptInTPM(ctx, credential)
+	decrypted.Wipe()
 	return credential, err
 }
 
@@ -173,7 +173,7 @@ func decryptInTPM(ctx context.Context, credential []byte) (*secret.Bytes, error)
 func systemdCreds(ctx context.Context, input []byte, args ...string) ([]byte, error) {
 	c := exec.CommandContext(ctx, "systemd-creds", append(args, "--name=seal", "-", "-")...)
 	c.Stdin = bytes.NewReader(input)
-	out, err := output(c)
+	out, err := commandOutput(c)
 	if err != nil {
 		return nil, cli.WithHint("the TPM needs systemd 250 and its libraries (Debian: tpm2-tools); "+
 			"to do without it, give --seal-source prompt", err)
@@ -181,8 +181,8 @@ func systemdCreds(ctx context.Context, input []byte, args ...string) ([]byte, er
 	return out, nil
 }
 
-// checkPrivateFolder checks that a file can be made in a folder, and that not every user can read it.
-func (s *setup) checkPrivateFolder(dir string, forNode bool) error {
+// checkPrivateDir checks that a file can be made in a folder, and that not every user can read it.
+func (s *setup) checkPrivateDir(dir string, ownedByNode bool) error {
 	probe := filepath.Join(dir, ".keycustodian-probe-"+s.cfg.Name) // nodes may share the folder
 	cli.RemoveIfEmpty(probe)
 	defer cli.RemoveIfEmpty(probe)
@@ -190,7 +190,7 @@ func (s *setup) checkPrivateFolder(dir string, forNode bool) error {
 	if errors.Is(err, os.ErrNotExist) {
 		return cli.WithHint("mount its disk, or make the folder", fmt.Errorf("%s does not exist", secret.RedactPath(dir)))
 	}
-	if err == nil && forNode && (s.service.give(probe) != nil || !s.service.canRead(probe)) {
+	if err == nil && ownedByNode && (s.service.chownToNode(probe) != nil || !s.service.canRead(probe)) {
 		return cli.WithHint("let that user enter the folder; mount a FAT disk with -o umask=077,uid="+serviceName,
 			fmt.Errorf("the node's user cannot have a file in %s", dir))
 	}
@@ -199,19 +199,19 @@ func (s *setup) checkPrivateFolder(dir string, forNode bool) error {
 
 // writeSeal writes the copy first, so that the machine never has a secret without one.
 func (s *setup) writeSeal(p sealPlan) error {
-	if p.copy {
-		if err := secret.WriteFile(s.sealRecord(), sealHash(p.secret)); err != nil {
+	if p.writeCopy {
+		if err := secret.WriteFile(s.sealRecordPath(), sealHash(p.secret)); err != nil {
 			return err
 		}
-		cli.RemoveIfEmpty(s.sealCopy())
-		if err := sealcmd.WriteCopy(s.app, p.secret, s.sealCopy(), s.cfg.Name); err != nil {
+		cli.RemoveIfEmpty(s.sealCopyPath())
+		if err := sealcmd.WriteCopy(s.app, p.secret, s.sealCopyPath(), s.cfg.Name); err != nil {
 			return err
 		}
 	}
 	if p.credential != nil {
-		return s.write(s.sealPath(), p.credential, 0o644, false) // the node reads how it is encrypted
+		return s.createFile(s.sealPath(), p.credential, 0o644, false) // the node reads how it is encrypted
 	}
-	if !p.file {
+	if !p.writeFile {
 		return nil
 	}
 	text, err := secret.FormatPaperCopy(p.secret, "keycustodian: node "+s.cfg.Name+" reads this seal secret at each start")
@@ -219,6 +219,6 @@ func (s *setup) writeSeal(p sealPlan) error {
 		return err
 	}
 	defer text.Wipe()
-	text.With(func(content []byte) { err = s.write(s.sealPath(), content, 0o600, true) })
+	text.With(func(content []byte) { err = s.createFile(s.sealPath(), content, 0o600, true) })
 	return err
 }

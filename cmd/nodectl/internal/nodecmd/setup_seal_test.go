@@ -15,7 +15,7 @@ func TestNodesCheckOneFolderAtTheSameTime(t *testing.T) {
 		nodes.Go(func() {
 			s := &setup{cfg: settings.Config{Name: name}}
 			for range 20 {
-				if err := s.checkPrivateFolder(folder, false); err != nil {
+				if err := s.checkPrivateDir(folder, false); err != nil {
 					t.Error(err)
 					return
 				}

@@ -31,7 +31,7 @@ func (s *setup) readOtherSettings(ctx context.Context) (map[string]string, error
 	otherHost, _, _ := net.SplitHostPort(other["listen"])
 	for name, value := range other {
 		host, port, _ := net.SplitHostPort(value)
-		atOwnAddress := isFurtherPort(name) && host != "" && host == otherHost
+		atOwnAddress := isExtraListener(name) && host != "" && host == otherHost
 		if atOwnAddress && ownHost != "" {
 			other[name] = net.JoinHostPort(ownHost, port)
 		}
@@ -39,8 +39,8 @@ func (s *setup) readOtherSettings(ctx context.Context) (map[string]string, error
 	return other, nil
 }
 
-// isFurtherPort reports whether a setting is an address that the node listens on in addition to that of listen.
-func isFurtherPort(name string) bool { return strings.HasSuffix(name, "-listen") }
+// isExtraListener reports whether a setting is an address that the node listens on in addition to that of listen.
+func isExtraListener(name string) bool { return strings.HasSuffix(name, "-listen") }
 
 // copiedSettings returns the settings of another node that a new configuration copies, by the names of their variables.
 func (s *setup) copiedSettings(other map[string]string) map[string]string {
@@ -50,7 +50,7 @@ func (s *setup) copiedSettings(other map[string]string) map[string]string {
 		if value == "" || setting.Scope == settings.PerNode {
 			continue
 		}
-		if setting.Scope == settings.Preferred && isFurtherPort(setting.Name) && !canListen(value) {
+		if setting.Scope == settings.Preferred && isExtraListener(setting.Name) && !canListen(value) {
 			continue // the address belongs to the other machine, or both nodes run on this one
 		}
 		copied[setting.EnvVar()] = value

@@ -26,7 +26,7 @@ import (
 // startTimeout limits the wait for a node's socket, and that for its device.
 const startTimeout = 2 * time.Minute
 
-func (s *setup) listens() bool {
+func (s *setup) isListening() bool {
 	conn, err := net.Dial("unix", s.cfg.Socket)
 	if err == nil {
 		conn.Close()
@@ -34,8 +34,8 @@ func (s *setup) listens() bool {
 	return err == nil
 }
 
-// await waits until done returns true.
-func (s *setup) await(ctx context.Context, done func() bool) error {
+// pollUntil waits until done returns true.
+func (s *setup) pollUntil(ctx context.Context, done func() bool) error {
 	defer s.app.StartProgress("waiting for the node")()
 	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("the node did not start in %v", startTimeout))
 	defer cancel()
@@ -51,8 +51,8 @@ func (s *setup) await(ctx context.Context, done func() bool) error {
 
 // start starts the node, and waits for its socket.
 func (s *setup) start(ctx context.Context) (err error) {
-	ctx, ended := context.WithCancelCause(ctx)
-	defer ended(nil)
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
 	log := "the node's log"
 	switch {
 	case s.service.systemd:
@@ -63,10 +63,10 @@ func (s *setup) start(ctx context.Context) (err error) {
 		err = c.Run()
 	default:
 		log = filepath.Join(s.cfg.Dir, "node.log")
-		err = s.startProcess(log, ended)
+		err = s.startProcess(log, cancel)
 	}
 	if err == nil {
-		err = s.await(ctx, s.listens)
+		err = s.pollUntil(ctx, s.isListening)
 	}
 	if err != nil {
 		return cli.WithHint("see "+log+", and then run this command again", fmt.Errorf("start the node: %w", err))
@@ -75,12 +75,12 @@ func (s *setup) start(ctx context.Context) (err error) {
 }
 
 func (s *setup) startUnit(ctx context.Context) error {
-	if !s.hasData() {
+	if !s.hasSealedData() {
 		os.Remove(serviceDropIn) // of an attempt with other settings
-		if err := s.service.makeFolder(filepath.Dir(serviceDropIn), false); err != nil {
+		if err := s.service.createDir(filepath.Dir(serviceDropIn), false); err != nil {
 			return err
 		}
-		if err := s.write(serviceDropIn, []byte(s.dropIn()), 0o644, false); err != nil {
+		if err := s.createFile(serviceDropIn, []byte(s.dropIn()), 0o644, false); err != nil {
 			return err
 		}
 	}
@@ -92,8 +92,8 @@ func (s *setup) startUnit(ctx context.Context) error {
 }
 
 // startProcess starts a node that outlives this command. It calls ended if the node ends earlier.
-func (s *setup) startProcess(logPath string, ended func(error)) error {
-	c, err := s.service.nodectl(context.Background(), "run", "--config", s.configPath)
+func (s *setup) startProcess(logPath string, onExit func(error)) error {
+	c, err := s.service.nodectlCommand(context.Background(), "run", "--config", s.configPath)
 	if err != nil {
 		return err
 	}
@@ -108,7 +108,7 @@ func (s *setup) startProcess(logPath string, ended func(error)) error {
 	}
 	go func() {
 		err := c.Wait()
-		ended(cmp.Or(err, errors.New("it has ended")))
+		onExit(cmp.Or(err, errors.New("it has ended")))
 	}()
 	s.app.Infof("started the node as process %d, with its log in %s", c.Process.Pid, logPath)
 	s.app.Infof("warning: nothing starts it after a reboot: let your service manager run nodectl run --config %s",
@@ -116,18 +116,18 @@ func (s *setup) startProcess(logPath string, ended func(error)) error {
 	return nil
 }
 
-// settled returns the status of the node when its start is over.
-func (s *setup) settled(ctx context.Context) (status api.Status, err error) {
-	waited := s.await(ctx, func() bool {
+// waitForStartup returns the status of the node when its start is over.
+func (s *setup) waitForStartup(ctx context.Context) (status api.Status, err error) {
+	waitErr := s.pollUntil(ctx, func() bool {
 		status, err = s.socket.ClusterStatus(ctx)
 		return err != nil || !causes.IsStarting(status.Node)
 	})
-	return status, cmp.Or(err, waited)
+	return status, cmp.Or(err, waitErr)
 }
 
 // unseal gives the node the copy of its seal secret. A node that has its secret compares the two.
 func (s *setup) unseal(ctx context.Context) (api.Status, error) {
-	status, err := s.settled(ctx)
+	status, err := s.waitForStartup(ctx)
 	if err != nil {
 		return status, err
 	}
@@ -135,8 +135,8 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 		return status, cli.WithHint("if you have changed its configuration, restart it",
 			fmt.Errorf("another node runs here: %s at %s", n.Name, n.Address))
 	}
-	if path := s.sealCopy(); !cli.IsMissingOrEmpty(path) {
-		if !s.hasData() { // the node would take any secret
+	if path := s.sealCopyPath(); !cli.IsMissingOrEmpty(path) {
+		if !s.hasSealedData() { // the node would take any secret
 			copied, err := readSeal(ctx, path)
 			if err != nil {
 				return status, err
@@ -150,13 +150,13 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 		if _, err := sealcmd.CheckCopy(ctx, s.app, "file:"+path); err != nil {
 			return status, err
 		}
-		os.Remove(s.sealRecord())
+		os.Remove(s.sealRecordPath())
 		s.app.Infof("checked %s: take it away from this machine, and keep it apart from other nodes' copies", path)
 		if daemon.SameDisk(s.cfg.Dir, path) {
 			s.app.Infof("warning: %s is on the disk that holds the node's data, which it decrypts", path)
 		}
 	}
-	if status, err = s.unsealed(ctx); err != nil {
+	if status, err = s.requireUnsealed(ctx); err != nil {
 		return status, err
 	}
 	return status, s.checkRunningSettings(status) // a sealed node does not know whether it is a member
@@ -188,7 +188,7 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 			s.app.Infof("warning: %q in slot %d cannot move: %s", o.Label, o.Slot, o.Obstacle)
 		}
 	}
-	s.sayPrepared()
+	s.printNextSteps()
 	return nil
 }
 
@@ -208,7 +208,7 @@ func (s *setup) enterSOPIN(ctx context.Context, d api.DeviceDetails) error {
 	return s.app.SendSecrets(ctx, api.SecretSOPIN, &api.Health{}, cli.SecretInput{Name: "SO-PIN", Source: s.soPINSource})
 }
 
-func (s *setup) sayPrepared() {
+func (s *setup) printNextSteps() {
 	if s.cfg.SealSource == "prompt" {
 		s.app.Infof("warning: no TPM keeps the seal secret. After each start the node waits for: "+
 			"nodectl --addr %s seal enter", s.app.Addr)
@@ -225,7 +225,7 @@ func (s *setup) sayPrepared() {
 	s.app.Infof("give each of them this node code yourself:")
 }
 
-func (s *setup) code(ctx context.Context, n api.NodeStatus, device api.DeviceDetails) (nodecode.Code, error) {
+func (s *setup) nodeCode(ctx context.Context, n api.NodeStatus, device api.DeviceDetails) (nodecode.Code, error) {
 	if s.embedded {
 		state, err := s.socket.SetupCheck(ctx, api.SetupCheckRequest{})
 		if err != nil {

@@ -111,5 +111,5 @@ func crash(ts *testscript.TestScript, _ bool, _ []string) {
 	lock.Close()
 	s := setup{app: &cli.App{Streams: cli.Streams{Err: io.Discard}}}
 	s.cfg.Socket = ts.MkAbs("data/socket")
-	ts.Check(s.await(context.Background(), func() bool { return !s.listens() }))
+	ts.Check(s.pollUntil(context.Background(), func() bool { return !s.isListening() }))
 }
