@@ -6,8 +6,9 @@ import (
 	"syscall"
 )
 
-// findInaccessible returns the file at path, or a folder above it, that other users may not run or enter, even if
-// they are in the group; or "". It reads only modes, so an ACL or a further group may still let them in.
+// findInaccessible returns path, or a directory above it, if another user who belongs to group has no execute
+// permission on it. It checks the path both as given and with symbolic links resolved, and returns "" if all is
+// accessible. It inspects only mode bits, so an ACL or another group may still grant access.
 func findInaccessible(path string, group int) string {
 	resolved, _ := filepath.EvalSymlinks(path)
 	for _, current := range []string{path, resolved} {

@@ -1,4 +1,9 @@
-// Package agentcmd is nodectl agent.
+// Package agentcmd implements nodectl agent, which lets local programs use the cluster's keys over PKCS #11, Vault's
+// Transit API, the ssh-agent protocol and Kubernetes KMS. The packages under node/agent implement those protocols; this
+// package provides the sockets, environment variables and logging. Start with runAgent.
+//
+// Programs act with the permissions of the client whose key the agent uses. File permissions control access to the Unix
+// sockets. The optional TCP port for Vault clients is restricted to loopback, and requires a token.
 package agentcmd
 
 import (
@@ -36,7 +41,7 @@ type agentOptions struct {
 	patience          time.Duration
 }
 
-// Command returns nodectl agent. Unless tune is nil, it runs in the background while the agent serves sockets.
+// Command returns the nodectl agent command. If tune is not nil, it runs in a goroutine while the agent serves sockets.
 func Command(a *cli.App, tune func()) *cobra.Command {
 	var o agentOptions
 	c := &cobra.Command{
@@ -87,19 +92,23 @@ docs/integration/agent.md leads to a recipe for each program.`,
 			return runAgent(c.Context(), a, o, command)
 		},
 	}
+
 	flags := c.Flags()
-	flags.SetInterspersed(false) // flags after COMMAND are its own
-	flags.StringVar(&o.dir, "dir", "", "`FOLDER` for the sockets; default: keycustodian in $XDG_RUNTIME_DIR, or $RUNTIME_DIRECTORY of a service")
+	flags.SetInterspersed(false) // flags after COMMAND belong to that command
+	flags.StringVar(&o.dir, "dir", "",
+		"`FOLDER` for the sockets; default: keycustodian in $XDG_RUNTIME_DIR, or $RUNTIME_DIRECTORY of a service")
 	flags.StringVar(&o.state, "state", "",
 		"`FOLDER` for Vault's tokens and mounts, and kms.json; default: keycustodian in $XDG_STATE_HOME, or $STATE_DIRECTORY of a service")
 	flags.StringSliceVar(&o.protocols, "protocols", nil,
 		"`NAMES` of the protocols to serve, or with --env to print, as pkcs11,ssh; their variables are set even if in use; default: all")
 	flags.StringVar(&o.group, "group", "", "`GROUP` whose members may use the sockets too")
-	flags.StringVar(&o.prefix, "prefix", "", "`PREFIX` of the keys that PKCS#11 shows, and of those that programs make through it")
+	flags.StringVar(&o.prefix, "prefix", "",
+		"`PREFIX` of the keys that PKCS#11 shows, and of those that programs make through it")
 	flags.BoolVar(&o.keepKeys, "pkcs11-keep-keys", false,
 		"refuse C_DestroyObject for keys, even if the client has permission to delete them")
 	flags.StringVar(&o.sshPrefix, "ssh-prefix", ssh.DefaultPrefix, "`PREFIX` of the keys that ssh is offered")
-	flags.StringVar(&o.certificates, "certificates", "", "`FOLDER` with certificates for the keys: X.509 for PKCS#11, *.pub for ssh")
+	flags.StringVar(&o.certificates, "certificates", "",
+		"`FOLDER` with certificates for the keys: X.509 for PKCS#11, *.pub for ssh")
 	flags.StringVar(&o.kmsKey, "kms-key", "", "AES `KEY` with which Kubernetes encrypts; opens the socket kms")
 	flags.StringVar(&o.listen, "listen", "",
 		"`HOST:PORT` on loopback for Vault's clients that cannot use a socket; they need the token in the file vault-token")
@@ -118,13 +127,14 @@ docs/integration/agent.md leads to a recipe for each program.`,
 	return c
 }
 
-// runAgent serves until ctx or the command ends.
+// runAgent serves the agent's sockets until ctx is done or a listener fails. If command is not empty, runAgent instead
+// runs it and serves until it exits.
 func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string) error {
 	level := slog.LevelInfo
 	if len(command) > 0 {
 		level = slog.LevelWarn // the command writes to stderr too
 	} else {
-		service.IgnoreHUPAndPIPE() // with a command, only once there is one to pass SIGHUP on to
+		service.IgnoreHUPAndPIPE() // with a command, runCommand does this once SIGHUP can be forwarded
 	}
 	requests := newRequestLog(a.Err, level)
 	defer requests.flush()
@@ -136,13 +146,15 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	if err := server.checkOptions(ctx); err != nil {
 		return err
 	}
+
 	sockets, err := openSockets(a, o, len(command) > 0)
 	if err != nil {
 		return err
 	}
 	defer sockets.close()
+
 	if len(command) > 0 {
-		ctx = context.WithoutCancel(ctx) // the command needs its keys until it has ended
+		ctx = context.WithoutCancel(ctx) // the command needs its keys until it exits
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -158,21 +170,25 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 		}
 		a.Infof("for Prometheus: http://%s/metrics", listener.Addr())
 		go func() {
-			failed <- server.serveHTTP(ctx, agentSocket{Listener: listener}, &http.Server{Handler: requests.metricsHandler()})
+			failed <- server.serveHTTP(ctx, agentSocket{Listener: listener},
+				&http.Server{Handler: requests.metricsHandler()})
 		}()
 	}
 	go requests.flushLoop(ctx)
 	go session.RefreshLoop(ctx, time.Tick(fileCheckInterval), requests.logger)
+
 	variables := socketVariables(a, o, sockets.list)
 	if len(command) > 0 {
 		return runCommand(a, append(variables, withOpenBao(a.Getenv, sockets.tcpVariables())...), command)
 	}
 	if sockets.tcpAddr != "" {
-		a.Infof("for Vault's clients that cannot use a socket: VAULT_ADDR=http://%s, with the token in %s", sockets.tcpAddr, sockets.tokenFile)
+		a.Infof("for Vault's clients that cannot use a socket: VAULT_ADDR=http://%s, with the token in %s",
+			sockets.tcpAddr, sockets.tokenFile)
 	}
 	if err := a.PrintResult(variables, exports(variables)); err != nil && !errors.Is(err, syscall.EPIPE) {
 		return err
 	}
+
 	daemon.NotifyOrWarn(a.Getenv, requests.logger, "READY=1")
 	select {
 	case <-ctx.Done():
@@ -184,13 +200,17 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	return err
 }
 
-// connectAgent connects as the client whose rights the programs get.
-func connectAgent(ctx context.Context, a *cli.App, o agentOptions, requests *requestLog) (*cli.Session, *agentServer, error) {
+// connectAgent connects to the cluster as the client whose permissions the programs will have, and builds the server.
+// It also makes the process non-dumpable and replaces the default logger. The caller must close the session.
+func connectAgent(
+	ctx context.Context, a *cli.App, o agentOptions, requests *requestLog,
+) (*cli.Session, *agentServer, error) {
 	if err := service.SetNonDumpable(); err != nil {
 		return nil, nil, err
 	}
 	a.Approval.Progress = func(p api.Pending) {
-		requests.logger.Warn("a call waits for approvals: nodectl ceremony approve "+p.Ceremony, "approvals", p.Approvals, "needed", p.Needed)
+		requests.logger.Warn("a call waits for approvals: nodectl ceremony approve "+p.Ceremony,
+			"approvals", p.Approvals, "needed", p.Needed)
 	}
 	a.SSHAgentErr = checkSSHAgentLoop(a, o)
 	session, err := a.Connect(ctx)
@@ -202,6 +222,7 @@ func connectAgent(ctx context.Context, a *cli.App, o agentOptions, requests *req
 		return nil, nil, cli.WithHint("leave out --addr and NODECTL_ADDR, or name the nodes' ports",
 			cli.UsageErrorf("a node's own socket does not act on keys: the agent needs a client's key"))
 	}
+
 	var stateDir string
 	if o.kmsKey != "" {
 		if stateDir, err = ensureStateDir(a, o.state); err != nil {
@@ -209,6 +230,7 @@ func connectAgent(ctx context.Context, a *cli.App, o agentOptions, requests *req
 			return nil, nil, err
 		}
 	}
+
 	slog.SetDefault(requests.logger) // golang.org/x/crypto/ssh/agent logs there
 	custodian := agent.Recorded(agent.FromClient(session.Client), requests.add)
 	server := &agentServer{custodian: custodian, options: o, stateDir: stateDir, requests: requests}
@@ -224,5 +246,5 @@ func connectAgent(ctx context.Context, a *cli.App, o agentOptions, requests *req
 	return session, server, nil
 }
 
-// fileCheckInterval is how soon the agent notices that its cluster file was not written, and tries again.
+// fileCheckInterval is how often the agent checks whether to refresh its cluster file, as after a failed write.
 const fileCheckInterval = 5 * time.Second

@@ -25,7 +25,7 @@ type variable struct {
 	Value string `json:"value"`
 }
 
-// exports writes variables as export commands for a shell.
+// exports returns a function that writes variables as shell export commands.
 func exports(variables []variable) func(io.Writer) {
 	return func(w io.Writer) {
 		for _, v := range variables {
@@ -40,8 +40,8 @@ func ShellQuote(word string) string { return "'" + strings.ReplaceAll(word, "'",
 // agentStartTimeout is how long an agent may take to open its sockets.
 const agentStartTimeout = 5 * time.Second
 
-// printVariables shows the variables of the agent that runs in a folder. It waits for an agent
-// that is just starting.
+// printVariables implements --env: it prints the environment variables of the agent in the socket directory. It waits
+// up to agentStartTimeout for an agent that is still starting.
 func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 	dir, err := resolveSocketDir(a, o.dir)
 	if err != nil {
@@ -50,6 +50,7 @@ func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 	if o.relay {
 		o.protocols = []string{"pkcs11"}
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, agentStartTimeout)
 	defer cancel()
 	for {
@@ -68,17 +69,20 @@ func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 		select {
 		case <-ctx.Done():
 			if missing != "" {
-				return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(dir)+" --protocols "+strings.Join(o.protocols, ","),
+				return cli.WithHint(
+					"start one: nodectl agent --dir "+ShellQuote(dir)+" --protocols "+strings.Join(o.protocols, ","),
 					fmt.Errorf("no agent answers for %s in %s", missing, dir))
 			}
-			return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(dir), fmt.Errorf("no agent answers in %s", dir))
+			return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(dir),
+				fmt.Errorf("no agent answers in %s", dir))
 		case <-time.After(agentStartTimeout / 50):
 		}
 	}
 }
 
-// probeSocketsWhenReady is probeSockets for an agent that may still be opening its sockets. It has opened all when it
-// accepts a connection, which shows in that it closes one that has no request.
+// probeSocketsWhenReady is like probeSockets, but allows for an agent that is still opening its sockets. An agent
+// accepts connections only after it has opened them all. The function therefore connects, sends nothing, and waits for
+// the agent to close the connection before probing again.
 func probeSocketsWhenReady(ctx context.Context, dir string, o agentOptions) ([]agentSocket, error) {
 	found, err := probeSockets(dir, o)
 	if found == nil {
@@ -94,8 +98,8 @@ func probeSocketsWhenReady(ctx context.Context, dir string, o agentOptions) ([]a
 	return probeSockets(dir, o)
 }
 
-// probeSockets returns the wanted sockets in a folder at which an agent answers, without listeners. It
-// fails if this user may not open them.
+// probeSockets returns the sockets in dir that --protocols allows and on which a server is listening. Their Listener
+// fields are nil. It fails if the current user is not permitted to connect.
 func probeSockets(dir string, o agentOptions) (open []agentSocket, err error) {
 	for _, p := range protocols {
 		if !o.allows(p.name) {
@@ -111,8 +115,8 @@ func probeSockets(dir string, o agentOptions) (open []agentSocket, err error) {
 	return open, nil
 }
 
-// runCommand runs a command with additional variables and waits until it ends. Signals do not end
-// the wait. They are passed on to the command, except those that a terminal also sends to it.
+// runCommand runs command with additional environment variables and waits for it to exit. It forwards the signals that
+// it catches, except SIGINT and SIGQUIT, which a terminal also sends to the command itself.
 func runCommand(a *cli.App, variables []variable, command []string) error {
 	c := exec.Command(command[0], command[1:]...)
 	c.Stdin, c.Stdout, c.Stderr = a.In, a.Out, a.Err
@@ -120,20 +124,23 @@ func runCommand(a *cli.App, variables []variable, command []string) error {
 	for _, v := range variables {
 		c.Env = append(c.Env, v.Name+"="+v.Value)
 	}
+
 	service.IgnoreHUPAndPIPE()
 	signals := make(chan os.Signal, 10)
-	signal.Notify(signals, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGUSR1, syscall.SIGUSR2)
+	signal.Notify(signals,
+		syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGUSR1, syscall.SIGUSR2)
 	defer signal.Stop(signals)
 	if err := c.Start(); err != nil {
 		return &cli.ExitError{Code: startFailureCode(err), Cause: err}
 	}
+
 	exited := make(chan error, 1)
 	go func() { exited <- c.Wait() }()
 	for {
 		select {
 		case s := <-signals:
 			if s != syscall.SIGINT && s != syscall.SIGQUIT {
-				_ = c.Process.Signal(s) // it may have ended
+				_ = c.Process.Signal(s) // the command may already have exited
 			}
 		case err := <-exited:
 			return toExitError(err)
@@ -141,7 +148,7 @@ func runCommand(a *cli.App, variables []variable, command []string) error {
 	}
 }
 
-// startFailureCode returns the exit code that shells use for a command that does not start.
+// startFailureCode returns the exit code that shells use for a command that is not found (127) or cannot run (126).
 func startFailureCode(err error) int {
 	if errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist) {
 		return 127
@@ -149,6 +156,7 @@ func startFailureCode(err error) int {
 	return 126
 }
 
+// toExitError converts the result of [exec.Cmd.Wait] so that nodectl exits with the command's status.
 func toExitError(err error) error {
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) {

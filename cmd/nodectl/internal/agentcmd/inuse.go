@@ -11,15 +11,15 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 )
 
-// These variables repeat the addresses that an agent has set. By them a later agent knows that it
-// replaces one of its own kind. The name of a socket does not tell: GNOME's is called ssh too.
+// The marker variables repeat the addresses that an agent has exported, so that a later agent can tell that it would
+// only replace another nodectl agent. The socket's name is not enough: GNOME's ssh-agent socket is also called ssh.
 const (
 	sshMarkerVar   = "NODECTL_AGENT_SSH"
 	vaultMarkerVar = "NODECTL_AGENT_VAULT"
 )
 
-// socketVariables returns the variables for the sockets in files. It leaves out those of a protocol whose
-// variables name another server, unless the user has named the protocol, and says so.
+// socketVariables returns the environment variables for the Unix sockets. If a protocol's variables already refer to
+// another server, it omits them and prints a notice, unless the user explicitly requested that protocol.
 func socketVariables(a *cli.App, o agentOptions, sockets []agentSocket) []variable {
 	all := []variable{}
 	var names, skipped []string
@@ -43,8 +43,8 @@ func socketVariables(a *cli.App, o agentOptions, sockets []agentSocket) []variab
 	return all
 }
 
-// withOpenBao adds the variables that OpenBao's programs prefer to Vault's, if they are set. Otherwise they
-// stay unset, so that a VAULT_TOKEN that the user sets later holds for these programs too.
+// withOpenBao appends overrides for the BAO_ variables that OpenBao prefers to their VAULT_ equivalents, if they are
+// already set. Otherwise they stay unset, so that a VAULT_TOKEN that the user sets later also applies to OpenBao.
 func withOpenBao(getenv func(string) string, variables []variable) []variable {
 	preferred := map[string]string{"VAULT_TOKEN": "BAO_TOKEN", "VAULT_AGENT_ADDR": "BAO_AGENT_ADDR"}
 	for _, v := range variables {
@@ -55,6 +55,7 @@ func withOpenBao(getenv func(string) string, variables []variable) []variable {
 	return variables
 }
 
+// sshConflict implements protocol.conflict for ssh.
 func sshConflict(getenv func(string) string, path string) string {
 	if value := getenv("SSH_AUTH_SOCK"); value != "" && value != getenv(sshMarkerVar) && isOtherServer(value, path) {
 		return "SSH_AUTH_SOCK"
@@ -62,7 +63,8 @@ func sshConflict(getenv func(string) string, path string) string {
 	return ""
 }
 
-// vaultConflict sends nothing over the network: an address that is no socket counts as in use.
+// vaultConflict implements protocol.conflict for vault. It sends nothing over the network, and assumes that an address
+// other than a Unix socket has a live server.
 func vaultConflict(getenv func(string) string, path string) string {
 	addresses := []string{"VAULT_ADDR", "VAULT_AGENT_ADDR", "BAO_ADDR", "BAO_AGENT_ADDR"}
 	for _, name := range addresses {
@@ -74,7 +76,8 @@ func vaultConflict(getenv func(string) string, path string) string {
 	if slices.ContainsFunc(addresses, func(name string) bool { return getenv(name) != "" }) {
 		return ""
 	}
-	// A token without an address is for a Vault at the default address, or at one that a file names.
+
+	// A token without an address belongs to a Vault at the default address, or at an address configured in a file.
 	for _, name := range []string{"VAULT_TOKEN", "BAO_TOKEN"} {
 		if value := getenv(name); value != "" && value != noToken {
 			return name
@@ -83,14 +86,14 @@ func vaultConflict(getenv func(string) string, path string) string {
 	return ""
 }
 
-// isOtherServer reports whether a server listens at path, and path is not the file own.
+// isOtherServer reports whether a server is listening at path, and path is not the same file as own.
 func isOtherServer(path, own string) bool {
 	theirs, _ := os.Stat(path)
 	ours, _ := os.Stat(own)
 	return !os.SameFile(theirs, ours) && checkListening(path) == nil
 }
 
-// checkListening returns nil if a server listens at a socket, also if its queue is full.
+// checkListening returns nil if a server is listening on the Unix socket at path, even if its backlog is full.
 func checkListening(path string) error {
 	conn, err := net.Dial("unix", path)
 	if err == nil {

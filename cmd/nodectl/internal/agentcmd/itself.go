@@ -8,8 +8,9 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 )
 
-// checkSSHAgentLoop returns an error if SSH_AUTH_SOCK is this agent's own socket, as it is in a shell
-// that has the agent's variables. The agent would need its connection to the cluster in order to make it.
+// checkSSHAgentLoop returns an error if SSH_AUTH_SOCK is this agent's own socket, as it is in a shell that has the
+// agent's variables. The error matters only if the client's key is in ssh-agent: to connect to the cluster, the agent
+// would then request a signature from itself, which requires that same connection.
 func checkSSHAgentLoop(a *cli.App, o agentOptions) error {
 	dir, err := resolveSocketDir(a, o.dir)
 	if err != nil || o.stdio || !o.allows("ssh") {

@@ -23,17 +23,17 @@ import (
 )
 
 const (
-	// flushInterval is how often uses of keys are written to the log, with one line for each kind.
+	// flushInterval is how often the request counts are logged, with one line for each requestKind.
 	flushInterval = 10 * time.Second
-	// maxRequestKinds is how many kinds of uses are counted in that time.
+	// maxRequestKinds limits the kinds that are counted separately in one interval. The rest share a single line.
 	maxRequestKinds = 1000
 )
 
-// outcomeNotFound is the outcome if a key does not exist. Many programs look for a key before they
-// make it.
+// outcomeNotFound is the outcome of looking up a key that does not exist. It is not logged as a warning, because many
+// programs look for a key before they create it.
 const outcomeNotFound = "not there"
 
-// requestLog counts what programs ask the agent for, for its log and for Prometheus.
+// A requestLog aggregates programs' requests for the agent's log and for Prometheus. It is safe for concurrent use.
 type requestLog struct {
 	logger  *slog.Logger
 	total   *prometheus.CounterVec
@@ -44,7 +44,7 @@ type requestLog struct {
 	counts map[requestKind]requestStats
 }
 
-// requestKind is what one line of the log counts.
+// A requestKind identifies the requests that are summarised in one log line.
 type requestKind struct {
 	agent.Program
 	operation, key, outcome string
@@ -61,10 +61,12 @@ func newRequestLog(w io.Writer, level slog.Level) *requestLog {
 		logger: slog.New(slog.NewTextHandler(service.NewLog(w), &slog.HandlerOptions{Level: level})),
 		counts: map[requestKind]requestStats{},
 		total: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "keycustodian_agent_uses_total", Help: "What programs asked the agent for, by protocol, operation and outcome.",
+			Name: "keycustodian_agent_uses_total",
+			Help: "What programs asked the agent for, by protocol, operation and outcome.",
 		}, labels),
 		latency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "keycustodian_agent_use_seconds", Help: "How long the cluster took for it.", Buckets: prometheus.ExponentialBuckets(0.001, 2, 14),
+			Name: "keycustodian_agent_use_seconds", Help: "How long the cluster took for it.",
+			Buckets: prometheus.ExponentialBuckets(0.001, 2, 14),
 		}, labels[:2]),
 		refused: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "keycustodian_agent_transit_refusals_total",
@@ -77,13 +79,14 @@ func newRequestLog(w io.Writer, level slog.Level) *requestLog {
 func (l *requestLog) metricsHandler() http.Handler {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(l.total, l.latency, l.refused)
-	registry.MustRegister(collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), collectors.NewGoCollector())
+	registry.MustRegister(collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
+		collectors.NewGoCollector())
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
 	return mux
 }
 
-// add counts a use. The next flush writes it to the log.
+// add records a request. The next flush writes it to the log.
 func (l *requestLog) add(u agent.Use) {
 	outcome, label := "done", "done"
 	if u.Err != nil {
@@ -131,24 +134,26 @@ func (l *requestLog) flushLoop(ctx context.Context) {
 	}
 }
 
-// flush writes the counts since the last flush.
+// flush logs the accumulated counts and resets them.
 func (l *requestLog) flush() {
 	l.mu.Lock()
 	counts := l.counts
 	l.counts = map[requestKind]requestStats{}
 	l.mu.Unlock()
+
 	for kind, count := range counts {
 		level := slog.LevelInfo
 		if kind.outcome != "done" && kind.outcome != outcomeNotFound {
 			level = slog.LevelWarn
 		}
-		l.logger.With(programAttrs(kind.Program)...).Log(context.Background(), level, "requests", "protocol", kind.Protocol,
-			"operation", kind.operation, "key", kind.key, "outcome", kind.outcome, "times", count.times, "slowest", count.slowest.Round(time.Microsecond))
+		l.logger.With(programAttrs(kind.Program)...).Log(context.Background(), level, "requests",
+			"protocol", kind.Protocol, "operation", kind.operation, "key", kind.key, "outcome", kind.outcome,
+			"times", count.times, "slowest", count.slowest.Round(time.Microsecond))
 	}
 }
 
-// programAttrs returns the attributes of a program. The kernel tells nothing about one that came by TCP,
-// and only the user of one in another PID namespace.
+// programAttrs returns the log attributes that identify a program. The kernel reports nothing about a TCP peer, and
+// only the user of a peer in another PID namespace.
 func programAttrs(p agent.Program) []any {
 	const unknown = "unknown"
 	var pid, uid any = p.PID, p.UID

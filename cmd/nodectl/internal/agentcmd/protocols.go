@@ -7,22 +7,28 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 )
 
-// protocol is a protocol of the agent. Its socket has the same name.
+// A protocol is an interface through which the agent offers keys. Its name is also the file name of its socket.
 type protocol struct {
 	name string
-	// variables tell programs where the socket is.
+	// variables returns the environment variables that direct programs to the socket at path.
 	variables func(path string) []variable
-	// conflict returns a variable that names a server other than the socket at path, and other than
-	// an agent of nodectl; or "". If conflict is nil, the variables are always set.
+	// conflict returns the name of a variable that already refers to another server, or "" if there is none. The socket
+	// at path and other nodectl agents do not count. If conflict is nil, the variables are always set.
 	conflict func(getenv func(string) string, path string) string
 }
 
 var protocols = []protocol{
-	{name: "pkcs11", variables: func(path string) []variable { return []variable{{p11KitAddress, "unix:path=" + path}} }},
-	// Some clients want a token that is not empty, although the socket needs none.
-	{name: "vault", variables: func(path string) []variable { return vaultVariables("unix://"+path, noToken) }, conflict: vaultConflict},
-	{name: "ssh", variables: func(path string) []variable { return []variable{{"SSH_AUTH_SOCK", path}, {sshMarkerVar, path}} }, conflict: sshConflict},
-	{name: "kms", variables: func(string) []variable { return nil }}, // kube-apiserver has the socket in its configuration
+	{name: "pkcs11",
+		variables: func(path string) []variable { return []variable{{p11KitAddress, "unix:path=" + path}} }},
+	// Some clients require a non-empty token, although the socket needs none.
+	{name: "vault",
+		variables: func(path string) []variable { return vaultVariables("unix://"+path, noToken) },
+		conflict:  vaultConflict},
+	{name: "ssh",
+		variables: func(path string) []variable { return []variable{{"SSH_AUTH_SOCK", path}, {sshMarkerVar, path}} },
+		conflict:  sshConflict},
+	// kube-apiserver reads the socket's path from its own configuration.
+	{name: "kms", variables: func(string) []variable { return nil }},
 }
 
 const (
@@ -31,8 +37,9 @@ const (
 )
 
 func vaultVariables(address, token string) []variable {
-	// SOPS prefers the address of an agent to the one in a file.
-	return []variable{{"VAULT_ADDR", address}, {"VAULT_AGENT_ADDR", address}, {"BAO_ADDR", address}, {"VAULT_TOKEN", token}, {vaultMarkerVar, address}}
+	// VAULT_AGENT_ADDR is set because SOPS prefers it to the address stored in an encrypted file.
+	return []variable{{"VAULT_ADDR", address}, {"VAULT_AGENT_ADDR", address}, {"BAO_ADDR", address},
+		{"VAULT_TOKEN", token}, {vaultMarkerVar, address}}
 }
 
 // lookupProtocol finds a protocol by its name.
@@ -44,17 +51,17 @@ func lookupProtocol(name string) (protocol, bool) {
 	return protocols[i], true
 }
 
-// requests reports whether the user has asked for a protocol. --listen asks for vault.
+// requests reports whether the user explicitly requested a protocol. --listen counts as a request for vault.
 func (o agentOptions) requests(protocol string) bool {
 	return slices.Contains(o.protocols, protocol) || protocol == "vault" && o.listen != ""
 }
 
-// allows reports whether --protocols is missing, or names a protocol.
+// allows reports whether --protocols is unset or includes protocol.
 func (o agentOptions) allows(protocol string) bool {
 	return o.protocols == nil || slices.Contains(o.protocols, protocol)
 }
 
-// missingProtocol returns a protocol of --protocols that has none of these sockets, or "".
+// missingProtocol returns the first protocol in --protocols that has no socket in sockets, or "" if there is none.
 func (o agentOptions) missingProtocol(sockets []agentSocket) string {
 	for _, name := range o.protocols {
 		if !slices.ContainsFunc(sockets, func(s agentSocket) bool { return s.name == name }) {
@@ -64,13 +71,14 @@ func (o agentOptions) missingProtocol(sockets []agentSocket) string {
 	return ""
 }
 
-// checkProtocols refuses a --protocols that is wrong, or that contradicts another flag.
+// checkProtocols rejects a --protocols value that is invalid or conflicts with another flag.
 func (o agentOptions) checkProtocols() error {
 	unknown := func(name string) bool { _, known := lookupProtocol(name); return !known }
 	switch {
 	case o.protocols == nil:
 	case len(o.protocols) == 0 || slices.ContainsFunc(o.protocols, unknown):
-		return cli.UsageErrorf("--protocols %.200q: want some of pkcs11, vault, ssh and kms, with commas between them", strings.Join(o.protocols, ","))
+		return cli.UsageErrorf("--protocols %.200q: want some of pkcs11, vault, ssh and kms, with commas between them",
+			strings.Join(o.protocols, ","))
 	case o.listen != "" && !o.allows("vault"):
 		return cli.UsageErrorf("--listen is for the protocol vault: add it to --protocols")
 	case o.kmsKey != "" && !o.allows("kms"):

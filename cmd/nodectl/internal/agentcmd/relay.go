@@ -27,16 +27,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// A program that connects directly to the pkcs11 socket loses its keys when the agent restarts. A relay prevents this.
+// It is a process that p11-kit starts for the program, and that serves PKCS #11 on stdin and stdout, forwards key
+// operations to the agent and reconnects when necessary.
+
 const (
-	// relayName is the name of a relay's process. Nothing replaces a relay, so it must not end with
-	// the processes called nodectl.
+	// relayName is the process name of a relay. Nothing restarts a relay, so it must survive when an administrator
+	// kills the processes named nodectl.
 	relayName = "pkcs11-relay"
-	// relayProgramVar is the variable by which a detached relay learns whom it serves: PID:NAME. Its
-	// parent may be of another release.
+	// relayProgramVar is the environment variable that identifies, as PID:NAME, the program that a detached relay
+	// serves. The format must stay compatible, because the relay's parent may be from another release.
 	relayProgramVar = "NODECTL_RELAY_PROGRAM"
 )
 
-// checkRelay refuses what a relay would ignore: its agent has all other settings.
+// checkRelay validates --relay and --patience. It rejects the flags that a relay would ignore, since a relay uses the
+// settings of its agent.
 func (o agentOptions) checkRelay(c *cobra.Command, command []string) (err error) {
 	switch {
 	case !o.relay && c.Flags().Changed("patience"):
@@ -66,13 +71,15 @@ func relayArguments(dir string, reconnectTimeout time.Duration) []string {
 	return arguments
 }
 
-// printRelayAddress shows the variable with which p11-kit starts a relay. p11-kit splits the command into words
-// itself, and has no way to write every backslash.
+// printRelayAddress prints the variable that makes p11-kit start a relay. p11-kit splits the command into words by its
+// own rules, which cannot represent every backslash, so backslashes are rejected.
 func printRelayAddress(a *cli.App, dir string, reconnectTimeout time.Duration) error {
 	if blocked := findInaccessible(executablePath(), socketGroup(filepath.Join(dir, "pkcs11"))); blocked != "" {
-		a.Infof("warning: by the mode of %s other users, such as a server's workers, cannot run the nodectl in this address: "+
-			"for them, install it in /usr/local/bin and print the address with that one", blocked)
+		a.Infof(
+			"warning: by the mode of %s other users, such as a server's workers, cannot run the nodectl in this address: "+
+				"for them, install it in /usr/local/bin and print the address with that one", blocked)
 	}
+
 	words := append([]string{executablePath()}, relayArguments(dir, reconnectTimeout)...)
 	for i, word := range words {
 		if strings.Contains(word, `\`) {
@@ -86,8 +93,8 @@ func printRelayAddress(a *cli.App, dir string, reconnectTimeout time.Duration) e
 	return a.PrintResult(variables, exports(variables))
 }
 
-// executablePath returns the path by which nodectl was started. A link is not resolved, because an upgrade may
-// remove its present target.
+// executablePath returns the absolute path by which nodectl was started, falling back to [os.Executable]. It avoids
+// resolving a symbolic link, because an upgrade may remove the link's current target.
 func executablePath() string {
 	resolved, _ := os.Executable()
 	started, _ := exec.LookPath(os.Args[0])
@@ -99,7 +106,8 @@ func executablePath() string {
 	return resolved
 }
 
-// runRelay serves the program that started this process with the keys of an agent, until its input ends.
+// runRelay implements --relay. The process that p11-kit starts only launches a detached copy of itself. That copy
+// serves the program until stdin is closed or ctx is done.
 func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 	dir, err := resolveSocketDir(a, o.dir)
 	if err != nil {
@@ -109,32 +117,37 @@ func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 	if !detached {
 		return startDetachedRelay(a, relayArguments(dir, o.patience))
 	}
+
 	pid, _ := strconv.Atoi(pidText)
 	service.IgnoreHUPAndPIPE()
-	_ = os.WriteFile("/proc/self/comm", []byte(relayName), 0) // only Linux has it
+	_ = os.WriteFile("/proc/self/comm", []byte(relayName), 0) // sets the process name; Linux only
 	go releaseStderr(ctx, pid)
+
 	socket := filepath.Join(dir, "pkcs11")
 	log := slog.New(slog.NewTextHandler(a.Err, nil)).With("process", relayName, "socket", socket)
 	client := relay.New(relay.Config{
-		Dial:             func(ctx context.Context) (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "unix", socket) },
+		Dial: func(ctx context.Context) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "unix", socket)
+		},
 		ReconnectTimeout: o.patience, Program: name, PID: pid, Log: log,
 	})
-	token, err := pkcs11.New(pkcs11.Config{Custodian: client, Origin: client, Report: func(function, subject string, err error) {
-		if err == nil || errors.As(err, new(*api.Error)) || errors.Is(err, context.Canceled) { // the agent has logged it, or is away
-			return
-		}
-		if text := function + ": " + api.Plain(err.Error()); client.Report(ctx, subject, text) != nil {
-			log.Warn(text, "key", subject)
-		}
-	}})
+	token, err := pkcs11.New(pkcs11.Config{Custodian: client, Origin: client,
+		Report: func(function, subject string, err error) {
+			if err == nil || errors.As(err, new(*api.Error)) || errors.Is(err, context.Canceled) {
+				return // after an API error, the agent has either logged it or is unavailable
+			}
+			if text := function + ": " + api.Plain(err.Error()); client.Report(ctx, subject, text) != nil {
+				log.Warn(text, "key", subject)
+			}
+		}})
 	if err != nil {
 		return err
 	}
 	return serveStdio(ctx, token)
 }
 
-// startDetachedRelay starts the relay as a process that is no child of the program. At its exit a program waits for
-// the child that p11-kit has started. The relay would not end then, if a daemon has inherited the connection.
+// startDetachedRelay starts the relay as a process that is not a child of the program. On exit, a program waits for the
+// child that p11-kit started. It would hang if that child were the relay and a daemon had inherited the connection.
 func startDetachedRelay(a *cli.App, arguments []string) error {
 	in, _ := a.In.(*os.File)
 	if info, err := in.Stat(); err != nil || info.Mode()&(fs.ModeSocket|fs.ModeNamedPipe) == 0 {
@@ -143,14 +156,16 @@ func startDetachedRelay(a *cli.App, arguments []string) error {
 	parent := lookupProgram("pkcs11", os.Getppid(), os.Getuid())
 	c := &exec.Cmd{
 		Path: executablePath(), Args: append([]string{relayName}, arguments...), Dir: "/",
-		Env:   []string{fmt.Sprintf("%s=%d:%s", relayProgramVar, parent.PID, parent.Name), "GOMAXPROCS=1"}, // a server has many relays
+		// GOMAXPROCS is limited because a server may have many relays.
+		Env:   []string{fmt.Sprintf("%s=%d:%s", relayProgramVar, parent.PID, parent.Name), "GOMAXPROCS=1"},
 		Stdin: in, Stdout: os.Stdout, Stderr: os.Stderr, SysProcAttr: &syscall.SysProcAttr{Setsid: true},
 	}
 	return c.Start()
 }
 
-// releaseStderr closes the program's stderr when the program has ended, unless that is a file. The relay then
-// serves a daemon that the program has left behind, and whoever reads the program's output waits for its end.
+// releaseStderr redirects the inherited stderr to /dev/null once the program pid has exited, unless stderr is a regular
+// file. The relay may go on serving a daemon that the program forked, and a reader of the program's output would
+// otherwise keep waiting for EOF.
 func releaseStderr(ctx context.Context, pid int) {
 	if info, err := os.Stderr.Stat(); err != nil || info.Mode().IsRegular() {
 		return
@@ -161,10 +176,12 @@ func releaseStderr(ctx context.Context, pid int) {
 			return
 		case <-time.After(pause):
 		}
-		if _, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", pid)); errors.Is(err, fs.ErrNotExist) { // also for a zombie
+		// Unlike the /proc directory itself, this link is unreadable as soon as the process is a zombie.
+		if _, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", pid)); errors.Is(err, fs.ErrNotExist) {
 			break
 		}
 	}
+
 	if null, err := os.OpenFile(os.DevNull, os.O_WRONLY, 0); err == nil {
 		_ = unix.Dup2(int(null.Fd()), syscall.Stderr)
 		null.Close()

@@ -33,12 +33,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// agentServer has what all sockets of an agent share.
+// An agentServer serves the agent's sockets, and holds the state that they share.
 type agentServer struct {
 	custodian agent.Custodian
 	options   agentOptions
 	origin    tokenOrigin
-	stateDir  string // a folder; empty without --kms-key
+	stateDir  string // empty without --kms-key
 	vault     vault.Config
 	requests  *requestLog
 }
@@ -46,8 +46,8 @@ type agentServer struct {
 // kmsCheckTimeout is how long the check of --kms-key waits for the cluster.
 const kmsCheckTimeout = 5 * time.Second
 
-// checkOptions returns an error for settings that cannot work. If the cluster does not answer yet, the
-// agent starts anyway.
+// checkOptions validates --certificates and --kms-key. An unavailable cluster is not an error, so that the agent can
+// start before the cluster does.
 func (s *agentServer) checkOptions(ctx context.Context) error {
 	if dir := s.options.certificates; dir != "" {
 		if info, err := os.Stat(dir); err != nil {
@@ -56,10 +56,12 @@ func (s *agentServer) checkOptions(ctx context.Context) error {
 			return cli.UsageErrorf("--certificates %s: want a folder", dir)
 		}
 	}
+
 	if s.options.kmsKey == "" {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(agent.WithProgram(ctx, lookupProgram("kms", os.Getpid(), os.Getuid())), kmsCheckTimeout)
+	ctx, cancel := context.WithTimeout(
+		agent.WithProgram(ctx, lookupProgram("kms", os.Getpid(), os.Getuid())), kmsCheckTimeout)
 	defer cancel()
 	key, err := s.custodian.Key(ctx, s.options.kmsKey)
 	var apiErr *api.Error
@@ -72,10 +74,10 @@ func (s *agentServer) checkOptions(ctx context.Context) error {
 	return nil
 }
 
-// serve answers on one socket until ctx ends.
+// serve serves the socket's protocol until ctx is done.
 func (s *agentServer) serve(ctx context.Context, socket agentSocket) error {
 	if !s.options.allows(socket.name) {
-		// systemd keeps its socket open, so a program would wait for ever if nobody accepted.
+		// systemd holds the socket open, so programs would hang unless their connections were accepted and closed.
 		return s.acceptLoop(ctx, socket, func(context.Context, net.Conn) error { return nil })
 	}
 	switch socket.name {
@@ -88,20 +90,24 @@ func (s *agentServer) serve(ctx context.Context, socket agentSocket) error {
 	case "ssh":
 		return s.serveSSH(ctx, socket)
 	case "kms":
-		server, err := kms.New(s.custodian, kms.Config{Key: s.options.kmsKey, State: filepath.Join(s.stateDir, "kms.json")})
+		server, err := kms.New(s.custodian,
+			kms.Config{Key: s.options.kmsKey, State: filepath.Join(s.stateDir, "kms.json")})
 		if err != nil {
 			return err
 		}
 		return s.serveHTTP(ctx, socket, server)
 	}
+
+	// The remaining protocol is vault.
 	config := s.vault
 	config.Token, config.Refused = socket.token, s.requests.addRefusal
 	return s.serveHTTP(ctx, socket, &http.Server{Handler: vault.New(config)})
 }
 
-// serveSSH serves until ctx ends, and then answers the requests that it has.
+// serveSSH serves the ssh-agent protocol until ctx is done, and then allows pending requests a grace period to finish.
 func (s *agentServer) serveSSH(ctx context.Context, socket agentSocket) error {
-	config := ssh.Config{Prefix: s.options.sshPrefix, Folder: s.options.certificates, Log: s.requests.logger, Memory: &ssh.Memory{}}
+	config := ssh.Config{Prefix: s.options.sshPrefix, Folder: s.options.certificates,
+		Log: s.requests.logger, Memory: &ssh.Memory{}}
 	graceCtx, cancel := service.WithGracePeriod(ctx)
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { socket.Close() })()
@@ -115,9 +121,11 @@ func (s *agentServer) serveSSH(ctx context.Context, socket agentSocket) error {
 	}))
 }
 
-// watchDisconnect returns a context that ends if a call waits for approvals and the program has closed its
-// connection. It is for a server that does not read during a call, which then uses watched instead of
-// conn. Other calls go on: a program may close only its half, and still read the answer.
+// watchDisconnect returns a context that is cancelled if the program has closed conn while a call is waiting for
+// approvals. Other calls continue, because a program may close only its write side and still read the response.
+//
+// It is intended for a server that does not read during a call, and so would not notice the disconnection. The server
+// must use watched instead of conn, and call stop when it has finished.
 func watchDisconnect(ctx context.Context, conn net.Conn) (_ context.Context, watched io.ReadWriter, stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	disconnected, markDisconnected := context.WithCancel(context.Background())
@@ -127,6 +135,7 @@ func watchDisconnect(ctx context.Context, conn net.Conn) (_ context.Context, wat
 		_, err := io.Copy(writer, conn)
 		writer.CloseWithError(err)
 	}()
+
 	ctx = approvalwait.WithObserver(ctx, func() func() {
 		unregister := context.AfterFunc(disconnected, cancel)
 		return func() { unregister() }
@@ -148,7 +157,7 @@ func (s *agentServer) newPKCS11Server() (*pkcs11.Server, error) {
 	})
 }
 
-// pkcs11Handler returns what answers a connection to the socket pkcs11.
+// pkcs11Handler returns the connection handler for the pkcs11 socket, which accepts both p11-kit clients and relays.
 func (s *agentServer) pkcs11Handler(token *pkcs11.Server) func(context.Context, net.Conn) error {
 	relays := &relay.Server{
 		Custodian: s.custodian, Cluster: s.origin.clusterID, Prefix: s.options.prefix,
@@ -170,8 +179,8 @@ func (s *agentServer) pkcs11Handler(token *pkcs11.Server) func(context.Context, 
 	}
 }
 
-// pkcs11Reporter returns a function that counts a program's calls that failed before a node was asked.
-// All others are counted as uses of the custodian.
+// pkcs11Reporter returns a function that records a program's PKCS #11 calls that failed locally. Requests to the
+// cluster are already recorded by s.custodian.
 func (s *agentServer) pkcs11Reporter(program agent.Program) func(function, subject string, err error) {
 	return func(function, subject string, err error) {
 		if err != nil && !errors.As(err, new(*api.Error)) && !errors.As(err, new(*client.UnreachableError)) {
@@ -180,7 +189,7 @@ func (s *agentServer) pkcs11Reporter(program agent.Program) func(function, subje
 	}
 }
 
-// runStdioAgent serves the program that started this process, over stdin and stdout.
+// runStdioAgent implements --stdio: it serves PKCS #11 to the parent process over stdin and stdout.
 func runStdioAgent(ctx context.Context, a *cli.App, o agentOptions) error {
 	service.IgnoreHUPAndPIPE()
 	requests := newRequestLog(a.Err, slog.LevelWarn)
@@ -198,8 +207,8 @@ func runStdioAgent(ctx context.Context, a *cli.App, o agentOptions) error {
 	return serveStdio(agent.WithProgram(ctx, parent), token.WithReport(server.pkcs11Reporter(parent)))
 }
 
-// serveStdio serves until the input or ctx ends. It does not wait for Serve then, because closing
-// stdin does not interrupt a read.
+// serveStdio serves token until stdin reaches EOF or ctx is done. In the latter case it does not wait for Serve to
+// return, because closing stdin does not interrupt a read.
 func serveStdio(ctx context.Context, token *pkcs11.Server) error {
 	done := make(chan error, 1)
 	go func() { done <- token.Serve(ctx, pipes{os.Stdin, os.Stdout}) }()
@@ -218,8 +227,11 @@ func (p pipes) Read(b []byte) (int, error)  { return p.in.Read(b) }
 func (p pipes) Write(b []byte) (int, error) { return p.out.Write(b) }
 func (p pipes) Close() error                { return errors.Join(p.in.Close(), p.out.Close()) }
 
-// acceptLoop answers every connection in a goroutine of its own. Once the socket is closed, it returns when these have ended.
-func (s *agentServer) acceptLoop(ctx context.Context, socket agentSocket, handle func(context.Context, net.Conn) error) error {
+// acceptLoop calls handle in a new goroutine for each connection. When ctx is done, it closes the socket and the
+// connections. Once the socket is closed, it waits for the handlers and returns.
+func (s *agentServer) acceptLoop(
+	ctx context.Context, socket agentSocket, handle func(context.Context, net.Conn) error,
+) error {
 	defer context.AfterFunc(ctx, func() { socket.Close() })()
 	listener := accept.WithRetry(socket, s.requests.logger)
 	var handlers sync.WaitGroup
@@ -243,13 +255,15 @@ func (s *agentServer) acceptLoop(ctx context.Context, socket agentSocket, handle
 	}
 }
 
-// recoverPanic lets a panic end only its connection, as net/http does. It must be deferred.
+// recoverPanic logs a panic and confines it to one connection, as net/http does. It must be deferred directly.
 func (s *agentServer) recoverPanic(protocol string) {
 	if cause := recover(); cause != nil {
-		s.requests.logger.Error("a panic ended a program's connection", "protocol", protocol, "panic", cause, "stack", string(debug.Stack()))
+		s.requests.logger.Error("a panic ended a program's connection",
+			"protocol", protocol, "panic", cause, "stack", string(debug.Stack()))
 	}
 }
 
+// ignoreIfDone returns err, or nil if ctx is done, since errors are expected during shutdown.
 func ignoreIfDone(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return nil
@@ -264,7 +278,7 @@ func (s *agentServer) serveHTTP(ctx context.Context, socket agentSocket, server 
 	return service.ServeHTTP(ctx, server, socket, s.requests.logger)
 }
 
-// peerProgram returns the program at the other end of a connection, as far as the kernel tells.
+// peerProgram identifies the program at the other end of conn. Without peer credentials, only Protocol is set.
 func peerProgram(conn net.Conn, protocol string) agent.Program {
 	if local, ok := conn.(*net.UnixConn); ok {
 		if peer, err := unixsocket.PeerCredentials(local); err == nil {

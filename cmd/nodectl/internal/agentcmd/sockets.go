@@ -18,20 +18,19 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
 )
 
-// agentSockets are the sockets that an agent opened itself, or those that systemd opened for
-// it.
+// agentSockets holds the agent's listeners, which it either opened itself or inherited from systemd.
 type agentSockets struct {
 	list      []agentSocket
-	tcpAddr   string // address for Vault's clients that cannot use a socket, or empty
-	tokenFile string
-	tempDir   string // folder that close removes, or empty
+	tcpAddr   string // the address for Vault clients that cannot use a Unix socket, or empty
+	tokenFile string // the file with the token for tcpAddr
+	tempDir   string // a directory that close removes, or empty
 }
 
 type agentSocket struct {
 	protocol
 	net.Listener
 	path  string // empty on TCP
-	token string // needed for each request; empty where the socket's mode decides who may ask
+	token string // required in each TCP request; empty for a Unix socket, whose mode controls access
 }
 
 func (s *agentSockets) close() {
@@ -43,8 +42,8 @@ func (s *agentSockets) close() {
 	}
 }
 
-// tcpVariables returns variables for a command whose Vault client may not support sockets.
-// They contain the token, and are never shown.
+// tcpVariables returns the variables that direct a command's Vault client to the --listen port, or nil without that
+// flag. They contain the token, so they must not be printed.
 func (s *agentSockets) tcpVariables() []variable {
 	for _, socket := range s.list {
 		if socket.path == "" {
@@ -54,8 +53,9 @@ func (s *agentSockets) tcpVariables() []variable {
 	return nil
 }
 
-// openSockets opens a socket for each protocol that is wanted. For a command it opens them in a
-// new folder, so that it does not disturb a running agent.
+// openSockets uses the sockets passed by systemd, or else opens one for each enabled protocol. It also opens the
+// --listen port. If forCommand is set and --dir is not, new sockets go in a temporary directory, so that they do not
+// conflict with a running agent.
 func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, err error) {
 	s = &agentSockets{}
 	defer func() {
@@ -63,10 +63,12 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 			s.close()
 		}
 	}()
+
 	if s.list, err = systemdSockets(a); err != nil {
 		return s, err
 	}
-	if o.kmsKey == "" && o.allows("kms") && slices.ContainsFunc(s.list, func(socket agentSocket) bool { return socket.name == "kms" }) {
+	if o.kmsKey == "" && o.allows("kms") &&
+		slices.ContainsFunc(s.list, func(socket agentSocket) bool { return socket.name == "kms" }) {
 		return s, cli.UsageErrorf("systemd gave the socket kms: name the key for it with --kms-key")
 	}
 	if o.listen != "" {
@@ -74,12 +76,14 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 			return s, err
 		}
 	}
-	if len(s.list) > 0 && s.list[0].path != "" { // given by systemd
+	if len(s.list) > 0 && s.list[0].path != "" { // systemd passed the Unix sockets
 		if name := o.missingProtocol(s.list); name != "" {
-			return s, cli.WithHint("add a line ListenStream= for it to the socket unit", cli.UsageErrorf("--protocols names %s, but systemd gave no such socket", name))
+			return s, cli.WithHint("add a line ListenStream= for it to the socket unit",
+				cli.UsageErrorf("--protocols names %s, but systemd gave no such socket", name))
 		}
 		return s, nil
 	}
+
 	dir := o.dir
 	if forCommand && dir == "" {
 		dir, err = os.MkdirTemp("", "keycustodian-")
@@ -93,6 +97,7 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 	return s, s.open(a, dir, o)
 }
 
+// open prepares dir, and listens on a Unix socket in it for each enabled protocol.
 func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 	group, err := groupID(o.group)
 	if err != nil {
@@ -107,8 +112,10 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 		return err
 	}
 	if blocked := findInaccessible(dir, group); group != noGroup && blocked != "" {
-		a.Infof("warning: by its mode the group %s cannot enter %s, and so cannot reach the sockets: name another folder with --dir", o.group, blocked)
+		a.Infof("warning: by its mode the group %s cannot enter %s, and so cannot reach the sockets: name another folder with --dir",
+			o.group, blocked)
 	}
+
 	for _, p := range protocols {
 		if !o.allows(p.name) || p.name == "kms" && o.kmsKey == "" {
 			continue
@@ -116,7 +123,8 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 		path := filepath.Join(dir, p.name)
 		listener, err := listenUnix(path, group)
 		if err != nil {
-			return cli.WithHint("use the agent that runs there: nodectl agent --env --dir "+ShellQuote(dir)+"; or name another folder with --dir",
+			return cli.WithHint("use the agent that runs there: nodectl agent --env --dir "+ShellQuote(dir)+
+				"; or name another folder with --dir",
 				fmt.Errorf("socket %s: %w", path, err))
 		}
 		s.list = append(s.list, agentSocket{protocol: p, Listener: listener, path: path})
@@ -124,13 +132,15 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 	return nil
 }
 
-// listenTCP opens a port on loopback for Vault's clients. Every user of the machine can connect
-// to it, so requests need a token, from a file that only this user can read.
+// listenTCP opens a loopback port for Vault clients. Any local user can connect to it, so requests must carry a token.
+// The token is generated on first use, and stored in a file that only the current user can read.
 func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	host, _, err := net.SplitHostPort(o.listen)
 	if ip := net.ParseIP(host); err != nil || host != "localhost" && (ip == nil || !ip.IsLoopback()) {
-		return cli.UsageErrorf("--listen %.200q: want a port on loopback, as 127.0.0.1:8200: requests are not encrypted", o.listen)
+		return cli.UsageErrorf("--listen %.200q: want a port on loopback, as 127.0.0.1:8200: requests are not encrypted",
+			o.listen)
 	}
+
 	dir, err := ensureStateDir(a, o.state)
 	if err != nil {
 		return err
@@ -144,6 +154,7 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	if err != nil {
 		return err
 	}
+
 	listener, err := net.Listen("tcp", o.listen)
 	if err != nil {
 		return cli.WithHint("choose another port", err)
@@ -154,12 +165,12 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	return nil
 }
 
-// resolveSocketDir returns the folder for the sockets.
+// resolveSocketDir returns the directory for the sockets. dir is the value of --dir.
 func resolveSocketDir(a *cli.App, dir string) (string, error) {
 	return resolveDir(a, dir, "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR", "", "--dir")
 }
 
-// ensureStateDir returns the folder for files that outlive the agent, and makes it if necessary.
+// ensureStateDir returns the directory for persistent state, and creates it if necessary. dir is the value of --state.
 func ensureStateDir(a *cli.App, dir string) (string, error) {
 	path, err := resolveStateDir(a, dir)
 	if err != nil {
@@ -172,8 +183,8 @@ func resolveStateDir(a *cli.App, dir string) (string, error) {
 	return resolveDir(a, dir, "STATE_DIRECTORY", "XDG_STATE_HOME", ".local/state", "--state")
 }
 
-// resolveDir returns the folder that a flag names, else the one that systemd gives to a service,
-// else the usual one of a user.
+// resolveDir returns the first of these that is set: flagValue, the first directory in $systemdVar,
+// $xdgVar/keycustodian, and $HOME/homeSubdir/keycustodian. If none is, the error tells the user to specify flag.
 func resolveDir(a *cli.App, flagValue, systemdVar, xdgVar, homeSubdir, flag string) (string, error) {
 	if flagValue != "" {
 		return filepath.Abs(flagValue)
@@ -191,7 +202,8 @@ func resolveDir(a *cli.App, flagValue, systemdVar, xdgVar, homeSubdir, flag stri
 	return "", cli.UsageErrorf("there is no usual folder here ($%s is not set): name one with %s", xdgVar, flag)
 }
 
-const noGroup = -1 // stands for no group
+// noGroup is used in place of a group ID when only the owner has access.
+const noGroup = -1
 
 func groupID(name string) (int, error) {
 	if name == "" {
@@ -204,7 +216,8 @@ func groupID(name string) (int, error) {
 	return strconv.Atoi(group.Gid)
 }
 
-// ensureSocketDir makes the folder. An existing folder must be writable only for its owner.
+// ensureSocketDir creates the socket directory. An existing directory must be writable only by its owner and, if a
+// group is specified, searchable by users other than the owner.
 func ensureSocketDir(path string, group int) error {
 	err := os.Mkdir(path, 0o700)
 	if err == nil {
@@ -223,13 +236,14 @@ func ensureSocketDir(path string, group int) error {
 		return cli.WithHint("chmod go-w "+ShellQuote(path)+", or name another folder with --dir",
 			fmt.Errorf("%s: want a folder that only its owner can write to", path))
 	case group != noGroup && info.Mode().Perm()&0o011 == 0:
-		return cli.WithHint("give the folder to the group and chmod g+x "+ShellQuote(path)+", or name another folder with --dir",
+		return cli.WithHint(
+			"give the folder to the group and chmod g+x "+ShellQuote(path)+", or name another folder with --dir",
 			fmt.Errorf("%s: the group of --group cannot enter this folder", path))
 	}
 	return nil
 }
 
-// grantGroupAccess lets a group enter a folder that was made for this user only.
+// grantGroupAccess lets group list and enter a private directory. It does nothing for noGroup.
 func grantGroupAccess(path string, group int) error {
 	if group == noGroup {
 		return nil
@@ -237,6 +251,7 @@ func grantGroupAccess(path string, group int) error {
 	return errors.Join(os.Chown(path, -1, group), os.Chmod(path, 0o750))
 }
 
+// listenUnix listens on a Unix socket to which only the current user and the members of group can connect.
 func listenUnix(path string, group int) (net.Listener, error) {
 	listener, err := unixsocket.Listen(path, 0o600)
 	if err != nil {
@@ -250,11 +265,11 @@ func listenUnix(path string, group int) (net.Listener, error) {
 	return listener, nil
 }
 
-// firstSystemdFD is the first file descriptor that systemd passes on.
+// firstSystemdFD is the first file descriptor passed by socket activation; see sd_listen_fds(3).
 const firstSystemdFD = 3
 
-// systemdSockets returns the sockets that systemd opened. Their files must have the names of
-// protocols.
+// systemdSockets returns the sockets passed by systemd's socket activation, if any. The file name of each must be the
+// name of a protocol. The caller must close the returned sockets, even after an error.
 func systemdSockets(a *cli.App) (list []agentSocket, err error) {
 	if a.Getenv("LISTEN_PID") != strconv.Itoa(os.Getpid()) {
 		return nil, nil

@@ -14,9 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// vaultConfig returns what the socket and the port for Vault's clients share. The state folder is
-// made only when there is something to keep. If none is named and the usual one cannot be made,
-// as for a user without a home, tokens and mounts stay in memory.
+// vaultConfig returns the configuration shared by the vault socket and the --listen port. It does not create the state
+// directory, which is needed only once there is state to store. If --state is unset and the default directory cannot be
+// created, as for a user without a home directory, tokens and mounts are held in memory.
 func vaultConfig(a *cli.App, o agentOptions, custodian agent.Custodian, key crypto.PublicKey) (vault.Config, error) {
 	fingerprint, err := client.KeyFingerprint(key)
 	config := vault.Config{Custodian: custodian, Client: fingerprint.String()}
@@ -26,9 +26,9 @@ func vaultConfig(a *cli.App, o agentOptions, custodian agent.Custodian, key cryp
 	return config, err
 }
 
-// existsOrCanCreate reports whether a folder exists, or this user may make it.
+// existsOrCanCreate reports whether dir exists, or the current user may write to its nearest existing ancestor.
 func existsOrCanCreate(dir string) bool {
-	const writeAndEnter = 0o3
+	const writeAndEnter = 0o3 // W_OK | X_OK in access(2)
 	for path := dir; ; path = filepath.Dir(path) {
 		if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) || path == filepath.Dir(path) {
 			return err == nil && (path == dir || syscall.Access(path, writeAndEnter) == nil)

@@ -1,4 +1,5 @@
-// Package collector adapts Go's garbage collector to the load of the process.
+// Package collector adapts the Go runtime to the load of a long-running process. [Tune] adjusts the garbage collector,
+// and [LimitThreads] adjusts GOMAXPROCS. Both change process-wide settings.
 package collector
 
 import (
@@ -8,30 +9,32 @@ import (
 )
 
 const (
-	// defaultPercent is Go's default for GOGC: garbage is collected when there is as much of it as
-	// there are live objects.
+	// defaultPercent is Go's default GOGC: a collection runs when there is as much garbage as live heap.
 	defaultPercent = 100
-	// busyGarbage is how much garbage a busy process collects at a time, in bytes. The live objects of
-	// an agent or a node with few keys take less, so it would collect dozens of times a second.
+
+	// busyGarbage is roughly how many bytes of garbage a busy process accumulates between collections. An agent, or a
+	// node with few keys, has a smaller live heap, and would otherwise collect dozens of times a second.
 	busyGarbage = 32 << 20
-	// busyCycles is after how many collections in a second a process counts as busy. It stays so until there has
-	// been none for busySeconds: memory that is returned between two bursts costs a page fault for each page.
+
+	// A process becomes busy after busyCycles collections in one second, and stays busy until busySeconds pass without
+	// a collection. Memory returned to the system between two bursts would cost a page fault for each page.
 	busyCycles, busySeconds = 4, 10
-	// idlePercent is for a process whose live objects take largeHeap bytes or more, and which has allocated less than
-	// idleBytes in each of idleSeconds. Under load it would take half of the processor time.
+
+	// idlePercent is the GOGC for a process with at least largeHeap live bytes that has allocated less than idleBytes
+	// in each of the last idleSeconds seconds. Under load, this setting would spend half of the CPU time on collection.
 	idlePercent, largeHeap = 20, 128 << 20
 	idleBytes, idleSeconds = 8 << 20, 30
 )
 
 // collector chooses the setting for GOGC.
 type collector struct {
-	percent        int
-	secondsIdle    int // seconds
-	secondsSinceGC int // seconds without a collection
+	percent        int // the chosen GOGC value
+	secondsIdle    int // consecutive seconds with less than idleBytes allocated
+	secondsSinceGC int // consecutive seconds without a collection
 }
 
-// update is told how many collections there were in the last second, and how many bytes were allocated. A raised
-// setting is a multiple of defaultPercent, so that it seldom changes: each change stops the program for a moment.
+// update sets c.percent from the number of collections and allocated bytes in the last second, and the size of the live
+// heap. A raised value is a multiple of defaultPercent so that it seldom changes: each change briefly stops the world.
 func (c *collector) update(cycles, allocated, live uint64) {
 	if c.secondsIdle++; allocated >= idleBytes {
 		c.secondsIdle = 0
@@ -39,6 +42,7 @@ func (c *collector) update(cycles, allocated, live uint64) {
 	if c.secondsSinceGC++; cycles > 0 {
 		c.secondsSinceGC = 0
 	}
+
 	switch {
 	case live >= largeHeap && c.secondsIdle >= idleSeconds:
 		c.percent = idlePercent
@@ -49,7 +53,8 @@ func (c *collector) update(cycles, allocated, live uint64) {
 	}
 }
 
-// Tune saves a busy process processor time, and a calm one with many keys memory. It never returns.
+// Tune adjusts GOGC once a second, to save CPU time while the process is busy, and memory while it is idle with a large
+// heap. It never returns.
 func Tune() {
 	samples := []metrics.Sample{
 		{Name: "/gc/cycles/automatic:gc-cycles"}, {Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"},

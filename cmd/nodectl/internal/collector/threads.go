@@ -6,12 +6,12 @@ import (
 	"time"
 )
 
-// A process gets all cores after a second in which it has used fullLoad of one. It goes back to one thread after
-// lightSeconds below lightLoad.
+// Load is measured in cores. A process switches to all cores after one second at fullLoad or above, and returns to one
+// thread after lightSeconds seconds below lightLoad.
 const fullLoad, lightLoad, lightSeconds = 0.8, 0.7, 10
 
-// manyGoroutines also gets it all cores. An agent has one for each connection and each call. The saving was
-// measured only with few callers.
+// manyGoroutines is the number of goroutines at which a process uses all cores regardless of load, because the benefit
+// of a single thread was measured only with few callers. An agent has a goroutine for each connection and each call.
 const manyGoroutines = 32
 
 // threadLimiter chooses between one thread and Go's default.
@@ -21,7 +21,7 @@ type threadLimiter struct {
 
 func (t *threadLimiter) needsAllCores() bool { return t.remaining > 0 }
 
-// update is told how many cores the process has used in the last second, and how many goroutines it has.
+// update records the load during the last second and the current number of goroutines.
 func (t *threadLimiter) update(load float64, goroutines int) {
 	if goroutines >= manyGoroutines || load >= fullLoad || t.needsAllCores() && load >= lightLoad {
 		t.remaining = lightSeconds
@@ -30,9 +30,9 @@ func (t *threadLimiter) update(load float64, goroutines int) {
 	}
 }
 
-// LimitThreads runs all goroutines on one thread while that is enough. With more, each goroutine that becomes ready
-// wakes another thread, which mostly finds no work. It is not for a node, whose threads wait for the disk and whose
-// limits follow GOMAXPROCS. It never returns.
+// LimitThreads sets GOMAXPROCS to 1 while the load is light. With a higher value, each goroutine that becomes runnable
+// wakes another thread, which usually finds no work. A node must not use LimitThreads, because its threads block on the
+// disk and its limits are derived from GOMAXPROCS. LimitThreads never returns.
 func LimitThreads() {
 	var t threadLimiter
 	runtime.GOMAXPROCS(1)

@@ -21,7 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 )
 
-// Command returns nodectl cluster backup fetch.
+// Command returns the nodectl cluster backup fetch command.
 func Command(a *cli.App) *cobra.Command {
 	var once bool
 	dir := &directory{retention: backuppolicy.Retention{Interval: 24 * time.Hour}}
@@ -46,6 +46,7 @@ failure, and keeps the members in its cluster file up to date.`,
 			if err := service.SetNonDumpable(); err != nil {
 				return err
 			}
+
 			dir.log = service.NewLog(a.Err).Logger
 			f := &fetcher{dir: dir, clusterPath: a.ClusterPath()}
 			if list := a.FlagOrEnv(a.Addr, "NODECTL_ADDR", ""); list != "" {
@@ -61,6 +62,7 @@ failure, and keeps the members in its cluster file up to date.`,
 			if err := os.MkdirAll(dir.path, 0o700); err != nil {
 				return err
 			}
+
 			if once {
 				_, err := f.poll(ctx)
 				return err

@@ -26,8 +26,9 @@ import (
 // this machine's clock, so that a node cannot expire the history by sending false times.
 const nameLayout = "20060102T150405.000Z.backup"
 
-// maxUnconfirmedRestores is how many incarnations beyond that of the cluster file the retention distinguishes. It
-// retains a file of each, so a member could otherwise fill the disk by inventing them.
+// maxUnconfirmedRestores is how many incarnations beyond that of the cluster file the retention distinguishes. (The
+// incarnation increases with each recovery or restore.) A file of each incarnation is retained, so without this limit
+// a member could fill the disk by inventing incarnations.
 const maxUnconfirmedRestores = 3
 
 func namePrefix(trusted client.ClusterFile) string { return fmt.Sprintf("%.8s-", trusted.Cluster.ID) }
@@ -72,6 +73,7 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 	if err != nil {
 		return err
 	}
+
 	var verified []*storedBackup
 	checked := map[fileVersion]*storedBackup{}
 	for _, entry := range entries {
@@ -98,9 +100,10 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 			verified = append(verified, stored)
 		}
 	}
-	if ctx.Err() != nil { // good files may have failed verification
+	if ctx.Err() != nil { // the cancellation may have caused valid files to fail verification
 		return ctx.Err()
 	}
+
 	// The names are sorted by time. Files from the future were fetched before the clock was set back.
 	if i := slices.IndexFunc(verified, func(b *storedBackup) bool { return b.file.Time.After(time.Now()) }); i >= 0 {
 		verified = slices.Concat(verified[i:], verified[:i])
@@ -130,7 +133,7 @@ func (d *directory) prune(members []api.Endpoint) {
 	}
 }
 
-// remove only logs a failure, because a file that cannot be deleted must not stop new backups.
+// remove deletes a file. It only logs a failure, because a file that cannot be deleted must not stop new backups.
 func (d *directory) remove(name string) {
 	if err := os.Remove(filepath.Join(d.path, name)); err != nil {
 		d.log.Warn("cannot delete an old file", "error", err)
@@ -162,8 +165,8 @@ func verifyFile(
 }
 
 // verifyAndStore stores a download durably, if a trusted member signed it and it does not precede that member's
-// newest backup. Beside it, it writes a cluster file with which a rebuild can verify the backup. If the disk fails,
-// the error wraps an [fs.PathError].
+// newest backup. It also writes a cluster file to the directory, with which a rebuild can verify the backup. If the
+// disk fails, the error wraps an [fs.PathError].
 func (d *directory) verifyAndStore(
 	ctx context.Context, body io.Reader, trusted client.ClusterFile,
 ) (*fsm.BackupSummary, error) {
@@ -177,6 +180,7 @@ func (d *directory) verifyAndStore(
 	if _, err := io.Copy(temp, body); err != nil {
 		return nil, err
 	}
+
 	b, checks, err := verifyFile(ctx, temp.Name(), trusted)
 	switch {
 	case err != nil:
@@ -198,6 +202,7 @@ func (d *directory) verifyAndStore(
 		// Either member may be lying. A refusal would let one false index block all later backups.
 		d.log.Warn("the backups of two members contradict each other", "file", path, "older_than", stored.file.Name)
 	}
+
 	if err := temp.Commit(); err != nil {
 		return nil, err
 	}

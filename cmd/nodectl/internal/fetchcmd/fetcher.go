@@ -19,10 +19,10 @@ import (
 )
 
 const (
-	// downloadTimeout ends a download from a node that is alive but never finishes. The client itself gives up on a
+	// downloadTimeout aborts a download from a node that is alive but never finishes. The client itself gives up on a
 	// dead node within seconds.
 	downloadTimeout = time.Hour
-	// warningInterval is the time between two log lines about a lasting failure.
+	// warningInterval is the minimum time between two warnings about failed polls.
 	warningInterval = time.Minute
 )
 
@@ -34,11 +34,11 @@ type fetcher struct {
 	addresses   []string                                        // nil selects those in the cluster file
 	dial        func(context.Context, string) (net.Conn, error) // nil selects TCP
 
-	file   *client.ClusterFile // as last read
-	client *client.Client      // follows changes of members, and saves them in the cluster file
+	file   *client.ClusterFile // the most recently loaded cluster file
+	client *client.Client      // tracks membership changes, and saves them in the cluster file
 }
 
-// run polls until ctx ends. No failure stops it, since all of them can be repaired while it runs.
+// run polls until ctx is done. It retries after any failure, since the cause can be repaired while it runs.
 func (f *fetcher) run(ctx context.Context) {
 	f.dir.log.Info("fetching backups", "cluster", f.file.Cluster.ID, "dir", f.dir.path)
 	var warned time.Time
@@ -70,6 +70,7 @@ func (f *fetcher) reloadClusterFile() error {
 		return hints.Wrap("create a key with nodectl client new, and add it with nodectl client add --role fetcher",
 			errors.New("this command runs unattended, and does not accept an operator's key"))
 	}
+
 	config := file.Config(f.key)
 	config.File, config.Dial = f.clusterPath, f.dial
 	if f.addresses != nil {
@@ -113,6 +114,7 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 			return 0, err
 		}
 	}
+
 	b, err := f.download(ctx)
 	if err != nil {
 		return 0, err

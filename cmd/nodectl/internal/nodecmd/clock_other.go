@@ -2,5 +2,5 @@
 
 package nodecmd
 
-// clockUnsynchronised cannot tell on this system.
+// clockUnsynchronised returns false, because the check is implemented only on Linux.
 func clockUnsynchronised() bool { return false }

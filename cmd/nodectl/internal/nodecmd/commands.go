@@ -48,12 +48,15 @@ fullchain.pem and privkey.pem in the current directory. You can append other fla
 	return c
 }
 
+// printSetupCommands prints a node setup command for each address, using the backup at path or the newest backup in
+// that directory. The addresses are paired with the backup's members in order of name.
 func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, addresses []string) error {
 	clusterFile, err := a.ReadClusterFile(ctx)
 	if err != nil {
 		return err
 	}
-	path, err = backupfile.SelectNewest(ctx, a, path, backupfile.Query{Cluster: clusterFile.Cluster.ID, SkipUnfinished: true})
+	path, err = backupfile.SelectNewest(ctx, a, path,
+		backupfile.Query{Cluster: clusterFile.Cluster.ID, SkipUnfinished: true})
 	if err != nil {
 		return err
 	}
@@ -65,6 +68,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	if err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
+
 	byName := func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }
 	members := slices.SortedFunc(backup.State.Members(), byName)
 	if len(addresses) > len(members) {
@@ -80,11 +84,12 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	}
 	a.Infof("review these commands before you run them, and replace any value that begins with %s", placeholder)
 	return a.PrintResult(map[string][]string{"commands": commands}, func(io.Writer) {
-		fmt.Fprintln(a.Out, strings.Join(commands, "\n")) // never wrapped
+		fmt.Fprintln(a.Out, strings.Join(commands, "\n")) // bypasses line wrapping
 	})
 }
 
-// placeholder begins a value that no backup records. node setup refuses a setting that contains it.
+// placeholder is the prefix of a value that the user must supply, because backups do not record it. node setup rejects
+// a setting that contains it.
 const placeholder = "FILL-IN"
 
 // formatSetupCommand returns the shell command that prepares the machine at address to replace m. The host never
@@ -95,6 +100,7 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUs
 		host = strings.Trim(address, "[]")
 		_, port, _ = net.SplitHostPort(m.Addr)
 	}
+
 	command := "nodectl node setup"
 	addFlagIf := func(condition bool, flag string, value any) {
 		if condition {
@@ -102,6 +108,7 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUs
 		}
 	}
 	hostPort := func(port any) string { return net.JoinHostPort(host, fmt.Sprint(port)) }
+
 	s := cmp.Or(m.ValidSettings(), &fsm.MemberSettings{})
 	addFlagIf(true, "name", m.Name)
 	addFlagIf(true, "listen", hostPort(port))
@@ -122,6 +129,7 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUs
 	for _, o := range operators.Operators {
 		addFlagIf(true, "operator-key", formatOperatorKey(o))
 	}
+
 	if sshUser != "" { // the remote shell parses the command a second time
 		command = "ssh -- " + words.ShellQuote(sshUser+"@"+host) + " " + words.ShellQuote(command)
 	}

@@ -1,4 +1,14 @@
-// Package nodecmd is nodectl node.
+// Package nodecmd implements nodectl node, whose subcommands prepare a machine to join a cluster and profile a running
+// node. Package replacecmd implements node replace.
+//
+// Most of the code belongs to node setup; start with setup.run. That command checks the machine, writes the
+// configuration and the seal secret (which encrypts the node's secrets on disk), starts the node and prints its node
+// code: the public description by which operators add the node to a plan.
+//
+// The package maintains these invariants:
+//
+//   - An interrupted node setup can be repeated. It does not overwrite a configuration file or a seal secret.
+//   - The backup copy of a new seal secret is written before the machine stores the secret.
 package nodecmd
 
 import (
@@ -8,7 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/replacecmd"
 )
 
-// Command returns nodectl node.
+// Command returns the nodectl node command.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("node", "set up, replace or profile a machine of the cluster",
 		nodeSetup(a), nodePrepare(a), nodeCommands(a), replacecmd.Command(a), nodeProfile(a))

@@ -46,7 +46,8 @@ func (s *setup) addPrepareFlags(c *cobra.Command) {
 	f.StringVar(&s.soPINSource, "so-pin-source", "prompt", "the SO-PIN of a card or token, "+cli.SourceHelp)
 }
 
-// requireUnsealed returns the status of a node that has started and has its secrets.
+// requireUnsealed waits for the node to finish starting, and returns its status. It fails if the node is sealed, that
+// is, still waiting for a secret.
 func (s *setup) requireUnsealed(ctx context.Context) (api.Status, error) {
 	status, err := s.waitForStartup(ctx)
 	if err == nil && status.Node.State == api.StateSealed {

@@ -36,6 +36,7 @@ may be sealed.`,
 			if err := checkProfilePath(out); err != nil {
 				return err
 			}
+
 			socket, err := a.SocketClient()
 			if err != nil {
 				return err
@@ -49,6 +50,7 @@ may be sealed.`,
 			if err != nil {
 				return err
 			}
+
 			if err := cli.WriteOutput(out, profile.Pprof, 0o600); err != nil {
 				return err
 			}
@@ -62,8 +64,8 @@ may be sealed.`,
 	return c
 }
 
-// checkProfilePath fails before the sampling if the profile cannot be written. It lets a profile replace only another
-// one, because the node's machine has files with secrets.
+// checkProfilePath checks that the profile can be written, before any time is spent on sampling. An existing file may
+// be replaced only if its name ends in .pprof, because the node's machine has files that contain secrets.
 func checkProfilePath(path string) error {
 	if _, err := os.Stat(path); err == nil && filepath.Ext(path) != ".pprof" {
 		return cli.UsageErrorf("%s exists: a profile replaces only a file whose name ends in .pprof", path)

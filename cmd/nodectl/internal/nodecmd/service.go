@@ -19,28 +19,31 @@ import (
 
 // The names and paths of an installed node: see docs/examples/keycustodian.service.
 const (
-	serviceName    = "keycustodian" // of the unit and of its user
+	serviceName    = "keycustodian" // names both the systemd unit and its user
 	serviceConfig  = "/etc/keycustodian/config.yaml"
 	serviceSocket  = "/run/keycustodian/socket"
 	serviceBackups = "/var/backups/keycustodian"
 	serviceLogs    = "/var/log/keycustodian"
-	// serviceDropIn sorts before the file of systemctl edit, so that the administrator's settings win.
+	// serviceDropIn sorts before the file that systemctl edit creates, so the administrator's settings override it.
 	serviceDropIn = "/etc/systemd/system/keycustodian.service.d/10-setup.conf"
 )
 
-// service says how, and as which user, the node runs on this machine.
+// A service describes how, and as which user, the node runs on this machine.
 type service struct {
-	systemd     bool
-	user        *syscall.Credential // nil for the user of this process
-	createdDirs []string            // the folders that this process has made
+	systemd     bool                // the node is started through the packaged systemd unit
+	user        *syscall.Credential // nil if the node runs as the current user
+	createdDirs []string            // the directories created by createDir, in order
 }
 
+// findService determines how the node will run. The systemd unit and the service account apply only to the default
+// configuration path, and switching to that account requires root.
 func findService(configPath, startCommand string) (s service, err error) {
 	if configPath != serviceConfig {
 		return s, nil
 	}
 	_, err = os.Stat("/run/systemd/system")
 	s.systemd = err == nil && startCommand == ""
+
 	account, err := user.Lookup(serviceName)
 	if err != nil || os.Geteuid() != 0 {
 		return s, nil
@@ -61,6 +64,7 @@ func findService(configPath, startCommand string) (s service, err error) {
 	return s, nil
 }
 
+// checkInstalled checks that a node that is to run under systemd has its unit and user, and that the caller is root.
 func (s *service) checkInstalled(ctx context.Context) error {
 	if s.systemd && (s.user == nil || systemctl(ctx, "cat", serviceName) != nil) {
 		return cli.WithHint("install the package (docs/getting-started/install.md), and run this as root",
@@ -69,7 +73,8 @@ func (s *service) checkInstalled(ctx context.Context) error {
 	return nil
 }
 
-// createDir makes a folder and its parents, and leaves those alone that exist.
+// createDir creates dir and any missing parents, and leaves existing directories unchanged. If ownedByNode is set, dir
+// is private to the node's user. Otherwise it has mode 0755, as the parents do.
 func (s *service) createDir(dir string, ownedByNode bool) error {
 	dir = filepath.Clean(dir)
 	if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
@@ -78,7 +83,8 @@ func (s *service) createDir(dir string, ownedByNode bool) error {
 	if err := s.createDir(filepath.Dir(dir), false); err != nil {
 		return err
 	}
-	// It gets its name last, so that a kill leaves no folder with the wrong owner or mode.
+
+	// Rename the directory into place last, so that a crash cannot leave dir with the wrong owner or mode.
 	unfinished := dir + ".unfinished"
 	err := os.MkdirAll(unfinished, 0o700)
 	if err == nil && ownedByNode {
@@ -94,7 +100,7 @@ func (s *service) createDir(dir string, ownedByNode bool) error {
 	return errors.Join(os.Rename(unfinished, dir), atomicfile.SyncDir(filepath.Dir(dir)))
 }
 
-// removeCreatedDirs removes those that createDir has made, if they are still empty.
+// removeCreatedDirs removes the directories that createDir created, if they are still empty.
 func (s *service) removeCreatedDirs() {
 	for _, dir := range slices.Backward(s.createdDirs) {
 		os.Remove(dir)
@@ -109,11 +115,12 @@ func (s *service) chownToNode(path string) error {
 	return os.Lchown(path, int(s.user.Uid), -1)
 }
 
+// canRead reports whether the node's user can read path. It assumes so if the node runs as the current user.
 func (s *service) canRead(path string) bool {
 	return s.user == nil || s.command(context.Background(), "test", "-r", path).Run() == nil
 }
 
-// command returns a command that runs as the node's user, and has no terminal.
+// command returns a command that runs as the node's user, without a controlling terminal.
 func (s *service) command(ctx context.Context, program string, args ...string) *exec.Cmd {
 	c := exec.CommandContext(ctx, program, args...)
 	c.Dir, c.SysProcAttr = "/", &syscall.SysProcAttr{Credential: s.user, Setsid: true}
@@ -130,7 +137,7 @@ func systemctl(ctx context.Context, args ...string) error {
 	return err
 }
 
-// commandOutput runs a command. Its error has what the command has printed on stderr.
+// commandOutput runs c and returns its stdout. If c exits with a failure, the error includes its stderr.
 func commandOutput(c *exec.Cmd) ([]byte, error) {
 	out, err := c.Output()
 	var exit *exec.ExitError

@@ -19,11 +19,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// setup is one run of nodectl node setup. It keeps no list of finished steps: each step looks at the machine to see
-// whether it is done.
+// setup holds the state of one run of node setup or node prepare. There is no record of completed steps: each step
+// inspects the machine to find out whether it is still needed.
 type setup struct {
 	app      *cli.App
-	embedded bool // the command is node prepare: another program runs the node, and has its configuration
+	embedded bool // set for node prepare: a host program runs and configures the node
 
 	configPath, sealCopyDir, soPINSource, startCommand, settingsFrom string
 	operatorFiles, operatorKeys                                      []string
@@ -33,11 +33,12 @@ type setup struct {
 	newConfig bool // the configuration file does not exist yet
 	service   service
 	socket    *client.Client
-	changed   bool
+	changed   bool // this run has installed, started or unsealed the node
 
 	tlsFiles map[string][]byte // the certificate chain and private key of --api-cert-stdin, by path
 
-	defaulted map[string]bool // without a configuration file, the names of the settings that the user did not give
+	// defaulted is true for the name of each setting that the user did not specify. It is nil unless newConfig is set.
+	defaulted map[string]bool
 }
 
 func nodeSetup(a *cli.App) *cobra.Command {
@@ -88,6 +89,7 @@ or else as a background process.`,
 			return s.run(ctx, s.unseal)
 		},
 	}
+
 	s.addPrepareFlags(c)
 	f := c.Flags()
 	f.StringVar(&s.sealCopyDir, "seal-copy", "", "`FOLDER` on a removable disk for NAME.seal, the seal secret's copy")
@@ -106,7 +108,8 @@ or else as a background process.`,
 	return c
 }
 
-// readOperators finds out whose plan the node will follow.
+// readOperators fills in s.request with the operators whose plan the node will accept. They come from the cluster file
+// if hasCluster is set, and otherwise from --operator and --operator-key.
 func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) {
 	r, count := &s.request, len(s.operatorFiles)+len(s.operatorKeys)
 	if hasCluster == (count > 0) || hasCluster && r.Approvals != 0 {
@@ -120,11 +123,13 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 			return err
 		}
 		if file.Operators == nil {
-			return cli.WithHint("give an operator's cluster file", fmt.Errorf("%s names no operators", s.app.ClusterPath()))
+			return cli.WithHint("give an operator's cluster file",
+				fmt.Errorf("%s names no operators", s.app.ClusterPath()))
 		}
 		r.Cluster, r.Operators, r.Approvals = file.Cluster.ID, file.Operators.Operators, file.Operators.Approvals
 		return nil
 	}
+
 	if r.Approvals == 0 {
 		r.Approvals = min(2, count)
 	}
@@ -144,7 +149,8 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 	return nil
 }
 
-// run prepares the node, once open has returned its status, and prints its code.
+// run installs and starts the node if necessary, prepares it to join a cluster unless it is already a member, and
+// prints its node code. waitReady must return the status of the unsealed node, or an error.
 func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.Status, error)) (err error) {
 	if err := secret.SetNonDumpable(); err != nil {
 		return err
@@ -153,6 +159,7 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 		return err
 	}
 	defer s.socket.Close()
+
 	if !s.embedded && !s.isListening() {
 		if err := s.install(ctx); err != nil {
 			return err
@@ -162,6 +169,7 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 	if err != nil {
 		return err
 	}
+
 	s.cfg.Name = status.Node.Name
 	device, err := s.socket.DeviceInfo(ctx, api.DeviceQuery{})
 	if err != nil {
@@ -177,11 +185,12 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 	default:
 		// A node that has just started does not know the cluster's name yet.
 		s.app.Infof("%s is already a member of cluster %s", s.cfg.Name, status.Cluster.ID)
-		err = s.enterSOPIN(ctx, device) // it may have restarted in the middle of the plan
+		err = s.enterSOPIN(ctx, device) // the node may have restarted in the middle of the plan
 	}
 	if err != nil {
 		return err
 	}
+
 	code, err := s.nodeCode(ctx, status.Node, device)
 	if err != nil {
 		return err
@@ -190,7 +199,7 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 		Code    string `json:"code"`
 		Member  bool   `json:"member"`
 		Changed bool   `json:"changed"`
-	}{code.String(), isMember, s.changed}, func(io.Writer) { fmt.Fprintln(s.app.Out, code) }) // never wrapped
+	}{code.String(), isMember, s.changed}, func(io.Writer) { fmt.Fprintln(s.app.Out, code) }) // bypasses line wrapping
 }
 
 // install checks the machine, writes the files that are missing, and starts the node.
@@ -204,7 +213,8 @@ func (s *setup) install(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// The rights of the node's user can be checked only with its folders.
+
+	// The directories must exist before the permissions of the node's user can be checked.
 	if err = s.createDirs(); err == nil {
 		err = s.writeTLSFilesAndCheck(ctx, seal)
 	}
@@ -212,6 +222,7 @@ func (s *setup) install(ctx context.Context) error {
 		s.service.removeCreatedDirs()
 		return err
 	}
+
 	s.changed = true
 	if err := s.writeConfig(); err != nil {
 		return err

@@ -19,7 +19,7 @@ import (
 const maxCertificateSize = 1 << 20
 
 // readCertificate reads the API's certificate chain and private key from stdin, and sets api-cert and api-cert-key
-// to the files in which install stores them. Those have the names that the manual's renewal hook replaces.
+// to the files in which install will store them. The file names match those in the manual's renewal hook.
 func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error {
 	const hint = "pipe in the certificate chain and its key: cat fullchain.pem privkey.pem | nodectl node setup ..."
 	if flags.Changed("api-cert") || flags.Changed("api-cert-key") {
@@ -37,6 +37,7 @@ func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error
 	if err != nil {
 		return cli.WithHint(hint, fmt.Errorf("--api-cert-stdin: %w", err))
 	}
+
 	chain, key := filepath.Join(dir, "fullchain.pem"), filepath.Join(dir, "privkey.pem")
 	s.tlsFiles = map[string][]byte{}
 	for _, block := range parsed.Blocks {
@@ -49,6 +50,7 @@ func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error
 	if _, err := tls.X509KeyPair(s.tlsFiles[chain], s.tlsFiles[key]); err != nil {
 		return cli.WithHint(hint, fmt.Errorf("--api-cert-stdin: %w", err))
 	}
+
 	for path, content := range s.tlsFiles {
 		if stored, _ := os.ReadFile(path); len(stored) > 0 && !bytes.Equal(stored, content) {
 			return cli.WithHint("to use the existing files, name them with --api-cert and --api-cert-key",
@@ -58,7 +60,8 @@ func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error
 	return errors.Join(flags.Set("api-cert", chain), flags.Set("api-cert-key", key))
 }
 
-// writeTLSFilesAndCheck runs check, which needs those files. A failure leaves no new private key behind.
+// writeTLSFilesAndCheck writes the missing TLS files and calls checkMachine, which needs them. On failure it removes
+// the files that it wrote, so that no new private key is left behind.
 func (s *setup) writeTLSFilesAndCheck(ctx context.Context, seal sealPlan) (err error) {
 	for path, content := range s.tlsFiles {
 		if !cli.IsMissingOrEmpty(path) {

@@ -22,7 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// checkMachine returns the first reason why the node would not work. It leaves nothing behind.
+// checkMachine returns the first problem that would prevent the node from working. It leaves no files behind.
 func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 	if err := s.service.checkInstalled(ctx); err != nil {
 		return err
@@ -35,10 +35,11 @@ func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 		}
 		if err != nil && !s.hasSealedData() {
 			return err
-		} else if err != nil { // a member must still start
+		} else if err != nil { // an existing node may be a member, and must still start
 			s.app.Infof("warning: %v", err)
 		}
 	}
+
 	if seal.writeCopy {
 		if err := s.checkPrivateDir(s.sealCopyDir, false); err != nil {
 			return err
@@ -49,11 +50,12 @@ func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 		if err := s.checkPrivateDir(filepath.Dir(s.sealPath()), true); err != nil {
 			return err
 		}
-		args = append(args, "--seal-source", "prompt")
+		args = append(args, "--seal-source", "prompt") // the seal file has not been written yet
 	}
 	if _, err := s.runAsNode(ctx, args...); err != nil {
 		return err
 	}
+
 	if clockUnsynchronised() {
 		s.app.Infof("warning: this machine's clock is not synchronised: turn on NTP, since approvals expire by the clock")
 	}
@@ -63,7 +65,8 @@ func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 	return s.checkHardware(ctx)
 }
 
-// runAsNode runs a command of nodectl with the node's user and settings, and returns its result in JSON.
+// runAsNode runs a nodectl subcommand as the node's user and with the node's settings, and returns its JSON output.
+// A failure that the subcommand reports on stderr is returned as the error, and the lines before it are printed.
 func (s *setup) runAsNode(ctx context.Context, args ...string) ([]byte, error) {
 	c, err := s.service.nodectlCommand(ctx, append(args, "--output", "json")...)
 	if err != nil {
@@ -72,9 +75,10 @@ func (s *setup) runAsNode(ctx context.Context, args ...string) ([]byte, error) {
 	for _, setting := range s.cfg.Settings() {
 		c.Env = append(c.Environ(), setting.EnvVar()+"="+setting.Value())
 	}
-	if slices.Contains(args, "--device") { // it may be the scratch device, and the two settings must differ
+	if slices.Contains(args, "--device") { // the flag may name the scratch device, and the two settings must differ
 		c.Env = append(c.Env, "KEYCUSTODIAN_SCRATCH=")
 	}
+
 	var messages strings.Builder
 	c.Stderr = &messages
 	out, err := c.Output()
@@ -88,7 +92,7 @@ func (s *setup) runAsNode(ctx context.Context, args ...string) ([]byte, error) {
 	return out, err
 }
 
-// inspectDevice looks at a card or token. It sends no PIN, since a wrong one would cost a try.
+// inspectDevice describes a card or PKCS #11 token. It sends no PIN, because a wrong one would use up an attempt.
 func (s *setup) inspectDevice(ctx context.Context, uri string) (info localdevice.DeviceSummary, err error) {
 	out, err := s.runAsNode(ctx, "device", "info", "--device", uri)
 	if err == nil {
@@ -97,6 +101,7 @@ func (s *setup) inspectDevice(ctx context.Context, uri string) (info localdevice
 	return info, err
 }
 
+// checkHardware checks a new node's card or PKCS #11 token, its scratch device and the source of its SO-PIN.
 func (s *setup) checkHardware(ctx context.Context) error {
 	info, err := s.inspectDevice(ctx, s.cfg.Device)
 	if err != nil {
@@ -121,7 +126,8 @@ func (s *setup) checkHardware(ctx context.Context) error {
 	return s.checkSOPIN(ctx)
 }
 
-// checkScratch refuses a scratch device that the node would not use. One that nodes share may be absent.
+// checkScratch rejects a scratch device (the spare in which shares are verified) that the node would refuse to use.
+// An unreachable device causes only a warning, because several nodes may take turns with one device.
 func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 	if s.cfg.Scratch == "" {
 		s.app.Infof("warning: without --scratch this node verifies no shares, so no reshare or replacement of a node "+
@@ -139,7 +145,8 @@ func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 	return nil
 }
 
-// checkUnused refuses a device that would lose something when the cluster initialises it.
+// checkUnused rejects a device that would lose objects or its DKEK (device key encryption key) when the cluster
+// initialises it. With --adopt the contents are preserved, and the device must have a DKEK instead.
 func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 	if s.request.Adopt && !hasDKEK {
 		return cli.WithHint("see docs/tasks/existing-card.md; for a blank device, leave out --adopt",
@@ -155,11 +162,13 @@ func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 	return nil
 }
 
+// needsSOPIN reports whether the user must supply the security officer's PIN, which initialises the device.
 func (s *setup) needsSOPIN() bool {
 	return !devicekind.OfURI(s.cfg.Device).Software && !s.request.Adopt &&
 		s.deviceParameter("so-pin-source") == "" && s.deviceParameter("initialised") != "yes"
 }
 
+// checkSOPIN checks that the SO-PIN will be available if it is needed. It does not consume a single-use source.
 func (s *setup) checkSOPIN(ctx context.Context) error {
 	if !s.needsSOPIN() {
 		return nil
@@ -179,8 +188,9 @@ func (s *setup) checkSOPIN(ctx context.Context) error {
 	return nil
 }
 
+// deviceParameter returns a query parameter of the device URI, or "" if it is absent.
 func (s *setup) deviceParameter(name string) string {
 	_, query, _ := strings.Cut(s.cfg.Device, "?")
-	values, _ := url.ParseQuery(query) // the drivers report a malformed one
+	values, _ := url.ParseQuery(query) // the drivers report a malformed query
 	return values.Get(name)
 }

@@ -19,7 +19,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// loadConfig takes the settings from the configuration file, which no flag may contradict, or else from the flags.
+// loadConfig sets s.service and s.cfg. If the configuration file exists, it is loaded and the flags must agree with it.
+// Otherwise the settings come from the flags, the environment, --settings-from and the defaults, in that order.
 func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 	if s.configPath, err = filepath.Abs(s.configPath); err != nil {
 		return err
@@ -31,6 +32,7 @@ func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 	if err != nil {
 		return fmt.Errorf("--settings-from: %w", err)
 	}
+
 	if s.newConfig = cli.IsMissingOrEmpty(s.configPath); s.newConfig {
 		defaults, copied := s.defaults(), s.copiedSettings(other)
 		maps.Copy(defaults, copied)
@@ -69,7 +71,7 @@ func (s *setup) loadExistingConfig(ctx context.Context, c *cobra.Command, other 
 	return nil
 }
 
-// defaults returns those that differ from the defaults of nodectl run, by the names of their variables.
+// defaults returns the default settings that differ from those of nodectl run, keyed by environment variable.
 func (s *setup) defaults() map[string]string {
 	variable := func(name string) string { return settings.Setting{Name: name}.EnvVar() }
 	defaults := map[string]string{variable("backup-dir"): serviceBackups}
@@ -96,8 +98,9 @@ func (s *setup) writeConfig() error {
 	return nil
 }
 
-// createFile makes a file that must not exist yet. Owner and mode are set before the content, so that a kill leaves either
-// a finished file or an empty one.
+// createFile durably writes a file that must be missing or empty. If ownedByNode is set, the node's user owns the file;
+// otherwise the file is assigned to that user's group. The owner and mode are set before the content is written, so
+// that a killed process leaves either a finished file or an empty one.
 func (s *setup) createFile(path string, content []byte, mode os.FileMode, ownedByNode bool) error {
 	cli.RemoveIfEmpty(path)
 	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
@@ -119,7 +122,8 @@ func (s *setup) createFile(path string, content []byte, mode os.FileMode, ownedB
 	return nil
 }
 
-// hasSealedData reports whether the machine has something that is encrypted with the node's seal secret.
+// hasSealedData reports whether the machine holds data that is encrypted with the node's seal secret: the node's
+// identity, or the file of a software device that has no seal-source of its own.
 func (s *setup) hasSealedData() bool {
 	device, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Device))
 	return !cli.IsMissingOrEmpty(filepath.Join(s.cfg.Dir, "identity")) ||

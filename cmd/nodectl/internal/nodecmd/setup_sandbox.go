@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
-// dropIn returns what the package's unit lacks for this configuration.
+// dropIn returns the text of a systemd drop-in file that adapts the packaged unit to this configuration.
 func (s *setup) dropIn() string {
 	line := func(setting, path string) string {
 		if path == "" {
@@ -22,29 +22,32 @@ func (s *setup) dropIn() string {
 		}
 		return setting + "=" + strconv.Quote(strings.ReplaceAll(path, "%", "%%")) + "\n"
 	}
+
 	unit, service := "[Unit]\n"+line("RequiresMountsFor", s.cfg.Dir), "[Service]\n"+line("ReadWritePaths", s.cfg.Dir)
-	for _, dir := range s.extraWritableDirs() { // with "-", the node starts even if the folder is gone
+	for _, dir := range s.extraWritableDirs() { // with "-", the node starts even if the directory is missing
 		service += line("ReadWritePaths", "-"+dir)
 	}
-	if path := s.app.Getenv("SOFTHSM2_CONF"); path != "" { // the device was checked with it
+	if path := s.app.Getenv("SOFTHSM2_CONF"); path != "" { // the device was checked with this variable set
 		service += line("Environment", "SOFTHSM2_CONF="+path)
 	}
 	if s.cfg.SealSource != sealInTPM {
 		unit += line("RequiresMountsFor", s.sealPath())
-		service += "LoadCredentialEncrypted=\n"
+		service += "LoadCredentialEncrypted=\n" // an empty value clears the unit's TPM credential
 	}
 	return "# Written by nodectl node setup. For your own settings, use systemctl edit.\n" + unit + service
 }
 
-// extraWritableDirs returns those in which the node writes, apart from the data folder and those that the unit makes.
+// extraWritableDirs returns the directories that the node writes to, other than the data directory and those that
+// systemd creates for the unit.
 func (s *setup) extraWritableDirs() []string {
 	device, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Device))
 	scratch, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Scratch))
 	paths := []string{s.cfg.Backups.Dir, s.cfg.Socket, s.cfg.PIDFile, device, scratch}
-	sinks, _ := s.cfg.Sinks() // Load has read them
+	sinks, _ := s.cfg.Sinks() // Load has already validated them
 	for _, sink := range sinks {
 		paths = append(paths, strings.TrimPrefix(sink.Name, "file:"))
 	}
+
 	for i, path := range paths {
 		if info, err := os.Stat(path); path != s.cfg.Backups.Dir && (err != nil || !info.IsDir()) {
 			paths[i] = filepath.Dir(path)
@@ -55,7 +58,7 @@ func (s *setup) extraWritableDirs() []string {
 	})
 }
 
-// hiddenBy has the folders that a service does not see, with the property of the unit that hides them.
+// hiddenBy maps each directory that systemd can hide from the service to the unit property that hides it.
 var hiddenBy = map[string]string{
 	"/tmp": "PrivateTmp=yes", "/var/tmp": "PrivateTmp=yes",
 	"/home": "ProtectHome=yes", "/root": "ProtectHome=yes", "/run/user": "ProtectHome=yes",
@@ -64,12 +67,12 @@ var hiddenBy = map[string]string{
 // pathInSetting finds the absolute paths in a setting, which may be a URI with parameters or a list.
 var pathInSetting = regexp.MustCompile(`(?:^|file:|soft:|=)(/[^?&#,]*)`)
 
-// checkSandbox refuses a path that the service would not see. unit is the output of systemctl show.
+// checkSandbox rejects a configured path that systemd would hide from the node. unit is the output of systemctl show.
 func (s *setup) checkSandbox(unit string) error {
 	for _, setting := range s.cfg.Settings() {
 		for _, found := range pathInSetting.FindAllStringSubmatch(setting.Value(), -1) {
 			for dir := filepath.Clean(found[1]); dir != "/"; dir = filepath.Dir(dir) {
-				if strings.Contains(unit, ":"+dir+":") { // the target of a bind mount
+				if strings.Contains(unit, ":"+dir+":") { // the target of a bind mount is visible
 					break
 				}
 				if property := hiddenBy[dir]; property != "" && strings.Contains(unit, property) {

@@ -16,15 +16,19 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// sealInTPM is the seal-source for the credential that the package's unit loads.
+// The seal secret encrypts a node's secrets on disk. The machine stores it as a TPM-encrypted systemd credential or in
+// a file, or else an administrator enters it after each start. In each case node setup writes a backup, "the copy", to
+// the --seal-copy directory.
+
+// sealInTPM is the seal-source value that selects the credential loaded by the packaged systemd unit.
 const sealInTPM = "credential:seal"
 
-// sealPlan says what must still be written of the seal secret.
+// A sealPlan holds the seal secret, and records where it still has to be written.
 type sealPlan struct {
 	secret     *secret.Bytes
-	writeCopy  bool
-	writeFile  bool   // that of seal-source
-	credential []byte // encrypted by the TPM
+	writeCopy  bool   // write the copy
+	writeFile  bool   // write the file that seal-source names
+	credential []byte // the TPM-encrypted secret to write, or nil
 }
 
 // sealCopyPath returns the path of the copy, or "" without --seal-copy.
@@ -35,7 +39,7 @@ func (s *setup) sealCopyPath() string {
 	return filepath.Join(s.sealCopyDir, s.cfg.Name+".seal")
 }
 
-// sealPath returns the file in which the machine keeps the secret, or "" if it has none.
+// sealPath returns the file in which the machine stores the seal secret, or "" if the source has no such file.
 func (s *setup) sealPath() string {
 	if s.cfg.SealSource == sealInTPM {
 		return filepath.Join(filepath.Dir(s.configPath), "seal.cred")
@@ -46,7 +50,9 @@ func (s *setup) sealPath() string {
 	return ""
 }
 
-// planSeal chooses the seal secret: the machine's, else that of the copy, else a new one. It changes nothing.
+// planSeal chooses the seal secret without writing anything. It prefers the secret stored on the machine, then the one
+// in the copy, and otherwise generates one. The plan is empty if the machine already has sealed data. The caller must
+// wipe p.secret, even after an error.
 func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 	if s.hasSealedData() {
 		return p, nil
@@ -54,12 +60,14 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 	if err := s.checkSealPaths(); err != nil {
 		return p, err
 	}
+
 	p.writeCopy = cli.IsMissingOrEmpty(s.sealCopyPath())
 	if !p.writeCopy {
 		if p.secret, err = readSeal(ctx, s.sealCopyPath()); err != nil {
 			return p, err
 		}
 	}
+
 	if !cli.IsMissingOrEmpty(s.sealPath()) {
 		copied := p.secret
 		defer copied.Wipe()
@@ -67,10 +75,12 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 			err = cli.WithHint("use another folder for the copy",
 				fmt.Errorf("%s and %s have different seal secrets", s.sealCopyPath(), s.sealPath()))
 		} else if err == nil && s.checkOwnCopy(p.secret) != nil {
-			s.app.Infof("warning: the node gets the existing seal secret in %s: no other node may have had it", s.sealPath())
+			s.app.Infof("warning: the node gets the existing seal secret in %s: no other node may have had it",
+				s.sealPath())
 		}
 		return p, err
 	}
+
 	if p.writeCopy {
 		p.secret = secret.Random(secret.KeySize)
 	} else if err := s.checkOwnCopy(p.secret); err != nil {
@@ -84,7 +94,8 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 	return p, err
 }
 
-// sealRecordPath is the file with the hash of a secret that this machine has copied, until the node has that secret.
+// sealRecordPath returns the file that holds the hash of the secret whose copy was written on this machine. The file
+// is removed once the node has accepted that secret.
 func (s *setup) sealRecordPath() string { return filepath.Join(s.cfg.Dir, "setup-seal") }
 
 func sealHash(seal *secret.Bytes) []byte {
@@ -94,7 +105,8 @@ func sealHash(seal *secret.Bytes) []byte {
 	return hash.Sum(nil)
 }
 
-// checkOwnCopy refuses a copy for a new node, unless an interrupted run on this machine has written it.
+// checkOwnCopy returns an error unless node setup wrote the copy on this machine, possibly in an interrupted run. Any
+// other copy could belong to another node, and two nodes must not share a seal secret.
 func (s *setup) checkOwnCopy(copied *secret.Bytes) error {
 	if recorded, _ := os.ReadFile(s.sealRecordPath()); !bytes.Equal(recorded, sealHash(copied)) {
 		return cli.WithHint("no two nodes may share a secret: stop this node if it runs, and give another --seal-copy",
@@ -103,6 +115,8 @@ func (s *setup) checkOwnCopy(copied *secret.Bytes) error {
 	return nil
 }
 
+// checkSealPaths validates seal-source and --seal-copy. The copy must be separate from the node's data, its backups
+// and the machine's own seal file.
 func (s *setup) checkSealPaths() error {
 	source := s.cfg.SealSource
 	switch {
@@ -113,6 +127,7 @@ func (s *setup) checkSealPaths() error {
 	case source != "prompt" && !filepath.IsAbs(s.sealPath()):
 		return cli.UsageErrorf("seal-source must be %s, prompt, or file: with an absolute path", sealInTPM)
 	}
+
 	copyPath, err := filepath.Abs(s.sealCopyPath())
 	if err != nil {
 		return err
@@ -144,7 +159,8 @@ func (s *setup) readMachineSeal(ctx context.Context) (*secret.Bytes, error) {
 	return decryptInTPM(ctx, credential)
 }
 
-// encryptInTPM returns a credential that the TPM has decrypted once. docs/tasks/seal-secret.md explains the options.
+// encryptInTPM encrypts the seal secret as a systemd credential, and verifies that the TPM can decrypt the result.
+// docs/tasks/seal-secret.md explains the options.
 func encryptInTPM(ctx context.Context, seal *secret.Bytes) (credential []byte, err error) {
 	text, err := secret.FormatPaperCopy(seal, "keycustodian: seal secret")
 	if err != nil {
@@ -181,14 +197,16 @@ func systemdCreds(ctx context.Context, input []byte, args ...string) ([]byte, er
 	return out, nil
 }
 
-// checkPrivateDir checks that a file can be made in a folder, and that not every user can read it.
+// checkPrivateDir checks that a file that is not world-readable can be created in dir. If ownedByNode is set, it also
+// checks that the node's user can own and read that file.
 func (s *setup) checkPrivateDir(dir string, ownedByNode bool) error {
-	probe := filepath.Join(dir, ".keycustodian-probe-"+s.cfg.Name) // nodes may share the folder
+	probe := filepath.Join(dir, ".keycustodian-probe-"+s.cfg.Name) // several nodes may share the directory
 	cli.RemoveIfEmpty(probe)
 	defer cli.RemoveIfEmpty(probe)
 	err := cli.WritePrivate(probe, nil)
 	if errors.Is(err, os.ErrNotExist) {
-		return cli.WithHint("mount its disk, or make the folder", fmt.Errorf("%s does not exist", secret.RedactPath(dir)))
+		return cli.WithHint("mount its disk, or make the folder",
+			fmt.Errorf("%s does not exist", secret.RedactPath(dir)))
 	}
 	if err == nil && ownedByNode && (s.service.chownToNode(probe) != nil || !s.service.canRead(probe)) {
 		return cli.WithHint("let that user enter the folder; mount a FAT disk with -o umask=077,uid="+serviceName,
@@ -197,7 +215,7 @@ func (s *setup) checkPrivateDir(dir string, ownedByNode bool) error {
 	return err
 }
 
-// writeSeal writes the copy first, so that the machine never has a secret without one.
+// writeSeal carries out p. It writes the copy first, so that the machine never stores a new secret without a backup.
 func (s *setup) writeSeal(p sealPlan) error {
 	if p.writeCopy {
 		if err := secret.WriteFile(s.sealRecordPath(), sealHash(p.secret)); err != nil {
@@ -208,13 +226,15 @@ func (s *setup) writeSeal(p sealPlan) error {
 			return err
 		}
 	}
+
 	if p.credential != nil {
-		return s.createFile(s.sealPath(), p.credential, 0o644, false) // the node reads how it is encrypted
+		return s.createFile(s.sealPath(), p.credential, 0o644, false) // the node inspects its encryption method
 	}
 	if !p.writeFile {
 		return nil
 	}
-	text, err := secret.FormatPaperCopy(p.secret, "keycustodian: node "+s.cfg.Name+" reads this seal secret at each start")
+	text, err := secret.FormatPaperCopy(p.secret,
+		"keycustodian: node "+s.cfg.Name+" reads this seal secret at each start")
 	if err != nil {
 		return err
 	}

@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// readOtherSettings returns the settings in the file of --settings-from by name, or nil without that flag. Where the
-// other node has a further port at its own address, the result has that port at this node's address.
+// readOtherSettings returns the settings in the --settings-from file, keyed by name, or nil without that flag. If an
+// extra listener uses the host of the other node's listen address, the host of this node's --listen is substituted.
 func (s *setup) readOtherSettings(ctx context.Context) (map[string]string, error) {
 	if s.settingsFrom == "" {
 		return nil, nil
@@ -27,6 +27,7 @@ func (s *setup) readOtherSettings(ctx context.Context) (map[string]string, error
 	if err != nil {
 		return nil, err
 	}
+
 	ownHost, _, _ := net.SplitHostPort(s.cfg.Listen)
 	otherHost, _, _ := net.SplitHostPort(other["listen"])
 	for name, value := range other {
@@ -39,10 +40,10 @@ func (s *setup) readOtherSettings(ctx context.Context) (map[string]string, error
 	return other, nil
 }
 
-// isExtraListener reports whether a setting is an address that the node listens on in addition to that of listen.
+// isExtraListener reports whether a setting is a listening address other than the main one, for example api-listen.
 func isExtraListener(name string) bool { return strings.HasSuffix(name, "-listen") }
 
-// copiedSettings returns the settings of another node that a new configuration copies, by the names of their variables.
+// copiedSettings returns the settings that a new configuration inherits from other, keyed by environment variable.
 func (s *setup) copiedSettings(other map[string]string) map[string]string {
 	copied := map[string]string{}
 	for _, setting := range s.cfg.Settings() {
@@ -93,6 +94,7 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 		s.app.Infof("warning: the running node does not report its settings: restart it if you have changed them")
 		return nil
 	}
+
 	var names []string
 	var valueIgnored bool
 	for _, setting := range s.cfg.Settings() {
@@ -109,11 +111,13 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 	if len(names) == 0 {
 		return nil
 	}
+
 	err := fmt.Errorf("the node runs with other settings than those configured: %s", strings.Join(names, ", "))
 	if !valueIgnored || status.Cluster.ID != "" {
 		s.app.Infof("warning: %v. Restart the node to apply %s", err, s.configPath)
 		return nil
 	}
-	return cli.WithHint("stop the node (under systemd: systemctl stop "+serviceName+"), and repeat this command; if the "+
-		"difference remains, check the service's flags and KEYCUSTODIAN_ variables, which override the file", err)
+	return cli.WithHint(
+		"stop the node (under systemd: systemctl stop "+serviceName+"), and repeat this command; if the "+
+			"difference remains, check the service's flags and KEYCUSTODIAN_ variables, which override the file", err)
 }

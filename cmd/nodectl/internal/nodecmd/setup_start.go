@@ -23,7 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// startTimeout limits the wait for a node's socket, and that for its device.
+// startTimeout limits each of two waits: for the node to open its socket, and for it to open its device.
 const startTimeout = 2 * time.Minute
 
 func (s *setup) isListening() bool {
@@ -34,7 +34,7 @@ func (s *setup) isListening() bool {
 	return err == nil
 }
 
-// pollUntil waits until done returns true.
+// pollUntil calls done repeatedly until it returns true. It fails when ctx is done or startTimeout has passed.
 func (s *setup) pollUntil(ctx context.Context, done func() bool) error {
 	defer s.app.StartProgress("waiting for the node")()
 	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("the node did not start in %v", startTimeout))
@@ -74,9 +74,10 @@ func (s *setup) start(ctx context.Context) (err error) {
 	return nil
 }
 
+// startUnit enables and starts the systemd unit. For a new node, it first writes the drop-in file.
 func (s *setup) startUnit(ctx context.Context) error {
 	if !s.hasSealedData() {
-		os.Remove(serviceDropIn) // of an attempt with other settings
+		os.Remove(serviceDropIn) // a previous attempt may have used other settings
 		if err := s.service.createDir(filepath.Dir(serviceDropIn), false); err != nil {
 			return err
 		}
@@ -91,7 +92,8 @@ func (s *setup) startUnit(ctx context.Context) error {
 	return systemctl(ctx, "enable", "--now", serviceName)
 }
 
-// startProcess starts a node that outlives this command. It calls ended if the node ends earlier.
+// startProcess starts the node as a background process that outlives this command. If the node exits first, onExit is
+// called with a non-nil error.
 func (s *setup) startProcess(logPath string, onExit func(error)) error {
 	c, err := s.service.nodectlCommand(context.Background(), "run", "--config", s.configPath)
 	if err != nil {
@@ -116,7 +118,7 @@ func (s *setup) startProcess(logPath string, onExit func(error)) error {
 	return nil
 }
 
-// waitForStartup returns the status of the node when its start is over.
+// waitForStartup waits until the node has finished starting, and returns its status. The node may still be sealed.
 func (s *setup) waitForStartup(ctx context.Context) (status api.Status, err error) {
 	waitErr := s.pollUntil(ctx, func() bool {
 		status, err = s.socket.ClusterStatus(ctx)
@@ -125,7 +127,8 @@ func (s *setup) waitForStartup(ctx context.Context) (status api.Status, err erro
 	return status, cmp.Or(err, waitErr)
 }
 
-// unseal gives the node the copy of its seal secret. A node that has its secret compares the two.
+// unseal sends the node the copy of its seal secret, if there is one, and returns the node's status. A node that
+// already has its secret compares the two. unseal also checks that the running node matches the configuration.
 func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 	status, err := s.waitForStartup(ctx)
 	if err != nil {
@@ -135,8 +138,9 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 		return status, cli.WithHint("if you have changed its configuration, restart it",
 			fmt.Errorf("another node runs here: %s at %s", n.Name, n.Address))
 	}
+
 	if path := s.sealCopyPath(); !cli.IsMissingOrEmpty(path) {
-		if !s.hasSealedData() { // the node would take any secret
+		if !s.hasSealedData() { // a new node would accept any secret
 			copied, err := readSeal(ctx, path)
 			if err != nil {
 				return status, err
@@ -156,19 +160,21 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 			s.app.Infof("warning: %s is on the disk that holds the node's data, which it decrypts", path)
 		}
 	}
+
 	if status, err = s.requireUnsealed(ctx); err != nil {
 		return status, err
 	}
 	return status, s.checkRunningSettings(status) // a sealed node does not know whether it is a member
 }
 
-// prepare lets a node that is in no cluster follow a plan of the operators.
+// prepare authorises a node that is not a member to accept the operators' plan, and checks that it can join.
 func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
-	// Some tokens show what they hold only now that the node has logged in.
+	// Repeat the check, because some PKCS #11 tokens reveal their contents only after the node has logged in.
 	hasDKEK := d.KCV != "" || d.State == string(hsm.Ready)
 	if err := s.checkUnused(d.Serial, hasDKEK, 0); err != nil {
 		return err
 	}
+
 	if _, err := s.socket.SetupPrepare(ctx, s.request); err != nil {
 		return err
 	}
@@ -192,7 +198,7 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 	return nil
 }
 
-// enterSOPIN gives the node what it needs to initialise hardware that has no DKEK yet.
+// enterSOPIN sends the node the security officer's PIN, if it needs one to initialise a device that has no DKEK yet.
 func (s *setup) enterSOPIN(ctx context.Context, d api.DeviceDetails) error {
 	needed := s.needsSOPIN()
 	if s.embedded {
@@ -200,12 +206,14 @@ func (s *setup) enterSOPIN(ctx context.Context, d api.DeviceDetails) error {
 		if err != nil {
 			return err
 		}
-		needed = state.SOState == api.SOPINMissing || state.SOState == api.SOPINEntered // it may have been wrong
+		// An SO-PIN that was already entered may have been wrong, so it is requested again.
+		needed = state.SOState == api.SOPINMissing || state.SOState == api.SOPINEntered
 	}
 	if !needed || d.KCV != "" {
 		return nil
 	}
-	return s.app.SendSecrets(ctx, api.SecretSOPIN, &api.Health{}, cli.SecretInput{Name: "SO-PIN", Source: s.soPINSource})
+	return s.app.SendSecrets(ctx, api.SecretSOPIN, &api.Health{},
+		cli.SecretInput{Name: "SO-PIN", Source: s.soPINSource})
 }
 
 func (s *setup) printNextSteps() {
@@ -225,6 +233,8 @@ func (s *setup) printNextSteps() {
 	s.app.Infof("give each of them this node code yourself:")
 }
 
+// nodeCode builds the node code, the public description by which operators add this node to a plan. An embedded node
+// is queried for its API address, which is stored in s.cfg.
 func (s *setup) nodeCode(ctx context.Context, n api.NodeStatus, device api.DeviceDetails) (nodecode.Code, error) {
 	if s.embedded {
 		state, err := s.socket.SetupCheck(ctx, api.SetupCheckRequest{})
@@ -234,6 +244,7 @@ func (s *setup) nodeCode(ctx context.Context, n api.NodeStatus, device api.Devic
 			s.cfg.APIListen = state.APIAddress
 		}
 	}
+
 	c := nodecode.Code{Name: n.Name, Address: n.Address, DeviceKind: device.Kind, DeviceSerial: device.Serial}
 	if host, port, err := net.SplitHostPort(s.cfg.APIListen); err == nil {
 		if host == "" || net.ParseIP(host).IsUnspecified() {
