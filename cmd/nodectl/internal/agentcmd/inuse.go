@@ -69,7 +69,10 @@ func vaultConflict(getenv func(string) string, path string) string {
 	addresses := []string{"VAULT_ADDR", "VAULT_AGENT_ADDR", "BAO_ADDR", "BAO_AGENT_ADDR"}
 	for _, name := range addresses {
 		value := getenv(name)
-		if socket, local := strings.CutPrefix(value, "unix://"); value != "" && value != getenv(vaultMarkerVar) && (!local || isOtherServer(socket, path)) {
+		if value == "" || value == getenv(vaultMarkerVar) {
+			continue
+		}
+		if socket, local := strings.CutPrefix(value, "unix://"); !local || isOtherServer(socket, path) {
 			return name
 		}
 	}

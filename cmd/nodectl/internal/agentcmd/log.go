@@ -158,7 +158,8 @@ func programAttrs(p agent.Program) []any {
 	const unknown = "unknown"
 	var pid, uid any = p.PID, p.UID
 	if p.PID == 0 {
-		if pid = unknown; p.UID == 0 {
+		pid = unknown
+		if p.UID == 0 {
 			uid = unknown
 		}
 	}

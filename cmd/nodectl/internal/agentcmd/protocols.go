@@ -53,7 +53,7 @@ func lookupProtocol(name string) (protocol, bool) {
 
 // requests reports whether the user explicitly requested a protocol. --listen counts as a request for vault.
 func (o agentOptions) requests(protocol string) bool {
-	return slices.Contains(o.protocols, protocol) || protocol == "vault" && o.listen != ""
+	return slices.Contains(o.protocols, protocol) || (protocol == "vault" && o.listen != "")
 }
 
 // allows reports whether --protocols is unset or includes protocol.

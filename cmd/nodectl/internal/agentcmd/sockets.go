@@ -117,7 +117,7 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 	}
 
 	for _, p := range protocols {
-		if !o.allows(p.name) || p.name == "kms" && o.kmsKey == "" {
+		if !o.allows(p.name) || (p.name == "kms" && o.kmsKey == "") {
 			continue
 		}
 		path := filepath.Join(dir, p.name)
@@ -136,7 +136,7 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 // The token is generated on first use, and stored in a file that only the current user can read.
 func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	host, _, err := net.SplitHostPort(o.listen)
-	if ip := net.ParseIP(host); err != nil || host != "localhost" && (ip == nil || !ip.IsLoopback()) {
+	if ip := net.ParseIP(host); err != nil || (host != "localhost" && (ip == nil || !ip.IsLoopback())) {
 		return cli.UsageErrorf("--listen %.200q: want a port on loopback, as 127.0.0.1:8200: requests are not encrypted",
 			o.listen)
 	}
@@ -147,7 +147,7 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	}
 	s.tokenFile = filepath.Join(dir, "vault-token")
 	token, err := os.ReadFile(s.tokenFile)
-	if errors.Is(err, fs.ErrNotExist) || err == nil && len(strings.TrimSpace(string(token))) == 0 {
+	if errors.Is(err, fs.ErrNotExist) || (err == nil && len(strings.TrimSpace(string(token))) == 0) {
 		token = []byte(rand.Text())
 		err = secret.WriteFile(s.tokenFile, token)
 	}

@@ -36,10 +36,12 @@ type collector struct {
 // update sets c.percent from the number of collections and allocated bytes in the last second, and the size of the live
 // heap. A raised value is a multiple of defaultPercent so that it seldom changes: each change briefly stops the world.
 func (c *collector) update(cycles, allocated, live uint64) {
-	if c.secondsIdle++; allocated >= idleBytes {
+	c.secondsIdle++
+	if allocated >= idleBytes {
 		c.secondsIdle = 0
 	}
-	if c.secondsSinceGC++; cycles > 0 {
+	c.secondsSinceGC++
+	if cycles > 0 {
 		c.secondsSinceGC = 0
 	}
 
@@ -69,7 +71,8 @@ func Tune() {
 		if c.percent == percent {
 			continue
 		}
-		if debug.SetGCPercent(c.percent); c.percent == idlePercent {
+		debug.SetGCPercent(c.percent)
+		if c.percent == idlePercent {
 			debug.FreeOSMemory()
 		}
 	}

@@ -23,7 +23,8 @@ func (t *threadLimiter) needsAllCores() bool { return t.remaining > 0 }
 
 // update records the load during the last second and the current number of goroutines.
 func (t *threadLimiter) update(load float64, goroutines int) {
-	if goroutines >= manyGoroutines || load >= fullLoad || t.needsAllCores() && load >= lightLoad {
+	loaded := load >= fullLoad || (t.needsAllCores() && load >= lightLoad)
+	if goroutines >= manyGoroutines || loaded {
 		t.remaining = lightSeconds
 	} else if t.needsAllCores() {
 		t.remaining--

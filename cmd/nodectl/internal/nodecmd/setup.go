@@ -112,7 +112,7 @@ or else as a background process.`,
 // if hasCluster is set, and otherwise from --operator and --operator-key.
 func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) {
 	r, count := &s.request, len(s.operatorFiles)+len(s.operatorKeys)
-	if hasCluster == (count > 0) || hasCluster && r.Approvals != 0 {
+	if hasCluster == (count > 0) || (hasCluster && r.Approvals != 0) {
 		return cli.UsageErrorf("give either --operator and --approvals for a new cluster, or --cluster for an existing one")
 	}
 	if hasCluster && r.Adopt {

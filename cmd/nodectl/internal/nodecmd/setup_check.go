@@ -151,7 +151,9 @@ func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 	if s.request.Adopt && !hasDKEK {
 		return cli.WithHint("see docs/tasks/existing-card.md; for a blank device, leave out --adopt",
 			fmt.Errorf("the device %s has no complete DKEK from share files, so no key can leave it", serial))
-	} else if !s.request.Adopt && (hasDKEK || objects > 0 && s.deviceParameter("initialised") != "yes") {
+	}
+	inUse := hasDKEK || (objects > 0 && s.deviceParameter("initialised") != "yes")
+	if !s.request.Adopt && inUse {
 		uri := strings.ReplaceAll(cmp.Or(drivers.Redact(s.cfg.Device), "URI"), "'", `'\''`)
 		return cli.WithHint("to keep a card's DKEK and keys, add --adopt: see docs/tasks/existing-card.md. "+
 			"If it has only the throw-away DKEK of its enrolment, "+

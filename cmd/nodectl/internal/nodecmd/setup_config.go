@@ -127,5 +127,5 @@ func (s *setup) createFile(path string, content []byte, mode os.FileMode, ownedB
 func (s *setup) hasSealedData() bool {
 	device, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Device))
 	return !cli.IsMissingOrEmpty(filepath.Join(s.cfg.Dir, "identity")) ||
-		device != "" && s.deviceParameter("seal-source") == "" && !cli.IsMissingOrEmpty(device)
+		(device != "" && s.deviceParameter("seal-source") == "" && !cli.IsMissingOrEmpty(device))
 }
