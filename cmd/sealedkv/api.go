@@ -33,14 +33,14 @@ func serve(ctx context.Context, c config, handler http.Handler, custodian *node.
 		err = custodian.Err()
 	case err = <-failed:
 	}
-	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), raftTimeout)
+	shutdownCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), raftTimeout)
 	defer cancel()
-	return errors.Join(err, server.Shutdown(closing))
+	return errors.Join(err, server.Shutdown(shutdownCtx))
 }
 
-func api(c config, d *database, keys *raftfsm.FSM) http.Handler {
+func newHandler(c config, d *database, keys *raftfsm.FSM) http.Handler {
 	mux := http.NewServeMux()
-	for pattern, answer := range map[string]func(http.ResponseWriter, *http.Request) error{
+	for pattern, handle := range map[string]func(http.ResponseWriter, *http.Request) error{
 		"PUT /values/{name}": func(w http.ResponseWriter, r *http.Request) error {
 			value, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxValue))
 			if err != nil {
@@ -79,18 +79,18 @@ func api(c config, d *database, keys *raftfsm.FSM) http.Handler {
 			return err
 		},
 	} {
-		mux.HandleFunc(pattern, atLeader(c, d.log, answer))
+		mux.HandleFunc(pattern, leaderOnly(c, d.log, handle))
 	}
 	return mux
 }
 
-// atLeader answers a request if this process leads. Otherwise it redirects the client to the
+// leaderOnly answers a request if this process leads. Otherwise it redirects the client to the
 // leader.
-func atLeader(c config, log *replicatedLog, answer func(http.ResponseWriter, *http.Request) error) http.HandlerFunc {
+func leaderOnly(c config, log *replicatedLog, handle func(http.ResponseWriter, *http.Request) error) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		switch leader := log.leader(); leader {
 		case c.name:
-			err := answer(w, r)
+			err := handle(w, r)
 			if errors.Is(err, node.ErrNotFound) && r.URL.Path != "/rows" { // a new key would not open a backup
 				err = fmt.Errorf("%w: make it: nodectl key create %s --type aes-256", err, custodianKey)
 			}

@@ -20,9 +20,9 @@ type database struct {
 	rows *table
 	seal sealer
 
-	mu      sync.Mutex
-	nameKey []byte // nil until it is first needed
-	sealed  []byte // the row from which nameKey was read
+	mu            sync.Mutex
+	nameKey       []byte // nil until it is first needed
+	sealedNameKey []byte // the row from which nameKey was read
 }
 
 // The names of rows, or their first parts.
@@ -50,7 +50,7 @@ var (
 // ciphertext.
 func (d *database) put(ctx context.Context, name string, value []byte) error {
 	restores := d.rows.restores.Load()
-	row, err := d.row(ctx, name)
+	row, err := d.rowName(ctx, name)
 	if err != nil {
 		return err
 	}
@@ -71,7 +71,7 @@ func (d *database) put(ctx context.Context, name string, value []byte) error {
 }
 
 func (d *database) get(ctx context.Context, name string) ([]byte, error) {
-	row, err := d.row(ctx, name)
+	row, err := d.rowName(ctx, name)
 	if err != nil {
 		return nil, err
 	}
@@ -84,7 +84,7 @@ func (d *database) get(ctx context.Context, name string) ([]byte, error) {
 }
 
 func (d *database) delete(ctx context.Context, name string) error {
-	row, err := d.row(ctx, name)
+	row, err := d.rowName(ctx, name)
 	if err != nil {
 		return err
 	}
@@ -94,7 +94,7 @@ func (d *database) delete(ctx context.Context, name string) error {
 
 // names decrypts every value. An index would be one more sealed row.
 func (d *database) names(ctx context.Context) ([]string, error) {
-	if err := d.log.current(); err != nil {
+	if err := d.log.readBarrier(); err != nil {
 		return nil, err
 	}
 	var names []string
@@ -122,11 +122,11 @@ func (d *database) open(ctx context.Context, row string, sealed []byte) (name st
 	return string(record[:length]), record[length:], nil
 }
 
-// row returns the name of the row that holds a name's value. The log must not reveal names, and
+// rowName returns the name of the row that holds a name's value. The log must not reveal names, and
 // a name must lead to the same row each time: so the row's name has an HMAC, under a key of its
 // own.
-func (d *database) row(ctx context.Context, name string) (string, error) {
-	if err := d.log.current(); err != nil {
+func (d *database) rowName(ctx context.Context, name string) (string, error) {
+	if err := d.log.readBarrier(); err != nil {
 		return "", err
 	}
 	d.mu.Lock()
@@ -142,12 +142,12 @@ func (d *database) row(ctx context.Context, name string) (string, error) {
 			return "", err
 		}
 	}
-	if sealed := d.rows.get(nameKeyRow); !bytes.Equal(sealed, d.sealed) {
+	if sealed := d.rows.get(nameKeyRow); !bytes.Equal(sealed, d.sealedNameKey) {
 		nameKey, err := d.seal.Open(ctx, sealed, []byte(nameKeyRow))
 		if err != nil {
 			return "", err
 		}
-		d.nameKey, d.sealed = nameKey, sealed
+		d.nameKey, d.sealedNameKey = nameKey, sealed
 	}
 	mac := hmac.New(sha256.New, d.nameKey)
 	mac.Write([]byte(name))

@@ -23,10 +23,10 @@ const raftTimeout = 5 * time.Second
 
 // replicatedLog is the database's one Raft group.
 type replicatedLog struct {
-	raft      *raft.Raft
-	store     *raftboltdb.BoltStore
-	transport node.RaftTransport
-	settled   atomic.Uint64 // the newest term in which a barrier has passed here
+	raft        *raft.Raft
+	store       *raftboltdb.BoltStore
+	transport   node.RaftTransport
+	barrierTerm atomic.Uint64 // the newest term in which a barrier has passed here
 }
 
 // listen returns a transport that guards heartbeats and sends one request at a time: see [node.OnRaft].
@@ -81,25 +81,25 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	}
 	err = l.raft.BootstrapCluster(members).Error()
 	if errors.Is(err, raft.ErrCantBootstrap) { // the log exists: check that its members are these
-		began := l.raft.GetConfiguration().Configuration().Servers
-		other := slices.ContainsFunc(began, func(s raft.Server) bool { return !slices.Contains(members.Servers, s) })
+		stored := l.raft.GetConfiguration().Configuration().Servers
+		hasUnknown := slices.ContainsFunc(stored, func(s raft.Server) bool { return !slices.Contains(members.Servers, s) })
 		// It has none yet if a peer's message came before the bootstrap. The leader sends them.
-		if err = nil; other || len(began) > 0 && len(began) != len(members.Servers) {
-			err = fmt.Errorf("--peers: %s was made with other peers, which can never change: %v", c.dir, began)
+		if err = nil; hasUnknown || len(stored) > 0 && len(stored) != len(members.Servers) {
+			err = fmt.Errorf("--peers: %s was made with other peers, which can never change: %v", c.dir, stored)
 		}
 	}
 	return l, err
 }
 
-// current returns nil if this process leads, and has applied every entry that was acknowledged
+// readBarrier returns nil if this process leads, and has applied every entry that was acknowledged
 // before the call.
-func (l *replicatedLog) current() error {
+func (l *replicatedLog) readBarrier() error {
 	term := l.raft.CurrentTerm()
-	if l.settled.Load() != term { // a former leader's last entries may not be applied here yet
+	if l.barrierTerm.Load() != term { // a former leader's last entries may not be applied here yet
 		if err := l.raft.Barrier(raftTimeout).Error(); err != nil {
 			return err
 		}
-		l.settled.Store(term)
+		l.barrierTerm.Store(term)
 	}
 	if err := l.raft.VerifyLeader().Error(); err != nil {
 		return err

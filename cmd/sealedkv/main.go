@@ -71,7 +71,7 @@ func main() {
 	signal.Ignore(syscall.SIGHUP, syscall.SIGPIPE) // of a terminal that closes, and of a log whose reader has gone
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	c, err := parse(os.Args[1:])
+	c, err := parseFlags(os.Args[1:])
 	if err == nil {
 		err = node.Harden()
 	}
@@ -104,10 +104,10 @@ func run(ctx context.Context, c config, sealerOf func(*raftfsm.FSM) sealer) erro
 		return err
 	}
 	defer keys.Close(context.WithoutCancel(ctx))
-	return serve(ctx, c, api(c, &database{log: log, rows: rows, seal: sealerOf(keys)}, keys), custodian)
+	return serve(ctx, c, newHandler(c, &database{log: log, rows: rows, seal: sealerOf(keys)}, keys), custodian)
 }
 
-func parse(args []string) (config, error) {
+func parseFlags(args []string) (config, error) {
 	c := config{peers: map[string]string{}}
 	flags := flag.NewFlagSet("sealedkv", flag.ContinueOnError)
 	flags.Usage = func() {

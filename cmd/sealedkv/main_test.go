@@ -11,7 +11,7 @@ import (
 // The API has no access control, so only loopback addresses are accepted.
 func TestOnlyLoopbackAddresses(t *testing.T) {
 	for address, good := range map[string]bool{"127.0.0.1": true, "::1": true, "10.0.0.1": false, "0.0.0.0": false, "localhost": false, "": false} {
-		_, err := parse([]string{"--dir", "d", "--name", "a", "--peers", "a=" + address, "--seal-source", "file:seal"})
+		_, err := parseFlags([]string{"--dir", "d", "--name", "a", "--peers", "a=" + address, "--seal-source", "file:seal"})
 		if (err == nil) != good {
 			t.Errorf("%q: %v", address, err)
 		}

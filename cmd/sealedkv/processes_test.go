@@ -46,7 +46,7 @@ func TestMain(m *testing.M) {
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
-	c, err := parse(os.Args[1:])
+	c, err := parseFlags(os.Args[1:])
 	if err == nil {
 		err = run(ctx, c, func(keys *raftfsm.FSM) sealer { return plain{keys} })
 	}

@@ -38,28 +38,28 @@ const (
 
 // rowEntry makes an entry of the database: the operation, the length of the row's name, the
 // name, the value.
-func rowEntry(what byte, row string, value []byte) []byte {
-	return append(append([]byte{what, byte(len(row))}, row...), value...)
+func rowEntry(op byte, row string, value []byte) []byte {
+	return append(append([]byte{op, byte(len(row))}, row...), value...)
 }
 
-func parseRowEntry(entry []byte) (what byte, row string, value []byte) {
+func parseRowEntry(entry []byte) (op byte, row string, value []byte) {
 	end := 2 + int(entry[1])
 	return entry[0], string(entry[2:end]), entry[end:]
 }
 
 // Apply implements raft.FSM.
 func (t *table) Apply(entry *raft.Log) any {
-	what, row, value := parseRowEntry(entry.Data)
+	op, row, value := parseRowEntry(entry.Data)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	_, there := t.rows[row]
+	_, exists := t.rows[row]
 	switch {
-	case what == deleteRow:
+	case op == deleteRow:
 		delete(t.rows, row)
-	case what == setRow, what == addRow && !there:
+	case op == setRow, op == addRow && !exists:
 		t.rows[row] = bytes.Clone(value) // the log may reuse the entry's bytes
-	case what != addRow:
-		panic(fmt.Sprintf("entry %d of the log is of a newer sealedkv: %q", entry.Index, what))
+	case op != addRow:
+		panic(fmt.Sprintf("entry %d of the log is of a newer sealedkv: %q", entry.Index, op))
 	}
 	return nil
 }

@@ -71,7 +71,7 @@ A node writes backups by itself if it has the setting backup-dir (nodectl run).`
 }
 
 func backupInspect(a *cli.App) *cobra.Command {
-	var own rehearsalFlags
+	var flags rehearsalFlags
 	c := &cobra.Command{
 		Use:   "inspect FILE",
 		Short: "verify a backup file offline, and say what is in it and what it takes to restore it",
@@ -100,11 +100,11 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			known, err := a.ReadClusterFile(ctx)
+			clusterFile, err := a.ReadClusterFile(ctx)
 			if err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
-			q := backupfile.Query{Cluster: cmp.Or(known, &client.ClusterFile{}).Cluster.ID, SkipUnfinished: own.escrow != ""}
+			q := backupfile.Query{Cluster: cmp.Or(clusterFile, &client.ClusterFile{}).Cluster.ID, SkipUnfinished: flags.escrow != ""}
 			path, err := backupfile.SelectNewest(ctx, a, args[0], q)
 			if err != nil {
 				return err
@@ -113,17 +113,17 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 			if err != nil {
 				return err
 			}
-			if own.escrow != "" {
-				warnOfOutdatedBackup(ctx, a, path, b, known)
+			if flags.escrow != "" {
+				warnIfOutdated(ctx, a, path, b, clusterFile)
 			}
-			checks, err := backupfile.CheckOrigin(b, known)
+			checks, err := backupfile.CheckOrigin(b, clusterFile)
 			if err != nil {
 				return fmt.Errorf("%s: %w", path, err)
 			}
-			if known == nil {
+			if clusterFile == nil {
 				a.Infof("note: there is no cluster file to compare it with: check yourself that these are your operators")
 			}
-			rehearsal, err := own.rehearse(ctx, a, path, b)
+			rehearsal, err := flags.rehearse(ctx, a, path, b)
 			if err != nil {
 				return err
 			}
@@ -136,19 +136,19 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 			return nil
 		},
 	}
-	own.add(c)
+	flags.register(c)
 	return c
 }
 
-// backupShown is a backup as inspect shows it.
-type backupShown struct {
+// backupOutput is a backup as inspect shows it.
+type backupOutput struct {
 	Cluster     string         `json:"cluster"`
 	Name        string         `json:"name"`
 	Incarnation uint64         `json:"incarnation"`
 	Index       uint64         `json:"index"`
 	Time        time.Time      `json:"time"`
 	MadeBy      string         `json:"made_by"`
-	Members     []memberShown  `json:"members"`
+	Members     []memberOutput `json:"members"`
 	GovernSet   uint64         `json:"operator_set"`
 	Approvals   int            `json:"approvals"`
 	Operators   []string       `json:"operators"`
@@ -172,7 +172,7 @@ type backupShown struct {
 	Rehearsal []plancmd.Line `json:"rehearsal,omitempty"`
 }
 
-type memberShown struct {
+type memberOutput struct {
 	Name        string `json:"name"`
 	ID          string `json:"id"`
 	Address     string `json:"address"`
@@ -181,7 +181,7 @@ type memberShown struct {
 
 func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks, rehearsal []plancmd.Line) error {
 	shown := describeBackup(b)
-	shown.Rebuild, shown.Rehearsal = neededToRebuild(b.State, shown), rehearsal
+	shown.Rebuild, shown.Rehearsal = rebuildRequirements(b.State, shown), rehearsal
 	shown.Verified = !checks.Older && !checks.UnknownSigner
 	shown.Checked, shown.Unchecked = checks.Checked, checks.Unchecked
 	verified := "yes"
@@ -237,19 +237,19 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks
 	})
 }
 
-func describeBackup(b *fsm.BackupSummary) backupShown {
+func describeBackup(b *fsm.BackupSummary) backupOutput {
 	view := b.State
 	cluster, _ := view.Cluster() // VerifyBackup accepts no backup without a cluster
-	shown := backupShown{
+	shown := backupOutput{
 		Cluster: b.Cluster.String(), Name: cluster.Name, Incarnation: b.Incarnation, Index: b.Index,
 		Time:    time.UnixMilli(b.Time).UTC(),
-		Members: []memberShown{}, GovernSet: cluster.Operators.Number, Approvals: cluster.Operators.Approvals,
+		Members: []memberOutput{}, GovernSet: cluster.Operators.Number, Approvals: cluster.Operators.Approvals,
 		Operators: []string{},
 		Keys:      view.Count(fsm.TableKeys), Versions: map[string]int{}, Holders: []string{},
 		Digest: view.Digest().String(), Hash: b.Hash.String(),
 	}
 	for m := range view.Members() {
-		shown.Members = append(shown.Members, memberShown{m.Name, m.ID.String(), m.Addr, m.Fingerprint.String()})
+		shown.Members = append(shown.Members, memberOutput{m.Name, m.ID.String(), m.Addr, m.Fingerprint.String()})
 		if m.ID == b.Node {
 			shown.MadeBy = m.Name
 		}

@@ -38,7 +38,7 @@ have forged it, so only nodectl cluster setup --from FILE --accept-unsigned uses
 			}
 			a.Infof("wrote %s, which is unsigned: pass it to nodectl cluster setup --from, with --accept-unsigned", out)
 			shown := describeBackup(b)
-			shown.Restore, shown.Rebuild = "not possible: it is unsigned", neededToRebuild(b.State, shown)
+			shown.Restore, shown.Rebuild = "not possible: it is unsigned", rebuildRequirements(b.State, shown)
 			return a.PrintResult(shown, func(w io.Writer) {
 				cli.Row(w, "cluster", shown.Cluster+" "+shown.Name)
 				cli.Row(w, "last change", words.Time(shown.Time))

@@ -16,7 +16,7 @@ import (
 
 // ResumeCommand returns nodectl cluster resume.
 func ResumeCommand(a *cli.App) *cobra.Command {
-	var o offline
+	var o recoveryFlags
 	c := &cobra.Command{
 		Use: "resume --plan FILE", Aliases: []string{"go-on"},
 		Short: "resume embedded nodes after their host program was restored",
@@ -48,15 +48,15 @@ run, use nodectl cluster restore.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if len(o.signatures) == 0 {
-				return planGoingOn(ctx, a, &o)
+				return createResumePlan(ctx, a, &o)
 			}
 			if o.reason != "" {
 				return cli.UsageErrorf("the reason is in the plan that was signed: give --signature alone")
 			}
-			return goOn(ctx, a, &o)
+			return executeResumePlan(ctx, a, &o)
 		},
 	}
-	c.Flags().StringVar(&o.plan, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
+	c.Flags().StringVar(&o.planPath, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
 	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the audit log")
 	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl approve; repeatable")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
@@ -64,25 +64,25 @@ run, use nodectl cluster restore.`,
 	return c
 }
 
-func planGoingOn(ctx context.Context, a *cli.App, o *offline) error {
-	if _, err := os.Lstat(o.plan); !errors.Is(err, fs.ErrNotExist) {
+func createResumePlan(ctx context.Context, a *cli.App, o *recoveryFlags) error {
+	if _, err := os.Lstat(o.planPath); !errors.Is(err, fs.ErrNotExist) {
 		return cli.WithHint("name another file, or carry it out with --signature",
-			fmt.Errorf("%s is there already", o.plan))
+			fmt.Errorf("%s is there already", o.planPath))
 	}
-	var answer api.IncarnationPlan
-	if err := a.Call(ctx, api.ClusterPlan, api.IncarnationPlanRequest{Reason: o.reason}, &answer); err != nil {
+	var response api.IncarnationPlan
+	if err := a.Call(ctx, api.ClusterPlan, api.IncarnationPlanRequest{Reason: o.reason}, &response); err != nil {
 		return err
 	}
-	return wrotePlan(a, o.plan, answer.Plan)
+	return writePlanFile(a, o.planPath, response.Plan)
 }
 
-func goOn(ctx context.Context, a *cli.App, o *offline) error {
-	plan, statement, approvals, err := signedPlan(ctx, a, o)
+func executeResumePlan(ctx context.Context, a *cli.App, o *recoveryFlags) error {
+	plan, statement, approvals, err := readSignedPlan(ctx, a, o)
 	if err != nil {
 		return err
 	}
-	what := fmt.Sprintf("the cluster begins incarnation %d with the restored state", statement.Incarnation)
-	if err := a.Confirm(ctx, what); err != nil {
+	prompt := fmt.Sprintf("the cluster begins incarnation %d with the restored state", statement.Incarnation)
+	if err := a.Confirm(ctx, prompt); err != nil {
 		return err
 	}
 	content, err := plan.Encode()

@@ -18,18 +18,18 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// offline are the flags of commands on a stopped node.
-type offline struct {
-	config           settings.Config
-	path, plan       string // --config, --plan
-	reason           string
-	lost, signatures []string
-	acceptLoss       bool
+// recoveryFlags are the flags of commands on a stopped node.
+type recoveryFlags struct {
+	config               settings.Config
+	configPath, planPath string // --config, --plan
+	reason               string
+	lost, signatures     []string
+	acceptLoss           bool
 }
 
-func (o *offline) add(c *cobra.Command) {
-	c.Flags().StringVar(&o.path, "config", "", "YAML `FILE` of the node, which must not be running")
-	c.Flags().StringVar(&o.plan, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
+func (o *recoveryFlags) register(c *cobra.Command) {
+	c.Flags().StringVar(&o.configPath, "config", "", "YAML `FILE` of the node, which must not be running")
+	c.Flags().StringVar(&o.planPath, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
 	c.Flags().StringSliceVar(&o.lost, "lost", nil, "`MEMBER` that never comes back, by name or ID; repeatable")
 	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the audit log")
 	c.Flags().BoolVar(&o.acceptLoss, "accept-loss", false,
@@ -40,8 +40,8 @@ func (o *offline) add(c *cobra.Command) {
 }
 
 // openStopped opens the data folder of the node that the flags name.
-func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, o *offline) (*node.Stopped, error) {
-	if err := o.config.Load(ctx, c, a.Getenv, o.path); err != nil {
+func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryFlags) (*node.Stopped, error) {
+	if err := o.config.Load(ctx, c, a.Getenv, o.configPath); err != nil {
 		return nil, err
 	}
 	config, err := daemon.NodeConfig(&o.config, nil)
@@ -68,7 +68,7 @@ func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, o *offline) 
 
 // RecoverCommand returns nodectl cluster recover.
 func RecoverCommand(a *cli.App) *cobra.Command {
-	var o offline
+	var o recoveryFlags
 	c := &cobra.Command{
 		Use: "recover --plan FILE", Short: "recover from a surviving node when the quorum is permanently lost",
 		Long: `Recovers a cluster that has permanently lost so many members that the rest have no
@@ -98,7 +98,7 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if len(o.signatures) == 0 {
-				return plan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) {
+				return createPlan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) {
 					return s.PlanRecovery(ctx,
 						node.RecoverOptions{Lost: o.lost, Reason: o.reason, AcceptLoss: o.acceptLoss})
 				})
@@ -106,27 +106,27 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 			if len(o.lost) > 0 || o.reason != "" || o.acceptLoss {
 				return cli.UsageErrorf("the signed plan says what is lost, and why: give --signature or --lost")
 			}
-			return carryOut(ctx, a, c, &o, carrying{
-				begins: "the cluster begins incarnation %d",
-				then:   "start the node, then run nodectl cluster refresh and nodectl cluster status",
-				out: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
+			return executePlan(ctx, a, c, &o, planExecutor{
+				promptFormat: "the cluster begins incarnation %d",
+				nextSteps:    "start the node, then run nodectl cluster refresh and nodectl cluster status",
+				execute: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					return s.Recover(ctx, plan, approvals)
 				},
 			})
 		},
 	}
-	o.add(c)
+	o.register(c)
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
 }
 
-// plan writes the plan that a stopped node makes, and prints its notes.
-func plan(
-	ctx context.Context, a *cli.App, c *cobra.Command, o *offline, make func(*node.Stopped) (*node.RecoveryPlan, error),
+// createPlan writes the plan that a stopped node makes, and prints its notes.
+func createPlan(
+	ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryFlags, build func(*node.Stopped) (*node.RecoveryPlan, error),
 ) error {
-	if _, err := os.Lstat(o.plan); !errors.Is(err, fs.ErrNotExist) {
+	if _, err := os.Lstat(o.planPath); !errors.Is(err, fs.ErrNotExist) {
 		return cli.WithHint("name another file, or carry it out with --signature",
-			fmt.Errorf("%s is there already", o.plan))
+			fmt.Errorf("%s is there already", o.planPath))
 	}
 	s, err := openStopped(ctx, a, c, o)
 	if err != nil {
@@ -134,7 +134,7 @@ func plan(
 	}
 	defer s.Close()
 	done := a.StartProgress("asking the other members")
-	plan, err := make(s)
+	plan, err := build(s)
 	done()
 	if err != nil {
 		return cli.WithHint("nothing was changed", err)
@@ -143,11 +143,11 @@ func plan(
 	if err != nil {
 		return err
 	}
-	return wrotePlan(a, o.plan, content)
+	return writePlanFile(a, o.planPath, content)
 }
 
-// wrotePlan writes a plan file, and prints the plan's notes.
-func wrotePlan(a *cli.App, path string, content []byte) error {
+// writePlanFile writes a plan file, and prints the plan's notes.
+func writePlanFile(a *cli.App, path string, content []byte) error {
 	plan, _, err := node.ParseRecoveryPlan(content)
 	if err != nil {
 		return err
@@ -163,17 +163,17 @@ func wrotePlan(a *cli.App, path string, content []byte) error {
 		"then repeat this command with --plan and --signature", path)
 }
 
-// carrying says how a signed plan is carried out.
-type carrying struct {
-	begins string // the beginning of the question, with a verb for the incarnation
-	then   string // what to do next
-	unless string // added to the hint after a refusal
-	out    func(*node.Stopped, *node.RecoveryPlan, []fsm.Approval) error
+// planExecutor says how a signed plan is carried out.
+type planExecutor struct {
+	promptFormat string // the beginning of the question, with a verb for the incarnation
+	nextSteps    string // what to do next
+	hintSuffix   string // added to the hint after a refusal
+	execute      func(*node.Stopped, *node.RecoveryPlan, []fsm.Approval) error
 }
 
-// question returns what the caller must confirm.
-func (c carrying) question(statement *fsm.RecoverStatement) string {
-	text := fmt.Sprintf(c.begins, statement.Incarnation)
+// prompt returns what the caller must confirm.
+func (c planExecutor) prompt(statement *fsm.RecoverStatement) string {
+	text := fmt.Sprintf(c.promptFormat, statement.Incarnation)
 	switch len(statement.Lost) {
 	case 0:
 		return text
@@ -184,12 +184,12 @@ func (c carrying) question(statement *fsm.RecoverStatement) string {
 		"and everything that only they had", text, len(statement.Lost))
 }
 
-func carryOut(ctx context.Context, a *cli.App, c *cobra.Command, o *offline, carry carrying) error {
-	plan, statement, approvals, err := signedPlan(ctx, a, o)
+func executePlan(ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryFlags, executor planExecutor) error {
+	plan, statement, approvals, err := readSignedPlan(ctx, a, o)
 	if err != nil {
 		return err
 	}
-	if err := a.Confirm(ctx, carry.question(statement)); err != nil {
+	if err := a.Confirm(ctx, executor.prompt(statement)); err != nil {
 		return err
 	}
 	s, err := openStopped(ctx, a, c, o)
@@ -198,19 +198,19 @@ func carryOut(ctx context.Context, a *cli.App, c *cobra.Command, o *offline, car
 	}
 	defer s.Close()
 	done := a.StartProgress("asking the other members")
-	err = carry.out(s, plan, approvals)
+	err = executor.execute(s, plan, approvals)
 	done()
 	if err != nil {
-		return cli.WithHint("the node's next start would see no change: fix the cause, and run this again"+carry.unless, err)
+		return cli.WithHint("the node's next start would see no change: fix the cause, and run this again"+executor.hintSuffix, err)
 	}
-	return a.ReportSuccess(plan, "incarnation %d begins here: %s", statement.Incarnation, carry.then)
+	return a.ReportSuccess(plan, "incarnation %d begins here: %s", statement.Incarnation, executor.nextSteps)
 }
 
-// signedPlan reads a plan with its signatures, and prints the plan's notes.
-func signedPlan(
-	ctx context.Context, a *cli.App, o *offline,
+// readSignedPlan reads a plan with its signatures, and prints the plan's notes.
+func readSignedPlan(
+	ctx context.Context, a *cli.App, o *recoveryFlags,
 ) (*node.RecoveryPlan, *fsm.RecoverStatement, []fsm.Approval, error) {
-	plan, statement, err := operatorcmd.ReadPlan(ctx, a, o.plan)
+	plan, statement, err := operatorcmd.ReadPlan(ctx, a, o.planPath)
 	if err != nil {
 		return nil, nil, nil, err
 	}

@@ -13,7 +13,7 @@ func TestTheQuestionNamesLostMembersOnlyIfThereAreAny(t *testing.T) {
 	wants := []string{"incarnation 2", "incarnation 2, without 1 member", "incarnation 2, without 2 members"}
 	for lost, want := range wants {
 		statement := &fsm.RecoverStatement{Incarnation: 2, Lost: make([]dkek.NodeID, lost)}
-		said := carrying{begins: "incarnation %d"}.question(statement)
+		said := planExecutor{promptFormat: "incarnation %d"}.prompt(statement)
 		if before, _, _ := strings.Cut(said, ", which"); before != want {
 			t.Errorf("%d are lost: %s", lost, said)
 		}

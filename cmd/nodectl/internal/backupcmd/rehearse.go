@@ -21,7 +21,7 @@ import (
 // rehearsalFlags name a person's escrow file and its key.
 type rehearsalFlags struct{ escrow, identity string }
 
-func (f *rehearsalFlags) add(c *cobra.Command) {
+func (f *rehearsalFlags) register(c *cobra.Command) {
 	c.Flags().StringVar(&f.escrow, "escrow", "", "rehearse a rebuild with your escrow `FILE`, or its directory")
 	c.Flags().StringVar(&f.identity, "identity", "",
 		"`KEYFILE` with your age key; by default NAME.key beside your NAME.pem")
@@ -48,9 +48,9 @@ func (f *rehearsalFlags) rehearse(
 	return shown, err
 }
 
-// warnOfOutdatedBackup prints what the neighbouring backups and the cluster files show to be newer than b.
-func warnOfOutdatedBackup(ctx context.Context, a *cli.App, path string, b *fsm.BackupSummary, known *client.ClusterFile) {
-	for _, warning := range backupfile.OutdatedWarnings(ctx, a.StartProgress, path, b, known) {
+// warnIfOutdated prints what the neighbouring backups and the cluster files show to be newer than b.
+func warnIfOutdated(ctx context.Context, a *cli.App, path string, b *fsm.BackupSummary, clusterFile *client.ClusterFile) {
+	for _, warning := range backupfile.OutdatedWarnings(ctx, a.StartProgress, path, b, clusterFile) {
 		a.Infof("warning: %s", warning)
 	}
 	if successor := a.SuccessorClusterID(b.Cluster.String()); successor != "" {
@@ -58,8 +58,8 @@ func warnOfOutdatedBackup(ctx context.Context, a *cli.App, path string, b *fsm.B
 	}
 }
 
-// neededToRebuild names the newest escrow that a backup records of the DKEK of its keys; "" if it has no DKEK.
-func neededToRebuild(view *fsm.View, shown backupShown) string {
+// rebuildRequirements names the newest escrow that a backup records of the DKEK of its keys; "" if it has no DKEK.
+func rebuildRequirements(view *fsm.View, shown backupOutput) string {
 	kcv := shown.KCV
 	if kcv == "" {
 		return ""

@@ -13,7 +13,7 @@ import (
 
 // RestoreCommand returns nodectl cluster restore.
 func RestoreCommand(a *cli.App) *cobra.Command {
-	var o offline
+	var o recoveryFlags
 	var back, clientsBack []string
 	var known uint64
 	c := &cobra.Command{
@@ -61,7 +61,7 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 			defer cancel()
 			var q backupfile.Query
 			if len(o.signatures) > 0 && userfile.IsDir(args[0]) {
-				_, signed, err := operatorcmd.ReadPlan(ctx, a, o.plan)
+				_, signed, err := operatorcmd.ReadPlan(ctx, a, o.planPath)
 				if err != nil {
 					return err
 				}
@@ -81,20 +81,20 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 					Lost: o.lost, Back: back, Reason: o.reason, AcceptLoss: o.acceptLoss, Known: known,
 					ClientsBack: clientsBack,
 				}
-				return plan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) {
+				return createPlan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) {
 					return s.PlanRestore(ctx, b, options)
 				})
 			}
 			if len(o.lost)+len(back)+len(clientsBack) > 0 || o.reason != "" || o.acceptLoss || known > 0 {
 				return cli.UsageErrorf("the signed plan says what is lost, and why: give --signature alone")
 			}
-			return carryOut(ctx, a, c, &o, carrying{
-				begins: "this node begins incarnation %d with the backup instead of its log",
-				then: "do the same on every member that goes on, start them, " +
+			return executePlan(ctx, a, c, &o, planExecutor{
+				promptFormat: "this node begins incarnation %d with the backup instead of its log",
+				nextSteps: "do the same on every member that goes on, start them, " +
 					"then run nodectl cluster refresh and nodectl cluster status",
-				unless: "; if a majority has carried the plan out, keep this node stopped until then, " +
+				hintSuffix: "; if a majority has carried the plan out, keep this node stopped until then, " +
 					"or they will overwrite its log",
-				out: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
+				execute: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					for _, note := range s.NotesOn(plan, b) {
 						a.Infof("%s", note)
 					}
@@ -103,7 +103,7 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 			})
 		},
 	}
-	o.add(c)
+	o.register(c)
 	c.Flags().StringSliceVar(&back, "back", nil,
 		"`MEMBER` that was removed after the backup, and becomes a member again; repeatable")
 	c.Flags().StringSliceVar(&clientsBack, "client-back", nil,

@@ -29,14 +29,14 @@ type CeremonyFlags struct {
 	WaitsByDefault bool
 	IfChanged      bool
 	force          bool
-	apart          time.Duration
+	clockSkew      time.Duration
 }
 
 // Register adds the flags to a command.
 func (f *CeremonyFlags) Register(c *cobra.Command) {
 	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the audit log")
 	cli.SecondsVar(c.Flags(), &f.expires, "expires", time.Hour, "the ceremony expires after `DURATION`, 24h at most")
-	cli.DurationVar(c.Flags(), &f.apart, "clocks-apart", operator.DefaultClockSkew,
+	cli.DurationVar(c.Flags(), &f.clockSkew, "clocks-apart", operator.DefaultClockSkew,
 		"sign even if the cluster's clocks differ from this machine's by up to `DURATION`, and the ceremony is open for that much longer")
 	usage := "wait for its end, with progress"
 	if f.WaitsByDefault {
@@ -61,7 +61,7 @@ func (f *CeremonyFlags) Validate() error {
 	if f.IfChanged && f.force {
 		return cli.UsageErrorf("give --if-changed or --force, not both")
 	}
-	if f.apart < 0 || f.apart > fsm.MaxCeremonyTTL {
+	if f.clockSkew < 0 || f.clockSkew > fsm.MaxCeremonyTTL {
 		return cli.UsageErrorf("--clocks-apart is between 0 and %s", words.Duration(fsm.MaxCeremonyTTL))
 	}
 	return nil
@@ -70,7 +70,7 @@ func (f *CeremonyFlags) Validate() error {
 // Operator returns the session's Operator, with the clock skew that the flags allow.
 func (f *CeremonyFlags) Operator(s *cli.Session) *operator.Operator {
 	config := s.OperatorConfig()
-	config.ClockSkew = cmp.Or(f.apart, -1)
+	config.ClockSkew = cmp.Or(f.clockSkew, -1)
 	return operator.New(config)
 }
 
@@ -86,7 +86,7 @@ func RunCeremony[R any](
 		op := f.Operator(s)
 		approved, err := open(op, ctx, request)
 		if err == nil {
-			sayWriters(ctx, s, approved)
+			printWriteInstructions(ctx, s, approved)
 		}
 		if err == nil && f.ShouldWait() {
 			approved, err = op.Wait(ctx, approved)

@@ -13,10 +13,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// sayWriters says which command to run on which node once an export or escrow is approved.
-func sayWriters(ctx context.Context, s *cli.Session, c api.Ceremony) {
-	o, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || o.Escrow == nil && o.Kind != fsm.CeremonyExport {
+// printWriteInstructions says which command to run on which node once an export or escrow is approved.
+func printWriteInstructions(ctx context.Context, s *cli.Session, c api.Ceremony) {
+	request, err := fsm.ParseCeremonyRequest(c.Open)
+	if err != nil || request.Escrow == nil && request.Kind != fsm.CeremonyExport {
 		return
 	}
 	s.App.Infof("next, once it is approved, write the files, each on its node")
@@ -26,13 +26,13 @@ func sayWriters(ctx context.Context, s *cli.Session, c api.Ceremony) {
 		defer s.App.Infof("note: that is the socket of the packaged service; " +
 			"another node's is in its setting socket, or else in its data folder")
 	}
-	for _, id := range o.Quorum {
+	for _, id := range request.Quorum {
 		s.App.Infof("on %s: %s dkek export FILE.pbe", describe.NodeName(s.Members(), id), nodectl)
 	}
-	if o.Escrow == nil {
+	if request.Escrow == nil {
 		return
 	}
-	writers := describe.EscrowWriters(o.Escrow, s.Members())
+	writers := describe.EscrowWriters(request.Escrow, s.Members())
 	for _, node := range slices.Sorted(maps.Keys(writers)) {
 		s.App.Infof("on %s, for %s: %s dkek escrow FOLDER", node, strings.Join(writers[node], ", "), nodectl)
 	}

@@ -73,11 +73,11 @@ func compareFile(ctx context.Context, a *cli.App, o *fsm.CeremonyRequest, in *op
 		return err
 	}
 	content := tobesigned.Recorder{Limit: crl.MaxFile}
-	digest, err := digestOf(ctx, a, path, o.Use.Action, hash, &content)
+	digest, err := hashFile(ctx, a, path, o.Use.Action, hash, &content)
 	if err != nil {
 		return err
 	}
-	if o.Use.Action == fsm.ActionSign && slices.ContainsFunc(signedIn(content.Bytes()), in.Match) {
+	if o.Use.Action == fsm.ActionSign && slices.ContainsFunc(candidateMessages(content.Bytes()), in.Match) {
 		return nil
 	}
 	if !bytes.Equal(digest, o.Use.Input.Digest) {
@@ -96,9 +96,9 @@ func compareFile(ctx context.Context, a *cli.App, o *fsm.CeremonyRequest, in *op
 	return nil
 }
 
-// signedIn returns what may be signed of a file: all of it, and the signed part of its one certificate, CRL or
+// candidateMessages returns what may be signed of a file: all of it, and the signed part of its one certificate, CRL or
 // request. Of several in one file, a person might read another than the one that fits.
-func signedIn(content []byte) (messages [][]byte) {
+func candidateMessages(content []byte) (messages [][]byte) {
 	if len(content) == 0 {
 		return nil
 	}
@@ -112,9 +112,9 @@ func signedIn(content []byte) (messages [][]byte) {
 	return [][]byte{content}
 }
 
-// digestOf hashes a file as the command for an action reads it. A message is also written to kept.
-func digestOf(
-	ctx context.Context, a *cli.App, path string, action fsm.KeyAction, hash crypto.Hash, kept io.Writer,
+// hashFile hashes a file as the command for an action reads it. A message is also written to kept.
+func hashFile(
+	ctx context.Context, a *cli.App, path string, action fsm.KeyAction, hash crypto.Hash, messageCopy io.Writer,
 ) ([]byte, error) {
 	var content []byte
 	var err error
@@ -129,7 +129,7 @@ func digestOf(
 		}
 	default:
 		return cli.ReadInputFunc(ctx, a, path, func(r io.Reader) ([]byte, error) {
-			_, err := io.Copy(io.MultiWriter(digest, kept), r)
+			_, err := io.Copy(io.MultiWriter(digest, messageCopy), r)
 			return digest.Sum(nil), err
 		})
 	}

@@ -22,10 +22,10 @@ import (
 )
 
 const (
-	// watchSeconds is how long a node holds back a list in which nothing is new.
-	watchSeconds = 20
-	// watchPause is the least time between two requests of a watch.
-	watchPause = time.Second
+	// longPollSeconds is how long a node holds back a list in which nothing is new.
+	longPollSeconds = 20
+	// watchDelay is the least time between two requests of a watch.
+	watchDelay = time.Second
 )
 
 func ceremonyList(a *cli.App) *cobra.Command {
@@ -50,7 +50,7 @@ func ceremonyList(a *cli.App) *cobra.Command {
 				cli.Header(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS", cli.Column{Name: "EXPIRES", Optional: 1}, "ASKED BY", "REASON")
 				for _, l := range list.Ceremonies {
 					cli.Row(w, l.ID, l.Kind, describe.CeremonyState(l), fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed),
-						words.Time(l.ExpiresAt), RequesterName(l), askedFor(l))
+						words.Time(l.ExpiresAt), RequesterName(l), purpose(l))
 				}
 			})
 		},
@@ -68,8 +68,8 @@ func RequesterName(c api.Ceremony) string {
 	return cmp.Or(c.AskedBy.Name, words.ShortID(c.AskedBy.Fingerprint))
 }
 
-// askedFor is the reason of a ceremony, after its action and key if it has them.
-func askedFor(c api.Ceremony) string {
+// purpose is the reason of a ceremony, after its action and key if it has them.
+func purpose(c api.Ceremony) string {
 	if c.Key+c.Action == "" {
 		return c.Reason
 	}
@@ -106,11 +106,11 @@ majority answers, it says so once and keeps trying.`,
 }
 
 // watch prints each ceremony of the answers once. An interrupt is its normal end.
-func watch(ctx context.Context, a *cli.App, ask func(api.CeremonyListQuery) (api.Ceremonies, error)) error {
-	query := api.CeremonyListQuery{Mine: true, Limit: api.MaxPage, WaitSeconds: watchSeconds}
+func watch(ctx context.Context, a *cli.App, fetch func(api.CeremonyListQuery) (api.Ceremonies, error)) error {
+	query := api.CeremonyListQuery{Mine: true, Limit: api.MaxPage, WaitSeconds: longPollSeconds}
 	printed, failing := map[string]time.Time{}, false
 	for {
-		list, err := ask(query)
+		list, err := fetch(query)
 		switch {
 		case ctx.Err() != nil:
 		case err != nil && !retry.IsTransient(err):
@@ -129,7 +129,7 @@ func watch(ctx context.Context, a *cli.App, ask func(api.CeremonyListQuery) (api
 			}
 			failing, query.After = false, list.Newest
 		}
-		if err := retry.Sleep(ctx, watchPause); errors.Is(err, context.Canceled) {
+		if err := retry.Sleep(ctx, watchDelay); errors.Is(err, context.Canceled) {
 			return nil
 		} else if err != nil {
 			return err
@@ -146,7 +146,7 @@ func printNew(a *cli.App, list api.Ceremonies, printed map[string]time.Time) err
 			continue
 		}
 		err := a.PrintResultLine(c, fmt.Sprintf("%s  %s  until %s  asked by %s  %s", c.ID, c.Kind, words.Time(c.ExpiresAt),
-			RequesterName(c), askedFor(c)))
+			RequesterName(c), purpose(c)))
 		if err != nil {
 			return err
 		}

@@ -42,7 +42,7 @@ func TestAWatchPrintsEachOnceThroughAnOutage(t *testing.T) {
 
 func TestAColonStandsOnlyBeforeAReason(t *testing.T) {
 	for reason, want := range map[string]string{"": "sign k", "release": "sign k: release"} {
-		if got := askedFor(api.Ceremony{Action: "sign", Key: "k", Reason: reason}); got != want {
+		if got := purpose(api.Ceremony{Action: "sign", Key: "k", Reason: reason}); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}

@@ -35,7 +35,7 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 	} else if r.Input != nil && r.Input.Message == nil {
 		a.Infof("note: the input was not compared with a copy of your own: --file FILE does that")
 	}
-	sayOwnRequest(ctx, s, r.Ceremony)
+	printSelfApprovalNote(ctx, s, r.Ceremony)
 	if err := confirmApproval(ctx, s, r); err != nil {
 		return err
 	}
@@ -101,20 +101,20 @@ func showLines(a *cli.App, out io.Writer, r *operator.Review) error {
 // confirmApproval asks whether to approve. A person's answer also accepts the new members that the ceremony
 // names, and the question says so. --yes accepts none.
 func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) error {
-	question, members := "approve ceremony "+r.Ceremony.ID, r.NewMembers
+	prompt, members := "approve ceremony "+r.Ceremony.ID, r.NewMembers
 	if len(members) == 0 || s.App.Yes || !s.App.IsInteractive() {
 		s.TrustStore().ReportUnaccepted(members)
-		return s.App.Confirm(ctx, question)
+		return s.App.Confirm(ctx, prompt)
 	}
 	s.App.Infof("compare the keys of new members with what cluster join printed on those machines")
-	if err := s.App.Confirm(ctx, "accept "+describe.MemberNames(members)+" as members, and "+question); err != nil {
+	if err := s.App.Confirm(ctx, "accept "+describe.MemberNames(members)+" as members, and "+prompt); err != nil {
 		return err
 	}
 	return s.TrustStore().AcceptMembers(members)
 }
 
-// sayOwnRequest tells somebody who approves their own request about a key whether its rule counts that.
-func sayOwnRequest(ctx context.Context, s *cli.Session, c api.Ceremony) {
+// printSelfApprovalNote tells somebody who approves their own request about a key whether its rule counts that.
+func printSelfApprovalNote(ctx context.Context, s *cli.Session, c api.Ceremony) {
 	if c.Key == "" || c.AskedBy == nil || s.Signer == nil {
 		return
 	}

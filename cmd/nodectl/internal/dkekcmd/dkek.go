@@ -51,9 +51,9 @@ nodectl cluster setup includes this step.`,
 
 func dkekReshare(a *cli.App) *cobra.Command {
 	var request api.ReshareRequest
-	var names, where []string
+	var holders, at []string
 	var passwords passwordFlags
-	var people keeperFlags
+	var escrows escrowFlags
 	var retire retireFlags
 	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
@@ -101,47 +101,47 @@ changed. Afterwards the DKEK counts as imported.`,
   nodectl --addr unix:/run/keycustodian/socket dkek reshare share-a.pbe
   nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with alice,bob`,
 		RunE: func(c *cobra.Command, files []string) error {
-			if err := retire.validate(len(where)+len(files)+len(people.files) > 0); err != nil {
+			if err := retire.validate(len(at)+len(files)+len(escrows.files) > 0); err != nil {
 				return err
 			}
 			switch {
-			case len(people.files) > 0 && (len(where)+len(files)+len(names)+request.Threshold > 0 || passwords.given()):
+			case len(escrows.files) > 0 && (len(at)+len(files)+len(holders)+request.Threshold > 0 || passwords.given()):
 				return cli.UsageErrorf("give --escrow alone: open the reshare with --at first, " +
 					"and type in .pbe files in another run")
-			case len(people.files) > 0:
-				return typeEscrow(a, c, fsm.CeremonyReshare, people)
-			case people.given():
+			case len(escrows.files) > 0:
+				return enterEscrowFiles(a, c, fsm.CeremonyReshare, escrows)
+			case escrows.given():
 				return cli.UsageErrorf("--identity and --with belong to --escrow FILE")
-			case len(files) > 0 && (len(where) > 0 || len(names) > 0 || request.Threshold != 0):
+			case len(files) > 0 && (len(at) > 0 || len(holders) > 0 || request.Threshold != 0):
 				return cli.UsageErrorf("open the reshare with --at first; " +
 					"type in the share files on the nodes when it is approved")
 			case len(files) > 0:
-				return typeShares(a, c, fsm.CeremonyReshare, files, passwords)
+				return enterShareFiles(a, c, fsm.CeremonyReshare, files, passwords)
 			case passwords.given():
 				return cli.UsageErrorf("--password-source and --password-parts are for share files: name them")
 			}
 			request.CeremonyTerms = f.Terms()
-			request.Holders = names
-			if retire.wanted {
+			request.Holders = holders
+			if retire.enabled {
 				return retire.run(a, c, f, request)
 			}
 			var err error
-			if request.At, err = cli.ParseAtFlag(where); err != nil {
+			if request.At, err = cli.ParseAtFlag(at); err != nil {
 				return err
 			}
-			f.NoWait = f.NoWait || len(where) > 0 // the files are still to be typed in
+			f.NoWait = f.NoWait || len(at) > 0 // the files are still to be typed in
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).Reshare, request)
 		},
 	}
-	c.Flags().StringArrayVar(&names, "holder", nil, "`NODE` that gets a share; repeatable; without it all members")
-	c.Flags().StringArrayVar(&where, "at", nil,
+	c.Flags().StringArrayVar(&holders, "holder", nil, "`NODE` that gets a share; repeatable; without it all members")
+	c.Flags().StringArrayVar(&at, "at", nil,
 		"where too few shares are left, `NODE=COUNT`: a node at which share files are typed in, and how many (1); "+
 			"repeatable")
-	passwords.add(c)
+	passwords.register(c)
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
 		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
-	people.add(c)
-	retire.add(a, c)
+	escrows.register(c)
+	retire.register(a, c)
 	f.Register(c)
 	return c
 }

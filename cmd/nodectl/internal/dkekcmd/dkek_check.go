@@ -96,11 +96,11 @@ func showEscrow(a *cli.App, info operator.EscrowInfo) error {
 	})
 }
 
-// keeperFlags are people's escrow files, the key of each, and the names of all people who take
+// escrowFlags are people's escrow files, the key of each, and the names of all people who take
 // part.
-type keeperFlags struct{ files, identities, with []string }
+type escrowFlags struct{ files, identities, with []string }
 
-func (f *keeperFlags) add(c *cobra.Command) {
+func (f *escrowFlags) register(c *cobra.Command) {
 	c.Flags().StringArrayVar(&f.files, "escrow", nil,
 		"escrow `FILE` of a person who gives a share at this node, or its directory; repeatable")
 	c.Flags().StringArrayVar(&f.identities, "identity", nil,
@@ -109,17 +109,17 @@ func (f *keeperFlags) add(c *cobra.Command) {
 		"`NAMES` of all the people who give a share, also at other nodes: exactly as many as the threshold")
 }
 
-func (f *keeperFlags) given() bool { return len(f.files)+len(f.identities)+len(f.with) > 0 }
+func (f *escrowFlags) given() bool { return len(f.files)+len(f.identities)+len(f.with) > 0 }
 
-// typeEscrow gives the node people's shares of an escrow instead of share files.
-func typeEscrow(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f keeperFlags) error {
+// enterEscrowFiles gives the node people's shares of an escrow instead of share files.
+func enterEscrowFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f escrowFlags) error {
 	switch {
 	case len(f.identities) != len(f.files):
 		return cli.UsageErrorf("%d --identity for %d --escrow: give each its own", len(f.identities), len(f.files))
 	case len(f.with) < 2:
 		return cli.UsageErrorf("name with --with all the people who give a share, as nodectl dkek check shows them")
 	}
-	return enterAtNode(a, c, func(ctx context.Context, op *operator.Operator) (_ api.Ceremony, err error) {
+	return enterAndWait(a, c, func(ctx context.Context, op *operator.Operator) (_ api.Ceremony, err error) {
 		files := make([]operator.EscrowFile, len(f.files))
 		for i, name := range f.files {
 			if files[i], err = a.ReadEscrow(ctx, name, f.identities[i]); err != nil {

@@ -46,7 +46,7 @@ change that.`,
 		Args: cobra.ArbitraryArgs,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(args) == 1 && len(people) == 0 && request.Threshold == 0 {
-				return writeEscrow(a, c, args[0])
+				return writeEscrowFiles(a, c, args[0])
 			}
 			for _, path := range args {
 				if filepath.Ext(path) != ".person" {
@@ -59,7 +59,7 @@ change that.`,
 				}
 				people = append(people, p.Name+"="+p.Recipient)
 			}
-			if err := escrowTo(&request, people); err != nil {
+			if err := parsePersonFlags(&request, people); err != nil {
 				return err
 			}
 			request.CeremonyTerms = f.Terms()
@@ -74,8 +74,8 @@ change that.`,
 	return c
 }
 
-// escrowTo reads --person into a request.
-func escrowTo(request *api.EscrowRequest, people []string) error {
+// parsePersonFlags reads --person into a request.
+func parsePersonFlags(request *api.EscrowRequest, people []string) error {
 	if len(people) < 2 || len(people) > dkek.MaxHolders {
 		return cli.UsageErrorf("give --person NAME=RECIPIENT for 2 to %d people to open the escrow, "+
 			"or the folder to write its files into", dkek.MaxHolders)
@@ -85,8 +85,8 @@ func escrowTo(request *api.EscrowRequest, people []string) error {
 	}
 	for i, text := range people { // errors do not repeat it: a secret key may stand where the recipient should
 		name, rest, found := strings.Cut(text, "=")
-		recipient, node, at := strings.Cut(rest, "@")
-		if !found || at && node == "" {
+		recipient, node, hasNode := strings.Cut(rest, "@")
+		if !found || hasNode && node == "" {
 			return cli.UsageErrorf("--person, number %d: want NAME=RECIPIENT or NAME=RECIPIENT@NODE", i+1)
 		}
 		if err := escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}); err != nil {
@@ -97,14 +97,14 @@ func escrowTo(request *api.EscrowRequest, people []string) error {
 	return nil
 }
 
-// writeEscrow writes the files that this node has to write.
-func writeEscrow(a *cli.App, c *cobra.Command, folder string) error {
+// writeEscrowFiles writes the files that this node has to write.
+func writeEscrowFiles(a *cli.App, c *cobra.Command, dir string) error {
 	type file struct {
 		Person string `json:"person"`
 		File   string `json:"file"`
 	}
-	return atNode(a, c, func(ctx context.Context, s *cli.Session) error {
-		ceremony, paths, err := s.Operator().WriteEscrowFiles(ctx, folder)
+	return withSocketSession(a, c, func(ctx context.Context, s *cli.Session) error {
+		ceremony, paths, err := s.Operator().WriteEscrowFiles(ctx, dir)
 		if err != nil {
 			return err
 		}
@@ -123,8 +123,8 @@ func writeEscrow(a *cli.App, c *cobra.Command, folder string) error {
 	})
 }
 
-// atNode calls act in a session on the node's socket.
-func atNode(a *cli.App, c *cobra.Command, act func(context.Context, *cli.Session) error) error {
+// withSocketSession calls act in a session on the node's socket.
+func withSocketSession(a *cli.App, c *cobra.Command, fn func(context.Context, *cli.Session) error) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
 	socket, err := a.SocketClient()
@@ -133,5 +133,5 @@ func atNode(a *cli.App, c *cobra.Command, act func(context.Context, *cli.Session
 	}
 	s := &cli.Session{Client: socket, App: a}
 	defer s.Close()
-	return act(ctx, s)
+	return fn(ctx, s)
 }

@@ -22,7 +22,7 @@ func TestAnAgeKeyIsNotRepeated(t *testing.T) {
 		"alice=" + key, "alice=" + key + "@", key, key + "=alice", "alice=" + strings.ToLower(key), "alice=age1" + key[4:62], "alice=" + key + "@node-2",
 	} {
 		request := api.EscrowRequest{Threshold: 2}
-		err := escrowTo(&request, []string{person, other})
+		err := parsePersonFlags(&request, []string{person, other})
 		if err == nil || !strings.Contains(err.Error(), "--person, number 1") {
 			t.Fatalf("%v", err)
 		}

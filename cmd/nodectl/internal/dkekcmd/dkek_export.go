@@ -17,7 +17,7 @@ import (
 
 func dkekExport(a *cli.App) *cobra.Command {
 	var request api.ExportDKEKRequest
-	var names []string
+	var holders []string
 	var password string
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
@@ -44,46 +44,46 @@ does not change that.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, files []string) error {
 			if len(files) == 1 {
-				if len(names) > 0 {
+				if len(holders) > 0 {
 					return cli.UsageErrorf("open the export with --holder first; " +
 						"write the file on the holder when it is approved")
 				}
-				return writeShare(a, c, files[0], password)
+				return writeShareFile(a, c, files[0], password)
 			}
 			request.CeremonyTerms = f.Terms()
-			request.Holders = names
+			request.Holders = holders
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ExportDKEK, request)
 		},
 	}
-	c.Flags().StringArrayVar(&names, "holder", nil,
+	c.Flags().StringArrayVar(&holders, "holder", nil,
 		"`NODE` that writes a file; repeatable, exactly as many as the threshold")
 	c.Flags().StringVar(&password, "password-source", "prompt", "the file's password, "+cli.SourceHelp)
 	f.Register(c)
 	return c
 }
 
-// writeShare writes this node's share file. The node gets a key that is derived here, and not the password.
-func writeShare(a *cli.App, c *cobra.Command, name, source string) error {
-	return atNode(a, c, func(ctx context.Context, s *cli.Session) error {
-		key := func(ctx context.Context) (*secret.Bytes, error) { return shareKey(ctx, a, name, source) }
-		after, err := s.Operator().WriteShareFile(ctx, name, key)
+// writeShareFile writes this node's share file. The node gets a key that is derived here, and not the password.
+func writeShareFile(a *cli.App, c *cobra.Command, name, source string) error {
+	return withSocketSession(a, c, func(ctx context.Context, s *cli.Session) error {
+		key := func(ctx context.Context) (*secret.Bytes, error) { return deriveShareKey(ctx, a, name, source) }
+		ceremony, err := s.Operator().WriteShareFile(ctx, name, key)
 		if err != nil {
 			return err
 		}
-		return a.PrintResult(after, func(w io.Writer) { cli.Row(w, name) })
+		return a.PrintResult(ceremony, func(w io.Writer) { cli.Row(w, name) })
 	})
 }
 
-// shareKey asks for a password and derives the key of a share file from it. A password that
+// deriveShareKey asks for a password and derives the key of a share file from it. A password that
 // somebody types is asked for twice.
-func shareKey(ctx context.Context, a *cli.App, name, source string) (*secret.Bytes, error) {
-	password, err := askPassword(ctx, source, "password for "+name)
+func deriveShareKey(ctx context.Context, a *cli.App, name, source string) (*secret.Bytes, error) {
+	password, err := readPassword(ctx, source, "password for "+name)
 	if err != nil {
 		return nil, err
 	}
 	defer password.Wipe()
 	if source == "prompt" {
-		again, err := askPassword(ctx, source, "the same password again")
+		again, err := readPassword(ctx, source, "the same password again")
 		if err != nil {
 			return nil, err
 		}

@@ -17,9 +17,9 @@ import (
 
 func dkekImport(a *cli.App) *cobra.Command {
 	var request api.ImportDKEKRequest
-	var where []string
+	var at []string
 	var passwords passwordFlags
-	var people keeperFlags
+	var escrows escrowFlags
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use:   "import (--at NODE=COUNT... | FILE.pbe... | --escrow FILE)",
@@ -55,20 +55,20 @@ share.`,
   nodectl --addr unix:/run/keycustodian/socket dkek import --escrow alice.escrow --identity alice.key --with alice,bob`,
 		RunE: func(c *cobra.Command, files []string) error {
 			switch {
-			case len(people.files) > 0 && (len(where)+len(files) > 0 || passwords.given()):
+			case len(escrows.files) > 0 && (len(at)+len(files) > 0 || passwords.given()):
 				return cli.UsageErrorf("give --escrow alone: open the import with --at first, " +
 					"and type in .pbe files in another run")
-			case len(people.files) > 0:
-				return typeEscrow(a, c, fsm.CeremonyCreate, people)
-			case people.given():
+			case len(escrows.files) > 0:
+				return enterEscrowFiles(a, c, fsm.CeremonyCreate, escrows)
+			case escrows.given():
 				return cli.UsageErrorf("--identity and --with belong to --escrow FILE")
-			case len(where) == 0 && len(files) == 0:
+			case len(at) == 0 && len(files) == 0:
 				return cli.UsageErrorf("give --at NODE=COUNT to open the import, or the share files to type them in")
-			case len(where) > 0 && len(files) > 0:
+			case len(at) > 0 && len(files) > 0:
 				return cli.UsageErrorf("open the import with --at first; " +
 					"type in the share files on the nodes when it is approved")
 			case len(files) > 0:
-				return typeShares(a, c, fsm.CeremonyCreate, files, passwords)
+				return enterShareFiles(a, c, fsm.CeremonyCreate, files, passwords)
 			case len(passwords.parts) > 0:
 				return cli.UsageErrorf("--password-parts is for share files: name them")
 			}
@@ -77,7 +77,7 @@ share.`,
 			if request.KCV != "" && err != nil {
 				return cli.UsageErrorf("--kcv: %v", err)
 			}
-			if request.At, err = cli.ParseAtFlag(where); err != nil {
+			if request.At, err = cli.ParseAtFlag(at); err != nil {
 				return err
 			}
 			if request.KCV == "" {
@@ -87,23 +87,23 @@ share.`,
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ImportDKEK, request)
 		},
 	}
-	c.Flags().StringArrayVar(&where, "at", nil,
+	c.Flags().StringArrayVar(&at, "at", nil,
 		"`NODE=COUNT`: a node at which share files are typed in, and how many (1); repeatable")
 	c.Flags().StringVar(&request.KCV, "kcv", "",
 		"the check value that the DKEK must have, 16 `HEX` digits, "+
 			"as nodectl device info --pin-source shows it of a card")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
 		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
-	passwords.add(c)
-	people.add(c)
+	passwords.register(c)
+	escrows.register(c)
 	f.Register(c)
 	return c
 }
 
-// typeShares decrypts share files and gives their content to the node, for the import (a
+// enterShareFiles decrypts share files and gives their content to the node, for the import (a
 // create) or the reshare that is open.
-func typeShares(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, files []string, passwords passwordFlags) error {
-	sources, err := passwords.perFile(len(files))
+func enterShareFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, files []string, passwords passwordFlags) error {
+	sources, err := passwords.sourcesPerFile(len(files))
 	if err != nil {
 		return err
 	}
@@ -113,18 +113,18 @@ func typeShares(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, files []str
 	if err != nil {
 		return err
 	}
-	return enterAtNode(a, c, func(ctx context.Context, op *operator.Operator) (api.Ceremony, error) {
+	return enterAndWait(a, c, func(ctx context.Context, op *operator.Operator) (api.Ceremony, error) {
 		return op.EnterShares(ctx, kind, len(files), func(ctx context.Context) ([]*secret.Bytes, error) {
-			return openShares(ctx, a, files, contents, sources)
+			return decryptShareFiles(ctx, a, files, contents, sources)
 		})
 	})
 }
 
-// enterAtNode gives the node shares with enter, waits for the end of the ceremony, and shows the check value.
-func enterAtNode(
+// enterAndWait gives the node shares with enter, waits for the end of the ceremony, and shows the check value.
+func enterAndWait(
 	a *cli.App, c *cobra.Command, enter func(context.Context, *operator.Operator) (api.Ceremony, error),
 ) error {
-	return atNode(a, c, func(ctx context.Context, s *cli.Session) error {
+	return withSocketSession(a, c, func(ctx context.Context, s *cli.Session) error {
 		op := s.Operator()
 		entered, err := enter(ctx, op)
 		if err != nil {

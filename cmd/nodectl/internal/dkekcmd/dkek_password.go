@@ -18,7 +18,7 @@ type passwordFlags struct {
 	parts   []int // how many custodians have a part of each file's password
 }
 
-func (f *passwordFlags) add(c *cobra.Command) {
+func (f *passwordFlags) register(c *cobra.Command) {
 	c.Flags().StringArrayVar(&f.sources, "password-source", nil,
 		"the files' passwords, in their order, or one for all, "+cli.SourceHelp+" (the default)")
 	c.Flags().IntSliceVar(&f.parts, "password-parts", nil,
@@ -28,8 +28,8 @@ func (f *passwordFlags) add(c *cobra.Command) {
 
 func (f *passwordFlags) given() bool { return len(f.sources)+len(f.parts) > 0 }
 
-// perFile returns, for each of count files, the source of its password, or those of its parts.
-func (f *passwordFlags) perFile(count int) ([][]string, error) {
+// sourcesPerFile returns, for each of count files, the source of its password, or those of its parts.
+func (f *passwordFlags) sourcesPerFile(count int) ([][]string, error) {
 	if len(f.parts) > 1 && len(f.parts) != count {
 		return nil, cli.UsageErrorf("%d numbers of custodians for %s: give one, or one for each", len(f.parts),
 			words.Count(count, "file"))
@@ -59,22 +59,22 @@ func (f *passwordFlags) perFile(count int) ([][]string, error) {
 	return sources, nil
 }
 
-// askPassword fetches the password of a share file.
-func askPassword(ctx context.Context, source, what string) (*secret.Bytes, error) {
-	from, err := secret.ParseSource(source, what)
+// readPassword fetches the password of a share file.
+func readPassword(ctx context.Context, source, label string) (*secret.Bytes, error) {
+	fetch, err := secret.ParseSource(source, label)
 	if err != nil {
 		return nil, &cli.UsageError{Cause: err}
 	}
-	password, err := from(ctx)
+	password, err := fetch(ctx)
 	if err != nil {
 		return nil, cli.WithSourceHint(source, err)
 	}
 	return password, nil
 }
 
-// askParts fetches the parts of each password that has several sources. Most mistakes in them are
+// readPasswordParts fetches the parts of each password that has several sources. Most mistakes in them are
 // found here, before the first file is decrypted. The caller wipes the parts, after an error too.
-func askParts(ctx context.Context, files []string, sources [][]string) ([]passwordparts.Parts, error) {
+func readPasswordParts(ctx context.Context, files []string, sources [][]string) ([]passwordparts.Parts, error) {
 	all := make([]passwordparts.Parts, len(files))
 	for i, name := range files {
 		custodians := len(sources[i])
@@ -82,8 +82,8 @@ func askParts(ctx context.Context, files []string, sources [][]string) ([]passwo
 			continue
 		}
 		for n, source := range sources[i] {
-			whose := fmt.Sprintf("%s, custodian %d of %d", name, n+1, custodians)
-			if err := askPart(ctx, &all[i], source, whose); err != nil {
+			label := fmt.Sprintf("%s, custodian %d of %d", name, n+1, custodians)
+			if err := readPasswordPart(ctx, &all[i], source, label); err != nil {
 				return all, err
 			}
 		}
@@ -97,20 +97,20 @@ func askParts(ctx context.Context, files []string, sources [][]string) ([]passwo
 	return all, nil
 }
 
-// askPart fetches the part of one custodian. A prompt repeats its question until the answer is
+// readPasswordPart fetches the part of one custodian. A prompt repeats its question until the answer is
 // right, as far as that can be known.
-func askPart(ctx context.Context, parts *passwordparts.Parts, source, what string) error {
-	from, err := secret.ParseSource(source, what)
+func readPasswordPart(ctx context.Context, parts *passwordparts.Parts, source, label string) error {
+	fetch, err := secret.ParseSource(source, label)
 	if err != nil {
 		return &cli.UsageError{Cause: err}
 	}
-	text, err := secret.WithMultilinePrompt(from, "type what sc-hsm-tool showed you", passwordparts.Labels, parts.Check)(ctx)
+	text, err := secret.WithMultilinePrompt(fetch, "type what sc-hsm-tool showed you", passwordparts.Labels, parts.Check)(ctx)
 	if err != nil {
 		return cli.WithSourceHint(source, err)
 	}
 	defer text.Wipe()
 	if err := parts.Add(text); err != nil {
-		return cli.WithSourceHint(source, fmt.Errorf("%s: %w", what, err))
+		return cli.WithSourceHint(source, fmt.Errorf("%s: %w", label, err))
 	}
 	return nil
 }

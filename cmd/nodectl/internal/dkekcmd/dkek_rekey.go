@@ -57,18 +57,18 @@ a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
 				if check {
 					return showRekeyCheck(ctx, s, r)
 				}
-				state, err := advance(ctx, s, f, r)
+				state, err := runOrStep(ctx, s, f, r)
 				if err != nil {
 					return err
 				}
 				if state.Step == api.RekeyRefill && state.Waiting != "" {
 					return cli.WithHint("run this again later", errors.New(state.Waiting))
 				}
-				now, err := rekeyStatus(ctx, s)
+				status, err := rekeyStatus(ctx, s)
 				if err != nil {
 					return err
 				}
-				return a.PrintResult(now, func(w io.Writer) { showRekey(w, now) })
+				return a.PrintResult(status, func(w io.Writer) { showRekey(w, status) })
 			})
 		},
 	}
@@ -87,8 +87,8 @@ a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
 	return c
 }
 
-// advance runs a procedure to its end, or does one step of it if the flags say not to wait.
-func advance(
+// runOrStep runs a procedure to its end, or does one step of it if the flags say not to wait.
+func runOrStep(
 	ctx context.Context, s *cli.Session, f ceremonycmd.CeremonyFlags, p operator.Procedure,
 ) (operator.State, error) {
 	if f.ShouldWait() {
@@ -104,34 +104,34 @@ func rekeyStatus(ctx context.Context, s *cli.Session) (*api.Rekey, error) {
 }
 
 func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error {
-	now, err := rekeyStatus(ctx, s)
+	status, err := rekeyStatus(ctx, s)
 	if err != nil {
 		return err
 	}
-	found, err := s.Operator().CheckRekey(ctx, r)
+	result, err := s.Operator().CheckRekey(ctx, r)
 	if err != nil {
 		return err
 	}
-	for _, warning := range found.Warnings {
+	for _, warning := range result.Warnings {
 		s.App.Infof("warning: %s", warning)
 	}
-	err = s.App.PrintResult(found, func(w io.Writer) {
-		if now.Step != api.RekeyDone {
-			showRekey(w, now)
+	err = s.App.PrintResult(result, func(w io.Writer) {
+		if status.Step != api.RekeyDone {
+			showRekey(w, status)
 		}
-		if found.Writer != "" {
-			cli.Row(w, "keys are rewrapped by", describe.RekeyHosts(found.RekeyHosts))
+		if result.Writer != "" {
+			cli.Row(w, "keys are rewrapped by", describe.RekeyHosts(result.RekeyHosts))
 		}
-		for _, obstacle := range found.Obstacles {
+		for _, obstacle := range result.Obstacles {
 			cli.Row(w, "obstacle", obstacle)
 		}
-		if len(found.Obstacles) == 0 {
+		if len(result.Obstacles) == 0 {
 			cli.Row(w, "obstacles", "none")
 		}
 	})
-	if len(found.Obstacles) > 0 {
+	if len(result.Obstacles) > 0 {
 		return cli.WithHint("do what is listed, and check again",
-			fmt.Errorf("%s the rekey", words.Count(len(found.Obstacles), "thing blocks", "things block")))
+			fmt.Errorf("%s the rekey", words.Count(len(result.Obstacles), "thing blocks", "things block")))
 	}
 	return err
 }

@@ -15,12 +15,12 @@ import (
 
 // retireFlags are the flags of the reshare that retires the former DKEK.
 type retireFlags struct {
-	wanted, noCompare bool
-	before, after     string
+	enabled, noCompare bool
+	before, after      string
 }
 
-func (f *retireFlags) add(a *cli.App, c *cobra.Command) {
-	c.Flags().BoolVar(&f.wanted, "retire", false,
+func (f *retireFlags) register(a *cli.App, c *cobra.Command) {
+	c.Flags().BoolVar(&f.enabled, "retire", false,
 		"also erase the shares of the former DKEK, as the last step of a rekey")
 	c.Flags().StringVar(&f.before, "before", "", "with --retire, the backup `FILE` from before the rekey, or its directory")
 	c.Flags().StringVar(&f.after, "backup", "",
@@ -32,11 +32,11 @@ func (f *retireFlags) add(a *cli.App, c *cobra.Command) {
 
 func (f *retireFlags) validate(fromFiles bool) error {
 	switch {
-	case !f.wanted && *f != retireFlags{}:
+	case !f.enabled && *f != retireFlags{}:
 		return cli.UsageErrorf("--before, --backup and --no-compare belong to --retire")
-	case f.wanted && fromFiles:
+	case f.enabled && fromFiles:
 		return cli.UsageErrorf("--retire takes no share files: reshare from them first")
-	case f.wanted && (f.after == "" || (f.before == "") != f.noCompare):
+	case f.enabled && (f.after == "" || (f.before == "") != f.noCompare):
 		return cli.UsageErrorf("--retire wants --backup FILE for a new backup, " +
 			"and either --before FILE with the backup from before the rekey, or --no-compare")
 	}
@@ -49,7 +49,7 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 		return err
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-		state, err := advance(ctx, s, flags, operator.Retire{
+		state, err := runOrStep(ctx, s, flags, operator.Retire{
 			Before: f.before, After: f.after, WithoutComparison: f.noCompare, Again: true,
 			Holders: q.Holders, Threshold: q.Threshold, Terms: q.CeremonyTerms,
 		})

@@ -37,12 +37,12 @@ func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 	return contents, nil
 }
 
-// openShares asks for the password of each file, or for its parts, and decrypts the files. The
+// decryptShareFiles asks for the password of each file, or for its parts, and decrypts the files. The
 // caller wipes the shares, after an error too.
-func openShares(
+func decryptShareFiles(
 	ctx context.Context, a *cli.App, files []string, contents [][]byte, sources [][]string,
 ) ([]*secret.Bytes, error) {
-	parts, err := askParts(ctx, files, sources)
+	parts, err := readPasswordParts(ctx, files, sources)
 	defer func() {
 		for i := range parts {
 			parts[i].Wipe()
@@ -55,7 +55,7 @@ func openShares(
 	for i, name := range files {
 		var share *secret.Bytes
 		if custodians := len(sources[i]); custodians > 1 {
-			share, err = openShareFile(ctx, a, name, contents[i], parts[i].Passwords()...)
+			share, err = tryPasswords(ctx, a, name, contents[i], parts[i].Passwords()...)
 			if errors.Is(err, keyblob.ErrWrongPassword) {
 				err = cli.WithHint("compare every share value with what sc-hsm-tool showed; "+
 					"if all are right, it takes more custodians (its --pwd-shares-threshold), "+
@@ -63,7 +63,7 @@ func openShares(
 					fmt.Errorf("the parts of %d custodians do not open %s", custodians, name))
 			}
 		} else {
-			share, err = openWithPassword(ctx, a, name, contents[i], sources[i][0])
+			share, err = decryptWithSource(ctx, a, name, contents[i], sources[i][0])
 		}
 		if err != nil {
 			return shares, err
@@ -79,14 +79,14 @@ func openShares(
 	return shares, nil
 }
 
-func openWithPassword(
+func decryptWithSource(
 	ctx context.Context, a *cli.App, name string, content []byte, source string,
 ) (*secret.Bytes, error) {
-	password, err := askPassword(ctx, source, "password of "+name)
+	password, err := readPassword(ctx, source, "password of "+name)
 	if err != nil {
 		return nil, err
 	}
-	share, err := openShareFile(ctx, a, name, content, append([]*secret.Bytes{password}, secret.Alternatives(password)...)...)
+	share, err := tryPasswords(ctx, a, name, content, append([]*secret.Bytes{password}, secret.Alternatives(password)...)...)
 	if errors.Is(err, keyblob.ErrWrongPassword) {
 		return nil, cli.WithHint("try again; the node was given nothing. If custodians have parts of the password, "+
 			"say how many with --password-parts",
@@ -95,8 +95,8 @@ func openWithPassword(
 	return share, err
 }
 
-// openShareFile decrypts a share file with the first password that fits, and wipes them all.
-func openShareFile(
+// tryPasswords decrypts a share file with the first password that fits, and wipes them all.
+func tryPasswords(
 	ctx context.Context, a *cli.App, name string, content []byte, passwords ...*secret.Bytes,
 ) (share *secret.Bytes, err error) {
 	defer func() {

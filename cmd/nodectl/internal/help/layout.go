@@ -12,75 +12,75 @@ const Width = 80
 
 // block is a part of a text: a paragraph, an entry of a list, or a row of a table.
 type block struct {
-	lead string // what stands before the text of an entry or a row, with its blanks
-	text string // without line breaks
-	gap  bool   // an empty line stands before it
+	prefix      string // what stands before the text of an entry or a row, with its blanks
+	text        string // without line breaks
+	blankBefore bool   // an empty line stands before it
 }
 
 var (
-	entry = regexp.MustCompile(`^ *(?:\d+\.|-) +`)
-	row   = regexp.MustCompile(`^ +(?:\S+(?: \S+)*  +)?`)
+	listItemPrefix = regexp.MustCompile(`^ *(?:\d+\.|-) +`)
+	tableRowPrefix = regexp.MustCompile(`^ +(?:\S+(?: \S+)*  +)?`)
 )
 
-// blocks takes a text apart. Lines without indentation that follow each other are one
+// parseBlocks takes a text apart. Lines without indentation that follow each other are one
 // paragraph. A line that is indented as far as the text of the entry above it continues that.
-func blocks(text string) []block {
+func parseBlocks(text string) []block {
 	var all []block
-	gap, open := false, false
+	blankBefore, canContinue := false, false
 	for line := range strings.Lines(strings.Trim(text, "\n")) {
 		line = strings.ReplaceAll(strings.TrimRight(line, " \n"), "\t", "    ")
-		lead := entry.FindString(line)
-		if lead == "" {
-			lead = row.FindString(line)
+		prefix := listItemPrefix.FindString(line)
+		if prefix == "" {
+			prefix = tableRowPrefix.FindString(line)
 		}
 		switch {
 		case line == "":
-			gap, open = len(all) > 0, false
+			blankBefore, canContinue = len(all) > 0, false
 			continue
-		case open && lead == strings.Repeat(" ", len(all[len(all)-1].lead)):
-			all[len(all)-1].text += " " + line[len(lead):]
+		case canContinue && prefix == strings.Repeat(" ", len(all[len(all)-1].prefix)):
+			all[len(all)-1].text += " " + line[len(prefix):]
 		default:
-			all = append(all, block{lead, line[len(lead):], gap})
+			all = append(all, block{prefix, line[len(prefix):], blankBefore})
 		}
-		last := all[len(all)-1].lead
-		gap, open = false, last == "" || entry.MatchString(last)
+		last := all[len(all)-1].prefix
+		blankBefore, canContinue = false, last == "" || listItemPrefix.MatchString(last)
 	}
 	return all
 }
 
-// fill breaks a text between words, so that it fits into Width. The first line begins with
+// wrapText breaks a text between words, so that it fits into Width. The first line begins with
 // first, the others with as many blanks.
-func fill(first, text string) string {
-	return join(first, strings.Repeat(" ", utf8.RuneCountInString(first)), strings.Fields(text), "")
+func wrapText(prefix, text string) string {
+	return wrapWords(prefix, strings.Repeat(" ", utf8.RuneCountInString(prefix)), strings.Fields(text), "")
 }
 
-// join makes lines of words. Every line but the last ends with more.
-func join(first, other string, words []string, more string) string {
+// wrapWords makes lines of words. Every line but the last ends with more.
+func wrapWords(prefix, indent string, words []string, continuation string) string {
 	var out strings.Builder
-	out.WriteString(first)
-	at, empty := utf8.RuneCountInString(first), true
+	out.WriteString(prefix)
+	column, empty := utf8.RuneCountInString(prefix), true
 	for i, word := range words {
-		space := Width - at
+		space := Width - column
 		if i < len(words)-1 {
-			space -= len(more)
+			space -= len(continuation)
 		}
 		if !empty && 1+utf8.RuneCountInString(word) > space {
-			out.WriteString(more + "\n" + other)
-			at, empty = utf8.RuneCountInString(other), true
+			out.WriteString(continuation + "\n" + indent)
+			column, empty = utf8.RuneCountInString(indent), true
 		}
 		if !empty {
 			out.WriteByte(' ')
-			at++
+			column++
 		}
 		out.WriteString(word)
-		at, empty = at+utf8.RuneCountInString(word), false
+		column, empty = column+utf8.RuneCountInString(word), false
 	}
 	return out.String()
 }
 
-// example breaks the command lines of an example as a shell reads them. A comment that does not
+// wrapExample breaks the command lines of an example as a shell reads them. A comment that does not
 // fit behind its command stands above it.
-func example(text string) string {
+func wrapExample(text string) string {
 	var lines []string
 	for line := range strings.Lines(strings.Trim(text, "\n")) {
 		line = strings.TrimRight(line, " \n")
@@ -89,22 +89,22 @@ func example(text string) string {
 			indent := line[:len(line)-len(bare)]
 			command, comment, found := strings.Cut(bare, "  # ")
 			if found {
-				lines = append(lines, fill(indent+"# ", comment))
+				lines = append(lines, wrapText(indent+"# ", comment))
 			}
-			line = join(indent, indent+"    ", arguments(command), ` \`)
+			line = wrapWords(indent, indent+"    ", splitArguments(command), ` \`)
 		}
 		lines = append(lines, line)
 	}
 	return strings.Join(lines, "\n")
 }
 
-// word is an argument of a shell: blanks between quotes belong to it.
-var word = regexp.MustCompile(`(?:"[^"]*"|'[^']*'|[^\s"'])+`)
+// shellWord is an argument of a shell: blanks between quotes belong to it.
+var shellWord = regexp.MustCompile(`(?:"[^"]*"|'[^']*'|[^\s"'])+`)
 
-// arguments splits a command line between its arguments. A flag and its value stay together.
-func arguments(line string) []string {
+// splitArguments splits a command line between its arguments. A flag and its value stay together.
+func splitArguments(line string) []string {
 	var all []string
-	for _, next := range word.FindAllString(line, -1) {
+	for _, next := range shellWord.FindAllString(line, -1) {
 		last := len(all) - 1
 		if last >= 0 && strings.HasPrefix(all[last], "-") && !strings.Contains(all[last], " ") && !slices.Contains([]string{"-", "|", ">"}, next[:1]) {
 			all[last] += " " + next

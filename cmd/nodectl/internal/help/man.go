@@ -14,72 +14,72 @@ import (
 type ManFooter struct{ Version, Date string }
 
 // WriteManual writes a man page for each command from c on to a folder.
-func WriteManual(folder string, c *cobra.Command, e ManFooter) error {
-	if err := os.WriteFile(filepath.Join(folder, page(c)+".1"), []byte(manPage(c, e)), 0o644); err != nil {
+func WriteManual(dir string, c *cobra.Command, footer ManFooter) error {
+	if err := os.WriteFile(filepath.Join(dir, manPageName(c)+".1"), []byte(renderManPage(c, footer)), 0o644); err != nil {
 		return err
 	}
-	for _, verb := range listed(c) {
-		if verb.Name() == "help" { // which man is
+	for _, sub := range subcommands(c) {
+		if sub.Name() == "help" { // which man is
 			continue
 		}
-		if err := WriteManual(folder, verb, e); err != nil {
+		if err := WriteManual(dir, sub, footer); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// page returns the name of a command's man page.
-func page(c *cobra.Command) string { return strings.ReplaceAll(c.CommandPath(), " ", "-") }
+// manPageName returns the name of a command's man page.
+func manPageName(c *cobra.Command) string { return strings.ReplaceAll(c.CommandPath(), " ", "-") }
 
-// manPage writes a page in the man macros of roff.
-func manPage(c *cobra.Command, e ManFooter) string {
+// renderManPage writes a page in the man macros of roff.
+func renderManPage(c *cobra.Command, footer ManFooter) string {
 	var out strings.Builder
 	line := func(format string, args ...any) { fmt.Fprintf(&out, format+"\n", args...) }
-	line(`.TH %s 1 "%s" "keycustodian %s"`, strings.ToUpper(roff(page(c))), roff(e.Date), roff(e.Version))
-	line(".SH NAME\n%s \\- %s", roff(page(c)), roff(c.Short))
-	line(".SH SYNOPSIS\n%s", roff(c.UseLine()))
+	line(`.TH %s 1 "%s" "keycustodian %s"`, strings.ToUpper(escape(manPageName(c))), escape(footer.Date), escape(footer.Version))
+	line(".SH NAME\n%s \\- %s", escape(manPageName(c)), escape(c.Short))
+	line(".SH SYNOPSIS\n%s", escape(c.UseLine()))
 	line(".SH DESCRIPTION")
-	for _, b := range blocks(about(c)) {
-		switch lead := strings.TrimSpace(b.lead); {
-		case b.lead == "":
-			line(".PP\n%s", roff(b.text))
-		case lead == "":
-			line(".RS 4\n%s\n.RE", roff(b.text))
+	for _, b := range parseBlocks(description(c)) {
+		switch prefix := strings.TrimSpace(b.prefix); {
+		case b.prefix == "":
+			line(".PP\n%s", escape(b.text))
+		case prefix == "":
+			line(".RS 4\n%s\n.RE", escape(b.text))
 		default:
-			line(".TP %d\n%s\n%s", len(b.lead), roff(lead), roff(b.text))
+			line(".TP %d\n%s\n%s", len(b.prefix), escape(prefix), escape(b.text))
 		}
 	}
-	if verbs := listed(c); len(verbs) > 0 {
+	if subs := subcommands(c); len(subs) > 0 {
 		line(".SH COMMANDS")
-		for _, verb := range verbs {
-			line(".TP\n.B %s\n%s", roff(verb.Name()), roff(verb.Short))
+		for _, sub := range subs {
+			line(".TP\n.B %s\n%s", escape(sub.Name()), escape(sub.Short))
 		}
 	}
-	manFlags(line, "OPTIONS", c.LocalFlags())
-	manFlags(line, "OPTIONS OF ALL COMMANDS", c.InheritedFlags())
+	writeManFlags(line, "OPTIONS", c.LocalFlags())
+	writeManFlags(line, "OPTIONS OF ALL COMMANDS", c.InheritedFlags())
 	if c.HasExample() {
-		line(".SH EXAMPLES\n.nf\n%s\n.fi", roff(example(c.Example)))
+		line(".SH EXAMPLES\n.nf\n%s\n.fi", escape(wrapExample(c.Example)))
 	}
-	var others []string
+	var related []string
 	if c.HasParent() {
-		others = append(others, page(c.Parent()))
+		related = append(related, manPageName(c.Parent()))
 	}
-	for _, verb := range listed(c) {
-		if verb.Name() != "help" {
-			others = append(others, page(verb))
+	for _, sub := range subcommands(c) {
+		if sub.Name() != "help" {
+			related = append(related, manPageName(sub))
 		}
 	}
-	for i, other := range others {
-		others[i] = fmt.Sprintf(".BR %s (1)", roff(other))
+	for i, other := range related {
+		related[i] = fmt.Sprintf(".BR %s (1)", escape(other))
 	}
-	if len(others) > 0 {
-		line(".SH SEE ALSO\n%s", strings.Join(others, ",\n"))
+	if len(related) > 0 {
+		line(".SH SEE ALSO\n%s", strings.Join(related, ",\n"))
 	}
 	return out.String()
 }
 
-func manFlags(line func(string, ...any), title string, set *pflag.FlagSet) {
+func writeManFlags(line func(string, ...any), title string, set *pflag.FlagSet) {
 	if !set.HasAvailableFlags() {
 		return
 	}
@@ -93,17 +93,17 @@ func manFlags(line func(string, ...any), title string, set *pflag.FlagSet) {
 		if f.Shorthand != "" {
 			name = "-" + f.Shorthand + ", " + name
 		}
-		if otherwise := FlagDefault(f); otherwise != "" {
-			usage += " (default " + otherwise + ")"
+		if defaultValue := FlagDefault(f); defaultValue != "" {
+			usage += " (default " + defaultValue + ")"
 		}
-		line(".TP\n\\fB%s\\fR %s\n%s", roff(name), roff(value), roff(usage))
+		line(".TP\n\\fB%s\\fR %s\n%s", escape(name), escape(value), escape(usage))
 	})
 }
 
 var escapes = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", "\\`", "^", `\(ha`, "~", `\(ti`)
 
-// roff writes a text so that it is printed as it is. No line of it is a request.
-func roff(text string) string {
+// escape writes a text so that it is printed as it is. No line of it is a request.
+func escape(text string) string {
 	lines := strings.Split(escapes.Replace(text), "\n")
 	for i, line := range lines {
 		if strings.HasPrefix(line, ".") {

@@ -14,11 +14,11 @@ import (
 
 // Print writes the help of a command.
 func Print(w io.Writer, c *cobra.Command) {
-	for _, b := range blocks(about(c)) {
-		if b.gap {
+	for _, b := range parseBlocks(description(c)) {
+		if b.blankBefore {
 			fmt.Fprintln(w)
 		}
-		fmt.Fprintln(w, fill(b.lead, b.text))
+		fmt.Fprintln(w, wrapText(b.prefix, b.text))
 	}
 	fmt.Fprintln(w)
 	PrintUsage(w, c)
@@ -27,51 +27,51 @@ func Print(w io.Writer, c *cobra.Command) {
 // PrintUsage writes what follows the description in the help of a command.
 func PrintUsage(w io.Writer, c *cobra.Command) {
 	if len(c.Groups()) > 0 {
-		overview(w, c)
+		printOverview(w, c)
 		return
 	}
-	fmt.Fprintf(w, "Usage:\n%s\n", join("  ", "      ", strings.Fields(c.UseLine()), ""))
+	fmt.Fprintf(w, "Usage:\n%s\n", wrapWords("  ", "      ", strings.Fields(c.UseLine()), ""))
 	if len(c.Aliases) > 0 {
 		fmt.Fprintf(w, "\nIts former name still works: %s\n", strings.Join(c.Aliases, ", "))
 	}
 	if c.HasExample() {
-		fmt.Fprintf(w, "\nExamples:\n%s\n", example(c.Example))
+		fmt.Fprintf(w, "\nExamples:\n%s\n", wrapExample(c.Example))
 	}
-	if len(listed(c)) > 0 {
-		commands(w, c, &cobra.Group{Title: "Available Commands"})
+	if len(subcommands(c)) > 0 {
+		printCommands(w, c, &cobra.Group{Title: "Available Commands"})
 	}
-	flags(w, "Flags", c.LocalFlags())
-	flags(w, "Global Flags", c.InheritedFlags())
-	if len(listed(c)) > 0 {
+	printFlags(w, "Flags", c.LocalFlags())
+	printFlags(w, "Global Flags", c.InheritedFlags())
+	if len(subcommands(c)) > 0 {
 		fmt.Fprintf(w, "\nFor more about a command: %s COMMAND --help\n", c.CommandPath())
 	}
 }
 
-// overview is the usage of the root. It leaves the flags to a help topic, so that it fits on a screen.
-func overview(w io.Writer, root *cobra.Command) {
-	fmt.Fprintf(w, "Start here:\n%s\n", example(root.Example))
+// printOverview is the usage of the root. It leaves the flags to a help topic, so that it fits on a screen.
+func printOverview(w io.Writer, root *cobra.Command) {
+	fmt.Fprintf(w, "Start here:\n%s\n", wrapExample(root.Example))
 	for _, group := range root.Groups() {
-		commands(w, root, group)
+		printCommands(w, root, group)
 	}
 	fmt.Fprint(w, "\nExit codes: 0 done, 1 failed, 2 usage, 3 sealed or no quorum (try again).\n"+
 		"For more: nodectl COMMAND --help, and nodectl help conventions\n")
 }
 
-// commands lists one group of the commands below c.
-func commands(w io.Writer, c *cobra.Command, group *cobra.Group) {
+// printCommands lists one group of the commands below c.
+func printCommands(w io.Writer, c *cobra.Command, group *cobra.Group) {
 	longest := 0
-	for _, verb := range listed(c) {
-		longest = max(longest, len(verb.Name()))
+	for _, sub := range subcommands(c) {
+		longest = max(longest, len(sub.Name()))
 	}
 	fmt.Fprintf(w, "\n%s:\n", group.Title)
-	for _, verb := range listed(c) {
-		if verb.GroupID == group.ID {
-			fmt.Fprintln(w, fill(fmt.Sprintf("  %-*s  ", longest, verb.Name()), verb.Short))
+	for _, sub := range subcommands(c) {
+		if sub.GroupID == group.ID {
+			fmt.Fprintln(w, wrapText(fmt.Sprintf("  %-*s  ", longest, sub.Name()), sub.Short))
 		}
 	}
 }
 
-func flags(w io.Writer, title string, set *pflag.FlagSet) {
+func printFlags(w io.Writer, title string, set *pflag.FlagSet) {
 	if set.HasAvailableFlags() {
 		set.VisitAll(func(f *pflag.Flag) {
 			if f.Value.Type() == "duration" {
@@ -93,20 +93,20 @@ func FlagDefault(f *pflag.Flag) string {
 	return f.DefValue
 }
 
-// about returns the description of a command.
-func about(c *cobra.Command) string {
+// description returns the description of a command.
+func description(c *cobra.Command) string {
 	if c.Long != "" {
 		return c.Long
 	}
 	return c.Short
 }
 
-// listed returns the commands below c that its help names.
-func listed(c *cobra.Command) []*cobra.Command {
+// subcommands returns the commands below c that its help names.
+func subcommands(c *cobra.Command) []*cobra.Command {
 	var all []*cobra.Command
-	for _, verb := range c.Commands() {
-		if verb.IsAvailableCommand() || verb.Name() == "help" {
-			all = append(all, verb)
+	for _, sub := range c.Commands() {
+		if sub.IsAvailableCommand() || sub.Name() == "help" {
+			all = append(all, sub)
 		}
 	}
 	return all
