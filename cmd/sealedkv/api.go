@@ -14,11 +14,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/raftfsm"
 )
 
-// maxValue is the longest value, in bytes. A value is one entry of the log.
+// maxValue is the maximum size of a value in bytes. Each value is stored in a single log entry.
 const maxValue = 1 << 20
 
-// serve answers requests until ctx ends or the custodian stops permanently. A leader without
-// keys is of no use: this process then ends, and another one leads.
+// serve serves the HTTP API until ctx is done, the server fails, or the custodian stops permanently. A leader cannot
+// serve requests without its custodian, so the process then exits and lets another one become the leader.
 func serve(ctx context.Context, c config, handler http.Handler, custodian *node.Node) error {
 	listener, err := net.Listen("tcp", net.JoinHostPort(c.peers[c.name], apiPort))
 	if err != nil {
@@ -38,6 +38,7 @@ func serve(ctx context.Context, c config, handler http.Handler, custodian *node.
 	return errors.Join(err, server.Shutdown(shutdownCtx))
 }
 
+// newHandler returns the HTTP API, whose routes are described in the usage text.
 func newHandler(c config, d *database, keys *raftfsm.FSM) http.Handler {
 	mux := http.NewServeMux()
 	for pattern, handle := range map[string]func(http.ResponseWriter, *http.Request) error{
@@ -84,14 +85,14 @@ func newHandler(c config, d *database, keys *raftfsm.FSM) http.Handler {
 	return mux
 }
 
-// leaderOnly answers a request if this process leads. Otherwise it redirects the client to the
-// leader.
+// leaderOnly returns a handler that calls handle if this process is the leader. Otherwise the handler redirects the
+// client to the leader, or responds with status 503 if no leader is known.
 func leaderOnly(c config, log *replicatedLog, handle func(http.ResponseWriter, *http.Request) error) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		switch leader := log.leader(); leader {
 		case c.name:
 			err := handle(w, r)
-			if errors.Is(err, node.ErrNotFound) && r.URL.Path != "/rows" { // a new key would not open a backup
+			if errors.Is(err, node.ErrNotFound) && r.URL.Path != "/rows" { // a new key could not decrypt a backup
 				err = fmt.Errorf("%w: make it: nodectl key create %s --type aes-256", err, custodianKey)
 			}
 			if err != nil {
@@ -100,7 +101,8 @@ func leaderOnly(c config, log *replicatedLog, handle func(http.ResponseWriter, *
 		case "":
 			http.Error(w, "no process leads: fewer than a majority are in touch", http.StatusServiceUnavailable)
 		default:
-			http.Redirect(w, r, "http://"+net.JoinHostPort(c.peers[leader], apiPort)+r.URL.RequestURI(), http.StatusTemporaryRedirect)
+			http.Redirect(w, r, "http://"+net.JoinHostPort(c.peers[leader], apiPort)+r.URL.RequestURI(),
+				http.StatusTemporaryRedirect)
 		}
 	}
 }
@@ -115,5 +117,5 @@ func statusOf(err error) int {
 	case errors.As(err, &tooLong):
 		return http.StatusRequestEntityTooLarge
 	}
-	return http.StatusServiceUnavailable // the client may try again; a put or delete that failed may still be done
+	return http.StatusServiceUnavailable // the client may retry; a failed put or delete may still be committed
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/raftfsm"
 )
 
-// openCustodian starts the custodian of this process, on the database's log. Its device is a
-// file here; a SmartCard-HSM or a PKCS#11 token is another URI.
+// openCustodian starts the embedded custodian node on the database's Raft log. This example uses a software device,
+// which is stored in a file. To use a SmartCard-HSM or a PKCS #11 token, change the device URI.
 func openCustodian(ctx context.Context, c config, keys *raftfsm.FSM, log *replicatedLog) (*node.Node, error) {
 	dir := filepath.Join(c.dir, "custodian")
 	device := url.URL{Path: filepath.Join(dir, "device")}
@@ -30,8 +30,9 @@ func openCustodian(ctx context.Context, c config, keys *raftfsm.FSM, log *replic
 	if err != nil {
 		return nil, err
 	}
-	// A custodian without its seal secret waits for it on its socket. Meanwhile this process
-	// could lead the database without being able to answer: so it ends, and another one leads.
+
+	// A custodian without its seal secret waits to receive it on its socket. Meanwhile this process could become
+	// the leader without being able to serve requests, so it exits instead.
 	if reason := custodian.Sealed(); reason != nil {
 		return nil, errors.Join(reason, keys.Close(ctx))
 	}

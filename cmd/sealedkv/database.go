@@ -13,32 +13,32 @@ import (
 	"sync"
 )
 
-// database reads and writes names and values in plaintext. The log and the rows hold neither.
-// Only the process that leads does this.
+// database is the plaintext interface to the store, and works only on the leader. It seals (encrypts) names and
+// values before they reach the log or the table, and opens (decrypts) them when they are read.
 type database struct {
 	log  *replicatedLog
 	rows *table
 	seal sealer
 
 	mu            sync.Mutex
-	nameKey       []byte // nil until it is first needed
-	sealedNameKey []byte // the row from which nameKey was read
+	nameKey       []byte // the cached HMAC key for row names; nil until it is first needed
+	sealedNameKey []byte // the ciphertext of nameKey, used to detect that the cache is stale
 }
 
-// The names of rows, or their first parts.
+// The table has two kinds of row.
 const (
-	valueRow   = "value "   // then the HMAC of a name; the row holds that name and its value, sealed
-	nameKeyRow = "name key" // the row holds the key of those HMACs, sealed
+	valueRow   = "value "   // followed by the HMAC of a name; the row holds the sealed name and value
+	nameKeyRow = "name key" // the row holds the sealed HMAC key
 )
 
-// sealer is what the database uses of raftfsm.FSM.
+// sealer is the subset of [raftfsm.FSM] that the database uses.
 type sealer interface {
 	Seal(ctx context.Context, value, additional []byte) ([]byte, error)
 	Open(ctx context.Context, sealed, additional []byte) ([]byte, error)
 	Propose(ctx context.Context, entry []byte, sealed ...[]byte) (any, error)
 }
 
-// custodianKey is the name of the custodians' key that wraps all others.
+// custodianKey is the name of the custodians' key that wraps the data keys, which in turn encrypt the rows.
 const custodianKey = "sealedkv"
 
 var (
@@ -46,8 +46,8 @@ var (
 	errRestored = errors.New("the database was restored from a backup meanwhile: put the value again")
 )
 
-// put seals the value before it proposes the entry: the log, its copies and its snapshots get
-// ciphertext.
+// put stores a value under name. It seals both before it proposes the entry, so that the log, its replicas and its
+// snapshots contain ciphertext.
 func (d *database) put(ctx context.Context, name string, value []byte) error {
 	restores := d.rows.restores.Load()
 	row, err := d.rowName(ctx, name)
@@ -55,8 +55,7 @@ func (d *database) put(ctx context.Context, name string, value []byte) error {
 		return err
 	}
 	record := append(binary.AppendUvarint(nil, uint64(len(name))), name...)
-	// The row's name is authenticated with the value, so a value that is moved to another row
-	// does not open.
+	// The row name is authenticated as additional data, so a value that is moved to another row fails to decrypt.
 	sealed, err := d.seal.Seal(ctx, append(record, value...), []byte(row))
 	if err != nil {
 		return err
@@ -92,7 +91,8 @@ func (d *database) delete(ctx context.Context, name string) error {
 	return err
 }
 
-// names decrypts every value. An index would be one more sealed row.
+// names returns the sorted names of all values. It has to decrypt every value, which a larger database could avoid
+// with an index in another sealed row.
 func (d *database) names(ctx context.Context) ([]string, error) {
 	if err := d.log.readBarrier(); err != nil {
 		return nil, err
@@ -112,6 +112,7 @@ func (d *database) names(ctx context.Context) ([]string, error) {
 	return names, nil
 }
 
+// open decrypts a value row. The plaintext consists of the name's length as a uvarint, the name and the value.
 func (d *database) open(ctx context.Context, row string, sealed []byte) (name string, value []byte, err error) {
 	record, err := d.seal.Open(ctx, sealed, []byte(row))
 	if err != nil {
@@ -122,9 +123,9 @@ func (d *database) open(ctx context.Context, row string, sealed []byte) (name st
 	return string(record[:length]), record[length:], nil
 }
 
-// rowName returns the name of the row that holds a name's value. The log must not reveal names, and
-// a name must lead to the same row each time: so the row's name has an HMAC, under a key of its
-// own.
+// rowName returns the name of the row that stores the value of name. The mapping must be deterministic without
+// revealing names in the log, so it uses an HMAC under a dedicated key. rowName creates and replicates that key on
+// first use. It also runs the read barrier, so the caller can then read the table.
 func (d *database) rowName(ctx context.Context, name string) (string, error) {
 	if err := d.log.readBarrier(); err != nil {
 		return "", err
@@ -142,6 +143,8 @@ func (d *database) rowName(ctx context.Context, name string) (string, error) {
 			return "", err
 		}
 	}
+
+	// Use the key in the table, which may differ from the one proposed above or have been replaced by a restore.
 	if sealed := d.rows.get(nameKeyRow); !bytes.Equal(sealed, d.sealedNameKey) {
 		nameKey, err := d.seal.Open(ctx, sealed, []byte(nameKeyRow))
 		if err != nil {

@@ -10,12 +10,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/raftfsm"
 )
 
-// This file reads what releases up to 0.5.0 stored, which used node.Replica directly. A new program does not need it.
+// This file reads the log entries and snapshots of releases up to 0.5.0, which used node.Replica directly. A new
+// program does not need it.
 const (
 	legacyCustodyTag = 'c'         // the first byte of an entry of the custodians
 	legacyDataKeyRow = "data key " // followed by the ID; the row holds the wrapped data key
 )
 
+// splitLegacyEntry classifies a legacy log entry as a custodian entry, a data key or a database entry.
 func splitLegacyEntry(entry []byte) raftfsm.Parts {
 	if entry[0] == legacyCustodyTag {
 		return raftfsm.Parts{Replica: entry[1:]}

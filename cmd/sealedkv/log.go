@@ -18,15 +18,15 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// raftTimeout is how long an entry waits for a place in Raft's queue, and a peer for an answer.
+// raftTimeout limits how long an entry waits to be enqueued in Raft, network I/O with a peer, and the HTTP shutdown.
 const raftTimeout = 5 * time.Second
 
-// replicatedLog is the database's one Raft group.
+// replicatedLog is the Raft group that the database and its custodians share.
 type replicatedLog struct {
 	raft        *raft.Raft
 	store       *raftboltdb.BoltStore
 	transport   node.RaftTransport
-	barrierTerm atomic.Uint64 // the newest term in which a barrier has passed here
+	barrierTerm atomic.Uint64 // the latest term in which this process completed a Raft barrier
 }
 
 // listen returns a transport that guards heartbeats and sends one request at a time: see [node.OnRaft].
@@ -39,6 +39,8 @@ func listen(address string) (node.RaftTransport, error) {
 	return node.GuardHeartbeats(transport), nil
 }
 
+// openLog starts Raft with the given state machine. It bootstraps the cluster on the first start, and on later
+// starts verifies that the peers have not changed.
 func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	dir := filepath.Join(c.dir, "raft")
 	if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -50,7 +52,9 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 			l.close()
 		}
 	}()
-	// Without these options an old file gets slow, and a second process waits for ever.
+
+	// The timeout stops a second process from waiting for the file lock for ever. The freelist options stop the
+	// file from becoming slow as it ages.
 	options := &bbolt.Options{Timeout: time.Second, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType}
 	l.store, err = raftboltdb.New(raftboltdb.Options{Path: filepath.Join(dir, "log.db"), BoltOptions: options})
 	if errors.Is(err, bbolterrors.ErrTimeout) {
@@ -59,7 +63,7 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	if err != nil {
 		return nil, err
 	}
-	snapshots, err := raft.NewFileSnapshotStore(dir, 2, os.Stderr)
+	snapshots, err := raft.NewFileSnapshotStore(dir, 2, os.Stderr) // retain two snapshots
 	if err != nil {
 		return nil, err
 	}
@@ -77,13 +81,17 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	l.transport.Attach(l.raft)
 	var members raft.Configuration
 	for name, address := range c.peers {
-		members.Servers = append(members.Servers, raft.Server{ID: raft.ServerID(name), Address: raft.ServerAddress(net.JoinHostPort(address, raftPort))})
+		members.Servers = append(members.Servers, raft.Server{
+			ID: raft.ServerID(name), Address: raft.ServerAddress(net.JoinHostPort(address, raftPort)),
+		})
 	}
 	err = l.raft.BootstrapCluster(members).Error()
-	if errors.Is(err, raft.ErrCantBootstrap) { // the log exists: check that its members are these
+	if errors.Is(err, raft.ErrCantBootstrap) { // Raft already has state, whose members must match --peers
 		stored := l.raft.GetConfiguration().Configuration().Servers
-		hasUnknown := slices.ContainsFunc(stored, func(s raft.Server) bool { return !slices.Contains(members.Servers, s) })
-		// It has none yet if a peer's message came before the bootstrap. The leader sends them.
+		hasUnknown := slices.ContainsFunc(stored, func(s raft.Server) bool {
+			return !slices.Contains(members.Servers, s)
+		})
+		// The configuration is still empty if a peer's message arrived before the bootstrap. The leader will send it.
 		if err = nil; hasUnknown || len(stored) > 0 && len(stored) != len(members.Servers) {
 			err = fmt.Errorf("--peers: %s was made with other peers, which can never change: %v", c.dir, stored)
 		}
@@ -91,11 +99,11 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	return l, err
 }
 
-// readBarrier returns nil if this process leads, and has applied every entry that was acknowledged
-// before the call.
+// readBarrier verifies that this process is the leader, and waits until it has applied every entry that was
+// acknowledged before the call. A read that follows is therefore not stale.
 func (l *replicatedLog) readBarrier() error {
 	term := l.raft.CurrentTerm()
-	if l.barrierTerm.Load() != term { // a former leader's last entries may not be applied here yet
+	if l.barrierTerm.Load() != term { // the previous leader's last entries may not be applied here yet
 		if err := l.raft.Barrier(raftTimeout).Error(); err != nil {
 			return err
 		}
@@ -110,7 +118,7 @@ func (l *replicatedLog) readBarrier() error {
 	return nil
 }
 
-// leader is the name of the process that leads; "" for none.
+// leader returns the name of the leader, or "" if none is known.
 func (l *replicatedLog) leader() string {
 	_, id := l.raft.LeaderWithID()
 	return string(id)
@@ -118,7 +126,7 @@ func (l *replicatedLog) leader() string {
 
 func (l *replicatedLog) close() {
 	if l.raft != nil {
-		l.raft.Snapshot().Error() // the next start has less to read
+		l.raft.Snapshot().Error() // shortens the log replay at the next start
 		l.raft.Shutdown().Error()
 	}
 	if l.transport != nil {

@@ -1,11 +1,15 @@
-// Command sealedkv is a small replicated database. Its values, names and Raft log are encrypted
-// under a key that nobody can read and nobody can lose. Custodians keep that key: they run in
-// the database's own processes and use its log. It is an example to copy from, and no more; -h
-// says what it leaves out.
+// Command sealedkv is a small replicated key-value database that encrypts the names and values in its Raft log and
+// snapshots. Custodians protect its top-level key against disclosure and loss. They are keycustodian nodes that run
+// inside the database's processes and share its log. The program is an example to copy from, and "sealedkv -h" lists
+// what a production database would need in addition.
 //
-// Read run, below, first. Each file then shows one thing that such a program does: table.go the
-// replicated state, log.go the Raft group, custodian.go the custodian in this process,
-// database.go what is encrypted and how, api.go the HTTP API.
+// Start with the function run. Each of these files then shows one part of such a program:
+//
+//   - table.go: the replicated state machine
+//   - log.go: the Raft group
+//   - custodian.go: the embedded node
+//   - database.go: what is encrypted, and how
+//   - api.go: the HTTP API
 package main
 
 import (
@@ -52,23 +56,23 @@ and which of them changed, and can replace the files with old ones.
 
 `
 
-// The ports of a process.
+// Every process listens on these ports, at its own loopback address.
 const (
 	apiPort       = "7200"
 	raftPort      = "7300"
 	custodianPort = "7400"
 )
 
-// config says who a process is.
+// config holds the command-line settings of a process.
 type config struct {
 	dir   string
 	name  string
-	peers map[string]string // the address of every process, its own too, by name
-	seal  hsm.Source        // of the custodian's seal secret
+	peers map[string]string // maps the name of every process, including this one, to its address
+	seal  hsm.Source        // supplies the custodian's seal secret
 }
 
 func main() {
-	signal.Ignore(syscall.SIGHUP, syscall.SIGPIPE) // of a terminal that closes, and of a log whose reader has gone
+	signal.Ignore(syscall.SIGHUP, syscall.SIGPIPE) // keep running if the terminal or the output pipe closes
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	c, err := parseFlags(os.Args[1:])
@@ -87,8 +91,8 @@ func main() {
 	}
 }
 
-// run runs the process until it ends. The custodian may start after the log, which is applied without a key: see
-// table. Tests use sealerOf to turn encryption off.
+// run starts Raft and the custodian, and then serves the API. Raft can start first because applying the log needs no
+// key (see table). Tests use sealerOf to turn encryption off.
 func run(ctx context.Context, c config, sealerOf func(*raftfsm.FSM) sealer) error {
 	rows := newTable()
 	keys := raftfsm.New(rows, raftfsm.Config{
@@ -116,7 +120,8 @@ func parseFlags(args []string) (config, error) {
 	}
 	flags.StringVar(&c.dir, "dir", "", "data `FOLDER`")
 	flags.StringVar(&c.name, "name", "", "`NAME` of this process, one of peers")
-	peers := flags.String("peers", "", "`NAME=ADDRESS,...` of all processes: the same for each process, and never changed")
+	peers := flags.String("peers", "",
+		"`NAME=ADDRESS,...` of all processes: the same for each process, and never changed")
 	seal := flags.String("seal-source", "", "where the custodian's seal secret, 32 random bytes, comes from: "+
 		"file:PATH, credential:NAME or fd:N; keep it off the disk that holds dir, and a copy elsewhere")
 	if err := flags.Parse(args); err != nil {
@@ -125,7 +130,8 @@ func parseFlags(args []string) (config, error) {
 	for peer := range strings.SplitSeq(*peers, ",") {
 		name, address, _ := strings.Cut(peer, "=")
 		if ip := net.ParseIP(address); ip == nil || !ip.IsLoopback() {
-			return c, fmt.Errorf("peers: %q: want NAME=ADDRESS with a loopback address: the API lets everybody in", peer)
+			return c, fmt.Errorf("peers: %q: want NAME=ADDRESS with a loopback address: the API lets everybody in",
+				peer)
 		}
 		c.peers[name] = address
 	}

@@ -14,12 +14,12 @@ import (
 
 // table is the database's state machine. raftfsm.FSM wraps it, and adds the custodians' state and the data keys.
 //
-// It holds ciphertext, as the log does, and never decrypts. So no process needs a key to apply
-// its log: all of them can start together after all were down, and no entry waits for a device.
-// A database that has to decrypt its entries when they are applied opens the custodian first,
-// fetches its key, and then starts the log: see node.Node.KeepState.
+// The table stores ciphertext and never decrypts it, so a process needs no key to apply its log. All processes can
+// therefore start together after a complete outage, and no entry waits for a device. A database that has to decrypt
+// entries as it applies them must open the custodian and fetch its key before it starts the log: see
+// node.Node.KeepState.
 type table struct {
-	restores atomic.Uint64 // how often a snapshot has replaced the rows
+	restores atomic.Uint64 // the number of times that a snapshot has replaced the rows
 
 	mu   sync.RWMutex
 	rows map[string][]byte // a value is never changed in place
@@ -29,15 +29,14 @@ func newTable() *table {
 	return &table{rows: map[string][]byte{}}
 }
 
-// The first byte of an entry says what it does.
+// The first byte of a log entry is its operation.
 const (
 	setRow    = 's'
-	addRow    = 'a' // set, unless the row is there
+	addRow    = 'a' // sets the row unless it already exists
 	deleteRow = 'd'
 )
 
-// rowEntry makes an entry of the database: the operation, the length of the row's name, the
-// name, the value.
+// rowEntry encodes a log entry: the operation, the length of the row name in one byte, the row name and the value.
 func rowEntry(op byte, row string, value []byte) []byte {
 	return append(append([]byte{op, byte(len(row))}, row...), value...)
 }
@@ -71,7 +70,7 @@ func (t *table) get(row string) []byte {
 	return t.rows[row]
 }
 
-// all returns the rows as they are now.
+// all returns a shallow copy of the rows.
 func (t *table) all() map[string][]byte {
 	t.mu.RLock()
 	defer t.mu.RUnlock()

@@ -10,13 +10,13 @@ import "github.com/hashicorp/raft"
 // Raft has already stored a later current term, and refuses requests of earlier terms.
 type voteStore struct {
 	raft.StableStore
-	term uint64 // of the vote that is being written; only Raft's main loop votes
+	term uint64 // the term of the vote being written; needs no lock, because only Raft's main loop votes
 }
 
-// Raft's keys for its vote.
+// Raft stores its vote under these keys.
 const voteTermKey, voteCandidateKey = "LastVoteTerm", "LastVoteCand"
 
-// SetUint64 implements raft.StableStore.
+// SetUint64 implements raft.StableStore. It defers writing the term of a vote until Set has written the candidate.
 func (s *voteStore) SetUint64(key []byte, value uint64) error {
 	if string(key) == voteTermKey {
 		s.term = value
@@ -25,7 +25,7 @@ func (s *voteStore) SetUint64(key []byte, value uint64) error {
 	return s.StableStore.SetUint64(key, value)
 }
 
-// Set implements raft.StableStore.
+// Set implements raft.StableStore. After the candidate of a vote, it also writes the deferred term.
 func (s *voteStore) Set(key, value []byte) error {
 	if err := s.StableStore.Set(key, value); err != nil || string(key) != voteCandidateKey {
 		return err

@@ -1,4 +1,8 @@
-// Package backupcmd is nodectl cluster backup, restore, recover and resume.
+// Package backupcmd implements the "nodectl cluster" subcommands backup, restore, recover and resume.
+//
+// Restore, recover and resume start a new incarnation (generation) of the cluster, and share one workflow. The first
+// run writes a recovery plan to a file, the operators sign that file offline, and a second run with --signature
+// executes the plan. [RecoverCommand] is the simplest example.
 package backupcmd
 
 import (
@@ -22,7 +26,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// BackupCommand returns nodectl cluster backup.
+// BackupCommand returns the "nodectl cluster backup" command.
 func BackupCommand(a *cli.App) *cobra.Command {
 	var out string
 	c := &cobra.Command{
@@ -47,7 +51,7 @@ A node writes backups by itself if it has the setting backup-dir (nodectl run).`
   nodectl --addr unix:/run/keycustodian/socket cluster backup --out custodians.backup`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			if err := backupfile.CheckAbsent(out); err != nil { // before a passphrase is asked for
+			if err := backupfile.CheckAbsent(out); err != nil { // fail before prompting for a passphrase
 				return err
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -104,7 +108,9 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 			if err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
-			q := backupfile.Query{Cluster: cmp.Or(clusterFile, &client.ClusterFile{}).Cluster.ID, SkipUnfinished: flags.escrow != ""}
+			q := backupfile.Query{
+				Cluster: cmp.Or(clusterFile, &client.ClusterFile{}).Cluster.ID, SkipUnfinished: flags.escrow != "",
+			}
 			path, err := backupfile.SelectNewest(ctx, a, args[0], q)
 			if err != nil {
 				return err
@@ -140,7 +146,7 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 	return c
 }
 
-// backupOutput is a backup as inspect shows it.
+// backupOutput is the description of a backup that the backup, inspect and extract commands print.
 type backupOutput struct {
 	Cluster     string         `json:"cluster"`
 	Name        string         `json:"name"`
@@ -153,17 +159,18 @@ type backupOutput struct {
 	Approvals   int            `json:"approvals"`
 	Operators   []string       `json:"operators"`
 	Keys        int            `json:"keys"`
-	Versions    map[string]int `json:"versions"` // by state
-	Epoch       uint64         `json:"epoch"`    // of the sharing in force; 0: none
+	Versions    map[string]int `json:"versions"` // the number of key versions in each state
+	Epoch       uint64         `json:"epoch"`    // the current sharing's epoch, or 0 if there is no DKEK
 	Threshold   int            `json:"threshold"`
 	Holders     []string       `json:"holders"`
 	KCV         string         `json:"kcv,omitempty"`
-	// FormerKCV is that of a former DKEK under which it has keys. NeedsFormer says that its restore needs that DKEK.
+	// FormerKCV is the key check value of the former DKEK, if the backup has keys that are wrapped under it.
+	// NeedsFormer is true if a restore requires that DKEK.
 	FormerKCV   string   `json:"former_kcv,omitempty"`
 	NeedsFormer bool     `json:"needs_former,omitempty"`
-	Digest      string   `json:"digest"`   // of the state
-	Hash        string   `json:"hash"`     // of the snapshot in the file; a plan to restore it has the same
-	Verified    bool     `json:"verified"` // false if the cluster file has members or operators that do not confirm it
+	Digest      string   `json:"digest"`   // the digest of the replicated state
+	Hash        string   `json:"hash"`     // the hash of the file's snapshot, which a restore plan also shows
+	Verified    bool     `json:"verified"` // false if the cluster file's members or operators do not confirm the backup
 	Checked     []string `json:"checked"`
 	Unchecked   []string `json:"unchecked,omitempty"`
 	Restore     string   `json:"restore"`
@@ -179,6 +186,7 @@ type memberOutput struct {
 	Fingerprint string `json:"fingerprint"`
 }
 
+// showBackup prints a backup's description, the results of its origin checks, and the rehearsal, if there was one.
 func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks, rehearsal []plancmd.Line) error {
 	shown := describeBackup(b)
 	shown.Rebuild, shown.Rehearsal = rebuildRequirements(b.State, shown), rehearsal
@@ -237,6 +245,7 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks
 	})
 }
 
+// describeBackup summarises the contents of a backup and the requirements for restoring it.
 func describeBackup(b *fsm.BackupSummary) backupOutput {
 	view := b.State
 	cluster, _ := view.Cluster() // VerifyBackup accepts no backup without a cluster

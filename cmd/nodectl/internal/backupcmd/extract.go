@@ -54,10 +54,12 @@ have forged it, so only nodectl cluster setup --from FILE --accept-unsigned uses
 	return c
 }
 
-// extractToFile creates the file out only if the extraction succeeds.
+// extractToFile extracts an unsigned backup from a host program's snapshot. It creates the file out only if the
+// extraction succeeds.
 func extractToFile(ctx context.Context, snapshot string, offset int64, out string) (*fsm.BackupSummary, error) {
 	if info, err := os.Stat(snapshot); err == nil && !info.Mode().IsRegular() {
-		return nil, cli.UsageErrorf("%s must be a regular file, such as state.bin in a Raft snapshot's directory", snapshot)
+		return nil, cli.UsageErrorf("%s must be a regular file, such as state.bin in a Raft snapshot's directory",
+			snapshot)
 	} else if err := backupfile.CheckAbsent(out); err != nil {
 		return nil, err
 	}
@@ -69,6 +71,7 @@ func extractToFile(ctx context.Context, snapshot string, offset int64, out strin
 	b, err := userfile.Read(ctx, snapshot, func(file *os.File) (*fsm.BackupSummary, error) {
 		b, err := node.ExtractBackup(temp, file, offset)
 		if err != nil {
+			// If the file's magic number shows that it is compressed, report that as the cause.
 			head, _ := io.ReadAll(io.LimitReader(file, 16))
 			compressedErr := userfile.CheckUncompressed(snapshot, head)
 			err = cmp.Or(compressedErr, fmt.Errorf("%s: %w", snapshot, err))

@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ResumeCommand returns nodectl cluster resume.
+// ResumeCommand returns the "nodectl cluster resume" command.
 func ResumeCommand(a *cli.App) *cobra.Command {
 	var o recoveryFlags
 	c := &cobra.Command{
@@ -64,6 +64,7 @@ run, use nodectl cluster restore.`,
 	return c
 }
 
+// createResumePlan requests a recovery plan from a running embedded node and writes it to a new file.
 func createResumePlan(ctx context.Context, a *cli.App, o *recoveryFlags) error {
 	if _, err := os.Lstat(o.planPath); !errors.Is(err, fs.ErrNotExist) {
 		return cli.WithHint("name another file, or carry it out with --signature",
@@ -76,6 +77,7 @@ func createResumePlan(ctx context.Context, a *cli.App, o *recoveryFlags) error {
 	return writePlanFile(a, o.planPath, response.Plan)
 }
 
+// executeResumePlan prompts for confirmation, and then sends the plan and its signatures to the node.
 func executeResumePlan(ctx context.Context, a *cli.App, o *recoveryFlags) error {
 	plan, statement, approvals, err := readSignedPlan(ctx, a, o)
 	if err != nil {

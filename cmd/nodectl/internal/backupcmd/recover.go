@@ -18,7 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// recoveryFlags are the flags of commands on a stopped node.
+// recoveryFlags holds the flags of recover and restore, which work on a stopped node. Resume uses some of the fields.
 type recoveryFlags struct {
 	config               settings.Config
 	configPath, planPath string // --config, --plan
@@ -39,7 +39,7 @@ func (o *recoveryFlags) register(c *cobra.Command) {
 	o.config.RegisterFlags(c)
 }
 
-// openStopped opens the data folder of the node that the flags name.
+// openStopped opens the data directory of the stopped node that the flags specify.
 func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryFlags) (*node.Stopped, error) {
 	if err := o.config.Load(ctx, c, a.Getenv, o.configPath); err != nil {
 		return nil, err
@@ -48,7 +48,7 @@ func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryF
 	if err != nil {
 		return nil, err
 	}
-	if o.config.SealSource == "prompt" { // a person can answer here, other than at a daemon
+	if o.config.SealSource == "prompt" { // unlike the daemon, this command can prompt the user
 		if config.Seal, err = secret.ParseSource("prompt", "seal secret"); err != nil {
 			return nil, err
 		}
@@ -66,7 +66,7 @@ func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryF
 	return s, err
 }
 
-// RecoverCommand returns nodectl cluster recover.
+// RecoverCommand returns the "nodectl cluster recover" command.
 func RecoverCommand(a *cli.App) *cobra.Command {
 	var o recoveryFlags
 	c := &cobra.Command{
@@ -120,9 +120,10 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 	return c
 }
 
-// createPlan writes the plan that a stopped node makes, and prints its notes.
+// createPlan opens the stopped node, calls build to create a recovery plan, and writes the plan to a new file.
 func createPlan(
-	ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryFlags, build func(*node.Stopped) (*node.RecoveryPlan, error),
+	ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryFlags,
+	build func(*node.Stopped) (*node.RecoveryPlan, error),
 ) error {
 	if _, err := os.Lstat(o.planPath); !errors.Is(err, fs.ErrNotExist) {
 		return cli.WithHint("name another file, or carry it out with --signature",
@@ -146,7 +147,7 @@ func createPlan(
 	return writePlanFile(a, o.planPath, content)
 }
 
-// writePlanFile writes a plan file, and prints the plan's notes.
+// writePlanFile writes an encoded recovery plan to a new file, and prints the plan's notes and the next steps.
 func writePlanFile(a *cli.App, path string, content []byte) error {
 	plan, _, err := node.ParseRecoveryPlan(content)
 	if err != nil {
@@ -163,15 +164,15 @@ func writePlanFile(a *cli.App, path string, content []byte) error {
 		"then repeat this command with --plan and --signature", path)
 }
 
-// planExecutor says how a signed plan is carried out.
+// A planExecutor holds the parts of executePlan that differ between recover and restore.
 type planExecutor struct {
-	promptFormat string // the beginning of the question, with a verb for the incarnation
-	nextSteps    string // what to do next
-	hintSuffix   string // added to the hint after a refusal
+	promptFormat string // the start of the confirmation prompt, with %d for the incarnation
+	nextSteps    string // printed after a success
+	hintSuffix   string // appended to the hint if execute fails
 	execute      func(*node.Stopped, *node.RecoveryPlan, []fsm.Approval) error
 }
 
-// prompt returns what the caller must confirm.
+// prompt returns the text that the user must confirm.
 func (c planExecutor) prompt(statement *fsm.RecoverStatement) string {
 	text := fmt.Sprintf(c.promptFormat, statement.Incarnation)
 	switch len(statement.Lost) {
@@ -184,6 +185,7 @@ func (c planExecutor) prompt(statement *fsm.RecoverStatement) string {
 		"and everything that only they had", text, len(statement.Lost))
 }
 
+// executePlan prompts for confirmation, and then executes a signed recovery plan on the stopped node.
 func executePlan(ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryFlags, executor planExecutor) error {
 	plan, statement, approvals, err := readSignedPlan(ctx, a, o)
 	if err != nil {
@@ -201,12 +203,13 @@ func executePlan(ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryF
 	err = executor.execute(s, plan, approvals)
 	done()
 	if err != nil {
-		return cli.WithHint("the node's next start would see no change: fix the cause, and run this again"+executor.hintSuffix, err)
+		return cli.WithHint(
+			"the node's next start would see no change: fix the cause, and run this again"+executor.hintSuffix, err)
 	}
 	return a.ReportSuccess(plan, "incarnation %d begins here: %s", statement.Incarnation, executor.nextSteps)
 }
 
-// readSignedPlan reads a plan with its signatures, and prints the plan's notes.
+// readSignedPlan reads the plan file and the signature files, and prints the plan's notes.
 func readSignedPlan(
 	ctx context.Context, a *cli.App, o *recoveryFlags,
 ) (*node.RecoveryPlan, *fsm.RecoverStatement, []fsm.Approval, error) {

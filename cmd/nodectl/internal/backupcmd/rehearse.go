@@ -18,7 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// rehearsalFlags name a person's escrow file and its key.
+// rehearsalFlags holds the paths of a person's escrow file and age key.
 type rehearsalFlags struct{ escrow, identity string }
 
 func (f *rehearsalFlags) register(c *cobra.Command) {
@@ -27,7 +27,8 @@ func (f *rehearsalFlags) register(c *cobra.Command) {
 		"`KEYFILE` with your age key; by default NAME.key beside your NAME.pem")
 }
 
-// rehearse returns nil if no flag was given.
+// rehearse checks offline that the person's escrow file is suitable for rebuilding the cluster from a backup, and
+// returns the lines of the report. It returns nil if neither flag is set.
 func (f *rehearsalFlags) rehearse(
 	ctx context.Context, a *cli.App, backup string, b *fsm.BackupSummary,
 ) (shown []plancmd.Line, _ error) {
@@ -48,8 +49,10 @@ func (f *rehearsalFlags) rehearse(
 	return shown, err
 }
 
-// warnIfOutdated prints what the neighbouring backups and the cluster files show to be newer than b.
-func warnIfOutdated(ctx context.Context, a *cli.App, path string, b *fsm.BackupSummary, clusterFile *client.ClusterFile) {
+// warnIfOutdated prints warnings if neighbouring backups or the user's cluster files show that b is outdated.
+func warnIfOutdated(
+	ctx context.Context, a *cli.App, path string, b *fsm.BackupSummary, clusterFile *client.ClusterFile,
+) {
 	for _, warning := range backupfile.OutdatedWarnings(ctx, a.StartProgress, path, b, clusterFile) {
 		a.Infof("warning: %s", warning)
 	}
@@ -58,7 +61,8 @@ func warnIfOutdated(ctx context.Context, a *cli.App, path string, b *fsm.BackupS
 	}
 }
 
-// rebuildRequirements names the newest escrow that a backup records of the DKEK of its keys; "" if it has no DKEK.
+// rebuildRequirements describes the files that are needed to rebuild a cluster from a backup. It names the newest
+// escrow of the required DKEK, if the backup records one. It returns "" if the backup has no DKEK.
 func rebuildRequirements(view *fsm.View, shown backupOutput) string {
 	kcv := shown.KCV
 	if kcv == "" {

@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// RestoreCommand returns nodectl cluster restore.
+// RestoreCommand returns the "nodectl cluster restore" command.
 func RestoreCommand(a *cli.App) *cobra.Command {
 	var o recoveryFlags
 	var back, clientsBack []string
@@ -61,11 +61,14 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 			defer cancel()
 			var q backupfile.Query
 			if len(o.signatures) > 0 && userfile.IsDir(args[0]) {
+				// Select the backup that the operators approved, even if the directory has a newer one.
 				_, signed, err := operatorcmd.ReadPlan(ctx, a, o.planPath)
 				if err != nil {
 					return err
 				}
-				q.Match = func(f backupfile.File) bool { return signed.Restore != nil && f.Hash == signed.Restore.Backup }
+				q.Match = func(f backupfile.File) bool {
+					return signed.Restore != nil && f.Hash == signed.Restore.Backup
+				}
 			}
 			path, err := backupfile.SelectNewest(ctx, a, args[0], q)
 			if err != nil {

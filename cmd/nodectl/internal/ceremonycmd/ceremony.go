@@ -1,4 +1,5 @@
-// Package ceremonycmd is nodectl ceremony. It also has the flags and the output of all commands that open one.
+// Package ceremonycmd implements "nodectl ceremony". A ceremony is an operation that runs only after enough people
+// have signed their approval. Commands in other packages use [CeremonyFlags] and [RunCeremony] to open one.
 package ceremonycmd
 
 import (
@@ -16,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// Command returns the "nodectl ceremony" command.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("ceremony", "review, approve and deny requests that need approvals", ceremonyList(a),
 		ceremonyWatch(a), ceremonyShow(a), ceremonyApprove(a), ceremonyDeny(a))
@@ -45,12 +47,12 @@ func (f *CeremonyFlags) Register(c *cobra.Command) {
 	cli.AddWaitFlags(c, &f.wait, &f.NoWait, usage)
 }
 
-// Terms returns the reason and the lifetime that the flags ask for.
+// Terms returns the ceremony's reason and lifetime, as specified by the flags.
 func (f *CeremonyFlags) Terms() api.CeremonyTerms {
 	return api.CeremonyTerms{Reason: f.Reason, ExpiresSeconds: int64(f.expires / time.Second)}
 }
 
-// ShouldWait reports whether the command is to wait for the end of the ceremony.
+// ShouldWait reports whether the command should wait for the ceremony to complete.
 func (f *CeremonyFlags) ShouldWait() bool { return f.wait || f.WaitsByDefault && !f.NoWait }
 
 // Validate returns a usage error if a duration is out of its range, or if flags contradict each other.
@@ -70,11 +72,12 @@ func (f *CeremonyFlags) Validate() error {
 // Operator returns the session's Operator, with the clock skew that the flags allow.
 func (f *CeremonyFlags) Operator(s *cli.Session) *operator.Operator {
 	config := s.OperatorConfig()
-	config.ClockSkew = cmp.Or(f.clockSkew, -1)
+	config.ClockSkew = cmp.Or(f.clockSkew, -1) // -1 allows no skew, whereas 0 would select the default
 	return operator.New(config)
 }
 
-// RunCeremony opens a ceremony with a method of the Operator, and waits for its end if the flags say so.
+// RunCeremony opens a ceremony by calling open, an Operator method, with request. It waits for the ceremony to
+// complete if the flags require that, and prints the result.
 func RunCeremony[R any](
 	a *cli.App, c *cobra.Command, f CeremonyFlags,
 	open func(*operator.Operator, context.Context, R) (api.Ceremony, error), request R,
@@ -124,11 +127,12 @@ func ceremonyShow(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	c.Flags().StringVar(&save, "save", "", "write the bytes that a key is asked to sign into `FILE`, once their digest is checked")
+	c.Flags().StringVar(&save, "save", "",
+		"write the bytes that a key is asked to sign into `FILE`, once their digest is checked")
 	return c
 }
 
-// FindCeremony asks a node for a ceremony. It does not verify the answer.
+// FindCeremony fetches a ceremony from a node. It does not verify the response.
 func FindCeremony(ctx context.Context, s *cli.Session, id string) (api.Ceremony, error) {
 	var found api.Ceremony
 	err := s.Call(ctx, api.CeremonyShow, api.CeremonyQuery{ID: id}, &found)

@@ -13,7 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// printWriteInstructions says which command to run on which node once an export or escrow is approved.
+// printWriteInstructions prints the command to run on each node once a DKEK export or an escrow is approved. It
+// prints nothing for other ceremonies.
 func printWriteInstructions(ctx context.Context, s *cli.Session, c api.Ceremony) {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || request.Escrow == nil && request.Kind != fsm.CeremonyExport {

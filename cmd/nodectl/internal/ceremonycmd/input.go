@@ -18,7 +18,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// showInput prints the input apart from the rest of a ceremony, with its digest last.
+// showInput prints the input of the key operation that a ceremony would permit, such as a message to be signed. The
+// input has a table of its own, which ends with the digest. showInput prints nothing if in is nil.
 func showInput(a *cli.App, out io.Writer, in *operator.Input) error {
 	if in == nil {
 		return nil
@@ -61,8 +62,8 @@ func saveInput(r *operator.Review, path string) error {
 	return cli.WriteOutput(path, in.Message, 0o600)
 }
 
-// compareFile returns an error unless a file is the one input that a ceremony permits. If the file has the
-// bytes to be signed, in describes them afterwards.
+// compareFile returns an error unless the file at path matches the input that a ceremony permits. If the file
+// contains the bytes to be signed, compareFile updates in to describe them.
 func compareFile(ctx context.Context, a *cli.App, o *fsm.CeremonyRequest, in *operator.Input, path string) error {
 	if in == nil {
 		return cli.WithHint("nothing was signed; leave out --file only if you approve what is shown above",
@@ -96,8 +97,9 @@ func compareFile(ctx context.Context, a *cli.App, o *fsm.CeremonyRequest, in *op
 	return nil
 }
 
-// candidateMessages returns what may be signed of a file: all of it, and the signed part of its one certificate, CRL or
-// request. Of several in one file, a person might read another than the one that fits.
+// candidateMessages returns the parts of a file that could be the message to be signed: the whole content and, if the
+// file is a single certificate, CRL or certificate request, its signed part. A file with several PEM blocks is not
+// decoded, because the approver might have read a different block from the one that matches.
 func candidateMessages(content []byte) (messages [][]byte) {
 	if len(content) == 0 {
 		return nil
@@ -112,7 +114,8 @@ func candidateMessages(content []byte) (messages [][]byte) {
 	return [][]byte{content}
 }
 
-// hashFile hashes a file as the command for an action reads it. A message is also written to kept.
+// hashFile returns the digest of a file, after decoding it as the command for action would. If the file is a message,
+// rather than a peer's key or a ciphertext, hashFile also copies it to messageCopy.
 func hashFile(
 	ctx context.Context, a *cli.App, path string, action fsm.KeyAction, hash crypto.Hash, messageCopy io.Writer,
 ) ([]byte, error) {

@@ -22,9 +22,9 @@ import (
 )
 
 const (
-	// longPollSeconds is how long a node holds back a list in which nothing is new.
+	// longPollSeconds is how long a node waits for a new ceremony before it responds to a watch request.
 	longPollSeconds = 20
-	// watchDelay is the least time between two requests of a watch.
+	// watchDelay is the minimum time between two watch requests.
 	watchDelay = time.Second
 )
 
@@ -44,12 +44,16 @@ func ceremonyList(a *cli.App) *cobra.Command {
 				return err
 			}
 			if list.More || len(list.Ceremonies) >= api.MaxPage {
-				defer a.Infof("these are the newest %d: without --all every open one is listed, and nodectl audit has the older ones", len(list.Ceremonies))
+				defer a.Infof(
+					"these are the newest %d: without --all every open one is listed, and nodectl audit has the older ones",
+					len(list.Ceremonies))
 			}
 			return a.PrintResult(list, func(w io.Writer) {
-				cli.Header(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS", cli.Column{Name: "EXPIRES", Optional: 1}, "ASKED BY", "REASON")
+				cli.Header(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS",
+					cli.Column{Name: "EXPIRES", Optional: 1}, "ASKED BY", "REASON")
 				for _, l := range list.Ceremonies {
-					cli.Row(w, l.ID, l.Kind, describe.CeremonyState(l), fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed),
+					cli.Row(w, l.ID, l.Kind, describe.CeremonyState(l),
+						fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed),
 						words.Time(l.ExpiresAt), RequesterName(l), purpose(l))
 				}
 			})
@@ -60,7 +64,8 @@ func ceremonyList(a *cli.App) *cobra.Command {
 	return c
 }
 
-// RequesterName names who asked for a ceremony, or else the node that opened it.
+// RequesterName returns the name or short fingerprint of a ceremony's requester. If no requester is recorded, it
+// returns the node that opened the ceremony.
 func RequesterName(c api.Ceremony) string {
 	if c.AskedBy == nil {
 		return c.OpenedBy
@@ -68,7 +73,7 @@ func RequesterName(c api.Ceremony) string {
 	return cmp.Or(c.AskedBy.Name, words.ShortID(c.AskedBy.Fingerprint))
 }
 
-// purpose is the reason of a ceremony, after its action and key if it has them.
+// purpose returns a ceremony's reason, preceded by its action and key if it has them.
 func purpose(c api.Ceremony) string {
 	if c.Key+c.Action == "" {
 		return c.Reason
@@ -105,21 +110,22 @@ majority answers, it says so once and keeps trying.`,
 	}
 }
 
-// watch prints each ceremony of the answers once. An interrupt is its normal end.
+// watch polls with fetch and prints each ceremony once. It retries after transient errors, and returns nil when ctx
+// is cancelled, since an interrupt is the normal way to stop it.
 func watch(ctx context.Context, a *cli.App, fetch func(api.CeremonyListQuery) (api.Ceremonies, error)) error {
 	query := api.CeremonyListQuery{Mine: true, Limit: api.MaxPage, WaitSeconds: longPollSeconds}
 	printed, failing := map[string]time.Time{}, false
 	for {
 		list, err := fetch(query)
 		switch {
-		case ctx.Err() != nil:
+		case ctx.Err() != nil: // handled after Sleep, below
 		case err != nil && !retry.IsTransient(err):
 			return err
 		case err != nil:
 			if !failing {
 				a.Infof("warning: new ceremonies are not seen until a node answers again: %v", err)
 			}
-			failing, query.After = true, 0 // a restore may give new ones a lower place in the log
+			failing, query.After = true, 0 // after a restore, new ceremonies may have lower log indexes
 		default:
 			if failing {
 				a.Infof("a node answers again")
@@ -137,7 +143,8 @@ func watch(ctx context.Context, a *cli.App, fetch func(api.CeremonyListQuery) (a
 	}
 }
 
-// printNew prints the ceremonies of a list that are not in printed, oldest first. printed has when each was last listed.
+// printNew prints, oldest first, the ceremonies in list that are not yet in printed. It records in printed when each
+// ceremony was last listed, and evicts those that must have expired since.
 func printNew(a *cli.App, list api.Ceremonies, printed map[string]time.Time) error {
 	maps.DeleteFunc(printed, func(_ string, listed time.Time) bool { return time.Since(listed) > fsm.MaxCeremonyTTL })
 	for _, c := range slices.Backward(list.Ceremonies) {
@@ -145,8 +152,8 @@ func printNew(a *cli.App, list api.Ceremonies, printed map[string]time.Time) err
 		if printed[c.ID] = time.Now(); known {
 			continue
 		}
-		err := a.PrintResultLine(c, fmt.Sprintf("%s  %s  until %s  asked by %s  %s", c.ID, c.Kind, words.Time(c.ExpiresAt),
-			RequesterName(c), purpose(c)))
+		err := a.PrintResultLine(c, fmt.Sprintf("%s  %s  until %s  asked by %s  %s",
+			c.ID, c.Kind, words.Time(c.ExpiresAt), RequesterName(c), purpose(c)))
 		if err != nil {
 			return err
 		}

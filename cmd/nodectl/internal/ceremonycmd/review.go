@@ -13,7 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// Approve shows a ceremony, asks, and signs it. file, if not empty, must be its input.
+// Approve shows a ceremony, prompts for confirmation, and signs an approval. If file is not empty, Approve signs only
+// if that file matches the ceremony's input.
 func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 	a, op := s.App, s.Operator()
 	r, err := op.Review(ctx, id)
@@ -23,6 +24,8 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 	if err := showLines(a, a.Err, r); err != nil {
 		return err
 	}
+
+	// Compare before showing the input, because compareFile can add the file's contents to r.Input.
 	refusal := r.Refusal
 	if refusal == nil && file != "" {
 		refusal = compareFile(ctx, a, r.Terms, r.Input, file)
@@ -47,7 +50,7 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 	return a.PrintResult(after, func(w io.Writer) { cli.Row(w, after.ID) })
 }
 
-// deny shows a ceremony, and signs against it.
+// deny shows a ceremony and signs a denial.
 func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 	a, op := s.App, s.Operator()
 	found, err := FindCeremony(ctx, s, id)
@@ -61,8 +64,8 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 	if err := showReview(a, a.Err, r); err != nil {
 		return err
 	}
-	ended := found.State == api.CeremonyDone || found.State == api.CeremonyFailed // Deny refuses those
-	// a script may deny without --yes: that gives nothing away
+	ended := found.State == api.CeremonyDone || found.State == api.CeremonyFailed // Deny rejects these states
+	// A script may deny without --yes, because a denial grants no access.
 	if a.IsInteractive() && !ended {
 		if err := a.Confirm(ctx, "deny ceremony "+found.ID); err != nil {
 			return err
@@ -80,6 +83,7 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 	return a.PrintResult(after, func(w io.Writer) { cli.Row(w, after.ID) })
 }
 
+// withRuleHint adds a hint about the key's approval rule if c concerns a key and err has the code CodeNotAllowed.
 func withRuleHint(c api.Ceremony, err error) error {
 	if c.Key == "" {
 		return err
@@ -98,8 +102,8 @@ func showLines(a *cli.App, out io.Writer, r *operator.Review) error {
 	})
 }
 
-// confirmApproval asks whether to approve. A person's answer also accepts the new members that the ceremony
-// names, and the question says so. --yes accepts none.
+// confirmApproval prompts the user to confirm an approval. An interactive confirmation also accepts the ceremony's
+// new members into the trust store, as the prompt explains. --yes does not accept any members.
 func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) error {
 	prompt, members := "approve ceremony "+r.Ceremony.ID, r.NewMembers
 	if len(members) == 0 || s.App.Yes || !s.App.IsInteractive() {
@@ -113,7 +117,8 @@ func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) er
 	return s.TrustStore().AcceptMembers(members)
 }
 
-// printSelfApprovalNote tells somebody who approves their own request about a key whether its rule counts that.
+// printSelfApprovalNote tells a user who is approving their own request whether the key's approval rule counts that
+// approval. The note is only advisory, so errors are ignored.
 func printSelfApprovalNote(ctx context.Context, s *cli.Session, c api.Ceremony) {
 	if c.Key == "" || c.AskedBy == nil || s.Signer == nil {
 		return

@@ -13,22 +13,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// RegisterIfChanged adds the flags of a command that can open a ceremony which changes nothing.
+// RegisterIfChanged adds --if-changed and --force to a command whose ceremony might change nothing.
 func (f *CeremonyFlags) RegisterIfChanged(c *cobra.Command) {
 	c.Flags().BoolVar(&f.IfChanged, "if-changed", false,
 		"open no ceremony if nothing would change; otherwise it is skipped only if it would void others")
 	c.Flags().BoolVar(&f.force, "force", false, "open the ceremony even if it changes nothing and voids others")
 }
 
-// ShouldSkipUnchanged reports whether to skip a ceremony that changes nothing. Scripts expect its ID, so by default it is
-// skipped only if it would void an open one: of this key, or any if key is empty.
+// ShouldSkipUnchanged reports whether to skip a ceremony that would change nothing. Scripts expect a ceremony ID, so
+// by default the ceremony is skipped only if it might void an open one. If key is not empty, only the open
+// ceremonies for that key are at risk.
 func (f *CeremonyFlags) ShouldSkipUnchanged(ctx context.Context, op *operator.Operator, key string) (bool, error) {
 	if f.IfChanged || f.force {
 		return f.IfChanged, nil
 	}
 	list, err := op.Client().CeremonyList(ctx, api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	if errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
-		return false, nil // the request itself explains that better
+		return false, nil // the request to open the ceremony will fail with a clearer error
 	}
 	voided := func(c api.Ceremony) bool { return key == "" || c.Key == key }
 	return list.More || slices.ContainsFunc(list.Ceremonies, voided), err

@@ -1,4 +1,10 @@
-// Package dkekcmd is nodectl dkek.
+// Package dkekcmd implements "nodectl dkek", the commands that manage the DKEK (device key encryption key) and its
+// shares. Start with [Command].
+//
+// Most subcommands open a ceremony, an operation that runs once enough operators have approved it. The commands that
+// move shares into or out of the cluster have two steps: an operator opens the ceremony, and after its approval
+// someone runs the command again on each node involved, over the node's Unix socket. Passwords and private age keys
+// stay in the nodectl process.
 package dkekcmd
 
 import (
@@ -17,7 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// Command returns nodectl dkek.
+// Command returns the "nodectl dkek" command.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("dkek", "the DKEK (device key encryption key), which wraps every key, and its shares",
 		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a),
@@ -129,7 +135,7 @@ changed. Afterwards the DKEK counts as imported.`,
 			if request.At, err = cli.ParseAtFlag(at); err != nil {
 				return err
 			}
-			f.NoWait = f.NoWait || len(at) > 0 // the files are still to be typed in
+			f.NoWait = f.NoWait || len(at) > 0 // the ceremony cannot complete until the files are entered
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).Reshare, request)
 		},
 	}
@@ -186,6 +192,7 @@ func dkekStatus(a *cli.App) *cobra.Command {
 	}
 }
 
+// PrintDKEK prints the status of the DKEK, its holders, its escrows and any rekey as table rows.
 func PrintDKEK(w io.Writer, d api.DKEK) {
 	cli.Row(w, "DKEK", d.State)
 	if d.State == "none" || d.State == "unknown" {

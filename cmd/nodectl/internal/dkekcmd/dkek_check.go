@@ -74,10 +74,11 @@ func showPaper(a *cli.App, file operator.EscrowFile) error {
 	} else if a.Output == "json" {
 		return a.PrintResult(map[string]string{"paper": parsed.PaperText()}, nil)
 	}
-	_, err = io.WriteString(a.Out, parsed.PaperText()) // Show would shorten the lines in a narrow terminal
+	_, err = io.WriteString(a.Out, parsed.PaperText()) // PrintResult would truncate lines in a narrow terminal
 	return err
 }
 
+// showEscrow describes an escrow file that has passed its check.
 func showEscrow(a *cli.App, info operator.EscrowInfo) error {
 	shown := struct {
 		operator.EscrowInfo
@@ -96,8 +97,8 @@ func showEscrow(a *cli.App, info operator.EscrowInfo) error {
 	})
 }
 
-// escrowFlags are people's escrow files, the key of each, and the names of all people who take
-// part.
+// escrowFlags holds the flags with which people contribute their escrow shares: the escrow files, the age key for
+// each file, and the names of all participants, including those at other nodes.
 type escrowFlags struct{ files, identities, with []string }
 
 func (f *escrowFlags) register(c *cobra.Command) {
@@ -111,7 +112,8 @@ func (f *escrowFlags) register(c *cobra.Command) {
 
 func (f *escrowFlags) given() bool { return len(f.files)+len(f.identities)+len(f.with) > 0 }
 
-// enterEscrowFiles gives the node people's shares of an escrow instead of share files.
+// enterEscrowFiles passes the shares in people's escrow files to the local node, for the open ceremony of the given
+// kind. It then waits for the ceremony to complete.
 func enterEscrowFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f escrowFlags) error {
 	switch {
 	case len(f.identities) != len(f.files):

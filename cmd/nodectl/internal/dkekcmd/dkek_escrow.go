@@ -74,7 +74,7 @@ change that.`,
 	return c
 }
 
-// parsePersonFlags reads --person into a request.
+// parsePersonFlags validates the threshold and the values of --person, and adds the people to request.
 func parsePersonFlags(request *api.EscrowRequest, people []string) error {
 	if len(people) < 2 || len(people) > dkek.MaxHolders {
 		return cli.UsageErrorf("give --person NAME=RECIPIENT for 2 to %d people to open the escrow, "+
@@ -83,7 +83,9 @@ func parsePersonFlags(request *api.EscrowRequest, people []string) error {
 	if request.Threshold < 2 || request.Threshold > len(people) {
 		return cli.UsageErrorf("--threshold says how many of the %d people it takes: 2 to %[1]d", len(people))
 	}
-	for i, text := range people { // errors do not repeat it: a secret key may stand where the recipient should
+
+	// Errors identify a value by its position, because the user may have passed a secret key as the recipient.
+	for i, text := range people {
 		name, rest, found := strings.Cut(text, "=")
 		recipient, node, hasNode := strings.Cut(rest, "@")
 		if !found || hasNode && node == "" {
@@ -97,7 +99,7 @@ func parsePersonFlags(request *api.EscrowRequest, people []string) error {
 	return nil
 }
 
-// writeEscrowFiles writes the files that this node has to write.
+// writeEscrowFiles writes to dir the files that an approved escrow assigns to the local node, and lists them.
 func writeEscrowFiles(a *cli.App, c *cobra.Command, dir string) error {
 	type file struct {
 		Person string `json:"person"`
@@ -123,7 +125,7 @@ func writeEscrowFiles(a *cli.App, c *cobra.Command, dir string) error {
 	})
 }
 
-// withSocketSession calls act in a session on the node's socket.
+// withSocketSession calls fn with a session on the local node's Unix socket.
 func withSocketSession(a *cli.App, c *cobra.Command, fn func(context.Context, *cli.Session) error) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()

@@ -62,7 +62,8 @@ does not change that.`,
 	return c
 }
 
-// writeShareFile writes this node's share file. The node gets a key that is derived here, and not the password.
+// writeShareFile writes the local node's share file for an approved export. The node receives a key that is derived
+// from the password, not the password itself.
 func writeShareFile(a *cli.App, c *cobra.Command, name, source string) error {
 	return withSocketSession(a, c, func(ctx context.Context, s *cli.Session) error {
 		key := func(ctx context.Context) (*secret.Bytes, error) { return deriveShareKey(ctx, a, name, source) }
@@ -74,8 +75,8 @@ func writeShareFile(a *cli.App, c *cobra.Command, name, source string) error {
 	})
 }
 
-// deriveShareKey asks for a password and derives the key of a share file from it. A password that
-// somebody types is asked for twice.
+// deriveShareKey reads a password from source and derives the encryption key of a share file from it. At a prompt,
+// the user must type the password twice.
 func deriveShareKey(ctx context.Context, a *cli.App, name, source string) (*secret.Bytes, error) {
 	password, err := readPassword(ctx, source, "password for "+name)
 	if err != nil {

@@ -100,8 +100,8 @@ share.`,
 	return c
 }
 
-// enterShareFiles decrypts share files and gives their content to the node, for the import (a
-// create) or the reshare that is open.
+// enterShareFiles decrypts share files, passes the shares to the local node, and waits for the open ceremony to
+// complete. kind is fsm.CeremonyCreate for an import, or fsm.CeremonyReshare.
 func enterShareFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, files []string, passwords passwordFlags) error {
 	sources, err := passwords.sourcesPerFile(len(files))
 	if err != nil {
@@ -120,7 +120,8 @@ func enterShareFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, files 
 	})
 }
 
-// enterAndWait gives the node shares with enter, waits for the end of the ceremony, and shows the check value.
+// enterAndWait calls enter to pass shares to the local node, waits for the ceremony to complete, and prints the
+// DKEK's key check value (KCV).
 func enterAndWait(
 	a *cli.App, c *cobra.Command, enter func(context.Context, *operator.Operator) (api.Ceremony, error),
 ) error {

@@ -12,7 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// passwordFlags say where the passwords of share files come from.
+// passwordFlags specifies where the passwords of share files come from. sc-hsm-tool can split such a password into
+// parts, one for each of several people, who are called custodians.
 type passwordFlags struct {
 	sources []string
 	parts   []int // how many custodians have a part of each file's password
@@ -28,7 +29,8 @@ func (f *passwordFlags) register(c *cobra.Command) {
 
 func (f *passwordFlags) given() bool { return len(f.sources)+len(f.parts) > 0 }
 
-// sourcesPerFile returns, for each of count files, the source of its password, or those of its parts.
+// sourcesPerFile returns the password sources for each of count files: one source for a whole password, or one for
+// each part. A flag with a single value applies to all files.
 func (f *passwordFlags) sourcesPerFile(count int) ([][]string, error) {
 	if len(f.parts) > 1 && len(f.parts) != count {
 		return nil, cli.UsageErrorf("%d numbers of custodians for %s: give one, or one for each", len(f.parts),
@@ -59,7 +61,7 @@ func (f *passwordFlags) sourcesPerFile(count int) ([][]string, error) {
 	return sources, nil
 }
 
-// readPassword fetches the password of a share file.
+// readPassword reads the password of a share file from source. label describes the password to the user.
 func readPassword(ctx context.Context, source, label string) (*secret.Bytes, error) {
 	fetch, err := secret.ParseSource(source, label)
 	if err != nil {
@@ -72,8 +74,8 @@ func readPassword(ctx context.Context, source, label string) (*secret.Bytes, err
 	return password, nil
 }
 
-// readPasswordParts fetches the parts of each password that has several sources. Most mistakes in them are
-// found here, before the first file is decrypted. The caller wipes the parts, after an error too.
+// readPasswordParts reads the parts of each password that has several sources. It detects most mistakes in them
+// before the slow decryption starts. The caller must wipe the parts, even after an error.
 func readPasswordParts(ctx context.Context, files []string, sources [][]string) ([]passwordparts.Parts, error) {
 	all := make([]passwordparts.Parts, len(files))
 	for i, name := range files {
@@ -97,14 +99,15 @@ func readPasswordParts(ctx context.Context, files []string, sources [][]string) 
 	return all, nil
 }
 
-// readPasswordPart fetches the part of one custodian. A prompt repeats its question until the answer is
-// right, as far as that can be known.
+// readPasswordPart reads one custodian's part and adds it to parts. A prompt is repeated until the input passes
+// parts.Check, which cannot detect every mistake.
 func readPasswordPart(ctx context.Context, parts *passwordparts.Parts, source, label string) error {
 	fetch, err := secret.ParseSource(source, label)
 	if err != nil {
 		return &cli.UsageError{Cause: err}
 	}
-	text, err := secret.WithMultilinePrompt(fetch, "type what sc-hsm-tool showed you", passwordparts.Labels, parts.Check)(ctx)
+	text, err := secret.WithMultilinePrompt(fetch, "type what sc-hsm-tool showed you",
+		passwordparts.Labels, parts.Check)(ctx)
 	if err != nil {
 		return cli.WithSourceHint(source, err)
 	}

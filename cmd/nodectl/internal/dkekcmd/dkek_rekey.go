@@ -87,7 +87,7 @@ a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
 	return c
 }
 
-// runOrStep runs a procedure to its end, or does one step of it if the flags say not to wait.
+// runOrStep runs a procedure to completion, or performs a single step if the user chose not to wait.
 func runOrStep(
 	ctx context.Context, s *cli.Session, f ceremonycmd.CeremonyFlags, p operator.Procedure,
 ) (operator.State, error) {
@@ -97,12 +97,14 @@ func runOrStep(
 	return f.Operator(s).Step(ctx, p)
 }
 
+// rekeyStatus returns the progress of the latest rekey, or a placeholder if there has been none.
 func rekeyStatus(ctx context.Context, s *cli.Session) (*api.Rekey, error) {
 	var st api.Status
 	err := s.CallNoProgress(ctx, api.ClusterStatus, nil, &st)
 	return cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone, Todo: "the DKEK was never replaced"}), err
 }
 
+// showRekeyCheck implements --check. It lists the obstacles to a rekey, and returns an error if there are any.
 func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error {
 	status, err := rekeyStatus(ctx, s)
 	if err != nil {
@@ -136,7 +138,7 @@ func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error
 	return err
 }
 
-// showRekey shows how far a rekey is. r may be nil.
+// showRekey prints the progress of a rekey. It prints nothing if r is nil.
 func showRekey(w io.Writer, r *api.Rekey) {
 	switch {
 	case r == nil:

@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// retireFlags are the flags of the reshare that retires the former DKEK.
+// retireFlags holds the flags of "dkek reshare --retire", which erases the shares of the former DKEK after a rekey.
 type retireFlags struct {
 	enabled, noCompare bool
 	before, after      string
@@ -22,7 +22,8 @@ type retireFlags struct {
 func (f *retireFlags) register(a *cli.App, c *cobra.Command) {
 	c.Flags().BoolVar(&f.enabled, "retire", false,
 		"also erase the shares of the former DKEK, as the last step of a rekey")
-	c.Flags().StringVar(&f.before, "before", "", "with --retire, the backup `FILE` from before the rekey, or its directory")
+	c.Flags().StringVar(&f.before, "before", "",
+		"with --retire, the backup `FILE` from before the rekey, or its directory")
 	c.Flags().StringVar(&f.after, "backup", "",
 		"with --retire, a backup `FILE` from after the rekey, or its directory; a missing file is written")
 	c.Flags().BoolVar(&f.noCompare, "no-compare", false,
@@ -30,6 +31,8 @@ func (f *retireFlags) register(a *cli.App, c *cobra.Command) {
 	c.Flags().BoolVar(&a.Yes, "yes", false, "with --retire, do not ask")
 }
 
+// validate returns a usage error for an invalid combination of flags. fromFiles is true if the reshare starts from
+// share files or escrow files.
 func (f *retireFlags) validate(fromFiles bool) error {
 	switch {
 	case !f.enabled && *f != retireFlags{}:

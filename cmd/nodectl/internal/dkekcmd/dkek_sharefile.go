@@ -12,15 +12,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// readShareFiles reads share files. It refuses a file that is no share file, and one that is
-// given twice.
+// readShareFiles reads encrypted DKEK shares in the .pbe format of sc-hsm-tool. It rejects files in another format.
+// It also rejects duplicates: the shares are combined by XOR, so two equal shares would cancel out.
 func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 	const hint = "sc-hsm-tool --create-dkek-share and nodectl dkek export write such files, of 64 bytes"
 	var contents [][]byte
 	for _, name := range files {
 		content, err := cli.ReadFile(ctx, name, keyblob.ShareFile, hint)
 		if err != nil {
-			// The name may be the password, or the share itself.
+			// Redact the name, in case the user passed the password or the share itself by mistake.
 			return nil, cli.SecretFileError("FILE", err, secret.RedactKeyPath)
 		}
 		if len(content) != keyblob.ShareFile || !bytes.HasPrefix(content, []byte("Salted__")) {
@@ -37,8 +37,8 @@ func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 	return contents, nil
 }
 
-// decryptShareFiles asks for the password of each file, or for its parts, and decrypts the files. The
-// caller wipes the shares, after an error too.
+// decryptShareFiles reads each file's password, or its parts, and returns the decrypted shares. The caller must wipe
+// the shares, even after an error.
 func decryptShareFiles(
 	ctx context.Context, a *cli.App, files []string, contents [][]byte, sources [][]string,
 ) ([]*secret.Bytes, error) {
@@ -79,6 +79,7 @@ func decryptShareFiles(
 	return shares, nil
 }
 
+// decryptWithSource decrypts a share file with a whole password that it reads from source.
 func decryptWithSource(
 	ctx context.Context, a *cli.App, name string, content []byte, source string,
 ) (*secret.Bytes, error) {
@@ -86,7 +87,8 @@ func decryptWithSource(
 	if err != nil {
 		return nil, err
 	}
-	share, err := tryPasswords(ctx, a, name, content, append([]*secret.Bytes{password}, secret.Alternatives(password)...)...)
+	share, err := tryPasswords(ctx, a, name, content,
+		append([]*secret.Bytes{password}, secret.Alternatives(password)...)...)
 	if errors.Is(err, keyblob.ErrWrongPassword) {
 		return nil, cli.WithHint("try again; the node was given nothing. If custodians have parts of the password, "+
 			"say how many with --password-parts",
@@ -95,7 +97,7 @@ func decryptWithSource(
 	return share, err
 }
 
-// tryPasswords decrypts a share file with the first password that fits, and wipes them all.
+// tryPasswords decrypts a share file with the first of the passwords that is correct. It wipes all the passwords.
 func tryPasswords(
 	ctx context.Context, a *cli.App, name string, content []byte, passwords ...*secret.Bytes,
 ) (share *secret.Bytes, err error) {

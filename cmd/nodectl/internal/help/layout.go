@@ -7,23 +7,25 @@ import (
 	"unicode/utf8"
 )
 
-// Width is the number of columns that help fits into.
+// Width is the column at which help text is wrapped.
 const Width = 80
 
-// block is a part of a text: a paragraph, an entry of a list, or a row of a table.
+// A block is a paragraph, a list item or a table row in a command's description.
 type block struct {
-	prefix      string // what stands before the text of an entry or a row, with its blanks
-	text        string // without line breaks
-	blankBefore bool   // an empty line stands before it
+	prefix      string // the indentation and the list marker or first column; empty for a paragraph
+	text        string // the remaining text, without line breaks
+	blankBefore bool   // whether a blank line precedes the block
 }
 
 var (
+	// listItemPrefix matches a marker such as "1." or "-", with the spaces around it.
 	listItemPrefix = regexp.MustCompile(`^ *(?:\d+\.|-) +`)
+	// tableRowPrefix matches indentation and an optional first column, which ends with two or more spaces.
 	tableRowPrefix = regexp.MustCompile(`^ +(?:\S+(?: \S+)*  +)?`)
 )
 
-// parseBlocks takes a text apart. Lines without indentation that follow each other are one
-// paragraph. A line that is indented as far as the text of the entry above it continues that.
+// parseBlocks splits text into blocks. Consecutive unindented lines form one paragraph. A line continues the list
+// item above it if it is aligned with that item's text.
 func parseBlocks(text string) []block {
 	var all []block
 	blankBefore, canContinue := false, false
@@ -48,13 +50,13 @@ func parseBlocks(text string) []block {
 	return all
 }
 
-// wrapText breaks a text between words, so that it fits into Width. The first line begins with
-// first, the others with as many blanks.
+// wrapText wraps text at Width. The first line starts with prefix, and the other lines are indented by its width.
 func wrapText(prefix, text string) string {
 	return wrapWords(prefix, strings.Repeat(" ", utf8.RuneCountInString(prefix)), strings.Fields(text), "")
 }
 
-// wrapWords makes lines of words. Every line but the last ends with more.
+// wrapWords joins words into lines that are wrapped at Width, without splitting a word. The first line starts with
+// prefix and the others with indent. Every line but the last ends with continuation.
 func wrapWords(prefix, indent string, words []string, continuation string) string {
 	var out strings.Builder
 	out.WriteString(prefix)
@@ -78,8 +80,8 @@ func wrapWords(prefix, indent string, words []string, continuation string) strin
 	return out.String()
 }
 
-// wrapExample breaks the command lines of an example as a shell reads them. A comment that does not
-// fit behind its command stands above it.
+// wrapExample wraps long command lines with backslashes, so that they can be pasted into a shell. The trailing
+// comment of such a line moves above the command.
 func wrapExample(text string) string {
 	var lines []string
 	for line := range strings.Lines(strings.Trim(text, "\n")) {
@@ -98,10 +100,10 @@ func wrapExample(text string) string {
 	return strings.Join(lines, "\n")
 }
 
-// shellWord is an argument of a shell: blanks between quotes belong to it.
+// shellWord matches one shell argument, which may contain quoted spaces.
 var shellWord = regexp.MustCompile(`(?:"[^"]*"|'[^']*'|[^\s"'])+`)
 
-// splitArguments splits a command line between its arguments. A flag and its value stay together.
+// splitArguments splits a command line into arguments, but returns a flag and its value as one element.
 func splitArguments(line string) []string {
 	var all []string
 	for _, next := range shellWord.FindAllString(line, -1) {

@@ -10,16 +10,17 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// ManFooter is what the last line of a man page says about its program.
+// ManFooter holds the program's version and date, which appear in the footer of a man page.
 type ManFooter struct{ Version, Date string }
 
-// WriteManual writes a man page for each command from c on to a folder.
+// WriteManual writes man pages to dir for c and, recursively, for its visible subcommands.
 func WriteManual(dir string, c *cobra.Command, footer ManFooter) error {
-	if err := os.WriteFile(filepath.Join(dir, manPageName(c)+".1"), []byte(renderManPage(c, footer)), 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, manPageName(c)+".1"),
+		[]byte(renderManPage(c, footer)), 0o644); err != nil {
 		return err
 	}
 	for _, sub := range subcommands(c) {
-		if sub.Name() == "help" { // which man is
+		if sub.Name() == "help" { // man itself takes the place of the help command
 			continue
 		}
 		if err := WriteManual(dir, sub, footer); err != nil {
@@ -32,21 +33,22 @@ func WriteManual(dir string, c *cobra.Command, footer ManFooter) error {
 // manPageName returns the name of a command's man page.
 func manPageName(c *cobra.Command) string { return strings.ReplaceAll(c.CommandPath(), " ", "-") }
 
-// renderManPage writes a page in the man macros of roff.
+// renderManPage returns a command's man page as roff source that uses the man(7) macros.
 func renderManPage(c *cobra.Command, footer ManFooter) string {
 	var out strings.Builder
 	line := func(format string, args ...any) { fmt.Fprintf(&out, format+"\n", args...) }
-	line(`.TH %s 1 "%s" "keycustodian %s"`, strings.ToUpper(escape(manPageName(c))), escape(footer.Date), escape(footer.Version))
+	line(`.TH %s 1 "%s" "keycustodian %s"`,
+		strings.ToUpper(escape(manPageName(c))), escape(footer.Date), escape(footer.Version))
 	line(".SH NAME\n%s \\- %s", escape(manPageName(c)), escape(c.Short))
 	line(".SH SYNOPSIS\n%s", escape(c.UseLine()))
 	line(".SH DESCRIPTION")
 	for _, b := range parseBlocks(description(c)) {
 		switch prefix := strings.TrimSpace(b.prefix); {
-		case b.prefix == "":
+		case b.prefix == "": // a paragraph
 			line(".PP\n%s", escape(b.text))
-		case prefix == "":
+		case prefix == "": // an indented line
 			line(".RS 4\n%s\n.RE", escape(b.text))
-		default:
+		default: // a list item or table row
 			line(".TP %d\n%s\n%s", len(b.prefix), escape(prefix), escape(b.text))
 		}
 	}
@@ -102,7 +104,7 @@ func writeManFlags(line func(string, ...any), title string, set *pflag.FlagSet) 
 
 var escapes = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", "\\`", "^", `\(ha`, "~", `\(ti`)
 
-// escape writes a text so that it is printed as it is. No line of it is a request.
+// escape escapes text so that roff prints it literally and does not interpret any line as a formatting request.
 func escape(text string) string {
 	lines := strings.Split(escapes.Replace(text), "\n")
 	for i, line := range lines {

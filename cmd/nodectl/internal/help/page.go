@@ -1,4 +1,4 @@
-// Package help makes the help of commands and their man pages, both from the same descriptions.
+// Package help renders the descriptions of cobra commands as terminal help ([Print]) and man pages ([WriteManual]).
 package help
 
 import (
@@ -12,7 +12,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Print writes the help of a command.
+// Print writes a command's description and usage to w.
 func Print(w io.Writer, c *cobra.Command) {
 	for _, b := range parseBlocks(description(c)) {
 		if b.blankBefore {
@@ -24,7 +24,8 @@ func Print(w io.Writer, c *cobra.Command) {
 	PrintUsage(w, c)
 }
 
-// PrintUsage writes what follows the description in the help of a command.
+// PrintUsage writes a command's synopsis, examples, subcommands and flags to w. For the root command, which it
+// recognises by its command groups, it writes an overview instead.
 func PrintUsage(w io.Writer, c *cobra.Command) {
 	if len(c.Groups()) > 0 {
 		printOverview(w, c)
@@ -47,7 +48,7 @@ func PrintUsage(w io.Writer, c *cobra.Command) {
 	}
 }
 
-// printOverview is the usage of the root. It leaves the flags to a help topic, so that it fits on a screen.
+// printOverview prints the usage of the root command. To fit on one screen, it leaves the flags to a help topic.
 func printOverview(w io.Writer, root *cobra.Command) {
 	fmt.Fprintf(w, "Start here:\n%s\n", wrapExample(root.Example))
 	for _, group := range root.Groups() {
@@ -57,7 +58,7 @@ func printOverview(w io.Writer, root *cobra.Command) {
 		"For more: nodectl COMMAND --help, and nodectl help conventions\n")
 }
 
-// printCommands lists one group of the commands below c.
+// printCommands lists the subcommands of c that belong to group. The columns are aligned across all groups.
 func printCommands(w io.Writer, c *cobra.Command, group *cobra.Group) {
 	longest := 0
 	for _, sub := range subcommands(c) {
@@ -71,6 +72,7 @@ func printCommands(w io.Writer, c *cobra.Command, group *cobra.Group) {
 	}
 }
 
+// printFlags lists the visible flags of set. It replaces the DefValue of each duration flag with its short form.
 func printFlags(w io.Writer, title string, set *pflag.FlagSet) {
 	if set.HasAvailableFlags() {
 		set.VisitAll(func(f *pflag.Flag) {
@@ -82,7 +84,7 @@ func printFlags(w io.Writer, title string, set *pflag.FlagSet) {
 	}
 }
 
-// FlagDefault returns the default of a flag as people type it, or "" if it is not worth showing.
+// FlagDefault returns a flag's default as a user would type it ("1h", not "1h0m0s"), or "" if it is a zero value.
 func FlagDefault(f *pflag.Flag) string {
 	if slices.Contains([]string{"false", "0", "0s", "[]"}, f.DefValue) {
 		return ""
@@ -93,7 +95,7 @@ func FlagDefault(f *pflag.Flag) string {
 	return f.DefValue
 }
 
-// description returns the description of a command.
+// description returns a command's long description, falling back to the short one.
 func description(c *cobra.Command) string {
 	if c.Long != "" {
 		return c.Long
@@ -101,7 +103,7 @@ func description(c *cobra.Command) string {
 	return c.Short
 }
 
-// subcommands returns the commands below c that its help names.
+// subcommands returns the subcommands of c that are visible in its help.
 func subcommands(c *cobra.Command) []*cobra.Command {
 	var all []*cobra.Command
 	for _, sub := range c.Commands() {
