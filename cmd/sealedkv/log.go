@@ -87,12 +87,13 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	}
 	err = l.raft.BootstrapCluster(members).Error()
 	if errors.Is(err, raft.ErrCantBootstrap) { // Raft already has state, whose members must match --peers
+		err = nil
 		stored := l.raft.GetConfiguration().Configuration().Servers
 		hasUnknown := slices.ContainsFunc(stored, func(s raft.Server) bool {
 			return !slices.Contains(members.Servers, s)
 		})
 		// The configuration is still empty if a peer's message arrived before the bootstrap. The leader will send it.
-		if err = nil; hasUnknown || len(stored) > 0 && len(stored) != len(members.Servers) {
+		if hasUnknown || (len(stored) > 0 && len(stored) != len(members.Servers)) {
 			err = fmt.Errorf("--peers: %s was made with other peers, which can never change: %v", c.dir, stored)
 		}
 	}

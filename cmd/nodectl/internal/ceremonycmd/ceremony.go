@@ -53,7 +53,7 @@ func (f *CeremonyFlags) Terms() api.CeremonyTerms {
 }
 
 // ShouldWait reports whether the command should wait for the ceremony to complete.
-func (f *CeremonyFlags) ShouldWait() bool { return f.wait || f.WaitsByDefault && !f.NoWait }
+func (f *CeremonyFlags) ShouldWait() bool { return f.wait || (f.WaitsByDefault && !f.NoWait) }
 
 // Validate returns a usage error if a duration is out of its range, or if flags contradict each other.
 func (f *CeremonyFlags) Validate() error {

@@ -17,7 +17,7 @@ import (
 // prints nothing for other ceremonies.
 func printWriteInstructions(ctx context.Context, s *cli.Session, c api.Ceremony) {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || request.Escrow == nil && request.Kind != fsm.CeremonyExport {
+	if err != nil || (request.Escrow == nil && request.Kind != fsm.CeremonyExport) {
 		return
 	}
 	s.App.Infof("next, once it is approved, write the files, each on its node")

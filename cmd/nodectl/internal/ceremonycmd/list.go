@@ -40,7 +40,8 @@ func ceremonyList(a *cli.App) *cobra.Command {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var list api.Ceremonies
-			if err := a.Call(ctx, api.CeremonyList, api.CeremonyListQuery{Open: !all, Mine: mine, Limit: api.MaxPage}, &list); err != nil {
+			query := api.CeremonyListQuery{Open: !all, Mine: mine, Limit: api.MaxPage}
+			if err := a.Call(ctx, api.CeremonyList, query, &list); err != nil {
 				return err
 			}
 			if list.More || len(list.Ceremonies) >= api.MaxPage {
@@ -149,7 +150,8 @@ func printNew(a *cli.App, list api.Ceremonies, printed map[string]time.Time) err
 	maps.DeleteFunc(printed, func(_ string, listed time.Time) bool { return time.Since(listed) > fsm.MaxCeremonyTTL })
 	for _, c := range slices.Backward(list.Ceremonies) {
 		_, known := printed[c.ID]
-		if printed[c.ID] = time.Now(); known {
+		printed[c.ID] = time.Now()
+		if known {
 			continue
 		}
 		err := a.PrintResultLine(c, fmt.Sprintf("%s  %s  until %s  asked by %s  %s",

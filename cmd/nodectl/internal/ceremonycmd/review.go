@@ -123,9 +123,11 @@ func printSelfApprovalNote(ctx context.Context, s *cli.Session, c api.Ceremony) 
 	if c.Key == "" || c.AskedBy == nil || s.Signer == nil {
 		return
 	}
+	if own, err := trust.SignerFingerprint(s.Signer); err != nil || own != c.AskedBy.Fingerprint {
+		return
+	}
 	var list api.KeyRules
-	if own, err := trust.SignerFingerprint(s.Signer); err != nil || own != c.AskedBy.Fingerprint ||
-		s.Call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: c.Key}, &list) != nil || len(list.Rules) == 0 {
+	if err := s.Call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: c.Key}, &list); err != nil || len(list.Rules) == 0 {
 		return
 	}
 	if list.Rules[0].ExcludesAsker {

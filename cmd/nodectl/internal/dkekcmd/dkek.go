@@ -107,7 +107,8 @@ changed. Afterwards the DKEK counts as imported.`,
   nodectl --addr unix:/run/keycustodian/socket dkek reshare share-a.pbe
   nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with alice,bob`,
 		RunE: func(c *cobra.Command, files []string) error {
-			if err := retire.validate(len(at)+len(files)+len(escrows.files) > 0); err != nil {
+			fromFiles := len(at)+len(files)+len(escrows.files) > 0
+			if err := retire.validate(fromFiles); err != nil {
 				return err
 			}
 			switch {

@@ -88,7 +88,7 @@ func parsePersonFlags(request *api.EscrowRequest, people []string) error {
 	for i, text := range people {
 		name, rest, found := strings.Cut(text, "=")
 		recipient, node, hasNode := strings.Cut(rest, "@")
-		if !found || hasNode && node == "" {
+		if !found || (hasNode && node == "") {
 			return cli.UsageErrorf("--person, number %d: want NAME=RECIPIENT or NAME=RECIPIENT@NODE", i+1)
 		}
 		if err := escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}); err != nil {

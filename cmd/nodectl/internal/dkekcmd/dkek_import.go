@@ -102,7 +102,9 @@ share.`,
 
 // enterShareFiles decrypts share files, passes the shares to the local node, and waits for the open ceremony to
 // complete. kind is fsm.CeremonyCreate for an import, or fsm.CeremonyReshare.
-func enterShareFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, files []string, passwords passwordFlags) error {
+func enterShareFiles(
+	a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, files []string, passwords passwordFlags,
+) error {
 	sources, err := passwords.sourcesPerFile(len(files))
 	if err != nil {
 		return err

@@ -108,7 +108,8 @@ func splitArguments(line string) []string {
 	var all []string
 	for _, next := range shellWord.FindAllString(line, -1) {
 		last := len(all) - 1
-		if last >= 0 && strings.HasPrefix(all[last], "-") && !strings.Contains(all[last], " ") && !slices.Contains([]string{"-", "|", ">"}, next[:1]) {
+		followsBareFlag := last >= 0 && strings.HasPrefix(all[last], "-") && !strings.Contains(all[last], " ")
+		if followsBareFlag && !slices.Contains([]string{"-", "|", ">"}, next[:1]) {
 			all[last] += " " + next
 			continue
 		}

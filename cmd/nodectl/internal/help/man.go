@@ -15,8 +15,8 @@ type ManFooter struct{ Version, Date string }
 
 // WriteManual writes man pages to dir for c and, recursively, for its visible subcommands.
 func WriteManual(dir string, c *cobra.Command, footer ManFooter) error {
-	if err := os.WriteFile(filepath.Join(dir, manPageName(c)+".1"),
-		[]byte(renderManPage(c, footer)), 0o644); err != nil {
+	path := filepath.Join(dir, manPageName(c)+".1")
+	if err := os.WriteFile(path, []byte(renderManPage(c, footer)), 0o644); err != nil {
 		return err
 	}
 	for _, sub := range subcommands(c) {
