@@ -55,14 +55,14 @@ func keyUsers(k api.Key, operators []api.OperatorKey, clients []api.Client) (use
 
 func (c *cluster) usersOfKey(ctx context.Context, q api.KeyRequest) (map[string][]keyUser, error) {
 	var k api.Key
-	if err := c.ask(ctx, api.KeyShow, api.KeyQuery(q), &k); err != nil {
+	if err := c.call(ctx, api.KeyShow, api.KeyQuery(q), &k); err != nil {
 		return nil, err
 	}
 	var set api.OperatorSet
-	if err := c.ask(ctx, api.OperatorList, nil, &set); err != nil {
+	if err := c.call(ctx, api.OperatorList, nil, &set); err != nil {
 		return nil, err
 	}
 	var list api.Clients
-	err := c.ask(ctx, api.ClientList, nil, &list)
+	err := c.call(ctx, api.ClientList, nil, &list)
 	return map[string][]keyUser{"users": keyUsers(k, set.Operators, list.Clients)}, err
 }

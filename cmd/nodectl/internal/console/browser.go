@@ -18,22 +18,22 @@ import (
 // process, so the browser gets a private file that leads there. remove deletes that file; it is
 // never nil.
 func openBrowser(a *cli.App, address string) (remove func(), err error) {
-	folder, err := os.MkdirTemp("", "nodectl-console-")
+	dir, err := os.MkdirTemp("", "nodectl-console-")
 	if err != nil {
 		return func() {}, err
 	}
-	remove = func() { os.RemoveAll(folder) }
-	path := filepath.Join(folder, "open.html")
+	remove = func() { os.RemoveAll(dir) }
+	path := filepath.Join(dir, "open.html")
 	page := fmt.Sprintf(`<!doctype html><meta http-equiv="refresh" content="0;url=%s"><title>keycustodian</title><a href="%[1]s">Open the console</a>`,
 		html.EscapeString(address))
 	if err := cli.WritePrivate(path, []byte(page)); err != nil {
 		return remove, err
 	}
-	return remove, start(a, browsers(a.Getenv("BROWSER"), path))
+	return remove, startBrowser(a, browserCommands(a.Getenv("BROWSER"), path))
 }
 
-// start starts the first of the commands that can be started. If that fails later, the next ones follow.
-func start(a *cli.App, commands [][]string) (err error) {
+// startBrowser starts the first of the commands that can be started. If that fails later, the next ones follow.
+func startBrowser(a *cli.App, commands [][]string) (err error) {
 	for i, command := range commands {
 		browser := exec.Command(command[0], command[1:]...)
 		browser.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // ctrl-C ends the console, not the browser
@@ -41,7 +41,7 @@ func start(a *cli.App, commands [][]string) (err error) {
 			continue
 		}
 		go func() {
-			if err := browser.Wait(); err != nil && (i == len(commands)-1 || start(a, commands[i+1:]) != nil) {
+			if err := browser.Wait(); err != nil && (i == len(commands)-1 || startBrowser(a, commands[i+1:]) != nil) {
 				a.Infof("note: %s: %v; paste the address into a browser", command[0], err)
 			}
 		}()
@@ -50,9 +50,9 @@ func start(a *cli.App, commands [][]string) (err error) {
 	return err
 }
 
-// browsers returns the commands that open a file, by the value of $BROWSER: a list with colons, in which
+// browserCommands returns the commands that open a file, by the value of $BROWSER: a list with colons, in which
 // a command may have arguments. The file takes the place of %s, or else comes last.
-func browsers(list, file string) (commands [][]string) {
+func browserCommands(list, file string) (commands [][]string) {
 	if isProgram(list) { // its name may have colons
 		return [][]string{{list, file}}
 	}
@@ -88,7 +88,7 @@ func splitCommands(list string) (commands [][]string) {
 	var words []string
 	var word []byte // nil between words
 	var quote byte
-	end := func(command bool) {
+	flush := func(command bool) {
 		if word != nil {
 			words, word = append(words, string(word)), nil
 		}
@@ -106,11 +106,11 @@ func splitCommands(list string) (commands [][]string) {
 		case quote == 0 && (c == '"' || c == '\''):
 			quote, word = c, append([]byte{}, word...)
 		case quote == 0 && (c == ':' || c == ' ' || c == '\t'):
-			end(c == ':')
+			flush(c == ':')
 		default:
 			word = append(word, c)
 		}
 	}
-	end(true)
+	flush(true)
 	return commands
 }

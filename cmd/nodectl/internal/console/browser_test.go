@@ -25,9 +25,9 @@ func TestFormsOfBROWSER(t *testing.T) {
 		`open -a "Web: Browser" ''`: {{"open", "-a", "Web: Browser", "", "F"}},
 		"./a:b":                     {{"./a:b", "F"}},
 		"one:./a b":                 {{"one", "F"}, {"./a b", "F"}},
-		" : ":                       browsers("", "F"),
+		" : ":                       browserCommands("", "F"),
 	} {
-		if got := browsers(list, "F"); !reflect.DeepEqual(got, want) {
+		if got := browserCommands(list, "F"); !reflect.DeepEqual(got, want) {
 			t.Errorf("%s: got %q, want %q", list, got, want)
 		}
 	}
@@ -41,10 +41,10 @@ func (s said) Write(line []byte) (int, error) { s <- string(line); return len(li
 func TestBrowsersAreTriedInOrder(t *testing.T) {
 	lines := make(said, 1)
 	a := &cli.App{Streams: cli.Streams{Err: lines}}
-	if err := start(a, browsers("./none:./none", "F")); err == nil {
+	if err := startBrowser(a, browserCommands("./none:./none", "F")); err == nil {
 		t.Error("no error without any browser")
 	}
-	if err := start(a, browsers("./none:sh -c 'exit 3':sh -c 'exit 4':./none", "F")); err != nil {
+	if err := startBrowser(a, browserCommands("./none:sh -c 'exit 3':sh -c 'exit 4':./none", "F")); err != nil {
 		t.Fatal(err)
 	}
 	if line := <-lines; !strings.Contains(line, "exit status 4") {

@@ -17,8 +17,8 @@ type ceremoniesRequest struct {
 	Open bool `json:"open"` // leaves out those that have ended
 }
 
-// listed is a ceremony in a list, as a node reports it.
-type listed struct {
+// listedCeremony is a ceremony in a list, as a node reports it.
+type listedCeremony struct {
 	api.Ceremony
 	Who  string `json:"who"`
 	What string `json:"what"`
@@ -30,21 +30,21 @@ type listed struct {
 }
 
 func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, error) {
-	ctx, cancel := context.WithTimeout(ctx, lookTime)
+	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
 	query := api.CeremonyListQuery{Open: q.Open}
 	if q.Open {
 		query.Limit = api.MaxPage
 	}
 	var list api.Ceremonies
-	if err := c.ask(ctx, api.CeremonyList, query, &list); err != nil {
+	if err := c.call(ctx, api.CeremonyList, query, &list); err != nil {
 		return nil, err
 	}
-	shown := []listed{}
+	shown := []listedCeremony{}
 	mine := c.waitingForCaller(ctx, list.Ceremonies)
 	for _, one := range list.Ceremonies {
 		plan, step, _ := marker.ParseStep(one.Reason)
-		shown = append(shown, listed{one, ceremonycmd.RequesterName(one), operator.Purpose(one), mine[one.ID], plan, step})
+		shown = append(shown, listedCeremony{one, ceremonycmd.RequesterName(one), operator.Purpose(one), mine[one.ID], plan, step})
 	}
 	return map[string]any{"ceremonies": shown}, nil
 }
@@ -53,7 +53,7 @@ func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, err
 // node does not tell, as one of an earlier version, those are all that lack an approval.
 func (c *cluster) waitingForCaller(ctx context.Context, all []api.Ceremony) map[string]bool {
 	var mine api.Ceremonies
-	if c.ask(ctx, api.CeremonyList, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage}, &mine) != nil {
+	if c.call(ctx, api.CeremonyList, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage}, &mine) != nil {
 		mine.Ceremonies = all
 	}
 	ids := map[string]bool{}
@@ -105,21 +105,21 @@ type replaceRequest struct {
 	Reason   string `json:"reason"`
 }
 
-// replace is nodectl device replace. Nodes are named as the page has shown them, and looked up in
+// replaceDevice is nodectl device replace. Nodes are named as the page has shown them, and looked up in
 // the cluster file: a node that lies cannot put one member's name on another's ID.
-func (c *cluster) replace(ctx context.Context, q replaceRequest) (any, error) {
+func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, error) {
 	if strings.TrimSpace(q.Reason) == "" {
 		return nil, cli.UsageErrorf("give a reason: other operators read it")
 	}
 	var opened api.Ceremony
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
-		target, err := memberCalled(ctx, s, q.Node)
+		target, err := findMemberByName(ctx, s, q.Node)
 		if err != nil {
 			return err
 		}
 		request := api.ReplaceRequest{Node: target.ID, CeremonyTerms: api.CeremonyTerms{Reason: q.Reason}}
 		if q.Replaces != "" {
-			gone, err := memberCalled(ctx, s, q.Replaces)
+			gone, err := findMemberByName(ctx, s, q.Replaces)
 			if err != nil {
 				return err
 			}
@@ -135,8 +135,8 @@ func (c *cluster) replace(ctx context.Context, q replaceRequest) (any, error) {
 	return opened, err
 }
 
-// memberCalled finds a member by its whole name.
-func memberCalled(ctx context.Context, s *cli.Session, name string) (api.Endpoint, error) {
+// findMemberByName finds a member by its whole name.
+func findMemberByName(ctx context.Context, s *cli.Session, name string) (api.Endpoint, error) {
 	m, err := s.FindMember(ctx, name)
 	if err == nil && m.Name != name {
 		err = cli.UsageErrorf("no member is called %.80q", name)

@@ -19,62 +19,62 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// lookTime limits the requests that the page repeats, so that it can say soon that no node answers.
-const lookTime = 20 * time.Second
+// pollTimeout limits the requests that the page repeats, so that it can say soon that no node answers.
+const pollTimeout = 20 * time.Second
 
 // cluster is the console's side of a cluster: the caller's key, and what the page may ask for.
 type cluster struct {
-	app   *cli.App
-	key   crypto.Signer
-	first *client.ClusterFile // as it was when the console started
+	app         *cli.App
+	key         crypto.Signer
+	initialFile *client.ClusterFile // as it was when the console started
 
 	followers followers
 
-	mu     sync.Mutex
-	shared *client.Client // for requests that sign nothing; never refreshed by a node's word
-	of     api.Cluster    // the members for which it was made
+	mu            sync.Mutex
+	shared        *client.Client // for requests that sign nothing; never refreshed by a node's word
+	sharedCluster api.Cluster    // the members for which it was made
 }
 
 // endpoints is all that the page can ask for.
 func (c *cluster) endpoints() map[string]endpoint {
 	return map[string]endpoint{
-		"cluster":   takes(c.name),
-		"whoami":    takes(c.whoami),
-		"state":     takes(c.state),
-		"diagnosis": takes(c.diagnosis),
-		"clients":   takes(c.clients),
-		"operators": takes(c.operators),
-		"audit":     takes(c.audit),
+		"cluster":   jsonEndpoint(c.name),
+		"whoami":    jsonEndpoint(c.whoami),
+		"state":     jsonEndpoint(c.state),
+		"diagnosis": jsonEndpoint(c.diagnosis),
+		"clients":   jsonEndpoint(c.clients),
+		"operators": jsonEndpoint(c.operators),
+		"audit":     jsonEndpoint(c.audit),
 
-		"ceremonies":       takes(c.ceremonies),
-		"ceremony/review":  takes(c.review),
-		"ceremony/approve": takes(c.decide(true)),
-		"ceremony/deny":    takes(c.decide(false)),
-		"device/replace":   takes(c.replace),
+		"ceremonies":       jsonEndpoint(c.ceremonies),
+		"ceremony/review":  jsonEndpoint(c.review),
+		"ceremony/approve": jsonEndpoint(c.decide(true)),
+		"ceremony/deny":    jsonEndpoint(c.decide(false)),
+		"device/replace":   jsonEndpoint(c.replaceDevice),
 
-		"client/revocation": takes(c.revocation),
-		"client/revoke":     takes(c.revoke),
+		"client/revocation": jsonEndpoint(c.previewRevocation),
+		"client/revoke":     jsonEndpoint(c.revoke),
 
-		"plans":         takes(c.plans),
-		"plans/waiting": takes(c.waitingPlans),
-		"plan/review":   takes(c.reviewPlan),
-		"plan/approve":  takes(c.approvePlan),
-		"plan/answer":   takes(c.answerPlan),
-		"plan/stop":     takes(c.stopPlan),
-		"plan/cancel":   takes(c.cancelPlan),
+		"plans":         jsonEndpoint(c.plans),
+		"plans/waiting": jsonEndpoint(c.waitingPlans),
+		"plan/review":   jsonEndpoint(c.reviewPlan),
+		"plan/approve":  jsonEndpoint(c.approvePlan),
+		"plan/answer":   jsonEndpoint(c.answerPlan),
+		"plan/stop":     jsonEndpoint(c.stopPlan),
+		"plan/cancel":   jsonEndpoint(c.cancelPlan),
 
-		"keys":         takes(c.keys),
-		"key/types":    takes(c.keyTypes),
-		"key/show":     takes(c.showKey),
-		"key/uses":     takes(c.lastUses),
-		"key/users":    takes(c.usersOfKey),
-		"key/create":   takes(c.createKey),
-		"key/rotate":   takes(c.changeKey(api.KeyRotate)),
-		"key/disable":  takes(c.changeKey(api.KeyDisable)),
-		"key/enable":   takes(c.changeKey(api.KeyEnable)),
-		"key/undelete": takes(c.changeKey(api.KeyUndelete)),
-		"key/deletion": takes(c.deletion),
-		"key/delete":   takes(c.deleteKey),
+		"keys":         jsonEndpoint(c.keys),
+		"key/types":    jsonEndpoint(c.keyTypes),
+		"key/show":     jsonEndpoint(c.showKey),
+		"key/uses":     jsonEndpoint(c.lastUses),
+		"key/users":    jsonEndpoint(c.usersOfKey),
+		"key/create":   jsonEndpoint(c.createKey),
+		"key/rotate":   jsonEndpoint(c.changeKey(api.KeyRotate)),
+		"key/disable":  jsonEndpoint(c.changeKey(api.KeyDisable)),
+		"key/enable":   jsonEndpoint(c.changeKey(api.KeyEnable)),
+		"key/undelete": jsonEndpoint(c.changeKey(api.KeyUndelete)),
+		"key/deletion": jsonEndpoint(c.previewDeletion),
+		"key/delete":   jsonEndpoint(c.deleteKey),
 	}
 }
 
@@ -93,7 +93,7 @@ func connect(ctx context.Context, a *cli.App) (*cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &cluster{app: a, key: s.Signer, first: s.File, shared: s.Client, of: s.File.Cluster}, nil
+	return &cluster{app: a, key: s.Signer, initialFile: s.File, shared: s.Client, sharedCluster: s.File.Cluster}, nil
 }
 
 func (c *cluster) close() {
@@ -103,13 +103,13 @@ func (c *cluster) close() {
 	c.shared.Close()
 }
 
-// file reads the cluster file as it is now: other commands may have changed it.
-func (c *cluster) file(ctx context.Context) (*client.ClusterFile, error) {
+// readClusterFile reads the cluster file as it is now: other commands may have changed it.
+func (c *cluster) readClusterFile(ctx context.Context) (*client.ClusterFile, error) {
 	file, err := c.app.ReadClusterFile(ctx)
 	if err != nil {
 		return nil, c.app.WithClusterFileHint(err)
 	}
-	if file.Cluster.ID != c.first.Cluster.ID {
+	if file.Cluster.ID != c.initialFile.Cluster.ID {
 		return nil, cli.WithHint("start the console again", errors.New("the cluster file is now that of another cluster"))
 	}
 	return file, nil
@@ -123,13 +123,13 @@ func (c *cluster) newClient(file *client.ClusterFile) (*client.Client, error) {
 	return client.New(config)
 }
 
-// ask sends a request that signs nothing to the members in the cluster file.
-func (c *cluster) ask(ctx context.Context, route string, request, response any) error {
-	file, err := c.file(ctx)
+// call sends a request that signs nothing to the members in the cluster file.
+func (c *cluster) call(ctx context.Context, route string, request, response any) error {
+	file, err := c.readClusterFile(ctx)
 	if err != nil {
 		return err
 	}
-	shared, err := c.sharedFor(file)
+	shared, err := c.sharedClient(file)
 	if err != nil {
 		return err
 	}
@@ -140,16 +140,16 @@ func (c *cluster) ask(ctx context.Context, route string, request, response any) 
 	return err
 }
 
-func (c *cluster) sharedFor(file *client.ClusterFile) (*client.Client, error) {
+func (c *cluster) sharedClient(file *client.ClusterFile) (*client.Client, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !reflect.DeepEqual(file.Cluster, c.of) {
+	if !reflect.DeepEqual(file.Cluster, c.sharedCluster) {
 		next, err := c.newClient(file)
 		if err != nil {
 			return nil, err
 		}
 		c.shared.Close()
-		c.shared, c.of = next, file.Cluster
+		c.shared, c.sharedCluster = next, file.Cluster
 	}
 	return c.shared, nil
 }
@@ -157,7 +157,7 @@ func (c *cluster) sharedFor(file *client.ClusterFile) (*client.Client, error) {
 // inSession does work as one command of nodectl would: with the present cluster file, and
 // connections of its own. It returns what that command would have said on stderr.
 func (c *cluster) inSession(ctx context.Context, work func(s *cli.Session) error) (notes []string, err error) {
-	file, err := c.file(ctx)
+	file, err := c.readClusterFile(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -166,37 +166,37 @@ func (c *cluster) inSession(ctx context.Context, work func(s *cli.Session) error
 		return nil, err
 	}
 	defer own.Close()
-	var said strings.Builder
+	var stderr strings.Builder
 	app := *c.app
-	app.Streams = cli.Streams{Out: io.Discard, Err: io.MultiWriter(&said, c.app.Err)}
-	app.ProgressDelay = 2 * requestTime // the page shows that it waits
+	app.Streams = cli.Streams{Out: io.Discard, Err: io.MultiWriter(&stderr, c.app.Err)}
+	app.ProgressDelay = 2 * requestTimeout // the page shows that it waits
 	err = work(&cli.Session{Client: own, App: &app, File: file, Signer: c.key})
-	for line := range strings.Lines(said.String()) {
+	for line := range strings.Lines(stderr.String()) {
 		notes = append(notes, strings.TrimSpace(line))
 	}
 	return notes, err
 }
 
-// nothing is the request of an endpoint that takes no arguments.
-type nothing struct{}
+// empty is the request of an endpoint that takes no arguments.
+type empty struct{}
 
 // state is the status, with the load of the devices if a node tells it.
-func (c *cluster) state(ctx context.Context, _ nothing) (any, error) {
-	ctx, cancel := context.WithTimeout(ctx, lookTime)
+func (c *cluster) state(ctx context.Context, _ empty) (any, error) {
+	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
 	var status api.Status
-	if err := c.ask(ctx, api.ClusterStatus, nil, &status); err != nil {
+	if err := c.call(ctx, api.ClusterStatus, nil, &status); err != nil {
 		return nil, err
 	}
 	var list api.Devices
-	if c.ask(ctx, api.DeviceList, nil, &list) == nil { // a sealed node has only its status
+	if c.call(ctx, api.DeviceList, nil, &list) == nil { // a sealed node has only its status
 		status.Devices = list.Devices
 	}
 	return status, nil
 }
 
 // diagnosis leaves out the ceremonies that wait for approvals: the overview shows them with their buttons.
-func (c *cluster) diagnosis(ctx context.Context, _ nothing) (any, error) {
+func (c *cluster) diagnosis(ctx context.Context, _ empty) (any, error) {
 	causes, err := diagnose.FindCauses(ctx, c.app, c.key)
 	return slices.DeleteFunc(append([]diagnose.Cause{}, causes...), diagnose.Cause.AwaitsApprovals), err
 }

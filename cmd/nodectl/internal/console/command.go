@@ -39,7 +39,7 @@ which other users can read. The console outlives its terminal: --timeout ends it
 		Example: `  nodectl console --open
   nodectl console --listen 127.0.0.1:7480 --timeout 1h`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			at, err := loopback(listen)
+			at, err := parseLoopback(listen)
 			if err != nil {
 				return err
 			}
@@ -68,8 +68,8 @@ which other users can read. The console outlives its terminal: --timeout ends it
 	return c
 }
 
-// loopback reads --listen. It takes no names: they could resolve to any address.
-func loopback(text string) (netip.AddrPort, error) {
+// parseLoopback reads --listen. It takes no names: they could resolve to any address.
+func parseLoopback(text string) (netip.AddrPort, error) {
 	at, err := netip.ParseAddrPort(text)
 	if err != nil || !at.Addr().IsLoopback() {
 		return at, cli.WithHint("give 127.0.0.1:PORT or [::1]:PORT; from another machine, forward the same port with ssh -L",

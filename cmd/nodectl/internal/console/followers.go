@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// shownNotes is how many notes and warnings of a plan the page shows. The terminal has all.
-const shownNotes = 10
+// maxNotes is how many notes and warnings of a plan the page shows. The terminal has all.
+const maxNotes = 10
 
 // followers are the goroutines that sign the steps of approved plans. They outlive the request and the tab.
 type followers struct {
@@ -19,8 +19,8 @@ type followers struct {
 	closed bool
 }
 
-// following is what the page shows of a follower.
-type following struct {
+// followerState is what the page shows of a follower.
+type followerState struct {
 	Active   bool     `json:"active"`
 	Question string   `json:"question,omitempty"` // waits for the caller's answer
 	Notes    []string `json:"notes,omitempty"`
@@ -31,7 +31,7 @@ type follower struct {
 	stop func() // returns when nothing more is signed
 
 	mu     *sync.Mutex // that of the followers
-	shown  following
+	shown  followerState
 	agreed chan struct{} // is closed when the caller agrees to shown.Question
 }
 
@@ -44,7 +44,7 @@ func (all *followers) start(id string, follow func(context.Context, *follower) *
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	f := &follower{stop: func() { cancel(); running.Wait() }, mu: &all.mu, shown: following{Active: true}}
+	f := &follower{stop: func() { cancel(); running.Wait() }, mu: &all.mu, shown: followerState{Active: true}}
 	if all.byPlan == nil {
 		all.byPlan = map[string]*follower{}
 	}
@@ -59,13 +59,13 @@ func (all *followers) start(id string, follow func(context.Context, *follower) *
 	})
 }
 
-func (all *followers) state(id string) following {
+func (all *followers) state(id string) followerState {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	if f := all.byPlan[id]; f != nil {
 		return f.shown
 	}
-	return following{}
+	return followerState{}
 }
 
 func (all *followers) stop(id string) {
@@ -99,8 +99,8 @@ func (all *followers) agree(id, question string) error {
 	return nil
 }
 
-// ask waits until the caller agrees, or stops the follower.
-func (f *follower) ask(ctx context.Context, q operator.Question) error {
+// confirm waits until the caller agrees, or stops the follower.
+func (f *follower) confirm(ctx context.Context, q operator.Question) error {
 	agreed := make(chan struct{})
 	f.mu.Lock()
 	f.shown.Question, f.agreed = q.Text, agreed
@@ -113,11 +113,11 @@ func (f *follower) ask(ctx context.Context, q operator.Question) error {
 	}
 }
 
-func (f *follower) note(e operator.Event) {
+func (f *follower) recordEvent(e operator.Event) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	notes := f.shown.Notes
 	if (e.Kind == operator.EventNote || e.Kind == operator.EventWarning) && !slices.Contains(notes, e.Text) {
-		f.shown.Notes = append(notes[max(0, len(notes)+1-shownNotes):], e.Text)
+		f.shown.Notes = append(notes[max(0, len(notes)+1-maxNotes):], e.Text)
 	}
 }

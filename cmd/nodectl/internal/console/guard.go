@@ -28,9 +28,9 @@ var contentTypes = map[string]string{
 	".html": "text/html; charset=utf-8", ".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml",
 }
 
-// headers go with every answer. With Trusted Types and no policy, a browser refuses to read any
+// securityHeaders go with every answer. With Trusted Types and no policy, a browser refuses to read any
 // string as markup.
-var headers = map[string]string{
+var securityHeaders = map[string]string{
 	"Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 		"base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
 	"Cache-Control":                "no-store",
@@ -43,10 +43,10 @@ var headers = map[string]string{
 const (
 	// maxTabs is how many tabs are let in at a time. One more takes the place of the oldest.
 	maxTabs = 16
-	// maxRequest is the longest body of a request, in bytes.
-	maxRequest = 64 << 10
-	// requestTime limits a request. A node answers within two minutes.
-	requestTime = 3 * time.Minute
+	// maxRequestSize is the longest body of a request, in bytes.
+	maxRequestSize = 64 << 10
+	// requestTimeout limits a request. A node answers within two minutes.
+	requestTimeout = 3 * time.Minute
 )
 
 // guard decides who may use the console.
@@ -55,16 +55,16 @@ const (
 // history, so it works once: the page exchanges it for a token, and sends that in a header. A
 // cookie would also go to every other port of this machine.
 type guard struct {
-	host string            // as browsers write it in the Host header
-	used func(next string) // is told the next address when a ticket was used
+	host       string            // as browsers write it in the Host header
+	onExchange func(next string) // is told the next address when a ticket was used
 
 	mu     sync.Mutex
 	ticket string
 	tokens []string
 }
 
-func newGuard(listening string, used func(next string)) *guard {
-	return &guard{host: strings.TrimSuffix(listening, ":80"), used: used, ticket: rand.Text()}
+func newGuard(listening string, onExchange func(next string)) *guard {
+	return &guard{host: strings.TrimSuffix(listening, ":80"), onExchange: onExchange, ticket: rand.Text()}
 }
 
 func (g *guard) origin() string { return "http://" + g.host }
@@ -75,7 +75,7 @@ func (g *guard) address() string { return g.origin() + "/#secret=" + g.ticket }
 // exchange gives a token for the ticket, once.
 func (g *guard) exchange(ticket string) (token string, ok bool) {
 	g.mu.Lock()
-	if !same(ticket, g.ticket) {
+	if !secretsEqual(ticket, g.ticket) {
 		g.mu.Unlock()
 		return "", false
 	}
@@ -84,25 +84,25 @@ func (g *guard) exchange(ticket string) (token string, ok bool) {
 	g.tokens = append(g.tokens[max(0, len(g.tokens)+1-maxTabs):], token)
 	next := g.address()
 	g.mu.Unlock()
-	g.used(next) // it prints, which may block
+	g.onExchange(next) // it prints, which may block
 	return token, true
 }
 
-func (g *guard) knows(token string) bool {
+func (g *guard) isValidToken(token string) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return slices.ContainsFunc(g.tokens, func(known string) bool { return same(token, known) })
+	return slices.ContainsFunc(g.tokens, func(known string) bool { return secretsEqual(token, known) })
 }
 
-func same(given, secret string) bool {
+func secretsEqual(given, secret string) bool {
 	return subtle.ConstantTimeCompare([]byte(given), []byte(secret)) == 1
 }
 
 // endpoint answers one kind of request of the page.
 type endpoint func(ctx context.Context, body io.Reader) (any, error)
 
-// takes makes an endpoint of a function whose request is JSON.
-func takes[Request, Answer any](answer func(context.Context, Request) (Answer, error)) endpoint {
+// jsonEndpoint makes an endpoint of a function whose request is JSON.
+func jsonEndpoint[Request, Answer any](handle func(context.Context, Request) (Answer, error)) endpoint {
 	return func(ctx context.Context, body io.Reader) (any, error) {
 		var request Request
 		decoder := json.NewDecoder(body)
@@ -114,7 +114,7 @@ func takes[Request, Answer any](answer func(context.Context, Request) (Answer, e
 		if err != nil {
 			return nil, cli.WithHint("load the page again", cli.UsageErrorf("the request cannot be read: %v", err))
 		}
-		return answer(ctx, request)
+		return handle(ctx, request)
 	}
 }
 
@@ -124,21 +124,21 @@ type problem struct {
 	Hint    string `json:"hint,omitempty"`
 }
 
-// refusal is the error of an endpoint.
-type refusal struct {
+// errorResponse is the error of an endpoint.
+type errorResponse struct {
 	*problem
 	Pending *api.Pending `json:"pending,omitempty"` // the ceremony that the request waits for
 }
 
-func refusalOf(err error, hint func(error) string) refusal {
-	r := refusal{problem: problemOf(err, hint)}
-	if said := new(api.Error); errors.As(err, &said) {
-		r.Pending = said.Pending
+func newErrorResponse(err error, hint func(error) string) errorResponse {
+	r := errorResponse{problem: newProblem(err, hint)}
+	if apiErr := new(api.Error); errors.As(err, &apiErr) {
+		r.Pending = apiErr.Pending
 	}
 	return r
 }
 
-func problemOf(err error, hint func(error) string) *problem {
+func newProblem(err error, hint func(error) string) *problem {
 	if err == nil {
 		return nil
 	}
@@ -153,51 +153,51 @@ func problemOf(err error, hint func(error) string) *problem {
 // handler serves the page's files to everybody: they are the same in every build. All else is a
 // POST, with which browsers always name the origin.
 func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) http.Handler {
-	const again = "open the address that nodectl console has printed last"
+	const reopenHint = "open the address that nodectl console has printed last"
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		for name, value := range headers {
+		for name, value := range securityHeaders {
 			w.Header().Set(name, value)
 		}
 		name, isAPI := strings.CutPrefix(r.URL.Path, "/api/")
 		secret, _ := strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
 		switch {
 		case r.Host != g.host: // a foreign name that resolves to loopback
-			reply(w, http.StatusMisdirectedRequest, problem{"the console answers only as " + g.host, again})
+			reply(w, http.StatusMisdirectedRequest, problem{"the console answers only as " + g.host, reopenHint})
 		case !isAPI:
 			serveFile(w, r)
 		case r.Method != http.MethodPost:
 			w.Header().Set("Allow", http.MethodPost)
 			reply(w, http.StatusMethodNotAllowed, problem{Message: "only POST is answered here"})
 		case r.Header.Get("Origin") != g.origin():
-			reply(w, http.StatusForbidden, problem{"the request is not from the console's page", again})
+			reply(w, http.StatusForbidden, problem{"the request is not from the console's page", reopenHint})
 		case name == "enter":
 			if token, ok := g.exchange(secret); ok {
 				reply(w, http.StatusOK, map[string]string{"token": token})
 				return
 			}
 			reply(w, http.StatusUnauthorized,
-				problem{"this address was used already, or is of another console", again + "; if you have not used this one, end the console"})
-		case !g.knows(secret):
-			reply(w, http.StatusUnauthorized, problem{"this tab has no access to the console", again})
+				problem{"this address was used already, or is of another console", reopenHint + "; if you have not used this one, end the console"})
+		case !g.isValidToken(secret):
+			reply(w, http.StatusUnauthorized, problem{"this tab has no access to the console", reopenHint})
 		case endpoints[name] == nil:
 			reply(w, http.StatusNotFound, problem{Message: "the console has no such endpoint"})
 		default:
-			ctx, cancel := context.WithTimeout(r.Context(), requestTime)
+			ctx, cancel := context.WithTimeout(r.Context(), requestTimeout)
 			defer cancel()
-			answer, err := endpoints[name](ctx, http.MaxBytesReader(w, r.Body, maxRequest))
+			response, err := endpoints[name](ctx, http.MaxBytesReader(w, r.Body, maxRequestSize))
 			if err != nil { // never with the node's status: 401 would mean that the tab has no access
-				reply(w, http.StatusUnprocessableEntity, refusalOf(err, hint))
+				reply(w, http.StatusUnprocessableEntity, newErrorResponse(err, hint))
 				return
 			}
-			reply(w, http.StatusOK, answer)
+			reply(w, http.StatusOK, response)
 		}
 	})
 }
 
-func reply(w http.ResponseWriter, status int, answer any) {
+func reply(w http.ResponseWriter, status int, response any) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
-	json.NewEncoder(w).Encode(answer) // fails only if the browser has gone
+	json.NewEncoder(w).Encode(response) // fails only if the browser has gone
 }
 
 func serveFile(w http.ResponseWriter, r *http.Request) {

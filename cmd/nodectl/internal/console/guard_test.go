@@ -29,7 +29,7 @@ type guarded struct {
 func newGuarded() *guarded {
 	g := &guarded{}
 	g.guard = newGuard(testHost, func(next string) { g.printed = append(g.printed, next) })
-	g.serve = g.handler(map[string]endpoint{"act": takes(func(_ context.Context, q api.KeyRequest) (any, error) {
+	g.serve = g.handler(map[string]endpoint{"act": jsonEndpoint(func(_ context.Context, q api.KeyRequest) (any, error) {
 		g.reached++
 		if q.Key == "refused" {
 			return nil, &api.Error{Code: api.CodeUnauthenticated, Message: "it waits\u202e for approvals", Hint: "ask bob"}
@@ -114,10 +114,10 @@ func TestAnAddressWorksOnce(t *testing.T) {
 	for range maxTabs - 1 {
 		g.enter(t)
 	}
-	if !g.knows(first) {
+	if !g.isValidToken(first) {
 		t.Error("the first tab has lost its access too early")
 	}
-	if last := g.enter(t); g.knows(first) || !g.knows(last) {
+	if last := g.enter(t); g.isValidToken(first) || !g.isValidToken(last) {
 		t.Error("the newest tab has not taken the place of the oldest")
 	}
 }
@@ -127,7 +127,7 @@ func TestOnlyLoopback(t *testing.T) {
 		"127.0.0.1:0": true, "[::1]:7480": true,
 		"0.0.0.0:7480": false, "[::]:7480": false, ":7480": false, "192.0.2.1:7480": false, "localhost:7480": false, "127.0.0.1": false,
 	} {
-		if _, err := loopback(text); (err == nil) != ok {
+		if _, err := parseLoopback(text); (err == nil) != ok {
 			t.Errorf("%s: %v", text, err)
 		}
 	}
@@ -144,7 +144,7 @@ func TestErrorsKeepTheirHint(t *testing.T) {
 func TestWrongBodiesAreRefused(t *testing.T) {
 	g := newGuarded()
 	token := g.enter(t)
-	for _, body := range []string{"", "{", `{"other":1}`, `{}{}`, `{"key":"` + strings.Repeat("k", maxRequest) + `"}`} {
+	for _, body := range []string{"", "{", `{"other":1}`, `{}{}`, `{"key":"` + strings.Repeat("k", maxRequestSize) + `"}`} {
 		if w := g.send("act", token, body); w.Code != 422 || g.reached > 0 {
 			t.Errorf("%.20s: status %d", body, w.Code)
 		}

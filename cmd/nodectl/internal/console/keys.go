@@ -19,11 +19,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// keysOnPage is how many keys the page gets at a time.
-const keysOnPage = 50
+// keyPageSize is how many keys the page gets at a time.
+const keyPageSize = 50
 
-// key is a key, with the words that nodectl has for its states.
-type key struct {
+// keyView is a key, with the words that nodectl has for its states.
+type keyView struct {
 	api.Key
 	States       string   `json:"states"`
 	VersionTexts []string `json:"version_texts"`
@@ -32,8 +32,8 @@ type key struct {
 	PublicOf     uint32   `json:"public_of,omitempty"`  // its number
 }
 
-func keyOf(k api.Key) key {
-	shown := key{Key: k, States: keycmd.FormatVersionStates(k)}
+func newKeyView(k api.Key) keyView {
+	shown := keyView{Key: k, States: keycmd.FormatVersionStates(k)}
 	if k.Rule != nil {
 		shown.RuleText = keycmd.FormatRule(k.Rule)
 	}
@@ -54,16 +54,16 @@ type keysRequest struct {
 
 func (c *cluster) keys(ctx context.Context, q keysRequest) (any, error) {
 	var page api.Keys
-	err := c.ask(ctx, api.KeyList, api.KeyListQuery{Prefix: q.Prefix, Label: q.Label, After: q.After, Limit: keysOnPage}, &page)
-	keys := []key{}
+	err := c.call(ctx, api.KeyList, api.KeyListQuery{Prefix: q.Prefix, Label: q.Label, After: q.After, Limit: keyPageSize}, &page)
+	keys := []keyView{}
 	for _, k := range page.Keys {
-		keys = append(keys, keyOf(k))
+		keys = append(keys, newKeyView(k))
 	}
 	return map[string]any{"keys": keys, "next": page.Next}, err
 }
 
 // keyTypes lists the types that the page offers. Weak ones need nodectl key create --legacy.
-func (c *cluster) keyTypes(context.Context, nothing) (any, error) {
+func (c *cluster) keyTypes(context.Context, empty) (any, error) {
 	var types []hsm.KeyType
 	for _, t := range hsm.KeyTypes() {
 		if !t.Legacy() {
@@ -73,13 +73,13 @@ func (c *cluster) keyTypes(context.Context, nothing) (any, error) {
 	return types, nil
 }
 
-// askKey sends a request about NAME or NAME@VERSION, to which the answer is the key.
-func (c *cluster) askKey(ctx context.Context, route, name string, request any) (any, error) {
+// callKeyRoute sends a request about NAME or NAME@VERSION, to which the answer is the key.
+func (c *cluster) callKeyRoute(ctx context.Context, route, name string, request any) (any, error) {
 	if err := cli.CheckKeyRef(name); err != nil {
 		return nil, err
 	}
 	var k api.Key
-	err := c.ask(ctx, route, request, &k)
+	err := c.call(ctx, route, request, &k)
 	if errors.As(err, new(*client.OutcomeUnknownError)) {
 		c.app.Infof("perhaps done for %s: %s", name, describe.RouteActivity(route))
 		return nil, cli.WithHint("look at the key before you repeat this: the change may have been made", errors.New(api.Plain(err.Error())))
@@ -90,21 +90,21 @@ func (c *cluster) askKey(ctx context.Context, route, name string, request any) (
 	if route != api.KeyShow {
 		c.app.Infof("done for %s: %s", name, describe.RouteActivity(route))
 	}
-	return keyOf(k), nil
+	return newKeyView(k), nil
 }
 
 func (c *cluster) showKey(ctx context.Context, q api.KeyRequest) (any, error) {
-	return c.askKey(ctx, api.KeyShow, q.Key, api.KeyQuery(q))
+	return c.callKeyRoute(ctx, api.KeyShow, q.Key, api.KeyQuery(q))
 }
 
 func (c *cluster) lastUses(ctx context.Context, q api.KeyRequest) (any, error) {
 	var uses api.LastUses
-	err := c.ask(ctx, api.KeyLastUses, api.KeyQuery(q), &uses)
+	err := c.call(ctx, api.KeyLastUses, api.KeyQuery(q), &uses)
 	return keycmd.NewLastUseReport(q.Key, uses, err), nil
 }
 
 func (c *cluster) changeKey(route string) func(context.Context, api.KeyRequest) (any, error) {
-	return func(ctx context.Context, q api.KeyRequest) (any, error) { return c.askKey(ctx, route, q.Key, q) }
+	return func(ctx context.Context, q api.KeyRequest) (any, error) { return c.callKeyRoute(ctx, route, q.Key, q) }
 }
 
 type createRequest struct {
@@ -122,17 +122,17 @@ func (c *cluster) createKey(ctx context.Context, q createRequest) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c.askKey(ctx, api.KeyCreate, q.Name, api.KeyCreateRequest{Name: q.Name, Type: q.Type, Labels: labels, Copies: q.Copies})
+	return c.callKeyRoute(ctx, api.KeyCreate, q.Name, api.KeyCreateRequest{Name: q.Name, Type: q.Type, Labels: labels, Copies: q.Copies})
 }
 
-// deletion tells the wait of the cluster's policy, and what is lost with it and without any.
-func (c *cluster) deletion(ctx context.Context, q api.KeyRequest) (any, error) {
+// previewDeletion tells the wait of the cluster's policy, and what is lost with it and without any.
+func (c *cluster) previewDeletion(ctx context.Context, q api.KeyRequest) (any, error) {
 	var policy api.Policy
-	reading, unconfirmed := retry.TrackStaleReads(ctx) // an old policy may have a shorter wait
-	if err := cmp.Or(c.ask(reading, api.PolicyShow, nil, &policy), unconfirmed()); err != nil {
+	readCtx, staleErr := retry.TrackStaleReads(ctx) // an old policy may have a shorter wait
+	if err := cmp.Or(c.call(readCtx, api.PolicyShow, nil, &policy), staleErr()); err != nil {
 		return nil, err
 	}
-	effect := keycmd.DescribeDeletionEffect(ctx, c.ask, q.Key)
+	effect := keycmd.DescribeDeletionEffect(ctx, c.call, q.Key)
 	if effect != "" {
 		effect = ". " + effect
 	}
@@ -156,5 +156,5 @@ func (c *cluster) deleteKey(ctx context.Context, q deleteRequest) (any, error) {
 	if q.AfterSeconds == nil || *q.AfterSeconds < 0 || *q.AfterSeconds > int64(fsm.MaxDeleteWait/time.Second) {
 		return nil, cli.UsageErrorf("the wait is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
 	}
-	return c.askKey(ctx, api.KeyDelete, q.Key, api.KeyDeleteRequest{Key: q.Key, AfterSeconds: q.AfterSeconds})
+	return c.callKeyRoute(ctx, api.KeyDelete, q.Key, api.KeyDeleteRequest{Key: q.Key, AfterSeconds: q.AfterSeconds})
 }

@@ -25,8 +25,8 @@ var pages = []struct {
 	{"backups", []string{api.ClusterStatus}},
 }
 
-// may reports whether a role may use all these routes. It only decides what is offered: the nodes check each request.
-func may(role api.Who, routes ...string) bool {
+// isAllowed reports whether a role may use all these routes. It only decides what is offered: the nodes check each request.
+func isAllowed(role api.Who, routes ...string) bool {
 	return !slices.ContainsFunc(api.Routes(), func(r api.Route) bool { return slices.Contains(routes, r.Name) && !r.May(role) })
 }
 
@@ -39,27 +39,27 @@ type caller struct {
 	Revokes bool     `json:"revokes"` // clients
 }
 
-func callerOf(me api.Identity) caller {
-	c := caller{Identity: me, Manages: may(me.Role, api.KeyCreate), Decides: may(me.Role, api.CeremonyApprove), Revokes: may(me.Role, api.ClientRemove)}
+func newCaller(me api.Identity) caller {
+	c := caller{Identity: me, Manages: isAllowed(me.Role, api.KeyCreate), Decides: isAllowed(me.Role, api.CeremonyApprove), Revokes: isAllowed(me.Role, api.ClientRemove)}
 	for _, page := range pages {
-		if may(me.Role, page.routes...) {
+		if isAllowed(me.Role, page.routes...) {
 			c.Pages = append(c.Pages, page.name)
 		}
 	}
 	return c
 }
 
-func (c *cluster) whoami(ctx context.Context, _ nothing) (any, error) {
-	ctx, cancel := context.WithTimeout(ctx, lookTime)
+func (c *cluster) whoami(ctx context.Context, _ empty) (any, error) {
+	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
 	var me api.Identity
-	err := c.ask(ctx, api.WhoAmI, nil, &me)
-	return callerOf(me), err
+	err := c.call(ctx, api.WhoAmI, nil, &me)
+	return newCaller(me), err
 }
 
 // name names the cluster as the cluster file does. It asks no node.
-func (c *cluster) name(context.Context, nothing) (any, error) {
-	return map[string]string{"name": c.first.Cluster.Name, "id": c.first.Cluster.ID}, nil
+func (c *cluster) name(context.Context, empty) (any, error) {
+	return map[string]string{"name": c.initialFile.Cluster.Name, "id": c.initialFile.Cluster.ID}, nil
 }
 
 // listedClient is a client, with the words that nodectl has for who made it.
@@ -70,9 +70,9 @@ type listedClient struct {
 	Binding   [][2]string `json:"binding,omitempty"`
 }
 
-func (c *cluster) clients(ctx context.Context, _ nothing) (any, error) {
+func (c *cluster) clients(ctx context.Context, _ empty) (any, error) {
 	var list api.Clients
-	err := c.ask(ctx, api.ClientList, nil, &list)
+	err := c.call(ctx, api.ClientList, nil, &list)
 	clients := []listedClient{}
 	for _, one := range list.Clients {
 		shown := listedClient{Client: one, Binding: describe.Login(one.Login)}
@@ -87,18 +87,18 @@ func (c *cluster) clients(ctx context.Context, _ nothing) (any, error) {
 	return clients, err
 }
 
-func (c *cluster) operators(ctx context.Context, _ nothing) (any, error) {
+func (c *cluster) operators(ctx context.Context, _ empty) (any, error) {
 	var set api.OperatorSet
-	if err := c.ask(ctx, api.OperatorList, nil, &set); err != nil {
+	if err := c.call(ctx, api.OperatorList, nil, &set); err != nil {
 		return nil, err
 	}
 	var policy api.Policy
-	if err := c.ask(ctx, api.PolicyShow, nil, &policy); err != nil {
+	if err := c.call(ctx, api.PolicyShow, nil, &policy); err != nil {
 		return nil, err
 	}
 	rules, err := describe.FetchAllRules(ctx, func(ctx context.Context, q api.KeyRuleQuery) (api.KeyRules, error) {
 		var page api.KeyRules
-		err := c.ask(ctx, api.KeyRuleList, q, &page)
+		err := c.call(ctx, api.KeyRuleList, q, &page)
 		return page, err
 	})
 	keys := map[string][]string{} // by the approver's fingerprint
@@ -110,8 +110,8 @@ func (c *cluster) operators(ctx context.Context, _ nothing) (any, error) {
 	return map[string]any{"set": set, "policy": describe.Policy(policy), "keys": keys}, err
 }
 
-// recordsOnPage is how many audit records the page gets at a time.
-const recordsOnPage = 50
+// auditPageSize is how many audit records the page gets at a time.
+const auditPageSize = 50
 
 type auditRequest struct {
 	Actor  string `json:"actor"`
@@ -122,8 +122,8 @@ type auditRequest struct {
 	Before uint64 `json:"before"`
 }
 
-// record is an audit record with its detail split up.
-type record struct {
+// auditRecordView is an audit record with its detail split up.
+type auditRecordView struct {
 	api.AuditRecord
 	Who   string          `json:"who"`
 	Text  string          `json:"text"`
@@ -131,14 +131,14 @@ type record struct {
 }
 
 func (c *cluster) audit(ctx context.Context, q auditRequest) (any, error) {
-	query := api.AuditQuery{Newest: true, Limit: recordsOnPage, Before: q.Before, Actor: q.Actor, Key: q.Key, Kind: q.Kind, Since: q.Since, Until: q.Until}
+	query := api.AuditQuery{Newest: true, Limit: auditPageSize, Before: q.Before, Actor: q.Actor, Key: q.Key, Kind: q.Kind, Since: q.Since, Until: q.Until}
 	var page api.Audit
-	err := c.ask(ctx, api.AuditList, query, &page)
-	records := []record{}
+	err := c.call(ctx, api.AuditList, query, &page)
+	records := []auditRecordView{}
 	for _, r := range page.Records {
 		text, facts := r.Subject()
 		records = append(records,
-			record{r, cmp.Or(r.ActorName, words.ShortID(r.Actor), "node "+c.memberName(r.Node)), text, facts})
+			auditRecordView{r, cmp.Or(r.ActorName, words.ShortID(r.Actor), "node "+c.memberName(r.Node)), text, facts})
 	}
 	return map[string]any{"records": records, "next": page.Next, "missing": page.Missing}, err
 }
@@ -147,7 +147,7 @@ func (c *cluster) audit(ctx context.Context, q auditRequest) (any, error) {
 func (c *cluster) memberName(id string) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, m := range c.of.Members {
+	for _, m := range c.sharedCluster.Members {
 		if m.ID == id {
 			return m.Name
 		}

@@ -17,27 +17,27 @@ type planRequest struct {
 	Question string `json:"question"` // to which the caller agrees
 }
 
-// shownPlan is a plan with what this console does about it.
-type shownPlan struct {
+// planView is a plan with what this console does about it.
+type planView struct {
 	plancmd.Review
-	Status string    `json:"status"`
-	Total  int       `json:"total"` // of steps
-	Here   following `json:"here"`
+	Status string        `json:"status"`
+	Total  int           `json:"total"` // of steps
+	Here   followerState `json:"here"`
 }
 
-func (c *cluster) shownPlan(p *operator.Plan) shownPlan {
-	return shownPlan{plancmd.NewReview(p), plancmd.DisplayState(p), len(p.Steps), c.followers.state(p.ID)}
+func (c *cluster) newPlanView(p *operator.Plan) planView {
+	return planView{plancmd.NewReview(p), plancmd.DisplayState(p), len(p.Steps), c.followers.state(p.ID)}
 }
 
 // plans lists the plans without their steps.
-func (c *cluster) plans(ctx context.Context, _ nothing) (any, error) {
-	ctx, cancel := context.WithTimeout(ctx, lookTime)
+func (c *cluster) plans(ctx context.Context, _ empty) (any, error) {
+	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
-	list := []shownPlan{}
+	list := []planView{}
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
 		plans, err := s.Operator().Plans(ctx)
 		for _, p := range plans {
-			shown := c.shownPlan(p)
+			shown := c.newPlanView(p)
 			shown.Steps, shown.Summary = nil, nil
 			list = append(list, shown)
 		}
@@ -48,8 +48,8 @@ func (c *cluster) plans(ctx context.Context, _ nothing) (any, error) {
 
 // waitingPlans returns the IDs of the plans that somebody follows, and that wait for the caller. The page asks for
 // them all the time, so this reads one node's list and no documents.
-func (c *cluster) waitingPlans(ctx context.Context, _ nothing) (any, error) {
-	ctx, cancel := context.WithTimeout(ctx, lookTime)
+func (c *cluster) waitingPlans(ctx context.Context, _ empty) (any, error) {
+	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
 	own, err := trust.SignerFingerprint(c.key)
 	if err != nil {
@@ -60,10 +60,10 @@ func (c *cluster) waitingPlans(ctx context.Context, _ nothing) (any, error) {
 	decided := func(r api.PlanReport) bool {
 		return r.Fingerprint == own && (follows(r) || r.State == api.PlanDone || r.State == api.PlanCancelled)
 	}
-	var board api.PostedPlans
-	err = c.ask(ctx, api.PlanList, nil, &board)
+	var posted api.PostedPlans
+	err = c.call(ctx, api.PlanList, nil, &posted)
 	ids := []string{}
-	for _, p := range board.Plans {
+	for _, p := range posted.Plans {
 		undecided := slices.ContainsFunc(p.Reports, follows) && !slices.ContainsFunc(p.Reports, decided)
 		if undecided || c.followers.state(p.ID).Question != "" {
 			ids = append(ids, p.ID)
@@ -74,7 +74,7 @@ func (c *cluster) waitingPlans(ctx context.Context, _ nothing) (any, error) {
 
 // withPlan does work with the plan that has exactly this ID, and returns the plan for the page.
 func (c *cluster) withPlan(ctx context.Context, id string, work func(*cli.Session, *operator.Plan) error) (
-	shown shownPlan, err error,
+	shown planView, err error,
 ) {
 	_, err = c.inSession(ctx, func(s *cli.Session) error {
 		p, err := s.Operator().ReviewPlan(ctx, id)
@@ -85,7 +85,7 @@ func (c *cluster) withPlan(ctx context.Context, id string, work func(*cli.Sessio
 			return cli.UsageErrorf("give the whole ID of the plan")
 		}
 		err = work(s, p)
-		shown = c.shownPlan(p)
+		shown = c.newPlanView(p)
 		return err
 	})
 	return shown, err
@@ -105,10 +105,10 @@ func (c *cluster) approvePlan(ctx context.Context, q planRequest) (any, error) {
 	})
 	if err == nil {
 		c.followers.start(q.ID, func(ctx context.Context, f *follower) *problem {
-			return problemOf(c.followPlan(ctx, f, shown.Plan), c.app.HintFor)
+			return newProblem(c.followPlan(ctx, f, shown.Plan), c.app.HintFor)
 		})
 	}
-	return nothing{}, err
+	return empty{}, err
 }
 
 func (c *cluster) followPlan(ctx context.Context, f *follower, p *operator.Plan) error {
@@ -117,20 +117,20 @@ func (c *cluster) followPlan(ctx context.Context, f *follower, p *operator.Plan)
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
 		config := s.OperatorConfig()
 		toTerminal := config.Notify
-		config.Notify = func(e operator.Event) { toTerminal(e); f.note(e) }
-		config.Confirm = f.ask
+		config.Notify = func(e operator.Event) { toTerminal(e); f.recordEvent(e) }
+		config.Confirm = f.confirm
 		return operator.New(config).FollowPlan(ctx, p, operator.PlanOptions{})
 	})
 	return err
 }
 
 func (c *cluster) answerPlan(_ context.Context, q planRequest) (any, error) {
-	return nothing{}, c.followers.agree(q.ID, q.Question)
+	return empty{}, c.followers.agree(q.ID, q.Question)
 }
 
 func (c *cluster) stopPlan(_ context.Context, q planRequest) (any, error) {
 	c.followers.stop(q.ID)
-	return nothing{}, nil
+	return empty{}, nil
 }
 
 func (c *cluster) cancelPlan(ctx context.Context, q planRequest) (any, error) {

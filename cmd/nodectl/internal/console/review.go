@@ -57,11 +57,11 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 		if err != nil {
 			return err
 		}
-		shown = review{Ceremony: r.Ceremony, Sentence: r.Summary, Digest: r.Digest, Refusal: problemOf(r.Refusal, c.app.HintFor)}
+		shown = review{Ceremony: r.Ceremony, Sentence: r.Summary, Digest: r.Digest, Refusal: newProblem(r.Refusal, c.app.HintFor)}
 		shown.Unknown = r.UnknownKeys
 		shown.Lines = markLines(r.Lines, shown.Unknown)
 		if r.Input != nil {
-			shown.Input = inputOf(r.Input, r.Terms.Use.Action)
+			shown.Input = newInput(r.Input, r.Terms.Use.Action)
 		}
 		return nil
 	})
@@ -84,7 +84,7 @@ func markLines(all []operator.Line, unknown []string) (lines []line) {
 	return lines
 }
 
-func inputOf(in *operator.Input, action fsm.KeyAction) *input {
+func newInput(in *operator.Input, action fsm.KeyAction) *input {
 	shown := &input{What: in.What, Hash: in.Hash, Digest: in.Digest, Title: in.Title, Missing: in.Missing,
 		Signed: action == fsm.ActionSign, Encoded: action == fsm.ActionDecrypt || action == fsm.ActionDerive}
 	for _, l := range in.Lines {

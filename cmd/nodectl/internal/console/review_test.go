@@ -42,7 +42,7 @@ func TestPagesOfEachRole(t *testing.T) {
 		api.Approver: {"ceremonies plans keys", false, true},
 		api.User:     {"keys", true, false},
 	} {
-		if c := callerOf(api.Identity{Role: role}); strings.Join(c.Pages, " ") != want.pages || c.Manages != want.manages || c.Decides != want.decides {
+		if c := newCaller(api.Identity{Role: role}); strings.Join(c.Pages, " ") != want.pages || c.Manages != want.manages || c.Decides != want.decides {
 			t.Errorf("%s: %+v", role, c)
 		}
 	}

@@ -18,9 +18,9 @@ type revokeRequest struct {
 	Fingerprint string `json:"fingerprint"`
 }
 
-// revocation returns the warnings that are read before a client is revoked.
-func (c *cluster) revocation(ctx context.Context, q revokeRequest) (map[string][]string, error) {
-	ctx, cancel := context.WithTimeout(ctx, lookTime)
+// previewRevocation returns the warnings that are read before a client is revoked.
+func (c *cluster) previewRevocation(ctx context.Context, q revokeRequest) (map[string][]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
 	var warnings []string
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
@@ -28,7 +28,7 @@ func (c *cluster) revocation(ctx context.Context, q revokeRequest) (map[string][
 		if err != nil {
 			return err
 		}
-		warnings = append(rulesNaming(list.Rules, q.Fingerprint), describe.RestrictedKeyWarnings(ctx, s.Client, q.Name, q.Fingerprint)...)
+		warnings = append(approverLossWarnings(list.Rules, q.Fingerprint), describe.RestrictedKeyWarnings(ctx, s.Client, q.Name, q.Fingerprint)...)
 		var policy api.Policy
 		if err = s.Call(ctx, api.PolicyShow, nil, &policy); describe.HasDualControl(policy) {
 			warnings = append(warnings, "dual control is on: revoking needs no approval, but adding the client again does")
@@ -38,8 +38,8 @@ func (c *cluster) revocation(ctx context.Context, q revokeRequest) (map[string][
 	return map[string][]string{"warnings": warnings}, err
 }
 
-// rulesNaming warns of the rules that would lose an approver. describe.ApproverRemovalWarnings is right only after the removal.
-func rulesNaming(rules []api.KeyRule, fingerprint string) (warnings []string) {
+// approverLossWarnings warns of the rules that would lose an approver. describe.ApproverRemovalWarnings is right only after the removal.
+func approverLossWarnings(rules []api.KeyRule, fingerprint string) (warnings []string) {
 	for _, rule := range rules {
 		counts := func(o api.OperatorKey) bool {
 			return o.Fingerprint == fingerprint && !slices.Contains(rule.Former, o.Name)

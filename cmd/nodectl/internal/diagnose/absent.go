@@ -5,9 +5,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// findAbsent reports the members whose servers are missing from the log of the program that embeds
+// findPendingRemovals reports the members whose servers are missing from the log of the program that embeds
 // the nodes.
-func (e *examination) findAbsent() {
+func (e *examination) findPendingRemovals() {
 	if e.best == nil {
 		return
 	}
@@ -26,6 +26,6 @@ func (e *examination) findAbsent() {
 		default:
 			what += "; the custodian will be removed, unless the server comes back"
 		}
-		e.found(localdevice.VerdictWarning, m.Name, "removal", what, fix)
+		e.report(localdevice.VerdictWarning, m.Name, "removal", what, fix)
 	}
 }

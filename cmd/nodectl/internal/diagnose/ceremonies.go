@@ -18,7 +18,7 @@ func (e *examination) findCeremonies() {
 			continue // the nodes warn of it
 		}
 		if c.State == api.CeremonyOpen && len(c.Approvals) < c.Needed {
-			e.found(localdevice.VerdictWarning, "", "ceremony", fmt.Sprintf("%s %s has %d of %s, and ends at %s",
+			e.report(localdevice.VerdictWarning, "", "ceremony", fmt.Sprintf("%s %s has %d of %s, and ends at %s",
 				c.Kind, c.ID, len(c.Approvals),
 				words.Count(c.Needed, "approval"), words.Time(c.ExpiresAt)),
 				"nodectl ceremony approve "+c.ID+", or nodectl ceremony deny "+c.ID)
@@ -30,9 +30,9 @@ func (e *examination) findCeremonies() {
 // AwaitsApprovals reports whether the cause is only that a ceremony lacks approvals.
 func (c Cause) AwaitsApprovals() bool { return c.awaitsApprovals }
 
-// unlessFilled adds to an advice that a ceremony may be filling the device already: another one
+// unlessProvisioning adds to an advice that a ceremony may be filling the device already: another one
 // for the same device is refused. The status does not tell for which device a ceremony is.
-func (e *examination) unlessFilled(replace string) string {
+func (e *examination) unlessProvisioning(replace string) string {
 	for _, c := range e.best.Ceremonies {
 		if c.Kind == fsm.CeremonyProvision.String() {
 			return "see whether ceremony " + c.ID + " fills it already: nodectl ceremony show " + c.ID + "; only if not: " + replace

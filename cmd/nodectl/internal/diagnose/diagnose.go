@@ -48,41 +48,41 @@ sealed.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			r, err := newRound(ctx, a, a.LoadKey)
+			r, err := newProber(ctx, a, a.LoadKey)
 			if err != nil {
 				return err
 			}
 			done := a.StartProgress("asking every node")
-			r.askAll(ctx)
+			r.probeAll(ctx)
 			done()
 			if err := ctx.Err(); err != nil && !errors.Is(err, context.DeadlineExceeded) { // after --timeout the answers that came in time count
 				return err
 			}
-			if err := r.unsigned(); err != nil {
+			if err := r.sshAgentErr(); err != nil {
 				return err
 			}
-			return showCauses(a, diagnose(r.cluster, r.heard))
+			return printCauses(a, diagnose(r.cluster, r.probes))
 		},
 	}
 }
 
 // FindCauses is nodectl cluster diagnose for a caller that has read its key already.
 func FindCauses(ctx context.Context, a *cli.App, key crypto.Signer) ([]Cause, error) {
-	r, err := newRound(ctx, a, func(context.Context) (crypto.Signer, error) { return key, nil })
+	r, err := newProber(ctx, a, func(context.Context) (crypto.Signer, error) { return key, nil })
 	if err != nil {
 		return nil, err
 	}
-	r.askAll(ctx)
+	r.probeAll(ctx)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	if err := r.unsigned(); err != nil {
+	if err := r.sshAgentErr(); err != nil {
 		return nil, err
 	}
-	return diagnose(r.cluster, r.heard), nil
+	return diagnose(r.cluster, r.probes), nil
 }
 
-func showCauses(a *cli.App, causes []Cause) error {
+func printCauses(a *cli.App, causes []Cause) error {
 	err := a.PrintResult(causes, func(w io.Writer) {
 		cli.Header(w, "VERDICT", "NODE", "CHECK", "FOUND")
 		for _, c := range causes {
@@ -104,46 +104,46 @@ func showCauses(a *cli.App, causes []Cause) error {
 
 // examination holds the nodes' answers, and the causes that follow from them.
 type examination struct {
-	heard   []*NodeProbe // in the cluster, or without an answer
-	outside []*NodeProbe // in no cluster, or in another one
-	best    *api.Status  // the status that knows most; nil without any
-	members []subject    // by name
-	causes  []Cause
+	probes    []*NodeProbe // in the cluster, or without an answer
+	outsiders []*NodeProbe // in no cluster, or in another one
+	best      *api.Status  // the status that knows most; nil without any
+	members   []memberInfo // by name
+	causes    []Cause
 }
 
-// subject is a member, with its own answer and what others say about it.
-type subject struct {
+// memberInfo is a member, with its own answer and what others say about it.
+type memberInfo struct {
 	api.Member
-	self    *NodeProbe // nil: it did not answer
-	silence silence    // why it did not answer
-	seen    []string   // names of the other nodes that it answers
-	not     []string   // names of those that it does not answer
-	mute    float64    // the shortest time, in seconds, for which one of these has not heard it; -1: none ever has
+	probe         *NodeProbe   // nil: it did not answer
+	failure       probeFailure // why it did not answer
+	reachedBy     []string     // names of the other nodes that it answers
+	notReachedBy  []string     // names of those that it does not answer
+	silentSeconds float64      // the shortest time, in seconds, for which one of these has not heard it; -1: none ever has
 }
 
 // diagnose concludes from the answers what is wrong. An empty cluster ID stands for the cluster
 // of the status that knows most.
-func diagnose(cluster string, heard []*NodeProbe) []Cause {
+func diagnose(cluster string, probes []*NodeProbe) []Cause {
 	e := &examination{}
-	e.gather(cluster, heard)
+	e.classifyProbes(cluster, probes)
 	fenced := e.findSecondCluster()
-	if e.findSplit() || fenced { // any other advice would fit one of the clusters, and could destroy the other's keys
+	if e.findSplitBrain() || fenced { // any other advice would fit one of the clusters, and could destroy the other's keys
 		return e.causes
 	}
-	for _, look := range []func(){
-		e.findMoved, e.findUntold, e.findRestored, e.findHostLog, e.findFar, e.findQuorum, e.findLost, e.findAbsent, e.findSilent,
-		e.findStrange, e.findCuts, e.findSealed, e.findDisks, e.findDevices, e.findUnready,
-		e.findAlone, e.findLate, e.findDiffering, e.findRestore, e.findVersions, e.findCeremonies, e.findProtections, e.findSaid,
+	for _, check := range []func(){
+		e.findMoved, e.findMissingStatus, e.findRestored, e.findHostLog, e.findHighLatency, e.findQuorum, e.findLostShares, e.findPendingRemovals, e.findUnresponsive,
+		e.findNonMembers, e.findPartitions, e.findSealed, e.findDisks, e.findDevices, e.findUnready,
+		e.findIsolated, e.findLagging, e.findDiverged, e.findShareShortage, e.findVersions, e.findCeremonies, e.findProtections, e.findNodeWarnings,
 	} {
-		look()
+		check()
 	}
 	severity := []localdevice.Verdict{localdevice.VerdictBroken, localdevice.VerdictWarning, localdevice.VerdictUnchecked, localdevice.VerdictOK}
 	slices.SortStableFunc(e.causes, func(x, y Cause) int {
 		return cmp.Compare(slices.Index(severity, x.Verdict), slices.Index(severity, y.Verdict))
 	})
 	if len(e.causes) == 0 || e.causes[0].Verdict != localdevice.VerdictBroken {
-		answer := e.names(func(p *subject) bool { return p.self != nil })
-		e.found(localdevice.VerdictOK, "", "cluster", fmt.Sprintf("%d of %d members answer here, and they have a quorum", len(answer), len(e.members)), "")
+		responding := e.names(func(p *memberInfo) bool { return p.probe != nil })
+		e.report(localdevice.VerdictOK, "", "cluster", fmt.Sprintf("%d of %d members answer here, and they have a quorum", len(responding), len(e.members)), "")
 	}
 	// A stopped plan comes first, because the advice for other findings could make it invalid.
 	if i := slices.IndexFunc(e.causes, func(c Cause) bool { return c.Check == safety.ProtectionLabel(api.ProtectionPlans) }); i > 0 {
@@ -152,9 +152,9 @@ func diagnose(cluster string, heard []*NodeProbe) []Cause {
 	return e.causes
 }
 
-// ofProgram replaces what is so only for the service of nodectl run, if the nodes run inside another
+// embeddedAdvice replaces what is so only for the service of nodectl run, if the nodes run inside another
 // program.
-var ofProgram = strings.NewReplacer(
+var embeddedAdvice = strings.NewReplacer(
 	atSocket, "nodectl --addr unix:SOCKET ",
 	"systemctl status keycustodian", "see whether its program runs",
 	"systemctl restart keycustodian", "restart its program",
@@ -162,72 +162,72 @@ var ofProgram = strings.NewReplacer(
 	"its log says why: journalctl -u keycustodian", "the log of its program says why",
 )
 
-func (e *examination) found(v localdevice.Verdict, node, check, what, fix string) {
-	const most = 2000 // characters: a node's text must not hide the other findings
+func (e *examination) report(v localdevice.Verdict, node, check, what, fix string) {
+	const maxLen = 2000 // characters: a node's text must not hide the other findings
 	what = strings.ReplaceAll(what, hints.SeeDiagnosis, "")
-	if status := cmp.Or(e.best, bestOf(e.outside)); status != nil && status.Node.Embedded {
-		fix = ofProgram.Replace(fix)
+	if status := cmp.Or(e.best, bestStatus(e.outsiders)); status != nil && status.Node.Embedded {
+		fix = embeddedAdvice.Replace(fix)
 	}
 	e.causes = append(e.causes, Cause{Node: node, Finding: localdevice.Finding{
-		Check: check, Verdict: v, What: fmt.Sprintf("%.*s", most, what), Fix: fmt.Sprintf("%.*s", most, fix),
+		Check: check, Verdict: v, What: fmt.Sprintf("%.*s", maxLen, what), Fix: fmt.Sprintf("%.*s", maxLen, fix),
 	}})
 }
 
-// gather finds the status that knows most, and each member's own answer.
-func (e *examination) gather(cluster string, heard []*NodeProbe) {
-	if best := bestOf(heard); cluster == "" && best != nil {
+// classifyProbes finds the status that knows most, and each member's own answer.
+func (e *examination) classifyProbes(cluster string, probes []*NodeProbe) {
+	if best := bestStatus(probes); cluster == "" && best != nil {
 		cluster = best.Cluster.ID
 	}
-	for _, w := range heard {
-		if w.outside(cluster) {
-			e.outside = append(e.outside, w)
+	for _, w := range probes {
+		if w.isOutside(cluster) {
+			e.outsiders = append(e.outsiders, w)
 		} else {
-			e.heard = append(e.heard, w)
+			e.probes = append(e.probes, w)
 		}
 	}
-	e.best = bestOf(e.heard)
-	for _, m := range e.known() {
-		p := subject{Member: m, mute: -1}
-		for _, w := range e.heard {
-			if w.is(m) && (p.self == nil || p.self.status == nil) && (w.status != nil || w.health != nil) {
-				p.self = w
+	e.best = bestStatus(e.probes)
+	for _, m := range e.knownMembers() {
+		p := memberInfo{Member: m, silentSeconds: -1}
+		for _, w := range e.probes {
+			if w.matches(m) && (p.probe == nil || p.probe.status == nil) && (w.status != nil || w.health != nil) {
+				p.probe = w
 			}
 		}
-		if p.self == nil {
-			p.silence = e.silenceOf(m)
+		if p.probe == nil {
+			p.failure = e.explainNoResponse(m)
 		}
 		e.members = append(e.members, p)
 	}
 	for i := range e.members {
-		e.members[i].ask(e.members)
+		e.members[i].recordReachability(e.members)
 	}
 }
 
-// bestOf returns the status that knows most.
-func bestOf(heard []*NodeProbe) (best *api.Status) {
-	for _, w := range heard {
-		if w.status != nil && (best == nil || knowsMore(w.status, best)) {
+// bestStatus returns the status that knows most.
+func bestStatus(probes []*NodeProbe) (best *api.Status) {
+	for _, w := range probes {
+		if w.status != nil && (best == nil || isBetterStatus(w.status, best)) {
 			best = w.status
 		}
 	}
 	return best
 }
 
-func knowsMore(x, y *api.Status) bool {
+func isBetterStatus(x, y *api.Status) bool {
 	if x.Quorum != y.Quorum {
 		return x.Quorum
 	}
 	return len(x.Members) > 0 && (len(y.Members) == 0 || x.Node.Applied > y.Node.Applied)
 }
 
-// known returns the members in the best status. Without one it returns those in the cluster
+// knownMembers returns the members in the best status. Without one it returns those in the cluster
 // file, which does not say who has a vote.
-func (e *examination) known() []api.Member {
+func (e *examination) knownMembers() []api.Member {
 	if e.best != nil && len(e.best.Members) > 0 {
 		return e.best.Members
 	}
 	var members []api.Member
-	for _, w := range e.heard {
+	for _, w := range e.probes {
 		if w.ID != "" {
 			members = append(members, api.Member{ID: w.ID, Name: w.Name, Address: w.Address, APIAddress: w.Address, Suffrage: "voter"})
 		}
@@ -236,49 +236,51 @@ func (e *examination) known() []api.Member {
 	return slices.CompactFunc(members, func(x, y api.Member) bool { return x.ID == y.ID })
 }
 
-// ask finds out which other nodes a member answers.
-func (p *subject) ask(others []subject) {
+// recordReachability finds out which other nodes a member answers.
+func (p *memberInfo) recordReachability(others []memberInfo) {
 	for _, other := range others {
-		if other.ID == p.ID || !other.speaks() {
+		if other.ID == p.ID || !other.hasStatus() {
 			continue
 		}
-		for _, m := range other.self.status.Members {
+		for _, m := range other.probe.status.Members {
 			switch {
 			case m.ID != p.ID:
 			case m.Reachable:
-				p.seen = append(p.seen, other.Name)
+				p.reachedBy = append(p.reachedBy, other.Name)
 			default:
-				p.not = append(p.not, other.Name)
-				if m.SilentSeconds > 0 && (p.mute < 0 || m.SilentSeconds < p.mute) {
-					p.mute = m.SilentSeconds
+				p.notReachedBy = append(p.notReachedBy, other.Name)
+				if m.SilentSeconds > 0 && (p.silentSeconds < 0 || m.SilentSeconds < p.silentSeconds) {
+					p.silentSeconds = m.SilentSeconds
 				}
 			}
 		}
 	}
 }
 
-// speaks reports whether a member has given its status as a member of the cluster.
-func (p *subject) speaks() bool {
-	return p.self != nil && p.self.status != nil && p.self.status.Node.ID != ""
+// hasStatus reports whether a member has given its status as a member of the cluster.
+func (p *memberInfo) hasStatus() bool {
+	return p.probe != nil && p.probe.status != nil && p.probe.status.Node.ID != ""
 }
 
-// takesPart reports whether a member can vote, by its own word or by another's.
-func (p *subject) takesPart() bool {
-	if p.self != nil && p.self.health != nil {
-		return p.self.health.State != api.StateSealed || len(p.seen) > 0
+// participates reports whether a member can vote, by its own word or by another's.
+func (p *memberInfo) participates() bool {
+	if p.probe != nil && p.probe.health != nil {
+		return p.probe.health.State != api.StateSealed || len(p.reachedBy) > 0
 	}
-	return p.speaks() || p.self == nil && len(p.seen) > 0
+	return p.hasStatus() || p.probe == nil && len(p.reachedBy) > 0
 }
 
-// down reports whether a member is known not to run. A member that nobody reaches may still
+// isDown reports whether a member is known not to run. A member that nobody reaches may still
 // run, and have a quorum with others.
-func (p *subject) down() bool { return p.self == nil && len(p.seen) == 0 && p.silence.means != "" }
+func (p *memberInfo) isDown() bool {
+	return p.probe == nil && len(p.reachedBy) == 0 && p.failure.conclusion != ""
+}
 
 // names returns the names of the members for which so returns true.
-func (e *examination) names(so func(p *subject) bool) []string {
+func (e *examination) names(match func(p *memberInfo) bool) []string {
 	var names []string
 	for i := range e.members {
-		if so(&e.members[i]) {
+		if match(&e.members[i]) {
 			names = append(names, e.members[i].Name)
 		}
 	}

@@ -9,30 +9,30 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-const afterRestore = "docs/repair/repair-host.md"
+const hostRepairPage = "docs/repair/repair-host.md"
 
-// ledElsewhere reports whether the log of the programs around the nodes is led by a member whose
+// leaderHasNoCustodian reports whether the log of the programs around the nodes is led by a member whose
 // custodian cannot take part. Then there is no quorum, although enough nodes may run.
-func (e *examination) ledElsewhere() bool {
+func (e *examination) leaderHasNoCustodian() bool {
 	return e.best != nil && e.best.HostLog != nil && slices.Contains(e.best.Topics, api.TopicLeader)
 }
 
-// restored reports whether a member's program was restored from a backup, and its custodian waits for
+// isRestored reports whether a member's program was restored from a backup, and its custodian waits for
 // operators to go on.
-func (p *subject) restored() bool {
-	return p.speaks() && slices.Contains(p.self.status.Topics, api.TopicRestored)
+func (p *memberInfo) isRestored() bool {
+	return p.hasStatus() && slices.Contains(p.probe.status.Topics, api.TopicRestored)
 }
 
 // findRestored reports such members together: one command mends all of them.
 func (e *examination) findRestored() {
-	if names := e.names(func(p *subject) bool { return p.speaks() && p.self.status.Node.BackupTooOld }); len(names) > 0 {
-		e.found(localdevice.VerdictBroken, "", "restored",
+	if names := e.names(func(p *memberInfo) bool { return p.hasStatus() && p.probe.status.Node.BackupTooOld }); len(names) > 0 {
+		e.report(localdevice.VerdictBroken, "", "restored",
 			"the program around the nodes was restored from a backup from before the custodians had a cluster, as "+strings.Join(names, ", ")+
-				" noticed: changes are refused, and the cluster cannot go on from that backup", hints.RestoreLaterBackup+"; see "+afterRestore)
-	} else if names := e.names((*subject).restored); len(names) > 0 {
-		e.found(localdevice.VerdictBroken, "", "restored",
+				" noticed: changes are refused, and the cluster cannot go on from that backup", hints.RestoreLaterBackup+"; see "+hostRepairPage)
+	} else if names := e.names((*memberInfo).isRestored); len(names) > 0 {
+		e.report(localdevice.VerdictBroken, "", "restored",
 			"the program around the nodes was restored from a backup, as "+strings.Join(names, ", ")+" noticed: changes are refused",
-			"at "+names[0]+": "+atSocket+"cluster resume; see "+afterRestore)
+			"at "+names[0]+": "+atSocket+"cluster resume; see "+hostRepairPage)
 	}
 }
 
@@ -45,16 +45,16 @@ func (e *examination) findHostLog() {
 	const lead = "make another member lead, by the means of the program around the nodes"
 	join := "nodectl cluster token; and with that token, on its node: " + atSocket + "cluster join"
 	leader, without := e.best.HostLog.Leader, e.best.HostLog.WithoutCustodian
-	if e.ledElsewhere() && !slices.Contains(without, leader) {
-		e.found(localdevice.VerdictBroken, leader, "leader",
+	if e.leaderHasNoCustodian() && !slices.Contains(without, leader) {
+		e.report(localdevice.VerdictBroken, leader, "leader",
 			"it leads the host's log, and its custodian does not answer: nothing can be changed, and no key can be made", lead+"; or bring its custodian back")
 	}
 	for _, name := range without {
 		if name == leader {
-			e.found(localdevice.VerdictBroken, name, "leader",
+			e.report(localdevice.VerdictBroken, name, "leader",
 				"it leads the host's log, and has no custodian in this cluster: nothing can be changed, and no key can be made", lead+"; then "+join)
 		} else {
-			e.found(localdevice.VerdictWarning, name, "custodian",
+			e.report(localdevice.VerdictWarning, name, "custodian",
 				"it is a member of the host's log, and has no custodian in this cluster: if it leads, nothing can be changed", join)
 		}
 	}

@@ -75,12 +75,12 @@ func (n *teller) tell(node api.NodeStatus, members ...api.Endpoint) {
 }
 
 // roundOf returns a round by a caller who has these members in the cluster file.
-func roundOf(t *testing.T, members ...*teller) *askRound {
+func roundOf(t *testing.T, members ...*teller) *prober {
 	t.Helper()
 	_, key, _ := ed25519.GenerateKey(rand.Reader)
-	r := &askRound{cluster: "ours", asked: map[string]bool{}, signer: key}
+	r := &prober{cluster: "ours", probed: map[string]bool{}, signer: key}
 	for _, m := range members {
-		r.first, r.pins = append(r.first, m.Endpoint), append(r.pins, m.Fingerprint)
+		r.seeds, r.pins = append(r.seeds, m.Endpoint), append(r.pins, m.Fingerprint)
 	}
 	return r
 }
@@ -98,9 +98,9 @@ func TestDiagnoseEndsWhereMembersDoNot(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	r := roundOf(t, liar)
-	r.askAll(ctx)
-	if ctx.Err() != nil || len(r.heard) > 1+hearsay {
-		t.Errorf("%d nodes were asked: %v", len(r.heard), ctx.Err())
+	r.probeAll(ctx)
+	if ctx.Err() != nil || len(r.probes) > 1+discoveryRounds {
+		t.Errorf("%d nodes were asked: %v", len(r.probes), ctx.Err())
 	}
 }
 
@@ -121,8 +121,8 @@ func TestDiagnoseIsNotBuried(t *testing.T) {
 			liar.tell(api.NodeStatus{ID: liar.ID, Name: liar.Name, State: api.StateOpen}, liar.Endpoint, honest.Endpoint)
 			lie(liar.says.Load())
 			r := roundOf(t, liar, honest)
-			r.askAll(t.Context())
-			causes := diagnose("ours", r.heard)
+			r.probeAll(t.Context())
+			causes := diagnose("ours", r.probes)
 			said, _ := json.Marshal(causes)
 			if len(said) > 100_000 ||
 				!slices.ContainsFunc(causes, func(c Cause) bool { return c.Node == honest.Name && strings.Contains(c.What, "a reason") }) {
@@ -138,8 +138,8 @@ func TestDiagnoseLeavesOutWhatIsNoMember(t *testing.T) {
 	liar.tell(liar.says.Load().Node, api.Endpoint{ID: "x", Address: "127.0.0.1:1", Fingerprint: "none"})
 	honest.tell(honest.says.Load().Node, unlisted.Endpoint)
 	r := roundOf(t, liar, honest)
-	r.askAll(t.Context())
-	for _, w := range r.heard {
+	r.probeAll(t.Context())
+	for _, w := range r.probes {
 		if w.Address == unlisted.Address && w.status != nil {
 			return
 		}
@@ -160,8 +160,8 @@ func TestDiagnoseBlamesNobodyByAnothersWord(t *testing.T) {
 			}
 			liar.tell(says, liar.Endpoint, honest.Endpoint)
 			r := roundOf(t, liar, honest)
-			r.askAll(t.Context())
-			for _, c := range diagnose("ours", r.heard) {
+			r.probeAll(t.Context())
+			for _, c := range diagnose("ours", r.probes) {
 				if c.Node == "honest" && c.Verdict != localdevice.VerdictOK {
 					t.Errorf("%+v", c)
 				}
@@ -182,17 +182,17 @@ func TestDiagnoseTellsWhatItHeardInTime(t *testing.T) {
 	for patience := time.Second; ; patience *= 4 { // on a busy machine the quick node needs more time
 		r := roundOf(t, quick, slow)
 		ctx, cancel := context.WithTimeout(t.Context(), patience)
-		r.askAll(ctx)
+		r.probeAll(ctx)
 		cancel()
 		heard := func(n *teller) *NodeProbe {
-			return r.heard[slices.IndexFunc(r.heard, func(w *NodeProbe) bool { return w.Name == n.Name })]
+			return r.probes[slices.IndexFunc(r.probes, func(w *NodeProbe) bool { return w.Name == n.Name })]
 		}
 		if w := heard(quick); w.status == nil && patience < 5*time.Minute {
 			continue
 		} else if w.status == nil {
 			t.Errorf("%s was not heard: %v", quick.Name, w.Err)
 		}
-		if said := heard(slow).ExplainFailure(); said.means != "" || !strings.Contains(said.Seen+said.Fix, "--timeout") {
+		if said := heard(slow).ExplainFailure(); said.conclusion != "" || !strings.Contains(said.Seen+said.Fix, "--timeout") {
 			t.Errorf("of %s: %+v", slow.Name, said)
 		}
 		return
@@ -223,8 +223,8 @@ func TestDiagnoseKnowsWhatIsNoNode(t *testing.T) {
 			}()
 			r := roundOf(t, newTeller(t, "other"))
 			w := &NodeProbe{Endpoint: api.Endpoint{Address: listener.Addr().String()}}
-			r.ask(t.Context(), w)
-			if s := w.ExplainFailure(); s.means != "" || !strings.Contains(s.Seen, "no node") {
+			r.probe(t.Context(), w)
+			if s := w.ExplainFailure(); s.conclusion != "" || !strings.Contains(s.Seen, "no node") {
 				t.Errorf("%v: %+v", w.Err, s)
 			}
 		})

@@ -19,7 +19,7 @@ func TestOutputDrawsNothing(t *testing.T) {
 		a := &cli.App{Output: format}
 		a.Out = &out
 		finding := localdevice.Finding{Check: "check", Verdict: localdevice.VerdictWarning, What: text, Fix: text}
-		if err := showCauses(a, []Cause{{Finding: finding, Node: text}}); err != nil {
+		if err := printCauses(a, []Cause{{Finding: finding, Node: text}}); err != nil {
 			t.Fatal(err)
 		}
 		drawn := func(r rune) bool { return r != '\n' && !unicode.IsGraphic(r) }

@@ -13,13 +13,13 @@ func (e *examination) findProtections() {
 		return
 	}
 	rows := e.best.Protections
-	for _, w := range e.heard {
+	for _, w := range e.probes {
 		if rows == nil && w.status != nil && w.status.Quorum { // the best one is of an earlier release
 			rows = w.status.Protections
 		}
 	}
-	const mostRows = 32 // a node's answer must not hide the other findings
-	for _, row := range rows[:min(len(rows), mostRows)] {
+	const maxRows = 32 // a node's answer must not hide the other findings
+	for _, row := range rows[:min(len(rows), maxRows)] {
 		verdict := localdevice.VerdictWarning
 		switch {
 		case row.State == api.ProtectionGood || row.Name == api.ProtectionFailures:
@@ -29,6 +29,6 @@ func (e *examination) findProtections() {
 		case row.Name == api.ProtectionKeyDevices:
 			verdict = localdevice.VerdictBroken
 		}
-		e.found(verdict, "", safety.ProtectionLabel(row.Name), row.Text, row.Remedy)
+		e.report(verdict, "", safety.ProtectionLabel(row.Name), row.Text, row.Remedy)
 	}
 }

@@ -23,15 +23,15 @@ const (
 func (e *examination) findDisks() {
 	for i := range e.members {
 		p := &e.members[i]
-		if !p.speaks() || p.self.status.Node.Disk == nil {
+		if !p.hasStatus() || p.probe.status.Node.Disk == nil {
 			continue
 		}
-		v, free := localdevice.VerdictWarning, p.self.status.Node.Disk.Free
+		v, free := localdevice.VerdictWarning, p.probe.status.Node.Disk.Free
 		if free < diskFull {
 			v = localdevice.VerdictBroken
 		}
 		if free < diskLow {
-			e.found(v, p.Name, "disk", fmt.Sprintf("%d MiB are left on the disk of its data folder", free>>20),
+			e.report(v, p.Name, "disk", fmt.Sprintf("%d MiB are left on the disk of its data folder", free>>20),
 				"make room there: once it is full, the node takes part in no change")
 		}
 	}
@@ -43,27 +43,27 @@ func (e *examination) findDevices() {
 		return
 	}
 	if e.best.DKEK.State == "none" && len(e.best.Members) > 0 && !slices.Contains(e.best.Topics, api.TopicRebuild) {
-		e.found(localdevice.VerdictBroken, "", "DKEK", "the cluster has none yet: it can make no keys; "+hints.OrImportDKEK, "nodectl dkek create")
+		e.report(localdevice.VerdictBroken, "", "DKEK", "the cluster has none yet: it can make no keys; "+hints.OrImportDKEK, "nodectl dkek create")
 	}
 	for i := range e.members {
 		p := &e.members[i]
-		if !p.takesPart() {
+		if !p.participates() {
 			continue
 		}
 		var d api.DeviceDetails
-		if p.speaks() && p.self.device != nil {
-			d = *p.self.device
-			e.findTries(p.Name, d)
+		if p.hasStatus() && p.probe.device != nil {
+			d = *p.probe.device
+			e.findLowPINTries(p.Name, d)
 		} else if at := slices.IndexFunc(e.best.Devices, func(d api.Device) bool { return d.Node == p.ID }); at >= 0 {
 			d.Device = e.best.Devices[at]
 		} else {
 			continue
 		}
 		if what, fix := e.deviceProblem(p.Name, d); what != "" {
-			e.found(localdevice.VerdictBroken, p.Name, "device", what, fix)
+			e.report(localdevice.VerdictBroken, p.Name, "device", what, fix)
 		}
 		if r := d.Restored; r != nil && r.Failed > 0 {
-			e.found(localdevice.VerdictWarning, p.Name, "device", fmt.Sprintf("%s could not be loaded or proven, of %d", words.Count(r.Failed, "key version"), r.Total),
+			e.report(localdevice.VerdictWarning, p.Name, "device", fmt.Sprintf("%s could not be loaded or proven, of %d", words.Count(r.Failed, "key version"), r.Total),
 				"the node tries again by itself, and its log says why: journalctl -u keycustodian")
 		}
 		if len(d.Aside) > 0 {
@@ -71,10 +71,10 @@ func (e *examination) findDevices() {
 			if warning := cli.OnlyCopyWarning(p.Name, d.Aside, e.best.Cluster.Incarnation); warning != "" {
 				what += "; " + warning
 			}
-			e.found(localdevice.VerdictWarning, p.Name, "device", what, "nodectl device aside --node "+p.Name)
+			e.report(localdevice.VerdictWarning, p.Name, "device", what, "nodectl device aside --node "+p.Name)
 		}
 		if d.UnknownObjects > 0 {
-			e.found(localdevice.VerdictUnchecked, p.Name, "device", cli.UnknownObjectsMessage(d.UnknownObjects), "")
+			e.report(localdevice.VerdictUnchecked, p.Name, "device", cli.UnknownObjectsMessage(d.UnknownObjects), "")
 		}
 	}
 }
@@ -101,23 +101,23 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 	case e.best.DKEK.KCV == "": // dkek create fixes that
 		return "", ""
 	case d.State == "blank":
-		return which + " (blank) does not hold the DKEK", e.unlessFilled(replace)
-	case d.State == api.DeviceFormer && d.Why == "": // findSaid reports the rekey
+		return which + " (blank) does not hold the DKEK", e.unlessProvisioning(replace)
+	case d.State == api.DeviceFormer && d.Why == "": // findNodeWarnings reports the rekey
 		return "", ""
 	case d.State != "ready" || d.KCV != "" && d.KCV != e.best.DKEK.KCV:
 		what = fmt.Sprintf("%s (%s) does not hold the DKEK", which, d.State)
 		if d.KCV != "" && d.KCV != e.best.DKEK.KCV {
 			what = which + " holds another DKEK than the cluster's"
 		}
-		return what, e.unlessFilled("put back the device that belongs to this node; or, if nothing in this one is needed: " + replace + ", which wipes it")
+		return what, e.unlessProvisioning("put back the device that belongs to this node; or, if nothing in this one is needed: " + replace + ", which wipes it")
 	case d.Why != "":
 		return which + " cannot be used" + why, "what it says; nodectl device info --node " + name
 	}
 	return "", ""
 }
 
-// findTries judges the remaining tries as device doctor does.
-func (e *examination) findTries(name string, d api.DeviceDetails) {
+// findLowPINTries judges the remaining tries as device doctor does.
+func (e *examination) findLowPINTries(name string, d api.DeviceDetails) {
 	if d.State == "blank" { // it has no PINs yet
 		return
 	}
@@ -127,25 +127,25 @@ func (e *examination) findTries(name string, d api.DeviceDetails) {
 		if f.Verdict == localdevice.VerdictBroken {
 			fix = "on that node: " + atSocket + "device pin unblock"
 		}
-		e.found(f.Verdict, name, f.Check, f.What, fix)
+		e.report(f.Verdict, name, f.Check, f.What, fix)
 	}
 	if f := s.CheckSOPINTries(); s.SOTries >= 0 && f.Verdict != localdevice.VerdictOK {
 		if f.Verdict == localdevice.VerdictBroken {
 			f.Fix = "its keys go on working, but plan for another device: a blocked PIN can never be unblocked"
 		}
-		e.found(localdevice.VerdictWarning, name, f.Check, f.What, f.Fix)
+		e.report(localdevice.VerdictWarning, name, f.Check, f.What, f.Fix)
 	}
 }
 
-// findRestore reports whether a blank device could be filled now, and whether another node may
+// findShareShortage reports whether a blank device could be filled now, and whether another node may
 // be lost.
-func (e *examination) findRestore() {
+func (e *examination) findShareShortage() {
 	if e.best == nil || !e.best.DKEK.Proven && e.best.DKEK.Unproven == 0 {
 		return
 	}
 	r, lose := e.best.Restore, e.best.CanLose
 	switch missing := r.Needed - len(r.Holders); {
-	case slices.Contains(e.best.Topics, api.TopicLost): // findLost has reported it
+	case slices.Contains(e.best.Topics, api.TopicLost): // findLostShares has reported it
 	case missing > 0:
 		by := ""
 		if !e.best.Quorum { // others may know more holders
@@ -156,12 +156,12 @@ func (e *examination) findRestore() {
 		if way := e.best.DKEK.Recovery; way != nil && e.best.Quorum { // its other steps need a quorum
 			fix = way.Advice
 		}
-		e.found(localdevice.VerdictBroken, "", "shares", fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back", by, r.Why, missing), fix)
+		e.report(localdevice.VerdictBroken, "", "shares", fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back", by, r.Why, missing), fix)
 	case e.best.Quorum && e.best.DKEK.Recovery != nil && e.best.DKEK.Recovery.Way != api.ByShares:
-		e.found(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why, e.best.DKEK.Recovery.Advice)
+		e.report(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why, e.best.DKEK.Recovery.Advice)
 	case e.best.Quorum:
 		if !r.Possible {
-			e.found(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why, "mend what is above")
+			e.report(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why, "mend what is above")
 		}
 		if lose.Nodes > 0 || len(e.members) < 3 {
 			return
@@ -171,10 +171,10 @@ func (e *examination) findRestore() {
 			why = fmt.Sprintf("%s there, and %d are needed", words.Count(len(r.Holders), "holder of a share is", "holders of shares are"), r.Needed)
 		}
 		fix := "bring back or replace those that are missing"
-		if replaced := e.names(func(p *subject) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
+		if replaced := e.names(func(p *memberInfo) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
 			fix = "first remove those that were replaced: " + strings.Join(replaced, ", ")
 		}
-		e.found(localdevice.VerdictWarning, "", "margin", "no further node may be lost: "+why, fix)
+		e.report(localdevice.VerdictWarning, "", "margin", "no further node may be lost: "+why, fix)
 	}
 }
 
@@ -186,21 +186,21 @@ func (e *examination) findVersions() {
 	next := slices.ContainsFunc(e.best.Members, func(m api.Member) bool { return m.ReadsTo > e.best.CommandVersion })
 	for _, m := range e.best.Members {
 		if next && m.ReadsTo <= e.best.CommandVersion && m.ReplacedBy == "" {
-			e.found(localdevice.VerdictWarning, m.Name, "version", fmt.Sprintf("it reads commands up to version %d only, and holds the others back (%s)",
+			e.report(localdevice.VerdictWarning, m.Name, "version", fmt.Sprintf("it reads commands up to version %d only, and holds the others back (%s)",
 				m.ReadsTo, cmp.Or(m.Version, "its program is not known")),
 				"bring it back if it is away, and upgrade it; only where it never comes back: nodectl cluster remove "+m.Name)
 		}
 	}
 }
 
-// findLost reports lost shares, the worst of all warnings.
-func (e *examination) findLost() {
-	e.say(e.best, "", map[api.Topic]localdevice.Verdict{api.TopicLost: localdevice.VerdictBroken})
+// findLostShares reports lost shares, the worst of all warnings.
+func (e *examination) findLostShares() {
+	e.relayWarnings(e.best, "", map[api.Topic]localdevice.Verdict{api.TopicLost: localdevice.VerdictBroken})
 }
 
-// findSaid passes on those warnings of the nodes that no check here covers.
-func (e *examination) findSaid() {
-	e.say(e.best, "", map[api.Topic]localdevice.Verdict{
+// findNodeWarnings passes on those warnings of the nodes that no check here covers.
+func (e *examination) findNodeWarnings() {
+	e.relayWarnings(e.best, "", map[api.Topic]localdevice.Verdict{
 		api.TopicShared: localdevice.VerdictBroken, api.TopicClock: localdevice.VerdictBroken, api.TopicWeakKeys: localdevice.VerdictBroken,
 		api.TopicDisk: localdevice.VerdictWarning, api.TopicCeremony: localdevice.VerdictBroken, api.TopicReshare: localdevice.VerdictWarning,
 		api.TopicDrill: localdevice.VerdictWarning, api.TopicDrillDue: localdevice.VerdictWarning, api.TopicCopies: localdevice.VerdictWarning,
@@ -218,20 +218,20 @@ func (e *examination) findSaid() {
 		api.TopicRebuild:        localdevice.VerdictBroken,
 	})
 	for i := range e.members {
-		if p := &e.members[i]; p.speaks() {
-			e.say(p.self.status, p.Name, map[api.Topic]localdevice.Verdict{
+		if p := &e.members[i]; p.hasStatus() {
+			e.relayWarnings(p.probe.status, p.Name, map[api.Topic]localdevice.Verdict{
 				api.TopicRecord: localdevice.VerdictBroken, api.TopicAudit: localdevice.VerdictBroken, api.TopicCertificate: localdevice.VerdictWarning,
 				api.TopicLogin: localdevice.VerdictWarning,
 			})
-			for _, line := range p.self.status.RefusedLogins { // no warning: it is unknown whose they are
-				e.found(localdevice.VerdictUnchecked, p.Name, string(api.TopicLogin), line, "")
+			for _, line := range p.probe.status.RefusedLogins { // no warning: it is unknown whose they are
+				e.report(localdevice.VerdictUnchecked, p.Name, string(api.TopicLogin), line, "")
 			}
 		}
 	}
 }
 
-// say passes on the warnings with these topics. Their text says what to do.
-func (e *examination) say(status *api.Status, node string, topics map[api.Topic]localdevice.Verdict) {
+// relayWarnings passes on the warnings with these topics. Their text says what to do.
+func (e *examination) relayWarnings(status *api.Status, node string, topics map[api.Topic]localdevice.Verdict) {
 	if status == nil || len(status.Topics) != len(status.Warnings) {
 		return
 	}
@@ -258,6 +258,6 @@ func (e *examination) say(status *api.Status, node string, topics map[api.Topic]
 			fix = "check that node's jwks-hosts and jwks-ca, which it reads at its start, and that it reaches the issuer; " +
 				"if the login has the wrong address, correct it with nodectl client set"
 		}
-		e.found(v, node, string(topic), text, fix)
+		e.report(v, node, string(topic), text, fix)
 	}
 }

@@ -225,7 +225,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 		"c differs": {func(a, b, c *NodeProbe) { c.status.Node.Digest = "e" }, []string{"broken/c/state/its state after entry 9 is not that of a, b"}},
 		"a and c differ, and nobody knows who is right": {func(a, b, c *NodeProbe) { b.silent(); c.status.Node.Digest = "e" },
 			[]string{"broken//state/the states of a, c after entry 9 differ, and no majority shows which is right", "warning/b/node/"}},
-		"c lags": {func(a, b, c *NodeProbe) { c.status.Node.Applied, c.behind = 2, 7 }, []string{"warning/c/log/it lags by 7 entries", "ok//cluster/"}},
+		"c lags": {func(a, b, c *NodeProbe) { c.status.Node.Applied, c.lag = 2, 7 }, []string{"warning/c/log/it lags by 7 entries", "ok//cluster/"}},
 		"a share too few": {func(a, b, c *NodeProbe) {
 			a.status.Restore = api.Restore{Needed: 2, Holders: []string{"a"}, Why: "shares are lost"}
 		}, []string{"broken//shares/no blank device could be filled now: shares are lost. 1 more must come back"}},
@@ -321,7 +321,7 @@ func TestDiagnoseSaysHowToGoOn(t *testing.T) {
 func TestDiagnoseBlamesNoDiskAfterARestore(t *testing.T) {
 	for _, restored := range []bool{false, true} {
 		heard := ward3()
-		heard[1].behind = 7
+		heard[1].lag = 7
 		if restored {
 			heard[0].status.Warnings, heard[0].status.Topics = []string{"put back"}, []api.Topic{api.TopicRestored}
 		}

@@ -9,8 +9,8 @@ import (
 // node reports itself, and a recovered node reports the lost members that it reaches. The result is true if one of the
 // examined nodes is fenced.
 func (e *examination) findSecondCluster() (fenced bool) {
-	for _, w := range e.heard {
-		if w.status == nil || len(w.status.Topics) != len(w.status.Warnings) || !first(e.heard, w) {
+	for _, w := range e.probes {
+		if w.status == nil || len(w.status.Topics) != len(w.status.Warnings) || !isFirstProbe(e.probes, w) {
 			continue
 		}
 		for i, text := range w.status.Warnings {
@@ -22,7 +22,7 @@ func (e *examination) findSecondCluster() (fenced bool) {
 				verdict = localdevice.VerdictBroken
 			}
 			fenced = fenced || cause == api.CauseFenced
-			e.found(verdict, w.status.Node.Name, string(api.TopicSecondCluster), text, "")
+			e.report(verdict, w.status.Node.Name, string(api.TopicSecondCluster), text, "")
 		}
 	}
 	return fenced

@@ -7,12 +7,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// findSplit looks for nodes that have not taken part in another node's recovery or restore. It reports whether they
+// findSplitBrain looks for nodes that have not taken part in another node's recovery or restore. It reports whether they
 // have a quorum of their own. On a host's log, a node that is an incarnation behind only lags.
-func (e *examination) findSplit() bool {
-	var newest, former *api.Status
+func (e *examination) findSplitBrain() bool {
+	var newest, outdated *api.Status
 	var known []*api.Status
-	for _, w := range e.heard {
+	for _, w := range e.probes {
 		if st := w.status; st != nil && st.HostLog == nil && st.Cluster.Incarnation > 0 {
 			if known = append(known, st); newest == nil || st.Cluster.Incarnation > newest.Cluster.Incarnation {
 				newest = st
@@ -21,20 +21,20 @@ func (e *examination) findSplit() bool {
 	}
 	for _, st := range known {
 		follows := st.Leader != "" && st.Leader == newest.Leader // and has yet to get the snapshot
-		if st.Cluster.Incarnation < newest.Cluster.Incarnation && !follows && (former == nil || st.Quorum) {
-			former = st
+		if st.Cluster.Incarnation < newest.Cluster.Incarnation && !follows && (outdated == nil || st.Quorum) {
+			outdated = st
 		}
 	}
-	if former == nil {
+	if outdated == nil {
 		return false
 	}
-	what := fmt.Sprintf("%s has the state of a recovery or restore, and %s has the former state", newest.Node.Name, former.Node.Name)
-	if former.Quorum {
-		e.found(localdevice.VerdictBroken, "", "cluster", what+" with a quorum: there are two clusters, and each may lack the other's keys and revocations",
+	what := fmt.Sprintf("%s has the state of a recovery or restore, and %s has the former state", newest.Node.Name, outdated.Node.Name)
+	if outdated.Quorum {
+		e.report(localdevice.VerdictBroken, "", "cluster", what+" with a quorum: there are two clusters, and each may lack the other's keys and revocations",
 			`wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`)
 	} else if !e.best.Quorum {
-		e.found(localdevice.VerdictBroken, "", "cluster", what,
+		e.report(localdevice.VerdictBroken, "", "cluster", what,
 			"a restore must be carried out on a majority of the voters, or given up: see step 5 of docs/repair/repair-logs.md")
 	}
-	return former.Quorum
+	return outdated.Quorum
 }

@@ -27,7 +27,7 @@ func fromGenericCurve(der []byte) (*File, error) {
 	if err != nil {
 		return nil, fmt.Errorf("its key of type %s cannot be read: %w", keyType.Name, err)
 	}
-	return one(format, key)
+	return singleKeyFile(format, key)
 }
 
 // convertSEC1 wraps an ECPrivateKey (RFC 5915) in PKCS #8, or returns nil if der is none. The caller wipes the result.

@@ -69,7 +69,7 @@ func Read(content []byte, o Options) (f *File, err error) {
 	return f, err
 }
 
-func read(content []byte, o Options) (_ *File, failed error) {
+func read(content []byte, o Options) (_ *File, readErr error) {
 	if f, err := fromDER(content, o); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
 	}
@@ -79,8 +79,8 @@ func read(content []byte, o Options) (_ *File, failed error) {
 		return f, err
 	}
 	defer func() {
-		if failed != nil {
-			failed = cmp.Or(malformedExport(text), failed)
+		if readErr != nil {
+			readErr = cmp.Or(malformedExportErr(text), readErr)
 		}
 	}()
 	if f, err := fromPEM(text, o); !errors.Is(err, ErrUnknownFormat) {
@@ -95,8 +95,8 @@ func read(content []byte, o Options) (_ *File, failed error) {
 	return fromBytes(content, o)
 }
 
-// one returns a file with one key, which is the result of a parser.
-func one(format string, private any) (*File, error) {
+// singleKeyFile returns a file with one key, which is the result of a parser.
+func singleKeyFile(format string, private any) (*File, error) {
 	key, err := plainkey.New(private)
 	if err != nil {
 		return nil, err
@@ -104,11 +104,11 @@ func one(format string, private any) (*File, error) {
 	return &File{Format: format, Keys: []plainkey.Key{key}}, nil
 }
 
-var javaStores = [][]byte{{0xfe, 0xed, 0xfe, 0xed}, {0xce, 0xce, 0xce, 0xce}}
+var javaKeyStoreMagics = [][]byte{{0xfe, 0xed, 0xfe, 0xed}, {0xce, 0xce, 0xce, 0xce}}
 
 func fromDER(der []byte, o Options) (*File, error) {
 	if key, err := x509.ParsePKCS8PrivateKey(der); err == nil {
-		return one("PKCS #8", key)
+		return singleKeyFile("PKCS #8", key)
 	}
 	if f, err := fromGenericCurve(der); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
@@ -117,12 +117,12 @@ func fromDER(der []byte, o Options) (*File, error) {
 		return f, err
 	}
 	if key, err := x509.ParsePKCS1PrivateKey(der); err == nil {
-		return one("PKCS #1", key)
+		return singleKeyFile("PKCS #1", key)
 	}
 	if key, err := x509.ParseECPrivateKey(der); err == nil {
-		return one("SEC 1", key)
+		return singleKeyFile("SEC 1", key)
 	}
-	if len(der) > 32 && slices.ContainsFunc(javaStores, func(magic []byte) bool { return bytes.HasPrefix(der, magic) }) {
+	if len(der) > 32 && slices.ContainsFunc(javaKeyStoreMagics, func(magic []byte) bool { return bytes.HasPrefix(der, magic) }) {
 		return nil, errors.New("it is a key store of Java: convert it with keytool -importkeystore -deststoretype pkcs12")
 	}
 	var parts []asn1.RawValue
@@ -171,7 +171,7 @@ func fromPEM(text []byte, o Options) (*File, error) {
 
 // fromBlocks wipes the blocks of private keys.
 func fromBlocks(file textfile.PEM, o Options) (*File, error) {
-	var unreadable error
+	var certErr error
 	var warnings []string
 	var private []*pem.Block
 	var certificates []*x509.Certificate
@@ -182,15 +182,15 @@ func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 		} else if strings.HasSuffix(block.Type, "CERTIFICATE") {
 			found, err := certs.Decode(pem.EncodeToMemory(&pem.Block{Type: block.Type, Bytes: block.Bytes}))
 			if certificates = append(certificates, found...); block.Type == "CERTIFICATE" {
-				unreadable = cmp.Or(unreadable, err)
+				certErr = cmp.Or(certErr, err)
 			} else if err != nil {
 				warnings = append(warnings, fmt.Sprintf("its %.40q cannot be read, and is left out", block.Type))
 			}
 		}
 	}
 	switch {
-	case unreadable != nil:
-		return nil, fmt.Errorf("a certificate in it cannot be read: %w", unreadable)
+	case certErr != nil:
+		return nil, fmt.Errorf("a certificate in it cannot be read: %w", certErr)
 	case len(file.Blocks) == 0:
 		return nil, ErrUnknownFormat
 	case len(private) == 0:
@@ -215,7 +215,7 @@ func fromBlock(block *pem.Block, o Options) (*File, error) {
 		if err != nil {
 			return nil, err
 		}
-		return one("OpenSSH", key)
+		return singleKeyFile("OpenSSH", key)
 	case block.Headers["DEK-Info"] != "":
 		plain, err := privatekey.DecryptPEM(block, o.passphrases)
 		if err != nil {
@@ -252,23 +252,23 @@ func fromBytes(content []byte, o Options) (*File, error) {
 		}
 		return nil, err
 	case o.Type.Symmetric():
-		return one("raw bytes", symmetric(o.Type.Family(), bytes.Clone(raw)))
+		return singleKeyFile("raw bytes", newSymmetricKey(o.Type.Family(), bytes.Clone(raw)))
 	case o.Type == "":
-		var fitting []string
+		var candidates []string
 		for _, t := range hsm.KeyTypes() {
 			if t.Symmetric() && t.Bits() == 8*size {
-				fitting = append(fitting, string(t))
+				candidates = append(candidates, string(t))
 			}
 		}
-		if fitting != nil {
-			return nil, fmt.Errorf("it has %d bytes: if they are a key, give --type %s", size, strings.Join(fitting, " or "))
+		if candidates != nil {
+			return nil, fmt.Errorf("it has %d bytes: if they are a key, give --type %s", size, strings.Join(candidates, " or "))
 		}
 	}
 	return nil, ErrUnknownFormat
 }
 
-// symmetric takes over the bytes of a key.
-func symmetric(family hsm.Family, raw []byte) keyblob.PrivateKey {
+// newSymmetricKey takes over the bytes of a key.
+func newSymmetricKey(family hsm.Family, raw []byte) keyblob.PrivateKey {
 	if family == hsm.FamilyHMAC {
 		return keyblob.HMAC{Key: raw}
 	}

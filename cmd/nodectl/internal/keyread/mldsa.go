@@ -47,5 +47,5 @@ func fromMLDSA(der []byte) (*File, error) {
 		key.Wipe()
 		return nil, errors.New("its ML-DSA key is damaged: the seed is not that of the expanded key")
 	}
-	return one("PKCS #8", key)
+	return singleKeyFile("PKCS #8", key)
 }

@@ -54,10 +54,10 @@ func fromPKCS12(der []byte, o Options) (*File, error) {
 	} else if len(b.parts) > 2 { // the library reads no more
 		return nil, fmt.Errorf(unreadablePKCS12, fmt.Sprint(len(b.parts), " encrypted parts"))
 	}
-	if f, err := b.open(""); !errors.Is(err, privatekey.ErrPassphrase) {
+	if f, err := b.decrypt(""); !errors.Is(err, privatekey.ErrPassphrase) {
 		return f, err
 	}
-	return privatekey.TryPassphrases(o.passphrases, b.open)
+	return privatekey.TryPassphrases(o.passphrases, b.decrypt)
 }
 
 // scan checks the rounds of each key derivation that is visible without the passphrase: the library has no limit.
@@ -81,7 +81,7 @@ func (b *bundle) scan(der []byte, depth int) (err error) {
 				Salt   asn1.RawValue
 				Rounds *big.Int
 			}
-			if _, damaged := asn1.Unmarshal(typed.Parameters.FullBytes, &values); damaged == nil {
+			if _, parseErr := asn1.Unmarshal(typed.Parameters.FullBytes, &values); parseErr == nil {
 				err = privatekey.CheckRounds(values.Rounds)
 				continue
 			}
@@ -91,16 +91,16 @@ func (b *bundle) scan(der []byte, depth int) (err error) {
 	return err
 }
 
-func (b *bundle) open(passphrase string) (f *File, err error) {
+func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 	defer func() {
 		if recover() != nil { // the library passes a ciphertext of any length to a block cipher
 			err = errors.New("the file is damaged")
 		}
 	}()
-	known := Options{Passphrases: func() ([]string, error) { return []string{passphrase}, nil }}
+	opts := Options{Passphrases: func() ([]string, error) { return []string{passphrase}, nil }}
 	for _, part := range b.parts {
 		asKey, _ := asn1.Marshal([]any{part.Scheme, part.Sealed})
-		plain, _ := privatekey.DecryptPBES2(asKey, known.Passphrases, func(p []byte) ([]byte, error) { return p, nil })
+		plain, _ := privatekey.DecryptPBES2(asKey, opts.Passphrases, func(p []byte) ([]byte, error) { return p, nil })
 		for _, content := range append(part.decryptLegacy(passphrase), plain) {
 			defer secret.Wipe(content)
 			if err := new(bundle).scan(content, scanDepth); err != nil {
@@ -113,19 +113,19 @@ func (b *bundle) open(passphrase string) (f *File, err error) {
 		return nil, privatekey.ErrPassphrase
 	}
 	if err == nil {
-		if f, err = one("PKCS #12", key); err == nil {
+		if f, err = singleKeyFile("PKCS #12", key); err == nil {
 			f.Certificates = append(append(f.Certificates, first), others...)
 		}
 		return f, err
 	}
 	//lint:ignore SA1019 only this function returns certificates that crypto/x509 refuses, as for a negative serial
 	if blocks, err := pkcs12.ToPEM(b.der, passphrase); err == nil {
-		if f, err = fromBlocks(textfile.PEM{Blocks: blocks}, known); err == nil {
+		if f, err = fromBlocks(textfile.PEM{Blocks: blocks}, opts); err == nil {
 			f.Format = "PKCS #12"
 		}
 		return f, err
 	}
-	if f, err := fromEncryptedPKCS8(b.key, known); errors.Is(err, plainkey.ErrUnsupported) { // names the algorithm
+	if f, err := fromEncryptedPKCS8(b.key, opts); errors.Is(err, plainkey.ErrUnsupported) { // names the algorithm
 		return nil, err
 	} else if err == nil {
 		plainkey.Wipe(f.Keys...)

@@ -112,9 +112,9 @@ func newRC2(key []byte) (cipher.Block, error) {
 func (*rc2) BlockSize() int      { return 8 }
 func (*rc2) Encrypt(_, _ []byte) { panic("RC2 is only for decryption") }
 
-func (k *rc2) Decrypt(to, from []byte) {
+func (k *rc2) Decrypt(dst, src []byte) {
 	word := func(b []byte, i int) uint16 { return binary.LittleEndian.Uint16(b[2*i:]) }
-	r := [4]uint16{word(from, 0), word(from, 1), word(from, 2), word(from, 3)}
+	r := [4]uint16{word(src, 0), word(src, 1), word(src, 2), word(src, 3)}
 	for round := 15; round >= 0; round-- {
 		for i, shift := range slices.Backward([]int{1, 2, 3, 5}) {
 			mixed := r[(i+3)%4]&r[(i+2)%4] | r[(i+1)%4]&^r[(i+3)%4]
@@ -124,5 +124,5 @@ func (k *rc2) Decrypt(to, from []byte) {
 			r[i] -= word(k[:], int(r[(i+3)%4]%64))
 		}
 	}
-	_, _ = binary.Encode(to, binary.LittleEndian, r[:]) // a block has room for it
+	_, _ = binary.Encode(dst, binary.LittleEndian, r[:]) // a block has room for it
 }

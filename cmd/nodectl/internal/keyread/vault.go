@@ -21,17 +21,17 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// export is the answer of Transit's export/encryption-key, export/signing-key and export/hmac-key.
-type export struct {
+// exportResponse is the answer of Transit's export/encryption-key, export/signing-key and export/hmac-key.
+type exportResponse struct {
 	Type string            `json:"type"`
 	Keys map[uint32]string `json:"keys"`
-	Data *export           `json:"data"` // in the whole answer
+	Data *exportResponse   `json:"data"` // in the whole answer
 }
 
 // fromVault reads the versions of a key that Vault or OpenBao has exported. Each of its keys has an HMAC key
 // too, whose export names the type of the other. So the user says that it is one.
 func fromVault(text []byte, given hsm.KeyType) (*File, error) {
-	var e export
+	var e exportResponse
 	if err := json.Unmarshal(text, &e); errors.As(err, new(*json.SyntaxError)) {
 		return nil, ErrUnknownFormat
 	} else if e.Data != nil {
@@ -45,7 +45,7 @@ func fromVault(text []byte, given hsm.KeyType) (*File, error) {
 	}
 	f := &File{Format: "an export of Vault", Versions: slices.Sorted(maps.Keys(e.Keys))}
 	for _, n := range f.Versions {
-		key, err := vaultKey(e.Type, e.Keys[n])
+		key, err := parseVaultKey(e.Type, e.Keys[n])
 		if err == nil {
 			if f.Keys = append(f.Keys, key); n == 0 || key.Type != f.Keys[0].Type {
 				err = errors.New("its number is 0, or its type differs from that of the others")
@@ -92,8 +92,8 @@ var (
 	jsonObject = regexp.MustCompile(`^\s*\{\s*"\w+"|"keys"\s*:`)
 )
 
-// malformedExport returns why a text that looks like an export of Vault is none, or nil.
-func malformedExport(text []byte) error {
+// malformedExportErr returns why a text that looks like an export of Vault is none, or nil.
+func malformedExportErr(text []byte) error {
 	var syntax *json.SyntaxError // its message quotes the file
 	switch {
 	case vaultTable.Match(text):
@@ -105,7 +105,7 @@ func malformedExport(text []byte) error {
 	return nil
 }
 
-func vaultKey(kind, text string) (plainkey.Key, error) {
+func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	raw, err := base64.StdEncoding.DecodeString(text)
 	switch row := keytype.ByName(kind); {
 	case text == "":
@@ -125,10 +125,10 @@ func vaultKey(kind, text string) (plainkey.Key, error) {
 	secret.Wipe(raw)
 	copied := []byte(text)
 	defer secret.Wipe(copied)
-	never := Options{Passphrases: func() ([]string, error) { return nil, errors.New("an export of Vault never is") }}
-	f, err := fromPEM(copied, never)
+	noPassphrase := Options{Passphrases: func() ([]string, error) { return nil, errors.New("an export of Vault never is") }}
+	f, err := fromPEM(copied, noPassphrase)
 	if errors.Is(err, ErrUnknownFormat) {
-		f, err = fromBytes(copied, never)
+		f, err = fromBytes(copied, noPassphrase)
 	}
 	if errors.Is(err, ErrUnknownFormat) || err != nil && kind == "ed25519" {
 		err = errors.New("it is no private key")
