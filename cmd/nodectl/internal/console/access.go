@@ -9,28 +9,34 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// keyUser is somebody whom a role, a prefix or the key's list of clients connects with a key.
+// keyUser describes the access to a key of an operator, or of a client that has a matching prefix or that the key
+// names.
 type keyUser struct {
 	Name        string     `json:"name"`
 	Fingerprint string     `json:"fingerprint"`
 	Role        api.Who    `json:"role"`
-	Prefixes    []string   `json:"prefixes,omitempty"` // those that cover the key
-	Named       bool       `json:"named"`
+	Prefixes    []string   `json:"prefixes,omitempty"` // the user's prefixes that match the key
+	Named       bool       `json:"named"`              // the key's list of clients includes the user
 	Expiry      *time.Time `json:"expiry,omitempty"`
 	Verbs       []api.Verb `json:"verbs,omitempty"`
-	Obstacle    string     `json:"obstacle,omitempty"` // why there are no verbs
+	Obstacle    string     `json:"obstacle,omitempty"` // why Verbs is empty
 }
 
-// keyUsers follows fsm.View.MayUse, which needs a node's state. Who has expired, and which named clients do not count,
-// is as the node has decided. TestConsoleAgreesOnWhoMayUseAKey compares the result with what a node enforces.
+// keyUsers determines who may use k. It mirrors fsm.View.MayUse, which cannot be called without a node's state, and
+// relies on the node's report of which clients have expired and which named clients do not count.
+// TestConsoleAgreesOnWhoMayUseAKey compares the result with what a node enforces.
 func keyUsers(k api.Key, operators []api.OperatorKey, clients []api.Client) (users []keyUser) {
 	var all []api.Client
 	for _, o := range operators {
-		all = append(all, api.Client{Name: o.Name, Fingerprint: o.Fingerprint, Role: api.Operator, Prefixes: []string{""}, Verbs: k.Usage})
+		// An operator is treated as a client that has every verb of the key and a prefix that matches all keys.
+		all = append(all, api.Client{Name: o.Name, Fingerprint: o.Fingerprint, Role: api.Operator,
+			Prefixes: []string{""}, Verbs: k.Usage})
 	}
 	for _, c := range append(all, clients...) {
-		u := keyUser{Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Named: slices.Contains(k.Clients, c.Fingerprint), Expiry: c.EndsAt}
-		u.Prefixes = slices.DeleteFunc(slices.Clone(c.Prefixes), func(p string) bool { return !strings.HasPrefix(k.Name, p) })
+		u := keyUser{Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role,
+			Named: slices.Contains(k.Clients, c.Fingerprint), Expiry: c.EndsAt}
+		u.Prefixes = slices.DeleteFunc(slices.Clone(c.Prefixes),
+			func(p string) bool { return !strings.HasPrefix(k.Name, p) })
 		verbs := slices.DeleteFunc(slices.Clone(k.Usage), func(v api.Verb) bool { return !slices.Contains(c.Verbs, v) })
 		switch {
 		case len(u.Prefixes) == 0 && !u.Named:

@@ -14,9 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 )
 
-// openBrowser opens an address that contains a secret. Every user can read the arguments of a
-// process, so the browser gets a private file that leads there. remove deletes that file; it is
-// never nil.
+// openBrowser opens a URL that contains a secret. Any user can read the arguments of a process, so the browser
+// receives the path of a private file that redirects to the URL. The function remove deletes that file. It is never
+// nil, even after an error.
 func openBrowser(a *cli.App, address string) (remove func(), err error) {
 	dir, err := os.MkdirTemp("", "nodectl-console-")
 	if err != nil {
@@ -32,11 +32,12 @@ func openBrowser(a *cli.App, address string) (remove func(), err error) {
 	return remove, startBrowser(a, browserCommands(a.Getenv("BROWSER"), path))
 }
 
-// startBrowser starts the first of the commands that can be started. If that fails later, the next ones follow.
+// startBrowser starts the first of the commands that can be started, and does not wait for it. If that process
+// later exits with an error, the remaining commands are tried in the background.
 func startBrowser(a *cli.App, commands [][]string) (err error) {
 	for i, command := range commands {
 		browser := exec.Command(command[0], command[1:]...)
-		browser.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // ctrl-C ends the console, not the browser
+		browser.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // so that Ctrl-C does not stop the browser too
 		if err = browser.Start(); err != nil {
 			continue
 		}
@@ -50,14 +51,15 @@ func startBrowser(a *cli.App, commands [][]string) (err error) {
 	return err
 }
 
-// browserCommands returns the commands that open a file, by the value of $BROWSER: a list with colons, in which
-// a command may have arguments. The file takes the place of %s, or else comes last.
+// browserCommands returns the candidate commands for opening file. list is the value of $BROWSER: commands, with
+// optional arguments, separated by colons. file replaces each %s, or is appended if there is none. An empty list
+// selects the desktop's default browser.
 func browserCommands(list, file string) (commands [][]string) {
-	if isProgram(list) { // its name may have colons
+	if isProgram(list) { // a program's path may contain colons
 		return [][]string{{list, file}}
 	}
 	for _, words := range splitCommands(list) {
-		if whole := strings.Join(words, " "); isProgram(whole) { // a name with blanks, as on macOS
+		if whole := strings.Join(words, " "); isProgram(whole) { // a path with spaces, as on macOS
 			words = []string{whole}
 		}
 		if !slices.ContainsFunc(words, func(word string) bool { return strings.Contains(word, "%s") }) {
@@ -82,12 +84,13 @@ func isProgram(name string) bool {
 	return err == nil
 }
 
-// splitCommands splits a list at colons, and each command at blanks. Quotes and a backslash keep these
-// in a word. Nothing is expanded.
+// splitCommands splits list into commands at colons, and each command into words at spaces and tabs. Quotes and
+// backslashes escape these separators. No shell expansion is performed.
 func splitCommands(list string) (commands [][]string) {
 	var words []string
 	var word []byte // nil between words
 	var quote byte
+	// flush completes the current word and, if command is true, the current command.
 	flush := func(command bool) {
 		if word != nil {
 			words, word = append(words, string(word)), nil
@@ -104,7 +107,7 @@ func splitCommands(list string) (commands [][]string) {
 		case quote != 0 && c == quote:
 			quote = 0
 		case quote == 0 && (c == '"' || c == '\''):
-			quote, word = c, append([]byte{}, word...)
+			quote, word = c, append([]byte{}, word...) // not nil, so that empty quotes form a word
 		case quote == 0 && (c == ':' || c == ' ' || c == '\t'):
 			flush(c == ':')
 		default:

@@ -14,17 +14,18 @@ import (
 )
 
 type ceremoniesRequest struct {
-	Open bool `json:"open"` // leaves out those that have ended
+	Open bool `json:"open"` // omit ceremonies that have ended
 }
 
-// listedCeremony is a ceremony in a list, as a node reports it.
+// listedCeremony is a row of the ceremony list. It contains what a node reports, without verification.
 type listedCeremony struct {
 	api.Ceremony
 	Who  string `json:"who"`
 	What string `json:"what"`
-	Mine bool   `json:"mine"` // it lacks an approval that the caller can give
+	Mine bool   `json:"mine"` // the ceremony needs an approval that the caller can give
 
-	// The beginning of a plan's ID, and a step from 1, as the reason claims them. Any requester can write that.
+	// ClaimedPlan is the prefix of a plan's ID, and ClaimedStep is a step number starting at 1. Both are parsed from
+	// the ceremony's reason, so any requester can forge them.
 	ClaimedPlan string `json:"claimed_plan,omitempty"`
 	ClaimedStep int    `json:"claimed_step,omitempty"`
 }
@@ -44,13 +45,14 @@ func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, err
 	mine := c.waitingForCaller(ctx, list.Ceremonies)
 	for _, one := range list.Ceremonies {
 		plan, step, _ := marker.ParseStep(one.Reason)
-		shown = append(shown, listedCeremony{one, ceremonycmd.RequesterName(one), operator.Purpose(one), mine[one.ID], plan, step})
+		shown = append(shown,
+			listedCeremony{one, ceremonycmd.RequesterName(one), operator.Purpose(one), mine[one.ID], plan, step})
 	}
 	return map[string]any{"ceremonies": shown}, nil
 }
 
-// waitingForCaller returns the IDs of the ceremonies that lack an approval which the caller can give. If the
-// node does not tell, as one of an earlier version, those are all that lack an approval.
+// waitingForCaller returns the set of IDs of the ceremonies that need an approval which the caller can give. If the
+// query fails, as it does on a node of an older release, it falls back to every open ceremony in all.
 func (c *cluster) waitingForCaller(ctx context.Context, all []api.Ceremony) map[string]bool {
 	var mine api.Ceremonies
 	if c.call(ctx, api.CeremonyList, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage}, &mine) != nil {
@@ -65,10 +67,12 @@ func (c *cluster) waitingForCaller(ctx context.Context, all []api.Ceremony) map[
 
 type decideRequest struct {
 	ID     string `json:"id"`
-	Digest string `json:"digest"` // of the review that the page has shown
-	Reason string `json:"reason"` // of a denial
+	Digest string `json:"digest"` // the digest of the review that the page displayed
+	Reason string `json:"reason"` // used only for a denial
 }
 
+// decide returns the handler that approves a ceremony or, if approve is false, denies it. The handler fetches the
+// ceremony again, and signs only if its digest is still the one that the user reviewed.
 func (c *cluster) decide(approve bool) func(context.Context, decideRequest) (any, error) {
 	return func(ctx context.Context, q decideRequest) (any, error) {
 		var after api.Ceremony
@@ -83,9 +87,11 @@ func (c *cluster) decide(approve bool) func(context.Context, decideRequest) (any
 				return err
 			}
 			if r.Digest != q.Digest {
-				return cli.WithHint("nothing was signed. The bytes of a ceremony never change: tell the other operators",
+				return cli.WithHint(
+					"nothing was signed. The bytes of a ceremony never change: tell the other operators",
 					errors.New("the node now gives other bytes to sign than those that were shown"))
 			}
+
 			if approve {
 				if after, err = op.Approve(ctx, r); err == nil {
 					s.App.Infof("approved ceremony %s: %d of %d", after.ID, len(after.Approvals), after.Needed)
@@ -105,8 +111,9 @@ type replaceRequest struct {
 	Reason   string `json:"reason"`
 }
 
-// replaceDevice is nodectl device replace. Nodes are named as the page has shown them, and looked up in
-// the cluster file: a node that lies cannot put one member's name on another's ID.
+// replaceDevice is the equivalent of nodectl device replace. The request carries the node names that the page
+// displayed. They are resolved through the cluster file, so that a malicious node cannot pair one member's name with
+// another's ID.
 func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, error) {
 	if strings.TrimSpace(q.Reason) == "" {
 		return nil, cli.UsageErrorf("give a reason: other operators read it")
@@ -125,9 +132,12 @@ func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, err
 			}
 			request.Replaces = gone.ID
 		}
+
 		if !slices.Contains(s.Members(), target) || slices.Contains(s.TrustStore().UnacceptedMembers(), target) {
-			return cli.WithHint("compare that key with the one that nodectl cluster status shows on the node itself, and run nodectl cluster accept",
-				cli.UsageErrorf("you have not accepted node %s with the key %s as a member", target.Name, target.Fingerprint))
+			return cli.WithHint(
+				"compare that key with the one that nodectl cluster status shows on the node itself, and run nodectl cluster accept",
+				cli.UsageErrorf("you have not accepted node %s with the key %s as a member",
+					target.Name, target.Fingerprint))
 		}
 		opened, err = s.Operator().ReplaceDevice(ctx, request)
 		return err
@@ -135,7 +145,7 @@ func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, err
 	return opened, err
 }
 
-// findMemberByName finds a member by its whole name.
+// findMemberByName returns the member that has exactly this name.
 func findMemberByName(ctx context.Context, s *cli.Session, name string) (api.Endpoint, error) {
 	m, err := s.FindMember(ctx, name)
 	if err == nil && m.Name != name {

@@ -19,23 +19,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// pollTimeout limits the requests that the page repeats, so that it can say soon that no node answers.
+// pollTimeout limits the requests that the page polls with, so that it can report promptly that no node responds.
 const pollTimeout = 20 * time.Second
 
-// cluster is the console's side of a cluster: the caller's key, and what the page may ask for.
+// cluster implements the console's endpoints by calling the nodes with the caller's key.
 type cluster struct {
 	app         *cli.App
 	key         crypto.Signer
-	initialFile *client.ClusterFile // as it was when the console started
+	initialFile *client.ClusterFile // the cluster file as it was when the console started
 
 	followers followers
 
-	mu            sync.Mutex
-	shared        *client.Client // for requests that sign nothing; never refreshed by a node's word
-	sharedCluster api.Cluster    // the members for which it was made
+	mu sync.Mutex
+	// shared sends the requests that need no signed approval. Its members come from the cluster file and are never
+	// refreshed from a node's response.
+	shared        *client.Client
+	sharedCluster api.Cluster // the membership for which shared was created
 }
 
-// endpoints is all that the page can ask for.
+// endpoints returns the operations that the page can request, keyed by their path below /api/.
 func (c *cluster) endpoints() map[string]endpoint {
 	return map[string]endpoint{
 		"cluster":   jsonEndpoint(c.name),
@@ -78,8 +80,8 @@ func (c *cluster) endpoints() map[string]endpoint {
 	}
 }
 
-// connect reads the key and the cluster file. It asks no node: the console is also for a cluster
-// that is down.
+// connect loads the key and the cluster file. It contacts no node, because the console must also start while the
+// cluster is down.
 func connect(ctx context.Context, a *cli.App) (*cluster, error) {
 	if strings.HasPrefix(strings.TrimSpace(a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")), "unix:") {
 		return nil, cli.WithHint("give the nodes' HOST:PORT with --addr, or no address: then the cluster file has them",
@@ -103,14 +105,16 @@ func (c *cluster) close() {
 	c.shared.Close()
 }
 
-// readClusterFile reads the cluster file as it is now: other commands may have changed it.
+// readClusterFile rereads the cluster file, which other commands may have changed. It fails if the file now
+// describes a different cluster.
 func (c *cluster) readClusterFile(ctx context.Context) (*client.ClusterFile, error) {
 	file, err := c.app.ReadClusterFile(ctx)
 	if err != nil {
 		return nil, c.app.WithClusterFileHint(err)
 	}
 	if file.Cluster.ID != c.initialFile.Cluster.ID {
-		return nil, cli.WithHint("start the console again", errors.New("the cluster file is now that of another cluster"))
+		return nil, cli.WithHint("start the console again",
+			errors.New("the cluster file is now that of another cluster"))
 	}
 	return file, nil
 }
@@ -123,7 +127,7 @@ func (c *cluster) newClient(file *client.ClusterFile) (*client.Client, error) {
 	return client.New(config)
 }
 
-// call sends a request that signs nothing to the members in the cluster file.
+// call sends a request through the shared client. Operations that sign an approval use inSession instead.
 func (c *cluster) call(ctx context.Context, route string, request, response any) error {
 	file, err := c.readClusterFile(ctx)
 	if err != nil {
@@ -135,11 +139,13 @@ func (c *cluster) call(ctx context.Context, route string, request, response any)
 	}
 	_, err = shared.Do(ctx, route, request, response)
 	if errors.Is(err, context.DeadlineExceeded) {
-		return cli.WithHint("the findings of the overview say which nodes answer", fmt.Errorf("no answer in time: %w", err))
+		return cli.WithHint("the findings of the overview say which nodes answer",
+			fmt.Errorf("no answer in time: %w", err))
 	}
 	return err
 }
 
+// sharedClient returns the shared client, after replacing it if the cluster's description in file has changed.
 func (c *cluster) sharedClient(file *client.ClusterFile) (*client.Client, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -154,8 +160,8 @@ func (c *cluster) sharedClient(file *client.ClusterFile) (*client.Client, error)
 	return c.shared, nil
 }
 
-// inSession does work as one command of nodectl would: with the present cluster file, and
-// connections of its own. It returns what that command would have said on stderr.
+// inSession runs work like a separate nodectl command, with the current cluster file and its own connections. It
+// returns the lines that work wrote to standard error, which also appear on the console's terminal.
 func (c *cluster) inSession(ctx context.Context, work func(s *cli.Session) error) (notes []string, err error) {
 	file, err := c.readClusterFile(ctx)
 	if err != nil {
@@ -166,10 +172,11 @@ func (c *cluster) inSession(ctx context.Context, work func(s *cli.Session) error
 		return nil, err
 	}
 	defer own.Close()
+
 	var stderr strings.Builder
 	app := *c.app
 	app.Streams = cli.Streams{Out: io.Discard, Err: io.MultiWriter(&stderr, c.app.Err)}
-	app.ProgressDelay = 2 * requestTimeout // the page shows that it waits
+	app.ProgressDelay = 2 * requestTimeout // suppresses progress messages; the page has its own indicator
 	err = work(&cli.Session{Client: own, App: &app, File: file, Signer: c.key})
 	for line := range strings.Lines(stderr.String()) {
 		notes = append(notes, strings.TrimSpace(line))
@@ -180,7 +187,7 @@ func (c *cluster) inSession(ctx context.Context, work func(s *cli.Session) error
 // empty is the request of an endpoint that takes no arguments.
 type empty struct{}
 
-// state is the status, with the load of the devices if a node tells it.
+// state returns the cluster's status, including the load on each device if a node reports it.
 func (c *cluster) state(ctx context.Context, _ empty) (any, error) {
 	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
@@ -189,13 +196,14 @@ func (c *cluster) state(ctx context.Context, _ empty) (any, error) {
 		return nil, err
 	}
 	var list api.Devices
-	if c.call(ctx, api.DeviceList, nil, &list) == nil { // a sealed node has only its status
+	if c.call(ctx, api.DeviceList, nil, &list) == nil { // fails on a sealed node, which serves only its status
 		status.Devices = list.Devices
 	}
 	return status, nil
 }
 
-// diagnosis leaves out the ceremonies that wait for approvals: the overview shows them with their buttons.
+// diagnosis returns the findings of nodectl cluster diagnose. It omits ceremonies that await approval, because the
+// overview page shows those separately, with their buttons.
 func (c *cluster) diagnosis(ctx context.Context, _ empty) (any, error) {
 	causes, err := diagnose.FindCauses(ctx, c.app, c.key)
 	return slices.DeleteFunc(append([]diagnose.Cause{}, causes...), diagnose.Cause.AwaitsApprovals), err

@@ -1,6 +1,8 @@
-// Package console is nodectl console: a web page on loopback that shows a cluster, and acts with
-// the caller's key. The key stays in this process. The page can ask only for what endpoints lists,
-// and only with a secret (guard.go).
+// Package console implements nodectl console, which serves a web page on a loopback address. The page shows the
+// cluster and acts on it with the caller's key.
+//
+// Start with cluster.endpoints, which lists the operations that the page can request, and with guard, which
+// authenticates those requests. The caller's key never reaches the browser.
 package console
 
 import (
@@ -18,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 )
 
+// Command returns the command nodectl console.
 func Command(a *cli.App) *cobra.Command {
 	var listen string
 	var open bool
@@ -50,7 +53,8 @@ which other users can read. The console outlives its terminal: --timeout ends it
 				return err
 			}
 			log := service.NewLog(a.Err)
-			a.Err = log // requests are answered side by side
+			a.Err = log // concurrent requests write to a.Err
+
 			cluster, err := connect(ctx, a)
 			if err != nil {
 				return err
@@ -64,22 +68,26 @@ which other users can read. The console outlives its terminal: --timeout ends it
 		},
 	}
 	c.Flags().StringVar(&listen, "listen", "127.0.0.1:0", "loopback `IP:PORT` of the page; port 0 is any free one")
-	c.Flags().BoolVar(&open, "open", false, "open the page with the program in $BROWSER, else with the desktop's browser")
+	c.Flags().BoolVar(&open, "open", false,
+		"open the page with the program in $BROWSER, else with the desktop's browser")
 	return c
 }
 
-// parseLoopback reads --listen. It takes no names: they could resolve to any address.
+// parseLoopback parses the value of --listen. It rejects host names, which could resolve to any address.
 func parseLoopback(text string) (netip.AddrPort, error) {
 	at, err := netip.ParseAddrPort(text)
 	if err != nil || !at.Addr().IsLoopback() {
-		return at, cli.WithHint("give 127.0.0.1:PORT or [::1]:PORT; from another machine, forward the same port with ssh -L",
+		return at, cli.WithHint(
+			"give 127.0.0.1:PORT or [::1]:PORT; from another machine, forward the same port with ssh -L",
 			cli.UsageErrorf("--listen %.80q is no loopback address with a port", text))
 	}
 	return at, nil
 }
 
-// serve answers the page until ctx ends.
-func serve(ctx context.Context, a *cli.App, log *slog.Logger, listener net.Listener, cluster *cluster, open bool) error {
+// serve prints the console's URL and serves requests until ctx is done. If open is true, it also starts a browser.
+func serve(
+	ctx context.Context, a *cli.App, log *slog.Logger, listener net.Listener, cluster *cluster, open bool,
+) error {
 	show := func(address string) error {
 		return a.PrintResult(map[string]string{"address": address}, func(w io.Writer) { cli.Row(w, address) })
 	}
@@ -90,6 +98,7 @@ func serve(ctx context.Context, a *cli.App, log *slog.Logger, listener net.Liste
 		}
 	})
 	defer listener.Close()
+
 	a.Infof("whoever opens this address acts with your key until you end the console; it works once:")
 	first := g.address()
 	if err := show(first); err != nil {
@@ -102,6 +111,7 @@ func serve(ctx context.Context, a *cli.App, log *slog.Logger, listener net.Liste
 		}
 		defer remove()
 	}
+
 	if err := service.ServeHTTP(ctx, &http.Server{Handler: g.handler(cluster.endpoints(), a.HintFor)}, listener, log); err != nil {
 		return fmt.Errorf("the console stopped: %w", err)
 	}

@@ -9,33 +9,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// maxNotes is how many notes and warnings of a plan the page shows. The terminal has all.
+// maxNotes is how many of a plan's latest notes and warnings the page shows. The terminal shows all of them.
 const maxNotes = 10
 
-// followers are the goroutines that sign the steps of approved plans. They outlive the request and the tab.
+// followers tracks the goroutines that follow approved plans, that is, sign their steps as they become due. A
+// follower outlives the request and the tab that started it. It is unrelated to a Raft follower.
 type followers struct {
 	mu     sync.Mutex
 	byPlan map[string]*follower
 	closed bool
 }
 
-// followerState is what the page shows of a follower.
+// followerState is the state of a follower as the page displays it.
 type followerState struct {
 	Active   bool     `json:"active"`
-	Question string   `json:"question,omitempty"` // waits for the caller's answer
+	Question string   `json:"question,omitempty"` // a prompt that awaits the user's confirmation
 	Notes    []string `json:"notes,omitempty"`
 	Failure  *problem `json:"failure,omitempty"`
 }
 
+// A follower signs the steps of one plan.
 type follower struct {
-	stop func() // returns when nothing more is signed
+	stop func() // cancels the goroutine and waits for it, so that nothing is signed afterwards
 
-	mu     *sync.Mutex // that of the followers
+	mu     *sync.Mutex // points to followers.mu
 	shown  followerState
-	agreed chan struct{} // is closed when the caller agrees to shown.Question
+	agreed chan struct{} // closed when the user confirms shown.Question
 }
 
-// start runs follow in the background, unless the plan is followed already.
+// start runs follow in the background, unless the plan already has an active follower or close has been called.
 func (all *followers) start(id string, follow func(context.Context, *follower) *problem) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
@@ -79,14 +81,14 @@ func (all *followers) stop(id string) {
 
 func (all *followers) close() {
 	all.mu.Lock()
-	all.closed = true // byPlan no longer changes
+	all.closed = true // byPlan no longer changes, so it can be read without the lock
 	all.mu.Unlock()
 	for _, f := range all.byPlan {
 		f.stop()
 	}
 }
 
-// agree answers a follower's question, if that is the one which the page has shown.
+// agree confirms a follower's pending prompt, provided that it equals question, the text that the page displayed.
 func (all *followers) agree(id, question string) error {
 	all.mu.Lock()
 	defer all.mu.Unlock()
@@ -99,7 +101,7 @@ func (all *followers) agree(id, question string) error {
 	return nil
 }
 
-// confirm waits until the caller agrees, or stops the follower.
+// confirm publishes a prompt to the page and blocks until the user agrees or ctx is done.
 func (f *follower) confirm(ctx context.Context, q operator.Question) error {
 	agreed := make(chan struct{})
 	f.mu.Lock()
@@ -113,6 +115,7 @@ func (f *follower) confirm(ctx context.Context, q operator.Question) error {
 	}
 }
 
+// recordEvent adds a note or warning to the follower's state. It ignores duplicates and other kinds of event.
 func (f *follower) recordEvent(e operator.Event) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

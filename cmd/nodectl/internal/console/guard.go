@@ -23,13 +23,14 @@ import (
 //go:embed static
 var static embed.FS
 
-// contentTypes are set here, because the tables of a machine may give scripts another type.
+// contentTypes is used instead of the system's MIME tables, which may assign scripts the wrong type.
 var contentTypes = map[string]string{
-	".html": "text/html; charset=utf-8", ".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml",
+	".html": "text/html; charset=utf-8", ".css": "text/css; charset=utf-8",
+	".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml",
 }
 
-// securityHeaders go with every answer. With Trusted Types and no policy, a browser refuses to read any
-// string as markup.
+// securityHeaders are sent with every response. They require Trusted Types but allow no Trusted Types policy, so the
+// browser refuses to interpret a script's strings as markup.
 var securityHeaders = map[string]string{
 	"Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 		"base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
@@ -41,22 +42,22 @@ var securityHeaders = map[string]string{
 }
 
 const (
-	// maxTabs is how many tabs are let in at a time. One more takes the place of the oldest.
+	// maxTabs is the maximum number of valid tokens, one for each tab. A further tab evicts the oldest token.
 	maxTabs = 16
-	// maxRequestSize is the longest body of a request, in bytes.
+	// maxRequestSize is the maximum size of a request body, in bytes.
 	maxRequestSize = 64 << 10
-	// requestTimeout limits a request. A node answers within two minutes.
+	// requestTimeout limits the duration of a request. It exceeds the two minutes within which a node responds.
 	requestTimeout = 3 * time.Minute
 )
 
-// guard decides who may use the console.
+// guard authenticates requests to the console.
 //
-// The address has a ticket in its fragment, which browsers send to no server. It stays in their
-// history, so it works once: the page exchanges it for a token, and sends that in a header. A
-// cookie would also go to every other port of this machine.
+// The console's URL carries a secret ticket in its fragment, which browsers do not send to servers. Because the URL
+// remains in the browser's history, a ticket is valid only once: the page exchanges it for a token, which it then
+// sends in the Authorization header. A cookie would be unsafe, as it is also sent to every other port of this machine.
 type guard struct {
-	host       string            // as browsers write it in the Host header
-	onExchange func(next string) // is told the next address when a ticket was used
+	host       string            // the expected Host header, in which browsers omit port 80
+	onExchange func(next string) // called with the next URL after a ticket is used
 
 	mu     sync.Mutex
 	ticket string
@@ -69,10 +70,10 @@ func newGuard(listening string, onExchange func(next string)) *guard {
 
 func (g *guard) origin() string { return "http://" + g.host }
 
-// address returns the address that lets the next tab in. The caller holds mu, or nothing is served yet.
+// address returns the URL that admits the next tab. Once the server is running, the caller must hold g.mu.
 func (g *guard) address() string { return g.origin() + "/#secret=" + g.ticket }
 
-// exchange gives a token for the ticket, once.
+// exchange returns a new token if ticket is the current ticket, which it then replaces.
 func (g *guard) exchange(ticket string) (token string, ok bool) {
 	g.mu.Lock()
 	if !secretsEqual(ticket, g.ticket) {
@@ -84,7 +85,7 @@ func (g *guard) exchange(ticket string) (token string, ok bool) {
 	g.tokens = append(g.tokens[max(0, len(g.tokens)+1-maxTabs):], token)
 	next := g.address()
 	g.mu.Unlock()
-	g.onExchange(next) // it prints, which may block
+	g.onExchange(next) // called without the lock, because printing may block
 	return token, true
 }
 
@@ -98,10 +99,11 @@ func secretsEqual(given, secret string) bool {
 	return subtle.ConstantTimeCompare([]byte(given), []byte(secret)) == 1
 }
 
-// endpoint answers one kind of request of the page.
+// An endpoint handles one kind of request from the page. Its result is sent as JSON.
 type endpoint func(ctx context.Context, body io.Reader) (any, error)
 
-// jsonEndpoint makes an endpoint of a function whose request is JSON.
+// jsonEndpoint returns an endpoint that decodes a JSON request and passes it to handle. It rejects unknown fields
+// and trailing data.
 func jsonEndpoint[Request, Answer any](handle func(context.Context, Request) (Answer, error)) endpoint {
 	return func(ctx context.Context, body io.Reader) (any, error) {
 		var request Request
@@ -124,7 +126,7 @@ type problem struct {
 	Hint    string `json:"hint,omitempty"`
 }
 
-// errorResponse is the error of an endpoint.
+// errorResponse is the response body of an endpoint that failed.
 type errorResponse struct {
 	*problem
 	Pending *api.Pending `json:"pending,omitempty"` // the ceremony that the request waits for
@@ -138,20 +140,21 @@ func newErrorResponse(err error, hint func(error) string) errorResponse {
 	return r
 }
 
+// newProblem formats err for the page. It returns nil if err is nil.
 func newProblem(err error, hint func(error) string) *problem {
 	if err == nil {
 		return nil
 	}
 	p := &problem{Message: api.OneLine(api.Plain(err.Error()))}
-	// a command's help says nothing about a form
+	// The default hint for a usage error refers to the command's help, which does not apply to a web form.
 	if !errors.As(err, new(*cli.UsageError)) || errors.As(err, new(*hints.Error)) {
 		p.Hint = api.OneLine(hint(err))
 	}
 	return p
 }
 
-// handler serves the page's files to everybody: they are the same in every build. All else is a
-// POST, with which browsers always name the origin.
+// handler returns the console's HTTP handler. Static files need no token, because they contain nothing specific to
+// the cluster or the caller. API requests must use POST, for which browsers always send the Origin header.
 func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) http.Handler {
 	const reopenHint = "open the address that nodectl console has printed last"
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -161,7 +164,7 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 		name, isAPI := strings.CutPrefix(r.URL.Path, "/api/")
 		secret, _ := strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
 		switch {
-		case r.Host != g.host: // a foreign name that resolves to loopback
+		case r.Host != g.host: // prevents DNS rebinding, in which a foreign name resolves to loopback
 			reply(w, http.StatusMisdirectedRequest, problem{"the console answers only as " + g.host, reopenHint})
 		case !isAPI:
 			serveFile(w, r)
@@ -175,8 +178,8 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 				reply(w, http.StatusOK, map[string]string{"token": token})
 				return
 			}
-			reply(w, http.StatusUnauthorized,
-				problem{"this address was used already, or is of another console", reopenHint + "; if you have not used this one, end the console"})
+			reply(w, http.StatusUnauthorized, problem{"this address was used already, or is of another console",
+				reopenHint + "; if you have not used this one, end the console"})
 		case !g.isValidToken(secret):
 			reply(w, http.StatusUnauthorized, problem{"this tab has no access to the console", reopenHint})
 		case endpoints[name] == nil:
@@ -185,7 +188,8 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 			ctx, cancel := context.WithTimeout(r.Context(), requestTimeout)
 			defer cancel()
 			response, err := endpoints[name](ctx, http.MaxBytesReader(w, r.Body, maxRequestSize))
-			if err != nil { // never with the node's status: 401 would mean that the tab has no access
+			// Do not forward the node's HTTP status: the page would take a 401 to mean that its token is invalid.
+			if err != nil {
 				reply(w, http.StatusUnprocessableEntity, newErrorResponse(err, hint))
 				return
 			}
@@ -197,7 +201,7 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 func reply(w http.ResponseWriter, status int, response any) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
-	json.NewEncoder(w).Encode(response) // fails only if the browser has gone
+	json.NewEncoder(w).Encode(response) // fails only if the browser has disconnected
 }
 
 func serveFile(w http.ResponseWriter, r *http.Request) {

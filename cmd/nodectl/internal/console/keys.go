@@ -19,17 +19,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// keyPageSize is how many keys the page gets at a time.
+// keyPageSize is the maximum number of keys in one response.
 const keyPageSize = 50
 
-// keyView is a key, with the words that nodectl has for its states.
+// keyView is a key with the texts that nodectl displays for its states and its approval rule.
 type keyView struct {
 	api.Key
 	States       string   `json:"states"`
 	VersionTexts []string `json:"version_texts"`
 	RuleText     string   `json:"rule_text,omitempty"`
-	PublicPEM    string   `json:"public_pem,omitempty"` // of the newest version that is not destroyed
-	PublicOf     uint32   `json:"public_of,omitempty"`  // its number
+	PublicPEM    string   `json:"public_pem,omitempty"` // public key of the newest version that is not destroyed
+	PublicOf     uint32   `json:"public_of,omitempty"`  // number of that version
 }
 
 func newKeyView(k api.Key) keyView {
@@ -40,7 +40,8 @@ func newKeyView(k api.Key) keyView {
 	for _, v := range k.Versions {
 		shown.VersionTexts = append(shown.VersionTexts, describe.VersionState(v))
 		if len(v.Public) > 0 && !v.Gone() {
-			shown.PublicPEM, shown.PublicOf = string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public})), v.Number
+			shown.PublicPEM, shown.PublicOf =
+				string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public})), v.Number
 		}
 	}
 	return shown
@@ -54,7 +55,8 @@ type keysRequest struct {
 
 func (c *cluster) keys(ctx context.Context, q keysRequest) (any, error) {
 	var page api.Keys
-	err := c.call(ctx, api.KeyList, api.KeyListQuery{Prefix: q.Prefix, Label: q.Label, After: q.After, Limit: keyPageSize}, &page)
+	err := c.call(ctx, api.KeyList,
+		api.KeyListQuery{Prefix: q.Prefix, Label: q.Label, After: q.After, Limit: keyPageSize}, &page)
 	keys := []keyView{}
 	for _, k := range page.Keys {
 		keys = append(keys, newKeyView(k))
@@ -62,7 +64,7 @@ func (c *cluster) keys(ctx context.Context, q keysRequest) (any, error) {
 	return map[string]any{"keys": keys, "next": page.Next}, err
 }
 
-// keyTypes lists the types that the page offers. Weak ones need nodectl key create --legacy.
+// keyTypes lists the key types that the page offers. It omits weak types, which require nodectl key create --legacy.
 func (c *cluster) keyTypes(context.Context, empty) (any, error) {
 	var types []hsm.KeyType
 	for _, t := range hsm.KeyTypes() {
@@ -73,7 +75,8 @@ func (c *cluster) keyTypes(context.Context, empty) (any, error) {
 	return types, nil
 }
 
-// callKeyRoute sends a request about NAME or NAME@VERSION, to which the answer is the key.
+// callKeyRoute calls a route that returns a key, and logs any change on the terminal. name has the form NAME or
+// NAME@VERSION.
 func (c *cluster) callKeyRoute(ctx context.Context, route, name string, request any) (any, error) {
 	if err := cli.CheckKeyRef(name); err != nil {
 		return nil, err
@@ -82,7 +85,8 @@ func (c *cluster) callKeyRoute(ctx context.Context, route, name string, request 
 	err := c.call(ctx, route, request, &k)
 	if errors.As(err, new(*client.OutcomeUnknownError)) {
 		c.app.Infof("perhaps done for %s: %s", name, describe.RouteActivity(route))
-		return nil, cli.WithHint("look at the key before you repeat this: the change may have been made", errors.New(api.Plain(err.Error())))
+		return nil, cli.WithHint("look at the key before you repeat this: the change may have been made",
+			errors.New(api.Plain(err.Error())))
 	}
 	if err != nil {
 		return nil, err
@@ -97,6 +101,7 @@ func (c *cluster) showKey(ctx context.Context, q api.KeyRequest) (any, error) {
 	return c.callKeyRoute(ctx, api.KeyShow, q.Key, api.KeyQuery(q))
 }
 
+// lastUses returns a report of the key's most recent operations. A failed query is part of the report, not an error.
 func (c *cluster) lastUses(ctx context.Context, q api.KeyRequest) (any, error) {
 	var uses api.LastUses
 	err := c.call(ctx, api.KeyLastUses, api.KeyQuery(q), &uses)
@@ -122,13 +127,15 @@ func (c *cluster) createKey(ctx context.Context, q createRequest) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c.callKeyRoute(ctx, api.KeyCreate, q.Name, api.KeyCreateRequest{Name: q.Name, Type: q.Type, Labels: labels, Copies: q.Copies})
+	return c.callKeyRoute(ctx, api.KeyCreate, q.Name,
+		api.KeyCreateRequest{Name: q.Name, Type: q.Type, Labels: labels, Copies: q.Copies})
 }
 
-// previewDeletion tells the wait of the cluster's policy, and what is lost with it and without any.
+// previewDeletion returns the policy's deletion delay and two warnings about what would be lost: one for a deletion
+// with that delay, and one for an immediate deletion.
 func (c *cluster) previewDeletion(ctx context.Context, q api.KeyRequest) (any, error) {
 	var policy api.Policy
-	readCtx, staleErr := retry.TrackStaleReads(ctx) // an old policy may have a shorter wait
+	readCtx, staleErr := retry.TrackStaleReads(ctx) // a stale policy may have a shorter delay
 	if err := cmp.Or(c.call(readCtx, api.PolicyShow, nil, &policy), staleErr()); err != nil {
 		return nil, err
 	}
@@ -145,8 +152,8 @@ func (c *cluster) previewDeletion(ctx context.Context, q api.KeyRequest) (any, e
 
 type deleteRequest struct {
 	Key          string `json:"key"`
-	AfterSeconds *int64 `json:"after_seconds"` // as it was shown, whatever the policy is by now
-	Typed        string `json:"typed"`
+	AfterSeconds *int64 `json:"after_seconds"` // the delay that the page displayed, even if the policy has changed
+	Typed        string `json:"typed"`         // the key's name, typed by the user as confirmation
 }
 
 func (c *cluster) deleteKey(ctx context.Context, q deleteRequest) (any, error) {

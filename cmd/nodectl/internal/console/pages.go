@@ -10,7 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// pages has each page with the routes that it cannot do without, in the order of the header.
+// pages lists the console's pages in navigation order, each with the API routes that it requires.
 var pages = []struct {
 	name   string
 	routes []string
@@ -25,22 +25,25 @@ var pages = []struct {
 	{"backups", []string{api.ClusterStatus}},
 }
 
-// isAllowed reports whether a role may use all these routes. It only decides what is offered: the nodes check each request.
+// isAllowed reports whether role may use all the routes. It only decides what the page offers; the nodes authorise
+// each request themselves.
 func isAllowed(role api.Who, routes ...string) bool {
-	return !slices.ContainsFunc(api.Routes(), func(r api.Route) bool { return slices.Contains(routes, r.Name) && !r.May(role) })
+	return !slices.ContainsFunc(api.Routes(),
+		func(r api.Route) bool { return slices.Contains(routes, r.Name) && !r.May(role) })
 }
 
-// caller is who uses the console, and what it offers them.
+// caller describes the console's user, and the pages and actions that the user's role allows.
 type caller struct {
 	api.Identity
 	Pages   []string `json:"pages"`
-	Manages bool     `json:"manages"` // keys
-	Decides bool     `json:"decides"` // ceremonies
-	Revokes bool     `json:"revokes"` // clients
+	Manages bool     `json:"manages"` // may manage keys
+	Decides bool     `json:"decides"` // may approve and deny ceremonies
+	Revokes bool     `json:"revokes"` // may revoke clients
 }
 
 func newCaller(me api.Identity) caller {
-	c := caller{Identity: me, Manages: isAllowed(me.Role, api.KeyCreate), Decides: isAllowed(me.Role, api.CeremonyApprove), Revokes: isAllowed(me.Role, api.ClientRemove)}
+	c := caller{Identity: me, Manages: isAllowed(me.Role, api.KeyCreate),
+		Decides: isAllowed(me.Role, api.CeremonyApprove), Revokes: isAllowed(me.Role, api.ClientRemove)}
 	for _, page := range pages {
 		if isAllowed(me.Role, page.routes...) {
 			c.Pages = append(c.Pages, page.name)
@@ -57,16 +60,16 @@ func (c *cluster) whoami(ctx context.Context, _ empty) (any, error) {
 	return newCaller(me), err
 }
 
-// name names the cluster as the cluster file does. It asks no node.
+// name returns the cluster's name and ID from the cluster file, without contacting a node.
 func (c *cluster) name(context.Context, empty) (any, error) {
 	return map[string]string{"name": c.initialFile.Cluster.Name, "id": c.initialFile.Cluster.ID}, nil
 }
 
-// listedClient is a client, with the words that nodectl has for who made it.
+// listedClient is a client with display texts for who added it, who granted its permissions, and its login.
 type listedClient struct {
 	api.Client
 	AddedBy   string      `json:"added_by,omitempty"`
-	GrantedBy string      `json:"granted_by,omitempty"` // if that was somebody else
+	GrantedBy string      `json:"granted_by,omitempty"` // empty if equal to AddedBy
 	Binding   [][2]string `json:"binding,omitempty"`
 }
 
@@ -87,6 +90,7 @@ func (c *cluster) clients(ctx context.Context, _ empty) (any, error) {
 	return clients, err
 }
 
+// operators returns the operator set, the policy, and the keys whose approval rules name each approver.
 func (c *cluster) operators(ctx context.Context, _ empty) (any, error) {
 	var set api.OperatorSet
 	if err := c.call(ctx, api.OperatorList, nil, &set); err != nil {
@@ -101,7 +105,7 @@ func (c *cluster) operators(ctx context.Context, _ empty) (any, error) {
 		err := c.call(ctx, api.KeyRuleList, q, &page)
 		return page, err
 	})
-	keys := map[string][]string{} // by the approver's fingerprint
+	keys := map[string][]string{} // key names by approver fingerprint
 	for _, rule := range rules.Rules {
 		for _, approver := range rule.Approvers {
 			keys[approver.Fingerprint] = append(keys[approver.Fingerprint], rule.Key)
@@ -110,7 +114,7 @@ func (c *cluster) operators(ctx context.Context, _ empty) (any, error) {
 	return map[string]any{"set": set, "policy": describe.Policy(policy), "keys": keys}, err
 }
 
-// auditPageSize is how many audit records the page gets at a time.
+// auditPageSize is the maximum number of audit records in one response.
 const auditPageSize = 50
 
 type auditRequest struct {
@@ -122,7 +126,7 @@ type auditRequest struct {
 	Before uint64 `json:"before"`
 }
 
-// auditRecordView is an audit record with its detail split up.
+// auditRecordView is an audit record whose detail is split into a text and a list of facts for display.
 type auditRecordView struct {
 	api.AuditRecord
 	Who   string          `json:"who"`
@@ -131,7 +135,8 @@ type auditRecordView struct {
 }
 
 func (c *cluster) audit(ctx context.Context, q auditRequest) (any, error) {
-	query := api.AuditQuery{Newest: true, Limit: auditPageSize, Before: q.Before, Actor: q.Actor, Key: q.Key, Kind: q.Kind, Since: q.Since, Until: q.Until}
+	query := api.AuditQuery{Newest: true, Limit: auditPageSize, Before: q.Before,
+		Actor: q.Actor, Key: q.Key, Kind: q.Kind, Since: q.Since, Until: q.Until}
 	var page api.Audit
 	err := c.call(ctx, api.AuditList, query, &page)
 	records := []auditRecordView{}
@@ -143,7 +148,7 @@ func (c *cluster) audit(ctx context.Context, q auditRequest) (any, error) {
 	return map[string]any{"records": records, "next": page.Next, "missing": page.Missing}, err
 }
 
-// memberName returns the name that a node has in the cluster file, else the beginning of its ID.
+// memberName returns a node's name from the cluster file, or its abbreviated ID if the file does not list it.
 func (c *cluster) memberName(id string) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()

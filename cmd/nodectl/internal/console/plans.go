@@ -12,16 +12,16 @@ import (
 )
 
 type planRequest struct {
-	ID       string `json:"id"`       // whole: it is the digest of what the page has shown
-	Reason   string `json:"reason"`   // of a cancellation
-	Question string `json:"question"` // to which the caller agrees
+	ID       string `json:"id"`       // the full ID, which is the digest of the plan that the page displayed
+	Reason   string `json:"reason"`   // used only for a cancellation
+	Question string `json:"question"` // the prompt that the user confirms
 }
 
-// planView is a plan with what this console does about it.
+// planView is a plan together with the state of this console's follower for it.
 type planView struct {
 	plancmd.Review
 	Status string        `json:"status"`
-	Total  int           `json:"total"` // of steps
+	Total  int           `json:"total"` // number of steps
 	Here   followerState `json:"here"`
 }
 
@@ -46,8 +46,8 @@ func (c *cluster) plans(ctx context.Context, _ empty) (any, error) {
 	return list, err
 }
 
-// waitingPlans returns the IDs of the plans that somebody follows, and that wait for the caller. The page asks for
-// them all the time, so this reads one node's list and no documents.
+// waitingPlans returns the IDs of the plans that somebody is following and that await the caller's decision or
+// confirmation. The page polls this endpoint, so it reads only one node's list and fetches no plan documents.
 func (c *cluster) waitingPlans(ctx context.Context, _ empty) (any, error) {
 	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
@@ -55,11 +55,13 @@ func (c *cluster) waitingPlans(ctx context.Context, _ empty) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	const recent = 15 // seconds; a program that follows a plan reports every second
 	follows := func(r api.PlanReport) bool { return r.State == api.PlanRunning && r.AgeSeconds <= recent }
 	decided := func(r api.PlanReport) bool {
 		return r.Fingerprint == own && (follows(r) || r.State == api.PlanDone || r.State == api.PlanCancelled)
 	}
+
 	var posted api.PostedPlans
 	err = c.call(ctx, api.PlanList, nil, &posted)
 	ids := []string{}
@@ -72,7 +74,7 @@ func (c *cluster) waitingPlans(ctx context.Context, _ empty) (any, error) {
 	return ids, err
 }
 
-// withPlan does work with the plan that has exactly this ID, and returns the plan for the page.
+// withPlan calls work on the plan that has exactly this ID, and returns the plan's view.
 func (c *cluster) withPlan(ctx context.Context, id string, work func(*cli.Session, *operator.Plan) error) (
 	shown planView, err error,
 ) {
@@ -95,7 +97,7 @@ func (c *cluster) reviewPlan(ctx context.Context, q planRequest) (any, error) {
 	return c.withPlan(ctx, q.ID, func(*cli.Session, *operator.Plan) error { return nil })
 }
 
-// approvePlan approves a plan, and follows it in the background. It also resumes one.
+// approvePlan approves a plan and follows it in the background. It also resumes a plan that is already approved.
 func (c *cluster) approvePlan(ctx context.Context, q planRequest) (any, error) {
 	shown, err := c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
 		if p.Mine {
@@ -111,6 +113,7 @@ func (c *cluster) approvePlan(ctx context.Context, q planRequest) (any, error) {
 	return empty{}, err
 }
 
+// followPlan signs the steps of p as they become due. Events go to the terminal and to f, and prompts go to f.
 func (c *cluster) followPlan(ctx context.Context, f *follower, p *operator.Plan) error {
 	c.app.Infof("approved plan %s: the console signs its steps", p.ID)
 	defer c.app.Infof("the console no longer signs steps of plan %s", p.ID)
@@ -128,13 +131,14 @@ func (c *cluster) answerPlan(_ context.Context, q planRequest) (any, error) {
 	return empty{}, c.followers.agree(q.ID, q.Question)
 }
 
+// stopPlan stops this console from signing a plan's steps, without cancelling the plan.
 func (c *cluster) stopPlan(_ context.Context, q planRequest) (any, error) {
 	c.followers.stop(q.ID)
 	return empty{}, nil
 }
 
 func (c *cluster) cancelPlan(ctx context.Context, q planRequest) (any, error) {
-	c.followers.stop(q.ID) // even if no node answers
+	c.followers.stop(q.ID) // stop signing even if no node responds
 	return c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
 		err := s.Operator().CancelPlan(ctx, p, q.Reason)
 		if err == nil {

@@ -17,37 +17,38 @@ type reviewRequest struct {
 	ID string `json:"id"`
 }
 
-// review is what an approver must check.
+// review holds what an approver must check before deciding on a ceremony.
 type review struct {
 	Ceremony api.Ceremony `json:"ceremony"` // as the node reports it
 	Sentence string       `json:"sentence"`
 	Digest   string       `json:"digest"`
 	Lines    []line       `json:"lines"`
-	Unknown  []string     `json:"unknown"` // fingerprints
-	Refusal  *problem     `json:"refusal"` // why it cannot be approved
+	Unknown  []string     `json:"unknown"` // fingerprints of unknown keys
+	Refusal  *problem     `json:"refusal"` // why the ceremony cannot be approved, or nil
 	Input    *input       `json:"input"`
 	Notes    []string     `json:"notes"`
 }
 
+// line is one line of a review.
 type line struct {
 	Label   string `json:"label"`
 	Text    string `json:"text"`
 	Detail  bool   `json:"detail"`
-	Alarm   bool   `json:"alarm"`   // it names a key that is not known
-	Warning bool   `json:"warning"` // it gives unusual power
-	Folded  bool   `json:"folded"`
+	Alarm   bool   `json:"alarm"`   // the line mentions an unknown key
+	Warning bool   `json:"warning"` // the line grants unusual privileges
+	Folded  bool   `json:"folded"`  // the page collapses the line by default
 }
 
-// input is the one input for which a ceremony permits the use of a key.
+// input describes the single input on which a ceremony authorises a key operation.
 type input struct {
 	What    string `json:"what"`
 	Hash    string `json:"hash"`
 	Digest  string `json:"digest"`
-	Signed  bool   `json:"signed"`  // else it is decrypted, is a peer's key, or gets a MAC
-	Encoded bool   `json:"encoded"` // it is a ciphertext or a public key, which a file may have as text
-	Title   string `json:"title"`   // what the attached bytes are
+	Signed  bool   `json:"signed"`  // false for a decryption, a key agreement or a MAC
+	Encoded bool   `json:"encoded"` // the input is a ciphertext or public key, which a file may hold as text
+	Title   string `json:"title"`   // describes the attached bytes
 	Lines   []line `json:"lines"`
-	Missing string `json:"missing"` // why there is no title
+	Missing string `json:"missing"` // why Title is empty
 }
 
 func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
@@ -57,7 +58,8 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 		if err != nil {
 			return err
 		}
-		shown = review{Ceremony: r.Ceremony, Sentence: r.Summary, Digest: r.Digest, Refusal: newProblem(r.Refusal, c.app.HintFor)}
+		shown = review{Ceremony: r.Ceremony, Sentence: r.Summary, Digest: r.Digest,
+			Refusal: newProblem(r.Refusal, c.app.HintFor)}
 		shown.Unknown = r.UnknownKeys
 		shown.Lines = markLines(r.Lines, shown.Unknown)
 		if r.Input != nil {
@@ -69,7 +71,8 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 	return shown, err
 }
 
-// markLines marks the lines that need a second look. Those are never folded away.
+// markLines converts the lines of a review for the page. Routine lines, quotations and their details are folded.
+// A line that is marked with an alarm, because it concerns an unknown key, is never folded.
 func markLines(all []operator.Line, unknown []string) (lines []line) {
 	folded := false
 	for _, l := range all {

@@ -12,13 +12,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// revokeRequest is a client as the page has shown it. The fingerprint decides: the name may be another client's by now.
+// revokeRequest identifies a client that the page displayed. The fingerprint selects the client, because the name
+// may have been reassigned since.
 type revokeRequest struct {
 	Name        string `json:"name"`
 	Fingerprint string `json:"fingerprint"`
 }
 
-// previewRevocation returns the warnings that are read before a client is revoked.
+// previewRevocation returns the warnings that the user should read before revoking a client.
 func (c *cluster) previewRevocation(ctx context.Context, q revokeRequest) (map[string][]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
@@ -28,17 +29,20 @@ func (c *cluster) previewRevocation(ctx context.Context, q revokeRequest) (map[s
 		if err != nil {
 			return err
 		}
-		warnings = append(approverLossWarnings(list.Rules, q.Fingerprint), describe.RestrictedKeyWarnings(ctx, s.Client, q.Name, q.Fingerprint)...)
+		warnings = append(approverLossWarnings(list.Rules, q.Fingerprint),
+			describe.RestrictedKeyWarnings(ctx, s.Client, q.Name, q.Fingerprint)...)
 		var policy api.Policy
 		if err = s.Call(ctx, api.PolicyShow, nil, &policy); describe.HasDualControl(policy) {
-			warnings = append(warnings, "dual control is on: revoking needs no approval, but adding the client again does")
+			warnings = append(warnings,
+				"dual control is on: revoking needs no approval, but adding the client again does")
 		}
 		return err
 	})
 	return map[string][]string{"warnings": warnings}, err
 }
 
-// approverLossWarnings warns of the rules that would lose an approver. describe.ApproverRemovalWarnings is right only after the removal.
+// approverLossWarnings returns a warning for each approval rule that would lose the given approver.
+// [describe.ApproverRemovalWarnings] cannot be used here, because it is correct only after the removal.
 func approverLossWarnings(rules []api.KeyRule, fingerprint string) (warnings []string) {
 	for _, rule := range rules {
 		counts := func(o api.OperatorKey) bool {
@@ -51,12 +55,14 @@ func approverLossWarnings(rules []api.KeyRule, fingerprint string) (warnings []s
 		if len(rule.Approvers)-len(rule.Former) <= rule.Approvals {
 			effect = "without this approver, the key can neither be used nor get another rule"
 		}
-		warnings = append(warnings, fmt.Sprintf("the rule of key %s needs %s: %s", rule.Key, keycmd.FormatRule(&rule), effect))
+		warnings = append(warnings,
+			fmt.Sprintf("the rule of key %s needs %s: %s", rule.Key, keycmd.FormatRule(&rule), effect))
 	}
 	return warnings
 }
 
-// revoke returns all that nodectl client remove would say. The nodes refuse everybody but operators.
+// revoke removes a client and returns the messages that nodectl client remove would print. The nodes check that the
+// caller is an operator.
 func (c *cluster) revoke(ctx context.Context, q revokeRequest) (map[string][]string, error) {
 	notes, err := c.inSession(ctx, func(s *cli.Session) error { return clientcmd.Remove(ctx, s, q.Fingerprint) })
 	return map[string][]string{"notes": notes}, err

@@ -5,8 +5,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// findPendingRemovals reports the members whose servers are missing from the log of the program that embeds
-// the nodes.
+// findPendingRemovals reports embedded members whose servers have left the host program's Raft configuration.
 func (e *examination) findPendingRemovals() {
 	if e.best == nil {
 		return
@@ -16,7 +15,8 @@ func (e *examination) findPendingRemovals() {
 			continue
 		}
 		what := "its server is no longer in the host's log"
-		fix := "bring the server back, and add it to the host's log again; only if it never comes back: nodectl cluster remove " + m.Name
+		fix := "bring the server back, and add it to the host's log again; only if it never comes back: nodectl cluster remove " +
+			m.Name
 		switch r := m.Removal; {
 		case r.Prevented != "":
 			what += "; the custodian stays a member, since it cannot be removed: " + r.Prevented

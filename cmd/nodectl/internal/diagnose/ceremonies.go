@@ -9,13 +9,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// findCeremonies reports open ceremonies that need more approvals.
 func (e *examination) findCeremonies() {
 	if e.best == nil {
 		return
 	}
 	for _, c := range e.best.Ceremonies {
 		if e.best.Drills != nil && c.ID == e.best.Drills.Waiting {
-			continue // the nodes warn of it
+			continue // the nodes already warn about a waiting drill
 		}
 		if c.State == api.CeremonyOpen && len(c.Approvals) < c.Needed {
 			e.report(localdevice.VerdictWarning, "", "ceremony", fmt.Sprintf("%s %s has %d of %s, and ends at %s",
@@ -27,15 +28,16 @@ func (e *examination) findCeremonies() {
 	}
 }
 
-// AwaitsApprovals reports whether the cause is only that a ceremony lacks approvals.
+// AwaitsApprovals reports whether the finding is merely that a ceremony needs more approvals.
 func (c Cause) AwaitsApprovals() bool { return c.awaitsApprovals }
 
-// unlessProvisioning adds to an advice that a ceremony may be filling the device already: another one
-// for the same device is refused. The status does not tell for which device a ceremony is.
+// unlessProvisioning returns the advice replace. If a provisioning ceremony is in progress, it first tells the user
+// to check that ceremony: a second one for the same device is refused, and the status does not identify the device.
 func (e *examination) unlessProvisioning(replace string) string {
 	for _, c := range e.best.Ceremonies {
 		if c.Kind == fsm.CeremonyProvision.String() {
-			return "see whether ceremony " + c.ID + " fills it already: nodectl ceremony show " + c.ID + "; only if not: " + replace
+			return "see whether ceremony " + c.ID + " fills it already: nodectl ceremony show " + c.ID +
+				"; only if not: " + replace
 		}
 	}
 	return replace

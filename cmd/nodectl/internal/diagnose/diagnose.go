@@ -1,4 +1,9 @@
-// Package diagnose asks all nodes, and finds out what keeps a cluster from working.
+// Package diagnose implements nodectl cluster diagnose, which queries every node that it can find and reports what
+// prevents the cluster from working.
+//
+// Start with [FindCauses]. A prober collects the nodes' responses, and an examination then derives findings from them
+// without further requests. Diagnosis changes nothing and needs no quorum. Because a node may be malicious, the
+// package limits the number of addresses that responses can add and the length of each finding.
 package diagnose
 
 import (
@@ -20,8 +25,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Cause is a finding, and the node that it is about. The node is empty if it is about the whole
-// cluster.
+// Cause is a finding together with the node that it concerns. Node is empty if the finding concerns no single node.
 type Cause struct {
 	localdevice.Finding
 	Node string `json:"node,omitempty"`
@@ -29,6 +33,7 @@ type Cause struct {
 	awaitsApprovals bool
 }
 
+// Command returns the command nodectl cluster diagnose.
 func Command(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "diagnose", Short: "ask every node, and show what is wrong and what fixes it", Args: cobra.NoArgs,
@@ -55,7 +60,8 @@ sealed.`,
 			done := a.StartProgress("asking every node")
 			r.probeAll(ctx)
 			done()
-			if err := ctx.Err(); err != nil && !errors.Is(err, context.DeadlineExceeded) { // after --timeout the answers that came in time count
+			// If --timeout has expired, diagnose from the responses that arrived in time.
+			if err := ctx.Err(); err != nil && !errors.Is(err, context.DeadlineExceeded) {
 				return err
 			}
 			if err := r.sshAgentErr(); err != nil {
@@ -66,7 +72,8 @@ sealed.`,
 	}
 }
 
-// FindCauses is nodectl cluster diagnose for a caller that has read its key already.
+// FindCauses returns the findings of nodectl cluster diagnose to a caller that has already loaded its key.
+// Unlike the command, it fails if ctx expires.
 func FindCauses(ctx context.Context, a *cli.App, key crypto.Signer) ([]Cause, error) {
 	r, err := newProber(ctx, a, func(context.Context) (crypto.Signer, error) { return key, nil })
 	if err != nil {
@@ -82,6 +89,7 @@ func FindCauses(ctx context.Context, a *cli.App, key crypto.Signer) ([]Cause, er
 	return diagnose(r.cluster, r.probes), nil
 }
 
+// printCauses prints the findings. It returns an error if printing fails or any verdict is "broken".
 func printCauses(a *cli.App, causes []Cause) error {
 	err := a.PrintResult(causes, func(w io.Writer) {
 		cli.Header(w, "VERDICT", "NODE", "CHECK", "FOUND")
@@ -102,57 +110,69 @@ func printCauses(a *cli.App, causes []Cause) error {
 	return localdevice.ErrorIfBroken(verdicts)
 }
 
-// examination holds the nodes' answers, and the causes that follow from them.
+// examination holds the nodes' responses and the findings derived from them. Its find methods append to causes.
 type examination struct {
-	probes    []*NodeProbe // in the cluster, or without an answer
-	outsiders []*NodeProbe // in no cluster, or in another one
-	best      *api.Status  // the status that knows most; nil without any
-	members   []memberInfo // by name
+	probes    []*NodeProbe // nodes that are in the cluster or returned no status
+	outsiders []*NodeProbe // nodes that are in another cluster or in none
+	best      *api.Status  // the most reliable status in probes, or nil if there is none
+	members   []memberInfo // sorted by name
 	causes    []Cause
 }
 
-// memberInfo is a member, with its own answer and what others say about it.
+// memberInfo combines a member's own response with what the other members report about it.
 type memberInfo struct {
 	api.Member
-	probe         *NodeProbe   // nil: it did not answer
-	failure       probeFailure // why it did not answer
-	reachedBy     []string     // names of the other nodes that it answers
-	notReachedBy  []string     // names of those that it does not answer
-	silentSeconds float64      // the shortest time, in seconds, for which one of these has not heard it; -1: none ever has
+	probe        *NodeProbe   // nil if the member did not respond
+	failure      probeFailure // why the member did not respond
+	reachedBy    []string     // names of the members that can reach this one
+	notReachedBy []string     // names of the members that cannot
+	// silentSeconds is the time since any member in notReachedBy last had a response from this one, or -1 if none has.
+	silentSeconds float64
 }
 
-// diagnose concludes from the answers what is wrong. An empty cluster ID stands for the cluster
-// of the status that knows most.
+// diagnose derives the findings from the probes and sorts them by severity. If the cluster ID is empty, it examines
+// the cluster of the most reliable status.
 func diagnose(cluster string, probes []*NodeProbe) []Cause {
 	e := &examination{}
 	e.classifyProbes(cluster, probes)
 	fenced := e.findSecondCluster()
-	if e.findSplitBrain() || fenced { // any other advice would fit one of the clusters, and could destroy the other's keys
+	// If there are two clusters, any further advice would suit one of them and could destroy the other's keys.
+	if e.findSplitBrain() || fenced {
 		return e.causes
 	}
+
+	// The order matters: some checks omit what an earlier check has already explained.
 	for _, check := range []func(){
-		e.findMoved, e.findMissingStatus, e.findRestored, e.findHostLog, e.findHighLatency, e.findQuorum, e.findLostShares, e.findPendingRemovals, e.findUnresponsive,
-		e.findNonMembers, e.findPartitions, e.findSealed, e.findDisks, e.findDevices, e.findUnready,
-		e.findIsolated, e.findLagging, e.findDiverged, e.findShareShortage, e.findVersions, e.findCeremonies, e.findProtections, e.findNodeWarnings,
+		e.findMoved, e.findMissingStatus, e.findRestored, e.findHostLog, e.findHighLatency, e.findQuorum,
+		e.findLostShares, e.findPendingRemovals, e.findUnresponsive, e.findNonMembers, e.findPartitions, e.findSealed,
+		e.findDisks, e.findDevices, e.findUnready, e.findIsolated, e.findLagging, e.findDiverged, e.findShareShortage,
+		e.findVersions, e.findCeremonies, e.findProtections, e.findNodeWarnings,
 	} {
 		check()
 	}
-	severity := []localdevice.Verdict{localdevice.VerdictBroken, localdevice.VerdictWarning, localdevice.VerdictUnchecked, localdevice.VerdictOK}
+
+	severity := []localdevice.Verdict{
+		localdevice.VerdictBroken, localdevice.VerdictWarning, localdevice.VerdictUnchecked, localdevice.VerdictOK,
+	}
 	slices.SortStableFunc(e.causes, func(x, y Cause) int {
 		return cmp.Compare(slices.Index(severity, x.Verdict), slices.Index(severity, y.Verdict))
 	})
 	if len(e.causes) == 0 || e.causes[0].Verdict != localdevice.VerdictBroken {
 		responding := e.names(func(p *memberInfo) bool { return p.probe != nil })
-		e.report(localdevice.VerdictOK, "", "cluster", fmt.Sprintf("%d of %d members answer here, and they have a quorum", len(responding), len(e.members)), "")
+		e.report(localdevice.VerdictOK, "", "cluster",
+			fmt.Sprintf("%d of %d members answer here, and they have a quorum", len(responding), len(e.members)), "")
 	}
+
 	// A stopped plan comes first, because the advice for other findings could make it invalid.
-	if i := slices.IndexFunc(e.causes, func(c Cause) bool { return c.Check == safety.ProtectionLabel(api.ProtectionPlans) }); i > 0 {
+	if i := slices.IndexFunc(e.causes, func(c Cause) bool {
+		return c.Check == safety.ProtectionLabel(api.ProtectionPlans)
+	}); i > 0 {
 		return slices.Concat(e.causes[i:i+1], e.causes[:i], e.causes[i+1:])
 	}
 	return e.causes
 }
 
-// embeddedAdvice replaces what is so only for the service of nodectl run, if the nodes run inside another
+// embeddedAdvice adapts advice that assumes the systemd service of nodectl run to nodes that are embedded in a host
 // program.
 var embeddedAdvice = strings.NewReplacer(
 	atSocket, "nodectl --addr unix:SOCKET ",
@@ -162,8 +182,9 @@ var embeddedAdvice = strings.NewReplacer(
 	"its log says why: journalctl -u keycustodian", "the log of its program says why",
 )
 
+// report records a finding: what describes the problem, and fix, which may be empty, is the advice.
 func (e *examination) report(v localdevice.Verdict, node, check, what, fix string) {
-	const maxLen = 2000 // characters: a node's text must not hide the other findings
+	const maxLen = 2000 // in characters, so that a node's text cannot bury the other findings
 	what = strings.ReplaceAll(what, hints.SeeDiagnosis, "")
 	if status := cmp.Or(e.best, bestStatus(e.outsiders)); status != nil && status.Node.Embedded {
 		fix = embeddedAdvice.Replace(fix)
@@ -173,7 +194,8 @@ func (e *examination) report(v localdevice.Verdict, node, check, what, fix strin
 	}})
 }
 
-// classifyProbes finds the status that knows most, and each member's own answer.
+// classifyProbes initialises e. It separates the cluster's nodes from outsiders, selects the most reliable status,
+// and matches each member with its response, preferring a status to a health response.
 func (e *examination) classifyProbes(cluster string, probes []*NodeProbe) {
 	if best := bestStatus(probes); cluster == "" && best != nil {
 		cluster = best.Cluster.ID
@@ -185,6 +207,7 @@ func (e *examination) classifyProbes(cluster string, probes []*NodeProbe) {
 			e.probes = append(e.probes, w)
 		}
 	}
+
 	e.best = bestStatus(e.probes)
 	for _, m := range e.knownMembers() {
 		p := memberInfo{Member: m, silentSeconds: -1}
@@ -203,7 +226,7 @@ func (e *examination) classifyProbes(cluster string, probes []*NodeProbe) {
 	}
 }
 
-// bestStatus returns the status that knows most.
+// bestStatus returns the most reliable status, or nil if no node returned one.
 func bestStatus(probes []*NodeProbe) (best *api.Status) {
 	for _, w := range probes {
 		if w.status != nil && (best == nil || isBetterStatus(w.status, best)) {
@@ -213,6 +236,8 @@ func bestStatus(probes []*NodeProbe) (best *api.Status) {
 	return best
 }
 
+// isBetterStatus reports whether x is more reliable than y. It prefers a node that has a quorum, then one that knows
+// the members, and then one that has applied more log entries.
 func isBetterStatus(x, y *api.Status) bool {
 	if x.Quorum != y.Quorum {
 		return x.Quorum
@@ -220,8 +245,8 @@ func isBetterStatus(x, y *api.Status) bool {
 	return len(x.Members) > 0 && (len(y.Members) == 0 || x.Node.Applied > y.Node.Applied)
 }
 
-// knownMembers returns the members in the best status. Without one it returns those in the cluster
-// file, which does not say who has a vote.
+// knownMembers returns the members listed in e.best. If there are none, it falls back to those in the cluster file.
+// That file does not record who votes, so each of its members counts as a voter.
 func (e *examination) knownMembers() []api.Member {
 	if e.best != nil && len(e.best.Members) > 0 {
 		return e.best.Members
@@ -229,14 +254,15 @@ func (e *examination) knownMembers() []api.Member {
 	var members []api.Member
 	for _, w := range e.probes {
 		if w.ID != "" {
-			members = append(members, api.Member{ID: w.ID, Name: w.Name, Address: w.Address, APIAddress: w.Address, Suffrage: "voter"})
+			members = append(members,
+				api.Member{ID: w.ID, Name: w.Name, Address: w.Address, APIAddress: w.Address, Suffrage: "voter"})
 		}
 	}
 	slices.SortFunc(members, func(x, y api.Member) int { return strings.Compare(x.Name, y.Name) })
 	return slices.CompactFunc(members, func(x, y api.Member) bool { return x.ID == y.ID })
 }
 
-// recordReachability finds out which other nodes a member answers.
+// recordReachability records which of the other members can reach p, according to their statuses.
 func (p *memberInfo) recordReachability(others []memberInfo) {
 	for _, other := range others {
 		if other.ID == p.ID || !other.hasStatus() {
@@ -257,12 +283,12 @@ func (p *memberInfo) recordReachability(others []memberInfo) {
 	}
 }
 
-// hasStatus reports whether a member has given its status as a member of the cluster.
+// hasStatus reports whether the member returned a status that includes its node ID. If so, p.probe.status is not nil.
 func (p *memberInfo) hasStatus() bool {
 	return p.probe != nil && p.probe.status != nil && p.probe.status.Node.ID != ""
 }
 
-// participates reports whether a member can vote, by its own word or by another's.
+// participates reports whether the member can take part in Raft, according to its own response or another member's.
 func (p *memberInfo) participates() bool {
 	if p.probe != nil && p.probe.health != nil {
 		return p.probe.health.State != api.StateSealed || len(p.reachedBy) > 0
@@ -270,13 +296,13 @@ func (p *memberInfo) participates() bool {
 	return p.hasStatus() || p.probe == nil && len(p.reachedBy) > 0
 }
 
-// isDown reports whether a member is known not to run. A member that nobody reaches may still
-// run, and have a quorum with others.
+// isDown reports whether the member is known to be stopped or hung. Being unreachable is not enough: such a member
+// may still be running, and may have a quorum with others.
 func (p *memberInfo) isDown() bool {
 	return p.probe == nil && len(p.reachedBy) == 0 && p.failure.conclusion != ""
 }
 
-// names returns the names of the members for which so returns true.
+// names returns the names of the members that satisfy match.
 func (e *examination) names(match func(p *memberInfo) bool) []string {
 	var names []string
 	for i := range e.members {

@@ -9,35 +9,44 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// These checks concern embedded nodes that use their host program's Raft log (the host log). A custodian is the node
+// embedded in one server of that program.
+
+// hostRepairPage explains how to resume after the host program was restored from a backup.
 const hostRepairPage = "docs/repair/repair-host.md"
 
-// leaderHasNoCustodian reports whether the log of the programs around the nodes is led by a member whose
-// custodian cannot take part. Then there is no quorum, although enough nodes may run.
+// leaderHasNoCustodian reports whether the host log's leader has no custodian that responds. The cluster then has no
+// quorum, even if enough nodes are running.
 func (e *examination) leaderHasNoCustodian() bool {
 	return e.best != nil && e.best.HostLog != nil && slices.Contains(e.best.Topics, api.TopicLeader)
 }
 
-// isRestored reports whether a member's program was restored from a backup, and its custodian waits for
-// operators to go on.
+// isRestored reports whether the member's host program was restored from a backup, and its custodian is waiting for
+// the operators to resume the cluster.
 func (p *memberInfo) isRestored() bool {
 	return p.hasStatus() && slices.Contains(p.probe.status.Topics, api.TopicRestored)
 }
 
-// findRestored reports such members together: one command mends all of them.
+// findRestored reports the restored members in a single finding, because one remedy repairs all of them.
 func (e *examination) findRestored() {
-	if names := e.names(func(p *memberInfo) bool { return p.hasStatus() && p.probe.status.Node.BackupTooOld }); len(names) > 0 {
+	if names := e.names(func(p *memberInfo) bool {
+		return p.hasStatus() && p.probe.status.Node.BackupTooOld
+	}); len(names) > 0 {
 		e.report(localdevice.VerdictBroken, "", "restored",
-			"the program around the nodes was restored from a backup from before the custodians had a cluster, as "+strings.Join(names, ", ")+
-				" noticed: changes are refused, and the cluster cannot go on from that backup", hints.RestoreLaterBackup+"; see "+hostRepairPage)
+			"the program around the nodes was restored from a backup from before the custodians had a cluster, as "+
+				strings.Join(names, ", ")+
+				" noticed: changes are refused, and the cluster cannot go on from that backup",
+			hints.RestoreLaterBackup+"; see "+hostRepairPage)
 	} else if names := e.names((*memberInfo).isRestored); len(names) > 0 {
 		e.report(localdevice.VerdictBroken, "", "restored",
-			"the program around the nodes was restored from a backup, as "+strings.Join(names, ", ")+" noticed: changes are refused",
+			"the program around the nodes was restored from a backup, as "+strings.Join(names, ", ")+
+				" noticed: changes are refused",
 			"at "+names[0]+": "+atSocket+"cluster resume; see "+hostRepairPage)
 	}
 }
 
-// findHostLog finds members of that log which have no custodian in this cluster, and one that leads
-// without a custodian that answers.
+// findHostLog reports members of the host log that have no custodian in this cluster, and a leader whose custodian
+// does not respond.
 func (e *examination) findHostLog() {
 	if e.best == nil || e.best.HostLog == nil {
 		return
@@ -47,15 +56,18 @@ func (e *examination) findHostLog() {
 	leader, without := e.best.HostLog.Leader, e.best.HostLog.WithoutCustodian
 	if e.leaderHasNoCustodian() && !slices.Contains(without, leader) {
 		e.report(localdevice.VerdictBroken, leader, "leader",
-			"it leads the host's log, and its custodian does not answer: nothing can be changed, and no key can be made", lead+"; or bring its custodian back")
+			"it leads the host's log, and its custodian does not answer: nothing can be changed, and no key can be made",
+			lead+"; or bring its custodian back")
 	}
 	for _, name := range without {
 		if name == leader {
 			e.report(localdevice.VerdictBroken, name, "leader",
-				"it leads the host's log, and has no custodian in this cluster: nothing can be changed, and no key can be made", lead+"; then "+join)
+				"it leads the host's log, and has no custodian in this cluster: nothing can be changed, and no key can be made",
+				lead+"; then "+join)
 		} else {
 			e.report(localdevice.VerdictWarning, name, "custodian",
-				"it is a member of the host's log, and has no custodian in this cluster: if it leads, nothing can be changed", join)
+				"it is a member of the host's log, and has no custodian in this cluster: if it leads, nothing can be changed",
+				join)
 		}
 	}
 }

@@ -15,35 +15,41 @@ import (
 
 const (
 	quorumRepairPage = "docs/repair/repair-quorum.md"
-	// atSocket begins commands that are typed on a node's own machine.
+	// atSocket is the prefix of commands that must be run on a node's own machine.
 	atSocket = "nodectl --addr unix:/run/keycustodian/socket "
 )
 
-// findMissingStatus reports that no node tells the cluster's state.
+// findMissingStatus adds a finding if no node returned the cluster's state.
 func (e *examination) findMissingStatus() {
 	onItsMachine := "on a node's own machine, " + atSocket + "cluster diagnose"
 	switch {
-	case e.best == nil && len(e.probes) == 0: // all are in other clusters, or in none, which findNonMembers reports
+	case e.best == nil && len(e.probes) == 0: // every node is an outsider, which findNonMembers reports
 		if !slices.ContainsFunc(e.outsiders, func(w *NodeProbe) bool { return w.status.Cluster.ID == "" }) {
-			e.report(localdevice.VerdictBroken, "", "cluster", "no member of this cluster answers", "check the cluster file and the addresses")
+			e.report(localdevice.VerdictBroken, "", "cluster", "no member of this cluster answers",
+				"check the cluster file and the addresses")
 		}
 	case e.best == nil && slices.ContainsFunc(e.probes, func(w *NodeProbe) bool { return w.health != nil }):
-		e.report(localdevice.VerdictBroken, "", "key", fmt.Sprintf("no node tells this caller more than its health, of %d that were asked", len(e.probes)),
+		e.report(localdevice.VerdictBroken, "", "key",
+			fmt.Sprintf("no node tells this caller more than its health, of %d that were asked", len(e.probes)),
 			"give an operator's or auditor's key with NODECTL_KEY; or, "+onItsMachine)
 	case e.best == nil:
 		e.report(localdevice.VerdictBroken, "", "quorum",
-			fmt.Sprintf("no node tells its status, of %d that were asked", len(e.probes)), "see below what each lacks; "+onItsMachine)
+			fmt.Sprintf("no node tells its status, of %d that were asked", len(e.probes)),
+			"see below what each lacks; "+onItsMachine)
 	case len(e.best.Members) == 0 && e.best.Node.State != api.StateSealed:
-		e.report(localdevice.VerdictBroken, e.best.Node.Name, "cluster", "the cluster's state has yet to reach it: "+e.best.Node.Missing,
+		e.report(localdevice.VerdictBroken, e.best.Node.Name, "cluster",
+			"the cluster's state has yet to reach it: "+e.best.Node.Missing,
 			"check that it and the other members reach each other")
 	}
 }
 
-// findQuorum reports how many voters are missing, and which.
+// findQuorum reports a missing quorum and its likely cause. If there is a quorum, it reports the members that are
+// cut off from it.
 func (e *examination) findQuorum() {
 	if e.best == nil || len(e.best.Members) == 0 && e.best.Node.State != api.StateSealed {
 		return
 	}
+
 	voters, active := 0, 0
 	for i := range e.members {
 		if p := &e.members[i]; p.Suffrage == "voter" {
@@ -54,38 +60,46 @@ func (e *examination) findQuorum() {
 		}
 	}
 	missing := e.names(func(p *memberInfo) bool { return p.Suffrage == "voter" && !p.participates() })
+	// These voters cannot be reached, but may still be running behind a network partition.
 	unknown := e.names(func(p *memberInfo) bool {
 		return p.Suffrage == "voter" && p.probe == nil && !p.participates() && !p.isDown()
 	})
 	need := voters/2 + 1
 	quorumLost := active < need && len(unknown) == 0 // certain, even if a node has not noticed it yet
+
 	switch {
-	case voters == 0: // a sealed node does not know them
-	case !quorumLost && (e.best.Quorum || slices.ContainsFunc(e.probes, func(w *NodeProbe) bool { return w.health != nil && w.health.Quorum })):
+	case voters == 0: // a sealed node does not know the voters
+	case !quorumLost && (e.best.Quorum ||
+		slices.ContainsFunc(e.probes, func(w *NodeProbe) bool { return w.health != nil && w.health.Quorum })):
 		for i := range e.members {
 			if p := &e.members[i]; p.hasStatus() && !p.probe.status.Quorum {
 				e.report(localdevice.VerdictBroken, p.Name, "quorum",
-					"it hears from no majority"+forDuration(p.probe.status.StateAgeSeconds)+", and others do: it refuses changes",
+					"it hears from no majority"+forDuration(p.probe.status.StateAgeSeconds)+
+						", and others do: it refuses changes",
 					"see what cuts it off from the others")
 			}
 		}
 	case active < need && len(unknown) >= need:
 		e.report(localdevice.VerdictBroken, "", "quorum",
-			fmt.Sprintf("none is seen from here: %d of %d voters take part, and %s, which do not answer here, may have one",
+			fmt.Sprintf(
+				"none is seen from here: %d of %d voters take part, and %s, which do not answer here, may have one",
 				active, voters, strings.Join(unknown, ", ")),
 			"first ask from a machine that reaches them: if they have a quorum, there is nothing to recover")
 	case active < need:
-		e.report(localdevice.VerdictBroken, "", "quorum", fmt.Sprintf("none: %d of %d voters take part, and %d are needed. %d more must come back, of: %s",
-			active, voters, need, need-active, strings.Join(missing, ", ")),
-			"bring them back, as described for each below. Only if somebody has made sure at their machines that they can never come back: "+quorumRepairPage)
+		e.report(localdevice.VerdictBroken, "", "quorum",
+			fmt.Sprintf("none: %d of %d voters take part, and %d are needed. %d more must come back, of: %s",
+				active, voters, need, need-active, strings.Join(missing, ", ")),
+			"bring them back, as described for each below. Only if somebody has made sure at their machines that they can never come back: "+
+				quorumRepairPage)
 	case e.leaderHasNoCustodian(): // findHostLog has reported it
 	default:
-		e.report(localdevice.VerdictBroken, "", "quorum", fmt.Sprintf("none, although %d of %d voters run and %d are enough", active, voters, need),
+		e.report(localdevice.VerdictBroken, "", "quorum",
+			fmt.Sprintf("none, although %d of %d voters run and %d are enough", active, voters, need),
 			"see below whether they reach each other and can write. After a start they take some seconds: look again")
 	}
 }
 
-// findHighLatency finds members that are farther apart than their timeouts allow.
+// findHighLatency relays the nodes' warnings that round trips to other members are too slow for their timeouts.
 func (e *examination) findHighLatency() {
 	for _, w := range e.probes {
 		if w.status == nil || !isFirstProbe(e.probes, w) {
@@ -99,7 +113,7 @@ func (e *examination) findHighLatency() {
 	}
 }
 
-// forDuration says for how long something is so, or nothing if that is not known.
+// forDuration returns a suffix such as " for 5s". The suffix is empty if seconds is unknown, below 1 or implausible.
 func forDuration(seconds float64) string {
 	if seconds < 1 || seconds > 1e9 {
 		return ""
@@ -107,11 +121,10 @@ func forDuration(seconds float64) string {
 	return " for " + words.Duration(time.Duration(seconds*float64(time.Second)).Round(time.Second))
 }
 
-// brokenLink is a missing connection: the member from does not reach the member to.
+// brokenLink records that the member named from cannot reach the member named to.
 type brokenLink struct{ from, to string }
 
-// findPartitions finds members that answer here but do not reach each other, in one direction or in
-// both.
+// findPartitions reports members that respond to nodectl but cannot reach each other, in one direction or both.
 func (e *examination) findPartitions() {
 	both, oneWay := map[brokenLink]bool{}, map[brokenLink]bool{}
 	for i := range e.members {
@@ -124,11 +137,13 @@ func (e *examination) findPartitions() {
 			case to.usesOldAddressOf(from) || from.usesOldAddressOf(to): // findMoved and findIsolated report these
 			case slices.Contains(from.notReachedBy, to.Name):
 				both[brokenLink{name, to.Name}] = true
-			case slices.Contains(from.reachedBy, to.Name): // a node without a state does not say whom it reaches
+			case slices.Contains(from.reachedBy, to.Name): // a node without a state reports no reachability
 				oneWay[brokenLink{name, to.Name}] = true
 			}
 		}
 	}
+
+	// Group the links by the member that they affect most, so that one isolated member yields one finding.
 	const hint = "check the network between their machines: routes, firewalls, and whether the others can reach the address that %s advertises"
 	for len(both) > 0 {
 		name, others := mostAffected(both, func(c brokenLink) (string, string) { return c.from, c.to })
@@ -137,7 +152,8 @@ func (e *examination) findPartitions() {
 			delete(both, brokenLink{other, name})
 		}
 		e.report(localdevice.VerdictBroken, name, "network",
-			fmt.Sprintf("it and %s do not reach each other, but all of them answer here", strings.Join(others, ", ")), fmt.Sprintf(hint, name))
+			fmt.Sprintf("it and %s do not reach each other, but all of them answer here", strings.Join(others, ", ")),
+			fmt.Sprintf(hint, name))
 	}
 	for len(oneWay) > 0 {
 		name, others := mostAffected(oneWay, func(c brokenLink) (string, string) { return c.to, c.from })
@@ -146,29 +162,32 @@ func (e *examination) findPartitions() {
 			for _, other := range fromOthers {
 				delete(oneWay, brokenLink{from, other})
 			}
-			e.report(localdevice.VerdictBroken, from, "network", fmt.Sprintf("it does not reach %s, but they reach it: one direction is cut",
-				strings.Join(fromOthers, ", ")), fmt.Sprintf(hint, fromOthers[0]))
+			e.report(localdevice.VerdictBroken, from, "network",
+				fmt.Sprintf("it does not reach %s, but they reach it: one direction is cut",
+					strings.Join(fromOthers, ", ")), fmt.Sprintf(hint, fromOthers[0]))
 			continue
 		}
 		for _, other := range others {
 			delete(oneWay, brokenLink{other, name})
 		}
 		e.report(localdevice.VerdictBroken, name, "network",
-			fmt.Sprintf("it reaches %s, but they do not reach it: one direction is cut", strings.Join(others, ", ")), fmt.Sprintf(hint, name))
+			fmt.Sprintf("it reaches %s, but they do not reach it: one direction is cut", strings.Join(others, ", ")),
+			fmt.Sprintf(hint, name))
 	}
 }
 
-// usesOldAddressOf reports whether a member does not find another one that answers here, because
-// it uses an old address of it.
+// usesOldAddressOf reports whether p cannot reach other and has an outdated address for it.
 func (p *memberInfo) usesOldAddressOf(other *memberInfo) bool {
 	if !p.hasStatus() || !other.hasStatus() || !slices.Contains(p.probe.status.Node.Silent, other.ID) {
 		return false
 	}
 	now := other.probe.status.Node.Address
-	return now != "" && slices.ContainsFunc(p.probe.status.Members, func(m api.Member) bool { return m.ID == other.ID && m.Address != now })
+	return now != "" && slices.ContainsFunc(p.probe.status.Members,
+		func(m api.Member) bool { return m.ID == other.ID && m.Address != now })
 }
 
-// mostAffected returns the member at one end of the most cuts, and the members at their other ends.
+// mostAffected returns the member that ends selects for the most links, and the sorted members at the other ends of
+// those links. A tie goes to the name that sorts first.
 func mostAffected(links map[brokenLink]bool, ends func(brokenLink) (end, other string)) (name string, others []string) {
 	by := map[string][]string{}
 	for c := range links {
@@ -184,6 +203,7 @@ func mostAffected(links map[brokenLink]bool, ends func(brokenLink) (end, other s
 	return name, others
 }
 
+// member returns the member with the given name, or an empty memberInfo if there is none.
 func (e *examination) member(name string) *memberInfo {
 	for i := range e.members {
 		if e.members[i].Name == name {
@@ -193,19 +213,21 @@ func (e *examination) member(name string) *memberInfo {
 	return &memberInfo{}
 }
 
-// findSealed finds nodes without their seal secret, members or not. They do not know their ID.
-// A node that only lacks a PIN knows it, and is found by its device.
+// findSealed reports nodes that are missing their seal secret, whether or not they are members. Such a node does not
+// know its ID. A node that is missing only a PIN does know its ID, and findDevices reports it.
 func (e *examination) findSealed() {
 	for _, w := range e.probes {
-		if w.status != nil && w.status.Node.State == api.StateSealed && w.status.Node.ID == "" && isFirstProbe(e.probes, w) {
-			e.report(localdevice.VerdictBroken, w.Name, "sealed", cli.FormatNodeState(w.status.Node.State, w.status.Node.Missing),
+		if w.status != nil && w.status.Node.State == api.StateSealed && w.status.Node.ID == "" &&
+			isFirstProbe(e.probes, w) {
+			e.report(localdevice.VerdictBroken, w.Name, "sealed",
+				cli.FormatNodeState(w.status.Node.State, w.status.Node.Missing),
 				"what it says; or, on that node: "+atSocket+"device enter seal")
 		}
 	}
 }
 
-// isFirstProbe reports whether w is the first answer of its node, which may have been asked at two
-// addresses.
+// isFirstProbe reports whether w holds the first status from its node, which may have been probed at several
+// addresses. w.status must not be nil.
 func isFirstProbe(probes []*NodeProbe, w *NodeProbe) bool {
 	for _, other := range probes {
 		if other.status != nil && other.Name == w.Name && other.status.Node.ID == w.status.Node.ID {
@@ -215,24 +237,28 @@ func isFirstProbe(probes []*NodeProbe, w *NodeProbe) bool {
 	return true
 }
 
-// findUnready finds nodes that cannot use keys, if no earlier finding explains it.
+// findUnready reports members that cannot use keys for a reason that no earlier finding explains.
 func (e *examination) findUnready() {
 	for i := range e.members {
 		p := &e.members[i]
 		if !p.hasStatus() || p.probe.status.Node.State == api.StateOpen || e.isExplained(p.Name) || p.isRestored() {
 			continue
 		}
-		e.report(localdevice.VerdictBroken, p.Name, "node", cli.FormatNodeState(p.probe.status.Node.State, p.probe.status.Node.Missing),
+		e.report(localdevice.VerdictBroken, p.Name, "node",
+			cli.FormatNodeState(p.probe.status.Node.State, p.probe.status.Node.Missing),
 			"what it says; its log has more: journalctl -u keycustodian")
 	}
 }
 
+// isExplained reports whether the member is already reported as broken, or the cluster has no DKEK yet.
 func (e *examination) isExplained(name string) bool {
-	return slices.ContainsFunc(e.causes, func(c Cause) bool { return c.Node == name && c.Verdict == localdevice.VerdictBroken }) || e.best.DKEK.State == "none"
+	return slices.ContainsFunc(e.causes, func(c Cause) bool {
+		return c.Node == name && c.Verdict == localdevice.VerdictBroken
+	}) || e.best.DKEK.State == "none"
 }
 
-// findLagging finds nodes whose log lags. After a restore of the program around the nodes, each shows the
-// last entry that it had before, and those cannot be compared.
+// findLagging reports members whose log lags. It does nothing after a restore of the host program, because each node
+// then shows its last index from before the restore, and those indexes cannot be compared.
 func (e *examination) findLagging() {
 	if len(e.names((*memberInfo).isRestored)) > 0 {
 		return
@@ -240,14 +266,15 @@ func (e *examination) findLagging() {
 	for i := range e.members {
 		if p := &e.members[i]; p.hasStatus() && p.probe.lag > 0 && p.probe.status.Node.State == api.StateOpen {
 			e.report(localdevice.VerdictWarning, p.Name, "log",
-				fmt.Sprintf("it lags by %s, and did not catch up in %s", words.Count(p.probe.lag, "entry", "entries"), words.Duration(catchUpTimeout)),
+				fmt.Sprintf("it lags by %s, and did not catch up in %s",
+					words.Count(p.probe.lag, "entry", "entries"), words.Duration(catchUpTimeout)),
 				"see what slows it: its disk, its processor, the network")
 		}
 	}
 }
 
-// findDiverged finds members whose state differs from that of most members after the same
-// entry. Without a majority nobody knows which state is right, and no member may be removed.
+// findDiverged reports members whose state digest differs from the majority's at the same log index. If no digest
+// has a majority, the correct state is unknown, and the advice is to remove no member.
 func (e *examination) findDiverged() {
 	states := map[uint64]map[string][]string{} // names, by log index and digest
 	for i := range e.members {
@@ -261,6 +288,7 @@ func (e *examination) findDiverged() {
 		}
 		states[at][p.probe.status.Node.Digest] = append(states[at][p.probe.status.Node.Digest], p.Name)
 	}
+
 	for _, index := range slices.Sorted(maps.Keys(states)) {
 		var majority, rest []string
 		for _, names := range states[index] {
@@ -273,12 +301,14 @@ func (e *examination) findDiverged() {
 		slices.Sort(rest)
 		if majority == nil && len(states[index]) > 1 {
 			e.report(localdevice.VerdictBroken, "", "state",
-				fmt.Sprintf("the states of %s after entry %d differ, and no majority shows which is right", strings.Join(rest, ", "), index),
+				fmt.Sprintf("the states of %s after entry %d differ, and no majority shows which is right",
+					strings.Join(rest, ", "), index),
 				"remove none of them, and keep their data folders: bring the other members back, and look again")
 		}
 		for _, name := range rest {
 			if majority != nil {
-				e.report(localdevice.VerdictBroken, name, "state", fmt.Sprintf("its state after entry %d is not that of %s", index, strings.Join(majority, ", ")),
+				e.report(localdevice.VerdictBroken, name, "state",
+					fmt.Sprintf("its state after entry %d is not that of %s", index, strings.Join(majority, ", ")),
 					"it may have keys that no other node has: import them before you replace it, "+
 						"see docs/repair/repair-diverged.md")
 			}

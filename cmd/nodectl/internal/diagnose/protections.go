@@ -6,19 +6,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// findProtections reports the rows that are bad or unknown. The checks of the quorum and the shares cover the tolerated
-// failures, and say why nothing is known without a quorum.
+// findProtections reports the protections (the status's safety checklist) that are bad or unknown. It skips the row
+// on tolerated failures, which findQuorum and findShareShortage cover. Those checks also explain why nothing is known
+// without a quorum.
 func (e *examination) findProtections() {
 	if e.best == nil || !e.best.Quorum {
 		return
 	}
 	rows := e.best.Protections
 	for _, w := range e.probes {
-		if rows == nil && w.status != nil && w.status.Quorum { // the best one is of an earlier release
+		if rows == nil && w.status != nil && w.status.Quorum { // e.best is from a release without protections
 			rows = w.status.Protections
 		}
 	}
-	const maxRows = 32 // a node's answer must not hide the other findings
+	const maxRows = 32 // a node's response must not bury the other findings
 	for _, row := range rows[:min(len(rows), maxRows)] {
 		verdict := localdevice.VerdictWarning
 		switch {

@@ -14,12 +14,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Free space on a node's disk, in bytes.
+// Thresholds for the free space on a node's disk, in bytes.
 const (
 	diskFull = 64 << 20
-	diskLow  = 512 << 20 // as docs/examples/alerts.yaml has it
+	diskLow  = 512 << 20 // matches docs/examples/alerts.yaml
 )
 
+// findDisks reports members that are running out of disk space.
 func (e *examination) findDisks() {
 	for i := range e.members {
 		p := &e.members[i]
@@ -37,14 +38,17 @@ func (e *examination) findDisks() {
 	}
 }
 
-// findDevices looks at the devices of the members that run.
+// findDevices reports a missing DKEK (device key encryption key) and problems with the running members' devices.
+// If a member returned no device details, the check falls back to the device's entry in e.best.
 func (e *examination) findDevices() {
 	if e.best == nil {
 		return
 	}
 	if e.best.DKEK.State == "none" && len(e.best.Members) > 0 && !slices.Contains(e.best.Topics, api.TopicRebuild) {
-		e.report(localdevice.VerdictBroken, "", "DKEK", "the cluster has none yet: it can make no keys; "+hints.OrImportDKEK, "nodectl dkek create")
+		e.report(localdevice.VerdictBroken, "", "DKEK",
+			"the cluster has none yet: it can make no keys; "+hints.OrImportDKEK, "nodectl dkek create")
 	}
+
 	for i := range e.members {
 		p := &e.members[i]
 		if !p.participates() {
@@ -59,11 +63,13 @@ func (e *examination) findDevices() {
 		} else {
 			continue
 		}
+
 		if what, fix := e.deviceProblem(p.Name, d); what != "" {
 			e.report(localdevice.VerdictBroken, p.Name, "device", what, fix)
 		}
 		if r := d.Restored; r != nil && r.Failed > 0 {
-			e.report(localdevice.VerdictWarning, p.Name, "device", fmt.Sprintf("%s could not be loaded or proven, of %d", words.Count(r.Failed, "key version"), r.Total),
+			e.report(localdevice.VerdictWarning, p.Name, "device",
+				fmt.Sprintf("%s could not be loaded or proven, of %d", words.Count(r.Failed, "key version"), r.Total),
 				"the node tries again by itself, and its log says why: journalctl -u keycustodian")
 		}
 		if len(d.Aside) > 0 {
@@ -79,7 +85,8 @@ func (e *examination) findDevices() {
 	}
 }
 
-// deviceProblem returns why a device cannot be used, and what fixes that.
+// deviceProblem returns why a device cannot be used and how to fix that. Both results are empty if the device works
+// or another check reports the problem.
 func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix string) {
 	which, why := fmt.Sprintf("%s %s", d.Kind, d.Serial), ""
 	if d.Serial == "" { // the node has not found its device since it started
@@ -89,16 +96,21 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 		why = ": " + d.Why
 	}
 	replace := "nodectl device replace --node " + name + ` --reason "new device"`
+
 	switch {
 	case d.State == "gone" && causes.FromDevice(d) == api.CauseDeviceStorage:
-		return which + " cannot be used" + why, "make its storage writable again, then the node goes on by itself; see on that node nodectl device doctor"
+		return which + " cannot be used" + why,
+			"make its storage writable again, then the node goes on by itself; see on that node nodectl device doctor"
 	case d.State == "gone" && causes.FromDevice(d) == api.CauseDeviceInUse:
-		return which + " cannot be used" + why, "end the other program that uses it, then the node goes on by itself; see on that node nodectl device doctor"
+		return which + " cannot be used" + why,
+			"end the other program that uses it, then the node goes on by itself; see on that node nodectl device doctor"
 	case d.State == "gone":
-		return which + " is gone" + why, "put it back, or see on that node nodectl device doctor; where it is dead, put in a blank one, then " + replace
+		return which + " is gone" + why,
+			"put it back, or see on that node nodectl device doctor; where it is dead, put in a blank one, then " +
+				replace
 	case d.State == "locked":
 		return which + " is locked" + why, "on that node: " + atSocket + "device enter pin"
-	case e.best.DKEK.KCV == "": // dkek create fixes that
+	case e.best.DKEK.KCV == "": // there is no DKEK yet, which nodectl dkek create fixes
 		return "", ""
 	case d.State == "blank":
 		return which + " (blank) does not hold the DKEK", e.unlessProvisioning(replace)
@@ -109,16 +121,19 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 		if d.KCV != "" && d.KCV != e.best.DKEK.KCV {
 			what = which + " holds another DKEK than the cluster's"
 		}
-		return what, e.unlessProvisioning("put back the device that belongs to this node; or, if nothing in this one is needed: " + replace + ", which wipes it")
+		return what, e.unlessProvisioning(
+			"put back the device that belongs to this node; or, if nothing in this one is needed: " +
+				replace + ", which wipes it")
 	case d.Why != "":
 		return which + " cannot be used" + why, "what it says; nodectl device info --node " + name
 	}
 	return "", ""
 }
 
-// findLowPINTries judges the remaining tries as device doctor does.
+// findLowPINTries checks the remaining PIN and SO-PIN tries with the thresholds of nodectl device doctor. A negative
+// count is unknown. A blocked SO-PIN is only a warning here, because the device's keys still work.
 func (e *examination) findLowPINTries(name string, d api.DeviceDetails) {
-	if d.State == "blank" { // it has no PINs yet
+	if d.State == "blank" { // a blank device has no PINs yet
 		return
 	}
 	s := localdevice.DeviceSummary{UserTries: d.UserTries, SOTries: d.SOTries}
@@ -137,8 +152,8 @@ func (e *examination) findLowPINTries(name string, d api.DeviceDetails) {
 	}
 }
 
-// findShareShortage reports whether a blank device could be filled now, and whether another node may
-// be lost.
+// findShareShortage adds a finding if a blank device could not be provisioned from the available shares, or if a
+// cluster of at least three members cannot tolerate the loss of another node.
 func (e *examination) findShareShortage() {
 	if e.best == nil || !e.best.DKEK.Proven && e.best.DKEK.Unproven == 0 {
 		return
@@ -148,27 +163,31 @@ func (e *examination) findShareShortage() {
 	case slices.Contains(e.best.Topics, api.TopicLost): // findLostShares has reported it
 	case missing > 0:
 		by := ""
-		if !e.best.Quorum { // others may know more holders
+		if !e.best.Quorum { // other nodes may know of more holders
 			by = ", as far as " + e.best.Node.Name + " can tell"
 		}
 		fix := "bring back the nodes that are missing, and lose no device until then; " +
 			"for shares that cannot be read nodectl dkek reshare, once enough others are there"
-		if way := e.best.DKEK.Recovery; way != nil && e.best.Quorum { // its other steps need a quorum
+		if way := e.best.DKEK.Recovery; way != nil && e.best.Quorum { // the advised steps need a quorum
 			fix = way.Advice
 		}
-		e.report(localdevice.VerdictBroken, "", "shares", fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back", by, r.Why, missing), fix)
+		e.report(localdevice.VerdictBroken, "", "shares",
+			fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back", by, r.Why, missing), fix)
 	case e.best.Quorum && e.best.DKEK.Recovery != nil && e.best.DKEK.Recovery.Way != api.ByShares:
-		e.report(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why, e.best.DKEK.Recovery.Advice)
+		e.report(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why,
+			e.best.DKEK.Recovery.Advice)
 	case e.best.Quorum:
 		if !r.Possible {
-			e.report(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why, "mend what is above")
+			e.report(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why,
+				"mend what is above")
 		}
 		if lose.Nodes > 0 || len(e.members) < 3 {
 			return
 		}
 		why := "with one voter less there is no quorum"
 		if lose.Shares == 0 {
-			why = fmt.Sprintf("%s there, and %d are needed", words.Count(len(r.Holders), "holder of a share is", "holders of shares are"), r.Needed)
+			why = fmt.Sprintf("%s there, and %d are needed",
+				words.Count(len(r.Holders), "holder of a share is", "holders of shares are"), r.Needed)
 		}
 		fix := "bring back or replace those that are missing"
 		if replaced := e.names(func(p *memberInfo) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
@@ -178,7 +197,7 @@ func (e *examination) findShareShortage() {
 	}
 }
 
-// findVersions finds the members that hold back the next version of commands.
+// findVersions reports the members that prevent the cluster from moving to the next command version.
 func (e *examination) findVersions() {
 	if e.best == nil {
 		return
@@ -186,51 +205,67 @@ func (e *examination) findVersions() {
 	next := slices.ContainsFunc(e.best.Members, func(m api.Member) bool { return m.ReadsTo > e.best.CommandVersion })
 	for _, m := range e.best.Members {
 		if next && m.ReadsTo <= e.best.CommandVersion && m.ReplacedBy == "" {
-			e.report(localdevice.VerdictWarning, m.Name, "version", fmt.Sprintf("it reads commands up to version %d only, and holds the others back (%s)",
-				m.ReadsTo, cmp.Or(m.Version, "its program is not known")),
-				"bring it back if it is away, and upgrade it; only where it never comes back: nodectl cluster remove "+m.Name)
+			e.report(localdevice.VerdictWarning, m.Name, "version",
+				fmt.Sprintf("it reads commands up to version %d only, and holds the others back (%s)",
+					m.ReadsTo, cmp.Or(m.Version, "its program is not known")),
+				"bring it back if it is away, and upgrade it; only where it never comes back: nodectl cluster remove "+
+					m.Name)
 		}
 	}
 }
 
-// findLostShares reports lost shares, the worst of all warnings.
+// findLostShares relays the most serious warning: too few shares remain to reconstruct the DKEK.
 func (e *examination) findLostShares() {
 	e.relayWarnings(e.best, "", map[api.Topic]localdevice.Verdict{api.TopicLost: localdevice.VerdictBroken})
 }
 
-// findNodeWarnings passes on those warnings of the nodes that no check here covers.
+// findNodeWarnings relays warnings that the other checks do not cover. Warnings about the whole cluster come from
+// e.best, and those about a single node come from each member's own status.
 func (e *examination) findNodeWarnings() {
 	e.relayWarnings(e.best, "", map[api.Topic]localdevice.Verdict{
-		api.TopicShared: localdevice.VerdictBroken, api.TopicClock: localdevice.VerdictBroken, api.TopicWeakKeys: localdevice.VerdictBroken,
-		api.TopicDisk: localdevice.VerdictWarning, api.TopicCeremony: localdevice.VerdictBroken, api.TopicReshare: localdevice.VerdictWarning,
-		api.TopicDrill: localdevice.VerdictWarning, api.TopicDrillDue: localdevice.VerdictWarning, api.TopicCopies: localdevice.VerdictWarning,
-		api.TopicBackup: localdevice.VerdictWarning, api.TopicRule: localdevice.VerdictBroken, api.TopicWeakness: localdevice.VerdictWarning, api.TopicEscrow: localdevice.VerdictWarning,
-		api.TopicDeletedInUse: localdevice.VerdictWarning, api.TopicDeletedByClient: localdevice.VerdictWarning,
-		api.TopicFormerOperator: localdevice.VerdictWarning,
-		api.TopicFormerDevice:   localdevice.VerdictWarning,
-		api.TopicKeyCertificate: localdevice.VerdictWarning,
-		api.TopicRotation:       localdevice.VerdictWarning,
-		api.TopicClientEnd:      localdevice.VerdictWarning,
-		api.TopicKeyClients:     localdevice.VerdictWarning,
-		api.TopicRekey:          localdevice.VerdictWarning,
-		api.TopicSnapshot:       localdevice.VerdictWarning,
-		api.TopicLimit:          localdevice.VerdictWarning,
-		api.TopicRebuild:        localdevice.VerdictBroken,
+		api.TopicShared:          localdevice.VerdictBroken,
+		api.TopicClock:           localdevice.VerdictBroken,
+		api.TopicWeakKeys:        localdevice.VerdictBroken,
+		api.TopicDisk:            localdevice.VerdictWarning,
+		api.TopicCeremony:        localdevice.VerdictBroken,
+		api.TopicReshare:         localdevice.VerdictWarning,
+		api.TopicDrill:           localdevice.VerdictWarning,
+		api.TopicDrillDue:        localdevice.VerdictWarning,
+		api.TopicCopies:          localdevice.VerdictWarning,
+		api.TopicBackup:          localdevice.VerdictWarning,
+		api.TopicRule:            localdevice.VerdictBroken,
+		api.TopicWeakness:        localdevice.VerdictWarning,
+		api.TopicEscrow:          localdevice.VerdictWarning,
+		api.TopicDeletedInUse:    localdevice.VerdictWarning,
+		api.TopicDeletedByClient: localdevice.VerdictWarning,
+		api.TopicFormerOperator:  localdevice.VerdictWarning,
+		api.TopicFormerDevice:    localdevice.VerdictWarning,
+		api.TopicKeyCertificate:  localdevice.VerdictWarning,
+		api.TopicRotation:        localdevice.VerdictWarning,
+		api.TopicClientEnd:       localdevice.VerdictWarning,
+		api.TopicKeyClients:      localdevice.VerdictWarning,
+		api.TopicRekey:           localdevice.VerdictWarning,
+		api.TopicSnapshot:        localdevice.VerdictWarning,
+		api.TopicLimit:           localdevice.VerdictWarning,
+		api.TopicRebuild:         localdevice.VerdictBroken,
 	})
+
 	for i := range e.members {
 		if p := &e.members[i]; p.hasStatus() {
 			e.relayWarnings(p.probe.status, p.Name, map[api.Topic]localdevice.Verdict{
-				api.TopicRecord: localdevice.VerdictBroken, api.TopicAudit: localdevice.VerdictBroken, api.TopicCertificate: localdevice.VerdictWarning,
-				api.TopicLogin: localdevice.VerdictWarning,
+				api.TopicRecord: localdevice.VerdictBroken, api.TopicAudit: localdevice.VerdictBroken,
+				api.TopicCertificate: localdevice.VerdictWarning, api.TopicLogin: localdevice.VerdictWarning,
 			})
-			for _, line := range p.probe.status.RefusedLogins { // no warning: it is unknown whose they are
+			// Refused logins are not warnings, because it is unknown who attempted them.
+			for _, line := range p.probe.status.RefusedLogins {
 				e.report(localdevice.VerdictUnchecked, p.Name, string(api.TopicLogin), line, "")
 			}
 		}
 	}
 }
 
-// relayWarnings passes on the warnings with these topics. Their text says what to do.
+// relayWarnings turns each warning whose topic is in topics into a finding with that topic's verdict. Most warnings
+// contain their own advice, so only a few get a separate fix. status may be nil.
 func (e *examination) relayWarnings(status *api.Status, node string, topics map[api.Topic]localdevice.Verdict) {
 	if status == nil || len(status.Topics) != len(status.Warnings) {
 		return
@@ -241,6 +276,7 @@ func (e *examination) relayWarnings(status *api.Status, node string, topics map[
 		if !ok {
 			continue
 		}
+
 		fix, cause := "", causes.FromWarning(status.WarningCauses, topic, text)
 		if topic == api.TopicCopies && causes.IsMissingRemedy(status, text) {
 			fix = "each device takes up what it lacks by itself: nodectl device list says how far they are"

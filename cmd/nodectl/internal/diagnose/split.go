@@ -7,8 +7,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// findSplitBrain looks for nodes that have not taken part in another node's recovery or restore. It reports whether they
-// have a quorum of their own. On a host's log, a node that is an incarnation behind only lags.
+// findSplitBrain looks for nodes that missed another node's recovery or restore, and so have a lower incarnation
+// number. It returns true if they have a quorum of their own. Nodes on a host log are ignored, because there a lower
+// incarnation only means that the node lags.
 func (e *examination) findSplitBrain() bool {
 	var newest, outdated *api.Status
 	var known []*api.Status
@@ -20,7 +21,8 @@ func (e *examination) findSplitBrain() bool {
 		}
 	}
 	for _, st := range known {
-		follows := st.Leader != "" && st.Leader == newest.Leader // and has yet to get the snapshot
+		// A node that follows the same leader is merely waiting for the snapshot.
+		follows := st.Leader != "" && st.Leader == newest.Leader
 		if st.Cluster.Incarnation < newest.Cluster.Incarnation && !follows && (outdated == nil || st.Quorum) {
 			outdated = st
 		}
@@ -28,9 +30,12 @@ func (e *examination) findSplitBrain() bool {
 	if outdated == nil {
 		return false
 	}
-	what := fmt.Sprintf("%s has the state of a recovery or restore, and %s has the former state", newest.Node.Name, outdated.Node.Name)
+
+	what := fmt.Sprintf("%s has the state of a recovery or restore, and %s has the former state",
+		newest.Node.Name, outdated.Node.Name)
 	if outdated.Quorum {
-		e.report(localdevice.VerdictBroken, "", "cluster", what+" with a quorum: there are two clusters, and each may lack the other's keys and revocations",
+		e.report(localdevice.VerdictBroken, "", "cluster",
+			what+" with a quorum: there are two clusters, and each may lack the other's keys and revocations",
 			`wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`)
 	} else if !e.best.Quorum {
 		e.report(localdevice.VerdictBroken, "", "cluster", what,

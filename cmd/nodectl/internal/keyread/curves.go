@@ -30,7 +30,8 @@ func fromGenericCurve(der []byte) (*File, error) {
 	return singleKeyFile(format, key)
 }
 
-// convertSEC1 wraps an ECPrivateKey (RFC 5915) in PKCS #8, or returns nil if der is none. The caller wipes the result.
+// convertSEC1 wraps an ECPrivateKey (RFC 5915) in PKCS #8. It returns nil if der is not an ECPrivateKey with a named
+// curve. The caller must wipe the result.
 func convertSEC1(der []byte) []byte {
 	var key struct {
 		Version int
@@ -40,7 +41,9 @@ func convertSEC1(der []byte) []byte {
 	if _, err := asn1.Unmarshal(der, &key); err != nil {
 		return nil
 	}
-	b := cryptobyte.NewBuilder(make([]byte, 0, 2*len(der)+64)) // a buffer that grew would leave a copy behind
+
+	// Allocate enough in advance: growing the buffer would leave an unwiped copy of the key in memory.
+	b := cryptobyte.NewBuilder(make([]byte, 0, 2*len(der)+64))
 	b.AddASN1(tags.SEQUENCE, func(b *cryptobyte.Builder) {
 		b.AddASN1Int64(0)
 		b.AddASN1(tags.SEQUENCE, func(b *cryptobyte.Builder) {

@@ -1,4 +1,8 @@
-// Package keyread reads private keys from the files that other programs write. No error quotes a file's content.
+// Package keyread parses the private key files that other programs write: PEM, DER, PKCS #12, OpenSSH, exports from
+// Vault, and raw symmetric keys. Errors never quote key material.
+//
+// Start with [Read], which tries the formats in turn. A parser returns [ErrUnknownFormat] to pass the input on to
+// the next parser. Any other error means that it recognised the format but could not read the key.
 package keyread
 
 import (
@@ -21,30 +25,32 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// MaxFile is the longest file that is read, in bytes. Vault's export of 1,000 RSA-4096 keys fits.
+// MaxFile is the maximum size of a key file, in bytes. It is enough for a Vault export of 1,000 RSA-4096 keys.
 const MaxFile = 4 << 20
 
-// ErrUnknownFormat means that a file is in none of the formats.
-var ErrUnknownFormat = errors.New("it has no private key in PEM, DER or PKCS #12, is no export of Vault, and no wrapped key of sc-hsm-tool")
+// ErrUnknownFormat means that a file is in none of the supported formats.
+var ErrUnknownFormat = errors.New(
+	"it has no private key in PEM, DER or PKCS #12, is no export of Vault, and no wrapped key of sc-hsm-tool")
 
-// ErrPassphrase means that a passphrase does not open a file.
+// ErrPassphrase means that the passphrase does not decrypt the file.
 var ErrPassphrase = errors.New("the passphrase is wrong, or the file is damaged")
 
-// File is what a file has.
+// File is the parsed content of a key file.
 type File struct {
-	Format string         // in words
-	Keys   []plainkey.Key // of one type; the caller wipes them
-	// Versions are the numbers of the keys in Vault, ascending. A file of another format has one key, and none.
+	Format string         // the format's name, for display
+	Keys   []plainkey.Key // all of the same type; the caller must wipe them
+	// Versions holds Vault's version number for each key, in ascending order. For other formats it is nil, and
+	// there is exactly one key.
 	Versions     []uint32
 	Certificates []*x509.Certificate
-	Warnings     []string // what the file lacks, or what is left out of it
+	Warnings     []string // what is missing from the file or was skipped
 }
 
-// Options are what the user has said about a file.
+// Options holds what the user has specified about a file.
 type Options struct {
-	// Type is needed for a key that is only its bytes.
+	// Type, if not empty, is the type that the key must have. It is required for a raw symmetric key.
 	Type hsm.KeyType
-	// Passphrases returns the spellings of the passphrase. It is called only for a file that needs one.
+	// Passphrases returns the variants of the passphrase to try. It is called only for a file that needs one.
 	Passphrases func() ([]string, error)
 }
 
@@ -56,7 +62,7 @@ func (o Options) passphrases() ([]string, error) {
 	return all, nil
 }
 
-// Read does not change content. The caller wipes it.
+// Read detects the format of content and parses its keys. It does not modify content, which the caller must wipe.
 func Read(content []byte, o Options) (f *File, err error) {
 	secret.Do(func() { f, err = read(content, o) })
 	if errors.Is(err, privatekey.ErrPassphrase) {
@@ -73,11 +79,14 @@ func read(content []byte, o Options) (_ *File, readErr error) {
 	if f, err := fromDER(content, o); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
 	}
+
 	text := textfile.Plain(bytes.Clone(content))
 	defer secret.Wipe(text)
 	if f, err := fromVault(text, o.Type); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
 	}
+
+	// If the remaining parsers fail on what looks like a malformed Vault export, report that as the cause.
 	defer func() {
 		if readErr != nil {
 			readErr = cmp.Or(malformedExportErr(text), readErr)
@@ -95,7 +104,7 @@ func read(content []byte, o Options) (_ *File, readErr error) {
 	return fromBytes(content, o)
 }
 
-// singleKeyFile returns a file with one key, which is the result of a parser.
+// singleKeyFile returns a File that holds one parsed private key.
 func singleKeyFile(format string, private any) (*File, error) {
 	key, err := plainkey.New(private)
 	if err != nil {
@@ -104,8 +113,10 @@ func singleKeyFile(format string, private any) (*File, error) {
 	return &File{Format: format, Keys: []plainkey.Key{key}}, nil
 }
 
+// javaKeyStoreMagics are the first bytes of JKS and JCEKS files.
 var javaKeyStoreMagics = [][]byte{{0xfe, 0xed, 0xfe, 0xed}, {0xce, 0xce, 0xce, 0xce}}
 
+// fromDER parses the binary formats: PKCS #8 (plain or encrypted), PKCS #1, SEC 1 and PKCS #12.
 func fromDER(der []byte, o Options) (*File, error) {
 	if key, err := x509.ParsePKCS8PrivateKey(der); err == nil {
 		return singleKeyFile("PKCS #8", key)
@@ -122,17 +133,23 @@ func fromDER(der []byte, o Options) (*File, error) {
 	if key, err := x509.ParseECPrivateKey(der); err == nil {
 		return singleKeyFile("SEC 1", key)
 	}
-	if len(der) > 32 && slices.ContainsFunc(javaKeyStoreMagics, func(magic []byte) bool { return bytes.HasPrefix(der, magic) }) {
-		return nil, errors.New("it is a key store of Java: convert it with keytool -importkeystore -deststoretype pkcs12")
+
+	// An input of up to 32 bytes may be a raw key that resembles a key store or DER by chance.
+	if len(der) > 32 &&
+		slices.ContainsFunc(javaKeyStoreMagics, func(magic []byte) bool { return bytes.HasPrefix(der, magic) }) {
+		return nil, errors.New(
+			"it is a key store of Java: convert it with keytool -importkeystore -deststoretype pkcs12")
 	}
 	var parts []asn1.RawValue
-	if _, err := asn1.Unmarshal(der, &parts); err != nil || len(parts) < 2 || len(der) <= 32 { // 32 bytes may be a key, and look like DER
+	if _, err := asn1.Unmarshal(der, &parts); err != nil || len(parts) < 2 || len(der) <= 32 {
 		return nil, ErrUnknownFormat
 	}
+
+	// The first two elements of the outer SEQUENCE identify the structure.
 	switch first, second := parts[0], parts[1]; {
 	case first.Tag == asn1.TagSequence && second.Tag == asn1.TagOctetString:
 		return fromEncryptedPKCS8(der, o)
-	case first.Tag == asn1.TagInteger && bytes.Equal(first.Bytes, []byte{3}):
+	case first.Tag == asn1.TagInteger && bytes.Equal(first.Bytes, []byte{3}): // PKCS #12 begins with version 3
 		return fromPKCS12(der, o)
 	case first.Tag == asn1.TagInteger:
 		what := cmp.Or(privatekey.DescribeUnsupported(der), "its key is damaged, or is a DSA key")
@@ -160,7 +177,8 @@ func fromPEM(text []byte, o Options) (*File, error) {
 	copied := bytes.Clone(text)
 	defer secret.Wipe(copied)
 	if bytes.Contains(text, []byte("-----BEGIN PGP ")) {
-		return nil, errors.New("it is a key of OpenPGP: take the key out of its keyring with gpgsm --export-secret-key-p8")
+		return nil, errors.New(
+			"it is a key of OpenPGP: take the key out of its keyring with gpgsm --export-secret-key-p8")
 	}
 	file, err := textfile.Blocks(copied)
 	if err != nil {
@@ -169,7 +187,8 @@ func fromPEM(text []byte, o Options) (*File, error) {
 	return fromBlocks(file, o)
 }
 
-// fromBlocks wipes the blocks of private keys.
+// fromBlocks parses PEM blocks that hold exactly one private key and any number of certificates. It wipes the
+// private key blocks before it returns.
 func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 	var certErr error
 	var warnings []string
@@ -188,6 +207,7 @@ func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 			}
 		}
 	}
+
 	switch {
 	case certErr != nil:
 		return nil, fmt.Errorf("a certificate in it cannot be read: %w", certErr)
@@ -208,6 +228,7 @@ func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 	return f, err
 }
 
+// fromBlock parses a private key block, decrypting it if necessary.
 func fromBlock(block *pem.Block, o Options) (*File, error) {
 	switch {
 	case block.Type == "OPENSSH PRIVATE KEY":
@@ -216,7 +237,7 @@ func fromBlock(block *pem.Block, o Options) (*File, error) {
 			return nil, err
 		}
 		return singleKeyFile("OpenSSH", key)
-	case block.Headers["DEK-Info"] != "":
+	case block.Headers["DEK-Info"] != "": // OpenSSL's legacy PEM encryption
 		plain, err := privatekey.DecryptPEM(block, o.passphrases)
 		if err != nil {
 			return nil, err
@@ -227,7 +248,7 @@ func fromBlock(block *pem.Block, o Options) (*File, error) {
 	return fromDER(block.Bytes, o)
 }
 
-// fromBytes reads a key that is only its bytes, as they are or in hexadecimal or base64. It also reads DER in these encodings.
+// fromBytes parses a raw symmetric key in binary, hexadecimal or base64. It also accepts DER in hexadecimal or base64.
 func fromBytes(content []byte, o Options) (*File, error) {
 	decoded := textfile.DecodeCandidates(content, "key")
 	defer func() {
@@ -240,8 +261,11 @@ func fromBytes(content []byte, o Options) (*File, error) {
 			return f, err
 		}
 	}
+
 	raw, how := content, ""
-	if len(decoded) > 0 { // random bytes are no such text. So 32 digits are 16 bytes, and never a key of 32
+	// Random bytes are very unlikely to be valid hexadecimal or base64, so the decoded form takes precedence.
+	// For example, 32 hexadecimal digits are a 16-byte key, never a 32-byte key.
+	if len(decoded) > 0 {
 		raw, how = decoded[0], " when it is read as hexadecimal or base64"
 	}
 	switch size := len(raw); {
@@ -261,13 +285,14 @@ func fromBytes(content []byte, o Options) (*File, error) {
 			}
 		}
 		if candidates != nil {
-			return nil, fmt.Errorf("it has %d bytes: if they are a key, give --type %s", size, strings.Join(candidates, " or "))
+			return nil, fmt.Errorf("it has %d bytes: if they are a key, give --type %s",
+				size, strings.Join(candidates, " or "))
 		}
 	}
 	return nil, ErrUnknownFormat
 }
 
-// newSymmetricKey takes over the bytes of a key.
+// newSymmetricKey returns an HMAC or AES key that takes ownership of raw.
 func newSymmetricKey(family hsm.Family, raw []byte) keyblob.PrivateKey {
 	if family == hsm.FamilyHMAC {
 		return keyblob.HMAC{Key: raw}

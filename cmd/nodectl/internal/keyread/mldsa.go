@@ -13,12 +13,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
 )
 
-// parameterSets are ML-DSA's, by their identifiers (RFC 9881).
+// parameterSets maps object identifiers (RFC 9881) to the parameter sets of the ML-DSA signature scheme.
 var parameterSets = map[string]mldsa.Parameters{
-	"2.16.840.1.101.3.4.3.17": mldsa.MLDSA44(), "2.16.840.1.101.3.4.3.18": mldsa.MLDSA65(), "2.16.840.1.101.3.4.3.19": mldsa.MLDSA87(),
+	"2.16.840.1.101.3.4.3.17": mldsa.MLDSA44(),
+	"2.16.840.1.101.3.4.3.18": mldsa.MLDSA65(),
+	"2.16.840.1.101.3.4.3.19": mldsa.MLDSA87(),
 }
 
-// fromMLDSA reads PKCS #8 with the seed of an ML-DSA key: alone, or beside the expanded key as OpenSSL writes it.
+// fromMLDSA parses an ML-DSA key in PKCS #8. The key must contain its seed, either alone or together with the
+// expanded key, as OpenSSL writes it.
 func fromMLDSA(der []byte) (*File, error) {
 	var info struct {
 		Version   int
@@ -32,6 +35,7 @@ func fromMLDSA(der []byte) (*File, error) {
 	if !known {
 		return nil, ErrUnknownFormat
 	}
+
 	var both struct{ Seed, Expanded asn1.RawValue }
 	if _, err := asn1.Unmarshal(info.Key.Bytes, &both); err != nil {
 		if _, err := asn1.Unmarshal(info.Key.Bytes, &both.Seed); err != nil {
@@ -39,11 +43,15 @@ func fromMLDSA(der []byte) (*File, error) {
 		}
 	}
 	if len(both.Seed.Bytes) != mldsa.PrivateKeySize {
-		return nil, fmt.Errorf("%w: its ML-DSA key lacks the seed, which cannot be computed from an expanded key", plainkey.ErrUnsupported)
+		return nil, fmt.Errorf("%w: its ML-DSA key lacks the seed, which cannot be computed from an expanded key",
+			plainkey.ErrUnsupported)
 	}
+
 	key := keyblob.MLDSA{Parameters: parameters, Seed: bytes.Clone(both.Seed.Bytes)}
-	// An expanded key and its public key both begin with ρ (FIPS 204, algorithms 22 and 24).
-	if expanded := both.Expanded.Bytes; expanded != nil && !bytes.HasPrefix(expanded, key.Public().(*mldsa.PublicKey).Bytes()[:32]) {
+	// Check that the seed belongs to the expanded key: an expanded key and its public key both begin with the same
+	// 32-byte value ρ (FIPS 204, algorithms 22 and 24).
+	if expanded := both.Expanded.Bytes; expanded != nil &&
+		!bytes.HasPrefix(expanded, key.Public().(*mldsa.PublicKey).Bytes()[:32]) {
 		key.Wipe()
 		return nil, errors.New("its ML-DSA key is damaged: the seed is not that of the expanded key")
 	}

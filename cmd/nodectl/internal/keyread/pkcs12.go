@@ -16,25 +16,30 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// bundle is a PKCS #12 file.
+// A PKCS #12 file specifies the iteration counts (rounds) of its own key derivations, and go-pkcs12 does not limit
+// them. So that a crafted file cannot hang nodectl, the counts are checked before the library sees the file.
+
+// bundle is a PKCS #12 file together with what scan has found in it.
 type bundle struct {
 	der   []byte
-	key   []byte // its encrypted PKCS #8, if scan has found it
+	key   []byte // the private key as encrypted PKCS #8, or nil if scan found none
 	parts []encryptedPart
 }
 
-// encryptedPart is an EncryptedContentInfo. The library ignores its Type.
+// encryptedPart is an EncryptedContentInfo of PKCS #7. Type is not checked, because go-pkcs12 ignores it too.
 type encryptedPart struct {
 	Type   asn1.ObjectIdentifier
 	Scheme pkix.AlgorithmIdentifier
 	Sealed []byte `asn1:"tag:0"`
 }
 
-const scanDepth = 20 // deeper than the PBKDF2 of a key bag
+// scanDepth limits the recursion of scan. It exceeds the depth at which a key bag has its PBKDF2 parameters.
+const scanDepth = 20
 
 const unreadablePKCS12 = "it is PKCS #12, and cannot be read (%.200v): " +
 	"pipe it through openssl pkcs12 -nodes, and give - as the file"
 
+// fromPKCS12 parses a PKCS #12 file. It tries the empty passphrase before it requests one.
 func fromPKCS12(der []byte, o Options) (*File, error) {
 	var pfx struct {
 		Version, Content asn1.RawValue
@@ -48,30 +53,33 @@ func fromPKCS12(der []byte, o Options) (*File, error) {
 			return nil, err
 		}
 	}
+
 	b := bundle{der: der}
 	if err := b.scan(der, scanDepth); err != nil {
 		return nil, err
-	} else if len(b.parts) > 2 { // the library reads no more
+	} else if len(b.parts) > 2 { // go-pkcs12 reads at most two
 		return nil, fmt.Errorf(unreadablePKCS12, fmt.Sprint(len(b.parts), " encrypted parts"))
 	}
+
 	if f, err := b.decrypt(""); !errors.Is(err, privatekey.ErrPassphrase) {
 		return f, err
 	}
 	return privatekey.TryPassphrases(o.passphrases, b.decrypt)
 }
 
-// scan checks the rounds of each key derivation that is visible without the passphrase: the library has no limit.
+// scan walks der recursively and checks the iteration count of each key derivation that is visible without
+// decryption. It records the encrypted parts and the encrypted key in b.
 func (b *bundle) scan(der []byte, depth int) (err error) {
 	for depth > 0 && err == nil {
 		var element asn1.RawValue
 		if der, err = asn1.Unmarshal(der, &element); err != nil {
-			return nil // the end, or a value that is not DER
+			return nil // the end of the input, or a value that is not DER
 		}
 		var part encryptedPart
 		if _, partErr := asn1.Unmarshal(element.FullBytes, &part); partErr == nil {
 			b.parts = append(b.parts, part)
 		}
-		var typed pkix.AlgorithmIdentifier // a bag begins in the same way
+		var typed pkix.AlgorithmIdentifier // also matches a SafeBag, which begins with an object identifier too
 		_, _ = asn1.Unmarshal(element.FullBytes, &typed)
 		switch id := typed.Algorithm.String(); {
 		case id == "1.2.840.113549.1.12.10.1.2": // pkcs8ShroudedKeyBag
@@ -91,13 +99,16 @@ func (b *bundle) scan(der []byte, depth int) (err error) {
 	return err
 }
 
+// decrypt returns the bundle's key and certificates, or [privatekey.ErrPassphrase] if the passphrase is wrong.
 func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 	defer func() {
-		if recover() != nil { // the library passes a ciphertext of any length to a block cipher
+		if recover() != nil { // the block cipher panics on a ciphertext whose length go-pkcs12 has not checked
 			err = errors.New("the file is damaged")
 		}
 	}()
 	opts := Options{Passphrases: func() ([]string, error) { return []string{passphrase}, nil }}
+
+	// An encrypted part can contain further key derivations, so decrypt and scan each part first.
 	for _, part := range b.parts {
 		asKey, _ := asn1.Marshal([]any{part.Scheme, part.Sealed})
 		plain, _ := privatekey.DecryptPBES2(asKey, opts.Passphrases, func(p []byte) ([]byte, error) { return p, nil })
@@ -108,6 +119,7 @@ func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 			}
 		}
 	}
+
 	key, first, others, err := pkcs12.DecodeChain(b.der, passphrase)
 	if errors.Is(err, pkcs12.ErrIncorrectPassword) || errors.Is(err, pkcs12.ErrDecryption) {
 		return nil, privatekey.ErrPassphrase
@@ -118,6 +130,7 @@ func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 		}
 		return f, err
 	}
+
 	//lint:ignore SA1019 only this function returns certificates that crypto/x509 refuses, as for a negative serial
 	if blocks, err := pkcs12.ToPEM(b.der, passphrase); err == nil {
 		if f, err = fromBlocks(textfile.PEM{Blocks: blocks}, opts); err == nil {
@@ -125,7 +138,9 @@ func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 		}
 		return f, err
 	}
-	if f, err := fromEncryptedPKCS8(b.key, opts); errors.Is(err, plainkey.ErrUnsupported) { // names the algorithm
+
+	// If the key's algorithm is unsupported, prefer the error of the PKCS #8 parser, which names the algorithm.
+	if f, err := fromEncryptedPKCS8(b.key, opts); errors.Is(err, plainkey.ErrUnsupported) {
 		return nil, err
 	} else if err == nil {
 		plainkey.Wipe(f.Keys...)

@@ -16,8 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// legacySchemes are the schemes of RFC 7292, appendix C, that the library reads. It does not export what it decrypts,
-// so this file decrypts them too, only to find the rounds inside. No key is taken from the result.
+// legacySchemes are the encryption schemes of RFC 7292, appendix C, that go-pkcs12 supports, by object identifier.
+// The library does not expose the plaintext, so this file implements the schemes again, solely to check the iteration
+// counts inside. No key is imported from the result.
 var legacySchemes = map[string]struct {
 	keySize int
 	cipher  func(key []byte) (cipher.Block, error)
@@ -27,7 +28,8 @@ var legacySchemes = map[string]struct {
 	"1.2.840.113549.1.12.1.6": {5, newRC2},
 }
 
-// decryptLegacy returns the padded content of a part with a legacy scheme, once for each encoding of the passphrase.
+// decryptLegacy returns the padded plaintext of p, once for each encoding of the passphrase. It returns nil if p
+// does not use a legacy scheme with acceptable parameters.
 func (p encryptedPart) decryptLegacy(passphrase string) (contents [][]byte) {
 	var values struct {
 		Salt   []byte
@@ -38,6 +40,8 @@ func (p encryptedPart) decryptLegacy(passphrase string) (contents [][]byte) {
 	if !known || err != nil || privatekey.CheckRounds(big.NewInt(values.Rounds)) != nil {
 		return nil
 	}
+
+	// PKCS #12 encodes a passphrase as null-terminated, big-endian UTF-16.
 	encoded, _ := binary.Append(nil, binary.BigEndian, utf16.Encode([]rune(passphrase+"\x00")))
 	defer secret.Wipe(encoded)
 	passwords := [][]byte{encoded}
@@ -56,21 +60,24 @@ func (p encryptedPart) decryptLegacy(passphrase string) (contents [][]byte) {
 	return contents
 }
 
-// deriveLegacy is the derivation of RFC 7292, appendix B.2. The purpose is 1 for a key, and 2 for an IV.
+// deriveLegacy derives size bytes as specified in RFC 7292, appendix B.2. purpose is 1 for a key and 2 for an IV.
 func deriveLegacy(purpose byte, salt, password []byte, rounds int64, size int) (derived []byte) {
 	input := bytes.Repeat([]byte{purpose}, sha1.BlockSize)
 	for _, value := range [][]byte{salt, password} {
+		// Repeat the value until it fills a whole number of blocks.
 		for i := 0; i < len(value) || i%sha1.BlockSize != 0; i++ {
 			input = append(input, value[i%len(value)])
 		}
 	}
 	defer secret.Wipe(input)
+
 	for len(derived) < size {
 		sum := sha1.Sum(input)
 		for range max(rounds, 1) - 1 {
 			sum = sha1.Sum(sum[:])
 		}
 		derived = append(derived, sum[:]...)
+		// Add the repeated hash plus 1 to each block of salt and password, as big-endian integers.
 		for block := range slices.Chunk(input[sha1.BlockSize:], sha1.BlockSize) {
 			for i, carry := len(block)-1, 1; i >= 0; i-- {
 				carry += int(block[i]) + int(sum[i%len(sum)])
@@ -81,9 +88,10 @@ func deriveLegacy(purpose byte, salt, password []byte, rounds int64, size int) (
 	return derived[:size]
 }
 
-// rc2 is an expanded key of RFC 2268, all of whose bits are effective. It only decrypts.
+// rc2 is an expanded RC2 key (RFC 2268) whose effective length equals the key's length. It supports only decryption.
 type rc2 [128]byte
 
+// rc2Permutation is the PITABLE of RFC 2268.
 const rc2Permutation = "" +
 	"\xd9\x78\xf9\xc4\x19\xdd\xb5\xed\x28\xe9\xfd\x79\x4a\xa0\xd8\x9d\xc6\x7e\x37\x83\x2b\x76\x53\x8e\x62\x4c" +
 	"\x64\x88\x44\x8b\xfb\xa2\x17\x9a\x59\xf5\x87\xb3\x4f\x13\x61\x45\x6d\x8d\x09\x81\x7d\x32\xbd\x8f\x40\xeb" +
@@ -112,6 +120,7 @@ func newRC2(key []byte) (cipher.Block, error) {
 func (*rc2) BlockSize() int      { return 8 }
 func (*rc2) Encrypt(_, _ []byte) { panic("RC2 is only for decryption") }
 
+// Decrypt decrypts one block by reversing RC2's 16 mixing rounds and the two mashing rounds between them.
 func (k *rc2) Decrypt(dst, src []byte) {
 	word := func(b []byte, i int) uint16 { return binary.LittleEndian.Uint16(b[2*i:]) }
 	r := [4]uint16{word(src, 0), word(src, 1), word(src, 2), word(src, 3)}
@@ -124,5 +133,5 @@ func (k *rc2) Decrypt(dst, src []byte) {
 			r[i] -= word(k[:], int(r[(i+3)%4]%64))
 		}
 	}
-	_, _ = binary.Encode(dst, binary.LittleEndian, r[:]) // a block has room for it
+	_, _ = binary.Encode(dst, binary.LittleEndian, r[:]) // cannot fail, because dst holds a full block
 }

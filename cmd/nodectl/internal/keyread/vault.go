@@ -21,15 +21,17 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// exportResponse is the answer of Transit's export/encryption-key, export/signing-key and export/hmac-key.
+// exportResponse is the response of Vault Transit's export/encryption-key, export/signing-key and export/hmac-key.
 type exportResponse struct {
 	Type string            `json:"type"`
 	Keys map[uint32]string `json:"keys"`
-	Data *exportResponse   `json:"data"` // in the whole answer
+	Data *exportResponse   `json:"data"` // set if the file holds the whole response, not just its data
 }
 
-// fromVault reads the versions of a key that Vault or OpenBao has exported. Each of its keys has an HMAC key
-// too, whose export names the type of the other. So the user says that it is one.
+// fromVault parses the versions of a key exported by Vault or OpenBao.
+//
+// Every Transit key has an associated HMAC key, whose export shows the type of the main key. The user must therefore
+// identify such an export by specifying an HMAC type, which is passed as given.
 func fromVault(text []byte, given hsm.KeyType) (*File, error) {
 	var e exportResponse
 	if err := json.Unmarshal(text, &e); errors.As(err, new(*json.SyntaxError)) {
@@ -43,6 +45,7 @@ func fromVault(text []byte, given hsm.KeyType) (*File, error) {
 	if given.Family() == hsm.FamilyHMAC {
 		e.Type = "hmac"
 	}
+
 	f := &File{Format: "an export of Vault", Versions: slices.Sorted(maps.Keys(e.Keys))}
 	for _, n := range f.Versions {
 		key, err := parseVaultKey(e.Type, e.Keys[n])
@@ -57,8 +60,10 @@ func fromVault(text []byte, given hsm.KeyType) (*File, error) {
 		}
 	}
 	if len(f.Keys) == 0 {
-		return nil, errors.New("it describes a key of Vault, and has none: read export/encryption-key/NAME or export/signing-key/NAME")
+		return nil, errors.New(
+			"it describes a key of Vault, and has none: read export/encryption-key/NAME or export/signing-key/NAME")
 	}
+
 	if missing := missingVersions(f.Versions); missing != "" {
 		f.Warnings = []string{"the export lacks " + missing + ". Vault exports none below min_decryption_version: " +
 			"before you delete the key there, lower that setting, export and import again, and raise it here"}
@@ -72,7 +77,8 @@ func fromVault(text []byte, given hsm.KeyType) (*File, error) {
 	return f, nil
 }
 
-// missingVersions names the gaps in ascending numbers that should begin with 1.
+// missingVersions describes the gaps in an ascending list of versions that should start at 1. It returns "" if there
+// are none.
 func missingVersions(versions []uint32) string {
 	var gaps []string
 	next := uint32(1)
@@ -92,9 +98,10 @@ var (
 	jsonObject = regexp.MustCompile(`^\s*\{\s*"\w+"|"keys"\s*:`)
 )
 
-// malformedExportErr returns why a text that looks like an export of Vault is none, or nil.
+// malformedExportErr returns an explanation if text looks like a Vault export in table form or with invalid JSON.
+// Otherwise it returns nil.
 func malformedExportErr(text []byte) error {
-	var syntax *json.SyntaxError // its message quotes the file
+	var syntax *json.SyntaxError // not returned, because its message quotes the file
 	switch {
 	case vaultTable.Match(text):
 		return errors.New("it is Vault's output in table form: export it with vault read -format=json")
@@ -105,11 +112,13 @@ func malformedExportErr(text []byte) error {
 	return nil
 }
 
+// parseVaultKey parses one version of an exported key. kind is Vault's name for the key type.
 func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	raw, err := base64.StdEncoding.DecodeString(text)
 	switch row := keytype.ByName(kind); {
 	case text == "":
-		return plainkey.Key{}, errors.New("it has no private key: read export/encryption-key/NAME or export/signing-key/NAME")
+		return plainkey.Key{}, errors.New(
+			"it has no private key: read export/encryption-key/NAME or export/signing-key/NAME")
 	case err == nil && (kind == "aes128-gcm96" && len(raw) == 16 || kind == "aes256-gcm96" && len(raw) == 32):
 		return plainkey.New(raw)
 	case err == nil && kind == "ed25519" && len(raw) == ed25519.PrivateKeySize:
@@ -123,9 +132,13 @@ func parseVaultKey(kind, text string) (plainkey.Key, error) {
 		return plainkey.Key{}, fmt.Errorf("%w: a key of type %.40q and this size", plainkey.ErrUnsupported, kind)
 	}
 	secret.Wipe(raw)
+
+	// What remains is an asymmetric key in PEM or in text-encoded DER.
 	copied := []byte(text)
 	defer secret.Wipe(copied)
-	noPassphrase := Options{Passphrases: func() ([]string, error) { return nil, errors.New("an export of Vault never is") }}
+	noPassphrase := Options{Passphrases: func() ([]string, error) {
+		return nil, errors.New("an export of Vault never is")
+	}}
 	f, err := fromPEM(copied, noPassphrase)
 	if errors.Is(err, ErrUnknownFormat) {
 		f, err = fromBytes(copied, noPassphrase)
