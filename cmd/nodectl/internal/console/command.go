@@ -112,7 +112,8 @@ func serve(
 		defer remove()
 	}
 
-	if err := service.ServeHTTP(ctx, &http.Server{Handler: g.handler(cluster.endpoints(), a.HintFor)}, listener, log); err != nil {
+	server := &http.Server{Handler: g.handler(cluster.endpoints(), a.HintFor)}
+	if err := service.ServeHTTP(ctx, server, listener, log); err != nil {
 		return fmt.Errorf("the console stopped: %w", err)
 	}
 	return nil

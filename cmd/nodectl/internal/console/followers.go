@@ -41,7 +41,7 @@ type follower struct {
 func (all *followers) start(id string, follow func(context.Context, *follower) *problem) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	if f := all.byPlan[id]; all.closed || f != nil && f.shown.Active {
+	if f := all.byPlan[id]; all.closed || (f != nil && f.shown.Active) {
 		return
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -55,7 +55,8 @@ func (all *followers) start(id string, follow func(context.Context, *follower) *
 		failure := follow(ctx, f)
 		all.mu.Lock()
 		defer all.mu.Unlock()
-		if f.shown.Active, f.shown.Question = false, ""; ctx.Err() == nil {
+		f.shown.Active, f.shown.Question = false, ""
+		if ctx.Err() == nil {
 			f.shown.Failure = failure
 		}
 	})

@@ -210,7 +210,7 @@ func serveFile(w http.ResponseWriter, r *http.Request) {
 		name = "/index.html"
 	}
 	content, err := static.ReadFile("static" + name)
-	if err != nil || r.Method != http.MethodGet && r.Method != http.MethodHead {
+	if err != nil || (r.Method != http.MethodGet && r.Method != http.MethodHead) {
 		reply(w, http.StatusNotFound, problem{Message: "the console has no such file"})
 		return
 	}

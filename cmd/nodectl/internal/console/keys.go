@@ -101,7 +101,7 @@ func (c *cluster) showKey(ctx context.Context, q api.KeyRequest) (any, error) {
 	return c.callKeyRoute(ctx, api.KeyShow, q.Key, api.KeyQuery(q))
 }
 
-// lastUses returns a report of the key's most recent operations. A failed query is part of the report, not an error.
+// lastUses returns a report of the key's most recent operations. It succeeds even if the query fails.
 func (c *cluster) lastUses(ctx context.Context, q api.KeyRequest) (any, error) {
 	var uses api.LastUses
 	err := c.call(ctx, api.KeyLastUses, api.KeyQuery(q), &uses)

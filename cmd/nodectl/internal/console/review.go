@@ -76,9 +76,9 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 func markLines(all []operator.Line, unknown []string) (lines []line) {
 	folded := false
 	for _, l := range all {
-		alarm := l.Code == operator.LineUnknownKey || l.Code != operator.LineQuote &&
-			slices.ContainsFunc(unknown, func(key string) bool { return strings.Contains(l.Text, words.ShortID(key)) })
-		folded = l.Code == operator.LineRoutine || l.Code == operator.LineQuote || folded && l.Detail
+		alarm := l.Code == operator.LineUnknownKey || (l.Code != operator.LineQuote &&
+			slices.ContainsFunc(unknown, func(key string) bool { return strings.Contains(l.Text, words.ShortID(key)) }))
+		folded = l.Code == operator.LineRoutine || l.Code == operator.LineQuote || (folded && l.Detail)
 		lines = append(lines, line{
 			Label: l.Label, Text: cmp.Or(strings.TrimSpace(l.Text), "-"), Detail: l.Detail,
 			Alarm: alarm, Warning: l.Warning, Folded: folded && !alarm,

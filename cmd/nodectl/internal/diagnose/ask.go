@@ -149,7 +149,7 @@ func (r *prober) probeAll(ctx context.Context) {
 func (r *prober) discoverMembers() []api.Endpoint {
 	var next []api.Endpoint
 	for _, w := range r.probes {
-		if w.status == nil || r.cluster != "" && w.isOutside(r.cluster) {
+		if w.status == nil || (r.cluster != "" && w.isOutside(r.cluster)) {
 			continue
 		}
 		for _, m := range w.status.Cluster.Members {
@@ -190,7 +190,8 @@ func (r *prober) probe(parent context.Context, w *NodeProbe) {
 		} else {
 			cancelUnlessAPIError(w.Err, cancel)
 		}
-		if device.Wait(); deviceErr == nil && w.status != nil {
+		device.Wait()
+		if deviceErr == nil && w.status != nil {
 			w.device = &details
 		}
 	}
@@ -214,7 +215,7 @@ func (r *prober) probe(parent context.Context, w *NodeProbe) {
 	}
 }
 
-// verifyAndStoreStatus stores status in w, unless it is oversized or comes from an impostor.
+// verifyAndStoreStatus stores status in w, unless it is oversized or is shown to come from an impostor.
 //
 // The probe's connection accepts any member's key, so a malicious member could put the blame on another by using
 // that member's ID. If the status arrived over TCP and claims to be from a member in the cluster file, the function
@@ -229,7 +230,7 @@ func (r *prober) verifyAndStoreStatus(ctx context.Context, w *NodeProbe, status 
 		// A node without its seal secret has no ID, and responds only on its Unix socket.
 	id := cmp.Or(status.Node.ID, w.ID)
 	at := slices.IndexFunc(r.seeds, func(m api.Endpoint) bool {
-		return m.ID != "" && (m.ID == id || id == "" && m.Name == status.Node.Name)
+		return m.ID != "" && (m.ID == id || (id == "" && m.Name == status.Node.Name))
 	})
 	if at >= 0 && !strings.HasPrefix(w.Address, "unix:") {
 		c, err := client.New(client.Config{Addresses: []string{w.Address}, Members: []string{r.seeds[at].Fingerprint}})

@@ -293,7 +293,7 @@ func (p *memberInfo) participates() bool {
 	if p.probe != nil && p.probe.health != nil {
 		return p.probe.health.State != api.StateSealed || len(p.reachedBy) > 0
 	}
-	return p.hasStatus() || p.probe == nil && len(p.reachedBy) > 0
+	return p.hasStatus() || (p.probe == nil && len(p.reachedBy) > 0)
 }
 
 // isDown reports whether the member is known to be stopped or hung. Being unreachable is not enough: such a member

@@ -46,7 +46,7 @@ func (e *examination) findMissingStatus() {
 // findQuorum reports a missing quorum and its likely cause. If there is a quorum, it reports the members that are
 // cut off from it.
 func (e *examination) findQuorum() {
-	if e.best == nil || len(e.best.Members) == 0 && e.best.Node.State != api.StateSealed {
+	if e.best == nil || (len(e.best.Members) == 0 && e.best.Node.State != api.StateSealed) {
 		return
 	}
 
@@ -195,7 +195,7 @@ func mostAffected(links map[brokenLink]bool, ends func(brokenLink) (end, other s
 		by[end] = append(by[end], other)
 	}
 	for end, list := range by {
-		if len(list) > len(others) || len(list) == len(others) && end < name {
+		if len(list) > len(others) || (len(list) == len(others) && end < name) {
 			name, others = end, list
 		}
 	}

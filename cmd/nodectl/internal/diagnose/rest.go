@@ -116,7 +116,7 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 		return which + " (blank) does not hold the DKEK", e.unlessProvisioning(replace)
 	case d.State == api.DeviceFormer && d.Why == "": // findNodeWarnings reports the rekey
 		return "", ""
-	case d.State != "ready" || d.KCV != "" && d.KCV != e.best.DKEK.KCV:
+	case d.State != "ready" || (d.KCV != "" && d.KCV != e.best.DKEK.KCV):
 		what = fmt.Sprintf("%s (%s) does not hold the DKEK", which, d.State)
 		if d.KCV != "" && d.KCV != e.best.DKEK.KCV {
 			what = which + " holds another DKEK than the cluster's"
@@ -155,7 +155,7 @@ func (e *examination) findLowPINTries(name string, d api.DeviceDetails) {
 // findShareShortage adds a finding if a blank device could not be provisioned from the available shares, or if a
 // cluster of at least three members cannot tolerate the loss of another node.
 func (e *examination) findShareShortage() {
-	if e.best == nil || !e.best.DKEK.Proven && e.best.DKEK.Unproven == 0 {
+	if e.best == nil || (!e.best.DKEK.Proven && e.best.DKEK.Unproven == 0) {
 		return
 	}
 	r, lose := e.best.Restore, e.best.CanLose

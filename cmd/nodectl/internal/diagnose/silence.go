@@ -82,7 +82,7 @@ func (w *NodeProbe) ExplainFailure() probeFailure {
 
 func timedOut(err error) bool {
 	var netErr net.Error
-	return errors.Is(err, context.DeadlineExceeded) || errors.As(err, &netErr) && netErr.Timeout()
+	return errors.Is(err, context.DeadlineExceeded) || (errors.As(err, &netErr) && netErr.Timeout())
 }
 
 func canConnect(address string) bool {
@@ -138,7 +138,8 @@ func (e *examination) findUnresponsive() {
 			continue
 		}
 
-		if what = "it does not answer: " + what; p.isDown() {
+		what = "it does not answer: " + what
+		if p.isDown() {
 			what = "it is down: " + p.failure.Seen + p.failure.conclusion
 		}
 		if len(p.notReachedBy) > 0 {

@@ -15,7 +15,8 @@ func (e *examination) findSplitBrain() bool {
 	var known []*api.Status
 	for _, w := range e.probes {
 		if st := w.status; st != nil && st.HostLog == nil && st.Cluster.Incarnation > 0 {
-			if known = append(known, st); newest == nil || st.Cluster.Incarnation > newest.Cluster.Incarnation {
+			known = append(known, st)
+			if newest == nil || st.Cluster.Incarnation > newest.Cluster.Incarnation {
 				newest = st
 			}
 		}

@@ -200,7 +200,8 @@ func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 			defer secret.Wipe(block.Bytes)
 		} else if strings.HasSuffix(block.Type, "CERTIFICATE") {
 			found, err := certs.Decode(pem.EncodeToMemory(&pem.Block{Type: block.Type, Bytes: block.Bytes}))
-			if certificates = append(certificates, found...); block.Type == "CERTIFICATE" {
+			certificates = append(certificates, found...)
+			if block.Type == "CERTIFICATE" {
 				certErr = cmp.Or(certErr, err)
 			} else if err != nil {
 				warnings = append(warnings, fmt.Sprintf("its %.40q cannot be read, and is left out", block.Type))

@@ -50,7 +50,8 @@ func fromVault(text []byte, given hsm.KeyType) (*File, error) {
 	for _, n := range f.Versions {
 		key, err := parseVaultKey(e.Type, e.Keys[n])
 		if err == nil {
-			if f.Keys = append(f.Keys, key); n == 0 || key.Type != f.Keys[0].Type {
+			f.Keys = append(f.Keys, key)
+			if n == 0 || key.Type != f.Keys[0].Type {
 				err = errors.New("its number is 0, or its type differs from that of the others")
 			}
 		}
@@ -119,7 +120,7 @@ func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	case text == "":
 		return plainkey.Key{}, errors.New(
 			"it has no private key: read export/encryption-key/NAME or export/signing-key/NAME")
-	case err == nil && (kind == "aes128-gcm96" && len(raw) == 16 || kind == "aes256-gcm96" && len(raw) == 32):
+	case err == nil && ((kind == "aes128-gcm96" && len(raw) == 16) || (kind == "aes256-gcm96" && len(raw) == 32)):
 		return plainkey.New(raw)
 	case err == nil && kind == "ed25519" && len(raw) == ed25519.PrivateKeySize:
 		return plainkey.New(ed25519.PrivateKey(raw))
@@ -143,7 +144,7 @@ func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	if errors.Is(err, ErrUnknownFormat) {
 		f, err = fromBytes(copied, noPassphrase)
 	}
-	if errors.Is(err, ErrUnknownFormat) || err != nil && kind == "ed25519" {
+	if errors.Is(err, ErrUnknownFormat) || (err != nil && kind == "ed25519") {
 		err = errors.New("it is no private key")
 	}
 	if err != nil {
