@@ -38,14 +38,14 @@ func Command(a *cli.App) *cobra.Command {
 	)
 }
 
-// askSocket sends one request to a node over its own socket.
-func askSocket(ctx context.Context, a *cli.App, name string, request, response any) error {
+// callSocket sends one request to a node over its own socket.
+func callSocket(ctx context.Context, a *cli.App, route string, request, response any) error {
 	socket, err := a.SocketClient()
 	if err != nil {
 		return err
 	}
 	defer socket.Close()
-	defer a.StartProgress(describe.RouteActivity(name))()
-	_, err = socket.Do(ctx, name, request, response)
+	defer a.StartProgress(describe.RouteActivity(route))()
+	_, err = socket.Do(ctx, route, request, response)
 	return err
 }

@@ -84,36 +84,36 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 	if err := os.MkdirAll(filepath.Dir(out), 0o700); err != nil {
 		return err
 	}
-	var made api.InitResponse
-	if err := askSocket(ctx, a, api.ClusterInit, request, &made); err != nil {
+	var response api.InitResponse
+	if err := callSocket(ctx, a, api.ClusterInit, request, &response); err != nil {
 		return err
 	}
-	id, err := trust.ParseClusterID(made.Cluster.ID)
+	id, err := trust.ParseClusterID(response.Cluster.ID)
 	if err != nil {
 		return err
 	}
 	// Pin the operators that were typed here, not those that the node returned.
 	set := trust.NewOperatorSet(id, 1, request.Approvals, request.Operators)
-	if digest := set.Digest().String(); digest != made.Operators.Digest {
+	if digest := set.Digest().String(); digest != response.Operators.Digest {
 		return cli.WithHint("do not use this cluster", fmt.Errorf("the node pinned other operators than were given"))
 	}
 	wire := trust.OperatorSetToWire(set)
-	file := &client.ClusterFile{Format: client.ClusterFormat, Cluster: made.Cluster, Operators: &wire}
+	file := &client.ClusterFile{Format: client.ClusterFormat, Cluster: response.Cluster, Operators: &wire}
 	if err := file.Write(out); err != nil {
 		return err
 	}
-	if made.Before {
+	if response.Before {
 		a.Infof("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: "+
 			"give operators and clients a copy",
-			made.Cluster.ID, made.Cluster.Name, out)
+			response.Cluster.ID, response.Cluster.Name, out)
 	} else {
 		a.Infof("made cluster %s (%s); wrote %s: give operators and clients a copy",
-			made.Cluster.ID, made.Cluster.Name, out)
+			response.Cluster.ID, response.Cluster.Name, out)
 	}
-	if len(made.Cluster.Members) <= 1 || !made.Before {
+	if len(response.Cluster.Members) <= 1 || !response.Before {
 		a.Infof("next: nodectl cluster token, and on each other node nodectl cluster join; then nodectl dkek create")
 		a.Infof(hints.OrImportDKEK)
 	}
-	made.Before = false // a repeated command prints the same result, also as JSON
-	return a.PrintResult(made, func(w io.Writer) { cli.Row(w, made.Cluster.ID) })
+	response.Before = false // a repeated command prints the same result, also as JSON
+	return a.PrintResult(response, func(w io.Writer) { cli.Row(w, response.Cluster.ID) })
 }

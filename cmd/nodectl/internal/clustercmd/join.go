@@ -54,14 +54,14 @@ it before they run nodectl cluster accept.`,
 				return cli.WithHint("copy it whole, or make another with nodectl cluster token", err)
 			}
 			var joined api.JoinResponse
-			if err := askSocket(ctx, a, api.ClusterJoin, api.JoinRequest{Token: text}, &joined); err != nil {
+			if err := callSocket(ctx, a, api.ClusterJoin, api.JoinRequest{Token: text}, &joined); err != nil {
 				for _, code := range []api.Code{api.CodeNotFound, api.CodeNotAllowed, api.CodeExpired} {
 					err = hints.WrapIfCode(code, "a token works once, and until it expires: "+
 						"ask an operator for another, nodectl cluster token", err)
 				}
 				return err
 			}
-			status := sayOwnKey(ctx, a)
+			status := printNodeKey(ctx, a)
 			if joined.Before {
 				a.Infof("node %s was a member of cluster %s already, and used no token", joined.Node, joined.Cluster.ID)
 				return a.PrintResult(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
@@ -83,10 +83,10 @@ it before they run nodectl cluster accept.`,
 	return c
 }
 
-// sayOwnKey names the key of the node behind the socket, for operators to compare. It does not use the
+// printNodeKey names the key of the node behind the socket, for operators to compare. It does not use the
 // node's list of members, which another node has sent. It returns the status, or an empty one.
-func sayOwnKey(ctx context.Context, a *cli.App) (status api.Status) {
-	if err := askSocket(ctx, a, api.ClusterStatus, nil, &status); err != nil {
+func printNodeKey(ctx context.Context, a *cli.App) (status api.Status) {
+	if err := callSocket(ctx, a, api.ClusterStatus, nil, &status); err != nil {
 		a.Infof("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it",
 			api.Plain(err.Error()))
 		return status

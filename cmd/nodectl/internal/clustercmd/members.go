@@ -21,12 +21,12 @@ func clusterMembers(a *cli.App) *cobra.Command {
 			if err := a.Call(ctx, api.MemberList, nil, &list); err != nil {
 				return err
 			}
-			return a.PrintResult(list, func(w io.Writer) { showMembers(w, list.Members) })
+			return a.PrintResult(list, func(w io.Writer) { printMembers(w, list.Members) })
 		},
 	}
 }
 
-func showMembers(w io.Writer, members []api.Member) {
+func printMembers(w io.Writer, members []api.Member) {
 	cli.Header(w, "NAME", cli.Column{Name: "ID", ID: true, Optional: 1}, "ADDRESS",
 		cli.Column{Name: "SUFFRAGE", TerminalName: "ROLE"}, "STATE",
 		"REACHABLE", cli.Column{Name: "FINGERPRINT", ID: true, Optional: 2})

@@ -28,7 +28,7 @@ can be repeated, and exits 1 where no member answers at any of the addresses.`,
 			defer cancel()
 			var found api.ReconnectResponse
 			request := api.ReconnectRequest{Addresses: addresses}
-			if err := askSocket(ctx, a, api.ClusterReconnect, request, &found); err != nil {
+			if err := callSocket(ctx, a, api.ClusterReconnect, request, &found); err != nil {
 				return err
 			}
 			err := a.PrintResult(found, func(w io.Writer) {

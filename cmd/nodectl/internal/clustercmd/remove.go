@@ -52,7 +52,7 @@ node-1 a second time must not remove node-10.`,
 					what += ", even if the DKEK cannot be put together without it"
 				}
 				if !a.Yes { // RemoveMember warns too, but only after the question
-					warnOfRemoval(ctx, s, m)
+					printRemovalWarnings(ctx, s, m)
 				}
 				if err := a.Confirm(ctx, what); err != nil {
 					return err
@@ -93,7 +93,7 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 			m, err := s.TrustStore().ResolveMemberExact(ctx, node)
 			others := otherAddresses(s.Members(), m)
 			if err == nil {
-				warnOfRemoval(ctx, s, m)
+				printRemovalWarnings(ctx, s, m)
 			}
 			s.RefreshAndClose(ctx)
 			if err != nil {
@@ -103,23 +103,23 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 			if err := a.Confirm(ctx, what); err != nil {
 				return err
 			}
-			only := *a // the request is for that node alone
-			only.Addr = m.Address
+			target := *a // the request is for that node alone
+			target.Addr = m.Address
 			var ack api.Ack
-			var doubtful *client.OutcomeUnknownError
-			left := only.Call(ctx, api.MemberLeave, api.MemberLeaveRequest{Node: m.ID}, &ack)
-			if left != nil && !errors.As(left, &doubtful) {
-				return left
+			var unknownErr *client.OutcomeUnknownError
+			leaveErr := target.Call(ctx, api.MemberLeave, api.MemberLeaveRequest{Node: m.ID}, &ack)
+			if leaveErr != nil && !errors.As(leaveErr, &unknownErr) {
+				return leaveErr
 			}
 			// The others may have cut its connections before it learnt that it had left.
-			only.Addr = others
-			if s, err = only.Connect(ctx); err != nil {
-				return errors.Join(left, err)
+			target.Addr = others
+			if s, err = target.Connect(ctx); err != nil {
+				return errors.Join(leaveErr, err)
 			}
 			defer s.Close()
 			refreshAfterRemoval(ctx, s, m)
-			if left != nil && slices.Contains(s.Members(), m) {
-				return left
+			if leaveErr != nil && slices.Contains(s.Members(), m) {
+				return leaveErr
 			}
 			for _, text := range describe.RemovedMemberDevices(ctx, s.Client, m) {
 				a.Infof("%s", text)
@@ -136,7 +136,7 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 	return c
 }
 
-func warnOfRemoval(ctx context.Context, s *cli.Session, m api.Endpoint) {
+func printRemovalWarnings(ctx context.Context, s *cli.Session, m api.Endpoint) {
 	for _, text := range describe.LoweredProtections(ctx, s.Client, (*safety.Projection).Remove, m.ID) {
 		s.App.Infof("warning: %s", text)
 	}
@@ -157,10 +157,10 @@ func refreshAfterRemoval(ctx context.Context, s *cli.Session, removed api.Endpoi
 }
 
 // otherAddresses returns the addresses of all members except but, with commas between them.
-func otherAddresses(members []api.Endpoint, but api.Endpoint) string {
+func otherAddresses(members []api.Endpoint, excluded api.Endpoint) string {
 	var addresses []string
 	for _, m := range members {
-		if m.ID != but.ID {
+		if m.ID != excluded.ID {
 			addresses = append(addresses, m.Address)
 		}
 	}

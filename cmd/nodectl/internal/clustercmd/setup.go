@@ -59,7 +59,7 @@ See docs/repair/repair-everything.md.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			setup.Reason, setup.Lifetime, setup.NoWait = flags.Reason, flags.Expires, flags.DryRun
-			if err := readSetup(ctx, a, args, &setup, rebuild.Backup != ""); err != nil {
+			if err := parseSetupArgs(ctx, a, args, &setup, rebuild.Backup != ""); err != nil {
 				return err
 			}
 			if rebuild.Backup != "" {
@@ -110,8 +110,8 @@ See docs/repair/repair-everything.md.`,
 	return c
 }
 
-// readSetup sorts the arguments into nodes and people.
-func readSetup(ctx context.Context, a *cli.App, args []string, setup *operator.Setup, isRebuild bool) error {
+// parseSetupArgs sorts the arguments into nodes and people.
+func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *operator.Setup, isRebuild bool) error {
 	for _, arg := range args {
 		if nodecode.HasPrefix(arg) {
 			if _, err := nodecode.Parse(arg); err != nil {
@@ -156,12 +156,12 @@ func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plan
 	if err != nil || flags.DryRun {
 		return err
 	}
-	return showSetup(ctx, a, op.Client(), p, flags.Options.SendShare)
+	return printSetupResult(ctx, a, op.Client(), p, flags.Options.SendShare)
 }
 
 // connectToNode opens a session with the cluster file, or with one node as long as there is none.
-func connectToNode(ctx context.Context, a *cli.App, text string) (*cli.Session, error) {
-	code, err := nodecode.Parse(text)
+func connectToNode(ctx context.Context, a *cli.App, nodeCode string) (*cli.Session, error) {
+	code, err := nodecode.Parse(nodeCode)
 	if err != nil {
 		return nil, err
 	}
@@ -198,8 +198,8 @@ func checkEscrowKey(ctx context.Context, s *cli.Session, setup operator.Setup, f
 		return cli.WithHint(hint, cli.UsageErrorf("your escrow key is needed to check your escrow file"))
 	}
 	keys, err := load(ctx)
-	fits := func(k *age.X25519Identity) bool { return k.Recipient().String() == person.Recipient }
-	if err == nil && !slices.ContainsFunc(keys, fits) {
+	matches := func(k *age.X25519Identity) bool { return k.Recipient().String() == person.Recipient }
+	if err == nil && !slices.ContainsFunc(keys, matches) {
 		return cli.WithHint(hint, fmt.Errorf("your escrow key is not the one in the person file of %s", person.Name))
 	}
 	return err

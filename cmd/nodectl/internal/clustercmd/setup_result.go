@@ -30,7 +30,7 @@ type setupResult struct {
 	Next        []string    `json:"next,omitempty"`
 }
 
-func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Plan, sendsShare bool) error {
+func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *operator.Plan, sendsShare bool) error {
 	status, err := c.ClusterStatus(ctx)
 	if err != nil {
 		return err
@@ -38,7 +38,7 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 	r := setupResult{
 		Plan: p.ID, Cluster: status.Cluster, ClusterFile: a.ClusterPath(), KCV: status.DKEK.KCV,
 		Escrow: status.DKEK.Escrow, CanLose: status.CanLose, Warnings: append([]string{}, status.Warnings...),
-		Keep: whoKeepsWhat(status, p.Author), Survives: []string{}, Risks: []string{},
+		Keep: safekeepingAdvice(status, p.Author), Survives: []string{}, Risks: []string{},
 	}
 	if len(status.RebuiltFrom) > 0 {
 		r.Next = []string{
@@ -53,10 +53,10 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 		}
 	}
 	r.Next = append(r.Next, rekeyAdvice(status)...)
-	r.addLosses(status)
+	r.addLossTolerance(status)
 	if r.Escrow != nil {
-		ended, _ := c.CeremonyShow(ctx, api.CeremonyQuery{ID: r.Escrow.Ceremony}) // old ceremonies are forgotten
-		r.Sharing = causes.EscrowSharingHash(ended)
+		ceremony, _ := c.CeremonyShow(ctx, api.CeremonyQuery{ID: r.Escrow.Ceremony}) // old ceremonies are forgotten
+		r.Sharing = causes.EscrowSharingHash(ceremony)
 	}
 	return a.PrintResult(r, func(w io.Writer) {
 		cli.Row(w, "cluster", r.Cluster.ID+" "+r.Cluster.Name)
@@ -78,7 +78,7 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 	})
 }
 
-func whoKeepsWhat(status api.Status, author string) []string {
+func safekeepingAdvice(status api.Status, author string) []string {
 	keep := []string{
 		"each operator: their key and its passphrase, a copy of both, and the cluster file",
 		"each node's administrator: copies of its seal secret, config.yaml and any PINs, away from that machine",
@@ -92,13 +92,13 @@ func whoKeepsWhat(status api.Status, author string) []string {
 	return keep
 }
 
-// addLosses says which losses the cluster survives, and which it does not.
-func (r *setupResult) addLosses(status api.Status) {
-	add := func(lost, all int, what, otherwise string) {
-		if lost > 0 {
-			r.Survives = append(r.Survives, fmt.Sprintf("the loss of %d of %s", lost, words.Count(all, what)))
+// addLossTolerance says which losses the cluster survives, and which it does not.
+func (r *setupResult) addLossTolerance(status api.Status) {
+	add := func(tolerated, total int, noun, consequence string) {
+		if tolerated > 0 {
+			r.Survives = append(r.Survives, fmt.Sprintf("the loss of %d of %s", tolerated, words.Count(total, noun)))
 		} else {
-			r.Risks = append(r.Risks, "after the loss of one "+what+", "+otherwise)
+			r.Risks = append(r.Risks, "after the loss of one "+noun+", "+consequence)
 		}
 	}
 	add(status.CanLose.Nodes, len(status.Members), "node", "the cluster needs a recovery")

@@ -55,7 +55,7 @@ It does not wait for devices.`,
 			}
 			st.Node.SettingDigests = nil // this output gets shared, and a digest can confirm a guessed secret
 			if a.Output != "json" && st.Cluster.Incarnation > 1 {
-				st.Warnings = append(onlyCopies(ctx, s, st), st.Warnings...)
+				st.Warnings = append(onlyCopyWarnings(ctx, s, st), st.Warnings...)
 			}
 			for _, row := range st.Protections {
 				if row.Recommendation != "" && a.Output != "json" { // on stderr, because scripts parse the table
@@ -70,9 +70,9 @@ It does not wait for devices.`,
 				if text := (cli.Cell{Pipe: describeOffsite(st.Offsite)}).For(w); text != "" {
 					a.Infof("off-site backup: %s", text) // on stderr, because scripts parse the table
 				}
-				showStatus(w, st)
+				printStatus(w, st)
 				if a.Output == "wide" {
-					showProtections(w, st.Protections)
+					printProtections(w, st.Protections)
 				}
 			})
 		},
@@ -81,8 +81,8 @@ It does not wait for devices.`,
 	return c
 }
 
-// onlyCopies warns of key versions that a restore has left only in devices. It omits devices that do not answer soon.
-func onlyCopies(ctx context.Context, s *cli.Session, st api.Status) (warnings []string) {
+// onlyCopyWarnings warns of key versions that a restore has left only in devices. It omits devices that do not answer soon.
+func onlyCopyWarnings(ctx context.Context, s *cli.Session, st api.Status) (warnings []string) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	for _, m := range st.Members {
@@ -108,7 +108,7 @@ func describeOffsite(o *api.Offsite) string {
 	return words.Time(o.At) + " stored by " + o.StoredBy + "; " + safety.DescribeLoss(o)
 }
 
-func showStatus(w io.Writer, st api.Status) {
+func printStatus(w io.Writer, st api.Status) {
 	cli.Row(w, "cluster", st.Cluster.ID+" "+st.Cluster.Name)
 	cli.Row(w, "answered by", st.Node.Name+", "+cli.FormatNodeState(st.Node.State, st.Node.Missing))
 	quorum := "yes"
@@ -133,18 +133,18 @@ func showStatus(w io.Writer, st api.Status) {
 		leader = "was " + leader
 	}
 	cli.Row(w, "leader", leader)
-	rowOfState := func(name, value string) {
+	stateRow := func(name, value string) {
 		if len(st.Members) == 0 && st.DKEK.State == "unknown" { // the node has not read the state yet
 			value = "not known"
 		}
 		cli.Row(w, name, value)
 	}
-	rowOfState("command version", versionRow(st))
+	stateRow("command version", describeCommandVersion(st))
 	if st.UpgradeTo > 0 {
 		cli.Row(w, "  not enabled", fmt.Sprintf("version %d, which all members read: "+
 			"nodectl cluster upgrade enables its features", st.UpgradeTo))
 	}
-	rowOfState("operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
+	stateRow("operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
 	oneDevice := cli.Cell{Pipe: "with no second home", Terminal: "that only one device can hold"}.For(w)
 	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d %s",
 		st.Keys.Keys, words.Count(st.Keys.Versions, "version"), st.Keys.Pending, st.Keys.Short, st.Keys.OneHome, oneDevice)
@@ -154,13 +154,13 @@ func showStatus(w io.Writer, st api.Status) {
 	if st.Keys.Older > 0 {
 		keys += fmt.Sprintf(", %d older than the DKEK", st.Keys.Older)
 	}
-	rowOfState("keys", keys)
+	stateRow("keys", keys)
 	dkekcmd.PrintDKEK(w, st.DKEK)
 	approvers := ""
 	if n := st.CanLose.Approvers; n != nil {
 		approvers = ", " + words.Count(*n, "approver's key", "approvers' keys")
 	}
-	rowOfState("can still be lost", fmt.Sprintf("%s (%s, %s), %s%s",
+	stateRow("can still be lost", fmt.Sprintf("%s (%s, %s), %s%s",
 		words.Count(st.CanLose.Nodes, "node"), words.Count(st.CanLose.Voters, "voter"),
 		words.Count(st.CanLose.Shares, "share"),
 		words.Count(st.CanLose.Operators, "operator's key", "operators' keys"), approvers))
@@ -195,12 +195,12 @@ func showStatus(w io.Writer, st api.Status) {
 	if text := (cli.Cell{Terminal: describeOffsite(st.Offsite)}).For(w); text != "" {
 		cli.Row(w, "off-site", text)
 	}
-	showDrills(w, st.Drills)
+	printDrills(w, st.Drills)
 	for _, c := range st.Ceremonies {
 		cli.Row(w, "open ceremony",
 			fmt.Sprintf("%s %s, %d of %s", c.ID, c.Kind, len(c.Approvals), words.Count(c.Needed, "approval")))
 	}
-	showUnknown(w, st)
+	printUnknownProtections(w, st)
 	for _, warning := range st.Warnings {
 		cli.Row(w, "warning", warning)
 	}
@@ -208,13 +208,13 @@ func showStatus(w io.Writer, st api.Status) {
 		return
 	}
 	fmt.Fprintln(w)
-	showMembers(w, st.Members)
+	printMembers(w, st.Members)
 	fmt.Fprintln(w)
 	devicecmd.PrintDevices(w, st.Devices)
 }
 
-// showUnknown names the protections that the node cannot judge. Those that are bad are among the warnings.
-func showUnknown(w io.Writer, st api.Status) {
+// printUnknownProtections names the protections that the node cannot judge. Those that are bad are among the warnings.
+func printUnknownProtections(w io.Writer, st api.Status) {
 	switch {
 	case st.Protections == nil:
 		cli.Row(w, "unknown", "the protections: this node runs a release before 0.5.0")
@@ -229,7 +229,7 @@ func showUnknown(w io.Writer, st api.Status) {
 	}
 }
 
-func showProtections(w io.Writer, rows []api.Protection) {
+func printProtections(w io.Writer, rows []api.Protection) {
 	fmt.Fprintln(w)
 	cli.Header(w, "PROTECTION", "STATE", "FOUND")
 	for _, row := range rows {
@@ -237,8 +237,8 @@ func showProtections(w io.Writer, rows []api.Protection) {
 	}
 }
 
-// showDrills shows the last successful drill and the schedule, if the node tells of them.
-func showDrills(w io.Writer, d *api.Drills) {
+// printDrills shows the last successful drill and the schedule, if the node tells of them.
+func printDrills(w io.Writer, d *api.Drills) {
 	if d == nil {
 		return
 	}
@@ -253,23 +253,23 @@ func showDrills(w io.Writer, d *api.Drills) {
 	}
 }
 
-// versionRow shows the version of commands that may be written, and the version that each
+// describeCommandVersion shows the version of commands that may be written, and the version that each
 // member can read where that is higher.
-func versionRow(st api.Status) string {
-	row, later, behind := fmt.Sprint(st.CommandVersion), []string{}, []string{}
+func describeCommandVersion(st api.Status) string {
+	row, upgraded, behind := fmt.Sprint(st.CommandVersion), []string{}, []string{}
 	for _, m := range st.Members {
 		if m.ReadsTo > st.CommandVersion {
-			later = append(later, fmt.Sprintf("%s to %d", m.Name, m.ReadsTo))
+			upgraded = append(upgraded, fmt.Sprintf("%s to %d", m.Name, m.ReadsTo))
 		} else {
 			behind = append(behind, m.Name)
 		}
 	}
-	members := strings.Join(later, ", ")
+	members := strings.Join(upgraded, ", ")
 	if len(behind) > 0 {
 		members += "; still to upgrade: " + strings.Join(behind, ", ")
 	}
 	switch {
-	case len(later) == 0 || st.UpgradeTo > 0:
+	case len(upgraded) == 0 || st.UpgradeTo > 0:
 		return row
 	case st.CommandVersion >= fsm.MaxAutoUpgradeVersion:
 		return row + ", can be raised when all read more: " + members

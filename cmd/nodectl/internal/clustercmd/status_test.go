@@ -18,7 +18,7 @@ func TestStatusOfANodeThatIsAlone(t *testing.T) {
 		Restore: api.Restore{Needed: 2, Approvals: 1, Why: "nobody answers"},
 	}
 	var text strings.Builder
-	showStatus(&text, st)
+	printStatus(&text, st)
 	for _, line := range []string{
 		"answered by\tnode-1, sealed: its seal secret is missing\n", "leader\twas node-3\n",
 		"  needs\t2 of the holders, of whom none answers, and 1 operator\n",
@@ -30,7 +30,7 @@ func TestStatusOfANodeThatIsAlone(t *testing.T) {
 	st.Node.State, st.Node.Missing = api.StateUnready, "the log cannot be written"
 	st.Quorum, st.Restore.Holders = true, []string{"node-1", "node-2"}
 	text.Reset()
-	showStatus(&text, st)
+	printStatus(&text, st)
 	for _, line := range []string{
 		"node-1, unready: the log cannot be written\n", "leader\tnode-3\n", "2 of node-1, node-2, and",
 	} {
@@ -43,7 +43,7 @@ func TestStatusOfANodeThatIsAlone(t *testing.T) {
 // On the log of other programs, one without a custodian may lead.
 func TestStatusNamesTheHostsLeader(t *testing.T) {
 	var text strings.Builder
-	showStatus(&text, api.Status{HostLog: &api.HostLog{Leader: "db-4", WithoutCustodian: []string{"db-4"}}})
+	printStatus(&text, api.Status{HostLog: &api.HostLog{Leader: "db-4", WithoutCustodian: []string{"db-4"}}})
 	if line := "leader\tdb-4, which has no custodian in this cluster\n"; !strings.Contains(text.String(), line) {
 		t.Errorf("lacks %q:\n%s", line, text.String())
 	}
@@ -57,7 +57,7 @@ func TestStatusShowsTheEscrow(t *testing.T) {
 		},
 	} {
 		var out strings.Builder
-		showStatus(&out, api.Status{DKEK: api.DKEK{State: "proven", Escrow: escrow}})
+		printStatus(&out, api.Status{DKEK: api.DKEK{State: "proven", Escrow: escrow}})
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("no %q in\n%s", want, out.String())
 		}

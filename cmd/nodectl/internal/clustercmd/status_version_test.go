@@ -10,7 +10,7 @@ import (
 func TestTheVersionRowNamesWhoNeedsTheUpgrade(t *testing.T) {
 	t.Parallel()
 	members := []api.Member{{Name: "a", ReadsTo: 10}, {Name: "b", ReadsTo: 11}}
-	row := versionRow(api.Status{CommandVersion: 10, Members: members})
+	row := describeCommandVersion(api.Status{CommandVersion: 10, Members: members})
 	if !strings.HasSuffix(row, "b to 11; still to upgrade: a") {
 		t.Error(row)
 	}

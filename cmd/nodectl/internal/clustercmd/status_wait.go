@@ -23,7 +23,7 @@ func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
 		var st api.Status
 		switch _, err := s.Do(ctx, api.ClusterStatus, nil, &st); {
 		case err == nil:
-			if reason = whyNotConfirmed(st); reason == "" {
+			if reason = unconfirmedReason(st); reason == "" {
 				return st, nil
 			}
 		case ctx.Err() != nil: // the reason before says more
@@ -45,8 +45,8 @@ func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
 	}
 }
 
-// whyNotConfirmed says why a status is not of the cluster's newest state; empty if it is.
-func whyNotConfirmed(st api.Status) string {
+// unconfirmedReason says why a status is not of the cluster's newest state; empty if it is.
+func unconfirmedReason(st api.Status) string {
 	switch {
 	case st.Cluster.ID == "":
 		return fmt.Sprintf("%s is %s", st.Node.Name, cli.FormatNodeState(st.Node.State, st.Node.Missing))

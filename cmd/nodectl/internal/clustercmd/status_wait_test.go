@@ -19,7 +19,7 @@ func TestStatusWaitsForTheNewestState(t *testing.T) {
 			Cluster: api.Cluster{ID: "c"}, Node: api.NodeStatus{Name: "a"}, Quorum: true, Members: []api.Member{{}},
 		}
 		change(&st)
-		if got := whyNotConfirmed(st); got != want {
+		if got := unconfirmedReason(st); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}
@@ -27,7 +27,7 @@ func TestStatusWaitsForTheNewestState(t *testing.T) {
 
 func TestAStatusWithoutAStateCountsNoKeys(t *testing.T) {
 	var out strings.Builder
-	showStatus(&out, api.Status{DKEK: api.DKEK{State: "unknown"}})
+	printStatus(&out, api.Status{DKEK: api.DKEK{State: "unknown"}})
 	if !regexp.MustCompile(`(?m)^keys\s+not known$`).MatchString(out.String()) {
 		t.Error(out.String())
 	}

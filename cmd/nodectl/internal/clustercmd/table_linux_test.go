@@ -16,6 +16,6 @@ func TestTablesOnATerminalAndInAPipe(t *testing.T) {
 	}}
 	released := "NAME ID ADDRESS SUFFRAGE STATE REACHABLE FINGERPRINT" +
 		" node-1 " + id + " 10.0.0.1:7400 voter open no " + key
-	show := func(w io.Writer) { showMembers(w, rows) }
+	show := func(w io.Writer) { printMembers(w, rows) }
 	proctest.CheckTable(t, show, released, []string{"ADDRESS", "-o wide"}, []string{"SUFFRAGE"})
 }

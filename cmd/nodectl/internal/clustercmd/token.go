@@ -38,7 +38,7 @@ nodectl cluster change --add needs no join token, and also gives the node keys a
 				}
 			}
 			request := api.TokenCreateRequest{Name: name, ExpiresSeconds: int64(expires / time.Second)}
-			return makeToken(ctx, a, request, via)
+			return createJoinToken(ctx, a, request, via)
 		},
 	}
 	cli.SecondsVar(c.Flags(), &expires, "expires", time.Hour, "the token works for `DURATION`")
@@ -49,21 +49,21 @@ nodectl cluster change --add needs no join token, and also gives the node keys a
 	return a.WithDualControl(c)
 }
 
-// makeToken registers a token and prints it.
-func makeToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, via string) error {
+// createJoinToken registers a token and prints it.
+func createJoinToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, via string) error {
 	s, err := a.Connect(ctx)
 	if err != nil {
 		return err
 	}
 	defer s.RefreshAndClose(ctx)
-	text, made, err := s.Operator().CreateJoinToken(ctx, request, via)
+	text, created, err := s.Operator().CreateJoinToken(ctx, request, via)
 	if err != nil {
 		return err
 	}
 	restrictOutputFile(a.Out)
 	a.Infof("the token works once, until %s; anybody who has it can add one node: keep it secret",
-		words.Time(made.ExpiresAt))
-	return a.PrintResult(map[string]any{"token": text, "fingerprint": made.Fingerprint, "expires_at": made.ExpiresAt},
+		words.Time(created.ExpiresAt))
+	return a.PrintResult(map[string]any{"token": text, "fingerprint": created.Fingerprint, "expires_at": created.ExpiresAt},
 		func(w io.Writer) { cli.Row(w, text) })
 }
 

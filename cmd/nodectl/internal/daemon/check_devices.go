@@ -16,24 +16,24 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// devices checks the files that the URIs of the device and of the scratch device name. It opens
+// checkDevices checks the files that the URIs of the device and of the scratch device name. It opens
 // neither: a wrong PIN would cost a try.
-func (c *checker) devices(ctx context.Context) error {
-	failed := c.deviceFiles(ctx, "device", c.cfg.Device)
+func (c *checker) checkDevices(ctx context.Context) error {
+	errs := c.checkDeviceFiles(ctx, "device", c.cfg.Device)
 	if c.cfg.Scratch == "" {
 		if c.cfg.DrillEvery != "" && !devicekind.OfURI(c.cfg.Device).Software {
-			failed = append(failed, cli.WithHint("set scratch, or schedule the drills at another node",
+			errs = append(errs, cli.WithHint("set scratch, or schedule the drills at another node",
 				errors.New("drill-every: a node whose device is hardware needs a scratch device for a drill")))
 		}
-		return errors.Join(failed...)
+		return errors.Join(errs...)
 	}
 	if err := drivers.Check(c.cfg.Scratch); err != nil {
-		return errors.Join(append(failed, cli.WithHint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err)))...)
+		return errors.Join(append(errs, cli.WithHint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err)))...)
 	}
 	if err := checkScratchURI(c.cfg.Device, c.cfg.Scratch); err != nil {
-		failed = append(failed, cli.WithHint(ScratchHint, fmt.Errorf("scratch: %w", err)))
+		errs = append(errs, cli.WithHint(ScratchHint, fmt.Errorf("scratch: %w", err)))
 	}
-	return errors.Join(append(failed, c.deviceFiles(ctx, "scratch", c.cfg.Scratch)...)...)
+	return errors.Join(append(errs, c.checkDeviceFiles(ctx, "scratch", c.cfg.Scratch)...)...)
 }
 
 // ScratchHint says where the manual describes a scratch device.
@@ -41,39 +41,39 @@ const ScratchHint = "see docs/tasks/backups.md#give-hardware-a-scratch-token"
 
 // checkScratchURI refuses a scratch device that the node would refuse at every verification.
 func checkScratchURI(device, scratch string) error {
-	own, kind := devicekind.OfURI(device), devicekind.OfURI(scratch)
+	deviceKind, scratchKind := devicekind.OfURI(device), devicekind.OfURI(scratch)
 	name, query, _ := strings.Cut(scratch, "?")
 	values, _ := url.ParseQuery(query) // the drivers have accepted it
 	switch {
-	case !own.Software && (kind.Software || kind.HostKeepsShares && !own.HostKeepsShares):
+	case !deviceKind.Software && (scratchKind.Software || scratchKind.HostKeepsShares && !deviceKind.HostKeepsShares):
 		return errors.New("it would put the DKEK into this machine's memory: name one of the same kind as device")
 	case strings.Contains(name, "serial=") && strings.HasPrefix(device+"?", name+"?"):
 		return errors.New("it is the node's own device")
-	case !kind.Software && (values.Get("pin-source") == "" || values.Get("so-pin-source") == ""):
+	case !scratchKind.Software && (values.Get("pin-source") == "" || values.Get("so-pin-source") == ""):
 		return errors.New("it is initialised for each verification, so its URI needs pin-source and so-pin-source")
 	}
 	return nil
 }
 
-// deviceFiles checks the files of a URI that the drivers accept.
-func (c *checker) deviceFiles(ctx context.Context, setting, uri string) (failed []error) {
-	note := func(err error) {
+// checkDeviceFiles checks the files of a URI that the drivers accept.
+func (c *checker) checkDeviceFiles(ctx context.Context, setting, uri string) (errs []error) {
+	addError := func(err error) {
 		if err != nil {
-			failed = append(failed, cli.WithHint("correct the URI, or let the node's user have the file that it names", fmt.Errorf("%s: %w", setting, err)))
+			errs = append(errs, cli.WithHint("correct the URI, or let the node's user have the file that it names", fmt.Errorf("%s: %w", setting, err)))
 		}
 	}
 	_, query, _ := strings.Cut(uri, "?")
 	values, _ := url.ParseQuery(strings.ReplaceAll(query, "+", "%2B")) // as the drivers read it
 	if path, _ := url.PathUnescape(devicekind.EscapedPath(uri)); filepath.IsAbs(path) {
-		note(c.canCreate(path))
+		addError(c.checkFileCreatable(path))
 	}
 	if path := values.Get("module-path"); filepath.IsAbs(path) {
 		_, err := os.Stat(path)
-		note(err)
+		addError(err)
 	}
 	if path := values.Get("enrolment"); path != "" {
 		_, err := secret.Await(ctx, func() (enrol.Record, error) { return enrol.Load(path) })
-		note(err)
+		addError(err)
 	}
 	for _, s := range []struct{ name, parameter string }{{"PIN", "pin-source"}, {"SO-PIN", "so-pin-source"}, {"seal secret", "seal-source"}} {
 		if !IsRereadableSource(values.Get(s.parameter)) {
@@ -88,8 +88,8 @@ func (c *checker) deviceFiles(ctx context.Context, setting, uri string) (failed 
 		if err != nil && s.name == "SO-PIN" { // it may be put there for a ceremony only
 			c.warn("%s: %v", setting, err)
 		} else {
-			note(err)
+			addError(err)
 		}
 	}
-	return failed
+	return errs
 }

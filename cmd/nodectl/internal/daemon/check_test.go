@@ -91,7 +91,7 @@ func goodConfig(t *testing.T) (*settings.Config, string) {
 }
 
 func quietCheck(t *testing.T, cfg *settings.Config) error {
-	return check(t.Context(), &cli.App{Streams: cli.Streams{Out: io.Discard, Err: io.Discard}}, cfg)
+	return runCheck(t.Context(), &cli.App{Streams: cli.Streams{Out: io.Discard, Err: io.Discard}}, cfg)
 }
 
 func must(t *testing.T, err error) {

@@ -12,8 +12,8 @@ import (
 
 // storage describes the disks that hold a file.
 type storage struct {
-	disks []string // the machine's disks below partitions and volumes; else a name of the file system
-	crypt bool     // the disks are of no use without a further key
+	disks     []string // the machine's disks below partitions and volumes; else a name of the file system
+	encrypted bool     // the disks are of no use without a further key
 }
 
 // storageOf finds the disks below a path, from the block devices in sys, which is /sys.
@@ -24,15 +24,15 @@ func storageOf(sys, path string) (storage, error) {
 	}
 	number := fmt.Sprintf("%d:%d", unix.Major(uint64(stat.Dev)), unix.Minor(uint64(stat.Dev)))
 	var s storage
-	s.add(filepath.Join(sys, "dev/block", number))
+	s.addDevice(filepath.Join(sys, "dev/block", number))
 	if s.disks == nil {
 		s.disks = []string{number} // a file system over a network, or of several disks
 	}
 	return s, nil
 }
 
-// add finds the disks below a block device.
-func (s *storage) add(device string) {
+// addDevice finds the disks below a block device.
+func (s *storage) addDevice(device string) {
 	device, err := filepath.EvalSymlinks(device)
 	if err != nil {
 		return
@@ -41,19 +41,19 @@ func (s *storage) add(device string) {
 		device = filepath.Dir(device)
 	}
 	if kind, _ := os.ReadFile(filepath.Join(device, "dm/uuid")); strings.HasPrefix(string(kind), "CRYPT-") {
-		s.crypt = true
+		s.encrypted = true
 	}
 	below, _ := filepath.Glob(filepath.Join(device, "slaves/*")) // fails for bad patterns only
 	for _, part := range below {
-		s.add(part)
+		s.addDevice(part)
 	}
 	if below == nil {
 		s.disks = append(s.disks, filepath.Base(device))
 	}
 }
 
-// readableWith reports whether somebody who has the disks of one file can read the other file
+// sharesUnencryptedDisk reports whether somebody who has the disks of one file can read the other file
 // too.
-func (s storage) readableWith(other storage) bool {
-	return !s.crypt && !other.crypt && slices.ContainsFunc(s.disks, func(disk string) bool { return slices.Contains(other.disks, disk) })
+func (s storage) sharesUnencryptedDisk(other storage) bool {
+	return !s.encrypted && !other.encrypted && slices.ContainsFunc(s.disks, func(disk string) bool { return slices.Contains(other.disks, disk) })
 }

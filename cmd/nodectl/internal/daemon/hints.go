@@ -15,7 +15,7 @@ import (
 
 // WithStartHint adds the node's name and a hint to the error of a start.
 func WithStartHint(cfg *settings.Config, err error) error {
-	var known *hints.Error
+	var hinted *hints.Error
 	var damaged *node.DamagedLogError
 	var socket *node.SocketError
 	if folder := "data folder " + cfg.Dir; !strings.Contains(err.Error(), folder) {
@@ -23,8 +23,8 @@ func WithStartHint(cfg *settings.Config, err error) error {
 	}
 	err = fmt.Errorf("node %s: %w", cfg.Name, err)
 	switch hint := localdevice.OSErrorHint(err); {
-	case errors.As(err, &known):
-		return cli.WithHint(known.Hint, err)
+	case errors.As(err, &hinted):
+		return cli.WithHint(hinted.Hint, err)
 	case errors.Is(err, node.ErrInUse):
 		return cli.WithHint("one process has a data folder at a time: stop the other one", err)
 	case hint != "":

@@ -21,9 +21,9 @@ import (
 // maxProbeConnections is the most connections to health-listen. One more closes the oldest without a request.
 const maxProbeConnections = 64
 
-// probes answers liveness and readiness probes at health-listen. An answer is one word, since the reason why a node
+// probeServer answers liveness and readiness probes at health-listen. An answer is one word, since the reason why a node
 // is sealed can name its files.
-type probes struct {
+type probeServer struct {
 	node atomic.Pointer[Daemon] // nil while the node starts or stops
 }
 
@@ -36,7 +36,7 @@ func listenForProbes(address string) (net.Listener, error) {
 }
 
 // serve answers until stop is called. Without an address it does nothing.
-func (p *probes) serve(address string, logger *slog.Logger) (stop func(), err error) {
+func (p *probeServer) serve(address string, logger *slog.Logger) (stop func(), err error) {
 	if address == "" {
 		return func() {}, nil
 	}
@@ -59,7 +59,7 @@ func (p *probes) serve(address string, logger *slog.Logger) (stop func(), err er
 	}, nil
 }
 
-func (p *probes) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (p *probeServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// A caller must not keep its connection, for example with a body that it never sends.
 	_ = http.NewResponseController(w).SetReadDeadline(time.Now()) // else the server's timeout applies
 	w.Header().Set("Connection", "close")
@@ -75,7 +75,7 @@ func (p *probes) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	fmt.Fprintln(w, word)
 }
 
-func (p *probes) readiness() (status int, word string) {
+func (p *probeServer) readiness() (status int, word string) {
 	if n := p.node.Load(); n != nil {
 		switch err := (*n).Ready(); {
 		case err == nil:
@@ -87,8 +87,8 @@ func (p *probes) readiness() (status int, word string) {
 	return http.StatusServiceUnavailable, api.StateUnready
 }
 
-// healthPort checks that the node can listen for probes, unless it runs and may have the port itself.
-func (c *checker) healthPort(context.Context) error {
+// checkHealthPort checks that the node can listen for probes, unless it runs and may have the port itself.
+func (c *checker) checkHealthPort(context.Context) error {
 	if c.cfg.HealthListen == "" {
 		return nil
 	}
@@ -96,7 +96,7 @@ func (c *checker) healthPort(context.Context) error {
 	if err == nil {
 		return listener.Close()
 	}
-	if errors.Is(err, syscall.EADDRINUSE) && inUse(c.cfg.Dir) {
+	if errors.Is(err, syscall.EADDRINUSE) && isDataDirLocked(c.cfg.Dir) {
 		return nil
 	}
 	return err

@@ -35,7 +35,7 @@ func TestProbes(t *testing.T) {
 	}
 	cfg := &settings.Config{LogLevel: "info", LogFormat: "text", HealthListen: taken.Addr().String()}
 	a := &cli.App{Streams: cli.Streams{Err: io.Discard}, Getenv: func(string) string { return "" }}
-	for _, err := range []error{Serve(t.Context(), a, cfg, nil), (&checker{cfg: cfg}).healthPort(t.Context())} {
+	for _, err := range []error{Serve(t.Context(), a, cfg, nil), (&checker{cfg: cfg}).checkHealthPort(t.Context())} {
 		if err == nil || !strings.HasPrefix(err.Error(), "health-listen: ") {
 			t.Errorf("with a port that is in use: %v", err)
 		}

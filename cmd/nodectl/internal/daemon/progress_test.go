@@ -17,7 +17,7 @@ func TestASlowStartSaysWhyAndAsksForTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
 		told := make(chan string, 1000)
-		ctx, end := reportStart(t.Context(), slog.New(slog.NewTextHandler(&log, nil)), func(state string) { told <- state })
+		ctx, end := reportStartProgress(t.Context(), slog.New(slog.NewTextHandler(&log, nil)), func(state string) { told <- state })
 		after := func(d time.Duration, doing string, extended bool) {
 			t.Helper()
 			virtualtime.Sleep(d)
@@ -31,7 +31,7 @@ func TestASlowStartSaysWhyAndAsksForTime(t *testing.T) {
 		}
 		c := node.Config{
 			Seal: func(context.Context) (*hsm.Secret, error) {
-				after(reportStartEvery, "waiting for the seal secret", true)
+				after(progressInterval, "waiting for the seal secret", true)
 				return nil, nil
 			},
 			OpenDevice: func(context.Context, *hsm.Secret) (hsm.Token, error) {
@@ -39,7 +39,7 @@ func TestASlowStartSaysWhyAndAsksForTime(t *testing.T) {
 				return hsm.Token{}, nil
 			},
 		}
-		noteSteps(&c)
+		trackStartSteps(&c)
 		c.Seal(ctx)
 		c.OpenDevice(ctx, nil)
 		after(50*time.Minute, "reading the snapshot", true)

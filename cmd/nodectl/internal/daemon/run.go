@@ -41,7 +41,7 @@ than the data that the node had.`,
 				return err
 			}
 			if checkOnly {
-				return check(c.Context(), a, &cfg)
+				return runCheck(c.Context(), a, &cfg)
 			}
 			unix.Umask(0o077)
 			if err := secret.HardenProcess(); err != nil {

@@ -18,13 +18,13 @@ type credential struct {
 	encrypted bool
 }
 
-// unitFolders are the folders in which systemd looks for units, in this order.
-var unitFolders = []string{"/etc/systemd/system", "/run/systemd/system", "/usr/local/lib/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"}
+// unitDirs are the folders in which systemd looks for units, in this order.
+var unitDirs = []string{"/etc/systemd/system", "/run/systemd/system", "/usr/local/lib/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"}
 
-// credentialOf finds the file of a credential in a unit such as "keycustodian.service". root is
+// findCredential finds the file of a credential in a unit such as "keycustodian.service". root is
 // put before every path. ok is false if the unit does not name the whole path, for example
 // because it has a specifier in it.
-func credentialOf(root, unit, name string) (c credential, ok bool) {
+func findCredential(root, unit, name string) (c credential, ok bool) {
 	for _, line := range unitLines(root, unit) {
 		key, value, _ := strings.Cut(line, "=")
 		key, value = strings.TrimSpace(key), strings.TrimSpace(value)
@@ -45,22 +45,22 @@ func credentialOf(root, unit, name string) (c credential, ok bool) {
 // unitLines returns the lines of a unit's file, and then those of its drop-in files.
 func unitLines(root, unit string) []string {
 	var lines []string
-	dropped := map[string]string{} // by name: the file in the first folder counts
+	dropIns := map[string]string{} // by name: the file in the first folder counts
 	found := false
-	for _, folder := range unitFolders {
-		path := filepath.Join(root, folder, unit)
+	for _, dir := range unitDirs {
+		path := filepath.Join(root, dir, unit)
 		if content, err := os.ReadFile(path); err == nil && !found {
 			lines, found = strings.Split(string(content), "\n"), true
 		}
 		files, _ := filepath.Glob(filepath.Join(path+".d", "*.conf")) // fails for bad patterns only
 		for _, file := range files {
-			if name := filepath.Base(file); dropped[name] == "" {
-				dropped[name] = file
+			if name := filepath.Base(file); dropIns[name] == "" {
+				dropIns[name] = file
 			}
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(dropped)) {
-		content, _ := os.ReadFile(dropped[name])
+	for _, name := range slices.Sorted(maps.Keys(dropIns)) {
+		content, _ := os.ReadFile(dropIns[name])
 		lines = append(lines, strings.Split(string(content), "\n")...)
 	}
 	return lines
@@ -87,8 +87,8 @@ var bindings = map[string]binding{
 // errUnknownCredential: the format is unknown, or it is no credential.
 var errUnknownCredential = errors.New("not a credential that is known here")
 
-// readBinding reads the header of an encrypted credential, which is no secret.
-func readBinding(content []byte) (binding, error) {
+// parseBinding reads the header of an encrypted credential, which is no secret.
+func parseBinding(content []byte) (binding, error) {
 	text := strings.Join(strings.Fields(string(content)), "")
 	raw, err := base64.StdEncoding.DecodeString(text)
 	if err != nil || len(raw) < 32 {
@@ -103,15 +103,15 @@ func readBinding(content []byte) (binding, error) {
 	}
 	// The header has the lengths of key, block, IV and tag, then the IV, padded to a multiple
 	// of 8 bytes, then the mask of PCRs.
-	iv := binary.LittleEndian.Uint32(raw[24:])
-	if iv > 64 {
+	ivSize := binary.LittleEndian.Uint32(raw[24:])
+	if ivSize > 64 {
 		return binding{}, errUnknownCredential
 	}
-	at := (32 + int(iv) + 7) &^ 7
-	if len(raw) < at+8 {
+	maskOffset := (32 + int(ivSize) + 7) &^ 7
+	if len(raw) < maskOffset+8 {
 		return binding{}, errUnknownCredential
 	}
-	mask := binary.LittleEndian.Uint64(raw[at:])
+	mask := binary.LittleEndian.Uint64(raw[maskOffset:])
 	for pcr := range 24 {
 		if mask&(1<<pcr) != 0 {
 			b.pcrs = append(b.pcrs, pcr)

@@ -68,7 +68,7 @@ func TestSealWeakness(t *testing.T) {
 			want: `one disk is the DKEK, and this node's share: docs/tasks/seal-secret.md, "Without a TPM"`},
 		"the machine's key in spite of a TPM": {source: "credential:seal", cred: byHost, tpm: true,
 			want: "one disk is this node's share" + fix + "ROOT/etc/keycustodian/seal.cred"},
-		"the machine's key on another disk": {source: "credential:seal", cred: byHost, apart: hostKey},
+		"the machine's key on another disk": {source: "credential:seal", cred: byHost, apart: hostKeyPath},
 		"no key": {source: "credential:seal", cred: byNothing,
 			want: `one disk is this node's share: docs/tasks/seal-secret.md, "Without a TPM"`},
 		"no credential": {source: "credential:seal", cred: "bm90aGluZw=="},
@@ -79,12 +79,12 @@ func TestSealWeakness(t *testing.T) {
 		if c.unit == "" {
 			c.unit = unit
 		}
-		files := map[string]string{"data/seal": "", "seal": "", "etc/keycustodian/seal.cred": c.cred, hostKey: "", "etc/systemd/system/k.service": c.unit}
+		files := map[string]string{"data/seal": "", "seal": "", "etc/keycustodian/seal.cred": c.cred, hostKeyPath: "", "etc/systemd/system/k.service": c.unit}
 		if c.tpm {
 			files["sys/class/tpm/tpm0/tpm_version_major"] = "2\n"
 		}
 		root := laid(t, files)
-		k := sealKeeping{root: root, unit: "k.service", storageOf: func(path string) (storage, error) {
+		k := sealInspector{root: root, unit: "k.service", storageOf: func(path string) (storage, error) {
 			if _, err := os.Stat(path); err != nil {
 				return storage{}, err
 			}
@@ -98,7 +98,7 @@ func TestSealWeakness(t *testing.T) {
 			t.Errorf("%s: %q", name, got)
 		}
 	}
-	if got := (sealKeeping{}).sealWeakness(&settings.Config{Dir: "/", SealSource: "credential:seal"}); got != "" {
+	if got := (sealInspector{}).sealWeakness(&settings.Config{Dir: "/", SealSource: "credential:seal"}); got != "" {
 		t.Errorf("a credential that no unit gives: %q", got)
 	}
 }
@@ -107,7 +107,7 @@ func TestSealWeakness(t *testing.T) {
 // and the text about a missing copy.
 func TestSealWeaknessFits(t *testing.T) {
 	root := laid(t, map[string]string{"seal.cred": byTPMAndPCR})
-	said := sealKeeping{}.credentialWeakness("/", "seal", root+"/seal.cred", "")
+	said := sealInspector{}.credentialWeakness("/", "seal", root+"/seal.cred", "")
 	said = strings.ReplaceAll(said, root, "/etc/keycustodian")
 	const missing = "no copy of it was ever checked: nodectl --addr unix:/run/keycustodian/socket seal check COPY; "
 	if length := len(missing + said); !strings.Contains(said, "PCR 7") || length > fsm.MaxShortTextLen {
@@ -146,7 +146,7 @@ func TestCredentialOfAUnit(t *testing.T) {
 	} {
 		root := laid(t, c.files)
 		c.want.path = root + c.want.path
-		if got, ok := credentialOf(root, "k.service", "seal"); ok == c.none || ok && got != c.want {
+		if got, ok := findCredential(root, "k.service", "seal"); ok == c.none || ok && got != c.want {
 			t.Errorf("%s: %v, %v", name, got, ok)
 		}
 	}
@@ -157,7 +157,7 @@ func FuzzReadBinding(f *testing.F) {
 		f.Add([]byte(content))
 	}
 	f.Fuzz(func(t *testing.T, content []byte) {
-		if b, err := readBinding(content); err == nil && !b.tpm && b.pcrs != nil {
+		if b, err := parseBinding(content); err == nil && !b.tpm && b.pcrs != nil {
 			t.Errorf("%+v", b)
 		}
 	})
@@ -183,17 +183,17 @@ func TestStorage(t *testing.T) {
 	link("devices/dm-2/slaves/dm-1", "devices/dm-1")     // a volume in that partition
 	for device, want := range map[string]storage{
 		"sda/sda2": {disks: []string{"sda"}}, "sdb": {disks: []string{"sdb"}}, "dm-0": {disks: []string{"sda", "sdb"}},
-		"dm-2": {disks: []string{"sda"}, crypt: true},
+		"dm-2": {disks: []string{"sda"}, encrypted: true},
 		"none": {},
 	} {
 		var s storage
-		s.add(filepath.Join(sys, "devices", device))
+		s.addDevice(filepath.Join(sys, "devices", device))
 		if fmt.Sprint(s) != fmt.Sprint(want) {
 			t.Errorf("%s: %v", device, s)
 		}
 	}
-	sda, both, crypt := storage{disks: []string{"sda"}}, storage{disks: []string{"sdb", "sda"}}, storage{disks: []string{"sda"}, crypt: true}
-	if !sda.readableWith(both) || sda.readableWith(crypt) || crypt.readableWith(sda) || sda.readableWith(storage{disks: []string{"sdc"}}) {
+	sda, both, crypt := storage{disks: []string{"sda"}}, storage{disks: []string{"sdb", "sda"}}, storage{disks: []string{"sda"}, encrypted: true}
+	if !sda.sharesUnencryptedDisk(both) || sda.sharesUnencryptedDisk(crypt) || crypt.sharesUnencryptedDisk(sda) || sda.sharesUnencryptedDisk(storage{disks: []string{"sdc"}}) {
 		t.Error("wrong result about what one disk gives away")
 	}
 	if s, err := storageOf(sys, dir); err != nil || len(s.disks) != 1 || !strings.Contains(s.disks[0], ":") {

@@ -49,39 +49,39 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		return err
 	}
 	a.Err, log.Logger = log, logger // the last error must not block either
-	tell := func(state string) { NotifyOrWarn(a.Getenv, logger, state) }
-	var health probes // before the node, whose start can take minutes
+	notify := func(state string) { NotifyOrWarn(a.Getenv, logger, state) }
+	var health probeServer // before the node, whose start can take minutes
 	stopProbes, err := health.serve(cfg.HealthListen, logger)
 	if err != nil {
 		return err
 	}
 	defer stopProbes()
-	starting, endReports := reportStart(ctx, logger, tell)
-	n, err := start(starting, cfg, logger)
-	endReports()
+	startCtx, stopProgress := reportStartProgress(ctx, logger, notify)
+	n, err := start(startCtx, cfg, logger)
+	stopProgress()
 	if err != nil {
 		if node.Final(err) {
 			err = &cli.PermanentError{Cause: err}
 		}
-		var known *hints.Error
-		if errors.As(err, &known) {
+		var hinted *hints.Error
+		if errors.As(err, &hinted) {
 			return err
 		}
 		return cli.WithHint("correct the configuration (nodectl run --check) or the files that it names, and start again", err)
 	}
-	release, err := writePID(cfg.PIDFile)
+	removePID, err := writePID(cfg.PIDFile)
 	if err != nil {
 		return errors.Join(fmt.Errorf("pid-file: %w", err), n.Close(ctx))
 	}
-	defer release()
+	defer removePID()
 	health.node.Store(&n)
 	logger.Info("running", "name", cfg.Name, "listen", cfg.Listen, "socket", cfg.Socket)
-	if sealed := n.Sealed(); sealed != nil {
-		tell("READY=1\nSTATUS=sealed: " + api.OneLine(sealed.Error()))
+	if sealedErr := n.Sealed(); sealedErr != nil {
+		notify("READY=1\nSTATUS=sealed: " + api.OneLine(sealedErr.Error()))
 		awaitUnsealed(ctx, n)
-		tell("STATUS=")
+		notify("STATUS=")
 	} else {
-		tell("READY=1\nSTATUS=")
+		notify("READY=1\nSTATUS=")
 	}
 	if secret.HasUnlockedMemory() {
 		logger.Warn("some secrets cannot be locked in memory, and may reach swap: raise the memlock limit")
@@ -91,28 +91,28 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		logger.Info("stopping")
 	case <-n.Done():
 	}
-	tell("STOPPING=1")
+	notify("STOPPING=1")
 	health.node.Store(nil)
-	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), CloseTimeout)
+	closeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), CloseTimeout)
 	defer cancel()
-	stopped := n.Err() // before Close, which may replace it with a reason of its own
-	if err := n.Close(closing); err != nil {
-		err = errors.Join(stopped, fmt.Errorf("the node did not shut down properly: %w", err))
+	stopErr := n.Err() // before Close, which may replace it with a reason of its own
+	if err := n.Close(closeCtx); err != nil {
+		err = errors.Join(stopErr, fmt.Errorf("the node did not shut down properly: %w", err))
 		if hint := localdevice.OSErrorHint(err); hint != "" {
 			return cli.WithHint(hint, err)
 		}
 		return err
 	}
-	if errors.Is(stopped, fsm.ErrUnknownKind) {
+	if errors.Is(stopErr, fsm.ErrUnknownKind) {
 		return cli.WithHint("start the build that the other members run, or a later one: docs/tasks/upgrade.md",
-			&cli.PermanentError{Cause: fmt.Errorf("the node stopped by itself: %w", stopped)})
+			&cli.PermanentError{Cause: fmt.Errorf("the node stopped by itself: %w", stopErr)})
 	}
-	if errors.Is(stopped, node.ErrRestoreAbandoned) { // its next start would succeed, and stop again
-		stopped = &cli.PermanentError{Cause: stopped}
+	if errors.Is(stopErr, node.ErrRestoreAbandoned) { // its next start would succeed, and stop again
+		stopErr = &cli.PermanentError{Cause: stopErr}
 	}
-	if stopped != nil {
+	if stopErr != nil {
 		return cli.WithHint("see the log above; nodectl cluster status on another node shows the state of the cluster",
-			fmt.Errorf("the node stopped by itself: %w", stopped))
+			fmt.Errorf("the node stopped by itself: %w", stopErr))
 	}
 	return nil
 }
@@ -134,7 +134,7 @@ func awaitUnsealed(ctx context.Context, n Daemon) {
 
 // writePID writes the number of this process to a file, which the returned
 // function removes. Without a path it does nothing.
-func writePID(path string) (release func(), err error) {
+func writePID(path string) (remove func(), err error) {
 	if path == "" {
 		return func() {}, nil
 	}

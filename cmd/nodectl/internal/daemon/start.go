@@ -23,7 +23,7 @@ func Start(ctx context.Context, cfg *settings.Config, logger *slog.Logger) (Daem
 
 // StartWithTiming checks the settings and starts a node with this timing. The round trip comes from the settings.
 func StartWithTiming(ctx context.Context, cfg *settings.Config, logger *slog.Logger, timing node.Timing) (Daemon, error) {
-	if err := (&checker{cfg: cfg, starting: true}).refusal(); err != nil {
+	if err := (&checker{cfg: cfg, starting: true}).checkStartable(); err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
@@ -35,7 +35,7 @@ func StartWithTiming(ctx context.Context, cfg *settings.Config, logger *slog.Log
 	}
 	timing.RoundTrip = c.Timing.RoundTrip
 	c.Timing = timing
-	noteSteps(&c)
+	trackStartSteps(&c)
 	n, err := node.Open(ctx, c)
 	if err != nil {
 		return nil, WithStartHint(cfg, err)
@@ -45,15 +45,15 @@ func StartWithTiming(ctx context.Context, cfg *settings.Config, logger *slog.Log
 
 // NodeConfig converts the settings to the configuration of a node.
 func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) {
-	weakness := thisSealKeeping().sealWeakness(cfg)
+	weakness := newSealInspector().sealWeakness(cfg)
 	c := node.Config{
 		Dir: cfg.Dir, Name: cfg.Name, Listen: cfg.Listen, Advertise: cfg.Advertise, Peers: cfg.PeerList(), APIListen: cfg.APIListen, Socket: cfg.Socket,
 		APICertificateFile: cfg.APICert, APICertificateKeyFile: cfg.APICertKey, TransitListen: cfg.TransitListen,
-		Logger: logger, SealWeakness: weakness, SealCopyWanted: wantsCopy(cfg, weakness),
+		Logger: logger, SealWeakness: weakness, SealCopyWanted: needsSealCopy(cfg, weakness),
 		SettingDigests: cfg.Digests(), HealthListen: cfg.HealthListen,
 	}
 	var err error
-	if c.Advertise, err = advertised(cfg); err != nil {
+	if c.Advertise, err = advertiseAddress(cfg); err != nil {
 		return c, err
 	}
 	if c.Timing.RoundTrip, err = cfg.MaxRoundTrip(); err != nil {
@@ -111,8 +111,8 @@ func sealSource(c *settings.Config) (secret.Source, error) {
 	return secret.ParseSource(c.SealSource, "seal-source")
 }
 
-// advertised returns the address at which others reach this node: advertise, else listen.
-func advertised(cfg *settings.Config) (string, error) {
+// advertiseAddress returns the address at which others reach this node: advertise, else listen.
+func advertiseAddress(cfg *settings.Config) (string, error) {
 	if cfg.Advertise != "" {
 		return cfg.Advertise, nil
 	}

@@ -37,7 +37,7 @@ func TestAnOlderRelayIsServedWithoutBytes(t *testing.T) {
 		defer conn.Close()
 		how, _ := schemeOf(crypto.SHA256)
 		err = (&sender{conn: conn}).write(request{Version: version, Method: methodSign, Key: "app/a", Data: make([]byte, 32), Scheme: how})
-		var a answer
+		var a response
 		for err == nil && !a.Done {
 			err = receive(conn, &a)
 		}

@@ -20,15 +20,15 @@ import (
 const (
 	// DefaultReconnectTimeout is enough for a restart of the agent.
 	DefaultReconnectTimeout = 5 * time.Second
-	// startPatience multiplies the patience for a program's first look at the token. A server ends if that fails.
-	startPatience = 6
+	// startupTimeoutFactor multiplies the patience for a program's first look at the token. A server ends if that fails.
+	startupTimeoutFactor = 6
 
-	dialAgain  = 20 * time.Millisecond  // the pause between two tries
-	briefly    = 250 * time.Millisecond // how long a try waits for the greeting when the patience is used up
-	warnAfter  = 2 * time.Second        // an absence that long is logged
-	sameOutage = 10 * time.Second       // failures that are further apart are not the same absence
-	minSilence = 5 * heartbeat          // an agent that is silent during a call gets at least this long
-	maxSends   = 10                     // of one request, in case that it is what ends the agent
+	redialDelay         = 20 * time.Millisecond  // the pause between two tries
+	minGreetingTimeout  = 250 * time.Millisecond // how long a try waits for the greeting when the patience is used up
+	outageWarningDelay  = 2 * time.Second        // an absence that long is logged
+	outageResetInterval = 10 * time.Second       // failures that are further apart are not the same absence
+	minIdleTimeout      = 5 * heartbeatInterval  // an agent that is silent during a call gets at least this long
+	maxSends            = 10                     // of one request, in case that it is what ends the agent
 )
 
 // Config says how a relay reaches its agent.
@@ -48,83 +48,83 @@ type Config struct {
 type Client struct {
 	config Config
 
-	mu       sync.Mutex
-	greeting *greeting // the last one
-	away     absence
-	kept     map[listID][]answer // the last answers to lists
+	mu        sync.Mutex
+	greeting  *greeting // the last one
+	outage    outage
+	listCache map[listID][]response // the last answers to lists
 }
 
-// absence is a time in which all tries to reach the agent have failed.
-type absence struct {
+// outage is a time in which all tries to reach the agent have failed.
+type outage struct {
 	since, last time.Time
 	logged      bool
 }
 
 // New returns a client. It does not connect yet.
 func New(config Config) *Client {
-	config.Program = shorten(config.Program, maxName)
-	return &Client{config: config, kept: map[listID][]answer{}}
+	config.Program = truncate(config.Program, maxName)
+	return &Client{config: config, listCache: map[listID][]response{}}
 }
 
-// ask sends a request until it is answered, and returns the messages of the answer.
-func (c *Client) ask(ctx context.Context, r request, patience time.Duration) ([]answer, error) {
+// roundTrip sends a request until it is answered, and returns the messages of the answer.
+func (c *Client) roundTrip(ctx context.Context, r request, timeout time.Duration) ([]response, error) {
 	r.Version, r.Program, r.PID = version, c.config.Program, c.config.PID
 	message, err := encode(r, maxRequest)
 	if err != nil {
 		return nil, &api.Error{Code: api.CodeTooLarge, Message: err.Error()}
 	}
 	for sends := 1; ; sends++ {
-		conn, err := c.connect(ctx, patience)
+		conn, err := c.connect(ctx, timeout)
 		if err != nil {
 			return nil, err
 		}
-		answers, heard, err := c.exchange(ctx, conn, message)
-		switch said := (*api.Error)(nil); {
-		case err == nil || errors.As(err, &said):
-			return answers, err
+		responses, lastSeen, err := c.exchange(ctx, conn, message)
+		switch apiErr := (*api.Error)(nil); {
+		case err == nil || errors.As(err, &apiErr):
+			return responses, err
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
-		case !methods[r.Method].repeatable:
+		case !methods[r.Method].retryable:
 			return nil, &api.Error{Code: api.CodeTimeout, Message: "the agent did not answer, and may have done the request: " + err.Error(),
 				Hint: "look whether it was done, and try again"}
 		}
-		if c.missed(heard, err); sends == maxSends || errors.Is(err, os.ErrDeadlineExceeded) {
-			return nil, noAgent(err)
+		if c.recordFailure(lastSeen, err); sends == maxSends || errors.Is(err, os.ErrDeadlineExceeded) {
+			return nil, unavailableError(err)
 		}
 	}
 }
 
 // exchange sends a request, reads its answer and closes the connection. heard is when the agent last sent
 // something. Only a refusal of the agent is an *api.Error.
-func (c *Client) exchange(ctx context.Context, conn net.Conn, message []byte) (answers []answer, heard time.Time, err error) {
+func (c *Client) exchange(ctx context.Context, conn net.Conn, message []byte) (responses []response, lastSeen time.Time, err error) {
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
-	silence := max(c.config.ReconnectTimeout, minSilence)
-	heard = time.Now()
-	if err = conn.SetDeadline(heard.Add(silence)); err == nil {
+	idleTimeout := max(c.config.ReconnectTimeout, minIdleTimeout)
+	lastSeen = time.Now()
+	if err = conn.SetDeadline(lastSeen.Add(idleTimeout)); err == nil {
 		_, err = conn.Write(message)
 	}
 	for err == nil {
-		var a answer
-		if err = receive(conn, &a); err != nil {
+		var resp response
+		if err = receive(conn, &resp); err != nil {
 			break
 		}
-		heard = time.Now()
-		if a.Key != nil || a.Data != nil {
-			answers = append(answers, a)
+		lastSeen = time.Now()
+		if resp.Key != nil || resp.Data != nil {
+			responses = append(responses, resp)
 		}
 		switch {
-		case a.Error != nil:
-			return nil, heard, a.Error
-		case a.Done:
-			return answers, heard, nil
-		case a.WantsMessage:
+		case resp.Error != nil:
+			return nil, lastSeen, resp.Error
+		case resp.Done:
+			return responses, lastSeen, nil
+		case resp.WantsMessage:
 			// If the agent has stopped waiting and closed the connection, its answer is still there to be read.
 			_ = (&sender{conn: conn}).write(attachment{tobesigned.FromContext(ctx)})
 		}
-		_ = conn.SetDeadline(heard.Add(silence)) // fails only if the connection is closed, which the next read tells
+		_ = conn.SetDeadline(lastSeen.Add(idleTimeout)) // fails only if the connection is closed, which the next read tells
 	}
-	return nil, heard, err
+	return nil, lastSeen, err
 }
 
 // receive ignores fields that it does not know, because the agent may be newer.
@@ -138,32 +138,32 @@ func receive(from io.Reader, message any) error {
 
 // connect returns a connection on which an agent has greeted. No request is sent before that: a socket of
 // systemd accepts connections without an agent, and the next agent would do a request that has been given up.
-func (c *Client) connect(ctx context.Context, patience time.Duration) (net.Conn, error) {
+func (c *Client) connect(ctx context.Context, timeout time.Duration) (net.Conn, error) {
 	for {
 		began := time.Now()
-		conn, err := c.greet(ctx, max(patience-c.awayFor(), briefly))
+		conn, err := c.handshake(ctx, max(timeout-c.outageDuration(), minGreetingTimeout))
 		if err == nil {
 			return conn, nil
 		}
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
-		c.missed(began, err)
+		c.recordFailure(began, err)
 		// An agent sets the mode of its socket just after it has opened it.
-		if away := c.awayFor(); away >= patience || away >= warnAfter && errors.Is(err, fs.ErrPermission) {
-			return nil, noAgent(err)
+		if elapsed := c.outageDuration(); elapsed >= timeout || elapsed >= outageWarningDelay && errors.Is(err, fs.ErrPermission) {
+			return nil, unavailableError(err)
 		}
 		select {
 		case <-ctx.Done():
 			return nil, ctx.Err()
-		case <-time.After(dialAgain):
+		case <-time.After(redialDelay):
 		}
 	}
 }
 
 var errOlderAgent = errors.New("the agent is of an older release, which knows no relays: restart it")
 
-func (c *Client) greet(ctx context.Context, limit time.Duration) (_ net.Conn, err error) {
+func (c *Client) handshake(ctx context.Context, timeout time.Duration) (_ net.Conn, err error) {
 	conn, err := c.config.Dial(ctx)
 	if err != nil {
 		return nil, err
@@ -175,7 +175,7 @@ func (c *Client) greet(ctx context.Context, limit time.Duration) (_ net.Conn, er
 		}
 	}()
 	first := []byte{marker}
-	if err := conn.SetDeadline(time.Now().Add(limit)); err != nil {
+	if err := conn.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return nil, err
 	}
 	if _, err := conn.Write(first); err != nil {
@@ -193,39 +193,39 @@ func (c *Client) greet(ctx context.Context, limit time.Duration) (_ net.Conn, er
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.away.logged {
+	if c.outage.logged {
 		c.config.Log.Info("the agent answers again")
 	}
-	c.greeting, c.away = &g, absence{}
+	c.greeting, c.outage = &g, outage{}
 	return conn, nil
 }
 
-// missed notes that the agent has not answered since a time.
-func (c *Client) missed(since time.Time, cause error) {
+// recordFailure notes that the agent has not answered since a time.
+func (c *Client) recordFailure(since time.Time, cause error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if since.Sub(c.away.last) > sameOutage {
-		c.away.since = since
+	if since.Sub(c.outage.last) > outageResetInterval {
+		c.outage.since = since
 	}
-	c.away.last = time.Now()
-	if !c.away.logged && time.Since(c.away.since) >= min(warnAfter, c.config.ReconnectTimeout) {
-		c.away.logged = true
+	c.outage.last = time.Now()
+	if !c.outage.logged && time.Since(c.outage.since) >= min(outageWarningDelay, c.config.ReconnectTimeout) {
+		c.outage.logged = true
 		c.config.Log.Warn("the agent does not answer", "error", cause, "hint", noAgentHint)
 	}
 }
 
-// awayFor returns how long the present absence has lasted, or 0.
-func (c *Client) awayFor() time.Duration {
+// outageDuration returns how long the present absence has lasted, or 0.
+func (c *Client) outageDuration() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if time.Since(c.away.last) > sameOutage {
+	if time.Since(c.outage.last) > outageResetInterval {
 		return 0
 	}
-	return time.Since(c.away.since)
+	return time.Since(c.outage.since)
 }
 
 const noAgentHint = "start the agent, and let this user open its socket"
 
-func noAgent(cause error) error {
+func unavailableError(cause error) error {
 	return &api.Error{Code: api.CodeUnavailable, Message: fmt.Sprintf("the agent does not answer: %v", cause), Hint: noAgentHint}
 }

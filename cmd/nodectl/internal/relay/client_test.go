@@ -35,7 +35,7 @@ func TestACallOutlastsItsAgent(t *testing.T) {
 		r := newRig(t)
 		r.cluster.set(untilEnd)
 		r.restartAt(time.Hour)
-		if d, err := took(r.sign); err != nil || d > time.Hour+time.Second+dialAgain || r.cluster.count() != 1 || r.log.Len() != 0 {
+		if d, err := took(r.sign); err != nil || d > time.Hour+time.Second+redialDelay || r.cluster.count() != 1 || r.log.Len() != 0 {
 			t.Errorf("%v after %v and %d calls; log: %s", err, d, r.cluster.count(), &r.log)
 		}
 	})
@@ -76,7 +76,7 @@ func TestWaitsAreBounded(t *testing.T) {
 				r := newRig(t)
 				r.listen(c.accept)
 				for _, want := range []time.Duration{DefaultReconnectTimeout, 0, 0} {
-					if d, err := took(r.sign); !hasCode(err, api.CodeUnavailable) || !strings.Contains(err.Error(), c.said) || d < want || d > want+briefly {
+					if d, err := took(r.sign); !hasCode(err, api.CodeUnavailable) || !strings.Contains(err.Error(), c.said) || d < want || d > want+minGreetingTimeout {
 						t.Errorf("%v after %v: want %v", err, d, want)
 					}
 				}
@@ -98,7 +98,7 @@ func TestAFrozenAgentEndsACall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t)
 		r.listen(func(conn net.Conn) {
-			r.server.greet(conn)
+			r.server.handshake(conn)
 			conn.Read(make([]byte, 1))
 		})
 		if d, err := took(r.sign); !hasCode(err, api.CodeUnavailable) || d != DefaultReconnectTimeout {
@@ -128,7 +128,7 @@ func TestAUserWithoutPermissionIsToldSoon(t *testing.T) {
 		r := newRig(t)
 		r.config.Dial = func(context.Context) (net.Conn, error) { return nil, syscall.EACCES }
 		d, err := took(func() error { _, err := r.names(""); return err })
-		if err == nil || d > warnAfter+dialAgain || !strings.Contains(r.log.String(), "permission denied") {
+		if err == nil || d > outageWarningDelay+redialDelay || !strings.Contains(r.log.String(), "permission denied") {
 			t.Errorf("%v after %v; log: %s", err, d, &r.log)
 		}
 	})

@@ -17,7 +17,7 @@ var _ agent.Custodian = (*Client)(nil)
 // Identity returns the cluster's ID and the agent's prefix, as the agent last gave them.
 func (c *Client) Identity(ctx context.Context) (cluster, prefix string, err error) {
 	if c.lastGreeting() == nil {
-		conn, err := c.connect(ctx, startPatience*c.config.ReconnectTimeout)
+		conn, err := c.connect(ctx, startupTimeoutFactor*c.config.ReconnectTimeout)
 		if err != nil {
 			return "", "", err
 		}
@@ -39,36 +39,36 @@ type listID struct {
 	count                 int
 }
 
-// maxKept is how many lists a relay keeps. At that number it forgets those for one key or label.
-const maxKept = 10_000
+// maxCachedLists is how many lists a relay keeps. At that number it forgets those for one key or label.
+const maxCachedLists = 10_000
 
 // list asks for a list. While the agent or the cluster is away it returns the last one, because Apache ends if
 // it does not find its key at a reload. A list is public, and each use of a key is still up to the cluster.
-func (c *Client) list(ctx context.Context, id listID) ([]answer, error) {
+func (c *Client) list(ctx context.Context, id listID) ([]response, error) {
 	c.mu.Lock()
-	kept, known := c.kept[id]
+	cached, isCached := c.listCache[id]
 	c.mu.Unlock()
-	patience := c.config.ReconnectTimeout
-	if !known {
-		patience *= startPatience
+	timeout := c.config.ReconnectTimeout
+	if !isCached {
+		timeout *= startupTimeoutFactor
 	}
-	answers, err := c.ask(ctx, request{Method: id.method, Key: id.prefix, Label: id.label, Count: id.count}, patience)
+	responses, err := c.roundTrip(ctx, request{Method: id.method, Key: id.prefix, Label: id.label, Count: id.count}, timeout)
 	if err == nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if len(c.kept) >= maxKept {
-			maps.DeleteFunc(c.kept, func(id listID, _ []answer) bool { return id.label != "" || id.count == 1 })
+		if len(c.listCache) >= maxCachedLists {
+			maps.DeleteFunc(c.listCache, func(id listID, _ []response) bool { return id.label != "" || id.count == 1 })
 		}
-		c.kept[id] = answers
-	} else if known && isOutage(err) {
-		return kept, nil
+		c.listCache[id] = responses
+	} else if isCached && isOutage(err) {
+		return cached, nil
 	}
-	return answers, err
+	return responses, err
 }
 
 func isOutage(err error) bool {
-	var said *api.Error
-	return errors.As(err, &said) && (said.Code == api.CodeUnavailable || said.Code == api.CodeTimeout || said.Code.Exit() == api.ExitRetry)
+	var apiErr *api.Error
+	return errors.As(err, &apiErr) && (apiErr.Code == api.CodeUnavailable || apiErr.Code == api.CodeTimeout || apiErr.Code.Exit() == api.ExitRetry)
 }
 
 // Keys implements agent.Custodian.
@@ -78,12 +78,12 @@ func (c *Client) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, err
 		if n.After != "" {
 			n.Limit = 0 // it counts from there
 		}
-		answers, err := c.list(ctx, listID{methodKeys, prefix, n.Label, n.Limit})
+		responses, err := c.list(ctx, listID{methodKeys, prefix, n.Label, n.Limit})
 		if err != nil {
 			yield(api.Key{}, err)
 		}
-		for _, a := range answers {
-			if a.Key != nil && !yield(*a.Key, nil) {
+		for _, resp := range responses {
+			if resp.Key != nil && !yield(*resp.Key, nil) {
 				return
 			}
 		}
@@ -92,30 +92,30 @@ func (c *Client) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, err
 
 // Certificates returns the agent's certificates, as DER.
 func (c *Client) Certificates(ctx context.Context) (all [][]byte, err error) {
-	answers, err := c.list(ctx, listID{method: methodCertificates})
-	for _, a := range answers {
-		all = append(all, a.Data)
+	responses, err := c.list(ctx, listID{method: methodCertificates})
+	for _, resp := range responses {
+		all = append(all, resp.Data)
 	}
 	return all, err
 }
 
 // Key implements agent.Custodian.
 func (c *Client) Key(ctx context.Context, name string) (api.Key, error) {
-	return c.askKey(ctx, request{Method: methodKey, Key: name})
+	return c.requestKey(ctx, request{Method: methodKey, Key: name})
 }
 
 // CreateKey implements agent.Custodian. If the agent ends meanwhile, the error has the code api.CodeTimeout.
 func (c *Client) CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error) {
-	return c.change(ctx, request{Method: methodCreate, Create: &spec})
+	return c.requestChange(ctx, request{Method: methodCreate, Create: &spec})
 }
 
-func (c *Client) change(ctx context.Context, r request) (api.Key, error) {
+func (c *Client) requestChange(ctx context.Context, r request) (api.Key, error) {
 	defer func() { // a kept list would deny the change
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		clear(c.kept)
+		clear(c.listCache)
 	}()
-	return c.askKey(ctx, r)
+	return c.requestKey(ctx, r)
 }
 
 // RotateKey is refused: PKCS #11 has no such function.
@@ -134,7 +134,7 @@ func (c *Client) Sign(ctx context.Context, key string, digest []byte, options cr
 	if err != nil {
 		return nil, err
 	}
-	return c.askData(ctx, request{Method: methodSign, Key: key, Data: digest, Scheme: s})
+	return c.requestData(ctx, request{Method: methodSign, Key: key, Data: digest, Scheme: s})
 }
 
 // DecryptRSA implements agent.Custodian.
@@ -143,50 +143,50 @@ func (c *Client) DecryptRSA(ctx context.Context, key string, ciphertext []byte, 
 	if err != nil {
 		return nil, err
 	}
-	return c.askData(ctx, request{Method: methodDecryptRSA, Key: key, Data: ciphertext, Scheme: s})
+	return c.requestData(ctx, request{Method: methodDecryptRSA, Key: key, Data: ciphertext, Scheme: s})
 }
 
 // Decrypt implements agent.Custodian.
 func (c *Client) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
-	return c.askData(ctx, request{Method: methodDecrypt, Key: key, Data: ciphertext, Additional: additional})
+	return c.requestData(ctx, request{Method: methodDecrypt, Key: key, Data: ciphertext, Additional: additional})
 }
 
 // Derive implements agent.Custodian.
 func (c *Client) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
-	return c.askData(ctx, request{Method: methodDerive, Key: key, Data: peer})
+	return c.requestData(ctx, request{Method: methodDerive, Key: key, Data: peer})
 }
 
 // Random implements agent.Custodian.
 func (c *Client) Random(ctx context.Context, n int) ([]byte, error) {
-	return c.askData(ctx, request{Method: methodRandom, Count: n})
+	return c.requestData(ctx, request{Method: methodRandom, Count: n})
 }
 
 // Report passes a refusal of the relay itself on to the agent's log. It does not wait for an agent that is away.
 func (c *Client) Report(ctx context.Context, key, text string) error {
-	_, err := c.ask(ctx, request{Method: methodReport, Key: key, Text: shorten(text, maxReport)}, 0)
+	_, err := c.roundTrip(ctx, request{Method: methodReport, Key: key, Text: truncate(text, maxReport)}, 0)
 	return err
 }
 
-func (c *Client) askKey(ctx context.Context, r request) (api.Key, error) {
-	answers, err := c.ask(ctx, r, c.config.ReconnectTimeout)
+func (c *Client) requestKey(ctx context.Context, r request) (api.Key, error) {
+	responses, err := c.roundTrip(ctx, r, c.config.ReconnectTimeout)
 	if err != nil {
 		return api.Key{}, err
 	}
-	if len(answers) != 1 || answers[0].Key == nil {
+	if len(responses) != 1 || responses[0].Key == nil {
 		return api.Key{}, errors.New("relay: the agent's answer is not one key")
 	}
-	return *answers[0].Key, nil
+	return *responses[0].Key, nil
 }
 
-func (c *Client) askData(ctx context.Context, r request) (data []byte, err error) {
-	answers, err := c.ask(ctx, r, c.config.ReconnectTimeout)
-	for _, a := range answers { // none for an empty plaintext
-		data = append(data, a.Data...)
+func (c *Client) requestData(ctx context.Context, r request) (data []byte, err error) {
+	responses, err := c.roundTrip(ctx, r, c.config.ReconnectTimeout)
+	for _, resp := range responses { // none for an empty plaintext
+		data = append(data, resp.Data...)
 	}
 	return data, err
 }
 
-// shorten returns valid UTF-8 of at most so many bytes.
-func shorten(text string, limit int) string {
+// truncate returns valid UTF-8 of at most so many bytes.
+func truncate(text string, limit int) string {
 	return strings.ToValidUTF8(text[:min(len(text), limit)], "")
 }

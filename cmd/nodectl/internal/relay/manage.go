@@ -16,26 +16,26 @@ var _ agent.Certifier = (*Client)(nil)
 
 // Certificate implements agent.Certifier.
 func (c *Client) Certificate(ctx context.Context, key string) (chain [][]byte, err error) {
-	answers, err := c.ask(ctx, request{Method: methodChain, Key: key}, c.config.ReconnectTimeout)
-	for _, a := range answers {
-		chain = append(chain, a.Data)
+	responses, err := c.roundTrip(ctx, request{Method: methodChain, Key: key}, c.config.ReconnectTimeout)
+	for _, resp := range responses {
+		chain = append(chain, resp.Data)
 	}
 	return chain, err
 }
 
 // SetCertificate implements agent.Certifier.
 func (c *Client) SetCertificate(ctx context.Context, key string, chain [][]byte) (api.Key, error) {
-	return c.change(ctx, request{Method: methodSetChain, Key: key, Chain: chain})
+	return c.requestChange(ctx, request{Method: methodSetChain, Key: key, Chain: chain})
 }
 
 // DeleteKey is that of an agent.Manager, for one version.
 func (c *Client) DeleteKey(ctx context.Context, key string) (api.Key, error) {
-	return c.change(ctx, request{Method: methodDelete, Key: key})
+	return c.requestChange(ctx, request{Method: methodDelete, Key: key})
 }
 
 // LabelKey is that of an agent.Manager, for the labels of PKCS #11. The others stay as they are.
 func (c *Client) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {
-	return c.change(ctx, request{Method: methodLabel, Key: name, Labels: labels})
+	return c.requestChange(ctx, request{Method: methodLabel, Key: name, Labels: labels})
 }
 
 type manager interface {
@@ -43,8 +43,8 @@ type manager interface {
 	agent.Certifier
 }
 
-// managed returns the key of a call, if the token has keys of its type.
-func (s *Server) managed(ctx context.Context, c *call) (manager, api.Key, error) {
+// lookupManagedKey returns the key of a call, if the token has keys of its type.
+func (s *Server) lookupManagedKey(ctx context.Context, c *call) (manager, api.Key, error) {
 	m, ok := s.Custodian.(manager)
 	if !ok {
 		return nil, api.Key{}, unsupported("the method %.40q", c.Method)
@@ -63,13 +63,13 @@ func (s *Server) chain(ctx context.Context, c *call) error {
 	}
 	chain, err := certifier.Certificate(ctx, c.Key)
 	for i := 0; i < len(chain) && err == nil; i++ {
-		err = c.send(answer{Data: chain[i]})
+		err = c.send(response{Data: chain[i]})
 	}
 	return err
 }
 
 func (s *Server) setChain(ctx context.Context, c *call) error {
-	m, _, err := s.managed(ctx, c)
+	m, _, err := s.lookupManagedKey(ctx, c)
 	if err != nil {
 		return err
 	}
@@ -80,7 +80,7 @@ func (s *Server) delete(ctx context.Context, c *call) error {
 	if s.DenyDelete {
 		return &api.Error{Code: api.CodeNotAllowed, Message: "the agent runs with --pkcs11-keep-keys", Hint: "use nodectl key delete"}
 	}
-	m, _, err := s.managed(ctx, c)
+	m, _, err := s.lookupManagedKey(ctx, c)
 	if err != nil {
 		return err
 	}
@@ -88,7 +88,7 @@ func (s *Server) delete(ctx context.Context, c *call) error {
 }
 
 func (s *Server) label(ctx context.Context, c *call) error {
-	m, key, err := s.managed(ctx, c)
+	m, key, err := s.lookupManagedKey(ctx, c)
 	if err != nil {
 		return err
 	}

@@ -14,62 +14,62 @@ import (
 type call struct {
 	request
 	program agent.Program
-	send    func(answer) error
+	send    func(response) error
 }
 
 func (c *call) sendData(data []byte, err error) error {
 	if err != nil {
 		return err
 	}
-	return c.send(answer{Data: data})
+	return c.send(response{Data: data})
 }
 
 func (c *call) sendKey(key api.Key, err error) error {
 	if err != nil {
 		return err
 	}
-	return c.send(answer{Key: &key})
+	return c.send(response{Key: &key})
 }
 
 // method is what both sides know of a method.
 type method struct {
-	do func(*Server, context.Context, *call) error
+	handle func(*Server, context.Context, *call) error
 	// anyKey: the field "key" of the request names no key to be used. Otherwise it must have the prefix.
 	anyKey bool
 	// repeatable: a relay may send it again if it got no answer.
-	repeatable bool
+	retryable bool
 }
 
 // methods has only what PKCS #11 needs, so that the socket gives a relay no further verbs.
 var methods = map[string]method{
-	methodKeys:         {do: (*Server).keys, anyKey: true, repeatable: true},
-	methodCertificates: {do: (*Server).certificates, anyKey: true, repeatable: true},
-	methodRandom:       {do: (*Server).random, anyKey: true, repeatable: true},
-	methodKey:          {do: (*Server).key, repeatable: true},
-	methodSign:         {do: (*Server).sign, repeatable: true},
-	methodDecryptRSA:   {do: (*Server).decryptRSA, repeatable: true},
-	methodDecrypt:      {do: (*Server).decrypt, repeatable: true},
-	methodDerive:       {do: (*Server).derive, repeatable: true},
-	methodCreate:       {do: (*Server).create, anyKey: true},
-	methodChain:        {do: (*Server).chain, repeatable: true},
-	methodSetChain:     {do: (*Server).setChain, repeatable: true},
-	methodLabel:        {do: (*Server).label, repeatable: true},
-	methodDelete:       {do: (*Server).delete},
-	methodReport:       {do: (*Server).report, anyKey: true},
+	methodKeys:         {handle: (*Server).keys, anyKey: true, retryable: true},
+	methodCertificates: {handle: (*Server).certificates, anyKey: true, retryable: true},
+	methodRandom:       {handle: (*Server).random, anyKey: true, retryable: true},
+	methodKey:          {handle: (*Server).key, retryable: true},
+	methodSign:         {handle: (*Server).sign, retryable: true},
+	methodDecryptRSA:   {handle: (*Server).decryptRSA, retryable: true},
+	methodDecrypt:      {handle: (*Server).decrypt, retryable: true},
+	methodDerive:       {handle: (*Server).derive, retryable: true},
+	methodCreate:       {handle: (*Server).create, anyKey: true},
+	methodChain:        {handle: (*Server).chain, retryable: true},
+	methodSetChain:     {handle: (*Server).setChain, retryable: true},
+	methodLabel:        {handle: (*Server).label, retryable: true},
+	methodDelete:       {handle: (*Server).delete},
+	methodReport:       {handle: (*Server).report, anyKey: true},
 }
 
-func (s *Server) do(ctx context.Context, c *call) error {
+func (s *Server) dispatch(ctx context.Context, c *call) error {
 	m, known := methods[c.Method]
 	if !known {
 		return unsupported("the method %.40q", c.Method)
 	}
 	if !m.anyKey && !strings.HasPrefix(c.Key, s.Prefix) {
-		return s.outside(api.CodeNotFound, c.Key)
+		return s.prefixError(api.CodeNotFound, c.Key)
 	}
-	return m.do(s, ctx, c)
+	return m.handle(s, ctx, c)
 }
 
-func (s *Server) outside(code api.Code, key string) error {
+func (s *Server) prefixError(code api.Code, key string) error {
 	return &api.Error{Code: code, Message: fmt.Sprintf("key %.140q is not under the agent's prefix %q", key, s.Prefix),
 		Hint: "start the agent with another --prefix"}
 }
@@ -96,7 +96,7 @@ func (s *Server) keys(ctx context.Context, c *call) error {
 
 func (s *Server) certificates(_ context.Context, c *call) error {
 	for _, der := range s.Certificates() {
-		if err := c.send(answer{Data: der}); err != nil {
+		if err := c.send(response{Data: der}); err != nil {
 			return err
 		}
 	}
@@ -115,7 +115,7 @@ func (s *Server) key(ctx context.Context, c *call) error {
 }
 
 func (s *Server) sign(ctx context.Context, c *call) error {
-	options, err := c.Scheme.forSigning()
+	options, err := c.Scheme.signerOpts()
 	if err != nil {
 		return err
 	}
@@ -123,7 +123,7 @@ func (s *Server) sign(ctx context.Context, c *call) error {
 }
 
 func (s *Server) decryptRSA(ctx context.Context, c *call) error {
-	options, err := c.Scheme.forDecrypting()
+	options, err := c.Scheme.decrypterOpts()
 	if err != nil {
 		return err
 	}
@@ -143,16 +143,16 @@ func (s *Server) create(ctx context.Context, c *call) error {
 		return &api.Error{Code: api.CodeBadRequest, Message: "the relay's request does not say which key to make"}
 	}
 	if !strings.HasPrefix(c.Create.Name, s.Prefix) {
-		return s.outside(api.CodeForbidden, c.Create.Name)
+		return s.prefixError(api.CodeForbidden, c.Create.Name)
 	}
-	if !ofToken(c.Create) {
+	if !isPKCS11KeySpec(c.Create) {
 		return &api.Error{Code: api.CodeUnsupported, Message: "a relay makes only the keys that PKCS #11 makes", Hint: "use nodectl key create"}
 	}
 	return c.sendKey(s.Custodian.CreateKey(ctx, *c.Create))
 }
 
-// ofToken reports whether a request is for a pair of the token's families, and leaves the rest to the cluster's policy.
-func ofToken(spec *api.KeyCreateRequest) bool {
+// isPKCS11KeySpec reports whether a request is for a pair of the token's families, and leaves the rest to the cluster's policy.
+func isPKCS11KeySpec(spec *api.KeyCreateRequest) bool {
 	family := keytype.ByName(spec.Type).Family
 	pair := family == keytype.RSA || family == keytype.EC || family == "" // the cluster says what is wrong with an unknown type
 	return pair && !spec.Legacy && spec.Copies == 0 && len(spec.Clients) == 0 && spec.RotateEverySeconds == 0

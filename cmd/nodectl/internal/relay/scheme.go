@@ -59,8 +59,8 @@ func (s *scheme) hash() (crypto.Hash, bool) {
 	return 0, false
 }
 
-// forSigning wants a hash. Without one a relay could sign with Ed25519 keys, which the token does not have.
-func (s *scheme) forSigning() (crypto.SignerOpts, error) {
+// signerOpts wants a hash. Without one a relay could sign with Ed25519 keys, which the token does not have.
+func (s *scheme) signerOpts() (crypto.SignerOpts, error) {
 	if s != nil && s.Hash != "" && len(s.Label) == 0 {
 		switch h, known := s.hash(); {
 		case known && s.Padding == "" && s.SaltLength == 0:
@@ -72,7 +72,7 @@ func (s *scheme) forSigning() (crypto.SignerOpts, error) {
 	return nil, unsupported("this scheme of a signature")
 }
 
-func (s *scheme) forDecrypting() (crypto.DecrypterOpts, error) {
+func (s *scheme) decrypterOpts() (crypto.DecrypterOpts, error) {
 	if s != nil && s.SaltLength == 0 {
 		switch h, known := s.hash(); {
 		case known && s.Padding == paddingOAEP:

@@ -15,8 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// relayTime is how long a relay may take to send its request, or to take a message.
-const relayTime = 30 * time.Second
+// ioTimeout is how long a relay may take to send its request, or to take a message.
+const ioTimeout = 30 * time.Second
 
 // Server is the agent's side.
 type Server struct {
@@ -51,40 +51,40 @@ func (c bufferedConn) Read(b []byte) (int, error) { return c.buffered.Read(b) }
 // Serve answers the one request of a relay's connection, which the caller closes. peer is the relay,
 // as the kernel knows it. If ctx ends first there is no answer, so that the relay asks the next agent.
 func (s *Server) Serve(ctx context.Context, conn net.Conn, peer agent.Program) error {
-	body, err := s.greet(conn)
+	body, err := s.handshake(conn)
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	var beating sync.WaitGroup
-	defer beating.Wait()
+	var heartbeats sync.WaitGroup
+	defer heartbeats.Wait()
 	defer cancel()
 	out := &sender{conn: conn}
-	beating.Go(func() {
+	heartbeats.Go(func() {
 		defer cancel() // a relay that has gone ends its call, which may be waiting for approvals
-		out.beat(ctx)
+		out.sendHeartbeats(ctx)
 	})
 	r, err := parseRequest(body)
 	if err == nil {
 		if r.PID != 0 {
 			peer.Name, peer.PID = api.OneLine(r.Program), r.PID
 		}
-		ctx := tobesigned.WithSource(ctx, sync.OnceValue(out.askForMessage))
-		err = s.do(agent.WithProgram(ctx, peer), &call{request: r, program: peer, send: out.send})
+		ctx := tobesigned.WithSource(ctx, sync.OnceValue(out.requestAttachment))
+		err = s.dispatch(agent.WithProgram(ctx, peer), &call{request: r, program: peer, send: out.send})
 	}
 	if err != nil && (ctx.Err() != nil || errors.Is(err, context.Canceled)) {
 		return nil
 	}
-	return out.send(answer{Done: true, Error: withCode(err)})
+	return out.send(response{Done: true, Error: toAPIError(err)})
 }
 
-// greet exchanges the first bytes, and returns the request.
-func (s *Server) greet(conn net.Conn) ([]byte, error) {
+// handshake exchanges the first bytes, and returns the request.
+func (s *Server) handshake(conn net.Conn) ([]byte, error) {
 	hello, err := encode(greeting{Version: version, Cluster: s.Cluster(), Prefix: s.Prefix}, maxAnswer)
 	if err != nil {
 		return nil, err
 	}
-	if err := conn.SetDeadline(time.Now().Add(relayTime)); err != nil {
+	if err := conn.SetDeadline(time.Now().Add(ioTimeout)); err != nil {
 		return nil, err
 	}
 	if _, err := io.ReadFull(conn, make([]byte, 1)); err != nil {
@@ -96,12 +96,12 @@ func (s *Server) greet(conn net.Conn) ([]byte, error) {
 	return readMessage(conn, maxRequest)
 }
 
-// withCode returns the cluster's own error. Any other one, such as that no node answers, gets the code
+// toAPIError returns the cluster's own error. Any other one, such as that no node answers, gets the code
 // "unavailable".
-func withCode(err error) *api.Error {
-	var said *api.Error
-	if err == nil || errors.As(err, &said) {
-		return said
+func toAPIError(err error) *api.Error {
+	var apiErr *api.Error
+	if err == nil || errors.As(err, &apiErr) {
+		return apiErr
 	}
 	return &api.Error{Code: api.CodeUnavailable, Message: api.Plain(err.Error())}
 }
@@ -112,12 +112,12 @@ type sender struct {
 	conn net.Conn
 }
 
-func (s *sender) send(a answer) error { return s.write(a) }
+func (s *sender) send(r response) error { return s.write(r) }
 
-// askForMessage gets the bytes to be signed from the relay. That happens only when approvals are missing.
-func (s *sender) askForMessage() []byte {
+// requestAttachment gets the bytes to be signed from the relay. That happens only when approvals are missing.
+func (s *sender) requestAttachment() []byte {
 	var a attachment
-	if s.send(answer{WantsMessage: true}) != nil || s.conn.SetReadDeadline(time.Now().Add(attachTime)) != nil {
+	if s.send(response{WantsMessage: true}) != nil || s.conn.SetReadDeadline(time.Now().Add(attachmentTimeout)) != nil {
 		return nil
 	}
 	if body, err := readMessage(s.conn, maxRequest); err != nil || json.Unmarshal(body, &a) != nil {
@@ -126,30 +126,30 @@ func (s *sender) askForMessage() []byte {
 	return a.Message
 }
 
-func (s *sender) write(a any) error {
-	message, err := encode(a, maxAnswer)
+func (s *sender) write(v any) error {
+	message, err := encode(v, maxAnswer)
 	if err != nil {
 		return err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err := s.conn.SetWriteDeadline(time.Now().Add(relayTime)); err != nil {
+	if err := s.conn.SetWriteDeadline(time.Now().Add(ioTimeout)); err != nil {
 		return err
 	}
 	_, err = s.conn.Write(message)
 	return err
 }
 
-// beat sends heartbeats until ctx ends or the relay has gone.
-func (s *sender) beat(ctx context.Context) {
-	ticker := time.NewTicker(heartbeat)
+// sendHeartbeats sends heartbeats until ctx ends or the relay has gone.
+func (s *sender) sendHeartbeats(ctx context.Context) {
+	ticker := time.NewTicker(heartbeatInterval)
 	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-ticker.C:
-			if s.send(answer{}) != nil {
+			if s.send(response{}) != nil {
 				return
 			}
 		}

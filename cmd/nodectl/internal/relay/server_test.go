@@ -156,7 +156,7 @@ func TestACallEndsWithItsRelay(t *testing.T) {
 		if _, err := r.Random(ctx, 1); !errors.Is(err, context.DeadlineExceeded) {
 			t.Error(err)
 		}
-		if use := <-r.uses; use.Took > time.Minute+2*heartbeat {
+		if use := <-r.uses; use.Took > time.Minute+2*heartbeatInterval {
 			t.Errorf("the agent has waited for %v", use.Took)
 		}
 	})

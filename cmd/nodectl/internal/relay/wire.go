@@ -34,10 +34,10 @@ const (
 	maxName    = 64              // bytes of a program's name
 	maxReport  = 1024            // bytes of the text of a report
 
-	// heartbeat is how often the agent says that it is still working on a request.
-	heartbeat = time.Second
-	// attachTime is how long the agent waits for an attachment, which a relay of an earlier release never sends.
-	attachTime = 2 * time.Second
+	// heartbeatInterval is how often the agent says that it is still working on a request.
+	heartbeatInterval = time.Second
+	// attachmentTimeout is how long the agent waits for an attachment, which a relay of an earlier release never sends.
+	attachmentTimeout = 2 * time.Second
 )
 
 // Methods of a request.
@@ -84,8 +84,8 @@ type request struct {
 	Text       string                `json:"text,omitempty"`
 }
 
-// answer is one of the agent's messages after a request. An empty one is a heartbeat.
-type answer struct {
+// response is one of the agent's messages after a request. An empty one is a heartbeat.
+type response struct {
 	Key   *api.Key   `json:"key,omitempty"`
 	Data  []byte     `json:"data,omitempty"`
 	Done  bool       `json:"done,omitempty"` // the last message
