@@ -31,6 +31,7 @@ the cluster file.`,
 			if err != nil {
 				return a.WithClusterFileHint(err)
 			}
+
 			var named []api.Endpoint
 			for _, name := range names {
 				m, err := trust.FindMember(file.Cluster.Members, name)
@@ -40,7 +41,9 @@ the cluster file.`,
 				}
 				named = append(named, m)
 			}
+
 			pins := trust.Store{File: file, Path: a.ClusterPath()}
+			// Start from an empty slice, so that the JSON output has [] instead of null.
 			members := append([]api.Endpoint{}, pins.UnacceptedMembers()...)
 			members = slices.DeleteFunc(members, func(m api.Endpoint) bool {
 				return named != nil && !slices.Contains(named, m)
@@ -51,6 +54,7 @@ the cluster file.`,
 			if len(members) == 0 {
 				return a.ReportSuccess(accepted, "nothing to accept")
 			}
+
 			for _, m := range members {
 				a.Infof("new member %s", describe.Member(m))
 			}

@@ -1,4 +1,9 @@
-// Package clustercmd is nodectl cluster.
+// Package clustercmd implements "nodectl cluster", whose subcommands create a cluster, manage its members and
+// report its status.
+//
+// Start with [Command], which lists the subcommands, including those that other packages implement. The init, join,
+// reconnect and rotate-key subcommands act on a single node through its Unix socket. Most others find the nodes in
+// the cluster file, which is the caller's list of the members' addresses and key fingerprints.
 package clustercmd
 
 import (
@@ -13,7 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 )
 
-// Command returns nodectl cluster.
+// Command returns the "nodectl cluster" command with its subcommands.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("cluster", "set up, diagnose, change, back up and restore the cluster",
 		clusterSetup(a),
@@ -38,7 +43,7 @@ func Command(a *cli.App) *cobra.Command {
 	)
 }
 
-// callSocket sends one request to a node over its own socket.
+// callSocket sends one request to a node over its Unix socket, and shows progress while it waits for the response.
 func callSocket(ctx context.Context, a *cli.App, route string, request, response any) error {
 	socket, err := a.SocketClient()
 	if err != nil {

@@ -56,6 +56,7 @@ with dual control, an escrow and a backup.`,
 			if err := set.Validate(); err != nil {
 				return &cli.UsageError{Cause: err}
 			}
+
 			if out == "" {
 				out = a.ClusterPath()
 			}
@@ -80,6 +81,7 @@ with dual control, an escrow and a backup.`,
 	return c
 }
 
+// initCluster creates a cluster on the local node and writes the cluster file to the path out.
 func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out string) error {
 	if err := os.MkdirAll(filepath.Dir(out), 0o700); err != nil {
 		return err
@@ -88,11 +90,13 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 	if err := callSocket(ctx, a, api.ClusterInit, request, &response); err != nil {
 		return err
 	}
+
 	id, err := trust.ParseClusterID(response.Cluster.ID)
 	if err != nil {
 		return err
 	}
-	// Pin the operators that were typed here, not those that the node returned.
+
+	// Pin the operators from the command line instead of trusting those that the node returned.
 	set := trust.NewOperatorSet(id, 1, request.Approvals, request.Operators)
 	if digest := set.Digest().String(); digest != response.Operators.Digest {
 		return cli.WithHint("do not use this cluster", fmt.Errorf("the node pinned other operators than were given"))
@@ -102,7 +106,8 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 	if err := file.Write(out); err != nil {
 		return err
 	}
-	if response.Before {
+
+	if response.Before { // the node was already a member before this request
 		a.Infof("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: "+
 			"give operators and clients a copy",
 			response.Cluster.ID, response.Cluster.Name, out)

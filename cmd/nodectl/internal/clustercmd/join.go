@@ -36,6 +36,7 @@ it before they run nodectl cluster accept.`,
 			if (file == "") == (len(args) == 0) {
 				return cli.UsageErrorf("cluster join wants a token: --token-file FILE, or the token itself")
 			}
+
 			var text string
 			if file != "" {
 				content, err := a.ReadText(ctx, file, 4096,
@@ -53,6 +54,7 @@ it before they run nodectl cluster accept.`,
 				}
 				return cli.WithHint("copy it whole, or make another with nodectl cluster token", err)
 			}
+
 			var joined api.JoinResponse
 			if err := callSocket(ctx, a, api.ClusterJoin, api.JoinRequest{Token: text}, &joined); err != nil {
 				for _, code := range []api.Code{api.CodeNotFound, api.CodeNotAllowed, api.CodeExpired} {
@@ -61,6 +63,7 @@ it before they run nodectl cluster accept.`,
 				}
 				return err
 			}
+
 			status := printNodeKey(ctx, a)
 			if joined.Before {
 				a.Infof("node %s was a member of cluster %s already, and used no token", joined.Node, joined.Cluster.ID)
@@ -83,8 +86,9 @@ it before they run nodectl cluster accept.`,
 	return c
 }
 
-// printNodeKey names the key of the node behind the socket, for operators to compare. It does not use the
-// node's list of members, which another node has sent. It returns the status, or an empty one.
+// printNodeKey prints the fingerprint of the local node's key, for the operators to compare. It uses the node's own
+// identity instead of the member list, which came from another node. It returns the node's status, which is empty if
+// the request failed.
 func printNodeKey(ctx context.Context, a *cli.App) (status api.Status) {
 	if err := callSocket(ctx, a, api.ClusterStatus, nil, &status); err != nil {
 		a.Infof("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it",

@@ -62,6 +62,7 @@ those addresses.`,
 			if s.File == nil {
 				return cli.UsageErrorf("there is no cluster file to refresh")
 			}
+
 			gone, err := s.Operator().RefreshMembers(ctx)
 			if err != nil {
 				return err
@@ -70,7 +71,7 @@ those addresses.`,
 				a.Infof("gone from the cluster file: %s", describe.Member(m))
 			}
 			s.TrustStore().ReportUnaccepted(s.TrustStore().UnacceptedMembers())
-			if s.File.Operators != nil && !s.TrustStore().ClientUpdatesFile { // most clients may not ask
+			if s.File.Operators != nil && !s.TrustStore().ClientUpdatesFile { // most clients may not list the operators
 				s.UpdatePinnedOperators(ctx)
 			}
 			return a.PrintResult(s.File.Cluster, func(w io.Writer) {

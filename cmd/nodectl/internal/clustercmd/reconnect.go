@@ -31,6 +31,7 @@ can be repeated, and exits 1 where no member answers at any of the addresses.`,
 			if err := callSocket(ctx, a, api.ClusterReconnect, request, &found); err != nil {
 				return err
 			}
+
 			err := a.PrintResult(found, func(w io.Writer) {
 				cli.Header(w, "ADDRESS", "MEMBER", cli.Column{Name: "ID", ID: true}, "ERROR")
 				for _, answer := range found.Answers {
@@ -39,7 +40,8 @@ can be repeated, and exits 1 where no member answers at any of the addresses.`,
 			})
 			isMember := func(answer api.ReconnectAnswer) bool { return answer.Node != "" }
 			if err == nil && !slices.ContainsFunc(found.Answers, isMember) {
-				err = cli.WithHint("give the present address of a running member: advertise or listen in its configuration",
+				err = cli.WithHint(
+					"give the present address of a running member: advertise or listen in its configuration",
 					errors.New("no member answers there"))
 			}
 			return err

@@ -7,8 +7,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// rekeyAdvice returns the advice to replace the DKEK, with the command, if the row dkek_access is bad. Otherwise,
-// after a rebuild, it names the reasons for a rekey that the status cannot show.
+// rekeyAdvice returns at most one line of advice on replacing the DKEK (device key encryption key). If the status
+// shows that a removed person or a lost device can still obtain the DKEK, the line contains the command to run.
+// Otherwise, for a rebuilt cluster, it lists the reasons for a rekey that the status cannot detect.
 func rekeyAdvice(status api.Status) []string {
 	isExposed := func(row api.Protection) bool {
 		return row.Name == api.ProtectionDKEKAccess && row.State == api.ProtectionBad
@@ -20,6 +21,7 @@ func rekeyAdvice(status api.Status) []string {
 		return []string{"if a rekey was under way, or an escrow file was lost or its owner has left: " +
 			"nodectl cluster change --rekey"}
 	}
+
 	text := "a former person or a lost device can still obtain the DKEK, so replace it: nodectl cluster change --rekey"
 	if status.DKEK.Escrow == nil {
 		return []string{text}

@@ -47,16 +47,18 @@ node-1 a second time must not remove node-10.`,
 				if err != nil {
 					return err
 				}
+
 				what := fmt.Sprintf("member %s (%s) is removed for ever, with its share", m.Name, m.ID)
 				if acceptLoss {
 					what += ", even if the DKEK cannot be put together without it"
 				}
-				if !a.Yes { // RemoveMember warns too, but only after the question
+				if !a.Yes { // RemoveMember also prints the warnings, but that is after the prompt
 					printRemovalWarnings(ctx, s, m)
 				}
 				if err := a.Confirm(ctx, what); err != nil {
 					return err
 				}
+
 				ack, err := s.Operator().RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID, AcceptLoss: acceptLoss})
 				if err != nil {
 					return err
@@ -103,7 +105,9 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 			if err := a.Confirm(ctx, what); err != nil {
 				return err
 			}
-			target := *a // the request is for that node alone
+			// BLANK
+			// Send the request to the leaving node only.
+			target := *a
 			target.Addr = m.Address
 			var ack api.Ack
 			var unknownErr *client.OutcomeUnknownError
@@ -111,7 +115,9 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 			if leaveErr != nil && !errors.As(leaveErr, &unknownErr) {
 				return leaveErr
 			}
-			// The others may have cut its connections before it learnt that it had left.
+
+			// The other members may have disconnected the node before it learnt that it had left.
+			// If the outcome is unknown, their member list determines it.
 			target.Addr = others
 			if s, err = target.Connect(ctx); err != nil {
 				return errors.Join(leaveErr, err)
@@ -121,6 +127,7 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 			if leaveErr != nil && slices.Contains(s.Members(), m) {
 				return leaveErr
 			}
+
 			for _, text := range describe.RemovedMemberDevices(ctx, s.Client, m) {
 				a.Infof("%s", text)
 			}
@@ -136,14 +143,15 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 	return c
 }
 
+// printRemovalWarnings prints a warning for each of the cluster's protections that removing m would weaken.
 func printRemovalWarnings(ctx context.Context, s *cli.Session, m api.Endpoint) {
 	for _, text := range describe.LoweredProtections(ctx, s.Client, (*safety.Projection).Remove, m.ID) {
 		s.App.Infof("warning: %s", text)
 	}
 }
 
-// refreshAfterRemoval does what cluster refresh does, since another operator may have removed a member meanwhile.
-// A failure is only noted.
+// refreshAfterRemoval updates the members in the cluster file, as "nodectl cluster refresh" does, because another
+// operator may have removed a member in the meantime. A failure is printed but does not fail the command.
 func refreshAfterRemoval(ctx context.Context, s *cli.Session, removed api.Endpoint) {
 	gone, err := s.Operator().RefreshMembers(ctx)
 	if err != nil {
@@ -156,7 +164,7 @@ func refreshAfterRemoval(ctx context.Context, s *cli.Session, removed api.Endpoi
 	}
 }
 
-// otherAddresses returns the addresses of all members except but, with commas between them.
+// otherAddresses returns the comma-separated addresses of all members except excluded.
 func otherAddresses(members []api.Endpoint, excluded api.Endpoint) string {
 	var addresses []string
 	for _, m := range members {

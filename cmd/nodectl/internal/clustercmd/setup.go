@@ -23,6 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// auditOffer is the prompt that offers to make auditing part of the new cluster's policy.
 const auditOffer = "Every node has a required audit sink. If the policy requires auditing, " +
 	"a replaced or rebuilt node cannot use keys without one.\nRequire auditing?"
 
@@ -69,11 +70,13 @@ See docs/repair/repair-everything.md.`,
 			} else if c.Flags().Changed("from") || !reflect.ValueOf(rebuild).IsZero() {
 				return cli.UsageErrorf("a rebuild needs the file of a backup: --from FILE")
 			}
+
 			if c.Flags().Changed("require-audit") {
 				setup.RequireAudit = &requireAudit
 			} else if a.IsInteractive() && !a.Yes && !flags.DryRun {
 				setup.OfferAudit = func(ctx context.Context) (bool, error) { return a.PromptYesNo(ctx, auditOffer) }
 			}
+
 			if setup.DKEK, err = source.Read(ctx, a, &flags); err != nil {
 				return err
 			}
@@ -85,6 +88,7 @@ See docs/repair/repair-everything.md.`,
 			return runSetup(ctx, a, setup, &flags)
 		},
 	}
+
 	f := c.Flags()
 	f.StringVar(&setup.Name, "name", "keycustodian", "`NAME` of the cluster")
 	f.IntVar(&setup.Threshold, "threshold", 0, "how `MANY` nodes can rebuild the DKEK; by default a majority")
@@ -110,7 +114,9 @@ See docs/repair/repair-everything.md.`,
 	return c
 }
 
-// parseSetupArgs sorts the arguments into nodes and people.
+// parseSetupArgs adds the positional arguments to setup and validates the result. Each argument is either a node
+// code, as printed by "nodectl node setup", or the path of a person file, which contains a person's public keys.
+// A rebuild may omit the person files, unless --no-escrow is set.
 func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *operator.Setup, isRebuild bool) error {
 	for _, arg := range args {
 		if nodecode.HasPrefix(arg) {
@@ -128,9 +134,11 @@ func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *opera
 			setup.Escrow = append(setup.Escrow, api.EscrowPerson{Name: p.Name, Recipient: p.Recipient})
 		}
 	}
+
 	switch {
 	case len(setup.Nodes) == 0 || (len(setup.People) == 0 && (!isRebuild || setup.NoEscrow)):
-		return cli.UsageErrorf("give the codes that nodectl node setup printed, and the files that nodectl person new wrote")
+		return cli.UsageErrorf(
+			"give the codes that nodectl node setup printed, and the files that nodectl person new wrote")
 	case setup.NoEscrow && setup.EscrowThreshold != 0:
 		return cli.UsageErrorf("give --no-escrow or --escrow-threshold, not both")
 	case len(setup.Escrow) == 1:
@@ -139,6 +147,7 @@ func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *opera
 	return cli.CheckName(setup.Name)
 }
 
+// runSetup obtains the set-up plan, follows it to completion and prints the result. A dry run only shows the plan.
 func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plancmd.Flags) error {
 	s, err := connectToNode(ctx, a, setup.Nodes[0])
 	if err != nil {
@@ -146,6 +155,7 @@ func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plan
 	}
 	op := s.Operator()
 	defer op.Close()
+
 	p, err := op.PlanSetup(ctx, setup)
 	if err == nil && !flags.DryRun && p.State != api.PlanDone {
 		err = checkEscrowKey(ctx, s, setup, flags)
@@ -159,7 +169,8 @@ func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plan
 	return printSetupResult(ctx, a, op.Client(), p, flags.Options.SendShare)
 }
 
-// connectToNode opens a session with the cluster file, or with one node as long as there is none.
+// connectToNode opens a session using the cluster file. If that file does not exist yet, it connects to the address
+// in nodeCode and authenticates the node by the fingerprint in the code.
 func connectToNode(ctx context.Context, a *cli.App, nodeCode string) (*cli.Session, error) {
 	code, err := nodecode.Parse(nodeCode)
 	if err != nil {
@@ -168,6 +179,7 @@ func connectToNode(ctx context.Context, a *cli.App, nodeCode string) (*cli.Sessi
 	if _, err := os.Stat(a.ClusterPath()); !errors.Is(err, fs.ErrNotExist) {
 		return a.Connect(ctx)
 	}
+
 	s := &cli.Session{App: a}
 	if s.Signer, err = a.LoadKey(ctx); err != nil {
 		return nil, err
@@ -178,7 +190,8 @@ func connectToNode(ctx context.Context, a *cli.App, nodeCode string) (*cli.Sessi
 	return s, err
 }
 
-// checkEscrowKey makes sure, before anything is changed, that the caller can check their escrow file.
+// checkEscrowKey checks, before anything is changed, that the caller has the key needed to verify their escrow file.
+// The check is skipped if there is no escrow or the caller is not among setup.People.
 func checkEscrowKey(ctx context.Context, s *cli.Session, setup operator.Setup, flags *plancmd.Flags) error {
 	key, err := s.OperatorKey(ctx)
 	if err != nil {
@@ -191,7 +204,8 @@ func checkEscrowKey(ctx context.Context, s *cli.Session, setup operator.Setup, f
 	if err != nil || setup.NoEscrow || i < 0 {
 		return err
 	}
-	person := setup.Escrow[i]
+
+	person := setup.Escrow[i] // Escrow and People are in the same order
 	hint := fmt.Sprintf("give %s.key, which nodectl person new wrote, with --identity", person.Name)
 	load := flags.EscrowKeyLoader(s.App)
 	if load == nil {

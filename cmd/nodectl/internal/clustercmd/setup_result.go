@@ -14,27 +14,30 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// setupResult is what cluster setup prints at its end.
+// setupResult is the summary that "nodectl cluster setup" prints when it completes.
 type setupResult struct {
 	Plan        string      `json:"plan"`
 	Cluster     api.Cluster `json:"cluster"`
 	ClusterFile string      `json:"cluster_file"`
-	KCV         string      `json:"kcv"`
+	KCV         string      `json:"kcv"` // the key check value, which identifies the DKEK
 	Escrow      *api.Escrow `json:"escrow,omitempty"`
 	Sharing     string      `json:"escrow_sharing,omitempty"`
 	CanLose     api.CanLose `json:"can_lose"`
-	Keep        []string    `json:"keep"`
-	Survives    []string    `json:"survives"`
-	Risks       []string    `json:"risks"`
+	Keep        []string    `json:"keep"`     // who must store which files and secrets
+	Survives    []string    `json:"survives"` // the losses that the cluster tolerates
+	Risks       []string    `json:"risks"`    // the losses that it does not tolerate
 	Warnings    []string    `json:"warnings"`
 	Next        []string    `json:"next,omitempty"`
 }
 
+// printSetupResult prints the summary of the completed plan p. sendsShare is the value of --send-share, with which
+// the caller does not have to copy an escrow file to a node.
 func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *operator.Plan, sendsShare bool) error {
 	status, err := c.ClusterStatus(ctx)
 	if err != nil {
 		return err
 	}
+
 	r := setupResult{
 		Plan: p.ID, Cluster: status.Cluster, ClusterFile: a.ClusterPath(), KCV: status.DKEK.KCV,
 		Escrow: status.DKEK.Escrow, CanLose: status.CanLose, Warnings: append([]string{}, status.Warnings...),
@@ -55,9 +58,11 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 	r.Next = append(r.Next, rekeyAdvice(status)...)
 	r.addLossTolerance(status)
 	if r.Escrow != nil {
-		ceremony, _ := c.CeremonyShow(ctx, api.CeremonyQuery{ID: r.Escrow.Ceremony}) // old ceremonies are forgotten
+		// The error is ignored because the cluster prunes old ceremonies.
+		ceremony, _ := c.CeremonyShow(ctx, api.CeremonyQuery{ID: r.Escrow.Ceremony})
 		r.Sharing = causes.EscrowSharingHash(ceremony)
 	}
+
 	return a.PrintResult(r, func(w io.Writer) {
 		cli.Row(w, "cluster", r.Cluster.ID+" "+r.Cluster.Name)
 		cli.Row(w, "cluster file", r.ClusterFile)
@@ -78,6 +83,7 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 	})
 }
 
+// safekeepingAdvice lists the files and secrets that each person must store. author is the name of the plan's author.
 func safekeepingAdvice(status api.Status, author string) []string {
 	keep := []string{
 		"each operator: their key and its passphrase, a copy of both, and the cluster file",
@@ -92,7 +98,7 @@ func safekeepingAdvice(status api.Status, author string) []string {
 	return keep
 }
 
-// addLossTolerance says which losses the cluster survives, and which it does not.
+// addLossTolerance adds the losses that the cluster tolerates to r.Survives, and the others to r.Risks.
 func (r *setupResult) addLossTolerance(status api.Status) {
 	add := func(tolerated, total int, noun, consequence string) {
 		if tolerated > 0 {
@@ -101,6 +107,7 @@ func (r *setupResult) addLossTolerance(status api.Status) {
 			r.Risks = append(r.Risks, "after the loss of one "+noun+", "+consequence)
 		}
 	}
+
 	add(status.CanLose.Nodes, len(status.Members), "node", "the cluster needs a recovery")
 	blocked := "no ceremony can be approved"
 	if status.Operators > status.Approvals {

@@ -44,6 +44,7 @@ It does not wait for devices.`,
 				return err
 			}
 			defer s.RefreshAndClose(ctx)
+
 			var st api.Status
 			if wait {
 				st, err = awaitStatus(ctx, s)
@@ -53,8 +54,9 @@ It does not wait for devices.`,
 			if err != nil {
 				return err
 			}
-			st.Node.SettingDigests = nil // this output gets shared, and a digest can confirm a guessed secret
-			if a.Output != "json" && st.Cluster.Incarnation > 1 {
+
+			st.Node.SettingDigests = nil                          // this output gets shared, and a digest can confirm a guessed secret
+			if a.Output != "json" && st.Cluster.Incarnation > 1 { // the cluster has been recovered or restored
 				st.Warnings = append(onlyCopyWarnings(ctx, s, st), st.Warnings...)
 			}
 			for _, row := range st.Protections {
@@ -62,11 +64,13 @@ It does not wait for devices.`,
 					a.Infof("warning: %s", row.Recommendation)
 				}
 			}
+
 			return a.PrintResult(st, func(w io.Writer) {
-				// The table of members has the keys that the leader sent.
+				// Print the node's own key separately, because the keys in the member table came from the leader.
 				if a.Output == "wide" && st.Node.Fingerprint != "" {
 					cli.Row(w, "own key", st.Node.Fingerprint+" of "+st.Node.Name)
 				}
+				// On a terminal, printStatus includes this text in the table instead.
 				if text := (cli.Cell{Pipe: describeOffsite(st.Offsite)}).For(w); text != "" {
 					a.Infof("off-site backup: %s", text) // on stderr, because scripts parse the table
 				}
@@ -81,7 +85,8 @@ It does not wait for devices.`,
 	return c
 }
 
-// onlyCopyWarnings warns of key versions that a restore has left only in devices. It omits devices that do not answer soon.
+// onlyCopyWarnings returns warnings about key versions that, after a restore, exist only in devices. It skips
+// devices that do not respond promptly.
 func onlyCopyWarnings(ctx context.Context, s *cli.Session, st api.Status) (warnings []string) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
@@ -97,7 +102,8 @@ func onlyCopyWarnings(ctx context.Context, s *cli.Session, st api.Status) (warni
 	return warnings
 }
 
-// describeOffsite returns an empty string for a node of an older release, which reports no off-site backups.
+// describeOffsite describes the newest off-site backup. It returns "" if o is nil, which means that the node runs an
+// older release that does not report off-site backups.
 func describeOffsite(o *api.Offsite) string {
 	switch {
 	case o == nil:
@@ -108,18 +114,21 @@ func describeOffsite(o *api.Offsite) string {
 	return words.Time(o.At) + " stored by " + o.StoredBy + "; " + safety.DescribeLoss(o)
 }
 
+// printStatus writes the cluster summary, followed by the member and device tables if the node knows any members.
 func printStatus(w io.Writer, st api.Status) {
 	cli.Row(w, "cluster", st.Cluster.ID+" "+st.Cluster.Name)
 	cli.Row(w, "answered by", st.Node.Name+", "+cli.FormatNodeState(st.Node.State, st.Node.Missing))
+
 	quorum := "yes"
 	if !st.Quorum {
 		quorum = "NO: changes are refused"
-		if st.StateAgeSeconds >= 0 {
+		if st.StateAgeSeconds >= 0 { // -1 means that the node has never had contact with a quorum
 			age := time.Duration(math.Round(st.StateAgeSeconds)) * time.Second
 			quorum += ", last heard " + words.Duration(age) + " ago"
 		}
 	}
 	cli.Row(w, "quorum", quorum)
+
 	leader := "none known"
 	for _, m := range st.Members {
 		if m.ID == st.Leader {
@@ -133,6 +142,8 @@ func printStatus(w io.Writer, st api.Status) {
 		leader = "was " + leader
 	}
 	cli.Row(w, "leader", leader)
+
+	// stateRow prints a row whose value comes from the replicated state.
 	stateRow := func(name, value string) {
 		if len(st.Members) == 0 && st.DKEK.State == "unknown" { // the node has not read the state yet
 			value = "not known"
@@ -145,9 +156,11 @@ func printStatus(w io.Writer, st api.Status) {
 			"nodectl cluster upgrade enables its features", st.UpgradeTo))
 	}
 	stateRow("operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
+
 	oneDevice := cli.Cell{Pipe: "with no second home", Terminal: "that only one device can hold"}.For(w)
 	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d %s",
-		st.Keys.Keys, words.Count(st.Keys.Versions, "version"), st.Keys.Pending, st.Keys.Short, st.Keys.OneHome, oneDevice)
+		st.Keys.Keys, words.Count(st.Keys.Versions, "version"),
+		st.Keys.Pending, st.Keys.Short, st.Keys.OneHome, oneDevice)
 	if st.Keys.OnDemand > 0 {
 		keys += fmt.Sprintf(", %d loaded on demand", st.Keys.OnDemand)
 	}
@@ -156,6 +169,7 @@ func printStatus(w io.Writer, st api.Status) {
 	}
 	stateRow("keys", keys)
 	dkekcmd.PrintDKEK(w, st.DKEK)
+
 	approvers := ""
 	if n := st.CanLose.Approvers; n != nil {
 		approvers = ", " + words.Count(*n, "approver's key", "approvers' keys")
@@ -164,6 +178,7 @@ func printStatus(w io.Writer, st api.Status) {
 		words.Count(st.CanLose.Nodes, "node"), words.Count(st.CanLose.Voters, "voter"),
 		words.Count(st.CanLose.Shares, "share"),
 		words.Count(st.CanLose.Operators, "operator's key", "operators' keys"), approvers))
+
 	restore := "works now"
 	if !st.Restore.Possible {
 		restore = "WOULD NOT WORK: " + st.Restore.Why
@@ -177,6 +192,7 @@ func printStatus(w io.Writer, st api.Status) {
 		cli.Row(w, "  needs",
 			fmt.Sprintf("%d of %s, and %s", st.Restore.Needed, holders, words.Count(st.Restore.Approvals, "operator")))
 	}
+
 	if st.Backup != nil {
 		row := words.Time(st.Backup.At) + " by " + st.Backup.By
 		if len(st.Backup.Lacks)+len(st.Backup.Before) > 0 {
@@ -195,6 +211,7 @@ func printStatus(w io.Writer, st api.Status) {
 	if text := (cli.Cell{Terminal: describeOffsite(st.Offsite)}).For(w); text != "" {
 		cli.Row(w, "off-site", text)
 	}
+
 	printDrills(w, st.Drills)
 	for _, c := range st.Ceremonies {
 		cli.Row(w, "open ceremony",
@@ -204,6 +221,7 @@ func printStatus(w io.Writer, st api.Status) {
 	for _, warning := range st.Warnings {
 		cli.Row(w, "warning", warning)
 	}
+
 	if len(st.Members) == 0 {
 		return
 	}
@@ -213,7 +231,8 @@ func printStatus(w io.Writer, st api.Status) {
 	devicecmd.PrintDevices(w, st.Devices)
 }
 
-// printUnknownProtections names the protections that the node cannot judge. Those that are bad are among the warnings.
+// printUnknownProtections lists the protections (the cluster's safety checks) that the node cannot evaluate.
+// Failed protections are already included in st.Warnings.
 func printUnknownProtections(w io.Writer, st api.Status) {
 	switch {
 	case st.Protections == nil:
@@ -237,7 +256,7 @@ func printProtections(w io.Writer, rows []api.Protection) {
 	}
 }
 
-// printDrills shows the last successful drill and the schedule, if the node tells of them.
+// printDrills prints the last successful drill and the drill schedule, if the node reports them.
 func printDrills(w io.Writer, d *api.Drills) {
 	if d == nil {
 		return
@@ -253,8 +272,8 @@ func printDrills(w io.Writer, d *api.Drills) {
 	}
 }
 
-// describeCommandVersion shows the version of commands that may be written, and the version that each
-// member can read where that is higher.
+// describeCommandVersion formats the cluster's command version, which determines the formats that it may write.
+// If some members support a higher version that cannot be enabled yet, it lists them and the members that lag behind.
 func describeCommandVersion(st api.Status) string {
 	row, upgraded, behind := fmt.Sprint(st.CommandVersion), []string{}, []string{}
 	for _, m := range st.Members {
@@ -268,6 +287,7 @@ func describeCommandVersion(st api.Status) string {
 	if len(behind) > 0 {
 		members += "; still to upgrade: " + strings.Join(behind, ", ")
 	}
+
 	switch {
 	case len(upgraded) == 0 || st.UpgradeTo > 0:
 		return row

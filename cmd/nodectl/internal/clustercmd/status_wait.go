@@ -14,10 +14,12 @@ import (
 // pollInterval is the time between two requests of cluster status --wait.
 const pollInterval = 250 * time.Millisecond
 
-// awaitStatus asks for the status until it comes from a state that a quorum has just confirmed.
+// awaitStatus polls until a node returns a status that a quorum has just confirmed. It retries after transient
+// errors. If the deadline of ctx expires, the error has the code api.CodeNoQuorum and the last reason for waiting.
 func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
 	line := s.App.ProgressLine()
 	defer line.End()
+
 	reason := "no node has answered"
 	for {
 		var st api.Status
@@ -26,12 +28,13 @@ func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
 			if reason = unconfirmedReason(st); reason == "" {
 				return st, nil
 			}
-		case ctx.Err() != nil: // the reason before says more
+		case ctx.Err() != nil: // keep the previous reason, which is more informative
 		case cli.ExitCode(err) == api.ExitRetry:
 			reason = api.Plain(err.Error())
 		default:
 			return api.Status{}, err
 		}
+
 		line.Show("waiting: " + api.OneLine(reason))
 		if retry.Sleep(ctx, pollInterval) != nil {
 			if !errors.Is(ctx.Err(), context.DeadlineExceeded) {
@@ -45,7 +48,7 @@ func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
 	}
 }
 
-// unconfirmedReason says why a status is not of the cluster's newest state; empty if it is.
+// unconfirmedReason returns the reason why st may be stale, or "" if st reflects the cluster's latest state.
 func unconfirmedReason(st api.Status) string {
 	switch {
 	case st.Cluster.ID == "":

@@ -49,7 +49,8 @@ nodectl cluster change --add needs no join token, and also gives the node keys a
 	return a.WithDualControl(c)
 }
 
-// createJoinToken registers a token and prints it.
+// createJoinToken registers a new join token with the cluster and prints it. via optionally names the member that
+// the joining node will contact.
 func createJoinToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, via string) error {
 	s, err := a.Connect(ctx)
 	if err != nil {
@@ -60,10 +61,12 @@ func createJoinToken(ctx context.Context, a *cli.App, request api.TokenCreateReq
 	if err != nil {
 		return err
 	}
+
 	restrictOutputFile(a.Out)
 	a.Infof("the token works once, until %s; anybody who has it can add one node: keep it secret",
 		words.Time(created.ExpiresAt))
-	return a.PrintResult(map[string]any{"token": text, "fingerprint": created.Fingerprint, "expires_at": created.ExpiresAt},
+	return a.PrintResult(
+		map[string]any{"token": text, "fingerprint": created.Fingerprint, "expires_at": created.ExpiresAt},
 		func(w io.Writer) { cli.Row(w, text) })
 }
 
@@ -74,7 +77,8 @@ func restrictOutputFile(out io.Writer) {
 		return
 	}
 	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() && info.Size() == 0 {
-		file.Chmod(info.Mode().Perm() &^ 0o077) // it may be another user's, or on a disk without modes
+		// This is best effort: the file may belong to another user, or its file system may not support modes.
+		file.Chmod(info.Mode().Perm() &^ 0o077)
 	}
 }
 

@@ -28,15 +28,18 @@ machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 				if err := s.Call(ctx, api.ClusterStatus, nil, &status); err != nil {
 					return err
 				}
+
 				newest := status.CommandVersion
 				for _, m := range status.Members {
 					newest = max(newest, m.ReadsTo)
 				}
 				result := api.Upgrade{CommandVersion: newest}
+				// A stale status could hide an available upgrade, so only a current one can rule it out.
 				if newest == status.CommandVersion && status.Quorum && status.StateAgeSeconds == 0 {
 					return a.ReportSuccess(result,
 						"nothing to do: the cluster is at command version %d, and no member reads a newer one", newest)
 				}
+
 				what := fmt.Sprintf("the cluster goes to command version %d for good: "+
 					"nodes of older releases cannot return, and an older nodectl cannot make backups", newest)
 				if err := a.Confirm(ctx, what); err != nil {

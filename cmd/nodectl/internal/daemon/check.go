@@ -24,24 +24,27 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// checker checks a configuration against this machine, and changes nothing.
+// checker validates a configuration against this machine without changing anything.
 type checker struct {
 	cfg *settings.Config
-	// warn gets what cannot be decided here, or does no harm yet.
+	// warn reports a problem that is harmless so far, or that the check cannot confirm. It is unused if starting is set.
 	warn func(format string, args ...any)
-	// starting is set if a start follows at once, and not under a service manager later.
+	// starting is true if this process is about to start the node. It is false for --check, after which a service
+	// manager may start the node in a different environment.
 	starting bool
 }
 
-// checkStartable returns the first reason for which a start ends. A start calls it before it creates anything.
+// checkStartable returns the first problem it finds that would prevent the node from starting. StartWithTiming
+// calls it before creating any files.
 func (c *checker) checkStartable() error {
 	if err := drivers.Check(c.cfg.Device); errors.Is(err, drivers.ErrNoHardware) {
 		return cli.WithHint(localdevice.DeviceHint(err), fmt.Errorf("device %s: %w", drivers.Redact(c.cfg.Device), err))
-	} else if err != nil { // a node that starts sealed opens its device much later
+	} else if err != nil { // report this now, because a node that starts sealed opens its device much later
 		return localdevice.WithDeviceHint(c.cfg, err)
 	}
 	if err := checkDirCreatable(c.cfg.Dir); err != nil {
-		return cli.WithHint("make the data folder for the node's user, or name another with dir", fmt.Errorf("data folder: %w", err))
+		return cli.WithHint("make the data folder for the node's user, or name another with dir",
+			fmt.Errorf("data folder: %w", err))
 	}
 	if err := c.checkAddresses(); err != nil {
 		return WithStartHint(c.cfg, err)
@@ -54,14 +57,15 @@ func (c *checker) checkStartable() error {
 	return nil
 }
 
-// checkAddresses checks that the node can listen.
+// checkAddresses checks that the node can listen on its TCP addresses and its Unix socket.
 func (c *checker) checkAddresses() error {
 	if err := unixsocket.CheckPath(c.cfg.Socket); err != nil {
 		return &node.SocketError{Path: c.cfg.Socket, Err: err}
 	}
 	if _, err := os.Lstat(filepath.Join(c.cfg.Dir, "identity")); err == nil && c.starting {
-		return nil // the start finds it out, and leaves nothing new behind
+		return nil // the node already exists, so node.Open can report a failure without leaving new files behind
 	}
+
 	listeners := node.Config{Dir: c.cfg.Dir, Listen: c.cfg.Listen, APIListen: c.cfg.APIListen, Socket: c.cfg.Socket}
 	listeners.TransitListen = c.cfg.TransitListen
 	if !c.starting && isDataDirLocked(c.cfg.Dir) {
@@ -71,8 +75,9 @@ func (c *checker) checkAddresses() error {
 				return err
 			}
 		}
-		listeners = node.Config{}
+		listeners = node.Config{} // the running node may hold the listeners, so do not check them again
 	}
+
 	if c.warnIfRuntimeDirMissing("socket", c.cfg.Socket) {
 		listeners.Socket = ""
 		return listeners.Available()
@@ -86,26 +91,31 @@ func (c *checker) checkAddresses() error {
 	return nil
 }
 
-// warnIfRuntimeDirMissing reports whether a file's folder is missing in /run, where systemd makes it for the start.
+// warnIfRuntimeDirMissing reports whether the parent of path is a missing directory directly under /run, and warns
+// if so. systemd can create such a directory when it starts the unit. If c.starting is set, it is too late for that,
+// and the result is false.
 func (c *checker) warnIfRuntimeDirMissing(setting, path string) bool {
 	dir := filepath.Dir(path)
 	if _, err := os.Stat(dir); c.starting || filepath.Dir(dir) != "/run" || !errors.Is(err, fs.ErrNotExist) {
 		return false
 	}
-	c.warn("%s: %s is missing: the node starts only under a unit with RuntimeDirectory=%s", setting, dir, filepath.Base(dir))
+	c.warn("%s: %s is missing: the node starts only under a unit with RuntimeDirectory=%s",
+		setting, dir, filepath.Base(dir))
 	return true
 }
 
-// runCheck is nodectl run --check. Beyond what ends a start it refuses all with which the node would run,
-// but not do what its configuration says.
+// runCheck implements "nodectl run --check". It fails if the node would not start, and also if the node would run
+// but not behave as configured. On success it prints the configuration with its secrets redacted.
 func runCheck(ctx context.Context, a *cli.App, cfg *settings.Config) error {
 	c := &checker{cfg: cfg, warn: func(format string, args ...any) { a.Infof("warning: "+format, args...) }}
 	if err := c.checkStartable(); err != nil {
 		return err
 	}
+
 	var errs []error
 	for _, step := range []func(context.Context) error{
-		c.checkDataDir, c.checkDevices, c.checkCertificate, c.checkJWKS, c.checkAuditSinks, c.checkBackupDir, c.checkHealthPort,
+		c.checkDataDir, c.checkDevices, c.checkCertificate, c.checkJWKS,
+		c.checkAuditSinks, c.checkBackupDir, c.checkHealthPort,
 	} {
 		if err := step(ctx); err != nil {
 			errs = append(errs, err)
@@ -114,6 +124,7 @@ func runCheck(ctx context.Context, a *cli.App, cfg *settings.Config) error {
 	if len(errs) > 0 {
 		return errors.Join(errs...)
 	}
+
 	if info, err := os.Stat(cfg.Dir); err == nil && int(info.Sys().(*syscall.Stat_t).Uid) != os.Geteuid() {
 		c.warn("%s belongs to another user: to check that user's rights, run the check as that user", cfg.Dir)
 	}
@@ -124,10 +135,11 @@ func runCheck(ctx context.Context, a *cli.App, cfg *settings.Config) error {
 	})
 }
 
-// errSecretNotRead stands for a secret that the check must not read, or that only the node's service gets.
+// errSecretNotRead is returned in place of a secret that the check must not consume, or that is available only to
+// the node's service.
 var errSecretNotRead = errors.New("the secret is not read")
 
-// checkDataDir checks the node's configuration, its seal secret and its own files.
+// checkDataDir checks the node's configuration, its seal secret and the files in its data directory.
 func (c *checker) checkDataDir(ctx context.Context) error {
 	config, err := NodeConfig(c.cfg, nil)
 	if err != nil {
@@ -136,11 +148,13 @@ func (c *checker) checkDataDir(ctx context.Context) error {
 	if !IsRereadableSource(c.cfg.SealSource) {
 		config.Seal = func(context.Context) (*secret.Bytes, error) { return nil, errSecretNotRead }
 	}
+
 	switch err := config.Check(ctx); {
 	case err == nil, errors.Is(err, errSecretNotRead):
 		return nil
 	case errors.Is(err, node.ErrSealed):
-		return cli.WithHint("seal-source must give this node's seal secret; for one that is typed at each start, set it to prompt",
+		return cli.WithHint(
+			"seal-source must give this node's seal secret; for one that is typed at each start, set it to prompt",
 			fmt.Errorf("seal-source: %w", err))
 	case errors.Is(err, node.ErrConfig):
 		return &cli.UsageError{Cause: err}
@@ -149,7 +163,8 @@ func (c *checker) checkDataDir(ctx context.Context) error {
 	}
 }
 
-// checkCertificate checks the ordinary certificate. One that has expired still serves this project's clients.
+// checkCertificate checks the optional TLS certificate in the api-cert setting. An expired certificate causes only
+// a warning, because this project's own clients can still connect.
 func (c *checker) checkCertificate(context.Context) error {
 	if c.cfg.APICert == "" {
 		return nil
@@ -157,7 +172,8 @@ func (c *checker) checkCertificate(context.Context) error {
 	pair := certfile.Open(c.cfg.APICert, c.cfg.APICertKey)
 	warning := pair.Warning(time.Now())
 	if pair.Current() == nil {
-		return cli.WithHint("api-cert and api-cert-key are PEM files of one pair, which the node's user can read", errors.New("api-cert: "+warning))
+		return cli.WithHint("api-cert and api-cert-key are PEM files of one pair, which the node's user can read",
+			errors.New("api-cert: "+warning))
 	}
 	if warning != "" {
 		c.warn("api-cert: %s", warning)
@@ -165,12 +181,13 @@ func (c *checker) checkCertificate(context.Context) error {
 	return nil
 }
 
-// checkJWKS checks the authorities for the hosts of issuers. It sends nothing.
+// checkJWKS checks the CA file that authenticates the hosts from which the node fetches JSON Web Key Sets.
+// It does not contact those hosts.
 func (c *checker) checkJWKS(context.Context) error { return node.JWKS{CAFile: c.cfg.JWKSCA}.Check() }
 
-// checkAuditSinks checks the files that audit sinks name. It sends nothing.
+// checkAuditSinks checks the files that the audit sinks refer to. It sends nothing to the sinks.
 func (c *checker) checkAuditSinks(ctx context.Context) error {
-	sinks, _ := c.cfg.Sinks() // Load has read them
+	sinks, _ := c.cfg.Sinks() // Config.Load has already validated the sinks
 	var errs []error
 	for _, sink := range sinks {
 		err := sink.Check(ctx)
@@ -183,7 +200,8 @@ func (c *checker) checkAuditSinks(ctx context.Context) error {
 			c.warn("audit sink %s: %v", sink.Name, err)
 		default:
 			errs = append(errs,
-				cli.WithHint("see docs/tasks/audit.md; while a required sink fails, the node uses no keys", fmt.Errorf("audit sink %s: %w", sink.Name, err)))
+				cli.WithHint("see docs/tasks/audit.md; while a required sink fails, the node uses no keys",
+					fmt.Errorf("audit sink %s: %w", sink.Name, err)))
 		}
 	}
 	return errors.Join(errs...)
@@ -203,7 +221,9 @@ func (c *checker) checkBackupDir(context.Context) error {
 	return nil
 }
 
-// IsRereadableSource reports whether a check may read a secret. Pipes and descriptors can be read only once.
+// IsRereadableSource reports whether a check can read a secret from source without consuming it. That is true of a
+// file other than a named pipe, and of a systemd credential if this process was given credentials. Pipes and file
+// descriptors can be read only once. The result is true for a missing file, so that reading it reports the error.
 func IsRereadableSource(source string) bool {
 	if strings.HasPrefix(source, "credential:") {
 		return os.Getenv("CREDENTIALS_DIRECTORY") != ""
@@ -213,7 +233,7 @@ func IsRereadableSource(source string) bool {
 	return isFile && (err != nil || info.Mode()&os.ModeNamedPipe == 0)
 }
 
-// isDataDirLocked reports whether a node has locked a data folder.
+// isDataDirLocked reports whether a running node holds the lock on the data directory dir.
 func isDataDirLocked(dir string) bool {
 	lock, err := os.Open(filepath.Join(dir, "lock"))
 	if err != nil {

@@ -16,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// checkDevices checks the files that the URIs of the device and of the scratch device name. It opens
-// neither: a wrong PIN would cost a try.
+// checkDevices checks the URIs of the node's device and of its scratch device, in which shares are verified.
+// It opens neither device, because a wrong PIN would use up one of the limited attempts.
 func (c *checker) checkDevices(ctx context.Context) error {
 	errs := c.checkDeviceFiles(ctx, "device", c.cfg.Device)
 	if c.cfg.Scratch == "" {
@@ -27,8 +27,10 @@ func (c *checker) checkDevices(ctx context.Context) error {
 		}
 		return errors.Join(errs...)
 	}
+
 	if err := drivers.Check(c.cfg.Scratch); err != nil {
-		return errors.Join(append(errs, cli.WithHint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err)))...)
+		return errors.Join(append(errs,
+			cli.WithHint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err)))...)
 	}
 	if err := checkScratchURI(c.cfg.Device, c.cfg.Scratch); err != nil {
 		errs = append(errs, cli.WithHint(ScratchHint, fmt.Errorf("scratch: %w", err)))
@@ -36,14 +38,15 @@ func (c *checker) checkDevices(ctx context.Context) error {
 	return errors.Join(append(errs, c.checkDeviceFiles(ctx, "scratch", c.cfg.Scratch)...)...)
 }
 
-// ScratchHint says where the manual describes a scratch device.
+// ScratchHint refers the user to the documentation on scratch devices.
 const ScratchHint = "see docs/tasks/backups.md#give-hardware-a-scratch-token"
 
-// checkScratchURI refuses a scratch device that the node would refuse at every verification.
+// checkScratchURI returns an error if the node would reject the scratch device at every verification.
+// device is the URI of the node's own device.
 func checkScratchURI(device, scratch string) error {
 	deviceKind, scratchKind := devicekind.OfURI(device), devicekind.OfURI(scratch)
 	name, query, _ := strings.Cut(scratch, "?")
-	values, _ := url.ParseQuery(query) // the drivers have accepted it
+	values, _ := url.ParseQuery(query) // drivers.Check has already validated the URI
 	switch {
 	case !deviceKind.Software && (scratchKind.Software || scratchKind.HostKeepsShares && !deviceKind.HostKeepsShares):
 		return errors.New("it would put the DKEK into this machine's memory: name one of the same kind as device")
@@ -55,15 +58,18 @@ func checkScratchURI(device, scratch string) error {
 	return nil
 }
 
-// checkDeviceFiles checks the files of a URI that the drivers accept.
+// checkDeviceFiles checks the files that a device URI refers to, and prefixes each error with the name of the setting.
+// The URI must have passed drivers.Check.
 func (c *checker) checkDeviceFiles(ctx context.Context, setting, uri string) (errs []error) {
 	addError := func(err error) {
 		if err != nil {
-			errs = append(errs, cli.WithHint("correct the URI, or let the node's user have the file that it names", fmt.Errorf("%s: %w", setting, err)))
+			errs = append(errs, cli.WithHint("correct the URI, or let the node's user have the file that it names",
+				fmt.Errorf("%s: %w", setting, err)))
 		}
 	}
+
 	_, query, _ := strings.Cut(uri, "?")
-	values, _ := url.ParseQuery(strings.ReplaceAll(query, "+", "%2B")) // as the drivers read it
+	values, _ := url.ParseQuery(strings.ReplaceAll(query, "+", "%2B")) // like the drivers, treat "+" literally
 	if path, _ := url.PathUnescape(devicekind.EscapedPath(uri)); filepath.IsAbs(path) {
 		addError(c.checkFileCreatable(path))
 	}
@@ -75,7 +81,10 @@ func (c *checker) checkDeviceFiles(ctx context.Context, setting, uri string) (er
 		_, err := secret.Await(ctx, func() (enrol.Record, error) { return enrol.Load(path) })
 		addError(err)
 	}
-	for _, s := range []struct{ name, parameter string }{{"PIN", "pin-source"}, {"SO-PIN", "so-pin-source"}, {"seal secret", "seal-source"}} {
+	// BLANK
+	for _, s := range []struct{ name, parameter string }{
+		{"PIN", "pin-source"}, {"SO-PIN", "so-pin-source"}, {"seal secret", "seal-source"},
+	} {
 		if !IsRereadableSource(values.Get(s.parameter)) {
 			continue
 		}
@@ -85,7 +94,7 @@ func (c *checker) checkDeviceFiles(ctx context.Context, setting, uri string) (er
 			read, err = source(ctx)
 			read.Wipe()
 		}
-		if err != nil && s.name == "SO-PIN" { // it may be put there for a ceremony only
+		if err != nil && s.name == "SO-PIN" { // the security officer's PIN may be present only during a ceremony
 			c.warn("%s: %v", setting, err)
 		} else {
 			addError(err)

@@ -9,10 +9,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// checkDirCreatable returns an error unless this process can write in a folder, or make it.
+// checkDirCreatable returns an error unless this process can write to dir, or create it and any missing parents.
 func checkDirCreatable(dir string) error {
 	err := checkDirWritable(dir)
-	if _, statErr := os.Lstat(dir); errors.Is(statErr, fs.ErrNotExist) && filepath.Dir(dir) != dir { // a broken link is not absent
+	// Use Lstat, because a dangling symbolic link prevents the directory from being created.
+	if _, statErr := os.Lstat(dir); errors.Is(statErr, fs.ErrNotExist) && filepath.Dir(dir) != dir {
 		return checkDirCreatable(filepath.Dir(dir))
 	}
 	return err
@@ -32,13 +33,14 @@ func checkDirWritable(dir string) error {
 	return nil
 }
 
-// checkAccess returns an error unless this process has rights to a file, by its effective user and its
-// capabilities.
+// checkAccess returns an error unless this process's effective user and capabilities permit access to path.
+// mode is a mask as for access(2).
 func checkAccess(path string, mode uint32) error {
 	return unix.Faccessat(unix.AT_FDCWD, path, mode, unix.AT_EACCESS)
 }
 
-// checkFileCreatable returns an error unless the node can create a file. It makes its data folder first.
+// checkFileCreatable returns an error unless the node can create a file at path. A file directly in the data
+// directory is accepted without a check, because the node creates that directory first.
 func (c *checker) checkFileCreatable(path string) error {
 	if dir := filepath.Dir(path); dir != filepath.Clean(c.cfg.Dir) {
 		return checkDirWritable(dir)

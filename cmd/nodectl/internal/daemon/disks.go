@@ -12,11 +12,14 @@ import (
 
 // storage describes the disks that hold a file.
 type storage struct {
-	disks     []string // the machine's disks below partitions and volumes; else a name of the file system
-	encrypted bool     // the disks are of no use without a further key
+	// disks names the physical disks that underlie any partitions and volumes. If they are unknown, it contains the
+	// device number of the file system.
+	disks []string
+	// encrypted is true if there is a dm-crypt layer, so that the disks are unreadable without another key.
+	encrypted bool
 }
 
-// storageOf finds the disks below a path, from the block devices in sys, which is /sys.
+// storageOf finds the disks that hold path. sys is the mount point of sysfs, which is /sys except in tests.
 func storageOf(sys, path string) (storage, error) {
 	var stat unix.Stat_t
 	if err := unix.Stat(path, &stat); err != nil {
@@ -26,19 +29,19 @@ func storageOf(sys, path string) (storage, error) {
 	var s storage
 	s.addDevice(filepath.Join(sys, "dev/block", number))
 	if s.disks == nil {
-		s.disks = []string{number} // a file system over a network, or of several disks
+		s.disks = []string{number} // for example, a network or multi-disk file system
 	}
 	return s, nil
 }
 
-// addDevice finds the disks below a block device.
+// addDevice recursively adds the disks that underlie a block device, given as its directory in sysfs.
 func (s *storage) addDevice(device string) {
 	device, err := filepath.EvalSymlinks(device)
 	if err != nil {
 		return
 	}
 	if _, err := os.Stat(filepath.Join(device, "partition")); err == nil {
-		device = filepath.Dir(device)
+		device = filepath.Dir(device) // the parent of a partition is its disk
 	}
 	if kind, _ := os.ReadFile(filepath.Join(device, "dm/uuid")); strings.HasPrefix(string(kind), "CRYPT-") {
 		s.encrypted = true
@@ -52,8 +55,9 @@ func (s *storage) addDevice(device string) {
 	}
 }
 
-// sharesUnencryptedDisk reports whether somebody who has the disks of one file can read the other file
-// too.
+// sharesUnencryptedDisk reports whether s and other have a disk in common and neither is encrypted. Someone who
+// steals the disks of one can then read the other too.
 func (s storage) sharesUnencryptedDisk(other storage) bool {
-	return !s.encrypted && !other.encrypted && slices.ContainsFunc(s.disks, func(disk string) bool { return slices.Contains(other.disks, disk) })
+	return !s.encrypted && !other.encrypted &&
+		slices.ContainsFunc(s.disks, func(disk string) bool { return slices.Contains(other.disks, disk) })
 }

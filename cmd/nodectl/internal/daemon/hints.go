@@ -13,7 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// WithStartHint adds the node's name and a hint to the error of a start.
+// WithStartHint wraps a startup error with the node's name, its data directory and a hint on how to fix the problem.
+// err must not be nil.
 func WithStartHint(cfg *settings.Config, err error) error {
 	var hinted *hints.Error
 	var damaged *node.DamagedLogError
@@ -22,6 +23,7 @@ func WithStartHint(cfg *settings.Config, err error) error {
 		err = fmt.Errorf("%s: %w", folder, err)
 	}
 	err = fmt.Errorf("node %s: %w", cfg.Name, err)
+
 	switch hint := localdevice.OSErrorHint(err); {
 	case errors.As(err, &hinted):
 		return cli.WithHint(hinted.Hint, err)
@@ -32,9 +34,11 @@ func WithStartHint(cfg *settings.Config, err error) error {
 	case errors.Is(err, fs.ErrNotExist) && !errors.As(err, &damaged):
 		return cli.WithHint("make or mount the folder that the error names, or name another", err)
 	case errors.As(err, &socket):
-		return cli.WithHint("correct the setting socket: it needs a path that no file has and at which no program listens", err)
+		return cli.WithHint(
+			"correct the setting socket: it needs a path that no file has and at which no program listens", err)
 	}
-	return cli.WithHint("repair or restore what the error names, and start again. Only if that is impossible: nodectl cluster remove "+cfg.Name+
-		" on another node, then start with an empty data folder"+hints.KeepDataDir+
-		", and join, as the plan of nodectl node replace does", err)
+	return cli.WithHint(
+		"repair or restore what the error names, and start again. Only if that is impossible: nodectl cluster remove "+
+			cfg.Name+" on another node, then start with an empty data folder"+hints.KeepDataDir+
+			", and join, as the plan of nodectl node replace does", err)
 }

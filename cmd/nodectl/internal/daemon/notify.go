@@ -7,15 +7,15 @@ import (
 	"strings"
 )
 
-// NotifyOrWarn is Notify for a service, which goes on after an error.
+// NotifyOrWarn is like [Notify], but logs a failure instead of returning it.
 func NotifyOrWarn(getenv func(string) string, log *slog.Logger, state string) {
 	if err := Notify(getenv, state); err != nil {
 		log.Warn("systemd was not told", "error", err)
 	}
 }
 
-// Notify tells systemd about the daemon's state (sd_notify(3)): "READY=1",
-// "STOPPING=1", "STATUS=...". Without NOTIFY_SOCKET it does nothing.
+// Notify sends a state such as "READY=1", "STOPPING=1" or "STATUS=..." to systemd, as described in sd_notify(3).
+// It does nothing if NOTIFY_SOCKET is not set.
 func Notify(getenv func(string) string, state string) error {
 	path := getenv("NOTIFY_SOCKET")
 	if path == "" {

@@ -18,11 +18,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// maxProbeConnections is the most connections to health-listen. One more closes the oldest without a request.
+// maxProbeConnections limits the connections to the health-listen address. At the limit, a new connection evicts
+// the oldest one that has not sent a request.
 const maxProbeConnections = 64
 
-// probeServer answers liveness and readiness probes at health-listen. An answer is one word, since the reason why a node
-// is sealed can name its files.
+// probeServer serves HTTP liveness and readiness probes at the health-listen address. It reports the state as a
+// single word, because the reason why a node is sealed could reveal the names of its files.
 type probeServer struct {
 	node atomic.Pointer[Daemon] // nil while the node starts or stops
 }
@@ -35,7 +36,7 @@ func listenForProbes(address string) (net.Listener, error) {
 	return listener, nil
 }
 
-// serve answers until stop is called. Without an address it does nothing.
+// serve handles probes in the background until stop is called. It does nothing if address is empty.
 func (p *probeServer) serve(address string, logger *slog.Logger) (stop func(), err error) {
 	if address == "" {
 		return func() {}, nil
@@ -44,6 +45,7 @@ func (p *probeServer) serve(address string, logger *slog.Logger) (stop func(), e
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	var serving sync.WaitGroup
 	serving.Go(func() {
@@ -60,10 +62,11 @@ func (p *probeServer) serve(address string, logger *slog.Logger) (stop func(), e
 }
 
 func (p *probeServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	// A caller must not keep its connection, for example with a body that it never sends.
+	// Expire the read deadline, so that a client cannot hold the connection open by announcing a body that it never sends.
 	_ = http.NewResponseController(w).SetReadDeadline(time.Now()) // else the server's timeout applies
 	w.Header().Set("Connection", "close")
 	w.Header().Set("Cache-Control", "no-store")
+
 	status, word := http.StatusNotFound, "this port answers only GET /health/alive and /health/ready"
 	switch r.Method + " " + r.URL.Path {
 	case "GET /health/alive", "HEAD /health/alive":
@@ -87,7 +90,8 @@ func (p *probeServer) readiness() (status int, word string) {
 	return http.StatusServiceUnavailable, api.StateUnready
 }
 
-// checkHealthPort checks that the node can listen for probes, unless it runs and may have the port itself.
+// checkHealthPort checks that the node can listen for probes. A port that is in use is accepted while the node is
+// running, because the node itself may hold it.
 func (c *checker) checkHealthPort(context.Context) error {
 	if c.cfg.HealthListen == "" {
 		return nil

@@ -14,33 +14,33 @@ import (
 )
 
 const (
-	// progressInterval is how often a start that takes long is reported to systemd. The log gets a line for
-	// each step that is reported, and again after progressLogInterval.
+	// progressInterval is how often a slow startup is reported to systemd. Each step is also logged when it is first
+	// reported, and then once every progressLogInterval.
 	progressInterval    = 5 * time.Second
 	progressLogInterval = time.Minute
-	// startExtension is the further time that each report asks of systemd: as much as it gives a start by default.
+	// startExtension is the extra time that each report requests from systemd. It equals systemd's default start timeout.
 	startExtension = 90 * time.Second
-	// startStepTimeout is the time after which a step counts as hung. Then no more time is asked for.
+	// startStepTimeout is the time after which a step is considered hung, and no further extension is requested.
 	startStepTimeout = time.Hour
 )
 
-// startStep is a part of a node's start.
+// startStep is one phase of a node's startup.
 type startStep struct {
 	activity  string
 	startedAt time.Time
 }
 
-// startStepKey is the key of a context for the pointer to the current step.
+// startStepKey is the context key for an *atomic.Pointer[startStep] that holds the current step.
 type startStepKey struct{}
 
-// beginStep notes what a start does from now on, if ctx comes from reportStartProgress.
+// beginStep records activity as the current startup step. It does nothing unless ctx derives from reportStartProgress.
 func beginStep(ctx context.Context, activity string) {
 	if current, ok := ctx.Value(startStepKey{}).(*atomic.Pointer[startStep]); ok {
 		current.Store(&startStep{activity, time.Now()})
 	}
 }
 
-// trackStartSteps makes a node with this configuration note the steps of its start.
+// trackStartSteps wraps the Seal and OpenDevice callbacks of c so that they record the current startup step.
 func trackStartSteps(c *node.Config) {
 	readSeal, openDevice := c.Seal, c.OpenDevice
 	c.Seal = func(ctx context.Context) (*hsm.Secret, error) {
@@ -54,13 +54,16 @@ func trackStartSteps(c *node.Config) {
 	}
 }
 
-// reportStartProgress says in the log and to systemd what a slow start is doing, and asks systemd for more time,
-// until end is called. The start must use the returned context.
-func reportStartProgress(ctx context.Context, logger *slog.Logger, notify func(state string)) (_ context.Context, stop func()) {
+// reportStartProgress periodically reports the current startup step to the log and to systemd, and extends systemd's
+// start timeout, until stop is called. The caller must start the node with the returned context.
+func reportStartProgress(
+	ctx context.Context, logger *slog.Logger, notify func(state string),
+) (_ context.Context, stop func()) {
 	var current atomic.Pointer[startStep]
 	ctx = context.WithValue(ctx, startStepKey{}, &current)
 	beginStep(ctx, "checking the configuration and the data folder")
-	reporting, cancel := context.WithCancel(ctx) // a node that is told to stop asks for no more time
+
+	reporting, cancel := context.WithCancel(ctx) // a cancelled startup must not request more time
 	var reporter sync.WaitGroup
 	reporter.Go(func() {
 		ticker := time.NewTicker(progressInterval)
@@ -73,12 +76,14 @@ func reportStartProgress(ctx context.Context, logger *slog.Logger, notify func(s
 				return
 			case <-ticker.C:
 			}
+
 			step := current.Load()
 			elapsed := time.Since(step.startedAt).Round(time.Second)
 			if step != logged || time.Since(loggedAt) >= progressLogInterval {
 				logger.Info("still starting", "step", step.activity, "for", words.Duration(elapsed))
 				logged, loggedAt = step, time.Now()
 			}
+
 			state := fmt.Sprintf("STATUS=starting: %s (%s)", step.activity, words.Duration(elapsed))
 			if elapsed < startStepTimeout {
 				state += fmt.Sprintf("\nEXTEND_TIMEOUT_USEC=%d", startExtension.Microseconds())

@@ -1,4 +1,11 @@
-// Package daemon is nodectl run.
+// Package daemon implements "nodectl run", which runs a node as a service.
+//
+// Start with [Serve], which manages the life of the process: logging, health probes, systemd notifications and
+// shutdown. [Start] converts the settings and opens the node. With --check, the command instead validates the
+// settings against this machine, without changing anything or opening the device.
+//
+// A node encrypts its secrets on disk under its seal secret. While that secret or the device's PIN is missing, the
+// node is "sealed": it runs, but cannot use keys.
 package daemon
 
 import (
@@ -12,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// RunCommand returns the "nodectl run" command, which opens the node by calling start.
 func RunCommand(a *cli.App, start Opener) *cobra.Command {
 	var cfg settings.Config
 	var path string
@@ -43,6 +51,7 @@ than the data that the node had.`,
 			if checkOnly {
 				return runCheck(c.Context(), a, &cfg)
 			}
+
 			unix.Umask(0o077)
 			if err := secret.HardenProcess(); err != nil {
 				return fmt.Errorf("keep secrets out of core dumps: %w", err)
@@ -51,7 +60,8 @@ than the data that the node had.`,
 		},
 	}
 	c.Flags().StringVar(&path, "config", "", "YAML `FILE`")
-	c.Flags().BoolVar(&checkOnly, "check", false, "check the configuration and the files that it names, print it, and do not run")
+	c.Flags().BoolVar(&checkOnly, "check", false,
+		"check the configuration and the files that it names, print it, and do not run")
 	cfg.RegisterFlags(c)
 	return c
 }

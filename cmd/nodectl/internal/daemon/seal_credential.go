@@ -1,5 +1,9 @@
 package daemon
 
+// This file locates a systemd credential (a secret that systemd passes to a service) and determines how it is
+// encrypted. A credential can be bound to the TPM (Trusted Platform Module) and to its PCRs (platform configuration
+// registers), which hold measurements of the firmware and the boot process.
+
 import (
 	"encoding/base64"
 	"encoding/binary"
@@ -18,12 +22,14 @@ type credential struct {
 	encrypted bool
 }
 
-// unitDirs are the folders in which systemd looks for units, in this order.
-var unitDirs = []string{"/etc/systemd/system", "/run/systemd/system", "/usr/local/lib/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"}
+// unitDirs lists the directories in which systemd searches for units, in order of precedence.
+var unitDirs = []string{
+	"/etc/systemd/system", "/run/systemd/system",
+	"/usr/local/lib/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system",
+}
 
-// findCredential finds the file of a credential in a unit such as "keycustodian.service". root is
-// put before every path. ok is false if the unit does not name the whole path, for example
-// because it has a specifier in it.
+// findCredential finds the file of the named credential in a unit such as "keycustodian.service". root is prepended
+// to every path. ok is false unless the unit specifies an absolute path without specifiers such as %i.
 func findCredential(root, unit, name string) (c credential, ok bool) {
 	for _, line := range unitLines(root, unit) {
 		key, value, _ := strings.Cut(line, "=")
@@ -34,7 +40,7 @@ func findCredential(root, unit, name string) (c credential, ok bool) {
 		id, path, _ := strings.Cut(value, ":")
 		switch {
 		case value == "":
-			ok = false // an empty value cancels the earlier ones
+			ok = false // an empty value resets the list of credentials
 		case id == name:
 			c, ok = credential{root + path, key == "LoadCredentialEncrypted"}, filepath.IsAbs(path) && !strings.Contains(path, "%")
 		}
@@ -45,7 +51,7 @@ func findCredential(root, unit, name string) (c credential, ok bool) {
 // unitLines returns the lines of a unit's file, and then those of its drop-in files.
 func unitLines(root, unit string) []string {
 	var lines []string
-	dropIns := map[string]string{} // by name: the file in the first folder counts
+	dropIns := map[string]string{} // maps a file name to its path in the first directory that has it
 	found := false
 	for _, dir := range unitDirs {
 		path := filepath.Join(root, dir, unit)
@@ -59,6 +65,7 @@ func unitLines(root, unit string) []string {
 			}
 		}
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(dropIns)) {
 		content, _ := os.ReadFile(dropIns[name])
 		lines = append(lines, strings.Split(string(content), "\n")...)
@@ -66,28 +73,28 @@ func unitLines(root, unit string) []string {
 	return lines
 }
 
-// binding is what is needed to open an encrypted credential.
+// binding describes what is required to decrypt a credential.
 type binding struct {
-	host bool  // the machine's key file
-	tpm  bool  // its TPM
-	pcrs []int // which must have the same values as at the encryption
+	host bool  // the host key file is required
+	tpm  bool  // the machine's TPM is required
+	pcrs []int // these PCRs must have the values that they had at encryption
 }
 
-// bindings has the marks with which systemd 250 and later begin a credential: its first 16
-// bytes say how it is encrypted.
+// bindings maps the first 16 bytes of an encrypted credential, in hexadecimal, to its binding. systemd 250 and later
+// use those bytes to identify the type of encryption.
 var bindings = map[string]binding{
 	"5a1c6a86df9d4096b1d5a65e0862f19a": {host: true},
 	"0c7cc07b117645919c4b0bea08bc20fe": {tpm: true},
-	"faf7eb9341e3412ca1a436f95a29362f": {tpm: true}, // and a signature over PCRs, which comes with each update
+	"faf7eb9341e3412ca1a436f95a29362f": {tpm: true}, // with signed PCR values, which each update supplies
 	"93a894094874449090caf2fc93cab553": {host: true, tpm: true},
-	"af4950a849134eb1a73846304ff30c05": {host: true, tpm: true}, // the same
-	"058469daf6f54324800549da0f8ea2fb": {},                      // a key that everybody has
+	"af4950a849134eb1a73846304ff30c05": {host: true, tpm: true}, // also with signed PCR values
+	"058469daf6f54324800549da0f8ea2fb": {},                      // encrypted with a publicly known key
 }
 
-// errUnknownCredential: the format is unknown, or it is no credential.
+// errUnknownCredential means that the data is not a credential in a recognised format.
 var errUnknownCredential = errors.New("not a credential that is known here")
 
-// parseBinding reads the header of an encrypted credential, which is no secret.
+// parseBinding parses the plaintext header of a base64-encoded, encrypted credential.
 func parseBinding(content []byte) (binding, error) {
 	text := strings.Join(strings.Fields(string(content)), "")
 	raw, err := base64.StdEncoding.DecodeString(text)
@@ -101,8 +108,9 @@ func parseBinding(content []byte) (binding, error) {
 	if !b.tpm {
 		return b, nil
 	}
-	// The header has the lengths of key, block, IV and tag, then the IV, padded to a multiple
-	// of 8 bytes, then the mask of PCRs.
+
+	// The first 32 bytes hold the 16-byte type and the sizes of the key, block, IV and tag, in 4 bytes each.
+	// They are followed by the IV, padded to a multiple of 8 bytes, and then by a bit mask of the 24 PCRs.
 	ivSize := binary.LittleEndian.Uint32(raw[24:])
 	if ivSize > 64 {
 		return binding{}, errUnknownCredential

@@ -13,18 +13,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
-// sealInspector finds out how safely a node's seal secret is stored.
+// sealInspector determines how securely a node's seal secret is stored on this machine.
 type sealInspector struct {
-	root      string // put before every path
+	root      string // a prefix for system paths, set by tests
 	unit      string // the systemd unit that runs the node; "" without one
 	storageOf func(path string) (storage, error)
 }
 
-// hostKeyPath encrypts systemd credentials where no TPM does.
+// hostKeyPath is the file of the host key, with which systemd encrypts credentials if no TPM is used.
 const hostKeyPath = "/var/lib/systemd/credential.secret"
 
-// stablePCRs are the PCRs that neither firmware nor boot loader changes. A credential that is
-// bound to these alone opens after every update.
+// stablePCRs lists the TPM's platform configuration registers that neither the firmware nor the boot loader changes.
+// A credential that is bound only to these can still be decrypted after an update.
 var stablePCRs = []int{16, 23}
 
 func newSealInspector() sealInspector {
@@ -35,14 +35,15 @@ func newSealInspector() sealInspector {
 	return k
 }
 
-// sealWeakness returns why the seal secret is stored badly, as far as the node can see, and
-// what fixes that. If it is on the disk that holds the data, a thief of that disk has both. If
-// it is bound to PCRs that an update changes, it does not open after the update.
+// sealWeakness describes a weakness in how the seal secret is stored, in some cases with a remedy. It returns "" if
+// it detects none. If the secret is on the same disk as the data, a thief who steals that disk has both. If the
+// secret is bound to PCRs that an update changes, it cannot be decrypted after the update.
 func (k sealInspector) sealWeakness(cfg *settings.Config) string {
 	exposed := "this node's share"
-	if devicekind.EscapedPath(cfg.Device) != "" {
+	if devicekind.EscapedPath(cfg.Device) != "" { // a software device stores the DKEK on disk too
 		exposed = "the DKEK, and this node's share"
 	}
+
 	if path, ok := strings.CutPrefix(cfg.SealSource, "file:"); ok {
 		return k.fileWeakness(cfg.Dir, path, exposed)
 	}
@@ -60,6 +61,8 @@ func (k sealInspector) sealWeakness(cfg *settings.Config) string {
 	return k.credentialWeakness(cfg.Dir, name, c.path, exposed)
 }
 
+// fileWeakness implements sealWeakness for an unencrypted secret at path. dir is the data directory, and exposed
+// describes what a thief would obtain.
 func (k sealInspector) fileWeakness(dir, path, exposed string) string {
 	if relative, err := filepath.Rel(dir, path); err == nil && relative != ".." && !strings.HasPrefix(relative, "../") {
 		if _, err := os.Stat(path); err == nil {
@@ -72,7 +75,8 @@ func (k sealInspector) fileWeakness(dir, path, exposed string) string {
 	return ""
 }
 
-// isOnDataDisk reports whether somebody who has the disk of the data can read this file too.
+// isOnDataDisk reports whether path shares an unencrypted disk with the data directory dir. It returns false if
+// either of them cannot be examined.
 func (k sealInspector) isOnDataDisk(dir, path string) bool {
 	file, err := k.storageOf(path)
 	if err != nil {
@@ -82,6 +86,7 @@ func (k sealInspector) isOnDataDisk(dir, path string) bool {
 	return err == nil && file.sharesUnencryptedDisk(data)
 }
 
+// credentialWeakness is like fileWeakness, but for the encrypted systemd credential with the given name and path.
 func (k sealInspector) credentialWeakness(dir, name, path, exposed string) string {
 	content, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrPermission) {
@@ -91,20 +96,22 @@ func (k sealInspector) credentialWeakness(dir, name, path, exposed string) strin
 	if err != nil {
 		return ""
 	}
+
 	fix := fmt.Sprintf("systemd-creds encrypt --name=%s --with-key=tpm2 --tpm2-pcrs=23 COPY %s", name, path)
 	b.pcrs = slices.DeleteFunc(b.pcrs, func(pcr int) bool { return slices.Contains(stablePCRs, pcr) })
 	switch {
 	case b.tpm && len(b.pcrs) > 0:
-		return fmt.Sprintf("a firmware or dbx update locks it out (PCR %s): %s", strings.Trim(fmt.Sprint(b.pcrs), "[]"), fix)
+		return fmt.Sprintf("a firmware or dbx update locks it out (PCR %s): %s",
+			strings.Trim(fmt.Sprint(b.pcrs), "[]"), fix)
 	case b.tpm, b.host && !k.isOnDataDisk(dir, k.root+hostKeyPath), !b.host && !k.isOnDataDisk(dir, path):
-		return ""
+		return "" // the data disk alone is not enough to obtain the secret
 	case k.hasTPM():
 		return "one disk is " + exposed + ": " + fix
 	}
 	return "one disk is " + exposed + `: docs/tasks/seal-secret.md, "Without a TPM"`
 }
 
-// SameDisk reports whether somebody who has the disk of a data folder can read a file too.
+// SameDisk reports whether the file at path is known to share an unencrypted disk with the data directory dir.
 func SameDisk(dir, path string) bool { return newSealInspector().isOnDataDisk(dir, path) }
 
 // HasTPM reports whether this machine has a TPM 2.0.
@@ -115,9 +122,9 @@ func (k sealInspector) hasTPM() bool {
 	return err == nil && strings.TrimSpace(string(version)) == "2"
 }
 
-// needsSealCopy reports whether people should keep a copy of the seal secret outside the machine.
-// If a person enters the secret, there is a copy already. A file on the disk of the data is for
-// tests only, and has its own warning.
+// needsSealCopy reports whether the administrator should store a copy of the seal secret away from the machine.
+// If a person enters the secret, a copy already exists. A plain file on the data disk is suitable only for testing,
+// and has its own warning. weakness is the result of sealWeakness.
 func needsSealCopy(cfg *settings.Config, weakness string) bool {
 	return cfg.SealSource != "prompt" && !(strings.HasPrefix(cfg.SealSource, "file:") && weakness != "")
 }

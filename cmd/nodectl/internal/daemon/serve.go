@@ -20,18 +20,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// CloseTimeout is how long the node may take to stop: it hands over leadership and sends its
-// last answers.
+// CloseTimeout limits the time that a stopping node has to transfer leadership and send its last responses.
 const CloseTimeout = 15 * time.Second
 
-// Daemon is what Serve needs of a running node.
+// Daemon is the interface through which [Serve] controls a running node.
 type Daemon interface {
-	// Done is closed when the node has stopped permanently by itself; Err says why.
+	// Done returns a channel that is closed when the node has stopped permanently by itself.
 	Done() <-chan struct{}
+	// Err returns the reason why the node stopped, or nil.
 	Err() error
-	// Sealed says why the node is sealed, or nil.
+	// Sealed returns the reason why the node is sealed, or nil if it is not.
 	Sealed() error
-	// Ready says why the node cannot use keys, or nil.
+	// Ready returns the reason why the node cannot use keys, or nil if it can.
 	Ready() error
 	Close(ctx context.Context) error
 }
@@ -39,8 +39,8 @@ type Daemon interface {
 // Opener starts a node.
 type Opener func(ctx context.Context, cfg *settings.Config, logger *slog.Logger) (Daemon, error)
 
-// Serve runs a node until ctx ends, which is an orderly end, or until it stops
-// by itself, which is a failure.
+// Serve starts a node and runs it until ctx is cancelled, which is a normal shutdown, or until the node stops by
+// itself, which is an error. The error wraps a [cli.PermanentError] if a restart is known not to help.
 func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) error {
 	service.IgnoreHUPAndPIPE() // SIGHUP needs no action: the node notices changed files by itself
 	log := service.NewLog(a.Err)
@@ -48,14 +48,17 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	if err != nil {
 		return err
 	}
-	a.Err, log.Logger = log, logger // the last error must not block either
+	a.Err, log.Logger = log, logger // like logging, printing the final error must not block
 	notify := func(state string) { NotifyOrWarn(a.Getenv, logger, state) }
-	var health probeServer // before the node, whose start can take minutes
+	// BLANK
+	// Serve probes first, because starting the node can take minutes.
+	var health probeServer
 	stopProbes, err := health.serve(cfg.HealthListen, logger)
 	if err != nil {
 		return err
 	}
 	defer stopProbes()
+
 	startCtx, stopProgress := reportStartProgress(ctx, logger, notify)
 	n, err := start(startCtx, cfg, logger)
 	stopProgress()
@@ -67,8 +70,10 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		if errors.As(err, &hinted) {
 			return err
 		}
-		return cli.WithHint("correct the configuration (nodectl run --check) or the files that it names, and start again", err)
+		return cli.WithHint(
+			"correct the configuration (nodectl run --check) or the files that it names, and start again", err)
 	}
+
 	removePID, err := writePID(cfg.PIDFile)
 	if err != nil {
 		return errors.Join(fmt.Errorf("pid-file: %w", err), n.Close(ctx))
@@ -86,6 +91,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	if secret.HasUnlockedMemory() {
 		logger.Warn("some secrets cannot be locked in memory, and may reach swap: raise the memlock limit")
 	}
+
 	select {
 	case <-ctx.Done():
 		logger.Info("stopping")
@@ -95,7 +101,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	health.node.Store(nil)
 	closeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), CloseTimeout)
 	defer cancel()
-	stopErr := n.Err() // before Close, which may replace it with a reason of its own
+	stopErr := n.Err() // read this first, because Close may replace the error with its own
 	if err := n.Close(closeCtx); err != nil {
 		err = errors.Join(stopErr, fmt.Errorf("the node did not shut down properly: %w", err))
 		if hint := localdevice.OSErrorHint(err); hint != "" {
@@ -103,11 +109,12 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		}
 		return err
 	}
+
 	if errors.Is(stopErr, fsm.ErrUnknownKind) {
 		return cli.WithHint("start the build that the other members run, or a later one: docs/tasks/upgrade.md",
 			&cli.PermanentError{Cause: fmt.Errorf("the node stopped by itself: %w", stopErr)})
 	}
-	if errors.Is(stopErr, node.ErrRestoreAbandoned) { // its next start would succeed, and stop again
+	if errors.Is(stopErr, node.ErrRestoreAbandoned) { // the node would restart successfully, but then stop again
 		stopErr = &cli.PermanentError{Cause: stopErr}
 	}
 	if stopErr != nil {
@@ -117,7 +124,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	return nil
 }
 
-// awaitUnsealed returns when the node has its secrets, or ends.
+// awaitUnsealed waits until the node is unsealed, the node stops or ctx is cancelled.
 func awaitUnsealed(ctx context.Context, n Daemon) {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
@@ -132,8 +139,8 @@ func awaitUnsealed(ctx context.Context, n Daemon) {
 	}
 }
 
-// writePID writes the number of this process to a file, which the returned
-// function removes. Without a path it does nothing.
+// writePID writes the process ID to the file at path, and returns a function that removes the file. It does nothing
+// if path is empty.
 func writePID(path string) (remove func(), err error) {
 	if path == "" {
 		return func() {}, nil

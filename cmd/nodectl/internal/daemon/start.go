@@ -21,14 +21,17 @@ func Start(ctx context.Context, cfg *settings.Config, logger *slog.Logger) (Daem
 	return StartWithTiming(ctx, cfg, logger, node.Timing{})
 }
 
-// StartWithTiming checks the settings and starts a node with this timing. The round trip comes from the settings.
-func StartWithTiming(ctx context.Context, cfg *settings.Config, logger *slog.Logger, timing node.Timing) (Daemon, error) {
+// StartWithTiming is like [Start], but uses the given timing. The settings override timing.RoundTrip.
+func StartWithTiming(
+	ctx context.Context, cfg *settings.Config, logger *slog.Logger, timing node.Timing,
+) (Daemon, error) {
 	if err := (&checker{cfg: cfg, starting: true}).checkStartable(); err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 		return nil, cli.WithHint("make the data folder, or name another with dir", err)
 	}
+
 	c, err := NodeConfig(cfg, logger)
 	if err != nil {
 		return nil, err
@@ -47,11 +50,13 @@ func StartWithTiming(ctx context.Context, cfg *settings.Config, logger *slog.Log
 func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) {
 	weakness := newSealInspector().sealWeakness(cfg)
 	c := node.Config{
-		Dir: cfg.Dir, Name: cfg.Name, Listen: cfg.Listen, Advertise: cfg.Advertise, Peers: cfg.PeerList(), APIListen: cfg.APIListen, Socket: cfg.Socket,
+		Dir: cfg.Dir, Name: cfg.Name, Listen: cfg.Listen, Advertise: cfg.Advertise, Peers: cfg.PeerList(),
+		APIListen: cfg.APIListen, Socket: cfg.Socket,
 		APICertificateFile: cfg.APICert, APICertificateKeyFile: cfg.APICertKey, TransitListen: cfg.TransitListen,
 		Logger: logger, SealWeakness: weakness, SealCopyWanted: needsSealCopy(cfg, weakness),
 		SettingDigests: cfg.Digests(), HealthListen: cfg.HealthListen,
 	}
+
 	var err error
 	if c.Advertise, err = advertiseAddress(cfg); err != nil {
 		return c, err
@@ -63,7 +68,8 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	if err := c.JWKS.Check(); err != nil {
 		return c, cli.UsageErrorf("%v", err)
 	}
-	c.JWKS.CAFile = cfg.JWKSCA // a file that cannot be read does not stop the node
+	c.JWKS.CAFile = cfg.JWKSCA // set after Check, so that an unreadable file does not prevent startup
+
 	c.Backups.Dir = cfg.Backups.Dir
 	if c.Backups.Every, c.Backups.Keep, err = cfg.Backups.Parse(); err != nil {
 		return c, err
@@ -73,7 +79,8 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 			return c, cli.UsageErrorf("audit-keep %.40q: %v", cfg.AuditKeep, err)
 		}
 		if c.AuditKeep < node.MinAuditKeep {
-			return c, cli.UsageErrorf("audit-keep %.40q is less than a day: without the setting, records stay for ever", cfg.AuditKeep)
+			return c, cli.UsageErrorf("audit-keep %.40q is less than a day: without the setting, records stay for ever",
+				cfg.AuditKeep)
 		}
 	}
 	for _, required := range []bool{true, false} {
@@ -81,6 +88,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 			c.AuditSinks = append(c.AuditSinks, node.AuditSink{URL: url, Required: required})
 		}
 	}
+
 	if c.Seal, err = sealSource(cfg); err != nil {
 		return c, err
 	}
@@ -100,8 +108,8 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	return c, nil
 }
 
-// sealSource returns the source of the node's seal secret. For prompt the node starts sealed
-// and waits for nodectl device enter seal, since a daemon has no terminal.
+// sealSource returns the source of the node's seal secret. A daemon has no terminal, so the source for "prompt"
+// always fails. The node then starts sealed and waits for "nodectl device enter seal".
 func sealSource(c *settings.Config) (secret.Source, error) {
 	if c.SealSource == "prompt" {
 		return func(context.Context) (*secret.Bytes, error) {
@@ -111,7 +119,8 @@ func sealSource(c *settings.Config) (secret.Source, error) {
 	return secret.ParseSource(c.SealSource, "seal-source")
 }
 
-// advertiseAddress returns the address at which others reach this node: advertise, else listen.
+// advertiseAddress returns the address at which others reach this node. That is the advertise setting or, by default,
+// the listen setting, which must then not be a wildcard address.
 func advertiseAddress(cfg *settings.Config) (string, error) {
 	if cfg.Advertise != "" {
 		return cfg.Advertise, nil

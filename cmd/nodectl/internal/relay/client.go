@@ -18,45 +18,53 @@ import (
 )
 
 const (
-	// DefaultReconnectTimeout is enough for a restart of the agent.
+	// DefaultReconnectTimeout is a value for Config.ReconnectTimeout that is long enough for the agent to restart.
 	DefaultReconnectTimeout = 5 * time.Second
-	// startupTimeoutFactor multiplies the patience for a program's first look at the token. A server ends if that fails.
+	// startupTimeoutFactor multiplies the reconnect timeout for an identity or a list that is not cached yet.
+	// A server typically exits if its first query of the PKCS #11 token fails.
 	startupTimeoutFactor = 6
 
-	redialDelay         = 20 * time.Millisecond  // the pause between two tries
-	minGreetingTimeout  = 250 * time.Millisecond // how long a try waits for the greeting when the patience is used up
-	outageWarningDelay  = 2 * time.Second        // an absence that long is logged
-	outageResetInterval = 10 * time.Second       // failures that are further apart are not the same absence
-	minIdleTimeout      = 5 * heartbeatInterval  // an agent that is silent during a call gets at least this long
-	maxSends            = 10                     // of one request, in case that it is what ends the agent
+	// redialDelay is the pause between two connection attempts.
+	redialDelay = 20 * time.Millisecond
+	// minGreetingTimeout is how long an attempt waits for the greeting even if the reconnect timeout has expired.
+	minGreetingTimeout = 250 * time.Millisecond
+	// outageWarningDelay is how long an outage lasts before it is logged, unless the reconnect timeout is shorter.
+	outageWarningDelay = 2 * time.Second
+	// outageResetInterval is the longest gap between two failures that belong to the same outage.
+	outageResetInterval = 10 * time.Second
+	// minIdleTimeout is the minimum time that a call waits for the agent's next message.
+	minIdleTimeout = 5 * heartbeatInterval
+	// maxSends limits how often one request is sent, in case the request itself crashes the agent.
+	maxSends = 10
 )
 
-// Config says how a relay reaches its agent.
+// Config configures a [Client].
 type Config struct {
+	// Dial opens a new connection to the agent.
 	Dial func(context.Context) (net.Conn, error)
-	// ReconnectTimeout is how long the agent may be away before calls fail. It is counted from the first call that
-	// misses the agent. Later calls fail quickly, because each of them blocks a whole worker of nginx.
+	// ReconnectTimeout is how long the agent may be unreachable before calls fail. It is measured from the start of
+	// the outage, not per call. Later calls fail quickly, because each waiting call blocks an entire nginx worker.
 	ReconnectTimeout time.Duration
-	// Program and PID name the program in the agent's log.
+	// Program and PID identify the calling program in the agent's log.
 	Program string
 	PID     int
 	Log     *slog.Logger
 }
 
-// Client is the relay's side: an agent.Custodian with the keys of an agent. It waits for an agent that is
-// away, and repeats a call that got no answer, unless that call changes something.
+// Client is the relay's side of the protocol. It implements [agent.Custodian] by forwarding calls to an agent.
+// It waits for an unreachable agent, and resends a request that received no response if its method is safe to retry.
 type Client struct {
 	config Config
 
-	mu        sync.Mutex
-	greeting  *greeting // the last one
+	mu        sync.Mutex // protects the following fields
+	greeting  *greeting  // the most recent greeting, or nil before the first handshake
 	outage    outage
-	listCache map[listID][]response // the last answers to lists
+	listCache map[listID][]response // the last successful result of each list request
 }
 
-// outage is a time in which all tries to reach the agent have failed.
+// outage is a period during which every attempt to reach the agent has failed.
 type outage struct {
-	since, last time.Time
+	since, last time.Time // the start of the outage, and the time of its latest failure
 	logged      bool
 }
 
@@ -66,13 +74,16 @@ func New(config Config) *Client {
 	return &Client{config: config, listCache: map[listID][]response{}}
 }
 
-// roundTrip sends a request until it is answered, and returns the messages of the answer.
+// roundTrip sends a request and returns the responses that carry a key or data. timeout is the longest outage that
+// it waits for. If the connection breaks, a retryable request is resent, up to maxSends times in total. Any other
+// request then fails with api.CodeTimeout, because its outcome is unknown.
 func (c *Client) roundTrip(ctx context.Context, r request, timeout time.Duration) ([]response, error) {
 	r.Version, r.Program, r.PID = version, c.config.Program, c.config.PID
 	message, err := encode(r, maxRequest)
 	if err != nil {
 		return nil, &api.Error{Code: api.CodeTooLarge, Message: err.Error()}
 	}
+
 	for sends := 1; ; sends++ {
 		conn, err := c.connect(ctx, timeout)
 		if err != nil {
@@ -85,8 +96,9 @@ func (c *Client) roundTrip(ctx context.Context, r request, timeout time.Duration
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
 		case !methods[r.Method].retryable:
-			return nil, &api.Error{Code: api.CodeTimeout, Message: "the agent did not answer, and may have done the request: " + err.Error(),
-				Hint: "look whether it was done, and try again"}
+			return nil, &api.Error{Code: api.CodeTimeout,
+				Message: "the agent did not answer, and may have done the request: " + err.Error(),
+				Hint:    "look whether it was done, and try again"}
 		}
 		if c.recordFailure(lastSeen, err); sends == maxSends || errors.Is(err, os.ErrDeadlineExceeded) {
 			return nil, unavailableError(err)
@@ -94,16 +106,20 @@ func (c *Client) roundTrip(ctx context.Context, r request, timeout time.Duration
 	}
 }
 
-// exchange sends a request, reads its answer and closes the connection. heard is when the agent last sent
-// something. Only a refusal of the agent is an *api.Error.
-func (c *Client) exchange(ctx context.Context, conn net.Conn, message []byte) (responses []response, lastSeen time.Time, err error) {
+// exchange sends an encoded request, reads its responses and closes conn. lastSeen is the time of the agent's last
+// message. The error is an *api.Error only if the agent sent it.
+func (c *Client) exchange(
+	ctx context.Context, conn net.Conn, message []byte,
+) (responses []response, lastSeen time.Time, err error) {
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
+
 	idleTimeout := max(c.config.ReconnectTimeout, minIdleTimeout)
 	lastSeen = time.Now()
 	if err = conn.SetDeadline(lastSeen.Add(idleTimeout)); err == nil {
 		_, err = conn.Write(message)
 	}
+
 	for err == nil {
 		var resp response
 		if err = receive(conn, &resp); err != nil {
@@ -119,15 +135,17 @@ func (c *Client) exchange(ctx context.Context, conn net.Conn, message []byte) (r
 		case resp.Done:
 			return responses, lastSeen, nil
 		case resp.WantsMessage:
-			// If the agent has stopped waiting and closed the connection, its answer is still there to be read.
+			// Ignore a write error. If the agent has stopped waiting and closed the connection, its response can
+			// still be read.
 			_ = (&sender{conn: conn}).write(attachment{tobesigned.FromContext(ctx)})
 		}
-		_ = conn.SetDeadline(lastSeen.Add(idleTimeout)) // fails only if the connection is closed, which the next read tells
+		// SetDeadline fails only if the connection is closed, which the next read reports.
+		_ = conn.SetDeadline(lastSeen.Add(idleTimeout))
 	}
 	return nil, lastSeen, err
 }
 
-// receive ignores fields that it does not know, because the agent may be newer.
+// receive reads and decodes one message. It ignores unknown fields, because the agent may be newer than the relay.
 func receive(from io.Reader, message any) error {
 	body, err := readMessage(from, maxAnswer)
 	if err != nil {
@@ -136,8 +154,11 @@ func receive(from io.Reader, message any) error {
 	return json.Unmarshal(body, message)
 }
 
-// connect returns a connection on which an agent has greeted. No request is sent before that: a socket of
-// systemd accepts connections without an agent, and the next agent would do a request that has been given up.
+// connect returns a connection on which the agent has sent its greeting. It retries until the current outage has
+// lasted for timeout.
+//
+// No request may be sent before the greeting. With socket activation, systemd queues connections while no agent is
+// running, so the next agent would execute a request that the relay has already abandoned.
 func (c *Client) connect(ctx context.Context, timeout time.Duration) (net.Conn, error) {
 	for {
 		began := time.Now()
@@ -148,8 +169,9 @@ func (c *Client) connect(ctx context.Context, timeout time.Duration) (net.Conn, 
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
+
 		c.recordFailure(began, err)
-		// An agent sets the mode of its socket just after it has opened it.
+		// A permission error is retried briefly, because the agent sets the mode of its socket just after creating it.
 		if elapsed := c.outageDuration(); elapsed >= timeout || elapsed >= outageWarningDelay && errors.Is(err, fs.ErrPermission) {
 			return nil, unavailableError(err)
 		}
@@ -163,6 +185,8 @@ func (c *Client) connect(ctx context.Context, timeout time.Duration) (net.Conn, 
 
 var errOlderAgent = errors.New("the agent is of an older release, which knows no relays: restart it")
 
+// handshake dials the agent, exchanges the marker byte and reads the greeting. On success it stores the greeting and
+// ends the current outage.
 func (c *Client) handshake(ctx context.Context, timeout time.Duration) (_ net.Conn, err error) {
 	conn, err := c.config.Dial(ctx)
 	if err != nil {
@@ -174,6 +198,7 @@ func (c *Client) handshake(ctx context.Context, timeout time.Duration) (_ net.Co
 			conn.Close()
 		}
 	}()
+
 	first := []byte{marker}
 	if err := conn.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return nil, err
@@ -191,6 +216,7 @@ func (c *Client) handshake(ctx context.Context, timeout time.Duration) (_ net.Co
 	if err := receive(conn, &g); err != nil {
 		return nil, err
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.outage.logged {
@@ -200,7 +226,8 @@ func (c *Client) handshake(ctx context.Context, timeout time.Duration) (_ net.Co
 	return conn, nil
 }
 
-// recordFailure notes that the agent has not answered since a time.
+// recordFailure records that the agent has not responded since the given time. If the outage persists, it logs one
+// warning.
 func (c *Client) recordFailure(since time.Time, cause error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -214,7 +241,7 @@ func (c *Client) recordFailure(since time.Time, cause error) {
 	}
 }
 
-// outageDuration returns how long the present absence has lasted, or 0.
+// outageDuration returns how long the current outage has lasted, or 0 if there is none.
 func (c *Client) outageDuration() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -227,5 +254,6 @@ func (c *Client) outageDuration() time.Duration {
 const noAgentHint = "start the agent, and let this user open its socket"
 
 func unavailableError(cause error) error {
-	return &api.Error{Code: api.CodeUnavailable, Message: fmt.Sprintf("the agent does not answer: %v", cause), Hint: noAgentHint}
+	return &api.Error{Code: api.CodeUnavailable, Message: fmt.Sprintf("the agent does not answer: %v", cause),
+		Hint: noAgentHint}
 }

@@ -14,7 +14,8 @@ import (
 
 var _ agent.Custodian = (*Client)(nil)
 
-// Identity returns the cluster's ID and the agent's prefix, as the agent last gave them.
+// Identity returns the cluster ID and the key name prefix from the agent's most recent greeting. It connects to the
+// agent only if no greeting has been received yet.
 func (c *Client) Identity(ctx context.Context) (cluster, prefix string, err error) {
 	if c.lastGreeting() == nil {
 		conn, err := c.connect(ctx, startupTimeoutFactor*c.config.ReconnectTimeout)
@@ -33,17 +34,18 @@ func (c *Client) lastGreeting() *greeting {
 	return c.greeting
 }
 
-// listID names the request for a list.
+// listID holds the parameters of a list request, and is the key of the list cache.
 type listID struct {
 	method, prefix, label string
 	count                 int
 }
 
-// maxCachedLists is how many lists a relay keeps. At that number it forgets those for one key or label.
+// maxCachedLists is the cache size at which the results of lookups of a single key or label are evicted.
 const maxCachedLists = 10_000
 
-// list asks for a list. While the agent or the cluster is away it returns the last one, because Apache ends if
-// it does not find its key at a reload. A list is public, and each use of a key is still up to the cluster.
+// list requests a list of keys or certificates. During an outage of the agent or the cluster it falls back to the
+// cached result, because Apache exits if it cannot find its key during a reload. A stale list is safe: its contents
+// are public, and the cluster still authorises each key operation.
 func (c *Client) list(ctx context.Context, id listID) ([]response, error) {
 	c.mu.Lock()
 	cached, isCached := c.listCache[id]
@@ -52,7 +54,9 @@ func (c *Client) list(ctx context.Context, id listID) ([]response, error) {
 	if !isCached {
 		timeout *= startupTimeoutFactor
 	}
-	responses, err := c.roundTrip(ctx, request{Method: id.method, Key: id.prefix, Label: id.label, Count: id.count}, timeout)
+	// BLANK
+	responses, err := c.roundTrip(ctx,
+		request{Method: id.method, Key: id.prefix, Label: id.label, Count: id.count}, timeout)
 	if err == nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -66,9 +70,11 @@ func (c *Client) list(ctx context.Context, id listID) ([]response, error) {
 	return responses, err
 }
 
+// isOutage reports whether err means that the agent or the cluster is temporarily unavailable.
 func isOutage(err error) bool {
 	var apiErr *api.Error
-	return errors.As(err, &apiErr) && (apiErr.Code == api.CodeUnavailable || apiErr.Code == api.CodeTimeout || apiErr.Code.Exit() == api.ExitRetry)
+	return errors.As(err, &apiErr) &&
+		(apiErr.Code == api.CodeUnavailable || apiErr.Code == api.CodeTimeout || apiErr.Code.Exit() == api.ExitRetry)
 }
 
 // Keys implements agent.Custodian.
@@ -76,7 +82,7 @@ func (c *Client) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, err
 	return func(yield func(api.Key, error) bool) {
 		n := agent.NarrowingOf(ctx)
 		if n.After != "" {
-			n.Limit = 0 // it counts from there
+			n.Limit = 0 // the limit is relative to After, which a request cannot express
 		}
 		responses, err := c.list(ctx, listID{methodKeys, prefix, n.Label, n.Limit})
 		if err != nil {
@@ -104,13 +110,15 @@ func (c *Client) Key(ctx context.Context, name string) (api.Key, error) {
 	return c.requestKey(ctx, request{Method: methodKey, Key: name})
 }
 
-// CreateKey implements agent.Custodian. If the agent ends meanwhile, the error has the code api.CodeTimeout.
+// CreateKey implements agent.Custodian. If the agent exits during the call, the outcome is unknown and the error has
+// the code api.CodeTimeout.
 func (c *Client) CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error) {
 	return c.requestChange(ctx, request{Method: methodCreate, Create: &spec})
 }
 
+// requestChange sends a request that creates, modifies or deletes a key, and then invalidates the list cache.
 func (c *Client) requestChange(ctx context.Context, r request) (api.Key, error) {
-	defer func() { // a kept list would deny the change
+	defer func() { // even a failed request may have made the cached lists stale
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		clear(c.listCache)
@@ -118,12 +126,12 @@ func (c *Client) requestChange(ctx context.Context, r request) (api.Key, error) 
 	return c.requestKey(ctx, r)
 }
 
-// RotateKey is refused: PKCS #11 has no such function.
+// RotateKey always fails, because PKCS #11 has no function for rotating a key.
 func (c *Client) RotateKey(context.Context, string) (api.Key, error) {
 	return api.Key{}, &api.Error{Code: api.CodeUnsupported, Message: "a relay does not rotate keys"}
 }
 
-// Encrypt is refused: the token does not encrypt.
+// Encrypt always fails, because the PKCS #11 token does not encrypt through the agent.
 func (c *Client) Encrypt(context.Context, string, []byte, []byte) (api.EncryptResponse, error) {
 	return api.EncryptResponse{}, &api.Error{Code: api.CodeUnsupported, Message: "a relay does not encrypt"}
 }
@@ -138,7 +146,9 @@ func (c *Client) Sign(ctx context.Context, key string, digest []byte, options cr
 }
 
 // DecryptRSA implements agent.Custodian.
-func (c *Client) DecryptRSA(ctx context.Context, key string, ciphertext []byte, options crypto.DecrypterOpts) ([]byte, error) {
+func (c *Client) DecryptRSA(
+	ctx context.Context, key string, ciphertext []byte, options crypto.DecrypterOpts,
+) ([]byte, error) {
 	s, err := schemeOf(options)
 	if err != nil {
 		return nil, err
@@ -161,12 +171,13 @@ func (c *Client) Random(ctx context.Context, n int) ([]byte, error) {
 	return c.requestData(ctx, request{Method: methodRandom, Count: n})
 }
 
-// Report passes a refusal of the relay itself on to the agent's log. It does not wait for an agent that is away.
+// Report asks the agent to log a call that the relay itself rejected. It does not retry if the agent is unreachable.
 func (c *Client) Report(ctx context.Context, key, text string) error {
 	_, err := c.roundTrip(ctx, request{Method: methodReport, Key: key, Text: truncate(text, maxReport)}, 0)
 	return err
 }
 
+// requestKey sends a request whose result is exactly one key.
 func (c *Client) requestKey(ctx context.Context, r request) (api.Key, error) {
 	responses, err := c.roundTrip(ctx, r, c.config.ReconnectTimeout)
 	if err != nil {
@@ -178,15 +189,16 @@ func (c *Client) requestKey(ctx context.Context, r request) (api.Key, error) {
 	return *responses[0].Key, nil
 }
 
+// requestData sends a request and returns the concatenated data of its responses.
 func (c *Client) requestData(ctx context.Context, r request) (data []byte, err error) {
 	responses, err := c.roundTrip(ctx, r, c.config.ReconnectTimeout)
-	for _, resp := range responses { // none for an empty plaintext
+	for _, resp := range responses { // an empty plaintext produces no responses
 		data = append(data, resp.Data...)
 	}
 	return data, err
 }
 
-// truncate returns valid UTF-8 of at most so many bytes.
+// truncate shortens text to at most limit bytes and removes any invalid UTF-8.
 func truncate(text string, limit int) string {
 	return strings.ToValidUTF8(text[:min(len(text), limit)], "")
 }

@@ -1,6 +1,7 @@
 package relay
 
-// This file has both sides of the methods for a key's certificates, its labels and its deletion.
+// This file implements the client and server sides of the methods that manage a key's certificate chain, set its
+// labels and delete it.
 
 import (
 	"context"
@@ -28,22 +29,25 @@ func (c *Client) SetCertificate(ctx context.Context, key string, chain [][]byte)
 	return c.requestChange(ctx, request{Method: methodSetChain, Key: key, Chain: chain})
 }
 
-// DeleteKey is that of an agent.Manager, for one version.
+// DeleteKey is like the method of [agent.Manager], for a single key version.
 func (c *Client) DeleteKey(ctx context.Context, key string) (api.Key, error) {
 	return c.requestChange(ctx, request{Method: methodDelete, Key: key})
 }
 
-// LabelKey is that of an agent.Manager, for the labels of PKCS #11. The others stay as they are.
+// LabelKey is like the method of [agent.Manager], but sets only the labels whose names begin with "pkcs11.".
+// The key's other labels are unchanged.
 func (c *Client) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {
 	return c.requestChange(ctx, request{Method: methodLabel, Key: name, Labels: labels})
 }
 
+// manager combines the optional interfaces that a custodian must implement for a relay to modify its keys.
 type manager interface {
 	agent.Manager
 	agent.Certifier
 }
 
-// lookupManagedKey returns the key of a call, if the token has keys of its type.
+// lookupManagedKey returns the custodian as a manager, and the key that c refers to. It fails if the PKCS #11 token
+// does not expose keys of that type.
 func (s *Server) lookupManagedKey(ctx context.Context, c *call) (manager, api.Key, error) {
 	m, ok := s.Custodian.(manager)
 	if !ok {
@@ -51,7 +55,8 @@ func (s *Server) lookupManagedKey(ctx context.Context, c *call) (manager, api.Ke
 	}
 	key, err := s.Custodian.Key(ctx, c.Key)
 	if family := keytype.ByName(key.Type).Family; err == nil && family != keytype.RSA && family != keytype.EC && family != keytype.AES {
-		err = &api.Error{Code: api.CodeUnsupported, Message: "a relay changes only the keys that PKCS #11 has", Hint: "use nodectl key"}
+		err = &api.Error{Code: api.CodeUnsupported, Message: "a relay changes only the keys that PKCS #11 has",
+			Hint: "use nodectl key"}
 	}
 	return m, key, err
 }
@@ -78,7 +83,8 @@ func (s *Server) setChain(ctx context.Context, c *call) error {
 
 func (s *Server) delete(ctx context.Context, c *call) error {
 	if s.DenyDelete {
-		return &api.Error{Code: api.CodeNotAllowed, Message: "the agent runs with --pkcs11-keep-keys", Hint: "use nodectl key delete"}
+		return &api.Error{Code: api.CodeNotAllowed, Message: "the agent runs with --pkcs11-keep-keys",
+			Hint: "use nodectl key delete"}
 	}
 	m, _, err := s.lookupManagedKey(ctx, c)
 	if err != nil {

@@ -17,6 +17,7 @@ type call struct {
 	send    func(response) error
 }
 
+// sendData sends data to the relay, or returns err if it is not nil. It accepts a custodian's results directly.
 func (c *call) sendData(data []byte, err error) error {
 	if err != nil {
 		return err
@@ -24,6 +25,7 @@ func (c *call) sendData(data []byte, err error) error {
 	return c.send(response{Data: data})
 }
 
+// sendKey is like sendData, but sends a key.
 func (c *call) sendKey(key api.Key, err error) error {
 	if err != nil {
 		return err
@@ -31,16 +33,17 @@ func (c *call) sendKey(key api.Key, err error) error {
 	return c.send(response{Key: &key})
 }
 
-// method is what both sides know of a method.
+// method describes a protocol method to both the server and the client.
 type method struct {
 	handle func(*Server, context.Context, *call) error
-	// anyKey: the field "key" of the request names no key to be used. Otherwise it must have the prefix.
+	// anyKey exempts the method from the check that request.Key begins with the agent's prefix. It is set if that
+	// field does not name a key to operate on.
 	anyKey bool
-	// repeatable: a relay may send it again if it got no answer.
+	// retryable means that a relay may resend the request if it received no response.
 	retryable bool
 }
 
-// methods has only what PKCS #11 needs, so that the socket gives a relay no further verbs.
+// methods contains only the operations that PKCS #11 requires, so that the socket grants a relay no other permissions.
 var methods = map[string]method{
 	methodKeys:         {handle: (*Server).keys, anyKey: true, retryable: true},
 	methodCertificates: {handle: (*Server).certificates, anyKey: true, retryable: true},
@@ -58,6 +61,7 @@ var methods = map[string]method{
 	methodReport:       {handle: (*Server).report, anyKey: true},
 }
 
+// dispatch enforces the agent's key name prefix and calls the handler of the request's method.
 func (s *Server) dispatch(ctx context.Context, c *call) error {
 	m, known := methods[c.Method]
 	if !known {
@@ -74,7 +78,7 @@ func (s *Server) prefixError(code api.Code, key string) error {
 		Hint: "start the agent with another --prefix"}
 }
 
-// keys sends the keys that have both the prefix of the request and that of the agent.
+// keys sends the keys whose names match both the request's prefix and the agent's prefix.
 func (s *Server) keys(ctx context.Context, c *call) error {
 	prefix := c.Key
 	if strings.HasPrefix(s.Prefix, prefix) {
@@ -82,12 +86,14 @@ func (s *Server) keys(ctx context.Context, c *call) error {
 	} else if !strings.HasPrefix(prefix, s.Prefix) {
 		return nil
 	}
-	left := c.Count
+
+	left := c.Count // a count of 0 means no limit
 	for key, err := range s.Custodian.Keys(agent.WithNarrowing(ctx, agent.Narrowing{Label: c.Label, Limit: c.Count}), prefix) {
 		if err := c.sendKey(key, err); err != nil {
 			return err
 		}
-		if left--; left == 0 && c.Label == "" { // with a label, the custodian may have sent others
+		// The custodian may ignore a label filter, so with a label the keys sent so far may not be matches.
+		if left--; left == 0 && c.Label == "" {
 			break
 		}
 	}
@@ -105,7 +111,8 @@ func (s *Server) certificates(_ context.Context, c *call) error {
 
 func (s *Server) random(ctx context.Context, c *call) error {
 	if c.Count < 1 || c.Count > api.MaxRandom {
-		return &api.Error{Code: api.CodeBadRequest, Message: fmt.Sprintf("%d random bytes: want 1 to %d", c.Count, api.MaxRandom)}
+		return &api.Error{Code: api.CodeBadRequest,
+			Message: fmt.Sprintf("%d random bytes: want 1 to %d", c.Count, api.MaxRandom)}
 	}
 	return c.sendData(s.Custodian.Random(ctx, c.Count))
 }
@@ -146,15 +153,17 @@ func (s *Server) create(ctx context.Context, c *call) error {
 		return s.prefixError(api.CodeForbidden, c.Create.Name)
 	}
 	if !isPKCS11KeySpec(c.Create) {
-		return &api.Error{Code: api.CodeUnsupported, Message: "a relay makes only the keys that PKCS #11 makes", Hint: "use nodectl key create"}
+		return &api.Error{Code: api.CodeUnsupported, Message: "a relay makes only the keys that PKCS #11 makes",
+			Hint: "use nodectl key create"}
 	}
 	return c.sendKey(s.Custodian.CreateKey(ctx, *c.Create))
 }
 
-// isPKCS11KeySpec reports whether a request is for a pair of the token's families, and leaves the rest to the cluster's policy.
+// isPKCS11KeySpec reports whether spec requests an RSA or EC key pair and leaves the options that PKCS #11 cannot
+// express to the cluster's policy. An unknown type is also accepted, so that the cluster can report the error.
 func isPKCS11KeySpec(spec *api.KeyCreateRequest) bool {
 	family := keytype.ByName(spec.Type).Family
-	pair := family == keytype.RSA || family == keytype.EC || family == "" // the cluster says what is wrong with an unknown type
+	pair := family == keytype.RSA || family == keytype.EC || family == ""
 	return pair && !spec.Legacy && spec.Copies == 0 && len(spec.Clients) == 0 && spec.RotateEverySeconds == 0
 }
 

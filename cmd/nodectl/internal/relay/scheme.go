@@ -8,14 +8,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Paddings of a scheme.
+// These are the values of scheme.Padding. The field is empty for a signature that specifies only a hash.
 const (
 	paddingPSS   = "pss"
 	paddingOAEP  = "oaep"
 	paddingPKCS1 = "pkcs1"
 )
 
-// scheme has the options of a signature or of a decryption with RSA.
+// scheme is the wire form of the options for signing or for RSA decryption.
 type scheme struct {
 	Padding    string `json:"padding,omitempty"`
 	Hash       string `json:"hash,omitempty"`
@@ -23,7 +23,8 @@ type scheme struct {
 	Label      []byte `json:"label,omitempty"`
 }
 
-// schemeOf refuses options that a scheme cannot hold, so that none is dropped.
+// schemeOf converts a crypto.SignerOpts or crypto.DecrypterOpts to its wire form. It rejects options that a scheme
+// cannot represent, so that none is silently dropped.
 func schemeOf(options any) (*scheme, error) {
 	switch o := options.(type) {
 	case crypto.Hash:
@@ -40,7 +41,8 @@ func schemeOf(options any) (*scheme, error) {
 			return &scheme{Padding: paddingPKCS1}, nil
 		}
 	}
-	return nil, &api.Error{Code: api.CodeUnsupported, Message: fmt.Sprintf("a relay cannot pass on these options of type %T", options)}
+	return nil, &api.Error{Code: api.CodeUnsupported,
+		Message: fmt.Sprintf("a relay cannot pass on these options of type %T", options)}
 }
 
 func hashName(h crypto.Hash) string {
@@ -50,6 +52,7 @@ func hashName(h crypto.Hash) string {
 	return h.String()
 }
 
+// hash returns the hash function that s names, and reports whether the name is known. An empty name yields 0 and true.
 func (s *scheme) hash() (crypto.Hash, bool) {
 	for h := range crypto.BLAKE2b_512 + 1 {
 		if hashName(h) == s.Hash {
@@ -59,7 +62,8 @@ func (s *scheme) hash() (crypto.Hash, bool) {
 	return 0, false
 }
 
-// signerOpts wants a hash. Without one a relay could sign with Ed25519 keys, which the token does not have.
+// signerOpts converts s to signing options. It requires a hash, because otherwise a relay could sign with Ed25519
+// keys, which the PKCS #11 token does not expose.
 func (s *scheme) signerOpts() (crypto.SignerOpts, error) {
 	if s != nil && s.Hash != "" && len(s.Label) == 0 {
 		switch h, known := s.hash(); {
@@ -72,6 +76,7 @@ func (s *scheme) signerOpts() (crypto.SignerOpts, error) {
 	return nil, unsupported("this scheme of a signature")
 }
 
+// decrypterOpts converts s to RSA decryption options. It rejects fields that do not apply to the padding.
 func (s *scheme) decrypterOpts() (crypto.DecrypterOpts, error) {
 	if s != nil && s.SaltLength == 0 {
 		switch h, known := s.hash(); {

@@ -15,23 +15,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ioTimeout is how long a relay may take to send its request, or to take a message.
+// ioTimeout is how long a relay may take to send its request or to read a message.
 const ioTimeout = 30 * time.Second
 
-// Server is the agent's side.
+// Server is the agent's side of the protocol. It executes the requests of relays on a custodian.
 type Server struct {
 	Custodian  agent.Custodian
 	Cluster    func() string // returns the ID from which the token's serial number is derived
-	Prefix     string        // relays see, use and make only keys whose names begin with it
-	DenyDelete bool          // relays delete no key
-	// Certificates returns those that the token has, as DER.
+	Prefix     string        // restricts relays to the keys whose names begin with this prefix
+	DenyDelete bool          // prevents relays from deleting keys
+	// Certificates returns the DER-encoded certificates that the PKCS #11 token exposes.
 	Certificates func() [][]byte
-	// Report is told of a call of a program that its relay has refused.
+	// Report is called when a relay reports that it rejected a call from the program p.
 	Report func(p agent.Program, key, text string)
 }
 
-// Detect waits for the first byte of a connection, and reports whether a relay has sent it. The
-// returned connection has that byte still to be read.
+// Detect peeks at the first byte of conn and reports whether the peer is a relay. The caller must use the returned
+// connection, on which that byte is still unread.
 func Detect(conn net.Conn) (_ net.Conn, isRelay bool, err error) {
 	buffered := bufio.NewReader(conn)
 	first, err := buffered.Peek(1)
@@ -48,25 +48,28 @@ type bufferedConn struct {
 
 func (c bufferedConn) Read(b []byte) (int, error) { return c.buffered.Read(b) }
 
-// Serve answers the one request of a relay's connection, which the caller closes. peer is the relay,
-// as the kernel knows it. If ctx ends first there is no answer, so that the relay asks the next agent.
+// Serve handles the single request on a relay's connection. The caller must close conn. peer identifies the relay
+// process as reported by the kernel. If cancellation of ctx interrupts the request, Serve sends no final response,
+// so that the relay can retry with the next agent.
 func (s *Server) Serve(ctx context.Context, conn net.Conn, peer agent.Program) error {
 	body, err := s.handshake(conn)
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	var heartbeats sync.WaitGroup
 	defer heartbeats.Wait()
 	defer cancel()
 	out := &sender{conn: conn}
 	heartbeats.Go(func() {
-		defer cancel() // a relay that has gone ends its call, which may be waiting for approvals
+		defer cancel() // if the relay disconnects, cancel its call, which may be waiting for approvals
 		out.sendHeartbeats(ctx)
 	})
+
 	r, err := parseRequest(body)
 	if err == nil {
-		if r.PID != 0 {
+		if r.PID != 0 { // attribute the call to the program instead of its relay
 			peer.Name, peer.PID = api.OneLine(r.Program), r.PID
 		}
 		ctx := tobesigned.WithSource(ctx, sync.OnceValue(out.requestAttachment))
@@ -78,7 +81,7 @@ func (s *Server) Serve(ctx context.Context, conn net.Conn, peer agent.Program) e
 	return out.send(response{Done: true, Error: toAPIError(err)})
 }
 
-// handshake exchanges the first bytes, and returns the request.
+// handshake exchanges the marker byte, sends the greeting and returns the body of the request.
 func (s *Server) handshake(conn net.Conn) ([]byte, error) {
 	hello, err := encode(greeting{Version: version, Cluster: s.Cluster(), Prefix: s.Prefix}, maxAnswer)
 	if err != nil {
@@ -96,8 +99,8 @@ func (s *Server) handshake(conn net.Conn) ([]byte, error) {
 	return readMessage(conn, maxRequest)
 }
 
-// toAPIError returns the cluster's own error. Any other one, such as that no node answers, gets the code
-// "unavailable".
+// toAPIError returns the *api.Error that err wraps, or nil if err is nil. Any other error, such as a failure to reach
+// the cluster, is given the code api.CodeUnavailable.
 func toAPIError(err error) *api.Error {
 	var apiErr *api.Error
 	if err == nil || errors.As(err, &apiErr) {
@@ -106,7 +109,7 @@ func toAPIError(err error) *api.Error {
 	return &api.Error{Code: api.CodeUnavailable, Message: api.Plain(err.Error())}
 }
 
-// sender writes the messages of a call, and heartbeats between them.
+// sender serialises writes to a connection, because responses and heartbeats are sent from different goroutines.
 type sender struct {
 	mu   sync.Mutex
 	conn net.Conn
@@ -114,7 +117,8 @@ type sender struct {
 
 func (s *sender) send(r response) error { return s.write(r) }
 
-// requestAttachment gets the bytes to be signed from the relay. That happens only when approvals are missing.
+// requestAttachment asks the relay for the message whose digest is being signed, and returns nil if it receives none.
+// It is called only when the signature still needs approvals.
 func (s *sender) requestAttachment() []byte {
 	var a attachment
 	if s.send(response{WantsMessage: true}) != nil || s.conn.SetReadDeadline(time.Now().Add(attachmentTimeout)) != nil {
@@ -140,7 +144,7 @@ func (s *sender) write(v any) error {
 	return err
 }
 
-// sendHeartbeats sends heartbeats until ctx ends or the relay has gone.
+// sendHeartbeats sends heartbeats until ctx is cancelled or a write fails.
 func (s *sender) sendHeartbeats(ctx context.Context) {
 	ticker := time.NewTicker(heartbeatInterval)
 	defer ticker.Stop()

@@ -1,13 +1,12 @@
 // Package relay lets a program keep its PKCS #11 sessions while the agent restarts.
 //
-// The module of p11-kit never reconnects. So it starts a relay: a process that has the program's
-// sessions and handles, and no key. The relay runs package pkcs11 over a [Client], which makes one
-// connection to the agent for each call. The agent answers with [Server], and remembers nothing
-// between two calls.
+// The p11-kit module that a program loads never reconnects to the agent. The module therefore starts a relay: a
+// process that holds the program's sessions and object handles, but no keys. The relay runs package pkcs11 on top of
+// a [Client], which opens a new connection to the agent for each call. The agent handles the call with a [Server],
+// which holds no state between calls.
 //
-// A relay lives as long as its program, and so outlives upgrades of the agent. Every later agent
-// must answer the requests of every released relay. node/agent/DESIGN.md has the protocol, and the rules
-// for extending it.
+// A relay runs as long as its program does, so it outlives upgrades of the agent. Every future agent must therefore
+// support the requests of every released relay. node/agent/DESIGN.md specifies the protocol and how to extend it.
 package relay
 
 import (
@@ -23,24 +22,25 @@ import (
 )
 
 const (
-	// marker is the first byte of both sides. p11-kit sends its version there, which is 0 to 2, and an
-	// agent that knows no relays answers with such a version.
+	// marker is the first byte that each side sends. It distinguishes a relay from p11-kit, whose first byte is its
+	// protocol version, 0 to 2. An agent that does not support relays responds with such a version.
 	marker = 'R'
-	// version of the protocol. New methods and fields do not change it.
+	// version is the protocol version. Adding methods or fields does not change it.
 	version = 1
 
-	maxRequest = 2 * api.MaxBody // bytes
-	maxAnswer  = 16 << 20        // bytes of one message; a key with all its versions fits
-	maxName    = 64              // bytes of a program's name
-	maxReport  = 1024            // bytes of the text of a report
+	// These size limits are in bytes.
+	maxRequest = 2 * api.MaxBody // a request or an attachment
+	maxAnswer  = 16 << 20        // one message from the agent; enough for a key with all its versions
+	maxName    = 64              // request.Program
+	maxReport  = 1024            // request.Text
 
-	// heartbeatInterval is how often the agent says that it is still working on a request.
+	// heartbeatInterval is how often the agent signals that it is still working on a request.
 	heartbeatInterval = time.Second
 	// attachmentTimeout is how long the agent waits for an attachment, which a relay of an earlier release never sends.
 	attachmentTimeout = 2 * time.Second
 )
 
-// Methods of a request.
+// These are the values of request.Method.
 const (
 	methodKeys         = "keys"
 	methodKey          = "key"
@@ -60,7 +60,7 @@ const (
 
 // greeting is the agent's first message on each connection.
 type greeting struct {
-	Version int    `json:"version"` // the newest that the agent speaks
+	Version int    `json:"version"` // the newest protocol version that the agent supports
 	Cluster string `json:"cluster"`
 	Prefix  string `json:"prefix"`
 }
@@ -80,28 +80,28 @@ type request struct {
 	Create     *api.KeyCreateRequest `json:"create,omitempty"`
 	Chain      [][]byte              `json:"chain,omitempty"`
 	Labels     map[string]string     `json:"labels,omitempty"`
-	Label      string                `json:"label,omitempty"` // of the keys of a list: NAME=VALUE
+	Label      string                `json:"label,omitempty"` // filters a key list by NAME=VALUE
 	Text       string                `json:"text,omitempty"`
 }
 
-// response is one of the agent's messages after a request. An empty one is a heartbeat.
+// response is one of the messages that the agent sends after a request. An empty response is a heartbeat.
 type response struct {
 	Key   *api.Key   `json:"key,omitempty"`
 	Data  []byte     `json:"data,omitempty"`
-	Done  bool       `json:"done,omitempty"` // the last message
+	Done  bool       `json:"done,omitempty"` // marks the final response
 	Error *api.Error `json:"error,omitempty"`
-	// WantsMessage asks for an [attachment]. Relays of earlier releases take it for a heartbeat.
+	// WantsMessage requests an [attachment]. Relays of earlier releases treat such a response as a heartbeat.
 	WantsMessage bool `json:"wants_message,omitempty"`
 }
 
-// attachment has the bytes whose digest is signed, if the relay has them.
+// attachment carries the message whose digest is being signed. It is empty if the relay does not have the message.
 type attachment struct {
 	Message []byte `json:"message,omitempty"`
 }
 
 var errTooLong = errors.New("the message is too long")
 
-// encode returns a message with its length before it.
+// encode returns message as JSON, prefixed with its 4-byte big-endian length. It fails if the JSON exceeds limit bytes.
 func encode(message any, limit int) ([]byte, error) {
 	body, err := json.Marshal(message)
 	if err != nil {
@@ -113,7 +113,8 @@ func encode(message any, limit int) ([]byte, error) {
 	return append(binary.BigEndian.AppendUint32(nil, uint32(len(body))), body...), nil
 }
 
-// readMessage uses memory only for bytes that arrive, whatever length is announced.
+// readMessage reads one length-prefixed message of at most limit bytes and returns its body. It allocates memory as
+// the bytes arrive, so a peer cannot force a large allocation merely by announcing a large length.
 func readMessage(from io.Reader, limit int) ([]byte, error) {
 	var length uint32
 	if err := binary.Read(from, binary.BigEndian, &length); err != nil {
@@ -129,7 +130,7 @@ func readMessage(from io.Reader, limit int) ([]byte, error) {
 	return body, err
 }
 
-// parseRequest refuses fields that it does not know, because a newer relay may depend on them.
+// parseRequest decodes and validates a request. It rejects unknown fields, because a newer relay may depend on them.
 func parseRequest(body []byte) (request, error) {
 	var r request
 	decoder := json.NewDecoder(bytes.NewReader(body))
