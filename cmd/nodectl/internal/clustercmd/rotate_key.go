@@ -28,7 +28,8 @@ after several rotations. Rotate one node at a time.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var rotated api.RotateNodeKeyResponse
-			if err := callSocket(ctx, a, api.ClusterRotate, api.RotateNodeKeyRequest{Node: node}, &rotated); err != nil {
+			request := api.RotateNodeKeyRequest{Node: node}
+			if err := callSocket(ctx, a, api.ClusterRotate, request, &rotated); err != nil {
 				return err
 			}
 			return a.PrintResult(rotated, func(w io.Writer) { cli.Row(w, rotated.Fingerprint) })

@@ -64,7 +64,8 @@ See docs/repair/repair-everything.md.`,
 				return err
 			}
 			if rebuild.Backup != "" {
-				if setup.From = &rebuild; !c.Flags().Changed("name") {
+				setup.From = &rebuild
+				if !c.Flags().Changed("name") {
 					setup.Name = ""
 				}
 			} else if c.Flags().Changed("from") || !reflect.ValueOf(rebuild).IsZero() {
@@ -130,13 +131,15 @@ func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *opera
 		if err != nil {
 			return err
 		}
-		if setup.People = append(setup.People, api.OperatorKey{Name: p.Name, Public: p.Public}); !setup.NoEscrow {
+		setup.People = append(setup.People, api.OperatorKey{Name: p.Name, Public: p.Public})
+		if !setup.NoEscrow {
 			setup.Escrow = append(setup.Escrow, api.EscrowPerson{Name: p.Name, Recipient: p.Recipient})
 		}
 	}
 
+	needsPeople := !isRebuild || setup.NoEscrow
 	switch {
-	case len(setup.Nodes) == 0 || (len(setup.People) == 0 && (!isRebuild || setup.NoEscrow)):
+	case len(setup.Nodes) == 0 || (len(setup.People) == 0 && needsPeople):
 		return cli.UsageErrorf(
 			"give the codes that nodectl node setup printed, and the files that nodectl person new wrote")
 	case setup.NoEscrow && setup.EscrowThreshold != 0:

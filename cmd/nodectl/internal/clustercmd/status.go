@@ -55,7 +55,8 @@ It does not wait for devices.`,
 				return err
 			}
 
-			st.Node.SettingDigests = nil                          // this output gets shared, and a digest can confirm a guessed secret
+			st.Node.SettingDigests = nil // this output gets shared, and a digest can confirm a guessed secret
+
 			if a.Output != "json" && st.Cluster.Incarnation > 1 { // the cluster has been recovered or restored
 				st.Warnings = append(onlyCopyWarnings(ctx, s, st), st.Warnings...)
 			}

@@ -27,7 +27,7 @@ import (
 // checker validates a configuration against this machine without changing anything.
 type checker struct {
 	cfg *settings.Config
-	// warn reports a problem that is harmless so far, or that the check cannot confirm. It is unused if starting is set.
+	// warn reports a problem that is harmless so far, or that the check cannot confirm. Only --check uses it.
 	warn func(format string, args ...any)
 	// starting is true if this process is about to start the node. It is false for --check, after which a service
 	// manager may start the node in a different environment.

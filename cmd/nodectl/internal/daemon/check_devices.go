@@ -47,8 +47,9 @@ func checkScratchURI(device, scratch string) error {
 	deviceKind, scratchKind := devicekind.OfURI(device), devicekind.OfURI(scratch)
 	name, query, _ := strings.Cut(scratch, "?")
 	values, _ := url.ParseQuery(query) // drivers.Check has already validated the URI
+	exposesDKEK := scratchKind.Software || (scratchKind.HostKeepsShares && !deviceKind.HostKeepsShares)
 	switch {
-	case !deviceKind.Software && (scratchKind.Software || scratchKind.HostKeepsShares && !deviceKind.HostKeepsShares):
+	case !deviceKind.Software && exposesDKEK:
 		return errors.New("it would put the DKEK into this machine's memory: name one of the same kind as device")
 	case strings.Contains(name, "serial=") && strings.HasPrefix(device+"?", name+"?"):
 		return errors.New("it is the node's own device")

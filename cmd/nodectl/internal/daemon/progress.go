@@ -18,7 +18,7 @@ const (
 	// reported, and then once every progressLogInterval.
 	progressInterval    = 5 * time.Second
 	progressLogInterval = time.Minute
-	// startExtension is the extra time that each report requests from systemd. It equals systemd's default start timeout.
+	// startExtension is the extra time that each report requests. It equals systemd's default start timeout.
 	startExtension = 90 * time.Second
 	// startStepTimeout is the time after which a step is considered hung, and no further extension is requested.
 	startStepTimeout = time.Hour

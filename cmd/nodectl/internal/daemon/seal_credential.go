@@ -42,7 +42,8 @@ func findCredential(root, unit, name string) (c credential, ok bool) {
 		case value == "":
 			ok = false // an empty value resets the list of credentials
 		case id == name:
-			c, ok = credential{root + path, key == "LoadCredentialEncrypted"}, filepath.IsAbs(path) && !strings.Contains(path, "%")
+			c = credential{path: root + path, encrypted: key == "LoadCredentialEncrypted"}
+			ok = filepath.IsAbs(path) && !strings.Contains(path, "%")
 		}
 	}
 	return c, ok

@@ -129,7 +129,7 @@ func advertiseAddress(cfg *settings.Config) (string, error) {
 	if err != nil {
 		return "", cli.UsageErrorf("listen %.80q is not host:port", cfg.Listen)
 	}
-	if ip := net.ParseIP(host); host == "" || ip != nil && ip.IsUnspecified() {
+	if ip := net.ParseIP(host); host == "" || (ip != nil && ip.IsUnspecified()) {
 		return "", cli.WithHint("add advertise: HOST:PORT of this machine",
 			cli.UsageErrorf("listen %.80q means every address of the machine, and others need one of them", cfg.Listen))
 	}

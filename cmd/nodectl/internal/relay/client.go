@@ -100,7 +100,8 @@ func (c *Client) roundTrip(ctx context.Context, r request, timeout time.Duration
 				Message: "the agent did not answer, and may have done the request: " + err.Error(),
 				Hint:    "look whether it was done, and try again"}
 		}
-		if c.recordFailure(lastSeen, err); sends == maxSends || errors.Is(err, os.ErrDeadlineExceeded) {
+		c.recordFailure(lastSeen, err)
+		if sends == maxSends || errors.Is(err, os.ErrDeadlineExceeded) {
 			return nil, unavailableError(err)
 		}
 	}
@@ -172,7 +173,8 @@ func (c *Client) connect(ctx context.Context, timeout time.Duration) (net.Conn, 
 
 		c.recordFailure(began, err)
 		// A permission error is retried briefly, because the agent sets the mode of its socket just after creating it.
-		if elapsed := c.outageDuration(); elapsed >= timeout || elapsed >= outageWarningDelay && errors.Is(err, fs.ErrPermission) {
+		elapsed := c.outageDuration()
+		if elapsed >= timeout || (elapsed >= outageWarningDelay && errors.Is(err, fs.ErrPermission)) {
 			return nil, unavailableError(err)
 		}
 		select {

@@ -54,7 +54,9 @@ func (s *Server) lookupManagedKey(ctx context.Context, c *call) (manager, api.Ke
 		return nil, api.Key{}, unsupported("the method %.40q", c.Method)
 	}
 	key, err := s.Custodian.Key(ctx, c.Key)
-	if family := keytype.ByName(key.Type).Family; err == nil && family != keytype.RSA && family != keytype.EC && family != keytype.AES {
+	family := keytype.ByName(key.Type).Family
+	isExposed := family == keytype.RSA || family == keytype.EC || family == keytype.AES
+	if err == nil && !isExposed {
 		err = &api.Error{Code: api.CodeUnsupported, Message: "a relay changes only the keys that PKCS #11 has",
 			Hint: "use nodectl key"}
 	}

@@ -88,7 +88,8 @@ func (s *Server) keys(ctx context.Context, c *call) error {
 	}
 
 	left := c.Count // a count of 0 means no limit
-	for key, err := range s.Custodian.Keys(agent.WithNarrowing(ctx, agent.Narrowing{Label: c.Label, Limit: c.Count}), prefix) {
+	ctx = agent.WithNarrowing(ctx, agent.Narrowing{Label: c.Label, Limit: c.Count})
+	for key, err := range s.Custodian.Keys(ctx, prefix) {
 		if err := c.sendKey(key, err); err != nil {
 			return err
 		}
