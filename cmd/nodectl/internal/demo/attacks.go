@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// shareFile reads the share file of a node's sharing in force.
+// readShareFile returns the current sharing and the encrypted content of n's share file for it.
 func (d *Demo) shareFile(n *demoNode) (*fsm.SharingRow, []byte, error) {
 	proven, ok := n.View().ProvenSharing()
 	if !ok {
@@ -25,8 +25,7 @@ func (d *Demo) shareFile(n *demoNode) (*fsm.SharingRow, []byte, error) {
 	return proven, content, err
 }
 
-// openShare opens the content of a node's share file with its seal secret, as a thief of both
-// could.
+// openShare decrypts the content of a share file with n's seal secret, as a thief who stole both could.
 func openShare(ctx context.Context, n *demoNode, proven *fsm.SharingRow, content []byte) (*dkek.Share, error) {
 	source, err := secret.ParseSource("file:"+n.seal, "seal secret")
 	if err != nil {
@@ -45,7 +44,8 @@ func openShare(ctx context.Context, n *demoNode, proven *fsm.SharingRow, content
 	return dkek.OpenAtRest(box, content, &sharing, n.ID())
 }
 
-// tooFew shows that t-1 shares, opened with their seal secrets, do not give the DKEK.
+// combineTooFewShares shows that one share fewer than the threshold does not yield the DKEK.
+// Each holder in a quorum computes a partial from its share, and the DKEK is the XOR of all the partials.
 func (d *Demo) tooFew(ctx context.Context) error {
 	proven, _, err := d.shareFile(d.nodes[0])
 	if err != nil {
@@ -80,6 +80,8 @@ func (d *Demo) tooFew(ctx context.Context) error {
 		defer partial.Wipe()
 		partials = append(partials, partial)
 	}
+
+	// CombinePartials rejects an incomplete set, so XOR the partials directly, as an attacker would.
 	sum := secret.New(dkek.Size)
 	defer sum.Wipe()
 	for _, p := range partials {
@@ -102,7 +104,7 @@ func (d *Demo) tooFew(ctx context.Context) error {
 	return nil
 }
 
-// tampered shows that a share with one flipped bit is refused.
+// tamperWithShare shows that a share with one flipped bit is rejected, and that the error names its holder.
 func (d *Demo) tampered(ctx context.Context) error {
 	n := d.nodes[0]
 	proven, content, err := d.shareFile(n)
@@ -122,7 +124,7 @@ func (d *Demo) tampered(ctx context.Context) error {
 	return nil
 }
 
-// stolen shows that a copy of a data folder does not open without its seal secret.
+// stealDataDir shows that a copy of a data directory cannot be opened with a guessed seal secret.
 func (d *Demo) stolen(ctx context.Context) error {
 	n := d.nodes[0]
 	copied := &demoNode{name: "thief", dir: filepath.Join(d.dir, "thief")}
@@ -148,7 +150,7 @@ func (d *Demo) stolen(ctx context.Context) error {
 	return nil
 }
 
-// forged shows that nodes refuse approvals that Alice never gave.
+// forgeApproval shows that the cluster rejects an approval signed by a stranger, even in Alice's name.
 func (d *Demo) forged(ctx context.Context) error {
 	leader, err := d.leader(ctx)
 	if err != nil {

@@ -22,16 +22,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// demoReaders is how many readers are needed: four nodes have a card and a scratch card each.
+// demoReaders is the number of card readers: each of the four nodes has a card and a scratch card.
 const demoReaders = 8
 
-// demoCards are emulated SmartCard-HSMs, in the virtual readers of a PC/SC service that the
-// demo starts.
+// demoCards provides emulated SmartCard-HSMs in the virtual readers of a private PC/SC (smart card) service.
 type demoCards struct {
 	dir   string
 	rig   *pcsctest.Rig
 	cards []*applet.Card      // one in each reader
-	pulls map[string][]func() // functions that pull a node's cards, by its name
+	pulls map[string][]func() // functions that unplug a node's cards, by node name
 }
 
 func newDemoCards(_ context.Context, dir string) (demoDevices, error) {
@@ -58,7 +57,7 @@ func (c *demoCards) insert(ctx context.Context, n *demoNode) (uris demoURIs, err
 	return uris, err
 }
 
-// plug puts a blank card into the next reader, and writes its PINs to files.
+// plug inserts a blank card into the next reader, writes random PINs for it to files, and returns its URI.
 func (c *demoCards) plug(ctx context.Context, n *demoNode, what string) (uri string, err error) {
 	dir := filepath.Join(c.dir, n.name+"-"+what)
 	card, err := applet.Open(applet.Options{Dir: dir})
@@ -83,8 +82,8 @@ func (c *demoCards) plug(ctx context.Context, n *demoNode, what string) (uri str
 		card.Serial(), filepath.Join(dir, "pin"), filepath.Join(dir, "so-pin")), nil
 }
 
-// enrol tests which types of key a card can restore, under a DKEK that nobody keeps. It adds
-// the record to the card's URI. The ceremony later initialises the card again.
+// enrol tests which key types a card can restore, using a throwaway DKEK, and writes the results to the file record.
+// It returns uri with a reference to that file. A ceremony later initialises the card again.
 func (c *demoCards) enrol(ctx context.Context, uri, record string) (string, error) {
 	token, err := drivers.OpenToEnrol(ctx, uri, nil)
 	if err != nil {
@@ -123,7 +122,7 @@ func (c *demoCards) enrol(ctx context.Context, uri, record string) (string, erro
 	return uri + "&enrolment=" + record, enrol.NewRecord(info, time.Now(), results).Write(record)
 }
 
-// noticed waits until PC/SC, which looks twice a second, has found a card.
+// waitForCard waits until the PC/SC service, which polls twice a second, has detected the card.
 func noticed(ctx context.Context, serial string) error {
 	for {
 		readers, err := drivers.Readers(ctx)
@@ -139,7 +138,7 @@ func noticed(ctx context.Context, serial string) error {
 	}
 }
 
-// burn pulls a node's cards. Their folders are deleted with the demo's folder.
+// destroy unplugs a node's cards. Their files are deleted later, with the demo's directory.
 func (c *demoCards) burn(n *demoNode) error {
 	for _, pull := range c.pulls[n.name] {
 		pull()

@@ -1,4 +1,11 @@
-// Package demo runs clusters on this machine: nodectl demo and nodectl dev.
+// Package demo implements the two commands that run a whole cluster on the local machine.
+//
+// [DemoCommand] runs its nodes inside this process, in a temporary directory. It works through a fixed list of
+// chapters, each of which verifies what it prints. The chapters are in story.go and attacks.go.
+//
+// [DevCommand] runs each node as a child process, in a directory that persists between runs. Its code is in dev*.go.
+//
+// Both store the seal secrets on the same disk as the data that they encrypt, so neither is fit for real keys.
 package demo
 
 import (
@@ -18,9 +25,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// demoTime limits the whole demo. It takes seconds, but may take minutes on a busy machine.
+// demoTimeout limits the whole demo, which normally takes seconds but may take minutes on a busy machine.
 const demoTime = 10 * time.Minute
 
+// DemoCommand returns the command "nodectl demo".
 func DemoCommand(a *cli.App) *cobra.Command {
 	var kind string
 	c := &cobra.Command{
@@ -60,7 +68,8 @@ the same build and Debian's softhsm2.`,
 			return d.tell(ctx)
 		},
 	}
-	c.Flags().StringVar(&kind, "device", "soft", "`KIND` of device that the nodes have: soft, smartcard-hsm (emulated) or pkcs11 (SoftHSM2)")
+	c.Flags().StringVar(&kind, "device", "soft",
+		"`KIND` of device that the nodes have: soft, smartcard-hsm (emulated) or pkcs11 (SoftHSM2)")
 	return c
 }
 
@@ -77,10 +86,10 @@ type Demo struct {
 	alice     fsm.Operator
 	operator  *operator.Operator // acts as Alice
 	first     *fsm.SharingRow    // the sharing of the first three nodes
-	provision api.Ceremony       // of the new node's device
+	provision api.Ceremony       // the ceremony that provisions the replacement node's device
 }
 
-// tell runs the chapters in order. It ends at the first that is not proven.
+// run runs the chapters in order, and stops at the first one that fails.
 func (d *Demo) tell(ctx context.Context) error {
 	chapters := []struct {
 		title string
@@ -103,24 +112,26 @@ func (d *Demo) tell(ctx context.Context) error {
 		d.chapter = i + 1
 		fmt.Fprintf(d.App.Out, "\n%d of %d: %s\n", d.chapter, len(chapters), chapter.title)
 		if err := chapter.tell(ctx); err != nil {
-			return cli.WithHint("this is a bug: please report it with the whole output", fmt.Errorf("demo: %s: %w", chapter.title, err))
+			return cli.WithHint("this is a bug: please report it with the whole output",
+				fmt.Errorf("demo: %s: %w", chapter.title, err))
 		}
 	}
-	fmt.Fprintf(d.App.Out, "\nEvery step was proven, in %.1f s. Nothing is left in %s.\n", time.Since(d.started).Seconds(), filepath.Dir(d.dir))
+	fmt.Fprintf(d.App.Out, "\nEvery step was proven, in %.1f s. Nothing is left in %s.\n",
+		time.Since(d.started).Seconds(), filepath.Dir(d.dir))
 	return nil
 }
 
-// proven prints what the demo has proven.
+// printOK prints a result that the demo has verified.
 func (d *Demo) proven(format string, args ...any) {
 	fmt.Fprintf(d.App.Out, "  ok  "+format+"\n", args...)
 }
 
-// saying prints what happens.
+// printNote prints a line of explanation.
 func (d *Demo) saying(format string, args ...any) {
 	fmt.Fprintf(d.App.Out, "      "+format+"\n", args...)
 }
 
-// progressPrinter shows what the operator waits for, and drops its other events.
+// progressPrinter returns an event handler that shows what the operator is waiting for and ignores other events.
 func (d *Demo) progressPrinter() func(operator.Event) {
 	line := d.App.ProgressLine()
 	return func(e operator.Event) {
@@ -134,7 +145,7 @@ func (d *Demo) progressPrinter() func(operator.Event) {
 	}
 }
 
-// until waits until done returns true or an error, and shows what it waits for.
+// waitUntil polls done until it returns true or an error, or ctx is done. It shows describe's text as progress.
 func (d *Demo) until(ctx context.Context, what func() string, done func() (bool, error)) error {
 	line := d.App.ProgressLine()
 	defer line.End()

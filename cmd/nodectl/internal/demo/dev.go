@@ -26,18 +26,19 @@ const (
 	maxNodes = 15
 )
 
-// dev is a development cluster: one process for each node, all on loopback.
+// devCluster is a development cluster: one process for each node, all on loopback.
 type dev struct {
 	app      *cli.App
 	dir      string
 	nodes    []*devNode
-	program  string   // this binary
-	operator string   // key file
-	cluster  string   // cluster file
-	kinds    []string // of devices, which new nodes get in turn
-	tokens   *SoftHSM // nil: no node has a token
+	program  string   // path of this executable
+	operator string   // path of the operator's private key
+	cluster  string   // path of the cluster file
+	kinds    []string // device kinds, assigned to new nodes round-robin
+	tokens   *SoftHSM // nil unless the cluster uses SoftHSM2
 }
 
+// DevCommand returns the command "nodectl dev".
 func DevCommand(a *cli.App) *cobra.Command {
 	var dir string
 	var count int
@@ -96,13 +97,16 @@ here. nodectl cluster status warns of this.`,
 	}
 	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` for everything")
 	c.Flags().IntVar(&count, "nodes", devNodes, "`NUMBER` of nodes")
-	c.Flags().StringSliceVar(&kinds, "device", []string{"soft"}, "`KINDS` of devices that new nodes get, in turn: soft, pkcs11 (SoftHSM2)")
+	c.Flags().StringSliceVar(&kinds, "device", []string{"soft"},
+		"`KINDS` of devices that new nodes get, in turn: soft, pkcs11 (SoftHSM2)")
 	c.Flags().BoolVar(&transit, "transit", false, "open the Transit ports, and write D/transit.env with a token")
 	return c
 }
 
+// runDev creates or resumes the cluster in dir, and runs it until ctx is done.
+// countSet is true if the user specified --nodes, in which case an existing cluster must have count nodes.
 func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, kinds []string, transit bool) error {
-	// The kernel ends a child when the thread that started it ends, see devNode.start.
+	// Linux sends a child its parent-death signal when the thread that started it exits. See ChildAttributes.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	service.IgnoreHUPAndPIPE()
@@ -113,6 +117,8 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 	}
 	defer release()
 	defer d.stop()
+
+	// Once Transit has been enabled, it stays enabled in later runs.
 	if transit = transit || !cli.IsMissingOrEmpty(d.transitFile("ca.pem")); transit {
 		if err := d.configureTransit(ctx); err != nil {
 			return err
@@ -145,9 +151,11 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 	return nil
 }
 
-// prepareDev makes or finds all files in the folder, and locks the folder against a second
-// process.
-func prepareDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, kinds []string) (*dev, func(), error) {
+// prepareDev locks dir against a second "nodectl dev", and creates or loads the cluster's files.
+// The returned function releases the lock.
+func prepareDev(
+	ctx context.Context, a *cli.App, dir string, count int, asked bool, kinds []string,
+) (*dev, func(), error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
 		return nil, nil, err
@@ -157,12 +165,16 @@ func prepareDev(ctx context.Context, a *cli.App, dir string, count int, asked bo
 	}
 	lock, err := cli.LockFile(ctx, filepath.Join(dir, "lock"), 0)
 	if errors.Is(err, cli.ErrLocked) {
-		return nil, nil, cli.WithHint("stop the other one, or take another folder", fmt.Errorf("%s is in use by another nodectl dev", dir))
+		return nil, nil, cli.WithHint("stop the other one, or take another folder",
+			fmt.Errorf("%s is in use by another nodectl dev", dir))
 	}
 	if err != nil {
 		return nil, nil, err
 	}
-	d := &dev{app: a, dir: dir, operator: filepath.Join(dir, "operator.pem"), cluster: filepath.Join(dir, "cluster.json"), kinds: kinds}
+	d := &dev{
+		app: a, dir: dir, operator: filepath.Join(dir, "operator.pem"),
+		cluster: filepath.Join(dir, "cluster.json"), kinds: kinds,
+	}
 	err = d.prepare(ctx, count, asked)
 	if err != nil {
 		lock.Close()
@@ -171,6 +183,7 @@ func prepareDev(ctx context.Context, a *cli.App, dir string, count int, asked bo
 	return d, func() { lock.Close() }, nil
 }
 
+// prepare creates the operator's key if it is missing, and creates or loads the configuration of each node.
 func (d *dev) prepare(ctx context.Context, count int, asked bool) (err error) {
 	if d.program, err = os.Executable(); err != nil {
 		return err
@@ -199,7 +212,10 @@ func (d *dev) prepare(ctx context.Context, count int, asked bool) (err error) {
 		return err
 	}
 	for i := range count {
-		n := &devNode{number: i + 1, name: fmt.Sprintf("node-%d", i+1), dir: filepath.Join(d.dir, fmt.Sprintf("node-%d", i+1)), say: d.app.Infof}
+		n := &devNode{
+			number: i + 1, name: fmt.Sprintf("node-%d", i+1),
+			dir: filepath.Join(d.dir, fmt.Sprintf("node-%d", i+1)), say: d.app.Infof,
+		}
 		insert := n.softDevice
 		if d.kinds[i%len(d.kinds)] == pkcs11.Kind {
 			insert = func() (demoURIs, error) { return d.tokens.makeFor(ctx, n.name) }
@@ -212,7 +228,7 @@ func (d *dev) prepare(ctx context.Context, count int, asked bool) (err error) {
 	return d.settle(ctx)
 }
 
-// findTokens opens the folder of SoftHSM2 tokens, if nodes have some or will get some.
+// openTokens opens the SoftHSM2 directory if it exists or if --device includes pkcs11.
 func (d *dev) findTokens() (err error) {
 	dir := filepath.Join(d.dir, "softhsm")
 	if _, err := os.Stat(dir); err != nil && !slices.Contains(d.kinds, pkcs11.Kind) {
@@ -224,7 +240,7 @@ func (d *dev) findTokens() (err error) {
 	return d.tokens.use()
 }
 
-// writeEnv writes the variables with which a shell acts as the operator of this cluster.
+// writeEnv writes the file "env", which a shell can source to act as the operator of this cluster.
 func (d *dev) writeEnv() error {
 	var addresses []string
 	for _, n := range d.nodes {
@@ -238,7 +254,7 @@ func (d *dev) writeEnv() error {
 	return os.WriteFile(filepath.Join(d.dir, "env"), []byte(text), 0o600)
 }
 
-// watch reports nodes that end, until ctx ends.
+// reportExits prints a message whenever a child process exits. It returns when ctx is done.
 func (d *dev) watch(ctx context.Context) {
 	ended := make(chan *devNode)
 	for _, n := range d.nodes {
@@ -262,16 +278,17 @@ func (d *dev) watch(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case n := <-ended:
-			d.app.Infof("%s has ended (%v): nodectl run --config %s starts it again", n.name, cmp.Or[any](n.err, "exit status 0"), n.config)
+			d.app.Infof("%s has ended (%v): nodectl run --config %s starts it again",
+				n.name, cmp.Or[any](n.err, "exit status 0"), n.config)
 		}
 	}
 }
 
-// endTime is how long nodes may take to shut down.
+// shutdownTimeout is how long the nodes may take to shut down.
 const endTime = 10 * time.Second
 
-// stop ends all nodes that this process started, and returns when none of them runs. It kills
-// those that do not shut down in time.
+// stop terminates the nodes that this process started, and waits for them to exit. It kills
+// those that are still running after shutdownTimeout.
 func (d *dev) stop() {
 	for _, n := range d.nodes {
 		n.signal(unix.SIGTERM)
@@ -286,7 +303,7 @@ func (d *dev) stop() {
 		select {
 		case <-n.done:
 		case <-late:
-			late = closedTimer()
+			late = closedTimer() // the timer fires once, but the remaining nodes are overdue too
 			d.app.Infof("%s did not shut down in time: killed", n.name)
 			n.signal(unix.SIGKILL)
 			<-n.done

@@ -2,8 +2,8 @@ package demo
 
 import "syscall"
 
-// ChildAttributes start a process in a group of its own. If its parent is killed, it gets
-// SIGTERM.
+// ChildAttributes returns attributes that start a child in its own process group, and send it SIGTERM
+// if its parent dies.
 func ChildAttributes() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGTERM}
 }

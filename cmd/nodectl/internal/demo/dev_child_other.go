@@ -4,5 +4,5 @@ package demo
 
 import "syscall"
 
-// ChildAttributes start a process in a group of its own.
+// ChildAttributes returns attributes that start a child in its own process group.
 func ChildAttributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }

@@ -16,26 +16,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// dealTries is how often the DKEK is dealt. If a node is killed during an attempt, that attempt
-// is lost, and the next one starts again.
+// maxDealAttempts limits the attempts to create the DKEK. An attempt fails if a node is killed
+// during it, and the next one starts from the beginning.
 const dealTries = 3
 
-// call runs nodectl as the operator of this cluster, and asks any of its nodes.
+// call runs a nodectl command in this process as the cluster's operator, against any node.
+// It passes in as the standard input, and returns the standard output.
 func (d *dev) call(in string, args ...string) (string, error) { return d.callAt("", in, args...) }
 
+// callAt is like call, but connects to addr unless that is empty.
 func (d *dev) callAt(addr, in string, args ...string) (string, error) {
 	return d.callUntil(context.Background(), addr, in, args...)
 }
 
-// callUntil is callAt for a command that may be interrupted.
+// callContext is like callAt, but ctx can interrupt the command.
 func (d *dev) callUntil(ctx context.Context, addr, in string, args ...string) (string, error) {
 	var out, prose bytes.Buffer
 	env := map[string]string{"NODECTL_CLUSTER": d.cluster, "NODECTL_KEY": d.operator, "NODECTL_ADDR": addr}
 	code := d.app.RunNested(ctx, args, cli.Streams{In: strings.NewReader(in), Out: &out, Err: &prose},
 		func(name string) string { return env[name] })
 	if code != api.ExitDone {
+		// Rebuild the error from the end of stderr: a message and a hint, or one JSON object with -o json.
 		lines := strings.Split(strings.TrimSpace(prose.String()), "\n")
-		if said := (api.Error{}); json.Unmarshal([]byte(lines[len(lines)-1]), &said) == nil { // after -o json
+		if said := (api.Error{}); json.Unmarshal([]byte(lines[len(lines)-1]), &said) == nil {
 			lines = []string{said.Message, said.Hint}
 		}
 		for i, line := range lines {
@@ -47,14 +50,15 @@ func (d *dev) callUntil(ctx context.Context, addr, in string, args ...string) (s
 	return out.String(), nil
 }
 
-// form makes the cluster: init, join, deal. Each step first checks what is done already, so
-// that an interrupted run can be resumed.
+// bootstrap initialises the cluster, joins the nodes and creates the DKEK. It skips the steps that
+// are already complete, so that an interrupted run can be resumed.
 func (d *dev) form(ctx context.Context) error {
 	first := d.nodes[0]
 	_, err := os.Stat(d.cluster)
 	made := errors.Is(err, os.ErrNotExist)
 	if made {
-		if _, err := d.callAt("unix:"+first.socket, "", "cluster", "init", "--operator", d.operator+".pub", "--name", "dev"); err != nil {
+		if _, err := d.callAt("unix:"+first.socket, "",
+			"cluster", "init", "--operator", d.operator+".pub", "--name", "dev"); err != nil {
 			return err
 		}
 	}
@@ -65,7 +69,7 @@ func (d *dev) form(ctx context.Context) error {
 	}
 	for try := 1; ; try++ {
 		err := d.deal(ctx)
-		if err == nil && made { // all members are processes of this run
+		if err == nil && made { // this run added every member, so their keys can be trusted
 			_, err = d.call("", "cluster", "accept", "--yes")
 			return err
 		}
@@ -76,7 +80,7 @@ func (d *dev) form(ctx context.Context) error {
 	}
 }
 
-// join brings a node into the cluster and waits until it votes.
+// join adds a node to the cluster if necessary, and waits until it is a voter and the cluster has a quorum.
 func (d *dev) join(ctx context.Context, n *devNode) error {
 	member, err := d.inCluster(n)
 	if err != nil {
@@ -106,7 +110,7 @@ func (d *dev) join(ctx context.Context, n *devNode) error {
 	})
 }
 
-// inCluster asks the node itself whether it is in a cluster.
+// inCluster reports whether the node belongs to a cluster, according to the node itself.
 func (d *dev) inCluster(n *devNode) (bool, error) {
 	out, err := d.callAt("unix:"+n.socket, "", "cluster", "status", "-o", "json")
 	if err != nil {
@@ -127,8 +131,8 @@ func (d *dev) status() (status api.Status, err error) {
 	return status, json.Unmarshal([]byte(out), &status)
 }
 
-// deal deals the DKEK, and waits until it is proven. If an interrupted run has left a ceremony
-// open, dkek create attaches to it.
+// createDKEK creates the DKEK unless it is already proven, and waits for the proof. If an interrupted
+// run has left the ceremony open, "dkek create" attaches to it.
 func (d *dev) deal(ctx context.Context) error {
 	status, err := d.status()
 	if err != nil {

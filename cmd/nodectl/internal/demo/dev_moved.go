@@ -14,11 +14,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// This file is for a folder that was moved or copied since it was last used. The configurations
-// in it name files by their whole paths, so these would still be those at the former place.
+// This file handles a cluster directory that was moved or copied since it was last used. The nodes'
+// configurations contain absolute paths, which would otherwise still point into the old directory.
 
-// formerPlace returns the folder of the cluster for which a node's configuration was written, or
-// "" if that is root. A folder may have several paths.
+// findOldRoot returns the cluster directory for which a node's settings were written. It returns ""
+// if that is root, possibly under another path, or if it cannot be determined.
 func formerPlace(root, node string, values map[string]string) string {
 	folder := filepath.Dir(values["dir"])
 	former := filepath.Dir(folder)
@@ -35,7 +35,7 @@ func formerPlace(root, node string, values map[string]string) string {
 	return former
 }
 
-// moveSettings changes all paths in a node's settings from one folder to another.
+// moveSettings rewrites the paths in a node's settings with movePath.
 func moveSettings(values map[string]string, from, to string) {
 	for name, value := range values {
 		switch name {
@@ -47,7 +47,8 @@ func moveSettings(values map[string]string, from, to string) {
 	}
 }
 
-// movePath changes a path, which may have file: in front of it.
+// movePath replaces the leading directory from with to, in a path that may have the prefix "file:".
+// It returns any other value unchanged.
 func movePath(value, from, to string) string {
 	path, isSource := strings.CutPrefix(value, "file:")
 	below, found := strings.CutPrefix(path, from+"/")
@@ -61,7 +62,7 @@ func movePath(value, from, to string) string {
 	return path
 }
 
-// moveURI changes the path in a device's URI, and those in its parameters.
+// moveURI applies movePath to the path and the parameter values of a device URI.
 func moveURI(uri, from, to string) string {
 	scheme, rest, _ := strings.Cut(uri, ":")
 	path, query, hasQuery := strings.Cut(rest, "?")
@@ -78,6 +79,7 @@ func moveURI(uri, from, to string) string {
 	return uri + "?" + strings.Join(parameters, "&")
 }
 
+// moveEscaped applies movePath to a percent-encoded part of a URI.
 func moveEscaped(text, from, to string) string {
 	value, err := url.PathUnescape(text)
 	if err != nil {
@@ -87,11 +89,12 @@ func moveEscaped(text, from, to string) string {
 	if moved == value {
 		return text
 	}
-	return strings.NewReplacer("&", "%26", "+", "%2B", ";", "%3B", "|", "%7C").Replace((&url.URL{Path: moved}).EscapedPath())
+	return strings.NewReplacer("&", "%26", "+", "%2B", ";", "%3B", "|", "%7C").
+		Replace((&url.URL{Path: moved}).EscapedPath())
 }
 
-// move makes a node's settings name the files of this folder. The configuration is written by
-// settle, once it is certain that the cluster does not run at the former place.
+// relocate points a node's settings at root if the cluster was moved. It does not save them:
+// commitMove does, after checking that the cluster is not running in the old directory.
 func (n *devNode) move(root string, values map[string]string) error {
 	n.former = formerPlace(root, n.name, values)
 	if n.former == "" {
@@ -107,8 +110,8 @@ func (n *devNode) move(root string, values map[string]string) error {
 	return nil
 }
 
-// settle refuses a folder whose nodes run already from another one. Else it writes the
-// configurations of a folder that was moved.
+// commitMove saves the relocated settings and rewrites the file "env", if the cluster was moved.
+// Moved or not, it fails if one of the nodes is already running from another directory.
 func (d *dev) settle(ctx context.Context) error {
 	for _, n := range d.nodes {
 		if n.answers(ctx) || !d.runsElsewhere(ctx, n) {
@@ -135,12 +138,13 @@ func (d *dev) settle(ctx context.Context) error {
 	if moved == "" {
 		return nil
 	}
-	d.app.Infof("this folder was moved or copied from %s: its configurations and %s now name this place", moved, filepath.Join(d.dir, "env"))
+	d.app.Infof("this folder was moved or copied from %s: its configurations and %s now name this place",
+		moved, filepath.Join(d.dir, "env"))
 	return d.writeEnv()
 }
 
-// runsElsewhere reports whether a member of this cluster answers at the address of a node, whose
-// own socket does not answer.
+// runsElsewhere reports whether a member of this cluster responds at n's TCP address.
+// The caller has already found that nothing responds at n's Unix socket.
 func (d *dev) runsElsewhere(ctx context.Context, n *devNode) bool {
 	file, err := client.ReadClusterFile(d.cluster)
 	if err != nil { // there is no cluster yet

@@ -28,11 +28,11 @@ import (
 )
 
 const (
-	// startTime is how long a node may take to start while its process runs.
+	// startTimeout limits each wait for a node to become ready.
 	startTime = 3 * time.Minute
 	// PollInterval is the pause between two checks while a command waits for a node.
 	PollInterval = 50 * time.Millisecond
-	// maxSocketPath is the longest path of a socket. The system's limit is a little higher.
+	// maxSocketPath is the maximum length of a Unix socket's path. The system's limit is a little higher.
 	maxSocketPath = 100
 )
 
@@ -42,16 +42,15 @@ type devNode struct {
 	name, dir                   string
 	config, pid, listen, socket string
 	say                         func(format string, args ...any)
-	former                      string            // folder of the cluster before it was moved here; "" if it was not
-	settings                    map[string]string // for this place
+	former                      string            // the cluster's directory before it was moved, or ""
+	settings                    map[string]string // content of config.yaml, with paths for the current directory
 
 	command *exec.Cmd
-	done    chan struct{} // closed when the process has ended; nil: another process started the node
-	err     error         // how the process ended; valid after done is closed
+	done    chan struct{} // closed when the process exits; nil if this process has not started the node
+	err     error         // result of command.Wait; valid after done is closed
 }
 
-// prepare makes the node's folder, seal secret and configuration, or reads an existing
-// configuration.
+// prepare loads the node's configuration, or calls create if there is none.
 func (n *devNode) prepare(seal string, port int, insert func() (demoURIs, error)) error {
 	n.config, n.pid = filepath.Join(n.dir, "config.yaml"), filepath.Join(n.dir, "pid")
 	content, err := os.ReadFile(n.config)
@@ -70,11 +69,13 @@ func (n *devNode) prepare(seal string, port int, insert func() (demoURIs, error)
 		return err
 	}
 	if n.listen, n.socket = values["listen"], values["socket"]; n.listen == "" || n.socket == "" {
-		return cli.WithHint("delete the folder and start again, or put listen and socket back", fmt.Errorf("%s lacks listen or socket", n.config))
+		return cli.WithHint("delete the folder and start again, or put listen and socket back",
+			fmt.Errorf("%s lacks listen or socket", n.config))
 	}
 	return nil
 }
 
+// create sets up a new node's directory, device and configuration, and the seal secret file if it is missing.
 func (n *devNode) make(seal string, port int, insert func() (demoURIs, error)) error {
 	if err := os.MkdirAll(n.dir, 0o700); err != nil {
 		return err
@@ -111,8 +112,8 @@ func (n *devNode) writeSettings() error {
 	return secret.WriteFile(n.config, content)
 }
 
-// newSocket returns a path for the node's socket: in its folder, or in a new one if that path
-// would be too long.
+// newSocket returns a path for the node's socket. The path is in the node's directory or, if that
+// would be too long, in a new temporary directory.
 func (n *devNode) newSocket() (string, error) {
 	socket := filepath.Join(n.dir, "socket")
 	if len(socket) <= maxSocketPath {
@@ -123,7 +124,7 @@ func (n *devNode) newSocket() (string, error) {
 }
 
 // softDevice returns the URI of a device file that is sealed under the node's seal secret, so
-// that device reseal covers it.
+// "nodectl device reseal" covers it.
 func (n *devNode) softDevice() (demoURIs, error) {
 	return demoURIs{device: "soft:" + (&url.URL{Path: filepath.Join(n.dir, "device")}).EscapedPath()}, nil
 }
@@ -141,12 +142,12 @@ func GenerateSealFile(path string) error {
 	return err
 }
 
-// Ports for nodes are from firstPort on and below lastPort. The system gives higher ports to
-// outgoing connections: one of these could take a node's port while the node restarts.
+// Nodes listen on ports in the range [firstPort, lastPort). The system assigns higher ports to
+// outgoing connections, one of which could occupy a node's port while the node restarts.
 const firstPort, lastPort = 10000, 32750
 
-// FreePorts finds free ports. It holds all of them until the last is found, so that no port is
-// returned twice.
+// FreePorts returns count loopback ports that are currently unused. It listens on each until it has
+// found them all, so that no port is returned twice.
 func FreePorts(count int) ([]int, error) {
 	var ports []int
 	for tries := 0; len(ports) < count; tries++ {
@@ -164,16 +165,16 @@ func FreePorts(count int) ([]int, error) {
 	return ports, nil
 }
 
-// start starts the node's process, unless somebody has already started it with its
-// configuration. The process gets a group of its own: an interrupt at the terminal reaches only
-// this process, which then ends the node properly. If this process is killed, the node ends by
-// itself.
+// start starts the node's process, unless the node is already running. The child has its own process
+// group, so an interrupt at the terminal reaches only this process, which then shuts the node down
+// cleanly. On Linux, the node also exits if this process is killed.
 func (n *devNode) start(ctx context.Context, program string) error {
 	if n.answers(ctx) {
 		n.say("%s runs already", n.name)
 		return nil
 	}
-	if err := os.MkdirAll(filepath.Dir(n.socket), 0o700); err != nil { // a short one is in the folder for temporary files, which may have been cleaned
+	// The socket may be in a temporary directory that has since been removed.
+	if err := os.MkdirAll(filepath.Dir(n.socket), 0o700); err != nil {
 		return err
 	}
 	log, err := os.OpenFile(filepath.Join(n.dir, "log"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
@@ -184,7 +185,8 @@ func (n *devNode) start(ctx context.Context, program string) error {
 	n.command = exec.Command(program, "run", "--config", n.config)
 	n.command.Stdout, n.command.Stderr = log, log
 	n.command.Dir = n.dir
-	n.command.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { // the node's settings come from its file only
+	// The node must take its settings from its configuration file alone.
+	n.command.Env = slices.DeleteFunc(os.Environ(), func(v string) bool {
 		return strings.HasPrefix(v, "KEYCUSTODIAN_") || strings.HasPrefix(v, "NOTIFY_SOCKET=")
 	})
 	n.command.SysProcAttr = ChildAttributes()
@@ -199,7 +201,7 @@ func (n *devNode) start(ctx context.Context, program string) error {
 	return nil
 }
 
-// tidy removes what an ended node left outside its folder, and its PID file.
+// cleanUp removes the PID file of a node that has exited, and its temporary socket directory, if any.
 func (n *devNode) tidy() {
 	os.Remove(n.pid)
 	if folder := filepath.Dir(n.socket); folder != n.dir {
@@ -215,11 +217,11 @@ func (n *devNode) signal(s syscall.Signal) {
 	select {
 	case <-n.done:
 	default:
-		n.command.Process.Signal(s) // the process may have just ended
+		n.command.Process.Signal(s) // may fail if the process has just exited
 	}
 }
 
-// answers reports whether the node answers at its socket.
+// isRunning reports whether the node responds at its Unix socket.
 func (n *devNode) answers(ctx context.Context) bool {
 	_, err := n.health(ctx)
 	return err == nil
@@ -235,7 +237,7 @@ func (n *devNode) health(ctx context.Context) (health api.Health, err error) {
 	return health, err
 }
 
-// waitForSocket returns when the node answers and has its seal secret.
+// waitForSocket waits until the node responds at its Unix socket and is unsealed.
 func (n *devNode) waitForSocket(ctx context.Context) error {
 	return n.until(ctx, "answers", func() (bool, error) {
 		health, err := n.health(ctx)
@@ -243,7 +245,8 @@ func (n *devNode) waitForSocket(ctx context.Context) error {
 	})
 }
 
-// until polls a condition until it is true, or the node's process ends.
+// waitUntil polls condition until it returns true or an error. It fails if ctx is done, the node's
+// process exits, or startTimeout passes. what describes the condition in the timeout error.
 func (n *devNode) until(ctx context.Context, what string, is func() (bool, error)) error {
 	limit := time.Now().Add(startTime)
 	for {
@@ -255,16 +258,18 @@ func (n *devNode) until(ctx context.Context, what string, is func() (bool, error
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-n.done:
-			return cli.WithHint("fix what its log says; nothing that it kept is lost", fmt.Errorf("%s has ended (%v): %s", n.name, n.err, n.lastWords()))
+			return cli.WithHint("fix what its log says; nothing that it kept is lost",
+				fmt.Errorf("%s has ended (%v): %s", n.name, n.err, n.lastWords()))
 		case <-time.After(PollInterval):
 		}
 		if time.Now().After(limit) {
-			return cli.WithHint("see its log: "+filepath.Join(n.dir, "log"), fmt.Errorf("not within %s: %s %s", words.Duration(startTime), n.name, what))
+			return cli.WithHint("see its log: "+filepath.Join(n.dir, "log"),
+				fmt.Errorf("not within %s: %s %s", words.Duration(startTime), n.name, what))
 		}
 	}
 }
 
-// lastWords returns the last lines of the node's log.
+// logTail returns the last two lines of the node's log, or the reason why it cannot be read.
 func (n *devNode) lastWords() string {
 	content, err := os.ReadFile(filepath.Join(n.dir, "log"))
 	if err != nil {

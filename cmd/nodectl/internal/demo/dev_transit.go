@@ -25,9 +25,10 @@ import (
 
 func (d *dev) transitFile(name string) string { return filepath.Join(d.dir, "transit", name) }
 
-// configureTransit gives each node that has none a Transit port, with the certificate of this folder.
+// configureTransit assigns a port for Vault's Transit API to each node that has none, and creates
+// the TLS certificate for those ports if necessary.
 func (d *dev) configureTransit(ctx context.Context) error {
-	ports, err := FreePorts(3 * len(d.nodes)) // two for each node may be in the settings already
+	ports, err := FreePorts(3 * len(d.nodes)) // up to two for each node may already be in the settings
 	if err != nil {
 		return err
 	}
@@ -56,7 +57,8 @@ func (d *dev) configureTransit(ctx context.Context) error {
 	return nil
 }
 
-// writeCertificates makes a certificate for loopback, from a CA whose key is not kept. It writes the CA's last.
+// writeCertificates creates a server certificate for loopback, issued by a CA whose key is discarded.
+// It writes ca.pem last, because that file marks the set as complete.
 func (d *dev) writeCertificates() error {
 	caKey, caErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	key, keyErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -88,7 +90,8 @@ func (d *dev) writeCertificates() error {
 	return err
 }
 
-// writeTransitEnv writes the variables of Vault's clients. If the client transit does not exist, it gets a new token.
+// writeTransitEnv writes transit.env, which sets the environment variables for Vault's clients.
+// If the client "transit" or its token file is missing, it first tries to add the client with a new token.
 func (d *dev) writeTransitEnv() error {
 	var list api.Clients
 	if out, err := d.call("", "client", "list", "-o", "json"); err != nil {
@@ -102,7 +105,7 @@ func (d *dev) writeTransitEnv() error {
 		os.Remove(path)
 		_, err := d.call("", "client", "add", "--name", "transit", "--token", "--valid-for", "forever",
 			"--prefix", "transit/", "--verbs", "all", "--out", path)
-		if err != nil { // the nodes must run, so that the user can remove the cause
+		if err != nil { // only warn: the user needs running nodes to fix the cause
 			d.app.Infof("warning: %s was not written: %v", env, err)
 			return errors.Join(os.RemoveAll(path), os.RemoveAll(env))
 		}

@@ -9,19 +9,19 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// demoDevices makes the devices for the nodes of the demo.
+// demoDevices creates and destroys the devices of the demo's nodes. Each value of --device has an implementation.
 type demoDevices interface {
-	// keyTypes are the types of which the demo makes one key each.
+	// keyTypes returns the key types to demonstrate. The demo creates one key of each.
 	keyTypes() []hsm.KeyType
-	// insert makes a blank device for a node.
+	// insert creates a blank device for a node.
 	insert(ctx context.Context, n *demoNode) (demoURIs, error)
-	// burn destroys a node's device.
+	// destroy simulates the loss of a node's device.
 	burn(n *demoNode) error
 	close() error
 }
 
-// demoURIs are the URIs of a node's device, and of the scratch device in which it proves
-// shares. The second is empty if the scratch device is in memory.
+// deviceURIs holds the URIs of a node's device and of the scratch device in which the node tests shares.
+// The scratch URI is empty if that device is in memory.
 type demoURIs struct{ device, scratch string }
 
 func newDemoDevices(ctx context.Context, kind, dir string) (demoDevices, error) {
@@ -36,14 +36,18 @@ func newDemoDevices(ctx context.Context, kind, dir string) (demoDevices, error) 
 	return nil, cli.UsageErrorf("device %.40q: want soft, smartcard-hsm or pkcs11", kind)
 }
 
-// hardwareTypes are without Ed25519, which neither cards nor SoftHSM2 can restore.
-var hardwareTypes = []hsm.KeyType{hsm.RSA2048, hsm.RSA3072, hsm.ECDSAP256, hsm.ECDSAP384, hsm.ECDSAP521, hsm.AES128, hsm.AES256}
+// hardwareTypes omits Ed25519, which neither cards nor SoftHSM2 can restore.
+var hardwareTypes = []hsm.KeyType{
+	hsm.RSA2048, hsm.RSA3072, hsm.ECDSAP256, hsm.ECDSAP384, hsm.ECDSAP521, hsm.AES128, hsm.AES256,
+}
 
-// softDevices are files in a folder, sealed under the seal secrets of their nodes.
+// softDevices provides software devices: files in dir, each encrypted under the seal secret of its node.
 type softDevices struct{ dir string }
 
 func (softDevices) keyTypes() []hsm.KeyType {
-	return []hsm.KeyType{hsm.RSA2048, hsm.RSA3072, hsm.ECDSAP256, hsm.ECDSAP384, hsm.ECDSAP521, hsm.Ed25519, hsm.AES128, hsm.AES256}
+	return []hsm.KeyType{
+		hsm.RSA2048, hsm.RSA3072, hsm.ECDSAP256, hsm.ECDSAP384, hsm.ECDSAP521, hsm.Ed25519, hsm.AES128, hsm.AES256,
+	}
 }
 
 func (s softDevices) path(n *demoNode) string { return filepath.Join(s.dir, n.name+"-device") }

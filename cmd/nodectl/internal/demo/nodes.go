@@ -21,13 +21,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// demoNode is a node of the demo: a data folder, a device, and a seal secret in another folder.
+// demoNode is a node that runs in this process. dir is its data directory, and seal is the path of its seal secret.
 type demoNode struct {
 	*node.Node
 	name, dir, seal string
 }
 
-// newOperatorKey makes the key of an operator.
+// newOperatorKey generates a private key and returns it with the operator that it identifies.
 func newOperatorKey(name string) (ed25519.PrivateKey, fsm.Operator, error) {
 	public, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
@@ -37,7 +37,7 @@ func newOperatorKey(name string) (ed25519.PrivateKey, fsm.Operator, error) {
 	return key, fsm.Operator{Name: name, Public: spki}, err
 }
 
-// begin makes a cluster of one node, with Alice as its operator.
+// initCluster creates a cluster with n as its only member and Alice as its operator, and connects as Alice.
 func (d *Demo) begin(ctx context.Context, n *demoNode) error {
 	key, alice, err := newOperatorKey("alice")
 	if err != nil {
@@ -53,7 +53,7 @@ func (d *Demo) begin(ctx context.Context, n *demoNode) error {
 	return err
 }
 
-// start opens a node on a free port of loopback.
+// startNode creates a seal secret and a device for a new node, opens the node, and appends it to d.nodes.
 func (d *Demo) start(ctx context.Context, name string) (*demoNode, error) {
 	n := &demoNode{name: name, dir: filepath.Join(d.dir, name), seal: filepath.Join(d.dir, "seal", name)}
 	if err := os.MkdirAll(filepath.Dir(n.seal), 0o700); err != nil {
@@ -77,6 +77,7 @@ func (d *Demo) start(ctx context.Context, name string) (*demoNode, error) {
 	return n, nil
 }
 
+// openNode opens a node on a free loopback port. seal is the source of its seal secret, such as "file:PATH".
 func (d *Demo) open(ctx context.Context, n *demoNode, seal string, uris demoURIs) (*node.Node, error) {
 	source, err := secret.ParseSource(seal, "seal secret")
 	if err != nil {
@@ -92,12 +93,14 @@ func (d *Demo) open(ctx context.Context, n *demoNode, seal string, uris demoURIs
 	}
 	config := node.Config{Dir: n.dir, Name: n.name, Listen: addr, Device: token, Seal: source}
 	if uris.scratch != "" {
-		config.OpenScratch = func(ctx context.Context) (hsm.Token, error) { return drivers.OpenScratch(ctx, uris.scratch) }
+		config.OpenScratch = func(ctx context.Context) (hsm.Token, error) {
+			return drivers.OpenScratch(ctx, uris.scratch)
+		}
 	}
 	return node.Open(ctx, config)
 }
 
-// FreeAddress finds a free port.
+// FreeAddress returns a loopback address whose port is currently unused. It does not reserve the port.
 func FreeAddress() (string, error) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -118,7 +121,7 @@ func (d *Demo) closeAll() {
 	d.nodes = nil
 }
 
-// leader waits until a node leads, and returns it.
+// waitForLeader waits until one of the nodes is the Raft leader, and returns that node.
 func (d *Demo) leader(ctx context.Context) (leader *demoNode, err error) {
 	err = d.until(ctx, func() string { return "waiting for a leader" }, func() (bool, error) {
 		for _, n := range d.nodes {
@@ -132,8 +135,8 @@ func (d *Demo) leader(ctx context.Context) (leader *demoNode, err error) {
 	return leader, err
 }
 
-// RetryOnNoLeader runs do, which needs a leader, again while there is none. All nodes share this machine:
-// while it is busy, a leader may be silent for so long that the others elect another one.
+// RetryOnNoLeader calls do, and retries while it fails for lack of a leader or with a retryable API error.
+// All nodes share this machine, so under load a leader may stall for long enough to cause an election.
 func (d *Demo) RetryOnNoLeader(ctx context.Context, do func() error) error {
 	return d.until(ctx, func() string { return "waiting for a leader" }, func() (bool, error) {
 		err := do()
@@ -147,8 +150,10 @@ func (d *Demo) RetryOnNoLeader(ctx context.Context, do func() error) error {
 	})
 }
 
-// ask is [Demo.RetryOnNoLeader] for a call with a request and a result.
-func ask[Q, R any](ctx context.Context, d *Demo, call func(context.Context, Q) (R, error), q Q) (result R, err error) {
+// callWithRetry is [Demo.RetryOnNoLeader] for a call with a request and a result.
+func ask[Q, R any](
+	ctx context.Context, d *Demo, call func(context.Context, Q) (R, error), q Q,
+) (result R, err error) {
 	err = d.RetryOnNoLeader(ctx, func() (err error) {
 		result, err = call(ctx, q)
 		return err
@@ -156,7 +161,7 @@ func ask[Q, R any](ctx context.Context, d *Demo, call func(context.Context, Q) (
 	return result, err
 }
 
-// join adds a node to the cluster, and waits until it has a vote. Alice then accepts its key.
+// join adds a node to the cluster and waits until it is a voter. Alice then accepts its node key.
 func (d *Demo) join(ctx context.Context, n *demoNode) error {
 	var text string
 	err := d.RetryOnNoLeader(ctx, func() (err error) {
@@ -183,8 +188,8 @@ func (d *Demo) join(ctx context.Context, n *demoNode) error {
 	return d.RetryOnNoLeader(ctx, func() error { return d.operator.AcceptMembers(ctx, n.Fingerprint().String()) })
 }
 
-// sharingAfter waits for a ceremony, and returns its sharing once every node has it: the chapters read each node's
-// own state.
+// waitForSharing waits for a ceremony to complete, and returns the proven sharing that includes the newest node.
+// It waits until every node has such a sharing, because the chapters read each node's local state.
 func (d *Demo) sharingAfter(ctx context.Context, c api.Ceremony) (sharing *fsm.SharingRow, err error) {
 	if _, err := d.operator.Wait(ctx, c); err != nil {
 		return nil, err

@@ -20,15 +20,17 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// SoftHSM is a folder with SoftHSM2 tokens, for a demo or a development cluster.
+// SoftHSM is a directory of SoftHSM2 tokens for a demo or a development cluster.
+// Module is the path of SoftHSM2's PKCS #11 library.
 type SoftHSM struct{ dir, Module string }
 
 // softHSMModules are the paths at which distributions install the module.
 var softHSMModules = []string{
-	"/usr/lib/softhsm/libsofthsm2.so", "/usr/lib64/softhsm/libsofthsm2.so", "/usr/lib64/pkcs11/libsofthsm2.so", "/usr/local/lib/softhsm/libsofthsm2.so",
+	"/usr/lib/softhsm/libsofthsm2.so", "/usr/lib64/softhsm/libsofthsm2.so",
+	"/usr/lib64/pkcs11/libsofthsm2.so", "/usr/local/lib/softhsm/libsofthsm2.so",
 }
 
-// OpenSoftHSM makes the folder, or opens an existing one.
+// OpenSoftHSM creates dir if necessary, and writes a SoftHSM2 configuration that stores tokens below it.
 func OpenSoftHSM(dir string) (*SoftHSM, error) {
 	if !drivers.HasHardware {
 		return nil, cli.WithHint(localdevice.DeviceHint(drivers.ErrNoHardware), drivers.ErrNoHardware)
@@ -58,16 +60,17 @@ func OpenSoftHSM(dir string) (*SoftHSM, error) {
 // ConfigPath returns the path of SoftHSM2's configuration file.
 func (s *SoftHSM) ConfigPath() string { return filepath.Join(s.dir, "softhsm2.conf") }
 
-// use makes this process, and the processes that it starts, see these tokens and no others.
+// setEnv points SoftHSM2 at this directory, in this process and in the processes that it starts.
 func (s *SoftHSM) use() error { return os.Setenv("SOFTHSM2_CONF", s.ConfigPath()) }
 
-// CreateToken makes a token for a node, and returns its URI. It draws the token's PINs and writes them
-// to files in the same folder, whose names begin with name.
+// CreateToken creates a token with the given label and returns its URI. It generates a PIN and an
+// SO-PIN (security officer's PIN), and writes them to NAME-pin and NAME-so-pin in the directory.
 func (s *SoftHSM) CreateToken(ctx context.Context, name, label string) (uri string, err error) {
-	// softhsm2-util takes PINs as arguments, which every user can see: they are replaced at
-	// once.
+	// softhsm2-util accepts PINs as arguments, which every local user can see, so it gets a temporary
+	// PIN that is replaced immediately. A random label identifies the new token until then.
 	first, mark := strings.ToLower(rand.Text()), rand.Text()
-	if err := s.tool(ctx, "--init-token", "--free", "--label", mark, "--so-pin", first[:8], "--pin", first[:8]); err != nil {
+	if err := s.tool(ctx, "--init-token", "--free", "--label", mark,
+		"--so-pin", first[:8], "--pin", first[:8]); err != nil {
 		return "", err
 	}
 	found, err := drivers.Tokens(ctx, s.Module)
@@ -86,7 +89,7 @@ func (s *SoftHSM) CreateToken(ctx context.Context, name, label string) (uri stri
 	return uri, s.own(ctx, uri, label, hsm.NewSecret([]byte(first[:8])))
 }
 
-// own replaces the PINs of a new token with those that its URI names.
+// reinitialise sets the label of a new token, and replaces tempPIN with the PINs that uri refers to.
 func (s *SoftHSM) own(ctx context.Context, uri, label string, first *secret.Bytes) error {
 	defer first.Wipe()
 	token, err := drivers.Open(ctx, uri)
@@ -110,7 +113,7 @@ func (s *SoftHSM) own(ctx context.Context, uri, label string, first *secret.Byte
 	return token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: so, Shares: 1})
 }
 
-// makeFor makes a node's token, and a scratch token in which the node proves shares.
+// createNodeTokens creates a node's token, and a scratch token in which the node tests shares.
 func (s *SoftHSM) makeFor(ctx context.Context, name string) (uris demoURIs, err error) {
 	if uris.device, err = s.CreateToken(ctx, name, name); err != nil {
 		return uris, err
@@ -119,7 +122,7 @@ func (s *SoftHSM) makeFor(ctx context.Context, name string) (uris demoURIs, err 
 	return uris, err
 }
 
-// remove deletes the token of a URI that Make returned.
+// remove deletes a token, given the URI that CreateToken returned.
 func (s *SoftHSM) remove(uri string) error {
 	serial, _, _ := strings.Cut(strings.TrimPrefix(uri, "pkcs11:serial="), "?")
 	return s.tool(context.Background(), "--delete-token", "--serial", serial)
@@ -132,7 +135,7 @@ func (s *SoftHSM) tool(ctx context.Context, args ...string) error {
 	return nil
 }
 
-// writePIN writes a random PIN with this many digits.
+// writePIN writes a random PIN with the given number of digits to path.
 func writePIN(path string, digits int) error {
 	drawn := secret.Random(digits)
 	defer drawn.Wipe()

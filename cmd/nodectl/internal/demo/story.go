@@ -18,16 +18,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// demoKey is a key of the demo, with what is known from its creation.
+// demoKey records what a key looked like at its creation, so that later chapters can check that it is unchanged.
 type demoKey struct {
 	name   string
 	kind   hsm.KeyType
 	public crypto.PublicKey // nil for AES
-	sealed []byte           // AES: a ciphertext of the first nodes
+	sealed []byte           // for AES, demoMessage as encrypted when the key was created
 }
 
 var demoMessage = []byte("what was said before the fire is true after it")
 
+// formCluster starts the nodes a, b and c, and joins them into a cluster.
 func (d *Demo) meet(ctx context.Context) error {
 	for _, name := range []string{"a", "b", "c"} {
 		n, err := d.start(ctx, name)
@@ -49,6 +50,7 @@ func (d *Demo) meet(ctx context.Context) error {
 	return nil
 }
 
+// createDKEK has the nodes generate the DKEK (device key encryption key) jointly, and records its first sharing.
 func (d *Demo) deal(ctx context.Context) error {
 	request := api.CreateDKEKRequest{CeremonyTerms: api.CeremonyTerms{Reason: "first deal"}}
 	opened, err := ask(ctx, d, d.operator.CreateDKEK, request)
@@ -67,6 +69,7 @@ func (d *Demo) deal(ctx context.Context) error {
 	return nil
 }
 
+// createKeys creates one key of each type, using the nodes in turn.
 func (d *Demo) makeKeys(ctx context.Context) error {
 	for i, kind := range d.devices.keyTypes() {
 		at := d.nodes[i%len(d.nodes)]
@@ -115,6 +118,7 @@ func (d *Demo) checkKeys(ctx context.Context, n *demoNode) error {
 	return nil
 }
 
+// checkKey checks that key matches the original, by decrypting the recorded ciphertext or by signing.
 func proveKey(ctx context.Context, key *node.Key, made demoKey) error {
 	if made.kind.Symmetric() {
 		plain, err := key.DecryptContext(ctx, made.sealed, nil)
@@ -138,7 +142,8 @@ func proveKey(ctx context.Context, key *node.Key, made demoKey) error {
 	return VerifyWithLibrary(made.public, input, signature)
 }
 
-// VerifyWithLibrary verifies a signature with the public key from the key's creation.
+// VerifyWithLibrary verifies a signature with Go's standard library. input is the message for Ed25519,
+// and a digest otherwise. An RSA signature must use PKCS #1 v1.5 with SHA-256.
 func VerifyWithLibrary(public crypto.PublicKey, input, signature []byte) error {
 	ok := false
 	switch public := public.(type) {
@@ -155,6 +160,7 @@ func VerifyWithLibrary(public crypto.PublicKey, input, signature []byte) error {
 	return nil
 }
 
+// destroyNode destroys node c with its files and device, and checks that the keys still work.
 func (d *Demo) burn(ctx context.Context) error {
 	gone := d.newest()
 	gone.Close(ctx)
@@ -178,6 +184,7 @@ func (d *Demo) burn(ctx context.Context) error {
 	return nil
 }
 
+// replaceNode adds node d in place of c, and provisions its device from the shares of a and b.
 func (d *Demo) replace(ctx context.Context) error {
 	n, err := d.start(ctx, "d")
 	if err != nil {
@@ -211,7 +218,7 @@ func (d *Demo) replace(ctx context.Context) error {
 	return nil
 }
 
-// releases counts the releases that the nodes have recorded in their own files.
+// countReleases returns how many share releases the nodes have recorded locally. It skips unreadable journals.
 func (d *Demo) releases() int {
 	count := 0
 	for _, n := range d.nodes {
@@ -222,6 +229,7 @@ func (d *Demo) releases() int {
 	return count
 }
 
+// checkRestoredKeys waits until d has restored every key into its device, and then uses each key there.
 func (d *Demo) everyKeyIsBack(ctx context.Context) error {
 	n := d.newest()
 	err := d.until(ctx, func() string {
@@ -241,6 +249,7 @@ func (d *Demo) everyKeyIsBack(ctx context.Context) error {
 	return nil
 }
 
+// reshare waits for the reshare that follows the replacement, checks that the DKEK is unchanged, and removes c.
 func (d *Demo) reshare(ctx context.Context) error {
 	d.saying("Alice's approval covered one reshare: to a, b and d, without c")
 	now, err := d.sharingAfter(ctx, d.provision)

@@ -7,10 +7,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// demoTokens are SoftHSM2 tokens in the demo's folder.
+// demoTokens provides SoftHSM2 tokens in the demo's directory.
 type demoTokens struct {
 	*SoftHSM
-	of map[string]demoURIs // by node
+	of map[string]demoURIs // keyed by node name
 }
 
 func newDemoTokens(dir string) (demoDevices, error) {
