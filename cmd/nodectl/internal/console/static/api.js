@@ -1,11 +1,13 @@
-// Requests to nodectl console, and what repeats them.
+// The client for the HTTP API of "nodectl console": authentication, requests and polling.
 
-// The token is in sessionStorage, which belongs to this tab and this port.
+// The session token is stored in sessionStorage, which is private to this tab and this origin, including the port.
 const stored = "token";
 
-// events has "locked", with the error as its detail: this tab has no access any more.
+// events emits "locked" when the server rejects this tab's credentials. The event's detail is the error.
 export const events = new EventTarget();
 
+// callAPI posts a request to the named endpoint and returns the decoded response. The error that it throws may have
+// the properties hint and pending, which errorNotice displays.
 export async function ask(name, request = {}, secret = sessionStorage.getItem(stored)) {
   let response, answer;
   try {
@@ -27,7 +29,7 @@ export async function ask(name, request = {}, secret = sessionStorage.getItem(st
   throw error;
 }
 
-// enter exchanges the secret in the address for a token, and takes it out of the address.
+// logIn exchanges the secret in the URL, if there is one, for a session token. It removes the secret from the URL.
 export async function enter() {
   const secret = location.hash.match(/^#secret=(\w+)/)?.[1];
   if (!secret) return;
@@ -37,8 +39,9 @@ export async function enter() {
 
 export const updates = { paused: false };
 
-// watch repeats a look while wanted() is true, and draws its answer or its error. The function that
-// it returns looks at once. The answer to an earlier look is then dropped.
+// poll calls load periodically while enabled() is true, and passes the result to render or the error to onError.
+// The timer skips its turn while updates are paused or the tab is hidden.
+// The returned function refreshes immediately, and discards the result of any load that is still in flight.
 export function watch({ every, wanted, look, draw, fail }) {
   let latest = 0;
   let timer;

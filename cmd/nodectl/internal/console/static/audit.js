@@ -7,16 +7,16 @@ const filter = $("#audit-filter");
 
 const day = 86400 * 1000;
 
-// dayFrom returns the beginning of a day in UTC, or of a later one.
+// startOfDay returns midnight UTC of a date field's value plus offsetDays, or "" if the field is empty.
 const dayFrom = (field, later) => (field.value ? new Date(field.valueAsNumber + later * day).toISOString() : "");
 
-// brief shortens fingerprints and IDs. They are whole in the text that appears under the pointer.
+// abbreviate shortens the fingerprints and IDs in text, and shows the full text as a tooltip.
 function brief(text = "") {
   const short = text.replace(/\b([0-9a-f]{12})([0-9a-f]{20}|[0-9a-f]{52})\b/g, "$1…");
   return h("bdi", { title: short !== text && plain(text) }, short);
 }
 
-// phrases has the words for each action. $ stands for the target.
+// phrases maps each audit action to its description, in which $ stands for the record's target.
 const phrases = {
   "ceremony.open": "requested $", "ceremony.approve": "approved $", "ceremony.deny": "denied $", "ceremony.close": "ended $",
   "ceremony.follow": "caught up with $", "operator.add": "added operator $", "operator.remove": "removed operator $", "policy.change": "changed the policy",
@@ -47,7 +47,8 @@ const phrases = {
 
 const valueOf = (r, name) => r.facts?.find((f) => f.name === name)?.value;
 
-// A node opens a ceremony for its requester, whom the record has as NAME:FINGERPRINT.
+// actorName returns who performed an action. A node opens a ceremony on behalf of its requester, who is shown
+// instead. The record stores the requester as NAME:FINGERPRINT.
 const whoOf = (r) => (r.action === "ceremony.open" && valueOf(r, "asker")?.replace(/:[0-9a-f]+$/, "")) || r.who;
 
 function whatOf(r) {

@@ -1,4 +1,4 @@
-// The page of backups: what there is for the day when machines are lost.
+// The backups page, which shows the state of disaster recovery: the newest backup, the escrow and the last drill.
 
 import { $, badge, button, duration, fact, h, notice, show, when } from "./dom.js";
 
@@ -37,7 +37,7 @@ const part = (title, about, [state, ...facts], warnings) =>
 export function drawBackups(status) {
   const about = (...topics) => (status.warnings ?? []).filter((_, i) => topics.includes(status.topics?.[i]));
   const row = (name) => status.protections?.find((p) => p.name === name);
-  // A bad row is a warning of its part, and any other row is one of the facts.
+  // A protection in the state "bad" is shown as a warning in its panel. Any other is shown as an ordinary row.
   const found = (label, p) => p && p.state !== "bad" && fact(label, p.text);
   const bad = (p) => (p?.state === "bad" ? [`${p.text}: ${p.remedy}`] : []);
   show($("#backups"),

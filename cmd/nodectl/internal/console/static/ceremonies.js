@@ -1,11 +1,12 @@
-// The lists of ceremonies: all on their page, and the open ones on the overview.
+// The ceremonies page, and the list of open ceremonies on the overview. A ceremony is an operation that needs
+// signed approvals. Its property "mine" is true if it is waiting for the user's approval.
 
 import { ask, watch } from "./api.js";
 import { $, badge, button, count, h, onFilter, problem, show, table, until, when } from "./dom.js";
 
 export const ended = (c) => c.state === "done" || c.state === "failed";
 
-// stepOf says how far a ceremony is.
+// ceremonyBadge returns a badge with a ceremony's approvals, progress or outcome.
 export function stepOf(c) {
   if (c.state === "open") return badge("warn", `${c.approvals?.length ?? 0} of ${count(c.needed, "approval")}`);
   if (ended(c)) return badge({ success: "good", unproven: "warn", failed: "bad", lost: "bad" }[c.outcome] ?? "idle", c.outcome || c.state);
@@ -28,10 +29,10 @@ const openCeremony = (c) =>
       h("p", { class: "quiet" }, stepOf(c), " expires ", until(c.expires_at))),
     reviewButton(c, "Review", c.mine && "primary"));
 
-// onOverview is how many open ceremonies the overview shows. Those that wait for the caller come first.
+// maxOnOverview limits the open ceremonies on the overview. Those that are waiting for the user come first.
 const onOverview = 5;
 
-// drawOpen shows the ceremonies that have not ended, and returns how many wait for the caller.
+// renderOpenCeremonies lists ceremonies on the overview, and returns how many are waiting for the user.
 export function drawOpen(open) {
   const more = open.length - onOverview;
   show($("#attention"), open.toSorted((a, b) => b.mine - a.mine).slice(0, onOverview).map(openCeremony),

@@ -1,4 +1,5 @@
-// Compares an approver's own file with the input of a use. The file never leaves the browser.
+// Lets an approver check that a local file matches the input of a requested key operation, such as the data to be
+// signed. The file is hashed in the browser and is never uploaded.
 
 import { $, h, notice, show } from "./dom.js";
 import { digestOf, hashes } from "./hash.js";
@@ -6,17 +7,18 @@ import { digestOf, hashes } from "./hash.js";
 const zone = $("#compare");
 const chooser = $("input", zone);
 
-// maxEncoded is the size of the largest file that is also read as text.
+// maxEncodedSize is the size in bytes of the largest file that decodedForms tries to decode.
 const maxEncoded = 4 << 20;
 
-let input; // the hash and the digest that were asked for; undefined if there is nothing to compare
-let changed; // is called when mayApprove changes
-let chosen; // the last file, and whether it is known to match
+let input; // the request's input, with its hash name and digest; undefined if there is nothing to compare
+let changed; // called when the result of mayApprove may have changed
+let chosen; // { matches } for the most recently chosen file; undefined if none was chosen
 
-// mayApprove is false from the choice of a file until a file has matched.
+// mayApprove reports whether the last chosen file has matched, or the user has chosen no file.
 export const mayApprove = () => !chosen || chosen.matches;
 
-// offerComparison shows the field for a file, or hides it if there is no input.
+// offerComparison shows the file chooser for an input. It hides the chooser and discards the last comparison if
+// there is no input, or if the input's hash is unsupported.
 export function offerComparison(wanted, onChange) {
   input = wanted && Object.hasOwn(hashes, wanted.hash) ? wanted : undefined;
   changed = onChange;
@@ -29,9 +31,11 @@ const fromBase64 = (text) => Uint8Array.from(atob(text.replaceAll("-", "+").repl
 
 const fromHex = (text) => Uint8Array.from(/[^0-9a-f:]/i.test(text) ? [] : text.match(/\w\w/g), (pair) => parseInt(pair, 16));
 
-// signedPart returns the first element of a DER sequence: of a certificate, CRL or request, that is what is signed.
+// signedPart returns the first element of a DER SEQUENCE, which is the signed part of a certificate, a CRL or a
+// certificate request. It returns an empty array if der does not have that structure.
 function signedPart(der) {
   function sequenceAt(at) {
+    // The tag of a SEQUENCE is 0x30. A length byte of 0x80 + n means that the length is in the next n bytes.
     const long = der[at + 1] > 0x80 ? der[at + 1] - 0x80 : 0;
     const start = at + 2 + long;
     return der[at] === 0x30 && { start, end: start + (long ? der.subarray(at + 2, start).reduce((n, byte) => n * 256 + byte, 0) : der[at + 1]) };
@@ -41,7 +45,8 @@ function signedPart(der) {
   return first.end < der.length ? der.subarray(whole.start, first.end) : [];
 }
 
-// otherForms returns what else a small file may stand for. Of several PEM blocks none counts: a person might read another one.
+// decodedForms returns other byte strings that a small file may represent: its signed part, or its content decoded
+// from base64 or hex. A PEM block is extracted only if it is the sole one, since the approver might have read another.
 async function otherForms(file, { signed, encoded }) {
   if (file.size > maxEncoded || (!signed && !encoded)) return [];
   const bytes = new Uint8Array(await file.arrayBuffer());
@@ -54,7 +59,7 @@ async function otherForms(file, { signed, encoded }) {
       const form = read();
       return form.length > 0 ? [new Blob([form])] : [];
     } catch {
-      return []; // it does not have that form
+      return []; // the file is not in this encoding
     }
   });
 }
@@ -65,6 +70,7 @@ async function compare(file) {
   const { hash, digest } = wanted;
   const mine = (chosen = { matches: false });
   const name = h("bdi", {}, file.name);
+  // report shows a status and returns true, unless this comparison is obsolete. Returning false stops digestOf.
   const say = (...what) => mine === chosen && (show($("#compared"), what), changed(), true);
   const reading = (done) =>
     say(h("p", {}, "Reading ", name.cloneNode(true), "…"), h("progress", { max: file.size || 1, value: done, "aria-label": "Part of the file that was read" }));
@@ -90,7 +96,7 @@ chooser.addEventListener("change", () => {
   chooser.value = ""; // the same file can be chosen again after it has changed
 });
 
-// A file can be dropped anywhere. Otherwise the browser would leave the page to show it.
+// Handle a file that is dropped anywhere in the window. Otherwise the browser would navigate away to display it.
 for (const kind of ["dragover", "dragleave", "drop"]) {
   addEventListener(kind, (event) => {
     if (!event.dataTransfer.types.includes("Files")) return;

@@ -1,8 +1,8 @@
-// Makes and updates elements. Text becomes text nodes, never markup.
+// Helpers that create and update DOM elements. Strings become text nodes and are never parsed as markup.
 
 export const $ = (selector, within = document) => within.querySelector(selector);
 
-// plain replaces characters that are not drawn, such as those that change the direction of writing.
+// sanitise replaces invisible control and format characters, such as those that reverse the direction of text.
 export const plain = (text) => String(text).replace(/[\p{Cc}\p{Cf}]/gu, "\uFFFD");
 
 const absent = (value) => value === undefined || value === null || value === false;
@@ -18,14 +18,16 @@ function fill(element, attributes, children) {
   return element;
 }
 
+// h creates an HTML element. Children may be nodes, text or nested arrays. Children and attributes that are
+// undefined, null or false are omitted, so a caller can write: condition && h(...).
 export const h = (tag, attributes, ...children) => fill(document.createElement(tag), attributes, children);
 
 export const svg = (tag, attributes, ...children) =>
   fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
-// show gives an element these children. It keeps the nodes that are there and changes only what
-// differs, so that focus, selection and the place of a screen reader stay. A node with data-key is
-// only ever updated from one with the same key: a button does not turn into another one.
+// show sets the children of parent. It reuses the existing nodes and changes only what differs, which preserves the
+// focus, the selection and a screen reader's position. A node is reused only for one with the same tag and data-key,
+// so that a button cannot turn into a different button.
 export const show = (parent, ...children) => update(parent, nodesOf(children));
 
 const identity = (node) => `${node.nodeName} ${node.dataset?.key ?? ""}`;
@@ -42,16 +44,18 @@ function update(parent, wanted) {
   next.forEach((node, i) => {
     if (parent.childNodes[i] !== node) parent.insertBefore(node, parent.childNodes[i] ?? null);
   });
-  if (focused !== document.activeElement && focused?.isConnected) focused.focus({ preventScroll: true }); // it was moved
+  // Moving an element takes the focus away from it.
+  if (focused !== document.activeElement && focused?.isConnected) focused.focus({ preventScroll: true });
 }
 
+// patchNode updates old to match node, and returns old. If old is undefined, it returns node.
 function adopt(old, node) {
   if (!old) return node;
   if (node instanceof Text) {
     if (old.data !== node.data) old.data = node.data;
     return old;
   }
-  if (old instanceof HTMLDetailsElement) node.open = old.open; // the reader has chosen that
+  if (old instanceof HTMLDetailsElement) node.open = old.open; // preserve what the user has expanded
   for (const name of old.getAttributeNames()) {
     if (!node.hasAttribute(name)) old.removeAttribute(name);
   }
@@ -62,7 +66,8 @@ function adopt(old, node) {
   return old;
 }
 
-// actions are what buttons do, by their data-do. Each gets the button's data-on, and the button.
+// actions maps a button's data-do attribute to its click handler, which receives the data-on attribute and the
+// button. Other modules add their handlers when they are loaded.
 export const actions = { close: (_, pressed) => pressed.closest("dialog").close() };
 
 document.addEventListener("click", (event) => {
@@ -73,29 +78,29 @@ document.addEventListener("click", (event) => {
 export const button = (text, action, on = "", more = {}) =>
   h("button", { type: "button", "data-do": action, "data-on": on, "data-key": `${action} ${on}`, ...more }, text);
 
-// badge shows a state in words. The tone is good, warn, bad or idle, and has a shape as well as a colour.
+// badge returns a status label. The tone is "good", "warn", "bad" or "idle", and sets a shape as well as a colour.
 export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text);
 
 export const notice = (tone, ...children) => h("div", { class: `notice ${tone}` }, children);
 
-// problem shows an error. If a change only waits for approvals, it leads to the ceremony.
+// errorNotice returns a notice for an error. If the change is only waiting for approvals, it links to the ceremony.
 export const problem = ({ message, hint, pending }) =>
   pending
     ? notice("warn", h("p", {}, `This change has ${pending.approvals} of ${count(pending.needed, "approval")}. Repeat it when it has all.`),
       h("p", {}, button("Review the request", "review", pending.ceremony, { class: "link" })))
     : notice("bad", h("p", {}, message), hint && h("p", { class: "hint" }, "Hint: ", hint));
 
-// fact is a row of a list with the class "lines".
+// definitionRow returns a name and a value as a row for a <dl class="lines">.
 export const fact = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, value));
 
-// table makes a table. On a narrow screen each cell is shown with its heading.
+// table creates a table from rows of the form [data-key, ...cells]. On a narrow screen each cell shows its heading.
 export const table = (name, headings, rows) =>
   h("table", { "aria-label": name },
     h("thead", {}, h("tr", {}, headings.map((text) => h("th", { scope: "col" }, text)))),
     h("tbody", {}, rows.map(([key, ...cells]) =>
       h("tr", { "data-key": key }, cells.map((cell, i) => h("td", { "data-heading": headings[i] }, h("div", {}, cell)))))));
 
-// Pages remembers where the pages of a list of keys begin.
+// Paginator provides the Previous and Next buttons of a list. It keeps a stack with the cursor of each page visited.
 export class Pages {
   #starts = [];
 
@@ -122,7 +127,7 @@ export const when = (time) => `${new Date(time).toISOString().slice(0, 19).repla
 
 export const clock = (time) => when(time).slice(11);
 
-// until says how far away a time is, by this machine's clock.
+// timeUntil returns a <time> element with the time remaining, according to the browser's clock.
 export function until(time) {
   const minutes = Math.floor((new Date(time) - Date.now()) / 60000);
   const left = minutes < 1 ? "now" : minutes < 120 ? `in ${count(minutes, "minute")}` : `in ${count(Math.floor(minutes / 60), "hour")}`;
@@ -136,7 +141,7 @@ export function duration(seconds) {
 
 let newsEnds;
 
-// tell shows the result of an action for a while, and screen readers speak it.
+// announce shows the result of an action for a few seconds, in a region that screen readers read aloud.
 export function tell(text) {
   show($("#news"), text);
   clearTimeout(newsEnds);
@@ -149,8 +154,8 @@ export function openDialog(dialog) {
   dialog.showModal();
 }
 
-// attempt does the work of a dialog, one at a time, and shows its error there. If the dialog was
-// closed meanwhile, the error is told on the page.
+// runInDialog runs work and shows any error in the dialog, or on the page if the dialog has been closed meanwhile.
+// It does nothing if the dialog is still busy with an earlier call.
 export async function attempt(dialog, work) {
   if (dialog.classList.contains("busy")) return;
   dialog.classList.add("busy");

@@ -1,10 +1,11 @@
-// The hashes that a use of a key can have (FIPS 180-4, RFC 1321). A browser's own crypto.subtle
-// takes only whole files, which may not fit its memory, and lacks MD5.
+// Streaming implementations of the hashes that key operations use (FIPS 180-4, RFC 1321). The browser's
+// crypto.subtle has no MD5, and needs the whole file at once, which may not fit in memory.
 
 const primes = [];
 for (let n = 2; primes.length < 80; n++) if (primes.every((p) => n % p)) primes.push(n);
 
-// fraction returns the first 64 bits after the point of a root of a prime, as two words.
+// rootFraction returns the first 64 fractional bits of the degree-th root of prime, as two 32-bit words.
+// SHA-2 takes its initial values from square roots, and its round constants from cube roots.
 function fraction(prime, degree) {
   const scaled = BigInt(prime) << (64n * degree);
   let root = 0n;
@@ -16,14 +17,15 @@ const squareRoots = primes.slice(0, 16).flatMap((p) => fraction(p, 2n));
 const cubeRoots = Int32Array.from(primes.flatMap((p) => fraction(p, 3n)));
 const sines = Int32Array.from({ length: 64 }, (_, i) => Math.abs(Math.sin(i + 1)) * 2 ** 32);
 const md5Shifts = [7, 12, 17, 22, 5, 9, 14, 20, 4, 11, 16, 23, 6, 10, 15, 21];
-const counting = [0x67452301, 0xefcdab89, 0x98badcfe, 0x10325476, 0xc3d2e1f0];
+const counting = [0x67452301, 0xefcdab89, 0x98badcfe, 0x10325476, 0xc3d2e1f0]; // MD5 uses the first four
 
 const left = (x, n) => (x << n) | (x >>> (32 - n));
 
-// right returns one half of a 64-bit word that is rotated to the right by 1 to 31 bits.
+// rotr returns one 32-bit half of a 64-bit word that is rotated right by n bits, for n from 1 to 31.
+// Swapping the two halves adds 32 to the rotation.
 const right = (half, other, n) => (half >>> n) | (other << (32 - n));
 
-// Each of the next four functions mixes one block, which is in the first words of w, into the state s.
+// md5, sha1, sha256 and sha512 are compression functions: each mixes the block at the start of w into the state s.
 
 function md5(s, w) {
   let a = s[0], b = s[1], c = s[2], d = s[3];
@@ -62,16 +64,16 @@ function sha256(s, w) {
   s[0] += a; s[1] += b; s[2] += c; s[3] += d; s[4] += e; s[5] += f; s[6] += g; s[7] += h;
 }
 
-// put stores a 64-bit sum, of which the low half may have grown beyond 32 bits.
+// store64 stores a 64-bit sum as two words, carrying any overflow of the low half into the high half.
 function put(words, at, high, low) {
   words[at] = high + Math.floor(low / 2 ** 32);
   words[at + 1] = low;
 }
 
-// The eight working variables of SHA-512 are a window of v, which moves down by one in each round.
+// The eight working variables of SHA-512 are a window into v, which slides down by one variable in each round.
 const v = new Int32Array(176);
 
-// A 64-bit word is two words, the high half first.
+// sha512 represents each 64-bit word as two 32-bit words, the high half first.
 function sha512(s, w) {
   for (let i = 32; i < 160; i += 2) {
     const xh = w[i - 30], xl = w[i - 29], yh = w[i - 4], yl = w[i - 3];
@@ -94,7 +96,7 @@ function sha512(s, w) {
   for (let i = 0; i < 16; i += 2) put(s, i, s[i] + v[i], (s[i + 1] >>> 0) + (v[i + 1] >>> 0));
 }
 
-// hashes are named as in requests. Sizes are in bytes.
+// hashes describes each algorithm, under the name that requests use. Block and digest sizes are in bytes.
 export const hashes = {
   md5: { mix: md5, start: counting.slice(0, 4), block: 64, size: 16, littleEndian: true },
   sha1: { mix: sha1, start: counting, block: 64, size: 20 },
@@ -103,11 +105,11 @@ export const hashes = {
   sha512: { mix: sha512, start: squareRoots.slice(0, 16), block: 128, size: 64 },
 };
 
-// piece is how many bytes are read at a time. The page takes input and is drawn between two pieces.
+// chunkSize is the number of bytes read at a time. Between chunks, the browser can handle input and repaint.
 const piece = 1 << 20;
 
-// digestOf hashes a file or a blob, and returns hexadecimal digits. Before each piece it calls
-// goOn with the bytes done so far, and gives up if that returns false.
+// digestOf returns the digest of a File or Blob in hex. Before each chunk it calls onProgress with the number of
+// bytes hashed so far. If that returns false, digestOf stops and returns undefined.
 export async function digestOf(file, name, goOn = () => true) {
   const { mix, start, block, size, littleEndian } = hashes[name];
   const state = Int32Array.from(start);
@@ -123,6 +125,8 @@ export async function digestOf(file, name, goOn = () => true) {
     if (!goOn(at)) return undefined;
     take(new DataView(await file.slice(at, Math.min(at + piece, whole)).arrayBuffer()));
   }
+
+  // The padding is 0x80, then zeros, then the length in bits, which occupies the last eighth of a block.
   const rest = new Uint8Array(await file.slice(whole).arrayBuffer());
   const padded = new Uint8Array(rest.length + 1 + block / 8 > block ? 2 * block : block);
   padded.set([...rest, 0x80]);

@@ -1,4 +1,4 @@
-// Finding, making and changing keys.
+// The keys page, and the dialogs that create, show and change a key.
 
 import { ask, watch } from "./api.js";
 import {
@@ -67,10 +67,17 @@ onSubmit(create, async ({ name, type, labels, copies }) => {
   lookAtKeys();
 });
 
-// changes are what can be done to a key or a version: from which states, and what follows.
+// changes describes the actions on a key or a version. "from" lists the states in which an action is offered, and
+// "what" explains its effect. Rotate is offered separately, and the explanation of Delete comes from the server.
 const changes = {
-  rotate: { title: "Rotate", from: [], what: (ref) => `${ref} gets a new version, which is used from then on. The versions before it stay as they are. Whoever has its public key needs the new one.` },
-  disable: { title: "Disable", from: ["enabled"], danger: true, what: (ref) => `Nobody can sign, decrypt or do anything else with ${ref} until it is enabled again. Programs that use it fail. The key itself is kept.` },
+  rotate: {
+    title: "Rotate", from: [],
+    what: (ref) => `${ref} gets a new version, which is used from then on. The versions before it stay as they are. Whoever has its public key needs the new one.`,
+  },
+  disable: {
+    title: "Disable", from: ["enabled"], danger: true,
+    what: (ref) => `Nobody can sign, decrypt or do anything else with ${ref} until it is enabled again. Programs that use it fail. The key itself is kept.`,
+  },
   enable: { title: "Enable", from: ["disabled"], what: (ref) => `Clients can use ${ref} again.` },
   undelete: { title: "Undelete", from: ["pending deletion"], what: (ref) => `The deletion of ${ref} is called off.` },
   delete: { title: "Delete", from: ["enabled", "disabled"], danger: true },
@@ -85,7 +92,7 @@ const changeButtons = (ref, versions, style) =>
 const details = $("#key");
 let opened; // the name of the key in the dialog
 
-let last; // that key as it was last shown
+let last; // the key that the dialog rendered most recently
 
 const publicKey = (k) =>
   k.public_pem && h("div", { class: "public", "data-key": "public" },
@@ -155,7 +162,7 @@ actions.key = (name) => {
 
 const change = $("#change");
 const wait = $("select", change);
-let asked; // the change in the dialog
+let asked; // the change that the user is being asked to confirm
 
 function sayLoss() {
   const loss = wait.value === "0" ? asked.terms.loss_at_once : asked.terms.loss;
@@ -164,7 +171,7 @@ function sayLoss() {
 
 wait.addEventListener("change", sayLoss);
 
-// sayUses says who last used the key of a change. The change need not wait for that.
+// showRecentUses shows who last used the key that is about to change. The user can confirm without waiting for it.
 async function sayUses(mine) {
   show($("#change-uses"), h("p", { class: "quiet" }, "Asking the nodes who used it…"));
   const said = await ask("key/uses", { key: mine.ref }).then((uses) => (uses.warns ? notice("warn", useLines(uses)) : useLines(uses)), problem);
@@ -204,12 +211,12 @@ for (const verb of Object.keys(changes)) actions[verb] = (ref) => confirmChange(
 
 onSubmit(change, async (form) => {
   const { verb, ref } = asked;
-  // Without a wait that was shown there is no number, and the console refuses.
+  // If the choice of delays has not loaded, after_seconds is sent as null, and the server rejects the deletion.
   const key = await ask(`key/${verb}`, verb === "delete" ? { key: ref, after_seconds: parseInt(form.wait, 10), typed: form.typed } : { key: ref });
   change.close();
   const news = `${changes[verb].title} ${ref}: done. The key is now: ${key.states}.`;
   if (details.open && opened === key.name) {
-    $("#key-title").focus(); // the button that was pressed may go
+    $("#key-title").focus(); // the focused button may be about to disappear
     show($("#key-news"), notice("good", news));
   } else {
     tell(news);

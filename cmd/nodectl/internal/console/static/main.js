@@ -1,4 +1,5 @@
-// Starts the console, changes between its pages, and keeps the status up to date.
+// The entry point of the web console. It logs in, switches between the pages, and polls the cluster's status.
+// The other modules build on api.js, which sends requests, and dom.js, which renders elements.
 
 import { ask, enter, events, updates, watch } from "./api.js";
 import { lookAtAudit } from "./audit.js";
@@ -13,15 +14,17 @@ import { askWaitingPlans, drawWaitingPlans, lookAtPlans } from "./plans.js";
 import "./restore.js";
 import "./review.js";
 
+// pages maps the name of each page to the function that refreshes it.
 const pages = {
   overview: lookAtFindings, ceremonies: lookAtCeremonies, keys: lookAtKeys, clients: lookAtClients, operators: lookAtOperators,
-  plans: lookAtPlans, audit: lookAtAudit, backups: () => {}, // it is drawn from the status
+  plans: lookAtPlans, audit: lookAtAudit, backups: () => {}, // refreshStatus renders the backups page
 };
 
-let cluster; // its name and ID; undefined while this tab has no access
+let cluster; // the cluster's name and ID; undefined while this tab has no access
 let heardAt;
 
-// The pages depend on the caller's role. While no node tells it, as when all are sealed, there is only the overview.
+// allowedPages returns the pages that the user's role may see. While the role is unknown, for example because all
+// nodes are sealed, that is only the overview.
 const offered = () => (cluster ? known.me?.pages ?? ["overview"] : []);
 
 async function learnRole() {
@@ -39,7 +42,8 @@ const lookAtState = watch({
     if (!known.me) await learnRole();
     return Promise.all([
       offered().includes("overview") && ask("state"),
-      offered().includes("ceremonies") && ask("ceremonies", { open: true }).catch(() => undefined), // a sealed node has only its status
+      // A sealed node reports its status but cannot list ceremonies.
+      offered().includes("ceremonies") && ask("ceremonies", { open: true }).catch(() => undefined),
       known.me?.decides && askWaitingPlans(),
     ]);
   },
@@ -60,6 +64,7 @@ const lookAtState = watch({
   },
 });
 
+// showPage shows the page named in the URL, or else the first allowed one. If focus is true, it focuses the heading.
 function turnPage(focus) {
   const name = offered().find((page) => page === location.hash.slice(1)) ?? offered()[0];
   for (const page of Object.keys(pages)) {
@@ -84,7 +89,7 @@ function lock(error) {
 async function start() {
   try {
     await enter();
-    cluster = await ask("cluster"); // needs the token, and no node
+    cluster = await ask("cluster"); // checks the token without contacting a node
   } catch (error) {
     lock(error);
     return;

@@ -1,4 +1,4 @@
-// The overview: the main figures, and the findings of the diagnosis.
+// The overview page: the cluster's main figures, its diagram, and the findings of the health diagnosis.
 
 import { ask, watch } from "./api.js";
 import { $, badge, clock, count, h, problem, show } from "./dom.js";
@@ -40,15 +40,15 @@ function keys({ keys: k, protections, backup_gap: gap }) {
   return figure("Keys", unusable ? "bad" : troubles.length ? "warn" : "good", k.keys.toLocaleString("en"), more.join(", "));
 }
 
-let diagnosedFor; // what the last status said of things that the findings depend on
-let changed = false; // since the last diagnosis began
-let asking = 0; // diagnoses under way
+let diagnosedFor; // the parts of the last status that affect the findings, as JSON
+let changed = false; // whether those parts have changed since the last diagnosis started
+let asking = 0;
 
 export function drawOverview(status) {
   show($("#figures"), quorum(status), margin(status), restore(status), keys(status));
   show($("#source"), `reported by ${status.node.name} at ${clock(Date.now())}`);
   drawPicture(status);
-  // The diagnosis connects to every node, so it is repeated seldom, and when something has changed.
+  // A diagnosis connects to every node, so it is polled slowly, and run early when the status changes.
   const now = JSON.stringify([
     status.quorum, status.topics, status.protections?.map((p) => p.state), status.ceremonies?.map((c) => c.state),
     status.members?.map((m) => [m.reachable, m.state]), status.devices?.map((d) => d.state),

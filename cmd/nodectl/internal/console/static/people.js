@@ -1,4 +1,4 @@
-// The pages of clients and of operators.
+// The clients page, with the dialog that revokes a client, and the operators page.
 
 import { ask, watch } from "./api.js";
 import { $, actions, badge, button, count, duration, h, notice, onFilter, onSubmit, openDialog, problem, show, table, when } from "./dom.js";
@@ -8,7 +8,7 @@ const nameOf = (one) => [h("strong", {}, h("bdi", {}, one.name)), one.fingerprin
 
 const fingerprintOf = (one) => h("code", { class: "quiet fingerprint" }, one.fingerprint);
 
-// A prefix is shown exactly as files and --prefix take it.
+// prefixList shows a client's key prefixes exactly as they are written in files and in --prefix.
 export const keysOf = (client) => (client.prefixes ?? []).map((prefix) => h("p", {}, prefix ? ["prefix ", h("code", { class: "prefix" }, prefix)] : h("strong", {}, "all keys")));
 
 const limitOf = (l) =>
@@ -34,7 +34,6 @@ const clientRow = (c) => [
   (c.limits ?? []).map(limitOf), [h("p", {}, when(c.added_at)), by("by ", c.added_by), by("rights from ", c.granted_by)],
 ];
 
-// clientsShown is the most rows of the table.
 const clientsShown = 200;
 
 export const lookAtClients = watch({
@@ -78,7 +77,7 @@ onSubmit(revocation, async () => {
   if (mine === revoked) revocation.close();
   show($("#client-news"), notice(notes.length > 1 ? "warn" : "good",
     h("strong", {}, "Revoked ", h("bdi", {}, mine.name)), notes.map((text) => h("p", {}, text))));
-  $("#clients-page h1").focus(); // the button goes
+  $("#clients-page h1").focus(); // the focused button is about to disappear
   lookAtClients();
 });
 

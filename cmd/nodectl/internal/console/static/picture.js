@@ -1,14 +1,16 @@
-// The picture: the DKEK as a ring of shares, and each node with its device and its share.
+// The cluster diagram on the overview. It shows the DKEK (device key encryption key) as a ring of shares, and each
+// node with its device and its share.
 
 import { $, badge, button, count, h, show, svg } from "./dom.js";
 
-// known is the last status, and who the caller is.
+// session holds the state that the pages share: the latest cluster status, and the user's identity and permissions.
 export const known = { status: undefined, me: undefined };
 
-// rates has the last uses a second of each device, by node: one for each status.
+// rates maps a node ID to its device's recent operations per second, with one sample for each status received.
 const rates = new Map();
 const ratesKept = 60;
 
+// shareState returns the tone and text of the badge for a holder's share.
 function shareOf(holder, dkek) {
   if (!holder) return ["idle", "none"];
   if (!holder.reachable) return ["bad", "out of reach"];
@@ -63,12 +65,12 @@ function stateOfDevice(d, dkek) {
   return [{ ready: "good", gone: "bad" }[d.state] ?? "warn", d.state];
 }
 
-// wantedIn returns how many key versions a device should hold.
+// expectedVersions returns how many key versions a device should hold.
 export const wantedIn = (d, status) => (d.restored?.total ? d.restored.total - d.restored.unable : status.keys.versions);
 
 const figure = (x) => (x >= 10 || x === 0 ? Math.round(x).toLocaleString("en") : x.toFixed(1));
 
-// chart draws the last rates. All devices have the same scale, so that they can be compared.
+// chart draws a device's recent rates. All devices use the same maxRate, so that their charts can be compared.
 function chart(values, top) {
   const points = values.map((v, i) => `${ratesKept - values.length + i},${(25 - (v / top) * 23).toFixed(1)}`);
   const first = ratesKept - values.length;

@@ -1,4 +1,6 @@
-// The list of plans, and the review in which one is approved, followed or cancelled.
+// The plans page, and the dialog in which a plan is reviewed, approved or cancelled. A plan is a signed list of steps
+// that each approver reviews once. Its property "mine" is true if the user is the author, and "here" describes this
+// console's part in signing the steps.
 
 import { ask, watch } from "./api.js";
 import {
@@ -10,7 +12,7 @@ import { lines } from "./review.js";
 const dialog = $("#plan");
 const cancellation = $("#cancellation");
 
-// shownID is the plan in the dialog. It is the digest of the steps, so they cannot change while they are read.
+// shownID identifies the plan in the dialog. The ID is a digest of the steps, so they cannot change during a review.
 let shownID;
 
 const unfinished = (p) => p.status === "running" || p.status === "stopped";
@@ -44,10 +46,11 @@ export const lookAtPlans = watch({
   fail: (error) => show($("#plan-list"), problem(error)),
 });
 
-// waiting has the plans that wait for the caller by their IDs, each with its review once that has come.
+// waiting maps the ID of each plan that is waiting for the user to an entry, whose "plan" is the review once loaded.
 let waiting = new Map();
 
-// askWaitingPlans reviews each plan once. A review asks every node, so the overview waits only a second for it.
+// loadWaitingPlans updates waiting, and requests each review that is neither loaded nor in flight.
+// A review queries every node, so the function waits at most a second for reviews, to avoid delaying the overview.
 export async function askWaitingPlans() {
   const ids = await ask("plans/waiting").catch(() => []); // nodes up to 0.3.0 have no plans
   waiting = new Map(ids.map((id) => [id, waiting.get(id) ?? { id }]));
@@ -56,9 +59,10 @@ export async function askWaitingPlans() {
   await Promise.race([Promise.all(reviews), new Promise((resolve) => setTimeout(resolve, 1000))]);
 }
 
-// stepsOf returns the ceremonies that are shown within a plan's notice. The claim in a reason is not enough: the author
-// must have requested the ceremony, the step must need one of its kind, and no second one may fit that step.
-// The terms are compared only before signing, so the notice still names each ceremony and leads to it.
+// ceremoniesOfPlan returns the open ceremonies to group under a plan's notice. Any requester can claim in a reason
+// that a ceremony belongs to a plan, so the claim is not enough: the plan's author must have requested the ceremony,
+// the step must need one of its kind, and no other ceremony may match that step. The ceremony's terms are compared
+// with the step only before signing, so the notice still names each ceremony and links to it.
 function stepsOf(p, open) {
   if (!p || p.refused) return [];
   const byAuthor = (c) => (c.asked_by ? c.asked_by.role === "operator" && c.asked_by.name === p.author : c.approvals?.some((a) => a.name === p.author));
@@ -76,13 +80,14 @@ const waitingPlan = ({ id, plan: p, steps }) =>
         [i ? ", " : " Requested so far: ", button(h("bdi", {}, c.what), "review", c.id, { class: "link" })]))),
     reviewButton(id, "Review plan", "primary"));
 
-// wholePlan leads from a ceremony to the waiting plan within which it is shown.
+// linkToPlan returns a link to the waiting plan under which a ceremony is grouped, or undefined if there is none.
 export function wholePlan(c) {
   const found = [...waiting.values()].find((w) => w.steps?.some((step) => step.id === c.id));
   return found && h("p", {}, "Approving this ceremony does not approve its plan. ", reviewButton(found.id, "Review plan", "link"));
 }
 
-// drawWaitingPlans shows the plans that wait for the caller. It returns their number, and the ceremonies outside them.
+// renderWaitingPlans shows the plans that are waiting for the user. It returns their number, and the open ceremonies
+// that are not grouped under any of them.
 export function drawWaitingPlans(open) {
   const plans = [...waiting.values()];
   for (const w of plans) w.steps = stepsOf(w.plan, open);
@@ -92,7 +97,8 @@ export function drawWaitingPlans(open) {
   return { plans: plans.length, others: open.filter((c) => !plans.some((w) => w.steps.includes(c))) };
 }
 
-// Before the approval, no step is marked as done: that is the author's word, and the approval covers every step.
+// renderStep marks no step as done until the user has approved the plan: progress is only the author's claim, and
+// the approval covers every step.
 function drawStep(p, step, index) {
   const risk = (label, text) => text && h("p", {}, badge("warn", label), " ", h("bdi", {}, text));
   const state = index < p.done ? "done" : index === p.done && unfinished(p) && p.status;
@@ -103,7 +109,7 @@ function drawStep(p, step, index) {
     step.warnings?.map((text) => risk("warning", text)));
 }
 
-// drawButtons keeps the places of buttons that are gone, so that no other one moves under the pointer.
+// renderButtons leaves a gap for each unavailable button, so that a different button cannot move under the pointer.
 function drawButtons(p) {
   const decides = p && known.me?.decides;
   const gap = () => h("span", { class: "gap" });
@@ -159,7 +165,7 @@ dialog.addEventListener("close", () => lookAtPlans());
 async function decide(verb, request) {
   await ask(`plan/${verb}`, request);
   cancellation.close();
-  $("#plan-title").focus({ preventScroll: true }); // the button goes
+  $("#plan-title").focus({ preventScroll: true }); // the focused button is about to disappear
   await lookAtPlan();
 }
 

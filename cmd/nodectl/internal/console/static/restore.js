@@ -1,4 +1,4 @@
-// Filling a blank device, and following which keys are back in it.
+// The dialogs that provision ("fill") a device and show which keys have been restored into it.
 
 import { ask, watch } from "./api.js";
 import { ended, stepOf } from "./ceremonies.js";
@@ -9,7 +9,7 @@ import { known, wantedIn } from "./picture.js";
 const fill = $("#fill");
 const restore = $("#restore");
 
-let filling; // the name of a node
+let filling; // the name of the node whose device is to be provisioned
 
 actions.fill = (name) => {
   const { members, devices, restore: needs } = known.status;
@@ -33,7 +33,7 @@ onSubmit(fill, async ({ reason, replaces }) => {
   follow(node, opened);
 });
 
-let followed; // the name of a node, and the ceremony if it was opened here
+let followed; // the name of the node in the restore dialog, and the ceremony if this tab opened it
 
 function follow(name, ceremony) {
   followed = { name, ceremony };

@@ -1,4 +1,4 @@
-// The review in which a ceremony is approved or denied. All its words about the ceremony are nodectl's.
+// The dialog in which a ceremony is approved or denied. The ceremony's description comes from nodectl.
 
 import { ask, watch } from "./api.js";
 import { ended, stepOf } from "./ceremonies.js";
@@ -10,8 +10,8 @@ import { wholePlan } from "./plans.js";
 const dialog = $("#review");
 const denial = $("#denial");
 
-// shown is the review in the dialog. Its digest is that of the first answer and never changes, so
-// what is signed is what the approver has read.
+// shown is the state of the review in the dialog. Its digest is taken from the first response and never changes,
+// so that the approver signs exactly what they have read.
 let shown;
 
 const line = (l) =>
@@ -53,7 +53,7 @@ function drawReview(r) {
   drawButtons();
 }
 
-// drawButtons keeps the places of buttons that are gone, so that no other one moves under the pointer.
+// renderButtons leaves a gap for each unavailable button, so that a different button cannot move under the pointer.
 function drawButtons() {
   const { deny, approve } = shown.offers;
   const gap = () => h("span", { class: "gap" });
@@ -99,10 +99,10 @@ actions.review = (id) => {
   lookAtReview();
 };
 
-dialog.addEventListener("close", () => dialog.open || offerComparison()); // a file that is being read is given up
+dialog.addEventListener("close", () => dialog.open || offerComparison()); // stops hashing any chosen file
 
 async function decided() {
-  $("#review-title").focus({ preventScroll: true }); // the button goes
+  $("#review-title").focus({ preventScroll: true }); // the focused button is about to disappear
   await lookAtReview();
 }
 
