@@ -15,7 +15,7 @@ import (
 )
 
 // readShareFile returns the current sharing and the encrypted content of n's share file for it.
-func (d *Demo) shareFile(n *demoNode) (*fsm.SharingRow, []byte, error) {
+func (d *Demo) readShareFile(n *demoNode) (*fsm.SharingRow, []byte, error) {
 	proven, ok := n.View().ProvenSharing()
 	if !ok {
 		return nil, nil, errors.New("no sharing is proven")
@@ -46,8 +46,8 @@ func openShare(ctx context.Context, n *demoNode, proven *fsm.SharingRow, content
 
 // combineTooFewShares shows that one share fewer than the threshold does not yield the DKEK.
 // Each holder in a quorum computes a partial from its share, and the DKEK is the XOR of all the partials.
-func (d *Demo) tooFew(ctx context.Context) error {
-	proven, _, err := d.shareFile(d.nodes[0])
+func (d *Demo) combineTooFewShares(ctx context.Context) error {
+	proven, _, err := d.readShareFile(d.nodes[0])
 	if err != nil {
 		return err
 	}
@@ -64,7 +64,7 @@ func (d *Demo) tooFew(ctx context.Context) error {
 		if at < 0 || len(partials) == len(quorum)-1 {
 			continue
 		}
-		_, content, err := d.shareFile(n)
+		_, content, err := d.readShareFile(n)
 		if err != nil {
 			return err
 		}
@@ -96,7 +96,7 @@ func (d *Demo) tooFew(ctx context.Context) error {
 	if dkek.KCVOf(sum) == proven.KCV {
 		return errors.New("t-1 shares gave the DKEK")
 	}
-	d.proven("%d of %d shares, opened with their seal secrets, combine to check value %s and not %s",
+	d.printOK("%d of %d shares, opened with their seal secrets, combine to check value %s and not %s",
 		len(partials), proven.Plan.Threshold, dkek.KCVOf(sum), proven.KCV)
 	if _, err := dkek.CombinePartials(&proven.Plan, partials, proven.KCV); !errors.Is(err, dkek.TooFewShares) {
 		return fmt.Errorf("combining too few was not refused: %w", err)
@@ -105,9 +105,9 @@ func (d *Demo) tooFew(ctx context.Context) error {
 }
 
 // tamperWithShare shows that a share with one flipped bit is rejected, and that the error names its holder.
-func (d *Demo) tampered(ctx context.Context) error {
+func (d *Demo) tamperWithShare(ctx context.Context) error {
 	n := d.nodes[0]
-	proven, content, err := d.shareFile(n)
+	proven, content, err := d.readShareFile(n)
 	if err != nil {
 		return err
 	}
@@ -120,12 +120,12 @@ func (d *Demo) tampered(ctx context.Context) error {
 	if bad.Holder != n.ID() {
 		return fmt.Errorf("the refusal does not name the holder: %w", err)
 	}
-	d.proven("one flipped bit in %s's share: %v", n.name, bad)
+	d.printOK("one flipped bit in %s's share: %v", n.name, bad)
 	return nil
 }
 
 // stealDataDir shows that a copy of a data directory cannot be opened with a guessed seal secret.
-func (d *Demo) stolen(ctx context.Context) error {
+func (d *Demo) stealDataDir(ctx context.Context) error {
 	n := d.nodes[0]
 	copied := &demoNode{name: "thief", dir: filepath.Join(d.dir, "thief")}
 	if err := cli.CopyLiveDir(copied.dir, os.DirFS(n.dir)); err != nil {
@@ -139,24 +139,24 @@ func (d *Demo) stolen(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	opened, err := d.open(ctx, copied, "file:"+guess, demoURIs{device: "soft:?memory"})
+	opened, err := d.openNode(ctx, copied, "file:"+guess, deviceURIs{device: "soft:?memory"})
 	if err == nil {
 		opened.Close(ctx)
 	}
 	if !errors.Is(err, node.ErrSealed) {
 		return fmt.Errorf("a data folder opened without its seal secret: %w", err)
 	}
-	d.proven("%s's data folder in other hands stays sealed: it can neither join nor release nor decrypt", n.name)
+	d.printOK("%s's data folder in other hands stays sealed: it can neither join nor release nor decrypt", n.name)
 	return nil
 }
 
 // forgeApproval shows that the cluster rejects an approval signed by a stranger, even in Alice's name.
-func (d *Demo) forged(ctx context.Context) error {
-	leader, err := d.leader(ctx)
+func (d *Demo) forgeApproval(ctx context.Context) error {
+	leader, err := d.waitForLeader(ctx)
 	if err != nil {
 		return err
 	}
-	opened, err := ask(ctx, d, leader.OpenDrill, node.CeremonyOptions{Purpose: "mischief", Node: leader.ID()})
+	opened, err := callWithRetry(ctx, d, leader.OpenDrill, node.CeremonyOptions{Purpose: "mischief", Node: leader.ID()})
 	if err != nil {
 		return err
 	}
@@ -171,18 +171,18 @@ func (d *Demo) forged(ctx context.Context) error {
 	approveAs := func(who fsm.Operator) error {
 		return leader.Approve(ctx, opened.ID, fsm.Approval{Operator: who.Fingerprint(), Signature: signature})
 	}
-	before := d.releases()
+	before := d.countReleases()
 	if err := approveAs(mallory); !errors.Is(err, fsm.NotAllowed) {
 		return fmt.Errorf("a stranger's approval was not refused: %w", err)
 	}
-	d.proven("Mallory approves: refused, she is no operator")
+	d.printOK("Mallory approves: refused, she is no operator")
 	if err := approveAs(d.alice); !errors.Is(err, fsm.NotAllowed) {
 		return fmt.Errorf("a forged signature was not refused: %w", err)
 	}
-	d.proven("Mallory signs in Alice's name: refused, the signature is not Alice's")
-	if d.releases() != before {
+	d.printOK("Mallory signs in Alice's name: refused, the signature is not Alice's")
+	if d.countReleases() != before {
 		return errors.New("a share was released")
 	}
-	d.proven("no holder released anything")
+	d.printOK("no holder released anything")
 	return nil
 }

@@ -27,10 +27,10 @@ const demoReaders = 8
 
 // demoCards provides emulated SmartCard-HSMs in the virtual readers of a private PC/SC (smart card) service.
 type demoCards struct {
-	dir   string
-	rig   *pcsctest.Rig
-	cards []*applet.Card      // one in each reader
-	pulls map[string][]func() // functions that unplug a node's cards, by node name
+	dir     string
+	rig     *pcsctest.Rig
+	cards   []*applet.Card      // one in each reader
+	unplugs map[string][]func() // functions that unplug a node's cards, by node name
 }
 
 func newDemoCards(_ context.Context, dir string) (demoDevices, error) {
@@ -41,12 +41,12 @@ func newDemoCards(_ context.Context, dir string) (demoDevices, error) {
 	if err := os.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket()); err != nil {
 		return nil, errors.Join(err, rig.Close())
 	}
-	return &demoCards{dir: dir, rig: rig, pulls: map[string][]func(){}}, nil
+	return &demoCards{dir: dir, rig: rig, unplugs: map[string][]func(){}}, nil
 }
 
 func (*demoCards) keyTypes() []hsm.KeyType { return hardwareTypes }
 
-func (c *demoCards) insert(ctx context.Context, n *demoNode) (uris demoURIs, err error) {
+func (c *demoCards) insert(ctx context.Context, n *demoNode) (uris deviceURIs, err error) {
 	if uris.device, err = c.plug(ctx, n, "card"); err != nil {
 		return uris, err
 	}
@@ -69,8 +69,8 @@ func (c *demoCards) plug(ctx context.Context, n *demoNode, what string) (uri str
 		return "", errors.Join(err, card.Close())
 	}
 	c.cards = append(c.cards, card)
-	c.pulls[n.name] = append(c.pulls[n.name], pull)
-	if err := noticed(ctx, card.Serial()); err != nil {
+	c.unplugs[n.name] = append(c.unplugs[n.name], pull)
+	if err := waitForCard(ctx, card.Serial()); err != nil {
 		return "", err
 	}
 	for file, digits := range map[string]int{"pin": 12, "so-pin": 16} {
@@ -123,7 +123,7 @@ func (c *demoCards) enrol(ctx context.Context, uri, record string) (string, erro
 }
 
 // waitForCard waits until the PC/SC service, which polls twice a second, has detected the card.
-func noticed(ctx context.Context, serial string) error {
+func waitForCard(ctx context.Context, serial string) error {
 	for {
 		readers, err := drivers.Readers(ctx)
 		if err != nil {
@@ -139,16 +139,16 @@ func noticed(ctx context.Context, serial string) error {
 }
 
 // destroy unplugs a node's cards. Their files are deleted later, with the demo's directory.
-func (c *demoCards) burn(n *demoNode) error {
-	for _, pull := range c.pulls[n.name] {
+func (c *demoCards) destroy(n *demoNode) error {
+	for _, pull := range c.unplugs[n.name] {
 		pull()
 	}
-	delete(c.pulls, n.name)
+	delete(c.unplugs, n.name)
 	return nil
 }
 
 func (c *demoCards) close() error {
-	for _, pulls := range c.pulls {
+	for _, pulls := range c.unplugs {
 		for _, pull := range pulls {
 			pull()
 		}

@@ -26,7 +26,7 @@ import (
 )
 
 // demoTimeout limits the whole demo, which normally takes seconds but may take minutes on a busy machine.
-const demoTime = 10 * time.Minute
+const demoTimeout = 10 * time.Minute
 
 // DemoCommand returns the command "nodectl demo".
 func DemoCommand(a *cli.App) *cobra.Command {
@@ -46,7 +46,7 @@ With --device pkcs11 they have SoftHSM2 tokens in the temporary folder. That nee
 the same build and Debian's softhsm2.`,
 		Example: "  nodectl demo\n  nodectl demo --device smartcard-hsm\n  nodectl demo --device pkcs11",
 		RunE: func(c *cobra.Command, _ []string) (err error) {
-			ctx, cancel := context.WithTimeout(c.Context(), demoTime)
+			ctx, cancel := context.WithTimeout(c.Context(), demoTimeout)
 			defer cancel()
 			dir, err := os.MkdirTemp("", "keycustodian-demo-")
 			if err != nil {
@@ -58,14 +58,14 @@ the same build and Debian's softhsm2.`,
 				if d.devices != nil {
 					err = errors.Join(err, d.devices.close())
 				}
-				if removed := os.RemoveAll(dir); removed != nil && err == nil {
-					err = removed
+				if removeErr := os.RemoveAll(dir); removeErr != nil && err == nil {
+					err = removeErr
 				}
 			}()
 			if d.devices, err = newDemoDevices(ctx, kind, dir); err != nil {
 				return err
 			}
-			return d.tell(ctx)
+			return d.run(ctx)
 		},
 	}
 	c.Flags().StringVar(&kind, "device", "soft",
@@ -83,30 +83,30 @@ type Demo struct {
 	nodes   []*demoNode
 	keys    []demoKey
 
-	alice     fsm.Operator
-	operator  *operator.Operator // acts as Alice
-	first     *fsm.SharingRow    // the sharing of the first three nodes
-	provision api.Ceremony       // the ceremony that provisions the replacement node's device
+	alice        fsm.Operator
+	operator     *operator.Operator // acts as Alice
+	firstSharing *fsm.SharingRow    // the sharing of the first three nodes
+	provision    api.Ceremony       // the ceremony that provisions the replacement node's device
 }
 
 // run runs the chapters in order, and stops at the first one that fails.
-func (d *Demo) tell(ctx context.Context) error {
+func (d *Demo) run(ctx context.Context) error {
 	chapters := []struct {
 		title string
 		tell  func(context.Context) error
 	}{
-		{"three nodes meet", d.meet},
-		{"the DKEK is dealt", d.deal},
-		{"keys are made", d.makeKeys},
+		{"three nodes meet", d.formCluster},
+		{"the DKEK is dealt", d.createDKEK},
+		{"keys are made", d.createKeys},
 		{"keys are used", d.useKeys},
-		{"a node is destroyed, with its device", d.burn},
-		{"a new node takes its place", d.replace},
-		{"every key is back", d.everyKeyIsBack},
+		{"a node is destroyed, with its device", d.destroyNode},
+		{"a new node takes its place", d.replaceNode},
+		{"every key is back", d.checkRestoredKeys},
 		{"the shares are dealt anew", d.reshare},
-		{"one share is not enough", d.tooFew},
-		{"a tampered share", d.tampered},
-		{"a stolen data folder", d.stolen},
-		{"a forged approval", d.forged},
+		{"one share is not enough", d.combineTooFewShares},
+		{"a tampered share", d.tamperWithShare},
+		{"a stolen data folder", d.stealDataDir},
+		{"a forged approval", d.forgeApproval},
 	}
 	for i, chapter := range chapters {
 		d.chapter = i + 1
@@ -122,12 +122,12 @@ func (d *Demo) tell(ctx context.Context) error {
 }
 
 // printOK prints a result that the demo has verified.
-func (d *Demo) proven(format string, args ...any) {
+func (d *Demo) printOK(format string, args ...any) {
 	fmt.Fprintf(d.App.Out, "  ok  "+format+"\n", args...)
 }
 
 // printNote prints a line of explanation.
-func (d *Demo) saying(format string, args ...any) {
+func (d *Demo) printNote(format string, args ...any) {
 	fmt.Fprintf(d.App.Out, "      "+format+"\n", args...)
 }
 
@@ -146,7 +146,7 @@ func (d *Demo) progressPrinter() func(operator.Event) {
 }
 
 // waitUntil polls done until it returns true or an error, or ctx is done. It shows describe's text as progress.
-func (d *Demo) until(ctx context.Context, what func() string, done func() (bool, error)) error {
+func (d *Demo) waitUntil(ctx context.Context, describe func() string, done func() (bool, error)) error {
 	line := d.App.ProgressLine()
 	defer line.End()
 	for {
@@ -154,9 +154,9 @@ func (d *Demo) until(ctx context.Context, what func() string, done func() (bool,
 		if ok || err != nil {
 			return err
 		}
-		line.Show("      " + what())
+		line.Show("      " + describe())
 		if err := retry.Sleep(ctx, 20*time.Millisecond); err != nil {
-			return fmt.Errorf("waiting: %s: %w", what(), err)
+			return fmt.Errorf("waiting: %s: %w", describe(), err)
 		}
 	}
 }

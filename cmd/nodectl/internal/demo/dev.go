@@ -22,12 +22,12 @@ import (
 )
 
 const (
-	devNodes = 3
-	maxNodes = 15
+	defaultNodes = 3
+	maxNodes     = 15
 )
 
 // devCluster is a development cluster: one process for each node, all on loopback.
-type dev struct {
+type devCluster struct {
 	app      *cli.App
 	dir      string
 	nodes    []*devNode
@@ -96,7 +96,7 @@ here. nodectl cluster status warns of this.`,
 		},
 	}
 	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` for everything")
-	c.Flags().IntVar(&count, "nodes", devNodes, "`NUMBER` of nodes")
+	c.Flags().IntVar(&count, "nodes", defaultNodes, "`NUMBER` of nodes")
 	c.Flags().StringSliceVar(&kinds, "device", []string{"soft"},
 		"`KINDS` of devices that new nodes get, in turn: soft, pkcs11 (SoftHSM2)")
 	c.Flags().BoolVar(&transit, "transit", false, "open the Transit ports, and write D/transit.env with a token")
@@ -105,13 +105,13 @@ here. nodectl cluster status warns of this.`,
 
 // runDev creates or resumes the cluster in dir, and runs it until ctx is done.
 // countSet is true if the user specified --nodes, in which case an existing cluster must have count nodes.
-func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, kinds []string, transit bool) error {
+func runDev(ctx context.Context, a *cli.App, dir string, count int, countSet bool, kinds []string, transit bool) error {
 	// Linux sends a child its parent-death signal when the thread that started it exits. See ChildAttributes.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	service.IgnoreHUPAndPIPE()
 	unix.Umask(0o077)
-	d, release, err := prepareDev(ctx, a, dir, count, asked, kinds)
+	d, release, err := prepareDev(ctx, a, dir, count, countSet, kinds)
 	if err != nil {
 		return err
 	}
@@ -134,7 +134,7 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 			return err
 		}
 	}
-	if err := d.form(ctx); err != nil {
+	if err := d.bootstrap(ctx); err != nil {
 		return err
 	}
 	if err := d.writeEnv(); err != nil {
@@ -147,15 +147,15 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 	}
 	fmt.Fprintf(a.Out, "ready\n. %s\n", words.ShellQuote(filepath.Join(d.dir, "env")))
 	a.Infof("%s until this is interrupted", words.Count(len(d.nodes), "node runs", "nodes run"))
-	d.watch(ctx)
+	d.reportExits(ctx)
 	return nil
 }
 
 // prepareDev locks dir against a second "nodectl dev", and creates or loads the cluster's files.
 // The returned function releases the lock.
 func prepareDev(
-	ctx context.Context, a *cli.App, dir string, count int, asked bool, kinds []string,
-) (*dev, func(), error) {
+	ctx context.Context, a *cli.App, dir string, count int, countSet bool, kinds []string,
+) (*devCluster, func(), error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
 		return nil, nil, err
@@ -171,11 +171,11 @@ func prepareDev(
 	if err != nil {
 		return nil, nil, err
 	}
-	d := &dev{
+	d := &devCluster{
 		app: a, dir: dir, operator: filepath.Join(dir, "operator.pem"),
 		cluster: filepath.Join(dir, "cluster.json"), kinds: kinds,
 	}
-	err = d.prepare(ctx, count, asked)
+	err = d.prepare(ctx, count, countSet)
 	if err != nil {
 		lock.Close()
 		return nil, nil, err
@@ -184,20 +184,20 @@ func prepareDev(
 }
 
 // prepare creates the operator's key if it is missing, and creates or loads the configuration of each node.
-func (d *dev) prepare(ctx context.Context, count int, asked bool) (err error) {
+func (d *devCluster) prepare(ctx context.Context, count int, countSet bool) (err error) {
 	if d.program, err = os.Executable(); err != nil {
 		return err
 	}
-	there, err := filepath.Glob(filepath.Join(d.dir, "node-*", "config.yaml"))
+	configs, err := filepath.Glob(filepath.Join(d.dir, "node-*", "config.yaml"))
 	if err != nil {
 		return err
 	}
-	if len(there) > 0 && asked && len(there) != count {
+	if len(configs) > 0 && countSet && len(configs) != count {
 		return cli.WithHint("leave out --nodes to resume it, or take another folder",
-			cli.UsageErrorf("%s holds a cluster of %s, not %d", d.dir, words.Count(len(there), "node"), count))
+			cli.UsageErrorf("%s holds a cluster of %s, not %d", d.dir, words.Count(len(configs), "node"), count))
 	}
-	if len(there) > 0 {
-		count = len(there)
+	if len(configs) > 0 {
+		count = len(configs)
 	}
 	if _, err := os.Stat(d.operator); errors.Is(err, os.ErrNotExist) {
 		if _, err := d.call("", "operator", "new", "--out", d.operator, "--name", "developer"); err != nil {
@@ -208,28 +208,28 @@ func (d *dev) prepare(ctx context.Context, count int, asked bool) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := d.findTokens(); err != nil {
+	if err := d.openTokens(); err != nil {
 		return err
 	}
 	for i := range count {
 		n := &devNode{
 			number: i + 1, name: fmt.Sprintf("node-%d", i+1),
-			dir: filepath.Join(d.dir, fmt.Sprintf("node-%d", i+1)), say: d.app.Infof,
+			dir: filepath.Join(d.dir, fmt.Sprintf("node-%d", i+1)), infof: d.app.Infof,
 		}
-		insert := n.softDevice
+		createDevice := n.softDevice
 		if d.kinds[i%len(d.kinds)] == pkcs11.Kind {
-			insert = func() (demoURIs, error) { return d.tokens.makeFor(ctx, n.name) }
+			createDevice = func() (deviceURIs, error) { return d.tokens.createNodeTokens(ctx, n.name) }
 		}
-		if err := n.prepare(filepath.Join(d.dir, "seal", fmt.Sprint(i+1)), ports[i], insert); err != nil {
+		if err := n.prepare(filepath.Join(d.dir, "seal", fmt.Sprint(i+1)), ports[i], createDevice); err != nil {
 			return err
 		}
 		d.nodes = append(d.nodes, n)
 	}
-	return d.settle(ctx)
+	return d.commitMove(ctx)
 }
 
 // openTokens opens the SoftHSM2 directory if it exists or if --device includes pkcs11.
-func (d *dev) findTokens() (err error) {
+func (d *devCluster) openTokens() (err error) {
 	dir := filepath.Join(d.dir, "softhsm")
 	if _, err := os.Stat(dir); err != nil && !slices.Contains(d.kinds, pkcs11.Kind) {
 		return nil
@@ -237,11 +237,11 @@ func (d *dev) findTokens() (err error) {
 	if d.tokens, err = OpenSoftHSM(dir); err != nil {
 		return err
 	}
-	return d.tokens.use()
+	return d.tokens.setEnv()
 }
 
 // writeEnv writes the file "env", which a shell can source to act as the operator of this cluster.
-func (d *dev) writeEnv() error {
+func (d *devCluster) writeEnv() error {
 	var addresses []string
 	for _, n := range d.nodes {
 		addresses = append(addresses, n.listen)
@@ -255,7 +255,7 @@ func (d *dev) writeEnv() error {
 }
 
 // reportExits prints a message whenever a child process exits. It returns when ctx is done.
-func (d *dev) watch(ctx context.Context) {
+func (d *devCluster) reportExits(ctx context.Context) {
 	ended := make(chan *devNode)
 	for _, n := range d.nodes {
 		if n.done == nil {
@@ -285,30 +285,30 @@ func (d *dev) watch(ctx context.Context) {
 }
 
 // shutdownTimeout is how long the nodes may take to shut down.
-const endTime = 10 * time.Second
+const shutdownTimeout = 10 * time.Second
 
 // stop terminates the nodes that this process started, and waits for them to exit. It kills
 // those that are still running after shutdownTimeout.
-func (d *dev) stop() {
+func (d *devCluster) stop() {
 	for _, n := range d.nodes {
 		n.signal(unix.SIGTERM)
 	}
-	limit := time.NewTimer(endTime)
-	defer limit.Stop()
-	late := limit.C
+	timer := time.NewTimer(shutdownTimeout)
+	defer timer.Stop()
+	timeout := timer.C
 	for _, n := range d.nodes {
 		if n.done == nil {
 			continue
 		}
 		select {
 		case <-n.done:
-		case <-late:
-			late = closedTimer() // the timer fires once, but the remaining nodes are overdue too
+		case <-timeout:
+			timeout = closedTimer() // the timer fires once, but the remaining nodes are overdue too
 			d.app.Infof("%s did not shut down in time: killed", n.name)
 			n.signal(unix.SIGKILL)
 			<-n.done
 		}
-		n.tidy()
+		n.cleanUp()
 	}
 }
 

@@ -18,28 +18,30 @@ import (
 
 // maxDealAttempts limits the attempts to create the DKEK. An attempt fails if a node is killed
 // during it, and the next one starts from the beginning.
-const dealTries = 3
+const maxDealAttempts = 3
 
 // call runs a nodectl command in this process as the cluster's operator, against any node.
 // It passes in as the standard input, and returns the standard output.
-func (d *dev) call(in string, args ...string) (string, error) { return d.callAt("", in, args...) }
+func (d *devCluster) call(in string, args ...string) (string, error) {
+	return d.callAt("", in, args...)
+}
 
 // callAt is like call, but connects to addr unless that is empty.
-func (d *dev) callAt(addr, in string, args ...string) (string, error) {
-	return d.callUntil(context.Background(), addr, in, args...)
+func (d *devCluster) callAt(addr, in string, args ...string) (string, error) {
+	return d.callContext(context.Background(), addr, in, args...)
 }
 
 // callContext is like callAt, but ctx can interrupt the command.
-func (d *dev) callUntil(ctx context.Context, addr, in string, args ...string) (string, error) {
-	var out, prose bytes.Buffer
+func (d *devCluster) callContext(ctx context.Context, addr, in string, args ...string) (string, error) {
+	var out, stderr bytes.Buffer
 	env := map[string]string{"NODECTL_CLUSTER": d.cluster, "NODECTL_KEY": d.operator, "NODECTL_ADDR": addr}
-	code := d.app.RunNested(ctx, args, cli.Streams{In: strings.NewReader(in), Out: &out, Err: &prose},
+	code := d.app.RunNested(ctx, args, cli.Streams{In: strings.NewReader(in), Out: &out, Err: &stderr},
 		func(name string) string { return env[name] })
 	if code != api.ExitDone {
 		// Rebuild the error from the end of stderr: a message and a hint, or one JSON object with -o json.
-		lines := strings.Split(strings.TrimSpace(prose.String()), "\n")
-		if said := (api.Error{}); json.Unmarshal([]byte(lines[len(lines)-1]), &said) == nil {
-			lines = []string{said.Message, said.Hint}
+		lines := strings.Split(strings.TrimSpace(stderr.String()), "\n")
+		if apiErr := (api.Error{}); json.Unmarshal([]byte(lines[len(lines)-1]), &apiErr) == nil {
+			lines = []string{apiErr.Message, apiErr.Hint}
 		}
 		for i, line := range lines {
 			lines[i] = strings.TrimPrefix(strings.TrimPrefix(line, "nodectl: "), "hint: ")
@@ -52,11 +54,11 @@ func (d *dev) callUntil(ctx context.Context, addr, in string, args ...string) (s
 
 // bootstrap initialises the cluster, joins the nodes and creates the DKEK. It skips the steps that
 // are already complete, so that an interrupted run can be resumed.
-func (d *dev) form(ctx context.Context) error {
+func (d *devCluster) bootstrap(ctx context.Context) error {
 	first := d.nodes[0]
 	_, err := os.Stat(d.cluster)
-	made := errors.Is(err, os.ErrNotExist)
-	if made {
+	isNew := errors.Is(err, os.ErrNotExist)
+	if isNew {
 		if _, err := d.callAt("unix:"+first.socket, "",
 			"cluster", "init", "--operator", d.operator+".pub", "--name", "dev"); err != nil {
 			return err
@@ -68,12 +70,12 @@ func (d *dev) form(ctx context.Context) error {
 		}
 	}
 	for try := 1; ; try++ {
-		err := d.deal(ctx)
-		if err == nil && made { // this run added every member, so their keys can be trusted
+		err := d.createDKEK(ctx)
+		if err == nil && isNew { // this run added every member, so their keys can be trusted
 			_, err = d.call("", "cluster", "accept", "--yes")
 			return err
 		}
-		if err == nil || try == dealTries || ctx.Err() != nil {
+		if err == nil || try == maxDealAttempts || ctx.Err() != nil {
 			return err
 		}
 		d.app.Infof("dealing the DKEK again: %v", err)
@@ -81,7 +83,7 @@ func (d *dev) form(ctx context.Context) error {
 }
 
 // join adds a node to the cluster if necessary, and waits until it is a voter and the cluster has a quorum.
-func (d *dev) join(ctx context.Context, n *devNode) error {
+func (d *devCluster) join(ctx context.Context, n *devNode) error {
 	member, err := d.inCluster(n)
 	if err != nil {
 		return err
@@ -96,7 +98,7 @@ func (d *dev) join(ctx context.Context, n *devNode) error {
 		}
 		d.app.Infof("%s joined", n.name)
 	}
-	return n.until(ctx, "votes", func() (bool, error) {
+	return n.waitUntil(ctx, "votes", func() (bool, error) {
 		status, err := d.status()
 		if err != nil {
 			return false, nil // no leader yet
@@ -111,7 +113,7 @@ func (d *dev) join(ctx context.Context, n *devNode) error {
 }
 
 // inCluster reports whether the node belongs to a cluster, according to the node itself.
-func (d *dev) inCluster(n *devNode) (bool, error) {
+func (d *devCluster) inCluster(n *devNode) (bool, error) {
 	out, err := d.callAt("unix:"+n.socket, "", "cluster", "status", "-o", "json")
 	if err != nil {
 		return false, err
@@ -123,7 +125,7 @@ func (d *dev) inCluster(n *devNode) (bool, error) {
 	return status.Cluster.ID != "", nil
 }
 
-func (d *dev) status() (status api.Status, err error) {
+func (d *devCluster) status() (status api.Status, err error) {
 	out, err := d.call("", "cluster", "status", "-o", "json")
 	if err != nil {
 		return status, err
@@ -133,7 +135,7 @@ func (d *dev) status() (status api.Status, err error) {
 
 // createDKEK creates the DKEK unless it is already proven, and waits for the proof. If an interrupted
 // run has left the ceremony open, "dkek create" attaches to it.
-func (d *dev) deal(ctx context.Context) error {
+func (d *devCluster) createDKEK(ctx context.Context) error {
 	status, err := d.status()
 	if err != nil {
 		return err
@@ -144,7 +146,7 @@ func (d *dev) deal(ctx context.Context) error {
 	d.app.Infof("dealing the DKEK")
 	began := time.Now()
 	const reason = "first deal of a development cluster"
-	if _, err := d.callUntil(ctx, "", "", "dkek", "create", "--reason", reason); err != nil {
+	if _, err := d.callContext(ctx, "", "", "dkek", "create", "--reason", reason); err != nil {
 		return cmp.Or(ctx.Err(), err)
 	}
 	d.app.Infof("the DKEK is dealt and proven, in %s", words.Duration(time.Since(began).Round(10*time.Millisecond)))

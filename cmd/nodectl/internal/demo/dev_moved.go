@@ -19,20 +19,20 @@ import (
 
 // findOldRoot returns the cluster directory for which a node's settings were written. It returns ""
 // if that is root, possibly under another path, or if it cannot be determined.
-func formerPlace(root, node string, values map[string]string) string {
-	folder := filepath.Dir(values["dir"])
-	former := filepath.Dir(folder)
-	if filepath.Base(folder) != node || former == root {
+func findOldRoot(root, node string, values map[string]string) string {
+	nodeDir := filepath.Dir(values["dir"])
+	oldRoot := filepath.Dir(nodeDir)
+	if filepath.Base(nodeDir) != node || oldRoot == root {
 		return ""
 	}
 	here, err := os.Stat(root)
 	if err != nil {
 		return ""
 	}
-	if there, err := os.Stat(former); err == nil && os.SameFile(here, there) {
+	if there, err := os.Stat(oldRoot); err == nil && os.SameFile(here, there) {
 		return ""
 	}
-	return former
+	return oldRoot
 }
 
 // moveSettings rewrites the paths in a node's settings with movePath.
@@ -95,12 +95,12 @@ func moveEscaped(text, from, to string) string {
 
 // relocate points a node's settings at root if the cluster was moved. It does not save them:
 // commitMove does, after checking that the cluster is not running in the old directory.
-func (n *devNode) move(root string, values map[string]string) error {
-	n.former = formerPlace(root, n.name, values)
-	if n.former == "" {
+func (n *devNode) relocate(root string, values map[string]string) error {
+	n.oldRoot = findOldRoot(root, n.name, values)
+	if n.oldRoot == "" {
 		return nil
 	}
-	moveSettings(values, n.former, root)
+	moveSettings(values, n.oldRoot, root)
 	if socket := values["socket"]; filepath.Dir(socket) != n.dir || len(socket) > maxSocketPath {
 		var err error
 		if values["socket"], err = n.newSocket(); err != nil {
@@ -112,40 +112,41 @@ func (n *devNode) move(root string, values map[string]string) error {
 
 // commitMove saves the relocated settings and rewrites the file "env", if the cluster was moved.
 // Moved or not, it fails if one of the nodes is already running from another directory.
-func (d *dev) settle(ctx context.Context) error {
+func (d *devCluster) commitMove(ctx context.Context) error {
 	for _, n := range d.nodes {
-		if n.answers(ctx) || !d.runsElsewhere(ctx, n) {
+		if n.isRunning(ctx) || !d.runsElsewhere(ctx, n) {
 			continue
 		}
 		where := "another folder"
-		if n.former != "" {
-			where = n.former
+		if n.oldRoot != "" {
+			where = n.oldRoot
 		}
 		return cli.WithHint("a cluster and its copy have the same nodes, so only one of them can run: "+
 			"stop the other one first, or make a new cluster in an empty folder",
-			fmt.Errorf("%s of %s runs already, from %s: one of the folders is a copy of the other", n.name, d.dir, where))
+			fmt.Errorf("%s of %s runs already, from %s: one of the folders is a copy of the other",
+				n.name, d.dir, where))
 	}
-	moved := ""
+	movedFrom := ""
 	for _, n := range d.nodes {
-		if n.former == "" {
+		if n.oldRoot == "" {
 			continue
 		}
 		if err := n.writeSettings(); err != nil {
 			return err
 		}
-		moved = n.former
+		movedFrom = n.oldRoot
 	}
-	if moved == "" {
+	if movedFrom == "" {
 		return nil
 	}
 	d.app.Infof("this folder was moved or copied from %s: its configurations and %s now name this place",
-		moved, filepath.Join(d.dir, "env"))
+		movedFrom, filepath.Join(d.dir, "env"))
 	return d.writeEnv()
 }
 
 // runsElsewhere reports whether a member of this cluster responds at n's TCP address.
 // The caller has already found that nothing responds at n's Unix socket.
-func (d *dev) runsElsewhere(ctx context.Context, n *devNode) bool {
+func (d *devCluster) runsElsewhere(ctx context.Context, n *devNode) bool {
 	file, err := client.ReadClusterFile(d.cluster)
 	if err != nil { // there is no cluster yet
 		return false

@@ -29,7 +29,7 @@ import (
 
 const (
 	// startTimeout limits each wait for a node to become ready.
-	startTime = 3 * time.Minute
+	startTimeout = 3 * time.Minute
 	// PollInterval is the pause between two checks while a command waits for a node.
 	PollInterval = 50 * time.Millisecond
 	// maxSocketPath is the maximum length of a Unix socket's path. The system's limit is a little higher.
@@ -41,8 +41,8 @@ type devNode struct {
 	number                      int
 	name, dir                   string
 	config, pid, listen, socket string
-	say                         func(format string, args ...any)
-	former                      string            // the cluster's directory before it was moved, or ""
+	infof                       func(format string, args ...any)
+	oldRoot                     string            // the cluster's directory before it was moved, or ""
 	settings                    map[string]string // content of config.yaml, with paths for the current directory
 
 	command *exec.Cmd
@@ -51,11 +51,11 @@ type devNode struct {
 }
 
 // prepare loads the node's configuration, or calls create if there is none.
-func (n *devNode) prepare(seal string, port int, insert func() (demoURIs, error)) error {
+func (n *devNode) prepare(seal string, port int, createDevice func() (deviceURIs, error)) error {
 	n.config, n.pid = filepath.Join(n.dir, "config.yaml"), filepath.Join(n.dir, "pid")
 	content, err := os.ReadFile(n.config)
 	if errors.Is(err, fs.ErrNotExist) {
-		return n.make(seal, port, insert)
+		return n.create(seal, port, createDevice)
 	}
 	if err != nil {
 		return err
@@ -65,7 +65,7 @@ func (n *devNode) prepare(seal string, port int, insert func() (demoURIs, error)
 		return fmt.Errorf("%s: %w", n.config, err)
 	}
 	n.settings = values
-	if err := n.move(filepath.Dir(n.dir), values); err != nil {
+	if err := n.relocate(filepath.Dir(n.dir), values); err != nil {
 		return err
 	}
 	if n.listen, n.socket = values["listen"], values["socket"]; n.listen == "" || n.socket == "" {
@@ -76,7 +76,7 @@ func (n *devNode) prepare(seal string, port int, insert func() (demoURIs, error)
 }
 
 // create sets up a new node's directory, device and configuration, and the seal secret file if it is missing.
-func (n *devNode) make(seal string, port int, insert func() (demoURIs, error)) error {
+func (n *devNode) create(seal string, port int, createDevice func() (deviceURIs, error)) error {
 	if err := os.MkdirAll(n.dir, 0o700); err != nil {
 		return err
 	}
@@ -90,7 +90,7 @@ func (n *devNode) make(seal string, port int, insert func() (demoURIs, error)) e
 	if n.socket, err = n.newSocket(); err != nil {
 		return err
 	}
-	uris, err := insert()
+	uris, err := createDevice()
 	if err != nil {
 		return err
 	}
@@ -125,8 +125,8 @@ func (n *devNode) newSocket() (string, error) {
 
 // softDevice returns the URI of a device file that is sealed under the node's seal secret, so
 // "nodectl device reseal" covers it.
-func (n *devNode) softDevice() (demoURIs, error) {
-	return demoURIs{device: "soft:" + (&url.URL{Path: filepath.Join(n.dir, "device")}).EscapedPath()}, nil
+func (n *devNode) softDevice() (deviceURIs, error) {
+	return deviceURIs{device: "soft:" + (&url.URL{Path: filepath.Join(n.dir, "device")}).EscapedPath()}, nil
 }
 
 // GenerateSealFile writes a new random seal secret to a file.
@@ -169,8 +169,8 @@ func FreePorts(count int) ([]int, error) {
 // group, so an interrupt at the terminal reaches only this process, which then shuts the node down
 // cleanly. On Linux, the node also exits if this process is killed.
 func (n *devNode) start(ctx context.Context, program string) error {
-	if n.answers(ctx) {
-		n.say("%s runs already", n.name)
+	if n.isRunning(ctx) {
+		n.infof("%s runs already", n.name)
 		return nil
 	}
 	// The socket may be in a temporary directory that has since been removed.
@@ -202,7 +202,7 @@ func (n *devNode) start(ctx context.Context, program string) error {
 }
 
 // cleanUp removes the PID file of a node that has exited, and its temporary socket directory, if any.
-func (n *devNode) tidy() {
+func (n *devNode) cleanUp() {
 	os.Remove(n.pid)
 	if folder := filepath.Dir(n.socket); folder != n.dir {
 		os.Remove(n.socket)
@@ -222,7 +222,7 @@ func (n *devNode) signal(s syscall.Signal) {
 }
 
 // isRunning reports whether the node responds at its Unix socket.
-func (n *devNode) answers(ctx context.Context) bool {
+func (n *devNode) isRunning(ctx context.Context) bool {
 	_, err := n.health(ctx)
 	return err == nil
 }
@@ -239,7 +239,7 @@ func (n *devNode) health(ctx context.Context) (health api.Health, err error) {
 
 // waitForSocket waits until the node responds at its Unix socket and is unsealed.
 func (n *devNode) waitForSocket(ctx context.Context) error {
-	return n.until(ctx, "answers", func() (bool, error) {
+	return n.waitUntil(ctx, "answers", func() (bool, error) {
 		health, err := n.health(ctx)
 		return err == nil && health.State != api.StateSealed, nil
 	})
@@ -247,10 +247,10 @@ func (n *devNode) waitForSocket(ctx context.Context) error {
 
 // waitUntil polls condition until it returns true or an error. It fails if ctx is done, the node's
 // process exits, or startTimeout passes. what describes the condition in the timeout error.
-func (n *devNode) until(ctx context.Context, what string, is func() (bool, error)) error {
-	limit := time.Now().Add(startTime)
+func (n *devNode) waitUntil(ctx context.Context, what string, condition func() (bool, error)) error {
+	deadline := time.Now().Add(startTimeout)
 	for {
-		good, err := is()
+		good, err := condition()
 		if good || err != nil {
 			return err
 		}
@@ -259,18 +259,18 @@ func (n *devNode) until(ctx context.Context, what string, is func() (bool, error
 			return ctx.Err()
 		case <-n.done:
 			return cli.WithHint("fix what its log says; nothing that it kept is lost",
-				fmt.Errorf("%s has ended (%v): %s", n.name, n.err, n.lastWords()))
+				fmt.Errorf("%s has ended (%v): %s", n.name, n.err, n.logTail()))
 		case <-time.After(PollInterval):
 		}
-		if time.Now().After(limit) {
+		if time.Now().After(deadline) {
 			return cli.WithHint("see its log: "+filepath.Join(n.dir, "log"),
-				fmt.Errorf("not within %s: %s %s", words.Duration(startTime), n.name, what))
+				fmt.Errorf("not within %s: %s %s", words.Duration(startTimeout), n.name, what))
 		}
 	}
 }
 
 // logTail returns the last two lines of the node's log, or the reason why it cannot be read.
-func (n *devNode) lastWords() string {
+func (n *devNode) logTail() string {
 	content, err := os.ReadFile(filepath.Join(n.dir, "log"))
 	if err != nil {
 		return err.Error()

@@ -23,11 +23,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func (d *dev) transitFile(name string) string { return filepath.Join(d.dir, "transit", name) }
+func (d *devCluster) transitFile(name string) string { return filepath.Join(d.dir, "transit", name) }
 
 // configureTransit assigns a port for Vault's Transit API to each node that has none, and creates
 // the TLS certificate for those ports if necessary.
-func (d *dev) configureTransit(ctx context.Context) error {
+func (d *devCluster) configureTransit(ctx context.Context) error {
 	ports, err := FreePorts(3 * len(d.nodes)) // up to two for each node may already be in the settings
 	if err != nil {
 		return err
@@ -41,7 +41,7 @@ func (d *dev) configureTransit(ctx context.Context) error {
 		switch s := n.settings; {
 		case s["transit-listen"] != "":
 			continue
-		case s["api-cert"] != "" || n.answers(ctx):
+		case s["api-cert"] != "" || n.isRunning(ctx):
 			return cli.WithHint("stop the node, and remove any api-cert from "+n.config,
 				fmt.Errorf("%s cannot get a Transit port while it runs or has its own certificate", n.name))
 		}
@@ -59,7 +59,7 @@ func (d *dev) configureTransit(ctx context.Context) error {
 
 // writeCertificates creates a server certificate for loopback, issued by a CA whose key is discarded.
 // It writes ca.pem last, because that file marks the set as complete.
-func (d *dev) writeCertificates() error {
+func (d *devCluster) writeCertificates() error {
 	caKey, caErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	key, keyErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err := errors.Join(caErr, keyErr, os.MkdirAll(d.transitFile(""), 0o700)); err != nil {
@@ -92,7 +92,7 @@ func (d *dev) writeCertificates() error {
 
 // writeTransitEnv writes transit.env, which sets the environment variables for Vault's clients.
 // If the client "transit" or its token file is missing, it first tries to add the client with a new token.
-func (d *dev) writeTransitEnv() error {
+func (d *devCluster) writeTransitEnv() error {
 	var list api.Clients
 	if out, err := d.call("", "client", "list", "-o", "json"); err != nil {
 		return err

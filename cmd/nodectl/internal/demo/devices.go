@@ -14,15 +14,15 @@ type demoDevices interface {
 	// keyTypes returns the key types to demonstrate. The demo creates one key of each.
 	keyTypes() []hsm.KeyType
 	// insert creates a blank device for a node.
-	insert(ctx context.Context, n *demoNode) (demoURIs, error)
+	insert(ctx context.Context, n *demoNode) (deviceURIs, error)
 	// destroy simulates the loss of a node's device.
-	burn(n *demoNode) error
+	destroy(n *demoNode) error
 	close() error
 }
 
 // deviceURIs holds the URIs of a node's device and of the scratch device in which the node tests shares.
 // The scratch URI is empty if that device is in memory.
-type demoURIs struct{ device, scratch string }
+type deviceURIs struct{ device, scratch string }
 
 func newDemoDevices(ctx context.Context, kind, dir string) (demoDevices, error) {
 	switch kind {
@@ -52,10 +52,10 @@ func (softDevices) keyTypes() []hsm.KeyType {
 
 func (s softDevices) path(n *demoNode) string { return filepath.Join(s.dir, n.name+"-device") }
 
-func (s softDevices) insert(_ context.Context, n *demoNode) (demoURIs, error) {
-	return demoURIs{device: "soft:" + s.path(n) + "?seal-source=file:" + n.seal}, nil
+func (s softDevices) insert(_ context.Context, n *demoNode) (deviceURIs, error) {
+	return deviceURIs{device: "soft:" + s.path(n) + "?seal-source=file:" + n.seal}, nil
 }
 
-func (s softDevices) burn(n *demoNode) error { return os.RemoveAll(s.path(n)) }
+func (s softDevices) destroy(n *demoNode) error { return os.RemoveAll(s.path(n)) }
 
 func (softDevices) close() error { return nil }

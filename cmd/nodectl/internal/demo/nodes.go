@@ -38,7 +38,7 @@ func newOperatorKey(name string) (ed25519.PrivateKey, fsm.Operator, error) {
 }
 
 // initCluster creates a cluster with n as its only member and Alice as its operator, and connects as Alice.
-func (d *Demo) begin(ctx context.Context, n *demoNode) error {
+func (d *Demo) initCluster(ctx context.Context, n *demoNode) error {
 	key, alice, err := newOperatorKey("alice")
 	if err != nil {
 		return err
@@ -54,7 +54,7 @@ func (d *Demo) begin(ctx context.Context, n *demoNode) error {
 }
 
 // startNode creates a seal secret and a device for a new node, opens the node, and appends it to d.nodes.
-func (d *Demo) start(ctx context.Context, name string) (*demoNode, error) {
+func (d *Demo) startNode(ctx context.Context, name string) (*demoNode, error) {
 	n := &demoNode{name: name, dir: filepath.Join(d.dir, name), seal: filepath.Join(d.dir, "seal", name)}
 	if err := os.MkdirAll(filepath.Dir(n.seal), 0o700); err != nil {
 		return nil, err
@@ -70,7 +70,7 @@ func (d *Demo) start(ctx context.Context, name string) (*demoNode, error) {
 	if err != nil {
 		return nil, err
 	}
-	if n.Node, err = d.open(ctx, n, "file:"+n.seal, uris); err != nil {
+	if n.Node, err = d.openNode(ctx, n, "file:"+n.seal, uris); err != nil {
 		return nil, err
 	}
 	d.nodes = append(d.nodes, n)
@@ -78,7 +78,7 @@ func (d *Demo) start(ctx context.Context, name string) (*demoNode, error) {
 }
 
 // openNode opens a node on a free loopback port. seal is the source of its seal secret, such as "file:PATH".
-func (d *Demo) open(ctx context.Context, n *demoNode, seal string, uris demoURIs) (*node.Node, error) {
+func (d *Demo) openNode(ctx context.Context, n *demoNode, seal string, uris deviceURIs) (*node.Node, error) {
 	source, err := secret.ParseSource(seal, "seal secret")
 	if err != nil {
 		return nil, err
@@ -122,8 +122,8 @@ func (d *Demo) closeAll() {
 }
 
 // waitForLeader waits until one of the nodes is the Raft leader, and returns that node.
-func (d *Demo) leader(ctx context.Context) (leader *demoNode, err error) {
-	err = d.until(ctx, func() string { return "waiting for a leader" }, func() (bool, error) {
+func (d *Demo) waitForLeader(ctx context.Context) (leader *demoNode, err error) {
+	err = d.waitUntil(ctx, func() string { return "waiting for a leader" }, func() (bool, error) {
 		for _, n := range d.nodes {
 			if n.Leads() {
 				leader = n
@@ -138,7 +138,7 @@ func (d *Demo) leader(ctx context.Context) (leader *demoNode, err error) {
 // RetryOnNoLeader calls do, and retries while it fails for lack of a leader or with a retryable API error.
 // All nodes share this machine, so under load a leader may stall for long enough to cause an election.
 func (d *Demo) RetryOnNoLeader(ctx context.Context, do func() error) error {
-	return d.until(ctx, func() string { return "waiting for a leader" }, func() (bool, error) {
+	return d.waitUntil(ctx, func() string { return "waiting for a leader" }, func() (bool, error) {
 		err := do()
 		if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.Code.Exit() == api.ExitRetry {
 			return false, nil
@@ -151,7 +151,7 @@ func (d *Demo) RetryOnNoLeader(ctx context.Context, do func() error) error {
 }
 
 // callWithRetry is [Demo.RetryOnNoLeader] for a call with a request and a result.
-func ask[Q, R any](
+func callWithRetry[Q, R any](
 	ctx context.Context, d *Demo, call func(context.Context, Q) (R, error), q Q,
 ) (result R, err error) {
 	err = d.RetryOnNoLeader(ctx, func() (err error) {
@@ -178,7 +178,7 @@ func (d *Demo) join(ctx context.Context, n *demoNode) error {
 	if err := n.Join(ctx, token); err != nil {
 		return err
 	}
-	err = d.until(ctx, func() string { return n.name + " catches up and gets its vote" }, func() (bool, error) {
+	err = d.waitUntil(ctx, func() string { return n.name + " catches up and gets its vote" }, func() (bool, error) {
 		m, ok := n.View().Member(n.ID())
 		return ok && m.Voter, nil
 	})
@@ -190,11 +190,11 @@ func (d *Demo) join(ctx context.Context, n *demoNode) error {
 
 // waitForSharing waits for a ceremony to complete, and returns the proven sharing that includes the newest node.
 // It waits until every node has such a sharing, because the chapters read each node's local state.
-func (d *Demo) sharingAfter(ctx context.Context, c api.Ceremony) (sharing *fsm.SharingRow, err error) {
+func (d *Demo) waitForSharing(ctx context.Context, c api.Ceremony) (sharing *fsm.SharingRow, err error) {
 	if _, err := d.operator.Wait(ctx, c); err != nil {
 		return nil, err
 	}
-	err = d.until(ctx, func() string { return "waiting for all nodes" }, func() (ok bool, _ error) {
+	err = d.waitUntil(ctx, func() string { return "waiting for all nodes" }, func() (ok bool, _ error) {
 		for _, n := range d.nodes {
 			sharing, ok = n.View().ProvenSharing()
 			if !ok || sharing.Status != fsm.SharingProven || sharing.Plan.HolderIndex(d.newest().ID()) < 0 {

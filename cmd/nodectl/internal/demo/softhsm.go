@@ -61,37 +61,37 @@ func OpenSoftHSM(dir string) (*SoftHSM, error) {
 func (s *SoftHSM) ConfigPath() string { return filepath.Join(s.dir, "softhsm2.conf") }
 
 // setEnv points SoftHSM2 at this directory, in this process and in the processes that it starts.
-func (s *SoftHSM) use() error { return os.Setenv("SOFTHSM2_CONF", s.ConfigPath()) }
+func (s *SoftHSM) setEnv() error { return os.Setenv("SOFTHSM2_CONF", s.ConfigPath()) }
 
 // CreateToken creates a token with the given label and returns its URI. It generates a PIN and an
 // SO-PIN (security officer's PIN), and writes them to NAME-pin and NAME-so-pin in the directory.
 func (s *SoftHSM) CreateToken(ctx context.Context, name, label string) (uri string, err error) {
 	// softhsm2-util accepts PINs as arguments, which every local user can see, so it gets a temporary
 	// PIN that is replaced immediately. A random label identifies the new token until then.
-	first, mark := strings.ToLower(rand.Text()), rand.Text()
-	if err := s.tool(ctx, "--init-token", "--free", "--label", mark,
-		"--so-pin", first[:8], "--pin", first[:8]); err != nil {
+	tempPIN, tempLabel := strings.ToLower(rand.Text()), rand.Text()
+	if err := s.runUtil(ctx, "--init-token", "--free", "--label", tempLabel,
+		"--so-pin", tempPIN[:8], "--pin", tempPIN[:8]); err != nil {
 		return "", err
 	}
 	found, err := drivers.Tokens(ctx, s.Module)
 	if err != nil {
 		return "", err
 	}
-	new := slices.IndexFunc(found, func(t pkcs11.Found) bool { return t.Token == mark })
-	if new < 0 {
+	index := slices.IndexFunc(found, func(t pkcs11.Found) bool { return t.Token == tempLabel })
+	if index < 0 {
 		return "", errors.New("SoftHSM2 does not show the token that it made")
 	}
 	pin, soPIN := filepath.Join(s.dir, name+"-pin"), filepath.Join(s.dir, name+"-so-pin")
 	if err := errors.Join(writePIN(pin, 12), writePIN(soPIN, 16)); err != nil {
 		return "", err
 	}
-	uri = drivers.TokenURI(found[new].Serial, s.Module, "file:"+pin, "file:"+soPIN)
-	return uri, s.own(ctx, uri, label, hsm.NewSecret([]byte(first[:8])))
+	uri = drivers.TokenURI(found[index].Serial, s.Module, "file:"+pin, "file:"+soPIN)
+	return uri, s.reinitialise(ctx, uri, label, hsm.NewSecret([]byte(tempPIN[:8])))
 }
 
 // reinitialise sets the label of a new token, and replaces tempPIN with the PINs that uri refers to.
-func (s *SoftHSM) own(ctx context.Context, uri, label string, first *secret.Bytes) error {
-	defer first.Wipe()
+func (s *SoftHSM) reinitialise(ctx context.Context, uri, label string, tempPIN *secret.Bytes) error {
+	defer tempPIN.Wipe()
 	token, err := drivers.Open(ctx, uri)
 	if err != nil {
 		return err
@@ -107,14 +107,14 @@ func (s *SoftHSM) own(ctx context.Context, uri, label string, first *secret.Byte
 		return err
 	}
 	defer so.Wipe()
-	if err := localdevice.ChangeSOPIN(ctx, token, first, so); err != nil {
+	if err := localdevice.ChangeSOPIN(ctx, token, tempPIN, so); err != nil {
 		return err
 	}
 	return token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: so, Shares: 1})
 }
 
 // createNodeTokens creates a node's token, and a scratch token in which the node tests shares.
-func (s *SoftHSM) makeFor(ctx context.Context, name string) (uris demoURIs, err error) {
+func (s *SoftHSM) createNodeTokens(ctx context.Context, name string) (uris deviceURIs, err error) {
 	if uris.device, err = s.CreateToken(ctx, name, name); err != nil {
 		return uris, err
 	}
@@ -125,10 +125,10 @@ func (s *SoftHSM) makeFor(ctx context.Context, name string) (uris demoURIs, err 
 // remove deletes a token, given the URI that CreateToken returned.
 func (s *SoftHSM) remove(uri string) error {
 	serial, _, _ := strings.Cut(strings.TrimPrefix(uri, "pkcs11:serial="), "?")
-	return s.tool(context.Background(), "--delete-token", "--serial", serial)
+	return s.runUtil(context.Background(), "--delete-token", "--serial", serial)
 }
 
-func (s *SoftHSM) tool(ctx context.Context, args ...string) error {
+func (s *SoftHSM) runUtil(ctx context.Context, args ...string) error {
 	if out, err := exec.CommandContext(ctx, "softhsm2-util", args...).CombinedOutput(); err != nil {
 		return fmt.Errorf("softhsm2-util %s: %w: %s", args[0], err, strings.TrimSpace(string(out)))
 	}
@@ -137,10 +137,10 @@ func (s *SoftHSM) tool(ctx context.Context, args ...string) error {
 
 // writePIN writes a random PIN with the given number of digits to path.
 func writePIN(path string, digits int) error {
-	drawn := secret.Random(digits)
-	defer drawn.Wipe()
+	pin := secret.Random(digits)
+	defer pin.Wipe()
 	var err error
-	drawn.With(func(p []byte) {
+	pin.With(func(p []byte) {
 		for i := range p {
 			p[i] = '0' + p[i]%10
 		}

@@ -10,7 +10,7 @@ import (
 // demoTokens provides SoftHSM2 tokens in the demo's directory.
 type demoTokens struct {
 	*SoftHSM
-	of map[string]demoURIs // keyed by node name
+	uris map[string]deviceURIs // keyed by node name
 }
 
 func newDemoTokens(dir string) (demoDevices, error) {
@@ -18,19 +18,19 @@ func newDemoTokens(dir string) (demoDevices, error) {
 	if err != nil {
 		return nil, err
 	}
-	return demoTokens{s, map[string]demoURIs{}}, s.use()
+	return demoTokens{s, map[string]deviceURIs{}}, s.setEnv()
 }
 
 func (demoTokens) keyTypes() []hsm.KeyType { return hardwareTypes }
 
-func (t demoTokens) insert(ctx context.Context, n *demoNode) (uris demoURIs, err error) {
-	uris, err = t.makeFor(ctx, n.name)
-	t.of[n.name] = uris
+func (t demoTokens) insert(ctx context.Context, n *demoNode) (uris deviceURIs, err error) {
+	uris, err = t.createNodeTokens(ctx, n.name)
+	t.uris[n.name] = uris
 	return uris, err
 }
 
-func (t demoTokens) burn(n *demoNode) error {
-	return errors.Join(t.remove(t.of[n.name].device), t.remove(t.of[n.name].scratch))
+func (t demoTokens) destroy(n *demoNode) error {
+	return errors.Join(t.remove(t.uris[n.name].device), t.remove(t.uris[n.name].scratch))
 }
 
 func (demoTokens) close() error { return nil }
