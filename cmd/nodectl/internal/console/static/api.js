@@ -1,15 +1,15 @@
 // The client for the HTTP API of "nodectl console": authentication, requests and polling.
 
 // The session token is stored in sessionStorage, which is private to this tab and this origin, including the port.
-const stored = "token";
+const tokenStorageKey = "token";
 
 // events emits "locked" when the server rejects this tab's credentials. The event's detail is the error.
 export const events = new EventTarget();
 
 // callAPI posts a request to the named endpoint and returns the decoded response. The error that it throws may have
 // the properties hint and pending, which errorNotice displays.
-export async function ask(name, request = {}, secret = sessionStorage.getItem(stored)) {
-  let response, answer;
+export async function callAPI(name, request = {}, secret = sessionStorage.getItem(tokenStorageKey)) {
+  let response, result;
   try {
     response = await fetch(`/api/${name}`, {
       method: "POST",
@@ -17,24 +17,24 @@ export async function ask(name, request = {}, secret = sessionStorage.getItem(st
       body: JSON.stringify(request),
       referrerPolicy: "same-origin", // with no-referrer some browsers hide the origin too
     });
-    answer = await response.json();
+    result = await response.json();
   } catch {
     throw Object.assign(new Error("nodectl console does not answer"), {
       hint: "if it has ended, start it again and open its new address; look at what became of a change before repeating it",
     });
   }
-  if (response.ok) return answer;
-  const error = Object.assign(new Error(answer.message), { hint: answer.hint, pending: answer.pending });
+  if (response.ok) return result;
+  const error = Object.assign(new Error(result.message), { hint: result.hint, pending: result.pending });
   if (response.status === 401) events.dispatchEvent(new CustomEvent("locked", { detail: error }));
   throw error;
 }
 
 // logIn exchanges the secret in the URL, if there is one, for a session token. It removes the secret from the URL.
-export async function enter() {
+export async function logIn() {
   const secret = location.hash.match(/^#secret=(\w+)/)?.[1];
   if (!secret) return;
   history.replaceState(null, "", "/");
-  sessionStorage.setItem(stored, (await ask("enter", {}, secret)).token);
+  sessionStorage.setItem(tokenStorageKey, (await callAPI("enter", {}, secret)).token);
 }
 
 export const updates = { paused: false };
@@ -42,25 +42,25 @@ export const updates = { paused: false };
 // poll calls load periodically while enabled() is true, and passes the result to render or the error to onError.
 // The timer skips its turn while updates are paused or the tab is hidden.
 // The returned function refreshes immediately, and discards the result of any load that is still in flight.
-export function watch({ every, wanted, look, draw, fail }) {
+export function poll({ intervalMs, enabled, load, render, onError }) {
   let latest = 0;
   let timer;
-  async function now() {
-    const mine = ++latest;
+  async function refresh() {
+    const generation = ++latest;
     clearTimeout(timer);
     try {
-      if (wanted()) {
-        const answer = await look();
-        if (mine === latest && wanted()) draw(answer);
+      if (enabled()) {
+        const result = await load();
+        if (generation === latest && enabled()) render(result);
       }
     } catch (error) {
-      if (mine === latest && wanted()) fail(error);
+      if (generation === latest && enabled()) onError(error);
     }
-    if (mine === latest) later();
+    if (generation === latest) schedule();
   }
-  function later() {
-    timer = setTimeout(() => (updates.paused || document.hidden ? later() : now()), every);
+  function schedule() {
+    timer = setTimeout(() => (updates.paused || document.hidden ? schedule() : refresh()), intervalMs);
   }
-  later();
-  return now;
+  schedule();
+  return refresh;
 }

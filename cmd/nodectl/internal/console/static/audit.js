@@ -1,99 +1,120 @@
 // The page of audit records, newest first.
 
-import { ask, watch } from "./api.js";
-import { $, fact, h, notice, onFilter, Pages, plain, problem, show, when } from "./dom.js";
+import { callAPI, poll } from "./api.js";
+import { $, definitionRow, errorNotice, formatTime, h, notice, onFilter, Paginator, sanitise, show } from "./dom.js";
 
 const filter = $("#audit-filter");
 
-const day = 86400 * 1000;
+const msPerDay = 86400 * 1000;
 
 // startOfDay returns midnight UTC of a date field's value plus offsetDays, or "" if the field is empty.
-const dayFrom = (field, later) => (field.value ? new Date(field.valueAsNumber + later * day).toISOString() : "");
+const startOfDay = (field, offsetDays) =>
+  (field.value ? new Date(field.valueAsNumber + offsetDays * msPerDay).toISOString() : "");
 
 // abbreviate shortens the fingerprints and IDs in text, and shows the full text as a tooltip.
-function brief(text = "") {
+function abbreviate(text = "") {
   const short = text.replace(/\b([0-9a-f]{12})([0-9a-f]{20}|[0-9a-f]{52})\b/g, "$1…");
-  return h("bdi", { title: short !== text && plain(text) }, short);
+  return h("bdi", { title: short !== text && sanitise(text) }, short);
 }
 
 // phrases maps each audit action to its description, in which $ stands for the record's target.
 const phrases = {
-  "ceremony.open": "requested $", "ceremony.approve": "approved $", "ceremony.deny": "denied $", "ceremony.close": "ended $",
-  "ceremony.follow": "caught up with $", "operator.add": "added operator $", "operator.remove": "removed operator $", "policy.change": "changed the policy",
-  "dual.control.on": "turned dual control on", "version.raise": "raised the command version", "cluster.init": "created cluster $",
-  "cluster.recover": "recovered cluster $", "cluster.restore": "restored cluster $", "client.add": "added client $",
-  "client.set": "changed the rights of client $", "client.accept": "accepted client $", "client.remove": "revoked client $",
-  "client.limit": "limited client $", "client.unlimit": "removed a limit of client $", "token.create": "made join token $",
+  "ceremony.open": "requested $", "ceremony.approve": "approved $", "ceremony.deny": "denied $",
+  "ceremony.close": "ended $", "ceremony.follow": "caught up with $", "operator.add": "added operator $",
+  "operator.remove": "removed operator $", "policy.change": "changed the policy",
+  "dual.control.on": "turned dual control on", "version.raise": "raised the command version",
+  "cluster.init": "created cluster $", "cluster.recover": "recovered cluster $",
+  "cluster.restore": "restored cluster $", "client.add": "added client $",
+  "client.set": "changed the rights of client $", "client.accept": "accepted client $",
+  "client.remove": "revoked client $", "client.limit": "limited client $",
+  "client.unlimit": "removed a limit of client $", "token.create": "made join token $",
   "token.remove": "removed join token $", "member.add": "added node $", "member.promote": "made node $ a voter",
-  "member.address": "changed the address of node $", "member.rotate-key": "rotated the key of node $", "member.remove": "removed node $",
-  "key.create": "created key $", "key.import": "imported key $", "key.rotate": "rotated a key to $", "key.destroy": "destroyed key $",
-  "key.enable": "enabled key $", "key.disable": "disabled key $", "key.delete": "scheduled the deletion of key $",
-  "key.undelete": "called off the deletion of key $", "key.reserve": "reserved versions of key $", "key.accept.deletion": "accepted the deletion of key $",
-  "key.labels": "changed the labels of key $", "key.certificate": "stored a certificate for key $",
-  "key.certificate.remove": "removed the certificate of key $", "key.attestation": "stored an attestation for key $",
-  "key.schedule": "changed when key $ is rotated", "key.set": "set the copies and clients of key $", "key.rule": "changed the rule of key $",
-  "key.export": "exported key $", "key.sign": "used an approval to sign with key $", "key.decrypt": "used an approval to decrypt with key $",
-  "key.derive": "used an approval to derive with key $", "key.mac": "used an approval for a MAC with key $", "key.weak": "marked key $ as weak",
-  "key.abort": "gave up making a key", "key.destroy.except": "stopped waiting for a node to destroy key $", "dealing": "dealt shares in $",
-  "share.release": "released a share in $", "share.acknowledge": "confirmed its share in $", "share.erase": "erased an old share",
-  "sharing.proven": "recorded that the sharing is proven", "dkek.replace": "replaced the DKEK", "dkek.drop": "dropped the former DKEK",
-  "dkek.retire": "retired the former DKEK", "file.written": "wrote a file in $", "device.proof": "proved its device in $",
-  "device.change": "reported another device at $", "device.wiped": "wiped the device of $", "device.back": "reported a former device back at $",
-  "device.unlisted": "stopped listing a former device of $", "device.erased": "declared a device erased: $", "device.lost": "declared a device lost: $",
+  "member.address": "changed the address of node $", "member.rotate-key": "rotated the key of node $",
+  "member.remove": "removed node $", "key.create": "created key $", "key.import": "imported key $",
+  "key.rotate": "rotated a key to $", "key.destroy": "destroyed key $", "key.enable": "enabled key $",
+  "key.disable": "disabled key $", "key.delete": "scheduled the deletion of key $",
+  "key.undelete": "called off the deletion of key $", "key.reserve": "reserved versions of key $",
+  "key.accept.deletion": "accepted the deletion of key $", "key.labels": "changed the labels of key $",
+  "key.certificate": "stored a certificate for key $", "key.certificate.remove": "removed the certificate of key $",
+  "key.attestation": "stored an attestation for key $", "key.schedule": "changed when key $ is rotated",
+  "key.set": "set the copies and clients of key $", "key.rule": "changed the rule of key $",
+  "key.export": "exported key $", "key.sign": "used an approval to sign with key $",
+  "key.decrypt": "used an approval to decrypt with key $", "key.derive": "used an approval to derive with key $",
+  "key.mac": "used an approval for a MAC with key $", "key.weak": "marked key $ as weak",
+  "key.abort": "gave up making a key", "key.destroy.except": "stopped waiting for a node to destroy key $",
+  "dealing": "dealt shares in $", "share.release": "released a share in $",
+  "share.acknowledge": "confirmed its share in $", "share.erase": "erased an old share",
+  "sharing.proven": "recorded that the sharing is proven", "dkek.replace": "replaced the DKEK",
+  "dkek.drop": "dropped the former DKEK", "dkek.retire": "retired the former DKEK", "file.written": "wrote a file in $",
+  "device.proof": "proved its device in $", "device.change": "reported another device at $",
+  "device.wiped": "wiped the device of $", "device.back": "reported a former device back at $",
+  "device.unlisted": "stopped listing a former device of $", "device.erased": "declared a device erased: $",
+  "device.lost": "declared a device lost: $",
   "cluster.inherit": "changed the records inherited from the previous cluster",
-  "device.kept": "declared a device kept: $",
-  "audit.more": "(more fields of an earlier record)",
+  "device.kept": "declared a device kept: $", "audit.more": "(more fields of an earlier record)",
 };
 
-const valueOf = (r, name) => r.facts?.find((f) => f.name === name)?.value;
+const factValue = (r, name) => r.facts?.find((f) => f.name === name)?.value;
 
 // actorName returns who performed an action. A node opens a ceremony on behalf of its requester, who is shown
 // instead. The record stores the requester as NAME:FINGERPRINT.
-const whoOf = (r) => (r.action === "ceremony.open" && valueOf(r, "asker")?.replace(/:[0-9a-f]+$/, "")) || r.who;
+const actorName = (r) => (r.action === "ceremony.open" && factValue(r, "asker")?.replace(/:[0-9a-f]+$/, "")) || r.who;
 
-function whatOf(r) {
-  const [kind, ceremony, key, change, result, reason] = ["ceremony_kind", "ceremony", "key", "change", "result", "reason"].map((name) => valueOf(r, name));
-  const use = valueOf(r, "use");
+function describeAction(r) {
+  const [kind, ceremony, key, change, result, reason] =
+    ["ceremony_kind", "ceremony", "key", "change", "result", "reason"].map((name) => factValue(r, name));
+  const use = factValue(r, "use");
   const about = !use ? " for key " : ["enable", "delete"].includes(use) ? ` to ${use} key ` : ` to ${use} with key `;
   const target = kind && ceremony === r.target
-    ? [`${kind} ceremony ${ceremony.slice(0, 8)}`, change ? [" to ", brief(change)] : key && [about, brief(key)]]
-    : h("strong", {}, brief(r.target));
+    ? [
+      `${kind} ceremony ${ceremony.slice(0, 8)}`,
+      change ? [" to ", abbreviate(change)] : key && [about, abbreviate(key)],
+    ]
+    : h("strong", {}, abbreviate(r.target));
   const [before, after] = (phrases[r.action] ?? `${r.action} $`).split("$");
-  const ownReason = (!kind || r.action === "ceremony.open") ? reason : valueOf(r, "denial_reason");
-  return [before, after !== undefined && [target, after], result && `: ${result}`, ownReason && [" ", h("q", { class: "quiet" }, brief(ownReason))]];
+  const ownReason = (!kind || r.action === "ceremony.open") ? reason : factValue(r, "denial_reason");
+  return [
+    before, after !== undefined && [target, after], result && `: ${result}`,
+    ownReason && [" ", h("q", { class: "quiet" }, abbreviate(ownReason))],
+  ];
 }
 
 const fieldsOf = (r) =>
-  [...["seq", "index", "at", "action", "target", "actor", "node", "text", "hash"].map((name) => ({ name, value: r[name] })), ...(r.facts ?? [])];
+  [...["seq", "index", "at", "action", "target", "actor", "node", "text", "hash"].map((name) =>
+    ({ name, value: r[name] })), ...(r.facts ?? [])];
 
 const row = (r) =>
   h("details", { class: "record", "data-key": r.seq },
-    h("summary", {}, h("time", { class: "quiet" }, when(r.at)), " ", h("bdi", { class: "who" }, whoOf(r)), " ", whatOf(r)),
-    h("dl", { class: "lines" }, fieldsOf(r).map((f) => f.value !== undefined && fact(f.name, h("bdi", {}, f.value)))));
+    h("summary", {}, h("time", { class: "quiet" }, formatTime(r.at)), " ", h("bdi", { class: "who" }, actorName(r)),
+      " ", describeAction(r)),
+    h("dl", { class: "lines" },
+      fieldsOf(r).map((f) => f.value !== undefined && definitionRow(f.name, h("bdi", {}, f.value)))));
 
-export const lookAtAudit = watch({
-  every: 5000,
-  wanted: () => !$("#audit-page").hidden,
-  look() {
+export const refreshAudit = poll({
+  intervalMs: 5000,
+  enabled: () => !$("#audit-page").hidden,
+  load() {
     const { actor, key, kind, since, until } = filter.elements;
-    return ask("audit", {
+    return callAPI("audit", {
       actor: actor.value.trim(), key: key.value.trim(), kind: kind.value.trim(),
-      since: dayFrom(since, 0), until: dayFrom(until, 1), before: Number(pages.after),
+      since: startOfDay(since, 0), until: startOfDay(until, 1), before: Number(paginator.after),
     });
   },
-  draw: ({ records, next, missing }) =>
+  render: ({ records, next, missing }) =>
     show($("#audit-list"),
-      (missing ?? []).map((gap) => notice("warn", `The node that answered lacks the records ${gap.first} to ${gap.last}.`)),
+      (missing ?? []).map((gap) =>
+        notice("warn", `The node that answered lacks the records ${gap.first} to ${gap.last}.`)),
       records.length
         ? records.map(row)
-        : h("p", { class: "empty" }, next ? "No record was found so far. Next searches older ones." : "No record was found."),
-      pages.buttons(next ? String(next) : "")),
-  fail: (error) => show($("#audit-list"), problem(error)),
+        : h("p", { class: "empty" },
+          next ? "No record was found so far. Next searches older ones." : "No record was found."),
+      paginator.buttons(next ? String(next) : "")),
+  onError: (error) => show($("#audit-list"), errorNotice(error)),
 });
 
-const pages = new Pages("audit", lookAtAudit);
+const paginator = new Paginator("audit", refreshAudit);
 
 onFilter(filter, () => {
-  pages.reset();
-  lookAtAudit();
+  paginator.reset();
+  refreshAudit();
 });

@@ -1,41 +1,47 @@
 // The ceremonies page, and the list of open ceremonies on the overview. A ceremony is an operation that needs
 // signed approvals. Its property "mine" is true if it is waiting for the user's approval.
 
-import { ask, watch } from "./api.js";
-import { $, badge, button, count, h, onFilter, problem, show, table, until, when } from "./dom.js";
+import { callAPI, poll } from "./api.js";
+import { $, badge, button, count, errorNotice, formatTime, h, onFilter, show, table, timeUntil } from "./dom.js";
 
-export const ended = (c) => c.state === "done" || c.state === "failed";
+export const hasEnded = (c) => c.state === "done" || c.state === "failed";
 
 // ceremonyBadge returns a badge with a ceremony's approvals, progress or outcome.
-export function stepOf(c) {
+export function ceremonyBadge(c) {
   if (c.state === "open") return badge("warn", `${c.approvals?.length ?? 0} of ${count(c.needed, "approval")}`);
-  if (ended(c)) return badge({ success: "good", unproven: "warn", failed: "bad", lost: "bad" }[c.outcome] ?? "idle", c.outcome || c.state);
+  if (hasEnded(c)) {
+    return badge({ success: "good", unproven: "warn", failed: "bad", lost: "bad" }[c.outcome] ?? "idle",
+      c.outcome || c.state);
+  }
   const p = c.progress;
   return badge("warn", !p ? "under way" : p.total > 0 ? `${p.step}, ${p.done} of ${p.total}` : p.step);
 }
 
-const reviewButton = (c, text, style) => button(text, "review", c.id, { class: style, "aria-label": `Review ${c.id.slice(0, 8)}: ${c.what}` });
+const reviewButton = (c, text, style) =>
+  button(text, "review", c.id, { class: style, "aria-label": `Review ${c.id.slice(0, 8)}: ${c.what}` });
 
 const row = (c) => [
   c.id, reviewButton(c, h("code", {}, c.id.slice(0, 8)), "link id"), h("bdi", {}, c.who),
   [h("p", {}, h("bdi", {}, c.what)), c.reason && h("p", { class: "quiet" }, h("bdi", {}, c.reason))],
-  stepOf(c), when(c.opened_at), ended(c) ? h("span", { class: "quiet" }, "ended") : until(c.expires_at),
+  ceremonyBadge(c), formatTime(c.opened_at),
+  hasEnded(c) ? h("span", { class: "quiet" }, "ended") : timeUntil(c.expires_at),
 ];
 
-const openCeremony = (c) =>
+const ceremonyNotice = (c) =>
   h("div", { class: "notice attention", "data-key": c.id },
     h("div", {},
-      h("p", {}, h("strong", {}, h("bdi", {}, c.who), " asks ", h("bdi", {}, c.what)), c.reason && [": ", h("bdi", {}, c.reason)]),
-      h("p", { class: "quiet" }, stepOf(c), " expires ", until(c.expires_at))),
+      h("p", {}, h("strong", {}, h("bdi", {}, c.who), " asks ", h("bdi", {}, c.what)),
+        c.reason && [": ", h("bdi", {}, c.reason)]),
+      h("p", { class: "quiet" }, ceremonyBadge(c), " expires ", timeUntil(c.expires_at))),
     reviewButton(c, "Review", c.mine && "primary"));
 
 // maxOnOverview limits the open ceremonies on the overview. Those that are waiting for the user come first.
-const onOverview = 5;
+const maxOnOverview = 5;
 
 // renderOpenCeremonies lists ceremonies on the overview, and returns how many are waiting for the user.
-export function drawOpen(open) {
-  const more = open.length - onOverview;
-  show($("#attention"), open.toSorted((a, b) => b.mine - a.mine).slice(0, onOverview).map(openCeremony),
+export function renderOpenCeremonies(open) {
+  const more = open.length - maxOnOverview;
+  show($("#attention"), open.toSorted((a, b) => b.mine - a.mine).slice(0, maxOnOverview).map(ceremonyNotice),
     more > 0 && h("p", {}, h("a", { href: "#ceremonies" }, count(more, "more open ceremony", "more open ceremonies"))));
   const waiting = open.filter((c) => c.mine).length;
   show($("#waiting"), waiting, h("span", { class: "unseen" }, " waiting for you"));
@@ -45,20 +51,23 @@ export function drawOpen(open) {
 
 const filter = $("#ceremony-filter").elements;
 
-const none = { all: "There has been no ceremony.", open: "No ceremony is open.", mine: "Nothing waits for your approval." };
+const emptyMessages = {
+  all: "There has been no ceremony.", open: "No ceremony is open.", mine: "Nothing waits for your approval.",
+};
 
-export const lookAtCeremonies = watch({
-  every: 2000,
-  wanted: () => !$("#ceremonies-page").hidden,
-  look: () => ask("ceremonies", { open: filter.show.value !== "all" }),
-  draw({ ceremonies }) {
+export const refreshCeremonies = poll({
+  intervalMs: 2000,
+  enabled: () => !$("#ceremonies-page").hidden,
+  load: () => callAPI("ceremonies", { open: filter.show.value !== "all" }),
+  render({ ceremonies }) {
     const text = filter.text.value.trim().toLowerCase();
-    const found = ceremonies.filter((c) => (c.mine || filter.show.value !== "mine") && [c.id, c.who, c.what, c.reason].join(" ").toLowerCase().includes(text));
+    const found = ceremonies.filter((c) => (c.mine || filter.show.value !== "mine") &&
+      [c.id, c.who, c.what, c.reason].join(" ").toLowerCase().includes(text));
     show($("#ceremony-list"), found.length
       ? table("Ceremonies", ["ID", "Requester", "Request", "State", "Opened", "Expires"], found.map(row))
-      : h("p", { class: "empty" }, text ? "No ceremony was found." : none[filter.show.value]));
+      : h("p", { class: "empty" }, text ? "No ceremony was found." : emptyMessages[filter.show.value]));
   },
-  fail: (error) => show($("#ceremony-list"), problem(error)),
+  onError: (error) => show($("#ceremony-list"), errorNotice(error)),
 });
 
-onFilter($("#ceremony-filter"), lookAtCeremonies);
+onFilter($("#ceremony-filter"), refreshCeremonies);

@@ -4,14 +4,14 @@
 import { $, h, notice, show } from "./dom.js";
 import { digestOf, hashes } from "./hash.js";
 
-const zone = $("#compare");
-const chooser = $("input", zone);
+const dropZone = $("#compare");
+const chooser = $("input", dropZone);
 
 // maxEncodedSize is the size in bytes of the largest file that decodedForms tries to decode.
-const maxEncoded = 4 << 20;
+const maxEncodedSize = 4 << 20;
 
 let input; // the request's input, with its hash name and digest; undefined if there is nothing to compare
-let changed; // called when the result of mayApprove may have changed
+let notifyChange; // called when the result of mayApprove may have changed
 let chosen; // { matches } for the most recently chosen file; undefined if none was chosen
 
 // mayApprove reports whether the last chosen file has matched, or the user has chosen no file.
@@ -19,26 +19,33 @@ export const mayApprove = () => !chosen || chosen.matches;
 
 // offerComparison shows the file chooser for an input. It hides the chooser and discards the last comparison if
 // there is no input, or if the input's hash is unsupported.
-export function offerComparison(wanted, onChange) {
-  input = wanted && Object.hasOwn(hashes, wanted.hash) ? wanted : undefined;
-  changed = onChange;
-  zone.hidden = !input;
+export function offerComparison(expected, onChange) {
+  input = expected && Object.hasOwn(hashes, expected.hash) ? expected : undefined;
+  notifyChange = onChange;
+  dropZone.hidden = !input;
   if (!input) chosen = undefined;
-  if (!chosen) show($("#compared"), input && !input.title && h("p", { class: "quiet" }, "No file of your own was compared."));
+  if (!chosen) {
+    show($("#compared"), input && !input.title && h("p", { class: "quiet" }, "No file of your own was compared."));
+  }
 }
 
-const fromBase64 = (text) => Uint8Array.from(atob(text.replaceAll("-", "+").replaceAll("_", "/")), (c) => c.charCodeAt(0));
+const fromBase64 = (text) =>
+  Uint8Array.from(atob(text.replaceAll("-", "+").replaceAll("_", "/")), (c) => c.charCodeAt(0));
 
-const fromHex = (text) => Uint8Array.from(/[^0-9a-f:]/i.test(text) ? [] : text.match(/\w\w/g), (pair) => parseInt(pair, 16));
+const fromHex = (text) =>
+  Uint8Array.from(/[^0-9a-f:]/i.test(text) ? [] : text.match(/\w\w/g), (pair) => parseInt(pair, 16));
 
 // signedPart returns the first element of a DER SEQUENCE, which is the signed part of a certificate, a CRL or a
 // certificate request. It returns an empty array if der does not have that structure.
 function signedPart(der) {
   function sequenceAt(at) {
     // The tag of a SEQUENCE is 0x30. A length byte of 0x80 + n means that the length is in the next n bytes.
-    const long = der[at + 1] > 0x80 ? der[at + 1] - 0x80 : 0;
-    const start = at + 2 + long;
-    return der[at] === 0x30 && { start, end: start + (long ? der.subarray(at + 2, start).reduce((n, byte) => n * 256 + byte, 0) : der[at + 1]) };
+    const lengthBytes = der[at + 1] > 0x80 ? der[at + 1] - 0x80 : 0;
+    const start = at + 2 + lengthBytes;
+    return der[at] === 0x30 && {
+      start,
+      end: start + (lengthBytes ? der.subarray(at + 2, start).reduce((n, byte) => n * 256 + byte, 0) : der[at + 1]),
+    };
   }
   const whole = sequenceAt(0);
   const first = whole.end === der.length && sequenceAt(whole.start);
@@ -47,13 +54,17 @@ function signedPart(der) {
 
 // decodedForms returns other byte strings that a small file may represent: its signed part, or its content decoded
 // from base64 or hex. A PEM block is extracted only if it is the sole one, since the approver might have read another.
-async function otherForms(file, { signed, encoded }) {
-  if (file.size > maxEncoded || (!signed && !encoded)) return [];
+async function decodedForms(file, { signed, encoded }) {
+  if (file.size > maxEncodedSize || (!signed && !encoded)) return [];
   const bytes = new Uint8Array(await file.arrayBuffer());
   const text = new TextDecoder().decode(bytes);
-  const pem = text.split("-----BEGIN").length === 2 ? text.match(/-----BEGIN [^-]+-----([^-]+)-----END/)?.[1] : undefined;
+  const pem = text.split("-----BEGIN").length === 2
+    ? text.match(/-----BEGIN [^-]+-----([^-]+)-----END/)?.[1]
+    : undefined;
   const compact = (pem ?? text.match(/"ciphertexts?"[\s:[]+"([^"]+)"/)?.[1] ?? text).replace(/[\s"]/g, "");
-  const readers = signed ? [() => signedPart(pem ? fromBase64(compact) : bytes)] : [() => fromBase64(compact), () => fromHex(compact)];
+  const readers = signed
+    ? [() => signedPart(pem ? fromBase64(compact) : bytes)]
+    : [() => fromBase64(compact), () => fromHex(compact)];
   return readers.flatMap((read) => {
     try {
       const form = read();
@@ -66,28 +77,32 @@ async function otherForms(file, { signed, encoded }) {
 
 async function compare(file) {
   if (!file || !input) return;
-  const wanted = input;
-  const { hash, digest } = wanted;
-  const mine = (chosen = { matches: false });
+  const expected = input;
+  const { hash, digest } = expected;
+  const comparison = (chosen = { matches: false });
   const name = h("bdi", {}, file.name);
   // report shows a status and returns true, unless this comparison is obsolete. Returning false stops digestOf.
-  const say = (...what) => mine === chosen && (show($("#compared"), what), changed(), true);
-  const reading = (done) =>
-    say(h("p", {}, "Reading ", name.cloneNode(true), "…"), h("progress", { max: file.size || 1, value: done, "aria-label": "Part of the file that was read" }));
-  reading(0);
+  const report = (...what) => comparison === chosen && (show($("#compared"), what), notifyChange(), true);
+  const reportProgress = (done) =>
+    report(h("p", {}, "Reading ", name.cloneNode(true), "…"),
+      h("progress", { max: file.size || 1, value: done, "aria-label": "Part of the file that was read" }));
+  reportProgress(0);
   try {
-    const own = await digestOf(file, hash, reading);
-    if (mine !== chosen) return;
-    const decoded = await Promise.all((await otherForms(file, wanted)).map((blob) => digestOf(blob, hash)));
-    mine.matches = [own, ...decoded].includes(digest);
-    say(mine.matches
+    const fileDigest = await digestOf(file, hash, reportProgress);
+    if (comparison !== chosen) return;
+    const decoded = await Promise.all((await decodedForms(file, expected)).map((blob) => digestOf(blob, hash)));
+    comparison.matches = [fileDigest, ...decoded].includes(digest);
+    report(comparison.matches
       ? notice("good", h("p", {}, h("strong", {}, "The file matches. "), name, " is what was asked for."))
-      : notice("bad", h("p", {}, h("strong", {}, "The file differs. "), name, " is not what was asked for. Deny the request, or choose the right file."),
-        wanted.signed && !wanted.title && h("p", {}, "No file matches an Authenticode, CMS, JAR or OpenPGP signature, ",
+      : notice("bad",
+        h("p", {}, h("strong", {}, "The file differs. "), name,
+          " is not what was asked for. Deny the request, or choose the right file."),
+        expected.signed && !expected.title && h("p", {},
+          "No file matches an Authenticode, CMS, JAR or OpenPGP signature, ",
           "whose digest covers other data, such as the time. Ask the requester what is signed."),
-        h("p", { class: "quiet" }, `Its ${hash} digest: `, h("code", {}, own))));
+        h("p", { class: "quiet" }, `Its ${hash} digest: `, h("code", {}, fileDigest))));
   } catch (error) {
-    say(notice("bad", h("p", {}, h("strong", {}, "The file cannot be read. "), name, `: ${error.message}`)));
+    report(notice("bad", h("p", {}, h("strong", {}, "The file cannot be read. "), name, `: ${error.message}`)));
   }
 }
 
@@ -101,7 +116,7 @@ for (const kind of ["dragover", "dragleave", "drop"]) {
   addEventListener(kind, (event) => {
     if (!event.dataTransfer.types.includes("Files")) return;
     event.preventDefault();
-    zone.classList.toggle("over", kind === "dragover");
-    if (kind === "drop" && zone.closest("dialog").open) compare(event.dataTransfer.files[0]);
+    dropZone.classList.toggle("over", kind === "dragover");
+    if (kind === "drop" && dropZone.closest("dialog").open) compare(event.dataTransfer.files[0]);
   });
 }

@@ -3,42 +3,43 @@
 export const $ = (selector, within = document) => within.querySelector(selector);
 
 // sanitise replaces invisible control and format characters, such as those that reverse the direction of text.
-export const plain = (text) => String(text).replace(/[\p{Cc}\p{Cf}]/gu, "\uFFFD");
+export const sanitise = (text) => String(text).replace(/[\p{Cc}\p{Cf}]/gu, "\uFFFD");
 
-const absent = (value) => value === undefined || value === null || value === false;
+const isAbsent = (value) => value === undefined || value === null || value === false;
 
-const nodesOf = (children) =>
-  children.flat(Infinity).filter((c) => !absent(c) && c !== "").map((c) => (c instanceof Node ? c : new Text(plain(c))));
+const toNodes = (children) =>
+  children.flat(Infinity).filter((c) => !isAbsent(c) && c !== "")
+    .map((c) => (c instanceof Node ? c : new Text(sanitise(c))));
 
-function fill(element, attributes, children) {
+function populate(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
-    if (!absent(value)) element.setAttribute(name, value === true ? "" : value);
+    if (!isAbsent(value)) element.setAttribute(name, value === true ? "" : value);
   }
-  element.append(...nodesOf(children));
+  element.append(...toNodes(children));
   return element;
 }
 
 // h creates an HTML element. Children may be nodes, text or nested arrays. Children and attributes that are
 // undefined, null or false are omitted, so a caller can write: condition && h(...).
-export const h = (tag, attributes, ...children) => fill(document.createElement(tag), attributes, children);
+export const h = (tag, attributes, ...children) => populate(document.createElement(tag), attributes, children);
 
 export const svg = (tag, attributes, ...children) =>
-  fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+  populate(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
 // show sets the children of parent. It reuses the existing nodes and changes only what differs, which preserves the
 // focus, the selection and a screen reader's position. A node is reused only for one with the same tag and data-key,
 // so that a button cannot turn into a different button.
-export const show = (parent, ...children) => update(parent, nodesOf(children));
+export const show = (parent, ...children) => patchChildren(parent, toNodes(children));
 
 const identity = (node) => `${node.nodeName} ${node.dataset?.key ?? ""}`;
 
-function update(parent, wanted) {
+function patchChildren(parent, wanted) {
   const present = new Map();
   for (const node of parent.childNodes) {
     if (!present.has(identity(node))) present.set(identity(node), []);
     present.get(identity(node)).push(node);
   }
-  const next = wanted.map((node) => adopt(present.get(identity(node))?.shift(), node));
+  const next = wanted.map((node) => patchNode(present.get(identity(node))?.shift(), node));
   for (const left of present.values()) left.forEach((node) => node.remove());
   const focused = document.activeElement;
   next.forEach((node, i) => {
@@ -49,7 +50,7 @@ function update(parent, wanted) {
 }
 
 // patchNode updates old to match node, and returns old. If old is undefined, it returns node.
-function adopt(old, node) {
+function patchNode(old, node) {
   if (!old) return node;
   if (node instanceof Text) {
     if (old.data !== node.data) old.data = node.data;
@@ -62,7 +63,7 @@ function adopt(old, node) {
   for (const { name, value } of node.attributes) {
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
-  update(old, [...node.childNodes]);
+  patchChildren(old, [...node.childNodes]);
   return old;
 }
 
@@ -84,30 +85,42 @@ export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text)
 export const notice = (tone, ...children) => h("div", { class: `notice ${tone}` }, children);
 
 // errorNotice returns a notice for an error. If the change is only waiting for approvals, it links to the ceremony.
-export const problem = ({ message, hint, pending }) =>
+export const errorNotice = ({ message, hint, pending }) =>
   pending
-    ? notice("warn", h("p", {}, `This change has ${pending.approvals} of ${count(pending.needed, "approval")}. Repeat it when it has all.`),
+    ? notice("warn",
+      h("p", {},
+        `This change has ${pending.approvals} of ${count(pending.needed, "approval")}. Repeat it when it has all.`),
       h("p", {}, button("Review the request", "review", pending.ceremony, { class: "link" })))
     : notice("bad", h("p", {}, message), hint && h("p", { class: "hint" }, "Hint: ", hint));
 
 // definitionRow returns a name and a value as a row for a <dl class="lines">.
-export const fact = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, value));
+export const definitionRow = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, value));
+
+const reviewLine = (l) =>
+  h("div", { class: ["detail", "alarm", "warning", "strong"].filter((name) => l[name]).join(" ") },
+    h("dt", {}, l.label),
+    h("dd", {}, l.alarm && [badge("bad", "unknown"), " "], l.warning && [badge("warn", "check"), " "],
+      h("bdi", {}, l.text)));
+
+// reviewLines returns the labelled lines of a ceremony's or plan's review as a list, or false if there are none.
+export const reviewLines = (list) => list.length > 0 && h("dl", { class: "lines" }, list.map(reviewLine));
 
 // table creates a table from rows of the form [data-key, ...cells]. On a narrow screen each cell shows its heading.
 export const table = (name, headings, rows) =>
   h("table", { "aria-label": name },
     h("thead", {}, h("tr", {}, headings.map((text) => h("th", { scope: "col" }, text)))),
     h("tbody", {}, rows.map(([key, ...cells]) =>
-      h("tr", { "data-key": key }, cells.map((cell, i) => h("td", { "data-heading": headings[i] }, h("div", {}, cell)))))));
+      h("tr", { "data-key": key },
+        cells.map((cell, i) => h("td", { "data-heading": headings[i] }, h("div", {}, cell)))))));
 
 // Paginator provides the Previous and Next buttons of a list. It keeps a stack with the cursor of each page visited.
-export class Pages {
+export class Paginator {
   #starts = [];
 
-  constructor(name, look) {
+  constructor(name, refresh) {
     this.name = name;
-    actions[`${name} next`] = (after) => (after !== this.after && this.#starts.push(after), look());
-    actions[`${name} previous`] = () => (this.#starts.pop(), look());
+    actions[`${name} next`] = (after) => (after !== this.after && this.#starts.push(after), refresh());
+    actions[`${name} previous`] = () => (this.#starts.pop(), refresh());
   }
 
   get after() { return this.#starts.at(-1) ?? ""; }
@@ -123,29 +136,32 @@ export class Pages {
 
 export const count = (n, one, many = `${one}s`) => `${n.toLocaleString("en")} ${n === 1 ? one : many}`;
 
-export const when = (time) => `${new Date(time).toISOString().slice(0, 19).replace("T", " ")} UTC`;
+export const formatTime = (time) => `${new Date(time).toISOString().slice(0, 19).replace("T", " ")} UTC`;
 
-export const clock = (time) => when(time).slice(11);
+export const formatClock = (time) => formatTime(time).slice(11);
 
 // timeUntil returns a <time> element with the time remaining, according to the browser's clock.
-export function until(time) {
+export function timeUntil(time) {
   const minutes = Math.floor((new Date(time) - Date.now()) / 60000);
-  const left = minutes < 1 ? "now" : minutes < 120 ? `in ${count(minutes, "minute")}` : `in ${count(Math.floor(minutes / 60), "hour")}`;
-  return h("time", { datetime: time, title: when(time) }, left);
+  const left = minutes < 1
+    ? "now"
+    : minutes < 120 ? `in ${count(minutes, "minute")}` : `in ${count(Math.floor(minutes / 60), "hour")}`;
+  return h("time", { datetime: time, title: formatTime(time) }, left);
 }
 
-export function duration(seconds) {
-  const [size, unit] = [[86400, "day"], [3600, "hour"], [60, "minute"]].find(([s]) => seconds > 0 && seconds % s === 0) ?? [1, "second"];
+export function formatDuration(seconds) {
+  const [size, unit] =
+    [[86400, "day"], [3600, "hour"], [60, "minute"]].find(([s]) => seconds > 0 && seconds % s === 0) ?? [1, "second"];
   return count(seconds / size, unit);
 }
 
-let newsEnds;
+let announcementTimer;
 
 // announce shows the result of an action for a few seconds, in a region that screen readers read aloud.
-export function tell(text) {
+export function announce(text) {
   show($("#news"), text);
-  clearTimeout(newsEnds);
-  newsEnds = setTimeout(() => show($("#news")), 8000);
+  clearTimeout(announcementTimer);
+  announcementTimer = setTimeout(() => show($("#news")), 8000);
 }
 
 export function openDialog(dialog) {
@@ -156,28 +172,28 @@ export function openDialog(dialog) {
 
 // runInDialog runs work and shows any error in the dialog, or on the page if the dialog has been closed meanwhile.
 // It does nothing if the dialog is still busy with an earlier call.
-export async function attempt(dialog, work) {
+export async function runInDialog(dialog, work) {
   if (dialog.classList.contains("busy")) return;
   dialog.classList.add("busy");
   show($(".problem", dialog));
   try {
     await work();
   } catch (error) {
-    if (dialog.open) show($(".problem", dialog), problem(error));
-    else tell(`Failed: ${error.message}`);
+    if (dialog.open) show($(".problem", dialog), errorNotice(error));
+    else announce(`Failed: ${error.message}`);
   } finally {
     dialog.classList.remove("busy");
   }
 }
 
-export function onFilter(form, look) {
+export function onFilter(form, refresh) {
   form.addEventListener("submit", (event) => event.preventDefault());
-  form.addEventListener("input", () => look());
+  form.addEventListener("input", () => refresh());
 }
 
 export function onSubmit(dialog, work) {
   $("form", dialog).addEventListener("submit", (event) => {
     event.preventDefault();
-    attempt(dialog, () => work(Object.fromEntries(new FormData(event.target))));
+    runInDialog(dialog, () => work(Object.fromEntries(new FormData(event.target))));
   });
 }

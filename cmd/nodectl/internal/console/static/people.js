@@ -1,96 +1,114 @@
 // The clients page, with the dialog that revokes a client, and the operators page.
 
-import { ask, watch } from "./api.js";
-import { $, actions, badge, button, count, duration, h, notice, onFilter, onSubmit, openDialog, problem, show, table, when } from "./dom.js";
-import { known } from "./picture.js";
+import { callAPI, poll } from "./api.js";
+import {
+  $, actions, badge, button, count, errorNotice, formatDuration, formatTime, h, notice, onFilter, onSubmit, openDialog,
+  show, table,
+} from "./dom.js";
+import { session } from "./picture.js";
 
-const nameOf = (one) => [h("strong", {}, h("bdi", {}, one.name)), one.fingerprint === known.me?.fingerprint && [" ", badge("idle", "you")]];
+const nameOf = (identity) => [
+  h("strong", {}, h("bdi", {}, identity.name)),
+  identity.fingerprint === session.me?.fingerprint && [" ", badge("idle", "you")],
+];
 
-const fingerprintOf = (one) => h("code", { class: "quiet fingerprint" }, one.fingerprint);
+const fingerprintOf = (identity) => h("code", { class: "quiet fingerprint" }, identity.fingerprint);
 
 // prefixList shows a client's key prefixes exactly as they are written in files and in --prefix.
-export const keysOf = (client) => (client.prefixes ?? []).map((prefix) => h("p", {}, prefix ? ["prefix ", h("code", { class: "prefix" }, prefix)] : h("strong", {}, "all keys")));
+export const prefixList = (client) =>
+  (client.prefixes ?? []).map((prefix) =>
+    h("p", {}, prefix ? ["prefix ", h("code", { class: "prefix" }, prefix)] : h("strong", {}, "all keys")));
 
 const limitOf = (l) =>
   h("p", {}, h("code", {}, l.keys), ": ", [
-    l.count && `${(l.used ?? 0).toLocaleString("en")} of ${count(l.count, "use")} in ${duration(l.per_seconds)}`,
+    l.count && `${(l.used ?? 0).toLocaleString("en")} of ${count(l.count, "use")} in ${formatDuration(l.per_seconds)}`,
     l.hours && `${(l.hours.days ?? []).join(",")} ${l.hours.from}-${l.hours.until} ${l.hours.zone}`.trim(),
   ].filter(Boolean).join(", "));
 
-const by = (words, who) => who && h("p", { class: "quiet" }, words, h("bdi", {}, who));
+const labelledLine = (words, who) => who && h("p", { class: "quiet" }, words, h("bdi", {}, who));
 
 const authOf = (c) => [
   h("p", {}, c.auth ?? "key", c.ended && [" ", badge("bad", "expired")]),
-  (c.binding ?? []).map(([label, value]) => by(`${label} `, value)),
-  (c.ends_at || c.auth) && h("p", {}, c.ends_at ? `until ${when(c.ends_at)}` : "no expiry"),
+  (c.binding ?? []).map(([label, value]) => labelledLine(`${label} `, value)),
+  (c.ends_at || c.auth) && h("p", {}, c.ends_at ? `until ${formatTime(c.ends_at)}` : "no expiry"),
 ];
 
 const revokeButton = (c) =>
-  known.me?.revokes && button("Revoke", "revoke", c.fingerprint, { class: "link danger id", "data-name": c.name, "aria-label": `Revoke ${c.name}` });
+  session.me?.revokes && button("Revoke", "revoke", c.fingerprint,
+    { class: "link danger id", "data-name": c.name, "aria-label": `Revoke ${c.name}` });
 
 const clientRow = (c) => [
-  c.fingerprint, [h("p", { class: "pair" }, h("span", {}, nameOf(c)), revokeButton(c)), fingerprintOf(c)], c.role, authOf(c),
-  [keysOf(c), h("p", { class: "quiet" }, c.verbs?.join(", "))],
-  (c.limits ?? []).map(limitOf), [h("p", {}, when(c.added_at)), by("by ", c.added_by), by("rights from ", c.granted_by)],
+  c.fingerprint, [h("p", { class: "pair" }, h("span", {}, nameOf(c)), revokeButton(c)), fingerprintOf(c)], c.role,
+  authOf(c), [prefixList(c), h("p", { class: "quiet" }, c.verbs?.join(", "))],
+  (c.limits ?? []).map(limitOf),
+  [h("p", {}, formatTime(c.added_at)), labelledLine("by ", c.added_by), labelledLine("rights from ", c.granted_by)],
 ];
 
-const clientsShown = 200;
+const maxClientRows = 200;
 
-export const lookAtClients = watch({
-  every: 5000,
-  wanted: () => !$("#clients-page").hidden,
-  look: () => ask("clients"),
-  draw(clients) {
+export const refreshClients = poll({
+  intervalMs: 5000,
+  enabled: () => !$("#clients-page").hidden,
+  load: () => callAPI("clients"),
+  render(clients) {
     const text = $("#client-filter").elements.text.value.trim().toLowerCase();
     const words = (c) => [c.name, c.fingerprint, c.role, c.auth, c.binding, c.added_by, c.granted_by, c.prefixes];
     const found = clients.filter((c) => words(c).flat(2).join(" ").toLowerCase().includes(text));
-    show($("#clients-found"), found.length > clientsShown && `the first ${clientsShown} of `, count(found.length, "client"));
+    show($("#clients-found"), found.length > maxClientRows && `the first ${maxClientRows} of `,
+      count(found.length, "client"));
     show($("#client-list"), found.length
       ? table("Clients", ["Name", "Role", "Credential", "May use", "Limits", "Added"],
-        found.slice(0, clientsShown).map(clientRow))
+        found.slice(0, maxClientRows).map(clientRow))
       : h("p", { class: "empty" }, "No client was found."));
   },
-  fail: (error) => show($("#client-list"), problem(error)),
+  onError: (error) => show($("#client-list"), errorNotice(error)),
 });
 
-onFilter($("#client-filter"), lookAtClients);
+onFilter($("#client-filter"), refreshClients);
 
-const revocation = $("#revoke");
-let revoked; // the client in the dialog
+const revokeDialog = $("#revoke");
+let clientToRevoke; // the client in the dialog
 
 actions.revoke = async (fingerprint, pressed) => {
-  const mine = (revoked = { name: pressed.dataset.name, fingerprint });
-  show($("#revoke-title"), "Revoke ", h("bdi", {}, mine.name), "?");
+  const target = (clientToRevoke = { name: pressed.dataset.name, fingerprint });
+  show($("#revoke-title"), "Revoke ", h("bdi", {}, target.name), "?");
   show($("#revoke-warnings"), h("p", { class: "quiet" }, "Checking which keys depend on it…"));
   $("#revoke-go").disabled = true;
-  openDialog(revocation);
+  openDialog(revokeDialog);
   // A check that fails must not prevent a revocation.
-  const said = await ask("client/revocation", mine).then(({ warnings }) => warnings?.map((text) => notice("warn", text)), problem);
-  if (mine !== revoked) return;
-  show($("#revoke-warnings"), fingerprintOf(mine), said);
+  const content = await callAPI("client/revocation", target)
+    .then(({ warnings }) => warnings?.map((text) => notice("warn", text)), errorNotice);
+  if (target !== clientToRevoke) return;
+  show($("#revoke-warnings"), fingerprintOf(target), content);
   $("#revoke-go").disabled = false;
 };
 
-onSubmit(revocation, async () => {
-  const mine = revoked;
-  const { notes } = await ask("client/revoke", mine);
-  if (mine === revoked) revocation.close();
+onSubmit(revokeDialog, async () => {
+  const target = clientToRevoke;
+  const { notes } = await callAPI("client/revoke", target);
+  if (target === clientToRevoke) revokeDialog.close();
   show($("#client-news"), notice(notes.length > 1 ? "warn" : "good",
-    h("strong", {}, "Revoked ", h("bdi", {}, mine.name)), notes.map((text) => h("p", {}, text))));
+    h("strong", {}, "Revoked ", h("bdi", {}, target.name)), notes.map((text) => h("p", {}, text))));
   $("#clients-page h1").focus(); // the focused button is about to disappear
-  lookAtClients();
+  refreshClients();
 });
 
-export const lookAtOperators = watch({
-  every: 5000,
-  wanted: () => !$("#operators-page").hidden,
-  look: () => ask("operators"),
-  draw({ set, policy, keys: named }) {
-    const some = (keys = []) => [keys.slice(0, 10).map((key) => [h("bdi", { class: "label" }, key), " "]), keys.length > 10 && `and ${keys.length - 10} more`];
+export const refreshOperators = poll({
+  intervalMs: 5000,
+  enabled: () => !$("#operators-page").hidden,
+  load: () => callAPI("operators"),
+  render({ set, policy, keys: keysByApprover }) {
+    const keyLabels = (keys = []) => [
+      keys.slice(0, 10).map((key) => [h("bdi", { class: "label" }, key), " "]),
+      keys.length > 10 && `and ${keys.length - 10} more`,
+    ];
     show($("#operator-list"),
-      h("p", { class: "lead" }, h("strong", {}, `${set.approvals} of ${count(set.operators.length, "operator")}`), " must approve a ceremony."),
-      table("Operators", ["Name", "Fingerprint", "Approves uses of"], set.operators.map((o) => [o.fingerprint, nameOf(o), fingerprintOf(o), some(named[o.fingerprint])])));
+      h("p", { class: "lead" }, h("strong", {}, `${set.approvals} of ${count(set.operators.length, "operator")}`),
+        " must approve a ceremony."),
+      table("Operators", ["Name", "Fingerprint", "Approves uses of"],
+        set.operators.map((o) =>
+          [o.fingerprint, nameOf(o), fingerprintOf(o), keyLabels(keysByApprover[o.fingerprint])])));
     show($("#policy"), h("p", { class: "lead" }, policy));
   },
-  fail: (error) => show($("#operator-list"), problem(error)),
+  onError: (error) => show($("#operator-list"), errorNotice(error)),
 });

@@ -4,24 +4,26 @@
 import { $, badge, button, count, h, show, svg } from "./dom.js";
 
 // session holds the state that the pages share: the latest cluster status, and the user's identity and permissions.
-export const known = { status: undefined, me: undefined };
+export const session = { status: undefined, me: undefined };
 
 // rates maps a node ID to its device's recent operations per second, with one sample for each status received.
 const rates = new Map();
-const ratesKept = 60;
+const maxSamples = 60;
 
 // shareState returns the tone and text of the badge for a holder's share.
-function shareOf(holder, dkek) {
+function shareState(holder, dkek) {
   if (!holder) return ["idle", "none"];
   if (!holder.reachable) return ["bad", "out of reach"];
   if (!holder.share) return ["warn", "not reported"];
   if (!holder.share.ok) return ["bad", "unreadable"];
-  return holder.share.epoch === dkek.epoch ? ["good", "current"] : ["warn", holder.share.epoch < dkek.epoch ? "outdated" : "not yet in use"];
+  return holder.share.epoch === dkek.epoch
+    ? ["good", "current"]
+    : ["warn", holder.share.epoch < dkek.epoch ? "outdated" : "not yet in use"];
 }
 
 function ring(dkek) {
   const holders = dkek.holders ?? [];
-  const tones = holders.map((holder) => shareOf(holder, dkek)[0]);
+  const tones = holders.map((holder) => shareState(holder, dkek)[0]);
   const good = tones.filter((tone) => tone === "good").length;
   const gap = holders.length > 1 ? 0.012 * holders.length : 0;
   const arc = (tone, i) =>
@@ -29,20 +31,24 @@ function ring(dkek) {
       class: `arc ${tone}`, r: 52, pathLength: Math.max(holders.length, 1),
       "stroke-dasharray": `${1 - gap} ${holders.length}`, "stroke-dashoffset": -i - gap / 2, transform: "rotate(-90)",
     }, svg("title", {}, holders[i]?.name));
-  return svg("svg", { viewBox: "-64 -64 128 128", role: "img", "aria-label": `${good} of ${count(holders.length, "share")} in reach and readable` },
+  return svg("svg",
+    { viewBox: "-64 -64 128 128", role: "img",
+      "aria-label": `${good} of ${count(holders.length, "share")} in reach and readable` },
     (holders.length ? tones : ["idle"]).map(arc),
     svg("text", { class: "big", y: 3 }, `${good} of ${holders.length}`),
     svg("text", { y: 19 }, "shares"));
 }
 
-const drawDKEK = (dkek) => [
+const renderDKEK = (dkek) => [
   ring(dkek),
   h("div", {},
     h("h3", {}, "DKEK ", badge(dkek.state === "proven" ? "good" : "warn", dkek.state)),
-    h("p", { class: "quiet" }, dkek.rekey?.not_rewrapped > 0 ? "keys are still under the former one" : "encrypts all keys"),
+    h("p", { class: "quiet" },
+      dkek.rekey?.not_rewrapped > 0 ? "keys are still under the former one" : "encrypts all keys"),
     dkek.threshold > 0 && h("p", {}, `${count(dkek.threshold, "share restores", "shares restore")} it`),
     dkek.kcv && h("p", { class: "quiet" }, "check value ", h("code", {}, dkek.kcv)),
-    dkek.rekey?.number > 0 && h("p", { title: dkek.rekey.todo }, badge("warn", `rekey: ${dkek.rekey.step}, step ${dkek.rekey.number} of 5`)),
+    dkek.rekey?.number > 0 &&
+      h("p", { title: dkek.rekey.todo }, badge("warn", `rekey: ${dkek.rekey.step}, step ${dkek.rekey.number} of 5`)),
     dkek.reshare_due && h("p", {}, badge("warn", "reshare due"))),
 ];
 
@@ -52,78 +58,83 @@ const icons = {
   share: "M7 9V2.5A6 6 0 1 0 13.5 9zM9.5 6.5V1a5.5 5.5 0 0 1 5.5 5.5z",
 };
 
-const icon = (name) => svg("svg", { class: "icon", viewBox: "0 0 16 16", "aria-hidden": "true" }, svg("path", { d: icons[name] }));
+const icon = (name) =>
+  svg("svg", { class: "icon", viewBox: "0 0 16 16", "aria-hidden": "true" }, svg("path", { d: icons[name] }));
 
-function stateOfNode(m) {
+function nodeState(m) {
   if (!m.reachable) return ["bad", "no answer"];
   return m.state === "open" ? ["good", "running"] : ["warn", m.state || "unknown"];
 }
 
-function stateOfDevice(d, dkek) {
+function deviceState(d, dkek) {
   if (d.silent) return ["idle", "no answer"];
   if (d.state === "ready" && dkek.kcv && d.kcv && d.kcv !== dkek.kcv) return ["bad", "another DKEK"];
   return [{ ready: "good", gone: "bad" }[d.state] ?? "warn", d.state];
 }
 
 // expectedVersions returns how many key versions a device should hold.
-export const wantedIn = (d, status) => (d.restored?.total ? d.restored.total - d.restored.unable : status.keys.versions);
+export const expectedVersions = (d, status) =>
+  (d.restored?.total ? d.restored.total - d.restored.unable : status.keys.versions);
 
-const figure = (x) => (x >= 10 || x === 0 ? Math.round(x).toLocaleString("en") : x.toFixed(1));
+const formatRate = (x) => (x >= 10 || x === 0 ? Math.round(x).toLocaleString("en") : x.toFixed(1));
 
 // chart draws a device's recent rates. All devices use the same maxRate, so that their charts can be compared.
-function chart(values, top) {
-  const points = values.map((v, i) => `${ratesKept - values.length + i},${(25 - (v / top) * 23).toFixed(1)}`);
-  const first = ratesKept - values.length;
-  return svg("svg", { class: "chart", viewBox: `0 0 ${ratesKept - 1} 26`, preserveAspectRatio: "none", "aria-hidden": "true" },
-    svg("polygon", { points: [`${first},26`, ...points, `${ratesKept - 1},26`].join(" ") }),
+function chart(values, maxRate) {
+  const points = values.map((v, i) => `${maxSamples - values.length + i},${(25 - (v / maxRate) * 23).toFixed(1)}`);
+  const first = maxSamples - values.length;
+  return svg("svg",
+    { class: "chart", viewBox: `0 0 ${maxSamples - 1} 26`, preserveAspectRatio: "none", "aria-hidden": "true" },
+    svg("polygon", { points: [`${first},26`, ...points, `${maxSamples - 1},26`].join(" ") }),
     svg("polyline", { points: points.join(" ") }));
 }
 
 const pair = (name, value) => h("p", { class: "pair" }, h("span", { class: "quiet" }, name), " ", h("span", {}, value));
 
-function drawDevice(m, d, status, top) {
+function renderDevice(m, d, status, maxRate) {
   if (!d) return h("div", { class: "part idle" }, h("p", { class: "title" }, icon("device"), "No device reported"));
-  const [tone, state] = stateOfDevice(d, status.dkek);
-  const wanted = wantedIn(d, status);
+  const [tone, state] = deviceState(d, status.dkek);
+  const expected = expectedVersions(d, status);
   // A newly enrolled card has a foreign DKEK: the temporary one of its enrolment.
   const fillable = !d.silent && status.dkek.kcv && ["blank", "shares missing", "foreign DKEK"].includes(d.state);
   return h("div", { class: `part ${tone}` },
     h("p", { class: "title" }, icon("device"), h("span", {}, "Device"), badge(tone, state)),
     h("p", { class: "quiet serial" }, d.kind, " ", h("code", {}, d.serial)),
-    pair("Keys", button(`${d.keys.toLocaleString("en")} of ${wanted.toLocaleString("en")}`, "follow", m.name,
-      { class: "link", "data-key": "follow", "aria-label": `${d.keys} of ${wanted} keys in the device of ${m.name}` })),
-    h("progress", { max: Math.max(wanted, 1), value: d.keys, "aria-hidden": "true" }),
-    pair("Uses a second", d.load ? figure(d.load.rate) : "–"),
-    chart(rates.get(m.id), top),
+    pair("Keys", button(`${d.keys.toLocaleString("en")} of ${expected.toLocaleString("en")}`, "follow", m.name, {
+      class: "link", "data-key": "follow", "aria-label": `${d.keys} of ${expected} keys in the device of ${m.name}`,
+    })),
+    h("progress", { max: Math.max(expected, 1), value: d.keys, "aria-hidden": "true" }),
+    pair("Uses a second", d.load ? formatRate(d.load.rate) : "–"),
+    chart(rates.get(m.id), maxRate),
     pair("Queue", d.load ? `${d.load.waiting} waiting` : "–"),
-    fillable && button("Fill device", "fill", m.name, { class: "primary manages", "aria-label": `Fill device of ${m.name}` }));
+    fillable &&
+      button("Fill device", "fill", m.name, { class: "primary manages", "aria-label": `Fill device of ${m.name}` }));
 }
 
-function drawNode(m, status, top) {
-  const [tone, state] = stateOfNode(m);
+function renderNode(m, status, maxRate) {
+  const [tone, state] = nodeState(m);
   const holder = status.dkek.holders?.find((one) => one.node === m.id);
-  const [shareTone, share] = shareOf(holder, status.dkek);
+  const [shareTone, share] = shareState(holder, status.dkek);
   return h("li", { "data-key": m.id, "data-node": m.name },
     h("div", { class: `part ${tone}` },
       h("h3", { class: "title" }, icon("node"), h("span", {}, m.name), badge(tone, state)),
       h("p", { class: "quiet" }, m.leader && status.quorum ? "leader" : m.suffrage, " · ", m.address)),
-    drawDevice(m, status.devices?.find((d) => d.node === m.id), status, top),
+    renderDevice(m, status.devices?.find((d) => d.node === m.id), status, maxRate),
     h("div", { class: `part ${shareTone}` },
       h("p", { class: "title" }, icon("share"), h("span", {}, "Share"), badge(shareTone, share)),
       holder?.share?.text && h("p", { class: "quiet" }, holder.share.text)));
 }
 
-export function drawPicture(status) {
-  known.status = status;
+export function renderDiagram(status) {
+  session.status = status;
   const members = status.members ?? [];
   for (const id of rates.keys()) {
     if (!members.some((m) => m.id === id)) rates.delete(id);
   }
   for (const m of members) {
     const rate = status.devices?.find((d) => d.node === m.id)?.load?.rate ?? 0;
-    rates.set(m.id, [...(rates.get(m.id) ?? []), rate].slice(-ratesKept));
+    rates.set(m.id, [...(rates.get(m.id) ?? []), rate].slice(-maxSamples));
   }
-  const top = Math.max(1, ...[...rates.values()].flat());
-  show($("#dkek"), drawDKEK(status.dkek));
-  show($("#nodes"), members.map((m) => drawNode(m, status, top)));
+  const maxRate = Math.max(1, ...[...rates.values()].flat());
+  show($("#dkek"), renderDKEK(status.dkek));
+  show($("#nodes"), members.map((m) => renderNode(m, status, maxRate)));
 }

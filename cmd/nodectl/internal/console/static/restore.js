@@ -1,87 +1,94 @@
 // The dialogs that provision ("fill") a device and show which keys have been restored into it.
 
-import { ask, watch } from "./api.js";
-import { ended, stepOf } from "./ceremonies.js";
-import { $, actions, badge, count, h, notice, onSubmit, openDialog, Pages, problem, show, table } from "./dom.js";
-import { gone } from "./keys.js";
-import { known, wantedIn } from "./picture.js";
+import { callAPI, poll } from "./api.js";
+import { ceremonyBadge, hasEnded } from "./ceremonies.js";
+import {
+  $, actions, badge, count, errorNotice, h, notice, onSubmit, openDialog, Paginator, show, table,
+} from "./dom.js";
+import { isDestroyed } from "./keys.js";
+import { expectedVersions, session } from "./picture.js";
 
-const fill = $("#fill");
-const restore = $("#restore");
+const fillDialog = $("#fill");
+const restoreDialog = $("#restore");
 
-let filling; // the name of the node whose device is to be provisioned
+let nodeToFill; // the name of the node whose device is to be provisioned
 
 actions.fill = (name) => {
-  const { members, devices, restore: needs } = known.status;
+  const { members, devices, restore: needs } = session.status;
   const device = devices.find((d) => d.name === name);
-  filling = name;
+  nodeToFill = name;
   show($("#fill-title"), `Fill the device of ${name}`);
   show($("#fill-what"),
     `This opens a ceremony, checks that shares would go to ${name} alone, and signs your approval. `,
     `With ${count(needs.approvals, "approval")} in all, ${count(needs.needed, "holder releases its share", "holders release their shares")} for `,
     h("strong", {}, `${device.kind} ${device.serial}`), ". Then every key is restored into it.",
-    device.state === "foreign DKEK" && h("strong", {}, " The device has another DKEK, as a newly enrolled one does. Filling it erases that DKEK and all its keys."));
-  show($("select", fill), h("option", { value: "" }, "No: only its device is new"),
+    device.state === "foreign DKEK" && h("strong", {},
+      " The device has another DKEK, as a newly enrolled one does. Filling it erases that DKEK and all its keys."));
+  show($("select", fillDialog), h("option", { value: "" }, "No: only its device is new"),
     members.filter((m) => m.name !== name && !m.reachable).map((m) => h("option", { value: m.name }, m.name)));
-  openDialog(fill);
+  openDialog(fillDialog);
 };
 
-onSubmit(fill, async ({ reason, replaces }) => {
-  const node = filling;
-  const opened = await ask("device/replace", { node, reason, replaces });
-  fill.close();
-  follow(node, opened);
+onSubmit(fillDialog, async ({ reason, replaces }) => {
+  const node = nodeToFill;
+  const opened = await callAPI("device/replace", { node, reason, replaces });
+  fillDialog.close();
+  openRestoreDialog(node, opened);
 });
 
 let followed; // the name of the node in the restore dialog, and the ceremony if this tab opened it
 
-function follow(name, ceremony) {
+function openRestoreDialog(name, ceremony) {
   followed = { name, ceremony };
-  pages.reset();
+  paginator.reset();
   show($("#restore-title"), `Keys in the device of ${name}`);
   show($("#restore-state"));
   show($("#restore-body"));
-  openDialog(restore);
-  lookAtRestore();
+  openDialog(restoreDialog);
+  refreshRestore();
 }
 
-actions.follow = (name) => follow(name);
+actions.follow = (name) => openRestoreDialog(name);
 
-function placeOf(version, name) {
+function versionBadge(version, name) {
   if (version.held_by?.includes(name)) return badge("good", "in the device");
   return version.homes?.includes(name) ? badge("warn", "not loaded") : badge("idle", "cannot be held");
 }
 
-function drawCeremony(c) {
+function renderCeremony(c) {
   return notice(c.state === "failed" ? "bad" : "plain",
-    h("p", {}, "Ceremony ", h("code", {}, c.id.slice(0, 8)), " ", stepOf(c), " ", c.detail),
+    h("p", {}, "Ceremony ", h("code", {}, c.id.slice(0, 8)), " ", ceremonyBadge(c), " ", c.detail),
     c.state === "open" && h("p", {}, "Other operators approve it in their console, or with nodectl ceremony approve."),
     (c.waiting ?? []).map((w) => h("p", {}, `${w.node} waits: ${w.why}`)));
 }
 
-const lookAtRestore = watch({
-  every: 1000,
-  wanted: () => restore.open,
-  async look() {
+const refreshRestore = poll({
+  intervalMs: 1000,
+  enabled: () => restoreDialog.open,
+  async load() {
     let { ceremony } = followed;
-    if (ceremony && !ended(ceremony)) ceremony = (await ask("ceremonies")).ceremonies.find((c) => c.id === ceremony.id) ?? ceremony;
-    return [ceremony, await ask("keys", { after: pages.after })];
+    if (ceremony && !hasEnded(ceremony)) {
+      ceremony = (await callAPI("ceremonies")).ceremonies.find((c) => c.id === ceremony.id) ?? ceremony;
+    }
+    return [ceremony, await callAPI("keys", { after: paginator.after })];
   },
-  draw([ceremony, page]) {
+  render([ceremony, page]) {
     const { name } = followed;
     followed.ceremony = ceremony;
-    const device = known.status.devices?.find((d) => d.name === name) ?? { keys: 0 };
-    const wanted = wantedIn(device, known.status);
-    show($("#restore-state"), ceremony && drawCeremony(ceremony),
-      h("p", {}, h("strong", {}, `${device.keys.toLocaleString("en")} of ${count(wanted, "key version")}`), " in the device",
+    const device = session.status.devices?.find((d) => d.name === name) ?? { keys: 0 };
+    const expected = expectedVersions(device, session.status);
+    show($("#restore-state"), ceremony && renderCeremony(ceremony),
+      h("p", {}, h("strong", {}, `${device.keys.toLocaleString("en")} of ${count(expected, "key version")}`),
+        " in the device",
         device.restored?.failed > 0 && `; ${device.restored.failed} failed so far, and are tried again`,
         device.restored?.full && "; it is full, and loads the others when they are used"));
-    const rows = page.keys.flatMap((k) => k.versions.filter((v) => !gone(v)).map((v) =>
-      [`${k.name}@${v.number}`, h("code", {}, `${k.name}@${v.number}`), k.type, placeOf(v, name)]));
-    show($("#restore-body"), h("progress", { max: Math.max(wanted, 1), value: device.keys, "aria-label": "Key versions in the device" }),
-      rows.length > 0 && table("Key versions", ["Key", "Type", "State"], rows), pages.buttons(page.next));
+    const rows = page.keys.flatMap((k) => k.versions.filter((v) => !isDestroyed(v)).map((v) =>
+      [`${k.name}@${v.number}`, h("code", {}, `${k.name}@${v.number}`), k.type, versionBadge(v, name)]));
+    show($("#restore-body"),
+      h("progress", { max: Math.max(expected, 1), value: device.keys, "aria-label": "Key versions in the device" }),
+      rows.length > 0 && table("Key versions", ["Key", "Type", "State"], rows), paginator.buttons(page.next));
   },
-  fail: (error) => show($("#restore-state"), problem(error)),
+  onError: (error) => show($("#restore-state"), errorNotice(error)),
 });
 
-const pages = new Pages("restore", lookAtRestore);
+const paginator = new Paginator("restore", refreshRestore);
