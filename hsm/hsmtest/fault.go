@@ -12,7 +12,7 @@ import (
 // Op names a method of hsm.Device.
 type Op string
 
-// The methods of hsm.Device, without Capabilities.
+// There is an Op for each method of [hsm.Device] except Capabilities.
 const (
 	OpInfo        Op = "Info"
 	OpInitialise  Op = "Initialise"
@@ -38,39 +38,39 @@ const (
 	OpClose       Op = "Close"
 )
 
-// Flavour is how an operation fails.
+// Flavour is the failure mode of an injected fault.
 type Flavour int
 
 const (
 	// NotDone fails without touching the device.
 	NotDone Flavour = iota
-	// DoneButFailed does the operation and reports a failure.
+	// DoneButFailed performs the operation but returns an error.
 	DoneButFailed
-	// HangBefore does nothing and waits until the call's context ends, like a card that
-	// stopped answering. Close has no context, so it fails at once.
+	// HangBefore skips the operation and blocks until the call's context is done, like an unresponsive
+	// card. Close, and any call whose context cannot be cancelled, fails instead of blocking.
 	HangBefore
-	// HangAfter does the operation and then waits until the context ends.
+	// HangAfter performs the operation and, if it succeeds, blocks like HangBefore.
 	HangAfter
-	// Slow does not fail: it does the operation after the plan's delay.
+	// Slow injects no error. It performs the operation after the plan's Delay.
 	Slow
 )
 
-// ErrInjected is the error of a plan without an Err. It is no *hsm.Error, so its outcome is
-// unknown to the caller.
+// ErrInjected is the default for [Plan.Err]. It is not an [*hsm.Error], so the caller cannot tell
+// whether the operation took effect.
 var ErrInjected = errors.New("hsmtest: injected failure")
 
-// Plan says which calls fail and how. The zero plan fails the next call.
+// Plan describes a fault: which calls fail, and how. The zero value fails the next call.
 type Plan struct {
-	Op      Op       // empty: any
-	Slot    hsm.Slot // 0: any
-	Skip    int      // this many matching calls succeed first
-	Times   int      // this many calls fail then; 0 is 1, negative is all
+	Op      Op       // operation to match; empty matches any
+	Slot    hsm.Slot // slot to match; 0 matches any
+	Skip    int      // number of matching calls to pass through first
+	Times   int      // number of calls to affect after that; 0 means 1, and negative means all
 	Flavour Flavour
-	Delay   time.Duration // waited first; virtual time in a synctest bubble
-	Err     error         // nil: ErrInjected
+	Delay   time.Duration // delay before each affected call; virtual time in a synctest bubble
+	Err     error         // error to return; nil means ErrInjected
 }
 
-// Call is one call of a device.
+// Call describes a device call to the functions set with [Faulty.Hook].
 type Call struct {
 	Op     Op
 	Slot   hsm.Slot // 0 if the operation has none
@@ -98,7 +98,7 @@ func Fault(device hsm.Device, plans ...Plan) *Faulty {
 	return f
 }
 
-// Plan adds plans after the remaining ones.
+// Plan appends plans to those that are still active.
 func (f *Faulty) Plan(plans ...Plan) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -110,15 +110,15 @@ func (f *Faulty) Plan(plans ...Plan) {
 	}
 }
 
-// Heal drops all plans. Calls that hang already continue to hang.
+// Heal removes all plans. It does not release calls that are already blocked.
 func (f *Faulty) Heal() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.plans = nil
 }
 
-// Pending returns the number of plans that have not yet failed as often as planned. Plans
-// without an end do not count.
+// Pending returns the number of plans that have not yet affected as many calls as their Times
+// specifies. Plans with a negative Times are not counted.
 func (f *Faulty) Pending() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -131,7 +131,7 @@ func (f *Faulty) Pending() int {
 	return n
 }
 
-// Calls returns how many calls of op have begun, or of all operations if op is empty.
+// Calls returns the number of calls of op that have started. An empty op counts all operations.
 func (f *Faulty) Calls(op Op) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -145,15 +145,15 @@ func (f *Faulty) Calls(op Op) int {
 	return n
 }
 
-// Hook sets functions that run at the start and at the end of every call. after gets the error
-// that the call returns. Either may be nil, may block, and may call the device.
+// Hook sets functions that run before and after each call that has an [Op]. after receives the
+// call's error. Either function may be nil, may block, and may call the device.
 func (f *Faulty) Hook(before func(Call), after func(Call, error)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.before, f.after = before, after
 }
 
-// Unwrapped returns the device inside, without faults.
+// Unwrapped returns the underlying device. Calls to it bypass the plans and hooks.
 func (f *Faulty) Unwrapped() hsm.Device { return f.device }
 
 // begin counts a call and returns the plan that applies to it, if any.
@@ -183,7 +183,8 @@ func (f *Faulty) begin(op Op, slot hsm.Slot) (call Call, plan *Plan, before func
 	return call, plan, f.before, f.after
 }
 
-// run does one call under its plan. discard releases a result that is not returned.
+// run performs one call with its hooks and its plan. If a fault suppresses a successful result,
+// run passes the result to discard, which may be nil.
 func run[T any](ctx context.Context, f *Faulty, op Op, slot hsm.Slot, do func() (T, error), discard func(T)) (T, error) {
 	call, plan, before, after := f.begin(op, slot)
 	if before != nil {

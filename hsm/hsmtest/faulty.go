@@ -12,7 +12,7 @@ type none = struct{}
 
 func bare(err error) (none, error) { return none{}, err }
 
-// Capabilities never fails.
+// Capabilities returns the capabilities of the underlying device. Plans and hooks do not apply.
 func (f *Faulty) Capabilities() hsm.Capabilities { return f.device.Capabilities() }
 
 func (f *Faulty) Info(ctx context.Context) (hsm.Info, error) {
@@ -40,12 +40,13 @@ func (f *Faulty) List(ctx context.Context) ([]hsm.Object, error) {
 	return run(ctx, f, OpList, 0, func() ([]hsm.Object, error) { return f.device.List(ctx) }, nil)
 }
 
-// Find and Select count as an OpList. They are [hsm.ErrUnsupported] unless the device is an [hsm.Searcher].
+// Find implements [hsm.Searcher] and counts as [OpList]. It returns [hsm.ErrUnsupported] if the
+// underlying device does not implement that interface.
 func (f *Faulty) Find(ctx context.Context, tag [hsm.TagKeySize]byte) ([]hsm.Object, error) {
 	return f.search(ctx, func(device hsm.Searcher) ([]hsm.Object, error) { return device.Find(ctx, tag) })
 }
 
-// Select is described at Find.
+// Select implements [hsm.Searcher] in the same way as [Faulty.Find].
 func (f *Faulty) Select(ctx context.Context, wants func(hsm.Summary) bool) ([]hsm.Object, error) {
 	return f.search(ctx, func(device hsm.Searcher) ([]hsm.Object, error) { return device.Select(ctx, wants) })
 }
@@ -67,7 +68,8 @@ func (f *Faulty) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	return run(ctx, f, OpWrap, slot, func() ([]byte, error) { return f.device.Wrap(ctx, slot, kind) }, nil)
 }
 
-// WrapPlain counts as an OpWrap. It is [hsm.ErrUnsupported] unless the device is a [keyblob.PlainWrapper].
+// WrapPlain implements [keyblob.PlainWrapper] and counts as [OpWrap]. It returns [hsm.ErrUnsupported]
+// if the underlying device does not implement that interface.
 func (f *Faulty) WrapPlain(ctx context.Context, key keyblob.PrivateKey, kind string) ([]byte, error) {
 	device, ok := f.device.(keyblob.PlainWrapper)
 	if !ok {
@@ -76,7 +78,8 @@ func (f *Faulty) WrapPlain(ctx context.Context, key keyblob.PrivateKey, kind str
 	return run(ctx, f, OpWrap, 0, func() ([]byte, error) { return device.WrapPlain(ctx, key, kind) }, nil)
 }
 
-// ChangeDKEK counts as an OpImportShare. It is [hsm.ErrUnsupported] unless the device is an [hsm.DKEKChanger].
+// ChangeDKEK implements [hsm.DKEKChanger] and counts as [OpImportShare]. It returns [hsm.ErrUnsupported]
+// if the underlying device does not implement that interface.
 func (f *Faulty) ChangeDKEK(ctx context.Context, dkek *hsm.Secret) error {
 	device, ok := f.device.(hsm.DKEKChanger)
 	if !ok {
@@ -86,7 +89,8 @@ func (f *Faulty) ChangeDKEK(ctx context.Context, dkek *hsm.Secret) error {
 	return err
 }
 
-// Attestations calls the device without faults, if it is an [hsm.Attester]. Any other has none.
+// Attestations returns the attestations of the underlying device, or nil if the device is not an
+// [hsm.Attester]. Plans and hooks do not apply.
 func (f *Faulty) Attestations(ctx context.Context) (map[string][]byte, error) {
 	if device, ok := f.device.(hsm.Attester); ok {
 		return device.Attestations(ctx)
@@ -94,7 +98,7 @@ func (f *Faulty) Attestations(ctx context.Context) (map[string][]byte, error) {
 	return nil, nil
 }
 
-// InspectKey calls the device without faults.
+// InspectKey calls [hsm.InspectKey] on the underlying device. Plans and hooks do not apply.
 func (f *Faulty) InspectKey(ctx context.Context, slot hsm.Slot) (hsm.KeyDetails, error) {
 	return hsm.InspectKey(ctx, f.device, slot)
 }
@@ -155,7 +159,8 @@ func (f *Faulty) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 	return err
 }
 
-// Close never hangs: it has no context.
+// Close closes the underlying device. It has no context, so [HangBefore] and [HangAfter] make it
+// fail instead of blocking.
 func (f *Faulty) Close() error {
 	_, err := run(context.Background(), f, OpClose, 0, func() (none, error) { return bare(f.device.Close()) }, nil)
 	return err

@@ -8,9 +8,9 @@ import (
 	"testing"
 )
 
-// SoftHSM makes a folder with SoftHSM2 tokens of these labels and names it in the environment.
-// So all processes that this test starts use these tokens and no others. It needs Debian's
-// softhsm2, and returns the path of its module.
+// SoftHSM creates a temporary SoftHSM2 token for each label and returns the path of the PKCS #11
+// module. It sets SOFTHSM2_CONF, so that the test and its child processes see only these tokens,
+// and therefore cannot be used in parallel tests. It requires Debian's softhsm2 package.
 func SoftHSM(t testing.TB, pin, soPIN string, labels ...string) (module string) {
 	t.Helper()
 	// On a disk, SoftHSM2 waits for each attribute of a key, a tenth of a second in all.

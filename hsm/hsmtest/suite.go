@@ -14,29 +14,31 @@ import (
 
 // Fixture is a device under test.
 type Fixture struct {
-	// Device is blank, or may be initialised with SOPIN.
+	// Device must be blank, or accept SOPIN when the suite initialises it, which erases its keys.
 	Device hsm.Device
-	// SOPIN has a form that the device accepts; empty is "3537363231383830".
+	// SOPIN is the PIN of the security officer (SO), in a format that the device accepts.
+	// The default is "3537363231383830".
 	SOPIN string
-	// Reopen closes Device and opens the same one again. Nil: the device does not outlive its
-	// handle, or cannot be opened twice. The tests that need Reopen are skipped then.
+	// Reopen closes Device and opens the same device again. Leave it nil if the device does not
+	// outlive its handle or cannot be opened twice. The tests that need it are then skipped.
 	Reopen func(t *testing.T) hsm.Device
 }
 
-// Suite says what to test.
+// Suite configures the conformance tests for one driver.
 type Suite struct {
-	// Open returns a device that the test's cleanup closes. It is called more than once in a
-	// test, unless Single is set.
+	// Open opens a device and registers a cleanup that closes it. Unless Single is set, a test may
+	// call Open more than once, and each call must return a different device.
 	Open func(t *testing.T) Fixture
 	// Single means that there is only one physical device. Tests that need two are skipped.
 	Single bool
-	// Peer returns a device of another make that reads the same blobs. Keys of the types that both
-	// have move to it and back, also if Single is set. Nil: they move to a second device of Open.
+	// Peer opens a different kind of device that accepts the same wrapped keys. Keys of the types that
+	// both devices support are moved to the peer and back, even if Single is set. If Peer is nil and
+	// Single is not set, the keys are moved to a second device from Open.
 	Peer func(t *testing.T) Fixture
-	// Types are the key types to test; nil is all of hsm.KeyTypes. The device must refuse the
+	// Types lists the key types to test. The default is [hsm.KeyTypes]. The device must refuse the
 	// types that are not in its capabilities.
 	Types []hsm.KeyType
-	// SpendSOTries allows wrong SO-PINs, which permanently cost tries on a card.
+	// SpendSOTries enables the tests that present wrong SO-PINs, which permanently consume tries on a card.
 	SpendSOTries bool
 	// NoSO means that the device's owner has initialised it, with the PIN 648219, and that programs
 	// cannot log in as its SO. Nothing that needs the SO is tested.
@@ -44,12 +46,12 @@ type Suite struct {
 	// NeverBlocks means that the device does not count wrong PINs, like software that emulates
 	// hardware.
 	NeverBlocks bool
-	// Plain means that the device is no hsm.Peeker, and need not be an hsm.SOPINChanger. Any
-	// other device must be both.
+	// Plain means that the device need not implement the optional interfaces [hsm.Peeker] and
+	// [hsm.SOPINChanger]. Otherwise the suite requires Peeker and, unless NoSO is set, SOPINChanger.
 	Plain bool
 }
 
-// Run checks that a driver fulfils the contract of hsm.Device.
+// Run checks that a driver fulfils the contract of [hsm.Device]. It erases the devices that it tests.
 func Run(t *testing.T, suite Suite) {
 	if suite.Types == nil {
 		suite.Types = hsm.KeyTypes()

@@ -126,7 +126,8 @@ func AuditHead(p *Cluster, n *Node) (string, error) {
 	if len(audit.Records) == 0 {
 		return "", fmt.Errorf("%s has no audit", n.Name)
 	}
-	if first := audit.Records[0]; first.Seq != 1 { // a node that joined later has only the records in the state of that time, see fsm.MaxAuditRecords
+	// A node that joined late has only the records that were then in the state. See fsm.MaxAuditRecords.
+	if first := audit.Records[0]; first.Seq != 1 {
 		if !n.JoinedLate || len(audit.Records) < fsm.MaxAuditRecords {
 			return "", fmt.Errorf("the audit of %s begins with record %d and has %d", n.Name, first.Seq, len(audit.Records))
 		}
@@ -175,7 +176,8 @@ func (l *Ledger) Revive(p *Cluster) {
 	for range reviveClients {
 		clients.Go(func() {
 			for name := range names {
-				for _, route := range []string{all[name], api.KeyEnable} { // a key that is undeleted may have been disabled before
+				// An undeleted key may have been disabled before its deletion.
+				for _, route := range []string{all[name], api.KeyEnable} {
 					_, err := c.Do(l.t.Context(), route, api.KeyRequest{Key: name}, new(api.Key))
 					if err != nil && !errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
 						l.t.Errorf("%s %s: %v", route, name, err)

@@ -1,10 +1,10 @@
-// Package proctest supports tests in which each node is a process. It has no part in nodectl.
+// Package proctest supports tests that run each node as a separate process. It is not linked into nodectl.
 //
 //   - [Cluster] and [Node] start nodes on loopback, and run nodectl as an operator. [Dev] runs nodectl dev.
-//   - [Ledger] and [Rivals] are clients that make and use keys, and record what they were told.
+//   - [Ledger] and [Rivals] are workloads that create and use keys, and record the responses.
 //   - [Cluster.AwaitAgreement], [Cluster.CheckDevices] and [Cluster.CheckSecrets] check a cluster afterwards.
-//   - [Impostor] has a member's key, and follows no rules.
-//   - [Browser] uses the console.
+//   - [Impostor] authenticates with a member's key and sends arbitrary requests.
+//   - [Browser] drives the web console in headless Chromium.
 //
-// A test program calls [Main] from its TestMain. Tests may run in parallel: each has its own ports and folders.
+// A test binary calls [Main] from its TestMain. Tests may run in parallel: each has its own ports and directories.
 package proctest

@@ -13,11 +13,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// A model of what the cluster promises about one key name. Create, rotate, disable, enable,
-// delete, undelete, and a list from the newest state take effect at one instant between request
-// and answer. All changes are of all versions.
+// This file checks the history of one key name for linearizability. Create, rotate, disable, enable,
+// delete, undelete, and a list of the latest state must each take effect at one instant between the
+// request and the response. A change of state applies to all versions of the key.
 
-// An Act is a request about one key. A fate is its result.
+// An Act is an operation on one key. An opStatus classifies its result.
 type (
 	Act  string
 	fate string

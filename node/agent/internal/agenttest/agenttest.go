@@ -1,5 +1,5 @@
-// Package agenttest runs the agent of a release in front of a node of this build, so that a test can send the same
-// calls to that agent and to its own. Only tests import it.
+// Package agenttest runs a released agent against a node of the current build, so that a test can send the same
+// calls to the released and the current agent and compare the responses. Start with [Each]. Only tests import it.
 package agenttest
 
 import (
