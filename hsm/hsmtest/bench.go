@@ -18,8 +18,8 @@ const (
 	defaultSOPIN = "3537363231383830"
 )
 
-// bench is a device together with what the tests know about it.
-type bench struct {
+// harness is a device together with what the tests know about it.
+type harness struct {
 	hsm.Device
 	t     *testing.T
 	soPIN string
@@ -27,25 +27,25 @@ type bench struct {
 }
 
 // open returns a device from the fixture, without preparing it.
-func (s Suite) open(t *testing.T) (*bench, Fixture) {
+func (s Suite) open(t *testing.T) (*harness, Fixture) {
 	t.Helper()
 	f := s.Open(t)
-	b := &bench{Device: f.Device, t: t, soPIN: f.SOPIN}
+	b := &harness{Device: f.Device, t: t, soPIN: f.SOPIN}
 	if b.soPIN == "" {
 		b.soPIN = defaultSOPIN
 	}
 	return b, f
 }
 
-// ready returns a device that is logged in and has this DKEK. Nil means a random DKEK.
-func (s Suite) ready(t *testing.T, dkek []byte) *bench {
+// openReady returns a device that is logged in and has this DKEK. Nil means a random DKEK.
+func (s Suite) openReady(t *testing.T, dkek []byte) *harness {
 	t.Helper()
 	b, _ := s.open(t)
 	b.prepare(dkek)
 	return b
 }
 
-func (b *bench) prepare(dkek []byte) {
+func (b *harness) prepare(dkek []byte) {
 	b.t.Helper()
 	if dkek == nil {
 		dkek = random(hsm.ShareSize)
@@ -58,32 +58,32 @@ func (b *bench) prepare(dkek []byte) {
 	subtle.XORBytes(second, dkek, first)
 	for _, share := range [][]byte{first, second} {
 		_, err := b.ImportShare(b.t.Context(), hsm.NewSecret(share))
-		b.ok(err, "ImportShare")
+		b.must(err, "ImportShare")
 	}
 }
 
-func (b *bench) init(shares int) {
+func (b *harness) init(shares int) {
 	b.t.Helper()
-	b.ok(b.Initialise(b.t.Context(), hsm.InitOptions{
-		Label: "conformance", SOPIN: text(b.soPIN), PIN: text(userPIN), Shares: shares,
+	b.must(b.Initialise(b.t.Context(), hsm.InitOptions{
+		Label: "conformance", SOPIN: secretOf(b.soPIN), PIN: secretOf(userPIN), Shares: shares,
 	}), "Initialise")
 }
 
-func (b *bench) login() {
+func (b *harness) login() {
 	b.t.Helper()
-	b.ok(b.Login(b.t.Context(), text(userPIN)), "Login")
+	b.must(b.Login(b.t.Context(), secretOf(userPIN)), "Login")
 }
 
-func (b *bench) generate(slot hsm.Slot, keyType hsm.KeyType) hsm.Object {
+func (b *harness) generate(slot hsm.Slot, keyType hsm.KeyType) hsm.Object {
 	b.t.Helper()
-	object, err := b.make(b.t.Context(), slot, keyType, hsm.Attributes{Label: string(keyType)})
-	b.ok(err, "Generate "+string(keyType))
+	object, err := b.createKey(b.t.Context(), slot, keyType, hsm.Attributes{Label: string(keyType)})
+	b.must(err, "Generate "+string(keyType))
 	return object
 }
 
-// make makes a key. The device may only hold keys of its type: then the key is made here, and
+// createKey makes a key. The device may only hold keys of its type: then the key is made here, and
 // wrapped for the device.
-func (b *bench) make(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
+func (b *harness) createKey(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
 	b.t.Helper()
 	c := b.Capabilities()
 	if c.Makes(keyType) || !c.Supports(keyType) {
@@ -97,39 +97,39 @@ func (b *bench) make(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, at
 		dkek = random(hsm.ShareSize)
 	}
 	keys, err := keyblob.NewKeys(hsm.NewSecret(bytes.Clone(dkek)))
-	b.ok(err, "NewKeys")
+	b.must(err, "NewKeys")
 	defer keys.Wipe()
 	blob, err := keys.Wrap(keyblob.AES{Key: random(keyType.Bits() / 8)})
-	b.ok(err, "wrapping a new key")
+	b.must(err, "wrapping a new key")
 	attributes.Type = keyType
 	return b.Unwrap(ctx, slot, blob, attributes)
 }
 
-func (b *bench) list() []hsm.Object {
+func (b *harness) list() []hsm.Object {
 	b.t.Helper()
 	objects, err := b.List(b.t.Context())
-	b.ok(err, "List")
+	b.must(err, "List")
 	return objects
 }
 
-func (b *bench) state(want hsm.State) {
+func (b *harness) wantState(want hsm.State) {
 	b.t.Helper()
 	info, err := b.Info(b.t.Context())
-	b.ok(err, "Info")
+	b.must(err, "Info")
 	if info.State != want {
 		b.t.Errorf("state is %q, want %q", info.State, want)
 	}
 }
 
-func (b *bench) ok(err error, what string) {
+func (b *harness) must(err error, what string) {
 	b.t.Helper()
 	if err != nil {
 		b.t.Fatalf("%s: %v", what, err)
 	}
 }
 
-// refused checks that err wraps want and says that nothing was done.
-func (b *bench) refused(err error, want error, what string) {
+// wantErr checks that err wraps want and says that nothing was done.
+func (b *harness) wantErr(err error, want error, what string) {
 	b.t.Helper()
 	var known *hsm.Error
 	if !errors.Is(err, want) {
@@ -139,8 +139,8 @@ func (b *bench) refused(err error, want error, what string) {
 	}
 }
 
-// small returns a type of key that the device makes quickly.
-func (s Suite) small(b *bench) hsm.KeyType {
+// fastKeyType returns a type of key that the device makes quickly.
+func (s Suite) fastKeyType(b *harness) hsm.KeyType {
 	b.t.Helper()
 	for _, t := range []hsm.KeyType{hsm.ECDSAP256, hsm.ECDSAP384, hsm.AES256, hsm.RSA2048} {
 		if b.Capabilities().Supports(t) {
@@ -151,7 +151,7 @@ func (s Suite) small(b *bench) hsm.KeyType {
 	return ""
 }
 
-func text(s string) *hsm.Secret { return hsm.NewSecret([]byte(s)) }
+func secretOf(s string) *hsm.Secret { return hsm.NewSecret([]byte(s)) }
 
 func random(n int) []byte {
 	b := make([]byte, n)

@@ -190,14 +190,14 @@ func run[T any](ctx context.Context, f *Faulty, op Op, slot hsm.Slot, do func() 
 	if before != nil {
 		before(call)
 	}
-	result, err := apply(ctx, plan, do, discard)
+	result, err := applyPlan(ctx, plan, do, discard)
 	if after != nil {
 		after(call, err)
 	}
 	return result, err
 }
 
-func apply[T any](ctx context.Context, plan *Plan, do func() (T, error), discard func(T)) (T, error) {
+func applyPlan[T any](ctx context.Context, plan *Plan, do func() (T, error), discard func(T)) (T, error) {
 	var none T
 	if plan == nil {
 		return do()

@@ -10,7 +10,7 @@ import (
 // none is the result of operations without a result.
 type none = struct{}
 
-func bare(err error) (none, error) { return none{}, err }
+func noResult(err error) (none, error) { return none{}, err }
 
 // Capabilities returns the capabilities of the underlying device. Plans and hooks do not apply.
 func (f *Faulty) Capabilities() hsm.Capabilities { return f.device.Capabilities() }
@@ -20,7 +20,7 @@ func (f *Faulty) Info(ctx context.Context) (hsm.Info, error) {
 }
 
 func (f *Faulty) Initialise(ctx context.Context, options hsm.InitOptions) error {
-	_, err := run(ctx, f, OpInitialise, 0, func() (none, error) { return bare(f.device.Initialise(ctx, options)) }, nil)
+	_, err := run(ctx, f, OpInitialise, 0, func() (none, error) { return noResult(f.device.Initialise(ctx, options)) }, nil)
 	return err
 }
 
@@ -60,7 +60,7 @@ func (f *Faulty) search(ctx context.Context, do func(hsm.Searcher) ([]hsm.Object
 }
 
 func (f *Faulty) Delete(ctx context.Context, slot hsm.Slot) error {
-	_, err := run(ctx, f, OpDelete, slot, func() (none, error) { return bare(f.device.Delete(ctx, slot)) }, nil)
+	_, err := run(ctx, f, OpDelete, slot, func() (none, error) { return noResult(f.device.Delete(ctx, slot)) }, nil)
 	return err
 }
 
@@ -108,7 +108,7 @@ func (f *Faulty) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attribu
 }
 
 func (f *Faulty) Sync(ctx context.Context) error {
-	_, err := run(ctx, f, OpSync, 0, func() (none, error) { return bare(f.device.Sync(ctx)) }, nil)
+	_, err := run(ctx, f, OpSync, 0, func() (none, error) { return noResult(f.device.Sync(ctx)) }, nil)
 	return err
 }
 
@@ -141,7 +141,7 @@ func (f *Faulty) Random(ctx context.Context, n int) ([]byte, error) {
 }
 
 func (f *Faulty) Login(ctx context.Context, pin *hsm.Secret) error {
-	_, err := run(ctx, f, OpLogin, 0, func() (none, error) { return bare(f.device.Login(ctx, pin)) }, nil)
+	_, err := run(ctx, f, OpLogin, 0, func() (none, error) { return noResult(f.device.Login(ctx, pin)) }, nil)
 	return err
 }
 
@@ -150,18 +150,18 @@ func (f *Faulty) Tries(ctx context.Context) (hsm.PINTries, error) {
 }
 
 func (f *Faulty) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
-	_, err := run(ctx, f, OpChangePIN, 0, func() (none, error) { return bare(f.device.ChangePIN(ctx, old, new)) }, nil)
+	_, err := run(ctx, f, OpChangePIN, 0, func() (none, error) { return noResult(f.device.ChangePIN(ctx, old, new)) }, nil)
 	return err
 }
 
 func (f *Faulty) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
-	_, err := run(ctx, f, OpUnblockPIN, 0, func() (none, error) { return bare(f.device.UnblockPIN(ctx, soPIN, new)) }, nil)
+	_, err := run(ctx, f, OpUnblockPIN, 0, func() (none, error) { return noResult(f.device.UnblockPIN(ctx, soPIN, new)) }, nil)
 	return err
 }
 
 // Close closes the underlying device. It has no context, so [HangBefore] and [HangAfter] make it
 // fail instead of blocking.
 func (f *Faulty) Close() error {
-	_, err := run(context.Background(), f, OpClose, 0, func() (none, error) { return bare(f.device.Close()) }, nil)
+	_, err := run(context.Background(), f, OpClose, 0, func() (none, error) { return noResult(f.device.Close()) }, nil)
 	return err
 }

@@ -17,23 +17,23 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// keys tests one key of each type from its creation to its deletion. Each is made only once,
+// testKeys tests one key of each type from its creation to its deletion. Each is made only once,
 // since an RSA key takes seconds, and minutes on a card.
-func (s Suite) keys(t *testing.T) {
+func (s Suite) testKeys(t *testing.T) {
 	dkek := random(hsm.ShareSize)
-	b := s.ready(t, bytes.Clone(dkek))
-	var second *bench
+	b := s.openReady(t, bytes.Clone(dkek))
+	var second *harness
 	if s.Peer != nil {
-		second = Suite{Open: s.Peer}.ready(t, bytes.Clone(dkek))
+		second = Suite{Open: s.Peer}.openReady(t, bytes.Clone(dkek))
 	} else if !s.Single {
-		second = s.ready(t, bytes.Clone(dkek))
+		second = s.openReady(t, bytes.Clone(dkek))
 	}
 	for _, keyType := range s.Types {
 		t.Run(string(keyType), func(t *testing.T) {
-			b := &bench{Device: b.Device, t: t, soPIN: b.soPIN, dkek: dkek}
+			b := &harness{Device: b.Device, t: t, soPIN: b.soPIN, dkek: dkek}
 			if !b.Capabilities().Supports(keyType) {
 				_, err := b.Generate(t.Context(), 1, keyType, hsm.Attributes{})
-				b.refused(err, hsm.ErrUnsupported, "a type that the device does not claim")
+				b.wantErr(err, hsm.ErrUnsupported, "a type that the device does not claim")
 				var known *hsm.Error
 				if errors.As(err, &known) && (known.Device == "" || known.Detail == "") {
 					t.Errorf("the refusal names no device, or not what it can do: %v", err)
@@ -42,85 +42,85 @@ func (s Suite) keys(t *testing.T) {
 			}
 			if !b.Capabilities().Makes(keyType) {
 				_, err := b.Generate(t.Context(), 1, keyType, hsm.Attributes{})
-				b.refused(err, hsm.ErrUnsupported, "a type of which the device only holds keys")
+				b.wantErr(err, hsm.ErrUnsupported, "a type of which the device only holds keys")
 			}
-			var other *bench
+			var other *harness
 			if second != nil && (s.Peer == nil || second.Capabilities().Supports(keyType)) {
-				other = &bench{Device: second.Device, t: t}
+				other = &harness{Device: second.Device, t: t}
 			}
-			b.life(keyType, other)
+			b.checkLifecycle(keyType, other)
 		})
 	}
 }
 
-func (b *bench) life(keyType hsm.KeyType, second *bench) {
+func (b *harness) checkLifecycle(keyType hsm.KeyType, second *harness) {
 	made := b.generate(1, keyType)
-	b.shape(made)
-	b.use(made)
+	b.checkKeySize(made)
+	b.checkOperations(made)
 	for _, kind := range b.Capabilities().BlobKinds {
-		made = b.travels(made, kind, second)
+		made = b.checkRoundTrip(made, kind, second)
 	}
-	b.ok(b.Delete(b.t.Context(), made.Slot), "Delete")
+	b.must(b.Delete(b.t.Context(), made.Slot), "Delete")
 }
 
-// travels exports a key as one kind of blob, and restores it into another slot and through a
+// checkRoundTrip exports a key as one kind of blob, and restores it into another slot and through a
 // second device. It returns the key as it is in the device afterwards.
-func (b *bench) travels(made hsm.Object, kind string, second *bench) hsm.Object {
+func (b *harness) checkRoundTrip(made hsm.Object, kind string, second *harness) hsm.Object {
 	t, ctx, keyType := b.t, b.t.Context(), made.Type
 	blob, err := b.Wrap(ctx, made.Slot, kind)
-	b.ok(err, "Wrap as "+kind)
-	b.blobOf(made, kind, blob)
+	b.must(err, "Wrap as "+kind)
+	b.checkBlob(made, kind, blob)
 	_, err = b.Unwrap(ctx, made.Slot, blob, hsm.Attributes{})
-	b.refused(err, hsm.ErrSlotUsed, "Unwrap into a used slot")
+	b.wantErr(err, hsm.ErrSlotUsed, "Unwrap into a used slot")
 	proof := b.fingerprint(made)
 
-	b.ok(b.Delete(ctx, made.Slot), "Delete")
+	b.must(b.Delete(ctx, made.Slot), "Delete")
 	if objects := b.list(); len(objects) != 0 {
 		t.Fatalf("%d keys after Delete", len(objects))
 	}
-	b.refuseAsOther(keyType, blob)
+	b.checkTypeMismatch(keyType, blob)
 	back, err := b.Unwrap(ctx, made.Slot+4, blob, hsm.Attributes{Label: "back", Type: keyType})
-	b.ok(err, "Unwrap of "+kind)
-	b.same(back, made, proof)
-	b.use(back)
+	b.must(err, "Unwrap of "+kind)
+	b.wantSameKey(back, made, proof)
+	b.checkOperations(back)
 	if second == nil {
 		return back
 	}
 
-	b.ok(b.Delete(ctx, back.Slot), "Delete")
+	b.must(b.Delete(ctx, back.Slot), "Delete")
 	moved, err := second.Unwrap(ctx, 3, blob, hsm.Attributes{Type: keyType})
-	second.ok(err, "Unwrap on a second device")
-	second.same(moved, made, proof)
-	second.use(moved)
+	second.must(err, "Unwrap on a second device")
+	second.wantSameKey(moved, made, proof)
+	second.checkOperations(moved)
 	// A blob from the second device can be restored too.
 	if blob, err = second.Wrap(ctx, 3, kind); err != nil {
 		t.Fatal(err)
 	}
-	second.ok(second.Delete(ctx, 3), "Delete")
+	second.must(second.Delete(ctx, 3), "Delete")
 	back, err = b.Unwrap(ctx, made.Slot, blob, hsm.Attributes{Type: keyType})
-	b.ok(err, "Unwrap of the second device's blob")
-	b.same(back, made, proof)
+	b.must(err, "Unwrap of the second device's blob")
+	b.wantSameKey(back, made, proof)
 	return back
 }
 
-// refuseAsOther checks that a blob is refused if the host names another type of key than the
+// checkTypeMismatch checks that a blob is refused if the host names another type of key than the
 // blob holds. AES-192 and AES-256 are exempt, since their blobs look alike.
-func (b *bench) refuseAsOther(keyType hsm.KeyType, blob []byte) {
+func (b *harness) checkTypeMismatch(keyType hsm.KeyType, blob []byte) {
 	b.t.Helper()
 	for _, other := range []hsm.KeyType{hsm.RSA1024, hsm.ECDSAP256, hsm.AES128, hsm.AES256} {
 		if other == keyType || keyType == hsm.AES192 && other == hsm.AES256 {
 			continue
 		}
 		_, err := b.Unwrap(b.t.Context(), 5, blob, hsm.Attributes{Type: other})
-		b.refused(err, hsm.ErrBadBlob, "Unwrap of a key as one of type "+string(other))
+		b.wantErr(err, hsm.ErrBadBlob, "Unwrap of a key as one of type "+string(other))
 	}
 	if objects := b.list(); len(objects) != 0 {
 		b.t.Errorf("%d keys after blobs that hold another type", len(objects))
 	}
 }
 
-// shape checks an object's public key against its type.
-func (b *bench) shape(object hsm.Object) {
+// checkKeySize checks an object's public key against its type.
+func (b *harness) checkKeySize(object hsm.Object) {
 	b.t.Helper()
 	bits := 0
 	switch public := object.Public.(type) {
@@ -143,7 +143,7 @@ func (b *bench) shape(object hsm.Object) {
 }
 
 // fingerprint returns a value that tells symmetric keys apart, since they have no public key.
-func (b *bench) fingerprint(object hsm.Object) []byte {
+func (b *harness) fingerprint(object hsm.Object) []byte {
 	b.t.Helper()
 	if !object.Type.Symmetric() {
 		return nil
@@ -152,12 +152,12 @@ func (b *bench) fingerprint(object hsm.Object) []byte {
 		return b.sign(object.Slot, []byte("which key is this"), hsm.SignOptions{Scheme: hsm.HMAC, Hash: crypto.SHA256})
 	}
 	mac, err := b.CMAC(b.t.Context(), object.Slot, []byte("which key is this"))
-	b.ok(err, "CMAC")
+	b.must(err, "CMAC")
 	return mac
 }
 
-// same checks that the object is the key that was made, and that the device lists it.
-func (b *bench) same(object, made hsm.Object, proof []byte) {
+// wantSameKey checks that the object is the key that was made, and that the device lists it.
+func (b *harness) wantSameKey(object, made hsm.Object, proof []byte) {
 	b.t.Helper()
 	if object.Type != made.Type || !keytype.PublicKeysEqual(object.Public, made.Public) {
 		b.t.Fatalf("%s came back as another key: %s", made.Type, object.Type)
@@ -171,21 +171,21 @@ func (b *bench) same(object, made hsm.Object, proof []byte) {
 	}
 }
 
-// blobOf opens a blob without the device: the DKEK and the blob are enough to get the key.
-func (b *bench) blobOf(object hsm.Object, kind string, blob []byte) {
+// checkBlob opens a blob without the device: the DKEK and the blob are enough to get the key.
+func (b *harness) checkBlob(object hsm.Object, kind string, blob []byte) {
 	b.t.Helper()
 	if got := kindOf(blob); got != kind {
 		b.t.Errorf("Wrap as %s wrote a blob of kind %s", kind, got)
 	}
 	keys, err := keyblob.NewKeys(hsm.NewSecret(bytes.Clone(b.dkek)))
-	b.ok(err, "NewKeys")
+	b.must(err, "NewKeys")
 	key, err := keys.Unwrap(blob)
-	b.ok(err, "opening the blob under the DKEK")
+	b.must(err, "opening the blob under the DKEK")
 	if !keytype.PublicKeysEqual(key.Public(), object.Public) {
 		b.t.Error("the blob holds another key")
 	}
 	if raw, ok := key.(keyblob.HMAC); ok {
-		b.hmacIs(object, raw.Key)
+		b.checkHMAC(object, raw.Key)
 	}
 }
 
@@ -196,15 +196,15 @@ func kindOf(blob []byte) string {
 	return hsm.BlobSmartCardHSM
 }
 
-// blobs checks that bad blobs are refused before anything changes.
-func (s Suite) blobs(t *testing.T) {
-	b := s.ready(t, nil)
+// testBlobs checks that bad blobs are refused before anything changes.
+func (s Suite) testBlobs(t *testing.T) {
+	b := s.openReady(t, nil)
 	ctx := t.Context()
-	b.generate(1, s.small(b))
+	b.generate(1, s.fastKeyType(b))
 	blob, err := b.Wrap(ctx, 1, "")
-	b.ok(err, "Wrap")
+	b.must(err, "Wrap")
 	again, err := b.Wrap(ctx, 1, "")
-	b.ok(err, "Wrap")
+	b.must(err, "Wrap")
 	first := b.Capabilities().BlobKinds[0]
 	if kindOf(blob) != first {
 		t.Errorf("Wrap wrote a blob of kind %s, and the device names %s first", kindOf(blob), first)
@@ -213,12 +213,12 @@ func (s Suite) blobs(t *testing.T) {
 		t.Errorf("two blobs of one key are equal: %v, and of kind %s it is %v", !always, first, always)
 	}
 	_, err = b.Wrap(ctx, 1, "none")
-	b.refused(err, hsm.ErrUnsupported, "Wrap as an unknown kind")
-	b.foreignKinds()
+	b.wantErr(err, hsm.ErrUnsupported, "Wrap as an unknown kind")
+	b.checkUnsupportedKinds()
 	refuse := func(blob []byte, want error, what string) {
 		t.Helper()
 		_, err := b.Unwrap(ctx, 2, blob, hsm.Attributes{})
-		b.refused(err, want, what)
+		b.wantErr(err, want, what)
 	}
 	refuse(nil, hsm.ErrBadBlob, "no blob")
 	refuse(random(7), hsm.ErrBadBlob, "7 bytes")
@@ -244,11 +244,11 @@ func (s Suite) blobs(t *testing.T) {
 	}
 }
 
-// foreignKinds checks that good blobs are refused if the device does not support their kind.
-func (b *bench) foreignKinds() {
+// checkUnsupportedKinds checks that good blobs are refused if the device does not support their kind.
+func (b *harness) checkUnsupportedKinds() {
 	b.t.Helper()
 	keys, err := keyblob.NewKeys(hsm.NewSecret(bytes.Clone(b.dkek)))
-	b.ok(err, "NewKeys")
+	b.must(err, "NewKeys")
 	defer keys.Wipe()
 	for kind, wrap := range map[string]func(keyblob.PrivateKey) ([]byte, error){
 		hsm.BlobSmartCardHSM: keys.Wrap, hsm.BlobPKCS11: keys.WrapForToken,
@@ -257,8 +257,8 @@ func (b *bench) foreignKinds() {
 			continue
 		}
 		blob, err := wrap(keyblob.AES{Key: random(32)})
-		b.ok(err, "wrapping a key as "+kind)
+		b.must(err, "wrapping a key as "+kind)
 		_, err = b.Unwrap(b.t.Context(), 2, blob, hsm.Attributes{Type: hsm.AES256})
-		b.refused(err, hsm.ErrUnsupported, "a blob of kind "+kind)
+		b.wantErr(err, hsm.ErrUnsupported, "a blob of kind "+kind)
 	}
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// wrong checks that err is a rejected PIN with this number of tries left.
-func (b *bench) wrong(err error, so bool, left int) {
+// wantPINError checks that err is a rejected PIN with this number of tries left.
+func (b *harness) wantPINError(err error, so bool, left int) {
 	b.t.Helper()
 	var rejected *hsm.PINError
 	if !errors.As(err, &rejected) {
@@ -26,83 +26,83 @@ func (b *bench) wrong(err error, so bool, left int) {
 	}
 }
 
-// tooShort returns a PIN that the device cannot have.
-func (b *bench) tooShort() string {
-	if hsm.CheckPIN(b.Device, text("12345")) == nil { // it has rules of its own
+// shortPIN returns a PIN that the device cannot have.
+func (b *harness) shortPIN() string {
+	if hsm.CheckPIN(b.Device, secretOf("12345")) == nil { // it has rules of its own
 		return "123"
 	}
 	return "12345"
 }
 
-func (b *bench) tries(user int) {
+func (b *harness) wantTries(user int) {
 	b.t.Helper()
 	tries, err := b.Tries(b.t.Context())
-	b.ok(err, "Tries")
+	b.must(err, "Tries")
 	if tries.User != user && tries.User != -1 {
 		b.t.Errorf("%d tries left, want %d", tries.User, user)
 	}
 }
 
-func (s Suite) pin(t *testing.T) {
-	b := s.ready(t, nil)
+func (s Suite) testPIN(t *testing.T) {
+	b := s.openReady(t, nil)
 	ctx := t.Context()
-	b.generate(1, s.small(b))
+	b.generate(1, s.fastKeyType(b))
 
-	b.wrong(b.Login(ctx, text("000000")), false, 2)
-	b.tries(2)
+	b.wantPINError(b.Login(ctx, secretOf("000000")), false, 2)
+	b.wantTries(2)
 	_, err := b.List(ctx)
-	b.refused(err, hsm.ErrNotLoggedIn, "List after a wrong PIN")
-	s.needsLogin(b)
+	b.wantErr(err, hsm.ErrNotLoggedIn, "List after a wrong PIN")
+	s.checkLoginRequired(b)
 	b.login()
-	b.tries(3)
+	b.wantTries(3)
 
 	// A text that cannot be a PIN is not sent, so it costs no try.
-	b.refused(b.Login(ctx, text("1")), hsm.ErrBadPINFormat, "Login with one digit")
-	b.tries(3)
+	b.wantErr(b.Login(ctx, secretOf("1")), hsm.ErrBadPINFormat, "Login with one digit")
+	b.wantTries(3)
 
-	b.wrong(b.ChangePIN(ctx, text("000000"), text("111111")), false, 2)
-	b.refused(b.ChangePIN(ctx, text(userPIN), text(b.tooShort())), hsm.ErrBadPINFormat, "ChangePIN to a short one")
-	b.ok(b.ChangePIN(ctx, text(userPIN), text("111111")), "ChangePIN")
-	b.tries(3)
-	b.wrong(b.Login(ctx, text(userPIN)), false, 2)
-	b.ok(b.Login(ctx, text("111111")), "Login with the changed PIN")
+	b.wantPINError(b.ChangePIN(ctx, secretOf("000000"), secretOf("111111")), false, 2)
+	b.wantErr(b.ChangePIN(ctx, secretOf(userPIN), secretOf(b.shortPIN())), hsm.ErrBadPINFormat, "ChangePIN to a short one")
+	b.must(b.ChangePIN(ctx, secretOf(userPIN), secretOf("111111")), "ChangePIN")
+	b.wantTries(3)
+	b.wantPINError(b.Login(ctx, secretOf(userPIN)), false, 2)
+	b.must(b.Login(ctx, secretOf("111111")), "Login with the changed PIN")
 
 	if s.NoSO {
-		b.ok(b.ChangePIN(ctx, text("111111"), text(userPIN)), "ChangePIN back")
+		b.must(b.ChangePIN(ctx, secretOf("111111"), secretOf(userPIN)), "ChangePIN back")
 		return
 	}
 	if !s.NeverBlocks {
-		b.block()
+		b.blockPIN()
 	}
-	b.ok(b.UnblockPIN(ctx, text(b.soPIN), text(userPIN)), "UnblockPIN")
-	b.tries(3)
+	b.must(b.UnblockPIN(ctx, secretOf(b.soPIN), secretOf(userPIN)), "UnblockPIN")
+	b.wantTries(3)
 	b.login()
 	if objects := b.list(); len(objects) != 1 {
 		t.Errorf("%d keys after unblocking, want 1", len(objects))
 	}
 }
 
-// block uses up every try.
-func (b *bench) block() {
+// blockPIN uses up every try.
+func (b *harness) blockPIN() {
 	b.t.Helper()
 	ctx := b.t.Context()
 	for left := 2; left >= 0; left-- {
-		b.wrong(b.Login(ctx, text("000000")), false, left)
+		b.wantPINError(b.Login(ctx, secretOf("000000")), false, left)
 	}
-	b.refused(b.Login(ctx, text("111111")), hsm.ErrPINBlocked, "Login when blocked")
-	b.refused(b.ChangePIN(ctx, text("111111"), text("222222")), hsm.ErrPINBlocked, "ChangePIN when blocked")
-	b.tries(0)
+	b.wantErr(b.Login(ctx, secretOf("111111")), hsm.ErrPINBlocked, "Login when blocked")
+	b.wantErr(b.ChangePIN(ctx, secretOf("111111"), secretOf("222222")), hsm.ErrPINBlocked, "ChangePIN when blocked")
+	b.wantTries(0)
 }
 
-// needsLogin checks that every operation with keys is refused without a login, also for an
+// checkLoginRequired checks that every operation with keys is refused without a login, also for an
 // empty slot: the error must not reveal which slots are used.
-func (s Suite) needsLogin(b *bench) {
+func (s Suite) checkLoginRequired(b *harness) {
 	b.t.Helper()
 	ctx := b.t.Context()
 	for _, slot := range []hsm.Slot{1, 2} {
 		for what, do := range map[string]func() error{
 			"DKEK":     func() error { _, err := b.DKEK(ctx); return err },
-			"Generate": func() error { _, err := b.make(ctx, slot, s.small(b), hsm.Attributes{}); return err },
+			"Generate": func() error { _, err := b.createKey(ctx, slot, s.fastKeyType(b), hsm.Attributes{}); return err },
 			"Delete":   func() error { return b.Delete(ctx, slot) },
 			"Wrap":     func() error { _, err := b.Wrap(ctx, slot, ""); return err },
 			"Unwrap":   func() error { _, err := b.Unwrap(ctx, slot, nil, hsm.Attributes{}); return err },
@@ -114,32 +114,32 @@ func (s Suite) needsLogin(b *bench) {
 			"CMAC":     func() error { _, err := b.CMAC(ctx, slot, nil); return err },
 			"Random":   func() error { _, err := b.Random(ctx, 1); return err },
 		} {
-			b.refused(do(), hsm.ErrNotLoggedIn, what+" without login")
+			b.wantErr(do(), hsm.ErrNotLoggedIn, what+" without login")
 		}
 	}
 }
 
-func (s Suite) soPIN(t *testing.T) {
+func (s Suite) testSOPIN(t *testing.T) {
 	if !s.SpendSOTries {
 		t.Skip("wrong SO-PINs are not allowed on this device")
 	}
-	b := s.ready(t, nil)
+	b := s.openReady(t, nil)
 	ctx := t.Context()
 	wrongSO := strings.Repeat("0", len(b.soPIN))
-	b.generate(1, s.small(b))
+	b.generate(1, s.fastKeyType(b))
 	tries, err := b.Tries(ctx)
-	b.ok(err, "Tries")
+	b.must(err, "Tries")
 	left := tries.SO
 	spend := func(err error) {
 		t.Helper()
 		left--
-		b.wrong(err, true, left)
+		b.wantPINError(err, true, left)
 	}
-	o := hsm.InitOptions{SOPIN: text(wrongSO), PIN: text(userPIN), Shares: 1}
+	o := hsm.InitOptions{SOPIN: secretOf(wrongSO), PIN: secretOf(userPIN), Shares: 1}
 	spend(b.Initialise(ctx, o))
-	spend(b.UnblockPIN(ctx, text(wrongSO), text("111111")))
-	b.refused(b.UnblockPIN(ctx, text("abc"), text("111111")), hsm.ErrBadPINFormat, "a short SO-PIN")
-	b.state(hsm.Ready)
+	spend(b.UnblockPIN(ctx, secretOf(wrongSO), secretOf("111111")))
+	b.wantErr(b.UnblockPIN(ctx, secretOf("abc"), secretOf("111111")), hsm.ErrBadPINFormat, "a short SO-PIN")
+	b.wantState(hsm.Ready)
 	b.login()
 	if objects := b.list(); len(objects) != 1 {
 		t.Errorf("a refused Initialise left %d keys of 1", len(objects))
@@ -149,10 +149,10 @@ func (s Suite) soPIN(t *testing.T) {
 	}
 }
 
-// newSOPIN tests devices whose SO-PIN can be replaced: only the new one is accepted, and the
+// testNewSOPIN tests devices whose SO-PIN can be replaced: only the new one is accepted, and the
 // keys stay.
-func (s Suite) newSOPIN(t *testing.T) {
-	b := s.ready(t, nil)
+func (s Suite) testNewSOPIN(t *testing.T) {
+	b := s.openReady(t, nil)
 	changer, ok := b.Device.(hsm.SOPINChanger)
 	if !ok && s.Plain {
 		return
@@ -162,14 +162,14 @@ func (s Suite) newSOPIN(t *testing.T) {
 	}
 	ctx := t.Context()
 	other := "0123456789abcdef"[:min(16, len(b.soPIN))]
-	b.generate(1, s.small(b))
-	b.refused(changer.ChangeSOPIN(ctx, text(b.soPIN), text(b.tooShort())), hsm.ErrBadPINFormat, "a short new SO-PIN")
-	b.ok(changer.ChangeSOPIN(ctx, text(b.soPIN), text(other)), "ChangeSOPIN")
+	b.generate(1, s.fastKeyType(b))
+	b.wantErr(changer.ChangeSOPIN(ctx, secretOf(b.soPIN), secretOf(b.shortPIN())), hsm.ErrBadPINFormat, "a short new SO-PIN")
+	b.must(changer.ChangeSOPIN(ctx, secretOf(b.soPIN), secretOf(other)), "ChangeSOPIN")
 	if s.SpendSOTries {
-		b.wrong(changer.ChangeSOPIN(ctx, text(b.soPIN), text(other)), true, 14)
+		b.wantPINError(changer.ChangeSOPIN(ctx, secretOf(b.soPIN), secretOf(other)), true, 14)
 	}
-	b.ok(b.UnblockPIN(ctx, text(other), text(userPIN)), "UnblockPIN with the new SO-PIN")
-	b.ok(changer.ChangeSOPIN(ctx, text(other), text(b.soPIN)), "ChangeSOPIN back")
+	b.must(b.UnblockPIN(ctx, secretOf(other), secretOf(userPIN)), "UnblockPIN with the new SO-PIN")
+	b.must(changer.ChangeSOPIN(ctx, secretOf(other), secretOf(b.soPIN)), "ChangeSOPIN back")
 	b.login()
 	if objects := b.list(); len(objects) != 1 {
 		t.Errorf("another SO-PIN left %d keys of 1", len(objects))

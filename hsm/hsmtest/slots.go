@@ -13,26 +13,26 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-func (s Suite) slots(t *testing.T) {
-	b := s.ready(t, nil)
+func (s Suite) testSlots(t *testing.T) {
+	b := s.openReady(t, nil)
 	ctx := t.Context()
-	keyType := s.small(b)
+	keyType := s.fastKeyType(b)
 	info, err := b.Info(ctx)
-	b.ok(err, "Info")
+	b.must(err, "Info")
 	for _, slot := range []hsm.Slot{0, hsm.Slot(info.Slots) + 1, 1<<32 - 1} {
-		_, err := b.make(ctx, slot, keyType, hsm.Attributes{})
-		b.refused(err, hsm.ErrBadSlot, fmt.Sprintf("Generate in slot %d of %d", slot, info.Slots))
-		b.refused(b.Delete(ctx, slot), hsm.ErrNoKey, fmt.Sprintf("Delete slot %d", slot))
+		_, err := b.createKey(ctx, slot, keyType, hsm.Attributes{})
+		b.wantErr(err, hsm.ErrBadSlot, fmt.Sprintf("Generate in slot %d of %d", slot, info.Slots))
+		b.wantErr(b.Delete(ctx, slot), hsm.ErrNoKey, fmt.Sprintf("Delete slot %d", slot))
 	}
 	if objects := b.list(); len(objects) != 0 {
 		t.Errorf("%d keys in an empty device", len(objects))
 	}
 	b.generate(7, keyType)
 	first := b.generate(2, keyType)
-	_, err = b.make(ctx, 7, keyType, hsm.Attributes{})
-	b.refused(err, hsm.ErrSlotUsed, "Generate in a used slot")
+	_, err = b.createKey(ctx, 7, keyType, hsm.Attributes{})
+	b.wantErr(err, hsm.ErrSlotUsed, "Generate in a used slot")
 	_, err = b.Generate(ctx, 3, "rsa-1", hsm.Attributes{})
-	b.refused(err, hsm.ErrUnsupported, "Generate of an unknown type")
+	b.wantErr(err, hsm.ErrUnsupported, "Generate of an unknown type")
 
 	// A full device refuses new keys and keeps its keys.
 	made := 2
@@ -40,8 +40,8 @@ func (s Suite) slots(t *testing.T) {
 		if slot == 2 || slot == 7 {
 			continue
 		}
-		if _, err = b.make(ctx, hsm.Slot(slot), keyType, hsm.Attributes{}); err != nil {
-			b.refused(err, hsm.ErrFull, "Generate in a full device")
+		if _, err = b.createKey(ctx, hsm.Slot(slot), keyType, hsm.Attributes{}); err != nil {
+			b.wantErr(err, hsm.ErrFull, "Generate in a full device")
 			break
 		}
 		made++
@@ -56,32 +56,32 @@ func (s Suite) slots(t *testing.T) {
 		}
 	}
 	full, err := b.Info(ctx)
-	b.ok(err, "Info")
+	b.must(err, "Info")
 	if full.FreeSlots > info.Slots-made {
 		t.Errorf("%d slots free after %d keys in %d", full.FreeSlots, made, info.Slots)
 	}
 
-	b.ok(b.Delete(ctx, 2), "Delete")
-	b.refused(b.Delete(ctx, 2), hsm.ErrNoKey, "Delete twice")
+	b.must(b.Delete(ctx, 2), "Delete")
+	b.wantErr(b.Delete(ctx, 2), hsm.ErrNoKey, "Delete twice")
 	_, err = b.Wrap(ctx, 2, "")
-	b.refused(err, hsm.ErrNoKey, "Wrap of an empty slot")
+	b.wantErr(err, hsm.ErrNoKey, "Wrap of an empty slot")
 	_, err = b.Sign(ctx, 2, random(32), hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256})
-	b.refused(err, hsm.ErrNoKey, "Sign with an empty slot")
+	b.wantErr(err, hsm.ErrNoKey, "Sign with an empty slot")
 	if again := b.generate(2, keyType); first.Public != nil && keytype.PublicKeysEqual(again.Public, first.Public) {
 		t.Error("a new key in an old slot has the old public key")
 	}
 }
 
-func (s Suite) attributes(t *testing.T) {
-	b := s.ready(t, nil)
+func (s Suite) testAttributes(t *testing.T) {
+	b := s.openReady(t, nil)
 	ctx := t.Context()
-	keyType := s.small(b)
+	keyType := s.fastKeyType(b)
 	tag := bytes.Repeat([]byte{0, 0xff}, hsm.MaxTag/2)
 	label := strings.Repeat("é", hsm.MaxLabel/2)
 	want := []hsm.Attributes{{}, {Label: label, Tag: tag}, {Label: "a"}, {Tag: []byte{0}}}
 	for i, attributes := range want {
-		object, err := b.make(ctx, hsm.Slot(i+1), keyType, attributes)
-		b.ok(err, "Generate")
+		object, err := b.createKey(ctx, hsm.Slot(i+1), keyType, attributes)
+		b.must(err, "Generate")
 		if object.Slot != hsm.Slot(i+1) || object.Type != keyType {
 			t.Errorf("Generate answers slot %d, type %s", object.Slot, object.Type)
 		}
@@ -96,22 +96,22 @@ func (s Suite) attributes(t *testing.T) {
 			t.Errorf("slot %d has %q %x", object.Slot, object.Label, object.Tag)
 		}
 	}
-	_, err := b.make(ctx, 9, keyType, hsm.Attributes{Label: label + "a"})
-	b.refused(err, hsm.ErrBadInput, "a label too long")
-	_, err = b.make(ctx, 9, keyType, hsm.Attributes{Tag: append(tag, 0)})
-	b.refused(err, hsm.ErrBadInput, "a tag too long")
+	_, err := b.createKey(ctx, 9, keyType, hsm.Attributes{Label: label + "a"})
+	b.wantErr(err, hsm.ErrBadInput, "a label too long")
+	_, err = b.createKey(ctx, 9, keyType, hsm.Attributes{Tag: append(tag, 0)})
+	b.wantErr(err, hsm.ErrBadInput, "a tag too long")
 
 	// Unwrap stores the given attributes, not those that the key had before.
 	blob, err := b.Wrap(ctx, 2, "")
-	b.ok(err, "Wrap")
+	b.must(err, "Wrap")
 	object, err := b.Unwrap(ctx, 9, blob, hsm.Attributes{Label: "moved", Tag: []byte{9}})
-	b.ok(err, "Unwrap")
+	b.must(err, "Unwrap")
 	if object.Label != "moved" || !bytes.Equal(object.Tag, []byte{9}) || object.Type != keyType {
 		t.Errorf("Unwrap answers %q %x %s", object.Label, object.Tag, object.Type)
 	}
 }
 
-func (s Suite) reopen(t *testing.T) {
+func (s Suite) testReopen(t *testing.T) {
 	b, fixture := s.open(t)
 	if fixture.Reopen == nil {
 		t.Skip("the device does not outlive its handle")
@@ -121,21 +121,21 @@ func (s Suite) reopen(t *testing.T) {
 	var before []hsm.Object
 	for i, keyType := range s.Types {
 		if b.Capabilities().Supports(keyType) && keyType.Family() != hsm.FamilyRSA {
-			_, err := b.make(ctx, hsm.Slot(i+1), keyType, hsm.Attributes{Label: string(keyType), Tag: random(8)})
-			b.ok(err, "Generate")
+			_, err := b.createKey(ctx, hsm.Slot(i+1), keyType, hsm.Attributes{Label: string(keyType), Tag: random(8)})
+			b.must(err, "Generate")
 		}
 	}
-	b.generate(200, s.small(b))
-	b.ok(b.Delete(ctx, 200), "Delete")
+	b.generate(200, s.fastKeyType(b))
+	b.must(b.Delete(ctx, 200), "Delete")
 	before = b.list()
-	b.ok(b.Sync(ctx), "Sync")
-	b.wrong(b.Login(ctx, text("000000")), false, 2)
+	b.must(b.Sync(ctx), "Sync")
+	b.wantPINError(b.Login(ctx, secretOf("000000")), false, 2)
 	info, err := b.Info(ctx)
-	b.ok(err, "Info")
+	b.must(err, "Info")
 
 	b.Device = fixture.Reopen(t)
 	after, err := b.Info(ctx)
-	b.ok(err, "Info")
+	b.must(err, "Info")
 	info.LoggedIn = false
 	if s.NoSO && after.StateHidden { // only its user sees the label
 		info.StateHidden, info.Label = true, after.Label
@@ -143,12 +143,12 @@ func (s Suite) reopen(t *testing.T) {
 	if fmt.Sprint(info) != fmt.Sprint(after) {
 		t.Errorf("reopened: %+v, was %+v", after, info)
 	}
-	b.tries(2)
+	b.wantTries(2)
 	_, err = b.List(ctx)
-	b.refused(err, hsm.ErrNotLoggedIn, "List of a reopened device")
+	b.wantErr(err, hsm.ErrNotLoggedIn, "List of a reopened device")
 	b.login()
 	status, err := b.DKEK(ctx)
-	b.ok(err, "DKEK")
+	b.must(err, "DKEK")
 	if status.KCV != kcv(b.dkek) {
 		t.Error("the DKEK did not survive")
 	}
@@ -162,14 +162,14 @@ func (s Suite) reopen(t *testing.T) {
 			!bytes.Equal(object.Tag, was.Tag) || !keytype.PublicKeysEqual(object.Public, was.Public) {
 			t.Errorf("slot %d: %+v, was %+v", was.Slot, object, was)
 		}
-		b.use(object)
+		b.checkOperations(object)
 	}
 }
 
-func (s Suite) concurrency(t *testing.T) {
-	b := s.ready(t, nil)
+func (s Suite) testConcurrency(t *testing.T) {
+	b := s.openReady(t, nil)
 	ctx := t.Context()
-	keyType := s.small(b)
+	keyType := s.fastKeyType(b)
 	const workers, rounds = 8, 5
 	var group sync.WaitGroup
 	failures := make(chan error, workers)
@@ -178,7 +178,7 @@ func (s Suite) concurrency(t *testing.T) {
 			slot := hsm.Slot(w + 1)
 			failures <- func() error {
 				for range rounds {
-					object, err := b.make(ctx, slot, keyType, hsm.Attributes{Tag: []byte{byte(w)}})
+					object, err := b.createKey(ctx, slot, keyType, hsm.Attributes{Tag: []byte{byte(w)}})
 					if err != nil {
 						return err
 					}
@@ -224,7 +224,7 @@ func (s Suite) concurrency(t *testing.T) {
 	results := make(chan error, workers)
 	for range workers {
 		group.Go(func() {
-			_, err := b.make(ctx, 1, keyType, hsm.Attributes{})
+			_, err := b.createKey(ctx, 1, keyType, hsm.Attributes{})
 			results <- err
 		})
 	}
@@ -234,7 +234,7 @@ func (s Suite) concurrency(t *testing.T) {
 		if err := <-results; err == nil {
 			won++
 		} else {
-			b.refused(err, hsm.ErrSlotUsed, "Generate in a slot that another caller takes")
+			b.wantErr(err, hsm.ErrSlotUsed, "Generate in a slot that another caller takes")
 		}
 	}
 	if won != 1 {

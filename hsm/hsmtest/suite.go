@@ -56,40 +56,40 @@ func Run(t *testing.T, suite Suite) {
 	if suite.Types == nil {
 		suite.Types = hsm.KeyTypes()
 	}
-	t.Run("Identity", suite.identity)
+	t.Run("Identity", suite.testIdentity)
 	if !suite.NoSO {
-		t.Run("Blank", suite.blank)
+		t.Run("Blank", suite.testBlank)
 	}
-	t.Run("Initialise", suite.initialise)
-	t.Run("Shares", suite.shares)
-	t.Run("PIN", suite.pin)
+	t.Run("Initialise", suite.testInitialise)
+	t.Run("Shares", suite.testShares)
+	t.Run("PIN", suite.testPIN)
 	if !suite.NoSO {
-		t.Run("SOPIN", suite.soPIN)
-		t.Run("NewSOPIN", suite.newSOPIN)
+		t.Run("SOPIN", suite.testSOPIN)
+		t.Run("NewSOPIN", suite.testNewSOPIN)
 	}
 	if !suite.Plain {
-		t.Run("Peek", suite.peek)
+		t.Run("Peek", suite.testPeek)
 	}
-	t.Run("Slots", suite.slots)
-	t.Run("Attributes", suite.attributes)
-	t.Run("Keys", suite.keys)
-	t.Run("Blobs", suite.blobs)
-	t.Run("Random", suite.random)
-	t.Run("Context", suite.context)
-	t.Run("Reopen", suite.reopen)
-	t.Run("Concurrency", suite.concurrency)
-	t.Run("Close", suite.close)
+	t.Run("Slots", suite.testSlots)
+	t.Run("Attributes", suite.testAttributes)
+	t.Run("Keys", suite.testKeys)
+	t.Run("Blobs", suite.testBlobs)
+	t.Run("Random", suite.testRandom)
+	t.Run("Context", suite.testContext)
+	t.Run("Reopen", suite.testReopen)
+	t.Run("Concurrency", suite.testConcurrency)
+	t.Run("Close", suite.testClose)
 }
 
-func (s Suite) identity(t *testing.T) {
+func (s Suite) testIdentity(t *testing.T) {
 	b, _ := s.open(t)
 	info, err := b.Info(t.Context())
-	b.ok(err, "Info")
+	b.must(err, "Info")
 	if info.Kind == "" || info.Serial == "" || info.Slots < 1 {
 		t.Errorf("kind %q, serial %q, %d slots: all three are needed", info.Kind, info.Serial, info.Slots)
 	}
 	again, err := b.Info(t.Context())
-	b.ok(err, "Info")
+	b.must(err, "Info")
 	if again.Serial != info.Serial {
 		t.Errorf("the serial changed from %q to %q", info.Serial, again.Serial)
 	}
@@ -111,24 +111,24 @@ func (s Suite) identity(t *testing.T) {
 	}
 }
 
-func (s Suite) blank(t *testing.T) {
+func (s Suite) testBlank(t *testing.T) {
 	b, _ := s.open(t)
 	info, err := b.Info(t.Context())
-	b.ok(err, "Info")
+	b.must(err, "Info")
 	if info.State != hsm.Blank {
 		t.Skipf("the device is %s, not blank", info.State)
 	}
-	b.refused(b.Login(t.Context(), text(userPIN)), hsm.ErrNotInitialised, "Login")
+	b.wantErr(b.Login(t.Context(), secretOf(userPIN)), hsm.ErrNotInitialised, "Login")
 	_, err = b.List(t.Context())
-	b.refused(err, hsm.ErrNotInitialised, "List")
-	_, err = b.make(t.Context(), 1, s.small(b), hsm.Attributes{})
-	b.refused(err, hsm.ErrNotInitialised, "Generate")
+	b.wantErr(err, hsm.ErrNotInitialised, "List")
+	_, err = b.createKey(t.Context(), 1, s.fastKeyType(b), hsm.Attributes{})
+	b.wantErr(err, hsm.ErrNotInitialised, "Generate")
 }
 
-func (s Suite) initialise(t *testing.T) {
+func (s Suite) testInitialise(t *testing.T) {
 	b, _ := s.open(t)
 	good := func() hsm.InitOptions {
-		return hsm.InitOptions{SOPIN: text(b.soPIN), PIN: text(userPIN), Shares: 1}
+		return hsm.InitOptions{SOPIN: secretOf(b.soPIN), PIN: secretOf(userPIN), Shares: 1}
 	}
 	for _, c := range []struct {
 		name   string
@@ -139,39 +139,39 @@ func (s Suite) initialise(t *testing.T) {
 		{"256 shares", func(o *hsm.InitOptions) { o.Shares = 256 }, hsm.ErrBadInput},
 		{"11 tries", func(o *hsm.InitOptions) { o.Tries = 11 }, hsm.ErrBadInput},
 		{"long label", func(o *hsm.InitOptions) { o.Label = string(make([]byte, 33)) }, hsm.ErrBadInput},
-		{"short PIN", func(o *hsm.InitOptions) { o.PIN = text("12345") }, hsm.ErrBadPINFormat},
-		{"long PIN", func(o *hsm.InitOptions) { o.PIN = text("1234567890123456") }, hsm.ErrBadPINFormat},
+		{"short PIN", func(o *hsm.InitOptions) { o.PIN = secretOf("12345") }, hsm.ErrBadPINFormat},
+		{"long PIN", func(o *hsm.InitOptions) { o.PIN = secretOf("1234567890123456") }, hsm.ErrBadPINFormat},
 		{"no PIN", func(o *hsm.InitOptions) { o.PIN = nil }, hsm.ErrBadPINFormat},
-		{"SO-PIN that is not hexadecimal", func(o *hsm.InitOptions) { o.SOPIN = text("35373632318838xy") }, hsm.ErrBadPINFormat},
-		{"short SO-PIN", func(o *hsm.InitOptions) { o.SOPIN = text("1234567") }, hsm.ErrBadPINFormat},
+		{"SO-PIN that is not hexadecimal", func(o *hsm.InitOptions) { o.SOPIN = secretOf("35373632318838xy") }, hsm.ErrBadPINFormat},
+		{"short SO-PIN", func(o *hsm.InitOptions) { o.SOPIN = secretOf("1234567") }, hsm.ErrBadPINFormat},
 	} {
 		o := good()
 		c.change(&o)
 		if c.want == hsm.ErrBadPINFormat && hsm.CheckPIN(b.Device, o.PIN) == nil && hsm.CheckSOPIN(b.Device, o.SOPIN) == nil {
 			continue // the device has rules of its own
 		}
-		b.refused(b.Initialise(t.Context(), o), c.want, c.name)
+		b.wantErr(b.Initialise(t.Context(), o), c.want, c.name)
 	}
 	o := good()
 	o.Label = "one"
-	b.ok(b.Initialise(t.Context(), o), "Initialise")
-	b.state(hsm.SharesMissing)
+	b.must(b.Initialise(t.Context(), o), "Initialise")
+	b.wantState(hsm.SharesMissing)
 	info, err := b.Info(t.Context())
-	b.ok(err, "Info")
+	b.must(err, "Info")
 	if info.Label != "one" || info.LoggedIn {
 		t.Errorf("label %q, logged in %v after Initialise", info.Label, info.LoggedIn)
 	}
 	tries, err := b.Tries(t.Context())
-	b.ok(err, "Tries")
+	b.must(err, "Tries")
 	if tries.User != 3 && tries.User != -1 {
 		t.Errorf("%d tries by default, want 3", tries.User)
 	}
 
 	// A second Initialise deletes all keys, needs the same SO-PIN, and keeps the serial.
 	b.prepare(nil)
-	b.generate(1, s.small(b))
+	b.generate(1, s.fastKeyType(b))
 	b.init(1)
-	b.state(hsm.SharesMissing)
+	b.wantState(hsm.SharesMissing)
 	b.login()
 	if objects := b.list(); len(objects) != 0 {
 		t.Errorf("%d keys survived Initialise", len(objects))
@@ -181,7 +181,7 @@ func (s Suite) initialise(t *testing.T) {
 	}
 }
 
-func (s Suite) shares(t *testing.T) {
+func (s Suite) testShares(t *testing.T) {
 	b, _ := s.open(t)
 	ctx := t.Context()
 	const n = 3
@@ -191,25 +191,25 @@ func (s Suite) shares(t *testing.T) {
 		subtle.XORBytes(sum, sum, shares[i])
 	}
 	token, err := keyblob.TokenBlob{Type: keyblob.TypeAES, Wrapped: random(24)}.Bytes()
-	b.ok(err, "a token's blob")
+	b.must(err, "a token's blob")
 	b.init(n)
 	_, err = b.ImportShare(ctx, hsm.NewSecret(bytes.Clone(shares[0])))
-	b.refused(err, hsm.ErrNotLoggedIn, "ImportShare before login")
+	b.wantErr(err, hsm.ErrNotLoggedIn, "ImportShare before login")
 	for _, order := range [][]int{{0, 1, 2}, {2, 0, 1}} {
 		b.init(n)
 		b.login()
 		_, err = b.ImportShare(ctx, hsm.NewSecret(random(31)))
-		b.refused(err, hsm.ErrBadInput, "a share of 31 bytes")
+		b.wantErr(err, hsm.ErrBadInput, "a share of 31 bytes")
 		for i, which := range order {
-			_, err := b.make(ctx, 1, s.small(b), hsm.Attributes{})
-			b.refused(err, hsm.ErrSharesMissing, "Generate with shares missing")
+			_, err := b.createKey(ctx, 1, s.fastKeyType(b), hsm.Attributes{})
+			b.wantErr(err, hsm.ErrSharesMissing, "Generate with shares missing")
 			for _, blob := range [][]byte{random(400), token} {
 				_, err = b.Unwrap(ctx, 1, blob, hsm.Attributes{})
-				b.refused(err, hsm.ErrSharesMissing, "Unwrap with shares missing")
+				b.wantErr(err, hsm.ErrSharesMissing, "Unwrap with shares missing")
 			}
 			share := hsm.NewSecret(bytes.Clone(shares[which]))
 			status, err := b.ImportShare(ctx, share)
-			b.ok(err, "ImportShare")
+			b.must(err, "ImportShare")
 			if !share.Equal(hsm.NewSecret(bytes.Clone(shares[which]))) {
 				t.Error("ImportShare changed the caller's share")
 			}
@@ -217,23 +217,23 @@ func (s Suite) shares(t *testing.T) {
 				t.Errorf("after %d of %d shares: %+v", i+1, n, status)
 			}
 		}
-		b.state(hsm.Ready)
+		b.wantState(hsm.Ready)
 		status, err := b.DKEK(ctx)
-		b.ok(err, "DKEK")
+		b.must(err, "DKEK")
 		if want := (hsm.DKEKStatus{Shares: n, KCV: kcv(sum)}); status != want {
 			t.Errorf("in order %v: DKEK is %+v, want %+v", order, status, want)
 		}
 		_, err = b.ImportShare(ctx, hsm.NewSecret(bytes.Clone(shares[0])))
-		b.refused(err, hsm.ErrTooManyShares, "a fourth share")
+		b.wantErr(err, hsm.ErrTooManyShares, "a fourth share")
 	}
 }
 
-func (s Suite) random(t *testing.T) {
-	b := s.ready(t, nil)
+func (s Suite) testRandom(t *testing.T) {
+	b := s.openReady(t, nil)
 	one, err := b.Random(t.Context(), hsm.MaxRandom)
-	b.ok(err, "Random")
+	b.must(err, "Random")
 	two, err := b.Random(t.Context(), hsm.MaxRandom)
-	b.ok(err, "Random")
+	b.must(err, "Random")
 	if len(one) != hsm.MaxRandom || bytes.Equal(one, two) {
 		t.Error("Random is short or repeats itself")
 	}
@@ -242,19 +242,19 @@ func (s Suite) random(t *testing.T) {
 		t.Errorf("Random(0): %d bytes, %v", len(none), err)
 	}
 	_, err = b.Random(t.Context(), hsm.MaxRandom+1)
-	b.refused(err, hsm.ErrTooLarge, "too many random bytes")
+	b.wantErr(err, hsm.ErrTooLarge, "too many random bytes")
 	_, err = b.Random(t.Context(), -1)
-	b.refused(err, hsm.ErrBadInput, "a negative number of random bytes")
+	b.wantErr(err, hsm.ErrBadInput, "a negative number of random bytes")
 }
 
-func (s Suite) context(t *testing.T) {
-	b := s.ready(t, nil)
+func (s Suite) testContext(t *testing.T) {
+	b := s.openReady(t, nil)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := b.make(ctx, 1, s.small(b), hsm.Attributes{}); !errors.Is(err, context.Canceled) {
+	if _, err := b.createKey(ctx, 1, s.fastKeyType(b), hsm.Attributes{}); !errors.Is(err, context.Canceled) {
 		t.Errorf("Generate with an ended context: %v", err)
 	}
-	if err := b.Login(ctx, text("000000")); !errors.Is(err, context.Canceled) {
+	if err := b.Login(ctx, secretOf("000000")); !errors.Is(err, context.Canceled) {
 		t.Errorf("Login with an ended context: %v", err)
 	}
 	if objects := b.list(); len(objects) != 0 {
@@ -262,15 +262,15 @@ func (s Suite) context(t *testing.T) {
 	}
 }
 
-func (s Suite) close(t *testing.T) {
-	b := s.ready(t, nil)
-	b.generate(1, s.small(b))
-	b.ok(b.Close(), "Close")
-	b.ok(b.Close(), "a second Close")
+func (s Suite) testClose(t *testing.T) {
+	b := s.openReady(t, nil)
+	b.generate(1, s.fastKeyType(b))
+	b.must(b.Close(), "Close")
+	b.must(b.Close(), "a second Close")
 	_, err := b.List(t.Context())
-	b.refused(err, hsm.ErrGone, "List after Close")
+	b.wantErr(err, hsm.ErrGone, "List after Close")
 	_, err = b.Info(t.Context())
-	b.refused(err, hsm.ErrGone, "Info after Close")
-	b.refused(b.Sync(t.Context()), hsm.ErrGone, "Sync after Close")
-	b.refused(b.Login(t.Context(), text(userPIN)), hsm.ErrGone, "Login after Close")
+	b.wantErr(err, hsm.ErrGone, "Info after Close")
+	b.wantErr(b.Sync(t.Context()), hsm.ErrGone, "Sync after Close")
+	b.wantErr(b.Login(t.Context(), secretOf(userPIN)), hsm.ErrGone, "Login after Close")
 }

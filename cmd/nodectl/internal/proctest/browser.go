@@ -15,18 +15,18 @@ import (
 	"time"
 )
 
-// screenshotSetting is the environment variable for a folder in which browsers leave pictures.
-const screenshotSetting = "KEYCUSTODIAN_SCREENSHOTS"
+// screenshotEnv is the environment variable for a folder in which browsers leave pictures.
+const screenshotEnv = "KEYCUSTODIAN_SCREENSHOTS"
 
 // Browser is a headless chromium with one tab. It is driven by the DevTools protocol over two
 // pipes: JSON messages, each ended by a NUL.
 type Browser struct {
-	T        testing.TB
-	to, from *os.File
-	answers  *bufio.Reader
-	log      string
-	calls    int
-	session  string
+	T         testing.TB
+	to, from  *os.File
+	responses *bufio.Reader
+	log       string
+	calls     int
+	session   string
 
 	Requested  []string // the addresses of all requests of the tab
 	Complaints []string // exceptions of scripts, and violations of the content policy
@@ -72,7 +72,7 @@ func StartBrowser(t testing.TB) *Browser {
 		b.to.Close()
 		b.from.Close()
 	})
-	b.answers = bufio.NewReader(b.from)
+	b.responses = bufio.NewReader(b.from)
 	var tab struct{ TargetID, SessionID string }
 	b.Call("Target.createTarget", Object{"url": "about:blank"}, &tab)
 	b.Call("Target.attachToTarget", Object{"targetId": tab.TargetID, "flatten": true}, &tab)
@@ -81,7 +81,7 @@ func StartBrowser(t testing.TB) *Browser {
 		b.Call(domain+".enable", nil, nil)
 	}
 	b.Call("Emulation.setFocusEmulationEnabled", Object{"enabled": true}, nil)
-	b.screen(1280, 800, "light")
+	b.setScreen(1280, 800, "light")
 	return b
 }
 
@@ -91,13 +91,13 @@ type Object = map[string]any
 // Call calls a method of the DevTools protocol, and fails the test on an error.
 func (b *Browser) Call(method string, params Object, result any) {
 	b.T.Helper()
-	if err := b.try(method, params, result); err != nil {
+	if err := b.tryCall(method, params, result); err != nil {
 		b.T.Fatal(err)
 	}
 }
 
-// try sends a command, and notes the events that come before its answer.
-func (b *Browser) try(method string, params Object, result any) error {
+// tryCall sends a command, and notes the events that come before its answer.
+func (b *Browser) tryCall(method string, params Object, result any) error {
 	b.T.Helper()
 	b.calls++
 	command, err := json.Marshal(struct {
@@ -112,7 +112,7 @@ func (b *Browser) try(method string, params Object, result any) error {
 	b.from.SetReadDeadline(time.Now().Add(SettleTime))
 	for err == nil {
 		var content []byte
-		if content, err = b.answers.ReadBytes(0); err != nil {
+		if content, err = b.responses.ReadBytes(0); err != nil {
 			break
 		}
 		var message struct {
@@ -123,7 +123,7 @@ func (b *Browser) try(method string, params Object, result any) error {
 		err = json.Unmarshal(content[:len(content)-1], &message)
 		switch {
 		case message.ID != b.calls:
-			b.note(message.Method, message.Params)
+			b.recordEvent(message.Method, message.Params)
 		case message.Error != nil:
 			return fmt.Errorf("%s: %s", method, message.Error)
 		case result == nil:
@@ -132,12 +132,12 @@ func (b *Browser) try(method string, params Object, result any) error {
 			return json.Unmarshal(message.Result, result)
 		}
 	}
-	said, _ := os.ReadFile(b.log)
-	b.T.Fatalf("chromium, at %s: %v\n%s", method, err, said)
+	log, _ := os.ReadFile(b.log)
+	b.T.Fatalf("chromium, at %s: %v\n%s", method, err, log)
 	return err
 }
 
-func (b *Browser) note(event string, params []byte) {
+func (b *Browser) recordEvent(event string, params []byte) {
 	switch event {
 	case "Network.requestWillBeSent":
 		var sent struct{ Request struct{ URL string } }
@@ -163,7 +163,7 @@ func (b *Browser) eval(value any, expression string) error {
 		Result           struct{ Value json.RawMessage }
 		ExceptionDetails *struct{ Exception struct{ Description string } }
 	}
-	if err := b.try("Runtime.evaluate", Object{"expression": expression, "returnByValue": true, "awaitPromise": true}, &answer); err != nil {
+	if err := b.tryCall("Runtime.evaluate", Object{"expression": expression, "returnByValue": true, "awaitPromise": true}, &answer); err != nil {
 		return err
 	}
 	if answer.ExceptionDetails != nil {
@@ -179,8 +179,8 @@ func (b *Browser) eval(value any, expression string) error {
 func (b *Browser) Await(expression string) {
 	b.T.Helper()
 	Eventually(b.T, expression, func(context.Context) error {
-		var so bool
-		if err := b.eval(&so, "Boolean("+expression+")"); err != nil || !so {
+		var ok bool
+		if err := b.eval(&ok, "Boolean("+expression+")"); err != nil || !ok {
 			return b.WithPage(err)
 		}
 		return nil
@@ -259,7 +259,7 @@ func (b *Browser) Open(address string) {
 	b.Call("Page.navigate", Object{"url": address}, nil)
 }
 
-func (b *Browser) screen(width, height int, scheme string) {
+func (b *Browser) setScreen(width, height int, scheme string) {
 	b.T.Helper()
 	b.Call("Emulation.setDeviceMetricsOverride", Object{"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false}, nil)
 	b.Call("Emulation.setEmulatedMedia", Object{"features": []Object{{"name": "prefers-color-scheme", "value": scheme}}}, nil)
@@ -285,10 +285,10 @@ func (b *Browser) Inspect(name string) {
 		}
 	}
 	for _, width := range []int{360, 1280} {
-		b.screen(width, 800, "light")
+		b.setScreen(width, 800, "light")
 		b.Await(fmt.Sprintf("innerWidth === %d && %s", width, fitsTheScreen))
 	}
-	if folder := os.Getenv(screenshotSetting); folder != "" {
+	if folder := os.Getenv(screenshotEnv); folder != "" {
 		b.screenshots(filepath.Join(folder, name))
 	}
 }
@@ -302,7 +302,7 @@ func (b *Browser) screenshots(path string) {
 	b.T.Helper()
 	for _, width := range []int{390, 1280} {
 		for _, scheme := range []string{"dark", "light"} {
-			b.screen(width, 800, scheme)
+			b.setScreen(width, 800, scheme)
 			var picture struct{ Data []byte }
 			b.Call("Page.captureScreenshot", nil, &picture)
 			if err := os.WriteFile(fmt.Sprintf("%s-%d-%s.png", path, width, scheme), picture.Data, 0o644); err != nil {

@@ -88,13 +88,13 @@ func (p *Cluster) AwaitAgreement() map[string]api.KeyVersion {
 			if d.FreeSlots < 0 { // a card does not tell how many are free
 				objects = d.Keys + len(d.Aside)
 			}
-			able := 0
+			supported := 0
 			for _, v := range keys {
 				if slices.Contains(d.BlobKinds, v.BlobKind) { // in a cluster with one kind of device these are all keys
-					able++
+					supported++
 				}
 			}
-			if objects != able || d.Keys != able {
+			if objects != supported || d.Keys != supported {
 				return fmt.Errorf("%d versions; %s holds %d of them and %d objects: %+v, %+v", len(keys), n.Name, d.Keys, objects, d, d.Restored)
 			}
 			head, err := AuditHead(p, n)
@@ -122,7 +122,7 @@ func AuditHead(p *Cluster, n *Node) (string, error) {
 		return "", err
 	}
 	var previous [32]byte
-	var failed error
+	var decodeErr error
 	if len(audit.Records) == 0 {
 		return "", fmt.Errorf("%s has no audit", n.Name)
 	}
@@ -142,10 +142,10 @@ func AuditHead(p *Cluster, n *Node) (string, error) {
 				Seq: r.Seq, Index: r.Index, Time: r.At.UnixMilli(), Action: strings.ReplaceAll(r.Action, ".", " "),
 				Target: r.Target, Detail: r.Detail, Previous: previous,
 			}
-			_, who := hex.Decode(record.Actor.Who[:], []byte(r.Actor))
-			_, node := hex.Decode(record.Actor.Node[:], []byte(r.Node))
-			_, hash := hex.Decode(record.Hash[:], []byte(r.Hash))
-			if failed = errors.Join(who, node, hash); failed != nil || !yield(record) {
+			_, actorErr := hex.Decode(record.Actor.Who[:], []byte(r.Actor))
+			_, nodeErr := hex.Decode(record.Actor.Node[:], []byte(r.Node))
+			_, hashErr := hex.Decode(record.Hash[:], []byte(r.Hash))
+			if decodeErr = errors.Join(actorErr, nodeErr, hashErr); decodeErr != nil || !yield(record) {
 				return
 			}
 			previous = record.Hash
@@ -154,7 +154,7 @@ func AuditHead(p *Cluster, n *Node) (string, error) {
 	if err == nil && head.String() != audit.Head {
 		err = fmt.Errorf("the chain of %s ends with %s, not %s", n.Name, head, audit.Head)
 	}
-	return audit.Head, errors.Join(err, failed)
+	return audit.Head, errors.Join(err, decodeErr)
 }
 
 // reviveClients is how many clients enable keys at the same time. One alone would wait for each.
@@ -294,13 +294,13 @@ func (p *Cluster) CheckDevices(keys map[string]api.KeyVersion) {
 	}
 	for _, n := range p.Nodes {
 		n.Stop()
-		said, err := os.ReadFile(n.LogFile())
+		log, err := os.ReadFile(n.LogFile())
 		if err != nil {
 			p.T.Fatal(err)
 		}
-		for _, never := range []string{"panic:", "state differs", "fatal error:", "WARNING: DATA RACE"} {
-			if bytes.Contains(said, []byte(never)) {
-				p.T.Errorf("%s said %q\n%s", n.Name, never, n.LogTail())
+		for _, forbidden := range []string{"panic:", "state differs", "fatal error:", "WARNING: DATA RACE"} {
+			if bytes.Contains(log, []byte(forbidden)) {
+				p.T.Errorf("%s said %q\n%s", n.Name, forbidden, n.LogTail())
 			}
 		}
 		here := map[string]int{}

@@ -96,9 +96,9 @@ func (p *Cluster) Join(n *Node, options ...string) {
 // NewToken writes a token to the file token.
 func (p *Cluster) NewToken(options ...string) {
 	p.T.Helper()
-	code, token, said := p.Try(nil, append([]string{"cluster", "token"}, options...)...)
+	code, token, stderr := p.Try(nil, append([]string{"cluster", "token"}, options...)...)
 	if code != 0 {
-		p.T.Fatalf("nodectl cluster token: exit %d\n%s", code, said)
+		p.T.Fatalf("nodectl cluster token: exit %d\n%s", code, stderr)
 	}
 	p.Tokens = append(p.Tokens, token)
 	if err := os.WriteFile(p.Path("token"), []byte(token), 0o600); err != nil {
@@ -164,15 +164,15 @@ func (p *Cluster) AwaitReady() {
 // socket.
 func (p *Cluster) Nodectl(at *Node, args ...string) string {
 	p.T.Helper()
-	code, out, said := p.Try(at, args...)
+	code, out, stderr := p.Try(at, args...)
 	if code != 0 {
-		p.T.Fatalf("nodectl %s: exit %d\n%s%s", strings.Join(args, " "), code, out, said)
+		p.T.Fatalf("nodectl %s: exit %d\n%s%s", strings.Join(args, " "), code, out, stderr)
 	}
 	return out
 }
 
 // Try is Nodectl for commands that may fail. It also returns stderr.
-func (p *Cluster) Try(at *Node, args ...string) (code int, printed, said string) {
+func (p *Cluster) Try(at *Node, args ...string) (code int, stdout, stderr string) {
 	env := map[string]string{"NODECTL_CLUSTER": p.Path("cluster.json"), "NODECTL_KEY": p.Path("alice.pem"), "NODECTL_ADDR": p.Addresses}
 	if at != nil {
 		env["NODECTL_ADDR"] = at.Socket()
@@ -192,14 +192,14 @@ func (p *Cluster) Try(at *Node, args ...string) (code int, printed, said string)
 func (p *Cluster) Client(nodes ...*Node) *client.Client {
 	p.T.Helper()
 	config := p.ClientConfig(nodes...)
-	whom := fmt.Sprint(config.Addresses, config.Members)
-	if p.Clients[whom] == nil {
+	cacheKey := fmt.Sprint(config.Addresses, config.Members)
+	if p.Clients[cacheKey] == nil {
 		if p.Clients == nil {
 			p.Clients = map[string]*client.Client{}
 		}
-		p.Clients[whom] = p.NewClient(nodes...)
+		p.Clients[cacheKey] = p.NewClient(nodes...)
 	}
-	return p.Clients[whom]
+	return p.Clients[cacheKey]
 }
 
 // NewClient returns a client with its own connections, which does not know yet which node

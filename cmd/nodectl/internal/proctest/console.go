@@ -83,15 +83,15 @@ func (p *Cluster) StartConsoleAs(name string, browser ...string) *Console {
 		env["BROWSER"], args = program, append(args, "--open")
 	}
 	c, ended := &Console{T: p.T}, make(chan struct{})
-	var said bytes.Buffer
+	var stderr bytes.Buffer
 	var code int
 	go func() {
 		defer close(ended)
-		code = runNodectl(p.T, args, c, &said, env)
+		code = runNodectl(p.T, args, c, &stderr, env)
 	}()
 	p.T.Cleanup(func() {
 		if <-ended; code != 0 {
-			p.T.Errorf("nodectl console: exit %d\n%s", code, said.String())
+			p.T.Errorf("nodectl console: exit %d\n%s", code, stderr.String())
 		}
 	})
 	p.Eventually("the console prints its address", func(context.Context) error {
@@ -109,8 +109,8 @@ func (p *Cluster) StartConsoleAs(name string, browser ...string) *Console {
 	return c
 }
 
-// consoleAnswer has the fields of several answers.
-type consoleAnswer struct {
+// consoleResponse has the fields of several answers.
+type consoleResponse struct {
 	Message, Hint, Token, Digest string
 	Refusal                      *struct{ Message, Hint string }
 	Sentence                     string
@@ -123,7 +123,7 @@ type consoleAnswer struct {
 }
 
 // Post sends a request as the page does.
-func (c *Console) Post(name string, request Object) (answer consoleAnswer) {
+func (c *Console) Post(name string, request Object) (answer consoleResponse) {
 	c.T.Helper()
 	body, _ := json.Marshal(request)
 	q, err := http.NewRequestWithContext(c.T.Context(), http.MethodPost, c.Origin+"/api/"+name, bytes.NewReader(body))

@@ -64,18 +64,18 @@ type Impostor struct {
 	ID      dkek.NodeID
 	Key     ed25519.PrivateKey
 	Server  *transport.Server
-	members acquaintances
+	members memberDirectory
 }
 
-// acquaintances are the members that an impostor calls, by address. No member calls the
+// memberDirectory are the members that an impostor calls, by address. No member calls the
 // impostor.
-type acquaintances map[string]transport.Fingerprint
+type memberDirectory map[string]transport.Fingerprint
 
-func (acquaintances) IsMember(transport.Fingerprint) bool  { return true }
-func (acquaintances) IsClient(transport.Fingerprint) bool  { return false }
-func (acquaintances) WasMember(transport.Fingerprint) bool { return false }
+func (memberDirectory) IsMember(transport.Fingerprint) bool  { return true }
+func (memberDirectory) IsClient(transport.Fingerprint) bool  { return false }
+func (memberDirectory) WasMember(transport.Fingerprint) bool { return false }
 
-func (a acquaintances) MemberAt(addr string) (transport.Fingerprint, bool) {
+func (a memberDirectory) MemberAt(addr string) (transport.Fingerprint, bool) {
 	f, ok := a[addr]
 	return f, ok
 }
@@ -83,7 +83,7 @@ func (a acquaintances) MemberAt(addr string) (transport.Fingerprint, bool) {
 // Impersonate returns an impostor with a node's key, at another address.
 func (p *Cluster) Impersonate(n *Node, listen string) *Impostor {
 	p.T.Helper()
-	i := &Impostor{T: p.T, members: acquaintances{}}
+	i := &Impostor{T: p.T, members: memberDirectory{}}
 	i.ID, i.Key = n.NodeKey()
 	for _, other := range p.Nodes {
 		_, key := other.NodeKey()
@@ -134,7 +134,7 @@ func (i *Impostor) Propose(nodes []*Node, who dkek.Fingerprint, body fsm.Body) (
 	if err != nil {
 		i.T.Fatal(err)
 	}
-	question := struct {
+	request := struct {
 		Command []byte `cbor:"1,keyasint"`
 	}{encoded}
 	Eventually(i.T, "a leader takes the command", func(ctx context.Context) error {
@@ -143,16 +143,16 @@ func (i *Impostor) Propose(nodes []*Node, who dkek.Fingerprint, body fsm.Body) (
 			var answer struct {
 				Err *fsm.Error `cbor:"2,keyasint,omitempty"`
 			}
-			err := i.Call(ctx, n, "log.propose", question, &answer)
-			var said *transport.RemoteError
+			err := i.Call(ctx, n, "log.propose", request, &answer)
+			var remoteErr *transport.RemoteError
 			switch {
 			case err == nil && answer.Err != nil:
 				refusal = answer.Err
 				return nil
 			case err == nil:
 				return nil
-			case errors.As(err, &said) && slices.Contains(fsm.Codes(), fsm.Code(said.Code)):
-				refusal = &fsm.Error{Code: fsm.Code(said.Code), Message: said.Message}
+			case errors.As(err, &remoteErr) && slices.Contains(fsm.Codes(), fsm.Code(remoteErr.Code)):
+				refusal = &fsm.Error{Code: fsm.Code(remoteErr.Code), Message: remoteErr.Message}
 				return nil
 			}
 			tries = append(tries, fmt.Errorf("%s: %w", n.Name, err))
@@ -183,8 +183,8 @@ func TurnedAway(t testing.TB, n *Node, protocol, who string, key ed25519.Private
 // The end arrives before the alert if the node has not read everything that it was sent. A node
 // that cannot be reached, or is silent, has not refused anybody.
 func IsRefusal(err error) bool {
-	var said *net.OpError
-	return errors.As(err, &said) && said.Op == "remote error" || errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET)
+	var opErr *net.OpError
+	return errors.As(err, &opErr) && opErr.Op == "remote error" || errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET)
 }
 
 func (i *Impostor) Fingerprint() dkek.Fingerprint { return dkek.Fingerprint(i.Server.Fingerprint()) }

@@ -19,8 +19,8 @@ import (
 
 // An Act is an operation on one key. An opStatus classifies its result.
 type (
-	Act  string
-	fate string
+	Act      string
+	opStatus string
 )
 
 const (
@@ -33,22 +33,22 @@ const (
 	ActUndelete Act = "undelete"
 	ActList     Act = "list"
 
-	done        fate = "done"
-	perhaps     fate = "perhaps" // the result is unknown
-	nothing     fate = "nothing" // certainly not done, for another reason than the key's state
-	wasThere    fate = "exists"
-	wasNotThere fate = "not found"
-	wrongState  fate = "wrong state"
+	opDone       opStatus = "done"
+	opUnknown    opStatus = "perhaps" // the result is unknown
+	opNotDone    opStatus = "nothing" // certainly not done, for another reason than the key's state
+	opExists     opStatus = "exists"
+	opNotFound   opStatus = "not found"
+	opWrongState opStatus = "wrong state"
 )
 
 // outcome is the result of an act. versions are those in a list.
 type outcome struct {
-	fate     fate
-	versions []seen
+	status   opStatus
+	versions []listedVersion
 }
 
-// seen is a version as an answer shows it.
-type seen struct{ state, public string }
+// listedVersion is a version as an answer shows it.
+type listedVersion struct{ state, public string }
 
 // modelVersion is a version in the model. Its public key is "" until an answer has shown it,
 // and never changes afterwards.
@@ -84,22 +84,22 @@ func stepKey(versions []modelVersion, what Act, out outcome) [][]modelVersion {
 	if what == ActList {
 		return afterList(versions, out.versions)
 	}
-	switch out.fate {
-	case nothing:
+	switch out.status {
+	case opNotDone:
 		return [][]modelVersion{versions}
-	case perhaps:
+	case opUnknown:
 		return append(afterChange(versions, what), versions)
-	case done:
+	case opDone:
 		return afterChange(versions, what)
-	case wasThere:
+	case opExists:
 		if what == ActCreate && len(versions) > 0 {
 			return [][]modelVersion{versions}
 		}
-	case wasNotThere:
+	case opNotFound:
 		if what != ActCreate && len(versions) == 0 {
 			return [][]modelVersion{versions}
 		}
-	case wrongState:
+	case opWrongState:
 		return afterRefusal(versions, what)
 	}
 	return nil
@@ -209,7 +209,7 @@ func afterRefusal(versions []modelVersion, what Act) [][]modelVersion {
 
 // afterList compares a list with the state. The list may show public keys that the state did
 // not have.
-func afterList(versions []modelVersion, list []seen) [][]modelVersion {
+func afterList(versions []modelVersion, list []listedVersion) [][]modelVersion {
 	if len(list) != len(versions) {
 		return nil
 	}
@@ -241,8 +241,8 @@ const forever = math.MaxInt64
 type signing struct {
 	call, ret int64
 	stale     time.Duration
-	version   int  // version that signed; 0 for none
-	fate      fate // done, wrongState or wasNotThere
+	version   int      // version that signed; 0 for none
+	status    opStatus // done, opWrongState or opNotFound
 	signature []byte
 }
 
@@ -272,22 +272,22 @@ func (h *history) badSigns() (bad []string) {
 	for _, s := range h.signs {
 		from := s.call - int64(s.stale)
 		why := ""
-		switch s.fate {
-		case done:
+		switch s.status {
+		case opDone:
 			why = h.whyNotEnabled(s, from)
-		case wrongState:
+		case opWrongState:
 			why = h.whyEnabled(s, from)
-		case wasNotThere:
+		case opNotFound:
 			// A node asks for the newest state before it says that there is no key.
 			for _, a := range h.acts {
-				if a.Input == ActCreate && a.Output.(outcome).fate == done && a.Return < s.call {
+				if a.Input == ActCreate && a.Output.(outcome).status == opDone && a.Return < s.call {
 					why = "it was created before"
 				}
 			}
 		}
 		if why != "" {
 			bad = append(bad, fmt.Sprintf("%s: sign by version %d from %v to %v -> %s: %s",
-				h.name, s.version, time.Duration(s.call), time.Duration(s.ret), s.fate, why))
+				h.name, s.version, time.Duration(s.call), time.Duration(s.ret), s.status, why))
 		}
 	}
 	return bad
@@ -298,14 +298,14 @@ func (h *history) badSigns() (bad []string) {
 func (h *history) whyNotEnabled(s signing, from int64) string {
 	made, newer := 0, 0 // versions that may exist by then, and newer ones that existed before
 	for _, a := range h.acts {
-		fate := a.Output.(outcome).fate
-		if a.Input != ActCreate && a.Input != ActRotate || fate != done && fate != perhaps {
+		status := a.Output.(outcome).status
+		if a.Input != ActCreate && a.Input != ActRotate || status != opDone && status != opUnknown {
 			continue
 		}
 		if a.Call < s.ret {
 			made++
 		}
-		if fate == done && a.Return < from {
+		if status == opDone && a.Return < from {
 			newer++
 		}
 	}
@@ -316,13 +316,13 @@ func (h *history) whyNotEnabled(s signing, from int64) string {
 		return fmt.Sprintf("version %d was the newest long before", newer)
 	}
 	for _, off := range h.acts {
-		if !disables(off) || off.Output.(outcome).fate != done || off.Return >= from {
+		if !disables(off) || off.Output.(outcome).status != opDone || off.Return >= from {
 			continue
 		}
 		again := slices.ContainsFunc(h.acts, func(on porcupine.Operation) bool {
-			fate := on.Output.(outcome).fate
+			status := on.Output.(outcome).status
 			brings := enables(on) || on.Input == ActRotate || on.Input == ActCreate
-			return brings && (fate == done || fate == perhaps) && on.Return > off.Call && on.Call < s.ret
+			return brings && (status == opDone || status == opUnknown) && on.Return > off.Call && on.Call < s.ret
 		})
 		if !again {
 			return fmt.Sprintf("%v was done long before, and not taken back", off.Input)
@@ -334,12 +334,12 @@ func (h *history) whyNotEnabled(s signing, from int64) string {
 // whyEnabled returns why the key must have been enabled all the time between from and s.ret.
 func (h *history) whyEnabled(s signing, from int64) string {
 	for _, off := range h.acts {
-		fate := off.Output.(outcome).fate
-		if !disables(off) || fate != done && fate != perhaps || off.Call > s.ret {
+		status := off.Output.(outcome).status
+		if !disables(off) || status != opDone && status != opUnknown || off.Call > s.ret {
 			continue
 		}
 		over := slices.ContainsFunc(h.acts, func(on porcupine.Operation) bool {
-			return enables(on) && on.Output.(outcome).fate == done && on.Call > off.Return && on.Return < from
+			return enables(on) && on.Output.(outcome).status == opDone && on.Call > off.Return && on.Return < from
 		})
 		if !over {
 			return ""

@@ -100,7 +100,7 @@ func (r *Rivals) destroyLeft(ctx context.Context, id int, c *client.Client, rng 
 		return
 	}
 	r.change(ctx, id, c, rng, h, ActUndelete, api.KeyUndelete, api.KeyRequest{Key: h.name})
-	if r.change(ctx, id, c, rng, h, ActDestroy, api.KeyDelete, api.KeyDeleteRequest{Key: h.name, AfterSeconds: new(int64)}) == perhaps {
+	if r.change(ctx, id, c, rng, h, ActDestroy, api.KeyDelete, api.KeyDeleteRequest{Key: h.name, AfterSeconds: new(int64)}) == opUnknown {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if r.unknown[h] < rivalUnknown*3/2 {
@@ -155,7 +155,7 @@ func (r *Rivals) Run(ctx context.Context, id int, connect func(*rand.Rand) (*cli
 func (r *Rivals) record(h *history, id int, call, ret int64, what Act, out outcome) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if out.fate == perhaps {
+	if out.status == opUnknown {
 		ret = forever
 		r.unknown[h]++
 	}
@@ -167,9 +167,9 @@ func (r *Rivals) record(h *history, id int, call, ret int64, what Act, out outco
 
 // change requests one change, with one request ID for all tries, until the result is known or
 // the client gives up.
-func (r *Rivals) change(ctx context.Context, id int, c *client.Client, rng *rand.Rand, h *history, what Act, route string, request any) fate {
+func (r *Rivals) change(ctx context.Context, id int, c *client.Client, rng *rand.Rand, h *history, what Act, route string, request any) opStatus {
 	request16 := requestID(rng)
-	call, fate := r.now(), perhaps
+	call, fate := r.now(), opUnknown
 	var key api.Key
 	for range 1 + rng.IntN(loadTries) {
 		try, hangUp := context.WithCancel(client.WithRequestID(ctx, request16))
@@ -179,46 +179,46 @@ func (r *Rivals) change(ctx context.Context, id int, c *client.Client, rng *rand
 		key = api.Key{}
 		_, err := c.Do(try, route, request, &key)
 		hangUp()
-		if fate = fateOf(err); fate != perhaps {
+		if fate = fateOf(err); fate != opUnknown {
 			break
 		}
 	}
 	ret := r.now()
-	r.record(h, id, call, ret, what, outcome{fate: fate})
-	if fate == done { // the answer shows the key after the change
-		r.record(h, id, call, ret, ActList, outcome{done, versionsOf(key)})
+	r.record(h, id, call, ret, what, outcome{status: fate})
+	if fate == opDone { // the answer shows the key after the change
+		r.record(h, id, call, ret, ActList, outcome{opDone, versionsOf(key)})
 	}
 	return fate
 }
 
-func fateOf(err error) fate {
+func fateOf(err error) opStatus {
 	var said *api.Error
 	if err == nil {
-		return done
+		return opDone
 	}
 	if errors.As(err, &said) {
 		switch said.Code {
 		case api.CodeExists:
-			return wasThere
+			return opExists
 		case api.CodeNotFound:
-			return wasNotThere
+			return opNotFound
 		case api.CodeWrongState:
-			return wrongState
+			return opWrongState
 		case api.CodeConflict:
 			if strings.Contains(said.Message, "was aborted") {
-				return nothing
+				return opNotDone
 			}
 		}
 	}
-	return perhaps
+	return opUnknown
 }
 
-func versionsOf(key api.Key) (versions []seen) {
+func versionsOf(key api.Key) (versions []listedVersion) {
 	for _, v := range key.Versions {
 		if v.Gone() { // whether all devices have confirmed does not matter here
 			v.State = api.VersionDestroyed
 		}
-		versions = append(versions, seen{v.State, string(v.Public)})
+		versions = append(versions, listedVersion{v.State, string(v.Public)})
 	}
 	return versions
 }
@@ -232,7 +232,7 @@ func (r *Rivals) list(ctx context.Context, id int, c *client.Client, h *history)
 	if err != nil || answer.StateAge != 0 {
 		return
 	}
-	out := outcome{fate: done}
+	out := outcome{status: opDone}
 	if len(page.Keys) > 0 {
 		out.versions = versionsOf(page.Keys[0])
 	}
@@ -245,8 +245,8 @@ func (r *Rivals) sign(ctx context.Context, c *client.Client, h *history) {
 	s := signing{call: r.now()}
 	var signed api.SignResponse
 	_, err := c.Do(ctx, api.KeySign, api.SignRequest{Key: h.name, Inputs: [][]byte{digest[:]}, Hash: api.SHA256}, &signed)
-	s.ret, s.stale, s.version, s.fate = r.now(), time.Duration(r.stale.Load()), int(signed.Version), fateOf(err)
-	if s.fate == perhaps {
+	s.ret, s.stale, s.version, s.status = r.now(), time.Duration(r.stale.Load()), int(signed.Version), fateOf(err)
+	if s.status == opUnknown {
 		return
 	}
 	r.mu.Lock()
@@ -263,7 +263,7 @@ func (r *Rivals) verify(h *history) (verified int) {
 	digest := sha256.Sum256([]byte(h.name))
 	for _, s := range h.signs {
 		der := r.publics[fmt.Sprintf("%s@%d", h.name, s.version)]
-		if s.fate != done || der == "" {
+		if s.status != opDone || der == "" {
 			continue
 		}
 		if public, err := x509.ParsePKIXPublicKey([]byte(der)); err != nil || !Verifies(public, digest[:], s.signature) {
@@ -282,7 +282,7 @@ func (r *Rivals) Lacks() string {
 	known, signs := map[Act]int{}, 0
 	for _, h := range r.histories {
 		for _, a := range h.acts {
-			if a.Output.(outcome).fate == done {
+			if a.Output.(outcome).status == opDone {
 				known[a.Input.(Act)]++
 			}
 		}
