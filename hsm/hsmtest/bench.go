@@ -81,9 +81,11 @@ func (b *harness) generate(slot hsm.Slot, keyType hsm.KeyType) hsm.Object {
 	return object
 }
 
-// createKey makes a key. The device may only hold keys of its type: then the key is made here, and
+// createKey generates a key. If the device can store but not generate the type, the key is generated here and
 // wrapped for the device.
-func (b *harness) createKey(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
+func (b *harness) createKey(
+	ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes,
+) (hsm.Object, error) {
 	b.t.Helper()
 	c := b.Capabilities()
 	if c.Makes(keyType) || !c.Supports(keyType) {

@@ -185,7 +185,9 @@ func (f *Faulty) begin(op Op, slot hsm.Slot) (call Call, plan *Plan, before func
 
 // run performs one call with its hooks and its plan. If a fault suppresses a successful result,
 // run passes the result to discard, which may be nil.
-func run[T any](ctx context.Context, f *Faulty, op Op, slot hsm.Slot, do func() (T, error), discard func(T)) (T, error) {
+func run[T any](
+	ctx context.Context, f *Faulty, op Op, slot hsm.Slot, do func() (T, error), discard func(T),
+) (T, error) {
 	call, plan, before, after := f.begin(op, slot)
 	if before != nil {
 		before(call)

@@ -20,20 +20,28 @@ func (f *Faulty) Info(ctx context.Context) (hsm.Info, error) {
 }
 
 func (f *Faulty) Initialise(ctx context.Context, options hsm.InitOptions) error {
-	_, err := run(ctx, f, OpInitialise, 0, func() (none, error) { return noResult(f.device.Initialise(ctx, options)) }, nil)
+	_, err := run(ctx, f, OpInitialise, 0, func() (none, error) {
+		return noResult(f.device.Initialise(ctx, options))
+	}, nil)
 	return err
 }
 
 func (f *Faulty) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
-	return run(ctx, f, OpImportShare, 0, func() (hsm.DKEKStatus, error) { return f.device.ImportShare(ctx, share) }, nil)
+	return run(ctx, f, OpImportShare, 0, func() (hsm.DKEKStatus, error) {
+		return f.device.ImportShare(ctx, share)
+	}, nil)
 }
 
 func (f *Faulty) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	return run(ctx, f, OpDKEK, 0, func() (hsm.DKEKStatus, error) { return f.device.DKEK(ctx) }, nil)
 }
 
-func (f *Faulty) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
-	return run(ctx, f, OpGenerate, slot, func() (hsm.Object, error) { return f.device.Generate(ctx, slot, keyType, attributes) }, nil)
+func (f *Faulty) Generate(
+	ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes,
+) (hsm.Object, error) {
+	return run(ctx, f, OpGenerate, slot, func() (hsm.Object, error) {
+		return f.device.Generate(ctx, slot, keyType, attributes)
+	}, nil)
 }
 
 func (f *Faulty) List(ctx context.Context) ([]hsm.Object, error) {
@@ -85,7 +93,9 @@ func (f *Faulty) ChangeDKEK(ctx context.Context, dkek *hsm.Secret) error {
 	if !ok {
 		return hsm.ErrUnsupported
 	}
-	_, err := run(ctx, f, OpImportShare, 0, func() (struct{}, error) { return struct{}{}, device.ChangeDKEK(ctx, dkek) }, nil)
+	_, err := run(ctx, f, OpImportShare, 0, func() (struct{}, error) {
+		return struct{}{}, device.ChangeDKEK(ctx, dkek)
+	}, nil)
 	return err
 }
 
@@ -103,8 +113,12 @@ func (f *Faulty) InspectKey(ctx context.Context, slot hsm.Slot) (hsm.KeyDetails,
 	return hsm.InspectKey(ctx, f.device, slot)
 }
 
-func (f *Faulty) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
-	return run(ctx, f, OpUnwrap, slot, func() (hsm.Object, error) { return f.device.Unwrap(ctx, slot, blob, attributes) }, nil)
+func (f *Faulty) Unwrap(
+	ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes,
+) (hsm.Object, error) {
+	return run(ctx, f, OpUnwrap, slot, func() (hsm.Object, error) {
+		return f.device.Unwrap(ctx, slot, blob, attributes)
+	}, nil)
 }
 
 func (f *Faulty) Sync(ctx context.Context) error {
@@ -116,20 +130,30 @@ func (f *Faulty) Sign(ctx context.Context, slot hsm.Slot, input []byte, options 
 	return run(ctx, f, OpSign, slot, func() ([]byte, error) { return f.device.Sign(ctx, slot, input, options) }, nil)
 }
 
-func (f *Faulty) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, options hsm.DecryptOptions) ([]byte, error) {
-	return run(ctx, f, OpDecrypt, slot, func() ([]byte, error) { return f.device.Decrypt(ctx, slot, ciphertext, options) }, nil)
+func (f *Faulty) Decrypt(
+	ctx context.Context, slot hsm.Slot, ciphertext []byte, options hsm.DecryptOptions,
+) ([]byte, error) {
+	return run(ctx, f, OpDecrypt, slot, func() ([]byte, error) {
+		return f.device.Decrypt(ctx, slot, ciphertext, options)
+	}, nil)
 }
 
 func (f *Faulty) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Secret, error) {
-	return run(ctx, f, OpECDH, slot, func() (*hsm.Secret, error) { return f.device.ECDH(ctx, slot, peer) }, (*hsm.Secret).Wipe)
+	return run(ctx, f, OpECDH, slot, func() (*hsm.Secret, error) {
+		return f.device.ECDH(ctx, slot, peer)
+	}, (*hsm.Secret).Wipe)
 }
 
 func (f *Faulty) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
-	return run(ctx, f, OpSeal, slot, func() ([]byte, error) { return f.device.Seal(ctx, slot, plaintext, additional) }, nil)
+	return run(ctx, f, OpSeal, slot, func() ([]byte, error) {
+		return f.device.Seal(ctx, slot, plaintext, additional)
+	}, nil)
 }
 
 func (f *Faulty) Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error) {
-	return run(ctx, f, OpOpen, slot, func() ([]byte, error) { return f.device.Open(ctx, slot, sealed, additional) }, nil)
+	return run(ctx, f, OpOpen, slot, func() ([]byte, error) {
+		return f.device.Open(ctx, slot, sealed, additional)
+	}, nil)
 }
 
 func (f *Faulty) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
@@ -150,12 +174,16 @@ func (f *Faulty) Tries(ctx context.Context) (hsm.PINTries, error) {
 }
 
 func (f *Faulty) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
-	_, err := run(ctx, f, OpChangePIN, 0, func() (none, error) { return noResult(f.device.ChangePIN(ctx, old, new)) }, nil)
+	_, err := run(ctx, f, OpChangePIN, 0, func() (none, error) {
+		return noResult(f.device.ChangePIN(ctx, old, new))
+	}, nil)
 	return err
 }
 
 func (f *Faulty) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
-	_, err := run(ctx, f, OpUnblockPIN, 0, func() (none, error) { return noResult(f.device.UnblockPIN(ctx, soPIN, new)) }, nil)
+	_, err := run(ctx, f, OpUnblockPIN, 0, func() (none, error) {
+		return noResult(f.device.UnblockPIN(ctx, soPIN, new))
+	}, nil)
 	return err
 }
 

@@ -166,7 +166,8 @@ func (b *harness) wantSameKey(object, made hsm.Object, proof []byte) {
 		b.t.Fatalf("%s came back as another key", made.Type)
 	}
 	objects := b.list()
-	if len(objects) != 1 || objects[0].Slot != object.Slot || objects[0].Type != made.Type || !keytype.PublicKeysEqual(objects[0].Public, made.Public) {
+	if len(objects) != 1 || objects[0].Slot != object.Slot || objects[0].Type != made.Type ||
+		!keytype.PublicKeysEqual(objects[0].Public, made.Public) {
 		b.t.Fatal("List does not show the key that came back")
 	}
 }

@@ -61,7 +61,8 @@ func (s Suite) testPIN(t *testing.T) {
 	b.wantTries(3)
 
 	b.wantPINError(b.ChangePIN(ctx, secretOf("000000"), secretOf("111111")), false, 2)
-	b.wantErr(b.ChangePIN(ctx, secretOf(userPIN), secretOf(b.shortPIN())), hsm.ErrBadPINFormat, "ChangePIN to a short one")
+	b.wantErr(b.ChangePIN(ctx, secretOf(userPIN), secretOf(b.shortPIN())),
+		hsm.ErrBadPINFormat, "ChangePIN to a short one")
 	b.must(b.ChangePIN(ctx, secretOf(userPIN), secretOf("111111")), "ChangePIN")
 	b.wantTries(3)
 	b.wantPINError(b.Login(ctx, secretOf(userPIN)), false, 2)
@@ -101,18 +102,21 @@ func (s Suite) checkLoginRequired(b *harness) {
 	ctx := b.t.Context()
 	for _, slot := range []hsm.Slot{1, 2} {
 		for what, do := range map[string]func() error{
-			"DKEK":     func() error { _, err := b.DKEK(ctx); return err },
-			"Generate": func() error { _, err := b.createKey(ctx, slot, s.fastKeyType(b), hsm.Attributes{}); return err },
-			"Delete":   func() error { return b.Delete(ctx, slot) },
-			"Wrap":     func() error { _, err := b.Wrap(ctx, slot, ""); return err },
-			"Unwrap":   func() error { _, err := b.Unwrap(ctx, slot, nil, hsm.Attributes{}); return err },
-			"Sign":     func() error { _, err := b.Sign(ctx, slot, nil, hsm.SignOptions{}); return err },
-			"Decrypt":  func() error { _, err := b.Decrypt(ctx, slot, nil, hsm.DecryptOptions{}); return err },
-			"ECDH":     func() error { _, err := b.ECDH(ctx, slot, nil); return err },
-			"Seal":     func() error { _, err := b.Seal(ctx, slot, nil, nil); return err },
-			"Open":     func() error { _, err := b.Device.Open(ctx, slot, nil, nil); return err },
-			"CMAC":     func() error { _, err := b.CMAC(ctx, slot, nil); return err },
-			"Random":   func() error { _, err := b.Random(ctx, 1); return err },
+			"DKEK": func() error { _, err := b.DKEK(ctx); return err },
+			"Generate": func() error {
+				_, err := b.createKey(ctx, slot, s.fastKeyType(b), hsm.Attributes{})
+				return err
+			},
+			"Delete":  func() error { return b.Delete(ctx, slot) },
+			"Wrap":    func() error { _, err := b.Wrap(ctx, slot, ""); return err },
+			"Unwrap":  func() error { _, err := b.Unwrap(ctx, slot, nil, hsm.Attributes{}); return err },
+			"Sign":    func() error { _, err := b.Sign(ctx, slot, nil, hsm.SignOptions{}); return err },
+			"Decrypt": func() error { _, err := b.Decrypt(ctx, slot, nil, hsm.DecryptOptions{}); return err },
+			"ECDH":    func() error { _, err := b.ECDH(ctx, slot, nil); return err },
+			"Seal":    func() error { _, err := b.Seal(ctx, slot, nil, nil); return err },
+			"Open":    func() error { _, err := b.Device.Open(ctx, slot, nil, nil); return err },
+			"CMAC":    func() error { _, err := b.CMAC(ctx, slot, nil); return err },
+			"Random":  func() error { _, err := b.Random(ctx, 1); return err },
 		} {
 			b.wantErr(do(), hsm.ErrNotLoggedIn, what+" without login")
 		}
@@ -163,7 +167,8 @@ func (s Suite) testNewSOPIN(t *testing.T) {
 	ctx := t.Context()
 	other := "0123456789abcdef"[:min(16, len(b.soPIN))]
 	b.generate(1, s.fastKeyType(b))
-	b.wantErr(changer.ChangeSOPIN(ctx, secretOf(b.soPIN), secretOf(b.shortPIN())), hsm.ErrBadPINFormat, "a short new SO-PIN")
+	b.wantErr(changer.ChangeSOPIN(ctx, secretOf(b.soPIN), secretOf(b.shortPIN())),
+		hsm.ErrBadPINFormat, "a short new SO-PIN")
 	b.must(changer.ChangeSOPIN(ctx, secretOf(b.soPIN), secretOf(other)), "ChangeSOPIN")
 	if s.SpendSOTries {
 		b.wantPINError(changer.ChangeSOPIN(ctx, secretOf(b.soPIN), secretOf(other)), true, 14)

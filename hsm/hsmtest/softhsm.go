@@ -23,12 +23,15 @@ func SoftHSM(t testing.TB, pin, soPIN string, labels ...string) (module string) 
 	if err := os.Mkdir(tokens, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(conf, fmt.Appendf(nil, "directories.tokendir = %s\nobjectstore.backend = file\nlog.level = ERROR\n", tokens), 0o600); err != nil {
+	if err := os.WriteFile(conf, fmt.Appendf(nil,
+		"directories.tokendir = %s\nobjectstore.backend = file\nlog.level = ERROR\n", tokens),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	t.Setenv("SOFTHSM2_CONF", conf)
 	for _, label := range labels {
-		if out, err := exec.Command("softhsm2-util", "--init-token", "--free", "--label", label, "--so-pin", soPIN, "--pin", pin).CombinedOutput(); err != nil {
+		if out, err := exec.Command("softhsm2-util", "--init-token", "--free", "--label", label,
+			"--so-pin", soPIN, "--pin", pin).CombinedOutput(); err != nil {
 			t.Fatalf("softhsm2-util: %v: %s", err, out)
 		}
 	}

@@ -142,12 +142,14 @@ func (s Suite) testInitialise(t *testing.T) {
 		{"short PIN", func(o *hsm.InitOptions) { o.PIN = secretOf("12345") }, hsm.ErrBadPINFormat},
 		{"long PIN", func(o *hsm.InitOptions) { o.PIN = secretOf("1234567890123456") }, hsm.ErrBadPINFormat},
 		{"no PIN", func(o *hsm.InitOptions) { o.PIN = nil }, hsm.ErrBadPINFormat},
-		{"SO-PIN that is not hexadecimal", func(o *hsm.InitOptions) { o.SOPIN = secretOf("35373632318838xy") }, hsm.ErrBadPINFormat},
+		{"SO-PIN that is not hexadecimal", func(o *hsm.InitOptions) { o.SOPIN = secretOf("35373632318838xy") },
+			hsm.ErrBadPINFormat},
 		{"short SO-PIN", func(o *hsm.InitOptions) { o.SOPIN = secretOf("1234567") }, hsm.ErrBadPINFormat},
 	} {
 		o := good()
 		c.change(&o)
-		if c.want == hsm.ErrBadPINFormat && hsm.CheckPIN(b.Device, o.PIN) == nil && hsm.CheckSOPIN(b.Device, o.SOPIN) == nil {
+		if c.want == hsm.ErrBadPINFormat &&
+			hsm.CheckPIN(b.Device, o.PIN) == nil && hsm.CheckSOPIN(b.Device, o.SOPIN) == nil {
 			continue // the device has rules of its own
 		}
 		b.wantErr(b.Initialise(t.Context(), o), c.want, c.name)

@@ -57,7 +57,8 @@ func StartBrowser(t testing.TB) *Browser {
 	defer log.Close()
 	cmd := exec.Command("chromium", "--headless", "--remote-debugging-pipe", "--user-data-dir="+folder,
 		"--no-sandbox", // it has none for root
-		"--disable-gpu", "--disable-dev-shm-usage", "--disable-hang-monitor", "--disable-extensions", "--no-first-run", "--hide-scrollbars",
+		"--disable-gpu", "--disable-dev-shm-usage", "--disable-hang-monitor", "--disable-extensions",
+		"--no-first-run", "--hide-scrollbars",
 		"--disable-background-networking", "--disable-component-update", "--no-proxy-server",
 		"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 		"--ipc-connection-timeout=300", "about:blank")
@@ -163,7 +164,8 @@ func (b *Browser) eval(value any, expression string) error {
 		Result           struct{ Value json.RawMessage }
 		ExceptionDetails *struct{ Exception struct{ Description string } }
 	}
-	if err := b.tryCall("Runtime.evaluate", Object{"expression": expression, "returnByValue": true, "awaitPromise": true}, &answer); err != nil {
+	if err := b.tryCall("Runtime.evaluate",
+		Object{"expression": expression, "returnByValue": true, "awaitPromise": true}, &answer); err != nil {
 		return err
 	}
 	if answer.ExceptionDetails != nil {
@@ -197,7 +199,9 @@ func (b *Browser) WithPage(err error) error {
 
 // Visible is an expression for the first visible element of a selector that contains a text.
 func Visible(selector, text string) string {
-	return fmt.Sprintf("[...document.querySelectorAll(%q)].find((e) => e.checkVisibility() && e.innerText.includes(%q))", selector, text)
+	return fmt.Sprintf(
+		"[...document.querySelectorAll(%q)].find((e) => e.checkVisibility() && e.innerText.includes(%q))",
+		selector, text)
 }
 
 // Sees waits until such an element is there.
@@ -230,7 +234,8 @@ func (b *Browser) Click(selector, text string) {
 			return b.WithPage(err)
 		}
 		for _, kind := range []string{"mousePressed", "mouseReleased"} {
-			b.Call("Input.dispatchMouseEvent", Object{"type": kind, "x": at.X, "y": at.Y, "button": "left", "clickCount": 1}, nil)
+			b.Call("Input.dispatchMouseEvent",
+				Object{"type": kind, "x": at.X, "y": at.Y, "button": "left", "clickCount": 1}, nil)
 		}
 		var hit bool
 		if err := b.eval(&hit, "window.hit"); err != nil || !hit {
@@ -250,7 +255,9 @@ func (b *Browser) Write(text string) {
 func (b *Browser) Press(key string) {
 	b.T.Helper()
 	code := map[string]int{"Tab": 9, "Enter": 13, "Escape": 27}[key]
-	b.Call("Input.dispatchKeyEvent", Object{"type": "keyDown", "key": key, "windowsVirtualKeyCode": code, "text": map[string]string{"Enter": "\r"}[key]}, nil)
+	b.Call("Input.dispatchKeyEvent", Object{
+		"type": "keyDown", "key": key, "windowsVirtualKeyCode": code, "text": map[string]string{"Enter": "\r"}[key],
+	}, nil)
 	b.Call("Input.dispatchKeyEvent", Object{"type": "keyUp", "key": key, "windowsVirtualKeyCode": code}, nil)
 }
 
@@ -261,8 +268,10 @@ func (b *Browser) Open(address string) {
 
 func (b *Browser) setScreen(width, height int, scheme string) {
 	b.T.Helper()
-	b.Call("Emulation.setDeviceMetricsOverride", Object{"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false}, nil)
-	b.Call("Emulation.setEmulatedMedia", Object{"features": []Object{{"name": "prefers-color-scheme", "value": scheme}}}, nil)
+	b.Call("Emulation.setDeviceMetricsOverride",
+		Object{"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false}, nil)
+	b.Call("Emulation.setEmulatedMedia",
+		Object{"features": []Object{{"name": "prefers-color-scheme", "value": scheme}}}, nil)
 }
 
 // Inspect checks what is on the screen: a screen reader has a name for each control, nothing has
@@ -278,7 +287,8 @@ func (b *Browser) Inspect(name string) {
 	b.Call("Accessibility.getFullAXTree", nil, &tree)
 	for _, n := range tree.Nodes {
 		switch n.Role.Value {
-		case "button", "link", "textbox", "searchbox", "spinbutton", "combobox", "dialog", "image", "progressbar", "table":
+		case "button", "link", "textbox", "searchbox", "spinbutton", "combobox",
+			"dialog", "image", "progressbar", "table":
 			if !n.Ignored && n.Name.Value == "" {
 				b.T.Errorf("%s: a %s has no name", name, n.Role.Value)
 			}

@@ -14,7 +14,8 @@ func (b *Browser) Text(expression string) (text string) {
 // Select chooses an option of a list.
 func (b *Browser) Select(selector, value string) {
 	b.T.Helper()
-	b.Await(fmt.Sprintf(`Object.assign(%s, {value: %q}).dispatchEvent(new Event("input", {bubbles: true}))`, Visible(selector, ""), value))
+	b.Await(fmt.Sprintf(`Object.assign(%s, {value: %q}).dispatchEvent(new Event("input", {bubbles: true}))`,
+		Visible(selector, ""), value))
 }
 
 // Choose gives a file to a field, as the browser's dialog would.

@@ -75,7 +75,8 @@ func (p *Cluster) AwaitAgreement() map[string]api.KeyVersion {
 				}
 			}
 			if same := func(a, b api.KeyVersion) bool {
-				return a.State == b.State && bytes.Equal(a.Public, b.Public) && slices.Equal(a.HeldBy, b.HeldBy) && a.CreatedAt.Equal(b.CreatedAt)
+				return a.State == b.State && bytes.Equal(a.Public, b.Public) &&
+					slices.Equal(a.HeldBy, b.HeldBy) && a.CreatedAt.Equal(b.CreatedAt)
 			}; i > 0 && !maps.EqualFunc(keys, mine, same) {
 				return fmt.Errorf("%s lists other keys than %s", n.Name, p.Nodes[0].Name)
 			}
@@ -95,7 +96,8 @@ func (p *Cluster) AwaitAgreement() map[string]api.KeyVersion {
 				}
 			}
 			if objects != supported || d.Keys != supported {
-				return fmt.Errorf("%d versions; %s holds %d of them and %d objects: %+v, %+v", len(keys), n.Name, d.Keys, objects, d, d.Restored)
+				return fmt.Errorf("%d versions; %s holds %d of them and %d objects: %+v, %+v",
+					len(keys), n.Name, d.Keys, objects, d, d.Restored)
 			}
 			head, err := AuditHead(p, n)
 			if err != nil {
@@ -129,7 +131,8 @@ func AuditHead(p *Cluster, n *Node) (string, error) {
 	// A node that joined late has only the records that were then in the state. See fsm.MaxAuditRecords.
 	if first := audit.Records[0]; first.Seq != 1 {
 		if !n.JoinedLate || len(audit.Records) < fsm.MaxAuditRecords {
-			return "", fmt.Errorf("the audit of %s begins with record %d and has %d", n.Name, first.Seq, len(audit.Records))
+			return "", fmt.Errorf("the audit of %s begins with record %d and has %d",
+				n.Name, first.Seq, len(audit.Records))
 		}
 		if _, err := hex.Decode(previous[:], []byte(first.Hash)); err != nil {
 			return "", err
@@ -168,7 +171,9 @@ func (l *Ledger) Revive(p *Cluster) {
 	names, all := make(chan string), map[string]string{} // by name, the route that the key's state needs
 	for ref, v := range versions {
 		name, _, _ := strings.Cut(ref, "@")
-		if route := map[string]string{api.VersionDisabled: api.KeyEnable, api.VersionPending: api.KeyUndelete}[v.State]; route != "" {
+		if route := map[string]string{
+			api.VersionDisabled: api.KeyEnable, api.VersionPending: api.KeyUndelete,
+		}[v.State]; route != "" {
 			all[name] = route
 		}
 	}

@@ -131,7 +131,9 @@ func (p *Cluster) Path(name string) string { return filepath.Join(p.Dir, name) }
 // secret also seals the device.
 func (p *Cluster) Add(name string) *Node {
 	p.T.Helper()
-	n := &Node{T: p.T, Name: name, Dir: p.Path(name), Seal: p.Path(name + ".seal"), Addr: FreeAddress(p.T), Program: p.Program}
+	n := &Node{
+		T: p.T, Name: name, Dir: p.Path(name), Seal: p.Path(name + ".seal"), Addr: FreeAddress(p.T), Program: p.Program,
+	}
 	key := secret.Random(secret.KeySize)
 	defer key.Wipe()
 	err := os.Mkdir(n.Dir, 0o700)
@@ -173,7 +175,9 @@ func (p *Cluster) Nodectl(at *Node, args ...string) string {
 
 // Try is Nodectl for commands that may fail. It also returns stderr.
 func (p *Cluster) Try(at *Node, args ...string) (code int, stdout, stderr string) {
-	env := map[string]string{"NODECTL_CLUSTER": p.Path("cluster.json"), "NODECTL_KEY": p.Path("alice.pem"), "NODECTL_ADDR": p.Addresses}
+	env := map[string]string{
+		"NODECTL_CLUSTER": p.Path("cluster.json"), "NODECTL_KEY": p.Path("alice.pem"), "NODECTL_ADDR": p.Addresses,
+	}
 	if at != nil {
 		env["NODECTL_ADDR"] = at.Socket()
 	}
@@ -222,7 +226,10 @@ func (p *Cluster) connect(rng *rand.Rand) (*client.Client, error) {
 	}
 	addresses := file.Addresses()
 	rng.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
-	return client.New(client.Config{Cluster: file.Cluster.ID, Members: file.Fingerprints(), Key: p.Key, Addresses: addresses, Timeout: 10 * time.Second})
+	return client.New(client.Config{
+		Cluster: file.Cluster.ID, Members: file.Fingerprints(), Key: p.Key, Addresses: addresses,
+		Timeout: 10 * time.Second,
+	})
 }
 
 // ClientConfig returns the configuration of such a client.
@@ -235,7 +242,9 @@ func (p *Cluster) ClientConfig(nodes ...*Node) client.Config {
 	if len(nodes) == 0 {
 		nodes = p.Nodes
 	}
-	config := client.Config{Cluster: file.Cluster.ID, Members: file.Fingerprints(), Key: p.Key, Timeout: 10 * time.Second}
+	config := client.Config{
+		Cluster: file.Cluster.ID, Members: file.Fingerprints(), Key: p.Key, Timeout: 10 * time.Second,
+	}
 	for _, n := range nodes {
 		config.Addresses = append(config.Addresses, n.Addr)
 	}

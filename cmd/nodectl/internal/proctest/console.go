@@ -48,7 +48,8 @@ func (b *Browser) OutlastsAnUpdate(selector string) {
 	b.Await("(window.before = [document.activeElement, " + text + "])")
 	b.Await("before[1] !== " + text)
 	var stayed bool
-	if err := b.eval(&stayed, "before[0] === document.activeElement && before[0] !== document.body"); err != nil || !stayed {
+	if err := b.eval(&stayed,
+		"before[0] === document.activeElement && before[0] !== document.body"); err != nil || !stayed {
 		b.T.Errorf("an update has taken the focus: %v", err)
 	}
 }
@@ -77,7 +78,9 @@ func (p *Cluster) StartConsole(browser ...string) *Console {
 // StartConsoleAs is StartConsole with the key in NAME.pem.
 func (p *Cluster) StartConsoleAs(name string, browser ...string) *Console {
 	p.T.Helper()
-	env := map[string]string{"NODECTL_CLUSTER": p.Path("cluster.json"), "NODECTL_KEY": p.Path(name + ".pem"), "NODECTL_ADDR": p.Addresses}
+	env := map[string]string{
+		"NODECTL_CLUSTER": p.Path("cluster.json"), "NODECTL_KEY": p.Path(name + ".pem"), "NODECTL_ADDR": p.Addresses,
+	}
 	args := []string{"console"}
 	for _, program := range browser {
 		env["BROWSER"], args = program, append(args, "--open")

@@ -184,7 +184,8 @@ func TurnedAway(t testing.TB, n *Node, protocol, who string, key ed25519.Private
 // that cannot be reached, or is silent, has not refused anybody.
 func IsRefusal(err error) bool {
 	var opErr *net.OpError
-	return errors.As(err, &opErr) && opErr.Op == "remote error" || errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET)
+	return errors.As(err, &opErr) && opErr.Op == "remote error" ||
+		errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET)
 }
 
 func (i *Impostor) Fingerprint() dkek.Fingerprint { return dkek.Fingerprint(i.Server.Fingerprint()) }

@@ -242,7 +242,7 @@ type signing struct {
 	call, ret int64
 	stale     time.Duration
 	version   int      // version that signed; 0 for none
-	status    opStatus // done, opWrongState or opNotFound
+	status    opStatus // opDone, opWrongState or opNotFound
 	signature []byte
 }
 
@@ -261,7 +261,8 @@ func (h *history) describe() string {
 		if a.Return != forever {
 			ret = time.Duration(a.Return).Round(time.Microsecond).String()
 		}
-		fmt.Fprintf(&b, "  client %d, %v to %s: %v -> %v\n", a.ClientId, time.Duration(a.Call).Round(time.Microsecond), ret, a.Input, a.Output)
+		fmt.Fprintf(&b, "  client %d, %v to %s: %v -> %v\n",
+			a.ClientId, time.Duration(a.Call).Round(time.Microsecond), ret, a.Input, a.Output)
 	}
 	return b.String()
 }

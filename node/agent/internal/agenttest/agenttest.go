@@ -83,7 +83,8 @@ func start(t *testing.T, release releasetest.Release) *Released {
 	r := &Released{Release: release, Sockets: filepath.Join(home, "sockets"), t: t}
 	r.startCluster(home)
 
-	process := exec.CommandContext(t.Context(), nodectl, "--cluster", "cluster.json", "--key", "app.pem", "agent", "--dir", r.Sockets)
+	process := exec.CommandContext(t.Context(), nodectl,
+		"--cluster", "cluster.json", "--key", "app.pem", "agent", "--dir", r.Sockets)
 	var log strings.Builder
 	process.Dir, process.Env, process.Stderr = home, []string{"HOME=" + home}, &log
 	out, err := process.StdoutPipe()
@@ -112,7 +113,9 @@ func (r *Released) startCluster(home string) {
 	m, app := cluster.Leader(), nodetest.NewOperator("app")
 	r.Cluster = m.Cluster().String()
 	file := client.ClusterFile{Format: client.ClusterFormat, Cluster: api.Cluster{
-		ID: r.Cluster, Incarnation: 1, Members: []api.Endpoint{{ID: m.ID().String(), Name: m.Name, Address: m.Addr(), Fingerprint: m.Fingerprint().String()}},
+		ID: r.Cluster, Incarnation: 1, Members: []api.Endpoint{{
+			ID: m.ID().String(), Name: m.Name, Address: m.Addr(), Fingerprint: m.Fingerprint().String(),
+		}},
 	}}
 	connect := func(who *nodetest.Operator) *client.Client {
 		c, err := client.New(file.Config(who.Key))
@@ -120,13 +123,16 @@ func (r *Released) startCluster(home string) {
 		t.Cleanup(c.Close)
 		return c
 	}
-	rights := api.ClientAddRequest{Name: app.Name, Public: app.Public().Public, Role: api.User, Prefixes: []string{""}, Verbs: api.Verbs()}
+	rights := api.ClientAddRequest{
+		Name: app.Name, Public: app.Public().Public, Role: api.User, Prefixes: []string{""}, Verbs: api.Verbs(),
+	}
 	_, err = connect(cluster.Operators[0]).Do(t.Context(), api.ClientAdd, rights, nil)
 	Must(t, err)
 	r.Custodian = agent.FromClient(connect(app))
 
 	key, err := x509.MarshalPKCS8PrivateKey(app.Key)
 	Must(t, err)
-	Must(t, os.WriteFile(filepath.Join(home, "app.pem"), pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}), 0o600))
+	Must(t, os.WriteFile(filepath.Join(home, "app.pem"),
+		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}), 0o600))
 	Must(t, file.Write(filepath.Join(home, "cluster.json")))
 }
