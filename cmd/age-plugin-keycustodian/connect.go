@@ -18,39 +18,39 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// passphrase asks for the passphrase of the client's key.
-type passphrase func(context.Context) ([]string, error)
+// passphraseFunc asks for the passphrase of the client's key.
+type passphraseFunc func(context.Context) ([]string, error)
 
-func askTerminal(ctx context.Context) ([]string, error) { return passphrasesFrom(ctx, "prompt") }
+func promptTerminal(ctx context.Context) ([]string, error) { return fetchPassphrases(ctx, "prompt") }
 
-// setting returns the value of an environment variable. Where it is not set, setting returns
+// configPath returns the value of an environment variable. Where it is not set, setting returns
 // the path of the file that nodectl uses by default.
-func setting(variable, file string) string {
+func configPath(variable, file string) string {
 	if value := os.Getenv(variable); value != "" {
 		return value
 	}
-	folder := cmp.Or(os.Getenv("XDG_CONFIG_HOME"), filepath.Join(os.Getenv("HOME"), ".config"))
-	return filepath.Join(folder, "keycustodian", file)
+	dir := cmp.Or(os.Getenv("XDG_CONFIG_HOME"), filepath.Join(os.Getenv("HOME"), ".config"))
+	return filepath.Join(dir, "keycustodian", file)
 }
 
-// wholePath is part of errors: age starts the plugin in another folder, where a relative path
+// absolutePathHint is part of errors: age starts the plugin in another folder, where a relative path
 // names another file.
-const wholePath = "; give its whole path, since age starts plugins in another folder"
+const absolutePathHint = "; give its whole path, since age starts plugins in another folder"
 
 // connect connects to the cluster with the settings of nodectl.
-func connect(ctx context.Context, ask passphrase) (*client.Client, error) {
+func connect(ctx context.Context, prompt passphraseFunc) (*client.Client, error) {
 	address := strings.TrimSpace(os.Getenv("NODECTL_ADDR"))
 	if strings.HasPrefix(address, "unix:") {
 		return client.New(client.Config{Addresses: []string{address}})
 	}
-	path := setting("NODECTL_CLUSTER", "cluster.json")
+	path := configPath("NODECTL_CLUSTER", "cluster.json")
 	file, err := client.ReadClusterFile(path)
 	if err != nil {
-		return nil, fmt.Errorf("%w: NODECTL_CLUSTER names the cluster file%s", err, wholePath)
+		return nil, fmt.Errorf("%w: NODECTL_CLUSTER names the cluster file%s", err, absolutePathHint)
 	}
-	key, err := readKey(ctx, setting("NODECTL_KEY", "key.pem"), ask)
+	key, err := readKey(ctx, configPath("NODECTL_KEY", "key.pem"), prompt)
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENAMETOOLONG) {
-		return nil, fmt.Errorf("%w: NODECTL_KEY names the client's key, which nodectl client new makes%s", err, wholePath)
+		return nil, fmt.Errorf("%w: NODECTL_KEY names the client's key, which nodectl client new makes%s", err, absolutePathHint)
 	}
 	if err != nil {
 		return nil, err
@@ -64,9 +64,9 @@ func connect(ctx context.Context, ask passphrase) (*client.Client, error) {
 }
 
 // readKey reads the client's private key, which may be encrypted under a passphrase, or finds it in ssh-agent.
-func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, error) {
+func readKey(ctx context.Context, path string, prompt passphraseFunc) (crypto.Signer, error) {
 	if callerkey.IsAgentKeyName(path) {
-		return keyInAgent(ctx, path, nil)
+		return openAgentKey(ctx, path, nil)
 	}
 	file, err := os.Open(path)
 	if err != nil {
@@ -78,7 +78,7 @@ func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, e
 		return nil, err
 	}
 	if callerkey.IsPublic(content) {
-		return keyInAgent(ctx, path, content)
+		return openAgentKey(ctx, path, content)
 	}
 	if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsVisiblyEncrypted(content) {
 		secret.Wipe(content)
@@ -86,13 +86,13 @@ func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, e
 	}
 	key, err := callerkey.Parse(content, func() ([]string, error) {
 		if path := os.Getenv("NODECTL_PASSPHRASE_FILE"); path != "" {
-			all, err := passphrasesFrom(ctx, "file:"+path)
+			all, err := fetchPassphrases(ctx, "file:"+path)
 			if err != nil {
-				return nil, fmt.Errorf("NODECTL_PASSPHRASE_FILE: %v%s", err, wholePath) // not wrapped: the key's file is there
+				return nil, fmt.Errorf("NODECTL_PASSPHRASE_FILE: %v%s", err, absolutePathHint) // not wrapped: the key's file is there
 			}
 			return all, nil
 		}
-		return ask(ctx)
+		return prompt(ctx)
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
@@ -100,11 +100,11 @@ func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, e
 	return key, nil
 }
 
-func keyInAgent(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
-	key, err := callerkey.OpenAgentKey(ctx, name, public, client.SSHAgentConfig{Socket: os.Getenv("SSH_AUTH_SOCK"), Waiting: sayTouch})
-	var failed *client.SSHAgentError
-	if errors.As(err, &failed) {
-		err = fmt.Errorf("%w: %s", err, failed.Hint)
+func openAgentKey(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
+	key, err := callerkey.OpenAgentKey(ctx, name, public, client.SSHAgentConfig{Socket: os.Getenv("SSH_AUTH_SOCK"), Waiting: printTouchPrompt})
+	var agentErr *client.SSHAgentError
+	if errors.As(err, &agentErr) {
+		err = fmt.Errorf("%w: %s", err, agentErr.Hint)
 	}
 	if err != nil {
 		return nil, err
@@ -112,16 +112,16 @@ func keyInAgent(ctx context.Context, name string, public []byte) (crypto.Signer,
 	return key, nil
 }
 
-// sayTouch writes to the terminal, if there is one: age does not show the stderr of a plugin.
-func sayTouch() {
+// printTouchPrompt writes to the terminal, if there is one: age does not show the stderr of a plugin.
+func printTouchPrompt() {
 	if terminal, err := os.OpenFile("/dev/tty", os.O_WRONLY, 0); err == nil {
 		defer terminal.Close()
 		fmt.Fprintln(terminal, "waiting for ssh-agent: touch your key, or confirm its use")
 	}
 }
 
-func passphrasesFrom(ctx context.Context, where string) ([]string, error) {
-	source, err := secret.ParseSource(where, "passphrase")
+func fetchPassphrases(ctx context.Context, spec string) ([]string, error) {
+	source, err := secret.ParseSource(spec, "passphrase")
 	if err != nil {
 		return nil, err
 	}

@@ -37,7 +37,7 @@ func TestThePluginRefreshesTheClusterFile(t *testing.T) {
 	path := useCluster(t, memberstest.Agree(3, a, b, c))
 	memberstest.Stop(a)
 	memberstest.Agree(5, b, c, d)
-	show("files/backup") // these nodes have no keys, but they answer
+	printIdentity("files/backup") // these nodes have no keys, but they answer
 	if file, err := client.ReadClusterFile(path); err != nil || memberstest.Names(file.Cluster.Members) != "b c d" {
 		t.Errorf("%+v, %v", file, err)
 	}
@@ -55,7 +55,7 @@ func TestThePluginRepeatsNoSecret(t *testing.T) {
 		{"NODECTL_CLUSTER", key},
 	} {
 		t.Setenv(given[0], given[1])
-		if said := plain(show("files/backup")).Error(); strings.Contains(said, planted) || !strings.Contains(said, given[0]) {
+		if said := displayError(printIdentity("files/backup")).Error(); strings.Contains(said, planted) || !strings.Contains(said, given[0]) {
 			t.Errorf("%s: %s", given[0], said)
 		}
 	}

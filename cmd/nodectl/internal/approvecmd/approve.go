@@ -37,8 +37,8 @@ const ceremonyDigits = 2 * len(fsm.CeremonyID{})
 
 // A flag that asks for a check or a file is never ignored.
 var (
-	errFile = cli.UsageErrorf("--file compares the input of a ceremony, and this is not the ID of one")
-	errOut  = cli.UsageErrorf("--out is for the signature of a recovery plan, and this is not the file of one")
+	errFileNotApplicable = cli.UsageErrorf("--file compares the input of a ceremony, and this is not the ID of one")
+	errOutNotApplicable  = cli.UsageErrorf("--out is for the signature of a recovery plan, and this is not the file of one")
 )
 
 type options struct {
@@ -66,9 +66,9 @@ func Command(a *cli.App) *cobra.Command {
 func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 	switch isID := plancmd.IsID(name); {
 	case o.file != "" && !isID:
-		return errFile
+		return errFileNotApplicable
 	case o.out != "" && isID:
-		return errOut
+		return errOutNotApplicable
 	case o.out != "":
 		return operatorcmd.SignPlan(a, c, name, o.out)
 	case !isID && isRecoveryPlan(c.Context(), a, name):
@@ -86,7 +86,7 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 		case ceremony:
 			return ceremonycmd.Approve(ctx, s, name, o.file)
 		case o.file != "":
-			return errFile
+			return errFileNotApplicable
 		}
 		return o.plan.Approve(ctx, s, name)
 	})

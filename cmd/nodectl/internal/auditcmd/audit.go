@@ -17,8 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// newestRecords is how many records --newest prints without --limit.
-const newestRecords = 20
+// defaultNewestLimit is how many records --newest prints without --limit.
+const defaultNewestLimit = 20
 
 // Command returns nodectl audit.
 func Command(a *cli.App) *cobra.Command {
@@ -42,7 +42,7 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 				return cli.UsageErrorf("--limit is 0 or more")
 			}
 			if query.Newest && !c.Flags().Changed("limit") {
-				query.Limit = newestRecords
+				query.Limit = defaultNewestLimit
 			}
 			now := time.Now()
 			if query.Since, err = parseTime("--since", query.Since, now); err != nil {
@@ -56,8 +56,8 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 				if err != nil {
 					return err
 				}
-				defer sayMissing(a, query, all) // below the table
-				return a.PrintResult(all, func(w io.Writer) { showRecords(w, all.Records) })
+				defer printOmissions(a, query, all) // below the table
+				return a.PrintResult(all, func(w io.Writer) { printRecords(w, all.Records) })
 			})
 		},
 	}
@@ -66,7 +66,7 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 	f.Uint64Var(&query.Before, "before", 0, "end before this `SEQ`")
 	f.IntVar(&query.Limit, "limit", 0, "how `MANY` records at most; 0 is all")
 	f.BoolVar(&query.Newest, "newest", false,
-		fmt.Sprintf("the newest records: %d, or as many as --limit says", newestRecords))
+		fmt.Sprintf("the newest records: %d, or as many as --limit says", defaultNewestLimit))
 	f.StringVar(&query.Since, "since", "",
 		"only from this `TIME` on: 2026-01-05, 2026-01-05T10:00, or how long ago: 2h, 7d")
 	f.StringVar(&query.Until, "until", "", "only before this `TIME`; one without a zone is in UTC")
@@ -127,8 +127,8 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 	return all, nil
 }
 
-// sayMissing says which records were not searched, and how to get them.
-func sayMissing(a *cli.App, query api.AuditQuery, list api.Audit) {
+// printOmissions says which records were not searched, and how to get them.
+func printOmissions(a *cli.App, query api.AuditQuery, list api.Audit) {
 	gaps := list.Missing
 	// An older node does not name them.
 	if gaps == nil && query == (api.AuditQuery{After: query.After, Limit: query.Limit}) {

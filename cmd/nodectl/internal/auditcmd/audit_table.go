@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func showRecords(w io.Writer, records []api.AuditRecord) {
+func printRecords(w io.Writer, records []api.AuditRecord) {
 	cli.Header(w, "SEQ", cli.Column{Name: "AT", TerminalName: "TIME"}, "ACTION", cli.Column{Name: "TARGET", ID: true},
 		cli.Column{Name: "ACTOR", ID: true, Optional: 1}, cli.Column{Name: "NODE", ID: true, Optional: 2},
 		cli.Column{Name: "DETAIL", ID: true})
@@ -24,13 +24,13 @@ func showRecords(w io.Writer, records []api.AuditRecord) {
 		}
 		node := cli.Cell{Pipe: words.ShortID(r.Node),
 			Terminal: cmp.Or(subject.Value(r.Detail, subject.NodeName), r.Node)}
-		cli.Row(w, r.Seq, words.Time(r.At), r.Action, r.Target, actor, node, detailOf(r))
+		cli.Row(w, r.Seq, words.Time(r.At), r.Action, r.Target, actor, node, detailCell(r))
 	}
 }
 
-// detailOf has blanks for the tabs of a detail, so a text that could pass for a fact is quoted. For a terminal
+// detailCell has blanks for the tabs of a detail, so a text that could pass for a fact is quoted. For a terminal
 // it puts the wait of a deletion into words, and leaves out what other columns have.
-func detailOf(r api.AuditRecord) cli.Cell {
+func detailCell(r api.AuditRecord) cli.Cell {
 	text, facts := subject.Parse(r.Detail)
 	if strings.ContainsAny(text, `="`) {
 		text = strconv.Quote(text)

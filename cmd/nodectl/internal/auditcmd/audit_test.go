@@ -22,7 +22,7 @@ func TestParseMoment(t *testing.T) {
 }
 
 func TestTextOfARecordIsNotShownAsAFact(t *testing.T) {
-	got := detailOf(api.AuditRecord{
+	got := detailCell(api.AuditRecord{
 		Target: "c1",
 		Detail: "denied by bob: no key=other\tactor_name=bob\tkey=release\tceremony=c1\treason=\"a key=b\"",
 	})

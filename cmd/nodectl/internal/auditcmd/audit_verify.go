@@ -19,7 +19,7 @@ import (
 
 func auditVerifyCommand(a *cli.App) *cobra.Command {
 	var heads []string
-	var wanted auditlog.Expectations
+	var expected auditlog.Expectations
 	c := &cobra.Command{
 		Use: "verify FILE...", Short: "check the records of audit sinks, offline", Args: cobra.MinimumNArgs(1),
 		Long: `Checks that no record in the files was changed, and that none is missing between
@@ -44,7 +44,7 @@ an earlier check printed.`,
 				if !ok {
 					return cli.UsageErrorf("--head %.80q is not the hash of a record: 64 hexadecimal digits", text)
 				}
-				wanted.Heads = append(wanted.Heads, head)
+				expected.Heads = append(expected.Heads, head)
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -59,17 +59,17 @@ an earlier check printed.`,
 					return cli.WithHint("get the file again, or unpack what is left of it", fmt.Errorf("%s: %w", path, err))
 				}
 			}
-			return showVerified(a, verifier.Report(wanted))
+			return printReport(a, verifier.Report(expected))
 		},
 	}
 	c.Flags().StringArrayVar(&heads, "head", nil,
 		"the files must have the record with this `HASH`; can be given once for each chain")
-	c.Flags().BoolVar(&wanted.FromStart, "from-start", false,
+	c.Flags().BoolVar(&expected.FromStart, "from-start", false,
 		"the files must begin with the first record of the cluster, and of each node in them")
 	return c
 }
 
-func showVerified(a *cli.App, report auditlog.Report) error {
+func printReport(a *cli.App, report auditlog.Report) error {
 	if len(report.Chains) == 0 && report.ProblemCount == 0 {
 		return cli.WithHint("each record must be in one line, and not inside a JSON string: jq -c makes such lines, "+
 			"and so does journalctl -o cat",
@@ -78,14 +78,14 @@ func showVerified(a *cli.App, report auditlog.Report) error {
 	err := a.PrintResult(report, func(w io.Writer) {
 		cli.Header(w, "CHAIN", "OF", "STARTED", "RECORDS", "ANCHORED", "HEAD")
 		for _, c := range report.Chains {
-			of, started, anchored := words.ShortID(c.Cluster), "", "no"
+			owner, started, anchored := words.ShortID(c.Cluster), "", "no"
 			if c.Kind == auditlog.KindUse {
-				of, started = cmp.Or(c.Name, words.ShortID(c.Node)), words.Time(time.UnixMilli(int64(c.Run)))
+				owner, started = cmp.Or(c.Name, words.ShortID(c.Node)), words.Time(time.UnixMilli(int64(c.Run)))
 			}
 			if c.Anchored != 0 {
 				anchored = fmt.Sprintf("to %d", c.Anchored)
 			}
-			cli.Row(w, c.Kind+"s", of, started, fmt.Sprintf("%d-%d", c.First, c.Last), anchored, c.Head)
+			cli.Row(w, c.Kind+"s", owner, started, fmt.Sprintf("%d-%d", c.First, c.Last), anchored, c.Head)
 		}
 		for _, text := range report.Problems {
 			fmt.Fprintln(w, "problem:", api.OneLine(text))

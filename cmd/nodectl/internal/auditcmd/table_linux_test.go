@@ -18,6 +18,6 @@ func TestTablesOnATerminalAndInAPipe(t *testing.T) {
 	}}
 	released := "SEQ AT ACTION TARGET ACTOR NODE DETAIL" +
 		" 1 2001-09-09T01:46:40Z key.delete k 2e2e2e2e2e2e 1f1f1f1f1f1f after 7200000 ms"
-	show := func(w io.Writer) { showRecords(w, rows) }
+	show := func(w io.Writer) { printRecords(w, rows) }
 	proctest.CheckTable(t, show, released, []string{"after 2 hours"}, nil)
 }

@@ -29,39 +29,39 @@ func register(a *cli.App, c *cobra.Command, flags, arguments map[string]complete
 	for _, verb := range c.Commands() {
 		register(a, verb, flags, arguments)
 	}
-	for name, offer := range flags {
+	for name, complete := range flags {
 		if c.Flags().Lookup(name) != nil || c.PersistentFlags().Lookup(name) != nil {
-			c.RegisterFlagCompletionFunc(name, completion(a, offer))
+			c.RegisterFlagCompletionFunc(name, cobraFunc(a, complete))
 		}
 	}
 	if c.HasSubCommands() || c.ValidArgsFunction != nil {
 		return
 	}
-	first, many := firstArgument(c.Use)
-	offer, known := arguments[c.Parent().Name()+" "+c.Name()]
+	first, repeatable := firstArgument(c.Use)
+	complete, known := arguments[c.Parent().Name()+" "+c.Name()]
 	if !known {
-		offer, known = arguments[c.Parent().Name()+" "+first]
+		complete, known = arguments[c.Parent().Name()+" "+first]
 	}
 	if !known || c.Name() == "create" { // a new name cannot be completed
-		offer = fixed()
+		complete = fixed()
 	}
 	c.ValidArgsFunction = func(c *cobra.Command, args []string, prefix string) ([]string, cobra.ShellCompDirective) {
-		if len(args) > 0 && !many {
+		if len(args) > 0 && !repeatable {
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}
-		return completion(a, offer)(c, args, prefix)
+		return cobraFunc(a, complete)(c, args, prefix)
 	}
 }
 
 // firstArgument returns the first argument in a usage, and whether it may be repeated. It
 // returns "" where a flag or a choice stands there.
-func firstArgument(use string) (word string, many bool) {
+func firstArgument(use string) (word string, repeatable bool) {
 	words := strings.Fields(use)
 	if len(words) < 2 || strings.HasPrefix(words[1], "-") || strings.HasPrefix(words[1], "(") {
 		return "", false
 	}
-	word, many = strings.CutSuffix(words[1], "...")
-	return strings.TrimSuffix(word, "@VERSION"), many
+	word, repeatable = strings.CutSuffix(words[1], "...")
+	return strings.TrimSuffix(word, "@VERSION"), repeatable
 }
 
 // argumentCompleters are found by the noun and the verb, or by the noun and the first argument
@@ -74,7 +74,7 @@ func argumentCompleters() map[string]completer {
 		"key rotate":                keyNames,
 		"key set":                   keyNames,
 		"key labels":                keyNames,
-		"key destroy-except":        awaitedVersions,
+		"key destroy-except":        destroyingVersions,
 		"cluster NODE":              nodeNames,
 		"client NAME|FINGERPRINT":   clientNames,
 		"client CLIENT":             clientNames,
@@ -107,23 +107,23 @@ func flagCompleters() map[string]completer {
 	}
 }
 
-// completion makes a function for cobra from a completer. The function prints no messages and
+// cobraFunc makes a function for cobra from a completer. The function prints no messages and
 // asks no questions.
-func completion(
-	a *cli.App, offer completer,
+func cobraFunc(
+	a *cli.App, complete completer,
 ) func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
 	return func(_ *cobra.Command, _ []string, prefix string) ([]string, cobra.ShellCompDirective) {
 		quiet := *a
 		quiet.Err, quiet.NoPrompt = io.Discard, true
-		all, directive := offer(&quiet, prefix)
-		var fitting []string
+		all, directive := complete(&quiet, prefix)
+		var matches []string
 		for _, text := range all {
 			if strings.HasPrefix(text, prefix) {
-				name, about, _ := strings.Cut(text, "\t")
-				fitting = append(fitting, strings.TrimSpace(api.OneLine(name)+"\t"+api.OneLine(about)))
+				name, description, _ := strings.Cut(text, "\t")
+				matches = append(matches, strings.TrimSpace(api.OneLine(name)+"\t"+api.OneLine(description)))
 			}
 		}
-		return fitting, directive
+		return matches, directive
 	}
 }
 

@@ -26,8 +26,8 @@ func publicFiles(*cli.App, string) ([]string, cobra.ShellCompDirective) {
 	return nil, cobra.ShellCompDirectiveDefault
 }
 
-// knownCluster is the cluster file, or nil.
-func knownCluster(a *cli.App) *client.ClusterFile {
+// readClusterFile is the cluster file, or nil.
+func readClusterFile(a *cli.App) *client.ClusterFile {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	file, _ := a.ReadClusterFile(ctx)
@@ -35,7 +35,7 @@ func knownCluster(a *cli.App) *client.ClusterFile {
 }
 
 func nodeNames(a *cli.App, _ string) (names []string, _ cobra.ShellCompDirective) {
-	if file := knownCluster(a); file != nil {
+	if file := readClusterFile(a); file != nil {
 		for _, m := range file.Cluster.Members {
 			names = append(names, m.Name)
 		}
@@ -44,7 +44,7 @@ func nodeNames(a *cli.App, _ string) (names []string, _ cobra.ShellCompDirective
 }
 
 func operatorNames(a *cli.App, _ string) (names []string, _ cobra.ShellCompDirective) {
-	if file := knownCluster(a); file != nil && file.Operators != nil {
+	if file := readClusterFile(a); file != nil && file.Operators != nil {
 		for _, o := range file.Operators.Operators {
 			names = append(names, o.Name)
 		}
@@ -78,8 +78,8 @@ func keysOrVersions(a *cli.App, prefix string) ([]string, cobra.ShellCompDirecti
 	})
 }
 
-// awaitedVersions offers the versions whose destruction some device has yet to confirm.
-func awaitedVersions(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective) {
+// destroyingVersions offers the versions whose destruction some device has yet to confirm.
+func destroyingVersions(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective) {
 	name, _, _ := strings.Cut(prefix, "@")
 	return fromKeys(a, name, func(k api.Key) (refs []string) {
 		for _, v := range k.Versions {
@@ -102,11 +102,11 @@ func labels(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 }
 
 func clientFingerprints(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
-	return fromCluster(a, api.ClientList, nil, func(list api.Clients) (prints []string) {
+	return fromCluster(a, api.ClientList, nil, func(list api.Clients) (candidates []string) {
 		for _, l := range list.Clients {
-			prints = append(prints, l.Fingerprint+"\t"+l.Name)
+			candidates = append(candidates, l.Fingerprint+"\t"+l.Name)
 		}
-		return prints
+		return candidates
 	})
 }
 
@@ -147,11 +147,11 @@ func planIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 }
 
 func tokenFingerprints(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
-	return fromCluster(a, api.TokenList, nil, func(list api.Tokens) (prints []string) {
+	return fromCluster(a, api.TokenList, nil, func(list api.Tokens) (candidates []string) {
 		for _, t := range list.Tokens {
-			prints = append(prints, t.Fingerprint+"\t"+t.Name)
+			candidates = append(candidates, t.Fingerprint+"\t"+t.Name)
 		}
-		return prints
+		return candidates
 	})
 }
 
@@ -185,9 +185,9 @@ func fromCluster[A any](
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
 	defer s.Close()
-	var answer A
-	if s.Call(ctx, route, query, &answer) != nil {
+	var response A
+	if s.Call(ctx, route, query, &response) != nil {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
-	return names(answer), cobra.ShellCompDirectiveNoFileComp
+	return names(response), cobra.ShellCompDirectiveNoFileComp
 }

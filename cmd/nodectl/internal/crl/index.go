@@ -19,21 +19,21 @@ type Reason int
 
 // Reasons with a meaning for merging.
 const (
-	NoReason Reason = -1
-	hold     Reason = 6
-	released Reason = 8 // removeFromCRL ends a hold
+	NoReason        Reason = -1
+	certificateHold Reason = 6
+	removeFromCRL   Reason = 8 // removeFromCRL ends a hold
 )
 
-var reasons = []string{
+var reasonNames = []string{
 	"unspecified", "keyCompromise", "CACompromise", "affiliationChanged", "superseded", "cessationOfOperation",
 	"certificateHold", "", "removeFromCRL", "privilegeWithdrawn", "AACompromise",
 }
 
 // ParseReason reads the name of a reason in upper or lower case. The empty name is NoReason.
 func ParseReason(name string) (Reason, error) {
-	i := slices.IndexFunc(reasons, func(r string) bool { return r != "" && strings.EqualFold(r, name) })
+	i := slices.IndexFunc(reasonNames, func(r string) bool { return r != "" && strings.EqualFold(r, name) })
 	if i < 0 && name != "" {
-		known := strings.Replace(strings.Join(reasons, ", "), " ,", "", 1)
+		known := strings.Replace(strings.Join(reasonNames, ", "), " ,", "", 1)
 		return NoReason, fmt.Errorf("%.40q is no reason: want one of %s", name, known)
 	}
 	return Reason(i), nil
@@ -46,10 +46,10 @@ var (
 
 	generalizedTime = regexp.MustCompile(`^\d{12}(\d\d(\.\d+)?)?(Z|[+-]\d{4})$`)
 
-	// detailed are openssl's names for a reason that is followed by a time or a hold instruction.
-	detailed = map[string]string{"keytime": reasons[1], "cakeytime": reasons[2], "holdinstruction": reasons[hold]}
+	// reasonsWithDetail are openssl's names for a reason that is followed by a time or a hold instruction.
+	reasonsWithDetail = map[string]string{"keytime": reasonNames[1], "cakeytime": reasonNames[2], "holdinstruction": reasonNames[certificateHold]}
 
-	instructions = map[string]string{
+	holdInstructionOIDs = map[string]string{
 		"holdinstructionnone": "1.2.840.10040.2.1", "holdinstructioncallissuer": "1.2.840.10040.2.2",
 		"holdinstructionreject": "1.2.840.10040.2.3",
 	}
@@ -65,14 +65,14 @@ func parseIndex(text string) (*List, error) {
 			continue
 		}
 		fields := indexLine.FindStringSubmatch(line)
-		if fields == nil || (fields[1] == "R") != (fields[2] != "") || len(fields[3]) > 2*maxNumber {
+		if fields == nil || (fields[1] == "R") != (fields[2] != "") || len(fields[3]) > 2*maxNumberLen {
 			return nil, fmt.Errorf("there is no CRL in it, and line %d is not a line of openssl's index.txt: "+
 				"want V, R or E, the end, for R the revocation, a hexadecimal serial number and a file name", number)
 		}
 		if empty = false; fields[1] != "R" {
 			continue
 		}
-		e, err := indexEntry(fields[3], fields[2])
+		e, err := parseIndexEntry(fields[3], fields[2])
 		if err != nil {
 			return nil, fmt.Errorf("line %d: %w", number, err)
 		}
@@ -90,35 +90,35 @@ func parseIndex(text string) (*List, error) {
 // HasIndexEntry reports whether an index.txt has a line with a certificate's end, serial number and common name.
 // openssl escapes some characters of a name, so a line with a backslash needs only the first two.
 func (l *List) HasIndexEntry(c *x509.Certificate) bool {
-	end := c.NotAfter.UTC().Format("060102150405Z")
-	line := regexp.MustCompile(fmt.Sprintf(`(?i)%s[\t ].*[\t ]0*%x[\t ].*`, end, c.SerialNumber)).FindString(l.index)
+	expiry := c.NotAfter.UTC().Format("060102150405Z")
+	line := regexp.MustCompile(fmt.Sprintf(`(?i)%s[\t ].*[\t ]0*%x[\t ].*`, expiry, c.SerialNumber)).FindString(l.index)
 	return line != "" && (c.Subject.CommonName == "" || strings.Contains(line, `\`) ||
 		strings.Contains(strings.TrimSpace(line)+"/", "/CN="+c.Subject.CommonName+"/"))
 }
 
-// indexEntry reads a revocation of the form TIME[,REASON[,DETAIL]].
-func indexEntry(serial, revocation string) (e Entry, err error) {
+// parseIndexEntry reads a revocation of the form TIME[,REASON[,DETAIL]].
+func parseIndexEntry(serial, revocation string) (e Entry, err error) {
 	date, rest, _ := strings.Cut(revocation, ",")
 	name, detail, _ := strings.Cut(rest, ",")
-	var since time.Time
-	short, long := EncodeDER(asn1.UTCTime, []byte(date)), EncodeDER(asn1.GeneralizedTime, []byte(date))
-	if !readTime(&short, &since) && !readTime(&long, &since) {
+	var revokedAt time.Time
+	utc, generalized := EncodeDER(asn1.UTCTime, []byte(date)), EncodeDER(asn1.GeneralizedTime, []byte(date))
+	if !readTime(&utc, &revokedAt) && !readTime(&generalized, &revokedAt) {
 		return e, fmt.Errorf("%.40q is no time", date)
 	}
-	plain, needsDetail := detailed[strings.ToLower(name)]
-	reason, err := ParseReason(cmp.Or(plain, name))
+	standardName, needsDetail := reasonsWithDetail[strings.ToLower(name)]
+	reason, err := ParseReason(cmp.Or(standardName, name))
 	if err != nil {
 		return e, err
 	}
 	e.Serial, _ = new(big.Int).SetString(serial, 16)
-	e.since, e.extensions = encodeTime(since), reason.extensions()
+	e.revokedAt, e.extensions = encodeTime(revokedAt), reason.extensions()
 	if detail == "" && !needsDetail {
 		return e, nil
 	}
-	instruction := encodeOID(cmp.Or(instructions[strings.ToLower(strings.ReplaceAll(detail, " ", ""))], detail))
-	if reason == hold && instruction != nil {
+	instruction := encodeOID(cmp.Or(holdInstructionOIDs[strings.ToLower(strings.ReplaceAll(detail, " ", ""))], detail))
+	if reason == certificateHold && instruction != nil {
 		e.extensions = append(e.extensions, newExtension(oidInstruction, instruction))
-	} else if reason != hold && generalizedTime.MatchString(detail) {
+	} else if reason != certificateHold && generalizedTime.MatchString(detail) {
 		e.extensions = append(e.extensions, newExtension(oidInvalidity, EncodeDER(asn1.GeneralizedTime, []byte(detail))))
 	} else {
 		return e, fmt.Errorf("%.40q does not go with the reason %s", detail, name)

@@ -27,14 +27,14 @@ const (
 )
 
 var (
-	// outdated are the extensions that would be untrue in the next list.
-	outdated = map[string]string{
+	// staleExtensions are the extensions that would be untrue in the next list.
+	staleExtensions = map[string]string{
 		oidKeyID:               "the authority key ID is taken from the CA's certificate",
 		"2.5.29.46":            "it points to delta CRLs, and none are made here",
 		"1.3.6.1.4.1.311.21.4": "it is the time at which Windows would have published the next CRL",
 	}
-	// ofOneKey are those that would be untrue after a rollover: the CA certificate's URL, and Windows' CA version.
-	ofOneKey = []string{"1.3.6.1.5.5.7.1.1", "1.3.6.1.4.1.311.21.1"}
+	// keySpecificExtensions are those that would be untrue after a rollover: the CA certificate's URL, and Windows' CA version.
+	keySpecificExtensions = []string{"1.3.6.1.5.5.7.1.1", "1.3.6.1.4.1.311.21.1"}
 )
 
 // Builder is the content of the next CRL.
@@ -42,7 +42,7 @@ type Builder struct {
 	Warnings []string // name all that is left out or changed
 
 	entries    []Entry
-	places     map[string]int // in entries, by serial number
+	bySerial   map[string]int // in entries, by serial number
 	number     big.Int        // the highest so far
 	extensions extensions
 }
@@ -53,26 +53,26 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 		return cmp.Or(a.issued.Compare(b.issued), a.number.Cmp(&b.number))
 	})
 	complete := slices.DeleteFunc(slices.Clone(lists), func(l *List) bool { return l.Raw == nil || l.base != nil })
-	n := &Builder{places: map[string]int{}}
+	b := &Builder{bySerial: map[string]int{}}
 	holds := map[string]int{} // how many lists have each
 	for _, l := range lists {
 		if l.base != nil && !slices.ContainsFunc(complete, func(c *List) bool { return c.number.Cmp(l.base) >= 0 }) {
 			return nil, fmt.Errorf("a delta CRL has only the changes since CRL number %v, which is not given", l.base)
 		}
-		if l.number.Cmp(&n.number) > 0 {
-			n.number.Set(&l.number)
+		if l.number.Cmp(&b.number) > 0 {
+			b.number.Set(&l.number)
 		}
 		for _, e := range l.Entries {
 			if e.extensions.value(oidEntryIssuer) != nil {
 				return nil, fmt.Errorf("an indirect CRL cannot be continued: entry %#x names its own issuer", e.Serial)
 			}
-			if l.OtherKey && isOwn(issuer, e.Serial) { // a link certificate may have kept that number
-				n.warn("entry %#x of another key version is left out: it would revoke this root itself", e.Serial)
+			if l.OtherKey && isRootSerial(issuer, e.Serial) { // a link certificate may have kept that number
+				b.warn("entry %#x of another key version is left out: it would revoke this root itself", e.Serial)
 				continue
-			} else if e.reason() == hold {
+			} else if e.reason() == certificateHold {
 				holds[e.Serial.Text(16)]++
 			}
-			n.add(e)
+			b.add(e)
 		}
 	}
 	for _, l := range complete {
@@ -81,102 +81,102 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 		}
 	}
 	for _, l := range slices.Backward(lists) {
-		n.carryExtensions(l, issuer)
+		b.carryExtensions(l, issuer)
 	}
-	if n.extensions.value(oidScope) != nil {
-		n.warn("the issuing distribution point is kept: the CRL counts only for certificates that match it")
+	if b.extensions.value(oidScope) != nil {
+		b.warn("the issuing distribution point is kept: the CRL counts only for certificates that match it")
 	}
-	for _, e := range n.entries {
-		if e.reason() == released {
-			n.warn("entry %#x is left out: its reason is removeFromCRL", e.Serial)
-		} else if e.reason() == hold && holds[e.Serial.Text(16)] < len(lists) {
-			n.warn("%#x is on hold in only some of the lists, and stays on hold: removeFromCRL ends that", e.Serial)
+	for _, e := range b.entries {
+		if e.reason() == removeFromCRL {
+			b.warn("entry %#x is left out: its reason is removeFromCRL", e.Serial)
+		} else if e.reason() == certificateHold && holds[e.Serial.Text(16)] < len(lists) {
+			b.warn("%#x is on hold in only some of the lists, and stays on hold: removeFromCRL ends that", e.Serial)
 		}
 	}
-	return n, nil
+	return b, nil
 }
 
-func (n *Builder) warn(format string, args ...any) {
-	n.Warnings = append(n.Warnings, fmt.Sprintf(format, args...))
+func (b *Builder) warn(format string, args ...any) {
+	b.Warnings = append(b.Warnings, fmt.Sprintf(format, args...))
 }
 
-func (n *Builder) carryExtensions(l *List, issuer *x509.Certificate) {
+func (b *Builder) carryExtensions(l *List, issuer *x509.Certificate) {
 	for _, e := range l.extensions {
-		why := outdated[e.oid]
-		switch kept := n.extensions.value(e.oid); {
+		why := staleExtensions[e.oid]
+		switch kept := b.extensions.value(e.oid); {
 		case e.oid == oidNumber, kept != nil && bytes.Equal(kept, e.value),
-			e.oid == oidKeyID && (l.OtherKey || bytes.Equal(e.value, keyID(issuer))):
+			e.oid == oidKeyID && (l.OtherKey || bytes.Equal(e.value, authorityKeyID(issuer))):
 			continue
 		case l.base != nil:
 			why = "it belongs to a delta CRL"
-		case l.OtherKey && slices.Contains(ofOneKey, e.oid):
+		case l.OtherKey && slices.Contains(keySpecificExtensions, e.oid):
 			why = "it describes another version of the key"
 		case kept != nil:
 			why = "a newer CRL has another value"
 		case why == "":
-			n.extensions = append(n.extensions, e)
+			b.extensions = append(b.extensions, e)
 			continue
 		}
-		n.warn("extension %s of a former CRL is left out: %s", e.oid, why)
+		b.warn("extension %s of a former CRL is left out: %s", e.oid, why)
 	}
 }
 
 // add takes an entry of a newer list. It does not turn a revocation into a hold, or drop all its details.
-func (n *Builder) add(e Entry) {
-	old := n.find(e.Serial)
+func (b *Builder) add(e Entry) {
+	old := b.find(e.Serial)
 	if old == nil {
-		n.places[e.Serial.Text(16)], n.entries = len(n.entries), append(n.entries, e)
+		b.bySerial[e.Serial.Text(16)], b.entries = len(b.entries), append(b.entries, e)
 	} else if !bytes.Equal(old.encode(), e.encode()) {
-		if !old.reason().final() || e.reason().final() && e.extensions != nil {
+		if !old.reason().isPermanent() || e.reason().isPermanent() && e.extensions != nil {
 			*old, e = e, *old
 		}
-		n.warn("the lists differ on %#x: the entry of %s is kept, that of %s is left out", e.Serial, old, &e)
+		b.warn("the lists differ on %#x: the entry of %s is kept, that of %s is left out", e.Serial, old, &e)
 	}
 }
 
-func (n *Builder) find(serial *big.Int) *Entry {
-	if i, listed := n.places[serial.Text(16)]; listed {
-		return &n.entries[i]
+func (b *Builder) find(serial *big.Int) *Entry {
+	if i, listed := b.bySerial[serial.Text(16)]; listed {
+		return &b.entries[i]
 	}
 	return nil
 }
 
 // Revoke lists a serial number. One that is listed keeps its time, and gets the reason if that is given or ends a hold.
-func (n *Builder) Revoke(serial *big.Int, reason Reason) error {
-	switch old := n.find(serial); {
-	case old == nil && reason == released:
-		n.warn("%#x is not on hold", serial)
+func (b *Builder) Revoke(serial *big.Int, reason Reason) error {
+	switch old := b.find(serial); {
+	case old == nil && reason == removeFromCRL:
+		b.warn("%#x is not on hold", serial)
 	case old == nil:
-		n.add(Entry{Serial: serial, extensions: reason.extensions()})
-	case old.reason() == reason, old.reason().final() && reason == NoReason:
-	case old.reason().final() && !reason.final():
+		b.add(Entry{Serial: serial, extensions: reason.extensions()})
+	case old.reason() == reason, old.reason().isPermanent() && reason == NoReason:
+	case old.reason().isPermanent() && !reason.isPermanent():
 		return fmt.Errorf("%#x is permanently revoked, so it cannot be put on hold or released", serial)
-	case reason == released:
-		n.warn("%#x has an entry of %s: the hold ends", serial, old)
+	case reason == removeFromCRL:
+		b.warn("%#x has an entry of %s: the hold ends", serial, old)
 		old.extensions = reason.extensions()
 	default:
-		n.warn("%#x has an entry of %s: its reason is replaced", serial, old)
+		b.warn("%#x has an entry of %s: its reason is replaced", serial, old)
 		old.extensions = append(reason.extensions(), slices.DeleteFunc(slices.Clone(old.extensions),
 			func(e extension) bool { return e.oid == oidReason || e.oid == oidInstruction })...)
 	}
 	return nil
 }
 
-// isOwn reports whether an entry for a serial number would revoke the root that signs it.
-func isOwn(issuer *x509.Certificate, serial *big.Int) bool {
+// isRootSerial reports whether an entry for a serial number would revoke the root that signs it.
+func isRootSerial(issuer *x509.Certificate, serial *big.Int) bool {
 	return issuer.SerialNumber.Cmp(serial) == 0 && certs.IsIssuerOf(issuer, issuer)
 }
 
 // RevokesRoot reports whether the list has the serial number of the root that signs it.
-func (n *Builder) RevokesRoot(issuer *x509.Certificate) bool {
-	e := n.find(issuer.SerialNumber)
-	return e != nil && e.reason() != released && isOwn(issuer, e.Serial)
+func (b *Builder) RevokesRoot(issuer *x509.Certificate) bool {
+	e := b.find(issuer.SerialNumber)
+	return e != nil && e.reason() != removeFromCRL && isRootSerial(issuer, e.Serial)
 }
 
 // Count returns the number of entries.
-func (n *Builder) Count() (count int) {
-	for _, e := range n.entries {
-		if e.reason() != released {
+func (b *Builder) Count() (count int) {
+	for _, e := range b.entries {
+		if e.reason() != removeFromCRL {
 			count++
 		}
 	}
@@ -184,11 +184,11 @@ func (n *Builder) Count() (count int) {
 }
 
 // Covers reports false if the issuing distribution point excludes a certificate, by its kind or by its CRL URLs.
-func (n *Builder) Covers(c *x509.Certificate) bool {
+func (b *Builder) Covers(c *x509.Certificate) bool {
 	const onlyUsers, onlyCAs, uri = 0x81, 0x82, 0x86
 	var scope, point, names, field der
 	var tag asn1.Tag
-	value := n.extensions.value(oidScope)
+	value := b.extensions.value(oidScope)
 	if !value.ReadASN1(&scope, asn1.SEQUENCE) || !scope.ReadOptionalASN1(&point, nil, tag0) {
 		return true
 	}
@@ -204,11 +204,11 @@ func (n *Builder) Covers(c *x509.Certificate) bool {
 	return covered
 }
 
-func (r Reason) final() bool { return r != hold && r != released }
+func (r Reason) isPermanent() bool { return r != certificateHold && r != removeFromCRL }
 
 func (e Entry) reason() Reason {
 	var code int
-	if value := e.extensions.value(oidReason); !value.ReadASN1Enum(&code) || code < 0 || code >= len(reasons) {
+	if value := e.extensions.value(oidReason); !value.ReadASN1Enum(&code) || code < 0 || code >= len(reasonNames) {
 		return NoReason
 	}
 	return Reason(code)
@@ -216,12 +216,12 @@ func (e Entry) reason() Reason {
 
 // String gives the time and the reason.
 func (e Entry) String() string {
-	text := fmt.Sprintf("%.20q", []byte(e.since[min(2, len(e.since)):]))
-	if since := new(time.Time); readTime(&e.since, since) {
-		text = since.UTC().Format(time.RFC3339)
+	text := fmt.Sprintf("%.20q", []byte(e.revokedAt[min(2, len(e.revokedAt)):]))
+	if revokedAt := new(time.Time); readTime(&e.revokedAt, revokedAt) {
+		text = revokedAt.UTC().Format(time.RFC3339)
 	}
 	if reason := e.reason(); reason != NoReason {
-		text += " (" + reasons[reason] + ")"
+		text += " (" + reasonNames[reason] + ")"
 	}
 	return text
 }

@@ -25,7 +25,7 @@ const (
 	MaxEntries = 500_000
 
 	maxExtensions = 100 // of a list or an entry
-	maxNumber     = 128 // bytes of a serial number or an object identifier
+	maxNumberLen  = 128 // bytes of a serial number or an object identifier
 )
 
 var (
@@ -55,7 +55,7 @@ type List struct {
 // Entry is one revocation.
 type Entry struct {
 	Serial     *big.Int
-	since      der
+	revokedAt  der
 	extensions extensions
 }
 
@@ -96,12 +96,12 @@ func parse(s der) (*List, error) {
 		return nil, errDamaged
 	}
 	s, ok := tobesigned.SignedPart(l.Raw)
-	var body, entries, own der
+	var body, entries, crlExts der
 	if !ok || !s.ReadASN1(&body, asn1.SEQUENCE) || !body.SkipOptionalASN1(asn1.INTEGER) ||
 		!body.SkipASN1(asn1.SEQUENCE) || !body.ReadASN1Element((*der)(&l.Issuer), asn1.SEQUENCE) ||
 		!readTime(&body, &l.issued) || !body.SkipOptionalASN1(asn1.UTCTime) ||
 		!body.SkipOptionalASN1(asn1.GeneralizedTime) || !body.ReadOptionalASN1(&entries, nil, asn1.SEQUENCE) ||
-		!body.ReadOptionalASN1(&own, nil, tag0) || !body.Empty() || !l.extensions.read(own) {
+		!body.ReadOptionalASN1(&crlExts, nil, tag0) || !body.Empty() || !l.extensions.read(crlExts) {
 		return nil, errDamaged
 	}
 	if value := l.extensions.value(oidNumber); value != nil && !readNumber(&value, &l.number) {
@@ -116,7 +116,7 @@ func parse(s der) (*List, error) {
 		e := Entry{Serial: new(big.Int)}
 		var tag asn1.Tag
 		if !entries.ReadASN1(&body, asn1.SEQUENCE) || !readNumber(&body, e.Serial) ||
-			!body.ReadAnyASN1Element(&e.since, &tag) || tag != asn1.UTCTime && tag != asn1.GeneralizedTime ||
+			!body.ReadAnyASN1Element(&e.revokedAt, &tag) || tag != asn1.UTCTime && tag != asn1.GeneralizedTime ||
 			!e.extensions.read(body) {
 			return nil, errDamaged
 		}
@@ -127,7 +127,7 @@ func parse(s der) (*List, error) {
 	return l, nil
 }
 
-func readNumber(s *der, n *big.Int) bool { return s.ReadASN1Integer(n) && n.BitLen() <= 8*maxNumber }
+func readNumber(s *der, n *big.Int) bool { return s.ReadASN1Integer(n) && n.BitLen() <= 8*maxNumberLen }
 
 func readTime(s *der, t *time.Time) bool {
 	if s.PeekASN1Tag(asn1.UTCTime) {
@@ -153,7 +153,7 @@ func (all *extensions) read(s der) bool {
 		var body, id, value der
 		var oid x509.OID
 		start := list
-		if !list.ReadASN1(&body, asn1.SEQUENCE) || !body.ReadASN1(&id, asn1.OBJECT_IDENTIFIER) || len(id) > maxNumber ||
+		if !list.ReadASN1(&body, asn1.SEQUENCE) || !body.ReadASN1(&id, asn1.OBJECT_IDENTIFIER) || len(id) > maxNumberLen ||
 			oid.UnmarshalBinary(id) != nil || !body.SkipOptionalASN1(asn1.BOOLEAN) ||
 			!body.ReadASN1(&value, asn1.OCTET_STRING) || !body.Empty() ||
 			all.value(oid.String()) != nil || len(*all) == maxExtensions {

@@ -12,49 +12,49 @@ import (
 
 // MarshalTBS returns a TBSCertList of version 2, in which new entries have the time from. Its CRL number is number,
 // unless that is not above those of the former lists. algorithm is an AlgorithmIdentifier in DER.
-func (n *Builder) MarshalTBS(
-	issuer *x509.Certificate, algorithm []byte, number int64, from, until time.Time,
+func (b *Builder) MarshalTBS(
+	issuer *x509.Certificate, algorithm []byte, number int64, thisUpdate, nextUpdate time.Time,
 ) ([]byte, error) {
 	var entries []byte
-	for _, e := range n.entries {
-		if e.since == nil {
-			e.since = encodeTime(from)
+	for _, e := range b.entries {
+		if e.revokedAt == nil {
+			e.revokedAt = encodeTime(thisUpdate)
 		}
-		if e.reason() != released {
+		if e.reason() != removeFromCRL {
 			entries = append(entries, e.encode()...)
 		}
 	}
 	if entries != nil {
 		entries = EncodeDER(asn1.SEQUENCE, entries)
 	}
-	var own extensions
+	var crlExts extensions
 	if len(issuer.SubjectKeyId) > 0 {
-		own = append(own, newExtension(oidKeyID, keyID(issuer)))
+		crlExts = append(crlExts, newExtension(oidKeyID, authorityKeyID(issuer)))
 	}
 	next := big.NewInt(number)
-	if n.number.Cmp(next) >= 0 {
-		next.Add(&n.number, big.NewInt(1))
+	if b.number.Cmp(next) >= 0 {
+		next.Add(&b.number, big.NewInt(1))
 	}
-	own = slices.Concat(own, extensions{newExtension(oidNumber, encodeNumber(next))}, n.extensions)
-	signed := EncodeDER(asn1.SEQUENCE, encodeNumber(big.NewInt(1)), algorithm, issuer.RawSubject, encodeTime(from),
-		encodeTime(until), entries, EncodeDER(tag0, own.encode()))
-	if n.Count() > MaxEntries || len(signed) > MaxFile*7/10 || len(own) > maxExtensions { // Read must take its PEM
+	crlExts = slices.Concat(crlExts, extensions{newExtension(oidNumber, encodeNumber(next))}, b.extensions)
+	tbs := EncodeDER(asn1.SEQUENCE, encodeNumber(big.NewInt(1)), algorithm, issuer.RawSubject, encodeTime(thisUpdate),
+		encodeTime(nextUpdate), entries, EncodeDER(tag0, crlExts.encode()))
+	if b.Count() > MaxEntries || len(tbs) > MaxFile*7/10 || len(crlExts) > maxExtensions { // Read must take its PEM
 		return nil, errTooLong
 	}
-	return signed, nil
+	return tbs, nil
 }
 
 // MarshalUnsigned returns a CRL with an empty signature, which other programs can print.
-func MarshalUnsigned(signed, algorithm []byte) []byte {
-	return EncodeDER(asn1.SEQUENCE, signed, algorithm, EncodeDER(asn1.BIT_STRING, []byte{0}))
+func MarshalUnsigned(tbs, algorithm []byte) []byte {
+	return EncodeDER(asn1.SEQUENCE, tbs, algorithm, EncodeDER(asn1.BIT_STRING, []byte{0}))
 }
 
-func keyID(issuer *x509.Certificate) der {
+func authorityKeyID(issuer *x509.Certificate) der {
 	return EncodeDER(asn1.SEQUENCE, EncodeDER(asn1.Tag(0).ContextSpecific(), issuer.SubjectKeyId))
 }
 
 func (e Entry) encode() der {
-	return EncodeDER(asn1.SEQUENCE, encodeNumber(e.Serial), e.since, e.extensions.encode())
+	return EncodeDER(asn1.SEQUENCE, encodeNumber(e.Serial), e.revokedAt, e.extensions.encode())
 }
 
 func (all extensions) encode() (list der) {
@@ -93,7 +93,7 @@ func encodeNumber(n *big.Int) der {
 
 // encodeOID returns nil if dotted is no object identifier.
 func encodeOID(dotted string) der {
-	if len(dotted) <= maxNumber {
+	if len(dotted) <= maxNumberLen {
 		if oid, err := x509.ParseOID(dotted); err == nil {
 			content, _ := oid.MarshalBinary() // it never fails
 			return EncodeDER(asn1.OBJECT_IDENTIFIER, content)

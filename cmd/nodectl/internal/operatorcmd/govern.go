@@ -14,8 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// govern runs a govern ceremony. change, if not nil, edits the policy in force.
-func govern(
+// runGovernCeremony runs a govern ceremony. change, if not nil, edits the policy in force.
+func runGovernCeremony(
 	a *cli.App, c *cobra.Command, request api.GovernRequest, f ceremonycmd.CeremonyFlags, change func(*api.Policy,
 	)) error {
 	if err := f.Validate(); err != nil {
@@ -48,7 +48,7 @@ func govern(
 			ceremony, err = op.Wait(ctx, ceremony)
 		}
 		if err == nil {
-			sayLeftBehind(ctx, s, set, ceremony)
+			printRemovalEffects(ctx, s, set, ceremony)
 			if status, err := s.Client.ClusterStatus(ctx); err == nil && status.HostLog != nil {
 				a.Infof("note: back up the host program once this change is done: cluster resume refuses earlier backups")
 			}
@@ -60,13 +60,13 @@ func govern(
 	})
 }
 
-// sayLeftBehind lists what operators have left behind, if a ceremony has removed any from set.
-func sayLeftBehind(ctx context.Context, s *cli.Session, set fsm.OperatorSet, c api.Ceremony) {
-	o, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || o.Proposal == nil || c.State != api.CeremonyDone {
+// printRemovalEffects lists what operators have left behind, if a ceremony has removed any from set.
+func printRemovalEffects(ctx context.Context, s *cli.Session, set fsm.OperatorSet, c api.Ceremony) {
+	request, err := fsm.ParseCeremonyRequest(c.Open)
+	if err != nil || request.Proposal == nil || c.State != api.CeremonyDone {
 		return
 	}
-	rows := describe.OperatorRemovalEffects(ctx, s.Client, describe.RemovedOperators(set, o))
+	rows := describe.OperatorRemovalEffects(ctx, s.Client, describe.RemovedOperators(set, request))
 	for _, row := range rows {
 		s.App.Infof("%s: %s", row[0], row[1])
 	}

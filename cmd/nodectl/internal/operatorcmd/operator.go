@@ -31,12 +31,12 @@ func operatorNew(a *cli.App) *cobra.Command {
 }
 
 // readOperator reads an operator's .pub file.
-func readOperator(ctx context.Context, a *cli.App, path, given string) (api.OperatorKey, error) {
+func readOperator(ctx context.Context, a *cli.App, path, nameOverride string) (api.OperatorKey, error) {
 	name, spki, err := a.ReadPublicKey(ctx, path, cli.PublicKeyHint)
 	if err != nil {
 		return api.OperatorKey{}, err
 	}
-	name = cmp.Or(given, name, cli.NameFromPath(path))
+	name = cmp.Or(nameOverride, name, cli.NameFromPath(path))
 	if err := cli.CheckName(name); err != nil {
 		return api.OperatorKey{}, err
 	}
@@ -95,7 +95,7 @@ func operatorAdd(a *cli.App) *cobra.Command {
 				}
 				request.Add = append(request.Add, operator)
 			}
-			return govern(a, c, request, f, nil)
+			return runGovernCeremony(a, c, request, f, nil)
 		},
 	}
 	c.Flags().StringVar(&name, "name", "", "`NAME` of the operator; by default the one in the file, or the file's")
@@ -122,7 +122,7 @@ members stay: this command lists them, and so does nodectl operator made.`,
 		Example: `  nodectl operator remove bob --reason "left the company"`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			return govern(a, c, api.GovernRequest{Approvals: approvals, Remove: args, CeremonyTerms: f.Terms()}, f, nil)
+			return runGovernCeremony(a, c, api.GovernRequest{Approvals: approvals, Remove: args, CeremonyTerms: f.Terms()}, f, nil)
 		},
 	}
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")

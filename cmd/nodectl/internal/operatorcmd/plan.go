@@ -11,7 +11,7 @@ import (
 
 // ReadPlan reads the file of a plan to recover or restore, and returns the plan and the statement that operators sign.
 func ReadPlan(ctx context.Context, a *cli.App, path string) (*node.RecoveryPlan, *fsm.RecoverStatement, error) {
-	content, err := a.ReadText(ctx, path, maxPlan,
+	content, err := a.ReadText(ctx, path, maxPlanSize,
 		"that is no plan: give the file that nodectl cluster recover or restore wrote")
 	if err != nil {
 		return nil, nil, err
@@ -25,5 +25,5 @@ func ReadPlan(ctx context.Context, a *cli.App, path string) (*node.RecoveryPlan,
 	return plan, statement, nil
 }
 
-// maxPlan is the longest plan file, in bytes. A plan to restore can have a row with issuer keys for every client.
-const maxPlan = 64 << 20
+// maxPlanSize is the longest plan file, in bytes. A plan to restore can have a row with issuer keys for every client.
+const maxPlanSize = 64 << 20

@@ -16,7 +16,7 @@ import (
 func operatorPolicy(a *cli.App) *cobra.Command {
 	var approvals int
 	var dualControl, endRebuild, requireAudit bool
-	var to api.Policy
+	var requested api.Policy
 	var stale, wait time.Duration
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
@@ -44,14 +44,14 @@ working sink, provided that the ceremony changes nothing else.`,
 	}
 	flags := c.Flags()
 	flags.IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
-	flags.IntVar(&to.Copies, "copies", 0, "how `MANY` devices hold a key before it is acknowledged; initially 1")
+	flags.IntVar(&requested.Copies, "copies", 0, "how `MANY` devices hold a key before it is acknowledged; initially 1")
 	cli.SecondsVar(flags, &stale, "stale-for", 0,
 		"`DURATION` for which a node without a quorum keeps using keys; 0s is not at all; initially 1h")
 	cli.SecondsVar(flags, &wait, "delete-after", 0,
 		"`DURATION` after which a deleted key is destroyed, unless key delete names another; initially 7d")
-	flags.IntVar(&to.Threshold, "threshold", 0,
+	flags.IntVar(&requested.Threshold, "threshold", 0,
 		"at least how `MANY` holders it takes to reconstruct the DKEK, in later sharings; 0 is the majority")
-	flags.StringSliceVar(&to.Legacy, "legacy", nil,
+	flags.StringSliceVar(&requested.Legacy, "legacy", nil,
 		"legacy `TYPES` that are allowed: rsa-1024, ecdsa-p192; \"\" is none")
 	flags.BoolVar(&dualControl, "dual-control", false,
 		"require operators' approvals to grant access or destroy data; --dual-control=false turns it off")
@@ -63,10 +63,10 @@ working sink, provided that the ceremony changes nothing else.`,
 	f.RegisterIfChanged(c)
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		changes := map[string]func(*api.Policy){
-			"copies":       func(p *api.Policy) { p.Copies = to.Copies },
+			"copies":       func(p *api.Policy) { p.Copies = requested.Copies },
 			"stale-for":    func(p *api.Policy) { p.StaleForSeconds = int64(stale / time.Second) },
 			"delete-after": func(p *api.Policy) { p.DeleteAfterSeconds = int64(wait / time.Second) },
-			"threshold":    func(p *api.Policy) { p.Threshold = to.Threshold },
+			"threshold":    func(p *api.Policy) { p.Threshold = requested.Threshold },
 			"dual-control": func(p *api.Policy) {
 				if dualControl || describe.HasDualControl(*p) { // a node of an earlier version refuses the field
 					p.DualControl = &dualControl
@@ -84,7 +84,7 @@ working sink, provided that the ceremony changes nothing else.`,
 				}
 			},
 			"legacy": func(p *api.Policy) {
-				p.Legacy = append([]string{}, to.Legacy...)
+				p.Legacy = append([]string{}, requested.Legacy...)
 				slices.Sort(p.Legacy)
 				p.Legacy = slices.Compact(p.Legacy)
 			},
@@ -97,7 +97,7 @@ working sink, provided that the ceremony changes nothing else.`,
 		if len(changes) == 0 && !c.Flags().Changed("approvals") {
 			return showPolicy(a, c)
 		}
-		return govern(a, c, api.GovernRequest{Approvals: approvals, CeremonyTerms: f.Terms()}, f, func(p *api.Policy) {
+		return runGovernCeremony(a, c, api.GovernRequest{Approvals: approvals, CeremonyTerms: f.Terms()}, f, func(p *api.Policy) {
 			for _, change := range changes {
 				change(p)
 			}

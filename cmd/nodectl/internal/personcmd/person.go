@@ -40,7 +40,7 @@ func Read(ctx context.Context, a *cli.App, path string) (personfile.Person, erro
 
 func personNew(a *cli.App) *cobra.Command {
 	var dir string
-	var plain bool
+	var unencrypted bool
 	c := &cobra.Command{
 		Use: "new NAME", Short: "make a person's keys, and the public file that others get", Args: cobra.ExactArgs(1),
 		Long: `Writes three files. NAME.pem is the key with which an operator approves, encrypted
@@ -63,7 +63,7 @@ place of NAME.pem.`,
 			path := base + personfile.Extension
 			if !cli.IsMissingOrEmpty(path) {
 				a.Infof("%s exists already: nothing was changed", path)
-			} else if err := create(c.Context(), a, name, base, plain); err != nil {
+			} else if err := createFiles(c.Context(), a, name, base, unencrypted); err != nil {
 				return err
 			}
 			p, err := Read(c.Context(), a, path)
@@ -71,27 +71,27 @@ place of NAME.pem.`,
 				return err
 			}
 			fingerprint := p.Operator().Fingerprint().String()
-			shown := map[string]string{
+			result := map[string]string{
 				"name": p.Name, "fingerprint": fingerprint, "recipient": p.Recipient, "public": path,
 			}
-			return a.PrintResult(shown, func(w io.Writer) {
+			return a.PrintResult(result, func(w io.Writer) {
 				cli.Row(w, "operator key", fingerprint)
 				cli.Row(w, "escrow key", p.Recipient)
 			})
 		},
 	}
 	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` for the files; by default the current one")
-	c.Flags().BoolVar(&plain, "no-passphrase", false, "do not encrypt NAME.pem")
+	c.Flags().BoolVar(&unencrypted, "no-passphrase", false, "do not encrypt NAME.pem")
 	return c
 }
 
-// create writes the public file last, so that it exists only if both keys do.
-func create(ctx context.Context, a *cli.App, name, base string, plain bool) (err error) {
+// createFiles writes the public file last, so that it exists only if both keys do.
+func createFiles(ctx context.Context, a *cli.App, name, base string, unencrypted bool) (err error) {
 	p := personfile.Person{Name: name}
-	if p.Public, err = operatorKey(ctx, a, name, base+personfile.OperatorKeyExtension, plain); err != nil {
+	if p.Public, err = ensureOperatorKey(ctx, a, name, base+personfile.OperatorKeyExtension, unencrypted); err != nil {
 		return err
 	}
-	if p.Recipient, err = escrowKey(ctx, a, base+personfile.EscrowKeyExtension); err != nil {
+	if p.Recipient, err = ensureEscrowKey(ctx, a, base+personfile.EscrowKeyExtension); err != nil {
 		return err
 	}
 	if err := atomicfile.Write(base+personfile.Extension, p.Encode(), 0o644); err != nil {
@@ -102,8 +102,8 @@ func create(ctx context.Context, a *cli.App, name, base string, plain bool) (err
 	return nil
 }
 
-// operatorKey returns the public half of the key of --key, or else of the one at path, which it makes if needed.
-func operatorKey(ctx context.Context, a *cli.App, name, path string, plain bool) (spki []byte, err error) {
+// ensureOperatorKey returns the public half of the key of --key, or else of the one at path, which it makes if needed.
+func ensureOperatorKey(ctx context.Context, a *cli.App, name, path string, unencrypted bool) (spki []byte, err error) {
 	if a.Key == "" && !cli.IsMissingOrEmpty(path) {
 		a.Key = path
 	}
@@ -115,7 +115,7 @@ func operatorKey(ctx context.Context, a *cli.App, name, path string, plain bool)
 		return x509.MarshalPKIXPublicKey(key.Public())
 	}
 	var passphrase secret.Source
-	if !plain {
+	if !unencrypted {
 		if passphrase, err = a.PassphraseSource(true); err != nil {
 			return nil, err
 		}
@@ -134,8 +134,8 @@ func operatorKey(ctx context.Context, a *cli.App, name, path string, plain bool)
 	return spki, err
 }
 
-// escrowKey returns the recipient of the age key at path, which it makes if needed.
-func escrowKey(ctx context.Context, a *cli.App, path string) (string, error) {
+// ensureEscrowKey returns the recipient of the age key at path, which it makes if needed.
+func ensureEscrowKey(ctx context.Context, a *cli.App, path string) (string, error) {
 	if cli.IsMissingOrEmpty(path) {
 		identity, err := age.GenerateX25519Identity()
 		if err != nil {

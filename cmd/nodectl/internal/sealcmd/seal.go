@@ -37,10 +37,10 @@ FILE as it is.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			seal := secret.Random(secret.KeySize)
 			defer seal.Wipe()
-			return showCopy(a, seal, out, name)
+			return writeCopyAndReport(a, seal, out, name)
 		},
 	}
-	copyFlags(c, &out, &name)
+	addCopyFlags(c, &out, &name)
 	return c
 }
 
@@ -65,22 +65,22 @@ func sealCopy(a *cli.App) *cobra.Command {
 				return cli.WithSourceHint(source, err)
 			}
 			defer seal.Wipe()
-			return showCopy(a, seal, out, name)
+			return writeCopyAndReport(a, seal, out, name)
 		},
 	}
 	c.Flags().StringVar(&source, "source", "prompt", cli.SourceHelp)
-	copyFlags(c, &out, &name)
+	addCopyFlags(c, &out, &name)
 	return c
 }
 
-func copyFlags(c *cobra.Command, out, name *string) {
+func addCopyFlags(c *cobra.Command, out, name *string) {
 	c.Flags().StringVar(out, "out", "", "`FILE` to write, on a medium that is kept apart from the node")
 	c.Flags().StringVar(name, "name", "",
 		"`NAME` of the node, for the comment in FILE; by default taken from the file's name")
 }
 
-// showCopy writes the copy that the flags name, and shows the result.
-func showCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
+// writeCopyAndReport writes the copy that the flags name, and shows the result.
+func writeCopyAndReport(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if out == "" {
 		return cli.UsageErrorf("want --out FILE")
 	}
@@ -150,8 +150,8 @@ func CheckCopy(ctx context.Context, a *cli.App, source string) (health api.Healt
 
 // withMismatchHint says what to do if a copy is of another secret than the node's.
 func withMismatchHint(err error) error {
-	var said *api.Error
-	if errors.As(err, &said) && said.Code == api.CodeWrongState {
+	var apiErr *api.Error
+	if errors.As(err, &apiErr) && apiErr.Code == api.CodeWrongState {
 		return cli.WithHint("find the right copy, or make one now, while the node runs: docs/repair/repair-start.md#restore-the-seal-secret",
 			errors.New("this is another seal secret than the node's"))
 	}

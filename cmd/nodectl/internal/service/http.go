@@ -15,10 +15,10 @@ import (
 
 // Limits for the clients of ServeHTTP. An answer has no limit of time: it may wait for approvals.
 const (
-	headerTime = 10 * time.Second
-	readTime   = 30 * time.Second
-	idleTime   = 2 * time.Minute
-	maxHeader  = 64 << 10
+	headerTimeout  = 10 * time.Second
+	readTimeout    = 30 * time.Second
+	idleTimeout    = 2 * time.Minute
+	maxHeaderBytes = 64 << 10
 	// maxConnections is the most connections to one TCP port, if the process may have four times as many descriptors.
 	maxConnections = 4096
 )
@@ -31,67 +31,67 @@ func ServeHTTP(ctx context.Context, server *http.Server, listener net.Listener, 
 
 // ServeLimited is [ServeHTTP] with a lower limit of TCP connections.
 func ServeLimited(ctx context.Context, server *http.Server, listener net.Listener, limit int, log *slog.Logger) error {
-	requests, cancel := WithGracePeriod(ctx)
+	requestCtx, cancel := WithGracePeriod(ctx)
 	defer cancel()
-	open := &connections{quiet: map[net.Conn]*list.Element{}}
+	limiter := &connLimiter{idle: map[net.Conn]*list.Element{}}
 	if listener.Addr().Network() == "tcp" { // others than the owner can connect, and must not use up the descriptors
-		open.limit = min(limit, affordable())
+		limiter.limit = min(limit, connectionBudget())
 	}
-	server.ReadHeaderTimeout, server.ReadTimeout, server.IdleTimeout, server.MaxHeaderBytes = headerTime, readTime, idleTime, maxHeader
+	server.ReadHeaderTimeout, server.ReadTimeout, server.IdleTimeout, server.MaxHeaderBytes = headerTimeout, readTimeout, idleTimeout, maxHeaderBytes
 	server.ErrorLog = slog.NewLogLogger(log.Handler(), slog.LevelWarn)
-	server.BaseContext = func(net.Listener) context.Context { return requests }
-	server.ConnState = open.note
-	server.RegisterOnShutdown(open.closeSilent)
+	server.BaseContext = func(net.Listener) context.Context { return requestCtx }
+	server.ConnState = limiter.trackState
+	server.RegisterOnShutdown(limiter.closeUnused)
 	defer server.Close()
-	failed := make(chan error, 1)
-	go func() { failed <- server.Serve(accept.WithRetry(listener, log)) }()
+	serveErr := make(chan error, 1)
+	go func() { serveErr <- server.Serve(accept.WithRetry(listener, log)) }()
 	select {
-	case err := <-failed:
+	case err := <-serveErr:
 		if ctx.Err() == nil {
 			return err
 		}
 	case <-ctx.Done():
 	}
-	_ = server.Shutdown(requests) // Close ends what is left
+	_ = server.Shutdown(requestCtx) // Close ends what is left
 	return nil
 }
 
-// affordable returns how many connections one port may have.
-func affordable() int {
+// connectionBudget returns how many connections one port may have.
+func connectionBudget() int {
 	limit := syscall.Rlimit{Cur: 1024}
 	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit) // else the usual limit
 	return int(max(1, min(limit.Cur/4, maxConnections)))
 }
 
-// connections bounds the connections of a server. One too many closes the one that has been without a
+// connLimiter bounds the connections of a server. One too many closes the one that has been without a
 // request for the longest time, which is the new one if all others have a request.
-type connections struct {
+type connLimiter struct {
 	limit int // 0: none
 
 	mu    sync.Mutex
 	count int
-	order list.List // of quietConn, the oldest first
-	quiet map[net.Conn]*list.Element
+	order list.List // of idleConn, the oldest first
+	idle  map[net.Conn]*list.Element
 }
 
-// quietConn is a connection without a request.
-type quietConn struct {
+// idleConn is a connection without a request.
+type idleConn struct {
 	net.Conn
-	silent bool // it never had one
+	unused bool // it never had one
 }
 
-func (c *connections) note(conn net.Conn, state http.ConnState) {
+func (c *connLimiter) trackState(conn net.Conn, state http.ConnState) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.forget(conn)
+	c.removeIdleLocked(conn)
 	switch state {
 	case http.StateIdle:
-		c.quiet[conn] = c.order.PushBack(quietConn{conn, false})
+		c.idle[conn] = c.order.PushBack(idleConn{conn, false})
 	case http.StateNew:
-		c.quiet[conn] = c.order.PushBack(quietConn{conn, true})
+		c.idle[conn] = c.order.PushBack(idleConn{conn, true})
 		if c.count++; c.limit > 0 && c.count > c.limit {
-			oldest := c.order.Front().Value.(quietConn).Conn
-			c.forget(oldest)
+			oldest := c.order.Front().Value.(idleConn).Conn
+			c.removeIdleLocked(oldest)
 			oldest.Close()
 		}
 	case http.StateClosed, http.StateHijacked:
@@ -99,19 +99,19 @@ func (c *connections) note(conn net.Conn, state http.ConnState) {
 	}
 }
 
-func (c *connections) forget(conn net.Conn) {
-	if at := c.quiet[conn]; at != nil {
-		c.order.Remove(at)
-		delete(c.quiet, conn)
+func (c *connLimiter) removeIdleLocked(conn net.Conn) {
+	if elem := c.idle[conn]; elem != nil {
+		c.order.Remove(elem)
+		delete(c.idle, conn)
 	}
 }
 
-// closeSilent closes the connections that browsers open in advance. Shutdown would wait for them.
-func (c *connections) closeSilent() {
+// closeUnused closes the connections that browsers open in advance. Shutdown would wait for them.
+func (c *connLimiter) closeUnused() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for conn, at := range c.quiet {
-		if at.Value.(quietConn).silent {
+	for conn, elem := range c.idle {
+		if elem.Value.(idleConn).unused {
 			conn.Close()
 		}
 	}

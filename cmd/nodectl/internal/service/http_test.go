@@ -79,9 +79,9 @@ func answered(conn net.Conn) bool {
 
 func TestSlowAndIdleConnectionsEnd(t *testing.T) {
 	for text, want := range map[string]time.Duration{
-		"GET /": headerTime,
-		"PUT /1h HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n1": readTime,
-		"PUT /1h HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n1": time.Hour + idleTime, // as a wait for approvals
+		"GET /": headerTimeout,
+		"PUT /1h HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n1": readTimeout,
+		"PUT /1h HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n1": time.Hour + idleTimeout, // as a wait for approvals
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			p, stop := serving(t)
@@ -103,7 +103,7 @@ func TestRequestsUnderWayAreAnsweredAtAStop(t *testing.T) {
 			go func() { got <- answered(conn) }()
 			synctest.Wait()
 			stop()
-			if took := time.Since(began); <-got != want || took > lastAnswers || want && took == lastAnswers {
+			if took := time.Since(began); <-got != want || took > gracePeriod || want && took == gracePeriod {
 				t.Errorf("a request of %s: stopped after %v, want an answer: %v", takes, took, want)
 			}
 		})
@@ -117,7 +117,7 @@ func TestSilentConnectionsMakeRoom(t *testing.T) {
 		busy := p.send(get("1s"))
 		synctest.Wait()
 		oldest, began := p.send(""), time.Now()
-		for range affordable() - 2 {
+		for range connectionBudget() - 2 {
 			p.send("")
 		}
 		newest := p.send(get("1s"))

@@ -8,8 +8,8 @@ import (
 )
 
 const (
-	// logPatience is how long a line waits for the reader of the log.
-	logPatience = time.Second
+	// logWriteTimeout is how long a line waits for the reader of the log.
+	logWriteTimeout = time.Second
 	// maxBacklog is how many bytes are kept for a reader that does not read.
 	maxBacklog = 1 << 20
 )
@@ -20,18 +20,18 @@ const (
 type Log struct {
 	// Logger is told how many lines were dropped, when the reader is back. Set it before the first Write.
 	Logger *slog.Logger
-	to     io.Writer
+	out    io.Writer
 
-	mu      sync.Mutex
-	backlog []byte
-	dropped int
-	written chan struct{} // closed when the backlog is written; nil if there is none
-	late    time.Time     // from then on, Write does not wait for that
+	mu       sync.Mutex
+	backlog  []byte
+	dropped  int
+	written  chan struct{} // closed when the backlog is written; nil if there is none
+	deadline time.Time     // from then on, Write does not wait for that
 }
 
 // NewLog returns a log that writes to w. Its Logger writes text.
 func NewLog(w io.Writer) *Log {
-	l := &Log{to: w}
+	l := &Log{out: w}
 	l.Logger = slog.New(slog.NewTextHandler(l, nil))
 	return l
 }
@@ -45,14 +45,14 @@ func (l *Log) Write(line []byte) (int, error) {
 		l.dropped++
 	}
 	if l.written == nil {
-		l.written, l.late = make(chan struct{}), time.Now().Add(logPatience)
+		l.written, l.deadline = make(chan struct{}), time.Now().Add(logWriteTimeout)
 		go l.drain()
 	}
-	written, late := l.written, l.late
+	written, deadline := l.written, l.deadline
 	l.mu.Unlock()
 	select {
 	case <-written:
-	case <-time.After(time.Until(late)):
+	case <-time.After(time.Until(deadline)):
 	}
 	return len(line), nil
 }
@@ -63,7 +63,7 @@ func (l *Log) drain() {
 		lines := l.backlog
 		l.backlog = nil
 		l.mu.Unlock()
-		_, _ = l.to.Write(lines) // there is nobody to tell
+		_, _ = l.out.Write(lines) // there is nobody to tell
 		l.mu.Lock()
 	}
 	close(l.written)

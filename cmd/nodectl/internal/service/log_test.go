@@ -26,7 +26,7 @@ func TestALogThatIsNotReadStopsNothing(t *testing.T) {
 		for i := range kept + 7 {
 			fmt.Fprintf(log, "%*d\n", length-1, i)
 		}
-		if waited := time.Since(began); waited != logPatience {
+		if waited := time.Since(began); waited != logWriteTimeout {
 			t.Errorf("all lines together waited %v", waited)
 		}
 		var out strings.Builder

@@ -43,7 +43,7 @@ func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
 			if sinks, err = auditsink.ParseAndAppend(sinks, url, required, c.Name); err != nil {
 				return nil, cli.WithHint("see docs/tasks/audit.md; a comma in a URL is written as %2C", cli.UsageErrorf("%s: %v", sinkSetting(required), err))
 			}
-			if path, isFile := strings.CutPrefix(sinks[len(sinks)-1].Name, "file:"); isFile && c.isNodesOwn(path) {
+			if path, isFile := strings.CutPrefix(sinks[len(sinks)-1].Name, "file:"); isFile && c.isNodeFile(path) {
 				return nil, cli.WithHint("name a file elsewhere, such as /var/log/keycustodian/audit.jsonl",
 					cli.UsageErrorf("%s: %s is in the data folder, or is a file of the device or the seal secret", sinkSetting(required), path))
 			}
@@ -52,8 +52,8 @@ func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
 	return sinks, nil
 }
 
-// isNodesOwn reports whether records at the end of a file could damage the node.
-func (c *Config) isNodesOwn(path string) bool {
+// isNodeFile reports whether records at the end of a file could damage the node.
+func (c *Config) isNodeFile(path string) bool {
 	if strings.HasPrefix(path, filepath.Clean(c.Dir)+"/") || c.SealSource == "file:"+path {
 		return true
 	}
@@ -65,8 +65,8 @@ func (c *Config) isNodesOwn(path string) bool {
 	return device != "" && (isDevice(path) || isDevice(strings.TrimSuffix(path, ".seal")))
 }
 
-// showSinks replaces the URLs of sinks by their names: the path of a webhook may be a secret.
-func (c *Config) showSinks(values map[string]string) {
+// redactSinks replaces the URLs of sinks by their names: the path of a webhook may be a secret.
+func (c *Config) redactSinks(values map[string]string) {
 	names := map[string][]string{}
 	sinks, _ := c.Sinks() // nothing is shown of a URL that cannot be read
 	for _, s := range sinks {

@@ -12,7 +12,7 @@ import (
 type Backups struct{ Dir, Every, Keep string }
 
 // Parse returns how often backups are written and how many are kept, or 0 for the defaults.
-func (b Backups) Parse() (every time.Duration, keep int, err error) {
+func (b Backups) Parse() (interval time.Duration, keep int, err error) {
 	if b.Dir == "" && b != (Backups{}) {
 		return 0, 0, cli.UsageErrorf("backup-every and backup-keep need backup-dir: without it no backups are written")
 	}
@@ -20,10 +20,10 @@ func (b Backups) Parse() (every time.Duration, keep int, err error) {
 		return 0, 0, cli.UsageErrorf("backup-dir %.80q is not an absolute path", b.Dir)
 	}
 	if b.Every != "" {
-		if every, err = cli.ParseDuration(b.Every); err != nil {
+		if interval, err = cli.ParseDuration(b.Every); err != nil {
 			return 0, 0, cli.UsageErrorf("backup-every %.40q: %v", b.Every, err)
 		}
-		if every < time.Second {
+		if interval < time.Second {
 			return 0, 0, cli.UsageErrorf("backup-every %.40q is less than a second", b.Every)
 		}
 	}
@@ -32,5 +32,5 @@ func (b Backups) Parse() (every time.Duration, keep int, err error) {
 			return 0, 0, cli.UsageErrorf("backup-keep %.40q is not a number of backups, 1 or more", b.Keep)
 		}
 	}
-	return every, keep, nil
+	return interval, keep, nil
 }

@@ -195,13 +195,13 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 			return err
 		}
 		if file, err = c.Parse(content); err != nil {
-			var known *hints.Error
-			if errors.As(err, &known) {
-				hint = known.Hint
+			var hinted *hints.Error
+			if errors.As(err, &hinted) {
+				hint = hinted.Hint
 			}
 			return cli.WithHint(hint, &cli.UsageError{Cause: fmt.Errorf("%s: %w", path, err)})
 		}
-		if err := checkPlace(path, file["dir"]); err != nil {
+		if err := checkNotRelocated(path, file["dir"]); err != nil {
 			return err
 		}
 	}
@@ -209,7 +209,7 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 		switch {
 		case command.Flags().Changed(s.Name):
 			if *s.value == "" {
-				return emptySetting(s.Name)
+				return emptySettingError(s.Name)
 			}
 		case getenv(s.EnvVar()) != "":
 			*s.value = getenv(s.EnvVar())
@@ -223,24 +223,24 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 	return c.validate()
 }
 
-// checkPlace refuses a configuration that was moved or copied together with its data folder, but
+// checkNotRelocated refuses a configuration that was moved or copied together with its data folder, but
 // still names the data folder at the former place: the node would use that one.
-func checkPlace(path, dir string) error {
-	beside := filepath.Join(filepath.Dir(path), filepath.Base(dir))
-	if _, err := os.Stat(filepath.Join(beside, "identity")); dir == "" || err != nil {
+func checkNotRelocated(path, dir string) error {
+	sibling := filepath.Join(filepath.Dir(path), filepath.Base(dir))
+	if _, err := os.Stat(filepath.Join(sibling, "identity")); dir == "" || err != nil {
 		return nil
 	}
-	here, errHere := os.Stat(beside)
-	there, errThere := os.Stat(dir)
-	if errHere != nil || errThere == nil && os.SameFile(here, there) {
+	siblingInfo, siblingErr := os.Stat(sibling)
+	dirInfo, dirErr := os.Stat(dir)
+	if siblingErr != nil || dirErr == nil && os.SameFile(siblingInfo, dirInfo) {
 		return nil
 	}
 	return cli.WithHint("correct the paths in it; in a folder of nodectl dev, nodectl dev --dir FOLDER does that when it starts",
-		cli.UsageErrorf("%s was moved or copied: it has the data folder %s beside it, but names %s", path, beside, dir))
+		cli.UsageErrorf("%s was moved or copied: it has the data folder %s beside it, but names %s", path, sibling, dir))
 }
 
-// emptySetting refuses an empty setting, since its default is most likely not what was meant.
-func emptySetting(name string) error {
+// emptySettingError refuses an empty setting, since its default is most likely not what was meant.
+func emptySettingError(name string) error {
 	return cli.WithHint("give it a value, or leave it out for its default", cli.UsageErrorf("%s is empty", name))
 }
 
@@ -254,7 +254,7 @@ func (c *Config) Parse(content []byte) (map[string]string, error) {
 	decoder := yaml.NewDecoder(bytes.NewReader(textfile.Plain(bytes.Clone(content))))
 	var fields map[string]yaml.Node
 	if err := decoder.Decode(&fields); err != nil && !errors.Is(err, io.EOF) {
-		return nil, explainYAML(content, err)
+		return nil, explainYAMLError(content, err)
 	}
 	if len(fields) == 0 { // most likely the file was cut off: do not start with defaults
 		return nil, errors.New("holds no setting")
@@ -273,20 +273,20 @@ func (c *Config) Parse(content []byte) (map[string]string, error) {
 		if !given {
 			continue
 		}
-		value, err := s.text(&field)
+		value, err := s.decodeYAML(&field)
 		if err != nil {
 			return nil, err
 		}
 		if value == "" {
-			return nil, emptySetting(s.Name)
+			return nil, emptySettingError(s.Name)
 		}
 		values[s.Name] = value
 	}
 	return values, nil
 }
 
-// text returns the value of a setting in YAML. It joins a list with commas, as in the flag.
-func (s Setting) text(field *yaml.Node) (string, error) {
+// decodeYAML returns the value of a setting in YAML. It joins a list with commas, as in the flag.
+func (s Setting) decodeYAML(field *yaml.Node) (string, error) {
 	var value string
 	if field.Decode(&value) == nil {
 		return value, nil
@@ -359,7 +359,7 @@ func (c *Config) validate() error {
 			return cli.UsageErrorf("%s %.80q is no address that others can reach", l.name, l.address)
 		}
 	}
-	if c.APIListen != "" && samePort(c.Listen, c.APIListen) {
+	if c.APIListen != "" && portsConflict(c.Listen, c.APIListen) {
 		return cli.WithHint("give api-listen a port of its own, or leave api-listen out: the API is then at listen",
 			cli.UsageErrorf("api-listen %q and listen %q are the same port", c.APIListen, c.Listen))
 	}
@@ -374,11 +374,11 @@ func (c *Config) validate() error {
 	if (c.APICert == "") != (c.APICertKey == "") {
 		return cli.UsageErrorf("api-cert and api-cert-key go together")
 	}
-	if c.TransitListen != "" && (samePort(c.Listen, c.TransitListen) || samePort(c.APIListen, c.TransitListen)) {
+	if c.TransitListen != "" && (portsConflict(c.Listen, c.TransitListen) || portsConflict(c.APIListen, c.TransitListen)) {
 		return cli.UsageErrorf("transit-listen %q needs a port of its own", c.TransitListen)
 	}
 	for _, other := range []string{c.Listen, c.APIListen, c.TransitListen} {
-		if samePort(other, c.HealthListen) {
+		if portsConflict(other, c.HealthListen) {
 			return cli.UsageErrorf("health-listen %q needs a port of its own", c.HealthListen)
 		}
 	}
@@ -397,8 +397,8 @@ func (c *Config) validate() error {
 	return nil
 }
 
-// samePort reports whether one machine cannot listen at both of these HOST:PORT addresses.
-func samePort(a, b string) bool {
+// portsConflict reports whether one machine cannot listen at both of these HOST:PORT addresses.
+func portsConflict(a, b string) bool {
 	hostA, nameA, _ := net.SplitHostPort(a)
 	hostB, nameB, _ := net.SplitHostPort(b)
 	portA, errA := net.LookupPort("tcp", nameA)
@@ -406,13 +406,13 @@ func samePort(a, b string) bool {
 	if errA != nil || errB != nil || portA != portB || portA == 0 { // port 0 stands for any free port
 		return false
 	}
-	atA, errA := net.ResolveTCPAddr("tcp", a)
-	atB, errB := net.ResolveTCPAddr("tcp", b)
+	addrA, errA := net.ResolveTCPAddr("tcp", a)
+	addrB, errB := net.ResolveTCPAddr("tcp", b)
 	if errA != nil || errB != nil {
 		return strings.EqualFold(hostA, hostB)
 	}
-	every := func(at *net.TCPAddr) bool { return at.IP == nil || at.IP.IsUnspecified() }
-	return every(atA) || every(atB) || atA.IP.Equal(atB.IP) && atA.Zone == atB.Zone
+	isWildcard := func(addr *net.TCPAddr) bool { return addr.IP == nil || addr.IP.IsUnspecified() }
+	return isWildcard(addrA) || isWildcard(addrB) || addrA.IP.Equal(addrB.IP) && addrA.Zone == addrB.Zone
 }
 
 // DefaultDevice returns the URI of the device that a node uses if the setting device is not given.
@@ -421,12 +421,12 @@ func (c *Config) DefaultDevice() string {
 }
 
 // PeerList returns the addresses in Peers.
-func (c *Config) PeerList() []string { return addressList(c.Peers) }
+func (c *Config) PeerList() []string { return splitList(c.Peers) }
 
 // JWKSHostList returns the hosts in JWKSHosts.
-func (c *Config) JWKSHostList() []string { return addressList(c.JWKSHosts) }
+func (c *Config) JWKSHostList() []string { return splitList(c.JWKSHosts) }
 
-func addressList(text string) []string {
+func splitList(text string) []string {
 	if text == "" {
 		return nil
 	}
@@ -449,6 +449,6 @@ func (c *Config) Redacted() map[string]string {
 		}
 	}
 	values["seal-source"] = secret.RedactSource(c.SealSource)
-	c.showSinks(values)
+	c.redactSinks(values)
 	return values
 }

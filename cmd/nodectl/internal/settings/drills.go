@@ -11,12 +11,12 @@ func (c *Config) DrillInterval() (time.Duration, error) {
 	if c.DrillEvery == "" {
 		return 0, nil
 	}
-	every, err := cli.ParseDuration(c.DrillEvery)
+	interval, err := cli.ParseDuration(c.DrillEvery)
 	if err != nil {
 		return 0, cli.UsageErrorf("drill-every %.40q: %v", c.DrillEvery, err)
 	}
-	if every < time.Minute || every > 10*365*24*time.Hour {
+	if interval < time.Minute || interval > 10*365*24*time.Hour {
 		return 0, cli.WithHint("leave it out if this node is to open no drills", cli.UsageErrorf("drill-every %.40q is not between a minute and ten years", c.DrillEvery))
 	}
-	return every, nil
+	return interval, nil
 }

@@ -12,16 +12,16 @@ func (c *Config) MaxRoundTrip() (time.Duration, error) {
 	if c.RoundTrip == "" {
 		return 0, nil
 	}
-	trip, err := cli.ParseDuration(c.RoundTrip)
+	rtt, err := cli.ParseDuration(c.RoundTrip)
 	if err != nil {
 		return 0, cli.UsageErrorf("round-trip %.40q: %v", c.RoundTrip, err)
 	}
-	if trip < transport.DefaultRoundTrip || trip > transport.MaxRoundTrip {
+	if rtt < transport.DefaultRoundTrip || rtt > transport.MaxRoundTrip {
 		hint := "leave it out if the members are closer together"
-		if trip > transport.MaxRoundTrip {
+		if rtt > transport.MaxRoundTrip {
 			hint = "members cannot be farther apart: place them closer together, and give at most " + transport.MaxRoundTrip.String()
 		}
 		return 0, cli.WithHint(hint, cli.UsageErrorf("round-trip %.40q is not between %v and %v", c.RoundTrip, transport.DefaultRoundTrip, transport.MaxRoundTrip))
 	}
-	return trip, nil
+	return rtt, nil
 }

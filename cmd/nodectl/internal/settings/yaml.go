@@ -13,10 +13,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// explainYAML names the line that is most likely the cause of a YAML error, if the value on it means
+// explainYAMLError names the line that is most likely the cause of a YAML error, if the value on it means
 // something else in YAML, like an IPv6 address, or if it is indented with tabs. The parser often names
 // another line, and never the way out.
-func explainYAML(content []byte, err error) error {
+func explainYAMLError(content []byte, err error) error {
 	number := 0
 	for line := range strings.Lines(string(textfile.Plain(bytes.Clone(content)))) {
 		number++
