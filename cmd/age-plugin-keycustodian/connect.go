@@ -18,13 +18,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// passphraseFunc asks for the passphrase of the client's key.
+// A passphraseFunc prompts for the passphrase of the client's key, and returns the candidates to try.
 type passphraseFunc func(context.Context) ([]string, error)
 
 func promptTerminal(ctx context.Context) ([]string, error) { return fetchPassphrases(ctx, "prompt") }
 
-// configPath returns the value of an environment variable. Where it is not set, setting returns
-// the path of the file that nodectl uses by default.
+// configPath returns the path in an environment variable or, if the variable is empty, the path of file in nodectl's
+// default configuration directory.
 func configPath(variable, file string) string {
 	if value := os.Getenv(variable); value != "" {
 		return value
@@ -33,11 +33,11 @@ func configPath(variable, file string) string {
 	return filepath.Join(dir, "keycustodian", file)
 }
 
-// absolutePathHint is part of errors: age starts the plugin in another folder, where a relative path
-// names another file.
+// absolutePathHint is appended to errors about files. The age command starts plugins in a different working directory,
+// where a relative path refers to a different file.
 const absolutePathHint = "; give its whole path, since age starts plugins in another folder"
 
-// connect connects to the cluster with the settings of nodectl.
+// connect creates a client from the environment variables and default files that nodectl uses.
 func connect(ctx context.Context, prompt passphraseFunc) (*client.Client, error) {
 	address := strings.TrimSpace(os.Getenv("NODECTL_ADDR"))
 	if strings.HasPrefix(address, "unix:") {
@@ -50,7 +50,8 @@ func connect(ctx context.Context, prompt passphraseFunc) (*client.Client, error)
 	}
 	key, err := readKey(ctx, configPath("NODECTL_KEY", "key.pem"), prompt)
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENAMETOOLONG) {
-		return nil, fmt.Errorf("%w: NODECTL_KEY names the client's key, which nodectl client new makes%s", err, absolutePathHint)
+		return nil, fmt.Errorf("%w: NODECTL_KEY names the client's key, which nodectl client new makes%s",
+			err, absolutePathHint)
 	}
 	if err != nil {
 		return nil, err
@@ -63,7 +64,8 @@ func connect(ctx context.Context, prompt passphraseFunc) (*client.Client, error)
 	return client.New(config)
 }
 
-// readKey reads the client's private key, which may be encrypted under a passphrase, or finds it in ssh-agent.
+// readKey loads the client's private key, decrypting it if necessary. If path names a key in ssh-agent, or the file
+// contains a public key, the agent signs instead. An unencrypted key file that all users can access is rejected.
 func readKey(ctx context.Context, path string, prompt passphraseFunc) (crypto.Signer, error) {
 	if callerkey.IsAgentKeyName(path) {
 		return openAgentKey(ctx, path, nil)
@@ -82,13 +84,15 @@ func readKey(ctx context.Context, path string, prompt passphraseFunc) (crypto.Si
 	}
 	if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsVisiblyEncrypted(content) {
 		secret.Wipe(content)
-		return nil, fmt.Errorf("%s is open to every user: chmod 600 it, and replace the key if others had the time to read it", path)
+		return nil, fmt.Errorf(
+			"%s is open to every user: chmod 600 it, and replace the key if others had the time to read it", path)
 	}
 	key, err := callerkey.Parse(content, func() ([]string, error) {
 		if path := os.Getenv("NODECTL_PASSPHRASE_FILE"); path != "" {
 			all, err := fetchPassphrases(ctx, "file:"+path)
 			if err != nil {
-				return nil, fmt.Errorf("NODECTL_PASSPHRASE_FILE: %v%s", err, absolutePathHint) // not wrapped: the key's file is there
+				// Do not wrap err: connect would mistake fs.ErrNotExist for a missing key file.
+				return nil, fmt.Errorf("NODECTL_PASSPHRASE_FILE: %v%s", err, absolutePathHint)
 			}
 			return all, nil
 		}
@@ -101,7 +105,8 @@ func readKey(ctx context.Context, path string, prompt passphraseFunc) (crypto.Si
 }
 
 func openAgentKey(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
-	key, err := callerkey.OpenAgentKey(ctx, name, public, client.SSHAgentConfig{Socket: os.Getenv("SSH_AUTH_SOCK"), Waiting: printTouchPrompt})
+	key, err := callerkey.OpenAgentKey(ctx, name, public,
+		client.SSHAgentConfig{Socket: os.Getenv("SSH_AUTH_SOCK"), Waiting: printTouchPrompt})
 	var agentErr *client.SSHAgentError
 	if errors.As(err, &agentErr) {
 		err = fmt.Errorf("%w: %s", err, agentErr.Hint)
@@ -112,7 +117,7 @@ func openAgentKey(ctx context.Context, name string, public []byte) (crypto.Signe
 	return key, nil
 }
 
-// printTouchPrompt writes to the terminal, if there is one: age does not show the stderr of a plugin.
+// printTouchPrompt writes directly to the terminal, if there is one, because age does not show a plugin's stderr.
 func printTouchPrompt() {
 	if terminal, err := os.OpenFile("/dev/tty", os.O_WRONLY, 0); err == nil {
 		defer terminal.Close()

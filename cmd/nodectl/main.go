@@ -1,10 +1,17 @@
-// Command nodectl is keycustodian's one binary: the daemon (nodectl run) and
-// the tool of operators and clients (nodectl NOUN VERB).
+// Command nodectl is both keycustodian's daemon (nodectl run) and the command-line tool for operators and clients
+// (nodectl NOUN VERB).
 //
-// Start with nodectl help. Data goes to stdout, prose to stderr; exit codes are
-// 0 done, 1 failed, 2 usage, 3 sealed or no quorum (try again), 4 a node that
-// permanently refuses its data folder, 5 and 6 an invalid and an absent attestation,
-// 7 a cluster that differs from the file of apply --diff.
+// Start with nodectl help. Results go to stdout, and messages to stderr. The exit codes are:
+//
+//	0  success
+//	1  failure
+//	2  usage error
+//	3  the node is sealed or has no quorum; try again
+//	4  the node permanently refuses its data directory
+//	5  an attestation is invalid
+//	6  an attestation is absent
+//	7  apply --diff found that the cluster differs from the file
+//
 // Secrets come from files, descriptors or prompts, never from flag values.
 package main
 
@@ -41,8 +48,8 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/versioncmd"
 )
 
-// releaseFile has the name of the release: 0.3.0, or 0.3.0-dev on the way to it. The packages take
-// their version from the same file.
+// releaseFile contains the release's version, such as 0.3.0, or 0.3.0-dev during its development. The distribution
+// packages read their version from the same file.
 //
 //go:embed release.txt
 var releaseFile string
@@ -66,12 +73,13 @@ func (p program) run(ctx context.Context, args []string, s cli.Streams, getenv f
 	return (&cli.App{Streams: s, Getenv: getenv, Commands: p.commands}).Run(ctx, args)
 }
 
-// program is nodectl, with the parts that tests replace.
+// program holds the dependencies of nodectl that tests replace.
 type program struct {
-	start     daemon.Opener // of nodectl run
-	tuneAgent func()        // changes the whole process; may be nil
+	start     daemon.Opener // starts the node for nodectl run
+	tuneAgent func()        // adjusts process-wide runtime settings for nodectl agent; may be nil
 }
 
+// commands adds the top-level commands to root, in the groups that nodectl help shows.
 func (p program) commands(a *cli.App, root *cobra.Command) {
 	group := func(title string, commands ...*cobra.Command) {
 		root.AddGroup(&cobra.Group{ID: title, Title: title})

@@ -1,5 +1,5 @@
-// Package approvecmd is nodectl approve. It finds out what its argument names, and leaves the review and the signature
-// to the command for that kind.
+// Package approvecmd implements nodectl approve. It determines whether the argument refers to a ceremony, a plan or a
+// recovery plan, and delegates the review and signing to the corresponding command.
 package approvecmd
 
 import (
@@ -32,10 +32,10 @@ ceremony list --mine and nodectl plan list. To refuse, use ceremony deny or plan
 nodectl ceremony approve, plan approve and operator sign each do the same for one kind,
 and their help has the details.`
 
-// ceremonyDigits is the length of a ceremony's ID. That of a plan is longer.
+// ceremonyDigits is the number of hexadecimal digits in a ceremony ID. A plan ID is longer.
 const ceremonyDigits = 2 * len(fsm.CeremonyID{})
 
-// A flag that asks for a check or a file is never ignored.
+// A flag that does not apply to the argument is an error, because the user relies on the check or file it requests.
 var (
 	errFileNotApplicable = cli.UsageErrorf("--file compares the input of a ceremony, and this is not the ID of one")
 	errOutNotApplicable  = cli.UsageErrorf("--out is for the signature of a recovery plan, and this is not the file of one")
@@ -46,7 +46,7 @@ type options struct {
 	file, out string
 }
 
-// Command returns nodectl approve.
+// Command returns the nodectl approve command.
 func Command(a *cli.App) *cobra.Command {
 	var o options
 	c := &cobra.Command{
@@ -73,7 +73,7 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 		return operatorcmd.SignPlan(a, c, name, o.out)
 	case !isID && isRecoveryPlan(c.Context(), a, name):
 		return cli.UsageErrorf("this is a recovery plan, which is signed offline: add --out FILE for your signature")
-	case isID && a.Yes && len(name) < ceremonyDigits: // a node could offer something else that begins alike
+	case isID && a.Yes && len(name) < ceremonyDigits: // a node could offer another ID with the same prefix
 		return cli.UsageErrorf("--yes needs the whole ID")
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -100,7 +100,8 @@ func isRecoveryPlan(ctx context.Context, a *cli.App, path string) bool {
 	return err == nil
 }
 
-// isCeremony reports whether an argument names a ceremony, and not a plan.
+// isCeremony reports whether name refers to a ceremony rather than a plan. It returns an error if name could be a
+// ceremony ID but matches neither, or is an abbreviated ID that matches both.
 func isCeremony(ctx context.Context, s *cli.Session, name string) (bool, error) {
 	if !plancmd.IsID(name) || len(name) > ceremonyDigits {
 		return false, nil

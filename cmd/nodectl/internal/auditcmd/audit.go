@@ -1,4 +1,5 @@
-// Package auditcmd is nodectl audit.
+// Package auditcmd implements nodectl audit, which lists a node's audit records, and nodectl audit verify, which checks
+// the files of audit sinks offline.
 package auditcmd
 
 import (
@@ -20,7 +21,7 @@ import (
 // defaultNewestLimit is how many records --newest prints without --limit.
 const defaultNewestLimit = 20
 
-// Command returns nodectl audit.
+// Command returns the nodectl audit command.
 func Command(a *cli.App) *cobra.Command {
 	var query api.AuditQuery
 	c := &cobra.Command{
@@ -56,7 +57,7 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 				if err != nil {
 					return err
 				}
-				defer printOmissions(a, query, all) // below the table
+				defer printOmissions(a, query, all) // deferred so that the notes appear below the table
 				return a.PrintResult(all, func(w io.Writer) { printRecords(w, all.Records) })
 			})
 		},
@@ -77,7 +78,8 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 	return c
 }
 
-// parseTime reads a time or how long ago it was, and returns it as the API takes it.
+// parseTime converts an absolute time, or a duration before now, to the RFC 3339 format that the API expects.
+// Empty text stays empty.
 func parseTime(flag, text string, now time.Time) (string, error) {
 	if text == "" {
 		return "", nil
@@ -97,7 +99,8 @@ func parseTime(flag, text string, now time.Time) (string, error) {
 	return now.Add(-ago.Abs()).UTC().Format(time.RFC3339Nano), nil
 }
 
-// fetchRecords asks for pages until it has query.Limit records, or all. It returns them oldest first.
+// fetchRecords requests pages until it has query.Limit records or there are no more. A limit of 0 means no limit.
+// The records are returned oldest first.
 func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (api.Audit, error) {
 	all, limit := api.Audit{Records: []api.AuditRecord{}}, query.Limit
 	for more := true; more && (limit == 0 || len(all.Records) < limit); {
@@ -114,6 +117,8 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 		}
 		all.Records, all.Head, all.Next = append(all.Records, page.Records...), page.Head, page.Next
 		all.Missing = append(all.Missing, page.Missing...)
+
+		// Continue only if the cursor advances, so that a faulty node cannot make the loop repeat a page.
 		if query.Newest {
 			more, query.Before = page.Next != 0 && (query.Before == 0 || page.Next < query.Before), page.Next
 		} else {
@@ -127,10 +132,10 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 	return all, nil
 }
 
-// printOmissions says which records were not searched, and how to get them.
+// printOmissions reports the records that the node is missing or that lie beyond the limit, and how to get them.
 func printOmissions(a *cli.App, query api.AuditQuery, list api.Audit) {
 	gaps := list.Missing
-	// An older node does not name them.
+	// A node of an older release does not report gaps. For an unfiltered query, the sequence numbers reveal them.
 	if gaps == nil && query == (api.AuditQuery{After: query.After, Limit: query.Limit}) {
 		after := query.After
 		for _, r := range list.Records {
@@ -148,7 +153,7 @@ func printOmissions(a *cli.App, query api.AuditQuery, list api.Audit) {
 	case list.Next == 0:
 	case query.Newest:
 		a.Infof("there may be earlier ones: --before %d", list.Next)
-	case query.Since+query.Until+query.Actor+query.Key+query.Kind != "":
+	case query.Since+query.Until+query.Actor+query.Key+query.Kind != "": // a filter is set
 		a.Infof("there may be more: --after %d", list.Next)
 	default:
 		a.Infof("there are more: --after %d", list.Next)

@@ -28,8 +28,9 @@ func printRecords(w io.Writer, records []api.AuditRecord) {
 	}
 }
 
-// detailCell has blanks for the tabs of a detail, so a text that could pass for a fact is quoted. For a terminal
-// it puts the wait of a deletion into words, and leaves out what other columns have.
+// detailCell formats a record's detail, which is free text followed by tab-separated NAME=VALUE facts. The tabs become
+// spaces, so text that could be mistaken for a fact is quoted. The form for terminals also shows a deletion's waiting
+// period in readable units, and omits the facts that other columns show.
 func detailCell(r api.AuditRecord) cli.Cell {
 	text, facts := subject.Parse(r.Detail)
 	if strings.ContainsAny(text, `="`) {

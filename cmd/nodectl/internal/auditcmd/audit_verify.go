@@ -56,7 +56,8 @@ an earlier check printed.`,
 				if errors.As(err, new(*fs.PathError)) {
 					return err
 				} else if err != nil {
-					return cli.WithHint("get the file again, or unpack what is left of it", fmt.Errorf("%s: %w", path, err))
+					return cli.WithHint("get the file again, or unpack what is left of it",
+						fmt.Errorf("%s: %w", path, err))
 				}
 			}
 			return printReport(a, verifier.Report(expected))
@@ -69,6 +70,7 @@ an earlier check printed.`,
 	return c
 }
 
+// printReport prints the result of a verification. It returns an error if the files had a problem or no records.
 func printReport(a *cli.App, report auditlog.Report) error {
 	if len(report.Chains) == 0 && report.ProblemCount == 0 {
 		return cli.WithHint("each record must be in one line, and not inside a JSON string: jq -c makes such lines, "+

@@ -1,4 +1,4 @@
-// Package completion completes nodectl's arguments and flags in a shell.
+// Package completion provides shell completion for nodectl's arguments and flag values. Start with [Register].
 package completion
 
 import (
@@ -13,18 +13,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// completer returns the words that may stand at the cursor.
+// A completer returns the candidates for the word at the cursor, each optionally followed by a tab and a description.
+// It may ignore prefix, because cobraFunc filters the candidates.
 type completer func(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective)
 
-// Register adds shell completion of arguments and flags to every command below c. The words of
-// a command's usage and the names of its flags select the completers. Names of nodes and
-// operators come from the cluster file. Other names come from the cluster, if it answers within
-// timeout and the caller's key opens without a question.
+// Register adds completion to c and all its descendants. It selects completers by flag name and by the placeholders in
+// a command's usage line. Node and operator names come from the cluster file. Other names are fetched from the cluster,
+// provided that it responds within the timeout and the caller's key can be loaded without a prompt.
 func Register(a *cli.App, c *cobra.Command) {
 	register(a, c, flagCompleters(), argumentCompleters())
 }
 
-// register runs for every command at each start of nodectl, so it must be quick.
+// register runs for every command each time nodectl starts, so it must be fast.
 func register(a *cli.App, c *cobra.Command, flags, arguments map[string]completer) {
 	for _, verb := range c.Commands() {
 		register(a, verb, flags, arguments)
@@ -53,8 +53,8 @@ func register(a *cli.App, c *cobra.Command, flags, arguments map[string]complete
 	}
 }
 
-// firstArgument returns the first argument in a usage, and whether it may be repeated. It
-// returns "" where a flag or a choice stands there.
+// firstArgument returns the placeholder of the first argument in a usage line, and whether the argument may be
+// repeated. It returns "" if the command name is followed by nothing, a flag or a parenthesised choice.
 func firstArgument(use string) (word string, repeatable bool) {
 	words := strings.Fields(use)
 	if len(words) < 2 || strings.HasPrefix(words[1], "-") || strings.HasPrefix(words[1], "(") {
@@ -64,8 +64,8 @@ func firstArgument(use string) (word string, repeatable bool) {
 	return strings.TrimSuffix(word, "@VERSION"), repeatable
 }
 
-// argumentCompleters are found by the noun and the verb, or by the noun and the first argument
-// in the verb's usage.
+// argumentCompleters returns the completers for positional arguments. A key is the parent command's name followed by
+// either the subcommand's name, which takes precedence, or the placeholder of its first argument.
 func argumentCompleters() map[string]completer {
 	return map[string]completer{
 		"key NAME":                  keysOrVersions,
@@ -87,6 +87,7 @@ func argumentCompleters() map[string]completer {
 	}
 }
 
+// flagCompleters returns the completers for flag values, by flag name.
 func flagCompleters() map[string]completer {
 	sources := func(*cli.App, string) ([]string, cobra.ShellCompDirective) {
 		return []string{"file:", "credential:", "fd:", "prompt"},
@@ -107,8 +108,8 @@ func flagCompleters() map[string]completer {
 	}
 }
 
-// cobraFunc makes a function for cobra from a completer. The function prints no messages and
-// asks no questions.
+// cobraFunc adapts a completer for cobra. The returned function suppresses messages and prompts, filters the
+// candidates by prefix, and sanitises them, since they may come from a node.
 func cobraFunc(
 	a *cli.App, complete completer,
 ) func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {

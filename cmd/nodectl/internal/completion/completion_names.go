@@ -17,16 +17,17 @@ import (
 )
 
 const (
-	// timeout is how long a shell waits for names from the cluster.
+	// timeout limits each lookup, during which the user's shell is blocked.
 	timeout       = 2 * time.Second
 	maxCandidates = 100
 )
 
+// publicFiles leaves the completion of a public key's file name to the shell.
 func publicFiles(*cli.App, string) ([]string, cobra.ShellCompDirective) {
 	return nil, cobra.ShellCompDirectiveDefault
 }
 
-// readClusterFile is the cluster file, or nil.
+// readClusterFile returns the cluster file, or nil if it cannot be read.
 func readClusterFile(a *cli.App) *client.ClusterFile {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -62,9 +63,8 @@ func keyNames(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective) {
 	})
 }
 
-// keysOrVersions offers the names of keys, and after an @ the versions of that key, the newest
-// first. Versions need a shell that does not take @ for the end of a word: in bash, shopt -u
-// hostcomplete.
+// keysOrVersions completes key names or, after an @, the key's versions, newest first. Completing versions requires a
+// shell that does not split words at @. In bash, run shopt -u hostcomplete.
 func keysOrVersions(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective) {
 	name, _, versioned := strings.Cut(prefix, "@")
 	if !versioned {
@@ -78,7 +78,7 @@ func keysOrVersions(a *cli.App, prefix string) ([]string, cobra.ShellCompDirecti
 	})
 }
 
-// destroyingVersions offers the versions whose destruction some device has yet to confirm.
+// destroyingVersions completes the key versions whose destruction some device has yet to confirm.
 func destroyingVersions(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective) {
 	name, _, _ := strings.Cut(prefix, "@")
 	return fromKeys(a, name, func(k api.Key) (refs []string) {
@@ -91,7 +91,7 @@ func destroyingVersions(a *cli.App, prefix string) ([]string, cobra.ShellCompDir
 	})
 }
 
-// labels offers the labels that keys have, as NAME=VALUE.
+// labels completes the labels of existing keys, as NAME=VALUE.
 func labels(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	return fromKeys(a, "", func(k api.Key) (texts []string) {
 		for name, value := range k.Labels {
@@ -135,7 +135,7 @@ func approvalIDs(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective)
 	return append(ceremonies, plans...), directive
 }
 
-// planIDs lets the shell offer files if no ID fits.
+// planIDs completes the IDs of posted plans. The shell falls back to file names if no ID matches.
 func planIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	all, _ := fromCluster(a, api.PlanList, nil, func(list api.PostedPlans) (ids []string) {
 		for _, p := range list.Plans {
@@ -155,7 +155,8 @@ func tokenFingerprints(a *cli.App, _ string) ([]string, cobra.ShellCompDirective
 	})
 }
 
-// fromKeys offers texts about the first api.MaxPage keys under a prefix.
+// fromKeys calls texts for up to api.MaxPage keys whose names start with prefix, and returns the results sorted and
+// without duplicates.
 func fromKeys(a *cli.App, prefix string, texts func(api.Key) []string) (all []string, _ cobra.ShellCompDirective) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -164,7 +165,8 @@ func fromKeys(a *cli.App, prefix string, texts func(api.Key) []string) (all []st
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
 	defer s.Close()
-	// The keys that came in time.
+
+	// After a timeout or another error, use the keys that were received until then.
 	list, _ := keycmd.ListKeys(ctx, s, api.KeyListQuery{Prefix: prefix, Limit: api.MaxPage}, api.MaxPage)
 	for _, k := range list.Keys {
 		all = append(all, texts(k)...)
@@ -173,8 +175,8 @@ func fromKeys(a *cli.App, prefix string, texts func(api.Key) []string) (all []st
 	return slices.Compact(all), cobra.ShellCompDirectiveNoFileComp
 }
 
-// fromCluster offers names from the cluster's answer to a query, and none where it does not
-// answer.
+// fromCluster queries an API route, and calls names to extract the candidates from the response. On any error it
+// returns no candidates.
 func fromCluster[A any](
 	a *cli.App, route string, query any, names func(A) []string,
 ) ([]string, cobra.ShellCompDirective) {

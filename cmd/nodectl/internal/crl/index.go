@@ -14,22 +14,23 @@ import (
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
 
-// Reason is a CRLReason of RFC 5280.
+// Reason is the reason for a revocation: a CRLReason code of RFC 5280.
 type Reason int
 
-// Reasons with a meaning for merging.
+// These reasons are treated specially when entries are merged.
 const (
-	NoReason        Reason = -1
-	certificateHold Reason = 6
-	removeFromCRL   Reason = 8 // removeFromCRL ends a hold
+	NoReason        Reason = -1 // the entry has no known reason code
+	certificateHold Reason = 6  // the revocation is temporary
+	removeFromCRL   Reason = 8  // an earlier hold is released
 )
 
+// reasonNames is indexed by Reason. Code 7 is unassigned.
 var reasonNames = []string{
 	"unspecified", "keyCompromise", "CACompromise", "affiliationChanged", "superseded", "cessationOfOperation",
 	"certificateHold", "", "removeFromCRL", "privilegeWithdrawn", "AACompromise",
 }
 
-// ParseReason reads the name of a reason in upper or lower case. The empty name is NoReason.
+// ParseReason parses the name of a reason, ignoring case. It returns NoReason for the empty string.
 func ParseReason(name string) (Reason, error) {
 	i := slices.IndexFunc(reasonNames, func(r string) bool { return r != "" && strings.EqualFold(r, name) })
 	if i < 0 && name != "" {
@@ -40,14 +41,16 @@ func ParseReason(name string) (Reason, error) {
 }
 
 var (
-	// indexLine has the status, the end, the revocation if any, the serial number, the file name and the subject.
-	// An editor may have turned tabs into spaces.
+	// indexLine matches a line of index.txt: status, expiry, optional revocation, serial number, file name and subject.
+	// It captures all but the expiry and the file name. It accepts spaces, since an editor may have expanded the tabs.
 	indexLine = regexp.MustCompile(`^([VRES])\s+\d+Z\s+(?:(\d+Z(?:,[^\t]*?)?)\s+)?(-?[[:xdigit:]]+)\s+\S+\s*(.*)`)
 
 	generalizedTime = regexp.MustCompile(`^\d{12}(\d\d(\.\d+)?)?(Z|[+-]\d{4})$`)
 
-	// reasonsWithDetail are openssl's names for a reason that is followed by a time or a hold instruction.
-	reasonsWithDetail = map[string]string{"keytime": reasonNames[1], "cakeytime": reasonNames[2], "holdinstruction": reasonNames[certificateHold]}
+	// reasonsWithDetail maps OpenSSL's pseudo-reasons, which require a time or a hold instruction, to standard names.
+	reasonsWithDetail = map[string]string{
+		"keytime": reasonNames[1], "cakeytime": reasonNames[2], "holdinstruction": reasonNames[certificateHold],
+	}
 
 	holdInstructionOIDs = map[string]string{
 		"holdinstructionnone": "1.2.840.10040.2.1", "holdinstructioncallissuer": "1.2.840.10040.2.2",
@@ -55,7 +58,8 @@ var (
 	}
 )
 
-// parseIndex reads the database of openssl ca and easy-rsa. It refuses an empty file, which may have been a CRL.
+// parseIndex parses index.txt, the database of openssl ca and easy-rsa, and returns its revoked (status R) entries.
+// It rejects an empty file, which may be a truncated CRL.
 func parseIndex(text string) (*List, error) {
 	l, number, empty := new(List), 0, true
 	l.index = strings.NewReplacer("\r\n", "\n", "\r", "\n", "\uFEFF", "").Replace(text)
@@ -87,8 +91,8 @@ func parseIndex(text string) (*List, error) {
 	return l, nil
 }
 
-// HasIndexEntry reports whether an index.txt has a line with a certificate's end, serial number and common name.
-// openssl escapes some characters of a name, so a line with a backslash needs only the first two.
+// HasIndexEntry reports whether l is an index.txt that has a line with c's expiry, serial number and common name, if
+// any. OpenSSL escapes some characters in names, so the name is not compared if the line contains a backslash.
 func (l *List) HasIndexEntry(c *x509.Certificate) bool {
 	expiry := c.NotAfter.UTC().Format("060102150405Z")
 	line := regexp.MustCompile(fmt.Sprintf(`(?i)%s[\t ].*[\t ]0*%x[\t ].*`, expiry, c.SerialNumber)).FindString(l.index)
@@ -96,7 +100,8 @@ func (l *List) HasIndexEntry(c *x509.Certificate) bool {
 		strings.Contains(strings.TrimSpace(line)+"/", "/CN="+c.Subject.CommonName+"/"))
 }
 
-// parseIndexEntry reads a revocation of the form TIME[,REASON[,DETAIL]].
+// parseIndexEntry builds an entry from a valid hexadecimal serial number and a revocation of the form
+// TIME[,REASON[,DETAIL]]. DETAIL is the hold instruction for a hold, and the invalidity date for any other reason.
 func parseIndexEntry(serial, revocation string) (e Entry, err error) {
 	date, rest, _ := strings.Cut(revocation, ",")
 	name, detail, _ := strings.Cut(rest, ",")
@@ -119,7 +124,8 @@ func parseIndexEntry(serial, revocation string) (e Entry, err error) {
 	if reason == certificateHold && instruction != nil {
 		e.extensions = append(e.extensions, newExtension(oidInstruction, instruction))
 	} else if reason != certificateHold && generalizedTime.MatchString(detail) {
-		e.extensions = append(e.extensions, newExtension(oidInvalidity, EncodeDER(asn1.GeneralizedTime, []byte(detail))))
+		e.extensions = append(e.extensions,
+			newExtension(oidInvalidity, EncodeDER(asn1.GeneralizedTime, []byte(detail))))
 	} else {
 		return e, fmt.Errorf("%.40q does not go with the reason %s", detail, name)
 	}

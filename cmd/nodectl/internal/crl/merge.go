@@ -15,46 +15,52 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
+// Object identifiers of CRL and entry extensions, with their names in X.509.
 const (
-	oidNumber      = "2.5.29.20"
-	oidReason      = "2.5.29.21"
-	oidInstruction = "2.5.29.23"
-	oidInvalidity  = "2.5.29.24"
-	oidDelta       = "2.5.29.27"
-	oidScope       = "2.5.29.28" // issuing distribution point
-	oidEntryIssuer = "2.5.29.29"
-	oidKeyID       = "2.5.29.35"
+	oidNumber      = "2.5.29.20" // cRLNumber
+	oidReason      = "2.5.29.21" // reasonCode
+	oidInstruction = "2.5.29.23" // holdInstructionCode
+	oidInvalidity  = "2.5.29.24" // invalidityDate
+	oidDelta       = "2.5.29.27" // deltaCRLIndicator
+	oidScope       = "2.5.29.28" // issuingDistributionPoint
+	oidEntryIssuer = "2.5.29.29" // certificateIssuer
+	oidKeyID       = "2.5.29.35" // authorityKeyIdentifier
 )
 
 var (
-	// staleExtensions are the extensions that would be untrue in the next list.
+	// staleExtensions maps each extension that is not copied to the next CRL to the explanation in its warning.
 	staleExtensions = map[string]string{
 		oidKeyID:               "the authority key ID is taken from the CA's certificate",
 		"2.5.29.46":            "it points to delta CRLs, and none are made here",
 		"1.3.6.1.4.1.311.21.4": "it is the time at which Windows would have published the next CRL",
 	}
-	// keySpecificExtensions are those that would be untrue after a rollover: the CA certificate's URL, and Windows' CA version.
+	// keySpecificExtensions would be wrong after a key rollover. They are the authority information access, which
+	// holds the URL of the CA's certificate, and Microsoft's CA version.
 	keySpecificExtensions = []string{"1.3.6.1.5.5.7.1.1", "1.3.6.1.4.1.311.21.1"}
 )
 
-// Builder is the content of the next CRL.
+// Builder accumulates the entries and extensions of the next CRL. Use [Merge] to create one.
 type Builder struct {
-	Warnings []string // name all that is left out or changed
+	Warnings []string // messages for the user, mostly about omitted or changed entries and extensions
 
-	entries    []Entry
-	bySerial   map[string]int // in entries, by serial number
-	number     big.Int        // the highest so far
+	entries    []Entry        // includes released holds, which MarshalTBS omits
+	bySerial   map[string]int // maps a hexadecimal serial number to its index in entries
+	number     big.Int        // the highest CRL number among the merged lists
 	extensions extensions
 }
 
-// Merge joins the former lists of a CA. Where they differ, the newer one counts, and an index.txt is the oldest.
+// Merge combines the previous lists of a CA. Where they differ, the newer list takes precedence, with the exceptions
+// described at Builder.add. An index.txt has no issue time, so it is treated as the oldest.
+//
+// Merge rejects a delta CRL without a sufficiently recent complete CRL, an entry that specifies its own issuer, and
+// complete CRLs whose issuing distribution points differ.
 func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 	lists = slices.SortedStableFunc(slices.Values(lists), func(a, b *List) int {
 		return cmp.Or(a.issued.Compare(b.issued), a.number.Cmp(&b.number))
 	})
 	complete := slices.DeleteFunc(slices.Clone(lists), func(l *List) bool { return l.Raw == nil || l.base != nil })
 	b := &Builder{bySerial: map[string]int{}}
-	holds := map[string]int{} // how many lists have each
+	holds := map[string]int{} // the number of hold entries for each serial number
 	for _, l := range lists {
 		if l.base != nil && !slices.ContainsFunc(complete, func(c *List) bool { return c.number.Cmp(l.base) >= 0 }) {
 			return nil, fmt.Errorf("a delta CRL has only the changes since CRL number %v, which is not given", l.base)
@@ -66,7 +72,8 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 			if e.extensions.value(oidEntryIssuer) != nil {
 				return nil, fmt.Errorf("an indirect CRL cannot be continued: entry %#x names its own issuer", e.Serial)
 			}
-			if l.OtherKey && isRootSerial(issuer, e.Serial) { // a link certificate may have kept that number
+			// A link certificate, in which one version of the key certifies another, may reuse the root's serial.
+			if l.OtherKey && isRootSerial(issuer, e.Serial) {
 				b.warn("entry %#x of another key version is left out: it would revoke this root itself", e.Serial)
 				continue
 			} else if e.reason() == certificateHold {
@@ -100,13 +107,15 @@ func (b *Builder) warn(format string, args ...any) {
 	b.Warnings = append(b.Warnings, fmt.Sprintf(format, args...))
 }
 
+// carryExtensions copies the CRL extensions of l that still apply, and warns about those that are lost. The first
+// value of an extension is retained, so the caller must pass the lists from newest to oldest.
 func (b *Builder) carryExtensions(l *List, issuer *x509.Certificate) {
 	for _, e := range l.extensions {
 		why := staleExtensions[e.oid]
 		switch kept := b.extensions.value(e.oid); {
 		case e.oid == oidNumber, kept != nil && bytes.Equal(kept, e.value),
 			e.oid == oidKeyID && (l.OtherKey || bytes.Equal(e.value, authorityKeyID(issuer))):
-			continue
+			continue // nothing is lost: the extension is already present, or MarshalTBS generates it
 		case l.base != nil:
 			why = "it belongs to a delta CRL"
 		case l.OtherKey && slices.Contains(keySpecificExtensions, e.oid):
@@ -121,14 +130,15 @@ func (b *Builder) carryExtensions(l *List, issuer *x509.Certificate) {
 	}
 }
 
-// add takes an entry of a newer list. It does not turn a revocation into a hold, or drop all its details.
+// add inserts e, or replaces the older entry with the same serial number. A permanent revocation is replaced only by
+// another permanent one that has extensions, so that it neither becomes a hold nor loses all its details.
 func (b *Builder) add(e Entry) {
 	old := b.find(e.Serial)
 	if old == nil {
 		b.bySerial[e.Serial.Text(16)], b.entries = len(b.entries), append(b.entries, e)
 	} else if !bytes.Equal(old.encode(), e.encode()) {
 		if !old.reason().isPermanent() || e.reason().isPermanent() && e.extensions != nil {
-			*old, e = e, *old
+			*old, e = e, *old // the warning needs the discarded entry
 		}
 		b.warn("the lists differ on %#x: the entry of %s is kept, that of %s is left out", e.Serial, old, &e)
 	}
@@ -141,7 +151,9 @@ func (b *Builder) find(serial *big.Int) *Entry {
 	return nil
 }
 
-// Revoke lists a serial number. One that is listed keeps its time, and gets the reason if that is given or ends a hold.
+// Revoke adds an entry for serial or, if reason is removeFromCRL, releases its hold. An existing entry retains its
+// revocation time and gets the new reason. NoReason leaves a permanent revocation unchanged, and makes a hold
+// permanent. It is an error to put a permanently revoked certificate on hold, or to release it.
 func (b *Builder) Revoke(serial *big.Int, reason Reason) error {
 	switch old := b.find(serial); {
 	case old == nil && reason == removeFromCRL:
@@ -149,6 +161,7 @@ func (b *Builder) Revoke(serial *big.Int, reason Reason) error {
 	case old == nil:
 		b.add(Entry{Serial: serial, extensions: reason.extensions()})
 	case old.reason() == reason, old.reason().isPermanent() && reason == NoReason:
+		// The entry needs no change.
 	case old.reason().isPermanent() && !reason.isPermanent():
 		return fmt.Errorf("%#x is permanently revoked, so it cannot be put on hold or released", serial)
 	case reason == removeFromCRL:
@@ -162,18 +175,18 @@ func (b *Builder) Revoke(serial *big.Int, reason Reason) error {
 	return nil
 }
 
-// isRootSerial reports whether an entry for a serial number would revoke the root that signs it.
+// isRootSerial reports whether issuer is a root certificate and has the given serial number.
 func isRootSerial(issuer *x509.Certificate, serial *big.Int) bool {
 	return issuer.SerialNumber.Cmp(serial) == 0 && certs.IsIssuerOf(issuer, issuer)
 }
 
-// RevokesRoot reports whether the list has the serial number of the root that signs it.
+// RevokesRoot reports whether issuer is a root certificate that the next CRL would revoke.
 func (b *Builder) RevokesRoot(issuer *x509.Certificate) bool {
 	e := b.find(issuer.SerialNumber)
 	return e != nil && e.reason() != removeFromCRL && isRootSerial(issuer, e.Serial)
 }
 
-// Count returns the number of entries.
+// Count returns the number of entries in the next CRL, which excludes released holds.
 func (b *Builder) Count() (count int) {
 	for _, e := range b.entries {
 		if e.reason() != removeFromCRL {
@@ -183,8 +196,10 @@ func (b *Builder) Count() (count int) {
 	return count
 }
 
-// Covers reports false if the issuing distribution point excludes a certificate, by its kind or by its CRL URLs.
+// Covers reports whether c is within the scope of the CRL. The result is true unless the issuing distribution point
+// excludes c's kind (CA or end entity), or lists only URLs that are not among c's CRL distribution points.
 func (b *Builder) Covers(c *x509.Certificate) bool {
+	// These are the tags of onlyContainsUserCerts, onlyContainsCACerts, and a GeneralName that is a URI.
 	const onlyUsers, onlyCAs, uri = 0x81, 0x82, 0x86
 	var scope, point, names, field der
 	var tag asn1.Tag
@@ -197,6 +212,8 @@ func (b *Builder) Covers(c *x509.Certificate) bool {
 			return false
 		}
 	}
+
+	// Only the URIs in a fullName ([0]) are compared. Any other form of name is assumed to match.
 	covered := !point.ReadASN1(&names, tag0)
 	for names.ReadAnyASN1(&field, &tag) {
 		covered = covered || tag != uri || slices.Contains(c.CRLDistributionPoints, string(field))
@@ -206,6 +223,7 @@ func (b *Builder) Covers(c *x509.Certificate) bool {
 
 func (r Reason) isPermanent() bool { return r != certificateHold && r != removeFromCRL }
 
+// reason returns the entry's reason code, or NoReason if the code is absent, malformed or out of range.
 func (e Entry) reason() Reason {
 	var code int
 	if value := e.extensions.value(oidReason); !value.ReadASN1Enum(&code) || code < 0 || code >= len(reasonNames) {
@@ -214,8 +232,9 @@ func (e Entry) reason() Reason {
 	return Reason(code)
 }
 
-// String gives the time and the reason.
+// String returns the revocation time and the reason, if there is one.
 func (e Entry) String() string {
+	// A time that cannot be parsed is quoted, without the two bytes of its DER tag and length.
 	text := fmt.Sprintf("%.20q", []byte(e.revokedAt[min(2, len(e.revokedAt)):]))
 	if revokedAt := new(time.Time); readTime(&e.revokedAt, revokedAt) {
 		text = revokedAt.UTC().Format(time.RFC3339)

@@ -1,5 +1,8 @@
-// Package crl reads CRLs and openssl's index.txt, merges them, and writes the signed part of the next CRL.
-// Entries and extensions keep their bytes. It neither makes nor checks signatures.
+// Package crl builds a CA's next certificate revocation list (CRL) from its previous CRLs or from OpenSSL's index.txt.
+//
+// Parse each file with [Read], combine the lists with [Merge], add revocations with [Builder.Revoke], and encode the
+// result with [Builder.MarshalTBS]. Entries and extensions that are carried over retain their original encoding.
+// The package neither creates nor verifies the signature of a CRL.
 //
 // Only nodectl can import the package.
 package crl
@@ -19,13 +22,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// Limits of what is read and written.
+// These limits bound the lists that are read and written.
 const (
 	MaxFile    = 64 << 20 // bytes
 	MaxEntries = 500_000
 
-	maxExtensions = 100 // of a list or an entry
-	maxNumberLen  = 128 // bytes of a serial number or an object identifier
+	maxExtensions = 100 // per list or entry
+	maxNumberLen  = 128 // bytes in a serial number, CRL number or object identifier
 )
 
 var (
@@ -35,31 +38,31 @@ var (
 
 type der = cryptobyte.String
 
-const tag0 = asn1.Tag(0xa0) // [0], constructed
+const tag0 = asn1.Tag(0xa0) // the context-specific, constructed tag [0]
 
 // List is a CRL, or the revocations of an index.txt.
 type List struct {
 	Raw, Issuer []byte // in DER; nil for an index.txt
 	Entries     []Entry
-	Bundled     bool     // its file has other PEM blocks too
-	OtherKey    bool     // set by the caller if another version of the CA's key has signed it
-	Subjects    []string // of the entries of an index.txt
+	Bundled     bool     // whether the CRL's file also contains other PEM blocks
+	OtherKey    bool     // set by the caller if another version of the CA's key signed the CRL
+	Subjects    []string // for an index.txt, the certificate subject of each entry
 
 	index      string // the text of an index.txt
 	issued     time.Time
 	number     big.Int
-	base       *big.Int // of a delta CRL: the number of the list that it adds to
+	base       *big.Int // the number of the CRL that a delta CRL extends; nil for other lists
 	extensions extensions
 }
 
 // Entry is one revocation.
 type Entry struct {
 	Serial     *big.Int
-	revokedAt  der
+	revokedAt  der // nil for an entry that Builder.Revoke added
 	extensions extensions
 }
 
-// Read reads a CRL in DER, all CRLs of a PEM file, or an index.txt.
+// Read parses a DER-encoded CRL, all the CRLs in a PEM file, or an index.txt. It detects the format from content.
 func Read(content []byte) (lists []*List, err error) {
 	if bytes.HasPrefix(content, []byte{byte(asn1.SEQUENCE)}) && !bytes.Contains(content, []byte("\n-----BEGIN ")) {
 		list, err := parse(content)
@@ -89,12 +92,15 @@ func Read(content []byte) (lists []*List, err error) {
 	return lists, nil
 }
 
-// parse reads a CertificateList of RFC 5280, of version 1 or 2. Only padding may follow it.
+// parse parses a version 1 or 2 CertificateList (RFC 5280). Only NUL bytes, spaces and line endings may follow it.
 func parse(s der) (*List, error) {
 	l := new(List)
 	if !s.ReadASN1Element((*der)(&l.Raw), asn1.SEQUENCE) || len(bytes.Trim(s, "\x00\r\n ")) > 0 {
 		return nil, errDamaged
 	}
+
+	// The fields of a TBSCertList are version, signature, issuer, thisUpdate, nextUpdate (in either time format),
+	// revokedCertificates and crlExtensions.
 	s, ok := tobesigned.SignedPart(l.Raw)
 	var body, entries, crlExts der
 	if !ok || !s.ReadASN1(&body, asn1.SEQUENCE) || !body.SkipOptionalASN1(asn1.INTEGER) ||
@@ -137,13 +143,13 @@ func readTime(s *der, t *time.Time) bool {
 }
 
 type extension struct {
-	oid        string // dotted
-	raw, value der
+	oid        string // in dotted notation
+	raw, value der    // the whole encoded Extension, and the content of its extnValue
 }
 
 type extensions []extension
 
-// read takes a SEQUENCE of different extensions, or nothing.
+// read appends the extensions in s, which must be empty or a SEQUENCE without duplicates. It reports success.
 func (all *extensions) read(s der) bool {
 	var list der
 	if !s.ReadOptionalASN1(&list, nil, asn1.SEQUENCE) || !s.Empty() {
@@ -153,8 +159,8 @@ func (all *extensions) read(s der) bool {
 		var body, id, value der
 		var oid x509.OID
 		start := list
-		if !list.ReadASN1(&body, asn1.SEQUENCE) || !body.ReadASN1(&id, asn1.OBJECT_IDENTIFIER) || len(id) > maxNumberLen ||
-			oid.UnmarshalBinary(id) != nil || !body.SkipOptionalASN1(asn1.BOOLEAN) ||
+		if !list.ReadASN1(&body, asn1.SEQUENCE) || !body.ReadASN1(&id, asn1.OBJECT_IDENTIFIER) ||
+			len(id) > maxNumberLen || oid.UnmarshalBinary(id) != nil || !body.SkipOptionalASN1(asn1.BOOLEAN) ||
 			!body.ReadASN1(&value, asn1.OCTET_STRING) || !body.Empty() ||
 			all.value(oid.String()) != nil || len(*all) == maxExtensions {
 			return false
@@ -164,7 +170,7 @@ func (all *extensions) read(s der) bool {
 	return true
 }
 
-// value returns nil if there is no such extension.
+// value returns the value of the extension with the given OID, or nil if there is none.
 func (all extensions) value(oid string) der {
 	for _, e := range all {
 		if e.oid == oid {

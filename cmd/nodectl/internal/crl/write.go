@@ -10,8 +10,9 @@ import (
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
 
-// MarshalTBS returns a TBSCertList of version 2, in which new entries have the time from. Its CRL number is number,
-// unless that is not above those of the former lists. algorithm is an AlgorithmIdentifier in DER.
+// MarshalTBS returns the to-be-signed part of the CRL, a version 2 TBSCertList. New entries get thisUpdate as their
+// revocation time. The CRL number is number, raised if necessary to exceed those of the merged lists. The algorithm
+// is a DER-encoded AlgorithmIdentifier.
 func (b *Builder) MarshalTBS(
 	issuer *x509.Certificate, algorithm []byte, number int64, thisUpdate, nextUpdate time.Time,
 ) ([]byte, error) {
@@ -36,9 +37,12 @@ func (b *Builder) MarshalTBS(
 		next.Add(&b.number, big.NewInt(1))
 	}
 	crlExts = slices.Concat(crlExts, extensions{newExtension(oidNumber, encodeNumber(next))}, b.extensions)
+
+	// Version 2 is encoded as 1.
 	tbs := EncodeDER(asn1.SEQUENCE, encodeNumber(big.NewInt(1)), algorithm, issuer.RawSubject, encodeTime(thisUpdate),
 		encodeTime(nextUpdate), entries, EncodeDER(tag0, crlExts.encode()))
-	if b.Count() > MaxEntries || len(tbs) > MaxFile*7/10 || len(crlExts) > maxExtensions { // Read must take its PEM
+	// Read must accept the result in PEM, which is over a third larger than DER.
+	if b.Count() > MaxEntries || len(tbs) > MaxFile*7/10 || len(crlExts) > maxExtensions {
 		return nil, errTooLong
 	}
 	return tbs, nil
@@ -78,7 +82,7 @@ func newExtension(oid string, value der) extension {
 	return extension{oid, EncodeDER(asn1.SEQUENCE, encodeOID(oid), EncodeDER(asn1.OCTET_STRING, value)), value}
 }
 
-// EncodeDER returns one DER value.
+// EncodeDER returns a DER element with the given tag, whose content is the concatenation of parts.
 func EncodeDER(tag asn1.Tag, parts ...[]byte) cryptobyte.String {
 	var b cryptobyte.Builder
 	b.AddASN1(tag, func(b *cryptobyte.Builder) { b.AddBytes(slices.Concat(parts...)) })
@@ -91,7 +95,7 @@ func encodeNumber(n *big.Int) der {
 	return b.BytesOrPanic()
 }
 
-// encodeOID returns nil if dotted is no object identifier.
+// encodeOID encodes an object identifier. It returns nil if dotted is invalid or too long.
 func encodeOID(dotted string) der {
 	if len(dotted) <= maxNumberLen {
 		if oid, err := x509.ParseOID(dotted); err == nil {
@@ -102,6 +106,7 @@ func encodeOID(dotted string) der {
 	return nil
 }
 
+// encodeTime encodes t as RFC 5280 requires: as UTCTime from 1950 to 2049, and otherwise as GeneralizedTime.
 func encodeTime(t time.Time) der {
 	text := []byte(t.UTC().Format("20060102150405Z"))
 	if year := t.UTC().Year(); year >= 1950 && year < 2050 {

@@ -14,10 +14,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// runGovernCeremony runs a govern ceremony. change, if not nil, edits the policy in force.
+// runGovernCeremony opens a ceremony that changes the operators or the policy, waits for it if f requests that, and
+// prints the result. If change is not nil, it is applied to the current policy to produce the proposed one.
 func runGovernCeremony(
-	a *cli.App, c *cobra.Command, request api.GovernRequest, f ceremonycmd.CeremonyFlags, change func(*api.Policy,
-	)) error {
+	a *cli.App, c *cobra.Command, request api.GovernRequest, f ceremonycmd.CeremonyFlags, change func(*api.Policy),
+) error {
 	if err := f.Validate(); err != nil {
 		return err
 	}
@@ -32,9 +33,10 @@ func runGovernCeremony(
 			if err != nil {
 				return err
 			}
-			policy.Rebuilding = nil // only change may end a rebuild
+			// A nil field leaves its setting as it is. Only the change function may end a rebuild or turn off auditing.
+			policy.Rebuilding = nil
 			if !describe.RequiresAudit(policy) {
-				policy.RequireAudit = nil // only change may turn it off
+				policy.RequireAudit = nil
 			}
 			change(&policy)
 			request.Policy = &policy
@@ -60,7 +62,8 @@ func runGovernCeremony(
 	})
 }
 
-// printRemovalEffects lists what operators have left behind, if a ceremony has removed any from set.
+// printRemovalEffects lists what remains in effect, such as clients and pending deletions, of the operators that c
+// removed from set. It prints nothing unless the ceremony is done.
 func printRemovalEffects(ctx context.Context, s *cli.Session, set fsm.OperatorSet, c api.Ceremony) {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || request.Proposal == nil || c.State != api.CeremonyDone {
@@ -89,7 +92,8 @@ and writes the newest there. Commands that need it do the same by themselves.`,
 				if err != nil {
 					return err
 				}
-				return a.ReportSuccess(trust.OperatorSetToWire(set), "pinned operator set %d: digest %s", set.Number, set.Digest())
+				return a.ReportSuccess(trust.OperatorSetToWire(set),
+					"pinned operator set %d: digest %s", set.Number, set.Digest())
 			})
 		},
 	}

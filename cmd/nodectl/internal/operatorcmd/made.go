@@ -35,7 +35,7 @@ as schedules, imports, certificates, limits and disabled keys, from the newest
 					return err
 				}
 				for _, note := range describe.ActivityGaps(made) {
-					defer a.Infof("note: %s", note)
+					defer a.Infof("note: %s", note) // deferred so that it appears below the table
 				}
 				return a.PrintResult(made, func(w io.Writer) {
 					cli.Header(w, "KIND", "NAME", "DETAILS")
@@ -69,7 +69,8 @@ Accept a client only if the former operator cannot have its private key.`,
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var ack api.Ack
 				if err := s.Call(ctx, api.OperatorAccept, request, &ack); err != nil {
-					return hints.WrapIfCode(api.CodeWrongState, "nodectl operator made lists what is left to accept", err)
+					return hints.WrapIfCode(api.CodeWrongState,
+						"nodectl operator made lists what is left to accept", err)
 				}
 				if request.Client != "" {
 					return a.ReportSuccess(ack, "accepted client %s: it keeps its rights", request.Client)

@@ -1,4 +1,5 @@
-// Package operatorcmd is nodectl operator: who approves ceremonies, and the policy.
+// Package operatorcmd implements nodectl operator, which manages the operators (the people who approve ceremonies) and
+// the cluster's policy, and signs recovery plans offline. Start with [Command].
 package operatorcmd
 
 import (
@@ -14,7 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Command returns nodectl operator.
+// Command returns the nodectl operator command.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("operator", "the people who manage the cluster and approve ceremonies",
 		operatorNew(a), operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorPin(a),
@@ -30,7 +31,8 @@ func operatorNew(a *cli.App) *cobra.Command {
   nodectl operator new --out carol.pem --passphrase-file /run/secrets/carol`)
 }
 
-// readOperator reads an operator's .pub file.
+// readOperator reads an operator's .pub file. The operator's name is nameOverride if that is set, or else the name
+// in the file, or else is derived from path.
 func readOperator(ctx context.Context, a *cli.App, path, nameOverride string) (api.OperatorKey, error) {
 	name, spki, err := a.ReadPublicKey(ctx, path, cli.PublicKeyHint)
 	if err != nil {
@@ -47,8 +49,7 @@ func readOperator(ctx context.Context, a *cli.App, path, nameOverride string) (a
 	return api.OperatorKey{Name: name, Public: spki, Fingerprint: fingerprint.String()}, nil
 }
 
-// ReadOperators reads operators' .pub files. If two of them are the same operator or have the
-// same name, its error names both files.
+// ReadOperators reads operators' .pub files. If two files have the same key or operator name, the error names both.
 func ReadOperators(ctx context.Context, a *cli.App, paths []string) ([]api.OperatorKey, error) {
 	var list []api.OperatorKey
 	for i, path := range paths {
@@ -122,7 +123,8 @@ members stay: this command lists them, and so does nodectl operator made.`,
 		Example: `  nodectl operator remove bob --reason "left the company"`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			return runGovernCeremony(a, c, api.GovernRequest{Approvals: approvals, Remove: args, CeremonyTerms: f.Terms()}, f, nil)
+			return runGovernCeremony(a, c,
+				api.GovernRequest{Approvals: approvals, Remove: args, CeremonyTerms: f.Terms()}, f, nil)
 		},
 	}
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")

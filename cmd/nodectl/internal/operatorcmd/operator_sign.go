@@ -18,7 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// signatureFile is an operator's signature over the statement of a plan.
+// signatureFile is the JSON file that holds an operator's signature over the statement of a recovery plan.
 type signatureFile struct {
 	Operator  string `json:"operator"` // fingerprint
 	Signature []byte `json:"signature"`
@@ -46,7 +46,8 @@ nodectl cluster backup inspect shows.`,
 	return c
 }
 
-// SignPlan shows a recovery plan, asks, and writes the signature to out.
+// SignPlan displays the recovery plan at path, prompts for confirmation unless --yes is set, and writes the caller's
+// signature to the new file out. It contacts no node, and works without a cluster file.
 func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
@@ -58,7 +59,8 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	op := (&cli.Session{App: a, File: file}).Operator() // without a client
+
+	op := (&cli.Session{App: a, File: file}).Operator() // the session is offline, so it has no client
 	review, err := op.ReviewRecovery(plan.Statement, nil)
 	if err != nil {
 		return err
@@ -67,7 +69,7 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 		a.Infof("reported by the node, unverified: %s", note)
 	}
 	a.Infof("reason: %s", statement.Reason)
-	if a.Yes { // otherwise it is in the question
+	if a.Yes { // otherwise the prompt shows the summary
 		a.Infof("the plan: %s", review.Summary)
 	}
 	if err := a.Confirm(ctx, review.Summary); err != nil {
@@ -79,6 +81,7 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	}
 	signed := signatureFile{Operator: approval.Operator.String(), Signature: approval.Signature}
 	isSigner := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public) == approval.Operator }
+	// A statement with a LogKey may need the signatures of that key's approvers, who need not be operators.
 	if file != nil && file.Operators != nil && statement.LogKey == "" && !slices.ContainsFunc(file.Operators.Operators, isSigner) {
 		a.Infof("warning: your cluster file has no operator with your key, so the node may refuse this signature")
 	}
@@ -92,7 +95,7 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	return a.ReportSuccess(signed, "signed; wrote %s: take it to the node", out)
 }
 
-// ReadSignatures reads files of operator sign. The node checks them.
+// ReadSignatures reads files written by nodectl operator sign. Verifying the signatures is left to the node.
 func ReadSignatures(ctx context.Context, a *cli.App, paths []string) ([]fsm.Approval, error) {
 	var approvals []fsm.Approval
 	for _, path := range paths {
@@ -111,10 +114,10 @@ func ReadSignatures(ctx context.Context, a *cli.App, paths []string) ([]fsm.Appr
 	return approvals, nil
 }
 
-// ParseSignature reads a file that nodectl operator sign wrote. It does not verify the signature.
+// ParseSignature parses a file written by nodectl operator sign. It does not verify the signature.
 func ParseSignature(content []byte) (fsm.Approval, error) {
 	var signed signatureFile
-	if err := textfile.JSON(content, &signed, false); err != nil {
+	if err := textfile.JSON(content, &signed, false /* strict */); err != nil {
 		return fsm.Approval{}, err
 	}
 	operator, err := client.ParseFingerprint(signed.Operator)

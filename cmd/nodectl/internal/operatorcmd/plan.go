@@ -9,7 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// ReadPlan reads the file of a plan to recover or restore, and returns the plan and the statement that operators sign.
+// ReadPlan reads a recovery plan, which authorises a recovery or a restore. It returns the plan and the statement in it
+// that operators sign.
 func ReadPlan(ctx context.Context, a *cli.App, path string) (*node.RecoveryPlan, *fsm.RecoverStatement, error) {
 	content, err := a.ReadText(ctx, path, maxPlanSize,
 		"that is no plan: give the file that nodectl cluster recover or restore wrote")
@@ -25,5 +26,6 @@ func ReadPlan(ctx context.Context, a *cli.App, path string) (*node.RecoveryPlan,
 	return plan, statement, nil
 }
 
-// maxPlanSize is the longest plan file, in bytes. A plan to restore can have a row with issuer keys for every client.
+// maxPlanSize is the maximum size of a plan file, in bytes. It is large because the plan for a restore can contain
+// the JWT issuer keys of every client.
 const maxPlanSize = 64 << 20

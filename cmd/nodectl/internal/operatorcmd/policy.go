@@ -62,13 +62,14 @@ working sink, provided that the ceremony changes nothing else.`,
 	f.Register(c)
 	f.RegisterIfChanged(c)
 	c.RunE = func(c *cobra.Command, _ []string) error {
+		// changes maps each flag to the edit that it makes. Only the edits of flags that were passed are applied.
 		changes := map[string]func(*api.Policy){
 			"copies":       func(p *api.Policy) { p.Copies = requested.Copies },
 			"stale-for":    func(p *api.Policy) { p.StaleForSeconds = int64(stale / time.Second) },
 			"delete-after": func(p *api.Policy) { p.DeleteAfterSeconds = int64(wait / time.Second) },
 			"threshold":    func(p *api.Policy) { p.Threshold = requested.Threshold },
 			"dual-control": func(p *api.Policy) {
-				if dualControl || describe.HasDualControl(*p) { // a node of an earlier version refuses the field
+				if dualControl || describe.HasDualControl(*p) { // a node of an older release rejects the field
 					p.DualControl = &dualControl
 				}
 			},

@@ -1,4 +1,5 @@
-// Package personcmd is nodectl person.
+// Package personcmd implements nodectl person, which creates a person's two keys: an operator key that signs approvals,
+// and an age key that decrypts their escrow file. The person file, NAME.person, holds the name and both public keys.
 package personcmd
 
 import (
@@ -19,12 +20,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// Command returns nodectl person.
+// Command returns the nodectl person command.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("person", "make the keys of an operator or of a keeper of the escrow", personNew(a))
 }
 
-// Read reads a person file that the user has named.
+// Read reads and parses the person file at path.
 func Read(ctx context.Context, a *cli.App, path string) (personfile.Person, error) {
 	const hint = "give the file NAME.person that nodectl person new wrote"
 	content, err := a.ReadInput(ctx, path, cli.MaxKeyFile, hint)
@@ -85,7 +86,8 @@ place of NAME.pem.`,
 	return c
 }
 
-// createFiles writes the public file last, so that it exists only if both keys do.
+// createFiles creates any missing keys and the person file, whose paths are base plus an extension. It writes the
+// person file last, so that this file exists only if both keys do.
 func createFiles(ctx context.Context, a *cli.App, name, base string, unencrypted bool) (err error) {
 	p := personfile.Person{Name: name}
 	if p.Public, err = ensureOperatorKey(ctx, a, name, base+personfile.OperatorKeyExtension, unencrypted); err != nil {
@@ -102,7 +104,8 @@ func createFiles(ctx context.Context, a *cli.App, name, base string, unencrypted
 	return nil
 }
 
-// ensureOperatorKey returns the public half of the key of --key, or else of the one at path, which it makes if needed.
+// ensureOperatorKey returns the operator's public key in DER. It uses the key specified by --key, or else the key at
+// path, which it generates if the file is missing or empty. To load an existing file, it sets a.Key to path.
 func ensureOperatorKey(ctx context.Context, a *cli.App, name, path string, unencrypted bool) (spki []byte, err error) {
 	if a.Key == "" && !cli.IsMissingOrEmpty(path) {
 		a.Key = path
@@ -116,7 +119,7 @@ func ensureOperatorKey(ctx context.Context, a *cli.App, name, path string, unenc
 	}
 	var passphrase secret.Source
 	if !unencrypted {
-		if passphrase, err = a.PassphraseSource(true); err != nil {
+		if passphrase, err = a.PassphraseSource(true /* confirm */); err != nil {
 			return nil, err
 		}
 	}
@@ -134,7 +137,8 @@ func ensureOperatorKey(ctx context.Context, a *cli.App, name, path string, unenc
 	return spki, err
 }
 
-// ensureEscrowKey returns the recipient of the age key at path, which it makes if needed.
+// ensureEscrowKey returns the recipient (public key) of the age key at path, which it generates if the file is missing
+// or empty.
 func ensureEscrowKey(ctx context.Context, a *cli.App, path string) (string, error) {
 	if cli.IsMissingOrEmpty(path) {
 		identity, err := age.GenerateX25519Identity()

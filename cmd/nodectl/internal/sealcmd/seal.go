@@ -1,4 +1,7 @@
-// Package sealcmd is nodectl seal.
+// Package sealcmd implements nodectl seal, which creates, copies, checks and enters a node's seal secret.
+//
+// The seal secret is the key that encrypts the secrets on a node's disk. A copy is a printable text file with check
+// digits, which people store away from the node.
 package sealcmd
 
 import (
@@ -15,10 +18,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Command returns nodectl seal.
+// Command returns the nodectl seal command.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("seal", "unseal a node, and make or check a copy of its seal secret",
-		a.SendSecretCommand("seal enter", api.SecretSeal, "seal secret", "unseal a node with its seal secret, over its socket"),
+		a.SendSecretCommand("seal enter", api.SecretSeal, "seal secret",
+			"unseal a node with its seal secret, over its socket"),
 		sealNew(a), sealCopy(a), sealCheck(a))
 }
 
@@ -79,7 +83,7 @@ func addCopyFlags(c *cobra.Command, out, name *string) {
 		"`NAME` of the node, for the comment in FILE; by default taken from the file's name")
 }
 
-// writeCopyAndReport writes the copy that the flags name, and shows the result.
+// writeCopyAndReport validates the values of --out and --name, writes the copy and prints the result.
 func writeCopyAndReport(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if out == "" {
 		return cli.UsageErrorf("want --out FILE")
@@ -142,17 +146,20 @@ A node that waits for its seal secret gets it from this command.`,
 	return c
 }
 
-// CheckCopy has the node compare a copy with its seal secret. A node that waits for its secret takes the copy.
+// CheckCopy sends the copy from source to the local node, which compares it with its seal secret. A node that is still
+// waiting for its secret uses the copy to unseal.
 func CheckCopy(ctx context.Context, a *cli.App, source string) (health api.Health, err error) {
-	err = a.SendSecrets(ctx, api.SecretSeal, &health, cli.SecretInput{Name: "seal secret", Source: source, IsSealSecret: true})
+	err = a.SendSecrets(ctx, api.SecretSeal, &health,
+		cli.SecretInput{Name: "seal secret", Source: source, IsSealSecret: true})
 	return health, withMismatchHint(err)
 }
 
-// withMismatchHint says what to do if a copy is of another secret than the node's.
+// withMismatchHint replaces the node's error for a mismatched copy with one that has a hint. Other errors pass through.
 func withMismatchHint(err error) error {
 	var apiErr *api.Error
 	if errors.As(err, &apiErr) && apiErr.Code == api.CodeWrongState {
-		return cli.WithHint("find the right copy, or make one now, while the node runs: docs/repair/repair-start.md#restore-the-seal-secret",
+		return cli.WithHint(
+			"find the right copy, or make one now, while the node runs: docs/repair/repair-start.md#restore-the-seal-secret",
 			errors.New("this is another seal secret than the node's"))
 	}
 	return err

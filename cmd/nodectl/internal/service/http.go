@@ -13,31 +13,33 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/accept"
 )
 
-// Limits for the clients of ServeHTTP. An answer has no limit of time: it may wait for approvals.
+// These limits apply to the clients of ServeHTTP. There is no write timeout, since a response may wait for approvals.
 const (
 	headerTimeout  = 10 * time.Second
 	readTimeout    = 30 * time.Second
 	idleTimeout    = 2 * time.Minute
 	maxHeaderBytes = 64 << 10
-	// maxConnections is the most connections to one TCP port, if the process may have four times as many descriptors.
+	// maxConnections limits the connections to one TCP port. connectionBudget may lower it.
 	maxConnections = 4096
 )
 
-// ServeHTTP answers until ctx ends, and returns nil when the requests under way are answered or their
-// [WithGracePeriod] is over. It sets the server's limits, log, base context and ConnState.
+// ServeHTTP serves requests until ctx is done or the listener fails. After ctx is done, it returns nil once requests
+// in flight have completed or their grace period has expired (see [WithGracePeriod]). It overwrites the server's read
+// and idle timeouts, MaxHeaderBytes, ErrorLog, BaseContext and ConnState.
 func ServeHTTP(ctx context.Context, server *http.Server, listener net.Listener, log *slog.Logger) error {
 	return ServeLimited(ctx, server, listener, maxConnections, log)
 }
 
-// ServeLimited is [ServeHTTP] with a lower limit of TCP connections.
+// ServeLimited is like [ServeHTTP], but accepts a lower limit on the number of TCP connections.
 func ServeLimited(ctx context.Context, server *http.Server, listener net.Listener, limit int, log *slog.Logger) error {
 	requestCtx, cancel := WithGracePeriod(ctx)
 	defer cancel()
 	limiter := &connLimiter{idle: map[net.Conn]*list.Element{}}
-	if listener.Addr().Network() == "tcp" { // others than the owner can connect, and must not use up the descriptors
+	if listener.Addr().Network() == "tcp" { // other users can connect, and must not exhaust the file descriptors
 		limiter.limit = min(limit, connectionBudget())
 	}
-	server.ReadHeaderTimeout, server.ReadTimeout, server.IdleTimeout, server.MaxHeaderBytes = headerTimeout, readTimeout, idleTimeout, maxHeaderBytes
+	server.ReadHeaderTimeout, server.ReadTimeout, server.IdleTimeout, server.MaxHeaderBytes =
+		headerTimeout, readTimeout, idleTimeout, maxHeaderBytes
 	server.ErrorLog = slog.NewLogLogger(log.Handler(), slog.LevelWarn)
 	server.BaseContext = func(net.Listener) context.Context { return requestCtx }
 	server.ConnState = limiter.trackState
@@ -52,34 +54,36 @@ func ServeLimited(ctx context.Context, server *http.Server, listener net.Listene
 		}
 	case <-ctx.Done():
 	}
-	_ = server.Shutdown(requestCtx) // Close ends what is left
+	_ = server.Shutdown(requestCtx) // the deferred Close drops any remaining connections
 	return nil
 }
 
-// connectionBudget returns how many connections one port may have.
+// connectionBudget returns the connection limit for one port: a quarter of the process's file descriptor limit, up to
+// maxConnections.
 func connectionBudget() int {
 	limit := syscall.Rlimit{Cur: 1024}
-	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit) // else the usual limit
+	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit) // on failure, assume the usual limit of 1024
 	return int(max(1, min(limit.Cur/4, maxConnections)))
 }
 
-// connLimiter bounds the connections of a server. One too many closes the one that has been without a
-// request for the longest time, which is the new one if all others have a request.
+// connLimiter limits the number of a server's connections. When a new connection exceeds the limit, it closes the one
+// that has been idle longest. If all the others are serving requests, that is the new connection itself.
 type connLimiter struct {
-	limit int // 0: none
+	limit int // 0 means unlimited
 
 	mu    sync.Mutex
-	count int
-	order list.List // of idleConn, the oldest first
+	count int       // open connections, whether idle or active
+	order list.List // idleConn values, longest idle first
 	idle  map[net.Conn]*list.Element
 }
 
-// idleConn is a connection without a request.
+// idleConn is a connection with no request in progress.
 type idleConn struct {
 	net.Conn
-	unused bool // it never had one
+	unused bool // whether the connection has yet to receive its first request
 }
 
+// trackState is the server's ConnState hook.
 func (c *connLimiter) trackState(conn net.Conn, state http.ConnState) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -106,7 +110,8 @@ func (c *connLimiter) removeIdleLocked(conn net.Conn) {
 	}
 }
 
-// closeUnused closes the connections that browsers open in advance. Shutdown would wait for them.
+// closeUnused closes the connections that have never received a request, such as those that browsers open in advance.
+// [http.Server.Shutdown] would otherwise wait for them.
 func (c *connLimiter) closeUnused() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

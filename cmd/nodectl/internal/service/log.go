@@ -8,35 +8,35 @@ import (
 )
 
 const (
-	// logWriteTimeout is how long a line waits for the reader of the log.
+	// logWriteTimeout is the longest that Write blocks on a slow reader.
 	logWriteTimeout = time.Second
-	// maxBacklog is how many bytes are kept for a reader that does not read.
+	// maxBacklog is the number of buffered bytes at which further lines are dropped.
 	maxBacklog = 1 << 20
 )
 
-// Log is a writer that does not stop a service when its reader stops, as a terminal does after ctrl-S.
-// While the reader keeps up, a line is written when Write returns, so that a crash loses none. Otherwise
-// lines are kept, and those beyond maxBacklog are dropped and counted. It is safe for concurrent use.
+// Log is a writer that keeps a service running when the reader of its log stalls, as a terminal does after Ctrl-S.
+// While the reader keeps up, Write returns only after the line is written, so a crash loses nothing. Otherwise lines
+// are buffered, and those beyond maxBacklog are dropped and counted. A Log is safe for concurrent use.
 type Log struct {
-	// Logger is told how many lines were dropped, when the reader is back. Set it before the first Write.
+	// Logger reports the number of dropped lines once the reader has caught up. Set it before the first Write.
 	Logger *slog.Logger
 	out    io.Writer
 
 	mu       sync.Mutex
 	backlog  []byte
 	dropped  int
-	written  chan struct{} // closed when the backlog is written; nil if there is none
-	deadline time.Time     // from then on, Write does not wait for that
+	written  chan struct{} // closed when drain has written the backlog; nil if nothing is pending
+	deadline time.Time     // when Write stops waiting for written to be closed
 }
 
-// NewLog returns a log that writes to w. Its Logger writes text.
+// NewLog returns a Log that writes to w. Its initial Logger writes to the Log itself, in text format.
 func NewLog(w io.Writer) *Log {
 	l := &Log{out: w}
 	l.Logger = slog.New(slog.NewTextHandler(l, nil))
 	return l
 }
 
-// Write never fails: a line that cannot be written, as on a full disk, is lost.
+// Write implements [io.Writer]. It never fails: a line that cannot be written, for example to a full disk, is lost.
 func (l *Log) Write(line []byte) (int, error) {
 	l.mu.Lock()
 	if len(l.backlog) < maxBacklog {
@@ -57,13 +57,14 @@ func (l *Log) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
+// drain writes the backlog until it is empty, and then wakes the waiting calls of Write.
 func (l *Log) drain() {
 	l.mu.Lock()
 	for len(l.backlog) > 0 {
 		lines := l.backlog
 		l.backlog = nil
 		l.mu.Unlock()
-		_, _ = l.out.Write(lines) // there is nobody to tell
+		_, _ = l.out.Write(lines) // there is nowhere to report an error
 		l.mu.Lock()
 	}
 	close(l.written)

@@ -1,6 +1,6 @@
-// Package service has what all commands share that run until they are stopped: the node, the agent, the
-// console, nodectl dev and the emulated card. Other commands keep the usual signals, and so end quietly
-// when the reader of their output has gone.
+// Package service provides signal handling, logging and HTTP serving for long-running commands: the node, the agent,
+// the console, nodectl dev and the emulated card. Other commands retain the default handling of SIGHUP and SIGPIPE, so
+// they exit quietly when their output pipe is closed.
 package service
 
 import (
@@ -14,17 +14,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// discardedSignals takes signals that need no action. Package signal drops them when it is full.
+// discardedSignals is never read. Package signal drops further signals once its buffer is full.
 var discardedSignals = make(chan os.Signal, 1)
 
-// IgnoreHUPAndPIPE keeps SIGHUP and SIGPIPE from ending the process, for the rest of its life. SIGHUP comes from
-// a terminal that closes and from programs that renew certificates or rotate logs. SIGPIPE comes when
-// the reader of the log has gone. systemd takes both for a clean end, and would not restart the service.
+// IgnoreHUPAndPIPE permanently prevents SIGHUP and SIGPIPE from terminating the process. SIGHUP is sent by a closing
+// terminal and by programs that renew certificates or rotate logs. SIGPIPE is raised when the log's reader has exited.
+// systemd treats termination by either signal as a clean exit, and would not restart the service.
 //
-// The signals are caught, not ignored: a child process would inherit that they are ignored.
+// The signals are caught rather than set to SIG_IGN, which child processes would inherit.
 func IgnoreHUPAndPIPE() { signal.Notify(discardedSignals, syscall.SIGHUP, syscall.SIGPIPE) }
 
-// SetNonDumpable is for a process that holds a caller's key. Programs that it starts are not affected.
+// SetNonDumpable disables core dumps and unprivileged ptrace on Linux, to protect a caller's key in this process.
+// Programs that the process executes are not affected.
 func SetNonDumpable() error {
 	if err := secret.SetNonDumpable(); err != nil {
 		return fmt.Errorf("keep the key out of core dumps: %w", err)
@@ -32,10 +33,10 @@ func SetNonDumpable() error {
 	return nil
 }
 
-// gracePeriod is how long requests under way may take after the signal to stop.
+// gracePeriod is how long requests in flight may continue after the signal to stop.
 const gracePeriod = 3 * time.Second
 
-// WithGracePeriod returns the context for requests. It ends some seconds after ctx, or with cancel.
+// WithGracePeriod returns a context for requests that is cancelled gracePeriod after ctx, or when cancel is called.
 func WithGracePeriod(ctx context.Context) (_ context.Context, cancel func()) {
 	requestCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	go func() {

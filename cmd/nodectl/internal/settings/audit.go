@@ -10,10 +10,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
-// The settings that name audit sinks.
+// These settings list audit sinks, the destinations of audit records. A required sink must record an operation
+// before it can succeed, whereas a best-effort sink never delays one.
 const auditRequired, auditBestEffort = "audit-required", "audit-best-effort"
 
-// SinkURLs returns the URLs of the required audit sinks, or of the others.
+// SinkURLs returns the URLs of the required audit sinks or, if required is false, of the best-effort ones.
 func (c *Config) SinkURLs(required bool) []string {
 	list := c.AuditBestEffort
 	if required {
@@ -36,28 +37,31 @@ func sinkSetting(required bool) string {
 	return auditBestEffort
 }
 
-// Sinks returns all audit sinks, none of them opened.
+// Sinks parses and validates the URLs of all audit sinks. It does not open the sinks.
 func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
 	for _, required := range []bool{true, false} {
 		for _, url := range c.SinkURLs(required) {
 			if sinks, err = auditsink.ParseAndAppend(sinks, url, required, c.Name); err != nil {
-				return nil, cli.WithHint("see docs/tasks/audit.md; a comma in a URL is written as %2C", cli.UsageErrorf("%s: %v", sinkSetting(required), err))
+				return nil, cli.WithHint("see docs/tasks/audit.md; a comma in a URL is written as %2C",
+					cli.UsageErrorf("%s: %v", sinkSetting(required), err))
 			}
 			if path, isFile := strings.CutPrefix(sinks[len(sinks)-1].Name, "file:"); isFile && c.isNodeFile(path) {
 				return nil, cli.WithHint("name a file elsewhere, such as /var/log/keycustodian/audit.jsonl",
-					cli.UsageErrorf("%s: %s is in the data folder, or is a file of the device or the seal secret", sinkSetting(required), path))
+					cli.UsageErrorf("%s: %s is in the data folder, or is a file of the device or the seal secret",
+						sinkSetting(required), path))
 			}
 		}
 	}
 	return sinks, nil
 }
 
-// isNodeFile reports whether records at the end of a file could damage the node.
+// isNodeFile reports whether path is in the data directory, or holds the seal secret or the device. Appending audit
+// records to such a file could damage the node. Symbolic links are not resolved.
 func (c *Config) isNodeFile(path string) bool {
 	if strings.HasPrefix(path, filepath.Clean(c.Dir)+"/") || c.SealSource == "file:"+path {
 		return true
 	}
-	// The URI names the device's file or its folder. The device's own seal secret may lie beside the file.
+	// The URI specifies the device's file or its directory. The device's own seal secret may be next to that file.
 	device, _ := url.PathUnescape(devicekind.EscapedPath(c.Device))
 	isDevice := func(file string) bool {
 		return file == filepath.Clean(device) || file == filepath.Join(device, "device")
@@ -65,10 +69,10 @@ func (c *Config) isNodeFile(path string) bool {
 	return device != "" && (isDevice(path) || isDevice(strings.TrimSuffix(path, ".seal")))
 }
 
-// redactSinks replaces the URLs of sinks by their names: the path of a webhook may be a secret.
+// redactSinks replaces the sink URLs in values with the sinks' names, because a webhook's path may be a secret.
 func (c *Config) redactSinks(values map[string]string) {
 	names := map[string][]string{}
-	sinks, _ := c.Sinks() // nothing is shown of a URL that cannot be read
+	sinks, _ := c.Sinks() // if any URL is invalid, no sink is shown
 	for _, s := range sinks {
 		names[sinkSetting(s.Required)] = append(names[sinkSetting(s.Required)], s.Name)
 	}

@@ -8,10 +8,11 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 )
 
-// Backups are the settings of scheduled backups.
+// Backups holds the unparsed settings backup-dir, backup-every and backup-keep.
 type Backups struct{ Dir, Every, Keep string }
 
-// Parse returns how often backups are written and how many are kept, or 0 for the defaults.
+// Parse validates the settings, and returns the interval between backups and the number of backups to retain.
+// A result is 0 if its setting is unset, which selects the default.
 func (b Backups) Parse() (interval time.Duration, keep int, err error) {
 	if b.Dir == "" && b != (Backups{}) {
 		return 0, 0, cli.UsageErrorf("backup-every and backup-keep need backup-dir: without it no backups are written")

@@ -1,4 +1,7 @@
-// Package settings reads the configuration of nodectl run.
+// Package settings loads and validates the configuration of nodectl run.
+//
+// Start with [Config.Settings], the table of all settings, and [Config.Load]. Values can contain secrets, so use
+// [Config.Redacted] to display them.
 package settings
 
 import (
@@ -26,12 +29,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// MaxFile is the longest configuration file, in bytes.
+// MaxFile is the maximum size of a configuration file, in bytes.
 const MaxFile = 64 << 10
 
-// Config is the configuration of nodectl run. Each setting is a flag (--api-listen), an
-// environment variable (KEYCUSTODIAN_API_LISTEN) and a YAML field (api-listen). The first of
-// these that is given counts.
+// Config is the configuration of nodectl run. In order of precedence, each setting comes from a flag (--api-listen),
+// an environment variable (KEYCUSTODIAN_API_LISTEN) or a YAML field (api-listen). The fields hold unparsed text, and
+// the table in [Config.Settings] describes them.
 type Config struct {
 	Name       string
 	Dir        string
@@ -60,7 +63,7 @@ type Config struct {
 	AuditKeep                      string
 }
 
-// Setting is one line of the table from which flags, variables, fields and help are made.
+// Setting describes one setting. Its flag, environment variable and YAML field are all derived from Name.
 type Setting struct {
 	Name, Default, help string
 	value               *string
@@ -89,8 +92,9 @@ func (c *Config) Settings() []Setting {
 			&c.Advertise, PerNode},
 		{"peers", "", "`ADDRESSES` at which other members may be now, HOST:PORT with commas between them: " +
 			"the node asks there if it does not find all members by itself", &c.Peers, PerNode},
-		{"round-trip", "", "greatest round trip between two members, a `DURATION` of 200ms to 1s from which the timeouts follow; " +
-			"the same at all members; by default 200ms", &c.RoundTrip, Required},
+		{"round-trip", "",
+			"greatest round trip between two members, a `DURATION` of 200ms to 1s from which the timeouts follow; " +
+				"the same at all members; by default 200ms", &c.RoundTrip, Required},
 		{"api-listen", "",
 			"`ADDRESS` of a separate listener for the API; otherwise the API uses the address of listen",
 			&c.APIListen, PerNode},
@@ -137,7 +141,7 @@ func (c *Config) Settings() []Setting {
 	}
 }
 
-// RegisterFlags adds a flag for every setting.
+// RegisterFlags adds a flag for every setting. The flags default to empty, and [Config.Load] applies the real defaults.
 func (c *Config) RegisterFlags(command *cobra.Command) {
 	for _, s := range c.Settings() {
 		help := s.help
@@ -148,12 +152,12 @@ func (c *Config) RegisterFlags(command *cobra.Command) {
 	}
 }
 
-// EnvVar is the environment variable of a setting.
+// EnvVar returns the name of the setting's environment variable.
 func (s Setting) EnvVar() string {
 	return "KEYCUSTODIAN_" + strings.ToUpper(strings.ReplaceAll(s.Name, "-", "_"))
 }
 
-// Value is what the setting is set to.
+// Value returns the setting's current value.
 func (s Setting) Value() string { return *s.value }
 
 // Digests returns a digest of each setting that has a value, by name. Values can contain secrets, such as the path of a
@@ -184,8 +188,8 @@ func (c *Config) YAML() (content []byte, err error) {
 	return content, nil
 }
 
-// Load takes settings without a flag from the environment, the file and the defaults, in this
-// order. It then checks the whole configuration.
+// Load fills in each setting whose flag was not passed from the environment, the file at path or the default, in that
+// order of precedence. It then validates the whole configuration. If path is empty, no file is read.
 func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(string) string, path string) error {
 	file := map[string]string{}
 	if path != "" {
@@ -223,8 +227,9 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 	return c.validate()
 }
 
-// checkNotRelocated refuses a configuration that was moved or copied together with its data folder, but
-// still names the data folder at the former place: the node would use that one.
+// checkNotRelocated returns an error if the configuration file at path was moved or copied together with its data
+// directory, while dir still refers to the original location. The node would otherwise use the original directory.
+// A data directory is recognised by its identity file.
 func checkNotRelocated(path, dir string) error {
 	sibling := filepath.Join(filepath.Dir(path), filepath.Base(dir))
 	if _, err := os.Stat(filepath.Join(sibling, "identity")); dir == "" || err != nil {
@@ -235,17 +240,18 @@ func checkNotRelocated(path, dir string) error {
 	if siblingErr != nil || dirErr == nil && os.SameFile(siblingInfo, dirInfo) {
 		return nil
 	}
-	return cli.WithHint("correct the paths in it; in a folder of nodectl dev, nodectl dev --dir FOLDER does that when it starts",
+	return cli.WithHint(
+		"correct the paths in it; in a folder of nodectl dev, nodectl dev --dir FOLDER does that when it starts",
 		cli.UsageErrorf("%s was moved or copied: it has the data folder %s beside it, but names %s", path, sibling, dir))
 }
 
-// emptySettingError refuses an empty setting, since its default is most likely not what was meant.
+// emptySettingError returns the error for an explicitly empty setting, whose default was probably not intended.
 func emptySettingError(name string) error {
 	return cli.WithHint("give it a value, or leave it out for its default", cli.UsageErrorf("%s is empty", name))
 }
 
-// Parse reads YAML: one mapping from settings to text, or to a list for a setting with several
-// values. It refuses unknown and repeated fields.
+// Parse returns the values in a configuration file by setting name, and does not modify c. The file must be a single
+// YAML mapping of scalars, or of lists for multi-valued settings. Unknown, duplicate and empty fields are errors.
 func (c *Config) Parse(content []byte) (map[string]string, error) {
 	known := map[string]bool{}
 	for _, s := range c.Settings() {
@@ -256,7 +262,7 @@ func (c *Config) Parse(content []byte) (map[string]string, error) {
 	if err := decoder.Decode(&fields); err != nil && !errors.Is(err, io.EOF) {
 		return nil, explainYAMLError(content, err)
 	}
-	if len(fields) == 0 { // most likely the file was cut off: do not start with defaults
+	if len(fields) == 0 { // the file was probably truncated, so the node must not start with the defaults
 		return nil, errors.New("holds no setting")
 	}
 	if err := decoder.Decode(new(any)); !errors.Is(err, io.EOF) {
@@ -285,7 +291,7 @@ func (c *Config) Parse(content []byte) (map[string]string, error) {
 	return values, nil
 }
 
-// decodeYAML returns the value of a setting in YAML. It joins a list with commas, as in the flag.
+// decodeYAML returns the value of the setting's YAML field. A list is joined with commas, which is the flag's syntax.
 func (s Setting) decodeYAML(field *yaml.Node) (string, error) {
 	var value string
 	if field.Decode(&value) == nil {
@@ -301,6 +307,7 @@ func (s Setting) decodeYAML(field *yaml.Node) (string, error) {
 	return strings.Join(list, ", "), nil
 }
 
+// validate fills in the computed defaults of Name, Socket and Device, and returns the first error in the configuration.
 func (c *Config) validate() error {
 	if c.Name == "" {
 		host, err := os.Hostname()
@@ -369,12 +376,14 @@ func (c *Config) validate() error {
 		}
 	}
 	if host, _, _ := net.SplitHostPort(c.Listen); c.Advertise == "" && (host == "" || net.ParseIP(host).IsUnspecified()) {
-		return cli.UsageErrorf("listen %q is no address at which others can reach this node: give --advertise HOST:PORT", c.Listen)
+		return cli.UsageErrorf("listen %q is no address at which others can reach this node: give --advertise HOST:PORT",
+			c.Listen)
 	}
 	if (c.APICert == "") != (c.APICertKey == "") {
 		return cli.UsageErrorf("api-cert and api-cert-key go together")
 	}
-	if c.TransitListen != "" && (portsConflict(c.Listen, c.TransitListen) || portsConflict(c.APIListen, c.TransitListen)) {
+	if c.TransitListen != "" &&
+		(portsConflict(c.Listen, c.TransitListen) || portsConflict(c.APIListen, c.TransitListen)) {
 		return cli.UsageErrorf("transit-listen %q needs a port of its own", c.TransitListen)
 	}
 	for _, other := range []string{c.Listen, c.APIListen, c.TransitListen} {
@@ -397,7 +406,7 @@ func (c *Config) validate() error {
 	return nil
 }
 
-// portsConflict reports whether one machine cannot listen at both of these HOST:PORT addresses.
+// portsConflict reports whether two HOST:PORT addresses overlap, so that a machine cannot listen on both.
 func portsConflict(a, b string) bool {
 	hostA, nameA, _ := net.SplitHostPort(a)
 	hostB, nameB, _ := net.SplitHostPort(b)
@@ -415,7 +424,7 @@ func portsConflict(a, b string) bool {
 	return isWildcard(addrA) || isWildcard(addrB) || addrA.IP.Equal(addrB.IP) && addrA.Zone == addrB.Zone
 }
 
-// DefaultDevice returns the URI of the device that a node uses if the setting device is not given.
+// DefaultDevice returns the URI of the software device in the data directory, which is used if Device is unset.
 func (c *Config) DefaultDevice() string {
 	return "soft:" + (&url.URL{Path: filepath.Join(c.Dir, "device")}).EscapedPath()
 }
@@ -437,7 +446,7 @@ func splitList(text string) []string {
 	return addresses
 }
 
-// Redacted returns the settings for display, without what may be a secret.
+// Redacted returns the settings by name for display, with possible secrets removed.
 func (c *Config) Redacted() map[string]string {
 	values := map[string]string{}
 	for _, s := range c.Settings() {

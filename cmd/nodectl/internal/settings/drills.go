@@ -6,7 +6,8 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 )
 
-// DrillInterval returns the time between scheduled drills, or 0 if the node opens none.
+// DrillInterval returns the interval between scheduled drills, or 0 if the node schedules none. A drill is a ceremony
+// that tests the shares and some keys without changing them.
 func (c *Config) DrillInterval() (time.Duration, error) {
 	if c.DrillEvery == "" {
 		return 0, nil
@@ -16,7 +17,8 @@ func (c *Config) DrillInterval() (time.Duration, error) {
 		return 0, cli.UsageErrorf("drill-every %.40q: %v", c.DrillEvery, err)
 	}
 	if interval < time.Minute || interval > 10*365*24*time.Hour {
-		return 0, cli.WithHint("leave it out if this node is to open no drills", cli.UsageErrorf("drill-every %.40q is not between a minute and ten years", c.DrillEvery))
+		return 0, cli.WithHint("leave it out if this node is to open no drills",
+			cli.UsageErrorf("drill-every %.40q is not between a minute and ten years", c.DrillEvery))
 	}
 	return interval, nil
 }

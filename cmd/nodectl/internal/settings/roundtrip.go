@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// MaxRoundTrip returns the greatest round trip between two members, or 0 for the default.
+// MaxRoundTrip returns the configured maximum round-trip time between two members, or 0 to select the default.
 func (c *Config) MaxRoundTrip() (time.Duration, error) {
 	if c.RoundTrip == "" {
 		return 0, nil
@@ -19,9 +19,11 @@ func (c *Config) MaxRoundTrip() (time.Duration, error) {
 	if rtt < transport.DefaultRoundTrip || rtt > transport.MaxRoundTrip {
 		hint := "leave it out if the members are closer together"
 		if rtt > transport.MaxRoundTrip {
-			hint = "members cannot be farther apart: place them closer together, and give at most " + transport.MaxRoundTrip.String()
+			hint = "members cannot be farther apart: place them closer together, and give at most " +
+				transport.MaxRoundTrip.String()
 		}
-		return 0, cli.WithHint(hint, cli.UsageErrorf("round-trip %.40q is not between %v and %v", c.RoundTrip, transport.DefaultRoundTrip, transport.MaxRoundTrip))
+		return 0, cli.WithHint(hint, cli.UsageErrorf("round-trip %.40q is not between %v and %v",
+			c.RoundTrip, transport.DefaultRoundTrip, transport.MaxRoundTrip))
 	}
 	return rtt, nil
 }
