@@ -109,7 +109,7 @@ func isCeremony(ctx context.Context, s *cli.Session, name string) (bool, error) 
 	notFound := &api.Error{Code: api.CodeNotFound}
 	_, err := ceremonycmd.FindCeremony(ctx, s, name)
 	found := err == nil
-	if found && len(name) == ceremonyDigits || !found && !errors.Is(err, notFound) {
+	if (found && len(name) == ceremonyDigits) || (!found && !errors.Is(err, notFound)) {
 		return found, err
 	}
 	switch _, err := s.Operator().ReviewPlan(ctx, name); {

@@ -104,7 +104,8 @@ func parseTime(flag, text string, now time.Time) (string, error) {
 func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (api.Audit, error) {
 	all, limit := api.Audit{Records: []api.AuditRecord{}}, query.Limit
 	for more := true; more && (limit == 0 || len(all.Records) < limit); {
-		if query.Limit = api.MaxPage; limit > 0 {
+		query.Limit = api.MaxPage
+		if limit > 0 {
 			query.Limit = min(limit-len(all.Records), api.MaxPage)
 		}
 		var page api.Audit
@@ -120,9 +121,11 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 
 		// Continue only if the cursor advances, so that a faulty node cannot make the loop repeat a page.
 		if query.Newest {
-			more, query.Before = page.Next != 0 && (query.Before == 0 || page.Next < query.Before), page.Next
+			more = page.Next != 0 && (query.Before == 0 || page.Next < query.Before)
+			query.Before = page.Next
 		} else {
-			more, query.After = page.Next > query.After, page.Next
+			more = page.Next > query.After
+			query.After = page.Next
 		}
 	}
 	if query.Newest {

@@ -73,7 +73,8 @@ func parseIndex(text string) (*List, error) {
 			return nil, fmt.Errorf("there is no CRL in it, and line %d is not a line of openssl's index.txt: "+
 				"want V, R or E, the end, for R the revocation, a hexadecimal serial number and a file name", number)
 		}
-		if empty = false; fields[1] != "R" {
+		empty = false
+		if fields[1] != "R" {
 			continue
 		}
 		e, err := parseIndexEntry(fields[3], fields[2])

@@ -135,9 +135,10 @@ func (b *Builder) carryExtensions(l *List, issuer *x509.Certificate) {
 func (b *Builder) add(e Entry) {
 	old := b.find(e.Serial)
 	if old == nil {
-		b.bySerial[e.Serial.Text(16)], b.entries = len(b.entries), append(b.entries, e)
+		b.bySerial[e.Serial.Text(16)] = len(b.entries)
+		b.entries = append(b.entries, e)
 	} else if !bytes.Equal(old.encode(), e.encode()) {
-		if !old.reason().isPermanent() || e.reason().isPermanent() && e.extensions != nil {
+		if !old.reason().isPermanent() || (e.reason().isPermanent() && e.extensions != nil) {
 			*old, e = e, *old // the warning needs the discarded entry
 		}
 		b.warn("the lists differ on %#x: the entry of %s is kept, that of %s is left out", e.Serial, old, &e)
@@ -208,7 +209,7 @@ func (b *Builder) Covers(c *x509.Certificate) bool {
 		return true
 	}
 	for scope.ReadAnyASN1(&field, &tag) {
-		if (tag == onlyUsers && c.IsCA || tag == onlyCAs && !c.IsCA) && string(field) != "\x00" {
+		if ((tag == onlyUsers && c.IsCA) || (tag == onlyCAs && !c.IsCA)) && string(field) != "\x00" {
 			return false
 		}
 	}

@@ -122,7 +122,7 @@ func parse(s der) (*List, error) {
 		e := Entry{Serial: new(big.Int)}
 		var tag asn1.Tag
 		if !entries.ReadASN1(&body, asn1.SEQUENCE) || !readNumber(&body, e.Serial) ||
-			!body.ReadAnyASN1Element(&e.revokedAt, &tag) || tag != asn1.UTCTime && tag != asn1.GeneralizedTime ||
+			!body.ReadAnyASN1Element(&e.revokedAt, &tag) || (tag != asn1.UTCTime && tag != asn1.GeneralizedTime) ||
 			!e.extensions.read(body) {
 			return nil, errDamaged
 		}

@@ -82,7 +82,8 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	signed := signatureFile{Operator: approval.Operator.String(), Signature: approval.Signature}
 	isSigner := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public) == approval.Operator }
 	// A statement with a LogKey may need the signatures of that key's approvers, who need not be operators.
-	if file != nil && file.Operators != nil && statement.LogKey == "" && !slices.ContainsFunc(file.Operators.Operators, isSigner) {
+	canCheckSigner := file != nil && file.Operators != nil && statement.LogKey == ""
+	if canCheckSigner && !slices.ContainsFunc(file.Operators.Operators, isSigner) {
 		a.Infof("warning: your cluster file has no operator with your key, so the node may refuse this signature")
 	}
 	content, err := json.MarshalIndent(signed, "", "  ")

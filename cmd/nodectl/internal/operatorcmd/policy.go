@@ -98,7 +98,8 @@ working sink, provided that the ceremony changes nothing else.`,
 		if len(changes) == 0 && !c.Flags().Changed("approvals") {
 			return showPolicy(a, c)
 		}
-		return runGovernCeremony(a, c, api.GovernRequest{Approvals: approvals, CeremonyTerms: f.Terms()}, f, func(p *api.Policy) {
+		request := api.GovernRequest{Approvals: approvals, CeremonyTerms: f.Terms()}
+		return runGovernCeremony(a, c, request, f, func(p *api.Policy) {
 			for _, change := range changes {
 				change(p)
 			}

@@ -93,7 +93,8 @@ func (c *connLimiter) trackState(conn net.Conn, state http.ConnState) {
 		c.idle[conn] = c.order.PushBack(idleConn{conn, false})
 	case http.StateNew:
 		c.idle[conn] = c.order.PushBack(idleConn{conn, true})
-		if c.count++; c.limit > 0 && c.count > c.limit {
+		c.count++
+		if c.limit > 0 && c.count > c.limit {
 			oldest := c.order.Front().Value.(idleConn).Conn
 			c.removeIdleLocked(oldest)
 			oldest.Close()

@@ -237,12 +237,13 @@ func checkNotRelocated(path, dir string) error {
 	}
 	siblingInfo, siblingErr := os.Stat(sibling)
 	dirInfo, dirErr := os.Stat(dir)
-	if siblingErr != nil || dirErr == nil && os.SameFile(siblingInfo, dirInfo) {
+	if siblingErr != nil || (dirErr == nil && os.SameFile(siblingInfo, dirInfo)) {
 		return nil
 	}
 	return cli.WithHint(
 		"correct the paths in it; in a folder of nodectl dev, nodectl dev --dir FOLDER does that when it starts",
-		cli.UsageErrorf("%s was moved or copied: it has the data folder %s beside it, but names %s", path, sibling, dir))
+		cli.UsageErrorf("%s was moved or copied: it has the data folder %s beside it, but names %s",
+			path, sibling, dir))
 }
 
 // emptySettingError returns the error for an explicitly empty setting, whose default was probably not intended.
@@ -362,7 +363,7 @@ func (c *Config) validate() error {
 		if _, err := net.LookupPort("tcp", port); err != nil {
 			return cli.UsageErrorf("%s %.80q: %.40s is no port: it is a number up to 65535", l.name, l.address, port)
 		}
-		if ip := net.ParseIP(host); strings.HasSuffix(l.name, "advertise") && (host == "" || ip != nil && ip.IsUnspecified()) {
+		if strings.HasSuffix(l.name, "advertise") && isWildcardHost(host) {
 			return cli.UsageErrorf("%s %.80q is no address that others can reach", l.name, l.address)
 		}
 	}
@@ -375,7 +376,7 @@ func (c *Config) validate() error {
 			return cli.UsageErrorf("peers: %v", err)
 		}
 	}
-	if host, _, _ := net.SplitHostPort(c.Listen); c.Advertise == "" && (host == "" || net.ParseIP(host).IsUnspecified()) {
+	if host, _, _ := net.SplitHostPort(c.Listen); c.Advertise == "" && isWildcardHost(host) {
 		return cli.UsageErrorf("listen %q is no address at which others can reach this node: give --advertise HOST:PORT",
 			c.Listen)
 	}
@@ -406,6 +407,9 @@ func (c *Config) validate() error {
 	return nil
 }
 
+// isWildcardHost reports whether host stands for all local addresses, as "", 0.0.0.0 and :: do.
+func isWildcardHost(host string) bool { return host == "" || net.ParseIP(host).IsUnspecified() }
+
 // portsConflict reports whether two HOST:PORT addresses overlap, so that a machine cannot listen on both.
 func portsConflict(a, b string) bool {
 	hostA, nameA, _ := net.SplitHostPort(a)
@@ -421,7 +425,7 @@ func portsConflict(a, b string) bool {
 		return strings.EqualFold(hostA, hostB)
 	}
 	isWildcard := func(addr *net.TCPAddr) bool { return addr.IP == nil || addr.IP.IsUnspecified() }
-	return isWildcard(addrA) || isWildcard(addrB) || addrA.IP.Equal(addrB.IP) && addrA.Zone == addrB.Zone
+	return isWildcard(addrA) || isWildcard(addrB) || (addrA.IP.Equal(addrB.IP) && addrA.Zone == addrB.Zone)
 }
 
 // DefaultDevice returns the URI of the software device in the data directory, which is used if Device is unset.

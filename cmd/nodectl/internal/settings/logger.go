@@ -1,9 +1,10 @@
 package settings
 
 import (
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"io"
 	"log/slog"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 )
 
 // Logger returns a logger that writes to w, with the level and format of the configuration.
