@@ -41,23 +41,23 @@ type Traits struct {
 	Attests bool
 }
 
-// table has a row for each driver of hsm/drivers. The name is hsm.Info.Kind, and the scheme of the driver's URIs.
-var table = map[string]Traits{
+// traitsByKind has a row for each driver of hsm/drivers. The name is hsm.Info.Kind, and the scheme of the driver's URIs.
+var traitsByKind = map[string]Traits{
 	"soft":          {Software: true, TellsAESSize: true},
 	"smartcard-hsm": {MayClearDKEK: true, Attests: true},
 	"pkcs11":        {Module: true, SharedWithOthers: true, MayLackWrapping: true, HostKeepsShares: true, FixedTries: true, ChecksSOPINWhenBlank: true},
 }
 
 // Names returns the names of all kinds, sorted.
-func Names() []string { return slices.Sorted(maps.Keys(table)) }
+func Names() []string { return slices.Sorted(maps.Keys(traitsByKind)) }
 
 // Named returns the traits of a kind. A kind that a program has added itself has none.
-func Named(kind string) Traits { return table[kind] }
+func Named(kind string) Traits { return traitsByKind[kind] }
 
 // OfURI returns the traits of the device that a URI names.
 func OfURI(uri string) Traits {
 	if scheme, _, found := strings.Cut(uri, ":"); found {
-		return table[scheme]
+		return traitsByKind[scheme]
 	}
 	return Traits{}
 }

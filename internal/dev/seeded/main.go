@@ -80,7 +80,7 @@ func goTest(args []string) error {
 	} else {
 		flags = append(flags, "-tags=seeded")
 	}
-	files, err := patched(chosen)
+	files, err := applyPatches(chosen)
 	if err != nil {
 		return err
 	}
@@ -98,8 +98,8 @@ func goTest(args []string) error {
 	return cmd.Run()
 }
 
-// patched returns the new contents of files of the standard library, by their paths.
-func patched(patches []patch) (map[string][]byte, error) {
+// applyPatches returns the new contents of files of the standard library, by their paths.
+func applyPatches(patches []patch) (map[string][]byte, error) {
 	goroot, err := exec.Command("go", "env", "GOROOT").Output()
 	if err != nil {
 		return nil, fmt.Errorf("go env GOROOT: %w", err)
@@ -115,7 +115,7 @@ func patched(patches []patch) (map[string][]byte, error) {
 		if err != nil {
 			return nil, err
 		}
-		fits := false
+		matched := false
 		for _, path := range paths {
 			content := files[path]
 			if content == nil {
@@ -124,10 +124,10 @@ func patched(patches []patch) (map[string][]byte, error) {
 				}
 			}
 			if bytes.Contains(content, []byte(p.old)) {
-				files[path], fits = bytes.ReplaceAll(content, []byte(p.old), []byte(p.new)), true
+				files[path], matched = bytes.ReplaceAll(content, []byte(p.old), []byte(p.new)), true
 			}
 		}
-		if !fits {
+		if !matched {
 			return nil, fmt.Errorf("this version of Go has no %q in %s: update the patch", p.old, p.pattern)
 		}
 	}

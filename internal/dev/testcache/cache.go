@@ -16,10 +16,10 @@ var locks sync.Map
 // If it is missing, create writes it.
 func Path(t testing.TB, name string, create func(path string)) string {
 	t.Helper()
-	folder, err := os.UserCacheDir()
+	dir, err := os.UserCacheDir()
 	if err == nil {
-		folder = filepath.Join(folder, "keycustodian-tests")
-		err = os.MkdirAll(folder, 0o755)
+		dir = filepath.Join(dir, "keycustodian-tests")
+		err = os.MkdirAll(dir, 0o755)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -28,14 +28,14 @@ func Path(t testing.TB, name string, create func(path string)) string {
 	lock := found.(*sync.Mutex)
 	lock.Lock()
 	defer lock.Unlock()
-	path := filepath.Join(folder, name)
+	path := filepath.Join(dir, name)
 	if _, err := os.Stat(path); err == nil {
 		return path
 	}
-	unfinished := fmt.Sprintf("%s.%d", path, os.Getpid())
-	defer os.RemoveAll(unfinished)
-	create(unfinished)
-	if err := os.Rename(unfinished, path); err != nil && !os.IsExist(err) { // the tests of another package may have made the same folder
+	tempPath := fmt.Sprintf("%s.%d", path, os.Getpid())
+	defer os.RemoveAll(tempPath)
+	create(tempPath)
+	if err := os.Rename(tempPath, path); err != nil && !os.IsExist(err) { // the tests of another package may have made the same folder
 		t.Fatal(err)
 	}
 	return path

@@ -150,9 +150,9 @@ func (i *Issuer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // RoundTrip is ServeHTTP without a network.
 func (i *Issuer) RoundTrip(r *http.Request) (*http.Response, error) {
-	answer := httptest.NewRecorder()
-	i.ServeHTTP(answer, r)
-	return answer.Result(), nil
+	recorder := httptest.NewRecorder()
+	i.ServeHTTP(recorder, r)
+	return recorder.Result(), nil
 }
 
 func encode(content []byte) string { return base64.RawURLEncoding.EncodeToString(content) }

@@ -36,13 +36,13 @@ const (
 // Long marks a test that needs only Go, but takes too long for every run.
 func Long(t testing.TB) {
 	t.Helper()
-	fromAll(t, "it takes long")
+	skipInDefaultTier(t, "it takes long")
 }
 
 // Programs marks a test that starts the named programs, which are not part of Go.
 func Programs(t testing.TB, names ...string) {
 	t.Helper()
-	fromAll(t, "it needs "+strings.Join(names, ", "))
+	skipInDefaultTier(t, "it needs "+strings.Join(names, ", "))
 	for _, name := range names {
 		if _, err := exec.LookPath(name); err != nil {
 			t.Fatalf("%v: make deps installs it", err)
@@ -53,7 +53,7 @@ func Programs(t testing.TB, names ...string) {
 // Files marks a test that needs files of a Debian package. Each pattern must match one.
 func Files(t testing.TB, patterns ...string) {
 	t.Helper()
-	fromAll(t, "it needs "+strings.Join(patterns, ", "))
+	skipInDefaultTier(t, "it needs "+strings.Join(patterns, ", "))
 	for _, pattern := range patterns {
 		if found, _ := filepath.Glob(pattern); len(found) == 0 {
 			t.Fatalf("%s is missing: make deps installs it", pattern)
@@ -64,7 +64,7 @@ func Files(t testing.TB, patterns ...string) {
 // Root marks a test that needs the rights of root, for example to mount a disk.
 func Root(t testing.TB) {
 	t.Helper()
-	fromAll(t, "it needs root")
+	skipInDefaultTier(t, "it needs root")
 	if os.Geteuid() != 0 {
 		t.Fatal("this test needs root")
 	}
@@ -73,19 +73,19 @@ func Root(t testing.TB) {
 // Release marks a test that takes many minutes, or programs that must be built first.
 func Release(t testing.TB) {
 	t.Helper()
-	if tier(t) != BeforeRelease {
+	if currentTier(t) != BeforeRelease {
 		t.Skip(SkippedUntilRelease)
 	}
 }
 
-func fromAll(t testing.TB, why string) {
+func skipInDefaultTier(t testing.TB, why string) {
 	t.Helper()
-	if tier(t) == "" {
+	if currentTier(t) == "" {
 		t.Skip(SkippedUntilAll + ": " + why)
 	}
 }
 
-func tier(t testing.TB) string {
+func currentTier(t testing.TB) string {
 	t.Helper()
 	value := os.Getenv(Variable)
 	if value != "" && value != All && value != BeforeRelease {

@@ -37,15 +37,15 @@ func With(t testing.TB, config local.Config) *local.Node {
 	config.Logger = cmp.Or(config.Logger, slog.New(slog.DiscardHandler))
 	n := local.New(config)
 	n.SetSealSecret(secret.Random(secret.KeySize))
-	var who local.Identity
-	rand.Read(who.Node[:])
-	n.InitIdentity(who)
+	var identity local.Identity
+	rand.Read(identity.Node[:])
+	n.InitIdentity(identity)
 	return n
 }
 
 // FuzzAnswers checks that any answer of another node reads the same after it is written again,
 // or is refused with an error that names the method. check looks at what was read.
-func FuzzAnswers(f *testing.F, check func(t *testing.T, answer any), answers ...any) {
+func FuzzAnswers(f *testing.F, check func(t *testing.T, answer any), responses ...any) {
 	encode := func(t testing.TB, body any) []byte {
 		t.Helper()
 		content, err := local.WireEncoder.Marshal(body)
@@ -54,33 +54,33 @@ func FuzzAnswers(f *testing.F, check func(t *testing.T, answer any), answers ...
 		}
 		return content
 	}
-	for i, answer := range answers {
-		f.Add(i, encode(f, answer))
+	for i, response := range responses {
+		f.Add(i, encode(f, response))
 	}
 	f.Add(0, []byte{0xf6})
 	f.Fuzz(func(t *testing.T, i int, body []byte) {
-		if i < 0 || i >= len(answers) {
+		if i < 0 || i >= len(responses) {
 			return
 		}
-		ask := func(body []byte) (any, error) {
-			answer := reflect.New(reflect.TypeOf(answers[i])).Interface()
-			return answer, local.CallWith(t.Context(), func(context.Context, transport.Peer, string, []byte) ([]byte, error) { return body, nil },
-				transport.Peer{}, "a.method", local.Empty{}, answer)
+		decode := func(body []byte) (any, error) {
+			response := reflect.New(reflect.TypeOf(responses[i])).Interface()
+			return response, local.CallWith(t.Context(), func(context.Context, transport.Peer, string, []byte) ([]byte, error) { return body, nil },
+				transport.Peer{}, "a.method", local.Empty{}, response)
 		}
-		answer, err := ask(body)
+		response, err := decode(body)
 		if err != nil {
 			if !strings.Contains(err.Error(), "a.method") {
 				t.Fatalf("%x: %v", body, err)
 			}
 			return
 		}
-		once := encode(t, answer)
-		again, err := ask(once)
-		if err != nil || !bytes.Equal(encode(t, again), once) {
-			t.Fatalf("%x is read as %+v, and then as %+v: %v", body, answer, again, err)
+		encoded := encode(t, response)
+		again, err := decode(encoded)
+		if err != nil || !bytes.Equal(encode(t, again), encoded) {
+			t.Fatalf("%x is read as %+v, and then as %+v: %v", body, response, again, err)
 		}
 		if check != nil {
-			check(t, answer)
+			check(t, response)
 		}
 	})
 }

@@ -54,9 +54,9 @@ func main() {
 	check(command.Run())
 }
 
-type inserted struct{ *applet.Card }
+type cardReader struct{ *applet.Card }
 
-func (c inserted) Transmit(_ context.Context, command []byte) ([]byte, error) {
+func (c cardReader) Transmit(_ context.Context, command []byte) ([]byte, error) {
 	return c.Card.Transmit(command), nil
 }
 
@@ -65,7 +65,7 @@ func openCard(ctx context.Context) (hsm.Device, error) {
 	if err != nil {
 		return nil, err
 	}
-	return smartcard.Open(ctx, inserted{card}, smartcard.Options{})
+	return smartcard.Open(ctx, cardReader{card}, smartcard.Options{})
 }
 
 func check(err error) {

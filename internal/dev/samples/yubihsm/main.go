@@ -20,13 +20,13 @@ import (
 
 func main() {
 	var sample struct{ DKEK, WrappingKey, Blob, Public, Wrapped []byte }
-	whole := secret.Random(dkek.Size)
-	whole.With(func(b []byte) { sample.DKEK = bytes.Clone(b) })
-	must(keyblob.NewKeys(whole)).YubiHSMKey().With(func(b []byte) { sample.WrappingKey = bytes.Clone(b) })
+	key := secret.Random(dkek.Size)
+	key.With(func(b []byte) { sample.DKEK = bytes.Clone(b) })
+	must(keyblob.NewKeys(key)).YubiHSMKey().With(func(b []byte) { sample.WrappingKey = bytes.Clone(b) })
 	public := &must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader)).PublicKey
 	sample.Public, sample.Wrapped = must(x509.MarshalPKIXPublicKey(public)), make([]byte, 200)
 	rand.Read(sample.Wrapped)
-	sample.Blob = must(keyblob.YubiHSMBlob{KCV: dkek.KCVOf(whole), Type: keyblob.TypeEC, Number: 258, Public: public, Wrapped: sample.Wrapped}.Bytes())
+	sample.Blob = must(keyblob.YubiHSMBlob{KCV: dkek.KCVOf(key), Type: keyblob.TypeEC, Number: 258, Public: public, Wrapped: sample.Wrapped}.Bytes())
 	must(os.Stdout.Write(append(must(json.MarshalIndent(sample, "", " ")), '\n')))
 }
 

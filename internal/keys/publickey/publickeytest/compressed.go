@@ -17,9 +17,9 @@ func Compressed(t testing.TB, spki []byte) (compressed, point []byte) {
 	if _, err := asn1.Unmarshal(spki, &info); err != nil {
 		t.Fatal(err)
 	}
-	whole := info.Point.Bytes
-	point = bytes.Clone(whole[:1+len(whole)/2])
-	point[0] = 2 + whole[len(whole)-1]&1
+	uncompressed := info.Point.Bytes
+	point = bytes.Clone(uncompressed[:1+len(uncompressed)/2])
+	point[0] = 2 + uncompressed[len(uncompressed)-1]&1
 	info.Point = asn1.BitString{Bytes: point, BitLength: 8 * len(point)}
 	compressed, err := asn1.Marshal(info)
 	if err != nil {

@@ -14,16 +14,16 @@ func Saved(text string) map[string][]byte {
 		"as it is":              []byte(text),
 		"Windows":               []byte(windows),
 		"Notepad":               []byte("\uFEFF" + windows),
-		"PowerShell":            wide(binary.LittleEndian, "\uFEFF"+windows),
-		"UTF-16, big endian":    wide(binary.BigEndian, "\uFEFF"+text),
-		"UTF-16 without a mark": wide(binary.LittleEndian, windows),
+		"PowerShell":            encodeUTF16(binary.LittleEndian, "\uFEFF"+windows),
+		"UTF-16, big endian":    encodeUTF16(binary.BigEndian, "\uFEFF"+text),
+		"UTF-16 without a mark": encodeUTF16(binary.LittleEndian, windows),
 		"without its line end":  []byte(strings.TrimRight(text, "\n")),
 		"more line ends":        []byte("\n" + text + "\n\n"),
 		"blanks around it":      []byte(" " + text + " \t\n"),
 	}
 }
 
-func wide(order binary.AppendByteOrder, text string) (out []byte) {
+func encodeUTF16(order binary.AppendByteOrder, text string) (out []byte) {
 	for _, unit := range utf16.Encode([]rune(text)) {
 		out = order.AppendUint16(out, unit)
 	}
