@@ -1,8 +1,8 @@
-// Package devicekind is the table of the kinds of device: what all devices of one driver have in common.
+// Package devicekind describes the traits that all devices of one kind, that is, of one driver, have in common.
 //
-// Code outside the drivers asks for a trait, and does not compare the name of a kind. The traits go by that
-// name because it is all that is known of a device that is not open, or that another member has. What
-// differs between the devices of one kind is in hsm.Capabilities.
+// Code outside the drivers tests a field of [Traits] instead of comparing kind names. [Named] and [OfURI] look up the
+// traits by the kind's name, because that is available even if the device is not open or belongs to another member.
+// Properties that vary between devices of the same kind are in hsm.Capabilities.
 package devicekind
 
 import (
@@ -11,50 +11,69 @@ import (
 	"strings"
 )
 
-// TakesNoDKEK begins the weakness of a device that works, but that its driver would refuse to fill again once it is
-// erased. The reason follows.
+// TakesNoDKEK is a prefix of the text in which a driver reports a device's weakness. It means that the device works
+// now, but that the driver would refuse to load a DKEK (device key encryption key) into it once it has been erased.
+// The reason follows the prefix.
 const TakesNoDKEK = "it cannot be given a DKEK again: "
 
-// Traits describe a kind of device. The zero value is hardware that needs no special treatment.
+// Traits describes a kind of device. The zero value describes hardware that needs no special treatment.
 type Traits struct {
-	// Software means that the keys and the DKEK are in the host's memory, and in a file that no other
-	// program uses. The path of the URI names that file.
+	// Software means that the keys and the DKEK are held in the host's memory. If the URI has a path, they are
+	// also stored in that file, which no other program uses.
 	Software bool
-	// TellsAESSize means that the device finds out whether a bare blob holds an AES-192 or an AES-256 key.
+
+	// TellsAESSize means that the device can determine from a wrapped key alone whether it contains an AES-192 or
+	// an AES-256 key.
 	TellsAESSize bool
-	// Module means that the device is reached through a PKCS#11 module, which also reports on its PINs.
+
+	// Module means that the device is accessed through a PKCS #11 module, which also reports the status of its PINs.
 	Module bool
-	// SharedWithOthers means that other programs may have initialised the device. Their objects stay if the
-	// URI has initialised=yes. The state hsm.NoBackup then only says that the device has no record of a DKEK.
+
+	// SharedWithOthers means that other programs may have initialised the device. Their objects are preserved if the
+	// URI has initialised=yes. For this kind, the state hsm.NoBackup means only that the device has no DKEK record.
 	SharedWithOthers bool
-	// MayLackWrapping means that only hsm.Trier can tell whether the device is able to hold a DKEK.
+
+	// MayLackWrapping means that the device must be probed with hsm.Trier to determine whether it can hold a DKEK.
 	MayLackWrapping bool
-	// HostKeepsShares means that only the process that initialised the device can give it its shares.
+
+	// HostKeepsShares means that the driver collects the DKEK shares in the host's memory. Only the process that
+	// initialised the device can therefore import them.
 	HostKeepsShares bool
-	// FixedTries means that the device decides itself how many wrong PINs block it.
+
+	// FixedTries means that the number of wrong PINs that block the device cannot be chosen at initialisation.
 	FixedTries bool
-	// ChecksSOPINWhenBlank means that a wrong SO-PIN may cost a try even on a blank device.
+
+	// ChecksSOPINWhenBlank means that a wrong SO-PIN (security officer's PIN) may use up an attempt even if the
+	// device is blank.
 	ChecksSOPINWhenBlank bool
-	// MayClearDKEK means that only a test can tell whether its user can exchange the DKEK: see hsm.DKEKClearer.
+
+	// MayClearDKEK means that the device must be tested to determine whether someone with the user PIN can replace
+	// the DKEK. See hsm.DKEKClearer.
 	MayClearDKEK bool
-	// Attests means that the device signs a statement when it makes a key pair: see hsm.Attestation.
+
+	// Attests means that the device signs an attestation when it generates a key pair. See hsm.Attestation.
 	Attests bool
 }
 
-// traitsByKind has a row for each driver of hsm/drivers. The name is hsm.Info.Kind, and the scheme of the driver's URIs.
+// traitsByKind has an entry for each driver in hsm/drivers. The key is the value of hsm.Info.Kind, which is also the
+// scheme of the driver's URIs.
 var traitsByKind = map[string]Traits{
 	"soft":          {Software: true, TellsAESSize: true},
 	"smartcard-hsm": {MayClearDKEK: true, Attests: true},
-	"pkcs11":        {Module: true, SharedWithOthers: true, MayLackWrapping: true, HostKeepsShares: true, FixedTries: true, ChecksSOPINWhenBlank: true},
+	"pkcs11": {
+		Module: true, SharedWithOthers: true, MayLackWrapping: true, HostKeepsShares: true,
+		FixedTries: true, ChecksSOPINWhenBlank: true,
+	},
 }
 
-// Names returns the names of all kinds, sorted.
+// Names returns the sorted names of the built-in kinds.
 func Names() []string { return slices.Sorted(maps.Keys(traitsByKind)) }
 
-// Named returns the traits of a kind. A kind that a program has added itself has none.
+// Named returns the traits of the named kind. It returns the zero value for an unknown kind, such as that of a
+// program's custom driver.
 func Named(kind string) Traits { return traitsByKind[kind] }
 
-// OfURI returns the traits of the device that a URI names.
+// OfURI returns the traits of the device that uri names, or the zero value if the scheme is missing or unknown.
 func OfURI(uri string) Traits {
 	if scheme, _, found := strings.Cut(uri, ":"); found {
 		return traitsByKind[scheme]
@@ -62,8 +81,8 @@ func OfURI(uri string) Traits {
 	return Traits{}
 }
 
-// EscapedPath returns the path of a software device as its URI spells it. It returns "" for a device in
-// memory, and for hardware.
+// EscapedPath returns the file path in a software device's URI, without decoding percent escapes. It returns "" for an
+// in-memory device and for other kinds of device.
 func EscapedPath(uri string) string {
 	if !OfURI(uri).Software {
 		return ""

@@ -1,5 +1,5 @@
-// Command seeded is go test with a runtime whose choices follow from a seed. It is a tool for development, and
-// nothing is promised of it.
+// Command seeded runs go test with a runtime whose scheduling decisions are derived from a seed, so that a failure can
+// be reproduced. It is a development tool with no compatibility guarantee.
 //
 //	go run ./internal/dev/seeded ./node/internal/simulation -run Simulation -seed 42 -v
 //
@@ -7,8 +7,8 @@
 // command patches copies of the files that decide these, and passes them to go test as an overlay, with the build tag
 // seeded. The Go installation is not changed. A test then calls runtime.Seed, which is in testdata/seed.go.
 //
-// With -stalls as its first argument it patches the runtime to stall goroutines at random instead: see
-// testdata/stall.go. That shows races which otherwise need a busy machine.
+// If the first argument is -stalls, the command instead patches the runtime to stall goroutines at random (see
+// testdata/stall.go). This exposes races that otherwise occur only on a busy machine.
 package main
 
 import (
@@ -98,7 +98,7 @@ func goTest(args []string) error {
 	return cmd.Run()
 }
 
-// applyPatches returns the new contents of files of the standard library, by their paths.
+// applyPatches returns the contents of the patched and added standard library files, keyed by path.
 func applyPatches(patches []patch) (map[string][]byte, error) {
 	goroot, err := exec.Command("go", "env", "GOROOT").Output()
 	if err != nil {

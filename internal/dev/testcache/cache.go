@@ -1,4 +1,4 @@
-// Package testcache keeps files that take long to make between runs of the tests. Only tests import it.
+// Package testcache caches files that are slow to generate, so that test runs can share them. Only tests import it.
 package testcache
 
 import (
@@ -35,7 +35,8 @@ func Path(t testing.TB, name string, create func(path string)) string {
 	tempPath := fmt.Sprintf("%s.%d", path, os.Getpid())
 	defer os.RemoveAll(tempPath)
 	create(tempPath)
-	if err := os.Rename(tempPath, path); err != nil && !os.IsExist(err) { // the tests of another package may have made the same folder
+	// Another package's tests may have created the same directory in the meantime.
+	if err := os.Rename(tempPath, path); err != nil && !os.IsExist(err) {
 		t.Fatal(err)
 	}
 	return path

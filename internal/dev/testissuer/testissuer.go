@@ -1,7 +1,8 @@
-// Package testissuer is an issuer of JWTs for tests. It shares no code with the library that verifies them.
+// Package testissuer issues JSON Web Tokens (JWTs) for tests. It shares no code with the library that verifies them.
 //
-// Pin [Issuer.SPKI] or [Issuer.PEM], or let nodes fetch the keys: an Issuer is the http.Handler of its JWK set, for
-// httptest.NewTLSServer, and an http.RoundTripper that answers in memory.
+// Start with [New]. A test either pins the public key ([Issuer.SPKI] or [Issuer.PEM]) or lets nodes fetch it as a JSON
+// Web Key (JWK) set. An [Issuer] serves that set both as an http.Handler, for httptest.NewTLSServer, and as an
+// in-memory http.RoundTripper.
 package testissuer
 
 import (
@@ -38,9 +39,9 @@ func ClaimsOf(subject string) Claims {
 
 // Issuer has one key at a time. Its methods may be called concurrently.
 type Issuer struct {
-	Away     atomic.Bool  // it answers 503
-	Unusable atomic.Bool  // its JWK set also has a key for encryption
-	Fetches  atomic.Int64 // the requests so far
+	Away     atomic.Bool  // if set, requests fail with status 503
+	Unusable atomic.Bool  // if set, the JWK set also contains an encryption key
+	Fetches  atomic.Int64 // counts the requests received
 
 	algorithm string
 	key       atomic.Pointer[key]

@@ -1,11 +1,11 @@
-// Package testtier says in which run a test takes part.
+// Package testtier assigns tests to tiers, so that slow tests and those with external dependencies run only on request.
 //
-//	make test           tests that call nothing of this package. They need only Go.
+//	make test           tests that do not call this package, and require only Go
 //	make test-all       also those that call [Long], [Programs], [Files] or [Root]
 //	make release-check  also those that call [Release]
 //
-// A test of a later tier is skipped. In its own tier it fails if something that it needs is missing.
-// The tier is in the environment:
+// A test that belongs to a higher tier than the selected one is skipped. Otherwise a missing dependency fails the test.
+// An environment variable selects the tier:
 //
 //	KEYCUSTODIAN_TESTS=all go test -run TestAgent ./cmd/nodectl/e2e
 package testtier

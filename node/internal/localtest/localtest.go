@@ -1,5 +1,5 @@
-// Package localtest makes a [local.Node] without a cluster, and fuzzes how the parts of a node
-// read their files and the answers of other members.
+// Package localtest creates a [local.Node] without a cluster, for unit tests of a node's components.
+// It also provides fuzzing helpers for code that decodes a node's files and other members' responses.
 package localtest
 
 import (
@@ -19,7 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// New makes a node with what its own files need, and nothing more.
+// New returns a node with a random ID and seal secret, which is enough to read and write its files.
 func New(t testing.TB) *local.Node {
 	t.Helper()
 	return With(t, local.Config{})
@@ -43,8 +43,9 @@ func With(t testing.TB, config local.Config) *local.Node {
 	return n
 }
 
-// FuzzAnswers checks that any answer of another node reads the same after it is written again,
-// or is refused with an error that names the method. check looks at what was read.
+// FuzzAnswers fuzzes the decoding of other nodes' responses, using responses as the seeds and types.
+// Each input must either survive a round trip or be rejected with an error that names the method.
+// If check is not nil, it is called with each decoded response.
 func FuzzAnswers(f *testing.F, check func(t *testing.T, answer any), responses ...any) {
 	encode := func(t testing.TB, body any) []byte {
 		t.Helper()
@@ -64,7 +65,8 @@ func FuzzAnswers(f *testing.F, check func(t *testing.T, answer any), responses .
 		}
 		decode := func(body []byte) (any, error) {
 			response := reflect.New(reflect.TypeOf(responses[i])).Interface()
-			return response, local.CallWith(t.Context(), func(context.Context, transport.Peer, string, []byte) ([]byte, error) { return body, nil },
+			return response, local.CallWith(t.Context(),
+				func(context.Context, transport.Peer, string, []byte) ([]byte, error) { return body, nil },
 				transport.Peer{}, "a.method", local.Empty{}, response)
 		}
 		response, err := decode(body)
@@ -85,8 +87,8 @@ func FuzzAnswers(f *testing.F, check func(t *testing.T, answer any), responses .
 	})
 }
 
-// FuzzFile checks that an error about any content of a file in the data folder names the file.
-// read reads that content, and checks the result.
+// FuzzFile writes fuzzed content to the named file in n's data directory and calls read, which should
+// load the file and check the result. An error from read must name the file.
 func FuzzFile(f *testing.F, n *local.Node, name string, seed []byte, read func(t *testing.T, content []byte) error) {
 	f.Add(seed)
 	f.Add([]byte("null"))

@@ -1,4 +1,4 @@
-// Package cardtest gives nodectl's tests emulated cards. It has no part in nodectl.
+// Package cardtest provides emulated smart cards for nodectl's tests. It is not linked into nodectl.
 package cardtest
 
 import (
@@ -23,9 +23,9 @@ func (r Reader) Transmit(_ context.Context, command []byte) ([]byte, error) {
 	return r.Card.Transmit(command), nil
 }
 
-// Open opens the emulated card in a folder for the URI card:FOLDER, with pin-source,
-// so-pin-source and memory=BYTES, like the driver for cards in readers. gone: is a card that
-// was pulled. Other URIs are opened like nodectl does.
+// Open opens the device that uri names. "card:DIR" is the emulated card stored in a directory, and
+// accepts the parameters pin-source, so-pin-source and memory=BYTES. "gone:" is a card that has been
+// removed from its reader. Other URIs are passed to [localdevice.OpenDevice].
 func Open(ctx context.Context, uri string, seal *hsm.Secret, enrols bool) (token hsm.Token, err error) {
 	if uri == "gone:" {
 		return token, &hsm.Error{Op: "open", Device: "card", Err: hsm.ErrGone}

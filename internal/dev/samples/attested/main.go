@@ -1,7 +1,7 @@
-// Command attested runs a node with an emulated card, and has the card generate a key. It is not part of samples,
-// which must also compile with versions that have no attestations.
+// Command attested records a sample key attestation by running a node whose emulated card generates a key. It is
+// separate from the samples command, which must also compile with versions that do not support attestations.
 //
-//	attested NODECTL FOLDER
+//	attested NODECTL DIR
 package main
 
 import (
@@ -32,16 +32,19 @@ func main() {
 	program, dir := os.Args[1], os.Args[2]
 	check(os.Mkdir(dir, 0o700))
 	check(os.Chdir(dir))
-	cluster := nodetest.StartWith(nodetest.Outside(), 1, nodetest.Options{Dir: dir, Configure: func(m *nodetest.Member) {
-		m.Plug(openCard)
-		m.Config.Network, m.Config.Listen = nil, "127.0.0.1:27400"
-		m.Config.OpenScratch = func(context.Context) (hsm.Token, error) {
-			scratch := m.Config.Device
-			scratch.Device = soft.NewMemory(soft.Options{})
-			return scratch, nil
-		}
-		m.Seal.With(func(seal []byte) { check(os.WriteFile("seal", seal, 0o600)) })
-	}})
+	cluster := nodetest.StartWith(nodetest.Outside(), 1, nodetest.Options{
+		Dir: dir,
+		Configure: func(m *nodetest.Member) {
+			m.Plug(openCard)
+			m.Config.Network, m.Config.Listen = nil, "127.0.0.1:27400"
+			m.Config.OpenScratch = func(context.Context) (hsm.Token, error) {
+				scratch := m.Config.Device
+				scratch.Device = soft.NewMemory(soft.Options{})
+				return scratch, nil
+			}
+			m.Seal.With(func(seal []byte) { check(os.WriteFile("seal", seal, 0o600)) })
+		},
+	})
 	defer cluster.Members[0].Close()
 	file, err := json.Marshal(cluster.OperatorConfig(0).Cluster)
 	check(err)

@@ -1,6 +1,6 @@
-// Command yubihsm prints a sample of a YubiHSM's blob, and of the key under which the device wraps.
-// Only a YubiHSM reads the wrapped key, so random bytes stand for it. This is not a part of the
-// command samples, because that must compile with versions that have no such blobs.
+// Command yubihsm prints a sample YubiHSM key blob and the device's wrapping key as JSON. Only a
+// YubiHSM parses the wrapped key inside the blob, so the sample uses random bytes instead. The command
+// is separate from the samples command, which must also compile with versions that have no such blobs.
 package main
 
 import (
@@ -26,7 +26,9 @@ func main() {
 	public := &must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader)).PublicKey
 	sample.Public, sample.Wrapped = must(x509.MarshalPKIXPublicKey(public)), make([]byte, 200)
 	rand.Read(sample.Wrapped)
-	sample.Blob = must(keyblob.YubiHSMBlob{KCV: dkek.KCVOf(key), Type: keyblob.TypeEC, Number: 258, Public: public, Wrapped: sample.Wrapped}.Bytes())
+	sample.Blob = must(keyblob.YubiHSMBlob{
+		KCV: dkek.KCVOf(key), Type: keyblob.TypeEC, Number: 258, Public: public, Wrapped: sample.Wrapped,
+	}.Bytes())
 	must(os.Stdout.Write(append(must(json.MarshalIndent(sample, "", " ")), '\n')))
 }
 

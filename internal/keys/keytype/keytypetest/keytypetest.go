@@ -1,4 +1,5 @@
-// Package keytypetest lets the test of a driver or a protocol fail for a key type that it has not decided about.
+// Package keytypetest checks that a driver or protocol explicitly supports or refuses every key type, so that a new
+// type cannot be overlooked. It also generates sample public keys.
 package keytypetest
 
 import (

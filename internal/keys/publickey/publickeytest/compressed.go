@@ -1,4 +1,4 @@
-// Package publickeytest writes public keys as other programs may, for tests of the places that read them.
+// Package publickeytest encodes public keys in forms that other programs may produce, for testing parsers.
 package publickeytest
 
 import (

@@ -1,4 +1,4 @@
-// Package textfiletest writes texts again as people and their editors save them, for tests.
+// Package textfiletest generates the variants in which editors may save a text file, for testing parsers.
 package textfiletest
 
 import (
@@ -7,7 +7,8 @@ import (
 	"unicode/utf16"
 )
 
-// Saved returns a text in all these forms, by their names. They mean the same.
+// Saved returns equivalent forms of text, keyed by description. They differ in encoding, line endings and surrounding
+// white space.
 func Saved(text string) map[string][]byte {
 	windows := strings.ReplaceAll(text, "\n", "\r\n")
 	return map[string][]byte{
