@@ -18,11 +18,12 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/applet"
 )
 
-// Plug puts a card into the n-th reader, counted from 0, and waits until pcscd has it. The card
-// stays there until ctx ends or pull is called, even if pcscd is restarted. pull waits until
-// the card is out, and pcscd notices that within half a second. If the card is executing a
-// command, it finishes the command, but its answer is lost. A card of an earlier Plug must be
-// pulled first.
+// Plug inserts a card into reader n, counted from 0, and waits until pcscd has detected it. The card stays inserted
+// until ctx is done or pull is called, even if pcscd is restarted. Any previous card must be removed from the reader
+// first.
+//
+// The pull function removes the card and waits until it has disconnected. pcscd detects the removal within half a
+// second. If the card is executing a command, the command completes, but its response is lost.
 func (r *Rig) Plug(ctx context.Context, n int, card applet.Chip) (pull func(), err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	if r.used[n] {
@@ -67,8 +68,8 @@ func (r *Rig) Plug(ctx context.Context, n int, card applet.Chip) (pull func(), e
 	}
 }
 
-// watched reports when pcscd has a card. That is when pcscd has given the card power, has read
-// its answer to reset, and has read it again to check that the card is still there.
+// watched wraps a card and signals when pcscd has detected it: pcscd has powered the card on, has read its
+// ATR (answer to reset), and has read the ATR again to check that the card is still present.
 type watched struct {
 	applet.Chip
 	powered atomic.Bool
@@ -77,7 +78,7 @@ type watched struct {
 	up      chan struct{} // closed when pcscd has the card
 }
 
-// Powered is called by applet.Serve. A new card may first get the command that was to switch the former card off.
+// Powered is called by applet.Serve. A new card may first receive a power-off command meant for the previous card.
 func (w *watched) Powered(on bool) {
 	if on {
 		w.powered.Store(true)
@@ -92,10 +93,9 @@ func (w *watched) ATR() []byte {
 	return w.Chip.ATR()
 }
 
-// knock makes pcscd see an empty reader. pcscd checks a reader every 400 ms. If a card was
-// pulled while a program used it, and was put back before the next check, pcscd's state is
-// wrong until the card is pulled again. So knock connects without a card, waits for the check,
-// and disconnects.
+// knock makes pcscd detect an empty reader: it connects without a card, waits for pcscd's next poll, and
+// disconnects. pcscd polls a reader every 400 ms. If a card in use were removed and reinserted between two polls,
+// pcscd's state would be wrong until the card was removed again.
 func (r *Rig) knock(ctx context.Context, port int) error {
 	conn, err := r.dial(ctx, port)
 	if err != nil {

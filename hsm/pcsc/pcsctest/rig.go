@@ -3,12 +3,13 @@
 // Package pcsctest runs a private PC/SC service: a pcscd with any number of virtual readers, and emulated
 // cards in them. It is for tests and demonstrations. Its API may change in any release.
 //
-// Start it with [Start], put cards into its readers with [Rig.Plug], and set the variable
-// PCSCLITE_CSOCK_NAME to [Rig.Socket] for the programs that use the cards.
+// PC/SC is the standard interface to smart card readers, and pcscd is the daemon that implements it on Linux.
+// Call [Start], insert cards with [Rig.Plug], and set the environment variable PCSCLITE_CSOCK_NAME to [Rig.Socket]
+// for the programs that use the cards.
 //
-// It needs root, and Debian's pcscd, vsmartcard-vpcd, iproute2 and util-linux. vpcd lets
-// anybody plug a card in, so pcscd and vpcd run in a network namespace and a mount namespace of
-// their own. Everything ends with Close, or with the process.
+// The package requires root and the Debian packages pcscd, vsmartcard-vpcd, iproute2 and util-linux. The virtual
+// reader driver, vpcd, accepts a card from anyone who can connect to it, so pcscd runs in private network and mount
+// namespaces. The child processes exit when [Rig.Close] is called or the calling process exits.
 //
 //	rig, err := pcsctest.Start(2)
 //	defer rig.Close()
@@ -34,7 +35,7 @@ const (
 	timeout   = 20 * time.Second // for starting or ending something
 )
 
-// Rig is a pcscd with virtual readers. Only one goroutine may use its methods.
+// Rig is a private pcscd with virtual readers. It is not safe for concurrent use.
 type Rig struct {
 	dir    string
 	holder *exec.Cmd // keeps the namespaces
@@ -44,15 +45,16 @@ type Rig struct {
 	used   map[int]bool  // readers that have had a card
 }
 
-// Start starts a pcscd with this number of readers. If something is missing, the error names
-// it.
+// Start starts a pcscd with the given number of empty readers. If a prerequisite is missing, the error names it.
+// The caller must close the returned Rig.
 func Start(readers int) (*Rig, error) {
 	if os.Getuid() != 0 {
 		return nil, errors.New("pcsctest: run it as root: it makes namespaces")
 	}
 	for _, tool := range []string{"unshare", "nsenter", "ip", "mount", "pcscd"} {
 		if _, err := exec.LookPath(tool); err != nil {
-			return nil, fmt.Errorf("pcsctest: %s is not installed (Debian: pcscd vsmartcard-vpcd iproute2 util-linux)", tool)
+			return nil, fmt.Errorf(
+				"pcsctest: %s is not installed (Debian: pcscd vsmartcard-vpcd iproute2 util-linux)", tool)
 		}
 	}
 	library, err := os.ReadFile(driver)
@@ -89,21 +91,23 @@ func (r *Rig) configure(readers int, library []byte) error {
 		if err := os.WriteFile(copied, library, 0o755); err != nil {
 			return err
 		}
-		entry := fmt.Sprintf("FRIENDLYNAME \"%s\"\nDEVICENAME /dev/null:0x%X\nLIBPATH %s\nCHANNELID 0x%X\n", Reader(n), port(n), copied, port(n))
-		if err := os.WriteFile(filepath.Join(r.dir, "conf", fmt.Sprintf("reader%d", n)), []byte(entry), 0o644); err != nil {
+		entry := fmt.Sprintf("FRIENDLYNAME \"%s\"\nDEVICENAME /dev/null:0x%X\nLIBPATH %s\nCHANNELID 0x%X\n",
+			Reader(n), port(n), copied, port(n))
+		if err := os.WriteFile(filepath.Join(r.dir, "conf", fmt.Sprintf("reader%d", n)),
+			[]byte(entry), 0o644); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// Reader returns the beginning of the name of the n-th reader, counted from 0.
+// Reader returns the prefix of the PC/SC name of reader n, counted from 0.
 func Reader(n int) string { return fmt.Sprintf("Virtual %c", 'A'+n) }
 
 func port(n int) int { return firstPort + 2*n }
 
-// namespaces makes the namespaces for pcscd. A process keeps them until its input ends, which
-// happens with this process at the latest.
+// namespaces creates the network and mount namespaces for pcscd. A child process keeps them alive until its
+// stdin is closed, which happens at the latest when this process exits.
 func (r *Rig) namespaces() error {
 	const script = `ip link set lo up && mkdir -p /run/pcscd && mount --bind "$1" /run/pcscd && echo up && exec cat`
 	r.holder = exec.Command("unshare", "--net", "--mount", "sh", "-c", script, "sh", filepath.Join(r.dir, "run"))
@@ -131,7 +135,7 @@ func (r *Rig) namespaces() error {
 // Socket returns the path of pcscd's socket: the value for PCSCLITE_CSOCK_NAME.
 func (r *Rig) Socket() string { return filepath.Join(r.dir, "run", "pcscd.comm") }
 
-// StartDaemon starts pcscd again, after StopDaemon.
+// StartDaemon restarts pcscd after [Rig.StopDaemon] and waits until its socket exists.
 func (r *Rig) StartDaemon() error {
 	r.daemon = exec.Command("nsenter", "-t", fmt.Sprint(r.holder.Process.Pid), "-n", "-m", "--",
 		"pcscd", "--foreground", "--critical", "--config", filepath.Join(r.dir, "conf"))
@@ -160,7 +164,7 @@ func (r *Rig) StartDaemon() error {
 	}
 }
 
-// StopDaemon kills pcscd without warning.
+// StopDaemon kills pcscd, simulating a crash, and waits for it to exit. It does nothing if pcscd is already stopped.
 func (r *Rig) StopDaemon() {
 	if r.daemon == nil {
 		return
@@ -171,7 +175,7 @@ func (r *Rig) StopDaemon() {
 	os.Remove(r.Socket()) // so that StartDaemon waits for a new one
 }
 
-// Close ends all processes and deletes the rig's files.
+// Close stops the rig's processes and deletes its temporary files.
 func (r *Rig) Close() error {
 	r.StopDaemon()
 	if r.hold != nil {

@@ -50,7 +50,8 @@ func Combine(list []Mutant) (files map[string]string, combined map[int]bool, err
 		if len(variants) > 0 {
 			files[path] = original.with(variants)
 			files[filepath.Join(filepath.Dir(path), "zz_mutant.go")] = fmt.Sprintf(
-				"package %s\n\nimport mutantOS \"os\"\n\nvar chosenMutant = mutantOS.Getenv(%q)\n", original.syntax.Name, Variable)
+				"package %s\n\nimport mutantOS \"os\"\n\nvar chosenMutant = mutantOS.Getenv(%q)\n",
+				original.syntax.Name, Variable)
 		}
 	}
 	return files, combined, nil

@@ -35,7 +35,8 @@ func findTests(root string) (testFolders, error) {
 	})
 }
 
-// choose returns the folder of a test: the one that the mutant names, if it names one; else the only one; else the changed one.
+// choose returns the directory of a test. If the mutant names a directory, the test must be there. Otherwise choose
+// returns the only directory that has the test or, if there are several, the directory of the mutated file.
 func (f testFolders) choose(test, named, changed string) (string, error) {
 	switch folders := f[test]; {
 	case len(folders) == 0:

@@ -1,6 +1,8 @@
-// Package mutant reads the lists in internal/dev/mutant/testdata, of changes that
-// each take one guard out of the product, for tests that must notice it. Nothing on
-// disk is changed: the compiler is told to read one file from elsewhere.
+// Package mutant supports mutation testing. A mutant is a small patch that removes one safety check (a guard) from
+// the product, together with the name of a test that must then fail.
+//
+// Start with [Read], which loads the mutants from internal/dev/mutant/testdata. [Combine] merges many of them into
+// one build. The source tree is never modified: the compiler reads the mutated files through go build's -overlay flag.
 package mutant
 
 import (
@@ -25,7 +27,8 @@ type Mutant struct {
 }
 
 // section matches "name", "Seen by `Test`." or "Seen by `pkg` `Test`.", and a diff whose first line is "--- file".
-var section = regexp.MustCompile("(?s)^(.+?)\n\n.*Seen by (?:`([^`\n]+)` )?`([^`\n]+)`\\.\n\n```diff\n--- ([^\n]+)\n(.+)```\n")
+var section = regexp.MustCompile(
+	"(?s)^(.+?)\n\n.*Seen by (?:`([^`\n]+)` )?`([^`\n]+)`\\.\n\n```diff\n--- ([^\n]+)\n(.+)```\n")
 
 // Read reads the lists of a source tree, and finds the package of each mutant's test.
 func Read(root string) ([]Mutant, error) {
@@ -68,7 +71,9 @@ func parseSection(root, text string, tests testFolders) (Mutant, error) {
 		return Mutant{}, errors.New("the section does not have the form of a mutant")
 	}
 	changed := filepath.Dir(parts[4])
-	m := Mutant{Name: parts[1], List: strings.ReplaceAll(changed, "/", "-"), Test: parts[3], file: filepath.Join(root, parts[4])}
+	m := Mutant{
+		Name: parts[1], List: strings.ReplaceAll(changed, "/", "-"), Test: parts[3], file: filepath.Join(root, parts[4]),
+	}
 	for line := range strings.Lines(parts[5]) {
 		text := line[1:]
 		switch line[0] {

@@ -1,6 +1,6 @@
-// Command performance writes docs/design/performance.md, its chart, and the figures that other pages repeat, from the
-// results of make performance. Run it in the top folder of the checkout. Without flags it measures nothing, and only
-// writes the pages again.
+// Command performance generates docs/design/performance.md, its chart, and the figures that other pages quote, from
+// the benchmark results of "make performance". Run it in the root of the repository. With -record, it first stores the
+// benchmark output that it reads from stdin. Without flags, it regenerates the pages from the stored results.
 package main
 
 import (

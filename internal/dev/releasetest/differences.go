@@ -109,7 +109,8 @@ func (r Release) differences(t testing.TB, text, subject string) *Differences {
 	t.Cleanup(func() {
 		for _, expectation := range slices.Sorted(maps.Keys(d.found)) {
 			if !d.found[expectation] {
-				t.Errorf("internal/dev/releasetest/differences.txt lists a difference that was not found:\n\t%s", entry{r.Name, subject, expectation})
+				t.Errorf("internal/dev/releasetest/differences.txt lists a difference that was not found:\n\t%s",
+					entry{r.Name, subject, expectation})
 			}
 		}
 	})
@@ -126,5 +127,6 @@ func (d *Differences) Found(expectation, details string) {
 		d.found[expectation] = true
 		return
 	}
-	d.t.Errorf("a difference that internal/dev/releasetest/differences.txt does not allow:\n\t%s\n%s", entry{d.release, d.subject, expectation}, details)
+	d.t.Errorf("a difference that internal/dev/releasetest/differences.txt does not allow:\n\t%s\n%s",
+		entry{d.release, d.subject, expectation}, details)
 }

@@ -1,6 +1,8 @@
-// Package releasetest compares the behaviour of this build with that of the released versions. It builds
-// their programs from the history of the checkout, and has the list of the differences that are allowed,
-// differences.txt. Only tests import it.
+// Package releasetest compares the behaviour of this build with that of the released versions, whose programs it
+// builds from the Git history. Only tests import it.
+//
+// Start with [Each], which runs a subtest for each release. The file differences.txt lists the permitted differences.
+// [Release.Differences] fails a test both for an unlisted difference and for a listed one that does not occur.
 package releasetest
 
 import (
@@ -60,8 +62,10 @@ func (r Release) Source(t testing.TB) string {
 	t.Helper()
 	return testcache.Path(t, "source-"+r.Commit, func(folder string) {
 		archive := filepath.Join(t.TempDir(), "source.tar")
-		if out, err := exec.Command("git", "-C", checkout(t), "archive", "--output", archive, r.Commit).CombinedOutput(); err != nil {
-			t.Fatalf("the test needs commit %s in the history of this checkout: fetch all of it (git fetch --unshallow): %v\n%s", r.Commit, err, out)
+		if out, err := exec.Command("git", "-C", checkout(t),
+			"archive", "--output", archive, r.Commit).CombinedOutput(); err != nil {
+			t.Fatalf("the test needs commit %s in the history of this checkout: fetch all of it (git fetch --unshallow): %v\n%s",
+				r.Commit, err, out)
 		}
 		if err := os.Mkdir(folder, 0o755); err != nil {
 			t.Fatal(err)
@@ -92,7 +96,9 @@ func (r Release) Has(t testing.TB, paths ...string) bool {
 func (r Release) Nodectl(t testing.TB) string {
 	t.Helper()
 	source := r.Source(t)
-	return testcache.Path(t, "nodectl-"+r.Commit+"-"+runtime.GOARCH, func(program string) { build(t, source, program, "./cmd/nodectl") })
+	return testcache.Path(t, "nodectl-"+r.Commit+"-"+runtime.GOARCH, func(program string) {
+		build(t, source, program, "./cmd/nodectl")
+	})
 }
 
 // Sealedkv returns the path of the release's sealedkv, which is built once on a machine.
@@ -124,7 +130,8 @@ func build(t testing.TB, source, program, what string) {
 	t.Helper()
 	info, ok := debug.ReadBuildInfo()
 	trim := ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "-trimpath", Value: "true"})
-	run(t, source, "go", "build", "-buildvcs=false", "-trimpath="+strconv.FormatBool(trim), "-ldflags=-s -w", "-o", program, what)
+	run(t, source, "go", "build", "-buildvcs=false", "-trimpath="+strconv.FormatBool(trim), "-ldflags=-s -w",
+		"-o", program, what)
 }
 
 func run(t testing.TB, dir, program string, args ...string) string {

@@ -94,7 +94,8 @@ func (r Release) RunScriptsWithOldNodectl(t *testing.T, setting Setting, params 
 
 func (r Release) runScript(t *testing.T, subject string, s script, params testscript.Params) {
 	t.Run(strings.TrimSuffix(path.Base(subject), ".txtar"), func(t *testing.T) {
-		// This one ends before the others begin: it sets a limit, and limits.txtar of 0.3.0 expects that nobody else has one.
+		// client_set.txtar must complete before the other scripts start. It sets a limit, and limits.txtar of 0.3.0
+		// expects that no other client has one.
 		if path.Base(subject) != "client_set.txtar" {
 			t.Parallel()
 		}
@@ -107,7 +108,8 @@ type script struct {
 	content []byte
 }
 
-// scripts returns the scripts of a setting by their paths. It fails the test if the release has a script without a setting.
+// scripts returns the scripts that need the given environment, keyed by path. It fails the test if the release has
+// a script that settings does not cover.
 func (r Release) scripts(t *testing.T, setting Setting) map[string]script {
 	t.Helper()
 	folder, found := filepath.Join(r.Source(t), scriptsFolder), map[string]script{}
@@ -142,7 +144,8 @@ func (s script) run(t *testing.T, params testscript.Params, found func(expectati
 	testscript.RunT(result, params)
 
 	log, lines := result.log.String(), strings.Split(string(s.content), "\n")
-	failures := regexp.MustCompile(`(?m)^FAIL: `+regexp.QuoteMeta(s.file)+`:([1-9]\d*): (.*)$`).FindAllStringSubmatchIndex(log, -1)
+	failures := regexp.MustCompile(`(?m)^FAIL: `+regexp.QuoteMeta(s.file)+`:([1-9]\d*): (.*)$`).
+		FindAllStringSubmatchIndex(log, -1)
 	if result.failed && failures == nil {
 		t.Fatalf("the script failed at none of its lines:\n%s", log)
 	}
@@ -177,7 +180,8 @@ func onlyWarned(failure, log string) bool {
 		return false
 	}
 	pattern, err := regexp.Compile("(?m)" + unwanted[1])
-	return err == nil && pattern.MatchString(stderr[1]) && !pattern.MatchString(warningLine.ReplaceAllString(stderr[1], ""))
+	return err == nil && pattern.MatchString(stderr[1]) &&
+		!pattern.MatchString(warningLine.ReplaceAllString(stderr[1], ""))
 }
 
 // recorder is a testscript.T that keeps the log and the result of a script, instead of failing the test.

@@ -1,3 +1,4 @@
-// Package repotest has only tests. They check the source tree as a whole: which package imports which, the published API,
-// what was released, the module files, the mutants, the tiers of tests, and the manual: its links, its limits and the code that it quotes.
+// Package repotest contains only tests, which check the repository as a whole: the import graph, the public API,
+// compatibility with releases, the module files, the mutants, the test tiers, and the manual's links, limits and
+// quoted code.
 package repotest

@@ -54,10 +54,14 @@ type Browser struct {
 
 // NewBrowser makes a browser. With a nil key it presents no certificate.
 func NewBrowser(t *testing.T, c *nodetest.Cluster, key crypto.Signer) *Browser {
-	settings := &tls.Config{InsecureSkipVerify: true, MinVersion: tls.VersionTLS13, NextProtos: []string{"h2", "http/1.1"}}
+	settings := &tls.Config{
+		InsecureSkipVerify: true, MinVersion: tls.VersionTLS13, NextProtos: []string{"h2", "http/1.1"},
+	}
 	if key != nil {
 		now := time.Now()
-		template := &x509.Certificate{SerialNumber: big.NewInt(1), NotBefore: now.Add(-time.Hour), NotAfter: now.Add(time.Hour)}
+		template := &x509.Certificate{
+			SerialNumber: big.NewInt(1), NotBefore: now.Add(-time.Hour), NotAfter: now.Add(time.Hour),
+		}
 		der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 		if err != nil {
 			t.Fatal(err)
@@ -65,7 +69,9 @@ func NewBrowser(t *testing.T, c *nodetest.Cluster, key crypto.Signer) *Browser {
 		settings.Certificates = []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: key}}
 	}
 	from := c.Network.Host("127.0.9.9")
-	transport := &http.Transport{DisableKeepAlives: true, DialTLSContext: func(ctx context.Context, _, address string) (net.Conn, error) {
+	transport := &http.Transport{DisableKeepAlives: true, DialTLSContext: func(
+		ctx context.Context, _, address string,
+	) (net.Conn, error) {
 		raw, err := from.Dial(ctx, address)
 		if err != nil {
 			return nil, err

@@ -21,7 +21,8 @@ func Ended(c *nodetest.Cluster, id fsm.CeremonyID) *fsm.Ceremony {
 		}
 		for _, m := range c.Members { // log where it is stuck
 			if info, err := m.Ceremony(context.Background(), id); err == nil {
-				c.T.Logf("%s, leading %v: %s: %s %s: %+v", m.Name, m.Leads(), info.Kind, info.Doing, info.Trouble, info.Steps)
+				c.T.Logf("%s, leading %v: %s: %s %s: %+v",
+					m.Name, m.Leads(), info.Kind, info.Doing, info.Trouble, info.Steps)
 			}
 		}
 	}()
@@ -48,7 +49,8 @@ func OnlyShares(c *nodetest.Cluster, row *fsm.SharingRow) {
 				continue
 			}
 			files := FileNames(m.Config.Memory, "shares/")
-			if held := row.Plan.HolderIndex(m.ID()) >= 0; !held && len(files) > 0 || held && (len(files) != 1 || files[0] != want) {
+			if held := row.Plan.HolderIndex(m.ID()) >= 0; !held && len(files) > 0 ||
+				held && (len(files) != 1 || files[0] != want) {
 				return false
 			}
 		}
@@ -125,7 +127,8 @@ func Deny(t *testing.T, c *nodetest.Cluster, id fsm.CeremonyID) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := c.Leader().Deny(t.Context(), id, fsm.Approval{Operator: c.Operators[0].Public().Fingerprint(), Signature: signature}, ""); err != nil {
+	if err := c.Leader().Deny(t.Context(), id,
+		fsm.Approval{Operator: c.Operators[0].Public().Fingerprint(), Signature: signature}, ""); err != nil {
 		t.Fatal(err)
 	}
 }

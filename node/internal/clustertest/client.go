@@ -24,7 +24,8 @@ func Dial(c *nodetest.Cluster, who *nodetest.Operator, members ...*nodetest.Memb
 	c.T.Helper()
 	config := client.Config{Key: who.Key, Dial: c.Network.Host(ClientHost).Dial}
 	for _, m := range members {
-		config.Addresses, config.Members = append(config.Addresses, m.Addr()), append(config.Members, m.Fingerprint().String())
+		config.Addresses, config.Members = append(config.Addresses, m.Addr()),
+			append(config.Members, m.Fingerprint().String())
 	}
 	remote, err := client.New(config)
 	Must(c.T, err)

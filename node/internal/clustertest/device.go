@@ -66,7 +66,9 @@ func SignOrder(t *testing.T, o *nodetest.Operator, s *fsm.DeviceStatement) api.O
 	if err != nil {
 		t.Fatal(err)
 	}
-	return api.OperatorWord{Statement: signed.Statement, Operator: o.Public().Fingerprint().String(), Signature: signed.Signature}
+	return api.OperatorWord{
+		Statement: signed.Statement, Operator: o.Public().Fingerprint().String(), Signature: signed.Signature,
+	}
 }
 
 // WipeRequest is a request to erase a member's device, signed by an operator.
@@ -99,7 +101,9 @@ func MakeHardware(m *nodetest.Member) {
 }
 
 // StartScratch starts a cluster of hardware devices. The first node has a scratch token.
-func StartScratch(t *testing.T, n int, open func(context.Context) (hsm.Token, error)) (*nodetest.Cluster, *nodetest.Member) {
+func StartScratch(
+	t *testing.T, n int, open func(context.Context) (hsm.Token, error),
+) (*nodetest.Cluster, *nodetest.Member) {
 	c := nodetest.Start(t, n)
 	MakeKey(t, c.Leader(), "k")
 	for _, m := range c.Members {

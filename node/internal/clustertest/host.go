@@ -8,7 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-var hostTask = regexp.MustCompile(`host's administrator to (add|make|remove|transfer) the (?:server|leadership from \S+ to) ([\w-]+)`)
+var hostTask = regexp.MustCompile(
+	`host's administrator to (add|make|remove|transfer) the (?:server|leadership from \S+ to) ([\w-]+)`)
 
 // ServerOf returns a member's server in the Raft group of its host.
 func ServerOf(m *nodetest.Member) raft.Server {

@@ -18,7 +18,8 @@ import (
 func (f *Fixture) PutForeignObject(slot hsm.Slot, keyType hsm.KeyType, blob []byte) {
 	f.T.Helper()
 	device, _ := f.SpareSlot()
-	if _, err := device.Unwrap(f.T.Context(), slot, blob, hsm.Attributes{Label: "owner", Tag: []byte("owner's ID"), Type: keyType}); err != nil {
+	if _, err := device.Unwrap(f.T.Context(), slot, blob,
+		hsm.Attributes{Label: "owner", Tag: []byte("owner's ID"), Type: keyType}); err != nil {
 		f.T.Fatal(err)
 	}
 }
@@ -47,7 +48,8 @@ func (f *Fixture) Destroy(m *nodetest.Member, name string) {
 // OpenExport opens the export of a key and waits until every member knows it.
 func (f *Fixture) OpenExport(m *nodetest.Member, ref string) fsm.CeremonyID {
 	f.T.Helper()
-	opened, err := m.OpenKeyExport(f.T.Context(), ref, node.CeremonyOptions{Purpose: "moves", Expires: 10 * time.Minute})
+	opened, err := m.OpenKeyExport(f.T.Context(), ref,
+		node.CeremonyOptions{Purpose: "moves", Expires: 10 * time.Minute})
 	if err != nil {
 		f.T.Fatalf("open the export of %s: %v", ref, err)
 	}
@@ -122,7 +124,9 @@ func (f *Fixture) KeyOfExistingCard(keyType hsm.KeyType) (file []byte, public cr
 			options.Scheme = hsm.PKCS1v15
 		}
 		key := keyfile.Key{Blob: blob, Type: keyType, Public: object.Public, Label: "estate"}
-		if file, err = keyfile.Write(key, func(digest []byte) ([]byte, error) { return device.Sign(ctx, elsewhere, digest, options) }); err != nil {
+		if file, err = keyfile.Write(key, func(digest []byte) ([]byte, error) {
+			return device.Sign(ctx, elsewhere, digest, options)
+		}); err != nil {
 			f.T.Fatal(err)
 		}
 	}

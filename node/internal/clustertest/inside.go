@@ -41,9 +41,14 @@ func RequestOf(object hsm.Object) (fsm.RequestID, bool) {
 func CountedObjects(n *node.Node) device.ObjectSummary { return DeviceOf(n).Slots().Summary() }
 
 // ForgeUse requests a signature from another member in the name of any caller.
-func ForgeUse(ctx context.Context, n *node.Node, to dkek.NodeID, who dkek.Fingerprint, key string, digest []byte) error {
+func ForgeUse(
+	ctx context.Context, n *node.Node, to dkek.NodeID, who dkek.Fingerprint, key string, digest []byte,
+) error {
 	var answer keys.ForwardResponse
-	q := keys.ForwardRequest{Caller: who, Key: key, Verb: uint32(fsm.Sign), Input: digest, Hash: uint64(crypto.SHA256), StateIndex: LocalOf(n).View().Index()}
+	q := keys.ForwardRequest{
+		Caller: who, Key: key, Verb: uint32(fsm.Sign), Input: digest, Hash: uint64(crypto.SHA256),
+		StateIndex: LocalOf(n).View().Index(),
+	}
 	return LocalOf(n).CallMember(ctx, to, keys.MethodForward, q, &answer)
 }
 
@@ -72,7 +77,8 @@ func NodeKeys(n *node.Node) int {
 	if err != nil {
 		return 0
 	}
-	return len(slices.DeleteFunc([]*local.NodeKey{who.Key, who.NextKey, who.PreviousKey}, func(k *local.NodeKey) bool { return k == nil }))
+	return len(slices.DeleteFunc([]*local.NodeKey{who.Key, who.NextKey, who.PreviousKey},
+		func(k *local.NodeKey) bool { return k == nil }))
 }
 
 // FirstVersion returns version 1 of a key, as a member's state has it.

@@ -164,7 +164,8 @@ func SignerOpts(key *node.Key) crypto.SignerOpts {
 func MakeKeys(t *testing.T, m *nodetest.Member, prefix string, count int) {
 	t.Helper()
 	for i := range count {
-		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: fmt.Sprintf("%s-%d", prefix, i), Type: hsm.ECDSAP256}); err != nil {
+		if _, err := m.CreateKey(t.Context(),
+			node.KeySpec{Name: fmt.Sprintf("%s-%d", prefix, i), Type: hsm.ECDSAP256}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -30,9 +30,14 @@ func ChainFor(t testing.TB, public crypto.PublicKey, lasts time.Duration) [][]by
 	t.Helper()
 	rootPublic, rootKey, err := ed25519.GenerateKey(rand.Reader)
 	Must(t, err)
-	root := &x509.Certificate{Subject: pkix.Name{CommonName: "root"}, NotBefore: time.Now(), NotAfter: time.Now().AddDate(50, 0, 0)}
+	root := &x509.Certificate{
+		Subject: pkix.Name{CommonName: "root"}, NotBefore: time.Now(), NotAfter: time.Now().AddDate(50, 0, 0),
+	}
 	root.IsCA, root.BasicConstraintsValid = true, true
-	own := &x509.Certificate{Subject: pkix.Name{CommonName: "leaf"}, DNSNames: []string{"leaf"}, NotBefore: time.Now(), NotAfter: time.Now().Add(lasts)}
+	own := &x509.Certificate{
+		Subject: pkix.Name{CommonName: "leaf"}, DNSNames: []string{"leaf"},
+		NotBefore: time.Now(), NotAfter: time.Now().Add(lasts),
+	}
 	first, err := x509.CreateCertificate(rand.Reader, own, root, public, rootKey)
 	Must(t, err)
 	second, err := x509.CreateCertificate(rand.Reader, root, root, rootPublic, rootKey)

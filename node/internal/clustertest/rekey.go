@@ -16,12 +16,13 @@ import (
 // RekeyOf returns how far the rekey is, as the leader says.
 func RekeyOf(c *nodetest.Cluster) api.Rekey {
 	leader := c.Leader()
-	return *cmp.Or(APIOf(leader.Node).Status(c.T.Context(), leader.View(), false).DKEK.Rekey, &api.Rekey{Step: api.RekeyDone})
+	return *cmp.Or(APIOf(leader.Node).Status(c.T.Context(), leader.View(), false).DKEK.Rekey,
+		&api.Rekey{Step: api.RekeyDone})
 }
 
-// OpenRekeyStep opens the ceremony of the step that is due, and approves it. For a refill it is that of the first device.
-// It returns zero for the drop, which has none. It bypasses package operator, so that tests reach the nodes' own
-// guards.
+// OpenRekeyStep opens and approves the ceremony of the next rekey step. In the refill step, it provisions the first
+// member by name that still has the former DKEK. It returns the zero ID for the drop step, which has no ceremony.
+// It bypasses package operator, so that tests exercise the nodes' own checks.
 func OpenRekeyStep(c *nodetest.Cluster) fsm.CeremonyID {
 	c.T.Helper()
 	return openRekeyStep(c, "")
@@ -42,9 +43,11 @@ func openRekeyStep(c *nodetest.Cluster, reason string) (id fsm.CeremonyID) {
 		case api.RekeyDone, api.RekeyDeal:
 			opened, refused = leader.OpenRekey(ctx, options)
 		case api.RekeyRewrap:
-			opened, refused = leader.OpenRewrap(ctx, c.Members[0].ID(), c.Members[min(1, len(c.Members)-1)].ID(), options)
+			opened, refused = leader.OpenRewrap(ctx,
+				c.Members[0].ID(), c.Members[min(1, len(c.Members)-1)].ID(), options)
 		case api.RekeyRefill:
-			options.Node = slices.MinFunc(view.MembersWithFormerDKEK(), func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }).ID
+			options.Node = slices.MinFunc(view.MembersWithFormerDKEK(),
+				func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }).ID
 			opened, refused = leader.OpenProvision(ctx, options)
 		case api.RekeyRetire:
 			former, _ := view.FormerSharing()

@@ -153,7 +153,9 @@ func LoseLogs(c *nodetest.Cluster) {
 }
 
 // PlanRestore plans a restore at a member that does not run.
-func PlanRestore(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, options node.RestoreOptions) (*node.RecoveryPlan, error) {
+func PlanRestore(
+	t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, options node.RestoreOptions,
+) (*node.RecoveryPlan, error) {
 	t.Helper()
 	s := OpenStopped(t, c, at)
 	defer s.Close()
@@ -161,7 +163,10 @@ func PlanRestore(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []
 }
 
 // Restore carries out a plan at a member that does not run.
-func Restore(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
+func Restore(
+	t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte,
+	plan *node.RecoveryPlan, approvals []fsm.Approval,
+) error {
 	t.Helper()
 	s := OpenStopped(t, c, at)
 	return errors.Join(s.Restore(t.Context(), plan, approvals, openBackup(t, file)), s.Close())
@@ -183,7 +188,9 @@ func KnownTo(t *testing.T, c *nodetest.Cluster, members []*nodetest.Member) (kno
 
 // RestoreAll makes a plan at the first of the members, lets all operators sign it,
 // carries it out at each member and starts them.
-func RestoreAll(t *testing.T, c *nodetest.Cluster, members []*nodetest.Member, file []byte, options node.RestoreOptions) *node.RecoveryPlan {
+func RestoreAll(
+	t *testing.T, c *nodetest.Cluster, members []*nodetest.Member, file []byte, options node.RestoreOptions,
+) *node.RecoveryPlan {
 	t.Helper()
 	options.Known = KnownTo(t, c, members)
 	plan, err := PlanRestore(t, c, members[0], file, options)

@@ -1,4 +1,5 @@
-// Package memberstest has servers on loopback that give the lists of members that a test sets.
+// Package memberstest provides fake nodes for tests of member discovery. [Start] runs an HTTPS server on the loopback
+// interface, which responds with the member list that the test has set.
 package memberstest
 
 import (
@@ -43,7 +44,9 @@ func Start(t *testing.T, name string) *Node {
 	server.StartTLS()
 	t.Cleanup(server.Close)
 	fingerprint := fmt.Sprintf("%x", sha256.Sum256(public))
-	n.Endpoint = api.Endpoint{ID: fingerprint[:32], Name: name, Address: server.Listener.Addr().String(), Fingerprint: fingerprint}
+	n.Endpoint = api.Endpoint{
+		ID: fingerprint[:32], Name: name, Address: server.Listener.Addr().String(), Fingerprint: fingerprint,
+	}
 	return n
 }
 
