@@ -27,7 +27,7 @@ import (
 func (r *Rig) Plug(ctx context.Context, n int, card applet.Chip) (pull func(), err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	if r.used[n] {
-		if err := r.knock(ctx, port(n)); err != nil {
+		if err := r.resetReader(ctx, port(n)); err != nil {
 			cancel()
 			return nil, err
 		}
@@ -38,7 +38,7 @@ func (r *Rig) Plug(ctx context.Context, n int, card applet.Chip) (pull func(), e
 		cancel()
 		return nil, err
 	}
-	watched := &watched{Chip: card, up: make(chan struct{})}
+	watched := &watchedCard{Chip: card, detected: make(chan struct{})}
 	var served sync.WaitGroup
 	served.Go(func() {
 		// A reader closes the connection when pcscd ends, and sometimes when an earlier card
@@ -57,7 +57,7 @@ func (r *Rig) Plug(ctx context.Context, n int, card applet.Chip) (pull func(), e
 		served.Wait()
 	}
 	select {
-	case <-watched.up:
+	case <-watched.detected:
 		return pull, nil
 	case <-ctx.Done():
 		pull()
@@ -68,35 +68,35 @@ func (r *Rig) Plug(ctx context.Context, n int, card applet.Chip) (pull func(), e
 	}
 }
 
-// watched wraps a card and signals when pcscd has detected it: pcscd has powered the card on, has read its
+// watchedCard wraps a card and signals when pcscd has detected it: pcscd has powered the card on, has read its
 // ATR (answer to reset), and has read the ATR again to check that the card is still present.
-type watched struct {
+type watchedCard struct {
 	applet.Chip
-	powered atomic.Bool
-	asked   atomic.Int32
-	once    sync.Once
-	up      chan struct{} // closed when pcscd has the card
+	powered  atomic.Bool
+	atrReads atomic.Int32
+	once     sync.Once
+	detected chan struct{} // closed when pcscd has the card
 }
 
 // Powered is called by applet.Serve. A new card may first receive a power-off command meant for the previous card.
-func (w *watched) Powered(on bool) {
+func (w *watchedCard) Powered(on bool) {
 	if on {
 		w.powered.Store(true)
 	}
-	w.asked.Store(0)
+	w.atrReads.Store(0)
 }
 
-func (w *watched) ATR() []byte {
-	if w.powered.Load() && w.asked.Add(1) == 2 {
-		w.once.Do(func() { close(w.up) })
+func (w *watchedCard) ATR() []byte {
+	if w.powered.Load() && w.atrReads.Add(1) == 2 {
+		w.once.Do(func() { close(w.detected) })
 	}
 	return w.Chip.ATR()
 }
 
-// knock makes pcscd detect an empty reader: it connects without a card, waits for pcscd's next poll, and
+// resetReader makes pcscd detect an empty reader: it connects without a card, waits for pcscd's next poll, and
 // disconnects. pcscd polls a reader every 400 ms. If a card in use were removed and reinserted between two polls,
 // pcscd's state would be wrong until the card was removed again.
-func (r *Rig) knock(ctx context.Context, port int) error {
+func (r *Rig) resetReader(ctx context.Context, port int) error {
 	conn, err := r.dial(ctx, port)
 	if err != nil {
 		return err
@@ -132,22 +132,22 @@ func (r *Rig) dial(ctx context.Context, port int) (net.Conn, error) {
 func (r *Rig) dialOnce(port int) (net.Conn, error) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	home, err := os.Open("/proc/thread-self/ns/net")
+	originalNS, err := os.Open("/proc/thread-self/ns/net")
 	if err != nil {
 		return nil, fmt.Errorf("pcsctest: %w", err)
 	}
-	defer home.Close()
-	there, err := os.Open(fmt.Sprintf("/proc/%d/ns/net", r.holder.Process.Pid))
+	defer originalNS.Close()
+	rigNS, err := os.Open(fmt.Sprintf("/proc/%d/ns/net", r.holder.Process.Pid))
 	if err != nil {
 		return nil, fmt.Errorf("pcsctest: %w", err)
 	}
-	defer there.Close()
-	if err := unix.Setns(int(there.Fd()), unix.CLONE_NEWNET); err != nil {
+	defer rigNS.Close()
+	if err := unix.Setns(int(rigNS.Fd()), unix.CLONE_NEWNET); err != nil {
 		return nil, fmt.Errorf("pcsctest: setns: %w", err)
 	}
 	socket, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
-	if back := unix.Setns(int(home.Fd()), unix.CLONE_NEWNET); back != nil {
-		panic("pcsctest: this thread is in the wrong network: " + back.Error())
+	if restoreErr := unix.Setns(int(originalNS.Fd()), unix.CLONE_NEWNET); restoreErr != nil {
+		panic("pcsctest: this thread is in the wrong network: " + restoreErr.Error())
 	}
 	if err != nil {
 		return nil, fmt.Errorf("pcsctest: socket: %w", err)

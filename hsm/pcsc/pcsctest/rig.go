@@ -37,12 +37,12 @@ const (
 
 // Rig is a private pcscd with virtual readers. It is not safe for concurrent use.
 type Rig struct {
-	dir    string
-	holder *exec.Cmd // keeps the namespaces
-	hold   io.Closer
-	daemon *exec.Cmd
-	gone   chan struct{} // closed when daemon has ended
-	used   map[int]bool  // readers that have had a card
+	dir         string
+	holder      *exec.Cmd // keeps the namespaces
+	holderStdin io.Closer
+	daemon      *exec.Cmd
+	exited      chan struct{} // closed when daemon has ended
+	used        map[int]bool  // readers that have had a card
 }
 
 // Start starts a pcscd with the given number of empty readers. If a prerequisite is missing, the error names it.
@@ -67,7 +67,7 @@ func Start(readers int) (*Rig, error) {
 	}
 	err = r.configure(readers, library)
 	if err == nil {
-		err = r.namespaces()
+		err = r.createNamespaces()
 	}
 	if err == nil {
 		err = r.StartDaemon()
@@ -106,13 +106,13 @@ func Reader(n int) string { return fmt.Sprintf("Virtual %c", 'A'+n) }
 
 func port(n int) int { return firstPort + 2*n }
 
-// namespaces creates the network and mount namespaces for pcscd. A child process keeps them alive until its
+// createNamespaces creates the network and mount namespaces for pcscd. A child process keeps them alive until its
 // stdin is closed, which happens at the latest when this process exits.
-func (r *Rig) namespaces() error {
+func (r *Rig) createNamespaces() error {
 	const script = `ip link set lo up && mkdir -p /run/pcscd && mount --bind "$1" /run/pcscd && echo up && exec cat`
 	r.holder = exec.Command("unshare", "--net", "--mount", "sh", "-c", script, "sh", filepath.Join(r.dir, "run"))
-	var said strings.Builder
-	r.holder.Stderr = &said
+	var stderr strings.Builder
+	r.holder.Stderr = &stderr
 	in, err := r.holder.StdinPipe()
 	if err != nil {
 		return err
@@ -124,10 +124,10 @@ func (r *Rig) namespaces() error {
 	if err := r.holder.Start(); err != nil {
 		return err
 	}
-	r.hold = in
+	r.holderStdin = in
 	if line, _ := bufio.NewReader(out).ReadString('\n'); line != "up\n" {
 		_ = r.holder.Wait()
-		return fmt.Errorf("pcsctest: no namespaces: %s", strings.TrimSpace(said.String()))
+		return fmt.Errorf("pcsctest: no namespaces: %s", strings.TrimSpace(stderr.String()))
 	}
 	return nil
 }
@@ -143,18 +143,18 @@ func (r *Rig) StartDaemon() error {
 	if err := r.daemon.Start(); err != nil {
 		return fmt.Errorf("pcsctest: pcscd: %w", err)
 	}
-	daemon, gone := r.daemon, make(chan struct{})
-	r.gone = gone
+	daemon, exited := r.daemon, make(chan struct{})
+	r.exited = exited
 	go func() {
 		_ = daemon.Wait()
-		close(gone)
+		close(exited)
 	}()
 	for deadline := time.Now().Add(timeout); ; {
 		if _, err := os.Stat(r.Socket()); err == nil {
 			return nil
 		}
 		select {
-		case <-gone:
+		case <-exited:
 			return fmt.Errorf("pcsctest: pcscd ended: %v", daemon.ProcessState)
 		case <-time.After(5 * time.Millisecond):
 		}
@@ -170,7 +170,7 @@ func (r *Rig) StopDaemon() {
 		return
 	}
 	r.daemon.Process.Kill()
-	<-r.gone
+	<-r.exited
 	r.daemon = nil
 	os.Remove(r.Socket()) // so that StartDaemon waits for a new one
 }
@@ -178,8 +178,8 @@ func (r *Rig) StopDaemon() {
 // Close stops the rig's processes and deletes its temporary files.
 func (r *Rig) Close() error {
 	r.StopDaemon()
-	if r.hold != nil {
-		r.hold.Close()
+	if r.holderStdin != nil {
+		r.holderStdin.Close()
 		_ = r.holder.Wait()
 	}
 	return os.RemoveAll(r.dir)

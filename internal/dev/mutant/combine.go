@@ -42,13 +42,13 @@ func Combine(list []Mutant) (files map[string]string, combined map[int]bool, err
 			if err != nil {
 				return nil, nil, err
 			}
-			if name, v, ok := original.changed(text); ok {
+			if name, v, ok := original.changedFunction(text); ok {
 				variants[name] = append(variants[name], variant{strconv.Itoa(i), v})
 				combined[i] = true
 			}
 		}
 		if len(variants) > 0 {
-			files[path] = original.with(variants)
+			files[path] = original.withVariants(variants)
 			files[filepath.Join(filepath.Dir(path), "zz_mutant.go")] = fmt.Sprintf(
 				"package %s\n\nimport mutantOS \"os\"\n\nvar chosenMutant = mutantOS.Getenv(%q)\n",
 				original.syntax.Name, Variable)
@@ -85,7 +85,7 @@ func parse(text string) (*file, error) {
 		if d, ok := d.(*ast.FuncDecl); ok && d.Body != nil && d.Name.Name != "init" {
 			name := d.Name.Name
 			if d.Recv != nil {
-				name = f.at(d.Recv.List[0].Type) + "." + name
+				name = f.sourceOf(d.Recv.List[0].Type) + "." + name
 			}
 			f.functions[name] = function{text, d}
 		}
@@ -93,33 +93,33 @@ func parse(text string) (*file, error) {
 	return f, nil
 }
 
-// at returns the source of a node. A file that is parsed alone begins at position 1.
-func (f *file) at(n ast.Node) string { return f.text[n.Pos()-1 : n.End()-1] }
+// sourceOf returns the source of a node. A file that is parsed alone begins at position 1.
+func (f *file) sourceOf(n ast.Node) string { return f.text[n.Pos()-1 : n.End()-1] }
 
-func (f function) at(n ast.Node) string { return f.text[n.Pos()-1 : n.End()-1] }
+func (f function) sourceOf(n ast.Node) string { return f.text[n.Pos()-1 : n.End()-1] }
 
-// changed returns the function whose body differs in text. It reports false if there is more to
+// changedFunction returns the function whose body differs in text. It reports false if there is more to
 // the difference, or if the function calls recover, which works only in a function that is
 // deferred itself.
-func (f *file) changed(text string) (name string, changed function, ok bool) {
+func (f *file) changedFunction(text string) (name string, changed function, ok bool) {
 	mutated, err := parse(text)
 	if err != nil {
 		return "", function{}, false
 	}
 	for name, was := range f.functions {
 		now, ok := mutated.functions[name]
-		if !ok || was.at(was.declaration) == now.at(now.declaration) {
+		if !ok || was.sourceOf(was.declaration) == now.sourceOf(now.declaration) {
 			continue
 		}
 		before, after := was.declaration.Body, now.declaration.Body
 		same := f.text[:before.Pos()-1] == text[:after.Pos()-1] && f.text[before.End()-1:] == text[after.End()-1:]
-		return name, now, same && !strings.Contains(now.at(after), "recover()")
+		return name, now, same && !strings.Contains(now.sourceOf(after), "recover()")
 	}
 	return "", function{}, false
 }
 
-// with returns the file with its functions' variants.
-func (f *file) with(variants map[string][]variant) string {
+// withVariants returns the file with its functions' variants.
+func (f *file) withVariants(variants map[string][]variant) string {
 	names := slices.SortedFunc(maps.Keys(variants), func(a, b string) int {
 		return int(f.functions[a].declaration.Pos() - f.functions[b].declaration.Pos())
 	})
@@ -128,7 +128,7 @@ func (f *file) with(variants map[string][]variant) string {
 	for _, name := range names {
 		original := f.functions[name]
 		out.WriteString(f.text[last : original.declaration.Pos()-1])
-		out.WriteString(original.choice(variants[name]))
+		out.WriteString(original.dispatcher(variants[name]))
 		out.WriteString("\n\n" + original.renamed("original"))
 		for _, v := range variants[name] {
 			out.WriteString("\n\n" + v.source.renamed(v.number))
@@ -145,16 +145,16 @@ func (f function) renamed(suffix string) string {
 	return f.text[d.Pos()-1:d.Name.End()-1] + "_mutant_" + suffix + f.text[d.Name.End()-1:d.End()-1]
 }
 
-// choice returns a function of the same signature that calls the chosen variant.
-func (f function) choice(variants []variant) string {
+// dispatcher returns a function of the same signature that calls the chosen variant.
+func (f function) dispatcher(variants []variant) string {
 	d := f.declaration
 	receiver, call := "", d.Name.Name
 	if d.Recv != nil {
-		receiver, call = "(mutated "+f.at(d.Recv.List[0].Type)+") ", "mutated."+call
+		receiver, call = "(mutated "+f.sourceOf(d.Recv.List[0].Type)+") ", "mutated."+call
 	}
 	types, typeArguments := "", ""
 	if d.Type.TypeParams != nil {
-		types = f.at(d.Type.TypeParams)
+		types = f.sourceOf(d.Type.TypeParams)
 		var names []string
 		for _, field := range d.Type.TypeParams.List {
 			for _, name := range field.Names {
@@ -164,7 +164,7 @@ func (f function) choice(variants []variant) string {
 		typeArguments = "[" + strings.Join(names, ", ") + "]"
 	}
 	var parameters, arguments []string
-	for _, kind := range f.each(d.Type.Params) {
+	for _, kind := range f.fieldTypes(d.Type.Params) {
 		name := fmt.Sprintf("argument%d", len(arguments))
 		parameters = append(parameters, name+" "+kind)
 		if strings.HasPrefix(kind, "...") {
@@ -172,7 +172,7 @@ func (f function) choice(variants []variant) string {
 		}
 		arguments = append(arguments, name)
 	}
-	results := f.each(d.Type.Results)
+	results := f.fieldTypes(d.Type.Results)
 	calls := func(suffix string) string {
 		out := fmt.Sprintf("%s_mutant_%s%s(%s)", call, suffix, typeArguments, strings.Join(arguments, ", "))
 		if len(results) > 0 {
@@ -190,14 +190,14 @@ func (f function) choice(variants []variant) string {
 	return out.String()
 }
 
-// each returns the type of each parameter or result.
-func (f function) each(fields *ast.FieldList) (types []string) {
+// fieldTypes returns the type of each parameter or result.
+func (f function) fieldTypes(fields *ast.FieldList) (types []string) {
 	if fields == nil {
 		return nil
 	}
 	for _, field := range fields.List {
 		for range max(1, len(field.Names)) {
-			types = append(types, f.at(field.Type))
+			types = append(types, f.sourceOf(field.Type))
 		}
 	}
 	return types

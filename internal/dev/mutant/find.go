@@ -9,12 +9,12 @@ import (
 	"strings"
 )
 
-// testFolders has the folders of the packages that have a test, by the test's name.
-type testFolders map[string][]string
+// testDirs has the folders of the packages that have a test, by the test's name.
+type testDirs map[string][]string
 
 // findTests finds the tests of a source tree, whatever their build tags and modules are.
-func findTests(root string) (testFolders, error) {
-	found, tree := testFolders{}, os.DirFS(root)
+func findTests(root string) (testDirs, error) {
+	found, tree := testDirs{}, os.DirFS(root)
 	return found, fs.WalkDir(tree, ".", func(file string, entry fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
@@ -37,7 +37,7 @@ func findTests(root string) (testFolders, error) {
 
 // choose returns the directory of a test. If the mutant names a directory, the test must be there. Otherwise choose
 // returns the only directory that has the test or, if there are several, the directory of the mutated file.
-func (f testFolders) choose(test, named, changed string) (string, error) {
+func (f testDirs) choose(test, named, changed string) (string, error) {
 	switch folders := f[test]; {
 	case len(folders) == 0:
 		return "", fmt.Errorf("no package has the test %s", test)

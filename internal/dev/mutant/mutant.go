@@ -26,8 +26,8 @@ type Mutant struct {
 	old, new string // whole lines of the file
 }
 
-// section matches "name", "Seen by `Test`." or "Seen by `pkg` `Test`.", and a diff whose first line is "--- file".
-var section = regexp.MustCompile(
+// sectionPattern matches "name", "Seen by `Test`." or "Seen by `pkg` `Test`.", and a diff whose first line is "--- file".
+var sectionPattern = regexp.MustCompile(
 	"(?s)^(.+?)\n\n.*Seen by (?:`([^`\n]+)` )?`([^`\n]+)`\\.\n\n```diff\n--- ([^\n]+)\n(.+)```\n")
 
 // Read reads the lists of a source tree, and finds the package of each mutant's test.
@@ -65,8 +65,8 @@ func Read(root string) ([]Mutant, error) {
 	return all, errors.Join(problems...)
 }
 
-func parseSection(root, text string, tests testFolders) (Mutant, error) {
-	parts := section.FindStringSubmatch(text)
+func parseSection(root, text string, tests testDirs) (Mutant, error) {
+	parts := sectionPattern.FindStringSubmatch(text)
 	if parts == nil {
 		return Mutant{}, errors.New("the section does not have the form of a mutant")
 	}

@@ -8,10 +8,10 @@ import (
 
 // The reasons why a row can be slower than at OpenBao. The pages show one only if its row was.
 const (
-	viaAgent = "The agent sends a second request, to a node."
-	synced   = "A node syncs a record of each value before it answers. OpenBao does not sync its audit file."
-	majority = "A majority confirms that the answer has every acknowledged change, or it has a warning. OpenBao's standbys answer from their own state."
-	unknown  = "The cause is not known."
+	causeAgent      = "The agent sends a second request, to a node."
+	causeAuditSync  = "A node syncs a record of each value before it answers. OpenBao does not sync its audit file."
+	causeQuorumRead = "A majority confirms that the answer has every acknowledged change, or it has a warning. OpenBao's standbys answer from their own state."
+	causeUnknown    = "The cause is not known."
 )
 
 // operation is a row of the table and of the chart beside OpenBao.
@@ -32,7 +32,7 @@ var groups = []struct {
 		{"encrypt 128 KiB", "Transit/encrypt-large", ""},
 		{"HMAC", "Transit/hmac", ""},
 		{"generate a data key", "Transit/datakey", ""},
-		{"read a key", "Transit/read", majority},
+		{"read a key", "Transit/read", causeQuorumRead},
 		{"create a key", "Transit/create", ""},
 	}},
 	{"Batches at the Transit port", "", []operation{
@@ -43,14 +43,14 @@ var groups = []struct {
 		{"HMAC of 100 values", "Transit/batch-hmac", ""},
 	}},
 	{"Transit port with an audit file", " with an audit file", []operation{
-		{"sign", "Audited/sign-p256", synced},
-		{"encrypt", "Audited/encrypt", synced},
-		{"encrypt 100 values", "Audited/batch-encrypt", synced},
+		{"sign", "Audited/sign-p256", causeAuditSync},
+		{"encrypt", "Audited/encrypt", causeAuditSync},
+		{"encrypt 100 values", "Audited/batch-encrypt", causeAuditSync},
 		{"create a key", "Audited/create", ""},
 	}},
 	{"Through the agent", " through the agent", []operation{
-		{"sign", "Transit/agent-sign-p256", viaAgent},
-		{"encrypt 100 values", "Transit/agent-batch-encrypt", viaAgent},
+		{"sign", "Transit/agent-sign-p256", causeAgent},
+		{"encrypt 100 values", "Transit/agent-batch-encrypt", causeAgent},
 	}},
 	{"Own API at the leader", " with the nodes' own API", []operation{
 		{"sign", "Compare/sign", ""},
@@ -98,7 +98,7 @@ func (r report) Slower() map[string][]line {
 	for _, group := range groups {
 		for _, op := range group.operations {
 			if slower := slices.DeleteFunc(r.rates(op), func(r rates) bool { return !r.Slower() }); len(slower) > 0 {
-				cause := cmp.Or(op.whySlower, unknown)
+				cause := cmp.Or(op.whySlower, causeUnknown)
 				byCause[cause] = append(byCause[cause], line{op.label + group.suffix, slower})
 			}
 		}

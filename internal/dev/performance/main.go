@@ -15,9 +15,9 @@ func main() {
 	name := flag.String("record", "", "first store the benchmarks' output on stdin as the `RUN` main or large")
 	out := flag.String("out", ".", "keep the results and write the pages below `FOLDER`")
 	flag.Parse()
-	var failed error
+	var recordErr error
 	if *name != "" {
-		failed = record(filepath.Join(*out, resultsFile(*name)), os.Stdin, os.Stdout)
+		recordErr = record(filepath.Join(*out, resultsFile(*name)), os.Stdin, os.Stdout)
 	}
 	pages, err := render(os.DirFS("."), os.DirFS(*out))
 	if err != nil && pages != nil && *out != "." { // a trial need not have every row
@@ -25,15 +25,15 @@ func main() {
 		err = nil
 	}
 	for path, text := range pages {
-		err = errors.Join(err, write(filepath.Join(*out, path), text))
+		err = errors.Join(err, writeFile(filepath.Join(*out, path), text))
 	}
-	if err := errors.Join(failed, err); err != nil {
+	if err := errors.Join(recordErr, err); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
 }
 
-func write(path, text string) error {
+func writeFile(path, text string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}

@@ -30,7 +30,7 @@ type report struct {
 }
 
 // render returns the text of each page. If results are missing, it returns the pages and an error.
-func render(checkout, results fs.FS) (pages map[string]string, incomplete error) {
+func render(checkout, results fs.FS) (pages map[string]string, missingErr error) {
 	var r report
 	for _, name := range []string{"main", "large"} {
 		text, err := fs.ReadFile(results, resultsFile(name))
@@ -62,8 +62,8 @@ func render(checkout, results fs.FS) (pages map[string]string, incomplete error)
 	}
 	for _, run := range r.Runs {
 		if rows := slices.Sorted(maps.Keys(run.missing)); len(rows) > 0 {
-			incomplete = errors.Join(incomplete, fmt.Errorf("not measured: %s", strings.Join(rows, ", ")))
+			missingErr = errors.Join(missingErr, fmt.Errorf("not measured: %s", strings.Join(rows, ", ")))
 		}
 	}
-	return pages, incomplete
+	return pages, missingErr
 }

@@ -29,7 +29,7 @@ echo "system: $(uname -s) $(uname -r | cut -d . -f 1,2)"
 awk '/^MemTotal/ { printf "memory: %.0f GiB\n", $2 / 1048576 }' /proc/meminfo || true`
 
 // record stores each result as it arrives, so that a run that fails or is interrupted keeps those that it has.
-func record(path string, benchmarks io.Reader, echo io.Writer) (failed error) {
+func record(path string, benchmarks io.Reader, echo io.Writer) (benchErr error) {
 	settings, err := exec.Command("sh", "-c", describeRun).Output()
 	if err != nil {
 		return err
@@ -40,15 +40,15 @@ func record(path string, benchmarks io.Reader, echo io.Writer) (failed error) {
 	for lines.Scan() {
 		switch line := strings.Join(strings.Fields(lines.Text()), " "); {
 		case strings.HasPrefix(line, "FAIL"), strings.HasPrefix(line, "--- FAIL"):
-			failed = errors.New("a benchmark has failed; the other results are in " + path)
+			benchErr = errors.New("a benchmark has failed; the other results are in " + path)
 		case resultLine.MatchString(line), settingLine.MatchString(line) && !strings.Contains(text, line+"\n"):
 			text += line + "\n"
-			if err := write(path, text); err != nil {
+			if err := writeFile(path, text); err != nil {
 				return err
 			}
 		}
 	}
-	return errors.Join(failed, lines.Err())
+	return errors.Join(benchErr, lines.Err())
 }
 
 // run is the content of a results file, in which a later line overrides an earlier one.

@@ -11,7 +11,7 @@ import (
 )
 
 //go:embed differences.txt
-var list string
+var differencesText string
 
 // The subjects of differences, apart from scripts, whose subject is their path below cmd/nodectl.
 const (
@@ -49,7 +49,7 @@ func parse(text string) (entries []entry, err error) {
 			names, subject, _ := strings.Cut(head, " ")
 			for name := range strings.SplitSeq(names, ",") {
 				e := entry{name, subject, rest}
-				if flaw := e.flaw(reason, entries); flaw != "" {
+				if flaw := e.invalidReason(reason, entries); flaw != "" {
 					return nil, fmt.Errorf("%q %s", e, flaw)
 				}
 				entries = append(entries, e)
@@ -59,8 +59,8 @@ func parse(text string) (entries []entry, err error) {
 	return entries, nil
 }
 
-// flaw says why an entry cannot be in the list, or returns "".
-func (e entry) flaw(reason string, earlier []entry) string {
+// invalidReason says why an entry cannot be in the list, or returns "".
+func (e entry) invalidReason(reason string, earlier []entry) string {
 	switch {
 	case reason == "":
 		return "has no reason above it"
@@ -91,7 +91,7 @@ type Differences struct {
 // test ends, it fails for each entry of the list that it has not needed.
 func (r Release) Differences(t testing.TB, subject string) *Differences {
 	t.Helper()
-	return r.differences(t, list, subject)
+	return r.differences(t, differencesText, subject)
 }
 
 func (r Release) differences(t testing.TB, text, subject string) *Differences {

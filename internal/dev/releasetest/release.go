@@ -62,7 +62,7 @@ func (r Release) Source(t testing.TB) string {
 	t.Helper()
 	return testcache.Path(t, "source-"+r.Commit, func(folder string) {
 		archive := filepath.Join(t.TempDir(), "source.tar")
-		if out, err := exec.Command("git", "-C", checkout(t),
+		if out, err := exec.Command("git", "-C", repoRoot(t),
 			"archive", "--output", archive, r.Commit).CombinedOutput(); err != nil {
 			t.Fatalf("the test needs commit %s in the history of this checkout: fetch all of it (git fetch --unshallow): %v\n%s",
 				r.Commit, err, out)
@@ -74,8 +74,8 @@ func (r Release) Source(t testing.TB) string {
 	})
 }
 
-// checkout returns the top folder of this checkout.
-func checkout(t testing.TB) string {
+// repoRoot returns the top folder of this checkout.
+func repoRoot(t testing.TB) string {
 	t.Helper()
 	return strings.TrimSpace(run(t, ".", "git", "rev-parse", "--show-toplevel"))
 }

@@ -28,13 +28,13 @@ func TestEveryRecordedReleaseIsListed(t *testing.T) {
 // No comparison would notice that an entry is not needed, if its script does not exist.
 func TestListedScriptsExist(t *testing.T) {
 	testtier.Programs(t, "git", "tar")
-	entries, err := parse(list)
+	entries, err := parse(differencesText)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, r := range all {
 		for _, e := range entries {
-			file := filepath.Join(scriptsFolder, strings.TrimPrefix(e.subject, oldNodectl))
+			file := filepath.Join(scriptsDir, strings.TrimPrefix(e.subject, oldNodectlPrefix))
 			if e.release == r.Name && filepath.Ext(file) == ".txtar" && !r.Has(t, file) {
 				t.Errorf("no such script: %s", e)
 			}

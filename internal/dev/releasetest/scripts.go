@@ -54,16 +54,16 @@ var settings = map[string]Setting{
 }
 
 const (
-	scriptsFolder = "cmd/nodectl"
-	// oldNodectl begins the subject of a script that runs with the release's nodectl.
-	oldNodectl = "old nodectl, "
+	scriptsDir = "cmd/nodectl"
+	// oldNodectlPrefix begins the subject of a script that runs with the release's nodectl.
+	oldNodectlPrefix = "old nodectl, "
 )
 
 // RunScripts runs the release's scripts of one setting, unchanged and in parallel, with the nodectl of this build.
 // It leaves out those that this checkout still has byte for byte, because the ordinary tests run them.
 func (r Release) RunScripts(t *testing.T, setting Setting, params testscript.Params) {
 	t.Helper()
-	present := filepath.Join(checkout(t), scriptsFolder)
+	present := filepath.Join(repoRoot(t), scriptsDir)
 	for name, s := range r.scripts(t, setting) {
 		if now, err := os.ReadFile(filepath.Join(present, name)); err == nil && bytes.Equal(now, s.content) {
 			r.Differences(t, name) // the list must have none
@@ -78,7 +78,7 @@ func (r Release) CheckKeptScripts(t *testing.T) {
 	t.Helper()
 	for name, s := range r.scripts(t, OwnTest) {
 		differences := r.Differences(t, name)
-		if now, _ := os.ReadFile(filepath.Join(checkout(t), scriptsFolder, name)); !bytes.Equal(now, s.content) {
+		if now, _ := os.ReadFile(filepath.Join(repoRoot(t), scriptsDir, name)); !bytes.Equal(now, s.content) {
 			differences.Found("it is unchanged", "restore it, and put new lines into a new script")
 		}
 	}
@@ -88,7 +88,7 @@ func (r Release) CheckKeptScripts(t *testing.T) {
 func (r Release) RunScriptsWithOldNodectl(t *testing.T, setting Setting, params testscript.Params) {
 	t.Helper()
 	for name, s := range r.scripts(t, setting) {
-		r.runScript(t, oldNodectl+name, s, params)
+		r.runScript(t, oldNodectlPrefix+name, s, params)
 	}
 }
 
@@ -112,7 +112,7 @@ type script struct {
 // a script that settings does not cover.
 func (r Release) scripts(t *testing.T, setting Setting) map[string]script {
 	t.Helper()
-	folder, found := filepath.Join(r.Source(t), scriptsFolder), map[string]script{}
+	folder, found := filepath.Join(r.Source(t), scriptsDir), map[string]script{}
 	err := fs.WalkDir(os.DirFS(folder), ".", func(name string, _ fs.DirEntry, err error) error {
 		if err != nil || path.Ext(name) != ".txtar" {
 			return err
@@ -151,7 +151,7 @@ func (s script) run(t *testing.T, params testscript.Params, found func(expectati
 	}
 	for _, at := range failures {
 		number, _ := strconv.Atoi(log[at[2]:at[3]]) // it is all digits
-		if details := sinceLastCommand(log[:at[1]]); !onlyWarned(log[at[4]:at[5]], details) {
+		if details := sinceLastCommand(log[:at[1]]); !causedByWarnings(log[at[4]:at[5]], details) {
 			found(fmt.Sprintf("%d %s", number, strings.TrimSpace(lines[number-1])), details)
 		}
 	}
@@ -173,8 +173,8 @@ func sinceLastCommand(log string) string {
 	return log
 }
 
-// onlyWarned reports whether a line "! stderr PATTERN" has failed only because of warnings.
-func onlyWarned(failure, log string) bool {
+// causedByWarnings reports whether a line "! stderr PATTERN" has failed only because of warnings.
+func causedByWarnings(failure, log string) bool {
 	unwanted, stderr := unwantedInStderr.FindStringSubmatch(failure), stderrOfCommand.FindStringSubmatch(log)
 	if unwanted == nil || stderr == nil {
 		return false

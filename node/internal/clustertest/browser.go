@@ -108,19 +108,19 @@ func (b *Browser) Send(m *nodetest.Member, method, path, request string, body []
 	for i := 0; i+1 < len(more); i += 2 {
 		r.Header.Set(more[i], more[i+1])
 	}
-	answer, err := b.client.Do(r)
+	resp, err := b.client.Do(r)
 	if errors.Is(err, io.EOF) {
 		return Reply{} // the connection was cut
 	}
 	if err != nil {
 		b.t.Fatal(err)
 	}
-	defer answer.Body.Close()
-	content, err := io.ReadAll(answer.Body)
+	defer resp.Body.Close()
+	content, err := io.ReadAll(resp.Body)
 	if err != nil {
 		b.t.Fatal(err)
 	}
-	return Reply{answer.StatusCode, answer.Header, content}
+	return Reply{resp.StatusCode, resp.Header, content}
 }
 
 // Get sends a GET request.
@@ -162,11 +162,11 @@ func Read[A any](t *testing.T, r Reply) (answer A) {
 // WantCode checks that an answer is an error with this code, which names its node.
 func WantCode(t *testing.T, r Reply, code api.Code) {
 	t.Helper()
-	said := r.Failure()
-	if said.Code != code || r.Status != code.Status() {
-		t.Errorf("answered %d %s, want %s: %s", r.Status, said.Code, code, said.Message)
+	apiErr := r.Failure()
+	if apiErr.Code != code || r.Status != code.Status() {
+		t.Errorf("answered %d %s, want %s: %s", r.Status, apiErr.Code, code, apiErr.Message)
 	}
-	if said.Node == "" {
+	if apiErr.Node == "" {
 		t.Errorf("%s does not say which node: %s", code, r.Body)
 	}
 }

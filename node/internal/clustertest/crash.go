@@ -46,8 +46,8 @@ func (s *Hold) Kill(c *nodetest.Cluster, m *nodetest.Member) {
 
 // Pause makes a member wait at a point, once, until something else has happened.
 type Pause struct {
-	point         string
-	there, passed chan struct{}
+	point           string
+	reached, resume chan struct{}
 }
 
 // PauseAt makes a member pause when it first reaches a point.
@@ -56,9 +56,9 @@ func PauseAt(m *nodetest.Member, point string) *Pause {
 	var once sync.Once
 	OnCrashPoint(m.Node, func(ctx context.Context, at string) error {
 		if at == point {
-			once.Do(func() { close(p.there) })
+			once.Do(func() { close(p.reached) })
 			select {
-			case <-p.passed:
+			case <-p.resume:
 			case <-ctx.Done():
 			}
 		}
@@ -71,12 +71,12 @@ func PauseAt(m *nodetest.Member, point string) *Pause {
 func (p *Pause) Pass(c *nodetest.Cluster, do func()) {
 	c.T.Helper()
 	select {
-	case <-p.there:
+	case <-p.reached:
 	case <-time.After(time.Minute):
 		c.T.Fatalf("nobody gets to: %s", p.point)
 	}
 	do()
-	close(p.passed)
+	close(p.resume)
 }
 
 // CrashDuring ends a node during an operation of its device. Whatever it does afterwards reaches

@@ -8,7 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-var hostTask = regexp.MustCompile(
+var hostTaskPattern = regexp.MustCompile(
 	`host's administrator to (add|make|remove|transfer) the (?:server|leadership from \S+ to) ([\w-]+)`)
 
 // ServerOf returns a member's server in the Raft group of its host.
@@ -19,7 +19,7 @@ func ServerOf(m *nodetest.Member) raft.Server {
 // AdministerHost does what a plan's progress asks of the host's administrator. It returns that, as in "add b", or ""
 // if nothing is asked. It adds a server without a vote, and tries only once.
 func AdministerHost(members []*nodetest.Member, progress string) string {
-	task := hostTask.FindStringSubmatch(progress)
+	task := hostTaskPattern.FindStringSubmatch(progress)
 	if task == nil {
 		return ""
 	}

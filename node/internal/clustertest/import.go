@@ -60,16 +60,16 @@ func (f *Fixture) OpenExport(m *nodetest.Member, ref string) fsm.CeremonyID {
 func (f *Fixture) Unwraps(file []byte, want *node.Key) {
 	f.T.Helper()
 	ctx := f.T.Context()
-	device, elsewhere := f.SpareSlot()
+	device, slot := f.SpareSlot()
 	key, err := keyfile.Read(file)
 	if err != nil {
 		f.T.Fatal(err)
 	}
-	object, err := device.Unwrap(ctx, elsewhere, key.Blob, hsm.Attributes{Type: key.Type})
+	object, err := device.Unwrap(ctx, slot, key.Blob, hsm.Attributes{Type: key.Type})
 	if err != nil {
 		f.T.Fatal(err)
 	}
-	defer device.Delete(ctx, elsewhere)
+	defer device.Delete(ctx, slot)
 	same := func(public crypto.PublicKey) bool {
 		if want.Public() == nil {
 			return public == nil
@@ -108,12 +108,12 @@ func (f *Fixture) SpareSlot() (hsm.Device, hsm.Slot) {
 func (f *Fixture) KeyOfExistingCard(keyType hsm.KeyType) (file []byte, public crypto.PublicKey) {
 	f.T.Helper()
 	ctx := f.T.Context()
-	device, elsewhere := f.SpareSlot()
-	object, err := device.Generate(ctx, elsewhere, keyType, hsm.Attributes{})
+	device, slot := f.SpareSlot()
+	object, err := device.Generate(ctx, slot, keyType, hsm.Attributes{})
 	if err != nil {
 		f.T.Fatal(err)
 	}
-	blob, err := device.Wrap(ctx, elsewhere, "")
+	blob, err := device.Wrap(ctx, slot, "")
 	if err != nil {
 		f.T.Fatal(err)
 	}
@@ -125,12 +125,12 @@ func (f *Fixture) KeyOfExistingCard(keyType hsm.KeyType) (file []byte, public cr
 		}
 		key := keyfile.Key{Blob: blob, Type: keyType, Public: object.Public, Label: "estate"}
 		if file, err = keyfile.Write(key, func(digest []byte) ([]byte, error) {
-			return device.Sign(ctx, elsewhere, digest, options)
+			return device.Sign(ctx, slot, digest, options)
 		}); err != nil {
 			f.T.Fatal(err)
 		}
 	}
-	if err := device.Delete(ctx, elsewhere); err != nil {
+	if err := device.Delete(ctx, slot); err != nil {
 		f.T.Fatal(err)
 	}
 	return file, object.Public

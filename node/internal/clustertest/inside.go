@@ -73,11 +73,11 @@ func NodeKeys(n *node.Node) int {
 	if err != nil {
 		return 0
 	}
-	who, err := local.ReadIdentity(LocalOf(n).Files(), box)
+	identity, err := local.ReadIdentity(LocalOf(n).Files(), box)
 	if err != nil {
 		return 0
 	}
-	return len(slices.DeleteFunc([]*local.NodeKey{who.Key, who.NextKey, who.PreviousKey},
+	return len(slices.DeleteFunc([]*local.NodeKey{identity.Key, identity.NextKey, identity.PreviousKey},
 		func(k *local.NodeKey) bool { return k == nil }))
 }
 

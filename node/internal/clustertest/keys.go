@@ -53,22 +53,22 @@ func (f *Fixture) Waits(m *nodetest.Member) (longest time.Duration, waits int) {
 
 // SignUpTo begins a signature, and returns when the device is about to do an operation
 // for it. The device continues when goOn is closed. The result comes through signed.
-func SignUpTo(t *testing.T, m *nodetest.Member, key *node.Key, op hsmtest.Op) (goOn chan struct{}, signed chan error) {
+func SignUpTo(t *testing.T, m *nodetest.Member, key *node.Key, op hsmtest.Op) (resume chan struct{}, signed chan error) {
 	t.Helper()
-	there := make(chan struct{})
-	goOn, signed = make(chan struct{}), make(chan error)
+	reached := make(chan struct{})
+	resume, signed = make(chan struct{}), make(chan error)
 	m.Device.Hook(func(call hsmtest.Call) {
 		if call.Op == op {
-			close(there)
-			<-goOn
+			close(reached)
+			<-resume
 		}
 	}, nil)
 	go func() {
 		_, err := key.SignContext(t.Context(), Digest[:], SignerOpts(key))
 		signed <- err
 	}()
-	<-there
-	return goOn, signed
+	<-reached
+	return resume, signed
 }
 
 // AwaitTidy waits until a member's device holds exactly one object for each live
@@ -76,14 +76,14 @@ func SignUpTo(t *testing.T, m *nodetest.Member, key *node.Key, op hsmtest.Op) (g
 func (f *Fixture) AwaitTidy(m *nodetest.Member) {
 	f.T.Helper()
 	defer func() {
-		if why := f.untidy(m); why != "" {
+		if why := f.deviceMismatch(m); why != "" {
 			f.T.Logf("%s: %s", m.Name, why)
 		}
 	}()
-	f.Eventually(m.Name+"'s device agrees with the log", func() bool { return f.untidy(m) == "" })
+	f.Eventually(m.Name+"'s device agrees with the log", func() bool { return f.deviceMismatch(m) == "" })
 }
 
-func (f *Fixture) untidy(m *nodetest.Member) string {
+func (f *Fixture) deviceMismatch(m *nodetest.Member) string {
 	view := m.View()
 	seen := make(map[fsm.RequestID]bool)
 	for _, object := range f.Objects(m) {

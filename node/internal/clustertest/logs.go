@@ -65,16 +65,16 @@ type UseLine struct {
 
 // String returns the line without times, fingerprint and member.
 func (u UseLine) String() string {
-	said := u.Caller
+	text := u.Caller
 	for _, word := range []string{u.Name, u.Key, u.Verb, u.Outcome} {
 		if word != "" {
-			said += " " + word
+			text += " " + word
 		}
 	}
 	if u.Via != "" {
-		said += " via " + u.Via
+		text += " via " + u.Via
 	}
-	return fmt.Sprintf("%s x%d", said, u.Count)
+	return fmt.Sprintf("%s x%d", text, u.Count)
 }
 
 // All returns the lines that have this message.

@@ -26,7 +26,7 @@ import (
 )
 
 // ChainFor returns a certificate for a key, which begins now and lasts for so long, and that of its new root.
-func ChainFor(t testing.TB, public crypto.PublicKey, lasts time.Duration) [][]byte {
+func ChainFor(t testing.TB, public crypto.PublicKey, validity time.Duration) [][]byte {
 	t.Helper()
 	rootPublic, rootKey, err := ed25519.GenerateKey(rand.Reader)
 	Must(t, err)
@@ -34,11 +34,11 @@ func ChainFor(t testing.TB, public crypto.PublicKey, lasts time.Duration) [][]by
 		Subject: pkix.Name{CommonName: "root"}, NotBefore: time.Now(), NotAfter: time.Now().AddDate(50, 0, 0),
 	}
 	root.IsCA, root.BasicConstraintsValid = true, true
-	own := &x509.Certificate{
+	leaf := &x509.Certificate{
 		Subject: pkix.Name{CommonName: "leaf"}, DNSNames: []string{"leaf"},
-		NotBefore: time.Now(), NotAfter: time.Now().Add(lasts),
+		NotBefore: time.Now(), NotAfter: time.Now().Add(validity),
 	}
-	first, err := x509.CreateCertificate(rand.Reader, own, root, public, rootKey)
+	first, err := x509.CreateCertificate(rand.Reader, leaf, root, public, rootKey)
 	Must(t, err)
 	second, err := x509.CreateCertificate(rand.Reader, root, root, rootPublic, rootKey)
 	Must(t, err)

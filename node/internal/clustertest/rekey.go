@@ -30,10 +30,10 @@ func OpenRekeyStep(c *nodetest.Cluster) fsm.CeremonyID {
 
 func openRekeyStep(c *nodetest.Cluster, reason string) (id fsm.CeremonyID) {
 	c.T.Helper()
-	var refused error
+	var openErr error
 	defer func() {
-		if refused != nil {
-			c.T.Logf("refused: %v", refused)
+		if openErr != nil {
+			c.T.Logf("refused: %v", openErr)
 		}
 	}()
 	c.Eventually("the step is opened", func() bool { // a node that has just started does not answer yet
@@ -41,25 +41,25 @@ func openRekeyStep(c *nodetest.Cluster, reason string) (id fsm.CeremonyID) {
 		ctx, leader, options := c.T.Context(), c.Leader(), node.CeremonyOptions{Reason: reason}
 		switch view := leader.View(); RekeyOf(c).Step {
 		case api.RekeyDone, api.RekeyDeal:
-			opened, refused = leader.OpenRekey(ctx, options)
+			opened, openErr = leader.OpenRekey(ctx, options)
 		case api.RekeyRewrap:
-			opened, refused = leader.OpenRewrap(ctx,
+			opened, openErr = leader.OpenRewrap(ctx,
 				c.Members[0].ID(), c.Members[min(1, len(c.Members)-1)].ID(), options)
 		case api.RekeyRefill:
 			options.Node = slices.MinFunc(view.MembersWithFormerDKEK(),
 				func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }).ID
-			opened, refused = leader.OpenProvision(ctx, options)
+			opened, openErr = leader.OpenProvision(ctx, options)
 		case api.RekeyRetire:
 			former, _ := view.FormerSharing()
-			opened, refused = leader.OpenRetire(ctx, former.KCV, options)
+			opened, openErr = leader.OpenRetire(ctx, former.KCV, options)
 		default:
-			refused = nil
+			openErr = nil
 			return true
 		}
-		if refused == nil {
+		if openErr == nil {
 			id = opened.ID
 		}
-		return refused == nil
+		return openErr == nil
 	})
 	if id != (fsm.CeremonyID{}) {
 		c.Approve(id, len(c.Operators))
@@ -95,18 +95,18 @@ func awaitProgress(c *nodetest.Cluster, before api.Rekey) {
 func RekeyUpTo(c *nodetest.Cluster, step string) {
 	c.T.Helper()
 	if RekeyOf(c).Step == api.RekeyDone {
-		operatorStep(c)
+		runOperatorStep(c)
 	}
 	for now := RekeyOf(c).Step; now != step; now = RekeyOf(c).Step {
 		if now == api.RekeyDone {
 			c.T.Fatalf("the rekey has ended without the step %s", step)
 		}
-		operatorStep(c)
+		runOperatorStep(c)
 	}
 }
 
-// operatorStep does the step that is due through package operator, with the approvals of all operators.
-func operatorStep(c *nodetest.Cluster) {
+// runOperatorStep does the step that is due through package operator, with the approvals of all operators.
+func runOperatorStep(c *nodetest.Cluster) {
 	c.T.Helper()
 	before, backup := RekeyOf(c), filepath.Join(c.T.TempDir(), "backup")
 	rekey := operator.Rekey{Hosts: api.RekeyHosts{Writer: c.Members[0].Name}, WithoutEscrow: true}
@@ -128,15 +128,15 @@ func operatorStep(c *nodetest.Cluster) {
 	op := operator.New(config)
 	defer op.Close()
 	var state operator.State
-	var refused error
+	var stepErr error
 	defer func() {
-		if refused != nil {
-			c.T.Logf("refused: %v", refused)
+		if stepErr != nil {
+			c.T.Logf("refused: %v", stepErr)
 		}
 	}()
 	c.Eventually("the step is opened", func() bool {
-		state, refused = op.Step(c.T.Context(), procedure)
-		return refused == nil && state.Waiting == ""
+		state, stepErr = op.Step(c.T.Context(), procedure)
+		return stepErr == nil && state.Waiting == ""
 	})
 	for _, opened := range state.Ceremonies {
 		o, _ := fsm.ParseCeremonyRequest(opened.Open)

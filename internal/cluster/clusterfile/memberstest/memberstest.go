@@ -38,7 +38,7 @@ func Start(t *testing.T, name string) *Node {
 		t.Fatal(err)
 	}
 	n := &Node{}
-	server := httptest.NewUnstartedServer(http.HandlerFunc(n.answer))
+	server := httptest.NewUnstartedServer(http.HandlerFunc(n.serveMembers))
 	server.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)
 	server.TLS = &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{certificate}, PrivateKey: key}}}
 	server.StartTLS()
@@ -63,7 +63,7 @@ func NewKey(t *testing.T) (ed25519.PrivateKey, []byte) {
 	return key, public
 }
 
-func (n *Node) answer(w http.ResponseWriter, _ *http.Request) {
+func (n *Node) serveMembers(w http.ResponseWriter, _ *http.Request) {
 	list := n.list.Load()
 	if list == nil {
 		w.WriteHeader(http.StatusServiceUnavailable)
