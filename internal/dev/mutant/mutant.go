@@ -26,7 +26,8 @@ type Mutant struct {
 	old, new string // whole lines of the file
 }
 
-// sectionPattern matches "name", "Seen by `Test`." or "Seen by `pkg` `Test`.", and a diff whose first line is "--- file".
+// sectionPattern matches a title, then "Seen by `Test`." or "Seen by `pkg` `Test`.", and then a diff whose first line
+// is "--- file".
 var sectionPattern = regexp.MustCompile(
 	"(?s)^(.+?)\n\n.*Seen by (?:`([^`\n]+)` )?`([^`\n]+)`\\.\n\n```diff\n--- ([^\n]+)\n(.+)```\n")
 
@@ -72,7 +73,8 @@ func parseSection(root, text string, tests testDirs) (Mutant, error) {
 	}
 	changed := filepath.Dir(parts[4])
 	m := Mutant{
-		Name: parts[1], List: strings.ReplaceAll(changed, "/", "-"), Test: parts[3], file: filepath.Join(root, parts[4]),
+		Name: parts[1], List: strings.ReplaceAll(changed, "/", "-"), Test: parts[3],
+		file: filepath.Join(root, parts[4]),
 	}
 	for line := range strings.Lines(parts[5]) {
 		text := line[1:]

@@ -51,9 +51,11 @@ func (f *Fixture) Waits(m *nodetest.Member) (longest time.Duration, waits int) {
 	return longest, waits
 }
 
-// SignUpTo begins a signature, and returns when the device is about to do an operation
-// for it. The device continues when goOn is closed. The result comes through signed.
-func SignUpTo(t *testing.T, m *nodetest.Member, key *node.Key, op hsmtest.Op) (resume chan struct{}, signed chan error) {
+// SignUpTo starts signing in the background, and returns when the device is about to execute op. The device
+// continues when resume is closed. The result is sent on signed.
+func SignUpTo(
+	t *testing.T, m *nodetest.Member, key *node.Key, op hsmtest.Op,
+) (resume chan struct{}, signed chan error) {
 	t.Helper()
 	reached := make(chan struct{})
 	resume, signed = make(chan struct{}), make(chan error)
