@@ -7,11 +7,12 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// Begin makes a cluster with a proven DKEK from at least one node that the test itself
-// has opened, for example nodes of its own program that use the program's log. The test
-// closes the nodes. In a synctest bubble it must then sleep for a minute, until their
-// last timers have ended. The Members have only Node and Name, and cannot be started,
-// crashed or closed.
+// Begin bootstraps a cluster with a proven DKEK from one or more nodes that the caller has
+// opened, for example nodes that are embedded in its own program and use that program's log.
+//
+// The caller must close the nodes. In a synctest bubble it must then sleep for a minute, so that
+// their remaining timers expire. The cluster's Members have only Node and Name set, and cannot be
+// started, crashed or closed.
 func Begin(t testing.TB, nodes ...*node.Node) *Cluster {
 	t.Helper()
 	c := &Cluster{T: t, Operators: []*Operator{NewOperator("operator-0")}}

@@ -8,8 +8,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// Client returns a remote client of all running members, over the cluster's network. The
-// client has its own key, and every right that a client can have.
+// Client registers and returns a new remote client, which connects to the running members over the
+// cluster's network. It has its own key and is permitted every verb on every key prefix. It is
+// closed when the test ends.
 func (c *Cluster) Client() *client.Client {
 	c.T.Helper()
 	c.clients++
@@ -30,8 +31,8 @@ func (c *Cluster) Client() *client.Client {
 	return c.connect(config, fmt.Sprintf("127.0.1.%d", c.clients))
 }
 
-// OperatorConfig returns what [operator.New] needs to act as Operators[who]. It pins the present members and operators
-// in memory, so members that join later have to be accepted.
+// OperatorConfig returns a configuration with which [operator.New] acts as Operators[who]. It pins the current
+// members and operators in memory, so members that join later must be accepted explicitly.
 func (c *Cluster) OperatorConfig(who int) operator.Config {
 	c.T.Helper()
 	members, operators := c.Leader().Pins()
@@ -55,7 +56,8 @@ func (c *Cluster) connect(config client.Config, host string) *client.Client {
 	return remote
 }
 
-// Socket returns a client of a running member's socket, in memory. It works until the member stops.
+// Socket returns a client that connects in memory to the local socket of a running member. The client works until
+// the member stops.
 func (c *Cluster) Socket(m *Member) *client.Client {
 	c.T.Helper()
 	local, err := client.New(client.Config{Addresses: []string{"unix:" + m.Name}, DialSocket: m.DialSocket})

@@ -1,8 +1,8 @@
 // Package nodetest starts clusters in memory. It is for the tests of programs that use keys, embed a node
 // or operate a cluster. Its API is stable.
 //
-// Everything runs in the test's own process, with network and devices in memory. So in a
-// testing/synctest bubble, elections, failovers and waits take no real time:
+// The nodes run in the test's own process, with an in-memory network and in-memory devices. In a
+// testing/synctest bubble, elections, failovers and timeouts therefore take no real time:
 //
 //	synctest.Test(t, func(t *testing.T) {
 //		cluster := nodetest.Start(t, 3)
@@ -10,10 +10,10 @@
 //		cluster.Members[0].Crash()
 //	})
 //
-// Devices are software devices, unless Options.Plug replaces them. [Begin] makes a
+// Members use software devices, unless Options.Plug supplies others. [Begin] bootstraps a
 // cluster from nodes that your own program has opened.
 //
-// The same calls work outside a bubble, and take their real time.
+// The same calls work outside a bubble, where they run in real time.
 package nodetest
 
 import (
@@ -36,40 +36,42 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// Options describe the cluster to start. The zero value is one operator, one approval and
-// the default policy.
+// Options configure the cluster that [StartWith] starts. The zero value selects one operator, one
+// required approval and the default policy.
 type Options struct {
-	Operators int // the number of operators; 0 is 1
-	Approvals int // how many must approve; 0 is 1
+	Operators int // number of operators; 0 means 1
+	Approvals int // number of operators who must approve a ceremony; 0 means 1
 	Policy    node.Policy
-	// Slots is the number of keys that each software device holds; 0 is enough for every test.
+	// Slots is the number of keys that each software device can hold. Zero selects an ample default.
 	Slots int
-	// Plug, if set, returns the Opener for the device of each new member. If Plug or the
-	// Opener is nil, the member has a software device.
+	// Plug, if set, returns the Opener for the device of the new member with the given index. If
+	// Plug or its result is nil, the member uses a software device.
 	Plug func(member int) Opener
 	// Configure, if set, is called with each new member before its first start. It may change
 	// the member's Config.
 	Configure func(*Member)
-	// Blank leaves the cluster without a DKEK.
+	// Blank skips the creation of the DKEK.
 	Blank bool
-	// RebuiltFrom is that of [node.InitOptions]. It needs Blank, since a rebuild imports its DKEK.
+	// RebuiltFrom is copied to [node.InitOptions]. It requires Blank, since a rebuild imports its DKEK.
 	RebuiltFrom []dkek.ClusterID
-	// Hosted puts each member into a [Host], whose log the custodians use. The
-	// environment variable KEYCUSTODIAN_TEST_HOSTED does that for every cluster.
+	// Hosted embeds each member in a [Host], whose Raft log the member then uses. Setting the
+	// environment variable KEYCUSTODIAN_TEST_HOSTED enables this option for every cluster.
 	Hosted bool
 	// Transit opens the Transit port of each member: see [Member.TransitURL] and [Cluster.TransitClient].
 	Transit bool
-	// Dir keeps data folders and device files in this folder, in node-0, node-1 and so
-	// on, instead of in memory. In a synctest bubble, access to the disk takes no time.
+	// Dir, if set, is the directory that stores the members' data directories (node-0, node-1 and so
+	// on) and device files. Otherwise they are in memory. In a synctest bubble, disk access does not
+	// advance the clock.
 	Dir string
-	// Now, if set, returns the time of each member's clock.
+	// Now, if set, returns the current time of the member with the given index.
 	Now func(member int) time.Time
-	// Logger, if set, receives the log messages of the members, with the member's name as
-	// "member". Otherwise they are dropped.
+	// Logger, if set, receives the members' log messages, with the member's name in the attribute
+	// "member". Otherwise the messages are discarded.
 	Logger *slog.Logger
 }
 
-// Cluster is a cluster under test. It ends with the test.
+// Cluster is a cluster under test. Its members are closed when the test ends, unless it was
+// created by [Begin]. Its methods report errors by failing the test.
 type Cluster struct {
 	T         testing.TB
 	Network   *transport.Memory
@@ -81,13 +83,13 @@ type Cluster struct {
 	roots *x509.CertPool // has the certificates of the Transit ports
 }
 
-// Operator is a person with a key.
+// Operator is the name and private signing key of a test operator.
 type Operator struct {
 	Name string
 	Key  ed25519.PrivateKey
 }
 
-// Public returns the operator as a cluster knows it.
+// Public returns the operator's name and public key in the form that the cluster stores.
 func (o *Operator) Public() fsm.Operator {
 	public, err := x509.MarshalPKIXPublicKey(o.Key.Public())
 	if err != nil {
@@ -96,7 +98,7 @@ func (o *Operator) Public() fsm.Operator {
 	return fsm.Operator{Name: o.Name, Public: public}
 }
 
-// NewOperator makes an operator with a new key.
+// NewOperator returns an operator with a newly generated key.
 func NewOperator(name string) *Operator {
 	_, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
@@ -105,10 +107,11 @@ func NewOperator(name string) *Operator {
 	return &Operator{Name: name, Key: key}
 }
 
-// Start starts a cluster of n members with software devices and a proven DKEK.
+// Start starts a cluster of n members with software devices and a proven DKEK (device key
+// encryption key).
 func Start(t testing.TB, n int) *Cluster { return StartWith(t, n, Options{}) }
 
-// StartWith is Start with options.
+// StartWith is like [Start], but accepts options.
 func StartWith(t testing.TB, n int, options Options) *Cluster {
 	t.Helper()
 	options.Hosted = options.Hosted || os.Getenv("KEYCUSTODIAN_TEST_HOSTED") != ""
@@ -148,7 +151,7 @@ func (c *Cluster) stop() {
 	}
 }
 
-// Add starts a new member, lets it join with a token, and waits until it votes.
+// Add starts a new member, joins it to the cluster, and waits until it is a voter.
 func (c *Cluster) Add() *Member {
 	c.T.Helper()
 	m := c.NewMember()
@@ -164,8 +167,8 @@ func (c *Cluster) Add() *Member {
 	return m
 }
 
-// Token makes a join token as an operator's nodectl does: the digest of the operators
-// comes from the test, not from a member.
+// Token creates a join token on behalf of the first operator. The token expires after an hour,
+// and contains the digest of the operator set in the leader's state.
 func (c *Cluster) Token() *api.JoinToken {
 	c.T.Helper()
 	leader := c.Leader()
@@ -189,7 +192,7 @@ func (c *Cluster) Token() *api.JoinToken {
 	return token
 }
 
-// Leader waits for a member that leads, and returns it.
+// Leader waits until a running member is the leader, and returns that member.
 func (c *Cluster) Leader() *Member {
 	c.T.Helper()
 	var leader *Member
@@ -203,7 +206,7 @@ func (c *Cluster) Leader() *Member {
 	return leader
 }
 
-// Follower returns a running member that does not lead.
+// Follower returns a running member other than the leader. It fails the test if there is none.
 func (c *Cluster) Follower() *Member {
 	c.T.Helper()
 	leader := c.Leader()
@@ -216,8 +219,9 @@ func (c *Cluster) Follower() *Member {
 	return nil
 }
 
-// Eventually polls until the condition is true. It fails the test after a minute, or
-// outside a bubble, where the machine may be busy, after five minutes.
+// Eventually polls until condition returns true. On timeout it fails the test with a message that
+// includes what. The timeout is one minute in a synctest bubble, and five minutes outside one,
+// where the machine may be busy.
 func (c *Cluster) Eventually(what string, condition func() bool) {
 	c.T.Helper()
 	limit := time.Minute
@@ -233,7 +237,7 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 	}
 }
 
-// Approve lets the first k operators sign the exact bytes of a ceremony request.
+// Approve calls [Operator.Approve] for each of the first k operators.
 func (c *Cluster) Approve(id fsm.CeremonyID, k int) {
 	c.T.Helper()
 	for _, o := range c.Operators[:k] {
@@ -243,7 +247,8 @@ func (c *Cluster) Approve(id fsm.CeremonyID, k int) {
 	}
 }
 
-// Approve signs a ceremony request, as the node shows it, and sends the approval.
+// Approve fetches a ceremony request from n, signs its exact bytes without reviewing them, and
+// submits the approval.
 func (o *Operator) Approve(ctx context.Context, n *node.Node, id fsm.CeremonyID) error {
 	ceremony, err := n.Ceremony(ctx, id)
 	if err != nil {
@@ -256,7 +261,7 @@ func (o *Operator) Approve(ctx context.Context, n *node.Node, id fsm.CeremonyID)
 	return n.Approve(ctx, id, fsm.Approval{Operator: o.Public().Fingerprint(), Signature: signature})
 }
 
-// CreateDKEK deals the DKEK and waits until it is proven.
+// CreateDKEK opens and approves the ceremony that creates the DKEK, and waits until it succeeds.
 func (c *Cluster) CreateDKEK() {
 	c.T.Helper()
 	opened, err := c.Leader().OpenCreate(c.T.Context(), node.CeremonyOptions{})
@@ -267,7 +272,8 @@ func (c *Cluster) CreateDKEK() {
 	c.Done(opened.ID)
 }
 
-// Done waits until a ceremony has succeeded.
+// Done waits until a running member sees that the ceremony has finished. It fails the test unless
+// the ceremony succeeded.
 func (c *Cluster) Done(id fsm.CeremonyID) {
 	c.T.Helper()
 	var last *fsm.Ceremony

@@ -15,15 +15,15 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// Host is a small program that embeds a member. It has its own Raft group, whose log the
-// custodians use. Its own state is a counter.
+// Host is a minimal host program that embeds a member. The hosts form their own Raft group and
+// share its log with the embedded nodes. A host's own replicated state is a counter.
 type Host struct {
 	*raft.Raft // nil while its member is not running
 	Replica    *node.Replica
-	// Meddle, if set, is called at each start with the host's log, and returns the log
-	// that the custodian gets instead.
+	// Meddle, if set, intercepts the host's log. It is called at each start, and the embedded node
+	// uses the log that it returns.
 	Meddle func(node.HostLog) node.HostLog
-	// Slow is the time that the program takes for each entry.
+	// Slow is the delay before the host applies each log entry.
 	Slow time.Duration
 
 	name, addr string
@@ -34,13 +34,13 @@ type Host struct {
 	count      uint64 // written by Raft's goroutine
 }
 
-// The first byte of an entry says whose it is.
+// The first byte of a log entry identifies its owner: the embedded node or the host's counter.
 const (
 	custodyEntry = 'c'
 	countEntry   = 'n'
 )
 
-// Tag marks an entry as one of the custodians.
+// Tag returns a copy of entry with the prefix that makes a [Host] pass it to the embedded node.
 func Tag(entry []byte) []byte { return append([]byte{custodyEntry}, entry...) }
 
 func newHost(name, host string, network transport.Network) *Host {
@@ -96,7 +96,7 @@ func (h *Host) Apply(entry *raft.Log) any {
 	return h.count
 }
 
-// Count commits an entry of the host's own, and returns the number of such entries.
+// Count increments the host's counter through the Raft log, and returns the new value.
 func (h *Host) Count() (uint64, error) {
 	future := h.Raft.Apply([]byte{countEntry}, time.Second)
 	if err := future.Error(); err != nil {
@@ -105,7 +105,7 @@ func (h *Host) Count() (uint64, error) {
 	return future.Response().(uint64), nil
 }
 
-// Snapshot implements raft.FSM. The custodians' section is between two sections of the host.
+// Snapshot implements raft.FSM. The snapshot contains the embedded node's state between two copies of the counter.
 func (h *Host) Snapshot() (raft.FSMSnapshot, error) {
 	return hostSnapshot{binary.BigEndian.AppendUint64(nil, h.count), h.Replica.Snapshot()}, nil
 }

@@ -20,39 +20,39 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// The PINs of every device under test.
+// PIN and SOPIN are the user PIN and the security officer's PIN of every device under test.
 const (
 	PIN   = "648219350715284" // long enough to search for it in a file
 	SOPIN = "3537363231383830"
 )
 
-// Member is one node under test. Its data and its device remain after Close and Crash,
-// for the next Start.
+// Member is one node under test. Its data and its device survive Close and Crash, so it can be
+// started again.
 type Member struct {
 	*node.Node // nil while it is not running
 	Name       string
-	Host       string // in Cluster.Network
+	Host       string // the member's host address in Cluster.Network
 	Seal       *hsm.Secret
-	// Device can fail on purpose: a test sets its faults.
+	// Device wraps the member's device so that a test can inject faults.
 	Device *hsmtest.Faulty
 	// Config is the configuration with which Start opens the node. A test may change
 	// it before a Start.
 	Config node.Config
-	// Embedder is the program that embeds the member, with Options.Hosted; otherwise nil.
+	// Embedder is the host program that embeds the member. It is nil unless Options.Hosted is set.
 	Embedder *Host
-	// BeforeLog, if set, is called at each start when the node is open and the log of its
-	// Embedder has not started yet.
+	// BeforeLog, if set, is called at each start of an embedded member, after the node has been
+	// opened and before Embedder starts its Raft log.
 	BeforeLog func(*node.Node)
 	cluster   *Cluster
 	opener    Opener // nil: a software device
 }
 
-// Opener opens a device at each start of its member. Closing the device must keep its
-// keys, like a card that stays in its reader. Its PINs are PIN and SOPIN.
+// Opener opens a member's device each time the member starts. The device must retain its keys when
+// it is closed, like a card that stays in its reader, and must use [PIN] and [SOPIN].
 type Opener func(context.Context) (hsm.Device, error)
 
-// NewMember prepares a member with an empty data folder and a blank device. It does not
-// start the member.
+// NewMember creates a member with an empty data directory and a blank device, and appends it to
+// c.Members. It does not start the member.
 func (c *Cluster) NewMember() *Member {
 	i := len(c.Members)
 	m := &Member{Name: fmt.Sprintf("node-%d", i), Host: fmt.Sprintf("127.0.0.%d", i+1), cluster: c, Seal: secret.Random(secret.KeySize)}
@@ -88,7 +88,7 @@ func (c *Cluster) NewMember() *Member {
 	return m
 }
 
-// NewDevice replaces the device by a blank software device, as after the old one died.
+// NewDevice replaces the member's device with a blank software device, as after a hardware failure.
 // The member must not be running.
 func (m *Member) NewDevice() {
 	m.opener = nil
@@ -99,15 +99,15 @@ func (m *Member) NewDevice() {
 	}
 }
 
-// Plug replaces the device by one of another kind; nil changes nothing. The member
-// must not be running.
+// Plug makes the member use opener to open its device from the next start on. A nil opener has no
+// effect. The member must not be running.
 func (m *Member) Plug(opener Opener) {
 	if opener != nil {
 		m.opener = opener
 	}
 }
 
-// DeviceFile returns the path of the device's file in a cluster with Options.Dir.
+// DeviceFile returns the path of the software device's file. It requires Options.Dir.
 func (m *Member) DeviceFile() string { return m.Config.Dir + "-device" }
 
 func (m *Member) plug(device hsm.Device) {
@@ -124,7 +124,7 @@ func pin(text string) hsm.Source {
 	return func(context.Context) (*hsm.Secret, error) { return hsm.NewSecret([]byte(text)), nil }
 }
 
-// Start opens the node.
+// Start opens the member's device and node, and starts its Embedder if it has one. An error fails the test.
 func (m *Member) Start() {
 	m.cluster.T.Helper()
 	m.cluster.Network.Resume(m.Host)
@@ -166,8 +166,8 @@ func (m *Member) startHost() {
 	}
 }
 
-// Init is Node.Init. With Options.Hosted it first makes the member's host the first of
-// its group, and waits until it leads.
+// Init calls [node.Node.Init]. With Options.Hosted it first bootstraps the host's Raft group and
+// waits until the host is the leader, unless the group is already bootstrapped.
 func (m *Member) Init(ctx context.Context, options node.InitOptions) (dkek.ClusterID, error) {
 	if m.Embedder != nil {
 		err := m.Embedder.bootstrap()
@@ -181,8 +181,8 @@ func (m *Member) Init(ctx context.Context, options node.InitOptions) (dkek.Clust
 	return m.Node.Init(ctx, options)
 }
 
-// Join is Node.Join. With Options.Hosted the group of hosts first adds the member's host,
-// and makes it a voter after the custodian has joined.
+// Join calls [node.Node.Join]. With Options.Hosted it first adds the member's host to the hosts'
+// Raft group as a non-voter, and promotes the host to a voter after the node has joined.
 func (m *Member) Join(ctx context.Context, token *api.JoinToken) error {
 	if m.Embedder == nil {
 		return m.Node.Join(ctx, token)
@@ -206,7 +206,7 @@ func (c *Cluster) hostAdds(m *Member, add func(*raft.Raft, raft.ServerID, raft.S
 	return node.ErrNoLeader
 }
 
-// Close ends the node in order.
+// Close shuts down a running member gracefully and sets m.Node to nil. Errors are only logged.
 func (m *Member) Close() {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
@@ -221,15 +221,15 @@ func (m *Member) Close() {
 	}
 }
 
-// Crash ends the node without any message to the others: it first cuts the connections,
-// so that nobody receives what the node does while it closes.
+// Crash stops the node without notifying the other members. It cuts the connections first, so
+// that nothing the node sends during its shutdown is delivered.
 func (m *Member) Crash() {
 	m.cluster.Network.Crash(m.Host)
 	m.Close()
 }
 
-// CrashAll ends these members at the same moment, like a power cut: none of them learns
-// that another one has ended. Without arguments it ends all running members.
+// CrashAll crashes the given members simultaneously, as in a power cut: none of them learns that
+// another has stopped. Without arguments it crashes all running members.
 func (c *Cluster) CrashAll(members ...*Member) {
 	if len(members) == 0 {
 		members = c.Members
@@ -247,7 +247,7 @@ func (c *Cluster) CrashAll(members ...*Member) {
 	}
 }
 
-// Restart is Crash and Start.
+// Restart crashes the member and starts it again.
 func (m *Member) Restart() {
 	m.cluster.T.Helper()
 	m.Crash()

@@ -6,9 +6,9 @@ import (
 	"testing"
 )
 
-// Outside returns a replacement for a test where there is none: for examples, which
-// cannot [Start] a cluster otherwise, and for TestMain. A failure panics. The cluster
-// lives as long as the process.
+// Outside returns a stub [testing.TB] with which examples and TestMain can [Start] a cluster
+// outside a test. A failure causes a panic. Cleanup functions never run, so the cluster lives as
+// long as the process.
 func Outside() testing.TB { return outside{} }
 
 // outside has only the methods that this package calls; the others panic.

@@ -13,11 +13,11 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Planted are secrets by name. A test searches for them in places where none may be. A
-// secret needs at least 12 bytes, because shorter ones can be found by chance.
+// Planted is a set of canary secrets, indexed by name, with which a test detects leaks. A secret
+// must be at least 12 bytes long, because shorter ones can match by chance.
 type Planted map[string][]byte
 
-// Plant adds a secret, unless it is empty.
+// Plant adds a copy of value under the given name. It ignores an empty value.
 func (p Planted) Plant(name string, value *hsm.Secret) {
 	value.With(func(b []byte) {
 		if len(b) > 0 {
@@ -26,9 +26,9 @@ func (p Planted) Plant(name string, value *hsm.Secret) {
 	})
 }
 
-// Search returns the names of the secrets that content contains, with the form in which
-// they were found: raw or as Go quotes it, in hexadecimal of either case, in base64 of
-// either alphabet at any of its three alignments, or as Go prints bytes.
+// Search returns "name, encoding" for each secret that occurs in content. It recognises raw bytes,
+// Go string quoting, hexadecimal in either case, base64 in either alphabet at any of its three
+// alignments, and decimal bytes separated by spaces or commas.
 func (p Planted) Search(content []byte) (found []string) {
 	lower := bytes.ToLower(content)
 	for _, name := range slices.Sorted(maps.Keys(p)) {

@@ -30,11 +30,11 @@ func (m *Member) configureTransit() {
 // transitName is the name in the certificate of every Transit port.
 const transitName = "transit.test"
 
-// TransitURL returns the member's VAULT_ADDR in a cluster with Options.Transit.
+// TransitURL returns the URL of the member's Transit port, for use as VAULT_ADDR. It requires Options.Transit.
 func (m *Member) TransitURL() string { return "https://" + m.Config.TransitListen }
 
-// TransitClient returns an HTTP client on a host of the cluster's network, such as "127.0.3.1", that trusts the
-// members' Transit ports.
+// TransitClient returns an HTTP client that trusts the certificates of the members' Transit ports. It connects from
+// the given host address in the cluster's network, such as "127.0.3.1".
 func (c *Cluster) TransitClient(host string) *http.Client {
 	network := c.Network.Host(host)
 	transport := &http.Transport{

@@ -1,6 +1,7 @@
-// Package e2e has only tests. They use nodectl as an operator does, with nodes that are processes.
+// Package e2e contains the end-to-end tests. They run nodectl as an operator would, against nodes that are
+// separate processes.
 //
-// The folder faults has those that need a build with the tag faults: nodes that crash, lose writes or lie.
-// The folder rig has those with a machine for each node, behind the tag rig. What all share is in
-// cmd/nodectl/internal/proctest.
+// The tests in the directory faults require the build tag faults, which lets nodes crash, lose writes or act
+// maliciously. The tests in the directory rig require the build tag rig, and run each node on its own machine.
+// The shared helpers are in cmd/nodectl/internal/proctest.
 package e2e

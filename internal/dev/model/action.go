@@ -53,15 +53,17 @@ func (o Outcome) String() string {
 
 // Action is a step of the ceremonies' model.
 type Action struct {
-	Kind      ActionKind
-	Ceremony  CeremonyKind // of which it is a part, or None
-	Node      Node         // the node that acts, is acted on, or gets what is released
-	Sharing   uint8
-	Outcome   Outcome // of Closes
-	Holders   Nodes   // of Opens: the nodes that will have shares, prove them or have their device filled; otherwise the nodes that go on
-	FromFiles bool    // people type in the shares that are dealt
-	Cites     bool    // a reshare follows a provision, and uses its approvals
-	Successor Nodes   // the holders of the reshare that will follow a provision
+	Kind     ActionKind
+	Ceremony CeremonyKind // of which it is a part, or None
+	Node     Node         // the node that acts, is acted on, or gets what is released
+	Sharing  uint8
+	Outcome  Outcome // of Closes
+	// Holders is, for Opens, the nodes that will receive shares, prove them or be provisioned. For Recovers and
+	// Restores, it is the nodes that continue.
+	Holders   Nodes
+	FromFiles bool  // people type in the shares that are dealt
+	Cites     bool  // a reshare follows a provision, and uses its approvals
+	Successor Nodes // the holders of the reshare that will follow a provision
 }
 
 // by returns the action with another kind and node.
@@ -70,7 +72,7 @@ func (a Action) by(kind ActionKind, n Node) Action {
 	return a
 }
 
-// Observable tells whether the step can be seen outside a node's memory: in the log,
+// Observable reports whether the step can be seen outside a node's memory: in the log,
 // in its data folder, or as the end of its process.
 func (a Action) Observable() bool { return a.Kind != Gathers }
 

@@ -42,7 +42,7 @@ func (o Operators) String() string {
 // operatorSets are the operators before and after the change.
 var operatorSets = [2]Operators{operatorA | operatorB | operatorX, operatorA | operatorB | operatorC}
 
-// approves tells whether these operators include enough of a set.
+// approves reports whether these operators include enough of a set.
 func (o Operators) approves(set uint8) bool { return Nodes(o&operatorSets[set]).Len() >= 2 }
 
 // Request is a ceremony for which the holder is asked for its share.
@@ -210,7 +210,7 @@ func (m *Authority) run(s *AuthorityState, add func(bool, AuthorityAction, func(
 	})
 }
 
-// releases tells whether the holder gives its share if it is asked now.
+// releases reports whether the holder gives its share if it is asked now.
 func (m *Authority) releases(s *AuthorityState, r Request) bool {
 	shown := m.Lies || [requests]bool{
 		ForProvision:      s.Provision == Running,
@@ -222,7 +222,7 @@ func (m *Authority) releases(s *AuthorityState, r Request) bool {
 	return shown && !late && once && m.findsApproved(s, r)
 }
 
-// findsApproved tells whether the holder counts enough approvals by operators that it trusts.
+// findsApproved reports whether the holder counts enough approvals by operators that it trusts.
 func (m *Authority) findsApproved(s *AuthorityState, r Request) bool {
 	approved := s.Approved[r.set()]
 	enough, known := approved.approves(r.set()), r.set() == s.Pinned
@@ -235,7 +235,7 @@ func (m *Authority) findsApproved(s *AuthorityState, r Request) bool {
 	return enough && known || m.Fault&BelieveLog != 0
 }
 
-// proves tells whether a later check finds that the successor was approved.
+// proves reports whether a later check finds that the successor was approved.
 func (m *Authority) proves(s *AuthorityState) bool {
 	return m.Fault&CiteEarly == 0 || s.Provision != Ended
 }

@@ -73,7 +73,7 @@ func (s *State) highestEpoch(n Node) (epoch uint8) {
 	return epoch
 }
 
-// hasOutlived tells whether a node can go on with this sharing. It cannot if it should
+// hasOutlived reports whether a node can go on with this sharing. It cannot if it should
 // hold a share of it but has only other shares: it has then seen this sharing replaced.
 func (s *State) hasOutlived(n Node, sharing uint8) bool {
 	if !s.Sharings[sharing].Holders.Has(n) || s.Shares[sharing].Has(n) {

@@ -1,24 +1,27 @@
-// Package model has small models of how shares of the DKEK are dealt, proven, kept,
-// erased and given away, and a search through every state that the models can reach.
-// Read it together with node/DESIGN.md, which says what the software does and why.
+// Package model is a small model checker for the protocols that deal, prove, store, erase and
+// release shares of the DKEK (device key encryption key). It contains abstract models of those
+// protocols and an exhaustive search of their reachable states. node/DESIGN.md describes the
+// implementation and its reasons.
 //
-// [Ceremonies] has a log that tells the truth, and creates, reshares, drills,
-// provisions, removals, losses, restarts, recoveries and restores. [LyingLeader] has
-// a leader that shows each node a different state. [Authority] is about what a holder
-// checks before its share leaves it. [Rekey] and [LyingRekey] are about a replacement
-// of the DKEK, and [Plan] is about what people sign while they follow a plan.
-// Each model names its properties. [Search]
-// returns a shortest path to a state where one does not hold:
+//   - [Ceremonies] models creates, reshares, drills, provisions, removals, losses, restarts,
+//     recoveries and restores under an honest Raft leader.
+//   - [LyingLeader] models a malicious leader that shows each node a different state.
+//   - [Authority] models the checks that a holder performs before it releases its share.
+//   - [Rekey] and [LyingRekey] model the replacement of the DKEK.
+//   - [Plan] models what approvers sign while they follow a plan.
+//
+// Each model defines the properties that must hold. Start with [Search], which returns a shortest
+// counterexample for each violated property:
 //
 //	found := model.Search(&model.Ceremonies{Nodes: 4, Holders: 3, Sharings: 1, Losses: 1}, 1_000_000)
 //	fmt.Println(found.States, found.Complete, found.Broken)
 //
-// A step is a command that is committed, a file that is written or erased, or the end of a
-// process. So tests can use Next to follow the log and the data folders of a real cluster,
-// with the steps in between that cannot be observed ([Action.Observable]). Tests of package
-// fsm check that the state machine does the same as [Ceremonies]. A [Fault] switches off a
-// rule, and the tests check for every rule that a property is then violated.
+// A step represents an event such as a committed command, a file write or erasure, or a process
+// exit. Tests can therefore use Next to validate a trace of a real cluster's log and data
+// directories, inserting the steps that cannot be observed ([Action.Observable]). The tests of
+// package fsm compare the state machine with [Ceremonies]. A [Fault] disables one protocol rule,
+// and the tests check that each fault causes a violation.
 //
-// DESIGN.md says what was searched, and docs/design/threats.md what the models leave out. `make test-all` does
-// the searches that take seconds, and `make model` the rest too.
+// DESIGN.md lists the configurations that are searched, and docs/design/threats.md lists what the
+// models omit. `make test-all` runs the searches that take seconds, and `make model` runs the rest too.
 package model

@@ -164,7 +164,7 @@ func (s *LeaderState) plans() (plans []ApprovedSharing) {
 	return plans
 }
 
-// holds tells whether a node has its share of exactly this sharing, and not of
+// holds reports whether a node has its share of exactly this sharing, and not of
 // another one with the same number.
 func (s *LeaderState) holds(n Node, sharing uint8) bool {
 	return s.Folders[n].Shares[s.Sharings[sharing].Number] == sharing+1
@@ -202,7 +202,7 @@ func (m *LyingLeader) follow(s *LeaderState, i uint8, n Node, add func(LeaderAct
 // honest returns the holders that do not lie.
 func (p *ApprovedSharing) honest() Nodes { return p.Holders &^ NodesOf(leader) }
 
-// mayKeep tells whether a node may keep a share. A node keeps only one share of an
+// mayKeep reports whether a node may keep a share. A node keeps only one share of an
 // epoch, and does not replace a share on which it has reported.
 func (m *LyingLeader) mayKeep(f *DataFolder, number Number, sharing uint8) bool {
 	for other := range Number(numbers) {
@@ -214,7 +214,7 @@ func (m *LyingLeader) mayKeep(f *DataFolder, number Number, sharing uint8) bool 
 	return there == 0 || there == sharing+1 || !f.Reported[number] || m.Fault&ReplaceReported != 0
 }
 
-// believes tells whether a node accepts the proof of a sharing. All holders must have signed
+// believes reports whether a node accepts the proof of a sharing. All holders must have signed
 // that they have their share, and must have reported; this node too, if it is a holder.
 func (m *LyingLeader) believes(s *LeaderState, sharing uint8, n Node) bool {
 	p := &s.Sharings[sharing]

@@ -3,7 +3,7 @@ package model
 // This file models what commands change in the replicated state. Random walks compare
 // package fsm with it.
 
-// MayClose tells whether the state lets a ceremony be closed as a success.
+// MayClose reports whether the state lets a ceremony be closed as a success.
 func (m *Ceremonies) MayClose(s *State, c *Ceremony) bool {
 	if m.has(CloseEarly) && c.deals() {
 		return s.Sharings[c.Sharing].Status == Staged && c.Reported != 0
@@ -11,7 +11,7 @@ func (m *Ceremonies) MayClose(s *State, c *Ceremony) bool {
 	return c.Kind != None && c.Reported == c.Recipients && (!c.deals() || s.Sharings[c.Sharing].Status == Staged)
 }
 
-// MayRemove tells whether the state allows the removal of a member: t holders have to remain.
+// MayRemove reports whether the state allows the removal of a member: t holders have to remain.
 func (m *Ceremonies) MayRemove(s *State, n Node) bool {
 	if !s.Members.Has(n) || s.Members.Len() == 1 {
 		return false
@@ -36,7 +36,7 @@ func (s *Log) number() (epoch, attempt uint8) {
 	return s.Epoch + 1, 1
 }
 
-// MayRotate tells whether the state allows a member to change its key: not while it
+// MayRotate reports whether the state allows a member to change its key: not while it
 // takes part in an open ceremony, nor while a reshare to it may follow a provision.
 func (s *State) MayRotate(n Node) bool {
 	for i := range s.Open {

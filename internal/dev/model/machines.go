@@ -13,7 +13,7 @@ func (x *successors) erase(n Node) {
 	}
 }
 
-// mayErase tells whether a node may erase a share. A share that never came into force
+// mayErase reports whether a node may erase a share. A share that never came into force
 // may go unless the node has reported on it. A former share may go once the node has
 // seen the proof of the sharing in force and has its share of that.
 func (m *Ceremonies) mayErase(s *State, i uint8, n Node) bool {

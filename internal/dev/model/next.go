@@ -245,7 +245,7 @@ func (x *successors) deal(i int) {
 	}
 }
 
-// keepsOther tells whether a node has a share of another sharing with the same epoch:
+// keepsOther reports whether a node has a share of another sharing with the same epoch:
 // it does not write a second one.
 func (s *State) keepsOther(n Node, sharing uint8) bool {
 	for i := range s.Known {
@@ -270,7 +270,8 @@ func (x *successors) prove(i int, n Node) {
 		if c.GivenTo.Has(n) && x.canGather(s, c, n) {
 			x.add(step.by(Gathers, n), func(s *State) { s.Open[i].Gathered |= self })
 		}
-	case sharing.Holders.Has(n) && !s.Shares[c.Sharing].Has(n): // a holder does not report on a sharing if it lacks its share
+	case sharing.Holders.Has(n) && !s.Shares[c.Sharing].Has(n):
+		// A holder does not report on a sharing if its own share is missing.
 	case sharing.Status == Staged && !s.Reporter[c.Sharing].Has(n):
 		x.add(step.by(NotesReport, n), func(s *State) { s.Reporter[c.Sharing] |= self })
 	default:
@@ -290,7 +291,7 @@ func (x *successors) prove(i int, n Node) {
 	}
 }
 
-// canGather tells whether the nodes whose shares a node needs can give them. A drill
+// canGather reports whether the nodes whose shares a node needs can give them. A drill
 // proves a staged sharing by quorums with every holder.
 func (m *Ceremonies) canGather(s *State, c *Ceremony, n Node) bool {
 	sharing, able := &s.Sharings[c.Sharing], s.able(c.Sharing)
@@ -328,14 +329,14 @@ func (x *successors) end(i int) {
 	}
 }
 
-// lostMemory tells whether a node has lost what it had only in memory, and still needs it.
+// lostMemory reports whether a node has lost what it had only in memory, and still needs it.
 func (s *State) lostMemory(c *Ceremony, n Node) bool {
 	receives := c.Recipients.Has(n) && !c.Keys.Has(n) && !c.filled(n) && (c.Kind == Drill || !c.Reported.Has(n))
 	deals := s.Sharings[c.Sharing].Status == Dealing && c.Dealt.Has(n) && !c.Secrets.Has(n)
 	return receives || deals
 }
 
-// enoughAnswer tells whether a ceremony may bring its sharing into force. The node
+// enoughAnswer reports whether a ceremony may bring its sharing into force. The node
 // that closes the ceremony first asks whether the holders can give their shares now.
 func (x *successors) enoughAnswer(s *State, c *Ceremony) bool {
 	next := &s.Sharings[c.Sharing]

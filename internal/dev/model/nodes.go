@@ -27,13 +27,13 @@ func NodesOf(list ...Node) (set Nodes) {
 // First returns the set of the first n nodes.
 func First(n int) Nodes { return 1<<n - 1 }
 
-// Has tells whether a node is in the set.
+// Has reports whether a node is in the set.
 func (s Nodes) Has(n Node) bool { return s>>n&1 == 1 }
 
 // Len counts the nodes.
 func (s Nodes) Len() int { return bits.OnesCount8(uint8(s)) }
 
-// Contains tells whether all of the others are in the set.
+// Contains reports whether all of the others are in the set.
 func (s Nodes) Contains(others Nodes) bool { return others&^s == 0 }
 
 // All yields the nodes in their order.

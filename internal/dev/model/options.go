@@ -98,7 +98,7 @@ func (m *Ceremonies) Start() State {
 	return s
 }
 
-// Unaided tells whether honest software does a step by itself.
+// Unaided reports whether honest software does a step by itself.
 func (m *Ceremonies) Unaided(a Action) bool {
 	switch a.Kind {
 	case Opens:

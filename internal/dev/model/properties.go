@@ -38,7 +38,7 @@ func (m *Ceremonies) Broken(before State, step Step[State, Action]) []Property {
 	return broken
 }
 
-// canDrill tells whether one of the drills that can be opened can work.
+// canDrill reports whether one of the drills that can be opened can work.
 func (m *Ceremonies) canDrill(s *State) bool {
 	for _, source := range m.drillable(s) {
 		c := Ceremony{Kind: Drill, Sharing: source}
@@ -49,7 +49,7 @@ func (m *Ceremonies) canDrill(s *State) bool {
 	return false
 }
 
-// Waits tells whether something can go on without help: the reshare that follows a provision,
+// Waits reports whether something can go on without help: the reshare that follows a provision,
 // or an approved ceremony for which every node and every share that it needs is available.
 func (m *Ceremonies) Waits(s State) bool {
 	if !s.majority() {
@@ -66,7 +66,7 @@ func (m *Ceremonies) Waits(s State) bool {
 	return false
 }
 
-// canEnd tells whether the shares that a ceremony needs to end are available.
+// canEnd reports whether the shares that a ceremony needs to end are available.
 func (m *Ceremonies) canEnd(s *State, c *Ceremony) bool {
 	sharing := &s.Sharings[c.Sharing]
 	switch {

@@ -127,12 +127,15 @@ type RekeyAction struct {
 
 func (a RekeyAction) String() string {
 	return fmt.Sprintf("%v: %s", a.Node, [...]string{
-		DealsNewDKEK: "a new DKEK comes into force", ResharesNewDKEK: "the new DKEK is reshared", Rewraps: "writes new blobs and reports",
-		WritesRubbish: "writes wrong blobs and reports", ChecksBlobs: "reports that the blobs are right", RewrapFails: "the rewrap fails",
-		Refills: "its device gets the new DKEK", DropsOldBlobs: "the old blobs are dropped", RetiresOldDKEK: "the old DKEK is retired",
-		ErasesOldShare: "erases its old share", MakesKey: "makes a key", AdoptsKey: "adopts a key", DeviceDies: "its device is blank",
-		NodeIsLost: "is lost", RemovesLost: "is removed", RemovesRunning: "is removed although it runs", MakesBackup: "a backup is made",
-		RestoresBackup: "the backup is restored", ResharesToOne: "the new DKEK is reshared to one node",
+		DealsNewDKEK: "a new DKEK comes into force", ResharesNewDKEK: "the new DKEK is reshared",
+		Rewraps: "writes new blobs and reports", WritesRubbish: "writes wrong blobs and reports",
+		ChecksBlobs: "reports that the blobs are right", RewrapFails: "the rewrap fails",
+		Refills: "its device gets the new DKEK", DropsOldBlobs: "the old blobs are dropped",
+		RetiresOldDKEK: "the old DKEK is retired", ErasesOldShare: "erases its old share",
+		MakesKey: "makes a key", AdoptsKey: "adopts a key", DeviceDies: "its device is blank",
+		NodeIsLost: "is lost", RemovesLost: "is removed", RemovesRunning: "is removed although it runs",
+		MakesBackup: "a backup is made", RestoresBackup: "the backup is restored",
+		ResharesToOne: "the new DKEK is reshared to one node",
 	}[a.Kind])
 }
 
@@ -311,7 +314,8 @@ func (m *Rekey) Broken(before RekeyState, step Step[RekeyState, RekeyAction]) []
 	var broken violations
 	// The plan of a restore warns if too few old shares are left. An adopted key had only one copy before.
 	warned := (kind == RestoresBackup || kind == AdoptsKey) && !before.enough(oldDKEK, before.live())
-	warned = warned || kind == MakesKey && !before.enough(newDKEK, before.live()) // by the status, since machines were lost
+	// In this case the status shows the warning, because machines were lost.
+	warned = warned || kind == MakesKey && !before.enough(newDKEK, before.live())
 	broken.unless(m.comeBack(after) || !m.comeBack(&before) || kind == NodeIsLost || warned, KeysComeBack)
 	broken.unless(kind != ErasesOldShare || before.Seen == OldRetired, ErasedLast)
 	for k, b := range before.Blobs {

@@ -129,8 +129,8 @@ func (m *LyingRekey) mayDeal(s *LyingRekeyState, sharing uint8, n Node) bool {
 	return s.Shares[p.Source].Has(n) && (p.Signed || p.Retires == s.Plans[p.Source].Retires || m.Fault&RetireUnsigned != 0)
 }
 
-// mayErase reports whether a node erases a share. A proof erases the earlier shares of its own DKEK, and of the one that it
-// retires. The check value of a new DKEK is not known to a node that has not seen its proof.
+// mayErase reports whether a node may erase a share. A proof allows the erasure of older shares of its own DKEK, and
+// of the DKEK that it retires. A node does not know the check value of a new DKEK until it has seen its proof.
 func (m *LyingRekey) mayErase(s *LyingRekeyState, sharing uint8, n Node) bool {
 	own := &s.Plans[sharing]
 	for i := sharing + 1; i < s.Known; i++ {

@@ -19,9 +19,9 @@ type Model[S comparable, A fmt.Stringer] interface {
 // Progressing is a model in which everything that has begun must come to an end.
 // [Search] checks that too.
 type Progressing[S comparable, A fmt.Stringer] interface {
-	// Waits tells whether something is under way that has to end without help.
+	// Waits reports whether something is under way that has to end without help.
 	Waits(S) bool
-	// Unaided tells whether a step needs no people, no fault and no passing of time.
+	// Unaided reports whether a step needs no people, no fault and no passing of time.
 	Unaided(A) bool
 }
 
@@ -49,7 +49,7 @@ func (v *violations) unless(holds bool, p Property) {
 // Result is what a search found.
 type Result[A fmt.Stringer] struct {
 	States, Steps int
-	// Complete tells whether all states were searched. If not, the absence of
+	// Complete reports whether all states were searched. If not, the absence of
 	// violations means nothing.
 	Complete bool
 	Broken   []Violation[A]

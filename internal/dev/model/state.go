@@ -71,7 +71,7 @@ type Ceremony struct {
 
 func (c *Ceremony) deals() bool { return c.Kind == Create || c.Kind == Reshare }
 
-// filled tells whether a provision has already put the DKEK into a node's device: a
+// filled reports whether a provision has already put the DKEK into a node's device: a
 // restart then does not end the provision.
 func (c *Ceremony) filled(n Node) bool { return c.Kind == Provision && c.Gathered.Has(n) }
 
@@ -121,16 +121,16 @@ func (s *State) Running(kind CeremonyKind) *Ceremony {
 	return new(Ceremony)
 }
 
-// HasDKEK tells whether a sharing is in force.
+// HasDKEK reports whether a sharing is in force.
 func (s *Log) HasDKEK() bool { return s.Sharings[s.InForce].Status == Proven }
 
 // live returns the members that run and can be reached.
 func (s *State) live() Nodes { return s.Members &^ (s.Lost | s.Away) }
 
-// majority tells whether enough members run to commit anything.
+// majority reports whether enough members run to commit anything.
 func (s *State) majority() bool { return 2*s.live().Len() > s.Members.Len() }
 
-// proven tells whether a node that checks the proof of the sharing in force accepts it.
+// proven reports whether a node that checks the proof of the sharing in force accepts it.
 func (s *Log) proven() bool {
 	inForce := &s.Sharings[s.InForce]
 	return inForce.Acked == inForce.Holders && inForce.Reported == inForce.Holders && !inForce.Unapproved
@@ -153,8 +153,8 @@ func (s *State) spare() int {
 	return s.able(s.InForce).Len() - s.Sharings[s.InForce].threshold()
 }
 
-// Quorum returns the holders whose shares a holder proves, as assigned in
-// node/internal/ceremony does.
+// Quorum returns the holders whose shares x proves. It mirrors assignedProofQuorum in
+// node/internal/ceremony.
 func Quorum(holders Nodes, x Node) Nodes {
 	t := holders.Len()/2 + 1
 	all, at := make([]Node, 0, MaxNodes), 0

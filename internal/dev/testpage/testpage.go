@@ -1,11 +1,11 @@
-// Package testpage keeps the generated parts of the manual equal to the code. Only tests import it.
+// Package testpage checks that the generated sections of the manual match the code. Only tests import it.
 //
-// A page has its prose, and each generated part between two comments:
+// Within a page, each generated section is enclosed by two marker comments:
 //
 //	<!-- settings: begin -->
 //	<!-- settings: end -->
 //
-// A test beside the code makes the part and calls [Check].
+// A test in the documented package generates the section and passes it to [Check].
 package testpage
 
 import (
