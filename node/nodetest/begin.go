@@ -21,7 +21,7 @@ func Begin(t testing.TB, nodes ...*node.Node) *Cluster {
 	for _, n := range nodes {
 		_, err := n.Init(t.Context(), options)
 		if err == nil {
-			c.adopt(n)
+			c.addOnceVoter(n)
 			break
 		}
 		refused = append(refused, err)
@@ -36,14 +36,14 @@ func Begin(t testing.TB, nodes ...*node.Node) *Cluster {
 		if err := n.Join(t.Context(), c.Token()); err != nil {
 			t.Fatalf("join: %v", err)
 		}
-		c.adopt(n)
+		c.addOnceVoter(n)
 	}
 	c.CreateDKEK()
 	return c
 }
 
-// adopt waits until a node votes, and adds it to the members.
-func (c *Cluster) adopt(n *node.Node) {
+// addOnceVoter waits until a node votes, and adds it to the members.
+func (c *Cluster) addOnceVoter(n *node.Node) {
 	c.T.Helper()
 	c.Eventually("the node at "+n.Addr()+" votes", func() bool {
 		row, ok := n.View().Member(n.ID())

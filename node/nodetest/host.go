@@ -26,12 +26,12 @@ type Host struct {
 	// Slow is the delay before the host applies each log entry.
 	Slow time.Duration
 
-	name, addr string
-	network    transport.Network
-	log        *raft.InmemStore
-	snapshots  *raft.InmemSnapshotStore
-	carrier    node.RaftTransport
-	count      uint64 // written by Raft's goroutine
+	name, addr    string
+	network       transport.Network
+	log           *raft.InmemStore
+	snapshots     *raft.InmemSnapshotStore
+	raftTransport node.RaftTransport
+	count         uint64 // written by Raft's goroutine
 }
 
 // The first byte of a log entry identifies its owner: the embedded node or the host's counter.
@@ -53,7 +53,7 @@ func (h *Host) start() error {
 	if err != nil {
 		return err
 	}
-	h.carrier = node.GuardHeartbeats(raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+	h.raftTransport = node.GuardHeartbeats(raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		Stream: &hostStream{Listener: listener, network: h.network, addr: h.addr}, MaxPool: 3, Timeout: 2 * time.Second, Logger: hclog.NewNullLogger(),
 		MaxRPCsInFlight: 1, // see node.OnRaft
 	}))
@@ -62,10 +62,10 @@ func (h *Host) start() error {
 	config.Logger = hclog.NewNullLogger()
 	config.HeartbeatTimeout, config.ElectionTimeout, config.LeaderLeaseTimeout = 500*time.Millisecond, 500*time.Millisecond, 400*time.Millisecond
 	config.NoLegacyTelemetry = true
-	if h.Raft, err = raft.NewRaft(config, h, h.log, h.log, h.snapshots, h.carrier); err != nil {
+	if h.Raft, err = raft.NewRaft(config, h, h.log, h.log, h.snapshots, h.raftTransport); err != nil {
 		return err
 	}
-	h.carrier.Attach(h.Raft)
+	h.raftTransport.Attach(h.Raft)
 	log := node.OnRaft(h.Raft, node.RaftOptions{Tag: Tag})
 	if h.Meddle != nil {
 		log = h.Meddle(log)
@@ -81,7 +81,7 @@ func (h *Host) bootstrap() error {
 // stop ends Raft. The stored log and snapshots remain.
 func (h *Host) stop() error {
 	err := h.Shutdown().Error()
-	h.carrier.Close()
+	h.raftTransport.Close()
 	h.Raft = nil
 	return err
 }

@@ -93,7 +93,7 @@ func (c *Cluster) NewMember() *Member {
 func (m *Member) NewDevice() {
 	m.opener = nil
 	if m.cluster.options.Dir == "" {
-		m.plug(unplugged{soft.NewMemory(soft.Options{Slots: m.cluster.options.Slots})})
+		m.setDevice(nopCloseDevice{soft.NewMemory(soft.Options{Slots: m.cluster.options.Slots})})
 	} else if err := os.Remove(m.DeviceFile()); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		m.cluster.T.Fatal(err)
 	}
@@ -110,17 +110,17 @@ func (m *Member) Plug(opener Opener) {
 // DeviceFile returns the path of the software device's file. It requires Options.Dir.
 func (m *Member) DeviceFile() string { return m.Config.Dir + "-device" }
 
-func (m *Member) plug(device hsm.Device) {
+func (m *Member) setDevice(device hsm.Device) {
 	m.Device = hsmtest.Fault(device)
-	m.Config.Device = hsm.Token{Device: m.Device, PIN: pin(PIN), SOPIN: pin(SOPIN)}
+	m.Config.Device = hsm.Token{Device: m.Device, PIN: pinSource(PIN), SOPIN: pinSource(SOPIN)}
 }
 
-// unplugged is a device that stays usable after its node has closed it.
-type unplugged struct{ *soft.Device }
+// nopCloseDevice is a device that stays usable after its node has closed it.
+type nopCloseDevice struct{ *soft.Device }
 
-func (unplugged) Close() error { return nil }
+func (nopCloseDevice) Close() error { return nil }
 
-func pin(text string) hsm.Source {
+func pinSource(text string) hsm.Source {
 	return func(context.Context) (*hsm.Secret, error) { return hsm.NewSecret([]byte(text)), nil }
 }
 
@@ -139,7 +139,7 @@ func (m *Member) Start() {
 		if err != nil {
 			m.cluster.T.Fatalf("%s: device: %v", m.Name, err)
 		}
-		m.plug(device)
+		m.setDevice(device)
 	}
 	if m.Embedder != nil {
 		m.Embedder.Replica, m.Embedder.count = node.NewReplica(), 0
@@ -187,17 +187,17 @@ func (m *Member) Join(ctx context.Context, token *api.JoinToken) error {
 	if m.Embedder == nil {
 		return m.Node.Join(ctx, token)
 	}
-	if err := m.cluster.hostAdds(m, (*raft.Raft).AddNonvoter); err != nil {
+	if err := m.cluster.addHostToGroup(m, (*raft.Raft).AddNonvoter); err != nil {
 		return err
 	}
 	if err := m.Node.Join(ctx, token); err != nil {
 		return err
 	}
-	return m.cluster.hostAdds(m, (*raft.Raft).AddVoter)
+	return m.cluster.addHostToGroup(m, (*raft.Raft).AddVoter)
 }
 
-// hostAdds makes the leader of the hosts' group add a member's host.
-func (c *Cluster) hostAdds(m *Member, add func(*raft.Raft, raft.ServerID, raft.ServerAddress, uint64, time.Duration) raft.IndexFuture) error {
+// addHostToGroup makes the leader of the hosts' group add a member's host.
+func (c *Cluster) addHostToGroup(m *Member, add func(*raft.Raft, raft.ServerID, raft.ServerAddress, uint64, time.Duration) raft.IndexFuture) error {
 	for _, other := range c.Members {
 		if other.Node != nil && other.Embedder.State() == raft.Leader {
 			return add(other.Embedder.Raft, raft.ServerID(m.Name), raft.ServerAddress(m.Embedder.addr), 0, 5*time.Second).Error()

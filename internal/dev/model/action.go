@@ -66,8 +66,8 @@ type Action struct {
 	Successor Nodes // the holders of the reshare that will follow a provision
 }
 
-// by returns the action with another kind and node.
-func (a Action) by(kind ActionKind, n Node) Action {
+// with returns the action with another kind and node.
+func (a Action) with(kind ActionKind, n Node) Action {
 	a.Kind, a.Node = kind, n
 	return a
 }

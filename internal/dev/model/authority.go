@@ -42,8 +42,8 @@ func (o Operators) String() string {
 // operatorSets are the operators before and after the change.
 var operatorSets = [2]Operators{operatorA | operatorB | operatorX, operatorA | operatorB | operatorC}
 
-// approves reports whether these operators include enough of a set.
-func (o Operators) approves(set uint8) bool { return Nodes(o&operatorSets[set]).Len() >= 2 }
+// hasQuorum reports whether these operators include enough of a set.
+func (o Operators) hasQuorum(set uint8) bool { return Nodes(o&operatorSets[set]).Len() >= 2 }
 
 // Request is a ceremony for which the holder is asked for its share.
 type Request uint8
@@ -60,8 +60,8 @@ func (r Request) String() string {
 	return [requests]string{"the provision", "the reshare that follows the provision", "a second reshare that cites the provision", "the later provision"}[r]
 }
 
-// set returns the operator set that has to approve.
-func (r Request) set() uint8 {
+// operatorSet returns the operator set that has to approve.
+func (r Request) operatorSet() uint8 {
 	if r == ForLaterProvision {
 		return 1
 	}
@@ -157,10 +157,10 @@ func (m *Authority) Next(s AuthorityState) (steps []Step[AuthorityState, Authori
 			steps = append(steps, Step[AuthorityState, AuthorityAction]{a, after})
 		}
 	}
-	m.operate(&s, add)
-	m.run(&s, add)
+	m.addOperatorSteps(&s, add)
+	m.addCeremonySteps(&s, add)
 	for r := range requests {
-		add(m.releases(&s, r), AuthorityAction{Kind: ReleasesShare, Request: r}, func(s *AuthorityState) {
+		add(m.mayRelease(&s, r), AuthorityAction{Kind: ReleasesShare, Request: r}, func(s *AuthorityState) {
 			s.Released[r] = true
 			if r.cites() {
 				s.Cited = r
@@ -170,8 +170,8 @@ func (m *Authority) Next(s AuthorityState) (steps []Step[AuthorityState, Authori
 	return steps
 }
 
-// operate adds what operators can sign, and the change of operators that follows.
-func (m *Authority) operate(s *AuthorityState, add func(bool, AuthorityAction, func(*AuthorityState))) {
+// addOperatorSteps adds what operators can sign, and the change of operators that follows.
+func (m *Authority) addOperatorSteps(s *AuthorityState, add func(bool, AuthorityAction, func(*AuthorityState))) {
 	for _, o := range []Operators{operatorA, operatorB, operatorC, operatorX} {
 		careless, is := o == operatorX, o&operatorSets[s.InForce] != 0
 		add(careless || is && s.InForce == 0 && !s.Denied, AuthorityAction{Kind: ApprovesProvision, Operator: o},
@@ -179,7 +179,7 @@ func (m *Authority) operate(s *AuthorityState, add func(bool, AuthorityAction, f
 		add(careless || is && s.InForce == 1, AuthorityAction{Kind: ApprovesLater, Operator: o}, func(s *AuthorityState) { s.Approved[1] |= o })
 		add(!careless && is && s.InForce == 0, AuthorityAction{Kind: ApprovesChange, Operator: o}, func(s *AuthorityState) { s.Change |= o })
 	}
-	changed := s.Change.approves(0)
+	changed := s.Change.hasQuorum(0)
 	add(changed && s.InForce == 0, AuthorityAction{Kind: ChangesOperators}, func(s *AuthorityState) {
 		s.InForce = 1
 		for _, stage := range []*Stage{&s.Provision, &s.Successor} {
@@ -191,9 +191,9 @@ func (m *Authority) operate(s *AuthorityState, add func(bool, AuthorityAction, f
 	add(changed && s.InForce == 1, AuthorityAction{Kind: PinsOperators}, func(s *AuthorityState) { s.Pinned = 1 })
 }
 
-// run adds what can happen in the log to the provision and to its successor.
-func (m *Authority) run(s *AuthorityState, add func(bool, AuthorityAction, func(*AuthorityState))) {
-	open, approved := s.Provision == Running, s.Approved[0].approves(0)
+// addCeremonySteps adds what can happen in the log to the provision and to its successor.
+func (m *Authority) addCeremonySteps(s *AuthorityState, add func(bool, AuthorityAction, func(*AuthorityState))) {
+	open, approved := s.Provision == Running, s.Approved[0].hasQuorum(0)
 	add(open, AuthorityAction{Kind: DeniesProvision}, func(s *AuthorityState) { s.Denied, s.Provision = true, Ended })
 	add(true, AuthorityAction{Kind: PassesExpiry}, func(s *AuthorityState) { s.Late = true })
 	add(open && s.Late, AuthorityAction{Kind: ExpiresProvision}, func(s *AuthorityState) { s.Provision = Ended })
@@ -210,8 +210,8 @@ func (m *Authority) run(s *AuthorityState, add func(bool, AuthorityAction, func(
 	})
 }
 
-// releases reports whether the holder gives its share if it is asked now.
-func (m *Authority) releases(s *AuthorityState, r Request) bool {
+// mayRelease reports whether the holder gives its share if it is asked now.
+func (m *Authority) mayRelease(s *AuthorityState, r Request) bool {
 	shown := m.Lies || [requests]bool{
 		ForProvision:      s.Provision == Running,
 		ForSuccessor:      s.Successor == Running,
@@ -219,24 +219,24 @@ func (m *Authority) releases(s *AuthorityState, r Request) bool {
 	}[r]
 	late := s.Late && r != ForLaterProvision
 	once := !r.cites() || s.Cited == 0 || s.Cited == r || m.Fault&CiteTwice != 0
-	return shown && !late && once && m.findsApproved(s, r)
+	return shown && !late && once && m.acceptsApprovals(s, r)
 }
 
-// findsApproved reports whether the holder counts enough approvals by operators that it trusts.
-func (m *Authority) findsApproved(s *AuthorityState, r Request) bool {
-	approved := s.Approved[r.set()]
-	enough, known := approved.approves(r.set()), r.set() == s.Pinned
+// acceptsApprovals reports whether the holder counts enough approvals by operators that it trusts.
+func (m *Authority) acceptsApprovals(s *AuthorityState, r Request) bool {
+	approved := s.Approved[r.operatorSet()]
+	enough, known := approved.hasQuorum(r.operatorSet()), r.operatorSet() == s.Pinned
 	if m.Fault&OneApproval != 0 {
 		enough = approved != 0
 	}
 	if m.Fault&BelieveReplaced != 0 {
-		known = r.set() <= s.Pinned
+		known = r.operatorSet() <= s.Pinned
 	}
 	return enough && known || m.Fault&BelieveLog != 0
 }
 
-// proves reports whether a later check finds that the successor was approved.
-func (m *Authority) proves(s *AuthorityState) bool {
+// isSuccessorProvable reports whether a later check finds that the successor was approved.
+func (m *Authority) isSuccessorProvable(s *AuthorityState) bool {
 	return m.Fault&CiteEarly == 0 || s.Provision != Ended
 }
 
@@ -254,11 +254,11 @@ func (m *Authority) Broken(before AuthorityState, step Step[AuthorityState, Auth
 	s, r := &step.After, step.Action.Request
 	var broken violations
 	if step.Action.Kind == ReleasesShare {
-		broken.unless(s.Approved[r.set()].approves(r.set()), TwoApprovals)
-		broken.unless(r.set() == before.Pinned, NotReplaced)
-		broken.unless(!s.Released[ForSuccessor] || !s.Released[ForSecondSuccessor], OneSuccessor)
-		broken.unless(m.Lies || !s.Denied || r == ForLaterProvision, NotDenied)
+		broken.addUnless(s.Approved[r.operatorSet()].hasQuorum(r.operatorSet()), TwoApprovals)
+		broken.addUnless(r.operatorSet() == before.Pinned, NotReplaced)
+		broken.addUnless(!s.Released[ForSuccessor] || !s.Released[ForSecondSuccessor], OneSuccessor)
+		broken.addUnless(m.Lies || !s.Denied || r == ForLaterProvision, NotDenied)
 	}
-	broken.unless(s.Successor != Succeeded || m.proves(s), Checkable)
+	broken.addUnless(s.Successor != Succeeded || m.isSuccessorProvable(s), Checkable)
 	return broken
 }

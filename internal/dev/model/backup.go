@@ -32,29 +32,29 @@ func (m *Ceremonies) voidAll(s *State) {
 // on with shares that others have erased.
 func (x *successors) restore() {
 	s := &x.from
-	if !s.BackedUp || s.Restored || s.HasDKEK() && s.proven() && !s.Proofs[s.InForce].Contains(s.live()) {
+	if !s.BackedUp || s.Restored || s.HasDKEK() && s.hasValidProof() && !s.Proofs[s.InForce].Contains(s.live()) {
 		return
 	}
 	members := s.Backup.Members & s.live()
 	for maker := range members.All() {
-		inForce, epoch := s.goesOnWith(maker, s.Backup.InForce), s.highestEpoch(maker)
+		inForce, epoch := s.sharingAfterRestore(maker, s.Backup.InForce), s.highestEpoch(maker)
 		var agree Nodes
 		for n := range members.All() {
-			if s.goesOnWith(n, inForce) == inForce && s.highestEpoch(n) <= epoch && s.hasOutlived(n, inForce) {
+			if s.sharingAfterRestore(n, inForce) == inForce && s.highestEpoch(n) <= epoch && s.canResumeWith(n, inForce) {
 				agree |= NodesOf(n)
 			}
 		}
 		if agree.Has(maker) && 2*agree.Len() > members.Len() {
 			x.add(Action{Kind: Restores, Node: maker, Sharing: inForce, Holders: agree}, func(s *State) {
-				x.putBack(s, members, inForce, epoch)
+				x.applyRestore(s, members, inForce, epoch)
 			})
 		}
 	}
 }
 
-// goesOnWith returns the newest sharing that a node has seen proven, or the planned
+// sharingAfterRestore returns the newest sharing that a node has seen proven, or the planned
 // one if that is newer.
-func (s *State) goesOnWith(n Node, planned uint8) uint8 {
+func (s *State) sharingAfterRestore(n Node, planned uint8) uint8 {
 	for i := range s.Known {
 		if s.Proofs[i].Has(n) && s.Sharings[i].Epoch > s.Sharings[planned].Epoch {
 			planned = i
@@ -73,9 +73,9 @@ func (s *State) highestEpoch(n Node) (epoch uint8) {
 	return epoch
 }
 
-// hasOutlived reports whether a node can go on with this sharing. It cannot if it should
+// canResumeWith reports whether a node can go on with this sharing. It cannot if it should
 // hold a share of it but has only other shares: it has then seen this sharing replaced.
-func (s *State) hasOutlived(n Node, sharing uint8) bool {
+func (s *State) canResumeWith(n Node, sharing uint8) bool {
 	if !s.Sharings[sharing].Holders.Has(n) || s.Shares[sharing].Has(n) {
 		return true
 	}
@@ -87,7 +87,7 @@ func (s *State) hasOutlived(n Node, sharing uint8) bool {
 	return true
 }
 
-func (m *Ceremonies) putBack(s *State, members Nodes, inForce, epoch uint8) {
+func (m *Ceremonies) applyRestore(s *State, members Nodes, inForce, epoch uint8) {
 	before := s.Log
 	s.Log, s.Backup, s.Restored = s.Backup, Log{}, true
 	s.Open = [ceremonies]Ceremony{}
@@ -98,7 +98,7 @@ func (m *Ceremonies) putBack(s *State, members Nodes, inForce, epoch uint8) {
 	}
 	m.remove(s, s.Members&^members)
 	if inForce != s.InForce {
-		m.bringIntoForce(s, inForce)
+		m.activateSharing(s, inForce)
 	}
 	s.Known, s.Epoch, s.Attempt = before.Known, max(s.Epoch, epoch)+1, 0
 }

@@ -27,9 +27,9 @@ const (
 )
 
 const (
-	honestNodes  = 3
-	leader       = Node(honestNodes)
-	enoughShares = 2
+	honestNodes    = 3
+	leader         = Node(honestNodes)
+	shareThreshold = 2
 )
 
 // Number is an epoch and attempt. Two sharings can have the same number, since the
@@ -137,7 +137,7 @@ func (m *LyingLeader) Next(s LeaderState) (steps []Step[LeaderState, LeaderActio
 	}
 	for i := uint8(1); i < s.Known; i++ {
 		for n := range Node(honestNodes) {
-			m.follow(&s, i, n, add)
+			m.addNodeSteps(&s, i, n, add)
 		}
 	}
 	return steps
@@ -170,8 +170,8 @@ func (s *LeaderState) holds(n Node, sharing uint8) bool {
 	return s.Folders[n].Shares[s.Sharings[sharing].Number] == sharing+1
 }
 
-// follow adds what an honest node can do about a sharing.
-func (m *LyingLeader) follow(s *LeaderState, i uint8, n Node, add func(LeaderAction, func(*LeaderState))) {
+// addNodeSteps adds what an honest node can do about a sharing.
+func (m *LyingLeader) addNodeSteps(s *LeaderState, i uint8, n Node, add func(LeaderAction, func(*LeaderState))) {
 	p, folder, self := &s.Sharings[i], &s.Folders[n], NodesOf(n)
 	do := func(may bool, kind LeaderActionKind, number Number, change func(*ApprovedSharing, *DataFolder)) {
 		if may {
@@ -180,16 +180,16 @@ func (m *LyingLeader) follow(s *LeaderState, i uint8, n Node, add func(LeaderAct
 	}
 	receives, has := p.Holders.Has(n), s.holds(n, i)
 	do(p.Dealers.Has(n) && s.holds(n, p.Source), Deals, p.Number, func(p *ApprovedSharing, _ *DataFolder) { p.Dealt |= self })
-	do(receives && p.Dealt == p.Dealers && !p.Acked.Has(n) && m.mayKeep(folder, p.Number, i), KeepsShare, p.Number, func(p *ApprovedSharing, f *DataFolder) {
+	do(receives && p.Dealt == p.Dealers && !p.Acked.Has(n) && m.mayStore(folder, p.Number, i), KeepsShare, p.Number, func(p *ApprovedSharing, f *DataFolder) {
 		p.Acked |= self
 		f.Shares[p.Number] = i + 1
 	})
 	mayReport := has || m.Fault&ReportWithoutShare != 0 && folder.Shares[p.Number] != 0
-	do(receives && p.Acked == p.honest() && mayReport, SignsReport, p.Number, func(p *ApprovedSharing, f *DataFolder) {
+	do(receives && p.Acked == p.honestHolders() && mayReport, SignsReport, p.Number, func(p *ApprovedSharing, f *DataFolder) {
 		p.Reported |= self
 		f.Reported[p.Number] = true
 	})
-	do(m.believes(s, i, n), BelievesProof, p.Number, func(p *ApprovedSharing, f *DataFolder) { f.Proofs[p.Number] = i + 1 })
+	do(m.acceptsProof(s, i, n), BelievesProof, p.Number, func(p *ApprovedSharing, f *DataFolder) { f.Proofs[p.Number] = i + 1 })
 	proven := folder.Proofs[p.Number] == i+1
 	for number := range Number(numbers) {
 		do(proven && number.epoch() < p.Number.epoch() && (!receives || has), ErasesFormer, number,
@@ -199,12 +199,12 @@ func (m *LyingLeader) follow(s *LeaderState, i uint8, n Node, add func(LeaderAct
 	do(has && folder.Proofs[p.Number] == 0 && !reported, ErasesDropped, p.Number, func(p *ApprovedSharing, f *DataFolder) { f.Shares[p.Number] = 0 })
 }
 
-// honest returns the holders that do not lie.
-func (p *ApprovedSharing) honest() Nodes { return p.Holders &^ NodesOf(leader) }
+// honestHolders returns the holders that do not lie.
+func (p *ApprovedSharing) honestHolders() Nodes { return p.Holders &^ NodesOf(leader) }
 
-// mayKeep reports whether a node may keep a share. A node keeps only one share of an
+// mayStore reports whether a node may keep a share. A node keeps only one share of an
 // epoch, and does not replace a share on which it has reported.
-func (m *LyingLeader) mayKeep(f *DataFolder, number Number, sharing uint8) bool {
+func (m *LyingLeader) mayStore(f *DataFolder, number Number, sharing uint8) bool {
 	for other := range Number(numbers) {
 		if f.Shares[other] != 0 && other != number && other.epoch() == number.epoch() {
 			return false
@@ -214,18 +214,18 @@ func (m *LyingLeader) mayKeep(f *DataFolder, number Number, sharing uint8) bool 
 	return there == 0 || there == sharing+1 || !f.Reported[number] || m.Fault&ReplaceReported != 0
 }
 
-// believes reports whether a node accepts the proof of a sharing. All holders must have signed
+// acceptsProof reports whether a node accepts the proof of a sharing. All holders must have signed
 // that they have their share, and must have reported; this node too, if it is a holder.
-func (m *LyingLeader) believes(s *LeaderState, sharing uint8, n Node) bool {
+func (m *LyingLeader) acceptsProof(s *LeaderState, sharing uint8, n Node) bool {
 	p := &s.Sharings[sharing]
-	reports := p.Reported == p.honest()
+	reports := p.Reported == p.honestHolders()
 	switch {
 	case m.Fault&BelieveOneReport != 0:
 		reports = !p.Holders.Has(n) || p.Reported.Has(n)
 	case m.Fault&BelieveOthers != 0:
 		reports = true
 	}
-	return p.Acked == p.honest() && reports && (s.Folders[n].Shares[p.Number] == 0 || s.holds(n, sharing))
+	return p.Acked == p.honestHolders() && reports && (s.Folders[n].Shares[p.Number] == 0 || s.holds(n, sharing))
 }
 
 // HonestDurable is the property of this model.
@@ -236,12 +236,12 @@ func (m *LyingLeader) Broken(_ LeaderState, step Step[LeaderState, LeaderAction]
 	s := &step.After
 	for i := range s.Known {
 		have := 0
-		for n := range s.Sharings[i].honest().All() {
+		for n := range s.Sharings[i].honestHolders().All() {
 			if s.holds(n, i) {
 				have++
 			}
 		}
-		if have >= enoughShares {
+		if have >= shareThreshold {
 			return nil
 		}
 	}

@@ -21,9 +21,9 @@ func (m *Ceremonies) MayRemove(s *State, n Node) bool {
 		(s.Members&inForce.Holders&^NodesOf(n)).Len() >= inForce.threshold()
 }
 
-// number returns the epoch and attempt of a new sharing. An epoch is not used again
+// nextNumber returns the epoch and attempt of a new sharing. An epoch is not used again
 // if a holder may have kept a share of it permanently.
-func (s *Log) number() (epoch, attempt uint8) {
+func (s *Log) nextNumber() (epoch, attempt uint8) {
 	known, kept := false, false
 	for _, sharing := range s.Sharings[:s.Known] {
 		if sharing.Epoch == s.Epoch && sharing.Status != Forgotten {
@@ -62,7 +62,7 @@ func (m *Ceremonies) MayFollow(s *State) Nodes {
 
 // open opens a ceremony that deals, with a new sharing.
 func (s *State) open(a Action, dealers Nodes) {
-	s.Epoch, s.Attempt = s.number()
+	s.Epoch, s.Attempt = s.nextNumber()
 	s.Sharings[s.Known] = Sharing{Status: Dealing, Epoch: s.Epoch, Attempt: s.Attempt, Holders: a.Holders}
 	s.Open[dealing] = Ceremony{
 		Kind: a.Ceremony, Sharing: s.Known, FromFiles: a.FromFiles, Opener: a.Node, Dealers: dealers, Recipients: a.Holders, Keys: a.Holders,
@@ -103,15 +103,15 @@ func (m *Ceremonies) close(s *State, c *Ceremony, outcome Outcome) {
 	}
 	switch stays := outcome == Unproven || outcome == Expired && ended.Kind == Reshare; {
 	case outcome == Success && (ended.deals() || sharing.Status == Staged && sharing.Reported == sharing.Holders):
-		m.bringIntoForce(s, ended.Sharing)
+		m.activateSharing(s, ended.Sharing)
 	case ended.deals() && !(stays && sharing.Status == Staged):
 		sharing.Status = Dropped
 	}
 }
 
-// bringIntoForce replaces the sharing in force, and ends the ceremonies that take
+// activateSharing replaces the sharing in force, and ends the ceremonies that take
 // shares of another sharing.
-func (m *Ceremonies) bringIntoForce(s *State, next uint8) {
+func (m *Ceremonies) activateSharing(s *State, next uint8) {
 	for i := range s.Sharings {
 		switch status := &s.Sharings[i].Status; *status {
 		case Proven:
@@ -138,7 +138,7 @@ func (m *Ceremonies) remove(s *State, gone Nodes) {
 		return
 	}
 	for i := range s.Open {
-		if c := &s.Open[i]; c.Kind != None && !s.Members.Contains(s.needed(c)) {
+		if c := &s.Open[i]; c.Kind != None && !s.Members.Contains(s.requiredNodes(c)) {
 			m.close(s, c, Void)
 		}
 	}
@@ -152,9 +152,9 @@ func (m *Ceremonies) remove(s *State, gone Nodes) {
 	}
 }
 
-// needed returns the nodes without which a ceremony cannot succeed. A drill needs any t
+// requiredNodes returns the nodes without which a ceremony cannot succeed. A drill needs any t
 // holders, so none of them is listed. Dealers are needed until all holders have their shares.
-func (s *State) needed(c *Ceremony) Nodes {
+func (s *State) requiredNodes(c *Ceremony) Nodes {
 	needed := c.Recipients | NodesOf(c.Opener)
 	if s.Sharings[c.Sharing].Status == Dealing {
 		needed |= c.Dealers

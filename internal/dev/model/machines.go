@@ -1,9 +1,9 @@
 package model
 
-// erase adds the steps in which a node checks the proof of the sharing in force, and
+// addErasures adds the steps in which a node checks the proof of the sharing in force, and
 // erases shares that nobody will need again.
-func (x *successors) erase(n Node) {
-	if s := &x.from; s.HasDKEK() && s.proven() && !s.Proofs[s.InForce].Has(n) {
+func (x *successors) addErasures(n Node) {
+	if s := &x.from; s.HasDKEK() && s.hasValidProof() && !s.Proofs[s.InForce].Has(n) {
 		x.add(Action{Kind: WritesProof, Node: n, Sharing: s.InForce}, func(s *State) { s.Proofs[s.InForce] |= NodesOf(n) })
 	}
 	for i := range x.from.Known {
@@ -26,21 +26,21 @@ func (m *Ceremonies) mayErase(s *State, i uint8, n Node) bool {
 	case m.has(EraseEarly) && i == s.InForce && s.Sharings[s.Open[dealing].Sharing].Acked.Has(n) && s.Open[dealing].Kind == Reshare:
 		return true
 	}
-	believes := s.Proofs[s.InForce].Has(n) || !m.Backups && s.proven()
+	believes := s.Proofs[s.InForce].Has(n) || !m.Backups && s.hasValidProof()
 	safe := !inForce.Holders.Has(n) || s.Shares[s.InForce].Has(n) || m.has(EraseUnread)
 	return s.HasDKEK() && believes && sharing.Epoch < inForce.Epoch && safe
 }
 
-// fail adds what can go wrong with a node: a restart, a damaged file, an absence, or
+// addFailures adds what can go wrong with a node: a restart, a damaged file, an absence, or
 // the loss of the machine.
-func (x *successors) fail(n Node) {
+func (x *successors) addFailures(n Node) {
 	s, self := &x.from, NodesOf(n)
 	var remembers Nodes
 	for _, c := range s.Open {
 		remembers |= c.Keys | c.Secrets | c.Gathered
 	}
 	if x.Restarts && remembers.Has(n) {
-		x.add(Action{Kind: Restarts, Node: n}, func(s *State) { s.forgetMemory(n) })
+		x.add(Action{Kind: Restarts, Node: n}, func(s *State) { s.clearMemory(n) })
 	}
 	if int(s.Damages) < x.Damages {
 		for i := range s.Known {
@@ -54,7 +54,7 @@ func (x *successors) fail(n Node) {
 	}
 	if s.Lost.Len() < x.Losses {
 		x.add(Action{Kind: IsLost, Node: n}, func(s *State) {
-			s.forgetMemory(n)
+			s.clearMemory(n)
 			s.Lost |= self
 			for i := range s.Sharings {
 				s.Shares[i] &^= self
@@ -65,11 +65,11 @@ func (x *successors) fail(n Node) {
 	}
 }
 
-func (s *State) forgetMemory(n Node) {
+func (s *State) clearMemory(n Node) {
 	for i := range s.Open {
 		c := &s.Open[i]
 		c.Keys, c.Secrets = c.Keys&^NodesOf(n), c.Secrets&^NodesOf(n)
-		if !c.filled(n) {
+		if !c.isProvisioned(n) {
 			c.Gathered &^= NodesOf(n)
 		}
 	}
@@ -82,7 +82,7 @@ func (x *successors) remove() {
 	for n := range s.Members.All() {
 		if int(s.Removals) < x.Removals && x.MayRemove(s, n) && (x.has(RemoveFreely) || s.canSpare(n)) {
 			x.add(Action{Kind: Removes, Node: n}, func(s *State) {
-				s.forgetMemory(n)
+				s.clearMemory(n)
 				x.Ceremonies.remove(s, NodesOf(n))
 				s.Removals++
 			})
@@ -91,9 +91,9 @@ func (x *successors) remove() {
 }
 
 func (s *State) canSpare(n Node) bool {
-	live, able, self := s.live(), s.able(s.InForce), NodesOf(n)
+	live, able, self := s.live(), s.readyHolders(s.InForce), NodesOf(n)
 	majority := !live.Has(n) || 2*(live&^self).Len() > (s.Members&^self).Len()
-	shares := !s.HasDKEK() || !able.Has(n) || s.spare() > 0
+	shares := !s.HasDKEK() || !able.Has(n) || s.liveMargin() > 0
 	return majority && shares
 }
 
@@ -109,8 +109,8 @@ func (x *successors) recover() {
 	})
 }
 
-// forget clears what makes no difference any more, so that equivalent states are equal.
-func (m *Ceremonies) forget(s *State) {
+// normalise clears what makes no difference any more, so that equivalent states are equal.
+func (m *Ceremonies) normalise(s *State) {
 	s.Away &= s.Members
 	for i := range s.Sharings {
 		sharing := &s.Sharings[i]

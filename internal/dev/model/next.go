@@ -10,7 +10,7 @@ type successors struct {
 func (x *successors) add(a Action, change func(*State)) {
 	after := x.from
 	change(&after)
-	x.forget(&after)
+	x.normalise(&after)
 	x.steps = append(x.steps, Step[State, Action]{a, after})
 }
 
@@ -19,23 +19,23 @@ func (m *Ceremonies) Next(s State) []Step[State, Action] {
 	x := &successors{m, s, make([]Step[State, Action], 0, 24)}
 	live := s.live()
 	for n := range live.All() {
-		x.erase(n)
-		x.fail(n)
+		x.addErasures(n)
+		x.addFailures(n)
 	}
 	for n := range s.Away.All() {
 		x.add(Action{Kind: ComesBack, Node: n}, func(s *State) { s.Away &^= NodesOf(n) })
 	}
 	x.backUp()
 	x.restore()
-	if !s.majority() { // nothing is committed
+	if !s.hasMajority() { // nothing is committed
 		x.recover()
 		return x.steps
 	}
 	x.open()
 	for i := range s.Open {
 		if s.Open[i].Kind != None {
-			x.proceed(i)
-			x.end(i)
+			x.addCeremonySteps(i)
+			x.addOutcomes(i)
 		}
 	}
 	x.remove()
@@ -55,11 +55,11 @@ func (x *successors) open() {
 		openers &= x.Openers
 	}
 	for opener := range openers.All() {
-		if s.Open[dealing].Kind == None && int(s.Known) < x.sharings() {
+		if s.Open[dealing].Kind == None && int(s.Known) < x.sharingLimit() {
 			x.openDealing(opener)
 		}
 		if s.Open[filling].Kind == None && s.HasDKEK() {
-			x.openFilling(opener)
+			x.openDrillOrProvision(opener)
 		}
 	}
 	x.openSuccessor(openers)
@@ -70,7 +70,7 @@ func (x *successors) open() {
 	}
 }
 
-func (m *Ceremonies) sharings() int { return min(m.Holders, 1) + m.Sharings }
+func (m *Ceremonies) sharingLimit() int { return min(m.Holders, 1) + m.Sharings }
 
 // openDealing opens a create, which all holders deal, or a reshare, which holders of
 // the sharing in force deal. Either one can also be dealt from files.
@@ -87,7 +87,7 @@ func (x *successors) openDealing(opener Node) {
 		}
 		if a.Ceremony == Create {
 			open(a, holders)
-		} else if s.spare() >= 0 {
+		} else if s.liveMargin() >= 0 {
 			open(a, s.dealers())
 		}
 		if x.FromFiles {
@@ -100,7 +100,7 @@ func (x *successors) openDealing(opener Node) {
 // openSuccessor opens the reshare that follows a provision. The leader does so: if
 // none of the openers is available, another node opens it.
 func (x *successors) openSuccessor(openers Nodes) {
-	next := x.canFollow(&x.from)
+	next := x.readySuccessor(&x.from)
 	if next == 0 {
 		return
 	}
@@ -113,10 +113,10 @@ func (x *successors) openSuccessor(openers Nodes) {
 	}
 }
 
-// canFollow returns the holders of the reshare that can follow a provision now.
-func (m *Ceremonies) canFollow(s *State) Nodes {
+// readySuccessor returns the holders of the reshare that can follow a provision now.
+func (m *Ceremonies) readySuccessor(s *State) Nodes {
 	next := m.MayFollow(s)
-	if s.Open[dealing].Kind != None || int(s.Known) >= m.sharings() || !s.live().Contains(next) || s.spare() < 0 {
+	if s.Open[dealing].Kind != None || int(s.Known) >= m.sharingLimit() || !s.live().Contains(next) || s.liveMargin() < 0 {
 		return 0
 	}
 	return next
@@ -124,7 +124,7 @@ func (m *Ceremonies) canFollow(s *State) Nodes {
 
 // dealers returns the nodes that deal in a reshare that is opened now.
 func (s *State) dealers() Nodes {
-	return s.able(s.InForce).lowest(s.Sharings[s.InForce].threshold())
+	return s.readyHolders(s.InForce).lowest(s.Sharings[s.InForce].threshold())
 }
 
 // holderSets returns the sets of holders that can be named now: each holder has to answer.
@@ -145,9 +145,9 @@ func (m *Ceremonies) holderSets(live Nodes) (sets []Nodes) {
 	return sets
 }
 
-// openFilling opens a drill of the sharing in force, or of a staged one that is left over, or a
+// openDrillOrProvision opens a drill of the sharing in force, or of a staged one that is left over, or a
 // provision.
-func (x *successors) openFilling(opener Node) {
+func (x *successors) openDrillOrProvision(opener Node) {
 	s := &x.from
 	open := func(a Action) {
 		a.Kind, a.Node = Opens, opener
@@ -162,7 +162,7 @@ func (x *successors) openFilling(opener Node) {
 			}
 		}
 	}
-	if x.Provisions && s.spare() >= 0 {
+	if x.Provisions && s.liveMargin() >= 0 {
 		for n := range s.live().All() {
 			for _, next := range append(x.holderSets(s.live()), 0) {
 				if next != 0 && s.Successor != 0 {
@@ -176,19 +176,19 @@ func (x *successors) openFilling(opener Node) {
 
 // drillable returns the sharings that can be chosen for a drill.
 func (m *Ceremonies) drillable(s *State) []uint8 {
-	left, staged := s.leftOver()
+	left, staged := s.leftoverStaged()
 	switch {
 	case staged && m.has(DrillStagedOnly):
 		return []uint8{left}
-	case staged && s.able(left) == s.Sharings[left].Holders:
+	case staged && s.readyHolders(left) == s.Sharings[left].Holders:
 		return []uint8{left, s.InForce}
 	}
 	return []uint8{s.InForce}
 }
 
-// leftOver returns a sharing that all holders have but not all have proven, if no
+// leftoverStaged returns a sharing that all holders have but not all have proven, if no
 // open ceremony may still do so.
-func (s *State) leftOver() (uint8, bool) {
+func (s *State) leftoverStaged() (uint8, bool) {
 	for i := range s.Known {
 		c := &s.Open[dealing]
 		if s.Sharings[i].Status == Staged && s.Sharings[i].Epoch > s.Sharings[s.InForce].Epoch && (c.Kind == None || c.Sharing != i) {
@@ -198,8 +198,8 @@ func (s *State) leftOver() (uint8, bool) {
 	return 0, false
 }
 
-// proceed adds what the nodes can do in an open ceremony.
-func (x *successors) proceed(i int) {
+// addCeremonySteps adds what the nodes can do in an open ceremony.
+func (x *successors) addCeremonySteps(i int) {
 	s, c := &x.from, &x.from.Open[i]
 	live, sharing := s.live(), &s.Sharings[c.Sharing]
 	if !c.Approved || !s.Members.Has(c.Opener) { // holders check the opener's signature by its key as a member
@@ -220,8 +220,8 @@ func (x *successors) deal(i int) {
 	live, sharing := s.live(), &s.Sharings[c.Sharing]
 	step := Action{Ceremony: c.Kind, Sharing: c.Sharing}
 	for n := range (live & c.Dealers &^ c.Dealt).All() {
-		if c.Kind == Create || c.FromFiles || s.able(s.InForce).Has(n) {
-			x.add(step.by(RecordsDealing, n), func(s *State) {
+		if c.Kind == Create || c.FromFiles || s.readyHolders(s.InForce).Has(n) {
+			x.add(step.with(RecordsDealing, n), func(s *State) {
 				s.Open[i].Dealt |= NodesOf(n)
 				s.Open[i].Secrets |= NodesOf(n)
 			})
@@ -232,22 +232,22 @@ func (x *successors) deal(i int) {
 	}
 	for n := range (live & c.Recipients &^ sharing.Acked).All() {
 		if s.Shares[c.Sharing].Has(n) {
-			x.add(step.by(Acknowledges, n), func(s *State) { s.acknowledge(&s.Open[i], n) })
+			x.add(step.with(Acknowledges, n), func(s *State) { s.acknowledge(&s.Open[i], n) })
 			continue
 		}
 		if !c.Keys.Has(n) || live&c.Secrets&^NodesOf(n) == 0 {
 			continue
 		}
-		x.add(step.by(ReleasesDealing, n), func(s *State) { s.Open[i].Released = true })
-		if c.Released && (live & c.Secrets).Contains(c.Dealers) && !s.keepsOther(n, c.Sharing) {
-			x.add(step.by(WritesShare, n), func(s *State) { s.Shares[c.Sharing] |= NodesOf(n) })
+		x.add(step.with(ReleasesDealing, n), func(s *State) { s.Open[i].Released = true })
+		if c.Released && (live & c.Secrets).Contains(c.Dealers) && !s.hasEpochConflict(n, c.Sharing) {
+			x.add(step.with(WritesShare, n), func(s *State) { s.Shares[c.Sharing] |= NodesOf(n) })
 		}
 	}
 }
 
-// keepsOther reports whether a node has a share of another sharing with the same epoch:
+// hasEpochConflict reports whether a node has a share of another sharing with the same epoch:
 // it does not write a second one.
-func (s *State) keepsOther(n Node, sharing uint8) bool {
+func (s *State) hasEpochConflict(n Node, sharing uint8) bool {
 	for i := range s.Known {
 		if i != sharing && s.Sharings[i].Epoch == s.Sharings[sharing].Epoch && s.Shares[i].Has(n) {
 			return true
@@ -262,20 +262,20 @@ func (x *successors) prove(i int, n Node) {
 	s, c := &x.from, &x.from.Open[i]
 	sharing, step, self := &s.Sharings[c.Sharing], Action{Ceremony: c.Kind, Sharing: c.Sharing}, NodesOf(n)
 	switch {
-	case !c.Keys.Has(n) && !c.filled(n) || c.deals() && x.WithoutDevice.Has(n):
+	case !c.Keys.Has(n) && !c.isProvisioned(n) || c.deals() && x.WithoutDevice.Has(n):
 	case !c.Gathered.Has(n):
 		if x.canGather(s, c, n) {
-			x.add(step.by(ReleasesShares, n), func(s *State) { s.Open[i].Released, s.Open[i].GivenTo = true, c.GivenTo|self })
+			x.add(step.with(ReleasesShares, n), func(s *State) { s.Open[i].Released, s.Open[i].GivenTo = true, c.GivenTo|self })
 		}
 		if c.GivenTo.Has(n) && x.canGather(s, c, n) {
-			x.add(step.by(Gathers, n), func(s *State) { s.Open[i].Gathered |= self })
+			x.add(step.with(Gathers, n), func(s *State) { s.Open[i].Gathered |= self })
 		}
 	case sharing.Holders.Has(n) && !s.Shares[c.Sharing].Has(n):
 		// A holder does not report on a sharing if its own share is missing.
 	case sharing.Status == Staged && !s.Reporter[c.Sharing].Has(n):
-		x.add(step.by(NotesReport, n), func(s *State) { s.Reporter[c.Sharing] |= self })
+		x.add(step.with(NotesReport, n), func(s *State) { s.Reporter[c.Sharing] |= self })
 	default:
-		x.add(step.by(Reports, n), func(s *State) {
+		x.add(step.with(Reports, n), func(s *State) {
 			if sharing.Status == Staged {
 				s.Sharings[c.Sharing].Reported |= self
 			}
@@ -294,7 +294,7 @@ func (x *successors) prove(i int, n Node) {
 // canGather reports whether the nodes whose shares a node needs can give them. A drill
 // proves a staged sharing by quorums with every holder.
 func (m *Ceremonies) canGather(s *State, c *Ceremony, n Node) bool {
-	sharing, able := &s.Sharings[c.Sharing], s.able(c.Sharing)
+	sharing, able := &s.Sharings[c.Sharing], s.readyHolders(c.Sharing)
 	switch {
 	case c.deals():
 		return able.Contains(Quorum(sharing.Holders, n))
@@ -304,8 +304,8 @@ func (m *Ceremonies) canGather(s *State, c *Ceremony, n Node) bool {
 	return able.Len() >= sharing.threshold()
 }
 
-// end adds the ways in which an open ceremony can end.
-func (x *successors) end(i int) {
+// addOutcomes adds the ways in which an open ceremony can end.
+func (x *successors) addOutcomes(i int) {
 	s, c := &x.from, &x.from.Open[i]
 	closes := func(outcome Outcome, by Node) {
 		x.add(Action{Kind: Closes, Ceremony: c.Kind, Sharing: c.Sharing, Outcome: outcome, Node: by}, func(s *State) { x.close(s, &s.Open[i], outcome) })
@@ -320,7 +320,7 @@ func (x *successors) end(i int) {
 	sharing := &s.Sharings[c.Sharing]
 	there := c.deals() || s.live().Contains(c.Recipients) // the node whose device was filled closes the ceremony
 	knows := c.Kind != Drill || c.Keys == c.Recipients    // what a drill found is only in the recipient's memory
-	if there && knows && x.MayClose(s, c) && (x.has(CloseUnasked) || x.enoughAnswer(s, c)) {
+	if there && knows && x.MayClose(s, c) && (x.has(CloseUnasked) || x.enoughHoldersRespond(s, c)) {
 		closes(Success, 0)
 	}
 	without := c.Recipients & x.WithoutDevice
@@ -331,20 +331,20 @@ func (x *successors) end(i int) {
 
 // lostMemory reports whether a node has lost what it had only in memory, and still needs it.
 func (s *State) lostMemory(c *Ceremony, n Node) bool {
-	receives := c.Recipients.Has(n) && !c.Keys.Has(n) && !c.filled(n) && (c.Kind == Drill || !c.Reported.Has(n))
+	receives := c.Recipients.Has(n) && !c.Keys.Has(n) && !c.isProvisioned(n) && (c.Kind == Drill || !c.Reported.Has(n))
 	deals := s.Sharings[c.Sharing].Status == Dealing && c.Dealt.Has(n) && !c.Secrets.Has(n)
 	return receives || deals
 }
 
-// enoughAnswer reports whether a ceremony may bring its sharing into force. The node
+// enoughHoldersRespond reports whether a ceremony may bring its sharing into force. The node
 // that closes the ceremony first asks whether the holders can give their shares now.
-func (x *successors) enoughAnswer(s *State, c *Ceremony) bool {
+func (x *successors) enoughHoldersRespond(s *State, c *Ceremony) bool {
 	next := &s.Sharings[c.Sharing]
 	if next.Status != Staged || !c.deals() && next.Reported != next.Holders {
 		return true // nothing comes into force
 	}
-	answering := s.able(c.Sharing)
-	spare, before := answering.Len()-next.threshold(), s.spare()
+	answering := s.readyHolders(c.Sharing)
+	spare, before := answering.Len()-next.threshold(), s.liveMargin()
 	if !x.has(ForgetAway) { // these holders may come back, and they have no new share
 		before += (s.Members & s.Sharings[s.InForce].Holders &^ next.Holders &^ s.live()).Len()
 	}

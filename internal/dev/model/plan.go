@@ -165,9 +165,9 @@ func (m *Plan) Next(s PlanState) []Step[PlanState, PlanAction] {
 	for member := range s.logs {
 		from.addEntries(member)
 	}
-	m.follow(from, approver)
+	m.addPersonSteps(from, approver)
 	if !m.AuthorLies {
-		m.follow(from, author)
+		m.addPersonSteps(from, author)
 		from.add(m.majority(&s, reshared), PlanAction{verb: backsUp}, func(s *PlanState) { s.backedUp = true })
 	}
 	return from.steps
@@ -191,8 +191,8 @@ func (from *planSteps) addEntries(member int) {
 	})
 }
 
-// follow adds what the program of a person can do. A person who declines a question ends it, as a crash does.
-func (m *Plan) follow(from *planSteps, who int) {
+// addPersonSteps adds what the program of a person can do. A person who declines a question ends it, as a crash does.
+func (m *Plan) addPersonSteps(from *planSteps, who int) {
 	p, c := from.people[who], from.people[who].admitted
 	do := func(may bool, verb planVerb, c planCeremony, change func(*PlanState, *planPerson)) {
 		from.add(may, PlanAction{verb, who, c}, func(s *PlanState) { change(s, &s.people[who]) })
@@ -262,18 +262,18 @@ func (m *Plan) Broken(_ PlanState, step Step[PlanState, PlanAction]) []Property 
 	var v violations
 	switch s, c := &step.After, step.Action.ceremony; step.Action.verb {
 	case admits:
-		v.unless(s.anyLog(c.isDue), StillDue)
-		v.unless(s.anyLog(c.isOpen), NotHidden)
+		v.addUnless(s.anyLog(c.isDue), StillDue)
+		v.addUnless(s.anyLog(c.isOpen), NotHidden)
 	case signs:
 		signed, both := s.people[approver].signed, planCeremony{c.step, firstTry}.bit()|planCeremony{c.step, secondTry}.bit()
 		if !m.AuthorLies {
 			signed |= s.people[author].signed
 		}
-		v.unless(c.variant <= secondTry, AsPlanned)
-		v.unless(c.step != dealStep || s.anyLog(reshared), InOrder)
-		v.unless(c.step != dealStep || s.backedUp || m.AuthorLies, BackupFirst)
-		v.unless(signed&both != both || s.agreed[c.step], OncePerStep)
-		v.unless(!s.people[step.Action.who].sawCancel, StaysEnded)
+		v.addUnless(c.variant <= secondTry, AsPlanned)
+		v.addUnless(c.step != dealStep || s.anyLog(reshared), InOrder)
+		v.addUnless(c.step != dealStep || s.backedUp || m.AuthorLies, BackupFirst)
+		v.addUnless(signed&both != both || s.agreed[c.step], OncePerStep)
+		v.addUnless(!s.people[step.Action.who].sawCancel, StaysEnded)
 	}
 	return v
 }

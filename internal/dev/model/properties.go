@@ -17,24 +17,24 @@ func (m *Ceremonies) Broken(before State, step Step[State, Action]) []Property {
 	after, kind := &step.After, step.Action.Kind
 	var broken violations
 	if before.HasDKEK() {
-		spare, was := after.left(), before.left()
+		spare, was := after.lossMargin(), before.lossMargin()
 		givenUp := before.Members&before.Away&^after.Members != 0
-		broken.unless(kind == IsLost || kind == IsDamaged || givenUp || spare >= 0 || was < 0, Durable)
+		broken.addUnless(kind == IsLost || kind == IsDamaged || givenUp || spare >= 0 || was < 0, Durable)
 		inForce := &after.Sharings[after.InForce]
-		broken.unless(kind != Closes || spare >= was || (after.Shares[after.InForce]&after.Members) == inForce.Holders, NoWorse)
+		broken.addUnless(kind != Closes || spare >= was || (after.Shares[after.InForce]&after.Members) == inForce.Holders, NoWorse)
 	}
 	if a := step.Action; a.Kind == ErasesShare && before.Sharings[a.Sharing].Status == Superseded {
 		inForce := before.Sharings[before.InForce].Holders.Has(a.Node)
-		broken.unless(!inForce || before.Shares[before.InForce].Has(a.Node), LastShare)
+		broken.addUnless(!inForce || before.Shares[before.InForce].Has(a.Node), LastShare)
 	}
-	broken.unless(!after.HasDKEK() || after.proven() || after.Restored, Provable)
-	left, staged := after.leftOver()
-	broken.unless(!staged || after.Members.Contains(after.Sharings[left].Holders), HeldByMembers)
-	broken.unless(!after.HasDKEK() || !after.Sharings[after.InForce].Exposed || after.Due, Announced)
+	broken.addUnless(!after.HasDKEK() || after.hasValidProof() || after.Restored, Provable)
+	left, staged := after.leftoverStaged()
+	broken.addUnless(!staged || after.Members.Contains(after.Sharings[left].Holders), HeldByMembers)
+	broken.addUnless(!after.HasDKEK() || !after.Sharings[after.InForce].Exposed || after.Due, Announced)
 	for _, c := range after.Open {
-		broken.unless(c.Gathered&c.Reported == 0, NothingKept)
+		broken.addUnless(c.Gathered&c.Reported == 0, NothingKept)
 	}
-	broken.unless(!after.HasDKEK() || after.spare() < 0 || m.canDrill(after), Advised)
+	broken.addUnless(!after.HasDKEK() || after.liveMargin() < 0 || m.canDrill(after), Advised)
 	return broken
 }
 
@@ -52,10 +52,10 @@ func (m *Ceremonies) canDrill(s *State) bool {
 // Waits reports whether something can go on without help: the reshare that follows a provision,
 // or an approved ceremony for which every node and every share that it needs is available.
 func (m *Ceremonies) Waits(s State) bool {
-	if !s.majority() {
+	if !s.hasMajority() {
 		return false
 	}
-	if m.canFollow(&s) != 0 {
+	if m.readySuccessor(&s) != 0 {
 		return true
 	}
 	for i := range s.Open {
@@ -75,8 +75,8 @@ func (m *Ceremonies) canEnd(s *State, c *Ceremony) bool {
 	case !c.deals():
 		return m.canGather(s, c, 0)
 	case sharing.Status == Staged:
-		return s.able(c.Sharing) == sharing.Holders
+		return s.readyHolders(c.Sharing) == sharing.Holders
 	}
 	undealt := c.Dealers &^ c.Dealt
-	return (s.Lost|s.Away)&c.Dealers == 0 && (c.Kind == Create || c.FromFiles || s.able(s.InForce).Contains(undealt))
+	return (s.Lost|s.Away)&c.Dealers == 0 && (c.Kind == Create || c.FromFiles || s.readyHolders(s.InForce).Contains(undealt))
 }

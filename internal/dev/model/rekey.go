@@ -63,9 +63,9 @@ const (
 
 // The keys.
 const (
-	oldKey   = iota // made before the rekey
-	newKey          // made after a new DKEK was dealt
-	asideKey        // made before, and not in the log
+	oldKey         = iota // made before the rekey
+	newKey                // made after a new DKEK was dealt
+	quarantinedKey        // made before, and not in the log
 	rekeyKeys
 )
 
@@ -150,13 +150,13 @@ func (m *Rekey) has(f Fault) bool { return m.Fault&f != 0 }
 
 func (s *RekeyState) live() Nodes { return s.Members &^ s.Lost }
 
-// enough reports whether these nodes have enough shares of a DKEK.
-func (s *RekeyState) enough(dkek int, among Nodes) bool {
+// hasThreshold reports whether these nodes have enough shares of a DKEK.
+func (s *RekeyState) hasThreshold(dkek int, among Nodes) bool {
 	return s.Holders[dkek] != 0 && 2*(among&s.Holders[dkek]&s.Shares[dkek]).Len() > s.Holders[dkek].Len()
 }
 
-// any reports whether a key has these blobs.
-func (s *RekeyLog) any(is func(old, new Blob) bool) bool {
+// anyKey reports whether a key has these blobs.
+func (s *RekeyLog) anyKey(is func(old, new Blob) bool) bool {
 	for _, b := range s.Blobs {
 		if is(b[oldDKEK], b[newDKEK]) {
 			return true
@@ -169,7 +169,7 @@ func hasOld(old, _ Blob) bool    { return old != NoBlob }
 func hasBad(_, new Blob) bool    { return new == BadBlob }
 func onlyOld(old, new Blob) bool { return old != NoBlob && new == NoBlob }
 
-type rekeyStep = func(may bool, kind RekeyActionKind, n Node, change func(*RekeyState))
+type addRekeyStep = func(may bool, kind RekeyActionKind, n Node, change func(*RekeyState))
 
 // Next returns all that can happen in a state.
 func (m *Rekey) Next(s RekeyState) (steps []Step[RekeyState, RekeyAction]) {
@@ -190,14 +190,14 @@ func (m *Rekey) Next(s RekeyState) (steps []Step[RekeyState, RekeyAction]) {
 	if 2*s.live().Len() > s.Members.Len() {
 		m.deal(&s, add)
 		m.rewrap(&s, add)
-		m.fill(&s, add)
+		m.addDeviceSteps(&s, add)
 		m.remove(&s, add)
 	}
 	return steps
 }
 
 // deal adds the reshares: the first step, the last one, and ordinary ones between them.
-func (m *Rekey) deal(s *RekeyState, add rekeyStep) {
+func (m *Rekey) deal(s *RekeyState, add addRekeyStep) {
 	live := s.live()
 	toAll := func(stage RekeyStage) func(*RekeyState) {
 		return func(s *RekeyState) {
@@ -206,18 +206,18 @@ func (m *Rekey) deal(s *RekeyState, add rekeyStep) {
 		}
 	}
 	add(s.Seen == OldInForce && live.Contains(s.Holders[oldDKEK]), DealsNewDKEK, 0, toAll(NewInForce))
-	reshares := s.Stage == NewInForce && s.enough(newDKEK, live)
+	reshares := s.Stage == NewInForce && s.hasThreshold(newDKEK, live)
 	add(reshares, ResharesNewDKEK, 0, toAll(NewInForce))
 	add(reshares && m.Removals > 0, ResharesToOne, 0, func(s *RekeyState) {
 		s.Holders[newDKEK], s.Shares[newDKEK], s.Writer = live.lowest(1), live.lowest(1), 0
 	})
-	tried := !s.any(hasBad) || live&^m.Liars == 0 || m.has(RetireUntried)
-	add(reshares && !s.Due && !s.any(hasOld) && live.Contains(s.Members&s.Holders[oldDKEK]) && tried, RetiresOldDKEK, 0, toAll(OldRetired))
+	tried := !s.anyKey(hasBad) || live&^m.Liars == 0 || m.has(RetireUntried)
+	add(reshares && !s.Due && !s.anyKey(hasOld) && live.Contains(s.Members&s.Holders[oldDKEK]) && tried, RetiresOldDKEK, 0, toAll(OldRetired))
 }
 
 // rewrap adds what a writer and a checker can do, and the dropping of the old blobs.
-func (m *Rekey) rewrap(s *RekeyState, add rekeyStep) {
-	gathers := s.Due && s.enough(oldDKEK, s.live()) && s.enough(newDKEK, s.live())
+func (m *Rekey) rewrap(s *RekeyState, add addRekeyStep) {
+	gathers := s.Due && s.hasThreshold(oldDKEK, s.live()) && s.hasThreshold(newDKEK, s.live())
 	for n := range s.live().All() {
 		self := NodesOf(n)
 		write := func(blob Blob) func(*RekeyState) {
@@ -234,13 +234,13 @@ func (m *Rekey) rewrap(s *RekeyState, add rekeyStep) {
 		}
 		add(gathers && s.Writer == 0, Rewraps, n, write(GoodBlob))
 		add(gathers && s.Writer == 0 && m.Liars.Has(n), WritesRubbish, n, write(BadBlob))
-		accepts := !s.any(onlyOld) && (m.Liars.Has(n) || !s.any(func(old, new Blob) bool { return old != NoBlob && new == BadBlob }))
+		accepts := !s.anyKey(onlyOld) && (m.Liars.Has(n) || !s.anyKey(func(old, new Blob) bool { return old != NoBlob && new == BadBlob }))
 		add(gathers && s.Writer&^self != 0 && accepts, ChecksBlobs, n, func(s *RekeyState) {
 			s.Due, s.Writer, s.Checked = false, 0, [rekeyKeys]bool{true, true, true}
 		})
 	}
 	add(true, RewrapFails, 0, func(s *RekeyState) { s.Writer = 0 }) // by a restart, the checker or the expiry
-	refilled := s.Stage != OldInForce && !s.Due && s.enough(newDKEK, s.live())
+	refilled := s.Stage != OldInForce && !s.Due && s.hasThreshold(newDKEK, s.live())
 	for n := range s.Members.All() {
 		refilled = refilled && s.Devices[n] != oldDKEK
 	}
@@ -251,28 +251,28 @@ func (m *Rekey) rewrap(s *RekeyState, add rekeyStep) {
 	})
 }
 
-// fill adds what happens in devices.
-func (m *Rekey) fill(s *RekeyState, add rekeyStep) {
+// addDeviceSteps adds what happens in devices.
+func (m *Rekey) addDeviceSteps(s *RekeyState, add addRekeyStep) {
 	inForce := uint8(min(s.Stage, NewInForce))
 	for n := range s.live().All() {
 		has := s.Devices[n]
-		add(s.Stage != OldInForce && s.enough(newDKEK, s.live()) && (has == blank || !s.Due && !(n == 0 && s.Aside)), Refills, n,
+		add(s.Stage != OldInForce && s.hasThreshold(newDKEK, s.live()) && (has == blank || !s.Due && !(n == 0 && s.Aside)), Refills, n,
 			func(s *RekeyState) { s.Devices[n] = newDKEK })
 		add(s.Seen != OldInForce && s.Blobs[newKey] == [2]Blob{} && (has == inForce || has == oldDKEK && m.has(MakeInOldDevice)), MakesKey, n,
 			func(s *RekeyState) { s.Blobs[newKey][has] = GoodBlob })
 	}
-	adopts := s.Stage == OldInForce || s.Stage == NewInForce && s.enough(oldDKEK, s.Members) && !m.has(NeverAdopt)
+	adopts := s.Stage == OldInForce || s.Stage == NewInForce && s.hasThreshold(oldDKEK, s.Members) && !m.has(NeverAdopt)
 	add(s.Aside && s.live().Has(0) && adopts, AdoptsKey, 0, func(s *RekeyState) {
-		s.Aside, s.Blobs[asideKey][oldDKEK], s.Checked[asideKey] = false, GoodBlob, false
+		s.Aside, s.Blobs[quarantinedKey][oldDKEK], s.Checked[quarantinedKey] = false, GoodBlob, false
 		s.Due = s.Due || s.Stage != OldInForce && !m.has(AdoptUnchecked)
 	})
 }
 
 // remove adds the removal of members. Enough holders that run must remain, while a rewrap is due of both DKEKs.
-func (m *Rekey) remove(s *RekeyState, add rekeyStep) {
+func (m *Rekey) remove(s *RekeyState, add addRekeyStep) {
 	for n := range s.Members.All() {
 		rest := s.live() &^ NodesOf(n)
-		may := (s.Stage == OldInForce || s.enough(newDKEK, rest)) && (s.Stage != OldInForce && (!s.Due || m.has(RemoveWhileDue)) || s.enough(oldDKEK, rest))
+		may := (s.Stage == OldInForce || s.hasThreshold(newDKEK, rest)) && (s.Stage != OldInForce && (!s.Due || m.has(RemoveWhileDue)) || s.hasThreshold(oldDKEK, rest))
 		leave := func(s *RekeyState) { s.Members, s.Writer = s.Members&^NodesOf(n), 0 }
 		add(may && s.Lost.Has(n), RemovesLost, n, leave)
 		add(may && !s.Lost.Has(n) && int(s.Removals) < m.Removals, RemovesRunning, n, func(s *RekeyState) { leave(s); s.Removals++ })
@@ -280,7 +280,7 @@ func (m *Rekey) remove(s *RekeyState, add rekeyStep) {
 }
 
 // restore adds a backup, and its restore by the members that run. The newest sharing goes on.
-func (m *Rekey) restore(s *RekeyState, add rekeyStep) {
+func (m *Rekey) restore(s *RekeyState, add addRekeyStep) {
 	add(m.Backups && !s.BackedUp, MakesBackup, 0, func(s *RekeyState) { s.Backup, s.BackedUp = s.RekeyLog, true })
 	needsOld := s.Backup.Stage == OldInForce || s.Backup.Due
 	add(s.BackedUp && !s.Restored && (s.Seen != OldRetired || !needsOld || m.has(RestoreRetired)), RestoresBackup, 0, func(s *RekeyState) {
@@ -300,11 +300,11 @@ const (
 	NewKeysNew   Property = "secrecy: no key that was made after a new DKEK was dealt has a blob under the old one"
 )
 
-// comeBack reports whether each key can be had. If two nodes lie, that may take the backup from before the rekey.
-func (m *Rekey) comeBack(s *RekeyState) bool {
-	return !s.any(func(old, new Blob) bool {
-		byOld := (old == GoodBlob || new == BadBlob && m.Liars.Len() > 1) && s.enough(oldDKEK, s.live())
-		return (old != NoBlob || new != NoBlob) && !byOld && !(new == GoodBlob && s.enough(newDKEK, s.live()))
+// keysRecoverable reports whether each key can be had. If two nodes lie, that may take the backup from before the rekey.
+func (m *Rekey) keysRecoverable(s *RekeyState) bool {
+	return !s.anyKey(func(old, new Blob) bool {
+		byOld := (old == GoodBlob || new == BadBlob && m.Liars.Len() > 1) && s.hasThreshold(oldDKEK, s.live())
+		return (old != NoBlob || new != NoBlob) && !byOld && !(new == GoodBlob && s.hasThreshold(newDKEK, s.live()))
 	})
 }
 
@@ -313,22 +313,22 @@ func (m *Rekey) Broken(before RekeyState, step Step[RekeyState, RekeyAction]) []
 	after, kind := &step.After, step.Action.Kind
 	var broken violations
 	// The plan of a restore warns if too few old shares are left. An adopted key had only one copy before.
-	warned := (kind == RestoresBackup || kind == AdoptsKey) && !before.enough(oldDKEK, before.live())
+	warned := (kind == RestoresBackup || kind == AdoptsKey) && !before.hasThreshold(oldDKEK, before.live())
 	// In this case the status shows the warning, because machines were lost.
-	warned = warned || kind == MakesKey && !before.enough(newDKEK, before.live())
-	broken.unless(m.comeBack(after) || !m.comeBack(&before) || kind == NodeIsLost || warned, KeysComeBack)
-	broken.unless(kind != ErasesOldShare || before.Seen == OldRetired, ErasedLast)
+	warned = warned || kind == MakesKey && !before.hasThreshold(newDKEK, before.live())
+	broken.addUnless(m.keysRecoverable(after) || !m.keysRecoverable(&before) || kind == NodeIsLost || warned, KeysComeBack)
+	broken.addUnless(kind != ErasesOldShare || before.Seen == OldRetired, ErasedLast)
 	for k, b := range before.Blobs {
-		broken.unless(kind != DropsOldBlobs || b[oldDKEK] == NoBlob || b[newDKEK] != NoBlob && before.Checked[k], ErasedLast)
+		broken.addUnless(kind != DropsOldBlobs || b[oldDKEK] == NoBlob || b[newDKEK] != NoBlob && before.Checked[k], ErasedLast)
 	}
-	broken.unless(after.Blobs[newKey][oldDKEK] == NoBlob, NewKeysNew)
+	broken.addUnless(after.Blobs[newKey][oldDKEK] == NoBlob, NewKeysNew)
 	return broken
 }
 
 // Waits reports whether a rekey is under way that has enough holders of both DKEKs, and two honest nodes.
 func (m *Rekey) Waits(s RekeyState) bool {
 	live := s.live()
-	return s.Stage == NewInForce && s.enough(oldDKEK, live) && s.enough(newDKEK, live) && (live&^m.Liars).Len() >= 2
+	return s.Stage == NewInForce && s.hasThreshold(oldDKEK, live) && s.hasThreshold(newDKEK, live) && (live&^m.Liars).Len() >= 2
 }
 
 // Unaided reports whether a step is one that operators approve, or that honest software does.

@@ -154,7 +154,7 @@ func (m *LyingRekey) Broken(_ LyingRekeyState, step Step[LyingRekeyState, LyingR
 		wraps[p.DKEK] = wraps[p.DKEK] || p.Signed
 	}
 	for i, p := range s.Plans[:s.Known] {
-		if wraps[p.DKEK] && s.Shares[i].Len() >= enoughShares {
+		if wraps[p.DKEK] && s.Shares[i].Len() >= shareThreshold {
 			return nil
 		}
 	}

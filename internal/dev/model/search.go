@@ -40,7 +40,7 @@ type Property string
 // violations collects the properties that do not hold.
 type violations []Property
 
-func (v *violations) unless(holds bool, p Property) {
+func (v *violations) addUnless(holds bool, p Property) {
 	if !holds {
 		*v = append(*v, p)
 	}
@@ -89,7 +89,7 @@ func Search[S comparable, A fmt.Stringer](m Model[S, A], limit int) Result[A] {
 	}
 	result.States, result.Complete = s.count, s.count <= limit
 	if p, ok := m.(Progressing[S, A]); ok && result.Complete {
-		if at, stuck := s.stuck(p); stuck {
+		if at, stuck := s.findStuck(p); stuck {
 			result.Broken = append(result.Broken, Violation[A]{Progress, s.trace(at)})
 		}
 	}
@@ -98,17 +98,17 @@ func Search[S comparable, A fmt.Stringer](m Model[S, A], limit int) Result[A] {
 
 // search has the states in the order in which they were found, and a hash table of them.
 type search[S comparable, A fmt.Stringer] struct {
-	model  Model[S, A]
-	seed   maphash.Seed
-	chunks [][]S
-	count  int
-	from   []uint32 // the state before each
-	slots  []uint32 // 1 + the number of a state, or 0
+	model   Model[S, A]
+	seed    maphash.Seed
+	chunks  [][]S
+	count   int
+	parents []uint32 // the state before each
+	slots   []uint32 // 1 + the number of a state, or 0
 }
 
-const chunk = 1 << 14
+const chunkSize = 1 << 14
 
-func (s *search[S, A]) state(at uint32) *S { return &s.chunks[at/chunk][at%chunk] }
+func (s *search[S, A]) state(at uint32) *S { return &s.chunks[at/chunkSize][at%chunkSize] }
 
 // find returns where a state is in the table, or where it belongs.
 func (s *search[S, A]) find(state *S) (slot uint64, found bool) {
@@ -126,11 +126,11 @@ func (s *search[S, A]) add(state S, from uint32) {
 	if found {
 		return
 	}
-	if s.count%chunk == 0 {
-		s.chunks = append(s.chunks, make([]S, 0, chunk))
+	if s.count%chunkSize == 0 {
+		s.chunks = append(s.chunks, make([]S, 0, chunkSize))
 	}
 	last := &s.chunks[len(s.chunks)-1]
-	*last, s.from = append(*last, state), append(s.from, from)
+	*last, s.parents = append(*last, state), append(s.parents, from)
 	s.count++
 	s.slots[slot] = uint32(s.count)
 	if 3*s.count > 2*len(s.slots) {
@@ -154,7 +154,7 @@ func (s *search[S, A]) grow() {
 func (s *search[S, A]) trace(at uint32) []A {
 	var actions []A
 	for at != 0 {
-		from := s.from[at]
+		from := s.parents[at]
 		steps := s.model.Next(*s.state(from))
 		i := slices.IndexFunc(steps, func(step Step[S, A]) bool { return step.After == *s.state(at) })
 		actions, at = append(actions, steps[i].Action), from
@@ -163,9 +163,9 @@ func (s *search[S, A]) trace(at uint32) []A {
 	return actions
 }
 
-// stuck finds a state in which something waits and from which no unaided steps lead
+// findStuck finds a state in which something waits and from which no unaided steps lead
 // to a state in which nothing does.
-func (s *search[S, A]) stuck(m Progressing[S, A]) (uint32, bool) {
+func (s *search[S, A]) findStuck(m Progressing[S, A]) (uint32, bool) {
 	ends := make([]bool, s.count)
 	for at := range ends {
 		ends[at] = !m.Waits(*s.state(uint32(at)))

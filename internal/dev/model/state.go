@@ -71,9 +71,9 @@ type Ceremony struct {
 
 func (c *Ceremony) deals() bool { return c.Kind == Create || c.Kind == Reshare }
 
-// filled reports whether a provision has already put the DKEK into a node's device: a
+// isProvisioned reports whether a provision has already put the DKEK into a node's device: a
 // restart then does not end the provision.
-func (c *Ceremony) filled(n Node) bool { return c.Kind == Provision && c.Gathered.Has(n) }
+func (c *Ceremony) isProvisioned(n Node) bool { return c.Kind == Provision && c.Gathered.Has(n) }
 
 // The ceremonies that can be open: one that deals a sharing, and one that fills a device.
 const (
@@ -127,30 +127,30 @@ func (s *Log) HasDKEK() bool { return s.Sharings[s.InForce].Status == Proven }
 // live returns the members that run and can be reached.
 func (s *State) live() Nodes { return s.Members &^ (s.Lost | s.Away) }
 
-// majority reports whether enough members run to commit anything.
-func (s *State) majority() bool { return 2*s.live().Len() > s.Members.Len() }
+// hasMajority reports whether enough members run to commit anything.
+func (s *State) hasMajority() bool { return 2*s.live().Len() > s.Members.Len() }
 
-// proven reports whether a node that checks the proof of the sharing in force accepts it.
-func (s *Log) proven() bool {
+// hasValidProof reports whether a node that checks the proof of the sharing in force accepts it.
+func (s *Log) hasValidProof() bool {
 	inForce := &s.Sharings[s.InForce]
 	return inForce.Acked == inForce.Holders && inForce.Reported == inForce.Holders && !inForce.Unapproved
 }
 
-// able returns the holders that can give their share of a sharing now.
-func (s *State) able(sharing uint8) Nodes {
+// readyHolders returns the holders that can give their share of a sharing now.
+func (s *State) readyHolders(sharing uint8) Nodes {
 	return s.live() & s.Sharings[sharing].Holders & s.Shares[sharing]
 }
 
-// left returns how many more holders of the sharing in force can be lost, if those
+// lossMargin returns how many more holders of the sharing in force can be lost, if those
 // that are away come back.
-func (s *State) left() int {
+func (s *State) lossMargin() int {
 	return (s.Members & s.Sharings[s.InForce].Holders & s.Shares[s.InForce]).Len() - s.Sharings[s.InForce].threshold()
 }
 
-// spare returns how many more holders of the sharing in force can be lost now; below
+// liveMargin returns how many more holders of the sharing in force can be lost now; below
 // 0, the DKEK cannot be put together.
-func (s *State) spare() int {
-	return s.able(s.InForce).Len() - s.Sharings[s.InForce].threshold()
+func (s *State) liveMargin() int {
+	return s.readyHolders(s.InForce).Len() - s.Sharings[s.InForce].threshold()
 }
 
 // Quorum returns the holders whose shares x proves. It mirrors assignedProofQuorum in

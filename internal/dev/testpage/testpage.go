@@ -25,7 +25,7 @@ var Update = flag.Bool("update", false, "write the generated files again")
 // page must name the command that does that.
 func Check(t *testing.T, page, part, want string) {
 	t.Helper()
-	root, pkg := place(t)
+	root, pkg := locatePackage(t)
 	page = "docs/reference/" + page
 	path := filepath.Join(root, page)
 	content, err := os.ReadFile(path)
@@ -53,8 +53,8 @@ func Check(t *testing.T, page, part, want string) {
 	}
 }
 
-// place returns the root of the module, and the path from there to the package under test.
-func place(t *testing.T) (root, pkg string) {
+// locatePackage returns the root of the module, and the path from there to the package under test.
+func locatePackage(t *testing.T) (root, pkg string) {
 	t.Helper()
 	root, err := os.Getwd()
 	if err != nil {
@@ -87,8 +87,8 @@ func Table(rows [][]string) string {
 }
 
 var (
-	markup   = strings.NewReplacer(`\`, `\\`, "*", `\*`, "<", `\<`, "[", `\[`, "~", `\~`, "$", `\$`, "\n", " ")
-	pageName = regexp.MustCompile(`\bdocs/((?:[a-z-]+/)?([a-z0-9-]+\.md)(?:#[a-z0-9-]+)?)`)
+	markupEscaper = strings.NewReplacer(`\`, `\\`, "*", `\*`, "<", `\<`, "[", `\[`, "~", `\~`, "$", `\$`, "\n", " ")
+	pageName      = regexp.MustCompile(`\bdocs/((?:[a-z-]+/)?([a-z0-9-]+\.md)(?:#[a-z0-9-]+)?)`)
 	// verbatim matches flags and URLs. GitHub would break lines in the former, and make links of the latter.
 	verbatim = regexp.MustCompile(`\B--[a-z][a-z0-9-]*|\b[a-z+]+://[\w/:]*\w`)
 )
@@ -97,7 +97,7 @@ var (
 func Text(text string) string {
 	parts := strings.Split(text, "`")
 	for i := 0; i < len(parts); i += 2 { // the others are between backquotes already
-		parts[i] = pageName.ReplaceAllString(verbatim.ReplaceAllString(markup.Replace(parts[i]), "`$0`"), "[$2](../$1)")
+		parts[i] = pageName.ReplaceAllString(verbatim.ReplaceAllString(markupEscaper.Replace(parts[i]), "`$0`"), "[$2](../$1)")
 	}
 	return strings.Join(parts, "`")
 }
