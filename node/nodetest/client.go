@@ -16,7 +16,8 @@ func (c *Cluster) Client() *client.Client {
 	c.clients++
 	own := NewOperator(fmt.Sprintf("client-%d", c.clients))
 	body := &fsm.ClientAdd{
-		Name: own.Name, Fingerprint: own.Public().Fingerprint(), Role: fsm.RoleUser, Prefixes: []string{""}, Verbs: fsm.AllVerbs,
+		Name: own.Name, Fingerprint: own.Public().Fingerprint(), Role: fsm.RoleUser,
+		Prefixes: []string{""}, Verbs: fsm.AllVerbs,
 	}
 	if err := c.Leader().ProposeAs(c.T.Context(), c.Operators[0].Public().Fingerprint(), body); err != nil {
 		c.T.Fatalf("client: %v", err)

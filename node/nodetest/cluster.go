@@ -122,7 +122,9 @@ func StartWith(t testing.TB, n int, options Options) *Cluster {
 	t.Cleanup(c.stop)
 	first := c.NewMember()
 	first.Start()
-	init := node.InitOptions{Name: "test", Approvals: options.Approvals, Policy: options.Policy, RebuiltFrom: options.RebuiltFrom}
+	init := node.InitOptions{
+		Name: "test", Approvals: options.Approvals, Policy: options.Policy, RebuiltFrom: options.RebuiltFrom,
+	}
 	for _, o := range c.Operators {
 		init.Operators = append(init.Operators, o.Public())
 	}

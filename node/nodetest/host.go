@@ -44,7 +44,10 @@ const (
 func Tag(entry []byte) []byte { return append([]byte{custodyEntry}, entry...) }
 
 func newHost(name, host string, network transport.Network) *Host {
-	return &Host{name: name, addr: host + ":7300", network: network, log: raft.NewInmemStore(), snapshots: raft.NewInmemSnapshotStore()}
+	return &Host{
+		name: name, addr: host + ":7300", network: network,
+		log: raft.NewInmemStore(), snapshots: raft.NewInmemSnapshotStore(),
+	}
 }
 
 // start starts the log. The replica must exist before.
@@ -54,13 +57,15 @@ func (h *Host) start() error {
 		return err
 	}
 	h.raftTransport = node.GuardHeartbeats(raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Stream: &hostStream{Listener: listener, network: h.network, addr: h.addr}, MaxPool: 3, Timeout: 2 * time.Second, Logger: hclog.NewNullLogger(),
+		Stream:  &hostStream{Listener: listener, network: h.network, addr: h.addr},
+		MaxPool: 3, Timeout: 2 * time.Second, Logger: hclog.NewNullLogger(),
 		MaxRPCsInFlight: 1, // see node.OnRaft
 	}))
 	config := raft.DefaultConfig()
 	config.LocalID = raft.ServerID(h.name)
 	config.Logger = hclog.NewNullLogger()
-	config.HeartbeatTimeout, config.ElectionTimeout, config.LeaderLeaseTimeout = 500*time.Millisecond, 500*time.Millisecond, 400*time.Millisecond
+	config.HeartbeatTimeout, config.ElectionTimeout, config.LeaderLeaseTimeout =
+		500*time.Millisecond, 500*time.Millisecond, 400*time.Millisecond
 	config.NoLegacyTelemetry = true
 	if h.Raft, err = raft.NewRaft(config, h, h.log, h.log, h.snapshots, h.raftTransport); err != nil {
 		return err
@@ -75,7 +80,9 @@ func (h *Host) start() error {
 }
 
 func (h *Host) bootstrap() error {
-	return h.BootstrapCluster(raft.Configuration{Servers: []raft.Server{{ID: raft.ServerID(h.name), Address: raft.ServerAddress(h.addr)}}}).Error()
+	return h.BootstrapCluster(raft.Configuration{
+		Servers: []raft.Server{{ID: raft.ServerID(h.name), Address: raft.ServerAddress(h.addr)}},
+	}).Error()
 }
 
 // stop ends Raft. The stored log and snapshots remain.

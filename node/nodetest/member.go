@@ -55,7 +55,10 @@ type Opener func(context.Context) (hsm.Device, error)
 // c.Members. It does not start the member.
 func (c *Cluster) NewMember() *Member {
 	i := len(c.Members)
-	m := &Member{Name: fmt.Sprintf("node-%d", i), Host: fmt.Sprintf("127.0.0.%d", i+1), cluster: c, Seal: secret.Random(secret.KeySize)}
+	m := &Member{
+		Name: fmt.Sprintf("node-%d", i), Host: fmt.Sprintf("127.0.0.%d", i+1),
+		cluster: c, Seal: secret.Random(secret.KeySize),
+	}
 	m.Config = node.Config{
 		Name: m.Name, Listen: m.Host + ":7400",
 		Network: c.Network.Host(m.Host), Seal: secret.StaticSource(m.Seal),
@@ -197,10 +200,12 @@ func (m *Member) Join(ctx context.Context, token *api.JoinToken) error {
 }
 
 // addHostToGroup makes the leader of the hosts' group add a member's host.
-func (c *Cluster) addHostToGroup(m *Member, add func(*raft.Raft, raft.ServerID, raft.ServerAddress, uint64, time.Duration) raft.IndexFuture) error {
+func (c *Cluster) addHostToGroup(m *Member,
+	add func(*raft.Raft, raft.ServerID, raft.ServerAddress, uint64, time.Duration) raft.IndexFuture) error {
 	for _, other := range c.Members {
 		if other.Node != nil && other.Embedder.State() == raft.Leader {
-			return add(other.Embedder.Raft, raft.ServerID(m.Name), raft.ServerAddress(m.Embedder.addr), 0, 5*time.Second).Error()
+			return add(other.Embedder.Raft, raft.ServerID(m.Name), raft.ServerAddress(m.Embedder.addr),
+				0, 5*time.Second).Error()
 		}
 	}
 	return node.ErrNoLeader

@@ -43,7 +43,8 @@ func (p Planted) Search(content []byte) (found []string) {
 			found = append(found, name+", hex")
 		case containsBase64(content, value):
 			found = append(found, name+", base64")
-		case bytes.Contains(content, []byte(decimal)) || bytes.Contains(content, []byte(strings.ReplaceAll(decimal, " ", ","))):
+		case bytes.Contains(content, []byte(decimal)) ||
+			bytes.Contains(content, []byte(strings.ReplaceAll(decimal, " ", ","))):
 			found = append(found, name+", decimal")
 		}
 	}

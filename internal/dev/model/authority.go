@@ -57,7 +57,10 @@ const (
 )
 
 func (r Request) String() string {
-	return [requests]string{"the provision", "the reshare that follows the provision", "a second reshare that cites the provision", "the later provision"}[r]
+	return [requests]string{
+		"the provision", "the reshare that follows the provision", "a second reshare that cites the provision",
+		"the later provision",
+	}[r]
 }
 
 // operatorSet returns the operator set that has to approve.
@@ -176,8 +179,10 @@ func (m *Authority) addOperatorSteps(s *AuthorityState, add func(bool, Authority
 		careless, is := o == operatorX, o&operatorSets[s.InForce] != 0
 		add(careless || is && s.InForce == 0 && !s.Denied, AuthorityAction{Kind: ApprovesProvision, Operator: o},
 			func(s *AuthorityState) { s.Approved[0] |= o })
-		add(careless || is && s.InForce == 1, AuthorityAction{Kind: ApprovesLater, Operator: o}, func(s *AuthorityState) { s.Approved[1] |= o })
-		add(!careless && is && s.InForce == 0, AuthorityAction{Kind: ApprovesChange, Operator: o}, func(s *AuthorityState) { s.Change |= o })
+		add(careless || is && s.InForce == 1, AuthorityAction{Kind: ApprovesLater, Operator: o},
+			func(s *AuthorityState) { s.Approved[1] |= o })
+		add(!careless && is && s.InForce == 0, AuthorityAction{Kind: ApprovesChange, Operator: o},
+			func(s *AuthorityState) { s.Change |= o })
 	}
 	changed := s.Change.hasQuorum(0)
 	add(changed && s.InForce == 0, AuthorityAction{Kind: ChangesOperators}, func(s *AuthorityState) {
@@ -198,7 +203,8 @@ func (m *Authority) addCeremonySteps(s *AuthorityState, add func(bool, Authority
 	add(true, AuthorityAction{Kind: PassesExpiry}, func(s *AuthorityState) { s.Late = true })
 	add(open && s.Late, AuthorityAction{Kind: ExpiresProvision}, func(s *AuthorityState) { s.Provision = Ended })
 	add(open && approved && !s.Late, AuthorityAction{Kind: FillsDevice}, func(s *AuthorityState) { s.Device = true })
-	add(open && s.Device && !s.Late, AuthorityAction{Kind: ClosesProvision}, func(s *AuthorityState) { s.Provision = Succeeded })
+	add(open && s.Device && !s.Late, AuthorityAction{Kind: ClosesProvision},
+		func(s *AuthorityState) { s.Provision = Succeeded })
 	mayCite := s.Provision == Succeeded || open && m.Fault&CiteEarly != 0
 	add(approved && mayCite && !s.Late && s.InForce == 0 && s.Successor == Unopened,
 		AuthorityAction{Kind: OpensSuccessor}, func(s *AuthorityState) { s.Successor = Running })

@@ -40,7 +40,8 @@ func (x *successors) restore() {
 		inForce, epoch := s.sharingAfterRestore(maker, s.Backup.InForce), s.highestEpoch(maker)
 		var agree Nodes
 		for n := range members.All() {
-			if s.sharingAfterRestore(n, inForce) == inForce && s.highestEpoch(n) <= epoch && s.canResumeWith(n, inForce) {
+			if s.sharingAfterRestore(n, inForce) == inForce && s.highestEpoch(n) <= epoch &&
+				s.canResumeWith(n, inForce) {
 				agree |= NodesOf(n)
 			}
 		}
@@ -93,7 +94,9 @@ func (m *Ceremonies) applyRestore(s *State, members Nodes, inForce, epoch uint8)
 	s.Open = [ceremonies]Ceremony{}
 	for i, sharing := range before.Sharings[:before.Known] {
 		if s.Sharings[i].Status == Unused {
-			s.Sharings[i] = Sharing{Status: Forgotten, Epoch: sharing.Epoch, Attempt: sharing.Attempt, Holders: sharing.Holders}
+			s.Sharings[i] = Sharing{
+				Status: Forgotten, Epoch: sharing.Epoch, Attempt: sharing.Attempt, Holders: sharing.Holders,
+			}
 		}
 	}
 	m.remove(s, s.Members&^members)

@@ -129,10 +129,11 @@ func (m *LyingLeader) Next(s LeaderState) (steps []Step[LeaderState, LeaderActio
 	}
 	if s.Known < MaxSharings {
 		for _, plan := range s.plans() {
-			add(LeaderAction{Kind: ShowsReshare, Sharing: s.Known, Number: plan.Number, Plan: plan}, func(s *LeaderState) {
-				s.Sharings[s.Known] = plan
-				s.Known++
-			})
+			add(LeaderAction{Kind: ShowsReshare, Sharing: s.Known, Number: plan.Number, Plan: plan},
+				func(s *LeaderState) {
+					s.Sharings[s.Known] = plan
+					s.Known++
+				})
 		}
 	}
 	for i := uint8(1); i < s.Known; i++ {
@@ -154,7 +155,8 @@ func (s *LeaderState) plans() (plans []ApprovedSharing) {
 				for _, dealers := range []Nodes{NodesOf(0, 1), NodesOf(0, leader), NodesOf(1, leader)} {
 					if source.Holders.Contains(dealers) {
 						plans = append(plans, ApprovedSharing{
-							Number: number, Source: uint8(i), Holders: holders, Dealers: dealers, Dealt: dealers & NodesOf(leader),
+							Number: number, Source: uint8(i), Holders: holders, Dealers: dealers,
+							Dealt: dealers & NodesOf(leader),
 						})
 					}
 				}
@@ -175,28 +177,34 @@ func (m *LyingLeader) addNodeSteps(s *LeaderState, i uint8, n Node, add func(Lea
 	p, folder, self := &s.Sharings[i], &s.Folders[n], NodesOf(n)
 	do := func(may bool, kind LeaderActionKind, number Number, change func(*ApprovedSharing, *DataFolder)) {
 		if may {
-			add(LeaderAction{Kind: kind, Node: n, Sharing: i, Number: number}, func(s *LeaderState) { change(&s.Sharings[i], &s.Folders[n]) })
+			add(LeaderAction{Kind: kind, Node: n, Sharing: i, Number: number},
+				func(s *LeaderState) { change(&s.Sharings[i], &s.Folders[n]) })
 		}
 	}
 	receives, has := p.Holders.Has(n), s.holds(n, i)
-	do(p.Dealers.Has(n) && s.holds(n, p.Source), Deals, p.Number, func(p *ApprovedSharing, _ *DataFolder) { p.Dealt |= self })
-	do(receives && p.Dealt == p.Dealers && !p.Acked.Has(n) && m.mayStore(folder, p.Number, i), KeepsShare, p.Number, func(p *ApprovedSharing, f *DataFolder) {
-		p.Acked |= self
-		f.Shares[p.Number] = i + 1
-	})
+	do(p.Dealers.Has(n) && s.holds(n, p.Source), Deals, p.Number,
+		func(p *ApprovedSharing, _ *DataFolder) { p.Dealt |= self })
+	do(receives && p.Dealt == p.Dealers && !p.Acked.Has(n) && m.mayStore(folder, p.Number, i), KeepsShare, p.Number,
+		func(p *ApprovedSharing, f *DataFolder) {
+			p.Acked |= self
+			f.Shares[p.Number] = i + 1
+		})
 	mayReport := has || m.Fault&ReportWithoutShare != 0 && folder.Shares[p.Number] != 0
-	do(receives && p.Acked == p.honestHolders() && mayReport, SignsReport, p.Number, func(p *ApprovedSharing, f *DataFolder) {
-		p.Reported |= self
-		f.Reported[p.Number] = true
-	})
-	do(m.acceptsProof(s, i, n), BelievesProof, p.Number, func(p *ApprovedSharing, f *DataFolder) { f.Proofs[p.Number] = i + 1 })
+	do(receives && p.Acked == p.honestHolders() && mayReport, SignsReport, p.Number,
+		func(p *ApprovedSharing, f *DataFolder) {
+			p.Reported |= self
+			f.Reported[p.Number] = true
+		})
+	do(m.acceptsProof(s, i, n), BelievesProof, p.Number,
+		func(p *ApprovedSharing, f *DataFolder) { f.Proofs[p.Number] = i + 1 })
 	proven := folder.Proofs[p.Number] == i+1
 	for number := range Number(numbers) {
 		do(proven && number.epoch() < p.Number.epoch() && (!receives || has), ErasesFormer, number,
 			func(_ *ApprovedSharing, f *DataFolder) { f.Shares[number] = 0 })
 	}
 	reported := folder.Reported[p.Number] && m.Fault&EraseReported == 0
-	do(has && folder.Proofs[p.Number] == 0 && !reported, ErasesDropped, p.Number, func(p *ApprovedSharing, f *DataFolder) { f.Shares[p.Number] = 0 })
+	do(has && folder.Proofs[p.Number] == 0 && !reported, ErasesDropped, p.Number,
+		func(p *ApprovedSharing, f *DataFolder) { f.Shares[p.Number] = 0 })
 }
 
 // honestHolders returns the holders that do not lie.

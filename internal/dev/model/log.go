@@ -41,7 +41,8 @@ func (s *Log) nextNumber() (epoch, attempt uint8) {
 func (s *State) MayRotate(n Node) bool {
 	for i := range s.Open {
 		c := &s.Open[i]
-		if c.Kind != None && (c.Recipients | c.Dealers | NodesOf(c.Opener) | s.Sharings[c.Sharing].Holders | c.Successor).Has(n) {
+		if c.Kind != None &&
+			(c.Recipients | c.Dealers | NodesOf(c.Opener) | s.Sharings[c.Sharing].Holders | c.Successor).Has(n) {
 			return false
 		}
 	}
@@ -65,7 +66,8 @@ func (s *State) open(a Action, dealers Nodes) {
 	s.Epoch, s.Attempt = s.nextNumber()
 	s.Sharings[s.Known] = Sharing{Status: Dealing, Epoch: s.Epoch, Attempt: s.Attempt, Holders: a.Holders}
 	s.Open[dealing] = Ceremony{
-		Kind: a.Ceremony, Sharing: s.Known, FromFiles: a.FromFiles, Opener: a.Node, Dealers: dealers, Recipients: a.Holders, Keys: a.Holders,
+		Kind: a.Ceremony, Sharing: s.Known, FromFiles: a.FromFiles, Opener: a.Node,
+		Dealers: dealers, Recipients: a.Holders, Keys: a.Holders,
 	}
 	if a.Cites {
 		s.Open[dealing].Approved = true
@@ -124,7 +126,8 @@ func (m *Ceremonies) activateSharing(s *State, next uint8) {
 	for i := range s.Open {
 		c := &s.Open[i]
 		source := c.Sharing
-		if c.Kind != None && (c.deals() || source != next) && !(!c.deals() && s.Sharings[source].Status == Superseded && m.MayClose(s, c)) {
+		if c.Kind != None && (c.deals() || source != next) &&
+			!(!c.deals() && s.Sharings[source].Status == Superseded && m.MayClose(s, c)) {
 			m.close(s, c, Void)
 		}
 	}

@@ -4,7 +4,8 @@ package model
 // erases shares that nobody will need again.
 func (x *successors) addErasures(n Node) {
 	if s := &x.from; s.HasDKEK() && s.hasValidProof() && !s.Proofs[s.InForce].Has(n) {
-		x.add(Action{Kind: WritesProof, Node: n, Sharing: s.InForce}, func(s *State) { s.Proofs[s.InForce] |= NodesOf(n) })
+		x.add(Action{Kind: WritesProof, Node: n, Sharing: s.InForce},
+			func(s *State) { s.Proofs[s.InForce] |= NodesOf(n) })
 	}
 	for i := range x.from.Known {
 		if x.mayErase(&x.from, i, n) {
@@ -23,7 +24,8 @@ func (m *Ceremonies) mayErase(s *State, i uint8, n Node) bool {
 		return false
 	case sharing.Status == Dropped && !s.Proofs[i].Has(n) && !s.Reporter[i].Has(n) && !s.Torn.Has(n):
 		return true
-	case m.has(EraseEarly) && i == s.InForce && s.Sharings[s.Open[dealing].Sharing].Acked.Has(n) && s.Open[dealing].Kind == Reshare:
+	case m.has(EraseEarly) && i == s.InForce && s.Sharings[s.Open[dealing].Sharing].Acked.Has(n) &&
+		s.Open[dealing].Kind == Reshare:
 		return true
 	}
 	believes := s.Proofs[s.InForce].Has(n) || !m.Backups && s.hasValidProof()
@@ -45,7 +47,8 @@ func (x *successors) addFailures(n Node) {
 	if int(s.Damages) < x.Damages {
 		for i := range s.Known {
 			if s.Shares[i].Has(n) {
-				x.add(Action{Kind: IsDamaged, Node: n, Sharing: i}, func(s *State) { s.Shares[i] &^= self; s.Damages++ })
+				x.add(Action{Kind: IsDamaged, Node: n, Sharing: i},
+					func(s *State) { s.Shares[i] &^= self; s.Damages++ })
 			}
 		}
 	}

@@ -65,7 +65,8 @@ func (x *successors) open() {
 	x.openSuccessor(openers)
 	for i, c := range s.Open {
 		if c.Kind != None && !c.Approved {
-			x.add(Action{Kind: Approves, Ceremony: c.Kind, Sharing: c.Sharing}, func(s *State) { s.Open[i].Approved = true })
+			x.add(Action{Kind: Approves, Ceremony: c.Kind, Sharing: c.Sharing},
+				func(s *State) { s.Open[i].Approved = true })
 		}
 	}
 }
@@ -116,7 +117,8 @@ func (x *successors) openSuccessor(openers Nodes) {
 // readySuccessor returns the holders of the reshare that can follow a provision now.
 func (m *Ceremonies) readySuccessor(s *State) Nodes {
 	next := m.MayFollow(s)
-	if s.Open[dealing].Kind != None || int(s.Known) >= m.sharingLimit() || !s.live().Contains(next) || s.liveMargin() < 0 {
+	if s.Open[dealing].Kind != None || int(s.Known) >= m.sharingLimit() ||
+		!s.live().Contains(next) || s.liveMargin() < 0 {
 		return 0
 	}
 	return next
@@ -152,7 +154,10 @@ func (x *successors) openDrillOrProvision(opener Node) {
 	open := func(a Action) {
 		a.Kind, a.Node = Opens, opener
 		x.add(a, func(s *State) {
-			s.Open[filling] = Ceremony{Kind: a.Ceremony, Sharing: a.Sharing, Opener: opener, Recipients: a.Holders, Successor: a.Successor, Keys: a.Holders}
+			s.Open[filling] = Ceremony{
+				Kind: a.Ceremony, Sharing: a.Sharing, Opener: opener,
+				Recipients: a.Holders, Successor: a.Successor, Keys: a.Holders,
+			}
 		})
 	}
 	if x.Drills {
@@ -191,7 +196,8 @@ func (m *Ceremonies) drillable(s *State) []uint8 {
 func (s *State) leftoverStaged() (uint8, bool) {
 	for i := range s.Known {
 		c := &s.Open[dealing]
-		if s.Sharings[i].Status == Staged && s.Sharings[i].Epoch > s.Sharings[s.InForce].Epoch && (c.Kind == None || c.Sharing != i) {
+		if s.Sharings[i].Status == Staged && s.Sharings[i].Epoch > s.Sharings[s.InForce].Epoch &&
+			(c.Kind == None || c.Sharing != i) {
 			return i, true
 		}
 	}
@@ -265,7 +271,8 @@ func (x *successors) prove(i int, n Node) {
 	case !c.Keys.Has(n) && !c.isProvisioned(n) || c.deals() && x.WithoutDevice.Has(n):
 	case !c.Gathered.Has(n):
 		if x.canGather(s, c, n) {
-			x.add(step.with(ReleasesShares, n), func(s *State) { s.Open[i].Released, s.Open[i].GivenTo = true, c.GivenTo|self })
+			x.add(step.with(ReleasesShares, n),
+				func(s *State) { s.Open[i].Released, s.Open[i].GivenTo = true, c.GivenTo|self })
 		}
 		if c.GivenTo.Has(n) && x.canGather(s, c, n) {
 			x.add(step.with(Gathers, n), func(s *State) { s.Open[i].Gathered |= self })
@@ -308,7 +315,8 @@ func (m *Ceremonies) canGather(s *State, c *Ceremony, n Node) bool {
 func (x *successors) addOutcomes(i int) {
 	s, c := &x.from, &x.from.Open[i]
 	closes := func(outcome Outcome, by Node) {
-		x.add(Action{Kind: Closes, Ceremony: c.Kind, Sharing: c.Sharing, Outcome: outcome, Node: by}, func(s *State) { x.close(s, &s.Open[i], outcome) })
+		x.add(Action{Kind: Closes, Ceremony: c.Kind, Sharing: c.Sharing, Outcome: outcome, Node: by},
+			func(s *State) { x.close(s, &s.Open[i], outcome) })
 	}
 	closes(Denied, 0)
 	closes(Expired, 0)

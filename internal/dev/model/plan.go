@@ -156,7 +156,8 @@ func (from *planSteps) add(may bool, a PlanAction, change func(*PlanState)) {
 }
 
 var planCeremonies = []planCeremony{
-	{reshareStep, firstTry}, {reshareStep, secondTry}, {reshareStep, replayed}, {dealStep, firstTry}, {dealStep, altered},
+	{reshareStep, firstTry}, {reshareStep, secondTry}, {reshareStep, replayed},
+	{dealStep, firstTry}, {dealStep, altered},
 }
 
 // Next returns all that can happen in a state.
@@ -265,7 +266,8 @@ func (m *Plan) Broken(_ PlanState, step Step[PlanState, PlanAction]) []Property 
 		v.addUnless(s.anyLog(c.isDue), StillDue)
 		v.addUnless(s.anyLog(c.isOpen), NotHidden)
 	case signs:
-		signed, both := s.people[approver].signed, planCeremony{c.step, firstTry}.bit()|planCeremony{c.step, secondTry}.bit()
+		signed, both := s.people[approver].signed,
+			planCeremony{c.step, firstTry}.bit()|planCeremony{c.step, secondTry}.bit()
 		if !m.AuthorLies {
 			signed |= s.people[author].signed
 		}

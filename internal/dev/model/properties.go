@@ -21,7 +21,8 @@ func (m *Ceremonies) Broken(before State, step Step[State, Action]) []Property {
 		givenUp := before.Members&before.Away&^after.Members != 0
 		broken.addUnless(kind == IsLost || kind == IsDamaged || givenUp || spare >= 0 || was < 0, Durable)
 		inForce := &after.Sharings[after.InForce]
-		broken.addUnless(kind != Closes || spare >= was || (after.Shares[after.InForce]&after.Members) == inForce.Holders, NoWorse)
+		broken.addUnless(kind != Closes || spare >= was ||
+			(after.Shares[after.InForce]&after.Members) == inForce.Holders, NoWorse)
 	}
 	if a := step.Action; a.Kind == ErasesShare && before.Sharings[a.Sharing].Status == Superseded {
 		inForce := before.Sharings[before.InForce].Holders.Has(a.Node)
@@ -78,5 +79,6 @@ func (m *Ceremonies) canEnd(s *State, c *Ceremony) bool {
 		return s.readyHolders(c.Sharing) == sharing.Holders
 	}
 	undealt := c.Dealers &^ c.Dealt
-	return (s.Lost|s.Away)&c.Dealers == 0 && (c.Kind == Create || c.FromFiles || s.readyHolders(s.InForce).Contains(undealt))
+	return (s.Lost|s.Away)&c.Dealers == 0 &&
+		(c.Kind == Create || c.FromFiles || s.readyHolders(s.InForce).Contains(undealt))
 }

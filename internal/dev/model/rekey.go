@@ -141,7 +141,10 @@ func (a RekeyAction) String() string {
 
 // Start returns a cluster with one key.
 func (m *Rekey) Start() RekeyState {
-	s := RekeyState{RekeyLog: RekeyLog{Members: First(3), Holders: [2]Nodes{First(3)}}, Shares: [2]Nodes{First(3)}, Aside: m.Adoptions}
+	s := RekeyState{
+		RekeyLog: RekeyLog{Members: First(3), Holders: [2]Nodes{First(3)}},
+		Shares:   [2]Nodes{First(3)}, Aside: m.Adoptions,
+	}
 	s.Blobs[oldKey][oldDKEK] = GoodBlob
 	return s
 }
@@ -182,7 +185,8 @@ func (m *Rekey) Next(s RekeyState) (steps []Step[RekeyState, RekeyAction]) {
 	}
 	for n := range s.live().All() {
 		self := NodesOf(n)
-		add(s.Seen == OldRetired || s.Seen == NewInForce && m.has(EraseAtDeal), ErasesOldShare, n, func(s *RekeyState) { s.Shares[oldDKEK] &^= self })
+		add(s.Seen == OldRetired || s.Seen == NewInForce && m.has(EraseAtDeal), ErasesOldShare, n,
+			func(s *RekeyState) { s.Shares[oldDKEK] &^= self })
 		add(s.Lost.Len() < m.Losses, NodeIsLost, n, func(s *RekeyState) { s.Lost |= self })
 		add(m.Losses > 0, DeviceDies, n, func(s *RekeyState) { s.Devices[n], s.Aside = blank, s.Aside && n != 0 })
 	}
@@ -212,7 +216,8 @@ func (m *Rekey) deal(s *RekeyState, add addRekeyStep) {
 		s.Holders[newDKEK], s.Shares[newDKEK], s.Writer = live.lowest(1), live.lowest(1), 0
 	})
 	tried := !s.anyKey(hasBad) || live&^m.Liars == 0 || m.has(RetireUntried)
-	add(reshares && !s.Due && !s.anyKey(hasOld) && live.Contains(s.Members&s.Holders[oldDKEK]) && tried, RetiresOldDKEK, 0, toAll(OldRetired))
+	add(reshares && !s.Due && !s.anyKey(hasOld) && live.Contains(s.Members&s.Holders[oldDKEK]) && tried,
+		RetiresOldDKEK, 0, toAll(OldRetired))
 }
 
 // rewrap adds what a writer and a checker can do, and the dropping of the old blobs.
@@ -223,7 +228,8 @@ func (m *Rekey) rewrap(s *RekeyState, add addRekeyStep) {
 		write := func(blob Blob) func(*RekeyState) {
 			return func(s *RekeyState) {
 				for k := range s.Blobs {
-					if b := &s.Blobs[k]; b[oldDKEK] != NoBlob && b[newDKEK] != blob && (b[newDKEK] == NoBlob || !m.has(WriteOnce)) {
+					if b := &s.Blobs[k]; b[oldDKEK] != NoBlob && b[newDKEK] != blob &&
+						(b[newDKEK] == NoBlob || !m.has(WriteOnce)) {
 						b[newDKEK], s.Checked[k] = blob, false
 					}
 				}
@@ -234,7 +240,8 @@ func (m *Rekey) rewrap(s *RekeyState, add addRekeyStep) {
 		}
 		add(gathers && s.Writer == 0, Rewraps, n, write(GoodBlob))
 		add(gathers && s.Writer == 0 && m.Liars.Has(n), WritesRubbish, n, write(BadBlob))
-		accepts := !s.anyKey(onlyOld) && (m.Liars.Has(n) || !s.anyKey(func(old, new Blob) bool { return old != NoBlob && new == BadBlob }))
+		accepts := !s.anyKey(onlyOld) &&
+			(m.Liars.Has(n) || !s.anyKey(func(old, new Blob) bool { return old != NoBlob && new == BadBlob }))
 		add(gathers && s.Writer&^self != 0 && accepts, ChecksBlobs, n, func(s *RekeyState) {
 			s.Due, s.Writer, s.Checked = false, 0, [rekeyKeys]bool{true, true, true}
 		})
@@ -256,9 +263,11 @@ func (m *Rekey) addDeviceSteps(s *RekeyState, add addRekeyStep) {
 	inForce := uint8(min(s.Stage, NewInForce))
 	for n := range s.live().All() {
 		has := s.Devices[n]
-		add(s.Stage != OldInForce && s.hasThreshold(newDKEK, s.live()) && (has == blank || !s.Due && !(n == 0 && s.Aside)), Refills, n,
+		add(s.Stage != OldInForce && s.hasThreshold(newDKEK, s.live()) &&
+			(has == blank || !s.Due && !(n == 0 && s.Aside)), Refills, n,
 			func(s *RekeyState) { s.Devices[n] = newDKEK })
-		add(s.Seen != OldInForce && s.Blobs[newKey] == [2]Blob{} && (has == inForce || has == oldDKEK && m.has(MakeInOldDevice)), MakesKey, n,
+		add(s.Seen != OldInForce && s.Blobs[newKey] == [2]Blob{} &&
+			(has == inForce || has == oldDKEK && m.has(MakeInOldDevice)), MakesKey, n,
 			func(s *RekeyState) { s.Blobs[newKey][has] = GoodBlob })
 	}
 	adopts := s.Stage == OldInForce || s.Stage == NewInForce && s.hasThreshold(oldDKEK, s.Members) && !m.has(NeverAdopt)
@@ -272,10 +281,12 @@ func (m *Rekey) addDeviceSteps(s *RekeyState, add addRekeyStep) {
 func (m *Rekey) remove(s *RekeyState, add addRekeyStep) {
 	for n := range s.Members.All() {
 		rest := s.live() &^ NodesOf(n)
-		may := (s.Stage == OldInForce || s.hasThreshold(newDKEK, rest)) && (s.Stage != OldInForce && (!s.Due || m.has(RemoveWhileDue)) || s.hasThreshold(oldDKEK, rest))
+		may := (s.Stage == OldInForce || s.hasThreshold(newDKEK, rest)) &&
+			(s.Stage != OldInForce && (!s.Due || m.has(RemoveWhileDue)) || s.hasThreshold(oldDKEK, rest))
 		leave := func(s *RekeyState) { s.Members, s.Writer = s.Members&^NodesOf(n), 0 }
 		add(may && s.Lost.Has(n), RemovesLost, n, leave)
-		add(may && !s.Lost.Has(n) && int(s.Removals) < m.Removals, RemovesRunning, n, func(s *RekeyState) { leave(s); s.Removals++ })
+		add(may && !s.Lost.Has(n) && int(s.Removals) < m.Removals, RemovesRunning, n,
+			func(s *RekeyState) { leave(s); s.Removals++ })
 	}
 }
 
@@ -283,14 +294,15 @@ func (m *Rekey) remove(s *RekeyState, add addRekeyStep) {
 func (m *Rekey) restore(s *RekeyState, add addRekeyStep) {
 	add(m.Backups && !s.BackedUp, MakesBackup, 0, func(s *RekeyState) { s.Backup, s.BackedUp = s.RekeyLog, true })
 	needsOld := s.Backup.Stage == OldInForce || s.Backup.Due
-	add(s.BackedUp && !s.Restored && (s.Seen != OldRetired || !needsOld || m.has(RestoreRetired)), RestoresBackup, 0, func(s *RekeyState) {
-		now := s.RekeyLog
-		s.RekeyLog, s.Backup, s.Restored = s.Backup, RekeyLog{}, true
-		s.Members, s.Writer = now.Members&^s.Lost, 0
-		if !m.has(RestoreUndoes) {
-			s.Stage, s.Holders, s.Due = s.Seen, now.Holders, needsOld && s.Seen != OldInForce
-		}
-	})
+	add(s.BackedUp && !s.Restored && (s.Seen != OldRetired || !needsOld || m.has(RestoreRetired)), RestoresBackup, 0,
+		func(s *RekeyState) {
+			now := s.RekeyLog
+			s.RekeyLog, s.Backup, s.Restored = s.Backup, RekeyLog{}, true
+			s.Members, s.Writer = now.Members&^s.Lost, 0
+			if !m.has(RestoreUndoes) {
+				s.Stage, s.Holders, s.Due = s.Seen, now.Holders, needsOld && s.Seen != OldInForce
+			}
+		})
 }
 
 // The properties of this model. [Progress] is that approved steps lead to the retire.
@@ -300,7 +312,8 @@ const (
 	NewKeysNew   Property = "secrecy: no key that was made after a new DKEK was dealt has a blob under the old one"
 )
 
-// keysRecoverable reports whether each key can be had. If two nodes lie, that may take the backup from before the rekey.
+// keysRecoverable reports whether every key can be recovered. If two nodes are malicious, that may require the
+// backup from before the rekey.
 func (m *Rekey) keysRecoverable(s *RekeyState) bool {
 	return !s.anyKey(func(old, new Blob) bool {
 		byOld := (old == GoodBlob || new == BadBlob && m.Liars.Len() > 1) && s.hasThreshold(oldDKEK, s.live())
@@ -316,10 +329,12 @@ func (m *Rekey) Broken(before RekeyState, step Step[RekeyState, RekeyAction]) []
 	warned := (kind == RestoresBackup || kind == AdoptsKey) && !before.hasThreshold(oldDKEK, before.live())
 	// In this case the status shows the warning, because machines were lost.
 	warned = warned || kind == MakesKey && !before.hasThreshold(newDKEK, before.live())
-	broken.addUnless(m.keysRecoverable(after) || !m.keysRecoverable(&before) || kind == NodeIsLost || warned, KeysComeBack)
+	broken.addUnless(m.keysRecoverable(after) || !m.keysRecoverable(&before) || kind == NodeIsLost || warned,
+		KeysComeBack)
 	broken.addUnless(kind != ErasesOldShare || before.Seen == OldRetired, ErasedLast)
 	for k, b := range before.Blobs {
-		broken.addUnless(kind != DropsOldBlobs || b[oldDKEK] == NoBlob || b[newDKEK] != NoBlob && before.Checked[k], ErasedLast)
+		broken.addUnless(kind != DropsOldBlobs || b[oldDKEK] == NoBlob || b[newDKEK] != NoBlob && before.Checked[k],
+			ErasedLast)
 	}
 	broken.addUnless(after.Blobs[newKey][oldDKEK] == NoBlob, NewKeysNew)
 	return broken
@@ -328,7 +343,8 @@ func (m *Rekey) Broken(before RekeyState, step Step[RekeyState, RekeyAction]) []
 // Waits reports whether a rekey is under way that has enough holders of both DKEKs, and two honest nodes.
 func (m *Rekey) Waits(s RekeyState) bool {
 	live := s.live()
-	return s.Stage == NewInForce && s.hasThreshold(oldDKEK, live) && s.hasThreshold(newDKEK, live) && (live&^m.Liars).Len() >= 2
+	return s.Stage == NewInForce && s.hasThreshold(oldDKEK, live) && s.hasThreshold(newDKEK, live) &&
+		(live&^m.Liars).Len() >= 2
 }
 
 // Unaided reports whether a step is one that operators approve, or that honest software does.

@@ -47,7 +47,10 @@ func (a LyingRekeyAction) String() string {
 		return fmt.Sprintf("sharing %d is approved: %+v", a.Sharing, a.Plan)
 	}
 	return fmt.Sprintf("%v %s sharing %d", a.Node,
-		map[LeaderActionKind]string{Deals: "deals", SignsReport: "keeps and reports on", BelievesProof: "sees the proof of", ErasesFormer: "erases"}[a.Kind],
+		map[LeaderActionKind]string{
+			Deals: "deals", SignsReport: "keeps and reports on",
+			BelievesProof: "sees the proof of", ErasesFormer: "erases",
+		}[a.Kind],
 		a.Sharing)
 }
 
@@ -76,7 +79,9 @@ func (s *LyingRekeyState) plans() (plans []RekeyPlan) {
 			}
 		}
 		if source.DKEK == 0 {
-			plans = append(plans, RekeyPlan{Source: uint8(i), DKEK: s.Known, Former: uint8(i), Holders: source.Holders, Dealers: source.Holders})
+			plans = append(plans, RekeyPlan{
+				Source: uint8(i), DKEK: s.Known, Former: uint8(i), Holders: source.Holders, Dealers: source.Holders,
+			})
 		}
 	}
 	return plans
@@ -93,7 +98,8 @@ func (m *LyingRekey) Next(s LyingRekeyState) (steps []Step[LyingRekeyState, Lyin
 	}
 	if s.Known <= m.Sharings {
 		for _, plan := range s.plans() {
-			add(true, LyingRekeyAction{Kind: ShowsReshare, Sharing: s.Known, Plan: plan}, func(s *LyingRekeyState) { s.Plans[s.Known] = plan; s.Known++ })
+			add(true, LyingRekeyAction{Kind: ShowsReshare, Sharing: s.Known, Plan: plan},
+				func(s *LyingRekeyState) { s.Plans[s.Known] = plan; s.Known++ })
 		}
 	}
 	for n := range Node(honestNodes) {
@@ -103,12 +109,13 @@ func (m *LyingRekey) Next(s LyingRekeyState) (steps []Step[LyingRekeyState, Lyin
 				add(may, LyingRekeyAction{Kind: kind, Node: n, Sharing: i}, change)
 			}
 			do(p.Dealers.Has(n) && m.mayDeal(&s, i, n), Deals, func(s *LyingRekeyState) { s.Plans[i].Dealt |= self })
-			do(i > 0 && p.Holders.Has(n) && p.Dealt == p.Dealers && !p.Reported.Has(n), SignsReport, func(s *LyingRekeyState) {
-				s.Plans[i].Reported, s.Shares[i] = p.Reported|self, s.Shares[i]|self
-				if p.Signed || p.Retires && m.Fault&RetireUnsigned != 0 {
-					s.Noted |= self
-				}
-			})
+			do(i > 0 && p.Holders.Has(n) && p.Dealt == p.Dealers && !p.Reported.Has(n), SignsReport,
+				func(s *LyingRekeyState) {
+					s.Plans[i].Reported, s.Shares[i] = p.Reported|self, s.Shares[i]|self
+					if p.Signed || p.Retires && m.Fault&RetireUnsigned != 0 {
+						s.Noted |= self
+					}
+				})
 			do(p.Reported == p.Holders, BelievesProof, func(s *LyingRekeyState) { s.Proofs[i] |= self })
 			do(m.mayErase(&s, i, n), ErasesFormer, func(s *LyingRekeyState) { s.Shares[i] &^= self })
 		}
@@ -126,7 +133,8 @@ func (m *LyingRekey) mayDeal(s *LyingRekeyState, sharing uint8, n Node) bool {
 			}
 		}
 	}
-	return s.Shares[p.Source].Has(n) && (p.Signed || p.Retires == s.Plans[p.Source].Retires || m.Fault&RetireUnsigned != 0)
+	return s.Shares[p.Source].Has(n) &&
+		(p.Signed || p.Retires == s.Plans[p.Source].Retires || m.Fault&RetireUnsigned != 0)
 }
 
 // mayErase reports whether a node may erase a share. A proof allows the erasure of older shares of its own DKEK, and

@@ -97,7 +97,8 @@ var (
 func Text(text string) string {
 	parts := strings.Split(text, "`")
 	for i := 0; i < len(parts); i += 2 { // the others are between backquotes already
-		parts[i] = pageName.ReplaceAllString(verbatim.ReplaceAllString(markupEscaper.Replace(parts[i]), "`$0`"), "[$2](../$1)")
+		parts[i] = pageName.ReplaceAllString(verbatim.ReplaceAllString(markupEscaper.Replace(parts[i]), "`$0`"),
+			"[$2](../$1)")
 	}
 	return strings.Join(parts, "`")
 }
