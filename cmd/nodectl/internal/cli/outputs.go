@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -16,8 +17,8 @@ import (
 const outputFlagAnnotation = "replaces-file"
 
 // MarkOutputFlags marks flags that name a file which the command overwrites. The command then refuses to run if that
-// file is the caller's key, cluster or passphrase file, a secret that another flag specifies as file:PATH, or the file
-// of --root or --config.
+// file is the caller's key, escrow key, cluster or passphrase file, a secret that another flag specifies as file:PATH,
+// or the file of --root, --config, --identity or --escrow.
 func MarkOutputFlags(c *cobra.Command, flags ...string) {
 	for _, name := range flags {
 		if err := c.Flags().SetAnnotation(name, outputFlagAnnotation, []string{"true"}); err != nil {
@@ -37,11 +38,14 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 		path, isSecret := strings.CutPrefix(f.Value.String(), "file:")
 		if f.Annotations[outputFlagAnnotation] != nil {
 			outputs = append(outputs, f)
-		} else if isSecret || f.Name == "root" || f.Name == "config" {
+		} else if isSecret || slices.Contains([]string{"root", "config", "identity", "escrow"}, f.Name) {
 			inputs[f.Name] = path
 		}
 	})
 	for _, output := range outputs {
+		if isSameFile(output.Value.String(), a.EscrowKeyPath()) {
+			return UsageErrorf("--%s would replace your escrow key: name another file", output.Name)
+		}
 		for name, path := range inputs {
 			if isSameFile(output.Value.String(), path) {
 				return UsageErrorf("--%s would replace the file of --%s: name another file", output.Name, name)
