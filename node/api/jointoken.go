@@ -15,7 +15,7 @@ import (
 // creates it from locally pinned data, so its description of the cluster and the operators does not
 // depend on any node's response.
 //
-// A token contains a secret, so a *JoinToken prints as a placeholder. Use [JoinToken.Text] to encode it.
+// A token contains a secret, so it prints as a placeholder. Use [JoinToken.Text] to encode it.
 type JoinToken struct {
 	// Cluster is the cluster's ID.
 	Cluster [16]byte
@@ -41,10 +41,10 @@ const (
 )
 
 // Format prints a placeholder for every verb.
-func (t *JoinToken) Format(f fmt.State, _ rune) { io.WriteString(f, "[join token]") }
+func (JoinToken) Format(f fmt.State, _ rune) { io.WriteString(f, "[join token]") }
 
 // MarshalJSON always returns an error, so that the secret is not encoded by accident.
-func (t *JoinToken) MarshalJSON() ([]byte, error) {
+func (JoinToken) MarshalJSON() ([]byte, error) {
 	return nil, errors.New("api: refused to encode a join token")
 }
 

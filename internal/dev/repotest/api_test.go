@@ -75,7 +75,9 @@ func typesNamed(lines []string) map[string]bool {
 // an interface breaks the types that implement it.
 func compareAPI(noted, now []string) (broken, added []string) {
 	for _, line := range noted {
-		if !slices.Contains(now, line) {
+		// The method set of *T includes the methods of T.
+		withValueReceiver := strings.Replace(line, "method (*", "method (", 1)
+		if !slices.Contains(now, line) && !slices.Contains(now, withValueReceiver) {
 			broken = append(broken, "- "+line)
 		}
 	}
@@ -101,6 +103,7 @@ func TestAPIChangesAreTold(t *testing.T) {
 		broken, added string
 	}{
 		{noted, "", ""},
+		{append(noted[:4:4], "method (*a.S) M()"), "- method (a.S) M()", "+ method (*a.S) M()"},
 		{noted[:4], "- method (a.S) M()", ""},
 		{append(noted[:5:5], "method (a.S) N()"), "", "+ method (a.S) N()"},
 		{append(noted[:5:5], "method a.I.N()"), "+ method a.I.N()", ""},
