@@ -70,7 +70,8 @@ func parseRecord(b []byte) (r record, ok bool) {
 		if len(r.check) == 0 || len(r.check) < 1+int(r.check[0]) {
 			return record{}, false
 		}
-		r.label, r.check = string(r.check[1:1+r.check[0]]), r.check[1+r.check[0]:]
+		end := 1 + int(r.check[0])
+		r.label, r.check = string(r.check[1:end]), r.check[end:]
 	}
 	return r, true
 }
