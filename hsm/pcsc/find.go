@@ -110,9 +110,11 @@ func (c *Card) identify(ctx context.Context, s *candidate) error {
 	case known && (s.Serial == c.options.Serial || time.Since(s.identifiedAt) < identityTTL):
 		return nil
 	}
-	err := c.queryReader(ctx, &s.Reader, serialRequest(s.Name), c.searchTimeout())
+	if err := c.queryReader(ctx, &s.Reader, serialRequest(s.Name), c.searchTimeout()); err != nil {
+		return err
+	}
 	identities.store(s)
-	return err
+	return nil
 }
 
 // markInUse records that a program has exclusive access to the card. It also sets the serial if a
