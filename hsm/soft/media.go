@@ -47,7 +47,8 @@ func openDisk(path string) (d *disk, exists bool, err error) {
 	if err != nil {
 		return nil, false, err
 	}
-	d = &disk{path: path, lock: guard}
+	// The previous process may have died between a rename and the directory sync.
+	d = &disk{path: path, lock: guard, needsDirSync: true}
 
 	// Remove the temporary file that an interrupted replace may have left behind.
 	if err := os.Remove(path + ".new"); err != nil && !errors.Is(err, fs.ErrNotExist) {
