@@ -120,17 +120,15 @@ func (d Dir) List(subdir string) ([]string, error) {
 	return names, nil
 }
 
-// ensureSubdir durably creates the subdirectory for a name such as "shares/3-1", unless it exists.
+// ensureSubdir durably creates the subdirectory for a name such as "shares/3-1". It syncs the parent even if the
+// subdirectory exists, because the call that created it may have failed or crashed before the sync.
 func (d Dir) ensureSubdir(name string) error {
 	subdir, _, nested := strings.Cut(name, "/")
 	if !nested {
 		return nil
 	}
 	err := os.Mkdir(d.path(subdir), 0o700)
-	if errors.Is(err, fs.ErrExist) {
-		return nil
-	}
-	if err != nil {
+	if err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	return atomicfile.SyncDir(string(d))
