@@ -66,9 +66,9 @@ func Open(dir string) (Dir, func(), error) {
 // leftover file is harmless.
 func removeTempFiles(dir string) {
 	for _, pattern := range []string{".*.new", "*/.*.new"} {
-		names, _ := filepath.Glob(filepath.Join(dir, pattern)) // fails only for bad patterns
+		names, _ := fs.Glob(os.DirFS(dir), pattern) // fails only for bad patterns
 		for _, name := range names {
-			os.Remove(name)
+			os.Remove(filepath.Join(dir, name))
 		}
 	}
 }
