@@ -60,8 +60,9 @@ func CheckPath(path string) error {
 	return nil
 }
 
-// IsStale reports whether path is a stale socket, that is, one to which a connection attempt fails. It returns false
-// if path does not exist, and an error if path is not a socket or the connection succeeds.
+// IsStale reports whether path is a stale socket, that is, one that refuses connections. A socket that the caller has
+// no permission to connect to also counts as stale, so that one left by another user can be replaced. IsStale returns
+// false if path does not exist, and an error if path is not a socket or the connection attempt has any other result.
 func IsStale(path string) (bool, error) {
 	info, err := os.Lstat(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -73,9 +74,13 @@ func IsStale(path string) (bool, error) {
 	if info.Mode().Type() != fs.ModeSocket {
 		return false, errors.New("what exists at this path is no socket: move it away, or set another path")
 	}
-	if conn, err := net.Dial("unix", path); err == nil {
+	conn, err := net.Dial("unix", path)
+	if err == nil {
 		conn.Close()
 		return false, errors.New("another process answers there: stop it, or set another path")
+	}
+	if !errors.Is(err, syscall.ECONNREFUSED) && !errors.Is(err, fs.ErrPermission) {
+		return false, fmt.Errorf("another process may be using the socket: %w", err)
 	}
 	return true, nil
 }
