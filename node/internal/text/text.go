@@ -19,7 +19,7 @@ func Truncate(text string, limit int) string {
 }
 
 // SanitiseLabel replaces control characters and invalid UTF-8 with question marks, and truncates the
-// result to [hsm.MaxLabel] bytes. Unlike [Truncate], it may split the last character.
+// result to [hsm.MaxLabel] bytes.
 func SanitiseLabel(text string) string {
 	text = strings.Map(func(r rune) rune {
 		if r < 0x20 || (0x7f <= r && r < 0xa0) || r == 0xfffd {
@@ -27,5 +27,5 @@ func SanitiseLabel(text string) string {
 		}
 		return r
 	}, text)
-	return text[:min(len(text), hsm.MaxLabel)]
+	return Truncate(text, hsm.MaxLabel)
 }
