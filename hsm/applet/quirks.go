@@ -127,7 +127,7 @@ func (q Quirks) truncateCommand(apdu []byte) []byte {
 // truncateResponse applies the reader's size limit to response data, reserving two bytes for the status word.
 func (q Quirks) truncateResponse(data []byte) []byte {
 	if q.MaxAnswer > 0 && len(data)+2 > q.MaxAnswer {
-		return data[:q.MaxAnswer-2]
+		return data[:max(q.MaxAnswer-2, 0)]
 	}
 	return data
 }
