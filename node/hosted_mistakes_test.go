@@ -129,6 +129,7 @@ func TestTheWayBackFromAnotherClustersSnapshot(t *testing.T) {
 				f.Create(f.Leader(), "kept", hsm.Ed25519)
 				restoreOwn := backUpHost(t, f)
 				f.Create(f.Leader(), "lost", hsm.Ed25519)
+				virtualtime.Sleep(time.Second) // only a node that has applied this key can notice the rollback
 				wantAdvice := func(err error) {
 					t.Helper()
 					text := fmt.Sprint(err)
