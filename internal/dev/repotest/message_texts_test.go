@@ -27,7 +27,7 @@ var readsMessages = map[string]string{
 
 	"cmd/nodectl/internal/applyfile/syntax.go syntaxError": foreignError,
 	"hsm/keyfile/keyfile.go certificateKey":                foreignError,
-	"internal/auditsink/webhook.go withoutAnswer":          foreignError,
+	"internal/auditsink/webhook.go redactResponse":         foreignError,
 	"node/client/attempt.go isConnectionLost":              foreignError,
 	"node/internal/replog/owner.go checkOrRecordOwner":     foreignError,
 

@@ -136,7 +136,8 @@ func (c *cluster) createKey(ctx context.Context, q createRequest) (any, error) {
 func (c *cluster) previewDeletion(ctx context.Context, q api.KeyRequest) (any, error) {
 	var policy api.Policy
 	readCtx, staleErr := retry.TrackStaleReads(ctx) // a stale policy may have a shorter delay
-	if err := cmp.Or(c.call(readCtx, api.PolicyShow, nil, &policy), staleErr()); err != nil {
+	callErr := c.call(readCtx, api.PolicyShow, nil, &policy)
+	if err := cmp.Or(callErr, staleErr()); err != nil {
 		return nil, err
 	}
 	effect := keycmd.DescribeDeletionEffect(ctx, c.call, q.Key)

@@ -200,8 +200,8 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 	if projection == nil {
 		return nil
 	}
-	// DescribeLostKeys describes the keys that would have no working device left, and DescribeLastCopies the quarantined
-	// keys that might be lost. Each returns "" if there are no such keys.
+	// DescribeLostKeys describes the keys that would have no working device left, and DescribeLastCopies the
+	// quarantined keys that might be lost. Each returns "" if there are no such keys.
 	if projection.DescribeLostKeys() == "" {
 		if lastCopies := projection.DescribeLastCopies(); lastCopies != "" {
 			return session.NewBlocked(session.GuardDevices, safety.AdoptRemedy+", or give them up with --accept-loss",
