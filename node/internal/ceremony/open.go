@@ -248,8 +248,8 @@ func (m *Manager) checkDrillCanSucceed(ctx context.Context, view *fsm.View, sour
 
 	// A drill can wait for holders that are merely unreachable, so it is refused only if shares are lost.
 	// survey.StoredFacts evaluates the replicated state as if every member were reachable.
-	// DescribeShareLoss returns a message if too few shares are left even then. Only in that case are the holders queried, to confirm
-	// the shortage.
+	// DescribeShareLoss returns a message if too few shares are left even then. Only in that case are the
+	// holders queried, to confirm the shortage.
 	if ok && survey.StoredFacts(view).DescribeShareLoss() != "" {
 		if err := m.checkSharesAvailable(ctx, sharing); err != nil {
 			return err
