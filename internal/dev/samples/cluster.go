@@ -14,7 +14,7 @@ import (
 
 // devCluster is a nodectl dev that runs in dir/D, with an operator's files next to D.
 type devCluster struct {
-	*maker
+	*generator
 	dir string
 	dev *exec.Cmd
 }
@@ -22,8 +22,8 @@ type devCluster struct {
 // startTimeout limits how long a cluster may take to start and to end.
 const startTimeout = time.Minute
 
-func (m *maker) start(dir string) *devCluster {
-	c := &devCluster{maker: m, dir: dir}
+func (m *generator) start(dir string) *devCluster {
+	c := &devCluster{generator: m, dir: dir}
 	log, err := os.Create(filepath.Join(dir, "dev.log"))
 	check(err)
 	defer log.Close()
@@ -62,8 +62,8 @@ func (c *devCluster) asOperator(args []string) []string {
 	return append([]string{"--cluster", c.at("D/cluster.json"), "--key", c.at("D/operator.pem")}, args...)
 }
 
-// answer returns what a command line prints as JSON.
-func (c *devCluster) answer(line string) []byte {
+// queryJSON returns what a command line prints as JSON.
+func (c *devCluster) queryJSON(line string) []byte {
 	return c.nodectl(append(strings.Fields(line), "-o", "json")...)
 }
 
@@ -76,7 +76,7 @@ func (c *devCluster) onNode(number int, args ...string) []byte {
 var keyTypes = []string{"rsa-2048", "rsa-3072", "rsa-4096", "ecdsa-p256", "ecdsa-p384", "ecdsa-p521", "ed25519", "aes-128", "aes-192", "aes-256"}
 
 // cluster makes three nodes with keys of all types, and the files that their owner has.
-func (m *maker) cluster() {
+func (m *generator) cluster() {
 	dir := filepath.Join(m.work, "cluster")
 	check(os.Mkdir(dir, 0o700))
 	c := m.start(dir)
@@ -119,7 +119,7 @@ func (m *maker) cluster() {
 // packAll stops the cluster, and writes an archive of it and of all files next to it.
 func (c *devCluster) packAll(archive string) {
 	c.stop()
-	c.movable()
+	c.makeRelocatable()
 	entries, err := filepath.Glob(c.at("*"))
 	check(err)
 	var names []string
@@ -154,9 +154,9 @@ func (c *devCluster) shareFiles() {
 	}
 }
 
-// movable removes from a stopped cluster what belongs to this machine. In the
+// makeRelocatable removes from a stopped cluster what belongs to this machine. In the
 // configurations, it replaces the cluster's folder with @DIR@.
-func (c *devCluster) movable() {
+func (c *devCluster) makeRelocatable() {
 	for _, pattern := range []string{"D/env", "D/*/log", "D/*/pid", "D/*/socket"} {
 		found, err := filepath.Glob(c.at(pattern))
 		check(err)
@@ -164,11 +164,11 @@ func (c *devCluster) movable() {
 			check(os.Remove(file))
 		}
 	}
-	c.replace(c.at("D"), "@DIR@")
+	c.replaceInConfigs(c.at("D"), "@DIR@")
 }
 
-// replace changes a folder's name in the configurations.
-func (c *devCluster) replace(old, new string) {
+// replaceInConfigs changes a folder's name in the configurations.
+func (c *devCluster) replaceInConfigs(old, new string) {
 	files, err := filepath.Glob(c.at("D/*/config.yaml"))
 	check(err)
 	for _, file := range files {

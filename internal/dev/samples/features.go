@@ -42,7 +42,7 @@ func (h *webhook) refuse() []byte {
 
 // features makes a cluster that uses what the first released version lacks: rules, limits,
 // audit sinks, schedules and the agent.
-func (m *maker) features() {
+func (m *generator) features() {
 	hook := new(webhook)
 	server := httptest.NewServer(hook)
 	defer server.Close()
@@ -52,29 +52,29 @@ func (m *maker) features() {
 		"backup-dir: "+c.at("D/backups"), "drill-every: 30d")
 	c = m.start(c.dir)
 	defer c.stop()
-	c.scheduled()
+	c.runScheduledJobs()
 	c.nodectl("seal", "copy", "--source", "file:"+c.at("D/seal/1"), "--name", "node-1", "--out", c.at("node-1.seal"))
 	c.onNode(1, "seal", "check", c.at("node-1.seal"))
 	c.agent()
-	c.rules()
-	c.limits()
+	c.addRules()
+	c.addLimits()
 	c.nodectl("cluster", "backup", "--out", c.at("features.backup"))
-	c.keepAnswers("key rule list", "key rule show released/ruled", "client list")
-	c.sent(hook)
+	c.saveOutputs("key rule list", "key rule show released/ruled", "client list")
+	c.recordWebhook(hook)
 	c.stop()
 	for _, name := range []string{"uses", "drills", "backup", "seal-copy", "audit-sinks", "audit-unsent", "rules", "approved"} {
 		_, err := os.Stat(c.at("D/node-1/data/" + name))
 		check(err)
 	}
-	c.movable()
+	c.makeRelocatable()
 	m.pack("features.tar.gz", c.dir, "D", "agent", "answers.json", "app.pem", "bob.pem", "features.backup", "message", "node-1.seal", "plain", "webhook.jsonl")
 }
 
-// keepAnswers writes what command lines print to answers.json, next to D.
-func (c *devCluster) keepAnswers(lines ...string) {
+// saveOutputs writes what command lines print to answers.json, next to D.
+func (c *devCluster) saveOutputs(lines ...string) {
 	answers := map[string]json.RawMessage{}
 	for _, line := range lines {
-		answers[line] = c.answer(line)
+		answers[line] = c.queryJSON(line)
 	}
 	content, err := json.MarshalIndent(answers, "", " ")
 	check(err)
@@ -83,7 +83,7 @@ func (c *devCluster) keepAnswers(lines ...string) {
 
 // counts copies the files with counted uses out of that archive, and the message that was signed
 // with the approval. The counts expire, so only tests with a clock of their own can always read them.
-func (m *maker) counts() {
+func (m *generator) counts() {
 	m.run("tar", "-xzf", m.path("features.tar.gz"), "-C", m.path("files"),
 		"--no-same-owner", "--strip-components=3", "D/node-1/data/approved", "D/node-1/data/uses")
 	m.writeFile("files/approved.message", m.run("tar", "-xzOf", m.path("features.tar.gz"), "message"))
@@ -116,13 +116,13 @@ func (c *devCluster) exists(pattern string) bool {
 	return len(found) > 0
 }
 
-// open waits for an open ceremony of a kind, and returns its ID.
-func (c *devCluster) open(kind string) (id string) {
+// awaitCeremony waits for an open ceremony of a kind, and returns its ID.
+func (c *devCluster) awaitCeremony(kind string) (id string) {
 	await("a ceremony "+kind, func() bool {
 		var list struct {
 			Ceremonies []struct{ ID, Kind, State string }
 		}
-		check(json.Unmarshal(c.answer("ceremony list"), &list))
+		check(json.Unmarshal(c.queryJSON("ceremony list"), &list))
 		for _, ceremony := range list.Ceremonies {
 			if ceremony.Kind == kind && ceremony.State == "open" {
 				id = ceremony.ID
@@ -133,9 +133,9 @@ func (c *devCluster) open(kind string) (id string) {
 	return id
 }
 
-// scheduled approves the drill that the first node opens, and waits for it and for a backup.
-func (c *devCluster) scheduled() {
-	c.nodectl("ceremony", "approve", c.open("drill"), "--yes")
+// runScheduledJobs approves the drill that the first node opens, and waits for it and for a backup.
+func (c *devCluster) runScheduledJobs() {
+	c.nodectl("ceremony", "approve", c.awaitCeremony("drill"), "--yes")
 	await("a scheduled drill and backup", func() bool { return c.exists("D/node-1/data/drills") && c.exists("D/backups/*.backup") })
 }
 
@@ -153,9 +153,9 @@ func (c *devCluster) address(number int) string {
 	return string(address)
 }
 
-// rules makes a key whose rule was changed once, and needs both operators. The client app has
+// addRules makes a key whose rule was changed once, and needs both operators. The client app has
 // an approval for two uses of it, and has made one.
-func (c *devCluster) rules() {
+func (c *devCluster) addRules() {
 	const key = "released/ruled"
 	c.nodectl("operator", "new", "--out", c.at("bob.pem"), "--name", "bob")
 	c.nodectl("operator", "add", c.at("bob.pem.pub"), "--name", "bob", "--approvals", "1", "--wait")
@@ -164,14 +164,14 @@ func (c *devCluster) rules() {
 	c.nodectl("key", "rotate", key)
 	c.nodectl("key", "rule", "set", key, "--approvals", "2", "--approvers", "developer,bob", "--wait")
 	c.asApp("key", "request", key, "--count", "2", "--expires", "24h", "--reason", "sample")
-	id := c.open("key-use")
+	id := c.awaitCeremony("key-use")
 	c.nodectl("ceremony", "approve", id, "--yes")
 	c.nodectl("--key", c.at("bob.pem"), "ceremony", "approve", id, "--yes")
 	c.asApp("key", "sign", key, "--in", c.at("message"), "--out", c.at("ruled.sig"))
 }
 
-// limits gives the client app a rate that it has used up, and hours.
-func (c *devCluster) limits() {
+// addLimits gives the client app a rate that it has used up, and hours.
+func (c *devCluster) addLimits() {
 	c.nodectl("client", "limit", "app", "released/ecdsa-p384", "--rate", "2/366d")
 	c.nodectl("client", "limit", "app", "--prefix", "released/rsa-", "--hours", "08:00-18:00", "--days", "mon-fri", "--zone", "Europe/Berlin")
 	for _, in := range []string{"message", "plain"} {
@@ -181,13 +181,13 @@ func (c *devCluster) limits() {
 		var list struct {
 			Clients []struct{ Limits []struct{ Used int } }
 		}
-		check(json.Unmarshal(c.answer("client list --addr "+c.address(1)), &list))
+		check(json.Unmarshal(c.queryJSON("client list --addr "+c.address(1)), &list))
 		return c.exists("D/node-1/data/uses") && slices.ContainsFunc(list.Clients[0].Limits, func(l struct{ Used int }) bool { return l.Used == 2 })
 	})
 }
 
-// sent keeps what the webhook has got, and then makes a use whose record it refuses.
-func (c *devCluster) sent(hook *webhook) {
+// recordWebhook keeps what the webhook has got, and then makes a use whose record it refuses.
+func (c *devCluster) recordWebhook(hook *webhook) {
 	c.asApp("key", "sign", "released/ed25519", "--in", c.at("message"), "--out", c.at("sent.sig"))
 	c.nodectl("--addr", c.address(1), "key", "create", "released/last-sent", "--type", "ed25519")
 	await("the webhook has the last change", func() bool {

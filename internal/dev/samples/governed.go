@@ -15,11 +15,11 @@ var tokensScript string
 
 // governed makes a cluster with two operators under dual control. It has imported keys, certificates,
 // HMAC and ML-DSA keys, rotation schedules, and an agent's tokens and mounts.
-func (m *maker) governed() {
-	c := m.startAgain("governed")
+func (m *generator) governed() {
+	c := m.startCopy("governed")
 	defer c.stop()
 	c.hmacAndMLDSA()
-	c.imports()
+	c.importKeys()
 	c.certificates()
 	c.nodectl("key", "create", "released/hourly", "--type", "aes-256", "--rotate-every", "1h")
 	c.nodectl("key", "schedule", "released/aes-192", "--rotate-every", "3650d")
@@ -28,7 +28,7 @@ func (m *maker) governed() {
 	c.underAgent(tokensScript)
 	c.dualControl()
 	c.nodectl("cluster", "backup", "--out", c.at("governed.backup"))
-	c.keepAnswers("key list", "client list", "cluster token list", "operator policy", "key rule show released/root")
+	c.saveOutputs("key list", "client list", "cluster token list", "operator policy", "key rule show released/root")
 	c.packAll("governed.tar.gz")
 }
 
@@ -54,8 +54,8 @@ func (c *devCluster) sign(name string) {
 	c.nodectl("key", "sign", "released/"+name, "--in", c.at("message"), "--out", c.at("sig."+name))
 }
 
-// imports imports keys that OpenSSL made. Their files stay in the folder imported.
-func (c *devCluster) imports() {
+// importKeys imports keys that OpenSSL made. Their files stay in the folder imported.
+func (c *devCluster) importKeys() {
 	check(os.Mkdir(c.at("imported"), 0o700))
 	file := func(name, line string) string {
 		check(os.WriteFile(c.at("imported/"+name), c.run("openssl", strings.Fields(line)...), 0o600))
@@ -126,7 +126,7 @@ func (c *devCluster) withBob(args ...string) {
 
 func (c *devCluster) bobApproves() {
 	var list struct{ Ceremonies []struct{ ID string } }
-	check(json.Unmarshal(c.answer("ceremony list --mine --key "+c.at("bob.pem")), &list))
+	check(json.Unmarshal(c.queryJSON("ceremony list --mine --key "+c.at("bob.pem")), &list))
 	for _, ceremony := range list.Ceremonies {
 		c.nodectl("--key", c.at("bob.pem"), "ceremony", "approve", ceremony.ID, "--yes")
 	}

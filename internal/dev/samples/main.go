@@ -36,9 +36,9 @@ const plansSource = "node/operator/plan.go"
 
 // step makes a sample.
 type step struct {
-	makes string
-	by    func(*maker)
-	needs string // a file of the source; a version without it has no such sample
+	output   string
+	generate func(*generator)
+	requires string // a file of the source; a version without it has no such sample
 }
 
 // write makes each sample that the folder lacks. A step that fails panics with an error.
@@ -56,27 +56,27 @@ func write(folder string) (err error) {
 	if folder, err = filepath.Abs(folder); err != nil {
 		return err
 	}
-	m := &maker{folder: folder, work: work, program: filepath.Join(work, "nodectl")}
+	m := &generator{folder: folder, work: work, program: filepath.Join(work, "nodectl")}
 	check(os.MkdirAll(filepath.Join(folder, "files"), 0o755))
 	m.run("go", "build", "-trimpath", "-o", m.program, "./cmd/nodectl")
 	steps := []step{
-		{"cluster.tar.gz", (*maker).cluster, "."},
-		{"node.tar.gz", (*maker).node, "."},
-		{"reseal.tar.gz", (*maker).reseal, "."},
-		{"card.tar.gz", (*maker).card, "."},
-		{"files/yubihsm.json", (*maker).yubiHSM, "hsm/keyblob/yubihsm.go"},
-		{"files/section", (*maker).section, "."},
-		{"files/blob.json", (*maker).blob, "."},
-		{"files/plain.json", (*maker).plain, "."},
-		{"planned.tar.gz", (*maker).planned, plansSource},
-		{"rebuilt.tar.gz", (*maker).rebuilt, "node/operator/internal/draft/rebuild.go"},
-		{"attested.tar.gz", (*maker).attested, "hsm/applet/testroot.go"},
+		{"cluster.tar.gz", (*generator).cluster, "."},
+		{"node.tar.gz", (*generator).node, "."},
+		{"reseal.tar.gz", (*generator).reseal, "."},
+		{"card.tar.gz", (*generator).card, "."},
+		{"files/yubihsm.json", (*generator).yubiHSM, "hsm/keyblob/yubihsm.go"},
+		{"files/section", (*generator).section, "."},
+		{"files/blob.json", (*generator).blob, "."},
+		{"files/plain.json", (*generator).plain, "."},
+		{"planned.tar.gz", (*generator).planned, plansSource},
+		{"rebuilt.tar.gz", (*generator).rebuilt, "node/operator/internal/draft/rebuild.go"},
+		{"attested.tar.gz", (*generator).attested, "hsm/applet/testroot.go"},
 	}
-	if lacks(plansSource) { // these take 5 MB, so later versions have planned.tar.gz in their place
+	if isMissing(plansSource) { // these take 5 MB, so later versions have planned.tar.gz in their place
 		steps = append(steps, []step{
-			{"features.tar.gz", (*maker).features, "fsm/key_use.go"},
-			{"files/uses", (*maker).counts, "fsm/key_use.go"},
-			{"governed.tar.gz", (*maker).governed, "node/api/rekey.go"},
+			{"features.tar.gz", (*generator).features, "fsm/key_use.go"},
+			{"files/uses", (*generator).counts, "fsm/key_use.go"},
+			{"governed.tar.gz", (*generator).governed, "node/api/rekey.go"},
 			rekeyStep("deal", "governed", (*devCluster).openDeal),
 			rekeyStep("rewrap", "governed", (*devCluster).deal),
 			rekeyStep("refill", "rekey-rewrap", (*devCluster).rewrap),
@@ -86,15 +86,15 @@ func write(folder string) (err error) {
 		}...)
 	}
 	for _, step := range steps {
-		if lacks(m.path(step.makes)) && !lacks(step.needs) {
-			fmt.Println(step.makes)
-			step.by(m)
+		if isMissing(m.path(step.output)) && !isMissing(step.requires) {
+			fmt.Println(step.output)
+			step.generate(m)
 		}
 	}
 	return nil
 }
 
-func lacks(path string) bool {
+func isMissing(path string) bool {
 	_, err := os.Stat(path)
 	return errors.Is(err, fs.ErrNotExist)
 }
@@ -105,36 +105,36 @@ func check(err error) {
 	}
 }
 
-// maker makes the samples of one version.
-type maker struct {
+// generator makes the samples of one version.
+type generator struct {
 	folder, work string
 	program      string // nodectl
 }
 
-func (m *maker) path(name string) string { return filepath.Join(m.folder, name) }
+func (m *generator) path(name string) string { return filepath.Join(m.folder, name) }
 
 // run runs a command in the source tree and returns what it printed.
-func (m *maker) run(name string, args ...string) []byte {
-	var out, said bytes.Buffer
+func (m *generator) run(name string, args ...string) []byte {
+	var out, stderr bytes.Buffer
 	c := exec.Command(name, args...)
-	c.Stdout, c.Stderr = &out, &said
+	c.Stdout, c.Stderr = &out, &stderr
 	if err := c.Run(); err != nil {
-		panic(fmt.Errorf("%s %s: %w\n%s", filepath.Base(name), strings.Join(args, " "), err, said.String()))
+		panic(fmt.Errorf("%s %s: %w\n%s", filepath.Base(name), strings.Join(args, " "), err, stderr.String()))
 	}
 	return out.Bytes()
 }
 
 // pack writes an archive of what is in a folder.
-func (m *maker) pack(name, folder string, names ...string) {
+func (m *generator) pack(name, folder string, names ...string) {
 	script := `cd "$1" && shift && tar --sort=name --owner=0 --group=0 --numeric-owner -cf - "$@" | gzip -9n`
 	check(os.WriteFile(m.path(name), m.run("bash", append([]string{"-o", "pipefail", "-ec", script, "bash", folder}, names...)...), 0o644))
 }
 
-func (m *maker) writeFile(name string, content []byte) {
+func (m *generator) writeFile(name string, content []byte) {
 	check(os.WriteFile(m.path(name), content, 0o644))
 }
 
-func (m *maker) writeJSON(name string, data any) {
+func (m *generator) writeJSON(name string, data any) {
 	content, err := json.MarshalIndent(data, "", " ")
 	check(err)
 	m.writeFile(name, append(content, '\n'))

@@ -17,8 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/envelope"
 )
 
-// answered are the command lines that must print the same fields in later versions.
-var answered = []string{
+// recordedCommands are the command lines that must print the same fields in later versions.
+var recordedCommands = []string{
 	"key list", "key show released/ecdsa-p256", "cluster status", "cluster members", "cluster token list", "client list",
 	"operator list", "operator policy", "dkek status", "device list", "device info --node node-1", "ceremony list --all",
 	"audit --limit 20", "random 4", "version",
@@ -30,30 +30,30 @@ const segment = 1000
 // node makes what exists only next to a running cluster, and the folder of a node
 // with a long history: its key was changed, it has a file of audit records, its
 // cluster was restored from a backup, and a PIN was rejected.
-func (m *maker) node() {
-	c := m.startAgain("node")
+func (m *generator) node() {
+	c := m.startCopy("node")
 	defer c.stop()
 
 	answers := map[string]json.RawMessage{}
-	for _, line := range answered {
-		answers[line] = c.answer(line)
+	for _, line := range recordedCommands {
+		answers[line] = c.queryJSON(line)
 	}
 	m.writeJSON("answers.json", answers)
 	for _, kind := range []string{"rsa-2048", "ecdsa-p256", "aes-256"} {
 		c.nodectl("key", "export", "released/"+kind+"@1", "--out", c.at(kind+".key"), "--reason", "sample")
-		m.keep(c, kind+".key")
+		m.saveFile(c, kind+".key")
 	}
 	check(os.WriteFile(c.at("token"), c.nodectl("cluster", "token", "--name", "sample"), 0o600))
-	m.keep(c, "token")
+	m.saveFile(c, "token")
 	check(os.WriteFile(c.at("locked.passphrase"), []byte("correct horse battery staple\n"), 0o600))
 	c.nodectl("operator", "new", "--out", c.at("locked.pem"), "--passphrase-file", c.at("locked.passphrase"))
 	for _, name := range []string{"locked.passphrase", "locked.pem", "locked.pem.pub"} {
-		m.keep(c, name)
+		m.saveFile(c, name)
 	}
 	c.envelopes()
 	c.onNode(1, "cluster", "rotate-key")
 	c.nodectl("cluster", "refresh")
-	c.records(segment)
+	c.fillAuditLog(segment)
 	c.nodectl("cluster", "backup", "--out", c.at("late.backup"))
 	c.stop()
 	c.restore(c.at("late.backup"))
@@ -61,32 +61,32 @@ func (m *maker) node() {
 	defer c.stop()
 	c.stop()
 	c.rejectPIN()
-	c.movable()
+	c.makeRelocatable()
 	m.pack("node.tar.gz", c.dir, "D/node-1", "D/seal/1", "D/wrong-pin", "D/cluster.json", "D/operator.pem", "D/operator.pem.pub")
 }
 
-// startAgain starts a copy of the cluster that is in the archive.
-func (m *maker) startAgain(name string) *devCluster {
+// startCopy starts a copy of the cluster that is in the archive.
+func (m *generator) startCopy(name string) *devCluster {
 	return m.start(m.unpack("cluster.tar.gz", name).dir)
 }
 
 // unpack makes a copy of the cluster that is in an archive.
-func (m *maker) unpack(archive, name string) *devCluster {
-	c := &devCluster{maker: m, dir: filepath.Join(m.work, name)}
+func (m *generator) unpack(archive, name string) *devCluster {
+	c := &devCluster{generator: m, dir: filepath.Join(m.work, name)}
 	check(os.Mkdir(c.dir, 0o700))
 	m.run("tar", "-xzf", m.path(archive), "-C", c.dir)
-	c.replace("@DIR@", c.at("D"))
+	c.replaceInConfigs("@DIR@", c.at("D"))
 	return c
 }
 
 // reseal makes the folder of a node that stopped while its seal secret was being
 // changed. It also makes the records of a second node, whose device was wiped, and of
 // a third, which was removed.
-func (m *maker) reseal() {
-	c := m.startAgain("reseal")
+func (m *generator) reseal() {
+	c := m.startCopy("reseal")
 	defer c.stop()
 	c.nodectl("device", "wipe", "--node", "node-3", "--yes")
-	m.keep(c, "D/node-3/data/device-words")
+	m.saveFile(c, "D/node-3/data/device-words")
 	next := make([]byte, 32)
 	rand.Read(next)
 	check(os.WriteFile(c.at("D/seal/next"), next, 0o600))
@@ -109,14 +109,14 @@ func (m *maker) reseal() {
 			panic(err)
 		}
 	}
-	m.keep(c, "D/node-2/data/removed")
+	m.saveFile(c, "D/node-2/data/removed")
 	c.stop()
-	c.movable()
+	c.makeRelocatable()
 	m.pack("reseal.tar.gz", c.dir, "D/node-1", "D/seal/1", "D/seal/next", "D/cluster.json", "D/operator.pem", "D/operator.pem.pub")
 }
 
-// keep copies a file of the work folder to the samples.
-func (m *maker) keep(c *devCluster, name string) {
+// saveFile copies a file of the work folder to the samples.
+func (m *generator) saveFile(c *devCluster, name string) {
 	content, err := os.ReadFile(c.at(name))
 	check(err)
 	m.writeFile("files/"+filepath.Base(name), content)
@@ -134,8 +134,8 @@ func (c *devCluster) client() *client.Client {
 	return asking
 }
 
-// records makes a node write a file of audit records.
-func (c *devCluster) records(count int) {
+// fillAuditLog makes a node write a file of audit records.
+func (c *devCluster) fillAuditLog(count int) {
 	asking := c.client()
 	defer asking.Close()
 	for i := range count {
@@ -155,8 +155,8 @@ func (w wrappedKeys) Put(_ context.Context, id [16]byte, wrapped []byte) error {
 
 func (w wrappedKeys) Get(_ context.Context, id [16]byte) ([]byte, error) { return w[id], nil }
 
-// enveloped is what a program has stored under a data key.
-type enveloped struct {
+// envelopeSample is what a program has stored under a data key.
+type envelopeSample struct {
 	Key                    string
 	ID                     []byte
 	Wrapped, Value, Stream []byte
@@ -166,7 +166,7 @@ func (c *devCluster) envelopes() {
 	ctx := context.Background()
 	asking := c.client()
 	defer asking.Close()
-	var all []enveloped
+	var all []envelopeSample
 	for _, key := range []string{"released/aes-256", "released/rsa-2048"} {
 		keys := wrappedKeys{}
 		sealer, err := envelope.New(envelope.Config{Custodian: asking, Key: key, Store: keys})
@@ -180,7 +180,7 @@ func (c *devCluster) envelopes() {
 		check(err)
 		check(w.Close())
 		for id, wrapped := range keys {
-			all = append(all, enveloped{key, id[:], wrapped, value, stream.Bytes()})
+			all = append(all, envelopeSample{key, id[:], wrapped, value, stream.Bytes()})
 		}
 		sealer.Close()
 	}
@@ -198,8 +198,8 @@ func (c *devCluster) restore(backup string) {
 	c.nodectl("cluster", "restore", backup, "--config", config(1), "--accept-loss", "--reason", "sample", "--plan", c.at("restore.json"))
 	for _, name := range []string{"recover", "restore"} {
 		c.nodectl("operator", "sign", c.at(name+".json"), "--out", c.at(name+".sig"), "--yes")
-		c.keep(c, name+".json")
-		c.keep(c, name+".sig")
+		c.saveFile(c, name+".json")
+		c.saveFile(c, name+".sig")
 	}
 	for number := 1; number <= 3; number++ {
 		c.nodectl("cluster", "restore", backup, "--config", config(number), "--plan", c.at("restore.json"), "--signature", c.at("restore.sig"), "--yes")

@@ -22,20 +22,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// inserted is an emulated card that a driver may use.
-type inserted struct{ *applet.Card }
+// cardTransport is an emulated card that a driver may use.
+type cardTransport struct{ *applet.Card }
 
-func (c inserted) Transmit(_ context.Context, command []byte) ([]byte, error) {
+func (c cardTransport) Transmit(_ context.Context, command []byte) ([]byte, error) {
 	return c.Card.Transmit(command), nil
 }
 
 // card makes the folder of an emulated card with a key, and the card's enrolment.
-func (m *maker) card() {
+func (m *generator) card() {
 	ctx := context.Background()
 	dir := filepath.Join(m.work, "card")
 	emulated, err := applet.Open(applet.Options{Dir: dir})
 	check(err)
-	device, err := smartcard.Open(ctx, inserted{emulated}, smartcard.Options{})
+	device, err := smartcard.Open(ctx, cardTransport{emulated}, smartcard.Options{})
 	check(err)
 	pin := hsm.NewSecret([]byte("135792468"))
 	check(device.Initialise(ctx, hsm.InitOptions{Label: "sample", PIN: pin, SOPIN: hsm.NewSecret([]byte("1357924680acebdf")), Shares: 1}))
@@ -57,7 +57,7 @@ func (m *maker) card() {
 }
 
 // blob wraps a key as a PKCS#11 token does.
-func (m *maker) blob() {
+func (m *generator) blob() {
 	whole := secret.Random(dkek.Size)
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	check(err)
@@ -70,12 +70,12 @@ func (m *maker) blob() {
 	m.writeJSON("files/blob.json", map[string]any{"DKEK": reveal(whole), "Blob": wrapped, "Public": public})
 }
 
-func (m *maker) yubiHSM() {
+func (m *generator) yubiHSM() {
 	m.writeFile("files/yubihsm.json", m.run("go", "run", "./internal/dev/samples/yubihsm"))
 }
 
 // plain splits a DKEK for paper: any two of three shares are enough.
-func (m *maker) plain() {
+func (m *generator) plain() {
 	whole := secret.Random(dkek.Size)
 	shares, err := dkek.SplitPlain(whole, 3, 2)
 	check(err)
@@ -94,7 +94,7 @@ func reveal(s *secret.Bytes) (content []byte) {
 }
 
 // section writes a custodian's part of its host's snapshot.
-func (m *maker) section() {
+func (m *generator) section() {
 	cluster := nodetest.StartWith(nodetest.Outside(), 1, nodetest.Options{Hosted: true})
 	member := cluster.Members[0]
 	key, err := member.CreateKey(context.Background(), node.KeySpec{Name: "released/hosted", Type: hsm.ECDSAP256})

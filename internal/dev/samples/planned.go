@@ -23,15 +23,15 @@ var (
 )
 
 // planned makes a small cluster by plans, with tokens and logins. Its last plan is interrupted during a rekey.
-func (m *maker) planned() { m.recordCluster("planned", plannedScript) }
+func (m *generator) planned() { m.recordCluster("planned", plannedScript) }
 
 // rebuilt creates a cluster that was rebuilt from a backup, with the names and logins of command version 12. Its last
 // plan, a cluster change, is interrupted.
-func (m *maker) rebuilt() { m.recordCluster("rebuilt", rebuiltScript) }
+func (m *generator) rebuilt() { m.recordCluster("rebuilt", rebuiltScript) }
 
 // recordCluster sets up a cluster, runs a script against it, and writes its directory to NAME.tar.gz.
-func (m *maker) recordCluster(name, script string) {
-	c := &devCluster{maker: m, dir: filepath.Join(m.work, name)}
+func (m *generator) recordCluster(name, script string) {
+	c := &devCluster{generator: m, dir: filepath.Join(m.work, name)}
 	check(os.MkdirAll(c.at("D"), 0o700))
 	issuer := c.startIssuer()
 	defer issuer.Close()
@@ -65,7 +65,7 @@ func (c *devCluster) startIssuer() *httptest.Server {
 }
 
 // attested makes the folder of a node whose emulated card has generated a key, and the key's attestation bundle.
-func (m *maker) attested() {
+func (m *generator) attested() {
 	dir := filepath.Join(m.work, "attested")
 	m.run("go", "run", "./internal/dev/samples/attested", m.program, dir)
 	m.pack("attested.tar.gz", dir, ".")

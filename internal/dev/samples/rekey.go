@@ -12,14 +12,14 @@ import (
 // takes it to where that step of a rekey is due.
 func rekeyStep(due, from string, advance func(*devCluster)) step {
 	name := "rekey-" + due
-	return step{name + ".tar.gz", func(m *maker) {
+	return step{name + ".tar.gz", func(m *generator) {
 		c := m.start(m.unpack(from+".tar.gz", name).dir)
 		defer c.stop()
 		check(os.Remove(c.at(from + ".backup")))
 		advance(c)
 		c.awaitStep(due)
 		c.nodectl("cluster", "backup", "--out", c.at(name+".backup"))
-		c.keepAnswers("key list", "key list --older", "dkek status")
+		c.saveOutputs("key list", "key list --older", "dkek status")
 		c.packAll(name + ".tar.gz")
 	}, "node/api/rekey.go"}
 }
@@ -27,7 +27,7 @@ func rekeyStep(due, from string, advance func(*devCluster)) step {
 func (c *devCluster) awaitStep(due string) {
 	await("the step "+due+" is due", func() bool {
 		var status struct{ Rekey struct{ Step string } }
-		check(json.Unmarshal(c.answer("dkek status"), &status))
+		check(json.Unmarshal(c.queryJSON("dkek status"), &status))
 		return status.Rekey.Step == due
 	})
 }

@@ -20,10 +20,10 @@ type test struct {
 	dir, file string
 }
 
-var declaration = regexp.MustCompile(`(?m)^func ((?:Test|Fuzz)\w*)\(\w+ \*testing\.[TF]\)`)
+var testFuncPattern = regexp.MustCompile(`(?m)^func ((?:Test|Fuzz)\w*)\(\w+ \*testing\.[TF]\)`)
 
-// testsOf returns the tests that the packages have in a build with these flags of go test.
-func testsOf(flags, packages []string) ([]test, error) {
+// listTests returns the tests that the packages have in a build with these flags of go test.
+func listTests(flags, packages []string) ([]test, error) {
 	args := []string{"list", "-find", "-json=ImportPath,Dir,TestGoFiles,XTestGoFiles"}
 	for _, f := range flags {
 		if strings.HasPrefix(f, "-tags=") || strings.HasPrefix(f, "-modfile=") || f == "-race" {
@@ -50,7 +50,7 @@ func testsOf(flags, packages []string) ([]test, error) {
 			if err != nil {
 				return nil, err
 			}
-			for _, match := range declaration.FindAllSubmatch(source, -1) {
+			for _, match := range testFuncPattern.FindAllSubmatch(source, -1) {
 				tests = append(tests, test{p.ImportPath, string(match[1]), p.Dir, file})
 			}
 		}
@@ -60,21 +60,21 @@ func testsOf(flags, packages []string) ([]test, error) {
 
 // notPassed returns the tests of the packages that have not passed in a run without a mode.
 func notPassed(flags, packages []string, record []result) ([]test, error) {
-	tests, err := testsOf(flags, packages)
-	return without(tests, record, passed), err
+	tests, err := listTests(flags, packages)
+	return excludeByOutcome(tests, record, passed), err
 }
 
 // onlyWithTags returns the tests of the packages that a build without flags lacks.
 func onlyWithTags(flags, packages []string) ([]test, error) {
-	tests, err := testsOf(flags, packages)
+	tests, err := listTests(flags, packages)
 	if err != nil {
 		return nil, err
 	}
-	plain, err := testsOf(nil, packages)
+	plain, err := listTests(nil, packages)
 	return slices.DeleteFunc(tests, func(t test) bool { return slices.Contains(plain, t) }), err
 }
 
-func without(tests []test, results []result, outcomes ...outcome) []test {
+func excludeByOutcome(tests []test, results []result, outcomes ...outcome) []test {
 	done := make(map[[2]string]bool)
 	for _, r := range results {
 		if r.Mode == "" && slices.Contains(outcomes, r.Outcome) {
@@ -87,7 +87,7 @@ func without(tests []test, results []result, outcomes ...outcome) []test {
 // checkAllRan fails if a chosen test has not passed, unless it runs only before a release.
 func checkAllRan(chosen []test, results []result) error {
 	var errs []error
-	for _, t := range without(chosen, results, passed, untilRelease) {
+	for _, t := range excludeByOutcome(chosen, results, passed, untilRelease) {
 		errs = append(errs, fmt.Errorf("%s %s was skipped, so no run includes it", t.pkg, t.name))
 	}
 	return errors.Join(errs...)
@@ -109,7 +109,7 @@ func readList(flags []string, file string) ([]test, error) {
 			rows, packages = append(rows, row), append(packages, "./"+row[0])
 		}
 	}
-	all, err := testsOf(flags, packages)
+	all, err := listTests(flags, packages)
 	if err != nil {
 		return nil, err
 	}

@@ -19,18 +19,18 @@ type event struct {
 	Elapsed                       float64
 }
 
-// running is a top-level test that has not ended.
-type running struct {
+// runningTest is a top-level test that has not ended.
+type runningTest struct {
 	output       strings.Builder // with that of its subtests
 	untilAll     bool            // it or a subtest was skipped until that tier
 	untilRelease bool
 }
 
-// follow reads the events of go test, prints what a reader needs, and returns a result for each
+// processEvents reads the events of go test, prints what a reader needs, and returns a result for each
 // top-level test.
-func follow(events io.Reader, out io.Writer) ([]result, error) {
+func processEvents(events io.Reader, out io.Writer) ([]result, error) {
 	var results []result
-	open := make(map[string]map[string]*running) // by package and test; "" is the package's own output
+	open := make(map[string]map[string]*runningTest) // by package and test; "" is the package's own output
 	lines := bufio.NewScanner(events)
 	lines.Buffer(nil, 16<<20)
 	for lines.Scan() {
@@ -41,11 +41,11 @@ func follow(events io.Reader, out io.Writer) ([]result, error) {
 		}
 		name, _, isSubtest := strings.Cut(e.Test, "/")
 		if open[e.Package] == nil {
-			open[e.Package] = make(map[string]*running)
+			open[e.Package] = make(map[string]*runningTest)
 		}
 		r := open[e.Package][name]
 		if r == nil {
-			r = new(running)
+			r = new(runningTest)
 			open[e.Package][name] = r
 		}
 		switch ended := e.Action == "pass" || e.Action == "fail" || e.Action == "skip"; {
@@ -68,7 +68,7 @@ func follow(events io.Reader, out io.Writer) ([]result, error) {
 	return results, lines.Err()
 }
 
-func (r *running) add(line string) {
+func (r *runningTest) add(line string) {
 	r.untilAll = r.untilAll || strings.Contains(line, testtier.SkippedUntilAll)
 	r.untilRelease = r.untilRelease || strings.Contains(line, testtier.SkippedUntilRelease)
 	if !strings.HasPrefix(line, "=== ") && !strings.HasPrefix(strings.TrimLeft(line, " "), "--- PASS") {
@@ -76,14 +76,14 @@ func (r *running) add(line string) {
 	}
 }
 
-// message matches a message of a test, and its line in the source. A test that runs in another process has two such
+// messagePattern matches a message of a test, and its line in the source. A test that runs in another process has two such
 // lines, and the second one counts.
-var message = regexp.MustCompile(`(?m)^\s*(?:\w+\.go:\d+: +)?((\w+\.go:\d+): .*)`)
+var messagePattern = regexp.MustCompile(`(?m)^\s*(?:\w+\.go:\d+: +)?((\w+\.go:\d+): .*)`)
 
 // printSummary repeats the first and the last message from each line of the source, for .ci/run. go test does not mark
 // which messages are errors, and one error can be hidden among thousands of lines of progress.
 func printSummary(out io.Writer, output string) {
-	messages := message.FindAllStringSubmatch(output, -1)
+	messages := messagePattern.FindAllStringSubmatch(output, -1)
 	seen, last := make(map[string]bool), make(map[string]int)
 	for i, found := range messages {
 		last[found[2]] = i
@@ -96,7 +96,7 @@ func printSummary(out io.Writer, output string) {
 	}
 }
 
-func (r *running) outcome(action string) outcome {
+func (r *runningTest) outcome(action string) outcome {
 	switch {
 	case action == "fail":
 		return failed
@@ -112,7 +112,7 @@ func (r *running) outcome(action string) outcome {
 
 // endPackage prints the line of a package. If the package has failed, the tests that have not ended
 // count as failed: a panic or the time limit has ended the process.
-func endPackage(e event, open map[string]*running, out io.Writer) (results []result) {
+func endPackage(e event, open map[string]*runningTest, out io.Writer) (results []result) {
 	own := open[""].output.String()
 	switch e.Action {
 	case "pass":

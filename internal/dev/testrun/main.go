@@ -97,7 +97,7 @@ func goTest(args []string, out io.Writer) ([]result, error) {
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
-	results, err := follow(events, out)
+	results, err := processEvents(events, out)
 	if err := errors.Join(err, cmd.Wait()); err != nil {
 		return results, fmt.Errorf("go test: %w", err)
 	}

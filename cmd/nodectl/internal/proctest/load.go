@@ -22,14 +22,14 @@ import (
 const (
 	// LoadClients is how many clients with keys of their own a load usually has.
 	LoadClients = 4
-	// loadStay is how many acts a client does before it connects again.
-	loadStay = 50
+	// actsPerConnection is how many acts a client does before it connects again.
+	actsPerConnection = 50
 	// loadKeys limits how many versions one load makes.
 	loadKeys = 1500
 	// loadTries is how often a client requests the same change before it gives up without
 	// knowing the result. hasty is the longest wait of a client that hangs up early.
-	loadTries = 4
-	hasty     = 20 * time.Millisecond
+	loadTries      = 4
+	maxCancelDelay = 20 * time.Millisecond
 )
 
 // Ledger records what the clients of a load were told. The cluster must keep to that.
@@ -87,11 +87,11 @@ func NewLedger(t testing.TB) *Ledger {
 	}
 }
 
-// movesOn makes a client connect again before its first act, and after every loadStay acts. A
+// reconnectIfDue makes a client connect again before its first act, and after every actsPerConnection acts. A
 // client stays with the node that answered last, so in the end a few nodes would have all
 // clients.
-func movesOn(c *client.Client, acts int, connect func(*rand.Rand) (*client.Client, error), rng *rand.Rand) (*client.Client, error) {
-	if acts%loadStay != 0 {
+func reconnectIfDue(c *client.Client, acts int, connect func(*rand.Rand) (*client.Client, error), rng *rand.Rand) (*client.Client, error) {
+	if acts%actsPerConnection != 0 {
 		return c, nil
 	}
 	if c != nil {
@@ -106,7 +106,7 @@ func (l *Ledger) Run(ctx context.Context, worker int, connect func(*rand.Rand) (
 	var c *client.Client
 	for n := 0; ctx.Err() == nil; n++ {
 		var err error
-		if c, err = movesOn(c, n, connect, rng); err != nil {
+		if c, err = reconnectIfDue(c, n, connect, rng); err != nil {
 			l.t.Errorf("client %d: %v", worker, err)
 			return
 		}
@@ -117,7 +117,7 @@ func (l *Ledger) Run(ctx context.Context, worker int, connect func(*rand.Rand) (
 		}
 		switch dice := rng.IntN(88+l.Creates) - l.Creates; {
 		case dice < 0 || old == nil:
-			if !l.mayMake() {
+			if !l.reserveVersion() {
 				// Otherwise it would only use keys, and keep the nodes too busy for anything else.
 				retry.Sleep(ctx, demo.PollInterval)
 				continue
@@ -129,11 +129,11 @@ func (l *Ledger) Run(ctx context.Context, worker int, connect func(*rand.Rand) (
 		case 0 <= dice && dice < 3 && old != nil:
 			l.rotate(ctx, rng, c, old)
 		case 3 <= dice && dice < 10 && old != nil:
-			l.turn(ctx, rng, c, old)
+			l.changeState(ctx, rng, c, old)
 		case dice == 10 && old != nil:
 			l.list(ctx, c, fmt.Sprintf("%s/%d-", l.Folder, worker), own)
 		default:
-			if used := l.any(rng); used != nil {
+			if used := l.randomKey(rng); used != nil {
 				l.use(ctx, c, used)
 			} else {
 				retry.Sleep(ctx, demo.PollInterval)
@@ -143,13 +143,13 @@ func (l *Ledger) Run(ctx context.Context, worker int, connect func(*rand.Rand) (
 }
 
 func (l *Ledger) create(ctx context.Context, rng *rand.Rand, c *client.Client, name, typ string) *ownKey {
-	made := l.change(ctx, rng, typ, name+"@1", func(ctx context.Context) (api.Key, error) {
+	made := l.addVersion(ctx, rng, typ, name+"@1", func(ctx context.Context) (api.Key, error) {
 		return c.CreateKey(ctx, api.KeyCreateRequest{Name: name, Type: typ})
 	})
 	if made == nil {
 		return nil
 	}
-	l.did(ActCreate)
+	l.countAct(ActCreate)
 	key := &ownKey{name: name, typ: typ, versions: 1}
 	key.may.Store(stateBits[api.VersionEnabled])
 	l.mu.Lock()
@@ -162,10 +162,10 @@ func (l *Ledger) create(ctx context.Context, rng *rand.Rand, c *client.Client, n
 }
 
 func (l *Ledger) rotate(ctx context.Context, rng *rand.Rand, c *client.Client, key *ownKey) {
-	if key.doubtful || key.may.Load() != stateBits[api.VersionEnabled] || !l.mayMake() {
+	if key.doubtful || key.may.Load() != stateBits[api.VersionEnabled] || !l.reserveVersion() {
 		return
 	}
-	made := l.change(ctx, rng, key.typ, fmt.Sprintf("%s@%d", key.name, key.versions+1), func(ctx context.Context) (rotated api.Key, err error) {
+	made := l.addVersion(ctx, rng, key.typ, fmt.Sprintf("%s@%d", key.name, key.versions+1), func(ctx context.Context) (rotated api.Key, err error) {
 		_, err = c.Do(ctx, api.KeyRotate, api.KeyRequest{Key: key.name}, &rotated)
 		return rotated, err
 	})
@@ -174,7 +174,7 @@ func (l *Ledger) rotate(ctx context.Context, rng *rand.Rand, c *client.Client, k
 		return
 	}
 	key.versions++
-	l.did(ActRotate)
+	l.countAct(ActRotate)
 	l.mu.Lock()
 	made.key = key
 	l.acked = append(l.acked, made)
@@ -182,8 +182,8 @@ func (l *Ledger) rotate(ctx context.Context, rng *rand.Rand, c *client.Client, k
 	l.use(ctx, c, made)
 }
 
-// turn changes the state of all versions of a key, by one step.
-func (l *Ledger) turn(ctx context.Context, rng *rand.Rand, c *client.Client, key *ownKey) {
+// changeState changes the state of all versions of a key, by one step.
+func (l *Ledger) changeState(ctx context.Context, rng *rand.Rand, c *client.Client, key *ownKey) {
 	if key.doubtful {
 		return
 	}
@@ -208,7 +208,7 @@ func (l *Ledger) turn(ctx context.Context, rng *rand.Rand, c *client.Client, key
 	key.touched.Store(true)
 	before := key.may.Load()
 	key.may.Store(before | to)
-	done := l.ask(ctx, rng, route+" "+key.name, func(ctx context.Context) error {
+	done := l.sendWithRetries(ctx, rng, route+" "+key.name, func(ctx context.Context) error {
 		_, err := c.Do(ctx, route, request, new(api.Key))
 		return err
 	})
@@ -217,7 +217,7 @@ func (l *Ledger) turn(ctx context.Context, rng *rand.Rand, c *client.Client, key
 		return
 	}
 	key.may.Store(to)
-	l.did(what)
+	l.countAct(what)
 	if what == ActDestroy {
 		l.mu.Lock()
 		l.made -= key.versions // others may be made instead
@@ -225,14 +225,14 @@ func (l *Ledger) turn(ctx context.Context, rng *rand.Rand, c *client.Client, key
 	}
 }
 
-func (l *Ledger) asks() {
+func (l *Ledger) countRequest() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.Asked++
 }
 
-// did counts an act that was acknowledged.
-func (l *Ledger) did(what Act) {
+// countAct counts an act that was acknowledged.
+func (l *Ledger) countAct(what Act) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.Acts[what]++
@@ -266,7 +266,7 @@ func (l *Ledger) list(ctx context.Context, c *client.Client, prefix string, own 
 		var page api.Keys
 		answer, err := c.Do(ctx, api.KeyList, query, &page)
 		if err != nil {
-			l.excused(ctx, "list "+prefix, err)
+			l.tolerateError(ctx, "list "+prefix, err)
 			return
 		}
 		if answer.StateAge != 0 {
@@ -295,7 +295,7 @@ func (l *Ledger) list(ctx context.Context, c *client.Client, prefix string, own 
 	for name := range want {
 		l.t.Errorf("a list lacks %s, which was acknowledged", name)
 	}
-	l.did(ActList)
+	l.countAct(ActList)
 }
 
 // loadType returns P-256 mostly. RSA keys take a device too long to be made often.
@@ -313,7 +313,7 @@ func loadType(rng *rand.Rand) string {
 	return "ecdsa-p256"
 }
 
-func (l *Ledger) mayMake() bool {
+func (l *Ledger) reserveVersion() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.made >= l.Limit {
@@ -323,7 +323,7 @@ func (l *Ledger) mayMake() bool {
 	return true
 }
 
-func (l *Ledger) any(rng *rand.Rand) *ackedKey {
+func (l *Ledger) randomKey(rng *rand.Rand) *ackedKey {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if len(l.acked) == 0 {
@@ -332,13 +332,13 @@ func (l *Ledger) any(rng *rand.Rand) *ackedKey {
 	return l.acked[rng.IntN(len(l.acked))]
 }
 
-// change requests a new version and records it once it is acknowledged. It returns nil if the
+// addVersion requests a new version and records it once it is acknowledged. It returns nil if the
 // result is unknown.
-func (l *Ledger) change(ctx context.Context, rng *rand.Rand, typ, ref string, ask func(context.Context) (api.Key, error)) (made *ackedKey) {
+func (l *Ledger) addVersion(ctx context.Context, rng *rand.Rand, typ, ref string, ask func(context.Context) (api.Key, error)) (made *ackedKey) {
 	l.mu.Lock()
 	l.unknown[ref] = true
 	l.mu.Unlock()
-	l.ask(ctx, rng, "make "+ref, func(ctx context.Context) error {
+	l.sendWithRetries(ctx, rng, "make "+ref, func(ctx context.Context) error {
 		key, err := ask(ctx)
 		if err == nil {
 			made = l.acknowledge(typ, ref, key)
@@ -353,16 +353,16 @@ func (l *Ledger) change(ctx context.Context, rng *rand.Rand, typ, ref string, as
 	return made
 }
 
-// ask requests one change, with one request ID for all tries, and reports whether it is known
+// sendWithRetries requests one change, with one request ID for all tries, and reports whether it is known
 // to be done. Some clients hang up, and some do not ask again.
-func (l *Ledger) ask(ctx context.Context, rng *rand.Rand, what string, ask func(context.Context) error) bool {
+func (l *Ledger) sendWithRetries(ctx context.Context, rng *rand.Rand, what string, ask func(context.Context) error) bool {
 	id := requestID(rng)
 	for range 1 + rng.IntN(loadTries) {
 		try, hangUp := context.WithCancel(client.WithRequestID(ctx, id))
 		if rng.IntN(10) == 0 {
-			try, hangUp = context.WithTimeout(try, time.Duration(rng.Int64N(int64(hasty))))
+			try, hangUp = context.WithTimeout(try, time.Duration(rng.Int64N(int64(maxCancelDelay))))
 		}
-		l.asks()
+		l.countRequest()
 		err := ask(try)
 		gone := try.Err() != nil
 		hangUp()
@@ -375,7 +375,7 @@ func (l *Ledger) ask(ctx context.Context, rng *rand.Rand, what string, ask func(
 			l.mu.Unlock()
 			return false
 		}
-		if !gone && !l.excused(ctx, what, err) {
+		if !gone && !l.tolerateError(ctx, what, err) {
 			return false
 		}
 	}

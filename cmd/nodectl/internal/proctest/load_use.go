@@ -17,7 +17,7 @@ import (
 
 // use uses a key, and compares the answer with the first one.
 func (l *Ledger) use(ctx context.Context, c *client.Client, k *ackedKey) error {
-	l.asks()
+	l.countRequest()
 	began := time.Now()
 	err := l.answer(ctx, c, k)
 	if err == nil {
@@ -30,7 +30,7 @@ func (l *Ledger) use(ctx context.Context, c *client.Client, k *ackedKey) error {
 	if k.key != nil && k.key.touched.Load() && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
 		return err // its client has disabled or deleted it
 	}
-	l.excused(ctx, "use "+k.ref, err)
+	l.tolerateError(ctx, "use "+k.ref, err)
 	return err
 }
 
@@ -77,9 +77,9 @@ func Verifies(public crypto.PublicKey, digest, signature []byte) bool {
 	return demo.VerifyWithLibrary(public, digest, signature) == nil
 }
 
-// excused reports whether a cluster with one node down may return this error. Other errors fail
+// tolerateError reports whether a cluster with one node down may return this error. Other errors fail
 // the test.
-func (l *Ledger) excused(ctx context.Context, what string, err error) bool {
+func (l *Ledger) tolerateError(ctx context.Context, what string, err error) bool {
 	if ctx.Err() != nil {
 		return false
 	}

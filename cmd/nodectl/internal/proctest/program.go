@@ -143,14 +143,14 @@ var InProcess func(ctx context.Context, args []string, streams cli.Streams, gete
 
 // runNodectl runs a command line with these variables, and returns the exit code. The command is
 // interrupted when the test ends.
-func runNodectl(t testing.TB, args []string, out, said io.Writer, env map[string]string) int {
+func runNodectl(t testing.TB, args []string, out, stderr io.Writer, env map[string]string) int {
 	t.Helper()
 	if InProcess != nil {
-		return InProcess(t.Context(), args, cli.Streams{In: strings.NewReader(""), Out: out, Err: said}, func(name string) string { return env[name] })
+		return InProcess(t.Context(), args, cli.Streams{In: strings.NewReader(""), Out: out, Err: stderr}, func(name string) string { return env[name] })
 	}
 	cmd := exec.CommandContext(t.Context(), Program(t, "nodectl"), args...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
-	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr, cmd.WaitDelay = out, said, demo.ChildAttributes(), SettleTime
+	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr, cmd.WaitDelay = out, stderr, demo.ChildAttributes(), SettleTime
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { // the user's own settings and files
 		return strings.HasPrefix(v, "NODECTL_") || strings.HasPrefix(v, "XDG_") || strings.HasPrefix(v, "HOME=")
 	})
@@ -162,13 +162,13 @@ func runNodectl(t testing.TB, args []string, out, said io.Writer, env map[string
 		err = cmd.Wait()
 	}
 	if cmd.ProcessState == nil {
-		fmt.Fprintln(said, err)
+		fmt.Fprintln(stderr, err)
 	}
 	return cmd.ProcessState.ExitCode()
 }
 
-// starts takes functions to a thread that lasts as long as the test program.
-var starts = sync.OnceValue(func() chan<- func() {
+// startQueue takes functions to a thread that lasts as long as the test program.
+var startQueue = sync.OnceValue(func() chan<- func() {
 	functions := make(chan func())
 	go func() {
 		runtime.LockOSThread()
@@ -183,7 +183,7 @@ var starts = sync.OnceValue(func() chan<- func() {
 // when the thread ends that has started the process, so all are started on one that does not end.
 func StartChild(cmd *exec.Cmd) error {
 	result := make(chan error)
-	starts() <- func() { result <- cmd.Start() }
+	startQueue() <- func() { result <- cmd.Start() }
 	return <-result
 }
 

@@ -30,8 +30,8 @@ const (
 	// At least rivalLeast of each act, and rivalSigns signatures and refusals of one, must have
 	// a known result.
 	rivalLeast, rivalSigns = 2, 20
-	// checkTime limits the check of one name's history.
-	checkTime = time.Minute
+	// checkTimeout limits the check of one name's history.
+	checkTimeout = time.Minute
 	// staleTime is the policy's stale-for under rivals.
 	staleTime = 5 * time.Second
 )
@@ -66,8 +66,8 @@ func (r *Rivals) StaleFor(p *Cluster, limit time.Duration) {
 
 func (r *Rivals) now() int64 { return int64(time.Since(r.epoch)) }
 
-// any returns one of the names that the clients change now.
-func (r *Rivals) any(rng *rand.Rand) *history {
+// pickHistory returns one of the names that the clients change now.
+func (r *Rivals) pickHistory(rng *rand.Rand) *history {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.histories) > 0 {
@@ -115,12 +115,12 @@ func (r *Rivals) Run(ctx context.Context, id int, connect func(*rand.Rand) (*cli
 	var c *client.Client
 	for n := 0; ctx.Err() == nil; n++ {
 		var err error
-		if c, err = movesOn(c, n, connect, rng); err != nil {
+		if c, err = reconnectIfDue(c, n, connect, rng); err != nil {
 			r.t.Errorf("rival %d: %v", id, err)
 			return
 		}
 		r.destroyLeft(ctx, id, c, rng)
-		h := r.any(rng)
+		h := r.pickHistory(rng)
 		r.mu.Lock()
 		begun := len(h.acts) > 0
 		r.mu.Unlock()
@@ -174,12 +174,12 @@ func (r *Rivals) change(ctx context.Context, id int, c *client.Client, rng *rand
 	for range 1 + rng.IntN(loadTries) {
 		try, hangUp := context.WithCancel(client.WithRequestID(ctx, request16))
 		if rng.IntN(20) == 0 {
-			try, hangUp = context.WithTimeout(try, time.Duration(rng.Int64N(int64(hasty))))
+			try, hangUp = context.WithTimeout(try, time.Duration(rng.Int64N(int64(maxCancelDelay))))
 		}
 		key = api.Key{}
 		_, err := c.Do(try, route, request, &key)
 		hangUp()
-		if fate = fateOf(err); fate != opUnknown {
+		if fate = statusFromError(err); fate != opUnknown {
 			break
 		}
 	}
@@ -191,7 +191,7 @@ func (r *Rivals) change(ctx context.Context, id int, c *client.Client, rng *rand
 	return fate
 }
 
-func fateOf(err error) opStatus {
+func statusFromError(err error) opStatus {
 	var said *api.Error
 	if err == nil {
 		return opDone
@@ -245,7 +245,7 @@ func (r *Rivals) sign(ctx context.Context, c *client.Client, h *history) {
 	s := signing{call: r.now()}
 	var signed api.SignResponse
 	_, err := c.Do(ctx, api.KeySign, api.SignRequest{Key: h.name, Inputs: [][]byte{digest[:]}, Hash: api.SHA256}, &signed)
-	s.ret, s.stale, s.version, s.status = r.now(), time.Duration(r.stale.Load()), int(signed.Version), fateOf(err)
+	s.ret, s.stale, s.version, s.status = r.now(), time.Duration(r.stale.Load()), int(signed.Version), statusFromError(err)
 	if s.status == opUnknown {
 		return
 	}
@@ -321,12 +321,12 @@ func (r *Rivals) Check() {
 	for _, h := range r.histories {
 		verified += r.verify(h)
 		acts, unknown, signs = acts+len(h.acts), unknown+r.unknown[h], signs+len(h.signs)
-		switch h.linearizable(checkTime) {
+		switch h.linearizable(checkTimeout) {
 		case porcupine.Illegal:
 			r.t.Errorf("not linearizable: %s", h.describe())
 		case porcupine.Unknown:
 			undecided++
-			r.t.Logf("not decided in %v: %s", checkTime, h.describe())
+			r.t.Logf("not decided in %v: %s", checkTimeout, h.describe())
 		}
 		if bad := h.badSigns(); len(bad) > 0 {
 			r.t.Errorf("%s\n%s", strings.Join(bad, "\n"), h.describe())
