@@ -25,6 +25,7 @@ func (c *devCluster) underAgent(script string, flags ...string) {
 	c.run("env", slices.Concat(
 		[]string{"-C", c.at("agent"), "PATH=" + c.work + ":" + os.Getenv("PATH")},
 		[]string{"NODECTL_CLUSTER=" + c.at("D/cluster.json"), "NODECTL_KEY=" + c.at("D/operator.pem")},
-		[]string{c.program, "agent", "--dir", sockets, "--state", c.at("agent/state"), "--prefix", "released/", "--listen", "127.0.0.1:0"},
+		[]string{c.program, "agent", "--dir", sockets, "--state", c.at("agent/state"), "--prefix", "released/",
+			"--listen", "127.0.0.1:0"},
 		flags, []string{"--", "bash", "-euo", "pipefail", "-c", script, "bash", sockets})...)
 }

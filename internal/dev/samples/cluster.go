@@ -73,7 +73,10 @@ func (c *devCluster) onNode(number int, args ...string) []byte {
 }
 
 // keyTypes are the types that a software device makes without a policy for legacy types.
-var keyTypes = []string{"rsa-2048", "rsa-3072", "rsa-4096", "ecdsa-p256", "ecdsa-p384", "ecdsa-p521", "ed25519", "aes-128", "aes-192", "aes-256"}
+var keyTypes = []string{
+	"rsa-2048", "rsa-3072", "rsa-4096", "ecdsa-p256", "ecdsa-p384", "ecdsa-p521", "ed25519", "aes-128",
+	"aes-192", "aes-256",
+}
 
 // cluster makes three nodes with keys of all types, and the files that their owner has.
 func (m *generator) cluster() {
@@ -85,7 +88,8 @@ func (m *generator) cluster() {
 	check(os.WriteFile(c.at("plain"), []byte("old plaintext\n"), 0o644))
 	for _, kind := range keyTypes {
 		key := "released/" + kind
-		c.nodectl("key", "create", key, "--type", kind, "--label", "env=test", "--label", "made-by="+filepath.Base(m.folder))
+		c.nodectl("key", "create", key, "--type", kind, "--label", "env=test",
+			"--label", "made-by="+filepath.Base(m.folder))
 		if strings.HasPrefix(kind, "aes-") {
 			continue
 		}
@@ -150,7 +154,8 @@ func (c *devCluster) shareFiles() {
 	check(os.WriteFile(c.at("pw"), []byte("fixture-password-1\n"), 0o600))
 	c.nodectl("dkek", "export", "--holder", "node-1", "--holder", "node-2", "--reason", "sample")
 	for number := 1; number <= 2; number++ {
-		c.onNode(number, "dkek", "export", c.at(fmt.Sprintf("share-%d.pbe", number)), "--password-source", "file:"+c.at("pw"))
+		c.onNode(number, "dkek", "export", c.at(fmt.Sprintf("share-%d.pbe", number)),
+			"--password-source", "file:"+c.at("pw"))
 	}
 }
 

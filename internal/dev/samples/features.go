@@ -62,12 +62,15 @@ func (m *generator) features() {
 	c.saveOutputs("key rule list", "key rule show released/ruled", "client list")
 	c.recordWebhook(hook)
 	c.stop()
-	for _, name := range []string{"uses", "drills", "backup", "seal-copy", "audit-sinks", "audit-unsent", "rules", "approved"} {
+	for _, name := range []string{
+		"uses", "drills", "backup", "seal-copy", "audit-sinks", "audit-unsent", "rules", "approved",
+	} {
 		_, err := os.Stat(c.at("D/node-1/data/" + name))
 		check(err)
 	}
 	c.makeRelocatable()
-	m.pack("features.tar.gz", c.dir, "D", "agent", "answers.json", "app.pem", "bob.pem", "features.backup", "message", "node-1.seal", "plain", "webhook.jsonl")
+	m.pack("features.tar.gz", c.dir, "D", "agent", "answers.json", "app.pem", "bob.pem", "features.backup", "message",
+		"node-1.seal", "plain", "webhook.jsonl")
 }
 
 // saveOutputs writes what command lines print to answers.json, next to D.
@@ -136,7 +139,9 @@ func (c *devCluster) awaitCeremony(kind string) (id string) {
 // runScheduledJobs approves the drill that the first node opens, and waits for it and for a backup.
 func (c *devCluster) runScheduledJobs() {
 	c.nodectl("ceremony", "approve", c.awaitCeremony("drill"), "--yes")
-	await("a scheduled drill and backup", func() bool { return c.exists("D/node-1/data/drills") && c.exists("D/backups/*.backup") })
+	await("a scheduled drill and backup", func() bool {
+		return c.exists("D/node-1/data/drills") && c.exists("D/backups/*.backup")
+	})
 }
 
 // asApp runs a command line as the client app, at the first node.
@@ -173,7 +178,8 @@ func (c *devCluster) addRules() {
 // addLimits gives the client app a rate that it has used up, and hours.
 func (c *devCluster) addLimits() {
 	c.nodectl("client", "limit", "app", "released/ecdsa-p384", "--rate", "2/366d")
-	c.nodectl("client", "limit", "app", "--prefix", "released/rsa-", "--hours", "08:00-18:00", "--days", "mon-fri", "--zone", "Europe/Berlin")
+	c.nodectl("client", "limit", "app", "--prefix", "released/rsa-", "--hours", "08:00-18:00", "--days", "mon-fri",
+		"--zone", "Europe/Berlin")
 	for _, in := range []string{"message", "plain"} {
 		c.asApp("key", "sign", "released/ecdsa-p384", "--in", c.at(in), "--out", c.at(in+".sig"))
 	}
@@ -182,7 +188,8 @@ func (c *devCluster) addLimits() {
 			Clients []struct{ Limits []struct{ Used int } }
 		}
 		check(json.Unmarshal(c.queryJSON("client list --addr "+c.address(1)), &list))
-		return c.exists("D/node-1/data/uses") && slices.ContainsFunc(list.Clients[0].Limits, func(l struct{ Used int }) bool { return l.Used == 2 })
+		return c.exists("D/node-1/data/uses") &&
+			slices.ContainsFunc(list.Clients[0].Limits, func(l struct{ Used int }) bool { return l.Used == 2 })
 	})
 }
 

@@ -70,7 +70,8 @@ func (c *devCluster) importKeys() {
 		c.sign("imported-" + name)
 	}
 	for name, kind := range map[string]string{"aes": "aes-256", "hmac": "hmac-256"} {
-		c.nodectl("key", "import", "released/imported-"+name, file(name+"-1", "rand -hex 32"), file(name+"-2", "rand -hex 32"), "--type", kind)
+		c.nodectl("key", "import", "released/imported-"+name, file(name+"-1", "rand -hex 32"),
+			file(name+"-2", "rand -hex 32"), "--type", kind)
 		c.mac("imported-" + name)
 	}
 	c.nodectl("key", "encrypt", "released/imported-aes", "--in", c.at("plain"), "--out", c.at("cipher.imported-aes"))
@@ -85,12 +86,14 @@ func (c *devCluster) certificates() {
 		c.nodectl(append([]string{"key", "certificate", "sign", "released/root@1", "--out", c.at(out)}, args...)...)
 	}
 	issue("root.crt", "--self", "--ca", "--subject", "CN=Sample Root", "--valid-for", "7300d")
-	c.nodectl("key", "csr", "released/web", "--subject", "CN=www.example.org", "--dns", "www.example.org", "--out", c.at("web.csr"))
+	c.nodectl("key", "csr", "released/web", "--subject", "CN=www.example.org", "--dns", "www.example.org",
+		"--out", c.at("web.csr"))
 	issue("web.crt", "--csr", c.at("web.csr"), "--valid-for", "7000d")
 	c.nodectl("key", "certificate", "set", "released/web", c.at("web.crt"), c.at("root.crt"))
 	issue("root.crl", "--crl", "--revoke", "0badc0de", "--valid-for", "7000d")
 	for _, name := range []string{"root", "web", "imported-ecdsa"} {
-		check(os.WriteFile(c.at("chain."+name+".pem"), c.nodectl("key", "certificate", "show", "released/"+name), 0o644))
+		check(os.WriteFile(c.at("chain."+name+".pem"),
+			c.nodectl("key", "certificate", "show", "released/"+name), 0o644))
 	}
 }
 
@@ -103,7 +106,8 @@ func (c *devCluster) dualControl() {
 	c.withBob("cluster", "token", "--name", "approved", "--wait")
 	c.nodectl("client", "new", "--out", c.at("dana.pem"))
 	c.withBob("client", "add", "--name", "dana", "--public", c.at("dana.pem.pub"), "--role", "approver", "--wait")
-	c.withBob("key", "rule", "set", "released/root", "--approvals", "1", "--approvers", "developer,dana", "--exclude-asker", "--wait")
+	c.withBob("key", "rule", "set", "released/root", "--approvals", "1", "--approvers", "developer,dana",
+		"--exclude-asker", "--wait")
 }
 
 // withBob runs a command line as the first operator, while bob approves every ceremony that waits for him.

@@ -1,5 +1,5 @@
-// Command samples writes what this version stores and prints, for later versions to
-// read: testdata/released/README.md lists the files. It runs in the version's source
+// Command samples records this version's stored data and output, for the compatibility tests of later
+// versions. testdata/released/README.md lists the files. It runs in the version's source
 // tree, and does not change samples that already exist:
 //
 //	go run ./internal/dev/samples testdata/released/VERSION
@@ -127,7 +127,8 @@ func (m *generator) run(name string, args ...string) []byte {
 // pack writes an archive of what is in a folder.
 func (m *generator) pack(name, folder string, names ...string) {
 	script := `cd "$1" && shift && tar --sort=name --owner=0 --group=0 --numeric-owner -cf - "$@" | gzip -9n`
-	check(os.WriteFile(m.path(name), m.run("bash", append([]string{"-o", "pipefail", "-ec", script, "bash", folder}, names...)...), 0o644))
+	check(os.WriteFile(m.path(name),
+		m.run("bash", append([]string{"-o", "pipefail", "-ec", script, "bash", folder}, names...)...), 0o644))
 }
 
 func (m *generator) writeFile(name string, content []byte) {

@@ -19,8 +19,10 @@ import (
 
 // recordedCommands are the command lines that must print the same fields in later versions.
 var recordedCommands = []string{
-	"key list", "key show released/ecdsa-p256", "cluster status", "cluster members", "cluster token list", "client list",
-	"operator list", "operator policy", "dkek status", "device list", "device info --node node-1", "ceremony list --all",
+	"key list", "key show released/ecdsa-p256", "cluster status", "cluster members",
+	"cluster token list", "client list",
+	"operator list", "operator policy", "dkek status", "device list", "device info --node node-1",
+	"ceremony list --all",
 	"audit --limit 20", "random 4", "version",
 }
 
@@ -62,7 +64,8 @@ func (m *generator) node() {
 	c.stop()
 	c.rejectPIN()
 	c.makeRelocatable()
-	m.pack("node.tar.gz", c.dir, "D/node-1", "D/seal/1", "D/wrong-pin", "D/cluster.json", "D/operator.pem", "D/operator.pem.pub")
+	m.pack("node.tar.gz", c.dir, "D/node-1", "D/seal/1", "D/wrong-pin", "D/cluster.json", "D/operator.pem",
+		"D/operator.pem.pub")
 }
 
 // startCopy starts a copy of the cluster that is in the archive.
@@ -112,7 +115,8 @@ func (m *generator) reseal() {
 	m.saveFile(c, "D/node-2/data/removed")
 	c.stop()
 	c.makeRelocatable()
-	m.pack("reseal.tar.gz", c.dir, "D/node-1", "D/seal/1", "D/seal/next", "D/cluster.json", "D/operator.pem", "D/operator.pem.pub")
+	m.pack("reseal.tar.gz", c.dir, "D/node-1", "D/seal/1", "D/seal/next", "D/cluster.json", "D/operator.pem",
+		"D/operator.pem.pub")
 }
 
 // saveFile copies a file of the work folder to the samples.
@@ -191,18 +195,21 @@ func (c *devCluster) envelopes() {
 // also keeps those of a recovery, which is not carried out.
 func (c *devCluster) restore(backup string) {
 	config := func(number int) string { return c.at(fmt.Sprintf("D/node-%d/config.yaml", number)) }
-	c.nodectl("cluster", "recover", "--config", config(1), "--lost", "node-2,node-3", "--accept-loss", "--reason", "sample", "--plan", c.at("recover.json"))
+	c.nodectl("cluster", "recover", "--config", config(1), "--lost", "node-2,node-3",
+		"--accept-loss", "--reason", "sample", "--plan", c.at("recover.json"))
 	for number := 1; number <= 3; number++ {
 		check(os.RemoveAll(c.at(fmt.Sprintf("D/node-%d/data/raft", number))))
 	}
-	c.nodectl("cluster", "restore", backup, "--config", config(1), "--accept-loss", "--reason", "sample", "--plan", c.at("restore.json"))
+	c.nodectl("cluster", "restore", backup, "--config", config(1), "--accept-loss", "--reason", "sample",
+		"--plan", c.at("restore.json"))
 	for _, name := range []string{"recover", "restore"} {
 		c.nodectl("operator", "sign", c.at(name+".json"), "--out", c.at(name+".sig"), "--yes")
 		c.saveFile(c, name+".json")
 		c.saveFile(c, name+".sig")
 	}
 	for number := 1; number <= 3; number++ {
-		c.nodectl("cluster", "restore", backup, "--config", config(number), "--plan", c.at("restore.json"), "--signature", c.at("restore.sig"), "--yes")
+		c.nodectl("cluster", "restore", backup, "--config", config(number), "--plan", c.at("restore.json"),
+			"--signature", c.at("restore.sig"), "--yes")
 	}
 }
 

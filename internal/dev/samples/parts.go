@@ -38,7 +38,8 @@ func (m *generator) card() {
 	device, err := smartcard.Open(ctx, cardTransport{emulated}, smartcard.Options{})
 	check(err)
 	pin := hsm.NewSecret([]byte("135792468"))
-	check(device.Initialise(ctx, hsm.InitOptions{Label: "sample", PIN: pin, SOPIN: hsm.NewSecret([]byte("1357924680acebdf")), Shares: 1}))
+	check(device.Initialise(ctx,
+		hsm.InitOptions{Label: "sample", PIN: pin, SOPIN: hsm.NewSecret([]byte("1357924680acebdf")), Shares: 1}))
 	check(device.Login(ctx, pin))
 	_, err = device.ImportShare(ctx, hsm.NewSecret(bytes.Repeat([]byte{7}, hsm.ShareSize)))
 	check(err)
@@ -52,7 +53,8 @@ func (m *generator) card() {
 	public, err := x509.MarshalPKIXPublicKey(made.Public)
 	check(err)
 	check(device.Close())
-	m.writeJSON("files/card.json", map[string]any{"Serial": info.Serial, "PIN": "135792468", "Slot": made.Slot, "Public": public})
+	m.writeJSON("files/card.json",
+		map[string]any{"Serial": info.Serial, "PIN": "135792468", "Slot": made.Slot, "Public": public})
 	m.pack("card.tar.gz", m.work, "card")
 }
 

@@ -53,7 +53,9 @@ func (c *devCluster) startIssuer() *httptest.Server {
 	check(os.WriteFile(c.at("D/api.crt"), chain, 0o600))
 	certificate, err := tls.X509KeyPair(chain, key)
 	check(err)
-	issuer := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.Write(keys) }))
+	issuer := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Write(keys)
+	}))
 	issuer.TLS = &tls.Config{Certificates: []tls.Certificate{certificate}}
 	issuer.StartTLS()
 	claims := fmt.Appendf(nil, `{"iss": %q, "aud": "keycustodian", "sub": "shop", "exp": %d}`,

@@ -73,5 +73,6 @@ func (c *devCluster) refill() {
 }
 
 func (c *devCluster) retire() {
-	c.withBob("dkek", "reshare", "--retire", "--before", c.at("before.backup"), "--backup", c.at("after.backup"), "--yes")
+	c.withBob("dkek", "reshare", "--retire", "--before", c.at("before.backup"),
+		"--backup", c.at("after.backup"), "--yes")
 }

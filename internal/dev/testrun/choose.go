@@ -123,7 +123,9 @@ func readList(flags []string, file string) ([]test, error) {
 			row = append(row, "*")
 		}
 		for _, pattern := range row[1:] {
-			found := slices.DeleteFunc(slices.Clone(all), func(t test) bool { return t.dir != dir || !t.matches(pattern) })
+			found := slices.DeleteFunc(slices.Clone(all), func(t test) bool {
+				return t.dir != dir || !t.matches(pattern)
+			})
 			if len(found) == 0 {
 				return nil, fmt.Errorf("%s: %s has no test that matches %s", file, row[0], pattern)
 			}

@@ -61,7 +61,8 @@ func processEvents(events io.Reader, out io.Writer) ([]result, error) {
 				fmt.Fprint(out, r.output.String())
 				printSummary(out, r.output.String())
 			}
-			results = append(results, result{Package: e.Package, Test: name, Outcome: r.outcome(e.Action), Seconds: e.Elapsed})
+			results = append(results,
+				result{Package: e.Package, Test: name, Outcome: r.outcome(e.Action), Seconds: e.Elapsed})
 			delete(open[e.Package], name)
 		}
 	}
@@ -76,7 +77,8 @@ func (r *runningTest) add(line string) {
 	}
 }
 
-// messagePattern matches a message of a test, and its line in the source. A test that runs in another process has two such
+// messagePattern matches a message of a test, and its line in the source. A test that runs in another
+// process has two such
 // lines, and the second one counts.
 var messagePattern = regexp.MustCompile(`(?m)^\s*(?:\w+\.go:\d+: +)?((\w+\.go:\d+): .*)`)
 

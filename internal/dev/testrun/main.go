@@ -1,4 +1,4 @@
-// Testrun runs go test for the Makefile, and records what became of each test.
+// Testrun runs go test for the Makefile, and records the outcome of each test.
 //
 //	testrun [-record FILE] [-mode NAME] [-rest | -tagged | -list FILE] -- FLAGS PACKAGES
 //	testrun -record FILE -slowest N

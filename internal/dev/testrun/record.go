@@ -78,9 +78,11 @@ func printCounts(out io.Writer, results []result) {
 	for _, r := range results {
 		count[r.Outcome]++
 	}
-	fmt.Fprintf(out, "%d passed, %d failed, %d skipped\n", count[passed], count[failed], len(results)-count[passed]-count[failed])
+	fmt.Fprintf(out, "%d passed, %d failed, %d skipped\n", count[passed], count[failed],
+		len(results)-count[passed]-count[failed])
 	if count[untilAll] > 0 {
-		fmt.Fprintf(out, "%d of the skipped tests need other programs, root or more time: make test-all runs them\n", count[untilAll])
+		fmt.Fprintf(out, "%d of the skipped tests need other programs, root or more time: make test-all runs them\n",
+			count[untilAll])
 	}
 }
 
@@ -90,7 +92,8 @@ func printSlowest(out io.Writer, results []result, number int) error {
 	}
 	slices.SortStableFunc(results, func(a, b result) int { return cmp.Compare(b.Seconds, a.Seconds) })
 	for _, r := range results[:min(number, len(results))] {
-		fmt.Fprintln(out, strings.TrimRight(fmt.Sprintf("%7.1f s  %s %s %s", r.Seconds, strings.TrimPrefix(r.Package, module), r.Test, r.Mode), " "))
+		fmt.Fprintln(out, strings.TrimRight(fmt.Sprintf("%7.1f s  %s %s %s", r.Seconds,
+			strings.TrimPrefix(r.Package, module), r.Test, r.Mode), " "))
 	}
 	return nil
 }

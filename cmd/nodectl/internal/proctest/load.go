@@ -32,7 +32,7 @@ const (
 	maxCancelDelay = 20 * time.Millisecond
 )
 
-// Ledger records what the clients of a load were told. The cluster must keep to that.
+// Ledger generates client load and records the acknowledged results, which the cluster must preserve.
 type Ledger struct {
 	t testing.TB
 
@@ -76,21 +76,27 @@ type ownKey struct {
 }
 
 // stateBits has a bit for each state of a version.
-var stateBits = map[string]uint32{api.VersionEnabled: 1, api.VersionDisabled: 2, api.VersionPending: 4, api.VersionDestroying: 8, api.VersionDestroyed: 8}
+var stateBits = map[string]uint32{
+	api.VersionEnabled: 1, api.VersionDisabled: 2, api.VersionPending: 4, api.VersionDestroying: 8,
+	api.VersionDestroyed: 8,
+}
 
 // MACMessage is the input for which an AES key must always give the same MAC.
 var MACMessage = []byte("what this key answers, first and last")
 
 func NewLedger(t testing.TB) *Ledger {
 	return &Ledger{
-		t: t, Folder: "load", Creates: 12, KeyType: loadType, Limit: loadKeys, Acts: map[Act]int{}, unknown: map[string]bool{}, Refused: map[string]int{},
+		t: t, Folder: "load", Creates: 12, KeyType: loadType, Limit: loadKeys, Acts: map[Act]int{},
+		unknown: map[string]bool{}, Refused: map[string]int{},
 	}
 }
 
 // reconnectIfDue makes a client connect again before its first act, and after every actsPerConnection acts. A
 // client stays with the node that answered last, so in the end a few nodes would have all
 // clients.
-func reconnectIfDue(c *client.Client, acts int, connect func(*rand.Rand) (*client.Client, error), rng *rand.Rand) (*client.Client, error) {
+func reconnectIfDue(
+	c *client.Client, acts int, connect func(*rand.Rand) (*client.Client, error), rng *rand.Rand,
+) (*client.Client, error) {
 	if acts%actsPerConnection != 0 {
 		return c, nil
 	}
@@ -101,7 +107,9 @@ func reconnectIfDue(c *client.Client, acts int, connect func(*rand.Rand) (*clien
 }
 
 // Run is one client: it makes, changes and uses keys until ctx ends.
-func (l *Ledger) Run(ctx context.Context, worker int, connect func(*rand.Rand) (*client.Client, error), rng *rand.Rand) {
+func (l *Ledger) Run(
+	ctx context.Context, worker int, connect func(*rand.Rand) (*client.Client, error), rng *rand.Rand,
+) {
 	var own []*ownKey
 	var c *client.Client
 	for n := 0; ctx.Err() == nil; n++ {
@@ -165,10 +173,11 @@ func (l *Ledger) rotate(ctx context.Context, rng *rand.Rand, c *client.Client, k
 	if key.doubtful || key.may.Load() != stateBits[api.VersionEnabled] || !l.reserveVersion() {
 		return
 	}
-	made := l.addVersion(ctx, rng, key.typ, fmt.Sprintf("%s@%d", key.name, key.versions+1), func(ctx context.Context) (rotated api.Key, err error) {
-		_, err = c.Do(ctx, api.KeyRotate, api.KeyRequest{Key: key.name}, &rotated)
-		return rotated, err
-	})
+	made := l.addVersion(ctx, rng, key.typ, fmt.Sprintf("%s@%d", key.name, key.versions+1),
+		func(ctx context.Context) (rotated api.Key, err error) {
+			_, err = c.Do(ctx, api.KeyRotate, api.KeyRequest{Key: key.name}, &rotated)
+			return rotated, err
+		})
 	if made == nil {
 		key.doubtful = true
 		return
@@ -188,7 +197,8 @@ func (l *Ledger) changeState(ctx context.Context, rng *rand.Rand, c *client.Clie
 		return
 	}
 	wait, now := int64(30*24*time.Hour/time.Second), int64(0)
-	what, route, to, request := ActEnable, api.KeyEnable, stateBits[api.VersionEnabled], any(api.KeyRequest{Key: key.name})
+	what, route, to, request := ActEnable, api.KeyEnable, stateBits[api.VersionEnabled],
+		any(api.KeyRequest{Key: key.name})
 	switch dice := rng.IntN(10); {
 	case key.may.Load() == stateBits[api.VersionPending]:
 		what, route = ActUndelete, api.KeyUndelete
@@ -198,7 +208,8 @@ func (l *Ledger) changeState(ctx context.Context, rng *rand.Rand, c *client.Clie
 	case dice < 6:
 		what, route, to = ActDisable, api.KeyDisable, stateBits[api.VersionDisabled]
 	case dice < 9:
-		what, route, to, request = ActDelete, api.KeyDelete, stateBits[api.VersionPending], api.KeyDeleteRequest{Key: key.name, AfterSeconds: &wait}
+		what, route, to, request = ActDelete, api.KeyDelete, stateBits[api.VersionPending],
+			api.KeyDeleteRequest{Key: key.name, AfterSeconds: &wait}
 	default:
 		what = ActDestroy
 		route = api.KeyDelete
@@ -280,11 +291,13 @@ func (l *Ledger) list(ctx context.Context, c *client.Client, prefix string, own 
 			}
 			for _, v := range listed.Versions {
 				if int(v.Number) <= key.versions && stateBits[v.State]&key.may.Load() == 0 {
-					l.t.Errorf("%s lists %s@%d as %s, which it cannot be (%#b)", answer.Node, key.name, v.Number, v.State, key.may.Load())
+					l.t.Errorf("%s lists %s@%d as %s, which it cannot be (%#b)", answer.Node, key.name, v.Number,
+						v.State, key.may.Load())
 				}
 			}
 			if len(listed.Versions) < key.versions {
-				l.t.Errorf("%s lists %d versions of %s, of which %d were acknowledged", answer.Node, len(listed.Versions), key.name, key.versions)
+				l.t.Errorf("%s lists %d versions of %s, of which %d were acknowledged", answer.Node,
+					len(listed.Versions), key.name, key.versions)
 			}
 		}
 		if page.Next == "" {
@@ -334,7 +347,9 @@ func (l *Ledger) randomKey(rng *rand.Rand) *ackedKey {
 
 // addVersion requests a new version and records it once it is acknowledged. It returns nil if the
 // result is unknown.
-func (l *Ledger) addVersion(ctx context.Context, rng *rand.Rand, typ, ref string, ask func(context.Context) (api.Key, error)) (made *ackedKey) {
+func (l *Ledger) addVersion(
+	ctx context.Context, rng *rand.Rand, typ, ref string, ask func(context.Context) (api.Key, error),
+) (made *ackedKey) {
 	l.mu.Lock()
 	l.unknown[ref] = true
 	l.mu.Unlock()
@@ -355,7 +370,9 @@ func (l *Ledger) addVersion(ctx context.Context, rng *rand.Rand, typ, ref string
 
 // sendWithRetries requests one change, with one request ID for all tries, and reports whether it is known
 // to be done. Some clients hang up, and some do not ask again.
-func (l *Ledger) sendWithRetries(ctx context.Context, rng *rand.Rand, what string, ask func(context.Context) error) bool {
+func (l *Ledger) sendWithRetries(
+	ctx context.Context, rng *rand.Rand, what string, ask func(context.Context) error,
+) bool {
 	id := requestID(rng)
 	for range 1 + rng.IntN(loadTries) {
 		try, hangUp := context.WithCancel(client.WithRequestID(ctx, id))
@@ -391,7 +408,9 @@ func requestID(rng *rand.Rand) (id [16]byte) {
 
 func (l *Ledger) acknowledge(typ, ref string, key api.Key) *ackedKey {
 	newest := key.Versions[len(key.Versions)-1]
-	k := &ackedKey{ref: fmt.Sprintf("%s@%d", key.Name, newest.Number), name: key.Name, typ: key.Type, public: newest.Public}
+	k := &ackedKey{
+		ref: fmt.Sprintf("%s@%d", key.Name, newest.Number), name: key.Name, typ: key.Type, public: newest.Public,
+	}
 	if k.ref != ref || k.typ != typ || (k.public == nil) != (typ == "aes-256") || newest.State != api.VersionEnabled {
 		l.t.Errorf("asked for %s of type %s and got %s of type %s, %s", ref, typ, k.ref, k.typ, newest.State)
 	}

@@ -96,7 +96,8 @@ func (l *Ledger) tolerateError(ctx context.Context, what string, err error) bool
 	l.Refused[code]++
 	l.mu.Unlock()
 	switch code {
-	case "no answer", string(api.CodeTimeout), string(api.CodeNoQuorum), string(api.CodeUnavailable), string(api.CodeStale):
+	case "no answer", string(api.CodeTimeout), string(api.CodeNoQuorum), string(api.CodeUnavailable),
+		string(api.CodeStale):
 		return true
 	}
 	if slices.Contains(l.Excuses, api.Code(code)) {

@@ -164,7 +164,8 @@ func (n *Node) AwaitHealth(wanted func(api.Health) bool) {
 // AwaitUnsealed waits until the node has started with its secrets.
 func (n *Node) AwaitUnsealed() {
 	n.T.Helper()
-	n.AwaitHealth(func(h api.Health) bool { return h.State != api.StateSealed }) // a starting node says that it is sealed
+	// a starting node says that it is sealed
+	n.AwaitHealth(func(h api.Health) bool { return h.State != api.StateSealed })
 }
 
 // OnSocket returns a client of the node's socket.

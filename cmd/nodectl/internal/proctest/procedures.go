@@ -82,7 +82,8 @@ func (p *Cluster) PlanRestore(file, signature string) (plan string) {
 	most := uint64(0)
 	for _, n := range p.Nodes {
 		path := p.Path(n.Name + ".json")
-		p.Nodectl(nil, "cluster", "restore", file, "--config", n.Config(), "--accept-loss", "--reason", "all logs lost", "--plan", path)
+		p.Nodectl(nil, "cluster", "restore", file, "--config", n.Config(),
+			"--accept-loss", "--reason", "all logs lost", "--plan", path)
 		content, err := os.ReadFile(path)
 		if err != nil {
 			p.T.Fatal(err)
@@ -119,6 +120,7 @@ func (p *Cluster) FillDevice(n *Node) {
 		}
 		return err
 	})
-	p.Nodectl(nil, "--timeout", SettleTime.String(), "device", "replace", "--node", n.Name, "--reason", "the card broke", "--wait")
+	p.Nodectl(nil, "--timeout", SettleTime.String(), "device", "replace", "--node", n.Name,
+		"--reason", "the card broke", "--wait")
 	n.AwaitHealth(func(h api.Health) bool { return h.Ready })
 }

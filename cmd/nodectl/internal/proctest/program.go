@@ -126,7 +126,8 @@ func Program(t testing.TB, name string) string {
 		return string(out)
 	}
 	// go test repeats a test if a folder has changed that the test has read itself.
-	for source := range strings.Lines(goTool("list", "-deps", "-f", "{{with .Module}}{{if .Main}}{{$.Dir}}{{end}}{{end}}")) {
+	for source := range strings.Lines(goTool("list",
+		"-deps", "-f", "{{with .Module}}{{if .Main}}{{$.Dir}}{{end}}{{end}}")) {
 		os.ReadDir(strings.TrimSpace(source))
 	}
 	unfinished := fmt.Sprintf("%s.%d", program, os.Getpid())
@@ -146,7 +147,8 @@ var InProcess func(ctx context.Context, args []string, streams cli.Streams, gete
 func runNodectl(t testing.TB, args []string, out, stderr io.Writer, env map[string]string) int {
 	t.Helper()
 	if InProcess != nil {
-		return InProcess(t.Context(), args, cli.Streams{In: strings.NewReader(""), Out: out, Err: stderr}, func(name string) string { return env[name] })
+		return InProcess(t.Context(), args, cli.Streams{In: strings.NewReader(""), Out: out, Err: stderr},
+			func(name string) string { return env[name] })
 	}
 	cmd := exec.CommandContext(t.Context(), Program(t, "nodectl"), args...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }

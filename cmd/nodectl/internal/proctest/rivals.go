@@ -100,7 +100,8 @@ func (r *Rivals) destroyLeft(ctx context.Context, id int, c *client.Client, rng 
 		return
 	}
 	r.change(ctx, id, c, rng, h, ActUndelete, api.KeyUndelete, api.KeyRequest{Key: h.name})
-	if r.change(ctx, id, c, rng, h, ActDestroy, api.KeyDelete, api.KeyDeleteRequest{Key: h.name, AfterSeconds: new(int64)}) == opUnknown {
+	if r.change(ctx, id, c, rng, h, ActDestroy, api.KeyDelete,
+		api.KeyDeleteRequest{Key: h.name, AfterSeconds: new(int64)}) == opUnknown {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if r.unknown[h] < rivalUnknown*3/2 {
@@ -126,7 +127,8 @@ func (r *Rivals) Run(ctx context.Context, id int, connect func(*rand.Rand) (*cli
 		r.mu.Unlock()
 		switch dice := rng.IntN(100); {
 		case !begun && dice < 50 || dice < 5:
-			r.change(ctx, id, c, rng, h, ActCreate, api.KeyCreate, api.KeyCreateRequest{Name: h.name, Type: "ecdsa-p256"})
+			r.change(ctx, id, c, rng, h, ActCreate, api.KeyCreate,
+				api.KeyCreateRequest{Name: h.name, Type: "ecdsa-p256"})
 		case dice < 17:
 			r.change(ctx, id, c, rng, h, ActRotate, api.KeyRotate, api.KeyRequest{Key: h.name})
 		case dice < 25:
@@ -135,9 +137,11 @@ func (r *Rivals) Run(ctx context.Context, id int, connect func(*rand.Rand) (*cli
 			r.change(ctx, id, c, rng, h, ActEnable, api.KeyEnable, api.KeyRequest{Key: h.name})
 		case dice < 43:
 			month := int64(30 * 24 * time.Hour / time.Second)
-			r.change(ctx, id, c, rng, h, ActDelete, api.KeyDelete, api.KeyDeleteRequest{Key: h.name, AfterSeconds: &month})
+			r.change(ctx, id, c, rng, h, ActDelete, api.KeyDelete,
+				api.KeyDeleteRequest{Key: h.name, AfterSeconds: &month})
 		case dice < 45:
-			r.change(ctx, id, c, rng, h, ActDestroy, api.KeyDelete, api.KeyDeleteRequest{Key: h.name, AfterSeconds: new(int64)})
+			r.change(ctx, id, c, rng, h, ActDestroy, api.KeyDelete,
+				api.KeyDeleteRequest{Key: h.name, AfterSeconds: new(int64)})
 		case dice < 55:
 			r.change(ctx, id, c, rng, h, ActUndelete, api.KeyUndelete, api.KeyRequest{Key: h.name})
 		case dice < 75:
@@ -147,7 +151,8 @@ func (r *Rivals) Run(ctx context.Context, id int, connect func(*rand.Rand) (*cli
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(time.Duration(rng.Int64N(int64(20 * time.Millisecond)))): // leave time for the others, and for the check
+		// leave time for the others, and for the check
+		case <-time.After(time.Duration(rng.Int64N(int64(20 * time.Millisecond)))):
 		}
 	}
 }
@@ -167,7 +172,9 @@ func (r *Rivals) record(h *history, id int, call, ret int64, what Act, out outco
 
 // change requests one change, with one request ID for all tries, until the result is known or
 // the client gives up.
-func (r *Rivals) change(ctx context.Context, id int, c *client.Client, rng *rand.Rand, h *history, what Act, route string, request any) opStatus {
+func (r *Rivals) change(
+	ctx context.Context, id int, c *client.Client, rng *rand.Rand, h *history, what Act, route string, request any,
+) opStatus {
 	request16 := requestID(rng)
 	call, fate := r.now(), opUnknown
 	var key api.Key
@@ -244,8 +251,10 @@ func (r *Rivals) sign(ctx context.Context, c *client.Client, h *history) {
 	digest := sha256.Sum256([]byte(h.name))
 	s := signing{call: r.now()}
 	var signed api.SignResponse
-	_, err := c.Do(ctx, api.KeySign, api.SignRequest{Key: h.name, Inputs: [][]byte{digest[:]}, Hash: api.SHA256}, &signed)
-	s.ret, s.stale, s.version, s.status = r.now(), time.Duration(r.stale.Load()), int(signed.Version), statusFromError(err)
+	_, err := c.Do(ctx, api.KeySign,
+		api.SignRequest{Key: h.name, Inputs: [][]byte{digest[:]}, Hash: api.SHA256}, &signed)
+	s.ret, s.stale, s.version, s.status = r.now(), time.Duration(r.stale.Load()), int(signed.Version),
+		statusFromError(err)
 	if s.status == opUnknown {
 		return
 	}
@@ -266,7 +275,8 @@ func (r *Rivals) verify(h *history) (verified int) {
 		if s.status != opDone || der == "" {
 			continue
 		}
-		if public, err := x509.ParsePKIXPublicKey([]byte(der)); err != nil || !Verifies(public, digest[:], s.signature) {
+		if public, err := x509.ParsePKIXPublicKey([]byte(der)); err != nil ||
+			!Verifies(public, digest[:], s.signature) {
 			r.t.Errorf("%s@%d: %v, %v", h.name, s.version, ErrWrongAnswer, err)
 		}
 		verified++
@@ -289,7 +299,9 @@ func (r *Rivals) Lacks() string {
 		signs += len(h.signs)
 	}
 	var lacking []string
-	for _, what := range []Act{ActCreate, ActRotate, ActDisable, ActEnable, ActDelete, ActDestroy, ActUndelete, ActList} {
+	for _, what := range []Act{
+		ActCreate, ActRotate, ActDisable, ActEnable, ActDelete, ActDestroy, ActUndelete, ActList,
+	} {
 		if known[what] < rivalLeast {
 			lacking = append(lacking, fmt.Sprintf("%d of %d rival acts %q", known[what], rivalLeast, what))
 		}
@@ -335,6 +347,7 @@ func (r *Rivals) Check() {
 	r.t.Logf("%d histories of %d acts, %d of them unknown, %d histories not decided; %d signatures and refusals of one, %d verified",
 		len(r.histories), acts, unknown, undecided, signs, verified)
 	if verified == 0 || undecided > len(r.histories)/10 {
-		r.t.Errorf("too little was checked: %d signatures verified, %d histories of %d not decided", verified, undecided, len(r.histories))
+		r.t.Errorf("too little was checked: %d signatures verified, %d histories of %d not decided", verified,
+			undecided, len(r.histories))
 	}
 }

@@ -59,7 +59,9 @@ func (s *SecretSearch) Seal(file, device string) {
 		s.t.Fatal(err)
 	}
 	defer token.Close()
-	for what, source := range map[string]func(context.Context) (*hsm.Secret, error){"PIN": token.PIN, "SO-PIN": token.SOPIN} {
+	for what, source := range map[string]func(context.Context) (*hsm.Secret, error){
+		"PIN": token.PIN, "SO-PIN": token.SOPIN,
+	} {
 		pin, err := source(s.t.Context())
 		if err != nil {
 			s.t.Fatal(err)
@@ -186,6 +188,8 @@ func (d *Dev) CheckSecrets(s *SecretSearch) {
 	for _, i := range []string{"1", "2", "3"} {
 		s.Seal(d.Path("seal/"+i), "soft:"+d.Path("node-"+i+"/device")+"?seal-source=file:"+d.Path("seal/"+i))
 	}
-	said := map[string][]byte{"command lines": d.output.text.Bytes(), "dev's stdout": d.out.Bytes(), "dev's stderr": d.Stderr.Bytes()}
+	said := map[string][]byte{
+		"command lines": d.output.text.Bytes(), "dev's stdout": d.out.Bytes(), "dev's stderr": d.Stderr.Bytes(),
+	}
 	s.search(d.Dir, said)
 }
