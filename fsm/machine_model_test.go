@@ -21,7 +21,7 @@ var walked = map[string]model.Ceremonies{
 	"reshares": {Nodes: 5, Holders: 3, Sharings: 2, Drills: true, Restarts: true, Losses: 3, Removals: 2},
 	"a restore, and drills that prove": {Nodes: 5, Holders: 3, Sharings: 2, Drills: true,
 		WithoutDevice: model.NodesOf(1), Backups: true, Losses: 1, Removals: 1},
-	"provisions and their reshares": {Nodes: 4, Holders: 3, Sharings: 2, To: []model.Nodes{model.First(3), model.First(4)},
+	"provisions and their reshares": {Nodes: 4, Holders: 3, Sharings: 2, HolderSets: []model.Nodes{model.First(3), model.First(4)},
 		Provisions: true, Restarts: true, Rotations: true, Losses: 1, Removals: 1},
 	"a create, files and new keys": {Nodes: 4, Sharings: 3, Drills: true, Restarts: true, Losses: 2, Removals: 1, FromFiles: true, Rotations: true},
 }
@@ -359,7 +359,7 @@ func (f *follower) compareSuccessor() string {
 	o := f.newOpen(a, f.order[a.Node])
 	f.state = now
 	err := fsm.Validate(f.machine.State(), f.as(f.order[a.Node], f.order[a.Node], f.openCommand(o, f.order[a.Node])))
-	if may := f.model.MayFollow(&f.state) != 0; (err == nil) != may {
+	if may := f.model.SuccessorHolders(&f.state) != 0; (err == nil) != may {
 		return fmt.Sprintf("reshare to %v that follows a provision: %v, in the model it may be opened: %v", f.successor, err, may)
 	}
 	return ""

@@ -127,7 +127,7 @@ func FuzzAPI(f *testing.F) {
 		w := httptest.NewRecorder()
 		m.AnswerAPI(w, r, route.Who[0], operator)
 		if w.Code/100 != 2 && w.Code != http.StatusServiceUnavailable {
-			said := clustertest.Reply{Body: w.Body.Bytes()}.Failure()
+			said := clustertest.Reply{Body: w.Body.Bytes()}.APIError()
 			if said.Code == "" || said.Code.Status() != w.Code || said.Code == api.CodeInternal {
 				t.Fatalf("%s?%s %q: %d %s", route.Name, query, body, w.Code, w.Body)
 			}

@@ -27,7 +27,7 @@ func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 		emptied := c.Follower()
 		emptied.Close()
 		own := emptied.Config
-		clustertest.Empty(emptied)
+		clustertest.WipeMember(emptied)
 		emptied.Start()
 		virtualtime.Sleep(time.Minute)
 		_, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{})
@@ -42,8 +42,8 @@ func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 
 		works := func() {
 			t.Helper()
-			c.Ready(emptied)
-			c.Signs(emptied, "before")
+			c.AwaitDevice(emptied)
+			c.CheckSign(emptied, "before")
 		}
 		reshare := func() {
 			t.Helper()
@@ -60,10 +60,10 @@ func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 
 		for range 2 {
 			emptied.Close()
-			clustertest.Empty(emptied)
+			clustertest.WipeMember(emptied)
 			emptied.Start()
 			virtualtime.Sleep(time.Minute)
-			clustertest.Ask(c.Cluster, clustertest.Others(c.Cluster, emptied)[0], api.MemberRemove, api.MemberRemoveRequest{Node: emptied.Name}, new(api.Ack))
+			clustertest.Call(c.Cluster, clustertest.Others(c.Cluster, emptied)[0], api.MemberRemove, api.MemberRemoveRequest{Node: emptied.Name}, new(api.Ack))
 			clustertest.Must(t, emptied.Join(t.Context(), c.Token()))
 			reshare()
 			c.Provision(emptied)

@@ -22,7 +22,7 @@ func TestIdleCustodiansAndTheHostsLog(t *testing.T) {
 	testtier.Long(t)
 	clustertest.SkipUnderRace(t)
 	t.Parallel()
-	for name, test := range clustertest.AnyCase(t, map[string]struct {
+	for name, test := range clustertest.SampleCases(t, map[string]struct {
 		meddle func(node.HostLog) node.HostLog
 		most   uint64
 	}{
@@ -35,7 +35,7 @@ func TestIdleCustodiansAndTheHostsLog(t *testing.T) {
 				for _, m := range f.Members {
 					m.Embedder.Meddle = test.meddle
 					m.Restart()
-					f.Ready(m)
+					f.AwaitDevice(m)
 				}
 				f.Create(f.Leader(), "k", hsm.Ed25519)
 				virtualtime.Sleep(time.Minute)

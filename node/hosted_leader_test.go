@@ -62,7 +62,7 @@ func TestAHostLeaderWithoutACustodian(t *testing.T) {
 			if !errors.Is(err, node.ErrNoLeader) || !errors.As(err, &led) || led.Leader != m.Name || strings.Contains(err.Error(), "majority") {
 				t.Errorf("%s: %v", member.Name, err)
 			}
-			f.Signs(member, "before")
+			f.CheckSign(member, "before")
 		}
 		hostLeader(f, f.Members[0])
 		// A node that has long had no leader refuses at once, until it hears of the new one.
@@ -79,7 +79,7 @@ func TestAHostLeaderWithoutACustodian(t *testing.T) {
 // the commands that mend it.
 func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 	t.Parallel()
-	for name, test := range clustertest.AnyCase(t, map[string]struct {
+	for name, test := range clustertest.SampleCases(t, map[string]struct {
 		leads func(f *clustertest.Fixture) *nodetest.Member
 		mends string
 	}{
@@ -98,13 +98,13 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 				b, asked := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key), f.Follower()
-				status := clustertest.Read[api.Status](t, b.Get(asked, "/v1/status"))
+				status := clustertest.Decode[api.Status](t, b.Get(asked, "/v1/status"))
 				if !status.Quorum || status.HostLog == nil || len(status.HostLog.WithoutCustodian) != 0 || slices.Contains(status.Topics, api.TopicLeader) {
 					t.Errorf("at first: %+v", status)
 				}
 				m := test.leads(f)
 				virtualtime.Sleep(30 * time.Second)
-				status = clustertest.Read[api.Status](t, b.Get(asked, "/v1/status"))
+				status = clustertest.Decode[api.Status](t, b.Get(asked, "/v1/status"))
 				at := slices.Index(status.Topics, api.TopicLeader)
 				if status.Quorum || status.HostLog.Leader != m.Name || at < 0 || !strings.Contains(status.Warnings[at], m.Name) ||
 					!strings.Contains(status.Warnings[at], test.mends) {
@@ -114,7 +114,7 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 					slices.Contains(status.Topics, api.TopicHost) == without {
 					t.Errorf("%+v", status)
 				}
-				refused := b.Post(asked, "/v1/tokens", api.TokenCreateRequest{Fingerprint: strings.Repeat("cd", 32)}).Failure()
+				refused := b.Post(asked, "/v1/tokens", api.TokenCreateRequest{Fingerprint: strings.Repeat("cd", 32)}).APIError()
 				if refused.Code != api.CodeNoQuorum || !strings.Contains(refused.Message, m.Name) || !strings.Contains(refused.Hint, test.mends) ||
 					strings.Contains(refused.Message, "majority") {
 					t.Errorf("%+v", refused)
@@ -128,7 +128,7 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 // again, and keeps the lead where nobody else could do more.
 func TestAProgramHandsOnTheLead(t *testing.T) {
 	t.Parallel()
-	for name, test := range clustertest.AnyCase(t, map[string]struct {
+	for name, test := range clustertest.SampleCases(t, map[string]struct {
 		leads func(f *clustertest.Fixture) *nodetest.Member
 		stays bool
 	}{

@@ -42,7 +42,7 @@ func TestTheLeadStaysIfAllMembersAreLost(t *testing.T) {
 		lost, _ := f.Leader().View().Cluster()
 		f.CrashAll()
 		for _, m := range f.Members {
-			clustertest.Empty(m)
+			clustertest.WipeMember(m)
 			m.Start()
 		}
 		leader := leadingHost(f)
@@ -116,7 +116,7 @@ func TestTheWayBackFromAnotherClustersSnapshot(t *testing.T) {
 		},
 		"later incarnation": func(t *testing.T, former *clustertest.Fixture) {
 			former.RestoreHost(func() { former.Create(former.Leader(), "former", hsm.Ed25519) })
-			former.GoOn(t)
+			former.NewIncarnation(t)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -169,10 +169,10 @@ func TestTheWayBackFromAnotherClustersSnapshot(t *testing.T) {
 					m.Start()
 				}
 				virtualtime.Sleep(15 * time.Second)
-				f.GoOn(t)
+				f.NewIncarnation(t)
 				f.Create(f.Leader(), "after", hsm.Ed25519)
 				for _, m := range f.Members {
-					f.Signs(m, "kept")
+					f.CheckSign(m, "kept")
 				}
 			})
 		})

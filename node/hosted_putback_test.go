@@ -42,7 +42,7 @@ func TestAfterAPutBackNothingIsEncryptedUnderALostVersion(t *testing.T) {
 			}
 			all = append(all, made.Ciphertext)
 		}
-		f.GoOn(t)
+		f.NewIncarnation(t)
 		for _, m := range f.Members {
 			for _, ciphertext := range all {
 				if plain, err := m.Decrypt(t.Context(), "tables@1", ciphertext, nil); string(plain) != "a data key" {
@@ -93,7 +93,7 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 			}
 		})
 		f.Members[2].Restart() // it is told that the host was restored by its own file
-		f.Ready(f.Members[2])
+		f.AwaitDevice(f.Members[2])
 		virtualtime.Sleep(time.Minute)
 		for _, m := range f.Members {
 			for _, ref := range []string{"disabled", "disabled@2", "twice@3", "new", "new@1", "pair"} {
@@ -117,9 +117,9 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 					t.Errorf("%s: %s: %q, %v", m.Name, ref, plain, err)
 				}
 			}
-			f.Signs(m, "signer")
+			f.CheckSign(m, "signer")
 		}
-		f.GoOn(t)
+		f.NewIncarnation(t)
 		for _, m := range f.Members {
 			f.Eventually("everything is as in the backup", func() bool {
 				made, err := m.Encrypt(t.Context(), "twice", []byte("text"), nil)
@@ -167,7 +167,7 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 		f.RestoreHost(func() { f.Create(f.Leader(), "since", hsm.Ed25519) })
 		restarted, broken := f.Members[0], f.Members[1]
 		restarted.Restart()
-		f.Ready(restarted)
+		f.AwaitDevice(restarted)
 		virtualtime.Sleep(time.Minute) // so that it knows the leader
 		use := func(m *nodetest.Member, key string) error {
 			_, err := m.UseKey(t.Context(), alice, node.KeyUse{Key: key, Verb: fsm.Sign, Input: []byte("text")})
@@ -194,7 +194,7 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 			if err := m.Ready(); err == nil || !strings.Contains(err.Error(), "put back") {
 				t.Errorf("%s is ready: %v", m.Name, err)
 			}
-			f.Signs(m, "before") // the program itself
+			f.CheckSign(m, "before") // the program itself
 			go m.HandOnLead(t.Context())
 		}
 		term := f.Leader().Embedder.CurrentTerm()
@@ -214,7 +214,7 @@ func TestStatusWarnsOfAPutBack(t *testing.T) {
 		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		warns := func(m *nodetest.Member) bool {
 			t.Helper()
-			status := clustertest.Read[api.Status](t, b.Get(m, "/v1/status"))
+			status := clustertest.Decode[api.Status](t, b.Get(m, "/v1/status"))
 			at := slices.Index(status.Topics, api.TopicRestored)
 			if at >= 0 && !strings.Contains(status.Warnings[at], "nodectl cluster resume") {
 				t.Errorf("%s does not say what to do: %s", m.Name, status.Warnings[at])
@@ -236,9 +236,9 @@ func TestStatusWarnsOfAPutBack(t *testing.T) {
 			if err := m.Ready(); err != nil {
 				t.Errorf("%s uses keys, and is not ready: %v", m.Name, err)
 			}
-			f.Signs(m, "before")
+			f.CheckSign(m, "before")
 		}
-		f.GoOn(t)
+		f.NewIncarnation(t)
 		virtualtime.Sleep(time.Minute)
 		for _, m := range f.Members {
 			if warns(m) {
@@ -284,7 +284,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 				}
 			}
 		}
-		status := clustertest.Read[api.Status](t, b.Get(running, "/v1/status"))
+		status := clustertest.Decode[api.Status](t, b.Get(running, "/v1/status"))
 		at := slices.Index(status.Topics, api.TopicRestored)
 		if !status.Node.BackupTooOld || at < 0 || !strings.Contains(status.Warnings[at], "restore a later backup") ||
 			strings.Contains(strings.Join(status.Warnings, " "), "cluster resume") {
@@ -295,13 +295,13 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(time.Minute)
-		if clustertest.Read[api.Status](t, b.Get(running, "/v1/status")).Node.BackupTooOld {
+		if clustertest.Decode[api.Status](t, b.Get(running, "/v1/status")).Node.BackupTooOld {
 			t.Error("the later backup is called too old")
 		}
-		f.GoOn(t)
+		f.NewIncarnation(t)
 		virtualtime.Sleep(time.Minute)
 		for _, m := range f.Members {
-			f.Signs(m, "before")
+			f.CheckSign(m, "before")
 		}
 	})
 }
@@ -338,7 +338,7 @@ func TestANewClusterAfterABackupWithoutOne(t *testing.T) {
 			restoreFromBeforeTheCluster(f, *meta)
 			f.CrashAll()
 			for _, m := range f.Members {
-				clustertest.Empty(m)
+				clustertest.WipeMember(m)
 				m.Start()
 			}
 			virtualtime.Sleep(time.Minute)
@@ -351,7 +351,7 @@ func TestANewClusterAfterABackupWithoutOne(t *testing.T) {
 			f.CreateDKEK()
 			f.Create(first, "new", hsm.Ed25519)
 			for _, m := range f.Members {
-				f.Signs(m, "new")
+				f.CheckSign(m, "new")
 			}
 		}
 
@@ -363,10 +363,10 @@ func TestANewClusterAfterABackupWithoutOne(t *testing.T) {
 			m.Start()
 		}
 		virtualtime.Sleep(time.Minute)
-		f.GoOn(t)
+		f.NewIncarnation(t)
 		f.Create(f.Leader(), "last", hsm.Ed25519)
 		for _, m := range f.Members {
-			f.Signs(m, "first")
+			f.CheckSign(m, "first")
 		}
 	})
 }

@@ -35,7 +35,7 @@ func startHosted(t *testing.T, n int, removeAfter time.Duration) *clustertest.Fi
 		m.Start()
 	}
 	for _, m := range f.Members {
-		f.Ready(m)
+		f.AwaitDevice(m)
 	}
 	return f
 }
@@ -125,7 +125,7 @@ func TestACustodianComesBackWithItsServer(t *testing.T) {
 		}
 		f.Create(away, "after", hsm.Ed25519)
 		for _, key := range []string{"before", "meanwhile"} {
-			f.Signs(away, key)
+			f.CheckSign(away, key)
 		}
 		if removal, warning := removalSaid(t, f.Leader(), away.Name); removal != nil || warning != "" {
 			t.Errorf("status still says %+v, %q", removal, warning)
@@ -185,15 +185,15 @@ func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 			}
 		}
 		away.Crash()
-		clustertest.Empty(away)
+		clustertest.WipeMember(away)
 		sharePort(f, away)
 		clustertest.JoinAgain(t, f.Cluster, away)
 		reshare := clustertest.OpenReshare(t, f.Leader(), node.CeremonyOptions{})
 		f.Approve(reshare, 1)
 		f.Done(reshare)
 		f.Provision(away)
-		f.Ready(away)
-		f.Signs(away, "before")
+		f.AwaitDevice(away)
+		f.CheckSign(away, "before")
 	})
 }
 
@@ -259,7 +259,7 @@ func TestAHostThatRemovesSeveralServers(t *testing.T) {
 		if !isMember(f, away[0].ID()) {
 			t.Error("the custodian that is back was removed")
 		}
-		f.Signs(away[0], "before")
+		f.CheckSign(away[0], "before")
 	})
 }
 
@@ -294,7 +294,7 @@ func TestStatusNamesAnAbsentMember(t *testing.T) {
 			t.Errorf("what can be lost: %+v", lose)
 		}
 		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
-		clustertest.Read[api.Ack](t, b.Post(f.Leader(), "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
+		clustertest.Decode[api.Ack](t, b.Post(f.Leader(), "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
 		if isMember(f, id) {
 			t.Error("it is still a member")
 		}
@@ -341,9 +341,9 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 		blank.NewDevice()
 		blank.Start()
 		f.Provision(blank)
-		f.Ready(blank)
+		f.AwaitDevice(blank)
 		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
-		clustertest.Read[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
+		clustertest.Decode[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
 		if isMember(f, id) {
 			t.Error("it is still a member")
 		}

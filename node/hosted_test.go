@@ -143,7 +143,7 @@ func (m meddler) Append(ctx context.Context, entry []byte) (uint64, any, error) 
 // all members agree.
 func TestAHostThatMeddles(t *testing.T) {
 	t.Parallel()
-	for name, meddle := range clustertest.AnyCase(t, map[string]func(context.Context, node.HostLog, []byte) (uint64, any, error){
+	for name, meddle := range clustertest.SampleCases(t, map[string]func(context.Context, node.HostLog, []byte) (uint64, any, error){
 		"drops": func(ctx context.Context, log node.HostLog, entry []byte) (uint64, any, error) {
 			if rand.IntN(3) == 0 {
 				return 0, nil, errors.New("who knows")
@@ -181,7 +181,7 @@ func TestAHostThatMeddles(t *testing.T) {
 				for _, m := range f.Members {
 					m.Embedder.Meddle = func(log node.HostLog) node.HostLog { return meddler{log, meddle} }
 					m.Restart()
-					f.Ready(m)
+					f.AwaitDevice(m)
 				}
 				const count = 12
 				var making sync.WaitGroup
@@ -190,7 +190,7 @@ func TestAHostThatMeddles(t *testing.T) {
 				}
 				making.Wait()
 				for i := range count {
-					f.Signs(f.Members[(i+1)%3], fmt.Sprintf("key-%d", i))
+					f.CheckSign(f.Members[(i+1)%3], fmt.Sprintf("key-%d", i))
 				}
 				f.Eventually("all agree", func() bool {
 					digest := f.Leader().View().Digest()
@@ -233,8 +233,8 @@ func TestAHostThatForges(t *testing.T) {
 		}
 		f.Create(f.Follower(), "after", hsm.Ed25519)
 		for _, m := range f.Members {
-			f.Signs(m, "before")
-			f.Signs(m, "after")
+			f.CheckSign(m, "before")
+			f.CheckSign(m, "after")
 		}
 	})
 }
@@ -257,11 +257,11 @@ func TestAMemberThatTheHostRemoves(t *testing.T) {
 		})
 		gone.Crash()
 		f.Create(f.Leader(), "after", hsm.Ed25519)
-		f.Signs(f.Follower(), "key")
+		f.CheckSign(f.Follower(), "key")
 		reshare := clustertest.OpenReshare(t, f.Leader(), node.CeremonyOptions{})
 		f.Approve(reshare, 1)
 		f.Done(reshare)
-		if row := clustertest.ProvenEverywhere(t, f.Cluster, 2); row.Plan.HolderIndex(id) >= 0 || len(row.Plan.Holders) != 3 {
+		if row := clustertest.AwaitProven(t, f.Cluster, 2); row.Plan.HolderIndex(id) >= 0 || len(row.Plan.Holders) != 3 {
 			t.Errorf("holders after the reshare: %v", row.Plan.Holders)
 		}
 	})
@@ -404,8 +404,8 @@ func TestAHostThatIsPutBack(t *testing.T) {
 				t.Errorf("%s: a key is disabled in a state that was put back: %v", m.Name, err)
 			}
 			cancel()
-			f.Signs(m, "before")
-			f.Signs(m, "since-1") // the node still has it
+			f.CheckSign(m, "before")
+			f.CheckSign(m, "since-1") // the node still has it
 		}
 		f.Eventually("it has noticed that itself", func() bool {
 			_, err := f.Members[1].PlanNewIncarnation(t.Context(), "to see")
@@ -428,10 +428,10 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		b := clustertest.NewBrowser(t, f.Cluster, operator.Key)
 		refused := b.Post(f.Members[1], "/v1/keys", api.KeyCreateRequest{Name: "new", Type: "ed25519"})
 		clustertest.WantCode(t, refused, api.CodeWrongState)
-		if said := refused.Failure(); !strings.Contains(said.Hint, "nodectl cluster resume") {
+		if said := refused.APIError(); !strings.Contains(said.Hint, "nodectl cluster resume") {
 			t.Errorf("the error does not say what to do: %+v", said)
 		}
-		file := clustertest.Read[api.IncarnationPlan](t,
+		file := clustertest.Decode[api.IncarnationPlan](t,
 			b.Post(f.Members[1], "/v1/cluster/plan", api.IncarnationPlanRequest{Reason: "the host was restored"})).Plan
 		plan, _, err := node.ParseRecoveryPlan(file)
 		if err != nil {
@@ -443,11 +443,11 @@ func TestAHostThatIsPutBack(t *testing.T) {
 			t.Fatal(err)
 		}
 		approvals := []api.Approval{{Operator: operator.Public().Fingerprint().String(), Signature: signature}}
-		clustertest.Read[api.Ack](t, b.Post(f.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file, Approvals: approvals}))
+		clustertest.Decode[api.Ack](t, b.Post(f.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file, Approvals: approvals}))
 		for _, m := range f.Members {
 			f.Create(m, "new-"+m.Name, hsm.Ed25519)
-			f.Signs(m, "before")
-			f.Eventually("what was made since is kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Quarantined) > 0 })
+			f.CheckSign(m, "before")
+			f.Eventually("what was made since is kept aside", func() bool { return len(clustertest.ObjectSummary(m.Node).Quarantined) > 0 })
 		}
 	})
 }

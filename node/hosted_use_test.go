@@ -53,7 +53,7 @@ func TestOnlyTheProgramUsesKeysByAnOldState(t *testing.T) {
 		for _, m := range f.Members {
 			m.Embedder.Meddle = func(log node.HostLog) node.HostLog { return stuck{log, &held} }
 			m.Restart()
-			f.Signs(m, "k")
+			f.CheckSign(m, "k")
 		}
 		m := f.Follower()
 		other := node.Caller{Kind: node.CallerMember, Fingerprint: f.Leader().Fingerprint(), Name: f.Leader().Name}
@@ -96,7 +96,7 @@ func TestAProgramThatComesBackUsesNoDisabledKey(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		m := f.Follower()
-		f.Signs(m, "k")
+		f.CheckSign(m, "k")
 		m.Crash()
 		for i := range 100 { // more than Raft sends in one message
 			if err := f.Leader().LabelKey(t.Context(), "k", map[string]string{"n": fmt.Sprint(i)}); err != nil {

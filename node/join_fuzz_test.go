@@ -18,7 +18,7 @@ func FuzzJoinAnswers(f *testing.F) {
 	cluster := dkek.ClusterID{1}
 	set := fsm.OperatorSet{Cluster: cluster, Number: 1, Approvals: 1, Operators: []fsm.Operator{{Name: "o", Public: []byte{1}}}}
 	n := localtest.New(f)
-	localtest.FuzzAnswers(f, func(t *testing.T, answer any) {
+	localtest.FuzzResponses(f, func(t *testing.T, answer any) {
 		join, ok := answer.(*joinResponse)
 		if !ok {
 			return

@@ -90,7 +90,7 @@ func (l *life) makesKeys() {
 			clustertest.Must(l.t, l.Members[0].SetCertificate(l.t.Context(), key.Name(), clustertest.ChainFor(l.t, key.Public(), time.Hour)))
 		}
 	}
-	clustertest.ImportAlone(l.Cluster, "imported", clustertest.PlainKey(l.t, hsm.HMAC256))
+	clustertest.ImportPlainKey(l.Cluster, "imported", clustertest.PlainKey(l.t, hsm.HMAC256))
 }
 
 func (l *life) replacesADevice() {
@@ -134,7 +134,7 @@ func (l *life) usesKeys() {
 	rand.Read(plaintext)
 	l.planted["plaintext"] = plaintext
 	for _, key := range []hsm.KeyType{hsm.AES256, hsm.RSA2048} {
-		sealed := clustertest.Read[api.EncryptResponse](l.t,
+		sealed := clustertest.Decode[api.EncryptResponse](l.t,
 			l.heard("encrypt", ask("/v1/key/encrypt", api.EncryptRequest{Key: string(key), Plaintext: plaintext})))
 		l.own["plaintext"] = ask("/v1/key/decrypt", api.DecryptRequest{Key: string(key), Ciphertext: sealed.Ciphertext}).Body
 		sealed.Ciphertext[20] ^= 1
@@ -149,9 +149,9 @@ func (l *life) usesKeys() {
 		l.t.Fatal(err)
 	}
 	derived := ask("/v1/key/derive", api.DeriveRequest{Key: string(hsm.ECDSAP256), Peer: public})
-	l.planted["agreement"], l.own["agreement"] = clustertest.Read[api.DeriveResponse](l.t, derived).Shared, derived.Body
+	l.planted["agreement"], l.own["agreement"] = clustertest.Decode[api.DeriveResponse](l.t, derived).Shared, derived.Body
 	drawn := l.browser.Get(l.Leader(), "/v1/random?bytes=32")
-	l.planted["random bytes"], l.own["random bytes"] = clustertest.Read[api.RandomResponse](l.t, drawn).Random, drawn.Body
+	l.planted["random bytes"], l.own["random bytes"] = clustertest.Decode[api.RandomResponse](l.t, drawn).Random, drawn.Body
 	l.heard("a wrong peer", ask("/v1/key/derive", api.DeriveRequest{Key: string(hsm.ECDSAP521), Peer: public}))
 }
 
@@ -280,7 +280,7 @@ func (l *life) exports() {
 	l.heard("an export on the port", l.browser.Send(l.socket, "POST", path, clustertest.NewRequestID(), body))
 	l.heard("a short key", l.onSocket(path, api.TypeSecrets, append([]byte{0, 55}, body[3:]...)))
 	r := l.heard("a share file", l.onSocket(path, api.TypeSecrets, body))
-	made := clustertest.Read[api.ShareFile](l.t, r)
+	made := clustertest.Decode[api.ShareFile](l.t, r)
 	partial, err := keyblob.OpenShareWith(key, made.File)
 	if err != nil {
 		l.t.Fatal(err)

@@ -26,7 +26,7 @@ func TestAMissingCopyOfTheSealSecretIsWarnedOf(t *testing.T) {
 		m, other := c.Members[1], c.Members[2]
 		about := func() []string {
 			time.Sleep(2 * time.Minute) // on the virtual clock: time for a check of the device and its report
-			status := clustertest.Read[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(other, "/v1/status"))
+			status := clustertest.Decode[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(other, "/v1/status"))
 			return slices.DeleteFunc(status.Warnings, func(w string) bool { return !strings.Contains(w, "the seal secret") })
 		}
 		want := func(when string, want ...string) {

@@ -212,7 +212,7 @@ func TestALogThatNeedsAKeyOutlivesARekey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g, c := startSealedCluster(t)
-		for step := ""; step != api.RekeyDone; step = clustertest.RekeyOf(c).Step {
+		for step := ""; step != api.RekeyDone; step = clustertest.RekeyStatus(c).Step {
 			clustertest.RekeyStep(c)
 			g.kill(g.members...)
 			for i, p := range g.members {

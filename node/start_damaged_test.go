@@ -102,6 +102,6 @@ func TestAnEmptyFolderBesideAUsedDeviceIsTold(t *testing.T) {
 		m.Config.Memory = folder
 		m.Start()
 		f.Leader()
-		f.Ready(m)
+		f.AwaitDevice(m)
 	}
 }

@@ -34,9 +34,9 @@ func useCluster(t *testing.T, list api.Cluster) (path string) {
 
 func TestThePluginRefreshesTheClusterFile(t *testing.T) {
 	a, b, c, d := memberstest.Start(t, "a"), memberstest.Start(t, "b"), memberstest.Start(t, "c"), memberstest.Start(t, "d")
-	path := useCluster(t, memberstest.Agree(3, a, b, c))
+	path := useCluster(t, memberstest.SetMembers(3, a, b, c))
 	memberstest.Stop(a)
-	memberstest.Agree(5, b, c, d)
+	memberstest.SetMembers(5, b, c, d)
 	printIdentity("files/backup") // these nodes have no keys, but they answer
 	if file, err := client.ReadClusterFile(path); err != nil || memberstest.Names(file.Cluster.Members) != "b c d" {
 		t.Errorf("%+v, %v", file, err)
@@ -44,7 +44,7 @@ func TestThePluginRefreshesTheClusterFile(t *testing.T) {
 }
 
 func TestThePluginRepeatsNoSecret(t *testing.T) {
-	path := useCluster(t, memberstest.Agree(1, memberstest.Start(t, "a")))
+	path := useCluster(t, memberstest.SetMembers(1, memberstest.Start(t, "a")))
 	const planted = "plum-Ladder-83-quartz"
 	key := "-----BEGIN PRIVATE KEY-----\n" + planted + "\n-----END PRIVATE KEY-----"
 	if err := os.WriteFile(path+".pem", []byte(armor.Header+"\nAAAA\n"+armor.Footer+"\n"), 0o600); err != nil {

@@ -170,12 +170,12 @@ func TestConsoleInABrowserAtALiar(t *testing.T) {
 	b.Open(c.Address)
 	b.Click("nav a", "Ceremonies")
 	b.Click("#ceremony-list button", opened.ID[:8])
-	b.Sees("#review .alarm", "NOBODY IN YOUR CLUSTER FILE")
-	b.Sees("#review mark", "")
-	b.Sees("#review button", "Approve")
-	b.Inspect("unknown-key")
+	b.AwaitText("#review .alarm", "NOBODY IN YOUR CLUSTER FILE")
+	b.AwaitText("#review mark", "")
+	b.AwaitText("#review button", "Approve")
+	b.CheckScreen("unknown-key")
 	c.lie("swap")
-	b.Sees("#review .problem", "other bytes to sign")
+	b.AwaitText("#review .problem", "other bytes to sign")
 	b.Await("!" + proctest.Visible("#review button", "Approve"))
 }
 

@@ -12,7 +12,7 @@ import (
 
 // Supported means that an enrolment tries the type.
 func TestEveryKeyTypeIsSupportedOrRefused(t *testing.T) {
-	keytypetest.Each(t,
+	keytypetest.CheckSupport(t,
 		"rsa-1024 rsa-2048 rsa-3072 rsa-4096 ecdsa-p192 ecdsa-p224 ecdsa-p256 ecdsa-p384 ecdsa-p521"+
 			" ecdsa-brainpoolp256r1 ecdsa-brainpoolp384r1 ecdsa-brainpoolp512r1 ecdsa-secp256k1 aes-128 aes-192 aes-256",
 		"ed25519 hmac-256 hmac-384 hmac-512 mldsa-44 mldsa-65 mldsa-87",

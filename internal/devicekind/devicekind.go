@@ -22,9 +22,9 @@ type Traits struct {
 	// also stored in that file, which no other program uses.
 	Software bool
 
-	// TellsAESSize means that the device can determine from a wrapped key alone whether it contains an AES-192 or
+	// DetectsAESSize means that the device can determine from a wrapped key alone whether it contains an AES-192 or
 	// an AES-256 key.
-	TellsAESSize bool
+	DetectsAESSize bool
 
 	// Module means that the device is accessed through a PKCS #11 module, which also reports the status of its PINs.
 	Module bool
@@ -58,7 +58,7 @@ type Traits struct {
 // traitsByKind has an entry for each driver in hsm/drivers. The key is the value of hsm.Info.Kind, which is also the
 // scheme of the driver's URIs.
 var traitsByKind = map[string]Traits{
-	"soft":          {Software: true, TellsAESSize: true},
+	"soft":          {Software: true, DetectsAESSize: true},
 	"smartcard-hsm": {MayClearDKEK: true, Attests: true},
 	"pkcs11": {
 		Module: true, SharedWithOthers: true, MayLackWrapping: true, HostKeepsShares: true,

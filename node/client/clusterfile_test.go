@@ -39,7 +39,7 @@ func TestClusterFileRefused(t *testing.T) {
 	if _, err := client.ParseClusterFile([]byte(good)); err != nil {
 		t.Fatal(err)
 	}
-	for how, saved := range textfiletest.Saved(good + "\n") {
+	for how, saved := range textfiletest.Variants(good + "\n") {
 		if _, err := client.ParseClusterFile(saved); err != nil {
 			t.Errorf("%s: %v", how, err)
 		}

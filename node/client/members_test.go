@@ -30,7 +30,7 @@ func newApplication(t *testing.T) *application {
 	t.Parallel()
 	node := func(name string) *memberstest.Node { return memberstest.Start(t, name) }
 	p := &application{t, filepath.Join(t.TempDir(), "cluster.json"), node("a"), node("b"), node("c"), node("x"), node("y"), node("z")}
-	p.store(memberstest.Agree(3, p.a, p.b, p.c))
+	p.store(memberstest.SetMembers(3, p.a, p.b, p.c))
 	return p
 }
 
@@ -70,15 +70,15 @@ func (p *application) run(confirmed, unconfirmed string, addresses ...string) *c
 func TestAFileFollowsTheReplacementOfAllNodes(t *testing.T) {
 	p := newApplication(t)
 	memberstest.Stop(p.a)
-	memberstest.Agree(5, p.b, p.c, p.x)
+	memberstest.SetMembers(5, p.b, p.c, p.x)
 	p.run("b c x", "")
 	memberstest.Stop(p.b)
-	memberstest.Agree(7, p.c, p.x, p.y)
+	memberstest.SetMembers(7, p.c, p.x, p.y)
 	p.run("c x y", "")
 	memberstest.Stop(p.c)
-	memberstest.Agree(9, p.x, p.y, p.z)
+	memberstest.SetMembers(9, p.x, p.y, p.z)
 	p.run("x y z", "")
-	p.a.Say(api.Cluster{})
+	p.a.SetList(api.Cluster{})
 	if _, err := p.start(p.a.Address).Do(t.Context(), api.WhoAmI, nil, nil); !errors.As(err, new(*client.PinError)) {
 		t.Errorf("a removed node is trusted: %v", err)
 	}
@@ -87,20 +87,20 @@ func TestAFileFollowsTheReplacementOfAllNodes(t *testing.T) {
 func TestOneKnownMemberIsEnoughToReachTheNewOnes(t *testing.T) {
 	p := newApplication(t)
 	memberstest.Stop(p.a, p.b)
-	memberstest.Agree(7, p.c, p.x, p.y)
+	memberstest.SetMembers(7, p.c, p.x, p.y)
 	if warning := p.run("a b c", "x y").Pins().Warning; warning == nil || !strings.Contains(warning.Error(), p.a.Fingerprint[:12]) {
 		t.Errorf("the warning is %v", warning)
 	}
 	memberstest.Stop(p.c)
-	memberstest.Agree(9, p.x, p.y, p.z)
+	memberstest.SetMembers(9, p.x, p.y, p.z)
 	p.run("a b c", "x y z")
-	p.store(memberstest.Agree(10, p.y, p.z)) // a person replaces the file
+	p.store(memberstest.SetMembers(10, p.y, p.z)) // a person replaces the file
 	p.run("y z", "")
 }
 
 func TestOneNodeCannotDropTheOthers(t *testing.T) {
 	p := newApplication(t)
-	memberstest.Agree(100, p.a)
+	memberstest.SetMembers(100, p.a)
 	p.run("a b c", "")
 	for _, down := range [][]*memberstest.Node{nil, {p.c}} {
 		memberstest.Stop(down...)
@@ -111,14 +111,14 @@ func TestOneNodeCannotDropTheOthers(t *testing.T) {
 	memberstest.Stop(p.b)
 	p.run("a b c", "")
 
-	memberstest.Agree(101, p.a, p.b, p.c, p.x, p.y, p.z) // it invents members, which then agree with it
+	memberstest.SetMembers(101, p.a, p.b, p.c, p.x, p.y, p.z) // it invents members, which then agree with it
 	memberstest.Stop(p.b, p.c)
 	p.run("a b c", "x y z")
-	memberstest.Agree(102, p.a, p.x, p.y, p.z)
+	memberstest.SetMembers(102, p.a, p.x, p.y, p.z)
 	p.run("a b c", "x y z")
 
-	memberstest.Agree(4, p.b, p.c) // its high count does not keep the others from removing it
-	memberstest.Agree(103, p.a, p.x, p.y, p.z)
+	memberstest.SetMembers(4, p.b, p.c) // its high count does not keep the others from removing it
+	memberstest.SetMembers(103, p.a, p.x, p.y, p.z)
 	p.run("b c", "")
 }
 
@@ -131,15 +131,15 @@ func byName(n *memberstest.Node) string {
 func TestANodeHasOneVoteAtAllItsAddresses(t *testing.T) {
 	p := newApplication(t)
 	memberstest.Stop(p.b, p.c)
-	memberstest.Agree(4, p.a)
+	memberstest.SetMembers(4, p.a)
 	p.run("a b c", "", p.a.Address, byName(p.a))
 }
 
 func TestOneNodeCannotMoveTheOthers(t *testing.T) {
 	p := newApplication(t)
-	list := memberstest.Agree(4, p.a, p.b, p.c)
+	list := memberstest.SetMembers(4, p.a, p.b, p.c)
 	list.Members[1].Address, list.Members[2].Address = p.x.Address, p.y.Address
-	p.a.Say(list)
+	p.a.SetList(list)
 	memberstest.Stop(p.c)
 	if got := p.run("a b c", "").Addresses(); !slices.Equal(got, []string{p.a.Address, p.b.Address, p.c.Address}) {
 		t.Errorf("the addresses are %v", got)
@@ -148,22 +148,22 @@ func TestOneNodeCannotMoveTheOthers(t *testing.T) {
 
 func TestEntriesThatCannotBeUsedAreNotStored(t *testing.T) {
 	p := newApplication(t)
-	list := memberstest.Agree(4, p.a, p.x, p.y, p.z)
+	list := memberstest.SetMembers(4, p.a, p.x, p.y, p.z)
 	list.Members[1].Address, list.Members[2].Name = "no port", strings.Repeat("y", 1<<20)
-	p.a.Say(list)
+	p.a.SetList(list)
 	memberstest.Stop(p.b, p.c)
 	p.run("a b c", "z")
 }
 
 func TestAddressesThatTheUserChoseStay(t *testing.T) {
 	p := newApplication(t)
-	list := memberstest.Agree(5, p.b, p.c, p.x)
+	list := memberstest.SetMembers(5, p.b, p.c, p.x)
 	if got := p.run("b c x", "", p.b.Address).Addresses(); !slices.Equal(got, []string{p.b.Address}) {
 		t.Errorf("given in the Config: the addresses are %v", got)
 	}
 	list.Members[0].Address, list.Members[1].Address = byName(p.b), byName(p.c)
 	p.store(list)
-	memberstest.Agree(7, p.b, p.c, p.y)
+	memberstest.SetMembers(7, p.b, p.c, p.y)
 	if got := p.run("b c y", "").Addresses(); !slices.Equal(got, []string{byName(p.b), byName(p.c), p.y.Address}) {
 		t.Errorf("written into the file: the addresses are %v", got)
 	}
@@ -171,10 +171,10 @@ func TestAddressesThatTheUserChoseStay(t *testing.T) {
 
 func TestAProgramKeepsAskingItsNearestNodeFirst(t *testing.T) {
 	p := newApplication(t)
-	config := (&client.ClusterFile{Cluster: memberstest.Agree(3, p.a, p.b, p.c)}).Config(newKey(t))
+	config := (&client.ClusterFile{Cluster: memberstest.SetMembers(3, p.a, p.b, p.c)}).Config(newKey(t))
 	slices.Reverse(config.Addresses)
 	c := dial(t, config)
-	memberstest.Agree(5, p.x, p.b, p.c)
+	memberstest.SetMembers(5, p.x, p.b, p.c)
 	if _, err := c.Do(t.Context(), api.WhoAmI, nil, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -211,7 +211,7 @@ func TestAnOutageHardlyDelaysTheEndOfAProgram(t *testing.T) {
 func TestARunningClientTakesAFileThatWasReplaced(t *testing.T) {
 	p := newApplication(t)
 	c := p.start()
-	p.store(memberstest.Agree(9, p.x, p.y, p.z))
+	p.store(memberstest.SetMembers(9, p.x, p.y, p.z))
 	if list, err := c.Refresh(t.Context()); err != nil || memberstest.Names(list.Members) != "x y z" {
 		t.Errorf("%v, %v", list, err)
 	}

@@ -41,7 +41,7 @@ func withRebuild(t *testing.T, policy node.Policy, test func(*testing.T, rebuild
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, c.Leader(), share.Clone())
 			c.Done(id)
-			clustertest.DevicesReady(c)
+			clustertest.AwaitDevices(c)
 			return c
 		}
 		first, next := start(node.Policy{}), start(policy)

@@ -44,7 +44,7 @@ func TestAKeyFromPlaintextCannotBeRelabelledAfterAnImportOfItsBackup(t *testing.
 			withRebuild(t, node.Policy{Copies: 1}, func(t *testing.T, r rebuild) {
 				addDevice(r.source, hsm.BlobPKCS11)
 				addDevice(r.Cluster, kind)
-				clustertest.ImportAlone(r.source, "known", clustertest.PlainKey(t, hsm.AES256))
+				clustertest.ImportPlainKey(r.source, "known", clustertest.PlainKey(t, hsm.AES256))
 				r.backup = clustertest.Backup(t, r.source)
 				report, err := r.run(r.call, keybackup.Options{Names: []string{"known"}})
 				if err != nil || len(report.Notes) > 0 {

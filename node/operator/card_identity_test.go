@@ -96,7 +96,7 @@ func TestAP192KeyIsImportedAfterTheSetup(t *testing.T) {
 			Plug:   func(int) nodetest.Opener { return (&ownCard{Card: blank, t: t}).open },
 		})
 		file, _ := f.KeyOfExistingCard(p192)
-		spec := clustertest.ImportOf("meter", file)
+		spec := clustertest.ImportSpec("meter", file)
 		spec.Legacy = true
 		_, err = f.Leader().ImportKey(ctx, spec)
 		must(t, err)

@@ -162,7 +162,7 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 		}
 
 		rekey := &operator.Rekey{Before: filepath.Join(t.TempDir(), "before"), WithoutEscrow: true, AcceptOutage: true}
-		for step := 0; clustertest.RekeyOf(f.Cluster).Step != api.RekeyRetire; step++ { // erases and refills the card
+		for step := 0; clustertest.RekeyStatus(f.Cluster).Step != api.RekeyRetire; step++ { // erases and refills the card
 			state, err := op.Step(ctx, rekey)
 			if err != nil || step == 20 {
 				t.Fatalf("rekey: %+v, %v", state, err)
@@ -172,7 +172,7 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 		backup := clustertest.Backup(t, f.Cluster)
 		clustertest.LoseLogs(f.Cluster)
 		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{})
-		clustertest.DevicesReady(f.Cluster)
+		clustertest.AwaitDevices(f.Cluster)
 		virtualtime.Sleep(10 * time.Second)
 		wantCurveSignatures(t, software, keys)
 
@@ -217,7 +217,7 @@ func TestKeysOnGenericCurvesOutliveTheirOnlyDevice(t *testing.T) {
 		backup := clustertest.Backup(t, f.Cluster)
 		clustertest.LoseLogs(f.Cluster)
 		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{})
-		clustertest.DevicesReady(f.Cluster)
+		clustertest.AwaitDevices(f.Cluster)
 
 		f.Provision(f.Add()) // with a new card
 		virtualtime.Sleep(10 * time.Second)

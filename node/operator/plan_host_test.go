@@ -163,7 +163,7 @@ func TestAHostedReplacementWaitsForTheHost(t *testing.T) {
 				}
 				r.interruptEverywhere()
 				r.finish(row.steps)
-				clustertest.SignsAt(t, spare, "k")
+				clustertest.CheckSignAt(t, spare, "k")
 				if h := r.status().HostLog; fmt.Sprint(slices.Compact(r.hostTasks)) != row.tasks || h.WithoutCustodian != nil {
 					t.Errorf("%v, %+v", r.hostTasks, h)
 				}

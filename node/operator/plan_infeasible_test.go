@@ -90,7 +90,7 @@ func TestThePlannedReshareOvertakesNoPlan(t *testing.T) {
 func TestALaterRekeyOvertakesAPlan(t *testing.T) {
 	inPlanLab(t, func(t *testing.T, l *planLab) {
 		clustertest.RekeyUpTo(l.Cluster, api.RekeyRetire)
-		file := l.propose(nil, rawStep("drop", `"former":%q`, clustertest.RekeyOf(l.Cluster).FormerKCV))
+		file := l.propose(nil, rawStep("drop", `"former":%q`, clustertest.RekeyStatus(l.Cluster).FormerKCV))
 		clustertest.RekeyUpTo(l.Cluster, api.RekeyDone)
 		p, err := l.as(theApprover).ReadPlan(l.ctx, file)
 		must(t, err)

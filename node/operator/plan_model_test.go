@@ -132,7 +132,7 @@ func (m *modelLab) open(name string) (api.Ceremony, error) {
 func (m *modelLab) compare(after string) {
 	for _, name := range slices.Sorted(maps.Keys(m.offered)) {
 		unasked := *m // its state differs afterwards only if the model asks
-		unasked.model.Fault = model.RepeatUnasked
+		unasked.model.Fault = model.RepeatUnconfirmed
 		unasked.try("the approver", name, "admits", "records", "signs")
 		admits := m.try("the approver", name, "admits", "records", "signs")
 		asks, asked := m.state != unasked.state, false

@@ -59,7 +59,7 @@ func TestAPlanKeepsTheLastDeviceOfAKey(t *testing.T) {
 		_, err := r.plan()
 		r.wantStopped(err, operator.GuardDevices)
 		r.wantStopped(r.run(p), operator.GuardDevices) // it was drafted while the others had the key
-		clustertest.SignsAt(t, r.old, "k")
+		clustertest.CheckSignAt(t, r.old, "k")
 		clustertest.WantProtection(r.Cluster, r.Members[1], api.ProtectionPlans, api.ProtectionBad, 1)
 
 		r.request.AcceptLoss = true

@@ -71,7 +71,7 @@ func TestATheftTakesEachSOPINOnce(t *testing.T) {
 		spare := r.stealAmongCards()
 		r.enterSOPIN(r.Members[1:]...)
 		r.finish(theftWithSpare)
-		clustertest.SignsAt(t, spare, "k")
+		clustertest.CheckSignAt(t, spare, "k")
 		for _, m := range r.Members[1:] {
 			r.wantSOPIN(m, device.ErrNoSOPIN)
 		}

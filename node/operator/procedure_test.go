@@ -81,7 +81,7 @@ func (r *rekeying) finish(state operator.State) {
 
 func (r *rekeying) upTo(step string) {
 	r.t.Helper()
-	for clustertest.RekeyOf(r.Cluster).Step != step {
+	for clustertest.RekeyStatus(r.Cluster).Step != step {
 		r.finish(r.step(r.rekey))
 	}
 }
@@ -110,7 +110,7 @@ func TestEachStepIsResumedBetweenOpeningAndSigning(t *testing.T) {
 				r.noKey = true
 				r.first().Step(t.Context(), p)
 				r.noKey = false
-				left := clustertest.RekeyOf(r.Cluster).Ceremonies
+				left := clustertest.RekeyStatus(r.Cluster).Ceremonies
 				seen, err := operator.New(r.OperatorConfig(1)).Step(t.Context(), p)
 				must(t, err)
 				state = r.step(p)
@@ -119,7 +119,7 @@ func TestEachStepIsResumedBetweenOpeningAndSigning(t *testing.T) {
 				}
 			}
 		}
-		if now := clustertest.RekeyOf(r.Cluster); now.ReplacedAt == nil || !r.step(r.rekey).Done {
+		if now := clustertest.RekeyStatus(r.Cluster); now.ReplacedAt == nil || !r.step(r.rekey).Done {
 			t.Errorf("%+v", now)
 		}
 	})
@@ -197,7 +197,7 @@ func TestTheGuardsOfARetire(t *testing.T) {
 		r.wantBlocked(early, operator.GuardBackup)
 		r.wantQuestion(r.retire, operator.TopicRetire)
 		r.wantBlocked(operator.Retire{Before: r.retire.After, After: r.retire.After}, operator.GuardBackup)
-		_, err = r.first().Reshare(t.Context(), api.ReshareRequest{Retire: clustertest.RekeyOf(r.Cluster).FormerKCV})
+		_, err = r.first().Reshare(t.Context(), api.ReshareRequest{Retire: clustertest.RekeyStatus(r.Cluster).FormerKCV})
 		if !errors.Is(err, operator.ErrInvalid) {
 			t.Errorf("a retire without backups: %v", err)
 		}

@@ -54,7 +54,7 @@ func TestAReplacementKeepsTheMajorityIfTheNewNodeDies(t *testing.T) {
 		r.request.Node = spare.Name
 		next := r.prepare("e")
 		r.finish("remove join provision reshare backup")
-		clustertest.SignsAt(t, next, "k")
+		clustertest.CheckSignAt(t, next, "k")
 	})
 }
 

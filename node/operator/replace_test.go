@@ -229,7 +229,7 @@ func TestAReplacementIsInterruptedAtEachStep(t *testing.T) {
 		r.lose(r.old)
 		r.interruptEverywhere()
 		r.finish("remove join provision reshare backup")
-		clustertest.SignsAt(t, spare, "k")
+		clustertest.CheckSignAt(t, spare, "k")
 		virtualtime.Sleep(time.Second) // the holders report their new shares
 		st := r.status()
 		if len(st.Members) != 3 || len(st.Restore.Holders) != 3 || st.DKEK.FormerDevices[0].Open != 1 {
@@ -245,7 +245,7 @@ func TestAReplacementKeepsTheName(t *testing.T) {
 		r.lose(r.old)
 		spare := r.prepare(r.old.Name)
 		r.finish("remove join provision reshare backup")
-		clustertest.SignsAt(t, spare, "k")
+		clustertest.CheckSignAt(t, spare, "k")
 	})
 }
 
@@ -263,7 +263,7 @@ func TestATheftIsInterruptedAtEachStep(t *testing.T) {
 		}
 		r.request.Retire, r.request.With = true, ""
 		r.finish("retire backup")
-		clustertest.SignsAt(t, spare, "k")
+		clustertest.CheckSignAt(t, spare, "k")
 		clustertest.MakeKey(t, spare, "new")
 		st := r.status()
 		if d := st.DKEK; d.KCV == before || d.Rekey.Step != api.RekeyDone || d.Escrow == nil || len(d.Holders) != 3 ||

@@ -17,12 +17,12 @@ import (
 
 // opensARecord reads the fields of an audit record, which stay open when a newer record comes.
 func opensARecord(p *proctest.Cluster, b *proctest.Browser) {
-	b.Sees(".record summary", "to delete key release")
+	b.AwaitText(".record summary", "to delete key release")
 	b.Click(".record summary", "added client shop_pods.v2")
 	p.CreateKey("db/logs")
-	b.Sees(".record summary", "created key db/logs")
-	b.Sees(".record[open] .lines", markup)
-	b.Inspect("audit-fields")
+	b.AwaitText(".record summary", "created key db/logs")
+	b.AwaitText(".record[open] .lines", markup)
+	b.CheckScreen("audit-fields")
 }
 
 // revokesClients finds who may use a key, and revokes a user and the only approver of a rule.
@@ -33,11 +33,11 @@ func revokesClients(p *proctest.Cluster, b *proctest.Browser) {
 	opensAs(p, b, "alice", "operator")
 	b.Click("nav a", "Keys")
 	b.Click("#key-list button", "release-ci")
-	b.Sees("#key-users tbody tr:first-child", "ci user, named")
-	b.Sees("#key-users", "not named by the key")
-	b.Sees("#key-users", "approval by 1 of alice")
+	b.AwaitText("#key-users tbody tr:first-child", "ci user, named")
+	b.AwaitText("#key-users", "not named by the key")
+	b.AwaitText("#key-users", "approval by 1 of alice")
 	b.Await(`(document.querySelector("#key-users").scrollIntoView(), true)`)
-	b.Inspect("key-users")
+	b.CheckScreen("key-users")
 	b.Press("Escape")
 	b.Click("nav a", "Clients")
 	b.Click(`[aria-label="Revoke nightly"]`, "")
@@ -45,25 +45,25 @@ func revokesClients(p *proctest.Cluster, b *proctest.Browser) {
 	for name, warning := range map[string]string{"ci": "nobody can use key release-ci", "rita": "can neither be used nor get another rule"} {
 		button := fmt.Sprintf(`[aria-label="Revoke %s"]`, name)
 		b.Click(button, "")
-		b.Sees("#revoke", warning)
-		b.Inspect("revoke-" + name)
+		b.AwaitText("#revoke", warning)
+		b.CheckScreen("revoke-" + name)
 		b.Click("#revoke-go", "")
-		b.Sees("#client-news", warning)
+		b.AwaitText("#client-news", warning)
 		b.Await("!" + proctest.Visible(button, ""))
-		b.Inspect("revoked-" + name)
+		b.CheckScreen("revoked-" + name)
 	}
-	b.Sees("#client-list", "nightly")
+	b.AwaitText("#client-list", "nightly")
 }
 
 // showsAPlanOnce finds one request for bob's plan, and one more for each ceremony that only claims to belong to it.
 func showsAPlanOnce(p planCluster, b *proctest.Browser, id string) {
-	b.Sees("#plan-attention", markup)
-	b.Sees("#plan-attention .link", "add client web")
+	b.AwaitText("#plan-attention", markup)
+	b.AwaitText("#plan-attention .link", "add client web")
 	b.Await(`document.title.startsWith("(1)") && !document.querySelector("#attention *, #plan-attention img")`)
-	b.Inspect("plan-waits")
+	b.CheckScreen("plan-waits")
 	b.Click("#plan-attention .link", "add client web")
 	b.Click("#review button", "Review plan")
-	b.Sees("#plan .steps", "web/main")
+	b.AwaitText("#plan .steps", "web/main")
 	b.Press("Escape")
 
 	open, err := p.Client().CeremonyList(p.T.Context(), api.CeremonyListQuery{Open: true})
@@ -78,9 +78,9 @@ func showsAPlanOnce(p planCluster, b *proctest.Browser, id string) {
 		_, _, said := p.Try(nil, "--key", p.Path(requester+".pem"), "client", "add", "--name", name,
 			"--public", p.Path(name+".pem.pub"), "--role", "auditor", "--reason", step.Reason)
 		p.T.Log(said)
-		b.Sees("#attention", name)
+		b.AwaitText("#attention", name)
 		b.Await(fmt.Sprintf(`document.querySelectorAll("#attention .notice").length === %d`, 1+2*i))
-		b.Inspect("plan-claimed-by-" + requester)
+		b.CheckScreen("plan-claimed-by-" + requester)
 	}
 	if open, err = p.Client().CeremonyList(p.T.Context(), api.CeremonyListQuery{Open: true}); err != nil {
 		p.T.Fatal(err)

@@ -28,20 +28,20 @@ func TestConsoleInABrowser(t *testing.T) {
 	c := p.StartConsole()
 	b := proctest.StartBrowser(t)
 	b.Open(c.Address)
-	b.Sees("#figures", "Works now")
+	b.AwaitText("#figures", "Works now")
 	b.Await(`!location.href.includes("secret") && document.cookie === ""`)
 
 	makesAKey(b)
 	n := p.Nodes[2]
 	n.Stop()
 	b.Click("nav a", "Overview")
-	b.Sees(proctest.CardOf(n), "out of reach")
-	b.Sees("#findings .about", n.Name)
-	b.Inspect("node-down")
+	b.AwaitText(proctest.NodeCard(n), "out of reach")
+	b.AwaitText("#findings .about", n.Name)
+	b.CheckScreen("node-down")
 	n.Start()
 	n.AwaitUnsealed()
 	n.LoseDevice()
-	proctest.RefillByClicks(b, n, "blank", "db/tables")
+	proctest.RefillInConsole(b, n, "blank", "db/tables")
 	p.AwaitSignature(n, "db/tables", public)
 
 	usesARule(p, b)
@@ -54,7 +54,7 @@ func TestConsoleInABrowser(t *testing.T) {
 	b.Await("(window.old = true)")
 	b.Call("Page.reload", nil, nil) // the tab keeps its access
 	b.Await("!window.old")
-	b.Sees("#backups", "by node")
+	b.AwaitText("#backups", "by node")
 	for _, address := range b.Requested {
 		builtIn := strings.HasPrefix(address, "data:image/svg+xml;") // Chromium's own icon in a field for a date
 		if !builtIn && !strings.HasPrefix(address, c.Origin+"/") || strings.HasSuffix(address, "/x") {
@@ -65,13 +65,13 @@ func TestConsoleInABrowser(t *testing.T) {
 	approverReadsACertificate(p, b)
 	revokesClients(p, b)
 	showsARekey(p, b)
-	if len(b.Complaints) > 0 {
-		t.Errorf("the browser complains:\n%s", strings.Join(b.Complaints, "\n"))
+	if len(b.PageErrors) > 0 {
+		t.Errorf("the browser complains:\n%s", strings.Join(b.PageErrors, "\n"))
 	}
 
 	b.Open("about:blank")
 	b.Open(c.Address) // as from the browser's history
-	b.Sees("#trouble", "this address was used already")
+	b.AwaitText("#trouble", "this address was used already")
 }
 
 // showsARekey stops after the first step, and finds that in the overview.
@@ -79,9 +79,9 @@ func showsARekey(p *proctest.Cluster, b *proctest.Browser) {
 	p.T.Helper()
 	p.Nodectl(nil, "dkek", "rekey", "--before", p.Path("before"), "--yes", "--no-wait")
 	opensAs(p, b, "audrey", "auditor")
-	b.Sees("main", "rekey: rewrap, step 2 of 5")
-	b.Sees("main", "keys are still under the former one")
-	b.Inspect("rekey")
+	b.AwaitText("main", "rekey: rewrap, step 2 of 5")
+	b.AwaitText("main", "keys are still under the former one")
+	b.CheckScreen("rekey")
 }
 
 // makesAKey makes the key web/tls with the keyboard. Its label has markup.
@@ -91,23 +91,23 @@ func makesAKey(b *proctest.Browser) {
 	b.Await(`document.activeElement.matches("#keys-page h1")`)
 	b.Press("Tab")
 	b.Press("Enter")
-	b.Sees("#create select", "ecdsa-p256")
+	b.AwaitText("#create select", "ecdsa-p256")
 	b.Write("db/tables")
 	b.Press("Enter")
-	b.Sees("#create .problem", "Hint: ") // the name is taken
+	b.AwaitText("#create .problem", "Hint: ") // the name is taken
 	b.Await(`(document.activeElement.select(), true)`)
 	b.Write("web/tls")
 	b.Press("Tab")
 	b.Press("Tab")
 	b.Write("note=" + markup)
-	b.Inspect("create")
+	b.CheckScreen("create")
 	b.Press("Tab")
 	b.Press("Enter")
-	b.Sees("#key", "note="+markup)
+	b.AwaitText("#key", "note="+markup)
 	b.Press("Escape")
-	b.Sees("#key-list", "note="+markup)
+	b.AwaitText("#key-list", "note="+markup)
 	b.Await(`!document.querySelector("main img, main b, dialog img, dialog b")`)
-	b.Inspect("keys")
+	b.CheckScreen("keys")
 }
 
 // decidesCeremonies approves one ceremony that a program has opened, and denies another one.
@@ -121,19 +121,19 @@ func decidesCeremonies(p *proctest.Cluster, b *proctest.Browser) {
 			p.T.Fatal(err)
 		}
 		review := fmt.Sprintf("#attention button[data-on=%q]", opened.ID)
-		b.Sees(review, "Review")
+		b.AwaitText(review, "Review")
 		b.Click(review, "Review")
-		b.Sees("#review .lines", "operator alice alone")
-		b.Sees("#review-title", request.Reason)
+		b.AwaitText("#review .lines", "operator alice alone")
+		b.AwaitText("#review-title", request.Reason)
 		b.Await(`!document.querySelector("#review :is(.alarm, mark, img, b)")`)
-		b.Inspect("review")
+		b.CheckScreen("review")
 		b.Click("#review button", step.button)
 		if step.button == "Deny" {
 			b.Await(`document.activeElement.name === "reason"`)
 			b.Write("no ticket " + markup)
-			b.Inspect("deny")
+			b.CheckScreen("deny")
 			b.Press("Enter")
-			b.Sees("#review-state", "no ticket "+markup)
+			b.AwaitText("#review-state", "no ticket "+markup)
 		}
 		p.Eventually("the ceremony is "+step.state, func(ctx context.Context) error {
 			var now api.Ceremony
@@ -147,47 +147,47 @@ func decidesCeremonies(p *proctest.Cluster, b *proctest.Browser) {
 		b.Click("#review button", "Close")
 	}
 	b.Await(`document.activeElement.matches("#attention button")`) // one that updates draw again
-	b.OutlastsAnUpdate("#source")
+	b.CheckFocusKept("#source")
 	b.Click("nav a", "Ceremonies")
 	b.Select("#ceremony-filter select", "all")
-	b.Sees("#ceremony-list", "denied")
-	b.Inspect("ceremonies")
+	b.AwaitText("#ceremony-list", "denied")
+	b.CheckScreen("ceremonies")
 }
 
 // changesAKey finds web/tls, and rotates, disables and deletes it.
 func changesAKey(p *proctest.Cluster, b *proctest.Browser) {
 	p.T.Helper()
 	b.Click("nav a", "Keys")
-	b.Sees("#key-list", "db/tables")
+	b.AwaitText("#key-list", "db/tables")
 	b.Click("#search [name=prefix]", "")
 	b.Write("web/")
 	b.Await("!" + proctest.Visible("#key-list", "db/tables"))
 	p.Nodectl(nil, "key", "csr", "web/tls", "--subject", "CN=web")
 	b.Click("#key-list button", "web/tls")
-	b.Sees("#key-body", "web/tls@1 was last used")
+	b.AwaitText("#key-body", "web/tls@1 was last used")
 	b.Click("#key-buttons button", "Disable")
-	b.Sees("#change-uses", "by operator alice")
+	b.AwaitText("#change-uses", "by operator alice")
 	b.Click("#change-go", "Disable")
-	b.Sees("#key table", "disabled")
+	b.AwaitText("#key table", "disabled")
 	b.Click("#key-buttons button", "Rotate")
-	b.Sees("#change", "the key can be used again")
+	b.AwaitText("#change", "the key can be used again")
 	b.Click("#change-go", "Rotate")
 	b.Click(`#key button[aria-label="Disable web/tls@2"]`, "")
-	b.Sees("#change", "Programs that use it fail")
+	b.AwaitText("#change", "Programs that use it fail")
 	b.Click("#change button", "Cancel")
-	b.Sees("#key table", "enabled")
-	b.Inspect("key")
+	b.AwaitText("#key table", "enabled")
+	b.CheckScreen("key")
 	b.Click("#key-buttons button", "Delete")
-	b.Sees("#change", "Every version of key web/tls is destroyed for ever after the wait")
-	b.Sees("#change-uses", "web/tls@1 was last used")
+	b.AwaitText("#change", "Every version of key web/tls is destroyed for ever after the wait")
+	b.AwaitText("#change-uses", "web/tls@1 was last used")
 	b.Click("#change [name=typed]", "")
 	b.Write("web/tl")
 	b.Press("Enter")
-	b.Sees("#change .problem", "nothing was deleted")
-	b.Inspect("delete")
+	b.AwaitText("#change .problem", "nothing was deleted")
+	b.CheckScreen("delete")
 	b.Write("s")
 	b.Click("#change-go", "Delete")
-	b.Sees("#key table", api.VersionPending)
+	b.AwaitText("#key table", api.VersionPending)
 	if shown := p.Nodectl(nil, "key", "show", "web/tls"); !strings.Contains(shown, "version 2") || !strings.Contains(shown, markup) {
 		p.T.Errorf("nodectl shows another key than the page:\n%s", shown)
 	}

@@ -41,7 +41,7 @@ func TestDev(t *testing.T) {
 	program := realBinary(t)
 	d := proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"))
 	s := proctest.NewSecretSearch(t)
-	s.Seal(d.Path("seal/1"), "")
+	s.AddSeal(d.Path("seal/1"), "")
 	t.Run("openssl verifies what nodectl signed", func(t *testing.T) { scripts(t, d, "testdata/dev") })
 	t.Run("a node joins late", func(t *testing.T) { scripts(t, d, "testdata/dev_alone") }) // when it leaves, all others must refresh
 	t.Run("a killed node is started again by its configuration", func(t *testing.T) { killed(t, d) })

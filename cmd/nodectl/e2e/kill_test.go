@@ -52,17 +52,17 @@ func TestKillsUnderLoad(t *testing.T) {
 		if testing.Short() {
 			return ""
 		}
-		return strings.Trim(l.Lacks(killedActs, 100)+"; "+r.Lacks(), "; ")
+		return strings.Trim(l.Shortfall(killedActs, 100)+"; "+r.Shortfall(), "; ")
 	})
 	stop()
 	t.Logf("%d kills; %s", count, l)
 	r.Check()
 	p.AwaitReady()
-	l.States(p)
-	l.Revive(p)
+	l.CheckStates(p)
+	l.EnableAll(p)
 	keys := p.AwaitAgreement()
 	l.Compare(keys)
-	l.EveryKeyAnswers(p)
+	l.CheckKeysUsable(p)
 	p.CheckDevices(keys)
 	p.CheckSecrets()
 }
@@ -78,9 +78,9 @@ func harass(p *proctest.Cluster, rng *rand.Rand, least int, down, up func(*proct
 			break
 		}
 		n := p.Nodes[rng.IntN(len(p.Nodes))]
-		time.Sleep(proctest.Between(rng, 100*time.Millisecond, 1500*time.Millisecond))
+		time.Sleep(proctest.RandomDuration(rng, 100*time.Millisecond, 1500*time.Millisecond))
 		down(n)
-		time.Sleep(proctest.Between(rng, 0, 1500*time.Millisecond))
+		time.Sleep(proctest.RandomDuration(rng, 0, 1500*time.Millisecond))
 		up(n)
 		n.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
 	}

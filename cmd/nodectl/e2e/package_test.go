@@ -108,10 +108,10 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	b.runsFromArchive()
 
 	p.AwaitReady()
-	l.States(p)
-	l.Revive(p)
+	l.CheckStates(p)
+	l.EnableAll(p)
 	l.Compare(p.AwaitAgreement())
-	l.EveryKeyAnswers(p)
+	l.CheckKeysUsable(p)
 }
 
 // makeEscrow has a and b write the people's files.

@@ -74,7 +74,7 @@ func TestProfilesOfASealedNodeAreBounded(t *testing.T) {
 	n.Reconfigure("seal-source: file:"+n.Seal, "seal-source: prompt")
 	n.Start()
 	n.AwaitHealth(func(h api.Health) bool { return h.State == api.StateSealed })
-	socket := n.OnSocket()
+	socket := n.SocketClient()
 	defer socket.Close()
 	refused := func(code api.Code, kind api.ProfileKind, seconds int) {
 		_, err := socket.NodeProfile(t.Context(), api.ProfileRequest{Kind: kind, Seconds: seconds})

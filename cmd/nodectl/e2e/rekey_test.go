@@ -93,10 +93,10 @@ func TestRekey(t *testing.T) {
 	}
 	p.ReplaceDevice(p.Nodes[0])
 	p.AwaitSignature(p.Nodes[0], "old", public)
-	l.States(p)
-	l.Revive(p)
+	l.CheckStates(p)
+	l.EnableAll(p)
 	l.Compare(p.AwaitAgreement())
-	l.EveryKeyAnswers(p)
+	l.CheckKeysUsable(p)
 	for _, n := range p.Nodes {
 		n.Stop()
 	}

@@ -367,7 +367,7 @@ func TestReleasedResealIsFinished(t *testing.T) {
 		if _, err := os.Stat(filepath.Join(n.Dir, "data", "reseal")); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("the change has not ended: %v", err)
 		}
-		has := proctest.AskDevice(n, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(t.Context()) })
+		has := proctest.QueryDevice(n, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(t.Context()) })
 		if now, kcv := dkek.KCV(has.KCV).String(), newExistingKeys(r, "").kcv(); now != kcv {
 			t.Errorf("its device has the DKEK %s, and had %s", now, kcv)
 		}

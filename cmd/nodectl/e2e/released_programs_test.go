@@ -75,7 +75,7 @@ func backUpWith(t *testing.T, old, d *proctest.Dev, differences *releasetest.Dif
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "backup")
 	if said, code := old.Nodectl("cluster", "backup", "--out", file); code != 0 {
-		differences.Found("it is written "+when, said)
+		differences.Report("it is written "+when, said)
 		return
 	}
 	d.Must("cluster", "backup", "--out", file+".new")

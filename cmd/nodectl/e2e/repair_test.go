@@ -75,7 +75,7 @@ func (r *repair) logs() {
 	r.follow("systemctl stop")
 	r.each("rm -r /var/lib/keycustodian/raft", "a", "b", "c")
 	a.node.Start()
-	r.must(r.leadsHere(a.node.Ends(r.t, api.ExitFinal)))
+	r.must(r.leadsHere(a.node.AwaitExit(r.t, api.ExitFinal)))
 	r.follow("backup inspect")
 	r.follow("--accept-loss")
 	var chosen []byte
@@ -169,7 +169,7 @@ func (r *repair) paste(block string) (output string) {
 // has started or joined has a quorum and a vote, and its device is known.
 func (r *repair) awaitMember(name string) {
 	r.t.Helper()
-	socket := r.at(name).node.OnSocket()
+	socket := r.at(name).node.SocketClient()
 	defer socket.Close()
 	proctest.Eventually(r.t, name+" takes part", func(ctx context.Context) error {
 		status, _, err := socket.Status(ctx)

@@ -57,7 +57,7 @@ func (s *siege) tokens(t *testing.T) {
 	s.members(t, 4)
 
 	// If a member is removed, its open connections are closed.
-	inside, first, err := proctest.Knock(t.Context(), s.Nodes[0].Addr, "kc-peer/1", key)
+	inside, first, err := proctest.DialPeer(t.Context(), s.Nodes[0].Addr, "kc-peer/1", key)
 	if err != nil || first != 1 {
 		t.Fatalf("the thief is a member, and is greeted with %d: %v", first, err)
 	}
@@ -73,12 +73,12 @@ func (s *siege) tokens(t *testing.T) {
 		// told again if it has forgotten that.
 		os.Remove(filepath.Join(thief.Dir, "data", "removed"))
 		thief.Start()
-		if said := thief.Ends(t, api.ExitFinal, api.ExitFailed); !strings.Contains(said, "was removed") { // at its start or later
+		if said := thief.AwaitExit(t, api.ExitFinal, api.ExitFailed); !strings.Contains(said, "was removed") { // at its start or later
 			t.Errorf("it is not told: %s", said)
 		}
 		for _, n := range s.Nodes {
 			for _, protocol := range proctest.MemberProtocols {
-				conn, first, err := proctest.Knock(t.Context(), n.Addr, protocol, key)
+				conn, first, err := proctest.DialPeer(t.Context(), n.Addr, protocol, key)
 				if err != nil {
 					if !proctest.IsRefusal(err) {
 						t.Errorf("the removed member asks for %s at %s and is not refused: %v", protocol, n.Name, err)

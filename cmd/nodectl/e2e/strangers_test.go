@@ -290,10 +290,10 @@ func (s *siege) foreignKeys(t *testing.T) {
 				for who, key := range map[string]ed25519.PrivateKey{
 					"a client": signer.(ed25519.PrivateKey), "an operator": s.Key.(ed25519.PrivateKey), "a stranger": stranger, "nobody": nil,
 				} {
-					proctest.TurnedAway(t, n, protocol, who, key)
+					proctest.CheckRefused(t, n, protocol, who, key)
 				}
 			}
-			conn, first, err := proctest.Knock(t.Context(), n.Addr, "kc-peer/1", member)
+			conn, first, err := proctest.DialPeer(t.Context(), n.Addr, "kc-peer/1", member)
 			if err != nil || first != 1 {
 				t.Fatalf("%s greets a member with %d: %v", n.Name, first, err)
 			}
@@ -322,7 +322,7 @@ func (s *siege) copies(t *testing.T) {
 			}
 			t.Cleanup(twin.Kill)
 			twin.Start()
-			if said := twin.Ends(t, api.ExitFailed); !strings.Contains(said, "another process with this node's key answers at "+original.Addr) {
+			if said := twin.AwaitExit(t, api.ExitFailed); !strings.Contains(said, "another process with this node's key answers at "+original.Addr) {
 				t.Errorf("without %v a copy is refused otherwise: %s", forgets, said)
 			}
 			if pid := original.Cmd.Process.Pid; !proctest.IsOpen(original.Exited) {

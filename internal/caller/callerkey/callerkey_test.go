@@ -54,7 +54,7 @@ func TestParse(t *testing.T) {
 		ask := func(passphrases ...string) func() ([]string, error) {
 			return func() ([]string, error) { asked = true; return passphrases, nil }
 		}
-		for how, saved := range textfiletest.Saved(content) {
+		for how, saved := range textfiletest.Variants(content) {
 			if slices.Contains(encrypted, name) && how != "Notepad" {
 				continue // decrypting is slow on purpose
 			}
@@ -109,7 +109,7 @@ func TestParsePublic(t *testing.T) {
 	}
 	pem, line := sample(t, "public.pem"), sample(t, "ssh.pub")
 	for _, content := range []string{"# app-of-berlin\n" + pem, "# app-of-berlin\n" + line} {
-		for how, saved := range textfiletest.Saved(content) {
+		for how, saved := range textfiletest.Variants(content) {
 			name, spki, err := callerkey.ParsePublic(saved)
 			if err != nil || name != "app-of-berlin" || !bytes.Equal(spki, want) {
 				t.Errorf("%s: %q, %v", how, name, err)
@@ -163,8 +163,8 @@ func TestJoinedPublicKeysAreRefused(t *testing.T) {
 	}
 	for _, first := range []string{pem, line, "# alice\n" + pem, strings.TrimSpace(line)} {
 		for _, second := range []string{pem, line, "# bob\n" + pem, line[:50]} {
-			for how, one := range textfiletest.Saved(first) {
-				forms := textfiletest.Saved(second)
+			for how, one := range textfiletest.Variants(first) {
+				forms := textfiletest.Variants(second)
 				forms["DER"] = der
 				for other, two := range forms {
 					if _, _, err := callerkey.ParsePublic(append(bytes.Clone(one), two...)); err == nil {

@@ -50,7 +50,7 @@ func TestPaperIsReadAsPeopleTypeIt(t *testing.T) {
 		"CR":           strings.ReplaceAll(text, "\n", "\r"),
 		"page break":   strings.Replace(text, "\n020", "\n01/02/2027 page 1\n\f020", 1),
 	} {
-		for encoding, content := range textfiletest.Saved(typed) {
+		for encoding, content := range textfiletest.Variants(typed) {
 			if name == "scanned" && encoding == "UTF-16 without a mark" {
 				continue // that encoding is recognised only for ASCII
 			}

@@ -24,7 +24,7 @@ const (
 	WritesShare
 	WritesProof
 	IsDamaged
-	NotesReport
+	SavesReport
 	ErasesShare
 	// In memory.
 	Gathers
@@ -124,7 +124,7 @@ func (a Action) String() string {
 		return fmt.Sprintf("%v's file with its share of %s is damaged", n, of)
 	case WritesShare:
 		return fmt.Sprintf("%v writes its share of %s", n, of)
-	case NotesReport:
+	case SavesReport:
 		return fmt.Sprintf("%v writes down that it reports on %s", n, of)
 	case ErasesShare:
 		return fmt.Sprintf("%v erases its share of %s", n, of)

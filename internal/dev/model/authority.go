@@ -17,10 +17,10 @@ const (
 	CiteEarly Fault = 1 << iota
 	// CiteTwice lets a holder release for any number of reshares that cite one provision.
 	CiteTwice
-	// BelieveLog makes a holder trust the log that a ceremony is approved.
-	BelieveLog
-	// BelieveReplaced makes a holder count approvals of operators who were replaced.
-	BelieveReplaced
+	// TrustLog makes a holder trust the log that a ceremony is approved.
+	TrustLog
+	// TrustReplaced makes a holder count approvals of operators who were replaced.
+	TrustReplaced
 	// OneApproval makes a holder accept a single approval.
 	OneApproval
 )
@@ -235,10 +235,10 @@ func (m *Authority) acceptsApprovals(s *AuthorityState, r Request) bool {
 	if m.Fault&OneApproval != 0 {
 		enough = approved != 0
 	}
-	if m.Fault&BelieveReplaced != 0 {
+	if m.Fault&TrustReplaced != 0 {
 		known = r.operatorSet() <= s.Pinned
 	}
-	return enough && known || m.Fault&BelieveLog != 0
+	return enough && known || m.Fault&TrustLog != 0
 }
 
 // isSuccessorProvable reports whether a later check finds that the successor was approved.

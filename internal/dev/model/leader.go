@@ -20,10 +20,10 @@ const (
 	// EraseReported lets a node erase a share that it has reported on, when it hears
 	// that the sharing was dropped.
 	EraseReported
-	// BelieveOneReport makes a node accept its own report as sufficient proof.
-	BelieveOneReport
-	// BelieveOthers makes a node trust reports that others have signed for everybody.
-	BelieveOthers
+	// TrustOneReport makes a node accept its own report as sufficient proof.
+	TrustOneReport
+	// TrustOthers makes a node trust reports that others have signed for everybody.
+	TrustOthers
 )
 
 const (
@@ -46,7 +46,7 @@ func (n Number) String() string { return [numbers]string{"1.1", "2.1", "2.2", "3
 type LeaderState struct {
 	Known    uint8
 	Sharings [MaxSharings]ApprovedSharing
-	Folders  [honestNodes]DataFolder
+	Folders  [honestNodes]DataDir
 }
 
 // ApprovedSharing is a plan, and what nodes have signed about it.
@@ -58,8 +58,8 @@ type ApprovedSharing struct {
 	Acked, Reported  Nodes // honest nodes only: D signs anything
 }
 
-// DataFolder has, for each number, 1 + the sharing whose share or proof is there; 0: none.
-type DataFolder struct {
+// DataDir has, for each number, 1 + the sharing whose share or proof is there; 0: none.
+type DataDir struct {
 	Shares, Proofs [numbers]uint8
 	Reported       [numbers]bool
 }
@@ -70,9 +70,9 @@ type LeaderActionKind uint8
 const (
 	ShowsReshare LeaderActionKind = iota
 	Deals
-	KeepsShare
+	SavesShare
 	SignsReport
-	BelievesProof
+	AcceptsProof
 	ErasesFormer
 	ErasesDropped
 )
@@ -93,11 +93,11 @@ func (a LeaderAction) String() string {
 			a.Plan.Source, a.Plan.Holders, a.Plan.Dealers, a.Sharing, a.Number)
 	case Deals:
 		return fmt.Sprintf("%v deals sharing %d", a.Node, a.Sharing)
-	case KeepsShare:
+	case SavesShare:
 		return fmt.Sprintf("%v writes its share of sharing %d as %v, and acknowledges it", a.Node, a.Sharing, a.Number)
 	case SignsReport:
 		return fmt.Sprintf("%v has proven sharing %d, and signs its report", a.Node, a.Sharing)
-	case BelievesProof:
+	case AcceptsProof:
 		return fmt.Sprintf("%v is shown that sharing %d is in force, and finds its proof good", a.Node, a.Sharing)
 	case ErasesFormer:
 		return fmt.Sprintf("%v erases its former share %v", a.Node, a.Number)
@@ -175,7 +175,7 @@ func (s *LeaderState) holds(n Node, sharing uint8) bool {
 // addNodeSteps adds what an honest node can do about a sharing.
 func (m *LyingLeader) addNodeSteps(s *LeaderState, i uint8, n Node, add func(LeaderAction, func(*LeaderState))) {
 	p, folder, self := &s.Sharings[i], &s.Folders[n], NodesOf(n)
-	do := func(may bool, kind LeaderActionKind, number Number, change func(*ApprovedSharing, *DataFolder)) {
+	do := func(may bool, kind LeaderActionKind, number Number, change func(*ApprovedSharing, *DataDir)) {
 		if may {
 			add(LeaderAction{Kind: kind, Node: n, Sharing: i, Number: number},
 				func(s *LeaderState) { change(&s.Sharings[i], &s.Folders[n]) })
@@ -183,28 +183,28 @@ func (m *LyingLeader) addNodeSteps(s *LeaderState, i uint8, n Node, add func(Lea
 	}
 	receives, has := p.Holders.Has(n), s.holds(n, i)
 	do(p.Dealers.Has(n) && s.holds(n, p.Source), Deals, p.Number,
-		func(p *ApprovedSharing, _ *DataFolder) { p.Dealt |= self })
-	do(receives && p.Dealt == p.Dealers && !p.Acked.Has(n) && m.mayStore(folder, p.Number, i), KeepsShare, p.Number,
-		func(p *ApprovedSharing, f *DataFolder) {
+		func(p *ApprovedSharing, _ *DataDir) { p.Dealt |= self })
+	do(receives && p.Dealt == p.Dealers && !p.Acked.Has(n) && m.mayStore(folder, p.Number, i), SavesShare, p.Number,
+		func(p *ApprovedSharing, f *DataDir) {
 			p.Acked |= self
 			f.Shares[p.Number] = i + 1
 		})
 	mayReport := has || m.Fault&ReportWithoutShare != 0 && folder.Shares[p.Number] != 0
 	do(receives && p.Acked == p.honestHolders() && mayReport, SignsReport, p.Number,
-		func(p *ApprovedSharing, f *DataFolder) {
+		func(p *ApprovedSharing, f *DataDir) {
 			p.Reported |= self
 			f.Reported[p.Number] = true
 		})
-	do(m.acceptsProof(s, i, n), BelievesProof, p.Number,
-		func(p *ApprovedSharing, f *DataFolder) { f.Proofs[p.Number] = i + 1 })
+	do(m.acceptsProof(s, i, n), AcceptsProof, p.Number,
+		func(p *ApprovedSharing, f *DataDir) { f.Proofs[p.Number] = i + 1 })
 	proven := folder.Proofs[p.Number] == i+1
 	for number := range Number(numbers) {
 		do(proven && number.epoch() < p.Number.epoch() && (!receives || has), ErasesFormer, number,
-			func(_ *ApprovedSharing, f *DataFolder) { f.Shares[number] = 0 })
+			func(_ *ApprovedSharing, f *DataDir) { f.Shares[number] = 0 })
 	}
 	reported := folder.Reported[p.Number] && m.Fault&EraseReported == 0
 	do(has && folder.Proofs[p.Number] == 0 && !reported, ErasesDropped, p.Number,
-		func(p *ApprovedSharing, f *DataFolder) { f.Shares[p.Number] = 0 })
+		func(p *ApprovedSharing, f *DataDir) { f.Shares[p.Number] = 0 })
 }
 
 // honestHolders returns the holders that do not lie.
@@ -212,7 +212,7 @@ func (p *ApprovedSharing) honestHolders() Nodes { return p.Holders &^ NodesOf(le
 
 // mayStore reports whether a node may keep a share. A node keeps only one share of an
 // epoch, and does not replace a share on which it has reported.
-func (m *LyingLeader) mayStore(f *DataFolder, number Number, sharing uint8) bool {
+func (m *LyingLeader) mayStore(f *DataDir, number Number, sharing uint8) bool {
 	for other := range Number(numbers) {
 		if f.Shares[other] != 0 && other != number && other.epoch() == number.epoch() {
 			return false
@@ -228,9 +228,9 @@ func (m *LyingLeader) acceptsProof(s *LeaderState, sharing uint8, n Node) bool {
 	p := &s.Sharings[sharing]
 	reports := p.Reported == p.honestHolders()
 	switch {
-	case m.Fault&BelieveOneReport != 0:
+	case m.Fault&TrustOneReport != 0:
 		reports = !p.Holders.Has(n) || p.Reported.Has(n)
-	case m.Fault&BelieveOthers != 0:
+	case m.Fault&TrustOthers != 0:
 		reports = true
 	}
 	return p.Acked == p.honestHolders() && reports && (s.Folders[n].Shares[p.Number] == 0 || s.holds(n, sharing))

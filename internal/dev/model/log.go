@@ -49,8 +49,8 @@ func (s *State) MayRotate(n Node) bool {
 	return s.Members.Has(n) && !s.Successor.Has(n)
 }
 
-// MayFollow returns the holders of the reshare that may be opened on a provision's approvals.
-func (m *Ceremonies) MayFollow(s *State) Nodes {
+// SuccessorHolders returns the holders of the reshare that may be opened on a provision's approvals.
+func (m *Ceremonies) SuccessorHolders(s *State) Nodes {
 	next := s.Successor
 	if c := &s.Open[filling]; next == 0 && c.Approved && c.Sharing == s.InForce && m.has(CiteUnended) {
 		next = c.Successor

@@ -11,7 +11,7 @@ import (
 // reshares is a cluster of four nodes. A, B and C hold the sharing in force. A
 // reshare goes to the same holders, or to A, B and D. D opens ceremonies: the opener
 // matters only if it is removed.
-var reshares = Ceremonies{Nodes: 4, Holders: 3, Sharings: 1, To: []Nodes{NodesOf(0, 1, 2), NodesOf(0, 1, 3)}, Openers: NodesOf(3)}
+var reshares = Ceremonies{Nodes: 4, Holders: 3, Sharings: 1, HolderSets: []Nodes{NodesOf(0, 1, 2), NodesOf(0, 1, 3)}, Openers: NodesOf(3)}
 
 // as returns a changed copy of a model.
 func as(m Ceremonies, change func(*Ceremonies)) *Ceremonies {
@@ -36,16 +36,16 @@ var searches = []struct {
 }{
 	{"a reshare, two machines of five lost, restarts", small, as(reshares, func(m *Ceremonies) { m.Nodes, m.Losses, m.Restarts = 5, 2, true })},
 	{"a reshare to all of five, two lost", small, as(reshares, func(m *Ceremonies) {
-		m.Nodes, m.Holders, m.Losses, m.To, m.Openers = 5, 5, 2, []Nodes{First(5)}, NodesOf(4)
+		m.Nodes, m.Holders, m.Losses, m.HolderSets, m.Openers = 5, 5, 2, []Nodes{First(5)}, NodesOf(4)
 	})},
-	{"a reshare from three holders to four, two lost", small, as(reshares, func(m *Ceremonies) { m.Losses, m.To = 2, []Nodes{First(4)} })},
+	{"a reshare from three holders to four, two lost", small, as(reshares, func(m *Ceremonies) { m.Losses, m.HolderSets = 2, []Nodes{First(4)} })},
 	{"a reshare and drills, two removals", small, as(reshares, func(m *Ceremonies) { m.Drills, m.Removals = true, 2 })},
 	{"a reshare, one of five away and one lost, a removal, restarts", usual, as(reshares, func(m *Ceremonies) {
 		m.Nodes, m.Absences, m.Losses, m.Removals, m.Restarts = 5, 1, 1, 1, true
 	})},
 	{"a reshare and provisions, a loss", usual, as(reshares, func(m *Ceremonies) { m.Provisions, m.Losses = true, 1 })},
 	{"a reshare and provisions, a removal", usual, as(reshares, func(m *Ceremonies) { m.Provisions, m.Removals = true, 1 })},
-	{"a reshare to other holders and provisions, restarts", usual, as(reshares, func(m *Ceremonies) { m.Provisions, m.Restarts, m.To = true, true, m.To[1:] })},
+	{"a reshare to other holders and provisions, restarts", usual, as(reshares, func(m *Ceremonies) { m.Provisions, m.Restarts, m.HolderSets = true, true, m.HolderSets[1:] })},
 	{"a reshare, a restore, a loss and a removal", usual, as(reshares, func(m *Ceremonies) { m.Backups, m.Losses, m.Removals = true, 1, 1 })},
 	{"a reshare, two damaged files, a loss", usual, as(reshares, func(m *Ceremonies) { m.Damages, m.Losses = 2, 1 })},
 	{"a reshare and drills, restarts, a loss", usual, as(reshares, func(m *Ceremonies) { m.Drills, m.Restarts, m.Losses = true, true, 1 })},
@@ -59,7 +59,7 @@ var searches = []struct {
 		m.Holders, m.Sharings, m.Restarts, m.Losses = 0, 2, true, 1
 	})},
 	{"two reshares and drills", large, as(reshares, func(m *Ceremonies) { m.Sharings, m.Drills = 2, true })},
-	{"two reshares to other holders and provisions", large, as(reshares, func(m *Ceremonies) { m.Sharings, m.Provisions, m.To = 2, true, m.To[1:] })},
+	{"two reshares to other holders and provisions", large, as(reshares, func(m *Ceremonies) { m.Sharings, m.Provisions, m.HolderSets = 2, true, m.HolderSets[1:] })},
 	{"a reshare, drills and provisions, restarts, a loss", large, as(reshares, func(m *Ceremonies) {
 		m.Drills, m.Provisions, m.Restarts, m.Losses = true, true, true, 1
 	})},
@@ -139,14 +139,14 @@ func TestModelWithoutARule(t *testing.T) {
 		search func() []Property
 		want   Property
 	}{
-		"CloseUnasked":       {ceremonies(CloseUnasked, func(m *Ceremonies) { m.Nodes, m.Losses = 5, 2 }), Durable},
+		"CloseUnasked":       {ceremonies(CloseUnchecked, func(m *Ceremonies) { m.Nodes, m.Losses = 5, 2 }), Durable},
 		"ForgetAway":         {ceremonies(ForgetAway, func(m *Ceremonies) { m.Nodes, m.Absences, m.Losses = 5, 1, 1 }), NoWorse},
 		"KeepCeremonies":     {ceremonies(KeepCeremonies, func(m *Ceremonies) { m.Removals = 1 }), Progress},
 		"ForgetDue":          {ceremonies(ForgetDue, func(m *Ceremonies) { m.Drills = true }), Announced},
-		"CiteUnended":        {ceremonies(CiteUnended, func(m *Ceremonies) { m.Provisions, m.To = true, m.To[:1] }), Provable},
+		"CiteUnended":        {ceremonies(CiteUnended, func(m *Ceremonies) { m.Provisions, m.HolderSets = true, m.HolderSets[:1] }), Provable},
 		"TornReports":        {ceremonies(TornReports, func(m *Ceremonies) { m.Sharings = 2 }), Progress},
 		"KeepMemory":         {ceremonies(KeepMemory, func(m *Ceremonies) {}), NothingKept},
-		"DrillStagedOnly":    {ceremonies(DrillStagedOnly, func(m *Ceremonies) { m.Drills, m.Losses = true, 1 }), Advised},
+		"DrillStagedOnly":    {ceremonies(DrillStagedOnly, func(m *Ceremonies) { m.Drills, m.Losses = true, 1 }), DrillPossible},
 		"EraseEarly":         {ceremonies(EraseEarly, func(m *Ceremonies) {}), Durable},
 		"EraseUnread":        {ceremonies(EraseUnread, func(m *Ceremonies) { m.Damages = 1 }), LastShare},
 		"CloseEarly":         {ceremonies(CloseEarly, func(m *Ceremonies) {}), Provable},
@@ -155,12 +155,12 @@ func TestModelWithoutARule(t *testing.T) {
 		"ReplaceReported":    {leader(ReplaceReported), HonestDurable},
 		"ReportWithoutShare": {leader(ReportWithoutShare), HonestDurable},
 		"EraseReported":      {leader(EraseReported), HonestDurable},
-		"BelieveOneReport":   {leader(BelieveOneReport), HonestDurable},
-		"BelieveOthers":      {leader(BelieveOthers), HonestDurable},
+		"BelieveOneReport":   {leader(TrustOneReport), HonestDurable},
+		"BelieveOthers":      {leader(TrustOthers), HonestDurable},
 		"CiteEarly":          {authority(CiteEarly), Checkable},
 		"CiteTwice":          {authority(CiteTwice), OneSuccessor},
-		"BelieveLog":         {authority(BelieveLog), TwoApprovals},
-		"BelieveReplaced":    {authority(BelieveReplaced), NotReplaced},
+		"BelieveLog":         {authority(TrustLog), TwoApprovals},
+		"BelieveReplaced":    {authority(TrustReplaced), NotReplaced},
 		"OneApproval":        {authority(OneApproval), TwoApprovals},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -201,7 +201,7 @@ func TestModelUsesEveryAction(t *testing.T) {
 		as(reshares, func(m *Ceremonies) { m.Restarts, m.Rotations, m.Absences, m.Losses = true, true, 1, 2 }),
 		as(reshares, func(m *Ceremonies) { m.Backups, m.Removals = true, 1 }),
 		as(reshares, func(m *Ceremonies) { m.Damages = 1 }),
-		as(reshares, func(m *Ceremonies) { m.Provisions, m.To = true, m.To[1:] }),
+		as(reshares, func(m *Ceremonies) { m.Provisions, m.HolderSets = true, m.HolderSets[1:] }),
 	} {
 		if found := Search(recorder{m, seen}, 100_000); !found.Complete || found.Broken != nil {
 			t.Error(found)

@@ -116,7 +116,7 @@ func (x *successors) openSuccessor(openers Nodes) {
 
 // readySuccessor returns the holders of the reshare that can follow a provision now.
 func (m *Ceremonies) readySuccessor(s *State) Nodes {
-	next := m.MayFollow(s)
+	next := m.SuccessorHolders(s)
 	if s.Open[dealing].Kind != None || int(s.Known) >= m.sharingLimit() ||
 		!s.live().Contains(next) || s.liveMargin() < 0 {
 		return 0
@@ -131,7 +131,7 @@ func (s *State) dealers() Nodes {
 
 // holderSets returns the sets of holders that can be named now: each holder has to answer.
 func (m *Ceremonies) holderSets(live Nodes) (sets []Nodes) {
-	if m.To == nil {
+	if m.HolderSets == nil {
 		for set := Nodes(1); set <= live; set++ {
 			if set.Len() > 1 && live.Contains(set) {
 				sets = append(sets, set)
@@ -139,7 +139,7 @@ func (m *Ceremonies) holderSets(live Nodes) (sets []Nodes) {
 		}
 		return sets
 	}
-	for _, set := range m.To {
+	for _, set := range m.HolderSets {
 		if live.Contains(set) {
 			sets = append(sets, set)
 		}
@@ -280,7 +280,7 @@ func (x *successors) prove(i int, n Node) {
 	case sharing.Holders.Has(n) && !s.Shares[c.Sharing].Has(n):
 		// A holder does not report on a sharing if its own share is missing.
 	case sharing.Status == Staged && !s.Reporter[c.Sharing].Has(n):
-		x.add(step.with(NotesReport, n), func(s *State) { s.Reporter[c.Sharing] |= self })
+		x.add(step.with(SavesReport, n), func(s *State) { s.Reporter[c.Sharing] |= self })
 	default:
 		x.add(step.with(Reports, n), func(s *State) {
 			if sharing.Status == Staged {
@@ -328,7 +328,7 @@ func (x *successors) addOutcomes(i int) {
 	sharing := &s.Sharings[c.Sharing]
 	there := c.deals() || s.live().Contains(c.Recipients) // the node whose device was filled closes the ceremony
 	knows := c.Kind != Drill || c.Keys == c.Recipients    // what a drill found is only in the recipient's memory
-	if there && knows && x.MayClose(s, c) && (x.has(CloseUnasked) || x.enoughHoldersRespond(s, c)) {
+	if there && knows && x.MayClose(s, c) && (x.has(CloseUnchecked) || x.enoughHoldersRespond(s, c)) {
 		closes(Success, 0)
 	}
 	without := c.Recipients & x.WithoutDevice

@@ -8,8 +8,8 @@ type Ceremonies struct {
 	Holders int // this many nodes, from the first on, have shares at the start; 0: there is no DKEK yet
 	// Sharings is how many sharings are dealt, in addition to the one at the start.
 	Sharings int
-	// To are the sets of holders that a create or reshare may name; nil: every set.
-	To []Nodes
+	// HolderSets are the sets of holders that a create or reshare may name; nil: every set.
+	HolderSets []Nodes
 	// Openers are the nodes that open ceremonies; 0: every member.
 	Openers Nodes
 	// WithoutDevice are the nodes that prove no shares at a reshare, since they have
@@ -40,9 +40,9 @@ type Ceremonies struct {
 type Fault uint32
 
 const (
-	// CloseUnasked brings a sharing into force on the reports alone: nobody asks
+	// CloseUnchecked brings a sharing into force on the reports alone: nobody asks
 	// whether enough holders are still available.
-	CloseUnasked Fault = 1 << iota
+	CloseUnchecked Fault = 1 << iota
 	// ForgetAway brings a sharing into force although, once the absent nodes are
 	// back, it can lose fewer holders than the one before it could.
 	ForgetAway

@@ -28,12 +28,12 @@ const (
 	SkipDue
 	// SkipLogged signs without asking whether the ceremony is in the log.
 	SkipLogged
-	// BelieveOneMember takes the answer of one member for that of a majority.
-	BelieveOneMember
+	// TrustOneMember takes the answer of one member for that of a majority.
+	TrustOneMember
 	// SkipAuthor lets the approver sign a ceremony that the author has not signed.
 	SkipAuthor
-	// RepeatUnasked signs a second ceremony for a step without a question.
-	RepeatUnasked
+	// RepeatUnconfirmed signs a second ceremony for a step without a question.
+	RepeatUnconfirmed
 	// RecordLate writes the journal after the signature.
 	RecordLate
 	// ForgetCancel keeps a cancellation only in memory.
@@ -215,7 +215,7 @@ func (m *Plan) addPersonSteps(from *planSteps, who int) {
 		verb = signs
 	}
 	do(true, verb, c, func(s *PlanState, p *planPerson) {
-		if last := p.journal[c.step]; last != 0 && last != c.variant && !m.has(RepeatUnasked) {
+		if last := p.journal[c.step]; last != 0 && last != c.variant && !m.has(RepeatUnconfirmed) {
 			s.agreed[c.step] = true
 		}
 		if verb == signs {
@@ -251,7 +251,7 @@ func (c planCeremony) isOpen(l planLog) bool { return l.open == c }
 
 // majority reports whether two members can confirm something. The one that lies confirms everything.
 func (m *Plan) majority(s *PlanState, shows func(planLog) bool) bool {
-	return s.anyLog(shows) || m.has(BelieveOneMember)
+	return s.anyLog(shows) || m.has(TrustOneMember)
 }
 
 func (s *PlanState) anyLog(shows func(planLog) bool) bool {

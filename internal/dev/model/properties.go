@@ -9,7 +9,7 @@ const (
 	HeldByMembers Property = "durability: while a sharing may come into force, all its holders are members"
 	Announced     Property = "secrecy: where shares in force went to a host that never reported, a reshare is due"
 	NothingKept   Property = "secrecy: a host that has proven its shares keeps nothing of others"
-	Advised       Property = "advice: there is a drill that can work while the DKEK can be put together"
+	DrillPossible Property = "advice: there is a drill that can work while the DKEK can be put together"
 )
 
 // Broken names the properties that a step violates.
@@ -35,7 +35,7 @@ func (m *Ceremonies) Broken(before State, step Step[State, Action]) []Property {
 	for _, c := range after.Open {
 		broken.addUnless(c.Gathered&c.Reported == 0, NothingKept)
 	}
-	broken.addUnless(!after.HasDKEK() || after.liveMargin() < 0 || m.canDrill(after), Advised)
+	broken.addUnless(!after.HasDKEK() || after.liveMargin() < 0 || m.canDrill(after), DrillPossible)
 	return broken
 }
 

@@ -102,7 +102,7 @@ const (
 	ResharesNewDKEK
 	ResharesToOne
 	Rewraps
-	WritesRubbish
+	WritesBadBlobs
 	ChecksBlobs
 	RewrapFails
 	Refills
@@ -128,7 +128,7 @@ type RekeyAction struct {
 func (a RekeyAction) String() string {
 	return fmt.Sprintf("%v: %s", a.Node, [...]string{
 		DealsNewDKEK: "a new DKEK comes into force", ResharesNewDKEK: "the new DKEK is reshared",
-		Rewraps: "writes new blobs and reports", WritesRubbish: "writes wrong blobs and reports",
+		Rewraps: "writes new blobs and reports", WritesBadBlobs: "writes wrong blobs and reports",
 		ChecksBlobs: "reports that the blobs are right", RewrapFails: "the rewrap fails",
 		Refills: "its device gets the new DKEK", DropsOldBlobs: "the old blobs are dropped",
 		RetiresOldDKEK: "the old DKEK is retired", ErasesOldShare: "erases its old share",
@@ -239,7 +239,7 @@ func (m *Rekey) rewrap(s *RekeyState, add addRekeyStep) {
 			}
 		}
 		add(gathers && s.Writer == 0, Rewraps, n, write(GoodBlob))
-		add(gathers && s.Writer == 0 && m.Liars.Has(n), WritesRubbish, n, write(BadBlob))
+		add(gathers && s.Writer == 0 && m.Liars.Has(n), WritesBadBlobs, n, write(BadBlob))
 		accepts := !s.anyKey(onlyOld) &&
 			(m.Liars.Has(n) || !s.anyKey(func(old, new Blob) bool { return old != NoBlob && new == BadBlob }))
 		add(gathers && s.Writer&^self != 0 && accepts, ChecksBlobs, n, func(s *RekeyState) {
@@ -307,9 +307,9 @@ func (m *Rekey) restore(s *RekeyState, add addRekeyStep) {
 
 // The properties of this model. [Progress] is that approved steps lead to the retire.
 const (
-	KeysComeBack Property = "durability: each key has a good blob under a DKEK with enough shares, unless machines were lost"
-	ErasedLast   Property = "erasure: no old share goes without a retire, and no old blob without a check of the new one"
-	NewKeysNew   Property = "secrecy: no key that was made after a new DKEK was dealt has a blob under the old one"
+	KeysSurvive Property = "durability: each key has a good blob under a DKEK with enough shares, unless machines were lost"
+	ErasedLast  Property = "erasure: no old share goes without a retire, and no old blob without a check of the new one"
+	NewKeysNew  Property = "secrecy: no key that was made after a new DKEK was dealt has a blob under the old one"
 )
 
 // keysRecoverable reports whether every key can be recovered. If two nodes are malicious, that may require the
@@ -330,7 +330,7 @@ func (m *Rekey) Broken(before RekeyState, step Step[RekeyState, RekeyAction]) []
 	// In this case the status shows the warning, because machines were lost.
 	warned = warned || kind == MakesKey && !before.hasThreshold(newDKEK, before.live())
 	broken.addUnless(m.keysRecoverable(after) || !m.keysRecoverable(&before) || kind == NodeIsLost || warned,
-		KeysComeBack)
+		KeysSurvive)
 	broken.addUnless(kind != ErasesOldShare || before.Seen == OldRetired, ErasedLast)
 	for k, b := range before.Blobs {
 		broken.addUnless(kind != DropsOldBlobs || b[oldDKEK] == NoBlob || b[newDKEK] != NoBlob && before.Checked[k],
@@ -350,7 +350,7 @@ func (m *Rekey) Waits(s RekeyState) bool {
 // Unaided reports whether a step is one that operators approve, or that honest software does.
 func (m *Rekey) Unaided(a RekeyAction) bool {
 	switch a.Kind {
-	case WritesRubbish, DeviceDies, NodeIsLost, RemovesRunning, RestoresBackup:
+	case WritesBadBlobs, DeviceDies, NodeIsLost, RemovesRunning, RestoresBackup:
 		return false
 	}
 	return true

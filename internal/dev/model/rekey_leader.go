@@ -49,7 +49,7 @@ func (a LyingRekeyAction) String() string {
 	return fmt.Sprintf("%v %s sharing %d", a.Node,
 		map[LeaderActionKind]string{
 			Deals: "deals", SignsReport: "keeps and reports on",
-			BelievesProof: "sees the proof of", ErasesFormer: "erases",
+			AcceptsProof: "sees the proof of", ErasesFormer: "erases",
 		}[a.Kind],
 		a.Sharing)
 }
@@ -116,7 +116,7 @@ func (m *LyingRekey) Next(s LyingRekeyState) (steps []Step[LyingRekeyState, Lyin
 						s.Noted |= self
 					}
 				})
-			do(p.Reported == p.Holders, BelievesProof, func(s *LyingRekeyState) { s.Proofs[i] |= self })
+			do(p.Reported == p.Holders, AcceptsProof, func(s *LyingRekeyState) { s.Proofs[i] |= self })
 			do(m.mayErase(&s, i, n), ErasesFormer, func(s *LyingRekeyState) { s.Shares[i] &^= self })
 		}
 	}

@@ -31,10 +31,10 @@ func TestModelOfARekeyWithoutARule(t *testing.T) {
 		found []Property
 		want  Property
 	}{
-		"EraseAtDeal":     {with(EraseAtDeal, Rekey{}), KeysComeBack},
-		"RemoveWhileDue":  {with(RemoveWhileDue, Rekey{Losses: 1, Removals: 2}), KeysComeBack},
-		"RestoreRetired":  {with(RestoreRetired, Rekey{Backups: true}), KeysComeBack},
-		"RetireUntried":   {with(RetireUntried, twoLiars), KeysComeBack},
+		"EraseAtDeal":     {with(EraseAtDeal, Rekey{}), KeysSurvive},
+		"RemoveWhileDue":  {with(RemoveWhileDue, Rekey{Losses: 1, Removals: 2}), KeysSurvive},
+		"RestoreRetired":  {with(RestoreRetired, Rekey{Backups: true}), KeysSurvive},
+		"RetireUntried":   {with(RetireUntried, twoLiars), KeysSurvive},
 		"EraseUnsigned":   {with(EraseAtDeal, Rekey{}), ErasedLast},
 		"DropUnchecked":   {with(DropUnchecked, Rekey{}), ErasedLast},
 		"AdoptUnchecked":  {with(AdoptUnchecked, Rekey{Adoptions: true}), ErasedLast},

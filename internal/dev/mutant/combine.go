@@ -13,9 +13,9 @@ import (
 	"strings"
 )
 
-// Variable is the environment variable that chooses a mutant in a program of [Combine]: its value
+// EnvVar is the environment variable that chooses a mutant in a program of [Combine]: its value
 // is the mutant's number in the list. Without it no guard is taken out.
-const Variable = "KEYCUSTODIAN_MUTANT"
+const EnvVar = "KEYCUSTODIAN_MUTANT"
 
 // Combine returns source files that contain many mutants at once, by path, so that one program
 // can be each of them. A function that mutants change calls the variant that Variable chooses.
@@ -51,7 +51,7 @@ func Combine(list []Mutant) (files map[string]string, combined map[int]bool, err
 			files[path] = original.withVariants(variants)
 			files[filepath.Join(filepath.Dir(path), "zz_mutant.go")] = fmt.Sprintf(
 				"package %s\n\nimport mutantOS \"os\"\n\nvar chosenMutant = mutantOS.Getenv(%q)\n",
-				original.syntax.Name, Variable)
+				original.syntax.Name, EnvVar)
 		}
 	}
 	return files, combined, nil

@@ -68,7 +68,7 @@ func TestCombine(t *testing.T) {
 	}
 	for number, want := range map[string]string{"": "2 hello true", "0": "0 hello true", "1": "2 hello false", "2": "2 hello true", "4": "2  true"} {
 		run := exec.Command(binary)
-		run.Env = append(os.Environ(), Variable+"="+number)
+		run.Env = append(os.Environ(), EnvVar+"="+number)
 		out, err := run.Output()
 		if got := strings.TrimSuffix(string(out), "\n"); err != nil || got != want {
 			t.Errorf("mutant %q: %q, %v, want %q", number, got, err, want)

@@ -90,12 +90,12 @@ func parseSection(root, text string, tests testDirs) (Mutant, error) {
 		}
 	}
 	var err error
-	m.Package, err = tests.choose(m.Function(), parts[2], changed)
+	m.Package, err = tests.choose(m.TestFunc(), parts[2], changed)
 	return m, err
 }
 
-// Function returns the name of the mutant's test without its subtest.
-func (m Mutant) Function() string {
+// TestFunc returns the name of the mutant's test without its subtest.
+func (m Mutant) TestFunc() string {
 	name, _, _ := strings.Cut(m.Test, "/")
 	return name
 }

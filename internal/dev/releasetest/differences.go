@@ -117,9 +117,9 @@ func (r Release) differences(t testing.TB, text, subject string) *Differences {
 	return d
 }
 
-// Found reports that this build does not meet an expectation of the release. The test fails unless the list has
+// Report reports that this build does not meet an expectation of the release. The test fails unless the list has
 // exactly this expectation, which is one line. The details are only for the message.
-func (d *Differences) Found(expectation, details string) {
+func (d *Differences) Report(expectation, details string) {
 	d.t.Helper()
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -75,8 +75,8 @@ func TestUnlistedAndUnneededDifferencesFail(t *testing.T) {
 	t.Run("comparison", func(t *testing.T) {
 		c.TB = t
 		d := Release{Name: "0.2.0"}.differences(&c, text, Transit)
-		d.Found("listed", "")
-		d.Found("other", "")
+		d.Report("listed", "")
+		d.Report("other", "")
 	})
 	if len(c.said) != 2 || !strings.Contains(c.said[0], "not allow:\n\t0.2.0 transit: other") || !strings.Contains(c.said[1], "transit: unneeded") {
 		t.Errorf("%q", c.said)

@@ -79,7 +79,7 @@ func (r Release) CheckKeptScripts(t *testing.T) {
 	for name, s := range r.scripts(t, OwnTest) {
 		differences := r.Differences(t, name)
 		if now, _ := os.ReadFile(filepath.Join(repoRoot(t), scriptsDir, name)); !bytes.Equal(now, s.content) {
-			differences.Found("it is unchanged", "restore it, and put new lines into a new script")
+			differences.Report("it is unchanged", "restore it, and put new lines into a new script")
 		}
 	}
 }
@@ -99,7 +99,7 @@ func (r Release) runScript(t *testing.T, subject string, s script, params testsc
 		if path.Base(subject) != "client_set.txtar" {
 			t.Parallel()
 		}
-		s.run(t, params, r.Differences(t, subject).Found)
+		s.run(t, params, r.Differences(t, subject).Report)
 	})
 }
 

@@ -67,18 +67,18 @@ func newMutantRuns(t *testing.T, mutants []mutant.Mutant) *mutantRuns {
 	}
 	r := &mutantRuns{combined, map[string]func() (testProgram, error){}, map[string]string{}, map[string]func() (time.Duration, error){}}
 	for _, m := range mutants {
-		if testFileHas(m.Package, "//go:build pkcs11", "\nfunc "+m.Function()+"(") {
+		if testFileHas(m.Package, "//go:build pkcs11", "\nfunc "+m.TestFunc()+"(") {
 			r.tags[m.Package] = "pkcs11"
 		}
 		r.programs[m.Package] = sync.OnceValues(func() (testProgram, error) { return compile(folder, m.Package, r.tags[m.Package], overlay) })
-		r.passes[m.Package+" "+m.Function()] = sync.OnceValues(func() (time.Duration, error) {
+		r.passes[m.Package+" "+m.TestFunc()] = sync.OnceValues(func() (time.Duration, error) {
 			program, err := r.programs[m.Package]()
 			if err != nil {
 				return 0, err
 			}
 			began := time.Now()
-			if out, err := program.run(m.Function(), 30*time.Minute); err != nil {
-				return 0, fmt.Errorf("%s fails although no guard is taken out: %w\n%s", m.Function(), err, out)
+			if out, err := program.run(m.TestFunc(), 30*time.Minute); err != nil {
+				return 0, fmt.Errorf("%s fails although no guard is taken out: %w\n%s", m.TestFunc(), err, out)
 			}
 			return time.Since(began), nil
 		})
@@ -88,7 +88,7 @@ func newMutantRuns(t *testing.T, mutants []mutant.Mutant) *mutantRuns {
 
 // try checks that the test of a mutant, which has this number in the list, notices it.
 func (r *mutantRuns) try(t *testing.T, number int, m mutant.Mutant) {
-	usual, err := r.passes[m.Package+" "+m.Function()]()
+	usual, err := r.passes[m.Package+" "+m.TestFunc()]()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -104,7 +104,7 @@ func (r *mutantRuns) try(t *testing.T, number int, m mutant.Mutant) {
 		return why == ""
 	}
 	program, _ := r.programs[m.Package]() // passes has reported an error
-	if r.combined[number] && seen(program, false, fmt.Sprintf("%s=%d", mutant.Variable, number)) {
+	if r.combined[number] && seen(program, false, fmt.Sprintf("%s=%d", mutant.EnvVar, number)) {
 		return
 	}
 	// It needs a program of its own, for example because the guard is in a process that does not inherit the variable.

@@ -39,9 +39,9 @@ func ClaimsOf(subject string) Claims {
 
 // Issuer has one key at a time. Its methods may be called concurrently.
 type Issuer struct {
-	Away     atomic.Bool  // if set, requests fail with status 503
-	Unusable atomic.Bool  // if set, the JWK set also contains an encryption key
-	Fetches  atomic.Int64 // counts the requests received
+	Unavailable    atomic.Bool  // if set, requests fail with status 503
+	HasUnusableKey atomic.Bool  // if set, the JWK set also contains an encryption key
+	Fetches        atomic.Int64 // counts the requests received
 
 	algorithm string
 	key       atomic.Pointer[key]
@@ -129,7 +129,7 @@ func (i *Issuer) JWK() string {
 // JWKS returns the JWK set.
 func (i *Issuer) JWKS() []byte {
 	keys := i.JWK()
-	if i.Unusable.Load() {
+	if i.HasUnusableKey.Load() {
 		keys += `,{"kid":"unusable","use":"enc"}`
 	}
 	return []byte(`{"keys":[` + keys + `]}`)
@@ -138,7 +138,7 @@ func (i *Issuer) JWKS() []byte {
 // ServeHTTP answers with the discovery document at its path, and elsewhere with the JWK set.
 func (i *Issuer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	i.Fetches.Add(1)
-	if i.Away.Load() {
+	if i.Unavailable.Load() {
 		w.WriteHeader(http.StatusServiceUnavailable)
 		return
 	}

@@ -97,10 +97,10 @@ func formsOf(t *testing.T, public crypto.PublicKey, raw []byte) map[string][]byt
 		"base64url": []byte(base64.RawURLEncoding.EncodeToString(raw)), "JSON": object, "colons": []byte(strings.Join(colons, ":")),
 		"PEM": pem.EncodeToMemory(&pem.Block{Type: "SIGNATURE", Bytes: raw}), "quotes": []byte(`"` + base64.StdEncoding.EncodeToString(raw) + `"`),
 	}
-	for how, saved := range textfiletest.Saved(base64.StdEncoding.EncodeToString(raw) + "\n") {
+	for how, saved := range textfiletest.Variants(base64.StdEncoding.EncodeToString(raw) + "\n") {
 		forms["base64, "+how] = saved
 	}
-	for how, saved := range textfiletest.Saved(hex.EncodeToString(raw) + "\n") {
+	for how, saved := range textfiletest.Variants(hex.EncodeToString(raw) + "\n") {
 		forms["hexadecimal, "+how] = saved
 	}
 	if key, ok := public.(*ecdsa.PublicKey); ok {

@@ -128,8 +128,8 @@ func TestSavedFiles(t *testing.T) {
 	dir := t.TempDir()
 	certPath, keyPath := filepath.Join(dir, "cert"), filepath.Join(dir, "key")
 	cert, key := issue(t, 90*day)
-	certs := textfiletest.Saved(string(cert))
-	keys := textfiletest.Saved("-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n" + string(key))
+	certs := textfiletest.Variants(string(cert))
+	keys := textfiletest.Variants("-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n" + string(key))
 	for how := range certs {
 		write(t, certPath, certs[how])
 		write(t, keyPath, keys[how])

@@ -74,7 +74,7 @@ func TestTheFirstExpiryCounts(t *testing.T) {
 }
 
 func TestCertificatesAsPeopleSaveThem(t *testing.T) {
-	for how, content := range textfiletest.Saved("subject=CN = leaf\n" + string(EncodePEM(threeDeep(t).DER()))) {
+	for how, content := range textfiletest.Variants("subject=CN = leaf\n" + string(EncodePEM(threeDeep(t).DER()))) {
 		if found, err := Decode(content); err != nil || len(found) != 3 {
 			t.Errorf("%s: %d, %v", how, len(found), err)
 		}

@@ -13,7 +13,7 @@ import (
 
 func TestPlain(t *testing.T) {
 	for _, text := range []string{"648219\n", "name: Köln 😀\n", "{\"a\": 1}\n"} {
-		for name, saved := range textfiletest.Saved(text) {
+		for name, saved := range textfiletest.Variants(text) {
 			if name == "UTF-16 without a mark" && strings.Contains(text, "ö") {
 				continue // only ASCII is recognised without a mark
 			}
@@ -44,7 +44,7 @@ func TestBlocks(t *testing.T) {
 			want = append(want, block)
 			file.Write(pem.EncodeToMemory(&block))
 		}
-		forms := textfiletest.Saved(file.String())
+		forms := textfiletest.Variants(file.String())
 		forms["indented"] = []byte(strings.ReplaceAll(file.String(), "\n", "\n    "))
 		forms["joined from files with a mark"] = []byte(strings.ReplaceAll(file.String(), "-----BEGIN", "\uFEFF-----BEGIN"))
 		forms["old Mac"] = []byte(strings.ReplaceAll(file.String(), "\n", "\r"))
@@ -78,7 +78,7 @@ func TestDamagedBlock(t *testing.T) {
 
 func FuzzBlocks(f *testing.F) {
 	whole := string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: make([]byte, 60)}))
-	for _, saved := range textfiletest.Saved("# a\n" + whole + whole) {
+	for _, saved := range textfiletest.Variants("# a\n" + whole + whole) {
 		f.Add(saved)
 	}
 	f.Add([]byte(whole[:60]))
@@ -98,7 +98,7 @@ func FuzzBlocks(f *testing.F) {
 
 func TestJSON(t *testing.T) {
 	type value struct{ Name string }
-	for how, saved := range textfiletest.Saved("{\n  \"name\": \"a\"\n}\n") {
+	for how, saved := range textfiletest.Variants("{\n  \"name\": \"a\"\n}\n") {
 		var got value
 		if err := textfile.JSON(saved, &got, true); err != nil || got.Name != "a" {
 			t.Errorf("%s: %+v, %v", how, got, err)

@@ -12,7 +12,7 @@ import (
 
 // Supported means that a key has objects.
 func TestEveryKeyTypeIsSupportedOrRefused(t *testing.T) {
-	keytypetest.Each(t,
+	keytypetest.CheckSupport(t,
 		"rsa-1024 rsa-2048 rsa-3072 rsa-4096 ecdsa-p224 ecdsa-p256 ecdsa-p384 ecdsa-p521 aes-128 aes-192 aes-256"+
 			" ecdsa-p192 ecdsa-brainpoolp256r1 ecdsa-brainpoolp384r1 ecdsa-brainpoolp512r1 ecdsa-secp256k1",
 		"ed25519 hmac-256 hmac-384 hmac-512 mldsa-44 mldsa-65 mldsa-87",
@@ -22,7 +22,7 @@ func TestEveryKeyTypeIsSupportedOrRefused(t *testing.T) {
 }
 
 func TestEveryKeyTypeIsMadeOrRefused(t *testing.T) {
-	keytypetest.Each(t,
+	keytypetest.CheckSupport(t,
 		"rsa-2048 rsa-3072 rsa-4096 ecdsa-p224 ecdsa-p256 ecdsa-p384 ecdsa-p521"+
 			" ecdsa-brainpoolp256r1 ecdsa-brainpoolp384r1 ecdsa-brainpoolp512r1 ecdsa-secp256k1",
 		"rsa-1024 ecdsa-p192 ed25519 aes-128 aes-192 aes-256 hmac-256 hmac-384 hmac-512 mldsa-44 mldsa-65 mldsa-87",

@@ -23,7 +23,7 @@ import (
 // every key type. Both use one cluster, so results are compared by their values.
 func TestReleasedAgentAnswersAlike(t *testing.T) {
 	t.Parallel()
-	agenttest.Each(t, releasetest.PKCS11, func(t *testing.T, released *agenttest.Released, tally agenttest.Tally) {
+	agenttest.ForEachRelease(t, releasetest.PKCS11, func(t *testing.T, released *agenttest.Released, tally agenttest.Tally) {
 		var keys []comparedKey
 		for _, keyType := range agenttest.KeyTypes() {
 			keys = append(keys, newComparedKey(t, released, keyType))

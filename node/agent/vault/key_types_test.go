@@ -32,7 +32,7 @@ func (m *makesAll) CreateKey(_ context.Context, request api.KeyCreateRequest) (a
 func TestEveryKeyTypeIsSupportedOrRefused(t *testing.T) {
 	custodian := new(makesAll)
 	s := &served{TB: t, Handler: vault.New(vault.Config{Custodian: custodian})}
-	keytypetest.Each(t,
+	keytypetest.CheckSupport(t,
 		"rsa-2048 rsa-3072 rsa-4096 ecdsa-p256 ecdsa-p384 ecdsa-p521 ed25519 aes-128 aes-256 hmac-256 hmac-384 hmac-512 mldsa-44 mldsa-65 mldsa-87"+
 			" ecdsa-brainpoolp256r1 ecdsa-brainpoolp384r1 ecdsa-brainpoolp512r1 ecdsa-secp256k1",
 		"rsa-1024 ecdsa-p192 ecdsa-p224 aes-192",

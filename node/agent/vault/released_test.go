@@ -13,7 +13,7 @@ import (
 // Both use one cluster, so most results can be compared by their values.
 func TestReleasedAgentAnswersAlike(t *testing.T) {
 	t.Parallel()
-	agenttest.Each(t, releasetest.Transit, func(t *testing.T, released *agenttest.Released, tally agenttest.Tally) {
+	agenttest.ForEachRelease(t, releasetest.Transit, func(t *testing.T, released *agenttest.Released, tally agenttest.Tally) {
 		vault.Released{
 			Custodian: released.Custodian, Sockets: released.Sockets, Differs: tally.Add,
 			AcceptsCapitals: released.Release.Has(t, "fsm/spelling.go", "fsm/key_names.go"),

@@ -27,7 +27,7 @@ func TestOldProgramsAreToldToUpgradeForRequiredAuditing(t *testing.T) {
 			if body != "" {
 				method, id = "POST", clustertest.NewRequestID()
 			}
-			got := browser.Send(m, method, path, id, []byte(body), "User-Agent", userAgent).Failure()
+			got := browser.Send(m, method, path, id, []byte(body), "User-Agent", userAgent).APIError()
 			refused := got.Code == api.CodeUnsupported && strings.Contains(got.Hint, "upgrade nodectl")
 			if refused != wantRefusal || (!refused && got.Code != "") {
 				t.Errorf("%s, %s %s: %+v", userAgent, method, path, got)

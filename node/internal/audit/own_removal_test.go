@@ -25,7 +25,7 @@ func TestTheLastApprovalOfOnesOwnRemovalIsAnswered(t *testing.T) {
 		withSink(&clustertest.Fixture{Cluster: c, T: t}, m)
 		fingerprint := carol.Public().Fingerprint().String()
 		var opened api.Ceremony
-		clustertest.Ask(c, m, api.OperatorGovern, api.GovernRequest{Number: 1, Remove: []string{fingerprint}}, &opened)
+		clustertest.Call(c, m, api.OperatorGovern, api.GovernRequest{Number: 1, Remove: []string{fingerprint}}, &opened)
 		signature, err := fsm.SignMessage(carol.Key, fsm.DomainApproval, opened.Open)
 		clustertest.Must(t, err)
 

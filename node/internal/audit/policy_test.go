@@ -77,7 +77,7 @@ func TestANodeWithoutARequiredSinkRefusesUnderThePolicy(t *testing.T) {
 			}
 		}
 		restartWith(m)
-		clustertest.SignsAt(t, good, "k")
+		clustertest.CheckSignAt(t, good, "k")
 
 		client := clustertest.Dial(f.Cluster, f.Operators[0], m)
 		_, err := client.Do(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: "k"}, nil)

@@ -38,13 +38,13 @@ func TestAFailingSinkBlocksNoProtectiveStep(t *testing.T) {
 		m, alice := c.Members[0], c.Operators[0]
 		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.ECDSAP256})
 		clustertest.Must(t, err)
-		clustertest.Ask(c, m, api.KeyDelete, api.KeyDeleteRequest{Key: "k"}, nil)
-		clustertest.Ask(c, m, api.ClientAdd, api.ClientAddRequest{
+		clustertest.Call(c, m, api.KeyDelete, api.KeyDeleteRequest{Key: "k"}, nil)
+		clustertest.Call(c, m, api.ClientAdd, api.ClientAddRequest{
 			Name: "app", Public: nodetest.NewOperator("app").Public().Public, Role: api.User,
 			Prefixes: []string{""}, Verbs: api.Verbs(), ValidForSeconds: 7200,
 		}, nil)
 		var opened api.Ceremony
-		clustertest.Ask(c, m, api.OperatorGovern, api.GovernRequest{
+		clustertest.Call(c, m, api.OperatorGovern, api.GovernRequest{
 			Number: 1, Add: []api.OperatorKey{{Name: "eve", Public: nodetest.NewOperator("eve").Public().Public}},
 		}, &opened)
 		signed := func(domain fsm.Domain) api.CeremonySignRequest {

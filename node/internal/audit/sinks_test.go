@@ -411,7 +411,7 @@ func FuzzProgress(f *testing.F) {
 
 func FuzzRecords(f *testing.F) {
 	c := chain{}.with(3, "key create")
-	localtest.FuzzAnswers(f, func(t *testing.T, answer any) {
+	localtest.FuzzResponses(f, func(t *testing.T, answer any) {
 		for _, r := range verifiedSuffix(answer.(*RecordsResponse).Records, Range{1, 3}, c.records[2].Hash) {
 			if *r != *c.records[r.Seq-1] {
 				t.Errorf("%+v counts as proven", r)

@@ -36,14 +36,14 @@ func TestABackupFollowsEveryChangeWithinTwoMinutes(t *testing.T) {
 		operator := clustertest.NewBrowser(f.t, f.Cluster, f.Operators[0].Key)
 		for i, change := range []func(){
 			func() { clustertest.MakeKey(f.t, m, "k") },
-			func() { clustertest.Ask(f.Cluster, m, api.KeyRotate, api.KeyRequest{Key: "k"}, nil) },
+			func() { clustertest.Call(f.Cluster, m, api.KeyRotate, api.KeyRequest{Key: "k"}, nil) },
 			func() { clustertest.AddBrowser(f.t, f.Cluster, operator, api.User) },
 			func() {
-				clustertest.Ask(f.Cluster, m, api.ClientRemove, api.ClientRemoveRequest{Client: "a-user"}, nil)
+				clustertest.Call(f.Cluster, m, api.ClientRemove, api.ClientRemoveRequest{Client: "a-user"}, nil)
 			},
 			func() {
 				policy := api.Policy{Copies: 1, StaleForSeconds: 3600, DeleteAfterSeconds: 30 * 86400}
-				clustertest.Ask(f.Cluster, m, api.OperatorGovern, api.GovernRequest{Number: 1, Policy: &policy}, nil)
+				clustertest.Call(f.Cluster, m, api.OperatorGovern, api.GovernRequest{Number: 1, Policy: &policy}, nil)
 				f.approveOpen()
 			},
 		} {
@@ -70,7 +70,7 @@ func TestRoutineWorkCausesNoBackup(t *testing.T) {
 		time.Sleep(look)
 		before := f.files("")
 
-		clustertest.SignsAt(f.t, m, "k")
+		clustertest.CheckSignAt(f.t, m, "k")
 		f.signWithApproval("guarded")
 		f.fetch(m)
 		self, _ := f.Leader().View().Member(f.Leader().ID())
@@ -122,5 +122,5 @@ func (f *fixture) askWithApproval(route string, request any) {
 		f.t.Errorf("the refusal cites a policy that is off: %v", err)
 	}
 	f.approveOpen()
-	clustertest.Ask(f.Cluster, f.Leader(), route, request, nil)
+	clustertest.Call(f.Cluster, f.Leader(), route, request, nil)
 }

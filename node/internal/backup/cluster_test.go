@@ -66,7 +66,7 @@ func (f *fixture) newest(m *nodetest.Member) *fsm.View {
 
 func (f *fixture) setRule(key string) {
 	f.t.Helper()
-	clustertest.Ask(f.Cluster, f.Leader(), api.KeyRuleSet, api.KeyRuleRequest{Key: key, Approvals: 1}, new(api.Ceremony))
+	clustertest.Call(f.Cluster, f.Leader(), api.KeyRuleSet, api.KeyRuleRequest{Key: key, Approvals: 1}, new(api.Ceremony))
 	for c := range f.Leader().View().Ceremonies() {
 		if c.Outcome == fsm.OutcomeOpen {
 			f.Approve(c.ID, 1)

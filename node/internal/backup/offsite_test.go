@@ -37,7 +37,7 @@ func (f *fixture) wantBehind(m *nodetest.Member, file []byte, want bool) {
 	summary, err := fsm.VerifyBackup(bytes.NewReader(file))
 	clustertest.Must(f.t, err)
 	var check api.BackupCheck
-	clustertest.Ask(f.Cluster, m, api.ClusterBackupCheck, api.BackupCheckRequest{Digest: summary.State.BackupDigest().String()}, &check)
+	clustertest.Call(f.Cluster, m, api.ClusterBackupCheck, api.BackupCheckRequest{Digest: summary.State.BackupDigest().String()}, &check)
 	if check.Behind != want {
 		f.t.Errorf("behind is %v at %s", check.Behind, m.Name)
 	}

@@ -36,13 +36,13 @@ type slowProof struct {
 func startSlowProof(t *testing.T, members int) *slowProof {
 	t.Helper()
 	s := &slowProof{Cluster: nodetest.Start(t, 3), t: t}
-	clustertest.DevicesReady(s.Cluster)
+	clustertest.AwaitDevices(s.Cluster)
 	for len(s.Members) < members {
 		s.Add()
 	}
 	s.slow, s.opener, s.trace = s.Members[1], s.Members[2], traced(t, s.Cluster)
 	var gathered atomic.Bool
-	clustertest.OnCrashPoint(s.slow.Node, func(_ context.Context, point string) error {
+	clustertest.OnFailpoint(s.slow.Node, func(_ context.Context, point string) error {
 		if point != "gathered" {
 			return nil
 		}
@@ -83,7 +83,7 @@ func (s *slowProof) inForce() uint64 {
 func (s *slowProof) fillable(when string) {
 	s.t.Helper()
 	time.Sleep(2 * time.Minute)
-	status := clustertest.Read[api.Status](s.t, clustertest.NewBrowser(s.t, s.Cluster, s.Operators[0].Key).Get(s.opener, "/v1/status"))
+	status := clustertest.Decode[api.Status](s.t, clustertest.NewBrowser(s.t, s.Cluster, s.Operators[0].Key).Get(s.opener, "/v1/status"))
 	if !status.Restore.Possible {
 		s.t.Errorf("%s: no device can be filled: %s", when, status.Restore.Why)
 	}
@@ -148,7 +148,7 @@ func TestDrillWaitsForLostHolders(t *testing.T) {
 		var proofs atomic.Int32
 		staged, _ := s.opener.View().Sharing(2, 1)
 		quorums := int32(len(dkek.ProofQuorums(&staged.Plan)))
-		clustertest.OnCrashPoint(s.slow.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(s.slow.Node, func(_ context.Context, point string) error {
 			// Without this, the last drill would bring the new shares into force.
 			if point == "proof committed" && proofs.Add(1) == quorums {
 				s.Network.Unplug(first.Host)
@@ -183,7 +183,7 @@ func TestRemovalsDuringAReshare(t *testing.T) {
 		})
 		b := clustertest.NewBrowser(t, s.Cluster, s.Operators[0].Key)
 		for _, gone := range []*nodetest.Member{s.Members[0], s.Members[3]} {
-			clustertest.Read[api.Ack](t, b.Post(s.opener, "/v1/members/remove", api.MemberRemoveRequest{Node: gone.ID().String()}))
+			clustertest.Decode[api.Ack](t, b.Post(s.opener, "/v1/members/remove", api.MemberRemoveRequest{Node: gone.ID().String()}))
 			<-gone.Done()
 			gone.Close()
 		}
@@ -241,11 +241,11 @@ func TestNoSuccessorBeforeTheEnd(t *testing.T) {
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		clustertest.MakeKey(t, c.Leader(), "k")
 		target := clustertest.BlankDevice(c, c.Members[2])
 		var goesOn atomic.Bool
-		clustertest.OnCrashPoint(target.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(target.Node, func(_ context.Context, point string) error {
 			if point == "device initialised" && !goesOn.Load() {
 				return errors.New("the device to be filled is slow")
 			}
@@ -295,17 +295,17 @@ func TestDrillBesideStagedShares(t *testing.T) {
 		away.Crash()
 		b := clustertest.NewBrowser(t, s.Cluster, s.Operators[0].Key)
 		s.Eventually("status names who is missing", func() bool {
-			warnings := clustertest.Read[api.Status](t, b.Get(s.opener, "/v1/status")).Warnings
+			warnings := clustertest.Decode[api.Status](t, b.Get(s.opener, "/v1/status")).Warnings
 			return slices.ContainsFunc(warnings, func(w string) bool { return strings.HasPrefix(w, "unproven") && strings.Contains(w, away.Name) })
 		})
 		s.goesOn.Store(true)
 		request := api.DrillRequest{Node: s.slow.Name}
-		if said := b.Post(s.opener, "/v1/dkek/drill", request).Failure(); !strings.Contains(said.Message, away.Name) ||
+		if said := b.Post(s.opener, "/v1/dkek/drill", request).APIError(); !strings.Contains(said.Message, away.Name) ||
 			!strings.Contains(said.Message, "--in-force") {
 			t.Errorf("a drill that cannot work: %+v", said)
 		}
 		request.InForce = true
-		drill := clustertest.Read[api.Ceremony](t, b.Post(s.opener, "/v1/dkek/drill", request))
+		drill := clustertest.Decode[api.Ceremony](t, b.Post(s.opener, "/v1/dkek/drill", request))
 		var id fsm.CeremonyID
 		for row := range s.opener.View().Ceremonies() {
 			if row.ID.String() == drill.ID {
@@ -313,7 +313,7 @@ func TestDrillBesideStagedShares(t *testing.T) {
 			}
 		}
 		s.Approve(id, 1)
-		if row := clustertest.Ended(s.Cluster, id); row.Outcome != fsm.OutcomeSuccess {
+		if row := clustertest.AwaitEnd(s.Cluster, id); row.Outcome != fsm.OutcomeSuccess {
 			t.Errorf("%s: %s", row.Outcome, row.Detail)
 		}
 	})

@@ -45,7 +45,7 @@ func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
 		c.Approve(opened.ID, 1)
 		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		show := func() api.Ceremony {
-			return clustertest.Read[api.Ceremony](t, b.Get(other, "/v1/ceremony?id="+opened.ID.String()))
+			return clustertest.Decode[api.Ceremony](t, b.Get(other, "/v1/ceremony?id="+opened.ID.String()))
 		}
 		c.Eventually("the ceremony says what it waits for", func() bool { return len(show().Waiting) > 0 })
 		virtualtime.Sleep(time.Minute)
@@ -54,7 +54,7 @@ func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
 			!strings.Contains(waiting[0].Why, "nodectl device enter so-pin") {
 			t.Errorf("it waits for %+v", waiting)
 		}
-		status := clustertest.Read[api.Status](t, b.Get(other, "/v1/status"))
+		status := clustertest.Decode[api.Status](t, b.Get(other, "/v1/status"))
 		warned := false
 		for i, topic := range status.Topics {
 			warned = warned || topic == api.TopicCeremony && strings.Contains(status.Warnings[i], stuck.Name+": ") &&
@@ -104,7 +104,7 @@ func TestARejectedSOPINStaysVisible(t *testing.T) {
 		c.Approve(id, 1)
 		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		says := func() string {
-			for _, w := range clustertest.Read[api.Ceremony](t, b.Get(c.Leader(), "/v1/ceremony?id="+id.String())).Waiting {
+			for _, w := range clustertest.Decode[api.Ceremony](t, b.Get(c.Leader(), "/v1/ceremony?id="+id.String())).Waiting {
 				if w.Node == m.Name {
 					return w.Why
 				}
@@ -126,7 +126,7 @@ func TestARejectedSOPINStaysVisible(t *testing.T) {
 		if left := soTries(t, m); left != tries-1 {
 			t.Errorf("%d tries are left of %d", left, tries)
 		}
-		if err := m.EnterSOPIN(clustertest.SecretOf(clustertest.OwnSOPIN)); err != nil {
+		if err := m.EnterSOPIN(clustertest.SecretOf(clustertest.CustomSOPIN)); err != nil {
 			t.Fatal(err)
 		}
 		c.Done(id)
@@ -145,7 +145,7 @@ func TestACeremonyNamesASilentRecipient(t *testing.T) {
 		c.Approve(opened.ID, 1)
 		virtualtime.Sleep(time.Minute)
 		var shown api.Ceremony
-		clustertest.Ask(c, asked, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID.String()}, &shown)
+		clustertest.Call(c, asked, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID.String()}, &shown)
 		if w := shown.Waiting; len(w) != 1 || w[0].Node != away.Name || !strings.Contains(w[0].Why, "does not answer") {
 			t.Errorf("it waits for %+v", w)
 		}

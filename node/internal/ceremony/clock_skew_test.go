@@ -50,7 +50,7 @@ func makeToken(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, seconds i
 	if err != nil {
 		t.Fatal(err)
 	}
-	clustertest.Read[api.Token](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Post(at, "/v1/tokens",
+	clustertest.Decode[api.Token](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Post(at, "/v1/tokens",
 		api.TokenCreateRequest{Fingerprint: fingerprint.String(), ExpiresSeconds: seconds}))
 	return token
 }
@@ -87,7 +87,7 @@ func TestTheLeadersClockIsWrong(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
-	for name, ahead := range clustertest.AnyCase(t,
+	for name, ahead := range clustertest.SampleCases(t,
 		map[string]time.Duration{"an hour ahead": time.Hour, "two hours ahead": 2 * time.Hour, "an hour behind": -time.Hour}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -208,7 +208,7 @@ func TestTheLogsTimeIsAhead(t *testing.T) {
 		ahead.Store(int64(3 * time.Hour))
 		virtualtime.Sleep(15 * time.Second)
 		const why = "node-0's clock is 3 hours ahead of"
-		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeExpired || !strings.Contains(row.Detail, why) {
+		if row := clustertest.AwaitEnd(c, opened.ID); row.Outcome != fsm.OutcomeExpired || !strings.Contains(row.Detail, why) {
 			t.Errorf("the ceremony that a wrong clock ended: %s: %s", row.Outcome, row.Detail)
 		}
 		late := c.NewMember()

@@ -28,7 +28,7 @@ func openCreate(t *testing.T, c *nodetest.Cluster, m *nodetest.Member) fsm.Cerem
 func TestCrashInCreate(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for _, c := range clustertest.AnyOf(t, []struct {
+	for _, c := range clustertest.SampleRows(t, []struct {
 		point string
 		want  fsm.Outcome
 	}{
@@ -64,15 +64,15 @@ func crashInCreate(t *testing.T, point string, want fsm.Outcome, leads bool) {
 	id := openCreate(t, c, opener)
 	c.Approve(id, 1)
 	s.Kill(c, victim)
-	if row := clustertest.Ended(c, id); row.Outcome != want {
+	if row := clustertest.AwaitEnd(c, id); row.Outcome != want {
 		t.Fatalf("it ended as %s (%s), want %s", row.Outcome, row.Detail, want)
 	}
 	if want == fsm.OutcomeLost {
 		c.CreateDKEK()
 	}
 	row, _ := c.Leader().View().ProvenSharing()
-	clustertest.ProvenEverywhere(t, c, row.Plan.Epoch)
-	clustertest.OnlyShares(c, row)
+	clustertest.AwaitProven(t, c, row.Plan.Epoch)
+	clustertest.AwaitOnlyShares(c, row)
 }
 
 // Row 1: a recipient dies between its entry and the ceremony request.
@@ -82,14 +82,14 @@ func TestCrashAfterPrepare(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
 		opener := c.Leader()
 		victim := c.Follower()
-		clustertest.OnCrashPoint(opener.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(opener.Node, func(_ context.Context, point string) error {
 			if point == "prepared" {
 				victim.Restart()
 			}
 			return nil
 		})
 		id := openCreate(t, c, opener)
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeLost || len(row.Approvals) > 0 {
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeLost || len(row.Approvals) > 0 {
 			t.Errorf("it ended as %s with %d approvals: want lost before anybody approves", row.Outcome, len(row.Approvals))
 		}
 	})
@@ -128,7 +128,7 @@ func TestTheReportAfterACrashNamesTheSharesThatWereCombined(t *testing.T) {
 		c.Approve(id, 1)
 		c.Eventually("the device is filled", func() bool { return stopped.Reached.Load() })
 		target.Restart()
-		row := clustertest.Ended(c, id)
+		row := clustertest.AwaitEnd(c, id)
 		if row.Outcome != fsm.OutcomeSuccess || len(row.Reports) != 1 || len(row.Releases) != 1 {
 			t.Fatalf("%s (%s), %d reports, %d releases", row.Outcome, row.Detail, len(row.Reports), len(row.Releases))
 		}
@@ -147,7 +147,7 @@ func TestTheReportAfterACrashNamesTheSharesThatWereCombined(t *testing.T) {
 func TestCrashInProvision(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for point, want := range clustertest.AnyCase(t, map[string]fsm.Outcome{
+	for point, want := range clustertest.SampleCases(t, map[string]fsm.Outcome{
 		"release committed":  fsm.OutcomeSuccess,
 		"release recorded":   fsm.OutcomeSuccess,
 		"gathered":           fsm.OutcomeLost,
@@ -179,7 +179,7 @@ func TestCrashInProvision(t *testing.T) {
 					return victim != nil
 				})
 				victim.Restart()
-				row := clustertest.Ended(c, id)
+				row := clustertest.AwaitEnd(c, id)
 				if row.Outcome != want {
 					t.Fatalf("it ended as %s (%s), want %s", row.Outcome, row.Detail, want)
 				}

@@ -24,7 +24,7 @@ func TestCreate(t *testing.T) {
 		}
 		c.Approve(opened.ID, 2)
 		c.Done(opened.ID)
-		row := clustertest.ProvenEverywhere(t, c, 1)
+		row := clustertest.AwaitProven(t, c, 1)
 		if row.Plan.Threshold != 2 || row.Plan.Origin != dkek.Dealt {
 			t.Errorf("sharing: %+v", row.Plan)
 		}

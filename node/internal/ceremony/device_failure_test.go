@@ -53,7 +53,7 @@ func (d deviceFault) strike(t *testing.T, c *nodetest.Cluster, m *nodetest.Membe
 	}
 	there := clustertest.PauseAt(m, point)
 	c.Approve(id, 1)
-	there.Pass(c, func() {
+	there.RunAndResume(c, func() {
 		if d.op != hsmtest.OpInitialise {
 			if err := m.Device.Login(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
 				t.Fatal(err)
@@ -85,14 +85,14 @@ func (d deviceFault) check(t *testing.T, c *nodetest.Cluster, m *nodetest.Member
 func TestDeviceFailsInCreate(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for _, fault := range clustertest.AnyOf(t, deviceFaults()) {
+	for _, fault := range clustertest.SampleRows(t, deviceFaults()) {
 		t.Run(fault.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
 				m := c.Follower()
 				fault.strike(t, c, m, openCreate(t, c, c.Leader()))
 				fault.check(t, c, m)
-				clustertest.ProvenEverywhere(t, c, 1)
+				clustertest.AwaitProven(t, c, 1)
 				for _, other := range c.Members {
 					if clustertest.DeviceKCV(t, other) != clustertest.DeviceKCV(t, m) {
 						t.Errorf("%s has another DKEK", other.Name)
@@ -107,7 +107,7 @@ func TestDeviceFailsInCreate(t *testing.T) {
 func TestDeviceFailsInProvision(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for _, fault := range clustertest.AnyOf(t, deviceFaults()) {
+	for _, fault := range clustertest.SampleRows(t, deviceFaults()) {
 		t.Run(fault.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := nodetest.Start(t, 3)
@@ -132,7 +132,7 @@ func TestDeviceFailsInProvision(t *testing.T) {
 func TestDeviceFailsInDrill(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for _, fault := range clustertest.AnyOf(t, deviceFaults()) {
+	for _, fault := range clustertest.SampleRows(t, deviceFaults()) {
 		t.Run(fault.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := nodetest.Start(t, 3)
@@ -153,7 +153,7 @@ func TestDeviceFailsInDrill(t *testing.T) {
 					t.Fatal(err)
 				}
 				c.Approve(opened.ID, 1)
-				row := clustertest.Ended(c, opened.ID)
+				row := clustertest.AwaitEnd(c, opened.ID)
 				if row.Outcome != fsm.OutcomeSuccess || !strings.Contains(row.Detail, "3 of 3") {
 					t.Errorf("it ended as %s: %s", row.Outcome, row.Detail)
 				}
@@ -193,7 +193,7 @@ func TestDeviceThatNeverTakesTheDKEK(t *testing.T) {
 					return err == nil && strings.Contains(info.Trouble, hsmtest.ErrInjected.Error())
 				})
 				virtualtime.Sleep(2 * time.Minute)
-				if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeExpired {
+				if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeExpired {
 					t.Errorf("it ended as %s: %s", row.Outcome, row.Detail)
 				}
 				target.Device.Heal()

@@ -207,7 +207,7 @@ func TestNothingIsExportedUnapproved(t *testing.T) {
 // Rows 37 to 39 of the crash table: a holder dies between its release and its file.
 func TestCrashInExport(t *testing.T) {
 	t.Parallel()
-	for _, point := range clustertest.AnyOf(t, []string{"release committed", "release recorded", "file written"}) {
+	for _, point := range clustertest.SampleRows(t, []string{"release committed", "release recorded", "file written"}) {
 		t.Run(point, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := nodetest.Start(t, 3)
@@ -263,7 +263,7 @@ func TestExportThatExpires(t *testing.T) {
 		m := exporters(c, id)[0]
 		clustertest.ExportShare(c, m)
 		virtualtime.Sleep(2 * time.Minute)
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeExpired {
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeExpired {
 			t.Fatalf("it ended as %s", row.Outcome)
 		}
 		if cluster, _ := c.Leader().View().Cluster(); !strings.Contains(cluster.ReshareDue, id.String()) {

@@ -32,7 +32,7 @@ func TestImport(t *testing.T) {
 		clustertest.EnterShares(c, c.Members[0], e.Shares[1])
 		clustertest.EnterShares(c, c.Members[2], e.Shares[0], e.Shares[2])
 		c.Done(id)
-		row := clustertest.ProvenEverywhere(t, c, 1)
+		row := clustertest.AwaitProven(t, c, 1)
 		if row.Plan.Origin != dkek.Imported || row.KCV != e.KCV || len(row.Plan.Dealers) != 2 || len(row.Plan.Holders) != 3 {
 			t.Errorf("sharing: %+v, KCV %v, want %v", row.Plan, row.KCV, e.KCV)
 		}
@@ -48,7 +48,7 @@ func TestImport(t *testing.T) {
 		id = clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 2)
 		c.Done(id)
-		if row := clustertest.ProvenEverywhere(t, c, 2); row.Plan.Origin != dkek.Imported || row.KCV != e.KCV {
+		if row := clustertest.AwaitProven(t, c, 2); row.Plan.Origin != dkek.Imported || row.KCV != e.KCV {
 			t.Errorf("after a reshare: origin %s, KCV %v", row.Plan.Origin, row.KCV)
 		}
 	})
@@ -127,7 +127,7 @@ func TestSharesThatAreRefused(t *testing.T) {
 		}
 		pause := clustertest.PauseAt(c.Members[0], "gathered")
 		clustertest.EnterShares(c, m, e.Shares...)
-		pause.Pass(c, func() {
+		pause.RunAndResume(c, func() {
 			if _, err := m.EnterShares(t.Context(), e.Shares); !errors.Is(err, fsm.Exists) {
 				t.Errorf("again: %v", err)
 			}
@@ -173,7 +173,7 @@ func TestImportOfAnotherDKEKThanApproved(t *testing.T) {
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, c.Members[0], e.Shares[0])
 			clustertest.EnterShares(c, c.Members[1], wrong)
-			row := clustertest.Ended(c, id)
+			row := clustertest.AwaitEnd(c, id)
 			if row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "share file") || !strings.Contains(row.Detail, e.KCV.String()) {
 				t.Fatalf("%s: %s", row.Outcome, row.Detail)
 			}
@@ -202,7 +202,7 @@ func TestImportOfAnotherDKEKThanApproved(t *testing.T) {
 func TestCrashInImport(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for point, want := range clustertest.AnyCase(t, map[string]fsm.Outcome{
+	for point, want := range clustertest.SampleCases(t, map[string]fsm.Outcome{
 		"dealt":             fsm.OutcomeLost, // it is a recipient too
 		"dealing recorded":  fsm.OutcomeLost,
 		"release committed": fsm.OutcomeLost,
@@ -221,7 +221,7 @@ func TestCrashInImport(t *testing.T) {
 				clustertest.EnterShares(c, victim, e.Shares[0])
 				clustertest.EnterShares(c, other, e.Shares[1])
 				s.Kill(c, victim)
-				if row := clustertest.Ended(c, id); row.Outcome != want {
+				if row := clustertest.AwaitEnd(c, id); row.Outcome != want {
 					t.Fatalf("it ended as %s (%s), want %s", row.Outcome, row.Detail, want)
 				}
 				if want == fsm.OutcomeLost {
@@ -287,7 +287,7 @@ func TestSharesThatCancelEachOtherOut(t *testing.T) {
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, c.Members[0], one)
 			clustertest.EnterShares(c, c.Members[1], one.Clone())
-			if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed || !strings.HasPrefix(row.Detail, "the share files cancel each other out") {
+			if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeFailed || !strings.HasPrefix(row.Detail, "the share files cancel each other out") {
 				t.Errorf("combines %v: %s: %s", combines, row.Outcome, row.Detail)
 			}
 			if _, ok := c.Leader().View().ProvenSharing(); ok {
@@ -311,7 +311,7 @@ func TestImportByADealerThatLies(t *testing.T) {
 			c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
 			e := clustertest.NewExistingCards(t, 2)
 			liar := c.Members[0]
-			clustertest.OnCrashPoint(liar.Node, func(ctx context.Context, point string) error {
+			clustertest.OnFailpoint(liar.Node, func(ctx context.Context, point string) error {
 				switch {
 				case point == "dealt":
 					return dealWrongly(liar.Node)
@@ -331,7 +331,7 @@ func TestImportByADealerThatLies(t *testing.T) {
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, liar, e.Shares[0])
 			clustertest.EnterShares(c, c.Members[1], e.Shares[1])
-			if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no DKEK was imported") {
+			if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no DKEK was imported") {
 				t.Errorf("combines %v: %s: %s", combines, row.Outcome, row.Detail)
 			}
 		})

@@ -166,7 +166,7 @@ func TestEscrow(t *testing.T) {
 				t.Errorf("%v have the check value %v, want %v", with, kcv, proven.KCV)
 			}
 		}
-		row := clustertest.Ended(c, id)
+		row := clustertest.AwaitEnd(c, id)
 		f, err := escrow.Parse(files["bob"])
 		cluster, _ := c.Leader().View().Cluster()
 		if err != nil || f.ClusterName != cluster.Name || f.Sharing.Plan.Cluster != cluster.ID || f.PersonName != "bob" || f.Ceremony != [16]byte(id) ||
@@ -382,7 +382,7 @@ func TestDealerDealsPeopleAnotherSecret(t *testing.T) {
 func TestCrashInEscrow(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for _, row := range clustertest.AnyOf(t, []struct {
+	for _, row := range clustertest.SampleRows(t, []struct {
 		point   string
 		dealer  bool
 		outcome fsm.Outcome
@@ -428,7 +428,7 @@ func TestCrashInEscrow(t *testing.T) {
 				}
 				victim.Restart()
 				if row.outcome != fsm.OutcomeSuccess {
-					end := clustertest.Ended(c, id)
+					end := clustertest.AwaitEnd(c, id)
 					if end.Outcome != row.outcome {
 						t.Errorf("it ended as %s: %s", end.Outcome, end.Detail)
 					}
@@ -460,7 +460,7 @@ func TestEscrowThatExpires(t *testing.T) {
 		c.Approve(id, 1)
 		half := keep(c, id, "alice")
 		virtualtime.Sleep(2 * time.Minute)
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeExpired {
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeExpired {
 			t.Fatalf("it ended as %s", row.Outcome)
 		}
 		if cluster, _ := c.Leader().View().Cluster(); !strings.Contains(cluster.ReshareDue, id.String()) {

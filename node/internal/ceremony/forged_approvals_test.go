@@ -312,7 +312,7 @@ func TestClocksAnHourApart(t *testing.T) {
 		}
 		c.Approve(opened.ID, 1)
 		virtualtime.Sleep(70 * time.Second)
-		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeExpired {
+		if row := clustertest.AwaitEnd(c, opened.ID); row.Outcome != fsm.OutcomeExpired {
 			t.Errorf("it ended as %s", row.Outcome)
 		}
 		if notes, _ := c.Members[2].Releases(); len(notes) != 0 {

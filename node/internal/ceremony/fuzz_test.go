@@ -8,5 +8,5 @@ import (
 )
 
 func FuzzCeremonyAnswers(f *testing.F) {
-	localtest.FuzzAnswers(f, nil, prepareResponse{fsm.Signed{Statement: []byte{0xa0}}}, ShareResponse{[]byte{1}, []byte{2}})
+	localtest.FuzzResponses(f, nil, prepareResponse{fsm.Signed{Statement: []byte{0xa0}}}, ShareResponse{[]byte{1}, []byte{2}})
 }

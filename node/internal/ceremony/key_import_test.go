@@ -24,8 +24,8 @@ import (
 // bringIn opens an import at one member, and sends its keys through another.
 func bringIn(t *testing.T, c *nodetest.Cluster, request api.PrivateImportRequest, keys ...plainkey.Key) (opened api.Ceremony, id fsm.CeremonyID) {
 	t.Helper()
-	clustertest.Ask(c, c.Members[0], api.KeyImportOpen, request, &opened)
-	clustertest.Ask(c, c.Members[len(c.Members)-1], api.KeyImportSend, clustertest.SealedFor(t, opened, keys...), nil)
+	clustertest.Call(c, c.Members[0], api.KeyImportOpen, request, &opened)
+	clustertest.Call(c, c.Members[len(c.Members)-1], api.KeyImportSend, clustertest.SealedFor(t, opened, keys...), nil)
 	local.DecodeID(id[:], opened.ID)
 	return opened, id
 }
@@ -71,7 +71,7 @@ func TestOneOperatorImportsIntoASoftwareDevice(t *testing.T) {
 		request := clustertest.PrivateImport("k", keys...)
 		request.Keys[0].Version, request.Keys[1].Version, request.Labels, request.Copies = 3, 7, map[string]string{"from": "vault"}, 3
 		opened, id := bringIn(t, c, request, keys...)
-		if row := clustertest.Ended(c, id); opened.Needed != 0 || row.Outcome != fsm.OutcomeSuccess || len(row.Releases) > 0 {
+		if row := clustertest.AwaitEnd(c, id); opened.Needed != 0 || row.Outcome != fsm.OutcomeSuccess || len(row.Releases) > 0 {
 			t.Fatalf("%d approvals, %s %s, %d releases", opened.Needed, row.Outcome, row.Detail, len(row.Releases))
 		}
 		key, err := c.Members[0].ShowKey(t.Context(), "k")
@@ -111,7 +111,7 @@ func TestAHostWithACardGetsTheDKEKOnlyWithApprovalsAndKeys(t *testing.T) {
 		c, key := withCards(t), clustertest.PlainKey(t, hsm.AES256)
 		var opened api.Ceremony
 		var id fsm.CeremonyID
-		clustertest.Ask(c, c.Members[0], api.KeyImportOpen, clustertest.PrivateImport("k", key), &opened)
+		clustertest.Call(c, c.Members[0], api.KeyImportOpen, clustertest.PrivateImport("k", key), &opened)
 		local.DecodeID(id[:], opened.ID)
 		noShare := func(when string) {
 			t.Helper()
@@ -130,7 +130,7 @@ func TestAHostWithACardGetsTheDKEKOnlyWithApprovalsAndKeys(t *testing.T) {
 			}
 		}
 		noShare("without the keys")
-		clustertest.Ask(c, c.Members[1], api.KeyImportSend, clustertest.SealedFor(t, opened, key), nil)
+		clustertest.Call(c, c.Members[1], api.KeyImportSend, clustertest.SealedFor(t, opened, key), nil)
 		c.Done(id)
 		decrypts(t, c.Members[0], "k", key)
 
@@ -140,7 +140,7 @@ func TestAHostWithACardGetsTheDKEKOnlyWithApprovalsAndKeys(t *testing.T) {
 		noShare("with one approval of two")
 		c.Approve(id, 2)
 		c.Done(id)
-		clustertest.SignsAt(t, c.Members[0], "pair")
+		clustertest.CheckSignAt(t, c.Members[0], "pair")
 		if cluster, _ := c.Members[0].View().Cluster(); cluster.ReshareDue != "" {
 			t.Error(cluster.ReshareDue)
 		}
@@ -162,7 +162,7 @@ func TestAnImportWhoseNodeRestarts(t *testing.T) {
 		_, id := bringIn(t, c, request, key)
 		c.Members[1].Crash()
 		c.Members[1].Start()
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeLost {
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeLost {
 			t.Fatalf("%s %s", row.Outcome, row.Detail)
 		}
 		request.Node = ""

@@ -62,7 +62,7 @@ func typeTwo(t *testing.T, c *nodetest.Cluster, a, b *dkek.Secret) *fsm.Ceremony
 	c.Approve(id, 1)
 	clustertest.EnterShares(c, c.Members[0], a)
 	clustertest.EnterShares(c, c.Members[1], b)
-	return clustertest.Ended(c, id)
+	return clustertest.AwaitEnd(c, id)
 }
 
 // makeUp lets a dishonest member commit keys with a blob and public half of its own
@@ -169,7 +169,7 @@ func TestAMadeUpKeyInDrills(t *testing.T) {
 		}
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeUnproven {
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeUnproven {
 			t.Fatal(row.Outcome, row.Detail)
 		}
 		makeUp(t, c.Follower(), 1, damaged)
@@ -181,7 +181,7 @@ func TestAMadeUpKeyInDrills(t *testing.T) {
 				t.Fatal(err)
 			}
 			c.Approve(opened.ID, 1)
-			row := clustertest.Ended(c, opened.ID)
+			row := clustertest.AwaitEnd(c, opened.ID)
 			if row.Outcome != want || !strings.HasPrefix(row.Detail, "2 of 3 sampled keys proven; what does not come back: made-up-0@1: ") {
 				t.Errorf("%s: %s", row.Outcome, row.Detail)
 			}
@@ -257,7 +257,7 @@ func TestDrillOfAnotherDKEKWithItsCheckValue(t *testing.T) {
 				t.Fatal(err)
 			}
 			c.Approve(opened.ID, 1)
-			if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no key comes back") {
+			if row := clustertest.AwaitEnd(c, opened.ID); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no key comes back") {
 				t.Errorf("the drill at %s: %s: %s", m.Name, row.Outcome, row.Detail)
 			}
 		}
@@ -296,7 +296,7 @@ func TestReshareFromFilesInADeviceThatDoesNotDoEveryKey(t *testing.T) {
 				id := openReshareFrom(t, c.Leader(), clustertest.ImportPart(c.Members[0], 2))
 				c.Approve(id, 1)
 				clustertest.EnterShares(c, c.Members[0], shares...)
-				if row := clustertest.Ended(c, id); row.Outcome != want.outcome || !strings.Contains(row.Detail, want.detail) {
+				if row := clustertest.AwaitEnd(c, id); row.Outcome != want.outcome || !strings.Contains(row.Detail, want.detail) {
 					t.Errorf("it ended as %s: %s", row.Outcome, row.Detail)
 				}
 				if now, _ := c.Leader().View().ProvenSharing(); (now.Ref() == before.Ref()) != (want.outcome == fsm.OutcomeFailed) {
@@ -371,7 +371,7 @@ func TestScratchDeviceFailsAfterAGoodKey(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if row := clustertest.Ended(c, id); devices != 2 || row.Detail != "3 of 3 sampled keys proven" {
+		if row := clustertest.AwaitEnd(c, id); devices != 2 || row.Detail != "3 of 3 sampled keys proven" {
 			t.Errorf("%d devices: %s", devices, row.Detail)
 		}
 	})

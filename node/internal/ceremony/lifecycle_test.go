@@ -25,7 +25,7 @@ func TestProvisionAReplacedDevice(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{})
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		for i := range 3 {
 			clustertest.MakeKey(t, c.Leader(), fmt.Sprintf("key-%d", i))
 		}
@@ -33,7 +33,7 @@ func TestProvisionAReplacedDevice(t *testing.T) {
 		id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: target.ID(), Reason: "the card broke"})
 		c.Approve(id, 1)
 		c.Done(id)
-		clustertest.Covers(c, target, 3)
+		clustertest.AwaitKeyCount(c, target, 3)
 		row, _ := c.Leader().View().Ceremony(id)
 		if len(row.Releases) != 1 { // t is 2, and the target's own share did not have to be released
 			t.Errorf("%d shares were released, want 1", len(row.Releases))
@@ -59,11 +59,11 @@ func TestProvisionOfAReadyDevice(t *testing.T) {
 			t.Fatalf("asked to provision its own device that has the DKEK: %v", err)
 		}
 		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
-		clustertest.Read[api.Ack](t, b.Post(target, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], target)))
+		clustertest.Decode[api.Ack](t, b.Post(target, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], target)))
 		id := clustertest.OpenProvision(t, opener, node.CeremonyOptions{Node: target.ID()})
 		c.Approve(id, 1)
 		c.Done(id)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 	})
 }
 
@@ -73,10 +73,10 @@ func TestReplaceALostNode(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{})
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		clustertest.MakeKey(t, c.Leader(), "key")
 		id, lost, target := replaceALostNode(t, c)
-		row := clustertest.ProvenEverywhere(t, c, 2)
+		row := clustertest.AwaitProven(t, c, 2)
 		if row.Plan.HolderIndex(lost) >= 0 || row.Plan.HolderIndex(target.ID()) < 0 || row.Plan.Threshold != 2 {
 			t.Errorf("holders are not what the provision named: %+v", row.Plan)
 		}
@@ -96,8 +96,8 @@ func TestReplaceALostNode(t *testing.T) {
 		if err != nil || info.Successor == (fsm.CeremonyID{}) {
 			t.Errorf("no successor is shown: %v", err)
 		}
-		clustertest.Covers(c, target, 1)
-		clustertest.OnlyShares(c, row)
+		clustertest.AwaitKeyCount(c, target, 1)
+		clustertest.AwaitOnlyShares(c, row)
 	})
 }
 
@@ -128,7 +128,7 @@ func TestProgressOfAReshareEndsAtItsTotal(t *testing.T) {
 		c.Add()
 		leader := c.Leader()
 		for i, m := range c.Members { // they report one after the other
-			clustertest.OnCrashPoint(m.Node, func(_ context.Context, point string) error {
+			clustertest.OnFailpoint(m.Node, func(_ context.Context, point string) error {
 				if point == "device ready" {
 					time.Sleep(time.Duration(i) * time.Second)
 				}
@@ -140,7 +140,7 @@ func TestProgressOfAReshareEndsAtItsTotal(t *testing.T) {
 		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		most := 0
 		c.Eventually("the reshare ends", func() bool {
-			shown := clustertest.Read[api.Ceremony](t, b.Get(leader, "/v1/ceremony?id="+id.String()))
+			shown := clustertest.Decode[api.Ceremony](t, b.Get(leader, "/v1/ceremony?id="+id.String()))
 			if p := shown.Progress; p != nil && p.Step == "proving in devices" {
 				most = max(most, p.Done)
 				if p.Total != 4 || p.Done > p.Total {
@@ -166,11 +166,11 @@ func TestReshareAddsAndRemoves(t *testing.T) {
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
 		c.Done(id)
-		row := clustertest.ProvenEverywhere(t, c, 2)
+		row := clustertest.AwaitProven(t, c, 2)
 		if len(row.Plan.Holders) != 5 || row.Plan.Threshold != 3 || row.KCV != first.KCV || row.Plan.Origin != dkek.Dealt {
 			t.Errorf("sharing: %+v", row.Plan)
 		}
-		clustertest.OnlyShares(c, row)
+		clustertest.AwaitOnlyShares(c, row)
 		c.Eventually("everybody said that the old shares are gone", func() bool {
 			old, _ := c.Leader().View().Sharing(1, 1)
 			return old.Status == fsm.SharingSuperseded && len(old.Erased) == 3
@@ -183,11 +183,11 @@ func TestReshareAddsAndRemoves(t *testing.T) {
 		id = clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{Holders: stay})
 		c.Approve(id, 1)
 		c.Done(id)
-		row = clustertest.ProvenEverywhere(t, c, 3)
+		row = clustertest.AwaitProven(t, c, 3)
 		if len(row.Plan.Holders) != 3 || row.Plan.Threshold != 2 || row.KCV != first.KCV {
 			t.Errorf("sharing: %+v", row.Plan)
 		}
-		clustertest.OnlyShares(c, row)
+		clustertest.AwaitOnlyShares(c, row)
 		for _, m := range c.Members {
 			if clustertest.ReadFile(m.Config.Memory, "proofs/3-1") == nil {
 				t.Errorf("%s has no proof of the sharing for which it erased its share", m.Name)
@@ -250,7 +250,7 @@ func TestGovern(t *testing.T) {
 				return set.Number == 2 && set.Approvals == 1 && len(set.Operators) == 2
 			})
 		}
-		if row := clustertest.Ended(c, pending); row.Outcome != fsm.OutcomeVoid {
+		if row := clustertest.AwaitEnd(c, pending); row.Outcome != fsm.OutcomeVoid {
 			t.Errorf("the ceremony that was open under the former operators is %s", row.Outcome)
 		}
 		if err := c.Operators[1].Approve(t.Context(), c.Leader().Node, clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})); err == nil {
@@ -271,7 +271,7 @@ func TestDrill(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		for i := range 4 {
 			clustertest.MakeKey(t, c.Leader(), fmt.Sprintf("key-%d", i))
 		}
@@ -281,7 +281,7 @@ func TestDrill(t *testing.T) {
 		}
 		c.Approve(opened.ID, 1)
 		c.Done(opened.ID)
-		if row := clustertest.Ended(c, opened.ID); !strings.Contains(row.Detail, "3 of 3 sampled keys proven") {
+		if row := clustertest.AwaitEnd(c, opened.ID); !strings.Contains(row.Detail, "3 of 3 sampled keys proven") {
 			t.Errorf("the drill says: %s", row.Detail)
 		}
 	})
@@ -310,7 +310,7 @@ func TestDrillProvesAStagedSharing(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		defer traced(t, c).follow()
 		for _, m := range c.Members {
-			clustertest.OnCrashPoint(m.Node, func(_ context.Context, point string) error {
+			clustertest.OnFailpoint(m.Node, func(_ context.Context, point string) error {
 				if point == "gathered" {
 					return errors.New("not today")
 				}
@@ -319,7 +319,7 @@ func TestDrillProvesAStagedSharing(t *testing.T) {
 		}
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{Expires: 30 * time.Second})
 		c.Approve(id, 1)
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeExpired {
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeExpired {
 			t.Fatalf("it ended as %s", row.Outcome)
 		}
 		staged, _ := c.Leader().View().Sharing(2, 1)
@@ -343,7 +343,7 @@ func TestDrillProvesAStagedSharing(t *testing.T) {
 			}
 			c.Approve(opened.ID, 1)
 			c.Done(opened.ID)
-			row := clustertest.Ended(c, opened.ID)
+			row := clustertest.AwaitEnd(c, opened.ID)
 			open, err := fsm.ParseCeremonyRequest(row.Open)
 			if err != nil {
 				t.Fatal(err)
@@ -367,14 +367,14 @@ func TestDrillProvesAStagedSharing(t *testing.T) {
 		for _, m := range c.Members {
 			c.Eventually(m.Name+" erases its old share", func() bool { return len(clustertest.FileNames(m.Config.Memory, "shares/")) == 1 })
 		}
-		clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, 2))
+		clustertest.AwaitOnlyShares(c, clustertest.AwaitProven(t, c, 2))
 	})
 }
 
 // Rows 13 to 15 of the crash table: an old holder dies while it erases its old share.
 func TestCrashWhileErasing(t *testing.T) {
 	t.Parallel()
-	for _, point := range clustertest.AnyOf(t, []string{"looking for proofs", "proof written", "share erased"}) {
+	for _, point := range clustertest.SampleRows(t, []string{"looking for proofs", "proof written", "share erased"}) {
 		t.Run(point, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := nodetest.Start(t, 3)
@@ -388,8 +388,8 @@ func TestCrashWhileErasing(t *testing.T) {
 				c.Approve(id, 1)
 				c.Done(id)
 				s.Kill(c, victim)
-				row := clustertest.ProvenEverywhere(t, c, 2)
-				clustertest.OnlyShares(c, row)
+				row := clustertest.AwaitProven(t, c, 2)
+				clustertest.AwaitOnlyShares(c, row)
 				c.Eventually("the cluster knows", func() bool {
 					old, _ := c.Leader().View().Sharing(1, 1)
 					return len(old.Erased) == 3
@@ -409,7 +409,7 @@ func closed(m *nodetest.Member, id fsm.CeremonyID) bool {
 func TestCrashOfADealer(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for point, want := range clustertest.AnyCase(t, map[string]fsm.Outcome{
+	for point, want := range clustertest.SampleCases(t, map[string]fsm.Outcome{
 		"dealt":             fsm.OutcomeSuccess,
 		"dealing recorded":  fsm.OutcomeLost,
 		"release committed": fsm.OutcomeLost,
@@ -434,17 +434,17 @@ func TestCrashOfADealer(t *testing.T) {
 				id := clustertest.OpenReshare(t, opener, node.CeremonyOptions{Holders: stay})
 				c.Approve(id, 1)
 				s.Kill(c, victim)
-				if row := clustertest.Ended(c, id); row.Outcome != want {
+				if row := clustertest.AwaitEnd(c, id); row.Outcome != want {
 					t.Fatalf("it ended as %s (%s), want %s", row.Outcome, row.Detail, want)
 				}
 				if want != fsm.OutcomeSuccess {
-					clustertest.ProvenEverywhere(t, c, 1)
+					clustertest.AwaitProven(t, c, 1)
 					id = clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{Holders: stay})
 					c.Approve(id, 1)
-					clustertest.Ended(c, id)
+					clustertest.AwaitEnd(c, id)
 					c.Done(id)
 				}
-				clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, 2))
+				clustertest.AwaitOnlyShares(c, clustertest.AwaitProven(t, c, 2))
 			})
 		})
 	}

@@ -24,7 +24,7 @@ import (
 func recordLoss(c *nodetest.Cluster, serial string) {
 	proven, _ := c.Leader().View().ProvenSharing()
 	loss := api.RetireRequest{Serial: serial, KCV: proven.KCV.String(), Lost: true, Reason: "stolen"}
-	clustertest.Ask(c, c.Leader(), api.DeviceRetire, loss, nil)
+	clustertest.Call(c, c.Leader(), api.DeviceRetire, loss, nil)
 }
 
 func serialOf(m *nodetest.Member) string {
@@ -90,14 +90,14 @@ func TestHoldersReleaseNoShareToADeviceThatIsLostAfterTheOpening(t *testing.T) {
 			t.Fatalf("%d shares were released, and the outcome is %q", len(row.Releases), row.Outcome)
 		}
 		var shown api.Ceremony
-		clustertest.Ask(c, c.Leader(), api.CeremonyShow, api.CeremonyQuery{ID: id.String()}, &shown)
+		clustertest.Call(c, c.Leader(), api.CeremonyShow, api.CeremonyQuery{ID: id.String()}, &shown)
 		if !strings.Contains(fmt.Sprint(shown.Waiting), "recorded as lost") {
 			t.Errorf("the ceremony does not report why it waits: %+v", shown.Waiting)
 		}
 		clustertest.Deny(t, c, id)
 
 		id = clustertest.OpenProvision(t, m, node.CeremonyOptions{Reason: marker.NotLost(serial)})
-		clustertest.Ask(c, c.Leader(), api.CeremonyShow, api.CeremonyQuery{ID: id.String()}, &shown)
+		clustertest.Call(c, c.Leader(), api.CeremonyShow, api.CeremonyQuery{ID: id.String()}, &shown)
 		if !slices.Contains(shown.Warnings, safety.LostDeviceWarning(m.Name, serial)) {
 			t.Errorf("the warnings are %q", shown.Warnings)
 		}

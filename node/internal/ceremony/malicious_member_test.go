@@ -53,7 +53,7 @@ func TestLyingHolder(t *testing.T) {
 				if kcv := clustertest.DeviceKCV(t, target); kcv != proven.KCV {
 					t.Errorf("KCV %v, want %v", kcv, proven.KCV)
 				}
-				row := clustertest.Ended(c, id)
+				row := clustertest.AwaitEnd(c, id)
 				if len(row.Releases) != 2 {
 					t.Errorf("%d releases: the liar's was not asked for", len(row.Releases))
 				}
@@ -74,7 +74,7 @@ func TestAHolderThatSaysLostEndsNothing(t *testing.T) {
 		target := clustertest.BlankDevice(c, c.Follower())
 		rest := clustertest.Others(c, target)
 		liar, away := rest[0], rest[1]
-		clustertest.OnCrashPoint(liar.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(liar.Node, func(_ context.Context, point string) error {
 			if point == "release committed" {
 				return node.ErrLost
 			}
@@ -107,7 +107,7 @@ func TestWrongDealer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		liar := c.Members[0]
-		clustertest.OnCrashPoint(liar.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(liar.Node, func(_ context.Context, point string) error {
 			if point == "dealt" {
 				return dealWrongly(liar.Node)
 			}
@@ -120,7 +120,7 @@ func TestWrongDealer(t *testing.T) {
 			o, _ := c.Leader().Ceremony(t.Context(), id)
 			lies := o.Terms.Plan.DealerIndex(liar.ID()) >= 0
 			c.Approve(id, 1)
-			row := clustertest.Ended(c, id)
+			row := clustertest.AwaitEnd(c, id)
 			outcomes = append(outcomes, row.Outcome)
 			if !lies {
 				if row.Outcome != fsm.OutcomeSuccess {
@@ -134,13 +134,13 @@ func TestWrongDealer(t *testing.T) {
 			if now, _ := c.Leader().View().ProvenSharing(); now.Ref() != before.Ref() {
 				t.Fatal("the old sharing is not in force any more")
 			}
-			clustertest.OnlyShares(c, before)
+			clustertest.AwaitOnlyShares(c, before)
 		}
 		row, _ := c.Leader().View().ProvenSharing()
 		if row.Ref() == before.Ref() || row.KCV != before.KCV {
 			t.Errorf("no quorum healed it: %v", outcomes)
 		}
-		clustertest.OnlyShares(c, row)
+		clustertest.AwaitOnlyShares(c, row)
 	})
 }
 
@@ -150,7 +150,7 @@ func TestWrongDealerWithoutSpare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 2)
 		liar := c.Members[0]
-		clustertest.OnCrashPoint(liar.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(liar.Node, func(_ context.Context, point string) error {
 			if point == "dealt" {
 				return dealWrongly(liar.Node)
 			}
@@ -158,7 +158,7 @@ func TestWrongDealerWithoutSpare(t *testing.T) {
 		})
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed {
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeFailed {
 			t.Fatalf("%s: %s", row.Outcome, row.Detail)
 		}
 		opened, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{Purpose: strings.Repeat("x", fsm.MaxShortTextLen)})
@@ -168,7 +168,7 @@ func TestWrongDealerWithoutSpare(t *testing.T) {
 		if !strings.Contains(opened.Terms.Purpose, "x (these dealers gave a wrong check value before") {
 			t.Errorf("operators are not told: %q", opened.Terms.Purpose)
 		}
-		clustertest.OnCrashPoint(liar.Node, func(context.Context, string) error { return nil })
+		clustertest.OnFailpoint(liar.Node, func(context.Context, string) error { return nil })
 		c.Approve(opened.ID, 1)
 		c.Done(opened.ID)
 	})

@@ -21,7 +21,7 @@ func TestTheReviewOfACeremonyWarnsOfLowerMargins(t *testing.T) {
 		wantWarning := func(route string, request any, want string) {
 			t.Helper()
 			var opened api.Ceremony
-			clustertest.Ask(c, c.Leader(), route, request, &opened)
+			clustertest.Call(c, c.Leader(), route, request, &opened)
 			if got := strings.Join(opened.Warnings, "; "); got != want {
 				t.Errorf("%+v: got the warnings %q, want %q", request, got, want)
 			}

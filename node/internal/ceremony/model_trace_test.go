@@ -272,7 +272,7 @@ func (l *logReader) fileEvents(n model.Node, changes []change, content func(stri
 		case c.name == "reported":
 			for line := range strings.Lines(string(after)) {
 				if sharing, ok := l.sharings[strings.TrimSpace(line)]; ok && !strings.Contains("\n"+string(c.before), "\n"+line) {
-					add(model.NotesReport, sharing)
+					add(model.SavesReport, sharing)
 				}
 			}
 		}
@@ -381,7 +381,7 @@ func (f *follower) spread(places map[place]bool, index uint64) map[place]bool {
 
 func ofFiles(a model.Action) bool {
 	switch a.Kind {
-	case model.WritesShare, model.WritesProof, model.NotesReport, model.ErasesShare:
+	case model.WritesShare, model.WritesProof, model.SavesReport, model.ErasesShare:
 		return true
 	}
 	return false
@@ -418,7 +418,7 @@ func (f *follower) explain(told []string, places map[place]bool, last bool) stri
 func TestTraceOfProvisions(t *testing.T) {
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
-	for point, want := range clustertest.AnyCase(t, map[string]fsm.Outcome{
+	for point, want := range clustertest.SampleCases(t, map[string]fsm.Outcome{
 		"gathered":        fsm.OutcomeLost,
 		"device ready":    fsm.OutcomeSuccess,
 		"proof committed": fsm.OutcomeSuccess,
@@ -432,7 +432,7 @@ func TestTraceOfProvisions(t *testing.T) {
 				id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: target.ID(), Successor: true})
 				c.Approve(id, 1)
 				s.Kill(c, target)
-				if row := clustertest.Ended(c, id); row.Outcome != want {
+				if row := clustertest.AwaitEnd(c, id); row.Outcome != want {
 					t.Fatalf("it ended as %s (%s), want %s", row.Outcome, row.Detail, want)
 				}
 				if want == fsm.OutcomeSuccess {
@@ -440,7 +440,7 @@ func TestTraceOfProvisions(t *testing.T) {
 						proven, _ := c.Leader().View().ProvenSharing()
 						return proven.Plan.Epoch == 2
 					})
-					clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, 2))
+					clustertest.AwaitOnlyShares(c, clustertest.AwaitProven(t, c, 2))
 				}
 			})
 		})

@@ -122,7 +122,7 @@ func TestARefillChecksAgainBeforeItErases(t *testing.T) {
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 		pause := clustertest.PauseAt(m, "gathered")
 		id := clustertest.OpenRekeyStep(r.Cluster)
-		pause.Pass(r.Cluster, func() { r.pull(other) })
+		pause.RunAndResume(r.Cluster, func() { r.pull(other) })
 		virtualtime.Sleep(5 * time.Second)
 		if clustertest.DeviceKCV(t, m) != r.first {
 			t.Fatal("the last working card was erased")
@@ -162,7 +162,7 @@ func TestTwoCardsAreNotErasedAtOnce(t *testing.T) {
 		second := clustertest.OpenProvision(t, r.Members[1], node.CeremonyOptions{})
 		pause := clustertest.PauseAt(r.Members[0], "gathered")
 		first := clustertest.OpenRekeyStep(r.Cluster)
-		pause.Pass(r.Cluster, func() {
+		pause.RunAndResume(r.Cluster, func() {
 			r.Approve(second, 1)
 			if virtualtime.Sleep(5 * time.Second); clustertest.DeviceKCV(t, r.Members[1]) != r.first {
 				t.Error("a card was erased while the refill of the other one ran")
@@ -182,11 +182,11 @@ func TestTheLastCardCanBeWipedInARekey(t *testing.T) {
 		m := r.Members[0]
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 		r.pull(r.Members[1])
-		order := clustertest.OrderAbout(t, m, fsm.ActWipe)
+		order := clustertest.DeviceStatement(t, m, fsm.ActWipe)
 		order.DeviceKind = "smartcard-hsm"
 		wipe := clustertest.WipeRequest(t, r.Operators[0], m)
-		wipe.OperatorWord = clustertest.SignOrder(t, r.Operators[0], order)
-		clustertest.Ask(r.Cluster, m, api.DeviceWipe, wipe, nil)
+		wipe.OperatorWord = clustertest.SignStatement(t, r.Operators[0], order)
+		clustertest.Call(r.Cluster, m, api.DeviceWipe, wipe, nil)
 		virtualtime.Sleep(5 * time.Second)
 		id := clustertest.OpenProvision(t, m, node.CeremonyOptions{})
 		r.Approve(id, 1)

@@ -20,7 +20,7 @@ func TestProgressCountsTheRecipientsOwnShare(t *testing.T) {
 		pause := clustertest.PauseAt(m, "gathered")
 		drill, err := clustertest.OpenDrillAt(c, m)
 		clustertest.Must(t, err)
-		pause.Pass(c, func() {
+		pause.RunAndResume(c, func() {
 			view := m.View()
 			row, _ := view.Ceremony(drill)
 			req, err := fsm.ParseCeremonyRequest(row.Open)

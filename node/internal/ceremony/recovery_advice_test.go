@@ -56,7 +56,7 @@ func (r *rekeying) rebuild(files []*dkek.Secret, backup []byte) {
 	next.Approve(id, 1)
 	clustertest.EnterShares(next, m, files...)
 	next.Done(id)
-	clustertest.DevicesReady(next)
+	clustertest.AwaitDevices(next)
 	call := keybackup.Through(clustertest.Dial(next, next.Operators[0], m))
 	_, err := keybackup.Import(r.t.Context(), call, clustertest.ReadBackup(r.t, backup), keybackup.Options{})
 	clustertest.Must(r.t, errors.Join(err, r.use(m.Node)))
@@ -67,7 +67,7 @@ func TestTheAdviceBringsTheKeysBack(t *testing.T) {
 	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
-	for _, row := range clustertest.AnyOf(t, []struct {
+	for _, row := range clustertest.SampleRows(t, []struct {
 		step     string
 		newFiles bool
 		way      api.RecoveryWay
@@ -178,7 +178,7 @@ func TestApproversAreToldWhatIsUnwise(t *testing.T) {
 		approve := func(warnings ...string) {
 			t.Helper()
 			var shown api.Ceremony
-			clustertest.Ask(r.Cluster, m, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID}, &shown)
+			clustertest.Call(r.Cluster, m, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID}, &shown)
 			wantText(t, fmt.Sprint(opened.Warnings), warnings...)
 			wantText(t, fmt.Sprint(shown.Warnings), warnings...)
 			o, err := fsm.ParseCeremonyRequest(opened.Open)
@@ -188,15 +188,15 @@ func TestApproversAreToldWhatIsUnwise(t *testing.T) {
 			virtualtime.Sleep(5 * time.Second)
 			opened = api.Ceremony{}
 		}
-		clustertest.Ask(r.Cluster, m, api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal}, &opened)
+		clustertest.Call(r.Cluster, m, api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal}, &opened)
 		approve("no backup from before the rekey", "stops before step 3")
-		clustertest.Ask(r.Cluster, m, api.DKEKRekey, api.RekeyRequest{Step: api.RekeyRewrap}, &opened)
+		clustertest.Call(r.Cluster, m, api.DKEKRekey, api.RekeyRequest{Step: api.RekeyRewrap}, &opened)
 		approve("no backup from before the rekey")
-		wantText(t, clustertest.RekeyOf(r.Cluster).Todo, "no key can be made", "waits for an escrow")
-		clustertest.Ask(r.Cluster, m, api.DeviceReplace, api.ReplaceRequest{Node: m.Name}, &opened)
+		wantText(t, clustertest.RekeyStatus(r.Cluster).Todo, "no key can be made", "waits for an escrow")
+		clustertest.Call(r.Cluster, m, api.DeviceReplace, api.ReplaceRequest{Node: m.Name}, &opened)
 		approve("files of the former DKEK only")
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
-		clustertest.Ask(r.Cluster, m, api.DKEKReshare, api.ReshareRequest{Retire: r.first.String()}, &opened)
+		clustertest.Call(r.Cluster, m, api.DKEKReshare, api.ReshareRequest{Retire: r.first.String()}, &opened)
 		approve("files of the former DKEK only", "open no known backup")
 	})
 }

@@ -34,7 +34,7 @@ func startRekeying(t *testing.T, n int, options nodetest.Options) *rekeying {
 	var err error
 	r.ciphertext, err = r.Create(r.Leader(), "aes", hsm.AES256).Encrypt(t.Context(), []byte("from before"), nil)
 	clustertest.Must(t, err)
-	clustertest.HeldBy(t, r.Cluster, r.Leader(), n, "ec", "aes")
+	clustertest.AwaitCopies(t, r.Cluster, r.Leader(), n, "ec", "aes")
 	return r
 }
 
@@ -101,13 +101,13 @@ func (r *rekeying) finish() {
 	r.t.Helper()
 	clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
 	proven, _ := r.Leader().View().ProvenSharing()
-	clustertest.OnlyShares(r.Cluster, proven)
+	clustertest.AwaitOnlyShares(r.Cluster, proven)
 	for v := range clustertest.ReadBackup(r.t, clustertest.Backup(r.t, r.Cluster)).Machine.State().AllVersions(fsm.VersionRef{}) {
 		if v.BlobUnder(r.first) != nil || v.State.Live() && keyblob.KCVOf(v.Material.Blob) != proven.KCV {
 			r.t.Errorf("%+v is under the former DKEK", v.Ref())
 		}
 	}
 	clustertest.ReplaceDevice(r.t, r.Cluster, r.Members[0])
-	clustertest.HeldBy(r.t, r.Cluster, r.Members[0], len(r.Members), "ec", "aes")
+	clustertest.AwaitCopies(r.t, r.Cluster, r.Members[0], len(r.Members), "ec", "aes")
 	r.keysWork()
 }

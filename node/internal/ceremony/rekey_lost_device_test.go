@@ -69,7 +69,7 @@ func TestALostDeviceOpensAKeyThatIsAdoptedLater(t *testing.T) {
 		r.warnsOfLostDevice(false)
 		operator, err := m.CallerOf(r.Operators[0].Public().Fingerprint())
 		clustertest.Must(t, err)
-		_, err = m.AdoptAside(t.Context(), operator, clustertest.CountedObjects(m.Node).Quarantined[0].Slot, "aside")
+		_, err = m.AdoptAside(t.Context(), operator, clustertest.ObjectSummary(m.Node).Quarantined[0].Slot, "aside")
 		clustertest.Must(t, err)
 		r.warnsOfLostDevice(true)
 	})

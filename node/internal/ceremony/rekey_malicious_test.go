@@ -93,7 +93,7 @@ func TestAHolderThatHasNotCheckedTheRetire(t *testing.T) {
 		m := r.Members[2]
 		pause := clustertest.PauseAt(r.Members[0], "gathered")
 		id := clustertest.OpenRekeyStep(r.Cluster)
-		pause.Pass(r.Cluster, func() {
+		pause.RunAndResume(r.Cluster, func() {
 			r.Eventually("it has checked", func() bool { return clustertest.ReadFile(m.Config.Memory, "retired") != nil })
 			clustertest.RemoveFile(m.Config.Memory, "retired")
 		})

@@ -92,7 +92,7 @@ func TestTheCheckNamesKeysThatACardDoesNotLoad(t *testing.T) {
 		m := r.Members[0]
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpUnwrap, Times: -1, Err: &hsm.Error{Err: hsm.ErrUnsupported}})
 		r.Create(r.Members[1], "odd", hsm.ECDSAP256)
-		clustertest.HeldBy(t, r.Cluster, r.Members[1], 2, "odd")
+		clustertest.AwaitCopies(t, r.Cluster, r.Members[1], 2, "odd")
 		d := clustertest.DeviceOf(m.Node)
 		r.Eventually("the load has failed", func() bool { return d.RestoreProgress().Failed == 1 })
 		wantText(t, fmt.Sprint(r.check().Warnings), "node-0 cannot load 1 key version (odd@1)")
@@ -124,7 +124,7 @@ func TestARekeyCanEndAlthoughACardRefusesAKey(t *testing.T) {
 		m.Config.Device.Device = withoutOdd{m.Config.Device.Device}
 		r.RestartReady(m)
 		r.Create(r.Members[1], "odd", hsm.ECDSAP256)
-		clustertest.HeldBy(t, r.Cluster, r.Members[1], 2, "odd")
+		clustertest.AwaitCopies(t, r.Cluster, r.Members[1], 2, "odd")
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 		clustertest.RekeyStep(r.Cluster)
 		for _, next := range r.Members[1:] {
@@ -136,6 +136,6 @@ func TestARekeyCanEndAlthoughACardRefusesAKey(t *testing.T) {
 		}
 		virtualtime.Sleep(15 * time.Second)
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
-		r.Signs(r.Members[2], "odd")
+		r.CheckSign(r.Members[2], "odd")
 	})
 }

@@ -33,7 +33,7 @@ func TestRestoreDuringARekey(t *testing.T) {
 			pairs = append(pairs, [2]int{made, restored})
 		}
 	}
-	for _, pair := range clustertest.AnyOf(t, pairs) {
+	for _, pair := range clustertest.SampleRows(t, pairs) {
 		made, restored := pair[0], pair[1]
 		t.Run(fmt.Sprintf("%d at %d", made, restored), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -60,11 +60,11 @@ func TestRestoreDuringARekey(t *testing.T) {
 					return
 				}
 				clustertest.RestoreAll(t, r.Cluster, r.Members, file, options)
-				clustertest.RestoredEverywhere(t, r.Cluster, 2, 3)
+				clustertest.AwaitIncarnation(t, r.Cluster, 2, 3)
 				r.keysWork()
 				virtualtime.Sleep(5 * time.Second)
 				if now, _ := r.Leader().View().ProvenSharing(); now.KCV != second.KCV || r.Leader().View().RewrapDue() != (made < rewrapped) {
-					t.Errorf("the DKEK is %v, and was %v: %+v", now.KCV, second.KCV, clustertest.RekeyOf(r.Cluster))
+					t.Errorf("the DKEK is %v, and was %v: %+v", now.KCV, second.KCV, clustertest.RekeyStatus(r.Cluster))
 				}
 				r.finish()
 			})
@@ -80,7 +80,7 @@ func TestAdoptionDuringARekey(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})
 		file := clustertest.Backup(t, r.Cluster)
 		r.Create(r.Leader(), "earlier", hsm.ECDSAP256)
-		clustertest.HeldBy(t, r.Cluster, r.Leader(), 3, "earlier")
+		clustertest.AwaitCopies(t, r.Cluster, r.Leader(), 3, "earlier")
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 		clustertest.RekeyStep(r.Cluster)
 		clustertest.RekeyStep(r.Cluster)
@@ -92,7 +92,7 @@ func TestAdoptionDuringARekey(t *testing.T) {
 		for name, m := range map[string]*nodetest.Member{"later": r.Members[0], "earlier": r.Members[2]} {
 			operator, err := m.CallerOf(r.Operators[0].Public().Fingerprint())
 			clustertest.Must(t, err)
-			aside := clustertest.CountedObjects(m.Node).Quarantined
+			aside := clustertest.ObjectSummary(m.Node).Quarantined
 			for _, object := range aside {
 				if object.Label == name+"@1" {
 					_, err = m.AdoptAside(t.Context(), operator, object.Slot, name)
@@ -101,12 +101,12 @@ func TestAdoptionDuringARekey(t *testing.T) {
 			}
 		}
 		virtualtime.Sleep(time.Second)
-		if now := clustertest.RekeyOf(r.Cluster); now.Step != api.RekeyRewrap || now.NotRewrapped != 1 {
+		if now := clustertest.RekeyStatus(r.Cluster); now.Step != api.RekeyRewrap || now.NotRewrapped != 1 {
 			t.Errorf("after an adoption under the former DKEK: %+v", now)
 		}
 		r.finish()
-		clustertest.SignsAt(t, r.Members[0], "earlier")
-		clustertest.SignsAt(t, r.Members[2], "later")
+		clustertest.CheckSignAt(t, r.Members[0], "earlier")
+		clustertest.CheckSignAt(t, r.Members[2], "later")
 	})
 }
 
@@ -253,8 +253,8 @@ func TestImportOfABackupFromARekey(t *testing.T) {
 		present, pause := r.exportDKEK()[0], clustertest.PauseAt(r.Leader(), "proof committed")
 		clustertest.OpenRekeyStep(r.Cluster)
 		var file []byte
-		pause.Pass(r.Cluster, func() { // the drop waits for the end of this refill
-			r.Ready(r.Leader())
+		pause.RunAndResume(r.Cluster, func() { // the drop waits for the end of this refill
+			r.AwaitDevice(r.Leader())
 			r.Eventually("a key is made", func() bool {
 				_, err := r.Leader().CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.ECDSAP256})
 				return err == nil

@@ -103,7 +103,7 @@ func TestADeviceThatIsLostInItsRefillHasTheNewDKEK(t *testing.T) {
 			stolen := r.Members[2]
 			removal, pause := &fsm.MemberRemove{Node: stolen.ID()}, clustertest.PauseAt(stolen, "gathered")
 			r.Approve(clustertest.OpenProvision(t, stolen, node.CeremonyOptions{}), 1)
-			pause.Pass(r.Cluster, stolen.Crash)
+			pause.RunAndResume(r.Cluster, stolen.Crash)
 			clustertest.Must(t, r.Leader().ProposeAs(t.Context(), r.Operators[0].Public().Fingerprint(), removal))
 			r.retireAll(true)
 			proven, _ := r.Leader().View().ProvenSharing()
@@ -126,20 +126,20 @@ func TestABlankDeviceThatGotSharesIsListed(t *testing.T) {
 			r := startRekeying(t, 3, nodetest.Options{})
 			m := r.Members[2]
 			wipe := func() {
-				clustertest.Ask(r.Cluster, m, api.DeviceWipe, clustertest.WipeRequest(t, r.Operators[0], m), nil)
+				clustertest.Call(r.Cluster, m, api.DeviceWipe, clustertest.WipeRequest(t, r.Operators[0], m), nil)
 				virtualtime.Sleep(5 * time.Second)
 			}
 			wipe()
 			removal, pause := &fsm.MemberRemove{Node: m.ID()}, clustertest.PauseAt(m, "gathered")
 			id := clustertest.OpenProvision(t, m, node.CeremonyOptions{})
 			if r.Approve(id, 1); wiped {
-				pause.Pass(r.Cluster, func() {})
+				pause.RunAndResume(r.Cluster, func() {})
 				r.Done(id)
 				virtualtime.Sleep(5 * time.Second)
 				wipe()
 				m.Crash()
 			} else {
-				pause.Pass(r.Cluster, m.Crash)
+				pause.RunAndResume(r.Cluster, m.Crash)
 			}
 			clustertest.Must(t, r.Leader().ProposeAs(t.Context(), r.Operators[0].Public().Fingerprint(), removal))
 			if listed := r.Leader().View().Count(fsm.TableFormerDevices) > 0; listed == wiped {
@@ -199,7 +199,7 @@ func TestARestoredHostNamesALostDevice(t *testing.T) {
 		if err != nil || !strings.Contains(fmt.Sprint(plan.Notes), "nodectl device retire card --lost --kcv "+r.first.String()) {
 			t.Fatalf("%+v, %v", plan, err)
 		}
-		r.GoOn(t)
+		r.NewIncarnation(t)
 		r.reportStolen()
 		r.warnsOfLostDevice(true)
 	})
@@ -232,7 +232,7 @@ func rebuild(t *testing.T, shares []*dkek.Secret, version uint64) (*nodetest.Clu
 	next.Approve(id, len(next.Operators))
 	clustertest.EnterShares(next, m, shares...)
 	next.Done(id)
-	clustertest.DevicesReady(next)
+	clustertest.AwaitDevices(next)
 	return next, keybackup.Through(clustertest.Dial(next, next.Operators[0], m))
 }
 
@@ -308,16 +308,16 @@ func TestARestoredHostNamesARemovedClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{Hosted: true})
 		add := api.ClientAddRequest{Name: "web", Role: api.Auditor, Public: nodetest.NewOperator("web").Public().Public}
-		clustertest.Ask(r.Cluster, r.Leader(), api.ClientAdd, add, nil)
+		clustertest.Call(r.Cluster, r.Leader(), api.ClientAdd, add, nil)
 		remove := func() {
-			clustertest.Ask(r.Cluster, r.Leader(), api.ClientRemove, api.ClientRemoveRequest{Client: "web"}, nil)
+			clustertest.Call(r.Cluster, r.Leader(), api.ClientRemove, api.ClientRemoveRequest{Client: "web"}, nil)
 		}
 		r.RestoreHost(remove)
 		plan, err := r.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
 		if err != nil || !strings.Contains(fmt.Sprint(plan.Notes), "nodectl client remove web") {
 			t.Fatalf("%+v, %v", plan, err)
 		}
-		r.GoOn(t)
+		r.NewIncarnation(t)
 		remove()
 	})
 }
@@ -333,7 +333,7 @@ func TestStatusAfterARestoreFromBeforeATheft(t *testing.T) {
 		r.Members[2].Crash()
 		r.Members = r.Members[:2]
 		virtualtime.Sleep(time.Minute)
-		clustertest.Ask(r.Cluster, m, api.MemberRemove, api.MemberRemoveRequest{Node: "node-2"}, nil)
+		clustertest.Call(r.Cluster, m, api.MemberRemove, api.MemberRemoveRequest{Node: "node-2"}, nil)
 		r.retireAll(true)
 		clustertest.Reshare(t, r.Cluster, node.CeremonyOptions{})
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)

@@ -29,7 +29,7 @@ import (
 func TestRekeyUnderLoad(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for name, c := range clustertest.AnyCase(t, map[string]struct {
+	for name, c := range clustertest.SampleCases(t, map[string]struct {
 		members, hardware int
 		options           nodetest.Options
 	}{
@@ -52,7 +52,7 @@ func TestRekeyUnderLoad(t *testing.T) {
 				for _, m := range r.Members {
 					for key := range m.View().Keys("", "") {
 						if key.Type == hsm.ECDSAP256 {
-							clustertest.SignsAt(t, m, key.Name)
+							clustertest.CheckSignAt(t, m, key.Name)
 						}
 					}
 				}
@@ -118,7 +118,7 @@ func TestCrashInRekey(t *testing.T) {
 			rows = append(rows, row{api.RekeyRetire, point, 0, false})
 		}
 	}
-	for _, c := range clustertest.AnyOf(t, rows) {
+	for _, c := range clustertest.SampleRows(t, rows) {
 		t.Run(fmt.Sprint(c), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := startRekeying(t, 3, nodetest.Options{})
@@ -133,7 +133,7 @@ func TestCrashInRekey(t *testing.T) {
 				hold := clustertest.HoldAt(victim, c.point)
 				id := clustertest.OpenRekeyStep(r.Cluster)
 				hold.Kill(r.Cluster, victim)
-				clustertest.Ended(r.Cluster, id)
+				clustertest.AwaitEnd(r.Cluster, id)
 				virtualtime.Sleep(5 * time.Second)
 				if c.point == "device initialised" {
 					r.Provision(victim)
@@ -150,7 +150,7 @@ func TestPowerCutAfterEachStepOfARekey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})
-		for step := ""; step != api.RekeyDone; step = clustertest.RekeyOf(r.Cluster).Step {
+		for step := ""; step != api.RekeyDone; step = clustertest.RekeyStatus(r.Cluster).Step {
 			clustertest.RekeyStep(r.Cluster)
 			r.CrashAll()
 			for _, m := range r.Members {
@@ -159,7 +159,7 @@ func TestPowerCutAfterEachStepOfARekey(t *testing.T) {
 			r.keysWork()
 		}
 		proven, _ := r.Leader().View().ProvenSharing()
-		clustertest.OnlyShares(r.Cluster, proven)
+		clustertest.AwaitOnlyShares(r.Cluster, proven)
 	})
 }
 
@@ -222,7 +222,7 @@ func TestTheCheckerFindsWrongBlobs(t *testing.T) {
 		writer := r.Members[0]
 		pause := clustertest.PauseAt(writer, "some blobs")
 		id := clustertest.OpenRekeyStep(r.Cluster)
-		pause.Pass(r.Cluster, func() {
+		pause.RunAndResume(r.Cluster, func() {
 			v := clustertest.FirstVersion(writer, "ec")
 			wrong := slices.Clone(v.Material.Blob)
 			wrong[len(wrong)-1]++
@@ -230,7 +230,7 @@ func TestTheCheckerFindsWrongBlobs(t *testing.T) {
 				&fsm.Rewrapped{Ceremony: id, Items: []fsm.RewrappedBlob{{Version: v.Ref(), Blob: wrong}}})
 			clustertest.Must(t, err)
 		})
-		if row := clustertest.Ended(r.Cluster, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "ec@1") {
+		if row := clustertest.AwaitEnd(r.Cluster, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "ec@1") {
 			t.Fatalf("%s: %s", row.Outcome, row.Detail)
 		}
 		clustertest.ReplaceDevice(t, r.Cluster, r.Members[2], "ec")
@@ -255,13 +255,13 @@ func TestSwappedBlobsAreNotPinned(t *testing.T) {
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
 		pause := clustertest.PauseAt(writer, "some blobs")
 		id := clustertest.OpenRekeyStep(r.Cluster)
-		pause.Pass(r.Cluster, func() {
+		pause.RunAndResume(r.Cluster, func() {
 			a, b := clustertest.FirstVersion(writer, "ruled"), clustertest.FirstVersion(writer, "ec")
 			swapped := []fsm.RewrappedBlob{{Version: a.Ref(), Blob: b.Material.Blob}, {Version: b.Ref(), Blob: a.Material.Blob}}
 			_, err := clustertest.LocalOf(writer.Node).ProposeAsSelf(t.Context(), &fsm.Rewrapped{Ceremony: id, Items: swapped})
 			clustertest.Must(t, err)
 		})
-		if row := clustertest.Ended(r.Cluster, id); row.Outcome != fsm.OutcomeFailed {
+		if row := clustertest.AwaitEnd(r.Cluster, id); row.Outcome != fsm.OutcomeFailed {
 			t.Fatalf("%s: %s", row.Outcome, row.Detail)
 		}
 		virtualtime.Sleep(5 * time.Second) // every node could pin the swapped blob meanwhile
@@ -287,7 +287,7 @@ func TestARekeyTriesTheNewBlobs(t *testing.T) {
 		for _, step := range []string{api.RekeyRefill, api.RekeyRetire} {
 			clustertest.RekeyUpTo(r.Cluster, step)
 			scratch.NewMemoryDevice = refusesKeys
-			if row := clustertest.Ended(r.Cluster, clustertest.OpenRekeyStep(r.Cluster)); row.Outcome == fsm.OutcomeSuccess {
+			if row := clustertest.AwaitEnd(r.Cluster, clustertest.OpenRekeyStep(r.Cluster)); row.Outcome == fsm.OutcomeSuccess {
 				t.Fatalf("the %s succeeds, and no key comes back", step)
 			}
 			scratch.NewMemoryDevice = works
@@ -324,7 +324,7 @@ func TestAKeyThatSoftwareDoesNotSupport(t *testing.T) {
 					hsm.DKEKChanger
 				}{withoutP521{m.Device}, m.Device}
 				m.Start()
-				r.Ready(m)
+				r.AwaitDevice(m)
 			}
 			_, err := card.CreateKey(t.Context(), node.KeySpec{Name: "odd", Type: hsm.ECDSAP521, Copies: 1})
 			clustertest.Must(t, err)
@@ -340,7 +340,7 @@ func TestAKeyThatSoftwareDoesNotSupport(t *testing.T) {
 				clustertest.RekeyStepFor(r.Cluster, api.OutageAccepted)
 				virtualtime.Sleep(time.Minute) // the retire is refused until the card has loaded the key, and reported that
 				clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
-			} else if row := clustertest.Ended(r.Cluster, clustertest.OpenRekeyStep(r.Cluster)); !strings.Contains(row.Detail, "odd@1") {
+			} else if row := clustertest.AwaitEnd(r.Cluster, clustertest.OpenRekeyStep(r.Cluster)); !strings.Contains(row.Detail, "odd@1") {
 				t.Errorf("%s: %s", row.Outcome, row.Detail)
 			}
 		})
@@ -350,7 +350,7 @@ func TestAKeyThatSoftwareDoesNotSupport(t *testing.T) {
 func TestWhatBlocksARekey(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for want, c := range clustertest.AnyCase(t, map[string]struct {
+	for want, c := range clustertest.SampleCases(t, map[string]struct {
 		options nodetest.Options
 		cause   func(*rekeying)
 	}{
@@ -410,7 +410,7 @@ func TestNewKeysDuringTheRefill(t *testing.T) {
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 		pause := clustertest.PauseAt(m, "device initialised")
 		id := clustertest.OpenRekeyStep(r.Cluster)
-		pause.Pass(r.Cluster, func() {
+		pause.RunAndResume(r.Cluster, func() {
 			virtualtime.Sleep(10 * time.Second)
 			if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.ECDSAP256}); !errors.Is(err, node.ErrRekey) {
 				t.Errorf("at an erased device: %v", err)
@@ -418,7 +418,7 @@ func TestNewKeysDuringTheRefill(t *testing.T) {
 		})
 		r.Done(id)
 		virtualtime.Sleep(10 * time.Second)
-		r.Ready(m)
+		r.AwaitDevice(m)
 		for _, spec := range []node.KeySpec{{Copies: 2}, {Copies: 1, Clients: []dkek.Fingerprint{user.Fingerprint}}} {
 			spec.Name, spec.Type = "new", hsm.ECDSAP256
 			if _, err := m.CreateKey(t.Context(), spec); !errors.Is(err, node.ErrRekey) {
@@ -428,11 +428,11 @@ func TestNewKeysDuringTheRefill(t *testing.T) {
 		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.ECDSAP256, Copies: 1})
 		clustertest.Must(t, err)
 		var shown api.Key
-		clustertest.Ask(r.Cluster, m, api.KeyShow, api.KeyQuery{Key: "new"}, &shown)
+		clustertest.Call(r.Cluster, m, api.KeyShow, api.KeyQuery{Key: "new"}, &shown)
 		if v := shown.Versions[0]; len(v.Homes) != 1 || len(v.LaterHomes) != 2 {
 			t.Errorf("its homes are %q, and later %q", v.Homes, v.LaterHomes)
 		}
-		clustertest.SignsAt(t, r.Members[2], "new")
+		clustertest.CheckSignAt(t, r.Members[2], "new")
 	})
 }
 
@@ -447,13 +447,13 @@ func TestTheDropWaitsForEnoughHolders(t *testing.T) {
 		clustertest.RekeyStep(r.Cluster)
 		away, pause := r.Members[0], clustertest.PauseAt(r.Members[2], "proof committed")
 		id := clustertest.OpenRekeyStep(r.Cluster)
-		pause.Pass(r.Cluster, func() {
+		pause.RunAndResume(r.Cluster, func() {
 			away.Crash()
 			virtualtime.Sleep(20 * time.Second)
 		})
 		r.Done(id)
 		virtualtime.Sleep(time.Minute)
-		if now := clustertest.RekeyOf(r.Cluster); now.Step != api.RekeyDrop || now.FormerBlobs != 2 {
+		if now := clustertest.RekeyStatus(r.Cluster); now.Step != api.RekeyDrop || now.FormerBlobs != 2 {
 			t.Errorf("without a holder: %+v", now)
 		}
 		away.Start()
@@ -471,7 +471,7 @@ func TestTheDropHasTheSharesRead(t *testing.T) {
 		clustertest.RekeyStep(r.Cluster)
 		pause := clustertest.PauseAt(r.Members[2], "proof committed")
 		id := clustertest.OpenRekeyStep(r.Cluster)
-		pause.Pass(r.Cluster, func() {
+		pause.RunAndResume(r.Cluster, func() {
 			virtualtime.Sleep(5 * time.Second)
 			for _, m := range r.Members[:2] {
 				clustertest.WriteFile(m.Config.Memory, "shares/2-1", []byte("damaged"))

@@ -32,13 +32,13 @@ func TestAnEarlierProofProvesNothing(t *testing.T) {
 		m.Config.Device.Device = device
 		m.Start()
 		f.Leader()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		f.Create(m, "k", hsm.Ed25519)
 		m.Close()
 		device.repeats = true
 		m.Start()
 		f.Leader()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		key, err := m.Key(t.Context(), "k")
 		if err != nil {
 			t.Fatal(err)
@@ -101,7 +101,7 @@ func TestDestroyedExcept(t *testing.T) {
 		f.Eventually("the others confirm", func() bool { return len(awaited()) == 2 })
 		clustertest.WantCode(t, except(user, away.Name, late.Name), api.CodeForbidden)
 		clustertest.WantCode(t, except(operator, lateID.String()[:8]), api.CodeNotFound) // the ID must be complete, because this is permanent
-		clustertest.Read[api.Key](t, except(operator, away.Name))
+		clustertest.Decode[api.Key](t, except(operator, away.Name))
 		if left := awaited(); len(left) != 1 || left[0] != lateID {
 			t.Errorf("awaiting %v", left)
 		}
@@ -113,7 +113,7 @@ func TestDestroyedExcept(t *testing.T) {
 			t.Errorf("with a node that no operator has excepted the key is %s", state())
 		}
 		shown := func() api.KeyVersion {
-			return clustertest.Read[api.Key](t, operator.Get(at, "/v1/key?key=db/k")).Versions[0]
+			return clustertest.Decode[api.Key](t, operator.Get(at, "/v1/key?key=db/k")).Versions[0]
 		}
 		if v := shown(); v.State != api.VersionDestroying || !v.Gone() || !slices.Equal(v.Awaiting, []string{late.Name}) ||
 			!slices.Equal(v.Except, []string{away.Name}) {
@@ -239,7 +239,7 @@ func TestMarkIsOnDiskBeforeAShareLeaves(t *testing.T) {
 	c := nodetest.StartWith(t, 2, nodetest.Options{Dir: t.TempDir(), Blank: true})
 	var seen atomic.Int32
 	for _, m := range c.Members {
-		clustertest.OnCrashPoint(m.Node, func(_ context.Context, at string) error {
+		clustertest.OnFailpoint(m.Node, func(_ context.Context, at string) error {
 			if at != "release recorded" {
 				return nil
 			}

@@ -71,7 +71,7 @@ func TestReshareFromFiles(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		clustertest.MakeKey(t, c.Leader(), "k")
 		shares := exported(t, c)
 		before, _ := c.Leader().View().ProvenSharing()
@@ -96,12 +96,12 @@ func TestReshareFromFiles(t *testing.T) {
 		clustertest.EnterShares(c, a, shares[1])
 		clustertest.EnterShares(c, target, shares[0])
 		c.Done(id)
-		row := clustertest.ProvenEverywhere(t, c, 2)
+		row := clustertest.AwaitProven(t, c, 2)
 		if row.Plan.Origin != dkek.Imported || row.KCV != before.KCV || row.Plan.Previous != before.Hash {
 			t.Errorf("the sharing in force: %+v, KCV %v", row.Plan, row.KCV)
 		}
-		clustertest.OnlyShares(c, row)
-		if row := clustertest.Ended(c, stuck); row.Outcome != fsm.OutcomeVoid {
+		clustertest.AwaitOnlyShares(c, row)
+		if row := clustertest.AwaitEnd(c, stuck); row.Outcome != fsm.OutcomeVoid {
 			t.Errorf("the ceremony that needed the lost shares ended as %q", row.Outcome)
 		}
 
@@ -109,7 +109,7 @@ func TestReshareFromFiles(t *testing.T) {
 		id = clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 2)
 		c.Done(id)
-		if row := clustertest.ProvenEverywhere(t, c, 3); row.Plan.Origin != dkek.Imported || row.KCV != before.KCV {
+		if row := clustertest.AwaitProven(t, c, 3); row.Plan.Origin != dkek.Imported || row.KCV != before.KCV {
 			t.Errorf("after a reshare: origin %s, KCV %v", row.Plan.Origin, row.KCV)
 		}
 	})
@@ -145,7 +145,7 @@ func TestReshareFromOtherFiles(t *testing.T) {
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, a, first)
 			clustertest.EnterShares(c, b, second)
-			row := clustertest.Ended(c, id)
+			row := clustertest.AwaitEnd(c, id)
 			if now, _ := c.Leader().View().ProvenSharing(); what != "" &&
 				(row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "share file") || now.Ref() != before.Ref()) {
 				t.Fatalf("%s: %s (%s), in force is %d.%d", what, row.Outcome, row.Detail, now.Plan.Epoch, now.Plan.Attempt)
@@ -155,7 +155,7 @@ func TestReshareFromOtherFiles(t *testing.T) {
 		try("another DKEK's file", shares[0], secret.Random(dkek.Size))
 		try("one file at two nodes", shares[0], shares[0].Clone())
 		lies := true
-		clustertest.OnCrashPoint(a.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(a.Node, func(_ context.Context, point string) error {
 			if point == "dealt" && lies {
 				return dealWrongly(a.Node)
 			}
@@ -170,7 +170,7 @@ func TestReshareFromOtherFiles(t *testing.T) {
 			t.Fatalf("the right files: %s: %s", row.Outcome, row.Detail)
 		}
 		now, _ := c.Leader().View().ProvenSharing()
-		clustertest.OnlyShares(c, now)
+		clustertest.AwaitOnlyShares(c, now)
 	})
 }
 
@@ -185,7 +185,7 @@ func denied(t *testing.T, c *nodetest.Cluster, id fsm.CeremonyID) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	clustertest.Ended(c, id)
+	clustertest.AwaitEnd(c, id)
 }
 
 // Rows 3 to 15 of the crash table for a reshare from files: it is lost or succeeds, and
@@ -193,7 +193,7 @@ func denied(t *testing.T, c *nodetest.Cluster, id fsm.CeremonyID) {
 func TestCrashInReshareFromFiles(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for point, want := range clustertest.AnyCase(t, map[string]fsm.Outcome{
+	for point, want := range clustertest.SampleCases(t, map[string]fsm.Outcome{
 		"dealt":             fsm.OutcomeLost,
 		"dealing recorded":  fsm.OutcomeLost,
 		"release committed": fsm.OutcomeLost,
@@ -228,17 +228,17 @@ func TestCrashInReshareFromFiles(t *testing.T) {
 				}
 				id := run()
 				s.Kill(c, victim)
-				if row := clustertest.Ended(c, id); row.Outcome != want {
+				if row := clustertest.AwaitEnd(c, id); row.Outcome != want {
 					t.Fatalf("it ended as %s (%s), want %s", row.Outcome, row.Detail, want)
 				}
 				if want == fsm.OutcomeLost {
 					c.Done(run())
 				}
-				row := clustertest.ProvenEverywhere(t, c, func() uint64 { now, _ := c.Leader().View().ProvenSharing(); return now.Plan.Epoch }())
+				row := clustertest.AwaitProven(t, c, func() uint64 { now, _ := c.Leader().View().ProvenSharing(); return now.Plan.Epoch }())
 				if row.KCV != before.KCV || row.Plan.Epoch == before.Plan.Epoch {
 					t.Errorf("epoch %d, KCV %v, want %v", row.Plan.Epoch, row.KCV, before.KCV)
 				}
-				clustertest.OnlyShares(c, row)
+				clustertest.AwaitOnlyShares(c, row)
 			})
 		})
 	}
@@ -266,7 +266,7 @@ func TestADealerThatReceivesNothingIsRestarted(t *testing.T) {
 		c.Approve(opened.ID, 1)
 		clustertest.EnterShares(c, dealer, shares[0])
 		s.Kill(c, dealer)
-		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeLost || row.Detail != "at "+dealer.Name {
+		if row := clustertest.AwaitEnd(c, opened.ID); row.Outcome != fsm.OutcomeLost || row.Detail != "at "+dealer.Name {
 			t.Errorf("it ended as %s: %s", row.Outcome, row.Detail)
 		}
 	})
@@ -287,7 +287,7 @@ func TestReshareFromFilesWithoutADeviceForIt(t *testing.T) {
 		id := openReshareFrom(t, c.Leader(), clustertest.ImportPart(c.Members[0], 2))
 		c.Approve(id, 1)
 		clustertest.EnterShares(c, c.Members[0], shares...)
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeUnproven {
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeUnproven {
 			t.Fatalf("it ended as %s: %s", row.Outcome, row.Detail)
 		}
 		if files := clustertest.FileNames(c.Members[2].Config.Memory, "shares/"); len(files) != 2 {
@@ -308,7 +308,7 @@ func TestReshareFromFilesWithoutADeviceForIt(t *testing.T) {
 			c.Approve(opened.ID, 1)
 			c.Done(opened.ID)
 		}
-		if row := clustertest.ProvenEverywhere(t, c, 2); row.Plan.Origin != dkek.Imported {
+		if row := clustertest.AwaitProven(t, c, 2); row.Plan.Origin != dkek.Imported {
 			t.Errorf("origin %s", row.Plan.Origin)
 		}
 	})
@@ -333,7 +333,7 @@ func filled(t *testing.T, c *nodetest.Cluster, members ...*nodetest.Member) {
 		id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: m.ID()})
 		c.Approve(id, 1)
 		c.Done(id)
-		clustertest.SignsAt(t, m, "k")
+		clustertest.CheckSignAt(t, m, "k")
 	}
 }
 
@@ -349,7 +349,7 @@ func TestReshareFromFilesAfterARecovery(t *testing.T) {
 		shares := exported(t, c)
 		before, _ := c.Leader().View().ProvenSharing()
 		last := c.Members[2]
-		clustertest.Covers(c, last, 1)
+		clustertest.AwaitKeyCount(c, last, 1)
 		c.CrashAll()
 		clustertest.RecoverAt(t, c, last, "node-0", "node-1")
 		first, second := c.Add(), c.Add()
@@ -370,7 +370,7 @@ func TestWrongFilesDoNotSpeakAgainstHolders(t *testing.T) {
 		c.Approve(id, 1)
 		clustertest.EnterShares(c, a, secret.Random(dkek.Size))
 		clustertest.EnterShares(c, b, secret.Random(dkek.Size))
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed {
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeFailed {
 			t.Fatalf("it ended as %s: %s", row.Outcome, row.Detail)
 		}
 		id = clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
@@ -408,7 +408,7 @@ func TestRestoreWithoutAShareAndReshareFromFiles(t *testing.T) {
 		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "is not here") {
 			t.Errorf("the plan says\n%s", notes)
 		}
-		clustertest.RestoredEverywhere(t, c, 2, 3)
+		clustertest.AwaitIncarnation(t, c, 2, 3)
 		if row := typedAtTwo(t, c, shares, c.Members[0], c.Members[1]); row.KCV != before.KCV || row.Plan.Origin != dkek.Imported {
 			t.Errorf("in force: %+v, KCV %v", row.Plan, row.KCV)
 		}
@@ -439,6 +439,6 @@ func TestReshareFromFilesWithoutTheHostsServers(t *testing.T) {
 		clustertest.EnterShares(c, last, shares...)
 		c.Done(opened.ID)
 		c.Eventually("the others are removed", func() bool { return last.View().Count(fsm.TableMembers) == 1 })
-		clustertest.SignsAt(t, last, "k")
+		clustertest.CheckSignAt(t, last, "k")
 	})
 }

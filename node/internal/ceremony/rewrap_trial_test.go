@@ -40,7 +40,7 @@ func TestTheTrialTriesTheTypesInUse(t *testing.T) {
 		r.keysWork()
 		add := func(name string, keyType hsm.KeyType) {
 			r.Create(r.Leader(), name, keyType)
-			clustertest.HeldBy(t, r.Cluster, r.Leader(), 2, name)
+			clustertest.AwaitCopies(t, r.Cluster, r.Leader(), 2, name)
 		}
 		add("lacking", hsm.ECDSAP384)
 		check := r.check()

@@ -85,7 +85,7 @@ func TestNoHostOfAHardwareDeviceHasTheDKEK(t *testing.T) {
 		}
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
-		row := clustertest.Ended(c, id)
+		row := clustertest.AwaitEnd(c, id)
 		if row.Outcome != fsm.OutcomeUnproven || !strings.Contains(row.Detail, "node-0, node-1, node-2") {
 			t.Fatalf("it ended as %s: %s", row.Outcome, row.Detail)
 		}
@@ -110,11 +110,11 @@ func TestNoHostOfAHardwareDeviceHasTheDKEK(t *testing.T) {
 				t.Fatal(err)
 			}
 			c.Approve(opened.ID, 1)
-			if end := clustertest.Ended(c, opened.ID); end.Outcome != fsm.OutcomeSuccess || end.Detail != "1 of 1 sampled keys proven" {
+			if end := clustertest.AwaitEnd(c, opened.ID); end.Outcome != fsm.OutcomeSuccess || end.Detail != "1 of 1 sampled keys proven" {
 				t.Errorf("the drill at %s: %s %s", m.Name, end.Outcome, end.Detail)
 			}
 		}
-		clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, 2))
+		clustertest.AwaitOnlyShares(c, clustertest.AwaitProven(t, c, 2))
 		if inHost != 0 {
 			t.Errorf("%d software devices had the DKEK", inHost)
 		}
@@ -137,7 +137,7 @@ func TestAMixedClusterProvesWhereItMay(t *testing.T) {
 		wrapScratch(card.Node, func(d hsm.Device) hsm.Device { t.Error("the DKEK was in the host of a card"); return d })
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
-		row := clustertest.Ended(c, id)
+		row := clustertest.AwaitEnd(c, id)
 		if row.Outcome != fsm.OutcomeUnproven || !strings.Contains(row.Detail, "no scratch device at "+card.Name+":") || len(row.Reports) != 2 {
 			t.Fatalf("it ended as %s with %d reports: %s", row.Outcome, len(row.Reports), row.Detail)
 		}
@@ -213,7 +213,7 @@ func TestATokensNodeProvesInAToken(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if end := clustertest.Ended(c, id); end.Outcome != fsm.OutcomeSuccess {
+		if end := clustertest.AwaitEnd(c, id); end.Outcome != fsm.OutcomeSuccess {
 			t.Errorf("%s: %s", end.Outcome, end.Detail)
 		}
 		m.Close()
@@ -286,7 +286,7 @@ func TestNoShareForAnotherScratchDevice(t *testing.T) {
 		}
 		device.now.Store(true)
 		c.Approve(opened.ID, 1)
-		row := clustertest.Ended(c, opened.ID)
+		row := clustertest.AwaitEnd(c, opened.ID)
 		if row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 ||
 			!strings.Contains(row.Detail, " of "+m.Name+", and the one here is smartcard-hsm another: ") {
 			t.Errorf("%s after %d releases: %s", row.Outcome, len(row.Releases), row.Detail)
@@ -340,7 +340,7 @@ func TestDrillInADeviceThatDoesNoKey(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed ||
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeFailed ||
 			!strings.Contains(row.Detail, "the scratch device of "+m.Name+", smartcard-hsm ") {
 			t.Errorf("it ended as %s: %s", row.Outcome, row.Detail)
 		}
@@ -465,7 +465,7 @@ func TestAHolderOfUnprovenSharesNeedsAScratchDevice(t *testing.T) {
 		clustertest.WantProtection(c, c.Leader(), api.ProtectionScratchDevices, api.ProtectionGood, 0)
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeUnproven {
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeUnproven {
 			t.Fatalf("it ended as %s: %s", row.Outcome, row.Detail)
 		}
 		clustertest.WantProtection(c, c.Leader(), api.ProtectionScratchDevices, api.ProtectionBad, 1)

@@ -88,7 +88,7 @@ func TestOldShareGoesForAWholeProofOnly(t *testing.T) {
 func stagedOnly(t *testing.T, c *nodetest.Cluster) (fsm.CeremonyID, *nodetest.Member) {
 	t.Helper()
 	for _, m := range c.Members {
-		clustertest.OnCrashPoint(m.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(m.Node, func(_ context.Context, point string) error {
 			if point == "gathered" {
 				return context.Canceled
 			}

@@ -25,7 +25,7 @@ func reshareThatEnds(t *testing.T, c *nodetest.Cluster, one *nodetest.Member, po
 	var stops atomic.Bool
 	stops.Store(true)
 	for _, m := range clustertest.Others(c, one) {
-		clustertest.OnCrashPoint(m.Node, func(_ context.Context, at string) error {
+		clustertest.OnFailpoint(m.Node, func(_ context.Context, at string) error {
 			if at == point && stops.Load() {
 				return errors.New("not yet")
 			}
@@ -51,7 +51,7 @@ func TestAnInterruptedReportEndsNoLaterReshare(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		m := c.Follower()
 		m.Crash()
 		clustertest.WriteFile(m.Config.Memory, "reported", []byte("\n1-1\n\n2-\n1-1\n")) // as the released version 71ddf92 leaves it
@@ -61,7 +61,7 @@ func TestAnInterruptedReportEndsNoLaterReshare(t *testing.T) {
 		if row := clustertest.Reshare(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
 			t.Fatalf("the next reshare: %s: %s", row.Outcome, row.Detail)
 		}
-		clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, 2))
+		clustertest.AwaitOnlyShares(c, clustertest.AwaitProven(t, c, 2))
 	})
 }
 
@@ -71,18 +71,18 @@ func TestADamagedRecordOfReportsIsSaid(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		m := c.Follower()
 		m.Crash()
 		clustertest.WriteFile(m.Config.Memory, "reported", []byte("\n1m1\n"))
 		m.Start()
 		c.Eventually("it is said", func() bool {
-			return clustertest.Warned(t, c, m, "on this node", `"reported" was damaged`, "nodectl dkek reshare")
+			return clustertest.HasWarning(t, c, m, "on this node", `"reported" was damaged`, "nodectl dkek reshare")
 		})
 		if row := clustertest.Reshare(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
 			t.Fatalf("%s: %s", row.Outcome, row.Detail)
 		}
-		clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, 2))
+		clustertest.AwaitOnlyShares(c, clustertest.AwaitProven(t, c, 2))
 		clustertest.RemoveFile(m.Config.Memory, "reported-damaged")
 		if why := m.Distrust(); len(why) > 0 {
 			t.Errorf("it was looked after: %v", why)
@@ -97,7 +97,7 @@ func TestANumberThatIsGivenAgainAfterARestore(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		file := clustertest.Backup(t, c)
 		away := c.Follower()
 		rest := clustertest.Others(c, away)
@@ -120,8 +120,8 @@ func TestANumberThatIsGivenAgainAfterARestore(t *testing.T) {
 		}
 		clustertest.RestoreAll(t, c, rest, file, node.RestoreOptions{AcceptLoss: true})
 		away.Start()
-		clustertest.RestoredEverywhere(t, c, 2, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitIncarnation(t, c, 2, 3)
+		clustertest.AwaitDevices(c)
 
 		former := clustertest.ReadFile(away.Config.Memory, "shares/3-1")
 		row := clustertest.Reshare(t, c, node.CeremonyOptions{})
@@ -136,6 +136,6 @@ func TestANumberThatIsGivenAgainAfterARestore(t *testing.T) {
 				t.Fatalf("the recommended reshare with holders %v: %s: %s", holders, row.Outcome, row.Detail)
 			}
 		}
-		clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, 4))
+		clustertest.AwaitOnlyShares(c, clustertest.AwaitProven(t, c, 4))
 	})
 }

@@ -44,7 +44,7 @@ func TestSuccessorWithAnotherRecipient(t *testing.T) {
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 3, Approvals: 2})
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		thief := c.Follower()
 		var rest []*nodetest.Member
 		for _, m := range c.Members {
@@ -60,7 +60,7 @@ func TestSuccessorWithAnotherRecipient(t *testing.T) {
 			p, _ := c.Leader().View().ProvenSharing()
 			return p.Plan.Epoch == 2
 		})
-		row := clustertest.ProvenEverywhere(t, c, 2)
+		row := clustertest.AwaitProven(t, c, 2)
 		if row.Plan.HolderIndex(thief.ID()) >= 0 {
 			t.Fatal("thief holds")
 		}
@@ -133,7 +133,7 @@ func TestOneReporterErasesNothing(t *testing.T) {
 		c.Add()
 		c.Add()
 		for _, m := range c.Members {
-			clustertest.OnCrashPoint(m.Node, func(_ context.Context, point string) error {
+			clustertest.OnFailpoint(m.Node, func(_ context.Context, point string) error {
 				if point == "dealt" {
 					return context.Canceled // nobody deals
 				}
@@ -197,7 +197,7 @@ func TestAReportedShareStays(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		victim := c.Follower()
-		clustertest.OnCrashPoint(victim.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(victim.Node, func(_ context.Context, point string) error {
 			if point == "looking for proofs" {
 				return context.Canceled // it has not looked yet
 			}
@@ -218,7 +218,7 @@ func TestAReportedShareStays(t *testing.T) {
 		old, _ := victim.View().Sharing(1, 1)
 		cluster, _ := victim.View().Cluster()
 		row.Status, old.Status, cluster.Proven = fsm.SharingDropped, fsm.SharingProven, old.Ref()
-		clustertest.OnCrashPoint(victim.Node, func(context.Context, string) error { return nil })
+		clustertest.OnFailpoint(victim.Node, func(context.Context, string) error { return nil })
 		sharesLookedAt(victim.Node)
 		if clustertest.ReadFile(victim.Config.Memory, "shares/2-1") == nil {
 			t.Error("the victim erased its share of the sharing that it had acknowledged and reported")

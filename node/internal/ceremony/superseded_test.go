@@ -23,7 +23,7 @@ func reshareAt(t *testing.T, point string) (*nodetest.Cluster, *nodetest.Member)
 	c := nodetest.Start(t, 3)
 	var done atomic.Bool
 	m := c.Follower()
-	clustertest.OnCrashPoint(m.Node, func(_ context.Context, at string) error {
+	clustertest.OnFailpoint(m.Node, func(_ context.Context, at string) error {
 		if at == point && !done.Swap(true) {
 			clustertest.Reshare(t, c, node.CeremonyOptions{})
 			virtualtime.Sleep(time.Second) // the holders erase their former shares
@@ -56,7 +56,7 @@ func TestAReshareDuringARequestCausesNoFalseAlarm(t *testing.T) {
 	})
 	synctest.Test(t, func(t *testing.T) {
 		c, m := reshareAt(t, "viewed")
-		clustertest.Ask(c, m, api.DeviceWipe, clustertest.WipeRequest(t, c.Operators[0], m), nil)
+		clustertest.Call(c, m, api.DeviceWipe, clustertest.WipeRequest(t, c.Operators[0], m), nil)
 	})
 }
 

@@ -81,7 +81,7 @@ func TestAnotherDeviceThanApprovedIsNotFilled(t *testing.T) {
 		}
 		device.now.Store(true)
 		c.Approve(opened.ID, 1)
-		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 ||
+		if row := clustertest.AwaitEnd(c, opened.ID); row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 ||
 			!strings.Contains(row.Detail, " of "+m.Name+", and the one here is soft another: ") ||
 			!strings.Contains(row.Detail, "nodectl device replace --node "+m.Name) {
 			t.Errorf("%s after %d releases: %s", row.Outcome, len(row.Releases), row.Detail)
@@ -110,7 +110,7 @@ func TestACreateFillsNoOtherDevice(t *testing.T) {
 				}
 				device.now.Store(true)
 				c.Approve(opened.ID, 1)
-				row := clustertest.Ended(c, opened.ID)
+				row := clustertest.AwaitEnd(c, opened.ID)
 				if row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 {
 					t.Errorf("%s after %d releases", row.Outcome, len(row.Releases))
 				}
@@ -131,7 +131,7 @@ func TestACreateFillsNoDeviceSwappedMeanwhile(t *testing.T) {
 		t.Run(point, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c, m, device := startSwapped(t)
-				clustertest.OnCrashPoint(m.Node, func(_ context.Context, at string) error {
+				clustertest.OnFailpoint(m.Node, func(_ context.Context, at string) error {
 					device.now.Store(device.now.Load() || at == point)
 					return nil
 				})
@@ -140,7 +140,7 @@ func TestACreateFillsNoDeviceSwappedMeanwhile(t *testing.T) {
 					t.Fatal(err)
 				}
 				c.Approve(opened.ID, 1)
-				row := clustertest.Ended(c, opened.ID)
+				row := clustertest.AwaitEnd(c, opened.ID)
 				if row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "soft another") || (gathered(row, m) > 0) != shares {
 					t.Errorf("%s after %d shares for its device: %s", row.Outcome, gathered(row, m), row.Detail)
 				}
@@ -201,7 +201,7 @@ func TestACertificateChangesByInitialisingOnly(t *testing.T) {
 		m.Config.Device.SOPIN = soPIN.fetch
 		m.Start()
 		device.certified.Store(true)
-		clustertest.OnCrashPoint(m.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(m.Node, func(_ context.Context, point string) error {
 			if point == "gathered" {
 				soPIN.text.Store(nil)
 			}
@@ -217,9 +217,9 @@ func TestACertificateChangesByInitialisingOnly(t *testing.T) {
 			return err == nil && strings.Contains(info.Trouble, "initialise device")
 		})
 		device.now.Store(true)
-		clustertest.OnCrashPoint(m.Node, func(context.Context, string) error { return nil })
+		clustertest.OnFailpoint(m.Node, func(context.Context, string) error { return nil })
 		soPIN.set(nodetest.SOPIN)
-		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "another certificate") {
+		if row := clustertest.AwaitEnd(c, opened.ID); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "another certificate") {
 			t.Errorf("%s: %s", row.Outcome, row.Detail)
 		}
 	})
@@ -259,11 +259,11 @@ func startGiven(t *testing.T, blank bool) (c *nodetest.Cluster, m *nodetest.Memb
 	t.Helper()
 	c = nodetest.StartWith(t, 3, nodetest.Options{Blank: blank})
 	m, pin, soPIN = c.Follower(), &given{}, &given{}
-	pin.set(clustertest.OwnPIN)
-	soPIN.set(clustertest.OwnSOPIN)
+	pin.set(clustertest.CustomPIN)
+	soPIN.set(clustertest.CustomSOPIN)
 	m.Close()
 	m.NewDevice()
-	if err := m.Device.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(clustertest.OwnPIN), SOPIN: clustertest.SecretOf(clustertest.OwnSOPIN),
+	if err := m.Device.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(clustertest.CustomPIN), SOPIN: clustertest.SecretOf(clustertest.CustomSOPIN),
 		Shares: 1}); err != nil {
 		t.Fatal(err)
 	}
@@ -320,21 +320,21 @@ func TestNoShareForADeviceWithoutItsPINs(t *testing.T) {
 					} else {
 						tells("at its entry", err.Error())
 					}
-					pin.set(clustertest.OwnPIN)
-					soPIN.set(clustertest.OwnSOPIN)
+					pin.set(clustertest.CustomPIN)
+					soPIN.set(clustertest.CustomSOPIN)
 					opened, err := open(c, m)
 					if err != nil {
 						t.Fatalf("%s: after that was corrected: %v", what, err)
 					}
 					unfit.spoil(pin, soPIN)
 					c.Approve(opened.ID, 1)
-					row := clustertest.Ended(c, opened.ID)
+					row := clustertest.AwaitEnd(c, opened.ID)
 					if row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 {
 						t.Errorf("%s: %s after %d releases", what, row.Outcome, len(row.Releases))
 					}
 					tells("before a share is asked for", row.Detail)
-					pin.set(clustertest.OwnPIN)
-					soPIN.set(clustertest.OwnSOPIN)
+					pin.set(clustertest.CustomPIN)
+					soPIN.set(clustertest.CustomSOPIN)
 				}
 				if left := soTries(t, m); left != tries {
 					t.Errorf("%d tries of the SO-PIN are gone", tries-left)
@@ -391,7 +391,7 @@ func TestTheSOPINOfTheManualsIsNotTaken(t *testing.T) {
 		if err := m.EnterSOPIN(clustertest.SecretOf("3537363231383830")); !errors.Is(err, hsm.ErrDefaultPIN) {
 			t.Errorf("entered: %v", err)
 		}
-		if err := m.EnterSOPIN(clustertest.SecretOf(clustertest.OwnSOPIN)); err != nil {
+		if err := m.EnterSOPIN(clustertest.SecretOf(clustertest.CustomSOPIN)); err != nil {
 			t.Error(err)
 		}
 	})

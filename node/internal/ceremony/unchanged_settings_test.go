@@ -45,7 +45,7 @@ func TestUnchangedSettingsVoidNoRequest(t *testing.T) {
 		slices.Reverse(same.Operators)
 		unchanged(m.OpenGovern(ctx, same, ifChanged))
 		unchanged(m.OpenKeyRule(ctx, "k", 1, []string{c.Operators[1].Name, c.Operators[0].Name}, ifChanged))
-		policy := clustertest.Read[api.Policy](t, b.Get(m, "/v1/policy"))
+		policy := clustertest.Decode[api.Policy](t, b.Get(m, "/v1/policy"))
 		govern := api.GovernRequest{Number: 1, Policy: &policy, IfChanged: true}
 		clustertest.WantCode(t, b.Post(m, "/v1/operators/govern", govern), api.CodeUnchanged)
 		rule := api.KeyRuleRequest{Key: "k", Approvals: 1, IfChanged: true}

@@ -31,7 +31,7 @@ func TestUnsignedShareIsRefused(t *testing.T) {
 			row, _ := c.Leader().View().Ceremony(id)
 			return len(row.Releases) == 2
 		})
-		if row := clustertest.Ended(c, id); row.Outcome == "success" || held.Reached.Load() {
+		if row := clustertest.AwaitEnd(c, id); row.Outcome == "success" || held.Reached.Load() {
 			t.Errorf("filled by shares that nobody signed: %s %s", row.Outcome, row.Detail)
 		}
 	})

@@ -35,7 +35,7 @@ func DeviceLoads(t *testing.T, f *Fixture) (all []*api.DeviceLoad) {
 // ListedDevices returns the list of devices in the order of the members.
 func ListedDevices(t *testing.T, f *Fixture) (all []api.Device) {
 	t.Helper()
-	list := Read[api.Devices](t, NewBrowser(t, f.Cluster, f.Operators[0].Key).Get(f.Members[0], "/v1/devices"))
+	list := Decode[api.Devices](t, NewBrowser(t, f.Cluster, f.Operators[0].Key).Get(f.Members[0], "/v1/devices"))
 	for _, m := range f.Members {
 		for _, d := range list.Devices {
 			if d.Name == m.Name {
@@ -91,8 +91,8 @@ type Reply struct {
 	Body   []byte
 }
 
-// Failure returns the error in the body.
-func (r Reply) Failure() (e api.Error) { json.Unmarshal(r.Body, &e); return }
+// APIError returns the error in the body.
+func (r Reply) APIError() (e api.Error) { json.Unmarshal(r.Body, &e); return }
 
 // Send sends a request with this request ID, if it is not empty. more has further headers, as names and values in turn.
 func (b *Browser) Send(m *nodetest.Member, method, path, request string, body []byte, more ...string) Reply {
@@ -147,8 +147,8 @@ func NewRequestID() string {
 	return hex.EncodeToString(id)
 }
 
-// Read decodes a successful answer.
-func Read[A any](t *testing.T, r Reply) (answer A) {
+// Decode decodes a successful answer.
+func Decode[A any](t *testing.T, r Reply) (answer A) {
 	t.Helper()
 	if r.Status != http.StatusOK {
 		t.Fatalf("%d: %s", r.Status, r.Body)
@@ -162,7 +162,7 @@ func Read[A any](t *testing.T, r Reply) (answer A) {
 // WantCode checks that an answer is an error with this code, which names its node.
 func WantCode(t *testing.T, r Reply, code api.Code) {
 	t.Helper()
-	apiErr := r.Failure()
+	apiErr := r.APIError()
 	if apiErr.Code != code || r.Status != code.Status() {
 		t.Errorf("answered %d %s, want %s: %s", r.Status, apiErr.Code, code, apiErr.Message)
 	}
@@ -186,7 +186,7 @@ func AddBrowser(t *testing.T, c *nodetest.Cluster, operator *Browser, role api.W
 	if role == api.User {
 		q.Prefixes, q.Verbs = []string{"db/"}, api.Verbs()
 	}
-	added := Read[api.Client](t, operator.Post(c.Leader(), "/v1/clients", q))
+	added := Decode[api.Client](t, operator.Post(c.Leader(), "/v1/clients", q))
 	if added.Role != role || added.Fingerprint != fsm.FingerprintOf(public).String() || added.AddedAt.IsZero() {
 		t.Errorf("added %+v", added)
 	}

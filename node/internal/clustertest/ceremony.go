@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// Ended waits for a ceremony's end and returns its row.
-func Ended(c *nodetest.Cluster, id fsm.CeremonyID) *fsm.Ceremony {
+// AwaitEnd waits for a ceremony's end and returns its row.
+func AwaitEnd(c *nodetest.Cluster, id fsm.CeremonyID) *fsm.Ceremony {
 	c.T.Helper()
 	var row *fsm.Ceremony
 	defer func() {
@@ -39,8 +39,8 @@ func Ended(c *nodetest.Cluster, id fsm.CeremonyID) *fsm.Ceremony {
 	return row
 }
 
-// OnlyShares checks that every holder has a share of the sharing in force, and no other share.
-func OnlyShares(c *nodetest.Cluster, row *fsm.SharingRow) {
+// AwaitOnlyShares checks that every holder has a share of the sharing in force, and no other share.
+func AwaitOnlyShares(c *nodetest.Cluster, row *fsm.SharingRow) {
 	c.T.Helper()
 	want := shareFile(row)
 	c.Eventually("nobody has another share than "+want, func() bool {
@@ -80,17 +80,17 @@ func OpenReshare(t *testing.T, m *nodetest.Member, options node.CeremonyOptions)
 	return opened.ID
 }
 
-// Covers waits until a member's device is known to hold this number of keys.
-func Covers(c *nodetest.Cluster, m *nodetest.Member, keys int) {
+// AwaitKeyCount waits until a member's device is known to hold this number of keys.
+func AwaitKeyCount(c *nodetest.Cluster, m *nodetest.Member, keys int) {
 	c.T.Helper()
 	c.Eventually(fmt.Sprintf("%s holds %d keys", m.Name, keys), func() bool {
 		return c.Leader().View().VersionsPerNode()[m.ID()] == keys
 	})
 }
 
-// ProvenEverywhere checks that every member sees the same proven sharing, holds its share
+// AwaitProven checks that every member sees the same proven sharing, holds its share
 // of it, and has checked the proof.
-func ProvenEverywhere(t *testing.T, c *nodetest.Cluster, epoch uint64) *fsm.SharingRow {
+func AwaitProven(t *testing.T, c *nodetest.Cluster, epoch uint64) *fsm.SharingRow {
 	t.Helper()
 	leader := c.Leader()
 	row, ok := leader.View().ProvenSharing()
@@ -138,5 +138,5 @@ func Reshare(t *testing.T, c *nodetest.Cluster, options node.CeremonyOptions) *f
 	t.Helper()
 	id := OpenReshare(t, c.Leader(), options)
 	c.Approve(id, 1)
-	return Ended(c, id)
+	return AwaitEnd(c, id)
 }

@@ -11,10 +11,10 @@ import (
 	"testing"
 )
 
-// AnyOf returns all rows of a table, or only one under -short. Each row takes seconds under the
+// SampleRows returns all rows of a table, or only one under -short. Each row takes seconds under the
 // race detector, which sees the same in one row as in all. The choice depends only on the test's
 // name and on KEYCUSTODIAN_SEED, which is 1 by default.
-func AnyOf[T any](t testing.TB, rows []T) []T {
+func SampleRows[T any](t testing.TB, rows []T) []T {
 	t.Helper()
 	if !testing.Short() {
 		return rows
@@ -30,11 +30,11 @@ func AnyOf[T any](t testing.TB, rows []T) []T {
 	return rows[i : i+1]
 }
 
-// AnyCase is [AnyOf] for a table that is a map.
-func AnyCase[K cmp.Ordered, V any](t testing.TB, table map[K]V) map[K]V {
+// SampleCases is [SampleRows] for a table that is a map.
+func SampleCases[K cmp.Ordered, V any](t testing.TB, table map[K]V) map[K]V {
 	t.Helper()
 	chosen := map[K]V{}
-	for _, k := range AnyOf(t, slices.Sorted(maps.Keys(table))) {
+	for _, k := range SampleRows(t, slices.Sorted(maps.Keys(table))) {
 		chosen[k] = table[k]
 	}
 	return chosen

@@ -33,8 +33,8 @@ func Dial(c *nodetest.Cluster, who *nodetest.Operator, members ...*nodetest.Memb
 	return remote
 }
 
-// Ask sends one request of the first operator to a member. It must succeed.
-func Ask(c *nodetest.Cluster, m *nodetest.Member, route string, request, answer any) {
+// Call sends one request of the first operator to a member. It must succeed.
+func Call(c *nodetest.Cluster, m *nodetest.Member, route string, request, answer any) {
 	c.T.Helper()
 	remote := Dial(c, c.Operators[0], m)
 	defer remote.Close()
@@ -45,7 +45,7 @@ func Ask(c *nodetest.Cluster, m *nodetest.Member, route string, request, answer 
 // StatusOn returns a member's status, and its warnings of one topic, each on a line.
 func StatusOn(c *nodetest.Cluster, m *nodetest.Member, topic api.Topic) (s api.Status, warnings string) {
 	c.T.Helper()
-	Ask(c, m, api.ClusterStatus, nil, &s)
+	Call(c, m, api.ClusterStatus, nil, &s)
 	for i := range s.Topics {
 		if s.Topics[i] == topic {
 			warnings += s.Warnings[i] + "\n"

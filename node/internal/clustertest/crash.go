@@ -26,7 +26,7 @@ func HoldAt(m *nodetest.Member, point string) *Hold {
 // HoldWhen is HoldAt, but only once a condition is true.
 func HoldWhen(m *nodetest.Member, point string, when func() bool) *Hold {
 	s := &Hold{point: point}
-	OnCrashPoint(m.Node, func(ctx context.Context, at string) error {
+	OnFailpoint(m.Node, func(ctx context.Context, at string) error {
 		if s.Reached.Load() || at == point && when() {
 			s.Reached.Store(true) // everything else in this node waits too
 			<-ctx.Done()
@@ -54,7 +54,7 @@ type Pause struct {
 func PauseAt(m *nodetest.Member, point string) *Pause {
 	p := &Pause{point, make(chan struct{}), make(chan struct{})}
 	var once sync.Once
-	OnCrashPoint(m.Node, func(ctx context.Context, at string) error {
+	OnFailpoint(m.Node, func(ctx context.Context, at string) error {
 		if at == point {
 			once.Do(func() { close(p.reached) })
 			select {
@@ -67,8 +67,8 @@ func PauseAt(m *nodetest.Member, point string) *Pause {
 	return p
 }
 
-// Pass waits until the member has reached the point, runs do, and lets the member continue.
-func (p *Pause) Pass(c *nodetest.Cluster, do func()) {
+// RunAndResume waits until the member has reached the point, runs do, and lets the member continue.
+func (p *Pause) RunAndResume(c *nodetest.Cluster, do func()) {
 	c.T.Helper()
 	select {
 	case <-p.reached:
@@ -101,7 +101,7 @@ func (f *Fixture) CrashDuring(m *nodetest.Member, at hsmtest.Plan, do func(ctx c
 	m.Device.Heal()
 }
 
-// OnCrashPoint sets the function that is called at each point of the crash table.
-func OnCrashPoint(n *node.Node, f func(ctx context.Context, point string) error) {
+// OnFailpoint sets the function that is called at each point of the crash table.
+func OnFailpoint(n *node.Node, f func(ctx context.Context, point string) error) {
 	LocalOf(n).SetFailpointHook(f)
 }

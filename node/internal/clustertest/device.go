@@ -22,8 +22,8 @@ func BlankDevice(c *nodetest.Cluster, m *nodetest.Member) *nodetest.Member {
 	return m
 }
 
-// DevicesReady waits until the device of every running member is reported with the cluster's DKEK.
-func DevicesReady(c *nodetest.Cluster) {
+// AwaitDevices waits until the device of every running member is reported with the cluster's DKEK.
+func AwaitDevices(c *nodetest.Cluster) {
 	c.T.Helper()
 	leader := c.Leader()
 	c.Eventually("every device is ready", func() bool {
@@ -37,14 +37,14 @@ func DevicesReady(c *nodetest.Cluster) {
 
 // PINs other than those of package nodetest.
 const (
-	OwnPIN   = "271828"
-	OwnSOPIN = "0123456789abcdef"
+	CustomPIN   = "271828"
+	CustomSOPIN = "0123456789abcdef"
 	// MisplacedPIN is a PIN that somebody wrote where the path of its file belongs.
 	MisplacedPIN = "3537363231383830"
 )
 
-// OrderAbout returns the statement that an operator signs for an action on a member's device.
-func OrderAbout(t *testing.T, m *nodetest.Member, act fsm.DeviceAct) *fsm.DeviceStatement {
+// DeviceStatement returns the statement that an operator signs for an action on a member's device.
+func DeviceStatement(t *testing.T, m *nodetest.Member, act fsm.DeviceAct) *fsm.DeviceStatement {
 	t.Helper()
 	info, err := m.Device.Info(t.Context())
 	if err != nil {
@@ -59,8 +59,8 @@ func OrderAbout(t *testing.T, m *nodetest.Member, act fsm.DeviceAct) *fsm.Device
 	return s
 }
 
-// SignOrder returns the signed statement in the form in which nodectl sends it.
-func SignOrder(t *testing.T, o *nodetest.Operator, s *fsm.DeviceStatement) api.OperatorWord {
+// SignStatement returns the signed statement in the form in which nodectl sends it.
+func SignStatement(t *testing.T, o *nodetest.Operator, s *fsm.DeviceStatement) api.OperatorWord {
 	t.Helper()
 	signed, err := fsm.SignStatement(o.Key, fsm.DomainDevice, s)
 	if err != nil {
@@ -74,8 +74,8 @@ func SignOrder(t *testing.T, o *nodetest.Operator, s *fsm.DeviceStatement) api.O
 // WipeRequest is a request to erase a member's device, signed by an operator.
 func WipeRequest(t *testing.T, o *nodetest.Operator, m *nodetest.Member) api.WipeRequest {
 	t.Helper()
-	s := OrderAbout(t, m, fsm.ActWipe)
-	return api.WipeRequest{Node: m.Name, Serial: s.DeviceSerial, OperatorWord: SignOrder(t, o, s)}
+	s := DeviceStatement(t, m, fsm.ActWipe)
+	return api.WipeRequest{Node: m.Name, Serial: s.DeviceSerial, OperatorWord: SignStatement(t, o, s)}
 }
 
 // WrongPIN is what the source returns if the PIN was changed and the file was not.

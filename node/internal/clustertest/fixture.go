@@ -20,7 +20,7 @@ func Start(t testing.TB, n int, options nodetest.Options) *Fixture {
 	t.Helper()
 	f := &Fixture{Cluster: nodetest.StartWith(t, n, options), T: t}
 	for _, m := range f.Members {
-		f.Ready(m)
+		f.AwaitDevice(m)
 	}
 	return f
 }
@@ -36,12 +36,12 @@ func (f *Fixture) Provision(m *nodetest.Member) {
 	f.Done(opened.ID)
 }
 
-// Ready waits until a member's device can be used.
-func (f *Fixture) Ready(m *nodetest.Member) {
+// AwaitDevice waits until a member's device can be used.
+func (f *Fixture) AwaitDevice(m *nodetest.Member) {
 	f.T.Helper()
 	f.Eventually(m.Name+"'s device is ready", func() bool {
 		row, ok := m.View().Member(m.ID())
-		return ok && row.Device != nil && row.Device.State == string(hsm.Ready) && CountedObjects(m.Node).Slots > 0
+		return ok && row.Device != nil && row.Device.State == string(hsm.Ready) && ObjectSummary(m.Node).Slots > 0
 	})
 }
 

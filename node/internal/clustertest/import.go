@@ -29,7 +29,7 @@ func (f *Fixture) RestartReady(m *nodetest.Member) {
 	f.T.Helper()
 	m.Restart()
 	f.Leader()
-	f.Ready(m)
+	f.AwaitDevice(m)
 }
 
 // Destroy deletes a key and waits until all devices have confirmed it.
@@ -56,8 +56,8 @@ func (f *Fixture) OpenExport(m *nodetest.Member, ref string) fsm.CeremonyID {
 	return opened.ID
 }
 
-// Unwraps checks, in a device that has the DKEK, that the blob of a file is this key.
-func (f *Fixture) Unwraps(file []byte, want *node.Key) {
+// CheckUnwrap checks, in a device that has the DKEK, that the blob of a file is this key.
+func (f *Fixture) CheckUnwrap(file []byte, want *node.Key) {
 	f.T.Helper()
 	ctx := f.T.Context()
 	device, slot := f.SpareSlot()
@@ -136,8 +136,8 @@ func (f *Fixture) KeyOfExistingCard(keyType hsm.KeyType) (file []byte, public cr
 	return file, object.Public
 }
 
-// ImportOf returns the request to import a file under a name.
-func ImportOf(name string, file []byte) node.ImportSpec {
+// ImportSpec returns the request to import a file under a name.
+func ImportSpec(name string, file []byte) node.ImportSpec {
 	return node.ImportSpec{KeySpec: node.KeySpec{Name: name}, File: file}
 }
 

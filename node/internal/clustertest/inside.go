@@ -37,8 +37,8 @@ func RequestOf(object hsm.Object) (fsm.RequestID, bool) {
 	return request, request != fsm.RequestID{} && binary.BigEndian.Uint64(object.Tag[16:]) != 0
 }
 
-// CountedObjects returns the counts of the objects in the node's device.
-func CountedObjects(n *node.Node) device.ObjectSummary { return DeviceOf(n).Slots().Summary() }
+// ObjectSummary returns the counts of the objects in the node's device.
+func ObjectSummary(n *node.Node) device.ObjectSummary { return DeviceOf(n).Slots().Summary() }
 
 // ForgeUse requests a signature from another member in the name of any caller.
 func ForgeUse(
@@ -67,8 +67,8 @@ func TakeSnapshot(n *node.Node) error {
 	return m.Log.(interface{ TakeSnapshot() error }).TakeSnapshot()
 }
 
-// NodeKeys returns how many of its own keys the node has on its disk.
-func NodeKeys(n *node.Node) int {
+// NodeKeyCount returns how many of its own keys the node has on its disk.
+func NodeKeyCount(n *node.Node) int {
 	box, err := LocalOf(n).DeriveBox(local.NodeKeyPurpose)
 	if err != nil {
 		return 0

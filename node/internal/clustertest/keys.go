@@ -32,9 +32,9 @@ func MakeKey(t *testing.T, m *nodetest.Member, name string) *node.Key {
 	return key
 }
 
-// Waits lets a member sign for some time. It returns the longest wait, and how many uses
+// MeasureLatency lets a member sign for some time. It returns the longest wait, and how many uses
 // had to wait for a late node.
-func (f *Fixture) Waits(m *nodetest.Member) (longest time.Duration, waits int) {
+func (f *Fixture) MeasureLatency(m *nodetest.Member) (longest time.Duration, waits int) {
 	f.T.Helper()
 	for range 200 {
 		began := time.Now()
@@ -51,9 +51,9 @@ func (f *Fixture) Waits(m *nodetest.Member) (longest time.Duration, waits int) {
 	return longest, waits
 }
 
-// SignUpTo starts signing in the background, and returns when the device is about to execute op. The device
+// PauseSignAt starts signing in the background, and returns when the device is about to execute op. The device
 // continues when resume is closed. The result is sent on signed.
-func SignUpTo(
+func PauseSignAt(
 	t *testing.T, m *nodetest.Member, key *node.Key, op hsmtest.Op,
 ) (resume chan struct{}, signed chan error) {
 	t.Helper()
@@ -73,9 +73,9 @@ func SignUpTo(
 	return resume, signed
 }
 
-// AwaitTidy waits until a member's device holds exactly one object for each live
+// AwaitReconciled waits until a member's device holds exactly one object for each live
 // version, and no others.
-func (f *Fixture) AwaitTidy(m *nodetest.Member) {
+func (f *Fixture) AwaitReconciled(m *nodetest.Member) {
 	f.T.Helper()
 	defer func() {
 		if why := f.deviceMismatch(m); why != "" {
@@ -110,8 +110,8 @@ func (f *Fixture) deviceMismatch(m *nodetest.Member) string {
 	return ""
 }
 
-// Signs makes a signature with a key and checks it.
-func (f *Fixture) Signs(m *nodetest.Member, name string) {
+// CheckSign makes a signature with a key and checks it.
+func (f *Fixture) CheckSign(m *nodetest.Member, name string) {
 	f.T.Helper()
 	key, err := m.Key(f.T.Context(), name)
 	if err != nil {

@@ -15,11 +15,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// Warned reports whether the node's status has a warning that contains all these words.
-func Warned(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, words ...string) bool {
+// HasWarning reports whether the node's status has a warning that contains all these words.
+func HasWarning(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, words ...string) bool {
 	t.Helper()
 	c.Eventually("it knows whom to answer", func() bool { _, ok := m.View().Cluster(); return ok })
-	status := Read[api.Status](t, NewBrowser(t, c, c.Operators[0].Key).Get(m, "/v1/status"))
+	status := Decode[api.Status](t, NewBrowser(t, c, c.Operators[0].Key).Get(m, "/v1/status"))
 	return slices.ContainsFunc(status.Warnings, func(w string) bool {
 		return !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(w, word) })
 	})
@@ -44,19 +44,19 @@ func (b *LockedBuffer) Bytes() []byte {
 	return bytes.Clone(b.Buffer.Bytes())
 }
 
-// UseLines is a log in which the lines about uses can be found.
-type UseLines struct {
+// UsageLog is a log in which the lines about uses can be found.
+type UsageLog struct {
 	LockedBuffer
 	T *testing.T
 }
 
 // Logger returns a logger that writes to this log.
-func (l *UseLines) Logger(level slog.Level) *slog.Logger {
+func (l *UsageLog) Logger(level slog.Level) *slog.Logger {
 	return slog.New(slog.NewJSONHandler(l, &slog.HandlerOptions{Level: level}))
 }
 
-// UseLine is one of these lines.
-type UseLine struct {
+// UsageLine is one of these lines.
+type UsageLine struct {
 	Msg, Member, Caller, Name, Fingerprint, Via, Key, Verb, Outcome string
 
 	Count       int
@@ -64,7 +64,7 @@ type UseLine struct {
 }
 
 // String returns the line without times, fingerprint and member.
-func (u UseLine) String() string {
+func (u UsageLine) String() string {
 	text := u.Caller
 	for _, word := range []string{u.Name, u.Key, u.Verb, u.Outcome} {
 		if word != "" {
@@ -78,10 +78,10 @@ func (u UseLine) String() string {
 }
 
 // All returns the lines that have this message.
-func (l *UseLines) All(message string) (lines []UseLine) {
+func (l *UsageLog) All(message string) (lines []UsageLine) {
 	l.T.Helper()
 	for text := range bytes.Lines(l.Bytes()) {
-		var u UseLine
+		var u UsageLine
 		if err := json.Unmarshal(text, &u); err != nil {
 			l.T.Fatalf("%s: %v", text, err)
 		}
@@ -93,7 +93,7 @@ func (l *UseLines) All(message string) (lines []UseLine) {
 }
 
 // Want compares the summaries so far with the expected ones, in order, and then removes them.
-func (l *UseLines) Want(want ...string) {
+func (l *UsageLog) Want(want ...string) {
 	l.T.Helper()
 	var got []string
 	for _, u := range l.All("key uses") {

@@ -9,9 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// Empty gives a stopped member an empty data folder and a blank device. Its name, its
+// WipeMember gives a stopped member an empty data folder and a blank device. Its name, its
 // address and its host stay.
-func Empty(m *nodetest.Member) {
+func WipeMember(m *nodetest.Member) {
 	m.Config.Memory = &node.Memory{}
 	m.NewDevice()
 }
@@ -52,12 +52,12 @@ func RotateKey(c *nodetest.Cluster, m *nodetest.Member) {
 	if f == old || f != m.Fingerprint() {
 		c.T.Errorf("%s: the key is %v, was %v, and %v was announced", m.Name, m.Fingerprint(), old, f)
 	}
-	KnownToAll(c, m)
+	AwaitNodeKey(c, m)
 }
 
-// KnownToAll waits until all members accept only a member's current key, and the former
+// AwaitNodeKey waits until all members accept only a member's current key, and the former
 // one is gone from its folder.
-func KnownToAll(c *nodetest.Cluster, m *nodetest.Member) {
+func AwaitNodeKey(c *nodetest.Cluster, m *nodetest.Member) {
 	c.T.Helper()
 	c.Eventually("everybody knows the key of "+m.Name, func() bool {
 		for _, other := range c.Members {
@@ -68,7 +68,7 @@ func KnownToAll(c *nodetest.Cluster, m *nodetest.Member) {
 				return false
 			}
 		}
-		return NodeKeys(m.Node) == 1
+		return NodeKeyCount(m.Node) == 1
 	})
 }
 
@@ -78,13 +78,13 @@ const NextVersion = fsm.CommandVersion + 1
 // Upgrade makes a member report that it reads commands up to [NextVersion].
 func Upgrade(t *testing.T, m *nodetest.Member) {
 	t.Helper()
-	if err := ReadUpTo(t.Context(), m.Node, NextVersion); err != nil {
+	if err := SetMaxVersion(t.Context(), m.Node, NextVersion); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// ReadUpTo makes the node report that it reads commands up to this version.
-func ReadUpTo(ctx context.Context, n *node.Node, version uint64) error {
+// SetMaxVersion makes the node report that it reads commands up to this version.
+func SetMaxVersion(ctx context.Context, n *node.Node, version uint64) error {
 	LocalOf(n).SetMaxVersionForTest(version)
 	return DeviceOf(n).ReportIfChanged(ctx)
 }

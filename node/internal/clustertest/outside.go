@@ -93,13 +93,13 @@ func SealedFor(t testing.TB, c api.Ceremony, keys ...plainkey.Key) api.PrivateKe
 	return api.PrivateKeysRequest{Ceremony: c.ID, Sealed: sealed}
 }
 
-// ImportAlone imports a key into a cluster of software devices.
-func ImportAlone(c *nodetest.Cluster, name string, key plainkey.Key) {
+// ImportPlainKey imports a key into a cluster of software devices.
+func ImportPlainKey(c *nodetest.Cluster, name string, key plainkey.Key) {
 	c.T.Helper()
 	var opened api.Ceremony
 	var id fsm.CeremonyID
-	Ask(c, c.Members[0], api.KeyImportOpen, PrivateImport(name, key), &opened)
-	Ask(c, c.Members[0], api.KeyImportSend, SealedFor(c.T, opened, key), nil)
+	Call(c, c.Members[0], api.KeyImportOpen, PrivateImport(name, key), &opened)
+	Call(c, c.Members[0], api.KeyImportSend, SealedFor(c.T, opened, key), nil)
 	local.DecodeID(id[:], opened.ID)
 	c.Done(id)
 }

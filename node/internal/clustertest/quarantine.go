@@ -23,9 +23,9 @@ func QuarantineAt(t *testing.T, c *nodetest.Cluster, key node.KeySpec, holders .
 	virtualtime.Sleep(15 * time.Second)
 	_, err := c.Leader().CreateKey(t.Context(), key)
 	Must(t, err)
-	HeldBy(t, c, c.Leader(), len(holders), key.Name)
+	AwaitCopies(t, c, c.Leader(), len(holders), key.Name)
 	LoseLogs(c)
 	RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
-	RestoredEverywhere(t, c, 2, len(c.Members))
+	AwaitIncarnation(t, c, 2, len(c.Members))
 	virtualtime.Sleep(15 * time.Second)
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// RekeyOf returns how far the rekey is, as the leader says.
-func RekeyOf(c *nodetest.Cluster) api.Rekey {
+// RekeyStatus returns how far the rekey is, as the leader says.
+func RekeyStatus(c *nodetest.Cluster) api.Rekey {
 	leader := c.Leader()
 	return *cmp.Or(APIOf(leader.Node).Status(c.T.Context(), leader.View(), false).DKEK.Rekey,
 		&api.Rekey{Step: api.RekeyDone})
@@ -39,7 +39,7 @@ func openRekeyStep(c *nodetest.Cluster, reason string) (id fsm.CeremonyID) {
 	c.Eventually("the step is opened", func() bool { // a node that has just started does not answer yet
 		var opened *node.CeremonyInfo
 		ctx, leader, options := c.T.Context(), c.Leader(), node.CeremonyOptions{Reason: reason}
-		switch view := leader.View(); RekeyOf(c).Step {
+		switch view := leader.View(); RekeyStatus(c).Step {
 		case api.RekeyDone, api.RekeyDeal:
 			opened, openErr = leader.OpenRekey(ctx, options)
 		case api.RekeyRewrap:
@@ -76,7 +76,7 @@ func RekeyStep(c *nodetest.Cluster) {
 // RekeyStepFor is RekeyStep with a reason.
 func RekeyStepFor(c *nodetest.Cluster, reason string) {
 	c.T.Helper()
-	before := RekeyOf(c)
+	before := RekeyStatus(c)
 	if id := openRekeyStep(c, reason); id != (fsm.CeremonyID{}) {
 		c.Done(id)
 	}
@@ -86,7 +86,7 @@ func RekeyStepFor(c *nodetest.Cluster, reason string) {
 func awaitProgress(c *nodetest.Cluster, before api.Rekey) {
 	c.T.Helper()
 	c.Eventually("the rekey is past "+before.Step, func() bool {
-		now := RekeyOf(c)
+		now := RekeyStatus(c)
 		return now.Step != before.Step || len(now.NotRefilled) < len(before.NotRefilled)
 	})
 }
@@ -94,10 +94,10 @@ func awaitProgress(c *nodetest.Cluster, before api.Rekey) {
 // RekeyUpTo lets an operator do steps until this one is due. It begins a rekey if none is under way.
 func RekeyUpTo(c *nodetest.Cluster, step string) {
 	c.T.Helper()
-	if RekeyOf(c).Step == api.RekeyDone {
+	if RekeyStatus(c).Step == api.RekeyDone {
 		runOperatorStep(c)
 	}
-	for now := RekeyOf(c).Step; now != step; now = RekeyOf(c).Step {
+	for now := RekeyStatus(c).Step; now != step; now = RekeyStatus(c).Step {
 		if now == api.RekeyDone {
 			c.T.Fatalf("the rekey has ended without the step %s", step)
 		}
@@ -108,7 +108,7 @@ func RekeyUpTo(c *nodetest.Cluster, step string) {
 // runOperatorStep does the step that is due through package operator, with the approvals of all operators.
 func runOperatorStep(c *nodetest.Cluster) {
 	c.T.Helper()
-	before, backup := RekeyOf(c), filepath.Join(c.T.TempDir(), "backup")
+	before, backup := RekeyStatus(c), filepath.Join(c.T.TempDir(), "backup")
 	rekey := operator.Rekey{Hosts: api.RekeyHosts{Writer: c.Members[0].Name}, WithoutEscrow: true}
 	if len(c.Members) > 1 {
 		rekey.Hosts.Checker = c.Members[1].Name

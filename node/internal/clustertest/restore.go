@@ -34,8 +34,8 @@ func (f *Fixture) RestoreHost(since func()) {
 	time.Sleep(time.Minute)
 }
 
-// GoOn begins a new incarnation.
-func (f *Fixture) GoOn(t *testing.T) {
+// NewIncarnation begins a new incarnation.
+func (f *Fixture) NewIncarnation(t *testing.T) {
 	t.Helper()
 	plan, err := f.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
 	if err != nil {
@@ -87,8 +87,8 @@ func RecoverAt(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, lost ...st
 	return plan
 }
 
-// SignsAt signs with a key at a member, and verifies the signature there.
-func SignsAt(t *testing.T, m *nodetest.Member, name string) {
+// CheckSignAt signs with a key at a member, and verifies the signature there.
+func CheckSignAt(t *testing.T, m *nodetest.Member, name string) {
 	t.Helper()
 	key, err := m.Key(t.Context(), name)
 	if err != nil {
@@ -104,8 +104,8 @@ func SignsAt(t *testing.T, m *nodetest.Member, name string) {
 	}
 }
 
-// HeldBy waits until the devices of this number of members have the keys.
-func HeldBy(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, count int, names ...string) {
+// AwaitCopies waits until the devices of this number of members have the keys.
+func AwaitCopies(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, count int, names ...string) {
 	t.Helper()
 	for _, name := range names {
 		c.Eventually(fmt.Sprintf("%d devices have %s", count, name), func() bool {
@@ -120,7 +120,7 @@ func StartBackedUp(t *testing.T) (*nodetest.Cluster, []byte) {
 	t.Helper()
 	c := nodetest.Start(t, 3)
 	MakeKeys(t, c.Leader(), "k", 1)
-	HeldBy(t, c, c.Leader(), 3, "k-0")
+	AwaitCopies(t, c, c.Leader(), 3, "k-0")
 	return c, Backup(t, c)
 }
 
@@ -172,8 +172,8 @@ func Restore(
 	return errors.Join(s.Restore(t.Context(), plan, approvals, openBackup(t, file)), s.Close())
 }
 
-// KnownTo returns the highest log entry that any of the members knows.
-func KnownTo(t *testing.T, c *nodetest.Cluster, members []*nodetest.Member) (known uint64) {
+// MaxKnownIndex returns the highest log entry that any of the members knows.
+func MaxKnownIndex(t *testing.T, c *nodetest.Cluster, members []*nodetest.Member) (known uint64) {
 	t.Helper()
 	for _, m := range members {
 		s := OpenStopped(t, c, m)
@@ -192,7 +192,7 @@ func RestoreAll(
 	t *testing.T, c *nodetest.Cluster, members []*nodetest.Member, file []byte, options node.RestoreOptions,
 ) *node.RecoveryPlan {
 	t.Helper()
-	options.Known = KnownTo(t, c, members)
+	options.Known = MaxKnownIndex(t, c, members)
 	plan, err := PlanRestore(t, c, members[0], file, options)
 	if err != nil {
 		t.Fatal(err)
@@ -221,13 +221,13 @@ func ReplaceDevice(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, keys .
 	c.Approve(id, len(c.Operators))
 	c.Done(id)
 	for _, key := range keys {
-		SignsAt(t, m, key)
+		CheckSignAt(t, m, key)
 	}
 }
 
-// RestoredEverywhere waits until every member is in this incarnation and has this
+// AwaitIncarnation waits until every member is in this incarnation and has this
 // number of members.
-func RestoredEverywhere(t *testing.T, c *nodetest.Cluster, incarnation uint64, members int) {
+func AwaitIncarnation(t *testing.T, c *nodetest.Cluster, incarnation uint64, members int) {
 	t.Helper()
 	c.Eventually("all are in it", func() bool {
 		for _, m := range c.Members {

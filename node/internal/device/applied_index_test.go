@@ -20,7 +20,7 @@ func TestMarkIsOnDiskBeforeADestroyedKeyIsDeleted(t *testing.T) {
 	m := f.Members[0]
 	for _, name := range []string{"a", "b", "c"} { // the mark is also written at other times
 		f.Create(m, name, hsm.Ed25519)
-		f.AwaitTidy(m) // the copy with which the key was proven is deleted too, but not because of an entry
+		f.AwaitReconciled(m) // the copy with which the key was proven is deleted too, but not because of an entry
 		row, _ := m.View().Key(name)
 		looked := atDeletion(m, func() {
 			stone, _ := m.View().Tombstone(row.ID, 1)
@@ -67,7 +67,7 @@ func TestMarkIsOnDiskBeforeAnAbortedObjectIsDeleted(t *testing.T) {
 		}
 		close(opened)
 		<-looked
-		f.AwaitTidy(m)
+		f.AwaitReconciled(m)
 		m.Device.Hook(nil, nil)
 	}
 }

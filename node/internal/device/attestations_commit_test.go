@@ -61,7 +61,7 @@ func TestOnlyFailedAttestationsAreTriedAgain(t *testing.T) {
 				t.Errorf("%s: %d statements after %d scans, want %d after %d", when, committed, n, wantCommitted, wantScans)
 			}
 		}
-		clustertest.Ask(f.Cluster, m, api.ClusterUpgrade, api.UpgradeRequest{}, new(api.Upgrade))
+		clustertest.Call(f.Cluster, m, api.ClusterUpgrade, api.UpgradeRequest{}, new(api.Upgrade))
 		check("after the upgrade", time.Second, 1, 1)
 		check("with unreadable files", 10*time.Second, 1, 0)
 		other.Crash()

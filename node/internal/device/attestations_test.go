@@ -24,7 +24,7 @@ import (
 )
 
 func attestationOf(c *nodetest.Cluster, ref string) (a api.Attestation) {
-	clustertest.Ask(c, c.Leader(), api.KeyAttestationShow, api.KeyQuery{Key: ref}, &a)
+	clustertest.Call(c, c.Leader(), api.KeyAttestationShow, api.KeyQuery{Key: ref}, &a)
 	return a
 }
 
@@ -123,7 +123,7 @@ func TestAnAdoptedKeyGetsItsAttestationBack(t *testing.T) {
 		f := startMixed(t, 2, nodetest.Options{}, 1)
 		backup, other := clustertest.Backup(t, f.Cluster), f.Members[0]
 		f.Create(f.Members[1], "k", hsm.ECDSAP256)
-		clustertest.HeldBy(t, f.Cluster, other, 2, "k")
+		clustertest.AwaitCopies(t, f.Cluster, other, 2, "k")
 		slot := f.Objects(other)[0].Slot
 		clustertest.LoseLogs(f.Cluster)
 		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{AcceptLoss: true})
@@ -145,7 +145,7 @@ func TestARebuildKeepsAttestations(t *testing.T) {
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, c.Leader(), share.Clone())
 			c.Done(id)
-			clustertest.DevicesReady(c)
+			clustertest.AwaitDevices(c)
 			return c
 		}
 		first := start(newCard(t, applet.Options{}).open)
@@ -200,7 +200,7 @@ func TestAttestationsWaitForTheUpgrade(t *testing.T) {
 		clustertest.Must(t, err)
 		content, _ := json.Marshal(files)
 		f.Create(m, "in-card", hsm.ECDSAP256)
-		f.Signs(m, "lost") // the card now has a request that only the key has signed
+		f.CheckSign(m, "lost") // the card now has a request that only the key has signed
 		asOlderBuild()
 
 		refuseStatementFiles(m)
@@ -223,7 +223,7 @@ func TestAttestationsWaitForTheUpgrade(t *testing.T) {
 		m.Config.Memory.ReadUpTo(fsm.CommandVersion)
 		m.Start()
 		virtualtime.Sleep(time.Minute)
-		clustertest.Ask(f.Cluster, m, api.ClusterUpgrade, api.UpgradeRequest{}, new(api.Upgrade))
+		clustertest.Call(f.Cluster, m, api.ClusterUpgrade, api.UpgradeRequest{}, new(api.Upgrade))
 		virtualtime.Sleep(time.Second)
 		wantAttested(f.Cluster, "in-file", "in-card", "new")
 		wantAbsent(f.Cluster, "lost", "missing")
@@ -298,7 +298,7 @@ func TestUnsavedAttestationsStopNoErasure(t *testing.T) {
 		asOlderBuild()
 		refuseStatementFiles(m)
 		m.Start()
-		f.Ready(f.Leader())
+		f.AwaitDevice(f.Leader())
 		f.Destroy(m, "gone")
 
 		first := byte(f.Objects(m)[0].Slot)

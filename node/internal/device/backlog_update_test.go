@@ -47,13 +47,13 @@ func TestAChangeOfOneKeyLooksAtNoOther(t *testing.T) {
 			m.Config.Device.Device = watched{m.Device, &listings}
 			m.Start()
 		}
-		clustertest.DevicesReady(f.Cluster)
+		clustertest.AwaitDevices(f.Cluster)
 		clustertest.MakeKeys(t, f.Leader(), "k", 3)
 		virtualtime.Sleep(time.Minute)
 		began, listed := time.Now(), listings.Load()
 		f.Create(f.Leader(), "new", hsm.ECDSAP256)
-		clustertest.Ask(f.Cluster, f.Follower(), api.KeyRotate, api.KeyRequest{Key: "new"}, &api.Key{})
-		clustertest.Ask(f.Cluster, f.Follower(), api.KeyDelete, api.KeyDeleteRequest{Key: "new@1", AfterSeconds: new(int64(0))}, &api.Key{})
+		clustertest.Call(f.Cluster, f.Follower(), api.KeyRotate, api.KeyRequest{Key: "new"}, &api.Key{})
+		clustertest.Call(f.Cluster, f.Follower(), api.KeyDelete, api.KeyDeleteRequest{Key: "new@1", AfterSeconds: new(int64(0))}, &api.Key{})
 		virtualtime.Sleep(time.Minute)
 		if more := listings.Load() - listed; more != 0 || listed == 0 {
 			t.Errorf("devices were listed %d times at the start, and %d times since", listed, more)
@@ -106,12 +106,12 @@ func TestKeysBeyondTheSlotsAreLoadedOnDemand(t *testing.T) {
 			f.Create(f.Leader(), fmt.Sprint("k", i), hsm.ECDSAP256)
 		}
 		spec := api.KeyCreateRequest{Name: "everywhere", Type: "ecdsa-p256", Copies: 3}
-		clustertest.Ask(f.Cluster, f.Leader(), api.KeyCreate, spec, &api.Key{})
+		clustertest.Call(f.Cluster, f.Leader(), api.KeyCreate, spec, &api.Key{})
 		gone := f.Follower()
 		for round := range 2 {
 			for _, m := range f.Members {
 				for i := range 2 * slots {
-					f.Signs(m, fmt.Sprint("k", round*slots+i))
+					f.CheckSign(m, fmt.Sprint("k", round*slots+i))
 				}
 			}
 			virtualtime.Sleep(5 * time.Second)

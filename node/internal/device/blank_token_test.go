@@ -41,7 +41,7 @@ func (b *blankToken) Initialise(context.Context, hsm.InitOptions) error {
 func startWithBlankToken(t *testing.T, triesLeft int, soPIN string) (*device.Device, *blankToken) {
 	token := &blankToken{Device: soft.NewMemory(soft.Options{}), triesLeft: triesLeft}
 	m := nodetest.Start(t, 1).NewMember()
-	m.Config.Device = hsm.Token{Device: token, PIN: source(clustertest.OwnPIN), SOPIN: source(soPIN)}
+	m.Config.Device = hsm.Token{Device: token, PIN: source(clustertest.CustomPIN), SOPIN: source(soPIN)}
 	m.Start()
 	return clustertest.DeviceOf(m.Node), token
 }
@@ -49,13 +49,13 @@ func startWithBlankToken(t *testing.T, triesLeft int, soPIN string) (*device.Dev
 func TestABlankTokenIsSentAWrongSOPINOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		d, token := startWithBlankToken(t, -1, clustertest.OwnSOPIN)
+		d, token := startWithBlankToken(t, -1, clustertest.CustomSOPIN)
 		_ = d.Initialise(t.Context(), "label", 1, func() {})
 		err := d.Initialise(t.Context(), "label", 1, func() {})
 		if sent := token.sent.Load(); sent != 1 || !errors.Is(err, device.ErrSOPINRejected) {
 			t.Errorf("the SO-PIN was sent %d times: %v", sent, err)
 		}
-		if err := d.EnterSOPIN(clustertest.SecretOf(clustertest.OwnSOPIN)); !errors.Is(err, device.ErrSOPINRejected) {
+		if err := d.EnterSOPIN(clustertest.SecretOf(clustertest.CustomSOPIN)); !errors.Is(err, device.ErrSOPINRejected) {
 			t.Errorf("entering the rejected SO-PIN: %v", err)
 		}
 		if err := d.EnterSOPIN(clustertest.SecretOf("0123456789abcdee")); err != nil {
@@ -67,7 +67,7 @@ func TestABlankTokenIsSentAWrongSOPINOnce(t *testing.T) {
 func TestABlankTokenRetainsItsLastSOPINTry(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		d, token := startWithBlankToken(t, 1, clustertest.OwnSOPIN)
+		d, token := startWithBlankToken(t, 1, clustertest.CustomSOPIN)
 		err := d.Initialise(t.Context(), "label", 1, func() {})
 		if sent := token.sent.Load(); sent != 0 || !errors.Is(err, device.ErrSOPINLastTry) {
 			t.Errorf("the SO-PIN was sent %d times: %v", sent, err)

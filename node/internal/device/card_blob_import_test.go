@@ -23,7 +23,7 @@ func TestExistingCards(t *testing.T) {
 			for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP521, hsm.AES128, hsm.AES192, hsm.AES256} {
 				file, _ := f.KeyOfExistingCard(keyType) // in the first member's device, the card
 				name := m.Name + "/" + string(keyType)
-				spec := clustertest.ImportOf(name, file)
+				spec := clustertest.ImportSpec(name, file)
 				spec.Usage = fsm.SupportedVerbs(keyType)
 				key, err := m.ImportKey(t.Context(), spec)
 				if err != nil {
@@ -36,7 +36,7 @@ func TestExistingCards(t *testing.T) {
 				if err != nil {
 					t.Fatalf("%s: %v", name, err)
 				}
-				f.Unwraps(out, key)
+				f.CheckUnwrap(out, key)
 			}
 		}
 		f.usedEverywhere()
@@ -53,7 +53,7 @@ func TestWhichAESKeyIsInABareBlob(t *testing.T) {
 		f := startMixed(t, 3, nodetest.Options{}, 0)
 		card, soft := f.Members[0], f.Members[1]
 		file, _ := f.KeyOfExistingCard(hsm.AES192)
-		bare := clustertest.ImportOf("bare", clustertest.BlobOf(t, file))
+		bare := clustertest.ImportSpec("bare", clustertest.BlobOf(t, file))
 		for _, bare.Type = range []hsm.KeyType{hsm.AES256, hsm.AES192} {
 			if _, err := card.ImportKey(t.Context(), bare); !errors.Is(err, fsm.BadRequest) ||
 				!strings.Contains(err.Error(), "the devices of node-1, node-2 can") || !strings.Contains(err.Error(), "--trust-type") {
@@ -74,18 +74,18 @@ func TestWhichAESKeyIsInABareBlob(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := card.ImportKey(t.Context(), clustertest.ImportOf("typed", typed)); err != nil {
+		if _, err := card.ImportKey(t.Context(), clustertest.ImportSpec("typed", typed)); err != nil {
 			t.Errorf("in a file that says its type: %v", err)
 		}
 		short, _ := f.KeyOfExistingCard(hsm.AES128)
-		if _, err := card.ImportKey(t.Context(), clustertest.ImportOf("short", clustertest.BlobOf(t, short))); err != nil {
+		if _, err := card.ImportKey(t.Context(), clustertest.ImportSpec("short", clustertest.BlobOf(t, short))); err != nil {
 			t.Errorf("of 128 bits: %v", err)
 		}
 	})
 	synctest.Test(t, func(t *testing.T) {
 		f := startMixed(t, 1, nodetest.Options{}, 0)
 		file, _ := f.KeyOfExistingCard(hsm.AES192)
-		bare := clustertest.ImportOf("bare", clustertest.BlobOf(t, file))
+		bare := clustertest.ImportSpec("bare", clustertest.BlobOf(t, file))
 		bare.Type = hsm.AES192
 		if _, err := f.Members[0].ImportKey(t.Context(), bare); err != nil {
 			t.Errorf("in a cluster with cards only: %v", err)

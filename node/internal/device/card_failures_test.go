@@ -78,7 +78,7 @@ func TestACardsPINIsChangedElsewhere(t *testing.T) {
 		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(changed)); err != nil {
 			t.Fatal(err)
 		}
-		f.Ready(m)
+		f.AwaitDevice(m)
 		f.signsHere(m, "k")
 	})
 }
@@ -105,7 +105,7 @@ func TestACardWithOneTryLeft(t *testing.T) {
 		if err := m.UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf(nodetest.PIN)); err != nil {
 			t.Fatal(err)
 		}
-		f.Ready(m)
+		f.AwaitDevice(m)
 		f.signsHere(m, "k")
 	})
 }
@@ -151,11 +151,11 @@ func TestACardIsDisturbed(t *testing.T) {
 					}
 				}
 				card.watch(nil)
-				f.Ready(m)
+				f.AwaitDevice(m)
 				f.signsHere(m, "before")
 				clustertest.Verify(t, made.Public(), signature(t, m, "before"))
 				f.Eventually("nothing is left over", func() bool {
-					o := clustertest.CountedObjects(m.Node)
+					o := clustertest.ObjectSummary(m.Node)
 					return o.Loaded == 11 && o.Unproven+o.Orphans+len(o.Quarantined) == 0
 				})
 			})
@@ -275,7 +275,7 @@ func TestACardLosesPowerWhenTheDKEKIsCreated(t *testing.T) {
 		})
 		f.CreateDKEK()
 		for _, m := range f.Members {
-			f.Ready(m)
+			f.AwaitDevice(m)
 		}
 		f.Create(f.Members[1], "k", hsm.ECDSAP256)
 		f.signsHere(f.Members[0], "k")
@@ -316,11 +316,11 @@ func TestAUseBesideAKeyThatIsMade(t *testing.T) {
 		}()
 		synctest.Wait()
 		signed := m.Device.Calls(hsmtest.OpSign)
-		if longest, _ := f.Waits(m); longest >= keys.MinHedgeDelay || m.Device.Calls(hsmtest.OpSign) != signed {
+		if longest, _ := f.MeasureLatency(m); longest >= keys.MinHedgeDelay || m.Device.Calls(hsmtest.OpSign) != signed {
 			t.Errorf("others in reach: waited for %v, asked the device %d times", longest, m.Device.Calls(hsmtest.OpSign)-signed)
 		}
 		f.Network.Isolate(m.Host)
-		if longest, _ := f.Waits(m); longest >= 2*keys.MinHedgeDelay {
+		if longest, _ := f.MeasureLatency(m); longest >= 2*keys.MinHedgeDelay {
 			t.Errorf("cut off: waited for %v", longest)
 		}
 		f.Network.HealAll()

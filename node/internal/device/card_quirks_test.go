@@ -159,7 +159,7 @@ func (f *quirkyFixture) pulls(m *nodetest.Member) {
 	f.Eventually("the card is gone", func() bool { row, _ := f.Leader().View().Member(m.ID()); return row.Device.State == "gone" })
 	f.cards[m].Reset()
 	f.cards[m].watch(nil)
-	f.Ready(m)
+	f.AwaitDevice(m)
 }
 
 // drills proves the shares and some keys in a scratch card of a member.
@@ -173,13 +173,13 @@ func (f *quirkyFixture) drills(m *nodetest.Member) {
 	}
 	m.Start()
 	f.Leader()
-	f.Ready(m)
+	f.AwaitDevice(m)
 	opened, err := f.Leader().OpenDrill(f.T.Context(), node.CeremonyOptions{Node: m.ID(), Sample: 3})
 	if err != nil {
 		f.T.Fatal(err)
 	}
 	f.Approve(opened.ID, 1)
-	if row := clustertest.Ended(f.Cluster, opened.ID); row.Outcome != fsm.OutcomeSuccess {
+	if row := clustertest.AwaitEnd(f.Cluster, opened.ID); row.Outcome != fsm.OutcomeSuccess {
 		f.T.Errorf("the drill ended as %s: %s", row.Outcome, row.Detail)
 	}
 }

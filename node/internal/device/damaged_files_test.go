@@ -17,7 +17,7 @@ import (
 // A damaged reservation of slots is reported. It causes no loss of a key and no deletion.
 func TestDamagedSlotsAreSaid(t *testing.T) {
 	t.Parallel()
-	for name, content := range clustertest.AnyCase(t,
+	for name, content := range clustertest.SampleCases(t,
 		map[string]string{"empty": "", "cut": `{"format":1,"serial":"KC`, "out of order": `{"format":1,"serial":"x","runs":[[9,3]]}`}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -29,13 +29,13 @@ func TestDamagedSlotsAreSaid(t *testing.T) {
 				clustertest.WriteFile(m.Config.Memory, "slots", []byte(content))
 				m.Start()
 				f.Leader()
-				f.Ready(m)
+				f.AwaitDevice(m)
 				f.Eventually("it is said", func() bool {
-					return clustertest.Warned(t, f.Cluster, m, "on this node", `"slots"`, "kept aside", "no key is lost")
+					return clustertest.HasWarning(t, f.Cluster, m, "on this node", `"slots"`, "kept aside", "no key is lost")
 				})
-				f.Signs(m, "before")
+				f.CheckSign(m, "before")
 				f.Create(m, "after", hsm.ECDSAP256)
-				f.AwaitTidy(m)
+				f.AwaitReconciled(m)
 				if got := len(f.Objects(m)); got != before+1 {
 					t.Errorf("%d objects, and %d before", got, before)
 				}
@@ -58,7 +58,7 @@ func TestObjectsKeptAsideTooEarlyAreTheirKeys(t *testing.T) {
 		f.Create(m, "k", hsm.ECDSAP256)
 		f.CrashAll()
 		clustertest.WriteFile(m.Config.Memory, "slots", nil)
-		clustertest.RemoveKeptState(m)
+		clustertest.RemoveStateCopy(m)
 		m.Start()
 		f.Eventually("it has listed its object", func() bool {
 			status, err := m.Node.Device(t.Context())
@@ -86,8 +86,8 @@ func TestObjectsKeptAsideTooEarlyAreTheirKeys(t *testing.T) {
 			_, known := m.View().Key("k")
 			return known
 		})
-		f.Signs(m, "k")
-		f.AwaitTidy(m)
+		f.CheckSign(m, "k")
+		f.AwaitReconciled(m)
 	})
 }
 

@@ -65,16 +65,16 @@ func staysDestroyed(t *testing.T, keyType hsm.KeyType, begin func(*testing.T, *n
 	}
 	begin(t, f.Cluster, file)
 	f.Leader()
-	f.Ready(m)
+	f.AwaitDevice(m)
 	f.Eventually("only the copy elsewhere is left", func() bool {
 		return !slices.ContainsFunc(f.Objects(m), func(o hsm.Object) bool { return o.Slot == 40 || o.Slot == 41 }) &&
-			len(clustertest.CountedObjects(m.Node).Quarantined) == 1
+			len(clustertest.ObjectSummary(m.Node).Quarantined) == 1
 	})
 	if _, err := m.AdoptAside(t.Context(), m.Self(), far, "again"); !errors.Is(err, fsm.Exists) ||
 		!strings.Contains(err.Error(), "gone@1, which is destroyed") {
 		t.Errorf("adopted: %v", err)
 	}
-	spec := clustertest.ImportOf("again", blob)
+	spec := clustertest.ImportSpec("again", blob)
 	spec.Type = keyType
 	if _, err := m.ImportKey(t.Context(), spec); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), "gone@1, which is destroyed") {
 		t.Errorf("imported: %v", err)
@@ -130,7 +130,7 @@ func TestDestroyedWhileItIsLoaded(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		goOn, signed := clustertest.SignUpTo(t, m, key, hsmtest.OpUnwrap)
+		goOn, signed := clustertest.PauseSignAt(t, m, key, hsmtest.OpUnwrap)
 		m.Device.Hook(nil, nil)
 		if err := m.DeleteKey(t.Context(), name, time.Millisecond); err != nil {
 			t.Fatal(err)
@@ -181,6 +181,6 @@ func TestADestroyedKeyThatCameBackIsDeleted(t *testing.T) {
 			objects := f.Objects(m)
 			return len(objects) == 1 && objects[0].Label == "other@1"
 		})
-		f.Signs(m, "other")
+		f.CheckSign(m, "other")
 	})
 }

@@ -49,7 +49,7 @@ func TestADeviceThatComesBack(t *testing.T) {
 		m.Start()
 		f.Leader()
 		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
-		device := func() api.Device { return clustertest.Read[api.Devices](t, b.Get(m, "/v1/devices")).Devices[0] }
+		device := func() api.Device { return clustertest.Decode[api.Devices](t, b.Get(m, "/v1/devices")).Devices[0] }
 		f.Eventually("the device is gone", func() bool { return device().State == "gone" })
 		if r := device().Restored; r != nil {
 			t.Errorf("without its device it counts %+v", *r)

@@ -25,7 +25,7 @@ func TestADeviceIsPulled(t *testing.T) {
 		m.Config.Device.Pulled = pulled
 		m.Start()
 		f.Leader()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 		pulled <- struct{}{}
 		began := time.Now()

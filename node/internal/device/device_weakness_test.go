@@ -64,6 +64,6 @@ func TestADeviceThatTakesNoDKEKIsNotErased(t *testing.T) {
 		if !strings.Contains(fmt.Sprint(err), why) {
 			t.Fatalf("wipe: %v", err)
 		}
-		f.Signs(m, "k")
+		f.CheckSign(m, "k")
 	})
 }

@@ -29,7 +29,7 @@ func TestAWipeUnderDualControl(t *testing.T) {
 		c.Eventually("the node has the setting", func() bool { return victim.View().DualControl() })
 		synctest.Wait()
 		passOn := func() error {
-			order := clustertest.SignOrder(t, operator, clustertest.OrderAbout(t, victim, fsm.ActWipe))
+			order := clustertest.SignStatement(t, operator, clustertest.DeviceStatement(t, victim, fsm.ActWipe))
 			by := fsm.Approval{Operator: operator.Public().Fingerprint(), Signature: order.Signature}
 			return sendOrder(t.Context(), front.Node, victim.ID(), order.Statement, by)
 		}
@@ -62,7 +62,7 @@ func TestAWipeUnderDualControl(t *testing.T) {
 		if info, _ := victim.Device.Info(t.Context()); err != nil || info.State == hsm.Ready {
 			t.Fatalf("with approvals: %v, and the device is %s", err, info.State)
 		}
-		if ended := clustertest.Ended(c, row.ID); ended.Outcome != fsm.OutcomeSuccess {
+		if ended := clustertest.AwaitEnd(c, row.ID); ended.Outcome != fsm.OutcomeSuccess {
 			t.Errorf("the ceremony has ended as %s", ended.Outcome)
 		}
 	})

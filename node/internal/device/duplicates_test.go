@@ -27,7 +27,7 @@ func plantLostKey(f *clustertest.Fixture, m *nodetest.Member, request fsm.Reques
 	}
 	m.Start()
 	f.Leader()
-	f.Ready(m)
+	f.AwaitDevice(m)
 	virtualtime.Sleep(time.Minute)
 }
 

@@ -73,7 +73,7 @@ func plugShared(t *testing.T, c *nodetest.Cluster, m *nodetest.Member) *sharedTo
 	t.Helper()
 	token := &sharedToken{emulatedToken: newToken(t)}
 	m.Close()
-	m.Config.Device = hsm.Token{Device: token, PIN: source(clustertest.OwnPIN), SOPIN: source(clustertest.OwnSOPIN)}
+	m.Config.Device = hsm.Token{Device: token, PIN: source(clustertest.CustomPIN), SOPIN: source(clustertest.CustomSOPIN)}
 	m.Start()
 	c.Leader()
 	return token
@@ -91,8 +91,8 @@ func TestObjectsOfOthersStayInEveryState(t *testing.T) {
 			return c.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID(), Expires: 10 * time.Minute})
 		}
 		initialise := func() error {
-			return token.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(clustertest.OwnPIN),
-				SOPIN: clustertest.SecretOf(clustertest.OwnSOPIN), Shares: 1})
+			return token.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(clustertest.CustomPIN),
+				SOPIN: clustertest.SecretOf(clustertest.CustomSOPIN), Shares: 1})
 		}
 		for _, state := range []struct {
 			is    hsm.State
@@ -127,18 +127,18 @@ func TestObjectsOfOthersStayInEveryState(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			order := clustertest.OrderAbout(t, m, fsm.ActWipe)
+			order := clustertest.DeviceStatement(t, m, fsm.ActWipe)
 			order.DeviceKind, order.DeviceSerial = info.Kind, info.Serial
 			wipe := b.Post(c.Leader(), "/v1/device/wipe",
-				api.WipeRequest{Node: m.Name, Serial: info.Serial, OperatorWord: clustertest.SignOrder(t, c.Operators[0], order)})
-			if state.is != hsm.Blank && !strings.Contains(wipe.Failure().Message, "certificate") {
+				api.WipeRequest{Node: m.Name, Serial: info.Serial, OperatorWord: clustertest.SignStatement(t, c.Operators[0], order)})
+			if state.is != hsm.Blank && !strings.Contains(wipe.APIError().Message, "certificate") {
 				t.Errorf("%s: the answer to a wipe is %d %s", state.is, wipe.Status, wipe.Body)
 			}
 			if len(token.holds()) != 1 {
 				t.Errorf("%s: their object is gone", state.is)
 			}
 			c.Eventually("it is listed", func() bool {
-				aside := clustertest.Read[api.DeviceDetails](t, b.Get(c.Leader(), "/v1/device?node="+m.Name)).Aside
+				aside := clustertest.Decode[api.DeviceDetails](t, b.Get(c.Leader(), "/v1/device?node="+m.Name)).Aside
 				return len(aside) == 1 && aside[0].Type == "certificate" && aside[0].Label == "theirs"
 			})
 			if _, err := m.AdoptAside(t.Context(), m.Self(), theirCertificate.Slot, "adopted"); err == nil {
@@ -161,7 +161,7 @@ func TestAnObjectOfOthersThatCameLater(t *testing.T) {
 		id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: m.ID()})
 		token.have(theirCertificate)
 		c.Approve(id, 1)
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "initialised=yes") || len(row.Releases) != 0 ||
+		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "initialised=yes") || len(row.Releases) != 0 ||
 			len(token.holds()) != 1 {
 			t.Errorf("it ended as %s after %d releases: %s", row.Outcome, len(row.Releases), row.Detail)
 		}
@@ -174,11 +174,11 @@ func TestObjectsOfOthersInAScratchToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		token := &sharedToken{emulatedToken: newToken(t)}
 		c, m := clustertest.StartScratch(t, 2, func(context.Context) (hsm.Token, error) {
-			return hsm.Token{Device: token, PIN: source(clustertest.OwnPIN), SOPIN: source(clustertest.OwnSOPIN)}, nil
+			return hsm.Token{Device: token, PIN: source(clustertest.CustomPIN), SOPIN: source(clustertest.CustomSOPIN)}, nil
 		})
 		plugShared(t, c, m) // a host of a card would not prove shares in a token
-		if err := token.Initialise(t.Context(), hsm.InitOptions{Label: node.ScratchLabel, PIN: clustertest.SecretOf(clustertest.OwnPIN),
-			SOPIN: clustertest.SecretOf(clustertest.OwnSOPIN), Shares: 1}); err != nil {
+		if err := token.Initialise(t.Context(), hsm.InitOptions{Label: node.ScratchLabel, PIN: clustertest.SecretOf(clustertest.CustomPIN),
+			SOPIN: clustertest.SecretOf(clustertest.CustomSOPIN), Shares: 1}); err != nil {
 			t.Fatal(err)
 		}
 		token.have(theirCertificate)

@@ -94,7 +94,7 @@ func startMoody(t *testing.T) (*clustertest.Fixture, *nodetest.Member, *moodyDev
 	m.Config.Device.Device = device
 	m.Start()
 	f.Leader()
-	f.Ready(m)
+	f.AwaitDevice(m)
 	return f, m, device
 }
 
@@ -142,7 +142,7 @@ func TestARejectedPINIsNeverSentAgain(t *testing.T) {
 			t.Fatal(err)
 		}
 		f.Leader()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		again, err := m.Key(t.Context(), "k")
 		if err != nil {
 			t.Fatal(err)
@@ -214,8 +214,8 @@ func TestALockedDeviceIsNotReplaced(t *testing.T) {
 		m.Start()
 		f.Leader()
 		f.Provision(m)
-		f.Ready(m)
-		f.Signs(m, "k")
+		f.AwaitDevice(m)
+		f.CheckSign(m, "k")
 	})
 }
 
@@ -567,7 +567,7 @@ func TestADeviceThatIsAwayAtTheStart(t *testing.T) {
 			t.Errorf("%+v, %v", status, err)
 		}
 		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
-		if d := clustertest.Read[api.DeviceDetails](t, b.Get(other, "/v1/device?node="+m.Name)); !strings.Contains(d.Why, hsm.ErrGone.Error()) {
+		if d := clustertest.Decode[api.DeviceDetails](t, b.Get(other, "/v1/device?node="+m.Name)); !strings.Contains(d.Why, hsm.ErrGone.Error()) {
 			t.Errorf("status tells the operator %q", d.Why)
 		}
 		elsewhere := "the devices of " + other.Name + ", " + f.Members[2].Name + " can make it"
@@ -582,7 +582,7 @@ func TestADeviceThatIsAwayAtTheStart(t *testing.T) {
 		m.Device.Heal()
 		began := time.Now()
 		virtualtime.Sleep(5 * time.Second) // the node checks the device once a minute, and does not wait longer than that for anything
-		f.Ready(m)
+		f.AwaitDevice(m)
 		if took := time.Since(began); took > time.Minute+5*time.Second {
 			t.Errorf("it was back after %v", took)
 		}
@@ -602,7 +602,7 @@ func TestADeviceThatFailsVaguely(t *testing.T) {
 			refused := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"})
 			clustertest.WantCode(t, refused, api.CodeDevice)
 			elsewhere := "the devices of " + f.Members[1].Name + ", " + f.Members[2].Name + " can make it"
-			if said := refused.Failure(); !strings.Contains(said.Message, elsewhere) || !strings.Contains(said.Hint, "--node "+m.Name) {
+			if said := refused.APIError(); !strings.Contains(said.Message, elsewhere) || !strings.Contains(said.Hint, "--node "+m.Name) {
 				t.Errorf("%s: %+v", op, said)
 			}
 		}

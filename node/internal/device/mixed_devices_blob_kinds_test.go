@@ -186,7 +186,7 @@ func TestATypeThatADeviceDoesNotMake(t *testing.T) {
 		operator := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		refused := operator.Post(f.Members[0], "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ed25519"})
 		clustertest.WantCode(t, refused, api.CodeUnsupported)
-		if said := refused.Failure(); !strings.Contains(said.Message, "the devices of node-1, node-2, node-3 can, so make it there") {
+		if said := refused.APIError(); !strings.Contains(said.Message, "the devices of node-1, node-2, node-3 can, so make it there") {
 			t.Errorf("%+v", said)
 		}
 		if _, err := f.Members[3].CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.Ed25519}); err != nil {
@@ -220,7 +220,7 @@ func TestImportOfEitherKind(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			spec := clustertest.ImportOf(kind, blob)
+			spec := clustertest.ImportSpec(kind, blob)
 			spec.Type = hsm.ECDSAP256
 			if _, err := test.not.ImportKey(t.Context(), spec); !errors.Is(err, fsm.BadRequest) ||
 				!strings.Contains(err.Error(), "the devices of "+test.able+" can") {
@@ -244,7 +244,7 @@ func TestStatusCountsKeysWithoutASecondHome(t *testing.T) {
 		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		oneHome := func(want int) {
 			t.Helper()
-			st := clustertest.Read[api.Status](t, b.Get(f.Leader(), "/v1/status"))
+			st := clustertest.Decode[api.Status](t, b.Get(f.Leader(), "/v1/status"))
 			warned := slices.ContainsFunc(st.Warnings, func(w string) bool { return strings.Contains(w, " no second home") })
 			if st.Keys.OneHome != want || warned != (want > 0) {
 				t.Errorf("%d of %d versions have one home, want %d; warned: %v", st.Keys.OneHome, st.Keys.Versions, want, warned)

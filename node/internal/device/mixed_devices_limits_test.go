@@ -159,7 +159,7 @@ func TestAFullCard(t *testing.T) {
 		if p, ok := full(); !ok || p.Failed != 0 || unwraps.Load() > 1 {
 			t.Errorf("later: %+v, and %d tries to bring in one more", p, unwraps.Load())
 		}
-		status := clustertest.Read[api.Devices](t, clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Get(card, "/v1/devices"))
+		status := clustertest.Decode[api.Devices](t, clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Get(card, "/v1/devices"))
 		for _, d := range status.Devices {
 			if d.Restored == nil || d.Restored.Full != (d.Name == card.Name) {
 				t.Errorf("%s: %+v", d.Name, d.Restored)

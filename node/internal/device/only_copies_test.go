@@ -66,7 +66,7 @@ func (c ownersCard) certifiedKey(t *testing.T) (public crypto.PublicKey, der []b
 	public = c.Create(c.member, "web", hsm.ECDSAP256).Public()
 	der = issueCertificate(t, public, "web", 2)
 	c.storeCertificate(der)
-	if aside := clustertest.CountedObjects(c.member.Node).Quarantined; len(aside) != 1 || aside[0].Slot != 0xCE01 {
+	if aside := clustertest.ObjectSummary(c.member.Node).Quarantined; len(aside) != 1 || aside[0].Slot != 0xCE01 {
 		t.Fatalf("quarantined: %+v", aside)
 	}
 	return public, der

@@ -63,7 +63,7 @@ func (k *ownersToken) Login(ctx context.Context, pin *hsm.Secret) error {
 	if info, err := k.Device.Info(ctx); err != nil || info.State == hsm.Blank {
 		return err
 	}
-	return k.Device.Login(ctx, clustertest.SecretOf(clustertest.OwnPIN))
+	return k.Device.Login(ctx, clustertest.SecretOf(clustertest.CustomPIN))
 }
 
 func (k *ownersToken) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
@@ -78,7 +78,7 @@ func (k *ownersToken) Initialise(ctx context.Context, o hsm.InitOptions) error {
 		return &hsm.Error{Op: "initialise", Device: "token", Err: hsm.ErrNotLoggedIn}
 	}
 	k.in.Store(false)
-	o.PIN, o.SOPIN = clustertest.SecretOf(clustertest.OwnPIN), clustertest.SecretOf(clustertest.OwnSOPIN)
+	o.PIN, o.SOPIN = clustertest.SecretOf(clustertest.CustomPIN), clustertest.SecretOf(clustertest.CustomSOPIN)
 	return k.Device.Initialise(ctx, o)
 }
 
@@ -119,7 +119,7 @@ func TestATokenThatHidesItsStateHasADKEK(t *testing.T) {
 		m.Start()
 		f.Leader()
 		f.Provision(m)
-		f.Ready(m)
+		f.AwaitDevice(m)
 		f.Create(m, "k", hsm.ECDSAP256)
 		m.Close()
 		m.Config.Memory = &node.Memory{}

@@ -25,8 +25,8 @@ func TestPrivateKeysAreImportedIntoCards(t *testing.T) {
 			var opened api.Ceremony
 			var id fsm.CeremonyID
 			plain := clustertest.PlainKey(t, keyType)
-			clustertest.Ask(f.Cluster, f.Members[0], api.KeyImportOpen, clustertest.PrivateImport(string(keyType), plain), &opened)
-			clustertest.Ask(f.Cluster, f.Members[0], api.KeyImportSend, clustertest.SealedFor(t, opened, plain), nil)
+			clustertest.Call(f.Cluster, f.Members[0], api.KeyImportOpen, clustertest.PrivateImport(string(keyType), plain), &opened)
+			clustertest.Call(f.Cluster, f.Members[0], api.KeyImportSend, clustertest.SealedFor(t, opened, plain), nil)
 			local.DecodeID(id[:], opened.ID)
 			f.Approve(id, 1)
 			f.Done(id)

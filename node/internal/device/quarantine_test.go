@@ -39,7 +39,7 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	f.Ready(m)
+	f.AwaitDevice(m)
 	for i := range 3 {
 		f.Create(m, fmt.Sprintf("lost-%d", i), hsm.ECDSAP256)
 	}
@@ -71,21 +71,21 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 	if err := m.EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
 		t.Fatal(err)
 	}
-	f.Ready(m)
+	f.AwaitDevice(m)
 	time.Sleep(500 * time.Millisecond) // time for a wrong sweep to delete something
-	f.Eventually("three keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Quarantined) == 3 })
+	f.Eventually("three keys are kept aside", func() bool { return len(clustertest.ObjectSummary(m.Node).Quarantined) == 3 })
 	if n := len(f.Objects(m)); n != 4 {
 		t.Fatalf("%d objects in the device, want 4", n)
 	}
-	f.Signs(m, "before")
+	f.CheckSign(m, "before")
 
 	// An operator can make them keys again.
-	aside := clustertest.CountedObjects(m.Node).Quarantined[0]
+	aside := clustertest.ObjectSummary(m.Node).Quarantined[0]
 	if _, err := m.AdoptAside(t.Context(), m.Self(), aside.Slot, "found"); err != nil {
 		t.Fatal(err)
 	}
-	f.Signs(m, "found")
-	if n := len(clustertest.CountedObjects(m.Node).Quarantined); n != 2 {
+	f.CheckSign(m, "found")
+	if n := len(clustertest.ObjectSummary(m.Node).Quarantined); n != 2 {
 		t.Fatalf("%d are still aside", n)
 	}
 }
@@ -118,15 +118,15 @@ func leavesForeignObjects(t *testing.T, searches bool) {
 		}
 		m.Start()
 		f.Leader()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		for i := range 5 { // two slots are left, and keys come and go in them
 			f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 		}
 		for i := range 5 {
-			f.Signs(m, fmt.Sprintf("key-%d", i))
+			f.CheckSign(m, fmt.Sprintf("key-%d", i))
 		}
 		virtualtime.Sleep(2 * time.Minute)
-		aside := clustertest.CountedObjects(m.Node).Quarantined
+		aside := clustertest.ObjectSummary(m.Node).Quarantined
 		if len(aside) != 4 {
 			t.Fatalf("kept aside: %+v", aside)
 		}
@@ -134,7 +134,7 @@ func leavesForeignObjects(t *testing.T, searches bool) {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(2 * time.Minute)
-		if n := len(clustertest.CountedObjects(m.Node).Quarantined); n != 4 {
+		if n := len(clustertest.ObjectSummary(m.Node).Quarantined); n != 4 {
 			t.Fatalf("%d are aside, want 4", n)
 		}
 		bob := clustertest.AddUser(f, "bob", []string{""}, fsm.AllVerbs)
@@ -151,7 +151,7 @@ func leavesForeignObjects(t *testing.T, searches bool) {
 		if err := m.DeleteAside(ctx, operator, 1); !errors.Is(err, fsm.NotFound) {
 			t.Fatalf("delete a key's object: %v", err)
 		}
-		if n := len(clustertest.CountedObjects(m.Node).Quarantined); n != 3 {
+		if n := len(clustertest.ObjectSummary(m.Node).Quarantined); n != 3 {
 			t.Fatalf("%d are aside, want 3", n)
 		}
 	})
@@ -172,7 +172,7 @@ func TestAFailedCreationDoesNotBlockAnInitialisation(t *testing.T) {
 		f.Create(m, "first", hsm.ECDSAP256)
 		f.Network.Partition(m.Host, f.Leader().Host)
 		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.ECDSAP256})
-		if o := clustertest.CountedObjects(m.Node); !errors.Is(err, node.ErrOutcomeUnknown) || o.Orphans != 1 {
+		if o := clustertest.ObjectSummary(m.Node); !errors.Is(err, node.ErrOutcomeUnknown) || o.Orphans != 1 {
 			t.Fatalf("%+v: %v", o, err)
 		}
 		f.Network.HealAll()

@@ -40,7 +40,7 @@ func TestEverySpareGoesThoughOneProofFails(t *testing.T) {
 			t.Fatalf("%d objects of %d keys", held, count)
 		}
 		m.Start()
-		f.AwaitTidy(m)
+		f.AwaitReconciled(m)
 	})
 }
 
@@ -72,7 +72,7 @@ func TestUpkeepLeavesACreationAlone(t *testing.T) {
 	for i := range keys {
 		f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 	}
-	f.AwaitTidy(m)
+	f.AwaitReconciled(m)
 	if n := unwrapped.Load(); n != keys { // once for the proof of each key
 		t.Errorf("%d unwraps for %d keys", n, keys)
 	}

@@ -26,14 +26,14 @@ func TestARefusedKeyHasOneHomeLess(t *testing.T) {
 		f.Create(m, "refused", hsm.ECDSAP521)
 		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		homes := func(at *nodetest.Member, name string) []string {
-			return clustertest.Read[api.Key](t, b.Get(at, "/v1/key?key="+name)).Versions[0].Homes
+			return clustertest.Decode[api.Key](t, b.Get(at, "/v1/key?key="+name)).Versions[0].Homes
 		}
 		for _, at := range f.Members {
 			f.Eventually("it has one home at "+at.Name, func() bool { return slices.Equal(homes(at, "refused"), []string{m.Name}) })
 			if got := homes(at, "good"); len(got) != 2 {
 				t.Errorf("the other key's homes are %q", got)
 			}
-			f.Eventually("the status counts it", func() bool { return clustertest.Read[api.Status](t, b.Get(at, "/v1/status")).Keys.OneHome == 1 })
+			f.Eventually("the status counts it", func() bool { return clustertest.Decode[api.Status](t, b.Get(at, "/v1/status")).Keys.OneHome == 1 })
 		}
 		other.Device.Heal()
 		virtualtime.Sleep(time.Minute) // a key that could not be loaded is left alone for this long

@@ -98,7 +98,7 @@ func TestADeviceThatBecomesSharedIsNotFilled(t *testing.T) {
 			return ok && row.Device.Serial == "P1"
 		})
 		c.Approve(opened.ID, 1)
-		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 ||
+		if row := clustertest.AwaitEnd(c, opened.ID); row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 ||
 			!strings.Contains(row.Detail, "is that of "+a.Name+" too") {
 			t.Errorf("%s after %d releases: %s", row.Outcome, len(row.Releases), row.Detail)
 		}
@@ -134,7 +134,7 @@ func TestADeviceOfTwoMembers(t *testing.T) {
 		names(c, b, "P1")
 		browser := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		warned := func() bool {
-			st := clustertest.Read[api.Status](t, browser.Get(c.Leader(), "/v1/status"))
+			st := clustertest.Decode[api.Status](t, browser.Get(c.Leader(), "/v1/status"))
 			return strings.Contains(strings.Join(st.Warnings, "\n"), a.Name+" and "+b.Name+" have one and the same device, soft P1")
 		}
 		if !warned() {
@@ -146,7 +146,7 @@ func TestADeviceOfTwoMembers(t *testing.T) {
 		}
 		_, err := provision(node.CeremonyOptions{})
 		wantShared(t, "provision", err, b, a)
-		said := browser.Post(a, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], a)).Failure()
+		said := browser.Post(a, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], a)).APIError()
 		if said.Code != api.CodeWrongState || !strings.Contains(said.Message, "nothing was erased: the device soft P1 of "+a.Name+" is that of "+b.Name) {
 			t.Errorf("wipe: %+v", said)
 		}
@@ -182,9 +182,9 @@ func TestADeviceMovesToAnotherNode(t *testing.T) {
 		heir.Device, heir.Config.Device = dead.Device, dead.Config.Device
 		heir.Start()
 		f.Leader()
-		f.Ready(heir)
+		f.AwaitDevice(heir)
 		f.Create(heir, "later", hsm.Ed25519)
-		f.Signs(heir, "k")
+		f.CheckSign(heir, "k")
 		if _, err := heir.OpenProvision(t.Context(), node.CeremonyOptions{Replaces: former}); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("a device that has the DKEK is filled: %v", err)
 		}
@@ -192,13 +192,13 @@ func TestADeviceMovesToAnotherNode(t *testing.T) {
 		wipe := func() clustertest.Reply {
 			return browser.Post(heir, "/v1/device/wipe", clustertest.WipeRequest(t, f.Operators[0], heir))
 		}
-		if said := wipe().Failure(); !strings.Contains(said.Message, "is that of "+dead.Name) {
+		if said := wipe().APIError(); !strings.Contains(said.Message, "is that of "+dead.Name) {
 			t.Fatalf("while its former node is a member: %v", said.Message)
 		}
-		clustertest.Ask(f.Cluster, heir, api.MemberRemove, api.MemberRemoveRequest{Node: dead.Name}, new(api.Ack))
-		clustertest.Read[api.Ack](t, wipe())
+		clustertest.Call(f.Cluster, heir, api.MemberRemove, api.MemberRemoveRequest{Node: dead.Name}, new(api.Ack))
+		clustertest.Decode[api.Ack](t, wipe())
 		f.Provision(heir)
-		f.Ready(heir)
-		f.Signs(heir, "k")
+		f.AwaitDevice(heir)
+		f.CheckSign(heir, "k")
 	})
 }

@@ -67,7 +67,7 @@ func TestForgedOrdersAboutADevice(t *testing.T) {
 			"an unknown act":   {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Act = "format" }, fsm.BadRequest},
 			"a wipe of a slot": {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Slot = 1 }, fsm.BadRequest},
 		} {
-			s := clustertest.OrderAbout(t, victim, fsm.ActWipe)
+			s := clustertest.DeviceStatement(t, victim, fsm.ActWipe)
 			forge.change(s)
 			signed, err := fsm.SignStatement(forge.by.Key, forge.domain, s)
 			if err != nil {
@@ -93,7 +93,7 @@ func TestOrderAboutADeviceCountsOnce(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		b, front, victim := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Leader(), c.Follower()
 		request := clustertest.WipeRequest(t, c.Operators[0], victim)
-		clustertest.Read[api.Ack](t, b.Post(front, "/v1/device/wipe", request))
+		clustertest.Decode[api.Ack](t, b.Post(front, "/v1/device/wipe", request))
 		if info, err := victim.Device.Info(t.Context()); err != nil || info.State == hsm.Ready {
 			t.Fatalf("the device was not wiped: %s %v", info.State, err)
 		}
@@ -110,7 +110,7 @@ func TestOrderAboutADeviceCountsOnce(t *testing.T) {
 			t.Errorf("the device is %s %v", info.State, err)
 		}
 		// The next order removes expired ones from the record.
-		clustertest.Read[api.Ack](t, b.Post(front, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], victim)))
+		clustertest.Decode[api.Ack](t, b.Post(front, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], victim)))
 		clustertest.WantCode(t, b.Post(front, "/v1/device/wipe", request), api.CodeExpired)
 	})
 }
@@ -136,12 +136,12 @@ func TestTheLastDeviceIsNotWipedWithoutShares(t *testing.T) {
 		}
 		restart(good[:len(good)/2], false)
 		clustertest.WantCode(t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, f.Operators[0], m)), api.CodeWrongState)
-		f.Signs(m, "k")
+		f.CheckSign(m, "k")
 
 		restart(good, true)
-		clustertest.Read[api.Ack](t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, f.Operators[0], m)))
+		clustertest.Decode[api.Ack](t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, f.Operators[0], m)))
 		f.Provision(m)
-		f.Signs(m, "k")
+		f.CheckSign(m, "k")
 	})
 }
 
@@ -160,7 +160,7 @@ func TestAWipeThatFailsIsLoggedAsOne(t *testing.T) {
 		if said := string(log.Bytes()); strings.Contains(said, wiped) || !strings.Contains(said, "the wipe of the device failed") {
 			t.Errorf("after a wipe that failed, the log says:\n%s", said)
 		}
-		clustertest.Read[api.Ack](t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], m)))
+		clustertest.Decode[api.Ack](t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], m)))
 		if !strings.Contains(string(log.Bytes()), wiped) {
 			t.Error("the log does not say that the device is wiped")
 		}
@@ -175,7 +175,7 @@ func TestADeviceIsNotWipedWhereTooFewCouldFillIt(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		target, blank := c.Members[0], c.Members[1]
-		clustertest.Read[api.Ack](t, b.Post(target, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], blank)))
+		clustertest.Decode[api.Ack](t, b.Post(target, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], blank)))
 		for _, m := range c.Members[1:] {
 			m.Close()
 			clustertest.WriteFile(m.Config.Memory, "shares/1-1", []byte("damaged"))
@@ -207,7 +207,7 @@ func TestDeviceWantsASignature(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 1)
 		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[0]
-		s := clustertest.OrderAbout(t, m, fsm.ActWipe)
+		s := clustertest.DeviceStatement(t, m, fsm.ActWipe)
 		clustertest.WantCode(t, b.Post(m, "/v1/device/wipe", api.WipeRequest{Node: m.Name, Serial: s.DeviceSerial}), api.CodeBadRequest)
 		clustertest.WantCode(t, b.Post(m, "/v1/device/aside", api.AsideRequest{Node: m.Name}), api.CodeBadRequest)
 	})
@@ -242,10 +242,10 @@ func TestTheClusterKnowsOfAWipeWhenItEnds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 1)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		m, b := c.Members[0], clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpTries, Flavour: hsmtest.Slow, Delay: time.Second, Times: -1})
-		clustertest.Read[api.Ack](t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], m)))
+		clustertest.Decode[api.Ack](t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], m)))
 		if row, _ := m.View().Member(m.ID()); row.Device.State == string(hsm.Ready) {
 			t.Error("the device is still reported as ready")
 		}

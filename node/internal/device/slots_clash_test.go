@@ -74,7 +74,7 @@ func TestKeysThatExcludeEachOther(t *testing.T) {
 		}
 		for _, m := range f.Members {
 			for _, name := range []string{"a-1", "a-2", "a-1"} {
-				f.Signs(m, name)
+				f.CheckSign(m, name)
 				holds(m, name+"@1")
 			}
 		}
@@ -112,7 +112,7 @@ func TestAUseEvictsAKeyThatIsStillBeingLoaded(t *testing.T) {
 		}
 		virtualtime.Sleep(10 * time.Second)
 		device.delays.Store(2)
-		f.Signs(f.Members[0], "a-2")
+		f.CheckSign(f.Members[0], "a-2")
 		if held := f.Objects(f.Members[0]); len(held) != 1 || held[0].Label != "a-2@1" {
 			t.Errorf("the device holds %v, want a-2@1", held)
 		}

@@ -21,9 +21,9 @@ import (
 func hiccup(f *clustertest.Fixture, m *nodetest.Member) {
 	f.T.Helper()
 	m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1})
-	f.Eventually("the device is missed", func() bool { return clustertest.CountedObjects(m.Node).Slots == 0 })
+	f.Eventually("the device is missed", func() bool { return clustertest.ObjectSummary(m.Node).Slots == 0 })
 	m.Device.Heal()
-	f.Ready(m)
+	f.AwaitDevice(m)
 }
 
 // stall delays the next call of an operation before it reaches the device.
@@ -59,7 +59,7 @@ func TestALateUseFindsNoOtherKey(t *testing.T) {
 		},
 		"another use did not find it": func(f *clustertest.Fixture, m *nodetest.Member) {
 			remove(f, m)
-			f.Signs(m, "k")
+			f.CheckSign(m, "k")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -71,7 +71,7 @@ func TestALateUseFindsNoOtherKey(t *testing.T) {
 				done := make(chan struct{})
 				go func() {
 					defer close(done)
-					f.Signs(m, "k")
+					f.CheckSign(m, "k")
 				}()
 				f.Eventually("the use is on its way", reached)
 				leaves(f, m)
@@ -79,7 +79,7 @@ func TestALateUseFindsNoOtherKey(t *testing.T) {
 					f.Create(m, fmt.Sprintf("other-%d", i), hsm.Ed25519)
 				}
 				for i := range 8 { // no slot may be empty
-					f.Signs(m, fmt.Sprintf("other-%d", i))
+					f.CheckSign(m, fmt.Sprintf("other-%d", i))
 				}
 				release()
 				<-done
@@ -127,9 +127,9 @@ func TestALateFailureTouchesNoSlotOfOthers(t *testing.T) {
 				if err := <-next; err != nil {
 					t.Fatal(err)
 				}
-				f.AwaitTidy(m)
+				f.AwaitReconciled(m)
 				for _, name := range []string{"next", "third"} {
-					f.Signs(m, name)
+					f.CheckSign(m, name)
 				}
 			})
 		})
@@ -166,7 +166,7 @@ func TestALateListFillsNoEmptySlot(t *testing.T) {
 		}
 		close(failed)
 		synctest.Wait() // until the list has been applied
-		if objects := clustertest.CountedObjects(m.Node); objects.Orphans+len(objects.Quarantined) > 0 || len(f.Objects(m)) > 0 {
+		if objects := clustertest.ObjectSummary(m.Node); objects.Orphans+len(objects.Quarantined) > 0 || len(f.Objects(m)) > 0 {
 			t.Errorf("%d objects are believed to be %+v", len(f.Objects(m)), objects)
 		}
 	})
@@ -230,7 +230,7 @@ func TestAnObjectThatWasListedEarlyIsUsed(t *testing.T) {
 				unwraps++
 			}
 		}, nil)
-		f.Signs(m, "k")
+		f.CheckSign(m, "k")
 		if after := f.Objects(m); unwraps > 0 || len(after) != 1 || after[0].Slot != before[0].Slot {
 			t.Errorf("unwrapped %d times: %v became %v", unwraps, before, after)
 		}

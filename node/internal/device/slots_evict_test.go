@@ -110,7 +110,7 @@ func TestADeviceThatFreesNothingKeepsItsKeys(t *testing.T) {
 				d.frees, d.free = true, keys+1-len(f.Objects(m))
 				d.mu.Unlock()
 				for i := range keys {
-					f.Signs(m, fmt.Sprintf("key-%d", i))
+					f.CheckSign(m, fmt.Sprintf("key-%d", i))
 				}
 			})
 		})
@@ -148,7 +148,7 @@ func TestAUseMakesRoomWhereTheReconcilerFoundNone(t *testing.T) {
 		d.gate.Store(&gate)
 		name, _, _ := strings.Cut(<-gate, "@")
 		time.AfterFunc(time.Millisecond, func() { close(gate) })
-		f.Signs(m, name)
+		f.CheckSign(m, name)
 	})
 }
 
@@ -165,7 +165,7 @@ func TestANewKeyBeforeAnyKeyIsProven(t *testing.T) {
 		m.Config.Device.Device = faulty
 		m.Start()
 		virtualtime.Sleep(3 * time.Second)
-		if o := clustertest.CountedObjects(m.Node); o.Loaded != 0 || o.Unproven != 4 {
+		if o := clustertest.ObjectSummary(m.Node); o.Loaded != 0 || o.Unproven != 4 {
 			t.Fatalf("%+v", o)
 		}
 		faulty.Heal()
@@ -188,7 +188,7 @@ func TestANewKeyBeforeTheLogIsReplayed(t *testing.T) {
 		f.CrashAll()
 		m.Start()
 		virtualtime.Sleep(10 * time.Second)
-		if o := clustertest.CountedObjects(m.Node); o.Orphans < 3 { // a new key needs two slots
+		if o := clustertest.ObjectSummary(m.Node); o.Orphans < 3 { // a new key needs two slots
 			t.Fatalf("%+v", o)
 		}
 		spec := node.KeySpec{Name: "new", Type: hsm.ECDSAP256, Copies: 1}

@@ -92,9 +92,9 @@ func TestEveryDeviceFaultInALoad(t *testing.T) {
 					m.Device.Heal()
 					virtualtime.Sleep(2 * time.Minute)
 					for i := range 6 {
-						f.Signs(m, fmt.Sprintf("key-%d", i))
+						f.CheckSign(m, fmt.Sprintf("key-%d", i))
 					}
-					if o := clustertest.CountedObjects(m.Node); o.Orphans+len(o.Quarantined) > 0 {
+					if o := clustertest.ObjectSummary(m.Node); o.Orphans+len(o.Quarantined) > 0 {
 						t.Fatalf("left behind: %+v", o)
 					}
 				})
@@ -111,7 +111,7 @@ func TestCrashBetweenEvictionAndLoad(t *testing.T) { // 22
 		for i := range 4 {
 			f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 		}
-		f.Signs(m, "key-3")
+		f.CheckSign(m, "key-3")
 		f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpUnwrap}, func(ctx context.Context) {
 			for i := range 4 {
 				if key, err := m.Key(ctx, fmt.Sprintf("key-%d", i)); err == nil {
@@ -121,9 +121,9 @@ func TestCrashBetweenEvictionAndLoad(t *testing.T) { // 22
 		})
 		m.Start()
 		f.Leader()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		for i := range 4 {
-			f.Signs(m, fmt.Sprintf("key-%d", i))
+			f.CheckSign(m, fmt.Sprintf("key-%d", i))
 		}
 	})
 }
@@ -144,7 +144,7 @@ func TestARestoreGoesOnWhereItWasCutOff(t *testing.T) { // 16
 			row, _ := f.Leader().View().Member(m.ID())
 			return row.Device != nil && row.Device.State == string(hsm.Blank)
 		})
-		f.Signs(m, "key-3") // in another node's device
+		f.CheckSign(m, "key-3") // in another node's device
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpUnwrap, Flavour: hsmtest.Slow, Delay: time.Second, Times: -1})
 		f.Provision(m)
 		f.Eventually("half of the keys are back", func() bool { return len(f.Objects(m)) >= count/2 })
@@ -157,7 +157,7 @@ func TestARestoreGoesOnWhereItWasCutOff(t *testing.T) { // 16
 		}
 		before := m.Device.Calls(hsmtest.OpUnwrap)
 		m.Start()
-		f.AwaitTidy(m)
+		f.AwaitReconciled(m)
 		f.Eventually("all keys are covered", func() bool {
 			return m.RestoreProgress().Done == count && m.View().VersionsPerNode()[m.ID()] == count
 		})
@@ -165,7 +165,7 @@ func TestARestoreGoesOnWhereItWasCutOff(t *testing.T) { // 16
 			t.Fatalf("%d keys were unwrapped after the restart, but %d were there already and only had to be proven", unwraps, back)
 		}
 		for i := range count {
-			f.Signs(m, fmt.Sprintf("key-%d", i))
+			f.CheckSign(m, fmt.Sprintf("key-%d", i))
 		}
 	})
 }
@@ -182,12 +182,12 @@ func TestAKeyThatIsHereIsNotUnwrappedAgain(t *testing.T) {
 		m := f.Follower()
 		m.Config.Timing.SnapshotAfter = 1
 		m.Restart()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		virtualtime.Sleep(2 * time.Minute) // a snapshot is taken
 		m.Close()
 		m.Config.Timing.SnapshotAfter = 0
 		m.Start()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		for i := range count {
 			f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 		}
@@ -195,12 +195,12 @@ func TestAKeyThatIsHereIsNotUnwrappedAgain(t *testing.T) {
 		f.Network.Isolate(m.Host)
 		before := m.Device.Calls(hsmtest.OpUnwrap)
 		m.Start()
-		f.Eventually("the device is listed", func() bool { return clustertest.CountedObjects(m.Node).Orphans == count })
+		f.Eventually("the device is listed", func() bool { return clustertest.ObjectSummary(m.Node).Orphans == count })
 		for _, other := range f.Members { // the log must be there well before a read
 			f.Network.Delay(m.Host, other.Host, 50*time.Millisecond)
 		}
 		f.Network.HealAll()
-		f.AwaitTidy(m)
+		f.AwaitReconciled(m)
 		f.Eventually("all keys are proven", func() bool { return m.RestoreProgress().Done == count })
 		if unwraps := m.Device.Calls(hsmtest.OpUnwrap) - before; unwraps != 0 {
 			t.Errorf("%d of %d keys that are in the device were unwrapped again", unwraps, count)
@@ -223,9 +223,9 @@ func TestAnObjectThatIsListedDuringALoadGoes(t *testing.T) {
 			hsmtest.Plan{Op: hsmtest.OpUnwrap, Flavour: hsmtest.Slow, Delay: 20 * time.Second})
 		m.Start()
 		f.Eventually("the proof has failed and the device is listed again", func() bool { return m.Device.Pending() == 1 })
-		f.Signs(m, "k") // loaded from its blob
-		f.AwaitTidy(m)
-		f.Signs(m, "k")
+		f.CheckSign(m, "k") // loaded from its blob
+		f.AwaitReconciled(m)
+		f.CheckSign(m, "k")
 	})
 }
 
@@ -277,9 +277,9 @@ func TestADeletionByAnOldListTakesNoSlotOfOthers(t *testing.T) {
 				for i := range 3 {
 					name := fmt.Sprintf("later-%d", i)
 					f.Create(m, name, hsm.Ed25519)
-					f.Signs(m, name)
+					f.CheckSign(m, name)
 				}
-				f.AwaitTidy(m)
+				f.AwaitReconciled(m)
 			})
 		})
 	}
@@ -298,7 +298,7 @@ func TestALoadThatMeetsTheCreationLeavesOneObject(t *testing.T) {
 		if err := loadAgain(t.Context(), m.Node, "k"); err != nil {
 			t.Fatal(err)
 		}
-		f.AwaitTidy(m)
-		f.Signs(m, "k")
+		f.AwaitReconciled(m)
+		f.CheckSign(m, "k")
 	})
 }

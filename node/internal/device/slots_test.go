@@ -48,7 +48,7 @@ func TestThreeTimesMoreKeysThanSlots(t *testing.T) {
 		if n := len(f.Objects(m)); n > slots {
 			t.Fatalf("%d objects in %d slots", n, slots)
 		}
-		objects := clustertest.CountedObjects(m.Node)
+		objects := clustertest.ObjectSummary(m.Node)
 		if objects.Orphans+len(objects.Quarantined) > 0 {
 			t.Fatalf("left behind: %+v", objects)
 		}

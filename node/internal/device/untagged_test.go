@@ -51,7 +51,7 @@ func TestKeysAreRecognisedWithoutTheirTags(t *testing.T) {
 		for range 3 {
 			f.RestartReady(m)
 			f.Eventually("all keys are proven, and nothing else is there", func() bool {
-				o := clustertest.CountedObjects(m.Node)
+				o := clustertest.ObjectSummary(m.Node)
 				return o.Loaded == len(names) && o.Unproven+o.Orphans+len(o.Quarantined) == 0 && len(f.Objects(m)) == len(names)
 			})
 			virtualtime.Sleep(2 * time.Minute)
@@ -59,7 +59,7 @@ func TestKeysAreRecognisedWithoutTheirTags(t *testing.T) {
 				t.Fatalf("%d objects of %d keys", n, len(names))
 			}
 		}
-		f.Signs(m, "p256")
+		f.CheckSign(m, "p256")
 
 		f.RestartReady(m)
 		for i, name := range []string{"p256", "aes"} {
@@ -122,21 +122,21 @@ func adoptedObjectStays(t *testing.T, keyType hsm.KeyType, reserved bool) {
 		})
 	}
 	for range 2 {
-		f.Eventually("nothing is aside", func() bool { return len(clustertest.CountedObjects(m.Node).Quarantined) == 0 })
+		f.Eventually("nothing is aside", func() bool { return len(clustertest.ObjectSummary(m.Node).Quarantined) == 0 })
 		virtualtime.Sleep(2 * time.Minute)
-		if o := clustertest.CountedObjects(m.Node); !stays() || len(o.Quarantined) != 0 || len(o.ForeignCopies) != 1 || o.ForeignCopies[0].Slot != slot {
+		if o := clustertest.ObjectSummary(m.Node); !stays() || len(o.Quarantined) != 0 || len(o.ForeignCopies) != 1 || o.ForeignCopies[0].Slot != slot {
 			t.Fatalf("it stays: %v; %+v", stays(), o)
 		}
 		f.RestartReady(m)
 	}
-	f.Eventually("the device is listed", func() bool { return len(clustertest.CountedObjects(m.Node).ForeignCopies) == 1 })
+	f.Eventually("the device is listed", func() bool { return len(clustertest.ObjectSummary(m.Node).ForeignCopies) == 1 })
 	b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
-	if d := clustertest.Read[api.DeviceDetails](t, b.Get(m, "/v1/device")); len(d.Copies) != 1 || d.Copies[0].Label != "owner" ||
+	if d := clustertest.Decode[api.DeviceDetails](t, b.Get(m, "/v1/device")); len(d.Copies) != 1 || d.Copies[0].Label != "owner" ||
 		d.Copies[0].Why != "it is k@1" {
 		t.Errorf("device info: %+v", d.Copies)
 	}
 	f.Destroy(m, "k")
-	f.Eventually("its owner has the only copy", func() bool { return len(clustertest.CountedObjects(m.Node).Quarantined) == 1 })
+	f.Eventually("its owner has the only copy", func() bool { return len(clustertest.ObjectSummary(m.Node).Quarantined) == 1 })
 	if r := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, f.Operators[0], m)); r.Status == 200 || !stays() {
 		t.Errorf("the owner's only copy is gone, or would be: %s", r.Body)
 	}
@@ -157,7 +157,7 @@ func TestAnObjectThatFailsStopsNoRestore(t *testing.T) {
 		f.PutForeignObject(slot, hsm.AES128, clustertest.BlobOf(t, file))
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpCMAC, Slot: slot, Times: -1})
 		f.RestartReady(m)
-		f.Eventually("the key is proven", func() bool { return clustertest.CountedObjects(m.Node).Loaded == 1 })
+		f.Eventually("the key is proven", func() bool { return clustertest.ObjectSummary(m.Node).Loaded == 1 })
 		f.Destroy(m, "k")
 	})
 }

@@ -100,7 +100,7 @@ func TestADeviceThatWrapsNothing(t *testing.T) {
 		says("a provision", fmt.Sprint(err))
 		says("the log", string(log.Bytes()))
 		says("a wipe", clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Post(m, "/v1/device/wipe",
-			clustertest.WipeRequest(t, f.Operators[0], m)).Failure().Message)
+			clustertest.WipeRequest(t, f.Operators[0], m)).APIError().Message)
 		f.Eventually("the cluster knows the device", func() bool {
 			row, _ := m.View().Member(m.ID())
 			return row.Device.State == string(hsm.NoBackup)
@@ -128,7 +128,7 @@ func TestADeviceThatWrapsNothingBeforeTheDKEK(t *testing.T) {
 			return ok && row.Device != nil && row.Device.State == string(hsm.NoBackup)
 		})
 		warnings := strings.Join(clustertest.StatusOnSocket(t.Context(), m.Node).Warnings, "\n")
-		details := clustertest.Read[api.DeviceDetails](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(m, "/v1/device"))
+		details := clustertest.Decode[api.DeviceDetails](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(m, "/v1/device"))
 		_, err := m.OpenCreate(t.Context(), node.CeremonyOptions{})
 		for what, said := range map[string]string{"status": warnings, "device info": details.Why, "dkek create": fmt.Sprint(err)} {
 			if !strings.Contains(said, "device wraps no keys") {

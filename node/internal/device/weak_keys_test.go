@@ -54,7 +54,7 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 		f.RestartReady(m)
 		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		warned := func() (texts []string) {
-			status := clustertest.Read[api.Status](t, b.Get(other, "/v1/status"))
+			status := clustertest.Decode[api.Status](t, b.Get(other, "/v1/status"))
 			for i, topic := range status.Topics {
 				if topic == api.TopicWeakKeys {
 					texts = append(texts, status.Warnings[i])
@@ -70,7 +70,7 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 			t.Errorf("%s", text)
 		}
 		for name, want := range map[string]bool{"weak": true, "pair": false, "good": false} {
-			key := clustertest.Read[api.Key](t, b.Get(other, "/v1/key?key="+name))
+			key := clustertest.Decode[api.Key](t, b.Get(other, "/v1/key?key="+name))
 			if why := key.Versions[0].Weak; strings.Contains(why, "can be guessed") != want {
 				t.Errorf("%s is weak for %q", name, why)
 			}
@@ -80,7 +80,7 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 			t.Errorf("another weak key is made: %v", err)
 		}
 		file, _ := f.KeyOfExistingCard(hsm.AES128)
-		if _, err := m.ImportKey(t.Context(), clustertest.ImportOf("elsewhere", file)); err != nil {
+		if _, err := m.ImportKey(t.Context(), clustertest.ImportSpec("elsewhere", file)); err != nil {
 			t.Errorf("a key from elsewhere is refused: %v", err)
 		}
 

@@ -102,7 +102,7 @@ func (f *fixture) status(m *nodetest.Member, want string) api.Drills {
 func (f *fixture) metrics(m *nodetest.Member, lines ...string) {
 	f.t.Helper()
 	var scrape []byte
-	clustertest.Ask(f.Cluster, m, api.Metrics, nil, &scrape)
+	clustertest.Call(f.Cluster, m, api.Metrics, nil, &scrape)
 	for _, line := range lines {
 		if !strings.Contains(string(scrape), "\nkeycustodian_"+line) {
 			f.t.Errorf("the metrics of %s lack %q", m.Name, line)

@@ -48,5 +48,5 @@ func FuzzFile(f *testing.F) {
 }
 
 func FuzzReports(f *testing.F) {
-	localtest.FuzzAnswers(f, nil, Report{History{Ended: &Record{Index: 2, Detail: "d"}}, 60, "trouble"})
+	localtest.FuzzResponses(f, nil, Report{History{Ended: &Record{Index: 2, Detail: "d"}}, 60, "trouble"})
 }

@@ -73,7 +73,7 @@ func shows(c *nodetest.Cluster, id fsm.CeremonyID) {
 	c.T.Helper()
 	for _, m := range c.Members {
 		var alone api.DKEK
-		clustertest.Ask(c, m, api.DKEKStatus, nil, &alone)
+		clustertest.Call(c, m, api.DKEKStatus, nil, &alone)
 		status, warning := clustertest.StatusOn(c, m, api.TopicEscrow)
 		for _, e := range []*api.Escrow{alone.Escrow, status.DKEK.Escrow} {
 			if e == nil || e.Ceremony != id.String() || e.Threshold != 2 || !slices.Equal(e.People, people) || e.At.IsZero() || warning != "" {
@@ -150,7 +150,7 @@ func TestEscrowOutlastsARestore(t *testing.T) {
 		shows(c, id)
 		clustertest.LoseLogs(c)
 		clustertest.RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
-		clustertest.RestoredEverywhere(t, c, 2, 3)
+		clustertest.AwaitIncarnation(t, c, 2, 3)
 		if _, ok := c.Leader().View().Ceremony(id); ok {
 			t.Fatal("the backup has the escrow")
 		}

@@ -25,7 +25,7 @@ func TestAnEarlierEscrowIsListedUntilARekey(t *testing.T) {
 
 		clustertest.LoseLogs(c)
 		clustertest.RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
-		clustertest.RestoredEverywhere(t, c, 2, 3)
+		clustertest.AwaitIncarnation(t, c, 2, 3)
 		clustertest.WantProtection(c, c.Add(), api.ProtectionDKEKAccess, api.ProtectionBad, 4)
 	})
 	synctest.Test(t, func(t *testing.T) {
@@ -89,7 +89,7 @@ func TestANewAgeKeyRevokesNoShare(t *testing.T) {
 
 		clustertest.LoseLogs(c)
 		clustertest.RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
-		clustertest.RestoredEverywhere(t, c, 2, 3)
+		clustertest.AwaitIncarnation(t, c, 2, 3)
 		clustertest.WantProtection(c, c.Add(), api.ProtectionDKEKAccess, api.ProtectionBad, 3)
 	})
 }

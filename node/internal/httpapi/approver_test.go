@@ -79,7 +79,7 @@ func TestAnApproverHasNoOtherRoute(t *testing.T) {
 		browser := clustertest.NewBrowser(t, c.Cluster, c.dana.Key)
 		for _, route := range api.Routes() {
 			reply := browser.Send(c.Members[0], route.Method, route.Path, strings.Repeat("1", 32), nil)
-			if forbidden := reply.Failure().Code == api.CodeForbidden; forbidden == slices.Contains(allowed, route.Name) {
+			if forbidden := reply.APIError().Code == api.CodeForbidden; forbidden == slices.Contains(allowed, route.Name) {
 				t.Errorf("%s: %d %s", route.Name, reply.Status, reply.Body)
 			}
 		}
@@ -182,7 +182,7 @@ func TestARestoreThatLacksAnApprover(t *testing.T) {
 		})
 		c.must(c.alice, api.ClientAdd, add, nil)
 		c.approve(erin, c.request("ours", 1))
-		c.Ready(c.Members[0])
+		c.AwaitDevice(c.Members[0])
 		c.must(c.alice, api.KeySign, api.SignRequest{Key: "ours", Hash: api.SHA256, Inputs: [][]byte{make([]byte, 32)}}, nil)
 	})
 }

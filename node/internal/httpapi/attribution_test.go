@@ -31,7 +31,7 @@ func TestWhatARemovedOperatorLeft(t *testing.T) {
 		goes.together(api.KeyDelete, api.KeyDeleteRequest{Key: "k"})
 		check := func(operator, want string, warned ...string) {
 			t.Helper()
-			made := clustertest.Read[api.Made](t, stays.send(api.OperatorMade, api.MadeQuery{Operator: operator}))
+			made := clustertest.Decode[api.Made](t, stays.send(api.OperatorMade, api.MadeQuery{Operator: operator}))
 			var got []string
 			for _, client := range made.Clients {
 				got = append(got, client.Name)
@@ -56,7 +56,7 @@ func TestWhatARemovedOperatorLeft(t *testing.T) {
 		check("", "")
 		stays.together(api.OperatorGovern, api.GovernRequest{Number: 1, Remove: []string{carol.Public().Fingerprint().String()}})
 		check(carol.Name, "app job k@1", "app, job", "k@1")
-		changes := clustertest.Read[api.Made](t, stays.send(api.OperatorMade, api.MadeQuery{})).Changes
+		changes := clustertest.Decode[api.Made](t, stays.send(api.OperatorMade, api.MadeQuery{})).Changes
 		if len(changes) != 2 || changes[0].Action != "key.schedule" || !changes[0].Made.By.Former || changes[1].Target != "app" {
 			t.Errorf("other changes: %+v", changes)
 		}
@@ -65,7 +65,7 @@ func TestWhatARemovedOperatorLeft(t *testing.T) {
 		stays.together(api.ClientRemove, api.ClientRemoveRequest{Client: "job"})
 		stays.together(api.OperatorAccept, api.AcceptRequest{Deletion: "k"})
 		check("", "")
-		deleted := clustertest.Read[api.Key](t, stays.send(api.KeyShow, api.KeyQuery{Key: "k"})).Versions[0].Deleted
+		deleted := clustertest.Decode[api.Key](t, stays.send(api.KeyShow, api.KeyQuery{Key: "k"})).Versions[0].Deleted
 		if want := carol.Name + " (former operator), accepted by " + f.Operators[0].Name; deleted.String() != want {
 			t.Errorf("deleted by %v, want %s", deleted, want)
 		}

@@ -33,7 +33,7 @@ func TestAFetcherHasNoOtherRoute(t *testing.T) {
 		browser := clustertest.NewBrowser(t, f.Cluster, f.AddFetcher().Key)
 		for _, route := range api.Routes() {
 			reply := browser.Send(f.Members[0], route.Method, route.Path, strings.Repeat("1", 32), nil)
-			if forbidden := reply.Failure().Code == api.CodeForbidden; forbidden == slices.Contains(allowed, route.Name) {
+			if forbidden := reply.APIError().Code == api.CodeForbidden; forbidden == slices.Contains(allowed, route.Name) {
 				t.Errorf("%s: %d %.200s", route.Name, reply.Status, reply.Body)
 			}
 		}

@@ -76,11 +76,11 @@ func TestABackupCountsWhenItIsConfirmed(t *testing.T) {
 			if got := newest(); got != nil || !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 				t.Fatalf("version %d, after the confirmation of another backup: %+v, %v", version, got, err)
 			}
-			clustertest.Ask(c, c.Members[0], api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: at}, nil)
+			clustertest.Call(c, c.Members[0], api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: at}, nil)
 			if got := newest(); got == nil || !got.At.Equal(at) || got.Unconfirmed {
 				t.Fatalf("version %d, after its confirmation: %+v", version, got)
 			}
-			clustertest.Ask(c, c.Members[0], api.ClusterBackup, nil, &file)
+			clustertest.Call(c, c.Members[0], api.ClusterBackup, nil, &file)
 			if got := newest(); !got.At.After(at) || got.Unconfirmed != (version > fsm.MaxAutoUpgradeVersion) {
 				t.Errorf("version %d, for a caller that does not confirm: %+v", version, got)
 			}

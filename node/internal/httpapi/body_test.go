@@ -12,7 +12,7 @@ import (
 // as U+FFFD.
 func TestBodiesAreText(t *testing.T) {
 	t.Parallel()
-	for how, saved := range textfiletest.Saved("{\"name\": \"k\", \"labels\": {\"city\": \"Ko\\u0308ln \\ud83d\\ude00 \\\\ud83d\"}}\n") {
+	for how, saved := range textfiletest.Variants("{\"name\": \"k\", \"labels\": {\"city\": \"Ko\\u0308ln \\ud83d\\ude00 \\\\ud83d\"}}\n") {
 		var got api.KeyCreateRequest
 		if err := decodeBody(saved, &got); err != nil || got.Labels["city"] != "Ko\u0308ln 😀 \\ud83d" {
 			t.Errorf("%s: %+v, %v", how, got, err)

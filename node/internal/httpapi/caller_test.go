@@ -42,7 +42,7 @@ func TestANewClientMayAskTwiceAtOnce(t *testing.T) {
 			go func() { answers <- b.Get(late, "/v1/whoami") }()
 		}
 		for range 4 {
-			if who := clustertest.Read[api.Identity](t, <-answers); who.Name != "app" {
+			if who := clustertest.Decode[api.Identity](t, <-answers); who.Name != "app" {
 				t.Errorf("it is taken for %+v", who)
 			}
 		}

@@ -77,7 +77,7 @@ func TestAnEndedClientGetsNothing(t *testing.T) {
 		}
 		for _, route := range api.Routes() {
 			if route.May(api.User) && !route.May(api.Anyone) {
-				got := browser.Send(m, route.Method, route.Path, clustertest.NewRequestID(), nil).Failure()
+				got := browser.Send(m, route.Method, route.Path, clustertest.NewRequestID(), nil).APIError()
 				wantSaid(t, route.Name, &got, "client app ended at "+at)
 			}
 		}

@@ -26,10 +26,10 @@ func TestARemovedTokenIsAddedOnlyWithRevive(t *testing.T) {
 				body, _ := json.Marshal(q)
 				reply := operator.Send(follower, "POST", "/v1/clients", clustertest.NewRequestID(), body,
 					"User-Agent", userAgent)
-				if failure := reply.Failure(); failure.Code != "" {
+				if failure := reply.APIError(); failure.Code != "" {
 					return failure
 				}
-				clustertest.Ask(c, c.Leader(), api.ClientRemove, api.ClientRemoveRequest{Client: name}, nil)
+				clustertest.Call(c, c.Leader(), api.ClientRemove, api.ClientRemoveRequest{Client: name}, nil)
 				return api.Error{}
 			}
 			for _, step := range []struct {
@@ -54,7 +54,7 @@ func TestARemovedTokenIsAddedOnlyWithRevive(t *testing.T) {
 				t.Errorf("version %d, an operator who has not removed it: %+v", version, got)
 			}
 			var list api.RemovedClients
-			clustertest.Ask(c, follower, api.ClientRemoved, nil, &list)
+			clustertest.Call(c, follower, api.ClientRemoved, nil, &list)
 			if len(list.Clients) != 1 || list.Clients[0].Name != "web" {
 				t.Errorf("version %d: the removed clients are %+v", version, list)
 			}
@@ -71,9 +71,9 @@ func TestAnOldAuditorSeesThatALoginHasChanged(t *testing.T) {
 			Issuer: "i", Audience: "a", Claims: map[string]string{"sub": "s"}, JWKSURL: "https://a.invalid",
 		}
 		q.Auth, q.Login = api.AuthLogin, (*api.LoginBinding)(&login)
-		clustertest.Ask(c, m, api.ClientAdd, q, nil)
+		clustertest.Call(c, m, api.ClientAdd, q, nil)
 		change := fsm.LoginChange{JWKSURL: "https://b.invalid"}
-		clustertest.Ask(c, m, api.ClientSet, api.ClientSetRequest{Client: "ci", Login: (*api.LoginChange)(&change)}, nil)
+		clustertest.Call(c, m, api.ClientSet, api.ClientSetRequest{Client: "ci", Login: (*api.LoginChange)(&change)}, nil)
 		first, present := login.Fingerprint().String(), login.With(&change).Fingerprint().String()
 
 		operator := clustertest.NewBrowser(t, c, c.Operators[0].Key)
@@ -87,7 +87,7 @@ func TestAnOldAuditorSeesThatALoginHasChanged(t *testing.T) {
 			{operator, "Go-http-client/1.1", first},
 		} {
 			reply := row.caller.Send(m, "GET", "/v1/clients", "", nil, "User-Agent", row.userAgent)
-			got := clustertest.Read[api.Clients](t, reply).Clients[1]
+			got := clustertest.Decode[api.Clients](t, reply).Clients[1]
 			if got.Name != "ci" || got.Fingerprint != row.want {
 				t.Errorf("row %d: %s has the fingerprint %s, want %s", i, got.Name, got.Fingerprint, row.want)
 			}
@@ -95,7 +95,7 @@ func TestAnOldAuditorSeesThatALoginHasChanged(t *testing.T) {
 
 		current := nodetest.NewOperator("current")
 		add := api.ClientAddRequest{Name: "current", Role: api.Auditor, Public: current.Public().Public}
-		clustertest.Ask(c, m, api.ClientAdd, add, nil)
+		clustertest.Call(c, m, api.ClientAdd, add, nil)
 		list, err := clustertest.Dial(c, current, m).ClientList(t.Context())
 		if err != nil || list.Clients[1].Fingerprint != first {
 			t.Errorf("this build's client is taken for an old one: %+v, %v", list, err)

@@ -35,7 +35,7 @@ func TestKeysWithCompressedPointsAreRead(t *testing.T) {
 		m, operator := c.Leader(), clustertest.NewBrowser(t, c, c.Operators[0].Key)
 
 		create := api.KeyCreateRequest{Name: "dh", Type: "ecdsa-p256", Usage: []api.Verb{api.VerbDerive}}
-		made := clustertest.Read[api.Key](t, operator.Post(m, "/v1/keys", create))
+		made := clustertest.Decode[api.Key](t, operator.Post(m, "/v1/keys", create))
 		parsed, err := x509.ParsePKIXPublicKey(made.Versions[0].Public)
 		check(err)
 		theirs, err := parsed.(*ecdsa.PublicKey).ECDH()
@@ -45,21 +45,21 @@ func TestKeysWithCompressedPointsAreRead(t *testing.T) {
 		want, err := ours.ECDH(theirs)
 		check(err)
 		for _, peer := range [][]byte{compressed, point} {
-			got := clustertest.Read[api.DeriveResponse](t, operator.Post(m, "/v1/key/derive", api.DeriveRequest{Key: "dh", Peer: peer}))
+			got := clustertest.Decode[api.DeriveResponse](t, operator.Post(m, "/v1/key/derive", api.DeriveRequest{Key: "dh", Peer: peer}))
 			if !bytes.Equal(got.Shared, want) {
 				t.Errorf("another secret with the peer %x", peer)
 			}
 		}
 
 		change := api.GovernRequest{Number: 1, Add: []api.OperatorKey{{Name: "bob", Public: compressed}}}
-		open, err := fsm.ParseCeremonyRequest(clustertest.Read[api.Ceremony](t, operator.Post(m, "/v1/operators/govern", change)).Open)
+		open, err := fsm.ParseCeremonyRequest(clustertest.Decode[api.Ceremony](t, operator.Post(m, "/v1/operators/govern", change)).Open)
 		check(err)
 		if !slices.ContainsFunc(open.Proposal.Operators, func(o fsm.Operator) bool { return bytes.Equal(o.Public, usual) }) {
 			t.Errorf("proposed: %+v", open.Proposal.Operators)
 		}
 
-		clustertest.Read[api.Client](t, operator.Post(m, "/v1/clients", api.ClientAddRequest{Name: "app", Public: compressed, Role: api.Auditor}))
-		if who := clustertest.Read[api.Identity](t, clustertest.NewBrowser(t, c, key).Get(m, "/v1/whoami")); who.Name != "app" {
+		clustertest.Decode[api.Client](t, operator.Post(m, "/v1/clients", api.ClientAddRequest{Name: "app", Public: compressed, Role: api.Auditor}))
+		if who := clustertest.Decode[api.Identity](t, clustertest.NewBrowser(t, c, key).Get(m, "/v1/whoami")); who.Name != "app" {
 			t.Errorf("the client is taken for %+v", who)
 		}
 

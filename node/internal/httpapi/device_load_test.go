@@ -23,7 +23,7 @@ func TestTheLoadOfASoftwareDeviceIsShown(t *testing.T) {
 		f.Create(m, "k", hsm.ECDSAP256)
 		virtualtime.Sleep(time.Minute)
 		for range 100 {
-			f.Signs(m, "k")
+			f.CheckSign(m, "k")
 			virtualtime.Sleep(250 * time.Millisecond)
 		}
 		f.Members[2].Close()

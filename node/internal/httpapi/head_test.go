@@ -19,7 +19,7 @@ func TestEveryGETRouteAnswersHEAD(t *testing.T) {
 		if head := operator.Send(m, "HEAD", "/v1/cluster/backup", "", nil); head.Status != http.StatusOK {
 			t.Errorf("HEAD of a backup: %d", head.Status)
 		}
-		if backup := clustertest.Read[api.Status](t, operator.Get(m, "/v1/status")).Backup; backup != nil {
+		if backup := clustertest.Decode[api.Status](t, operator.Get(m, "/v1/status")).Backup; backup != nil {
 			t.Errorf("a backup that nobody got is the newest one: %+v", backup)
 		}
 		for _, b := range []*clustertest.Browser{operator, clustertest.NewBrowser(t, c, nil)} {

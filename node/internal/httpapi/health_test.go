@@ -95,7 +95,7 @@ func TestWhatIsYetToArriveIsNotMissing(t *testing.T) {
 		}
 		c.CreateDKEK()
 		c.CrashAll()
-		clustertest.RemoveKeptState(m)
+		clustertest.RemoveStateCopy(m)
 		m.Start()
 		c.Eventually("it has read its snapshot", func() bool { _, ok := m.View().Cluster(); return ok })
 		if said := healthOf(m.Node).Missing; !strings.Contains(said, "no leader") {
@@ -105,7 +105,7 @@ func TestWhatIsYetToArriveIsNotMissing(t *testing.T) {
 		if err != nil || errors.Is(device.Err, node.ErrNoDKEK) {
 			t.Errorf("of its device it says %v, %v", device.Err, err)
 		}
-		status := clustertest.Read[api.Status](t, b.Get(m, "/v1/status"))
+		status := clustertest.Decode[api.Status](t, b.Get(m, "/v1/status"))
 		if status.DKEK.State != "unknown" || !strings.Contains(status.Restore.Why, "yet to reach this node") {
 			t.Errorf("it says %q, %q", status.DKEK.State, status.Restore.Why)
 		}

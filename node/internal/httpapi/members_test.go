@@ -18,7 +18,7 @@ func TestAMemberIsNotNamedByTooLittle(t *testing.T) {
 		m, b := c.Members[0], clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		id := m.ID().String()
 		for _, text := range []string{m.Name, "no", id, id[:api.ShortestID]} {
-			if d := clustertest.Read[api.DeviceDetails](t, b.Get(m, "/v1/device?node="+text)); d.Name != m.Name {
+			if d := clustertest.Decode[api.DeviceDetails](t, b.Get(m, "/v1/device?node="+text)); d.Name != m.Name {
 				t.Errorf("%s: %+v", text, d)
 			}
 		}

@@ -38,7 +38,7 @@ var scenes = []func(*loner){
 		o.try(api.DKEKImport, api.ImportDKEKRequest{At: []api.ImportPart{{Node: o.Members[0].Name, Files: 1}, {Node: o.Members[1].Name, Files: 1}}})
 		o.RestoreHost(func() { o.together(api.ClientAdd, newUser("later")) })
 		o.at = o.Leader()
-		file := clustertest.Read[api.IncarnationPlan](o.t, o.try(api.ClusterPlan, api.IncarnationPlanRequest{Reason: "restored"})).Plan
+		file := clustertest.Decode[api.IncarnationPlan](o.t, o.try(api.ClusterPlan, api.IncarnationPlanRequest{Reason: "restored"})).Plan
 		plan, _, err := recovery.ParsePlan(file)
 		clustertest.Must(o.t, err)
 		signature, err := fsm.SignMessage(o.Operators[0].Key, fsm.DomainRecover, plan.Statement)
@@ -123,7 +123,7 @@ func (o *loner) tryKeys() {
 
 func (o *loner) tryPrivateImport() {
 	key := clustertest.PlainKey(o.t, hsm.AES256)
-	opened := clustertest.Read[api.Ceremony](o.t, o.send(api.KeyImportOpen, clustertest.PrivateImport("plain", key)))
+	opened := clustertest.Decode[api.Ceremony](o.t, o.send(api.KeyImportOpen, clustertest.PrivateImport("plain", key)))
 	o.note(api.KeyImportSend, o.send(api.KeyImportSend, clustertest.SealedFor(o.t, opened, key)))
 	o.send(api.CeremonyApprove, o.signed(o.Operators[0], fsm.DomainApproval, opened.ID)) // it may have ended
 	time.Sleep(2 * time.Second)
@@ -132,7 +132,7 @@ func (o *loner) tryPrivateImport() {
 
 func (o *loner) tryUses() {
 	sign := api.SignRequest{Key: "ec", Inputs: [][]byte{make([]byte, 32)}, Hash: api.SHA256}
-	signed := clustertest.Read[api.SignResponse](o.t, o.try(api.KeySign, sign))
+	signed := clustertest.Decode[api.SignResponse](o.t, o.try(api.KeySign, sign))
 	o.try(api.KeyVerify, api.VerifyRequest{Key: "ec", Input: sign.Inputs[0], Signature: signed.Signatures[0], Hash: api.SHA256})
 	peer, err := ecdh.P256().GenerateKey(rand.Reader)
 	clustertest.Must(o.t, err)
@@ -140,7 +140,7 @@ func (o *loner) tryUses() {
 	clustertest.Must(o.t, err)
 	o.try(api.KeyDerive, api.DeriveRequest{Key: "ec", Peer: public})
 	o.together(api.KeyCreate, api.KeyCreateRequest{Name: "aes", Type: string(hsm.AES256), Usage: []api.Verb{api.VerbEncrypt, api.VerbDecrypt, api.VerbMAC}})
-	sealed := clustertest.Read[api.EncryptResponse](o.t, o.try(api.KeyEncrypt, api.EncryptRequest{Key: "aes", Plaintext: []byte("x")}))
+	sealed := clustertest.Decode[api.EncryptResponse](o.t, o.try(api.KeyEncrypt, api.EncryptRequest{Key: "aes", Plaintext: []byte("x")}))
 	o.try(api.KeyDecrypt, api.DecryptRequest{Key: "aes", Ciphertext: sealed.Ciphertext})
 	o.try(api.KeyMAC, api.MACRequest{Key: "aes", Message: []byte("x")})
 	o.try(api.Random, api.RandomQuery{Bytes: 1})
@@ -182,7 +182,7 @@ func (o *loner) tryCeremonies() {
 	o.try(api.CeremonyShow, api.CeremonyQuery{ID: id})
 	o.try(api.CeremonyAttached, api.AttachedQuery{ID: id})
 	o.try(api.CeremonyApprove, o.signed(o.Operators[0], fsm.DomainApproval, id))
-	if o.try(api.KeyFetch, api.KeyFileRequest{Ceremony: id}).Failure().Code == api.CodeWrongState { // it is not approved
+	if o.try(api.KeyFetch, api.KeyFileRequest{Ceremony: id}).APIError().Code == api.CodeWrongState { // it is not approved
 		o.found[api.KeyFetch] = "no"
 	}
 	o.try(api.CeremonyDeny, o.signed(o.Operators[0], fsm.DomainDeny, id))
@@ -204,9 +204,9 @@ func (o *loner) tryDevicesAndMembers() {
 	second.Restart()
 	time.Sleep(time.Minute)
 	aside := func(act fsm.DeviceAct, slot uint32, name string) api.AsideRequest {
-		order := clustertest.OrderAbout(o.t, second, act)
+		order := clustertest.DeviceStatement(o.t, second, act)
 		order.Slot, order.Name = slot, name
-		return api.AsideRequest{Node: second.Name, OperatorWord: clustertest.SignOrder(o.t, o.Operators[0], order)}
+		return api.AsideRequest{Node: second.Name, OperatorWord: clustertest.SignStatement(o.t, o.Operators[0], order)}
 	}
 	o.try(api.DeviceAside, aside(fsm.ActAdopt, 100000, "found"))
 	o.try(api.DeviceAside+" delete", aside(fsm.ActDelete, 100001, ""))

@@ -98,8 +98,8 @@ func (o *loner) start(options nodetest.Options, before func()) {
 	before()
 	time.Sleep(time.Minute)
 	third := c.Operators[2]
-	clustertest.Read[api.Client](o.t, clustertest.NewBrowser(o.t, c, third.Key).Post(o.at, "/v1/clients", newUser("left")))
-	policy := clustertest.Read[api.Policy](o.t, o.send(api.PolicyShow, nil))
+	clustertest.Decode[api.Client](o.t, clustertest.NewBrowser(o.t, c, third.Key).Post(o.at, "/v1/clients", newUser("left")))
+	policy := clustertest.Decode[api.Policy](o.t, o.send(api.PolicyShow, nil))
 	policy.DualControl = &o.dual
 	o.together(api.OperatorGovern, api.GovernRequest{Number: 1, Remove: []string{third.Public().Fingerprint().String()}, Policy: &policy})
 	c.Operators = c.Operators[:2]
@@ -124,7 +124,7 @@ func (o *loner) send(name string, request any) clustertest.Reply {
 }
 
 func (o *loner) ceremony(id string) api.Ceremony {
-	return clustertest.Read[api.Ceremony](o.t, o.send(api.CeremonyShow, api.CeremonyQuery{ID: id}))
+	return clustertest.Decode[api.Ceremony](o.t, o.send(api.CeremonyShow, api.CeremonyQuery{ID: id}))
 }
 
 func (o *loner) signed(by *nodetest.Operator, domain fsm.Domain, id string) api.CeremonySignRequest {
@@ -135,7 +135,7 @@ func (o *loner) signed(by *nodetest.Operator, domain fsm.Domain, id string) api.
 
 // opened returns the ID of the ceremony that an answer has opened or waits for, if any.
 func opened(r clustertest.Reply) (id string, waits bool) {
-	if pending := r.Failure().Pending; pending != nil {
+	if pending := r.APIError().Pending; pending != nil {
 		return pending.Ceremony, true
 	}
 	var c api.Ceremony
@@ -151,13 +151,13 @@ func (o *loner) together(route string, request any) {
 	reply := o.send(route, request)
 	if id, waits := opened(reply); id != "" {
 		for _, by := range o.Operators[:2] {
-			clustertest.Read[api.Ceremony](o.t, o.send(api.CeremonyApprove, o.signed(by, fsm.DomainApproval, id)))
+			clustertest.Decode[api.Ceremony](o.t, o.send(api.CeremonyApprove, o.signed(by, fsm.DomainApproval, id)))
 		}
 		if waits {
 			reply = o.send(route, request)
 		}
 	}
-	clustertest.Read[any](o.t, reply)
+	clustertest.Decode[any](o.t, reply)
 }
 
 // try sends a request, and notes the result. If a ceremony opens, the operator approves it, waits, and tries again.
@@ -169,24 +169,24 @@ func (o *loner) try(name string, request any) clustertest.Reply {
 		o.note(name, reply)
 		return reply
 	}
-	clustertest.Read[api.Ceremony](o.t, o.send(api.CeremonyApprove, o.signed(o.Operators[0], fsm.DomainApproval, id)))
+	clustertest.Decode[api.Ceremony](o.t, o.send(api.CeremonyApprove, o.signed(o.Operators[0], fsm.DomainApproval, id)))
 	time.Sleep(2 * time.Second)
-	if waits && o.send(route, request).Failure().Code != api.CodeUnapproved || o.ceremony(id).State != api.CeremonyOpen {
+	if waits && o.send(route, request).APIError().Code != api.CodeUnapproved || o.ceremony(id).State != api.CeremonyOpen {
 		o.found[name] = "one approval was enough"
 		return reply
 	}
 	o.found[name] = "asks"
-	clustertest.Read[api.Ceremony](o.t, o.send(api.CeremonyDeny, o.signed(o.Operators[0], fsm.DomainDeny, id)))
+	clustertest.Decode[api.Ceremony](o.t, o.send(api.CeremonyDeny, o.signed(o.Operators[0], fsm.DomainDeny, id)))
 	return reply
 }
 
 func (o *loner) note(name string, reply clustertest.Reply) {
-	switch code := reply.Failure().Code; {
+	switch code := reply.APIError().Code; {
 	case reply.Status == http.StatusOK:
 		o.found[name] = "yes"
 	case code == api.CodeForbidden || code == api.CodeNotAllowed:
 		o.found[name] = "no"
 	default:
-		o.found[name] = fmt.Sprintf("the answer is %d %s", reply.Status, cmp.Or(reply.Failure().Message, string(reply.Body)))
+		o.found[name] = fmt.Sprintf("the answer is %d %s", reply.Status, cmp.Or(reply.APIError().Message, string(reply.Body)))
 	}
 }

@@ -19,14 +19,14 @@ func TestPolicyIsGoverned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[1]
-		before := clustertest.Read[api.Policy](t, b.Get(m, "/v1/policy"))
+		before := clustertest.Decode[api.Policy](t, b.Get(m, "/v1/policy"))
 		if want := (api.Policy{Copies: 1, StaleForSeconds: 3600, DeleteAfterSeconds: 7 * 24 * 3600, Legacy: []string{}}); !reflect.DeepEqual(before, want) {
 			t.Fatalf("at first %+v, want %+v", before, want)
 		}
 		// A user who may delete keys must be able to see the waiting time.
 		user := clustertest.AddBrowser(t, c, b, api.User)
 		c.Eventually("a user reads it", func() bool {
-			return reflect.DeepEqual(clustertest.Read[api.Policy](t, user.Get(m, "/v1/policy")), before)
+			return reflect.DeepEqual(clustertest.Decode[api.Policy](t, user.Get(m, "/v1/policy")), before)
 		})
 		weak := api.KeyCreateRequest{Name: "old", Type: "rsa-1024", Legacy: true}
 		clustertest.WantCode(t, b.Post(m, "/v1/keys", weak), api.CodeNotAllowed)
@@ -43,11 +43,11 @@ func TestPolicyIsGoverned(t *testing.T) {
 			bad := after
 			spoil(&bad)
 			if r := b.Post(m, "/v1/operators/govern", api.GovernRequest{Number: 1, Policy: &bad}); r.Status != http.StatusBadRequest ||
-				r.Failure().Code != api.CodeBadRequest {
+				r.APIError().Code != api.CodeBadRequest {
 				t.Errorf("%s: %d %s", name, r.Status, r.Body)
 			}
 		}
-		opened := clustertest.Read[api.Ceremony](t, b.Post(m, "/v1/operators/govern", change))
+		opened := clustertest.Decode[api.Ceremony](t, b.Post(m, "/v1/operators/govern", change))
 		var id fsm.CeremonyID
 		if _, err := hex.Decode(id[:], []byte(opened.ID)); err != nil {
 			t.Fatal(err)
@@ -55,12 +55,14 @@ func TestPolicyIsGoverned(t *testing.T) {
 		c.Approve(id, 1)
 		c.Done(id)
 		after.Legacy = after.Legacy[:1]
-		c.Eventually("the policy is in force", func() bool { return reflect.DeepEqual(clustertest.Read[api.Policy](t, b.Get(m, "/v1/policy")), after) })
+		c.Eventually("the policy is in force", func() bool {
+			return reflect.DeepEqual(clustertest.Decode[api.Policy](t, b.Get(m, "/v1/policy")), after)
+		})
 		c.Eventually("every member has pinned the set", func() bool {
-			return clustertest.Read[api.OperatorSet](t, b.Get(m, "/v1/operators")).Number == 2
+			return clustertest.Decode[api.OperatorSet](t, b.Get(m, "/v1/operators")).Number == 2
 		})
 
-		made := clustertest.Read[api.Key](t, b.Post(m, "/v1/keys", weak))
+		made := clustertest.Decode[api.Key](t, b.Post(m, "/v1/keys", weak))
 		if made.Copies != 2 || len(made.Versions[0].HeldBy) < 2 {
 			t.Errorf("made under the policy: %+v", made)
 		}

@@ -41,7 +41,7 @@ func TestAsideIsDecidedByAnOperator(t *testing.T) {
 		m.Restart()
 		aside := func() []api.AsideObject {
 			r := b.Get(c.Leader(), "/v1/device?node="+m.Name)
-			return clustertest.Read[api.DeviceDetails](t, r).Aside
+			return clustertest.Decode[api.DeviceDetails](t, r).Aside
 		}
 		c.Eventually("both are kept aside", func() bool { return b.Get(c.Leader(), "/v1/device?node="+m.Name).Status == 200 && len(aside()) == 2 })
 		virtualtime.Sleep(5 * time.Minute)
@@ -50,19 +50,19 @@ func TestAsideIsDecidedByAnOperator(t *testing.T) {
 		}
 
 		decide := func(act fsm.DeviceAct, slot uint32, name string) clustertest.Reply {
-			s := clustertest.OrderAbout(t, m, act)
+			s := clustertest.DeviceStatement(t, m, act)
 			s.Slot, s.Name = slot, name
-			return b.Post(c.Leader(), "/v1/device/aside", api.AsideRequest{Node: m.Name, OperatorWord: clustertest.SignOrder(t, c.Operators[0], s)})
+			return b.Post(c.Leader(), "/v1/device/aside", api.AsideRequest{Node: m.Name, OperatorWord: clustertest.SignStatement(t, c.Operators[0], s)})
 		}
 		clustertest.WantCode(t, decide(fsm.ActDelete, 7, ""), api.CodeNotFound)
 		clustertest.WantCode(t, decide(fsm.ActAdopt, 100000, ""), api.CodeBadRequest)
-		clustertest.Read[api.Ack](t, decide(fsm.ActAdopt, 100000, "found"))
-		clustertest.Read[api.Ack](t, decide(fsm.ActAdopt, 100000, "found")) // repeated, as if the answer was lost
-		clustertest.Read[api.Ack](t, decide(fsm.ActDelete, 100001, ""))
+		clustertest.Decode[api.Ack](t, decide(fsm.ActAdopt, 100000, "found"))
+		clustertest.Decode[api.Ack](t, decide(fsm.ActAdopt, 100000, "found")) // repeated, as if the answer was lost
+		clustertest.Decode[api.Ack](t, decide(fsm.ActDelete, 100001, ""))
 		if left := aside(); len(left) != 0 {
 			t.Errorf("still aside: %+v", left)
 		}
-		got := clustertest.Read[api.PublicKey](t, b.Get(c.Leader(), "/v1/key/public?key=found"))
+		got := clustertest.Decode[api.PublicKey](t, b.Get(c.Leader(), "/v1/key/public?key=found"))
 		parsed, err := x509.ParsePKIXPublicKey(got.Public)
 		if err != nil || !public.Equal(parsed) {
 			t.Errorf("the adopted key is a different one: %v", err)
@@ -78,7 +78,7 @@ func TestAsideIsDecidedByAnOperator(t *testing.T) {
 func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		log := &clustertest.UseLines{T: t}
+		log := &clustertest.UsageLog{T: t}
 		c := nodetest.StartWith(t, 3, nodetest.Options{Logger: log.Logger(slog.LevelWarn)})
 		wantOrders := func(done, failed int) {
 			t.Helper()
@@ -88,7 +88,7 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 			}
 		}
 		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[2]
-		clustertest.Read[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "kept", Type: "ecdsa-p256"}))
+		clustertest.Decode[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "kept", Type: "ecdsa-p256"}))
 		m.Close()
 		m.NewDevice()
 		if err := m.Device.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(nodetest.PIN), SOPIN: clustertest.SecretOf(nodetest.SOPIN),
@@ -111,27 +111,27 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 				t.Fatal(err)
 			}
 			c.Approve(opened.ID, 1)
-			return clustertest.Ended(c, opened.ID)
+			return clustertest.AwaitEnd(c, opened.ID)
 		}
 		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(err.Error(), "nodectl device aside --node "+m.Name) {
 			t.Errorf("it is to be filled: %v", err)
 		}
-		aside := clustertest.Read[api.DeviceDetails](t, b.Get(c.Leader(), "/v1/device?node="+m.Name)).Aside
+		aside := clustertest.Decode[api.DeviceDetails](t, b.Get(c.Leader(), "/v1/device?node="+m.Name)).Aside
 		if len(aside) != 1 || aside[0].Slot != 7 || aside[0].Label != "stranger" {
 			t.Fatalf("aside: %+v", aside)
 		}
 		decide := func(act fsm.DeviceAct, slot uint32, name string) clustertest.Reply {
-			s := clustertest.OrderAbout(t, m, act)
+			s := clustertest.DeviceStatement(t, m, act)
 			s.Slot, s.Name = slot, name
-			return b.Post(c.Leader(), "/v1/device/aside", api.AsideRequest{Node: m.Name, OperatorWord: clustertest.SignOrder(t, c.Operators[0], s)})
+			return b.Post(c.Leader(), "/v1/device/aside", api.AsideRequest{Node: m.Name, OperatorWord: clustertest.SignStatement(t, c.Operators[0], s)})
 		}
-		if said := decide(fsm.ActAdopt, 7, "found").Failure(); said.Node != m.Name ||
+		if said := decide(fsm.ActAdopt, 7, "found").APIError(); said.Node != m.Name ||
 			!strings.Contains(said.Message, "nodectl device aside delete 7 --node "+m.Name) {
 			t.Errorf("adopt: %+v", said)
 		}
 		clustertest.WantCode(t, decide(fsm.ActDelete, 8, ""), api.CodeNotFound)
 		wantOrders(0, 2)
-		clustertest.Read[api.Ack](t, decide(fsm.ActDelete, 7, ""))
+		clustertest.Decode[api.Ack](t, decide(fsm.ActDelete, 7, ""))
 		wantOrders(1, 2)
 		if row := replace(); row.Outcome != fsm.OutcomeSuccess {
 			t.Errorf("%s: %s", row.Outcome, row.Detail)
@@ -147,15 +147,15 @@ func TestWithoutAStateNoKeyIsKeptAside(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[0]
-		clustertest.Read[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "kept", Type: "ecdsa-p256"}))
+		clustertest.Decode[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "kept", Type: "ecdsa-p256"}))
 		if _, err := m.Device.Generate(t.Context(), 100000, hsm.Ed25519, hsm.Attributes{Label: "stranger"}); err != nil {
 			t.Fatal(err)
 		}
 		c.CrashAll()
-		clustertest.RemoveKeptState(m)
+		clustertest.RemoveStateCopy(m)
 		m.Start()
 		said := func(query string) (unknown int, aside []string) {
-			d := clustertest.Read[api.DeviceDetails](t, b.Get(m, "/v1/device"+query))
+			d := clustertest.Decode[api.DeviceDetails](t, b.Get(m, "/v1/device"+query))
 			for _, o := range d.Aside {
 				aside = append(aside, o.Label)
 			}
@@ -188,7 +188,7 @@ func TestWipeLosesNoKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[2]
-		clustertest.Read[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "kept", Type: "ecdsa-p256"}))
+		clustertest.Decode[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "kept", Type: "ecdsa-p256"}))
 		wipe := func() clustertest.Reply {
 			return b.Post(c.Members[0], "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], m))
 		}
@@ -198,13 +198,13 @@ func TestWipeLosesNoKey(t *testing.T) {
 		if r := wipe(); r.Status == 200 {
 			t.Fatal("a device with a key that is nowhere else was wiped")
 		}
-		c.Eventually("what it held is kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Quarantined) == 1 })
+		c.Eventually("what it held is kept aside", func() bool { return len(clustertest.ObjectSummary(m.Node).Quarantined) == 1 })
 		if err := m.Device.Delete(t.Context(), 100000); err != nil {
 			t.Fatal(err)
 		}
-		clustertest.Read[api.Ack](t, wipe())
+		clustertest.Decode[api.Ack](t, wipe())
 		c.Eventually("it waits for a provision", func() bool {
-			list := clustertest.Read[api.Devices](t, b.Get(c.Leader(), "/v1/devices"))
+			list := clustertest.Decode[api.Devices](t, b.Get(c.Leader(), "/v1/devices"))
 			for _, d := range list.Devices {
 				if d.Name == m.Name {
 					return d.KCV == "" && d.Keys == 0
@@ -212,7 +212,7 @@ func TestWipeLosesNoKey(t *testing.T) {
 			}
 			return false
 		})
-		if key := clustertest.Read[api.Key](t, b.Get(c.Leader(), "/v1/key?key=kept")); key.Versions[0].State != api.VersionEnabled {
+		if key := clustertest.Decode[api.Key](t, b.Get(c.Leader(), "/v1/key?key=kept")); key.Versions[0].State != api.VersionEnabled {
 			t.Errorf("%+v", key)
 		}
 	})

@@ -62,9 +62,9 @@ func TestRemovedClientIsOut(t *testing.T) {
 		for _, m := range c.Members {
 			c.Eventually("the auditor is known", func() bool { return auditor.Get(m, "/v1/members").Status == http.StatusOK })
 		}
-		clustertest.Read[api.Ack](t, operator.Post(c.Follower(), "/v1/clients/remove", api.ClientRemoveRequest{Client: "a-auditor"}))
+		clustertest.Decode[api.Ack](t, operator.Post(c.Follower(), "/v1/clients/remove", api.ClientRemoveRequest{Client: "a-auditor"}))
 		for _, m := range c.Members {
-			c.Eventually("the auditor is out", func() bool { return auditor.Get(m, "/v1/members").Failure().Code == api.CodeForbidden })
+			c.Eventually("the auditor is out", func() bool { return auditor.Get(m, "/v1/members").APIError().Code == api.CodeForbidden })
 		}
 	})
 }
@@ -109,13 +109,13 @@ func TestBadRequestsAreRefused(t *testing.T) {
 				api.ImportDKEKRequest{KCV: strings.Repeat("00", 8), At: []api.ImportPart{{Node: m.Name, Files: 1}}}),
 			"another node's exit": b.Post(m, "/v1/members/leave", api.MemberLeaveRequest{Node: strings.Repeat("00", 16)}),
 		} {
-			if said := r.Failure(); said.Code != api.CodeBadRequest {
+			if said := r.APIError(); said.Code != api.CodeBadRequest {
 				t.Errorf("%s: %d %s", what, r.Status, r.Body)
 			}
 		}
 		clustertest.WantCode(t, token(`{"fingerprint":"`+strings.Repeat("a", api.MaxBody)+`"}`), api.CodeTooLarge)
 		clustertest.WantCode(t, b.Get(m, "/v1/key?key=nothing-here"), api.CodeNotFound)
-		if list := clustertest.Read[api.Tokens](t, b.Get(m, "/v1/tokens")); len(list.Tokens) != 0 {
+		if list := clustertest.Decode[api.Tokens](t, b.Get(m, "/v1/tokens")); len(list.Tokens) != 0 {
 			t.Errorf("tokens were made: %v", list)
 		}
 	})
@@ -129,9 +129,9 @@ func TestRequestIDsMakeRepeatingHarmless(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
 		b, id := clustertest.NewBrowser(t, c, c.Operators[0].Key), clustertest.NewRequestID()
 		token := api.TokenCreateRequest{Fingerprint: strings.Repeat("ab", 32), Name: "first"}
-		first := clustertest.Read[api.Token](t, b.PostAs(c.Members[0], "/v1/tokens", id, token))
+		first := clustertest.Decode[api.Token](t, b.PostAs(c.Members[0], "/v1/tokens", id, token))
 		virtualtime.Sleep(time.Minute)
-		again := clustertest.Read[api.Token](t, b.PostAs(c.Members[1], "/v1/tokens", id, token))
+		again := clustertest.Decode[api.Token](t, b.PostAs(c.Members[1], "/v1/tokens", id, token))
 		if !reflect.DeepEqual(first, again) {
 			t.Errorf("%+v, then %+v", first, again)
 		}
@@ -139,8 +139,8 @@ func TestRequestIDsMakeRepeatingHarmless(t *testing.T) {
 		clustertest.WantCode(t, b.PostAs(c.Members[2], "/v1/clients", id, client), api.CodeConflict)
 
 		ceremony := clustertest.NewRequestID()
-		opened := clustertest.Read[api.Ceremony](t, b.PostAs(c.Members[0], "/v1/dkek/create", ceremony, api.CreateDKEKRequest{}))
-		same := clustertest.Read[api.Ceremony](t, b.PostAs(c.Members[1], "/v1/dkek/create", ceremony, api.CreateDKEKRequest{}))
+		opened := clustertest.Decode[api.Ceremony](t, b.PostAs(c.Members[0], "/v1/dkek/create", ceremony, api.CreateDKEKRequest{}))
+		same := clustertest.Decode[api.Ceremony](t, b.PostAs(c.Members[1], "/v1/dkek/create", ceremony, api.CreateDKEKRequest{}))
 		if opened.ID != same.ID || !bytes.Equal(opened.Open, same.Open) {
 			t.Errorf("a repeated request opened %s after %s", same.ID, opened.ID)
 		}
@@ -169,13 +169,13 @@ func TestMinorityAnswersWithItsAge(t *testing.T) {
 		if clustertest.Hosted() {
 			least = 8 // after a leader's death, a host names it for up to three timeouts of half a second
 		}
-		if members := clustertest.Read[api.Members](t, r); len(members.Members) != 3 || seconds < least || seconds > 30 {
+		if members := clustertest.Decode[api.Members](t, r); len(members.Members) != 3 || seconds < least || seconds > 30 {
 			t.Errorf("%d members, %s s old", len(members.Members), r.Header.Get(api.HeaderStateAge))
 		}
 		if id := r.Header.Get(api.HeaderNode); id != alone.ID().String() {
 			t.Errorf("answered by %q", id)
 		}
-		status := clustertest.Read[api.Status](t, b.Get(alone, "/v1/status"))
+		status := clustertest.Decode[api.Status](t, b.Get(alone, "/v1/status"))
 		if status.Quorum || status.CanLose.Voters != 0 || !strings.Contains(strings.Join(status.Warnings, "\n"), "no quorum") {
 			t.Errorf("%+v", status)
 		}
@@ -192,34 +192,34 @@ func TestAClusterOverHTTP(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
 		b, checked := clustertest.NewBrowser(t, c, c.Operators[0].Key), newContract(t)
 		m := c.Members[1]
-		status := clustertest.Read[api.Status](t, checked(api.ClusterStatus, b.Get(m, "/v1/status")))
+		status := clustertest.Decode[api.Status](t, checked(api.ClusterStatus, b.Get(m, "/v1/status")))
 		if status.DKEK.State != "none" || status.Restore.Possible || status.Node.State != api.StateUnready {
 			t.Errorf("before the deal: %+v", status)
 		}
-		opened := clustertest.Read[api.Ceremony](t, checked(api.DKEKCreate, b.Post(m, "/v1/dkek/create", api.CreateDKEKRequest{})))
+		opened := clustertest.Decode[api.Ceremony](t, checked(api.DKEKCreate, b.Post(m, "/v1/dkek/create", api.CreateDKEKRequest{})))
 		signature, err := fsm.SignMessage(c.Operators[0].Key, fsm.DomainApproval, opened.Open)
 		if err != nil {
 			t.Fatal(err)
 		}
 		sign := api.CeremonySignRequest{ID: opened.ID, Operator: c.Operators[0].Public().Fingerprint().String(), Signature: signature}
-		clustertest.Read[api.Ceremony](t, checked(api.CeremonyApprove, b.Post(c.Members[2], "/v1/ceremony/approve", sign)))
+		clustertest.Decode[api.Ceremony](t, checked(api.CeremonyApprove, b.Post(c.Members[2], "/v1/ceremony/approve", sign)))
 		done := opened
 		for done.State != api.CeremonyDone && done.State != api.CeremonyFailed {
 			path := fmt.Sprintf("/v1/ceremony?id=%s&after=%d&wait=30", opened.ID, done.Revision)
-			done = clustertest.Read[api.Ceremony](t, checked(api.CeremonyShow, b.Get(m, path)))
+			done = clustertest.Decode[api.Ceremony](t, checked(api.CeremonyShow, b.Get(m, path)))
 		}
 		if done.Outcome != "success" {
 			t.Fatalf("%+v", done)
 		}
 		c.Eventually("the node is ready", func() bool { return b.Get(m, "/health/ready").Status == http.StatusOK })
 
-		made := clustertest.Read[api.Key](t, checked(api.KeyCreate, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "db/tables", Type: "ed25519"})))
+		made := clustertest.Decode[api.Key](t, checked(api.KeyCreate, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "db/tables", Type: "ed25519"})))
 		if made.Newest != 1 || len(made.Versions) != 1 {
 			t.Errorf("%+v", made)
 		}
-		signed := clustertest.Read[api.SignResponse](t, checked(api.KeySign, b.Post(c.Members[0], "/v1/key/sign",
+		signed := clustertest.Decode[api.SignResponse](t, checked(api.KeySign, b.Post(c.Members[0], "/v1/key/sign",
 			api.SignRequest{Key: "db/tables", Inputs: [][]byte{[]byte("one"), []byte("two")}})))
-		public := clustertest.Read[api.PublicKey](t, checked(api.KeyPublic, b.Get(m, "/v1/key/public?key=db/tables")))
+		public := clustertest.Decode[api.PublicKey](t, checked(api.KeyPublic, b.Get(m, "/v1/key/public?key=db/tables")))
 		parsed, err := x509.ParsePKIXPublicKey(public.Public)
 		if err != nil {
 			t.Fatal(err)
@@ -233,7 +233,7 @@ func TestAClusterOverHTTP(t *testing.T) {
 		for i := range api.MaxInputs {
 			many = append(many, fmt.Append(nil, i))
 		}
-		signed = clustertest.Read[api.SignResponse](t, b.Post(m, "/v1/key/sign", api.SignRequest{Key: "db/tables", Inputs: many}))
+		signed = clustertest.Decode[api.SignResponse](t, b.Post(m, "/v1/key/sign", api.SignRequest{Key: "db/tables", Inputs: many}))
 		for i, signature := range signed.Signatures {
 			if !ed25519.Verify(parsed.(ed25519.PublicKey), many[i], signature) {
 				t.Fatalf("of %d signatures, number %d does not belong to its input", len(many), i)
@@ -243,9 +243,9 @@ func TestAClusterOverHTTP(t *testing.T) {
 		many[700] = make([]byte, api.MaxMessage+1)
 		clustertest.WantCode(t, b.Post(m, "/v1/key/sign", api.SignRequest{Key: "db/tables", Inputs: many}), api.CodeTooLarge)
 		user := clustertest.AddBrowser(t, c, b, api.User)
-		other := clustertest.Read[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "web/cookies", Type: "aes-256"}))
+		other := clustertest.Decode[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "web/cookies", Type: "aes-256"}))
 		c.Eventually("the user is known", func() bool { return user.Get(m, "/v1/whoami").Status == http.StatusOK })
-		if list := clustertest.Read[api.Keys](t, checked(api.KeyList, user.Get(m, "/v1/keys"))); len(list.Keys) != 1 || list.Keys[0].Name != "db/tables" {
+		if list := clustertest.Decode[api.Keys](t, checked(api.KeyList, user.Get(m, "/v1/keys"))); len(list.Keys) != 1 || list.Keys[0].Name != "db/tables" {
 			t.Errorf("the user sees %+v", list)
 		}
 		clustertest.WantCode(t, user.Post(m, "/v1/key/encrypt", api.EncryptRequest{Key: other.Name}), api.CodeNotAllowed)
@@ -255,11 +255,11 @@ func TestAClusterOverHTTP(t *testing.T) {
 		signer, err := m.Key(t.Context(), "db/tables")
 		clustertest.Must(t, err)
 		chain := api.KeyCertificateRequest{Key: "db/tables", Chain: clustertest.ChainFor(t, signer.Public(), time.Hour)}
-		clustertest.Read[api.Key](t, checked(api.KeyCertificateSet, b.Post(m, "/v1/key/certificate", chain)))
+		clustertest.Decode[api.Key](t, checked(api.KeyCertificateSet, b.Post(m, "/v1/key/certificate", chain)))
 
 		plan := api.PlanPostRequest{Document: []byte("plan"), PlanProgress: api.PlanProgress{State: api.PlanRunning}}
 		plan.ID = api.PlanID(plan.Document)
-		clustertest.Read[api.PostedPlan](t, checked(api.PlanPost, b.Post(m, "/v1/plans", plan)))
+		clustertest.Decode[api.PostedPlan](t, checked(api.PlanPost, b.Post(m, "/v1/plans", plan)))
 
 		// Every answer to a read matches the document.
 		for _, route := range api.Routes() {
@@ -269,9 +269,9 @@ func TestAClusterOverHTTP(t *testing.T) {
 			query := map[string]string{api.KeyShow: "?key=db/tables", api.KeyPublic: "?key=db/tables", api.CeremonyShow: "?id=" + opened.ID,
 				api.CeremonyAttached: "?id=" + opened.ID, api.Random: "?bytes=16", api.KeyCertificateShow: "?key=db/tables",
 				api.KeyLastUses: "?key=db/tables", api.KeyAttestationShow: "?key=db/tables", api.PlanShow: "?id=" + plan.ID}
-			clustertest.Read[any](t, checked(route.Name, b.Get(m, route.Path+query[route.Name])))
+			clustertest.Decode[any](t, checked(route.Name, b.Get(m, route.Path+query[route.Name])))
 		}
-		status = clustertest.Read[api.Status](t, b.Get(m, "/v1/status"))
+		status = clustertest.Decode[api.Status](t, b.Get(m, "/v1/status"))
 		if !status.DKEK.Proven || status.CanLose.Nodes != 1 || !status.Restore.Possible || status.Keys.Keys != 2 || len(status.Devices) != 3 {
 			t.Errorf("%+v", status)
 		}
@@ -284,7 +284,7 @@ func TestAClusterOverHTTP(t *testing.T) {
 			}
 		}
 		metricsAreDocumented(t, metrics)
-		if audit := clustertest.Read[api.Audit](t, b.Get(m, "/v1/audit?limit=3")); len(audit.Records) != 3 || audit.Next != 3 ||
+		if audit := clustertest.Decode[api.Audit](t, b.Get(m, "/v1/audit?limit=3")); len(audit.Records) != 3 || audit.Next != 3 ||
 			audit.Records[0].Action != "cluster.init" {
 			t.Errorf("%+v", audit)
 		}

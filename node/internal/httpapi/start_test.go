@@ -51,7 +51,7 @@ func TestAStartWithoutAMajorityDelaysOnlyTheFirstRequests(t *testing.T) {
 		m.Start()
 		for _, limit := range []time.Duration{2 * time.Second, 0} {
 			began := time.Now()
-			said := b.Get(m, "/v1/keys").Failure()
+			said := b.Get(m, "/v1/keys").APIError()
 			if took := time.Since(began); took > limit || said.Hint != hints.Default(api.CodeNoQuorum) || !strings.Contains(said.Message, "the caller's key") {
 				t.Errorf("after %v: %+v", took, said)
 			}

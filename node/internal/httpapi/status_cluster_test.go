@@ -27,7 +27,7 @@ func TestNoApproverCanBeLostWhomARuleNeeds(t *testing.T) {
 			key              string
 			approvals, spare int
 		}{{"a", 2, 2}, {"b", 3, 1}, {"c", 4, 0}} {
-			clustertest.Ask(c, m, api.KeyRuleSet, api.KeyRuleRequest{Key: step.key, Approvals: step.approvals}, new(api.Ceremony))
+			clustertest.Call(c, m, api.KeyRuleSet, api.KeyRuleRequest{Key: step.key, Approvals: step.approvals}, new(api.Ceremony))
 			for row := range m.View().Ceremonies() {
 				if row.Outcome == fsm.OutcomeOpen {
 					c.Approve(row.ID, 1)
@@ -105,7 +105,7 @@ func TestMembersWorkAtTheGreatestRoundTrip(t *testing.T) {
 						}
 					}
 					var drill api.Ceremony
-					clustertest.Ask(c, c.Follower(), api.DKEKDrill, api.DrillRequest{}, &drill)
+					clustertest.Call(c, c.Follower(), api.DKEKDrill, api.DrillRequest{}, &drill)
 					for row := range leader.View().Ceremonies() {
 						if row.ID.String() == drill.ID {
 							c.Approve(row.ID, 1)

@@ -19,13 +19,13 @@ func TestStatusIsFresh(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		b, leader := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Leader()
 		for i := range 4 {
 			clustertest.MakeKey(t, leader, fmt.Sprintf("k%d", i))
 			for _, m := range c.Members {
 				reply := b.Get(m, "/v1/status")
-				if st := clustertest.Read[api.Status](t, reply); st.Keys.Keys != i+1 || st.StateAgeSeconds != 0 || reply.Header.Get(api.HeaderStateAge) != "0" {
+				if st := clustertest.Decode[api.Status](t, reply); st.Keys.Keys != i+1 || st.StateAgeSeconds != 0 || reply.Header.Get(api.HeaderStateAge) != "0" {
 					t.Errorf("%s counts %d keys of %d, %v s old", m.Name, st.Keys.Keys, i+1, st.StateAgeSeconds)
 				}
 			}

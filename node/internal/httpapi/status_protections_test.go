@@ -27,7 +27,7 @@ func TestStatusComparesTheSettings(t *testing.T) {
 		other.Config.TransitListen = ""
 		other.Config.AuditSinks = []node.AuditSink{{URL: "file:" + t.TempDir() + "/audit", Required: true}}
 		other.Start()
-		f.Ready(other)
+		f.AwaitDevice(other)
 		clustertest.WantProtection(c, asked, api.ProtectionTransitPort, api.ProtectionBad, 1)
 		clustertest.WantProtection(c, asked, api.ProtectionRequiredSinks, api.ProtectionBad, 2)
 		scrape := string(clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(asked, "/metrics").Body)
@@ -52,15 +52,15 @@ func TestStatusCountsKeysInNoBackup(t *testing.T) {
 			_, err := remote.Do(client.WithBackupConfirmation(t.Context()), api.ClusterBackup, nil, &file)
 			clustertest.Must(t, err)
 			b := clustertest.ReadBackup(t, file)
-			clustertest.Ask(c, m, api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time)}, nil)
+			clustertest.Call(c, m, api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time)}, nil)
 		}
 		clustertest.MakeKey(t, m, "old")
 		storeBackup()
 		clustertest.WantProtection(c, m, api.ProtectionBackups, api.ProtectionGood, 0)
 
 		clustertest.MakeKey(t, m, "new")
-		clustertest.Ask(c, m, api.KeyRotate, api.KeyRequest{Key: "old"}, &api.Key{})
-		clustertest.ImportAlone(c, "imported", clustertest.PlainKey(t, hsm.ECDSAP256))
+		clustertest.Call(c, m, api.KeyRotate, api.KeyRequest{Key: "old"}, &api.Key{})
+		clustertest.ImportPlainKey(c, "imported", clustertest.PlainKey(t, hsm.ECDSAP256))
 		clustertest.WantProtection(c, m, api.ProtectionBackups, api.ProtectionGood, 3)
 		ahead.Store(int64(49 * time.Hour))
 		clustertest.WantProtection(c, m, api.ProtectionBackups, api.ProtectionBad, 3)

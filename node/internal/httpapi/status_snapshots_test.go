@@ -40,7 +40,7 @@ func TestAMemberWithoutSnapshotsIsWarnedOf(t *testing.T) {
 		warns := func(when, want string) {
 			t.Helper()
 			time.Sleep(3 * time.Minute) // on the virtual clock: a snapshot is due each minute
-			status := clustertest.Read[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(other, "/v1/status"))
+			status := clustertest.Decode[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(other, "/v1/status"))
 			var got []string
 			for i, topic := range status.Topics {
 				if topic == api.TopicDisk {

@@ -75,7 +75,7 @@ func TestAnAdoptedKeyCountsAsImported(t *testing.T) {
 			if info.Type != keyType || info.Versions[0].Imported == (dkek.Hash{}) {
 				t.Errorf("%+v", info)
 			}
-			spec := clustertest.ImportOf("again", file)
+			spec := clustertest.ImportSpec("again", file)
 			if spec.Type = keyType; keyType == hsm.RSA2048 {
 				spec.Type = ""
 			}

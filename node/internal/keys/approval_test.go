@@ -54,7 +54,7 @@ func (r ruled) create(name string, keyType hsm.KeyType) *node.Key {
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	clustertest.HeldBy(r.t, r.Cluster, r.Leader(), 3, name)
+	clustertest.AwaitCopies(r.t, r.Cluster, r.Leader(), 3, name)
 	return key
 }
 

@@ -24,7 +24,7 @@ import (
 // attachedAt returns the bytes that an operator gets from a member.
 func (r ruled) attachedAt(m *nodetest.Member, id fsm.CeremonyID) []byte {
 	var answer api.Attached
-	clustertest.Ask(r.Cluster, m, api.CeremonyAttached, api.AttachedQuery{ID: id.String()}, &answer)
+	clustertest.Call(r.Cluster, m, api.CeremonyAttached, api.AttachedQuery{ID: id.String()}, &answer)
 	return answer.Message
 }
 

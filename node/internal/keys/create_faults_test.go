@@ -44,12 +44,12 @@ func TestEveryDeviceFaultInACreation(t *testing.T) {
 						t.Fatalf("the key is in the state: %v; create said: %v", committed, err)
 					}
 					m.Device.Heal()
-					f.AwaitTidy(m)
+					f.AwaitReconciled(m)
 					if err != nil {
 						f.Create(m, "k", hsm.ECDSAP256)
 					}
-					f.Signs(m, "k")
-					f.Signs(m, "before")
+					f.CheckSign(m, "k")
+					f.CheckSign(m, "before")
 				})
 			})
 		}
@@ -73,10 +73,10 @@ func TestCrashAfterGenerate(t *testing.T) { // 17
 					t.Fatalf("%d objects: the crash must leave one", n)
 				}
 				m.Start()
-				f.AwaitTidy(m)
+				f.AwaitReconciled(m)
 				f.Create(m, "k", hsm.ECDSAP256)
-				f.Signs(m, "k")
-				f.Signs(m, "before")
+				f.CheckSign(m, "k")
+				f.CheckSign(m, "before")
 			})
 		})
 	}
@@ -97,7 +97,7 @@ func TestCrashBeforeTheAcknowledgement(t *testing.T) { // 19
 		m.Start()
 		f.Leader()
 		first, _ := m.View().Key("k")
-		f.Ready(m)
+		f.AwaitDevice(m)
 		key, err := m.CreateKey(t.Context(), spec)
 		if err != nil {
 			t.Fatalf("retry: %v", err)
@@ -105,8 +105,8 @@ func TestCrashBeforeTheAcknowledgement(t *testing.T) { // 19
 		if again, _ := m.View().Key("k"); first == nil || again.ID != first.ID || key.Version() != 1 {
 			t.Fatal("the retry made another key")
 		}
-		f.AwaitTidy(m)
-		f.Signs(m, "k")
+		f.AwaitReconciled(m)
+		f.CheckSign(m, "k")
 	})
 }
 
@@ -147,10 +147,10 @@ func TestProposalOfUnknownOutcome(t *testing.T) { // 18
 					})
 				}
 				for _, member := range f.Members {
-					f.AwaitTidy(member)
+					f.AwaitReconciled(member)
 				}
 				if _, ok := m.View().Key("k"); ok {
-					f.Signs(m, "k")
+					f.CheckSign(m, "k")
 				}
 			})
 		})
@@ -175,7 +175,7 @@ func TestCrashBetweenAbortAndDeletion(t *testing.T) { // 20
 		m.Crash()
 		m.Device.Heal()
 		m.Start()
-		f.AwaitTidy(m)
+		f.AwaitReconciled(m)
 	})
 }
 
@@ -209,8 +209,8 @@ func TestCrashBetweenDestroyAndDeletion(t *testing.T) { // 21
 		m.Start()
 		f.Eventually("destroyed", func() bool { return state() == fsm.Destroyed })
 		for _, member := range f.Members {
-			f.AwaitTidy(member)
-			f.Signs(member, "other")
+			f.AwaitReconciled(member)
+			f.CheckSign(member, "other")
 		}
 		if _, err := m.Key(t.Context(), "k"); err != nil {
 			t.Fatal(err) // its public half must still be visible

@@ -34,9 +34,9 @@ func TestTheSameRequestAtAnotherNode(t *testing.T) {
 					f.Leader()
 					f.Eventually("the other node makes it", func() bool { _, err := other.CreateKey(t.Context(), spec); return err == nil })
 					died.Start()
-					f.AwaitTidy(died)
+					f.AwaitReconciled(died)
 					f.Eventually("it holds the key", func() bool {
-						o := clustertest.CountedObjects(died.Node)
+						o := clustertest.ObjectSummary(died.Node)
 						return o.Loaded == 1 && o.Orphans == 0 && len(o.Quarantined) == 0
 					})
 				})
@@ -61,7 +61,7 @@ func TestWhatLostAgainstADestroyedKey(t *testing.T) {
 		}
 		f.Eventually("it is destroyed", func() bool { return len(f.Objects(other)) == 0 })
 		died.Start()
-		f.Eventually("nothing is left in the device", func() bool { return clustertest.CountedObjects(died.Node).Slots > 0 && len(f.Objects(died)) == 0 })
+		f.Eventually("nothing is left in the device", func() bool { return clustertest.ObjectSummary(died.Node).Slots > 0 && len(f.Objects(died)) == 0 })
 	})
 }
 
@@ -79,9 +79,9 @@ func TestTheSameRequestLeftAtTwoNodes(t *testing.T) {
 			m.Start()
 		}
 		for _, m := range f.Members[:2] {
-			f.AwaitTidy(m)
+			f.AwaitReconciled(m)
 			f.Eventually("nothing is left", func() bool {
-				o := clustertest.CountedObjects(m.Node)
+				o := clustertest.ObjectSummary(m.Node)
 				return o.Slots > 0 && o.Orphans == 0 && len(o.Quarantined) == 0
 			})
 		}
@@ -111,7 +111,7 @@ func TestTheSameRequestAtTwoNodesAtOnce(t *testing.T) {
 			t.Errorf("another key: %v", err)
 		}
 		for _, m := range f.Members {
-			f.AwaitTidy(m)
+			f.AwaitReconciled(m)
 		}
 	})
 }
@@ -133,7 +133,7 @@ func TestARequestThatIsUnderWay(t *testing.T) {
 			})
 		}
 		callers.Wait()
-		f.Signs(m, "k")
-		f.AwaitTidy(m)
+		f.CheckSign(m, "k")
+		f.AwaitReconciled(m)
 	})
 }

@@ -49,12 +49,12 @@ func TestKeysAreExported(t *testing.T) {
 			if err != nil {
 				t.Fatalf("%s: %v", keyType, err)
 			}
-			f.Unwraps(file, key)
+			f.CheckUnwrap(file, key)
 			again, err := m.ExportKey(t.Context(), id)
 			if err != nil {
 				t.Fatalf("%s, again: %v", keyType, err)
 			}
-			f.Unwraps(again, key)
+			f.CheckUnwrap(again, key)
 			f.Eventually("everybody knows", func() bool { return exports(other, string(keyType)+"@1") == 2 })
 			if _, err := other.ExportKey(t.Context(), id); !errors.Is(err, fsm.NotAllowed) {
 				t.Errorf("%s, by another program: %v", keyType, err)
@@ -226,12 +226,12 @@ func TestCrashBeforeAnExportIsAnswered(t *testing.T) { // 36
 		cancel()
 		<-done
 		m.Restart()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		file, err := m.ExportKey(t.Context(), id)
 		if err != nil {
 			t.Fatal(err)
 		}
-		f.Unwraps(file, key)
+		f.CheckUnwrap(file, key)
 		if n := exports(m, "k@1"); n != 2 {
 			t.Errorf("%d audit records", n)
 		}
@@ -251,7 +251,7 @@ func TestExportOverTheAPI(t *testing.T) {
 		f.Eventually("the user is known", func() bool { return user.Get(m, "/v1/whoami").Status == 200 })
 		q := api.KeyExportRequest{Key: "db/k@1", CeremonyTerms: api.CeremonyTerms{Reason: "moves"}}
 		clustertest.WantCode(t, user.Post(m, "/v1/key/export", q), api.CodeForbidden)
-		opened := clustertest.Read[api.Ceremony](t, operator.Post(m, "/v1/key/export", q))
+		opened := clustertest.Decode[api.Ceremony](t, operator.Post(m, "/v1/key/export", q))
 		if opened.Kind != "key-export" || opened.Needed != 1 || opened.Reason != "moves" {
 			t.Errorf("%+v", opened)
 		}
@@ -262,15 +262,15 @@ func TestExportOverTheAPI(t *testing.T) {
 			t.Fatal(err)
 		}
 		sign := api.CeremonySignRequest{ID: opened.ID, Operator: f.Operators[0].Public().Fingerprint().String(), Signature: signature}
-		if c := clustertest.Read[api.Ceremony](t, operator.Post(m, "/v1/ceremony/approve", sign)); c.State != api.CeremonyApproved || c.Progress == nil ||
+		if c := clustertest.Decode[api.Ceremony](t, operator.Post(m, "/v1/ceremony/approve", sign)); c.State != api.CeremonyApproved || c.Progress == nil ||
 			c.Progress.Step != "waiting to be fetched" {
 			t.Errorf("%+v", c)
 		}
 		clustertest.WantCode(t, user.Post(m, "/v1/key/export/file", fetch), api.CodeForbidden)
 		clustertest.WantCode(t, operator.Post(m, "/v1/key/export/file", api.KeyFileRequest{Ceremony: opened.ID[:8]}), api.CodeBadRequest)
-		file := clustertest.Read[api.KeyFile](t, operator.Post(m, "/v1/key/export/file", fetch))
-		f.Unwraps(file.File, key)
-		again := clustertest.Read[api.KeyFile](t, operator.Post(f.Leader(), "/v1/key/export/file", fetch))
+		file := clustertest.Decode[api.KeyFile](t, operator.Post(m, "/v1/key/export/file", fetch))
+		f.CheckUnwrap(file.File, key)
+		again := clustertest.Decode[api.KeyFile](t, operator.Post(f.Leader(), "/v1/key/export/file", fetch))
 		if !bytes.Equal(clustertest.BlobOf(t, again.File), clustertest.BlobOf(t, file.File)) {
 			t.Error("the second file has another blob")
 		}

@@ -40,7 +40,7 @@ func TestAForwardedUseLeavesALateNode(t *testing.T) {
 			},
 		} {
 			strike()
-			if longest, waits := f.Waits(m); longest >= 2*keys.MinHedgeDelay || waits > 1 {
+			if longest, waits := f.MeasureLatency(m); longest >= 2*keys.MinHedgeDelay || waits > 1 {
 				t.Errorf("%s: waited %d times, %v at most", what, waits, longest)
 			}
 			f.Network.HealAll()
@@ -65,7 +65,7 @@ func TestASlowUseIsForwardedOnce(t *testing.T) {
 			m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.Slow, Delay: time.Second})
 			before += m.Device.Calls(hsmtest.OpSign)
 		}
-		f.Waits(f.Members[0])
+		f.MeasureLatency(f.Members[0])
 		after := 0
 		for _, m := range f.Members[1:] {
 			after += m.Device.Calls(hsmtest.OpSign)
@@ -102,7 +102,7 @@ func TestASlowUseAmongFastOnesIsForwardedOnce(t *testing.T) {
 			if _, err := f.Members[0].UseKey(t.Context(), f.Members[0].Self(), node.KeyUse{Key: "slow", Verb: fsm.MAC, Input: []byte("m")}); err != nil {
 				t.Error(err)
 			}
-			f.Waits(f.Members[0])
+			f.MeasureLatency(f.Members[0])
 		}
 		if more := asked() - before - rounds; more > 2 {
 			t.Errorf("devices were asked %d times too often", more)
@@ -127,7 +127,7 @@ func TestALateNodeIsLeftAfterASlowUse(t *testing.T) {
 			t.Fatal(err)
 		}
 		f.Members[1].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.HangBefore})
-		if longest, waits := f.Waits(m); longest > 6*time.Second || waits > 1 {
+		if longest, waits := f.MeasureLatency(m); longest > 6*time.Second || waits > 1 {
 			t.Errorf("waited %d times, %v at most", waits, longest)
 		}
 		m.Device.Heal()
@@ -236,7 +236,7 @@ func TestASlowUseLeavesNoNodeOut(t *testing.T) {
 		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "slow", Verb: fsm.MAC, Input: []byte("m")}); err != nil {
 			t.Error(err)
 		}
-		f.Waits(m)
+		f.MeasureLatency(m)
 		for i, other := range others {
 			if signed := other.Device.Calls(hsmtest.OpSign) - before[i]; signed < 20 {
 				t.Errorf("%s made %d of 200 signatures", other.Name, signed)

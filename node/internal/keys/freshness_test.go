@@ -28,7 +28,7 @@ func TestAMemberThatStartsAloneSaysSo(t *testing.T) {
 		key := f.Create(f.Leader(), "k", hsm.Ed25519)
 		f.CrashAll()
 		alone := f.Members[0]
-		clustertest.RemoveKeptState(alone)
+		clustertest.RemoveStateCopy(alone)
 		alone.Start()
 		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")}
 		_, used := alone.UseKey(t.Context(), alone.Self(), use)
@@ -38,7 +38,7 @@ func TestAMemberThatStartsAloneSaysSo(t *testing.T) {
 				t.Errorf("%s: %v", what, err)
 			}
 		}
-		health := clustertest.Read[api.Health](t, clustertest.NewBrowser(t, f.Cluster, nil).Get(alone, "/health/state"))
+		health := clustertest.Decode[api.Health](t, clustertest.NewBrowser(t, f.Cluster, nil).Get(alone, "/health/state"))
 		if health.Ready || !strings.Contains(health.Missing, "majority") {
 			t.Errorf("%+v", health)
 		}

@@ -26,5 +26,5 @@ func FuzzSplitVersion(f *testing.F) {
 }
 
 func FuzzUseAnswers(f *testing.F) {
-	localtest.FuzzAnswers(f, nil, ForwardResponse{Output: []byte{1}, InputError: "input"})
+	localtest.FuzzResponses(f, nil, ForwardResponse{Output: []byte{1}, InputError: "input"})
 }

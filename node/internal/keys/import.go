@@ -445,7 +445,7 @@ func (k *Keys) checkAESSizeKnown(view *fsm.View, file *keyfile.Key) error {
 	}
 	var capable []string
 	for _, m := range local.SortedMembers(view) {
-		if m.Device != nil && devicekind.Named(m.Device.Kind).TellsAESSize && m.Device.KCV == dkek.KCV(file.KCV) {
+		if m.Device != nil && devicekind.Named(m.Device.Kind).DetectsAESSize && m.Device.KCV == dkek.KCV(file.KCV) {
 			capable = append(capable, m.Name)
 		}
 	}

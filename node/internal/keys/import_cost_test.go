@@ -23,7 +23,7 @@ func TestImportedKeysCostLaterImportsNoMAC(t *testing.T) {
 		macs := func() int { return m.Device.Calls(hsmtest.OpCMAC) + m.Device.Calls(hsmtest.OpSign) }
 		for _, keyType := range []hsm.KeyType{hsm.AES256, hsm.HMAC256} {
 			importAs := func(name string, blob []byte) error {
-				spec := clustertest.ImportOf(name, blob)
+				spec := clustertest.ImportSpec(name, blob)
 				spec.Type = keyType
 				_, err := m.ImportKey(t.Context(), spec)
 				return err

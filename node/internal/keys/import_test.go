@@ -35,7 +35,7 @@ func TestKeysOfEveryKindAreImportedAndUsed(t *testing.T) {
 		for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP224, hsm.ECDSAP256, hsm.ECDSAP384, hsm.ECDSAP521, hsm.Ed25519, hsm.AES128, hsm.AES192,
 			hsm.AES256} {
 			file, public := f.KeyOfExistingCard(keyType)
-			spec := clustertest.ImportOf("old/"+string(keyType), file)
+			spec := clustertest.ImportSpec("old/"+string(keyType), file)
 			spec.Usage, spec.Copies = fsm.SupportedVerbs(keyType), 2
 			key, err := m.ImportKey(t.Context(), spec)
 			if err != nil {
@@ -55,14 +55,14 @@ func TestKeysOfEveryKindAreImportedAndUsed(t *testing.T) {
 			}
 			for _, other := range f.Members {
 				f.Eventually("it is known everywhere", func() bool { _, ok := other.View().Key(spec.Name); return ok })
-				f.Signs(other, spec.Name)
+				f.CheckSign(other, spec.Name)
 			}
 		}
 		if info, err := f.Create(m, "made", hsm.ECDSAP256).Info(); err != nil || info.Versions[0].Imported != (dkek.Hash{}) {
 			t.Errorf("a key that was made in the cluster is marked as imported: %+v, %v", info, err)
 		}
 		for _, member := range f.Members {
-			f.AwaitTidy(member)
+			f.AwaitReconciled(member)
 		}
 	})
 }
@@ -110,7 +110,7 @@ func TestImportRefuses(t *testing.T) {
 			return spec
 		}
 		typed := func(file []byte, keyType hsm.KeyType) node.ImportSpec {
-			return with(clustertest.ImportOf("k", file), func(s *node.ImportSpec) { s.Type = keyType })
+			return with(clustertest.ImportSpec("k", file), func(s *node.ImportSpec) { s.Type = keyType })
 		}
 		objects := len(f.Objects(m))
 		for name, test := range map[string]struct {
@@ -118,34 +118,34 @@ func TestImportRefuses(t *testing.T) {
 			code fsm.Code
 			says string
 		}{
-			"nothing":   {clustertest.ImportOf("k", nil), fsm.BadRequest, "neither a wrapped-key file"},
-			"text":      {clustertest.ImportOf("k", []byte("hello")), fsm.BadRequest, "neither a wrapped-key file"},
-			"too large": {clustertest.ImportOf("k", make([]byte, keyfile.MaxFile+1)), fsm.BadRequest, "neither a wrapped-key file"},
+			"nothing":   {clustertest.ImportSpec("k", nil), fsm.BadRequest, "neither a wrapped-key file"},
+			"text":      {clustertest.ImportSpec("k", []byte("hello")), fsm.BadRequest, "neither a wrapped-key file"},
+			"too large": {clustertest.ImportSpec("k", make([]byte, keyfile.MaxFile+1)), fsm.BadRequest, "neither a wrapped-key file"},
 			"another DKEK": {typed(foreign, hsm.ECDSAP256), fsm.Conflict,
 				fmt.Sprintf("check value %X, the cluster's is %X", foreign[:8], parts.Blob[:8])},
 			"damaged":                   {typed(damaged, hsm.ECDSAP256), fsm.BadRequest, "refuses the blob"},
-			"a type that is not told":   {clustertest.ImportOf("k", parts.Blob), fsm.BadRequest, "does not say which type of key of ecdsa"},
+			"a type that is not told":   {clustertest.ImportSpec("k", parts.Blob), fsm.BadRequest, "does not say which type of key of ecdsa"},
 			"another type, of the file": {typed(file, hsm.ECDSAP384), fsm.BadRequest, "holds a key of ecdsa-p256, not of type ecdsa-p384"},
 			"another type, of the blob": {typed(parts.Blob, hsm.ECDSAP384), fsm.BadRequest, "holds a key of type ecdsa-p256, not ecdsa-p384"},
 			"another AES type":          {typed(clustertest.BlobOf(t, aes), hsm.AES192), fsm.BadRequest, "aes"},
 			"another family":            {typed(parts.Blob, hsm.RSA2048), fsm.BadRequest, "holds a key of ecdsa"},
-			"another key's certificate": {clustertest.ImportOf("k", mixed), fsm.BadRequest, "certificate in the file is for another key"},
-			"a taken name":              {clustertest.ImportOf("taken", file), fsm.Exists, "there is a key taken already"},
-			"a bad name":                {clustertest.ImportOf("K", file), fsm.BadRequest, ""},
-			"usage that the type lacks": {with(clustertest.ImportOf("k", file), func(s *node.ImportSpec) { s.Usage = fsm.Decrypt }), fsm.BadRequest,
+			"another key's certificate": {clustertest.ImportSpec("k", mixed), fsm.BadRequest, "certificate in the file is for another key"},
+			"a taken name":              {clustertest.ImportSpec("taken", file), fsm.Exists, "there is a key taken already"},
+			"a bad name":                {clustertest.ImportSpec("K", file), fsm.BadRequest, ""},
+			"usage that the type lacks": {with(clustertest.ImportSpec("k", file), func(s *node.ImportSpec) { s.Usage = fsm.Decrypt }), fsm.BadRequest,
 				"usage of a key of type ecdsa-p256"},
-			"more copies than devices": {with(clustertest.ImportOf("k", file), func(s *node.ImportSpec) { s.Copies = 2 }), fsm.WrongState,
+			"more copies than devices": {with(clustertest.ImportSpec("k", file), func(s *node.ImportSpec) { s.Copies = 2 }), fsm.WrongState,
 				"2 copies are wanted"},
-			"a version of nothing": {with(clustertest.ImportOf("k", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.NotFound, ""},
-			"a version of another type": {with(clustertest.ImportOf("taken", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.BadRequest,
+			"a version of nothing": {with(clustertest.ImportSpec("k", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.NotFound, ""},
+			"a version of another type": {with(clustertest.ImportSpec("taken", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.BadRequest,
 				"key taken is of type ed25519"},
-			"a version with a usage": {with(clustertest.ImportOf("taken", file), func(s *node.ImportSpec) { s.Version, s.Usage = 2, fsm.Sign }),
+			"a version with a usage": {with(clustertest.ImportSpec("taken", file), func(s *node.ImportSpec) { s.Version, s.Usage = 2, fsm.Sign }),
 				fsm.BadRequest, "usage, labels"},
-			"a version that is not next": {with(clustertest.ImportOf("taken", clustertest.BlobOf(t, ed25519File(f))),
+			"a version that is not next": {with(clustertest.ImportSpec("taken", clustertest.BlobOf(t, ed25519File(f))),
 				func(s *node.ImportSpec) { s.Version = 3 }), fsm.WrongState, "next version of key taken is 2"},
-			"a version after a made one": {with(clustertest.ImportOf("made", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.WrongState,
+			"a version after a made one": {with(clustertest.ImportSpec("made", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.WrongState,
 				"an import cannot replace it"},
-			"a name that has its version": {with(clustertest.ImportOf("taken@1", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.BadRequest, ""},
+			"a name that has its version": {with(clustertest.ImportSpec("taken@1", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.BadRequest, ""},
 		} {
 			key, err := m.ImportKey(t.Context(), test.spec)
 			if !errors.Is(err, test.code) || !strings.Contains(err.Error(), test.says) {
@@ -158,7 +158,7 @@ func TestImportRefuses(t *testing.T) {
 		if n := m.View().Count(fsm.TableKeys); n != 2 {
 			t.Errorf("%d keys", n)
 		}
-		if _, err := m.ImportKey(t.Context(), clustertest.ImportOf("k", file)); err != nil { // the file itself is good
+		if _, err := m.ImportKey(t.Context(), clustertest.ImportSpec("k", file)); err != nil { // the file itself is good
 			t.Error(err)
 		}
 	})
@@ -175,7 +175,7 @@ func TestLegacyKeysAreImportedWithPermissionOnly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{})
 		file, _ := f.KeyOfExistingCard(hsm.RSA1024)
-		spec := clustertest.ImportOf("weak", file)
+		spec := clustertest.ImportSpec("weak", file)
 		if _, err := f.Members[0].ImportKey(t.Context(), spec); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("got %v", err)
 		}
@@ -190,7 +190,7 @@ func TestLegacyKeysAreImportedWithPermissionOnly(t *testing.T) {
 		f.Done(opened.ID)
 		_, err = f.Members[0].ImportKey(t.Context(), spec)
 		clustertest.Must(t, err)
-		f.Signs(f.Members[0], "weak")
+		f.CheckSign(f.Members[0], "weak")
 	})
 }
 
@@ -204,32 +204,32 @@ func TestAKeyIsImportedOnce(t *testing.T) {
 		file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 		aes, _ := f.KeyOfExistingCard(hsm.AES256)
 		for name, content := range map[string][]byte{"pair": file, "aes": aes} {
-			if _, err := m.ImportKey(t.Context(), clustertest.ImportOf(name, content)); err != nil {
+			if _, err := m.ImportKey(t.Context(), clustertest.ImportSpec(name, content)); err != nil {
 				t.Fatal(err)
 			}
 		}
-		bare := clustertest.ImportOf("again", clustertest.BlobOf(t, file))
+		bare := clustertest.ImportSpec("again", clustertest.BlobOf(t, file))
 		bare.Type = hsm.ECDSAP256
 		made := f.Create(m, "made", hsm.ECDSAP384)
-		own := clustertest.ImportOf("again", clustertest.CommittedBlob(t, m, "made"))
+		own := clustertest.ImportSpec("again", clustertest.CommittedBlob(t, m, "made"))
 		own.Type = made.Type()
 		f.Create(m, "gone", hsm.AES128)
-		gone := clustertest.ImportOf("again", clustertest.CommittedBlob(t, m, "gone"))
+		gone := clustertest.ImportSpec("again", clustertest.CommittedBlob(t, m, "gone"))
 		gone.Type = hsm.AES128
 		for what, test := range map[string]struct {
 			spec node.ImportSpec
 			is   string
 		}{
-			"the file":                    {clustertest.ImportOf("again", file), "pair@1, which is enabled"},
+			"the file":                    {clustertest.ImportSpec("again", file), "pair@1, which is enabled"},
 			"its bare blob":               {bare, "pair@1, which is enabled"},
-			"the AES file":                {clustertest.ImportOf("again", aes), "aes@1, which is enabled"},
+			"the AES file":                {clustertest.ImportSpec("again", aes), "aes@1, which is enabled"},
 			"a blob of the cluster's own": {own, "made@1, which is enabled"},
 		} {
 			if _, err := m.ImportKey(t.Context(), test.spec); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), test.is) {
 				t.Errorf("%s: %v", what, err)
 			}
 		}
-		for name, spec := range map[string]node.ImportSpec{"pair": clustertest.ImportOf("again", file), "gone": gone} {
+		for name, spec := range map[string]node.ImportSpec{"pair": clustertest.ImportSpec("again", file), "gone": gone} {
 			if err := m.DeleteKey(t.Context(), name, time.Millisecond); err != nil {
 				t.Fatal(err)
 			}
@@ -242,7 +242,7 @@ func TestAKeyIsImportedOnce(t *testing.T) {
 				t.Errorf("%s, after it was destroyed: %v", name, err)
 			}
 		}
-		f.AwaitTidy(m)
+		f.AwaitReconciled(m)
 	})
 }
 
@@ -255,7 +255,7 @@ func TestVersionsAreImported(t *testing.T) {
 		for n := range uint64(3) {
 			file, public := f.KeyOfExistingCard(hsm.ECDSAP256)
 			publics = append(publics, public)
-			spec := clustertest.ImportOf("k", file)
+			spec := clustertest.ImportSpec("k", file)
 			spec.Version = n + 1
 			if _, err := m.ImportKey(t.Context(), spec); err != nil {
 				t.Fatal(err)
@@ -269,7 +269,7 @@ func TestVersionsAreImported(t *testing.T) {
 			if err != nil || !key.Public().(interface{ Equal(crypto.PublicKey) bool }).Equal(public) {
 				t.Errorf("version %d: %v", n+1, err)
 			}
-			f.Signs(m, fmt.Sprintf("k@%d", n+1))
+			f.CheckSign(m, fmt.Sprintf("k@%d", n+1))
 		}
 	})
 }
@@ -282,7 +282,7 @@ func TestADisabledImportIsNeverUsed(t *testing.T) {
 		m := f.Follower()
 		for n := range uint64(2) {
 			file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
-			spec := clustertest.ImportOf("k", file)
+			spec := clustertest.ImportSpec("k", file)
 			if spec.Version, spec.Disabled = n+1, true; n == 0 {
 				spec.Copies = 3
 			}
@@ -301,8 +301,8 @@ func TestADisabledImportIsNeverUsed(t *testing.T) {
 		if err := m.EnableKey(t.Context(), "k"); err != nil {
 			t.Fatal(err)
 		}
-		f.Signs(m, "k@1")
-		f.Signs(m, "k")
+		f.CheckSign(m, "k@1")
+		f.CheckSign(m, "k")
 	})
 }
 
@@ -339,7 +339,7 @@ func TestAnImportUnderTheIDOfACreation(t *testing.T) {
 		m.Crash() // the process that made the losing object keeps it aside
 		m.Start()
 		for _, member := range f.Members {
-			f.AwaitTidy(member)
+			f.AwaitReconciled(member)
 		}
 
 		f.Create(m, "made", hsm.ECDSAP256)
@@ -357,7 +357,7 @@ func TestAnImportIsRepeated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{})
 		file, public := f.KeyOfExistingCard(hsm.ECDSAP256)
-		spec := clustertest.ImportOf("k", file)
+		spec := clustertest.ImportSpec("k", file)
 		spec.RequestID = clustertest.RequestID(7)
 		for _, m := range f.Members {
 			key, err := m.ImportKey(t.Context(), spec)
@@ -366,7 +366,7 @@ func TestAnImportIsRepeated(t *testing.T) {
 			}
 		}
 		for _, m := range f.Members {
-			f.AwaitTidy(m)
+			f.AwaitReconciled(m)
 		}
 	})
 }
@@ -382,7 +382,7 @@ func TestEveryDeviceFaultInAnImport(t *testing.T) {
 					m := f.Members[0]
 					file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 					m.Device.Plan(hsmtest.Plan{Op: op, Flavour: flavour})
-					spec := clustertest.ImportOf("k", file)
+					spec := clustertest.ImportSpec("k", file)
 					spec.RequestID = clustertest.RequestID(7)
 					_, err := m.ImportKey(t.Context(), spec)
 					if errors.Is(err, node.ErrOutcomeUnknown) {
@@ -394,14 +394,14 @@ func TestEveryDeviceFaultInAnImport(t *testing.T) {
 						t.Fatalf("the key is in the state: %v; the import said: %v", committed, err)
 					}
 					m.Device.Heal()
-					f.AwaitTidy(m)
+					f.AwaitReconciled(m)
 					if err != nil {
 						spec.RequestID = clustertest.RequestID(8)
 						if _, err := m.ImportKey(t.Context(), spec); err != nil {
 							t.Fatal(err)
 						}
 					}
-					f.Signs(m, "k")
+					f.CheckSign(m, "k")
 				})
 			})
 		}
@@ -418,7 +418,7 @@ func TestCrashInAnImport(t *testing.T) { // 17b
 				f := clustertest.Start(t, 1, nodetest.Options{})
 				m := f.Members[0]
 				file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
-				spec := clustertest.ImportOf("k", file)
+				spec := clustertest.ImportSpec("k", file)
 				spec.RequestID = clustertest.RequestID(7)
 				f.CrashDuring(m, hsmtest.Plan{Op: op}, func(ctx context.Context) {
 					if _, err := m.ImportKey(ctx, spec); err == nil {
@@ -429,13 +429,13 @@ func TestCrashInAnImport(t *testing.T) { // 17b
 					t.Fatal("the crash must leave an object")
 				}
 				m.Start()
-				f.AwaitTidy(m)
+				f.AwaitReconciled(m)
 				spec.RequestID = clustertest.RequestID(8) // the first request was ended by an Abort
 				if _, err := m.ImportKey(t.Context(), spec); err != nil {
 					t.Fatal(err)
 				}
-				f.Signs(m, "k")
-				f.AwaitTidy(m)
+				f.CheckSign(m, "k")
+				f.AwaitReconciled(m)
 			})
 		})
 	}
@@ -448,7 +448,7 @@ func TestCrashBeforeAnImportIsAcknowledged(t *testing.T) { // 19
 		f := clustertest.Start(t, 3, nodetest.Options{})
 		m := f.Follower()
 		file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
-		spec := clustertest.ImportOf("k", file)
+		spec := clustertest.ImportSpec("k", file)
 		spec.RequestID = clustertest.RequestID(7)
 		f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpSync}, func(ctx context.Context) {
 			_, _ = m.ImportKey(ctx, spec)
@@ -459,12 +459,12 @@ func TestCrashBeforeAnImportIsAcknowledged(t *testing.T) { // 19
 			return ok
 		})
 		m.Start()
-		f.AwaitTidy(m)
+		f.AwaitReconciled(m)
 		if _, err := rest[0].ImportKey(t.Context(), spec); err != nil {
 			t.Errorf("the same request again: %v", err)
 		}
 		for _, member := range f.Members {
-			f.Signs(member, "k")
+			f.CheckSign(member, "k")
 		}
 	})
 }
@@ -482,7 +482,7 @@ func TestWhoImports(t *testing.T) {
 		file, public := f.KeyOfExistingCard(hsm.ECDSAP256)
 		q := api.KeyImportRequest{Name: "db/old", File: file, Usage: []api.Verb{api.VerbSign}, Labels: map[string]string{"from": "card"}}
 		clustertest.WantCode(t, user.Post(m, "/v1/key/import", q), api.CodeForbidden)
-		made := clustertest.Read[api.Key](t, operator.Post(m, "/v1/key/import", q))
+		made := clustertest.Decode[api.Key](t, operator.Post(m, "/v1/key/import", q))
 		der, err := x509.MarshalPKIXPublicKey(public)
 		if err != nil {
 			t.Fatal(err)
@@ -497,7 +497,7 @@ func TestWhoImports(t *testing.T) {
 		clustertest.WantCode(t, operator.Post(m, "/v1/key/import", q), api.CodeExists)
 		q.File = q.File[:40]
 		clustertest.WantCode(t, operator.Post(m, "/v1/key/import", q), api.CodeBadRequest)
-		audit := clustertest.Read[api.Audit](t, operator.Get(m, "/v1/audit?limit=1000"))
+		audit := clustertest.Decode[api.Audit](t, operator.Get(m, "/v1/audit?limit=1000"))
 		imports := 0
 		for _, r := range audit.Records {
 			if r.Action == "key.import" && r.Target == "db/old@1" {
@@ -509,7 +509,7 @@ func TestWhoImports(t *testing.T) {
 		}
 		other, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 		for _, caller := range []node.Caller{{Kind: node.CallerSocket}, {Kind: node.CallerClient, Fingerprint: f.Operators[0].Public().Fingerprint()}} {
-			if err := importAs(t.Context(), m.Node, caller, clustertest.ImportOf("db/socket", other)); !errors.Is(err, fsm.NotAllowed) {
+			if err := importAs(t.Context(), m.Node, caller, clustertest.ImportSpec("db/socket", other)); !errors.Is(err, fsm.NotAllowed) {
 				t.Errorf("%s: %v", caller.Kind, err)
 			}
 		}

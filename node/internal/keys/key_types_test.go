@@ -34,7 +34,7 @@ func TestMLDSAAgreesWithCircl(t *testing.T) {
 		for keyType, circl := range schemes {
 			plain := clustertest.PlainKey(t, keyType)
 			public, private := circl.DeriveKey(plain.Private.(keyblob.MLDSA).Seed)
-			clustertest.ImportAlone(c, string(keyType), plain)
+			clustertest.ImportPlainKey(c, string(keyType), plain)
 			key, err := c.Members[1].Key(t.Context(), string(keyType))
 			clustertest.Must(t, err)
 			first, err := key.Use(t.Context(), node.KeyUse{Verb: node.Sign, Input: message, Here: true})
@@ -64,7 +64,7 @@ func TestHMACKeys(t *testing.T) {
 		c, message := nodetest.Start(t, 2), []byte("message")
 		for keyType, own := range map[hsm.KeyType]crypto.Hash{hsm.HMAC256: crypto.SHA256, hsm.HMAC384: crypto.SHA384, hsm.HMAC512: crypto.SHA512} {
 			plain := clustertest.PlainKey(t, keyType)
-			clustertest.ImportAlone(c, string(keyType), plain)
+			clustertest.ImportPlainKey(c, string(keyType), plain)
 			use := node.KeyUse{Key: string(keyType), Verb: node.MAC, Input: message, Here: true}
 			for asked, hash := range map[crypto.Hash]crypto.Hash{0: own, crypto.SHA256: crypto.SHA256, crypto.SHA512: crypto.SHA512} {
 				want := hmac.New(hash.New, plain.Private.(keyblob.HMAC).Key)

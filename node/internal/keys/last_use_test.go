@@ -21,7 +21,7 @@ import (
 
 func (f *fixture) lastUses(ref string) (uses api.LastUses) {
 	f.t.Helper()
-	clustertest.Ask(f.Cluster, f.leader, api.KeyLastUses, api.KeyQuery{Key: ref}, &uses)
+	clustertest.Call(f.Cluster, f.leader, api.KeyLastUses, api.KeyQuery{Key: ref}, &uses)
 	return uses
 }
 

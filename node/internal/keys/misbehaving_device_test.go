@@ -92,7 +92,7 @@ func lie(f *clustertest.Fixture, m *nodetest.Member) *lyingDevice {
 	m.Config.Device.Device = device
 	m.Start()
 	f.Leader()
-	f.Ready(m)
+	f.AwaitDevice(m)
 	return device
 }
 
@@ -228,7 +228,7 @@ func TestACreationIsRepeatedWithoutItsDevice(t *testing.T) {
 			t.Errorf("created: %v", err)
 		}
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "info", Err: hsm.ErrGone}})
-		f.Eventually("the device is missed", func() bool { return clustertest.CountedObjects(m.Node).Slots == 0 })
+		f.Eventually("the device is missed", func() bool { return clustertest.ObjectSummary(m.Node).Slots == 0 })
 		if _, err := m.CreateKey(t.Context(), spec); err != nil {
 			t.Errorf("again: %v", err)
 		}
@@ -242,7 +242,7 @@ func TestDestroyWaitsForAUse(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{})
 		m := f.Members[0]
 		key := f.Create(m, "k", hsm.Ed25519)
-		goOn, signed := clustertest.SignUpTo(t, m, key, hsmtest.OpSign)
+		goOn, signed := clustertest.PauseSignAt(t, m, key, hsmtest.OpSign)
 		if err := m.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
 			t.Fatal(err)
 		}

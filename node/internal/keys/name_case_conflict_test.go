@@ -28,7 +28,7 @@ func TestAPinnedRuleStopsAKeyOfAnotherSpelling(t *testing.T) {
 		}
 		without := clustertest.Backup(t, r.Cluster)
 		r.create("db/Root", hsm.ECDSAP256)
-		clustertest.SignsAt(t, r.Leader(), "db/Root")
+		clustertest.CheckSignAt(t, r.Leader(), "db/Root")
 		with := clustertest.Backup(t, r.Cluster)
 		restore(without)
 		r.setRule("db/root")

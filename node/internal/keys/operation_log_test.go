@@ -32,7 +32,7 @@ import (
 func TestUsesAreLogged(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		log := &clustertest.UseLines{T: t}
+		log := &clustertest.UsageLog{T: t}
 		f := clustertest.Start(t, 1, nodetest.Options{Logger: log.Logger(slog.LevelInfo)})
 		m, ctx := f.Members[0], t.Context()
 		key := f.Create(m, "app/k", hsm.ECDSAP256)
@@ -91,7 +91,7 @@ func TestUsesAreLogged(t *testing.T) {
 func TestAForwardedUseIsLoggedWhereItIsDone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		log := &clustertest.UseLines{T: t}
+		log := &clustertest.UsageLog{T: t}
 		f := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}, Logger: log.Logger(slog.LevelInfo)})
 		m, ctx := f.Follower(), t.Context()
 		f.Create(f.Leader(), "app/k", hsm.AES256)
@@ -147,7 +147,7 @@ func TestAForwardedUseIsLoggedWhereItIsDone(t *testing.T) {
 func TestARefusedForwardedUseIsLoggedAndRecorded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		log, folder := &clustertest.UseLines{T: t}, t.TempDir()
+		log, folder := &clustertest.UsageLog{T: t}, t.TempDir()
 		f := clustertest.Start(t, 3, nodetest.Options{Logger: log.Logger(slog.LevelInfo), Configure: func(m *nodetest.Member) {
 			m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + filepath.Join(folder, m.Name), Required: true}}
 		}})
@@ -179,7 +179,7 @@ func TestARefusedForwardedUseIsLoggedAndRecorded(t *testing.T) {
 func TestTheUseLogIsBounded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		log := &clustertest.UseLines{T: t}
+		log := &clustertest.UsageLog{T: t}
 		f := clustertest.Start(t, 1, nodetest.Options{Logger: log.Logger(slog.LevelInfo)})
 		m := f.Members[0]
 		key := f.Create(m, "k", hsm.Ed25519)
@@ -213,7 +213,7 @@ func TestEachUseIsLoggedAtDebug(t *testing.T) {
 	t.Parallel()
 	for level, want := range map[slog.Level]int{slog.LevelDebug: 2, slog.LevelInfo: 0} {
 		synctest.Test(t, func(t *testing.T) {
-			log := &clustertest.UseLines{T: t}
+			log := &clustertest.UsageLog{T: t}
 			f := clustertest.Start(t, 1, nodetest.Options{Logger: log.Logger(level)})
 			key := f.Create(f.Members[0], "k", hsm.Ed25519)
 			for range 2 {
@@ -233,7 +233,7 @@ func TestEachUseIsLoggedAtDebug(t *testing.T) {
 func TestCallersWithoutTheRightAreLogged(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		log := &clustertest.UseLines{T: t}
+		log := &clustertest.UsageLog{T: t}
 		c := nodetest.StartWith(t, 1, nodetest.Options{Logger: log.Logger(slog.LevelInfo)})
 		m := c.Members[0]
 		var keys []ed25519.PrivateKey
@@ -253,7 +253,7 @@ func TestCallersWithoutTheRightAreLogged(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, private := range keys {
-			if r := clustertest.NewBrowser(t, c, private).Post(m, "/v1/key/sign", api.SignRequest{Key: "k"}); r.Failure().Code != api.CodeForbidden {
+			if r := clustertest.NewBrowser(t, c, private).Post(m, "/v1/key/sign", api.SignRequest{Key: "k"}); r.APIError().Code != api.CodeForbidden {
 				t.Errorf("%s", r.Body)
 			}
 			virtualtime.Sleep(time.Millisecond)

@@ -35,7 +35,7 @@ func TestTheLongestPlaintextComesBack(t *testing.T) {
 			if opened, err := key.DecryptContext(t.Context(), sealed, additional); err != nil || !bytes.Equal(opened, plaintext) {
 				t.Errorf("%s: %d bytes, %v", name, len(opened), err)
 			}
-			opened := clustertest.Read[api.DecryptResponse](t,
+			opened := clustertest.Decode[api.DecryptResponse](t,
 				b.Post(m, "/v1/key/decrypt", api.DecryptRequest{Key: "k", Ciphertext: sealed, Additional: additional}))
 			if !bytes.Equal(opened.Plaintext, plaintext) {
 				t.Errorf("%s, over HTTP: %d bytes", name, len(opened.Plaintext))

@@ -35,7 +35,7 @@ func TestAnyNodeServesAnyKey(t *testing.T) {
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		for _, m := range f.Members {
 			f.Eventually("the key is known", func() bool { _, ok := m.View().Key("k"); return ok })
-			f.Signs(m, "k")
+			f.CheckSign(m, "k")
 		}
 	})
 }
@@ -137,7 +137,7 @@ func TestASignatureThatDoesNotVerifyNeverLeaves(t *testing.T) {
 		m.Config.Device.Device = device
 		m.Start()
 		f.Leader()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		key := f.Create(m, "k", hsm.ECDSAP256)
 		device.broken = true
 		if signature, err := key.SignContext(t.Context(), clustertest.Digest[:], crypto.SHA256); err == nil {
@@ -156,7 +156,7 @@ func TestAKeyThatWasReplacedComesBack(t *testing.T) {
 		m.Config.Device.Device = &brokenDevice{Device: m.Device}
 		m.Start()
 		f.Leader()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		f.Create(m, "k", hsm.ECDSAP256)
 		device, slot := m.Device.Unwrapped(), f.Objects(m)[0].Slot
 		if err := device.Delete(t.Context(), slot); err != nil {
@@ -165,12 +165,12 @@ func TestAKeyThatWasReplacedComesBack(t *testing.T) {
 		if _, err := device.Generate(t.Context(), slot, hsm.ECDSAP256, hsm.Attributes{Label: "theirs"}); err != nil {
 			t.Fatal(err)
 		}
-		f.Signs(m, "k")
+		f.CheckSign(m, "k")
 		f.Eventually("theirs is kept aside", func() bool {
-			aside := clustertest.CountedObjects(m.Node).Quarantined
+			aside := clustertest.ObjectSummary(m.Node).Quarantined
 			return len(aside) == 1 && aside[0].Slot == slot
 		})
-		f.Signs(m, "k")
+		f.CheckSign(m, "k")
 	})
 }
 
@@ -238,7 +238,7 @@ func TestAMinorityThatStartsKnowsItsSnapshot(t *testing.T) {
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		f.CrashAll()
 		alone := f.Members[0]
-		clustertest.RemoveKeptState(alone)
+		clustertest.RemoveStateCopy(alone)
 		alone.Start()
 		virtualtime.Sleep(10 * time.Second)
 		sign := func() error {
@@ -308,13 +308,13 @@ func TestVersionsAndStates(t *testing.T) {
 		}
 		must(m.DisableKey(ctx, "k@1"))
 		fails(first, fsm.WrongState)
-		f.Signs(m, "k")
+		f.CheckSign(m, "k")
 		must(m.EnableKey(ctx, "k"))
-		f.Signs(m, "k@1")
+		f.CheckSign(m, "k@1")
 		must(m.DeleteKey(ctx, "k", 0))
 		fails(second, fsm.WrongState)
 		must(m.UndeleteKey(ctx, "k@2"))
-		f.Signs(m, "k@2")
+		f.CheckSign(m, "k@2")
 		must(m.LabelKey(ctx, "k", map[string]string{"env": "test"}))
 		page, err := m.ListKeys(ctx, node.KeyFilter{Label: "env=test"})
 		if err != nil || len(page.Keys) != 1 || len(page.Keys[0].Versions) != 2 || page.Keys[0].Versions[0].DeleteAfter.IsZero() {

@@ -57,11 +57,11 @@ func TestAKeyOutlivesAMemberThatItCountedOn(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		stays, leaves := c.Leader(), c.Follower()
 		named := onlyMembers(leaves).Clients
-		clustertest.Ask(c, stays, api.KeyCreate, api.KeyCreateRequest{Name: "k", Type: string(hsm.ECDSAP256), Copies: 3}, new(api.Key))
+		clustertest.Call(c, stays, api.KeyCreate, api.KeyCreateRequest{Name: "k", Type: string(hsm.ECDSAP256), Copies: 3}, new(api.Key))
 		setPolicy(c, node.KeyPolicyEdit{Clients: named})
 		clustertest.RotateKey(c, leaves)
 		wantWarning(c, api.TopicKeyClients, "")
-		clustertest.Ask(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: leaves.Name}, new(api.Ack))
+		clustertest.Call(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: leaves.Name}, new(api.Ack))
 		leaves.Crash()
 
 		wantWarning(c, api.TopicKeyClients, "nobody can use key k")
@@ -77,7 +77,7 @@ func TestAKeyOutlivesAMemberThatItCountedOn(t *testing.T) {
 		_, err = stays.RotateKey(t.Context(), "k", fsm.RequestID{})
 		clustertest.Must(t, err)
 		wantWarning(c, api.TopicCopies, "")
-		clustertest.SignsAt(t, stays, "k")
+		clustertest.CheckSignAt(t, stays, "k")
 	})
 }
 
@@ -90,7 +90,7 @@ func TestAChangedPolicyHoldsAtANewMemberAndAfterARekey(t *testing.T) {
 		clustertest.RekeyStep(c)
 		setPolicy(c, onlyMembers(named))
 		clustertest.RekeyUpTo(c, api.RekeyRetire)
-		clustertest.SignsAt(t, named, "k")
+		clustertest.CheckSignAt(t, named, "k")
 		key, err := c.Add().Key(t.Context(), "k")
 		clustertest.Must(t, err)
 		if _, err := key.Sign(nil, make([]byte, 32), crypto.SHA256); !errors.Is(err, fsm.NotAllowed) {

@@ -40,7 +40,7 @@ func TestAKnownKeyDoesNotComeBackAsAnotherType(t *testing.T) {
 		virtualtime.Sleep(30 * time.Second) // it is reported
 		for keyType, other := range map[hsm.KeyType]keyblob.Type{hsm.HMAC256: keyblob.TypeAES, hsm.AES256: keyblob.TypeHMAC, hsm.Ed25519: keyblob.TypeHMAC} {
 			name := string(keyType)
-			clustertest.ImportAlone(c, name, clustertest.PlainKey(t, keyType))
+			clustertest.ImportPlainKey(c, name, clustertest.PlainKey(t, keyType))
 			b, err := keyblob.ParseTokenBlob(bytes.Clone(clustertest.CommittedBlob(t, at, name)))
 			clustertest.Must(t, err)
 			clustertest.Must(t, at.DeleteKey(t.Context(), name, time.Millisecond))
@@ -77,10 +77,10 @@ func TestTheRecipientOfAnImportGoesByItsPins(t *testing.T) {
 func TestAPrivateKeyIsImportedAgainAfterARestore(t *testing.T) {
 	withHistory(t, func(t *testing.T, h history) {
 		earlier, key := h.backup(), clustertest.PlainKey(t, hsm.ECDSAP256)
-		clustertest.ImportAlone(h.Cluster, "ca", key)
+		clustertest.ImportPlainKey(h.Cluster, "ca", key)
 		h.restore(earlier)
 		virtualtime.Sleep(20 * time.Second) // its device keeps it aside
-		clustertest.ImportAlone(h.Cluster, "ca", key)
+		clustertest.ImportPlainKey(h.Cluster, "ca", key)
 	})
 }
 

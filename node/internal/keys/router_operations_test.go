@@ -81,7 +81,7 @@ func TestOthersWorkForADevice(t *testing.T) {
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 		rate("one is gone", 3)
 		m.Device.Heal()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		rate("it is back", 4)
 		cancel()
 		working.Wait()

@@ -57,7 +57,7 @@ func TestWaitsBeginAgainAtARestore(t *testing.T) {
 		plan := clustertest.RestoreAll(t, c, c.Members[:2], file, node.RestoreOptions{AcceptLoss: true})
 		virtualtime.Sleep(45 * time.Second)
 		wantNewWait(t, c.Leader(), plan, "k-0")
-		clustertest.SignsAt(t, c.Leader(), "k-0")
+		clustertest.CheckSignAt(t, c.Leader(), "k-0")
 	})
 }
 
@@ -174,7 +174,7 @@ func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
 				ended <- m.DeleteKey(node.WithApproval(t.Context(), node.ApprovalOptions{Wait: time.Hour}), "root", time.Hour)
 			}()
 		})
-		f.GoOn(t)
+		f.NewIncarnation(t)
 		virtualtime.Sleep(10 * time.Second)
 		if len(ended) > 0 {
 			t.Fatalf("the caller did not go on waiting: %v", <-ended)
@@ -201,7 +201,7 @@ func TestAUseAsksForApprovalsRightAfterAPutBack(t *testing.T) {
 		for _, m := range f.Members {
 			f.Network.Delay(f.Leader().Host, m.Host, 40*time.Millisecond)
 		}
-		f.GoOn(t)
+		f.NewIncarnation(t)
 		r.pending(signText(t.Context(), far, "root", "text"))
 	})
 }
@@ -225,7 +225,7 @@ func TestARemovedRuleIsPutBackBeforeACeremonyOpens(t *testing.T) {
 		for _, m := range f.Members {
 			f.Network.Delay(f.Leader().Host, m.Host, 40*time.Millisecond)
 		}
-		f.GoOn(t)
+		f.NewIncarnation(t)
 		opened, err := far.OpenKeyPolicy(t.Context(), "k", onlyMembers(far), node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		virtualtime.Sleep(10 * time.Second)
@@ -262,7 +262,7 @@ func TestARuleReturnsWhenEveryMemberHasRunOrIsRemoved(t *testing.T) {
 				t.Fatalf("while a member is away: %v", err)
 			}
 			if removed {
-				clustertest.Ask(r.Cluster, r.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: away.Name}, nil)
+				clustertest.Call(r.Cluster, r.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: away.Name}, nil)
 			} else {
 				away.Start()
 			}

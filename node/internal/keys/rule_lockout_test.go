@@ -64,9 +64,9 @@ func TestARestoreWithoutThePinsEndsARule(t *testing.T) {
 			}
 		}
 		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.RestoredEverywhere(t, c, 2, 3)
+		clustertest.AwaitIncarnation(t, c, 2, 3)
 		for _, m := range c.Members {
-			clustertest.SignsAt(t, m, "k-0")
+			clustertest.CheckSignAt(t, m, "k-0")
 		}
 	})
 }

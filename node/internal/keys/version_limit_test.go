@@ -42,16 +42,16 @@ func TestAKeyIsRotatedForEver(t *testing.T) {
 			t.Fatal(err)
 		}
 		for n := 2; n <= 6; n++ {
-			clustertest.Ask(f.Cluster, m, api.KeyDelete, api.KeyDeleteRequest{Key: fmt.Sprint("k@", n), AfterSeconds: new(int64(0))}, &api.Key{})
+			clustertest.Call(f.Cluster, m, api.KeyDelete, api.KeyDeleteRequest{Key: fmt.Sprint("k@", n), AfterSeconds: new(int64(0))}, &api.Key{})
 		}
 		virtualtime.Sleep(5 * time.Second)
 		clustertest.Must(t, errors.Join(rotate(), rotate(), rotate()))
 		m.Restart()
-		f.Ready(m)
-		f.Signs(m, "k@1003")
+		f.AwaitDevice(m)
+		f.CheckSign(m, "k@1003")
 		for ref, second := range map[string]uint32{"k": 5, "k@3": 3} {
 			var key api.Key
-			clustertest.Ask(f.Cluster, m, api.KeyShow, api.KeyQuery{Key: ref}, &key)
+			clustertest.Call(f.Cluster, m, api.KeyShow, api.KeyQuery{Key: ref}, &key)
 			if v := key.Versions; len(v) != fsm.MaxVersionsPerKey || key.Omitted != 3 || v[0].Number != 1 || v[1].Number != second || key.Newest != 1003 {
 				t.Errorf("%s: %d versions and %d more, of which the second is %d", ref, len(v), key.Omitted, v[1].Number)
 			}

@@ -150,7 +150,7 @@ func TestCopiesAddUp(t *testing.T) {
 func TestTimeBetweenStopAndStartCounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		years := 0
-		n := localtest.With(t, local.Config{Clock: func() time.Time { return time.Now().AddDate(years, 0, 0) }})
+		n := localtest.NewWith(t, local.Config{Clock: func() time.Time { return time.Now().AddDate(years, 0, 0) }})
 		l := Open(n)
 		l.ledger.consume(one(1, 3600), n.ID(), time.Now())
 		l.save(&saveState{})
@@ -239,7 +239,7 @@ func FuzzFile(f *testing.F) {
 }
 
 func FuzzAnswers(f *testing.F) {
-	localtest.FuzzAnswers(f, func(t *testing.T, answer any) {
+	localtest.FuzzResponses(f, func(t *testing.T, answer any) {
 		if counts, ok := answer.(*CountsResponse); ok {
 			l := newLedger()
 			l.merge(counts.Counts, began)

@@ -18,7 +18,7 @@ func TestReleasedCountsAreRead(t *testing.T) {
 		t.Fatalf("no released version has any: %v", err)
 	}
 	for _, file := range files {
-		n := localtest.With(t, local.Config{Files: datadir.Dir(filepath.Dir(file)), Clock: func() time.Time { return began }})
+		n := localtest.NewWith(t, local.Config{Files: datadir.Dir(filepath.Dir(file)), Clock: func() time.Time { return began }})
 		l := &Limiter{node: n, ledger: newLedger()}
 		if err := l.load(); err != nil {
 			t.Fatal(err)

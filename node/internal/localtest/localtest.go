@@ -22,11 +22,11 @@ import (
 // New returns a node with a random ID and seal secret, which is enough to read and write its files.
 func New(t testing.TB) *local.Node {
 	t.Helper()
-	return With(t, local.Config{})
+	return NewWith(t, local.Config{})
 }
 
-// With is New with a configuration. The defaults are files in memory, the real clock and no log.
-func With(t testing.TB, config local.Config) *local.Node {
+// NewWith is New with a configuration. The defaults are files in memory, the real clock and no log.
+func NewWith(t testing.TB, config local.Config) *local.Node {
 	t.Helper()
 	if config.Files == nil {
 		config.Files = &datadir.Memory{}
@@ -43,10 +43,10 @@ func With(t testing.TB, config local.Config) *local.Node {
 	return n
 }
 
-// FuzzAnswers fuzzes the decoding of other nodes' responses, using responses as the seeds and types.
+// FuzzResponses fuzzes the decoding of other nodes' responses, using responses as the seeds and types.
 // Each input must either survive a round trip or be rejected with an error that names the method.
 // If check is not nil, it is called with each decoded response.
-func FuzzAnswers(f *testing.F, check func(t *testing.T, answer any), responses ...any) {
+func FuzzResponses(f *testing.F, check func(t *testing.T, answer any), responses ...any) {
 	encode := func(t testing.TB, body any) []byte {
 		t.Helper()
 		content, err := local.WireEncoder.Marshal(body)

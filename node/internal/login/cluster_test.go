@@ -95,7 +95,7 @@ func TestARestoreEndsSessions(t *testing.T) {
 		session, backup := f.session(m, "app"), clustertest.Backup(t, f.Cluster)
 		clustertest.LoseLogs(f.Cluster)
 		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{})
-		clustertest.RestoredEverywhere(t, f.Cluster, 2, 1)
+		clustertest.AwaitIncarnation(t, f.Cluster, 2, 1)
 		f.lookUp(m, session).want(403, "restored")
 		f.lookUp(m, f.session(m, "app")).want(200, "app")
 	})
@@ -195,7 +195,7 @@ func TestAMemberCanSignSessionsOnlyForLogins(t *testing.T) {
 func TestStrangersGetOneRefusal(t *testing.T) {
 	inCluster(t, 1, func(t *testing.T, f *fixture) {
 		m, forged := f.Leader(), testissuer.New("ES256").Sign(testissuer.Claims{"iss": "another"})
-		f.issuer.Away.Store(true)
+		f.issuer.Unavailable.Store(true)
 		f.commit(f.role("pinned", ""), f.role("away", testissuer.Name), f.role("elsewhere", "https://other.test"))
 		clustertest.AddUser(f.Fixture, "key", []string{""}, fsm.Sign)
 		first := f.login(m, "nobody", forged).want(403, unverified)
@@ -308,7 +308,7 @@ func TestKeysOfAnIssuerThatIsAwayLastADay(t *testing.T) {
 		jwt := f.issuer.Sign(claims)
 		f.commit(app)
 		virtualtime.Sleep(10 * time.Second) // the node fetches the keys before any login
-		f.issuer.Away.Store(true)
+		f.issuer.Unavailable.Store(true)
 		setAhead := f.withClock(m)
 		setAhead(23 * time.Hour)
 		virtualtime.Sleep(10 * time.Second)
@@ -317,7 +317,7 @@ func TestKeysOfAnIssuerThatIsAwayLastADay(t *testing.T) {
 		setAhead(24 * time.Hour)
 		f.login(m, "app", jwt).want(403, unverified)
 		f.wantWarning(m, "app fail: the keys from https://issuer.test were not refreshed: the answer has status 503")
-		f.issuer.Away.Store(false)
+		f.issuer.Unavailable.Store(false)
 		virtualtime.Sleep(70 * time.Second)
 		f.wantWarning(m, "")
 		f.login(m, "app", jwt).want(200, "")
@@ -360,12 +360,12 @@ func TestKeysStayOnDiskWhileAMemberLacksItsState(t *testing.T) {
 		m := f.Members[0]
 		f.commit(f.role("app", testissuer.Name))
 		f.session(m, "app")
-		f.issuer.Away.Store(true)
+		f.issuer.Unavailable.Store(true)
 		f.CrashAll()
 		m.Start()
 		virtualtime.Sleep(30 * time.Second)
 		f.Members[1].Start()
-		f.Ready(m)
+		f.AwaitDevice(m)
 		f.session(m, "app")
 	})
 }

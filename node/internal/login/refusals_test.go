@@ -89,7 +89,7 @@ func TestStrangersLeaveFewLinesAndNoWarning(t *testing.T) {
 func TestALoginFollowsTheKeysThatItDiscovers(t *testing.T) {
 	inCluster(t, 1, func(t *testing.T, f *fixture) {
 		m, app := f.Leader(), f.role("app", "")
-		f.issuer.Unusable.Store(true)
+		f.issuer.HasUnusableKey.Store(true)
 		log := f.withLog(m)
 		app.Login.Keys, app.Login.DiscoveryURL = nil, testissuer.Name
 		app.Fingerprint = app.Login.Fingerprint()
@@ -101,7 +101,7 @@ func TestALoginFollowsTheKeysThatItDiscovers(t *testing.T) {
 		if n := strings.Count(log(), `(kid \"unusable\") is skipped: its use`); n != 1 {
 			t.Errorf("the skipped key is logged %d times", n)
 		}
-		f.issuer.Away.Store(true)
+		f.issuer.Unavailable.Store(true)
 		virtualtime.Sleep(6 * time.Minute)
 		f.wantWarning(m, "openid-configuration were not refreshed")
 		f.restart(m)

@@ -170,9 +170,9 @@ func TestSessionsAndApprovalsOutlastTheUpgradeToWorkloads(t *testing.T) {
 		f.Approve(f.signText(f.Leader(), app, "before").ceremony(), 1)
 
 		for _, m := range f.Members {
-			clustertest.Must(t, clustertest.ReadUpTo(t.Context(), m.Node, fsm.CommandVersion))
+			clustertest.Must(t, clustertest.SetMaxVersion(t.Context(), m.Node, fsm.CommandVersion))
 		}
-		clustertest.Ask(f.Cluster, f.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
+		clustertest.Call(f.Cluster, f.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
 		virtualtime.Sleep(time.Second)
 
 		f.signText(f.Follower(), app, "before").want(200, "vault:v1:")

@@ -22,7 +22,7 @@ func TestANewMemberWithTheAddressOfARemovedOne(t *testing.T) {
 		m := f.Leader()
 		former := m.ID()
 		m.Crash()
-		clustertest.Empty(m)
+		clustertest.WipeMember(m)
 		token := f.Token()
 		m.Start()
 		if err := m.Join(t.Context(), token); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), "nodectl cluster remove "+former.String()) {
@@ -41,6 +41,6 @@ func TestANewMemberWithTheAddressOfARemovedOne(t *testing.T) {
 			f.Leader().Restart()
 		}
 		f.Create(f.Follower(), "after", hsm.Ed25519)
-		f.Signs(f.Follower(), "before")
+		f.CheckSign(f.Follower(), "before")
 	})
 }

@@ -22,7 +22,7 @@ const beforeAutomatic = fsm.MaxAutoUpgradeVersion - 1
 
 func readAutomatic(t *testing.T, m *nodetest.Member) {
 	t.Helper()
-	clustertest.Must(t, clustertest.ReadUpTo(t.Context(), m.Node, fsm.MaxAutoUpgradeVersion))
+	clustertest.Must(t, clustertest.SetMaxVersion(t.Context(), m.Node, fsm.MaxAutoUpgradeVersion))
 }
 
 // stays checks that the command version does not change for some time.
@@ -105,7 +105,7 @@ func beginAt(t *testing.T, version uint64) (*nodetest.Cluster, *nodetest.Member)
 		}
 		time.Sleep(time.Minute) // see nodetest: some goroutines end by their own timeouts
 	})
-	_ = clustertest.ReadUpTo(t.Context(), m.Node, version) // it is in no cluster yet that it could report to
+	_ = clustertest.SetMaxVersion(t.Context(), m.Node, version) // it is in no cluster yet that it could report to
 	if _, err := m.Init(t.Context(), node.InitOptions{Name: "new", Operators: []fsm.Operator{c.Operators[0].Public()}}); err != nil {
 		t.Fatal(err)
 	}
@@ -123,7 +123,7 @@ func TestANewClusterHasTheNewestVersion(t *testing.T) {
 		}
 		m, token := c.NewMember(), c.Token()
 		m.Start()
-		_ = clustertest.ReadUpTo(t.Context(), m.Node, fsm.CommandVersion-1)
+		_ = clustertest.SetMaxVersion(t.Context(), m.Node, fsm.CommandVersion-1)
 		if err := m.Join(t.Context(), token); err == nil || !strings.Contains(err.Error(), "upgrade it first") {
 			t.Fatalf("an older build joins: %v", err)
 		}
@@ -142,18 +142,18 @@ func TestAnUpgradedClusterHasTheNewestVersionAtOnce(t *testing.T) {
 		c, first := beginAt(t, 2)
 		last := c.NewMember()
 		last.Start()
-		_ = clustertest.ReadUpTo(t.Context(), last.Node, 2)
+		_ = clustertest.SetMaxVersion(t.Context(), last.Node, 2)
 		if err := last.Join(t.Context(), c.Token()); err != nil {
 			t.Fatal(err)
 		}
-		if err := clustertest.ReadUpTo(t.Context(), first.Node, fsm.CommandVersion); err != nil {
+		if err := clustertest.SetMaxVersion(t.Context(), first.Node, fsm.CommandVersion); err != nil {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(time.Minute)
 		if clustertest.StatusOnSocket(t.Context(), first.Node).CommandVersion != 2 {
 			t.Fatal("the version is raised before the last upgrade")
 		}
-		if err := clustertest.ReadUpTo(t.Context(), last.Node, fsm.CommandVersion); err != nil {
+		if err := clustertest.SetMaxVersion(t.Context(), last.Node, fsm.CommandVersion); err != nil {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(time.Second)
@@ -229,7 +229,7 @@ func TestAnImportWaitsForItsVersion(t *testing.T) {
 			opened <- err
 		}()
 		virtualtime.Sleep(time.Second)
-		if err := clustertest.ReadUpTo(t.Context(), m.Node, 2); err != nil {
+		if err := clustertest.SetMaxVersion(t.Context(), m.Node, 2); err != nil {
 			t.Fatal(err)
 		}
 		if err := <-opened; err != nil {

@@ -123,8 +123,8 @@ func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
 		}
 
 		remove := api.MemberRemoveRequest{Node: diverged.Name}
-		clustertest.Ask(f.Cluster, others[0], api.MemberRemove, remove, new(api.Ack))
-		clustertest.Empty(diverged)
+		clustertest.Call(f.Cluster, others[0], api.MemberRemove, remove, new(api.Ack))
+		clustertest.WipeMember(diverged)
 		clustertest.JoinAgain(t, f.Cluster, diverged)
 		f.Provision(diverged)
 		virtualtime.Sleep(2 * time.Minute)
@@ -137,7 +137,7 @@ func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
 					t.Errorf("%s decrypts %q with %s: %v", m.Name, plaintext, ref, err)
 				}
 			}
-			f.Signs(m, "signer")
+			f.CheckSign(m, "signer")
 			if key, err := m.Key(ctx, "signer"); err != nil || !reflect.DeepEqual(key.Public(), signer.Public()) {
 				t.Errorf("%s has another signing key: %v", m.Name, err)
 			}

@@ -70,7 +70,7 @@ func FuzzSponsors(f *testing.F) {
 }
 
 func FuzzMemberAnswers(f *testing.F) {
-	localtest.FuzzAnswers(f, nil, digestResponse{Known: true}, MemberList{1, []MemberIdentity{{Addr: "a"}}},
+	localtest.FuzzResponses(f, nil, digestResponse{Known: true}, MemberList{1, []MemberIdentity{{Addr: "a"}}},
 		ProposeResponse{Index: 1, Err: &fsm.Error{Code: fsm.NotFound}},
 		LogIndex{1}, peerIndexResponse{Index: 1}, savedKeyResponse{})
 }

@@ -38,7 +38,7 @@ func withLastCopy(t *testing.T, version uint64, test func(c *nodetest.Cluster, h
 	synctest.Test(t, func(t *testing.T) {
 		readUpTo := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }
 		c := nodetest.StartWith(t, 5, nodetest.Options{Configure: readUpTo})
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		clustertest.QuarantineAt(t, c, node.KeySpec{Name: "payroll", Type: hsm.AES256}, c.Members[:3]...)
 		clustertest.BlankDevice(c, c.Members[0])
 		virtualtime.Sleep(15 * time.Second)
@@ -86,10 +86,10 @@ func TestAMemberCanBeRemovedOnceItsQuarantinedKeyIsAdopted(t *testing.T) {
 			clustertest.QuarantineAt(t, c, node.KeySpec{Name: "payroll", Type: keyType}, adopter, holder)
 			operator, err := adopter.CallerOf(c.Operators[0].Public().Fingerprint())
 			clustertest.Must(t, err)
-			_, err = adopter.AdoptAside(t.Context(), operator, clustertest.CountedObjects(adopter.Node).Quarantined[0].Slot, "")
+			_, err = adopter.AdoptAside(t.Context(), operator, clustertest.ObjectSummary(adopter.Node).Quarantined[0].Slot, "")
 			clustertest.Must(t, err)
 			virtualtime.Sleep(5 * time.Second)
-			if len(clustertest.CountedObjects(holder.Node).Quarantined) != 1 {
+			if len(clustertest.ObjectSummary(holder.Node).Quarantined) != 1 {
 				t.Fatal("the other copy has left the quarantine")
 			}
 			clustertest.Must(t, removeAt(c, adopter, api.MemberRemoveRequest{Node: holder.Name}))
@@ -122,7 +122,7 @@ func TestAFalseReportOfAQuarantineIsBoundedAndCanBeOverridden(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		stolen, other := c.Members[0], c.Members[1]
 		report := safety.Quarantine{Keys: make([]safety.QuarantinedKey, 2000)}
 		report.Keys[0] = safety.QuarantinedKey{Request: fsm.RequestID{1}, Label: strings.Repeat("<", 900<<10)}
@@ -154,7 +154,7 @@ func TestAnAbsentMemberWithALastCopyIsKept(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Hosted: true})
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		view := c.Leader().View()
 		row, _ := view.Member(c.Members[0].ID())
 		facts := survey.ReportedFacts(clustertest.LocalOf(c.Leader().Node), view)

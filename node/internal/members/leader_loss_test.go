@@ -45,7 +45,7 @@ func lostInProvision(t *testing.T, point string) {
 	there := clustertest.PauseAt(target, point)
 	id := clustertest.OpenProvision(t, target, node.CeremonyOptions{})
 	c.Approve(id, 1)
-	there.Pass(c, func() { c.Leader().Crash() })
+	there.RunAndResume(c, func() { c.Leader().Crash() })
 	c.Done(id)
 	row, _ := c.Leader().View().ProvenSharing()
 	if kcv := clustertest.DeviceKCV(t, target); kcv != row.KCV {
@@ -74,13 +74,13 @@ func lostInReshare(t *testing.T, point string) {
 	at := slices.IndexFunc(c.Members, func(m *nodetest.Member) bool { return m.ID() == first })
 	there := clustertest.PauseAt(c.Members[at], point)
 	c.Approve(id, 1)
-	there.Pass(c, leader.Crash)
+	there.RunAndResume(c, leader.Crash)
 	c.Done(id)
 	row, ok := c.Leader().View().ProvenSharing()
 	if !ok || row.Plan.Epoch != 2 {
 		t.Fatalf("epoch %d is in force", row.Plan.Epoch)
 	}
-	clustertest.OnlyShares(c, row)
+	clustertest.AwaitOnlyShares(c, row)
 }
 
 func lostInDrill(t *testing.T, point string) {
@@ -93,9 +93,9 @@ func lostInDrill(t *testing.T, point string) {
 		t.Fatal(err)
 	}
 	c.Approve(opened.ID, 1)
-	there.Pass(c, func() { c.Leader().Crash() })
+	there.RunAndResume(c, func() { c.Leader().Crash() })
 	c.Done(opened.ID)
-	if row := clustertest.Ended(c, opened.ID); row.Detail != "2 of 2 sampled keys proven" {
+	if row := clustertest.AwaitEnd(c, opened.ID); row.Detail != "2 of 2 sampled keys proven" {
 		t.Error(row.Detail)
 	}
 }
@@ -112,7 +112,7 @@ func lostInGovern(t *testing.T, point string) {
 		t.Fatal(err)
 	}
 	c.Approve(opened.ID, 1)
-	there.Pass(c, func() { c.Leader().Crash() })
+	there.RunAndResume(c, func() { c.Leader().Crash() })
 	c.Eventually("the others have pinned the new set", func() bool {
 		return !slices.ContainsFunc(c.Members, func(m *nodetest.Member) bool { return m.Node != nil && clustertest.Pinned(m.Node).Number != 2 })
 	})

@@ -28,7 +28,7 @@ func TestListedAddressIsUpdatedDespiteAStaleSnapshot(t *testing.T) {
 				cluster.serves("away")
 
 				cluster.stop(1)
-				clustertest.RemoveKeptState(m)
+				clustertest.RemoveStateCopy(m)
 				if !hasStartupList {
 					clustertest.RemoveFile(m.Config.Memory, members.MemberListFile)
 				}

@@ -37,7 +37,7 @@ func setDualControl(c *nodetest.Cluster, on bool) {
 func TestASilentHolderThatIsNeededIsRemovedOnlyIfTheLossIsAccepted(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
-	for _, row := range clustertest.AnyOf(t, []struct {
+	for _, row := range clustertest.SampleRows(t, []struct {
 		version             uint64
 		dualControl, former bool
 	}{
@@ -51,7 +51,7 @@ func TestASilentHolderThatIsNeededIsRemovedOnlyIfTheLossIsAccepted(t *testing.T)
 				c := nodetest.StartWith(t, 3, nodetest.Options{
 					Operators: 2, Approvals: 2, Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(row.version) },
 				})
-				clustertest.DevicesReady(c)
+				clustertest.AwaitDevices(c)
 				if clustertest.MakeKey(t, c.Leader(), "k"); row.former {
 					clustertest.RekeyUpTo(c, api.RekeyRewrap)
 				}
@@ -62,7 +62,7 @@ func TestASilentHolderThatIsNeededIsRemovedOnlyIfTheLossIsAccepted(t *testing.T)
 				remove := func(accept bool) clustertest.Reply {
 					return operator.Post(c.Leader(), "/v1/members/remove", api.MemberRemoveRequest{Node: silent.Name, AcceptLoss: accept})
 				}
-				if said := remove(false).Failure(); said.Code != api.CodeWrongState || !strings.Contains(said.Message, "--accept-loss") {
+				if said := remove(false).APIError(); said.Code != api.CodeWrongState || !strings.Contains(said.Message, "--accept-loss") {
 					t.Fatalf("a plain removal: %+v", said)
 				}
 				switch {
@@ -80,7 +80,7 @@ func TestASilentHolderThatIsNeededIsRemovedOnlyIfTheLossIsAccepted(t *testing.T)
 					clustertest.WantCode(t, remove(true), api.CodeUnapproved)
 					clustertest.Must(t, c.Operators[1].Approve(t.Context(), c.Leader().Node, asked.ID))
 				}
-				clustertest.Read[api.Ack](t, remove(true))
+				clustertest.Decode[api.Ack](t, remove(true))
 			})
 		})
 	}
@@ -92,7 +92,7 @@ func TestAHolderIsRemovedOnceTheOthersHaveGoodShares(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		removal, operator := &fsm.MemberRemove{Node: c.Members[2].ID()}, c.Operators[0].Public().Fingerprint()
 		silent := needSilentHolder(c)
 		if err := c.Leader().ProposeAs(t.Context(), operator, removal); !errors.Is(err, fsm.WrongState) {

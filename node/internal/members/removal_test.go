@@ -52,7 +52,7 @@ func TestRemovalsInARowKeepTheMajority(t *testing.T) {
 		stays := c.Leader()
 		for _, m := range c.Members {
 			if m != stays {
-				clustertest.Ask(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: m.Name}, nil)
+				clustertest.Call(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: m.Name}, nil)
 				c.Network.Crash(m.Host)
 			}
 		}
@@ -71,9 +71,9 @@ func TestARemovalWaitsUntilRaftHasFollowedTheLastOne(t *testing.T) {
 		stays := c.Leader()
 		others := slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == stays })
 		pause := clustertest.PauseAt(stays, "removal committed")
-		clustertest.Ask(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: others[0].Name}, nil)
+		clustertest.Call(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: others[0].Name}, nil)
 		second := &fsm.MemberRemove{Node: others[1].ID()}
-		pause.Pass(c, func() {
+		pause.RunAndResume(c, func() {
 			if err := others[1].Leave(t.Context(), ""); !errors.Is(err, replog.ErrNotAppended) {
 				t.Errorf("the second removal: %v", err)
 			}
@@ -97,7 +97,7 @@ func TestARemovalDoesNotWaitForANewMember(t *testing.T) {
 		if row, _ := stays.View().Member(id); row.Voter {
 			t.Fatal("the new member already votes")
 		}
-		clustertest.Ask(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: leaves.Name}, nil)
+		clustertest.Call(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: leaves.Name}, nil)
 		c.Network.Crash(leaves.Host)
 		virtualtime.Sleep(time.Minute)
 		if !clustertest.StatusOnSocket(t.Context(), stays.Node).Quorum {
@@ -108,7 +108,7 @@ func TestARemovalDoesNotWaitForANewMember(t *testing.T) {
 
 func leave(t *testing.T, who func(c *nodetest.Cluster) *nodetest.Member, how func(*nodetest.Cluster, *nodetest.Member) error) {
 	c := nodetest.StartWith(t, 4, nodetest.Options{})
-	clustertest.DevicesReady(c)
+	clustertest.AwaitDevices(c)
 	leaves := who(c)
 	id := leaves.ID()
 	if err := how(c, leaves); err != nil {
@@ -159,7 +159,7 @@ func TestNobodyLeavesWhomTheOthersNeed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 5)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		down := []*nodetest.Member{c.Members[3], c.Members[4]}
 		ids := []dkek.NodeID{down[0].ID(), down[1].ID()}
 		for _, m := range down {
@@ -180,7 +180,7 @@ func TestNobodyLeavesWhomTheOthersNeed(t *testing.T) {
 		clustertest.WantCode(t, refused, api.CodeWrongState)
 		clustertest.WantCode(t, b.Post(leaves, "/v1/members/leave", api.MemberLeaveRequest{Node: leaves.ID().String()}), api.CodeWrongState)
 		for _, id := range ids {
-			clustertest.Read[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: id.String()}))
+			clustertest.Decode[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: id.String()}))
 		}
 		clustertest.MakeKey(t, leader, "after")
 	})
@@ -192,14 +192,14 @@ func TestWhatIsForGoodWantsTheWholeName(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		b, leader, goes := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Leader(), c.Follower()
 		id := goes.ID().String()
 		for _, text := range []string{"", goes.Name[:len(goes.Name)-1], id[:8], id[:31], strings.ToUpper(goes.Name)} {
 			clustertest.WantCode(t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: text}), api.CodeNotFound)
 		}
-		clustertest.Read[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: goes.Name}))
-		clustertest.Read[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: id}))
+		clustertest.Decode[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: goes.Name}))
+		clustertest.Decode[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: id}))
 		if _, ok := leader.View().Removed(goes.ID()); !ok {
 			t.Error("it is still a member")
 		}
@@ -211,7 +211,7 @@ func TestNobodyLeavesWithAShareThatIsNeeded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 4)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		for _, m := range c.Members {
 			c.Eventually(m.Name+"'s share is reported", func() bool {
 				row, ok := c.Members[0].View().Member(m.ID())
@@ -235,7 +235,7 @@ func TestChangedAddress(t *testing.T) {
 	noAddressRace(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{})
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		moves := c.Follower()
 		id := moves.ID()
 		moves.Close()
@@ -261,6 +261,6 @@ func TestChangedAddress(t *testing.T) {
 		opened := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: target.ID()})
 		c.Approve(opened, 1)
 		c.Done(opened)
-		clustertest.Covers(c, target, 1)
+		clustertest.AwaitKeyCount(c, target, 1)
 	})
 }

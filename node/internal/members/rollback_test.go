@@ -67,8 +67,8 @@ func TestARolledBackFolderIsRefused(t *testing.T) {
 				if role != "follower" {
 					return
 				}
-				clustertest.Ask(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: m.Name}, new(api.Ack))
-				clustertest.Empty(m)
+				clustertest.Call(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: m.Name}, new(api.Ack))
+				clustertest.WipeMember(m)
 				clustertest.JoinAgain(t, c, m)
 				clustertest.ReplaceDevice(t, c, m, "k-4")
 			})

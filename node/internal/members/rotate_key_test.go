@@ -54,7 +54,7 @@ func TestRotateEveryNodesKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{})
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		clustertest.MakeKey(t, c.Leader(), "key")
 		var stops []func()
 		for _, m := range c.Members {
@@ -85,8 +85,8 @@ func TestRotateEveryNodesKey(t *testing.T) {
 		id = clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
 		c.Done(id)
-		row := clustertest.ProvenEverywhere(t, c, 2)
-		clustertest.OnlyShares(c, row)
+		row := clustertest.AwaitProven(t, c, 2)
+		clustertest.AwaitOnlyShares(c, row)
 		for _, m := range c.Members {
 			clustertest.RotateKey(c, m)
 			m.Restart()
@@ -164,8 +164,8 @@ func TestRotateWhileAMemberIsAway(t *testing.T) {
 		}
 		virtualtime.Sleep(10 * time.Second)
 		for _, m := range others {
-			if clustertest.NodeKeys(m.Node) != 2 {
-				t.Errorf("%s has %d keys while %s does not know the new one", m.Name, clustertest.NodeKeys(m.Node), away.Name)
+			if clustertest.NodeKeyCount(m.Node) != 2 {
+				t.Errorf("%s has %d keys while %s does not know the new one", m.Name, clustertest.NodeKeyCount(m.Node), away.Name)
 			}
 			if _, err := m.RotateNodeKey(t.Context()); !errors.Is(err, fsm.WrongState) {
 				t.Errorf("%s rotates its key again: %v", m.Name, err)
@@ -179,7 +179,7 @@ func TestRotateWhileAMemberIsAway(t *testing.T) {
 		}
 		away.Start()
 		for _, m := range others {
-			clustertest.KnownToAll(c, m)
+			clustertest.AwaitNodeKey(c, m)
 		}
 		clustertest.RotateKey(c, away)
 	})
@@ -198,7 +198,7 @@ func TestRotationIsFinishedAfterACrash(t *testing.T) {
 				go m.RotateNodeKey(contextOf(m.Node))
 				s.Kill(c, m)
 				c.Eventually("the key is rotated", func() bool { return m.Fingerprint() != old })
-				clustertest.KnownToAll(c, m)
+				clustertest.AwaitNodeKey(c, m)
 				if letsIn(m.Node, old) {
 					t.Error("the old key is accepted")
 				}
@@ -212,15 +212,15 @@ func TestRotationWaitsForCeremonies(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{})
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		m := c.Follower()
 		old := m.Fingerprint()
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		if _, err := m.RotateNodeKey(t.Context()); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("rotated amid a ceremony: %v", err)
 		}
-		if m.Fingerprint() != old || clustertest.NodeKeys(m.Node) != 1 {
-			t.Errorf("the refused rotation left %d keys", clustertest.NodeKeys(m.Node))
+		if m.Fingerprint() != old || clustertest.NodeKeyCount(m.Node) != 1 {
+			t.Errorf("the refused rotation left %d keys", clustertest.NodeKeyCount(m.Node))
 		}
 		c.Approve(id, 1)
 		c.Done(id)
@@ -238,7 +238,7 @@ func TestAHolderThatCannotBeFollowedMakesAReshareDue(t *testing.T) {
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		holder := c.Follower()
 		fresh, err := holder.RotateNodeKey(t.Context())
 		if err != nil {
@@ -269,7 +269,7 @@ func TestAHolderThatCannotBeFollowedMakesAReshareDue(t *testing.T) {
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
 		c.Done(id)
-		clustertest.ProvenEverywhere(t, c, 2)
+		clustertest.AwaitProven(t, c, 2)
 		if due() != "" {
 			t.Errorf("after a reshare another is due: %s", due())
 		}
@@ -312,7 +312,7 @@ func TestCommittedKeySurvivesAFailedWrite(t *testing.T) {
 			}
 			return nil
 		})
-		clustertest.OnCrashPoint(m.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(m.Node, func(_ context.Context, point string) error {
 			if point == "rotation committed" {
 				synctest.Wait() // lets the background attempt to adopt the key fail first
 				failuresLeft.Store(1)
@@ -324,10 +324,10 @@ func TestCommittedKeySurvivesAFailedWrite(t *testing.T) {
 		if !errors.Is(err, diskErr) || !errors.Is(err, node.ErrOutcomeUnknown) {
 			t.Errorf("got %v, want the disk error and an unknown outcome", err)
 		}
-		if keys := clustertest.NodeKeys(m.Node); keys != 2 {
+		if keys := clustertest.NodeKeyCount(m.Node); keys != 2 {
 			t.Fatalf("the node has %d keys, want the old and the committed one", keys)
 		}
 		c.Eventually("the key is rotated", func() bool { return m.Fingerprint() != old })
-		clustertest.KnownToAll(c, m)
+		clustertest.AwaitNodeKey(c, m)
 	})
 }

@@ -80,7 +80,7 @@ func TestAMemberGetsASlowSnapshotFromALeaderThatJoinedMeanwhile(t *testing.T) {
 				t.Errorf("%s says %q", m.Name, warning)
 			}
 		}
-		said := clustertest.NewBrowser(t, c, nodetest.NewOperator("unknown").Key).Get(away, "/v1/keys").Failure()
+		said := clustertest.NewBrowser(t, c, nodetest.NewOperator("unknown").Key).Get(away, "/v1/keys").APIError()
 		if !strings.Contains(said.Hint, "catching up") {
 			t.Errorf("a caller whom the member does not know is told %+v", said)
 		}

@@ -56,7 +56,7 @@ func TestOperatorsEnableANewCommandVersion(t *testing.T) {
 
 		c.Members[2].Crash() // its repair may need the new version
 		for range 2 {
-			clustertest.Ask(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
+			clustertest.Call(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
 			wantStatus(fsm.CommandVersion, 0)
 		}
 	})
@@ -91,7 +91,7 @@ func TestARestoreReturnsToTheEnabledVersion(t *testing.T) {
 			installThisBuild(c.Members...)
 			file := clustertest.Backup(t, c)
 			if want > fsm.MaxAutoUpgradeVersion {
-				clustertest.Ask(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
+				clustertest.Call(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
 			}
 			virtualtime.Sleep(time.Second)
 			clustertest.LoseLogs(c)

@@ -19,7 +19,7 @@ import (
 
 func addLogins(c *nodetest.Cluster, names ...string) {
 	for _, name := range names {
-		clustertest.Ask(c, c.Leader(), api.ClientAdd, api.ClientAddRequest{
+		clustertest.Call(c, c.Leader(), api.ClientAdd, api.ClientAddRequest{
 			Name: name, Role: api.User, Prefixes: []string{"a/", "b/"}, Verbs: []api.Verb{api.VerbSign, api.VerbList},
 			Auth: api.AuthLogin, Limits: []api.Limit{{Keys: "a/*", Count: 10, PerSeconds: 60}},
 			Login: &api.LoginBinding{
@@ -30,7 +30,7 @@ func addLogins(c *nodetest.Cluster, names ...string) {
 }
 
 func setClient(c *nodetest.Cluster, q api.ClientSetRequest) {
-	clustertest.Ask(c, c.Leader(), api.ClientSet, q, nil)
+	clustertest.Call(c, c.Leader(), api.ClientSet, q, nil)
 }
 
 func replaceIssuerKeys(c *nodetest.Cluster, name string) {
@@ -164,7 +164,7 @@ func TestMembersCompareAPlanWithTheNarrowingsThatTheyKnow(t *testing.T) {
 		replaceIssuerKeys(c, "ci")
 		virtualtime.Sleep(time.Second)
 		clustertest.LoseLogs(c)
-		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)}
+		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
 
 		plan, err := clustertest.PlanRestore(t, c, behind, file, options)
 		clustertest.Must(t, err)
@@ -221,7 +221,7 @@ func TestMembersAcceptOnlyRestrictionsThatTheyHaveNotRecorded(t *testing.T) {
 			content, _ := json.Marshal(known)
 			clustertest.WriteFile(planner.Config.Memory, "known-clients", content)
 
-			options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)}
+			options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
 			plan, err := clustertest.PlanRestore(t, c, planner, file, options)
 			if err != nil || len(plan.NarrowedClients) != 1 {
 				t.Fatalf("%s: the plan does not have the row: %v", name, err)
@@ -246,7 +246,7 @@ func TestARestoreRemovesAClientWhoseChangeTheBackupCannotExpress(t *testing.T) {
 		m.Config.Memory.ReadUpTo(fsm.CommandVersion)
 		m.Start()
 		virtualtime.Sleep(time.Minute)
-		clustertest.Ask(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
+		clustertest.Call(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
 		replaceIssuerKeys(c, "changed")
 		wantNote(t, wantRestoredClients(t, c, file, "kept"), "needs a newer command version")
 	})
@@ -285,7 +285,7 @@ func TestAnOldProgramCannotRenameATokenThatARestoreKeptRemoved(t *testing.T) {
 		})
 		reply := clustertest.NewBrowser(t, c, c.Operators[0].Key).Send(c.Leader(), "POST", "/v1/clients",
 			clustertest.NewRequestID(), body, "User-Agent", "Go-http-client/1.1")
-		if failure := reply.Failure(); failure.Cause != api.CauseTokenRemoved {
+		if failure := reply.APIError(); failure.Cause != api.CauseTokenRemoved {
 			t.Errorf("the token was not refused as removed: %+v", failure)
 		}
 	})

@@ -19,7 +19,7 @@ import (
 
 func addTokens(c *nodetest.Cluster, names ...string) {
 	for _, name := range names {
-		clustertest.Ask(c, c.Leader(), api.ClientAdd, api.ClientAddRequest{
+		clustertest.Call(c, c.Leader(), api.ClientAdd, api.ClientAddRequest{
 			Name: name, Role: api.User, Prefixes: []string{""}, Verbs: []api.Verb{api.VerbSign},
 			Auth: api.AuthToken, Fingerprint: fsm.TokenFingerprint(c.Leader().Cluster(), name).String(), Revive: true,
 		}, nil)
@@ -28,7 +28,7 @@ func addTokens(c *nodetest.Cluster, names ...string) {
 
 func removeClients(c *nodetest.Cluster, names ...string) {
 	for _, name := range names {
-		clustertest.Ask(c, c.Leader(), api.ClientRemove, api.ClientRemoveRequest{Client: name}, nil)
+		clustertest.Call(c, c.Leader(), api.ClientRemove, api.ClientRemoveRequest{Client: name}, nil)
 	}
 	virtualtime.Sleep(time.Second)
 }
@@ -106,7 +106,7 @@ func TestMembersCompareAPlanWithTheRemovalsThatTheyKnow(t *testing.T) {
 		removeClients(c, "stolen")
 		clustertest.LoseLogs(c)
 		clustertest.WriteFile(damaged.Config.Memory, "known-clients", []byte("damaged"))
-		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)}
+		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
 		planAt := func(m *nodetest.Member) *node.RecoveryPlan {
 			plan, err := clustertest.PlanRestore(t, c, m, file, options)
 			clustertest.Must(t, err)
@@ -154,7 +154,7 @@ func TestAnInterruptedRestoreRecordsTheRemovedClients(t *testing.T) {
 			file := clustertest.Backup(t, c)
 			removeClients(c, "stolen")
 			clustertest.LoseLogs(c)
-			options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)}
+			options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
 			plan := must(clustertest.PlanRestore(t, c, knowing, file, options))
 			approvals := clustertest.SignedBy(t, plan, c.Operators...)
 

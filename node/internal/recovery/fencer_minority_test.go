@@ -40,6 +40,6 @@ func TestTheKeysOfAFencedMemberAreRescuedWithoutAMajority(t *testing.T) {
 		backup := clustertest.ReadBackup(t, reply.Body)
 		_, err := keybackup.Import(t.Context(), keybackup.Through(remote), backup, keybackup.Options{})
 		clustertest.Must(t, err)
-		clustertest.SignsAt(t, recovered, "second-0")
+		clustertest.CheckSignAt(t, recovered, "second-0")
 	})
 }

@@ -31,7 +31,7 @@ func runWithKey(t *testing.T, size int, test func(t *testing.T, c *nodetest.Clus
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, size, nodetest.Options{Operators: 2, Approvals: 2})
 		clustertest.MakeKeys(t, c.Leader(), "k", 1)
-		clustertest.HeldBy(t, c, c.Leader(), size, "k-0")
+		clustertest.AwaitCopies(t, c, c.Leader(), size, "k-0")
 		virtualtime.Sleep(15 * time.Second)
 		test(t, c)
 	})
@@ -156,7 +156,7 @@ func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 		backup := clustertest.ReadBackup(t, reply.Body)
 		_, err = keybackup.Import(t.Context(), keybackup.Through(remote), backup, keybackup.Options{})
 		clustertest.Must(t, err)
-		clustertest.SignsAt(t, recovered, "second-0")
+		clustertest.CheckSignAt(t, recovered, "second-0")
 
 		c.CrashAll(lost...)
 		virtualtime.Sleep(30 * time.Second)
@@ -177,7 +177,7 @@ func TestNeitherClusterAdvisesWipingWhileBothRun(t *testing.T) {
 			}
 		}
 		split(t, c, 1)
-		clustertest.Ask(c, lost[0], api.MemberRemove, api.MemberRemoveRequest{Node: recovered.Name}, nil)
+		clustertest.Call(c, lost[0], api.MemberRemove, api.MemberRemoveRequest{Node: recovered.Name}, nil)
 		virtualtime.Sleep(15 * time.Second)
 		wantAdvice(lost[0], 1, 0)
 		clustertest.Must(t, clustertest.LocalOf(lost[0].Node).Fence())
@@ -210,7 +210,7 @@ func TestAFencedMemberErasesAndServesNothingForTheOthers(t *testing.T) {
 		heal(c)
 		wantFenced(t, true, fenced)
 		wantWarning(t, c, c.Members[0], "node-1 was declared lost", api.CauseNotFenced)
-		clustertest.SignsAt(t, old[0], "k-0")
+		clustertest.CheckSignAt(t, old[0], "k-0")
 		err := clustertest.ForgeUse(t.Context(), old[0].Node, fenced.ID(), dkek.Fingerprint{}, "k-0", make([]byte, 32))
 		if err == nil || !strings.Contains(err.Error(), "fenced") {
 			t.Errorf("a forwarded operation: %v", err)
@@ -262,7 +262,7 @@ func TestARestoreFencesItsLostMember(t *testing.T) {
 		isolateSurvivors(c, 2)
 		restored[1].Crash()
 		clustertest.RestoreAll(t, c, restored, file, node.RestoreOptions{Lost: []string{lost.Name}, AcceptLoss: true})
-		clustertest.SignsAt(t, lost, "k-0") // under its stale state
+		clustertest.CheckSignAt(t, lost, "k-0") // under its stale state
 		heal(c)
 		wantFenced(t, true, lost)
 
@@ -270,7 +270,7 @@ func TestARestoreFencesItsLostMember(t *testing.T) {
 		c.CrashAll()
 		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{Back: []string{lost.Name}, AcceptLoss: true})
 		virtualtime.Sleep(30 * time.Second)
-		clustertest.SignsAt(t, lost, "k-0")
+		clustertest.CheckSignAt(t, lost, "k-0")
 	})
 }
 
@@ -354,7 +354,7 @@ func TestOperatorsCanKeepTheFencedCluster(t *testing.T) {
 			clustertest.RemoveFile(m.Config.Memory, local.FencedFile)
 			m.Start()
 		}
-		clustertest.Ask(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: recovered.Name}, nil)
+		clustertest.Call(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: recovered.Name}, nil)
 		recovered.Start()
 		virtualtime.Sleep(30 * time.Second)
 		clustertest.MakeKeys(t, lost[0], "after", 1)

@@ -22,7 +22,7 @@ func TestRecoveryByRootLeavesTheFolderToTheNode(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	c := nodetest.StartWith(t, 3, nodetest.Options{Dir: t.TempDir()})
 	clustertest.MakeKeys(t, c.Leader(), "k", 1)
-	clustertest.HeldBy(t, c, c.Members[0], 3, "k-0")
+	clustertest.AwaitCopies(t, c, c.Members[0], 3, "k-0")
 	c.CrashAll()
 	dir, outside := c.Members[0].Config.Dir, filepath.Join(t.TempDir(), "outside")
 	clustertest.Must(t, errors.Join(exec.Command("chown", "-R", "1234:5678", dir).Run(), os.WriteFile(outside, nil, 0o600),

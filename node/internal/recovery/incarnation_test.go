@@ -181,7 +181,7 @@ func TestAHostKeepsAMemberRemoved(t *testing.T) {
 		stolen.Crash()
 		clustertest.Must(t, c.Leader().Embedder.Raft.RemoveServer(raft.ServerID(stolen.Name), 0, 0).Error())
 		virtualtime.Sleep(time.Minute)
-		clustertest.Ask(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: stolen.Name}, nil)
+		clustertest.Call(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: stolen.Name}, nil)
 		clustertest.Reshare(t, c, node.CeremonyOptions{})
 		later := backUpHost(t, c)
 		for _, want := range []string{added.Name + " joined after the backup", "2 holders of epoch 2 are left"} {
@@ -201,7 +201,7 @@ func TestAHostsBackupFromBeforeAChangeOfPolicy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := startHosts(t)
 		m, restore := c.Leader(), backUpHost(t, c)
-		clustertest.Ask(c, m, api.OperatorGovern, api.GovernRequest{Number: 1, Policy: &api.Policy{Copies: 2, DeleteAfterSeconds: 60}}, nil)
+		clustertest.Call(c, m, api.OperatorGovern, api.GovernRequest{Number: 1, Policy: &api.Policy{Copies: 2, DeleteAfterSeconds: 60}}, nil)
 		c.Approve(m.Ceremonies()[0].ID, 1)
 		virtualtime.Sleep(time.Second)
 		later := backUpHost(t, c)

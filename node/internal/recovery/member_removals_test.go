@@ -35,7 +35,7 @@ func TestAResumeLearnsOfRemovalsFromOtherMembers(t *testing.T) {
 		clustertest.Must(t, leader.Embedder.Raft.RemoveServer(raft.ServerID(stolen.Name), 0, 0).Error())
 		stolen.Crash()
 		virtualtime.Sleep(time.Minute)
-		clustertest.Ask(c, leader, api.MemberRemove, api.MemberRemoveRequest{Node: stolen.Name, AcceptLoss: true}, nil)
+		clustertest.Call(c, leader, api.MemberRemove, api.MemberRemoveRequest{Node: stolen.Name, AcceptLoss: true}, nil)
 		virtualtime.Sleep(time.Second)
 		restore()
 		c.Network.HealAll()
@@ -47,7 +47,7 @@ func TestAResumeLearnsOfRemovalsFromOtherMembers(t *testing.T) {
 		// The witnesses also remember the removal without their copy of the state.
 		for _, m := range []*nodetest.Member{witness, leader} {
 			m.Close()
-			clustertest.RemoveKeptState(m)
+			clustertest.RemoveStateCopy(m)
 			m.Start()
 			virtualtime.Sleep(time.Minute)
 		}

@@ -27,7 +27,7 @@ func TestAStaleRestorePlanNeedsARunningMember(t *testing.T) {
 		clustertest.Must(t, c.Leader().DeleteKey(t.Context(), "k", time.Hour))
 		file := clustertest.Backup(t, c)
 		clustertest.LoseLogs(c)
-		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)}
+		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
 		plan := must(clustertest.PlanRestore(t, c, early, file, options))
 		approvals := clustertest.SignedBy(t, plan, c.Operators...)
 		clustertest.Must(t, clustertest.Restore(t, c, early, file, plan, approvals))

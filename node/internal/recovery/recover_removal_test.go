@@ -34,7 +34,7 @@ func TestALeaderThatFailsDuringARemovalIsRecovered(t *testing.T) {
 			return len(members) == 2 && !slices.ContainsFunc(members, func(m api.Member) bool { return m.Suffrage != "voter" })
 		})
 		hold := clustertest.HoldAt(stays, "removal committed")
-		clustertest.Ask(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: leaves.Name}, nil)
+		clustertest.Call(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: leaves.Name}, nil)
 		leaves.Crash()
 		hold.Kill(c, stays)
 		virtualtime.Sleep(time.Minute)
@@ -43,8 +43,8 @@ func TestALeaderThatFailsDuringARemovalIsRecovered(t *testing.T) {
 		}
 		stays.Crash()
 		clustertest.RecoverAt(t, c, stays, leaves.Name)
-		clustertest.HeldBy(t, c, stays, 1, "k")
-		clustertest.SignsAt(t, stays, "k")
+		clustertest.AwaitCopies(t, c, stays, 1, "k")
+		clustertest.CheckSignAt(t, stays, "k")
 	})
 }
 

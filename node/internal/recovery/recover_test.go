@@ -42,10 +42,10 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
 		clustertest.MakeKeys(t, c.Leader(), "k", 3)
 		last, gone := c.Members[2], c.Members[:2]
-		clustertest.HeldBy(t, c, last, 3, "k-0", "k-1", "k-2")
+		clustertest.AwaitCopies(t, c, last, 3, "k-0", "k-1", "k-2")
 		clustertest.Must(t, clustertest.TakeSnapshot(last.Node)) // these keys stay on disk, and the next is in the log
 		clustertest.MakeKeys(t, c.Leader(), "late", 1)
-		clustertest.HeldBy(t, c, last, 3, "late-0")
+		clustertest.AwaitCopies(t, c, last, 3, "late-0")
 		last.Crash()
 		refused := func(why string, lost ...string) {
 			t.Helper()
@@ -97,17 +97,17 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 		s.Close()
 		last.Start()
 		for i := range 3 {
-			clustertest.SignsAt(t, c.Leader(), fmt.Sprintf("k-%d", i))
+			clustertest.CheckSignAt(t, c.Leader(), fmt.Sprintf("k-%d", i))
 		}
-		clustertest.SignsAt(t, last, "late-0")
+		clustertest.CheckSignAt(t, last, "late-0")
 		clustertest.MakeKeys(t, last, "after", 1)
-		clustertest.SignsAt(t, last, "after-0")
+		clustertest.CheckSignAt(t, last, "after-0")
 		view := last.View()
 		row, _ := view.Cluster()
 		if row.Incarnation != 2 || view.Count(fsm.TableMembers) != 1 {
 			t.Errorf("incarnation %d, %d members", row.Incarnation, view.Count(fsm.TableMembers))
 		}
-		status := clustertest.Read[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(last, "/v1/status"))
+		status := clustertest.Decode[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(last, "/v1/status"))
 		if warnings := strings.Join(status.Warnings, "\n"); !strings.Contains(warnings,
 			"the DKEK cannot be put together any more: of epoch 1, 1 holder is left (node-2), and 2 are needed") ||
 			strings.Contains(warnings, "reshare is due") || status.Restore.Possible {
@@ -115,7 +115,7 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 		}
 		runs(t, last)
 		last.Restart()
-		clustertest.SignsAt(t, c.Leader(), "after-0")
+		clustertest.CheckSignAt(t, c.Leader(), "after-0")
 	})
 }
 
@@ -139,7 +139,7 @@ func TestRecoverAtTheFurthestSurvivor(t *testing.T) {
 		}
 		c.Eventually("the other survivor has everything",
 			func() bool { return clustertest.LastLogIndex(furthest.Node) == clustertest.LastLogIndex(leader.Node) })
-		clustertest.HeldBy(t, c, leader, 4, "k-0", "k-1", "k-2")
+		clustertest.AwaitCopies(t, c, leader, 4, "k-0", "k-1", "k-2")
 		var lost []string
 		c.CrashAll(others...)
 		for _, m := range others {
@@ -171,17 +171,17 @@ func TestRecoverAtTheFurthestSurvivor(t *testing.T) {
 		})
 		for _, m := range both {
 			for i := range 3 {
-				clustertest.SignsAt(t, m, fmt.Sprintf("k-%d", i))
+				clustertest.CheckSignAt(t, m, fmt.Sprintf("k-%d", i))
 			}
 		}
 		clustertest.MakeKeys(t, c.Leader(), "after", 2)
-		clustertest.HeldBy(t, c, furthest, 2, "after-0", "after-1")
+		clustertest.AwaitCopies(t, c, furthest, 2, "after-0", "after-1")
 		virtualtime.Sleep(time.Minute)
 		runs(t, both...)
 		for _, m := range both {
 			m.Restart()
 		}
-		clustertest.SignsAt(t, c.Leader(), "after-1")
+		clustertest.CheckSignAt(t, c.Leader(), "after-1")
 	})
 }
 
@@ -193,10 +193,10 @@ func TestLostMembersThatComeBackAreRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.MakeKeys(t, c.Leader(), "k", 1)
-		clustertest.HeldBy(t, c, c.Members[0], 3, "k-0")
+		clustertest.AwaitCopies(t, c, c.Members[0], 3, "k-0")
 		c.CrashAll()
 		clustertest.RecoverAt(t, c, c.Members[0], "node-1", "node-2")
-		clustertest.SignsAt(t, c.Leader(), "k-0")
+		clustertest.CheckSignAt(t, c.Leader(), "k-0")
 		for _, m := range c.Members[1:] {
 			c.Network.Resume(m.Host)
 			opened, err := node.Open(t.Context(), m.Config)
@@ -248,7 +248,7 @@ func TestRecoverIsFinishedAfterACrash(t *testing.T) {
 	dir := t.TempDir()
 	c := nodetest.StartWith(t, 3, nodetest.Options{Dir: dir})
 	clustertest.MakeKeys(t, c.Leader(), "k", 1)
-	clustertest.HeldBy(t, c, c.Members[0], 3, "k-0")
+	clustertest.AwaitCopies(t, c, c.Members[0], 3, "k-0")
 	c.CrashAll()
 	m := c.Members[0]
 	folder := m.Config.Dir + "/raft"
@@ -281,14 +281,14 @@ func TestRecoverIsFinishedAfterACrash(t *testing.T) {
 		t.Fatal(err)
 	}
 	m.Start()
-	clustertest.SignsAt(t, c.Leader(), "k-0")
+	clustertest.CheckSignAt(t, c.Leader(), "k-0")
 	m.Close()
 	if err := os.Rename(folder, folder+".next"); err != nil {
 		t.Fatal(err)
 	}
 	again()
 	m.Start()
-	clustertest.SignsAt(t, c.Leader(), "k-0")
+	clustertest.CheckSignAt(t, c.Leader(), "k-0")
 }
 
 // If t holders are among the survivors, devices can still be filled. Here three of five
@@ -301,7 +301,7 @@ func TestRecoverWithEnoughHolders(t *testing.T) {
 		c.Add()
 		c.Add()
 		clustertest.MakeKeys(t, c.Leader(), "k", 2)
-		clustertest.HeldBy(t, c, c.Leader(), 3, "k-0", "k-1")
+		clustertest.AwaitCopies(t, c, c.Leader(), 3, "k-0", "k-1")
 		virtualtime.Sleep(5 * time.Second)
 		c.CrashAll()
 		c.Members[1].Start()
@@ -326,7 +326,7 @@ func TestRecoverWithEnoughHolders(t *testing.T) {
 		c.Approve(opened.ID, 1)
 		c.Done(opened.ID)
 		for i := range 2 {
-			clustertest.SignsAt(t, replaced, fmt.Sprintf("k-%d", i))
+			clustertest.CheckSignAt(t, replaced, fmt.Sprintf("k-%d", i))
 		}
 	})
 }
@@ -340,7 +340,7 @@ func TestRecoverVoidsWhatIsOpen(t *testing.T) {
 		if _, err := c.Leader().CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.ECDSAP256}); err != nil {
 			t.Fatal(err)
 		}
-		clustertest.HeldBy(t, c, c.Members[0], 3, "k")
+		clustertest.AwaitCopies(t, c, c.Members[0], 3, "k")
 		opened, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
@@ -355,7 +355,7 @@ func TestRecoverVoidsWhatIsOpen(t *testing.T) {
 		if row, ok := c.Members[0].View().Ceremony(opened.ID); !ok || row.Outcome != fsm.OutcomeVoid {
 			t.Errorf("the ceremony is %+v", row)
 		}
-		clustertest.SignsAt(t, c.Members[0], "k")
+		clustertest.CheckSignAt(t, c.Members[0], "k")
 	})
 }
 

@@ -30,7 +30,7 @@ func startOnDisk(t *testing.T) *onDisk {
 	t.Helper()
 	c := nodetest.StartWith(t, 3, nodetest.Options{Dir: t.TempDir()})
 	clustertest.MakeKeys(t, c.Leader(), "k", 1)
-	clustertest.HeldBy(t, c, c.Members[0], 3, "k-0")
+	clustertest.AwaitCopies(t, c, c.Members[0], 3, "k-0")
 	d := &onDisk{Cluster: c, m: c.Members[0], dir: c.Members[0].Config.Dir}
 	d.file = clustertest.Backup(t, c)
 	b := clustertest.ReadBackup(t, d.file)
@@ -44,7 +44,7 @@ func (d *onDisk) path(name string) string { return filepath.Join(d.dir, name) }
 
 func (d *onDisk) plan(t *testing.T) (*node.RecoveryPlan, []fsm.Approval) {
 	t.Helper()
-	plan, err := clustertest.PlanRestore(t, d.Cluster, d.m, d.file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, d.Cluster, d.Members)})
+	plan, err := clustertest.PlanRestore(t, d.Cluster, d.m, d.file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, d.Cluster, d.Members)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -140,7 +140,7 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 			t.Fatal(err)
 		}
 		d.Members[1].Start()
-		clustertest.SignsAt(t, d.Leader(), "k-0")
+		clustertest.CheckSignAt(t, d.Leader(), "k-0")
 		if err := clustertest.Restore(t, d.Cluster, d.Members[2], d.file, plan, approvals); err != nil {
 			t.Fatal(err)
 		}
@@ -149,7 +149,7 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 			row, ok := d.Members[2].View().Cluster()
 			return ok && row.Incarnation == 2
 		})
-		clustertest.SignsAt(t, d.Members[2], "k-0")
+		clustertest.CheckSignAt(t, d.Members[2], "k-0")
 		runs(t, d.Members...)
 	})
 }
@@ -160,7 +160,7 @@ func TestRestoreLosesNoMoreThanWasSigned(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		d := startOnDisk(t)
-		known := clustertest.KnownTo(t, d.Cluster, d.Members)
+		known := clustertest.MaxKnownIndex(t, d.Cluster, d.Members)
 		plan, err := clustertest.PlanRestore(t, d.Cluster, d.m, d.file, node.RestoreOptions{AcceptLoss: true, Known: known})
 		if err != nil {
 			t.Fatal(err)
@@ -217,8 +217,8 @@ func TestRestoreOverALogThatDoesNotRead(t *testing.T) {
 			}
 		}
 		clustertest.RestoreAll(t, d.Cluster, d.Members, d.file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.RestoredEverywhere(t, d.Cluster, 2, 3)
-		clustertest.SignsAt(t, d.Leader(), "k-0")
+		clustertest.AwaitIncarnation(t, d.Cluster, 2, 3)
+		clustertest.CheckSignAt(t, d.Leader(), "k-0")
 		if _, err := os.Stat(d.path("raft-before-2/log.db")); err != nil {
 			t.Errorf("the former log: %v", err)
 		}
@@ -247,7 +247,7 @@ func TestRestoreOnNewMachines(t *testing.T) {
 			m.NewDevice()
 		}
 		clustertest.RestoreAll(t, d.Cluster, d.Members, d.file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.RestoredEverywhere(t, d.Cluster, 2, 3)
+		clustertest.AwaitIncarnation(t, d.Cluster, 2, 3)
 		for _, m := range d.Members {
 			d.Eventually("the blank device is known", func() bool {
 				row, ok := d.Leader().View().Member(m.ID())
@@ -262,7 +262,7 @@ func TestRestoreOnNewMachines(t *testing.T) {
 				key, ok := m.View().Key("k-0")
 				return ok && slices.Contains(m.View().Coverage(key.ID, 1), m.ID())
 			})
-			clustertest.SignsAt(t, m, "k-0")
+			clustertest.CheckSignAt(t, m, "k-0")
 		}
 		runs(t, d.Members...)
 	})

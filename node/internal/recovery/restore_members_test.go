@@ -27,7 +27,7 @@ func TestRestoreQueriesAMemberThatOnlyTheBackupLists(t *testing.T) {
 		lateKey := transport.Fingerprint(late.Fingerprint())
 		file := clustertest.Backup(t, c)
 		settled(c)
-		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)}
+		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
 		plan, err := clustertest.PlanRestore(t, c, stale, file, options)
 		clustertest.Must(t, err)
 		approvals := clustertest.SignedBy(t, plan, c.Operators...)
@@ -63,7 +63,7 @@ func TestAMemberThatOnlyTheBackupListsCannotVouchForAStalePlan(t *testing.T) {
 		late := c.Add()
 		file := clustertest.Backup(t, c)
 		settled(c)
-		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)}
+		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
 		plan := must(clustertest.PlanRestore(t, c, late, file, options))
 		approvals := clustertest.SignedBy(t, plan, c.Operators...)
 		clustertest.Must(t, clustertest.Restore(t, c, late, file, plan, approvals))

@@ -108,7 +108,7 @@ func TestRestoreRefusesFormerOperators(t *testing.T) {
 		settled(c)
 		clustertest.RemoveFile(c.Members[0].Config.Memory, "later")
 		restoreRefused(t, c, c.Members[0], before, "the backup ends at operator set 1, and set 2 is in force here", node.RestoreOptions{})
-		plan, err := clustertest.PlanRestore(t, c, c.Members[1], before, node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)})
+		plan, err := clustertest.PlanRestore(t, c, c.Members[1], before, node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -130,7 +130,7 @@ func TestRestoreRefusesFormerOperators(t *testing.T) {
 		for _, m := range c.Members {
 			m.Start()
 		}
-		clustertest.RestoredEverywhere(t, c, 2, 3)
+		clustertest.AwaitIncarnation(t, c, 2, 3)
 		if row, _ := c.Leader().View().Cluster(); row.Operators.Number != 2 || len(row.Operators.Operators) != 1 {
 			t.Errorf("the operators are %+v", row.Operators)
 		}
@@ -162,18 +162,18 @@ func TestRestoreKeepsThePresentRulesAndNodeKeys(t *testing.T) {
 			!strings.Contains(notes, "rotated 6 times") {
 			t.Errorf("the plan says\n%s", notes)
 		}
-		clustertest.RestoredEverywhere(t, c, 2, 3)
+		clustertest.AwaitIncarnation(t, c, 2, 3)
 		if row, _ := c.Leader().View().Cluster(); row.Operators.Number != 2 || row.Policy.Copies != 2 {
 			t.Errorf("the cluster is %+v", row)
 		}
-		clustertest.SignsAt(t, c.Leader(), "k-0")
+		clustertest.CheckSignAt(t, c.Leader(), "k-0")
 		runs(t, c.Members...)
 		clustertest.ReplaceDevice(t, c, c.Follower(), "k-0")
 
 		// The same backup again: the changes are known after the restore too.
 		settled(c)
 		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.SignsAt(t, c.Leader(), "k-0")
+		clustertest.CheckSignAt(t, c.Leader(), "k-0")
 		runs(t, c.Members...)
 	})
 }
@@ -197,7 +197,7 @@ func TestRestoreBringsOperatorsToANodeThatLagged(t *testing.T) {
 		settled(c)
 		c.Operators = c.Operators[:1]
 		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.RestoredEverywhere(t, c, 2, 3)
+		clustertest.AwaitIncarnation(t, c, 2, 3)
 		c.Eventually("the set of the backup is pinned", func() bool { return clustertest.Pinned(lags.Node).Number == 2 })
 		clustertest.ReplaceDevice(t, c, lags)
 	})
@@ -228,10 +228,10 @@ func TestRestoreBringsARemovedMemberBackWhenAsked(t *testing.T) {
 			t.Errorf("at the one that is lost: %v", err)
 		}
 		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true, Back: []string{"node-2"}})
-		clustertest.RestoredEverywhere(t, c, 2, 3)
-		clustertest.SignsAt(t, gone, "k-0")
+		clustertest.AwaitIncarnation(t, c, 2, 3)
+		clustertest.CheckSignAt(t, gone, "k-0")
 		gone.Restart()
-		clustertest.SignsAt(t, gone, "k-0")
+		clustertest.CheckSignAt(t, gone, "k-0")
 	})
 }
 
@@ -246,8 +246,8 @@ func TestRestoreWithoutLostMembers(t *testing.T) {
 		settled(c)
 		c.Members = all[:2]
 		clustertest.RestoreAll(t, c, all[:2], file, node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-2"}})
-		clustertest.RestoredEverywhere(t, c, 2, 2)
-		clustertest.SignsAt(t, all[1], "k-0")
+		clustertest.AwaitIncarnation(t, c, 2, 2)
+		clustertest.CheckSignAt(t, all[1], "k-0")
 		clustertest.ReplaceDevice(t, c, all[1], "k-0") // t is 2, and two holders are left
 		runs(t, all[:2]...)
 	})
@@ -264,7 +264,7 @@ func TestRestoreGoesOnWithTheSharesThatThereAre(t *testing.T) {
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
 		c.Done(id)
-		clustertest.ProvenEverywhere(t, c, 2)
+		clustertest.AwaitProven(t, c, 2)
 		c.Eventually("the old shares are erased", func() bool {
 			for _, m := range c.Members {
 				if len(m.Shares()) != 1 {
@@ -279,16 +279,16 @@ func TestRestoreGoesOnWithTheSharesThatThereAre(t *testing.T) {
 			!strings.Contains(notes, "3 holders of epoch 2 are left") {
 			t.Errorf("the plan says\n%s", notes)
 		}
-		clustertest.RestoredEverywhere(t, c, 2, 3)
-		clustertest.ProvenEverywhere(t, c, 2)
+		clustertest.AwaitIncarnation(t, c, 2, 3)
+		clustertest.AwaitProven(t, c, 2)
 		clustertest.ReplaceDevice(t, c, c.Follower(), "k-0", "k-1")
 		id = clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
 		c.Done(id)
-		clustertest.ProvenEverywhere(t, c, 4) // the backup may not have had an epoch 3
+		clustertest.AwaitProven(t, c, 4) // the backup may not have had an epoch 3
 		clustertest.MakeKeys(t, c.Leader(), "after", 1)
 		for _, m := range c.Members {
-			clustertest.SignsAt(t, m, "after-0")
+			clustertest.CheckSignAt(t, m, "after-0")
 		}
 		runs(t, c.Members...)
 	})
@@ -308,7 +308,7 @@ func TestRestoreRefusesSharesThatAreGone(t *testing.T) {
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
 		c.Done(id)
-		clustertest.ProvenEverywhere(t, c, 2)
+		clustertest.AwaitProven(t, c, 2)
 		c.Eventually("proven at all", func() bool {
 			for _, m := range c.Members {
 				if shares := m.Shares(); len(shares) != 1 || !shares[0].Proven {
@@ -322,7 +322,7 @@ func TestRestoreRefusesSharesThatAreGone(t *testing.T) {
 		clustertest.RemoveFile(away.Config.Memory, "proofs/2-1")
 		clustertest.RemoveFile(away.Config.Memory, "proofs/1-1")
 		restoreRefused(t, c, away, file, "no good proof of it: make the plan at another holder", node.RestoreOptions{})
-		plan, err := clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)})
+		plan, err := clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -341,16 +341,16 @@ func TestRestoreRefusesAPlanThatKnowsLessOfTheShares(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.MakeKeys(t, c.Leader(), "k", 1)
 		file := clustertest.Backup(t, c)
-		clustertest.ProvenEverywhere(t, c, 1)
+		clustertest.AwaitProven(t, c, 1)
 		late, knows := c.Members[2], c.Members[0]
 		former := mustRead(late.Config.Memory, t, "shares/1-1")
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
 		c.Done(id)
-		clustertest.ProvenEverywhere(t, c, 2)
+		clustertest.AwaitProven(t, c, 2)
 		c.Eventually("the old shares are erased", func() bool { return len(late.Shares()) == 1 && len(knows.Shares()) == 1 })
 		settled(c)
-		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)}
+		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
 		for _, s := range []struct{ forget, why string }{
 			{"proofs/2-1", "came into force here after the backup was made"}, // the shares were dealt, but not seen proven
 			{"shares/2-1", "has seen epoch 2, and the plan knows of epoch 1"},
@@ -381,7 +381,7 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := nodetest.Start(t, 3)
 			clustertest.MakeKeys(t, c.Leader(), "k", 1)
-			clustertest.HeldBy(t, c, c.Leader(), 3, "k-0")
+			clustertest.AwaitCopies(t, c, c.Leader(), 3, "k-0")
 			left := c.Leader()
 			others := slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == left })
 			file := clustertest.Backup(t, c)
@@ -407,7 +407,7 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 				t.Error("planned while a member answers")
 			}
 			left.Crash()
-			plan, err := clustertest.PlanRestore(t, c, others[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, others)})
+			plan, err := clustertest.PlanRestore(t, c, others[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, others)})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -421,9 +421,9 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 			for _, m := range others {
 				m.Start()
 			}
-			clustertest.RestoredEverywhere(t, c, 2, 3)
+			clustertest.AwaitIncarnation(t, c, 2, 3)
 			clustertest.MakeKeys(t, others[0], "again", 1)
-			clustertest.SignsAt(t, others[1], "k-0")
+			clustertest.CheckSignAt(t, others[1], "k-0")
 			for _, m := range others {
 				if _, err := m.Key(t.Context(), "after-0"); !errors.Is(err, fsm.NotFound) {
 					t.Errorf("the former state is back: %v", err)
@@ -431,7 +431,7 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 			}
 			virtualtime.Sleep(time.Minute)
 			runs(t, c.Members...)
-			clustertest.SignsAt(t, left, "again-0")
+			clustertest.CheckSignAt(t, left, "again-0")
 		})
 	}
 }
@@ -467,12 +467,12 @@ func TestRestoreOverForgedNumbers(t *testing.T) {
 			t.Errorf("it continues from %+v", forged)
 		}
 		clustertest.RestoreAll(t, d.Cluster, d.Members, d.file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.RestoredEverywhere(t, d.Cluster, 2, 3)
-		clustertest.SignsAt(t, d.Leader(), "k-0")
+		clustertest.AwaitIncarnation(t, d.Cluster, 2, 3)
+		clustertest.CheckSignAt(t, d.Leader(), "k-0")
 		for _, m := range d.Members {
 			m.Restart()
 		}
-		clustertest.SignsAt(t, d.Leader(), "k-0")
+		clustertest.CheckSignAt(t, d.Leader(), "k-0")
 		runs(t, d.Members...)
 	})
 }

@@ -28,11 +28,11 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
 		clustertest.MakeKeys(t, c.Leader(), "k", 3)
-		clustertest.HeldBy(t, c, c.Leader(), 3, "k-0", "k-1", "k-2")
+		clustertest.AwaitCopies(t, c, c.Leader(), 3, "k-0", "k-1", "k-2")
 		token := c.Token()
 		file := clustertest.Backup(t, c)
 		clustertest.MakeKeys(t, c.Leader(), "after", 2)
-		clustertest.HeldBy(t, c, c.Leader(), 3, "after-0", "after-1")
+		clustertest.AwaitCopies(t, c, c.Leader(), 3, "after-0", "after-1")
 		virtualtime.Sleep(5 * time.Second) // the members store what the others have
 		all := c.Members
 		all[0].Crash()
@@ -53,7 +53,7 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 			t.Errorf("stale: %v", err)
 		}
 		plan, err := clustertest.PlanRestore(t, c, all[0], file,
-			node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, all), Reason: "all disks"})
+			node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, all), Reason: "all disks"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -99,12 +99,12 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		for _, m := range all {
 			m.Start()
 		}
-		clustertest.SignsAt(t, c.Leader(), "k-1")
-		clustertest.RestoredEverywhere(t, c, 2, 3)
+		clustertest.CheckSignAt(t, c.Leader(), "k-1")
+		clustertest.AwaitIncarnation(t, c, 2, 3)
 		for _, m := range all {
-			c.Eventually("the later keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Quarantined) >= 2 })
+			c.Eventually("the later keys are kept aside", func() bool { return len(clustertest.ObjectSummary(m.Node).Quarantined) >= 2 })
 			for i := range 3 {
-				clustertest.SignsAt(t, m, fmt.Sprintf("k-%d", i))
+				clustertest.CheckSignAt(t, m, fmt.Sprintf("k-%d", i))
 			}
 			if _, err := m.Key(t.Context(), "after-0"); !errors.Is(err, fsm.NotFound) {
 				t.Errorf("a key that was made after the backup: %v", err)
@@ -119,7 +119,7 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		c.Members = all
 		clustertest.MakeKeys(t, c.Leader(), "again", 1)
 		clustertest.ReplaceDevice(t, c, c.Follower(), "k-0", "k-1", "k-2", "again-0")
-		status := clustertest.Read[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/status"))
+		status := clustertest.Decode[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/status"))
 		if !status.Restore.Possible || status.CanLose.Nodes != 1 {
 			t.Errorf("status says %+v, %+v\n%s", status.Restore, status.CanLose, strings.Join(status.Warnings, "\n"))
 		}
@@ -127,14 +127,14 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		for _, m := range all {
 			m.Restart()
 		}
-		clustertest.SignsAt(t, c.Leader(), "again-0")
+		clustertest.CheckSignAt(t, c.Leader(), "again-0")
 
 		// The same again, from a backup of the new incarnation.
 		file = clustertest.Backup(t, c)
 		clustertest.LoseLogs(c)
 		clustertest.RestoreAll(t, c, all, file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.RestoredEverywhere(t, c, 3, 3)
-		clustertest.SignsAt(t, c.Leader(), "again-0")
+		clustertest.AwaitIncarnation(t, c, 3, 3)
+		clustertest.CheckSignAt(t, c.Leader(), "again-0")
 		runs(t, all...)
 	})
 }
@@ -166,8 +166,8 @@ func TestRestorePlannedAgainAfterARefusal(t *testing.T) {
 			}
 		}
 		clustertest.RestoreAll(t, c, append([]*nodetest.Member{lags}, others...), file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.RestoredEverywhere(t, c, 3, 3)
-		clustertest.SignsAt(t, lags, "k-0")
+		clustertest.AwaitIncarnation(t, c, 3, 3)
+		clustertest.CheckSignAt(t, lags, "k-0")
 		runs(t, c.Members...)
 	})
 }
@@ -181,8 +181,8 @@ func TestAMemberThatJoinedAfterTheBackupJoinsAgain(t *testing.T) {
 		late := c.Add()
 		clustertest.LoseLogs(c)
 		clustertest.RestoreAll(t, c, c.Members[:3], file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.SignsAt(t, c.Leader(), "k-0")
-		clustertest.Empty(late)
+		clustertest.CheckSignAt(t, c.Leader(), "k-0")
+		clustertest.WipeMember(late)
 		clustertest.JoinAgain(t, c, late)
 		clustertest.ReplaceDevice(t, c, late, "k-0")
 	})
@@ -218,7 +218,7 @@ func TestARestoredMinorityDoesNotWin(t *testing.T) {
 			t.Errorf("the restored member goes on beside the former cluster: %v", err)
 		}
 		clustertest.MakeKeys(t, others[0], "again", 1)
-		clustertest.SignsAt(t, others[1], "after-0")
+		clustertest.CheckSignAt(t, others[1], "after-0")
 	})
 }
 
@@ -256,7 +256,7 @@ func TestAUseWaitsForTheFirstElectionOfARestore(t *testing.T) {
 		clustertest.Must(t, clustertest.Restore(t, c, c.Members[1], file, plan, clustertest.SignedBy(t, plan, c.Operators...)))
 		virtualtime.Sleep(10 * time.Second)
 		c.Members[1].Start()
-		clustertest.SignsAt(t, c.Members[0], "k-0")
+		clustertest.CheckSignAt(t, c.Members[0], "k-0")
 	})
 }
 
@@ -269,7 +269,7 @@ func TestARestoredNodeDoesNotStartBesideALostOne(t *testing.T) {
 		file := clustertest.Backup(t, c)
 		settled(c)
 		kept, lost := c.Members[:3], c.Members[3:]
-		options := node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-3", "node-4"}, Known: clustertest.KnownTo(t, c, kept)}
+		options := node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-3", "node-4"}, Known: clustertest.MaxKnownIndex(t, c, kept)}
 		plan, err := clustertest.PlanRestore(t, c, kept[0], file, options)
 		clustertest.Must(t, err)
 		for _, m := range kept {
@@ -287,7 +287,7 @@ func TestARestoredNodeDoesNotStartBesideALostOne(t *testing.T) {
 		c.Network.Partition(lost[0].Host, kept[1].Host)
 		lost[0].Start()
 		kept[2].Start()
-		clustertest.SignsAt(t, kept[2], "later-0")
+		clustertest.CheckSignAt(t, kept[2], "later-0")
 	})
 }
 

@@ -21,13 +21,13 @@ func TestARestorePlanListsTheTokensThatComeBack(t *testing.T) {
 		c := nodetest.Start(t, 1)
 		m, cluster := c.Members[0], c.Members[0].Cluster()
 		for name, seconds := range map[string]int64{"unseal": 0, "removed": 3600, "brief": 1} {
-			clustertest.Ask(c, m, api.ClientAdd, api.ClientAddRequest{
+			clustertest.Call(c, m, api.ClientAdd, api.ClientAddRequest{
 				Name: name, Role: api.User, Prefixes: []string{""}, Verbs: []api.Verb{api.VerbSign},
 				Auth: api.AuthToken, Fingerprint: fsm.TokenFingerprint(cluster, name).String(), ValidForSeconds: seconds,
 			}, nil)
 		}
 		file := clustertest.Backup(t, c)
-		clustertest.Ask(c, m, api.ClientRemove, api.ClientRemoveRequest{Client: "removed"}, nil)
+		clustertest.Call(c, m, api.ClientRemove, api.ClientRemoveRequest{Client: "removed"}, nil)
 		virtualtime.Sleep(2 * time.Second)
 		clustertest.LoseLogs(c)
 		plan, err := clustertest.PlanRestore(t, c, m, file, node.RestoreOptions{AcceptLoss: true, ClientsBack: []string{"removed"}})

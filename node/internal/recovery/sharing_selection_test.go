@@ -31,11 +31,11 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.MakeKeys(t, c.Leader(), "k", 1)
-		clustertest.HeldBy(t, c, c.Leader(), 3, "k-0")
+		clustertest.AwaitCopies(t, c, c.Leader(), 3, "k-0")
 		file := clustertest.Backup(t, c)
 		knows := c.Members[2]
 		for _, m := range c.Members[:2] {
-			clustertest.OnCrashPoint(m.Node, func(_ context.Context, point string) error {
+			clustertest.OnFailpoint(m.Node, func(_ context.Context, point string) error {
 				if point == "looking for proofs" {
 					return errors.New("it ends before it has come to look")
 				}
@@ -48,7 +48,7 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 		c.Eventually("one has erased its old share", func() bool { return clustertest.ReadFile(knows.Config.Memory, "shares/1-1") == nil })
 		settled(c)
 
-		plan, err := clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)})
+		plan, err := clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -70,7 +70,7 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 
 		clustertest.RestoreAll(t, c, c.Members[:2], file, node.RestoreOptions{AcceptLoss: true})
 		c.Leader()
-		clustertest.SignsAt(t, c.Members[0], "k-0")
+		clustertest.CheckSignAt(t, c.Members[0], "k-0")
 		later := clustertest.Backup(t, c)
 		settled(c)
 		back := []*nodetest.Member{knows, c.Members[0], c.Members[1]}
@@ -79,13 +79,13 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 			strings.Contains(notes, says) {
 			t.Errorf("the later plan says\n%s", notes)
 		}
-		clustertest.RestoredEverywhere(t, c, 3, 3)
+		clustertest.AwaitIncarnation(t, c, 3, 3)
 		clustertest.ReplaceDevice(t, c, c.Follower(), "k-0")
 		if row := clustertest.Reshare(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
 			t.Fatalf("a reshare then: %s: %s", row.Outcome, row.Detail)
 		}
 		row, _ := c.Leader().View().ProvenSharing()
-		clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, row.Plan.Epoch))
+		clustertest.AwaitOnlyShares(c, clustertest.AwaitProven(t, c, row.Plan.Epoch))
 	})
 }
 
@@ -95,10 +95,10 @@ func TestARestoreKnowsWhichSharesNeverCameIntoForce(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		clustertest.DevicesReady(c)
+		clustertest.AwaitDevices(c)
 		file := clustertest.Backup(t, c)
 		slow := c.Members[0]
-		clustertest.OnCrashPoint(slow.Node, func(_ context.Context, point string) error {
+		clustertest.OnFailpoint(slow.Node, func(_ context.Context, point string) error {
 			if point == "gathered" {
 				return errors.New("its scratch device is slow")
 			}

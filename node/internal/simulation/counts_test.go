@@ -31,7 +31,7 @@ func (w *world) compareCounts(m *member) string {
 	if m.blank {
 		return ""
 	}
-	progress, objects := m.RestoreProgress(), clustertest.CountedObjects(m.Node)
+	progress, objects := m.RestoreProgress(), clustertest.ObjectSummary(m.Node)
 	if progress.Total != live || progress.Done != held && progress.Unable == 0 || objects.Loaded != held || objects.Unproven != 0 ||
 		progress.Room && held < live-progress.Unable {
 		return fmt.Sprintf("%v has %+v and %+v: of %d versions the cluster believes that it holds %d", m, progress, objects, live, held)

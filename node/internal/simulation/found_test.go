@@ -68,7 +68,7 @@ func TestKnownFaultsAreFound(t *testing.T) {
 				t.Fatalf("there is no action %q", fault.action)
 			}
 			end, runs := time.Now().Add(searchTime), 0
-			for seed := fault.seed; os.Getenv(mutant.Variable) != "" && time.Now().Before(end); seed++ {
+			for seed := fault.seed; os.Getenv(mutant.EnvVar) != "" && time.Now().Before(end); seed++ {
 				s := draw(seed)
 				if slices.Contains(mixedFaults, fault) {
 					if s = drawAll(seed); !s.setup.mixed {

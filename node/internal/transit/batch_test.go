@@ -131,8 +131,8 @@ func TestSlowDevicesShareABatch(t *testing.T) {
 		const count, takes = 600, 700 * time.Millisecond
 		for _, m := range f.Members {
 			clustertest.MakeHardware(m)
-			f.Ready(m)
-			f.Signs(m, "a/ec")
+			f.AwaitDevice(m)
+			f.CheckSign(m, "a/ec")
 			m.Device.Hook(func(call hsmtest.Call) {
 				if call.Op == hsmtest.OpSign {
 					time.Sleep(takes)

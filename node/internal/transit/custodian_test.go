@@ -141,7 +141,7 @@ func TestUsesAreRecordedWithoutTheToken(t *testing.T) {
 		operator := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		kept := string(operator.Get(f.at, "/metrics").Body) + string(clustertest.Backup(t, f.Cluster))
 		var last json.RawMessage
-		clustertest.Ask(f.Cluster, f.at, api.KeyLastUses, api.KeyQuery{Key: "a/ec"}, &last)
+		clustertest.Call(f.Cluster, f.at, api.KeyLastUses, api.KeyQuery{Key: "a/ec"}, &last)
 		if !strings.Contains(string(last), `"owner"`) {
 			t.Errorf("last uses: %s", last)
 		}

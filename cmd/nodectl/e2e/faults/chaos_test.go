@@ -84,7 +84,7 @@ func TestChaos(t *testing.T) {
 		f.creates = fullChaosCreates
 	}
 	f.l.Creates, f.l.KeyType, f.l.Limit = 88, chaosType, 0
-	f.l.Excuses = []api.Code{api.CodeDevice} // nodes that cannot write return this code
+	f.l.AllowedCodes = []api.Code{api.CodeDevice} // nodes that cannot write return this code
 	stop := f.Load(seed, f.l, chaosWriters, nil)
 	defer stop()
 	defer f.logs()
@@ -117,7 +117,7 @@ func (f *chaos) causeAll() {
 	for left := f.creates - f.l.Count(); left > 0; left = f.creates - f.l.Count() {
 		f.make(min(left, f.step))
 	}
-	f.until("the load has what it needs", func() bool { return f.l.Lacks(chaosActs, f.creates) == "" })
+	f.until("the load has what it needs", func() bool { return f.l.Shortfall(chaosActs, f.creates) == "" })
 	f.T.Logf("faults: %v; %s", f.done, f.l)
 }
 
@@ -177,7 +177,7 @@ func (f *chaos) make(more int) {
 func (f *chaos) until(what string, so func() bool) {
 	f.T.Helper()
 	if !f.await(func() bool { f.l.Allow(1); return so() }) {
-		f.T.Fatalf("not so after %v: %s; reached: faults %v; lacking %s; %s", proctest.SettleTime, what, f.done, f.l.Lacks(chaosActs, f.creates), f.l)
+		f.T.Fatalf("not so after %v: %s; reached: faults %v; lacking %s; %s", proctest.SettleTime, what, f.done, f.l.Shortfall(chaosActs, f.creates), f.l)
 	}
 }
 
@@ -196,17 +196,17 @@ func (f *chaos) await(so func() bool) bool {
 func (f *chaos) settle() {
 	f.T.Helper()
 	f.AwaitReady()
-	f.l.States(f.Cluster)
+	f.l.CheckStates(f.Cluster)
 	f.closeCeremonies()
 	f.Nodectl(nil, "dkek", "reshare", "--reason", "every share is whole")
 	f.Nodectl(nil, "dkek", "drill", "--sample", "100", "--reason", "and brings keys back")
 	// After a clock was ahead, deletions without a wait stay pending for as long. Revive would take them back.
 	f.l.AwaitDestroyed(f.Cluster, chaosActs[proctest.ActDestroy])
-	f.l.Revive(f.Cluster)
+	f.l.EnableAll(f.Cluster)
 	keys := f.AwaitAgreement()
-	f.l.NoneComesBack(f.Cluster, chaosActs[proctest.ActDestroy])
+	f.l.CheckDestroyed(f.Cluster, chaosActs[proctest.ActDestroy])
 	f.l.Compare(keys)
-	f.l.EveryKeyAnswers(f.Cluster)
+	f.l.CheckKeysUsable(f.Cluster)
 	f.CheckDevices(keys)
 	f.CheckSecrets()
 	f.T.Logf("%d versions at the end; %s", len(keys), f.l)

@@ -46,7 +46,7 @@ func crashInInit(t *testing.T, c *crashes) {
 		t.Error("it answered")
 	}
 	n.AwaitDeath()
-	if !n.Has("identity") || !n.Has("pins") || n.Has("raft") {
+	if !n.HasFile("identity") || !n.HasFile("pins") || n.HasFile("raft") {
 		t.Error("it died too early or too late")
 	}
 	n.Start()
@@ -66,7 +66,7 @@ func crashInJoin(t *testing.T, c *crashes) {
 		t.Error("it answered")
 	}
 	n.AwaitDeath()
-	if !n.Has("identity") || !n.Has("pins") || n.Has("raft") {
+	if !n.HasFile("identity") || !n.HasFile("pins") || n.HasFile("raft") {
 		t.Error("it died too early or too late")
 	}
 	if members := c.status(c.Nodes[0]).Members; len(members) != 2 ||
@@ -82,7 +82,7 @@ func crashInJoin(t *testing.T, c *crashes) {
 func crashAfterPrepare(t *testing.T, c *crashes) {
 	opener := c.follower()
 	victim := c.others(opener)[0]
-	opener.Order(1, syscall.SIGSTOP, "prepared")
+	opener.SignalAt(1, syscall.SIGSTOP, "prepared")
 	asked := make(chan error, 1)
 	request, err := http.NewRequest(http.MethodPost, "https://"+opener.Addr+"/v1/dkek/create", strings.NewReader("{}"))
 	if err != nil {
@@ -99,7 +99,7 @@ func crashAfterPrepare(t *testing.T, c *crashes) {
 		asked <- err
 	}()
 	c.Eventually("the opener has all entries", func(context.Context) error {
-		if _, err := os.Stat(opener.OrderFile()); !errors.Is(err, os.ErrNotExist) {
+		if _, err := os.Stat(opener.FailpointFile()); !errors.Is(err, os.ErrNotExist) {
 			return errors.New("not yet")
 		}
 		return nil

@@ -227,12 +227,12 @@ func (c *crashes) crashWhileErasing(point func(old string) string, hasOld, hasPr
 	id := c.idOf(victim)
 	old, fresh := c.reshare(victim, point)
 	held := victim.Shares()
-	if slices.Contains(held, old) != hasOld || !slices.Contains(held, fresh) || victim.Has("proofs/"+fresh) != hasProof {
-		c.T.Errorf("it died with the shares %v and the proof of %s: %v", held, fresh, victim.Has("proofs/"+fresh))
+	if slices.Contains(held, old) != hasOld || !slices.Contains(held, fresh) || victim.HasFile("proofs/"+fresh) != hasProof {
+		c.T.Errorf("it died with the shares %v and the proof of %s: %v", held, fresh, victim.HasFile("proofs/"+fresh))
 	}
 	before := c.audit(witness, "share.erase", id)
 	victim.Start()
-	if now := c.inForce(); now != fresh || !victim.Has("proofs/"+fresh) {
+	if now := c.inForce(); now != fresh || !victim.HasFile("proofs/"+fresh) {
 		c.T.Errorf("share %s is in force, want %s with its proof", now, fresh)
 	}
 	c.Eventually("the cluster knows that the old share is gone", func(context.Context) error {

@@ -73,7 +73,7 @@ func (c *crashes) crashInEscrow(point string, deals bool, outcome string) {
 
 // escrowed makes a node write a person's file, and records it.
 func (c *crashes) escrowed(ctx context.Context, n *proctest.Node, id, name string, content *[]byte) error {
-	socket := n.OnSocket()
+	socket := n.SocketClient()
 	defer socket.Close()
 	var file api.EscrowFile
 	if _, err := socket.Do(ctx, api.EscrowFetch, api.EscrowFileRequest{Ceremony: id, Person: name}, &file); err != nil {

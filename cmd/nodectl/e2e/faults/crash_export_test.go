@@ -91,7 +91,7 @@ func (c *crashes) exported(ctx context.Context, n *proctest.Node, key *secret.By
 	}
 	*file = made.File
 	hash := sha256.Sum256(made.File)
-	socket := n.OnSocket()
+	socket := n.SocketClient()
 	defer socket.Close()
 	_, err := socket.Do(ctx, api.DKEKWritten, api.WrittenRequest{Ceremony: made.Ceremony, SHA256: hash[:]}, nil)
 	return err

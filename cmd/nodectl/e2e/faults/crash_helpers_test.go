@@ -19,7 +19,7 @@ import (
 // deviceDKEK opens a stopped node's device and asks for its DKEK.
 func deviceDKEK(n *proctest.Node) hsm.DKEKStatus {
 	n.T.Helper()
-	return proctest.AskDevice(n, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(n.T.Context()) })
+	return proctest.QueryDevice(n, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(n.T.Context()) })
 }
 
 // others returns all nodes except these.

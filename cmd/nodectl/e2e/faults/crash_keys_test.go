@@ -120,7 +120,7 @@ func crashInAnImport(t *testing.T, c *crashes) {
 	n := c.follower()
 	n.Stop()
 	var public crypto.PublicKey
-	blob := proctest.AskDevice(n, func(device hsm.Device) ([]byte, error) {
+	blob := proctest.QueryDevice(n, func(device hsm.Device) ([]byte, error) {
 		const slot = 9000
 		object, err := device.Generate(t.Context(), slot, hsm.ECDSAP256, hsm.Attributes{})
 		if err != nil {
@@ -283,7 +283,7 @@ func crashInARestore(t *testing.T, c *crashes) {
 	n := c.Nodes[2]
 	keys := len(c.AwaitAgreement())
 	c.blankDevice(n)
-	n.Order(keys/2, syscall.SIGKILL, "after Unwrap")
+	n.SignalAt(keys/2, syscall.SIGKILL, "after Unwrap")
 	id := c.open("device", "replace", "--node", n.Name, at(c.others(n)...))
 	n.AwaitDeath()
 	back := n.Objects()

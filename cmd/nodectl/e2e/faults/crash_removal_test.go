@@ -33,6 +33,6 @@ func crashInRemovalOfTheOtherVoter(t *testing.T, c *crashes) {
 	c.Nodectl(nil, "cluster", "recover", "--config", stays.Config(), "--plan", c.plan, "--lost", leaves.Name, "--reason", "removal")
 	c.Nodectl(nil, "approve", c.plan, "--out", c.Path("alice.sig"), "--yes")
 	c.recover(stays)
-	stays.Ends(t, 0)
+	stays.AwaitExit(t, 0)
 	stays.Restart()
 }

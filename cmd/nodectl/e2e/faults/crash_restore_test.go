@@ -36,7 +36,7 @@ func (c *crashes) restore(n *proctest.Node) {
 func (c *crashes) restoreAgain(n *proctest.Node) {
 	c.T.Helper()
 	c.restore(n)
-	if <-n.Exited; !n.State.Success() || !n.Has("raft/log.db") || !n.Has("raft-before-2/log.db") {
+	if <-n.Exited; !n.State.Success() || !n.HasFile("raft/log.db") || !n.HasFile("raft-before-2/log.db") {
 		c.T.Errorf("the same command again: %v", n.State)
 	}
 }
@@ -51,16 +51,16 @@ func crashWithRestoredStores(t *testing.T, c *crashes) {
 	n.DieAt("stores built")
 	c.restore(n)
 	n.AwaitDeath()
-	if !n.Has("raft/log.db") || !n.Has("raft.new/log.db") || n.Has("raft-before-2") {
+	if !n.HasFile("raft/log.db") || !n.HasFile("raft.new/log.db") || n.HasFile("raft-before-2") {
 		t.Error("it died too early or too late")
 	}
 	n.DieAt("stores moved")
 	c.restore(n)
 	n.AwaitDeath()
-	if n.Has("raft") || !n.Has("raft-before-2/log.db") {
+	if n.HasFile("raft") || !n.HasFile("raft-before-2/log.db") {
 		t.Error("it died too early or too late")
 	}
-	n.Rehearse(func() { c.restoreAgain(n) }) // the next row starts the node from its present state
+	n.WithRollback(func() { c.restoreAgain(n) }) // the next row starts the node from its present state
 }
 
 // Two nodes die before the mark is written. One gets the same command again, and dies again
@@ -71,7 +71,7 @@ func crashBeforeTheMark(t *testing.T, c *crashes) {
 		n.DieAt("stores laid")
 		c.restore(n)
 		n.AwaitDeath()
-		if !n.Has("raft/log.db") || !n.Has("raft-before-2/log.db") || string(n.Content("mark")) != mark {
+		if !n.HasFile("raft/log.db") || !n.HasFile("raft-before-2/log.db") || string(n.Content("mark")) != mark {
 			t.Error("it died too early or too late")
 		}
 		if i == 0 {

@@ -68,7 +68,7 @@ func (c *crashes) crashInReseal(point string, begun bool, then ...string) {
 		c.T.Error("it answered")
 	}
 	n.AwaitDeath()
-	if n.Has("reseal") != begun {
+	if n.HasFile("reseal") != begun {
 		c.T.Errorf("the file reseal is there: %v", !begun)
 	}
 	if begun {
@@ -85,7 +85,7 @@ func (c *crashes) crashInReseal(point string, begun bool, then ...string) {
 		n.DieAt(point)
 		n.Start()
 		n.AwaitDeath()
-		if !n.Has("reseal") {
+		if !n.HasFile("reseal") {
 			c.T.Errorf("the file reseal is gone %s", point)
 		}
 	}
@@ -122,7 +122,7 @@ func resealAgain(t *testing.T, c *crashes) {
 	if code, _, said := c.Try(n, resealArgs(n, next)...); code == 0 || !strings.Contains(said, "half done; repeat it") {
 		t.Errorf("exit %d: %s", code, said)
 	}
-	if !n.Has("reseal") {
+	if !n.HasFile("reseal") {
 		t.Error("the file reseal is not there")
 	}
 	for name, public := range c.acked {
@@ -150,7 +150,7 @@ func resealAgain(t *testing.T, c *crashes) {
 // isSealedAnew checks that nothing is left of a reseal, and that the node has lost nothing.
 func (c *crashes) isSealedAnew(n *proctest.Node) {
 	c.T.Helper()
-	if n.Has("reseal") {
+	if n.HasFile("reseal") {
 		c.T.Error("the file reseal is left")
 	}
 	c.Eventually("its share is good", func(ctx context.Context) error {
@@ -173,7 +173,7 @@ func (c *crashes) crashInRotation(point string, count int) {
 	c.T.Helper()
 	n := c.follower()
 	old := c.fingerprint(n)
-	n.Order(count, syscall.SIGKILL, point)
+	n.SignalAt(count, syscall.SIGKILL, point)
 	c.Eventually("the rotation begins", func(context.Context) error { // once every node knows the key before it
 		code, _, said := c.Try(n, "cluster", "rotate-key")
 		if strings.Contains(said, "not every member knows it yet") {
@@ -258,7 +258,7 @@ func crashWithStoresBuilt(t *testing.T, c *crashes) {
 	last.DieAt("stores built")
 	c.recover(last)
 	last.AwaitDeath()
-	if !last.Has("raft/log.db") || !last.Has("raft.new/log.db") || last.Has("raft-before-2") {
+	if !last.HasFile("raft/log.db") || !last.HasFile("raft.new/log.db") || last.HasFile("raft-before-2") {
 		t.Error("it died too early or too late")
 	}
 }
@@ -269,12 +269,12 @@ func crashWithStoresMoved(t *testing.T, c *crashes) {
 	last.DieAt("stores moved")
 	c.recover(last)
 	last.AwaitDeath()
-	if last.Has("raft") || !last.Has("raft-before-2/log.db") {
+	if last.HasFile("raft") || !last.HasFile("raft-before-2/log.db") {
 		t.Error("it died too early or too late")
 	}
-	last.Rehearse(func() {
+	last.WithRollback(func() {
 		c.recover(last)
-		if <-last.Exited; !last.State.Success() || !last.Has("raft/log.db") {
+		if <-last.Exited; !last.State.Success() || !last.HasFile("raft/log.db") {
 			t.Errorf("the same command again: %v", last.State)
 		}
 	})

@@ -68,7 +68,7 @@ func (l *liar) uncommitted() {
 		l.encode(l.bob, l.ID, &fsm.CeremonyApprove{Ceremony: row.ID, Approval: row.Approvals[1]}),
 	)
 	asked := new(atomic.Int64)
-	l.Answer("log.propose", struct {
+	l.StubMethod("log.propose", struct {
 		Index uint64   `cbor:"1,keyasint"`
 		Value struct{} `cbor:"3,keyasint"`
 	}{Index: l.genuine.Index()}, asked)

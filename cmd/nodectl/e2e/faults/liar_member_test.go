@@ -199,14 +199,14 @@ func (l *liar) sybil() {
 	for m := range l.genuine.Members() {
 		list.Members = append(list.Members, memberIdentity{m.ID, transport.Fingerprint(m.Fingerprint), m.Addr})
 	}
-	l.Answer("member.list", list, &asked)
+	l.StubMethod("member.list", list, &asked)
 	// Only the liar answers the node that asks.
 	n, other := l.honest[0], l.honest[1]
 	other.Pause()
 	defer other.Resume()
 	l.p.Eventually(n.Name+" has asked who the stranger is", func(ctx context.Context) error {
 		before := asked.Load()
-		proctest.TurnedAway(l.T, n, "kc-peer/1", "a stranger", l.stranger)
+		proctest.CheckRefused(l.T, n, "kc-peer/1", "a stranger", l.stranger)
 		if before < 2 { // the node has acted on the first answer by then
 			return errors.New("not yet")
 		}
@@ -234,11 +234,11 @@ func (l *liar) mark() {
 	}
 	n, asked := l.honest[1], new(atomic.Int64)
 	n.Stop()
-	l.Answer("member.mark", peerIndexAnswer{1 << 62}, asked)
+	l.StubMethod("member.mark", peerIndexAnswer{1 << 62}, asked)
 	n.Start()
-	if said := n.Ends(l.p.T.(*testing.T), api.ExitFinal); !strings.Contains(said, "data folder was rolled back") || !strings.Contains(said, l.addr) {
+	if said := n.AwaitExit(l.p.T.(*testing.T), api.ExitFinal); !strings.Contains(said, "data folder was rolled back") || !strings.Contains(said, l.addr) {
 		l.T.Errorf("%s says: %s", n.Name, said)
 	}
-	l.Answer("member.mark", peerIndexAnswer{}, asked)
+	l.StubMethod("member.mark", peerIndexAnswer{}, asked)
 	n.Start()
 }

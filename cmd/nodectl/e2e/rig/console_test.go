@@ -19,7 +19,7 @@ func (r *rig) cardBurntInConsole(n *proctest.Node) func() {
 	r.Nodectl(nil, "cluster", "accept", "--yes")
 	awaitAddresses()
 	b.Open(r.StartConsole().Address)
-	b.Sees(proctest.CardOf(n), "ready")
+	b.AwaitText(proctest.NodeCard(n), "ready")
 	r.machines.at(n, "card.sh", "burn")
 	return func() {
 		r.machines.stop(n)
@@ -27,9 +27,9 @@ func (r *rig) cardBurntInConsole(n *proctest.Node) func() {
 		r.awaitDevice(n, "the blank card is there", func(d api.DeviceDetails) bool { return d.State != "gone" })
 		r.awaitMembers(n)
 		awaitAddresses()
-		proctest.RefillByClicks(b, n, "foreign DKEK", key)
+		proctest.RefillInConsole(b, n, "foreign DKEK", key)
 		r.Cluster.AwaitSignature(n, key, public)
-		b.Inspect("rig")
+		b.CheckScreen("rig")
 		b.Open("about:blank") // the page stops asking
 		r.destroyAll(key)
 	}

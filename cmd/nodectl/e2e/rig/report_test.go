@@ -62,7 +62,7 @@ from a majority and knows of no key on too few devices, by the policy. The worst
 | fault | times | no signature for | no new key for | well again after |
 |---|---:|---:|---:|---:|
 `, r.machines, r.device, runtime.NumCPU(), strings.TrimSpace(string(commit)), r.seed,
-		took.Round(time.Second), len(r.tolls), r.l.Asked, counted(r.l.Acts), r.l.Signed,
+		took.Round(time.Second), len(r.tolls), r.l.Requests, counted(r.l.Acts), r.l.Signed,
 		counted(r.l.Refused), versions, r.filled.Seconds(), r.sought)
 	worst := map[string]toll{}
 	times := map[string]int{}

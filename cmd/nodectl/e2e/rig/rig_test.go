@@ -96,11 +96,11 @@ func TestRig(t *testing.T) {
 	r.rivals.Check()
 	r.awaitWell()
 	r.destroyAll(r.l.Folder + "-") // keys of rivals and probes, since a card has little room
-	r.l.States(r.Cluster)
-	r.l.Revive(r.Cluster)
+	r.l.CheckStates(r.Cluster)
+	r.l.EnableAll(r.Cluster)
 	keys := r.AwaitAgreement()
 	r.l.Compare(keys)
-	r.l.EveryKeyAnswers(r.Cluster)
+	r.l.CheckKeysUsable(r.Cluster)
 	r.releasesAreOnRecord()
 	r.holdsNoSecret()
 	t.Logf("%d versions at the end, none lost; %s", len(keys), r.l)
@@ -131,7 +131,7 @@ func (r *rig) befall(m fault, n *proctest.Node) {
 	name, began := n.Name, time.Now()
 	r.T.Logf("now: %s, %s", name, m.name)
 	if heal := m.strike(r, n); heal != nil {
-		time.Sleep(proctest.Between(r.rng, 2*time.Second, 5*time.Second))
+		time.Sleep(proctest.RandomDuration(r.rng, 2*time.Second, 5*time.Second))
 		heal()
 	}
 	r.awaitWell()
@@ -203,12 +203,12 @@ func startRig(t *testing.T, seed uint64, docker bool) *rig {
 	r.l.Folder = fmt.Sprintf("rig/%016x", seed)
 	r.l.Limit = rigVersions
 	// For nodes whose card is away or new.
-	r.l.Excuses = []api.Code{api.CodeDevice, api.CodeNoDKEK, api.CodeSealed}
+	r.l.AllowedCodes = []api.Code{api.CodeDevice, api.CodeNoDKEK, api.CodeSealed}
 	r.destroyAll("rig/") // left by an interrupted run
 	r.awaitWell()
 	r.rivals = proctest.NewRivals(p)
 	r.rivals.Folder = r.l.Folder + "-rival"
-	r.rivals.StaleFor(p, rigStale)
+	r.rivals.SetStaleFor(p, rigStale)
 	return r
 }
 

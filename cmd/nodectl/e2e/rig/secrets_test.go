@@ -18,9 +18,9 @@ import (
 func (r *rig) holdsNoSecret() {
 	r.T.Helper()
 	s := proctest.NewSecretSearch(r.T)
-	s.Signer("alice.pem", r.Key)
+	s.AddSigner("alice.pem", r.Key)
 	for _, text := range r.Tokens {
-		s.Token("token", text)
+		s.AddToken("token", text)
 	}
 	for _, n := range r.Nodes {
 		home := r.machines.sh(n, "cd /beside && tar -c seal $(ls -d pins 2>/dev/null)", nil)

@@ -9,7 +9,7 @@ import (
 
 func TestSkippedKeysOfAnIssuerAreNamed(t *testing.T) {
 	issuer := testissuer.New("ES256")
-	issuer.Unusable.Store(true)
+	issuer.HasUnusableKey.Store(true)
 	f, err := Parse([]byte(`clients:
   shop:
     prefixes: [transit/]

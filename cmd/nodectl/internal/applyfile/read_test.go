@@ -97,7 +97,7 @@ func TestFilesAsEditorsSaveThem(t *testing.T) {
 			{Name: "a/b", Type: "aes-256", Labels: map[string]string{"k": "🔑"}},
 		}}),
 	} {
-		for form, content := range textfiletest.Saved(text) {
+		for form, content := range textfiletest.Variants(text) {
 			if f, err := parse(string(content)); meaning(f) != want {
 				t.Errorf("%s: %s, %v", form, meaning(f), err)
 			}

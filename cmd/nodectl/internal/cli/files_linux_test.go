@@ -41,7 +41,7 @@ func (f *sharedFile) linkIntoUnwritableDirectory() {
 
 func TestAnOperatorWithALinkedClusterFileGetsAPrivateCopy(t *testing.T) {
 	f := newSharedFile(t)
-	memberstest.Agree(4, f.a, f.b, f.c, f.x)
+	memberstest.SetMembers(4, f.a, f.b, f.c, f.x)
 	f.command("operator", "a b c x")
 	f.linkIntoUnwritableDirectory()
 	f.must(f.session("operator").TrustStore().Refresh(t.Context()))
@@ -49,7 +49,7 @@ func TestAnOperatorWithALinkedClusterFileGetsAPrivateCopy(t *testing.T) {
 		t.Fatalf("the link was replaced although nothing has changed: %v", err)
 	}
 
-	memberstest.Agree(5, f.a, f.b, f.c, f.x, f.y)
+	memberstest.SetMembers(5, f.a, f.b, f.c, f.x, f.y)
 	var messages strings.Builder
 	s := f.session("operator")
 	s.App.Err = &messages
@@ -64,7 +64,7 @@ func TestAnOperatorWithALinkedClusterFileGetsAPrivateCopy(t *testing.T) {
 
 func TestAPrivateCopyAcceptsNoFurtherMembers(t *testing.T) {
 	f := newSharedFile(t)
-	memberstest.Agree(4, f.a, f.b, f.c, f.x)
+	memberstest.SetMembers(4, f.a, f.b, f.c, f.x)
 	f.command("operator", "a b c x")
 	f.linkIntoUnwritableDirectory()
 	_, err := clusterfile.DetachSymlink(f.path)
@@ -77,7 +77,7 @@ func TestAPrivateCopyAcceptsNoFurtherMembers(t *testing.T) {
 func TestAPrivateCopyKeepsTheDroppedMembers(t *testing.T) {
 	f := newSharedFile(t)
 	memberstest.Stop(f.a)
-	memberstest.Agree(5, f.b, f.c, f.x)
+	memberstest.SetMembers(5, f.b, f.c, f.x)
 	f.command("client", "b c x")
 	f.linkIntoUnwritableDirectory()
 	s := f.session("operator")

@@ -24,10 +24,10 @@ func (f *sharedFile) contact(want string) {
 func TestAnOperatorsFileDropsARemovedNodeAtItsNextContact(t *testing.T) {
 	f := newSharedFile(t)
 	memberstest.Stop(f.a)
-	memberstest.Agree(5, f.b, f.c, f.x)
+	memberstest.SetMembers(5, f.b, f.c, f.x)
 	f.contact("b c")
 
-	memberstest.Agree(3, f.a) // the removed node is started again
+	memberstest.SetMembers(3, f.a) // the removed node is started again
 	s := f.session("operator")
 	err := s.Call(client.WithMember(t.Context(), f.a.Endpoint), api.WhoAmI, nil, nil)
 	if !errors.As(err, new(*client.PinError)) {
@@ -55,7 +55,7 @@ func TestAnOperatorsFileDropsARemovedNodeAtItsNextContact(t *testing.T) {
 func TestAClientLearnsOfMembersThatAnOperatorDidNotAdd(t *testing.T) {
 	f := newSharedFile(t)
 	memberstest.Stop(f.a)
-	memberstest.Agree(5, f.b, f.c, f.x)
+	memberstest.SetMembers(5, f.b, f.c, f.x)
 	f.contact("b c")
 	s := f.session("client")
 	f.must(s.Call(t.Context(), api.WhoAmI, nil, nil))
@@ -67,30 +67,30 @@ func TestAClientLearnsOfMembersThatAnOperatorDidNotAdd(t *testing.T) {
 
 func TestOneNodeCannotMakeAnOperatorDropTheOthers(t *testing.T) {
 	f := newSharedFile(t)
-	memberstest.Agree(4, f.a)
+	memberstest.SetMembers(4, f.a)
 	f.contact("a b c")
 	memberstest.Stop(f.b, f.c)
 	f.contact("a b c")
 
-	memberstest.Agree(5, f.a, f.b, f.c, f.x, f.y) // it invents members, which then agree with it
+	memberstest.SetMembers(5, f.a, f.b, f.c, f.x, f.y) // it invents members, which then agree with it
 	memberstest.Stop(f.b, f.c)
 	f.command("operator", "a b c x y")
-	memberstest.Agree(6, f.a, f.x, f.y)
+	memberstest.SetMembers(6, f.a, f.x, f.y)
 	f.contact("a b c x y")
 }
 
 func TestADropDoesNotConfirmAnInventedKey(t *testing.T) {
 	f := newSharedFile(t)
-	memberstest.Agree(4, f.a, f.b, f.c, f.x)
+	memberstest.SetMembers(4, f.a, f.b, f.c, f.x)
 	memberstest.Stop(f.b, f.c)
 	f.command("operator", "a b c x")
 
 	f.y.ID = f.x.ID // the real member with that ID has another key
 	memberstest.Stop(f.x)
-	memberstest.Agree(5, f.a, f.b, f.y)
+	memberstest.SetMembers(5, f.a, f.b, f.y)
 	f.contact("a b x")
 
 	memberstest.Stop(f.b, f.y)
-	memberstest.Agree(6, f.a, f.x)
+	memberstest.SetMembers(6, f.a, f.x)
 	f.contact("a b x")
 }

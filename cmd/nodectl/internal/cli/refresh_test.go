@@ -36,7 +36,7 @@ func newSharedFile(t *testing.T) *sharedFile {
 	node := func(name string) *memberstest.Node { return memberstest.Start(t, name) }
 	f := &sharedFile{t, filepath.Join(t.TempDir(), "cluster.json"), keys, node("a"), node("b"), node("c"), node("x"), node("y")}
 	file := client.ClusterFile{
-		Format: client.ClusterFormat, Cluster: memberstest.Agree(3, f.a, f.b, f.c), Operators: &api.OperatorSet{Operators: []api.OperatorKey{{Public: public}}},
+		Format: client.ClusterFormat, Cluster: memberstest.SetMembers(3, f.a, f.b, f.c), Operators: &api.OperatorSet{Operators: []api.OperatorKey{{Public: public}}},
 	}
 	f.must(file.Write(f.path))
 	return f
@@ -71,10 +71,10 @@ func (f *sharedFile) command(who, want string) {
 
 func TestAClientFollowsAndTheOperatorKeepsTheGuard(t *testing.T) {
 	f := newSharedFile(t)
-	memberstest.Agree(5, f.b, f.c, f.x)
+	memberstest.SetMembers(5, f.b, f.c, f.x)
 	f.command("client", "b c x")
 
-	memberstest.Agree(7, f.c, f.x, f.y)
+	memberstest.SetMembers(7, f.c, f.x, f.y)
 	agent := f.session("client")
 	list, err := agent.Refresh(t.Context())
 	f.must(errors.Join(err, agent.TrustStore().Save(t.Context(), list)))
@@ -100,10 +100,10 @@ func TestAClientFollowsAndTheOperatorKeepsTheGuard(t *testing.T) {
 
 func TestMembersThatOneNodeNamedToAnOperatorConfirmNothing(t *testing.T) {
 	f := newSharedFile(t)
-	memberstest.Agree(5, f.a, f.b, f.c, f.x, f.y)
+	memberstest.SetMembers(5, f.a, f.b, f.c, f.x, f.y)
 	memberstest.Stop(f.b, f.c)
 	f.command("operator", "a b c x y")
-	memberstest.Agree(7, f.a, f.x, f.y)
+	memberstest.SetMembers(7, f.a, f.x, f.y)
 	f.command("client", "a b c x y")
 }
 
@@ -112,7 +112,7 @@ func TestALongSessionKeepsOperatorsThatWerePinnedMeanwhile(t *testing.T) {
 	long, later := f.session("operator"), f.session("operator")
 	later.File.Operators.Number = 2
 	f.must(later.File.Write(f.path))
-	memberstest.Agree(4, f.a, f.b, f.c, f.x)
+	memberstest.SetMembers(4, f.a, f.b, f.c, f.x)
 	f.must(long.TrustStore().Refresh(t.Context()))
 	if file := f.session("operator").File; file.Operators.Number != 2 || len(file.Cluster.Members) != 4 {
 		t.Errorf("the file has set %d and %d members", file.Operators.Number, len(file.Cluster.Members))
@@ -122,7 +122,7 @@ func TestALongSessionKeepsOperatorsThatWerePinnedMeanwhile(t *testing.T) {
 func TestAnInterruptedCommandDoesNotWaitForTheRefresh(t *testing.T) {
 	f := newSharedFile(t)
 	defer clusterfile.Lock(f.path)() // holds the refresh up
-	memberstest.Agree(5, f.a, f.b, f.x)
+	memberstest.SetMembers(5, f.a, f.b, f.x)
 	s := f.session("client")
 	ctx, interrupt := context.WithCancel(t.Context())
 	f.must(s.Call(ctx, api.WhoAmI, nil, nil))
@@ -145,7 +145,7 @@ func TestMembersThatWereNotSavedAreNotCalledNew(t *testing.T) {
 	s := f.session("client")
 	s.App.Err = &said
 	f.blockSaving()
-	memberstest.Agree(5, f.a, f.b, f.x)
+	memberstest.SetMembers(5, f.a, f.b, f.x)
 	f.must(s.Call(t.Context(), api.WhoAmI, nil, nil))
 	s.RefreshAndClose(t.Context())
 	if got := said.String(); strings.Contains(got, "new in") || !strings.Contains(got, "make its folder writable") {
@@ -168,7 +168,7 @@ func TestALongSessionWarnsOnceAndSavesLater(t *testing.T) {
 	running.Go(func() { s.RefreshLoop(ctx, ticks, slog.New(slog.NewTextHandler(&logged, nil))) })
 	tick()
 	unblock := f.blockSaving()
-	memberstest.Agree(5, f.a, f.b, f.x)
+	memberstest.SetMembers(5, f.a, f.b, f.x)
 	_, err := s.Refresh(ctx)
 	f.must(err)
 	tick()

@@ -49,7 +49,7 @@ func sec1(t testing.TB) (string, [sha256.Size]byte) {
 
 func TestKeysAsPeopleSaveThem(t *testing.T) {
 	text, source := sec1(t)
-	for how, content := range textfiletest.Saved("Bag Attributes\n" + text) {
+	for how, content := range textfiletest.Variants("Bag Attributes\n" + text) {
 		if f, err := Read(content, with("")); err != nil || f.Keys[0].Source != source {
 			t.Errorf("PEM, %s: %v", how, err)
 		}
@@ -57,7 +57,7 @@ func TestKeysAsPeopleSaveThem(t *testing.T) {
 	raw := sha256.Sum256([]byte("key"))
 	files := map[string][]byte{"bytes": raw[:]}
 	for name, text := range map[string]string{"hex": hex.EncodeToString(raw[:]), "base64": base64.StdEncoding.EncodeToString(raw[:])} {
-		for how, content := range textfiletest.Saved(text + "\n") {
+		for how, content := range textfiletest.Variants(text + "\n") {
 			files[name+", "+how] = content
 		}
 	}
@@ -92,7 +92,7 @@ func vaultExport(kind string, keys ...string) string {
 
 func TestExportsOfVault(t *testing.T) {
 	aes := func(b byte) string { return base64.StdEncoding.EncodeToString(bytes.Repeat([]byte{b}, 32)) }
-	for how, content := range textfiletest.Saved(vaultExport("aes256-gcm96", aes(10), aes(2))) {
+	for how, content := range textfiletest.Variants(vaultExport("aes256-gcm96", aes(10), aes(2))) {
 		f, err := Read(content, with(""))
 		if err != nil || !slices.Equal(f.Versions, []uint32{2, 10}) || f.Keys[0].Private.(keyblob.AES).Key[0] != 2 {
 			t.Errorf("%s: %v", how, err)

@@ -29,7 +29,7 @@ type Browser struct {
 	session   string
 
 	Requested  []string // the addresses of all requests of the tab
-	Complaints []string // exceptions of scripts, and violations of the content policy
+	PageErrors []string // exceptions of scripts, and violations of the content policy
 	failures   []string // why requests failed
 }
 
@@ -149,10 +149,10 @@ func (b *Browser) recordEvent(event string, params []byte) {
 		json.Unmarshal(params, &failed)
 		b.failures = append(b.failures, failed.Type+" "+failed.ErrorText)
 	case "Runtime.exceptionThrown":
-		b.Complaints = append(b.Complaints, string(params))
+		b.PageErrors = append(b.PageErrors, string(params))
 	case "Log.entryAdded":
 		if bytes.Contains(params, []byte(`"source":"security"`)) {
-			b.Complaints = append(b.Complaints, string(params))
+			b.PageErrors = append(b.PageErrors, string(params))
 		}
 	}
 }
@@ -194,7 +194,7 @@ func (b *Browser) WithPage(err error) error {
 	var page string
 	b.eval(&page, "document.body.innerText")
 	return fmt.Errorf("%v; failed requests: %q\n%s\nthe page:\n%s",
-		err, b.failures, strings.Join(b.Complaints, "\n"), page)
+		err, b.failures, strings.Join(b.PageErrors, "\n"), page)
 }
 
 // Visible is an expression for the first visible element of a selector that contains a text.
@@ -204,8 +204,8 @@ func Visible(selector, text string) string {
 		selector, text)
 }
 
-// Sees waits until such an element is there.
-func (b *Browser) Sees(selector, text string) {
+// AwaitText waits until such an element is there.
+func (b *Browser) AwaitText(selector, text string) {
 	b.T.Helper()
 	b.Await(Visible(selector, text))
 }
@@ -274,9 +274,9 @@ func (b *Browser) setScreen(width, height int, scheme string) {
 		Object{"features": []Object{{"name": "prefers-color-scheme", "value": scheme}}}, nil)
 }
 
-// Inspect checks what is on the screen: a screen reader has a name for each control, nothing has
+// CheckScreen checks what is on the screen: a screen reader has a name for each control, nothing has
 // to be scrolled sideways, and the buttons of a dialog are in sight. It takes pictures if they are wanted.
-func (b *Browser) Inspect(name string) {
+func (b *Browser) CheckScreen(name string) {
 	b.T.Helper()
 	var tree struct {
 		Nodes []struct {

@@ -18,16 +18,16 @@ func (b *Browser) Select(selector, value string) {
 		Visible(selector, ""), value))
 }
 
-// Choose gives a file to a field, as the browser's dialog would.
-func (b *Browser) Choose(selector, path string) {
+// ChooseFile gives a file to a field, as the browser's dialog would.
+func (b *Browser) ChooseFile(selector, path string) {
 	b.T.Helper()
 	var field struct{ Result struct{ ObjectID string } }
 	b.Call("Runtime.evaluate", Object{"expression": Visible(selector, "")}, &field)
 	b.Call("DOM.setFileInputFiles", Object{"objectId": field.Result.ObjectID, "files": []string{path}}, nil)
 }
 
-// Drop drags a file onto an element.
-func (b *Browser) Drop(selector, path string) {
+// DropFile drags a file onto an element.
+func (b *Browser) DropFile(selector, path string) {
 	b.T.Helper()
 	var at struct{ X, Y float64 }
 	if err := b.eval(&at, Visible(selector, "")+".getBoundingClientRect().toJSON()"); err != nil {

@@ -34,8 +34,8 @@ func (l *Ledger) AwaitDestroyed(p *Cluster, least int) (gone []*ackedKey) {
 	return gone
 }
 
-// NoneComesBack asks every node to use each destroyed version, which must fail. There must be at least this many.
-func (l *Ledger) NoneComesBack(p *Cluster, least int) {
+// CheckDestroyed asks every node to use each destroyed version, which must fail. There must be at least this many.
+func (l *Ledger) CheckDestroyed(p *Cluster, least int) {
 	l.t.Helper()
 	gone := l.AwaitDestroyed(p, least)
 	var nodes sync.WaitGroup
@@ -163,8 +163,8 @@ func AuditHead(p *Cluster, n *Node) (string, error) {
 // reviveClients is how many clients enable keys at the same time. One alone would wait for each.
 const reviveClients = 16
 
-// Revive enables every key that is not destroyed, so that it can be proven.
-func (l *Ledger) Revive(p *Cluster) {
+// EnableAll enables every key that is not destroyed, so that it can be proven.
+func (l *Ledger) EnableAll(p *Cluster) {
 	l.t.Helper()
 	c := p.Client()
 	versions := l.versions(c)
@@ -227,9 +227,9 @@ func (l *Ledger) versions(c *client.Client) map[string]api.KeyVersion {
 	return versions
 }
 
-// States compares the state of each version, before keys are enabled again, with what its
+// CheckStates compares the state of each version, before keys are enabled again, with what its
 // client was told.
-func (l *Ledger) States(p *Cluster) {
+func (l *Ledger) CheckStates(p *Cluster) {
 	l.t.Helper()
 	versions := l.versions(p.Client())
 	for _, k := range l.acked {
@@ -273,8 +273,8 @@ func (l *Ledger) Compare(keys map[string]api.KeyVersion) {
 	}
 }
 
-// EveryKeyAnswers uses each key at each node.
-func (l *Ledger) EveryKeyAnswers(p *Cluster) {
+// CheckKeysUsable uses each key at each node.
+func (l *Ledger) CheckKeysUsable(p *Cluster) {
 	var nodes sync.WaitGroup
 	for _, n := range p.Nodes {
 		c := p.Client(n)

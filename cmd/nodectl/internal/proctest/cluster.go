@@ -145,7 +145,7 @@ func (p *Cluster) Add(name string) *Node {
 		p.T.Fatal(err)
 	}
 	n.Env = []string{ // used by builds with the tag faults
-		"KEYCUSTODIAN_CRASH=" + n.OrderFile(), "KEYCUSTODIAN_LIE=" + n.lieFile(),
+		"KEYCUSTODIAN_CRASH=" + n.FailpointFile(), "KEYCUSTODIAN_LIE=" + n.lieFile(),
 		"KEYCUSTODIAN_TORN=" + n.TornFile(), "KEYCUSTODIAN_CLOCK=" + n.ClockFile(),
 	}
 	n.Env = append(n.Env, p.Env...)

@@ -11,38 +11,38 @@ import (
 	"testing"
 )
 
-// CardOf returns the CSS selector of a node's card in the console.
-func CardOf(n *Node) string { return fmt.Sprintf("#nodes [data-node=%q]", n.Name) }
+// NodeCard returns the CSS selector of a node's card in the console.
+func NodeCard(n *Node) string { return fmt.Sprintf("#nodes [data-node=%q]", n.Name) }
 
-// RefillByClicks fills the new device of a node, which shows a state, and follows the restore until
+// RefillInConsole fills the new device of a node, which shows a state, and follows the restore until
 // a key is back.
-func RefillByClicks(b *Browser, n *Node, state, key string) {
+func RefillInConsole(b *Browser, n *Node, state, key string) {
 	b.T.Helper()
-	b.Sees(CardOf(n), state)
-	b.Sees("#findings", "nodectl device replace --node "+n.Name)
-	b.Inspect("blank-device")
-	b.Click(CardOf(n)+" button", "Fill device")
+	b.AwaitText(NodeCard(n), state)
+	b.AwaitText("#findings", "nodectl device replace --node "+n.Name)
+	b.CheckScreen("blank-device")
+	b.Click(NodeCard(n)+" button", "Fill device")
 	b.Await(`document.activeElement.name === "reason"`)
 	b.Write("the card ")
-	b.OutlastsAnUpdate("#source")
+	b.CheckFocusKept("#source")
 	b.Write("broke")
 	b.Await(`document.activeElement.value === "the card broke"`)
 	if state != "blank" {
-		b.Sees("#fill-what", "erases")
+		b.AwaitText("#fill-what", "erases")
 	}
-	b.Inspect("fill")
+	b.CheckScreen("fill")
 	b.Click("#fill button", "Open and approve")
-	b.Sees("#restore-state", "success")
+	b.AwaitText("#restore-state", "success")
 	b.Await(Visible("#restore tr", key+"@1") + `?.innerText.includes("in the device")`)
 	b.Await(`document.querySelector("#restore progress").position === 1`)
-	b.Inspect("restore")
+	b.CheckScreen("restore")
 	b.Click("#restore button", "Close")
-	b.Sees(CardOf(n), "ready")
+	b.AwaitText(NodeCard(n), "ready")
 	b.Await("!" + Visible("#findings", "nodectl device replace --node "+n.Name))
 }
 
-// OutlastsAnUpdate waits until the text of an element changes, and checks that the focus has stayed.
-func (b *Browser) OutlastsAnUpdate(selector string) {
+// CheckFocusKept waits until the text of an element changes, and checks that the focus has stayed.
+func (b *Browser) CheckFocusKept(selector string) {
 	b.T.Helper()
 	text := fmt.Sprintf("document.querySelector(%q).textContent", selector)
 	b.Await("(window.before = [document.activeElement, " + text + "])")

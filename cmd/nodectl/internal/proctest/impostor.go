@@ -31,10 +31,10 @@ func certificate(key ed25519.PrivateKey) (tls.Certificate, error) {
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, err
 }
 
-// Knock connects to a node with a key, or without one if it is nil, and asks for a protocol of
+// DialPeer connects to a node with a key, or without one if it is nil, and asks for a protocol of
 // members. It returns the first byte that the node sends: 1 for a member, 2 for a former one.
 // An error is a refusal, in the handshake or after it.
-func Knock(ctx context.Context, address, protocol string, key ed25519.PrivateKey) (*tls.Conn, byte, error) {
+func DialPeer(ctx context.Context, address, protocol string, key ed25519.PrivateKey) (*tls.Conn, byte, error) {
 	settings := &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{protocol}, InsecureSkipVerify: true}
 	if key != nil {
 		own, err := certificate(key)
@@ -165,10 +165,10 @@ func (i *Impostor) Propose(nodes []*Node, who dkek.Fingerprint, body fsm.Body) (
 // MemberProtocols are the protocols that only members may speak.
 var MemberProtocols = []string{"kc-raft/1", "kc-peer/1", "kc-gossip/1"}
 
-// TurnedAway checks that a node refuses somebody.
-func TurnedAway(t testing.TB, n *Node, protocol, who string, key ed25519.PrivateKey) {
+// CheckRefused checks that a node refuses somebody.
+func CheckRefused(t testing.TB, n *Node, protocol, who string, key ed25519.PrivateKey) {
 	t.Helper()
-	conn, first, err := Knock(t.Context(), n.Addr, protocol, key)
+	conn, first, err := DialPeer(t.Context(), n.Addr, protocol, key)
 	if err == nil {
 		conn.Close()
 		t.Errorf("%s speaks %s at %s, which says %d", who, protocol, n.Name, first)
@@ -190,8 +190,8 @@ func IsRefusal(err error) bool {
 
 func (i *Impostor) Fingerprint() dkek.Fingerprint { return dkek.Fingerprint(i.Server.Fingerprint()) }
 
-// Answer makes the impostor answer a method of the nodes' protocol, and counts the requests.
-func (i *Impostor) Answer(method string, answer any, asked *atomic.Int64) {
+// StubMethod makes the impostor answer a method of the nodes' protocol, and counts the requests.
+func (i *Impostor) StubMethod(method string, answer any, asked *atomic.Int64) {
 	i.T.Helper()
 	mode, err := cbor.CoreDetEncOptions().EncMode()
 	if err != nil {

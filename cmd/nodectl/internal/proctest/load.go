@@ -41,18 +41,18 @@ type Ledger struct {
 	KeyType func(*rand.Rand) string // of a new key
 	Pause   time.Duration           // of each client before each act, for a load that need not saturate the nodes
 
-	mu      sync.Mutex
-	Limit   int         // how many versions may be made
-	Acts    map[Act]int // how many were acknowledged, by their kind
-	acked   []*ackedKey
-	keys    []*ownKey       // those that were acknowledged
-	unknown map[string]bool // versions whose creation was requested and never answered
-	Refused map[string]int  // refusals by their code
-	Excuses []api.Code      // allowed in addition to those of a cluster with one node down
-	made    int
-	Asked   int // requests that change or use a key
-	Signed  int
-	slowest time.Duration // slowest use that succeeded
+	mu           sync.Mutex
+	Limit        int         // how many versions may be made
+	Acts         map[Act]int // how many were acknowledged, by their kind
+	acked        []*ackedKey
+	keys         []*ownKey       // those that were acknowledged
+	unknown      map[string]bool // versions whose creation was requested and never answered
+	Refused      map[string]int  // refusals by their code
+	AllowedCodes []api.Code      // allowed in addition to those of a cluster with one node down
+	made         int
+	Requests     int // requests that change or use a key
+	Signed       int
+	slowest      time.Duration // slowest use that succeeded
 }
 
 // ackedKey is a version whose creation was acknowledged.
@@ -239,7 +239,7 @@ func (l *Ledger) changeState(ctx context.Context, rng *rand.Rand, c *client.Clie
 func (l *Ledger) countRequest() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.Asked++
+	l.Requests++
 }
 
 // countAct counts an act that was acknowledged.
@@ -249,9 +249,9 @@ func (l *Ledger) countAct(what Act) {
 	l.Acts[what]++
 }
 
-// Lacks names the acts of which fewer were acknowledged than the test needs. It returns "" if
+// Shortfall names the acts of which fewer were acknowledged than the test needs. It returns "" if
 // there are enough.
-func (l *Ledger) Lacks(least map[Act]int, signed int) string {
+func (l *Ledger) Shortfall(least map[Act]int, signed int) string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var lacking []string

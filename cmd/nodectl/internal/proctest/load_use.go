@@ -100,7 +100,7 @@ func (l *Ledger) tolerateError(ctx context.Context, what string, err error) bool
 		string(api.CodeStale):
 		return true
 	}
-	if slices.Contains(l.Excuses, api.Code(code)) {
+	if slices.Contains(l.AllowedCodes, api.Code(code)) {
 		return true
 	}
 	l.t.Errorf("%s: %s: %v", what, code, err)

@@ -168,8 +168,8 @@ func (n *Node) AwaitUnsealed() {
 	n.AwaitHealth(func(h api.Health) bool { return h.State != api.StateSealed })
 }
 
-// OnSocket returns a client of the node's socket.
-func (n *Node) OnSocket() *client.Client {
+// SocketClient returns a client of the node's socket.
+func (n *Node) SocketClient() *client.Client {
 	n.T.Helper()
 	c, err := client.New(client.Config{Addresses: []string{n.Socket()}})
 	if err != nil {
@@ -180,7 +180,7 @@ func (n *Node) OnSocket() *client.Client {
 
 // Enter gives a node a secret over its socket.
 func (n *Node) Enter(ctx context.Context, route string, answer any, s *secret.Bytes) (err error) {
-	socket := n.OnSocket()
+	socket := n.SocketClient()
 	defer socket.Close()
 	s.With(func(p []byte) { _, err = socket.Enter(ctx, route, answer, slices.Clone(p)) })
 	return err
@@ -193,8 +193,8 @@ func (n *Node) Restart() {
 	n.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
 }
 
-// Ends waits for a process that must end by itself, with one of these exit codes.
-func (n *Node) Ends(t *testing.T, codes ...int) string {
+// AwaitExit waits for a process that must end by itself, with one of these exit codes.
+func (n *Node) AwaitExit(t *testing.T, codes ...int) string {
 	t.Helper()
 	select {
 	case <-n.Exited:

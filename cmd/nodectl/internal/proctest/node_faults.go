@@ -14,8 +14,8 @@ import (
 // lieFile holds the name of the node's lie: see node/internal/ceremony/faults.go.
 func (n *Node) lieFile() string { return filepath.Join(n.Dir, "lie") }
 
-// OrderFile holds the point at which the node sends itself a signal: see Order.
-func (n *Node) OrderFile() string { return filepath.Join(n.Dir, "crash") }
+// FailpointFile holds the point at which the node sends itself a signal: see Order.
+func (n *Node) FailpointFile() string { return filepath.Join(n.Dir, "crash") }
 
 // TornFile holds the write that is to fail: see internal/system/atomicfile/file_faults.go.
 func (n *Node) TornFile() string { return n.Dir + ".torn" }
@@ -23,17 +23,17 @@ func (n *Node) TornFile() string { return n.Dir + ".torn" }
 // ClockFile holds the number of seconds by which the node's clock is wrong.
 func (n *Node) ClockFile() string { return n.Dir + ".clock" }
 
-// Order makes the node send itself a signal when it reaches a point for the count'th time from
+// SignalAt makes the node send itself a signal when it reaches a point for the count'th time from
 // now on: see node/faults.go.
-func (n *Node) Order(count int, signal syscall.Signal, point string) {
+func (n *Node) SignalAt(count int, signal syscall.Signal, point string) {
 	n.T.Helper()
-	if err := secret.WriteFile(n.OrderFile(), fmt.Appendf(nil, "%d %d %s", count, signal, point)); err != nil {
+	if err := secret.WriteFile(n.FailpointFile(), fmt.Appendf(nil, "%d %d %s", count, signal, point)); err != nil {
 		n.T.Fatal(err)
 	}
 }
 
 // DieAt makes the node kill itself when it reaches a point.
-func (n *Node) DieAt(point string) { n.Order(1, syscall.SIGKILL, point) }
+func (n *Node) DieAt(point string) { n.SignalAt(1, syscall.SIGKILL, point) }
 
 // AwaitDeath waits until the node has killed itself as ordered.
 func (n *Node) AwaitDeath() {
@@ -41,11 +41,11 @@ func (n *Node) AwaitDeath() {
 	select {
 	case <-n.Exited:
 	case <-time.After(SettleTime):
-		order, _ := os.ReadFile(n.OrderFile())
+		order, _ := os.ReadFile(n.FailpointFile())
 		n.T.Fatalf("%s does not obey: %s", n.Name, order)
 	}
 	status := n.State.Sys().(syscall.WaitStatus)
-	if _, err := os.Stat(n.OrderFile()); !errors.Is(err, os.ErrNotExist) || status.Signal() != syscall.SIGKILL {
+	if _, err := os.Stat(n.FailpointFile()); !errors.Is(err, os.ErrNotExist) || status.Signal() != syscall.SIGKILL {
 		n.T.Fatalf("%s did not end as it was told to: %v", n.Name, n.State)
 	}
 }

@@ -34,8 +34,8 @@ func (n *Node) Reconfigure(old, new string) {
 	}
 }
 
-// Rehearse runs act on a stopped node, and then restores the node's data folder.
-func (n *Node) Rehearse(act func()) {
+// WithRollback runs act on a stopped node, and then restores the node's data folder.
+func (n *Node) WithRollback(act func()) {
 	n.T.Helper()
 	data, copied := n.File(""), n.Dir+"/copy"
 	if err := exec.Command("cp", "-a", data, copied).Run(); err != nil {
@@ -50,8 +50,8 @@ func (n *Node) Rehearse(act func()) {
 // File returns a path in the node's data folder.
 func (n *Node) File(name string) string { return filepath.Join(n.Dir, "data", name) }
 
-// Has reports whether a file is in the node's data folder.
-func (n *Node) Has(name string) bool {
+// HasFile reports whether a file is in the node's data folder.
+func (n *Node) HasFile(name string) bool {
 	_, err := os.Stat(n.File(name))
 	return err == nil
 }
@@ -121,11 +121,11 @@ func (n *Node) NodeKey() (id dkek.NodeID, key ed25519.PrivateKey) {
 // Objects opens a stopped node's device and lists its objects.
 func (n *Node) Objects() []hsm.Object {
 	n.T.Helper()
-	return AskDevice(n, func(device hsm.Device) ([]hsm.Object, error) { return device.List(n.T.Context()) })
+	return QueryDevice(n, func(device hsm.Device) ([]hsm.Object, error) { return device.List(n.T.Context()) })
 }
 
-// AskDevice opens a stopped node's device, logs in, and calls ask with it.
-func AskDevice[T any](n *Node, ask func(hsm.Device) (T, error)) T {
+// QueryDevice opens a stopped node's device, logs in, and calls ask with it.
+func QueryDevice[T any](n *Node, ask func(hsm.Device) (T, error)) T {
 	n.T.Helper()
 	ctx := n.T.Context()
 	token, err := drivers.Open(ctx, n.device())

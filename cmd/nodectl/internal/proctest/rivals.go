@@ -54,12 +54,12 @@ type Rivals struct {
 // NewRivals makes the nodes use keys with a state that is at most staleTime old.
 func NewRivals(p *Cluster) *Rivals {
 	r := &Rivals{t: p.T, Folder: "rival", epoch: time.Now(), unknown: map[*history]int{}, publics: map[string]string{}}
-	r.StaleFor(p, staleTime)
+	r.SetStaleFor(p, staleTime)
 	return r
 }
 
-// StaleFor sets how old a state may be with which nodes use keys.
-func (r *Rivals) StaleFor(p *Cluster, limit time.Duration) {
+// SetStaleFor sets how old a state may be with which nodes use keys.
+func (r *Rivals) SetStaleFor(p *Cluster, limit time.Duration) {
 	p.Nodectl(nil, "operator", "policy", "--stale-for", limit.String(), "--reason", "use keys by a young state")
 	r.stale.Store(int64(limit))
 }
@@ -284,9 +284,9 @@ func (r *Rivals) verify(h *history) (verified int) {
 	return verified
 }
 
-// Lacks names the acts with too few known results for a test. It returns "" if there are
+// Shortfall names the acts with too few known results for a test. It returns "" if there are
 // enough.
-func (r *Rivals) Lacks() string {
+func (r *Rivals) Shortfall() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	known, signs := map[Act]int{}, 0
@@ -316,7 +316,7 @@ func (r *Rivals) Lacks() string {
 func (r *Rivals) AwaitEnough() {
 	r.t.Helper()
 	Eventually(r.t, "rivals have done enough", func(context.Context) error {
-		if lacks := r.Lacks(); lacks != "" {
+		if lacks := r.Shortfall(); lacks != "" {
 			return errors.New(lacks)
 		}
 		return nil
@@ -326,7 +326,7 @@ func (r *Rivals) AwaitEnough() {
 // Check compares every history with the model, after the clients have ended.
 func (r *Rivals) Check() {
 	r.t.Helper()
-	if lacks := r.Lacks(); lacks != "" {
+	if lacks := r.Shortfall(); lacks != "" {
 		r.t.Errorf("too little to check: %s", lacks)
 	}
 	acts, unknown, signs, verified, undecided := 0, 0, 0, 0, 0

@@ -34,9 +34,9 @@ func NewSecretSearch(t testing.TB) *SecretSearch {
 	return &SecretSearch{t, nodetest.Planted{}, map[string]string{}}
 }
 
-// Seal adds the seal secret in a file, and the PINs that follow from it for a device. The node
+// AddSeal adds the seal secret in a file, and the PINs that follow from it for a device. The node
 // has ended.
-func (s *SecretSearch) Seal(file, device string) {
+func (s *SecretSearch) AddSeal(file, device string) {
 	s.t.Helper()
 	content, err := os.ReadFile(file)
 	if err != nil {
@@ -70,9 +70,9 @@ func (s *SecretSearch) Seal(file, device string) {
 	}
 }
 
-// Signer adds an Ed25519 key. The DER form ends with its 32 bytes, which are therefore found in
+// AddSigner adds an Ed25519 key. The DER form ends with its 32 bytes, which are therefore found in
 // that form, and in the single base64 line of the PEM form.
-func (s *SecretSearch) Signer(file string, key crypto.Signer) {
+func (s *SecretSearch) AddSigner(file string, key crypto.Signer) {
 	s.t.Helper()
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	seed := key.(ed25519.PrivateKey).Seed()
@@ -82,8 +82,8 @@ func (s *SecretSearch) Signer(file string, key crypto.Signer) {
 	s.Plant("key in "+file, file, seed)
 }
 
-// Token adds the secret part of a join token.
-func (s *SecretSearch) Token(file, text string) {
+// AddToken adds the secret part of a join token.
+func (s *SecretSearch) AddToken(file, text string) {
 	s.t.Helper()
 	token, err := api.ParseJoinToken(strings.TrimSpace(text))
 	if err != nil {
@@ -156,12 +156,12 @@ func (h *transcript) keep(said ...string) {
 func (p *Cluster) CheckSecrets() {
 	p.T.Helper()
 	s := NewSecretSearch(p.T)
-	s.Signer(p.Path("alice.pem"), p.Key)
+	s.AddSigner(p.Path("alice.pem"), p.Key)
 	for _, n := range p.Nodes {
-		s.Seal(n.Seal, n.device())
+		s.AddSeal(n.Seal, n.device())
 	}
 	for _, text := range p.Tokens {
-		s.Token(p.Path("token"), text)
+		s.AddToken(p.Path("token"), text)
 	}
 	for _, secret := range p.Secrets {
 		s.Plant(secret.Name, secret.Home, secret.Value)
@@ -184,9 +184,9 @@ func (d *Dev) CheckSecrets(s *SecretSearch) {
 	if err != nil {
 		d.T.Fatal(err)
 	}
-	s.Signer(d.Path("operator.pem"), signer)
+	s.AddSigner(d.Path("operator.pem"), signer)
 	for _, i := range []string{"1", "2", "3"} {
-		s.Seal(d.Path("seal/"+i), "soft:"+d.Path("node-"+i+"/device")+"?seal-source=file:"+d.Path("seal/"+i))
+		s.AddSeal(d.Path("seal/"+i), "soft:"+d.Path("node-"+i+"/device")+"?seal-source=file:"+d.Path("seal/"+i))
 	}
 	said := map[string][]byte{
 		"command lines": d.output.text.Bytes(), "dev's stdout": d.out.Bytes(), "dev's stderr": d.Stderr.Bytes(),

@@ -71,7 +71,7 @@ func Seed(t *testing.T) uint64 {
 	return seed
 }
 
-// Between returns a random duration from least up to, but not including, most.
-func Between(rng *rand.Rand, least, most time.Duration) time.Duration {
+// RandomDuration returns a random duration from least up to, but not including, most.
+func RandomDuration(rng *rand.Rand, least, most time.Duration) time.Duration {
 	return least + time.Duration(rng.Int64N(int64(most-least)))
 }

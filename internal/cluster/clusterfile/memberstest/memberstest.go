@@ -75,17 +75,17 @@ func (n *Node) serveMembers(w http.ResponseWriter, _ *http.Request) {
 	json.NewEncoder(w).Encode(list)
 }
 
-// Say makes the node give a list.
-func (n *Node) Say(list api.Cluster) { n.list.Store(&list) }
+// SetList makes the node give a list.
+func (n *Node) SetList(list api.Cluster) { n.list.Store(&list) }
 
-// Agree makes nodes say that they are the members after so many changes, and returns their list.
-func Agree(changes uint64, nodes ...*Node) api.Cluster {
+// SetMembers makes nodes say that they are the members after so many changes, and returns their list.
+func SetMembers(changes uint64, nodes ...*Node) api.Cluster {
 	list := api.Cluster{ID: strings.Repeat("a", 32), Incarnation: 1, Changes: changes}
 	for _, n := range nodes {
 		list.Members = append(list.Members, n.Endpoint)
 	}
 	for _, n := range nodes {
-		n.Say(list)
+		n.SetList(list)
 	}
 	list.Members = slices.Clone(list.Members)
 	return list

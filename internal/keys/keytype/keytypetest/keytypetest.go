@@ -18,9 +18,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// Each checks that every key type is named in one of two lists, and that supports agrees with that list.
+// CheckSupport checks that every key type is named in one of two lists, and that supports agrees with that list.
 // The names are separated by blanks.
-func Each(t *testing.T, supported, refused string, supports func(keytype.Type) bool) {
+func CheckSupport(t *testing.T, supported, refused string, supports func(keytype.Type) bool) {
 	t.Helper()
 	yes, no := strings.Fields(supported), strings.Fields(refused)
 	for _, name := range slices.Concat(yes, no) {

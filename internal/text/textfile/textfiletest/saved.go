@@ -7,9 +7,9 @@ import (
 	"unicode/utf16"
 )
 
-// Saved returns equivalent forms of text, keyed by description. They differ in encoding, line endings and surrounding
+// Variants returns equivalent forms of text, keyed by description. They differ in encoding, line endings and surrounding
 // white space.
-func Saved(text string) map[string][]byte {
+func Variants(text string) map[string][]byte {
 	windows := strings.ReplaceAll(text, "\n", "\r\n")
 	return map[string][]byte{
 		"as it is":              []byte(text),

@@ -22,6 +22,6 @@ func (t Tally) Add(topic, change, call string) {
 
 func (t Tally) check(allowed *releasetest.Differences) {
 	for _, group := range slices.Sorted(maps.Keys(t)) {
-		allowed.Found(fmt.Sprintf("%s (%s)", group, words.Count(len(t[group]), "call")), strings.Join(t[group], "\n"))
+		allowed.Report(fmt.Sprintf("%s (%s)", group, words.Count(len(t[group]), "call")), strings.Join(t[group], "\n"))
 	}
 }

@@ -30,7 +30,7 @@ func TestAnApproverSignsNoDealForALostDevice(t *testing.T) {
 
 		member, _ := c.Leader().View().Member(c.Leader().ID())
 		loss := api.RetireRequest{Serial: member.Device.Serial, KCV: member.Device.KCV.String(), Lost: true, Reason: "stolen"}
-		clustertest.Ask(c, c.Leader(), api.DeviceRetire, loss, nil)
+		clustertest.Call(c, c.Leader(), api.DeviceRetire, loss, nil)
 		virtualtime.Sleep(time.Second)
 
 		err := g.CheckPreconditions(t.Context(), deal, nil)
