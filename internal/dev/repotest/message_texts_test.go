@@ -33,7 +33,7 @@ var readsMessages = map[string]string{
 
 	"cmd/nodectl/internal/applyfile/read_client.go readHours":     displayOnly,
 	"cmd/nodectl/internal/cli/errors.go suggestsCommand":          displayOnly,
-	"cmd/nodectl/internal/cli/infile.go SecretFileError":          displayOnly,
+	"cmd/nodectl/internal/cli/input_files.go SecretFileError":     displayOnly,
 	"cmd/nodectl/internal/console/followers.go recordEvent":       displayOnly,
 	"cmd/nodectl/internal/daemon/hints.go WithStartHint":          displayOnly,
 	"cmd/nodectl/internal/localdevice/local.go WithHint":          displayOnly,
