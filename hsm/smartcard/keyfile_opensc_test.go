@@ -96,7 +96,8 @@ func TestOpenSCUnwrapsKeyFiles(t *testing.T) {
 		t.Errorf("%d objects", len(objects))
 	}
 	for i, o := range objects {
-		if o.Type != types[i] || o.Label != "out/"+string(types[i]) || made[types[i]].Public != nil && !keytype.PublicKeysEqual(o.Public, made[types[i]].Public) {
+		if o.Type != types[i] || o.Label != "out/"+string(types[i]) || made[types[i]].Public != nil &&
+			!keytype.PublicKeysEqual(o.Public, made[types[i]].Public) {
 			t.Errorf("slot %d: %+v", o.Slot, o)
 		}
 	}

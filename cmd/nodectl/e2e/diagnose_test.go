@@ -65,7 +65,8 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members answer"})
 
 	c.Pause()
-	awaitCause(p, localdevice.VerdictBroken, c.Name, "node", []string{"it is down", "stands still", "nor does it answer " + a.Name + ", " + b.Name, "systemctl"})
+	awaitCause(p, localdevice.VerdictBroken, c.Name, "node",
+		[]string{"it is down", "stands still", "nor does it answer " + a.Name + ", " + b.Name, "systemctl"})
 	awaitCause(p, localdevice.VerdictWarning, "", "margin", []string{"no further node may be lost"})
 	c.Resume()
 	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members answer"})

@@ -45,7 +45,8 @@ var searches = []struct {
 	})},
 	{"a reshare and provisions, a loss", usual, as(reshares, func(m *Ceremonies) { m.Provisions, m.Losses = true, 1 })},
 	{"a reshare and provisions, a removal", usual, as(reshares, func(m *Ceremonies) { m.Provisions, m.Removals = true, 1 })},
-	{"a reshare to other holders and provisions, restarts", usual, as(reshares, func(m *Ceremonies) { m.Provisions, m.Restarts, m.HolderSets = true, true, m.HolderSets[1:] })},
+	{"a reshare to other holders and provisions, restarts", usual,
+		as(reshares, func(m *Ceremonies) { m.Provisions, m.Restarts, m.HolderSets = true, true, m.HolderSets[1:] })},
 	{"a reshare, a restore, a loss and a removal", usual, as(reshares, func(m *Ceremonies) { m.Backups, m.Losses, m.Removals = true, 1, 1 })},
 	{"a reshare, two damaged files, a loss", usual, as(reshares, func(m *Ceremonies) { m.Damages, m.Losses = 2, 1 })},
 	{"a reshare and drills, restarts, a loss", usual, as(reshares, func(m *Ceremonies) { m.Drills, m.Restarts, m.Losses = true, true, 1 })},
@@ -59,7 +60,8 @@ var searches = []struct {
 		m.Holders, m.Sharings, m.Restarts, m.Losses = 0, 2, true, 1
 	})},
 	{"two reshares and drills", large, as(reshares, func(m *Ceremonies) { m.Sharings, m.Drills = 2, true })},
-	{"two reshares to other holders and provisions", large, as(reshares, func(m *Ceremonies) { m.Sharings, m.Provisions, m.HolderSets = 2, true, m.HolderSets[1:] })},
+	{"two reshares to other holders and provisions", large,
+		as(reshares, func(m *Ceremonies) { m.Sharings, m.Provisions, m.HolderSets = 2, true, m.HolderSets[1:] })},
 	{"a reshare, drills and provisions, restarts, a loss", large, as(reshares, func(m *Ceremonies) {
 		m.Drills, m.Provisions, m.Restarts, m.Losses = true, true, true, 1
 	})},

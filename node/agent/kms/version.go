@@ -77,7 +77,8 @@ func withDecryptHint(err error) error {
 	case api.CodeWrongState:
 		status.text += "; secrets still need this version: " + disabledHint
 	case api.CodeNotFound, api.CodeDecryption:
-		status.text += "; if the cluster was restored from an older backup, restart no kube-apiserver: one that still reads this secret must write it again at once"
+		status.text += "; if the cluster was restored from an older backup, restart no kube-apiserver: one " +
+			"that still reads this secret must write it again at once"
 	}
 	return status
 }

@@ -64,7 +64,8 @@ func TestNamesFollowFromIDs(t *testing.T) {
 		labels := rapid.SliceOfN(rapid.OneOf(rapid.StringN(0, 60, 100), rapid.StringMatching(`[a-zA-Z0-9@._/-]{1,40}`)), 2, 2).Draw(t, "labels")
 		var names []string
 		for i := range ids {
-			request, err := config.newCreateRequest(ecKeys, template{curve}, template{{ckaToken, boolean(true)}, {ckaID, ids[i]}, {ckaLabel, []byte(labels[i])}})
+			request, err := config.newCreateRequest(ecKeys, template{curve},
+				template{{ckaToken, boolean(true)}, {ckaID, ids[i]}, {ckaLabel, []byte(labels[i])}})
 			if err != nil {
 				t.Skip(err)
 			}

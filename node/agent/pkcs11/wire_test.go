@@ -37,7 +37,8 @@ func recorded(t testing.TB) (offered []byte, bodies [][]byte) {
 // busy returns an application whose session 1 is searching, hashing, signing and verifying.
 func busy(t testing.TB, offered byte) *application {
 	t.Helper()
-	a := &application{Server: serverOf(t, Config{Custodian: newFake(t)}), clientVersion: offered, sessions: map[uint64]*session{}, secrets: map[uint64]derivedSecret{}}
+	a := &application{Server: serverOf(t, Config{Custodian: newFake(t)}), clientVersion: offered, sessions: map[uint64]*session{},
+		secrets: map[uint64]derivedSecret{}}
 	s, err := a.addSession(ckfSerialSession | ckfRWSession)
 	if err != nil {
 		t.Fatal(err)

@@ -32,8 +32,9 @@ var (
 	// defaultPolicyPaths are the additional paths that are open to a token whose only policy is "default".
 	defaultPolicyPaths = []string{"auth/token/lookup-self", "auth/token/renew-self", "auth/token/revoke-self"}
 
-	errInactiveToken = refuse(http.StatusForbidden, "permission denied: invalid token: it has expired, is used up or revoked, or is for another agent: get a new one").
-				withReason(reasonToken)
+	errInactiveToken = refuse(http.StatusForbidden,
+		"permission denied: invalid token: it has expired, is used up or revoked, or is for another agent: get a new one").
+		withReason(reasonToken)
 	errWrongToken = refuse(http.StatusForbidden,
 		"permission denied: invalid token: X-Vault-Token is not the token of this agent").
 		withReason(reasonToken)

@@ -263,8 +263,9 @@ func startGiven(t *testing.T, blank bool) (c *nodetest.Cluster, m *nodetest.Memb
 	soPIN.set(clustertest.CustomSOPIN)
 	m.Close()
 	m.NewDevice()
-	if err := m.Device.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(clustertest.CustomPIN), SOPIN: clustertest.SecretOf(clustertest.CustomSOPIN),
-		Shares: 1}); err != nil {
+	if err := m.Device.Initialise(t.Context(),
+		hsm.InitOptions{PIN: clustertest.SecretOf(clustertest.CustomPIN), SOPIN: clustertest.SecretOf(clustertest.CustomSOPIN),
+			Shares: 1}); err != nil {
 		t.Fatal(err)
 	}
 	m.Config.Device = hsm.Token{Device: hsm.RefuseDefaultPINs(m.Device), PIN: pin.fetch, SOPIN: soPIN.fetch}

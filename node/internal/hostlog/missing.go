@@ -8,10 +8,11 @@ import (
 
 // errFirstEntriesMissing indicates that the replica has applied entries, but not the one that created
 // the cluster. That entry precedes all others, so it will not arrive later.
-var errFirstEntriesMissing = &fsm.Error{Code: fsm.WrongState, Message: "this member has the custodians' entries, but not those with which their cluster began: " +
-	"its host was restored from a snapshot of a build without custodians. " +
-	"Upgrade the host on all members. Then remove this member from the host's log and add it again with an empty log of the host, " +
-	"so that it gets everything from a member with the new build"}
+var errFirstEntriesMissing = &fsm.Error{Code: fsm.WrongState,
+	Message: "this member has the custodians' entries, but not those with which their cluster began: " +
+		"its host was restored from a snapshot of a build without custodians. " +
+		"Upgrade the host on all members. Then remove this member from the host's log and add it again with an empty log of the host, " +
+		"so that it gets everything from a member with the new build"}
 
 // CheckFirstEntries returns an error if the replica cannot build the cluster's state from the log,
 // because it has missed the first entries.

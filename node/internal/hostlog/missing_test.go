@@ -59,7 +59,8 @@ func TestNoSectionDoesNotEmptyAState(t *testing.T) {
 // A replica that has only what it could not apply has a state too: the mark of its node says so.
 func TestNoSectionInPlaceOfALaterBuildsState(t *testing.T) {
 	t.Parallel()
-	r := &Replica{state: NewReplica().state, logAttached: make(chan struct{}), unusableState: []byte("a state of a later version"), applyErr: fsm.ErrUnknownKind}
+	r := &Replica{state: NewReplica().state, logAttached: make(chan struct{}), unusableState: []byte("a state of a later version"),
+		applyErr: fsm.ErrUnknownKind}
 	if err := r.Restore(strings.NewReader("")); err != nil {
 		t.Fatal(err)
 	}

@@ -25,7 +25,8 @@ func TestStatusIsFresh(t *testing.T) {
 			clustertest.MakeKey(t, leader, fmt.Sprintf("k%d", i))
 			for _, m := range c.Members {
 				reply := b.Get(m, "/v1/status")
-				if st := clustertest.Decode[api.Status](t, reply); st.Keys.Keys != i+1 || st.StateAgeSeconds != 0 || reply.Header.Get(api.HeaderStateAge) != "0" {
+				if st := clustertest.Decode[api.Status](t, reply); st.Keys.Keys != i+1 || st.StateAgeSeconds != 0 ||
+					reply.Header.Get(api.HeaderStateAge) != "0" {
 					t.Errorf("%s counts %d keys of %d, %v s old", m.Name, st.Keys.Keys, i+1, st.StateAgeSeconds)
 				}
 			}

@@ -44,7 +44,8 @@ func (d *onDisk) path(name string) string { return filepath.Join(d.dir, name) }
 
 func (d *onDisk) plan(t *testing.T) (*node.RecoveryPlan, []fsm.Approval) {
 	t.Helper()
-	plan, err := clustertest.PlanRestore(t, d.Cluster, d.m, d.file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, d.Cluster, d.Members)})
+	plan, err := clustertest.PlanRestore(t, d.Cluster, d.m, d.file,
+		node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, d.Cluster, d.Members)})
 	if err != nil {
 		t.Fatal(err)
 	}

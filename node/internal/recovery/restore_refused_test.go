@@ -108,7 +108,8 @@ func TestRestoreRefusesFormerOperators(t *testing.T) {
 		settled(c)
 		clustertest.RemoveFile(c.Members[0].Config.Memory, "later")
 		restoreRefused(t, c, c.Members[0], before, "the backup ends at operator set 1, and set 2 is in force here", node.RestoreOptions{})
-		plan, err := clustertest.PlanRestore(t, c, c.Members[1], before, node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)})
+		plan, err := clustertest.PlanRestore(t, c, c.Members[1], before,
+			node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)})
 		if err != nil {
 			t.Fatal(err)
 		}

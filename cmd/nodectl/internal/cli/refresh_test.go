@@ -36,7 +36,8 @@ func newSharedFile(t *testing.T) *sharedFile {
 	node := func(name string) *memberstest.Node { return memberstest.Start(t, name) }
 	f := &sharedFile{t, filepath.Join(t.TempDir(), "cluster.json"), keys, node("a"), node("b"), node("c"), node("x"), node("y")}
 	file := client.ClusterFile{
-		Format: client.ClusterFormat, Cluster: memberstest.SetMembers(3, f.a, f.b, f.c), Operators: &api.OperatorSet{Operators: []api.OperatorKey{{Public: public}}},
+		Format: client.ClusterFormat, Cluster: memberstest.SetMembers(3, f.a, f.b, f.c),
+		Operators: &api.OperatorSet{Operators: []api.OperatorKey{{Public: public}}},
 	}
 	f.must(file.Write(f.path))
 	return f

@@ -13,7 +13,8 @@ const (
 )
 
 func someTable(w io.Writer) {
-	Header(w, "NAME", Column{Name: "ID", ID: true}, Column{Name: "SUFFRAGE", TerminalName: "ROLE", Optional: 2}, Column{Name: "ADDRESS", Optional: 1}, "EMPTY", "WHY")
+	Header(w, "NAME", Column{Name: "ID", ID: true}, Column{Name: "SUFFRAGE", TerminalName: "ROLE", Optional: 2},
+		Column{Name: "ADDRESS", Optional: 1}, "EMPTY", "WHY")
 	Row(w, "a", someID, "voter", "10.0.0.1:7400", "", "its disk is full, and it has stopped")
 	Row(w, "東京都", someID, Cell{Pipe: "", Terminal: "none"}, "", "", "")
 }

@@ -193,7 +193,8 @@ func TestStorage(t *testing.T) {
 		}
 	}
 	sda, both, crypt := storage{disks: []string{"sda"}}, storage{disks: []string{"sdb", "sda"}}, storage{disks: []string{"sda"}, encrypted: true}
-	if !sda.sharesUnencryptedDisk(both) || sda.sharesUnencryptedDisk(crypt) || crypt.sharesUnencryptedDisk(sda) || sda.sharesUnencryptedDisk(storage{disks: []string{"sdc"}}) {
+	if !sda.sharesUnencryptedDisk(both) || sda.sharesUnencryptedDisk(crypt) || crypt.sharesUnencryptedDisk(sda) ||
+		sda.sharesUnencryptedDisk(storage{disks: []string{"sdc"}}) {
 		t.Error("wrong result about what one disk gives away")
 	}
 	if s, err := storageOf(sys, dir); err != nil || len(s.disks) != 1 || !strings.Contains(s.disks[0], ":") {

@@ -15,7 +15,8 @@ func TestAnImportWithoutADKEKSaysToImportOne(t *testing.T) {
 	t.Parallel()
 	var said strings.Builder
 	a := &cli.App{Streams: cli.Streams{Err: &said}}
-	a.ReportError(withImportHint(api.KeyImportRequest{}, &api.Error{Code: api.CodeNoDKEK, Message: node.ErrNoDKEK.Error(), Hint: hints.Default(api.CodeNoDKEK)}))
+	a.ReportError(withImportHint(api.KeyImportRequest{},
+		&api.Error{Code: api.CodeNoDKEK, Message: node.ErrNoDKEK.Error(), Hint: hints.Default(api.CodeNoDKEK)}))
 	if text := said.String(); !strings.Contains(text, "nodectl dkek import") || strings.Contains(text, "dkek create") {
 		t.Error(text)
 	}

@@ -28,7 +28,8 @@ func warnIfUnusable(a *cli.App, key api.Key) {
 		return
 	}
 	if len(key.Clients) > 0 && len(key.AbsentClients) == len(key.Clients) {
-		a.Infof("warning: nobody can use %s: its named clients are gone, or were never added. Name another one: nodectl key set %[1]s --client CLIENT", key.Name)
+		a.Infof("warning: nobody can use %s: its named clients are gone, or were never added. Name another "+
+			"one: nodectl key set %[1]s --client CLIENT", key.Name)
 	}
 	if !describe.IsLiveVersion(key.Versions[len(key.Versions)-1]) {
 		a.Infof("warning: the newest version of %s is deleted, so a use must name an older one until the key is rotated: nodectl key rotate %[1]s", key.Name)

@@ -102,12 +102,17 @@ func TestIllModules(t *testing.T) {
 			"none was ever initialised", "softhsm2-util --init-token"},
 		"a token in another folder": {func(p *patient) { p.shows(pkcs11.Found{PIN: pkcs11.PINMissing}) }, "token", localdevice.VerdictBroken,
 			"/etc/softhsm/softhsm2.conf, as SOFTHSM2_CONF is not set", "export SOFTHSM2_CONF=FILE"},
-		"a token without a PIN": {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINMissing }), "token", localdevice.VerdictWarning, "PIN not set", "device init"},
-		"a wrong PIN":           {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLow }), "token", localdevice.VerdictWarning, "wrong last time", "the right PIN"},
-		"the last try":          {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLast }), "token", localdevice.VerdictWarning, "one try left", "the right PIN"},
-		"a locked PIN":          {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLocked }), "token", localdevice.VerdictWarning, "PIN locked", "pin unblock"},
-		"a locked SO-PIN":       {token(func(f *pkcs11.Found) { f.SOPIN = pkcs11.PINLocked }), "token", localdevice.VerdictWarning, "SO-PIN locked", "blank one"},
-		"a token that is ill":   {token(func(f *pkcs11.Found) { f.Why = "CKR_DEVICE_ERROR" }), "token", localdevice.VerdictWarning, "CKR_DEVICE_ERROR", "pull it"},
+		"a token without a PIN": {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINMissing }), "token", localdevice.VerdictWarning,
+			"PIN not set", "device init"},
+		"a wrong PIN": {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLow }), "token", localdevice.VerdictWarning,
+			"wrong last time", "the right PIN"},
+		"the last try": {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLast }), "token", localdevice.VerdictWarning,
+			"one try left", "the right PIN"},
+		"a locked PIN": {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLocked }), "token", localdevice.VerdictWarning, "PIN locked", "pin unblock"},
+		"a locked SO-PIN": {token(func(f *pkcs11.Found) { f.SOPIN = pkcs11.PINLocked }), "token", localdevice.VerdictWarning,
+			"SO-PIN locked", "blank one"},
+		"a token that is ill": {token(func(f *pkcs11.Found) { f.Why = "CKR_DEVICE_ERROR" }), "token", localdevice.VerdictWarning,
+			"CKR_DEVICE_ERROR", "pull it"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := withModule(t)

@@ -168,7 +168,8 @@ func TestIllMachines(t *testing.T) {
 		"a card of no such kind": {readers(localdevice.DescribeReader(pcsc.Reader{Name: "R", Occupied: true, Err: hsm.ErrUnsupported})),
 			"reader", localdevice.VerdictWarning, "no SmartCard-HSM", "put a SmartCard-HSM in"},
 		"OpenSC as it comes": {func(p *patient) { p.write("/etc/opensc/opensc.conf", "app default {\n # max_virtual_slots = 64;\n}\n") }, "OpenSC",
-			localdevice.VerdictWarning, "lacks max_virtual_slots = 64, slots_per_card = 1, use_pin_caching = false, lock_login = true", "docs/examples/opensc.conf"},
+			localdevice.VerdictWarning, "lacks max_virtual_slots = 64, slots_per_card = 1, use_pin_caching = false, lock_login = true",
+			"docs/examples/opensc.conf"},
 		"no OpenSC": {func(p *patient) { p.remove("/etc/opensc") }, "OpenSC", localdevice.VerdictOK, "is not installed", ""},
 		"OPENSC_CONF to where nothing is": {func(p *patient) { p.env("OPENSC_CONF", "/none") },
 			"OpenSC", localdevice.VerdictBroken, "names /none", "unset OPENSC_CONF"},
@@ -271,7 +272,8 @@ func TestDoctorAndPINs(t *testing.T) {
 	}
 	tries(2)
 	findings, _, _ = p.examined("--device", uri, "--try-default-pins")
-	if f := findings["default PIN"]; f.Verdict != localdevice.VerdictUnchecked || !strings.Contains(f.What, "not sent again") || strings.Contains(f.Fix, "--again") {
+	if f := findings["default PIN"]; f.Verdict != localdevice.VerdictUnchecked || !strings.Contains(f.What, "not sent again") ||
+		strings.Contains(f.Fix, "--again") {
 		t.Errorf("%+v", f)
 	}
 	if f := findings["PIN tries"]; f.Verdict != localdevice.VerdictWarning {

@@ -284,7 +284,8 @@ func (e *enrollCmd) checkCanEnrol(ctx context.Context, token hsm.Token, info hsm
 		return e.WithHint(err)
 	}
 	if (info.State == hsm.Blank || info.State == hsm.SharesMissing) && !e.scratch {
-		return cli.WithHint("give --scratch for a throw-away one; if the device will get a member's DKEK anyway, enrol it after that, while its node is stopped",
+		return cli.WithHint("give --scratch for a throw-away one; if the device will get a member's DKEK "+
+			"anyway, enrol it after that, while its node is stopped",
 			fmt.Errorf("%s %s has no DKEK, so it wraps nothing: it cannot be enrolled", info.Kind, info.Serial))
 	}
 	if info.State == hsm.NoBackup {

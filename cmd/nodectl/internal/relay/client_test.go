@@ -76,7 +76,8 @@ func TestWaitsAreBounded(t *testing.T) {
 				r := newRig(t)
 				r.listen(c.accept)
 				for _, want := range []time.Duration{DefaultReconnectTimeout, 0, 0} {
-					if d, err := took(r.sign); !hasCode(err, api.CodeUnavailable) || !strings.Contains(err.Error(), c.said) || d < want || d > want+minGreetingTimeout {
+					if d, err := took(r.sign); !hasCode(err, api.CodeUnavailable) || !strings.Contains(err.Error(), c.said) || d < want ||
+						d > want+minGreetingTimeout {
 						t.Errorf("%v after %v: want %v", err, d, want)
 					}
 				}
