@@ -253,7 +253,6 @@ func sharedX(b *harness, own *ecdsa.PrivateKey, peer *ecdsa.PublicKey) []byte {
 	point, err := keytype.MarshalPoint(peer)
 	b.must(err, "Bytes")
 	size := len(point) / 2
-	//lint:ignore SA1019 there is no other API for these curves
 	x, _ := own.ScalarMult(new(big.Int).SetBytes(point[1:1+size]), new(big.Int).SetBytes(point[1+size:]), scalar)
 	return x.FillBytes(make([]byte, size))
 }
