@@ -115,7 +115,7 @@ type Approval struct {
 	Name string `json:"name"`
 	// Signature is the signature over the ceremony request (Open).
 	Signature []byte `json:"signature"`
-	// At is the log time of the approval.
+	// At is the log time of the approval, or the zero time if its audit record is not found.
 	At time.Time `json:"at"`
 }
 

@@ -14,8 +14,8 @@ type Key struct {
 	Labels map[string]string `json:"labels,omitempty"`
 	// Copies is how many devices must hold a version before it is acknowledged.
 	Copies int `json:"copies"`
-	// Clients restricts the key to the callers with these fingerprints. Empty means every client
-	// whose permissions cover the key.
+	// Clients restricts cryptographic operations with the key to the callers with these fingerprints. A login is
+	// refused even if it is listed. Empty means every client whose permissions cover the key.
 	Clients []string `json:"clients,omitempty"`
 	// AbsentClients are the entries of Clients that match no user, operator or member, or that belong to a login.
 	AbsentClients []string `json:"absent_clients,omitempty"`

@@ -1,6 +1,6 @@
 package api
 
-// The names of the routes for operators, clients and audit records.
+// The names of the routes for operators, the policy, clients and audit records.
 const (
 	OperatorList   = "operator.list"
 	OperatorChain  = "operator.chain"

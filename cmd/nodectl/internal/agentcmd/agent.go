@@ -246,5 +246,6 @@ func connectAgent(
 	return session, server, nil
 }
 
-// fileCheckInterval is how often the agent checks whether to refresh its cluster file, for example after a failed write.
+// fileCheckInterval is how often the agent checks whether to refresh its cluster file, for example after a
+// failed write.
 const fileCheckInterval = 5 * time.Second

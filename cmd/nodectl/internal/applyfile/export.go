@@ -19,7 +19,8 @@ import (
 //go:embed schema.json
 var schema []byte
 
-// maxExportKeys is an upper bound on the number of keys that fit in a file. An export stops reading at this number.
+// maxExportKeys is roughly the number of keys that fit in an exported file, at 100 bytes for the shortest entry. An
+// export that finds more keys fails.
 const maxExportKeys = MaxBytes / 100
 
 var errTooLong = cli.WithHint("export the keys in parts, with --prefix",

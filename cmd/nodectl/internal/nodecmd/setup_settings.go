@@ -67,7 +67,8 @@ func canListen(address string) bool {
 	return err == nil
 }
 
-// warnOfUncopiedSettings lists the settings in which this node differs from other, unless a flag has set them.
+// warnOfUncopiedSettings warns of the settings for which other has a non-empty value that differs from this node's,
+// unless a flag has set them.
 func (s *setup) warnOfUncopiedSettings(c *cobra.Command, other map[string]string) {
 	var names []string
 	for _, setting := range s.cfg.Settings() {
