@@ -79,13 +79,15 @@ func (f *Fixture) CheckUnwrap(file []byte, want *node.Key) {
 	if object.Type != want.Type() || key.Type != want.Type() || !same(object.Public) || !same(key.Public) {
 		f.T.Errorf("%s: the file says %s, and holds %s", want.Name(), key.Type, object.Type)
 	}
+	// An export has the name of its version, or else the label that the key arrived with.
+	if strings.HasPrefix(key.Label, want.Name()+"@") {
+		return
+	}
 	info, err := want.Info()
 	if err != nil {
 		f.T.Fatal(err)
 	}
-	// An export has the label that the key arrived with, or else the name of its version.
-	original, hasOriginal := info.Labels["pkcs11.label"]
-	if !strings.HasPrefix(key.Label, want.Name()+"@") && (!hasOriginal || key.Label != original) {
+	if original, ok := info.Labels["pkcs11.label"]; !ok || key.Label != original {
 		f.T.Errorf("label %q", key.Label)
 	}
 }
