@@ -5,9 +5,9 @@
 //
 //	KEYCUSTODIAN_CRASH=FILE
 //
-// names a file to which the test writes an order of the form "COUNT SIGNAL POINT", without a newline.
-// When the process reaches POINT for the COUNT'th time since the order appeared, it removes the file and
-// sends itself the signal: 9 (SIGKILL) or 19 (SIGSTOP).
+// names a file to which the test writes a crash request of the form "COUNT SIGNAL POINT", without a
+// newline. When the process reaches POINT for the COUNT'th time since the request appeared, it removes the
+// file and sends itself the signal: 9 (SIGKILL) or 19 (SIGSTOP).
 //
 // Each call to [Failpoint] defines a point. The points include the steps of a ceremony, and these:
 //
@@ -25,44 +25,54 @@ import (
 	"syscall"
 )
 
-const crashOrder = "KEYCUSTODIAN_CRASH"
+// crashFileEnv is the environment variable that names the file with the crash request.
+const crashFileEnv = "KEYCUSTODIAN_CRASH"
 
-var orders struct {
+// countdown tracks the progress of the current crash request.
+var countdown struct {
 	sync.Mutex
-	last string // the order that is being counted down
-	left int    // how many more times its point must be reached
+	request   string // the text of the request; empty if none is being counted down
+	remaining int    // how many more times the request's point must be reached
 }
 
 // Failpoint kills or suspends the process if a test has requested that for the given point.
 func Failpoint(point string) {
-	file := os.Getenv(crashOrder)
-	if file == "" {
+	path := os.Getenv(crashFileEnv)
+	if path == "" {
 		return
 	}
-	orders.Lock()
-	defer orders.Unlock()
-	order, err := os.ReadFile(file)
+	countdown.Lock()
+	defer countdown.Unlock()
+	content, err := os.ReadFile(path)
 	if err != nil {
-		return // there is no order
+		return // there is no request
 	}
+	request := string(content)
 	var count, signal int
-	if n, _ := fmt.Sscanf(string(order), "%d %d", &count, &signal); n != 2 ||
-		string(order) != fmt.Sprintf("%d %d %s", count, signal, point) {
+	if n, _ := fmt.Sscanf(request, "%d %d", &count, &signal); n != 2 {
+		return // the request is malformed
+	}
+	// The name of a point can contain spaces, at which Sscanf would stop, so compare the whole text.
+	if request != fmt.Sprintf("%d %d %s", count, signal, point) {
 		return
 	}
 
-	if orders.last != string(order) {
-		orders.last, orders.left = string(order), count
+	if countdown.request != request {
+		countdown.request = request
+		countdown.remaining = count
 	}
-	if orders.left--; orders.left > 0 {
+	countdown.remaining--
+	if countdown.remaining > 0 {
 		return
 	}
-	orders.last = ""
-	if os.Remove(file) != nil {
+
+	// Consume the request, so that it does not fire again after the process resumes or restarts.
+	countdown.request = ""
+	if err := os.Remove(path); err != nil {
 		return
 	}
 	syscall.Kill(os.Getpid(), syscall.Signal(signal))
 	if syscall.Signal(signal) == syscall.SIGKILL {
-		select {} // nothing may happen after this point
+		select {} // the caller must not continue while the signal is being delivered
 	}
 }

@@ -40,8 +40,9 @@ func (p Position) Before(q Position) bool {
 //
 // Its purpose is to detect that the log was lost or replaced with an older copy. A node that ran on
 // such a log could repeat or contradict an action that it has already taken. The file is therefore
-// stored outside the log's directory. A [Raft] compares it with its log at startup, and package
-// hostlog compares it with the state once that has caught up with the host program's log.
+// stored outside the log's directory. A [Raft] compares the recorded position with its log at startup.
+// An embedded node that shares its host program's log (package hostlog) compares the position with its
+// state, once the state has caught up with that log.
 //
 // [AppliedIndexFile.Advance] updates the position in memory, and [AppliedIndexFile.Sync] writes it
 // to disk. An AppliedIndexFile is safe for concurrent use.

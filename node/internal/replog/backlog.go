@@ -133,10 +133,10 @@ func (l *Raft) pruneBacklogs() uint64 {
 
 	firstNeeded := uint64(math.MaxUint64)
 	for id, backlog := range b.byMember {
-		// l.tracker.lastContact(id) is when the member last acknowledged this node as its leader.
+		lastAcknowledged := l.tracker.lastContact(id) // when the member last accepted this node as leader
 		var reason string
 		switch {
-		case time.Since(l.tracker.lastContact(id)) > backlogIdleTimeout:
+		case time.Since(lastAcknowledged) > backlogIdleTimeout:
 			reason = "it does not answer, or this node no longer leads"
 		case b.appliedBytes() > backlog.appliedBytesLimit:
 			reason = "the cluster makes changes faster than the member takes them"

@@ -103,9 +103,11 @@ func (l *Raft) runShutdown(ctx context.Context, shutdown *shutdownState) {
 }
 
 // drainRequests waits up to a grace period for the operations that have been submitted to Raft, and
-// prevents new ones. Each such operation holds l.futureGate until its future completes, and closing the
-// gate waits for the holders. This must precede Raft's shutdown, because Raft may never complete a
-// future that is still queued at that time.
+// prevents new ones. This must precede Raft's shutdown, because Raft may never complete the future of an
+// operation that is still queued at that time.
+//
+// l.futureGate counts these operations, much like a [sync.WaitGroup]. Its Close method rejects new
+// operations, and waits for the count to reach zero.
 //
 // The grace period is long enough even for a leader that has lost its quorum. Such a leader steps
 // down when its lease expires, and then fails all of its futures.

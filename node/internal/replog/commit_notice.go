@@ -71,7 +71,7 @@ func (l *Raft) commitNoticeLoop(p *trackingPipeline) {
 	}
 }
 
-// sendCommitNotice sends a commit notice through p, if it would tell the follower something new.
+// sendCommitNotice sends a commit notice through p, if that would advance the follower's commit index.
 //
 // It sends nothing until the follower has accepted the last request. The pipeline holds only two
 // outstanding requests ([raft.DefaultMaxRPCsInFlight]), and a notice should not take the place of
@@ -79,11 +79,13 @@ func (l *Raft) commitNoticeLoop(p *trackingPipeline) {
 func (l *Raft) sendCommitNotice(p *trackingPipeline) error {
 	p.sendLock <- struct{}{} // acquire the lock, which is a channel
 	defer p.sendLock.Release()
-	// p records the last request that was sent, and the last one that the follower has accepted.
-	if p.lastSent == nil || p.lastSent != p.lastAccepted.Load() {
+	lastRequestAccepted := p.lastSent != nil && p.lastSent == p.lastAccepted.Load()
+	if !lastRequestAccepted {
 		return nil
 	}
-	notice := newCommitNotice(p.lastSent, l.appliedIndexIfLeader(p.lastSent.Term))
+	// If this node is no longer the leader, commitIndex is 0, which yields no notice.
+	commitIndex := l.appliedIndexIfLeader(p.lastSent.Term)
+	notice := newCommitNotice(p.lastSent, commitIndex)
 	if notice == nil {
 		return nil
 	}

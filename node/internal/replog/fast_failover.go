@@ -60,7 +60,8 @@ func (l *Raft) fastFailoverLoop() {
 			if term == handledTerm {
 				continue
 			}
-			if campaigned := l.campaignIfLeaderExited(ctx, term, disconnected); campaigned {
+			campaigned := l.campaignIfLeaderExited(ctx, term, disconnected)
+			if campaigned {
 				handledTerm = term
 			}
 		case <-ctx.Done():
@@ -74,12 +75,13 @@ func (l *Raft) fastFailoverLoop() {
 // election is already under way. It reports whether it called [Raft.campaign].
 func (l *Raft) campaignIfLeaderExited(ctx context.Context, term uint64, disconnected transport.Fingerprint) bool {
 	leader, hasLeader := l.Leader()
-	leaderFingerprint, ok := l.config.ExitDetector.MemberFingerprint(raft.ServerID(leader.ID))
-	if !hasLeader || !ok || leaderFingerprint != disconnected {
+	leaderFingerprint, hasFingerprint := l.config.ExitDetector.MemberFingerprint(raft.ServerID(leader.ID))
+	if !hasLeader || !hasFingerprint || leaderFingerprint != disconnected {
 		return false
 	}
-	rank := l.campaignRank(leader.ID)
-	if rank < 0 {
+	// The voters campaign in turn, in order of rank, so that they do not split the vote.
+	rank, mayCampaign := l.campaignRank(leader.ID)
+	if !mayCampaign {
 		return false
 	}
 	// A disconnect alone proves nothing, since a running leader also closes connections.
@@ -121,7 +123,7 @@ func (l *Raft) hasElectionStarted(oldLeaderID string, term uint64) bool {
 //     as it remains a candidate, because it still has a leader on record.
 //
 // If this node's own log is too short to win, the cluster may never elect anyone. So when a candidate
-// with a leader on record is asked for a pre-vote, it campaigns again, which clears the record.
+// with a leader on record receives a pre-vote request, it campaigns again, which clears the record.
 func (l *Raft) campaignIfStuckCandidate(rpc raft.RPC) {
 	if _, isPreVote := rpc.Command.(*raft.RequestPreVoteRequest); !isPreVote {
 		return
@@ -150,12 +152,11 @@ func (l *Raft) waitForConnRefused(ctx context.Context, addr raft.ServerAddress) 
 const maxCampaignLag = 256
 
 // campaignRank returns this node's position, from 0, in the order in which the voters other than the
-// leader campaign. It returns -1 if this node is not one of them. The voters take turns, ordered by
-// ID, so that they do not split the vote.
+// leader campaign. They are ordered by ID. mayCampaign is false if this node is not one of them.
 //
 // A node that has many entries left to apply, as after a restart, ranks after those that do not. If
 // elected, it could not accept commands until it had applied them.
-func (l *Raft) campaignRank(leaderID string) int {
+func (l *Raft) campaignRank(leaderID string) (rank int, mayCampaign bool) {
 	var voterIDs []string
 	for _, server := range l.raft.GetConfiguration().Configuration().Servers {
 		if server.Suffrage == raft.Voter && string(server.ID) != leaderID {
@@ -163,11 +164,14 @@ func (l *Raft) campaignRank(leaderID string) int {
 		}
 	}
 	slices.SortFunc(voterIDs, strings.Compare)
-	rank := slices.Index(voterIDs, l.config.ID)
-	if rank >= 0 && l.AppliedIndex()+maxCampaignLag < l.raft.LastIndex() {
+	rank = slices.Index(voterIDs, l.config.ID)
+	if rank < 0 {
+		return 0, false
+	}
+	if l.AppliedIndex()+maxCampaignLag < l.raft.LastIndex() {
 		rank += len(voterIDs)
 	}
-	return rank
+	return rank, true
 }
 
 // campaign makes this node a candidate. Raft has no method for that, so campaign injects a TimeoutNow

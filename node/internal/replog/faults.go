@@ -25,15 +25,16 @@ import (
 //
 // A torn write is a write that the test causes to go wrong. The test names a target, such as "log",
 // and [atomicfile.ConsumeFault] returns that request once, at the next write to the target. The request's
-// How field is one of:
+// Mode field is one of:
 //
 //   - "fail": the write returns an error, although some or all of it may have reached the disk.
 //   - "cut": the process dies in the middle of the write.
 //   - "lost": the process dies just before the write is durable, as in a power failure.
 
 // installFaultHooks wraps c.Machine and the stores so that tests can inject faults. It is called before
-// Raft starts. Each of the stores is itself a wrapper, and the hooks replace the store inside it, so
-// that an injected fault is handled like a real one.
+// Raft starts. stores.monitored (the log), stores.stable (the term and vote) and stores.snapshots each
+// wrap an underlying store. The hooks are inserted beneath those wrappers, so that the wrappers handle
+// an injected fault like a real one.
 func (c *RaftConfig) installFaultHooks(stores *raftStores) {
 	c.Machine = failpointMachine{c.Machine}
 	c.applySnapshotEnv()
@@ -115,22 +116,27 @@ func (f *tornBoltFile) write(target string, doWrite func() error) error {
 	case tear == nil:
 		return doWrite()
 	case tear.Mode == "fail" && tear.Random.IntN(2) == 0:
-		return atomicfile.ErrInjectedFault
+		return atomicfile.ErrInjectedFault // in half of the failures, nothing is written
 	case tear.Mode == "fail":
 		doWrite() // a write that is reported as failed may nevertheless have taken effect
 		return atomicfile.ErrInjectedFault
 	}
 
 	// The request is "cut" or "lost".
-	before, err := os.ReadFile(f.path)
-	if err == nil {
-		err = os.WriteFile(f.path+".before", before, 0o600)
-	}
-	if err == nil {
+	if err := f.saveCopy(); err == nil {
 		doWrite()
 	}
 	atomicfile.KillProcess()
 	return nil // not reached
+}
+
+// saveCopy copies the file to the same path with the suffix ".before".
+func (f *tornBoltFile) saveCopy() error {
+	content, err := os.ReadFile(f.path)
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(f.path+".before", content, 0o600)
 }
 
 // A tornSnapshotStore is a [raft.SnapshotStore] whose writes a test can tear.

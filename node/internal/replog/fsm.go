@@ -20,8 +20,8 @@ import (
 type fsmAdapter struct {
 	selfID      raft.ServerID
 	machine     Machine
-	appliedFile *AppliedIndexFile
-	alignLog    func(index, term uint64) error // see restoreMachineAndLog
+	appliedFile *AppliedIndexFile              // persists the applied index, to detect a rollback of the log
+	alignLog    func(index, term uint64) error // makes the log consistent with a restored snapshot
 	fail        func(error)                    // stops the log permanently
 
 	appliedIndex   atomic.Uint64 // index of the last command or configuration that the state includes
@@ -86,9 +86,9 @@ func (a *fsmAdapter) applyEntry(entry *raft.Log) any {
 	return result
 }
 
-// failIfRemoved stops the log if this node is absent from configuration but was present in an
-// earlier one. Absence alone is not enough, because a node that joins also applies the
-// configurations from before it was added. If the node is present, failIfRemoved sets a.wasMember.
+// trackMembership records in a.wasMember whether a configuration has included this node, and stops the
+// log if a later configuration does not. Absence alone is not enough to stop the log, because a node
+// that joins also applies the configurations from before it was added.
 func (a *fsmAdapter) failIfRemoved(configuration raft.Configuration) {
 	for _, server := range configuration.Servers {
 		if server.ID == a.selfID {
@@ -138,10 +138,9 @@ func (a *fsmAdapter) Restore(content io.ReadCloser) error {
 	a.restoreCount.Add(1)
 	a.configIndex.Store(meta.ConfigurationIndex)
 	a.appliedFile.Advance(Position{Incarnation: a.machine.Incarnation(), Index: meta.Index})
-	// appliedIndex must be the index of a command or a configuration, and meta.Index may instead be
-	// that of a no-op or a barrier. A leader can tell a follower to wait for its appliedIndex before a
-	// read. The follower's state machine never sees no-ops and barriers, so a read that waited for one
-	// would block until the next command.
+	// Do not use meta.Index, which may be the index of a no-op or a barrier. If this node becomes the
+	// leader, followers may have to reach its appliedIndex before they serve a read. Their state machines
+	// never receive no-ops and barriers, so such a read would block until the next command.
 	a.appliedIndex.Store(max(a.machine.AppliedIndex(), meta.ConfigurationIndex))
 	a.failIfRemoved(meta.Configuration)
 	a.appliedChanged.Broadcast()

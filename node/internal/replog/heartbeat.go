@@ -47,7 +47,7 @@ func GuardHeartbeats(inner raft.Transport) host.RaftTransport {
 
 // A heartbeatGuard is a transport that decides which heartbeats may bypass Raft's main loop.
 //
-// Raft gives its transport a heartbeat handler to call on the transport's own goroutines, so that
+// Raft registers a heartbeat handler that the transport calls on its own goroutines, so that
 // heartbeats do not wait while the main loop writes to disk. That handler can change the term and
 // the role without synchronising with the main loop. As a result, a deposed leader can append a
 // command in its successor's term, and a server's term can go backwards.
@@ -142,18 +142,18 @@ func (g *heartbeatGuard) deliver(request raft.RPC) {
 	}
 
 	// Heartbeats may bypass the main loop only if the request comes from the leader that the server
-	// already follows. Otherwise heartbeats stays nil, and the select below receives none.
-	var heartbeats <-chan raft.RPC
+	// already follows. Otherwise bypassHeartbeats stays nil, and the select below receives none.
+	var bypassHeartbeats <-chan raft.RPC
 	current := impliedHeartbeat(request) // used only for its term; nil unless a leader sent the request
 	if current != nil && g.isFollowerInTerm(current.Term) {
-		heartbeats = g.heartbeats
+		bypassHeartbeats = g.heartbeats
 	}
 	for {
 		select {
 		case response := <-responses:
 			replyTo <- response
 			return
-		case heartbeat := <-heartbeats:
+		case heartbeat := <-bypassHeartbeats:
 			if next := impliedHeartbeat(heartbeat); next != nil && next.Term <= current.Term {
 				g.handleHeartbeat(heartbeat)
 				continue

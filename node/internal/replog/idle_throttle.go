@@ -18,9 +18,11 @@ import (
 // request back by blocking Raft's call, which also keeps Raft from producing the next one.
 // Heartbeats are not affected.
 //
-// A held request is eventually released in one of two ways. It is dropped when Raft has something
-// else to do, such as sending new entries. It is sent when a member appears to be in trouble, and
-// also once a second (see [Raft.monitorLoop]).
+// A held request is eventually released in one of two ways:
+//
+//   - It is dropped when Raft has something else to do, such as sending new entries.
+//   - It is sent when a member becomes unresponsive. [Raft.monitorLoop] also has it sent once a second,
+//     so that Raft detects a broken connection.
 type idleThrottle struct {
 	responseTimeout time.Duration // a member that takes longer to respond counts as unresponsive
 	lastStoredIndex atomic.Uint64 // the index of the entry that this node stored most recently
@@ -55,7 +57,7 @@ func (t *idleThrottle) startResponseTimer(id raft.ServerID) (stop func(accepted 
 // requests are sent, and none is held for that member until it is responsive again.
 //
 // For an unresponsive member, the empty requests are no longer redundant. If a heartbeat is waiting for
-// TCP to retransmit a lost packet, they keep up the contact. If the member has restarted, they tell it
+// TCP to retransmit a lost packet, they maintain contact. If the member has restarted, they deliver
 // the commit index again.
 func (t *idleThrottle) setResponsive(id raft.ServerID, responsive bool) {
 	t.mu.Lock()
@@ -69,7 +71,8 @@ func (t *idleThrottle) setResponsive(id raft.ServerID, responsive bool) {
 	t.responsive[id] = responsive
 }
 
-// recordResponse records the result of a request on a member's pipeline.
+// recordResponse records the result of a request on a member's pipeline. By accepting a request, the
+// member confirms the request's commit index, but only up to the index at which the request ends.
 func (t *idleThrottle) recordResponse(id raft.ServerID, future raft.AppendFuture) {
 	if !future.Response().Success {
 		t.setResponsive(id, false)
@@ -82,7 +85,7 @@ func (t *idleThrottle) recordResponse(id raft.ServerID, future raft.AppendFuture
 
 // reset drops the held requests and discards all confirmations. It is called when the leader or this
 // node's role changes. If this node has stepped down, a held request must not be sent any more: the
-// recipient would take it as a sign of a live leader, and would put off the next election.
+// recipient would treat it as a sign of a live leader, and would postpone the next election.
 func (t *idleThrottle) reset() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -128,8 +131,7 @@ func (t *idleThrottle) waitToSend(id raft.ServerID, request *raft.AppendEntriesR
 	}
 }
 
-// A notifyingLog wraps Raft's log store, a [snapshotAlignedLog], in order to tell the [idleThrottle]
-// about new entries.
+// A notifyingLog wraps Raft's log store in order to notify the [idleThrottle] of new entries.
 type notifyingLog struct {
 	*snapshotAlignedLog
 	idleThrottle *idleThrottle
@@ -138,10 +140,10 @@ type notifyingLog struct {
 // StoreLogs implements [raft.LogStore]. After storing the entries, it drops the held requests, which
 // would otherwise keep Raft from sending the entries.
 func (l notifyingLog) StoreLogs(entries []*raft.Log) error {
-	err := l.snapshotAlignedLog.StoreLogs(entries)
-	if err == nil {
-		l.idleThrottle.lastStoredIndex.Store(entries[len(entries)-1].Index)
-		l.idleThrottle.dropHeld.Broadcast()
+	if err := l.snapshotAlignedLog.StoreLogs(entries); err != nil {
+		return err
 	}
-	return err
+	l.idleThrottle.lastStoredIndex.Store(entries[len(entries)-1].Index)
+	l.idleThrottle.dropHeld.Broadcast()
+	return nil
 }

@@ -118,7 +118,11 @@ func (l *Raft) runLeaderTerm(ctx context.Context) {
 	defer l.leaderTerm.Store(nil)
 
 	term := l.raft.CurrentTerm()
-	for !l.tryTakeOver(ctx, term) {
+	for {
+		tookOver := l.tryTakeOver(ctx, term)
+		if tookOver {
+			break
+		}
 		if l.raft.State() == raft.Leader && l.Err() == nil {
 			if err := l.TransferLeadership(ctx); err != nil {
 				l.config.Logger.Warn("leadership could not be handed on", "error", err)
@@ -143,50 +147,64 @@ func (l *Raft) runLeaderTerm(ctx context.Context) {
 // no barrier after the recorded one.
 func (l *Raft) tryTakeOver(ctx context.Context, term uint64) bool {
 	if l.leaderTerm.Load() == nil {
-		// StartAndWait calls appendBarrier, and waits for the resulting future or for ctx. It leaves
-		// the future in waiter.Future. The gate lets [Raft.Close] wait for the operation.
-		waiter := &FutureWaiter[raft.Future]{}
-		appendBarrier := func() raft.Future { return l.raft.Barrier(l.config.RequestTimeout) }
-		if err := waiter.StartAndWait(ctx, &l.futureGate, appendBarrier); err != nil {
-			if ctx.Err() == nil {
-				l.config.Logger.Warn("the new leader could not apply its own log to the end", "error", err)
-			}
+		leadership, ok := l.appendAndAwaitBarrier(ctx, term)
+		if !ok {
 			return false
 		}
-		barrier, ok := waiter.Future.(raft.IndexFuture)
-		if !ok || l.raft.CurrentTerm() != term {
-			return false
-		}
-		l.leaderTerm.Store(&leaderTerm{term: term, barrierIndex: barrier.Index(), appliedAtBarrier: l.AppliedIndex()})
+		l.leaderTerm.Store(leadership)
 	}
 
 	if l.config.OnLeadershipGained == nil {
 		return true
 	}
-	err := l.config.OnLeadershipGained(context.WithValue(ctx, takeoverKey{}, true), term)
-	if err == nil {
-		return true
+	takeoverCtx := context.WithValue(ctx, takeoverKey{}, true)
+	if err := l.config.OnLeadershipGained(takeoverCtx, term); err != nil {
+		l.config.Logger.Warn("taking over leadership failed", "term", term, "error", err)
+		// Every call of OnLeadershipGained is paired with one of OnLeadershipLost, even a failed call.
+		if l.config.OnLeadershipLost != nil {
+			l.config.OnLeadershipLost()
+		}
+		return false
 	}
-	l.config.Logger.Warn("taking over leadership failed", "term", term, "error", err)
-	if l.config.OnLeadershipLost != nil {
-		l.config.OnLeadershipLost()
+	return true
+}
+
+// appendAndAwaitBarrier appends a barrier entry, and waits until all earlier entries are applied. It
+// returns false if the barrier fails, or if the given term has ended in the meantime.
+func (l *Raft) appendAndAwaitBarrier(ctx context.Context, term uint64) (*leaderTerm, bool) {
+	// StartAndWait calls appendBarrier, and waits for the resulting future or for ctx. It leaves
+	// the future in waiter.Future. l.futureGate lets [Raft.Close] wait for the operation.
+	waiter := &FutureWaiter[raft.Future]{}
+	appendBarrier := func() raft.Future { return l.raft.Barrier(l.config.RequestTimeout) }
+	if err := waiter.StartAndWait(ctx, &l.futureGate, appendBarrier); err != nil {
+		if ctx.Err() == nil {
+			l.config.Logger.Warn("the new leader could not apply its own log to the end", "error", err)
+		}
+		return nil, false
 	}
-	return false
+	barrier, ok := waiter.Future.(raft.IndexFuture)
+	if !ok || l.raft.CurrentTerm() != term {
+		return nil, false
+	}
+	return &leaderTerm{term: term, barrierIndex: barrier.Index(), appliedAtBarrier: l.AppliedIndex()}, true
 }
 
 // monitorLoop reacts to changes of the leader and of this node's role, which Raft reports on events.
 // It also does the log's periodic work, which includes persisting the applied index. It runs until
 // l.stopLoops is closed.
+//
+// The loop also drives the [idleThrottle], which saves traffic on an idle leader by holding back
+// requests that only repeat the commit index.
 func (l *Raft) monitorLoop(events <-chan raft.Observation) {
 	tick := wait.AfterAligned(AppliedIndexSyncInterval)
 	for {
 		select {
 		case <-events:
+			// Drop the held requests, which this node must not send if it has stepped down.
 			l.tracker.idleThrottle.reset()
 		case <-tick:
 			tick = wait.AfterAligned(AppliedIndexSyncInterval)
-			// An idle leader holds back redundant requests. Send them now and then, because Raft
-			// notices a broken connection only when it uses the connection.
+			// Send the held requests, because Raft detects a broken connection only by using it.
 			l.tracker.idleThrottle.sendHeld.Broadcast()
 			if err := l.appliedFile.Sync(); err != nil {
 				l.config.Logger.Error("the applied index could not be marked", "error", err)
@@ -199,8 +217,8 @@ func (l *Raft) monitorLoop(events <-chan raft.Observation) {
 }
 
 // refreshLeaderState records whether a leader is known. The embedded [Router], which forwards requests
-// to the leader, uses that to decide how long they wait for an election. It also stops the log if this
-// node turns out to have been removed from the cluster.
+// to the leader, uses that to decide how long they wait for an election. refreshLeaderState also stops
+// the log if this node turns out to have been removed from the cluster.
 //
 // It queries Raft instead of relying on events, because Raft drops events when their channel is full.
 func (l *Raft) refreshLeaderState() {
@@ -219,7 +237,8 @@ func (l *Raft) refreshLeaderState() {
 // never learn that it was committed, because the leader no longer contacts it. So an uncommitted
 // removal also counts, once the node has been without a leader for much longer than an election takes.
 func (l *Raft) appearsRemoved(leaderlessSince time.Time) bool {
-	if leaderlessSince.IsZero() || time.Since(leaderlessSince) <= 4*l.config.LeaderWaitTimeout {
+	removalTimeout := 4 * l.config.LeaderWaitTimeout
+	if leaderlessSince.IsZero() || time.Since(leaderlessSince) <= removalTimeout {
 		return false
 	}
 	// A node that is still joining is also absent from the configuration, but was never a member.
@@ -245,7 +264,7 @@ func (l *Raft) IsLeader() bool {
 	if leadership == nil || !l.takeoverDone.Load() {
 		return false
 	}
-	// Those fields are cleared only some time after Raft has stepped down.
+	// leaderTerm and takeoverDone are cleared only some time after Raft has stepped down.
 	return l.raft.State() == raft.Leader && l.raft.CurrentTerm() == leadership.term
 }
 

@@ -20,7 +20,7 @@ import (
 type Log interface {
 	// Propose appends a command, and waits until it has been applied to the local state. If this
 	// member is not the leader, the command is forwarded. Each command contains a request ID that
-	// the state remembers, so it is safe to retry with the same bytes.
+	// the state uses to detect duplicates, so it is safe to retry with the same bytes.
 	//
 	// The error indicates what became of the command:
 	//
@@ -52,8 +52,8 @@ type Log interface {
 	// been no leader for longer than an election should take, it returns at once, as Propose does.
 	AwaitLeader(ctx context.Context) bool
 
-	// IsLeader reports whether this member is the leader and has finished taking over, so that it is
-	// ready to accept commands.
+	// IsLeader reports whether this member is the leader and is ready to accept commands. A newly
+	// elected leader is not ready at once, since it must first apply the entries of earlier terms.
 	IsLeader() bool
 
 	// LeaderChanged returns a channel that is closed when the result of Leader or IsLeader may have
@@ -154,9 +154,12 @@ type PeerClient interface {
 	// [ErrHostRestored].
 	ForwardProposal(ctx context.Context, leader Peer, command []byte) (AppliedCommand, error)
 
-	// ReadIndex calls [Log.ReadIndex] on the leader. term is this member's current term, or 0 if it
-	// is unknown. A voter that is in the leader's term counts towards the majority that confirms the
-	// leadership. An error that the leader itself returned must be wrapped with [MarkRemoteError].
+	// ReadIndex calls [Log.ReadIndex] on the leader. An error that the leader itself returned must be
+	// wrapped with [MarkRemoteError].
+	//
+	// term is this member's current term, or 0 if it is unknown. Before the leader responds, a majority
+	// must confirm that it is still the leader. A request from a voter in the leader's term counts as
+	// that voter's confirmation.
 	ReadIndex(ctx context.Context, leader Peer, term uint64) (uint64, error)
 
 	// AppliedIndex calls [Log.AppliedIndex] on peer.

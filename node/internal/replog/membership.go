@@ -18,6 +18,9 @@ import (
 //
 // A new member joins in two steps. [Raft.AddMember] adds it as a non-voter, so that it receives the
 // log, and [Raft.Promote] makes it a voter once it has caught up.
+//
+// The leader measures the progress of other members by querying their applied index through
+// l.config.Peers, an RPC client that is optional in a [RaftConfig].
 
 // AddMember adds peer as a non-voter. If peer is already a member, AddMember only updates its
 // address, so a voter remains a voter and repeating the call is harmless.
@@ -79,7 +82,7 @@ func (l *Raft) RemoveMember(ctx context.Context, id string) error {
 	submit := func(configuration raft.Configuration, prevIndex uint64) (raft.IndexFuture, error) {
 		server, ok := findRaftServer(configuration, id)
 		if !ok {
-			return nil, nil
+			return nil, nil // nothing to do
 		}
 		return l.raft.RemoveServer(server.ID, prevIndex, l.config.RequestTimeout), nil
 	}
@@ -144,11 +147,29 @@ func (l *Raft) changeConfiguration(ctx context.Context, change configurationChan
 		}
 	}
 
+	index, err := l.commitConfigurationChange(ctx, change, configuration, prevIndex)
+	if err != nil {
+		return err
+	}
+	if change.awaitPropagation {
+		l.waitForPropagation(ctx, configuration, index)
+	}
+	return nil
+}
+
+// noChangeIndex takes the place of a log index for a change that was not submitted to Raft.
+const noChangeIndex = 0
+
+// commitConfigurationChange calls change.submit, and waits until the change is committed. It returns
+// the log index of the new configuration, or noChangeIndex if there was nothing to do.
+func (l *Raft) commitConfigurationChange(
+	ctx context.Context, change configurationChange, configuration raft.Configuration, prevIndex uint64,
+) (uint64, error) {
 	// StartAndWait runs the function in a new goroutine, and waits for its future or for ctx. It leaves
-	// the future in waiter.Future. The gate lets [Raft.Close] wait for the operation.
+	// the future in waiter.Future. l.futureGate lets [Raft.Close] wait for the operation.
 	waiter := &FutureWaiter[raft.IndexFuture]{}
 	var submitErr error
-	err := waiter.StartAndWait(ctx, &l.futureGate, func() raft.IndexFuture {
+	waitErr := waiter.StartAndWait(ctx, &l.futureGate, func() raft.IndexFuture {
 		var future raft.IndexFuture
 		future, submitErr = change.submit(configuration, prevIndex)
 		if future == nil {
@@ -156,30 +177,26 @@ func (l *Raft) changeConfiguration(ctx context.Context, change configurationChan
 		}
 		return future
 	})
-	// Check err first. If ctx is done, submit may still be running, and submitErr must not be read.
-	if err != nil {
-		// classifyAppendError wraps err in ErrNotAppended or ErrOutcomeUnknown.
-		return fmt.Errorf("node: %s: %w", change.op, l.classifyAppendError(err))
+	// Check waitErr first. If ctx is done, submit may still be running, and submitErr must not be read.
+	if waitErr != nil {
+		err := l.classifyAppendError(waitErr) // wraps ErrNotAppended or ErrOutcomeUnknown
+		return 0, fmt.Errorf("node: %s: %w", change.op, err)
 	}
 	if submitErr != nil {
-		return operr.Wrap(submitErr, "%s", change.op)
+		return 0, operr.Wrap(submitErr, "%s", change.op)
 	}
-
-	if change.awaitPropagation {
-		l.waitForPropagation(ctx, configuration, waiter.Future.Index())
-	}
-	return nil
+	return waiter.Future.Index(), nil
 }
 
 // waitForPropagation waits for up to two heartbeat timeouts until the other servers in configuration
-// have applied the change at index. An index of 0 means that nothing was changed. configuration is
-// the one from before the change, so a newly added member is not waited for.
+// have applied the change at index. configuration is the one from before the change, so a newly added
+// member is not waited for.
 //
 // The change is already committed, but that does not mean that every voter has it. A voter that has
 // missed a promotion refuses to vote for the promoted member. If the leader failed at that moment, that
 // voter and the promoted member might never elect a new leader.
 func (l *Raft) waitForPropagation(ctx context.Context, configuration raft.Configuration, index uint64) {
-	if l.config.Peers == nil || index == 0 {
+	if l.config.Peers == nil || index == noChangeIndex {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*l.config.HeartbeatTimeout)
@@ -209,7 +226,7 @@ func (l *Raft) waitForPropagation(ctx context.Context, configuration raft.Config
 type noopFuture struct{}
 
 func (noopFuture) Error() error  { return nil }
-func (noopFuture) Index() uint64 { return 0 }
+func (noopFuture) Index() uint64 { return noChangeIndex }
 
 // waitCaughtUp waits until peer is less than one heartbeat timeout behind the leader.
 //
@@ -336,7 +353,7 @@ func (g *transferGuard) tryClaimTerm(term uint64) bool {
 // recordRefusal records that Raft has refused a write because of a transfer, and reports whether the
 // transfer is stuck. That is so if writes have been refused for more than three election timeouts,
 // since a normal transfer succeeds or fails within two.
-func (g *transferGuard) recordRefusal(now time.Time, electionTimeout time.Duration) bool {
+func (g *transferGuard) recordRefusal(now time.Time, electionTimeout time.Duration) (stuck bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	// After a long gap, the refusal may be due to a different transfer, so it starts a new run.

@@ -15,7 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/fault"
 )
 
-// An OfflineLog gives access to the Raft stores (log, term, vote and snapshots) of a node that is
+// An OfflineLog provides access to the Raft stores (log, term, vote and snapshots) of a node that is
 // not running. It is used to recover a cluster that has lost its quorum, and to restore a backup.
 //
 // [OfflineLog.Replay] and [OfflineLog.Inspect] read the stores without modifying them.
@@ -62,20 +62,23 @@ func (l *OfflineLog) openReadOnly() (*raftStores, error) {
 		return nil, err
 	}
 	hasState, err := stores.hasState()
-	if err == nil && !hasState {
-		err = ErrLogMissing
-	}
 	if err != nil {
 		closeErr := stores.closeLogFile()
 		return nil, errors.Join(err, closeErr)
+	}
+	if !hasState {
+		closeErr := stores.closeLogFile()
+		return nil, errors.Join(ErrLogMissing, closeErr)
 	}
 	return stores, nil
 }
 
 // Replay restores the newest snapshot into machine, and applies all the entries that follow it,
-// whether or not they were committed. A log that has diverged from the snapshot is ignored. Replay
-// calls onConfiguration with each Raft configuration that it encounters, in order. It returns the end
-// of the log, and Raft's stored current term.
+// whether or not they were committed. It calls onConfiguration with each Raft configuration that it
+// encounters, in order. It returns the end of the log, and Raft's stored current term.
+//
+// If the log's entry at the snapshot's index has a different term than the snapshot, the log has
+// diverged from the cluster's, and none of its entries are applied.
 //
 // Like [OpenRaft], Replay rejects stores that are damaged, that belong to another node or cluster, or
 // that end before the index in the [AppliedIndexFile]. That file records how far the node has applied
@@ -89,23 +92,10 @@ func (l *OfflineLog) Replay(
 	}
 	defer func() { err = errors.Join(err, stores.closeLogFile()) }()
 
-	// Raft is not started. The configuration has only the fields that the check of the owner reads.
-	config := &RaftConfig{ID: l.ID, ClusterID: l.ClusterID, Dir: l.Dir, Machine: machine}
-	const hasState = true // openReadOnly has rejected empty stores
-	// Only empty stores get an owner recorded, so this call writes nothing.
-	if err := config.checkOrRecordOwner(stores, hasState); err != nil {
-		return end, 0, err
-	}
-	// The stores are read-only, so this deletes nothing. It only finds the last valid entry.
-	lastIndex, _, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
+	lastIndex, err := l.validateStores(stores, machine)
 	if err != nil {
 		return end, 0, err
 	}
-	// Opening the file fails if the log ends before the index that the file records.
-	if _, err := OpenAppliedIndexFile(l.appliedIndexPath(), hasState, lastIndex); err != nil {
-		return end, 0, err
-	}
-
 	if currentTerm, err = stores.stable.GetUint64([]byte(keyCurrentTerm)); err != nil {
 		return end, 0, fmt.Errorf("node: replay: the term: %w", err)
 	}
@@ -129,6 +119,29 @@ func (l *OfflineLog) Replay(
 		end = LogEnd{Term: entry.Term, Index: index}
 	}
 	return end, currentTerm, nil
+}
+
+// validateStores performs the checks that [OfflineLog.Replay] describes, and returns the last valid index
+// in the log or snapshot. stores must come from openReadOnly. The functions called here can write when
+// [OpenRaft] calls them, but modify nothing if the stores are read-only and not empty.
+func (l *OfflineLog) validateStores(stores *raftStores, machine Machine) (lastIndex uint64, err error) {
+	const hasState = true // openReadOnly has rejected empty stores
+
+	// Check that the stores belong to this node and cluster. config has only the fields needed for that.
+	config := &RaftConfig{ID: l.ID, ClusterID: l.ClusterID, Dir: l.Dir, Machine: machine}
+	if err := config.checkOrRecordOwner(stores, hasState); err != nil {
+		return 0, err
+	}
+	// Check that no entry after the snapshot is missing or damaged.
+	lastIndex, _, err = reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
+	if err != nil {
+		return 0, err
+	}
+	// Check for a rollback: opening the file fails if it records an index beyond lastIndex.
+	if _, err := OpenAppliedIndexFile(l.appliedIndexPath(), hasState, lastIndex); err != nil {
+		return 0, err
+	}
+	return lastIndex, nil
 }
 
 // restoreNewestSnapshot restores the newest snapshot into machine, passes its configuration to

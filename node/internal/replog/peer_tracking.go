@@ -31,7 +31,9 @@ func committedMatchIndex(request *raft.AppendEntriesRequest) uint64 {
 // recordResponse records the progress of member id, if its response shows that it accepted request.
 func (t *trackingTransport) recordResponse(id raft.ServerID,
 	request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) {
-	if index := committedMatchIndex(request); index > 0 && response.Success && response.Term == request.Term {
+	index := committedMatchIndex(request)
+	accepted := response.Success && response.Term == request.Term
+	if accepted && index > 0 {
 		t.onPeerIndex(id, index)
 		// While a member catches up from a snapshot, the entries that it still needs (its backlog) are
 		// exempt from compaction. The entries in this request no longer have to be.
@@ -56,9 +58,11 @@ func (t *trackingTransport) Consumer() <-chan raft.RPC { return t.inbound }
 // forwardRequests passes incoming requests from the wrapped transport to Raft, until stop is closed.
 // Each request goes through three hooks, in this order, unless an earlier one stops it:
 //
-//   - reject returns true if it has responded to the request itself. Raft does not see the request.
-//   - checkSender returns false if the log must stop. forwardRequests then returns.
-//   - rewrite returns the request in the form in which Raft is to receive it.
+//   - reject returns true if it has responded to the request itself, so that Raft must not receive it.
+//     After a restore from a backup, it rejects requests from members that have not been restored.
+//   - checkSender returns false if the log must stop (see newMemberChecker). forwardRequests then returns.
+//   - rewrite returns the request in the form in which Raft is to receive it. It applies workarounds
+//     for faults in hashicorp/raft.
 //
 // Heartbeats do not pass through here, because the network transport has a separate handler for them.
 func (t *trackingTransport) forwardRequests(stop <-chan struct{},
@@ -68,10 +72,12 @@ func (t *trackingTransport) forwardRequests(stop <-chan struct{},
 		case <-stop:
 			return
 		case rpc := <-t.raftTransport.Consumer():
-			if reject(rpc) {
+			rejected := reject(rpc)
+			if rejected {
 				continue
 			}
-			if !checkSender(rpc) {
+			mayContinue := checkSender(rpc)
+			if !mayContinue {
 				return
 			}
 			t.recordRequest(rpc)
@@ -89,6 +95,9 @@ func (t *trackingTransport) forwardRequests(stop <-chan struct{},
 // newMemberChecker returns the checkSender hook for [trackingTransport.forwardRequests]. The hook
 // calls [RaftConfig.CheckMember] for the first request from each member. If that fails, it stops the
 // log and returns false. The hook is not safe for concurrent use.
+//
+// CheckMember queries the member to find out whether this node's log once had more entries than it has
+// now. That must happen before Raft receives the request, whose entries could hide such a rollback.
 //
 // Heartbeats escape the check, which is harmless because they carry no entries and request no vote.
 func (l *Raft) newMemberChecker() func(raft.RPC) bool {
@@ -140,7 +149,7 @@ func (t *trackingTransport) AppendEntriesPipeline(id raft.ServerID,
 // records the responses on their way to Raft. It also lets the [idleThrottle] hold back the empty
 // requests with which an idle leader repeats a commit index that the follower already knows.
 //
-// Besides Raft, [Raft.commitNoticeLoop] sends on the pipeline, in order to tell the follower promptly
+// Besides Raft, [Raft.commitNoticeLoop] sends on the pipeline, in order to notify the follower promptly
 // of a new commit index. It does so only while lastSent equals lastAccepted, which means that no
 // request is outstanding.
 type trackingPipeline struct {

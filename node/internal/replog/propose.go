@@ -13,14 +13,16 @@ import (
 
 // This file appends commands on the leader.
 //
-// A newly elected leader first performs a takeover: it applies the entries of earlier terms, and then
-// calls [RaftConfig.OnLeadershipGained]. That function may propose commands. isTakeoverContext
-// recognises them by a value in their context.
+// A newly elected leader first performs a takeover, in two steps:
+//
+//  1. It applies the entries of earlier terms. From then until its leadership ends, l.leaderTerm is set.
+//  2. It calls [RaftConfig.OnLeadershipGained]. That function may propose commands, which
+//     isTakeoverContext recognises by a value in their context.
 
 // AppendAsLeader implements [RouterBackend]. It timestamps and validates the command, appends it to
 // the log, and waits until this node has applied it. This node must be the leader.
 //
-// The error tells the caller what became of the command:
+// The error indicates what became of the command:
 //
 //   - [ErrNotAppended]: the command is not in the log, and may be retried.
 //   - [RefusedError]: the command is invalid or too large, and is not in the log.
@@ -65,12 +67,12 @@ func (l *Raft) stampAndValidate(ctx context.Context, command []byte) ([]byte, er
 	if l.config.Stamp == nil {
 		return command, nil
 	}
-	// Read these before calling Stamp, to tell afterwards whether it may have seen a stale state.
+	// Read these before calling Stamp, to determine afterwards whether it may have seen a stale state.
 	leadership := l.leaderTerm.Load()
 	commitIndex := l.raft.CommitIndex()
 	appliedIndex := l.AppliedIndex()
-	stamped, err := l.config.Stamp(command, time.Now())
-	if err == nil {
+	stamped, stampErr := l.config.Stamp(command, time.Now())
+	if stampErr == nil {
 		return stamped, nil
 	}
 
@@ -81,18 +83,18 @@ func (l *Raft) stampAndValidate(ctx context.Context, command []byte) ([]byte, er
 			return nil, WrapNotAppended(l.notLeaderError())
 		}
 		// A command of the takeover is meant for this leader only, so it must not be retried.
-		return nil, &RefusedError{Cause: err}
+		return nil, &RefusedError{Cause: stampErr}
 	}
 	// target is the applied index at which the state includes every entry up to commitIndex.
 	target := leadership.applyTarget(commitIndex)
 	if appliedIndex >= target {
-		return nil, &RefusedError{Cause: err}
+		return nil, &RefusedError{Cause: stampErr} // the state was current, so the rejection is final
 	}
 
 	if err := l.WaitApplied(ctx, target); err != nil {
 		return nil, WrapNotAppended(err)
 	}
-	stamped, err = l.config.Stamp(command, time.Now())
+	stamped, err := l.config.Stamp(command, time.Now())
 	if err != nil {
 		return nil, &RefusedError{Cause: err}
 	}
@@ -128,7 +130,7 @@ func (l *Raft) checkMayAppend(ctx context.Context) error {
 // ErrTakingOver means that a newly elected leader is not ready for commands yet.
 var ErrTakingOver = errors.New("the leader is still taking over")
 
-// classifyAppendError converts the error of an attempt to append an entry into [ErrNotAppended] or
+// handleAppendError converts the error of an attempt to append an entry into [ErrNotAppended] or
 // [ErrOutcomeUnknown]. The outcome is unknown unless Raft is known to return err before it appends:
 // a write that failed may still have reached the disk, and a deposed leader may already have
 // replicated the entry.
