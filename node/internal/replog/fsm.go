@@ -75,7 +75,7 @@ func (a *fsmAdapter) applyEntry(entry *raft.Log) any {
 		}
 	case raft.LogConfiguration:
 		a.configIndex.Store(entry.Index)
-		a.failIfRemoved(raft.DecodeConfiguration(entry.Data))
+		a.trackMembership(raft.DecodeConfiguration(entry.Data))
 	}
 
 	// Advance only updates the file's position in memory, and [Log.SyncAppliedIndex] writes that
@@ -89,7 +89,7 @@ func (a *fsmAdapter) applyEntry(entry *raft.Log) any {
 // trackMembership records in a.wasMember whether a configuration has included this node, and stops the
 // log if a later configuration does not. Absence alone is not enough to stop the log, because a node
 // that joins also applies the configurations from before it was added.
-func (a *fsmAdapter) failIfRemoved(configuration raft.Configuration) {
+func (a *fsmAdapter) trackMembership(configuration raft.Configuration) {
 	for _, server := range configuration.Servers {
 		if server.ID == a.selfID {
 			a.wasMember.Store(true)
@@ -142,7 +142,7 @@ func (a *fsmAdapter) Restore(content io.ReadCloser) error {
 	// leader, followers may have to reach its appliedIndex before they serve a read. Their state machines
 	// never receive no-ops and barriers, so such a read would block until the next command.
 	a.appliedIndex.Store(max(a.machine.AppliedIndex(), meta.ConfigurationIndex))
-	a.failIfRemoved(meta.Configuration)
+	a.trackMembership(meta.Configuration)
 	a.appliedChanged.Broadcast()
 	return nil
 }

@@ -179,7 +179,7 @@ func (l *Raft) commitConfigurationChange(
 	})
 	// Check waitErr first. If ctx is done, submit may still be running, and submitErr must not be read.
 	if waitErr != nil {
-		err := l.classifyAppendError(waitErr) // wraps ErrNotAppended or ErrOutcomeUnknown
+		err := l.handleAppendError(waitErr) // wraps ErrNotAppended or ErrOutcomeUnknown
 		return 0, fmt.Errorf("node: %s: %w", change.op, err)
 	}
 	if submitErr != nil {
@@ -328,7 +328,7 @@ func (l *Raft) transferLeadershipTo(ctx context.Context, server raft.Server, ter
 // progress indefinitely, so that the leader refuses every write.
 //
 // The guard allows only one transfer in each term. It also detects a transfer that is stuck anyway, and
-// [Raft.classifyAppendError] then stops the log, so that the node can be restarted.
+// [Raft.handleAppendError] then stops the log, so that the node can be restarted.
 type transferGuard struct {
 	mu       sync.Mutex
 	lastTerm uint64 // the term of the most recent transfer

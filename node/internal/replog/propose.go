@@ -44,9 +44,9 @@ func (l *Raft) AppendAsLeader(ctx context.Context, command []byte) (AppliedComma
 	waiter := &FutureWaiter[raft.ApplyFuture]{}
 	submit := func() raft.ApplyFuture { return l.batcher.submitAndWait(command) }
 	if err := waiter.StartAndWait(ctx, &l.futureGate, submit); err != nil {
-		return AppliedCommand{}, l.classifyAppendError(err)
+		return AppliedCommand{}, l.handleAppendError(err)
 	}
-	// The write succeeded, so no leadership transfer is stuck (see classifyAppendError).
+	// The write succeeded, so no leadership transfer is stuck (see handleAppendError).
 	l.transferGuard.resetRefusals()
 
 	result := waiter.Future.Response()
@@ -136,9 +136,9 @@ var ErrTakingOver = errors.New("the leader is still taking over")
 // replicated the entry.
 //
 // Raft refuses writes during a leadership transfer, and a bug can keep a transfer in progress for ever.
-// If the refusals last longer than a transfer should, classifyAppendError also stops the log, since
+// If the refusals last longer than a transfer should, handleAppendError also stops the log, since
 // only a restart can help.
-func (l *Raft) classifyAppendError(err error) error {
+func (l *Raft) handleAppendError(err error) error {
 	switch {
 	case errors.Is(err, errGateClosed):
 		return err // already wraps ErrNotAppended
