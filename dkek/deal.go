@@ -17,6 +17,8 @@ import (
 // into one sub-share per holder, and sends each holder its sub-share in encrypted form. The dealer
 // also publishes a [Dealing], which contains a salted hash of each sub-share, called its commitment.
 // The commitment lets anyone who later receives the sub-share verify that it is unchanged.
+//
+// Secrets and sub-shares are stored in a [Secret], whose With method passes the bytes to a callback.
 
 // The offsets of x and of the salt in an encoded sub-share, which starts with y. See [SubShare].
 const (
@@ -63,11 +65,13 @@ func Deal(plan *Plan, dealer NodeID, dealerSecret *Secret) (*SubShares, error) {
 		return nil, &ShareError{Op: op, Dealer: dealer, Reason: NotParticipant}
 	}
 
-	// plan.Previous identifies the sharing from which this one is dealt, if there is one. plan.Origin
-	// records where the DKEK comes from: Imported from share files, or Dealt (generated) by the dealers.
+	// The first sharing of a DKEK is not dealt from a previous one. Its origin is Imported if the DKEK comes
+	// from share files, and Dealt if the holders generate it together. With a threshold of 1 its origin
+	// is Single in both cases, so the caller may pass either a secret or nil.
 	isFirstSharing := plan.Previous == Hash{}
+	sharesExistingDKEK := !isFirstSharing || plan.Origin == Imported
 	switch {
-	case dealerSecret == nil && (!isFirstSharing || plan.Origin == Imported):
+	case dealerSecret == nil && sharesExistingDKEK:
 		return nil, fmt.Errorf("dkek: deal: no secret was given: " +
 			"a reshare needs the dealer's partial, and an import the share that was typed in")
 	case dealerSecret != nil && isFirstSharing && plan.Origin == Dealt:
@@ -87,6 +91,7 @@ func Deal(plan *Plan, dealer NodeID, dealerSecret *Secret) (*SubShares, error) {
 	}
 	defer wipeAll(points)
 
+	// Add a random salt to each point, and record the public x coordinate and the commitment.
 	dealt := &SubShares{plan: plan.clone(), dealing: Dealing{Dealer: dealer}}
 	for i, holder := range plan.Holders {
 		sub := &SubShare{dealer: dealer, holder: holder.Node, data: secret.New(subShareSize)}
@@ -114,7 +119,7 @@ func Deal(plan *Plan, dealer NodeID, dealerSecret *Secret) (*SubShares, error) {
 func shamirSplit(s *Secret, n, t int) ([]*Secret, error) {
 	points := make([]*Secret, n)
 	for i := range points {
-		points[i] = secret.New(Size + 1)
+		points[i] = secret.New(pointSize)
 	}
 
 	var err error
@@ -187,7 +192,7 @@ func computeCommitment(plan *Plan, dealer, holder NodeID, sub []byte) Hash {
 }
 
 // verifySubShare verifies the encoded sub-share sub against what dealing records for
-// plan.Holders[holderIndex]. It returns the reason for rejecting sub, or "" if sub is valid.
+// plan.Holders[holderIndex]. It returns the reason for rejecting sub, or notRejected if sub is valid.
 func verifySubShare(plan *Plan, dealing *Dealing, holderIndex int, sub []byte) Reason {
 	if len(sub) != subShareSize {
 		return BadLength
@@ -201,7 +206,7 @@ func verifySubShare(plan *Plan, dealing *Dealing, holderIndex int, sub []byte) R
 		computeCommitment(plan, dealing.Dealer, holder, sub) != dealing.Commitments[holderIndex] {
 		return Forged
 	}
-	return ""
+	return notRejected
 }
 
 // Dealing returns a copy of the dealer's public data, which becomes part of the [Sharing].
@@ -257,7 +262,7 @@ func OpenSubShare(
 
 	var reason Reason
 	data.With(func(p []byte) { reason = verifySubShare(plan, dealing, holderIndex, p) })
-	if reason != "" {
+	if reason != notRejected {
 		data.Wipe()
 		return nil, &ShareError{Op: op, Holder: holder, Dealer: dealing.Dealer, Reason: reason}
 	}

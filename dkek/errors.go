@@ -12,7 +12,9 @@ import (
 type Reason string
 
 // The reasons for rejecting a share. A share consists of one sub-share from each dealer, and each
-// sub-share is a point (x, y) in Shamir's scheme. A [PlainShare] is a standalone share that a person keeps.
+// sub-share is a point (x, y) in Shamir's scheme. A dealing is the data that a dealer publishes about its
+// sub-shares. A plain share ([PlainShare]) is a standalone share for a person to store. The seal secret
+// is the secret under which a node encrypts its share files.
 const (
 	TooFewShares     Reason = "too-few"       // fewer shares or sub-shares were supplied than are required
 	Duplicate        Reason = "duplicate"     // the same share, holder or x coordinate occurs twice
@@ -37,6 +39,9 @@ const (
 	AllZero          Reason = "all-zero"      // the shares combine to an all-zero DKEK
 	Wiped            Reason = "wiped"         // the share or key was used after it had been wiped
 )
+
+// notRejected is the zero Reason. Functions that return a Reason return it for valid input.
+const notRejected Reason = ""
 
 // describe returns two phrases for error messages: what the reason means, and how to recover.
 func (r Reason) describe() (meaning, remedy string) {

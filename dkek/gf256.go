@@ -51,10 +51,12 @@ func lagrangeCoefficient(xs []byte, i int) byte {
 	return result
 }
 
-// addScaled adds factor*y[i] to each sum[i]. With a factor of 1, it XORs y into sum. The slices must
-// have the same length.
+// addScaled adds factor*y[i] to each sum[i]. The slices must have the same length.
 func addScaled(sum, y []byte, factor byte) {
 	for i := range sum {
 		sum[i] ^= gfMultiply(y[i], factor)
 	}
 }
+
+// xorInto XORs src into dst. The slices must have the same length.
+func xorInto(dst, src []byte) { addScaled(dst, src, 1) }

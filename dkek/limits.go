@@ -7,15 +7,17 @@ const MaxHolders = 15
 const (
 	// A sub-share is encoded as y || x || salt. (x, y) is a point in Shamir's scheme, where y is as
 	// long as the DKEK and x is one byte. The random salt goes into the sub-share's public hash.
+	pointSize    = Size + 1 // y || x
 	saltSize     = 16
-	subShareSize = Size + 1 + saltSize
+	subShareSize = pointSize + saltSize
 
 	// maxSharingSize limits an encoded [Sharing]. Like the limits below, it is enforced before the
 	// input is parsed or decrypted.
 	maxSharingSize = 16 << 10
 
-	// maxCiphertextSize limits [SealedShare.Ciphertext]. It leaves a margin above the largest valid
-	// ciphertext: a 1120-byte encapsulated key, MaxHolders sub-shares and a 16-byte tag.
+	// maxCiphertextSize limits a share that is encrypted for another node ([SealedShare.Ciphertext]). It
+	// leaves a margin above the largest valid ciphertext: a 1120-byte HPKE encapsulated key, MaxHolders
+	// sub-shares and a 16-byte authentication tag.
 	maxCiphertextSize = 4 << 10
 
 	maxSealedShareSize = maxCiphertextSize + 512 // an encoded SealedShare: ciphertext and header

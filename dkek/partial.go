@@ -51,7 +51,8 @@ func ComputePartial(sharing *Sharing, quorum []NodeID, share *Share) (*Secret, e
 				xs[i] = sharing.Dealings[d].X[sharing.Plan.HolderIndex(id)]
 			}
 			y := subShares[d*subShareSize : d*subShareSize+Size]
-			partial.With(func(sum []byte) { addScaled(sum, y, lagrangeCoefficient(xs, ownIndex)) })
+			weight := lagrangeCoefficient(xs, ownIndex)
+			partial.With(func(sum []byte) { addScaled(sum, y, weight) })
 		}
 	})
 	if wiped {
@@ -117,7 +118,7 @@ func CombinePartials(plan *Plan, partials []*Secret, wantKCV KCV) (*Secret, erro
 			return nil, &ShareError{Op: op, Reason: BadLength}
 		}
 		sum.With(func(dst []byte) {
-			partial.With(func(src []byte) { addScaled(dst, src, 1) }) // dst ^= src
+			partial.With(func(src []byte) { xorInto(dst, src) })
 		})
 	}
 

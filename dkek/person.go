@@ -13,8 +13,8 @@ import (
 // An escrow is an additional sharing of the DKEK whose holders are people instead of nodes. It is
 // dealt like a reshare, but does not replace the nodes' sharing. This file maps people to the holders
 // of a dealing plan and validates such plans. Package escrow encrypts the sub-shares with age
-// (https://age-encryption.org) and defines the file that each person keeps. It obtains each sub-share
-// from [SubShares.WithSubShare], and after decryption converts it back with [NewSubShare].
+// (https://age-encryption.org) and defines the file that each person stores. That package obtains each
+// sub-share from [SubShares.WithSubShare], and restores a decrypted one with [NewSubShare].
 
 // A Person is someone who holds a share of an escrow.
 type Person struct {
@@ -165,7 +165,7 @@ func (p *Plan) ValidateEscrowSource(source *Sharing, kcv KCV) error {
 	if err := p.checkSameDKEKAndOrigin("escrow", source, kcv, source.Plan.Origin); err != nil {
 		return err
 	}
-	return p.checkDealersAreQuorum("escrow", source)
+	return p.checkDealersCanReconstruct("escrow", source)
 }
 
 // WithSubShare calls f with the plaintext of holder's sub-share, which is a Shamir point and a salt:
@@ -176,14 +176,15 @@ func (s *SubShares) WithSubShare(holder NodeID, f func(sub []byte)) error {
 	if i < 0 {
 		return &ShareError{Op: "give sub-share", Holder: holder, Reason: NotParticipant}
 	}
-	called := false
-	s.subShares[i].data.With(func(p []byte) {
-		if len(p) == subShareSize { // p is empty if the sub-share has been wiped
-			called = true
-			f(p)
+	wiped := false
+	s.subShares[i].data.With(func(sub []byte) {
+		if len(sub) != subShareSize {
+			wiped = true // With passes an empty slice for a wiped secret
+			return
 		}
+		f(sub)
 	})
-	if !called {
+	if wiped {
 		return &ShareError{Op: "give sub-share", Holder: holder, Reason: Wiped}
 	}
 	return nil
@@ -194,8 +195,8 @@ func (s *SubShares) WithSubShare(holder NodeID, f func(sub []byte)) error {
 // The caller must wipe both plaintext and the result.
 func NewSubShare(plaintext *Secret, plan *Plan, dealing *Dealing, holder NodeID) (*SubShare, error) {
 	const op = "take sub-share"
-	i := plan.HolderIndex(holder)
-	if i < 0 {
+	holderIndex := plan.HolderIndex(holder)
+	if holderIndex < 0 {
 		return nil, &ShareError{Op: op, Holder: holder, Reason: NotParticipant}
 	}
 	if err := dealing.Validate(plan); err != nil {
@@ -205,12 +206,12 @@ func NewSubShare(plaintext *Secret, plan *Plan, dealing *Dealing, holder NodeID)
 	data := secret.New(subShareSize)
 	var reason Reason
 	plaintext.With(func(p []byte) {
-		reason = verifySubShare(plan, dealing, i, p)
-		if reason == "" {
+		reason = verifySubShare(plan, dealing, holderIndex, p)
+		if reason == notRejected {
 			data.With(func(dst []byte) { copy(dst, p) })
 		}
 	})
-	if reason != "" {
+	if reason != notRejected {
 		data.Wipe()
 		return nil, &ShareError{Op: op, Holder: holder, Dealer: dealing.Dealer, Reason: reason}
 	}

@@ -77,7 +77,7 @@ func ReconstructPlain(shares []*PlainShare) (*Secret, error) {
 	var xs []byte // the x coordinate of each share
 	for _, share := range shares {
 		switch {
-		case share.point.Len() != Size+1:
+		case share.point.Len() != pointSize: // a wiped secret is empty
 			return fail(share, Wiped)
 		case share.setID != first.setID || share.threshold != first.threshold || share.kcv != first.kcv:
 			return fail(share, WrongSharing)
@@ -122,7 +122,7 @@ func (s *PlainShare) KCV() KCV { return s.kcv }
 func (s *PlainShare) X() byte {
 	var x byte
 	s.point.With(func(point []byte) {
-		if len(point) == Size+1 {
+		if len(point) == pointSize {
 			x = point[Size]
 		}
 	})

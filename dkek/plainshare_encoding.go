@@ -29,7 +29,7 @@ const (
 	plainSize         = plainBodySize + plainChecksumSize
 	plainTextPrefix   = "KCPLAIN-"
 	maxPlainTextSize  = 512 // longest text accepted, in bytes
-	plainGroupSize    = 5
+	plainGroupSize    = 5   // characters between two dashes
 
 	plainSetIDOffset     = len(plainMagic)
 	plainThresholdOffset = plainSetIDOffset + len(SetID{})
@@ -40,7 +40,7 @@ const (
 
 // EncodeBinary returns the 66-byte binary encoding of the share. The caller must wipe the result.
 func (s *PlainShare) EncodeBinary() (*Secret, error) {
-	if s.point.Len() != Size+1 {
+	if s.point.Len() != pointSize {
 		return nil, &ShareError{Op: "write plain share", Reason: Wiped}
 	}
 	encoded := secret.New(plainSize)
@@ -50,7 +50,7 @@ func (s *PlainShare) EncodeBinary() (*Secret, error) {
 		body = append(body, s.setID[:]...)
 		body = append(body, byte(s.threshold))
 		body = append(body, s.kcv[:]...)
-		s.point.With(func(point []byte) {
+		s.point.With(func(point []byte) { // point is y (Size bytes) || x (1 byte)
 			body = append(body, point[Size])     // x
 			body = append(body, point[:Size]...) // y
 		})
@@ -85,7 +85,7 @@ func (s *PlainShare) EncodeText() (*Secret, error) {
 			out = append(out, c)
 		}
 		secret.Wipe(chars)
-		text = secret.Take(out)
+		text = secret.Take(out) // copies out into a Secret and wipes the slice
 	})
 	return text, nil
 }
@@ -96,29 +96,31 @@ func (s *PlainShare) EncodeText() (*Secret, error) {
 func ParsePlainShare(data *Secret) (*PlainShare, error) {
 	var share *PlainShare
 	var reason Reason
-	data.With(func(p []byte) {
-		switch {
-		case bytes.HasPrefix(p, []byte(shareFileMagic)):
-			reason = WrongKind
-		case bytes.HasPrefix(p, []byte(plainMagic)):
-			share, reason = parsePlainShareBinary(p)
-		default:
-			binary := make([]byte, plainSize)
-			defer secret.Wipe(binary)
-			reason = decodePlainShareText(binary, p)
-			if reason == "" {
-				share, reason = parsePlainShareBinary(binary)
-			}
-		}
-	})
-	if reason != "" {
+	data.With(func(encoded []byte) { share, reason = decodePlainShare(encoded) })
+	if reason != notRejected {
 		return nil, &ShareError{Op: "read plain share", Reason: reason}
 	}
 	return share, nil
 }
 
+// decodePlainShare detects which encoding data has, and returns the share or the reason for rejecting it.
+func decodePlainShare(data []byte) (*PlainShare, Reason) {
+	if bytes.HasPrefix(data, []byte(shareFileMagic)) {
+		return nil, WrongKind
+	}
+	if bytes.HasPrefix(data, []byte(plainMagic)) {
+		return parsePlainShareBinary(data)
+	}
+	binary := make([]byte, plainSize)
+	defer secret.Wipe(binary)
+	if reason := decodePlainShareText(binary, data); reason != notRejected {
+		return nil, reason
+	}
+	return parsePlainShareBinary(binary)
+}
+
 // decodePlainShareText converts the text encoding to the binary encoding and stores it in dst, which
-// must be plainSize bytes long. It returns the reason for rejecting text, or "" on success.
+// must be plainSize bytes long. It returns the reason for rejecting text, or notRejected on success.
 func decodePlainShareText(dst, text []byte) Reason {
 	if len(text) > maxPlainTextSize {
 		return BadLength
@@ -128,8 +130,8 @@ func decodePlainShareText(dst, text []byte) Reason {
 	// the dash with which plainTextPrefix ends.
 	text = bytes.TrimSpace(text)
 	wordLen := len(plainTextPrefix) - 1 // without the dash
-	if len(text) <= wordLen || !bytes.EqualFold(text[:wordLen], []byte(plainTextPrefix[:wordLen])) ||
-		!isSeparator(text[wordLen]) {
+	startsWithWord := len(text) > wordLen && bytes.EqualFold(text[:wordLen], []byte(plainTextPrefix[:wordLen]))
+	if !startsWithWord || !isSeparator(text[wordLen]) {
 		return BadFormat
 	}
 
@@ -164,7 +166,7 @@ func decodePlainShareText(dst, text []byte) Reason {
 	if !bytes.Equal(reencoded, chars) {
 		return Damaged
 	}
-	return ""
+	return notRejected
 }
 
 // isSeparator reports whether c may separate the characters of the text encoding.
@@ -176,8 +178,7 @@ func isSeparator(c byte) bool {
 	return false
 }
 
-// parsePlainShareBinary decodes the binary encoding. It returns either a share and "", or nil and the
-// reason for rejecting data.
+// parsePlainShareBinary decodes the binary encoding. It returns the share or the reason for rejecting it.
 func parsePlainShareBinary(data []byte) (*PlainShare, Reason) {
 	switch {
 	case len(data) < plainSize:
@@ -195,7 +196,7 @@ func parsePlainShareBinary(data []byte) (*PlainShare, Reason) {
 	share := &PlainShare{threshold: int(data[plainThresholdOffset])}
 	copy(share.setID[:], data[plainSetIDOffset:])
 	copy(share.kcv[:], data[plainKCVOffset:])
-	if share.threshold < 2 {
+	if share.threshold < 2 { // SplitPlain never creates such a share
 		return nil, BadFormat
 	}
 	if data[plainXOffset] == 0 {
@@ -203,10 +204,10 @@ func parsePlainShareBinary(data []byte) (*PlainShare, Reason) {
 	}
 
 	// The encoding has x before y, whereas PlainShare.point has y before x.
-	share.point = secret.New(Size + 1)
+	share.point = secret.New(pointSize)
 	share.point.With(func(point []byte) {
 		copy(point, data[plainYOffset:plainBodySize])
 		point[Size] = data[plainXOffset]
 	})
-	return share, ""
+	return share, notRejected
 }

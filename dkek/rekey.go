@@ -48,14 +48,14 @@ func (s *Sharing) AsFormer(kcv KCV) *Former {
 
 // validateFormer checks that p.Former, if set, is complete and consistent with the rest of the plan.
 func (p *Plan) validateFormer() error {
-	f := p.Former
-	if f == nil {
+	former := p.Former
+	if former == nil {
 		return nil
 	}
 
-	namesSharing := f.Epoch != 0 && f.Attempt != 0 && f.Hash != Hash{}
-	namesOtherDKEK := f.KCV != KCV{} && f.KCV != p.KCV
-	if !namesSharing || !namesOtherDKEK || f.Epoch >= p.Epoch {
+	identifiesSharing := former.Epoch != 0 && former.Attempt != 0 && former.Hash != Hash{}
+	identifiesOtherDKEK := former.KCV != KCV{} && former.KCV != p.KCV
+	if !identifiesSharing || !identifiesOtherDKEK || former.Epoch >= p.Epoch {
 		return errors.New("the former DKEK must be another one, of an earlier epoch")
 	}
 	if !p.IsRekey() {
@@ -66,7 +66,7 @@ func (p *Plan) validateFormer() error {
 	// is not imported, and its check value cannot be known in advance. The former DKEK cannot be retired
 	// yet, because the keys are still wrapped under it.
 	generatedByAllHolders := p.Origin != Imported && p.KCV == KCV{} && slices.Equal(p.Dealers, p.Holders)
-	if f.Retired || !generatedByAllHolders {
+	if former.Retired || !generatedByAllHolders {
 		return errors.New("a new DKEK is drawn by all holders, and keeps the shares of the former one")
 	}
 	return nil
@@ -81,11 +81,12 @@ func (p *Plan) Replaces(previous *Sharing, kcv KCV) error {
 	if err := p.Validate(); err != nil {
 		return err
 	}
-	// old.contradictsKCV is true if the old plan specifies a check value, and that value is not kcv.
 	old := &previous.Plan
+	// The old plan has no check value if it generated its DKEK. If it has one, that must be kcv.
+	matchesPrevious := p.Cluster == old.Cluster && !old.contradictsKCV(kcv)
 	sameNode := func(a, b Holder) bool { return a.Node == b.Node } // a holder may have rotated its node key
 	switch {
-	case !p.IsRekey() || p.Cluster != old.Cluster || old.contradictsKCV(kcv):
+	case !p.IsRekey() || !matchesPrevious:
 		return invalidPlanError("rekey", "it deals no new DKEK for the sharing before it")
 	case old.Former.RetainsShares():
 		return invalidPlanError("rekey", "the DKEK that was replaced before is not retired yet")

@@ -86,7 +86,7 @@ func (s SealedShare) seal(
 	if err != nil {
 		return SealedShare{}, err
 	}
-	if plaintext.Len() == 0 {
+	if plaintext.Len() == 0 { // a wiped secret is empty
 		return SealedShare{}, &ShareError{Op: "seal", Holder: s.Holder, Reason: Wiped}
 	}
 

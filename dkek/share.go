@@ -17,6 +17,9 @@ type Share struct {
 	data        *Secret // subShareSize bytes per dealer, in the order of Plan.Dealers
 }
 
+// noDealer is the dealer in an error or a header that concerns a whole share instead of one sub-share.
+var noDealer NodeID
+
 // NewShare assembles holder's share from its sub-shares and verifies each against its commitment.
 // subShares must contain exactly one sub-share from each dealer, in any order. NewShare copies the
 // sub-shares, so the caller must still wipe them.
@@ -33,7 +36,7 @@ func NewShare(sharing *Sharing, holder NodeID, subShares []*SubShare) (*Share, e
 	seen := make(map[NodeID]bool)
 	for _, sub := range subShares {
 		dealerIndex := sharing.Plan.DealerIndex(sub.dealer)
-		reason := Reason("")
+		reason := notRejected
 		switch {
 		case dealerIndex < 0:
 			reason = NotParticipant
@@ -41,10 +44,10 @@ func NewShare(sharing *Sharing, holder NodeID, subShares []*SubShare) (*Share, e
 			reason = Duplicate
 		case sub.holder != holder:
 			reason = WrongHolder
-		case sub.data.Len() != subShareSize:
+		case sub.data.Len() != subShareSize: // a wiped secret is empty
 			reason = Wiped
 		}
-		if reason != "" {
+		if reason != notRejected {
 			data.Wipe()
 			return fail(sub.dealer, reason)
 		}
@@ -90,28 +93,28 @@ func (s *Share) Verify(sharing *Sharing) error {
 
 // verifyCommitments implements [Share.Verify] for a sharing that has already been validated.
 func (s *Share) verifyCommitments(op string, sharing *Sharing) error {
-	// dealer is zero if the failure does not concern a particular sub-share.
 	fail := func(dealer NodeID, reason Reason) error {
 		return &ShareError{Op: op, Holder: s.holder, Dealer: dealer, Reason: reason}
 	}
 	holderIndex := sharing.Plan.HolderIndex(s.holder)
 	if holderIndex < 0 {
-		return fail(NodeID{}, NotParticipant)
+		return fail(noDealer, NotParticipant)
 	}
 	if s.sharingHash != sharing.Hash() {
-		return fail(NodeID{}, WrongSharing)
+		return fail(noDealer, WrongSharing)
 	}
 
 	var err error
-	s.data.With(func(p []byte) {
-		if len(p) != len(sharing.Dealings)*subShareSize {
-			err = fail(NodeID{}, Wiped)
+	s.data.With(func(subShares []byte) {
+		if len(subShares) != len(sharing.Dealings)*subShareSize {
+			err = fail(noDealer, Wiped)
 			return
 		}
-		for d := range sharing.Dealings {
-			sub := p[d*subShareSize : (d+1)*subShareSize]
-			if reason := verifySubShare(&sharing.Plan, &sharing.Dealings[d], holderIndex, sub); reason != "" {
-				err = fail(sharing.Dealings[d].Dealer, reason)
+		for i := range sharing.Dealings {
+			dealing := &sharing.Dealings[i]
+			sub := subShares[i*subShareSize : (i+1)*subShareSize]
+			if reason := verifySubShare(&sharing.Plan, dealing, holderIndex, sub); reason != notRejected {
+				err = fail(dealing.Dealer, reason)
 				return
 			}
 		}
@@ -142,7 +145,7 @@ func (s *Share) SealRelease(sharing *Sharing, recipient PublicKey, transcript []
 	if err := s.Verify(sharing); err != nil {
 		return SealedShare{}, err
 	}
-	header := newSealedHeader(KindRelease, &sharing.Plan, NodeID{} /* no dealer */, s.holder)
+	header := newSealedHeader(KindRelease, &sharing.Plan, noDealer, s.holder)
 	return header.seal(recipient, s.sharingHash, transcript, s.data)
 }
 
@@ -159,7 +162,7 @@ func OpenRelease(
 	if sharing.Plan.HolderIndex(holder) < 0 {
 		return nil, &ShareError{Op: op, Holder: holder, Reason: NotParticipant}
 	}
-	wantHeader := newSealedHeader(KindRelease, &sharing.Plan, NodeID{} /* no dealer */, holder)
+	wantHeader := newSealedHeader(KindRelease, &sharing.Plan, noDealer, holder)
 	data, err := sealed.open(op, wantHeader, key, sharing.Hash(), transcript)
 	if err != nil {
 		return nil, err

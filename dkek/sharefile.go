@@ -10,8 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// SealPurpose is the label to pass to [secret.NewBox] to derive, from the node's seal secret, the cipher
-// (box) that encrypts share files.
+// SealPurpose is the key derivation label for share files. Pass it to [secret.NewBox] together with the
+// node's seal secret, the secret that protects the node's files at rest. The resulting box is the
+// authenticated cipher that encrypts the shares.
 const SealPurpose = "share"
 
 // A share file stores a node's [Share] on disk, encrypted ("sealed") under the node's seal secret.
@@ -63,9 +64,7 @@ func (s *Share) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
 		return nil, err
 	}
 
-	// A share consists of one sub-share per dealer, and sharing.Dealings has one entry per dealer.
-	sealedSize := len(sharing.Dealings)*subShareSize + secret.BoxOverhead
-	fileSize := shareFileHeaderSize + len(encodedSharing) + sealedSize + checksumSize
+	fileSize := shareFileHeaderSize + len(encodedSharing) + encryptedShareSize(sharing) + checksumSize
 	out := make([]byte, 0, fileSize)
 	out = append(out, shareFileMagic...)
 	out = binary.BigEndian.AppendUint16(out, shareFileVersion)
@@ -73,7 +72,11 @@ func (s *Share) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
 	out = append(out, s.holder[:]...)
 	out = binary.BigEndian.AppendUint32(out, uint32(len(encodedSharing)))
 	out = append(out, encodedSharing...)
-	s.data.With(func(p []byte) { out = append(out, box.Seal(p, out /* additional data */)...) })
+	s.data.With(func(plaintext []byte) {
+		additionalData := out
+		sealed := box.Seal(plaintext, additionalData)
+		out = append(out, sealed...)
+	})
 	checksum := sha256.Sum256(out)
 	out = append(out, checksum[:]...)
 
@@ -82,6 +85,12 @@ func (s *Share) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
 		return nil, &ShareError{Op: "seal share", Holder: s.holder, Reason: Wiped}
 	}
 	return out, nil
+}
+
+// encryptedShareSize returns the size of the sealed share in a share file. A share consists of one
+// sub-share per dealer, and sharing.Dealings has one entry per dealer.
+func encryptedShareSize(sharing *Sharing) int {
+	return len(sharing.Dealings)*subShareSize + secret.BoxOverhead
 }
 
 // ParseShareFile verifies the checksum of a share file and decodes its public part. It does not
@@ -102,17 +111,20 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 	// the most likely cause.
 	body, checksum := content[:len(content)-checksumSize], content[len(content)-checksumSize:]
 	declaredSize := binary.BigEndian.Uint32(content[shareFileSizeOffset:])
+	hasMagic := bytes.HasPrefix(content, []byte(shareFileMagic))
 	if actual := sha256.Sum256(body); !bytes.Equal(actual[:], checksum) {
 		switch {
-		case !bytes.HasPrefix(content, []byte(shareFileMagic)):
+		case !hasMagic:
 			return fail(BadFormat, "not a share file")
 		case declaredSize > uint32(len(content)) && declaredSize <= maxShareFileSize:
 			return fail(Truncated, fmt.Sprintf("%d of %d bytes", len(content), declaredSize))
 		}
 		return fail(Damaged, "")
 	}
+
+	// The file is intact. Validate its header.
 	switch version := binary.BigEndian.Uint16(content[shareFileVersionOffset:]); {
-	case !bytes.HasPrefix(content, []byte(shareFileMagic)):
+	case !hasMagic:
 		return fail(BadFormat, "not a share file")
 	case version != shareFileVersion:
 		return fail(BadFormat, fmt.Sprintf("version %d, this program reads %d", version, shareFileVersion))
@@ -120,6 +132,7 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 		return fail(BadFormat, "its length differs from the one written in it")
 	}
 
+	// Split the rest of the body into the sharing and the sealed share.
 	sharingSize := binary.BigEndian.Uint32(body[shareFileSharingSizeOffset:])
 	if uint64(sharingSize) > uint64(len(body)-shareFileHeaderSize) {
 		return fail(BadFormat, "its sharing is longer than the file")
@@ -132,7 +145,7 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	if len(file.sealed) != len(sharing.Dealings)*subShareSize+secret.BoxOverhead {
+	if len(file.sealed) != encryptedShareSize(sharing) {
 		return fail(BadLength, "")
 	}
 	file.Sharing = sharing
@@ -142,7 +155,7 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 // CheckMatches returns a [*ShareError] unless the file is labelled as holder's share of sharing. The
 // error's reason identifies the first property that differs.
 func (f *ShareFile) CheckMatches(sharing *Sharing, holder NodeID) error {
-	reason := Reason("")
+	var reason Reason
 	have, want := &f.Sharing.Plan, &sharing.Plan
 	switch {
 	case have.Cluster != want.Cluster:
@@ -178,9 +191,11 @@ func (f *ShareFile) Open(box *secret.Box) (*Share, error) {
 	// temporary copies that the decryption leaves behind.
 	var data *Secret
 	secret.Do(func() {
-		if plaintext, err := box.Open(f.sealed, f.additionalData); err == nil {
-			data = secret.Take(plaintext)
+		plaintext, err := box.Open(f.sealed, f.additionalData)
+		if err != nil {
+			return // data remains nil
 		}
+		data = secret.Take(plaintext)
 	})
 	if data == nil {
 		return nil, &ShareError{Op: op, Holder: f.Holder, Reason: WrongSealSecret}

@@ -13,23 +13,35 @@ import (
 // there is no negotiation.
 
 // A Suite is an HPKE cipher suite, specified by the IANA identifiers of its algorithms. The three
-// supported suites all use HKDF-SHA256 (0x0001) and AES-256-GCM (0x0002), and differ in the KEM.
+// supported suites all use HKDF-SHA256 and AES-256-GCM, and differ in the KEM (key encapsulation mechanism).
 type Suite struct {
 	KEM  uint16 `cbor:"1,keyasint"`
 	KDF  uint16 `cbor:"2,keyasint"`
 	AEAD uint16 `cbor:"3,keyasint"`
 }
 
+// The IANA identifiers of the supported algorithms.
+const (
+	kemMLKEM768X25519 = 0x647a
+	kemX25519         = 0x0020
+	kemP256           = 0x0010
+	kdfHKDFSHA256     = 0x0001
+	aeadAES256GCM     = 0x0002
+)
+
+// suiteWithKEM returns the suite that combines kem with the KDF and the AEAD of all supported suites.
+func suiteWithKEM(kem uint16) Suite { return Suite{KEM: kem, KDF: kdfHKDFSHA256, AEAD: aeadAES256GCM} }
+
 // HybridSuite returns the default suite, whose KEM combines the post-quantum ML-KEM-768 with X25519.
 // It is secure as long as either of the two is.
-func HybridSuite() Suite { return Suite{KEM: 0x647a, KDF: 0x0001, AEAD: 0x0002} }
+func HybridSuite() Suite { return suiteWithKEM(kemMLKEM768X25519) }
 
 // X25519Suite returns the suite whose KEM is DHKEM(X25519, HKDF-SHA256).
-func X25519Suite() Suite { return Suite{KEM: 0x0020, KDF: 0x0001, AEAD: 0x0002} }
+func X25519Suite() Suite { return suiteWithKEM(kemX25519) }
 
 // P256Suite returns the suite whose KEM is DHKEM(P-256, HKDF-SHA256). It is intended for private keys
 // that are stored in a hardware token.
-func P256Suite() Suite { return Suite{KEM: 0x0010, KDF: 0x0001, AEAD: 0x0002} }
+func P256Suite() Suite { return suiteWithKEM(kemP256) }
 
 // String returns the three identifiers in hexadecimal, for example "647a/0001/0002".
 func (s Suite) String() string { return fmt.Sprintf("%04x/%04x/%04x", s.KEM, s.KDF, s.AEAD) }
@@ -143,8 +155,7 @@ func NewTokenRecipientKey(exchanger ecdh.KeyExchanger) (*RecipientKey, error) {
 	if err != nil {
 		return nil, fmt.Errorf("dkek: token recipient key: %w", err)
 	}
-	// The curve determines the KEM. All supported suites have the same KDF and AEAD.
-	suite := Suite{KEM: privateKey.KEM().ID(), KDF: HybridSuite().KDF, AEAD: HybridSuite().AEAD}
+	suite := suiteWithKEM(privateKey.KEM().ID())
 	if err := suite.Validate(); err != nil {
 		return nil, err
 	}
@@ -159,7 +170,7 @@ func (k *RecipientKey) Public() PublicKey {
 // Wipe erases the private key, after which nothing that was encrypted to it can be decrypted. It has
 // no effect on a key in a hardware token.
 func (k *RecipientKey) Wipe() {
-	k.seed.Wipe()
+	k.seed.Wipe() // does nothing if seed is nil
 }
 
 // decrypt decrypts an HPKE ciphertext into locked memory. The caller must wipe the result.
@@ -175,9 +186,9 @@ func (k *RecipientKey) decrypt(info, ciphertext []byte) (*Secret, error) {
 		return nil, Wiped
 	}
 
-	// k.seed.With calls the function with the bytes of the seed. It does so inside secret.Do, which in
-	// some builds wipes what the decryption leaves in memory. A key in a token needs that wiping too, so
-	// it takes the same path. Its k.seed is nil, for which With passes an empty slice.
+	// With passes the bytes of the seed to the callback. In builds that support it, With also wipes the
+	// temporary copies that the callback leaves in memory. A key in a token has no seed, but its plaintext
+	// needs the same wiping, so With is called on the nil k.seed too, and passes an empty slice.
 	var plaintext *Secret
 	k.seed.With(func(seed []byte) {
 		privateKey := k.tokenKey
@@ -187,9 +198,11 @@ func (k *RecipientKey) decrypt(info, ciphertext []byte) (*Secret, error) {
 			}
 		}
 		var decrypted []byte
-		if decrypted, err = hpke.Open(privateKey, kdf, aead, info, ciphertext); err == nil {
-			plaintext = secret.Take(decrypted)
+		decrypted, err = hpke.Open(privateKey, kdf, aead, info, ciphertext)
+		if err != nil {
+			return
 		}
+		plaintext = secret.Take(decrypted)
 	})
 	if err != nil {
 		return nil, DecryptionFailed

@@ -7,9 +7,12 @@ import (
 )
 
 // This file validates the public data of a sharing. A dealing [Plan] lists the dealers, the holders and
-// the threshold. Each dealer publishes a [Dealing], and the plan and its dealings form a [Sharing]. The
-// Validate methods check one value for consistency. [Plan.Follows] and [Plan.FollowsTyped] check the
-// plan of a reshare against the sharing that it replaces.
+// the threshold. Each dealer publishes a [Dealing], which has the Shamir x coordinate and the commitment
+// (a salted hash) of each of its sub-shares. The plan and its dealings form a [Sharing].
+//
+// The Validate methods check one value for consistency. [Plan.Follows] and [Plan.FollowsTyped] check the
+// plan of a reshare against the previous sharing, which the reshare replaces. That sharing is of the same
+// DKEK. In contrast, the former DKEK ([Plan.Former]) is a different one, which a rekey has replaced.
 //
 // Many rules concern the plan's [Origin], which records who may have known the DKEK:
 //
@@ -42,6 +45,7 @@ func (p *Plan) Validate() error {
 	// The first sharing of a DKEK generates or imports it. Every later one is dealt from an existing
 	// sharing, whose hash is p.Previous, so its check value is known in advance.
 	isFirstSharing := p.Previous == Hash{}
+	generatesDKEKJointly := isFirstSharing && p.Origin == Dealt
 	switch {
 	case p.Cluster == ClusterID{}:
 		return fail("no cluster")
@@ -61,7 +65,7 @@ func (p *Plan) Validate() error {
 		return fail("origin %q with threshold %d, and no sharing before it", Single, p.Threshold)
 	case !isFirstSharing && p.KCV == KCV{}:
 		return fail("a reshare needs the key check value of its DKEK")
-	case isFirstSharing && p.Origin == Dealt && p.KCV != KCV{}:
+	case generatesDKEKJointly && p.KCV != KCV{}:
 		return fail("it has a key check value, but its DKEK is not dealt yet")
 	}
 	if err := p.validateFormer(); err != nil {
@@ -80,7 +84,7 @@ func (p *Plan) Validate() error {
 		}
 	}
 	// The origin Dealt requires every holder to contribute, so that none has to trust another's randomness.
-	if isFirstSharing && p.Origin == Dealt && !slices.Equal(p.Dealers, p.Holders) {
+	if generatesDKEKJointly && !slices.Equal(p.Dealers, p.Holders) {
 		return fail("the first DKEK is dealt by all holders")
 	}
 	return nil
@@ -125,12 +129,12 @@ func (p *Plan) checkReshare(previous *Sharing, kcv KCV, wantFormer *Former) erro
 	if err := p.checkEpochAndFormer(previous, wantFormer); err != nil {
 		return err
 	}
-	return p.checkDealersAreQuorum("reshare", previous)
+	return p.checkDealersCanReconstruct("reshare", previous)
 }
 
-// checkDealersAreQuorum checks that the dealers are exactly a threshold of the holders of previous, so
+// checkDealersCanReconstruct checks that the dealers are exactly a threshold of the holders of previous, so
 // that the XOR of their partials is the DKEK. planKind names the kind of plan in errors.
-func (p *Plan) checkDealersAreQuorum(planKind string, previous *Sharing) error {
+func (p *Plan) checkDealersCanReconstruct(planKind string, previous *Sharing) error {
 	old := &previous.Plan
 	if len(p.Dealers) != old.Threshold {
 		return invalidPlanError(planKind, "%d dealers, wants %d", len(p.Dealers), old.Threshold)
@@ -254,11 +258,12 @@ func (d *Dealing) Validate(plan *Plan) error {
 	fail := func(holder NodeID, reason Reason) error {
 		return &ShareError{Op: "dealing", Holder: holder, Dealer: d.Dealer, Reason: reason}
 	}
+	var noHolder NodeID // for failures that concern the whole dealing
 	if plan.DealerIndex(d.Dealer) < 0 {
-		return fail(NodeID{}, NotParticipant)
+		return fail(noHolder, NotParticipant)
 	}
 	if len(d.X) != len(plan.Holders) || len(d.Commitments) != len(plan.Holders) {
-		return fail(NodeID{}, BadLength)
+		return fail(noHolder, BadLength)
 	}
 	for i, x := range d.X {
 		if x == 0 {

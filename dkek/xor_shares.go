@@ -37,7 +37,7 @@ func CombineXORShares(shares []*Secret) (*Secret, error) {
 	sum := secret.New(Size)
 	for _, share := range shares {
 		sum.With(func(dst []byte) {
-			share.With(func(src []byte) { addScaled(dst, src, 1) }) // dst ^= src
+			share.With(func(src []byte) { xorInto(dst, src) })
 		})
 	}
 	// The sum is all zeros if it has the check value of the all-zero key.
